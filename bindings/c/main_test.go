@@ -79,7 +79,8 @@ func run(t *testing.T, ranks int, env []string, bin string, args ...string) []ra
 	var wg sync.WaitGroup
 	for i := range rs {
 		cmd := exec.CommandContext(ctx, bin, args...)
-		cmd.Env = append(append(os.Environ(), meet, "SERRY_FR_DIR=off", fmt.Sprint("RANK=", i), fmt.Sprint("WORLD_SIZE=", ranks)), env...)
+		// What the Go runtime maps, ThreadSanitizer takes for a write, and sees nothing of what orders it.
+		cmd.Env = append(append(os.Environ(), meet, "TSAN_OPTIONS=ignore_noninstrumented_modules=1", "SERRY_FR_DIR=off", fmt.Sprint("RANK=", i), fmt.Sprint("WORLD_SIZE=", ranks)), env...)
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // with it go the children that it leaves
 		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 		var out bytes.Buffer
