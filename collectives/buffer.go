@@ -40,13 +40,6 @@ func (b *buffer) read(dst []byte, off int) {
 	}
 }
 
-// clone is a copy in one piece.
-func (b *buffer) clone(off, n int) []byte {
-	c := make([]byte, n)
-	b.read(c, off)
-	return c
-}
-
 // pieces is how many there are, and piece the i-th.
 func (b *buffer) pieces() int { return max(1, len(b.many)) }
 

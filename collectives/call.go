@@ -111,11 +111,15 @@ func (c *Call) sum(parts []int, size int) (n int, err error) {
 	if len(parts) != size {
 		return 0, &ErrBadCall{c.Kind, fmt.Sprintf("%d part sizes given, the group has %d ranks", len(parts), size)}
 	}
+	bits := 0 // the size of an element is a power of two
 	for r, x := range parts {
 		if x < 0 {
 			return 0, &ErrBadCall{c.Kind, fmt.Sprintf("part of rank %d has %d bytes", r, x)}
 		}
-		n += x
+		n, bits = n+x, bits|x
+	}
+	if c.Kind != Exchange && bits&(c.DType.Size()-1) != 0 {
+		return 0, &ErrBadCall{c.Kind, fmt.Sprintf("parts of %v bytes are not whole elements of %v", parts, c.DType)}
 	}
 	return n, nil
 }

@@ -102,12 +102,11 @@ type Comm struct {
 	buf  []byte      // scratch of one frame
 	full atomic.Bool // a link had no room
 
-	mu     sync.Mutex // guards what follows
-	inbox  map[inKey]*part
-	holds  map[inKey]struct{}
-	spare  spare
-	copies copies
-	told   uint64 // done that remotes have been told
+	mu    sync.Mutex // guards what follows
+	inbox map[inKey]*part
+	holds map[inKey]struct{}
+	spare spare
+	told  uint64 // done that remotes have been told
 }
 
 // New makes the Comm of a group whose first version is v. done is the sequence at which this rank starts.
@@ -225,7 +224,7 @@ func (c *Comm) Tidy() bool {
 	c.mu.Lock()
 	more := c.spare.tidy()
 	c.mu.Unlock()
-	return c.tidyCopies(false) || more || c.first.Load() != c.cur.Load()
+	return more || c.first.Load() != c.cur.Load()
 }
 
 // Done is the sequence up to which this rank has returned.
@@ -420,7 +419,6 @@ func (c *Comm) Finished() bool {
 // group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
 // host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
 func (c *Comm) Release(over bool) {
-	c.tidyCopies(true)
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
 	if !over {
 		return

@@ -11,6 +11,7 @@ import (
 //
 //	0          directory: 1024 entries of 32 bytes {group id, offset of the area, slot bytes, depth<<32 | lanes<<24 | size}
 //	32 KiB..   areas
+//	...        the Heap
 //
 // An area belongs to one group. What stands in front of it, in its first page, is for people: see shown.go.
 //
@@ -86,6 +87,9 @@ type Shape struct {
 // because what was read just now is still in the caches.
 func (s Shape) eager() int { return min(s.SlotBytes, eagerBytes) }
 
+// small is up to how many bytes one more hop between the ranks costs more than the copies that it would save.
+func (s Shape) small() int { return s.eager() / 4 }
+
 func (s Shape) chunk() int { return min(s.SlotBytes/2, chunkBytes) }
 
 func (s Shape) ring() int { return min(s.SlotBytes/s.chunk(), ringPlaces) }
@@ -134,6 +138,8 @@ type Arena struct {
 	Locals func() [][]byte
 	// Memory is what the words of all its groups are made of; nil: the machine's. To be set before New.
 	Memory Memory
+	// Heap is what follows the areas; nil: nothing does. To be set before New.
+	Heap *Heap
 
 	mu      sync.Mutex
 	mem     []byte
@@ -141,7 +147,7 @@ type Arena struct {
 	spans   []span // taken, ascending
 }
 
-// span is an area, or the place that is kept for one: entry is that of the directory. Memory of the program has none: -1.
+// span is an area, or the place that is kept for one, with its entry in the directory; or a piece of the Heap.
 type span struct {
 	off, end, entry int
 	group           uint64
@@ -179,9 +185,9 @@ func (e *ErrNoRoom) Error() string {
 // NoRoom makes one.
 func NoRoom(why string, a ...any) error { return &ErrNoRoom{fmt.Sprintf(why, a...)} }
 
-// room is where an area of need bytes fits first, and the index of the span after it.
-func room(spans []span, need int) (off, at int) {
-	off = dirBytes
+// room is where need bytes fit first from an offset on, and the index of the span after it.
+func room(spans []span, from, need int) (off, at int) {
+	off = from
 	for i, sp := range spans {
 		if sp.off-off >= need {
 			break
@@ -200,7 +206,7 @@ func (a *Arena) Prepare(shapes ...Shape) {
 		if s.check() != nil {
 			continue
 		}
-		off, at := room(spans, s.areaBytes())
+		off, at := room(spans, dirBytes, s.areaBytes())
 		spans = slices.Insert(spans, at, span{off: off, end: off + s.areaBytes()})
 		if end := off + s.areaBytes(); end <= len(a.mem) {
 			most = max(most, end)
@@ -243,7 +249,7 @@ func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	need := s.areaBytes()
-	off, at := room(a.spans, need)
+	off, at := room(a.spans, dirBytes, need)
 	if off+need > len(a.mem) {
 		return sp, NoRoom("no room for a group of %d ranks: its slots take %d bytes (%d x %d x %d) and %d of %d are left",
 			s.Size, need, s.Depth, s.Lanes, s.SlotBytes, len(a.mem)-off, len(a.mem))
@@ -265,7 +271,7 @@ func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 // free takes the area of a group back. Nobody may read it any more.
 func (a *Arena) free(m Memory, group uint64) {
 	at := func() int {
-		return slices.IndexFunc(a.spans, func(sp span) bool { return sp.group == group && sp.entry >= 0 })
+		return slices.IndexFunc(a.spans, func(sp span) bool { return sp.group == group })
 	}
 	a.mu.Lock()
 	i, e := at(), 0

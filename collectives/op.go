@@ -40,7 +40,7 @@ type Op struct {
 	Seq         uint64
 	Phase       uint8
 	Provisional bool // first half of a pair: it is not decided by itself
-	Keep        bool // a redo may come: the input must survive (in place, it is staged). Equal on all ranks
+	Keep        bool // a redo may come: the input must survive (in place, it is staged)
 	Ver         *Version
 	Err         error
 
@@ -49,7 +49,7 @@ type Op struct {
 	in, out   buffer
 	staged    []byte // a copy of the input, or what it is times the factor
 	copied    []byte // memory for that, to be used again
-	lent      *Comm  // whose memory it is, if it lies in the arena
+	lent      *Heap  // if it lies there
 	own       buffer // parted operations: what this rank gives to itself, from ownAt on
 	ownAt     int
 	kept      []byte // a copy of that
@@ -58,6 +58,7 @@ type Op struct {
 	single    bool // it goes as one
 	two       bool // in two shots
 	direct    bool // others read its input where it lies
+	sealed    bool // in two shots
 	chunks    int  // of ours
 	published int
 	consumed  int // rounds
@@ -149,7 +150,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 		o.h.balance = o.balanceOf(c.cfg.Rank, &v.Ranks)
 	}
 	o.published, o.consumed, o.rounds, o.arrived, o.sentTo, o.sentOff = 0, 0, 0, 0, 0, 0
-	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct = 0, 0, false, false, false, false, false
+	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct, o.sealed = 0, 0, false, false, false, false, false, false
 	if len(v.remotes) > 0 {
 		if len(o.parts) != c.size {
 			o.parts = make([]*part, c.size)
@@ -215,7 +216,7 @@ func (o *Op) End() {
 	}
 	switch {
 	case o.lent != nil:
-		o.lent.giveBack(o.copied)
+		o.lent.Free(o.copied)
 		o.copied, o.lent = nil, nil
 	case cap(o.copied) > keptCopy:
 		o.copied = nil
@@ -233,6 +234,11 @@ func (o *Op) Published() bool { return o.published > 0 }
 
 // Sent says that all that peers need from this rank has left it.
 func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) }
+
+// Quiet says that nobody waits for this rank any more in the operation, until the next one.
+func (c *Comm) Quiet(o *Op) bool {
+	return o.single && o.published > 0 && len(o.Ver.remotes) == 0 && o.Kind != AllToAll && c.allSingle(o)
+}
 
 // Step takes an operation as far as it goes without waiting. Operations complete in order: only the head, whose
 // predecessors are all complete, goes beyond its publication.
@@ -267,7 +273,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		}
 		moved = moved || m
 	}
-	if o.arrived < c.size || o.published < o.chunks || o.sentTo < len(v.remotes) {
+	if o.arrived < c.size || o.published < o.chunks || o.two && !o.sealed || o.sentTo < len(v.remotes) {
 		if agreed {
 			c.ask(o)
 		}

@@ -114,26 +114,23 @@ func runSizes(t *testing.T, hosts, size, slot int, bytes ...int) {
 					inPlace: v == 0, uneven: r.IntN(2) == 0, pieces: r.IntN(2) == 0, seed: r.Uint64()}
 				k.drawType(r)
 				k.n -= n % k.dt.Size()
-				keep := r.IntN(2) == 0
 				var shared [][]byte
 				for _, x := range w.ranks {
 					c := k.call(x.rank)
 					if r.IntN(2) == 0 {
 						shared = append(shared, x.share(c))
 					}
-					x.start(c, keep)
+					x.start(c, r.IntN(2) == 0)
 				}
 				w.run(func(x *simRank, o *Op) {
 					require.NoError(t, k.verify(x, o))
 					o.End()
 				})
 				for _, x := range w.ranks {
-					x.comm.Tidy()
-					x.comm.Tidy()
 					for _, b := range shared {
-						x.comm.cfg.Arena.Free(b)
+						x.comm.cfg.Arena.Heap.Free(b)
 					}
-					require.Len(t, x.comm.cfg.Arena.spans, 1)
+					require.Empty(t, x.comm.cfg.Arena.Heap.spans)
 				}
 			}
 		}
@@ -145,7 +142,7 @@ func (x *simRank) share(c *Call) []byte {
 	if len(c.In) == 0 {
 		return nil
 	}
-	b, err := x.comm.cfg.Arena.Alloc(len(c.In))
+	b, err := x.comm.cfg.Arena.Heap.Alloc(len(c.In))
 	require.NoError(x.w.t, err)
 	copy(b, c.In)
 	if len(c.Out) == len(c.In) && &c.Out[0] == &c.In[0] {

@@ -64,13 +64,6 @@ func (c *Call) checkParts(size, rank int) error {
 		return err
 	}
 	c.all = n
-	bits := 0 // the size of an element is a power of two
-	for _, n := range parts {
-		bits |= n
-	}
-	if bits%c.DType.Size() != 0 {
-		return bad("parts of %v bytes are not whole elements of %v", parts, c.DType)
-	}
 	if (c.Kind == ReduceScatter || rank == c.Root) && n != whole {
 		return bad("parts have %d bytes, the %s %d", n, names[0], whole)
 	}
@@ -195,7 +188,7 @@ func (o *Op) enterParts(c *Comm) {
 		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: it would change what is still to be read
 			c.stage(o)
 		case o.Keep && o.rounds > 1 && o.Kind.reduces(): // a redo needs it again
-			o.kept = o.in.clone(own, n)
+			o.kept = c.copyIn(o, own, n)
 		}
 	}
 	if o.own, o.ownAt = o.in, own; o.kept != nil {

@@ -69,7 +69,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 	for r, x := range w.ranks {
 		a, err := NewArena(x.mem, func(int) error { return nil }, shape)
 		require.NoError(t, err)
-		a.Memory = memory(r)
+		a.Memory, a.Heap = memory(r), NewHeap(x.mem, len(x.mem)-programBytes, func(int, int) error { return nil })
 		x.comm, err = New(Config{
 			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10,
 		}, 1, 0, w.members(r, all))

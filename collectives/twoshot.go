@@ -5,12 +5,13 @@ import "github.com/serry-project/serry/internal/faultpoint"
 // A large AllReduce whose members all share memory goes in two shots: each rank reduces its share of a chunk, then copies those of
 // the others. So every byte is reduced once, not once by each rank.
 //
-// Where the input lies in this rank's arena (Arena.Alloc) the slot holds no more than where that is, and the reduced shares: others
+// Where the input lies in this rank's Heap the slot holds no more than where that is, and the reduced shares: others
 // reduce what they read there. In place it is overwritten when all have reduced that chunk.
 //
 // A chunk in a slot is laid out like the same chunk of the message. It holds what this rank gives, but for its own share; there the
 // reduced share follows. ack counts the steps: 2k+1 says that the share of chunk k is reduced, 2k+2 that those of the others are
-// copied. A rank seals after its last reduced share: only then does all that others need lie in its memory.
+// copied. A rank seals after its last reduced share: only then does all that others need lie in its memory. One whose
+// input is read where it lies seals when all have read it: a caller who gives up has its buffers back, and a seal cannot be taken back.
 
 // inTwoShots says whether an operation goes so, alike on all members. Before its first operation of a version each has said in its
 // area whether it shares memory with all others. Who is asked here has completed one of this version (reusable), so it has said it;
@@ -18,12 +19,11 @@ import "github.com/serry-project/serry/internal/faultpoint"
 //
 // Where this rank reads something else because a peer has gone on to the next version, nothing is decided in this one any more.
 func (c *Comm) inTwoShots(o *Op) bool {
-	least := c.cfg.Shape.eager()
-	if !o.Keep { // in place, it would have to be copied first
-		least /= 4
-	}
 	v := o.Ver
-	if o.Kind != AllReduce || int(o.h.bytes) <= least || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(c.cfg.Shape.Depth) {
+	if o.Kind != AllReduce || int(o.h.bytes) <= c.cfg.Shape.small() || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(c.cfg.Shape.Depth) {
+		return false
+	}
+	if o.Call.out/c.cfg.Shape.chunk() >= maxChunks/2 { // ack could not count its steps
 		return false
 	}
 	for _, p := range v.locals {
@@ -53,7 +53,7 @@ func (v *Version) share(i, n int) (lo, hi int) {
 func (c *Comm) putPlace(o *Op, s *slotMem) {
 	place := uint64(0)
 	if o.in.many == nil {
-		if off := offsetIn(c.cfg.Arena.mem, o.in.one); off >= 0 {
+		if off := c.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
 			o.direct, place = true, uint64(off)+1
 		}
 	}
@@ -103,18 +103,27 @@ func (c *Comm) twoShots(o *Op) (moved bool) {
 			if !c.acked(o, o.consumed) {
 				break
 			}
+			if o.direct && k == o.chunks-1 {
+				o.seal(own)
+			}
 			c.copyShares(o, k)
 		}
 		o.consumed++
 		own.ack.Store(stamp | uint64(o.consumed)<<1)
-		if o.consumed == o.rounds-1 {
-			faultpoint.Hit(faultpoint.SealBefore)
-			own.pub.Store(stamp | uint64(o.chunks)<<1 | sealedBit)
-			faultpoint.Hit(faultpoint.SealAfter)
+		if !o.direct && o.consumed == o.rounds-1 {
+			o.seal(own)
 		}
 		moved = true
 	}
 	return moved
+}
+
+// seal says that all that others still need of this rank lies in its slot.
+func (o *Op) seal(own *slotMem) {
+	faultpoint.Hit(faultpoint.SealBefore)
+	own.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.chunks)<<1 | sealedBit)
+	faultpoint.Hit(faultpoint.SealAfter)
+	o.sealed = true
 }
 
 func (c *Comm) reduceShare(o *Op, own *slotMem, k int) {

@@ -229,6 +229,9 @@ func (m *Mesh) Reserve(n int) error {
 	return m.seg.Reserve(offArena + n)
 }
 
+// ReserveAt is Reserve for n bytes from off on.
+func (m *Mesh) ReserveAt(off, n int) error { return m.seg.ReserveAt(offArena+off, n) }
+
 // Board is the own board, 64 KiB. It stays mapped as long as Arena.
 func (m *Mesh) Board() []byte { return m.seg.Bytes()[offBoard:offShown:offShown] }
 

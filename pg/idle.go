@@ -102,9 +102,9 @@ func (g *Group) hide() bool {
 	return true
 }
 
-// finished tells the loop that an operation is complete, if others wait for that or something is kept.
+// finished tells the loop that an operation is complete, if others wait for that.
 func (g *Group) finished() {
-	if g.comm.Keeps() && !g.w.completed.Swap(true) {
+	if g.comm.Remote() && !g.w.completed.Swap(true) {
 		g.w.ground.Post()
 	}
 }

@@ -91,7 +91,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		w.vote = agent.VoteOf(w.witness)
 	}
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
-		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: cfg.ArenaBytes,
+		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Wrap: cfg.Wrap, Log: cfg.Log,
 		Status: func() []byte { return probe.Answer(id.world) },
@@ -99,9 +99,10 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("opening shared memory and listeners", err)
 	}
-	if w.arena, err = collectives.NewArena(w.mesh.Arena(), w.mesh.Reserve, w.cfg.shape()); err != nil {
+	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:cfg.ArenaBytes], w.mesh.Reserve, w.cfg.shape()); err != nil {
 		return fail("shared memory", err)
 	}
+	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(cfg.ArenaBytes), w.mesh.ReserveAt)
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.show = probe.NewShow(w.mesh.Shown(), w.mesh.Now())

@@ -1,9 +1,28 @@
 package pg
 
-// Alloc gives n bytes of zeroes in memory that the processes of this host share: a large AllReduce of it copies nothing in, as the others
-// read it where it lies. Its room is that of the slots (Config.ArenaBytes); without any the error is a *collectives.ErrNoRoom. It is
+import "sync"
+
+// allocated has the World of each piece that Alloc has given, by its first byte: an arena is unmapped when nothing refers to
+// its World any more, and a slice of it does not.
+var allocated sync.Map
+
+// Alloc gives n bytes of zeroes in memory that the processes of this host share. In a group on one host the others read the
+// input of a large AllReduce there, where it lies, unless it must be copied anyway (in place under Continue; PremulSum).
+//
+// There is room for Config.ArenaBytes, beside that of the slots; beyond it the error is a *collectives.ErrNoRoom. The memory is
 // there until Free, also after the end of the World.
-func (w *World) Alloc(n int) ([]byte, error) { return w.arena.Alloc(n) }
+func (w *World) Alloc(n int) ([]byte, error) {
+	b, err := w.arena.Heap.Alloc(n)
+	if err == nil {
+		clear(b)
+		allocated.Store(&b[:1][0], w)
+	}
+	return b, err
+}
 
 // Free takes back what Alloc has given.
-func (w *World) Free(b []byte) { w.arena.Free(b) }
+func (w *World) Free(b []byte) {
+	if cap(b) > 0 && allocated.CompareAndDelete(&b[:1][0], w) {
+		w.arena.Heap.Free(b)
+	}
+}

@@ -27,9 +27,10 @@ func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, e
 	w.ground, w.words, w.identity.world = ground, words, world
 	w.identity.capacity = cfg.Capacity
 	var err error
-	if w.arena, err = collectives.NewArena(ground.Arena(), ground.Reserve, w.cfg.shape()); err != nil {
+	if w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.cfg.shape()); err != nil {
 		return nil, err
 	}
+	w.arena.Heap = collectives.NewHeap(ground.Arena(), int(cfg.ArenaBytes), func(int, int) error { return nil })
 	w.arena.Memory = ground.Memory()
 	w.agent = agent.New(ground, worldHost{w}, w.log)
 	return &Seat{World: w, Agent: w.agent}, nil

@@ -23,6 +23,9 @@ func CreateSegment(name string, size int) (*Segment, error) { return nil, ErrUns
 // CreateSparse is unsupported here.
 func CreateSparse(name string, size, reserve int) (*Segment, error) { return nil, ErrUnsupported }
 
+// ReserveAt is unsupported here.
+func (s *Segment) ReserveAt(off, n int) error { return ErrUnsupported }
+
 // Reserve is unsupported here.
 func (s *Segment) Reserve(n int) error { return ErrUnsupported }
 

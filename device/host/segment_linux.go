@@ -97,6 +97,22 @@ func create(name string, size, reserve, seals int) (_ *Segment, err error) {
 	return &Segment{mem: mem, fd: fd, reserved: min(reserve, size)}, nil
 }
 
+// ReserveAt is Reserve for n bytes from off on. The caller keeps track of what
+// exists.
+func (s *Segment) ReserveAt(off, n int) error {
+	size, fd := len(s.Bytes()), s.FD()
+	switch {
+	case off < 0 || n < 0 || n > size-off:
+		return fmt.Errorf("host: reserve %d bytes at %d of a segment of %d", n, off, size)
+	case fd < 0:
+		return errors.New("host: reserve: the descriptor was given up")
+	}
+	if err := fallocate(fd, off, n); err != nil {
+		return fmt.Errorf("host: %w", err)
+	}
+	return nil
+}
+
 // Reserve makes the first n bytes of a segment that was created here exist,
 // which takes 0.4 ms a MiB; what exists already costs nothing. An error that
 // wraps ErrNoMemory says how much was asked and what to do; nothing has changed
@@ -104,19 +120,17 @@ func create(name string, size, reserve, seals int) (_ *Segment, err error) {
 func (s *Segment) Reserve(n int) error {
 	s.growing.Lock()
 	defer s.growing.Unlock()
-	size, fd := len(s.Bytes()), s.FD()
+	size := len(s.Bytes())
 	switch {
 	case n > size:
 		return fmt.Errorf("host: reserve %d bytes of a segment of %d", n, size)
 	case n <= s.reserved:
 		return nil
-	case fd < 0:
-		return errors.New("host: reserve: the descriptor was given up")
 	}
 	page := unix.Getpagesize()
 	n = min((n+page-1)/page*page, size)
-	if err := fallocate(fd, s.reserved, n-s.reserved); err != nil {
-		return fmt.Errorf("host: %w", err)
+	if err := s.ReserveAt(s.reserved, n-s.reserved); err != nil {
+		return err
 	}
 	s.reserved = n
 	return nil

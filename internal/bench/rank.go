@@ -117,7 +117,7 @@ func (r *rank) join() (*pg.World, error) {
 	}
 	room := int64(0) // the default
 	if r.Shared {
-		room = 64<<20 + 2*r.Arena
+		room = 64<<20 + r.Arena
 	}
 	return pg.Join(r.ctx, pg.Config{
 		ArenaBytes: room,

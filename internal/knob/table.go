@@ -26,7 +26,7 @@ var (
 	SocketDir = add(text("SERRY_SOCKET_DIR", "")).
 			does("directory for unix sockets where processes of a host do not share a network namespace")
 	ShmBytes = add(size("SERRY_SHM_BYTES", "64MiB", 1<<20, 1<<40)).
-			does("shared memory of each process for slots")
+			does("shared memory of each process for slots, and as much again for tensors; only what is used exists")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp")).
 		does("which links are used: auto (or shm) takes shared memory inside a host and tcp between hosts; tcp takes no shared memory")
 	Heartbeat = add(duration("SERRY_HEARTBEAT", "100ms", time.Millisecond, time.Minute)).

@@ -180,6 +180,7 @@ const wordBlock = 512 // words of a pool that are made at once
 
 const (
 	arenaBytes = 1 << 20
+	heapBytes = 48 << 10 // two or three large copies: then they are private
 	wordsBytes = 16<<10 + 16*512 // for so many groups of a host at once
 	boardBytes = 16 << 10
 	frameBytes = 32 << 10
@@ -262,7 +263,7 @@ func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
 		w.count(Skew)
 	}
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
-	p.arena = w.pool.take(arenaBytes, true)
+	p.arena = w.pool.take(arenaBytes+heapBytes, true)
 	board := boardBytes
 	if w.size > 12 {
 		board = 64 << 10

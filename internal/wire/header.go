@@ -37,7 +37,8 @@ import (
 //	flags 3  (cancel) the rest of the last message does not come: sequence is the count sent
 //	flags 4  (wants) the answer to an ask: sequence is the count sent, as the receiver knows it; the payload has the tags
 //	         (4 each) under which receives wait there: a message for one of them goes without credit
-//	flags 5  (last) sequence 1: the sender leaves, and asks whether all has come; 0: the answer, that it has
+//	flags 5  (last) sequence 1: the sender leaves, and asks whether all has come, completed-through is the count sent;
+//	         0: the answer, that so much has
 //
 // Flags are 0 in all other kinds.
 type Header struct {
@@ -86,7 +87,7 @@ const Size = 128
 // The version that this code speaks. The same major and minor interoperate.
 const (
 	Major = 1
-	Minor = 0
+	Minor = 1
 )
 
 // MaxPayload bounds the payload of one frame.

@@ -1,0 +1,60 @@
+package collectives
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/serry-project/serry/internal/dtype"
+
+	"github.com/stretchr/testify/require"
+)
+
+// settled is ranks of one host that have found out that they all share memory.
+func settled(t *testing.T, size int) *sim {
+	w := newSim(t, 1, size, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
+	for _, x := range w.ranks {
+		x.start(&Call{Kind: Barrier}, false)
+	}
+	w.run(func(*simRank, *Op) {})
+	return w
+}
+
+// Who gives up an operation has its buffers back at once, and the others hear of it later: they complete with the right result,
+// or not at all.
+func TestInputOfWhoGivesUp(t *testing.T) {
+	completed := 0
+	for seed := range uint64(100) {
+		r := rand.New(rand.NewPCG(seed, 1))
+		w := settled(t, 2+r.IntN(2))
+		k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot / 2 * (1 + r.IntN(3)), size: len(w.ranks), inPlace: r.IntN(2) == 0, seed: seed}
+		var inputs [][]byte
+		for _, x := range w.ranks {
+			c := k.call(x.rank)
+			inputs = append(inputs, x.share(c))
+			x.start(c, false)
+		}
+		steps := 1 + r.IntN(5) // of rank 0
+		for range 100 {
+			x := w.ranks[r.IntN(k.size)]
+			if x.rank == 0 && steps == 0 {
+				continue
+			}
+			if o, _ := x.step(); o != nil {
+				require.NoError(t, k.verify(x, o), "seed %d", seed)
+				completed++
+			}
+			if x.rank == 0 {
+				if steps--; steps == 0 {
+					clear(inputs[0])
+				}
+			}
+		}
+	}
+	require.NotZero(t, completed)
+}
+
+func TestPartsAreWholeElements(t *testing.T) {
+	b := make([]byte, 12)
+	c := Call{Kind: AllToAll, DType: dtype.F32, In: b, Out: b, InParts: []int{6, 6}, OutParts: []int{6, 6}}
+	require.ErrorContains(t, c.check(2, 0), "not whole elements")
+}
