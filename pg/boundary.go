@@ -144,8 +144,13 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 }
 
 // stop is Boundary n while somebody waits to come in.
-func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (Passed, error) {
+func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
 	told := uint64(0)
+	defer func() {
+		if err != nil && told != 0 && w.overErr() == nil {
+			w.unquiet()
+		}
+	}()
 	for {
 		if err := w.overErr(); err != nil {
 			return Passed{Count: n}, err
@@ -159,7 +164,6 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (Passe
 			if err != nil {
 				return Passed{Count: n}, err
 			}
-			told = stand
 			faultpoint.Hit(faultpoint.BoundaryStop)
 			var b []byte
 			if attach != nil {
@@ -171,6 +175,7 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (Passe
 			if len(b) > MaxAttach {
 				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach gave %d bytes for the newcomer, at most %d can be carried", n, len(b), MaxAttach)
 			}
+			told = stand
 			w.agent.Do(func() { w.quiet(n, losses, b) })
 		}
 		begin := w.ground.Now()
@@ -180,9 +185,6 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (Passe
 		w.show.Held(0, 0)
 		w.hold.standing.Add(-1)
 		if err := ctx.Err(); err != nil {
-			if told != 0 {
-				w.unquiet()
-			}
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a newcomer to be admitted: %w", n, err)
 		}
 		if w.ground.Now()-begin >= nagEvery {

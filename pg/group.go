@@ -275,7 +275,7 @@ func (g *Group) begin(w *Work) error {
 	if w.op.Deadline <= 0 {
 		w.op.Deadline = g.opts.Timeout
 	}
-	w.op.Keep = g.opts.Mode == Continue
+	w.op.Keep = g.opts.Mode == Continue || g.w.hold.on.Load() // a growth redoes what follows a Boundary that was given up
 	if err := g.comm.Start(&w.op, g.seq+1, g.last); err != nil {
 		return err
 	}
