@@ -6,6 +6,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/internal/vec/naive"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -45,10 +46,49 @@ func place(x uint64, j int) uint64 {
 	return mix(x + uint64(j)*0xd1342543de82ef95)
 }
 
+// drawType gives one step in five any type and reduction. The others sum up i64, where every wrong contribution shows.
+func (st *step) drawType(x uint64) {
+	st.dt, st.reduce = dtype.I64, dtype.Sum
+	if x = mix(x); x%5 != 0 {
+		return
+	}
+	reduces := st.op == history.AllReduce || st.op == history.Reduce || st.op == history.ReduceScatter
+	for types, ops := dtype.All(), dtype.Ops(); ; {
+		x = mix(x + 1)
+		st.dt, st.reduce = types[x%uint64(len(types))], ops[x>>32%uint64(len(ops))]
+		if 8*(st.n|st.cut)%st.dt.Size() == 0 && (!reduces || dtype.Reducible(st.dt, st.reduce) == nil) {
+			return
+		}
+	}
+}
+
+// factor is that of a slot in a PremulSum.
+func factor(slot int) float64 { return float64(slot + 2) }
+
+// reduced is the reduction of a step over the contributors of an event.
+func (w *World) reduced(st *step, e *history.Event, salt int) []byte {
+	srcs, n := make([][]byte, len(w.slots[e.Group])), 0
+	for rank, slot := range w.slots[e.Group] {
+		if !e.Set.Has(slot) {
+			continue
+		}
+		b := make([]byte, 8*st.n)
+		if fill(b, slot, w.incAt(slot, e.Epoch), e.Call, salt); st.reduce == dtype.PremulSum {
+			b = naive.Scale(b, st.dt, factor(slot))
+		}
+		srcs[rank] = b
+		n++
+	}
+	if n == 0 {
+		return nil
+	}
+	return naive.Reduce(srcs, st.dt, st.reduce, n)
+}
+
 // buffers makes the call of a step.
 func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *collectives.Call) {
 	size, n := g.Size(), 8*st.n
-	c = &collectives.Call{DType: dtype.I64}
+	c = &collectives.Call{DType: st.dt, Reduce: st.reduce, Factor: factor(p.slot)}
 	parts := func() []int {
 		x := make([]int, max(len(g.Slots()), p.w.capacityOf(st.group)))
 		for r := range size {
@@ -60,7 +100,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 	case history.Barrier:
 		c.Kind = collectives.Barrier
 	case history.AllReduce:
-		c.Kind, c.Reduce = collectives.AllReduce, dtype.Sum
+		c.Kind = collectives.AllReduce
 		in = make([]byte, n)
 		fill(in, p.slot, p.inc, call, 0)
 		if out = in; !st.within {
@@ -84,7 +124,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		}
 		out = in
 	case history.Reduce:
-		c.Kind, c.Reduce, c.Root = collectives.Reduce, dtype.Sum, st.root%p.w.baseOf(st.group, g)
+		c.Kind, c.Root = collectives.Reduce, st.root%p.w.baseOf(st.group, g)
 		in = make([]byte, n)
 		fill(in, p.slot, p.inc, call, 0)
 		if st.within { // on the others it must stay what it is
@@ -103,7 +143,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		}
 		fill(in, p.slot, p.inc, call, 0)
 	case history.ReduceScatter, history.Scatter:
-		c.Kind, c.Reduce = collectives.ReduceScatter, dtype.Sum
+		c.Kind = collectives.ReduceScatter
 		if st.op == history.Scatter {
 			c.Kind, c.Root = collectives.Scatter, st.root%p.w.baseOf(st.group, g)
 		}
@@ -162,6 +202,9 @@ func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	}
 	switch op {
 	case history.AllReduce:
+		if st.dt != dtype.I64 || st.reduce != dtype.Sum {
+			return sum(w.reduced(st, e, salt)), true
+		}
 		for j := range st.n {
 			x := uint64(0)
 			for c := e.Set.Next(0); c >= 0; c = e.Set.Next(c + 1) {

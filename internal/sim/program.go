@@ -23,10 +23,12 @@ type step struct {
 	slots  []int // of Sub
 	opts   pg.Options
 	root   int // rank
-	n      int // elements
+	n      int // words of 8 bytes
+	dt     dtype.DType
+	reduce dtype.ReduceOp
 	async  bool
 	within bool // in place
-	cut    int  // its buffers lie in pieces of so many elements; 0: in one
+	cut    int  // its buffers lie in pieces of so many words; 0: in one
 }
 
 // program is where a process is in it.

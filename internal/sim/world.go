@@ -180,7 +180,7 @@ const wordBlock = 512 // words of a pool that are made at once
 
 const (
 	arenaBytes = 1 << 20
-	heapBytes = 48 << 10 // two or three large copies: then they are private
+	heapBytes  = 48 << 10        // two or three large copies: then they are private
 	wordsBytes = 16<<10 + 16*512 // for so many groups of a host at once
 	boardBytes = 16 << 10
 	frameBytes = 32 << 10
@@ -235,6 +235,9 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.witnessed()
 	w.joined = make([][]entry, w.capacity)
 	w.plan()
+	for i := range w.steps {
+		w.steps[i].drawType(seed<<16 + uint64(i))
+	}
 	w.ids, w.used, w.did = make([]uint64, len(w.kinds)), make([]bool, len(w.kinds)), make([]bool, len(w.steps))
 	w.ids[0] = 1
 	for s := range w.capacity {
