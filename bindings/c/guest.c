@@ -6,10 +6,12 @@
 #include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
+#include <stdatomic.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -72,6 +74,29 @@ static void keep_sigpipe(void) {
   if (sigaction(SIGPIPE, NULL, &now) || now.sa_handler != SIG_DFL) return;
   now = (struct sigaction){.sa_handler = broken_pipe, .sa_flags = SA_ONSTACK | SA_RESTART};
   sigaction(SIGPIPE, &now, NULL);
+}
+
+/* ---- threads ---- */
+
+/* The first call into Go after a pause wakes the runtime's monitor, which then sleeps 20 microseconds at a time, fifty times over, and
+ * takes a core from a rank at each waking (RATIONALE.md). It is the second thread that the runtime makes, and gets timers that may
+ * be this late: less than the 10 ms that it sleeps of its own accord. A thread inherits that from who makes it. */
+#define MONITOR_SLACK_NS 4000000UL
+
+static unsigned long usual_slack;
+
+int __real_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*run)(void *), void *arg) __attribute__((weak));
+
+/* The linker puts this in the place of pthread_create, inside the library alone (build.sh). */
+int __wrap_pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*run)(void *), void *arg) {
+  static atomic_int made;
+  const int nth = ++made, mine = prctl(PR_GET_TIMERSLACK);
+  if (mine <= 0) return __real_pthread_create(thread, attr, run, arg);
+  if (nth == 1) usual_slack = (unsigned long)mine;
+  prctl(PR_SET_TIMERSLACK, nth == 2 ? MONITOR_SLACK_NS : usual_slack);
+  const int err = __real_pthread_create(thread, attr, run, arg);
+  prctl(PR_SET_TIMERSLACK, (unsigned long)mine);
+  return err;
 }
 
 /* ---- loading ---- */

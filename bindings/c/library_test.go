@@ -82,6 +82,7 @@ func TestRanks(t *testing.T) {
 		killed []int
 	}{
 		"operations":  {3, nil},
+		"bursts":      {1, nil},
 		"works":       {2, nil},
 		"environment": {1, nil},
 		"messages":    {3, nil},

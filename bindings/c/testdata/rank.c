@@ -7,6 +7,7 @@
 #include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/resource.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -373,6 +374,26 @@ static void loop(void) {
   OK(serry_leave(world, 0, &error));
 }
 
+/* Calls that follow a pause are not interrupted by the runtime's threads: its monitor alone would wake some 50 times in each burst. */
+static void bursts(void) {
+  enum { BURSTS = 20 };
+  serry_group world = join();
+  float x = 0;
+  serry_buffer one = {&x, sizeof x};
+  const serry_call call = sum(&one);
+  int disturbed = 0;
+  for (int i = 0; i < BURSTS; i++) {
+    usleep(50000);
+    struct rusage before, after;
+    getrusage(RUSAGE_SELF, &before);
+    for (const double end = seconds() + 0.004; seconds() < end;) OK(serry_run(world, &call, NULL, &error));
+    getrusage(RUSAGE_SELF, &after);
+    disturbed += after.ru_nvcsw - before.ru_nvcsw > 20;
+  }
+  EXPECT(disturbed < BURSTS / 2);
+  OK(serry_leave(world, 0, &error));
+}
+
 /* A thread that takes subnormals for zero gets the same sum as others, and keeps its mode. */
 static void floats(void) {
 #ifdef __SSE__
@@ -393,7 +414,8 @@ int main(int argc, char **argv) {
     const char *name;
     void (*run)(void);
   } all[] = {{"operations", operations}, {"works", works}, {"messages", messages}, {"environment", environment},
-             {"interrupted", interrupted}, {"leaves", leaves}, {"forks", forks}, {"signals", signals}, {"bugs", bugs}, {"loop", loop}, {"floats", floats}};
+             {"interrupted", interrupted}, {"leaves", leaves}, {"forks", forks}, {"signals", signals}, {"bugs", bugs}, {"loop", loop},
+             {"bursts", bursts}, {"floats", floats}};
   for (size_t i = 0; argc == 2 && i < sizeof all / sizeof *all; i++)
     if (strcmp(argv[1], all[i].name) == 0) return all[i].run(), 0;
   return fprintf(stderr, "usage: rank NAME\n"), 2;
