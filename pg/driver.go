@@ -17,7 +17,9 @@ type turns struct {
 	wants  atomic.Int32  // callers in line
 	others atomic.Int32  // of these, those with needPair
 	asleep atomic.Bool   // who drives sleeps, or is about to
-	parked atomic.Bool   // the progress goroutine waits
+	parked atomic.Bool   // the progress goroutine waits for the turn
+	dozes  atomic.Bool   // and will look by itself within dozeFor
+	starts atomic.Bool   // Start was called since it began to
 	worker chan struct{} // wakes the progress goroutine
 
 	mu   sync.Mutex
@@ -255,10 +257,17 @@ func (t *turns) tell(w *Work) {
 // release lets the next one drive.
 func (g *Group) release() {
 	left := len(g.queue) > 0
+	quiet := left && g.quiet()
 	g.driver.Add(-1)
-	if left || g.wants.Load() > 0 {
+	if left = left && !(quiet && g.dozes.Load()); left || g.wants.Load() > 0 {
 		g.handOn(left)
 	}
+}
+
+// quiet says that what is left to drive can wait: no peer needs a step of it, and nobody has asked to be told of its end.
+func (g *Group) quiet() bool {
+	w := g.queue[0]
+	return len(g.queue) == 1 && w.async && w.ears.Load() == nil && g.comm.Quiet(&w.op)
 }
 
 // handOn wakes the next caller: the oldest of those with the most urgent need; or the progress goroutine, if something is
@@ -304,15 +313,17 @@ func (g *Group) progress() {
 
 // attend stays away while a caller drives.
 func (g *Group) attend() {
+	alarm := time.NewTimer(dozeFor)
+	defer alarm.Stop()
 	for idle := true; ; {
-		if idle && !g.park() {
+		if idle && !g.park(alarm) {
 			return
 		}
 		if g.wants.Load() > 0 || !g.try() {
 			g.parked.Store(true)
 			// Who gives the word up from here on wakes us.
 			if g.wants.Load() > 0 || !g.try() {
-				ok := g.park()
+				ok := g.park(alarm)
 				g.parked.Store(false)
 				if !ok {
 					return
@@ -326,9 +337,18 @@ func (g *Group) attend() {
 		idle = len(g.queue) == 0
 		g.release()
 		if !moved && !idle {
-			g.comm.Sleep(time.Millisecond, func() bool { return g.wants.Load() > 0 || g.driver.Load() != 0 })
+			g.comm.Sleep(time.Millisecond, g.lastLook)
 		}
 	}
+}
+
+// lastLook says whether the progress goroutine should stay awake: who has moved before it said that it sleeps does not wake it.
+func (g *Group) lastLook() bool {
+	if g.wants.Load() > 0 || !g.take() {
+		return true
+	}
+	defer g.release()
+	return g.serve() || len(g.queue) == 0
 }
 
 // serve takes what nobody waits for on by a step.
@@ -340,12 +360,24 @@ func (g *Group) serve() (moved bool) {
 	return moved
 }
 
-// park waits for work; it returns false when the group is over.
-func (g *Group) park() bool {
+// dozeFor is how long a quiet operation may lie unattended. To wake a thread takes longer than a small operation does, and a
+// caller who starts one after the other mostly waits for each itself.
+const dozeFor = time.Millisecond
+
+// park waits for work, and while operations are being started no longer than dozeFor. It returns false when the group is over.
+func (g *Group) park(alarm *time.Timer) bool {
+	var rings <-chan time.Time
+	if g.starts.Swap(false) {
+		alarm.Reset(dozeFor)
+		rings = alarm.C
+		g.dozes.Store(true)
+		defer g.dozes.Store(false)
+	}
 	select {
 	case <-g.worker:
-		return true
+	case <-rings:
 	case <-g.quit:
 		return false
 	}
+	return true
 }

@@ -75,6 +75,14 @@ func (w *Work) Then(f func()) {
 		return
 	}
 	w.listen(&ear{f: f})
+	w.hurry()
+}
+
+// hurry has the progress goroutine attend to an operation whose caller wants to know of its end, but does not drive it.
+func (w *Work) hurry() {
+	if w.msg == nil && w.g.dozes.Load() {
+		poke(w.g.worker)
+	}
 }
 
 // From is the rank that has sent what a receive has got, once it has ended; -1 of anything else.
@@ -120,7 +128,13 @@ func (w *Work) recycle() {
 }
 
 // Done says that the operation has ended, well or not, without waiting.
-func (w *Work) Done() bool { return w.done.Load() }
+func (w *Work) Done() bool {
+	if w.done.Load() {
+		return true
+	}
+	w.hurry()
+	return false
+}
 
 // Outcome is how a Work that is Done has ended, without waiting. It returns a loss without taking notice of it: the group goes on
 // only after a call that waits has returned that (see Options.ManualResume).
@@ -225,10 +239,16 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
-	if g.advance(); !w.done.Load() {
+	if g.advance(); w.done.Load() && len(g.queue) == 0 {
+		return w, nil
+	}
+	if !w.done.Load() {
 		g.trackIssue(w)
 	}
 	g.progressOnce.Do(func() { g.w.ground.Go(g.progress) })
-	poke(g.worker)
+	g.starts.Store(true)
+	if !g.dozes.Load() || !g.quiet() {
+		poke(g.worker)
+	}
 	return w, nil
 }

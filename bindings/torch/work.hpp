@@ -193,7 +193,7 @@ class Pending final : public Outcome {
   // settle waits for the end, takes part in it, and does once what is to be done there. That is done without the lock: to drop a
   // tensor, or to copy into it, may take the GIL, and who holds that asks for the lock.
   void settle(int64_t timeout) {
-    if (!lib.done(handle_)) may_wait();
+    if (handling && !lib.done(handle_)) may_wait();
     auto r = SERRY_INIT(serry_result);
     auto e = SERRY_INIT(serry_error);
     int code = lib.wait(handle_, handling ? Look : timeout, &r, &e);
