@@ -10,6 +10,7 @@ class Time:
     """Microseconds of an operation: the last rank's return less the last rank's entry."""
 
     p50: float
+    p99: float
     mean: float  # over the loop: its whole time by the number of calls
 
 
@@ -18,7 +19,7 @@ class Row:
     ranks: int
     operation: str
     bytes: int
-    times: dict[str, Time]  # by who: serry, gloo, nothing (torch's own part), C
+    times: dict[str, Time]  # by who: serry, gloo, nothing (torch's own part), meeting (that, and waiting for the others), C, all_reduce (serry's, of as many bytes)
     bar: float
     why: str
 
@@ -27,13 +28,13 @@ class Row:
         return self.times["serry"].p50 <= self.bar
 
 
-def bar(ranks, operation, bytes_, times, all_reduce):
-    """The bar in microseconds, and what it is made of. all_reduce is serry's time for the same bytes."""
+def bar(ranks, operation, bytes_, times):
+    """The bar in microseconds, and what it is made of."""
     gloo, two = times["gloo"].p50, ranks == 2
     if operation == "all_reduce, asynchronous":
         return 40.0, "40 us"
     if operation == "reduce_scatter_single" and bytes_ > 16 * KIB:
-        return 0.7 * all_reduce.p50, "0.7 all_reduce"
+        return 0.7 * times["all_reduce"].p50, "0.7 all_reduce"
     if operation == "reduce_scatter_single":
         return gloo / 10, "gloo/10"
     if bytes_ <= KIB:
@@ -53,7 +54,7 @@ def rows(times):
     """times: {(ranks, operation, bytes): {who: Time}}"""
     out = []
     for (ranks, operation, bytes_), t in times.items():
-        least, why = bar(ranks, operation, bytes_, t, times[ranks, "all_reduce", bytes_]["serry"])
+        least, why = bar(ranks, operation, bytes_, t)
         out.append(Row(ranks, operation, bytes_, t, least, why))
     return out
 
@@ -64,12 +65,12 @@ def size(bytes_):
 
 def table(all_rows):
     """For people. Times are medians in microseconds, with the mean over the loop in brackets."""
-    head = ["ranks", "operation", "size", "bar", "", "serry", "", "gloo", "torch alone", "from C", ""]
+    head = ["ranks", "operation", "size", "bar", "", "serry", "", "p99", "gloo", "torch alone", "and waiting", "from C", ""]
     lines = [head]
     for r in all_rows:
         ours, gloo = r.times["serry"], r.times["gloo"]
-        other = [f"{r.times[k].p50:.1f}" if k in r.times else "" for k in ("nothing", "C")]
+        other = [f"{r.times[k].p50:.1f}" if k in r.times else "" for k in ("nothing", "meeting", "C")]
         lines.append([str(r.ranks), r.operation, size(r.bytes), f"{r.bar:.1f}", f"({r.why})", f"{ours.p50:.1f}", f"({ours.mean:.1f})",
-                      f"{gloo.p50:.0f}", *other, "met" if r.met else "MISSED"])
+                      f"{ours.p99:.0f}", f"{gloo.p50:.0f}", *other, "met" if r.met else "MISSED"])
     widths = [max(len(line[i]) for line in lines) for i in range(len(head))]
     return "\n".join("  ".join(c.ljust(w) if i in (1, 4) else c.rjust(w) for i, (c, w) in enumerate(zip(line, widths, strict=True))) for line in lines)

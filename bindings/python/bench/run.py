@@ -32,7 +32,8 @@ def times(folder, ranks):
         each, loops = took.setdefault((ranks, operation, bytes_), {}).setdefault(who, ([], []))
         each += [(b - a) / 1e3 for a, b in zip(entered, left, strict=True)]
         loops.append((left[-1] - entered[0]) / 1e3 / len(left))
-    return {k: {who: bars.Time(statistics.median(each), statistics.mean(loops)) for who, (each, loops) in v.items()} for k, v in took.items()}
+    return {k: {who: bars.Time(statistics.median(each), statistics.quantiles(each, n=100)[98], statistics.mean(loops))
+                for who, (each, loops) in v.items()} for k, v in took.items()}
 
 
 def plot(rows, path):
