@@ -6,6 +6,7 @@ type buffer struct {
 	many [][]byte // nil: one
 	i    int      // where the last look at many ended:
 	from int      // many[i] begins at this byte
+	far  bool     // it is written past the caches
 }
 
 // at returns the n bytes from off on, or as many of them as lie together: at least one of n > 0.
@@ -96,12 +97,12 @@ func bytesIn(one []byte, many [][]byte) int {
 // give copies bytes of the caller's, from off on, into a slot.
 func (c *Comm) give(dst []byte, b *buffer, off int) {
 	if b.many == nil {
-		c.mem.Copy(dst, b.one[off:off+len(dst)])
+		c.put(dst, b.one[off:off+len(dst)])
 		return
 	}
 	for len(dst) > 0 {
 		p := b.at(off, len(dst))
-		c.mem.Copy(dst[:len(p)], p)
+		c.put(dst[:len(p)], p)
 		dst, off = dst[len(p):], off+len(p)
 	}
 }
@@ -109,12 +110,12 @@ func (c *Comm) give(dst []byte, b *buffer, off int) {
 // take copies bytes of a slot, or of a frame, to the caller's, from off on.
 func (c *Comm) take(b *buffer, off int, src []byte) {
 	if b.many == nil {
-		c.mem.Copy(b.one[off:off+len(src)], src)
+		c.deliver(b, b.one[off:off+len(src)], src)
 		return
 	}
 	for len(src) > 0 {
 		p := b.at(off, len(src))
-		c.mem.Copy(p, src[:len(p)])
+		c.deliver(b, p, src[:len(p)])
 		src, off = src[len(p):], off+len(p)
 	}
 }
@@ -125,7 +126,7 @@ func (c *Comm) keep(b *buffer, off int, own *buffer, from, n int) {
 		src := own.at(from, n)
 		dst := b.at(off, len(src))
 		if src = src[:len(dst)]; &src[0] != &dst[0] {
-			c.mem.Copy(dst, src)
+			c.deliver(b, dst, src)
 		}
 		off, from, n = off+len(dst), from+len(dst), n-len(dst)
 	}

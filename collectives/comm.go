@@ -102,6 +102,8 @@ type Comm struct {
 	buf  []byte      // scratch of one frame
 	full atomic.Bool // a link had no room
 
+	stores stores
+
 	mu    sync.Mutex // guards what follows
 	inbox map[inKey]*part
 	holds map[inKey]struct{}

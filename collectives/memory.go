@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/vec"
 )
 
 // Word is a 64-bit word that processes share; *atomic.Uint64 is one.
@@ -35,7 +36,8 @@ type Memory interface {
 	Word64(b []byte, off int) Word
 	Word32(b []byte, off int) Word32
 
-	// Copy copies a contribution into or out of a slot. dst and src have the same length. (A reduction reads slots itself.)
+	// Copy copies a contribution into or out of a slot. dst and src have the same length. (Reductions, and large
+	// copies, do without it: stores.go.)
 	Copy(dst, src []byte)
 
 	// Wait sleeps until somebody wakes w, unless w says something else than is; for at most d. It may return at any time.
@@ -56,7 +58,7 @@ type machine struct{}
 
 func (machine) Word64(b []byte, off int) Word   { return host.Word64(b, off) }
 func (machine) Word32(b []byte, off int) Word32 { return host.Word32(b, off) }
-func (machine) Copy(dst, src []byte)            { copy(dst, src) }
+func (machine) Copy(dst, src []byte)            { vec.Copy(dst, src) }
 func (machine) Wait(w Word32, is uint32, d time.Duration) {
 	_, _ = host.FutexWait(w.(*atomic.Uint32), is, d)
 }

@@ -114,11 +114,7 @@ func (c *Comm) fillChunk(o *Op, s *slotMem, k int) {
 		o.in.read(dst[:n/2], at)
 		faultpoint.Hit(faultpoint.PublishMid)
 	}
-	if o.in.many == nil { // the common case, without a detour
-		c.mem.Copy(dst[:n], o.in.one[at:at+n])
-	} else {
-		c.give(dst[:n], &o.in, at)
-	}
+	c.give(dst[:n], &o.in, at)
 }
 
 // readBefore is how far all must be before chunk k takes the place of an earlier one.

@@ -378,6 +378,10 @@ func (c *Comm) round(o *Op, k int) error {
 		}
 		b, at := c.chunk(o, r, k)
 		at = min(at, want)
+		if r == c.cfg.Rank {
+			c.keep(&o.out, to+at, &o.in, at, min(len(b), want-at))
+			continue
+		}
 		c.take(&o.out, to+at, b[:min(len(b), want-at)])
 	}
 	return nil

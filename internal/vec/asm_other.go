@@ -11,3 +11,5 @@ func reduceAsm(dtype.DType, dtype.ReduceOp, *byte, *[8]*byte, int, int, int) {}
 func widenAsm(dtype.DType, *byte, *[8]*byte, int)                            {}
 func narrowAsm(dtype.DType, *byte, *[8]*byte, int, int)                      {}
 func scaleAsm(dtype.DType, *byte, *byte, int, float64)                       {}
+
+func streamLines(d, s *byte, n int) {}

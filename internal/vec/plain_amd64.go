@@ -73,3 +73,9 @@ func maxF32(d *byte, s *[8]*byte, k int, n int)
 //
 //go:noescape
 func minF32(d *byte, s *[8]*byte, k int, n int)
+
+// streamLines is d[i] = s[i], written past the caches, and seen by other cores before any later store.
+// n is a multiple of 128 and not 0, d is aligned to 64 bytes, and they do not overlap.
+//
+//go:noescape
+func streamLines(d *byte, s *byte, n int)

@@ -2,6 +2,8 @@
 
 //go:build !noasm
 
+#include "textflag.h"
+
 // func sumF32(d *byte, s *[8]*byte, k int, n int, by float32)
 // Requires: AVX, AVX2
 TEXT ·sumF32(SB), $0-36
@@ -2033,5 +2035,29 @@ from8_test:
 	MOVQ    DX, R12
 	VMOVDQU Y0, (CX)(R12*1)
 	VMOVDQU Y1, 32(CX)(R12*1)
+	VZEROUPPER
+	RET
+
+// func streamLines(d *byte, s *byte, n int)
+// Requires: AVX, MMX+
+TEXT ·streamLines(SB), NOSPLIT, $0-24
+	MOVQ d+0(FP), AX
+	MOVQ s+8(FP), CX
+	MOVQ n+16(FP), DX
+	XORQ BX, BX
+
+next:
+	VMOVDQU  (CX)(BX*1), Y0
+	VMOVDQU  32(CX)(BX*1), Y1
+	VMOVDQU  64(CX)(BX*1), Y2
+	VMOVDQU  96(CX)(BX*1), Y3
+	VMOVNTDQ Y0, (AX)(BX*1)
+	VMOVNTDQ Y1, 32(AX)(BX*1)
+	VMOVNTDQ Y2, 64(AX)(BX*1)
+	VMOVNTDQ Y3, 96(AX)(BX*1)
+	ADDQ     $0x00000080, BX
+	CMPQ     BX, DX
+	JL       next
+	SFENCE
 	VZEROUPPER
 	RET

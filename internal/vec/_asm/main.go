@@ -26,6 +26,9 @@ func main() {
 	for _, k := range groups[*group] {
 		k.write()
 	}
+	if *group == "plain" {
+		streamLines()
+	}
 	Generate()
 }
 

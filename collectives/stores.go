@@ -1,0 +1,78 @@
+package collectives
+
+import "github.com/serry-project/serry/internal/vec"
+
+// stores chooses how slots are filled. Readers that share our last-level cache find the bytes there. From the cache of others
+// each line has to be fetched back before it is written again, and stores that go past the caches are faster. Which it is changes
+// as threads move, and a virtual machine does not tell: so now and then a copy is made the other way, and compared with the one
+// before it. Nobody else needs to know.
+type stores struct {
+	lean  int     // 0 to 2*sure-1; from sure on they go past the caches
+	left  int     // copies until the next trial
+	usual float64 // nanoseconds a byte of the copy before a trial
+}
+
+const (
+	trialEvery  = 64  // copies; eight times as often while the trials disagree
+	sure        = 2   // trials in a row that change the choice
+	streamGain  = 1.4 // what streaming has to win here, as it costs the readers
+	leastStream = 16 << 10
+	// leastFar is the size of a result from which it is written past the caches: its beginning would have left them at its end.
+	leastFar = 8 << 20
+)
+
+// next says how to make a copy, and whether took wants its time.
+func (s *stores) next() (stream, timed bool) {
+	if s.left == 0 {
+		if s.left = trialEvery; s.lean != 0 && s.lean != 2*sure-1 {
+			s.left /= 8
+		}
+	}
+	s.left--
+	return (s.lean >= sure) != (s.left == 0), s.left <= 1
+}
+
+func (s *stores) took(nsPerByte float64) {
+	if s.left != 0 {
+		s.usual = nsPerByte
+		return
+	}
+	cached, streamed := s.usual, nsPerByte
+	if s.lean >= sure {
+		cached, streamed = streamed, cached
+	}
+	if cached > streamGain*streamed {
+		s.lean = min(s.lean+1, 2*sure-1)
+	} else {
+		s.lean = max(s.lean-1, 0)
+	}
+}
+
+// put copies into a slot.
+func (c *Comm) put(dst, src []byte) {
+	if len(dst) < leastStream {
+		c.mem.Copy(dst, src)
+		return
+	}
+	move := vec.Copy
+	stream, timed := c.stores.next()
+	if stream {
+		move = vec.Stream
+	}
+	if !timed {
+		move(dst, src)
+		return
+	}
+	begin := c.mem.Now()
+	move(dst, src)
+	c.stores.took(float64(c.mem.Now()-begin) / float64(len(dst)))
+}
+
+// deliver copies into a buffer of the caller's.
+func (c *Comm) deliver(b *buffer, dst, src []byte) {
+	if b.far {
+		vec.Stream(dst, src)
+	} else {
+		c.mem.Copy(dst, src)
+	}
+}

@@ -1,0 +1,19 @@
+package vec
+
+import "unsafe"
+
+// Stream is Copy with stores that go past the caches, where the machine has such: for bytes that no core of this cache reads
+// soon. dst and src do not overlap.
+func Stream(dst, src []byte) {
+	if useAsm && len(dst) == len(src) && len(dst) >= 256 {
+		at := int(-uintptr(unsafe.Pointer(&dst[0])) & 63)
+		copy(dst[:at], src)
+		for len(dst)-at >= 128 {
+			n := min(len(dst)-at, copyPiece) &^ 127
+			streamLines(&dst[at], &src[at], n)
+			at += n
+		}
+		dst, src = dst[at:], src[at:]
+	}
+	Copy(dst, src)
+}
