@@ -17,6 +17,7 @@ import (
 //
 //	0          done: this rank has returned from every operation up to this sequence
 //	8          near: the last version, if this rank shares memory with all its members, else 0
+//	16         core: sequence<<16 | core+1, where this rank last began to yield; a hint
 //	128        completing: it may be about to return from operations up to this sequence
 //	256        slots, depth x lanes of them
 //
@@ -63,7 +64,7 @@ func reopen(w Word) {
 // area is one rank's memory for one group, its own or a peer's.
 type area struct {
 	done, completing Word
-	near             Word
+	near, core       Word
 	slots            []slotMem // index (seq % depth) * lanes + lane
 	shown            shown     // of our own
 }
@@ -118,7 +119,7 @@ func (s Shape) areaBytes() int {
 
 // view makes an area of the bytes at off, which have been checked to be in bounds.
 func (s Shape) view(m Memory, arena []byte, off int) *area {
-	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), near: m.Word64(arena, off+8)}
+	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), near: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
 	for i := range s.Depth * s.Lanes {
 		b := off + areaHeader + i*s.slotStride()
 		d := b + s.dataOffset()

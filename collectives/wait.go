@@ -1,6 +1,7 @@
 package collectives
 
 import (
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/internal/slots"
@@ -94,6 +95,22 @@ func (c *Comm) Member(rank int) (m Member, ok bool) {
 		return p.Member, true
 	}
 	return m, false
+}
+
+// Cores shows the members of this host on which core this rank waits in operation seq. It appends, in rank order, that one (at
+// index mine) and those of the others that have waited lately.
+func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
+	c.own.core.Store(seq<<16 | uint64(uint16(core+1)))
+	for _, p := range c.cur.Load().locals {
+		if a := p.area.Load(); a != nil {
+			if w := a.core.Load(); uint16(w) != 0 && w>>16+2 >= seq {
+				if cores = append(cores, int(uint16(w))-1); p.Rank < c.cfg.Rank {
+					mine++
+				}
+			}
+		}
+	}
+	return slices.Insert(cores, mine, core), mine
 }
 
 // Who sleeps says so, looks once more, and sleeps unless the generation has changed meanwhile. Who has changed what others wait

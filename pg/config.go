@@ -98,6 +98,7 @@ type Config struct {
 	Witness string
 
 	Links      string // "auto": shared memory on the same host, else TCP; "tcp": TCP only
+	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill
 	ArenaBytes int64  // shared memory of this process for slots, and as much again for World.Alloc (default 64 MiB)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
 	Via        string // "host:port" of the rendezvous

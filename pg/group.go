@@ -117,6 +117,8 @@ type Group struct {
 	ctxDone <-chan struct{} // of the context whose end wakes who sleeps here
 	ctxStop func() bool
 
+	spreading spreading
+
 	issued  atomic.Uint64
 	waiting struct{ seq, epoch atomic.Uint64 } // what the driver waits for: a waitfor.Half; 0: nothing
 	aborted atomic.Pointer[GroupFailed]        // by Abort here, agreed or not
@@ -443,7 +445,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if n == brief {
 			g.trackIssue(w)
 		}
-		if g.w.canSpin.Load() && n < spinSteps {
+		if g.w.canSpin() && n < spinSteps {
 			g.w.ground.Spin()
 			continue
 		}
@@ -454,6 +456,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 				first = now
 			}
 			g.waitsFor(w, first)
+			g.spread(g.seq, now)
 			if err := ctx.Err(); err != nil {
 				g.waitsNot()
 				return true, err

@@ -41,8 +41,9 @@ type World struct {
 	agent    *agent.Agent
 	arena    *collectives.Arena
 	words    []byte
-	canSpin  atomic.Bool // the ranks of this host fit on its cores
-	vote     agent.Vote  // nil: the world has no witness
+	locals   atomic.Int32 // ranks of this host
+	cores    atomic.Int32 // that they may use
+	vote     agent.Vote   // nil: the world has no witness
 	log      *slog.Logger
 	joined   Joined
 	identity identity
@@ -277,8 +278,12 @@ func (w *World) learn(v *fault.View) {
 			}
 		}
 	}
-	w.canSpin.Store(local <= w.ground.Cores())
+	w.locals.Store(int32(local))
+	w.cores.Store(int32(w.ground.Cores()))
 }
+
+// canSpin says that the ranks of this host fit on its cores.
+func (w *World) canSpin() bool { return w.locals.Load() <= w.cores.Load() }
 
 // host is the World as the agent sees it; its methods run on the loop thread.
 type worldHost struct{ *World }

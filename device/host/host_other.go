@@ -149,3 +149,12 @@ func StartTime(int) (uint64, error) { return 0, ErrUnsupported }
 
 // Cores is the number of cores that this process may use at once.
 func Cores() int { return runtime.NumCPU() }
+
+// Core is not known here.
+func Core() int { return -1 }
+
+// Runnable is not known here.
+func Runnable() int { return 0 }
+
+// Avoid does nothing here.
+func Avoid(cores []int) bool { return false }

@@ -1,0 +1,64 @@
+//go:build linux
+
+package host
+
+import (
+	"bytes"
+	"runtime"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// Core is the one that the calling thread runs on, or -1.
+func Core() int {
+	var core uint32
+	if _, _, e := unix.RawSyscall(unix.SYS_GETCPU, uintptr(unsafe.Pointer(&core)), 0, 0); e != 0 {
+		return -1
+	}
+	return int(core)
+}
+
+var loadavg = []byte("/proc/loadavg\x00")
+
+// Runnable is how many threads of the machine want a core at this moment; 0 if
+// that is not told. It allocates nothing.
+func Runnable() (n int) {
+	fd, _, e := unix.RawSyscall(unix.SYS_OPENAT, 0, uintptr(unsafe.Pointer(&loadavg[0])), unix.O_RDONLY|unix.O_CLOEXEC)
+	if e != 0 {
+		return 0
+	}
+	var text [128]byte // "0.20 0.18 0.12 1/80 11206"
+	_, _, _ = unix.RawSyscall(unix.SYS_READ, fd, uintptr(unsafe.Pointer(&text[0])), uintptr(len(text)))
+	_, _, _ = unix.RawSyscall(unix.SYS_CLOSE, fd, 0, 0)
+	end := max(bytes.IndexByte(text[:], '/'), 0)
+	for _, c := range text[bytes.LastIndexByte(text[:end], ' ')+1 : end] {
+		n = 10*n + int(c-'0')
+	}
+	return n
+}
+
+// Avoid moves the calling thread to a core that is none of these, and says
+// whether it may use such a one. Afterwards it may run wherever it might before.
+func Avoid(cores []int) bool {
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	var before, all, now unix.CPUSet
+	if unix.SchedGetaffinity(0, &before) != nil {
+		return false
+	}
+	others := before
+	for _, c := range cores {
+		others.Clear(c)
+	}
+	if others.Count() == 0 || unix.SchedSetaffinity(0, &others) != nil {
+		return false
+	}
+	// The kernel remembers a mask that was asked for: who had none goes on
+	// following its cpuset, also where that grows.
+	all.Fill()
+	if unix.SchedSetaffinity(0, &all) != nil || unix.SchedGetaffinity(0, &now) != nil || now != before {
+		_ = unix.SchedSetaffinity(0, &before)
+	}
+	return true
+}

@@ -1,0 +1,65 @@
+package pg
+
+import (
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+)
+
+// Ranks that wake each other are often put on one core while another has nothing to do. There they yield to each other, never
+// sleep, and so stay for milliseconds, at a fraction of their speed. So who yields shows its core, and moves on if the ranks before
+// it fill that one already. It is bound to nothing, and stays where it is if other work wants the cores too.
+
+// spreading is the driver's own.
+type spreading struct {
+	cores, full []int         // scratch
+	next, pause time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
+}
+
+const (
+	leastSpreadPause = 100 * time.Microsecond
+	mostSpreadPause  = time.Second
+)
+
+// spread is called by who begins to yield in operation seq.
+func (g *Group) spread(seq uint64, now time.Duration) {
+	s, cores, ranks := &g.spreading, int(g.w.cores.Load()), int(g.w.locals.Load())
+	if g.w.cfg.NoSpread || cores < 2 || ranks < 2 {
+		return
+	}
+	var mine int
+	s.cores, mine = g.comm.Cores(s.cores[:0], host.Core(), seq)
+	if s.full = crowded(s.full[:0], s.cores, mine, (ranks+cores-1)/cores); len(s.full) == 0 {
+		s.pause /= 2
+		return
+	}
+	if now < s.next {
+		return
+	}
+	s.pause = min(max(2*s.pause, leastSpreadPause), mostSpreadPause)
+	s.next = now + s.pause
+	if n := host.Runnable(); n > 0 && n <= max(ranks, cores) && host.Avoid(s.full) {
+		s.cores, _ = g.comm.Cores(s.cores[:0], host.Core(), seq)
+	}
+}
+
+// crowded appends the cores that have their share of ranks, if that of the rank at index mine has it of those before it alone.
+func crowded(full, cores []int, mine, share int) []int {
+	on := func(cores []int, core int) (n int) {
+		for _, c := range cores {
+			if c == core {
+				n++
+			}
+		}
+		return n
+	}
+	if on(cores[:mine], cores[mine]) < share {
+		return full
+	}
+	for i, c := range cores {
+		if on(cores[:i+1], c) == share {
+			full = append(full, c)
+		}
+	}
+	return full
+}
