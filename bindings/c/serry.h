@@ -141,7 +141,7 @@ typedef struct serry_call {
   uint8_t flags;             /* 0 */
   int32_t root;              /* rank of the group: the root, or the peer of send and recv */
   uint32_t tag;              /* send, recv */
-  const serry_buffer *in;    /* [in_count], borrowed until the operation has ended */
+  const serry_buffer *in;    /* [in_count]; the array is borrowed for the call, what it names until the operation has ended */
   const serry_buffer *out;   /* [out_count], likewise */
   uint32_t in_count, out_count;
   /* Bytes of each rank's part, [size of the group], in rank order; NULL: equal parts.
@@ -266,12 +266,15 @@ SERRY_API int serry_boundary(serry_group world,
                              int64_t timeout, uint64_t *count, uint32_t *joined, serry_error *error);
 
 /* serry_admit is a boundary for who wants certain ranks back. Newcomers enter only if there is one for each of these ranks that has
- * no member. On return ranks are those of them that have a member now; if some have none, also those that wait. Who calls it again
- * and has done nothing else meanwhile is at the same place still, so it may be called in a loop. */
+ * no member. On return ranks are those of them that had a member when this Boundary ended (one may have died since); if some had
+ * none, also those that wait. Who calls it again and has done nothing else meanwhile is at the same place still, so it may be
+ * called in a loop. */
 SERRY_API int serry_admit(serry_group world, uint64_t ranks[SERRY_MAX_RANKS / 64], int64_t timeout, serry_error *error);
 
 /* serry_leave takes this process out of the world in order: what it issued completes, the others get what they need of it.
- * After it, and after serry_close, the handles of the world and of its groups are over. */
+ * After it, and after serry_close, the handles of the world and of its groups are over. After SERRY_ERR_TIMEOUT or
+ * SERRY_ERR_INTERRUPTED they are not: the process is a member still, or it is leaving, and its operations give SERRY_ERR_CLOSED.
+ * Call serry_leave again, or serry_close. */
 SERRY_API int serry_leave(serry_group world, int64_t timeout, serry_error *error);
 
 /* ---- groups ---- */

@@ -28,7 +28,7 @@ class World {
   World(serry_group group, const serry_joined& joined)
       : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), ranks(about(group).ranks) {}
   ~World(); // without a word to the others, if nobody has left it
-  void leave(int64_t timeout); // throws what goes wrong; then this process is a member still
+  void leave(int64_t timeout); // throws what goes wrong; then this process is a member still, or is leaving: call it again
   void abort(serry_group g, const std::string& why);
   void tidy(); // gives the memory of aborted groups back
   // part ends a subgroup in order. It waits at most so long for the others, and not at all while they are late with another one.
@@ -129,7 +129,7 @@ class Backend final : public c10d::Backend {
   void shutdown() override;
   c10d::ErrorType getError() override;
 
-  // Memory that is all there already, in huge pages where there are some: no operation waits for a page of it.
+  // The memory is serry_alloc's, which a forked child does not have.
   at::Tensor allocateTensor(long elements, at::TensorOptions options) override;
   bool supportsTensorAlloc(c10::DeviceIndex device) override { return device < 0; } // the CPU has no number
 
