@@ -5,6 +5,8 @@
 
 #include "work.hpp"
 
+#include <array>
+
 namespace serry {
 
 class Parting : public std::enable_shared_from_this<Parting> {
@@ -25,14 +27,16 @@ class Parting : public std::enable_shared_from_this<Parting> {
  private:
   // A Word is what one rank has to say.
   struct Word {
-    explicit Word(std::shared_ptr<Parting> of) : of(std::move(of)) {}
+    Word(std::shared_ptr<Parting> of, int rank) : of(std::move(of)), rank(rank) {}
     static void came(void* arg) noexcept {
       const std::unique_ptr<Word> w(static_cast<Word*>(arg));
       const int code = lib.wait(w->work, Look, nullptr, nullptr);
       lib.work_free(w->work);
+      if (code == SERRY_OK) w->of->through_[w->rank] = true;
       w->of->heard(code);
     }
     const std::shared_ptr<Parting> of;
+    const int rank;
     serry_work work = 0;
     char byte = 0;
   };
@@ -45,17 +49,28 @@ class Parting : public std::enable_shared_from_this<Parting> {
     return lib.start(group, &c.ready(), work, nullptr);
   }
 
+  // look gives no ranks once the world is over.
+  serry_info look() const {
+    auto now = SERRY_INIT(serry_info);
+    lib.group_info(group_, &now, nullptr);
+    return now;
+  }
+
+  // say tells all that are active, and listens for those that it has not heard. A word too many does no harm.
   void say() {
     static char bye = 1;
     lib.resume(group_, nullptr, nullptr); // from a loss that nobody was told of: until then no message goes
-    auto now = SERRY_INIT(serry_info);
-    lib.group_info(group_, &now, nullptr);
-    raises_ = now.mode == SERRY_RAISE;
+    const auto now = look();
+    raises_ = now.mode == SERRY_RAISE, epoch_ = now.epoch;
     for (int r = 0; r < now.ranks; r++) {
-      if (r == now.rank || !(now.active[r / 64] >> r % 64 & 1)) continue;
+      if (r == now.rank || !(now.active[r / 64] >> r % 64 & 1)) {
+        through_[r] = false; // a replacement speaks for itself
+        continue;
+      }
       serry_work said = 0;
       if (start(group_, SERRY_OP_SEND, r, &bye, &said) == SERRY_OK) lib.work_free(said);
-      auto w = std::make_unique<Word>(shared_from_this());
+      if (through_[r]) continue;
+      auto w = std::make_unique<Word>(shared_from_this(), r);
       if (start(group_, SERRY_OP_RECV, r, &w->byte, &w->work) != SERRY_OK) continue;
       ++awaited_;
       if (lib.on_done(w->work, &Word::came, w.get(), nullptr) == SERRY_OK) w.release();
@@ -67,7 +82,8 @@ class Parting : public std::enable_shared_from_this<Parting> {
   void heard(int code) {
     if (code == SERRY_ERR_RANK_LOST && raises_) lost_ = true;
     if (--awaited_ > 0) return;
-    if (lost_.exchange(false)) { // in that mode the words of the living go with a death
+    // In that mode the words of the living go with a death. In any, who has come in since has neither heard nor spoken.
+    if (lost_.exchange(false) || look().epoch != epoch_) {
       awaited_ = 1;
       return say();
     }
@@ -82,6 +98,8 @@ class Parting : public std::enable_shared_from_this<Parting> {
   std::condition_variable changed_;
   std::atomic<int> awaited_ = 1; // words, and the end of say
   std::atomic<bool> raises_ = false, lost_ = false;
+  std::atomic<uint64_t> epoch_ = 0; // in which it was said last
+  std::array<std::atomic<bool>, SERRY_MAX_RANKS> through_{}; // whose word has come
   bool over_ = false;
 };
 
