@@ -26,7 +26,8 @@ class Parting;
 class World {
  public:
   World(serry_group group, const serry_joined& joined)
-      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), ranks(about(group).ranks) {}
+      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), ranks(about(group).ranks),
+        entry(replacement ? boundary : 0) {}
   ~World(); // without a word to the others, if nobody has left it
   void leave(int64_t timeout); // throws what goes wrong; then this process is a member still, or is leaving: call it again
   void abort(serry_group g, const std::string& why);
@@ -43,6 +44,7 @@ class World {
   const bool replacement; // it came into a running world,
   const uint64_t boundary; // at this Boundary
   std::atomic<int> ranks;  // active or not
+  std::atomic<uint64_t> entry; // the last Boundary at which somebody came in
 
  private:
   std::atomic<bool> over_ = false;
@@ -110,7 +112,7 @@ class Backend final : public c10d::Backend {
   WorkPtr endCoalescing() override;
 
   void setSequenceNumberForGroup() override {} // it begins with 0 everywhere
-  uint64_t getSequenceNumberForGroup() override { return issued_; }
+  uint64_t getSequenceNumberForGroup() override { return recount(), issued_; }
 
   c10::intrusive_ptr<c10d::Backend> split(const StorePtr& store, const std::vector<int>& ranks,
                                           const c10::intrusive_ptr<Options>& o) override;
@@ -142,6 +144,7 @@ class Backend final : public c10d::Backend {
  private:
   std::string here(const char* what) const; // "serry: all_reduce on rank 1 of 3: "
   serry_group release(); // the handle, which nobody else gets any more; 0 if somebody has it
+  void recount();
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
   WorkPtr sparse(at::Tensor& t, const c10d::AllreduceOptions& o);
 
@@ -154,6 +157,7 @@ class Backend final : public c10d::Backend {
   std::atomic<int64_t> timeout_ = 0; // nanoseconds, if it was changed since
   const std::atomic<int> founders_;
   Size ranks_;
+  std::atomic<uint64_t> since_ = 0; // the entry from which the next two count
   std::atomic<uint64_t> issued_ = 0;
   std::atomic<uint32_t> monitored_ = 0;
   bool together_ = false; // between startCoalescing and endCoalescing

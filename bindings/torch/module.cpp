@@ -87,17 +87,19 @@ py::object boundary(Backend& b, const py::object& attach, Milliseconds timeout) 
   may_wait();
   const auto world = b.world();
   const auto group = world->group;
+  uint64_t count = 0;
   uint32_t joined = 0;
   int code;
   auto e = SERRY_INIT(serry_error);
   {
     const py::gil_scoped_release free;
     const auto limit = timeout.count() > 0 ? nanoseconds(timeout) : about(group).timeout;
-    code = lib.boundary(group, attach.is_none() ? nullptr : +call, &ask, limit, nullptr, &joined, &e);
+    code = lib.boundary(group, attach.is_none() ? nullptr : +call, &ask, limit, &count, &joined, &e);
   }
   if (ask.failed) std::rethrow_exception(ask.failed);
   check(code, e);
   if (!joined) return py::int_(0);
+  world->entry = count;
   world->grown();
   return mask(about(group).joined);
 }
@@ -227,6 +229,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
 #endif
       .def("group", &Backend::group, NoGil())
       .def("info", info)
+      .def("get_error", &Backend::getError) // torch shows it to Python for NCCL alone
       .def("boundary", boundary)
       .def("admit", admit, py::arg("ranks"), py::arg("timeout") = Milliseconds(0))
       .def("leave", [](Backend& b, Milliseconds t) { b.world()->leave(nanoseconds(t)); }, NoGil())

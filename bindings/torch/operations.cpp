@@ -49,12 +49,18 @@ std::string shape(const at::Tensor& t) { return c10::str(t.scalar_type(), " ", t
 
 #define SERRY_EXPECT(condition, ...) TORCH_CHECK(condition, here(__func__), __VA_ARGS__)
 
+// A newcomer cannot know how far the others have counted, so all begin anew where it enters.
+void Backend::recount() {
+  const uint64_t entry = world_ ? world_->entry.load() : 0;
+  if (since_ != entry) since_ = entry, issued_ = 0, monitored_ = 0;
+}
+
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   const auto group = handle();
   may_wait();
   const auto [type, title] = name(c.call);
   c.call.timeout = timeout.count() > 0 ? nanoseconds(timeout) : timeout_.load(std::memory_order_relaxed);
-  if (c.call.op < SERRY_OP_SEND) ++issued_;
+  if (c.call.op < SERRY_OP_SEND) recount(), ++issued_;
   serry_error e; // filled by the library if there is something to say
   e.size = sizeof e;
   const Profiled profiled(title, [&] { return c.inputs(); });
@@ -388,7 +394,10 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   for (int r = 0; r < now.ranks; r++)
     if (now.active[r / 64] >> r % 64 & 1) active.push_back(r);
   const int first = active.front();
-  const auto tag = 0x80000000u | monitored_++; // no user's; who comes late finds the verdict of its own barrier
+  recount();
+  // No user's tag, nor Parting's. Who comes late finds the verdict of its own barrier. Each entry begins far from the others, where
+  // failed barriers may have left words.
+  const auto tag = 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + monitored_++) % 0x7fffffffu);
   const auto exchange = [&](serry_op op, int peer, serry_buffer b, Clock::duration patience) {
     Call c(op);
     c.call.dtype = SERRY_U8, c.call.root = peer, c.call.tag = tag;

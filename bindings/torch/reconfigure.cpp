@@ -43,6 +43,7 @@ WorkPtr Backend::reconfigure(const c10d::ReconfigureOptions& o) {
   const auto before = std::exchange(world_, next->world_);
   const bool had = release() != 0;
   rank_ = next->rank_, size_ = next->size_, ranks_ = next->ranks_;
+  since_ = 0, issued_ = 0, monitored_ = 0; // its members have counted in different worlds
   group_ = next->group_.exchange(0);
   if (timeout_ == 0) timeout_ = nanoseconds(settings_.timeout); // that of the new world is how long it was waited for
   if (had && --before->groups == 0) before->end(nanoseconds(std::chrono::seconds(2)));

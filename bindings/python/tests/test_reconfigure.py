@@ -16,6 +16,9 @@ def choose(uuid, handles):
     dist._reconfigure(uuid, handles, timeout=timedelta(seconds=30)).wait()
     t = torch.tensor([2 ** int(os.environ["RANK"])])
     dist.all_reduce(t)
+    for _ in range(1 + uuid % 2):  # the halves count differently
+        dist.group.WORLD.monitored_barrier(timedelta(seconds=20))
+    dist.barrier()
     return dist.get_rank(), dist.get_world_size(), t.item()
 
 
