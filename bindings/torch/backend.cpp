@@ -228,10 +228,12 @@ void Backend::shutdown() {
 }
 
 at::Tensor Backend::allocateTensor(long elements, at::TensorOptions options) {
-  TORCH_CHECK(elements >= 0 && options.device().is_cpu(), here(__func__), "it gives host memory only");
+  TORCH_CHECK(options.device().is_cpu(), here(__func__), "it gives host memory only");
+  size_t bytes = 0;
+  TORCH_CHECK(!__builtin_mul_overflow(elements, options.dtype().itemsize(), &bytes), here(__func__), "no tensor has ", elements, " elements");
   void* memory = nullptr;
   auto e = SERRY_INIT(serry_error);
-  check(lib.alloc(world()->group, elements * options.dtype().itemsize(), &memory, &e), e);
+  check(lib.alloc(world()->group, bytes, &memory, &e), e);
   return at::from_blob(memory, {elements}, lib.free, options);
 }
 

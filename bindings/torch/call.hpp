@@ -9,6 +9,7 @@
 #include <ATen/ATen.h>
 #include <ATen/MemoryOverlap.h>
 #include <c10/core/Event.h>
+#include <c10/core/InferenceMode.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/SmallVector.h>
@@ -30,7 +31,11 @@ struct Copy {
 inline void bring(c10::ArrayRef<Copy> copies, const std::optional<c10::Stream>& stream) {
   const at::NoGradGuard plain; // the memory changes as it would have without a copy
   const c10::OptionalStreamGuard guard(stream);
-  for (const auto& c : copies) c.to.copy_(c.host, /*non_blocking=*/true);
+  for (const auto& c : copies) {
+    std::optional<c10::InferenceMode> mode; // this thread need not be in the one in which the operation was issued
+    if (c.to.is_inference()) mode.emplace();
+    c.to.copy_(c.host, /*non_blocking=*/true);
+  }
 }
 
 inline serry_dtype element(at::ScalarType t) {
