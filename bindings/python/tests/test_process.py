@@ -193,6 +193,24 @@ def test_faulthandler_and_py_spy(tmp_path):
         r.results()
 
 
+@pytest.mark.skipif(not shutil.which("gdb"), reason="there is no gdb")
+def test_gdb(tmp_path):
+    """It finds our library in the stack of a process that waits in an operation, which goes on afterwards."""
+    with ranks.Ranks(waits, 2, str(tmp_path)) as r:
+        def seen():
+            command = ["gdb", "-nx", "-batch", "-iex", "set auto-solib-add off", "-p", str(r.processes[0].pid)]  # torch's symbols take long
+            gdb = subprocess.run([*command, "-ex", r"sharedlibrary libserry\|libc\.so", "-ex", "bt"], capture_output=True, text=True, timeout=60)
+            if "ptrace: Operation not permitted" in gdb.stderr:
+                pytest.skip("gdb may not attach here")
+            print(gdb.stdout, gdb.stderr)
+            return any(line.startswith("#") and "libserry" in line for line in gdb.stdout.splitlines())
+
+        r.until((tmp_path / "waits").exists)
+        r.until(seen)
+        (tmp_path / "seen").touch()
+        r.results()
+
+
 def crashes(rank, when):
     dist.barrier()
     if rank == 0:

@@ -81,6 +81,8 @@ def create(about: Any, options: Any = None) -> Any:
     else:
         s.mode = native.Mode.CONTINUE if options.on_failure == "continue" else native.Mode.RAISE
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say
+            if options.capacity or shown is not None:
+                raise ValueError("serry.Options: capacity and active_ranks do not go with enable_reconfigure: each reconfigure chooses the ranks anew")
             return native.Backend.apart(about.store, about.group_rank, about.group_size, s)
         s.capacity, s.rejoin = options.capacity, _rejoins(options)
         key, count = _world(about.store, about.group_id, s.rejoin)
