@@ -89,6 +89,7 @@ func TestRanks(t *testing.T) {
 		"forks":       {2, []int{0}},
 		"signals":     {1, nil},
 		"bugs":        {3, nil},
+		"memory":      {3, nil},
 		"floats":      {2, nil},
 	} {
 		t.Run(name, func(t *testing.T) { well(t, run(t, c.ranks, nil, bin, name), c.killed...) })

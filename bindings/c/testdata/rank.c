@@ -388,12 +388,35 @@ static void floats(void) {
 #endif
 }
 
+/* What serry_alloc gives is aligned and zero, also where it was used before; it is reduced as any other, and outlives the world. */
+static void memory(void) {
+  enum { count = 1000003 };
+  serry_group world = join();
+  const int rank = about(world).rank;
+  for (int last = 0; last < 2; last++) {
+    serry_buffer all = {NULL, count * sizeof(float)};
+    OK(serry_alloc(world, all.bytes, &all.data, &error));
+    float *x = all.data;
+    EXPECT(x && (uintptr_t)x % 128 == 0);
+    for (int i = 0; i < count; i++) {
+      EXPECT(x[i] == 0);
+      x[i] = (float)(i + rank);
+    }
+    const serry_call call = sum(&all);
+    OK(serry_run(world, &call, NULL, &error));
+    if (last) OK(serry_leave(world, 0, &error));
+    for (int i = 0; i < count; i++) EXPECT(x[i] == (float)(3 * i + 3));
+    serry_free(x);
+  }
+}
+
 int main(int argc, char **argv) {
   static const struct {
     const char *name;
     void (*run)(void);
   } all[] = {{"operations", operations}, {"works", works}, {"messages", messages}, {"environment", environment},
-             {"interrupted", interrupted}, {"leaves", leaves}, {"forks", forks}, {"signals", signals}, {"bugs", bugs}, {"loop", loop}, {"floats", floats}};
+             {"interrupted", interrupted}, {"leaves", leaves}, {"forks", forks}, {"signals", signals}, {"bugs", bugs}, {"loop", loop}, {"floats", floats},
+             {"memory", memory}};
   for (size_t i = 0; argc == 2 && i < sizeof all / sizeof *all; i++)
     if (strcmp(argv[1], all[i].name) == 0) return all[i].run(), 0;
   return fprintf(stderr, "usage: rank NAME\n"), 2;
