@@ -30,6 +30,8 @@ type boundaryHold struct {
 	held     uint64 // how often the machine has said so: each time it wants to hear anew that the caller stands
 	done     uint64 // newcomers have entered at this one
 	came     []int  // their slots
+	naming   int    // callers in Named: until they are done the process does not stand
+	stood    bool   // in this hold: until it is over newcomers may enter at any moment
 	ch       chan struct{}
 }
 
@@ -46,7 +48,7 @@ func (h *boundaryHold) set(f func()) {
 func (h *boundaryHold) wake() { h.set(func() {}) }
 
 func (h *boundaryHold) install(at uint64, came []int) {
-	h.set(func() { h.done, h.came, h.at = at, came, 0; h.on.Store(false) })
+	h.set(func() { h.done, h.came, h.at, h.stood = at, came, 0, false; h.on.Store(false) })
 }
 
 // entered is who came in at Boundary n.
@@ -75,11 +77,23 @@ func (h *boundaryHold) state(n uint64) (wait <-chan struct{}, stand uint64) {
 	if h.ch == nil {
 		h.ch = make(chan struct{})
 	}
-	if h.at != 0 && n >= h.at {
-		stand = h.held
+	if h.at != 0 && n >= h.at && h.naming == 0 {
+		stand, h.stood = h.held, true
 	}
 	return h.ch, stand
 }
+
+// keepOut lets no newcomer enter until letIn. It fails while one may be entering.
+func (h *boundaryHold) keepOut() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if !h.stood {
+		h.naming++
+	}
+	return !h.stood
+}
+
+func (h *boundaryHold) letIn() { h.set(func() { h.naming-- }) }
 
 // Entered implements agent.Host.
 func (h worldHost) Entered() uint64 { return h.entered.Load() }
@@ -90,7 +104,9 @@ func (h worldHost) Hold(count uint64, in fault.Set) {
 }
 
 // Release implements agent.Host.
-func (h worldHost) Release() { h.hold.set(func() { h.hold.at = 0; h.hold.on.Store(false) }) }
+func (h worldHost) Release() {
+	h.hold.set(func() { h.hold.at, h.hold.stood = 0, false; h.hold.on.Store(false) })
+}
 
 // Newcomers are the slots for which processes ask now. They get them at the next Boundary, when all members have come to it.
 func (w *World) Newcomers() (in Set) {

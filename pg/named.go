@@ -1,35 +1,26 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/wire"
-	"github.com/serry-project/serry/rendezvous"
 )
-
-// Agree stores a proposal under a key that has none yet, and returns the one that is there then: for all callers the same. It
-// is a compare-and-set in a store that the members share.
-type Agree func(ctx context.Context, key string, proposal []byte) (first []byte, err error)
-
-// AgreeIn is the Agree of a store.
-func AgreeIn(st rendezvous.Store) Agree {
-	return func(ctx context.Context, key string, proposal []byte) ([]byte, error) {
-		return st.CompareAndSet(ctx, key, nil, proposal)
-	}
-}
 
 // proposal is what the first member that makes a named group says of it, for all:
 //
 //	epoch (8), slot of who says it (2), options (optionsBytes), slots (2 each)
 //
-// The machine wants one epoch for a group on all members, and those who come later may have seen other views since.
+// The machine wants one epoch for a group on all members, and those who come later may have seen other views since. Which
+// one is the first: register.go.
 type proposal struct {
 	epoch uint64
 	by    int
@@ -41,9 +32,9 @@ type proposal struct {
 // arguments, no other rank does. It returns when all active ones have. Options and errors are those of Sub; *RankLost
 // (Raise): one of them was lost meanwhile, and no group was made.
 //
-// A replacement finds the group of its slot by the name, without agree. A name may come again after its group was closed on
-// all members: that is another group.
-func (w *World) Named(ctx context.Context, name string, slots []int, opts Options, agree Agree) (*Group, error) {
+// It needs no store, and no rank that is not a member. A replacement finds the group of its slot by the name. A name may come
+// again after its group was closed on all members: that is another group.
+func (w *World) Named(ctx context.Context, name string, slots []int, opts Options) (*Group, error) {
 	slots, opts, err := w.plan(slots, opts)
 	if err == nil && !slices.Contains(slots, w.slot) {
 		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: its members make it, and rank %d is none: %v", name, w.slot, slots)}
@@ -52,39 +43,45 @@ func (w *World) Named(ctx context.Context, name string, slots []int, opts Option
 		return nil, err
 	}
 	mine := proposal{by: w.slot, opts: opts, slots: slots}
-	for n := w.given(name, w.uses(name)); ; n++ {
-		b := birth{id: w.namedID(name, n), use: n + 1}
-		if g := w.group(b.id); g != nil {
-			if g.retired.Load() {
-				continue
-			}
-			w.used(name, n+1)
-			was := proposal{by: w.slot, opts: g.opts, slots: g.slots}
-			return g, was.differs(name, &mine)
-		}
-		if agree == nil {
-			return nil, &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: there is none yet, and its members need a way to agree on it", name)}
-		}
-		mine.epoch = w.Epoch()
-		raw, err := agree(ctx, fmt.Sprintf("group/%x/%s/%d", w.identity.world[:8], name, n), mine.encode())
-		if err != nil {
-			return nil, during(fmt.Sprintf("new group %q", name), err)
-		}
-		first, err := decodeProposal(raw)
-		if err != nil {
-			return nil, during(fmt.Sprintf("new group %q", name), err)
-		}
-		if w.joined.Replacement && first.epoch < w.joined.Epoch {
-			continue // it was closed before we came, or we had it
-		}
-		w.used(name, n+1)
-		b.epoch, b.since = first.epoch, first.epoch
-		if err := first.differs(name, &mine); err != nil {
-			w.forsake(b, first.slots, err)
-			return nil, err
-		}
-		return w.assemble(ctx, name, b, &mine)
+	if g := w.given(name); g != nil {
+		w.used(name, g.use)
+		was := proposal{by: w.slot, opts: g.opts, slots: g.slots}
+		return g, was.differs(name, &mine)
 	}
+	if err := w.keepOut(ctx, opts.Timeout); err != nil {
+		return nil, during(fmt.Sprintf("new group %q", name), err)
+	}
+	defer w.hold.letIn()
+	use := w.nextUse(name)
+	mine.epoch = w.Epoch()
+	first, err := w.walk(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
+	if err != nil {
+		return nil, during(fmt.Sprintf("new group %q", name), err)
+	}
+	w.used(name, use)
+	b := birth{id: w.namedID(name, use, first.slots), use: use, epoch: first.epoch, since: first.epoch}
+	if err := first.differs(name, &mine); err != nil {
+		w.forsake(b, first.slots, err)
+		return nil, err
+	}
+	return w.assemble(ctx, name, b, &mine)
+}
+
+// keepOut waits for the end of a growth for which this process has stood in a Boundary, and holds the next one up.
+func (w *World) keepOut(ctx context.Context, timeout time.Duration) error {
+	w.hold.standing.Add(1)
+	defer w.hold.standing.Add(-1)
+	for begin := w.ground.Now(); !w.hold.keepOut(); w.ground.Await(ctx, time.Millisecond, w.isOver) {
+		err := cmp.Or(w.overErr(), ctx.Err())
+		if err == nil && w.ground.Now()-begin > timeout {
+			err = context.DeadlineExceeded
+		}
+		if err != nil {
+			in := w.Newcomers()
+			return fmt.Errorf("waiting for ranks %v to enter at a Boundary: %w", in.Slots(), err)
+		}
+	}
+	return nil
 }
 
 // assemble makes the group and waits in it for the others, so that no member ever does anything in a group that another one has
@@ -117,9 +114,11 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 	in, out := make([]byte, 8), make([]byte, 8*len(p.slots))
 	binary.LittleEndian.PutUint64(in, w.tick(0))
 	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{8}, len(p.slots))}); err != nil {
-		_ = g.Close(ctx) // it is of no use to anybody, and the error says why
-		if errors.As(err, new(*RankLost)) {
-			return nil, err
+		if w.overErr() == nil { // else the others lose this rank, and keep the group
+			_ = g.Close(ctx) // it is of no use to anybody, and the error says why
+		}
+		if lost := (*RankLost)(nil); errors.As(err, &lost) {
+			return nil, w.explained(*lost)
 		}
 		return nil, during(what, err)
 	}
@@ -133,26 +132,44 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 	return g, nil
 }
 
-// uses is how many groups of a name were made here.
+// explained gives a loss the reason of the view that dropped the rank: a group that nobody had made by then is cut by a later one.
+func (w *World) explained(e RankLost) *RankLost {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, in := range w.past {
+		if in.View.Epoch <= e.Epoch && slices.ContainsFunc(in.Lost, func(m fault.Member) bool { return slices.Contains(e.Slots, m.Slot) }) {
+			e.Why = in.Why
+		}
+	}
+	return &e
+}
+
+// uses is the number of the last group of a name that was made or found here, 0: none.
 func (w *World) uses(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.names[name]
 }
 
-// given is the next use of a name, from n on, whose group this process has: those that a newcomer was given. There may have been
-// others, which were closed before it came. Without one it is n.
-func (w *World) given(name string, n uint64) uint64 {
-	var uses []uint64
+// firstUse is the number of a name's first group after the growth of an epoch: a newcomer cannot know how many there were before.
+func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
+
+// nextUse is the number of a name's next group, the same on all its members.
+func (w *World) nextUse(name string) uint64 {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return max(w.names[name]+1, firstUse(max(w.grown, w.joined.Epoch)))
+}
+
+// given is the oldest group of a name that this process was given as a newcomer and has not asked for yet, or nil.
+func (w *World) given(name string) *Group {
+	last := w.uses(name)
 	for _, g := range w.Groups() {
-		if g.use > n && g.id == w.namedID(name, g.use-1) {
-			uses = append(uses, g.use-1)
+		if g.use > last && g.id == w.namedID(name, g.use, g.slots) {
+			return g
 		}
 	}
-	if len(uses) == 0 {
-		return n
-	}
-	return slices.Min(uses)
+	return nil
 }
 
 func (w *World) used(name string, n uint64) {
@@ -164,12 +181,15 @@ func (w *World) used(name string, n uint64) {
 	w.names[name] = n
 }
 
-// namedID is that of the n-th group of a name.
-func (w *World) namedID(name string, n uint64) uint64 {
+// namedID is that of group number n of a name. Groups without a common member do not hear of each other: their slots keep them apart.
+func (w *World) namedID(name string, n uint64, slots []int) uint64 {
 	le := binary.LittleEndian
 	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.world[:])), le.Uint64(w.identity.world[8:]))
 	for _, c := range []byte(name) {
 		h = wire.Hash(h, uint64(c))
+	}
+	for _, s := range slots {
+		h = wire.Hash(h, 256+uint64(s)) // no byte of a name
 	}
 	h &^= 1 << 63
 	if h <= worldID {
@@ -206,7 +226,7 @@ func (p *proposal) encode() []byte {
 func decodeProposal(b []byte) (p proposal, err error) {
 	const head = 10 + optionsBytes
 	if len(b) < head || (len(b)-head)%2 != 0 {
-		return p, fmt.Errorf("what the store has of it (%d bytes) does not come from a member", len(b))
+		return p, fmt.Errorf("its answer (%d bytes) cannot be read", len(b))
 	}
 	le := binary.LittleEndian
 	p.epoch, p.by = le.Uint64(b), int(le.Uint16(b[8:]))

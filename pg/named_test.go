@@ -14,13 +14,6 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-func meeting(t testing.TB) Agree {
-	t.Helper()
-	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://named-%s-%d", t.Name(), time.Now().UnixNano()))
-	require.NoError(t, err)
-	return AgreeIn(st)
-}
-
 // TestNamed: members alone make groups, in both modes, one after the other and again under the same name; who is none does
 // something else meanwhile.
 func TestNamed(t *testing.T) {
@@ -28,7 +21,7 @@ func TestNamed(t *testing.T) {
 		for _, mode := range []Mode{Continue, Raise} {
 			t.Run(mode.String(), func(t *testing.T) {
 				ws := worlds(t, 4, cfg)
-				ctx, agree := within(t, 30*time.Second), meeting(t)
+				ctx := within(t, 30*time.Second)
 				o := Options{Mode: mode, SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 				for range 2 { // the second time under names that were closed
 					all(t, ws, func(w *World) error {
@@ -37,7 +30,7 @@ func TestNamed(t *testing.T) {
 							if !slices.Contains(slots, w.Rank()) {
 								continue
 							}
-							g, err := w.Named(ctx, fmt.Sprint("g", len(slots)), slots, o, agree)
+							g, err := w.Named(ctx, fmt.Sprint("g", len(slots)), slots, o)
 							if err != nil {
 								return err
 							}
@@ -70,14 +63,14 @@ func TestNamed(t *testing.T) {
 func TestNamedMismatch(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
-		ctx, agree := within(t, 30*time.Second), meeting(t)
+		ctx := within(t, 30*time.Second)
 		errs := onAll(ws, func(w *World) error {
 			o := Options{SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 			if w.Rank() == 1 {
 				time.Sleep(50 * time.Millisecond) // so that another one's proposal is the first
 				o.Depth = 2
 			}
-			_, err := w.Named(ctx, "g", []int{0, 1, 2}, o, agree)
+			_, err := w.Named(ctx, "g", []int{0, 1, 2}, o)
 			return err
 		})
 		require.ErrorIs(t, errs[1], ErrMismatch)
@@ -87,7 +80,7 @@ func TestNamedMismatch(t *testing.T) {
 		}
 		all(t, ws, func(w *World) error { _, err := w.Barrier(ctx); return err })
 		for _, slots := range [][]int{{0, 1}, {0, 2, 2}, {0, 2, 7}} {
-			_, err := ws[2].Named(ctx, "h", slots, Options{}, agree)
+			_, err := ws[2].Named(ctx, "h", slots, Options{})
 			require.Error(t, err, "%v", slots)
 		}
 	})
@@ -101,13 +94,13 @@ func TestNamedMeanwhile(t *testing.T) {
 			for _, dies := range []int{3, 4} { // no member, a member
 				t.Run(fmt.Sprint(mode, dies), func(t *testing.T) {
 					ws := worlds(t, 5, cfg)
-					ctx, agree := within(t, 30*time.Second), meeting(t)
+					ctx := within(t, 30*time.Second)
 					o := Options{Mode: mode, SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 					gs, errs := make([]*Group, 5), make([]error, 5)
 					var eg errgroup.Group
 					join := func(r int) {
 						eg.Go(func() error {
-							gs[r], errs[r] = ws[r].Named(ctx, "g", []int{0, 1, 2, 4}, o, agree)
+							gs[r], errs[r] = ws[r].Named(ctx, "g", []int{0, 1, 2, 4}, o)
 							return nil
 						})
 					}
@@ -152,19 +145,19 @@ func TestNamedFound(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 		require.NoError(t, err)
-		ctx, agree := within(t, 30*time.Second), AgreeIn(st)
+		ctx := within(t, 30*time.Second)
 		o := Options{SlotBytes: 8 << 10, Timeout: 10 * time.Second}
 		slots := []int{0, 1, 2}
 		program := func(w *World, closed bool) error {
 			if !closed { // it needs nothing but the name
-				g, err := w.Named(ctx, "open", slots, o, nil)
+				g, err := w.Named(ctx, "open", slots, o)
 				if err == nil && g != w.Groups()[1] {
 					err = errors.New("this is another group")
 				}
 				return err
 			}
 			for _, name := range []string{"closed", "open", "open"} {
-				g, err := w.Named(ctx, name, slots, o, agree)
+				g, err := w.Named(ctx, name, slots, o)
 				if err == nil && (name == "closed" || w.uses(name) == 1) {
 					err = g.Close(ctx)
 				}
@@ -214,7 +207,7 @@ func TestNamedFound(t *testing.T) {
 			if got, _, err := sum64(g, ctx, 1); err != nil || got != 3 {
 				return errors.Join(err, fmt.Errorf("sum %d", got))
 			}
-			n, err := w.Named(ctx, "closed", slots, o, agree)
+			n, err := w.Named(ctx, "closed", slots, o)
 			if err != nil {
 				return err
 			}

@@ -58,7 +58,8 @@ type World struct {
 	order   []uint64          // as Groups has it
 	born    map[uint64]uint64 // by group
 	clock   uint64
-	names   map[string]uint64 // how many groups of a name were made here (Named)
+	names   map[string]uint64 // see uses
+	grown   uint64            // the last epoch in which others entered
 	view    fault.View
 	members map[fault.ID]Peer // also of earlier views
 	past    []fault.Install   // the last of them, oldest first
@@ -78,6 +79,7 @@ type World struct {
 	show      *probe.Show // what we show people; nil in a simulation
 	watch     watch
 	events    events
+	registers registry
 	completed atomic.Bool   // an operation of a group with remote members, since the loop looked
 	ackAt     time.Duration // when to tell them; 0: nothing to tell
 	tidyAt    time.Duration // when to look for what can be forgotten; 0: nothing is kept
@@ -335,6 +337,9 @@ func (h worldHost) Install(in fault.Install) {
 	w.countView(&in)
 	w.learn(&in.View)
 	w.view = in.View
+	if len(in.Joined) > 0 {
+		w.grown = in.View.Epoch
+	}
 	if len(w.past) == keepPast {
 		w.past = slices.Delete(w.past, 0, 1)
 	}
@@ -373,6 +378,7 @@ func (h worldHost) Install(in fault.Install) {
 		s.g.install(&in, s.c, s.ms)
 		s.g.p2p.wake()
 	}
+	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
 	w.tidyAt = w.ground.Now() + 100*time.Millisecond
 	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
@@ -412,6 +418,11 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 		}
 	}
 	if out.Group != 0 {
+		return out
+	}
+	if o := w.registers.waiting(); o != nil { // in Named
+		x := o.wait()
+		out.Group, out.Seq, out.Missing = x.Group, x.Seq, x.Missing
 		return out
 	}
 	for _, g := range w.Groups() {
@@ -472,6 +483,10 @@ func (h worldHost) Left(last bool) {
 
 // Data implements agent.Host.
 func (h worldHost) Data(from fault.ID, f *device.Frame) {
+	if f.Kind == wire.KindName {
+		h.nameFrame(from, f)
+		return
+	}
 	g := h.group(f.Group)
 	if g == nil {
 		h.World.held(from, f)

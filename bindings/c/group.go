@@ -6,7 +6,6 @@ package main
 import "C"
 
 import (
-	"context"
 	"sync/atomic"
 
 	"github.com/serry-project/serry/pg"
@@ -91,21 +90,6 @@ func (g *group) optionsIn(c *C.serry_group_config) (pg.Options, error) {
 	return o, err
 }
 
-// agreeIn is how the members of a group with a name agree on it, in a store of the program's. Who finds it by its name needs none.
-func agreeIn(given *C.serry_store) (pg.Agree, error) {
-	s, err := read(given)
-	if err != nil {
-		return nil, err
-	}
-	if given == nil {
-		return func(context.Context, string, []byte) ([]byte, error) {
-			return nil, refuse(C.SERRY_ERR_ARGUMENT, "a new group with a name needs a store, which its members share")
-		}, nil
-	}
-	st, err := newStore(&s)
-	return pg.AgreeIn(st), err
-}
-
 //export goGroupNew
 func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config C.group_config_in, id *C.serry_group, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
@@ -133,10 +117,8 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	var x *pg.Group
 	if c.name == nil {
 		x, err = g.Sub(&patience{}, slots, o)
-	} else if agree, bad := agreeIn(c.store); bad != nil {
-		err = bad
 	} else {
-		x, err = g.world.Named(&patience{}, C.GoString(c.name), slots, o, agree)
+		x, err = g.world.Named(&patience{}, C.GoString(c.name), slots, o)
 	}
 	g.reflect()
 	if err != nil {

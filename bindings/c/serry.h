@@ -187,7 +187,7 @@ SERRY_API void serry_work_free(serry_work work);
 
 /* How ranks find each other, if not by the environment. Every function returns 0, SERRY_ERR_TIMEOUT, or SERRY_ERR_STORE with a
  * sentence in why (at most 512 bytes, 0 included). They are called from threads of serry's own, several at once, until
- * serry_join and serry_group_new return and while a group is made by its members (serry_group_config.name). */
+ * serry_join returns. */
 typedef struct serry_store {
   uint32_t size;
   uint32_t reserved;
@@ -279,11 +279,10 @@ SERRY_API int serry_leave(serry_group world, int64_t timeout, serry_error *error
 typedef struct serry_group_config {
   uint32_t size;
   uint32_t mode;           /* serry_mode */
-  /* name: the group is made by its members alone, which give the same one and a store that they share; a replacement finds the
-   * group of its place by that name, and needs no store. The name is free again when all have closed the group. NULL: it is an
+  /* name: the group is made by its members alone, which give the same one and agree among themselves; a replacement finds the
+   * group of its place by that name. The name is free again when all have closed the group. NULL: it is an
    * operation of the parent, which all of its active ranks call with equal arguments; who will not be in it gets the handle 0. */
   const char *name;
-  const serry_store *store;
   int64_t timeout;         /* of an operation; 0: the parent's */
   uint64_t slot_bytes;     /* 0: 256 KiB */
   uint32_t manual_resume;

@@ -114,20 +114,18 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
   return c10::intrusive_ptr<Backend>::make(group, std::move(world), std::move(store), about(group), s);
 }
 
-c10::intrusive_ptr<Backend> Backend::group(StorePtr store, const std::vector<int>& ranks, const Settings& s) {
+c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const Settings& s) {
   TORCH_CHECK(std::is_sorted(ranks.begin(), ranks.end()), here(__func__), "the ranks of a group are in ascending order (sort_ranks=True), got ", ranks);
   may_wait();
   world()->tidy();
   world_->vacant(s.name, s.timeout);
-  std::optional<Meeting> meeting;
-  if (store) meeting.emplace(store);
   auto c = SERRY_INIT(serry_group_config);
-  c.name = s.name.c_str(), c.store = meeting ? meeting->table() : nullptr;
+  c.name = s.name.c_str();
   c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
   serry_group group = 0;
   auto e = SERRY_INIT(serry_error);
   check(lib.group_new(handle(), ranks.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, failures_.get());
-  return c10::intrusive_ptr<Backend>::make(group, world_, std::move(store), about(group), s);
+  return c10::intrusive_ptr<Backend>::make(group, world_, store_, about(group), s);
 }
 
 Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s)
@@ -185,11 +183,11 @@ c10d::ErrorType Backend::getError() {
   }
 }
 
-c10::intrusive_ptr<c10d::Backend> Backend::split(const StorePtr& store, const std::vector<int>& ranks, const c10::intrusive_ptr<Options>& o) {
+c10::intrusive_ptr<c10d::Backend> Backend::split(const StorePtr&, const std::vector<int>& ranks, const c10::intrusive_ptr<Options>& o) {
   if (std::find(ranks.begin(), ranks.end(), getRank()) == ranks.end()) return nullptr;
   auto s = settings_;
   s.name = o->group_name, s.timeout = o->timeout;
-  return group(store, ranks, s);
+  return group(ranks, s);
 }
 
 c10::intrusive_ptr<c10d::Backend> Backend::merge(const StorePtr& store, const c10::intrusive_ptr<Options>& o, const int& rank, const int& size) {
@@ -205,7 +203,7 @@ c10::intrusive_ptr<c10d::Backend> Backend::shrink(const std::vector<int64_t>& ex
     if (std::find(exclude.begin(), exclude.end(), r) == exclude.end()) stay.push_back(r);
   auto s = settings_;
   s.name = o && !o->group_name.empty() ? o->group_name : c10::str(s.name, " without ", c10::Join(",", exclude));
-  return group(store_, stay, s);
+  return group(stay, s);
 }
 
 void Backend::abort() {

@@ -72,7 +72,7 @@ class Backend final : public c10d::Backend {
   // join makes a world: this process is rank of size.
   static c10::intrusive_ptr<Backend> join(StorePtr store, int rank, int size, const Settings& s);
   // group makes one of some ranks of this group, which alone call it.
-  c10::intrusive_ptr<Backend> group(StorePtr store, const std::vector<int>& ranks, const Settings& s);
+  c10::intrusive_ptr<Backend> group(const std::vector<int>& ranks, const Settings& s);
 
   Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s);
   ~Backend() override;

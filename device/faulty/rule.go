@@ -150,6 +150,7 @@ var kinds = []struct {
 	{"forward", wire.KindForward},
 	{"done", wire.KindDone},
 	{"p2p", wire.KindP2P},
+	{"name", wire.KindName},
 }
 
 // String is the script in the form that Parse reads.

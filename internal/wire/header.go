@@ -39,6 +39,8 @@ import (
 //	         (4 each) under which receives wait there: a message for one of them goes without credit
 //	flags 5  (last) sequence 1: the sender leaves, and asks whether all has come; 0: the answer, that it has
 //
+// Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
+//
 // Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
@@ -78,6 +80,7 @@ const (
 	KindForward   Kind = 35 // answers it: the contribution of rank Tag
 	KindDone      Kind = 36 // nothing but completed-through
 	KindP2P       Kind = 37 // send/recv, and its window: see Flags in Header
+	KindName      Kind = 38 // a proposal for a group that its members make alone
 )
 
 // Size of an encoded Header in bytes.

@@ -159,8 +159,6 @@ static void *losing(void *arg) {
   OK(all_sum(world, 1, &x, NULL, &e));
   serry_group named;
   gc.name = "pair", gc.manual_resume = 0;
-  if (rank == 0) EXPECT(serry_group_new(world, some, 2, &gc, &named, &e) == SERRY_ERR_ARGUMENT && strstr(e.text, "needs a store"));
-  gc.store = &store;
   for (int i = 0; i < 2 && rank != 1; i++) { /* rank 1 knows nothing of it */
     OK(serry_group_new(world, some, 2, &gc, &named, &e));
     OK(all_sum(named, 1, &x, NULL, &e));

@@ -77,7 +77,7 @@ def create(about: Any, options: Any = None) -> Any:
     parent = _default(native) if ranks else None
     if parent is not None and max(ranks) < parent.ranks:
         s.mode = {None: native.Mode.DEFAULT, "raise": native.Mode.RAISE, "continue": native.Mode.CONTINUE}[options.on_failure]
-        backend = parent.group(about.store, ranks, s)
+        backend = parent.group(ranks, s)
     else:
         s.mode = native.Mode.CONTINUE if options.on_failure == "continue" else native.Mode.RAISE
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say

@@ -1,0 +1,274 @@
+package pg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/rendezvous"
+
+	"github.com/stretchr/testify/require"
+)
+
+// rationed is a link that has room for so many frames of KindName.
+type rationed struct {
+	device.Link
+	left *atomic.Int64
+}
+
+func (l rationed) Send(f *device.Frame) error {
+	if f.Kind == wire.KindName && l.left.Add(-1) < 0 {
+		return device.ErrFull
+	}
+	return l.Link.Send(f)
+}
+
+const plenty = 1 << 30
+
+// naming is a world whose ranks make the group "g", each when it is told to.
+type naming struct {
+	t     *testing.T
+	ctx   context.Context
+	cfg   Config
+	ws    []*World
+	left  []atomic.Int64 // by rank: see rationed
+	slots []int
+	opts  Options
+	calls sync.WaitGroup
+	gs    []*Group
+	errs  []error
+}
+
+func newNaming(t *testing.T, cfg Config, n int, mode Mode, slots ...int) *naming {
+	x := &naming{t: t, ctx: within(t, 30*time.Second), cfg: cfg, ws: make([]*World, n), left: make([]atomic.Int64, n), slots: slots,
+		opts: Options{Mode: mode, SlotBytes: 8 << 10, Timeout: 10 * time.Second}, gs: make([]*Group, n), errs: make([]error, n)}
+	st, err := rendezvous.Open(x.ctx, fmt.Sprintf("mem://naming-%d", time.Now().UnixNano()))
+	require.NoError(t, err)
+	x.cfg.Size, x.cfg.Store = n, st
+	for r := range n {
+		x.calls.Go(func() { x.errs[r] = x.join(r, false) })
+	}
+	x.calls.Wait()
+	require.NoError(t, errors.Join(x.errs...))
+	return x
+}
+
+func (x *naming) join(r int, again bool) error {
+	x.left[r].Store(plenty)
+	c := x.cfg
+	c.Rank, c.Rejoin = r, again
+	c.Wrap = func(l device.Link) device.Link { return rationed{l, &x.left[r]} }
+	w, err := Join(x.ctx, c)
+	if err == nil {
+		x.ws[r] = w
+		x.t.Cleanup(func() { _ = w.Close() })
+	}
+	return err
+}
+
+// replace lets a replacement of a dead rank in.
+func (x *naming) replace(r int) error {
+	others := slices.Delete(slices.Clone(x.ws), r, r+1)
+	joined := make(chan error, 1)
+	go func() { joined <- x.join(r, true) }()
+	errs := onAll(others, func(w *World) error {
+		for {
+			if p, err := w.Boundary(x.ctx, nil); err != nil || len(p.Joined) > 0 || x.ctx.Err() != nil {
+				return err
+			}
+			time.Sleep(time.Millisecond)
+		}
+	})
+	return errors.Join(append(errs, <-joined)...)
+}
+
+// call has ranks begin, and gives each the time to come as far as it can.
+func (x *naming) call(ranks ...int) {
+	for _, r := range ranks {
+		w, slots := x.ws[r], x.slots
+		x.calls.Go(func() { x.gs[r], x.errs[r] = w.Named(x.ctx, "g", slots, x.opts) })
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// works wants one group of these ranks, in one version.
+func (x *naming) works(ranks ...int) {
+	x.t.Helper()
+	x.calls.Wait()
+	sums, results := make([]int64, len(x.ws)), make([]Result, len(x.ws))
+	for _, r := range ranks {
+		require.NoError(x.t, x.errs[r], "rank %d", r)
+		x.calls.Go(func() { sums[r], results[r], x.errs[r] = sum64(x.gs[r], x.ctx, 1) })
+	}
+	x.calls.Wait()
+	for _, r := range ranks {
+		require.NoError(x.t, x.errs[r], "rank %d", r)
+		require.EqualValues(x.t, len(ranks), sums[r], "rank %d", r)
+		require.Equal(x.t, results[ranks[0]].Epoch, results[r].Epoch, "rank %d", r)
+	}
+}
+
+// TestNamedDeathAtEachStage: a member dies after each of its three offers, when it waits in the group, and after each answer that it
+// gives. Three epochs are proposed: its own, one while it lives, and one without it.
+func TestNamedDeathAtEachStage(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		for _, mode := range []Mode{Continue, Raise} {
+			for _, dies := range []int{0, 1, 3} {
+				for frames := range int64(6) {
+					t.Run(fmt.Sprintf("%v/rank %d after %d frames", mode, dies, frames), func(t *testing.T) {
+						x := newNaming(t, cfg, 5, mode, 0, 1, 2, 3)
+						left := slices.Delete([]int{0, 1, 2, 3}, dies, dies+1)
+						x.left[dies].Store(frames)
+						x.call(dies)
+						gone(t, x.ws, 4)
+						x.call(left[2], left[1])
+						gone(t, x.ws, dies)
+						x.call(left[0])
+						x.calls.Wait()
+						if first := (*RankLost)(nil); mode == Raise && errors.As(x.errs[left[0]], &first) {
+							require.Equal(t, []int{dies}, first.Slots)
+							for _, r := range left {
+								require.Equal(t, first, x.errs[r], "rank %d", r)
+							}
+							x.call(left...)
+						}
+						x.works(left...)
+					})
+				}
+			}
+		}
+	})
+}
+
+// TestNamedOvertaken: rank 0 overtakes rank 1 before the last register, which dies before rank 1 has seen it.
+func TestNamedOvertaken(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
+		key := registerKey{id: 7, use: 1}
+		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, slots: x.slots} }
+		slow := of(1)
+		for slot := range 2 {
+			_, err := x.ws[1].offer(x.ctx, key, slot, slow.encode(), x.ws[1].ground.Now()+x.opts.Timeout)
+			require.NoError(t, err)
+		}
+		fast, err := x.ws[0].walk(x.ctx, key, of(0))
+		require.NoError(t, err)
+		gone(t, x.ws, 2)
+		slow, err = x.ws[1].walk(x.ctx, key, slow)
+		require.NoError(t, err)
+		require.Equal(t, fast, slow)
+	})
+}
+
+// TestNamedStopped: a member that does not answer is late, by name, and those whom it holds up are not.
+func TestNamedStopped(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		for answers := range int64(2) { // with one, rank 0 waits in the group for rank 2, which waits for an answer
+			x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
+			x.opts.Timeout = 300 * time.Millisecond
+			x.left[1].Store(answers)
+			x.call(0, 2)
+			x.calls.Wait()
+			for _, r := range []int{0, 2} {
+				var lost *RankLost
+				require.ErrorAs(t, x.errs[r], &lost, "rank %d", r)
+				require.Equal(t, []int{1}, lost.Slots)
+				require.Contains(t, lost.Why, "rank 1")
+			}
+		}
+	})
+}
+
+// TestNamedUnheard: the wait ends also where nobody is to blame.
+func TestNamedUnheard(t *testing.T) {
+	x := newNaming(t, Config{ArenaBytes: 32 << 20, HeartbeatLimit: 400 * time.Millisecond, Options: Options{SlotBytes: 64 << 10}}, 2, Raise, 0, 1)
+	x.opts.Timeout = 100 * time.Millisecond
+	x.left[0].Store(0)
+	x.call(0, 1)
+	x.calls.Wait()
+	require.NoError(t, x.ctx.Err())
+	for r, err := range x.errs {
+		require.ErrorContains(t, err, fmt.Sprint("waiting for rank ", 1-r))
+	}
+}
+
+// TestNamedAgain: who gives up before it is agreed hears whom it waited for, and may call again.
+func TestNamedAgain(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
+		x.left[0].Store(0)
+		_, err := x.ws[2].Named(within(t, 50*time.Millisecond), "g", x.slots, x.opts)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.ErrorContains(t, err, "waiting for rank 0")
+		x.call(0, 1, 2)
+		x.left[0].Store(plenty)
+		x.works(0, 1, 2)
+	})
+}
+
+// TestNamedOtherSlots: other slots are a mismatch, and nobody is lost for it. Without a common member they are another group.
+func TestNamedOtherSlots(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		x := newNaming(t, cfg, 3, Raise, 1, 2)
+		x.call(1)
+		require.Eventually(t, func() bool { return len(x.ws[1].Groups()) == 2 }, 10*time.Second, time.Millisecond)
+		x.slots = []int{0, 1, 2}
+		x.call(0, 2)
+		x.calls.Wait()
+		require.ErrorIs(t, x.errs[0], ErrMismatch)
+		require.ErrorIs(t, x.errs[1], ErrFailed)
+		require.ErrorIs(t, x.errs[2], ErrMismatch)
+		x.call(0, 1, 2)
+		x.works(0, 1, 2)
+
+		x.slots = []int{0}
+		x.call(0)
+		x.slots = []int{1, 2}
+		x.call(1, 2)
+		x.works(0)
+		x.works(1, 2)
+		require.NotEqual(t, x.gs[0].ID(), x.gs[1].ID())
+	})
+}
+
+// TestNamedAllReplaced: a name comes again and again, until nobody is left who knew its first group.
+func TestNamedAllReplaced(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
+		var ids []uint64
+		for i := range 4 {
+			x.call(0, 1, 2)
+			x.works(0, 1, 2)
+			require.NotContains(t, ids, x.gs[0].ID())
+			ids = append(ids, x.gs[0].ID())
+			all(t, x.ws, func(w *World) error { return x.gs[w.Rank()].Close(x.ctx) })
+			gone(t, x.ws, i%3)
+			require.NoError(t, x.replace(i%3))
+		}
+	})
+}
+
+// TestNamedReplacedMeanwhile: other goroutines of the members call Boundary while they agree. The replacement enters after that, and
+// finds the group.
+func TestNamedReplacedMeanwhile(t *testing.T) {
+	links(t, func(t *testing.T, cfg Config) {
+		x := newNaming(t, cfg, 3, Continue, 0, 1, 2)
+		x.left[1].Store(0)
+		x.call(1, 2)
+		gone(t, x.ws, 0)
+		replaced := make(chan error, 1)
+		go func() { replaced <- x.replace(0) }()
+		require.Never(t, func() bool { return len(replaced) > 0 }, 300*time.Millisecond, 10*time.Millisecond)
+		x.left[1].Store(plenty)
+		require.NoError(t, <-replaced)
+		x.call(0)
+		x.works(0, 1, 2)
+	})
+}
