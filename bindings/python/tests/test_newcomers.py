@@ -94,7 +94,7 @@ def test_the_same_process_again(tmp_path):
 
 
 def meets(rank, port, folder, new):
-    """Who comes for another rank than 0 finds the store of the founders: new groups of any backend need it."""
+    """Who comes for another rank than 0 finds the store of the founders: new groups of gloo need it."""
     import serry
 
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
@@ -125,3 +125,64 @@ def test_new_groups_with_a_newcomer(tmp_path):
         r.processes[1].join(30)
         r.add(meets, 1, port, str(tmp_path), True)
         assert r.results(dead=[1]) == [[7, 7, 7], None, [7, 7, 7], [7, 7, 7]]
+
+
+def loses_the_store(rank, port, folder):
+    """Founders meet by env://, and rank 0 dies with the store."""
+    import serry
+
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
+    dist.init_process_group("serry", "env://")
+    if rank == 1:
+        pathlib.Path(folder, "invitation").write_text(serry.invite())
+    dist.barrier()
+    if rank == 0:
+        time.sleep(0.3)  # the others have left the barrier
+        os.kill(os.getpid(), 9)
+    with pytest.raises(serry.RankLost):
+        total()
+    with pytest.raises(dist.DistError):
+        dist.group.WORLD.get_group_store().check(["anything"])
+
+
+def shrinks(rank, port, folder):
+    loses_the_store(rank, port, folder)
+    everybody = dist.new_group()
+    sums = [total(everybody), total(dist.new_group([1, 2, 3])), total(dist.shrink_group([0], everybody))]
+    dist.shrink_group([0])
+    sums += [total(), total(dist.new_group())]  # with new numbers
+    dist.destroy_process_group()
+    return sums
+
+
+def test_new_groups_without_the_store(tmp_path):
+    from test_groups import free_port
+
+    assert ranks.run(shrinks, 4, str(free_port()), str(tmp_path), group=False, dead=[0]) == [None] + 3 * [[14, 14, 14, 7, 7]]
+
+
+def regains(rank, port, folder, new):
+    """One group is made while rank 0 is away, and one with its replacement."""
+    import serry
+
+    if new:
+        os.environ.update(SERRY_PEERS=pathlib.Path(folder, "invitation").read_text(), SERRY_REJOIN="1")
+        dist.init_process_group("serry", "serry://")
+    else:
+        loses_the_store(rank, port, folder)
+    before = dist.new_group()
+    while not new and not serry.boundary():
+        time.sleep(0.01)
+    sums = [total(before), total(dist.new_group())]
+    dist.barrier()
+    dist.destroy_process_group()
+    return sums
+
+
+def test_new_groups_with_a_new_rank_0(tmp_path):
+    from test_groups import free_port
+
+    with ranks.Ranks(regains, 3, port := str(free_port()), str(tmp_path), False, group=False) as r:
+        r.processes[0].join(30)
+        r.add(regains, 0, port, str(tmp_path), True)
+        assert r.results(dead=[0]) == [None, [7, 7], [7, 7], [7, 7]]

@@ -11,7 +11,7 @@ from importlib.machinery import ExtensionFileLoader
 from pathlib import Path
 from typing import Any
 
-from . import _build, errors
+from . import _build, _shrink, errors
 
 #: Seconds that the end of the process waits for the others to have what they need of it.
 _GOODBYE = 5.0
@@ -27,6 +27,7 @@ def load() -> Any:
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     module.start(str(Path(__file__).with_name("libserry.so.0")), errors.error_of)
+    module.Backend.shrink = _shrink.shrink
     sys.modules[name] = module
     atexit.register(_end, module, os.getpid())
     return module
