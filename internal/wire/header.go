@@ -40,6 +40,8 @@ import (
 //	flags 5  (last) sequence 1: the sender leaves, and asks whether all has come, completed-through is the count sent;
 //	         0: the answer, that so much has
 //
+// Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
+//
 // Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
@@ -79,6 +81,7 @@ const (
 	KindForward   Kind = 35 // answers it: the contribution of rank Tag
 	KindDone      Kind = 36 // nothing but completed-through
 	KindP2P       Kind = 37 // send/recv, and its window: see Flags in Header
+	KindName      Kind = 38 // a proposal for a group that its members make alone
 )
 
 // Size of an encoded Header in bytes.
