@@ -71,7 +71,9 @@ static void measure(serry_group world, const char *name, uint8_t op, uint64_t by
 static int rank(int calls) {
   serry_config config = SERRY_INIT(serry_config);
   serry_group world;
+  const int64_t begin = now();
   must(serry_join(&config, 0, &world, NULL, &error), "serry_join");
+  if (atoi(getenv("RANK")) == 0) printf("%-30s %9.2f ms\n", "serry_join, as the first call", (double)(now() - begin) / 1e6);
   measure(world, "barrier", SERRY_OP_BARRIER, 0, calls);
   for (uint64_t bytes = 8; bytes <= 16 << 20; bytes = bytes == 8 ? 1024 : bytes * 16) {
     int n = bytes <= 1024 ? calls : bytes <= 16384 ? calls / 10 + 1 : calls / 1000 + 10;
@@ -82,10 +84,28 @@ static int rank(int calls) {
   return 0;
 }
 
+/* loading measures how soon the library answers: a process of this program from its start until it has ended after one call. */
+static void loading(char **argv) {
+  enum { STARTS = 21 };
+  int64_t took[STARTS];
+  setenv("BENCH_LOAD", "1", 1);
+  for (int i = 0, status; i < STARTS; i++) {
+    const int64_t begin = now();
+    if (posix_spawn(&(pid_t){0}, "/proc/self/exe", NULL, NULL, argv, environ) || wait(&status) < 0 || status)
+      fprintf(stderr, "%s cannot start itself\n", argv[0]), exit(1);
+    took[i] = now() - begin;
+  }
+  qsort(took, STARTS, sizeof *took, ascending);
+  printf("%-26s p50 %9.2f ms   max %9.2f ms\n", "start, first call, exit", (double)took[STARTS / 2] / 1e6, (double)took[STARTS - 1] / 1e6);
+  fflush(stdout);
+}
+
 int main(int argc, char **argv) {
   int ranks = argc > 1 ? atoi(argv[1]) : 2, calls = argc > 2 ? atoi(argv[2]) : 100000;
   if (ranks < 1 || calls < 1) return fprintf(stderr, "usage: %s [ranks [calls]]\n", argv[0]), 2;
   if (getenv("RANK")) return rank(calls);
+  if (getenv("BENCH_LOAD")) return !*serry_version();
+  loading(argv);
   char dir[] = "/tmp/serry-bench-XXXXXX", text[64];
   if (!mkdtemp(dir)) return perror(dir), 1;
   snprintf(text, sizeof text, "file://%s/meet", dir);
