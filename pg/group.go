@@ -91,7 +91,7 @@ type Result struct {
 type Group struct {
 	w     *World
 	id    uint64
-	use   uint64 // of its name, the first is 1; 0: it has none (Named)
+	use   uint64 // of its name (firstUse); 0: it has none (Named)
 	rank  int
 	slots []int
 	opts  Options

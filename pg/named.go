@@ -161,6 +161,9 @@ func (w *World) nextUse(name string) uint64 {
 	return max(w.names[name]+1, firstUse(max(w.grown, w.joined.Epoch)))
 }
 
+// Given says that Named would find a group which this process was given as a newcomer, and make none.
+func (w *World) Given(name string) bool { return w.given(name) != nil }
+
 // given is the oldest group of a name that this process was given as a newcomer and has not asked for yet, or nil.
 func (w *World) given(name string) *Group {
 	last := w.uses(name)

@@ -117,8 +117,8 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	var x *pg.Group
 	if c.name == nil {
 		x, err = g.Sub(&patience{}, slots, o)
-	} else {
-		x, err = g.world.Named(&patience{}, C.GoString(c.name), slots, o)
+	} else if name := C.GoString(c.name); c.existing == 0 || g.world.Given(name) {
+		x, err = g.world.Named(&patience{}, name, slots, o)
 	}
 	g.reflect()
 	if err != nil {

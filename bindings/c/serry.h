@@ -290,6 +290,7 @@ typedef struct serry_group_config {
   uint64_t slot_bytes;     /* 0: 256 KiB */
   uint32_t manual_resume;
   uint32_t pairs;
+  uint64_t existing;       /* not 0, with a name: a replacement only looks for the group, and gets the handle 0 if it has none */
 } serry_group_config;
 
 /* serry_group_new makes a group of some ranks of the parent, [count], in any order: in the group they are numbered as in the

@@ -85,7 +85,7 @@ void World::vacant(const std::string& name, Milliseconds timeout) {
     const std::lock_guard lock(mutex_);
     if (const auto p = parting_.find(name); p != parting_.end()) before = p->second;
   }
-  const auto end = std::chrono::steady_clock::now() + timeout;
+  const auto end = std::chrono::steady_clock::now() + std::min(timeout, Longest);
   while (before && !before->wait(Milliseconds(100))) {
     if (interrupted()) raised();
     TORCH_CHECK_WITH(DistBackendError, std::chrono::steady_clock::now() < end, "serry: the group ", name,
@@ -120,12 +120,14 @@ c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const 
   world()->tidy();
   world_->vacant(s.name, s.timeout);
   auto c = SERRY_INIT(serry_group_config);
-  c.name = s.name.c_str();
+  c.name = s.name.c_str(), c.existing = s.rejoin;
   c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
   serry_group group = 0;
   auto e = SERRY_INIT(serry_error);
   check(lib.group_new(handle(), ranks.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, failures_.get());
-  return c10::intrusive_ptr<Backend>::make(group, world_, store_, about(group), s);
+  auto info = SERRY_INIT(serry_info);
+  info.rank = static_cast<int32_t>(std::find(ranks.begin(), ranks.end(), getRank()) - ranks.begin()), info.ranks = static_cast<int32_t>(ranks.size());
+  return c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s);
 }
 
 Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s)
@@ -133,7 +135,7 @@ Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store
       options_(c10::make_intrusive<Options>("serry", s.timeout)), founders_(info.ranks),
       ranks_{world_ && group == world_->group ? &world_->ranks : &founders_} {
   options_->group_name = s.name;
-  if (world_) ++world_->groups;
+  if (group) ++world_->groups;
 }
 
 Backend::~Backend() {
@@ -186,7 +188,7 @@ c10d::ErrorType Backend::getError() {
 c10::intrusive_ptr<c10d::Backend> Backend::split(const StorePtr&, const std::vector<int>& ranks, const c10::intrusive_ptr<Options>& o) {
   if (std::find(ranks.begin(), ranks.end(), getRank()) == ranks.end()) return nullptr;
   auto s = settings_;
-  s.name = o->group_name, s.timeout = o->timeout;
+  s.name = o->group_name, s.timeout = o->timeout, s.rejoin = false;
   return group(ranks, s);
 }
 
@@ -202,6 +204,7 @@ c10::intrusive_ptr<c10d::Backend> Backend::shrink(const std::vector<int64_t>& ex
   for (int r = 0; r < ranks_; r++)
     if (std::find(exclude.begin(), exclude.end(), r) == exclude.end()) stay.push_back(r);
   auto s = settings_;
+  s.rejoin = false;
   s.name = o && !o->group_name.empty() ? o->group_name : c10::str(s.name, " without ", c10::Join(",", exclude));
   return group(stay, s);
 }

@@ -73,7 +73,8 @@ class Backend final : public c10d::Backend {
  public:
   // join makes a world: this process is rank of size.
   static c10::intrusive_ptr<Backend> join(StorePtr store, int rank, int size, const Settings& s);
-  // group makes one of some ranks of this group, which alone call it.
+  // group makes one of some ranks of this group, which alone call it. With rejoin the others made it before this process came;
+  // if they have destroyed it since, it is so here from the beginning.
   c10::intrusive_ptr<Backend> group(const std::vector<int>& ranks, const Settings& s);
 
   Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s);
@@ -135,6 +136,7 @@ class Backend final : public c10d::Backend {
   at::Tensor allocateTensor(long elements, at::TensorOptions options) override;
   bool supportsTensorAlloc(c10::DeviceIndex device) override { return device < 0; } // the CPU has no number
 
+  bool open() const { return group_ != 0; }
   serry_group handle() const; // throws after shutdown
   const std::shared_ptr<World>& world() const; // throws before there is one
   std::shared_ptr<const serry_error> failure() const;

@@ -245,6 +245,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
         return e ? facts(*e) : py::object(py::none());
       })
       .def_property_readonly("handle", &Backend::handle)
+      .def_property_readonly("open", &Backend::open)
       .def_property_readonly("ranks", &Backend::size_now)
       .def_property_readonly("replacement", [](const Backend& b) { return b.world()->replacement; })
       .def_property_readonly("entered", [](const Backend& b) { return b.world()->boundary; });

@@ -387,7 +387,7 @@ WorkPtr Backend::barrier(const c10d::BarrierOptions& o) {
 void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   using Clock = std::chrono::steady_clock;
   may_wait();
-  const auto limit = o.timeout.count() >= 0 ? o.timeout : options_->timeout;
+  const auto limit = std::min(o.timeout.count() >= 0 ? o.timeout : options_->timeout, Longest);
   TORCH_CHECK(limit.count() > 0, "serry: Rank ", getRank(), " timed out in monitoredBarrier: its timeout is 0");
   const auto now = about(handle());
   std::vector<int> active;

@@ -18,9 +18,12 @@ using Milliseconds = std::chrono::milliseconds;
 // Look, as a timeout: the operation has ended, and that it lost somebody is for a caller who waits to take notice of.
 constexpr int64_t Look = -1;
 
+// Longest is as good as for ever, and twice that can be added to a clock.
+constexpr Milliseconds Longest = std::chrono::hours(24 * 365 * 50);
+
 // nanoseconds of a timeout of torch's; 0 is the group's own.
 inline int64_t nanoseconds(Milliseconds t) {
-  return t.count() <= 0 ? 0 : std::chrono::duration_cast<std::chrono::nanoseconds>(t).count();
+  return t.count() <= 0 ? 0 : std::chrono::duration_cast<std::chrono::nanoseconds>(std::min(t, Longest)).count();
 }
 
 // A Callback is alive while one of ours runs on a thread of the library's. It may drop tensors, for which Python has to be there: at the

@@ -90,3 +90,25 @@ def parts(rank, folder, mode):
 @pytest.mark.parametrize("mode", ["raise", "continue"])
 def test_group_destroyed_before_and_after(mode, tmp_path):
     assert run(parts, str(tmp_path), mode) == [3, 3, None, 3]
+
+
+def repeats(rank, folder):
+    """The replacement runs the founders' program, in which a group has come and gone."""
+    store, founder = begin(rank, folder, "continue")
+    gone = dist.new_group(timeout=PATIENCE)
+    if not founder:
+        with pytest.raises(RuntimeError, match="destroyed"):
+            dist.barrier(gone)
+    dist.destroy_process_group(gone)
+    old = dist.new_group(timeout=timedelta(days=365_000))
+    if founder:
+        replace(rank, store)
+    t = torch.ones(1)
+    for group in old, dist.new_group(timeout=PATIENCE):
+        dist.all_reduce(t, group=group)
+    dist.destroy_process_group()
+    return t.item()
+
+
+def test_group_destroyed_before(tmp_path):
+    assert run(repeats, str(tmp_path)) == [9, 9, None, 9]

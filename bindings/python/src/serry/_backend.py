@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _native, _rendezvous
+from . import _attached, _native, _rendezvous
 from ._rendezvous import is_private, worlds
 
 __all__ = ["Options", "create", "register"]
@@ -77,7 +77,10 @@ def create(about: Any, options: Any = None) -> Any:
     parent = _default(native) if ranks else None
     if parent is not None and max(ranks) < parent.ranks:
         s.mode = {None: native.Mode.DEFAULT, "raise": native.Mode.RAISE, "continue": native.Mode.CONTINUE}[options.on_failure]
+        s.rejoin = s.name.isdecimal() and int(s.name) < _attached.unpack(parent.attached())[0]
         backend = parent.group(ranks, s)
+        if not backend.open:
+            return backend
     else:
         s.mode = native.Mode.CONTINUE if options.on_failure == "continue" else native.Mode.RAISE
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _native
+from . import _attached, _native
 from ._backend import Options, native_group, timeout_of
 from .errors import Failure, failure_of, ranks_of
 
@@ -58,7 +58,7 @@ def join(options: Options | None = None, *, timeout: timedelta | None = None) ->
 def joined(group: Group = None) -> Joined:
     """How this process came into the world of a group."""
     g = _of(group)
-    return Joined(g.replacement, g.entered, g.attached())
+    return Joined(g.replacement, g.entered, _attached.unpack(g.attached())[1])
 
 
 def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = None, *, timeout: float | timedelta | None = None) -> list[int]:
@@ -66,8 +66,8 @@ def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = N
     when nobody waits.
 
     Args:
-        attach: bytes for the newcomers, at most 16 MiB, or a function that makes them, called only if somebody enters: the number of the
-            step, say.
+        attach: bytes for the newcomers, at most 16 MiB less 16, or a function that makes them, called only if somebody enters: the
+            number of the step, say.
         group: any group of the world.
         timeout: seconds that the others may be late; None: the timeout of the default group.
 
@@ -76,7 +76,10 @@ def boundary(attach: Callable[[], bytes] | bytes | None = None, group: Group = N
     """
     if not (attach is None or isinstance(attach, bytes) or callable(attach)):
         raise TypeError(f"serry.boundary: attach must be bytes or a function that returns them, not {type(attach).__name__}")
-    give = (lambda: attach) if isinstance(attach, bytes) else attach
+
+    def give() -> bytes:
+        return _attached.pack(attach() if callable(attach) else attach or b"")
+
     return list(ranks_of(_of(group).boundary(give, timeout_of(timeout))))
 
 
