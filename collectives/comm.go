@@ -40,6 +40,7 @@ type Version struct {
 	remotes []*peer
 	locals  []*peer
 	digest  uint64
+	apart   bool // no two members share memory, as the driver has learned
 	next    atomic.Pointer[Version]
 }
 
@@ -96,6 +97,7 @@ type Comm struct {
 
 	failed  atomic.Bool
 	entered atomic.Uint64 // stamp of the last operation that waits for its slot
+	gathers atomic.Uint64 // and of the last that has come to hop 1 (slices.go)
 
 	srcs [][]byte    // scratch
 	cuts [][]byte    // and for what lies in several pieces

@@ -99,6 +99,7 @@ func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
 	c.own.done.Store(o.Seq)
 	c.nudge()
+	o.noteApart()
 	c.collect(o.Ver)
 }
 

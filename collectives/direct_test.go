@@ -9,9 +9,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settled is ranks of one host that have found out that they all share memory.
-func settled(t *testing.T, size int) *sim {
-	w := newSim(t, 1, size, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
+// settled is ranks that have found out who shares memory.
+func settled(t *testing.T, hosts, size int) *sim {
+	w := newSim(t, hosts, size, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
 	for _, x := range w.ranks {
 		x.start(&Call{Kind: Barrier}, false)
 	}
@@ -25,7 +25,7 @@ func TestInputOfWhoGivesUp(t *testing.T) {
 	completed := 0
 	for seed := range uint64(100) {
 		r := rand.New(rand.NewPCG(seed, 1))
-		w := settled(t, 2+r.IntN(2))
+		w := settled(t, 1, 2+r.IntN(2))
 		k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot / 2 * (1 + r.IntN(3)), size: len(w.ranks), inPlace: r.IntN(2) == 0, seed: seed}
 		var inputs [][]byte
 		for _, x := range w.ranks {

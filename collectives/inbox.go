@@ -22,6 +22,7 @@ type inKey struct {
 type part struct {
 	h     header
 	set   uint64 // digest of the set that its sender has for the version
+	apart bool   // see flagApart
 	data  []byte
 	total int // of data; -1: not known yet
 }
@@ -89,7 +90,7 @@ func (c *Comm) deposit(rank int, f *device.Frame) {
 		if len(b) < callBytes {
 			return
 		}
-		p = &part{total: int(f.Total) - callBytes, set: f.SetDigest}
+		p = &part{total: int(f.Total) - callBytes, set: f.SetDigest, apart: f.Flags&flagApart != 0}
 		p.h.get(b)
 		p.data = c.spare.get(p.total)
 		c.inbox[k] = p

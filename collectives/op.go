@@ -55,11 +55,14 @@ type Op struct {
 	kept      []byte // a copy of that
 	offs      []int  // of the parts for each rank in the input
 	parts     []*part
-	single    bool // it goes as one
-	two       bool // in two shots
-	direct    bool // others read its input where it lies
-	sealed    bool // in two shots
-	chunks    int  // of ours
+	single    bool   // it goes as one
+	two       bool   // in two shots
+	direct    bool   // others read its input where it lies
+	sealed    bool   // in two shots
+	sliced    bool   // in slices,
+	hop       uint8  // in which hop,
+	reduced   []byte // and this rank's share
+	chunks    int    // of ours
 	published int
 	consumed  int // rounds
 	rounds    int // known when all have arrived with their lengths
@@ -151,6 +154,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	}
 	o.published, o.consumed, o.rounds, o.arrived, o.sentTo, o.sentOff = 0, 0, 0, 0, 0, 0
 	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct, o.sealed = 0, 0, false, false, false, false, false, false
+	o.sliced, o.hop = false, 0
 	if len(v.remotes) > 0 {
 		if len(o.parts) != c.size {
 			o.parts = make([]*part, c.size)
@@ -177,7 +181,8 @@ func (o *Op) enter(c *Comm, v *Version) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= c.eager(o.Kind), c.chunksOf(o.Kind, n)
-	if !o.single && (o.Keep || len(v.remotes) > 0) && !o.keeps(c.cfg.Rank) {
+	early := len(v.locals) > 0 || o.Kind != AllReduce || !o.single && !o.in.same(0, &o.out, 0, n) // the output may change while the input is still needed
+	if !o.single && early && (o.Keep || len(v.remotes) > 0) && !o.keeps(c.cfg.Rank) {
 		c.stage(o)
 	}
 }
@@ -223,7 +228,7 @@ func (o *Op) End() {
 		o.copied = nil
 	}
 	o.Call = Call{}
-	o.in.one, o.out.one, o.staged = nil, nil, nil
+	o.in.one, o.out.one, o.staged, o.reduced = nil, nil, nil, nil
 	clear(o.parts)
 }
 
@@ -279,6 +284,12 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			c.ask(o)
 		}
 		return blockedOr(moved)
+	}
+	if o.sliced && o.hop == 0 {
+		if err := c.reduceSlice(o); err != nil {
+			return c.misfit(o, err)
+		}
+		return Progress
 	}
 	if !o.balanced && o.Kind == AllToAll {
 		ok, err := c.balance(o)
@@ -370,7 +381,7 @@ func (c *Comm) arrive(o *Op) Status {
 		}
 		var h header
 		if p.Arena == nil {
-			q := c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase)
+			q := c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase+o.hop)
 			if q == nil {
 				return Blocked
 			}

@@ -170,7 +170,7 @@ func TestSchedules(t *testing.T) {
 func schedule(t testing.TB, seed uint64) {
 	r := rand.New(rand.NewPCG(seed, 77))
 	size := 1 + r.IntN(6)
-	w := newSim(t, 1+r.IntN(min(size, 3)), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1})
+	w := newSim(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1})
 	w.rnd = r
 	n := 3 + r.IntN(8)
 	tasks := make([]*task, n)

@@ -25,7 +25,7 @@ func (c *Comm) publish(o *Op) (moved bool) {
 				reopen(s.pub)
 				o.h.put(s.call)
 				s.pub.Store(stamp | 1<<1 | sealedBit)
-				o.published = o.chunks
+				o.published, o.sliced = o.chunks, c.inSlices(o)
 				break
 			}
 		}
@@ -153,7 +153,10 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 		total := callBytes + n
 		for {
 			var f device.Frame
-			f.Kind, f.Op, f.Phase = wire.KindData, uint8(o.Kind), o.Phase
+			f.Kind, f.Op, f.Phase = wire.KindData, uint8(o.Kind), o.Phase+o.hop
+			if len(o.Ver.locals) == 0 {
+				f.Flags = flagApart
+			}
 			f.Version, f.Seq, f.SetDigest, f.CallDigest = o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest
 			f.Offset, f.Total = uint64(o.sentOff), uint64(total)
 			if o.sentOff == 0 {
@@ -194,6 +197,8 @@ func (c *Comm) frame(n int) []byte {
 // partFor says where that lies which a member of another host gets: n bytes of src from off on.
 func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
 	switch {
+	case o.sliced:
+		return o.sliceFor(to)
 	case o.Kind == AllToAll:
 		return o.in, o.offs[to], o.InParts[to]
 	case o.Kind.parted():

@@ -21,6 +21,7 @@ type sim struct {
 	shape Shape
 	ranks []*simRank
 	wire  [][]device.Frame // by from*n+to: in order
+	sent  int              // bytes of payloads
 	epoch uint64
 	todo  []*simInstall
 	lost  map[int]bool
@@ -97,6 +98,7 @@ func (w *sim) send(from, to int, f *device.Frame) error {
 	if w.rnd != nil && len(*q) > 2 && w.rnd.IntN(4) == 0 {
 		return device.ErrFull
 	}
+	w.sent += len(f.Payload)
 	g := *f
 	g.Inc = 1
 	g.Payload = slices.Clone(f.Payload)

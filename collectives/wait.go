@@ -31,6 +31,9 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	own := c.slot(c.own, o)
 	mine, held := own.pub.Load(), own.hold.Load() == stamp<<stampShift|1
+	if c.gathers.Load() == stamp {
+		phase = 1
+	}
 	chunks := 0 // of ours that everybody must have read before we can publish more
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
 		chunks = int(mine>>1&maxChunks) - c.cfg.Shape.ring() + 1
@@ -40,7 +43,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			continue
 		}
 		if p.Arena == nil {
-			if c.lookup(r, o.Ver.Epoch, o.Seq, o.Phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
+			if c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
 				s.Add(p.Slot)
 			}
 		} else if a, _ := c.bind(p); a == nil {

@@ -42,7 +42,7 @@ import (
 //
 // Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
 //
-// Flags are 0 in all other kinds.
+// Data, flags 1: the sender shares memory with no member of the group. Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
 	Kind       Kind
