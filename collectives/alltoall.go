@@ -7,8 +7,9 @@ import (
 )
 
 // In AllToAll only the sender knows how much it gives to whom. So its slot has a table (slotMem.counts): for each rank of this
-// host where in a chunk its column begins, and the bytes of its part; in its own place, in how many chunks it gives. Otherwise it
-// is like the operations in parts.go: a chunk has a column for each reader, and what a rank gives to itself stays in its input.
+// host where in a chunk its column begins (where in the input its part does, if that is read directly), and the bytes of its part;
+// in its own place, in how many chunks it gives. Otherwise it is like the operations in parts.go: a chunk has a column for each
+// reader, and what a rank gives to itself stays in its input.
 
 // forHost is the bytes that this rank gives to others of its host.
 func (o *Op) forHost(v *Version) (n int) {
@@ -25,7 +26,7 @@ func (o *Op) enterAllToAll(c *Comm) {
 	for _, n := range o.OutParts[:me] {
 		at += n
 	}
-	if n := o.InParts[me]; o.in.overlaps(&o.out) && (n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
+	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
 		c.stage(o) // it would be overwritten with what others give
 	}
 }
@@ -37,6 +38,8 @@ func (o *Op) putColumns(b []byte, me int) {
 		switch p := o.Ver.peers[r]; {
 		case r == me:
 			off = o.spread
+		case o.direct:
+			off = o.offs[r]
 		case p != nil && p.Arena != nil:
 			at += o.width(n)
 		}
@@ -70,6 +73,9 @@ func (c *Comm) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error)
 	w := o.widthIn(n, spread)
 	lo, hi := min(n, k*w), min(n, (k+1)*w)
 	if b = s.data; spread > 1 {
+		if b := p.input(s, at+uint64(lo), hi-lo); b != nil {
+			return b, lo, nil
+		}
 		b = b[c.cfg.Shape.place(k):]
 	}
 	if at > uint64(len(b)) || uint64(hi-lo) > uint64(len(b))-at {

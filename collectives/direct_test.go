@@ -23,10 +23,11 @@ func settled(t *testing.T, hosts, size int) *sim {
 // or not at all.
 func TestInputOfWhoGivesUp(t *testing.T) {
 	completed := 0
-	for seed := range uint64(100) {
+	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		w := settled(t, 1, 2+r.IntN(2))
-		k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot / 2 * (1 + r.IntN(3)), size: len(w.ranks), inPlace: r.IntN(2) == 0, seed: seed}
+		k := &task{kind: []Kind{AllReduce, kinds[1+r.IntN(len(kinds)-1)]}[seed%2], dt: dtype.I32, op: dtype.Sum, n: testSlot / 2 * (1 + r.IntN(4)),
+			size: len(w.ranks), inPlace: r.IntN(2) == 0, seed: seed}
 		var inputs [][]byte
 		for _, x := range w.ranks {
 			c := k.call(x.rank)
@@ -57,4 +58,23 @@ func TestPartsAreWholeElements(t *testing.T) {
 	b := make([]byte, 12)
 	c := Call{Kind: AllToAll, DType: dtype.F32, In: b, Out: b, InParts: []int{6, 6}, OutParts: []int{6, 6}}
 	require.ErrorContains(t, c.check(2, 0), "not whole elements")
+}
+
+// An input in the Heap never goes through the slot, and its owner waits for the reader that lags.
+func TestReadWhereItLies(t *testing.T) {
+	for _, kind := range []Kind{AllGather, AllToAll, Broadcast, ReduceScatter, Scatter, Reduce, Gather} {
+		w := settled(t, 1, 2)
+		k := &task{kind: kind, dt: dtype.I32, op: dtype.Sum, n: 3 * testSlot, size: 2}
+		if kind == Reduce || kind == Gather {
+			k.root = 1
+		}
+		owner, reader, c := w.ranks[0], w.ranks[1], k.call(0)
+		owner.share(c)
+		owner.start(c, true)
+		reader.comm.Step(reader.start(k.call(1), true), false)
+		owner.step()
+		require.Equal(t, []int{1}, owner.comm.Missing(1, 2, 0).Slots(), kind)
+		w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
+		require.Equal(t, make([]byte, testSlot), owner.comm.own.slots[0].data, kind)
+	}
 }

@@ -5,7 +5,7 @@ import (
 	"sync"
 )
 
-// Heap is the end of a process's arena, where peers read an input as it lies (twoshot.go): memory of the program, and the copies
+// Heap is the end of a process's arena, where peers read an input as it lies (direct.go): memory of the program, and the copies
 // that a redo may need. It is apart from the areas, so that whether a group can be made never depends on what is under way.
 // It is safe for concurrent use.
 type Heap struct {

@@ -25,6 +25,7 @@ import (
 // are 128 bytes apart.
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
+//	8          origin: 1 + where in the arena an input in chunks lies, if it is read there; else 0
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
 //	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
@@ -37,6 +38,7 @@ const (
 	dirBytes    = dirEntries * entryBytes
 	areaHeader  = 256
 	slotPub     = 0
+	slotOrigin  = 8
 	slotAck     = 128
 	slotHold    = 256
 	slotCall    = 384
@@ -71,6 +73,7 @@ type area struct {
 
 type slotMem struct {
 	pub, ack, hold Word
+	origin         Word
 	call           []byte // callBytes
 	counts         []byte // 16 bytes per rank
 	data           []byte
@@ -125,6 +128,7 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 		d := b + s.dataOffset()
 		a.slots = append(a.slots, slotMem{
 			pub: m.Word64(arena, b+slotPub), ack: m.Word64(arena, b+slotAck), hold: m.Word64(arena, b+slotHold),
+			origin: m.Word64(arena, b+slotOrigin),
 			call:   arena[b+slotCall : b+slotCall+callBytes : b+slotCall+callBytes],
 			counts: arena[b+slotCounts : b+slotCounts+16*s.Size : b+slotCounts+16*s.Size],
 			data:   arena[d : d+s.SlotBytes : d+s.SlotBytes],

@@ -58,7 +58,7 @@ type Op struct {
 	single    bool   // it goes as one
 	two       bool   // in two shots
 	direct    bool   // others read its input where it lies
-	sealed    bool   // in two shots
+	sealed    bool   // of these two, which seal late
 	sliced    bool   // in slices,
 	hop       uint8  // in which hop,
 	reduced   []byte // and this rank's share
@@ -279,7 +279,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		}
 		moved = moved || m
 	}
-	if o.arrived < c.size || o.published < o.chunks || o.two && !o.sealed || o.sentTo < len(v.remotes) {
+	if o.arrived < c.size || o.published < o.chunks || (o.two || o.direct) && !o.sealed || o.sentTo < len(v.remotes) {
 		if agreed {
 			c.ask(o)
 		}

@@ -137,18 +137,23 @@ func runSizes(t *testing.T, hosts, size, slot int, bytes ...int) {
 	}
 }
 
-// share has a call's input, and its output if that is the same, in the rank's arena.
+// share moves a call's input to the rank's Heap, and its output if one of the two lies in the other.
 func (x *simRank) share(c *Call) []byte {
 	if len(c.In) == 0 {
 		return nil
 	}
-	b, err := x.comm.cfg.Arena.Heap.Alloc(len(c.In))
-	require.NoError(x.w.t, err)
-	copy(b, c.In)
-	if len(c.Out) == len(c.In) && &c.Out[0] == &c.In[0] {
-		c.Out = b
+	whole := c.In
+	if offsetIn(c.Out, c.In) >= 0 {
+		whole = c.Out
 	}
-	c.In = b
+	b, err := x.comm.cfg.Arena.Heap.Alloc(len(whole))
+	require.NoError(x.w.t, err)
+	copy(b, whole)
+	for _, p := range []*[]byte{&c.In, &c.Out} {
+		if off := offsetIn(whole, *p); off >= 0 {
+			*p = b[off:][:len(*p)]
+		}
+	}
 	return b
 }
 
@@ -189,7 +194,11 @@ func schedule(t testing.TB, seed uint64) {
 	for _, x := range w.ranks {
 		got[x.rank] = map[uint64]outcome{}
 		for _, k := range tasks {
-			x.start(k.call(x.rank), true)
+			c := k.call(x.rank)
+			if r.IntN(3) == 0 {
+				x.share(c)
+			}
+			x.start(c, true)
 		}
 	}
 	completed := 0

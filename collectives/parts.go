@@ -196,7 +196,7 @@ func (o *Op) enterParts(c *Comm) {
 	}
 }
 
-// forRank says where in this rank's input that lies which it gives to another.
+// forRank says where in a rank's input that lies which it gives to another.
 func (o *Op) forRank(me, to int) (off, n int) {
 	if n = o.part(me, to); n > 0 && (o.Kind == ReduceScatter || o.Kind == Scatter) {
 		off = o.offs[to]
@@ -348,8 +348,13 @@ func (c *Comm) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
 		}
 		return b[lo:hi], nil
 	}
-	b, at := c.slot(p.area.Load(), o).data, o.column
+	s := c.slot(p.area.Load(), o)
+	b, at := s.data, o.column
 	if !o.single {
+		off, _ := o.forRank(p.Rank, c.cfg.Rank)
+		if b := p.input(s, uint64(off+lo), hi-lo); b != nil {
+			return b, nil
+		}
 		b = b[c.cfg.Shape.place(k):]
 	}
 	if p.Rank < c.cfg.Rank { // its own part is not there

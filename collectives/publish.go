@@ -33,9 +33,10 @@ func (c *Comm) publish(o *Op) (moved bool) {
 			faultpoint.Hit(faultpoint.PublishBefore)
 			reopen(s.pub) // what it held before is over; a reader that is late must not take the new bytes for it
 			o.h.put(s.call)
+			if !o.single {
+				c.putOrigin(o, s)
+			}
 			switch {
-			case o.two:
-				c.putPlace(o, s)
 			case o.Kind == AllToAll:
 				o.putColumns(s.counts, c.cfg.Rank)
 			case !o.Kind.parted():
@@ -46,7 +47,7 @@ func (c *Comm) publish(o *Op) (moved bool) {
 		c.fillChunk(o, s, k)
 		o.published++
 		w := stamp | uint64(o.published)<<1
-		seals := o.published == o.chunks && !o.two
+		seals := o.published == o.chunks && !o.two && !o.direct
 		if seals {
 			faultpoint.Hit(faultpoint.SealBefore)
 			w |= sealedBit
@@ -80,6 +81,10 @@ func (o *Op) putCounts(b []byte) {
 }
 
 func (c *Comm) fillChunk(o *Op, s *slotMem, k int) {
+	if o.direct {
+		faultpoint.Hit(faultpoint.PublishMid)
+		return
+	}
 	if o.two {
 		c.fillOthers(o, s, k)
 		return

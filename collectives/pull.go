@@ -227,7 +227,8 @@ func (c *Comm) given(o *Op, r int) int {
 
 // consume takes what has come, and says so to who waits for room.
 func (c *Comm) consume(o *Op) (moved bool, err error) {
-	if moved, err = c.takeAll(o); moved {
+	moved, err = c.takeAll(o)
+	if moved = err == nil && c.sealRead(o) || moved; moved {
 		c.nudge()
 	}
 	return moved, err
@@ -327,7 +328,11 @@ func (c *Comm) chunk(o *Op, r, k int) (b []byte, at int) {
 	if k*size >= n {
 		return nil, 0
 	}
-	return s.data[c.cfg.Shape.place(k):][:min(size, n-k*size)], k * size
+	n = min(size, n-k*size)
+	if b := p.input(s, uint64(k*size), n); b != nil {
+		return b, k * size
+	}
+	return s.data[c.cfg.Shape.place(k):][:n], k * size
 }
 
 // round puts chunk k of every member where it belongs.

@@ -5,13 +5,12 @@ import "github.com/serry-project/serry/internal/faultpoint"
 // A large AllReduce whose members all share memory goes in two shots: each rank reduces its share of a chunk, then copies those of
 // the others. So every byte is reduced once, not once by each rank.
 //
-// Where the input lies in this rank's Heap the slot holds no more than where that is, and the reduced shares: others
-// reduce what they read there. In place it is overwritten when all have reduced that chunk.
+// Where others read the input as it lies (direct.go) the slot holds only the reduced shares. In place a chunk is overwritten when
+// all have reduced it.
 //
 // A chunk in a slot is laid out like the same chunk of the message. It holds what this rank gives, but for its own share; there the
 // reduced share follows. ack counts the steps: 2k+1 says that the share of chunk k is reduced, 2k+2 that those of the others are
-// copied. A rank seals after its last reduced share: only then does all that others need lie in its memory. One whose
-// input is read where it lies seals when all have read it: a caller who gives up has its buffers back, and a seal cannot be taken back.
+// copied. A rank seals after its last reduced share: only then does all that others need lie in its memory.
 
 // inTwoShots says whether an operation goes so, alike on all members. Before its first operation of a version each has said in its
 // area whether it shares memory with all others. Who is asked here has completed one of this version (reusable), so it has said it;
@@ -49,32 +48,17 @@ func (v *Version) share(i, n int) (lo, hi int) {
 	return min(n, i*w), min(n, (i+1)*w)
 }
 
-// putPlace writes where in this rank's arena its input lies, and one; 0: it goes through the slot.
-func (c *Comm) putPlace(o *Op, s *slotMem) {
-	place := uint64(0)
-	if o.in.many == nil {
-		if off := c.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
-			o.direct, place = true, uint64(off)+1
-		}
-	}
-	le.PutUint64(s.counts, place)
-}
-
 // givenIn is the bytes from lo to hi of what another rank gives in a chunk, which begins at the byte at and has its place in the slot.
 func (c *Comm) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 	s := c.slot(p.area.Load(), o)
-	off := le.Uint64(s.counts)
-	if off == 0 || off > uint64(len(p.Arena)) || uint64(at+hi) > uint64(len(p.Arena))-off+1 { // its writer may be overwriting it: we look again at the end
-		return s.data[place+lo : place+hi]
+	if b := p.input(s, uint64(at+lo), hi-lo); b != nil {
+		return b
 	}
-	return p.Arena[off-1:][at+lo : at+hi]
+	return s.data[place+lo : place+hi]
 }
 
 // fillOthers puts chunk k of what this rank gives into its slot, without its own share.
 func (c *Comm) fillOthers(o *Op, s *slotMem, k int) {
-	if o.direct {
-		return
-	}
 	at, n := c.chunkAt(o, k)
 	dst := s.data[c.cfg.Shape.place(k):]
 	lo, hi := o.Ver.share(o.Ver.index(c.cfg.Rank), n)
@@ -116,14 +100,6 @@ func (c *Comm) twoShots(o *Op) (moved bool) {
 		moved = true
 	}
 	return moved
-}
-
-// seal says that all that others still need of this rank lies in its slot.
-func (o *Op) seal(own *slotMem) {
-	faultpoint.Hit(faultpoint.SealBefore)
-	own.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.chunks)<<1 | sealedBit)
-	faultpoint.Hit(faultpoint.SealAfter)
-	o.sealed = true
 }
 
 func (c *Comm) reduceShare(o *Op, own *slotMem, k int) {

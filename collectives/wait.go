@@ -34,9 +34,11 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	if c.gathers.Load() == stamp {
 		phase = 1
 	}
-	chunks := 0 // of ours that everybody must have read before we can publish more
+	chunks := 0 // of ours that everybody must have read before we can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
-		chunks = int(mine>>1&maxChunks) - c.cfg.Shape.ring() + 1
+		if chunks = int(mine >> 1 & maxChunks); own.origin.Load() == 0 {
+			chunks -= c.cfg.Shape.ring() - 1
+		}
 	}
 	for r, p := range o.Ver.peers {
 		if p == nil || r == c.cfg.Rank {

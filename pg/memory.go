@@ -6,8 +6,8 @@ import "sync"
 // its World any more, and a slice of it does not.
 var allocated sync.Map
 
-// Alloc gives n bytes of zeroes in memory that the processes of this host share. In a group on one host the others read the
-// input of a large AllReduce there, where it lies, unless it must be copied anyway (in place under Continue; PremulSum).
+// Alloc gives n bytes of zeroes in memory that the processes of this host share. They read a large input of an operation
+// where it lies there, unless it must be copied anyway: AllReduce in place under Continue, AllToAll in place, PremulSum.
 //
 // There is room for Config.ArenaBytes, beside that of the slots; beyond it the error is a *collectives.ErrNoRoom. The memory is
 // there until Free, also after the end of the World.

@@ -64,6 +64,13 @@ func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	return w.become(ctx, m, me, answers)
 }
 
+// Shared is World.Alloc for as long as the Ground's arena lives; nil if there is no room.
+func (s *Seat) Shared(n int) []byte {
+	b, _ := s.World.arena.Heap.Alloc(n)
+	clear(b)
+	return b
+}
+
 // Serve does what the progress goroutine of each group does in one turn, and says whether something moved.
 func (s *Seat) Serve() (moved bool) {
 	for _, g := range s.World.all() {

@@ -439,8 +439,8 @@ SERRY_API void serry_ep_release(serry_ep_step step);
 /* ---- memory ---- */
 
 /* serry_alloc gives memory to send from and to receive in: aligned to 128 bytes, zero, and all there, so that no operation waits for a
- * page. It is memory that the processes of this host share, as far as there is room (SERRY_SHM_BYTES): in a group on one host the
- * others read the input of a large all_reduce where it lies, unless it must be copied anyway (in place with SERRY_CONTINUE, premultiplied,
+ * page. It is memory that the processes of this host share, as far as there is room (SERRY_SHM_BYTES): they read a large input
+ * of an operation where it lies, unless it must be copied anyway (all_reduce in place with SERRY_CONTINUE, all_to_all in place, premultiplied,
  * in several pieces). Without room it is private, and they get copies as of any other. It may outlive the world. A forked child has
  * it not. */
 SERRY_API int serry_alloc(serry_group world, size_t bytes, void **memory, serry_error *error);

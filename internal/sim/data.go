@@ -85,6 +85,16 @@ func (w *World) reduced(st *step, e *history.Event, salt int) []byte {
 	return naive.Reduce(srcs, st.dt, st.reduce, n)
 }
 
+// input is memory for one: of those that go in chunks every other lies where peers read it directly, as long as there is room.
+func (p *proc) input(n int, call uint64) []byte {
+	if n > 8<<10 && mix(call+uint64(p.pid))%2 == 0 {
+		if b := p.seat.Shared(n); b != nil {
+			return b
+		}
+	}
+	return make([]byte, n)
+}
+
 // buffers makes the call of a step.
 func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *collectives.Call) {
 	size, n := g.Size(), 8*st.n
@@ -101,31 +111,31 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		c.Kind = collectives.Barrier
 	case history.AllReduce:
 		c.Kind = collectives.AllReduce
-		in = make([]byte, n)
+		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
 		if out = in; !st.within {
 			out = make([]byte, n)
 		}
 	case history.AllGather:
 		c.Kind, c.OutParts = collectives.AllGather, parts()
-		in, out = make([]byte, n), make([]byte, n*size)
+		in, out = p.input(n, call), make([]byte, n*size)
 		fill(in, p.slot, p.inc, call, 0)
 	case history.AllToAll:
 		c.Kind, c.InParts, c.OutParts = collectives.AllToAll, parts(), parts()
-		in, out = make([]byte, n*size), make([]byte, n*size)
+		in, out = p.input(n*size, call), make([]byte, n*size)
 		for r, s := range g.Slots() {
 			fill(in[r*n:(r+1)*n], p.slot, p.inc, call, 1+s)
 		}
 	case history.Broadcast:
 		c.Kind, c.Root = collectives.Broadcast, st.root%p.w.baseOf(st.group, g)
-		in = make([]byte, n)
+		in = p.input(n, call)
 		if g.Rank() == c.Root {
 			fill(in, p.slot, p.inc, call, 0)
 		}
 		out = in
 	case history.Reduce:
 		c.Kind, c.Root = collectives.Reduce, st.root%p.w.baseOf(st.group, g)
-		in = make([]byte, n)
+		in = p.input(n, call)
 		fill(in, p.slot, p.inc, call, 0)
 		if st.within { // on the others it must stay what it is
 			out = in
@@ -134,7 +144,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		}
 	case history.Gather:
 		c.Kind, c.Root = collectives.Gather, st.root%p.w.baseOf(st.group, g)
-		in = make([]byte, n)
+		in = p.input(n, call)
 		if g.Rank() == c.Root {
 			out = make([]byte, n*size)
 			if st.within {
@@ -149,7 +159,7 @@ func (p *proc) buffers(st *step, g *pg.Group, call uint64) (in, out []byte, c *c
 		}
 		out = make([]byte, n)
 		if st.op == history.ReduceScatter || g.Rank() == c.Root {
-			in = make([]byte, n*size)
+			in = p.input(n*size, call)
 			for r, s := range g.Slots() {
 				fill(in[r*n:(r+1)*n], p.slot, p.inc, call, 1+s)
 			}

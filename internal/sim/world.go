@@ -180,7 +180,7 @@ const wordBlock = 512 // words of a pool that are made at once
 
 const (
 	arenaBytes = 1 << 20
-	heapBytes  = 48 << 10        // two or three large copies: then they are private
+	heapBytes  = 128 << 10       // a few large inputs and copies: then they are private
 	wordsBytes = 16<<10 + 16*512 // for so many groups of a host at once
 	boardBytes = 16 << 10
 	frameBytes = 32 << 10
