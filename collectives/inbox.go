@@ -56,7 +56,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 		c.answer(rank, f)
 		return
 	}
-	c.Wake()
+	c.nudge()
 }
 
 // stale says that nobody here needs the operation any more: it lies behind a cut of its version.

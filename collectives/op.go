@@ -241,6 +241,11 @@ func (o *Op) Published() bool { return o.published > 0 }
 // Sent says that all that peers need from this rank has left it.
 func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) }
 
+// Brief says that members of other hosts take part, and that no step of it takes long.
+func (o *Op) Brief() bool {
+	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && max(o.Call.in, o.Call.out) <= eagerBytes
+}
+
 // Quiet says that nobody waits for this rank any more in the operation, until the next one.
 func (c *Comm) Quiet(o *Op) bool {
 	return o.single && o.published > 0 && len(o.Ver.remotes) == 0 && o.Kind != AllToAll && c.allSingle(o)

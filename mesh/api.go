@@ -3,7 +3,7 @@
 // connected or registered twice.
 //
 // One thread of its own, the loop, waits for all sockets, pidfds, timers and posts in its own epoll and calls the
-// Handler; nothing else reads a link. Memory of peers is read by anybody, inline.
+// Handler; nothing else reads a link, but a caller in its place (Attend). Memory of peers is read by anybody, inline.
 package mesh
 
 import (
@@ -48,7 +48,7 @@ type Config struct {
 // it, with proof of who says so: the link will not come back. It is called like a Handler.
 type Refuser interface{ Refused(p *Peer, why error) }
 
-// Handler gets what the loop sees, on the loop's thread, one call at a time. It must not block.
+// Handler gets what the loop sees, on the loop's thread or in Mesh.Poll, one call at a time. It must not block.
 type Handler interface {
 	// Frame is a frame of kind >= wire.KindControl from p. The payload is valid during the call.
 	Frame(p *Peer, f *device.Frame)

@@ -18,12 +18,14 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// loop is the one thread that waits for everything. Its fields without a lock belong to it.
+// loop is the one thread that waits for everything. Its fields without a lock belong to who holds turning: to it, but while it
+// sleeps (attend.go).
 type loop struct {
 	m     *Mesh
 	h     Handler
 	ep    *host.Epoll
-	event int // eventfd
+	data  *host.Epoll // inside ep: the links to those who share no memory with us
+	event int         // eventfd
 	watch *host.DeathWatch
 	turns *atomic.Uint64
 	done  chan struct{}
@@ -32,6 +34,10 @@ type loop struct {
 	mu     sync.Mutex
 	todo   []func()
 	ending bool
+
+	attended atomic.Int32 // callers who read data
+	turning  sync.Mutex
+	stirred  bool // the Handler was given more than data of operations, and needs a Tick
 
 	byID  map[uint64]*Peer
 	left  map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
@@ -48,6 +54,7 @@ const (
 	tokenEvent = 0
 	tokenLink  = 1
 	tokenPidfd = 2
+	tokenData  = 3
 	tokenBits  = 2
 )
 
@@ -59,6 +66,11 @@ func newLoop(m *Mesh) (*loop, error) {
 	}
 	if l.event, err = host.NewEventfd(); err == nil {
 		err = l.ep.Add(l.event, host.ReadyIn, tokenEvent)
+	}
+	if err == nil {
+		if l.data, err = host.EpollCreate(128); err == nil {
+			err = l.ep.Add(l.data.FD(), host.ReadyIn, tokenData)
+		}
 	}
 	if err == nil {
 		l.watch, err = host.NewDeathWatch(l.marked)
@@ -78,6 +90,9 @@ func (l *loop) free() {
 		closeFd(l.event)
 		l.event = -1
 		_ = l.ep.Close()
+	}
+	if l.data != nil {
+		_ = l.data.Close()
 	}
 }
 
@@ -146,6 +161,7 @@ func (l *loop) run(ready chan<- error) {
 		}
 	}()
 	ready <- nil
+	l.turning.Lock() // and kept at the end: nobody reads the links then
 	for !l.ended {
 		l.turn()
 	}
@@ -155,7 +171,10 @@ func (l *loop) run(ready chan<- error) {
 const closedWord = 0x40000000
 
 func (l *loop) turn() {
-	evs, err := l.ep.Wait(l.timeout())
+	timeout := l.timeout()
+	l.turning.Unlock()
+	evs, err := l.ep.Wait(timeout)
+	l.turning.Lock()
 	if err != nil {
 		l.m.log.Error("mesh: the loop can not wait", "error", err)
 		time.Sleep(time.Millisecond)
@@ -163,13 +182,18 @@ func (l *loop) turn() {
 	l.turns.Add(1)
 	now := l.m.Now()
 	l.beat.late(l, now)
+	data := l.attended.Load() > 0
 	for _, e := range evs {
+		data = data || e.Token == tokenData
 		if e.Token == tokenEvent {
 			_, _ = host.EventfdDrain(l.event)
 			l.woken.Store(false)
 		}
 	}
 	l.runTodo()
+	if data {
+		l.pollData()
+	}
 	for _, e := range evs {
 		p := l.byID[e.Token>>tokenBits]
 		if p == nil {
@@ -291,12 +315,16 @@ func (l *loop) register(p *Peer) bool {
 	if write {
 		want |= host.ReadyOut
 	}
+	ep := l.data
+	if p.share {
+		ep = l.ep
+	}
 	var err error
 	ok := p.base.WithFd(func(fd int) {
 		if n == p.epoch {
-			err = l.ep.Mod(fd, want, p.id<<tokenBits|tokenLink)
+			err = ep.Mod(fd, want, p.id<<tokenBits|tokenLink)
 		} else {
-			err = l.ep.Add(fd, want, p.id<<tokenBits|tokenLink)
+			err = ep.Add(fd, want, p.id<<tokenBits|tokenLink)
 		}
 	})
 	if err != nil {
@@ -333,6 +361,7 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 	if p.bye || p.gone.Load() {
 		return
 	}
+	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold
 	if p.mem == nil {
 		l.beat.heard(l, p)
 	}
@@ -415,6 +444,7 @@ func (l *loop) died(p *Peer, why Death) {
 	l.unwatch(p)
 	p.release.Do(func() { l.m.seg.release(p.given) })
 	l.m.log.Info("mesh: dead", "peer", p.name, "why", why.String())
+	l.stirred = true
 	l.h.Died(p)
 }
 

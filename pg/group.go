@@ -222,6 +222,9 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 	if err != nil {
 		return Result{}, nil, err
 	}
+	if g.w.mesh != nil && w.op.Brief() && len(g.queue) == 1 {
+		g.receive(w)
+	}
 	held, err := g.steps(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
 	if !held {
 		g.retake()
@@ -236,6 +239,20 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 	w.recycle()
 	g.spare = append(g.spare, w)
 	return res, ver, nil
+}
+
+// receive drives a small operation with other hosts and reads their frames itself, for as long as a caller would yield.
+func (g *Group) receive(w *Work) {
+	m := g.w.mesh
+	m.Attend(true) // before anything is sent: the answer would wake the loop
+	defer m.Attend(false)
+	for begin := m.Now(); g.wants.Load() == 0; {
+		if moved := g.advance(); w.done.Load() || m.Now()-begin > yieldFor {
+			return
+		} else if !m.Poll() && !moved {
+			g.w.ground.Yield()
+		}
+	}
 }
 
 // giveUp fails the group because a caller's context is over in the middle of an operation, and says so to all. Nothing touches the

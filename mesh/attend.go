@@ -1,0 +1,59 @@
+package mesh
+
+import "github.com/serry-project/serry/device/host"
+
+// A frame that the loop receives for a caller who waits costs two changes of thread, which take longer than the frame's way. So a
+// caller who expects one soon may read the links that carry data itself, in the loop's place. They have an epoll of their own inside
+// the loop's, which does not wake the loop meanwhile. It still reads them at each turn that it takes for another reason: a caller who
+// has lost its core makes nobody seem silent.
+
+// Attend says that the caller calls Poll again and again from now on (true), or that it does not any more (false). It must not
+// sleep, or run code of the program, in between. Several may attend at once.
+func (m *Mesh) Attend(on bool) {
+	l := m.lp
+	l.mu.Lock() // against free
+	defer l.mu.Unlock()
+	want, change := host.Ready(0), false
+	if on {
+		change = l.attended.Add(1) == 1
+	} else {
+		want, change = host.ReadyIn, l.attended.Add(-1) == 0
+	}
+	if change && l.event >= 0 {
+		if err := l.ep.Mod(l.data.FD(), want, tokenData); err != nil {
+			m.log.Error("mesh: epoll", "error", err)
+		}
+	}
+}
+
+// Poll gives the Handler what has come over the links that carry data, on the calling thread, unless another is at it. It does not
+// block, and says whether a link had something.
+func (m *Mesh) Poll() bool {
+	l := m.lp
+	if !l.turning.TryLock() {
+		return false
+	}
+	defer l.turning.Unlock()
+	l.stirred = false
+	some := l.pollData()
+	if l.stirred {
+		l.wake()
+	}
+	return some
+}
+
+func (l *loop) pollData() bool {
+	evs, err := l.data.Wait(0)
+	if err != nil {
+		l.m.log.Error("mesh: epoll", "error", err)
+	}
+	if len(evs) > 0 {
+		l.beat.now = l.m.Now()
+	}
+	for _, e := range evs {
+		if p := l.byID[e.Token>>tokenBits]; p != nil {
+			l.poll(p)
+		}
+	}
+	return len(evs) > 0
+}

@@ -1,0 +1,59 @@
+package mesh
+
+import (
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/wire"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestAttend(t *testing.T) {
+	const frames = 200
+	var last atomic.Uint64
+	rb := newRec()
+	rb.frame = func(_ *Peer, f *device.Frame) { last.CompareAndSwap(f.Seq-1, f.Seq) }
+	_, b, ab, _ := pair(t, newRec(), rb, func(c *Config) { c.Links = "tcp" }) // of one host: no heartbeat turns the loop
+	fetch := func(f *device.Frame) {
+		require.NoError(t, ab.Send(f))
+		for end := time.Now().Add(10 * time.Second); last.Load() < f.Seq; b.Poll() {
+			require.True(t, time.Now().Before(end))
+		}
+	}
+	b.Attend(true)
+	before := rb.ticks.Load()
+	for i := range uint64(frames) {
+		fetch(frame(i+1, nil))
+	}
+	require.Less(t, rb.ticks.Load()-before, int64(frames/10), "data wakes the loop")
+
+	before = rb.ticks.Load()
+	control := frame(frames+1, nil)
+	control.Kind = wire.KindControl
+	fetch(control)
+	require.Eventually(t, func() bool { return rb.ticks.Load() > before }, 10*time.Second, time.Millisecond, "no Tick after a message")
+
+	require.NoError(t, ab.Send(frame(frames+2, nil)))
+	b.Attend(false)
+	require.Eventually(t, func() bool { return last.Load() == frames+2 }, 10*time.Second, time.Millisecond, "what was left is not read")
+
+	require.NoError(t, b.Close())
+	b.Attend(true)
+	require.False(t, b.Poll())
+	b.Attend(false)
+}
+
+// A caller that attends and does not get to it keeps nothing from the loop for longer than a heartbeat.
+func TestAttendStalls(t *testing.T) {
+	var came atomic.Bool
+	rb := newRec()
+	rb.frame = func(*Peer, *device.Frame) { came.Store(true) }
+	_, b, ab, _ := pair(t, newRec(), rb, far())
+	b.Attend(true)
+	defer b.Attend(false)
+	require.NoError(t, ab.Send(frame(1, nil)))
+	require.Eventually(t, came.Load, 10*time.Second, time.Millisecond)
+}
