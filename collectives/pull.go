@@ -137,7 +137,7 @@ func (c *Comm) pull(o *Op) error {
 		switch {
 		case v.peers[r] == nil:
 			o.out.zero(at, n)
-		case r == c.cfg.Rank && !o.single:
+		case r == c.cfg.Rank && (!o.single || n >= pageBytes && (o.keeps(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
 			c.keep(&o.out, at, &o.in, 0, n)
 		case len(b) != n:
 			return c.wrongLength(o, r, len(b), n)
