@@ -12,7 +12,7 @@ import "github.com/serry-project/serry/internal/faultpoint"
 func (c *Comm) putOrigin(o *Op, s *slotMem) {
 	off := -1
 	// Where else the output would overwrite what others still read, the input is a copy by now.
-	early := o.Kind == AllReduce && !o.two || o.Kind == AllGather && !o.keeps(c.cfg.Rank)
+	early := o.Kind == AllReduce && !o.two
 	if o.in.many == nil && (o.two || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
 		off = c.cfg.Arena.Heap.offset(o.in.one)
 	}

@@ -78,3 +78,14 @@ func TestReadWhereItLies(t *testing.T) {
 		require.Equal(t, make([]byte, testSlot), owner.comm.own.slots[0].data, kind)
 	}
 }
+
+func TestAllGatherFromThePlaceOfAnother(t *testing.T) {
+	w := settled(t, 1, 2)
+	k := &task{kind: AllGather, dt: dtype.I32, n: 3 * testSlot, size: 2, inPlace: true}
+	for _, x := range w.ranks {
+		c := k.call(x.rank)
+		c.In = c.Out[:copy(c.Out, c.In)]
+		x.start(c, false)
+	}
+	w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
+}

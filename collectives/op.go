@@ -181,17 +181,19 @@ func (o *Op) enter(c *Comm, v *Version) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= c.eager(o.Kind), c.chunksOf(o.Kind, n)
-	early := len(v.locals) > 0 || o.Kind != AllReduce || !o.single && !o.in.same(0, &o.out, 0, n) // the output may change while the input is still needed
-	if !o.single && early && (o.Keep || len(v.remotes) > 0) && !o.keeps(c.cfg.Rank) {
+	switch {
+	case o.Kind == AllGather && o.Call.out > c.cfg.Shape.eager() && !o.keeps(c.cfg.Rank): // it may lie in the place of another's part
+		c.stage(o)
+	case o.Kind != AllReduce || o.single:
+	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a redo, or a link, may need the input
+		c.stage(o)
+	case !o.in.same(0, &o.out, 0, n):
 		c.stage(o)
 	}
 }
 
-// keeps says that the result leaves the input as it is, also in place.
+// keeps says that the input of an AllGather is this rank's part of the output.
 func (o *Op) keeps(rank int) bool {
-	if o.Kind != AllGather {
-		return o.Kind == Broadcast
-	}
 	at := 0
 	for _, n := range o.OutParts[:rank] {
 		at += n
