@@ -4,15 +4,15 @@ import "github.com/serry-project/serry/device/host"
 
 // A frame that the loop receives for a caller who waits costs two changes of thread, which take longer than the frame's way. So a
 // caller who expects one soon may read the links that carry data itself, in the loop's place. They have an epoll of their own inside
-// the loop's, which does not wake the loop meanwhile. It still reads them at each turn that it takes for another reason: a caller who
-// has lost its core makes nobody seem silent.
+// the loop's, which does not wake the loop meanwhile. It still reads them at each turn that it takes for another reason, and waits
+// for a caller only while that one delivers frames, as it does for one that sends on a link.
 
 // Attend says that the caller calls Poll again and again from now on (true), or that it does not any more (false). It must not
 // sleep, or run code of the program, in between. Several may attend at once.
 func (m *Mesh) Attend(on bool) {
 	l := m.lp
-	l.mu.Lock() // against free
-	defer l.mu.Unlock()
+	l.epolls.Lock()
+	defer l.epolls.Unlock()
 	want, change := host.Ready(0), false
 	if on {
 		change = l.attended.Add(1) == 1
@@ -30,7 +30,10 @@ func (m *Mesh) Attend(on bool) {
 // block, and says whether a link had something.
 func (m *Mesh) Poll() bool {
 	l := m.lp
-	if !l.turning.TryLock() {
+	l.epolls.RLock()
+	pending := l.data.Pending()
+	l.epolls.RUnlock()
+	if !pending || !l.turning.TryLock() {
 		return false
 	}
 	defer l.turning.Unlock()

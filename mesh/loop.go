@@ -36,6 +36,7 @@ type loop struct {
 	ending bool
 
 	attended atomic.Int32 // callers who read data
+	epolls   sync.RWMutex // their use of the descriptors, against free
 	turning  sync.Mutex
 	stirred  bool // the Handler was given more than data of operations, and needs a Tick
 
@@ -83,6 +84,8 @@ func newLoop(m *Mesh) (*loop, error) {
 }
 
 func (l *loop) free() {
+	l.epolls.Lock()
+	defer l.epolls.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.ending = true

@@ -117,6 +117,14 @@ func (e *Epoll) Wait(timeout time.Duration) ([]Event, error) {
 	return e.out[:n], nil
 }
 
+// Pending says whether Wait would return something at once. Any goroutine may
+// ask.
+func (e *Epoll) Pending() bool {
+	var ev unix.EpollEvent
+	n, _, errno := unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&ev)), 1, 0, 0, 0)
+	return errno == 0 && n > 0
+}
+
 // FD is the descriptor of the instance, which can itself be polled.
 func (e *Epoll) FD() int { return e.fd }
 

@@ -158,3 +158,6 @@ func Runnable() int { return 0 }
 
 // Avoid does nothing here.
 func Avoid(cores []int) bool { return false }
+
+// Pending is never so here.
+func (e *Epoll) Pending() bool { return false }
