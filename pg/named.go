@@ -34,6 +34,9 @@ type proposal struct {
 //
 // It needs no store, and no rank that is not a member. A replacement finds the group of its slot by the name. A name may come
 // again after its group was closed on all members: that is another group.
+//
+// It waits for a growth for which this process has stood in a Boundary: one that was given up is to be repeated first, and none may
+// be under way in another goroutine.
 func (w *World) Named(ctx context.Context, name string, slots []int, opts Options) (*Group, error) {
 	slots, opts, err := w.plan(slots, opts)
 	if err == nil && !slices.Contains(slots, w.slot) {

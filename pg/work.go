@@ -239,13 +239,13 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
+	g.progressOnce.Do(func() { g.w.ground.Go(g.progress) })
 	if g.advance(); w.done.Load() && len(g.queue) == 0 {
 		return w, nil
 	}
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
-	g.progressOnce.Do(func() { g.w.ground.Go(g.progress) })
 	g.starts.Store(true)
 	if !g.dozes.Load() || !g.quiet() {
 		poke(g.worker)
