@@ -42,6 +42,21 @@ var Machine = []Mutation{
 		New: "	v := o.Ver\n	if broken.Is(\"set applied per chunk\") {\n		v = c.cur.Load()\n	}\n	if o.Kind == AllReduce {\n",
 	},
 	{
+		Name: "set applied per chunk", Property: "P2", File: "collectives/twoshot.go",
+		Old: "		if lo, hi := o.Ver.share(i, n); r != c.cfg.Rank {\n",
+		New: "		if lo, hi := o.Ver.share(i, n); r != c.cfg.Rank && !(broken.Is(\"set applied per chunk\") && c.cur.Load().peers[r] == nil) {\n",
+	},
+	{
+		Name: "set applied per chunk", Property: "P2", File: "collectives/parts.go",
+		Old: "	v, me, at := o.Ver, c.cfg.Rank, 0\n",
+		New: "	v, me, at := o.Ver, c.cfg.Rank, 0\n	if broken.Is(\"set applied per chunk\") && k > 0 && c.cur.Load().N < v.N {\n		v = c.cur.Load()\n	}\n",
+	},
+	{
+		Name: "set applied per chunk", Property: "P2", File: "collectives/alltoall.go",
+		Old: "		case n == 0: //",
+		New: "		case n == 0, broken.Is(\"set applied per chunk\") && k > 0 && c.cur.Load().peers[r] == nil: //",
+	},
+	{
 		Name: "a part is given back before it is read", Property: "P2", File: "collectives/parts.go",
 		Old: "		if err := c.takeParts(o, o.consumed); err != nil {\n",
 		New: `		if broken.Is("a part is given back before it is read") {

@@ -109,7 +109,7 @@ var Mended = []Mutation{
 		}`,
 	},
 	{
-		Name: "a large contribution has not arrived", Property: "P6", File: "collectives/op.go",
+		Name: "a large contribution has not arrived", Property: "P6", File: "collectives/publish.go",
 		Test: "collectives TestWhoHasSentALargeContributionHasArrived",
 		Old:  "				s.pub.Store(stamp | 1<<1 | sealedBit)\n",
 		New: `				if !broken.Is("a large contribution has not arrived") {
@@ -268,7 +268,7 @@ var Mended = []Mutation{
 	{
 		Name: "a newcomer stands until it has issued", Property: "P3", File: "pg/boundary.go",
 		Test: "pg TestANewcomerGoesOnWithItsFirstCall",
-		Old:  "func (w *World) goesOn() {\n	if w.standing.Load() {",
-		New:  "func (w *World) goesOn() {\n	if w.standing.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
+		Old:  "func (w *World) goesOn() error {\n	if w.standing.Load() {",
+		New:  "func (w *World) goesOn() error {\n	if w.standing.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
 	},
 }

@@ -9,7 +9,7 @@ func All() []Mutation { return slices.Concat(Collectives, Machine, Mended) }
 var Collectives = []Mutation{
 	{
 		// Arrival is the count of those who have published, not what each says in its own sealed word.
-		Name: "counter instead of seals", Property: "P2", File: "collectives/op.go",
+		Name: "counter instead of seals", Property: "P2", File: "collectives/publish.go",
 		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		c.nudge()\n",
 		New: `		faultpoint.Hit(faultpoint.WakeBefore)
 		if n := c.mem.Word64(c.cfg.Words, c.word+448); broken.Is("counter instead of seals") {
@@ -55,12 +55,12 @@ var Collectives = []Mutation{
 		New: "	if !broken.Is(\"wake lost after the swap\") {\n		c.gen.Add(1)\n		c.mem.Wake(c.gen)\n	}\n",
 	},
 	{
-		Name: "late plain store", Property: "P2", File: "collectives/op.go",
+		Name: "late plain store", Property: "P2", File: "collectives/publish.go",
 		Old: "		c.fillChunk(o, s, k)\n		o.published++\n",
 		New: "		if !broken.Is(\"late plain store\") {\n			c.fillChunk(o, s, k)\n		}\n		o.published++\n",
 	},
 	{
-		Name: "late plain store", Property: "P2", File: "collectives/op.go",
+		Name: "late plain store", Property: "P2", File: "collectives/publish.go",
 		Old: "		s.pub.Store(w)\n",
 		New: "		s.pub.Store(w)\n		if broken.Is(\"late plain store\") {\n			c.fillChunk(o, s, k)\n		}\n",
 	},
@@ -80,7 +80,7 @@ var Collectives = []Mutation{
 		New: `if n := w&^0xffff | closedFor(epoch); broken.Is("a promise does not close") || c.dec.CompareAndSwap(w, n) {`,
 	},
 	{
-		Name: "the seal stays while the slot is overwritten", Property: "P2", File: "collectives/op.go",
+		Name: "the seal stays while the slot is overwritten", Property: "P2", File: "collectives/publish.go",
 		Old: "			reopen(s.pub) //",
 		New: "			if !broken.Is(\"the seal stays while the slot is overwritten\") {\n				reopen(s.pub)\n			} //",
 	},
