@@ -303,8 +303,8 @@ func (w *World) takeLeave(ctx context.Context) error {
 	if err := w.overErr(); err != nil {
 		return err
 	}
-	for _, g := range w.Groups() { // who has closed a group may have forgotten it, and does not answer
-		for d := 100 * time.Microsecond; !g.comm.Failed() && g.p2p.sends() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
+	for _, g := range w.Groups() { // who has closed a group, also meanwhile, may have forgotten it, and does not answer
+		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.sends() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
 				return during("leaving: what was sent has not gone yet", err)
 			}

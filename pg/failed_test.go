@@ -169,3 +169,23 @@ func TestIssuedBeforeAClose(t *testing.T) {
 		require.Eventually(t, x.Done, 5*time.Second, time.Millisecond)
 	}
 }
+
+// TestLeaveWhileAGroupCloses: whether the last messages have come, nobody says any more in a group that all have closed.
+func TestLeaveWhileAGroupCloses(t *testing.T) {
+	ws := worlds(t, 2, Config{})
+	ctx := within(t, 10*time.Second)
+	gs := make([]*Group, 2)
+	all(t, ws, func(w *World) (err error) {
+		gs[w.Rank()], err = w.Sub(ctx, nil, Options{})
+		return err
+	})
+	require.NoError(t, gs[0].Send(ctx, F32([]float32{1}), 1, 0))
+	gs[0].p2p.mu.Lock()
+	gs[0].p2p.flows[1].out.last = true // it was asked, and the answer does not come
+	gs[0].p2p.mu.Unlock()
+	left := make(chan error, 1)
+	go func() { left <- ws[0].Leave(ctx) }()
+	require.Never(t, func() bool { return len(left) > 0 }, 50*time.Millisecond, time.Millisecond)
+	all(t, ws, func(w *World) error { return gs[w.Rank()].Close(ctx) })
+	require.NoError(t, <-left)
+}
