@@ -21,7 +21,8 @@ class Parting : public std::enable_shared_from_this<Parting> {
   // wait says whether it is over, after patience at the latest.
   bool wait(std::chrono::nanoseconds patience) {
     std::unique_lock lock(mutex_);
-    return changed_.wait_for(lock, patience, [&] { return over_; });
+    // By the wall clock: the steady one takes a function that the glibc of the wheels does not have.
+    return changed_.wait_until(lock, std::chrono::system_clock::now() + patience, [&] { return over_; });
   }
 
  private:

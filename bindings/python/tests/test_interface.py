@@ -2,6 +2,7 @@
 
 import ast
 import importlib.metadata
+import inspect
 import os
 import pathlib
 import signal
@@ -263,6 +264,8 @@ def stubs(rank):
             if isinstance(n, ast.ClassDef):
                 assert all(issubclass(has[name], eval(ast.unparse(b), names)) for b in n.bases), name
                 compare(n, has[name])
+            elif inspect.isfunction(has[name]):  # added in Python
+                assert len(n.args.args) == len(inspect.getfullargspec(has[name]).args), name
             elif isinstance(n, ast.FunctionDef) and not isinstance(has[name], property):
                 assert len(n.args.args) == getattr(real, name).__doc__.splitlines()[0].count(": "), name  # pybind11's signature
 
