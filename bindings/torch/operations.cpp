@@ -429,7 +429,7 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   for (const int r : active)
     if (missing[r]) late.push_back(r);
   if (late.empty()) return;
-  const auto who = c10::str(late.size() > 1 ? "Ranks " : "Rank ", c10::Join(", ", late), " failed to pass monitoredBarrier in ", limit.count(), " ms");
+  const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", late), " failed to pass monitoredBarrier in ", limit.count(), " ms");
   TORCH_CHECK(getRank() == first, "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", first, ": ", who);
   TORCH_CHECK(false, "serry: ", who);
 }
