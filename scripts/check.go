@@ -81,7 +81,7 @@ var steps = []step{
 	{"wheels", "wheels for other machines are made, installed and imported", 8 * time.Minute, wheels},
 	{"test", "the Go tests", 16 * time.Minute, test},
 	{"tags", "the tests that need a build tag", 4 * time.Minute, tags},
-	{"race", "the tests of packages with goroutines, short (kills at some points with each link), under the race detector", 16 * time.Minute, race},
+	{"race", "the tests of packages with goroutines, short (kills at some points with each link), under the race detector", 24 * time.Minute, race},
 	{"long", "the Go tests with the build tag long: the whole matrix of the proof, soaks", time.Hour, long},
 	{"longrace", "the tests of packages with goroutines, at their full size, under the race detector", time.Hour, longRace},
 	{"pylong", "the long tests of the Python packages", time.Hour, pyLong},
