@@ -81,7 +81,8 @@ func TestThreeMembers(t *testing.T) {
 	require.NoError(t, w.Create(t.Context(), []byte("0")))
 	first := members[w.last.Load()]
 	first.Signal(syscall.SIGSTOP)
-	held, err := w.Swap(within(t, 20*time.Second), []byte("0"), []byte("1")) // it may be the leader: a new one takes its time
+	require.Eventually(t, func() bool { return first.State() == "T" }, 10*time.Second, time.Millisecond) // until then it answers
+	held, err := w.Swap(within(t, 20*time.Second), []byte("0"), []byte("1"))                             // it may be the leader: a new one takes its time
 	require.NoError(t, err)
 	require.Equal(t, "1", string(held))
 	require.NotEqual(t, first.Addr, w.ends[w.last.Load()].addr)
