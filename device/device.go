@@ -12,6 +12,9 @@ import (
 type Frame struct {
 	wire.Header
 	Payload []byte
+
+	Loan   *Loan   // Send: if set, the link may use Payload until the loan ends
+	Buffer *Buffer // Poll: if set, Payload is its Bytes, and Keep may take it; a copy of the Frame must not have it
 }
 
 // Caps is what a link can do beyond carrying frames. Using what is not set is a bug.
@@ -28,8 +31,8 @@ type Caps struct {
 // Order: frames arrive in the order of Send, each exactly once, as long as both processes live: a link that loses its
 // connection reconnects and replays. A frame that fails its checksum costs the connection, not the link.
 //
-// Ownership: Send has copied or written the payload when it returns. The payload that Poll hands to fn is valid until fn
-// returns.
+// Ownership: Send has copied or written the payload when it returns, unless it is lent (Loan). The payload that Poll hands to
+// fn is valid until fn returns, unless fn keeps it (Frame.Keep).
 //
 // Blocking: no method blocks. Send from any goroutine; Poll, Fd events and Close from one at a time.
 //
