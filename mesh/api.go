@@ -31,6 +31,10 @@ type Config struct {
 	// the same directory are on one host.
 	SocketDir string
 
+	// CMA is about the private memory of processes of this host (device/cma). "off": this one neither reads nor is read; "any": it
+	// lets every process of its user read it; "auto" (default), "always": as the kernel permits.
+	CMA string
+
 	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
 	HeartbeatLimit time.Duration                 // silence that is evidence (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames

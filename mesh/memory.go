@@ -190,6 +190,7 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 		}
 		return nil, t.refuse(noMemory("%s", err))
 	}
+	m.probe(t, f)
 	if words >= 0 {
 		f.hasWords = true
 		m.takeWords(words, t.addr.Name)

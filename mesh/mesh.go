@@ -111,6 +111,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.seg, err = createSegment(m.id, m.nonce, cfg.Arena); err != nil {
 		return nil, err
 	}
+	if err = m.showToken(); err != nil {
+		return nil, err
+	}
 	if m.pidfd, err = host.SelfPidfd(); err != nil {
 		m.log.Info("mesh: no pidfd of this process", "error", err)
 		m.pidfd = -1

@@ -200,6 +200,7 @@ type PeerStatus struct {
 	Link       string // "shm", "tcp"
 	Why        string // this link
 	SameHost   bool
+	SingleCopy string // of the same host: "yes", or "no: " and why its private memory cannot be read
 	State      string // "up", "connecting", "silent", "dead"
 	Error      string // why there is no connection
 	In, Out    int64  // bytes over sockets
@@ -228,6 +229,7 @@ func (p *Peer) Status() PeerStatus {
 		Name: p.name, Nonce: p.nonce, Hostname: p.a.Hostname, PID: p.a.PID, Link: p.link.Caps().Name, Why: p.why,
 		SameHost: p.mem != nil, State: "up", Reconnects: max(p.base.Attached()-1, 0),
 	}
+	s.SingleCopy = p.mem.singleCopy()
 	s.In, s.Out = p.Bytes()
 	if err := p.base.Down(); err != nil {
 		s.State, s.Error = "connecting", err.Error()

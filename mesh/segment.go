@@ -7,6 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/host"
 )
 
@@ -20,6 +21,7 @@ import (
 //	64       offset (8) and size (8) of the board
 //	80       offset (8) and size (8) of the arena
 //	96       offset (8) and size (8) of what it shows people
+//	112      address (8) and value (8) of its cma.Token; 0: its private memory is not to be read
 //	128      turns of the owner's loop (8), alone on its line
 //	192      id of the shared words that the owner has (8), 0 until it has some
 //	4096     death words, host.RobustStride apart, one per watcher: the owner hands each its index in the handshake
@@ -33,6 +35,7 @@ const (
 	segMagic   = "serrySEG"
 	segVersion = 3 // also of what package collectives lays out in the arena
 
+	offToken   = 112
 	offTurns   = 128
 	offWords   = 192
 	offDeath   = 4096
@@ -120,6 +123,7 @@ func (s *segment) deathRegion() []byte { return s.Bytes()[offDeath:offBoard] }
 // foreign is the segment of a peer, mapped here.
 type foreign struct {
 	seg          *host.Segment
+	private      *cma.Process
 	words        *atomic.Uint64 // id of the shared words that its owner has
 	board, arena []byte
 	death        []byte // its death words

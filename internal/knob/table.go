@@ -46,6 +46,8 @@ var (
 			does("how many operations of each group the flight recorder remembers, 64 bytes for each; 0: none")
 	FlightDir = add(text("SERRY_FR_DIR", "")).
 			does("directory where they are written after a failure; unset: serry-UID in the one for temporary files; off: nowhere")
+	CMA = add(oneOf("SERRY_CMA", "auto", "auto", "off", "always", "any")).
+		does("single copy inside a host (process_vm_readv): where it is faster, never, always; any: as auto, and all processes of the user may trace this one")
 	Spread = add(boolean("SERRY_SPREAD", "on")).
 		does("a thread that waits on a core which other ranks fill moves to a free one; its affinity stays what it was")
 	CRC = add(boolean("SERRY_CRC", "on")).

@@ -1,0 +1,16 @@
+//go:build !linux
+
+package cma
+
+import (
+	"errors"
+	"syscall"
+)
+
+// Self is the Token of this process.
+func Self() (Token, error) { return Token{}, errors.ErrUnsupported }
+
+// AllowAny lets every process of this user read this one.
+func AllowAny() error { return errors.ErrUnsupported }
+
+func readv(int, uint64, []byte, uint64) (uint64, int, syscall.Errno) { return 0, 0, syscall.ENOSYS }

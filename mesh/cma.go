@@ -1,0 +1,58 @@
+package mesh
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	"github.com/serry-project/serry/device/cma"
+)
+
+// showToken puts into the segment's header what others need to read this process's private memory.
+func (m *Mesh) showToken() error {
+	switch m.cfg.CMA {
+	case "off":
+		return nil
+	case "", "auto", "always", "any":
+	default:
+		return fmt.Errorf("mesh: CMA %q: want auto, off, always or any", m.cfg.CMA)
+	}
+	t, err := cma.Self()
+	if err == nil && m.cfg.CMA == "any" {
+		err = cma.AllowAny()
+	}
+	if err != nil {
+		m.log.Warn("mesh: others may not be able to read this process in a single copy", "error", err)
+	}
+	binary.LittleEndian.PutUint64(m.seg.Bytes()[offToken:], t.Addr)
+	binary.LittleEndian.PutUint64(m.seg.Bytes()[offToken+8:], t.Value)
+	return nil
+}
+
+// probe finds out whether the private memory of f's owner can be read.
+func (m *Mesh) probe(t *talk, f *foreign) {
+	var token cma.Token
+	if b := f.seg.Bytes()[offToken:]; m.cfg.CMA != "off" {
+		token = cma.Token{Addr: binary.LittleEndian.Uint64(b), Value: binary.LittleEndian.Uint64(b[8:])}
+	}
+	pid, _ := sameUser(t.c) // in our namespace, unlike the one that it tells
+	f.private = cma.Probe(pid, token)
+	m.log.Info("mesh: single copy", "peer", t.addr.Name, "possible", f.singleCopy())
+}
+
+func (f *foreign) singleCopy() string {
+	if f == nil {
+		return ""
+	}
+	if err := f.private.Err(); err != nil {
+		return "no: " + err.Error()
+	}
+	return "yes"
+}
+
+// Private is the peer's own memory; nil if it is of another host.
+func (p *Peer) Private() *cma.Process {
+	if p.mem == nil {
+		return nil
+	}
+	return p.mem.private
+}
