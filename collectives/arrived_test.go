@@ -37,3 +37,17 @@ func TestWhoHasSentALargeContributionHasArrived(t *testing.T) {
 	a.step()
 	require.Equal(t, uint64(1), a.comm.Arrived())
 }
+
+func TestLastOfCore(t *testing.T) {
+	w := settled(t, 1, 4)
+	for _, r := range []int{3, 2, 1, 0} {
+		w.ranks[r].comm.Cores(nil, r/2, 1)
+	}
+	w.startAll(&task{kind: Barrier, size: 4})
+	x := w.ranks[0]
+	x.step()
+	w.ranks[2].step()
+	require.False(t, x.comm.LastOfCore(x.queue[0]))
+	w.ranks[1].step()
+	require.True(t, x.comm.LastOfCore(x.queue[0]))
+}

@@ -18,6 +18,8 @@ type Member struct {
 	Inc   uint32
 	Arena []byte                    // its arena, if we share memory; nil: its data comes in frames
 	Send  func(*device.Frame) error // nil for ourselves
+
+	Private Private // nil: no operation with it goes in a single copy
 }
 
 type peer struct {
@@ -104,7 +106,10 @@ type Comm struct {
 	buf  []byte      // scratch of one frame
 	full atomic.Bool // a link had no room
 
-	stores stores
+	mates    []int // ranks that may share our core
+	stores   stores
+	ways     ways
+	borrowed slots.Set // ranks whose lent input the head has read
 
 	mu    sync.Mutex // guards what follows
 	inbox map[inKey]*part

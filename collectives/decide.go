@@ -97,6 +97,9 @@ func (c *Comm) still(o *Op) bool {
 
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
+	if o.lending.size != nil {
+		c.noteWay(o)
+	}
 	c.own.done.Store(o.Seq)
 	c.nudge()
 	o.noteApart()

@@ -26,6 +26,9 @@ import (
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
 //	8          origin: 1 + where in the arena an input in chunks lies, if it is read there; else 0
+//	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (lend.go)
+//	24         got: stamp<<20, if this rank has read all that was lent to it
+//	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (ways.go; hints)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
 //	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
@@ -39,6 +42,11 @@ const (
 	areaHeader  = 256
 	slotPub     = 0
 	slotOrigin  = 8
+	slotLent    = 16
+	slotGot     = 24
+	slotAdvice  = 32
+	slotBegan   = 40
+	slotTook    = 48
 	slotAck     = 128
 	slotHold    = 256
 	slotCall    = 384
@@ -77,6 +85,8 @@ type slotMem struct {
 	call           []byte // callBytes
 	counts         []byte // 16 bytes per rank
 	data           []byte
+
+	lent, got, advice, began, took Word
 }
 
 // Shape is the size of a group's area, equal on all its members.
@@ -104,7 +114,7 @@ func (s Shape) place(k int) int { return k % s.ring() * s.chunk() }
 const (
 	eagerBytes = 256 << 10
 	chunkBytes = 128 << 10
-	ringPlaces = 4
+	ringPlaces = 8
 )
 
 func (s Shape) dataOffset() int {
@@ -132,6 +142,9 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 			call:   arena[b+slotCall : b+slotCall+callBytes : b+slotCall+callBytes],
 			counts: arena[b+slotCounts : b+slotCounts+16*s.Size : b+slotCounts+16*s.Size],
 			data:   arena[d : d+s.SlotBytes : d+s.SlotBytes],
+
+			lent: m.Word64(arena, b+slotLent), got: m.Word64(arena, b+slotGot),
+			advice: m.Word64(arena, b+slotAdvice), began: m.Word64(arena, b+slotBegan), took: m.Word64(arena, b+slotTook),
 		})
 	}
 	return a
@@ -145,6 +158,8 @@ type Arena struct {
 	Memory Memory
 	// Heap is what follows the areas; nil: nothing does. To be set before New.
 	Heap *Heap
+	// AlwaysLend has operations go in a single copy wherever they can, not only where that is faster. To be set before New.
+	AlwaysLend bool
 
 	mu      sync.Mutex
 	mem     []byte
@@ -231,6 +246,9 @@ func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, erro
 	v := s.view(m, a.mem, start)
 	v.shown = a.mem[start-shownBytes : start : start]
 	clear(v.shown)
+	for i := range v.slots { // hints, which nobody looks at yet
+		clear(a.mem[start+areaHeader+i*s.slotStride():][slotAdvice : slotTook+8])
+	}
 	v.done.Store(done)
 	v.completing.Store(done)
 	for i := range v.slots {

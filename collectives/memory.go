@@ -47,11 +47,14 @@ type Memory interface {
 	// Yield waits a little for another process.
 	Yield()
 
-	// Now is a monotonic clock.
+	// Now is a monotonic clock, the same for the processes of a host.
 	Now() time.Duration
 	// Rand is any number; places in the host's words are drawn with it.
 	Rand() uint32
 }
+
+// clockOffset makes the host's clock of that of the process. An interruption between two readings makes it too small.
+var clockOffset = max(host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime())
 
 // machine is the Memory of production.
 type machine struct{}
@@ -64,5 +67,5 @@ func (machine) Wait(w Word32, is uint32, d time.Duration) {
 }
 func (machine) Wake(w Word32)      { _, _ = host.FutexWake(w.(*atomic.Uint32), 1<<30) }
 func (machine) Yield()             { host.SchedYield() }
-func (machine) Now() time.Duration { return time.Duration(host.Nanotime()) }
+func (machine) Now() time.Duration { return time.Duration(host.Nanotime() + clockOffset) }
 func (machine) Rand() uint32       { return rand.Uint32() }

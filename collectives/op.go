@@ -76,6 +76,7 @@ type Op struct {
 	balanced  bool          // all parts of an AllToAll fit
 	decided   bool
 	pulled    bool
+	lending   lending
 }
 
 // Start begins operation seq of version v, the last that the caller has taken notice of: if it is over, the operation
@@ -135,6 +136,8 @@ func (o *Op) enter(c *Comm, v *Version) {
 		c.own.completing.Store(n)
 	}
 	o.Ver, o.Err = v, nil
+	o.lending.takeBack()
+	o.lending = lending{open: o.copies() >= c.cfg.Shape.leastLent()}
 	o.header(&o.h, c.cfg.Rank, o.Phase)
 	o.offs = o.offs[:0]
 	if o.InParts != nil {
@@ -219,6 +222,7 @@ func (c *Comm) chunksOf(k Kind, n int) int {
 
 // End forgets the buffers of an operation that is over.
 func (o *Op) End() {
+	o.lending.takeBack()
 	if o.Kind.parted() || o.Ins != nil || o.Outs != nil {
 		o.in, o.out, o.own, o.kept = buffer{}, buffer{}, buffer{}, nil
 	}
@@ -267,6 +271,11 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			c.entered.Store(stampOf(v.Epoch, o.Seq))
 			return Blocked
 		}
+		if o.lending.open {
+			if st, lent := c.stepLent(o, head); lent {
+				return st
+			}
+		}
 		if c.publish(o) {
 			moved = true
 		}
@@ -290,7 +299,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		if agreed {
 			c.ask(o)
 		}
-		return blockedOr(moved)
+		return blockedOr(o.Kind == Broadcast && c.readAhead(o) || moved)
 	}
 	if o.sliced && o.hop == 0 {
 		if err := c.reduceSlice(o); err != nil {

@@ -177,6 +177,7 @@ func schedule(t testing.TB, seed uint64) {
 	size := 1 + r.IntN(6)
 	w := newSim(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1})
 	w.rnd = r
+	w.mayLend(seed%3 == 0, failsOneIn(r, 30))
 	n := 3 + r.IntN(8)
 	tasks := make([]*task, n)
 	for i := range tasks {

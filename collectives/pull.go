@@ -71,7 +71,7 @@ func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 	return s.data[off : off+n : off+n], nil
 }
 
-// pull makes the result of an operation whose contributions all lie whole. Nothing of Out has been touched before.
+// pull makes the result of an operation whose contributions all lie whole. Nothing of Out has been touched before, but by readAhead.
 func (c *Comm) pull(o *Op) error {
 	v := o.Ver
 	switch o.Kind {
@@ -117,7 +117,9 @@ func (c *Comm) pull(o *Op) error {
 			return err
 		}
 		faultpoint.Hit(faultpoint.PullMid)
-		c.take(&o.out, 0, b)
+		if o.consumed == 0 {
+			c.take(&o.out, 0, b)
+		}
 		return nil
 	}
 	at := 0
@@ -142,7 +144,7 @@ func (c *Comm) pull(o *Op) error {
 		case len(b) != n:
 			return c.wrongLength(o, r, len(b), n)
 		case o.Outs == nil:
-			c.mem.Copy(o.Out[at:at+n], b)
+			c.deliver(&o.out, o.Out[at:at+n], b)
 		default:
 			c.take(&o.out, at, b)
 		}
@@ -373,9 +375,7 @@ func (c *Comm) round(o *Op, k int) error {
 				}
 				continue
 			}
-			b, at := c.chunk(o, r, k)
-			at = min(at, o.Call.out)
-			c.take(&o.out, at, b[:min(len(b), o.Call.out-at)])
+			c.takeFromRoot(o, k)
 			continue
 		}
 		to, want := base, o.OutParts[r]

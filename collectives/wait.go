@@ -53,6 +53,9 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 		} else {
 			q := c.slot(a, o)
 			pub, ack := q.pub.Load(), q.ack.Load()
+			if mine == o.lends() && pub == mine && q.got.Load() == mine {
+				continue
+			}
 			if pub>>stampShift != stamp || pub&sealedBit == 0 || ack>>stampShift == stamp && int(ack>>1&maxChunks) < chunks ||
 				held && q.hold.Load() != stamp<<stampShift|1 {
 				s.Add(p.Slot)
@@ -106,9 +109,15 @@ func (c *Comm) Member(rank int) (m Member, ok bool) {
 // index mine) and those of the others that have waited lately.
 func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 	c.own.core.Store(seq<<16 | uint64(uint16(core+1)))
+	c.mates = c.mates[:0]
 	for _, p := range c.cur.Load().locals {
 		if a := p.area.Load(); a != nil {
-			if w := a.core.Load(); uint16(w) != 0 && w>>16+2 >= seq {
+			w := a.core.Load()
+			lately := uint16(w) != 0 && w>>16+2*CoresEvery >= seq
+			if !lately || uint16(w) == uint16(core+1) {
+				c.mates = append(c.mates, p.Rank)
+			}
+			if lately {
 				if cores = append(cores, int(uint16(w))-1); p.Rank < c.cfg.Rank {
 					mine++
 				}
@@ -116,6 +125,24 @@ func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 		}
 	}
 	return slices.Insert(cores, mine, core), mine
+}
+
+// CoresEvery is for how many operations what Cores has shown may be taken to hold.
+const CoresEvery = 16
+
+// LastOfCore says that all who shared this rank's core at the last call of Cores wait in the same operation, with nothing to do.
+func (c *Comm) LastOfCore(o *Op) bool {
+	if len(c.mates) == 0 || !o.single || o.published == 0 || len(o.Ver.remotes) > 0 {
+		return false
+	}
+	for _, r := range c.mates {
+		if p := o.Ver.peers[r]; p != nil {
+			if a := p.area.Load(); a == nil || c.slot(a, o).pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
+				return false
+			}
+		}
+	}
+	return c.allSingle(o)
 }
 
 // Who sleeps says so, looks once more, and sleeps unless the generation has changed meanwhile. Who has changed what others wait

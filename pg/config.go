@@ -104,6 +104,11 @@ type Config struct {
 	Via        string // "host:port" of the rendezvous
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
 
+	// CMA says when ranks of one host read each other's inputs in a single copy, by process_vm_readv. "auto" (default): where the kernel
+	// permits it and it is measured to be faster; "always": also where it is slower; "off"; "any": as auto, and every process of
+	// this user may read and trace this one (PR_SET_PTRACER), which is needed where kernel.yama.ptrace_scope is 1.
+	CMA string
+
 	// Retain is the bytes up to which a result is kept for others instead of an extra hop between hosts (default 64 KiB;
 	// negative: none). It is equal on all ranks, as Options are.
 	Retain int

@@ -66,6 +66,9 @@ func Settings(rank int) (Config, error) {
 	if d, _ := knob.Depth.Get(); d > 0 {
 		cfg.Options.Depth = int(d)
 	}
+	if cma, set, err := knob.CMA.Lookup(); set && err == nil {
+		cfg.CMA = cma
+	}
 	if spread, err := knob.Spread.Get(); err == nil {
 		cfg.NoSpread = !spread
 	}

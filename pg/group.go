@@ -414,7 +414,8 @@ func (g *Group) refused(ctx context.Context) error {
 }
 
 const (
-	spinSteps   = 50 // some microseconds: as long as it takes to give the core to another and get it back
+	spinSteps   = 50                    // some microseconds: as long as it takes to give the core to another and get it back
+	holdFor     = 20 * time.Microsecond // a few turns of the ranks of another core
 	yieldFor    = 200 * time.Microsecond
 	sleepAtMost = 100 * time.Millisecond
 	askAgain    = 200 * time.Millisecond
@@ -480,6 +481,9 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			}
 		}
 		g.overdue(now, w)
+		if now-since < holdFor && !g.w.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
+			continue // to yield would only have the core in the middle of a switch when the last rank comes
+		}
 		if now-since < yieldFor {
 			g.w.ground.Yield()
 			continue

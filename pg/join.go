@@ -94,6 +94,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Wrap: cfg.Wrap, Log: cfg.Log,
+		CMA:    cfg.CMA,
 		Status: func() []byte { return probe.Answer(id.world) },
 	})
 	if err != nil {
@@ -103,6 +104,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("shared memory", err)
 	}
 	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(cfg.ArenaBytes), w.mesh.ReserveAt)
+	w.arena.AlwaysLend = cfg.CMA == "always"
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.show = probe.NewShow(w.mesh.Shown(), w.mesh.Now())
@@ -181,6 +183,9 @@ func (w *World) nag(ctx context.Context, st rendezvous.Store, size int, founds b
 func (w *World) describe() string {
 	var s []string
 	for _, p := range w.mesh.Status() {
+		if p.SameHost {
+			p.Why += ", single copy: " + p.SingleCopy
+		}
 		s = append(s, fmt.Sprintf("%s: %s (%s)", p.Name, p.Link, p.Why))
 	}
 	return strings.Join(s, "; ")

@@ -3,6 +3,7 @@ package pg
 import (
 	"time"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
 )
 
@@ -14,9 +15,12 @@ import (
 type spreading struct {
 	cores, full []int         // scratch
 	next, pause time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
+	seq         uint64        // of the last look at the cores
+	at          time.Duration
 }
 
 const (
+	spreadEvery      = 200 * time.Microsecond // it takes a system call, and a cache line of each rank
 	leastSpreadPause = 100 * time.Microsecond
 	mostSpreadPause  = time.Second
 )
@@ -27,6 +31,10 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 	if g.w.cfg.NoSpread || cores < 2 || ranks < 2 {
 		return
 	}
+	if seq-s.seq < collectives.CoresEvery && now-s.at < spreadEvery {
+		return
+	}
+	s.seq, s.at = seq, now
 	var mine int
 	s.cores, mine = g.comm.Cores(s.cores[:0], host.Core(), seq)
 	if s.full = crowded(s.full[:0], s.cores, mine, (ranks+cores-1)/cores); len(s.full) == 0 {

@@ -248,6 +248,9 @@ func (w *World) member(rank int, id fault.ID) collectives.Member {
 	}
 	if p := w.members[id]; p != nil {
 		m.Arena, m.Send = p.Arena(), p.Send
+		if p, ok := p.(*mesh.Peer); ok && m.Arena != nil {
+			m.Private = p.Private()
+		}
 	} else {
 		m.Send = func(*device.Frame) error { return fmt.Errorf("%w: slot %d", device.ErrLost, id.Slot) }
 	}

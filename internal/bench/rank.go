@@ -119,7 +119,12 @@ func (r *rank) join() (*pg.World, error) {
 	if r.Shared {
 		room = 64<<20 + r.Arena
 	}
+	cma, err := knob.CMA.Get()
+	if err != nil {
+		return nil, err
+	}
 	return pg.Join(r.ctx, pg.Config{
+		CMA:        cma,
 		ArenaBytes: room,
 		Rank:       r.Rank, Size: r.Size, Store: st, Links: r.Links, Rejoin: r.Rejoin, NoChecksum: r.NoChecksum, Log: log,
 		Options: pg.Options{Mode: pg.Continue},

@@ -1,0 +1,42 @@
+package collectives
+
+// A large Broadcast is read as soon as its root has come: who is late then holds up the decision, but not the others' copies.
+
+// rootSlot is that of the root of a Broadcast, if it is another rank of this host and has come with the same call.
+func (c *Comm) rootSlot(o *Op) *slotMem {
+	p := o.Ver.peers[o.Root]
+	if p == nil || p.Arena == nil || o.Root == c.cfg.Rank {
+		return nil
+	}
+	if h, ok := c.headOf(o, p); !ok || h.digest != o.h.digest {
+		return nil
+	}
+	return c.slot(p.area.Load(), o)
+}
+
+// readAhead takes what the root has published, in an operation at which not all have arrived. It says whether there was something.
+func (c *Comm) readAhead(o *Op) (moved bool) {
+	if o.Call.out < c.cfg.Shape.small() || o.rounds > 0 {
+		return false
+	}
+	s := c.rootSlot(o)
+	if s == nil {
+		return false
+	}
+	for n := min(int(s.pub.Load()>>1&maxChunks), c.chunksOf(Broadcast, o.Call.out)); o.consumed < n; o.consumed++ {
+		c.takeFromRoot(o, o.consumed)
+		moved = true
+	}
+	if moved {
+		c.slot(c.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
+		c.nudge()
+	}
+	return moved
+}
+
+// takeFromRoot puts chunk k into the output.
+func (c *Comm) takeFromRoot(o *Op, k int) {
+	b, at := c.chunk(o, o.Root, k)
+	at = min(at, o.Call.out)
+	c.take(&o.out, at, b[:min(len(b), o.Call.out-at)])
+}

@@ -1,0 +1,233 @@
+package collectives
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/slots"
+)
+
+// An operation that only copies, in a group of one host, may go in a single copy. Each rank lends its input: it publishes its
+// call with no chunk, and an address. It reads its parts of the others' inputs straight into its output, and says that it has got
+// all. That stands for its seal: when all have said it, nobody needs anything of anybody, and the operation is decided as ever.
+//
+// Who does not lend, cannot read, or finds a call that does not fit his, publishes through his slot instead; so does everybody who
+// sees that. The first of them has not said that he has got all and never will, so only one of the two ways can end. A read that
+// fails is no evidence about anybody.
+//
+// A caller who gives up has its buffers back at once: End takes the address back, and a reader looks at it again after reading.
+
+// Private is the memory of another process of this host that is not shared; *cma.Process is one.
+type Private interface {
+	Read(dst []byte, addr uint64) error
+	Err() error // why nothing can be read
+}
+
+// lending is an operation's state in that.
+type lending struct {
+	open bool   // the way is still to be chosen, or is this one
+	got  bool   // this rank has said it
+	way  way    // that was tried
+	size *class // nil: there was no choice
+	word Word   // that has the address, while the input is lent
+	addr uint64
+}
+
+// The top bits of an address.
+const (
+	inPrivate = 1 << 63
+	inArena   = 1 << 62
+)
+
+// stepLent is Step in a single copy. lent false: the operation goes through the slots from now on.
+func (c *Comm) stepLent(o *Op, head bool) (st Status, lent bool) {
+	l, moved := &o.lending, false
+	if l.word == nil {
+		if !c.chooseWay(o) || !c.canLend(o) {
+			l.open = false
+			return Blocked, false
+		}
+		c.lend(o)
+		moved = true
+	}
+	if !head {
+		return blockedOr(moved), true
+	}
+	before := o.arrived
+	all, ok := c.borrow(o)
+	if !ok {
+		l.takeBack()
+		l.open, o.arrived = false, 0
+		return Blocked, false
+	}
+	if !all || !c.decide(o) {
+		return blockedOr(moved || o.arrived > before), true
+	}
+	faultpoint.Hit(faultpoint.PullAfter)
+	if !c.still(o) {
+		return Blocked, true
+	}
+	l.word = nil // nobody reads any more
+	c.finish(o)
+	return Done, true
+}
+
+// canLend says that the input lies in one piece, can be read, and stays what it is while the output is written.
+func (c *Comm) canLend(o *Op) bool {
+	me := c.cfg.Rank
+	switch {
+	case o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
+		return false
+	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && c.cfg.Arena.Heap.offset(o.in.one) < 0:
+		return false // whom we cannot read can hardly read us
+	case o.Kind == AllToAll:
+		return o.InParts[me] == o.OutParts[me] && !o.in.overlaps(&o.out)
+	case o.h.length == 0 || !o.in.overlaps(&o.out):
+		return true
+	}
+	off, at, n := o.route(me, me)
+	return n > 0 && o.in.same(off, &o.out, at, n)
+}
+
+func unreadable(p *peer) bool { return p.Private.Err() != nil }
+
+// route says that n bytes go from off in the input of a rank to at in the output of this one. In AllToAll off is right only for
+// what this rank gives to itself.
+func (o *Op) route(from, me int) (off, at, n int) {
+	if o.Kind == Scatter || o.Kind == AllToAll {
+		off = o.offs[me]
+	}
+	switch {
+	case o.Kind == Broadcast || o.Kind == Scatter:
+		if from == o.Root {
+			n = o.Call.out
+		}
+	case o.takes(me):
+		for _, x := range o.OutParts[:from] {
+			at += x
+		}
+		n = o.OutParts[from]
+	}
+	return off, at, n
+}
+
+func (c *Comm) lend(o *Op) {
+	l, s := &o.lending, c.slot(c.own, o)
+	l.word, l.addr = s.lent, inPrivate|cma.Addr(o.in.one)
+	if off := c.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
+		l.addr = inArena | uint64(off)
+	}
+	faultpoint.Hit(faultpoint.PublishBefore)
+	reopen(s.pub)
+	s.got.Store(0)
+	s.lent.Store(l.addr)
+	faultpoint.Hit(faultpoint.PublishMid)
+	o.h.put(s.call)
+	if o.Kind == AllToAll {
+		o.putColumns(s.counts, c.cfg.Rank)
+	}
+	s.pub.Store(o.lends())
+	faultpoint.Hit(faultpoint.WakeBefore)
+	c.nudge()
+}
+
+// lends is the pub word of a rank that lends its input to the operation.
+func (o *Op) lends() uint64 { return stampOf(o.Ver.Epoch, o.Seq) << stampShift }
+
+// takeBack ends the loan. A swap, as the slot may be that of a group which is gone.
+func (l *lending) takeBack() {
+	if l.word != nil {
+		l.word.CompareAndSwap(l.addr, 0)
+		l.word.Load() // see reopen
+		l.word = nil
+	}
+}
+
+// borrow reads of those who have come, in any order. all: every member has got all. ok false: that will never be.
+func (c *Comm) borrow(o *Op) (all, ok bool) {
+	v, lends := o.Ver, o.lends()
+	if o.arrived == 0 {
+		c.keepOwn(o)
+		c.borrowed, o.arrived = slots.Set{}, 1
+	}
+	all = true
+	for i := range v.locals {
+		p := v.locals[(i+c.cfg.Rank)%len(v.locals)] // not all at the same one: they would wait for the lock of its page table
+		a, err := c.bind(p)
+		if a == nil {
+			return false, err == nil
+		}
+		s := c.slot(a, o)
+		switch w := s.pub.Load(); {
+		case w>>stampShift != lends>>stampShift:
+			all = false
+			continue
+		case w != lends:
+			return false, false
+		case !c.borrowed.Has(p.Rank):
+			if !c.readLent(o, p, s) {
+				return false, false
+			}
+			c.borrowed.Add(p.Rank)
+			o.arrived++
+		}
+		all = all && s.got.Load() == lends
+	}
+	if o.arrived == v.N && !o.lending.got {
+		o.lending.got = true
+		faultpoint.Hit(faultpoint.SealBefore)
+		c.slot(c.own, o).got.Store(lends)
+		faultpoint.Hit(faultpoint.SealAfter)
+		c.nudge()
+	}
+	return all, true
+}
+
+// keepOwn makes the parts of the result that nobody else gives.
+func (c *Comm) keepOwn(o *Op) {
+	for r, p := range o.Ver.peers {
+		if r == c.cfg.Rank {
+			off, at, n := o.route(r, r)
+			c.keep(&o.out, at, &o.in, off, n)
+		} else if p == nil {
+			_, at, n := o.route(r, c.cfg.Rank)
+			o.out.zero(at, n)
+		}
+	}
+	faultpoint.Hit(faultpoint.PullMid)
+}
+
+// readLent puts what p gives to this rank into the output, and says whether it is that.
+func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
+	me, addr := c.cfg.Rank, s.lent.Load()
+	if addr == 0 || le.Uint64(s.call[8:]) != o.h.digest {
+		return false
+	}
+	off, at, n := o.route(p.Rank, me)
+	from := addr &^ (inPrivate | inArena)
+	if o.Kind != AllToAll {
+		from += uint64(off)
+	} else {
+		if c.given(o, p.Rank) != n {
+			return false
+		}
+		for r := range me {
+			from += le.Uint64(s.counts[16*r+8:])
+		}
+	}
+	for size := uint64(len(p.Arena)); n > 0; {
+		dst := o.out.at(at, n)
+		if addr&inPrivate == 0 {
+			if from > size || uint64(n) > size-from {
+				return false
+			}
+			c.deliver(&o.out, dst, p.Arena[from:][:len(dst)])
+		} else if p.Private.Read(dst, from) != nil {
+			return false
+		}
+		from, at, n = from+uint64(len(dst)), at+len(dst), n-len(dst)
+	}
+	return host.Recheck(s.lent) == addr && s.pub.Load() == o.lends()
+}

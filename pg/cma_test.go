@@ -1,0 +1,92 @@
+package pg
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/rendezvous"
+
+	"github.com/stretchr/testify/require"
+)
+
+// lendsProgram is one of 4 ranks that gather in a single copy, and check every byte. When two are left, rank 0 loses the permission.
+func lendsProgram(args []string, out io.Writer) error {
+	const size, part = 4, 96 << 10
+	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+	defer cancel()
+	st, err := rendezvous.Open(ctx, "file://"+args[0])
+	if err != nil {
+		return err
+	}
+	rank, _ := strconv.Atoi(args[1])
+	w, err := Join(ctx, Config{Rank: rank, Size: size, Store: st, CMA: "always"})
+	if err != nil {
+		return err
+	}
+	fmt.Fprintln(out, "before", w.Links()[0].SingleCopy)
+	all, steps := make([]byte, size*part), map[int]int{} // by how many took part
+	for step := 0; steps[2] < 10; step++ {
+		of := func(r int) []byte { return bytes.Repeat([]byte{byte(step), byte(r + 1)}, part/2) }
+		res, err := w.AllGather(ctx, U8(all), U8(of(rank)), nil)
+		if err != nil {
+			return err
+		}
+		for r := range size {
+			want := of(r)
+			if !res.Active.Has(r) {
+				clear(want)
+			}
+			if !bytes.Equal(want, all[r*part:][:part]) {
+				return fmt.Errorf("step %d: the part of rank %d is wrong", step, r)
+			}
+		}
+		n := res.Active.Len()
+		if steps[n]++; steps[n] == 5 {
+			fmt.Fprintln(out, "ranks", n)
+			if n == 2 && rank == 0 {
+				if err := harness.ForbidCMA(); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	fmt.Fprintln(out, "after", w.Links()[0].SingleCopy)
+	if _, err := w.Barrier(ctx); err != nil {
+		return err
+	}
+	return w.Leave(ctx)
+}
+
+func TestSingleCopyAmongProcesses(t *testing.T) {
+	t.Parallel()
+	dir, ps := t.TempDir(), make([]*harness.Proc, 4)
+	for r := range ps {
+		ps[r] = harness.Start(t, fmt.Sprint("rank ", r), "lends", []string{dir, strconv.Itoa(r)})
+	}
+	line := func(r int, prefix string) string {
+		s, err := ps[r].Line(prefix, 20*time.Second)
+		require.NoError(t, err)
+		return s
+	}
+	if s := line(0, "before "); strings.Contains(s, "refuses") {
+		t.Skip(s)
+	}
+	for n := 4; n > 2; n-- {
+		line(0, fmt.Sprint("ranks ", n))
+		ps[n-1].Signal(syscall.SIGKILL)
+	}
+	require.Contains(t, line(0, "after "), "refuses")
+	require.Equal(t, "yes", line(1, "after "))
+}
+
+func TestSingleCopySwitchedOff(t *testing.T) {
+	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describe(), "single copy: no: it is switched off")
+}
