@@ -24,28 +24,33 @@ func (m *Mesh) Attend(on bool) {
 			m.log.Error("mesh: epoll", "error", err)
 		}
 	}
+	if !on && l.backlogged.Load() {
+		l.wake()
+	}
 }
 
 // Poll gives the Handler what has come over the links that carry data, on the calling thread, unless another is at it. It does not
-// block, and says whether a link had something.
+// block, takes about one large frame of each link, writes what Send has left, and says whether a link had something.
 func (m *Mesh) Poll() bool {
 	l := m.lp
+	var room [16]host.Event
 	l.epolls.RLock()
-	pending := l.data.Pending()
+	evs := l.data.Peek(&room)
 	l.epolls.RUnlock()
-	if !pending || !l.turning.TryLock() {
+	if len(evs) == 0 && !l.backlogged.Load() || !l.turning.TryLock() {
 		return false
 	}
 	defer l.turning.Unlock()
-	l.stirred = false
-	some := l.pollData()
-	if l.stirred {
+	l.stirred, l.brief, l.beat.now = false, true, m.Now()
+	l.pollReady(evs)
+	l.pollBacklogs()
+	if l.brief = false; l.stirred {
 		l.wake()
 	}
-	return some
+	return true
 }
 
-func (l *loop) pollData() bool {
+func (l *loop) pollData() {
 	evs, err := l.data.Wait(0)
 	if err != nil {
 		l.m.log.Error("mesh: epoll", "error", err)
@@ -53,10 +58,28 @@ func (l *loop) pollData() bool {
 	if len(evs) > 0 {
 		l.beat.now = l.m.Now()
 	}
+	l.pollReady(evs)
+}
+
+func (l *loop) pollReady(evs []host.Event) {
 	for _, e := range evs {
 		if p := l.byID[e.Token>>tokenBits]; p != nil {
 			l.poll(p)
 		}
 	}
-	return len(evs) > 0
+}
+
+func (l *loop) pollBacklogs() {
+	if !l.backlogged.Load() {
+		return
+	}
+	l.mu.Lock()
+	l.polls, l.backlogs = l.backlogs, l.polls[:0]
+	l.backlogged.Store(false)
+	l.mu.Unlock()
+	for _, p := range l.polls {
+		p.dirty.Store(false)
+		l.poll(p)
+	}
+	clear(l.polls)
 }

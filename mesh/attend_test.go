@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -56,4 +57,34 @@ func TestAttendStalls(t *testing.T) {
 	defer b.Attend(false)
 	require.NoError(t, ab.Send(frame(1, nil)))
 	require.Eventually(t, came.Load, 10*time.Second, time.Millisecond)
+}
+
+func TestAttendWritesTheBacklog(t *testing.T) {
+	var came atomic.Int64
+	var deaf sync.Mutex
+	ra, rb := newRec(), newRec()
+	rb.frame = func(*Peer, *device.Frame) { deaf.Lock(); came.Add(1); deaf.Unlock() }
+	a, _, ab, _ := pair(t, ra, rb, func(c *Config) { c.Links = "tcp" })
+	f, sent := frame(1, make([]byte, wire.MaxPayload)), int64(0)
+	f.Loan = new(device.Loan)
+	fill := func() {
+		deaf.Lock()
+		defer deaf.Unlock()
+		for ; !ab.base.Pending(); sent++ {
+			require.NoError(t, ab.Send(f))
+		}
+	}
+	const rounds = 8
+	a.Attend(true)
+	before := ra.ticks.Load()
+	for range rounds {
+		fill()
+		for end := time.Now().Add(10 * time.Second); came.Load() < sent; a.Poll() {
+			require.True(t, time.Now().Before(end))
+		}
+	}
+	require.Less(t, ra.ticks.Load()-before, int64(rounds/2), "a backlog wakes the loop")
+	fill()
+	a.Attend(false)
+	require.Eventually(t, func() bool { return came.Load() == sent }, 10*time.Second, time.Millisecond, "what was left is not written")
 }

@@ -35,15 +35,19 @@ type loop struct {
 	todo   []func()
 	ending bool
 
+	backlogs   []*Peer     // on whose links Send has left something; of mu
+	backlogged atomic.Bool // there are some
+
 	attended atomic.Int32 // callers who read data
 	epolls   sync.RWMutex // their use of the descriptors, against free
 	turning  sync.Mutex
+	brief    bool // a caller has the turn
 	stirred  bool // the Handler was given more than data of operations, and needs a Tick
 
 	byID  map[uint64]*Peer
 	left  map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
 	far   []*Peer          // peers that need heartbeats
-	polls []*Peer          // to be polled in the next turn
+	polls []*Peer          // backlogs' other slice
 	tick  time.Duration
 	beat  beat
 	ended bool
@@ -210,11 +214,7 @@ func (l *loop) turn() {
 			l.died(p, DeathExited)
 		}
 	}
-	for i := 0; i < len(l.polls); i++ {
-		l.poll(l.polls[i])
-	}
-	clear(l.polls)
-	l.polls = l.polls[:0]
+	l.pollBacklogs()
 	if l.m.cfg.Wrap != nil {
 		for _, p := range l.byID {
 			l.poll(p)
@@ -344,7 +344,12 @@ func (l *loop) poll(p *Peer) {
 	if p.over.Load() || !p.started || p.failed {
 		return
 	}
-	_, err := p.link.Poll(p.onFrame)
+	var err error
+	if l.brief && p.link == p.base {
+		_, err = p.base.PollBriefly(p.onFrame)
+	} else {
+		_, err = p.link.Poll(p.onFrame)
+	}
 	switch {
 	case p.over.Load(): // a frame made the handler forget it
 	case p.bye:
@@ -512,7 +517,7 @@ func (l *loop) stop() {
 	l.do(func() {
 		for _, p := range l.byID {
 			h := wire.Header{Kind: wire.KindHello, Op: opBye, World: l.m.cfg.World}
-			_ = p.base.SendHeader(h, nil)
+			_ = p.base.SendHeader(h, nil, nil)
 		}
 		// Peers get a moment to read it all and close in turn: what we have not read would reset the connection.
 		for until := time.Now().Add(farewell); l.waiting() && time.Now().Before(until); {

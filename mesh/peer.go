@@ -37,7 +37,7 @@ type Peer struct {
 	dead   atomic.Bool
 	death  atomic.Uint32 // Death
 	gone   atomic.Bool   // forgotten
-	dirty  atomic.Bool   // the loop has been told of a backlog
+	dirty  atomic.Bool   // it is among loop.backlogs
 	dialer atomic.Bool   // we dialled the connection
 
 	// of the loop
@@ -97,7 +97,7 @@ func (p *Peer) Send(f *device.Frame) error {
 	if p.link == p.base {
 		h := f.Header
 		h.World = p.m.cfg.World
-		return p.base.SendHeader(h, f.Payload)
+		return p.base.SendHeader(h, f.Payload, f.Loan)
 	}
 	c := *f
 	c.World = p.m.cfg.World
@@ -158,10 +158,18 @@ func (p *Peer) Forget() {
 
 func (p *Peer) String() string { return p.name }
 
-// wake makes the loop look after what Send left.
+// wake has what Send left looked after: by a caller who attends, else by the loop.
 func (p *Peer) wake() {
-	if !p.dirty.Swap(true) {
-		p.m.lp.do(func() { p.dirty.Store(false); p.m.lp.polls = append(p.m.lp.polls, p) })
+	if p.dirty.Swap(true) {
+		return
+	}
+	l := p.m.lp
+	l.mu.Lock()
+	l.backlogs = append(l.backlogs, p)
+	l.backlogged.Store(true)
+	l.mu.Unlock()
+	if p.share || l.attended.Load() == 0 {
+		l.wake()
 	}
 }
 

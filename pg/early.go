@@ -21,7 +21,7 @@ func (w *World) held(from fault.ID, f *device.Frame) {
 	if had {
 		return
 	}
-	c := *f
+	c := device.Frame{Header: f.Header}
 	c.Payload = append([]byte(nil), f.Payload...)
 	w.early = append(w.early, heldFrame{from, c})
 }

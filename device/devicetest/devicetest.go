@@ -47,6 +47,8 @@ func Run(t *testing.T, open func(t *testing.T) Pair) {
 		{"Sizes", sizes},
 		{"Order", order},
 		{"SendOwnsNothing", sendOwnsNothing},
+		{"Loans", loans},
+		{"Keep", keep},
 		{"Backpressure", backpressure},
 		{"ConcurrentSend", concurrentSend},
 		{"SendFromPoll", sendFromPoll},

@@ -110,19 +110,24 @@ func (e *Epoll) Wait(timeout time.Duration) ([]Event, error) {
 	if errno != 0 {
 		return nil, fmt.Errorf("host: epoll_pwait: %w", errno)
 	}
-	for i := range e.raw[:n] {
-		r := &e.raw[i]
-		e.out[i] = Event{Token: uint64(uint32(r.Fd)) | uint64(uint32(r.Pad))<<32, Ready: Ready(r.Events)}
-	}
-	return e.out[:n], nil
+	return events(e.out, e.raw[:n]), nil
 }
 
-// Pending says whether Wait would return something at once. Any goroutine may
-// ask.
-func (e *Epoll) Pending() bool {
-	var ev unix.EpollEvent
-	n, _, errno := unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&ev)), 1, 0, 0, 0)
-	return errno == 0 && n > 0
+func events(out []Event, raw []unix.EpollEvent) []Event {
+	for i, r := range raw {
+		out[i] = Event{Token: uint64(uint32(r.Fd)) | uint64(uint32(r.Pad))<<32, Ready: Ready(r.Events)}
+	}
+	return out[:len(raw)]
+}
+
+// Peek is Wait(0) into the caller's memory, so any goroutine may call it.
+func (e *Epoll) Peek(out *[16]Event) []Event {
+	var raw [len(out)]unix.EpollEvent
+	n, _, errno := unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, uintptr(e.fd), uintptr(unsafe.Pointer(&raw)), uintptr(len(raw)), 0, 0, 0)
+	if errno != 0 {
+		return nil
+	}
+	return events(out[:], raw[:n])
 }
 
 // FD is the descriptor of the instance, which can itself be polled.

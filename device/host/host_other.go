@@ -159,5 +159,5 @@ func Runnable() int { return 0 }
 // Avoid does nothing here.
 func Avoid(cores []int) bool { return false }
 
-// Pending is never so here.
-func (e *Epoll) Pending() bool { return false }
+// Peek finds nothing here.
+func (e *Epoll) Peek(*[16]Event) []Event { return nil }

@@ -24,18 +24,42 @@ type fd struct {
 
 const closedBit = 1 << 40
 
-func (f *fd) send(b []byte) (int, error) {
-	if f.pipe != nil {
-		return f.pipe.Send(b)
+// maxVector is how many runs of bytes one call of the kernel takes.
+const maxVector = 8
+
+func length(v [][]byte) (n int) {
+	for _, b := range v {
+		n += len(b)
 	}
-	return send(f.n, b)
+	return n
 }
 
-func (f *fd) recv(b []byte) (int, error) {
+func (f *fd) send(v [][]byte) (int, error) {
 	if f.pipe != nil {
-		return f.pipe.Recv(b)
+		return each(v, f.pipe.Send)
 	}
-	return recv(f.n, b)
+	return send(f.n, v...)
+}
+
+func (f *fd) recv(v [][]byte) (int, error) {
+	if f.pipe != nil {
+		return each(v, f.pipe.Recv)
+	}
+	return recv(f.n, v...)
+}
+
+// each makes a vectored call of plain ones.
+func each(v [][]byte, move func([]byte) (int, error)) (n int, _ error) {
+	for _, b := range v {
+		k, err := move(b)
+		if err != nil && n == 0 {
+			return 0, err
+		}
+		if n += k; k < len(b) {
+			break
+		}
+	}
+	return n, nil
 }
 
 func (f *fd) closeWrite() {

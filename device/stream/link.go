@@ -29,21 +29,20 @@ type Options struct {
 
 const (
 	defaultBacklog = 8 << 20
-	ackEvery       = 256 << 10 // received bytes after which an acknowledgement of its own is sent
+	ackEvery       = 768 << 10 // received bytes that no frame of ours has acknowledged, after which one is sent for that
 	pollBudget     = 2 << 20   // received bytes after which Poll returns to its caller
-	rawLimit       = 64 << 10  // a kernel call that copies more tells the scheduler
 )
 
 // Link implements device.Link. It starts without a connection; Attach gives it one.
 type Link struct {
 	o Options
 
-	wmu     sync.Mutex // what goes out
-	q       queue
-	broken  bool // the current connection takes no more
-	down    error
-	final   error
-	attachN int
+	wmu    sync.Mutex // what goes out
+	q      queue
+	broken bool // the current connection takes no more
+	down   error
+	final  error
+	vec    [maxVector][]byte
 
 	rmu  sync.Mutex // the frame that is being accepted, against Reset
 	gen  uint64     // of the connection
@@ -53,12 +52,14 @@ type Link struct {
 	pending atomic.Bool // bytes wait for Poll to write
 	dead    atomic.Bool // final is set
 	ackNow  atomic.Uint64
+	unacked atomic.Int64  // bytes accepted since a frame took ackNow along
+	peerHas atomic.Uint64 // its last acknowledgement, which q may not know yet
+	attachN atomic.Int64
 	in, out atomic.Int64
 
-	rd      reader // Poll's own, as is what follows
-	rdGen   uint64
-	frame   device.Frame
-	unacked int
+	rd    reader // Poll's own, as is what follows
+	rdGen uint64
+	frame device.Frame
 }
 
 // New returns a link without a connection.
@@ -108,7 +109,8 @@ func (l *Link) attach(c *fd, peerHas, gen uint64) error {
 		l.fail(fmt.Errorf("%w: %s has frames up to %d, but %d to %d are what can be sent", device.ErrLost, l.o.Peer, peerHas, l.q.acked+1, l.q.seq))
 		return l.final
 	}
-	l.attachN++
+	l.attachN.Add(1)
+	l.peerHas.Store(peerHas)
 	l.broken, l.down = false, nil
 	l.conn.Store(c)
 	l.flush()
@@ -137,6 +139,9 @@ func (l *Link) cut(why error) {
 
 // Down says why there is no connection; nil: there is one.
 func (l *Link) Down() error {
+	if l.conn.Load() != nil {
+		return nil // without waiting for who writes
+	}
 	l.wmu.Lock()
 	defer l.wmu.Unlock()
 	if l.conn.Load() != nil {
@@ -166,10 +171,10 @@ func (l *Link) fail(err error) {
 }
 
 // Send implements device.Link.
-func (l *Link) Send(f *device.Frame) error { return l.SendHeader(f.Header, f.Payload) }
+func (l *Link) Send(f *device.Frame) error { return l.SendHeader(f.Header, f.Payload, f.Loan) }
 
 // SendHeader is Send for a header that is the caller's own copy.
-func (l *Link) SendHeader(h wire.Header, payload []byte) error {
+func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) error {
 	if len(payload) > wire.MaxPayload || int(h.Length) != len(payload) {
 		return fmt.Errorf("stream: payload of %d bytes, header says %d, at most %d are allowed", len(payload), h.Length, wire.MaxPayload)
 	}
@@ -184,9 +189,17 @@ func (l *Link) SendHeader(h wire.Header, payload []byte) error {
 		return device.ErrFull
 	}
 	waiting := l.q.unsent > 0
-	l.put(h, payload)
+	c := l.put(h, payload)
 	if !waiting {
 		l.flush()
+	}
+	switch {
+	case c.tail == nil:
+	case loan == nil:
+		c.keep() // while the peer reads
+	default:
+		c.loan = loan
+		loan.Borrow(l)
 	}
 	wake := l.q.unsent > 0 && l.o.Wake != nil && l.conn.Load() != nil
 	l.wmu.Unlock()
@@ -196,9 +209,22 @@ func (l *Link) SendHeader(h wire.Header, payload []byte) error {
 	return nil
 }
 
-func (l *Link) put(h wire.Header, payload []byte) {
+func (l *Link) put(h wire.Header, payload []byte) *chunk {
+	l.unacked.Store(0)
 	h.LinkAck = l.ackNow.Load()
-	l.q.add(&h, payload, l.o.Sum)
+	return l.q.add(&h, payload, l.o.Sum)
+}
+
+// Return implements device.Borrower.
+func (l *Link) Return(loan *device.Loan) {
+	l.wmu.Lock()
+	defer l.wmu.Unlock()
+	l.q.ack(l.peerHas.Load()) // the Poll that gave the lender its answer may not have ended
+	for _, c := range l.q.chunks {
+		if c.loan == loan {
+			c.keep()
+		}
+	}
 }
 
 // Beat sends a frame of the link's own if nothing waits, and says so: a heartbeat, or an acknowledgement.
@@ -223,20 +249,19 @@ func (l *Link) flush() {
 	if _, ok := c.use(); !ok {
 		return
 	}
-	for {
-		b := l.q.head()
-		if b == nil {
-			break
-		}
-		if faultpoint.Enabled && !l.o.Caps.SharesMemory && len(b) > wire.Size {
-			if k, err := c.send(b[:len(b)/2]); err == nil {
+	for l.q.unsent > 0 {
+		v := l.q.head(l.vec[:0])
+		if faultpoint.Enabled && !l.o.Caps.SharesMemory && length(v) > wire.Size {
+			v[0] = v[0][:len(v[0])/2]
+			if k, err := c.send(v[:1]); err == nil {
 				l.q.wrote(k)
 				l.out.Add(int64(k))
 				faultpoint.Hit(faultpoint.TCPFrameMid)
-				b = l.q.head()
 			}
+			v = l.q.head(l.vec[:0])
 		}
-		k, err := c.send(b)
+		k, err := c.send(v)
+		clear(v)
 		if err != nil {
 			if err != unix.EAGAIN && err != unix.ENOBUFS {
 				// The receiving side finds out, after it has read what still came.
@@ -279,7 +304,12 @@ func (l *Link) WithFd(fn func(fd int)) bool {
 }
 
 // Poll implements device.Link. A lost connection is no error: Down tells.
-func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
+func (l *Link) Poll(fn func(*device.Frame)) (int, error) { return l.poll(fn, pollBudget) }
+
+// PollBriefly is Poll that returns after about one frame of the largest size, so that its caller finds that in the cache.
+func (l *Link) PollBriefly(fn func(*device.Frame)) (int, error) { return l.poll(fn, wire.MaxPayload/2) }
+
+func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 	if l.pending.Load() {
 		l.wmu.Lock()
 		l.flush()
@@ -296,16 +326,14 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	}
 	if gen != l.rdGen {
 		l.rd.reset()
-		l.rdGen, l.unacked = gen, 0
+		l.rdGen = gen
 	}
 	got, total, why := 0, 0, error(nil)
 	var ack uint64
-	for total < pollBudget && why == nil {
-		b := l.rd.room()
-		if total < rawLimit && len(b) > rawLimit {
-			b = b[:rawLimit]
-		}
-		k, err := c.recv(b)
+	for total < budget && why == nil {
+		v := l.rd.room()
+		room := length(v)
+		k, err := c.recv(v)
 		if err != nil {
 			if err != unix.EAGAIN {
 				why = fmt.Errorf("receive: %w", err)
@@ -339,13 +367,15 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 				got++
 				fn(f)
 			}
+			if f.Buffer != nil {
+				f.Buffer.Free()
+			}
 		}
-		if k < len(b) {
+		if k < room {
 			break // all there was, or the end, which the next call sees
 		}
 	}
 	c.done()
-	l.unacked += total
 	if ack > 0 || why != nil {
 		l.wmu.Lock()
 		if l.final == nil && l.conn.Load() == c { // else somebody has replaced the connection meanwhile
@@ -360,8 +390,8 @@ func (l *Link) Poll(fn func(*device.Frame)) (int, error) {
 	}
 	// What waits to be written acknowledges what had come when it was put there. So this is owed until nothing waits, or two
 	// links that are full of what the other has not acknowledged stand still.
-	if l.unacked >= ackEvery && why == nil && l.Beat(wire.KindAck, 0) {
-		l.unacked = 0
+	if l.unacked.Load() >= ackEvery && why == nil {
+		l.Beat(wire.KindAck, 0)
 	}
 	return got, l.finalError()
 }
@@ -380,6 +410,8 @@ func (l *Link) accept(f *device.Frame, gen uint64) (bool, error) {
 	}
 	l.recv++
 	l.ackNow.Store(l.recv)
+	l.unacked.Add(wire.Size + int64(f.Length))
+	l.peerHas.Store(f.LinkAck)
 	return true, nil
 }
 
@@ -405,8 +437,4 @@ func (l *Link) Close() error {
 func (l *Link) Bytes() (in, out int64) { return l.in.Load(), l.out.Load() }
 
 // Attached says how many connections there have been.
-func (l *Link) Attached() int {
-	l.wmu.Lock()
-	defer l.wmu.Unlock()
-	return l.attachN
-}
+func (l *Link) Attached() int { return int(l.attachN.Load()) }

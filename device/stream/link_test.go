@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -76,7 +77,7 @@ func TestOrderAndSizes(t *testing.T) {
 	join(t, a, b)
 	in := inOrder{t: t}
 	seq := uint64(0)
-	for _, n := range []int{0, 1, 127, 4096, smallChunk - wire.Size, smallChunk - wire.Size + 1, wire.MaxPayload, 3, wire.MaxPayload, 5} {
+	for _, n := range []int{0, 1, 127, 4096, maxInline, maxInline + 1, readAhead, smallChunk - wire.Size, smallChunk - wire.Size + 1, wire.MaxPayload, 3, wire.MaxPayload, 5} {
 		for range 3 {
 			if err := a.Send(data(seq, n)); err != nil {
 				t.Fatal(err)
@@ -338,6 +339,9 @@ func FuzzReader(f *testing.F) {
 		good = append(append(good, b...), d.Payload...)
 	}
 	f.Add(good, uint64(1), true)
+	large, head := data(3, maxInline+1), make([]byte, wire.Size)
+	large.Put(head, large.Payload, true)
+	f.Add(slices.Concat(head, large.Payload, good), uint64(2), true)
 	f.Add(good[:200], uint64(7), false)
 	f.Add([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"+string(make([]byte, 200))), uint64(3), false)
 	f.Fuzz(func(t *testing.T, in []byte, seed uint64, sum bool) {
@@ -355,7 +359,7 @@ func read(in []byte, sum bool, piece func() int) (out []byte, err error) {
 	d := reader{sum: sum, size: bufSize}
 	var f device.Frame
 	for len(in) > 0 {
-		n := copy(d.room(), in[:min(piece(), len(in))])
+		n, _ := each(d.room(), bytes.NewReader(in[:min(piece(), len(in))]).Read)
 		d.fed(n)
 		in = in[n:]
 		for {

@@ -3,39 +3,51 @@ package stream
 import (
 	"sync"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/wire"
 )
 
 const (
 	smallChunk = 64 << 10
-	largeChunk = wire.MaxPayload + wire.Size
+	maxInline  = 16 << 10 // a larger payload lies apart from its header, on both sides
 )
 
-// chunk is a run of whole encoded frames, as they go to the kernel.
+// chunk is a run of whole encoded frames, as they go to the kernel: buf, then tail.
 type chunk struct {
-	buf         []byte // len: filled
-	first, last uint64 // link sequences
+	buf         []byte         // len: filled
+	tail        []byte         // the payload of the last frame, if that is large
+	loan        *device.Loan   // whose tail is,
+	own         *device.Buffer // or where it lies
+	first, last uint64         // link sequences
 }
 
-var pools = [2]sync.Pool{
-	{New: func() any { return &chunk{buf: make([]byte, 0, smallChunk)} }},
-	{New: func() any { return &chunk{buf: make([]byte, 0, largeChunk)} }},
+var (
+	smallChunks  = sync.Pool{New: func() any { return &chunk{buf: make([]byte, 0, smallChunk)} }}
+	headerChunks = sync.Pool{New: func() any { return &chunk{buf: make([]byte, 0, wire.Size)} }}
+)
+
+func (c *chunk) size() int { return len(c.buf) + len(c.tail) }
+
+// keep replaces the sender's memory by a copy.
+func (c *chunk) keep() {
+	c.own = device.NewBuffer(len(c.tail))
+	copy(c.own.Bytes, c.tail)
+	c.tail, c.loan = c.own.Bytes, nil
 }
 
-func getChunk(n int) *chunk {
-	if n <= smallChunk {
-		return pools[0].Get().(*chunk)
+func (c *chunk) empty() {
+	if c.own != nil {
+		c.own.Free()
 	}
-	return pools[1].Get().(*chunk)
+	*c = chunk{buf: c.buf[:0], last: c.last}
 }
 
-func putChunk(c *chunk) {
-	c.buf, c.first, c.last = c.buf[:0], 0, 0
-	if cap(c.buf) == smallChunk {
-		pools[0].Put(c)
-		return
+func (c *chunk) free() {
+	if c.empty(); cap(c.buf) == smallChunk {
+		smallChunks.Put(c)
+	} else {
+		headerChunks.Put(c)
 	}
-	pools[1].Put(c)
 }
 
 // queue holds the frames that the peer has not acknowledged, in order: those before (at, off) were written to the
@@ -49,12 +61,16 @@ type queue struct {
 	unsent   int    // bytes behind (at, off)
 }
 
-// add encodes a frame behind the others and gives it the next sequence.
-func (q *queue) add(h *wire.Header, payload []byte, sum bool) {
-	n := wire.Size + len(payload)
+// add encodes a frame behind the others and gives it the next sequence. A large payload is not copied: it is the chunk's tail.
+func (q *queue) add(h *wire.Header, payload []byte, sum bool) *chunk {
+	inline, tail, pool := payload, []byte(nil), &smallChunks
+	if len(payload) > maxInline {
+		inline, tail, pool = nil, payload, &headerChunks
+	}
+	n := wire.Size + len(inline)
 	k := len(q.chunks)
-	if k == 0 || cap(q.chunks[k-1].buf)-len(q.chunks[k-1].buf) < n {
-		q.chunks = append(q.chunks, getChunk(n))
+	if k == 0 || q.chunks[k-1].tail != nil || cap(q.chunks[k-1].buf)-len(q.chunks[k-1].buf) < n {
+		q.chunks = append(q.chunks, pool.Get().(*chunk))
 		k++
 	}
 	c := q.chunks[k-1]
@@ -65,31 +81,38 @@ func (q *queue) add(h *wire.Header, payload []byte, sum bool) {
 	}
 	c.last = q.seq
 	at := len(c.buf)
-	c.buf = c.buf[:at+n]
-	copy(c.buf[at+wire.Size:], payload)
+	c.buf, c.tail = c.buf[:at+n], tail
+	copy(c.buf[at+wire.Size:], inline)
 	h.Put(c.buf[at:], payload, sum)
-	q.retained += n
-	q.unsent += n
+	q.retained += n + len(tail)
+	q.unsent += n + len(tail)
+	return c
 }
 
-// head returns the next run of bytes to write.
-func (q *queue) head() []byte {
-	for q.at < len(q.chunks) {
-		if b := q.chunks[q.at].buf[q.off:]; len(b) > 0 {
-			return b
+// head appends the next runs of bytes to write to v, as many as it has room for.
+func (q *queue) head(v [][]byte) [][]byte {
+	skip := q.off
+	for _, c := range q.chunks[q.at:] {
+		for _, b := range [...][]byte{c.buf, c.tail} {
+			if skip < len(b) {
+				if v = append(v, b[skip:]); len(v) == cap(v) {
+					return v
+				}
+			}
+			skip = max(skip-len(b), 0)
 		}
-		if q.at == len(q.chunks)-1 {
-			break
-		}
-		q.at, q.off = q.at+1, 0
 	}
-	return nil
+	return v
 }
 
 // wrote moves on by n bytes of head.
 func (q *queue) wrote(n int) {
 	q.off += n
 	q.unsent -= n
+	for q.at < len(q.chunks)-1 && q.off >= q.chunks[q.at].size() {
+		q.off -= q.chunks[q.at].size()
+		q.at++
+	}
 }
 
 // written is the last sequence of which the last byte has gone to the connection, or a lower one.
@@ -97,7 +120,7 @@ func (q *queue) written() uint64 {
 	if len(q.chunks) == 0 {
 		return q.seq
 	}
-	if c := q.chunks[q.at]; q.off == len(c.buf) {
+	if c := q.chunks[q.at]; q.off == c.size() {
 		return c.last
 	}
 	return q.seqAt(q.at, q.off) - 1
@@ -129,14 +152,14 @@ func (q *queue) ack(a uint64) bool {
 		if k == len(q.chunks)-1 { // all of it: start again at the front of the same memory
 			c := q.chunks[k]
 			if cap(c.buf) == smallChunk {
-				q.retained -= len(c.buf)
-				c.buf = c.buf[:0]
+				q.retained -= c.size()
+				c.empty()
 				q.off = 0
 				break
 			}
 		}
-		q.retained -= len(q.chunks[k].buf)
-		putChunk(q.chunks[k])
+		q.retained -= q.chunks[k].size()
+		q.chunks[k].free()
 		k++
 	}
 	if k > 0 {
@@ -157,40 +180,27 @@ func (q *queue) rewind(a uint64) bool {
 		return false
 	}
 	q.at, q.off, q.unsent = 0, 0, q.retained
-	q.ackRewound(a)
-	return true
-}
-
-func (q *queue) ackRewound(a uint64) {
-	for q.at < len(q.chunks) {
-		c := q.chunks[q.at]
-		if len(c.buf) == 0 {
-			break
-		}
+	has := 0 // bytes; none of them may go again, for a lender may have changed them
+	for _, c := range q.chunks {
 		if c.last <= a {
-			q.unsent -= len(c.buf)
-			if q.at == len(q.chunks)-1 {
-				q.off = len(c.buf)
-				break
-			}
-			q.at++
+			has += c.size()
 			continue
 		}
-		for s, p := c.first, 0; s <= a; s++ {
-			n := wire.Size + wire.LengthOf(c.buf[p:])
-			p += n
-			q.off = p
-			q.unsent -= n
+		p := 0
+		for s := c.first; s <= a; s++ {
+			p += wire.Size + wire.LengthOf(c.buf[p:])
 		}
+		has += p
 		break
 	}
-	q.ack(a)
+	q.wrote(has)
+	return q.ack(a)
 }
 
 // drop frees everything.
 func (q *queue) drop() {
 	for _, c := range q.chunks {
-		putChunk(c)
+		c.free()
 	}
 	q.chunks, q.at, q.off, q.retained, q.unsent = nil, 0, 0, 0, 0
 }

@@ -8,34 +8,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func send(fd int, b []byte) (int, error) {
-	const flags = unix.MSG_NOSIGNAL | unix.MSG_DONTWAIT
-	for {
-		var n uintptr
-		var e unix.Errno
-		if len(b) <= rawLimit {
-			n, _, e = unix.RawSyscall6(unix.SYS_SENDTO, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), flags, 0, 0)
-		} else {
-			n, _, e = unix.Syscall6(unix.SYS_SENDTO, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), flags, 0, 0)
-		}
-		switch e {
-		case 0:
-			return int(n), nil
-		case unix.EINTR:
-		default:
-			return 0, e
-		}
-	}
+// rawLimit: a kernel call that copies more tells the scheduler.
+const rawLimit = 64 << 10
+
+func send(fd int, v ...[]byte) (int, error) {
+	return move(unix.SYS_SENDTO, unix.SYS_SENDMSG, fd, v, unix.MSG_NOSIGNAL|unix.MSG_DONTWAIT)
 }
 
-func recv(fd int, b []byte) (int, error) {
+func recv(fd int, v ...[]byte) (int, error) {
+	return move(unix.SYS_RECVFROM, unix.SYS_RECVMSG, fd, v, unix.MSG_DONTWAIT)
+}
+
+func move(plain, vectored uintptr, fd int, v [][]byte, flags uintptr) (int, error) {
 	for {
 		var n uintptr
 		var e unix.Errno
-		if len(b) <= rawLimit {
-			n, _, e = unix.RawSyscall6(unix.SYS_RECVFROM, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), unix.MSG_DONTWAIT, 0, 0)
+		if b := v[0]; len(v) == 1 && len(b) <= rawLimit {
+			n, _, e = unix.RawSyscall6(plain, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), flags, 0, 0)
 		} else {
-			n, _, e = unix.Syscall6(unix.SYS_RECVFROM, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)), unix.MSG_DONTWAIT, 0, 0)
+			var iov [maxVector]unix.Iovec
+			for i, b := range v {
+				iov[i].Base = unsafe.SliceData(b)
+				iov[i].SetLen(len(b))
+			}
+			msg := unix.Msghdr{Iov: &iov[0]}
+			msg.SetIovlen(len(v))
+			n, _, e = unix.Syscall(vectored, uintptr(fd), uintptr(unsafe.Pointer(&msg)), flags)
 		}
 		switch e {
 		case 0:

@@ -282,7 +282,7 @@ func (a *Agent) keepFrame(p Peer, f *device.Frame) (g device.Frame, ok bool) {
 	if a.kept[n] += len(f.Payload) + frameCost; a.kept[n] > a.keep {
 		return g, false
 	}
-	g = *f
+	g.Header = f.Header
 	g.Payload = append([]byte(nil), f.Payload...)
 	return g, true
 }
@@ -303,7 +303,7 @@ func (a *Agent) join(p Peer, f *device.Frame) *device.Frame {
 		return nil
 	}
 	delete(a.parts, p.Nonce())
-	g := *f
+	g := device.Frame{Header: f.Header}
 	g.Payload, g.Offset, g.Total = b, 0, 0
 	return &g
 }

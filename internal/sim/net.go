@@ -65,7 +65,7 @@ func (x *peer) Send(f *device.Frame) error {
 	if x.p.dead {
 		return device.ErrClosed
 	}
-	return x.link.SendHeader(f.Header, f.Payload)
+	return x.link.Send(f)
 }
 
 // conn is a connection: two directions of bytes.

@@ -212,7 +212,7 @@ func (x *peer) Send(f *device.Frame) error {
 	if !bytes.Equal(w.last, f.Payload) {
 		w.last = bytes.Clone(f.Payload)
 	}
-	g.Payload = w.last
+	g.Payload, g.Loan = w.last, nil
 	if w.count {
 		p.count(&g, true)
 	}

@@ -1,0 +1,70 @@
+package devicetest
+
+import (
+	"bytes"
+	"math/rand/v2"
+
+	"github.com/serry-project/serry/device"
+)
+
+func anySize(n uint64) int {
+	if mix(n+1)%3 == 0 {
+		return small(n)
+	}
+	return large(n)
+}
+
+// loans: a lent payload is the sender's again when its loan has ended or the peer has it, whatever becomes of the connection.
+func loans(s *state) {
+	s.streams(1, anySize)
+	r := rand.New(rand.NewPCG(7, 8))
+	out, in := s.a.out[0], s.b.in[0]
+	var two [2]device.Loan
+	var lent [][]byte // frame n is of loan n%2
+	for round := range 12 {
+		first := len(lent)
+		for range 1 + r.IntN(16) {
+			out.buf, out.f.Loan = nil, &two[out.n%2]
+			s.mustSend(s.a)
+			lent = append(lent, out.buf)
+		}
+		for some := uint64(first + r.IntN(len(lent)-first)); in.n < some; {
+			s.move("some of what was lent")
+		}
+		two[round%2].End()
+		for n := first; n < len(lent); n++ {
+			if n%2 == round%2 || uint64(n) < in.n {
+				clear(lent[n])
+			}
+		}
+		if s.Pair.Cut != nil && round%3 > 0 {
+			s.Pair.Cut()
+		}
+		s.settle()
+	}
+}
+
+// keep: a payload that was kept stays what it is while others come.
+func keep(s *state) {
+	s.streams(1, anySize)
+	kept := map[uint64]*device.Buffer{}
+	s.b.recv = func(f *device.Frame) {
+		if s.b.receive(f); f.Seq%3 > 0 {
+			kept[f.Seq] = f.Keep()
+		}
+	}
+	for i := range 40 {
+		s.mustSend(s.a)
+		if s.poll(s.b); s.Pair.Cut != nil && i == 20 {
+			s.Pair.Cut()
+		}
+	}
+	s.settle()
+	want := *s.b.in[0]
+	for n, b := range kept {
+		if want.n = n; !bytes.Equal(b.Bytes, want.frame().Payload) {
+			s.Errorf("the payload of frame %d has changed since it was kept", n)
+		}
+		b.Free()
+	}
+}
