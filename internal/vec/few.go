@@ -32,7 +32,7 @@ func (r *reduction) few() bool {
 	if k == 4 && (meet(1) < meet(0) || meet(1) < meet(2)) {
 		return false
 	}
-	if !r.joins2 {
+	if !r.joins2 || r.out != r.dt {
 		return false
 	}
 	switch {

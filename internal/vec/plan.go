@@ -1,20 +1,28 @@
 package vec
 
-import "github.com/serry-project/serry/internal/dtype"
+import (
+	"math/bits"
+
+	"github.com/serry-project/serry/internal/dtype"
+)
 
 // plan is how elements of a type are reduced.
 type plan struct {
-	dt   dtype.DType    // of the kernels: there are fewer than types of elements
-	op   dtype.ReduceOp // likewise
-	acc  dtype.DType    // that the tree is made in
-	size int            // bytes of a dt
-	wide int            // bytes of an acc
-	elem int            // bytes of an element as the caller sees it; 0: there is no such reduction
+	dt      dtype.DType    // of the sources, as the kernels know it: there are fewer than types of elements
+	op      dtype.ReduceOp // likewise
+	acc     dtype.DType    // that the tree is made in
+	out     dtype.DType    // of the result: dt, but in a step of a reduction
+	size    int            // bytes of a dt
+	wide    int            // bytes of an acc
+	outSize int            // bytes of an out
+	elem    int            // bytes of an element of the result as the caller sees it; 0: there is no such reduction
 
 	joins2 bool // two sources have a kernel that makes one acc of them
 	joins4 bool // so have four
 	ends   bool // the tree's result is not yet what is stored
 	asm    bool // there are kernels in assembly
+
+	partial, merge, finish *plan // its steps
 }
 
 // plans is indexed by type and reduction.
@@ -41,16 +49,30 @@ func planOf(dt dtype.DType, op dtype.ReduceOp) *plan {
 }
 
 func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
-	p := plan{elem: dt.Size()}
-	p.dt, p.op = simpler(dt, op)
-	p.acc = accType(p.dt, p.op)
-	p.size, p.wide = p.dt.Size(), p.acc.Size()
+	t, op := simpler(dt, op)
+	acc, parts := accType(t, op), dt.Size()/t.Size()
+	p := *newPlan(t, acc, t, op, parts)
+	p.finish = newPlan(acc, acc, t, op, parts)
+	if op == dtype.Avg {
+		op = dtype.Sum
+	}
+	plain, _ := simpler(acc, op)
+	p.merge = newPlan(plain, plain, plain, op, parts)
+	if p.partial = p.merge; t != acc {
+		p.partial = newPlan(t, acc, acc, op, parts)
+	}
+	return p
+}
+
+// newPlan is for elements of so many parts: complex numbers have two.
+func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
+	p := &plan{dt: dt, op: op, acc: acc, out: out, size: dt.Size(), wide: acc.Size(), outSize: out.Size(), elem: parts * out.Size()}
 	sum, same := p.op == dtype.Sum || p.op == dtype.Avg, p.acc == p.dt
 	p.joins2 = same || p.acc == dtype.F32 && sum
 	p.joins4 = same && sum && p.size >= 4
 	// One bool alone may be any byte.
 	p.ends = p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
-	p.asm = hasAsm(p.dt, p.op)
+	p.asm = dt == out && hasAsm(p.dt, p.op)
 	return p
 }
 
@@ -101,3 +123,6 @@ func accType(dt dtype.DType, op dtype.ReduceOp) dtype.DType {
 	}
 	return dt
 }
+
+// inSource is how many bytes of a source make n of the result.
+func (p *plan) inSource(n int) int { return n >> (bits.TrailingZeros(uint(p.outSize)) & 63) * p.size }

@@ -30,7 +30,7 @@ type reduction struct {
 // run reduces any number of ranks.
 func (r *reduction) run() {
 	levels := bits.Len(uint(len(r.srcs)-1)) + 1
-	if (len(r.dst)-r.lo)/r.size*r.wide*levels <= 8*smallBytes {
+	if (len(r.dst)-r.lo)/r.outSize*r.wide*levels <= 8*smallBytes {
 		r.small(levels)
 		return
 	}
@@ -47,10 +47,13 @@ func (r *reduction) small(levels int) {
 // sources are read, so that dst may be one of them.
 func (r *reduction) blocks(tmp []byte, levels int) {
 	room := len(tmp) / levels &^ 7 // bytes of a value
-	block := room / r.wide * r.size
+	block := room / r.wide * r.outSize
 	for lo := r.lo; lo < len(r.dst); lo += block {
 		hi := min(lo+block, len(r.dst))
-		sum := r.tree(tmp, room, lo, hi)
+		sum := r.tree(tmp, room, r.inSource(lo), r.inSource(hi))
+		if r.outSize < r.size && &sum[0] != &tmp[0] { // a lone partial result: end would divide it where it lies
+			sum = tmp[:copy(tmp, sum)]
+		}
 		if r.ends {
 			r.end(r.dst[lo:hi], sum)
 		} else {
@@ -174,24 +177,24 @@ func (r *reduction) end(d, acc []byte) {
 	if r.op == dtype.Avg {
 		n = r.n
 	}
-	switch r.dt {
+	switch r.out {
 	case dtype.F32, dtype.F64:
 		switch {
 		case n == 1:
 			if &d[0] != &acc[0] {
 				copy(d, acc)
 			}
-		case r.dt == dtype.F32:
+		case r.out == dtype.F32:
 			over[float32](d, acc, n)
 		default:
 			over[float64](d, acc, n)
 		}
-		settle(r.dt, d)
+		settle(r.out, d)
 	case dtype.BF16, dtype.F16:
 		if n > 1 {
 			over[float32](acc, acc, n)
 		}
-		roundHalf(r.dt, d, acc)
+		roundHalf(r.out, d, acc)
 	case dtype.I8:
 		narrow[int8, int64](d, acc, n)
 	case dtype.U8:

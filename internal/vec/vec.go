@@ -45,8 +45,12 @@ const MaxRanks = 1024
 // one of the sources, exactly, and overlaps none otherwise. Anything else is a
 // bug of the caller and panics, as is a reduction that dtype.Reducible refuses.
 func Reduce(dst []byte, srcs [][]byte, dt dtype.DType, op dtype.ReduceOp, contributors int) {
+	planOf(dt, op).reduce(dst, srcs, contributors)
+}
+
+func (p *plan) reduce(dst []byte, srcs [][]byte, contributors int) {
 	var r reduction // a literal would be copied
-	r.plan, r.dst, r.srcs, r.n = planOf(dt, op), dst, srcs, contributors
+	r.plan, r.dst, r.srcs, r.n = p, dst, srcs, contributors
 	r.check()
 	if r.lo = r.inAsm(); r.lo < len(dst) && (r.lo > 0 || !r.few()) {
 		r.run()
@@ -73,14 +77,14 @@ func (r *reduction) check() {
 	if len(r.dst)%r.elem != 0 || len(r.srcs) > MaxRanks || r.n < 1 {
 		panic(fmt.Sprintf("vec: %d bytes of elements of %d, from %d ranks, %d contributors", len(r.dst), r.elem, len(r.srcs), r.n))
 	}
-	present := false
+	present, want := false, r.inSource(len(r.dst))
 	for i, s := range r.srcs {
 		if s == nil {
 			continue
 		}
 		present = true
-		if len(s) != len(r.dst) {
-			panic(fmt.Sprintf("vec: rank %d has %d bytes, want %d", i, len(s), len(r.dst)))
+		if len(s) != want {
+			panic(fmt.Sprintf("vec: rank %d has %d bytes, want %d", i, len(s), want))
 		}
 	}
 	if !present {
