@@ -29,6 +29,9 @@ func main() {
 	if *group == "plain" {
 		streamLines()
 	}
+	if *group == "crc" {
+		crcBlocks()
+	}
 	Generate()
 }
 

@@ -1,0 +1,103 @@
+package main
+
+import (
+	"hash/crc32"
+
+	. "github.com/mmcloughlin/avo/build"
+	. "github.com/mmcloughlin/avo/operand"
+	. "github.com/mmcloughlin/avo/reg"
+)
+
+// CRC32 and VPCLMULQDQ run in different units, so each takes half of a block:
+//
+//	0        64           128      192          256
+//	| CRC32  | 2 vectors  | CRC32  | 2 vectors  |
+//
+// A CRC is linear: bytes may be replaced by zeros if their CRC is xored into the 4 bytes behind them. So no run of CRC32 waits for
+// another, the vectors are folded onto those of the next block, and memory is read in one stream.
+const (
+	crcRun   = 64
+	crcBlock = 2 * (crcRun + 64)
+	crcAhead = 2048 // bytes of prefetch
+)
+
+// power is x^n modulo the polynomial, reflected.
+func power(n int) U64 {
+	p := uint32(1) << 31
+	for range n {
+		p = p>>1 ^ p&1*crc32.Castagnoli
+	}
+	return U64(p)
+}
+
+// crcBlocks writes the checksum of package wire.
+func crcBlocks() {
+	fold := GLOBL("fold", RODATA|NOPTR)
+	DATA(0, power(8*crcBlock+31))
+	DATA(8, power(8*crcBlock-33))
+
+	TEXT("crcBlocks", NOSPLIT, "func(crc uint32, p *byte, n int) uint32")
+	Pragma("noescape")
+	Doc("crcBlocks is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.")
+	crc, by := GP64(), YMM()
+	Load(Param("crc"), crc.As32())
+	p, end := Mem{Base: Load(Param("p"), GP64())}, Load(Param("n"), GP64())
+	ADDQ(p.Base, end)
+	VBROADCASTI128(fold, by)
+	acc := []VecVirtual{YMM(), YMM(), YMM(), YMM()}
+	for _, a := range acc {
+		VPXOR(a, a, a)
+	}
+	run := func(m Mem, n int) {
+		for i := 0; i < n; i += 8 {
+			CRC32Q(m.Offset(i), crc)
+		}
+	}
+
+	Label("next")
+	for i := 0; i < crcBlock; i += 64 {
+		PREFETCHT0(p.Offset(crcAhead + i))
+	}
+	for i, a := range acc {
+		half, low := p.Offset(i/2*crcBlock/2), YMM()
+		VPCLMULQDQ(Imm(0x00), by, a, low)
+		VPCLMULQDQ(Imm(0x11), by, a, a)
+		VPXOR(half.Offset(crcRun+i%2*32), low, low)
+		VPXOR(low, a, a)
+		if i%2 == 0 {
+			run(half, crcRun)
+			VMOVD(crc.As32(), low.AsX())
+			VPXOR(low, a, a)
+			XORL(crc.As32(), crc.As32())
+		}
+	}
+	ADDQ(U32(crcBlock), p.Base)
+	CMPQ(p.Base, end)
+	JB(LabelRef("next"))
+
+	Comment("One block is left: the vectors, and zeros between them.")
+	tmp, zero := AllocLocal(32), GP64()
+	XORQ(zero, zero)
+	for i, a := range acc {
+		if i == 2 {
+			for range crcRun / 8 {
+				CRC32Q(zero, crc)
+			}
+		}
+		VMOVDQU(a, tmp)
+		run(tmp, 32)
+	}
+	Store(crc.As32(), ReturnIndex(0))
+	VZEROUPPER()
+	RET()
+
+	TEXT("hasVPCLMULQDQ", NOSPLIT, "func() bool")
+	Doc("hasVPCLMULQDQ asks a processor that has AVX2. Package cpu tells only where there is AVX-512.")
+	MOVL(U32(7), EAX)
+	XORL(ECX, ECX)
+	CPUID()
+	BTL(Imm(10), ECX)
+	SETCS(AL)
+	Store(AL, ReturnIndex(0))
+	RET()
+}

@@ -1,0 +1,27 @@
+//go:build amd64 && !noasm
+
+package wire
+
+import (
+	"hash/crc32"
+
+	"golang.org/x/sys/cpu"
+)
+
+//go:generate go -C ../vec/_asm run . -group crc -pkg wire -out ../../wire/crc_amd64.s -stubs ../../wire/crc_amd64.go
+
+const (
+	crcBlock = 256
+	crcLeast = 2048 // the kernel's last block is slow
+)
+
+var useAsm = cpu.X86.HasAVX2 && cpu.X86.HasSSE42 && hasVPCLMULQDQ()
+
+// update is crc32.Update. The kernel cannot be preempted, but no payload is longer than MaxPayload.
+func update(crc uint32, b []byte) uint32 {
+	if useAsm && len(b) >= crcLeast {
+		n := len(b) - len(b)%crcBlock
+		crc, b = ^crcBlocks(^crc, &b[0], n), b[n:]
+	}
+	return crc32.Update(crc, castagnoli, b)
+}
