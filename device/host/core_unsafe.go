@@ -41,19 +41,48 @@ func Runnable() (n int) {
 // Avoid moves the calling thread to a core that is none of these, and says
 // whether it may use such a one. Afterwards it may run wherever it might before.
 func Avoid(cores []int) bool {
+	return confined(func(s unix.CPUSet) unix.CPUSet {
+		for _, c := range cores {
+			s.Clear(c)
+		}
+		return s
+	}, func() {})
+}
+
+// Allowed lists the cores that the calling thread may use.
+func Allowed() (cores []int) {
+	var s unix.CPUSet
+	_ = unix.SchedGetaffinity(0, &s)
+	for c, n := 0, s.Count(); len(cores) < n; c++ {
+		if s.IsSet(c) {
+			cores = append(cores, c)
+		}
+	}
+	return cores
+}
+
+// On calls f on that core, if the calling thread may use it.
+func On(core int, f func()) bool {
+	return confined(func(s unix.CPUSet) (one unix.CPUSet) {
+		if s.IsSet(core) {
+			one.Set(core)
+		}
+		return one
+	}, f)
+}
+
+// confined calls f on those of the thread's cores that choose leaves, if any.
+func confined(choose func(unix.CPUSet) unix.CPUSet, f func()) bool {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	var before, all, now unix.CPUSet
 	if unix.SchedGetaffinity(0, &before) != nil {
 		return false
 	}
-	others := before
-	for _, c := range cores {
-		others.Clear(c)
-	}
-	if others.Count() == 0 || unix.SchedSetaffinity(0, &others) != nil {
+	if chosen := choose(before); chosen.Count() == 0 || unix.SchedSetaffinity(0, &chosen) != nil {
 		return false
 	}
+	f()
 	// The kernel remembers a mask that was asked for: who had none goes on
 	// following its cpuset, also where that grows.
 	all.Fill()

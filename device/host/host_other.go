@@ -156,6 +156,12 @@ func Core() int { return -1 }
 // Runnable is not known here.
 func Runnable() int { return 0 }
 
+// Allowed is not known here.
+func Allowed() []int { return nil }
+
+// On does nothing here.
+func On(core int, f func()) bool { return false }
+
 // Avoid does nothing here.
 func Avoid(cores []int) bool { return false }
 

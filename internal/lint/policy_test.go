@@ -54,6 +54,7 @@ const policy = `
 	mesh, fault < fault/agent;
 	mesh, collectives/plan, internal/vec < collectives;
 	internal/ops < internal/metrics;
+	device/host, collectives/plan, internal/vec, internal/race < internal/costs < pg;
 	internal/ops, internal/dtype, internal/slots < internal/flight;
 	collectives, internal/status < internal/status/probe;
 	fault/agent, collectives, internal/metrics, internal/flight, internal/status/probe < pg;
