@@ -1,5 +1,9 @@
-// Package plan chooses how an operation is done.
 package plan
+
+import (
+	"slices"
+	"time"
+)
 
 // Costs is what a host has measured of itself. All are nanoseconds.
 type Costs struct {
@@ -11,4 +15,61 @@ type Costs struct {
 	Message float64 `json:"message"` // that a rank spends to send one small frame and to receive one
 	Byte    float64 `json:"byte"`    // and on each byte more, sent and received
 	Wire    float64 `json:"wire"`    // a byte on the host's network interface, which its ranks share; 0: it sets no limit
+}
+
+// Fields lists the costs, in the order in which they are declared.
+func (c *Costs) Fields() [8]*float64 {
+	return [...]*float64{&c.Hop, &c.Switch, &c.Copy, &c.Reduce, &c.Latency, &c.Message, &c.Byte, &c.Wire}
+}
+
+// work is what an algorithm asks of the rank that has most to do.
+type work struct {
+	hops             int64 // waits for others of its host
+	rounds, messages int64
+	bytes, hostBytes int64 // sent, by the rank and by its host
+	reduced, copied  int64 // bytes
+}
+
+// prices is Costs in picoseconds. Integers, because all ranks must come to the same choice, whatever their processors round.
+type prices struct{ hop, copy, reduce, latency, message, byte, wire int64 }
+
+const once, aByte = 1e8, 100 // the most that is believed
+
+// picos bounds a cost, so that no sum overflows and nothing is free.
+func picos(ns, most float64) int64 {
+	if !(ns > 0) {
+		return 1
+	}
+	return max(1, int64(min(ns, most)*1000))
+}
+
+// linesAHop is how many cache lines change hands, one after the other, when a rank waits for another: the word is taken for
+// writing and read back, and so is the first of the data.
+const linesAHop = 4
+
+// include raises the prices to those of one more member, on a host that has that many: the slowest sets the pace.
+func (p *prices) include(m *Member, mates int) {
+	c := &m.Costs
+	p.hop = max(p.hop, linesAHop*picos(c.Hop, once))
+	if mates > m.Cores {
+		p.hop = max(p.hop, linesAHop*picos(c.Hop, once)+picos(c.Switch, once))
+	}
+	p.message = max(p.message, picos(c.Message, once))
+	p.copy, p.reduce = max(p.copy, picos(c.Copy, aByte)), max(p.reduce, picos(c.Reduce, aByte))
+	p.byte, p.wire = max(p.byte, picos(c.Byte, aByte)), max(p.wire, picos(c.Wire, aByte))
+}
+
+// latencyOf is the median: it is measured to the rendezvous, which is near to some members and was busy for others.
+func latencyOf(ms []Member) int64 {
+	all := make([]int64, len(ms))
+	for i := range ms {
+		all[i] = picos(ms[i].Costs.Latency, once)
+	}
+	slices.Sort(all)
+	return all[len(all)/2]
+}
+
+func (p *prices) of(w work) time.Duration {
+	waits := w.hops*p.hop/1000 + w.rounds*(p.latency/1000) + w.messages*(p.message/1000)
+	return time.Duration(waits + max(w.bytes*p.byte/1000, w.hostBytes/1000*p.wire) + (w.reduced*p.reduce+w.copied*p.copy)/1000)
 }

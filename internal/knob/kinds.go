@@ -96,7 +96,7 @@ func size(name, def string, low, high int64) *Knob[int64] {
 	return &Knob[int64]{name: name, kind: "bytes", def: def,
 		allowed: fmt.Sprintf("a number of bytes, KiB, MiB or GiB, such as 65536 or 64KiB, from %s to %s", Bytes(low), Bytes(high)),
 		parse: func(s string) (int64, error) {
-			v, ok := parseBytes(s)
+			v, ok := ParseBytes(s)
 			if !ok || v < low || v > high {
 				return 0, errBad
 			}
@@ -109,7 +109,8 @@ var units = []struct {
 	bytes int64
 }{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"B", 1}, {"", 1}}
 
-func parseBytes(s string) (int64, bool) {
+// ParseBytes reads what Bytes writes.
+func ParseBytes(s string) (int64, bool) {
 	for _, u := range units {
 		digits, ok := strings.CutSuffix(s, u.name)
 		if !ok {

@@ -170,10 +170,10 @@ func TestMisspeltNames(t *testing.T) {
 func TestBytes(t *testing.T) {
 	for n, want := range map[int64]string{0: "0", 1000: "1000", 1024: "1KiB", 1536: "1536", 64 << 20: "64MiB", 5 << 30: "5GiB"} {
 		require.Equal(t, want, Bytes(n))
-		back, ok := parseBytes(want)
+		back, ok := ParseBytes(want)
 		require.True(t, ok)
 		require.Equal(t, n, back)
 	}
-	_, ok := parseBytes("xB")
+	_, ok := ParseBytes("xB")
 	require.False(t, ok)
 }

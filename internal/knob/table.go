@@ -29,6 +29,10 @@ var (
 			does("shared memory of each process for slots, and as much again for tensors; only what is used exists")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp")).
 		does("which links are used: auto (or shm) takes shared memory inside a host and tcp between hosts; tcp takes no shared memory")
+	Plan = add(oneOf("SERRY_PLAN", "auto", "auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving", "rabenseifner", "ring")).
+		does("the algorithm for every operation that it can do (serry plan --list); auto: the cheapest by measured costs; equal on all ranks")
+	AnyOrder = add(boolean("SERRY_ANY_ORDER", "off")).
+			does("allows algorithms that sum in another order: all ranks get the same bits, but these depend on the hosts; equal on all ranks")
 	Heartbeat = add(duration("SERRY_HEARTBEAT", "100ms", time.Millisecond, time.Minute)).
 			does("how often each process tells the others that it lives")
 	HeartbeatLimit = add(duration("SERRY_HEARTBEAT_LIMIT", "1s", 5*time.Millisecond, time.Hour)).

@@ -34,6 +34,7 @@ const policy = `
 	internal/dtype, internal/slots
 	< PURE
 	< fault, collectives/plan, ep/route, ep/eplb, device/topo, store/place, internal/history, internal/waitfor;
+	internal/ops, internal/wire < collectives/plan;
 	internal/waitfor < fault, internal/status;
 
 	# Memory and links.
@@ -54,7 +55,7 @@ const policy = `
 	mesh, fault < fault/agent;
 	mesh, collectives/plan, internal/vec < collectives;
 	internal/ops < internal/metrics;
-	device/host, collectives/plan, internal/vec, internal/race < internal/costs < pg;
+	device/host, collectives/plan, internal/vec, internal/race < internal/costs < mesh;
 	internal/ops, internal/dtype, internal/slots < internal/flight;
 	collectives, internal/status < internal/status/probe;
 	fault/agent, collectives, internal/metrics, internal/flight, internal/status/probe < pg;
@@ -92,7 +93,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"collectives/plan", "ep/eplb", "device/topo", "device/rdma", "device/nvlink", "device/cuda", "transfer", "store", "store/place",
+var rooms = []string{"ep/eplb", "device/topo", "device/rdma", "device/nvlink", "device/cuda", "transfer", "store", "store/place",
 	"store/master"}
 
 // forbidden is what the design forbids by name: the policy must not come to

@@ -1,0 +1,212 @@
+// Package plan chooses how an operation is done, and says why: (operation, ranks, hosts, bytes, measured costs) -> an Algorithm,
+// and for those that take several hops between hosts the Schedule of each rank. It is pure. All members of a group give it the same,
+// from their agreed view, so all choose alike without a message.
+package plan
+
+import (
+	"cmp"
+	"fmt"
+	"math/bits"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/ops"
+)
+
+// Member is an active rank.
+type Member struct {
+	Rank  int
+	Host  uint64 // equal for those that expect to share memory; where they do not after all, it only costs time
+	Cores int    // that it may use
+	Costs Costs
+}
+
+// Options are those of a group.
+type Options struct {
+	Force     ID   // is taken for every operation that it can do
+	AnyOrder  bool // sums may be made in another order than the fixed tree
+	SlotBytes int  // shared memory of a rank for one operation; no message of a Schedule is larger
+}
+
+// Request is an operation, as far as it is equal on all ranks.
+type Request struct {
+	Op       ops.Op
+	Bytes    int  // of the message; where it has a part for each rank, of all parts. Not of AllToAll, whose sizes only pairs know.
+	Widen    int  // how many times as large as its elements a partial sum is: 1, 2, 4 or 8
+	Retained bool // who has the result keeps it for the others, so that it needs no completion hop
+}
+
+// Planner plans for one set of members. It remembers what it has worked out, so it is for one goroutine at a time.
+type Planner struct {
+	opts   Options
+	ranks  []int   // of the members, ascending; everything else counts members, not ranks
+	hosts  [][]int // members
+	prices prices
+
+	fewest, most int64 // members of a host
+	partials     int64 // the most partial sums that a host needs for its members
+	levels, fan  int64 // of the tree over ranks: levels that join something, and the messages of the busiest rank in all
+
+	chosen    [ops.NumOps][2][4][sizeClasses + 1]ID
+	schedules map[scheduleKey]*Schedule
+}
+
+// New returns the Planner of at least one member, in the order of ranks.
+func New(members []Member, o Options) *Planner {
+	p := &Planner{opts: o, fewest: int64(len(members))}
+	hosts := map[uint64]int{}
+	for i, m := range members {
+		h, ok := hosts[m.Host]
+		if !ok {
+			h, hosts[m.Host], p.hosts = len(p.hosts), len(p.hosts), append(p.hosts, nil)
+		}
+		p.ranks, p.hosts[h] = append(p.ranks, m.Rank), append(p.hosts[h], i)
+	}
+	for _, mates := range p.hosts {
+		p.fewest, p.most = min(p.fewest, int64(len(mates))), max(p.most, int64(len(mates)))
+		p.partials = max(p.partials, int64(len(p.summands(mates))))
+		for _, i := range mates {
+			p.prices.include(&members[i], len(mates))
+		}
+	}
+	p.prices.latency = latencyOf(members)
+	p.levels, p.fan = tree(p.ranks).shape()
+	return p
+}
+
+// Sizes up to each power of two are planned alike, and all above the last.
+const sizeClasses = 30
+
+func classOf(bytes int) int { return min(bits.Len(uint(max(bytes, 1)-1)), sizeClasses) }
+
+// Choose is the algorithm of an operation. Only the first call for a kind and size allocates.
+func (p *Planner) Choose(r Request) ID {
+	retained := 0
+	if r.Retained {
+		retained = 1
+	}
+	id := &p.chosen[r.Op][retained][bits.Len(uint(r.Widen/2))][classOf(r.Bytes)]
+	if *id == Auto {
+		*id = p.candidates(r)[0].ID
+	}
+	return *id
+}
+
+// Candidate is an algorithm for an operation: what it is expected to take, or why it cannot be taken.
+type Candidate struct {
+	ID   ID            `json:"plan"`
+	Time time.Duration `json:"ns,omitempty"`
+	Not  string        `json:"not,omitempty"`
+}
+
+// candidates is the algorithms that know the operation: the chosen one, the others by their time, those that cannot be taken.
+func (p *Planner) candidates(r Request) []Candidate {
+	var can, cannot []Candidate
+	for _, a := range Algorithms() {
+		if !slices.Contains(a.Ops, r.Op) {
+			continue
+		}
+		if not := p.refuses(&a, r); not != "" {
+			cannot = append(cannot, Candidate{ID: a.ID, Not: not})
+		} else {
+			can = append(can, Candidate{ID: a.ID, Time: p.time(&a, r)})
+		}
+	}
+	place := func(c Candidate) time.Duration {
+		if c.ID == p.opts.Force {
+			return -1
+		}
+		return c.Time
+	}
+	slices.SortStableFunc(can, func(a, b Candidate) int { return cmp.Compare(place(a), place(b)) })
+	return append(can, cannot...)
+}
+
+func (p *Planner) refuses(a *Algorithm, r Request) string {
+	switch {
+	case a.Reorders && !p.opts.AnyOrder:
+		return "it changes the order of summation, which takes AnyOrder"
+	case a.ID == TwoShot && len(p.hosts) > 1:
+		return "not all ranks share memory"
+	case a.ID.Scheduled() && len(p.hosts) == 1:
+		return "all ranks share memory"
+	case a.ID == TwoLevel && p.most == 1:
+		return "no two ranks share memory"
+	case a.ID == TwoLevel && p.place() == 0:
+		return "the group's slots are too small for so many ranks"
+	case a.ID.Scheduled() && r.Op == ops.AllToAll && p.most > 1 && a.ID != p.opts.Force:
+		return "parts for ranks of the same host would go through sockets"
+	}
+	return ""
+}
+
+func (p *Planner) time(a *Algorithm, r Request) time.Duration {
+	t := p.prices.of(a.work(p.terms(a.ID, r)))
+	if len(p.hosts) == 1 || r.Retained && a.ID != TwoLevel {
+		return t
+	}
+	direct, disseminated := p.completions()
+	if a.ID.Scheduled() {
+		return t + min(direct, disseminated)
+	}
+	return t + direct
+}
+
+// completions is the time of the completion hop if each tells all, and as a dissemination barrier.
+func (p *Planner) completions() (direct, disseminated time.Duration) {
+	n := int64(len(p.ranks))
+	return p.prices.of(work{rounds: 1, messages: n - p.fewest}), p.prices.of(work{rounds: log2(n), messages: log2(n)})
+}
+
+// Disseminates says that the completion hop after a Schedule is that of Bruck's barrier; else each member tells all others.
+func (p *Planner) Disseminates() bool {
+	direct, disseminated := p.completions()
+	return disseminated < direct
+}
+
+// Choice is an algorithm with the reason for it.
+type Choice struct {
+	ID         ID          `json:"plan"`
+	Why        string      `json:"why"`
+	Candidates []Candidate `json:"candidates"` // the chosen one first
+}
+
+// Explain is Choose for people.
+func (p *Planner) Explain(r Request) Choice {
+	cs := p.candidates(r)
+	c := Choice{ID: cs[0].ID, Candidates: cs}
+	switch {
+	case c.ID == p.opts.Force:
+		c.Why = "forced"
+	case len(cs) == 1 || cs[1].Not != "":
+		c.Why = "the only one that can do it"
+	default:
+		c.Why = fmt.Sprintf("the cheapest; %v would take %.2f times as long", cs[1].ID, float64(cs[1].Time)/float64(max(cs[0].Time, 1)))
+	}
+	if f := p.opts.Force; f != Auto && f != c.ID {
+		not := "it has no " + r.Op.String()
+		if i := slices.IndexFunc(cs, func(x Candidate) bool { return x.ID == f }); i >= 0 {
+			not = cs[i].Not
+		}
+		c.Why += fmt.Sprintf(" (%v is forced, but %s)", f, not)
+	}
+	if p.Reorders(c.ID, r.Op) {
+		c.Why += "; not in the fixed order of summation"
+	}
+	return c
+}
+
+// Reorders says that the bits of a result, though the same on all ranks, may be others than those of the fixed tree.
+func (p *Planner) Reorders(id ID, op ops.Op) bool {
+	if id == TwoLevel && p.opts.AnyOrder && reduces(op) {
+		return slices.ContainsFunc(p.hosts, func(mates []int) bool { return !tree(p.ranks).isSubtree(mates) })
+	}
+	return id.Reorders()
+}
+
+func reduces(op ops.Op) bool {
+	return op == ops.AllReduce || op == ops.ReduceScatter || op == ops.Reduce
+}
+
+// log2 is rounded up.
+func log2(n int64) int64 { return int64(bits.Len64(uint64(n - 1))) }

@@ -1,0 +1,245 @@
+package plan
+
+import (
+	"math/bits"
+	"slices"
+
+	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// Schedule is what one rank does in an operation, of whatever size and type.
+//
+// The message is cut into blocks (Layout), and each block into pieces. The steps are run once for each wave: wave w works on
+// piece w of every block. So no message is larger than a frame, what is under way stays in the caches, and the rounds of several
+// waves overlap. After the first wave a message without bytes is left out.
+type Schedule struct {
+	Layout
+	Ranks  []int // of the members
+	Steps  []Step
+	Values []Value
+}
+
+// Layout is how a message is cut, alike on all ranks.
+type Layout struct {
+	Blocks int // the part of each member if the operation has parts, else equal shares
+	Lanes  int // waves that are under way at once
+	Place  int // bytes of the slot for a piece: lane l has block b at (l*Blocks+b)*Place; 0: nothing is shared
+
+	message int // most bytes of one
+	widest  int // most values in a message
+}
+
+const (
+	// MostLanes bounds Layout.Lanes.
+	MostLanes   = 4
+	sharedLanes = 2
+
+	// Align is what pieces and equal shares are multiples of: the largest element.
+	Align = 16
+	// CellBytes is the largest part that a Cell has in it.
+	CellBytes = 256
+	// Stages bounds Step.Stage from above.
+	Stages = 3
+)
+
+// Piece is the bytes of a block in one wave, where partial sums are that many times as large.
+func (l *Layout) Piece(widen int) int {
+	n := max(Align, l.message/widen/l.widest&^(Align-1))
+	if l.Place > 0 {
+		return min(n, l.Place)
+	}
+	return n
+}
+
+// Value is a piece of a block that a rank has for the time of a wave. It is made by one step and never changes.
+type Value struct {
+	Block int32
+	Leaf  int32 // its place in the tree of the Sum that takes it
+	Form  Form
+	Read  bool // a step after its Store reads it
+}
+
+// Form is what the bytes of a Value are.
+type Form uint8
+
+// The forms. The last two are for AllToAll, where a rank that passes a part on does not know its size.
+const (
+	Plain   Form = iota // elements
+	Partial             // a partial sum: not rounded, not divided
+	Cell                // in the first wave the length of a part, and the part if it has at most CellBytes; then nothing
+	Rest                // elements of a part that is larger; of another, nothing, and no message either
+)
+
+// Step is one thing to do, when those before it are done.
+type Step struct {
+	Do     Action
+	Stage  uint8  // of a Share. In Send and Recv: the value was shared then, so it takes a frame only if the two share no memory.
+	Peer   int    // rank
+	Tag    uint32 // tells the messages of a wave from one rank to another apart
+	Values []int32
+}
+
+// Action is what a Step does to its values.
+type Action uint8
+
+// The actions.
+const (
+	Load     Action = iota // from the input
+	Store                  // into the output
+	Send                   // in one message
+	Recv                   // waits for one
+	Share                  // into the slot, for the ranks of this host
+	Sum                    // the first is the reduction of the others, which have one form
+	SumStore               // Sum, straight into the output
+)
+
+type scheduleKey struct {
+	id         ID
+	op         ops.Op
+	rank, root int
+}
+
+// keptSchedules bounds what a Planner remembers: there is one for each root.
+const keptSchedules = 256
+
+// Schedule is that of a rank, by an algorithm that has one and was chosen for the operation. root is a member, or not looked at.
+func (p *Planner) Schedule(id ID, op ops.Op, rank, root int) *Schedule {
+	if op != ops.Broadcast && op != ops.Reduce && op != ops.Gather && op != ops.Scatter {
+		root = p.ranks[0]
+	}
+	k := scheduleKey{id, op, rank, root}
+	if s := p.schedules[k]; s != nil {
+		return s
+	}
+	b := &builder{Planner: p, op: op, n: len(p.ranks), me: slices.Index(p.ranks, rank), root: slices.Index(p.ranks, root)}
+	b.s = &Schedule{Layout: p.layout(id, op, b.root), Ranks: p.ranks}
+	table[id-1].build(b)
+	if len(p.schedules)%keptSchedules == 0 {
+		p.schedules = map[scheduleKey]*Schedule{}
+	}
+	p.schedules[k] = b.s
+	return b.s
+}
+
+// parted says that the message has a part for each rank.
+func parted(op ops.Op) bool {
+	return op != ops.Barrier && op != ops.AllReduce && op != ops.Reduce && op != ops.Broadcast
+}
+
+func (p *Planner) place() int { return p.opts.SlotBytes / sharedLanes / len(p.ranks) &^ 63 }
+
+func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
+	n := len(p.ranks)
+	l := Layout{Blocks: n, Lanes: MostLanes, message: min(wire.MaxPayload, p.opts.SlotBytes), widest: 1}
+	switch id {
+	case Slices:
+		if op == ops.Broadcast {
+			l.Blocks--
+		}
+	case TwoLevel:
+		if l.Lanes, l.Place = sharedLanes, p.place(); op == ops.Broadcast {
+			l.Blocks -= len(p.hosts[hostOf(p.hosts)[root]])
+		}
+	case Doubling, Binomial:
+		l.Blocks = 1
+	case Bruck:
+		if op == ops.AllReduce {
+			l.Blocks = 1
+		}
+		if op != ops.AllToAll {
+			l.widest = n / 2
+		}
+	case Halving:
+		if l.widest = n; n&(n-1) == 0 && p.ranks[n-1] == n-1 {
+			l.widest /= 2
+		}
+	case Rabenseifner:
+		l.Blocks = 1 << (bits.Len(uint(n)) - 1)
+		if l.widest = l.Blocks; l.Blocks == n {
+			l.widest /= 2
+		}
+	}
+	return l
+}
+
+// builder writes a Schedule. It counts members, from 0 to n-1.
+type builder struct {
+	*Planner
+	s           *Schedule
+	op          ops.Op
+	n, me, root int
+}
+
+// after is the member so many places after another, in a circle.
+func (b *builder) after(i, places int) int { return (i + places + b.n) % b.n }
+
+func tag(round, k int) uint32 { return uint32(round<<16 | k) }
+
+func (b *builder) value(block int, f Form) int32 {
+	b.s.Values = append(b.s.Values, Value{Block: int32(block), Form: f})
+	return int32(len(b.s.Values) - 1)
+}
+
+func (b *builder) step(s Step, vs ...int32) {
+	s.Values = slices.Clone(vs)
+	for _, v := range vs {
+		b.s.Values[v].Read = s.Do != Store
+	}
+	b.s.Steps = append(b.s.Steps, s)
+}
+
+func (b *builder) load(block int, f Form) int32 {
+	v := b.value(block, f)
+	b.step(Step{Do: Load}, v)
+	return v
+}
+
+func (b *builder) store(vs ...int32) { b.step(Step{Do: Store}, vs...) }
+
+func (b *builder) send(to int, tag uint32, vs ...int32) {
+	b.step(Step{Do: Send, Peer: b.ranks[to], Tag: tag}, vs...)
+}
+
+func (b *builder) recv(from int, tag uint32, f Form, blocks ...int) (vs []int32) {
+	for _, k := range blocks {
+		vs = append(vs, b.value(k, f))
+	}
+	b.step(Step{Do: Recv, Peer: b.ranks[from], Tag: tag}, vs...)
+	return vs
+}
+
+// at says where in the tree of a sum a value is.
+func (b *builder) at(leaf int, v int32) int32 {
+	b.s.Values[v].Leaf = int32(leaf)
+	return v
+}
+
+// sum reduces values of one block. The last sum of a block is its result, and is stored where this rank takes one.
+func (b *builder) sum(last bool, vs ...int32) int32 {
+	block := int(b.s.Values[vs[0]].Block)
+	if slices.ContainsFunc(vs, func(v int32) bool { return b.s.Values[v].Form == Partial }) {
+		for i, v := range vs {
+			if x := b.s.Values[v]; x.Form == Plain {
+				vs[i] = b.at(int(x.Leaf), b.sum(false, v))
+			}
+		}
+	}
+	do, form := Sum, Partial
+	if last {
+		if form = Plain; b.op != ops.Reduce || b.me == b.root {
+			do = SumStore
+		}
+	}
+	v := b.value(block, form)
+	b.step(Step{Do: do}, append([]int32{v}, vs...)...)
+	return v
+}
+
+// formOf is what that many members' sum travels as.
+func formOf(members int) Form {
+	if members == 1 {
+		return Plain
+	}
+	return Partial
+}

@@ -1,0 +1,213 @@
+package plan
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/internal/ops"
+)
+
+// slicer builds Slices and TwoLevel. Each block has an owner, who sums it and from whom it spreads, and on each host a leader, who
+// alone uses the wire for it (several leaders to a host, as in Bayatpour and others, "Scalable Reduction Collectives with Data
+// Partitioning-based Multi-Leader Design", 2017). In Slices every member is a host.
+//
+//	ranks --slots--> leader --wire--> owner --wire--> leader --slot--> ranks
+type slicer struct {
+	*builder
+	hosts  [][]int
+	hostOf []int
+	here   int
+	owners []int // by block
+	order  []int // of the blocks: each member begins with another, and its own comes last
+}
+
+// The stages at which values are shared, and the rounds on the wire.
+const (
+	inputs = iota + 1
+	results
+	toOwner
+	fromOwner
+)
+
+func (b *builder) slices() { b.slice(slices.Collect(slices.Chunk(upTo(b.n), 1))) }
+
+func (b *builder) twoLevel() { b.slice(b.hosts) }
+
+func hostOf(hosts [][]int) []int {
+	of := slices.Concat(hosts...)
+	for h, mates := range hosts {
+		for _, i := range mates {
+			of[i] = h
+		}
+	}
+	return of
+}
+
+// summands is the members of a host whose sum may be made there. The fixed order allows it for subtrees.
+func (p *Planner) summands(mates []int) [][]int {
+	if p.opts.AnyOrder {
+		return [][]int{mates}
+	}
+	return tree(p.ranks).subtrees(mates)
+}
+
+func (b *builder) slice(hosts [][]int) {
+	s := slicer{builder: b, hosts: hosts, hostOf: hostOf(hosts)}
+	s.here = s.hostOf[b.me]
+	s.owners = slices.DeleteFunc(upTo(b.n), func(i int) bool { return s.has(s.hostOf[i]) })
+	own := slices.Index(s.owners, b.me)
+	for i := range s.owners {
+		s.order = append(s.order, (own+1+i)%len(s.owners))
+	}
+	switch {
+	case b.op == ops.ReduceScatter:
+		s.reduce()
+	case b.op == ops.AllReduce:
+		s.spread(s.reduce())
+	case b.op == ops.Reduce:
+		s.collect(s.reduce())
+	case b.op == ops.AllGather:
+		v := b.load(own, Plain)
+		s.spread(v)
+		b.store(v)
+	case s.has(s.here):
+		s.deal()
+	default:
+		v := b.recv(b.root, tag(toOwner, 0), Plain, own)[0]
+		b.store(v)
+		s.spread(v)
+	}
+}
+
+// has says that a host needs nothing from the wire: it is that of a broadcast's root.
+func (s *slicer) has(host int) bool { return s.op == ops.Broadcast && host == s.hostOf[s.root] }
+
+func (s *slicer) leader(host, block int) int {
+	if o := s.owners[block]; s.hostOf[o] == host {
+		return o
+	}
+	// Consecutive owners get consecutive leaders, however ranks are dealt to hosts.
+	o, mates := s.owners[block], s.hosts[host]
+	return mates[(s.hostOf[o]+slices.Index(s.hosts[s.hostOf[o]], o))%len(mates)]
+}
+
+// share offers values to others of this host: inputs to their leaders, results to all.
+func (s *slicer) share(stage int, vs []int32) {
+	if len(s.hosts[s.here]) == 1 {
+		return
+	}
+	s.step(Step{Do: Share, Stage: uint8(stage)}, vs...)
+	for _, v := range vs {
+		block := int(s.s.Values[v].Block)
+		for _, to := range s.hosts[s.here] {
+			if to != s.me && (stage == results || to == s.leader(s.here, block)) {
+				s.step(Step{Do: Send, Stage: uint8(stage), Peer: s.ranks[to], Tag: tag(stage, block)}, v)
+			}
+		}
+	}
+}
+
+// shared is what another of this host has offered.
+func (s *slicer) shared(stage, from, block int) int32 {
+	v := s.value(block, Plain)
+	s.step(Step{Do: Recv, Stage: uint8(stage), Peer: s.ranks[from], Tag: tag(stage, block)}, v)
+	return v
+}
+
+// reduce returns the result of this member's block.
+func (s *slicer) reduce() int32 {
+	var vs []int32
+	for _, k := range s.order {
+		if s.leader(s.here, k) != s.me {
+			vs = append(vs, s.load(k, Plain))
+		}
+	}
+	s.share(inputs, vs)
+	vs = nil
+	for _, k := range s.order {
+		if s.leader(s.here, k) != s.me {
+			continue
+		}
+		for _, ms := range s.summands(s.hosts[s.here]) {
+			if v := s.sumHere(k, ms); k == s.me {
+				vs = append(vs, s.at(s.ranks[ms[0]], v))
+			} else {
+				s.send(k, tag(toOwner, ms[0]), v)
+			}
+		}
+	}
+	for h, mates := range s.hosts {
+		if h == s.here {
+			continue
+		}
+		for _, ms := range s.summands(mates) {
+			vs = append(vs, s.at(s.ranks[ms[0]], s.recv(s.leader(h, s.me), tag(toOwner, ms[0]), formOf(len(ms)), s.me)[0]))
+		}
+	}
+	return s.sum(true, vs...)
+}
+
+// sumHere is the sum of a block over members of this host.
+func (s *slicer) sumHere(block int, ms []int) int32 {
+	var vs []int32
+	for _, i := range ms {
+		if i == s.me {
+			vs = append(vs, s.at(s.ranks[i], s.load(block, Plain)))
+		} else {
+			vs = append(vs, s.at(s.ranks[i], s.shared(inputs, i, block)))
+		}
+	}
+	if len(vs) == 1 {
+		return vs[0]
+	}
+	return s.sum(false, vs...)
+}
+
+// spread gives this member's block to all, and stores those of the others.
+func (s *slicer) spread(own int32) {
+	for i := 1; i < len(s.hosts); i++ {
+		if h := (s.here + i) % len(s.hosts); !s.has(h) {
+			s.send(s.leader(h, int(s.s.Values[own].Block)), tag(fromOwner, 0), own)
+		}
+	}
+	vs := []int32{own}
+	for _, k := range slices.Backward(s.order) {
+		if s.leader(s.here, k) == s.me && s.owners[k] != s.me {
+			vs = append(vs, s.recv(s.owners[k], tag(fromOwner, 0), Plain, k)[0])
+			s.store(vs[len(vs)-1])
+		}
+	}
+	s.share(results, vs)
+	for _, k := range s.order {
+		if from := s.leader(s.here, k); from != s.me {
+			s.store(s.shared(results, from, k))
+		}
+	}
+}
+
+// collect brings the results to the root.
+func (s *slicer) collect(own int32) {
+	if s.me != s.root {
+		s.send(s.root, tag(fromOwner, 0), own)
+		return
+	}
+	for _, k := range s.order[:s.n-1] {
+		s.store(s.recv(k, tag(fromOwner, 0), Plain, k)...)
+	}
+}
+
+// deal is a broadcast on the root's host: each block goes to its owner, and all into the root's slot.
+func (s *slicer) deal() {
+	var vs []int32
+	for k, owner := range s.owners {
+		if s.me == s.root {
+			vs = append(vs, s.load(k, Plain))
+			s.send(owner, tag(toOwner, 0), vs[k])
+		} else {
+			vs = append(vs, s.shared(results, s.root, k))
+		}
+	}
+	if s.me == s.root {
+		s.share(results, vs)
+	}
+	s.store(vs...)
+}
