@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/wire"
@@ -18,12 +19,23 @@ type Member struct {
 	Inc   uint32
 	Arena []byte                    // its arena, if we share memory; nil: its data comes in frames
 	Send  func(*device.Frame) error // nil for ourselves
+
+	// What plans are chosen by (plan.Member): all members must have the same of it.
+	Host  uint64
+	Cores int
+	Costs plan.Costs
 }
 
 type peer struct {
 	Member
 	area atomic.Pointer[area]
 	done atomic.Uint64 // remote: completed-through, as it last said
+}
+
+// completed notes that it has come so far.
+func (p *peer) completed(seq uint64) {
+	for d := p.done.Load(); seq > d && !p.done.CompareAndSwap(d, seq); d = p.done.Load() {
+	}
 }
 
 // Version is the connected members of one version of the group.
@@ -40,7 +52,8 @@ type Version struct {
 	remotes []*peer
 	locals  []*peer
 	digest  uint64
-	apart   bool // no two members share memory, as the driver has learned
+	hosts   bool // the members are on several
+	planner *plan.Planner
 	next    atomic.Pointer[Version]
 }
 
@@ -76,6 +89,9 @@ type Config struct {
 	Words  []byte // the host's shared words, or private memory of WordsBytes where no peer shares memory
 	Shape  Shape
 	Retain int // bytes up to which class (a) skips the completion hop; at most a slot
+
+	Plan     plan.ID // forced
+	AnyOrder bool
 }
 
 // Comm runs the operations of one group. Step and Restart are for one goroutine at a time; Frame, Install, Close and the
@@ -96,21 +112,24 @@ type Comm struct {
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
 
 	failed  atomic.Bool
-	entered atomic.Uint64 // stamp of the last operation that waits for its slot
-	gathers atomic.Uint64 // and of the last that has come to hop 1 (slices.go)
+	entered atomic.Uint64                 // stamp of the last operation that waits for its slot
+	awaits  [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
 
 	srcs [][]byte    // scratch
 	cuts [][]byte    // and for what lies in several pieces
 	buf  []byte      // scratch of one frame
 	full atomic.Bool // a link had no room
 
-	stores stores
+	stores   stores
+	run      run
+	outgoing device.Frame
 
-	mu    sync.Mutex // guards what follows
-	inbox map[inKey]*part
-	holds map[inKey]struct{}
-	spare spare
-	told  uint64 // done that remotes have been told
+	mu       sync.Mutex // guards what follows
+	inbox    map[inKey]*part
+	holds    map[inKey]struct{}
+	messages map[messageKey]message
+	spare    spare
+	told     uint64 // done that remotes have been told
 }
 
 // New makes the Comm of a group whose first version is v. done is the sequence at which this rank starts.
@@ -139,6 +158,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, shown: own.shown, word: off, use: use,
 		dec: m.Word64(cfg.Words, off), gen: m.Word32(cfg.Words, off+128), sleep: m.Word32(cfg.Words, off+256),
 		srcs: make([][]byte, cfg.Shape.Size), inbox: map[inKey]*part{}, holds: map[inKey]struct{}{}, told: done,
+		messages: map[messageKey]message{},
 	}
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
@@ -166,6 +186,7 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 		v.Ranks.Add(m.Rank)
 		v.Active.Add(m.Slot)
 		v.N++
+		v.hosts = v.hosts || m.Host != members[0].Host
 		switch {
 		case m.Rank == c.cfg.Rank:
 		case m.Arena != nil:

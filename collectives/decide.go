@@ -14,10 +14,10 @@ import (
 // when every member has said that it holds all.
 func (c *Comm) heldByAll(o *Op) bool {
 	v := o.Ver
-	if len(v.remotes) == 0 || (o.Kind.allHoldTheSame() && int(o.h.bytes) <= c.cfg.Retain) {
+	if len(v.remotes) == 0 || c.retains(o) {
 		return true
 	}
-	if !c.allSingle(o) && o.consumed < o.rounds {
+	if !o.pulled && !c.allSingle(o) && o.consumed < o.rounds {
 		return false
 	}
 	if o.held == 0 {
@@ -26,10 +26,7 @@ func (c *Comm) heldByAll(o *Op) bool {
 		c.nudge()
 	}
 	for ; o.held <= len(v.remotes); o.held++ {
-		var f device.Frame
-		f.Kind, f.Op, f.Phase = wire.KindHold, uint8(o.Kind), o.Phase
-		f.Version, f.Seq = v.Epoch, o.Seq
-		if err := c.send(v.remotes[o.held-1], &f); errors.Is(err, device.ErrFull) {
+		if err := c.send(v.remotes[o.held-1], c.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
 			c.full.Store(true)
 			return false
 		}
@@ -99,7 +96,6 @@ func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
 	c.own.done.Store(o.Seq)
 	c.nudge()
-	o.noteApart()
 	c.collect(o.Ver)
 }
 
@@ -108,9 +104,7 @@ const askEvery = 2 * time.Millisecond
 
 // ask asks the living for what a lost member still owed us: the operation lies before the cut, so somebody has it.
 func (c *Comm) ask(o *Op) {
-	if t := c.mem.Now(); o.asked == 0 || t-o.asked >= askEvery {
-		o.asked = t
-	} else {
+	if !c.mayAsk(o) {
 		return
 	}
 	now := c.cur.Load()
@@ -119,14 +113,26 @@ func (c *Comm) ask(o *Op) {
 		if p == nil || p.Arena != nil || (now.peers[r] != nil && now.peers[r].Inc == p.Inc) || c.lookup(r, o.Ver.Epoch, o.Seq, o.Phase) != nil {
 			continue
 		}
-		for _, q := range now.peers {
-			if q == nil || q.Rank == c.cfg.Rank || q.Send == nil {
-				continue
-			}
-			var f device.Frame
-			f.Kind, f.Tag, f.Phase = wire.KindNeed, uint32(r), o.Phase
-			f.Version, f.Seq = o.Ver.Epoch, o.Seq
-			c.send(q, &f)
+		c.need(o, r, o.Phase)
+	}
+}
+
+func (c *Comm) mayAsk(o *Op) bool {
+	t := c.mem.Now()
+	if o.asked != 0 && t-o.asked < askEvery {
+		return false
+	}
+	o.asked = t
+	return true
+}
+
+// need asks all for the contribution of a rank.
+func (c *Comm) need(o *Op, rank int, phase uint8) {
+	for _, q := range c.cur.Load().peers {
+		if q != nil && q.Rank != c.cfg.Rank && q.Send != nil {
+			f := c.frameOf(o, wire.KindNeed)
+			f.Tag, f.Phase = uint32(rank), phase
+			c.send(q, f)
 		}
 	}
 }

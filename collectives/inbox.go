@@ -2,6 +2,7 @@ package collectives
 
 import (
 	"errors"
+	"maps"
 	"math"
 
 	"github.com/serry-project/serry/device"
@@ -22,7 +23,6 @@ type inKey struct {
 type part struct {
 	h     header
 	set   uint64 // digest of the set that its sender has for the version
-	apart bool   // see flagApart
 	data  []byte
 	total int // of data; -1: not known yet
 }
@@ -36,12 +36,13 @@ const maxPart = 1 << 40
 func (c *Comm) Frame(rank int, f *device.Frame) {
 	v := c.cur.Load()
 	if p := v.peers[rank]; p != nil && p.Inc == f.Inc {
-		for d := p.done.Load(); f.Completed > d && !p.done.CompareAndSwap(d, f.Completed); d = p.done.Load() {
-		}
+		p.completed(f.Completed)
 	}
 	switch f.Kind {
 	case wire.KindData:
 		c.deposit(rank, f)
+	case wire.KindStep:
+		c.file(rank, f)
 	case wire.KindForward:
 		if int(f.Tag) < c.size {
 			c.deposit(int(f.Tag), f)
@@ -90,9 +91,9 @@ func (c *Comm) deposit(rank int, f *device.Frame) {
 		if len(b) < callBytes {
 			return
 		}
-		p = &part{total: int(f.Total) - callBytes, set: f.SetDigest, apart: f.Flags&flagApart != 0}
+		p = c.spare.part(int(f.Total) - callBytes)
+		p.set = f.SetDigest
 		p.h.get(b)
-		p.data = c.spare.get(p.total)
 		c.inbox[k] = p
 		b = b[callBytes:]
 	} else if p == nil || f.Offset != uint64(callBytes+len(p.data)) {
@@ -126,6 +127,7 @@ func (c *Comm) prune(v *Version) {
 			delete(c.inbox, k)
 		}
 	}
+	maps.DeleteFunc(c.messages, func(k messageKey, _ message) bool { return c.stale(k.version, k.seq) })
 	for k := range c.holds {
 		if c.stale(k.version, k.seq) {
 			delete(c.holds, k)
@@ -152,9 +154,10 @@ func (c *Comm) collect(v *Version) {
 	for k, p := range c.inbox {
 		if k.seq <= low && k.version <= v.Epoch {
 			delete(c.inbox, k)
-			c.spare.put(p.data)
+			c.spare.put(p)
 		}
 	}
+	maps.DeleteFunc(c.messages, func(k messageKey, _ message) bool { return k.seq <= low && k.version <= v.Epoch })
 	for k := range c.holds {
 		if k.seq <= low && k.version <= v.Epoch {
 			delete(c.holds, k)
@@ -169,11 +172,11 @@ func (c *Comm) answer(to int, f *device.Frame) {
 	if r >= c.size {
 		return
 	}
-	var h header
-	var data []byte
-	if p := c.lookup(r, f.Version, f.Seq, f.Phase); p != nil {
-		h, data = p.h, p.data
-	} else if h, data = c.fromSlot(r, f); data == nil {
+	h, data := c.fromInbox(r, f)
+	if data == nil && f.Phase != resultPhase {
+		h, data = c.fromSlot(r, f)
+	}
+	if data == nil {
 		return
 	}
 	v := c.cur.Load()
@@ -194,6 +197,16 @@ func (c *Comm) answer(to int, f *device.Frame) {
 		}
 	}
 	c.send(dst, &out)
+}
+
+// fromInbox is a copy of what is retained: its memory may be used again at any time.
+func (c *Comm) fromInbox(r int, f *device.Frame) (h header, data []byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if p := c.inbox[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && p.total <= wire.MaxPayload {
+		return p.h, append([]byte{}, p.data...)
+	}
+	return h, nil
 }
 
 // fromSlot reads the contribution of a rank of this host, dead or alive, from its slot.

@@ -26,6 +26,7 @@ import (
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
 //	8          origin: 1 + where in the arena an input in chunks lies, if it is read there; else 0
+//	64, 72     lanes: how far the waves of a schedule are that share values through the data (messages.go)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
 //	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
@@ -39,6 +40,7 @@ const (
 	areaHeader  = 256
 	slotPub     = 0
 	slotOrigin  = 8
+	slotLanes   = 64
 	slotAck     = 128
 	slotHold    = 256
 	slotCall    = 384
@@ -77,6 +79,7 @@ type slotMem struct {
 	call           []byte // callBytes
 	counts         []byte // 16 bytes per rank
 	data           []byte
+	lanes          [2]Word
 }
 
 // Shape is the size of a group's area, equal on all its members.
@@ -132,6 +135,7 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 			call:   arena[b+slotCall : b+slotCall+callBytes : b+slotCall+callBytes],
 			counts: arena[b+slotCounts : b+slotCounts+16*s.Size : b+slotCounts+16*s.Size],
 			data:   arena[d : d+s.SlotBytes : d+s.SlotBytes],
+			lanes:  [...]Word{m.Word64(arena, b+slotLanes), m.Word64(arena, b+slotLanes+8)},
 		})
 	}
 	return a

@@ -4,9 +4,11 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/slots"
 )
 
 // Status is what a Step came to.
@@ -55,14 +57,11 @@ type Op struct {
 	kept      []byte // a copy of that
 	offs      []int  // of the parts for each rank in the input
 	parts     []*part
-	single    bool   // it goes as one
-	two       bool   // in two shots
-	direct    bool   // others read its input where it lies
-	sealed    bool   // of these two, which seal late
-	sliced    bool   // in slices,
-	hop       uint8  // in which hop,
-	reduced   []byte // and this rank's share
-	chunks    int    // of ours
+	single    bool // it goes as one
+	two       bool // in two shots
+	direct    bool // others read its input where it lies
+	sealed    bool // of these two, which seal late
+	chunks    int  // of ours
 	published int
 	consumed  int // rounds
 	rounds    int // known when all have arrived with their lengths
@@ -76,6 +75,12 @@ type Op struct {
 	balanced  bool          // all parts of an AllToAll fit
 	decided   bool
 	pulled    bool
+
+	plan      plan.ID
+	widen     int           // a partial sum is so many times as large as its elements
+	run       *run          // while it is in its schedule
+	stuck     time.Duration // since when it has not moved there
+	announced slots.Set     // ranks that were sent the call
 }
 
 // Start begins operation seq of version v, the last that the caller has taken notice of: if it is over, the operation
@@ -154,7 +159,12 @@ func (o *Op) enter(c *Comm, v *Version) {
 	}
 	o.published, o.consumed, o.rounds, o.arrived, o.sentTo, o.sentOff = 0, 0, 0, 0, 0, 0
 	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct, o.sealed = 0, 0, false, false, false, false, false, false
-	o.sliced, o.hop = false, 0
+	if o.run != nil {
+		o.run.end()
+	}
+	if c.choose(o); o.plan.Scheduled() {
+		o.stuck, o.announced = 0, slots.Set{}
+	}
 	if len(v.remotes) > 0 {
 		if len(o.parts) != c.size {
 			o.parts = make([]*part, c.size)
@@ -182,6 +192,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	n := int(o.h.length)
 	o.single, o.chunks = n <= c.eager(o.Kind), c.chunksOf(o.Kind, n)
 	switch {
+	case o.plan.Scheduled():
 	case o.Kind == AllGather && o.Call.out > c.cfg.Shape.eager() && !o.keeps(c.cfg.Rank): // it may lie in the place of another's part
 		c.stage(o)
 	case o.Kind != AllReduce || o.single:
@@ -219,6 +230,9 @@ func (c *Comm) chunksOf(k Kind, n int) int {
 
 // End forgets the buffers of an operation that is over.
 func (o *Op) End() {
+	if o.run != nil {
+		o.run.end()
+	}
 	if o.Kind.parted() || o.Ins != nil || o.Outs != nil {
 		o.in, o.out, o.own, o.kept = buffer{}, buffer{}, buffer{}, nil
 	}
@@ -230,7 +244,7 @@ func (o *Op) End() {
 		o.copied = nil
 	}
 	o.Call = Call{}
-	o.in.one, o.out.one, o.staged, o.reduced = nil, nil, nil, nil
+	o.in.one, o.out.one, o.staged = nil, nil, nil
 	clear(o.parts)
 }
 
@@ -245,7 +259,7 @@ func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.V
 
 // Brief says that members of other hosts take part, and that no step of it takes long.
 func (o *Op) Brief() bool {
-	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && max(o.Call.in, o.Call.out) <= eagerBytes
+	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
 }
 
 // Quiet says that nobody waits for this rank any more in the operation, until the next one.
@@ -267,9 +281,10 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			c.entered.Store(stampOf(v.Epoch, o.Seq))
 			return Blocked
 		}
-		if c.publish(o) {
-			moved = true
-		}
+		moved = !o.plan.Scheduled() && c.publish(o)
+	}
+	if o.plan.Scheduled() {
+		return c.stepScheduled(o, head, agreed)
 	}
 	if !head {
 		return blockedOr(moved)
@@ -291,12 +306,6 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			c.ask(o)
 		}
 		return blockedOr(moved)
-	}
-	if o.sliced && o.hop == 0 {
-		if err := c.reduceSlice(o); err != nil {
-			return c.misfit(o, err)
-		}
-		return Progress
 	}
 	if !o.balanced && o.Kind == AllToAll {
 		ok, err := c.balance(o)
@@ -388,7 +397,7 @@ func (c *Comm) arrive(o *Op) Status {
 		}
 		var h header
 		if p.Arena == nil {
-			q := c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase+o.hop)
+			q := c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase)
 			if q == nil {
 				return Blocked
 			}

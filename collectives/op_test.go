@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/race"
 
@@ -175,7 +176,11 @@ func TestSchedules(t *testing.T) {
 func schedule(t testing.TB, seed uint64) {
 	r := rand.New(rand.NewPCG(seed, 77))
 	size := 1 + r.IntN(6)
-	w := newSim(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1})
+	w := &sim{}
+	if r.IntN(2) == 0 {
+		w.plan, w.aloof = plan.ID(r.IntN(int(plan.Rabenseifner))), r.IntN(4) == 0
+	}
+	w.build(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1}, func(int) Memory { return nil })
 	w.rnd = r
 	n := 3 + r.IntN(8)
 	tasks := make([]*task, n)

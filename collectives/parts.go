@@ -21,6 +21,9 @@ func (k Kind) parted() bool { return k > Exchange }
 // reduces says that elements of several ranks become one.
 func (k Kind) reduces() bool { return k == AllReduce || k == Reduce || k == ReduceScatter }
 
+// rooted says that Call.Root counts.
+func (k Kind) rooted() bool { return k == Broadcast || k == Reduce || k == Gather || k == Scatter }
+
 // takes says that a rank has a result.
 func (c *Call) takes(rank int) bool { return c.Kind != Reduce && c.Kind != Gather || rank == c.Root }
 
@@ -187,7 +190,7 @@ func (o *Op) enterParts(c *Comm) {
 		switch {
 		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: it would change what is still to be read
 			c.stage(o)
-		case o.Keep && o.rounds > 1 && o.Kind.reduces(): // a redo needs it again
+		case o.Keep && (o.rounds > 1 || o.plan.Scheduled()) && o.Kind.reduces(): // a redo needs it again
 			o.kept = c.copyIn(o, own, n)
 		}
 	}

@@ -25,7 +25,7 @@ func (c *Comm) publish(o *Op) (moved bool) {
 				reopen(s.pub)
 				o.h.put(s.call)
 				s.pub.Store(stamp | 1<<1 | sealedBit)
-				o.published, o.sliced = o.chunks, c.inSlices(o)
+				o.published = o.chunks
 				break
 			}
 		}
@@ -157,12 +157,7 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 		src, from, n := c.partFor(o, s, p.Rank)
 		total := callBytes + n
 		for {
-			var f device.Frame
-			f.Kind, f.Op, f.Phase = wire.KindData, uint8(o.Kind), o.Phase+o.hop
-			if len(o.Ver.locals) == 0 {
-				f.Flags = flagApart
-			}
-			f.Version, f.Seq, f.SetDigest, f.CallDigest = o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest
+			f := c.frameOf(o, wire.KindData)
 			f.Offset, f.Total = uint64(o.sentOff), uint64(total)
 			if o.sentOff == 0 {
 				f.Payload = c.frame(min(total, wire.MaxPayload))
@@ -176,7 +171,7 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 					src.read(f.Payload, from+at)
 				}
 			}
-			if err := c.send(p, &f); errors.Is(err, device.ErrFull) {
+			if err := c.send(p, f); errors.Is(err, device.ErrFull) {
 				c.full.Store(true)
 				return moved
 			}
@@ -191,6 +186,14 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 	return moved
 }
 
+// frameOf is a frame of an operation, until the next call: the driver has one, so that none is allocated.
+func (c *Comm) frameOf(o *Op, kind wire.Kind) *device.Frame {
+	c.outgoing = device.Frame{Header: wire.Header{
+		Kind: kind, Op: uint8(o.Kind), Phase: o.Phase, Version: o.Ver.Epoch, Seq: o.Seq, SetDigest: o.Ver.digest, CallDigest: o.h.digest,
+	}}
+	return &c.outgoing
+}
+
 // frame is scratch for a payload of n bytes.
 func (c *Comm) frame(n int) []byte {
 	if len(c.buf) < n {
@@ -202,8 +205,6 @@ func (c *Comm) frame(n int) []byte {
 // partFor says where that lies which a member of another host gets: n bytes of src from off on.
 func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
 	switch {
-	case o.sliced:
-		return o.sliceFor(to)
 	case o.Kind == AllToAll:
 		return o.in, o.offs[to], o.InParts[to]
 	case o.Kind.parted():

@@ -80,9 +80,6 @@ func (c *Comm) pull(o *Op) error {
 	case AllToAll, ReduceScatter, Reduce, Gather, Scatter:
 		return c.takeParts(o, 0)
 	case AllReduce:
-		if o.sliced {
-			return c.takeSlices(o)
-		}
 		for r := range c.srcs {
 			b, err := c.whole(o, r)
 			if err == nil && b != nil && len(b) != o.Call.out {
@@ -158,10 +155,8 @@ func (c *Comm) pull(o *Op) error {
 
 // reduce makes n bytes of the result, from at on, out of c.srcs and, unless own is nil, of what lies there from off on: that
 // is this rank's then.
-func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) { c.reduceTo(o, &o.out, at, n, own, off) }
-
-func (c *Comm) reduceTo(o *Op, out *buffer, at, n int, own *buffer, off int) {
-	me, srcs := c.cfg.Rank, c.srcs
+func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) {
+	me, srcs, out := c.cfg.Rank, c.srcs, &o.out
 	if out.many != nil || own != nil && own.many != nil { // one piece after the other
 		c.cuts = append(c.cuts[:0], srcs...)
 		srcs = c.cuts

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 
 	"github.com/stretchr/testify/require"
@@ -16,6 +17,7 @@ import (
 // here, in the simplest way that keeps the machine's rules: all living members close, the cut is the most that one of them
 // has returned from, and each installs at its own time.
 type sim struct {
+	setup
 	t     testing.TB
 	rnd   *rand.Rand
 	shape Shape
@@ -26,6 +28,17 @@ type sim struct {
 	todo  []*simInstall
 	lost  map[int]bool
 }
+
+// setup is what a sim may be built with.
+type setup struct {
+	place    func(rank int) (host int) // nil: round robin
+	aloof    bool                      // rank 1 shares no memory with its host after all
+	plan     plan.ID
+	anyOrder bool
+}
+
+// testCosts put the sizes at which plans change among those of the tests.
+var testCosts = plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 2000, Message: 100, Byte: 0.3, Wire: 0.3}
 
 type simRank struct {
 	w     *sim
@@ -57,22 +70,32 @@ func newSim(t testing.TB, hosts, ranks int, shape Shape) *sim {
 // build is newSim with a memory for each rank.
 func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(rank int) Memory) {
 	shape.Size = ranks
-	*w = sim{t: t, shape: shape, epoch: 1, wire: make([][]device.Frame, ranks*ranks), lost: map[int]bool{}}
+	*w = sim{setup: w.setup, t: t, shape: shape, epoch: 1, wire: make([][]device.Frame, ranks*ranks), lost: map[int]bool{}}
+	if w.place == nil {
+		n := hosts
+		w.place = func(r int) int { return r % n }
+	}
+	if w.aloof = w.aloof && ranks > 1; w.aloof {
+		hosts++
+	}
 	words := make([][]byte, hosts)
 	for i := range words {
 		words[i] = make([]byte, WordsBytes)
 	}
 	var all []int
 	for r := range ranks {
-		w.ranks = append(w.ranks, &simRank{w: w, rank: r, host: r % hosts, mem: make([]byte, dirBytes+pageBytes+shape.Bytes()+programBytes)})
+		w.ranks = append(w.ranks, &simRank{w: w, rank: r, host: w.place(r), mem: make([]byte, dirBytes+pageBytes+shape.Bytes()+programBytes)})
 		all = append(all, r)
+	}
+	if w.aloof {
+		w.ranks[1].host = hosts - 1
 	}
 	for r, x := range w.ranks {
 		a, err := NewArena(x.mem, func(int) error { return nil }, shape)
 		require.NoError(t, err)
 		a.Memory, a.Heap = memory(r), NewHeap(x.mem, len(x.mem)-programBytes, func(int, int) error { return nil })
 		x.comm, err = New(Config{
-			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10,
+			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10, Plan: w.plan, AnyOrder: w.anyOrder,
 		}, 1, 0, w.members(r, all))
 		require.NoError(t, err)
 	}
@@ -81,7 +104,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 // members is how rank r reaches the others.
 func (w *sim) members(r int, who []int) (ms []Member) {
 	for _, q := range who {
-		m := Member{Rank: q, Slot: q, Inc: 1}
+		m := Member{Rank: q, Slot: q, Inc: 1, Host: uint64(w.place(q)), Costs: testCosts}
 		if x := w.ranks[q]; q == r || x.host == w.ranks[r].host {
 			m.Arena = x.mem
 		}
@@ -101,9 +124,24 @@ func (w *sim) send(from, to int, f *device.Frame) error {
 	w.sent += len(f.Payload)
 	g := *f
 	g.Inc = 1
-	g.Payload = slices.Clone(f.Payload)
+	if f.Loan != nil {
+		f.Loan.Borrow(w)
+	} else {
+		g.Payload = slices.Clone(f.Payload)
+	}
 	*q = append(*q, g)
 	return nil
+}
+
+// Return implements device.Borrower: what is lent is read as late as a link may.
+func (w *sim) Return(l *device.Loan) {
+	for _, q := range w.wire {
+		for i := range q {
+			if f := &q[i]; f.Loan == l {
+				f.Payload, f.Loan = slices.Clone(f.Payload), nil
+			}
+		}
+	}
 }
 
 // deliver gives the next frame of one link to its receiver.

@@ -1,37 +1,35 @@
 package collectives
 
 import (
+	"math/bits"
 	"slices"
-
-	"github.com/serry-project/serry/internal/wire"
 )
 
-// spare is memory for contributions that come in frames, to be used again: new memory costs more than what is copied into it. Small
-// ones are left to the garbage collector.
+// spare is memory for contributions that come in frames, to be used again: new memory costs more than what is copied into it.
 type spare struct {
-	free [][]byte // smallest first
-	held int      // bytes
-	used bool     // since the last tidy
+	free [][]*part // by the bits of their capacity
+	held int       // bytes
+	used bool      // since the last tidy
 }
 
 const (
-	leastSpare = wire.MaxPayload // smaller ones may still be being forwarded (answer)
-	mostSpare  = 256 << 20
-	firstPart  = 4 << 20 // what a contribution gets before it has come: its sender may say any length
+	mostSpare = 256 << 20
+	firstPart = 4 << 20 // what a contribution gets before it has come: its sender may say any length
 )
 
-// get returns memory for a contribution of n bytes, empty.
-func (s *spare) get(n int) []byte {
+// part returns one for a contribution of n bytes, empty.
+func (s *spare) part(n int) *part {
 	s.used = true
-	if n > leastSpare {
-		if i := slices.IndexFunc(s.free, func(b []byte) bool { return cap(b) >= n }); i >= 0 && cap(s.free[i]) <= 2*n {
-			b := s.free[i]
-			s.free = slices.Delete(s.free, i, i+1)
-			s.held -= cap(b)
-			return b[:0]
+	if k := bits.Len(uint(n)); k < len(s.free) && len(s.free[k]) > 0 {
+		last := len(s.free[k]) - 1
+		p := s.free[k][last]
+		s.free[k] = slices.Delete(s.free[k], last, last+1)
+		if s.held -= cap(p.data); cap(p.data) >= n { // else a larger one takes its place
+			*p = part{total: n, data: p.data[:0]}
+			return p
 		}
 	}
-	return make([]byte, 0, min(n, firstPart))
+	return &part{total: n, data: make([]byte, 0, min(n, firstPart))}
 }
 
 // grow makes room for n bytes more of a contribution of total.
@@ -45,13 +43,16 @@ func (s *spare) grow(b []byte, n, total int) []byte {
 }
 
 // put takes back what nobody reads any more.
-func (s *spare) put(b []byte) {
-	if cap(b) <= leastSpare || s.held+cap(b) > mostSpare {
+func (s *spare) put(p *part) {
+	if s.held+cap(p.data) > mostSpare {
 		return
 	}
-	i, _ := slices.BinarySearchFunc(s.free, cap(b), func(x []byte, n int) int { return cap(x) - n })
-	s.free = slices.Insert(s.free, i, b)
-	s.held += cap(b)
+	k := bits.Len(uint(cap(p.data)))
+	for len(s.free) <= k {
+		s.free = append(s.free, nil)
+	}
+	s.free[k] = append(s.free[k], p)
+	s.held += cap(p.data)
 }
 
 // tidy gives everything back if nothing was used since it was called last. It says whether something is left.

@@ -1,6 +1,9 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/faultpoint"
+import (
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/faultpoint"
+)
 
 // A large AllReduce whose members all share memory goes in two shots: each rank reduces its share of a chunk, then copies those of
 // the others. So every byte is reduced once, not once by each rank.
@@ -19,7 +22,7 @@ import "github.com/serry-project/serry/internal/faultpoint"
 // Where this rank reads something else because a peer has gone on to the next version, nothing is decided in this one any more.
 func (c *Comm) inTwoShots(o *Op) bool {
 	v := o.Ver
-	if o.Kind != AllReduce || int(o.h.bytes) <= c.cfg.Shape.small() || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(c.cfg.Shape.Depth) {
+	if o.plan != plan.TwoShot || o.h.bytes == 0 || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(c.cfg.Shape.Depth) {
 		return false
 	}
 	if o.Call.out/c.cfg.Shape.chunk() >= maxChunks/2 { // ack could not count its steps

@@ -9,7 +9,8 @@ import (
 
 // Missing is the slots of whom operation seq of the version of that epoch still needs something: those that have not
 // arrived, that have not published all, that have not read what this rank must overwrite, or have not said that they hold
-// all where this rank has said so. Of an operation that a cut has decided it is those who may hold what a lost member
+// all where this rank has said so; in a schedule, those whom its steps wait for and those who have not announced
+// their call. Of an operation that a cut has decided it is those who may hold what a lost member
 // owed; an operation that a cut has undone, here or soon, misses nobody.
 func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	o := &Op{Seq: seq, Phase: phase, slot: c.slotOf(seq, phase)}
@@ -31,8 +32,10 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	own := c.slot(c.own, o)
 	mine, held := own.pub.Load(), own.hold.Load() == stamp<<stampShift|1
-	if c.gathers.Load() == stamp {
-		phase = 1
+	for i := range c.awaits {
+		if w := c.awaits[i].Load(); w>>stampShift == stamp && !held {
+			s.Add(int(w & (1<<stampShift - 1)))
+		}
 	}
 	chunks := 0 // of ours that everybody must have read before we can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
@@ -45,7 +48,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			continue
 		}
 		if p.Arena == nil {
-			if c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
+			if !held && c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
 				s.Add(p.Slot)
 			}
 		} else if a, _ := c.bind(p); a == nil {

@@ -5,7 +5,9 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -20,15 +22,17 @@ type Address struct {
 	PID          int
 	StartTime    uint64
 	NetNS, PidNS uint64
-	Unix         string   // "@" and an abstract name, or a path; empty: no shared memory
-	TCP          []string // endpoints, best first
-	OnlyTCP      bool     // Config.Links is "tcp"
-	NoChecksum   bool     // Config.NoChecksum: one side's is enough
+	Unix         string     // "@" and an abstract name, or a path; empty: no shared memory
+	TCP          []string   // endpoints, best first
+	OnlyTCP      bool       // Config.Links is "tcp"
+	NoChecksum   bool       // Config.NoChecksum: one side's is enough
+	Cores        int        // that it may use
+	Costs        plan.Costs // of its host: a view has the addresses, so all members plan with the same
 }
 
 const (
 	addrMagic   = "serryAD"
-	addrVersion = 1
+	addrVersion = 2
 	maxAddr     = 4096
 )
 
@@ -54,6 +58,10 @@ func (a *Address) encode() []byte {
 	}
 	e.bool(a.OnlyTCP)
 	e.bool(a.NoChecksum)
+	e.u32(uint32(a.Cores))
+	for _, c := range a.Costs.Fields() {
+		e.u32(math.Float32bits(float32(*c)))
+	}
 	return e
 }
 
@@ -74,6 +82,11 @@ func ParseAddr(b []byte) (*Address, error) {
 		a.TCP = append(a.TCP, d.str())
 	}
 	a.OnlyTCP, a.NoChecksum = d.u8() != 0, d.u8() != 0
+	a.Cores = int(d.u32())
+	for _, c := range a.Costs.Fields() {
+		*c = float64(math.Float32frombits(d.u32()))
+		d.bad = d.bad || math.IsNaN(*c)
+	}
 	if d.bad || len(d.b) > 0 {
 		return nil, errors.New("mesh: address: it is cut or has bytes too many")
 	}

@@ -41,6 +41,10 @@ type Config struct {
 	// several times at once, and must not wait for anybody.
 	Status func() []byte
 
+	// Latency measures how long a message takes to another host (0: not known), which a host cannot by itself. Open calls it,
+	// unless it listens on loopback.
+	Latency func() time.Duration
+
 	testHost uint64 // tests: a Mesh.Host of its own
 }
 

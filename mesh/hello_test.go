@@ -62,7 +62,7 @@ func TestRefused(t *testing.T) {
 
 // fakeAddr is an address at which somebody else listens.
 func fakeAddr(tcp string) []byte {
-	return (&Address{Major: 1, Minor: 1, Nonce: Nonce{9}, Name: "rank 9", Host: 77, TCP: []string{tcp}}).encode()
+	return (&Address{Major: 1, Minor: 2, Nonce: Nonce{9}, Name: "rank 9", Host: 77, TCP: []string{tcp}}).encode()
 }
 
 func TestVersion(t *testing.T) {
@@ -78,7 +78,7 @@ func TestVersion(t *testing.T) {
 	defer c.Close()
 	_, _ = c.Write(other(message(msgHello, make([]byte, 200))))
 	got, _ := io.ReadAll(c)
-	if !bytes.Contains(got, []byte("7.3")) || !bytes.Contains(got, []byte("1.1")) || !bytes.HasPrefix(got, []byte(hsMagic+"\x01\x01")) {
+	if !bytes.Contains(got, []byte("7.3")) || !bytes.Contains(got, []byte("1.2")) || !bytes.HasPrefix(got, []byte(hsMagic+"\x01\x02")) {
 		t.Errorf("%q", got)
 	}
 
@@ -97,7 +97,7 @@ func TestVersion(t *testing.T) {
 			c.Close()
 		}
 	}()
-	if _, err = a.Connect(short(t), fakeAddr(l.Addr().String())); err == nil || !strings.Contains(err.Error(), "7.3") || !strings.Contains(err.Error(), "1.1") {
+	if _, err = a.Connect(short(t), fakeAddr(l.Addr().String())); err == nil || !strings.Contains(err.Error(), "7.3") || !strings.Contains(err.Error(), "1.2") {
 		t.Error(err)
 	}
 	bad := (&Address{Major: 4, Minor: 2, Name: "rank 3"}).encode()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/costs"
 	"github.com/serry-project/serry/internal/fork"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/wire"
@@ -145,7 +146,14 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.tcpL, err = lc.Listen(ctx, "tcp", at); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
+	measured, source := costs.Host()
+	ip := m.tcpL.Addr().(*net.TCPAddr).IP
+	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {
+		measured.Latency = max(measured.Latency, float64(cfg.Latency())-measured.Message)
+	}
+	m.log.Info("mesh: costs of this host, in nanoseconds", "costs", measured, "source", source)
 	m.addr = (&Address{
+		Cores: host.Cores(), Costs: measured,
 		Major: wire.Major, Minor: wire.Minor, Nonce: m.nonce, Name: cfg.Name, Host: m.hostID, BootID: m.id.BootID,
 		Hostname: m.id.Hostname, PID: m.id.PID, StartTime: m.id.StartTime, NetNS: m.id.NetNS, PidNS: m.id.PidNS,
 		Unix: unixName, TCP: []string{m.tcpL.Addr().String()}, OnlyTCP: m.onlyTCP, NoChecksum: cfg.NoChecksum,

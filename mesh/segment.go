@@ -31,7 +31,7 @@ import (
 // A reader copies each field once, and checks it, before it uses it.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 3 // also of what package collectives lays out in the arena
+	segVersion = 4 // also of what package collectives lays out in the arena
 
 	offTurns   = 128
 	offWords   = 192

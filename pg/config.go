@@ -28,6 +28,10 @@ func (o *Options) check() error {
 	switch {
 	case o.Mode > Raise:
 		return fmt.Errorf("Options.Mode is %d: there are Continue (%d) and Raise (%d)", o.Mode, Continue, Raise)
+	case !o.Plan.Known():
+		return fmt.Errorf("Options.Plan is %d: `serry plan --list` has those that there are", o.Plan)
+	case o.Plan.Reorders() && !o.AnyOrder:
+		return fmt.Errorf("Options.Plan (SERRY_PLAN) is %v, which changes the order of summation: set AnyOrder (SERRY_ANY_ORDER) too", o.Plan)
 	case o.Timeout < 0:
 		return negative("Options.Timeout", o.Timeout)
 	case o.SlotBytes < 0:
@@ -141,7 +145,7 @@ func (c *Config) fill() error {
 		c.Name = "world"
 	}
 	if c.Retain == 0 {
-		c.Retain = 64 << 10
+		c.Retain = collectives.DefaultRetain
 	}
 	if c.HeartbeatLimit == 0 {
 		c.HeartbeatLimit = time.Second

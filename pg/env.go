@@ -63,6 +63,9 @@ func Settings(rank int) (Config, error) {
 	} else {
 		cfg.Retain = -1
 	}
+	name, _ := knob.Plan.Get()
+	_ = cfg.Options.Plan.UnmarshalText([]byte(name))
+	cfg.Options.AnyOrder, _ = knob.AnyOrder.Get()
 	if d, _ := knob.Depth.Get(); d > 0 {
 		cfg.Options.Depth = int(d)
 	}

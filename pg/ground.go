@@ -2,12 +2,14 @@ package pg
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
@@ -26,6 +28,8 @@ type Ground interface {
 	Peer(mesh.Nonce) Peer // nil: not linked
 	// Link links to all of them that can be linked to; the error is of the others, context.DeadlineExceeded if some may live.
 	Link(context.Context, []fault.Member) error
+	// Describe is what plans are chosen by, but for the rank: the same wherever it is asked.
+	Describe(*fault.Member) plan.Member
 	Memory() collectives.Memory
 	Waits
 }
@@ -88,6 +92,17 @@ func (m machine) Link(ctx context.Context, ms []fault.Member) error {
 	}
 	wg.Wait()
 	return errors.Join(errs...)
+}
+
+// Describe implements Ground.
+func (machine) Describe(x *fault.Member) plan.Member {
+	d := plan.Member{Host: x.Host}
+	if a, err := mesh.ParseAddr(x.Addr); err == nil {
+		if d.Cores, d.Costs = a.Cores, a.Costs; a.OnlyTCP {
+			d.Host = binary.LittleEndian.Uint64(x.Nonce[:])
+		}
+	}
+	return d
 }
 
 func (m machine) Memory() collectives.Memory { return nil } // the machine's own

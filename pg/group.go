@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/waitfor"
 )
@@ -39,6 +40,12 @@ type Options struct {
 	Depth        int           // operations that may have bytes in flight (default 4)
 	Pairs        bool          // the group runs dispatch and combine: its slots have two halves
 	ManualResume bool          // Raise: go on only after Resume
+
+	// Plan is the algorithm for every operation that it can do (default: the cheapest by measured costs; see `serry plan`).
+	// AnyOrder allows those that sum in another order than the fixed tree: all ranks still get the same bits, but these depend on
+	// hosts and costs. A group without a Plan has the world's, and AnyOrder if the world has it.
+	Plan     plan.ID
+	AnyOrder bool
 }
 
 func (o Options) withDefaults(slot int) Options {
@@ -72,6 +79,9 @@ type Result struct {
 	Seq    uint64
 	Epoch  uint64
 	Active Set // slots of the world
+
+	Plan      plan.ID // the algorithm
+	Reordered bool    // it did not keep the fixed order of summation (Options.AnyOrder)
 }
 
 // Group runs operations among its ranks. Rank i is the i-th of its slots, ascending, and never moves. Operations are
@@ -143,7 +153,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	comm, err := collectives.New(collectives.Config{
 		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
 		Shape:  opts.shape(len(slots)),
-		Retain: w.cfg.Retain,
+		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder,
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err
@@ -222,7 +232,7 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 	if err != nil {
 		return Result{}, nil, err
 	}
-	if g.w.mesh != nil && w.op.Brief() && len(g.queue) == 1 {
+	if g.receives(w) {
 		g.receive(w)
 	}
 	held, err := g.steps(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
@@ -239,20 +249,6 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 	w.recycle()
 	g.spare = append(g.spare, w)
 	return res, ver, nil
-}
-
-// receive drives a small operation with other hosts and reads their frames itself, for as long as a caller would yield.
-func (g *Group) receive(w *Work) {
-	m := g.w.mesh
-	m.Attend(true) // before anything is sent: the answer would wake the loop
-	defer m.Attend(false)
-	for begin := m.Now(); g.wants.Load() == 0; {
-		if moved := g.advance(); w.done.Load() || m.Now()-begin > yieldFor {
-			return
-		} else if !m.Poll() && !moved {
-			g.w.ground.Yield()
-		}
-	}
 }
 
 // giveUp fails the group because a caller's context is over in the middle of an operation, and says so to all. Nothing touches the
@@ -457,6 +453,13 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if moved {
 			n, since, first = 0, 0, 0
 			g.moves()
+			if g.receives(w) {
+				if err := ctx.Err(); err != nil {
+					g.waitsNot()
+					return true, err
+				}
+				g.receive(w)
+			}
 			continue
 		}
 		if n == brief {

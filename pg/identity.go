@@ -19,7 +19,7 @@ type identity struct {
 }
 
 const (
-	identityFormat = 5
+	identityFormat = 6
 	identityBytes  = 47 // without name and terms
 )
 

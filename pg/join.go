@@ -94,7 +94,8 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Wrap: cfg.Wrap, Log: cfg.Log,
-		Status: func() []byte { return probe.Answer(id.world) },
+		Latency: func() time.Duration { return w.latency(ctx, st) },
+		Status:  func() []byte { return probe.Answer(id.world) },
 	})
 	if err != nil {
 		return fail("opening shared memory and listeners", err)
@@ -134,6 +135,23 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	w.keep()
 	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe())
 	return w, nil
+}
+
+// latency is half of the shortest of a few round trips to a rendezvous on the network; 0 if there is none.
+func (w *World) latency(ctx context.Context, st rendezvous.Store) (least time.Duration) {
+	if st == nil || w.cfg.Via == "" || len(w.cfg.Peers) > 0 { // with Peers it may be gone
+		return 0
+	}
+	for i, begin := 0, time.Now(); i < 8 && (i < 2 || time.Since(begin) < 2*time.Millisecond); i++ {
+		at := time.Now()
+		if _, err := peek(ctx, st, declinedKey); err != nil {
+			break
+		}
+		if d := time.Since(at) / 2; i == 0 || d < least {
+			least = d
+		}
+	}
+	return least
 }
 
 func newWorld(cfg Config, news int) *World {

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -82,6 +83,7 @@ func (g *Group) plan(slots []int, opts Options) ([]int, Options, error) {
 			return bad("slot %d is named twice", s)
 		}
 	}
+	opts.Plan, opts.AnyOrder = cmp.Or(opts.Plan, g.w.opts.Plan), opts.AnyOrder || g.w.opts.AnyOrder
 	if err := opts.check(); err != nil {
 		return bad("%v", err)
 	}
@@ -94,8 +96,8 @@ func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, 
 	for _, s := range slots {
 		d = wire.Hash(d, uint64(s))
 	}
-	for _, x := range []uint64{uint64(opts.Mode), uint64(opts.Timeout), uint64(opts.SlotBytes), uint64(opts.Depth), uint64(opts.lanes()), uint64(bit(opts.ManualResume))} {
-		d = wire.Hash(d, x)
+	for _, x := range opts.encode(nil) {
+		d = wire.Hash(d, uint64(x))
 	}
 	in := make([]byte, proposalBytes)
 	binary.LittleEndian.PutUint64(in, d)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/witness"
 )
 
@@ -25,7 +26,7 @@ func (e *unlike) Error() string { return e.why }
 
 func (e *unlike) Is(target error) bool { return target == ErrMismatch }
 
-// termsBytes is the size of encoded terms without a witness: options (23), retain (8), length of the witness (2), witness.
+// termsBytes is the size of encoded terms without a witness: options (25), retain (8), length of the witness (2), witness.
 const termsBytes = optionsBytes + 10
 
 func (t *terms) encode(b []byte) []byte {
@@ -66,6 +67,8 @@ func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
 		{"SERRY_DEPTH (Config.Options.Depth)", o.Depth, w.Depth, g.Depth != 0},
 		{"SERRY_RETAIN_BYTES (Config.Retain)", c.Retain, world.retain, given.Retain != 0},
 		{"SERRY_WITNESS (Config.Witness)", named(witness.Shared(c.Witness)), named(world.witness), given.Witness != ""},
+		{"SERRY_PLAN (Config.Options.Plan)", o.Plan, w.Plan, g.Plan != 0},
+		{"SERRY_ANY_ORDER (Config.Options.AnyOrder)", o.AnyOrder, w.AnyOrder, g.AnyOrder},
 		{"Config.Options.SlotBytes", o.SlotBytes, w.SlotBytes, g.SlotBytes != 0},
 		{"Config.Options.Timeout", o.Timeout, w.Timeout, g.Timeout != 0},
 		{"Config.Options.Mode", o.Mode, w.Mode, g.Mode != 0},
@@ -90,15 +93,16 @@ func named(witness string) string {
 	return witness
 }
 
-// optionsBytes is the size of encoded Options: mode (1), pairs (1), manual (1), timeout (8), slot bytes (8), depth (4).
-const optionsBytes = 23
+// optionsBytes is the size of encoded Options: mode (1), pairs (1), manual (1), timeout (8), slot bytes (8), depth (4),
+// plan (1), any order (1).
+const optionsBytes = 25
 
 func (o *Options) encode(b []byte) []byte {
 	le := binary.LittleEndian
 	b = append(b, byte(o.Mode), bit(o.Pairs), bit(o.ManualResume))
 	b = le.AppendUint64(b, uint64(o.Timeout))
 	b = le.AppendUint64(b, uint64(o.SlotBytes))
-	return le.AppendUint32(b, uint32(o.Depth))
+	return append(le.AppendUint32(b, uint32(o.Depth)), byte(o.Plan), bit(o.AnyOrder))
 }
 
 func (o *Options) decode(b []byte) {
@@ -106,6 +110,7 @@ func (o *Options) decode(b []byte) {
 	*o = Options{
 		Mode: Mode(b[0]), Pairs: b[1] == 1, ManualResume: b[2] == 1,
 		Timeout: time.Duration(le.Uint64(b[3:])), SlotBytes: int(le.Uint64(b[11:])), Depth: int(le.Uint32(b[19:])),
+		Plan: plan.ID(b[23]), AnyOrder: b[24] == 1,
 	}
 }
 

@@ -108,6 +108,7 @@ func (w *Work) finish(err error) {
 	w.err = err
 	if v := w.op.Ver; v != nil && err == nil {
 		w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
+		w.res.Plan, w.res.Reordered = w.op.Plan()
 	}
 	if w.g.track.on && w.op.Ver != nil {
 		w.g.trackEnd(w)

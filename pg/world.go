@@ -240,8 +240,9 @@ func (w *World) group(id uint64) *Group {
 }
 
 // member is how collectives reaches a member of a view.
-func (w *World) member(rank int, id fault.ID) collectives.Member {
-	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc}
+func (w *World) member(rank int, x *fault.Member) collectives.Member {
+	id, d := x.ID, w.ground.Describe(x)
+	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs}
 	if id.Slot == w.slot && id.Inc == w.inc {
 		m.Arena = w.ground.Arena()
 		return m
@@ -257,12 +258,12 @@ func (w *World) member(rank int, id fault.ID) collectives.Member {
 // membersOf lists those of a group's slots that a view has. The caller holds w.mu.
 func (w *World) membersOf(slots []int, v *fault.View) (ms []collectives.Member) {
 	at := 0
-	for _, m := range v.Members {
+	for i, m := range v.Members {
 		for at < len(slots) && slots[at] < m.Slot {
 			at++
 		}
 		if at < len(slots) && slots[at] == m.Slot {
-			ms = append(ms, w.member(at, m.ID))
+			ms = append(ms, w.member(at, &v.Members[i]))
 		}
 	}
 	return ms

@@ -120,9 +120,9 @@ func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error)
 	if c.arena_bytes != 0 {
 		cfg.ArenaBytes = int64(c.arena_bytes)
 	}
-	depth := cfg.Options.Depth
+	env := cfg.Options
 	cfg.Options, err = optionsOf(c.mode, c.timeout, c.slot_bytes, c.manual_resume, c.pairs)
-	cfg.Options.Depth = depth
+	cfg.Options.Depth, cfg.Options.Plan, cfg.Options.AnyOrder = env.Depth, env.Plan, env.AnyOrder
 	return cfg, err
 }
 

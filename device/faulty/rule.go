@@ -145,6 +145,7 @@ var kinds = []struct {
 	{"control", wire.KindControl},
 	{"agent", wire.KindAgent},
 	{"data", wire.KindData},
+	{"step", wire.KindStep},
 	{"hold", wire.KindHold},
 	{"need", wire.KindNeed},
 	{"forward", wire.KindForward},

@@ -89,7 +89,7 @@ func (t *tap) Send(f *device.Frame) error {
 		t.all.beats = append(t.all.beats, now)
 		t.all.mu.Unlock()
 	}
-	if f.Kind == wire.KindData && f.Op == uint8(collectives.AllToAll) && t.all.armed.Load() {
+	if (f.Kind == wire.KindData || f.Kind == wire.KindStep) && f.Op == uint8(collectives.AllToAll) && t.all.armed.Load() {
 		s := t.all.one.Load()
 		switch {
 		case s == nil || s.group != f.Group || s.seq != f.Seq:

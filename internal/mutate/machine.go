@@ -68,8 +68,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "who has given may leave", Property: "P1", File: "collectives/decide.go",
-		Old: "	if len(v.remotes) == 0 || (o.Kind.allHoldTheSame()",
-		New: `	if len(v.remotes) == 0 || broken.Is("who has given may leave") || (o.Kind.allHoldTheSame()`,
+		Old: "	if len(v.remotes) == 0 || c.retains(o)",
+		New: `	if len(v.remotes) == 0 || broken.Is("who has given may leave") || c.retains(o)`,
 	},
 	{
 		Name: "a retained result is forgotten", Property: "P2", File: "collectives/inbox.go",

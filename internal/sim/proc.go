@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"runtime/debug"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/history"
@@ -364,4 +366,14 @@ func (w *World) cont(p *proc) {
 	}
 	p.frozen = p.frozen[:0]
 	w.watchAll()
+}
+
+// Describe implements pg.Ground. The costs put the sizes at which plans change among those of the program, and differ from host to
+// host and from world to world.
+func (p *proc) Describe(m *fault.Member) plan.Member {
+	d := plan.Member{Host: m.Host, Costs: plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 1000, Byte: 0.3, Wire: 0.3}}
+	if d.Costs.Message = float64(m.Host * 20 << (p.w.Seed % 6)); p.w.onlyTCP {
+		d.Host = binary.LittleEndian.Uint64(m.Nonce[:])
+	}
+	return d
 }

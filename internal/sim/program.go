@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/internal/slots"
@@ -66,6 +67,9 @@ func (w *World) plan() {
 	mode := func() pg.Mode { return pg.Mode(w.rnd.IntN(2)) }
 	opts := func() pg.Options {
 		o := pg.Options{Mode: mode(), Timeout: opTimeout, SlotBytes: 8192, Depth: 1 + w.rnd.IntN(4)}
+		if w.chance(0.6) { // one of those that keep the order of summation
+			o.Plan = plan.ID(w.rnd.IntN(int(plan.Rabenseifner)))
+		}
 		if o.Mode == pg.Raise && w.chance(0.5) {
 			o.Pairs = true
 		}

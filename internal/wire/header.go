@@ -42,7 +42,8 @@ import (
 //
 // Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
 //
-// Data, flags 1: the sender shares memory with no member of the group. Flags are 0 in all other kinds.
+// Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
+// begins in each block, and the whole ends with the step's last wave. Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
 	Kind       Kind
@@ -82,6 +83,7 @@ const (
 	KindDone      Kind = 36 // nothing but completed-through
 	KindP2P       Kind = 37 // send/recv, and its window: see Flags in Header
 	KindName      Kind = 38 // a proposal for a group that its members make alone
+	KindStep      Kind = 39 // a message of a schedule (collectives/plan)
 )
 
 // Size of an encoded Header in bytes.
@@ -90,7 +92,7 @@ const Size = 128
 // The version that this code speaks. The same major and minor interoperate.
 const (
 	Major = 1
-	Minor = 1
+	Minor = 2
 )
 
 // MaxPayload bounds the payload of one frame.

@@ -1,0 +1,187 @@
+package collectives
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot.
+// A step that has to wait returns for whom.
+
+// messageKey names a message. It has all that sender and receiver must agree on, so that one of another call is never taken.
+type messageKey struct {
+	rank, tag, phase                uint64
+	version, seq, set, call, offset uint64
+}
+
+type message struct {
+	*device.Buffer
+	total uint64
+}
+
+// file keeps a message until its step takes it.
+func (c *Comm) file(rank int, f *device.Frame) {
+	if done := c.own.done.Load(); f.Seq <= done || f.Seq > done+uint64(c.cfg.Shape.Depth) {
+		return
+	}
+	k := messageKey{uint64(rank), uint64(f.Tag), uint64(f.Phase), f.Version, f.Seq, f.SetDigest, f.CallDigest, f.Offset}
+	m := message{f.Keep(), f.Total - f.Offset}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.stale(k.version, k.seq) {
+		c.messages[k] = m
+	}
+}
+
+// skips says that a message of n bytes is left out.
+func (r *run) skips(l *lane, s *plan.Step, n int) bool {
+	return n == 0 && (l.wave > 0 || r.carries(s, plan.Rest))
+}
+
+func (r *run) carries(s *plan.Step, f plan.Form) bool {
+	return len(s.Values) > 0 && r.s.Values[s.Values[0]].Form == f
+}
+
+func (r *run) send(l *lane, s *plan.Step) *peer {
+	c, p := r.c, r.o.Ver.peers[s.Peer]
+	n, rest := 0, 0
+	for _, v := range s.Values {
+		n, rest = n+len(l.values[v].b), rest+l.values[v].rest
+	}
+	if s.Stage != 0 && p.Arena != nil || r.skips(l, s, n) {
+		return nil
+	}
+	f := c.frameOf(r.o, wire.KindStep)
+	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
+	f.Total = f.Offset + uint64(n+rest)
+	if len(s.Values) == 1 {
+		val := &l.values[s.Values[0]]
+		if f.Payload = val.b; val.callers {
+			f.Loan = &r.loan
+		}
+	} else {
+		f.Payload = c.frame(n)[:0]
+		for _, v := range s.Values {
+			f.Payload = append(f.Payload, l.values[v].b...)
+		}
+	}
+	if errors.Is(c.send(p, f), device.ErrFull) {
+		c.full.Store(true)
+		return p
+	}
+	faultpoint.Hit(faultpoint.PublishMid)
+	return nil
+}
+
+func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
+	c, o, p := r.c, r.o, r.o.Ver.peers[s.Peer]
+	cells, n, total := r.carries(s, plan.Cell), 0, 0
+	for i := 0; i < len(s.Values) && !cells; i++ {
+		size, rest := r.expected(l, s.Values[i])
+		n, total = n+size, total+size+rest
+	}
+	if r.skips(l, s, n) {
+		return nil, nil
+	}
+	if s.Stage != 0 && p.Arena != nil {
+		slot := c.slot(p.area.Load(), o)
+		if slot.lanes[l.wave%r.s.Lanes].Load() < progress(l.wave, s.Stage) {
+			return p, nil
+		}
+		l.values[s.Values[0]] = operand{b: r.place(l, slot, s.Values[0])[:n], rest: total - n}
+		return nil, nil
+	}
+	k := messageKey{uint64(p.Rank), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest, uint64(l.wave * r.piece)}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m, ok := c.messages[k]
+	if !ok {
+		return p, nil
+	}
+	b := m.Bytes
+	if !cells && (m.total != uint64(total) || len(b) != n) {
+		return nil, c.wrongLength(o, p.Rank, int(m.total), total)
+	}
+	for _, v := range s.Values {
+		size, rest := r.expected(l, v)
+		if cells {
+			if _, _, size = parseCell(b); size == 0 {
+				return nil, fmt.Errorf("operation %d: %v: what rank %d passes on is cut off", o.Seq, o.Kind, p.Rank)
+			}
+			rest = 0
+		}
+		l.values[v], b = operand{b: b[:size:size], rest: rest}, b[size:]
+	}
+	delete(c.messages, k)
+	l.buffers = append(l.buffers, m.Buffer)
+	return nil, nil
+}
+
+// expected is the bytes of a value that another rank gives, in this wave and in the later ones.
+func (r *run) expected(l *lane, v int32) (n, rest int) {
+	x := r.s.Values[v]
+	_, n, rest = r.span(l, x.Form, r.blocks[x.Block].len)
+	return n, rest
+}
+
+// A cell (plan.Cell):
+//
+//	length of the part (uvarint), then the part if that is at most plan.CellBytes
+const mostCell = binary.MaxVarintLen64 + plan.CellBytes
+
+func packCell(dst []byte, in *buffer, at, n int) []byte {
+	head := binary.PutUvarint(dst, uint64(n))
+	if n > plan.CellBytes {
+		n = 0
+	}
+	in.read(dst[head:head+n], at)
+	return dst[:head+n]
+}
+
+// parseCell reads the cell at the beginning of b, which takes size bytes; 0: there is none.
+func parseCell(b []byte) (length uint64, part []byte, size int) {
+	length, head := binary.Uvarint(b)
+	switch {
+	case head > 0 && length > plan.CellBytes:
+		return length, nil, head
+	case head <= 0 || int(length) > len(b)-head:
+		return 0, nil, 0
+	}
+	return length, b[head:][:length], head + int(length)
+}
+
+// progress is what the word of a lane says when a wave has shared a stage; plan.Stages: when it is over.
+func progress(wave int, stage uint8) uint64 { return uint64(wave)*plan.Stages + uint64(stage) }
+
+func (r *run) reach(l *lane, stage uint8) {
+	r.c.slot(r.c.own, r.o).lanes[l.wave%r.s.Lanes].Store(progress(l.wave, stage))
+	r.c.nudge()
+}
+
+func (r *run) place(l *lane, s *slotMem, v int32) []byte {
+	return s.data[(l.wave%r.s.Lanes*r.s.Blocks+int(r.s.Values[v].Block))*r.s.Place:][:r.s.Place]
+}
+
+// share puts values into the slot, when all of the host are through with the wave that had the lane before.
+func (r *run) share(l *lane, s *plan.Step) *peer {
+	c := r.c
+	if before := l.wave - r.s.Lanes; before >= 0 {
+		for _, p := range r.o.Ver.locals {
+			if c.slot(p.area.Load(), r.o).lanes[l.wave%r.s.Lanes].Load() < progress(before, plan.Stages) {
+				return p
+			}
+		}
+	}
+	for _, v := range s.Values {
+		b := l.values[v].b
+		c.put(r.place(l, c.slot(c.own, r.o), v)[:len(b)], b)
+	}
+	r.reach(l, s.Stage)
+	return nil
+}

@@ -1,0 +1,222 @@
+package collectives
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/race"
+
+	"github.com/stretchr/testify/require"
+)
+
+// placements say on which host a rank is.
+var placements = map[string]func(rank int) int{
+	"one host":    func(int) int { return 0 },
+	"apart":       func(r int) int { return r },
+	"pairs":       func(r int) int { return r / 2 },
+	"threes":      func(r int) int { return r / 3 },
+	"round robin": func(r int) int { return r % 2 },
+}
+
+func (s setup) sim(t testing.TB, size, slot, depth int) *sim {
+	w := &sim{setup: s}
+	w.build(t, size, size, Shape{SlotBytes: slot, Depth: depth, Lanes: 1}, func(int) Memory { return nil })
+	return w
+}
+
+// all runs a task on the living.
+func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
+	for _, x := range w.ranks {
+		if !x.dead {
+			x.start(k.call(x.rank), keep)
+		}
+	}
+	w.run(done)
+}
+
+// Whatever the plan, the links and the chunks, and whoever is absent, the bits are those of the naive loop. Where a plan says that it
+// has changed the order, that holds for integers, and all ranks have the same.
+func TestEveryPlanGivesTheSameBits(t *testing.T) {
+	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
+	if race.Enabled || testing.Short() {
+		sizes = []int{5}
+	}
+	for _, a := range plan.Algorithms() {
+		t.Run(a.ID.String(), func(t *testing.T) {
+			taken := map[Kind]bool{}
+			for _, size := range sizes {
+				for name, place := range placements {
+					r := rand.New(rand.NewPCG(uint64(size)<<8|uint64(a.ID), uint64(name[0])))
+					slot := 1024 << r.IntN(3)
+					w := setup{place: place, plan: a.ID, anyOrder: a.Reorders || r.IntN(4) == 0, aloof: r.IntN(4) == 0}.sim(t, size, slot, 2)
+					w.rnd = r
+					for _, n := range []int{0, 16 * r.IntN(20), slot + 16, -1, 16 * r.IntN(20), 16 * r.IntN(slot)} {
+						if n < 0 {
+							w.kill(r.IntN(size))
+							continue
+						}
+						for _, op := range a.Ops {
+							k := drawTask(r, size)
+							if k.kind, k.n = Kind(op), n; k.kind != AllReduce && k.kind != Reduce && k.kind != Broadcast {
+								k.n = n / 3 &^ 15
+							}
+							k.drawType(r)
+							k.n += min(n, k.dt.Size())
+							if w.sameBits(k, fmt.Sprintf("%d ranks, %s", size, name)) == a.ID {
+								taken[k.kind] = true
+							}
+						}
+					}
+				}
+			}
+			require.Len(t, taken, len(a.Ops))
+		})
+	}
+}
+
+func (w *sim) sameBits(k *task, where string) (id plan.ID) {
+	var first []byte
+	w.all(k, len(w.lost) > 0 || w.rnd.IntN(2) == 0, func(x *simRank, o *Op) {
+		var reordered bool
+		id, reordered = o.Plan()
+		require.True(w.t, w.anyOrder || !reordered)
+		if !reordered || dtype.Reducible(k.dt, dtype.BOr) == nil {
+			require.NoError(w.t, k.verify(x, o), "%s, %v", where, id)
+		}
+		if out := slices.Concat(append(o.Outs, o.Out)...); first == nil {
+			first = out
+		} else if k.kind == AllReduce {
+			require.Equal(w.t, first, out, where)
+		}
+		o.End()
+	})
+	return id
+}
+
+// Three hosts of two ranks: each sends no more than the lower bound for three ranks.
+func TestTwoLevelsUseEachWireOnce(t *testing.T) {
+	const n = 6 * testSlot
+	for kind, want := range map[Kind]int{AllReduce: 4 * n, Broadcast: 2 * n, AllGather: 2 * 6 * n, ReduceScatter: 2 * 6 * n} {
+		w := setup{place: placements["pairs"], plan: plan.TwoLevel}.sim(t, 6, testSlot, 1)
+		k := &task{kind: kind, dt: dtype.F32, op: dtype.Sum, n: n, size: 6}
+		w.all(k, true, func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
+		require.InEpsilon(t, want, w.sent, 0.01, "%v", kind)
+	}
+}
+
+// stand steps some ranks until they have stood still for long enough to announce their calls, and returns a mismatch.
+func (w *sim) stand(ranks ...int) error {
+	for i := range 40 {
+		if i == 30 {
+			time.Sleep(announceAfter)
+		}
+		for _, r := range ranks {
+			x := w.ranks[r]
+			for from := range w.ranks {
+				for w.deliver(from, r) {
+				}
+			}
+			st := x.comm.Step(x.queue[0], true)
+			if require.NotEqual(w.t, Done, st); st == Mismatch {
+				return x.queue[0].Err
+			}
+		}
+	}
+	return nil
+}
+
+func TestSchedulesFindAMismatch(t *testing.T) {
+	for _, c := range []struct {
+		plan   plan.ID
+		kind   Kind
+		change func(*task)
+		want   string
+	}{
+		{plan.Binomial, Broadcast, func(k *task) { k.root = 1 }, "root"}, // nobody sends anything
+		{plan.Doubling, AllReduce, func(k *task) { k.dt = dtype.F32 }, "dtype"},
+		{plan.Auto, AllReduce, func(k *task) { k.n = 1 << 20 }, "length"},
+		{plan.TwoLevel, AllGather, func(k *task) { k.kind = Barrier }, "operation:"},
+		{plan.Pairwise, AllToAll, func(k *task) { k.n = 0 }, "length"},
+		{plan.Bruck, AllToAll, func(k *task) { k.n = 2 * plan.CellBytes }, "length"},
+	} {
+		for _, place := range []string{"apart", "pairs"} {
+			w := setup{place: placements[place], plan: c.plan}.sim(t, 4, testSlot, 1)
+			for _, x := range w.ranks {
+				k := &task{kind: c.kind, dt: dtype.I32, op: dtype.Sum, n: 64, size: 4}
+				if x.rank == 0 {
+					c.change(k)
+				}
+				x.start(k.call(x.rank), true)
+			}
+			require.ErrorContains(t, w.stand(0, 1, 2, 3), c.want, "%v, %s", c.plan, place)
+		}
+	}
+}
+
+// Who has not arrived is missed by all, also by those who would get nothing from it; who stops later, by its neighbour.
+func TestSchedulesMissWhoStops(t *testing.T) {
+	w := setup{place: placements["apart"], plan: plan.Ring, anyOrder: true}.sim(t, 4, testSlot, 1)
+	k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot, size: 4}
+	for _, x := range w.ranks {
+		x.start(k.call(x.rank), true)
+	}
+	require.NoError(t, w.stand(0, 1, 2))
+	for _, x := range w.ranks[:3] {
+		require.Contains(t, x.comm.Missing(1, 1, 0).Slots(), 3)
+	}
+	require.NoError(t, w.stand(0, 2, 3))
+	require.Equal(t, []int{1}, w.ranks[2].comm.Missing(1, 1, 0).Slots())
+}
+
+// One returns, and another lacks what the dead had sent it.
+func TestRetainedResultIsForwarded(t *testing.T) {
+	w := setup{place: placements["apart"], plan: plan.Binomial}.sim(t, 3, testSlot, 1)
+	k := &task{kind: AllReduce, dt: dtype.BF16, op: dtype.Avg, n: 64, size: 3, inPlace: true}
+	for _, x := range slices.Backward(w.ranks) {
+		x.start(k.call(x.rank), true)
+		w.deliver(1, 0)
+		w.deliver(2, 0)
+		x.step()
+	}
+	w.deliver(0, 1)
+	done, _ := w.ranks[1].step()
+	require.NotNil(t, done)
+	w.wire[2] = nil
+	w.kill(0)
+	w.run(func(x *simRank, o *Op) {
+		require.Equal(t, 3, o.Ver.N)
+		require.NoError(t, k.verify(x, o))
+	})
+}
+
+// A peer may send anything in the place of a message.
+func FuzzMessage(f *testing.F) {
+	f.Add(uint8(0), []byte{4, 1, 2, 3, 4}, uint64(5))
+	f.Add(uint8(0), []byte{255, 255, 255, 255, 255, 255, 255, 255, 255, 1, 0}, uint64(11))
+	f.Add(uint8(1), []byte{1, 2}, uint64(4))
+	f.Fuzz(func(t *testing.T, kind uint8, payload []byte, total uint64) {
+		w := setup{place: placements["apart"], plan: plan.Bruck}.sim(t, 4, testSlot, 1)
+		k := &task{kind: []Kind{AllToAll, AllReduce, AllGather, Broadcast}[kind%4], dt: dtype.F16, op: dtype.Sum, n: 4, size: 4}
+		for _, x := range w.ranks {
+			x.start(k.call(x.rank), true)
+		}
+		for range 6 {
+			for _, x := range w.ranks {
+				for i := range w.wire[x.rank] {
+					w.wire[x.rank][i].Payload, w.wire[x.rank][i].Total = payload[:min(len(payload), 4096)], total
+				}
+				for from := range w.ranks {
+					w.deliver(from, x.rank)
+				}
+				if len(x.queue) > 0 && x.comm.Step(x.queue[0], true) == Done {
+					x.queue = nil
+				}
+			}
+		}
+	})
+}

@@ -1,0 +1,302 @@
+package collectives
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// run takes the head of a group through its plan.Schedule, wave by wave. A Comm has one, whose memory is used again.
+type run struct {
+	c      *Comm
+	o      *Op
+	s      *plan.Schedule
+	phase  uint8 // of its frames: the algorithm, or 0 in the completion hop
+	blocks []block
+	piece  int // bytes of a block in a wave
+	waves  int
+	first  int // the oldest wave that is not over
+	lanes  [plan.MostLanes]lane
+	loan   device.Loan // of the caller's memory
+	srcs   [][]byte
+}
+
+// block is where one lies in the caller's memory, as far as it does.
+type block struct {
+	in          *buffer
+	inAt, inLen int
+	at, len     int // in the output; len is also that of what others send of it
+}
+
+// lane runs every Lanes-th wave.
+type lane struct {
+	wave, step int
+	values     []operand
+	buffers    []*device.Buffer // in which they lie
+}
+
+// operand is the bytes of a plan.Value.
+type operand struct {
+	b       []byte
+	rest    int  // bytes of it in later waves
+	callers bool // it lies in the caller's memory, so that it can be lent
+}
+
+// begin makes ready for an operation.
+func (r *run) begin(c *Comm, o *Op) error {
+	me := c.cfg.Rank
+	if o.Kind == AllToAll && o.InParts[me] != o.OutParts[me] {
+		return c.wrongLength(o, me, o.InParts[me], o.OutParts[me])
+	}
+	r.c, r.o, o.run = c, o, r
+	r.start(o.Ver.planner.Schedule(o.plan, ops.Op(o.Kind), me, o.Root), uint8(o.plan))
+	// In place, a result overwrites input that its receiver has summed, except where all sum everything.
+	switch {
+	case o.Kind == AllToAll, o.Kind == AllGather && !o.keeps(me), o.Kind == AllReduce && (o.Keep || r.s.Blocks == 1 || !o.in.same(0, &o.out, 0, o.Call.in)):
+		c.stage(o)
+	}
+	r.cut()
+	r.piece = r.s.Piece(o.widen)
+	for _, b := range r.blocks {
+		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
+	}
+	return nil
+}
+
+// disseminate goes on with the completion hop.
+func (r *run) disseminate() {
+	r.start(r.o.Ver.planner.Schedule(plan.Bruck, ops.Barrier, r.c.cfg.Rank, 0), 0)
+}
+
+func (r *run) start(s *plan.Schedule, phase uint8) {
+	r.s, r.phase, r.first, r.waves = s, phase, 0, 1
+	for i := range r.lanes {
+		r.lanes[i].wave = i
+	}
+}
+
+// cut finds the blocks, and zeroes the parts of ranks that are not active.
+func (r *run) cut() {
+	o, me := r.o, r.c.cfg.Rank
+	r.blocks = r.blocks[:0]
+	switch o.Kind {
+	case Barrier:
+		return
+	case AllReduce, Reduce, Broadcast:
+		n, in := int(o.h.bytes), &o.in
+		if o.Kind == Reduce && me == o.Root {
+			in = &o.own
+		}
+		share := ((n+r.s.Blocks-1)/r.s.Blocks + plan.Align - 1) &^ (plan.Align - 1)
+		for k := range r.s.Blocks {
+			lo, hi := min(n, k*share), min(n, (k+1)*share)
+			r.blocks = append(r.blocks, block{in, lo, hi - lo, lo, hi - lo})
+		}
+		return
+	}
+	at := 0
+	for rank, p := range o.Ver.peers {
+		b := block{in: &o.in}
+		if o.Kind == ReduceScatter || o.Kind == Scatter {
+			b.inAt, b.inLen, b.len = o.offs[rank], o.InParts[rank], o.InParts[rank]
+			if rank == me {
+				b.in, b.inAt = &o.own, o.ownAt
+			}
+		} else {
+			b.at, b.len, b.inLen = at, o.OutParts[rank], o.OutParts[rank]
+			if at += b.len; o.Kind == AllToAll {
+				b.inAt, b.inLen = o.offs[rank], o.InParts[rank]
+			}
+			if p == nil && o.takes(me) {
+				o.out.zero(b.at, b.len)
+			}
+		}
+		if p != nil {
+			r.blocks = append(r.blocks, b)
+		}
+	}
+}
+
+// end lets go of the operation, wherever it stands: from here on no link reads the caller's memory.
+func (r *run) end() {
+	r.loan.End()
+	for i := range r.lanes {
+		r.lanes[i].clear()
+	}
+	clear(r.blocks)
+	r.c.outgoing.Payload = nil
+	r.o.run, r.o, r.s = nil, nil, nil
+}
+
+func (l *lane) clear() {
+	for _, b := range l.buffers {
+		b.Free()
+	}
+	clear(l.buffers)
+	clear(l.values)
+	l.buffers, l.values, l.step = l.buffers[:0], l.values[:0], 0
+}
+
+// scratch is memory until the wave is over.
+func (l *lane) scratch(n int) []byte {
+	b := device.NewBuffer(n)
+	l.buffers = append(l.buffers, b)
+	return b.Bytes
+}
+
+func (r *run) over() bool { return r.first >= r.waves }
+
+// advance takes each wave that is under way as far as it goes without waiting.
+func (r *run) advance() (moved bool, err error) {
+	for wave, end := r.first, min(r.first+r.s.Lanes, r.waves); wave < end; wave++ {
+		l := &r.lanes[wave%r.s.Lanes]
+		if l.wave == wave {
+			before := l.step
+			if err := r.steps(l); err != nil {
+				return moved, err
+			}
+			moved = moved || l.step != before || l.wave != wave
+		}
+		if l.wave > wave && wave == r.first {
+			r.first++
+		}
+	}
+	return moved, nil
+}
+
+func (r *run) steps(l *lane) (err error) {
+	if len(l.values) == 0 {
+		l.values = slices.Grow(l.values, len(r.s.Values))[:len(r.s.Values)]
+	}
+	for ; l.step < len(r.s.Steps); l.step++ {
+		var awaited *peer
+		switch s := &r.s.Steps[l.step]; s.Do {
+		case plan.Load:
+			r.load(l, s.Values[0])
+		case plan.Store:
+			err = r.store(l, s)
+		case plan.Send:
+			awaited = r.send(l, s)
+		case plan.Recv:
+			awaited, err = r.recv(l, s)
+		case plan.Share:
+			awaited = r.share(l, s)
+		case plan.Sum, plan.SumStore:
+			r.sum(l, s)
+		}
+		if awaited != nil {
+			r.c.awaits[l.wave%r.s.Lanes].Store(stampOf(r.o.Ver.Epoch, r.o.Seq)<<stampShift | uint64(awaited.Slot))
+		}
+		if awaited != nil || err != nil {
+			return err
+		}
+	}
+	if r.s.Place > 0 {
+		r.reach(l, plan.Stages)
+	}
+	l.clear()
+	l.wave += r.s.Lanes
+	return nil
+}
+
+// span is where a wave's piece begins in a block of that length; its bytes in a form other than Cell, and those that follow.
+func (r *run) span(l *lane, f plan.Form, length int) (at, n, rest int) {
+	if f == plan.Rest && length <= plan.CellBytes {
+		return 0, 0, 0
+	}
+	at = min(length, l.wave*r.piece)
+	n = min(r.piece, length-at)
+	if rest = length - at - n; f == plan.Partial {
+		return at, n * r.o.widen, rest * r.o.widen
+	}
+	return at, n, rest
+}
+
+func (r *run) load(l *lane, v int32) {
+	x := r.s.Values[v]
+	b := &r.blocks[x.Block]
+	if x.Form == plan.Cell {
+		if l.wave == 0 {
+			l.values[v].b = packCell(l.scratch(mostCell), b.in, b.inAt, b.inLen)
+		}
+		return
+	}
+	at, n, rest := r.span(l, x.Form, b.inLen)
+	if l.values[v] = (operand{b.in.at(b.inAt+at, n), rest, true}); len(l.values[v].b) < n { // it lies in several pieces
+		l.values[v] = operand{b: l.scratch(n), rest: rest}
+		b.in.read(l.values[v].b, b.inAt+at)
+	}
+}
+
+func (r *run) store(l *lane, s *plan.Step) error {
+	out := &r.o.out
+	for _, v := range s.Values {
+		x, val := r.s.Values[v], &l.values[v]
+		b := &r.blocks[x.Block]
+		if len(val.b) == 0 {
+			continue
+		}
+		if x.Form == plan.Cell {
+			n, part, _ := parseCell(val.b)
+			if n != uint64(b.len) {
+				return r.c.wrongLength(r.o, r.s.Ranks[x.Block], int(n), b.len)
+			}
+			r.c.take(out, b.at, part)
+			continue
+		}
+		at := b.at + l.wave*r.piece
+		switch dst := out.at(at, len(val.b)); {
+		case &dst[0] == &val.b[0] && len(dst) == len(val.b):
+		case x.Read && len(dst) == len(val.b): // it stays in the cache, and is passed on from there without a copy
+			vec.Copy(dst, val.b)
+			val.b, val.callers = dst, true
+		default:
+			r.c.take(out, at, val.b)
+		}
+	}
+	faultpoint.Hit(faultpoint.PullMid)
+	return nil
+}
+
+func (r *run) sum(l *lane, s *plan.Step) {
+	o, x, terms := r.o, r.s.Values[s.Values[0]], s.Values[1:]
+	b, val := &r.blocks[x.Block], &l.values[s.Values[0]]
+	at, n, rest := r.span(l, x.Form, b.len)
+	if n == 0 || len(terms) == 1 && o.widen == 1 {
+		*val = l.values[terms[0]]
+		return
+	}
+	if s.Do == plan.SumStore {
+		*val = operand{o.out.at(b.at+at, n), rest, true}
+	}
+	if len(val.b) < n {
+		*val = operand{b: l.scratch(n), rest: rest}
+	}
+	srcs := r.srcs[:0]
+	for _, v := range terms {
+		leaf := int(r.s.Values[v].Leaf)
+		for len(srcs) <= leaf {
+			srcs = append(srcs, nil)
+		}
+		srcs[leaf] = l.values[v].b
+	}
+	switch from := r.s.Values[terms[0]].Form; {
+	case from == plan.Plain && x.Form == plan.Plain:
+		vec.Reduce(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
+	case from == plan.Plain:
+		vec.Partial(val.b, srcs, o.DType, o.Reduce)
+	case x.Form == plan.Partial:
+		vec.Merge(val.b, srcs, o.DType, o.Reduce)
+	default:
+		vec.Finish(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
+	}
+	clear(srcs)
+	if r.srcs = srcs; s.Do == plan.SumStore && !val.callers {
+		r.c.take(&o.out, b.at+at, val.b)
+	}
+	faultpoint.Hit(faultpoint.PullMid)
+}

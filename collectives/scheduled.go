@@ -1,0 +1,230 @@
+package collectives
+
+import (
+	"errors"
+	"time"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// An operation between hosts that does not go in one shot follows a plan.Schedule (run.go), once it is the head. This file keeps
+// the promises around that:
+//
+//   - It writes its output before the decision, so in place a redo needs a copy of the input.
+//   - A result that is small and the same for all is retained, and forwarded to whom a death has left without it. After any other
+//     the completion hop follows. Either way all survivors can complete what one of them has returned from.
+//   - A rank hears from few others, and ranks whose calls differ may never hear from each other. So one that has stood still for
+//     a while announces its call to all: that finds a mismatch, and shows who has not arrived.
+
+const (
+	announceAfter = 20 * time.Millisecond
+	// resultPhase, with rank 0, names a retained result among the contributions.
+	resultPhase = 2
+)
+
+// planner is that of a version. It is the driver's.
+func (c *Comm) planner(v *Version) *plan.Planner {
+	if v.planner == nil {
+		ms := make([]plan.Member, 0, v.N)
+		for _, p := range v.peers {
+			if p != nil {
+				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs})
+			}
+		}
+		v.planner = plan.New(ms, plan.Options{Force: c.cfg.Plan, AnyOrder: c.cfg.AnyOrder, SlotBytes: c.cfg.Shape.SlotBytes})
+	}
+	return v.planner
+}
+
+// choose picks the algorithm, by what is equal on all members.
+func (c *Comm) choose(o *Op) {
+	o.plan, o.widen = plan.OneShot, 1
+	if !o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.Kind.rooted() && o.Ver.peers[o.Root] == nil {
+		return
+	}
+	if o.Ver.hosts && o.Kind.reduces() {
+		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
+	}
+	o.plan = c.planner(o.Ver).Choose(o.Kind.Request(int(o.h.bytes), o.widen, c.cfg.Retain))
+}
+
+// DefaultRetain is a good Config.Retain.
+const DefaultRetain = 64 << 10
+
+// Request is what a plan is asked for. retain is Config.Retain.
+func (k Kind) Request(bytes, widen, retain int) plan.Request {
+	if !k.reduces() {
+		widen = 1
+	}
+	return plan.Request{Op: ops.Op(k), Bytes: bytes, Widen: widen, Retained: k.retained(bytes, retain)}
+}
+
+func (k Kind) retained(bytes, retain int) bool { return k.allHoldTheSame() && bytes <= retain }
+
+// Plan is the algorithm of an operation that is done, and whether that may have changed the order of summation.
+func (o *Op) Plan() (id plan.ID, reordered bool) {
+	switch {
+	case o.two:
+		return plan.TwoShot, false
+	case o.plan.Scheduled():
+		return o.plan, o.Ver.planner.Reorders(o.plan, ops.Op(o.Kind))
+	}
+	return plan.OneShot, false
+}
+
+// retains says that who completes the operation keeps what others may lack, instead of the completion hop. Not where what was read
+// in a slot is passed on: the hop tells that the reader has looked at the slot's stamp again.
+func (c *Comm) retains(o *Op) bool {
+	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel
+}
+
+// stepScheduled is Step for such an operation. agreed: a cut has decided it.
+func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
+	moved := o.published == 0
+	if moved {
+		c.show(o)
+	}
+	if !head {
+		return blockedOr(moved)
+	}
+	r := &c.run
+	if o.run == nil {
+		if !c.matesCame(o) {
+			return c.waits(o, moved)
+		}
+		if err := r.begin(c, o); err != nil {
+			return c.misfit(o, err)
+		}
+	}
+	if !o.pulled {
+		m, err := r.advance()
+		if err != nil {
+			return c.misfit(o, err)
+		}
+		if moved = moved || m; !r.over() && !(agreed && c.retains(o) && c.forwarded(o)) {
+			return c.waits(o, moved)
+		}
+		faultpoint.Hit(faultpoint.PullAfter)
+		if !c.still(o) {
+			return Blocked
+		}
+		o.pulled = true
+		if c.retains(o) {
+			c.retain(o)
+		} else if o.Ver.planner.Disseminates() {
+			r.disseminate()
+		}
+	}
+	switch {
+	case agreed || c.retains(o):
+	case o.Ver.planner.Disseminates():
+		m, err := r.advance()
+		if err != nil {
+			return c.misfit(o, err)
+		}
+		if moved = moved || m; !r.over() {
+			return c.waits(o, moved)
+		}
+	case !c.heldByAll(o):
+		return c.waits(o, moved)
+	}
+	if !c.decide(o) {
+		return blockedOr(moved)
+	}
+	r.end()
+	for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
+		p.completed(o.Seq - 1)
+	}
+	c.finish(o)
+	return Done
+}
+
+// show says in the slot that this rank has arrived, and with which call.
+func (c *Comm) show(o *Op) {
+	faultpoint.Hit(faultpoint.PublishBefore)
+	s := c.slot(c.own, o)
+	reopen(s.pub)
+	o.h.put(s.call)
+	if o.plan == plan.TwoLevel {
+		for _, w := range s.lanes {
+			w.Store(0)
+		}
+	}
+	faultpoint.Hit(faultpoint.SealBefore)
+	s.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | 1<<1 | sealedBit)
+	faultpoint.Hit(faultpoint.SealAfter)
+	o.published = o.chunks
+	faultpoint.Hit(faultpoint.WakeBefore)
+	c.nudge()
+}
+
+// matesCame says that all who share memory with this rank have arrived with the same call.
+func (c *Comm) matesCame(o *Op) bool {
+	for _, p := range o.Ver.locals {
+		if h, ok := c.headOf(o, p); !ok || h.digest != o.h.digest {
+			return false
+		}
+	}
+	return true
+}
+
+// waits ends a step after which the operation needs more of others.
+func (c *Comm) waits(o *Op, moved bool) Status {
+	if moved {
+		o.stuck = 0
+		return Progress
+	}
+	now := c.mem.Now()
+	if o.stuck == 0 {
+		o.stuck = now
+	}
+	if now-o.stuck < announceAfter {
+		return Blocked
+	}
+	c.announce(o)
+	return c.arrive(o)
+}
+
+// announce sends the call, as a contribution without bytes, to those who do not have it yet.
+func (c *Comm) announce(o *Op) {
+	for _, p := range o.Ver.remotes {
+		if o.announced.Has(p.Rank) {
+			continue
+		}
+		f := c.frameOf(o, wire.KindData)
+		f.Total, f.Payload = callBytes, c.frame(callBytes)
+		o.h.put(f.Payload)
+		if !errors.Is(c.send(p, f), device.ErrFull) {
+			o.announced.Add(p.Rank)
+		}
+	}
+}
+
+// retain keeps the result until all have completed the operation.
+func (c *Comm) retain(o *Op) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	p := c.spare.part(o.Call.out)
+	p.h, p.data = o.h, p.data[:p.total]
+	o.out.read(p.data, 0)
+	c.inbox[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
+}
+
+// forwarded takes the result from one who has retained it, or asks for it.
+func (c *Comm) forwarded(o *Op) bool {
+	p := c.lookup(0, o.Ver.Epoch, o.Seq, resultPhase)
+	if p == nil || len(p.data) != o.Call.out {
+		if c.mayAsk(o) {
+			c.need(o, 0, resultPhase)
+		}
+		return false
+	}
+	c.run.loan.End()
+	c.take(&o.out, 0, p.data)
+	return true
+}
