@@ -44,6 +44,7 @@ func root() *cobra.Command {
 		replayCommand(),
 		statusCommand(),
 		rendezvousCommand(),
+		planCommand(),
 		envCommand(),
 		versionCommand(),
 	)

@@ -99,7 +99,7 @@ The exit code is 1 if a promise was not kept.`,
 	f.BoolVar(&o.Trace, "trace", false, "print what happens")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
 	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
-	cmd.AddCommand(viewsCommand())
+	cmd.AddCommand(viewsCommand(), scaleCommand())
 	return cmd
 }
 

@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"path/filepath"
 	"text/tabwriter"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/outfile"
 	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/sim/chart"
 	"github.com/serry-project/serry/internal/sim/views"
 )
 
@@ -30,16 +30,11 @@ The time counts from the first evidence: the kernel's word of a death on the sam
 host.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			for _, n := range ranks {
-				if n < 2 || n > fault.MaxSlots {
-					return &exitCode{exitUsage, fmt.Errorf("--ranks %d: want numbers from 2 to %d", n, fault.MaxSlots)}
-				}
-			}
 			if cfg.PerHost < 1 {
 				return &exitCode{exitUsage, fmt.Errorf("--per-host %d: want 1 or more", cfg.PerHost)}
 			}
-			if ext := filepath.Ext(plotFile); plotFile != "" && ext != ".svg" && ext != ".png" {
-				return &exitCode{exitUsage, fmt.Errorf("--plot %s: want a name that ends in .svg or .png", plotFile)}
+			if err := checkWorlds(ranks, plotFile); err != nil {
+				return err
 			}
 			s := catch()
 			defer s.release()
@@ -48,11 +43,6 @@ host.`,
 				return err
 			}
 			defer file.GiveUp()
-			plot, err := outfile.Open("--plot", plotFile)
-			if err != nil {
-				return err
-			}
-			plot.GiveUp() // Plot opens it itself
 			out := cmd.OutOrStdout()
 			t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 			fmt.Fprintln(t, "ranks\thosts\tms\tmessages\tfor each rank\tKiB\tof the busiest: messages\tms of its processor\tviews\t what\t")
@@ -110,3 +100,20 @@ host.`,
 }
 
 func ms(d time.Duration) float64 { return d.Seconds() * 1000 }
+
+// checkWorlds refuses --ranks and --plot before the work begins.
+func checkWorlds(ranks []int, plotFile string) error {
+	for _, n := range ranks {
+		if n < 2 || n > fault.MaxSlots {
+			return usagef("--ranks %d: want numbers from 2 to %d", n, fault.MaxSlots)
+		}
+	}
+	if err := chart.Check(plotFile); plotFile != "" && err != nil {
+		return usagef("--plot %w", err)
+	}
+	plot, err := outfile.Open("--plot", plotFile)
+	if err == nil {
+		plot.GiveUp() // it is opened again to be drawn
+	}
+	return err
+}
