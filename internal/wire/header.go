@@ -123,7 +123,7 @@ func (h *Header) Put(b []byte, payload []byte, sum bool) {
 	le.PutUint64(b[120:], h.LinkAck)
 	var c uint32
 	if sum {
-		c = crc32.Update(crc32.Update(0, castagnoli, b[8:Size]), castagnoli, payload)
+		c = update(crc32.Update(0, castagnoli, b[8:Size]), payload)
 		if c == 0 {
 			c = 1
 		}
@@ -178,7 +178,7 @@ func Check(b, payload []byte) error {
 	if want == 0 {
 		return nil
 	}
-	c := crc32.Update(crc32.Update(0, castagnoli, b[8:Size]), castagnoli, payload)
+	c := update(crc32.Update(0, castagnoli, b[8:Size]), payload)
 	if c == 0 {
 		c = 1
 	}
