@@ -15,6 +15,8 @@ type Frame struct {
 
 	Loan   *Loan   // Send: if set, the link may use Payload until the loan ends
 	Buffer *Buffer // Poll: if set, Payload is its Bytes, and Keep may take it; a copy of the Frame must not have it
+
+	Landing *Landing // Poll: see Landing.Offer and Landing.Take
 }
 
 // Caps is what a link can do beyond carrying frames. Using what is not set is a bug.

@@ -15,6 +15,8 @@ type Loan struct{ links []Borrower }
 type Borrower interface {
 	// Return copies what the link still needs of the payloads of l, and does not touch them afterwards. It waits for no peer.
 	Return(l *Loan)
+	// Pending says whether it has a backlog.
+	Pending() bool
 }
 
 // Borrow is called by a link, in Send.
@@ -23,6 +25,9 @@ func (l *Loan) Borrow(b Borrower) {
 		l.links = append(l.links, b)
 	}
 }
+
+// Pending says whether a link that has borrowed has a backlog.
+func (l *Loan) Pending() bool { return slices.ContainsFunc(l.links, Borrower.Pending) }
 
 // End takes all payloads back. The Loan may be used again.
 func (l *Loan) End() {

@@ -15,8 +15,9 @@ type message struct {
 	inc     uint32
 	version uint64
 	order   uint64
-	to      *p2pCall // the receive that takes it
-	free    bool     // it takes no room of the window any more
+	to      *p2pCall        // the receive that takes it
+	free    bool            // it takes no room of the window any more
+	landing *device.Landing // in the buffer of to
 }
 
 func (m *message) whole() bool { return len(m.data) == m.total }
@@ -157,6 +158,7 @@ func (p *p2p) unpost(c *p2pCall) {
 func (p *p2p) withdraw(c *p2pCall) {
 	p.unpost(c)
 	if m := c.msg; m != nil {
+		m.landing.End()
 		m.to, c.msg = nil, nil
 		m.data = append(make([]byte, 0, min(m.total, max(len(m.data), Window))), m.data...)
 		p.in[m.p2pKey] = append(p.in[m.p2pKey], m)
@@ -186,11 +188,18 @@ func (p *p2p) part(in *inflow, k p2pKey, f *device.Frame) {
 		in.open = m
 		p.deliver(in, m)
 	}
-	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+len(f.Payload) > m.total {
+	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+int(f.Length) > m.total {
 		return
 	}
-	m.data = append(m.data, f.Payload...)
+	m.data = append(m.data, m.landing.Take(f)...) // copies nothing that is in its place
+	if m.to != nil && !m.whole() {
+		if m.landing == nil {
+			m.landing = new(device.Landing)
+		}
+		m.landing.Offer(f, m.to.data)
+	}
 	if m.whole() {
+		m.landing.End()
 		in.open = nil
 		if c := m.to; c != nil && !c.copying {
 			p.end(c, m.rank, nil)
@@ -247,6 +256,7 @@ func (p *p2p) drop(in *inflow) {
 	}
 	in.open = nil
 	if c := m.to; c != nil {
+		m.landing.End()
 		m.to, c.msg = nil, nil
 		if !c.copying {
 			p.take(c, false)

@@ -299,6 +299,7 @@ type p2pCall struct {
 	stop  error        // why it is given up in its turn
 	off   int          // what has gone
 	frame device.Frame // the next part
+	loan  device.Loan  // of data, during its turn
 
 	// Of a receive.
 	order   uint64

@@ -150,6 +150,7 @@ func (c *p2pCall) begins(sent uint64) {
 	epoch, _ := c.g.p2pEpoch()
 	f := &c.frame
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.g.id, c.tag, epoch, sent, uint64(len(c.data))
+	f.Loan = &c.loan
 	if c.turn = true; c.timer != nil {
 		c.timer.Stop() // who sends it looks at the clock
 	}
@@ -174,20 +175,49 @@ var errLater = errors.New("later")
 // would wait.
 func (c *p2pCall) transmit(ctx context.Context, patient bool) error {
 	for {
-		k := min(len(c.data)-c.off, wire.MaxPayload)
-		f := &c.frame
-		f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
-		if err := c.put(ctx, f, patient); err != nil {
+		if patient && c.off > 0 && c.g.w.mesh != nil && c.dst.Arena == nil && !c.loan.Pending() {
+			if c.pace(); c.off == len(c.data) {
+				return nil
+			}
+		}
+		if err := c.put(ctx, c.next(), patient); err != nil {
 			return err
 		}
-		if c.off += k; c.off >= len(c.data) {
+		if c.off += len(c.frame.Payload); c.off == len(c.data) {
 			return nil
 		}
 	}
 }
 
+// next is the part that goes next.
+func (c *p2pCall) next() *device.Frame {
+	k := min(len(c.data)-c.off, wire.MaxPayload)
+	f := &c.frame
+	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
+	return f
+}
+
+// pace sends parts as the socket takes them, as long as that is soon. So the kernel finds in the cache what the checksum has
+// read, and no backlog has to be copied at the end.
+func (c *p2pCall) pace() {
+	m := c.g.w.mesh
+	m.Attend(true)
+	defer m.Attend(false)
+	for last := m.Now(); c.off < len(c.data) && m.Now()-last < time.Millisecond; m.Poll() {
+		if c.loan.Pending() {
+			c.g.w.ground.Yield()
+			continue
+		}
+		if c.dst.Send(c.next()) != nil {
+			return // put finds out why
+		}
+		c.off, last = c.off+len(c.frame.Payload), m.Now()
+	}
+}
+
 // sent ends the turn of a message that has gone, or was given up.
 func (p *p2p) sent(c *p2pCall, err error) {
+	c.loan.End()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.done(c.edge)

@@ -379,6 +379,7 @@ func (l *Link) receive(f *device.Frame) {
 	}
 	l.count++
 	l.fn(f)
+	f.Landing = nil // rules need payloads
 }
 
 // Fd is the wrapped link's, or -1 while Poll has something to do that no descriptor tells of.

@@ -331,9 +331,7 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 	got, total, why := 0, 0, error(nil)
 	var ack uint64
 	for total < budget && why == nil {
-		v := l.rd.room()
-		room := length(v)
-		k, err := c.recv(v)
+		k, more, err := l.rd.fill(c.recv)
 		if err != nil {
 			if err != unix.EAGAIN {
 				why = fmt.Errorf("receive: %w", err)
@@ -344,7 +342,6 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 			why = io.EOF
 			break
 		}
-		l.rd.fed(k)
 		total += k
 		l.in.Add(int64(k))
 		for {
@@ -367,11 +364,9 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 				got++
 				fn(f)
 			}
-			if f.Buffer != nil {
-				f.Buffer.Free()
-			}
+			l.rd.done(f)
 		}
-		if k < room {
+		if !more {
 			break // all there was, or the end, which the next call sees
 		}
 	}

@@ -359,8 +359,7 @@ func read(in []byte, sum bool, piece func() int) (out []byte, err error) {
 	d := reader{sum: sum, size: bufSize}
 	var f device.Frame
 	for len(in) > 0 {
-		n, _ := each(d.room(), bytes.NewReader(in[:min(piece(), len(in))]).Read)
-		d.fed(n)
+		n, _, _ := d.fill(func(v [][]byte) (int, error) { return each(v, bytes.NewReader(in[:min(piece(), len(in))]).Read) })
 		in = in[n:]
 		for {
 			ok, err := d.next(&f)

@@ -1,9 +1,12 @@
 package stream
 
 import (
+	"bytes"
+	"crypto/rand"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/race"
@@ -50,5 +53,73 @@ func TestLargeFramesAreNotCopied(t *testing.T) {
 	require.EqualValues(t, rounds, b.q.seq, "answers acknowledge: nothing else has to")
 	if !race.Enabled {
 		require.Zero(t, allocs)
+	}
+}
+
+// A message of three parts, of which the second is on its way when something happens.
+func TestLanding(t *testing.T) {
+	const part = 2 * maxInline
+	for event, want := range map[string]int{"nothing": 2, "end": 0, "cut": 1, "damage": 1, "another message": 1} {
+		t.Run(event, func(t *testing.T) {
+			_, l := two(t, true)
+			var far int
+			connect := func() {
+				_, gen := l.Reset()
+				x, y := sockets(t)
+				t.Cleanup(func() { unix.Close(y) })
+				require.NoError(t, l.Attach(x, 0, gen))
+				far = y
+			}
+			message, whole := make([]byte, 3*part), make([]byte, 3*part)
+			_, _ = rand.Read(message)
+			var landing device.Landing
+			var got []byte
+			landed, ended := 0, false
+			feed := func(b []byte) {
+				_, err := send(far, b)
+				require.NoError(t, err)
+				_, _ = l.Poll(func(f *device.Frame) {
+					b := landing.Take(f)
+					if got = append(got, b...); &b[0] == &whole[f.Offset] {
+						landed++
+					}
+					if !ended {
+						landing.Offer(f, whole)
+					}
+				})
+			}
+			frame := func(i uint64) []byte {
+				h := wire.Header{Kind: wire.KindP2P, Length: part, Offset: i * part, Total: 3 * part, LinkSeq: i + 1}
+				if event == "another message" && i > 0 {
+					h.Tag = 1
+				}
+				b := append(make([]byte, wire.Size), message[h.Offset:][:part]...)
+				h.Put(b, b[wire.Size:], true)
+				return b
+			}
+			connect()
+			feed(frame(0))
+			feed(frame(1)[:part/2])
+			rest := frame(1)[part/2:]
+			switch event {
+			case "end":
+				landing.End()
+				ended = true
+				clear(whole)
+			case "damage":
+				rest[9]++
+				feed(rest)
+				require.ErrorContains(t, l.Down(), "checksum")
+				fallthrough
+			case "cut":
+				connect()
+				rest = frame(1)
+			}
+			feed(rest)
+			feed(frame(2))
+			require.True(t, bytes.Equal(message, got))
+			require.Equal(t, want, landed)
+			require.Equal(t, ended, bytes.Count(whole, []byte{0}) == len(whole), "written after End, or not at all")
+		})
 	}
 }

@@ -22,42 +22,63 @@ type reader struct {
 	sum  bool // a frame without a checksum is refused
 	size int  // of buf
 
-	large *device.Buffer // for the payload of the header at r, if that is large
-	have  int            // bytes of it
+	// If the header at r is of a large payload, that goes into one of these.
+	large   *device.Buffer
+	landing *device.Landing
+	have    int // bytes of it
+
+	offer *device.Landing // the receiver's last
 	vec   [2][]byte
 }
 
-func (d *reader) reset() { d.r, d.w, d.large = 0, 0, nil }
+func (d *reader) reset() { d.r, d.w, d.large, d.landing, d.offer = 0, 0, nil, nil, nil }
 
-// room returns where the next bytes belong; never empty after next has said that a frame is incomplete.
-func (d *reader) room() [][]byte {
+// hold is the memory of the large payload, until release; nil: none has begun.
+func (d *reader) hold() []byte {
+	switch {
+	case d.landing != nil:
+		return d.landing.Hold()
+	case d.large != nil:
+		return d.large.Bytes
+	}
+	return nil
+}
+
+func (d *reader) release() {
+	if d.landing != nil {
+		d.landing.Release()
+	}
+}
+
+// fill reads once, after next has said that a frame is incomplete. more: there may be more to read.
+func (d *reader) fill(recv func([][]byte) (int, error)) (n int, more bool, err error) {
 	if d.buf == nil {
 		d.buf = make([]byte, d.size)
 	}
 	if d.r == d.w || len(d.buf)-d.w < d.size/2 {
 		d.r, d.w = 0, copy(d.buf, d.buf[d.r:d.w])
 	}
-	b := d.buf[d.w:]
-	if d.large != nil {
-		return append(d.vec[:0], d.large.Bytes[d.have:], b[:min(len(b), behindLarge)])
+	v, ahead, missing := d.vec[:0], readAhead, 0
+	defer d.release()
+	if b := d.hold(); b != nil {
+		v, ahead, missing = append(v, b[d.have:]), behindLarge, len(b)-d.have
 	}
-	return append(d.vec[:0], b[:min(len(b), readAhead)])
-}
-
-// fed says that n bytes were put into room.
-func (d *reader) fed(n int) {
-	if d.large != nil {
-		k := min(n, len(d.large.Bytes)-d.have)
-		d.have += k
-		n -= k
+	v = append(v, d.buf[d.w:min(d.w+ahead, len(d.buf))])
+	room := length(v)
+	n, err = recv(v)
+	clear(v)
+	if err != nil {
+		return 0, false, err
 	}
-	d.w += n
+	d.have += min(n, missing)
+	d.w += max(n-missing, 0)
+	return n, n == room, nil
 }
 
 var errNoSum = errors.New("frame without a checksum on a link that has checksums")
 
-// next fills f with the next frame, if all of it is there. A small payload is valid until room, a large one lies in
-// f.Buffer, which is the caller's. An error is final for this stream.
+// next fills f with the next frame, if all of it is there. A small payload is valid until fill, a large one until done. An
+// error is final for this stream.
 func (d *reader) next(f *device.Frame) (bool, error) {
 	b := d.buf[d.r:d.w]
 	if len(b) < wire.Size {
@@ -66,31 +87,63 @@ func (d *reader) next(f *device.Frame) (bool, error) {
 	if err := f.Header.Parse(b); err != nil {
 		return false, err
 	}
+	if f.Length > maxInline {
+		return d.nextLarge(f, b)
+	}
 	end := wire.Size + int(f.Length)
-	switch {
-	case f.Length > maxInline:
-		if end = wire.Size; d.large == nil {
-			d.large = device.NewBuffer(int(f.Length))
-			d.have = copy(d.large.Bytes, b[end:])
-			d.w = d.r + end + copy(b[end:], b[end+d.have:])
-		}
-		if d.have < len(d.large.Bytes) {
-			return false, nil
-		}
-		f.Payload, f.Buffer, d.large = d.large.Bytes, d.large, nil
-	case len(b) < end:
+	if len(b) < end {
 		return false, nil
-	default:
-		f.Payload, f.Buffer = b[wire.Size:end:end], nil
 	}
-	if d.sum {
-		if b[4]|b[5]|b[6]|b[7] == 0 {
-			return false, errNoSum
-		}
-		if err := wire.Check(b, f.Payload); err != nil {
-			return false, fmt.Errorf("%w (kind %d, %d bytes)", err, f.Kind, f.Length)
-		}
-	}
+	f.Payload, f.Buffer, f.Landing = b[wire.Size:end:end], nil, nil
 	d.r += end
-	return true, nil
+	return true, d.check(f, b, f.Payload)
+}
+
+func (d *reader) nextLarge(f *device.Frame, b []byte) (bool, error) {
+	if d.large == nil && d.landing == nil {
+		if d.offer != nil && d.offer.Claim(&f.Header) {
+			d.landing, d.offer = d.offer, nil
+		} else {
+			d.large = device.NewBuffer(int(f.Length))
+		}
+		rest := b[wire.Size:]
+		d.have = copy(d.hold(), rest)
+		d.release()
+		copy(rest, rest[d.have:])
+		d.w -= d.have
+	}
+	if d.have < int(f.Length) {
+		return false, nil
+	}
+	err := d.check(f, b, d.hold())
+	d.release()
+	if f.Payload, f.Buffer, f.Landing = nil, d.large, d.landing; d.large != nil {
+		f.Payload = d.large.Bytes
+	}
+	d.r, d.large, d.landing = d.r+wire.Size, nil, nil
+	return true, err
+}
+
+func (d *reader) check(f *device.Frame, head, payload []byte) error {
+	if !d.sum {
+		return nil
+	}
+	if head[4]|head[5]|head[6]|head[7] == 0 {
+		return errNoSum
+	}
+	if err := wire.Check(head, payload); err != nil {
+		return fmt.Errorf("%w (kind %d, %d bytes)", err, f.Kind, f.Length)
+	}
+	return nil
+}
+
+// done follows the delivery of f.
+func (d *reader) done(f *device.Frame) {
+	if f.Buffer != nil {
+		f.Buffer.Free()
+	}
+	if f.Landing != nil {
+		d.offer = f.Landing
+	}
+	f.Payload, f.Buffer, f.Landing = nil, nil, nil
 }
