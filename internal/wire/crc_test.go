@@ -7,34 +7,34 @@ import (
 	"testing"
 )
 
+func library(crc uint32, b []byte) uint32 { return crc32.Update(crc, castagnoli, b) }
+
 func noise(n int) []byte {
 	b := make([]byte, n)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(b)
+	rand.NewChaCha8([32]byte{}).Read(b)
 	return b
 }
 
-func library(crc uint32, b []byte) uint32 { return crc32.Update(crc, castagnoli, b) }
-
 func TestUpdateIsCRC32C(t *testing.T) {
-	all, r := noise(2*MaxPayload), rand.New(rand.NewPCG(1, 2))
-	for n := 0; n <= MaxPayload; n += 4096 {
-		for _, n := range []int{max(n-1, 0), n, n + 1} {
-			crc, b := r.Uint32(), all[r.IntN(4096):][:n]
-			if got, want := update(crc, b), library(crc, b); got != want {
-				t.Fatalf("%d bytes: %08x, want %08x", n, got, want)
-			}
+	b, crc := noise(MaxPayload+64), uint32(0)
+	for n := MaxPayload; n >= 0; n -= 1 + n/5000*101 {
+		part := b[n%61:][:n]
+		got := update(crc, part)
+		if crc = library(crc, part); got != crc {
+			t.Fatalf("%d bytes: %08x, want %08x", n, got, crc)
 		}
 	}
 }
 
+// BenchmarkUpdate goes round memory that fits a near cache, the last one, and none.
 func BenchmarkUpdate(b *testing.B) {
-	all := noise(128 << 20)
-	for _, span := range []int{MaxPayload, len(all)} {
-		for name, f := range map[string]func(uint32, []byte) uint32{"ours": update, "library": library} {
-			b.Run(fmt.Sprintf("%s/%dKiB", name, span>>10), func(b *testing.B) {
-				b.SetBytes(MaxPayload)
-				for at := 0; b.Loop(); at = (at + MaxPayload) % span {
-					f(0, all[at:at+MaxPayload])
+	all := noise(256 << 20)
+	for _, c := range []struct{ n, of int }{{2048, 2048}, {MaxPayload, MaxPayload}, {MaxPayload, 4 << 20}, {MaxPayload, len(all)}} {
+		for name, f := range map[string]func(uint32, []byte) uint32{"library": library, "ours": update} {
+			b.Run(fmt.Sprintf("%dof%d/%s", c.n, c.of, name), func(b *testing.B) {
+				b.SetBytes(int64(c.n))
+				for at := 0; b.Loop(); at = (at + c.n) & (c.of - 1) {
+					f(0, all[at:at+c.n])
 				}
 			})
 		}
