@@ -9,7 +9,16 @@ import (
 
 // Loan lets links use payloads where they lie instead of copying them (Frame.Loan). The sender does not change such a payload
 // before End, unless it knows that the peer has received it. The zero value is ready; it is for one goroutine at a time.
-type Loan struct{ links []Borrower }
+type Loan struct {
+	// Lasting says of what is lent while it is set that the peer will have it before End, unless something fails. A link may then
+	// do what makes an early End expensive.
+	Lasting bool
+
+	links []Borrower
+}
+
+// MaxUnderWay is how many bytes a Borrower takes, and one frame, before the peer has the first of them.
+const MaxUnderWay = 16 << 20
 
 // Borrower is a link that makes use of loans.
 type Borrower interface {

@@ -34,6 +34,8 @@ type Config struct {
 	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
 	HeartbeatLimit time.Duration                 // silence that is evidence (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
+	Streams        int                           // sockets of a TCP link that carries much; default: by route and measurement
+	ZeroCopy       string                        // MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on", "off"
 	Wrap           func(device.Link) device.Link // tests: put device/faulty around every link
 	Log            *slog.Logger
 

@@ -12,7 +12,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/fork"
 )
@@ -134,9 +133,12 @@ func (m *Mesh) guard(c net.Conn) func() {
 }
 
 // dialled runs the dialler's handshake on c, which it owns, and hands the socket to the loop.
-func (m *Mesh) dialled(ctx context.Context, c net.Conn, a *Address, why purpose, p *Peer, mem *foreign, given uint32, reason string) (*Peer, error) {
+func (m *Mesh) dialled(ctx context.Context, c net.Conn, a *Address, why purpose, p *Peer, mem *foreign, given uint32, reason string, more ...*talk) (*Peer, error) {
 	defer m.guard(c)()
 	t := m.newTalk(c, why, a.Nonce)
+	for _, s := range more {
+		t.streams = append(t.streams, s.mine.challenge)
+	}
 	if d, ok := ctx.Deadline(); ok {
 		t.within(time.Until(d))
 	}
@@ -164,7 +166,7 @@ func (m *Mesh) dialled(ctx context.Context, c net.Conn, a *Address, why purpose,
 		m.settled(p)
 		return nil, err
 	}
-	return p, m.hand(p, c, peerHas, gen, true)
+	return p, m.hand(p, t, more, peerHas, gen, true)
 }
 
 // adopt returns the peer of the process at the other end, a new one if need be. It takes the memory over.
@@ -221,23 +223,22 @@ func (m *Mesh) settled(p *Peer) {
 	}
 }
 
-// hand gives the socket to the loop.
-func (m *Mesh) hand(p *Peer, c net.Conn, peerHas, gen uint64, dialler bool) error {
-	_ = c.SetDeadline(time.Time{})
-	_, isTCP := c.(*net.TCPConn)
-	fd, err := descriptor(c)
+// hand gives the sockets to the loop.
+func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler bool) error {
+	fds, route, err := sockets(append([]*talk{t}, more...))
 	if err != nil {
 		m.settled(p)
 		return err
 	}
-	if isTCP {
-		tcp.Tune(fd)
+	if !p.share {
+		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
 	}
 	if !m.lp.do(func() {
-		m.lp.attach(p, fd, peerHas, gen, dialler)
+		p.route = route
+		m.lp.attach(p, fds, peerHas, gen, dialler)
 		m.settled(p)
 	}) {
-		closeFd(fd)
+		closeAll(fds)
 		return errClosed
 	}
 	return nil
@@ -268,7 +269,7 @@ func (m *Mesh) accept(l net.Listener) {
 		fork.Accepted(c)
 		m.spawn(func() {
 			defer func() { <-m.slots }()
-			if err := m.accepted(c); err != nil && err != errBusy && m.ctx.Err() == nil {
+			if err := m.accepted(c); err != nil && err != errBusy && err != errOneStream && m.ctx.Err() == nil {
 				level := slog.LevelWarn
 				if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || isForgotten(err) {
 					level = slog.LevelDebug // it has ended, or did not want to any more, or was dropped
@@ -304,6 +305,10 @@ func (m *Mesh) accepted(c net.Conn) (err error) {
 	switch p := t.mine.purpose; {
 	case p == forStatus:
 		return m.answer(t)
+	case p == forStream && !unix:
+		err = m.park(t)
+		handed = err == nil
+		return err
 	case p == forWords && unix:
 		return m.acceptWords(t)
 	case p == forMemory && unix, p == forLink && unix:
@@ -346,12 +351,17 @@ func (m *Mesh) accepted(c net.Conn) (err error) {
 		return t.turnAway(err)
 	}
 	peerHas, gen, err := t.ready(false, p.base.Reset)
+	var more []*talk
+	if err == nil {
+		more, err = m.unpark(p, t.streams)
+		defer hangUp(more)
+	}
 	if err != nil {
 		m.settled(p)
 		return err
 	}
 	handed = true
-	return m.hand(p, c, peerHas, gen, false)
+	return m.hand(p, t, more, peerHas, gen, false)
 }
 
 func (m *Mesh) acceptMemory(t *talk, mem *foreign, given uint32) error {
@@ -408,6 +418,9 @@ func (m *Mesh) welcome(h *hello) error {
 	if p != nil && p.base.Err() != nil {
 		return refused("the link is lost: %s", p.base.Err())
 	}
+	if h.purpose == forStream && m.cfg.Streams == 1 {
+		return errOneStream
+	}
 	since, mine := m.dialing[h.nonce]
 	if mine && h.purpose != forWords && bytes.Compare(m.nonce[:], h.nonce[:]) < 0 && time.Since(since) < time.Second {
 		return errBusy
@@ -436,13 +449,7 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 		if p.over.Load() || p.base.Down() == nil {
 			return
 		}
-		m.mu.Lock()
-		_, other := m.dialing[p.nonce]
-		if !other {
-			m.dialing[p.nonce] = time.Now()
-		}
-		m.mu.Unlock()
-		if other {
+		if !m.reserve(p.nonce) {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(m.ctx, redialTime)
@@ -459,4 +466,15 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 			return
 		}
 	}
+}
+
+// reserve makes the dialling of a peer the caller's until end, unless somebody is at it.
+func (m *Mesh) reserve(n Nonce) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_, other := m.dialing[n]
+	if !other {
+		m.dialing[n] = time.Now()
+	}
+	return !other
 }

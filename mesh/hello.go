@@ -15,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -27,7 +28,7 @@ import (
 //	proof  D->A   HMAC-SHA256(key, "dialler" + SHA-256(both hellos) + address), own address
 //	proof  A->D   the same for "acceptor"
 //	memory D->A, A->D   on a unix socket, for purposes link and memory: see memory.go
-//	ready  D->A, A->D   last link sequence that was received
+//	ready  D->A, A->D   last link sequence that was received (8); from D, the challenges (32 each) of further streams (streams.go)
 //
 // Behind the last ready come frames. A refusal, a text, may stand in place of any message.
 const (
@@ -52,6 +53,7 @@ const (
 	forWords  purpose = 4 // the host's shared words, which the dialler has
 	forData   purpose = 5 // a link by TCP, after forMemory
 	forStatus purpose = 6 // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
+	forStream purpose = 7 // a further stream for the forAgain that follows
 )
 
 // handshakeTime is how long one may take, from the first byte to the last.
@@ -131,7 +133,7 @@ func (h *hello) decode(b []byte) error {
 	d := dec{b: b}
 	h.purpose, h.world, h.nonce, h.want, h.keyed, h.name = purpose(d.u8()), d.id(), d.id(), d.id(), d.u8() != 0, d.str()
 	copy(h.challenge[:], d.take(32))
-	if d.bad || len(d.b) > 0 || h.purpose < forLink || h.purpose > forStatus {
+	if d.bad || len(d.b) > 0 || h.purpose < forLink || h.purpose > forStream {
 		return errors.New("mesh: malformed hello")
 	}
 	return nil
@@ -139,16 +141,17 @@ func (h *hello) decode(b []byte) error {
 
 // talk is one handshake in progress.
 type talk struct {
-	ctx   context.Context // of who talks: with it the talk ends
-	c     net.Conn
-	key   []byte
-	both  hash.Hash // over both hellos
-	mine  hello
-	other hello
-	addr  *Address // of the other side, proved
-	sure  bool     // both proofs were right, and it is the process that was wanted
-	raw   []byte
-	fds   []int // that came with the last message
+	ctx     context.Context // of who talks: with it the talk ends
+	c       net.Conn
+	key     []byte
+	both    hash.Hash // over both hellos
+	mine    hello
+	other   hello
+	addr    *Address // of the other side, proved
+	sure    bool     // both proofs were right, and it is the process that was wanted
+	raw     []byte
+	fds     []int      // that came with the last message
+	streams [][32]byte // what the dialler's ready names
 }
 
 func (m *Mesh) newTalk(c net.Conn, p purpose, want Nonce) *talk {
@@ -391,7 +394,11 @@ func (t *talk) ready(first bool, reset func() (recv, gen uint64)) (peerHas, gen 
 	var recv uint64
 	say := func() error {
 		recv, gen = reset()
-		return t.send(msgReady, binary.LittleEndian.AppendUint64(nil, recv))
+		b := binary.LittleEndian.AppendUint64(nil, recv)
+		for i := 0; first && i < len(t.streams); i++ {
+			b = append(b, t.streams[i][:]...)
+		}
+		return t.send(msgReady, b)
 	}
 	if first {
 		if err := say(); err != nil {
@@ -401,6 +408,9 @@ func (t *talk) ready(first bool, reset func() (recv, gen uint64)) (peerHas, gen 
 	b, err := t.receive(msgReady)
 	if err != nil {
 		return 0, 0, err
+	}
+	for rest := b[min(8, len(b)):]; !first && len(rest) >= 32 && len(t.streams) < tcp.MaxStreams-1; rest = rest[32:] {
+		t.streams, b = append(t.streams, [32]byte(rest)), b[:len(b)-32]
 	}
 	if len(b) != 8 {
 		return 0, 0, fmt.Errorf("mesh: ready message of %d bytes", len(b))

@@ -9,8 +9,6 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/stream"
@@ -255,8 +253,8 @@ func (l *loop) timeout() time.Duration {
 }
 
 // attach takes a connection that a handshake has made.
-func (l *loop) attach(p *Peer, fd int, peerHas, gen uint64, dialler bool) {
-	if err := p.base.Attach(fd, peerHas, gen); err != nil {
+func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
+	if err := p.base.Attach(fds[0], peerHas, gen, fds[1:]...); err != nil {
 		if err != stream.ErrStale {
 			l.m.log.Warn("mesh: a link can not go on", "peer", p.name, "error", err)
 		}
@@ -361,6 +359,7 @@ func (l *loop) poll(p *Peer) {
 		l.lost(p)
 	default:
 		l.register(p)
+		l.review(p)
 	}
 }
 
@@ -550,7 +549,7 @@ func (l *loop) waiting() bool {
 		_, _ = p.base.Poll(func(*device.Frame) {})
 		if p.base.Pending() {
 			some = true
-		} else if p.base.WithFd(func(fd int) { _ = unix.Shutdown(fd, unix.SHUT_WR) }) {
+		} else if p.base.CloseWrite() {
 			some = true
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/fork"
 	"github.com/serry-project/serry/internal/knob"
@@ -86,6 +87,12 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	case "auto", "tcp":
 	default:
 		return nil, fmt.Errorf("mesh: links %q: want auto or tcp", cfg.Links)
+	}
+	if _, ok := zeroCopies[cfg.ZeroCopy]; !ok {
+		return nil, fmt.Errorf("mesh: zero copy %q: want auto, on or off", cfg.ZeroCopy)
+	}
+	if cfg.Streams < 0 || cfg.Streams > tcp.MaxStreams {
+		return nil, fmt.Errorf("mesh: %d streams: want 1 to %d, or 0 to have it measured", cfg.Streams, tcp.MaxStreams)
 	}
 	if cfg.Nonce == (Nonce{}) {
 		_, _ = rand.Read(cfg.Nonce[:])

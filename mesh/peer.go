@@ -50,9 +50,12 @@ type Peer struct {
 	failed  bool          // the link gave a final error
 	busy    bool          // a redial is running
 	since   time.Duration // when it was attached last
+	route   tcp.Route
+	streams tcp.Streams
 
 	release sync.Once
-	hands   int // handshakes that are to give it a connection; of Mesh.mu
+	hands   int                // handshakes that are to give it a connection; of Mesh.mu
+	parked  map[[32]byte]*talk // further streams for one of them, by challenge; of Mesh.mu
 }
 
 // Nonce names the process.
@@ -173,6 +176,8 @@ func (p *Peer) wake() {
 	}
 }
 
+var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
+
 // newPeer makes the peer of an address; mem is what the handshake got, nil for none.
 func (m *Mesh) newPeer(a *Address, raw []byte, mem *foreign, given uint32, why string) *Peer {
 	m.lastID++
@@ -186,7 +191,8 @@ func (m *Mesh) newPeer(a *Address, raw []byte, mem *foreign, given uint32, why s
 	if p.share {
 		p.base = shm.New(shm.Options{Peer: p.name, Wake: p.wake})
 	} else {
-		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.wake})
+		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.wake, ZeroCopy: zeroCopies[m.cfg.ZeroCopy], Log: m.log})
+		p.streams.Want, p.parked = m.cfg.Streams, map[[32]byte]*talk{}
 	}
 	p.link = p.base
 	if m.cfg.Wrap != nil {

@@ -113,6 +113,10 @@ type Config struct {
 	HeartbeatEvery, HeartbeatLimit time.Duration
 	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none.
 	NoChecksum bool
+	// Streams is the number of sockets of a TCP link that carries much (default: by route and measurement). ZeroCopy says whether
+	// large messages go by MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on" or "off".
+	Streams  int
+	ZeroCopy string
 	// MetricsAddr ("host:port"; port 0: any free one, see World.MetricsAddr) is where this process answers Prometheus at
 	// /metrics, says at /healthz whether it is a member, and gives its last operations at /debug/flight. Each process of a
 	// host needs its own. Empty: nothing is counted, unless Metrics is set: then World.Metrics is for a server of the caller's.

@@ -72,6 +72,9 @@ func Settings(rank int) (Config, error) {
 	if crc, err := knob.CRC.Get(); err == nil {
 		cfg.NoChecksum = !crc
 	}
+	streams, _ := knob.Streams.Get()
+	cfg.Streams = int(streams)
+	cfg.ZeroCopy, _ = knob.ZeroCopy.Get()
 	if a, _ := knob.MasterAddr.Get(); a != "" {
 		if p := knob.Getenv("MASTER_PORT"); p != "" {
 			cfg.Via = a + ":" + p

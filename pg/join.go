@@ -93,7 +93,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
-		NoChecksum: cfg.NoChecksum, Wrap: cfg.Wrap, Log: cfg.Log,
+		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, Wrap: cfg.Wrap, Log: cfg.Log,
 		Status: func() []byte { return probe.Answer(id.world) },
 	})
 	if err != nil {

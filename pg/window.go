@@ -194,6 +194,7 @@ func (c *p2pCall) next() *device.Frame {
 	k := min(len(c.data)-c.off, wire.MaxPayload)
 	f := &c.frame
 	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
+	c.loan.Lasting = len(c.data)-c.off > device.MaxUnderWay+wire.MaxPayload
 	return f
 }
 

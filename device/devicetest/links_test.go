@@ -5,6 +5,7 @@ package devicetest_test
 import (
 	"fmt"
 	"net"
+	"runtime"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -23,23 +24,30 @@ type pair struct {
 	a, b *stream.Link
 	dial func(t *testing.T) (a, b int)
 	gone bool
+
+	streams int
+	socks   []int // of a
 }
 
 func (p *pair) connect() {
 	hasA, genA := p.a.Reset()
 	hasB, genB := p.b.Reset()
-	sockA, sockB := p.dial(p.t)
-	if err := p.a.Attach(sockA, hasB, genA); err != nil {
+	a, b := make([]int, p.streams), make([]int, p.streams)
+	for i := range a {
+		a[i], b[i] = p.dial(p.t)
+	}
+	p.socks = a
+	if err := p.a.Attach(a[0], hasB, genA, a[1:]...); err != nil {
 		p.t.Errorf("Attach: %v", err)
 	}
-	if err := p.b.Attach(sockB, hasA, genB); err != nil {
+	if err := p.b.Attach(b[0], hasA, genB, b[1:]...); err != nil {
 		p.t.Errorf("Attach: %v", err)
 	}
 }
 
 // cut breaks the connection as the network does: each end finds out when it polls.
 func (p *pair) cut() {
-	p.a.WithFd(func(fd int) { _ = unix.Shutdown(fd, unix.SHUT_RDWR) })
+	p.a.WithFd(func(int) { _ = unix.Shutdown(p.socks[p.a.Attached()%p.streams], unix.SHUT_RDWR) })
 }
 
 func (p *pair) step(nap func()) {
@@ -62,9 +70,9 @@ func (p *pair) leave() {
 	p.b.Fail(fmt.Errorf("%w: rank 0 has ended", device.ErrLost))
 }
 
-func run(t *testing.T, caps device.Caps, open func(peer string) *stream.Link, dial func(t *testing.T) (a, b int), script *faulty.Script) {
+func run(t *testing.T, caps device.Caps, open func(peer string) *stream.Link, dial func(t *testing.T) (a, b int), streams int, script *faulty.Script) {
 	devicetest.Run(t, func(t *testing.T) devicetest.Pair {
-		p := &pair{t: t, a: open("rank 1"), b: open("rank 0"), dial: dial}
+		p := &pair{t: t, a: open("rank 1"), b: open("rank 0"), dial: dial, streams: streams}
 		p.connect()
 		nap := devicetest.Nap()
 		d := devicetest.Pair{
@@ -84,18 +92,24 @@ func openShm(peer string) *stream.Link { return shm.New(shm.Options{Peer: peer})
 
 func TestTCP(t *testing.T) {
 	caps := device.Caps{Name: "tcp"}
-	run(t, caps, openTCP, dialTCP, nil)
+	run(t, caps, openTCP, dialTCP, 1, nil)
 	t.Run("NoSum", func(t *testing.T) {
-		run(t, caps, func(peer string) *stream.Link { return tcp.New(tcp.Options{Peer: peer, NoSum: true}) }, dialTCP, nil)
+		run(t, caps, func(peer string) *stream.Link { return tcp.New(tcp.Options{Peer: peer, NoSum: true}) }, dialTCP, 1, nil)
+	})
+	t.Run("StreamsAndZeroCopy", func(t *testing.T) {
+		if runtime.GOOS != "linux" {
+			t.Skip("both need Linux")
+		}
+		run(t, caps, func(peer string) *stream.Link { return tcp.New(tcp.Options{Peer: peer, ZeroCopy: stream.ZeroCopyOn}) }, dialTCP, 3, nil)
 	})
 	t.Run("Delayed", func(t *testing.T) {
-		run(t, caps, openTCP, dialTCP, faulty.MustParse("(delay 200us (every 5)) (delay 200us recv (every 7))"))
+		run(t, caps, openTCP, dialTCP, 1, faulty.MustParse("(delay 200us (every 5)) (delay 200us recv (every 7))"))
 	})
 }
 
 func TestShm(t *testing.T) {
 	caps := device.Caps{Name: "shm", SharesMemory: true}
-	run(t, caps, openShm, dialUnix, nil)
+	run(t, caps, openShm, dialUnix, 1, nil)
 }
 
 // dialTCP returns both ends of a connection over loopback, as descriptors of ours.

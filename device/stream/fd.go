@@ -17,9 +17,12 @@ type Pipe interface {
 // fd is a descriptor of ours that several goroutines use: it is closed when the last of them has let go, so its number
 // can not come to mean another file under anybody's hands.
 type fd struct {
-	n    int
-	pipe Pipe         // in its place
-	refs atomic.Int64 // uses, plus closedBit once close was called
+	n       int // to wait on
+	socks   []int
+	stripes *stripes // if they are several
+	zero    zeroCopy
+	pipe    Pipe         // in their place
+	refs    atomic.Int64 // uses, plus closedBit once close was called
 }
 
 const closedBit = 1 << 40
@@ -34,16 +37,22 @@ func length(v [][]byte) (n int) {
 	return n
 }
 
-func (f *fd) send(v [][]byte) (int, error) {
+func (f *fd) send(v [][]byte, flags int) (int, error) {
 	if f.pipe != nil {
 		return each(v, f.pipe.Send)
 	}
-	return send(f.n, v...)
+	if f.stripes != nil {
+		return f.stripes.send(v, flags)
+	}
+	return sendWith(f.n, v, flags)
 }
 
 func (f *fd) recv(v [][]byte) (int, error) {
 	if f.pipe != nil {
 		return each(v, f.pipe.Recv)
+	}
+	if f.stripes != nil {
+		return f.stripes.recv(v)
 	}
 	return recv(f.n, v...)
 }
@@ -67,7 +76,13 @@ func (f *fd) closeWrite() {
 		f.pipe.CloseWrite()
 		return
 	}
-	_ = unix.Shutdown(f.n, unix.SHUT_WR)
+	f.shutdown(unix.SHUT_WR)
+}
+
+func (f *fd) shutdown(how int) {
+	for _, sock := range f.socks {
+		_ = unix.Shutdown(sock, how)
+	}
 }
 
 func (f *fd) free() {
@@ -75,7 +90,12 @@ func (f *fd) free() {
 		f.pipe.Close()
 		return
 	}
-	unix.Close(f.n)
+	if f.stripes != nil {
+		_ = f.stripes.ep.Close()
+	}
+	for _, sock := range f.socks {
+		unix.Close(sock)
+	}
 }
 
 // use returns the number, valid until done.
@@ -109,7 +129,7 @@ func (f *fd) close() {
 			case r == 0:
 				f.free()
 			case f.pipe == nil:
-				_ = unix.Shutdown(f.n, unix.SHUT_RDWR)
+				f.shutdown(unix.SHUT_RDWR)
 			}
 			return
 		}

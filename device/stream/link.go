@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 
@@ -25,10 +26,13 @@ type Options struct {
 	Backlog int    // bytes that may wait for the connection (default 8 MiB); twice that may wait for acknowledgement
 	Wake    func() // called, without a lock, when Send left bytes for Poll to write; nil: nobody asks
 	Buffer  []byte // for receiving; it holds two of the largest frames that come (default: made when it is needed)
+
+	ZeroCopy ZeroCopy
+	Log      *slog.Logger // nil: none
 }
 
 const (
-	defaultBacklog = 8 << 20
+	defaultBacklog = device.MaxUnderWay / 2
 	ackEvery       = 768 << 10 // received bytes that no frame of ours has acknowledged, after which one is sent for that
 	pollBudget     = 2 << 20   // received bytes after which Poll returns to its caller
 )
@@ -48,14 +52,15 @@ type Link struct {
 	gen  uint64     // of the connection
 	recv uint64     // last sequence delivered; written under rmu
 
-	conn    atomic.Pointer[fd]
-	pending atomic.Bool // bytes wait for Poll to write
-	dead    atomic.Bool // final is set
-	ackNow  atomic.Uint64
-	unacked atomic.Int64  // bytes accepted since a frame took ackNow along
-	peerHas atomic.Uint64 // its last acknowledgement, which q may not know yet
-	attachN atomic.Int64
-	in, out atomic.Int64
+	conn      atomic.Pointer[fd]
+	pending   atomic.Bool // bytes wait for Poll to write
+	dead      atomic.Bool // final is set
+	ackNow    atomic.Uint64
+	unacked   atomic.Int64  // bytes accepted since a frame took ackNow along
+	peerHas   atomic.Uint64 // its last acknowledgement, which q may not know yet
+	delivered atomic.Int64
+	attachN   atomic.Int64
+	in, out   atomic.Int64
 
 	rd    reader // Poll's own, as is what follows
 	rdGen uint64
@@ -79,11 +84,26 @@ func New(o Options) *Link {
 var ErrStale = errors.New("another connection was set up meanwhile")
 
 // Attach makes sock, a connected stream socket that the link owns from here on, the connection. gen is what Reset said
-// before the peers told each other what they have; peerHas is the last sequence that the peer has received. Any error
-// but ErrStale means that the exchange can not be continued, and is final.
-func (l *Link) Attach(sock int, peerHas, gen uint64) error {
-	_ = unix.SetNonblock(sock, true)
-	return l.attach(&fd{n: sock}, peerHas, gen)
+// before the peers told each other what they have; peerHas is the last sequence that the peer has received. After an
+// error Err says whether another connection is of any use.
+//
+// With more sockets, in the same order on both sides, the bytes are striped over all.
+func (l *Link) Attach(sock int, peerHas, gen uint64, more ...int) (err error) {
+	c := &fd{n: sock, socks: append([]int{sock}, more...)}
+	for _, sock := range c.socks {
+		_ = unix.SetNonblock(sock, true)
+	}
+	if l.o.Sum {
+		c.zero.mode = l.o.ZeroCopy
+	}
+	if len(more) > 0 {
+		if c.stripes, err = newStripes(c.socks); err != nil {
+			c.free()
+			return fmt.Errorf("%d streams to %s: %w", len(c.socks), l.o.Peer, err)
+		}
+		c.n = c.stripes.ep.FD()
+	}
+	return l.attach(c, peerHas, gen)
 }
 
 // AttachPipe is Attach for a connection that is no socket. Fd is of no use then.
@@ -190,6 +210,7 @@ func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) erro
 	}
 	waiting := l.q.unsent > 0
 	c := l.put(h, payload)
+	c.lasting = c.tail != nil && loan != nil && loan.Lasting
 	if !waiting {
 		l.flush()
 	}
@@ -253,17 +274,17 @@ func (l *Link) flush() {
 		v := l.q.head(l.vec[:0])
 		if faultpoint.Enabled && !l.o.Caps.SharesMemory && length(v) > wire.Size {
 			v[0] = v[0][:len(v[0])/2]
-			if k, err := c.send(v[:1]); err == nil {
+			if k, err := c.send(v[:1], 0); err == nil {
 				l.q.wrote(k)
 				l.out.Add(int64(k))
 				faultpoint.Hit(faultpoint.TCPFrameMid)
 			}
 			v = l.q.head(l.vec[:0])
 		}
-		k, err := c.send(v)
+		k, err := l.write(c, v)
 		clear(v)
 		if err != nil {
-			if err != unix.EAGAIN && err != unix.ENOBUFS {
+			if !noRoom(err) {
 				// The receiving side finds out, after it has read what still came.
 				l.broken = true
 				c.closeWrite()
@@ -276,6 +297,39 @@ func (l *Link) flush() {
 	c.done()
 	l.pending.Store(l.q.unsent > 0 && !l.broken)
 }
+
+// write writes of v, the head of the queue.
+func (l *Link) write(c *fd, v [][]byte) (int, error) {
+	switch first := l.q.chunks[l.q.at]; {
+	case c.zero.mode == ZeroCopyOff || !first.lasting:
+		return c.send(v, 0)
+	case l.q.off < len(first.buf):
+		return c.send(v[:1], msgMore) // by copy: a chunk may be another link's before the kernel is done
+	}
+	return l.sendLasting(c, v[:1])
+}
+
+// CloseWrite tells the peer that nothing more comes over this connection; false: there is none.
+func (l *Link) CloseWrite() bool {
+	l.wmu.Lock()
+	defer l.wmu.Unlock()
+	c := l.conn.Load()
+	if c != nil {
+		c.closeWrite()
+	}
+	return c != nil
+}
+
+// Streams is the number of sockets of the connection.
+func (l *Link) Streams() int {
+	if c := l.conn.Load(); c != nil {
+		return len(c.socks)
+	}
+	return 0
+}
+
+// Delivered is about how many bytes the peer has acknowledged.
+func (l *Link) Delivered() int64 { return l.delivered.Load() }
 
 // Pending says whether bytes wait for the kernel to take them.
 func (l *Link) Pending() bool { return l.pending.Load() }
@@ -323,6 +377,9 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 	}
 	if _, ok := c.use(); !ok {
 		return 0, l.finalError()
+	}
+	if c.zero.owed.Load() > 0 {
+		l.reap(c)
 	}
 	if gen != l.rdGen {
 		l.rd.reset()
@@ -377,6 +434,7 @@ func (l *Link) poll(fn func(*device.Frame), budget int) (int, error) {
 			if !l.q.ack(ack) && why == nil {
 				why = fmt.Errorf("frame %d is acknowledged, %d is the last that was written", ack, l.q.written())
 			}
+			l.delivered.Store(l.q.total - int64(l.q.retained))
 			if why != nil {
 				l.cut(why)
 			}

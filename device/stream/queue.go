@@ -18,6 +18,7 @@ type chunk struct {
 	tail        []byte         // the payload of the last frame, if that is large
 	loan        *device.Loan   // whose tail is,
 	own         *device.Buffer // or where it lies
+	lasting     bool           // the loan was when it was lent
 	first, last uint64         // link sequences
 }
 
@@ -32,7 +33,7 @@ func (c *chunk) size() int { return len(c.buf) + len(c.tail) }
 func (c *chunk) keep() {
 	c.own = device.NewBuffer(len(c.tail))
 	copy(c.own.Bytes, c.tail)
-	c.tail, c.loan = c.own.Bytes, nil
+	c.tail, c.loan, c.lasting = c.own.Bytes, nil, false
 }
 
 func (c *chunk) empty() {
@@ -57,6 +58,7 @@ type queue struct {
 	at, off  int
 	seq      uint64 // of the last frame put in
 	acked    uint64 // by the peer
+	total    int64  // bytes that were ever put in
 	retained int    // bytes in chunks
 	unsent   int    // bytes behind (at, off)
 }
@@ -84,8 +86,10 @@ func (q *queue) add(h *wire.Header, payload []byte, sum bool) *chunk {
 	c.buf, c.tail = c.buf[:at+n], tail
 	copy(c.buf[at+wire.Size:], inline)
 	h.Put(c.buf[at:], payload, sum)
+	q.total += int64(n + len(tail))
 	q.retained += n + len(tail)
 	q.unsent += n + len(tail)
+	q.wrote(0) // at is the chunk of the next byte
 	return c
 }
 

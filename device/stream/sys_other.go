@@ -4,8 +4,14 @@ package stream
 
 import "golang.org/x/sys/unix"
 
-func send(fd int, v ...[]byte) (int, error) {
-	return unix.SendmsgBuffers(fd, v, nil, nil, unix.MSG_DONTWAIT)
+const msgZeroCopy, msgMore = 0, 0
+
+func enableZeroCopy(int) error { return unix.ENOTSUP }
+
+func completions(int) (n int64, copied bool) { return 0, false }
+
+func sendWith(fd int, v [][]byte, flags int) (int, error) {
+	return unix.SendmsgBuffers(fd, v, nil, nil, flags|unix.MSG_DONTWAIT)
 }
 
 func recv(fd int, v ...[]byte) (int, error) {

@@ -11,8 +11,13 @@ import (
 // rawLimit: a kernel call that copies more tells the scheduler.
 const rawLimit = 64 << 10
 
-func send(fd int, v ...[]byte) (int, error) {
-	return move(unix.SYS_SENDTO, unix.SYS_SENDMSG, fd, v, unix.MSG_NOSIGNAL|unix.MSG_DONTWAIT)
+const (
+	msgZeroCopy = unix.MSG_ZEROCOPY
+	msgMore     = unix.MSG_MORE
+)
+
+func sendWith(fd int, v [][]byte, flags int) (int, error) {
+	return move(unix.SYS_SENDTO, unix.SYS_SENDMSG, fd, v, uintptr(flags)|unix.MSG_NOSIGNAL|unix.MSG_DONTWAIT)
 }
 
 func recv(fd int, v ...[]byte) (int, error) {
@@ -41,6 +46,30 @@ func move(plain, vectored uintptr, fd int, v [][]byte, flags uintptr) (int, erro
 		case unix.EINTR:
 		default:
 			return 0, e
+		}
+	}
+}
+
+func enableZeroCopy(fd int) error {
+	return unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_ZEROCOPY, 1)
+}
+
+// completions empties the error queue: so many zero-copy sends are over, and some were copied after all.
+func completions(fd int) (n int64, copied bool) {
+	for {
+		var control struct {
+			_   unix.Cmsghdr
+			err unix.SockExtendedErr
+			_   unix.RawSockaddrInet6
+		}
+		msg := unix.Msghdr{Control: (*byte)(unsafe.Pointer(&control))}
+		msg.SetControllen(int(unsafe.Sizeof(control)))
+		if _, _, e := unix.RawSyscall(unix.SYS_RECVMSG, uintptr(fd), uintptr(unsafe.Pointer(&msg)), unix.MSG_ERRQUEUE|unix.MSG_DONTWAIT); e != 0 {
+			return n, copied
+		}
+		if e := &control.err; e.Origin == unix.SO_EE_ORIGIN_ZEROCOPY {
+			n += int64(e.Data-e.Info) + 1
+			copied = copied || e.Code&unix.SO_EE_CODE_ZEROCOPY_COPIED != 0
 		}
 	}
 }

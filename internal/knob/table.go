@@ -50,6 +50,10 @@ var (
 		does("a thread that waits on a core which other ranks fill moves to a free one; its affinity stays what it was")
 	CRC = add(boolean("SERRY_CRC", "on")).
 		does("frames between hosts carry a checksum, if both sides want it")
+	Streams = add(integer("SERRY_TCP_STREAMS", "0", 0, 16)).
+		does("sockets of a TCP link once it has carried 8 MiB; 0: one, or four where that is measured to be faster")
+	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
+			does("large messages go by MSG_ZEROCOPY, on links with checksums; auto: where a probe shows that it wins")
 )
 
 // What the Go runtime reads itself; here because it overrides what we would do.

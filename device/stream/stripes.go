@@ -1,0 +1,130 @@
+package stream
+
+import (
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/host"
+)
+
+const stripe = 256 << 10
+
+// stripes is one byte stream over several sockets. In each direction, whatever the frames:
+//
+//	0          stripe     2*stripe     n*stripe
+//	| socket 0 | socket 1 | ...        | socket 0 | ...
+//
+// What comes early waits in the kernel, so nothing is put in order here, and all sockets are lost together.
+type stripes struct {
+	socks   []int
+	in, out cursor
+
+	// ep is readable when the socket whose turn it is can go on. The others would keep a waiter awake in vain.
+	ep               *host.Epoll
+	mu               sync.Mutex
+	reading, writing int // the sockets that it has; -1: no write waits
+}
+
+// cursor is where a direction is.
+type cursor struct {
+	sock, off int
+	vec       [maxVector][]byte
+}
+
+func newStripes(socks []int) (*stripes, error) {
+	ep, err := host.EpollCreate(1)
+	if err != nil {
+		return nil, err
+	}
+	s := &stripes{socks: socks, ep: ep, reading: -1, writing: -1}
+	if err := s.watch(&s.reading, 0); err != nil {
+		_ = ep.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// within is what the current stripe takes of v, after skip bytes.
+func (c *cursor) within(v [][]byte, skip int) [][]byte {
+	out, room := c.vec[:0], stripe-c.off
+	for _, b := range v {
+		if k := min(len(b)-skip, room); k > 0 {
+			out, room = append(out, b[skip:skip+k]), room-k
+		}
+		skip = max(skip-len(b), 0)
+	}
+	return out
+}
+
+func (s *stripes) moved(c *cursor, n int) {
+	clear(c.vec[:])
+	if c.off += n; c.off == stripe {
+		c.sock, c.off = (c.sock+1)%len(s.socks), 0
+	}
+}
+
+// send makes one call of the kernel.
+func (s *stripes) send(v [][]byte, flags int) (int, error) {
+	n, err := sendWith(s.socks[s.out.sock], s.out.within(v, 0), flags)
+	s.moved(&s.out, n)
+	waits := -1
+	if noRoom(err) {
+		waits = s.out.sock
+	}
+	if err := s.watch(&s.writing, waits); err != nil {
+		return 0, err
+	}
+	return n, err
+}
+
+func (s *stripes) recv(v [][]byte) (n int, _ error) {
+	for room := length(v); n < room; {
+		k, err := recv(s.socks[s.in.sock], s.in.within(v, n)...)
+		s.moved(&s.in, k)
+		if n += k; n == 0 {
+			return 0, err
+		}
+		if k == 0 || s.in.off > 0 {
+			break
+		}
+	}
+	return n, s.watch(&s.reading, s.in.sock)
+}
+
+// watch sets reading or writing.
+func (s *stripes) watch(which *int, sock int) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	changed := [...]int{*which, sock}
+	before := [...]host.Ready{s.wanted(*which), s.wanted(sock)}
+	*which = sock
+	for i, sock := range changed {
+		var err error
+		switch want := s.wanted(sock); {
+		case sock < 0 || want == before[i]:
+		case want == 0:
+			err = s.ep.Del(s.socks[sock])
+		case before[i] == 0:
+			err = s.ep.Add(s.socks[sock], want, 0)
+		default:
+			err = s.ep.Mod(s.socks[sock], want, 0)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *stripes) wanted(sock int) (r host.Ready) {
+	if sock == s.reading {
+		r = host.ReadyIn
+	}
+	if sock == s.writing {
+		r |= host.ReadyOut
+	}
+	return r
+}
+
+func noRoom(err error) bool { return err == unix.EAGAIN || err == unix.ENOBUFS }

@@ -1,0 +1,56 @@
+package tcp
+
+import (
+	"log/slog"
+	"net"
+
+	"golang.org/x/sys/unix"
+)
+
+// Route is the way that the kernel has chosen for a connection, and what Tune has set for it.
+type Route struct {
+	Local bool // both ends are in one network stack: there is no wire
+
+	from       net.IP
+	noDelay    bool
+	sendBuffer int // 0: the kernel's
+}
+
+// Tune sets what a connection of such a link needs on its route. Over a wire the buffers are left to the kernel, which sizes
+// them by what it measures, and stops that once they are set.
+func Tune(fd int) Route {
+	from, to := ip(unix.Getsockname(fd)), ip(unix.Getpeername(fd))
+	r := Route{from: from, Local: to.IsLoopback() || to.Equal(from)}
+	r.noDelay = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NODELAY, 1) == nil
+	return r
+}
+
+func ip(a unix.Sockaddr, _ error) net.IP {
+	switch a := a.(type) {
+	case *unix.SockaddrInet4:
+		return a.Addr[:]
+	case *unix.SockaddrInet6:
+		return a.Addr[:]
+	}
+	return nil
+}
+
+// LogValue implements slog.LogValuer.
+func (r Route) LogValue() slog.Value {
+	attrs := []slog.Attr{slog.Any("from", r.from)}
+	all, _ := net.Interfaces()
+	for _, ifi := range all {
+		addrs, _ := ifi.Addrs()
+		for _, a := range addrs {
+			if n, ok := a.(*net.IPNet); ok && n.IP.Equal(r.from) {
+				attrs = append(attrs, slog.String("interface", ifi.Name), slog.Int("mtu", ifi.MTU))
+			}
+		}
+	}
+	var send any = "autotuned"
+	if r.sendBuffer > 0 {
+		send = r.sendBuffer
+	}
+	return slog.GroupValue(append(attrs, slog.Bool("local", r.Local), slog.Bool("nodelay", r.noDelay),
+		slog.Any("sndbuf", send), slog.String("rcvbuf", "autotuned"))...)
+}

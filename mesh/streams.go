@@ -1,0 +1,151 @@
+package mesh
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/serry-project/serry/device/tcp"
+)
+
+// A link changes its number of streams as it replaces a lost connection. Who wants more dials them while the old connection still
+// works, each with a handshake of its own (forStream), and the other side parks them. The ready message of a forAgain then names
+// them by their challenges. So a lost connection comes back with one stream, and as soon as ever.
+
+// manyPeers on other hosts are flows enough.
+const manyPeers = 16
+
+// review looks whether a link should have another number of streams.
+func (l *loop) review(p *Peer) {
+	if p.share || p.busy || l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
+		return
+	}
+	have := p.base.Streams()
+	n, why := p.streams.Observe(p.epoch, have, p.base.Delivered(), l.beat.now)
+	if n == 0 {
+		return
+	}
+	l.m.log.Info("mesh: streams", "peer", p.name, "want", n, "why", why)
+	if n == have {
+		return
+	}
+	p.busy = true
+	l.m.spawn(func() {
+		if err := l.m.restripe(p, n); err != nil {
+			l.m.log.Info("mesh: streams stay as they are", "peer", p.name, "why", err)
+		}
+		l.do(func() { l.redialled(p, nil) })
+	})
+}
+
+// restripe replaces the connection by one of n streams.
+func (m *Mesh) restripe(p *Peer, n int) error {
+	if !m.reserve(p.nonce) {
+		return errBusy
+	}
+	defer m.end(p.nonce)
+	ctx, cancel := context.WithTimeout(m.ctx, redialTime)
+	defer cancel()
+	var more []*talk
+	defer func() { hangUp(more) }()
+	for {
+		c, err := m.dialTCP(ctx, p.a)
+		if err != nil {
+			return err
+		}
+		if len(more) == n-1 {
+			_, err = m.dialled(ctx, c, p.a, forAgain, p, nil, noWatcher, "", more...)
+			return err
+		}
+		unguard := m.guard(c)
+		t := m.newTalk(c, forStream, p.nonce)
+		more = append(more, t)
+		t.within(redialTime)
+		if err = t.dialled(m.addr); err == nil {
+			_, _, err = t.ready(true, noLink)
+		}
+		if unguard(); err != nil {
+			return err
+		}
+	}
+}
+
+// hangUp closes connections, unless they were handed on.
+func hangUp(ts []*talk) {
+	for _, t := range ts {
+		t.c.Close()
+	}
+}
+
+var errOneStream = refused("it is set to one stream")
+
+// park keeps a proved connection for the forAgain that follows.
+func (m *Mesh) park(t *talk) error {
+	id := t.other.challenge
+	m.mu.Lock()
+	p := m.peers[t.addr.Nonce]
+	ok := p != nil && !p.share && len(p.parked) < 2*tcp.MaxStreams && p.parked[id] == nil
+	if ok {
+		p.parked[id] = t
+	}
+	m.mu.Unlock()
+	if !ok {
+		return t.refuse(errBusy)
+	}
+	p.dialer.Store(false) // when the old connection ends, the next is on its way
+	m.spawn(func() {
+		select {
+		case <-time.After(handshakeTime):
+		case <-m.ctx.Done():
+		}
+		left, _ := m.unpark(p, [][32]byte{id})
+		hangUp(left)
+	})
+	_, _, err := t.ready(false, noLink)
+	if err == nil {
+		err = m.ctx.Err()
+	}
+	return err
+}
+
+// unpark returns those that are there also with an error.
+func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*talk, _ error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, id := range ids {
+		t := p.parked[id]
+		if t == nil {
+			return ts, fmt.Errorf("mesh: %s names a stream that it has not dialled, or too long ago", p.name)
+		}
+		delete(p.parked, id)
+		ts = append(ts, t)
+	}
+	return ts, nil
+}
+
+// sockets turns the streams of a connection into tuned descriptors.
+func sockets(ts []*talk) (fds []int, route tcp.Route, _ error) {
+	for _, t := range ts {
+		c, isTCP := t.c.(*net.TCPConn)
+		if isTCP && len(ts) > 1 {
+			// Heartbeats stay on one stream for minutes, in which a firewall would forget the others.
+			_ = c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true})
+		}
+		fd, err := descriptor(t.c)
+		if err != nil {
+			closeAll(fds)
+			return nil, route, err
+		}
+		if fds = append(fds, fd); isTCP {
+			route = tcp.Tune(fd)
+		}
+	}
+	return fds, route, nil
+}
+
+func closeAll(fds []int) {
+	for _, fd := range fds {
+		closeFd(fd)
+	}
+}
