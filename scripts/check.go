@@ -75,7 +75,7 @@ var steps = []step{
 	{"staticcheck", "staticcheck", 5 * time.Minute, staticcheck},
 	{"lint", "the rules of the house (tests of internal/lint)", 3 * time.Minute, lint},
 	{"nocgo", "everything compiles without cgo", 3 * time.Minute, nocgo},
-	{"cross", "everything compiles for other systems; kernels and links pass their tests on an emulated arm64", 10 * time.Minute, cross},
+	{"cross", "everything compiles for other systems; kernels, links and shared memory pass their tests on an emulated arm64", 10 * time.Minute, cross},
 	{"python", "a Python with torch, serry and serry-mooncake is in build/venv", 20 * time.Minute, python},
 	{"pytest", "the tests of the Python packages, torch's own among them", 16 * time.Minute, pyTest},
 	{"wheels", "wheels for other machines are made, installed and imported", 8 * time.Minute, wheels},
@@ -216,9 +216,18 @@ func cross(s *step) (r result) {
 		r.add(skip("tests on arm64 need qemu-aarch64, which is missing (Debian's package qemu-user)"))
 		return r
 	}
-	r.add(s.simple([]string{"CGO_ENABLED=0", "GOARCH=arm64"}, "go", "test", "-short", "-exec", qemu, "./internal/vec", "./device/devicetest"))
+	for _, args := range [][]string{
+		{"./internal/vec", "./internal/dtype", "./device/devicetest"},
+		{"./device/host", "-skip", notEmulated, "-emulator", qemu},
+		{"./pg", "-run", "^Test(Operations|PartedOperations|Pieces|Mismatch)$/^auto$"}, // collectives over shared memory
+	} {
+		r.add(s.simple([]string{"CGO_ENABLED=0", "GOARCH=arm64"}, "go", append([]string{"test", "-short", "-exec", qemu}, args...)...))
+	}
 	return r
 }
+
+// notEmulated are the tests that need what qemu-user lacks: robust futexes, limits of memory, a mapping of 1 TiB, MSG_CTRUNC.
+const notEmulated = "^Test(DeathIsSeenEarly|DeathWatchManyPeers|RobustMarksThreadDeath|Pidfd|NoRoomIsAnError|Reserve|TruncatedDescriptors)$"
 
 func gofmt(s *step) (r result) {
 	count := 0

@@ -36,6 +36,10 @@ if ! command -v etcd >/dev/null; then
 	echo "deps: etcd is missing: without it the tests that take a witness are skipped (its package also begins a service: systemctl disable --now etcd)"
 	missing+=(etcd-server)
 fi
+if [ "$(uname)" = Linux ] && ! command -v qemu-aarch64 >/dev/null; then
+	echo "deps: qemu-aarch64 is missing: without it the tests on arm64 are skipped"
+	missing+=(qemu-user)
+fi
 if [ ${#missing[@]} -gt 0 ]; then
 	install="apt-get install -y --no-install-recommends ${missing[*]}"
 	if ! command -v apt-get >/dev/null; then

@@ -4,6 +4,7 @@ package host
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -19,6 +20,8 @@ import (
 )
 
 const helperEnv = "SERRY_HOST_TEST_HELPER"
+
+var emulator = flag.String("emulator", "", "what runs this binary, if the kernel cannot: qemu-aarch64, say")
 
 // helpers are the programs that a test runs as processes of their own. Each
 // gets a connected unix socket.
@@ -51,6 +54,9 @@ func start(t testing.TB, helper string, extra ...string) *child {
 	exe, err := os.Executable()
 	require.NoError(t, err)
 	cmd := exec.Command(exe)
+	if *emulator != "" {
+		cmd = exec.Command(*emulator, exe)
+	}
 	cmd.Env = append(append(os.Environ(), helperEnv+"="+helper, "GORACE=atexit_sleep_ms=0"), extra...)
 	cmd.Stderr = os.Stderr
 	cmd.ExtraFiles = []*os.File{theirs}
