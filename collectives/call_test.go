@@ -13,7 +13,7 @@ import (
 func TestBadReduction(t *testing.T) {
 	for want, c := range map[string]Call{
 		"bor of f32: ":          {DType: dtype.F32, Reduce: dtype.BOr},
-		"sum of f8e5m2: ":       {DType: dtype.F8E5M2, Reduce: dtype.Sum},
+		"bor of f8e5m2: ":       {DType: dtype.F8E5M2, Reduce: dtype.BOr},
 		"unknown reduction":     {DType: dtype.F32},
 		"the factor is not fin": {DType: dtype.BF16, Reduce: dtype.PremulSum, Factor: math.Inf(1)},
 	} {

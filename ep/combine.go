@@ -2,12 +2,11 @@ package ep
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
-	"math"
 
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/vec"
 )
 
 // Combine is StartCombine and Result.
@@ -99,7 +98,10 @@ func (s *slot) takeCombine(parts [][]byte) {
 func (s *slot) sum(parts [][]byte, rb int) {
 	hidden, topK := s.b.cfg.Hidden, s.b.cfg.TopK
 	s.acc = grow(s.acc, s.tokens*hidden)
-	bf16 := s.b.cfg.DType == BF16
+	dt := dtype.F32
+	if s.b.cfg.DType == BF16 {
+		dt = dtype.BF16
+	}
 	i := 0
 	for t := range s.tokens {
 		acc := s.acc[t*hidden : (t+1)*hidden]
@@ -113,43 +115,8 @@ func (s *slot) sum(parts [][]byte, rb int) {
 			}
 			at := s.cursor[o]
 			s.cursor[o] = at + rb
-			y := parts[o][at : at+rb]
-			if bf16 {
-				addBF16(acc, w, y)
-			} else {
-				addF32(acc, w, y)
-			}
+			vec.AddScaled(bytesOf(acc), parts[o][at:at+rb], dt, w)
 		}
-	}
-}
-
-// addF32 adds w*y to acc. The conversion forbids the compiler to fuse the product into the sum: two roundings, always.
-func addF32(acc []float32, w float32, y []byte) {
-	v, ok := floats(y)
-	if !ok {
-		for i := range acc {
-			acc[i] += float32(w * math.Float32frombits(binary.LittleEndian.Uint32(y[4*i:])))
-		}
-		return
-	}
-	v = v[:len(acc)]
-	for i := range acc {
-		acc[i] += float32(w * v[i])
-	}
-}
-
-// addBF16 is addF32 for rows of bf16.
-func addBF16(acc []float32, w float32, y []byte) {
-	v, ok := halves(y)
-	if !ok {
-		for i := range acc {
-			acc[i] += float32(w * dtype.FromBF16(binary.LittleEndian.Uint16(y[2*i:])))
-		}
-		return
-	}
-	v = v[:len(acc)]
-	for i := range acc {
-		acc[i] += float32(w * dtype.FromBF16(v[i]))
 	}
 }
 
@@ -185,9 +152,7 @@ func (s *slot) write(out *Output) {
 		return
 	}
 	copy(out.Y, s.acc)
-	for i := range out.YBF16 {
-		out.YBF16[i] = dtype.ToBF16(s.acc[i])
-	}
+	vec.Convert(bytesOf(out.YBF16), dtype.BF16, bytesOf(s.acc[:len(out.YBF16)]), dtype.F32)
 	copy(out.Missing, s.missing)
 	copy(out.LostMass, s.mass)
 }

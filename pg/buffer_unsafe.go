@@ -33,10 +33,10 @@ func F16(x []uint16) Buffer { return Buffer{dtype.F16, bytesOf(x)} }
 // F64 is a Buffer of x.
 func F64(x []float64) Buffer { return Buffer{dtype.F64, bytesOf(x)} }
 
-// F8E4M3 is a Buffer of x, e4m3fn. It is moved, not reduced.
+// F8E4M3 is a Buffer of x, e4m3fn. It has no infinity: results saturate at 448.
 func F8E4M3(x []byte) Buffer { return Buffer{dtype.F8E4M3, x} }
 
-// F8E5M2 is a Buffer of x. It is moved, not reduced.
+// F8E5M2 is a Buffer of x.
 func F8E5M2(x []byte) Buffer { return Buffer{dtype.F8E5M2, x} }
 
 // C64 is a Buffer of x.

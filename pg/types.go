@@ -8,7 +8,7 @@ type DType = dtype.DType
 // ReduceOp is how the elements of several ranks become one.
 type ReduceOp = dtype.ReduceOp
 
-// The reductions, made in the fixed tree order of the ranks; bf16 and f16 in f32, rounded once. Integers wrap.
+// The reductions, made in the fixed tree order of the ranks; bf16, f16 and f8 in f32, rounded once. Integers wrap.
 //
 //	                        floating point   complex   integers   bool
 //	Sum                     x                x         x          or

@@ -94,7 +94,7 @@ typedef struct serry_error {
 
 typedef enum serry_dtype {
   SERRY_F32 = 1, SERRY_BF16 = 2, SERRY_F16 = 3, SERRY_F64 = 4,
-  SERRY_F8E4M3FN = 5, SERRY_F8E5M2 = 6, /* moved, not reduced */
+  SERRY_F8E4M3FN = 5, SERRY_F8E5M2 = 6, /* summed in f32; e4m3fn saturates */
   SERRY_C64 = 7, SERRY_C128 = 8,        /* two f32, two f64: sum, avg, premul_sum */
   SERRY_I32 = 16, SERRY_I64 = 17, SERRY_U8 = 18, SERRY_I8 = 19, SERRY_I16 = 20,
   SERRY_U16 = 21, SERRY_U32 = 22, SERRY_U64 = 23,

@@ -17,7 +17,7 @@ const (
 	BF16   DType = 2
 	F16    DType = 3
 	F64    DType = 4
-	F8E4M3 DType = 5 // e4m3fn: no infinity. Both kinds of f8 are moved, not reduced
+	F8E4M3 DType = 5 // e4m3fn: no infinity, results saturate at 448
 	F8E5M2 DType = 6
 	C64    DType = 7 // real and imaginary part, f32 each
 	C128   DType = 8 // the same of f64
@@ -55,7 +55,6 @@ type class uint8
 const (
 	none class = iota
 	float
-	moved // f8
 	complexes
 	signed
 	unsigned
@@ -74,8 +73,8 @@ var types = [...]info{
 	BF16:   {2, float, "bf16"},
 	F16:    {2, float, "f16"},
 	F64:    {8, float, "f64"},
-	F8E4M3: {1, moved, "f8e4m3fn"},
-	F8E5M2: {1, moved, "f8e5m2"},
+	F8E4M3: {1, float, "f8e4m3fn"},
+	F8E5M2: {1, float, "f8e5m2"},
 	C64:    {8, complexes, "c64"},
 	C128:   {16, complexes, "c128"},
 	I32:    {4, signed, "i32"},
@@ -123,7 +122,7 @@ func (d DType) Size() int { return d.info().size }
 // Valid says whether this build knows the type.
 func (d DType) Valid() bool { return d.info().class != none }
 
-// Float says whether it is a floating-point type that is reduced: not f8, not complex.
+// Float says whether it is a floating-point type; complex is none.
 func (d DType) Float() bool { return d.info().class == float }
 
 // Complex says whether an element is a real and an imaginary part.
@@ -175,8 +174,6 @@ func refuse(d DType, o ReduceOp) error {
 		why = "unknown dtype"
 	case !o.Valid():
 		why = "unknown reduction"
-	case c == moved:
-		why = "this type is moved, not reduced: convert it to bf16 or f32"
 	case o == Avg:
 		why = "a bool has no average: convert it to a number"
 	case o == PremulSum:

@@ -49,7 +49,7 @@ func TestOps(t *testing.T) {
 // TestReducible is the table of what can be reduced.
 func TestReducible(t *testing.T) {
 	const real, whole = "sum avg max min product premul_sum ", "sum avg max min product band bor bxor "
-	want := map[DType]string{F32: real, BF16: real, F16: real, F64: real, F8E4M3: "", F8E5M2: "", C64: "sum avg premul_sum ", C128: "sum avg premul_sum ",
+	want := map[DType]string{F32: real, BF16: real, F16: real, F64: real, F8E4M3: real, F8E5M2: real, C64: "sum avg premul_sum ", C128: "sum avg premul_sum ",
 		I32: whole, I64: whole, U8: whole, I8: whole, I16: whole, U16: whole, U32: whole, U64: whole, Bool: "sum max min product band bor bxor "}
 	for _, d := range All() {
 		got := ""
@@ -65,7 +65,7 @@ func TestReducible(t *testing.T) {
 	}
 	require.EqualError(t, Reducible(F32, 0), "reduceop(0) of f32: unknown reduction")
 	require.EqualError(t, Reducible(9, Sum), "sum of dtype(9): unknown dtype")
-	require.EqualError(t, Reducible(F8E5M2, Sum), "sum of f8e5m2: this type is moved, not reduced: convert it to bf16 or f32")
+	require.EqualError(t, Reducible(F8E5M2, BOr), "bor of f8e5m2: only integers and bool have bitwise reductions")
 }
 
 func TestFactor(t *testing.T) {

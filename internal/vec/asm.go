@@ -6,6 +6,12 @@ import (
 	"github.com/serry-project/serry/internal/dtype"
 )
 
+// kernel is a function in assembly; 0 is none. Its run takes k sources and n bytes of the shorter of its two types.
+type kernel uint8
+
+// What is no reduction is in the table of kernels under these.
+const opScale, opAddScaled = dtype.PremulSum, 0
+
 const (
 	// asmLeast is how many bytes a kernel in assembly takes at least.
 	asmLeast = 64
@@ -15,105 +21,123 @@ const (
 )
 
 // asmPiece is how many of the bytes that are left the next call takes: so many that the last has enough.
-func asmPiece(left int) int {
-	if left > asmMost {
-		return min(asmMost, left-asmLeast)
+func asmPiece(left, most int) int {
+	if left > most {
+		return min(most, left-asmLeast)
 	}
 	return left
 }
 
 // zeros are what an absent rank adds: to integers 0, and to floating point, by its size, -0, since x + -0 is x where x is 0 too.
-var zeros = func() (all [4][asmMost]byte) {
-	for i := 1; i < len(all); i++ {
+var zeros = func() (all [5][asmMost]byte) {
+	for i := range all[1:] {
 		for at := 1<<i - 1; at < asmMost; at += 1 << i {
-			all[i][at] = 0x80
+			all[1+i][at] = 0x80
 		}
 	}
 	return all
 }()
 
-func zero(dt dtype.DType) *byte {
-	if dt.Float() {
-		return &zeros[bits.Len(uint(dt.Size()))-1][0]
+// absent is what stands in for a rank without changing the result. For Max and Min that is the first source once more.
+func (r *reduction) absent(dt dtype.DType, first *byte) *byte {
+	switch {
+	case r.op == dtype.Max || r.op == dtype.Min:
+		return first
+	case dt.Float():
+		return &zeros[bits.Len(uint(dt.Size()))][0]
 	}
 	return &zeros[0][0]
 }
 
 // inAsm reduces with the kernels in assembly, up to 8 ranks in one pass. It returns how many bytes of dst it has done: all, or
-// less than asmLeast remain, or none.
+// too few for a kernel remain, or none.
 func (r *reduction) inAsm() int {
-	if !r.asm || len(r.dst) < asmLeast {
+	total := len(r.dst) >> r.widens
+	if r.asm == 0 || total < asmLeast {
 		return 0
 	}
-	first, last := -1, 0
+	// Heights of the tree at which no two ranks meet are left out: ranks 0 and 16 take the kernel for two.
+	var ranks, places [8]int
+	present, heights := 0, uint(0)
 	for i, b := range r.srcs {
-		if b != nil {
-			if last = i; first < 0 {
-				first = i
+		if b == nil {
+			continue
+		}
+		if present > 0 {
+			if heights |= 1 << bits.Len(uint(ranks[present-1]^i)) >> 1; bits.OnesCount(heights) > 3 {
+				return r.octets(r.srcs[ranks[0]])
+			}
+		}
+		ranks[present] = i
+		present++
+	}
+	k := 1
+	for ; heights != 0; heights, k = heights&(heights-1), 2*k {
+		for i, rank := range ranks[:present] {
+			if uint(rank)&heights&-heights != 0 {
+				places[i] += k
 			}
 		}
 	}
-	height := max(1, bits.Len(uint(first^last))) // of the smallest subtree that has all
-	if height > 3 {
-		return r.octets()
+	if r.dt == r.out {
+		k = max(k, 2) // only kernels that convert take one source
 	}
-	k := 1 << height
-	from := first &^ (k - 1)
-	srcs := r.srcs[from:min(from+k, len(r.srcs))]
-	absent := zero(r.dt)
 	var s [8]*byte
-	for lo, n := 0, 0; lo < len(r.dst); lo += n {
-		n = asmPiece(len(r.dst) - lo)
-		if r.op == dtype.Max || r.op == dtype.Min {
-			absent = &r.srcs[first][lo] // twice the same changes nothing
-		}
-		for i := range s[:k] {
-			if s[i] = absent; i < len(srcs) && srcs[i] != nil {
-				s[i] = &srcs[i][lo]
+	for lo, n := 0, 0; lo < total; lo += n {
+		n = asmPiece(total-lo, asmMost>>r.narrows)
+		if present < k {
+			absent := r.absent(r.dt, &r.srcs[ranks[0]][lo])
+			for i := range s[:k] {
+				s[i] = absent
 			}
 		}
-		reduceAsm(r.dt, r.op, &r.dst[lo], &s, k, n, r.by())
+		for i, rank := range ranks[:present] {
+			s[places[i]] = &r.srcs[rank][lo<<r.narrows]
+		}
+		r.asm.run(&r.dst[lo<<r.widens], &s, k, n, r.by())
 	}
 	return len(r.dst)
 }
 
 // by is what the kernels divide a sum by, or 0.
-func (r *reduction) by() int {
+func (r *reduction) by() float64 {
 	if r.op == dtype.Avg {
-		return r.n
+		return float64(r.n)
 	}
 	return 0
 }
 
-// octets sums more than 8 ranks: 8 at a time, and then 8 of these sums, which stay in the first-level cache.
-func (r *reduction) octets() int {
-	if r.op == dtype.Max || r.op == dtype.Min {
+// octets reduces more than 8 ranks: 8 at a time, and then 8 of these sums, which stay in the first-level cache.
+func (r *reduction) octets(first []byte) int {
+	height := (bits.Len(uint(len(r.srcs)-1)) - 1) / 3
+	least := asmLeast / min(r.size, r.outSize)
+	most := treeBytes / (8 * height) / r.wide &^ (least - 1)
+	if most == 0 {
 		return 0
 	}
-	height := (bits.Len(uint(len(r.srcs)-1)) - 1) / 3
 	var tmp [treeBytes]byte
-	b := block{reduction: r, tmp: tmp[:]}
-	most := treeBytes / (8 * height) / r.wide * r.size &^ (asmLeast - 1)
-	b.room = most / r.size * r.wide
-	done := len(r.dst) &^ (asmLeast - 1)
-	for b.lo = 0; b.lo < done; b.lo += b.n {
+	b := block{reduction: r, first: first, tmp: tmp[:], room: most * r.wide}
+	done := len(r.dst) / r.outSize &^ (least - 1)
+	for ; b.lo < done; b.lo += b.n {
 		b.n = min(most, done-b.lo)
-		b.sum(&r.dst[b.lo], 0, height, true)
+		b.sum(&r.dst[b.lo*r.outSize], 0, height, true)
 	}
-	return done
+	return done * r.outSize
 }
 
 // block is a part of dst that octets makes.
 type block struct {
 	*reduction
+	first []byte // of the sources
 	tmp   []byte // 8 sums for each height above 0
 	room  int    // bytes of a sum
-	lo, n int    // where it lies
+	lo, n int    // where it lies, in elements
 }
 
 // sum makes d of the ranks from first on, 8 at height 0 and 8 times as many at each height above.
 func (b *block) sum(d *byte, first, height int, root bool) {
 	var s [8]*byte
+	at := b.lo * b.size
 	for i := range s {
 		rank := first + i<<(3*height)
 		switch {
@@ -121,21 +145,19 @@ func (b *block) sum(d *byte, first, height int, root bool) {
 			s[i] = &b.tmp[(8*(height-1)+i)*b.room]
 			b.sum(s[i], rank, height-1, false)
 		case height > 0:
-			s[i] = zero(b.acc)
+			s[i] = b.absent(b.acc, &b.first[at])
 		case rank < len(b.srcs) && b.srcs[rank] != nil:
-			s[i] = &b.srcs[rank][b.lo]
+			s[i] = &b.srcs[rank][at]
 		default:
-			s[i] = zero(b.dt)
+			s[i] = b.absent(b.dt, &b.first[at])
 		}
 	}
 	switch {
-	case root && b.acc == b.dt:
-		reduceAsm(b.dt, b.op, d, &s, 8, b.n, b.by())
 	case root:
-		narrowAsm(b.dt, d, &s, b.n, b.by())
-	case height == 0 && b.acc != b.dt:
-		widenAsm(b.dt, d, &s, b.n)
+		b.asmRoot.run(d, &s, 8, b.n*b.outSize, b.by())
+	case height == 0:
+		b.asmLeaf.run(d, &s, 8, b.n*b.size, 0)
 	default:
-		reduceAsm(b.acc, dtype.Sum, d, &s, 8, b.n/b.size*b.wide, 0)
+		b.asmInner.run(d, &s, 8, b.n*b.wide, 0)
 	}
 }

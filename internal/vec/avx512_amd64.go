@@ -4,16 +4,18 @@
 
 package vec
 
-// sumBF16AVX512 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of bf16, at least 64. d may be one of the sources.
+// sumBF16AVX512 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [2 4 8]; they are BF16 and d is BF16.
+// n counts bytes of BF16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumBF16AVX512(d *byte, s *[8]*byte, k int, n int, by float32)
 
-// sumF16AVX512 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of f16, at least 64. d may be one of the sources.
+// sumF16AVX512 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [2 4 8]; they are F16 and d is F16.
+// n counts bytes of F16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumF16AVX512(d *byte, s *[8]*byte, k int, n int, by float32)

@@ -23,7 +23,8 @@ TEXT ·sumBF16AVX512(SB), $0-36
 	MOVQ         k+16(FP), SI
 	CMPQ         SI, $0x04
 	JE           from4
-	JA           from8
+	CMPQ         SI, $0x08
+	JE           from8
 	MOVQ         (AX), SI
 	MOVQ         8(AX), AX
 	MOVQ         DX, DI
@@ -351,7 +352,8 @@ TEXT ·sumF16AVX512(SB), $0-36
 	MOVQ         k+16(FP), SI
 	CMPQ         SI, $0x04
 	JE           from4
-	JA           from8
+	CMPQ         SI, $0x08
+	JE           from8
 	MOVQ         (AX), SI
 	MOVQ         8(AX), AX
 	MOVQ         DX, DI

@@ -4,58 +4,74 @@
 
 package vec
 
-// sumBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of bf16, at least 64. d may be one of the sources.
+// sumBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [2 4 8]; they are BF16 and d is BF16.
+// n counts bytes of BF16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumBF16(d *byte, s *[8]*byte, k int, n int, by float32)
 
-// sumF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of f16, at least 64. d may be one of the sources.
+// widenBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
+// It is computed in F32. NaN becomes canonical.
+// The number of sources is among [1 2 4 8]; they are BF16 and d is F32.
+// n counts bytes of BF16, at least 32. d may be a source if it has that type.
 //
 //go:noescape
-func sumF16(d *byte, s *[8]*byte, k int, n int, by float32)
+func widenBF16(d *byte, s *[8]*byte, k int, n int)
 
-// widenBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of 8 sources.
-// d is f32, of twice the bytes, in an order that narrowBF16 knows.
-// There are n bytes of bf16, at least 64. d may be one of the sources.
+// narrowBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [1 2 4 8]; they are F32 and d is BF16.
+// n counts bytes of BF16, at least 32. d may be a source if it has that type.
 //
 //go:noescape
-func widenBF16(d *byte, s *[8]*byte, n int)
-
-// widenF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of 8 sources.
-// d is f32, of twice the bytes, in an order that narrowF16 knows.
-// There are n bytes of f16, at least 64. d may be one of the sources.
-//
-//go:noescape
-func widenF16(d *byte, s *[8]*byte, n int)
-
-// narrowBF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of 8 sources that widenBF16 made, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of bf16, at least 64. d may be one of the sources.
-//
-//go:noescape
-func narrowBF16(d *byte, s *[8]*byte, n int, by float32)
-
-// narrowF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of 8 sources that widenF16 made, divided by by unless that is 0.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of f16, at least 64. d may be one of the sources.
-//
-//go:noescape
-func narrowF16(d *byte, s *[8]*byte, n int, by float32)
+func narrowBF16(d *byte, s *[8]*byte, k int, n int, by float32)
 
 // scaleBF16 is d[i] = s[0][i] * by.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of bf16, at least 64. d may be one of the sources.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [1]; they are BF16 and d is BF16.
+// n counts bytes of BF16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func scaleBF16(d *byte, s *[8]*byte, n int, by float32)
 
+// addScaledBF16 is d[i] += s[0][i] * by.
+// The product is rounded before it is added.
+// The number of sources is among [1]; they are BF16 and d is F32.
+// n counts bytes of BF16, at least 32. d may be a source if it has that type.
+//
+//go:noescape
+func addScaledBF16(d *byte, s *[8]*byte, n int, by float32)
+
+// sumF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [2 4 8]; they are F16 and d is F16.
+// n counts bytes of F16, at least 64. d may be a source if it has that type.
+//
+//go:noescape
+func sumF16(d *byte, s *[8]*byte, k int, n int, by float32)
+
+// widenF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
+// It is computed in F32. NaN becomes canonical.
+// The number of sources is among [1 2 4 8]; they are F16 and d is F32.
+// n counts bytes of F16, at least 32. d may be a source if it has that type.
+//
+//go:noescape
+func widenF16(d *byte, s *[8]*byte, k int, n int)
+
+// narrowF16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [1 2 4 8]; they are F32 and d is F16.
+// n counts bytes of F16, at least 32. d may be a source if it has that type.
+//
+//go:noescape
+func narrowF16(d *byte, s *[8]*byte, k int, n int, by float32)
+
 // scaleF16 is d[i] = s[0][i] * by.
-// It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.
-// There are n bytes of f16, at least 64. d may be one of the sources.
+// It is computed in F32 and rounded once, to nearest even. NaN becomes canonical.
+// The number of sources is among [1]; they are F16 and d is F16.
+// n counts bytes of F16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func scaleF16(d *byte, s *[8]*byte, n int, by float32)

@@ -23,7 +23,8 @@ TEXT ·sumBF16(SB), $0-36
 	MOVQ         k+16(FP), SI
 	CMPQ         SI, $0x04
 	JE           from4
-	JA           from8
+	CMPQ         SI, $0x08
+	JE           from8
 	MOVQ         (AX), SI
 	MOVQ         8(AX), AX
 	MOVQ         DX, DI
@@ -566,6 +567,859 @@ from8_test:
 	VZEROUPPER
 	RET
 
+// func widenBF16(d *byte, s *[8]*byte, k int, n int)
+// Requires: AVX, AVX2
+TEXT ·widenBF16(SB), $0-32
+	MOVQ         s+8(FP), AX
+	MOVQ         d+0(FP), CX
+	MOVQ         n+24(FP), DX
+	SUBQ         $0x20, DX
+	MOVL         $0x7fc00000, BX
+	VMOVD        BX, X0
+	VPBROADCASTD X0, Y0
+	MOVL         $0xffff0000, BX
+	VMOVD        BX, X1
+	VPBROADCASTD X1, Y1
+	MOVL         $0x00007fff, BX
+	VMOVD        BX, X1
+	VPBROADCASTD X1, Y1
+	MOVQ         k+16(FP), BX
+	CMPQ         BX, $0x02
+	JE           from2
+	CMPQ         BX, $0x04
+	JE           from4
+	CMPQ         BX, $0x08
+	JE           from8
+	MOVQ         (AX), AX
+	MOVQ         DX, BX
+	VPMOVZXWD    (AX)(BX*1), Y1
+	VPSLLD       $0x10, Y1, Y1
+	VPMOVZXWD    16(AX)(BX*1), Y2
+	VPSLLD       $0x10, Y2, Y2
+	VCMPPS       $0x03, Y1, Y1, Y3
+	VBLENDVPS    Y3, Y0, Y1, Y1
+	VCMPPS       $0x03, Y2, Y2, Y3
+	VBLENDVPS    Y3, Y0, Y2, Y2
+	XORQ         BX, BX
+	JMP          from1_test
+
+from1_next:
+	VPMOVZXWD (AX)(BX*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(AX)(BX*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(BX*2)
+	VMOVDQU   Y4, 32(CX)(BX*2)
+	ADDQ      $0x20, BX
+
+from1_test:
+	CMPQ    BX, DX
+	JL      from1_next
+	MOVQ    DX, BX
+	VMOVDQU Y1, (CX)(BX*2)
+	VMOVDQU Y2, 32(CX)(BX*2)
+	VZEROUPPER
+	RET
+
+from2:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), AX
+	MOVQ      DX, SI
+	VPMOVZXWD (BX)(SI*1), Y1
+	VPSLLD    $0x10, Y1, Y1
+	VPMOVZXWD 16(BX)(SI*1), Y2
+	VPSLLD    $0x10, Y2, Y2
+	VPMOVZXWD (AX)(SI*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(AX)(SI*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      SI, SI
+	JMP       from2_test
+
+from2_next:
+	VPMOVZXWD (BX)(SI*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(BX)(SI*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (AX)(SI*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(AX)(SI*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(SI*2)
+	VMOVDQU   Y4, 32(CX)(SI*2)
+	ADDQ      $0x20, SI
+
+from2_test:
+	CMPQ    SI, DX
+	JL      from2_next
+	MOVQ    DX, SI
+	VMOVDQU Y1, (CX)(SI*2)
+	VMOVDQU Y2, 32(CX)(SI*2)
+	VZEROUPPER
+	RET
+
+from4:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), SI
+	MOVQ      16(AX), DI
+	MOVQ      24(AX), AX
+	MOVQ      DX, R8
+	VPMOVZXWD (BX)(R8*1), Y1
+	VPSLLD    $0x10, Y1, Y1
+	VPMOVZXWD 16(BX)(R8*1), Y2
+	VPSLLD    $0x10, Y2, Y2
+	VPMOVZXWD (SI)(R8*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(SI)(R8*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VPMOVZXWD (DI)(R8*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(DI)(R8*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (AX)(R8*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(AX)(R8*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      R8, R8
+	JMP       from4_test
+
+from4_next:
+	VPMOVZXWD (BX)(R8*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(BX)(R8*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (SI)(R8*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(SI)(R8*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VPMOVZXWD (DI)(R8*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(DI)(R8*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VPMOVZXWD (AX)(R8*1), Y7
+	VPSLLD    $0x10, Y7, Y7
+	VPMOVZXWD 16(AX)(R8*1), Y8
+	VPSLLD    $0x10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(R8*2)
+	VMOVDQU   Y4, 32(CX)(R8*2)
+	ADDQ      $0x20, R8
+
+from4_test:
+	CMPQ    R8, DX
+	JL      from4_next
+	MOVQ    DX, R8
+	VMOVDQU Y1, (CX)(R8*2)
+	VMOVDQU Y2, 32(CX)(R8*2)
+	VZEROUPPER
+	RET
+
+from8:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), SI
+	MOVQ      16(AX), DI
+	MOVQ      24(AX), R8
+	MOVQ      32(AX), R9
+	MOVQ      40(AX), R10
+	MOVQ      48(AX), R11
+	MOVQ      56(AX), AX
+	MOVQ      DX, R12
+	VPMOVZXWD (BX)(R12*1), Y1
+	VPSLLD    $0x10, Y1, Y1
+	VPMOVZXWD 16(BX)(R12*1), Y2
+	VPSLLD    $0x10, Y2, Y2
+	VPMOVZXWD (SI)(R12*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(SI)(R12*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VPMOVZXWD (DI)(R12*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(DI)(R12*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (R8)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(R8)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VPMOVZXWD (R9)(R12*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(R9)(R12*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (R10)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(R10)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VPMOVZXWD (R11)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(R11)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VPMOVZXWD (AX)(R12*1), Y7
+	VPSLLD    $0x10, Y7, Y7
+	VPMOVZXWD 16(AX)(R12*1), Y8
+	VPSLLD    $0x10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      R12, R12
+	JMP       from8_test
+
+from8_next:
+	VPMOVZXWD (BX)(R12*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(BX)(R12*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VPMOVZXWD (SI)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(SI)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VPMOVZXWD (DI)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(DI)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VPMOVZXWD (R8)(R12*1), Y7
+	VPSLLD    $0x10, Y7, Y7
+	VPMOVZXWD 16(R8)(R12*1), Y8
+	VPSLLD    $0x10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VPMOVZXWD (R9)(R12*1), Y5
+	VPSLLD    $0x10, Y5, Y5
+	VPMOVZXWD 16(R9)(R12*1), Y6
+	VPSLLD    $0x10, Y6, Y6
+	VPMOVZXWD (R10)(R12*1), Y7
+	VPSLLD    $0x10, Y7, Y7
+	VPMOVZXWD 16(R10)(R12*1), Y8
+	VPSLLD    $0x10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VPMOVZXWD (R11)(R12*1), Y7
+	VPSLLD    $0x10, Y7, Y7
+	VPMOVZXWD 16(R11)(R12*1), Y8
+	VPSLLD    $0x10, Y8, Y8
+	VPMOVZXWD (AX)(R12*1), Y9
+	VPSLLD    $0x10, Y9, Y9
+	VPMOVZXWD 16(AX)(R12*1), Y10
+	VPSLLD    $0x10, Y10, Y10
+	VADDPS    Y9, Y7, Y7
+	VADDPS    Y10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(R12*2)
+	VMOVDQU   Y4, 32(CX)(R12*2)
+	ADDQ      $0x20, R12
+
+from8_test:
+	CMPQ    R12, DX
+	JL      from8_next
+	MOVQ    DX, R12
+	VMOVDQU Y1, (CX)(R12*2)
+	VMOVDQU Y2, 32(CX)(R12*2)
+	VZEROUPPER
+	RET
+
+// func narrowBF16(d *byte, s *[8]*byte, k int, n int, by float32)
+// Requires: AVX, AVX2
+TEXT ·narrowBF16(SB), $0-36
+	MOVQ         s+8(FP), AX
+	MOVQ         d+0(FP), CX
+	MOVQ         n+24(FP), DX
+	SUBQ         $0x20, DX
+	MOVL         $0x7fc00000, BX
+	VMOVD        BX, X0
+	VPBROADCASTD X0, Y0
+	MOVL         $0xffff0000, BX
+	VMOVD        BX, X1
+	VPBROADCASTD X1, Y1
+	MOVL         $0x00007fff, BX
+	VMOVD        BX, X1
+	VPBROADCASTD X1, Y1
+	VBROADCASTSS by+32(FP), Y2
+	MOVL         by+32(FP), BX
+	MOVQ         k+16(FP), SI
+	CMPQ         SI, $0x02
+	JE           from2
+	CMPQ         SI, $0x04
+	JE           from4
+	CMPQ         SI, $0x08
+	JE           from8
+	MOVQ         (AX), AX
+	MOVQ         DX, SI
+	VMOVDQU      (AX)(SI*2), Y3
+	VMOVDQU      32(AX)(SI*2), Y4
+	TESTQ        BX, BX
+	JZ           from1_last
+	VDIVPS       Y2, Y3, Y3
+	VDIVPS       Y2, Y4, Y4
+
+from1_last:
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VPSLLD    $0x0f, Y3, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y3, Y3
+	VPADDD    Y5, Y3, Y3
+	VPSLLD    $0x0f, Y4, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y5, Y4, Y4
+	VPSRLD    $0x10, Y3, Y3
+	VPSRLD    $0x10, Y4, Y4
+	VPACKUSDW Y4, Y3, Y3
+	VPERMQ    $0xd8, Y3, Y3
+	XORQ      SI, SI
+	JMP       from1_test
+
+from1_next:
+	VMOVDQU (AX)(SI*2), Y4
+	VMOVDQU 32(AX)(SI*2), Y5
+	TESTQ   BX, BX
+	JZ      from1_step
+	VDIVPS  Y2, Y4, Y4
+	VDIVPS  Y2, Y5, Y5
+
+from1_step:
+	VCMPPS    $0x03, Y4, Y4, Y6
+	VBLENDVPS Y6, Y0, Y4, Y4
+	VCMPPS    $0x03, Y5, Y5, Y6
+	VBLENDVPS Y6, Y0, Y5, Y5
+	VPSLLD    $0x0f, Y4, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y6, Y4, Y4
+	VPSLLD    $0x0f, Y5, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y5, Y5
+	VPADDD    Y6, Y5, Y5
+	VPSRLD    $0x10, Y4, Y4
+	VPSRLD    $0x10, Y5, Y5
+	VPACKUSDW Y5, Y4, Y4
+	VPERMQ    $0xd8, Y4, Y4
+	VMOVDQU   Y4, (CX)(SI*1)
+	ADDQ      $0x20, SI
+
+from1_test:
+	CMPQ    SI, DX
+	JL      from1_next
+	MOVQ    DX, SI
+	VMOVDQU Y3, (CX)(SI*1)
+	VZEROUPPER
+	RET
+
+from2:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), AX
+	MOVQ    DX, DI
+	VMOVDQU (SI)(DI*2), Y3
+	VMOVDQU 32(SI)(DI*2), Y4
+	VMOVDQU (AX)(DI*2), Y5
+	VMOVDQU 32(AX)(DI*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	TESTQ   BX, BX
+	JZ      from2_last
+	VDIVPS  Y2, Y3, Y3
+	VDIVPS  Y2, Y4, Y4
+
+from2_last:
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VPSLLD    $0x0f, Y3, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y3, Y3
+	VPADDD    Y5, Y3, Y3
+	VPSLLD    $0x0f, Y4, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y5, Y4, Y4
+	VPSRLD    $0x10, Y3, Y3
+	VPSRLD    $0x10, Y4, Y4
+	VPACKUSDW Y4, Y3, Y3
+	VPERMQ    $0xd8, Y3, Y3
+	XORQ      DI, DI
+	JMP       from2_test
+
+from2_next:
+	VMOVDQU (SI)(DI*2), Y4
+	VMOVDQU 32(SI)(DI*2), Y5
+	VMOVDQU (AX)(DI*2), Y6
+	VMOVDQU 32(AX)(DI*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	TESTQ   BX, BX
+	JZ      from2_step
+	VDIVPS  Y2, Y4, Y4
+	VDIVPS  Y2, Y5, Y5
+
+from2_step:
+	VCMPPS    $0x03, Y4, Y4, Y6
+	VBLENDVPS Y6, Y0, Y4, Y4
+	VCMPPS    $0x03, Y5, Y5, Y6
+	VBLENDVPS Y6, Y0, Y5, Y5
+	VPSLLD    $0x0f, Y4, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y6, Y4, Y4
+	VPSLLD    $0x0f, Y5, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y5, Y5
+	VPADDD    Y6, Y5, Y5
+	VPSRLD    $0x10, Y4, Y4
+	VPSRLD    $0x10, Y5, Y5
+	VPACKUSDW Y5, Y4, Y4
+	VPERMQ    $0xd8, Y4, Y4
+	VMOVDQU   Y4, (CX)(DI*1)
+	ADDQ      $0x20, DI
+
+from2_test:
+	CMPQ    DI, DX
+	JL      from2_next
+	MOVQ    DX, DI
+	VMOVDQU Y3, (CX)(DI*1)
+	VZEROUPPER
+	RET
+
+from4:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), DI
+	MOVQ    16(AX), R8
+	MOVQ    24(AX), AX
+	MOVQ    DX, R9
+	VMOVDQU (SI)(R9*2), Y3
+	VMOVDQU 32(SI)(R9*2), Y4
+	VMOVDQU (DI)(R9*2), Y5
+	VMOVDQU 32(DI)(R9*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R8)(R9*2), Y5
+	VMOVDQU 32(R8)(R9*2), Y6
+	VMOVDQU (AX)(R9*2), Y7
+	VMOVDQU 32(AX)(R9*2), Y8
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	TESTQ   BX, BX
+	JZ      from4_last
+	VDIVPS  Y2, Y3, Y3
+	VDIVPS  Y2, Y4, Y4
+
+from4_last:
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VPSLLD    $0x0f, Y3, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y3, Y3
+	VPADDD    Y5, Y3, Y3
+	VPSLLD    $0x0f, Y4, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y5, Y4, Y4
+	VPSRLD    $0x10, Y3, Y3
+	VPSRLD    $0x10, Y4, Y4
+	VPACKUSDW Y4, Y3, Y3
+	VPERMQ    $0xd8, Y3, Y3
+	XORQ      R9, R9
+	JMP       from4_test
+
+from4_next:
+	VMOVDQU (SI)(R9*2), Y4
+	VMOVDQU 32(SI)(R9*2), Y5
+	VMOVDQU (DI)(R9*2), Y6
+	VMOVDQU 32(DI)(R9*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VMOVDQU (R8)(R9*2), Y6
+	VMOVDQU 32(R8)(R9*2), Y7
+	VMOVDQU (AX)(R9*2), Y8
+	VMOVDQU 32(AX)(R9*2), Y9
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y9, Y7, Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	TESTQ   BX, BX
+	JZ      from4_step
+	VDIVPS  Y2, Y4, Y4
+	VDIVPS  Y2, Y5, Y5
+
+from4_step:
+	VCMPPS    $0x03, Y4, Y4, Y6
+	VBLENDVPS Y6, Y0, Y4, Y4
+	VCMPPS    $0x03, Y5, Y5, Y6
+	VBLENDVPS Y6, Y0, Y5, Y5
+	VPSLLD    $0x0f, Y4, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y6, Y4, Y4
+	VPSLLD    $0x0f, Y5, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y5, Y5
+	VPADDD    Y6, Y5, Y5
+	VPSRLD    $0x10, Y4, Y4
+	VPSRLD    $0x10, Y5, Y5
+	VPACKUSDW Y5, Y4, Y4
+	VPERMQ    $0xd8, Y4, Y4
+	VMOVDQU   Y4, (CX)(R9*1)
+	ADDQ      $0x20, R9
+
+from4_test:
+	CMPQ    R9, DX
+	JL      from4_next
+	MOVQ    DX, R9
+	VMOVDQU Y3, (CX)(R9*1)
+	VZEROUPPER
+	RET
+
+from8:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), DI
+	MOVQ    16(AX), R8
+	MOVQ    24(AX), R9
+	MOVQ    32(AX), R10
+	MOVQ    40(AX), R11
+	MOVQ    48(AX), R12
+	MOVQ    56(AX), AX
+	MOVQ    DX, R13
+	VMOVDQU (SI)(R13*2), Y3
+	VMOVDQU 32(SI)(R13*2), Y4
+	VMOVDQU (DI)(R13*2), Y5
+	VMOVDQU 32(DI)(R13*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R8)(R13*2), Y5
+	VMOVDQU 32(R8)(R13*2), Y6
+	VMOVDQU (R9)(R13*2), Y7
+	VMOVDQU 32(R9)(R13*2), Y8
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R10)(R13*2), Y5
+	VMOVDQU 32(R10)(R13*2), Y6
+	VMOVDQU (R11)(R13*2), Y7
+	VMOVDQU 32(R11)(R13*2), Y8
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y8, Y6, Y6
+	VMOVDQU (R12)(R13*2), Y7
+	VMOVDQU 32(R12)(R13*2), Y8
+	VMOVDQU (AX)(R13*2), Y9
+	VMOVDQU 32(AX)(R13*2), Y10
+	VADDPS  Y9, Y7, Y7
+	VADDPS  Y10, Y8, Y8
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	TESTQ   BX, BX
+	JZ      from8_last
+	VDIVPS  Y2, Y3, Y3
+	VDIVPS  Y2, Y4, Y4
+
+from8_last:
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VPSLLD    $0x0f, Y3, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y3, Y3
+	VPADDD    Y5, Y3, Y3
+	VPSLLD    $0x0f, Y4, Y5
+	VPSRLD    $0x1f, Y5, Y5
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y5, Y4, Y4
+	VPSRLD    $0x10, Y3, Y3
+	VPSRLD    $0x10, Y4, Y4
+	VPACKUSDW Y4, Y3, Y3
+	VPERMQ    $0xd8, Y3, Y3
+	XORQ      R13, R13
+	JMP       from8_test
+
+from8_next:
+	VMOVDQU (SI)(R13*2), Y4
+	VMOVDQU 32(SI)(R13*2), Y5
+	VMOVDQU (DI)(R13*2), Y6
+	VMOVDQU 32(DI)(R13*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VMOVDQU (R8)(R13*2), Y6
+	VMOVDQU 32(R8)(R13*2), Y7
+	VMOVDQU (R9)(R13*2), Y8
+	VMOVDQU 32(R9)(R13*2), Y9
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y9, Y7, Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VMOVDQU (R10)(R13*2), Y6
+	VMOVDQU 32(R10)(R13*2), Y7
+	VMOVDQU (R11)(R13*2), Y8
+	VMOVDQU 32(R11)(R13*2), Y9
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y9, Y7, Y7
+	VMOVDQU (R12)(R13*2), Y8
+	VMOVDQU 32(R12)(R13*2), Y9
+	VMOVDQU (AX)(R13*2), Y10
+	VMOVDQU 32(AX)(R13*2), Y11
+	VADDPS  Y10, Y8, Y8
+	VADDPS  Y11, Y9, Y9
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y9, Y7, Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	TESTQ   BX, BX
+	JZ      from8_step
+	VDIVPS  Y2, Y4, Y4
+	VDIVPS  Y2, Y5, Y5
+
+from8_step:
+	VCMPPS    $0x03, Y4, Y4, Y6
+	VBLENDVPS Y6, Y0, Y4, Y4
+	VCMPPS    $0x03, Y5, Y5, Y6
+	VBLENDVPS Y6, Y0, Y5, Y5
+	VPSLLD    $0x0f, Y4, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y4, Y4
+	VPADDD    Y6, Y4, Y4
+	VPSLLD    $0x0f, Y5, Y6
+	VPSRLD    $0x1f, Y6, Y6
+	VPADDD    Y1, Y5, Y5
+	VPADDD    Y6, Y5, Y5
+	VPSRLD    $0x10, Y4, Y4
+	VPSRLD    $0x10, Y5, Y5
+	VPACKUSDW Y5, Y4, Y4
+	VPERMQ    $0xd8, Y4, Y4
+	VMOVDQU   Y4, (CX)(R13*1)
+	ADDQ      $0x20, R13
+
+from8_test:
+	CMPQ    R13, DX
+	JL      from8_next
+	MOVQ    DX, R13
+	VMOVDQU Y3, (CX)(R13*1)
+	VZEROUPPER
+	RET
+
+// func scaleBF16(d *byte, s *[8]*byte, n int, by float32)
+// Requires: AVX, AVX2
+TEXT ·scaleBF16(SB), $0-28
+	MOVQ         s+8(FP), AX
+	MOVQ         d+0(FP), CX
+	MOVQ         n+16(FP), DX
+	SUBQ         $0x40, DX
+	MOVL         $0x7fc00000, BX
+	VMOVD        BX, X0
+	VPBROADCASTD X0, Y0
+	MOVL         $0xffff0000, BX
+	VMOVD        BX, X1
+	VPBROADCASTD X1, Y1
+	MOVL         $0x00007fff, BX
+	VMOVD        BX, X2
+	VPBROADCASTD X2, Y2
+	VBROADCASTSS by+24(FP), Y3
+	MOVL         by+24(FP), BX
+	MOVQ         (AX), AX
+	MOVQ         DX, BX
+	VMOVDQU      (AX)(BX*1), Y5
+	VPSLLD       $0x10, Y5, Y4
+	VPAND        Y1, Y5, Y5
+	VMOVDQU      32(AX)(BX*1), Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y1, Y7, Y7
+	VMULPS       Y3, Y4, Y4
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VCMPPS       $0x03, Y4, Y4, Y8
+	VBLENDVPS    Y8, Y0, Y4, Y4
+	VCMPPS       $0x03, Y5, Y5, Y8
+	VBLENDVPS    Y8, Y0, Y5, Y5
+	VPSLLD       $0x0f, Y4, Y8
+	VPSRLD       $0x1f, Y8, Y8
+	VPADDD       Y2, Y4, Y4
+	VPADDD       Y8, Y4, Y4
+	VPSLLD       $0x0f, Y5, Y8
+	VPSRLD       $0x1f, Y8, Y8
+	VPADDD       Y2, Y5, Y5
+	VPADDD       Y8, Y5, Y5
+	VPSRLD       $0x10, Y4, Y4
+	VPBLENDW     $0xaa, Y5, Y4, Y4
+	VCMPPS       $0x03, Y6, Y6, Y5
+	VBLENDVPS    Y5, Y0, Y6, Y6
+	VCMPPS       $0x03, Y7, Y7, Y5
+	VBLENDVPS    Y5, Y0, Y7, Y7
+	VPSLLD       $0x0f, Y6, Y5
+	VPSRLD       $0x1f, Y5, Y5
+	VPADDD       Y2, Y6, Y6
+	VPADDD       Y5, Y6, Y6
+	VPSLLD       $0x0f, Y7, Y5
+	VPSRLD       $0x1f, Y5, Y5
+	VPADDD       Y2, Y7, Y7
+	VPADDD       Y5, Y7, Y7
+	VPSRLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	XORQ         BX, BX
+	JMP          from1_test
+
+from1_next:
+	VMOVDQU   (AX)(BX*1), Y7
+	VPSLLD    $0x10, Y7, Y5
+	VPAND     Y1, Y7, Y7
+	VMOVDQU   32(AX)(BX*1), Y9
+	VPSLLD    $0x10, Y9, Y8
+	VPAND     Y1, Y9, Y9
+	VMULPS    Y3, Y5, Y5
+	VMULPS    Y3, Y7, Y7
+	VMULPS    Y3, Y8, Y8
+	VMULPS    Y3, Y9, Y9
+	VCMPPS    $0x03, Y5, Y5, Y10
+	VBLENDVPS Y10, Y0, Y5, Y5
+	VCMPPS    $0x03, Y7, Y7, Y10
+	VBLENDVPS Y10, Y0, Y7, Y7
+	VPSLLD    $0x0f, Y5, Y10
+	VPSRLD    $0x1f, Y10, Y10
+	VPADDD    Y2, Y5, Y5
+	VPADDD    Y10, Y5, Y5
+	VPSLLD    $0x0f, Y7, Y10
+	VPSRLD    $0x1f, Y10, Y10
+	VPADDD    Y2, Y7, Y7
+	VPADDD    Y10, Y7, Y7
+	VPSRLD    $0x10, Y5, Y5
+	VPBLENDW  $0xaa, Y7, Y5, Y5
+	VCMPPS    $0x03, Y8, Y8, Y7
+	VBLENDVPS Y7, Y0, Y8, Y8
+	VCMPPS    $0x03, Y9, Y9, Y7
+	VBLENDVPS Y7, Y0, Y9, Y9
+	VPSLLD    $0x0f, Y8, Y7
+	VPSRLD    $0x1f, Y7, Y7
+	VPADDD    Y2, Y8, Y8
+	VPADDD    Y7, Y8, Y8
+	VPSLLD    $0x0f, Y9, Y7
+	VPSRLD    $0x1f, Y7, Y7
+	VPADDD    Y2, Y9, Y9
+	VPADDD    Y7, Y9, Y9
+	VPSRLD    $0x10, Y8, Y8
+	VPBLENDW  $0xaa, Y9, Y8, Y8
+	VMOVDQU   Y5, (CX)(BX*1)
+	VMOVDQU   Y8, 32(CX)(BX*1)
+	ADDQ      $0x40, BX
+
+from1_test:
+	CMPQ    BX, DX
+	JL      from1_next
+	MOVQ    DX, BX
+	VMOVDQU Y4, (CX)(BX*1)
+	VMOVDQU Y6, 32(CX)(BX*1)
+	VZEROUPPER
+	RET
+
+// func addScaledBF16(d *byte, s *[8]*byte, n int, by float32)
+// Requires: AVX, AVX2
+TEXT ·addScaledBF16(SB), $0-28
+	MOVQ         s+8(FP), AX
+	MOVQ         d+0(FP), CX
+	MOVQ         n+16(FP), DX
+	SUBQ         $0x20, DX
+	VBROADCASTSS by+24(FP), Y0
+	MOVL         by+24(FP), BX
+	MOVQ         (AX), AX
+	MOVQ         DX, BX
+	VPMOVZXWD    (AX)(BX*1), Y1
+	VPSLLD       $0x10, Y1, Y1
+	VPMOVZXWD    16(AX)(BX*1), Y2
+	VPSLLD       $0x10, Y2, Y2
+	VMULPS       Y0, Y1, Y1
+	VMULPS       Y0, Y2, Y2
+	VADDPS       (CX)(BX*2), Y1, Y1
+	VADDPS       32(CX)(BX*2), Y2, Y2
+	XORQ         BX, BX
+	JMP          from1_test
+
+from1_next:
+	VPMOVZXWD (AX)(BX*1), Y3
+	VPSLLD    $0x10, Y3, Y3
+	VPMOVZXWD 16(AX)(BX*1), Y4
+	VPSLLD    $0x10, Y4, Y4
+	VMULPS    Y0, Y3, Y3
+	VMULPS    Y0, Y4, Y4
+	VADDPS    (CX)(BX*2), Y3, Y3
+	VADDPS    32(CX)(BX*2), Y4, Y4
+	VMOVDQU   Y3, (CX)(BX*2)
+	VMOVDQU   Y4, 32(CX)(BX*2)
+	ADDQ      $0x20, BX
+
+from1_test:
+	CMPQ    BX, DX
+	JL      from1_next
+	MOVQ    DX, BX
+	VMOVDQU Y1, (CX)(BX*2)
+	VMOVDQU Y2, 32(CX)(BX*2)
+	VZEROUPPER
+	RET
+
 // func sumF16(d *byte, s *[8]*byte, k int, n int, by float32)
 // Requires: AVX, AVX2, F16C
 TEXT ·sumF16(SB), $0-36
@@ -581,7 +1435,8 @@ TEXT ·sumF16(SB), $0-36
 	MOVQ         k+16(FP), SI
 	CMPQ         SI, $0x04
 	JE           from4
-	JA           from8
+	CMPQ         SI, $0x08
+	JE           from8
 	MOVQ         (AX), SI
 	MOVQ         8(AX), AX
 	MOVQ         DX, DI
@@ -984,192 +1839,239 @@ from8_test:
 	VZEROUPPER
 	RET
 
-// func widenBF16(d *byte, s *[8]*byte, n int)
-// Requires: AVX, AVX2
-TEXT ·widenBF16(SB), $0-24
+// func widenF16(d *byte, s *[8]*byte, k int, n int)
+// Requires: AVX, AVX2, F16C
+TEXT ·widenF16(SB), $0-32
 	MOVQ         s+8(FP), AX
 	MOVQ         d+0(FP), CX
-	MOVQ         n+16(FP), DX
-	SUBQ         $0x40, DX
+	MOVQ         n+24(FP), DX
+	SUBQ         $0x20, DX
 	MOVL         $0x7fc00000, BX
 	VMOVD        BX, X0
 	VPBROADCASTD X0, Y0
-	MOVL         $0xffff0000, BX
-	VMOVD        BX, X0
-	VPBROADCASTD X0, Y0
-	MOVL         $0x00007fff, BX
-	VMOVD        BX, X1
-	VPBROADCASTD X1, Y1
-	MOVQ         (AX), BX
-	MOVQ         8(AX), SI
-	MOVQ         16(AX), DI
-	MOVQ         24(AX), R8
-	MOVQ         32(AX), R9
-	MOVQ         40(AX), R10
-	MOVQ         48(AX), R11
-	MOVQ         56(AX), AX
-	MOVQ         DX, R12
-	VMOVDQU      (BX)(R12*1), Y2
-	VPSLLD       $0x10, Y2, Y1
-	VPAND        Y0, Y2, Y2
-	VMOVDQU      (SI)(R12*1), Y4
-	VPSLLD       $0x10, Y4, Y3
-	VPAND        Y0, Y4, Y4
-	VADDPS       Y3, Y1, Y1
-	VADDPS       Y4, Y2, Y2
-	VMOVDQU      (DI)(R12*1), Y4
-	VPSLLD       $0x10, Y4, Y3
-	VPAND        Y0, Y4, Y4
-	VMOVDQU      (R8)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y3, Y1, Y1
-	VADDPS       Y4, Y2, Y2
-	VMOVDQU      (R9)(R12*1), Y4
-	VPSLLD       $0x10, Y4, Y3
-	VPAND        Y0, Y4, Y4
-	VMOVDQU      (R10)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      (R11)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VMOVDQU      (AX)(R12*1), Y8
-	VPSLLD       $0x10, Y8, Y7
-	VPAND        Y0, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y3, Y1, Y1
-	VADDPS       Y4, Y2, Y2
-	VMOVDQU      32(BX)(R12*1), Y4
-	VPSLLD       $0x10, Y4, Y3
-	VPAND        Y0, Y4, Y4
-	VMOVDQU      32(SI)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      32(DI)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VMOVDQU      32(R8)(R12*1), Y8
-	VPSLLD       $0x10, Y8, Y7
-	VPAND        Y0, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      32(R9)(R12*1), Y6
-	VPSLLD       $0x10, Y6, Y5
-	VPAND        Y0, Y6, Y6
-	VMOVDQU      32(R10)(R12*1), Y8
-	VPSLLD       $0x10, Y8, Y7
-	VPAND        Y0, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VMOVDQU      32(R11)(R12*1), Y8
-	VPSLLD       $0x10, Y8, Y7
-	VPAND        Y0, Y8, Y8
-	VMOVDQU      32(AX)(R12*1), Y10
-	VPSLLD       $0x10, Y10, Y9
-	VPAND        Y0, Y10, Y10
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y10, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	XORQ         R12, R12
-	JMP          from8_test
+	MOVQ         k+16(FP), BX
+	CMPQ         BX, $0x02
+	JE           from2
+	CMPQ         BX, $0x04
+	JE           from4
+	CMPQ         BX, $0x08
+	JE           from8
+	MOVQ         (AX), AX
+	MOVQ         DX, BX
+	VCVTPH2PS    (AX)(BX*1), Y1
+	VCVTPH2PS    16(AX)(BX*1), Y2
+	VCMPPS       $0x03, Y1, Y1, Y3
+	VBLENDVPS    Y3, Y0, Y1, Y1
+	VCMPPS       $0x03, Y2, Y2, Y3
+	VBLENDVPS    Y3, Y0, Y2, Y2
+	XORQ         BX, BX
+	JMP          from1_test
+
+from1_next:
+	VCVTPH2PS (AX)(BX*1), Y3
+	VCVTPH2PS 16(AX)(BX*1), Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(BX*2)
+	VMOVDQU   Y4, 32(CX)(BX*2)
+	ADDQ      $0x20, BX
+
+from1_test:
+	CMPQ    BX, DX
+	JL      from1_next
+	MOVQ    DX, BX
+	VMOVDQU Y1, (CX)(BX*2)
+	VMOVDQU Y2, 32(CX)(BX*2)
+	VZEROUPPER
+	RET
+
+from2:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), AX
+	MOVQ      DX, SI
+	VCVTPH2PS (BX)(SI*1), Y1
+	VCVTPH2PS 16(BX)(SI*1), Y2
+	VCVTPH2PS (AX)(SI*1), Y3
+	VCVTPH2PS 16(AX)(SI*1), Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      SI, SI
+	JMP       from2_test
+
+from2_next:
+	VCVTPH2PS (BX)(SI*1), Y3
+	VCVTPH2PS 16(BX)(SI*1), Y4
+	VCVTPH2PS (AX)(SI*1), Y5
+	VCVTPH2PS 16(AX)(SI*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(SI*2)
+	VMOVDQU   Y4, 32(CX)(SI*2)
+	ADDQ      $0x20, SI
+
+from2_test:
+	CMPQ    SI, DX
+	JL      from2_next
+	MOVQ    DX, SI
+	VMOVDQU Y1, (CX)(SI*2)
+	VMOVDQU Y2, 32(CX)(SI*2)
+	VZEROUPPER
+	RET
+
+from4:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), SI
+	MOVQ      16(AX), DI
+	MOVQ      24(AX), AX
+	MOVQ      DX, R8
+	VCVTPH2PS (BX)(R8*1), Y1
+	VCVTPH2PS 16(BX)(R8*1), Y2
+	VCVTPH2PS (SI)(R8*1), Y3
+	VCVTPH2PS 16(SI)(R8*1), Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCVTPH2PS (DI)(R8*1), Y3
+	VCVTPH2PS 16(DI)(R8*1), Y4
+	VCVTPH2PS (AX)(R8*1), Y5
+	VCVTPH2PS 16(AX)(R8*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      R8, R8
+	JMP       from4_test
+
+from4_next:
+	VCVTPH2PS (BX)(R8*1), Y3
+	VCVTPH2PS 16(BX)(R8*1), Y4
+	VCVTPH2PS (SI)(R8*1), Y5
+	VCVTPH2PS 16(SI)(R8*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCVTPH2PS (DI)(R8*1), Y5
+	VCVTPH2PS 16(DI)(R8*1), Y6
+	VCVTPH2PS (AX)(R8*1), Y7
+	VCVTPH2PS 16(AX)(R8*1), Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(R8*2)
+	VMOVDQU   Y4, 32(CX)(R8*2)
+	ADDQ      $0x20, R8
+
+from4_test:
+	CMPQ    R8, DX
+	JL      from4_next
+	MOVQ    DX, R8
+	VMOVDQU Y1, (CX)(R8*2)
+	VMOVDQU Y2, 32(CX)(R8*2)
+	VZEROUPPER
+	RET
+
+from8:
+	MOVQ      (AX), BX
+	MOVQ      8(AX), SI
+	MOVQ      16(AX), DI
+	MOVQ      24(AX), R8
+	MOVQ      32(AX), R9
+	MOVQ      40(AX), R10
+	MOVQ      48(AX), R11
+	MOVQ      56(AX), AX
+	MOVQ      DX, R12
+	VCVTPH2PS (BX)(R12*1), Y1
+	VCVTPH2PS 16(BX)(R12*1), Y2
+	VCVTPH2PS (SI)(R12*1), Y3
+	VCVTPH2PS 16(SI)(R12*1), Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCVTPH2PS (DI)(R12*1), Y3
+	VCVTPH2PS 16(DI)(R12*1), Y4
+	VCVTPH2PS (R8)(R12*1), Y5
+	VCVTPH2PS 16(R8)(R12*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCVTPH2PS (R9)(R12*1), Y3
+	VCVTPH2PS 16(R9)(R12*1), Y4
+	VCVTPH2PS (R10)(R12*1), Y5
+	VCVTPH2PS 16(R10)(R12*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCVTPH2PS (R11)(R12*1), Y5
+	VCVTPH2PS 16(R11)(R12*1), Y6
+	VCVTPH2PS (AX)(R12*1), Y7
+	VCVTPH2PS 16(AX)(R12*1), Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VADDPS    Y3, Y1, Y1
+	VADDPS    Y4, Y2, Y2
+	VCMPPS    $0x03, Y1, Y1, Y3
+	VBLENDVPS Y3, Y0, Y1, Y1
+	VCMPPS    $0x03, Y2, Y2, Y3
+	VBLENDVPS Y3, Y0, Y2, Y2
+	XORQ      R12, R12
+	JMP       from8_test
 
 from8_next:
-	VMOVDQU (BX)(R12*1), Y6
-	VPSLLD  $0x10, Y6, Y5
-	VPAND   Y0, Y6, Y6
-	VMOVDQU (SI)(R12*1), Y8
-	VPSLLD  $0x10, Y8, Y7
-	VPAND   Y0, Y8, Y8
-	VADDPS  Y7, Y5, Y5
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU (DI)(R12*1), Y8
-	VPSLLD  $0x10, Y8, Y7
-	VPAND   Y0, Y8, Y8
-	VMOVDQU (R8)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y7, Y5, Y5
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU (R9)(R12*1), Y8
-	VPSLLD  $0x10, Y8, Y7
-	VPAND   Y0, Y8, Y8
-	VMOVDQU (R10)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU (R11)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VMOVDQU (AX)(R12*1), Y12
-	VPSLLD  $0x10, Y12, Y11
-	VPAND   Y0, Y12, Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y7, Y5, Y5
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU 32(BX)(R12*1), Y8
-	VPSLLD  $0x10, Y8, Y7
-	VPAND   Y0, Y8, Y8
-	VMOVDQU 32(SI)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU 32(DI)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VMOVDQU 32(R8)(R12*1), Y12
-	VPSLLD  $0x10, Y12, Y11
-	VPAND   Y0, Y12, Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU 32(R9)(R12*1), Y10
-	VPSLLD  $0x10, Y10, Y9
-	VPAND   Y0, Y10, Y10
-	VMOVDQU 32(R10)(R12*1), Y12
-	VPSLLD  $0x10, Y12, Y11
-	VPAND   Y0, Y12, Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VMOVDQU 32(R11)(R12*1), Y12
-	VPSLLD  $0x10, Y12, Y11
-	VPAND   Y0, Y12, Y12
-	VMOVDQU 32(AX)(R12*1), Y14
-	VPSLLD  $0x10, Y14, Y13
-	VPAND   Y0, Y14, Y14
-	VADDPS  Y13, Y11, Y11
-	VADDPS  Y14, Y12, Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU Y5, (CX)(R12*2)
-	VMOVDQU Y6, 32(CX)(R12*2)
-	VMOVDQU Y7, 64(CX)(R12*2)
-	VMOVDQU Y8, 96(CX)(R12*2)
-	ADDQ    $0x40, R12
+	VCVTPH2PS (BX)(R12*1), Y3
+	VCVTPH2PS 16(BX)(R12*1), Y4
+	VCVTPH2PS (SI)(R12*1), Y5
+	VCVTPH2PS 16(SI)(R12*1), Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCVTPH2PS (DI)(R12*1), Y5
+	VCVTPH2PS 16(DI)(R12*1), Y6
+	VCVTPH2PS (R8)(R12*1), Y7
+	VCVTPH2PS 16(R8)(R12*1), Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCVTPH2PS (R9)(R12*1), Y5
+	VCVTPH2PS 16(R9)(R12*1), Y6
+	VCVTPH2PS (R10)(R12*1), Y7
+	VCVTPH2PS 16(R10)(R12*1), Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VCVTPH2PS (R11)(R12*1), Y7
+	VCVTPH2PS 16(R11)(R12*1), Y8
+	VCVTPH2PS (AX)(R12*1), Y9
+	VCVTPH2PS 16(AX)(R12*1), Y10
+	VADDPS    Y9, Y7, Y7
+	VADDPS    Y10, Y8, Y8
+	VADDPS    Y7, Y5, Y5
+	VADDPS    Y8, Y6, Y6
+	VADDPS    Y5, Y3, Y3
+	VADDPS    Y6, Y4, Y4
+	VCMPPS    $0x03, Y3, Y3, Y5
+	VBLENDVPS Y5, Y0, Y3, Y3
+	VCMPPS    $0x03, Y4, Y4, Y5
+	VBLENDVPS Y5, Y0, Y4, Y4
+	VMOVDQU   Y3, (CX)(R12*2)
+	VMOVDQU   Y4, 32(CX)(R12*2)
+	ADDQ      $0x20, R12
 
 from8_test:
 	CMPQ    R12, DX
@@ -1177,719 +2079,315 @@ from8_test:
 	MOVQ    DX, R12
 	VMOVDQU Y1, (CX)(R12*2)
 	VMOVDQU Y2, 32(CX)(R12*2)
-	VMOVDQU Y3, 64(CX)(R12*2)
-	VMOVDQU Y4, 96(CX)(R12*2)
 	VZEROUPPER
 	RET
 
-// func widenF16(d *byte, s *[8]*byte, n int)
+// func narrowF16(d *byte, s *[8]*byte, k int, n int, by float32)
 // Requires: AVX, AVX2, F16C
-TEXT ·widenF16(SB), $0-24
+TEXT ·narrowF16(SB), $0-36
 	MOVQ         s+8(FP), AX
 	MOVQ         d+0(FP), CX
-	MOVQ         n+16(FP), DX
-	SUBQ         $0x40, DX
+	MOVQ         n+24(FP), DX
+	SUBQ         $0x20, DX
 	MOVL         $0x7fc00000, BX
 	VMOVD        BX, X0
 	VPBROADCASTD X0, Y0
-	MOVQ         (AX), BX
-	MOVQ         8(AX), SI
-	MOVQ         16(AX), DI
-	MOVQ         24(AX), R8
-	MOVQ         32(AX), R9
-	MOVQ         40(AX), R10
-	MOVQ         48(AX), R11
-	MOVQ         56(AX), AX
-	MOVQ         DX, R12
-	VCVTPH2PS    (BX)(R12*1), Y0
-	VCVTPH2PS    16(BX)(R12*1), Y1
-	VCVTPH2PS    (SI)(R12*1), Y2
-	VCVTPH2PS    16(SI)(R12*1), Y3
-	VADDPS       Y2, Y0, Y0
-	VADDPS       Y3, Y1, Y1
-	VCVTPH2PS    (DI)(R12*1), Y2
-	VCVTPH2PS    16(DI)(R12*1), Y3
-	VCVTPH2PS    (R8)(R12*1), Y4
-	VCVTPH2PS    16(R8)(R12*1), Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y2, Y0, Y0
-	VADDPS       Y3, Y1, Y1
-	VCVTPH2PS    (R9)(R12*1), Y2
-	VCVTPH2PS    16(R9)(R12*1), Y3
-	VCVTPH2PS    (R10)(R12*1), Y4
-	VCVTPH2PS    16(R10)(R12*1), Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VCVTPH2PS    (R11)(R12*1), Y4
-	VCVTPH2PS    16(R11)(R12*1), Y5
-	VCVTPH2PS    (AX)(R12*1), Y6
-	VCVTPH2PS    16(AX)(R12*1), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y2, Y0, Y0
-	VADDPS       Y3, Y1, Y1
-	VCVTPH2PS    32(BX)(R12*1), Y2
-	VCVTPH2PS    48(BX)(R12*1), Y3
-	VCVTPH2PS    32(SI)(R12*1), Y4
-	VCVTPH2PS    48(SI)(R12*1), Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VCVTPH2PS    32(DI)(R12*1), Y4
-	VCVTPH2PS    48(DI)(R12*1), Y5
-	VCVTPH2PS    32(R8)(R12*1), Y6
-	VCVTPH2PS    48(R8)(R12*1), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VCVTPH2PS    32(R9)(R12*1), Y4
-	VCVTPH2PS    48(R9)(R12*1), Y5
-	VCVTPH2PS    32(R10)(R12*1), Y6
-	VCVTPH2PS    48(R10)(R12*1), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VCVTPH2PS    32(R11)(R12*1), Y6
-	VCVTPH2PS    48(R11)(R12*1), Y7
-	VCVTPH2PS    32(AX)(R12*1), Y8
-	VCVTPH2PS    48(AX)(R12*1), Y9
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	XORQ         R12, R12
-	JMP          from8_test
-
-from8_next:
-	VCVTPH2PS (BX)(R12*1), Y4
-	VCVTPH2PS 16(BX)(R12*1), Y5
-	VCVTPH2PS (SI)(R12*1), Y6
-	VCVTPH2PS 16(SI)(R12*1), Y7
-	VADDPS    Y6, Y4, Y4
-	VADDPS    Y7, Y5, Y5
-	VCVTPH2PS (DI)(R12*1), Y6
-	VCVTPH2PS 16(DI)(R12*1), Y7
-	VCVTPH2PS (R8)(R12*1), Y8
-	VCVTPH2PS 16(R8)(R12*1), Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VADDPS    Y6, Y4, Y4
-	VADDPS    Y7, Y5, Y5
-	VCVTPH2PS (R9)(R12*1), Y6
-	VCVTPH2PS 16(R9)(R12*1), Y7
-	VCVTPH2PS (R10)(R12*1), Y8
-	VCVTPH2PS 16(R10)(R12*1), Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VCVTPH2PS (R11)(R12*1), Y8
-	VCVTPH2PS 16(R11)(R12*1), Y9
-	VCVTPH2PS (AX)(R12*1), Y10
-	VCVTPH2PS 16(AX)(R12*1), Y11
-	VADDPS    Y10, Y8, Y8
-	VADDPS    Y11, Y9, Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VADDPS    Y6, Y4, Y4
-	VADDPS    Y7, Y5, Y5
-	VCVTPH2PS 32(BX)(R12*1), Y6
-	VCVTPH2PS 48(BX)(R12*1), Y7
-	VCVTPH2PS 32(SI)(R12*1), Y8
-	VCVTPH2PS 48(SI)(R12*1), Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VCVTPH2PS 32(DI)(R12*1), Y8
-	VCVTPH2PS 48(DI)(R12*1), Y9
-	VCVTPH2PS 32(R8)(R12*1), Y10
-	VCVTPH2PS 48(R8)(R12*1), Y11
-	VADDPS    Y10, Y8, Y8
-	VADDPS    Y11, Y9, Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VCVTPH2PS 32(R9)(R12*1), Y8
-	VCVTPH2PS 48(R9)(R12*1), Y9
-	VCVTPH2PS 32(R10)(R12*1), Y10
-	VCVTPH2PS 48(R10)(R12*1), Y11
-	VADDPS    Y10, Y8, Y8
-	VADDPS    Y11, Y9, Y9
-	VCVTPH2PS 32(R11)(R12*1), Y10
-	VCVTPH2PS 48(R11)(R12*1), Y11
-	VCVTPH2PS 32(AX)(R12*1), Y12
-	VCVTPH2PS 48(AX)(R12*1), Y13
-	VADDPS    Y12, Y10, Y10
-	VADDPS    Y13, Y11, Y11
-	VADDPS    Y10, Y8, Y8
-	VADDPS    Y11, Y9, Y9
-	VADDPS    Y8, Y6, Y6
-	VADDPS    Y9, Y7, Y7
-	VMOVDQU   Y4, (CX)(R12*2)
-	VMOVDQU   Y5, 32(CX)(R12*2)
-	VMOVDQU   Y6, 64(CX)(R12*2)
-	VMOVDQU   Y7, 96(CX)(R12*2)
-	ADDQ      $0x40, R12
-
-from8_test:
-	CMPQ    R12, DX
-	JL      from8_next
-	MOVQ    DX, R12
-	VMOVDQU Y0, (CX)(R12*2)
-	VMOVDQU Y1, 32(CX)(R12*2)
-	VMOVDQU Y2, 64(CX)(R12*2)
-	VMOVDQU Y3, 96(CX)(R12*2)
-	VZEROUPPER
-	RET
-
-// func narrowBF16(d *byte, s *[8]*byte, n int, by float32)
-// Requires: AVX, AVX2
-TEXT ·narrowBF16(SB), $0-28
-	MOVQ         s+8(FP), AX
-	MOVQ         d+0(FP), CX
-	MOVQ         n+16(FP), DX
-	SUBQ         $0x40, DX
-	MOVL         $0x7fc00000, BX
-	VMOVD        BX, X0
-	VPBROADCASTD X0, Y0
-	MOVL         $0xffff0000, BX
-	VMOVD        BX, X1
-	VPBROADCASTD X1, Y1
-	MOVL         $0x00007fff, BX
-	VMOVD        BX, X1
-	VPBROADCASTD X1, Y1
-	VBROADCASTSS by+24(FP), Y2
-	MOVL         by+24(FP), BX
-	MOVQ         (AX), SI
-	MOVQ         8(AX), DI
-	MOVQ         16(AX), R8
-	MOVQ         24(AX), R9
-	MOVQ         32(AX), R10
-	MOVQ         40(AX), R11
-	MOVQ         48(AX), R12
-	MOVQ         56(AX), AX
-	MOVQ         DX, R13
-	VMOVDQU      (SI)(R13*2), Y3
-	VMOVDQU      32(SI)(R13*2), Y4
-	VMOVDQU      (DI)(R13*2), Y5
-	VMOVDQU      32(DI)(R13*2), Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      (R8)(R13*2), Y5
-	VMOVDQU      32(R8)(R13*2), Y6
-	VMOVDQU      (R9)(R13*2), Y7
-	VMOVDQU      32(R9)(R13*2), Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      (R10)(R13*2), Y5
-	VMOVDQU      32(R10)(R13*2), Y6
-	VMOVDQU      (R11)(R13*2), Y7
-	VMOVDQU      32(R11)(R13*2), Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VMOVDQU      (R12)(R13*2), Y7
-	VMOVDQU      32(R12)(R13*2), Y8
-	VMOVDQU      (AX)(R13*2), Y9
-	VMOVDQU      32(AX)(R13*2), Y10
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y10, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y5, Y3, Y3
-	VADDPS       Y6, Y4, Y4
-	VMOVDQU      64(SI)(R13*2), Y5
-	VMOVDQU      96(SI)(R13*2), Y6
-	VMOVDQU      64(DI)(R13*2), Y7
-	VMOVDQU      96(DI)(R13*2), Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VMOVDQU      64(R8)(R13*2), Y7
-	VMOVDQU      96(R8)(R13*2), Y8
-	VMOVDQU      64(R9)(R13*2), Y9
-	VMOVDQU      96(R9)(R13*2), Y10
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y10, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
-	VMOVDQU      64(R10)(R13*2), Y7
-	VMOVDQU      96(R10)(R13*2), Y8
-	VMOVDQU      64(R11)(R13*2), Y9
-	VMOVDQU      96(R11)(R13*2), Y10
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y10, Y8, Y8
-	VMOVDQU      64(R12)(R13*2), Y9
-	VMOVDQU      96(R12)(R13*2), Y10
-	VMOVDQU      64(AX)(R13*2), Y11
-	VMOVDQU      96(AX)(R13*2), Y12
-	VADDPS       Y11, Y9, Y9
-	VADDPS       Y12, Y10, Y10
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y10, Y8, Y8
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y8, Y6, Y6
+	VBROADCASTSS by+32(FP), Y1
+	MOVL         by+32(FP), BX
+	MOVQ         k+16(FP), SI
+	CMPQ         SI, $0x02
+	JE           from2
+	CMPQ         SI, $0x04
+	JE           from4
+	CMPQ         SI, $0x08
+	JE           from8
+	MOVQ         (AX), AX
+	MOVQ         DX, SI
+	VMOVDQU      (AX)(SI*2), Y2
+	VMOVDQU      32(AX)(SI*2), Y3
 	TESTQ        BX, BX
-	JZ           from8_last
-	VDIVPS       Y2, Y3, Y3
-	VDIVPS       Y2, Y4, Y4
-	VDIVPS       Y2, Y5, Y5
-	VDIVPS       Y2, Y6, Y6
-
-from8_last:
-	VCMPPS    $0x03, Y3, Y3, Y7
-	VBLENDVPS Y7, Y0, Y3, Y3
-	VCMPPS    $0x03, Y4, Y4, Y7
-	VBLENDVPS Y7, Y0, Y4, Y4
-	VPSLLD    $0x0f, Y3, Y7
-	VPSRLD    $0x1f, Y7, Y7
-	VPADDD    Y1, Y3, Y3
-	VPADDD    Y7, Y3, Y3
-	VPSLLD    $0x0f, Y4, Y7
-	VPSRLD    $0x1f, Y7, Y7
-	VPADDD    Y1, Y4, Y4
-	VPADDD    Y7, Y4, Y4
-	VPSRLD    $0x10, Y3, Y3
-	VPBLENDW  $0xaa, Y4, Y3, Y3
-	VCMPPS    $0x03, Y5, Y5, Y4
-	VBLENDVPS Y4, Y0, Y5, Y5
-	VCMPPS    $0x03, Y6, Y6, Y4
-	VBLENDVPS Y4, Y0, Y6, Y6
-	VPSLLD    $0x0f, Y5, Y4
-	VPSRLD    $0x1f, Y4, Y4
-	VPADDD    Y1, Y5, Y5
-	VPADDD    Y4, Y5, Y5
-	VPSLLD    $0x0f, Y6, Y4
-	VPSRLD    $0x1f, Y4, Y4
-	VPADDD    Y1, Y6, Y6
-	VPADDD    Y4, Y6, Y6
-	VPSRLD    $0x10, Y5, Y5
-	VPBLENDW  $0xaa, Y6, Y5, Y5
-	XORQ      R13, R13
-	JMP       from8_test
-
-from8_next:
-	VMOVDQU (SI)(R13*2), Y4
-	VMOVDQU 32(SI)(R13*2), Y6
-	VMOVDQU (DI)(R13*2), Y7
-	VMOVDQU 32(DI)(R13*2), Y8
-	VADDPS  Y7, Y4, Y4
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU (R8)(R13*2), Y7
-	VMOVDQU 32(R8)(R13*2), Y8
-	VMOVDQU (R9)(R13*2), Y9
-	VMOVDQU 32(R9)(R13*2), Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y7, Y4, Y4
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU (R10)(R13*2), Y7
-	VMOVDQU 32(R10)(R13*2), Y8
-	VMOVDQU (R11)(R13*2), Y9
-	VMOVDQU 32(R11)(R13*2), Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU (R12)(R13*2), Y9
-	VMOVDQU 32(R12)(R13*2), Y10
-	VMOVDQU (AX)(R13*2), Y11
-	VMOVDQU 32(AX)(R13*2), Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y7, Y4, Y4
-	VADDPS  Y8, Y6, Y6
-	VMOVDQU 64(SI)(R13*2), Y7
-	VMOVDQU 96(SI)(R13*2), Y8
-	VMOVDQU 64(DI)(R13*2), Y9
-	VMOVDQU 96(DI)(R13*2), Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU 64(R8)(R13*2), Y9
-	VMOVDQU 96(R8)(R13*2), Y10
-	VMOVDQU 64(R9)(R13*2), Y11
-	VMOVDQU 96(R9)(R13*2), Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	VMOVDQU 64(R10)(R13*2), Y9
-	VMOVDQU 96(R10)(R13*2), Y10
-	VMOVDQU 64(R11)(R13*2), Y11
-	VMOVDQU 96(R11)(R13*2), Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VMOVDQU 64(R12)(R13*2), Y11
-	VMOVDQU 96(R12)(R13*2), Y12
-	VMOVDQU 64(AX)(R13*2), Y13
-	VMOVDQU 96(AX)(R13*2), Y14
-	VADDPS  Y13, Y11, Y11
-	VADDPS  Y14, Y12, Y12
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y10, Y8, Y8
-	TESTQ   BX, BX
-	JZ      from8_step
-	VDIVPS  Y2, Y4, Y4
-	VDIVPS  Y2, Y6, Y6
-	VDIVPS  Y2, Y7, Y7
-	VDIVPS  Y2, Y8, Y8
-
-from8_step:
-	VCMPPS    $0x03, Y4, Y4, Y9
-	VBLENDVPS Y9, Y0, Y4, Y4
-	VCMPPS    $0x03, Y6, Y6, Y9
-	VBLENDVPS Y9, Y0, Y6, Y6
-	VPSLLD    $0x0f, Y4, Y9
-	VPSRLD    $0x1f, Y9, Y9
-	VPADDD    Y1, Y4, Y4
-	VPADDD    Y9, Y4, Y4
-	VPSLLD    $0x0f, Y6, Y9
-	VPSRLD    $0x1f, Y9, Y9
-	VPADDD    Y1, Y6, Y6
-	VPADDD    Y9, Y6, Y6
-	VPSRLD    $0x10, Y4, Y4
-	VPBLENDW  $0xaa, Y6, Y4, Y4
-	VCMPPS    $0x03, Y7, Y7, Y6
-	VBLENDVPS Y6, Y0, Y7, Y7
-	VCMPPS    $0x03, Y8, Y8, Y6
-	VBLENDVPS Y6, Y0, Y8, Y8
-	VPSLLD    $0x0f, Y7, Y6
-	VPSRLD    $0x1f, Y6, Y6
-	VPADDD    Y1, Y7, Y7
-	VPADDD    Y6, Y7, Y7
-	VPSLLD    $0x0f, Y8, Y6
-	VPSRLD    $0x1f, Y6, Y6
-	VPADDD    Y1, Y8, Y8
-	VPADDD    Y6, Y8, Y8
-	VPSRLD    $0x10, Y7, Y7
-	VPBLENDW  $0xaa, Y8, Y7, Y7
-	VMOVDQU   Y4, (CX)(R13*1)
-	VMOVDQU   Y7, 32(CX)(R13*1)
-	ADDQ      $0x40, R13
-
-from8_test:
-	CMPQ    R13, DX
-	JL      from8_next
-	MOVQ    DX, R13
-	VMOVDQU Y3, (CX)(R13*1)
-	VMOVDQU Y5, 32(CX)(R13*1)
-	VZEROUPPER
-	RET
-
-// func narrowF16(d *byte, s *[8]*byte, n int, by float32)
-// Requires: AVX, AVX2, F16C
-TEXT ·narrowF16(SB), $0-28
-	MOVQ         s+8(FP), AX
-	MOVQ         d+0(FP), CX
-	MOVQ         n+16(FP), DX
-	SUBQ         $0x40, DX
-	MOVL         $0x7fc00000, BX
-	VMOVD        BX, X0
-	VPBROADCASTD X0, Y0
-	VBROADCASTSS by+24(FP), Y1
-	MOVL         by+24(FP), BX
-	MOVQ         (AX), SI
-	MOVQ         8(AX), DI
-	MOVQ         16(AX), R8
-	MOVQ         24(AX), R9
-	MOVQ         32(AX), R10
-	MOVQ         40(AX), R11
-	MOVQ         48(AX), R12
-	MOVQ         56(AX), AX
-	MOVQ         DX, R13
-	VMOVDQU      (SI)(R13*2), Y2
-	VMOVDQU      32(SI)(R13*2), Y3
-	VMOVDQU      (DI)(R13*2), Y4
-	VMOVDQU      32(DI)(R13*2), Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VMOVDQU      (R8)(R13*2), Y4
-	VMOVDQU      32(R8)(R13*2), Y5
-	VMOVDQU      (R9)(R13*2), Y6
-	VMOVDQU      32(R9)(R13*2), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VMOVDQU      (R10)(R13*2), Y4
-	VMOVDQU      32(R10)(R13*2), Y5
-	VMOVDQU      (R11)(R13*2), Y6
-	VMOVDQU      32(R11)(R13*2), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VMOVDQU      (R12)(R13*2), Y6
-	VMOVDQU      32(R12)(R13*2), Y7
-	VMOVDQU      (AX)(R13*2), Y8
-	VMOVDQU      32(AX)(R13*2), Y9
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VADDPS       Y4, Y2, Y2
-	VADDPS       Y5, Y3, Y3
-	VMOVDQU      64(SI)(R13*2), Y4
-	VMOVDQU      96(SI)(R13*2), Y5
-	VMOVDQU      64(DI)(R13*2), Y6
-	VMOVDQU      96(DI)(R13*2), Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VMOVDQU      64(R8)(R13*2), Y6
-	VMOVDQU      96(R8)(R13*2), Y7
-	VMOVDQU      64(R9)(R13*2), Y8
-	VMOVDQU      96(R9)(R13*2), Y9
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	VMOVDQU      64(R10)(R13*2), Y6
-	VMOVDQU      96(R10)(R13*2), Y7
-	VMOVDQU      64(R11)(R13*2), Y8
-	VMOVDQU      96(R11)(R13*2), Y9
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y9, Y7, Y7
-	VMOVDQU      64(R12)(R13*2), Y8
-	VMOVDQU      96(R12)(R13*2), Y9
-	VMOVDQU      64(AX)(R13*2), Y10
-	VMOVDQU      96(AX)(R13*2), Y11
-	VADDPS       Y10, Y8, Y8
-	VADDPS       Y11, Y9, Y9
-	VADDPS       Y8, Y6, Y6
-	VADDPS       Y9, Y7, Y7
-	VADDPS       Y6, Y4, Y4
-	VADDPS       Y7, Y5, Y5
-	TESTQ        BX, BX
-	JZ           from8_last
+	JZ           from1_last
 	VDIVPS       Y1, Y2, Y2
 	VDIVPS       Y1, Y3, Y3
-	VDIVPS       Y1, Y4, Y4
-	VDIVPS       Y1, Y5, Y5
 
-from8_last:
-	VCMPPS      $0x03, Y2, Y2, Y6
-	VBLENDVPS   Y6, Y0, Y2, Y2
-	VCMPPS      $0x03, Y3, Y3, Y6
-	VBLENDVPS   Y6, Y0, Y3, Y3
+from1_last:
+	VCMPPS      $0x03, Y2, Y2, Y4
+	VBLENDVPS   Y4, Y0, Y2, Y2
+	VCMPPS      $0x03, Y3, Y3, Y4
+	VBLENDVPS   Y4, Y0, Y3, Y3
 	VCVTPS2PH   $0x00, Y2, X2
 	VCVTPS2PH   $0x00, Y3, X3
 	VINSERTI128 $0x01, X3, Y2, Y2
-	VCMPPS      $0x03, Y4, Y4, Y3
-	VBLENDVPS   Y3, Y0, Y4, Y4
-	VCMPPS      $0x03, Y5, Y5, Y3
-	VBLENDVPS   Y3, Y0, Y5, Y5
+	XORQ        SI, SI
+	JMP         from1_test
+
+from1_next:
+	VMOVDQU (AX)(SI*2), Y3
+	VMOVDQU 32(AX)(SI*2), Y4
+	TESTQ   BX, BX
+	JZ      from1_step
+	VDIVPS  Y1, Y3, Y3
+	VDIVPS  Y1, Y4, Y4
+
+from1_step:
+	VCMPPS      $0x03, Y3, Y3, Y5
+	VBLENDVPS   Y5, Y0, Y3, Y3
+	VCMPPS      $0x03, Y4, Y4, Y5
+	VBLENDVPS   Y5, Y0, Y4, Y4
+	VCVTPS2PH   $0x00, Y3, X3
 	VCVTPS2PH   $0x00, Y4, X4
-	VCVTPS2PH   $0x00, Y5, X5
-	VINSERTI128 $0x01, X5, Y4, Y4
+	VINSERTI128 $0x01, X4, Y3, Y3
+	VMOVDQU     Y3, (CX)(SI*1)
+	ADDQ        $0x20, SI
+
+from1_test:
+	CMPQ    SI, DX
+	JL      from1_next
+	MOVQ    DX, SI
+	VMOVDQU Y2, (CX)(SI*1)
+	VZEROUPPER
+	RET
+
+from2:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), AX
+	MOVQ    DX, DI
+	VMOVDQU (SI)(DI*2), Y2
+	VMOVDQU 32(SI)(DI*2), Y3
+	VMOVDQU (AX)(DI*2), Y4
+	VMOVDQU 32(AX)(DI*2), Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	TESTQ   BX, BX
+	JZ      from2_last
+	VDIVPS  Y1, Y2, Y2
+	VDIVPS  Y1, Y3, Y3
+
+from2_last:
+	VCMPPS      $0x03, Y2, Y2, Y4
+	VBLENDVPS   Y4, Y0, Y2, Y2
+	VCMPPS      $0x03, Y3, Y3, Y4
+	VBLENDVPS   Y4, Y0, Y3, Y3
+	VCVTPS2PH   $0x00, Y2, X2
+	VCVTPS2PH   $0x00, Y3, X3
+	VINSERTI128 $0x01, X3, Y2, Y2
+	XORQ        DI, DI
+	JMP         from2_test
+
+from2_next:
+	VMOVDQU (SI)(DI*2), Y3
+	VMOVDQU 32(SI)(DI*2), Y4
+	VMOVDQU (AX)(DI*2), Y5
+	VMOVDQU 32(AX)(DI*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	TESTQ   BX, BX
+	JZ      from2_step
+	VDIVPS  Y1, Y3, Y3
+	VDIVPS  Y1, Y4, Y4
+
+from2_step:
+	VCMPPS      $0x03, Y3, Y3, Y5
+	VBLENDVPS   Y5, Y0, Y3, Y3
+	VCMPPS      $0x03, Y4, Y4, Y5
+	VBLENDVPS   Y5, Y0, Y4, Y4
+	VCVTPS2PH   $0x00, Y3, X3
+	VCVTPS2PH   $0x00, Y4, X4
+	VINSERTI128 $0x01, X4, Y3, Y3
+	VMOVDQU     Y3, (CX)(DI*1)
+	ADDQ        $0x20, DI
+
+from2_test:
+	CMPQ    DI, DX
+	JL      from2_next
+	MOVQ    DX, DI
+	VMOVDQU Y2, (CX)(DI*1)
+	VZEROUPPER
+	RET
+
+from4:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), DI
+	MOVQ    16(AX), R8
+	MOVQ    24(AX), AX
+	MOVQ    DX, R9
+	VMOVDQU (SI)(R9*2), Y2
+	VMOVDQU 32(SI)(R9*2), Y3
+	VMOVDQU (DI)(R9*2), Y4
+	VMOVDQU 32(DI)(R9*2), Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	VMOVDQU (R8)(R9*2), Y4
+	VMOVDQU 32(R8)(R9*2), Y5
+	VMOVDQU (AX)(R9*2), Y6
+	VMOVDQU 32(AX)(R9*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	TESTQ   BX, BX
+	JZ      from4_last
+	VDIVPS  Y1, Y2, Y2
+	VDIVPS  Y1, Y3, Y3
+
+from4_last:
+	VCMPPS      $0x03, Y2, Y2, Y4
+	VBLENDVPS   Y4, Y0, Y2, Y2
+	VCMPPS      $0x03, Y3, Y3, Y4
+	VBLENDVPS   Y4, Y0, Y3, Y3
+	VCVTPS2PH   $0x00, Y2, X2
+	VCVTPS2PH   $0x00, Y3, X3
+	VINSERTI128 $0x01, X3, Y2, Y2
+	XORQ        R9, R9
+	JMP         from4_test
+
+from4_next:
+	VMOVDQU (SI)(R9*2), Y3
+	VMOVDQU 32(SI)(R9*2), Y4
+	VMOVDQU (DI)(R9*2), Y5
+	VMOVDQU 32(DI)(R9*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R8)(R9*2), Y5
+	VMOVDQU 32(R8)(R9*2), Y6
+	VMOVDQU (AX)(R9*2), Y7
+	VMOVDQU 32(AX)(R9*2), Y8
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	TESTQ   BX, BX
+	JZ      from4_step
+	VDIVPS  Y1, Y3, Y3
+	VDIVPS  Y1, Y4, Y4
+
+from4_step:
+	VCMPPS      $0x03, Y3, Y3, Y5
+	VBLENDVPS   Y5, Y0, Y3, Y3
+	VCMPPS      $0x03, Y4, Y4, Y5
+	VBLENDVPS   Y5, Y0, Y4, Y4
+	VCVTPS2PH   $0x00, Y3, X3
+	VCVTPS2PH   $0x00, Y4, X4
+	VINSERTI128 $0x01, X4, Y3, Y3
+	VMOVDQU     Y3, (CX)(R9*1)
+	ADDQ        $0x20, R9
+
+from4_test:
+	CMPQ    R9, DX
+	JL      from4_next
+	MOVQ    DX, R9
+	VMOVDQU Y2, (CX)(R9*1)
+	VZEROUPPER
+	RET
+
+from8:
+	MOVQ    (AX), SI
+	MOVQ    8(AX), DI
+	MOVQ    16(AX), R8
+	MOVQ    24(AX), R9
+	MOVQ    32(AX), R10
+	MOVQ    40(AX), R11
+	MOVQ    48(AX), R12
+	MOVQ    56(AX), AX
+	MOVQ    DX, R13
+	VMOVDQU (SI)(R13*2), Y2
+	VMOVDQU 32(SI)(R13*2), Y3
+	VMOVDQU (DI)(R13*2), Y4
+	VMOVDQU 32(DI)(R13*2), Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	VMOVDQU (R8)(R13*2), Y4
+	VMOVDQU 32(R8)(R13*2), Y5
+	VMOVDQU (R9)(R13*2), Y6
+	VMOVDQU 32(R9)(R13*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	VMOVDQU (R10)(R13*2), Y4
+	VMOVDQU 32(R10)(R13*2), Y5
+	VMOVDQU (R11)(R13*2), Y6
+	VMOVDQU 32(R11)(R13*2), Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VMOVDQU (R12)(R13*2), Y6
+	VMOVDQU 32(R12)(R13*2), Y7
+	VMOVDQU (AX)(R13*2), Y8
+	VMOVDQU 32(AX)(R13*2), Y9
+	VADDPS  Y8, Y6, Y6
+	VADDPS  Y9, Y7, Y7
+	VADDPS  Y6, Y4, Y4
+	VADDPS  Y7, Y5, Y5
+	VADDPS  Y4, Y2, Y2
+	VADDPS  Y5, Y3, Y3
+	TESTQ   BX, BX
+	JZ      from8_last
+	VDIVPS  Y1, Y2, Y2
+	VDIVPS  Y1, Y3, Y3
+
+from8_last:
+	VCMPPS      $0x03, Y2, Y2, Y4
+	VBLENDVPS   Y4, Y0, Y2, Y2
+	VCMPPS      $0x03, Y3, Y3, Y4
+	VBLENDVPS   Y4, Y0, Y3, Y3
+	VCVTPS2PH   $0x00, Y2, X2
+	VCVTPS2PH   $0x00, Y3, X3
+	VINSERTI128 $0x01, X3, Y2, Y2
 	XORQ        R13, R13
 	JMP         from8_test
 
 from8_next:
 	VMOVDQU (SI)(R13*2), Y3
-	VMOVDQU 32(SI)(R13*2), Y5
-	VMOVDQU (DI)(R13*2), Y6
-	VMOVDQU 32(DI)(R13*2), Y7
-	VADDPS  Y6, Y3, Y3
+	VMOVDQU 32(SI)(R13*2), Y4
+	VMOVDQU (DI)(R13*2), Y5
+	VMOVDQU 32(DI)(R13*2), Y6
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R8)(R13*2), Y5
+	VMOVDQU 32(R8)(R13*2), Y6
+	VMOVDQU (R9)(R13*2), Y7
+	VMOVDQU 32(R9)(R13*2), Y8
 	VADDPS  Y7, Y5, Y5
-	VMOVDQU (R8)(R13*2), Y6
-	VMOVDQU 32(R8)(R13*2), Y7
-	VMOVDQU (R9)(R13*2), Y8
-	VMOVDQU 32(R9)(R13*2), Y9
 	VADDPS  Y8, Y6, Y6
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y6, Y3, Y3
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
+	VMOVDQU (R10)(R13*2), Y5
+	VMOVDQU 32(R10)(R13*2), Y6
+	VMOVDQU (R11)(R13*2), Y7
+	VMOVDQU 32(R11)(R13*2), Y8
 	VADDPS  Y7, Y5, Y5
-	VMOVDQU (R10)(R13*2), Y6
-	VMOVDQU 32(R10)(R13*2), Y7
-	VMOVDQU (R11)(R13*2), Y8
-	VMOVDQU 32(R11)(R13*2), Y9
 	VADDPS  Y8, Y6, Y6
+	VMOVDQU (R12)(R13*2), Y7
+	VMOVDQU 32(R12)(R13*2), Y8
+	VMOVDQU (AX)(R13*2), Y9
+	VMOVDQU 32(AX)(R13*2), Y10
 	VADDPS  Y9, Y7, Y7
-	VMOVDQU (R12)(R13*2), Y8
-	VMOVDQU 32(R12)(R13*2), Y9
-	VMOVDQU (AX)(R13*2), Y10
-	VMOVDQU 32(AX)(R13*2), Y11
 	VADDPS  Y10, Y8, Y8
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y8, Y6, Y6
-	VADDPS  Y9, Y7, Y7
-	VADDPS  Y6, Y3, Y3
 	VADDPS  Y7, Y5, Y5
-	VMOVDQU 64(SI)(R13*2), Y6
-	VMOVDQU 96(SI)(R13*2), Y7
-	VMOVDQU 64(DI)(R13*2), Y8
-	VMOVDQU 96(DI)(R13*2), Y9
 	VADDPS  Y8, Y6, Y6
-	VADDPS  Y9, Y7, Y7
-	VMOVDQU 64(R8)(R13*2), Y8
-	VMOVDQU 96(R8)(R13*2), Y9
-	VMOVDQU 64(R9)(R13*2), Y10
-	VMOVDQU 96(R9)(R13*2), Y11
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y8, Y6, Y6
-	VADDPS  Y9, Y7, Y7
-	VMOVDQU 64(R10)(R13*2), Y8
-	VMOVDQU 96(R10)(R13*2), Y9
-	VMOVDQU 64(R11)(R13*2), Y10
-	VMOVDQU 96(R11)(R13*2), Y11
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y11, Y9, Y9
-	VMOVDQU 64(R12)(R13*2), Y10
-	VMOVDQU 96(R12)(R13*2), Y11
-	VMOVDQU 64(AX)(R13*2), Y12
-	VMOVDQU 96(AX)(R13*2), Y13
-	VADDPS  Y12, Y10, Y10
-	VADDPS  Y13, Y11, Y11
-	VADDPS  Y10, Y8, Y8
-	VADDPS  Y11, Y9, Y9
-	VADDPS  Y8, Y6, Y6
-	VADDPS  Y9, Y7, Y7
+	VADDPS  Y5, Y3, Y3
+	VADDPS  Y6, Y4, Y4
 	TESTQ   BX, BX
 	JZ      from8_step
 	VDIVPS  Y1, Y3, Y3
-	VDIVPS  Y1, Y5, Y5
-	VDIVPS  Y1, Y6, Y6
-	VDIVPS  Y1, Y7, Y7
+	VDIVPS  Y1, Y4, Y4
 
 from8_step:
-	VCMPPS      $0x03, Y3, Y3, Y8
-	VBLENDVPS   Y8, Y0, Y3, Y3
-	VCMPPS      $0x03, Y5, Y5, Y8
-	VBLENDVPS   Y8, Y0, Y5, Y5
+	VCMPPS      $0x03, Y3, Y3, Y5
+	VBLENDVPS   Y5, Y0, Y3, Y3
+	VCMPPS      $0x03, Y4, Y4, Y5
+	VBLENDVPS   Y5, Y0, Y4, Y4
 	VCVTPS2PH   $0x00, Y3, X3
-	VCVTPS2PH   $0x00, Y5, X5
-	VINSERTI128 $0x01, X5, Y3, Y3
-	VCMPPS      $0x03, Y6, Y6, Y5
-	VBLENDVPS   Y5, Y0, Y6, Y6
-	VCMPPS      $0x03, Y7, Y7, Y5
-	VBLENDVPS   Y5, Y0, Y7, Y7
-	VCVTPS2PH   $0x00, Y6, X6
-	VCVTPS2PH   $0x00, Y7, X7
-	VINSERTI128 $0x01, X7, Y6, Y6
+	VCVTPS2PH   $0x00, Y4, X4
+	VINSERTI128 $0x01, X4, Y3, Y3
 	VMOVDQU     Y3, (CX)(R13*1)
-	VMOVDQU     Y6, 32(CX)(R13*1)
-	ADDQ        $0x40, R13
+	ADDQ        $0x20, R13
 
 from8_test:
 	CMPQ    R13, DX
 	JL      from8_next
 	MOVQ    DX, R13
 	VMOVDQU Y2, (CX)(R13*1)
-	VMOVDQU Y4, 32(CX)(R13*1)
-	VZEROUPPER
-	RET
-
-// func scaleBF16(d *byte, s *[8]*byte, n int, by float32)
-// Requires: AVX, AVX2
-TEXT ·scaleBF16(SB), $0-28
-	MOVQ         s+8(FP), AX
-	MOVQ         d+0(FP), CX
-	MOVQ         n+16(FP), DX
-	SUBQ         $0x40, DX
-	MOVL         $0x7fc00000, BX
-	VMOVD        BX, X0
-	VPBROADCASTD X0, Y0
-	MOVL         $0xffff0000, BX
-	VMOVD        BX, X1
-	VPBROADCASTD X1, Y1
-	MOVL         $0x00007fff, BX
-	VMOVD        BX, X2
-	VPBROADCASTD X2, Y2
-	VBROADCASTSS by+24(FP), Y3
-	MOVL         by+24(FP), BX
-	MOVQ         (AX), AX
-	MOVQ         DX, BX
-	VMOVDQU      (AX)(BX*1), Y5
-	VPSLLD       $0x10, Y5, Y4
-	VPAND        Y1, Y5, Y5
-	VMOVDQU      32(AX)(BX*1), Y7
-	VPSLLD       $0x10, Y7, Y6
-	VPAND        Y1, Y7, Y7
-	VMULPS       Y3, Y4, Y4
-	VMULPS       Y3, Y5, Y5
-	VMULPS       Y3, Y6, Y6
-	VMULPS       Y3, Y7, Y7
-	VCMPPS       $0x03, Y4, Y4, Y8
-	VBLENDVPS    Y8, Y0, Y4, Y4
-	VCMPPS       $0x03, Y5, Y5, Y8
-	VBLENDVPS    Y8, Y0, Y5, Y5
-	VPSLLD       $0x0f, Y4, Y8
-	VPSRLD       $0x1f, Y8, Y8
-	VPADDD       Y2, Y4, Y4
-	VPADDD       Y8, Y4, Y4
-	VPSLLD       $0x0f, Y5, Y8
-	VPSRLD       $0x1f, Y8, Y8
-	VPADDD       Y2, Y5, Y5
-	VPADDD       Y8, Y5, Y5
-	VPSRLD       $0x10, Y4, Y4
-	VPBLENDW     $0xaa, Y5, Y4, Y4
-	VCMPPS       $0x03, Y6, Y6, Y5
-	VBLENDVPS    Y5, Y0, Y6, Y6
-	VCMPPS       $0x03, Y7, Y7, Y5
-	VBLENDVPS    Y5, Y0, Y7, Y7
-	VPSLLD       $0x0f, Y6, Y5
-	VPSRLD       $0x1f, Y5, Y5
-	VPADDD       Y2, Y6, Y6
-	VPADDD       Y5, Y6, Y6
-	VPSLLD       $0x0f, Y7, Y5
-	VPSRLD       $0x1f, Y5, Y5
-	VPADDD       Y2, Y7, Y7
-	VPADDD       Y5, Y7, Y7
-	VPSRLD       $0x10, Y6, Y6
-	VPBLENDW     $0xaa, Y7, Y6, Y6
-	XORQ         BX, BX
-	JMP          from1_test
-
-from1_next:
-	VMOVDQU   (AX)(BX*1), Y7
-	VPSLLD    $0x10, Y7, Y5
-	VPAND     Y1, Y7, Y7
-	VMOVDQU   32(AX)(BX*1), Y9
-	VPSLLD    $0x10, Y9, Y8
-	VPAND     Y1, Y9, Y9
-	VMULPS    Y3, Y5, Y5
-	VMULPS    Y3, Y7, Y7
-	VMULPS    Y3, Y8, Y8
-	VMULPS    Y3, Y9, Y9
-	VCMPPS    $0x03, Y5, Y5, Y10
-	VBLENDVPS Y10, Y0, Y5, Y5
-	VCMPPS    $0x03, Y7, Y7, Y10
-	VBLENDVPS Y10, Y0, Y7, Y7
-	VPSLLD    $0x0f, Y5, Y10
-	VPSRLD    $0x1f, Y10, Y10
-	VPADDD    Y2, Y5, Y5
-	VPADDD    Y10, Y5, Y5
-	VPSLLD    $0x0f, Y7, Y10
-	VPSRLD    $0x1f, Y10, Y10
-	VPADDD    Y2, Y7, Y7
-	VPADDD    Y10, Y7, Y7
-	VPSRLD    $0x10, Y5, Y5
-	VPBLENDW  $0xaa, Y7, Y5, Y5
-	VCMPPS    $0x03, Y8, Y8, Y7
-	VBLENDVPS Y7, Y0, Y8, Y8
-	VCMPPS    $0x03, Y9, Y9, Y7
-	VBLENDVPS Y7, Y0, Y9, Y9
-	VPSLLD    $0x0f, Y8, Y7
-	VPSRLD    $0x1f, Y7, Y7
-	VPADDD    Y2, Y8, Y8
-	VPADDD    Y7, Y8, Y8
-	VPSLLD    $0x0f, Y9, Y7
-	VPSRLD    $0x1f, Y7, Y7
-	VPADDD    Y2, Y9, Y9
-	VPADDD    Y7, Y9, Y9
-	VPSRLD    $0x10, Y8, Y8
-	VPBLENDW  $0xaa, Y9, Y8, Y8
-	VMOVDQU   Y5, (CX)(BX*1)
-	VMOVDQU   Y8, 32(CX)(BX*1)
-	ADDQ      $0x40, BX
-
-from1_test:
-	CMPQ    BX, DX
-	JL      from1_next
-	MOVQ    DX, BX
-	VMOVDQU Y4, (CX)(BX*1)
-	VMOVDQU Y6, 32(CX)(BX*1)
 	VZEROUPPER
 	RET
 

@@ -242,12 +242,12 @@ func canon[T float](d []T) {
 // quiet is the canonical NaN.
 func quiet[T float]() T { return T(math.Float64frombits(0x7ff8000000000000)) }
 
-// widen makes integers of 64 bits.
-func widen[S integer](db, ab []byte) {
-	d, a := view[int64](db), view[S](ab)
+// cast is d[i] = a[i].
+func cast[D, S number](db, ab []byte) {
+	d, a := view[D](db), view[S](ab)
 	a = a[:len(d)]
 	for i := range d {
-		d[i] = int64(a[i])
+		d[i] = D(a[i])
 	}
 }
 

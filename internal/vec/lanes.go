@@ -57,9 +57,13 @@ func words(d, a, b []uint64, dt dtype.DType, op dtype.ReduceOp) {
 	case dt == dtype.I16:
 		pickLanes(d, a, b, top16, 15, flip^top16)
 	case dt == dtype.F16:
-		pickHalves(d, a, b, 0x7c00, flip)
+		pickFloats(d, a, b, top16, 15, ones16*0x7c00, flip)
 	case dt == dtype.BF16:
-		pickHalves(d, a, b, 0x7f80, flip)
+		pickFloats(d, a, b, top16, 15, ones16*0x7f80, flip)
+	case dt == dtype.F8E4M3:
+		pickFloats(d, a, b, top8, 7, ones8*0x7e, flip)
+	case dt == dtype.F8E5M2:
+		pickFloats(d, a, b, top8, 7, ones8*0x7c, flip)
 	}
 }
 
@@ -89,26 +93,27 @@ func pickLanes(d, a, b []uint64, top uint64, shift uint, flip uint64) {
 	}
 }
 
-// pickHalves is pickLanes for floating point of 16 bits, whose infinity is inf: of
-// those that are NaN it takes the first.
-func pickHalves(d, a, b []uint64, inf, flip uint64) {
-	over := ones16 * (0x7fff - inf) // added to more than infinity, it reaches the highest bit
+// pickFloats is pickLanes for floating point, which above largest is NaN: of those
+// that are it takes the first.
+func pickFloats(d, a, b []uint64, top uint64, shift uint, largest, flip uint64) {
+	over := ^top - largest // added to a NaN, it reaches the highest bit
+	shift &= 63
 	for i := range d {
 		x, y := a[i], b[i]
-		m := atLeast(ordered(x)^flip, ordered(y)^flip, top16, 15)
-		xNaN, yNaN := (x&^top16+over)&top16, (y&^top16+over)&top16
+		m := atLeast(ordered(x, top, shift)^flip, ordered(y, top, shift)^flip, top, shift)
+		xNaN, yNaN := (x&^top+over)&top, (y&^top+over)&top
 		if xNaN|yNaN != 0 {
-			m = m&^(yNaN|(yNaN-yNaN>>15)) | xNaN | (xNaN - xNaN>>15)
+			m = m&^(yNaN|(yNaN-yNaN>>shift)) | xNaN | (xNaN - xNaN>>shift)
 		}
 		d[i] = x&m | y&^m
 	}
 }
 
-// ordered makes integers without sign, in the same order, of floating point of 16
-// bits: what is negative is turned round and put below.
-func ordered(x uint64) uint64 {
-	sign := x & top16
-	return x ^ (sign - sign>>15) ^ top16
+// ordered makes integers without sign, in the same order, of floating point: what
+// is negative is turned round and put below.
+func ordered(x, top uint64, shift uint) uint64 {
+	sign := x & top
+	return x ^ (sign - sign>>shift) ^ top
 }
 
 // truths is d[i] = a[i] op b[i] of bools, which are 0 or 1 then.

@@ -6,7 +6,7 @@ import "github.com/serry-project/serry/internal/dtype"
 // Finish at the root. With each partial result at the index of its lowest rank, the bits are those of Reduce.
 //
 // srcs are as in Reduce, with as many elements as dst; dst may be one of them where its elements are as large. A partial result
-// is an array of the type that the tree is made in, the same on every machine but for the payload of a NaN.
+// is an array of the type that the tree is made in, the same on every machine.
 
 // PartialSize is the bytes of an element of a partial result. Where that is dt.Size(), elements are partial results as they are.
 func PartialSize(dt dtype.DType, op dtype.ReduceOp) int {

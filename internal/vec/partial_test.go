@@ -99,3 +99,22 @@ func TestStepsDoNotAllocate(t *testing.T) {
 		}), "%v", h)
 	}
 }
+
+func BenchmarkSteps(b *testing.B) {
+	const n = 32 << 10
+	for _, dt := range []dtype.DType{dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.I32} {
+		x, y, p := buffer(n*dt.Size(), 0), buffer(n*dt.Size(), 0), buffer(n*PartialSize(dt, dtype.Avg), 0)
+		fill(rand.New(rand.NewPCG(7, 8)), x, dt, false)
+		b.Run(fmt.Sprint(dt, "/partial"), func(b *testing.B) {
+			for b.Loop() {
+				Partial(p, [][]byte{x, x}, dt, dtype.Avg)
+			}
+		})
+		b.Run(fmt.Sprint(dt, "/finish"), func(b *testing.B) {
+			hosts := [][]byte{0: p, 16: p}
+			for b.Loop() {
+				Finish(y, hosts, dt, dtype.Avg, 4)
+			}
+		})
+	}
+}

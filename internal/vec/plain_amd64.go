@@ -4,75 +4,93 @@
 
 package vec
 
-// sumF32 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
+// sumF32 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
 // NaN becomes canonical.
-// There are n bytes of f32, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are F32 and d is F32.
+// n counts bytes of F32, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumF32(d *byte, s *[8]*byte, k int, n int, by float32)
 
-// sumF64 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources, divided by by unless that is 0.
+// sumF64 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..., divided by by unless that is 0.
 // NaN becomes canonical.
-// There are n bytes of f64, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are F64 and d is F64.
+// n counts bytes of F64, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumF64(d *byte, s *[8]*byte, k int, n int, by float64)
 
-// sumU8 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources.
+// sumU8 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
 // It wraps.
-// There are n bytes of u8, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are U8 and d is U8.
+// n counts bytes of U8, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumU8(d *byte, s *[8]*byte, k int, n int)
 
-// sumU16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources.
+// sumU16 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
 // It wraps.
-// There are n bytes of u16, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are U16 and d is U16.
+// n counts bytes of U16, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumU16(d *byte, s *[8]*byte, k int, n int)
 
-// sumU32 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources.
+// sumU32 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
 // It wraps.
-// There are n bytes of u32, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are U32 and d is U32.
+// n counts bytes of U32, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumU32(d *byte, s *[8]*byte, k int, n int)
 
-// sumU64 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ... of k = 2, 4 or 8 sources.
+// sumU64 is d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ...
 // It wraps.
-// There are n bytes of u64, at least 64. d may be one of the sources.
+// The number of sources is among [2 4 8]; they are U64 and d is U64.
+// n counts bytes of U64, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func sumU64(d *byte, s *[8]*byte, k int, n int)
 
 // scaleF32 is d[i] = s[0][i] * by.
 // NaN becomes canonical.
-// There are n bytes of f32, at least 64. d may be one of the sources.
+// The number of sources is among [1]; they are F32 and d is F32.
+// n counts bytes of F32, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func scaleF32(d *byte, s *[8]*byte, n int, by float32)
 
 // scaleF64 is d[i] = s[0][i] * by.
 // NaN becomes canonical.
-// There are n bytes of f64, at least 64. d may be one of the sources.
+// The number of sources is among [1]; they are F64 and d is F64.
+// n counts bytes of F64, at least 64. d may be a source if it has that type.
 //
 //go:noescape
 func scaleF64(d *byte, s *[8]*byte, n int, by float64)
 
-// maxF32 is d[i] = the greatest of s[0][i], s[1][i], ... of k = 2, 4 or 8 sources.
-// If any is NaN it is the first of those, and +0 is greater than -0.
-// There are n bytes of f32, at least 64. d may be one of the sources.
+// addScaledF32 is d[i] += s[0][i] * by.
+// The product is rounded before it is added.
+// The number of sources is among [1]; they are F32 and d is F32.
+// n counts bytes of F32, at least 64. d may be a source if it has that type.
 //
 //go:noescape
-func maxF32(d *byte, s *[8]*byte, k int, n int)
+func addScaledF32(d *byte, s *[8]*byte, n int, by float32)
 
-// minF32 is d[i] = the least of s[0][i], s[1][i], ... of k = 2, 4 or 8 sources.
-// If any is NaN it is the first of those, and +0 is greater than -0.
-// There are n bytes of f32, at least 64. d may be one of the sources.
+// widenF32 is d[i] = s[0][i].
+// It is computed in F64. NaN becomes canonical.
+// The number of sources is among [1]; they are F32 and d is F64.
+// n counts bytes of F32, at least 16. d may be a source if it has that type.
 //
 //go:noescape
-func minF32(d *byte, s *[8]*byte, k int, n int)
+func widenF32(d *byte, s *[8]*byte, n int)
+
+// narrowF32 is d[i] = s[0][i].
+// NaN becomes canonical.
+// The number of sources is among [1]; they are F64 and d is F32.
+// n counts bytes of F32, at least 16. d may be a source if it has that type.
+//
+//go:noescape
+func narrowF32(d *byte, s *[8]*byte, n int)
 
 // streamLines is d[i] = s[i], written past the caches, and seen by other cores before any later store.
 // n is a multiple of 128 and not 0, d is aligned to 64 bytes, and they do not overlap.

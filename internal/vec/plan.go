@@ -20,7 +20,12 @@ type plan struct {
 	joins2 bool // two sources have a kernel that makes one acc of them
 	joins4 bool // so have four
 	ends   bool // the tree's result is not yet what is stored
-	asm    bool // there are kernels in assembly
+
+	widens, narrows uint8 // log2 of how much longer, or shorter, an out is than a dt
+
+	asm                        kernel // from dt to out
+	asmLeaf, asmInner, asmRoot kernel // with it, for more than 8 ranks: dt to acc, acc to acc, acc to out
+	asmScale, asmAddScaled     kernel
 
 	partial, merge, finish *plan // its steps
 }
@@ -52,6 +57,9 @@ func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
 	t, op := simpler(dt, op)
 	acc, parts := accType(t, op), dt.Size()/t.Size()
 	p := *newPlan(t, acc, t, op, parts)
+	if op == dtype.Sum {
+		p.asmScale, p.asmAddScaled = kernelOf(t, t, opScale), kernelOf(t, acc, opAddScaled)
+	}
 	p.finish = newPlan(acc, acc, t, op, parts)
 	if op == dtype.Avg {
 		op = dtype.Sum
@@ -68,11 +76,25 @@ func makePlan(dt dtype.DType, op dtype.ReduceOp) plan {
 func newPlan(dt, acc, out dtype.DType, op dtype.ReduceOp, parts int) *plan {
 	p := &plan{dt: dt, op: op, acc: acc, out: out, size: dt.Size(), wide: acc.Size(), outSize: out.Size(), elem: parts * out.Size()}
 	sum, same := p.op == dtype.Sum || p.op == dtype.Avg, p.acc == p.dt
-	p.joins2 = same || p.acc == dtype.F32 && sum
+	p.joins2 = same || p.acc == dtype.F32 && p.size == 2 && sum
 	p.joins4 = same && sum && p.size >= 4
 	// One bool alone may be any byte.
-	p.ends = p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
-	p.asm = dt == out && hasAsm(p.dt, p.op)
+	p.ends = out != acc || p.op == dtype.Avg || p.dt == dtype.Bool || p.acc.Float() && p.op != dtype.Max && p.op != dtype.Min
+	longer := bits.Len(uint(p.outSize)) - bits.Len(uint(p.size))
+	p.widens, p.narrows = uint8(max(longer, 0)), uint8(max(-longer, 0))
+	p.asm = kernelOf(dt, out, op)
+	if sum {
+		op = dtype.Sum
+	}
+	plain, _ := simpler(acc, op)
+	p.asmInner = kernelOf(plain, plain, op)
+	p.asmLeaf, p.asmRoot = p.asmInner, p.asmInner
+	if dt != acc {
+		p.asmLeaf = kernelOf(dt, acc, op)
+	}
+	if out != acc {
+		p.asmRoot = kernelOf(acc, out, op)
+	}
 	return p
 }
 
@@ -118,11 +140,11 @@ func accType(dt dtype.DType, op dtype.ReduceOp) dtype.DType {
 	switch {
 	case op == dtype.Avg && dt.Integer() && dt != dtype.U64:
 		return dtype.I64
-	case (dt == dtype.BF16 || dt == dtype.F16) && op != dtype.Max && op != dtype.Min:
+	case dt.Float() && dt.Size() < 4 && op != dtype.Max && op != dtype.Min:
 		return dtype.F32
 	}
 	return dt
 }
 
 // inSource is how many bytes of a source make n of the result.
-func (p *plan) inSource(n int) int { return n >> (bits.TrailingZeros(uint(p.outSize)) & 63) * p.size }
+func (p *plan) inSource(n int) int { return n >> p.widens << p.narrows }

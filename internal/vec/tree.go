@@ -51,7 +51,7 @@ func (r *reduction) blocks(tmp []byte, levels int) {
 	for lo := r.lo; lo < len(r.dst); lo += block {
 		hi := min(lo+block, len(r.dst))
 		sum := r.tree(tmp, room, r.inSource(lo), r.inSource(hi))
-		if r.outSize < r.size && &sum[0] != &tmp[0] { // a lone partial result: end would divide it where it lies
+		if r.narrows > 0 && r.op == dtype.Avg && &sum[0] != &tmp[0] { // a lone partial result: end would divide it where it lies
 			sum = tmp[:copy(tmp, sum)]
 		}
 		if r.ends {
@@ -152,20 +152,22 @@ func (r *reduction) leaf(own, b []byte) []byte {
 		return b
 	}
 	switch r.dt {
-	case dtype.BF16, dtype.F16:
-		widenHalf(r.dt, own, b)
+	case dtype.F32:
+		cast[float64, float32](own, b)
+	case dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.F8E5M2:
+		widenFloat(r.dt, own, b)
 	case dtype.I8:
-		widen[int8](own, b)
+		cast[int64, int8](own, b)
 	case dtype.U8:
-		widen[uint8](own, b)
+		cast[int64, uint8](own, b)
 	case dtype.I16:
-		widen[int16](own, b)
+		cast[int64, int16](own, b)
 	case dtype.U16:
-		widen[uint16](own, b)
+		cast[int64, uint16](own, b)
 	case dtype.I32:
-		widen[int32](own, b)
+		cast[int64, int32](own, b)
 	case dtype.U32:
-		widen[uint32](own, b)
+		cast[int64, uint32](own, b)
 	}
 	return own
 }
@@ -180,6 +182,8 @@ func (r *reduction) end(d, acc []byte) {
 	switch r.out {
 	case dtype.F32, dtype.F64:
 		switch {
+		case r.out != r.acc:
+			cast[float32, float64](d, acc)
 		case n == 1:
 			if &d[0] != &acc[0] {
 				copy(d, acc)
@@ -190,11 +194,11 @@ func (r *reduction) end(d, acc []byte) {
 			over[float64](d, acc, n)
 		}
 		settle(r.out, d)
-	case dtype.BF16, dtype.F16:
+	case dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.F8E5M2:
 		if n > 1 {
 			over[float32](acc, acc, n)
 		}
-		roundHalf(r.out, d, acc)
+		roundFloat(r.out, d, acc)
 	case dtype.I8:
 		narrow[int8, int64](d, acc, n)
 	case dtype.U8:

@@ -7,10 +7,11 @@
 // node with one present child takes that child's value. So the tree over an
 // aligned block of a power of two ranks is a subtree of the tree over all.
 //
-//   - f32, bf16 and f16 are summed and multiplied in f32, f64 in f64, and bf16
-//     and f16 are rounded once, at the end, to nearest even. A result that is NaN
-//     is the canonical quiet NaN (0x7fc00000, 0x7fc0, 0x7e00), because the payload
-//     that hardware makes differs. Complex numbers are two of these.
+//   - f64 is summed and multiplied in f64, other floating point in f32, and rounded
+//     once, at the end, to nearest even; e4m3fn has no infinity and saturates. A
+//     result that is NaN is the canonical quiet NaN (0x7fc00000, and those of package
+//     dtype), because the payload that hardware makes differs. Complex numbers are
+//     two of these.
 //   - Integers wrap in their own type.
 //   - Avg of floating point is the sum divided by the number of contributors, in
 //     the type that it was summed in. Avg of integers sums in 64 bits (i64 and u64
@@ -21,8 +22,9 @@
 //     BOr are or, Product, Min and BAnd are and.
 //   - PremulSum is Sum: what a rank gives has been through Scale before.
 //
-// On amd64 sums, averages of floating point, Scale, and Max and Min of f32 are done by kernels in assembly, which the program in
-// _asm writes; the code in Go does the rest, and all of it on other machines and with -tags noasm. The bits are the same.
+// On amd64 kernels in assembly, which the program in _asm writes, do all sums, and Avg, Max, Min, Scale and Convert of floating
+// point, i8, u8, i32 and (but for Avg) i64; table_amd64.go lists them. The code in Go does the rest, and all of it on other
+// machines and with -tags noasm. The bits are the same.
 //
 // Nothing here allocates. Elements are little-endian, and buffers need not be
 // aligned.

@@ -130,7 +130,7 @@ func oneReduction(t *rapid.T, dt dtype.DType, op dtype.ReduceOp) {
 // TestScale compares the contributions to a PremulSum with the naive ones.
 func TestScale(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		dt := rapid.SampledFrom([]dtype.DType{dtype.F32, dtype.F64, dtype.BF16, dtype.F16, dtype.C64, dtype.C128}).Draw(t, "dtype")
+		dt := rapid.SampledFrom([]dtype.DType{dtype.F32, dtype.F64, dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.F8E5M2, dtype.C64, dtype.C128}).Draw(t, "dtype")
 		n := rapid.OneOf(rapid.IntRange(0, 40), rapid.IntRange(500, 3000)).Draw(t, "elements")
 		factor := rapid.OneOf(rapid.Float64Range(-3, 3), rapid.SampledFrom([]float64{0, 1, 0.5, 1e-40, 1e300, 0.1})).Draw(t, "factor")
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 1))
@@ -172,6 +172,9 @@ func TestRounding(t *testing.T) {
 }
 
 func mustEqual(t require.TestingT, want, got []byte, dt dtype.DType, what string) {
+	if string(want) == string(got) {
+		return
+	}
 	for i := 0; i < len(want); i += dt.Size() {
 		if string(want[i:i+dt.Size()]) != string(got[i:i+dt.Size()]) {
 			require.FailNow(t, fmt.Sprintf("%s: element %d is %x, want %x", what, i/dt.Size(), got[i:i+dt.Size()], want[i:i+dt.Size()]))
@@ -182,15 +185,19 @@ func mustEqual(t require.TestingT, want, got []byte, dt dtype.DType, what string
 
 func TestThousandRanks(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
+	n := 300
+	if testing.Short() { // emulated, or under the race detector
+		n = 100
+	}
 	for _, dt := range dtype.All() {
 		srcs := make([][]byte, MaxRanks)
 		for r := range srcs {
 			if r%97 != 3 {
-				srcs[r] = buffer(300*dt.Size(), 0)
+				srcs[r] = buffer(n*dt.Size(), 0)
 				fill(rng, srcs[r], dt, false)
 			}
 		}
-		dst := buffer(300*dt.Size(), 0)
+		dst := buffer(n*dt.Size(), 0)
 		for _, op := range dtype.Ops() {
 			if dtype.Reducible(dt, op) != nil {
 				continue
@@ -264,6 +271,9 @@ func TestBugsPanic(t *testing.T) {
 		"type":         func() { Reduce(b, [][]byte{b}, 0, dtype.Avg, 1) },
 		"op":           func() { Reduce(b, [][]byte{b}, dtype.F32, 0, 1) },
 		"ranks":        func() { Reduce(b, make([][]byte, MaxRanks+1), dtype.F32, dtype.Sum, 1) },
+		"conversion":   func() { Convert(b, dtype.I32, b, dtype.F32) },
+		"converted":    func() { Convert(b, dtype.BF16, b, dtype.F32) },
+		"added":        func() { AddScaled(b, b, dtype.BF16, 1) },
 		"copy":         func() { Copy(b, b[:4]) },
 	} {
 		require.Panics(t, f, name)
@@ -299,7 +309,7 @@ func TestNothingAllocates(t *testing.T) {
 
 func BenchmarkReduce(b *testing.B) {
 	rng := rand.New(rand.NewPCG(7, 8))
-	for _, dt := range []dtype.DType{dtype.F32, dtype.BF16, dtype.F16, dtype.F64, dtype.I32, dtype.U8} {
+	for _, dt := range []dtype.DType{dtype.F32, dtype.BF16, dtype.F16, dtype.F8E4M3, dtype.F64, dtype.I32, dtype.U8} {
 		for _, op := range []dtype.ReduceOp{dtype.Sum, dtype.Avg, dtype.Max} {
 			for _, ranks := range []int{1, 2, 3, 4, 8} {
 				for _, bytes := range []int{8, 64 << 10, 1 << 20, 16 << 20} {

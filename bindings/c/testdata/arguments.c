@@ -103,7 +103,7 @@ static void numbers(void) {
   WRONG(call.reduce = 0, "reduction");
   WRONG(call.reduce = 99, "reduction");
   WRONG(call.reduce = SERRY_BAND, "band");
-  WRONG((call.dtype = SERRY_F8E4M3FN), "f8");
+  WRONG((call.dtype = SERRY_F8E4M3FN, call.reduce = SERRY_BOR), "f8");
   WRONG(call.flags = 1, "flags");
   WRONG(call.timeout = -1, "timeout");
   WRONG(call.in = NULL, "in is NULL");

@@ -42,6 +42,8 @@ def fold(op, tensors):
     kind = stack.dtype
     if kind in WIDE:  # torch cannot compute with all of them
         stack = stack.to(torch.int64)
+    if kind in FP8:
+        stack = stack.float()
     bits = {dist.ReduceOp.BAND: torch.bitwise_and, dist.ReduceOp.BOR: torch.bitwise_or, dist.ReduceOp.BXOR: torch.bitwise_xor}
     if op in bits:
         out = stack[0]
@@ -63,6 +65,7 @@ def reductions(gloo):
     if not gloo:
         yield from itertools.product(FLOATS, [R.AVG])
         yield from itertools.product(WIDE, [R.SUM, R.MIN, R.MAX, R.BAND])
+        yield from itertools.product(FP8, [R.SUM, R.MAX])
         yield from itertools.product(COMPLEX, [R.SUM])
         yield from itertools.product([torch.bool], [R.MIN, R.MAX, R.PRODUCT, R.BAND, R.BOR, R.BXOR])
 

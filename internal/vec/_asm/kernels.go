@@ -1,240 +1,178 @@
 package main
 
 import (
+	"fmt"
+
 	. "github.com/mmcloughlin/avo/build"
 	. "github.com/mmcloughlin/avo/operand"
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// elements is a type: a part of a source becomes one register, or two of f32.
-type elements struct {
-	of, but string                                         // its name, and what is special about results
-	number  string                                         // the Go type of what it is divided by
-	setup   func(f *function)                              // puts constants in registers
-	load    func(f *function, m Mem) []VecVirtual          // makes registers of a part
-	pack    func(f *function, v []VecVirtual) []VecVirtual // makes of them what is stored
-}
-
-// kernel is what is done to them.
+// kernel is a loop over elements.
 type kernel struct {
 	elements
 	name, is string
+	from, to string                   // the types of the sources and of d, as package dtype names them
+	ops      []string                 // the reductions that it is in the table for
 	sources  []int                    // how many there may be
 	join     func(b Op, a VecVirtual) // a = a op b
 	plain    bool                     // b may be in memory
 	last     instruction              // what is done with a number to the result of that
+	adds     bool                     // and that is added to d
 }
 
 type instruction = func(ops ...Op)
 
-var (
-	f32  = elements{"f32", "NaN becomes canonical.", "float32", quiet32, whole, canon32}
-	f64  = elements{"f64", "NaN becomes canonical.", "float64", quiet64, whole, canon64}
-	bf16 = elements{"bf16", "It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.", "float32", forBF16, loadBF16, packBF16}
-	f16  = elements{"f16", "It is computed in f32 and rounded once, to nearest even; NaN becomes canonical.", "float32", quiet32, loadF16, packF16}
-)
-
-func integers(of string) elements { return elements{of: of, but: "It wraps.", load: whole} }
-
 var groups = map[string][]*kernel{
 	"plain": {
-		sum("sumF32", f32, VADDPS, VDIVPS),
-		sum("sumF64", f64, VADDPD, VDIVPD),
-		sum("sumU8", integers("u8"), VPADDB, nil),
-		sum("sumU16", integers("u16"), VPADDW, nil),
-		sum("sumU32", integers("u32"), VPADDD, nil),
-		sum("sumU64", integers("u64"), VPADDQ, nil),
-		scale("scaleF32", f32, VMULPS),
-		scale("scaleF64", f64, VMULPD),
-		pick("maxF32", "greatest", VMAXPS, VANDPS),
-		pick("minF32", "least", VMINPS, VORPS),
+		sum(f32), sum(f64),
+		sum(integers("U8", VPADDB)), sum(integers("U16", VPADDW)), sum(integers("U32", VPADDD)), sum(integers("U64", VPADDQ)),
+		scale(f32, VMULPS), scale(f64, VMULPD), addScaled(f32),
+		convert(widen(f32In64)), convert(narrow(f32In64)),
 	},
 	"halves": {
-		sum("sumBF16", bf16, VADDPS, VDIVPS),
-		sum("sumF16", f16, VADDPS, VDIVPS),
-		widen("widenBF16", bf16),
-		widen("widenF16", f16),
-		narrow("narrowBF16", bf16),
-		narrow("narrowF16", f16),
-		scale("scaleBF16", bf16, VMULPS),
-		scale("scaleF16", f16, VMULPS),
+		sum(bf16), widen(bf16InOrder), narrow(bf16InOrder), scale(bf16, VMULPS), addScaled(bf16InOrder),
+		sum(f16), widen(f16), narrow(f16), scale(f16, VMULPS),
 	},
-	"avx512": { // where it is faster
-		sum("sumBF16AVX512", bf16, VADDPS, VDIVPS),
-		sum("sumF16AVX512", f16, VADDPS, VDIVPS),
+	"f8": {
+		sum(e4m3), widen(e4m3), narrow(e4m3), scale(e4m3, VMULPS),
+		sum(e5m2), widen(e5m2), narrow(e5m2), scale(e5m2, VMULPS),
 	},
+	"averages": {
+		average(i8), widen(i8), narrow(i8),
+		average(u8), widen(u8), narrow(u8),
+		average(i32), widen(i32), narrow(i32),
+	},
+	"max":    picks("Max"),
+	"min":    picks("Min"),
+	"avx512": {avx512(sum(bf16)), avx512(sum(f16))}, // where it is faster
 }
 
-const tree = "d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..."
-
-func sum(name string, e elements, add, div instruction) *kernel {
-	k := &kernel{elements: e, name: name, is: tree + " of k = 2, 4 or 8 sources", sources: []int{2, 4, 8}, last: div}
-	k.join = func(b Op, a VecVirtual) { add(b, a, a) }
-	k.plain = e.number == "" || part == 32 && (e.of == "f32" || e.of == "f64")
-	if div != nil {
-		k.is += ", divided by by unless that is 0"
+func sum(e elements) *kernel {
+	k := &kernel{elements: e, name: "sum" + e.of, from: e.of, to: e.of, ops: []string{"Sum"}, sources: []int{2, 4, 8}, last: e.div}
+	k.is = "d[i] = ((s[0][i] + s[1][i]) + (s[2][i] + s[3][i])) + ..."
+	k.join = func(b Op, a VecVirtual) { e.add(b, a, a) }
+	k.plain = e.acc == e.of
+	if e.div != nil {
+		k.is += ", divided by by unless that is 0."
+		k.ops = append(k.ops, "Avg")
 	}
-	k.is += "."
 	return k
 }
 
-// widen is for more than 8 ranks: sums that are not yet rounded.
-func widen(name string, e elements) *kernel {
-	k := sum(name, e, VADDPS, nil)
-	k.is, k.sources, k.pack = tree+" of 8 sources.", []int{8}, nil
-	k.but = "d is f32, of twice the bytes, in an order that narrow" + name[len("widen"):] + " knows."
+func average(e elements) *kernel {
+	k := sum(e)
+	k.name, k.ops = "avg"+e.of, []string{"Avg"}
+	return k
+}
+
+func avx512(k *kernel) *kernel {
+	k.name, k.part = k.name+"AVX512", 64
+	return k
+}
+
+// widen makes sums that are not yet rounded or divided.
+func widen(e elements) *kernel {
+	e.div, e.step = nil, e.part
+	e.but, e.pack = "It is computed in "+e.acc+".", nil
+	if canon, ok := map[string]packer{"F32": canon32, "F64": canon64}[e.acc]; ok {
+		e.but, e.pack = e.but+" "+canonical, canon
+	}
+	k := sum(e)
+	k.name, k.to, k.sources = "widen"+e.of, e.acc, []int{1, 2, 4, 8}
 	return k
 }
 
 // narrow sums what widen made.
-func narrow(name string, e elements) *kernel {
-	k := sum(name, e, VADDPS, VDIVPS)
-	k.is, k.sources, k.load = tree+" of 8 sources that widen"+name[len("narrow"):]+" made, divided by by unless that is 0.", []int{8}, pairs
+func narrow(e elements) *kernel {
+	e.load, e.step = whole, e.part
+	k := sum(e)
+	k.name, k.from, k.sources = "narrow"+e.of, e.acc, []int{1, 2, 4, 8}
 	return k
 }
 
-func scale(name string, e elements, mul instruction) *kernel {
-	return &kernel{elements: e, name: name, is: "d[i] = s[0][i] * by.", sources: []int{1}, last: mul}
+// convert is for a type that nothing is summed in.
+func convert(k *kernel) *kernel {
+	k.is, k.sources = "d[i] = s[0][i].", []int{1}
+	return k
 }
 
-// pick makes a kernel of an instruction that returns the second of two numbers if one is NaN or both are 0: both says which 0 it
-// is to be.
-func pick(name, what string, of, both instruction) *kernel {
-	e := elements{of: "f32", but: "If any is NaN it is the first of those, and +0 is greater than -0.", load: whole}
-	return &kernel{elements: e, name: name, is: "d[i] = the " + what + " of s[0][i], s[1][i], ... of k = 2, 4 or 8 sources.", sources: []int{2, 4, 8},
-		join: func(b Op, a VecVirtual) {
-			ab, ba, nan := YMM(), YMM(), YMM()
-			of(b, a, ab) // b, if one is NaN
-			of(a, b, ba) // a
-			both(ab, ba, ba)
-			VCMPPS(Imm(unordered), b, b, nan)
-			VBLENDVPS(nan, b, ba, ba)
-			VCMPPS(Imm(unordered), a, a, nan)
-			VBLENDVPS(nan, a, ba, a)
-		}}
+func scale(e elements, mul instruction) *kernel {
+	return &kernel{elements: e, name: "scale" + e.of, is: "d[i] = s[0][i] * by.", from: e.of, to: e.of, ops: []string{"PremulSum"},
+		sources: []int{1}, last: mul}
 }
 
-func vector() VecVirtual {
-	if part == 64 {
-		return ZMM()
+func addScaled(e elements) *kernel {
+	e.but, e.setup, e.pack = "The product is rounded before it is added.", nil, nil
+	return &kernel{elements: e, name: "addScaled" + e.of, is: "d[i] += s[0][i] * by.", from: e.of, to: "F32", sources: []int{1},
+		last: VMULPS, adds: true}
+}
+
+// picks are the kernels of Max or of Min.
+func picks(op string) []*kernel {
+	either := func(greater, lesser instruction) instruction {
+		return map[string]instruction{"Max": greater, "Min": lesser}[op]
 	}
-	return YMM()
-}
-
-func move(from, to Op) {
-	if part == 64 {
-		VMOVDQU32(from, to)
-	} else {
-		VMOVDQU(from, to)
+	// beats makes of a comparison one that says where its first operand is to be taken.
+	beats := func(greater instruction) instruction {
+		return either(func(o ...Op) { greater(o[1], o[0], o[2]) }, greater)
+	}
+	pick := func(of, but string, join func(b Op, a VecVirtual)) *kernel {
+		name := "m" + op[1:]
+		return &kernel{elements: elements{of: of, but: but, part: 32, step: 32, load: whole}, name: name + of, from: of, to: of,
+			is: fmt.Sprintf("d[i] = %s(s[0][i], s[1][i], ...).", name), ops: []string{op}, sources: []int{2, 4, 8}, join: join}
+	}
+	integer := func(of string, do instruction) *kernel {
+		return pick(of, "", func(b Op, a VecVirtual) { do(b, a, a) })
+	}
+	const nans = "If any is NaN it is the first of those, and +0 is greater than -0."
+	return []*kernel{
+		pick("F32", nans, pickFloats(either(VMAXPS, VMINPS), either(VANDPS, VORPS), VCMPPS)),
+		pick("F64", nans, pickFloats(either(VMAXPD, VMINPD), either(VANDPS, VORPS), VCMPPD)),
+		pick("BF16", nans, pickBits(beats(VPCMPGTW), VPCMPGTW, 0x7fff7fff, 0x7f807f80)),
+		pick("F16", nans, pickBits(beats(VPCMPGTW), VPCMPGTW, 0x7fff7fff, 0x7c007c00)),
+		pick("F8E4M3", nans, pickBits(beats(VPCMPGTB), VPCMPGTB, 0x7f7f7f7f, 0x7e7e7e7e)),
+		pick("F8E5M2", nans, pickBits(beats(VPCMPGTB), VPCMPGTB, 0x7f7f7f7f, 0x7c7c7c7c)),
+		integer("I8", either(VPMAXSB, VPMINSB)),
+		integer("U8", either(VPMAXUB, VPMINUB)),
+		integer("I32", either(VPMAXSD, VPMINSD)),
+		pick("I64", "", func(b Op, a VecVirtual) {
+			take := YMM()
+			beats(VPCMPGTQ)(b, a, take)
+			VPBLENDVB(take, b, a, a)
+		}),
 	}
 }
 
-// all is a register with x in each 32 bits.
-func all(x uint32) VecVirtual {
-	r, v := GP32(), vector()
-	MOVL(U32(x), r)
-	VMOVD(r, v.AsX())
-	VPBROADCASTD(v.AsX(), v)
-	return v
-}
-
-func quiet32(f *function) { f.nan = all(0x7fc00000) }
-
-func quiet64(f *function) {
-	f.nan = all(0x7ff80000)
-	VPSLLQ(Imm(32), f.nan, f.nan)
-}
-
-func forBF16(f *function) {
-	quiet32(f)
-	f.high, f.less = all(0xffff0000), all(0x7fff)
-}
-
-func whole(_ *function, m Mem) []VecVirtual {
-	v := vector()
-	move(m, v)
-	return []VecVirtual{v}
-}
-
-// pairs are the registers of a part, as widen stores them.
-func pairs(f *function, m Mem) []VecVirtual {
-	m.Scale, m.Disp = 2, 2*m.Disp
-	return append(whole(f, m), whole(f, m.Offset(part))...)
-}
-
-// loadBF16 makes f32 of the elements with even numbers, and of those with odd ones.
-func loadBF16(f *function, m Mem) []VecVirtual {
-	even, odd := vector(), vector()
-	move(m, odd)
-	VPSLLD(Imm(16), odd, even)
-	if part == 64 {
-		VPANDD(f.high, odd, odd)
-	} else {
-		VPAND(f.high, odd, odd)
+// pickFloats uses an instruction that returns the second of two numbers if one is NaN or both are 0: both says which 0 it is to be.
+func pickFloats(of, both, compare instruction) func(b Op, a VecVirtual) {
+	return func(b Op, a VecVirtual) {
+		ab, ba, nan := YMM(), YMM(), YMM()
+		of(b, a, ab) // b, if one is NaN
+		of(a, b, ba) // a
+		both(ab, ba, ba)
+		compare(Imm(unordered), b, b, nan)
+		VBLENDVPS(nan, b, ba, ba)
+		compare(Imm(unordered), a, a, nan)
+		VBLENDVPS(nan, a, ba, a)
 	}
-	return []VecVirtual{even, odd}
 }
 
-// loadF16 makes f32 of the first half and of the second.
-func loadF16(_ *function, m Mem) []VecVirtual {
-	a, b := vector(), vector()
-	VCVTPH2PS(m, a)
-	VCVTPH2PS(m.Offset(part/2), b)
-	return []VecVirtual{a, b}
-}
-
-const unordered = 3 // a comparison: is one of them NaN
-
-func canon32(f *function, v []VecVirtual) []VecVirtual {
-	for _, x := range v {
-		if part == 64 {
-			m := K()
-			VCMPPS(Imm(unordered), x, x, m)
-			VMOVAPS(f.nan, m, x)
-		} else {
-			m := YMM()
-			VCMPPS(Imm(unordered), x, x, m)
-			VBLENDVPS(m, f.nan, x, x)
-		}
+// pickBits compares floating point as integers, whose order is the reverse where both are negative. Above largest is NaN.
+func pickBits(beats, greater instruction, abs, largest uint32) func(b Op, a VecVirtual) {
+	return func(b Op, a VecVirtual) {
+		take, t, zero := YMM(), YMM(), YMM()
+		beats(b, a, take)
+		VPAND(b, a, t)
+		VPXOR(zero, zero, zero)
+		greater(t, zero, t)
+		VPXOR(t, take, take)
+		VPAND(each(abs), b, t)
+		greater(each(largest), t, t)
+		VPOR(t, take, take)
+		VPAND(each(abs), a, t)
+		greater(each(largest), t, t)
+		VPANDN(take, t, take)
+		VPBLENDVB(take, b, a, a)
 	}
-	return v
-}
-
-func canon64(f *function, v []VecVirtual) []VecVirtual {
-	m := YMM()
-	VCMPPD(Imm(unordered), v[0], v[0], m)
-	VBLENDVPD(m, f.nan, v[0], v[0])
-	return v
-}
-
-// packBF16 adds half a unit of what is kept, or a bit less if the result is even without it.
-func packBF16(f *function, v []VecVirtual) []VecVirtual {
-	for _, x := range canon32(f, v) {
-		odd := vector()
-		VPSLLD(Imm(15), x, odd)
-		VPSRLD(Imm(31), odd, odd)
-		VPADDD(f.less, x, x)
-		VPADDD(odd, x, x)
-	}
-	VPSRLD(Imm(16), v[0], v[0])
-	if part == 64 {
-		VPTERNLOGD(Imm(0xf8), f.high, v[1], v[0]) // v[0] | v[1] & f.high
-	} else {
-		VPBLENDW(Imm(0xaa), v[1], v[0], v[0])
-	}
-	return v[:1]
-}
-
-func packF16(f *function, v []VecVirtual) []VecVirtual {
-	canon32(f, v)
-	if part == 64 {
-		VCVTPS2PH(Imm(0), v[0], v[0].AsY())
-		VCVTPS2PH(Imm(0), v[1], v[1].AsY())
-		VINSERTI64X4(Imm(1), v[1].AsY(), v[0], v[0])
-	} else {
-		VCVTPS2PH(Imm(0), v[0], v[0].AsX())
-		VCVTPS2PH(Imm(0), v[1], v[1].AsX())
-		VINSERTI128(Imm(1), v[1].AsX(), v[0], v[0])
-	}
-	return v[:1]
 }

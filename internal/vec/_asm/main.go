@@ -1,26 +1,32 @@
-// Command _asm writes the kernels of package vec in assembly: run go generate in internal/vec. It is a module of its own, so
-// that serry does not depend on avo.
+// Command _asm writes the kernels of packages vec and wire in assembly: run go generate in these. It is a module of its own,
+// so that serry does not depend on avo.
 package main
 
 import (
 	"flag"
 	"fmt"
+	"log"
 
 	. "github.com/mmcloughlin/avo/build"
 	. "github.com/mmcloughlin/avo/operand"
 	. "github.com/mmcloughlin/avo/reg"
 )
 
-// step is how many bytes of each source are taken at a time, in parts that each fill a register.
-const step = 64
-
-var part = 32
+// width is the bytes of a register.
+var width = 32
 
 func main() {
-	group := flag.String("group", "plain", "which kernels: plain, halves or avx512")
+	group := flag.String("group", "plain", "which kernels: one of groups, or crc")
+	file := flag.String("table", "", "write the table of all kernels to this file instead")
 	flag.Parse()
+	if *file != "" {
+		if err := table(*file); err != nil {
+			log.Fatal(err)
+		}
+		return
+	}
 	if *group == "avx512" {
-		part = 64
+		width = 64
 	}
 	ConstraintExpr("!noasm")
 	for _, k := range groups[*group] {
@@ -43,24 +49,26 @@ func (k *kernel) write() {
 	}
 	args += "n int"
 	if k.last != nil {
-		args += ", by " + k.number
+		args += ", by " + k.number()
 	}
 	TEXT(k.name, 0, "func("+args+")")
 	Pragma("noescape")
-	Doc(k.name+" is "+k.is, k.but, fmt.Sprintf("There are n bytes of %s, at least %d. d may be one of the sources.", k.of, step))
+	Doc(k.name+" is "+k.is, k.but, fmt.Sprintf("The number of sources is among %v; they are %s and d is %s.", k.sources, k.from, k.to),
+		fmt.Sprintf("n counts bytes of %s, at least %d. d may be a source if it has that type.", k.of, k.step))
 	f := &function{kernel: k, table: Load(Param("s"), GP64()), d: Load(Param("d"), GP64()), end: Load(Param("n"), GP64())}
-	SUBQ(Imm(step), f.end)
+	SUBQ(U8(k.step), f.end)
 	if k.setup != nil {
 		k.setup(f)
 	}
 	if k.last != nil {
-		f.number()
+		f.loadBy()
 	}
 	if len(k.sources) > 1 {
 		n := Load(Param("k"), GP64())
-		CMPQ(n, Imm(4))
-		JE(LabelRef("from4"))
-		JA(LabelRef("from8"))
+		for _, sources := range k.sources[1:] {
+			CMPQ(n, U8(sources))
+			JE(LabelRef(fmt.Sprint("from", sources)))
+		}
 	}
 	for _, n := range k.sources {
 		f.loop(n)
@@ -78,13 +86,13 @@ type function struct {
 	nan, high, less VecVirtual // constants
 }
 
-func (f *function) number() {
+func (f *function) loadBy() {
 	by, err := Param("by").Resolve()
 	if err != nil {
 		panic(err)
 	}
 	f.by, f.divides = vector(), GP64()
-	if f.kernel.number == "float32" {
+	if f.number() == "float32" {
 		VBROADCASTSS(by.Addr, f.by)
 		MOVL(by.Addr, f.divides.As32())
 	} else {
@@ -106,12 +114,12 @@ func (f *function) loop(n int) {
 	}
 	f.at = GP64()
 	MOVQ(f.end, f.at)
-	last := f.step(name + "_last")
+	last := f.compute(name + "_last")
 	XORQ(f.at, f.at)
 	JMP(LabelRef(name + "_test"))
 	Label(name + "_next")
-	f.put(f.step(name + "_step"))
-	ADDQ(Imm(step), f.at)
+	f.put(f.compute(name + "_step"))
+	ADDQ(U8(f.step), f.at)
 	Label(name + "_test")
 	CMPQ(f.at, f.end)
 	JL(LabelRef(name + "_next"))
@@ -121,14 +129,14 @@ func (f *function) loop(n int) {
 	RET()
 }
 
-// step makes one step of the result.
-func (f *function) step(label string) (result []VecVirtual) {
+// compute makes one step of the result.
+func (f *function) compute(label string) (result []VecVirtual) {
 	var parts [][]VecVirtual
-	for i := 0; i < step; i += part {
+	for i := 0; i < f.step; i += f.part {
 		parts = append(parts, f.tree(f.s, i))
 	}
 	if f.last != nil {
-		if len(f.sources) > 1 || f.sources[0] > 1 {
+		if len(f.sources) > 1 {
 			TESTQ(f.divides, f.divides)
 			JZ(LabelRef(label))
 		}
@@ -145,18 +153,39 @@ func (f *function) step(label string) (result []VecVirtual) {
 		}
 		result = append(result, v...)
 	}
+	if f.adds {
+		for i, x := range result {
+			VADDPS(f.place(f.d, f.to, 0).Offset(width*i), x, x)
+		}
+	}
 	return result
 }
 
+// stride is how many bytes of a type go with a byte that n counts.
+func (f *function) stride(of string) int { return sizes[of] / sizes[f.of] }
+
+// place is the part at off of the step, in an array of a type.
+func (f *function) place(array Register, of string, off int) Mem {
+	return Mem{Base: array, Index: f.at, Scale: uint8(f.stride(of)), Disp: off * f.stride(of)}
+}
+
 func (f *function) put(result []VecVirtual) {
+	size := f.step * f.stride(f.to) / len(result)
 	for i, x := range result {
-		move(x, Mem{Base: f.d, Index: f.at, Scale: uint8(len(result) * part / step), Disp: part * i})
+		switch m := f.place(f.d, f.to, 0).Offset(size * i); size {
+		case 4:
+			VMOVD(x.AsX(), m)
+		case 16:
+			VMOVDQU(x.AsX(), m)
+		default:
+			move(x, m)
+		}
 	}
 }
 
 // tree reduces the part at off.
 func (f *function) tree(s []Register, off int) []VecVirtual {
-	m := func(i int) Mem { return Mem{Base: s[i], Index: f.at, Scale: 1, Disp: off} }
+	m := func(i int) Mem { return f.place(s[i], f.from, off) }
 	if len(s) == 1 {
 		return f.load(f, m(0))
 	}

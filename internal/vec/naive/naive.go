@@ -211,13 +211,21 @@ func Scale(src []byte, dt dtype.DType, factor float64) []byte {
 	return out
 }
 
-// Float is the f32, bf16 or f16 at the beginning of b.
+// Float is the f32, or shorter floating point, at the beginning of b.
 func Float(b []byte, dt dtype.DType) float32 {
 	switch dt {
 	case dtype.F32:
 		return math.Float32frombits(le.Uint32(b))
 	case dtype.BF16:
 		return math.Float32frombits(uint32(le.Uint16(b)) << 16)
+	case dtype.F8E5M2:
+		return Float([]byte{0, b[0]}, dtype.F16)
+	case dtype.F8E4M3:
+		sign, e, m := uint32(b[0]>>7)<<31, int(b[0]>>3&15), int(b[0]&7)
+		if e == 15 && m == 7 {
+			return math.Float32frombits(sign | 0x7fc00000)
+		}
+		return math.Float32frombits(sign | math.Float32bits(float32(math.Ldexp(float64(8*min(e, 1)+m), max(e, 1)-10))))
 	}
 	v := uint32(le.Uint16(b))
 	sign, e, m := v>>15<<31, int(v>>10&31), v&1023
@@ -239,23 +247,29 @@ func PutFloat(b []byte, x float32, dt dtype.DType) {
 	case dt == dtype.BF16 && x != x:
 		le.PutUint16(b, uint16(u>>16))
 	case dt == dtype.BF16:
-		le.PutUint16(b, nearest(x, u>>16, 7, 127))
+		le.PutUint16(b, nearest(x, u>>16, 7, 127, 0x1p128))
+	case dt == dtype.F8E4M3 && x != x:
+		b[0] = byte(u>>24 | 0x7f)
+	case dt == dtype.F8E4M3:
+		b[0] = byte(u>>31<<7) | byte(nearest(x, 0, 3, 7, 448))
+	case dt == dtype.F8E5M2 && x != x:
+		b[0] = byte(u>>31<<7 | 0x7c | u>>21&3)
+	case dt == dtype.F8E5M2:
+		b[0] = byte(u>>31<<7) | byte(nearest(x, 0, 2, 15, 0x1p16))
 	case x != x:
 		le.PutUint16(b, uint16(u>>16&0x8000|0x7c00|u>>13&0x3ff))
 	default:
-		le.PutUint16(b, nearest(x, u>>31<<15, 10, 15))
+		le.PutUint16(b, nearest(x, u>>31<<15, 10, 15, 0x1p16))
 	}
 }
 
-// nearest counts the units of the last place in x, for floating point of 16 bits with so many bits of fraction.
-func nearest(x float32, sign uint32, fraction, bias int) uint16 {
-	a := math.Abs(float64(x))
+// nearest counts the units of the last place in x, for floating point with so many bits of fraction. most is where it
+// saturates, or what the bits of its infinity would be worth.
+func nearest(x float32, sign uint32, fraction, bias int, most float64) uint16 {
+	a := min(math.Abs(float64(x)), most)
 	e := 1 - bias
 	if a > 0 {
 		e = max(e, math.Ilogb(a))
-	}
-	if a >= math.Ldexp(1, bias+1) { // infinity
-		a, e = math.Ldexp(1, bias+1), bias+1
 	}
 	units := math.RoundToEven(math.Ldexp(a, fraction-e))
 	return uint16(sign)&0x8000 | uint16((e+bias-1)<<fraction+int(units))
