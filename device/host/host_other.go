@@ -156,8 +156,14 @@ func Core() int { return -1 }
 // Runnable is not known here.
 func Runnable() int { return 0 }
 
+// Allowed is not known here.
+func Allowed() []int { return nil }
+
+// On does nothing here.
+func On(core int, f func()) bool { return false }
+
 // Avoid does nothing here.
 func Avoid(cores []int) bool { return false }
 
-// Pending is never so here.
-func (e *Epoll) Pending() bool { return false }
+// Peek finds nothing here.
+func (e *Epoll) Peek(*[16]Event) []Event { return nil }
