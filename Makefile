@@ -107,6 +107,7 @@ bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and 
 	@internal/bench/peers/install.sh
 	@internal/bench/peers/build.sh build/peers
 	$(if $(TORCH),,-@scripts/python.sh)
+	@rm -f build/peers/report*
 	build/serry bench peers --python $(or $(TORCH),build/venv/bin/python) --json build/peers/peers.json --report build/peers/report.md $(PEERARGS)
 
 demo: ## mixture of experts that survives two kills

@@ -44,7 +44,7 @@ func barsOf(c Case) []bar {
 			return []bar{{1 / 0.85, sockets, teamGo}, {1 / 0.85, sockets, peerC}, {1 / 0.95, sockets, peerNoCRC}}
 		case c.Ranks == 2 && c.Op == opAllReduce && c.Bytes == 8:
 			return []bar{{1.3, []string{peerOpenMPI}, ""}}
-		case c.Ranks <= 4 && c.Bytes == 16<<20:
+		case (c.Ranks == 2 || c.Ranks == mostOverTCP) && c.Bytes == 16<<20:
 			return []bar{{1, []string{peerOpenMPI}, ""}, {0.6, []string{peerGloo}, ""}}
 		}
 		return nil
@@ -91,9 +91,10 @@ type Ratio struct {
 	P50  float64 `json:"p50"` // of the medians
 	Low  float64 `json:"low"`
 	High float64 `json:"high"`
-	Mean float64 `json:"mean"` // of the means
-	Most float64 `json:"most"` // what is asked
-	Met  bool    `json:"met"`  // by P50 and by Mean
+	Mean float64 `json:"mean"`              // of the means, by the peer with the best of those
+	Free float64 `json:"free_us,omitempty"` // what was taken off our time, in place
+	Most float64 `json:"most"`              // what is asked
+	Met  bool    `json:"met"`               // by P50 and by Mean
 }
 
 // ratio compares two, round by round. free is what of our time does not count.
@@ -141,13 +142,11 @@ func (x *comparison) find(who string, c Case) []round {
 }
 
 // memcpy is the least time in which all ranks at once copy as much as the case has; 0: nobody has measured it.
-func (x *comparison) memcpy(c Case) (least time.Duration) {
+func (rows speeds) memcpy(c Case) (least time.Duration) {
 	c.Op, c.InPlace = opMemcpy, false
-	for _, m := range x.all {
-		if m.c == c {
-			if d := time.Duration(speed(c, m.rounds).InARow * 1e3); least == 0 || d < least {
-				least = d
-			}
+	for _, s := range rows {
+		if d := time.Duration(s.InARow * 1e3); s.Case == c && (least == 0 || d < least) {
+			least = d
 		}
 	}
 	return least
@@ -155,32 +154,46 @@ func (x *comparison) memcpy(c Case) (least time.Duration) {
 
 // ratios holds serry against every bar.
 func (x *comparison) ratios() (rs []Ratio) {
+	var copies speeds
+	for _, m := range x.all {
+		if m.c.Op == opMemcpy {
+			copies = append(copies, speed(m.c, m.rounds))
+		}
+	}
 	for _, m := range x.all {
 		if !slices.Contains(ours, m.who) {
 			continue
 		}
 		free := time.Duration(0)
-		if m.c.InPlace && m.c.Op == opAllReduce { // the result overwrites what has to be kept until nobody can ask for it again
-			free = x.memcpy(m.c)
+		if m.c.InPlace && m.c.reduces() { // the result overwrites what has to be kept until nobody can ask for it again
+			if free = copies.memcpy(m.c); m.c.Op == opReduceScatter {
+				free /= time.Duration(m.c.Ranks)
+			}
 		}
 		for _, b := range barsOf(m.c) {
 			if b.who != "" && b.who != m.who {
 				continue
 			}
 			var worst Ratio
+			worstMean := 0.0
 			for _, of := range b.of {
 				theirs := x.find(of, m.c)
 				if of == ofF32 {
 					theirs = x.find(m.who, m.c.asF32())
 				}
+				if inPlace := m.c; theirs == nil && of == peerGloo { // torch has all_reduce in place only
+					inPlace.InPlace = true
+					theirs = x.find(of, inPlace)
+				}
 				if theirs != nil {
-					if r := ratio(m.rounds, theirs, free); worst.Of == "" || r.P50 > worst.P50 {
+					r := ratio(m.rounds, theirs, free)
+					if worstMean = max(worstMean, r.Mean); worst.Of == "" || r.P50 > worst.P50 {
 						worst, worst.Of = r, of
 					}
 				}
 			}
 			if worst.Of != "" {
-				worst.Case, worst.Who, worst.Most = m.c, m.who, b.most
+				worst.Case, worst.Who, worst.Most, worst.Mean, worst.Free = m.c, m.who, b.most, worstMean, micros(free)
 				worst.Met = worst.P50 <= b.most && worst.Mean <= b.most
 				rs = append(rs, worst)
 			}

@@ -11,6 +11,7 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/progress"
 )
 
@@ -22,6 +23,8 @@ type CollectivesConfig struct {
 	Bytes []int64  `json:"bytes"`
 	DType string   `json:"dtype"` // f32, bf16
 	Turns Turns    `json:"turns"`
+	Hosts int      `json:"hosts,omitempty"` // network namespaces; 0: all ranks are in ours
+	Rate  string   `json:"rate,omitempty"`  // of their cables
 }
 
 // CollectivesDefaults has every operation, from 8 bytes to 16 MiB.
@@ -46,6 +49,8 @@ func (c *checks) collectives(cfg CollectivesConfig) {
 		c.that(1 <= n && n <= longest, "bytes", n, "sizes from 1 to 1GiB")
 	}
 	c.that(len(cfg.Bytes) > 0, "bytes", "", "at least one")
+	c.number("hosts", cfg.Hosts, 0, max(0, cfg.Ranks))
+	c.that(cfg.Rate == "" || cfg.Hosts > 1 && bitsPerSecond(cfg.Rate) > 0, "rate", cfg.Rate, "1mbit to 100gbit, with --hosts 2 or more")
 	c.number("rounds", cfg.Turns.Rounds, 1, 1000)
 	c.that(time.Millisecond <= cfg.Turns.For && cfg.Turns.For <= time.Minute, "turn", cfg.Turns.For, "a time from 1ms to 1m")
 }
@@ -97,6 +102,8 @@ type Speed struct {
 	// The same if all calls use the same buffers, where P50 and Mean are of buffers that are not in the cache.
 	SameP50  float64 `json:"same_buffer_p50_us,omitempty"`
 	SameMean float64 `json:"same_buffer_mean_us,omitempty"`
+	// Sent is what the interface of each host sent for a call in a row, headers and acknowledgements too.
+	Sent []int64 `json:"host_sent_bytes,omitempty"`
 }
 
 func micros(d time.Duration) float64 { return float64(d) / 1e3 }
@@ -118,9 +125,13 @@ func quantile(ds []time.Duration, q float64) time.Duration {
 func speed(c Case, rounds []round) Speed {
 	var apart, same, inARow []time.Duration
 	for _, r := range rounds {
-		apart, same, inARow = append(apart, r.apart...), append(same, r.same...), append(inARow, r.inARow)
+		apart, same = append(apart, r.apart...), append(same, r.same...)
+		if r.inARow > 0 {
+			inARow = append(inARow, r.inARow)
+		}
 	}
 	s := Speed{Case: c, Calls: len(apart), P50: micros(quantile(apart, 0.5)), P99: micros(quantile(apart, 0.99)), Mean: micros(mean(apart)), InARow: micros(quantile(inARow, 0.5))}
+	s.Sent = rounds[len(rounds)-1].sent
 	s.AlgBW = float64(c.length()) / (s.Mean * 1e3)
 	s.BusBW = s.AlgBW * busFactor(c.Op, c.Ranks)
 	if len(same) > 0 {
@@ -158,6 +169,21 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 		return nil, err
 	}
 	defer s.close()
+	if cfg.Hosts > 0 {
+		network, err := harness.NewNetwork(cfg.Hosts)
+		if err != nil {
+			return nil, fmt.Errorf("--hosts: %w", err)
+		}
+		defer network.Close()
+		s.hosts = network.Hosts
+		res.about += fmt.Sprintf(", on %d hosts", cfg.Hosts)
+		if cfg.Rate != "" {
+			if err := network.Limit(bitsPerSecond(cfg.Rate)); err != nil {
+				return nil, fmt.Errorf("--rate: %w", err)
+			}
+			res.about += " at " + cfg.Rate
+		}
+	}
 	cache, cs := lastLevelCache(), cfg.cases()
 	t, err := s.serryGo(teamGo, cfg.Ranks, cfg.Link, arena(cs, cache))
 	if err != nil {
@@ -169,8 +195,8 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 	var rows speeds
 	for i, c := range cs {
 		p.Say("collectives: %d of %d: %v", i+1, len(cs), c)
-		if rounds := play(ctx, c, []*team{t}, cfg.Turns, cache); t.out == nil {
-			rows = append(rows, speed(c, rounds[t]))
+		for _, m := range play(ctx, []Case{c}, s.teams, cfg.Turns, cache) {
+			rows = append(rows, speed(c, m.rounds))
 		}
 	}
 	res.rows = rows
@@ -208,7 +234,11 @@ type speeds []Speed
 
 func (rows speeds) print(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintf(t, "  %-*s\tsize\t\tcalls\tp50\tp99\tmean\tin a row\talgbw\tbusbw\tp50, same buffers\t\n", len(opReduceScatter), "")
+	fmt.Fprintf(t, "  %-*s\tsize\t\tcalls\tp50\tp99\tmean\tin a row\talgbw\tbusbw\tp50, same buffers\t", len(opReduceScatter), "")
+	if len(rows) > 0 && rows[0].Sent != nil {
+		fmt.Fprint(t, "bytes sent by each host\t")
+	}
+	fmt.Fprintln(t)
 	for _, r := range rows {
 		place, same := "", ""
 		if r.InPlace {
@@ -217,8 +247,12 @@ func (rows speeds) print(w io.Writer) {
 		if r.SameP50 > 0 {
 			same = microText(r.SameP50)
 		}
-		fmt.Fprintf(t, "  %-*s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t\n", len(opReduceScatter), r.Op, sizeText(r.Bytes), place, r.Calls,
+		fmt.Fprintf(t, "  %-*s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t", len(opReduceScatter), r.Op, sizeText(r.Bytes), place, r.Calls,
 			microText(r.P50), microText(r.P99), microText(r.Mean), microText(r.InARow), r.AlgBW, r.BusBW, same)
+		if r.Sent != nil {
+			fmt.Fprint(t, strings.Trim(fmt.Sprint(r.Sent), "[]"), "\t")
+		}
+		fmt.Fprintln(t)
 	}
 	_ = t.Flush()
 	fmt.Fprintln(w, "  algbw and busbw in GB/s, as nccl-tests define them")

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/harness"
 )
 
 func TestCollectives(t *testing.T) {
@@ -38,6 +40,29 @@ func TestCollectives(t *testing.T) {
 	}
 }
 
+func TestCollectivesOnHosts(t *testing.T) {
+	harness.Hosts(t, 1) // or it is skipped
+	const n = 256 << 10
+	cfg := CollectivesDefaults()
+	cfg.Ranks, cfg.Hosts, cfg.Rate, cfg.Ops, cfg.Bytes = 4, 2, "400mbit", []string{opBroadcast, opSend}, []int64{n}
+	cfg.Turns = Turns{Rounds: 1, For: time.Millisecond}
+	r, err := Collectives(t.Context(), options(t), cfg)
+	clean(t, r, err)
+	broadcast, send := r.rows.(speeds)[0], r.rows.(speeds)[1]
+	require.Len(t, broadcast.Sent, 2)
+	require.GreaterOrEqual(t, broadcast.Sent[0], int64(n))
+	require.Less(t, broadcast.Sent[0], int64(4*n), "for one call")
+	require.Less(t, broadcast.Sent[1], broadcast.Sent[0])
+	require.Less(t, send.Sent[0], int64(n/10), "ranks 0 and 1 have one host")
+	require.Greater(t, broadcast.InARow, 0.9*n*8/400, "no machine is faster than its cable")
+}
+
+func TestRanksObeyTheEnvironment(t *testing.T) {
+	t.Setenv("SERRY_DEPTH", "deep")
+	_, err := Collectives(t.Context(), options(t), CollectivesDefaults())
+	require.ErrorContains(t, err, "SERRY_DEPTH")
+}
+
 func TestSharing(t *testing.T) {
 	c := SharingDefaults()
 	c.Late, c.Rounds = 50*time.Millisecond, 1
@@ -54,7 +79,7 @@ func TestSharing(t *testing.T) {
 func TestDurations(t *testing.T) {
 	took, inARow, err := durations([][]reading{{{10, 25}, {100, 130}}, {{12, 20}, {90, 101}}})
 	require.NoError(t, err)
-	require.EqualValues(t, (130-12)/2, inARow)
+	require.EqualValues(t, (130-10)/2, inARow)
 	require.Equal(t, []time.Duration{13, 30}, took)
 	_, _, err = durations([][]reading{{{10, 25}}, {{26, 25}}})
 	require.ErrorContains(t, err, "different clocks")
@@ -75,6 +100,7 @@ func TestCases(t *testing.T) {
 			continue
 		}
 		require.GreaterOrEqual(t, n*c.used()*4, int64(4*cache), "%v", c)
+		require.Greater(t, n, int64(1), "they rotate")
 		require.LessOrEqual(t, n*c.room(), arena(cs, cache))
 	}
 }
@@ -90,14 +116,17 @@ func TestBandwidths(t *testing.T) {
 
 func TestCollectivesRefuses(t *testing.T) {
 	for want, change := range map[string]func(c *CollectivesConfig){
-		"--links auto: want shm or tcp":       func(c *CollectivesConfig) { c.Link = "auto" },
-		"--ops allreduce: want some of all_":  func(c *CollectivesConfig) { c.Ops = []string{"allreduce"} },
-		"--ops : want at least one":           func(c *CollectivesConfig) { c.Ops = nil },
-		"--bytes 0: want sizes from 1":        func(c *CollectivesConfig) { c.Bytes = []int64{8, 0} },
-		"--dtype f64: want f32, or bf16":      func(c *CollectivesConfig) { c.DType = "f64" },
-		"--rounds 0: want a number from 1":    func(c *CollectivesConfig) { c.Turns.Rounds = 0 },
-		"--turn 0s: want a time from 1ms":     func(c *CollectivesConfig) { c.Turns.For = 0 },
-		"--ranks 0: want a number from 1 to ": func(c *CollectivesConfig) { c.Ranks = 0 },
+		"--links auto: want shm or tcp":        func(c *CollectivesConfig) { c.Link = "auto" },
+		"--ops allreduce: want some of all_":   func(c *CollectivesConfig) { c.Ops = []string{"allreduce"} },
+		"--ops : want at least one":            func(c *CollectivesConfig) { c.Ops = nil },
+		"--bytes 0: want sizes from 1":         func(c *CollectivesConfig) { c.Bytes = []int64{8, 0} },
+		"--dtype f64: want f32, or bf16":       func(c *CollectivesConfig) { c.DType = "f64" },
+		"--hosts 3: want a number from 0 to 2": func(c *CollectivesConfig) { c.Hosts = 3 },
+		"--rate 1GB: want 1mbit to":            func(c *CollectivesConfig) { c.Hosts, c.Rate = 2, "1GB" },
+		"--rate 1gbit: want":                   func(c *CollectivesConfig) { c.Rate = "1gbit" },
+		"--rounds 0: want a number from 1":     func(c *CollectivesConfig) { c.Turns.Rounds = 0 },
+		"--turn 0s: want a time from 1ms":      func(c *CollectivesConfig) { c.Turns.For = 0 },
+		"--ranks 0: want a number from 1 to ":  func(c *CollectivesConfig) { c.Ranks = 0 },
 	} {
 		cfg := CollectivesDefaults()
 		change(&cfg)

@@ -38,7 +38,7 @@ after SIGHUP.`,
 	f.StringVar(&c.o.Profile, "profile", "", "write a CPU profile of each rank into this directory (allreduce, ep)")
 	f.StringVar(&c.o.Keep, "keep", "", "write what ranks said, and their goroutines, into this directory when something goes wrong")
 	f.StringVar(&c.killable, "faultpoint", "", "a serry built with -tags faultpoint, for failover: the points cost time where it is not asked about them")
-	root.AddCommand(c.allreduce(), c.collectives(), c.peers(), c.sharing(), c.ep(), c.failover(), c.join(), c.idle(), c.all(), rankCommand())
+	root.AddCommand(c.allreduce(), c.collectives(), c.peers(), c.sharing(), c.ep(), c.failover(), c.join(), c.idle(), c.all(), reportCommand(), rankCommand())
 	return root
 }
 
@@ -48,6 +48,26 @@ func rankCommand() *cobra.Command {
 		Use: "rank JSON", Hidden: true, Args: cobra.ExactArgs(1), SilenceUsage: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return Rank(context.Background(), args[0], os.Stdin, os.Stdout)
+		},
+	}
+}
+
+func reportCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "report JSON PAGE", Short: "Make tables and plots of the JSON of serry bench peers", Args: cobra.ExactArgs(2),
+		Long: `Write the ratios of a run of "serry bench peers --json JSON" into a page in Markdown, between the marks <!-- run --> and
+<!-- end -->; the rest of the page stays. Beside it go a plot and a page with all times for each operation.`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			cmd.SilenceUsage = true
+			text, err := os.ReadFile(args[0])
+			if err != nil {
+				return err
+			}
+			x, err := readRecord(text)
+			if err != nil {
+				return fmt.Errorf("%s: %w", args[0], err)
+			}
+			return x.report(args[1])
 		},
 	}
 }
@@ -201,10 +221,15 @@ processes share. Between calls lies a barrier that is not timed, and 20 calls go
 buffers are used in turns, so that none is in the cache; the time with the same buffers is beside it. The last call gets other
 values, and its whole result is checked. At the end a rank is killed, and the same group has to go on.
 
-Sizes are those of nccl-tests: of the longer one of a rank's two buffers.`,
+Sizes are those of nccl-tests: of the longer one of a rank's two buffers. The ranks obey the SERRY_ variables.
+
+With --hosts the ranks run in blocks on network namespaces that a switch joins, which takes root, and each row has the bytes
+that the interface of each host sent for a call.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Collectives(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().StringVar(&cfg.Link, "links", cfg.Link, "shm: shared memory; tcp: sockets only")
+	cmd.Flags().IntVar(&cfg.Hosts, "hosts", 0, "number of network namespaces to run the ranks on; --links is for the ranks of one")
+	cmd.Flags().StringVar(&cfg.Rate, "rate", "", "speed of each host's cable, such as 1gbit or 500mbit (default: no limit)")
 	cmd.Flags().StringVar(&cfg.DType, "dtype", cfg.DType, "of the elements: f32, bf16")
 	selection(cmd, &cfg.Ops, &cfg.Bytes, &cfg.Turns)
 	return cmd
@@ -213,25 +238,32 @@ Sizes are those of nccl-tests: of the longer one of a rank's two buffers.`,
 func (c *command) peers() *cobra.Command {
 	cfg := PeersDefaults()
 	report := ""
+	var res *Result
 	cmd := c.sub("peers", "Time every operation beside other libraries", `Time the same operations with serry from Go, C and Python, with gloo, Open MPI and MPICH, by turns, and hold serry's time
 against the best of the others. Times are those of "serry bench collectives". Each round is compared by itself: what
 counts is the median of the ratios, and the means have to meet the bar too.
 
 make bench-peers builds what it needs. What is missing is named, and left out.`,
 		func(ctx context.Context) ([]*Result, error) {
-			rs, err := single(Peers(ctx, c.o, cfg))
-			if err == nil && report != "" {
-				err = rs[0].report(report)
-			}
-			return rs, err
+			var err error
+			res, err = Peers(ctx, c.o, cfg)
+			return single(res, err)
 		})
+	measure := cmd.RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		err := measure(cmd, args)
+		if res != nil && report != "" { // after the JSON, which a page that cannot be written must not cost
+			err = errors.Join(err, res.report(report))
+		}
+		return err
+	}
 	f := cmd.Flags()
 	f.IntSliceVar(&cfg.Ranks, "ranks", cfg.Ranks, "numbers of processes, separated by commas")
-	f.StringSliceVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; or both, with a comma")
+	f.StringSliceVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; or both, with a comma (then tcp has at most 4 ranks)")
 	f.StringSliceVar(&cfg.Who, "who", cfg.Who, "libraries, separated by commas")
 	f.StringVar(&cfg.Dir, "programs", cfg.Dir, "folder with the programs that peers/build.sh has made")
 	f.StringVar(&cfg.Python, "python", cfg.Python, "a Python with torch and serry")
-	f.StringVar(&report, "report", "", "write tables into this Markdown file, between the marks <!-- run --> and <!-- end --> if it has them, and plots beside it")
+	f.StringVar(&report, "report", "", "write tables and plots for this page, as serry bench report does")
 	selection(cmd, &cfg.Ops, &cfg.Bytes, &cfg.Turns)
 	return cmd
 }
@@ -257,7 +289,7 @@ func selection(cmd *cobra.Command, ops *[]string, bytes *[]int64, turns *Turns) 
 	f.StringSliceVar(ops, "ops", *ops, "operations, separated by commas")
 	f.Var((*sizes)(bytes), "bytes", "sizes, separated by commas")
 	f.IntVar(&turns.Rounds, "rounds", turns.Rounds, "how often each case is run")
-	f.DurationVar(&turns.For, "turn", turns.For, "how long each time (it is 10 to 2000 calls)")
+	f.DurationVar(&turns.For, "turn", turns.For, "how long each time (it is 5 to 2000 calls; fewer of a peer that decides no bar)")
 }
 
 func links(cmd *cobra.Command, s *string) {

@@ -13,6 +13,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/serry-project/serry/internal/harness"
 )
 
 // Options are what all measurements share.
@@ -39,6 +41,7 @@ type crew struct {
 	events chan event
 	over   chan struct{}
 	all    []*proc
+	hosts  []*harness.Host // on which the ranks run, in blocks; none: on ours
 }
 
 // event is a line that a process printed, or its end.
@@ -113,6 +116,7 @@ func (c *crew) restart() error {
 type proc struct {
 	rank int
 	args rankArgs
+	host *harness.Host
 	cmd  *exec.Cmd
 	in   io.WriteCloser
 	done chan struct{}
@@ -142,11 +146,16 @@ func (p *proc) stderr() string {
 // start starts a rank. It ends when the crew does, or when we do: it reads our end of its standard input.
 func (c *crew) start(a rankArgs) (*proc, error) {
 	a.Dir, a.Profile = c.world, c.o.Profile
+	var on *harness.Host
+	if len(c.hosts) > 0 {
+		on = c.hosts[a.Rank*len(c.hosts)/a.Size]
+		a.Listen = on.IP
+	}
 	text, err := json.Marshal(a)
 	if err != nil {
 		return nil, err
 	}
-	p := &proc{rank: a.Rank, args: a}
+	p := &proc{rank: a.Rank, args: a, host: on}
 	return p, c.launch(p, append(c.o.Self[:len(c.o.Self):len(c.o.Self)], string(text)), nil)
 }
 
@@ -166,7 +175,11 @@ func (c *crew) launch(p *proc, line, env []string) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := p.cmd.Start(); err != nil {
+	start := (*exec.Cmd).Start
+	if p.host != nil {
+		start = p.host.Start
+	}
+	if err := start(p.cmd); err != nil {
 		return fmt.Errorf("bench: starting rank %d: %w", p.rank, err)
 	}
 	c.all = append(c.all, p)

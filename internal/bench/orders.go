@@ -152,8 +152,8 @@ func (p *performer) run(c *call) (err error) {
 
 func (p *performer) turn(order string) (string, error) {
 	var c Case
-	var inPlace, sets, warm, calls, apart int
-	if _, err := fmt.Sscan(order, &c.Op, &c.DType, &inPlace, &c.Bytes, &sets, &warm, &calls, &apart); err != nil {
+	var inPlace, sets, warm, calls, apart, check int
+	if _, err := fmt.Sscan(order, &c.Op, &c.DType, &inPlace, &c.Bytes, &sets, &warm, &calls, &apart, &check); err != nil {
 		return "", err
 	}
 	c.InPlace, c.Ranks = inPlace == 1, p.Size
@@ -180,8 +180,10 @@ func (p *performer) turn(order string) (string, error) {
 			at[i] = reading{entered, left}
 		}
 	}
-	if wrong, err := p.check(&buffers[0]); wrong != "" || err != nil {
-		return wrong, err
+	if check == 1 {
+		if wrong, err := p.check(&buffers[0]); wrong != "" || err != nil {
+			return wrong, err
+		}
 	}
 	var s strings.Builder
 	s.WriteString("times")
@@ -206,7 +208,9 @@ func (p *performer) expected(c *call, i, salt int) int {
 	case opBroadcast:
 		return value(0, i, salt)
 	case opSend:
-		return value(max(0, p.Rank-1), i, salt) // only rank 1 gets something
+		if p.Rank == 1 { // only it gets something
+			return value(0, i, salt)
+		}
 	case opReduceScatter:
 		i += part * p.Rank
 		fallthrough

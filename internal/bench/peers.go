@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/costs"
 	"github.com/serry-project/serry/internal/progress"
 )
 
@@ -120,6 +121,7 @@ func (g *gathering) each(name string, line ...string) ([]*proc, error) {
 		env := []string{
 			fmt.Sprint("RANK=", r), fmt.Sprint("WORLD_SIZE=", g.ranks), "SERRY_RENDEZVOUS=file://" + g.dir + "/" + name,
 			"STORE=" + g.dir + "/store", "SERRY_LINKS=" + serryLinks[g.link],
+			"TMPDIR=" + g.dir,
 		}
 		if err := g.launch(p, line, env); err != nil {
 			return ps, err
@@ -213,6 +215,9 @@ func (g *gathering) gather(arena int64) error {
 	return g.report(2 * time.Minute) // torch takes its time
 }
 
+// mostOverTCP is the most ranks that have a bar there. More take long, and are run only if TCP alone is asked for.
+const mostOverTCP = 4
+
 // Peers times the same operations with serry and with other libraries, by turns.
 func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	if err := cfg.check(); err != nil {
@@ -222,8 +227,13 @@ func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	p := progress.On(o.Progress)
 	defer p.Clear()
 	out := &comparison{who: cfg.Who}
+	res.Machine, res.Spent = processor(), map[string]time.Duration{}
+	res.Costs, _ = costs.Host()
 	for _, link := range cfg.Links {
 		for _, n := range cfg.Ranks {
+			if link == "tcp" && n > mostOverTCP && len(cfg.Links) > 1 {
+				continue
+			}
 			if err := cfg.compare(ctx, o, p, res, out, n, link); err != nil {
 				return nil, err
 			}
@@ -278,20 +288,22 @@ func (cfg PeersConfig) compare(ctx context.Context, o Options, p *progress.Line,
 	if g.messages() {
 		cs = append(cs, Case{Op: opSend, Bytes: messageBytes, DType: "f32", Ranks: ranks, Link: link, InPlace: true})
 	}
+	room := arena(cs, cache)
 	if i := slices.IndexFunc(cs, hasBF16); i >= 0 {
-		cs = slices.Insert(cs, i+1, cs[i].halved()) // soon after what it is compared with
+		room = max(room, arena([]Case{cs[i].halved()}, cache))
 	}
 	p.Say("peers: %d ranks, %s: starting", ranks, link)
-	if err := g.gather(arena(cs, cache)); err != nil {
+	if err := g.gather(room); err != nil {
 		return err
 	}
 	for i, c := range cs {
 		p.Say("peers: %d ranks, %s: %d of %d: %s %s", ranks, link, i+1, len(cs), c.Op, sizeText(c.Bytes))
-		played := play(ctx, c, s.teams, cfg.Turns, cache)
-		for _, t := range s.teams {
-			if rounds, ok := played[t]; ok {
-				out.add(t.name, c, rounds)
-			}
+		together := []Case{c}
+		if hasBF16(c) {
+			together = append(together, c.halved())
+		}
+		for _, m := range play(ctx, together, s.teams, cfg.Turns, cache) {
+			out.add(m.who, m.c, m.rounds)
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()
@@ -299,13 +311,18 @@ func (cfg PeersConfig) compare(ctx context.Context, o Options, p *progress.Line,
 	}
 	for _, t := range s.teams {
 		if t.out == nil && ranks > 1 && (t.name == peerPython || slices.Contains(ours, t.name)) {
-			t.out = t.survive(ctx)
+			if t.out = t.survive(ctx); t.out == nil {
+				res.Survived++
+			}
 		}
+		res.Spent[t.name] += t.spent
 		var wrong *wrongError
 		switch {
 		case t.out == nil:
 		case errors.As(t.out, &wrong) && strings.HasPrefix(t.name, "serry"):
 			res.violate("%d ranks, %s: %s", ranks, link, wrong.what)
+		case slices.Contains(ours, t.name) && t.complete():
+			res.violate("%d ranks, %s: %v", ranks, link, t.out)
 		default:
 			res.note("%d ranks, %s: without %s: %v", ranks, link, peerText(t.name), t.out)
 		}

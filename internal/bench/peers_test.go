@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -88,6 +89,21 @@ func TestMeansCount(t *testing.T) {
 	require.InDelta(t, 0.9, rs[0].P50, 1e-9)
 	require.False(t, rs[0].Met)
 	require.Contains(t, rs[0].text(), "mean 3.60 missed")
+
+	x.add(peerOpenMPI, c, []round{{apart: []time.Duration{9, 9, 900}}})
+	r := x.ratios()[0]
+	require.Equal(t, peerOpenMPI, r.Of)
+	require.False(t, r.Met, "the best mean is another peer's than the best median")
+}
+
+func TestGlooReducesInPlaceOnly(t *testing.T) {
+	c := Case{Op: opAllReduce, Bytes: 16 << 20, DType: "f32", Ranks: 2, Link: "tcp"}
+	x := &comparison{}
+	x.add(teamGo, c, []round{{apart: []time.Duration{7}}})
+	c.InPlace = true
+	x.add(peerGloo, c, []round{{apart: []time.Duration{10}}})
+	require.Len(t, x.ratios(), 1)
+	require.False(t, x.ratios()[0].Met)
 }
 
 func TestBars(t *testing.T) {
@@ -108,7 +124,7 @@ func TestBars(t *testing.T) {
 
 func TestReport(t *testing.T) {
 	x := invented(2, 4, 8)
-	r := newResult("peers", nil, "5 rounds")
+	r := newResult("peers", PeersDefaults(), "5 rounds")
 	r.rows, r.Ratios = x, x.ratios()
 	file := filepath.Join(t.ArtifactDir(), "page.md")
 	require.NoError(t, os.WriteFile(file, []byte("# Speed\n\n"+beginRun+"\nold\n"+endRun+"\nmore\n"), 0o644))
@@ -123,8 +139,9 @@ func TestReport(t *testing.T) {
 	info, err := os.Stat(filepath.Join(filepath.Dir(file), "page-all_reduce.svg"))
 	require.NoError(t, err)
 	require.Less(t, info.Size(), int64(64<<10))
-	_, err = x.plot(opAllReduce, filepath.Join(filepath.Dir(file), "look.png"))
-	require.NoError(t, err)
+	require.Equal(t, 1, strings.Count(string(text), "### all_reduce"))
+	require.Contains(t, string(text), "| 8 B | ≤ 4: Go 2.50, C 3.00, Alloc 2.50 | ≤ 1: **Go 2.50**")
+	require.Less(t, len(text), 32<<10, "half is left for prose")
 	var b bytes.Buffer
 	r.print(&b)
 	require.Contains(t, b.String(), "bars are met")
@@ -138,6 +155,41 @@ func TestReport(t *testing.T) {
 	require.NoError(t, json.Unmarshal(js, &doc))
 	require.Equal(t, len(x.all), len(doc.Rows))
 	require.Equal(t, r.Ratios, doc.Ratios)
+
+	saved, err := readRecord(js)
+	require.NoError(t, err)
+	_, err = saved.plot(opAllReduce, filepath.Join(filepath.Dir(file), "look.png"))
+	require.NoError(t, err)
+	require.NoError(t, saved.report(file))
+	again, _ := os.ReadFile(file)
+	require.Equal(t, string(text), string(again))
+	_, err = readRecord([]byte(`{"name": "ep"}`))
+	require.ErrorContains(t, err, "want the JSON of serry bench peers")
+}
+
+func TestProseStays(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "page.md")
+	require.NoError(t, os.WriteFile(file, []byte("prose\n"), 0o644))
+	require.NoError(t, replaceRun(file, "first"))
+	require.NoError(t, replaceRun(file, "second"))
+	text, _ := os.ReadFile(file)
+	require.Equal(t, "prose\n"+beginRun+"\nsecond\n"+endRun+"\n", string(text))
+	require.NoError(t, os.WriteFile(file, []byte(beginRun+"prose"), 0o644))
+	require.ErrorContains(t, replaceRun(file, ""), "without "+endRun)
+}
+
+func TestWhoDecidesHasLongTurns(t *testing.T) {
+	for link, want := range map[string][]int{"shm": {5, 5, 5, 1, 1}, "tcp": {5, 5, 5, 1, 5}} {
+		var players []*player
+		for i, who := range []string{teamGo, peerOpenMPI, peerOpenMPICopy, peerMPICH, peerGloo} {
+			d := []time.Duration{1, 4, 6, 9, 9}[i] * time.Second
+			c := Case{Op: opAllGather, Bytes: 16 << 20, Ranks: 4, Link: link}
+			players = append(players, &player{measured: measured{who: who, c: c}, t: &team{}, each: d, p50: d})
+		}
+		for i, p := range players {
+			require.Equal(t, want[i], p.loop(time.Millisecond, players).calls, "%s, %s", p.who, link)
+		}
+	}
 }
 
 // Every library that this machine has gives right results in every operation.
@@ -178,6 +230,8 @@ func TestPeers(t *testing.T) {
 		want := 10 // two forms of three operations, three others, and memcpy
 		if who == peerPython || who == peerGloo {
 			want -= 2 // torch reduces in place only, and copies nothing for us
+		} else if slices.Contains(mpis, who) {
+			want-- // its memcpy is that of serry (C)
 		}
 		require.Equal(t, want, n, who)
 	}

@@ -18,21 +18,21 @@ import (
 var peerColors = map[string]color.Color{
 	teamGo: color.RGBA{192, 44, 52, 255}, peerC: color.RGBA{232, 120, 60, 255}, peerAlloc: color.RGBA{110, 20, 60, 255}, peerPython: color.RGBA{226, 160, 170, 255},
 	peerGloo: color.RGBA{120, 120, 120, 255}, peerOpenMPI: color.RGBA{44, 102, 176, 255}, peerOpenMPICopy: color.RGBA{120, 170, 220, 255},
-	peerMPICH: color.RGBA{32, 132, 76, 255}, opMemcpy: color.Black,
+	peerMPICH: color.RGBA{32, 132, 76, 255},
 }
 
 // plot draws the time of an operation by size, a panel for each number of ranks and kind of link, into a file whose name ends in .svg or .png. It draws nothing
 // where there are not two sizes.
-func (x *comparison) plot(op, file string) (drawn bool, err error) {
+func (x *record) plot(op, file string) (drawn bool, err error) {
 	var panels []Case // without a size
 	sizes := map[int64]bool{}
 	low, high := math.Inf(1), 0.0
-	for _, m := range x.all {
-		if m.c.Op != op {
+	for _, m := range x.Rows {
+		if !m.plotted(op) {
 			continue
 		}
-		sizes[m.c.Bytes] = true
-		if c := (Case{Op: op, Ranks: m.c.Ranks, Link: m.c.Link}); !slices.Contains(panels, c) {
+		sizes[m.Bytes] = true
+		if c := (Case{Op: op, Ranks: m.Ranks, Link: m.Link}); !slices.Contains(panels, c) {
 			panels = append(panels, c)
 		}
 	}
@@ -48,22 +48,22 @@ func (x *comparison) plot(op, file string) (drawn bool, err error) {
 			return false, err
 		}
 		low, high = min(low, l), max(high, h)
+		if i > 0 && panels[i-1].Link == c.Link {
+			p.Legend = plot.NewLegend()
+		}
 		grid[i/columns] = append(grid[i/columns], p)
 	}
 	wide := min(columns, len(panels))
 	for _, row := range grid {
-		for i, p := range row {
+		for _, p := range row {
 			p.Y.Min, p.Y.Max = math.Pow(10, math.Floor(math.Log10(low))), math.Pow(10, math.Ceil(math.Log10(high)))
 			p.Y.Tick.Marker = decades(p.Y.Min, p.Y.Max)
-			if i > 0 || len(grid) > 1 && p != grid[0][0] {
-				p.Legend = plot.NewLegend()
-			}
 		}
 	}
 	for len(grid[rows-1]) < wide {
 		grid[rows-1] = append(grid[rows-1], nil)
 	}
-	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(270*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
+	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(320*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
 	if err != nil {
 		return false, err
 	}
@@ -94,8 +94,8 @@ func decades(low, high float64) (ticks plot.ConstantTicks) {
 	return ticks
 }
 
-// panel draws a line for each library, of the form that all of them have, and memcpy as the limit.
-func (x *comparison) panel(c Case) (p *plot.Plot, low, high float64, err error) {
+// panel draws a line for each library, of the form that all of them have, and the machine's limits.
+func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
 	p = plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = fmt.Sprintf("%s, %d ranks, %s", c.Op, c.Ranks, c.Link), "bytes", "median"
 	p.Title.TextStyle.Font.Size, p.Title.Padding = vg.Points(11), vg.Points(6)
@@ -106,22 +106,20 @@ func (x *comparison) panel(c Case) (p *plot.Plot, low, high float64, err error) 
 	lines.Horizontal.Color, lines.Vertical.Color = color.Gray{225}, color.Gray{225}
 	p.Add(lines)
 	low = math.Inf(1)
-	ticks := map[int64]bool{}
-	for _, who := range append(slices.Clone(x.who), opMemcpy) {
+	var sizes []int64
+	for _, s := range x.Rows {
+		if s.plotted(c.Op) {
+			sizes = appendNew(sizes, s.Bytes)
+		}
+	}
+	slices.Sort(sizes)
+	c.DType, c.InPlace = "f32", inPlaceOf(c.Op)
+	for _, curve := range x.curves(c.Link) {
 		var pts plotter.XYs
-		for _, m := range x.all {
-			if m.c.Op != c.Op || m.c.Ranks != c.Ranks || m.c.Link != c.Link || m.c.DType != "f32" || m.c.InPlace != inPlaceOf(c.Op) {
-				continue
-			}
-			y := 0.0
-			if who == opMemcpy {
-				y = micros(x.memcpy(m.c))
-			} else if m.who == who {
-				y = speed(m.c, m.rounds).P50
-			}
-			if y > 0 && !slices.Contains(pts, plotter.XY{X: float64(m.c.Bytes), Y: y}) {
-				pts = append(pts, plotter.XY{X: float64(m.c.Bytes), Y: y})
-				low, high, ticks[m.c.Bytes] = min(low, y), max(high, y), true
+		for _, c.Bytes = range sizes {
+			if y := curve.micros(c); y > 0 {
+				pts = append(pts, plotter.XY{X: float64(c.Bytes), Y: y})
+				low, high = min(low, y), max(high, y)
 			}
 		}
 		if len(pts) == 0 {
@@ -131,19 +129,47 @@ func (x *comparison) panel(c Case) (p *plot.Plot, low, high float64, err error) 
 		if err != nil {
 			return nil, 0, 0, err
 		}
-		line.Color, line.Width = peerColors[who], vg.Points(1.4)
-		if who == opMemcpy {
-			line.Width, line.Dashes = vg.Points(0.8), []vg.Length{vg.Points(4), vg.Points(3)}
-		}
+		line.LineStyle = curve.style
 		p.Add(line)
-		p.Legend.Add(map[bool]string{true: "memcpy in all ranks at once", false: peerText(who)}[who == opMemcpy], line)
+		p.Legend.Add(curve.name, line)
 	}
 	var xs plot.ConstantTicks
-	for n := range ticks {
+	for _, n := range sizes {
 		xs = append(xs, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(sizeText(n))})
 	}
-	p.X.Tick.Marker = xs
+	p.X.Tick.Marker, p.X.Tick.Label.Font.Size = xs, vg.Points(8)
 	return p, low, high, nil
+}
+
+func (s Speed) plotted(op string) bool {
+	return s.Op == op && s.DType == "f32" && s.InPlace == inPlaceOf(op) && s.Bytes > 0 && s.P50 > 0
+}
+
+type curve struct {
+	name   string
+	style  draw.LineStyle
+	micros func(Case) float64 // 0: not measured
+}
+
+func (x *record) curves(link string) (all []curve) {
+	for _, who := range x.Args.Who {
+		all = append(all, curve{peerText(who), draw.LineStyle{Color: peerColors[who], Width: 1.4}, func(c Case) float64 {
+			if i := slices.IndexFunc(x.Rows, func(s Speed) bool { return s.Who == who && s.Case == c }); i >= 0 {
+				return x.Rows[i].P50
+			}
+			return 0
+		}})
+	}
+	limit := func(name string, f func(Case) float64, dashes ...vg.Length) {
+		all = append(all, curve{name, draw.LineStyle{Color: color.Black, Width: 0.8, Dashes: dashes}, f})
+	}
+	limit("memcpy in all ranks at once", func(c Case) float64 { return micros(x.Rows.memcpy(c)) }, 4, 3)
+	if k := x.Costs; link == "tcp" {
+		limit("a bare socket: send and receive", func(c Case) float64 { return (k.Latency + k.Message + k.Byte*float64(c.Bytes)) / 1e3 }, 1, 2)
+	} else {
+		limit("a cache line, core to core", func(Case) float64 { return k.Hop / 1e3 }, 1, 2)
+	}
+	return all
 }
 
 // inPlaceOf is the form of an operation that all libraries have: torch reduces in place only.

@@ -2,15 +2,14 @@ package bench
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"runtime/pprof"
-	"strings"
 	"time"
 
 	"github.com/serry-project/serry/internal/knob"
@@ -24,6 +23,7 @@ type rankArgs struct {
 	Rank, Size int
 	Dir        string // where the ranks meet
 	Links      string
+	Listen     string        `json:",omitempty"`
 	Rejoin     bool          `json:",omitempty"`
 	N          int           `json:",omitempty"` // calls to time
 	Bytes      int           `json:",omitempty"`
@@ -108,20 +108,17 @@ func (r *rank) join() (*pg.World, error) {
 	if err != nil {
 		return nil, err
 	}
-	log := slog.New(slog.DiscardHandler)
-	if name, _ := knob.Log.Get(); name != "off" {
-		var level slog.Level
-		if err := level.UnmarshalText([]byte(strings.ToUpper(name))); err == nil {
-			log = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})).With("rank", r.Rank)
-		}
+	cfg, err := pg.Settings(r.Rank)
+	if err != nil {
+		return nil, err
 	}
-	room := int64(0) // the default
+	cfg.Size, cfg.Store, cfg.Links, cfg.Rejoin, cfg.Options.Mode = r.Size, st, r.Links, r.Rejoin, pg.Continue
+	cfg.Listen, cfg.NoChecksum = cmp.Or(r.Listen, cfg.Listen), cfg.NoChecksum || r.NoChecksum
 	if r.Shared {
-		room = 64<<20 + r.Arena
+		cfg.ArenaBytes = max(cfg.ArenaBytes, 64<<20+r.Arena)
 	}
-	return pg.Join(r.ctx, pg.Config{
-		ArenaBytes: room,
-		Rank:       r.Rank, Size: r.Size, Store: st, Links: r.Links, Rejoin: r.Rejoin, NoChecksum: r.NoChecksum, Log: log,
-		Options: pg.Options{Mode: pg.Continue},
-	})
+	if dir, _ := knob.FlightDir.Get(); dir == "" { // the deaths are ours
+		cfg.DumpDir = ""
+	}
+	return pg.Join(r.ctx, cfg)
 }

@@ -2,26 +2,32 @@ package bench
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"text/tabwriter"
 )
 
-// MarshalJSON makes a row for each library and case.
-func (x *comparison) MarshalJSON() ([]byte, error) {
+// speeds has a row for each library and case.
+func (x *comparison) speeds() speeds {
 	rows := speeds{}
 	for _, m := range x.all {
 		s := speed(m.c, m.rounds)
 		s.Who = m.who
 		rows = append(rows, s)
 	}
-	return json.Marshal(rows)
+	return rows
+}
+
+// MarshalJSON writes the rows.
+func (x *comparison) MarshalJSON() ([]byte, error) { return json.Marshal(x.speeds()) }
+
+// A record is the JSON of a run of peers: all that tables and plots are made of.
+type record struct {
+	Result
+	Args PeersConfig `json:"args"`
+	Rows speeds      `json:"rows"`
 }
 
 // sheet is a table about one operation between so many ranks over one kind of link: medians, and what is asked.
@@ -32,13 +38,15 @@ type sheet struct {
 	lines    [][]string
 }
 
+const sheetKey = "Medians [with the same buffers in each call]; ratios: the median of the rounds (the lowest to the highest)."
+
 func (s sheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
 
 // sheets has them in the order in which the cases were run.
-func (x *comparison) sheets(ratios []Ratio) (all []*sheet) {
+func (x *record) sheets() (all []*sheet) {
 	done := map[Case]bool{}
-	for _, m := range x.all {
-		c := m.c
+	for _, m := range x.Rows {
+		c := m.Case
 		if done[c] || c.Op == opMemcpy || c.DType != "f32" {
 			continue
 		}
@@ -46,13 +54,13 @@ func (x *comparison) sheets(ratios []Ratio) (all []*sheet) {
 		i := slices.IndexFunc(all, func(s *sheet) bool { return s.op == c.Op && s.link == c.Link && s.ranks == c.Ranks })
 		if i < 0 {
 			s := &sheet{op: c.Op, link: c.Link, ranks: c.Ranks, head: []string{"size"}}
-			for _, who := range x.who {
+			for _, who := range x.Args.Who {
 				s.head = append(s.head, peerText(who))
 			}
 			s.head = append(s.head, "memcpy", "asked", "Go", "C", "Go, Alloc", "Go, no CRC")
 			i, all = len(all), append(all, s)
 		}
-		all[i].lines = append(all[i].lines, x.line(c, ratios))
+		all[i].lines = append(all[i].lines, x.line(c))
 	}
 	for _, s := range all {
 		s.prune()
@@ -72,26 +80,32 @@ func (s *sheet) prune() {
 	}
 }
 
-func (x *comparison) line(c Case, ratios []Ratio) []string {
-	first := sizeText(c.Bytes)
+// label names a case among those of its operation.
+func (c Case) label() string {
 	if c.InPlace && c.Op != opBroadcast && c.Op != opSend {
-		first += ", in place"
+		return sizeText(c.Bytes) + ", in place"
 	}
-	line := []string{first}
-	for _, who := range x.who {
+	return sizeText(c.Bytes)
+}
+
+func (x *record) line(c Case) []string {
+	line := []string{c.label()}
+	for _, who := range x.Args.Who {
 		text := ""
-		if rounds := x.find(who, c); rounds != nil {
-			text = microText(speed(c, rounds).P50)
+		if i := slices.IndexFunc(x.Rows, func(s Speed) bool { return s.Who == who && s.Case == c }); i >= 0 {
+			if text = microText(x.Rows[i].P50); x.Rows[i].SameP50 > 0 {
+				text += " [" + microText(x.Rows[i].SameP50) + "]"
+			}
 		}
 		line = append(line, text)
 	}
 	copied := ""
-	if d := x.memcpy(c); d > 0 {
+	if d := x.Rows.memcpy(c); d > 0 {
 		copied = short(d)
 	}
 	line = append(line, copied)
 	asked, got := []string{}, map[string][]string{}
-	for _, r := range ratios {
+	for _, r := range x.Ratios {
 		if r.Case != c {
 			continue
 		}
@@ -132,7 +146,8 @@ func met(ok bool) string {
 
 func (x *comparison) print(w io.Writer) {
 	ratios := x.ratios()
-	for _, s := range x.sheets(ratios) {
+	rec := &record{Result{Ratios: ratios}, PeersConfig{Who: x.who}, x.speeds()}
+	for _, s := range rec.sheets() {
 		fmt.Fprintf(w, "\n%s\n", s.title())
 		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 		for _, line := range append([][]string{s.head}, s.lines...) {
@@ -140,7 +155,7 @@ func (x *comparison) print(w io.Writer) {
 		}
 		_ = t.Flush()
 	}
-	fmt.Fprintln(w)
+	fmt.Fprintf(w, "\n%s\n", sheetKey)
 	for _, l := range summary(ratios) {
 		fmt.Fprintln(w, l)
 	}
@@ -154,58 +169,9 @@ func summary(ratios []Ratio) (lines []string) {
 			n++
 		}
 		if r.Of == ofF32 {
-			lines = append(lines, fmt.Sprintf("all_reduce of bf16, %d ranks, by that of as many f32 (%s): at most %g is asked, %.2f (mean %.2f): %s",
-				r.Ranks, sizeText(r.asF32().Bytes), r.Most, r.P50, r.Mean, met(r.Met)))
+			lines = append(lines, fmt.Sprintf("all_reduce of bf16, %d ranks, by that of as many f32 (%s): at most %g is asked, %s",
+				r.Ranks, sizeText(r.asF32().Bytes), r.Most, r.text()))
 		}
 	}
 	return append(lines, fmt.Sprintf("%d of %d bars are met", n, len(ratios)))
-}
-
-const (
-	beginRun = "<!-- run -->"
-	endRun   = "<!-- end -->"
-)
-
-// report writes tables and plots for a page in Markdown. What the page says outside of the marks stays.
-func (r *Result) report(file string) error {
-	x := r.rows.(*comparison)
-	var b strings.Builder
-	fmt.Fprintf(&b, "%s, %d cores, %s. Others used %.0f %% of the processors meanwhile", processor(), r.Cores, r.about, 100*r.Others)
-	if r.Others > 0.1 {
-		b.WriteString(": these are not the times of the machine, and the run has to be made again when it is quiet")
-	}
-	b.WriteString(".\n\n")
-	for _, n := range r.Notes {
-		fmt.Fprintf(&b, "- %s\n", n)
-	}
-	for _, l := range summary(r.Ratios) {
-		fmt.Fprintf(&b, "- %s\n", l)
-	}
-	sheets := x.sheets(r.Ratios)
-	for i, s := range sheets {
-		if i == 0 || sheets[i-1].op != s.op {
-			fmt.Fprintf(&b, "\n### %s\n", s.op)
-			picture := strings.TrimSuffix(file, filepath.Ext(file)) + "-" + s.op + ".svg"
-			if drawn, err := x.plot(s.op, picture); err != nil {
-				return err
-			} else if drawn {
-				fmt.Fprintf(&b, "\n![%s: time by size](%s)\n", s.op, filepath.Base(picture))
-			}
-		}
-		fmt.Fprintf(&b, "\n%d ranks, %s:\n\n| %s |\n|%s\n", s.ranks, s.link, strings.Join(s.head, " | "), strings.Repeat("---|", len(s.head)))
-		for _, l := range s.lines {
-			fmt.Fprintf(&b, "| %s |\n", strings.Join(l, " | "))
-		}
-	}
-	old, err := os.ReadFile(file)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	text := b.String()
-	if before, rest, ok := strings.Cut(string(old), beginRun); ok {
-		if _, after, ok := strings.Cut(rest, endRun); ok {
-			text = before + beginRun + "\n" + text + endRun + after
-		}
-	}
-	return os.WriteFile(file, []byte(text), 0o644)
 }

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"text/tabwriter"
 	"time"
+
+	"github.com/serry-project/serry/collectives/plan"
 )
 
 // Row is a line of a result: how long something took. Durations are nanoseconds in JSON.
@@ -32,20 +34,24 @@ type Bar struct {
 
 // Result is what one measurement came to.
 type Result struct {
-	Name       string   `json:"name"`
-	Args       any      `json:"args"`
-	Load       string   `json:"load"`   // the host's load averages when it began
-	Others     float64  `json:"others"` // part of the processors' time that went to other processes meanwhile, 0 to 1
-	Cores      int      `json:"cores"`
-	Rows       []Row    `json:"rows"`
-	Notes      []string `json:"notes,omitempty"`
-	Bars       []Bar    `json:"bars,omitempty"`
-	Ratios     []Ratio  `json:"ratios,omitempty"`
-	Told       []Bar    `json:"told,omitempty"`       // of which nothing is asked
-	Violations []string `json:"violations,omitempty"` // of what serry promises
-	Kills      []Kill   `json:"kills,omitempty"`
-	Skipped    string   `json:"skipped,omitempty"` // why it was not run
-	rows       table    // in the place of Rows, if they are of another kind
+	Name       string                   `json:"name"`
+	Args       any                      `json:"args"`
+	Load       string                   `json:"load"`   // the host's load averages when it began
+	Others     float64                  `json:"others"` // part of the processors' time that went to other processes meanwhile, 0 to 1
+	Cores      int                      `json:"cores"`
+	Machine    string                   `json:"machine,omitempty"`
+	Costs      plan.Costs               `json:"costs,omitzero"`
+	Rows       []Row                    `json:"rows"`
+	Notes      []string                 `json:"notes,omitempty"`
+	Bars       []Bar                    `json:"bars,omitempty"`
+	Ratios     []Ratio                  `json:"ratios,omitempty"`
+	Told       []Bar                    `json:"told,omitempty"`       // of which nothing is asked
+	Violations []string                 `json:"violations,omitempty"` // of what serry promises
+	Kills      []Kill                   `json:"kills,omitempty"`
+	Survived   int                      `json:"survived,omitempty"` // groups that went on after a kill
+	Spent      map[string]time.Duration `json:"spent_ns,omitempty"` // on the turns of each library
+	Skipped    string                   `json:"skipped,omitempty"`  // why it was not run
+	rows       table                    // in the place of Rows, if they are of another kind
 	about      string
 	began      usage
 }

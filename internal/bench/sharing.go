@@ -92,7 +92,7 @@ func busy(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 	const calls = 1000
 	var alone, beside []time.Duration
 	for range cfg.Rounds {
-		took, _, err := t.turn(ctx, c, 1, warm, calls, true)
+		took, _, err := t.turn(ctx, c, loop{sets: 1, warm: warm, calls: calls, apart: true, check: true})
 		if err != nil {
 			return err
 		}
@@ -105,7 +105,7 @@ func busy(ctx context.Context, t *team, cfg SharingConfig, res *Result) error {
 				}
 			})
 		}
-		took, _, err = t.turn(ctx, c, 1, warm, calls, true)
+		took, _, err = t.turn(ctx, c, loop{sets: 1, warm: warm, calls: calls, apart: true, check: true})
 		stop.Store(true)
 		loops.Wait()
 		if err != nil {

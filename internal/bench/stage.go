@@ -67,7 +67,7 @@ func (s *stage) path() string { return s.l.Addr().String() }
 
 // enlist expects a team of n ranks from processes that were started for it.
 func (s *stage) enlist(name string, n int, procs []*proc) *team {
-	t := &team{name: name, ranks: make([]*orders, n), procs: procs}
+	t := &team{name: name, ranks: make([]*orders, n), procs: procs, hosts: s.hosts}
 	s.teams = append(s.teams, t)
 	return t
 }

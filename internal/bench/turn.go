@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/harness"
 )
 
 // Operations that are timed, in the order of tables.
@@ -90,7 +92,7 @@ func (c Case) sets(cache int64) int64 {
 		return 1
 	}
 	all := c.used() * int64(c.Ranks)
-	return (4*cache + all - 1) / all
+	return max(2, (4*cache+all-1)/all)
 }
 
 // A reading is what the clock said when a rank entered a call and when it returned.
@@ -101,20 +103,24 @@ func (c Case) suits(t *team) bool {
 	switch {
 	case c.DType == "bf16":
 		return t.name == teamGo
+	case c.Op == opMemcpy: // Go's and the C library's
+		return t.name == teamGo || t.name == peerC
 	case slices.Contains(sockets, t.name) || t.name == peerNoCRC:
 		return c.Op == opSend
 	case t.name == peerAlloc:
-		return c.Bytes >= large && c.Op != opMemcpy
+		return c.Bytes >= large
 	}
 	return true
 }
 
 // durations is the one definition of time in these measurements: a call takes from when the last rank has entered it until the last
 // one has returned, on the clock that all processes of a host share. readings are those of each rank. inARow is the time of a call if
-// all are taken for one.
+// all are taken for one, from the first entry of any rank: where ranks share cores, some are far before the last one begins.
 func durations(readings [][]reading) (took []time.Duration, inARow time.Duration, err error) {
 	all := slices.Clone(readings[0])
+	first := all[0].entered
 	for _, r := range readings[1:] {
+		first = min(first, r[0].entered)
 		for i := range all {
 			all[i].entered, all[i].left = max(all[i].entered, r[i].entered), max(all[i].left, r[i].left)
 		}
@@ -125,7 +131,7 @@ func durations(readings [][]reading) (took []time.Duration, inARow time.Duration
 		}
 		took = append(took, time.Duration(r.left-r.entered))
 	}
-	return took, time.Duration(all[len(all)-1].left-all[0].entered) / time.Duration(len(all)), nil
+	return took, time.Duration(all[len(all)-1].left-first) / time.Duration(len(all)), nil
 }
 
 // team is the ranks of one library, which wait for orders: rank.h has the words.
@@ -133,8 +139,9 @@ type team struct {
 	name  string
 	ranks []*orders // by rank
 	procs []*proc   // that were started for it: one for each rank, or a launcher
-	calls int       // of a turn, for the case at hand
-	out   error     // why it plays no more
+	hosts []*harness.Host
+	spent time.Duration // on its turns
+	out   error         // why it plays no more
 }
 
 // orders is the connection to a rank.
@@ -204,20 +211,23 @@ func (t *team) hangUp() {
 	}
 }
 
-// warm is how many calls go before those that are timed. When a team's turn comes again a few are enough for what is in the caches.
-const warm = 20
+// A loop is the calls of one turn.
+type loop struct {
+	sets        int64
+	warm, calls int  // not timed, and timed
+	apart       bool // a barrier lies before each call; else before the first one
+	check       bool // one more call follows, with other values, whose result is checked
+}
 
-func again(calls int) int { return min(warm, 3+calls/10) }
-
-// turn has the team run a case and returns what each call took. apart: there is a barrier before each, which is not timed. Else there
-// is one before the first, and the calls have a time as a whole.
-func (t *team) turn(ctx context.Context, c Case, sets int64, warm, calls int, apart bool) (took []time.Duration, inARow time.Duration, err error) {
-	number := map[bool]int{true: 1}
-	answers, err := t.ask(ctx, "turn %s %s %d %d %d %d %d %d", c.Op, c.DType, number[c.InPlace], c.length(), sets, warm, calls, number[apart])
+// turn has the team run a case and returns what each call took, and all as a whole.
+func (t *team) turn(ctx context.Context, c Case, l loop) (took []time.Duration, inARow time.Duration, err error) {
+	number, begin := map[bool]int{true: 1}, time.Now()
+	answers, err := t.ask(ctx, "turn %s %s %d %d %d %d %d %d %d", c.Op, c.DType, number[c.InPlace], c.length(), l.sets, l.warm, l.calls, number[l.apart], number[l.check])
+	t.spent += time.Since(begin)
 	if err != nil {
 		return nil, 0, err
 	}
-	return t.times(answers, calls)
+	return t.times(answers, l.calls)
 }
 
 // times is what calls took by the readings of all ranks.
@@ -249,61 +259,6 @@ func (t *team) survive(ctx context.Context) error {
 	t.ranks = t.ranks[:last]
 	_, err := t.ask(ctx, "survive %d", last)
 	return err
-}
-
-// Turns is how long and how often each team runs a case.
-type Turns struct {
-	Rounds int           `json:"rounds"`  // the teams take turns, so many times
-	For    time.Duration `json:"turn_ns"` // how long a turn is to take, if that is not too few calls or too many
-}
-
-// round is what a team's calls took in one round: each by itself, with buffers by turns and with the same ones; and in a row.
-type round struct {
-	apart, same []time.Duration
-	inARow      time.Duration
-}
-
-// play has the teams run a case by turns. Who cannot is not in what it returns; whom something happens to is out.
-func play(ctx context.Context, c Case, teams []*team, turns Turns, cache int64) map[*team][]round {
-	const fewest, most = 10, 2000
-	sets := c.sets(cache)
-	all := map[*team][]round{}
-	for _, t := range teams {
-		if t.out != nil || !c.suits(t) {
-			continue
-		}
-		_, each, err := t.turn(ctx, c, sets, warm, fewest, true) // with its barrier
-		if err != nil {
-			t.retire(err)
-			continue
-		}
-		t.calls = min(max(fewest, int(turns.For/each)), most)
-		all[t] = nil
-	}
-	for i := range turns.Rounds {
-		for j := range teams {
-			t := teams[(i+j)%len(teams)] // not always after the same one
-			if _, ok := all[t]; !ok {
-				continue
-			}
-			var s round
-			var err error
-			s.apart, _, err = t.turn(ctx, c, sets, again(t.calls), t.calls, true)
-			if err == nil {
-				_, s.inARow, err = t.turn(ctx, c, sets, again(t.calls), t.calls, false)
-			}
-			if err == nil && sets > 1 {
-				s.same, _, err = t.turn(ctx, c, 1, again(t.calls), t.calls, true)
-			}
-			if err != nil {
-				t.retire(err)
-				delete(all, t)
-				continue
-			}
-			all[t] = append(all[t], s)
-		}
-	}
-	return all
 }
 
 // retire takes a team out, unless it only lacks an operation. Ranks that wait for a lost one would take the cores from the others.

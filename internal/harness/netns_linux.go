@@ -169,8 +169,8 @@ func (h *Host) join(in *netlink.Handle, bridge netlink.Link, i int) error {
 // In makes a process run on this host.
 func (h *Host) In() Option { return func(c *exec.Cmd) { places.Store(c, h) } }
 
-// start starts the command from a thread in the namespace, which its process inherits.
-func (h *Host) start(cmd *exec.Cmd) (err error) {
+// Start starts the command from a thread in the namespace, which its process inherits.
+func (h *Host) Start(cmd *exec.Cmd) (err error) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -195,6 +195,37 @@ func (h *Host) with(f func(n *netlink.Handle, l netlink.Link) error) error {
 		return err
 	}
 	return f(n, l)
+}
+
+// Sent is the bytes that the host's interface has sent, with the headers of Ethernet, IP and TCP.
+func (h *Host) Sent() (n uint64, err error) {
+	err = h.with(func(_ *netlink.Handle, l netlink.Link) error {
+		n = l.Attrs().Statistics.TxBytes
+		return nil
+	})
+	return n, err
+}
+
+// Limit gives every cable a speed, in both directions, by token buckets. After a pause a burst passes at once.
+func (w *Network) Limit(bitsPerSecond uint64) error {
+	const burst, queue = 72 << 10, 64 << 20 // the largest packet before segmentation; so that none is dropped
+	rate := bitsPerSecond / 8
+	limit := func(n *netlink.Handle, l netlink.Link) error {
+		return n.QdiscReplace(&netlink.Tbf{
+			QdiscAttrs: netlink.QdiscAttrs{LinkIndex: l.Attrs().Index, Parent: netlink.HANDLE_ROOT},
+			Rate:       rate, Limit: queue, Buffer: netlink.Xmittime(rate, burst),
+		})
+	}
+	for i, h := range w.Hosts {
+		port, err := w.in.LinkByName(portName(i))
+		if err == nil {
+			err = errors.Join(limit(w.in, port), h.with(limit))
+		}
+		if err != nil {
+			return fmt.Errorf("the speed of host %d (it takes the kernel's sch_tbf): %w", i, err)
+		}
+	}
+	return nil
 }
 
 // Cut takes the way between this host and the others down or up.

@@ -30,7 +30,14 @@ func (h *Host) Close() {}
 // In makes a process run on this host.
 func (h *Host) In() Option { return func(*exec.Cmd) {} }
 
-func (h *Host) start(*exec.Cmd) error { return errHosts }
+// Sent is the bytes that the host's interface has sent.
+func (h *Host) Sent() (uint64, error) { return 0, errHosts }
+
+// Limit gives every cable a speed.
+func (w *Network) Limit(bitsPerSecond uint64) error { return errHosts }
+
+// Start starts the command on this host.
+func (h *Host) Start(*exec.Cmd) error { return errHosts }
 
 // Cut takes the way between this host and the others down or up.
 func (h *Host) Cut(down bool) error { return errHosts }

@@ -43,7 +43,7 @@ func Spawn(name string, cmd *exec.Cmd, opts ...Option) (*Proc, error) {
 	}
 	cmd.Stderr = &stderr{p}
 	if h, ok := places.LoadAndDelete(cmd); ok {
-		err = h.(*Host).start(cmd)
+		err = h.(*Host).Start(cmd)
 	} else {
 		err = cmd.Start()
 	}

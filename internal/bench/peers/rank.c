@@ -77,8 +77,8 @@ static void turn(const struct library *l, const char *line, char *arena, FILE *t
   char op[32], dtype[8];
   struct call c = {0};
   size_t sets;
-  int warm, calls, apart;
-  if (sscanf(line, "turn %31s %7s %d %zu %zu %d %d %d", op, dtype, &c.in_place, &c.bytes, &sets, &warm, &calls, &apart) != 8 || strcmp(dtype, "f32")) {
+  int warm, calls, apart, checked;
+  if (sscanf(line, "turn %31s %7s %d %zu %zu %d %d %d %d", op, dtype, &c.in_place, &c.bytes, &sets, &warm, &calls, &apart, &checked) != 9 || strcmp(dtype, "f32")) {
     fprintf(to, "failed rank %d does not know: %s", l->rank, line);
     return;
   }
@@ -95,7 +95,7 @@ static void turn(const struct library *l, const char *line, char *arena, FILE *t
     int64_t left = now();
     if (i >= 0) at[2 * i] = entered, at[2 * i + 1] = left;
   }
-  if (check(l, &c, salt++ % 4, to) == 0) {
+  if (!checked || check(l, &c, salt++ % 4, to) == 0) {
     fputs("times", to);
     for (int i = 0; i < 2 * calls; i++) fprintf(to, " %lld", (long long)at[i]);
     fputc('\n', to);

@@ -2,8 +2,8 @@
  *
  * It connects to the socket that the benchmark listens on, says who it is, and does what it is told, a line at a time:
  *
- *     turn OP DTYPE IN_PLACE BYTES SETS WARM CALLS APART    answered by: times ENTERED LEFT ENTERED LEFT ...
- *     survive RANKS                                         answered by: ok
+ *     turn OP DTYPE IN_PLACE BYTES SETS WARM CALLS APART CHECK    answered by: times ENTERED LEFT ENTERED LEFT ...
+ *     survive RANKS                                               answered by: ok
  *
  * or by `wrong` or `failed` and a sentence. The benchmark makes times of the clock's readings: no rank subtracts anything. While
  * others have their turn it sleeps in read. internal/bench/turn.go says what the words mean. */

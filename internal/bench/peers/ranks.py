@@ -20,7 +20,7 @@ PAGE = 4096
 
 def value(rank, n, salt, first=0):
     """n elements of what a rank gives, from the first on: small numbers, so that sums are exact."""
-    return (torch.arange(first, first + n) % 5 + 5 * rank + salt).float()
+    return (torch.arange(first, first + 1000) % 5 + 5 * rank + salt).float().repeat(n // 1000 + 1)[:n]
 
 
 class Library:
@@ -78,7 +78,7 @@ class Library:
         return sum(value(r, n, salt) for r in ranks)
 
     def turn(self, op, dtype, *numbers):
-        in_place, bytes_, sets, warm, calls, apart = map(int, numbers)
+        in_place, bytes_, sets, warm, calls, apart, check = map(int, numbers)
         buffers = [self.place(op, in_place, bytes_, s) for s in range(sets)]
         turns = [self.call(op, in_place, *b) for b in buffers]
         if turns[0] is None or dtype != "f32":
@@ -96,7 +96,7 @@ class Library:
                 at[2 * i], at[2 * i + 1] = entered, left
         gc.enable()
         self.next, self.salt = first + warm + calls, (self.salt + 1) % 4
-        if op != "barrier":
+        if check and op != "barrier":
             given, out = buffers[0]
             given.copy_(value(self.rank, len(given), self.salt))
             turns[0]()
@@ -116,7 +116,7 @@ def main(path, arena_bytes, *names):
     options = serry.Options(on_failure="continue")
     dist.init_process_group("serry", init_method=f"file://{os.environ['STORE']}", rank=int(os.environ["RANK"]),
                             world_size=int(os.environ["WORLD_SIZE"]), pg_options=options)  # fmt: skip
-    arena = torch.frombuffer(mmap.mmap(-1, int(arena_bytes)), dtype=torch.float32).fill_(1)
+    arena = torch.frombuffer(mmap.mmap(-1, int(arena_bytes), flags=mmap.MAP_PRIVATE), dtype=torch.float32).fill_(1)
     ready = selectors.DefaultSelector()
     for name, backend in (n.split("=") for n in names):
         group = dist.group.WORLD if backend == "serry" else dist.new_group(backend=backend)

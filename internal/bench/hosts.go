@@ -1,0 +1,45 @@
+package bench
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// bitsPerSecond reads a rate as tc writes it; 0 if it is none, or not from 1mbit to 100gbit.
+func bitsPerSecond(rate string) uint64 {
+	for suffix, unit := range map[string]float64{"mbit": 1e6, "gbit": 1e9} {
+		number, ok := strings.CutSuffix(strings.ToLower(rate), suffix)
+		if n, err := strconv.ParseFloat(number, 64); ok && err == nil && 1e6 <= n*unit && n*unit <= 100e9 {
+			return uint64(n * unit)
+		}
+	}
+	return 0
+}
+
+// sent is the bytes that each of the team's hosts sends while f runs, for one of its calls.
+func (t *team) sent(calls int, f func() error) ([]int64, error) {
+	before, err := t.counters()
+	if err == nil {
+		err = f()
+	}
+	if err != nil {
+		return nil, err
+	}
+	sent, err := t.counters()
+	for i := range sent {
+		sent[i] = (sent[i] - before[i]) / int64(calls)
+	}
+	return sent, err
+}
+
+func (t *team) counters() (sent []int64, err error) {
+	for i, h := range t.hosts {
+		n, err := h.Sent()
+		if err != nil {
+			return nil, fmt.Errorf("bench: what host %d has sent: %w", i, err)
+		}
+		sent = append(sent, int64(n))
+	}
+	return sent, nil
+}
