@@ -170,7 +170,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 			o.in = buffer{one: o.staged}
 		}
 	}
-	o.out.far = o.Call.out >= leastFar && !o.Kind.reduces()
+	o.out.far = o.Call.out >= leastFar() && !o.Kind.reduces()
 	switch {
 	case o.Kind.parted():
 		o.enterParts(c)

@@ -1,6 +1,11 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/vec"
+import (
+	"sync"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/vec"
+)
 
 // stores chooses how slots are filled. Readers that share our last-level cache find the bytes there. From the cache of others
 // each line has to be fetched back before it is written again, and stores that go past the caches are faster. Which it is changes
@@ -17,9 +22,14 @@ const (
 	sure        = 2   // trials in a row that change the choice
 	streamGain  = 1.4 // what streaming has to win here, as it costs the readers
 	leastStream = 16 << 10
-	// leastFar is the size of a result from which it is written past the caches: its beginning would have left them at its end.
-	leastFar = 8 << 20
 )
+
+// leastFar is the size of a result from which it is written past the caches: its beginning would have left them at its end, as the
+// last-level cache has the input too, and both of another rank.
+var leastFar = sync.OnceValue(func() int {
+	one, _ := host.Topology().LLCBytes()
+	return int(max(one/4, 1<<20))
+})
 
 // next says how to make a copy, and whether took wants its time.
 func (s *stores) next() (stream, timed bool) {

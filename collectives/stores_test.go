@@ -34,9 +34,11 @@ func TestResultsPastTheCaches(t *testing.T) {
 	if race.Enabled || testing.Short() {
 		t.Skip("it moves much, and has one goroutine")
 	}
+	defer func(was func() int) { leastFar = was }(leastFar)
+	leastFar = func() int { return 8 << 20 } // whatever cache this machine has
 	w := newSim(t, 1, 2, Shape{SlotBytes: 1 << 20, Depth: 1, Lanes: 1})
 	for i, kind := range []Kind{AllGather, AllToAll, Gather} {
-		k := &task{kind: kind, dt: dtype.I64, n: leastFar/2 + 8, size: 2, pieces: i == 1, inPlace: i == 0}
+		k := &task{kind: kind, dt: dtype.I64, n: leastFar()/2 + 8, size: 2, pieces: i == 1, inPlace: i == 0}
 		for _, x := range w.ranks {
 			x.start(k.call(x.rank), true)
 		}

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/topo"
 )
 
 // Ranks that wake each other are often put on one core while another has nothing to do. There they yield to each other, never
@@ -12,8 +13,8 @@ import (
 
 // spreading is the driver's own.
 type spreading struct {
-	cores, full []int         // scratch
-	next, pause time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
+	cores, full, beyond []int         // scratch
+	next, pause         time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
 }
 
 const (
@@ -38,9 +39,19 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 	}
 	s.pause = min(max(2*s.pause, leastSpreadPause), mostSpreadPause)
 	s.next = now + s.pause
-	if n := host.Runnable(); n > 0 && n <= max(ranks, cores) && host.Avoid(s.full) {
+	if n := host.Runnable(); n > 0 && n <= max(ranks, cores) && s.move(host.Topology(), s.cores[mine], host.Avoid) {
 		s.cores, _ = g.comm.Cores(s.cores[:0], host.Core(), seq)
 	}
+}
+
+// move goes to the nearest core that is not full and that the thread may use: of its last-level cache if it can, never of another node.
+func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool {
+	for _, reach := range topo.Reaches {
+		if s.beyond = t.Beyond(s.beyond[:0], from, s.full, reach); avoid(s.beyond) {
+			return true
+		}
+	}
+	return false
 }
 
 // crowded appends the cores that have their share of ranks, if that of the rank at index mine has it of those before it alone.

@@ -94,6 +94,7 @@ func create(name string, size, reserve, seals int) (_ *Segment, err error) {
 		_ = unix.Munmap(mem)
 		return nil, fmt.Errorf("host: segment %q: fcntl F_ADD_SEALS %#x: %w", name, seals&^sizeSeals, err)
 	}
+	keepNear(mem)
 	return &Segment{mem: mem, fd: fd, reserved: min(reserve, size)}, nil
 }
 

@@ -3,7 +3,6 @@ package bench
 import (
 	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -78,30 +77,6 @@ func throttled() (n int) {
 		}
 	}
 	return n
-}
-
-// lastLevelCache is the bytes of the host's largest caches together, 32 MiB if it does not say.
-func lastLevelCache() int64 {
-	names, _ := filepath.Glob("/sys/devices/system/cpu/cpu[0-9]*/cache/index[0-9]*")
-	read := func(dir, name string) string {
-		b, _ := os.ReadFile(dir + "/" + name)
-		return strings.TrimSpace(string(b))
-	}
-	last, seen, sum := "", map[string]bool{}, int64(0)
-	for _, dir := range names {
-		level, shared := read(dir, "level"), read(dir, "shared_cpu_list")
-		if level > last {
-			last, seen, sum = level, map[string]bool{}, 0
-		}
-		k, err := strconv.ParseInt(strings.TrimSuffix(read(dir, "size"), "K"), 10, 64)
-		if level == last && !seen[shared] && err == nil {
-			seen[shared], sum = true, sum+k<<10
-		}
-	}
-	if sum == 0 {
-		return 32 << 20
-	}
-	return sum
 }
 
 // processor is its name.

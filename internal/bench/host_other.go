@@ -15,6 +15,4 @@ func used() usage { return usage{} }
 
 func throttled() int { return 0 }
 
-func lastLevelCache() int64 { return 32 << 20 }
-
 func processor() string { return "unknown processor" }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/costs"
 	"github.com/serry-project/serry/internal/progress"
 )
@@ -227,7 +228,7 @@ func Peers(ctx context.Context, o Options, cfg PeersConfig) (*Result, error) {
 	p := progress.On(o.Progress)
 	defer p.Clear()
 	out := &comparison{who: cfg.Who}
-	res.Machine, res.Spent = processor(), map[string]time.Duration{}
+	res.Machine, res.Spent = fmt.Sprintf("%s (%v)", processor(), host.Topology()), map[string]time.Duration{}
 	res.Costs, _ = costs.Host()
 	for _, link := range cfg.Links {
 		for _, n := range cfg.Ranks {

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/harness"
 )
 
@@ -93,6 +94,12 @@ func (c Case) sets(cache int64) int64 {
 	}
 	all := c.used() * int64(c.Ranks)
 	return max(2, (4*cache+all-1)/all)
+}
+
+// lastLevelCache is the bytes of all that the host has.
+func lastLevelCache() int64 {
+	_, all := host.Topology().LLCBytes()
+	return all
 }
 
 // A reading is what the clock said when a rank entered a call and when it returned.

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/topo"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/vec"
@@ -42,10 +43,7 @@ func measureOn(cores []int, limit time.Duration) measurement {
 	if !slices.Contains(cores, here) && len(cores) > 0 {
 		here = cores[0]
 	}
-	there := -1
-	if i := slices.IndexFunc(cores, func(c int) bool { return c != here }); i >= 0 {
-		there = cores[i]
-	}
+	there := neighbour(here, cores)
 	m.step("copy and reduce", m.memory)
 	m.step("hop", func() (err error) {
 		c.Hop, err = m.words(here, there, 16, func() { host.Spin(1) })
@@ -57,6 +55,19 @@ func measureOn(cores []int, limit time.Duration) measurement {
 	})
 	m.tcp(here, there)
 	return m.measurement
+}
+
+// neighbour is the one of cores that a second rank would move to, or any other, or -1.
+func neighbour(here int, cores []int) int {
+	for _, t := range []topo.Topology{host.Topology(), nil} {
+		for _, reach := range topo.Reaches {
+			beyond := t.Beyond(nil, here, []int{here}, reach)
+			if i := slices.IndexFunc(cores, func(c int) bool { return !slices.Contains(beyond, c) }); i >= 0 {
+				return cores[i]
+			}
+		}
+	}
+	return -1
 }
 
 // step runs f within the limit, and notes why it failed.
@@ -91,7 +102,7 @@ func (m *meter) sample(n int, f func() error) (ns float64, err error) {
 }
 
 func (m *meter) memory() error {
-	n := 1 << 20 // two of them are more than a core's own cache
+	n := int(min(max(host.Topology().CPU(host.Core()).L2.Bytes, 1<<20), 2<<20)) // two of them are more than a core's own cache
 	mem, err := unix.Mmap(-1, 0, 2*n, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE|populate)
 	if err != nil {
 		return fmt.Errorf("mmap: %w", err)

@@ -38,7 +38,8 @@ const policy = `
 
 	# Memory and links.
 	internal/wire < device;
-	NONE < device/host, device/cuda;
+	NONE < device/cuda;
+	device/topo < device/host;
 	device/host < internal/harness;
 	device, device/host, device/cuda, device/topo, internal/faultpoint < device/stream;
 	device/stream
@@ -92,7 +93,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"collectives/plan", "ep/eplb", "device/topo", "device/rdma", "device/nvlink", "device/cuda", "transfer", "store", "store/place",
+var rooms = []string{"ep/eplb", "device/rdma", "device/nvlink", "device/cuda", "transfer", "store", "store/place",
 	"store/master"}
 
 // forbidden is what the design forbids by name: the policy must not come to

@@ -1,0 +1,188 @@
+// Package topo reads from sysfs which CPUs share a core, a cache and a NUMA node, and says where a thread should go.
+package topo
+
+import (
+	"fmt"
+	"io/fs"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Unknown stands for a number that sysfs does not tell.
+const Unknown = -1
+
+// maxCPUs is the most that Linux can be built for.
+const maxCPUs = 8192
+
+// A CPU is a hardware thread.
+type CPU struct {
+	Core    int // the lowest CPU of its core; Unknown: it is offline
+	Node    int // the kernel's number, or Unknown
+	L2, LLC Cache
+}
+
+// A Cache is the zero value where there is none.
+type Cache struct {
+	First int // the lowest CPU that has it
+	Bytes int64
+}
+
+// Topology has the CPUs by the kernel's numbers. Without sysfs it is empty, and restricts nothing.
+type Topology []CPU
+
+// Read takes /sys/devices/system. What is missing there, or makes no sense, is unknown.
+//
+//	cpu/cpuN/online                      0 or 1
+//	cpu/cpuN/topology/thread_siblings    a mask: 00000000,00010001
+//	cpu/cpuN/cache/indexK/               level, type, size (512K), shared_cpu_map (a mask)
+//	node/nodeN/cpumap                    a mask
+func Read(system fs.FS) (t Topology) {
+	read := func(format string, a ...any) string {
+		b, _ := fs.ReadFile(system, fmt.Sprintf(format, a...))
+		return strings.TrimSpace(string(b))
+	}
+	online := slices.DeleteFunc(numbered(system, "cpu", "cpu"), func(n int) bool { return read("cpu/cpu%d/online", n) == "0" })
+	if len(online) == 0 {
+		return nil
+	}
+	t = slices.Repeat(Topology{{Core: Unknown, Node: Unknown}}, slices.Max(online)+1)
+	each := func(mask string, f func(*CPU)) {
+		digits := strings.ReplaceAll(mask, ",", "")
+		for _, n := range online {
+			if at := len(digits) - 1 - n/4; at >= 0 && max(0, strings.IndexByte("0123456789abcdef", digits[at]))>>(n%4)&1 != 0 {
+				f(&t[n])
+			}
+		}
+	}
+	// What CPUs share is read from the first of them only: a large host has thousands of these files.
+	l2, llc := Unknown, Unknown
+	for _, n := range online {
+		cpu, dir := &t[n], fmt.Sprintf("cpu/cpu%d/cache", n)
+		if cpu.Core == Unknown {
+			each(read("cpu/cpu%d/topology/thread_siblings", n), func(c *CPU) { c.Core = n })
+		}
+		cache := func(index int, of func(*CPU) *Cache) {
+			if k, err := strconv.ParseUint(strings.TrimSuffix(read("%s/index%d/size", dir, index), "K"), 10, 32); err == nil && k > 0 {
+				each(read("%s/index%d/shared_cpu_map", dir, index), func(c *CPU) { *of(c) = Cache{n, int64(k) << 10} })
+			}
+		}
+		if cpu.LLC.Bytes == 0 {
+			l2, llc = Unknown, Unknown
+			last := "1"
+			for _, i := range numbered(system, dir, "index") {
+				if level := read("%s/index%d/level", dir, i); level > last && read("%s/index%d/type", dir, i) != "Instruction" {
+					if llc, last = i, level; level == "2" {
+						l2 = i
+					}
+				}
+			}
+			cache(llc, func(c *CPU) *Cache { return &c.LLC })
+		}
+		if cpu.L2.Bytes == 0 {
+			cache(l2, func(c *CPU) *Cache { return &c.L2 })
+		}
+	}
+	for _, n := range numbered(system, "node", "node") {
+		each(read("node/node%d/cpumap", n), func(c *CPU) { c.Node = n })
+	}
+	return t
+}
+
+// numbered lists the N of dir/prefixN, in order.
+func numbered(system fs.FS, dir, prefix string) (all []int) {
+	entries, _ := fs.ReadDir(system, dir)
+	for _, e := range entries {
+		digits, ok := strings.CutPrefix(e.Name(), prefix)
+		if n, err := strconv.Atoi(digits); ok && err == nil && 0 <= n && n < maxCPUs {
+			all = append(all, n)
+		}
+	}
+	slices.Sort(all)
+	return all
+}
+
+// CPU takes any number.
+func (t Topology) CPU(n int) CPU {
+	if n < 0 || n >= len(t) {
+		return CPU{Core: Unknown, Node: Unknown}
+	}
+	return t[n]
+}
+
+func distinct[T comparable](t Topology, none T, of func(CPU) T) (all []T) {
+	for _, c := range t {
+		if x := of(c); x != none && !slices.Contains(all, x) {
+			all = append(all, x)
+		}
+	}
+	return all
+}
+
+// Nodes lists the NUMA nodes that have CPUs.
+func (t Topology) Nodes() []int { return distinct(t, Unknown, func(c CPU) int { return c.Node }) }
+
+func (t Topology) llcs() []Cache { return distinct(t, Cache{}, func(c CPU) Cache { return c.LLC }) }
+
+// LLCBytes is the size of the largest last-level cache, and of all together. Where none is told it assumes one of 32 MiB.
+func (t Topology) LLCBytes() (one, all int64) {
+	for _, c := range t.llcs() {
+		one, all = max(one, c.Bytes), all+c.Bytes
+	}
+	if all == 0 {
+		return 32 << 20, 32 << 20
+	}
+	return one, all
+}
+
+// A Reach is how far a thread goes for a CPU. None leaves the NUMA node, where its memory is.
+type Reach struct {
+	OtherCache bool
+	Sibling    bool // of a CPU that is taken
+}
+
+// Reaches has the best first: half of a core costs more than another cache does.
+var Reaches = [...]Reach{{}, {OtherCache: true}, {Sibling: true}, {OtherCache: true, Sibling: true}}
+
+// Beyond appends the CPUs that are taken, or out of reach for a thread on from.
+func (t Topology) Beyond(cpus []int, from int, taken []int, r Reach) []int {
+	cpus = append(cpus, taken...)
+	here := t.CPU(from)
+	if here.Core == Unknown {
+		return cpus
+	}
+	for n, c := range t {
+		if c.Node != here.Node || !r.OtherCache && c.LLC != here.LLC ||
+			!r.Sibling && slices.ContainsFunc(taken, func(k int) bool { return t.CPU(k).Core == c.Core }) {
+			cpus = append(cpus, n)
+		}
+	}
+	return cpus
+}
+
+// String is one line, for logs.
+func (t Topology) String() string {
+	cpus := len(slices.DeleteFunc(slices.Clone(t), func(c CPU) bool { return c.Core == Unknown }))
+	if cpus == 0 {
+		return "topology unknown"
+	}
+	return fmt.Sprintf("CPUs %d, cores %d, L2 %s, last-level cache %s, NUMA nodes %d", cpus, len(distinct(t, Unknown, func(c CPU) int { return c.Core })),
+		sizes(distinct(t, Cache{}, func(c CPU) Cache { return c.L2 })), sizes(t.llcs()), max(1, len(t.Nodes())))
+}
+
+func sizes(caches []Cache) string {
+	if len(caches) == 0 {
+		return "unknown"
+	}
+	var kinds []string
+	for len(caches) > 0 {
+		bytes, n := caches[0].Bytes, len(caches)
+		caches = slices.DeleteFunc(caches, func(c Cache) bool { return c.Bytes == bytes })
+		size, unit := bytes>>10, "KiB"
+		if size%1024 == 0 {
+			size, unit = size>>10, "MiB"
+		}
+		kinds = append(kinds, fmt.Sprintf("%d x %d %s", n-len(caches), size, unit))
+	}
+	return strings.Join(kinds, " + ")
+}
