@@ -29,6 +29,7 @@ import (
 //	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (lend.go)
 //	24         got: stamp<<20, if this rank has read all that was lent to it
 //	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (ways.go; hints)
+//	64, 72     lanes: how far the waves of a schedule are that share values through the data (messages.go)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
 //	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
@@ -47,6 +48,7 @@ const (
 	slotAdvice  = 32
 	slotBegan   = 40
 	slotTook    = 48
+	slotLanes   = 64
 	slotAck     = 128
 	slotHold    = 256
 	slotCall    = 384
@@ -87,6 +89,7 @@ type slotMem struct {
 	data           []byte
 
 	lent, got, advice, began, took Word
+	lanes                          [2]Word
 }
 
 // Shape is the size of a group's area, equal on all its members.
@@ -145,6 +148,7 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 
 			lent: m.Word64(arena, b+slotLent), got: m.Word64(arena, b+slotGot),
 			advice: m.Word64(arena, b+slotAdvice), began: m.Word64(arena, b+slotBegan), took: m.Word64(arena, b+slotTook),
+			lanes: [...]Word{m.Word64(arena, b+slotLanes), m.Word64(arena, b+slotLanes+8)},
 		})
 	}
 	return a

@@ -9,12 +9,23 @@ import (
 
 // Loan lets links use payloads where they lie instead of copying them (Frame.Loan). The sender does not change such a payload
 // before End, unless it knows that the peer has received it. The zero value is ready; it is for one goroutine at a time.
-type Loan struct{ links []Borrower }
+type Loan struct {
+	// Lasting says of what is lent while it is set that the peer will have it before End, unless something fails. A link may then
+	// do what makes an early End expensive.
+	Lasting bool
+
+	links []Borrower
+}
+
+// MaxUnderWay is how many bytes a Borrower takes, and one frame, before the peer has the first of them.
+const MaxUnderWay = 16 << 20
 
 // Borrower is a link that makes use of loans.
 type Borrower interface {
 	// Return copies what the link still needs of the payloads of l, and does not touch them afterwards. It waits for no peer.
 	Return(l *Loan)
+	// Pending says whether it has a backlog.
+	Pending() bool
 }
 
 // Borrow is called by a link, in Send.
@@ -23,6 +34,9 @@ func (l *Loan) Borrow(b Borrower) {
 		l.links = append(l.links, b)
 	}
 }
+
+// Pending says whether a link that has borrowed has a backlog.
+func (l *Loan) Pending() bool { return slices.ContainsFunc(l.links, Borrower.Pending) }
 
 // End takes all payloads back. The Loan may be used again.
 func (l *Loan) End() {

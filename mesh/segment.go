@@ -33,7 +33,7 @@ import (
 // A reader copies each field once, and checks it, before it uses it.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 3 // also of what package collectives lays out in the arena
+	segVersion = 4 // also of what package collectives lays out in the arena
 
 	offToken   = 112
 	offTurns   = 128

@@ -28,6 +28,10 @@ func (o *Options) check() error {
 	switch {
 	case o.Mode > Raise:
 		return fmt.Errorf("Options.Mode is %d: there are Continue (%d) and Raise (%d)", o.Mode, Continue, Raise)
+	case !o.Plan.Known():
+		return fmt.Errorf("Options.Plan is %d: `serry plan --list` has those that there are", o.Plan)
+	case o.Plan.Reorders() && !o.AnyOrder:
+		return fmt.Errorf("Options.Plan (SERRY_PLAN) is %v, which changes the order of summation: set AnyOrder (SERRY_ANY_ORDER) too", o.Plan)
 	case o.Timeout < 0:
 		return negative("Options.Timeout", o.Timeout)
 	case o.SlotBytes < 0:
@@ -118,6 +122,10 @@ type Config struct {
 	HeartbeatEvery, HeartbeatLimit time.Duration
 	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none.
 	NoChecksum bool
+	// Streams is the number of sockets of a TCP link that carries much (default: by route and measurement). ZeroCopy says whether
+	// large messages go by MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on" or "off".
+	Streams  int
+	ZeroCopy string
 	// MetricsAddr ("host:port"; port 0: any free one, see World.MetricsAddr) is where this process answers Prometheus at
 	// /metrics, says at /healthz whether it is a member, and gives its last operations at /debug/flight. Each process of a
 	// host needs its own. Empty: nothing is counted, unless Metrics is set: then World.Metrics is for a server of the caller's.
@@ -146,7 +154,7 @@ func (c *Config) fill() error {
 		c.Name = "world"
 	}
 	if c.Retain == 0 {
-		c.Retain = 64 << 10
+		c.Retain = collectives.DefaultRetain
 	}
 	if c.HeartbeatLimit == 0 {
 		c.HeartbeatLimit = time.Second

@@ -63,6 +63,9 @@ func Settings(rank int) (Config, error) {
 	} else {
 		cfg.Retain = -1
 	}
+	name, _ := knob.Plan.Get()
+	_ = cfg.Options.Plan.UnmarshalText([]byte(name))
+	cfg.Options.AnyOrder, _ = knob.AnyOrder.Get()
 	if d, _ := knob.Depth.Get(); d > 0 {
 		cfg.Options.Depth = int(d)
 	}
@@ -75,6 +78,9 @@ func Settings(rank int) (Config, error) {
 	if crc, err := knob.CRC.Get(); err == nil {
 		cfg.NoChecksum = !crc
 	}
+	streams, _ := knob.Streams.Get()
+	cfg.Streams = int(streams)
+	cfg.ZeroCopy, _ = knob.ZeroCopy.Get()
 	if a, _ := knob.MasterAddr.Get(); a != "" {
 		if p := knob.Getenv("MASTER_PORT"); p != "" {
 			cfg.Via = a + ":" + p

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -23,6 +24,8 @@ func sockets(t testing.TB) (a, b int) {
 	}
 	return p[0], p[1]
 }
+
+func send(fd int, b []byte) (int, error) { return sendWith(fd, [][]byte{b}, 0) }
 
 // join connects two links anew, as a handshake does.
 func join(t testing.TB, a, b *Link) {
@@ -76,7 +79,7 @@ func TestOrderAndSizes(t *testing.T) {
 	join(t, a, b)
 	in := inOrder{t: t}
 	seq := uint64(0)
-	for _, n := range []int{0, 1, 127, 4096, smallChunk - wire.Size, smallChunk - wire.Size + 1, wire.MaxPayload, 3, wire.MaxPayload, 5} {
+	for _, n := range []int{0, 1, 127, 4096, maxInline, maxInline + 1, readAhead, smallChunk - wire.Size, smallChunk - wire.Size + 1, wire.MaxPayload, 3, wire.MaxPayload, 5} {
 		for range 3 {
 			if err := a.Send(data(seq, n)); err != nil {
 				t.Fatal(err)
@@ -338,6 +341,9 @@ func FuzzReader(f *testing.F) {
 		good = append(append(good, b...), d.Payload...)
 	}
 	f.Add(good, uint64(1), true)
+	large, head := data(3, maxInline+1), make([]byte, wire.Size)
+	large.Put(head, large.Payload, true)
+	f.Add(slices.Concat(head, large.Payload, good), uint64(2), true)
 	f.Add(good[:200], uint64(7), false)
 	f.Add([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"+string(make([]byte, 200))), uint64(3), false)
 	f.Fuzz(func(t *testing.T, in []byte, seed uint64, sum bool) {
@@ -355,8 +361,7 @@ func read(in []byte, sum bool, piece func() int) (out []byte, err error) {
 	d := reader{sum: sum, size: bufSize}
 	var f device.Frame
 	for len(in) > 0 {
-		n := copy(d.room(), in[:min(piece(), len(in))])
-		d.fed(n)
+		n, _, _ := d.fill(func(v [][]byte) (int, error) { return each(v, bytes.NewReader(in[:min(piece(), len(in))]).Read) })
 		in = in[n:]
 		for {
 			ok, err := d.next(&f)

@@ -7,10 +7,11 @@
 // node with one present child takes that child's value. So the tree over an
 // aligned block of a power of two ranks is a subtree of the tree over all.
 //
-//   - f32, bf16 and f16 are summed and multiplied in f32, f64 in f64, and bf16
-//     and f16 are rounded once, at the end, to nearest even. A result that is NaN
-//     is the canonical quiet NaN (0x7fc00000, 0x7fc0, 0x7e00), because the payload
-//     that hardware makes differs. Complex numbers are two of these.
+//   - f64 is summed and multiplied in f64, other floating point in f32, and rounded
+//     once, at the end, to nearest even; e4m3fn has no infinity and saturates. A
+//     result that is NaN is the canonical quiet NaN (0x7fc00000, and those of package
+//     dtype), because the payload that hardware makes differs. Complex numbers are
+//     two of these.
 //   - Integers wrap in their own type.
 //   - Avg of floating point is the sum divided by the number of contributors, in
 //     the type that it was summed in. Avg of integers sums in 64 bits (i64 and u64
@@ -21,8 +22,9 @@
 //     BOr are or, Product, Min and BAnd are and.
 //   - PremulSum is Sum: what a rank gives has been through Scale before.
 //
-// On amd64 sums, averages of floating point, Scale, and Max and Min of f32 are done by kernels in assembly, which the program in
-// _asm writes; the code in Go does the rest, and all of it on other machines and with -tags noasm. The bits are the same.
+// On amd64 kernels in assembly, which the program in _asm writes, do all sums, and Avg, Max, Min, Scale and Convert of floating
+// point, i8, u8, i32 and (but for Avg) i64; table_amd64.go lists them. The code in Go does the rest, and all of it on other
+// machines and with -tags noasm. The bits are the same.
 //
 // Nothing here allocates. Elements are little-endian, and buffers need not be
 // aligned.
@@ -45,8 +47,12 @@ const MaxRanks = 1024
 // one of the sources, exactly, and overlaps none otherwise. Anything else is a
 // bug of the caller and panics, as is a reduction that dtype.Reducible refuses.
 func Reduce(dst []byte, srcs [][]byte, dt dtype.DType, op dtype.ReduceOp, contributors int) {
+	planOf(dt, op).reduce(dst, srcs, contributors)
+}
+
+func (p *plan) reduce(dst []byte, srcs [][]byte, contributors int) {
 	var r reduction // a literal would be copied
-	r.plan, r.dst, r.srcs, r.n = planOf(dt, op), dst, srcs, contributors
+	r.plan, r.dst, r.srcs, r.n = p, dst, srcs, contributors
 	r.check()
 	if r.lo = r.inAsm(); r.lo < len(dst) && (r.lo > 0 || !r.few()) {
 		r.run()
@@ -73,14 +79,14 @@ func (r *reduction) check() {
 	if len(r.dst)%r.elem != 0 || len(r.srcs) > MaxRanks || r.n < 1 {
 		panic(fmt.Sprintf("vec: %d bytes of elements of %d, from %d ranks, %d contributors", len(r.dst), r.elem, len(r.srcs), r.n))
 	}
-	present := false
+	present, want := false, r.inSource(len(r.dst))
 	for i, s := range r.srcs {
 		if s == nil {
 			continue
 		}
 		present = true
-		if len(s) != len(r.dst) {
-			panic(fmt.Sprintf("vec: rank %d has %d bytes, want %d", i, len(s), len(r.dst)))
+		if len(s) != want {
+			panic(fmt.Sprintf("vec: rank %d has %d bytes, want %d", i, len(s), want))
 		}
 	}
 	if !present {
