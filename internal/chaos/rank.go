@@ -242,6 +242,9 @@ func (r *rank) join() (step int, err error) {
 		}
 	}
 	cfg.Capacity, cfg.Options, cfg.ArenaBytes, cfg.HeartbeatLimit, cfg.HeartbeatEvery, cfg.Log = r.prog.capacity(), r.options(), 16<<20, r.Limit, r.Beat, r.logger()
+	if r.Seed&2 != 0 { // else it would be rare, with buffers so small
+		cfg.CMA = "always"
+	}
 	tape, err := create(r.Tape)
 	if err != nil {
 		return 0, err
