@@ -34,7 +34,7 @@ type Caps struct {
 // connection reconnects and replays. A frame that fails its checksum costs the connection, not the link.
 //
 // Ownership: Send has copied or written the payload when it returns, unless it is lent (Loan). The payload that Poll hands to
-// fn is valid until fn returns, unless fn keeps it (Frame.Keep).
+// fn is valid until fn returns, unless fn keeps it (Frame.Keep) or has said where it belongs (Landing).
 //
 // Blocking: no method blocks. Send from any goroutine; Poll, Fd events and Close from one at a time.
 //

@@ -13,6 +13,8 @@ type Loan struct {
 	// Lasting says of what is lent while it is set that the peer will have it before End, unless something fails. A link may then
 	// do what makes an early End expensive.
 	Lasting bool
+	// More says that more frames follow at once, and then a Poll: a link may leave the writing to that.
+	More bool
 
 	links []Borrower
 }

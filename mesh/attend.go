@@ -1,6 +1,11 @@
 package mesh
 
-import "github.com/serry-project/serry/device/host"
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+)
 
 // A frame that the loop receives for a caller who waits costs two changes of thread, which take longer than the frame's way. So a
 // caller who expects one soon may read the links that carry data itself, in the loop's place. They have an epoll of their own inside
@@ -13,19 +18,80 @@ func (m *Mesh) Attend(on bool) {
 	l := m.lp
 	l.epolls.Lock()
 	defer l.epolls.Unlock()
-	want, change := host.Ready(0), false
-	if on {
-		change = l.attended.Add(1) == 1
-	} else {
-		want, change = host.ReadyIn, l.attended.Add(-1) == 0
+	if !on {
+		l.linger.streak = 0
+		l.leave()
+		return
 	}
-	if change && l.event >= 0 {
-		if err := l.ep.Mod(l.data.FD(), want, tokenData); err != nil {
-			m.log.Error("mesh: epoll", "error", err)
+	if l.attended.Add(1) > 1 {
+		return
+	}
+	if l.linger.streak++; m.Now()-l.linger.left > backSoon {
+		l.linger.streak = 0
+	}
+	if !l.linger.on.Swap(false) {
+		l.wakeFor(0)
+	}
+}
+
+// To take the links from the loop and give them back is a tenth of a small operation. So a caller who has come back at once, again
+// and again, keeps them. A timer gives them back if it stays away; it is put off before it rings, and so wakes nobody meanwhile.
+const (
+	backSoon     = 50 * time.Microsecond
+	lingerStreak = 8
+	lingerFor    = 500 * time.Microsecond
+)
+
+// linger is guarded by loop.epolls.
+type linger struct {
+	on          atomic.Bool // nobody attends, and data does not wake the loop
+	timer       int         // timerfd
+	streak      int
+	left, rings time.Duration
+}
+
+// Linger is Attend(false) for a caller who has what it waited for. What comes next may lie unread for half a millisecond, unless
+// somebody attends, sends, or calls Expect.
+func (m *Mesh) Linger() {
+	l, g := m.lp, &m.lp.linger
+	l.epolls.Lock()
+	defer l.epolls.Unlock()
+	g.on.Store(g.streak >= lingerStreak && l.attended.Load() == 1 && l.event >= 0)
+	g.left = m.Now() // afterwards: the loop sees on if the timer rings later than this
+	if g.on.Load() && g.rings-g.left < lingerFor/4 {
+		g.rings = g.left + lingerFor
+		g.on.Store(host.TimerfdSet(g.timer, lingerFor) == nil)
+	}
+	l.leave()
+}
+
+// Expect says that somebody waits for a frame without attending.
+func (m *Mesh) Expect() {
+	if l := m.lp; l.linger.on.Load() {
+		l.epolls.Lock()
+		defer l.epolls.Unlock()
+		if l.linger.on.Swap(false) {
+			l.wakeFor(host.ReadyIn)
 		}
 	}
-	if !on && l.backlogged.Load() {
+}
+
+func (l *loop) leave() {
+	if l.attended.Add(-1) == 0 && !l.linger.on.Load() {
+		l.wakeFor(host.ReadyIn)
+	}
+	if l.backlogged.Load() {
 		l.wake()
+	}
+}
+
+// wakeFor sets what of the links that carry data wakes the loop; epolls is held.
+func (l *loop) wakeFor(want host.Ready) {
+	if l.event < 0 {
+		return
+	}
+	if err := l.ep.Mod(l.data.FD(), want, tokenData); err != nil {
+		l.m.log.Error("mesh: epoll", "error", err)
 	}
 }
 

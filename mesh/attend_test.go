@@ -88,3 +88,28 @@ func TestAttendWritesTheBacklog(t *testing.T) {
 	a.Attend(false)
 	require.Eventually(t, func() bool { return came.Load() == sent }, 10*time.Second, time.Millisecond, "what was left is not written")
 }
+
+// What comes after a caller has stayed away is read, though no heartbeat turns the loop.
+func TestLinger(t *testing.T) {
+	var came atomic.Uint64
+	rb := newRec()
+	rb.frame = func(*Peer, *device.Frame) { came.Add(1) }
+	_, b, ab, ba := pair(t, newRec(), rb, func(c *Config) { c.Links = "tcp" })
+	linger := func() {
+		for end := time.Now().Add(10 * time.Second); !b.lp.linger.on.Load(); b.Linger() {
+			require.True(t, time.Now().Before(end))
+			b.Attend(true)
+		}
+	}
+	b.Attend(true)
+	b.Linger()
+	require.False(t, b.lp.linger.on.Load(), "after one operation")
+	for i := range uint64(10) {
+		linger()
+		require.NoError(t, ab.Send(frame(i, nil)))
+		require.Eventually(t, func() bool { return came.Load() > i }, 10*time.Second, time.Millisecond)
+	}
+	linger()
+	require.NoError(t, ba.Send(frame(0, nil)))
+	require.False(t, b.lp.linger.on.Load(), "an answer would wait")
+}

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/tcp"
 )
 
 // FuzzAccept lets a stranger say anything to the acceptor, and what it says first to the dialler.
@@ -43,6 +44,26 @@ func FuzzAccept(f *testing.F) {
 				t.Error("accepted without the key")
 			}
 			a.Close()
+		}
+	})
+}
+
+// FuzzReady lets a proved dialler name any streams.
+func FuzzReady(f *testing.F) {
+	for _, n := range []int{0, 8, 32, 40, 41, 8 + 32*(tcp.MaxStreams-1), 8 + 32*tcp.MaxStreams} {
+		f.Add(make([]byte, n))
+	}
+	f.Fuzz(func(t *testing.T, in []byte) {
+		a, b := net.Pipe()
+		defer a.Close()
+		go func() {
+			_, _ = b.Write(message(msgReady, in))
+			_, _ = io.Copy(io.Discard, b)
+		}()
+		tk := newTalk(t.Context(), a, nil, hello{})
+		_, _, err := tk.ready(false, noLink)
+		if good := len(in)%32 == 8 && len(in)/32 < tcp.MaxStreams; good != (err == nil) || good && len(tk.streams) != len(in)/32 {
+			t.Errorf("%d bytes: %d streams, %v", len(in), len(tk.streams), err)
 		}
 	})
 }

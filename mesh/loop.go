@@ -38,6 +38,7 @@ type loop struct {
 
 	attended atomic.Int32 // callers who read data
 	epolls   sync.RWMutex // their use of the descriptors, against free
+	linger   linger
 	turning  sync.Mutex
 	brief    bool // a caller has the turn
 	stirred  bool // the Handler was given more than data of operations, and needs a Tick
@@ -62,7 +63,7 @@ const (
 )
 
 func newLoop(m *Mesh) (*loop, error) {
-	l := &loop{m: m, byID: map[uint64]*Peer{}, left: map[uint64]*Peer{}, event: -1, done: make(chan struct{}), turns: host.Word64(m.seg.Bytes(), offTurns)}
+	l := &loop{m: m, byID: map[uint64]*Peer{}, left: map[uint64]*Peer{}, event: -1, linger: linger{timer: -1}, done: make(chan struct{}), turns: host.Word64(m.seg.Bytes(), offTurns)}
 	var err error
 	if l.ep, err = host.EpollCreate(128); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
@@ -73,6 +74,11 @@ func newLoop(m *Mesh) (*loop, error) {
 	if err == nil {
 		if l.data, err = host.EpollCreate(128); err == nil {
 			err = l.ep.Add(l.data.FD(), host.ReadyIn, tokenData)
+		}
+	}
+	if err == nil {
+		if l.linger.timer, err = host.NewTimerfd(); err == nil {
+			err = l.ep.Add(l.linger.timer, host.ReadyIn|host.ReadyEdge, tokenData)
 		}
 	}
 	if err == nil {
@@ -95,6 +101,10 @@ func (l *loop) free() {
 		closeFd(l.event)
 		l.event = -1
 		_ = l.ep.Close()
+	}
+	if l.linger.timer >= 0 {
+		closeFd(l.linger.timer)
+		l.linger.timer = -1
 	}
 	if l.data != nil {
 		_ = l.data.Close()
@@ -187,7 +197,8 @@ func (l *loop) turn() {
 	l.turns.Add(1)
 	now := l.m.Now()
 	l.beat.late(l, now)
-	data := l.attended.Load() > 0
+	data := l.attended.Load() > 0 || l.linger.on.Load()
+	l.m.Expect()
 	for _, e := range evs {
 		data = data || e.Token == tokenData
 		if e.Token == tokenEvent {

@@ -97,6 +97,7 @@ func (p *Peer) Board() []byte {
 
 // Send sends a frame; World is filled in here, in a copy. Errors are those of device.Link.
 func (p *Peer) Send(f *device.Frame) error {
+	p.m.Expect() // an answer
 	if p.link == p.base {
 		h := f.Header
 		h.World = p.m.cfg.World
@@ -217,7 +218,7 @@ type PeerStatus struct {
 	State      string // "up", "connecting", "silent", "dead"
 	Error      string // why there is no connection
 	In, Out    int64  // bytes over sockets
-	Reconnects int
+	Reconnects int    // a change in the number of streams is one
 }
 
 // Status describes every peer.

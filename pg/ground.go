@@ -108,7 +108,7 @@ func (machine) Describe(x *fault.Member) plan.Member {
 func (m machine) Memory() collectives.Memory { return nil } // the machine's own
 func (m machine) Cores() int                 { return host.Cores() }
 func (m machine) Spin()                      { host.Spin(1) }
-func (m machine) Yield()                     { host.SchedYield() }
+func (m machine) Yield()                     { m.Expect(); host.SchedYield() }
 func (m machine) Go(f func()) {
 	go func() {
 		defer bug.Caught()
@@ -118,6 +118,7 @@ func (m machine) Go(f func()) {
 
 // Await implements Waits.
 func (m machine) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{}) {
+	m.Expect()
 	var a, b <-chan struct{}
 	switch len(chs) {
 	case 2:

@@ -197,6 +197,7 @@ func (g *Group) recv(ctx context.Context, buf Buffer, rank int, tag uint32) (fro
 		p.mu.Lock()
 		p.take(c, true)
 		p.mu.Unlock()
+		c.receive(ctx)
 		c.await(ctx)
 		err = c.err
 	}

@@ -23,7 +23,13 @@ func (g *Group) receives(w *Work) bool {
 func (g *Group) receive(w *Work) {
 	m := g.w.mesh
 	m.Attend(true) // before anything is sent: the answer would wake the loop
-	defer m.Attend(false)
+	defer func() {
+		if w.done.Load() {
+			m.Linger()
+		} else {
+			m.Attend(false)
+		}
+	}()
 	begin := m.Now()
 	for last := begin; g.wants.Load() == 0; {
 		moved := g.advance()

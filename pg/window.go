@@ -179,6 +179,9 @@ func (c *p2pCall) transmit(ctx context.Context, patient bool) error {
 			if c.pace(); c.off == len(c.data) {
 				return nil
 			}
+			if err := c.interrupted(ctx); err != nil {
+				return err
+			}
 		}
 		if err := c.put(ctx, c.next(), patient); err != nil {
 			return err
@@ -196,24 +199,6 @@ func (c *p2pCall) next() *device.Frame {
 	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
 	c.loan.Lasting = len(c.data)-c.off > device.MaxUnderWay+wire.MaxPayload
 	return f
-}
-
-// pace sends parts as the socket takes them, as long as that is soon. So the kernel finds in the cache what the checksum has
-// read, and no backlog has to be copied at the end.
-func (c *p2pCall) pace() {
-	m := c.g.w.mesh
-	m.Attend(true)
-	defer m.Attend(false)
-	for last := m.Now(); c.off < len(c.data) && m.Now()-last < time.Millisecond; m.Poll() {
-		if c.loan.Pending() {
-			c.g.w.ground.Yield()
-			continue
-		}
-		if c.dst.Send(c.next()) != nil {
-			return // put finds out why
-		}
-		c.off, last = c.off+len(c.frame.Payload), m.Now()
-	}
 }
 
 // sent ends the turn of a message that has gone, or was given up.

@@ -23,6 +23,7 @@ func loans(s *state) {
 	var lent [][]byte // frame n is of loan n%2
 	for round := range 12 {
 		first := len(lent)
+		two[0].More = round%4 < 2
 		for range 1 + r.IntN(16) {
 			out.buf, out.f.Loan = nil, &two[out.n%2]
 			s.mustSend(s.a)

@@ -47,6 +47,21 @@ func EventfdDrain(fd int) (uint64, error) {
 	return n, nil
 }
 
+// NewTimerfd returns a close-on-exec timerfd that is not set.
+func NewTimerfd() (int, error) {
+	fd, err := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_CLOEXEC)
+	if err != nil {
+		return -1, fmt.Errorf("host: timerfd_create: %w", err)
+	}
+	fork.Mark(fd)
+	return fd, nil
+}
+
+// TimerfdSet makes it readable after d, and not before.
+func TimerfdSet(fd int, d time.Duration) error {
+	return unix.TimerfdSettime(fd, 0, &unix.ItimerSpec{Value: unix.NsecToTimespec(int64(d))}, nil)
+}
+
 // Epoll is an epoll instance with its buffers. Add, Mod and Del may be called
 // from any goroutine; Wait from one at a time.
 type Epoll struct {

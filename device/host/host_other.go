@@ -167,3 +167,9 @@ func Avoid(cores []int) bool { return false }
 
 // Peek finds nothing here.
 func (e *Epoll) Peek(*[16]Event) []Event { return nil }
+
+// NewTimerfd is not supported here.
+func NewTimerfd() (int, error) { return -1, ErrUnsupported }
+
+// TimerfdSet is not supported here.
+func TimerfdSet(int, time.Duration) error { return ErrUnsupported }

@@ -211,7 +211,9 @@ func (l *Link) SendHeader(h wire.Header, payload []byte, loan *device.Loan) erro
 	waiting := l.q.unsent > 0
 	c := l.put(h, payload)
 	c.lasting = c.tail != nil && loan != nil && loan.Lasting
-	if !waiting {
+	if loan != nil && loan.More {
+		l.pending.Store(true)
+	} else if !waiting {
 		l.flush()
 	}
 	switch {

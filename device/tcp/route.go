@@ -11,12 +11,11 @@ import (
 type Route struct {
 	Local bool // both ends are in one network stack: there is no wire
 
-	from       net.IP
-	noDelay    bool
-	sendBuffer int // 0: the kernel's
+	from    net.IP
+	noDelay bool
 }
 
-// Tune sets what a connection of such a link needs on its route. Over a wire the buffers are left to the kernel, which sizes
+// Tune sets what a connection of such a link needs. The buffers are left to the kernel, which sizes
 // them by what it measures, and stops that once they are set.
 func Tune(fd int) Route {
 	from, to := ip(unix.Getsockname(fd)), ip(unix.Getpeername(fd))
@@ -47,10 +46,6 @@ func (r Route) LogValue() slog.Value {
 			}
 		}
 	}
-	var send any = "autotuned"
-	if r.sendBuffer > 0 {
-		send = r.sendBuffer
-	}
 	return slog.GroupValue(append(attrs, slog.Bool("local", r.Local), slog.Bool("nodelay", r.noDelay),
-		slog.Any("sndbuf", send), slog.String("rcvbuf", "autotuned"))...)
+		slog.String("buffers", "autotuned"))...)
 }
