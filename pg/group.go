@@ -532,7 +532,7 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 		return
 	}
 	h := g.queue[0]
-	if w.pair != nil {
+	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
 		h = w
 	}
 	if h.started == 0 {

@@ -229,12 +229,13 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 		return Result{}, err
 	}
 	defer g.release()
-	if !p.w.done.Load() && (len(g.queue) == 0 || g.queue[0] != p.w) {
-		if err := g.notice(); err == nil && !p.w.done.Load() {
-			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, g.queue[0].op.Seq, p.w.op.Seq)
+	if g.notice() == nil && !p.w.done.Load() {
+		if i := slices.IndexFunc(g.queue, func(w *Work) bool { return w.pair != nil }); i >= 0 && g.queue[i] != p.w {
+			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, g.queue[i].op.Seq, p.w.op.Seq)
 		}
 	}
-	err := g.until(ctx, func() bool { return p.step(&p.w.op, true) }, func() bool { return p.w.done.Load() }, p.w)
+	// What was started before the pair completes first.
+	err := g.until(ctx, func() bool { return p.step(&p.w.op, len(g.queue) > 0 && g.queue[0] == p.w) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	if err = p.end(ctx, err); err == nil {
 		p.ver, p.half.Ver, p.w.op.Ver = nil, nil, nil // the memory of its dead

@@ -2,10 +2,12 @@ package pg
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"testing"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/race"
@@ -69,4 +71,28 @@ func TestOperationsOverSocketsDoNotAllocate(t *testing.T) {
 		before := mallocs(100)
 		require.Less(t, mallocs(1000)-before, uint64(1000), "%v: in 2,000 calls; the loop has some by the clock", id)
 	}
+}
+
+// An operation of many hops may still be under way when the pair after it is combined.
+func TestPairAfterALongOperation(t *testing.T) {
+	ws := worlds(t, 3, Config{Links: "tcp", Options: Options{Mode: Raise, Pairs: true, SlotBytes: 8192}})
+	all(t, ws, func(w *World) error {
+		ctx, b := t.Context(), make([]byte, 4<<20)
+		x := &Exchange{Sizes: make([]int, 3), Fill: func(int, []byte) {}, Take: func([][]byte) error { return nil }}
+		before, err := w.Start(&collectives.Call{Kind: collectives.AllReduce, DType: dtype.I32, Reduce: dtype.Sum, In: b, Out: b})
+		if err != nil {
+			return err
+		}
+		p, err := w.StartPair(ctx, x)
+		if err == nil {
+			err = errors.Join(p.Dispatched(ctx), p.StartCombine(ctx, x))
+		}
+		if err == nil {
+			_, err = p.Combined(ctx)
+		}
+		if err == nil && !before.Done() {
+			err = errors.New("the pair has overtaken it")
+		}
+		return err
+	})
 }
