@@ -115,10 +115,10 @@ type Comm struct {
 	entered atomic.Uint64                 // stamp of the last operation that waits for its slot
 	awaits  [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
 
-	srcs [][]byte    // scratch
-	cuts [][]byte    // and for what lies in several pieces
-	buf  []byte      // scratch of one frame
-	full atomic.Bool // a link had no room
+	srcs [][]byte     // scratch
+	cuts [][]byte     // and for what lies in several pieces
+	buf  []byte       // scratch of one frame
+	soon atomic.Int64 // see again
 
 	stores   stores
 	run      run
@@ -246,6 +246,7 @@ func (c *Comm) Untold() bool {
 // anything is left.
 func (c *Comm) Tidy() bool {
 	c.trim()
+	c.collect(c.cur.Load())
 	c.mu.Lock()
 	more := c.spare.tidy()
 	c.mu.Unlock()

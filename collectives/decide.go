@@ -2,6 +2,7 @@ package collectives
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/device"
@@ -27,7 +28,7 @@ func (c *Comm) heldByAll(o *Op) bool {
 	}
 	for ; o.held <= len(v.remotes); o.held++ {
 		if err := c.send(v.remotes[o.held-1], c.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
-			c.full.Store(true)
+			c.again(fullWait)
 			return false
 		}
 	}
@@ -96,7 +97,9 @@ func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
 	c.own.done.Store(o.Seq)
 	c.nudge()
-	c.collect(o.Ver)
+	if len(o.Ver.remotes) > 0 {
+		c.collect(o.Ver)
+	}
 }
 
 // askEvery is how often we ask again: whom we ask may not know of the cut yet, and his answer may find no room.
@@ -119,17 +122,24 @@ func (c *Comm) ask(o *Op) {
 
 func (c *Comm) mayAsk(o *Op) bool {
 	t := c.mem.Now()
+	c.again(askEvery)
 	if o.asked != 0 && t-o.asked < askEvery {
 		return false
 	}
 	o.asked = t
+	o.asks++
 	return true
 }
 
-// need asks all for the contribution of a rank.
+// askAtOnce is how many ranks are asked at a time: each that has it answers in full.
+const askAtOnce = 8
+
+// need asks the next few for the contribution of a rank.
 func (c *Comm) need(o *Op, rank int, phase uint8) {
-	for _, q := range c.cur.Load().peers {
-		if q != nil && q.Rank != c.cfg.Rank && q.Send != nil {
+	v := c.cur.Load()
+	others := slices.Concat(v.locals, v.remotes)
+	for i := range min(askAtOnce, len(others)) {
+		if q := others[(c.cfg.Rank+o.asks*askAtOnce+i)%len(others)]; q.Send != nil {
 			f := c.frameOf(o, wire.KindNeed)
 			f.Tag, f.Phase = uint32(rank), phase
 			c.send(q, f)

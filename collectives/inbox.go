@@ -135,11 +135,8 @@ func (c *Comm) prune(v *Version) {
 	}
 }
 
-// collect drops what every member has completed. It runs after this rank has completed an operation of v.
+// collect drops what every member of v has completed.
 func (c *Comm) collect(v *Version) {
-	if len(v.remotes) == 0 {
-		return
-	}
 	low := c.own.done.Load()
 	for _, p := range v.remotes {
 		low = min(low, p.done.Load())

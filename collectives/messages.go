@@ -72,7 +72,7 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 		}
 	}
 	if errors.Is(c.send(p, f), device.ErrFull) {
-		c.full.Store(true)
+		c.again(fullWait)
 		return p
 	}
 	faultpoint.Hit(faultpoint.PublishMid)

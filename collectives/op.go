@@ -72,6 +72,7 @@ type Op struct {
 	sentOff   int
 	held      int           // remote members that have been told that we hold all, and one: the local ones
 	asked     time.Duration // when we last asked for what a lost member owed us
+	asks      int           // how often
 	balanced  bool          // all parts of an AllToAll fit
 	decided   bool
 	pulled    bool
@@ -279,6 +280,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	if o.published < o.chunks || o.sentTo < len(v.remotes) {
 		if o.published == 0 && !c.reusable(o) {
 			c.entered.Store(stampOf(v.Epoch, o.Seq))
+			if head && len(v.remotes) > 0 { // they may stand here too, until they hear of us
+				c.Tell()
+			}
 			return Blocked
 		}
 		moved = !o.plan.Scheduled() && c.publish(o)

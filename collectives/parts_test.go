@@ -3,6 +3,7 @@ package collectives
 import (
 	"testing"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 
 	"github.com/stretchr/testify/require"
@@ -18,6 +19,9 @@ func TestOnlyPartsAreSent(t *testing.T) {
 		ReduceScatter: {{0, n, n}, {n, 0, n}, {n, n, 0}},
 	} {
 		w := newSim(t, 3, 3, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
+		for _, x := range w.ranks {
+			x.comm.cfg.Plan = plan.OneShot
+		}
 		k := &task{kind: kind, dt: dtype.F32, op: dtype.Sum, n: n, root: 1, size: 3}
 		for r, x := range w.ranks {
 			x.start(k.call(r), false)

@@ -220,3 +220,18 @@ func FuzzMessage(f *testing.F) {
 		}
 	})
 }
+
+// More operations outstanding than there are slots go on without the clock's help.
+func TestWhoWaitsForASlotTells(t *testing.T) {
+	w := setup{place: placements["apart"], plan: plan.OneShot}.sim(t, 2, testSlot, 1)
+	for i := range 20 {
+		x := w.ranks[i%2]
+		if i < 6 {
+			x.start(&Call{Kind: Barrier}, false)
+		}
+		for w.deliver(1-x.rank, x.rank) {
+		}
+		x.step()
+	}
+	require.EqualValues(t, 3, w.ranks[0].comm.Done())
+}

@@ -172,7 +172,7 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 				}
 			}
 			if err := c.send(p, f); errors.Is(err, device.ErrFull) {
-				c.full.Store(true)
+				c.again(fullWait)
 				return moved
 			}
 			moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back

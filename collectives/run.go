@@ -54,17 +54,28 @@ func (r *run) begin(c *Comm, o *Op) error {
 	}
 	r.c, r.o, o.run = c, o, r
 	r.start(o.Ver.planner.Schedule(o.plan, ops.Op(o.Kind), me, o.Root), uint8(o.plan))
-	// In place, a result overwrites input that its receiver has summed, except where all sum everything.
-	switch {
-	case o.Kind == AllToAll, o.Kind == AllGather && !o.keeps(me), o.Kind == AllReduce && (o.Keep || r.s.Blocks == 1 || !o.in.same(0, &o.out, 0, o.Call.in)):
+	if !r.worksInPlace() {
 		c.stage(o)
 	}
+	r.loan.Lasting = !c.retains(o)
 	r.cut()
 	r.piece = r.s.Piece(o.widen)
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
 	}
 	return nil
+}
+
+// worksInPlace says that an input which lies in the output needs no copy. (For parted operations enterParts has seen to it.)
+func (r *run) worksInPlace() bool {
+	switch o := r.o; o.Kind {
+	case AllGather:
+		return o.keeps(r.c.cfg.Rank)
+	case AllReduce:
+		// The result of a slice comes after our part of it was received. That is not so where all sum everything.
+		return !o.Keep && r.s.Blocks > 1 && o.in.same(0, &o.out, 0, o.Call.in)
+	}
+	return r.o.Kind != AllToAll
 }
 
 // disseminate goes on with the completion hop.
@@ -121,12 +132,18 @@ func (r *run) cut() {
 	}
 }
 
-// end lets go of the operation, wherever it stands: from here on no link reads the caller's memory.
-func (r *run) end() {
+// abandon makes the schedule over, wherever it stands: from here on no link reads the caller's memory.
+func (r *run) abandon() {
 	r.loan.End()
-	for i := range r.lanes {
+	for i := range r.lanes[:min(r.waves, r.s.Lanes)] {
 		r.lanes[i].clear()
 	}
+	r.first = r.waves
+}
+
+// end lets go of the operation.
+func (r *run) end() {
+	r.abandon()
 	clear(r.blocks)
 	r.c.outgoing.Payload = nil
 	r.o.run, r.o, r.s = nil, nil, nil
@@ -198,6 +215,7 @@ func (r *run) steps(l *lane) (err error) {
 	if r.s.Place > 0 {
 		r.reach(l, plan.Stages)
 	}
+	r.c.awaits[l.wave%r.s.Lanes].Store(0)
 	l.clear()
 	l.wave += r.s.Lanes
 	return nil
@@ -250,7 +268,8 @@ func (r *run) store(l *lane, s *plan.Step) error {
 		}
 		at := b.at + l.wave*r.piece
 		switch dst := out.at(at, len(val.b)); {
-		case &dst[0] == &val.b[0] && len(dst) == len(val.b):
+		case x.Input: // in place, nothing is written
+			r.c.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
 		case x.Read && len(dst) == len(val.b): // it stays in the cache, and is passed on from there without a copy
 			vec.Copy(dst, val.b)
 			val.b, val.callers = dst, true

@@ -101,36 +101,27 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 			return c.misfit(o, err)
 		}
 	}
+	m, err := r.advance() // the operation's steps, and after them those of the completion hop
+	if err != nil {
+		return c.misfit(o, err)
+	}
+	moved = moved || m
 	if !o.pulled {
-		m, err := r.advance()
-		if err != nil {
-			return c.misfit(o, err)
-		}
-		if moved = moved || m; !r.over() && !(agreed && c.retains(o) && c.forwarded(o)) {
+		if !r.over() && !(agreed && c.retains(o) && c.forwarded(o)) {
 			return c.waits(o, moved)
 		}
 		faultpoint.Hit(faultpoint.PullAfter)
 		if !c.still(o) {
 			return Blocked
 		}
-		o.pulled = true
-		if c.retains(o) {
+		if o.pulled = true; c.retains(o) {
 			c.retain(o)
 		} else if o.Ver.planner.Disseminates() {
 			r.disseminate()
+			return Progress
 		}
 	}
-	switch {
-	case agreed || c.retains(o):
-	case o.Ver.planner.Disseminates():
-		m, err := r.advance()
-		if err != nil {
-			return c.misfit(o, err)
-		}
-		if moved = moved || m; !r.over() {
-			return c.waits(o, moved)
-		}
-	case !c.heldByAll(o):
+	if !agreed && !(r.over() && (o.Ver.planner.Disseminates() || c.heldByAll(o))) {
 		return c.waits(o, moved)
 	}
 	if !c.decide(o) {
@@ -184,6 +175,7 @@ func (c *Comm) waits(o *Op, moved bool) Status {
 		o.stuck = now
 	}
 	if now-o.stuck < announceAfter {
+		c.again(announceAfter)
 		return Blocked
 	}
 	c.announce(o)
@@ -199,7 +191,9 @@ func (c *Comm) announce(o *Op) {
 		f := c.frameOf(o, wire.KindData)
 		f.Total, f.Payload = callBytes, c.frame(callBytes)
 		o.h.put(f.Payload)
-		if !errors.Is(c.send(p, f), device.ErrFull) {
+		if errors.Is(c.send(p, f), device.ErrFull) {
+			c.again(announceAfter)
+		} else {
 			o.announced.Add(p.Rank)
 		}
 	}
@@ -224,7 +218,7 @@ func (c *Comm) forwarded(o *Op) bool {
 		}
 		return false
 	}
-	c.run.loan.End()
+	c.run.abandon()
 	c.take(&o.out, 0, p.data)
 	return true
 }

@@ -133,6 +133,8 @@ func (w *sim) send(from, to int, f *device.Frame) error {
 	return nil
 }
 
+func (w *sim) Pending() bool { return false }
+
 // Return implements device.Borrower: what is lent is read as late as a link may.
 func (w *sim) Return(l *device.Loan) {
 	for _, q := range w.wire {

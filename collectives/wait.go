@@ -48,7 +48,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			continue
 		}
 		if p.Arena == nil {
-			if !held && c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
+			if !held && p.done.Load() < seq && c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
 				s.Add(p.Slot)
 			}
 		} else if a, _ := c.bind(p); a == nil {
@@ -134,16 +134,24 @@ func (c *Comm) Sleep(d time.Duration, check func() bool) {
 	for s := c.sleep.Load(); !c.sleep.CompareAndSwap(s, (s|1)+2); {
 		s = c.sleep.Load()
 	}
-	c.full.Store(false)
+	c.soon.Store(0)
 	if check() {
 		return
 	}
-	if c.full.Load() {
-		d = min(d, fullWait) // nobody tells us when a link has room again
+	if soon := c.soon.Load(); soon != 0 {
+		d = min(d, time.Duration(soon))
 	}
 	c.mem.Wait(c.gen, g, d)
 }
 
+// again has a caller who is about to sleep step again within d, though nobody wakes it.
+func (c *Comm) again(d time.Duration) {
+	if soon := c.soon.Load(); soon == 0 || int64(d) < soon {
+		c.soon.Store(int64(d))
+	}
+}
+
+// fullWait: nobody tells us when a link has room again.
 const fullWait = time.Millisecond
 
 // nudge wakes everybody of this host who may sleep in the group.

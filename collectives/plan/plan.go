@@ -46,6 +46,7 @@ type Planner struct {
 	fewest, most int64 // members of a host
 	partials     int64 // the most partial sums that a host needs for its members
 	levels, fan  int64 // of the tree over ranks: levels that join something, and the messages of the busiest rank in all
+	disseminates bool
 
 	chosen    [ops.NumOps][2][4][sizeClasses + 1]ID
 	schedules map[scheduleKey]*Schedule
@@ -71,6 +72,8 @@ func New(members []Member, o Options) *Planner {
 	}
 	p.prices.latency = latencyOf(members)
 	p.levels, p.fan = tree(p.ranks).shape()
+	direct, disseminated := p.completions()
+	p.disseminates = disseminated < direct
 	return p
 }
 
@@ -159,10 +162,7 @@ func (p *Planner) completions() (direct, disseminated time.Duration) {
 }
 
 // Disseminates says that the completion hop after a Schedule is that of Bruck's barrier; else each member tells all others.
-func (p *Planner) Disseminates() bool {
-	direct, disseminated := p.completions()
-	return disseminated < direct
-}
+func (p *Planner) Disseminates() bool { return p.disseminates }
 
 // Choice is an algorithm with the reason for it.
 type Choice struct {

@@ -57,6 +57,7 @@ type Value struct {
 	Block int32
 	Leaf  int32 // its place in the tree of the Sum that takes it
 	Form  Form
+	Input bool // a Load makes it
 	Read  bool // a step after its Store reads it
 }
 
@@ -191,6 +192,7 @@ func (b *builder) step(s Step, vs ...int32) {
 
 func (b *builder) load(block int, f Form) int32 {
 	v := b.value(block, f)
+	b.s.Values[v].Input = true
 	b.step(Step{Do: Load}, v)
 	return v
 }
