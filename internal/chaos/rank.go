@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/harness"
@@ -34,6 +35,7 @@ type RankArgs struct {
 	Listen      string  `json:",omitempty"`
 	Witness     string  `json:",omitempty"`
 	Mode        pg.Mode // of all groups but those for dispatch and combine
+	Plan        plan.ID `json:",omitempty"`
 	Seed        uint64  // of the program
 	Rejoin      bool    `json:",omitempty"`
 	Sync        bool    `json:",omitempty"` // of the program
@@ -224,7 +226,7 @@ func (r *rank) die() {
 }
 
 func (r *rank) options() pg.Options {
-	return pg.Options{Mode: r.Mode, SlotBytes: slotSize, Timeout: r.Late}
+	return pg.Options{Mode: r.Mode, SlotBytes: slotSize, Timeout: r.Late, Plan: r.Plan}
 }
 
 // join makes the process a member, with its groups, and returns the step to begin with.

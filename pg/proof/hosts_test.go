@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/pg"
@@ -25,11 +26,15 @@ func hosted(hosts []*harness.Host) (where func(rank int) *harness.Host, opts fun
 func twoHosts(t *testing.T, args rankArgs) (*world, []*harness.Host) {
 	hosts := harness.Hosts(t, 2)
 	w := newWorld(t, args)
+	w.on(hosts)
+	return w, hosts
+}
+
+func (w *world) on(hosts []*harness.Host) {
 	where, opts := hosted(hosts)
 	w.opts = opts
 	w.Host = hostOf
 	w.Edit = func(a *rankArgs) { a.Listen = where(a.Rank).IP }
-	return w, hosts
 }
 
 // TestTwoHosts kills each rank at varied moments where two of four ranks do not share memory.
@@ -54,6 +59,27 @@ func TestTwoHosts(t *testing.T) {
 				t.Log(at, count)
 			})
 		}
+	}
+}
+
+// TestThreeHostsInTwoLevels kills one of six ranks whose slices go through shared memory and over the wire in turn.
+func TestThreeHostsInTwoLevels(t *testing.T) {
+	seed, hosts := seedOf(t), harness.Hosts(t, 3)
+	for i, mode := range []pg.Mode{pg.Raise, pg.Continue} {
+		t.Run(mode.String(), func(t *testing.T) {
+			w := newWorld(t, rankArgs{Ranks: 6, Links: "auto", Mode: mode, Seed: seed, Plan: plan.TwoLevel})
+			w.on(hosts)
+			for r := range 6 {
+				w.start(r, nil)
+			}
+			victim := (int(seed) + 3*i) % 6
+			_, err := w.Live[victim].Line("step 10", 20*time.Second)
+			require.NoError(t, err)
+			w.Kill(w.Live[victim])
+			_, err = w.Live[5-victim].Line("step 30", 20*time.Second)
+			require.NoError(t, err)
+			t.Log(w.finish(victim))
+		})
 	}
 }
 

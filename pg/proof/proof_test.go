@@ -37,7 +37,7 @@ type world struct {
 }
 
 func newWorld(t testing.TB, args rankArgs) *world {
-	args.Ranks, args.Debug = founders, os.Getenv("SERRY_LOG") != ""
+	args.Ranks, args.Debug = max(args.Ranks, founders), os.Getenv("SERRY_LOG") != ""
 	w := &world{t: t}
 	var err error
 	w.World, err = chaos.NewWorld(args, func(rank int, args string) (*harness.Proc, error) {
