@@ -10,7 +10,8 @@ import (
 
 //go:generate go -C _asm run . -group plain -pkg vec -out ../plain_amd64.s -stubs ../plain_amd64.go
 //go:generate go -C _asm run . -group halves -pkg vec -out ../halves_amd64.s -stubs ../halves_amd64.go
-//go:generate go -C _asm run . -group f8 -pkg vec -out ../f8_amd64.s -stubs ../f8_amd64.go
+//go:generate go -C _asm run . -group e4m3 -pkg vec -out ../e4m3_amd64.s -stubs ../e4m3_amd64.go
+//go:generate go -C _asm run . -group e5m2 -pkg vec -out ../e5m2_amd64.s -stubs ../e5m2_amd64.go
 //go:generate go -C _asm run . -group averages -pkg vec -out ../averages_amd64.s -stubs ../averages_amd64.go
 //go:generate go -C _asm run . -group max -pkg vec -out ../max_amd64.s -stubs ../max_amd64.go
 //go:generate go -C _asm run . -group min -pkg vec -out ../min_amd64.s -stubs ../min_amd64.go

@@ -34,10 +34,8 @@ var groups = map[string][]*kernel{
 		sum(bf16), widen(bf16InOrder), narrow(bf16InOrder), scale(bf16, VMULPS), addScaled(bf16InOrder),
 		sum(f16), widen(f16), narrow(f16), scale(f16, VMULPS),
 	},
-	"f8": {
-		sum(e4m3), widen(e4m3), narrow(e4m3), scale(e4m3, VMULPS),
-		sum(e5m2), widen(e5m2), narrow(e5m2), scale(e5m2, VMULPS),
-	},
+	"e4m3": {sum(e4m3), widen(e4m3), narrow(e4m3), scale(e4m3, VMULPS)},
+	"e5m2": {sum(e5m2), widen(e5m2), narrow(e5m2), scale(e5m2, VMULPS)},
 	"averages": {
 		average(i8), widen(i8), narrow(i8),
 		average(u8), widen(u8), narrow(u8),
