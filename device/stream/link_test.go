@@ -25,6 +25,8 @@ func sockets(t testing.TB) (a, b int) {
 	return p[0], p[1]
 }
 
+func send(fd int, b []byte) (int, error) { return sendWith(fd, [][]byte{b}, 0) }
+
 // join connects two links anew, as a handshake does.
 func join(t testing.TB, a, b *Link) {
 	t.Helper()
@@ -359,8 +361,7 @@ func read(in []byte, sum bool, piece func() int) (out []byte, err error) {
 	d := reader{sum: sum, size: bufSize}
 	var f device.Frame
 	for len(in) > 0 {
-		n, _ := each(d.room(), bytes.NewReader(in[:min(piece(), len(in))]).Read)
-		d.fed(n)
+		n, _, _ := d.fill(func(v [][]byte) (int, error) { return each(v, bytes.NewReader(in[:min(piece(), len(in))]).Read) })
 		in = in[n:]
 		for {
 			ok, err := d.next(&f)
