@@ -9,5 +9,5 @@ package wire
 //go:noescape
 func crcBlocks(crc uint32, p *byte, n int) uint32
 
-// hasVPCLMULQDQ asks a processor that has AVX2. Package cpu tells only where there is AVX-512.
-func hasVPCLMULQDQ() bool
+// crcSupported says whether the processor and the system can run crcBlocks.
+func crcSupported() bool

@@ -2,11 +2,7 @@
 
 package wire
 
-import (
-	"hash/crc32"
-
-	"golang.org/x/sys/cpu"
-)
+import "hash/crc32"
 
 //go:generate go -C ../vec/_asm run . -group crc -pkg wire -out ../../wire/crc_amd64.s -stubs ../../wire/crc_amd64.go
 
@@ -15,7 +11,7 @@ const (
 	crcLeast = 2048 // the kernel's last block is slow
 )
 
-var useAsm = cpu.X86.HasAVX2 && cpu.X86.HasSSE42 && hasVPCLMULQDQ()
+var useAsm = crcSupported()
 
 // update is crc32.Update. The kernel cannot be preempted, but no payload is longer than MaxPayload.
 func update(crc uint32, b []byte) uint32 {

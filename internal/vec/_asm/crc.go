@@ -90,14 +90,35 @@ func crcBlocks() {
 	Store(crc.As32(), ReturnIndex(0))
 	VZEROUPPER()
 	RET()
+}
 
-	TEXT("hasVPCLMULQDQ", NOSPLIT, "func() bool")
-	Doc("hasVPCLMULQDQ asks a processor that has AVX2. Package cpu tells only where there is AVX-512.")
-	MOVL(U32(7), EAX)
+// crcSupported is ours because package cpu tells of VPCLMULQDQ only where there is AVX-512.
+func crcSupported() {
+	TEXT("crcSupported", NOSPLIT, "func() bool")
+	Doc("crcSupported says whether the processor and the system can run crcBlocks.")
+	cpuid := func(leaf uint32) {
+		MOVL(U32(leaf), EAX)
+		XORL(ECX, ECX)
+		CPUID()
+	}
+	need := func(r Register, bits uint32) {
+		ANDL(U32(bits), r)
+		CMPL(r, U32(bits))
+		JNE(LabelRef("done"))
+	}
+	cpuid(0)
+	CMPL(EAX, Imm(7))
+	JB(LabelRef("done"))
+	cpuid(1)
+	need(ECX, 1<<20|1<<27|1<<28) // SSE4.2, OSXSAVE, AVX
 	XORL(ECX, ECX)
-	CPUID()
-	BTL(Imm(10), ECX)
-	SETCS(AL)
+	XGETBV()
+	need(EAX, 1<<1|1<<2) // the system saves XMM and YMM
+	cpuid(7)
+	need(EBX, 1<<5)  // AVX2
+	need(ECX, 1<<10) // VPCLMULQDQ
+	Label("done")
+	SETEQ(AL)
 	Store(AL, ReturnIndex(0))
 	RET()
 }

@@ -37,6 +37,7 @@ func main() {
 	}
 	if *group == "crc" {
 		crcBlocks()
+		crcSupported()
 	}
 	Generate()
 }
