@@ -86,15 +86,16 @@ func (c Case) reduces() bool { return c.Op == opAllReduce || c.Op == opReduceSca
 // apart. It is that of the peer with the highest one, so the best of them.
 type Ratio struct {
 	Case
-	Who  string  `json:"who"`
-	Of   string  `json:"of"`
-	P50  float64 `json:"p50"` // of the medians
-	Low  float64 `json:"low"`
-	High float64 `json:"high"`
-	Mean float64 `json:"mean"`              // of the means, by the peer with the best of those
-	Free float64 `json:"free_us,omitempty"` // what was taken off our time, in place
-	Most float64 `json:"most"`              // what is asked
-	Met  bool    `json:"met"`               // by P50 and by Mean
+	Who    string  `json:"who"`
+	Of     string  `json:"of"`
+	P50    float64 `json:"p50"` // of the medians
+	Low    float64 `json:"low"`
+	High   float64 `json:"high"`
+	Mean   float64 `json:"mean"`              // of the means, by the peer with the best of those
+	Free   float64 `json:"free_us,omitempty"` // what was taken off our time, in place
+	InARow float64 `json:"in_a_row"`          // of calls without barriers, by the best peer at that; nothing is asked of it
+	Most   float64 `json:"most"`              // what is asked
+	Met    bool    `json:"met"`               // by P50 and by Mean
 }
 
 // ratio compares two, round by round. free is what of our time does not count.
@@ -106,8 +107,11 @@ func ratio(a, b []round, free time.Duration) (r Ratio) {
 		}
 		p50 = append(p50, by(func(ds []time.Duration) time.Duration { return quantile(ds, 0.5) }))
 		means = append(means, by(mean))
+		if b[i].inARow > 0 {
+			r.InARow = float64(a[i].inARow) / float64(b[i].inARow)
+		}
 	}
-	return Ratio{P50: median(p50), Low: slices.Min(p50), High: slices.Max(p50), Mean: median(means)}
+	return Ratio{P50: median(p50), Low: slices.Min(p50), High: slices.Max(p50), Mean: median(means), InARow: r.InARow}
 }
 
 func median(x []float64) float64 {
@@ -152,30 +156,38 @@ func (rows speeds) memcpy(c Case) (least time.Duration) {
 	return least
 }
 
-// ratios holds serry against every bar.
-func (x *comparison) ratios() (rs []Ratio) {
-	var copies speeds
-	for _, m := range x.all {
-		if m.c.Op == opMemcpy {
-			copies = append(copies, speed(m.c, m.rounds))
+// free is what an operation may take more in place, where the result overwrites what has to be kept: one memcpy of that. It is the
+// lowest median of any round, so that no disturbance meets a bar.
+func (x *comparison) free(c Case) (least time.Duration) {
+	if !c.InPlace || !c.reduces() {
+		return 0
+	}
+	parts := 1
+	if c.Op == opReduceScatter {
+		parts = c.Ranks
+	}
+	c.Op, c.InPlace = opMemcpy, false
+	for _, r := range slices.Concat(x.find(teamGo, c), x.find(peerC, c)) {
+		if d := quantile(r.apart, 0.5); least == 0 || d < least {
+			least = d
 		}
 	}
+	return least / time.Duration(parts)
+}
+
+// ratios holds serry against every bar.
+func (x *comparison) ratios() (rs []Ratio) {
 	for _, m := range x.all {
 		if !slices.Contains(ours, m.who) {
 			continue
 		}
-		free := time.Duration(0)
-		if m.c.InPlace && m.c.reduces() { // the result overwrites what has to be kept until nobody can ask for it again
-			if free = copies.memcpy(m.c); m.c.Op == opReduceScatter {
-				free /= time.Duration(m.c.Ranks)
-			}
-		}
+		free := x.free(m.c)
 		for _, b := range barsOf(m.c) {
 			if b.who != "" && b.who != m.who {
 				continue
 			}
 			var worst Ratio
-			worstMean := 0.0
+			var worstMean, worstInARow float64
 			for _, of := range b.of {
 				theirs := x.find(of, m.c)
 				if of == ofF32 {
@@ -187,13 +199,14 @@ func (x *comparison) ratios() (rs []Ratio) {
 				}
 				if theirs != nil {
 					r := ratio(m.rounds, theirs, free)
-					if worstMean = max(worstMean, r.Mean); worst.Of == "" || r.P50 > worst.P50 {
+					if worstMean, worstInARow = max(worstMean, r.Mean), max(worstInARow, r.InARow); worst.Of == "" || r.P50 > worst.P50 {
 						worst, worst.Of = r, of
 					}
 				}
 			}
 			if worst.Of != "" {
-				worst.Case, worst.Who, worst.Most, worst.Mean, worst.Free = m.c, m.who, b.most, worstMean, micros(free)
+				worst.Case, worst.Who, worst.Most = m.c, m.who, b.most
+				worst.Mean, worst.InARow, worst.Free = worstMean, worstInARow, micros(free)
 				worst.Met = worst.P50 <= b.most && worst.Mean <= b.most
 				rs = append(rs, worst)
 			}

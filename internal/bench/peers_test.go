@@ -96,6 +96,24 @@ func TestMeansCount(t *testing.T) {
 	require.False(t, r.Met, "the best mean is another peer's than the best median")
 }
 
+func TestOneMemcpyIsFreeInPlace(t *testing.T) {
+	x := &comparison{}
+	c := Case{Op: opMemcpy, Bytes: 1 << 20, DType: "f32", Ranks: 2, Link: "shm"}
+	x.add(teamGo, c, []round{{apart: []time.Duration{900}, inARow: 900}, {apart: []time.Duration{20}, inARow: 900}})
+	for _, c.Op = range []string{opAllReduce, opReduceScatter, opAllGather} {
+		for _, c.InPlace = range []bool{false, true} {
+			x.add(teamGo, c, []round{{apart: []time.Duration{100}, inARow: 100}})
+			x.add(peerMPICH, c, []round{{apart: []time.Duration{100}, inARow: 200}})
+		}
+	}
+	var got []float64
+	for _, r := range x.ratios() {
+		got = append(got, r.P50)
+		require.Equal(t, 0.5, r.InARow)
+	}
+	require.Equal(t, []float64{1, 0.8, 1, 0.9, 1, 1}, got)
+}
+
 func TestGlooReducesInPlaceOnly(t *testing.T) {
 	c := Case{Op: opAllReduce, Bytes: 16 << 20, DType: "f32", Ranks: 2, Link: "tcp"}
 	x := &comparison{}
@@ -126,6 +144,7 @@ func TestReport(t *testing.T) {
 	x := invented(2, 4, 8)
 	r := newResult("peers", PeersDefaults(), "5 rounds")
 	r.rows, r.Ratios = x, x.ratios()
+	r.Costs.Hop, r.Costs.Message, r.Costs.Byte = 50, 6000, 0.2
 	file := filepath.Join(t.ArtifactDir(), "page.md")
 	require.NoError(t, os.WriteFile(file, []byte("# Speed\n\n"+beginRun+"\nold\n"+endRun+"\nmore\n"), 0o644))
 	require.NoError(t, r.report(file))

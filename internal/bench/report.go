@@ -134,7 +134,10 @@ func (r Ratio) text() string {
 	if r.P50 <= r.Most && !r.Met {
 		s += fmt.Sprintf(", mean %.2f", r.Mean)
 	}
-	return s + " " + met(r.Met)
+	if s += " " + met(r.Met); !r.Met && r.InARow > 0 {
+		s += fmt.Sprintf(" (in a row %.2f)", r.InARow)
+	}
+	return s
 }
 
 func met(ok bool) string {
