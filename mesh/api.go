@@ -34,12 +34,18 @@ type Config struct {
 	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
 	HeartbeatLimit time.Duration                 // silence that is evidence (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
+	Streams        int                           // sockets of a TCP link that carries much; default: by route and measurement
+	ZeroCopy       string                        // MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on", "off"
 	Wrap           func(device.Link) device.Link // tests: put device/faulty around every link
 	Log            *slog.Logger
 
 	// Status is what this process tells who has the world's key and asks how it is (Ask). It may be called at any time, also
 	// several times at once, and must not wait for anybody.
 	Status func() []byte
+
+	// Latency measures how long a message takes to another host (0: not known), which a host cannot by itself. Open calls it,
+	// unless it listens on loopback.
+	Latency func() time.Duration
 
 	testHost uint64 // tests: a Mesh.Host of its own
 }

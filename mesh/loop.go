@@ -9,8 +9,6 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/stream"
@@ -35,15 +33,19 @@ type loop struct {
 	todo   []func()
 	ending bool
 
+	backlogs   []*Peer     // on whose links Send has left something; of mu
+	backlogged atomic.Bool // there are some
+
 	attended atomic.Int32 // callers who read data
 	epolls   sync.RWMutex // their use of the descriptors, against free
 	turning  sync.Mutex
+	brief    bool // a caller has the turn
 	stirred  bool // the Handler was given more than data of operations, and needs a Tick
 
 	byID  map[uint64]*Peer
 	left  map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
 	far   []*Peer          // peers that need heartbeats
-	polls []*Peer          // to be polled in the next turn
+	polls []*Peer          // backlogs' other slice
 	tick  time.Duration
 	beat  beat
 	ended bool
@@ -210,11 +212,7 @@ func (l *loop) turn() {
 			l.died(p, DeathExited)
 		}
 	}
-	for i := 0; i < len(l.polls); i++ {
-		l.poll(l.polls[i])
-	}
-	clear(l.polls)
-	l.polls = l.polls[:0]
+	l.pollBacklogs()
 	if l.m.cfg.Wrap != nil {
 		for _, p := range l.byID {
 			l.poll(p)
@@ -255,8 +253,8 @@ func (l *loop) timeout() time.Duration {
 }
 
 // attach takes a connection that a handshake has made.
-func (l *loop) attach(p *Peer, fd int, peerHas, gen uint64, dialler bool) {
-	if err := p.base.Attach(fd, peerHas, gen); err != nil {
+func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
+	if err := p.base.Attach(fds[0], peerHas, gen, fds[1:]...); err != nil {
 		if err != stream.ErrStale {
 			l.m.log.Warn("mesh: a link can not go on", "peer", p.name, "error", err)
 		}
@@ -344,7 +342,12 @@ func (l *loop) poll(p *Peer) {
 	if p.over.Load() || !p.started || p.failed {
 		return
 	}
-	_, err := p.link.Poll(p.onFrame)
+	var err error
+	if l.brief && p.link == p.base {
+		_, err = p.base.PollBriefly(p.onFrame)
+	} else {
+		_, err = p.link.Poll(p.onFrame)
+	}
 	switch {
 	case p.over.Load(): // a frame made the handler forget it
 	case p.bye:
@@ -356,6 +359,7 @@ func (l *loop) poll(p *Peer) {
 		l.lost(p)
 	default:
 		l.register(p)
+		l.review(p)
 	}
 }
 
@@ -364,7 +368,7 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 	if p.bye || p.gone.Load() {
 		return
 	}
-	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold
+	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep
 	if p.mem == nil {
 		l.beat.heard(l, p)
 	}
@@ -512,7 +516,7 @@ func (l *loop) stop() {
 	l.do(func() {
 		for _, p := range l.byID {
 			h := wire.Header{Kind: wire.KindHello, Op: opBye, World: l.m.cfg.World}
-			_ = p.base.SendHeader(h, nil)
+			_ = p.base.SendHeader(h, nil, nil)
 		}
 		// Peers get a moment to read it all and close in turn: what we have not read would reset the connection.
 		for until := time.Now().Add(farewell); l.waiting() && time.Now().Before(until); {
@@ -545,7 +549,7 @@ func (l *loop) waiting() bool {
 		_, _ = p.base.Poll(func(*device.Frame) {})
 		if p.base.Pending() {
 			some = true
-		} else if p.base.WithFd(func(fd int) { _ = unix.Shutdown(fd, unix.SHUT_WR) }) {
+		} else if p.base.CloseWrite() {
 			some = true
 		}
 	}

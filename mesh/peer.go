@@ -37,7 +37,7 @@ type Peer struct {
 	dead   atomic.Bool
 	death  atomic.Uint32 // Death
 	gone   atomic.Bool   // forgotten
-	dirty  atomic.Bool   // the loop has been told of a backlog
+	dirty  atomic.Bool   // it is among loop.backlogs
 	dialer atomic.Bool   // we dialled the connection
 
 	// of the loop
@@ -50,9 +50,12 @@ type Peer struct {
 	failed  bool          // the link gave a final error
 	busy    bool          // a redial is running
 	since   time.Duration // when it was attached last
+	route   tcp.Route
+	streams tcp.Streams
 
 	release sync.Once
-	hands   int // handshakes that are to give it a connection; of Mesh.mu
+	hands   int                // handshakes that are to give it a connection; of Mesh.mu
+	parked  map[[32]byte]*talk // further streams for one of them, by challenge; of Mesh.mu
 }
 
 // Nonce names the process.
@@ -97,7 +100,7 @@ func (p *Peer) Send(f *device.Frame) error {
 	if p.link == p.base {
 		h := f.Header
 		h.World = p.m.cfg.World
-		return p.base.SendHeader(h, f.Payload)
+		return p.base.SendHeader(h, f.Payload, f.Loan)
 	}
 	c := *f
 	c.World = p.m.cfg.World
@@ -158,12 +161,22 @@ func (p *Peer) Forget() {
 
 func (p *Peer) String() string { return p.name }
 
-// wake makes the loop look after what Send left.
+// wake has what Send left looked after: by a caller who attends, else by the loop.
 func (p *Peer) wake() {
-	if !p.dirty.Swap(true) {
-		p.m.lp.do(func() { p.dirty.Store(false); p.m.lp.polls = append(p.m.lp.polls, p) })
+	if p.dirty.Swap(true) {
+		return
+	}
+	l := p.m.lp
+	l.mu.Lock()
+	l.backlogs = append(l.backlogs, p)
+	l.backlogged.Store(true)
+	l.mu.Unlock()
+	if p.share || l.attended.Load() == 0 {
+		l.wake()
 	}
 }
+
+var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
 
 // newPeer makes the peer of an address; mem is what the handshake got, nil for none.
 func (m *Mesh) newPeer(a *Address, raw []byte, mem *foreign, given uint32, why string) *Peer {
@@ -178,7 +191,8 @@ func (m *Mesh) newPeer(a *Address, raw []byte, mem *foreign, given uint32, why s
 	if p.share {
 		p.base = shm.New(shm.Options{Peer: p.name, Wake: p.wake})
 	} else {
-		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.wake})
+		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.wake, ZeroCopy: zeroCopies[m.cfg.ZeroCopy], Log: m.log})
+		p.streams.Want, p.parked = m.cfg.Streams, map[[32]byte]*talk{}
 	}
 	p.link = p.base
 	if m.cfg.Wrap != nil {

@@ -34,6 +34,7 @@ const policy = `
 	internal/dtype, internal/slots
 	< PURE
 	< fault, collectives/plan, ep/route, ep/eplb, device/topo, store/place, internal/history, internal/waitfor;
+	internal/ops, internal/wire < collectives/plan;
 	internal/waitfor < fault, internal/status;
 
 	# Memory and links.
@@ -55,7 +56,7 @@ const policy = `
 	mesh, fault < fault/agent;
 	mesh, collectives/plan, internal/vec < collectives;
 	internal/ops < internal/metrics;
-	device/host, collectives/plan, internal/vec, internal/race < internal/costs < pg;
+	device/host, collectives/plan, internal/vec, internal/race < internal/costs < mesh;
 	internal/ops, internal/dtype, internal/slots < internal/flight;
 	collectives, internal/status < internal/status/probe;
 	fault/agent, collectives, internal/metrics, internal/flight, internal/status/probe < pg;
