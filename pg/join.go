@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bug"
@@ -133,7 +134,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("", err)
 	}
 	w.keep()
-	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe())
+	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe(), "host", host.Topology().String())
 	return w, nil
 }
 

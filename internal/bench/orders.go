@@ -180,6 +180,11 @@ func (p *performer) turn(order string) (string, error) {
 			at[i] = reading{entered, left}
 		}
 	}
+	if check == 1 || calls > 20 { // the check, or a long answer, would take the core of a rank that is still timed
+		if _, err := p.w.Barrier(p.ctx); err != nil {
+			return "", err
+		}
+	}
 	if check == 1 {
 		if wrong, err := p.check(&buffers[0]); wrong != "" || err != nil {
 			return wrong, err

@@ -67,6 +67,8 @@ func (x *record) plot(op, file string) (drawn bool, err error) {
 	if err != nil {
 		return false, err
 	}
+	c.SetColor(color.White) // between the panels too, on a dark page
+	c.Fill(draw.New(c).Rectangle.Path())
 	tiles := draw.Tiles{Rows: rows, Cols: wide, PadX: vg.Points(12), PadY: vg.Points(12), PadTop: vg.Points(6), PadBottom: vg.Points(4), PadLeft: vg.Points(4), PadRight: vg.Points(12)}
 	for i, row := range plot.Align(grid, tiles, draw.New(c)) {
 		for j, at := range row {
@@ -98,10 +100,14 @@ func decades(low, high float64) (ticks plot.ConstantTicks) {
 func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
 	p = plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = fmt.Sprintf("%s, %d ranks, %s", c.Op, c.Ranks, c.Link), "bytes", "median"
+	if c.Op == opAllReduce {
+		p.Title.Text += ", in place"
+	}
 	p.Title.TextStyle.Font.Size, p.Title.Padding = vg.Points(11), vg.Points(6)
 	p.X.Scale, p.Y.Scale = plot.LogScale{}, plot.LogScale{}
 	p.Legend.Top, p.Legend.Left = true, true
 	p.Legend.TextStyle.Font.Size = vg.Points(8)
+	p.Legend.Padding = vg.Points(1)
 	lines := plotter.NewGrid()
 	lines.Horizontal.Color, lines.Vertical.Color = color.Gray{225}, color.Gray{225}
 	p.Add(lines)

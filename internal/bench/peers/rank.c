@@ -95,6 +95,7 @@ static void turn(const struct library *l, const char *line, char *arena, FILE *t
     int64_t left = now();
     if (i >= 0) at[2 * i] = entered, at[2 * i + 1] = left;
   }
+  if (checked || calls > 20) l->run(&barrier); /* the check, or a long answer, would take the core of a rank that is still timed */
   if (!checked || check(l, &c, salt++ % 4, to) == 0) {
     fputs("times", to);
     for (int i = 0; i < 2 * calls; i++) fprintf(to, " %lld", (long long)at[i]);

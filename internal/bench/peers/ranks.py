@@ -94,6 +94,8 @@ class Library:
             left = clock()
             if i >= 0:
                 at[2 * i], at[2 * i + 1] = entered, left
+        if check or calls > 20:  # the check, or a long answer, would take the core of a rank that is still timed
+            dist.barrier(self.group)
         gc.enable()
         self.next, self.salt = first + warm + calls, (self.salt + 1) % 4
         if check and op != "barrier":
