@@ -120,7 +120,7 @@ func (g *gathering) each(name string, line ...string) ([]*proc, error) {
 	for r := range g.ranks {
 		p := &proc{rank: r}
 		env := []string{
-			fmt.Sprint("RANK=", r), fmt.Sprint("WORLD_SIZE=", g.ranks), "SERRY_RENDEZVOUS=file://" + g.dir + "/" + name,
+			fmt.Sprint("RANK=", r), fmt.Sprint("WORLD_SIZE=", g.ranks), "SERRY_RENDEZVOUS=" + fileURL(g.dir+"/"+name),
 			"STORE=" + g.dir + "/store", "SERRY_LINKS=" + serryLinks[g.link],
 			"TMPDIR=" + g.dir,
 		}

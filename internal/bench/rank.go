@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net/url"
 	"os"
 	"path/filepath"
 	"runtime/pprof"
@@ -104,7 +105,7 @@ func (r *rank) give(name string, t times) error {
 
 // join makes this process a member of the measurement's world.
 func (r *rank) join() (*pg.World, error) {
-	st, err := rendezvous.Open(r.ctx, "file://"+r.Dir)
+	st, err := rendezvous.Open(r.ctx, fileURL(r.Dir))
 	if err != nil {
 		return nil, err
 	}
@@ -122,3 +123,6 @@ func (r *rank) join() (*pg.World, error) {
 	}
 	return pg.Join(r.ctx, cfg)
 }
+
+// fileURL escapes the name: a # or ? in TMPDIR would end it.
+func fileURL(dir string) string { return (&url.URL{Scheme: "file", Path: dir}).String() }
