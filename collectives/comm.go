@@ -20,6 +20,8 @@ type Member struct {
 	Arena []byte                    // its arena, if we share memory; nil: its data comes in frames
 	Send  func(*device.Frame) error // nil for ourselves
 
+	Private Private // nil: no operation with it goes in a single copy
+
 	// What plans are chosen by (plan.Member): all members must have the same of it.
 	Host  uint64
 	Cores int
@@ -120,6 +122,9 @@ type Comm struct {
 	buf  []byte       // scratch of one frame
 	soon atomic.Int64 // see again
 
+	mates    []int // ranks that may share our core
+	ways     ways
+	borrowed slots.Set // ranks whose lent input the head has read
 	stores   stores
 	run      run
 	outgoing device.Frame

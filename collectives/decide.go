@@ -95,6 +95,9 @@ func (c *Comm) still(o *Op) bool {
 
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
+	if o.lending.size != nil {
+		c.noteWay(o)
+	}
 	c.own.done.Store(o.Seq)
 	c.nudge()
 	if len(o.Ver.remotes) > 0 {

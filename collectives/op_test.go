@@ -182,6 +182,7 @@ func schedule(t testing.TB, seed uint64) {
 	}
 	w.build(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1}, func(int) Memory { return nil })
 	w.rnd = r
+	w.mayLend(seed%3 == 0, failsOneIn(r, 30))
 	n := 3 + r.IntN(8)
 	tasks := make([]*task, n)
 	for i := range tasks {

@@ -50,10 +50,11 @@ const linesAHop = 4
 // include raises the prices to those of one more member, on a host that has that many: the slowest sets the pace.
 func (p *prices) include(m *Member, mates int) {
 	c := &m.Costs
-	p.hop = max(p.hop, linesAHop*picos(c.Hop, once))
-	if mates > m.Cores {
-		p.hop = max(p.hop, linesAHop*picos(c.Hop, once)+picos(c.Switch, once))
+	hop := linesAHop * picos(c.Hop, once)
+	if mates > m.Cores || c.Hop == 0 { // where none could be measured, no second core was to be had
+		hop += picos(c.Switch, once)
 	}
+	p.hop = max(p.hop, hop)
 	p.message = max(p.message, picos(c.Message, once))
 	p.copy, p.reduce = max(p.copy, picos(c.Copy, aByte)), max(p.reduce, picos(c.Reduce, aByte))
 	p.byte, p.wire = max(p.byte, picos(c.Byte, aByte)), max(p.wire, picos(c.Wire, aByte))
