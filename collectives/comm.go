@@ -20,6 +20,8 @@ type Member struct {
 	Arena []byte                    // its arena, if we share memory; nil: its data comes in frames
 	Send  func(*device.Frame) error // nil for ourselves
 
+	Private Private // nil: no operation with it goes in a single copy
+
 	// What plans are chosen by (plan.Member): all members must have the same of it.
 	Host  uint64
 	Cores int
@@ -115,11 +117,14 @@ type Comm struct {
 	entered atomic.Uint64                 // stamp of the last operation that waits for its slot
 	awaits  [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
 
-	srcs [][]byte    // scratch
-	cuts [][]byte    // and for what lies in several pieces
-	buf  []byte      // scratch of one frame
-	full atomic.Bool // a link had no room
+	srcs [][]byte     // scratch
+	cuts [][]byte     // and for what lies in several pieces
+	buf  []byte       // scratch of one frame
+	soon atomic.Int64 // see again
 
+	mates    []int // ranks that may share our core
+	ways     ways
+	borrowed slots.Set // ranks whose lent input the head has read
 	stores   stores
 	run      run
 	outgoing device.Frame
@@ -246,6 +251,7 @@ func (c *Comm) Untold() bool {
 // anything is left.
 func (c *Comm) Tidy() bool {
 	c.trim()
+	c.collect(c.cur.Load())
 	c.mu.Lock()
 	more := c.spare.tidy()
 	c.mu.Unlock()

@@ -72,9 +72,11 @@ type Op struct {
 	sentOff   int
 	held      int           // remote members that have been told that we hold all, and one: the local ones
 	asked     time.Duration // when we last asked for what a lost member owed us
+	asks      int           // how often
 	balanced  bool          // all parts of an AllToAll fit
 	decided   bool
 	pulled    bool
+	lending   lending
 
 	plan      plan.ID
 	widen     int           // a partial sum is so many times as large as its elements
@@ -140,6 +142,8 @@ func (o *Op) enter(c *Comm, v *Version) {
 		c.own.completing.Store(n)
 	}
 	o.Ver, o.Err = v, nil
+	o.lending.takeBack()
+	o.lending = lending{open: o.copies() >= c.cfg.Shape.leastLent()}
 	o.header(&o.h, c.cfg.Rank, o.Phase)
 	o.offs = o.offs[:0]
 	if o.InParts != nil {
@@ -230,6 +234,7 @@ func (c *Comm) chunksOf(k Kind, n int) int {
 
 // End forgets the buffers of an operation that is over.
 func (o *Op) End() {
+	o.lending.takeBack()
 	if o.run != nil {
 		o.run.end()
 	}
@@ -279,7 +284,15 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	if o.published < o.chunks || o.sentTo < len(v.remotes) {
 		if o.published == 0 && !c.reusable(o) {
 			c.entered.Store(stampOf(v.Epoch, o.Seq))
+			if head && len(v.remotes) > 0 { // they may stand here too, until they hear of us
+				c.Tell()
+			}
 			return Blocked
+		}
+		if o.lending.open && !o.plan.Scheduled() {
+			if st, lent := c.stepLent(o, head); lent {
+				return st
+			}
 		}
 		moved = !o.plan.Scheduled() && c.publish(o)
 	}
@@ -305,7 +318,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		if agreed {
 			c.ask(o)
 		}
-		return blockedOr(moved)
+		return blockedOr(o.Kind == Broadcast && c.readAhead(o) || moved)
 	}
 	if !o.balanced && o.Kind == AllToAll {
 		ok, err := c.balance(o)

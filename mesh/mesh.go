@@ -119,6 +119,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.seg, err = createSegment(m.id, m.nonce, cfg.Arena); err != nil {
 		return nil, err
 	}
+	if err = m.showToken(); err != nil {
+		return nil, err
+	}
 	if m.pidfd, err = host.SelfPidfd(); err != nil {
 		m.log.Info("mesh: no pidfd of this process", "error", err)
 		m.pidfd = -1
@@ -153,6 +156,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.tcpL, err = lc.Listen(ctx, "tcp", at); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
+	raiseProcs()
 	measured, source := costs.Host()
 	ip := m.tcpL.Addr().(*net.TCPAddr).IP
 	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {
@@ -171,7 +175,6 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.lp, err = newLoop(m); err != nil {
 		return nil, err
 	}
-	raiseProcs()
 	runtime.AddCleanup(m, func(s *host.Segment) { _ = s.Close() }, m.seg.Segment)
 	return m, nil
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bug"
@@ -93,7 +94,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
-		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, Wrap: cfg.Wrap, Log: cfg.Log,
+		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, Wrap: cfg.Wrap, Log: cfg.Log,
 		Latency: func() time.Duration { return w.latency(ctx, st) },
 		Status:  func() []byte { return probe.Answer(id.world) },
 	})
@@ -104,6 +105,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("shared memory", err)
 	}
 	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(cfg.ArenaBytes), w.mesh.ReserveAt)
+	w.arena.AlwaysLend = cfg.CMA == "always"
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.show = probe.NewShow(w.mesh.Shown(), w.mesh.Now())
@@ -133,7 +135,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("", err)
 	}
 	w.keep()
-	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe())
+	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe(), "host", host.Topology().String())
 	return w, nil
 }
 
@@ -199,6 +201,9 @@ func (w *World) nag(ctx context.Context, st rendezvous.Store, size int, founds b
 func (w *World) describe() string {
 	var s []string
 	for _, p := range w.mesh.Status() {
+		if p.SameHost {
+			p.Why += ", single copy: " + p.SingleCopy
+		}
 		s = append(s, fmt.Sprintf("%s: %s (%s)", p.Name, p.Link, p.Why))
 	}
 	return strings.Join(s, "; ")
