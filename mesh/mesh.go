@@ -156,6 +156,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.tcpL, err = lc.Listen(ctx, "tcp", at); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
+	raiseProcs()
 	measured, source := costs.Host()
 	ip := m.tcpL.Addr().(*net.TCPAddr).IP
 	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {
@@ -174,7 +175,6 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.lp, err = newLoop(m); err != nil {
 		return nil, err
 	}
-	raiseProcs()
 	runtime.AddCleanup(m, func(s *host.Segment) { _ = s.Close() }, m.seg.Segment)
 	return m, nil
 }
