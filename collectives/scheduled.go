@@ -127,6 +127,7 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 	if !c.decide(o) {
 		return blockedOr(moved)
 	}
+	r.loan.Received = !c.retains(o) // the completion hop has said so, to us or to whom the cut follows
 	r.end()
 	for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
 		p.completed(o.Seq - 1)

@@ -15,6 +15,8 @@ type Loan struct {
 	Lasting bool
 	// More says that more frames follow at once, and then a Poll: a link may leave the writing to that.
 	More bool
+	// Received tells the next End that the peers have all that was lent, acknowledged or not: it is not early.
+	Received bool
 
 	links []Borrower
 }
@@ -46,7 +48,7 @@ func (l *Loan) End() {
 		b.Return(l)
 		l.links[i] = nil
 	}
-	l.links = l.links[:0]
+	l.links, l.Received = l.links[:0], false
 }
 
 // Buffer is memory for one payload, from a pool.

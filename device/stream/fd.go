@@ -119,19 +119,11 @@ func (f *fd) done() {
 
 // close ends it for new users; who is inside a call gets end of file.
 func (f *fd) close() {
-	for {
-		r := f.refs.Load()
-		if r >= closedBit {
-			return
-		}
-		if f.refs.CompareAndSwap(r, r+closedBit) {
-			switch {
-			case r == 0:
-				f.free()
-			case f.pipe == nil:
-				f.shutdown(unix.SHUT_RDWR)
-			}
-			return
-		}
+	if _, ok := f.use(); !ok { // or the last user might free the numbers before the shutdown
+		return
 	}
+	if f.refs.Or(closedBit) > 1 && f.pipe == nil {
+		f.shutdown(unix.SHUT_RDWR)
+	}
+	f.done()
 }

@@ -24,7 +24,7 @@ type Options struct {
 	Peer    string // whom errors name
 	Sum     bool   // CRC32C over every frame, and none without it accepted
 	Backlog int    // bytes that may wait for the connection (default 8 MiB); twice that may wait for acknowledgement
-	Wake    func() // called, without a lock, when Send left bytes for Poll to write; nil: nobody asks
+	Wake    func() // called, without a lock, when Send left bytes for Poll to write, or Return no connection; nil: nobody asks
 	Buffer  []byte // for receiving; it holds two of the largest frames that come (default: made when it is needed)
 
 	ZeroCopy ZeroCopy
@@ -152,6 +152,7 @@ func (l *Link) Reset() (recv, gen uint64) {
 // cut drops the connection; wmu is held.
 func (l *Link) cut(why error) {
 	if c := l.conn.Swap(nil); c != nil {
+		l.unpin(c)
 		c.close()
 		l.down = why
 	}
@@ -240,13 +241,22 @@ func (l *Link) put(h wire.Header, payload []byte) *chunk {
 
 // Return implements device.Borrower.
 func (l *Link) Return(loan *device.Loan) {
+	aborted := false
 	l.wmu.Lock()
-	defer l.wmu.Unlock()
 	l.q.ack(l.peerHas.Load()) // the Poll that gave the lender its answer may not have ended
 	for _, c := range l.q.chunks {
-		if c.loan == loan {
-			c.keep()
+		if c.loan != loan {
+			continue
 		}
+		if c.pinned && !loan.Received {
+			l.cut(errPinned)
+			aborted = true
+		}
+		c.keep()
+	}
+	l.wmu.Unlock()
+	if aborted && l.o.Wake != nil {
+		l.o.Wake()
 	}
 }
 

@@ -19,6 +19,7 @@ type chunk struct {
 	loan        *device.Loan   // whose tail is,
 	own         *device.Buffer // or where it lies
 	lasting     bool           // the loan was when it was lent
+	pinned      bool           // the connection was given the lender's pages
 	first, last uint64         // link sequences
 }
 
@@ -33,7 +34,7 @@ func (c *chunk) size() int { return len(c.buf) + len(c.tail) }
 func (c *chunk) keep() {
 	c.own = device.NewBuffer(len(c.tail))
 	copy(c.own.Bytes, c.tail)
-	c.tail, c.loan, c.lasting = c.own.Bytes, nil, false
+	c.tail, c.loan, c.lasting, c.pinned = c.own.Bytes, nil, false, false
 }
 
 func (c *chunk) empty() {

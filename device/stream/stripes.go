@@ -1,6 +1,8 @@
 package stream
 
 import (
+	"cmp"
+	"slices"
 	"sync"
 
 	"golang.org/x/sys/unix"
@@ -15,15 +17,18 @@ const stripe = 256 << 10
 //	0          stripe     2*stripe     n*stripe
 //	| socket 0 | socket 1 | ...        | socket 0 | ...
 //
-// What comes early waits in the kernel, so nothing is put in order here, and all sockets are lost together.
+// What comes early waits in the kernel, so nothing is put in order here, and all sockets are lost together: who sees any of
+// them end, or break, ends its own direction of all. The peer sees that and does the same, so the end comes to the socket whose turn
+// it is, behind all that was sent.
 type stripes struct {
 	socks   []int
 	in, out cursor
 
-	// ep is readable when the socket whose turn it is can go on. The others would keep a waiter awake in vain.
+	// ep is readable when the socket whose turn it is can go on, or the first has ended. More would keep a waiter awake in vain.
 	ep               *host.Epoll
 	mu               sync.Mutex
-	reading, writing int // the sockets that it has; -1: no write waits
+	reading, writing int  // the sockets that it has; -1: no write waits
+	ending           bool // one has ended; only recv writes it
 }
 
 // cursor is where a direction is.
@@ -33,14 +38,16 @@ type cursor struct {
 }
 
 func newStripes(socks []int) (*stripes, error) {
-	ep, err := host.EpollCreate(1)
+	ep, err := host.EpollCreate(len(socks))
 	if err != nil {
 		return nil, err
 	}
-	s := &stripes{socks: socks, ep: ep, reading: -1, writing: -1}
-	if err := s.watch(&s.reading, 0); err != nil {
-		_ = ep.Close()
-		return nil, err
+	s := &stripes{socks: socks, ep: ep, writing: -1}
+	for i := range socks {
+		if err := s.update(i, 0); err != nil {
+			_ = ep.Close()
+			return nil, err
+		}
 	}
 	return s, nil
 }
@@ -83,6 +90,9 @@ func (s *stripes) recv(v [][]byte) (n int, _ error) {
 		k, err := recv(s.socks[s.in.sock], s.in.within(v, n)...)
 		s.moved(&s.in, k)
 		if n += k; n == 0 {
+			if err == unix.EAGAIN && !s.ending {
+				err = cmp.Or(s.passEndOn(), err)
+			}
 			return 0, err
 		}
 		if k == 0 || s.in.off > 0 {
@@ -92,6 +102,22 @@ func (s *stripes) recv(v [][]byte) (n int, _ error) {
 	return n, s.watch(&s.reading, s.in.sock)
 }
 
+// passEndOn ends our direction of all sockets if one has ended.
+func (s *stripes) passEndOn() error {
+	events, err := s.ep.Wait(0)
+	if !slices.ContainsFunc(events, func(e host.Event) bool { return e.Ready&host.ReadyPeerClosed != 0 }) {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ending = true
+	for i, sock := range s.socks {
+		_ = unix.Shutdown(sock, unix.SHUT_WR)
+		err = cmp.Or(err, s.update(i, host.ReadyPeerClosed))
+	}
+	return err
+}
+
 // watch sets reading or writing.
 func (s *stripes) watch(which *int, sock int) error {
 	s.mu.Lock()
@@ -99,27 +125,29 @@ func (s *stripes) watch(which *int, sock int) error {
 	changed := [...]int{*which, sock}
 	before := [...]host.Ready{s.wanted(*which), s.wanted(sock)}
 	*which = sock
-	for i, sock := range changed {
-		var err error
-		switch want := s.wanted(sock); {
-		case sock < 0 || want == before[i]:
-		case want == 0:
-			err = s.ep.Del(s.socks[sock])
-		case before[i] == 0:
-			err = s.ep.Add(s.socks[sock], want, 0)
-		default:
-			err = s.ep.Mod(s.socks[sock], want, 0)
-		}
-		if err != nil {
-			return err
-		}
+	return cmp.Or(s.update(changed[0], before[0]), s.update(changed[1], before[1]))
+}
+
+// update tells ep what is wanted of a socket now.
+func (s *stripes) update(sock int, before host.Ready) error {
+	switch want := s.wanted(sock); {
+	case sock < 0 || want == before:
+		return nil
+	case want == 0:
+		return s.ep.Del(s.socks[sock])
+	case before == 0:
+		return s.ep.Add(s.socks[sock], want, 0)
+	default:
+		return s.ep.Mod(s.socks[sock], want, 0)
 	}
-	return nil
 }
 
 func (s *stripes) wanted(sock int) (r host.Ready) {
+	if !s.ending {
+		r = host.ReadyPeerClosed
+	}
 	if sock == s.reading {
-		r = host.ReadyIn
+		r |= host.ReadyIn
 	}
 	if sock == s.writing {
 		r |= host.ReadyOut

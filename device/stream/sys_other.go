@@ -8,6 +8,8 @@ const msgZeroCopy, msgMore = 0, 0
 
 func enableZeroCopy(int) error { return unix.ENOTSUP }
 
+func abort(int) {}
+
 func completions(int) (n int64, copied bool) { return 0, false }
 
 func sendWith(fd int, v [][]byte, flags int) (int, error) {

@@ -54,6 +54,14 @@ func enableZeroCopy(fd int) error {
 	return unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_ZEROCOPY, 1)
 }
 
+// abort resets a TCP connection and drops what it has not sent. A connect to AF_UNSPEC does that at once; SO_LINGER, for where that
+// is refused, only when the last user has closed the socket.
+func abort(fd int) {
+	_ = unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
+	nowhere := unix.RawSockaddr{Family: unix.AF_UNSPEC}
+	_, _, _ = unix.Syscall(unix.SYS_CONNECT, uintptr(fd), uintptr(unsafe.Pointer(&nowhere)), unsafe.Sizeof(nowhere))
+}
+
 // completions empties the error queue: so many zero-copy sends are over, and some were copied after all.
 func completions(fd int) (n int64, copied bool) {
 	for {

@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -11,8 +12,8 @@ import (
 
 // ZeroCopy says when the kernel sends the payloads of a lasting loan from the lender's pages (MSG_ZEROCOPY).
 //
-// Nobody can take pages back from the kernel. If such a loan ends early and they change, the frame fails its checksum and is
-// replayed from the copy that Return has made. So a link without checksums always copies.
+// If such a loan ends early, the connection is aborted, and the next one replays from the copy that Return has made. Packets that the
+// interface has queued still leave, and fail their checksum if the pages have changed. So a link without checksums always copies.
 type ZeroCopy uint8
 
 // The choices.
@@ -77,13 +78,29 @@ func (l *Link) sendLasting(c *fd, v [][]byte) (int, error) {
 	way, begin := z.way(), time.Now()
 	n, err := c.send(v, way*msgZeroCopy)
 	switch {
-	case err == nil:
-		z.owed.Add(int64(way))
+	case way == 1 && err == nil:
+		z.owed.Add(1)
+		l.q.chunks[l.q.at].pinned = true
 	case way == 1 && err != unix.EAGAIN: // no more memory may be locked, or not this
 		n, err = c.send(v, 0)
 	}
 	z.sample(way, n, time.Since(begin))
 	return n, err
+}
+
+var errPinned = errors.New("aborted to take the pages of a zero-copy send back")
+
+// unpin aborts a connection that may have a lender's pages: merely closed, it would go on sending them. wmu is held.
+func (l *Link) unpin(c *fd) {
+	pinned := false
+	for _, k := range l.q.chunks {
+		pinned, k.pinned = pinned || k.pinned, false
+	}
+	if pinned {
+		for _, sock := range c.socks {
+			abort(sock)
+		}
+	}
 }
 
 // reap reads completions. Nothing waits for them: the peer's acknowledgement says more.

@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// overLoopback connects two new links by TCP. The second has little room, so a large frame waits in the first one's kernel.
-func overLoopback(t *testing.T, o Options) (a, b *Link) {
+// loopback is the ends of a TCP connection. The second has little room, so a large frame waits in the first one's kernel.
+func loopback(t *testing.T) (int, int) {
 	l, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
 	require.NoError(t, err)
 	defer unix.Close(l)
@@ -29,6 +29,11 @@ func overLoopback(t *testing.T, o Options) (a, b *Link) {
 	require.NoError(t, unix.Connect(x, at))
 	y, _, err := unix.Accept(l)
 	require.NoError(t, err)
+	return x, y
+}
+
+func overLoopback(t *testing.T, o Options) (a, b *Link) {
+	x, y := loopback(t)
 	a, b = New(o), New(o)
 	t.Cleanup(func() { a.Close(); b.Close() })
 	require.NoError(t, a.Attach(x, 0, 0))
@@ -50,15 +55,33 @@ func TestZeroCopyLoanEndsEarly(t *testing.T) {
 		f, in := data(0, wire.MaxPayload), inOrder{t: t}
 		f.Loan = &device.Loan{Lasting: c.lasting}
 		require.NoError(t, a.Send(f))
+		woken, conn := false, a.conn.Load()
+		a.o.Wake = func() { woken = true }
+		conn.use() // as a Poll does
+		defer conn.done()
 		f.Loan.End()
+		require.Equal(t, c.sum && c.lasting, woken)
 		clear(f.Payload)
 		if c.sum && c.lasting {
 			pollUntil(t, a, b, &in, func() bool { return b.Down() != nil })
-			require.ErrorContains(t, b.Down(), "checksum")
+			require.ErrorIs(t, b.Down(), unix.ECONNRESET)
 			join(t, a, b)
 		}
 		pollUntil(t, a, b, &in, func() bool { return in.next == 1 })
 	}
+}
+
+func TestZeroCopyLoanEndsUnacknowledged(t *testing.T) {
+	a, b := overLoopback(t, Options{Sum: true, ZeroCopy: ZeroCopyOn})
+	f, in := data(0, wire.MaxPayload), inOrder{t: t}
+	f.Loan = &device.Loan{Lasting: true}
+	require.NoError(t, a.Send(f))
+	pollUntil(t, a, b, &in, func() bool { return in.next == 1 })
+	require.True(t, a.q.chunks[0].pinned)
+	f.Loan.Received = true
+	f.Loan.End()
+	require.NoError(t, a.Down())
+	require.False(t, f.Loan.Received)
 }
 
 func TestZeroCopyProbeOnLoopback(t *testing.T) {
