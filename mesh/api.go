@@ -35,6 +35,9 @@ type Config struct {
 	// lets every process of its user read it; "auto" (default), "always": as the kernel permits.
 	CMA string
 
+	// NoAffinity has the costs of the host measured without sched_setaffinity.
+	NoAffinity bool
+
 	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
 	HeartbeatLimit time.Duration                 // silence that is evidence (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames

@@ -230,9 +230,6 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 		m.settled(p)
 		return err
 	}
-	if !p.share {
-		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
-	}
 	if !m.lp.do(func() {
 		p.route = route
 		m.lp.attach(p, fds, peerHas, gen, dialler)
@@ -240,6 +237,9 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 	}) {
 		closeAll(fds)
 		return errClosed
+	}
+	if !p.share { // only now: to describe a route takes netlink dumps
+		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
 	}
 	return nil
 }
@@ -346,6 +346,7 @@ func (m *Mesh) accepted(c net.Conn) (err error) {
 		if p == nil || p.over.Load() || p.share != unix {
 			return t.turnAway(no)
 		}
+		p.cancelRestripe()
 		m.again(p)
 	} else if p, err = m.adopt(t, mem, given, reason); err != nil {
 		return t.turnAway(err)
@@ -422,7 +423,8 @@ func (m *Mesh) welcome(h *hello) error {
 		return errOneStream
 	}
 	since, mine := m.dialing[h.nonce]
-	if mine && h.purpose != forWords && bytes.Compare(m.nonce[:], h.nonce[:]) < 0 && time.Since(since) < time.Second {
+	mine = mine && time.Since(since) < time.Second || h.purpose == forStream && p != nil && p.restriping.Load() != nil
+	if mine && h.purpose != forWords && bytes.Compare(m.nonce[:], h.nonce[:]) < 0 {
 		return errBusy
 	}
 	return nil
@@ -451,6 +453,10 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 		}
 		if !m.reserve(p.nonce) {
 			continue
+		}
+		if p.base.Down() == nil { // by who had the reservation
+			m.end(p.nonce)
+			return
 		}
 		ctx, cancel := context.WithTimeout(m.ctx, redialTime)
 		_, err := m.dial(ctx, p.a, p)

@@ -276,6 +276,7 @@ func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 		}
 		return
 	}
+	p.cancelRestripe()
 	p.dialer.Store(dialler)
 	p.since = l.m.Now()
 	if p.over.Load() {
@@ -405,7 +406,7 @@ func (l *loop) lost(p *Peer) {
 		l.died(p, DeathUnplugged)
 		return
 	}
-	if p.busy {
+	if p.cancelRestripe(); p.busy {
 		return
 	}
 	p.busy = true
@@ -413,8 +414,8 @@ func (l *loop) lost(p *Peer) {
 	first := time.Duration(0)
 	if !p.dialer.Load() {
 		first = 300 * time.Millisecond // it is the other one's turn
-	} else if l.m.Now()-p.since < time.Second {
-		first = 50 * time.Millisecond // whatever breaks it at once will do so again
+	} else if l.m.Now()-p.since < time.Second || l.m.expects(p) {
+		first = 50 * time.Millisecond // whatever breaks it at once will do so again; a handshake that is under way may end
 	}
 	l.m.spawn(func() { l.m.redial(p, first) })
 }

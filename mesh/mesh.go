@@ -157,6 +157,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
 	raiseProcs()
+	if cfg.NoAffinity {
+		costs.NoAffinity()
+	}
 	measured, source := costs.Host()
 	ip := m.tcpL.Addr().(*net.TCPAddr).IP
 	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {

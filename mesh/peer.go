@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"context"
 	"fmt"
 	"runtime"
 	"slices"
@@ -39,6 +40,8 @@ type Peer struct {
 	gone   atomic.Bool   // forgotten
 	dirty  atomic.Bool   // it is among loop.backlogs
 	dialer atomic.Bool   // we dialled the connection
+
+	restriping atomic.Pointer[context.CancelFunc] // while we dial another number of streams
 
 	// of the loop
 	started bool

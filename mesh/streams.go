@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -18,7 +19,7 @@ const manyPeers = 16
 
 // review looks whether a link should have another number of streams.
 func (l *loop) review(p *Peer) {
-	if p.share || p.busy || l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
+	if p.share || p.busy || p.restriping.Load() != nil || l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
 		return
 	}
 	have := p.base.Streams()
@@ -30,45 +31,89 @@ func (l *loop) review(p *Peer) {
 	if n == have {
 		return
 	}
-	p.busy = true
+	l.restripe(p, n)
+}
+
+// restripe begins the change to n streams.
+func (l *loop) restripe(p *Peer, n int) {
+	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first is still parked when the last names it
+	p.restriping.Store(&cancel)
 	l.m.spawn(func() {
-		if err := l.m.restripe(p, n); err != nil {
+		defer cancel()
+		if err := l.m.restripe(ctx, p, n); err != nil {
 			l.m.log.Info("mesh: streams stay as they are", "peer", p.name, "why", err)
 		}
-		l.do(func() { l.redialled(p, nil) })
+		l.do(func() {
+			if p.restriping.Store(nil); p.base.Down() != nil {
+				l.lost(p)
+			}
+		})
 	})
 }
 
-// restripe replaces the connection by one of n streams.
-func (m *Mesh) restripe(p *Peer, n int) error {
-	if !m.reserve(p.nonce) {
+// cancelRestripe is for when the connection that was to be replaced is gone.
+func (p *Peer) cancelRestripe() {
+	if cancel := p.restriping.Load(); cancel != nil {
+		(*cancel)()
+	}
+}
+
+// restripe replaces the connection by one of n streams. Until the last handshake it is in no redial's way, and ends with ctx. That
+// one gives the old connection up: it is a redial, with the time of one.
+func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
+	m.mu.Lock()
+	theirs := len(p.parked) > 0
+	m.mu.Unlock()
+	if theirs { // the peer was first
 		return errBusy
 	}
-	defer m.end(p.nonce)
-	ctx, cancel := context.WithTimeout(m.ctx, redialTime)
-	defer cancel()
 	var more []*talk
 	defer func() { hangUp(more) }()
-	for {
-		c, err := m.dialTCP(ctx, p.a)
+	for range n - 1 {
+		t, err := m.dialStream(ctx, p)
 		if err != nil {
 			return err
 		}
-		if len(more) == n-1 {
-			_, err = m.dialled(ctx, c, p.a, forAgain, p, nil, noWatcher, "", more...)
-			return err
-		}
-		unguard := m.guard(c)
-		t := m.newTalk(c, forStream, p.nonce)
 		more = append(more, t)
-		t.within(redialTime)
-		if err = t.dialled(m.addr); err == nil {
-			_, _, err = t.ready(true, noLink)
-		}
-		if unguard(); err != nil {
-			return err
-		}
 	}
+	c, err := m.dialTCP(ctx, p.a)
+	if err != nil {
+		return err
+	}
+	if ctx.Err() != nil || !m.reserve(p.nonce) {
+		c.Close()
+		return cmp.Or(ctx.Err(), errBusy)
+	}
+	defer m.lp.do(func() { m.end(p.nonce) }) // when it is attached, or a redial would replace it
+	last, cancel := context.WithTimeout(m.ctx, redialTime)
+	defer cancel()
+	_, err = m.dialled(last, c, p.a, forAgain, p, nil, noWatcher, "", more...)
+	return err
+}
+
+// dialStream makes a connection that the peer has parked.
+func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*talk, error) {
+	c, err := m.dialTCP(ctx, p.a)
+	if err != nil {
+		return nil, err
+	}
+	defer context.AfterFunc(ctx, func() { c.Close() })()
+	t := m.newTalk(c, forStream, p.nonce)
+	if err = t.dialled(m.addr); err == nil {
+		_, _, err = t.ready(true, noLink)
+	}
+	if err != nil {
+		c.Close()
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return t, nil
+}
+
+// expects says that the next connection may be on its way.
+func (m *Mesh) expects(p *Peer) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return len(p.parked) > 0 || p.hands > 0
 }
 
 // hangUp closes connections, unless they were handed on.
@@ -93,7 +138,6 @@ func (m *Mesh) park(t *talk) error {
 	if !ok {
 		return t.refuse(errBusy)
 	}
-	p.dialer.Store(false) // when the old connection ends, the next is on its way
 	m.spawn(func() {
 		select {
 		case <-time.After(handshakeTime):

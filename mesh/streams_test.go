@@ -1,6 +1,9 @@
 package mesh
 
 import (
+	"context"
+	"io"
+	"net"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -45,7 +48,7 @@ func TestStreams(t *testing.T) {
 
 func TestStreamsRefused(t *testing.T) {
 	a, _, ab, _ := pair(t, newRec(), newRec(), func(c *Config) { c.Links, c.Streams = "tcp", 1 })
-	require.ErrorContains(t, a.restripe(ab, 2), "set to one stream")
+	require.ErrorContains(t, a.restripe(short(t), ab, 2), "set to one stream")
 	require.NoError(t, ab.base.Down())
 	require.Equal(t, 1, ab.base.Attached())
 }
@@ -60,4 +63,42 @@ func TestStreamNeedsTheKey(t *testing.T) {
 	require.ErrorContains(t, s.dialled(a.addr), "another key")
 	_, err = b.unpark(ba, [][32]byte{s.mine.challenge})
 	require.ErrorContains(t, err, "has not dialled")
+}
+
+func TestLostWhileRestriping(t *testing.T) {
+	a, _, ab, _ := pair(t, newRec(), newRec(), far())
+	mute, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	require.NoError(t, err)
+	require.NoError(t, mute.SetDeadline(time.Now().Add(10*time.Second)))
+	a.lp.do(func() {
+		ab.a.TCP = append([]string{mute.Addr().String()}, ab.a.TCP...)
+		a.lp.restripe(ab, 2)
+	})
+	c, err := mute.Accept()
+	require.NoError(t, err)
+	defer c.Close()
+	mute.Close()
+	require.True(t, a.reserve(ab.nonce), "a redial would have to wait")
+	a.end(ab.nonce)
+
+	cancelled := make(chan bool, 1)
+	a.lp.do(func() {
+		cancel, called := *ab.restriping.Load(), false
+		spy := context.CancelFunc(func() { called = true; cancel() })
+		ab.restriping.Store(&spy)
+		ab.base.Reset()
+		a.lp.lost(ab)
+		cancelled <- called
+	})
+	require.True(t, <-cancelled)
+	_, _ = io.Copy(io.Discard, c)
+	require.Eventually(t, func() bool { return ab.base.Down() == nil }, 10*time.Second, time.Millisecond)
+}
+
+func TestAParkedStreamLeavesWhoRedials(t *testing.T) {
+	_, b, ab, ba := pair(t, newRec(), newRec(), far())
+	s, err := b.dialStream(short(t), ba)
+	require.NoError(t, err)
+	s.c.Close()
+	require.True(t, ab.dialer.Load())
 }

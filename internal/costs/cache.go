@@ -61,6 +61,9 @@ type cache struct {
 func hostCache(tmp string) cache {
 	id, _ := host.Identity() // without a boot id the age alone ends an entry
 	name := fmt.Sprintf("v%d-%s-%dcores-%dp", format, runtime.GOARCH, len(host.Allowed()), min(runtime.GOMAXPROCS(0), 2))
+	if !pins() {
+		name += "-unpinned"
+	}
 	if race.Enabled {
 		name += "-race"
 	}

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device/host"
 )
 
 // A measurement has 0 for what could not be measured.
@@ -25,6 +27,23 @@ var process struct {
 	sync.Mutex
 	entry
 	source string
+}
+
+var noAffinity atomic.Bool
+
+// NoAffinity has this process measure wherever the kernel runs its threads, without sched_setaffinity. Switch may then be no more than
+// the cost of a yield.
+func NoAffinity() { noAffinity.Store(true) }
+
+func pins() bool { return !noAffinity.Load() }
+
+// on runs f on a core, if that may be chosen.
+func on(core int, f func()) {
+	if pins() {
+		host.On(core, f)
+	} else {
+		f()
+	}
 }
 
 // Host is what this host costs, but for Wire, and where that comes from. What cannot be measured is 0, and source says why.

@@ -153,3 +153,15 @@ func FuzzParse(f *testing.F) {
 		require.Zero(t, c.Wire)
 	})
 }
+
+func TestWithoutAffinity(t *testing.T) {
+	cores, pinned := host.Allowed(), hostCache(tmp).name
+	if len(cores) < 2 || runtime.GOMAXPROCS(0) < 2 {
+		t.Skip("one core")
+	}
+	NoAffinity()
+	defer noAffinity.Store(false)
+	require.NotEqual(t, pinned, hostCache(tmp).name)
+	m := measureOn([]int{1022, 1023}, time.Minute) // to which no thread could be bound
+	require.Empty(t, m.Missing)
+}

@@ -30,14 +30,15 @@ var errBusy = errors.New("the cores were busy")
 // A meter takes many short samples of each cost, so that most are not interrupted.
 type meter struct {
 	measurement
-	limit time.Duration
-	end   int64 // of the step
+	unpinned bool
+	limit    time.Duration
+	end      int64 // of the step
 }
 
 func measure() measurement { return measureOn(host.Allowed(), stepLimit) }
 
 func measureOn(cores []int, limit time.Duration) measurement {
-	m := &meter{limit: limit}
+	m := &meter{limit: limit, unpinned: !pins()}
 	c := &m.Costs
 	here := host.Core()
 	if !slices.Contains(cores, here) && len(cores) > 0 {
@@ -129,14 +130,14 @@ func (m *meter) rally(here, there int, ping, pong func() error) (ns float64, err
 	threads.Go(func() {
 		defer bug.Caught()
 		close(started)
-		host.On(there, func() {
+		on(there, func() {
 			for i := 0; i < samples && pong() == nil; i++ {
 			}
 		})
 	})
 	<-started
 	// The other thread may be queued behind this one, which is about to spin.
-	host.On(here, func() { host.SchedYield(); ns, err = m.sample(samples, ping) })
+	on(here, func() { host.SchedYield(); ns, err = m.sample(samples, ping) })
 	threads.Wait()
 	// On a core that a third wants, each answer comes a time slice later.
 	if err == nil && ns > float64(m.limit)/samples {
@@ -225,8 +226,13 @@ func (m *meter) move(to int, out []byte, from int, in []byte) error {
 		if err != nil && err != unix.EAGAIN && err != unix.EINTR {
 			return fmt.Errorf("TCP over loopback: %w", err)
 		}
-		if sent <= 0 && got <= 0 && m.late() {
-			return errBusy
+		if sent <= 0 && got <= 0 {
+			if m.late() {
+				return errBusy
+			}
+			if m.unpinned { // the other end may wait for this core
+				host.SchedYield()
+			}
 		}
 		out, in = out[max(sent, 0):], in[max(got, 0):]
 	}
