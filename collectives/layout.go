@@ -164,6 +164,8 @@ type Arena struct {
 	Heap *Heap
 	// AlwaysLend has operations go in a single copy wherever they can, not only where that is faster. To be set before New.
 	AlwaysLend bool
+	// NeverLend has none go so, even if its input lies in the Heap.
+	NeverLend bool
 
 	mu      sync.Mutex
 	mem     []byte

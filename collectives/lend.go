@@ -33,7 +33,28 @@ type lending struct {
 	size *class // nil: there was no choice
 	word Word   // that has the address, while the input is lent
 	addr uint64
+
+	kept int // ranks that keepOwn is through with
+	from int // the rank whose part is being read, if off > 0
+	off  int // bytes that are there of the part that is being made
+	room int // bytes that this step may still copy
 }
+
+// lentStep is the most that one step copies: between two, the caller can give up, or let another drive.
+func (s Shape) lentStep() int { return 16 * s.chunk() }
+
+// piece is what this step copies of a part of n bytes. l.off is 0 after the last.
+func (l *lending) piece(n int) (skip, size int) {
+	skip, size = l.off, min(n-l.off, l.room)
+	l.room -= size
+	if l.off += size; l.off == n {
+		l.off = 0
+	}
+	return skip, size
+}
+
+// Copying says that the last step of a single copy has copied as much as one may.
+func (o *Op) Copying() bool { return o.lending.word != nil && o.lending.room == 0 }
 
 // The top bits of an address.
 const (
@@ -52,7 +73,7 @@ func (c *Comm) stepLent(o *Op, head bool) (st Status, lent bool) {
 		c.lend(o)
 		moved = true
 	}
-	if !head {
+	if l.room = c.cfg.Shape.lentStep(); !head {
 		return blockedOr(moved), true
 	}
 	before := o.arrived
@@ -63,7 +84,7 @@ func (c *Comm) stepLent(o *Op, head bool) (st Status, lent bool) {
 		return Blocked, false
 	}
 	if !all || !c.decide(o) {
-		return blockedOr(moved || o.arrived > before), true
+		return blockedOr(moved || o.arrived > before || l.room == 0), true
 	}
 	faultpoint.Hit(faultpoint.PullAfter)
 	if !c.still(o) {
@@ -78,7 +99,7 @@ func (c *Comm) stepLent(o *Op, head bool) (st Status, lent bool) {
 func (c *Comm) canLend(o *Op) bool {
 	me := c.cfg.Rank
 	switch {
-	case o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
+	case c.cfg.Arena.NeverLend, o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
 		return false
 	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && c.cfg.Arena.Heap.offset(o.in.one) < 0:
 		return false // whom we cannot read can hardly read us
@@ -147,9 +168,11 @@ func (l *lending) takeBack() {
 
 // borrow reads of those who have come, in any order. all: every member has got all. ok false: that will never be.
 func (c *Comm) borrow(o *Op) (all, ok bool) {
-	v, lends := o.Ver, o.lends()
+	v, l, lends := o.Ver, &o.lending, o.lends()
 	if o.arrived == 0 {
-		c.keepOwn(o)
+		if !c.keepOwn(o) {
+			return false, true
+		}
 		c.borrowed, o.arrived = slots.Set{}, 1
 	}
 	all = true
@@ -167,8 +190,15 @@ func (c *Comm) borrow(o *Op) (all, ok bool) {
 		case w != lends:
 			return false, false
 		case !c.borrowed.Has(p.Rank):
+			if l.room == 0 || l.off > 0 && l.from != p.Rank {
+				all = false
+				continue
+			}
 			if !c.readLent(o, p, s) {
 				return false, false
+			}
+			if l.from = p.Rank; l.off > 0 {
+				return false, true
 			}
 			c.borrowed.Add(p.Rank)
 			o.arrived++
@@ -185,21 +215,28 @@ func (c *Comm) borrow(o *Op) (all, ok bool) {
 	return all, true
 }
 
-// keepOwn makes the parts of the result that nobody else gives.
-func (c *Comm) keepOwn(o *Op) {
-	for r, p := range o.Ver.peers {
-		if r == c.cfg.Rank {
-			off, at, n := o.route(r, r)
-			c.keep(&o.out, at, &o.in, off, n)
-		} else if p == nil {
-			_, at, n := o.route(r, c.cfg.Rank)
-			o.out.zero(at, n)
+// keepOwn goes on with the parts of the result that nobody else gives, and says whether they are made.
+func (c *Comm) keepOwn(o *Op) bool {
+	for l, me := &o.lending, c.cfg.Rank; l.kept < len(o.Ver.peers); l.kept++ {
+		if l.kept != me && o.Ver.peers[l.kept] != nil {
+			continue
+		}
+		off, at, n := o.route(l.kept, me)
+		skip, size := l.piece(n)
+		if l.kept == me {
+			c.keep(&o.out, at+skip, &o.in, off+skip, size)
+		} else {
+			o.out.zero(at+skip, size)
+		}
+		if skip+size < n {
+			return false
 		}
 	}
 	faultpoint.Hit(faultpoint.PullMid)
+	return true
 }
 
-// readLent puts what p gives to this rank into the output, and says whether it is that.
+// readLent puts the next piece of what p gives to this rank into the output, and says whether it is that.
 func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
 	me, addr := c.cfg.Rank, s.lent.Load()
 	if addr == 0 || le.Uint64(s.call[8:]) != o.h.digest {
@@ -217,9 +254,18 @@ func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
 			from += le.Uint64(s.counts[16*r+8:])
 		}
 	}
+	skip, n := o.lending.piece(n)
+	if c.copyLent(o, p, addr&inPrivate != 0, from+uint64(skip), at+skip, n) && host.Recheck(s.lent) == addr && s.pub.Load() == o.lends() {
+		return true
+	}
+	o.out.zero(at+skip, n) // it may be whatever p's program has put there since
+	return false
+}
+
+func (c *Comm) copyLent(o *Op, p *peer, private bool, from uint64, at, n int) bool {
 	for size := uint64(len(p.Arena)); n > 0; {
 		dst := o.out.at(at, n)
-		if addr&inPrivate == 0 {
+		if !private {
 			if from > size || uint64(n) > size-from {
 				return false
 			}
@@ -229,5 +275,5 @@ func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
 		}
 		from, at, n = from+uint64(len(dst)), at+len(dst), n-len(dst)
 	}
-	return host.Recheck(s.lent) == addr && s.pub.Load() == o.lends()
+	return true
 }

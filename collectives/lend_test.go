@@ -1,6 +1,7 @@
 package collectives
 
 import (
+	"bytes"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -133,7 +134,7 @@ func TestALoanEndsInTheMiddleOfARead(t *testing.T) {
 	o, in := root.queue[0], root.queue[0].In
 	w.mayLend(true, func() error {
 		o.End()
-		clear(in)
+		copy(in, "a secret")
 		return nil
 	})
 	reader.step()
@@ -143,6 +144,50 @@ func TestALoanEndsInTheMiddleOfARead(t *testing.T) {
 		done, _ := reader.step()
 		require.Nil(t, done)
 	}
+	require.False(t, bytes.Contains(reader.queue[0].Out, []byte("a secret")))
+}
+
+func TestASingleCopyGoesInPieces(t *testing.T) {
+	w := settled(t, 1, 4)
+	w.kill(1)
+	w.install(func() bool { return true })
+	w.mayLend(true, succeeds)
+	most, r := w.shape.lentStep(), rand.New(rand.NewPCG(1, 2))
+	for i, kind := range slices.Concat(copying, copying) {
+		k := &task{kind: kind, dt: dtype.I32, n: most/2 + i%2*100, size: 4, root: 2}
+		w.startAll(k)
+		for left, steps := 3, 0; left > 0; steps++ {
+			require.Less(t, steps, 10000)
+			x := w.ranks[r.IntN(4)]
+			if x.dead || len(x.queue) == 0 {
+				continue
+			}
+			out := x.queue[0].Out
+			before, changed := slices.Clone(out), 0
+			o, moved := x.step()
+			for i := 0; i < len(out); i += 64 {
+				if out[i] != before[i] {
+					changed += 64
+				}
+			}
+			require.LessOrEqual(t, changed, most+4*64, kind)
+			require.True(t, moved || changed == 0, kind)
+			if o != nil {
+				require.NoError(t, k.verify(x, o))
+				require.True(t, o.lending.open)
+				left--
+			}
+		}
+	}
+}
+
+func TestOneRankNeverLends(t *testing.T) {
+	w := settled(t, 1, 2)
+	w.mayLend(true, func() error { t.Error("a read"); return nil })
+	w.ranks[1].comm.cfg.Arena.NeverLend = true
+	k := &task{kind: AllGather, dt: dtype.I32, n: testSlot, size: 2}
+	w.startAll(k)
+	w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
 }
 
 func TestLentCallsThatDoNotFit(t *testing.T) {

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/rendezvous"
 
@@ -89,4 +91,38 @@ func TestSingleCopyAmongProcesses(t *testing.T) {
 
 func TestSingleCopySwitchedOff(t *testing.T) {
 	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describe(), "single copy: no: it is switched off")
+}
+
+// The world ends while somebody else is in a step.
+func TestNoLoanOutlivesTheWorld(t *testing.T) {
+	for name, end := range map[string]func(*World, *Work){
+		"Close": func(w *World, _ *Work) { _ = w.Close() },
+		"Wait": func(w *World, work *Work) {
+			w.end(ErrEvicted)
+			_, _ = work.Wait(context.Background())
+		},
+	} {
+		w := worlds(t, 2, Config{CMA: "always"})[0]
+		buf := make([]byte, 1<<20)
+		work, err := w.Start(&collectives.Call{Kind: collectives.Broadcast, DType: dtype.U8, In: buf, Out: buf})
+		require.NoError(t, err)
+		w.retake()
+		done := make(chan bool, 1)
+		go func() {
+			end(w, work)
+			done <- work.Done()
+		}()
+		select {
+		case <-done:
+			t.Fatal(name, " has returned while the input is lent")
+		case <-time.After(50 * time.Millisecond):
+		}
+		<-w.isOver
+		ctx, cancel := context.WithCancel(context.Background())
+		cancel()
+		_, err = work.Wait(ctx)
+		w.release()
+		require.ErrorIs(t, err, context.Canceled)
+		require.True(t, <-done, name)
+	}
 }

@@ -102,15 +102,16 @@ type Config struct {
 	Witness string
 
 	Links      string // "auto": shared memory on the same host, else TCP; "tcp": TCP only
-	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill
+	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill; no sched_setaffinity at all
 	ArenaBytes int64  // shared memory of this process for slots, and as much again for World.Alloc (default 64 MiB)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
 	Via        string // "host:port" of the rendezvous
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
 
 	// CMA says when ranks of one host read each other's inputs in a single copy, by process_vm_readv. "auto" (default): where the kernel
-	// permits it and it is measured to be faster; "always": also where it is slower; "off"; "any": as auto, and every process of
-	// this user may read and trace this one (PR_SET_PTRACER), which is needed where kernel.yama.ptrace_scope is 1.
+	// permits it and it is measured to be faster; "always": also where it is slower; "any": as auto, and every process of
+	// this user may read and trace this one (PR_SET_PTRACER), which is needed where kernel.yama.ptrace_scope is 1. "off": this rank
+	// neither lends nor borrows, and never makes that call: the way out under a seccomp filter that kills for it.
 	CMA string
 
 	// Retain is the bytes up to which a result is kept for others instead of an extra hop between hosts (default 64 KiB;

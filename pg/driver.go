@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -127,6 +128,32 @@ func (g *Group) await(ctx context.Context, n need, w *Work) (held bool, err erro
 		}
 		g.w.ground.Await(ctx, 0, c.ch, g.w.isOver)
 	}
+}
+
+// letGoWithin is how long the last step of a world that is over may take.
+const letGoWithin = time.Second
+
+// letGo ends the operations of a world that is over, or waits until who drives has ended w, if that is not nil. Until then peers
+// and links may read their buffers, so its error is not that of the world, which would be taken for the operation's.
+func (g *Group) letGo(ctx context.Context, w *Work) error {
+	c := g.enter(needTurn, w)
+	for end := g.w.ground.Now() + letGoWithin; !g.try(); {
+		if w != nil && w.done.Load() {
+			g.leave(c, false)
+			return nil
+		}
+		left := end - g.w.ground.Now()
+		if left <= 0 || ctx.Err() != nil {
+			g.leave(c, false)
+			return fmt.Errorf("the world is over (%s), but group %x still has the buffers of its operations: another call is in a step, a Fill or a Take: %w",
+				bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
+		}
+		g.w.ground.Await(ctx, left, c.ch)
+	}
+	g.leave(c, true)
+	defer g.release()
+	_ = g.notice()
+	return nil
 }
 
 // wanted says that who drives should hand its turn over. turn is since when it has it, from the first question on.

@@ -454,6 +454,10 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if moved {
 			n, since, first = 0, 0, 0
 			g.moves()
+			if w.op.Copying() && ctx.Err() != nil {
+				g.waitsNot()
+				return true, ctx.Err()
+			}
 			if g.receives(w) {
 				if err := ctx.Err(); err != nil {
 					g.waitsNot()

@@ -94,7 +94,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
-		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, Wrap: cfg.Wrap, Log: cfg.Log,
+		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Latency: func() time.Duration { return w.latency(ctx, st) },
 		Status:  func() []byte { return probe.Answer(id.world) },
 	})
@@ -105,7 +105,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("shared memory", err)
 	}
 	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(cfg.ArenaBytes), w.mesh.ReserveAt)
-	w.arena.AlwaysLend = cfg.CMA == "always"
+	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.show = probe.NewShow(w.mesh.Shown(), w.mesh.Now())
@@ -375,7 +375,8 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 // takes itself for linked then, and a view with it may come before our loop has got the connection.
 func (w *World) find(n fault.Nonce) Peer { return w.ground.Peer(mesh.Nonce(n)) }
 
-// Close ends this process's membership without a word to the others: to them it is lost. Leave is the polite way.
+// Close ends this process's membership without a word to the others: to them it is lost. Leave is the polite way. Collective
+// operations have let go of their buffers then, unless a Fill or Take does not return: Work.Done tells.
 func (w *World) Close() error {
 	w.end(fmt.Errorf("%w: the world", ErrClosed))
 	w.kept.Wait()
@@ -385,6 +386,11 @@ func (w *World) Close() error {
 	w.unwatch()
 	if w.mesh == nil {
 		return nil
+	}
+	for _, g := range w.Groups() {
+		if err := g.letGo(context.Background(), nil); err != nil {
+			w.log.Warn("closing", "error", err)
+		}
 	}
 	defer w.endWitness(nil)
 	return w.mesh.Close()

@@ -43,4 +43,5 @@ func TestStartWaitsForItsTurn(t *testing.T) {
 	time.Sleep(20 * time.Millisecond)
 	require.NoError(t, ws[0].Close())
 	require.ErrorIs(t, <-started, ErrClosed)
+	g.release()
 }

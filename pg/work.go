@@ -154,7 +154,8 @@ func (w *Work) Cancel(why error) {
 
 // Wait waits until the operation has ended, and drives the group meanwhile, unless another goroutine does. If ctx ends
 // first, only the waiting ends. Errors of the operation are those of a blocking one (Group); they stay. Several goroutines
-// may wait for the same Work. That of a message has no Result.
+// may wait for the same Work. That of a message has no Result. If the world is over and a Fill or Take does not return, the
+// waiting ends too, with context.DeadlineExceeded.
 func (w *Work) Wait(ctx context.Context) (Result, error) {
 	g := w.g
 	if w.msg != nil {
@@ -187,6 +188,9 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	held := g.take()
 	if !held {
 		if held, err = g.await(ctx, needEnd, w); !held {
+			if err != nil && g.w.overErr() != nil {
+				return g.letGo(ctx, w)
+			}
 			return err
 		}
 	}
