@@ -45,7 +45,7 @@ func (g *Group) receive(w *Work) {
 		case now-last > yieldFor:
 			return
 		default:
-			g.w.ground.Yield()
+			g.yield()
 		}
 	}
 }

@@ -18,12 +18,14 @@ type spreading struct {
 	at                  time.Duration
 	cores, full, beyond []int         // scratch
 	next, pause         time.Duration // of attempts to move: each waits twice as long as the one before, while the core is crowded
+	taken               int           // yields in a row in which another thread ran
 }
 
 const (
 	spreadEvery      = 200 * time.Microsecond // it takes a system call, and a cache line of each rank
 	leastSpreadPause = 100 * time.Microsecond
 	mostSpreadPause  = time.Second
+	takenYield       = 4 * time.Microsecond // longer than one that finds nobody, shorter than a turn that sends a frame
 )
 
 // spread is called by who begins to yield in operation seq.
@@ -60,6 +62,27 @@ func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool
 		}
 	}
 	return false
+}
+
+// yield is that of a caller who reads frames. Ranks that share no memory show each other no cores, so it goes by how long its
+// yields take. Ranks differ in their patience, or they would move together.
+func (g *Group) yield() {
+	s, begin := &g.spreading, g.w.ground.Now()
+	g.w.ground.Yield()
+	now := g.w.ground.Now()
+	if now-begin < takenYield {
+		s.taken, s.pause = 0, s.pause/2
+		return
+	}
+	if s.taken++; s.taken < 4+3*(g.rank%8) || now < s.next || g.w.cfg.NoSpread {
+		return
+	}
+	s.pause = min(max(2*s.pause, leastSpreadPause), mostSpreadPause)
+	s.taken, s.next = 0, now+s.pause
+	if n := host.Runnable(); n > 1 && n <= int(g.w.cores.Load()) {
+		s.full = append(s.full[:0], host.Core())
+		s.move(host.Topology(), s.full[0], host.Avoid)
+	}
 }
 
 // crowded appends the cores that have their share of ranks, if that of the rank at index mine has it of those before it alone.
