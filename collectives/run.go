@@ -63,6 +63,7 @@ func (r *run) begin(c *Comm, o *Op) error {
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
 	}
+	r.loan.More = r.waves > r.s.Lanes // the frames of several waves go in one write
 	return nil
 }
 
