@@ -11,8 +11,9 @@ import (
 type Route struct {
 	Local bool // both ends are in one network stack: there is no wire
 
-	from    net.IP
-	noDelay bool
+	from       net.IP
+	noDelay    bool
+	congestion string
 }
 
 // Tune sets what a connection of such a link needs. The buffers are left to the kernel, which sizes
@@ -21,6 +22,7 @@ func Tune(fd int) Route {
 	from, to := ip(unix.Getsockname(fd)), ip(unix.Getpeername(fd))
 	r := Route{from: from, Local: to.IsLoopback() || to.Equal(from)}
 	r.noDelay = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NODELAY, 1) == nil
+	r.congestion = congestion(fd, r.Local)
 	return r
 }
 
@@ -47,5 +49,5 @@ func (r Route) LogValue() slog.Value {
 		}
 	}
 	return slog.GroupValue(append(attrs, slog.Bool("local", r.Local), slog.Bool("nodelay", r.noDelay),
-		slog.String("buffers", "autotuned"))...)
+		slog.String("congestion", r.congestion), slog.String("buffers", "autotuned"))...)
 }
