@@ -3,6 +3,7 @@ package collectives
 import (
 	"testing"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/dtype"
 
 	"github.com/stretchr/testify/require"
@@ -30,12 +31,14 @@ func TestWhoWaitsForASlotHasArrived(t *testing.T) {
 
 // The other one is on another host, and what rank 0 gives is larger than a slot: it goes over the link alone.
 func TestWhoHasSentALargeContributionHasArrived(t *testing.T) {
-	w := newSim(t, 2, 2, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
-	a := w.ranks[0]
-	a.start(&Call{Kind: AllReduce, DType: dtype.I64, Reduce: dtype.Sum, In: make([]byte, 3*testSlot), Out: make([]byte, 3*testSlot)}, false)
-	require.Zero(t, a.comm.Arrived())
-	a.step()
-	require.Equal(t, uint64(1), a.comm.Arrived())
+	for _, id := range []plan.ID{plan.OneShot, plan.Slices} {
+		w := setup{plan: id}.sim(t, 2, testSlot, 1)
+		a := w.ranks[0]
+		a.start(&Call{Kind: AllReduce, DType: dtype.I64, Reduce: dtype.Sum, In: make([]byte, 3*testSlot), Out: make([]byte, 3*testSlot)}, false)
+		require.Zero(t, a.comm.Arrived())
+		a.step()
+		require.Equal(t, uint64(1), a.comm.Arrived())
+	}
 }
 
 func TestLastOfCore(t *testing.T) {

@@ -72,6 +72,16 @@ var Machine = []Mutation{
 		New: `	if len(v.remotes) == 0 || broken.Is("who has given may leave") || c.retains(o)`,
 	},
 	{
+		Name: "a schedule without its completion hop", Property: "P1", File: "collectives/scheduled.go",
+		Old: "	if !agreed && !(r.over()",
+		New: `	if !agreed && !broken.Is("a schedule without its completion hop") && !(r.over()`,
+	},
+	{
+		Name: "a wave overwrites what the one before has shared", Property: "P2", File: "collectives/messages.go",
+		Old: "; before >= 0 {",
+		New: `; before >= 0 && !broken.Is("a wave overwrites what the one before has shared") {`,
+	},
+	{
 		Name: "a retained result is forgotten", Property: "P2", File: "collectives/inbox.go",
 		Old: "	for _, p := range v.remotes {\n		low = min(low, p.done.Load())\n	}\n",
 		New: "	for _, p := range v.remotes {\n		if !broken.Is(\"a retained result is forgotten\") {\n			low = min(low, p.done.Load())\n		}\n	}\n",
