@@ -24,7 +24,7 @@ func scaleCommand() *cobra.Command {
 		Short: "Compare the operations of up to 1,024 ranks with the lower bounds",
 		Long: `Run every operation among ranks that are each a host, over a simulated network with the costs of TCP as measured here,
 and set time and messages beside the lower bounds: log2(ranks) hops, and the bytes that must pass a rank's port.
-The operations and the choice of their plans are those of production. 1,024 ranks take several GiB.`,
+The operations and the choice of their plans are those of production. 1,024 ranks take 14 GiB and more than a minute.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			sizes, err := parseSizes(bytes)
@@ -84,7 +84,7 @@ The operations and the choice of their plans are those of production. 1,024 rank
 		},
 	}
 	f := cmd.Flags()
-	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256, 512, 1024}, "sizes of the worlds")
+	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256}, "sizes of the worlds")
 	f.StringSliceVar(&bytes, "bytes", []string{"8", "1MiB"}, "sizes of the messages, all parts together")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
 	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
