@@ -3,6 +3,7 @@ package collectives
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 
@@ -94,6 +95,7 @@ type Config struct {
 
 	Plan     plan.ID // forced
 	AnyOrder bool
+	Log      *slog.Logger // is told each choice of a plan once; may be nil
 }
 
 // Comm runs the operations of one group. Step and Restart are for one goroutine at a time; Frame, Install, Close and the

@@ -2,8 +2,10 @@ package collectives
 
 import (
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -234,4 +236,14 @@ func TestWhoWaitsForASlotTells(t *testing.T) {
 		x.step()
 	}
 	require.EqualValues(t, 3, w.ranks[0].comm.Done())
+}
+
+func TestAChoiceIsLoggedOnce(t *testing.T) {
+	var log strings.Builder
+	w := setup{place: placements["one host"], plan: plan.Halving}.sim(t, 2, testSlot, 1)
+	w.ranks[0].comm.cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
+	for range 2 {
+		w.all(&task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: 8, size: 2}, false, func(*simRank, *Op) {})
+	}
+	require.Equal(t, 1, strings.Count(log.String(), "halving is forced, but all ranks share memory"), log.String())
 }

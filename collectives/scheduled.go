@@ -1,7 +1,10 @@
 package collectives
 
 import (
+	"context"
 	"errors"
+	"fmt"
+	"log/slog"
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
@@ -50,7 +53,12 @@ func (c *Comm) choose(o *Op) {
 	if o.Ver.hosts && o.Kind.reduces() {
 		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
 	}
-	o.plan = c.planner(o.Ver).Choose(o.Kind.Request(int(o.h.bytes), o.widen, c.cfg.Retain))
+	r := o.Kind.Request(int(o.h.bytes), o.widen, c.cfg.Retain)
+	var first bool
+	if o.plan, first = c.planner(o.Ver).Choose(r); first && c.cfg.Log != nil && c.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
+		c.cfg.Log.Info("plan", "group", fmt.Sprintf("%x", c.cfg.Group), "epoch", o.Ver.Epoch, "op", o.Kind, "bytes", r.Bytes, "plan", o.plan,
+			"why", o.Ver.planner.Explain(r).Why)
+	}
 }
 
 // DefaultRetain is a good Config.Retain.

@@ -153,7 +153,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	comm, err := collectives.New(collectives.Config{
 		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
 		Shape:  opts.shape(len(slots)),
-		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder,
+		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err

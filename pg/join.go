@@ -201,7 +201,7 @@ func (w *World) nag(ctx context.Context, st rendezvous.Store, size int, founds b
 func (w *World) describe() string {
 	var s []string
 	for _, p := range w.mesh.Status() {
-		if p.SameHost {
+		if p.Link == "shm" {
 			p.Why += ", single copy: " + p.SingleCopy
 		}
 		s = append(s, fmt.Sprintf("%s: %s (%s)", p.Name, p.Link, p.Why))

@@ -57,6 +57,9 @@ another order than the fixed tree.`,
 			if list {
 				return listAlgorithms(cmd.OutOrStdout(), q.json)
 			}
+			if links, _ := knob.Links.Get(); links == "tcp" && !cmd.Flags().Changed("hosts") {
+				q.hosts = q.ranks
+			}
 			return q.answer(cmd.OutOrStdout())
 		},
 	}
@@ -64,7 +67,7 @@ another order than the fixed tree.`,
 	anyOrder, _ := knob.AnyOrder.Get()
 	f := cmd.Flags()
 	f.IntVar(&q.ranks, "ranks", 4, "of the group")
-	f.IntVar(&q.hosts, "hosts", 1, "that they are on, in blocks")
+	f.IntVar(&q.hosts, "hosts", 1, "that they are on, in blocks; with SERRY_LINKS=tcp one for each")
 	f.StringSliceVar(&q.ops, "ops", []string{"all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "barrier"}, "also: reduce, gather, scatter")
 	f.StringSliceVar(&q.bytes, "bytes", []string{"8", "64KiB", "16MiB"}, "sizes of the messages, all parts together")
 	f.StringVar(&q.dtype, "dtype", "f32", "of sums")
@@ -135,6 +138,8 @@ func (q *question) answer(out io.Writer) error {
 	switch err := o.Force.UnmarshalText([]byte(q.plan)); {
 	case err != nil:
 		return usagef("--plan: %w", err)
+	case o.Force.Reorders() && !o.AnyOrder:
+		return usagef("--plan %v changes the order of summation: give --any-order too", o.Force)
 	case q.ranks < 1 || q.ranks > slots.Max:
 		return usagef("--ranks %d: want 1 to %d", q.ranks, slots.Max)
 	case q.hosts < 1 || q.hosts > q.ranks:

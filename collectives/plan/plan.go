@@ -82,17 +82,17 @@ const sizeClasses = 30
 
 func classOf(bytes int) int { return min(bits.Len(uint(max(bytes, 1)-1)), sizeClasses) }
 
-// Choose is the algorithm of an operation. Only the first call for a kind and size allocates.
-func (p *Planner) Choose(r Request) ID {
+// Choose is the algorithm of an operation. first: none of that kind and size was asked for before; only then it allocates.
+func (p *Planner) Choose(r Request) (_ ID, first bool) {
 	retained := 0
 	if r.Retained {
 		retained = 1
 	}
 	id := &p.chosen[r.Op][retained][bits.Len(uint(r.Widen/2))][classOf(r.Bytes)]
-	if *id == Auto {
+	if first = *id == Auto; first {
 		*id = p.candidates(r)[0].ID
 	}
-	return *id
+	return *id, first
 }
 
 // Candidate is an algorithm for an operation: what it is expected to take, or why it cannot be taken.
@@ -180,6 +180,8 @@ func (p *Planner) Explain(r Request) Choice {
 		c.Why = "forced"
 	case len(cs) == 1 || cs[1].Not != "":
 		c.Why = "the only one that can do it"
+	case cs[1].Time-cs[0].Time < cs[0].Time/100:
+		c.Why = fmt.Sprintf("the cheapest, level with %v", cs[1].ID)
 	default:
 		c.Why = fmt.Sprintf("the cheapest; %v would take %.2f times as long", cs[1].ID, float64(cs[1].Time)/float64(max(cs[0].Time, 1)))
 	}
@@ -189,6 +191,9 @@ func (p *Planner) Explain(r Request) Choice {
 			not = cs[i].Not
 		}
 		c.Why += fmt.Sprintf(" (%v is forced, but %s)", f, not)
+	}
+	if r.Op == ops.AllToAll {
+		c.Why += "; for any size, as no rank knows all parts"
 	}
 	if p.Reorders(c.ID, r.Op) {
 		c.Why += "; not in the fixed order of summation"

@@ -37,18 +37,18 @@ func TestChoices(t *testing.T) {
 		{256, 1, 1024, Doubling}, {257, 1, 8, Bruck}, {256, 1, 1 << 20, Halving}, {6, 2, 16 << 20, TwoLevel}, {64, 8, 16 << 20, TwoLevel},
 	} {
 		p := New(members(c.ranks, c.perHost, lan), Options{SlotBytes: 1 << 20})
-		require.Equal(t, c.want.String(), p.Choose(allReduce(c.bytes)).String(), "%+v", c)
+		require.Equal(t, c.want.String(), p.Explain(allReduce(c.bytes)).ID.String(), "%+v", c)
 		require.Zero(t, testing.AllocsPerRun(10, func() { p.Choose(allReduce(c.bytes)) }))
 	}
 }
 
 func TestTheSlowestMemberCounts(t *testing.T) {
 	ms := members(4, 1, lan)
-	require.Equal(t, OneShot, New(ms, Options{SlotBytes: 1 << 20}).Choose(allReduce(1024)))
+	require.Equal(t, OneShot, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
 	ms[1].Costs.Message = 1e5
-	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Choose(allReduce(1024)))
+	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
 	ms[1].Costs.Latency = 1e7 // but not one that found the rendezvous busy
-	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Choose(allReduce(1024)))
+	require.Equal(t, Doubling, New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(1024)).ID)
 }
 
 // A peer may say anything of its costs.

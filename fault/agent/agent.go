@@ -328,7 +328,7 @@ func (a *Agent) Died(p Peer) {
 	if !ok {
 		a.gone = append(a.gone, gone{p, a.m.Now()})
 	} else if a.machine != nil {
-		a.log.Info("the kernel says that a member of this host is dead", "slot", id.Slot, "inc", id.Inc)
+		a.log.Info("a member is gone for good, by the kernel's word or its own", "slot", id.Slot, "inc", id.Inc)
 		a.step(fault.Died{ID: id})
 	}
 }

@@ -221,7 +221,8 @@ processes share. Between calls lies a barrier that is not timed, and 20 calls go
 buffers are used in turns, so that none is in the cache; the time with the same buffers is beside it. The last call gets other
 values, and its whole result is checked. At the end a rank is killed, and the same group has to go on.
 
-Sizes are those of nccl-tests: of the longer one of a rank's two buffers. The ranks obey the SERRY_ variables.
+Sizes are those of nccl-tests: of the longer one of a rank's two buffers. The ranks obey the SERRY_ variables, such as
+SERRY_PLAN; but --links counts instead of SERRY_LINKS, and their logs are not shown.
 
 With --hosts the ranks run in blocks on network namespaces that a switch joins, which takes root, and each row has the bytes
 that the interface of each host sent for a call.`,
