@@ -150,6 +150,8 @@ type (
 	Silent struct{ ID ID }
 	// Heard takes Silent back.
 	Heard struct{ ID ID }
+	// Carrying says that data comes from a member, behind which an answer may be queued. It is of use while Machine.Asking.
+	Carrying struct{ ID ID }
 	// Closed answers Close: for each group named there how far each living process of this host has got, and how far
 	// this process has issued.
 	Closed struct {

@@ -24,6 +24,7 @@ type question struct {
 // answer is what it said.
 type answer struct {
 	question
+	asked Time
 	until Time
 	known bool
 	mute  bool // did not answer in time
@@ -114,13 +115,35 @@ func (m *Machine) answerLimit(p *Member) Time {
 	return max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
 }
 
+// Asking says that ranks are being asked what they wait for.
+func (m *Machine) Asking() bool { return len(m.blame.chases) > 0 }
+
+// behindData is for how many of its limits an answer is waited for while data comes instead.
+const behindData = 30
+
+// onCarrying gives a member more time: moving bytes are nobody's fault (P5).
+func (m *Machine) onCarrying(id ID) {
+	p := m.at(id.Slot)
+	if p == nil || p.ID != id {
+		return
+	}
+	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
+	for _, c := range m.blame.chases {
+		for i := range c.asked {
+			if a := &c.asked[i]; a.slot == id.Slot && !a.mute {
+				a.until = min(m.t+limit, a.asked+behindData*limit)
+			}
+		}
+	}
+}
+
 // question asks a rank once.
 func (m *Machine) question(c *chase, q question) {
 	p := m.at(q.slot)
 	if p == nil || slices.ContainsFunc(c.asked, func(a answer) bool { return a.question == q }) {
 		return
 	}
-	c.asked = append(c.asked, answer{question: q, until: m.t + m.answerLimit(p)})
+	c.asked = append(c.asked, answer{question: q, asked: m.t, until: m.t + m.answerLimit(p)})
 	m.send(p.ID, askStatus{m.head(), c.token, q.group, q.seq})
 }
 

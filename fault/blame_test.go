@@ -124,3 +124,23 @@ func TestStormsBlameNobody(t *testing.T) {
 		}
 	}
 }
+
+// On a full wire an answer waits behind data. That is no silence, but it does not excuse for ever.
+func TestAnAnswerBehindData(t *testing.T) {
+	lateAfter := func(data Time) (now Time) {
+		m := testMachine(ID{0, 1}, 0, 1, 2)
+		for m.Step(now, Overdue{1, 1, SetOf(2)}); m.Asking(); m.Step(now, Tick{}) {
+			if now += ms; now < data {
+				m.Step(now, Carrying{ID{2, 1}})
+			}
+		}
+		return now
+	}
+	limit := lateAfter(0)
+	if got := lateAfter(5 * limit); got < 5*limit || got > 7*limit {
+		t.Errorf("with data for %v it is given up after %v", 5*limit, got)
+	}
+	if got := lateAfter(100 * limit); got > (behindData+1)*limit {
+		t.Errorf("with endless data it is given up after %v", got)
+	}
+}

@@ -192,6 +192,8 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.onDied(e.ID)
 	case Silent:
 		m.onSilent(e.ID)
+	case Carrying:
+		m.onCarrying(e.ID)
 	case Heard:
 		m.onHeard(e.ID)
 	case Closed:

@@ -236,6 +236,7 @@ func (Stale) msg()     {}
 func (Received) event()  {}
 func (Died) event()      {}
 func (Silent) event()    {}
+func (Carrying) event()  {}
 func (Heard) event()     {}
 func (Closed) event()    {}
 func (Created) event()   {}

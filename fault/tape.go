@@ -178,6 +178,7 @@ var (
 		shapeOf[started](), shapeOf[tapeEnd](), shapeOf[Received](), shapeOf[Died](), shapeOf[Silent](), shapeOf[Heard](),
 		shapeOf[Closed](), shapeOf[Created](), shapeOf[Dropped](), shapeOf[Overdue](), shapeOf[Waiting](), shapeOf[Abort](),
 		shapeOf[Leave](), shapeOf[JoinAsk](), shapeOf[Entered](), shapeOf[Quiet](), shapeOf[Witnessed](), shapeOf[Tick](),
+		shapeOf[Carrying](),
 	}
 	effects = []shape{
 		shapeOf[Send](), shapeOf[Close](), shapeOf[Reopen](), shapeOf[Install](), shapeOf[Timer](), shapeOf[AskWaiting](),
@@ -251,9 +252,10 @@ func (p *Received) code(c *codec) {
 	c.msg(&p.Msg)
 }
 
-func (p *Died) code(c *codec)   { c.id(&p.ID) }
-func (p *Silent) code(c *codec) { c.id(&p.ID) }
-func (p *Heard) code(c *codec)  { c.id(&p.ID) }
+func (p *Died) code(c *codec)     { c.id(&p.ID) }
+func (p *Silent) code(c *codec)   { c.id(&p.ID) }
+func (p *Carrying) code(c *codec) { c.id(&p.ID) }
+func (p *Heard) code(c *codec)    { c.id(&p.ID) }
 
 func (p *Closed) code(c *codec) {
 	c.ballot(&p.Ballot)

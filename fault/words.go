@@ -25,6 +25,8 @@ func words(x any) string {
 		return fmt.Sprintf("the kernel says that %s is dead", who(x.ID))
 	case Silent:
 		return fmt.Sprintf("nothing is heard of %s any more", who(x.ID))
+	case Carrying:
+		return fmt.Sprintf("data comes from %s", who(x.ID))
 	case Heard:
 		return fmt.Sprintf("%s is heard again", who(x.ID))
 	case Closed:

@@ -241,6 +241,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 	id, known := a.ids[p.Nonce()]
 	if f.Kind >= wire.KindData {
 		if known {
+			a.carries(id, f)
 			a.host.Data(id, f)
 		} else if n := p.Nonce(); a.peers[n] == p && !a.died[n] {
 			// A newcomer's that others have admitted, of which we hear in a moment.
@@ -339,6 +340,16 @@ func (a *Agent) Silent(p Peer) {
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
 		a.log.Info("a member of another host is silent", "slot", id.Slot, "inc", id.Inc)
 		a.step(fault.Silent{ID: id})
+	}
+}
+
+// bulk is the least payload that holds up what is behind it.
+const bulk = 4 << 10
+
+// carries tells the machine of data, if it waits for answers. Posted: the frame may have been read by a caller.
+func (a *Agent) carries(id fault.ID, f *device.Frame) {
+	if f.Length >= bulk && a.machine.Asking() {
+		a.Post(fault.Carrying{ID: id})
 	}
 }
 
