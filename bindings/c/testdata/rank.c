@@ -152,6 +152,9 @@ static void messages(void) {
   OK(serry_start(world, &recv, &work[0], &error));
   while (serry_wait(work[0], 1000000, NULL, &error) == SERRY_ERR_TIMEOUT) continue;
   REFUSED(serry_wait(work[0], 0, NULL, &error), SERRY_ERR_LATE, "receive"); /* it has ended */
+  serry_call barrier = SERRY_INIT(serry_call);
+  barrier.op = SERRY_OP_BARRIER; /* or the slowest is told that nobody is left who could send */
+  OK(serry_run(world, &barrier, NULL, &error));
   OK(serry_leave(world, 0, &error));
 }
 
