@@ -134,11 +134,13 @@ func TestNotInVain(t *testing.T) {
 	said, err := peek(ctx, st, "in-vain/0")
 	require.NoError(t, err)
 	require.Equal(t, "yes", string(said))
+	registered := make(chan error, 1)
 	w, err := Join(ctx, Config{Size: 1, Store: st, Keep: func(ctx context.Context, register func(context.Context, rendezvous.Store) error) {
-		require.NoError(t, register(ctx, st))
+		registered <- register(ctx, st)
 	}})
 	require.NoError(t, err)
 	defer w.Close()
+	require.NoError(t, <-registered) // before Close would cancel it
 	require.Eventually(t, func() bool {
 		said, err = peek(ctx, st, "in-vain/0")
 		return err == nil && string(said) == "no"
