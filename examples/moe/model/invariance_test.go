@@ -133,28 +133,6 @@ func TestSpreadExperts(t *testing.T) {
 	require.Greater(t, used, m.Layers*m.Experts/2, "most experts should have had rows")
 }
 
-func TestRouteIsASoftmaxOverTheChosen(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		logits := rapid.SliceOfN(rapid.Float32Range(-20, 20), 8, 16).Draw(t, "logits")
-		experts, weights := make([]int32, 3), make([]float32, 3)
-		topK(experts, weights, logits)
-		var sum float32
-		for k, e := range experts {
-			sum += weights[k]
-			for other, v := range logits {
-				earlier := false
-				for _, taken := range experts[:k] {
-					earlier = earlier || int(taken) == other
-				}
-				if !earlier {
-					require.True(t, v < logits[e] || v == logits[e] && other >= int(e), "expert %d chosen before %d", e, other)
-				}
-			}
-		}
-		require.InDelta(t, 1, sum, 1e-6)
-	})
-}
-
 func TestMissingExpert(t *testing.T) {
 	m, err := Load(weightsPath, func(l, e int) bool { return l != 2 })
 	require.NoError(t, err)

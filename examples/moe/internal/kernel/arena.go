@@ -1,0 +1,35 @@
+package kernel
+
+import "fmt"
+
+// hugePage is the size of a transparent huge page.
+const hugePage = 2 << 20
+
+// Arena is the memory of matrices that are loaded together. A large arena lies outside the Go heap, where it can have
+// huge pages and does not raise the garbage collector's heap target. It is unmapped when none of its matrices is
+// reachable any more.
+type Arena struct {
+	free []float32 // nil if the matrices are on the Go heap
+}
+
+// NewArena returns an arena for matrices of the given total size in bytes (see MatrixBytes).
+func NewArena(bytes int64) (*Arena, error) {
+	a := &Arena{}
+	if bytes >= 4*hugePage {
+		if err := a.mapMemory(int(bytes)); err != nil {
+			return nil, fmt.Errorf("allocating %d MiB for weights: %w", bytes>>20, err)
+		}
+	}
+	return a, nil
+}
+
+// NewMatrix returns a matrix of zeros. It panics if the arena is too small.
+func (a *Arena) NewMatrix(f Format, out, in int) Matrix {
+	m, n := Matrix{Out: out, In: in, format: f, arena: a}, MatrixBytes(f, out, in)/4
+	if a.free == nil {
+		m.w = make([]float32, n)
+	} else {
+		m.w, a.free = a.free[:n:n], a.free[n:]
+	}
+	return m
+}

@@ -1,0 +1,6 @@
+//go:build !linux
+
+package kernel
+
+// mapMemory leaves the matrices on the Go heap.
+func (a *Arena) mapMemory(int) error { return nil }

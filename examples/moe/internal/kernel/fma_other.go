@@ -1,0 +1,24 @@
+//go:build !arm64
+
+package kernel
+
+import "math"
+
+// fma returns a*b + c, rounded once. The product is exact in float64. The sum is rounded to odd there, because rounding
+// it to nearest twice can give the wrong neighbour.
+func fma(a, b, c float32) float32 {
+	p, q := float64(a)*float64(b), float64(c)
+	sum := p + q
+	bits := math.Float64bits(sum)
+	if bits&(1<<28-1) != 0 { // not halfway between two float32
+		return float32(sum)
+	}
+	t := sum - p
+	switch lost := (p - (sum - t)) + (q - t); { // exact (Knuth's two-sum); NaN if sum is not finite
+	case lost > 0 && sum > 0, lost < 0 && sum < 0:
+		bits++
+	case lost > 0, lost < 0:
+		bits--
+	}
+	return float32(math.Float64frombits(bits))
+}
