@@ -43,7 +43,7 @@ wheel: python ## wheels for manylinux_2_28 in dist, tried in a new virtual envir
 	@scripts/wheels.sh
 
 test: deps ## all checks: build, lint, other systems, Python, tests, race detector (half an hour)
-	@$(CHECK) build fmt vet staticcheck nocgo cross python pytest wheels test tags race
+	@$(CHECK) build fmt vet staticcheck nocgo cross python pylint pytest wheels test tags race
 
 test-long: deps binaries ## every point of the proof, soaks, also under the race detector, all versions of torch (an hour)
 	@$(CHECK) python long tags longrace pylong torches
@@ -54,8 +54,8 @@ race: ## tests of the packages with goroutines under the race detector (needs gc
 nocgo: ## compile everything without cgo
 	@$(CHECK) nocgo
 
-lint: ## gofmt, go vet, staticcheck, the rules of the house
-	@$(CHECK) fmt vet staticcheck lint
+lint: ## gofmt, go vet, staticcheck, the rules of the house; ruff and mypy after make python
+	@$(CHECK) fmt vet staticcheck lint pylint
 
 fuzz: ## every fuzz target for FUZZTIME
 	@$(CHECK) fuzz

@@ -77,6 +77,7 @@ var steps = []step{
 	{"nocgo", "everything compiles without cgo", 3 * time.Minute, nocgo},
 	{"cross", "everything compiles for other systems; kernels, links and shared memory pass their tests on an emulated arm64", 10 * time.Minute, cross},
 	{"python", "a Python with torch, serry and serry-mooncake is in build/venv", 20 * time.Minute, python},
+	{"pylint", "ruff and mypy on the Python files that ruff.toml does not exempt", 4 * time.Minute, pyLint},
 	{"pytest", "the tests of the Python packages, torch's own among them", 16 * time.Minute, pyTest},
 	{"wheels", "wheels for other machines are made, installed and imported", 8 * time.Minute, wheels},
 	{"test", "the Go tests", 16 * time.Minute, test},

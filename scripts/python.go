@@ -57,6 +57,8 @@ func (l *lastLine) Write(p []byte) (int, error) {
 
 func python(s *step) result { return s.script("scripts/python.sh") }
 
+func pyLint(s *step) result { return s.script("scripts/pylint.sh") }
+
 func wheels(s *step) result {
 	if _, err := os.Stat(installed); err != nil {
 		return skip("there is no %s (make python)", venv)
