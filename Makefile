@@ -19,7 +19,7 @@ CHECK = go run scripts/check.go scripts/gotest.go scripts/python.go -p $(P) -pkg
 
 .DEFAULT_GOAL = build
 
-.PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-peers demo clean binaries reliability
+.PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-peers demo serve clean binaries reliability
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -110,9 +110,14 @@ bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and 
 	@rm -f build/peers/report*
 	build/serry bench peers --python $(or $(TORCH),build/venv/bin/python) --json build/peers/peers.json --report build/peers/report.md $(PEERARGS)
 
-demo: ## mixture of experts that survives two kills
+demo: ## mixture of experts that survives two kills; MODEL names a Hugging Face model or folder, DEMOARGS has more flags
 	$(call compiling,the demo)
-	@go run ./examples/moe/cmd/demo
+	@go run ./examples/moe/cmd/demo $(if $(MODEL),--model "$$MODEL") $(DEMOARGS)
+
+serve: ## OpenAI-compatible server on 127.0.0.1:8000 whose workers can be killed; MODEL as for demo, SERVEARGS has more flags
+	$(call compiling,the server)
+	@go build -o build/serve ./examples/moe/cmd/serve
+	@exec build/serve $(if $(MODEL),--model "$$MODEL") $(SERVEARGS)
 
 clean: ## remove what was built
 	rm -rf build bin dist out

@@ -1,29 +1,23 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
-	"strconv"
-	"strings"
 	"sync"
-	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/examples/moe/serve"
 	"github.com/serry-project/serry/internal/launch"
-	"github.com/serry-project/serry/rendezvous"
 )
 
 // cluster is the worker processes. A process that ends before it should is replaced, whoever ended it.
 type cluster struct {
 	o     options
 	w     *watcher
-	l     *launch.Launcher
-	store rendezvous.Store
+	pool  *pool.Pool
 	ctx   context.Context // ends with the demo's, and with the first thing that cannot be mended, which is its cause
 	stop  context.CancelCauseFunc
 	tasks sync.WaitGroup
@@ -34,33 +28,16 @@ type cluster struct {
 	ending  bool // the ranks may end: nobody is replaced any more
 }
 
-// mostTries is how many processes of a rank may end before they serve, one after the other.
-const mostTries = 5
-
 // errClosed is the end of a cluster's context when all is over.
 var errClosed = errors.New("the run is over")
 
-func startCluster(ctx context.Context, o options, j job, w *watcher) (*cluster, error) {
-	exe, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
-	text, err := json.Marshal(j)
-	if err != nil {
-		return nil, err
-	}
+func startCluster(ctx context.Context, o options, j job, w *watcher) (_ *cluster, err error) {
 	c := &cluster{o: o, w: w}
 	c.ctx, c.stop = context.WithCancelCause(ctx)
-	c.l, err = launch.New(ctx, launch.Config{
-		Command: []string{exe, "worker", string(text)}, Env: os.Environ(), Ranks: o.ranks,
-		RankEnv: func(int, int) []string { return []string{"SERRY_LINKS=" + o.links} },
-		Stdout:  lines(c.event), Stderr: lines(c.said), OnEvent: c.happened,
-	})
+	c.pool, err = pool.New(c.ctx, pool.Config{Ranks: o.ranks, Links: o.links, Job: j, OnLine: c.event, OnLog: c.said, OnExit: c.happened})
 	if err != nil {
 		return nil, err
 	}
-	// At once, even if somebody does not read what we print.
-	context.AfterFunc(c.ctx, func() { c.l.Stop(syscall.SIGKILL) })
 	if err := c.open(); err != nil {
 		c.close()
 		return nil, err
@@ -69,13 +46,7 @@ func startCluster(ctx context.Context, o options, j job, w *watcher) (*cluster, 
 }
 
 // open starts the watchdog and all ranks.
-func (c *cluster) open() (err error) {
-	env := map[string]string{ // a rank's, so that we see the same store
-		"SERRY_RENDEZVOUS": c.l.URL(), "TORCHELASTIC_RUN_ID": c.l.RunID(), "RANK": "0", "WORLD_SIZE": strconv.Itoa(c.o.ranks),
-	}
-	if c.store, _, err = rendezvous.FromEnv(c.ctx, func(name string) string { return env[name] }); err != nil {
-		return err
-	}
+func (c *cluster) open() error {
 	c.tasks.Go(c.watchdog)
 	for rank := range c.o.ranks {
 		if _, err := c.start(rank); err != nil {
@@ -88,54 +59,34 @@ func (c *cluster) open() (err error) {
 // close ends all processes at once, and returns when they are gone.
 func (c *cluster) close() {
 	c.stop(errClosed)
-	_ = c.l.Close()
+	c.pool.Close()
 	c.tasks.Wait()
-	if c.store != nil {
-		_ = c.store.Close()
-	}
 }
 
-// lines is a Writer that is given whole lines.
-type lines func([]byte)
-
-func (f lines) Write(b []byte) (int, error) {
-	f(b)
-	return len(b), nil
-}
-
-// event takes a line that a rank printed: its mark and JSON.
+// event takes a line of JSON that a rank printed.
 func (c *cluster) event(line []byte) {
-	_, text, _ := bytes.Cut(line, []byte("] "))
 	var e serve.Event
-	if json.Unmarshal(text, &e) == nil {
+	if json.Unmarshal(line, &e) == nil {
 		c.w.event(e)
 	}
 }
 
 // said takes a line of a rank's stderr.
-func (c *cluster) said(line []byte) { c.w.say(plain, "%s", strings.TrimSpace(string(line))) }
+func (c *cluster) said(line string) { c.w.say(plain, "%s", line) }
 
-// start starts a rank, once its old process has been reaped.
+// start starts a rank that does not run.
 func (c *cluster) start(rank int) (p *process, err error) {
-	for end := time.Now().Add(5 * time.Second); ; time.Sleep(time.Millisecond) {
-		c.w.mu.Lock()
-		p = &process{tries: c.w.procs[rank].tries, started: time.Now()}
-		if err = c.l.Start(rank); err == nil { // what it says waits for the lock
-			p.pid = c.l.Pid(rank)
-			c.w.procs[rank] = p
-		}
-		c.w.mu.Unlock()
-		if err == nil || c.ctx.Err() != nil || time.Now().After(end) {
-			return p, err
-		}
+	c.w.mu.Lock() // what it says waits for the lock
+	defer c.w.mu.Unlock()
+	p = &process{tries: c.w.procs[rank].tries, started: time.Now()}
+	if p.pid, err = c.pool.Start(rank); err == nil {
+		c.w.procs[rank] = p
 	}
+	return p, err
 }
 
-// happened takes what the launcher tells: here it is decided what the end of a process means.
+// happened takes the end of a process: here it is decided what that means.
 func (c *cluster) happened(e launch.Event) {
-	if e.Kind != launch.Exited {
-		return
-	}
 	w := c.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -145,13 +96,13 @@ func (c *cluster) happened(e launch.Event) {
 	if c.ctx.Err() != nil || c.ending && e.Code == 0 {
 		return
 	}
-	how := error(&launch.ExitError{Rank: e.Rank, Code: e.Code, Signal: e.Signal})
+	how := pool.ExitError(e)
 	k := p.kill
 	if e.Signal != 0 {
 		if k == nil {
 			k = &kill{Rank: e.Rank, AtToken: w.tokens, at: e.Time}
 			p.kill = k
-			w.say(bad, "%v, and not by the demo, after %d bytes", how, k.AtToken)
+			w.say(bad, "%v, and not by the demo, after %d %s", how, k.AtToken, w.unit)
 		}
 		k.Signal, k.Served, k.after, k.down = launch.SignalName(e.Signal), p.serves(), p.last, w.down()
 		c.kills = append(c.kills, k)
@@ -165,8 +116,8 @@ func (c *cluster) happened(e launch.Event) {
 		c.stop(fmt.Errorf("%w, with its work not done; ranks that did not serve at that time: %v", how, w.down()))
 	case w.nobody():
 		c.stop(fmt.Errorf("%w, as the last one: nobody is left to go on from", how))
-	case p.tries == mostTries:
-		c.stop(fmt.Errorf("%w; %d processes of rank %d ended before they served", how, p.tries, e.Rank))
+	case p.tries == pool.MaxAttempts:
+		c.stop(pool.GaveUp(e))
 	default:
 		c.tasks.Go(func() {
 			if err := c.replace(e.Rank, k); err != nil {
@@ -188,10 +139,7 @@ func (c *cluster) finish() error {
 	if err != nil {
 		return err
 	}
-	if err := c.store.Set(c.ctx, endKey, []byte("now")); err != nil {
-		if cause := context.Cause(c.ctx); cause != nil {
-			return cause
-		}
+	if err := c.pool.Append(endCommand{}); err != nil {
 		return err
 	}
 	return c.until("the ends of all ranks", func() bool {

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"syscall"
 	"time"
 )
 
@@ -45,7 +44,7 @@ func (c *cluster) drama() error {
 	}{{c.o.ranks / 2, 0.2}, {0, 0.55}} {
 		at := int(act.at * float64(w.total))
 		var p *process
-		err := c.until(fmt.Sprintf("all ranks, and %d bytes, to kill rank %d", at, act.rank), func() bool {
+		err := c.until(fmt.Sprintf("all ranks, and %d %s, to kill rank %d", at, w.unit, act.rank), func() bool {
 			if len(w.down()) > 0 || w.tokens < at && !w.answered() {
 				return false
 			}
@@ -56,10 +55,10 @@ func (c *cluster) drama() error {
 		if err != nil {
 			return err
 		}
-		if err := c.l.Kill(act.rank, syscall.SIGKILL); err != nil && !errors.Is(err, os.ErrProcessDone) {
+		if err := c.pool.Kill(act.rank); err != nil && !errors.Is(err, os.ErrProcessDone) {
 			return fmt.Errorf("killing rank %d: %w", act.rank, err)
 		}
-		w.say(bad, "kill -9 rank %d, after %d bytes", act.rank, p.kill.AtToken)
+		w.say(bad, "kill -9 rank %d, after %d %s", act.rank, p.kill.AtToken, w.unit)
 		err = c.until(fmt.Sprintf("rank %d to serve again", act.rank), func() bool {
 			now := w.procs[act.rank]
 			return now != p && now.serves()

@@ -11,10 +11,11 @@ import (
 	"io"
 	"os"
 	"os/signal"
+	"runtime/debug"
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/examples/moe/model"
+	"github.com/serry-project/serry/examples/moe/internal/source"
 	"github.com/serry-project/serry/examples/moe/serve"
 
 	"github.com/spf13/cobra"
@@ -27,7 +28,8 @@ func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
 type options struct {
 	ranks, prompts, most, replicas, flip int
-	out, weights, links                  string
+	given                                func(flag string) bool
+	out, weights, model, links           string
 	patience                             time.Duration
 	sampling                             serve.Sampling
 	noKill, plain, json                  bool
@@ -104,18 +106,20 @@ func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(opt
 		},
 	}
 	f := cmd.Flags()
+	o.given = f.Changed
 	f.IntVarP(&o.ranks, "ranks", "n", 4, "worker processes, 1 to 16; of fewer than 3 none is killed")
-	f.IntVar(&o.prompts, "prompts", len(prompts), fmt.Sprintf("prompts to answer, 1 to %d", len(prompts)))
-	f.IntVar(&o.most, "max", 400, "bytes to generate for each prompt")
+	f.IntVar(&o.prompts, "prompts", len(prompts), fmt.Sprintf("prompts to answer, 1 to %d; %d for a Hugging Face model", len(prompts), chatPrompts))
+	f.IntVar(&o.most, "max", 400, fmt.Sprintf("tokens to generate for each prompt; %d for a Hugging Face model", chatMax))
 	f.IntVar(&o.replicas, "replicas", 2, "replicas of each expert; 1: a kill loses experts, and the answers differ")
 	f.Float64Var(&o.sampling.Temperature, "temperature", 0.7, "of the sampling; 0: always the likeliest byte")
 	f.IntVar(&o.sampling.TopK, "top-k", 40, "sample among so many of the likeliest bytes; 0: among all")
 	f.Uint64Var(&o.sampling.Seed, "seed", 1, "of the sampling")
 	f.IntVar(&o.flip, "flip", -1, "rank whose weights get one wrong bit, to see that it is noticed; -1: none")
 	f.StringVar(&o.out, "out", "out/demo", "folder for report.json, answers.txt, timeline.svg, timeline.png")
-	f.StringVar(&o.weights, "weights", "examples/moe/weights/model.safetensors", "the model")
+	f.StringVar(&o.weights, "weights", source.Embedded, "the byte model's file")
+	f.StringVar(&o.model, "model", "", "a Hugging Face model name or folder to serve instead, with chat prompts")
 	f.StringVar(&o.links, "links", "auto", "auto (shared memory on one host) or tcp")
-	f.DurationVar(&o.patience, "patience", 20*time.Second, "give up when no process has done anything for so long")
+	f.DurationVar(&o.patience, "patience", 20*time.Second, "give up when no process has done anything for so long; 2m for a Hugging Face model")
 	f.BoolVar(&o.noKill, "no-kill", false, "let everybody live")
 	f.BoolVar(&o.plain, "plain", false, "lines instead of a picture that is redrawn, as without a terminal")
 	f.BoolVar(&o.json, "json", false, "print the report alone to stdout, and what happens to stderr")
@@ -151,6 +155,8 @@ func (o *options) check() error {
 		return fmt.Errorf("--patience is %v, want at least a second", o.patience)
 	case o.links != "auto" && o.links != "tcp":
 		return fmt.Errorf("--links is %q, want auto or tcp", o.links)
+	case o.model != "" && o.given("weights"):
+		return errors.New("--model and --weights both name a model; give one of them")
 	case o.ranks < 3:
 		o.noKill = true
 	}
@@ -168,35 +174,25 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	m, err := model.Load(o.weights, nil)
+	l, err := newWorkload(ctx, &o, stderr)
 	if err != nil {
 		return err
 	}
-	j := job{Weights: o.weights, Experts: m.Experts, Serve: serve.Config{
-		Prompts: prompts[:o.prompts], Max: o.most, Sampling: o.sampling, Replicas: o.replicas,
-	}}
-	if o.flip >= 0 {
-		if j.Flip, err = findFlip(ctx, m, j.Serve, o.ranks, o.flip); err != nil {
-			return err
-		}
-	}
-	fmt.Fprintf(show, "model: %d layers of %d experts (top %d), hidden %d, %.1f MiB of experts in f32\n",
-		m.Layers, m.Experts, m.TopK, m.Hidden, mib(m.ResidentExpertBytes()))
-	want, total, err := single(ctx, m, j.Serve, show, isTerminal(show) && !o.plain)
-	if err != nil {
+	if err := l.answer(ctx, o, show); err != nil {
 		return err
 	}
+	debug.FreeOSMemory() // the workers need the memory of the whole model
 	fmt.Fprintf(show, "%d processes: every expert on %d of them, %s links\n", o.ranks, o.replicas, o.links)
 	s := newScreen(show, o.plain)
 	defer s.close()
-	w := newWatcher(s, j.Serve.Prompts, want, o.ranks, total)
-	kills, rejoins, err := play(ctx, o, j, w)
+	w := l.watcher(s, o.ranks)
+	kills, rejoins, err := play(ctx, o, l.job, w)
 	s.close()
 	if err != nil {
 		return err
 	}
 	r := w.report(o, kills, rejoins)
-	r.Model = fmt.Sprintf("%x", m.Digest)
+	r.Model = l.digest
 	written := res.write(w, r)
 	var text bytes.Buffer
 	if o.json {
@@ -210,30 +206,6 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 		_, err = stdout.Write(text.Bytes())
 	}
 	return errors.Join(r.verdict(), written, err)
-}
-
-// single answers the prompts in this process, for comparison, and counts on a terminal. total is the number of bytes.
-func single(ctx context.Context, m *model.Model, cfg serve.Config, show io.Writer, counts bool) (want []serve.Answer, total int, err error) {
-	begin := time.Now()
-	progress := func(int) {}
-	if counts {
-		progress = func(done int) {
-			fmt.Fprintf(show, "\rsingle process: %d of %d prompts", done, len(cfg.Prompts))
-		}
-	}
-	want, err = serve.Reference(ctx, m, cfg, progress)
-	if err != nil {
-		return nil, 0, err
-	}
-	for _, a := range want {
-		total += len(a.Hashes)
-	}
-	took := time.Since(begin).Seconds()
-	if counts {
-		fmt.Fprint(show, "\r"+eraseEnd)
-	}
-	fmt.Fprintf(show, "single process: %d prompts answered for comparison, %d bytes in %.1f s\n", len(want), total, took)
-	return want, total, nil
 }
 
 // play runs the workers and what happens to them, until all is answered.

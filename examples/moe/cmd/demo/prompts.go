@@ -15,3 +15,19 @@ var prompts = []string{
 	"// A Matrix is a dense matrix of float64 values.\ntype Matrix struct {\n",
 	"\tcase reflect.Slice:\n\t\tfor i := 0; i < v.Len(); i++ {\n",
 }
+
+// questions are the prompts for a model with a chat template.
+var questions = []string{
+	"Explain how a mixture-of-experts layer works.",
+	"Write a Python function that checks whether a number is prime, and explain it.",
+	"Why is the sky blue?",
+	"Tell a short story about a lighthouse keeper.",
+	"What happens to a process that receives SIGKILL?",
+	"Give me a recipe for pancakes.",
+	"How does the Raft consensus algorithm elect a leader?",
+	"Plan a weekend in Lisbon.",
+	"Describe the life cycle of a star.",
+	"What are the differences between TCP and UDP?",
+	"Write a poem about the sea.",
+	"How do vaccines work?",
+}

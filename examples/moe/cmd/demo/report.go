@@ -255,9 +255,9 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "rank %d again: %.0f ms from Join to its first step, %.0f ms from its start\n", j.Rank, j.JoinMs, j.TotalMs)
 	}
 	if len(r.Kills) > 0 {
-		fmt.Fprintf(out, "bytes per second: %.0f before the kills, %.0f until all were back, %.0f after\n", r.Before, r.During, r.After)
+		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f until all were back, %.0f after\n", w.unit, r.Before, r.During, r.After)
 	} else {
-		fmt.Fprintf(out, "bytes per second: %.0f\n", r.Before)
+		fmt.Fprintf(out, "%s per second: %.0f\n", w.unit, r.Before)
 	}
 	for _, k := range r.Ranks {
 		fmt.Fprintf(out, "rank %d: %.1f/%.1f MiB of experts, %.0f %% of its rows computed elsewhere, %.1f MiB sent\n",
@@ -267,7 +267,7 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 	for _, d := range r.Differs {
 		fmt.Fprintln(out, "  differs:", clean(d))
 	}
-	fmt.Fprintf(out, "%d bytes, lost mass %.4g; report, answers, timeline: %s\n", r.Tokens, r.LostMass, dir)
+	fmt.Fprintf(out, "%d %s, lost mass %.4g; report, answers, timeline: %s\n", r.Tokens, w.unit, r.LostMass, dir)
 	fmt.Fprintf(out, "identical to a single process, every byte and every logit's bits: %v\n", r.Identical)
 }
 

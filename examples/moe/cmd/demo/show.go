@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"os"
@@ -28,6 +29,7 @@ type view struct {
 	epoch         uint64
 	active        []int
 	ranks         int
+	unit          string // of tokens; empty is bytes
 	rows          []row
 }
 
@@ -102,7 +104,7 @@ func (l *log) update(v view) {
 	r := v.rows[best]
 	piece := tail(oneLine(r.text[min(l.shown[best], len(r.text)):]), 60)
 	l.shown[best] = len(r.text)
-	fmt.Fprintf(l.out, "%7.3fs  %*d/%d bytes %5.0f/s  ranks %v  #%d@%d %s\n", v.at.Seconds(), len(fmt.Sprint(v.total)), v.tokens, v.total, v.rate, v.active, best, r.owner, piece)
+	fmt.Fprintf(l.out, "%7.3fs  %*d/%d %s %5.0f/s  ranks %v  #%d@%d %s\n", v.at.Seconds(), len(fmt.Sprint(v.total)), v.tokens, v.total, cmp.Or(v.unit, "bytes"), v.rate, v.active, best, r.owner, piece)
 }
 
 func (l *log) close() {}
@@ -189,7 +191,7 @@ func (v *view) lines(width, height int) []string {
 			active[r] = fmt.Sprint(r)
 		}
 	}
-	status := fmt.Sprintf("%d of %d bytes  %s%.0f/s%s  ranks %s  epoch %d", v.tokens, v.total, bold, v.rate, reset, strings.Join(active, " "), v.epoch)
+	status := fmt.Sprintf("%d of %d %s  %s%.0f/s%s  ranks %s  epoch %d", v.tokens, v.total, cmp.Or(v.unit, "bytes"), bold, v.rate, reset, strings.Join(active, " "), v.epoch)
 	ls := []string{dim + strings.Repeat("─", min(width, 80)) + reset}
 	room := height - 2
 	hidden := max(0, len(v.rows)-room)

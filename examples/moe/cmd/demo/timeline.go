@@ -27,9 +27,9 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	p := plot.New()
-	p.Title.Text = fmt.Sprintf("%d processes write %d answers: bytes per second, and who lives", r.World, r.Prompts)
+	p.Title.Text = fmt.Sprintf("%d processes write %d answers: %s per second, and who lives", r.World, r.Prompts, w.unit)
 	p.Title.Padding = vg.Points(8)
-	p.X.Label.Text, p.Y.Label.Text = "seconds", "bytes per second"
+	p.X.Label.Text, p.Y.Label.Text = "seconds", w.unit+" per second"
 	p.X.Padding, p.Y.Padding = vg.Points(4), vg.Points(4)
 	begin, end := w.span()
 	if end.Sub(begin) < time.Millisecond {

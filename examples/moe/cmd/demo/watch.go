@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/examples/moe/serve"
 )
 
@@ -22,6 +23,11 @@ type watcher struct {
 	ranks   int
 	total   int // bytes that there will be
 	changed chan struct{}
+
+	// newWatcher sets these for the byte model.
+	unit       string                   // what a token is called
+	wantTokens [][]int32                // of want, with a final stop token
+	decode     func(token int32) []byte // gives nothing for a stop token
 
 	text    [][]byte
 	hashes  [][]uint64
@@ -84,6 +90,14 @@ func newWatcher(scr screen, prompts []string, want []serve.Answer, ranks, total 
 		text: make([][]byte, n), hashes: make([][]uint64, n), owner: make([]int, n), moved: make([]time.Time, n), final: make([]*serve.Answer, n),
 		sets: map[uint64][]int{}, steps: map[uint64]map[int]time.Time{}, views: map[uint64]sight{}, taken: map[takeover]took{},
 		stats: map[int]*serve.Stats{},
+	}
+	w.unit, w.decode = "bytes", func(token int32) []byte { return []byte{byte(token)}[:min(token, 1)] }
+	for _, a := range want {
+		tokens := make([]int32, len(a.Hashes))
+		for i, b := range a.Text[:min(len(a.Text), len(tokens))] {
+			tokens[i] = int32(b)
+		}
+		w.wantTokens = append(w.wantTokens, tokens)
 	}
 	for range ranks {
 		w.procs = append(w.procs, &process{})
@@ -175,7 +189,7 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 		w.differ("request %d, byte %d, rank %d: the reference has only %d", r, e.Pos, e.Rank, len(a.Hashes))
 	case a.Hashes[e.Pos] != e.Hash:
 		w.differ("request %d, byte %d, rank %d: the logits' bits", r, e.Pos, e.Rank)
-	case e.Token != 0 && (e.Pos >= len(a.Text) || a.Text[e.Pos] != byte(e.Token)):
+	case w.wantTokens[r][e.Pos] != int32(e.Token):
 		w.differ("request %d, byte %d, rank %d: the byte", r, e.Pos, e.Rank)
 	}
 	switch n := len(w.hashes[r]); {
@@ -191,9 +205,7 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 	for ok := true; ok; e, ok = w.early[r][len(w.hashes[r])] {
 		delete(w.early[r], e.Pos)
 		w.hashes[r] = append(w.hashes[r], e.Hash)
-		if e.Token != 0 {
-			w.text[r] = append(w.text[r], byte(e.Token))
-		}
+		w.text[r] = append(w.text[r], w.decode(int32(e.Token))...)
 		w.tokens++
 		w.times = append(w.times, time.Unix(0, e.Time))
 	}
@@ -303,9 +315,11 @@ func (w *watcher) down() (ranks []int) {
 
 // nobody says that no process is left of those that were members: a replacement alone has nobody to ask.
 func (w *watcher) nobody() bool {
-	return !w.first.IsZero() && !slices.ContainsFunc(w.procs, func(p *process) bool {
-		return !p.ended && (p.serves() || p.started.Before(w.first))
-	})
+	var members []pool.Member
+	for _, p := range w.procs {
+		members = append(members, pool.Member{Started: p.started, Served: p.serves(), Ended: p.ended})
+	}
+	return pool.AllGone(members, w.first)
 }
 
 // answered says that all is answered.
@@ -391,7 +405,7 @@ func (w *watcher) view() view {
 	span := min(now.Sub(w.begin), time.Second)
 	v := view{
 		at: now.Sub(w.begin), tokens: w.tokens, total: w.total, rate: w.rate(now.Add(-span), now),
-		epoch: w.epoch, active: slices.Clone(w.sets[w.epoch]), ranks: w.ranks,
+		epoch: w.epoch, active: slices.Clone(w.sets[w.epoch]), ranks: w.ranks, unit: w.unit,
 	}
 	for i := range w.text {
 		v.rows = append(v.rows, row{

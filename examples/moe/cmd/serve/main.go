@@ -1,0 +1,191 @@
+// Command serve runs a mixture-of-experts model in worker processes behind an OpenAI-compatible HTTP server. Open streams
+// continue with the same text when a worker is killed.
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/signal"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/cluster"
+	"github.com/serry-project/serry/examples/moe/internal/openai"
+	"github.com/serry-project/serry/examples/moe/internal/source"
+
+	"github.com/spf13/cobra"
+)
+
+const defaultModel = "ibm-granite/granite-3.1-1b-a400m-instruct"
+
+// shutdownTimeout is how long clients get to read their last error when the server ends.
+const shutdownTimeout = 2 * time.Second
+
+type options struct {
+	model, name, host, links                  string
+	port, workers, replicas, rows, replayRows int
+	kvMemory                                  byteSize
+	stallTimeout                              time.Duration
+	json                                      bool
+}
+
+// stopped is the signal that ended the server.
+type stopped struct{ sig syscall.Signal }
+
+func (s stopped) Error() string { return "the server was stopped by a signal (" + s.sig.String() + ")" }
+
+func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
+
+// run returns the exit code.
+func run(args []string, stdout, stderr io.Writer) int {
+	o := options{kvMemory: 1 << 30}
+	usage := true
+	cmd := &cobra.Command{
+		Use:   "serve",
+		Short: "Serve a MoE model over OpenAI's API, from workers that can be killed",
+		Long: `Serve a mixture-of-experts model over OpenAI's API. If a worker is killed, open streams continue with the same
+text and a replacement joins. GET /health lists the workers' process ids.
+
+Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
+		Args: cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := o.check(); err != nil {
+				return err
+			}
+			usage = false
+			ctx, stop := untilSignal(cmd.Context())
+			defer stop()
+			err := serve(ctx, o, stdout, stderr)
+			if ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
+			return err
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&o.model, "model", defaultModel, `a Hugging Face model name, a model folder, or "embedded" for the repository's byte model`)
+	f.StringVar(&o.name, "served-model-name", "", "the model's name in the API (default: the value of --model)")
+	f.IntVarP(&o.workers, "workers", "n", 4, "worker processes, 1 to 16")
+	f.IntVar(&o.replicas, "replicas", 2, "workers that hold each expert; streams pause when all of them are dead")
+	f.StringVar(&o.host, "host", "127.0.0.1", "address to listen on; the server has no authentication")
+	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 picks a free one")
+	f.Var(&o.kvMemory, "kv-memory", "KV cache limit of each worker, such as 512MiB or 1.5GB; requests beyond it queue")
+	f.IntVar(&o.rows, "rows", 256, "tokens that a worker computes in one step; longer prompts are prefilled in chunks")
+	f.IntVar(&o.replayRows, "replay-rows", 32, "of --rows, those that prefill a dead worker's requests again while other streams are open")
+	f.StringVar(&o.links, "links", "auto", "auto (shared memory) or tcp")
+	f.DurationVar(&o.stallTimeout, "stall-timeout", 2*time.Minute, "fail open requests when no step completes for this long")
+	f.BoolVar(&o.json, "json", false, "print events to stdout as JSON lines, including every step")
+	cmd.AddCommand(&cobra.Command{
+		Use: "worker JOB", Hidden: true, Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, a []string) error { usage = false; return cluster.Worker(cmd.Context(), a[0]) },
+	})
+	cmd.CompletionOptions.DisableDefaultCmd = true
+	cmd.SetHelpCommand(&cobra.Command{Hidden: true})
+	cmd.SetArgs(args)
+	cmd.SetOut(stdout)
+	cmd.SetErr(stderr)
+	err := cmd.Execute()
+	if err == nil {
+		return 0
+	}
+	fmt.Fprintln(stderr, "serve:", err)
+	var s stopped
+	switch {
+	case errors.As(err, &s):
+		return 128 + int(s.sig)
+	case usage:
+		return 2
+	case errors.Is(err, cluster.ErrCannotLoad):
+		return cluster.ExitCannotLoad
+	}
+	return 1
+}
+
+// untilSignal returns a context that the first signal ends. A second signal ends the process at once.
+func untilSignal(parent context.Context) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(parent)
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
+	go func() {
+		defer signal.Stop(signals)
+		select {
+		case s := <-signals:
+			cancel(stopped{s.(syscall.Signal)})
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, func() { cancel(nil) }
+}
+
+func (o *options) check() error {
+	switch {
+	case o.model == "":
+		return errors.New("--model is empty, want a Hugging Face model name or a folder")
+	case o.host == "":
+		return errors.New("--host is empty, want an address; 0.0.0.0 listens on all interfaces")
+	case o.workers < 1 || o.workers > 16:
+		return fmt.Errorf("--workers is %d, want 1 to 16", o.workers)
+	case o.replicas < 1 || o.replicas > 16:
+		return fmt.Errorf("--replicas is %d, want 1 to 16", o.replicas)
+	case o.port < 0 || o.port > 65535:
+		return fmt.Errorf("--port is %d, want 0 to 65535", o.port)
+	case o.rows < 1 || o.rows > 8192:
+		return fmt.Errorf("--rows is %d, want 1 to 8192", o.rows)
+	case o.replayRows < 1:
+		return fmt.Errorf("--replay-rows is %d, want at least 1", o.replayRows)
+	case o.links != "auto" && o.links != "tcp":
+		return fmt.Errorf("--links is %q, want auto or tcp", o.links)
+	case o.stallTimeout < time.Second:
+		return fmt.Errorf("--stall-timeout is %v, want at least 1s", o.stallTimeout)
+	}
+	if o.name == "" {
+		o.name = o.model
+	}
+	o.replicas = min(o.replicas, o.workers)
+	return nil
+}
+
+// serve runs until ctx ends or an error occurs. All workers have ended when it returns.
+func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
+	// The port comes first, so that nobody waits for a download to learn that it is taken.
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(strings.Trim(o.host, "[]"), strconv.Itoa(o.port)))
+	if err != nil {
+		return fmt.Errorf("%w; choose another --host or --port (0 picks a free port)", err)
+	}
+	defer listener.Close()
+	model, err := source.Open(ctx, o.model, stderr)
+	if err != nil {
+		return err
+	}
+	out := newPrinter(stdout, stderr, o.json, listener.Addr().String())
+	defer out.close()
+	c, err := cluster.New(cluster.Config{
+		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, ReplayRows: o.replayRows,
+		KVBytes: int64(o.kvMemory), StallTimeout: o.stallTimeout, OnEvent: out.event,
+	})
+	if err != nil {
+		return err
+	}
+	out.listening(o, c.Context(), model.Context)
+	server := &http.Server{
+		Handler:           openai.NewHandler(c, model.Tokenizer, openai.Model{Name: o.name, Context: c.Context(), Vocab: model.Vocab}),
+		ReadHeaderTimeout: 30 * time.Second, IdleTimeout: 5 * time.Minute,
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	go func() { cancel(server.Serve(listener)) }()
+	err = c.Run(ctx)
+	deadline, stop := context.WithTimeout(context.Background(), shutdownTimeout)
+	defer stop()
+	if server.Shutdown(deadline) != nil {
+		_ = server.Close()
+	}
+	return err
+}

@@ -1,0 +1,230 @@
+// Package cluster runs the serving engine in worker processes, and presents them to the HTTP server as one openai.Engine.
+//
+// The server's process is not a rank. It sends every request to all workers and hears every token from all of them, so the
+// death of any worker loses nothing. It replaces workers that die. If all die, it starts new ones and submits the open
+// requests again, with the tokens that they already have.
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/engine"
+	"github.com/serry-project/serry/examples/moe/internal/llm"
+	"github.com/serry-project/serry/examples/moe/internal/openai"
+	"github.com/serry-project/serry/examples/moe/internal/sample"
+	"github.com/serry-project/serry/examples/moe/internal/sched"
+	"github.com/serry-project/serry/examples/moe/internal/source"
+)
+
+// Limits on open requests, running or queued. They keep a step's message within one line of a worker's output, and the
+// scheduler's state within what a Boundary can attach.
+const (
+	maxRequests = 512
+	maxTokens   = 2 << 20
+)
+
+// Config says what to run.
+type Config struct {
+	Model             *source.Model
+	Workers, Replicas int
+	Links             string
+	Rows, ReplayRows  int   // see sched.Limits
+	KVBytes           int64 // limit of each worker
+	// StallTimeout is how long open requests wait while no step completes, for replacements for example, before they fail.
+	StallTimeout time.Duration
+	// OnEvent is called with the cluster locked: it must not block or call the cluster.
+	OnEvent func(Event)
+}
+
+// Cluster implements openai.Engine.
+type Cluster struct {
+	cfg       Config
+	job       job
+	pageBytes int64
+
+	mu       sync.Mutex
+	group    *group // the current workers; nil between two groups
+	streams  map[uint64]*stream
+	lastID   uint64
+	progress time.Time // of the last step with rows, or the arrival of a request at an idle cluster
+	ready    bool      // all workers have served at the same time
+	err      error     // why no more requests are accepted
+	counts   openai.Stats
+}
+
+// New checks that the host has memory for all workers. Run starts them.
+func New(cfg Config) (*Cluster, error) {
+	m := cfg.Model
+	c := &Cluster{cfg: cfg, streams: map[uint64]*stream{}, pageBytes: m.KVBytesPerToken() * llm.PageTokens}
+	usable := int64(cfg.Rows) * int64((m.Context+llm.PageTokens-1)/llm.PageTokens)
+	pages := min(cfg.KVBytes/c.pageBytes, usable)
+	if pages < 1 {
+		return nil, fmt.Errorf("a KV memory limit of %d bytes is less than one page of %d tokens, which takes %d bytes; raise --kv-memory",
+			cfg.KVBytes, llm.PageTokens, c.pageBytes)
+	}
+	c.job = job{Model: m.Path, Engine: engine.Config{
+		Replicas: cfg.Replicas, Balance: true, SoloThreads: min(runtime.GOMAXPROCS(0), 8),
+		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.ReplayRows, KVPages: int(pages), PageTokens: llm.PageTokens},
+	}}
+	c.counts.KVLimitBytes = int64(cfg.Workers) * pages * c.pageBytes
+	what := fmt.Sprintf("the weights and KV caches of %d workers", cfg.Workers)
+	if err := llm.CheckMemory(what, m.WeightBytes(cfg.Workers, cfg.Replicas)+c.counts.KVLimitBytes); err != nil {
+		return nil, fmt.Errorf("%w (lower --kv-memory, --workers or --replicas)", err)
+	}
+	return c, nil
+}
+
+// Context returns the most tokens that one request can have: the model's context, or fewer if a worker's KV memory ends first.
+func (c *Cluster) Context() int {
+	return min(c.cfg.Model.Context, c.job.Engine.Limits.KVPages*llm.PageTokens)
+}
+
+func (c *Cluster) emit(e Event) {
+	e.Time = time.Now()
+	c.cfg.OnEvent(e)
+}
+
+// Submit implements openai.Engine.
+func (c *Cluster) Submit(ctx context.Context, req openai.Request) (openai.Stream, error) {
+	spec := sched.Spec{
+		Prompt: req.Prompt, MaxTokens: req.MaxTokens, Stop: req.StopTokens,
+		Sampling: sample.Params{Temperature: req.Temperature, TopK: req.TopK, TopP: req.TopP, Seed: req.Seed},
+	}
+	if err := spec.Check(c.cfg.Model.Vocab, c.cfg.Model.Context); err != nil {
+		return nil, err
+	}
+	if !c.job.Engine.Limits.Fits(&spec) {
+		return nil, fmt.Errorf("%w: it has %d prompt tokens and up to %d new ones, and a worker holds %d; shorten it or raise --kv-memory",
+			openai.ErrTooLarge, len(spec.Prompt), spec.MaxTokens, c.Context())
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.err != nil {
+		return nil, unavailable(c.err)
+	}
+	tokens := len(spec.Prompt)
+	for _, s := range c.streams {
+		tokens += s.length()
+	}
+	if len(c.streams) >= maxRequests || tokens > maxTokens {
+		return nil, fmt.Errorf("%w: %d requests are open; try again later", openai.ErrQueueFull, len(c.streams))
+	}
+	c.lastID++
+	spec.ID = c.lastID
+	if err := c.send(sched.Command{Submit: &spec}); err != nil {
+		return nil, err
+	}
+	if len(c.streams) == 0 {
+		c.progress = time.Now()
+	}
+	s := newStream(ctx, spec)
+	c.streams[spec.ID] = s
+	context.AfterFunc(ctx, func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.cancel(s, context.Cause(ctx))
+	})
+	return s, nil
+}
+
+func unavailable(err error) error { return fmt.Errorf("%w: %w", openai.ErrUnavailable, err) }
+
+// send gives a command to the workers. Without workers it does nothing, as the next group is sent all open requests.
+func (c *Cluster) send(command sched.Command) error {
+	if c.group == nil {
+		return nil
+	}
+	return c.group.pool.Append(command)
+}
+
+// cancel ends a request that is still open, here and in the workers.
+func (c *Cluster) cancel(s *stream, err error) {
+	if c.streams[s.spec.ID] == nil {
+		return
+	}
+	delete(c.streams, s.spec.ID)
+	s.fail(err)
+	_ = c.send(sched.Command{Cancel: &s.spec.ID}) // it always encodes
+}
+
+func (c *Cluster) cancelAll(err error) {
+	for _, s := range c.streams {
+		c.cancel(s, unavailable(err))
+	}
+}
+
+// resubmit sends the open requests to a new group, in order of arrival.
+func (c *Cluster) resubmit() {
+	for _, id := range slices.Sorted(maps.Keys(c.streams)) {
+		s := c.streams[id]
+		if err := c.send(s.resume()); err != nil {
+			c.cancel(s, err)
+		}
+	}
+}
+
+// deliver hands a rank's report of a token to its stream.
+func (c *Cluster) deliver(t engine.Token) {
+	s := c.streams[t.Request]
+	if s == nil {
+		return
+	}
+	added, finished, err := s.add(t)
+	if err != nil {
+		c.emit(Event{Kind: "error", Request: t.Request, Message: err.Error()})
+		c.cancel(s, err)
+	}
+	if added == 0 {
+		return
+	}
+	if s.orphaned {
+		c.emit(Event{Kind: "resumed", Request: t.Request, Rank: &t.Owner, Millis: milliseconds(time.Since(s.lastToken))})
+	}
+	s.lastToken, s.orphaned = time.Now(), false
+	if finished {
+		delete(c.streams, t.Request)
+	}
+}
+
+// Health implements openai.Engine.
+func (c *Cluster) Health() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch g := c.group; {
+	case c.err != nil:
+		return c.err
+	case g == nil || g.founded.IsZero() || !c.ready:
+		return errors.New("the workers are loading the model")
+	case g.load.Paused:
+		return fmt.Errorf("waiting for the replacements of ranks %v: some experts have no live replica", g.down())
+	}
+	return nil
+}
+
+// Stats implements openai.Engine.
+func (c *Cluster) Stats() openai.Stats {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	stats := c.counts
+	stats.Waiting = len(c.streams)
+	g := c.group
+	if g != nil {
+		stats.Running, stats.KVBytes = g.load.Running, int64(g.load.Pages)*c.pageBytes
+		stats.Waiting = max(0, len(c.streams)-stats.Running)
+	}
+	for rank := range c.cfg.Workers {
+		w := openai.Worker{Rank: rank}
+		if g != nil && !g.workers[rank].Ended {
+			w.PID, w.Ready, w.Requests = g.workers[rank].pid, g.workers[rank].Served, g.requests[rank]
+		}
+		stats.Workers = append(stats.Workers, w)
+	}
+	return stats
+}

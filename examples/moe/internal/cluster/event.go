@@ -1,0 +1,37 @@
+package cluster
+
+import (
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/engine"
+)
+
+// Event is something that happened in a cluster. The fields beside Kind and Time depend on the kind:
+//
+//	worker_started  Rank, PID
+//	worker_ready    Rank, PID, Millis since its start: it has completed its first step
+//	worker_exited   Rank, PID, Message
+//	worker_log      Message: a line of a worker's stderr
+//	ready           all workers serve for the first time
+//	restart         Message: all workers are started anew, and open requests resume
+//	paused          an expert has no live replica, and requests wait for a replacement
+//	assigned        Request, Rank, Rows to prefill
+//	takeover        Rank, Requests: that rank died, and its requests need a new owner
+//	resumed         Request, Rank, Millis since the request's previous token: its first token after a takeover
+//	step            Step, Epoch, Rows of all ranks, Reruns of layers, Millis, Tokens
+//	error           Message: requests failed, or the cluster is about to end
+type Event struct {
+	Kind     string         `json:"event"`
+	Time     time.Time      `json:"time"`
+	Rank     *int           `json:"rank,omitempty"`
+	PID      int            `json:"pid,omitempty"`
+	Request  uint64         `json:"request,omitempty"` // numbered from 1 in order of arrival
+	Requests []uint64       `json:"requests,omitempty"`
+	Step     uint64         `json:"step,omitempty"`
+	Epoch    uint64         `json:"epoch,omitempty"`
+	Rows     int            `json:"rows,omitempty"`
+	Reruns   int            `json:"reruns,omitempty"`
+	Millis   float64        `json:"duration_ms,omitempty"`
+	Tokens   []engine.Token `json:"tokens,omitempty"`
+	Message  string         `json:"message,omitempty"`
+}

@@ -1,0 +1,300 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/pool"
+	"github.com/serry-project/serry/internal/launch"
+)
+
+const (
+	startTimeout = 10 * time.Minute // for a worker to load the model and join
+	checkEvery   = 250 * time.Millisecond
+	maxBackoff   = 10 * time.Second
+	crashWindow  = time.Minute // MaxAttempts crashes of a rank, each this soon after its start, end the cluster
+)
+
+// errRestart is wrapped by the reason for which a group ends and a new one takes over.
+var errRestart = errors.New("restarting all workers")
+
+// group supervises one set of worker processes that form a world, and their replacements. The cluster's lock guards it.
+type group struct {
+	c       *Cluster
+	pool    *pool.Pool
+	ctx     context.Context
+	stop    context.CancelCauseFunc
+	workers []worker
+	founded time.Time // of the first step
+
+	nextPlan, nextStep uint64 // messages about earlier steps are duplicates
+	load               load
+	requests           []int // by rank
+}
+
+// worker is the latest process of a rank.
+type worker struct {
+	pool.Member
+	pid      int
+	epoch    uint64 // of its first step
+	lastLog  string
+	attempts int // earlier processes in a row that ended before they served
+	crashes  int // earlier processes in a row that failed by themselves within crashWindow
+}
+
+// Run starts the workers and supervises them. It returns when ctx ends or the workers cannot be kept running, after it
+// has ended all workers and all open requests.
+func (c *Cluster) Run(ctx context.Context) (err error) {
+	for failures := 0; ; {
+		var served bool
+		if served, err = c.runGroup(ctx); !errors.Is(err, errRestart) {
+			break
+		}
+		if failures++; served {
+			failures = 0
+		}
+		if failures == pool.MaxAttempts {
+			err = fmt.Errorf("the workers did not start in %d attempts; the last one: %v", failures, err)
+			break
+		}
+		c.mu.Lock()
+		c.emit(Event{Kind: "restart", Message: err.Error()})
+		c.mu.Unlock()
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.err = err
+	c.cancelAll(err)
+	return err
+}
+
+// runGroup runs one group to its end, and reports whether it ever served.
+func (c *Cluster) runGroup(ctx context.Context) (served bool, err error) {
+	g := &group{c: c, workers: make([]worker, c.cfg.Workers), requests: make([]int, c.cfg.Workers)}
+	g.ctx, g.stop = context.WithCancelCause(ctx)
+	defer g.stop(nil)
+	g.pool, err = pool.New(g.ctx, pool.Config{Ranks: c.cfg.Workers, Links: c.cfg.Links, Job: c.job, OnLine: g.onLine, OnLog: g.onLog, OnExit: g.onExit})
+	if err != nil {
+		return false, err
+	}
+	c.mu.Lock()
+	c.group = g
+	c.resubmit()
+	for rank := range g.workers {
+		g.start(rank)
+	}
+	c.mu.Unlock()
+	tick := time.NewTicker(checkEvery)
+	defer tick.Stop()
+	for g.ctx.Err() == nil {
+		select {
+		case <-tick.C:
+			g.checkDeadlines()
+		case <-g.ctx.Done():
+		}
+	}
+	g.pool.Close()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.group = nil
+	if c.err != nil {
+		return false, c.err
+	}
+	for _, s := range c.streams {
+		s.orphaned = !g.founded.IsZero() || s.orphaned
+	}
+	return !g.founded.IsZero(), context.Cause(g.ctx)
+}
+
+func (g *group) start(rank int) {
+	if g.ctx.Err() != nil {
+		return
+	}
+	pid, err := g.pool.Start(rank)
+	if err != nil {
+		g.giveUp(err)
+		return
+	}
+	w := &g.workers[rank]
+	*w = worker{Member: pool.Member{Started: time.Now()}, pid: pid, attempts: w.attempts, crashes: w.crashes}
+	g.c.emit(Event{Kind: "worker_started", Rank: &rank, PID: pid})
+}
+
+// giveUp ends the cluster with err. The surviving workers first finish the open requests, if they can.
+func (g *group) giveUp(err error) {
+	if g.c.err == nil {
+		g.c.err = err
+	}
+	if g.founded.IsZero() || len(g.c.streams) == 0 {
+		g.stop(err)
+		return
+	}
+	g.c.emit(Event{Kind: "error", Message: fmt.Sprintf("%v; the server ends when its open requests have finished", err)})
+}
+
+// down returns the ranks that do not serve.
+func (g *group) down() (ranks []int) {
+	for rank, w := range g.workers {
+		if w.Ended || !w.Served {
+			ranks = append(ranks, rank)
+		}
+	}
+	return ranks
+}
+
+func (g *group) checkDeadlines() {
+	c := g.c
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.streams) > 0 && time.Since(c.progress) > c.cfg.StallTimeout {
+		err := fmt.Errorf("no step has completed for %v; ranks that do not serve: %v", c.cfg.StallTimeout, g.down())
+		c.emit(Event{Kind: "error", Message: err.Error()})
+		c.cancelAll(err)
+		if !g.founded.IsZero() && !g.load.Paused { // the members hang, and no replacement will help
+			g.stop(fmt.Errorf("%w: %w", errRestart, err))
+		}
+	}
+	if c.err != nil && (len(c.streams) == 0 || g.load.Paused) {
+		g.stop(c.err)
+	}
+	for rank, w := range g.workers {
+		if c.err == nil && !w.Served && !w.Ended && time.Since(w.Started) > startTimeout {
+			g.giveUp(fmt.Errorf("rank %d (process %d) did not load the model and join within %v", rank, w.pid, startTimeout))
+		}
+	}
+}
+
+func (g *group) onLog(line string) {
+	g.c.mu.Lock()
+	defer g.c.mu.Unlock()
+	var rank int
+	if _, err := fmt.Sscanf(line, "[%d]", &rank); err == nil && rank < len(g.workers) {
+		_, g.workers[rank].lastLog, _ = strings.Cut(line, "] ")
+	}
+	g.c.emit(Event{Kind: "worker_log", Message: line})
+}
+
+// onExit decides what follows the end of a process: a replacement, a new group, or the end of the cluster.
+func (g *group) onExit(e launch.Event) {
+	c := g.c
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	w := &g.workers[e.Rank]
+	w.Ended = true
+	if g.ctx.Err() != nil {
+		return
+	}
+	how := pool.ExitError(e)
+	if e.Signal == 0 && w.lastLog != "" {
+		how = fmt.Errorf("%w: %s", how, strings.TrimPrefix(w.lastLog, "serve: "))
+	}
+	c.counts.Failures++
+	c.emit(Event{Kind: "worker_exited", Rank: &e.Rank, PID: e.Pid, Message: how.Error()})
+	if w.attempts++; w.Served {
+		w.attempts = 0
+	}
+	killed := e.Signal == syscall.SIGKILL || e.Signal == syscall.SIGTERM
+	if w.crashes++; killed || time.Since(w.Started) > crashWindow {
+		w.crashes = 0
+	}
+	members := make([]pool.Member, len(g.workers))
+	for i := range members {
+		members[i] = g.workers[i].Member
+	}
+	switch {
+	case e.Code == ExitCannotLoad, !killed && !c.ready:
+		g.giveUp(how)
+	case w.crashes >= pool.MaxAttempts:
+		g.giveUp(fmt.Errorf("%w; that is failure %d of this rank in a row", how, w.crashes))
+	case g.founded.IsZero():
+		g.stop(fmt.Errorf("%w: %w before the group had formed", errRestart, how))
+	case pool.AllGone(members, g.founded):
+		g.stop(fmt.Errorf("%w: %w, and no member is left", errRestart, how))
+	case w.attempts < 3:
+		g.start(e.Rank)
+	default: // perhaps the kernel kills it for lack of memory
+		time.AfterFunc(min(maxBackoff, 100*time.Millisecond<<min(w.attempts-3, 10)), func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			g.start(e.Rank)
+		})
+	}
+}
+
+func (g *group) onLine(line []byte) {
+	var m message
+	if json.Unmarshal(line, &m) != nil || m.Rank < 0 || m.Rank >= len(g.workers) {
+		g.onLog("unexpected output of a worker: " + string(line[:min(len(line), 200)]))
+		return
+	}
+	g.c.mu.Lock()
+	defer g.c.mu.Unlock()
+	if m.Plan != nil && m.Step >= g.nextPlan {
+		g.nextPlan = m.Step + 1
+		g.onPlan(m.Plan)
+	}
+	if m.Done != nil {
+		g.onStep(m.Rank, m.Step, m.Done)
+	}
+}
+
+func (g *group) onPlan(p *planMessage) {
+	c := g.c
+	for _, o := range p.Orphans {
+		c.counts.Takeovers += uint64(len(o.IDs))
+		c.emit(Event{Kind: "takeover", Rank: &o.Rank, Requests: o.IDs})
+		for _, id := range o.IDs {
+			if s := c.streams[id]; s != nil {
+				s.orphaned = true
+			}
+		}
+	}
+	for _, a := range p.Admitted {
+		c.emit(Event{Kind: "assigned", Request: a.Request, Rank: &a.Owner, Rows: a.Tokens})
+	}
+	if p.Load.Paused && !g.load.Paused {
+		c.emit(Event{Kind: "paused"})
+	}
+	g.load = p.Load
+	copy(g.requests, p.Requests)
+}
+
+func (g *group) onStep(rank int, step uint64, s *stepMessage) {
+	c := g.c
+	if w := &g.workers[rank]; !w.Served {
+		w.Served, w.epoch = true, s.Epoch
+		if g.founded.IsZero() {
+			g.founded = time.Now()
+		}
+		c.emit(Event{Kind: "worker_ready", Rank: &rank, PID: w.pid, Millis: milliseconds(time.Since(w.Started))})
+		if !c.ready && len(g.down()) == 0 {
+			c.ready = true
+			c.emit(Event{Kind: "ready"})
+		}
+	}
+	for _, t := range s.Tokens {
+		c.deliver(t)
+	}
+	if step < g.nextStep {
+		return
+	}
+	g.nextStep = step + 1
+	g.pool.Trim(s.Applied)
+	if s.Rows > 0 {
+		c.progress = time.Now()
+		c.counts.Steps++
+		c.emit(Event{Kind: "step", Step: step, Epoch: s.Epoch, Rows: s.Rows, Reruns: s.Reruns, Millis: milliseconds(s.Duration), Tokens: s.Tokens})
+	}
+	// A worker that hangs is evicted by the others, and does not exit by itself.
+	for r, w := range g.workers {
+		if w.Served && !w.Ended && w.epoch < s.Epoch && !slices.Contains(s.Active, r) {
+			_ = g.pool.Kill(r)
+		}
+	}
+}

@@ -1,0 +1,263 @@
+// Package engine is one rank of the fault-tolerant serving engine: continuous batching and chunked prefill, with attention
+// on the rank that owns a request and experts spread over all ranks by ep.
+//
+// No rank leads. Each holds a copy of the scheduler's state and runs the same loop:
+//
+//  1. Boundary admits replacements, which receive the state.
+//  2. The scheduler plans the step, with the same result on every rank.
+//  3. The forward pass runs. If a rank dies in it, ep.Step repeats the layer on the surviving replicas.
+//  4. One AllGather exchanges the sampled tokens and the number of commands that each rank has received. All ranks commit
+//     the tokens, apply the commands that all of them have, and queue the requests of dead ranks again.
+package engine
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/llm"
+	"github.com/serry-project/serry/examples/moe/internal/sched"
+	"github.com/serry-project/serry/pg"
+)
+
+// Config must be equal on all ranks; Run checks that.
+type Config struct {
+	Replicas int // of each expert
+	Limits   sched.Limits
+	Requests []sched.Spec // queued at the start
+	Keep     bool         // see sched.State.Keep
+
+	// Balance spreads a step's experts evenly over their replicas when one rank has all rows. Otherwise an expert always
+	// runs on its first live replica.
+	Balance bool
+
+	// SoloThreads is the number of threads for attention and logits when one rank has all rows, and the others wait for it.
+	// 0 is 1.
+	SoloThreads int
+
+	// DropMissing computes without experts that have no live replica, which changes the output. Otherwise the engine pauses
+	// until replacements have joined.
+	DropMissing bool
+}
+
+// Input is what reaches a rank from outside.
+type Input struct {
+	// Commands, if set, is called once and returns the commands that follow the first skip. Every rank must be sent the
+	// same commands in the same order, and every Spec in them must pass Check and Limits.Fits.
+	Commands func(skip uint64) <-chan sched.Command
+
+	// End, once it is closed on any rank, makes Run return on all ranks when no request is left.
+	End <-chan struct{}
+}
+
+// Observer is called on the goroutine of Run. It must not change or keep its arguments.
+type Observer interface {
+	// Scheduled is called before each step, also before an empty one.
+	Scheduled(s *sched.State, p *Planned)
+	// Stepped is called when all ranks have agreed on a step's result.
+	Stepped(s *sched.State, r *Report)
+}
+
+// Planned is the step that is about to run.
+type Planned struct {
+	sched.Plan
+	Orphans []sched.Orphans // requests that lost their owner since the previous plan
+	Paused  bool            // some expert has no live replica
+}
+
+// Report is the outcome of a step.
+type Report struct {
+	Epoch    uint64
+	Rows     int // of all ranks; 0 if the engine was idle or paused
+	Reruns   int // layers repeated because a rank died
+	Duration time.Duration
+	Tokens   []Token
+}
+
+// Token is one generated token.
+type Token struct {
+	Request  uint64       `json:"request"`
+	Pos      int          `json:"pos"` // in the request's output
+	Token    int32        `json:"token"`
+	Hash     uint64       `json:"hash"` // of the logits
+	Owner    int          `json:"owner"`
+	Finish   sched.Finish `json:"finish,omitempty"`
+	LostMass float64      `json:"lost_mass,omitempty"`
+}
+
+// Stats counts the work of one process.
+type Stats struct {
+	ExpertBytes int64 `json:"resident_expert_bytes"`
+	AllExperts  int64 `json:"all_expert_bytes"`
+	Rows        int64 `json:"expert_rows"`        // of its own requests
+	RemoteRows  int64 `json:"expert_rows_remote"` // of those, computed by another rank
+	Computed    int64 `json:"expert_rows_here"`   // computed here, for any rank
+	LinkBytes   int64 `json:"link_bytes"`         // of rows sent to other ranks' experts, and of results sent back
+	SocketBytes int64 `json:"socket_bytes"`       // sent over sockets, for any purpose
+	Steps       int64 `json:"steps"`
+	Reruns      int64 `json:"reruns"`
+}
+
+// engine is the loop of one rank.
+type engine struct {
+	cfg     Config
+	world   *pg.World
+	state   *sched.State
+	runner  *runner
+	inbox   inbox
+	observe Observer
+
+	planned    Planned
+	report     Report
+	send, recv []byte
+}
+
+// Run serves as one rank of w until in.End ends it, ctx ends or an error occurs. m must hold this rank's experts: see Load.
+func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, observe Observer) (Stats, error) {
+	mem, err := newMembership(w, m, &cfg)
+	if err != nil {
+		return Stats{}, err
+	}
+	e := &engine{cfg: cfg, world: w, observe: observe, inbox: inbox{end: in.End}}
+	if e.state, err = mem.initialState(ctx); err != nil {
+		return Stats{}, err
+	}
+	if e.runner, err = newRunner(ctx, w, m, &e.cfg); err != nil {
+		return Stats{}, err
+	}
+	defer e.runner.releaseAll()
+	if in.Commands != nil {
+		e.inbox.commands = in.Commands(e.state.Applied)
+	}
+	for first := true; ; first = false {
+		joined, orphans, err := mem.boundary(ctx, e.state)
+		if err != nil {
+			return Stats{}, err
+		}
+		e.schedule(orphans)
+		// A rank that has just joined always completes a step, which is how observers learn that it serves.
+		if e.planned.Rows == 0 && !joined && !first {
+			if e.state.Ending && e.state.Done() {
+				break
+			}
+			if err := e.inbox.wait(ctx, w, e.report.Epoch); err != nil {
+				return Stats{}, err
+			}
+		}
+		if err := e.step(ctx); err != nil {
+			return Stats{}, fmt.Errorf("step %d: %w", e.state.Step, err)
+		}
+		e.state.Step++
+	}
+	stats := e.runner.stats
+	for _, l := range w.Links() {
+		stats.SocketBytes += l.Out
+	}
+	return stats, nil
+}
+
+func (e *engine) schedule(orphans []sched.Orphans) {
+	p := &e.planned
+	p.Orphans = append(p.Orphans, orphans...)
+	p.Paused = !e.runner.setActive(e.state.Active) && !e.cfg.DropMissing
+	e.state.Schedule(&e.cfg.Limits, &p.Plan, p.Paused)
+	e.runner.updateCaches(e.state, &p.Plan)
+	e.observe.Scheduled(e.state, p)
+	p.Orphans = nil
+}
+
+// A rank's contribution to a step's AllGather is a header, followed by a record for each of its chunks that samples.
+const (
+	headerBytes = 16 // commands received (8), told to end (1)
+	recordBytes = 20 // token (4), hash (8), lost mass (8)
+)
+
+// step runs the planned step and agrees on its result.
+func (e *engine) step(ctx context.Context) error {
+	begin, reruns, plan := time.Now(), e.runner.stats.Reruns, &e.planned.Plan
+	var results []sched.Result
+	computed := false
+	if plan.Rows > 0 {
+		var err error
+		if results, computed, err = e.runner.forward(ctx, plan); err != nil {
+			return err
+		}
+	}
+	size := headerBytes
+	for i := range plan.Ranks {
+		size = max(size, headerBytes+recordBytes*plan.Ranks[i].Samples)
+	}
+	e.encode(grow(&e.send, size), results)
+	res, err := e.world.AllGather(ctx, pg.U8(grow(&e.recv, size*e.world.Size())), pg.U8(e.send), nil)
+	if err != nil {
+		return err
+	}
+	e.report = Report{Epoch: res.Epoch, Reruns: int(e.runner.stats.Reruns - reruns), Tokens: e.report.Tokens[:0]}
+	received := uint64(math.MaxUint64)
+	for i := range plan.Ranks {
+		rp := &plan.Ranks[i]
+		if !res.Active.Has(rp.Rank) {
+			continue
+		}
+		b := e.recv[rp.Rank*size:]
+		received = min(received, binary.LittleEndian.Uint64(b))
+		e.state.Ending = e.state.Ending || b[8] != 0
+		if computed {
+			e.commit(rp, b[headerBytes:])
+		}
+	}
+	if res.Active.Len() != len(e.state.Active) { // ranks join only at a Boundary
+		e.planned.Orphans = e.state.SetActive(res.Active.Slots(), nil)
+	}
+	for e.state.Applied < received {
+		e.state.Apply(e.inbox.pop())
+	}
+	e.report.Duration = time.Since(begin)
+	e.observe.Stepped(e.state, &e.report)
+	return nil
+}
+
+func (e *engine) encode(b []byte, results []sched.Result) {
+	le := binary.LittleEndian
+	clear(b)
+	le.PutUint64(b, e.state.Applied+uint64(e.inbox.poll()))
+	if e.inbox.ended {
+		b[8] = 1
+	}
+	for i, r := range results {
+		rec := b[headerBytes+i*recordBytes:]
+		le.PutUint32(rec, uint32(r.Token))
+		le.PutUint64(rec[4:], r.Hash)
+		le.PutUint64(rec[12:], math.Float64bits(r.LostMass))
+	}
+}
+
+// commit applies one rank's chunks to the state, with the records that it sent.
+func (e *engine) commit(rp *sched.RankPlan, records []byte) {
+	le := binary.LittleEndian
+	e.report.Rows += rp.Rows
+	for _, c := range rp.Chunks {
+		if !c.Samples {
+			e.state.Commit(c, sched.Result{})
+			continue
+		}
+		res := sched.Result{Token: int32(le.Uint32(records)), Hash: le.Uint64(records[4:]), LostMass: math.Float64frombits(le.Uint64(records[12:]))}
+		records = records[recordBytes:]
+		e.state.Commit(c, res)
+		r := c.Request
+		e.report.Tokens = append(e.report.Tokens, Token{
+			Request: r.ID, Pos: len(r.Output) - 1, Token: res.Token, Hash: res.Hash, Owner: rp.Rank, Finish: r.Finish, LostMass: res.LostMass,
+		})
+	}
+}
+
+// grow sets the length of *s to n and returns it. The contents are undefined.
+func grow[T any](s *[]T, n int) []T {
+	if cap(*s) < n {
+		*s = make([]T, n+n/2)
+	}
+	*s = (*s)[:n]
+	return *s
+}

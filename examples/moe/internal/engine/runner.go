@@ -1,0 +1,233 @@
+package engine
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/examples/moe/internal/llm"
+	"github.com/serry-project/serry/examples/moe/internal/sample"
+	"github.com/serry-project/serry/examples/moe/internal/sched"
+	"github.com/serry-project/serry/pg"
+)
+
+// runner runs the model: the forward pass over this rank's rows, and this rank's experts on the rows of all ranks.
+type runner struct {
+	cfg     *Config
+	rank    int
+	model   *llm.Model
+	batch   *llm.Batch
+	buf     *ep.Buffer
+	router  *sched.Router
+	sampler sample.Sampler
+	caches  map[uint64]*sequence // by request ID
+	stats   Stats
+
+	layer                         int                              // the layer that is being computed
+	experts                       func(ep.Handle, []float32) error // runExperts, bound once
+	out                           ep.Output
+	rows                          []llm.Row
+	x, xn, y, weights, mass, head []float32
+	ids                           []int32
+	results                       []sched.Result
+	sent                          route.Plan
+}
+
+// sequence is what the owner of a request keeps beside the shared state.
+type sequence struct {
+	cache    *llm.Cache
+	lostMass float64 // since the last token
+	step     uint64  // the last step in which this rank owned the request
+}
+
+func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config) (*runner, error) {
+	place, err := Placement(m.Experts, w.Size(), cfg.Replicas)
+	if err != nil {
+		return nil, err
+	}
+	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), router: sched.NewRouter(place, w.Rank()), caches: map[uint64]*sequence{}}
+	r.experts = r.runExperts
+	r.stats.ExpertBytes, r.stats.AllExperts = m.ResidentExpertBytes(), m.ExpertBytes()*int64(m.Experts*m.Layers)
+	aliases := r.router.Aliases
+	r.buf, err = openBuffer(ctx, w, ep.Config{Experts: aliases.Experts, TopK: m.TopK, Hidden: m.Hidden, Placement: aliases, Policy: ep.Rerun}, cfg.Limits.Rows)
+	return r, err
+}
+
+func openBuffer(ctx context.Context, w *pg.World, ec ep.Config, rows int) (_ *ep.Buffer, err error) {
+	var g *pg.Group
+	ec.MaxTokens, ec.DType = rows, ep.F32
+	if ec.Joining = w.Joined().Replacement; ec.Joining {
+		g = w.Groups()[1]
+	} else if g, err = w.Sub(ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, Depth: 2, SlotBytes: max(ec.SlotBytes(w.Size()), 64<<10), Timeout: w.Options().Timeout}); err != nil {
+		return nil, err
+	}
+	return ep.Open(ctx, ep.FromGroup(g), ec)
+}
+
+// setActive records the live ranks, and reports whether they hold every expert.
+func (r *runner) setActive(ranks []int) bool {
+	var active route.Ranks
+	for _, rank := range ranks {
+		active.Add(rank)
+	}
+	r.router.SetActive(active)
+	return r.router.Covered()
+}
+
+// updateCaches releases the KV caches of requests that this rank no longer owns, and makes those of admitted requests.
+func (r *runner) updateCaches(s *sched.State, p *sched.Plan) {
+	for _, req := range s.Requests {
+		if seq := r.caches[req.ID]; seq != nil && req.Running() && req.Owner == r.rank && req.Cached == seq.cache.Len() {
+			seq.step = s.Step
+		}
+	}
+	for id, seq := range r.caches {
+		if seq.step != s.Step {
+			seq.cache.Release()
+			delete(r.caches, id)
+		}
+	}
+	for _, req := range p.Admitted {
+		if req.Owner == r.rank {
+			r.caches[req.ID] = &sequence{cache: r.model.NewCache(), step: s.Step}
+		}
+	}
+}
+
+func (r *runner) releaseAll() {
+	for _, seq := range r.caches {
+		seq.cache.Release()
+	}
+	clear(r.caches)
+}
+
+// forward runs a step together with the other ranks, and returns a result for each of this rank's chunks that samples.
+// If an expert loses its last replica meanwhile, all ranks abandon the pass at the same layer, and computed is false.
+func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Result, computed bool, err error) {
+	m, chunks := r.model, p.Of(r.rank).Chunks
+	r.rows = r.rows[:0]
+	for _, c := range chunks {
+		cache := r.caches[c.Request.ID].cache
+		for pos := c.From; pos < c.To; pos++ {
+			r.rows = append(r.rows, llm.Row{Cache: cache, Pos: pos, Token: c.Request.Token(pos)})
+		}
+	}
+	if err := r.batch.Begin(r.rows); err != nil {
+		return nil, false, err
+	}
+	n := len(r.rows)
+	x, xn := grow(&r.x, n*m.Hidden), grow(&r.xn, n*m.Hidden)
+	weights, ids := grow(&r.weights, n*m.TopK), grow(&r.ids, n*m.TopK)
+	r.out = ep.Output{Y: grow(&r.y, n*m.Hidden), LostMass: grow(&r.mass, n)}
+	solo, threads := n == p.Rows, 1
+	if solo {
+		threads = r.cfg.SoloThreads
+	}
+	m.Embed(r.rows, x)
+	for r.layer = range m.Layers {
+		if n > 0 {
+			r.batch.Threads = threads
+			m.Attend(r.batch, r.layer, x)
+			r.batch.Threads = 1
+			m.Route(r.batch, r.layer, x, xn, ids, weights)
+			r.router.Route(ids, r.cfg.Balance && solo)
+		}
+		rep, err := ep.Step(ctx, r.buf, xn, ids, weights, r.experts, &r.out)
+		if err != nil {
+			return nil, false, fmt.Errorf("layer %d: %w", r.layer, err)
+		}
+		r.router.SetActive(rep.Active)
+		if err := r.count(rep); err != nil {
+			return nil, false, err
+		}
+		if !r.router.Covered() {
+			if !r.cfg.DropMissing {
+				return nil, false, nil
+			}
+			r.addLostMass(chunks)
+		}
+		m.Residual(x, r.y)
+	}
+	r.batch.Commit()
+	r.stats.Steps++
+	r.batch.Threads = threads
+	results = r.sample(chunks)
+	r.batch.Threads = 1
+	return results, true, nil
+}
+
+// runExperts computes the rows that this rank received. The blocks of one expert's aliases are adjacent, and run as one.
+func (r *runner) runExperts(h ep.Handle, y []float32) error {
+	x, width, blocks := h.X(), r.model.Hidden, h.Blocks()
+	for i := 0; i < len(blocks); {
+		expert, from := r.router.Expert(blocks[i].Expert), blocks[i].Offset
+		to := from
+		for ; i < len(blocks) && r.router.Expert(blocks[i].Expert) == expert && blocks[i].Offset == to; i++ {
+			to += blocks[i].Count
+		}
+		if to == from {
+			continue
+		}
+		if err := r.model.Expert(r.batch, r.layer, expert, x[from*width:to*width], y[from*width:to*width]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sample computes logits for the last row of each chunk that samples, and for no other row.
+func (r *runner) sample(chunks []sched.Chunk) []sched.Result {
+	m, n, end := r.model, 0, 0
+	for _, c := range chunks {
+		if end += c.To - c.From; c.Samples {
+			copy(r.xn[n*m.Hidden:], r.x[(end-1)*m.Hidden:end*m.Hidden])
+			n++
+		}
+	}
+	r.results = r.results[:0]
+	if n == 0 {
+		return nil
+	}
+	logits := grow(&r.head, n*m.Vocab)
+	m.Head(r.batch, r.xn[:n*m.Hidden], logits)
+	for _, c := range chunks {
+		if !c.Samples {
+			continue
+		}
+		req, seq, row := c.Request, r.caches[c.Request.ID], logits[len(r.results)*m.Vocab:][:m.Vocab]
+		r.results = append(r.results, sched.Result{Token: r.sampler.Pick(&req.Sampling, row, len(req.Output)), Hash: sample.Hash(row), LostMass: seq.lostMass})
+		seq.lostMass = 0
+	}
+	return r.results
+}
+
+// addLostMass charges each request with the routing weight of the experts that its rows missed in this layer.
+func (r *runner) addLostMass(chunks []sched.Chunk) {
+	mass := r.mass
+	for _, c := range chunks {
+		for _, lost := range mass[:c.To-c.From] {
+			r.caches[c.Request.ID].lostMass += float64(lost)
+		}
+		mass = mass[c.To-c.From:]
+	}
+}
+
+// count adds one layer to the statistics.
+func (r *runner) count(rep ep.Report) error {
+	s, rowBytes := &r.stats, int64(4*r.model.Hidden)
+	s.Reruns += int64(rep.Reruns)
+	s.Computed += int64(rep.Rows)
+	if err := r.sent.Build(r.router.Table(), len(r.rows), r.model.TopK, r.ids); err != nil {
+		return err
+	}
+	for rank := range r.router.Aliases.Ranks {
+		s.Rows += int64(r.sent.Count(rank))
+		if rank != r.rank {
+			s.RemoteRows += int64(r.sent.Count(rank))
+			s.LinkBytes += rowBytes * int64(r.sent.TokenCount(rank)) // a token goes to a rank once
+		}
+	}
+	s.LinkBytes += rowBytes * int64(rep.Rows-r.sent.Count(r.rank))
+	return nil
+}

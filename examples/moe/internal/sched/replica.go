@@ -1,0 +1,96 @@
+package sched
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+)
+
+// Router chooses the replica of an expert that computes a rank's rows.
+//
+// ep sends all rows with one expert id to one holder, so the Router gives each expert an alias per replica. All aliases
+// of an expert live on all its holders, and ep's routing spreads them over the live ones. Choosing an alias thus chooses a
+// holder, and ep still reroutes the rows if that holder dies during the step.
+//
+// Reading an expert's weights costs as much as computing several rows, so each expert runs on one rank per layer. When
+// several ranks have rows, that is its first live holder. When one rank has all rows, it balances them over the holders.
+type Router struct {
+	Aliases *route.Placement // the placement to give ep
+
+	experts  *route.Placement
+	replicas int
+	rank     int
+	active   route.Ranks
+	table    route.Table // the holder of each alias
+
+	rows, alias, used, load []int32
+}
+
+// weightCost is the time to read an expert's weights, in units of the time to compute one row.
+const weightCost = 4
+
+// NewRouter returns the router of one rank. Every expert of p must have the same number of replicas.
+func NewRouter(p *route.Placement, rank int) *Router {
+	n := len(p.Replicas[0])
+	r := &Router{
+		Aliases: &route.Placement{Experts: p.Experts * n, Ranks: p.Ranks, Spread: true},
+		experts: p, replicas: n, rank: rank,
+		rows: make([]int32, p.Experts), alias: make([]int32, p.Experts), load: make([]int32, p.Ranks),
+	}
+	for a := range r.Aliases.Experts {
+		r.Aliases.Replicas = append(r.Aliases.Replicas, p.Replicas[a/n])
+	}
+	r.table.Reset(r.Aliases, r.active, rank)
+	return r
+}
+
+// Expert returns the expert that an alias stands for.
+func (r *Router) Expert(alias int) int { return alias / r.replicas }
+
+// SetActive tells the router which ranks are alive.
+func (r *Router) SetActive(active route.Ranks) {
+	if active != r.active {
+		r.active = active
+		r.table.Reset(r.Aliases, active, r.rank)
+	}
+}
+
+// Covered reports whether every expert has a live replica.
+func (r *Router) Covered() bool { return r.table.LostExperts() == 0 }
+
+// Table returns where ep sends this rank's rows for each alias.
+func (r *Router) Table() *route.Table { return &r.table }
+
+// Route replaces each expert id by an alias. With balance it gives each expert, busiest first, to its least loaded holder.
+func (r *Router) Route(ids []int32, balance bool) {
+	clear(r.rows)
+	clear(r.load)
+	r.used = r.used[:0]
+	for _, e := range ids {
+		if r.rows[e]++; r.rows[e] == 1 {
+			r.used = append(r.used, e)
+		}
+	}
+	if balance {
+		slices.SortFunc(r.used, func(a, b int32) int { return int(r.rows[b] - r.rows[a]) })
+	}
+	for _, e := range r.used {
+		holder := -1
+		for _, h := range r.experts.Replicas[e] {
+			if r.active.Has(h) && (holder < 0 || balance && r.load[h] < r.load[holder]) {
+				holder = h
+			}
+		}
+		a := int(e) * r.replicas
+		if holder >= 0 {
+			r.load[holder] += weightCost + r.rows[e]
+			for r.table.Owner(a) != holder {
+				a++
+			}
+		}
+		r.alias[e] = int32(a)
+	}
+	for i, e := range ids {
+		ids[i] = r.alias[e]
+	}
+}

@@ -1,0 +1,62 @@
+// Package source finds the model that a command line names, and reads its config and tokenizer.
+package source
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/serry-project/serry/examples/moe/internal/hub"
+	"github.com/serry-project/serry/examples/moe/internal/llm"
+	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+)
+
+// Embedded is the path of the byte model that is part of the repository, from the repository's root.
+const Embedded = "examples/moe/weights/model.safetensors"
+
+// Model is a model whose files are on this host. Its weights are not loaded.
+type Model struct {
+	llm.Config
+	Path      string // for llm.Load
+	Tokenizer *tokenizer.Tokenizer
+}
+
+// Open takes a Hugging Face model name, a model folder, the byte model's file, or "embedded". It downloads a named model
+// that is not in the Hugging Face cache, and shows that on progress.
+func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) {
+	if name == "embedded" {
+		return Local(Embedded)
+	}
+	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") {
+		return Local(name)
+	}
+	dir, err := hub.Resolve(ctx, name, progress)
+	if err != nil {
+		return nil, err
+	}
+	return Local(dir)
+}
+
+// Local is Open for a folder or the byte model's file.
+func Local(path string) (m *Model, err error) {
+	m = &Model{Path: path}
+	if m.Config, err = llm.ReadConfig(path); err != nil {
+		return nil, err
+	}
+	if m.Architecture == llm.ByteModel {
+		m.Tokenizer = tokenizer.Bytes()
+	} else if m.Tokenizer, err = tokenizer.Load(path); err != nil {
+		return nil, err
+	}
+	if n := m.Tokenizer.Vocab(); n > m.Vocab {
+		return nil, fmt.Errorf("%s: the tokenizer has %d tokens but the model has %d; they belong to different models", path, n, m.Vocab)
+	}
+	return m, nil
+}
+
+// WeightBytes returns the memory that the weights take on all ranks together.
+func (m *Model) WeightBytes(ranks, replicas int) int64 {
+	return int64(ranks)*m.DenseBytes() + int64(min(replicas, ranks)*m.Layers*m.Experts)*m.ExpertBytes()
+}
