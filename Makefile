@@ -92,6 +92,14 @@ bench-go: ## Go benchmarks of collectives and expert parallelism, BENCHTIME each
 	$(call compiling,the benchmarks)
 	go test -run '^$$' -bench '$(BENCH)' -benchtime $(BENCHTIME) $(BENCHPKG)
 
+.PHONY: bench-serving
+bench-serving: ## the model server beside vLLM, and under kills (installs vLLM, 6 GB, the first time); MODEL as for demo, SERVINGARGS has more flags
+	$(call compiling,serry and the server)
+	@go build -o build/serry ./cmd/serry
+	@go build -o build/serve ./examples/moe/cmd/serve
+	@scripts/vllm.sh build/vllm
+	build/serry bench ep --model "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --vllm build/vllm --json build/bench-serving.json $(SERVINGARGS)
+
 bench-c: ## operations between processes of C programs, over libserry.so.0
 	$(call compiling,the library)
 	@bindings/c/build.sh build/lib
