@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productBF16AVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productBF16AVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX2, FMA3, MMX+
-TEXT ·productBF16AVX2(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productBF16AVX2(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -30,7 +30,7 @@ TEXT ·productBF16AVX2(SB), NOSPLIT, $0-73
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6a_start
 	MOVQ    y+0(FP), AX
@@ -55,7 +55,8 @@ TEXT ·productBF16AVX2(SB), NOSPLIT, $0-73
 
 rows6a_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -65,16 +66,16 @@ rows6a_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X12
 	VPBROADCASTD X12, Y12
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows6a_odd
 
 rows6a_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y15
 	VFMADD231PS  Y13, Y15, Y0
 	VFMADD231PS  Y14, Y15, Y1
@@ -93,11 +94,10 @@ rows6a_loop:
 	VBROADCASTSS (R8)(SI*1), Y15
 	VFMADD231PS  Y13, Y15, Y10
 	VFMADD231PS  Y14, Y15, Y11
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y14
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y15
 	VFMADD231PS  Y13, Y15, Y0
 	VFMADD231PS  Y14, Y15, Y1
@@ -116,6 +116,8 @@ rows6a_loop:
 	VBROADCASTSS 4(R8)(SI*1), Y15
 	VFMADD231PS  Y13, Y15, Y10
 	VFMADD231PS  Y14, Y15, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -124,11 +126,10 @@ rows6a_loop:
 rows6a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6a_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y13, Y12, Y0
 	VFMADD231PS  Y14, Y12, Y1
@@ -180,7 +181,7 @@ rows6a_store:
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6b_start
 	MOVQ    y+0(FP), AX
@@ -205,7 +206,8 @@ rows6a_store:
 
 rows6b_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -215,16 +217,16 @@ rows6b_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X12
 	VPBROADCASTD X12, Y12
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows6b_odd
 
 rows6b_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y15
 	VFMADD231PS  Y13, Y15, Y0
 	VFMADD231PS  Y14, Y15, Y1
@@ -243,11 +245,10 @@ rows6b_loop:
 	VBROADCASTSS (R8)(SI*1), Y15
 	VFMADD231PS  Y13, Y15, Y10
 	VFMADD231PS  Y14, Y15, Y11
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      32(AX), Y14
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      32(CX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y15
 	VFMADD231PS  Y13, Y15, Y0
 	VFMADD231PS  Y14, Y15, Y1
@@ -266,6 +267,8 @@ rows6b_loop:
 	VBROADCASTSS 4(R8)(SI*1), Y15
 	VFMADD231PS  Y13, Y15, Y10
 	VFMADD231PS  Y14, Y15, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -274,11 +277,10 @@ rows6b_loop:
 rows6b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6b_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y14
 	VPSLLD       $0x10, Y14, Y13
 	VPAND        Y12, Y14, Y14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y13, Y12, Y0
 	VFMADD231PS  Y14, Y12, Y1
@@ -332,7 +334,7 @@ rows5:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5a_start
 	MOVQ    y+0(FP), AX
@@ -354,7 +356,8 @@ rows5:
 
 rows5a_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -364,16 +367,16 @@ rows5a_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X10
 	VPBROADCASTD X10, Y10
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows5a_odd
 
 rows5a_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y13
 	VFMADD231PS  Y11, Y13, Y0
 	VFMADD231PS  Y12, Y13, Y1
@@ -389,11 +392,10 @@ rows5a_loop:
 	VBROADCASTSS (R8), Y13
 	VFMADD231PS  Y11, Y13, Y8
 	VFMADD231PS  Y12, Y13, Y9
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y12
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y13
 	VFMADD231PS  Y11, Y13, Y0
 	VFMADD231PS  Y12, Y13, Y1
@@ -409,6 +411,8 @@ rows5a_loop:
 	VBROADCASTSS 4(R8), Y13
 	VFMADD231PS  Y11, Y13, Y8
 	VFMADD231PS  Y12, Y13, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -417,11 +421,10 @@ rows5a_loop:
 rows5a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5a_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y11, Y10, Y0
 	VFMADD231PS  Y12, Y10, Y1
@@ -465,7 +468,7 @@ rows5a_store:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5b_start
 	MOVQ    y+0(FP), AX
@@ -487,7 +490,8 @@ rows5a_store:
 
 rows5b_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -497,16 +501,16 @@ rows5b_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X10
 	VPBROADCASTD X10, Y10
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows5b_odd
 
 rows5b_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y13
 	VFMADD231PS  Y11, Y13, Y0
 	VFMADD231PS  Y12, Y13, Y1
@@ -522,11 +526,10 @@ rows5b_loop:
 	VBROADCASTSS (R8), Y13
 	VFMADD231PS  Y11, Y13, Y8
 	VFMADD231PS  Y12, Y13, Y9
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      32(AX), Y12
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      32(CX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y13
 	VFMADD231PS  Y11, Y13, Y0
 	VFMADD231PS  Y12, Y13, Y1
@@ -542,6 +545,8 @@ rows5b_loop:
 	VBROADCASTSS 4(R8), Y13
 	VFMADD231PS  Y11, Y13, Y8
 	VFMADD231PS  Y12, Y13, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -550,11 +555,10 @@ rows5b_loop:
 rows5b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5b_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y10, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y11, Y10, Y0
 	VFMADD231PS  Y12, Y10, Y1
@@ -600,7 +604,7 @@ rows4:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4a_start
 	MOVQ    y+0(FP), AX
@@ -619,7 +623,8 @@ rows4:
 
 rows4a_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -628,16 +633,16 @@ rows4a_start:
 	MOVL         $0xffff0000, R8
 	VMOVD        R8, X8
 	VPBROADCASTD X8, Y8
-	MOVQ         k+64(FP), R8
+	MOVQ         k+72(FP), R8
+	MOVQ         wStride+48(FP), R9
 	SUBQ         $0x02, R8
 	JL           rows4a_odd
 
 rows4a_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y11
 	VFMADD231PS  Y9, Y11, Y0
 	VFMADD231PS  Y10, Y11, Y1
@@ -650,11 +655,10 @@ rows4a_loop:
 	VBROADCASTSS (BX)(DI*1), Y11
 	VFMADD231PS  Y9, Y11, Y6
 	VFMADD231PS  Y10, Y11, Y7
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y10
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y11
 	VFMADD231PS  Y9, Y11, Y0
 	VFMADD231PS  Y10, Y11, Y1
@@ -667,6 +671,8 @@ rows4a_loop:
 	VBROADCASTSS 4(BX)(DI*1), Y11
 	VFMADD231PS  Y9, Y11, Y6
 	VFMADD231PS  Y10, Y11, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4a_loop
@@ -674,11 +680,10 @@ rows4a_loop:
 rows4a_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4a_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y9, Y8, Y0
 	VFMADD231PS  Y10, Y8, Y1
@@ -714,7 +719,7 @@ rows4a_store:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4b_start
 	MOVQ    y+0(FP), AX
@@ -733,7 +738,8 @@ rows4a_store:
 
 rows4b_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -742,16 +748,16 @@ rows4b_start:
 	MOVL         $0xffff0000, R8
 	VMOVD        R8, X8
 	VPBROADCASTD X8, Y8
-	MOVQ         k+64(FP), R8
+	MOVQ         k+72(FP), R8
+	MOVQ         wStride+48(FP), R9
 	SUBQ         $0x02, R8
 	JL           rows4b_odd
 
 rows4b_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y11
 	VFMADD231PS  Y9, Y11, Y0
 	VFMADD231PS  Y10, Y11, Y1
@@ -764,11 +770,10 @@ rows4b_loop:
 	VBROADCASTSS (BX)(DI*1), Y11
 	VFMADD231PS  Y9, Y11, Y6
 	VFMADD231PS  Y10, Y11, Y7
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      32(AX), Y10
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      32(CX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y11
 	VFMADD231PS  Y9, Y11, Y0
 	VFMADD231PS  Y10, Y11, Y1
@@ -781,6 +786,8 @@ rows4b_loop:
 	VBROADCASTSS 4(BX)(DI*1), Y11
 	VFMADD231PS  Y9, Y11, Y6
 	VFMADD231PS  Y10, Y11, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4b_loop
@@ -788,11 +795,10 @@ rows4b_loop:
 rows4b_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4b_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y9, Y8, Y0
 	VFMADD231PS  Y10, Y8, Y1
@@ -830,7 +836,7 @@ rows3:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3a_start
 	MOVQ    y+0(FP), AX
@@ -846,7 +852,8 @@ rows3:
 
 rows3a_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -855,16 +862,16 @@ rows3a_start:
 	MOVL         $0xffff0000, DI
 	VMOVD        DI, X6
 	VPBROADCASTD X6, Y6
-	MOVQ         k+64(FP), DI
+	MOVQ         k+72(FP), DI
+	MOVQ         wStride+48(FP), R8
 	SUBQ         $0x02, DI
 	JL           rows3a_odd
 
 rows3a_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y9
 	VFMADD231PS  Y7, Y9, Y0
 	VFMADD231PS  Y8, Y9, Y1
@@ -874,11 +881,10 @@ rows3a_loop:
 	VBROADCASTSS (BX)(SI*2), Y9
 	VFMADD231PS  Y7, Y9, Y4
 	VFMADD231PS  Y8, Y9, Y5
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y8
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y9
 	VFMADD231PS  Y7, Y9, Y0
 	VFMADD231PS  Y8, Y9, Y1
@@ -888,6 +894,8 @@ rows3a_loop:
 	VBROADCASTSS 4(BX)(SI*2), Y9
 	VFMADD231PS  Y7, Y9, Y4
 	VFMADD231PS  Y8, Y9, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3a_loop
@@ -895,11 +903,10 @@ rows3a_loop:
 rows3a_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3a_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y6
 	VFMADD231PS  Y7, Y6, Y0
 	VFMADD231PS  Y8, Y6, Y1
@@ -927,7 +934,7 @@ rows3a_store:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3b_start
 	MOVQ    y+0(FP), AX
@@ -943,7 +950,8 @@ rows3a_store:
 
 rows3b_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -952,16 +960,16 @@ rows3b_start:
 	MOVL         $0xffff0000, DI
 	VMOVD        DI, X6
 	VPBROADCASTD X6, Y6
-	MOVQ         k+64(FP), DI
+	MOVQ         k+72(FP), DI
+	MOVQ         wStride+48(FP), R8
 	SUBQ         $0x02, DI
 	JL           rows3b_odd
 
 rows3b_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y9
 	VFMADD231PS  Y7, Y9, Y0
 	VFMADD231PS  Y8, Y9, Y1
@@ -971,11 +979,10 @@ rows3b_loop:
 	VBROADCASTSS (BX)(SI*2), Y9
 	VFMADD231PS  Y7, Y9, Y4
 	VFMADD231PS  Y8, Y9, Y5
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      32(AX), Y8
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      32(CX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y9
 	VFMADD231PS  Y7, Y9, Y0
 	VFMADD231PS  Y8, Y9, Y1
@@ -985,6 +992,8 @@ rows3b_loop:
 	VBROADCASTSS 4(BX)(SI*2), Y9
 	VFMADD231PS  Y7, Y9, Y4
 	VFMADD231PS  Y8, Y9, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3b_loop
@@ -992,11 +1001,10 @@ rows3b_loop:
 rows3b_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3b_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y6, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y6
 	VFMADD231PS  Y7, Y6, Y0
 	VFMADD231PS  Y8, Y6, Y1
@@ -1030,7 +1038,7 @@ rows2:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -1047,7 +1055,8 @@ rows2:
 
 rows2_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1056,19 +1065,19 @@ rows2_start:
 	MOVL         $0xffff0000, DI
 	VMOVD        DI, X8
 	VPBROADCASTD X8, Y8
-	MOVQ         k+64(FP), DI
+	MOVQ         k+72(FP), DI
+	MOVQ         wStride+48(FP), R8
 	SUBQ         $0x02, DI
 	JL           rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
 	VMOVUPS      32(AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y8, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y13
 	VFMADD231PS  Y9, Y13, Y0
 	VFMADD231PS  Y10, Y13, Y1
@@ -1079,14 +1088,13 @@ rows2_loop:
 	VFMADD231PS  Y10, Y13, Y5
 	VFMADD231PS  Y11, Y13, Y6
 	VFMADD231PS  Y12, Y13, Y7
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y10
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
-	VMOVUPS      32(AX), Y12
+	VMOVUPS      32(CX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y8, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y13
 	VFMADD231PS  Y9, Y13, Y0
 	VFMADD231PS  Y10, Y13, Y1
@@ -1097,6 +1105,8 @@ rows2_loop:
 	VFMADD231PS  Y10, Y13, Y5
 	VFMADD231PS  Y11, Y13, Y6
 	VFMADD231PS  Y12, Y13, Y7
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -1104,14 +1114,13 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VPSLLD       $0x10, Y10, Y9
 	VPAND        Y8, Y10, Y10
 	VMOVUPS      32(AX), Y12
 	VPSLLD       $0x10, Y12, Y11
 	VPAND        Y8, Y12, Y12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y9, Y8, Y0
 	VFMADD231PS  Y10, Y8, Y1
@@ -1143,7 +1152,7 @@ rows1:
 	VPXOR   Y1, Y1, Y1
 	VPXOR   Y2, Y2, Y2
 	VPXOR   Y3, Y3, Y3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -1155,7 +1164,8 @@ rows1:
 
 rows1_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1164,37 +1174,38 @@ rows1_start:
 	MOVL         $0xffff0000, SI
 	VMOVD        SI, X4
 	VPBROADCASTD X4, Y4
-	MOVQ         k+64(FP), SI
+	MOVQ         k+72(FP), SI
+	MOVQ         wStride+48(FP), DI
 	SUBQ         $0x02, SI
 	JL           rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VPSLLD       $0x10, Y6, Y5
 	VPAND        Y4, Y6, Y6
 	VMOVUPS      32(AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y4, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y9
 	VFMADD231PS  Y5, Y9, Y0
 	VFMADD231PS  Y6, Y9, Y1
 	VFMADD231PS  Y7, Y9, Y2
 	VFMADD231PS  Y8, Y9, Y3
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Y6
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Y6
 	VPSLLD       $0x10, Y6, Y5
 	VPAND        Y4, Y6, Y6
-	VMOVUPS      32(AX), Y8
+	VMOVUPS      32(CX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y4, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Y9
 	VFMADD231PS  Y5, Y9, Y0
 	VFMADD231PS  Y6, Y9, Y1
 	VFMADD231PS  Y7, Y9, Y2
 	VFMADD231PS  Y8, Y9, Y3
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -1202,14 +1213,13 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VPSLLD       $0x10, Y6, Y5
 	VPAND        Y4, Y6, Y6
 	VMOVUPS      32(AX), Y8
 	VPSLLD       $0x10, Y8, Y7
 	VPAND        Y4, Y8, Y8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y4
 	VFMADD231PS  Y5, Y4, Y0
 	VFMADD231PS  Y6, Y4, Y1

@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productBF16AVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productBF16AVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX512F, MMX+
-TEXT ·productBF16AVX512(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productBF16AVX512(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -54,7 +54,7 @@ TEXT ·productBF16AVX512(SB), NOSPLIT, $0-73
 	VPXORD  Z21, Z21, Z21
 	VPXORD  Z22, Z22, Z22
 	VPXORD  Z23, Z23, Z23
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows12_start
 	MOVQ    y+0(FP), AX
@@ -97,7 +97,8 @@ TEXT ·productBF16AVX512(SB), NOSPLIT, $0-73
 
 rows12_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -108,16 +109,16 @@ rows12_start:
 	MOVL         $0xffff0000, R10
 	VMOVD        R10, X24
 	VPBROADCASTD X24, Z24
-	MOVQ         k+64(FP), R10
+	MOVQ         k+72(FP), R10
+	MOVQ         wStride+48(FP), R11
 	SUBQ         $0x02, R10
 	JL           rows12_odd
 
 rows12_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z26
 	VPSLLD       $0x10, Z26, Z25
 	VPANDD       Z24, Z26, Z26
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z27
 	VFMADD231PS  Z25, Z27, Z0
 	VFMADD231PS  Z26, Z27, Z1
@@ -154,11 +155,10 @@ rows12_loop:
 	VBROADCASTSS (R9)(DI*1), Z27
 	VFMADD231PS  Z25, Z27, Z22
 	VFMADD231PS  Z26, Z27, Z23
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z26
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z26
 	VPSLLD       $0x10, Z26, Z25
 	VPANDD       Z24, Z26, Z26
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z27
 	VFMADD231PS  Z25, Z27, Z0
 	VFMADD231PS  Z26, Z27, Z1
@@ -195,6 +195,8 @@ rows12_loop:
 	VBROADCASTSS 4(R9)(DI*1), Z27
 	VFMADD231PS  Z25, Z27, Z22
 	VFMADD231PS  Z26, Z27, Z23
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -204,11 +206,10 @@ rows12_loop:
 rows12_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows12_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z26
 	VPSLLD       $0x10, Z26, Z25
 	VPANDD       Z24, Z26, Z26
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z24
 	VFMADD231PS  Z25, Z24, Z0
 	VFMADD231PS  Z26, Z24, Z1
@@ -310,7 +311,7 @@ rows11:
 	VPXORD  Z19, Z19, Z19
 	VPXORD  Z20, Z20, Z20
 	VPXORD  Z21, Z21, Z21
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows11_start
 	MOVQ    y+0(FP), AX
@@ -350,7 +351,8 @@ rows11:
 
 rows11_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -361,16 +363,16 @@ rows11_start:
 	MOVL         $0xffff0000, R10
 	VMOVD        R10, X22
 	VPBROADCASTD X22, Z22
-	MOVQ         k+64(FP), R10
+	MOVQ         k+72(FP), R10
+	MOVQ         wStride+48(FP), R11
 	SUBQ         $0x02, R10
 	JL           rows11_odd
 
 rows11_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VPSLLD       $0x10, Z24, Z23
 	VPANDD       Z22, Z24, Z24
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z25
 	VFMADD231PS  Z23, Z25, Z0
 	VFMADD231PS  Z24, Z25, Z1
@@ -404,11 +406,10 @@ rows11_loop:
 	VBROADCASTSS (R9)(SI*2), Z25
 	VFMADD231PS  Z23, Z25, Z20
 	VFMADD231PS  Z24, Z25, Z21
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z24
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z24
 	VPSLLD       $0x10, Z24, Z23
 	VPANDD       Z22, Z24, Z24
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z25
 	VFMADD231PS  Z23, Z25, Z0
 	VFMADD231PS  Z24, Z25, Z1
@@ -442,6 +443,8 @@ rows11_loop:
 	VBROADCASTSS 4(R9)(SI*2), Z25
 	VFMADD231PS  Z23, Z25, Z20
 	VFMADD231PS  Z24, Z25, Z21
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -451,11 +454,10 @@ rows11_loop:
 rows11_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows11_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VPSLLD       $0x10, Z24, Z23
 	VPANDD       Z22, Z24, Z24
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z22
 	VFMADD231PS  Z23, Z22, Z0
 	VFMADD231PS  Z24, Z22, Z1
@@ -549,7 +551,7 @@ rows10:
 	VPXORD  Z17, Z17, Z17
 	VPXORD  Z18, Z18, Z18
 	VPXORD  Z19, Z19, Z19
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows10_start
 	MOVQ    y+0(FP), AX
@@ -586,7 +588,8 @@ rows10:
 
 rows10_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -597,16 +600,16 @@ rows10_start:
 	MOVL         $0xffff0000, R10
 	VMOVD        R10, X20
 	VPBROADCASTD X20, Z20
-	MOVQ         k+64(FP), R10
+	MOVQ         k+72(FP), R10
+	MOVQ         wStride+48(FP), R11
 	SUBQ         $0x02, R10
 	JL           rows10_odd
 
 rows10_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VPSLLD       $0x10, Z22, Z21
 	VPANDD       Z20, Z22, Z22
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z23
 	VFMADD231PS  Z21, Z23, Z0
 	VFMADD231PS  Z22, Z23, Z1
@@ -637,11 +640,10 @@ rows10_loop:
 	VBROADCASTSS (R9)(SI*1), Z23
 	VFMADD231PS  Z21, Z23, Z18
 	VFMADD231PS  Z22, Z23, Z19
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z22
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z22
 	VPSLLD       $0x10, Z22, Z21
 	VPANDD       Z20, Z22, Z22
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z23
 	VFMADD231PS  Z21, Z23, Z0
 	VFMADD231PS  Z22, Z23, Z1
@@ -672,6 +674,8 @@ rows10_loop:
 	VBROADCASTSS 4(R9)(SI*1), Z23
 	VFMADD231PS  Z21, Z23, Z18
 	VFMADD231PS  Z22, Z23, Z19
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -681,11 +685,10 @@ rows10_loop:
 rows10_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows10_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VPSLLD       $0x10, Z22, Z21
 	VPANDD       Z20, Z22, Z22
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z20
 	VFMADD231PS  Z21, Z20, Z0
 	VFMADD231PS  Z22, Z20, Z1
@@ -771,7 +774,7 @@ rows9:
 	VPXORD  Z15, Z15, Z15
 	VPXORD  Z16, Z16, Z16
 	VPXORD  Z17, Z17, Z17
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows9_start
 	MOVQ    y+0(FP), AX
@@ -805,7 +808,8 @@ rows9:
 
 rows9_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -816,16 +820,16 @@ rows9_start:
 	MOVL         $0xffff0000, R10
 	VMOVD        R10, X18
 	VPBROADCASTD X18, Z18
-	MOVQ         k+64(FP), R10
+	MOVQ         k+72(FP), R10
+	MOVQ         wStride+48(FP), R11
 	SUBQ         $0x02, R10
 	JL           rows9_odd
 
 rows9_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VPSLLD       $0x10, Z20, Z19
 	VPANDD       Z18, Z20, Z20
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z21
 	VFMADD231PS  Z19, Z21, Z0
 	VFMADD231PS  Z20, Z21, Z1
@@ -853,11 +857,10 @@ rows9_loop:
 	VBROADCASTSS (R9), Z21
 	VFMADD231PS  Z19, Z21, Z16
 	VFMADD231PS  Z20, Z21, Z17
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z20
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z20
 	VPSLLD       $0x10, Z20, Z19
 	VPANDD       Z18, Z20, Z20
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z21
 	VFMADD231PS  Z19, Z21, Z0
 	VFMADD231PS  Z20, Z21, Z1
@@ -885,6 +888,8 @@ rows9_loop:
 	VBROADCASTSS 4(R9), Z21
 	VFMADD231PS  Z19, Z21, Z16
 	VFMADD231PS  Z20, Z21, Z17
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -894,11 +899,10 @@ rows9_loop:
 rows9_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows9_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VPSLLD       $0x10, Z20, Z19
 	VPANDD       Z18, Z20, Z20
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z18
 	VFMADD231PS  Z19, Z18, Z0
 	VFMADD231PS  Z20, Z18, Z1
@@ -976,7 +980,7 @@ rows8:
 	VPXORD  Z13, Z13, Z13
 	VPXORD  Z14, Z14, Z14
 	VPXORD  Z15, Z15, Z15
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows8_start
 	MOVQ    y+0(FP), AX
@@ -1007,7 +1011,8 @@ rows8:
 
 rows8_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1017,16 +1022,16 @@ rows8_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X16
 	VPBROADCASTD X16, Z16
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows8_odd
 
 rows8_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VPSLLD       $0x10, Z18, Z17
 	VPANDD       Z16, Z18, Z18
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z19
 	VFMADD231PS  Z17, Z19, Z0
 	VFMADD231PS  Z18, Z19, Z1
@@ -1051,11 +1056,10 @@ rows8_loop:
 	VBROADCASTSS (R8)(DI*1), Z19
 	VFMADD231PS  Z17, Z19, Z14
 	VFMADD231PS  Z18, Z19, Z15
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z18
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z18
 	VPSLLD       $0x10, Z18, Z17
 	VPANDD       Z16, Z18, Z18
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z19
 	VFMADD231PS  Z17, Z19, Z0
 	VFMADD231PS  Z18, Z19, Z1
@@ -1080,6 +1084,8 @@ rows8_loop:
 	VBROADCASTSS 4(R8)(DI*1), Z19
 	VFMADD231PS  Z17, Z19, Z14
 	VFMADD231PS  Z18, Z19, Z15
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1088,11 +1094,10 @@ rows8_loop:
 rows8_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows8_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VPSLLD       $0x10, Z18, Z17
 	VPANDD       Z16, Z18, Z18
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z16
 	VFMADD231PS  Z17, Z16, Z0
 	VFMADD231PS  Z18, Z16, Z1
@@ -1162,7 +1167,7 @@ rows7:
 	VPXORD  Z11, Z11, Z11
 	VPXORD  Z12, Z12, Z12
 	VPXORD  Z13, Z13, Z13
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows7_start
 	MOVQ    y+0(FP), AX
@@ -1190,7 +1195,8 @@ rows7:
 
 rows7_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1200,16 +1206,16 @@ rows7_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X14
 	VPBROADCASTD X14, Z14
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows7_odd
 
 rows7_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VPSLLD       $0x10, Z16, Z15
 	VPANDD       Z14, Z16, Z16
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z17
 	VFMADD231PS  Z15, Z17, Z0
 	VFMADD231PS  Z16, Z17, Z1
@@ -1231,11 +1237,10 @@ rows7_loop:
 	VBROADCASTSS (R8)(SI*2), Z17
 	VFMADD231PS  Z15, Z17, Z12
 	VFMADD231PS  Z16, Z17, Z13
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z16
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z16
 	VPSLLD       $0x10, Z16, Z15
 	VPANDD       Z14, Z16, Z16
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z17
 	VFMADD231PS  Z15, Z17, Z0
 	VFMADD231PS  Z16, Z17, Z1
@@ -1257,6 +1262,8 @@ rows7_loop:
 	VBROADCASTSS 4(R8)(SI*2), Z17
 	VFMADD231PS  Z15, Z17, Z12
 	VFMADD231PS  Z16, Z17, Z13
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1265,11 +1272,10 @@ rows7_loop:
 rows7_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows7_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VPSLLD       $0x10, Z16, Z15
 	VPANDD       Z14, Z16, Z16
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z14
 	VFMADD231PS  Z15, Z14, Z0
 	VFMADD231PS  Z16, Z14, Z1
@@ -1331,7 +1337,7 @@ rows6:
 	VPXORD  Z9, Z9, Z9
 	VPXORD  Z10, Z10, Z10
 	VPXORD  Z11, Z11, Z11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6_start
 	MOVQ    y+0(FP), AX
@@ -1356,7 +1362,8 @@ rows6:
 
 rows6_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1366,16 +1373,16 @@ rows6_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X12
 	VPBROADCASTD X12, Z12
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows6_odd
 
 rows6_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VPSLLD       $0x10, Z14, Z13
 	VPANDD       Z12, Z14, Z14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z15
 	VFMADD231PS  Z13, Z15, Z0
 	VFMADD231PS  Z14, Z15, Z1
@@ -1394,11 +1401,10 @@ rows6_loop:
 	VBROADCASTSS (R8)(SI*1), Z15
 	VFMADD231PS  Z13, Z15, Z10
 	VFMADD231PS  Z14, Z15, Z11
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z14
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z14
 	VPSLLD       $0x10, Z14, Z13
 	VPANDD       Z12, Z14, Z14
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z15
 	VFMADD231PS  Z13, Z15, Z0
 	VFMADD231PS  Z14, Z15, Z1
@@ -1417,6 +1423,8 @@ rows6_loop:
 	VBROADCASTSS 4(R8)(SI*1), Z15
 	VFMADD231PS  Z13, Z15, Z10
 	VFMADD231PS  Z14, Z15, Z11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1425,11 +1433,10 @@ rows6_loop:
 rows6_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VPSLLD       $0x10, Z14, Z13
 	VPANDD       Z12, Z14, Z14
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z12
 	VFMADD231PS  Z13, Z12, Z0
 	VFMADD231PS  Z14, Z12, Z1
@@ -1483,7 +1490,7 @@ rows5:
 	VPXORD  Z7, Z7, Z7
 	VPXORD  Z8, Z8, Z8
 	VPXORD  Z9, Z9, Z9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5_start
 	MOVQ    y+0(FP), AX
@@ -1505,7 +1512,8 @@ rows5:
 
 rows5_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1515,16 +1523,16 @@ rows5_start:
 	MOVL         $0xffff0000, R9
 	VMOVD        R9, X10
 	VPBROADCASTD X10, Z10
-	MOVQ         k+64(FP), R9
+	MOVQ         k+72(FP), R9
+	MOVQ         wStride+48(FP), R10
 	SUBQ         $0x02, R9
 	JL           rows5_odd
 
 rows5_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VPSLLD       $0x10, Z12, Z11
 	VPANDD       Z10, Z12, Z12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z13
 	VFMADD231PS  Z11, Z13, Z0
 	VFMADD231PS  Z12, Z13, Z1
@@ -1540,11 +1548,10 @@ rows5_loop:
 	VBROADCASTSS (R8), Z13
 	VFMADD231PS  Z11, Z13, Z8
 	VFMADD231PS  Z12, Z13, Z9
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z12
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z12
 	VPSLLD       $0x10, Z12, Z11
 	VPANDD       Z10, Z12, Z12
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z13
 	VFMADD231PS  Z11, Z13, Z0
 	VFMADD231PS  Z12, Z13, Z1
@@ -1560,6 +1567,8 @@ rows5_loop:
 	VBROADCASTSS 4(R8), Z13
 	VFMADD231PS  Z11, Z13, Z8
 	VFMADD231PS  Z12, Z13, Z9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1568,11 +1577,10 @@ rows5_loop:
 rows5_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VPSLLD       $0x10, Z12, Z11
 	VPANDD       Z10, Z12, Z12
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z10
 	VFMADD231PS  Z11, Z10, Z0
 	VFMADD231PS  Z12, Z10, Z1
@@ -1618,7 +1626,7 @@ rows4:
 	VPXORD  Z5, Z5, Z5
 	VPXORD  Z6, Z6, Z6
 	VPXORD  Z7, Z7, Z7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4_start
 	MOVQ    y+0(FP), AX
@@ -1637,7 +1645,8 @@ rows4:
 
 rows4_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1646,16 +1655,16 @@ rows4_start:
 	MOVL         $0xffff0000, R8
 	VMOVD        R8, X8
 	VPBROADCASTD X8, Z8
-	MOVQ         k+64(FP), R8
+	MOVQ         k+72(FP), R8
+	MOVQ         wStride+48(FP), R9
 	SUBQ         $0x02, R8
 	JL           rows4_odd
 
 rows4_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VPSLLD       $0x10, Z10, Z9
 	VPANDD       Z8, Z10, Z10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z11
 	VFMADD231PS  Z9, Z11, Z0
 	VFMADD231PS  Z10, Z11, Z1
@@ -1668,11 +1677,10 @@ rows4_loop:
 	VBROADCASTSS (BX)(DI*1), Z11
 	VFMADD231PS  Z9, Z11, Z6
 	VFMADD231PS  Z10, Z11, Z7
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z10
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z10
 	VPSLLD       $0x10, Z10, Z9
 	VPANDD       Z8, Z10, Z10
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z11
 	VFMADD231PS  Z9, Z11, Z0
 	VFMADD231PS  Z10, Z11, Z1
@@ -1685,6 +1693,8 @@ rows4_loop:
 	VBROADCASTSS 4(BX)(DI*1), Z11
 	VFMADD231PS  Z9, Z11, Z6
 	VFMADD231PS  Z10, Z11, Z7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4_loop
@@ -1692,11 +1702,10 @@ rows4_loop:
 rows4_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VPSLLD       $0x10, Z10, Z9
 	VPANDD       Z8, Z10, Z10
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z8
 	VFMADD231PS  Z9, Z8, Z0
 	VFMADD231PS  Z10, Z8, Z1
@@ -1734,7 +1743,7 @@ rows3:
 	VPXORD  Z3, Z3, Z3
 	VPXORD  Z4, Z4, Z4
 	VPXORD  Z5, Z5, Z5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3_start
 	MOVQ    y+0(FP), AX
@@ -1750,7 +1759,8 @@ rows3:
 
 rows3_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1759,16 +1769,16 @@ rows3_start:
 	MOVL         $0xffff0000, DI
 	VMOVD        DI, X6
 	VPBROADCASTD X6, Z6
-	MOVQ         k+64(FP), DI
+	MOVQ         k+72(FP), DI
+	MOVQ         wStride+48(FP), R8
 	SUBQ         $0x02, DI
 	JL           rows3_odd
 
 rows3_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VPSLLD       $0x10, Z8, Z7
 	VPANDD       Z6, Z8, Z8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z9
 	VFMADD231PS  Z7, Z9, Z0
 	VFMADD231PS  Z8, Z9, Z1
@@ -1778,11 +1788,10 @@ rows3_loop:
 	VBROADCASTSS (BX)(SI*2), Z9
 	VFMADD231PS  Z7, Z9, Z4
 	VFMADD231PS  Z8, Z9, Z5
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z8
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z8
 	VPSLLD       $0x10, Z8, Z7
 	VPANDD       Z6, Z8, Z8
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z9
 	VFMADD231PS  Z7, Z9, Z0
 	VFMADD231PS  Z8, Z9, Z1
@@ -1792,6 +1801,8 @@ rows3_loop:
 	VBROADCASTSS 4(BX)(SI*2), Z9
 	VFMADD231PS  Z7, Z9, Z4
 	VFMADD231PS  Z8, Z9, Z5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3_loop
@@ -1799,11 +1810,10 @@ rows3_loop:
 rows3_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VPSLLD       $0x10, Z8, Z7
 	VPANDD       Z6, Z8, Z8
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z6
 	VFMADD231PS  Z7, Z6, Z0
 	VFMADD231PS  Z8, Z6, Z1
@@ -1833,7 +1843,7 @@ rows2:
 	VPXORD  Z1, Z1, Z1
 	VPXORD  Z2, Z2, Z2
 	VPXORD  Z3, Z3, Z3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -1846,7 +1856,8 @@ rows2:
 
 rows2_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1855,33 +1866,34 @@ rows2_start:
 	MOVL         $0xffff0000, DI
 	VMOVD        DI, X4
 	VPBROADCASTD X4, Z4
-	MOVQ         k+64(FP), DI
+	MOVQ         k+72(FP), DI
+	MOVQ         wStride+48(FP), R8
 	SUBQ         $0x02, DI
 	JL           rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VPSLLD       $0x10, Z6, Z5
 	VPANDD       Z4, Z6, Z6
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z7
 	VFMADD231PS  Z5, Z7, Z0
 	VFMADD231PS  Z6, Z7, Z1
 	VBROADCASTSS (BX)(SI*1), Z7
 	VFMADD231PS  Z5, Z7, Z2
 	VFMADD231PS  Z6, Z7, Z3
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z6
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z6
 	VPSLLD       $0x10, Z6, Z5
 	VPANDD       Z4, Z6, Z6
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z7
 	VFMADD231PS  Z5, Z7, Z0
 	VFMADD231PS  Z6, Z7, Z1
 	VBROADCASTSS 4(BX)(SI*1), Z7
 	VFMADD231PS  Z5, Z7, Z2
 	VFMADD231PS  Z6, Z7, Z3
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -1889,11 +1901,10 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VPSLLD       $0x10, Z6, Z5
 	VPANDD       Z4, Z6, Z6
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z4
 	VFMADD231PS  Z5, Z4, Z0
 	VFMADD231PS  Z6, Z4, Z1
@@ -1915,7 +1926,7 @@ rows2_store:
 rows1:
 	VPXORD  Z0, Z0, Z0
 	VPXORD  Z1, Z1, Z1
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -1925,7 +1936,8 @@ rows1:
 
 rows1_start:
 	MOVQ         w+16(FP), AX
-	MOVQ         wStride+48(FP), CX
+	MOVQ         wOdd+56(FP), CX
+	ADDQ         AX, CX
 	MOVQ         prefetch+24(FP), DX
 	SUBQ         AX, DX
 	MOVQ         x+8(FP), BX
@@ -1934,27 +1946,28 @@ rows1_start:
 	MOVL         $0xffff0000, SI
 	VMOVD        SI, X2
 	VPBROADCASTD X2, Z2
-	MOVQ         k+64(FP), SI
+	MOVQ         k+72(FP), SI
+	MOVQ         wStride+48(FP), DI
 	SUBQ         $0x02, SI
 	JL           rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VPSLLD       $0x10, Z4, Z3
 	VPANDD       Z2, Z4, Z4
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z5
 	VFMADD231PS  Z3, Z5, Z0
 	VFMADD231PS  Z4, Z5, Z1
-	PREFETCHT1   (AX)(DX*1)
-	VMOVUPS      (AX), Z4
+	PREFETCHT0   (CX)(DX*1)
+	VMOVUPS      (CX), Z4
 	VPSLLD       $0x10, Z4, Z3
 	VPANDD       Z2, Z4, Z4
-	ADDQ         CX, AX
 	VBROADCASTSS 4(BX), Z5
 	VFMADD231PS  Z3, Z5, Z0
 	VFMADD231PS  Z4, Z5, Z1
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -1962,11 +1975,10 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VPSLLD       $0x10, Z4, Z3
 	VPANDD       Z2, Z4, Z4
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z2
 	VFMADD231PS  Z3, Z2, Z0
 	VFMADD231PS  Z4, Z2, Z1

@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productF32AVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productF32AVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX2, FMA3, MMX+
-TEXT ·productF32AVX2(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productF32AVX2(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -30,7 +30,7 @@ TEXT ·productF32AVX2(SB), NOSPLIT, $0-73
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6a_start
 	MOVQ    y+0(FP), AX
@@ -55,23 +55,24 @@ TEXT ·productF32AVX2(SB), NOSPLIT, $0-73
 
 rows6a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6a_odd
 
 rows6a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -90,11 +91,10 @@ rows6a_loop:
 	VBROADCASTSS (R8)(SI*1), Y14
 	VFMADD231PS  Y12, Y14, Y10
 	VFMADD231PS  Y13, Y14, Y11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y12
-	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y12
+	VMOVUPS      64(CX), Y13
 	VBROADCASTSS 4(BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -113,6 +113,8 @@ rows6a_loop:
 	VBROADCASTSS 4(R8)(SI*1), Y14
 	VFMADD231PS  Y12, Y14, Y10
 	VFMADD231PS  Y13, Y14, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -121,11 +123,10 @@ rows6a_loop:
 rows6a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -177,7 +178,7 @@ rows6a_store:
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6b_start
 	MOVQ    y+0(FP), AX
@@ -202,23 +203,24 @@ rows6a_store:
 
 rows6b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6b_odd
 
 rows6b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -237,11 +239,10 @@ rows6b_loop:
 	VBROADCASTSS (R8)(SI*1), Y14
 	VFMADD231PS  Y12, Y14, Y10
 	VFMADD231PS  Y13, Y14, Y11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y12
-	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y12
+	VMOVUPS      96(CX), Y13
 	VBROADCASTSS 4(BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -260,6 +261,8 @@ rows6b_loop:
 	VBROADCASTSS 4(R8)(SI*1), Y14
 	VFMADD231PS  Y12, Y14, Y10
 	VFMADD231PS  Y13, Y14, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -268,11 +271,10 @@ rows6b_loop:
 rows6b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VFMADD231PS  Y12, Y14, Y0
 	VFMADD231PS  Y13, Y14, Y1
@@ -326,7 +328,7 @@ rows5:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5a_start
 	MOVQ    y+0(FP), AX
@@ -348,23 +350,24 @@ rows5:
 
 rows5a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5a_odd
 
 rows5a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -380,11 +383,10 @@ rows5a_loop:
 	VBROADCASTSS (R8), Y12
 	VFMADD231PS  Y10, Y12, Y8
 	VFMADD231PS  Y11, Y12, Y9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y10
-	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y10
+	VMOVUPS      64(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -400,6 +402,8 @@ rows5a_loop:
 	VBROADCASTSS 4(R8), Y12
 	VFMADD231PS  Y10, Y12, Y8
 	VFMADD231PS  Y11, Y12, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -408,11 +412,10 @@ rows5a_loop:
 rows5a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -456,7 +459,7 @@ rows5a_store:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5b_start
 	MOVQ    y+0(FP), AX
@@ -478,23 +481,24 @@ rows5a_store:
 
 rows5b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5b_odd
 
 rows5b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -510,11 +514,10 @@ rows5b_loop:
 	VBROADCASTSS (R8), Y12
 	VFMADD231PS  Y10, Y12, Y8
 	VFMADD231PS  Y11, Y12, Y9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y10
-	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y10
+	VMOVUPS      96(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -530,6 +533,8 @@ rows5b_loop:
 	VBROADCASTSS 4(R8), Y12
 	VFMADD231PS  Y10, Y12, Y8
 	VFMADD231PS  Y11, Y12, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -538,11 +543,10 @@ rows5b_loop:
 rows5b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y10, Y12, Y0
 	VFMADD231PS  Y11, Y12, Y1
@@ -588,7 +592,7 @@ rows4:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4a_start
 	MOVQ    y+0(FP), AX
@@ -607,22 +611,23 @@ rows4:
 
 rows4a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4a_odd
 
 rows4a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -635,11 +640,10 @@ rows4a_loop:
 	VBROADCASTSS (BX)(DI*1), Y10
 	VFMADD231PS  Y8, Y10, Y6
 	VFMADD231PS  Y9, Y10, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y8
-	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y8
+	VMOVUPS      64(CX), Y9
 	VBROADCASTSS 4(BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -652,6 +656,8 @@ rows4a_loop:
 	VBROADCASTSS 4(BX)(DI*1), Y10
 	VFMADD231PS  Y8, Y10, Y6
 	VFMADD231PS  Y9, Y10, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4a_loop
@@ -659,11 +665,10 @@ rows4a_loop:
 rows4a_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -699,7 +704,7 @@ rows4a_store:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4b_start
 	MOVQ    y+0(FP), AX
@@ -718,22 +723,23 @@ rows4a_store:
 
 rows4b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4b_odd
 
 rows4b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -746,11 +752,10 @@ rows4b_loop:
 	VBROADCASTSS (BX)(DI*1), Y10
 	VFMADD231PS  Y8, Y10, Y6
 	VFMADD231PS  Y9, Y10, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y8
-	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y8
+	VMOVUPS      96(CX), Y9
 	VBROADCASTSS 4(BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -763,6 +768,8 @@ rows4b_loop:
 	VBROADCASTSS 4(BX)(DI*1), Y10
 	VFMADD231PS  Y8, Y10, Y6
 	VFMADD231PS  Y9, Y10, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4b_loop
@@ -770,11 +777,10 @@ rows4b_loop:
 rows4b_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VFMADD231PS  Y8, Y10, Y0
 	VFMADD231PS  Y9, Y10, Y1
@@ -812,7 +818,7 @@ rows3:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3a_start
 	MOVQ    y+0(FP), AX
@@ -828,22 +834,23 @@ rows3:
 
 rows3a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3a_odd
 
 rows3a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -853,11 +860,10 @@ rows3a_loop:
 	VBROADCASTSS (BX)(SI*2), Y8
 	VFMADD231PS  Y6, Y8, Y4
 	VFMADD231PS  Y7, Y8, Y5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y6
-	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y6
+	VMOVUPS      64(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -867,6 +873,8 @@ rows3a_loop:
 	VBROADCASTSS 4(BX)(SI*2), Y8
 	VFMADD231PS  Y6, Y8, Y4
 	VFMADD231PS  Y7, Y8, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3a_loop
@@ -874,11 +882,10 @@ rows3a_loop:
 rows3a_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -906,7 +913,7 @@ rows3a_store:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3b_start
 	MOVQ    y+0(FP), AX
@@ -922,22 +929,23 @@ rows3a_store:
 
 rows3b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3b_odd
 
 rows3b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -947,11 +955,10 @@ rows3b_loop:
 	VBROADCASTSS (BX)(SI*2), Y8
 	VFMADD231PS  Y6, Y8, Y4
 	VFMADD231PS  Y7, Y8, Y5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y6
-	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y6
+	VMOVUPS      96(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -961,6 +968,8 @@ rows3b_loop:
 	VBROADCASTSS 4(BX)(SI*2), Y8
 	VFMADD231PS  Y6, Y8, Y4
 	VFMADD231PS  Y7, Y8, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3b_loop
@@ -968,11 +977,10 @@ rows3b_loop:
 rows3b_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y6, Y8, Y0
 	VFMADD231PS  Y7, Y8, Y1
@@ -1006,7 +1014,7 @@ rows2:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -1023,24 +1031,25 @@ rows2:
 
 rows2_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y8, Y12, Y0
 	VFMADD231PS  Y9, Y12, Y1
@@ -1051,13 +1060,12 @@ rows2_loop:
 	VFMADD231PS  Y9, Y12, Y5
 	VFMADD231PS  Y10, Y12, Y6
 	VFMADD231PS  Y11, Y12, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y8
-	VMOVUPS      64(AX), Y9
-	VMOVUPS      32(AX), Y10
-	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y8
+	VMOVUPS      64(CX), Y9
+	VMOVUPS      32(CX), Y10
+	VMOVUPS      96(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VFMADD231PS  Y8, Y12, Y0
 	VFMADD231PS  Y9, Y12, Y1
@@ -1068,6 +1076,8 @@ rows2_loop:
 	VFMADD231PS  Y9, Y12, Y5
 	VFMADD231PS  Y10, Y12, Y6
 	VFMADD231PS  Y11, Y12, Y7
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -1075,13 +1085,12 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VFMADD231PS  Y8, Y12, Y0
 	VFMADD231PS  Y9, Y12, Y1
@@ -1113,7 +1122,7 @@ rows1:
 	VPXOR   Y1, Y1, Y1
 	VPXOR   Y2, Y2, Y2
 	VPXOR   Y3, Y3, Y3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -1125,41 +1134,43 @@ rows1:
 
 rows1_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), SI
-	MOVQ k+64(FP), SI
+	MOVQ k+72(FP), SI
+	MOVQ wStride+48(FP), DI
 	SUBQ $0x02, SI
 	JL   rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y4
 	VMOVUPS      64(AX), Y5
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y4, Y8, Y0
 	VFMADD231PS  Y5, Y8, Y1
 	VFMADD231PS  Y6, Y8, Y2
 	VFMADD231PS  Y7, Y8, Y3
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y4
-	VMOVUPS      64(AX), Y5
-	VMOVUPS      32(AX), Y6
-	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y4
+	VMOVUPS      64(CX), Y5
+	VMOVUPS      32(CX), Y6
+	VMOVUPS      96(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VFMADD231PS  Y4, Y8, Y0
 	VFMADD231PS  Y5, Y8, Y1
 	VFMADD231PS  Y6, Y8, Y2
 	VFMADD231PS  Y7, Y8, Y3
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -1167,13 +1178,12 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y4
 	VMOVUPS      64(AX), Y5
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VFMADD231PS  Y4, Y8, Y0
 	VFMADD231PS  Y5, Y8, Y1

@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productF32AVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productF32AVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX512F, MMX+
-TEXT ·productF32AVX512(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productF32AVX512(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -54,7 +54,7 @@ TEXT ·productF32AVX512(SB), NOSPLIT, $0-73
 	VPXORD  Z21, Z21, Z21
 	VPXORD  Z22, Z22, Z22
 	VPXORD  Z23, Z23, Z23
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows12_start
 	MOVQ    y+0(FP), AX
@@ -97,7 +97,8 @@ TEXT ·productF32AVX512(SB), NOSPLIT, $0-73
 
 rows12_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -105,16 +106,16 @@ rows12_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows12_odd
 
 rows12_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z26
 	VFMADD231PS  Z24, Z26, Z0
 	VFMADD231PS  Z25, Z26, Z1
@@ -151,11 +152,10 @@ rows12_loop:
 	VBROADCASTSS (R9)(DI*1), Z26
 	VFMADD231PS  Z24, Z26, Z22
 	VFMADD231PS  Z25, Z26, Z23
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z24
-	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z24
+	VMOVUPS      64(CX), Z25
 	VBROADCASTSS 4(BX), Z26
 	VFMADD231PS  Z24, Z26, Z0
 	VFMADD231PS  Z25, Z26, Z1
@@ -192,6 +192,8 @@ rows12_loop:
 	VBROADCASTSS 4(R9)(DI*1), Z26
 	VFMADD231PS  Z24, Z26, Z22
 	VFMADD231PS  Z25, Z26, Z23
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -201,11 +203,10 @@ rows12_loop:
 rows12_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows12_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z26
 	VFMADD231PS  Z24, Z26, Z0
 	VFMADD231PS  Z25, Z26, Z1
@@ -307,7 +308,7 @@ rows11:
 	VPXORD  Z19, Z19, Z19
 	VPXORD  Z20, Z20, Z20
 	VPXORD  Z21, Z21, Z21
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows11_start
 	MOVQ    y+0(FP), AX
@@ -347,7 +348,8 @@ rows11:
 
 rows11_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -355,16 +357,16 @@ rows11_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows11_odd
 
 rows11_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z24
 	VFMADD231PS  Z22, Z24, Z0
 	VFMADD231PS  Z23, Z24, Z1
@@ -398,11 +400,10 @@ rows11_loop:
 	VBROADCASTSS (R9)(SI*2), Z24
 	VFMADD231PS  Z22, Z24, Z20
 	VFMADD231PS  Z23, Z24, Z21
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z22
-	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z22
+	VMOVUPS      64(CX), Z23
 	VBROADCASTSS 4(BX), Z24
 	VFMADD231PS  Z22, Z24, Z0
 	VFMADD231PS  Z23, Z24, Z1
@@ -436,6 +437,8 @@ rows11_loop:
 	VBROADCASTSS 4(R9)(SI*2), Z24
 	VFMADD231PS  Z22, Z24, Z20
 	VFMADD231PS  Z23, Z24, Z21
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -445,11 +448,10 @@ rows11_loop:
 rows11_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows11_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z24
 	VFMADD231PS  Z22, Z24, Z0
 	VFMADD231PS  Z23, Z24, Z1
@@ -543,7 +545,7 @@ rows10:
 	VPXORD  Z17, Z17, Z17
 	VPXORD  Z18, Z18, Z18
 	VPXORD  Z19, Z19, Z19
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows10_start
 	MOVQ    y+0(FP), AX
@@ -580,7 +582,8 @@ rows10:
 
 rows10_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -588,16 +591,16 @@ rows10_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows10_odd
 
 rows10_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z22
 	VFMADD231PS  Z20, Z22, Z0
 	VFMADD231PS  Z21, Z22, Z1
@@ -628,11 +631,10 @@ rows10_loop:
 	VBROADCASTSS (R9)(SI*1), Z22
 	VFMADD231PS  Z20, Z22, Z18
 	VFMADD231PS  Z21, Z22, Z19
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z20
-	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z20
+	VMOVUPS      64(CX), Z21
 	VBROADCASTSS 4(BX), Z22
 	VFMADD231PS  Z20, Z22, Z0
 	VFMADD231PS  Z21, Z22, Z1
@@ -663,6 +665,8 @@ rows10_loop:
 	VBROADCASTSS 4(R9)(SI*1), Z22
 	VFMADD231PS  Z20, Z22, Z18
 	VFMADD231PS  Z21, Z22, Z19
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -672,11 +676,10 @@ rows10_loop:
 rows10_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows10_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z22
 	VFMADD231PS  Z20, Z22, Z0
 	VFMADD231PS  Z21, Z22, Z1
@@ -762,7 +765,7 @@ rows9:
 	VPXORD  Z15, Z15, Z15
 	VPXORD  Z16, Z16, Z16
 	VPXORD  Z17, Z17, Z17
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows9_start
 	MOVQ    y+0(FP), AX
@@ -796,7 +799,8 @@ rows9:
 
 rows9_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -804,16 +808,16 @@ rows9_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows9_odd
 
 rows9_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z20
 	VFMADD231PS  Z18, Z20, Z0
 	VFMADD231PS  Z19, Z20, Z1
@@ -841,11 +845,10 @@ rows9_loop:
 	VBROADCASTSS (R9), Z20
 	VFMADD231PS  Z18, Z20, Z16
 	VFMADD231PS  Z19, Z20, Z17
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z18
-	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z18
+	VMOVUPS      64(CX), Z19
 	VBROADCASTSS 4(BX), Z20
 	VFMADD231PS  Z18, Z20, Z0
 	VFMADD231PS  Z19, Z20, Z1
@@ -873,6 +876,8 @@ rows9_loop:
 	VBROADCASTSS 4(R9), Z20
 	VFMADD231PS  Z18, Z20, Z16
 	VFMADD231PS  Z19, Z20, Z17
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -882,11 +887,10 @@ rows9_loop:
 rows9_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows9_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z20
 	VFMADD231PS  Z18, Z20, Z0
 	VFMADD231PS  Z19, Z20, Z1
@@ -964,7 +968,7 @@ rows8:
 	VPXORD  Z13, Z13, Z13
 	VPXORD  Z14, Z14, Z14
 	VPXORD  Z15, Z15, Z15
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows8_start
 	MOVQ    y+0(FP), AX
@@ -995,23 +999,24 @@ rows8:
 
 rows8_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows8_odd
 
 rows8_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z18
 	VFMADD231PS  Z16, Z18, Z0
 	VFMADD231PS  Z17, Z18, Z1
@@ -1036,11 +1041,10 @@ rows8_loop:
 	VBROADCASTSS (R8)(DI*1), Z18
 	VFMADD231PS  Z16, Z18, Z14
 	VFMADD231PS  Z17, Z18, Z15
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z16
-	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z16
+	VMOVUPS      64(CX), Z17
 	VBROADCASTSS 4(BX), Z18
 	VFMADD231PS  Z16, Z18, Z0
 	VFMADD231PS  Z17, Z18, Z1
@@ -1065,6 +1069,8 @@ rows8_loop:
 	VBROADCASTSS 4(R8)(DI*1), Z18
 	VFMADD231PS  Z16, Z18, Z14
 	VFMADD231PS  Z17, Z18, Z15
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1073,11 +1079,10 @@ rows8_loop:
 rows8_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows8_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z18
 	VFMADD231PS  Z16, Z18, Z0
 	VFMADD231PS  Z17, Z18, Z1
@@ -1147,7 +1152,7 @@ rows7:
 	VPXORD  Z11, Z11, Z11
 	VPXORD  Z12, Z12, Z12
 	VPXORD  Z13, Z13, Z13
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows7_start
 	MOVQ    y+0(FP), AX
@@ -1175,23 +1180,24 @@ rows7:
 
 rows7_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows7_odd
 
 rows7_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z16
 	VFMADD231PS  Z14, Z16, Z0
 	VFMADD231PS  Z15, Z16, Z1
@@ -1213,11 +1219,10 @@ rows7_loop:
 	VBROADCASTSS (R8)(SI*2), Z16
 	VFMADD231PS  Z14, Z16, Z12
 	VFMADD231PS  Z15, Z16, Z13
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z14
-	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z14
+	VMOVUPS      64(CX), Z15
 	VBROADCASTSS 4(BX), Z16
 	VFMADD231PS  Z14, Z16, Z0
 	VFMADD231PS  Z15, Z16, Z1
@@ -1239,6 +1244,8 @@ rows7_loop:
 	VBROADCASTSS 4(R8)(SI*2), Z16
 	VFMADD231PS  Z14, Z16, Z12
 	VFMADD231PS  Z15, Z16, Z13
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1247,11 +1254,10 @@ rows7_loop:
 rows7_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows7_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z16
 	VFMADD231PS  Z14, Z16, Z0
 	VFMADD231PS  Z15, Z16, Z1
@@ -1313,7 +1319,7 @@ rows6:
 	VPXORD  Z9, Z9, Z9
 	VPXORD  Z10, Z10, Z10
 	VPXORD  Z11, Z11, Z11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6_start
 	MOVQ    y+0(FP), AX
@@ -1338,23 +1344,24 @@ rows6:
 
 rows6_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6_odd
 
 rows6_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z14
 	VFMADD231PS  Z12, Z14, Z0
 	VFMADD231PS  Z13, Z14, Z1
@@ -1373,11 +1380,10 @@ rows6_loop:
 	VBROADCASTSS (R8)(SI*1), Z14
 	VFMADD231PS  Z12, Z14, Z10
 	VFMADD231PS  Z13, Z14, Z11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z12
-	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z12
+	VMOVUPS      64(CX), Z13
 	VBROADCASTSS 4(BX), Z14
 	VFMADD231PS  Z12, Z14, Z0
 	VFMADD231PS  Z13, Z14, Z1
@@ -1396,6 +1402,8 @@ rows6_loop:
 	VBROADCASTSS 4(R8)(SI*1), Z14
 	VFMADD231PS  Z12, Z14, Z10
 	VFMADD231PS  Z13, Z14, Z11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1404,11 +1412,10 @@ rows6_loop:
 rows6_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z14
 	VFMADD231PS  Z12, Z14, Z0
 	VFMADD231PS  Z13, Z14, Z1
@@ -1462,7 +1469,7 @@ rows5:
 	VPXORD  Z7, Z7, Z7
 	VPXORD  Z8, Z8, Z8
 	VPXORD  Z9, Z9, Z9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5_start
 	MOVQ    y+0(FP), AX
@@ -1484,23 +1491,24 @@ rows5:
 
 rows5_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5_odd
 
 rows5_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z12
 	VFMADD231PS  Z10, Z12, Z0
 	VFMADD231PS  Z11, Z12, Z1
@@ -1516,11 +1524,10 @@ rows5_loop:
 	VBROADCASTSS (R8), Z12
 	VFMADD231PS  Z10, Z12, Z8
 	VFMADD231PS  Z11, Z12, Z9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z10
-	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z10
+	VMOVUPS      64(CX), Z11
 	VBROADCASTSS 4(BX), Z12
 	VFMADD231PS  Z10, Z12, Z0
 	VFMADD231PS  Z11, Z12, Z1
@@ -1536,6 +1543,8 @@ rows5_loop:
 	VBROADCASTSS 4(R8), Z12
 	VFMADD231PS  Z10, Z12, Z8
 	VFMADD231PS  Z11, Z12, Z9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1544,11 +1553,10 @@ rows5_loop:
 rows5_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z12
 	VFMADD231PS  Z10, Z12, Z0
 	VFMADD231PS  Z11, Z12, Z1
@@ -1594,7 +1602,7 @@ rows4:
 	VPXORD  Z5, Z5, Z5
 	VPXORD  Z6, Z6, Z6
 	VPXORD  Z7, Z7, Z7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4_start
 	MOVQ    y+0(FP), AX
@@ -1613,22 +1621,23 @@ rows4:
 
 rows4_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4_odd
 
 rows4_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z10
 	VFMADD231PS  Z8, Z10, Z0
 	VFMADD231PS  Z9, Z10, Z1
@@ -1641,11 +1650,10 @@ rows4_loop:
 	VBROADCASTSS (BX)(DI*1), Z10
 	VFMADD231PS  Z8, Z10, Z6
 	VFMADD231PS  Z9, Z10, Z7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z8
-	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z8
+	VMOVUPS      64(CX), Z9
 	VBROADCASTSS 4(BX), Z10
 	VFMADD231PS  Z8, Z10, Z0
 	VFMADD231PS  Z9, Z10, Z1
@@ -1658,6 +1666,8 @@ rows4_loop:
 	VBROADCASTSS 4(BX)(DI*1), Z10
 	VFMADD231PS  Z8, Z10, Z6
 	VFMADD231PS  Z9, Z10, Z7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4_loop
@@ -1665,11 +1675,10 @@ rows4_loop:
 rows4_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z10
 	VFMADD231PS  Z8, Z10, Z0
 	VFMADD231PS  Z9, Z10, Z1
@@ -1707,7 +1716,7 @@ rows3:
 	VPXORD  Z3, Z3, Z3
 	VPXORD  Z4, Z4, Z4
 	VPXORD  Z5, Z5, Z5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3_start
 	MOVQ    y+0(FP), AX
@@ -1723,22 +1732,23 @@ rows3:
 
 rows3_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3_odd
 
 rows3_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z8
 	VFMADD231PS  Z6, Z8, Z0
 	VFMADD231PS  Z7, Z8, Z1
@@ -1748,11 +1758,10 @@ rows3_loop:
 	VBROADCASTSS (BX)(SI*2), Z8
 	VFMADD231PS  Z6, Z8, Z4
 	VFMADD231PS  Z7, Z8, Z5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z6
-	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z6
+	VMOVUPS      64(CX), Z7
 	VBROADCASTSS 4(BX), Z8
 	VFMADD231PS  Z6, Z8, Z0
 	VFMADD231PS  Z7, Z8, Z1
@@ -1762,6 +1771,8 @@ rows3_loop:
 	VBROADCASTSS 4(BX)(SI*2), Z8
 	VFMADD231PS  Z6, Z8, Z4
 	VFMADD231PS  Z7, Z8, Z5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3_loop
@@ -1769,11 +1780,10 @@ rows3_loop:
 rows3_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z8
 	VFMADD231PS  Z6, Z8, Z0
 	VFMADD231PS  Z7, Z8, Z1
@@ -1803,7 +1813,7 @@ rows2:
 	VPXORD  Z1, Z1, Z1
 	VPXORD  Z2, Z2, Z2
 	VPXORD  Z3, Z3, Z3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -1816,39 +1826,41 @@ rows2:
 
 rows2_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z6
 	VFMADD231PS  Z4, Z6, Z0
 	VFMADD231PS  Z5, Z6, Z1
 	VBROADCASTSS (BX)(SI*1), Z6
 	VFMADD231PS  Z4, Z6, Z2
 	VFMADD231PS  Z5, Z6, Z3
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z4
-	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z4
+	VMOVUPS      64(CX), Z5
 	VBROADCASTSS 4(BX), Z6
 	VFMADD231PS  Z4, Z6, Z0
 	VFMADD231PS  Z5, Z6, Z1
 	VBROADCASTSS 4(BX)(SI*1), Z6
 	VFMADD231PS  Z4, Z6, Z2
 	VFMADD231PS  Z5, Z6, Z3
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -1856,11 +1868,10 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z6
 	VFMADD231PS  Z4, Z6, Z0
 	VFMADD231PS  Z5, Z6, Z1
@@ -1882,7 +1893,7 @@ rows2_store:
 rows1:
 	VPXORD  Z0, Z0, Z0
 	VPXORD  Z1, Z1, Z1
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -1892,33 +1903,35 @@ rows1:
 
 rows1_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), SI
-	MOVQ k+64(FP), SI
+	MOVQ k+72(FP), SI
+	MOVQ wStride+48(FP), DI
 	SUBQ $0x02, SI
 	JL   rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z2
 	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z4
 	VFMADD231PS  Z2, Z4, Z0
 	VFMADD231PS  Z3, Z4, Z1
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z2
-	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z2
+	VMOVUPS      64(CX), Z3
 	VBROADCASTSS 4(BX), Z4
 	VFMADD231PS  Z2, Z4, Z0
 	VFMADD231PS  Z3, Z4, Z1
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -1926,11 +1939,10 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z2
 	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z4
 	VFMADD231PS  Z2, Z4, Z0
 	VFMADD231PS  Z3, Z4, Z1

@@ -8,8 +8,9 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/parallel"
 )
 
-// Matrix is a weight matrix of Out rows and In columns, packed as [Out/Panel][In][Panel], so a product reads it front
-// to back. The last panel is padded with zeros.
+// Matrix is a weight matrix of Out rows and In columns, where In is a multiple of 4. It is packed as
+// [2][Out/Panel][In/2][Panel]: the weights of the even inputs, then those of the odd ones. A product reads both halves
+// front to back, and a core reads two streams from memory faster than one. The last panel is padded with zeros.
 type Matrix struct {
 	Out, In int
 	format  Format
@@ -24,17 +25,18 @@ func MatrixBytes(f Format, out, in int) int64 {
 
 func panels(out int) int { return (out + Panel - 1) / Panel }
 
-func (m *Matrix) panel(p int) []float32 {
-	n := m.In * m.format.words()
-	return m.w[p*n : (p+1)*n]
-}
+// odd returns the distance from the weights of an even input to those of the next input.
+func (m *Matrix) odd() int { return len(m.w) / 2 }
+
+// panel returns the weights from panel p on.
+func (m *Matrix) panel(p int) []float32 { return m.w[p*m.In/2*m.format.words():] }
 
 // PackFloat32 sets panel p of a float32 matrix from its rows [Panel][In], and reports whether all are finite.
 func (m *Matrix) PackFloat32(p int, rows []float32) (finite bool) {
 	w, finite := m.panel(p), true
 	for o := range Panel {
 		for k, v := range rows[o*m.In : (o+1)*m.In] {
-			w[k*Panel+o] = v
+			w[weightOffset(k, Panel, m.odd())+o] = v
 			finite = finite && v-v == 0
 		}
 	}
@@ -43,7 +45,6 @@ func (m *Matrix) PackFloat32(p int, rows []float32) (finite bool) {
 }
 
 // PackBF16 sets panel p of a BF16 matrix from its little-endian rows [Panel][In], and reports whether all are finite.
-// In must be a multiple of 4.
 func (m *Matrix) PackBF16(p int, rows []byte) (finite bool) {
 	const (
 		half     = Panel / 2
@@ -52,17 +53,21 @@ func (m *Matrix) PackBF16(p int, rows []byte) (finite bool) {
 		sign     = 0x8000_8000_8000_8000
 		even     = 0x0000_ffff_0000_ffff
 	)
+	const chunk = 256 // bytes of a row at a time, so what is being written stays in the L1 cache
 	w, stride := m.panel(p), 2*m.In
 	var carries uint64
-	for o := range half {
-		low, high := rows[o*stride:][:stride], rows[(o+half)*stride:][:stride]
-		for k := 0; k+8 <= stride; k += 8 {
-			a, b := binary.LittleEndian.Uint64(low[k:k+8]), binary.LittleEndian.Uint64(high[k:k+8])
-			carries |= (a&exponent + one) | (b&exponent + one)
-			first, second := a&even|b&even<<16, a>>16&even|b&^even
-			d := w[k*(half/2)+o:][:3*half+1]
-			d[0], d[2*half] = math.Float32frombits(uint32(first)), math.Float32frombits(uint32(first>>32))
-			d[half], d[3*half] = math.Float32frombits(uint32(second)), math.Float32frombits(uint32(second>>32))
+	for from := 0; from < stride; from += chunk {
+		n := min(chunk, stride-from)
+		evens, odds := w[from/4*half:][:n/4*half], w[m.odd()+from/4*half:][:n/4*half]
+		for o := range half {
+			low, high := rows[o*stride+from:][:n], rows[(o+half)*stride+from:][:n]
+			for k, at := 0, o; k <= n-8; k, at = k+8, at+2*half {
+				a, b := binary.LittleEndian.Uint64(low[k:k+8:n]), binary.LittleEndian.Uint64(high[k:k+8:n])
+				carries |= (a&exponent + one) | (b&exponent + one)
+				first, second := a&even|b&even<<16, a>>16&even|b&^even
+				evens[at], evens[at+half] = math.Float32frombits(uint32(first)), math.Float32frombits(uint32(first>>32))
+				odds[at], odds[at+half] = math.Float32frombits(uint32(second)), math.Float32frombits(uint32(second>>32))
+			}
 		}
 	}
 	runtime.KeepAlive(m.arena)
@@ -73,7 +78,7 @@ func (m *Matrix) PackBF16(p int, rows []byte) (finite bool) {
 func (m *Matrix) Row(dst []float32, o int) {
 	w, words := m.panel(o/Panel), m.format.words()
 	for k := range dst[:m.In] {
-		switch v := w[k*words+o%words]; {
+		switch v := w[weightOffset(k, words, m.odd())+o%words]; {
 		case m.format != BF16:
 			dst[k] = v
 		case o%Panel < words:
@@ -97,8 +102,8 @@ func (m *Matrix) FlipBit() {
 
 const (
 	blockRows     = 96       // rows multiplied in one pass over the weights; they stay in the L2 cache
-	taskWords     = 32 << 10 // weights in one thread's task
-	prefetchWords = 1 << 10  // how far ahead of the product the weights are prefetched
+	taskWords     = 16 << 10 // weights in one thread's task
+	prefetchWords = 512      // how far ahead of the product the weights are prefetched
 	lineWords     = 16       // of a cache line
 )
 
@@ -163,9 +168,9 @@ func (u *Multiplier) padRows() {
 
 func (b *block) Do(task, _ int) {
 	m, words := b.m, b.m.format.words()
-	p := Product{Format: m.format, Rows: b.rows, K: m.In, X: b.x, XStride: b.xStride, WStride: words, YStride: m.Out}
+	p := Product{Format: m.format, Rows: b.rows, K: m.In, X: b.x, XStride: b.xStride, WStride: words, WOdd: m.odd(), YStride: m.Out}
 	for i := task * b.panelsPerTask; i < min((task+1)*b.panelsPerTask, panels(m.Out)); i++ {
-		p.W, p.Y = m.w[i*m.In*words:], b.y[i*Panel:]
+		p.W, p.Y = m.panel(i), b.y[i*Panel:]
 		p.Prefetch = p.W[min(prefetchWords, len(p.W)):]
 		left := m.Out - i*Panel
 		if left >= Panel {

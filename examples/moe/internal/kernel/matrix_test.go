@@ -121,10 +121,10 @@ func TestContinuedProductEqualsOneProduct(t *testing.T) {
 				w, x := randomValues(rng, Panel*k), randomValues(rng, rows*k)
 				m, _ := pack(t, f, w, Panel, k)
 				got := make([]float32, rows*Panel)
-				for _, part := range [][2]int{{0, 1}, {1, 5}, {6, 6}} {
+				for _, part := range [][2]int{{0, 2}, {2, 3}, {5, 1}, {6, 6}} {
 					p := Product{
 						Format: f, Rows: rows, K: part[1], Continue: part[0] > 0,
-						Y: got, X: x[part[0]:], W: m.w[part[0]*f.words():], YStride: Panel, XStride: k, WStride: f.words(),
+						Y: got, X: x[part[0]:], W: m.w[weightOffset(part[0], f.words(), m.odd()):], YStride: Panel, XStride: k, WStride: f.words(), WOdd: m.odd(),
 					}
 					p.Run()
 				}

@@ -52,13 +52,15 @@ func InstructionSet() string { return [...]string{"pure Go", "AVX2", "AVX-512"}[
 
 // Product describes Y[r][o] = sum over k of X[r][k] * W[k][o], for Panel outputs o. Strides count float32.
 type Product struct {
-	Format                    Format
-	Rows, K                   int // K is at least 1
-	Y, X, W                   []float32
-	YStride, XStride, WStride int
+	Format           Format
+	Rows, K          int // K is at least 1
+	Y, X, W          []float32
+	YStride, XStride int
+	// The weights of input k start at W[k/2*WStride + k%2*WOdd].
+	WStride, WOdd int
 	// Continue starts the sums from the values in Y, which gives the bits of one longer product.
 	Continue bool
-	// Prefetch, if not empty, is where the caller reads next. As much of it is prefetched as is read of W.
+	// Prefetch, if not empty, is where the caller reads next. It is prefetched at the offsets that are read of W.
 	Prefetch []float32
 }
 
@@ -70,7 +72,8 @@ func (p *Product) Run() {
 	_ = p.Y[(p.Rows-1)*p.YStride+Panel-1]
 	_ = p.X[:p.K][0]
 	_ = p.X[(p.Rows-1)*p.XStride+p.K-1]
-	_ = p.W[(p.K-1)*p.WStride+p.Format.words()-1]
+	_ = p.W[weightOffset(p.K-1, p.WStride, p.WOdd)+p.Format.words()-1]
+	_ = p.W[weightOffset(max(p.K-2, 0), p.WStride, p.WOdd)+p.Format.words()-1]
 	if active != pureGo {
 		p.runVector()
 		return
@@ -83,23 +86,25 @@ func (p *Product) Run() {
 		for o := 0; o < p.Format.words(); o += 4 {
 			switch p.Format {
 			case BF16:
-				dotBF16((*quad)(y[o:]), (*quad)(y[o+Panel/2:]), x, p.W[o:], p.WStride)
+				dotBF16((*quad)(y[o:]), (*quad)(y[o+Panel/2:]), x, p.W[o:], p.WStride, p.WOdd)
 			case F32:
-				dotFused((*quad)(y[o:]), x, p.W[o:], p.WStride)
+				dotFused((*quad)(y[o:]), x, p.W[o:], p.WStride, p.WOdd)
 			default:
-				dotUnfused((*quad)(y[o:]), x, p.W[o:], p.WStride)
+				dotUnfused((*quad)(y[o:]), x, p.W[o:], p.WStride, p.WOdd)
 			}
 		}
 	}
 }
 
+func weightOffset(k, stride, odd int) int { return k>>1*stride + -(k&1)&odd }
+
 // quad is four neighbouring outputs, which the Go code keeps in registers.
 type quad = [4]float32
 
-func dotUnfused(y *quad, x, w []float32, stride int) {
+func dotUnfused(y *quad, x, w []float32, stride, odd int) {
 	a0, a1, a2, a3 := y[0], y[1], y[2], y[3]
 	for k, v := range x {
-		p := w[k*stride : k*stride+4]
+		p := (*quad)(w[weightOffset(k, stride, odd):])
 		a0 += float32(v * p[0])
 		a1 += float32(v * p[1])
 		a2 += float32(v * p[2])
@@ -108,20 +113,20 @@ func dotUnfused(y *quad, x, w []float32, stride int) {
 	*y = quad{a0, a1, a2, a3}
 }
 
-func dotFused(y *quad, x, w []float32, stride int) {
+func dotFused(y *quad, x, w []float32, stride, odd int) {
 	a0, a1, a2, a3 := y[0], y[1], y[2], y[3]
 	for k, v := range x {
-		p := w[k*stride : k*stride+4]
+		p := (*quad)(w[weightOffset(k, stride, odd):])
 		a0, a1, a2, a3 = fma(v, p[0], a0), fma(v, p[1], a1), fma(v, p[2], a2), fma(v, p[3], a3)
 	}
 	*y = quad{a0, a1, a2, a3}
 }
 
-func dotBF16(low, high *quad, x, w []float32, stride int) {
+func dotBF16(low, high *quad, x, w []float32, stride, odd int) {
 	a0, a1, a2, a3 := low[0], low[1], low[2], low[3]
 	b0, b1, b2, b3 := high[0], high[1], high[2], high[3]
 	for k, v := range x {
-		p := w[k*stride : k*stride+4]
+		p := (*quad)(w[weightOffset(k, stride, odd):])
 		a0, b0 = fma(v, lowHalf(p[0]), a0), fma(v, highHalf(p[0]), b0)
 		a1, b1 = fma(v, lowHalf(p[1]), a1), fma(v, highHalf(p[1]), b1)
 		a2, b2 = fma(v, lowHalf(p[2]), a2), fma(v, highHalf(p[2]), b2)

@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productUnfusedAVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productUnfusedAVX2(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX2, MMX+
-TEXT ·productUnfusedAVX2(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productUnfusedAVX2(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -30,7 +30,7 @@ TEXT ·productUnfusedAVX2(SB), NOSPLIT, $0-73
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6a_start
 	MOVQ    y+0(FP), AX
@@ -55,23 +55,24 @@ TEXT ·productUnfusedAVX2(SB), NOSPLIT, $0-73
 
 rows6a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6a_odd
 
 rows6a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -102,11 +103,10 @@ rows6a_loop:
 	VADDPS       Y12, Y10, Y10
 	VMULPS       Y13, Y14, Y12
 	VADDPS       Y12, Y11, Y11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y12
-	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y12
+	VMOVUPS      64(CX), Y13
 	VBROADCASTSS 4(BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -137,6 +137,8 @@ rows6a_loop:
 	VADDPS       Y12, Y10, Y10
 	VMULPS       Y13, Y14, Y12
 	VADDPS       Y12, Y11, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -145,11 +147,10 @@ rows6a_loop:
 rows6a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y12
 	VMOVUPS      64(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -213,7 +214,7 @@ rows6a_store:
 	VPXOR   Y9, Y9, Y9
 	VPXOR   Y10, Y10, Y10
 	VPXOR   Y11, Y11, Y11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6b_start
 	MOVQ    y+0(FP), AX
@@ -238,23 +239,24 @@ rows6a_store:
 
 rows6b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6b_odd
 
 rows6b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -285,11 +287,10 @@ rows6b_loop:
 	VADDPS       Y12, Y10, Y10
 	VMULPS       Y13, Y14, Y12
 	VADDPS       Y12, Y11, Y11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y12
-	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y12
+	VMOVUPS      96(CX), Y13
 	VBROADCASTSS 4(BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -320,6 +321,8 @@ rows6b_loop:
 	VADDPS       Y12, Y10, Y10
 	VMULPS       Y13, Y14, Y12
 	VADDPS       Y12, Y11, Y11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -328,11 +331,10 @@ rows6b_loop:
 rows6b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y12
 	VMOVUPS      96(AX), Y13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y14
 	VMULPS       Y12, Y14, Y15
 	VADDPS       Y15, Y0, Y0
@@ -398,7 +400,7 @@ rows5:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5a_start
 	MOVQ    y+0(FP), AX
@@ -420,23 +422,24 @@ rows5:
 
 rows5a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5a_odd
 
 rows5a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -462,11 +465,10 @@ rows5a_loop:
 	VADDPS       Y10, Y8, Y8
 	VMULPS       Y11, Y12, Y10
 	VADDPS       Y10, Y9, Y9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y10
-	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y10
+	VMOVUPS      64(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -492,6 +494,8 @@ rows5a_loop:
 	VADDPS       Y10, Y8, Y8
 	VMULPS       Y11, Y12, Y10
 	VADDPS       Y10, Y9, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -500,11 +504,10 @@ rows5a_loop:
 rows5a_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y10
 	VMOVUPS      64(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -558,7 +561,7 @@ rows5a_store:
 	VPXOR   Y7, Y7, Y7
 	VPXOR   Y8, Y8, Y8
 	VPXOR   Y9, Y9, Y9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5b_start
 	MOVQ    y+0(FP), AX
@@ -580,23 +583,24 @@ rows5a_store:
 
 rows5b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5b_odd
 
 rows5b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -622,11 +626,10 @@ rows5b_loop:
 	VADDPS       Y10, Y8, Y8
 	VMULPS       Y11, Y12, Y10
 	VADDPS       Y10, Y9, Y9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y10
-	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y10
+	VMOVUPS      96(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -652,6 +655,8 @@ rows5b_loop:
 	VADDPS       Y10, Y8, Y8
 	VMULPS       Y11, Y12, Y10
 	VADDPS       Y10, Y9, Y9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -660,11 +665,10 @@ rows5b_loop:
 rows5b_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y10, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -720,7 +724,7 @@ rows4:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4a_start
 	MOVQ    y+0(FP), AX
@@ -739,22 +743,23 @@ rows4:
 
 rows4a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4a_odd
 
 rows4a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -775,11 +780,10 @@ rows4a_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y9, Y10, Y8
 	VADDPS       Y8, Y7, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y8
-	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y8
+	VMOVUPS      64(CX), Y9
 	VBROADCASTSS 4(BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -800,6 +804,8 @@ rows4a_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y9, Y10, Y8
 	VADDPS       Y8, Y7, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4a_loop
@@ -807,11 +813,10 @@ rows4a_loop:
 rows4a_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -855,7 +860,7 @@ rows4a_store:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4b_start
 	MOVQ    y+0(FP), AX
@@ -874,22 +879,23 @@ rows4a_store:
 
 rows4b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4b_odd
 
 rows4b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -910,11 +916,10 @@ rows4b_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y9, Y10, Y8
 	VADDPS       Y8, Y7, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y8
-	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y8
+	VMOVUPS      96(CX), Y9
 	VBROADCASTSS 4(BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -935,6 +940,8 @@ rows4b_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y9, Y10, Y8
 	VADDPS       Y8, Y7, Y7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4b_loop
@@ -942,11 +949,10 @@ rows4b_loop:
 rows4b_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y8
 	VMOVUPS      96(AX), Y9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y10
 	VMULPS       Y8, Y10, Y11
 	VADDPS       Y11, Y0, Y0
@@ -992,7 +998,7 @@ rows3:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3a_start
 	MOVQ    y+0(FP), AX
@@ -1008,22 +1014,23 @@ rows3:
 
 rows3a_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3a_odd
 
 rows3a_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1039,11 +1046,10 @@ rows3a_loop:
 	VADDPS       Y6, Y4, Y4
 	VMULPS       Y7, Y8, Y6
 	VADDPS       Y6, Y5, Y5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y6
-	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y6
+	VMOVUPS      64(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1059,6 +1065,8 @@ rows3a_loop:
 	VADDPS       Y6, Y4, Y4
 	VMULPS       Y7, Y8, Y6
 	VADDPS       Y6, Y5, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3a_loop
@@ -1066,11 +1074,10 @@ rows3a_loop:
 rows3a_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3a_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y6
 	VMOVUPS      64(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1104,7 +1111,7 @@ rows3a_store:
 	VPXOR   Y3, Y3, Y3
 	VPXOR   Y4, Y4, Y4
 	VPXOR   Y5, Y5, Y5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3b_start
 	MOVQ    y+0(FP), AX
@@ -1120,22 +1127,23 @@ rows3a_store:
 
 rows3b_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3b_odd
 
 rows3b_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1151,11 +1159,10 @@ rows3b_loop:
 	VADDPS       Y6, Y4, Y4
 	VMULPS       Y7, Y8, Y6
 	VADDPS       Y6, Y5, Y5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      32(AX), Y6
-	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      32(CX), Y6
+	VMOVUPS      96(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1171,6 +1178,8 @@ rows3b_loop:
 	VADDPS       Y6, Y4, Y4
 	VMULPS       Y7, Y8, Y6
 	VADDPS       Y6, Y5, Y5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3b_loop
@@ -1178,11 +1187,10 @@ rows3b_loop:
 rows3b_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3b_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y6, Y8, Y9
 	VADDPS       Y9, Y0, Y0
@@ -1222,7 +1230,7 @@ rows2:
 	VPXOR   Y5, Y5, Y5
 	VPXOR   Y6, Y6, Y6
 	VPXOR   Y7, Y7, Y7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -1239,24 +1247,25 @@ rows2:
 
 rows2_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y8, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -1275,13 +1284,12 @@ rows2_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y11, Y12, Y8
 	VADDPS       Y8, Y7, Y7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y8
-	VMOVUPS      64(AX), Y9
-	VMOVUPS      32(AX), Y10
-	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y8
+	VMOVUPS      64(CX), Y9
+	VMOVUPS      32(CX), Y10
+	VMOVUPS      96(CX), Y11
 	VBROADCASTSS 4(BX), Y12
 	VMULPS       Y8, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -1300,6 +1308,8 @@ rows2_loop:
 	VADDPS       Y8, Y6, Y6
 	VMULPS       Y11, Y12, Y8
 	VADDPS       Y8, Y7, Y7
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -1307,13 +1317,12 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y8
 	VMOVUPS      64(AX), Y9
 	VMOVUPS      32(AX), Y10
 	VMOVUPS      96(AX), Y11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y12
 	VMULPS       Y8, Y12, Y13
 	VADDPS       Y13, Y0, Y0
@@ -1353,7 +1362,7 @@ rows1:
 	VPXOR   Y1, Y1, Y1
 	VPXOR   Y2, Y2, Y2
 	VPXOR   Y3, Y3, Y3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -1365,24 +1374,25 @@ rows1:
 
 rows1_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), SI
-	MOVQ k+64(FP), SI
+	MOVQ k+72(FP), SI
+	MOVQ wStride+48(FP), DI
 	SUBQ $0x02, SI
 	JL   rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y4
 	VMOVUPS      64(AX), Y5
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y4, Y8, Y4
 	VADDPS       Y4, Y0, Y0
@@ -1392,13 +1402,12 @@ rows1_loop:
 	VADDPS       Y4, Y2, Y2
 	VMULPS       Y7, Y8, Y4
 	VADDPS       Y4, Y3, Y3
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Y4
-	VMOVUPS      64(AX), Y5
-	VMOVUPS      32(AX), Y6
-	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Y4
+	VMOVUPS      64(CX), Y5
+	VMOVUPS      32(CX), Y6
+	VMOVUPS      96(CX), Y7
 	VBROADCASTSS 4(BX), Y8
 	VMULPS       Y4, Y8, Y4
 	VADDPS       Y4, Y0, Y0
@@ -1408,6 +1417,8 @@ rows1_loop:
 	VADDPS       Y4, Y2, Y2
 	VMULPS       Y7, Y8, Y4
 	VADDPS       Y4, Y3, Y3
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -1415,13 +1426,12 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Y4
 	VMOVUPS      64(AX), Y5
 	VMOVUPS      32(AX), Y6
 	VMOVUPS      96(AX), Y7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Y8
 	VMULPS       Y4, Y8, Y4
 	VADDPS       Y4, Y0, Y0

@@ -7,4 +7,4 @@ package kernel
 // productUnfusedAVX512 computes a Product of 1 to 12 rows. Strides are in bytes.
 //
 //go:noescape
-func productUnfusedAVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+func productUnfusedAVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)

@@ -4,10 +4,10 @@
 
 #include "textflag.h"
 
-// func productUnfusedAVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, rows int, k int, resume bool)
+// func productUnfusedAVX512(y *float32, x *float32, w *float32, prefetch *float32, yStride int, xStride int, wStride int, wOdd int, rows int, k int, resume bool)
 // Requires: AVX, AVX512F, MMX+
-TEXT ·productUnfusedAVX512(SB), NOSPLIT, $0-73
-	MOVQ    rows+56(FP), AX
+TEXT ·productUnfusedAVX512(SB), NOSPLIT, $0-81
+	MOVQ    rows+64(FP), AX
 	CMPQ    AX, $0x01
 	JE      rows1
 	CMPQ    AX, $0x02
@@ -54,7 +54,7 @@ TEXT ·productUnfusedAVX512(SB), NOSPLIT, $0-73
 	VPXORD  Z21, Z21, Z21
 	VPXORD  Z22, Z22, Z22
 	VPXORD  Z23, Z23, Z23
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows12_start
 	MOVQ    y+0(FP), AX
@@ -97,7 +97,8 @@ TEXT ·productUnfusedAVX512(SB), NOSPLIT, $0-73
 
 rows12_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -105,16 +106,16 @@ rows12_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows12_odd
 
 rows12_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z26
 	VMULPS       Z24, Z26, Z27
 	VADDPS       Z27, Z0, Z0
@@ -175,11 +176,10 @@ rows12_loop:
 	VADDPS       Z24, Z22, Z22
 	VMULPS       Z25, Z26, Z24
 	VADDPS       Z24, Z23, Z23
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z24
-	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z24
+	VMOVUPS      64(CX), Z25
 	VBROADCASTSS 4(BX), Z26
 	VMULPS       Z24, Z26, Z27
 	VADDPS       Z27, Z0, Z0
@@ -240,6 +240,8 @@ rows12_loop:
 	VADDPS       Z24, Z22, Z22
 	VMULPS       Z25, Z26, Z24
 	VADDPS       Z24, Z23, Z23
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -249,11 +251,10 @@ rows12_loop:
 rows12_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows12_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z24
 	VMOVUPS      64(AX), Z25
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z26
 	VMULPS       Z24, Z26, Z27
 	VADDPS       Z27, Z0, Z0
@@ -379,7 +380,7 @@ rows11:
 	VPXORD  Z19, Z19, Z19
 	VPXORD  Z20, Z20, Z20
 	VPXORD  Z21, Z21, Z21
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows11_start
 	MOVQ    y+0(FP), AX
@@ -419,7 +420,8 @@ rows11:
 
 rows11_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -427,16 +429,16 @@ rows11_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows11_odd
 
 rows11_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z24
 	VMULPS       Z22, Z24, Z25
 	VADDPS       Z25, Z0, Z0
@@ -492,11 +494,10 @@ rows11_loop:
 	VADDPS       Z22, Z20, Z20
 	VMULPS       Z23, Z24, Z22
 	VADDPS       Z22, Z21, Z21
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z22
-	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z22
+	VMOVUPS      64(CX), Z23
 	VBROADCASTSS 4(BX), Z24
 	VMULPS       Z22, Z24, Z25
 	VADDPS       Z25, Z0, Z0
@@ -552,6 +553,8 @@ rows11_loop:
 	VADDPS       Z22, Z20, Z20
 	VMULPS       Z23, Z24, Z22
 	VADDPS       Z22, Z21, Z21
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -561,11 +564,10 @@ rows11_loop:
 rows11_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows11_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z22
 	VMOVUPS      64(AX), Z23
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z24
 	VMULPS       Z22, Z24, Z25
 	VADDPS       Z25, Z0, Z0
@@ -681,7 +683,7 @@ rows10:
 	VPXORD  Z17, Z17, Z17
 	VPXORD  Z18, Z18, Z18
 	VPXORD  Z19, Z19, Z19
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows10_start
 	MOVQ    y+0(FP), AX
@@ -718,7 +720,8 @@ rows10:
 
 rows10_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -726,16 +729,16 @@ rows10_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows10_odd
 
 rows10_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z22
 	VMULPS       Z20, Z22, Z23
 	VADDPS       Z23, Z0, Z0
@@ -786,11 +789,10 @@ rows10_loop:
 	VADDPS       Z20, Z18, Z18
 	VMULPS       Z21, Z22, Z20
 	VADDPS       Z20, Z19, Z19
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z20
-	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z20
+	VMOVUPS      64(CX), Z21
 	VBROADCASTSS 4(BX), Z22
 	VMULPS       Z20, Z22, Z23
 	VADDPS       Z23, Z0, Z0
@@ -841,6 +843,8 @@ rows10_loop:
 	VADDPS       Z20, Z18, Z18
 	VMULPS       Z21, Z22, Z20
 	VADDPS       Z20, Z19, Z19
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -850,11 +854,10 @@ rows10_loop:
 rows10_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows10_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z20
 	VMOVUPS      64(AX), Z21
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z22
 	VMULPS       Z20, Z22, Z23
 	VADDPS       Z23, Z0, Z0
@@ -960,7 +963,7 @@ rows9:
 	VPXORD  Z15, Z15, Z15
 	VPXORD  Z16, Z16, Z16
 	VPXORD  Z17, Z17, Z17
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows9_start
 	MOVQ    y+0(FP), AX
@@ -994,7 +997,8 @@ rows9:
 
 rows9_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
@@ -1002,16 +1006,16 @@ rows9_start:
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
 	LEAQ (R8)(SI*4), R9
-	MOVQ k+64(FP), R10
+	MOVQ k+72(FP), R10
+	MOVQ wStride+48(FP), R11
 	SUBQ $0x02, R10
 	JL   rows9_odd
 
 rows9_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z20
 	VMULPS       Z18, Z20, Z21
 	VADDPS       Z21, Z0, Z0
@@ -1057,11 +1061,10 @@ rows9_loop:
 	VADDPS       Z18, Z16, Z16
 	VMULPS       Z19, Z20, Z18
 	VADDPS       Z18, Z17, Z17
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z18
-	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z18
+	VMOVUPS      64(CX), Z19
 	VBROADCASTSS 4(BX), Z20
 	VMULPS       Z18, Z20, Z21
 	VADDPS       Z21, Z0, Z0
@@ -1107,6 +1110,8 @@ rows9_loop:
 	VADDPS       Z18, Z16, Z16
 	VMULPS       Z19, Z20, Z18
 	VADDPS       Z18, Z17, Z17
+	ADDQ         R11, AX
+	ADDQ         R11, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	ADDQ         $0x08, R9
@@ -1116,11 +1121,10 @@ rows9_loop:
 rows9_odd:
 	TESTQ        $0x00000001, R10
 	JZ           rows9_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z18
 	VMOVUPS      64(AX), Z19
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z20
 	VMULPS       Z18, Z20, Z21
 	VADDPS       Z21, Z0, Z0
@@ -1216,7 +1220,7 @@ rows8:
 	VPXORD  Z13, Z13, Z13
 	VPXORD  Z14, Z14, Z14
 	VPXORD  Z15, Z15, Z15
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows8_start
 	MOVQ    y+0(FP), AX
@@ -1247,23 +1251,24 @@ rows8:
 
 rows8_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows8_odd
 
 rows8_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z18
 	VMULPS       Z16, Z18, Z19
 	VADDPS       Z19, Z0, Z0
@@ -1304,11 +1309,10 @@ rows8_loop:
 	VADDPS       Z16, Z14, Z14
 	VMULPS       Z17, Z18, Z16
 	VADDPS       Z16, Z15, Z15
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z16
-	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z16
+	VMOVUPS      64(CX), Z17
 	VBROADCASTSS 4(BX), Z18
 	VMULPS       Z16, Z18, Z19
 	VADDPS       Z19, Z0, Z0
@@ -1349,6 +1353,8 @@ rows8_loop:
 	VADDPS       Z16, Z14, Z14
 	VMULPS       Z17, Z18, Z16
 	VADDPS       Z16, Z15, Z15
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1357,11 +1363,10 @@ rows8_loop:
 rows8_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows8_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z16
 	VMOVUPS      64(AX), Z17
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z18
 	VMULPS       Z16, Z18, Z19
 	VADDPS       Z19, Z0, Z0
@@ -1447,7 +1452,7 @@ rows7:
 	VPXORD  Z11, Z11, Z11
 	VPXORD  Z12, Z12, Z12
 	VPXORD  Z13, Z13, Z13
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows7_start
 	MOVQ    y+0(FP), AX
@@ -1475,23 +1480,24 @@ rows7:
 
 rows7_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows7_odd
 
 rows7_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z16
 	VMULPS       Z14, Z16, Z17
 	VADDPS       Z17, Z0, Z0
@@ -1527,11 +1533,10 @@ rows7_loop:
 	VADDPS       Z14, Z12, Z12
 	VMULPS       Z15, Z16, Z14
 	VADDPS       Z14, Z13, Z13
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z14
-	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z14
+	VMOVUPS      64(CX), Z15
 	VBROADCASTSS 4(BX), Z16
 	VMULPS       Z14, Z16, Z17
 	VADDPS       Z17, Z0, Z0
@@ -1567,6 +1572,8 @@ rows7_loop:
 	VADDPS       Z14, Z12, Z12
 	VMULPS       Z15, Z16, Z14
 	VADDPS       Z14, Z13, Z13
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1575,11 +1582,10 @@ rows7_loop:
 rows7_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows7_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z14
 	VMOVUPS      64(AX), Z15
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z16
 	VMULPS       Z14, Z16, Z17
 	VADDPS       Z17, Z0, Z0
@@ -1655,7 +1661,7 @@ rows6:
 	VPXORD  Z9, Z9, Z9
 	VPXORD  Z10, Z10, Z10
 	VPXORD  Z11, Z11, Z11
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows6_start
 	MOVQ    y+0(FP), AX
@@ -1680,23 +1686,24 @@ rows6:
 
 rows6_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows6_odd
 
 rows6_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z14
 	VMULPS       Z12, Z14, Z15
 	VADDPS       Z15, Z0, Z0
@@ -1727,11 +1734,10 @@ rows6_loop:
 	VADDPS       Z12, Z10, Z10
 	VMULPS       Z13, Z14, Z12
 	VADDPS       Z12, Z11, Z11
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z12
-	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z12
+	VMOVUPS      64(CX), Z13
 	VBROADCASTSS 4(BX), Z14
 	VMULPS       Z12, Z14, Z15
 	VADDPS       Z15, Z0, Z0
@@ -1762,6 +1768,8 @@ rows6_loop:
 	VADDPS       Z12, Z10, Z10
 	VMULPS       Z13, Z14, Z12
 	VADDPS       Z12, Z11, Z11
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1770,11 +1778,10 @@ rows6_loop:
 rows6_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows6_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z12
 	VMOVUPS      64(AX), Z13
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z14
 	VMULPS       Z12, Z14, Z15
 	VADDPS       Z15, Z0, Z0
@@ -1840,7 +1847,7 @@ rows5:
 	VPXORD  Z7, Z7, Z7
 	VPXORD  Z8, Z8, Z8
 	VPXORD  Z9, Z9, Z9
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows5_start
 	MOVQ    y+0(FP), AX
@@ -1862,23 +1869,24 @@ rows5:
 
 rows5_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
 	LEAQ (BX)(SI*4), R8
-	MOVQ k+64(FP), R9
+	MOVQ k+72(FP), R9
+	MOVQ wStride+48(FP), R10
 	SUBQ $0x02, R9
 	JL   rows5_odd
 
 rows5_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z12
 	VMULPS       Z10, Z12, Z13
 	VADDPS       Z13, Z0, Z0
@@ -1904,11 +1912,10 @@ rows5_loop:
 	VADDPS       Z10, Z8, Z8
 	VMULPS       Z11, Z12, Z10
 	VADDPS       Z10, Z9, Z9
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z10
-	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z10
+	VMOVUPS      64(CX), Z11
 	VBROADCASTSS 4(BX), Z12
 	VMULPS       Z10, Z12, Z13
 	VADDPS       Z13, Z0, Z0
@@ -1934,6 +1941,8 @@ rows5_loop:
 	VADDPS       Z10, Z8, Z8
 	VMULPS       Z11, Z12, Z10
 	VADDPS       Z10, Z9, Z9
+	ADDQ         R10, AX
+	ADDQ         R10, CX
 	ADDQ         $0x08, BX
 	ADDQ         $0x08, R8
 	SUBQ         $0x02, R9
@@ -1942,11 +1951,10 @@ rows5_loop:
 rows5_odd:
 	TESTQ        $0x00000001, R9
 	JZ           rows5_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z10
 	VMOVUPS      64(AX), Z11
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z12
 	VMULPS       Z10, Z12, Z13
 	VADDPS       Z13, Z0, Z0
@@ -2002,7 +2010,7 @@ rows4:
 	VPXORD  Z5, Z5, Z5
 	VPXORD  Z6, Z6, Z6
 	VPXORD  Z7, Z7, Z7
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows4_start
 	MOVQ    y+0(FP), AX
@@ -2021,22 +2029,23 @@ rows4:
 
 rows4_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), R8
+	MOVQ k+72(FP), R8
+	MOVQ wStride+48(FP), R9
 	SUBQ $0x02, R8
 	JL   rows4_odd
 
 rows4_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z10
 	VMULPS       Z8, Z10, Z11
 	VADDPS       Z11, Z0, Z0
@@ -2057,11 +2066,10 @@ rows4_loop:
 	VADDPS       Z8, Z6, Z6
 	VMULPS       Z9, Z10, Z8
 	VADDPS       Z8, Z7, Z7
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z8
-	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z8
+	VMOVUPS      64(CX), Z9
 	VBROADCASTSS 4(BX), Z10
 	VMULPS       Z8, Z10, Z11
 	VADDPS       Z11, Z0, Z0
@@ -2082,6 +2090,8 @@ rows4_loop:
 	VADDPS       Z8, Z6, Z6
 	VMULPS       Z9, Z10, Z8
 	VADDPS       Z8, Z7, Z7
+	ADDQ         R9, AX
+	ADDQ         R9, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, R8
 	JGE          rows4_loop
@@ -2089,11 +2099,10 @@ rows4_loop:
 rows4_odd:
 	TESTQ        $0x00000001, R8
 	JZ           rows4_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z8
 	VMOVUPS      64(AX), Z9
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z10
 	VMULPS       Z8, Z10, Z11
 	VADDPS       Z11, Z0, Z0
@@ -2139,7 +2148,7 @@ rows3:
 	VPXORD  Z3, Z3, Z3
 	VPXORD  Z4, Z4, Z4
 	VPXORD  Z5, Z5, Z5
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows3_start
 	MOVQ    y+0(FP), AX
@@ -2155,22 +2164,23 @@ rows3:
 
 rows3_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows3_odd
 
 rows3_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z8
 	VMULPS       Z6, Z8, Z9
 	VADDPS       Z9, Z0, Z0
@@ -2186,11 +2196,10 @@ rows3_loop:
 	VADDPS       Z6, Z4, Z4
 	VMULPS       Z7, Z8, Z6
 	VADDPS       Z6, Z5, Z5
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z6
-	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z6
+	VMOVUPS      64(CX), Z7
 	VBROADCASTSS 4(BX), Z8
 	VMULPS       Z6, Z8, Z9
 	VADDPS       Z9, Z0, Z0
@@ -2206,6 +2215,8 @@ rows3_loop:
 	VADDPS       Z6, Z4, Z4
 	VMULPS       Z7, Z8, Z6
 	VADDPS       Z6, Z5, Z5
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows3_loop
@@ -2213,11 +2224,10 @@ rows3_loop:
 rows3_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows3_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z6
 	VMOVUPS      64(AX), Z7
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z8
 	VMULPS       Z6, Z8, Z9
 	VADDPS       Z9, Z0, Z0
@@ -2253,7 +2263,7 @@ rows2:
 	VPXORD  Z1, Z1, Z1
 	VPXORD  Z2, Z2, Z2
 	VPXORD  Z3, Z3, Z3
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows2_start
 	MOVQ    y+0(FP), AX
@@ -2266,22 +2276,23 @@ rows2:
 
 rows2_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), DI
-	MOVQ k+64(FP), DI
+	MOVQ k+72(FP), DI
+	MOVQ wStride+48(FP), R8
 	SUBQ $0x02, DI
 	JL   rows2_odd
 
 rows2_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z6
 	VMULPS       Z4, Z6, Z7
 	VADDPS       Z7, Z0, Z0
@@ -2292,11 +2303,10 @@ rows2_loop:
 	VADDPS       Z4, Z2, Z2
 	VMULPS       Z5, Z6, Z4
 	VADDPS       Z4, Z3, Z3
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z4
-	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z4
+	VMOVUPS      64(CX), Z5
 	VBROADCASTSS 4(BX), Z6
 	VMULPS       Z4, Z6, Z7
 	VADDPS       Z7, Z0, Z0
@@ -2307,6 +2317,8 @@ rows2_loop:
 	VADDPS       Z4, Z2, Z2
 	VMULPS       Z5, Z6, Z4
 	VADDPS       Z4, Z3, Z3
+	ADDQ         R8, AX
+	ADDQ         R8, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, DI
 	JGE          rows2_loop
@@ -2314,11 +2326,10 @@ rows2_loop:
 rows2_odd:
 	TESTQ        $0x00000001, DI
 	JZ           rows2_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z4
 	VMOVUPS      64(AX), Z5
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z6
 	VMULPS       Z4, Z6, Z7
 	VADDPS       Z7, Z0, Z0
@@ -2344,7 +2355,7 @@ rows2_store:
 rows1:
 	VPXORD  Z0, Z0, Z0
 	VPXORD  Z1, Z1, Z1
-	MOVB    resume+72(FP), AL
+	MOVB    resume+80(FP), AL
 	TESTB   AL, AL
 	JZ      rows1_start
 	MOVQ    y+0(FP), AX
@@ -2354,37 +2365,39 @@ rows1:
 
 rows1_start:
 	MOVQ w+16(FP), AX
-	MOVQ wStride+48(FP), CX
+	MOVQ wOdd+56(FP), CX
+	ADDQ AX, CX
 	MOVQ prefetch+24(FP), DX
 	SUBQ AX, DX
 	MOVQ x+8(FP), BX
 	MOVQ xStride+40(FP), SI
 	LEAQ (SI)(SI*2), SI
-	MOVQ k+64(FP), SI
+	MOVQ k+72(FP), SI
+	MOVQ wStride+48(FP), DI
 	SUBQ $0x02, SI
 	JL   rows1_odd
 
 rows1_loop:
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z2
 	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z4
 	VMULPS       Z2, Z4, Z2
 	VADDPS       Z2, Z0, Z0
 	VMULPS       Z3, Z4, Z2
 	VADDPS       Z2, Z1, Z1
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
-	VMOVUPS      (AX), Z2
-	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
+	PREFETCHT0   (CX)(DX*1)
+	PREFETCHT0   64(CX)(DX*1)
+	VMOVUPS      (CX), Z2
+	VMOVUPS      64(CX), Z3
 	VBROADCASTSS 4(BX), Z4
 	VMULPS       Z2, Z4, Z2
 	VADDPS       Z2, Z0, Z0
 	VMULPS       Z3, Z4, Z2
 	VADDPS       Z2, Z1, Z1
+	ADDQ         DI, AX
+	ADDQ         DI, CX
 	ADDQ         $0x08, BX
 	SUBQ         $0x02, SI
 	JGE          rows1_loop
@@ -2392,11 +2405,10 @@ rows1_loop:
 rows1_odd:
 	TESTQ        $0x00000001, SI
 	JZ           rows1_store
-	PREFETCHT1   (AX)(DX*1)
-	PREFETCHT1   64(AX)(DX*1)
+	PREFETCHT0   (AX)(DX*1)
+	PREFETCHT0   64(AX)(DX*1)
 	VMOVUPS      (AX), Z2
 	VMOVUPS      64(AX), Z3
-	ADDQ         CX, AX
 	VBROADCASTSS (BX), Z4
 	VMULPS       Z2, Z4, Z2
 	VADDPS       Z2, Z0, Z0

@@ -26,7 +26,7 @@ func detect() instructionSet {
 	return avx2
 }
 
-type productFunc func(y, x, w, prefetch *float32, yStride, xStride, wStride, rows, k int, resume bool)
+type productFunc func(y, x, w, prefetch *float32, yStride, xStride, wStride, wOdd, rows, k int, resume bool)
 
 // products holds the kernels of each instruction set by Format, and the most rows that one call takes.
 var products = [...]struct {
@@ -44,7 +44,7 @@ func (p *Product) runVector() {
 	}
 	for r := 0; r < p.Rows; {
 		n := evenPart(p.Rows-r, kernels.maxRows)
-		kernels.run[p.Format](&p.Y[r*p.YStride], &p.X[r*p.XStride], &p.W[0], prefetch, 4*p.YStride, 4*p.XStride, 4*p.WStride, n, p.K, p.Continue)
+		kernels.run[p.Format](&p.Y[r*p.YStride], &p.X[r*p.XStride], &p.W[0], prefetch, 4*p.YStride, 4*p.XStride, 4*p.WStride, 4*p.WOdd, n, p.K, p.Continue)
 		r += n
 	}
 }

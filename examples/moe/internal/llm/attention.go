@@ -89,7 +89,7 @@ func (h *headAttention) score() {
 	pages := (h.pos + h.rows + PageTokens - 1) / PageTokens
 	h.stride = pages*PageTokens + 16 // an odd number of cache lines spreads the rows over the L1 cache
 	scores := grow(&h.scores, n*h.stride)
-	p := kernel.Product{Format: h.format, Rows: n, K: d, X: h.queries, XStride: d, WStride: PageTokens, YStride: h.stride}
+	p := kernel.Product{Format: h.format, Rows: n, K: d, X: h.queries, XStride: d, WStride: 2 * PageTokens, WOdd: PageTokens, YStride: h.stride}
 	for page := range pages {
 		p.Y, p.W = scores[page*PageTokens:], h.cache.keys(page, h.layer, h.head)
 		if p.Prefetch = h.cache.keys(page+1, h.layer, h.head); page == pages-1 {
@@ -128,7 +128,7 @@ func (h *headAttention) addValues(row, from, n int) {
 	valueDim, q, page := h.cache.layout.valueDim(), row*h.group, from/PageTokens
 	p := kernel.Product{
 		Format: h.format, Rows: h.rows*h.group - q, K: n, Continue: from > 0,
-		X: h.scores[q*h.stride+from:], XStride: h.stride, WStride: kernel.Panel, YStride: valueDim,
+		X: h.scores[q*h.stride+from:], XStride: h.stride, WStride: 2 * kernel.Panel, WOdd: kernel.Panel, YStride: valueDim,
 	}
 	for dim := 0; dim < valueDim; dim += kernel.Panel {
 		p.Y = h.weighted[q*valueDim+dim:]

@@ -25,9 +25,28 @@ type Job interface {
 // Team runs one loop at a time. The zero Team is ready to use and needs no closing.
 type Team struct {
 	job     Job
-	queue   atomic.Uint64 // the number of tasks in the high half, the next task in the low half
-	pending atomic.Int64  // tasks that have not finished
+	threads atomic.Int64 // queues in use
+	queues  [MaxThreads]queue
+	pending atomic.Int64 // tasks that have not finished
 	helpers []*helper
+}
+
+// queue is a range of tasks. Each thread starts with its own, so it mostly reads consecutive memory.
+type queue struct {
+	bounds atomic.Uint64 // the end in the high half, the next task in the low half
+	_      [56]byte      // fills a cache line
+}
+
+func (q *queue) take() (task int, ok bool) {
+	for {
+		b := q.bounds.Load()
+		if uint32(b) == uint32(b>>32) {
+			return 0, false
+		}
+		if q.bounds.CompareAndSwap(b, b+1) {
+			return int(uint32(b)), true
+		}
+	}
 }
 
 type helper struct {
@@ -46,7 +65,10 @@ func (t *Team) Run(threads, n int, job Job) {
 	}
 	t.job = job
 	t.pending.Store(int64(n))
-	t.queue.Store(uint64(n) << 32)
+	t.threads.Store(int64(threads))
+	for i := range threads {
+		t.queues[i].bounds.Store(uint64((i+1)*n/threads)<<32 | uint64(i*n/threads))
+	}
 	for len(t.helpers) < threads-1 {
 		h, thread := &helper{}, len(t.helpers)+1
 		h.main = func() { t.help(h, thread) }
@@ -67,19 +89,18 @@ func (t *Team) Run(threads, n int, job Job) {
 	}
 }
 
-// work runs tasks until the queue is empty, and reports whether there were any.
+// work runs the tasks of the thread's own queue, then those left in the others. It reports whether there were any.
 func (t *Team) work(thread int) (worked bool) {
-	for {
-		q := t.queue.Load()
-		if uint32(q) == uint32(q>>32) {
-			return worked
-		}
-		if t.queue.CompareAndSwap(q, q+1) {
-			t.job.Do(int(uint32(q)), thread) // the claimed task keeps Run from replacing job
+	queues := int(t.threads.Load())
+	for i := range queues {
+		q := &t.queues[(thread+i)%queues]
+		for task, ok := q.take(); ok; task, ok = q.take() {
+			t.job.Do(task, thread) // an unfinished task keeps Run from replacing job
 			t.pending.Add(-1)
 			worked = true
 		}
 	}
+	return worked
 }
 
 func (t *Team) help(h *helper, thread int) {

@@ -28,12 +28,12 @@ type product struct {
 	isa
 	format
 	// The registers of the tile that is being written.
-	x          []Register // each points at four rows
-	xStride    Register
-	xStride3   Register
-	w, wStride Register
-	prefetch   Register // the distance from w
-	mask       VecVirtual
+	x        []Register // each points at four rows
+	xStride  Register
+	xStride3 Register
+	w        [2]Register // the weights of the next even and the next odd input
+	prefetch Register    // the distance from w
+	mask     VecVirtual
 }
 
 // writeProduct writes a function with a loop for each number of rows that fits into the registers.
@@ -43,7 +43,7 @@ func writeProduct(s isa, f format) {
 		maxRows = 12
 	}
 	name := "product" + f.name + s.name
-	TEXT(name, NOSPLIT, "func(y, x, w, prefetch *float32, yStride, xStride, wStride, rows, k int, resume bool)")
+	TEXT(name, NOSPLIT, "func(y, x, w, prefetch *float32, yStride, xStride, wStride, wOdd, rows, k int, resume bool)")
 	Pragma("noescape")
 	Doc(fmt.Sprintf("%s computes a Product of 1 to %d rows. Strides are in bytes.", name, maxRows))
 	rows := Load(Param("rows"), GP64())
@@ -95,12 +95,14 @@ func (p *product) tile(label string, rows int, columns []int) {
 	p.loadPointers(rows)
 
 	// The loop takes two inputs at a time, and an odd last one follows.
-	k := Load(Param("k"), GP64())
+	k, wStride := Load(Param("k"), GP64()), Load(Param("wStride"), GP64())
 	SUBQ(U8(2), k)
 	JL(LabelRef(label + "_odd"))
 	Label(label + "_loop")
 	p.step(acc, columns, 0)
-	p.step(acc, columns, 4)
+	p.step(acc, columns, 1)
+	ADDQ(wStride, p.w[0])
+	ADDQ(wStride, p.w[1])
 	for _, x := range p.x {
 		ADDQ(U8(8), x)
 	}
@@ -127,9 +129,10 @@ func eachOutput(acc [][]VecVirtual, outputs []int, do func(VecVirtual, Mem)) {
 }
 
 func (p *product) loadPointers(rows int) {
-	p.w, p.wStride = Load(Param("w"), GP64()), Load(Param("wStride"), GP64())
+	p.w = [2]Register{Load(Param("w"), GP64()), Load(Param("wOdd"), GP64())}
+	ADDQ(p.w[0], p.w[1])
 	p.prefetch = Load(Param("prefetch"), GP64())
-	SUBQ(p.w, p.prefetch)
+	SUBQ(p.w[0], p.prefetch)
 	p.x, p.xStride, p.xStride3 = []Register{Load(Param("x"), GP64())}, Load(Param("xStride"), GP64()), GP64()
 	LEAQ(Mem{Base: p.xStride, Index: p.xStride, Scale: 2}, p.xStride3)
 	for r := 4; r < rows; r += 4 {
@@ -146,17 +149,17 @@ func (p *product) loadPointers(rows int) {
 	}
 }
 
-// step adds the products of one input, which is offset bytes into each row.
-func (p *product) step(acc [][]VecVirtual, columns []int, offset int) {
-	PREFETCHT1(Mem{Base: p.w, Index: p.prefetch, Scale: 1})
+// step adds the products of the even (0) or the odd (1) input of a pair.
+func (p *product) step(acc [][]VecVirtual, columns []int, odd int) {
+	PREFETCHT0(Mem{Base: p.w[odd], Index: p.prefetch, Scale: 1})
 	if !p.bf16 {
-		PREFETCHT1(Mem{Base: p.w, Index: p.prefetch, Scale: 1, Disp: 64})
+		PREFETCHT0(Mem{Base: p.w[odd], Index: p.prefetch, Scale: 1, Disp: 64})
 	}
 	var weights []VecVirtual
 	for _, c := range columns {
 		low, high := p.vector(), p.vector()
 		if p.bf16 {
-			VMOVUPS(Mem{Base: p.w, Disp: 4 * c}, high)
+			VMOVUPS(Mem{Base: p.w[odd], Disp: 4 * c}, high)
 			VPSLLD(U8(16), high, low)
 			if p.isa == avx512 {
 				VPANDD(p.mask, high, high)
@@ -164,15 +167,14 @@ func (p *product) step(acc [][]VecVirtual, columns []int, offset int) {
 				VPAND(p.mask, high, high)
 			}
 		} else {
-			VMOVUPS(Mem{Base: p.w, Disp: 4 * c}, low)
-			VMOVUPS(Mem{Base: p.w, Disp: 4 * (c + panel/2)}, high)
+			VMOVUPS(Mem{Base: p.w[odd], Disp: 4 * c}, low)
+			VMOVUPS(Mem{Base: p.w[odd], Disp: 4 * (c + panel/2)}, high)
 		}
 		weights = append(weights, low, high)
 	}
-	ADDQ(p.wStride, p.w)
 	for r, row := range acc {
 		x := p.vector()
-		VBROADCASTSS(p.input(r).Offset(offset), x)
+		VBROADCASTSS(p.input(r).Offset(4*odd), x)
 		for i, v := range row {
 			if p.fused {
 				VFMADD231PS(weights[i], x, v)
