@@ -4,12 +4,12 @@
 
 package kernel
 
-// expAVX2 sets y[i] to exp32(x[i]*scale - shift), for a multiple of 32 values.
+// expAVX2 sets y[i] to exp32(x[i]*scale - shift), for a multiple of 64 values.
 //
 //go:noescape
 func expAVX2(y *float32, x *float32, n int, scale float32, shift float32)
 
-// expAVX512 sets y[i] to exp32(x[i]*scale - shift), for a multiple of 32 values.
+// expAVX512 sets y[i] to exp32(x[i]*scale - shift), for a multiple of 64 values.
 //
 //go:noescape
 func expAVX512(y *float32, x *float32, n int, scale float32, shift float32)

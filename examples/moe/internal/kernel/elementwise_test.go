@@ -112,3 +112,11 @@ func TestRotaryAnglesMatchPackageMath(t *testing.T) {
 		}
 	}
 }
+
+func BenchmarkSwiGLU(b *testing.B) {
+	rng := rand.New(rand.NewPCG(1, 1))
+	y, gate, up := make([]float32, 512), randomValues(rng, 512), randomValues(rng, 512)
+	for b.Loop() {
+		SwiGLU(y, gate, up)
+	}
+}

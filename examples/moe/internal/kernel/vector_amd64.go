@@ -81,13 +81,13 @@ func maxVector(x []float32) (top float32, done int) {
 }
 
 func expVector(y, x []float32, scale, shift float32) (done int) {
-	if done = wholeSteps(len(y), 32); done > 0 {
+	if done = wholeSteps(len(y), 64); done > 0 {
 		expSteps(y[:done], x[:done], scale, shift)
 	}
 	if active == pureGo || len(y)-done < 3 {
 		return done
 	}
-	var rest [32]float32
+	var rest [64]float32
 	copy(rest[:], x[done:len(y)])
 	expSteps(rest[:], rest[:], scale, shift)
 	return done + copy(y[done:], rest[:])

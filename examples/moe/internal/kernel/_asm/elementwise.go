@@ -64,8 +64,11 @@ func writeExp(s isa) {
 	for i, v := range expConstants {
 		DATA(8*i, U64(math.Float64bits(v)))
 	}
-	begin("exp"+s.name, "func(y, x *float32, n int, scale, shift float32)", "sets y[i] to exp32(x[i]*scale - shift), for a multiple of 32 values.")
-	width, ways := s.lanes/2, s.lanes/4
+	begin("exp"+s.name, "func(y, x *float32, n int, scale, shift float32)", "sets y[i] to exp32(x[i]*scale - shift), for a multiple of 64 values.")
+	width, ways := s.lanes/2, 2
+	if s == avx512 {
+		ways = 8
+	}
 	scale, shift := broadcastParam("scale", s.half()), broadcastParam("shift", s.half())
 	constant := func(i int) VecVirtual {
 		v := s.vector()
