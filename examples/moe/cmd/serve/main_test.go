@@ -1,0 +1,195 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
+	"github.com/serry-project/serry/examples/moe/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/harness"
+
+	"github.com/stretchr/testify/require"
+)
+
+const patience = 10 * time.Minute
+
+// The test binary is also the server and its workers.
+func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && (os.Args[1] == "worker" || os.Args[1] == "--json") {
+		main()
+	}
+	os.Exit(m.Run())
+}
+
+func tinyModel(t *testing.T) string {
+	dir := t.TempDir()
+	llmtest.WriteModel(t, dir, llmtest.Options{Vocab: tokenizertest.Vocab, Context: 32768})
+	tokenizertest.Write(t, dir)
+	return dir
+}
+
+// startServer returns a server whose workers all serve, and its URL.
+func startServer(t *testing.T, args ...string) (*harness.Proc, string) {
+	p, err := harness.Spawn("serve", exec.Command(os.Args[0], append([]string{"--json", "--port", "0"}, args...)...))
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		p.Signal(syscall.SIGKILL)
+		<-p.Done()
+		t.Log(p.Stderr())
+	})
+	at, err := p.Find(0, patience, func(line string) bool { return strings.Contains(line, `"event":"ready"`) })
+	require.NoError(t, err)
+	var ready line
+	require.NoError(t, json.Unmarshal([]byte(p.Lines()[at]), &ready))
+	return p, ready.URL
+}
+
+func events(t *testing.T, p *harness.Proc, kind string) (lines []line) {
+	for _, text := range p.Lines() {
+		var l line
+		require.NoError(t, json.Unmarshal([]byte(text), &l))
+		if l.Kind == kind {
+			lines = append(lines, l)
+		}
+	}
+	return lines
+}
+
+// needPython returns a Python that has the openai package.
+func needPython(t *testing.T) string {
+	if testing.Short() {
+		t.Skip("starts python")
+	}
+	for _, p := range []string{os.Getenv("SERRY_TEST_PYTHON"), "../../../../build/venv/bin/python", "python3"} {
+		if p != "" && exec.Command(p, "-c", "import importlib.util as u, sys; sys.exit(not u.find_spec('openai'))").Run() == nil {
+			return p
+		}
+	}
+	t.Skip("no python that imports openai: set SERRY_TEST_PYTHON, or make python")
+	return ""
+}
+
+func testOpenAIClient(t *testing.T, maxTokens int, args ...string) {
+	python := needPython(t)
+	p, url := startServer(t, args...)
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	out, err := exec.CommandContext(ctx, python, "testdata/test_failover.py", url, fmt.Sprint(maxTokens)).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	t.Logf("%s", out)
+	require.Len(t, events(t, p, "worker_started"), 5)
+	takeovers := events(t, p, "takeover")
+	require.Len(t, takeovers, 1)
+	require.Equal(t, 0, *takeovers[0].Rank)
+	require.Equal(t, takeovers[0].Requests, []uint64{events(t, p, "resumed")[0].Request})
+	require.Positive(t, events(t, p, "step")[0].Rows)
+}
+
+func TestOpenAIClientThroughAKill(t *testing.T) {
+	testOpenAIClient(t, 30000, "--model", tinyModel(t), "--kv-memory", "64 mb")
+}
+
+// running reports whether a process exists and is no zombie.
+func running(pid int) bool {
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	return syscall.Kill(pid, 0) == nil && !bytes.Contains(stat, []byte(") Z"))
+}
+
+func TestWorkersEndWithTheServer(t *testing.T) {
+	for sig, code := range map[syscall.Signal]int{syscall.SIGKILL: -1, syscall.SIGTERM: 143} {
+		p, url := startServer(t, "--model", tinyModel(t), "--served-model-name", "tiny", "--workers", "2", "--kv-memory", "64M")
+		resp, err := http.Post(url+"/v1/completions", "application/json",
+			strings.NewReader(`{"model": "tiny", "prompt": "a", "stream": true, "max_tokens": 30000, "ignore_eos": true}`))
+		require.NoError(t, err)
+		require.Equal(t, http.StatusOK, resp.StatusCode)
+		p.Signal(sig)
+		body, _ := io.ReadAll(resp.Body)
+		require.NoError(t, resp.Body.Close())
+		if sig == syscall.SIGTERM {
+			require.Contains(t, string(body), "the server was stopped")
+		}
+		got, _ := p.Wait(patience)
+		require.Equal(t, code, got)
+		workers := events(t, p, "worker_started")
+		require.Len(t, workers, 2)
+		for _, w := range workers {
+			require.Eventually(t, func() bool { return !running(w.PID) }, time.Minute, 5*time.Millisecond)
+		}
+	}
+}
+
+func TestEmbeddedModel(t *testing.T) {
+	_, url := startServer(t, "--model", "../../weights/model.safetensors", "--served-model-name", "bytes", "-n", "1", "--kv-memory", "32MiB")
+	resp, err := http.Post(url+"/v1/completions", "application/json", strings.NewReader(`{"model": "bytes", "prompt": "func ", "max_tokens": 5, "temperature": 0}`))
+	require.NoError(t, err)
+	defer resp.Body.Close()
+	body, err := io.ReadAll(resp.Body)
+	require.NoError(t, err)
+	require.Contains(t, string(body), `"completion_tokens":5`)
+}
+
+func TestErrors(t *testing.T) {
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer taken.Close()
+	model, broken := tinyModel(t), tinyModel(t)
+	require.NoError(t, os.Remove(filepath.Join(broken, "tokenizer.json")))
+	for _, c := range []struct {
+		args []string
+		code int
+		want string
+	}{
+		{[]string{"--workers", "0"}, 2, "--workers is 0"},
+		{[]string{"--replicas", "0"}, 2, "--replicas is 0"},
+		{[]string{"--port", "70000"}, 2, "--port is 70000"},
+		{[]string{"--host", ""}, 2, "--host is empty"},
+		{[]string{"--links", "pigeon"}, 2, "want auto or tcp"},
+		{[]string{"--kv-memory", "1,5GB"}, 2, "without commas"},
+		{[]string{"--kv-memory", "2"}, 1, "less than one page"},
+		{[]string{"--port", fmt.Sprint(taken.Addr().(*net.TCPAddr).Port)}, 1, "address already in use"},
+		{[]string{"--model", "nowhere.safetensors"}, 1, "nowhere.safetensors"},
+		{[]string{"--model", broken}, 1, "tokenizer.json"},
+	} {
+		var stdout, stderr bytes.Buffer
+		require.Equal(t, c.code, run(append([]string{"--model", model, "--port", "0"}, c.args...), &stdout, &stderr), "%v", c.args)
+		require.Contains(t, stderr.String(), c.want)
+		require.Empty(t, stdout.String())
+	}
+}
+
+func TestByteSize(t *testing.T) {
+	for text, want := range map[string]byteSize{
+		"4096": 4096, "512MiB": 512 << 20, "512 mib": 512 << 20, "2G": 2 << 30, "2Gi": 2 << 30, " 1.5 GB ": 1.5e9, ".5g": 1 << 29,
+		"64kB": 64000, "100 bytes": 100, "1\u00a0TiB": 1 << 40,
+	} {
+		var got byteSize
+		require.NoError(t, got.Set(text), text)
+		require.Equal(t, want, got, text)
+	}
+	for _, text := range []string{"", "GB", "-1G", "0", "1,024M", "1e400", "2 GBs", "NaN", "99999999T"} {
+		require.Error(t, new(byteSize).Set(text), text)
+	}
+}
+
+func FuzzByteSize(f *testing.F) {
+	f.Add("1.5 GiB")
+	f.Fuzz(func(t *testing.T, text string) {
+		var size, again byteSize
+		if size.Set(text) == nil {
+			require.NoError(t, again.Set(size.String()))
+			require.Equal(t, size, again)
+		}
+	})
+}

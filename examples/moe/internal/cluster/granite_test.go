@@ -1,0 +1,34 @@
+//go:build long
+
+package cluster
+
+import (
+	"os"
+	"testing"
+	"time"
+
+	"github.com/serry-project/serry/examples/moe/internal/openai"
+	"github.com/serry-project/serry/examples/moe/internal/source"
+	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestFiftyKillsOnGranite(t *testing.T) {
+	m, err := source.Open(t.Context(), "ibm-granite/granite-3.1-1b-a400m-instruct", os.Stderr)
+	require.NoError(t, err)
+	var requests []openai.Request
+	for i, question := range []string{
+		"Why is the sky blue?", "Write a Go function that reverses a string.", "東京について教えてください。",
+		"Tell a story about a lighthouse keeper.", "What does SIGKILL do?", "Name three uses of the emoji 🦀.",
+	} {
+		text, err := m.Tokenizer.Chat([]tokenizer.Message{{Role: "system", Content: "Be brief."}, {Role: "user", Content: question}})
+		require.NoError(t, err)
+		req := request(uint64(i), 0, 20+4*i)
+		req.Prompt, err = m.Tokenizer.Encode(text)
+		require.NoError(t, err)
+		requests = append(requests, req)
+	}
+	cfg := Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, ReplayRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
+	soak(t, cfg, 50, requests, 2*time.Second)
+}
