@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"runtime"
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/batch"
@@ -60,6 +61,9 @@ func newWorkload(ctx context.Context, o *options, progress io.Writer) (l *worklo
 	l.job = job{Weights: l.src.Path, Batch: batch.Config{Max: o.most, Stop: tok.EOS(), Replicas: o.replicas, Rows: batch.DefaultRows}}
 	b := &l.job.Batch
 	b.Sampling.Temperature, b.Sampling.TopK, b.Sampling.Seed = o.sampling.Temperature, o.sampling.TopK, o.sampling.Seed
+	if chat {
+		b.Cores = runtime.GOMAXPROCS(0)
+	}
 	for _, text := range l.prompts {
 		if chat { // without a system message a template may insert today's date
 			text, err = tok.Chat([]tokenizer.Message{{Role: "system", Content: "You are a helpful assistant."}, {Role: "user", Content: text}})

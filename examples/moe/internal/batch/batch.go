@@ -25,6 +25,7 @@ type Config struct {
 	Sampling sample.Params // Stream is set to the prompt's index
 	Replicas int
 	Rows     int // of one rank in a step
+	Cores    int // see engine.Config
 }
 
 func (c *Config) spec(m *llm.Model, i int) sched.Spec {
@@ -79,7 +80,7 @@ type Event struct {
 // any of them; nil counts as closed. out is called on this goroutine.
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, decode Decoder, end <-chan struct{}, out func(Event)) error {
 	ec := engine.Config{
-		Replicas: cfg.Replicas, Keep: true, DropMissing: true,
+		Replicas: cfg.Replicas, Cores: cfg.Cores, Keep: true, DropMissing: true,
 		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.Rows, PageTokens: 1},
 	}
 	for i := range cfg.Prompts {

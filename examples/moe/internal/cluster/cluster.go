@@ -70,7 +70,7 @@ func New(cfg Config) (*Cluster, error) {
 			cfg.KVBytes, llm.PageTokens, c.pageBytes)
 	}
 	c.job = job{Model: m.Path, Engine: engine.Config{
-		Replicas: cfg.Replicas, Balance: true, SoloThreads: min(runtime.GOMAXPROCS(0), 8),
+		Replicas: cfg.Replicas, Balance: true, Cores: runtime.GOMAXPROCS(0),
 		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.ReplayRows, KVPages: int(pages), PageTokens: llm.PageTokens},
 	}}
 	c.counts.KVLimitBytes = int64(cfg.Workers) * pages * c.pageBytes

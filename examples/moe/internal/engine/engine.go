@@ -33,9 +33,9 @@ type Config struct {
 	// runs on its first live replica.
 	Balance bool
 
-	// SoloThreads is the number of threads for attention and logits when one rank has all rows, and the others wait for it.
-	// 0 is 1.
-	SoloThreads int
+	// Cores is the number of cores that all ranks share, if they run on one host. Each computes on its share of them, and
+	// uses them all for attention and logits while the other ranks have no rows. 0 is one thread for each rank.
+	Cores int
 
 	// DropMissing computes without experts that have no live replica, which changes the output. Otherwise the engine pauses
 	// until replacements have joined.

@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	idlePoll = 25 * time.Millisecond // how often an idle rank checks, locally, for a death or a replacement
+	idlePoll = 50 * time.Millisecond // how often an idle rank checks, locally, for a death or a replacement
 	idleStep = time.Second           // how often idle ranks run an empty step, which finds ranks that hang
 	joinStep = 2 * time.Millisecond  // the same while a replacement waits for a Boundary
 )

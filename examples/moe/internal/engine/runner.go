@@ -12,6 +12,9 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
+// maxSoloThreads bounds the threads that one rank borrows from the others: a few of them use up the memory bandwidth.
+const maxSoloThreads = 8
+
 // runner runs the model: the forward pass over this rank's rows, and this rank's experts on the rows of all ranks.
 type runner struct {
 	cfg     *Config
@@ -120,16 +123,18 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	x, xn := grow(&r.x, n*m.Hidden), grow(&r.xn, n*m.Hidden)
 	weights, ids := grow(&r.weights, n*m.TopK), grow(&r.ids, n*m.TopK)
 	r.out = ep.Output{Y: grow(&r.y, n*m.Hidden), LostMass: grow(&r.mass, n)}
-	solo, threads := n == p.Rows, 1
+	solo, share := n == p.Rows, max(1, r.cfg.Cores/r.router.Aliases.Ranks)
+	threads := share
 	if solo {
-		threads = r.cfg.SoloThreads
+		threads = max(share, min(r.cfg.Cores, maxSoloThreads))
 	}
+	r.batch.Threads = share
 	m.Embed(r.rows, x)
 	for r.layer = range m.Layers {
 		if n > 0 {
 			r.batch.Threads = threads
 			m.Attend(r.batch, r.layer, x)
-			r.batch.Threads = 1
+			r.batch.Threads = share
 			m.Route(r.batch, r.layer, x, xn, ids, weights)
 			r.router.Route(ids, r.cfg.Balance && solo)
 		}
@@ -152,9 +157,7 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	r.batch.Commit()
 	r.stats.Steps++
 	r.batch.Threads = threads
-	results = r.sample(chunks)
-	r.batch.Threads = 1
-	return results, true, nil
+	return r.sample(chunks), true, nil
 }
 
 // runExperts computes the rows that this rank received. The blocks of one expert's aliases are adjacent, and run as one.
