@@ -33,11 +33,10 @@ type serverProcess struct {
 	exited chan struct{}
 }
 
-// logTail keeps the end of a process's output, and passes all of it on.
+// logTail keeps the end of a process's output, and passes it on until it is muted.
 type logTail struct {
-	echo io.Writer // may be nil
-
 	mu      sync.Mutex
+	echo    io.Writer // may be nil
 	text    []byte
 	written time.Time
 }
@@ -52,6 +51,12 @@ func (l *logTail) Write(p []byte) (int, error) {
 	l.text, l.written = append(l.text, p...), time.Now()
 	l.text = l.text[max(0, len(l.text)-keep):]
 	return len(p), nil
+}
+
+func (l *logTail) mute() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.echo = nil
 }
 
 func (l *logTail) last() (text string, written time.Time) {
@@ -102,7 +107,7 @@ func (p *serverProcess) await(ctx context.Context, what string, done func() bool
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		case <-p.exited:
-			return fmt.Errorf("it ended (%v) while waiting for %s", p.cmd.ProcessState, what)
+			return fmt.Errorf("exited (%v) while the benchmark waited for %s", p.cmd.ProcessState, what)
 		case <-time.After(100 * time.Millisecond):
 		}
 		if _, written := p.log.last(); min(time.Since(began), time.Since(written)) > serverStartTimeout {
@@ -150,6 +155,7 @@ func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int) 
 		s.stop()
 		return nil, s.explain(err)
 	}
+	s.log.mute() // the progress of a download was worth showing
 	return s, nil
 }
 
