@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -93,6 +94,9 @@ type Config struct {
 	Shape  Shape
 	Retain int // bytes up to which class (a) skips the completion hop; at most a slot
 
+	// MaxExchange lets an Exchange give so many bytes even if the slots are smaller. Its parts then lie in a block.
+	MaxExchange int
+
 	Plan     plan.ID // forced
 	AnyOrder bool
 	Log      *slog.Logger // is told each choice of a plan once; may be nil
@@ -128,6 +132,7 @@ type Comm struct {
 	ways     ways
 	borrowed slots.Set // ranks whose lent input the head has read
 	stores   stores
+	blocks   Blocks
 	run      run
 	outgoing device.Frame
 
@@ -167,6 +172,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		srcs: make([][]byte, cfg.Shape.Size), inbox: map[inKey]*part{}, holds: map[inKey]struct{}{}, told: done,
 		messages: map[messageKey]message{},
 	}
+	c.blocks = Blocks{Pool: blocks.NewPool(space{cfg.Arena}, readers{c}), c: c}
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
 	c.cur.Store(v)
@@ -257,7 +263,7 @@ func (c *Comm) Tidy() bool {
 	c.mu.Lock()
 	more := c.spare.tidy()
 	c.mu.Unlock()
-	return more || c.first.Load() != c.cur.Load()
+	return c.blocks.Tidy() || more || c.first.Load() != c.cur.Load()
 }
 
 // Done is the sequence up to which this rank has returned.
@@ -452,6 +458,7 @@ func (c *Comm) Finished() bool {
 // group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
 // host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
 func (c *Comm) Release(over bool) {
+	c.blocks.Close()
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
 	if !over {
 		return

@@ -10,7 +10,7 @@ import (
 // A process's arena is written by that process alone and mapped read-only by the others of its host.
 //
 //	0          directory: 1024 entries of 32 bytes {group id, offset of the area, slot bytes, depth<<32 | lanes<<24 | size}
-//	32 KiB..   areas
+//	32 KiB..   areas, and blocks (blocks.go)
 //	...        the Heap
 //
 // An area belongs to one group. What stands in front of it, in its first page, is for people: see shown.go.
@@ -25,7 +25,7 @@ import (
 // are 128 bytes apart.
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
-//	8          origin: 1 + where in the arena an input in chunks lies, if it is read there; else 0
+//	8          origin: 1 + where in the arena an input in chunks, or the parts of an exchange, lie if they are read there; else 0
 //	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (lend.go)
 //	24         got: stamp<<20, if this rank has read all that was lent to it
 //	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (ways.go; hints)
@@ -166,6 +166,10 @@ type Arena struct {
 	AlwaysLend bool
 	// NeverLend has none go so, even if its input lies in the Heap.
 	NeverLend bool
+	// Pages, if set, commits memory range by range and returns it when a group closes. To be set before New.
+	Pages Pages
+	// Uncapped says that the arena is far larger than the memory that will be used of it. To be set before New.
+	Uncapped bool
 
 	mu      sync.Mutex
 	mem     []byte
@@ -227,19 +231,18 @@ func room(spans []span, from, need int) (off, at int) {
 // that may not be held up. If there is no room New will say so.
 func (a *Arena) Prepare(shapes ...Shape) {
 	a.mu.Lock()
-	spans, most := slices.Clone(a.spans), 0
+	spans := slices.Clone(a.spans)
+	a.mu.Unlock()
 	for _, s := range shapes {
 		if s.check() != nil {
 			continue
 		}
 		off, at := room(spans, dirBytes, s.areaBytes())
 		spans = slices.Insert(spans, at, span{off: off, end: off + s.areaBytes()})
-		if end := off + s.areaBytes(); end <= len(a.mem) {
-			most = max(most, end)
+		if off+s.areaBytes() <= len(a.mem) {
+			_ = space{a}.Commit(off, s.areaBytes())
 		}
 	}
-	a.mu.Unlock()
-	_ = a.reserve(most)
 }
 
 // alloc makes the area of a group and publishes it in the directory. done is where its sequence starts.
@@ -283,7 +286,7 @@ func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 		return sp, NoRoom("no room for a group of %d ranks: its slots take %d bytes (%d x %d x %d) and %d of %d are left",
 			s.Size, need, s.Depth, s.Lanes, s.SlotBytes, len(a.mem)-off, len(a.mem))
 	}
-	if err := a.reserve(off + need); err != nil {
+	if err := (space{a}).Commit(off, need); err != nil {
 		return sp, fmt.Errorf("collectives: no memory for a group of %d ranks, whose slots take %d bytes: %w", s.Size, need, err)
 	}
 	sp = span{off: off, end: off + need, group: group}
@@ -299,24 +302,17 @@ func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 
 // free takes the area of a group back. Nobody may read it any more.
 func (a *Arena) free(m Memory, group uint64) {
-	at := func() int {
-		return slices.IndexFunc(a.spans, func(sp span) bool { return sp.group == group })
-	}
 	a.mu.Lock()
-	i, e := at(), 0
+	i, sp := slices.IndexFunc(a.spans, func(sp span) bool { return sp.group == group && sp.entry != noEntry }), span{}
 	if i >= 0 {
-		e = a.spans[i].entry
+		sp = a.spans[i]
 	}
 	a.mu.Unlock()
 	if i < 0 {
 		return
 	}
-	m.Word64(a.mem, e*entryBytes).Store(0) // before its place may be another's
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if i := at(); i >= 0 {
-		a.spans = slices.Delete(a.spans, i, i+1)
-	}
+	m.Word64(a.mem, sp.entry*entryBytes).Store(0) // before its place may be another's
+	space{a}.Give(sp.off)
 }
 
 // find returns a peer's area of the group, nil if it has not made it yet. What the directory says is read once and

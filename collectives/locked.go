@@ -7,7 +7,7 @@ func (c *Comm) Locked() bool {
 		return true
 	}
 	c.mu.Unlock()
-	return false
+	return c.blocks.Locked()
 }
 
 // Locked is Comm.Locked for the Arena.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/slots"
@@ -78,6 +79,9 @@ type Op struct {
 	pulled    bool
 	lending   lending
 
+	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
+	pool    *blocks.Pool  // which it goes back to
+
 	plan      plan.ID
 	widen     int           // a partial sum is so many times as large as its elements
 	run       *run          // while it is in its schedule
@@ -114,10 +118,10 @@ func (c *Comm) fits(o *Op, v *Version) error {
 				n += x
 			}
 		}
-		if n > slot {
-			return bad("%d bytes to give, the group's slots hold %d", n, slot)
+		if most := max(slot, c.cfg.MaxExchange); n > most {
+			return bad("%d bytes to give, the group's slots hold %d", n, most)
 		}
-		return nil
+		return c.spill(o, n)
 	case !o.Kind.parted() && o.Kind != AllToAll:
 		n = c.chunksOf(o.Kind, o.length(c.cfg.Rank))
 	default:
@@ -219,7 +223,7 @@ func (o *Op) keeps(rank int) bool {
 // eager is up to how many bytes a contribution lies in the slot whole, to be taken after the decision.
 func (c *Comm) eager(k Kind) int {
 	if k == Exchange {
-		return c.cfg.Shape.SlotBytes
+		return maxPart
 	}
 	return c.cfg.Shape.eager()
 }
@@ -247,6 +251,10 @@ func (o *Op) End() {
 		o.copied, o.lent = nil, nil
 	case cap(o.copied) > keptCopy:
 		o.copied = nil
+	}
+	if o.spilled != nil {
+		o.pool.Put(o.spilled)
+		o.spilled = nil
 	}
 	o.Call = Call{}
 	o.in.one, o.out.one, o.staged = nil, nil, nil

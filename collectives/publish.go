@@ -90,14 +90,7 @@ func (c *Comm) fillChunk(o *Op, s *slotMem, k int) {
 		return
 	}
 	if o.Kind == Exchange {
-		for r, p := range o.Ver.peers {
-			if p != nil {
-				if r == c.size/2 {
-					faultpoint.Hit(faultpoint.PublishMid)
-				}
-				o.Fill(r, s.data[o.offs[r]:o.offs[r]+o.InParts[r]:o.offs[r]+o.InParts[r]])
-			}
-		}
+		c.fillExchange(o, s)
 		return
 	}
 	if o.Kind.parted() || o.Kind == AllToAll {
@@ -211,7 +204,7 @@ func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
 		off, n = o.forRank(c.cfg.Rank, to)
 		return o.in, off, n
 	case o.Kind == Exchange || o.single:
-		src.one = s.data
+		src.one = o.ownParts(s)
 	default:
 		src = o.in
 	}

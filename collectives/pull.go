@@ -64,6 +64,9 @@ func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 	off, n := uint64(0), le.Uint64(s.call[48:])
 	if o.Kind == Exchange {
 		off, n = le.Uint64(s.counts[16*c.cfg.Rank:]), le.Uint64(s.counts[16*c.cfg.Rank+8:])
+		if b := p.input(s, off, int(min(n, maxPart))); b != nil { // the parts are in a block
+			return b, nil
+		}
 	}
 	if n > uint64(len(s.data)) || off > uint64(len(s.data))-n {
 		return nil, fmt.Errorf("operation %d: rank %d says its part lies at %d+%d of a slot of %d bytes", o.Seq, r, off, n, len(s.data))
@@ -148,6 +151,7 @@ func (c *Comm) pull(o *Op) error {
 		at += n
 	}
 	if o.Kind == Exchange {
+		c.blocks.op = o
 		if err := o.Take(c.srcs); err != nil && c.still(o) {
 			return fmt.Errorf("operation %d: %w", o.Seq, err)
 		}

@@ -20,7 +20,7 @@ func (c *Comm) scale(o *Op) {
 // room: its pages exist already, and others can read it there.
 func (c *Comm) copyIn(o *Op, off, n int) []byte {
 	if h := c.cfg.Arena.Heap; h != nil && n > c.cfg.Shape.small() {
-		if b, err := h.Alloc(n); err == nil {
+		if b, err := h.alloc(n, h.kept); err == nil {
 			o.copied, o.lent = b, h
 		}
 	}

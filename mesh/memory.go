@@ -136,7 +136,12 @@ func (m *Mesh) giveMemory(t *talk, given uint32) (words bool, err error) {
 	e.u64(m.seg.size)
 	e.u32(given)
 	flags := uint8(0)
-	fds := []int{m.seg.FD()}
+	seg, err := m.seg.ReadOnlyFD()
+	if err != nil {
+		return false, err
+	}
+	defer closeFd(seg)
+	fds := []int{seg}
 	if m.pidfd >= 0 {
 		flags |= withPidfd
 		fds = append(fds, m.pidfd)

@@ -253,6 +253,9 @@ func (m *Mesh) Reserve(n int) error {
 // ReserveAt is Reserve for n bytes from off on.
 func (m *Mesh) ReserveAt(off, n int) error { return m.seg.ReserveAt(offArena+off, n) }
 
+// ReleaseAt returns the pages of n bytes of Arena, from off on, to the system.
+func (m *Mesh) ReleaseAt(off, n int) { m.seg.Release(offArena+off, n) }
+
 // Board is the own board, 64 KiB. It stays mapped as long as Arena.
 func (m *Mesh) Board() []byte { return m.seg.Bytes()[offBoard:offShown:offShown] }
 

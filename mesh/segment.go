@@ -33,7 +33,7 @@ import (
 // A reader copies each field once, and checks it, before it uses it.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 4 // also of what package collectives lays out in the arena
+	segVersion = 5 // also of what package collectives lays out in the arena
 
 	offToken   = 112
 	offTurns   = 128
@@ -66,7 +66,7 @@ func createSegment(id host.Ident, nonce Nonce, arena int64) (*segment, error) {
 	if arena < 0 || arena > 1<<46 {
 		return nil, fmt.Errorf("mesh: arena of %d bytes", arena)
 	}
-	s, err := host.CreateSparse(SegmentName, offArena+int(arena), offArena)
+	s, err := host.CreateReleasable(SegmentName, offArena+int(arena), offArena)
 	if err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}

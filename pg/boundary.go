@@ -240,6 +240,9 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 			return nil, err
 		}
 		var err error
+		if g.uncombined.Load() > 0 && !g.comm.Failed() {
+			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
+		}
 		for err == nil && len(g.queue) > 0 {
 			last := g.queue[len(g.queue)-1]
 			if last.pair != nil {

@@ -103,7 +103,7 @@ type Config struct {
 
 	Links      string // "auto": shared memory on the same host, else TCP; "tcp": TCP only
 	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill; no sched_setaffinity at all
-	ArenaBytes int64  // shared memory of this process for slots, and as much again for World.Alloc (default 64 MiB)
+	ArenaBytes int64  // caps the shared memory of this process: so much for groups and ep, and as much for World.Alloc (default: no cap)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
 	Via        string // "host:port" of the rendezvous
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
@@ -169,9 +169,6 @@ func (c *Config) fill() error {
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
-	if c.ArenaBytes == 0 {
-		c.ArenaBytes = 64 << 20
-	}
 	c.Options = c.Options.withDefaults(1 << 20)
 	bad := func(f string, a ...any) error { return &JoinError{Rank: c.Rank, What: fmt.Sprintf(f, a...)} }
 	switch {
@@ -198,8 +195,8 @@ func (c *Config) fill() error {
 
 // fits says whether the world's slots have room in the arena.
 func (c *Config) fits() error {
-	if n := int64(c.shape().Bytes()) + 64<<10; n > c.ArenaBytes {
-		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's slots take %d bytes, the arena has %d", n, c.ArenaBytes)}
+	if n, room := int64(c.shape().Bytes())+64<<10, arenaSizesOf(c).groups; n > room {
+		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's slots take %d bytes, the arena has %d", n, room)}
 	}
 	return nil
 }

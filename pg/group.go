@@ -71,7 +71,7 @@ func (o Options) lanes() int {
 
 // shape is that of a group of size ranks.
 func (o Options) shape(size int) collectives.Shape {
-	return collectives.Shape{Size: size, SlotBytes: o.SlotBytes, Depth: o.Depth, Lanes: o.lanes()}
+	return collectives.Shape{Size: size, SlotBytes: o.committedSlotBytes(size), Depth: o.Depth, Lanes: o.lanes()}
 }
 
 // Result says how an operation ended: its place, and the version and set that it used, equal on all survivors.
@@ -129,12 +129,13 @@ type Group struct {
 
 	spreading spreading
 
-	issued  atomic.Uint64
-	waiting struct{ seq, epoch atomic.Uint64 } // what the driver waits for: a waitfor.Half; 0: nothing
-	aborted atomic.Pointer[GroupFailed]        // by Abort here, agreed or not
-	closed  atomic.Bool
-	retired atomic.Bool // closed here
-	inOrder atomic.Bool // and by all, as an operation
+	issued     atomic.Uint64
+	waiting    struct{ seq, epoch atomic.Uint64 } // what the driver waits for: a waitfor.Half; 0: nothing
+	aborted    atomic.Pointer[GroupFailed]        // by Abort here, agreed or not
+	uncombined atomic.Int32                       // of an ep.Buffer that are between their dispatch and their combine
+	closed     atomic.Bool
+	retired    atomic.Bool // closed here
+	inOrder    atomic.Bool // and by all, as an operation
 
 	progressOnce sync.Once
 	quit         chan struct{}
@@ -152,8 +153,9 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	}
 	comm, err := collectives.New(collectives.Config{
 		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
-		Shape:  opts.shape(len(slots)),
-		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
+		Shape:       opts.shape(len(slots)),
+		MaxExchange: opts.SlotBytes,
+		Retain:      w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err

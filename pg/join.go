@@ -91,8 +91,9 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		}
 		w.vote = agent.VoteOf(w.witness)
 	}
+	sizes := arenaSizesOf(&w.cfg)
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
-		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: 2 * cfg.ArenaBytes,
+		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
 		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Latency: func() time.Duration { return w.latency(ctx, st) },
@@ -101,10 +102,12 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("opening shared memory and listeners", err)
 	}
-	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:cfg.ArenaBytes], w.mesh.Reserve, w.cfg.shape()); err != nil {
+	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, w.cfg.shape()); err != nil {
 		return fail("shared memory", err)
 	}
-	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(cfg.ArenaBytes), w.mesh.ReserveAt)
+	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(sizes.groups), w.mesh.ReserveAt)
+	w.arena.Pages, w.arena.Uncapped = meshPages{w.mesh}, cfg.ArenaBytes == 0
+	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.mesh})
 	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}

@@ -9,7 +9,7 @@ var allocated sync.Map
 // Alloc gives n bytes of zeroes in memory that the processes of this host share. They read a large input of an operation
 // where it lies there, unless it must be copied anyway: AllReduce in place under Continue, AllToAll in place, PremulSum.
 //
-// There is room for Config.ArenaBytes, beside that of the slots, less such copies of the operations under way; beyond it the error
+// If Config.ArenaBytes is set there is room for so much, less such copies of the operations under way; beyond it the error
 // is a *collectives.ErrNoRoom. The memory is there until Free, also after the end of the World.
 func (w *World) Alloc(n int) ([]byte, error) {
 	b, err := w.arena.Heap.Alloc(n)

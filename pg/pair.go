@@ -10,7 +10,7 @@ import (
 )
 
 // Exchange is one half of a Pair: what this rank gives to each member, and what it takes from each. Every active member
-// runs it, also with nothing to give. What a rank gives must fit in the group's slots (Options.SlotBytes for each half).
+// runs it, also with nothing to give. A rank gives at most Options.SlotBytes in each half; memory is committed for what it really gives.
 type Exchange struct {
 	// Version is that of the group for which Sizes were computed (0: any). If it is another by now, and no loss has to be
 	// returned first, StartPair sends nothing and returns ErrMoved. StartCombine ignores it.
@@ -43,11 +43,16 @@ type Pair struct {
 	taken     bool
 	combining bool
 	pubbed    bool
+	single    bool // it has no dispatch half: it is one exchange, decided by itself (epPort.Start)
 }
 
 // StartPair publishes the dispatch half; it waits for no peer, but for room in the slots. Raise groups with
 // Options.Pairs only.
 func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
+	return g.startPair(ctx, x, false)
+}
+
+func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair, error) {
 	if err := g.w.goesOn(); err != nil {
 		return nil, err
 	}
@@ -70,23 +75,26 @@ func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
 		return nil, ErrMoved
 	}
 	p := g.pair()
-	p.half.Call = p.exchange(0, x)
-	p.half.Provisional = true
-	if err := g.comm.Start(&p.half, g.seq+1, g.last); err != nil {
+	first := &p.half
+	if p.single, p.taken, p.combining = single, single, single; single {
+		first = &p.w.op
+	}
+	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
+	if err := g.comm.Start(first, g.seq+1, g.last); err != nil {
 		return nil, err
 	}
 	g.seq++
 	g.issued.Store(g.seq)
-	p.ver = p.half.Ver
+	p.ver = first.Ver
 	w := p.w
 	w.pair, w.started = p, 0
 	if w.tracked = (tracked{}); g.track.lane != nil {
 		w.issued = g.w.ground.Now()
 	}
-	w.op.Ver, w.op.Seq, w.op.Deadline = p.half.Ver, p.half.Seq, p.half.Deadline
+	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
 	g.queue = append(g.queue, w)
 	g.owe()
-	err := g.until(ctx, func() bool { return g.advance() }, func() bool { return p.half.Published() || w.done.Load() }, w)
+	err := g.until(ctx, func() bool { return g.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
@@ -245,6 +253,9 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 }
 
 func (p *Pair) what() string {
+	if p.single {
+		return "exchange"
+	}
 	if p.combining {
 		return "combine"
 	}
@@ -260,7 +271,7 @@ func (p *Pair) end(ctx context.Context, err error) error {
 		return nil
 	}
 	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
-		return p.g.giveUp(fmt.Sprintf("%s %d", p.what(), p.half.Seq), err)
+		return p.g.giveUp(fmt.Sprintf("%s %d", p.what(), p.w.op.Seq), err)
 	}
 	return err
 }

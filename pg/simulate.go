@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
@@ -22,9 +23,10 @@ type Seat struct {
 // names the world, and cfg.Rank is the slot (or -1).
 func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, error) {
 	cfg.Size, cfg.Operations = max(cfg.Size, 1), -1 // what is simulated is seen from outside
-	cfg.NoSpread = true                             // it has no cores
-	_ = cfg.fill()                                  // who sits here needs no rendezvous
-	w := newWorld(cfg, 16)                          // they are read at each turn
+	cfg.ArenaBytes = cmp.Or(cfg.ArenaBytes, leastArena)
+	cfg.NoSpread = true    // it has no cores
+	_ = cfg.fill()         // who sits here needs no rendezvous
+	w := newWorld(cfg, 16) // they are read at each turn
 	w.ground, w.words, w.identity.world = ground, words, world
 	w.identity.capacity = cfg.Capacity
 	var err error

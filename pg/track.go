@@ -107,7 +107,7 @@ func (w *Work) what() ops.Op {
 
 // given is the bytes that this rank gives.
 func (w *Work) given() int {
-	if w.pair == nil {
+	if w.pair == nil || w.pair.single {
 		return w.op.Given()
 	}
 	n := w.pair.half.Given()

@@ -94,7 +94,7 @@ func (w *Work) From() int {
 }
 
 func (w *Work) phase() uint8 {
-	if w.pair != nil && w.pair.combining {
+	if w.pair != nil && w.pair.combining && !w.pair.single {
 		return 1
 	}
 	return 0
@@ -114,6 +114,9 @@ func (w *Work) finish(err error) {
 		w.g.trackEnd(w)
 	}
 	w.op.End()
+	if w.pair != nil && !w.pair.taken {
+		w.pair.half.End()
+	}
 	if w.async {
 		w.op.Ver = nil // with it goes the memory of its dead
 	}

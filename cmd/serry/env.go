@@ -120,7 +120,7 @@ func checkEnv() []error {
 	}
 	depth, _ := knob.Depth.Get()
 	shm, _ := knob.ShmBytes.Get()
-	if need := arena(size, depth); need > shm {
+	if need := arena(size, depth); shm > 0 && need > shm {
 		wrong(knob.ShmBytes.Name(), knob.Bytes(shm), fmt.Sprintf("at least %s for %s=%d and the slots of a world by default",
 			knob.Bytes((need+1<<20-1)>>20<<20), knob.Depth.Name(), depth))
 	}

@@ -23,6 +23,18 @@ func CreateSegment(name string, size int) (*Segment, error) { return nil, ErrUns
 // CreateSparse is unsupported here.
 func CreateSparse(name string, size, reserve int) (*Segment, error) { return nil, ErrUnsupported }
 
+// CreateReleasable is unsupported here.
+func CreateReleasable(name string, size, reserve int) (*Segment, error) { return nil, ErrUnsupported }
+
+// ReadOnlyFD is unsupported here.
+func (s *Segment) ReadOnlyFD() (int, error) { return -1, ErrUnsupported }
+
+// Release does nothing here.
+func (s *Segment) Release(off, n int) {}
+
+// Limits is unknown here.
+func Limits() (memory, addresses, segment uint64) { return 0, 0, 0 }
+
 // ReserveAt is unsupported here.
 func (s *Segment) ReserveAt(off, n int) error { return ErrUnsupported }
 

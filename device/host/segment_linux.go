@@ -30,7 +30,8 @@ type Segment struct {
 const (
 	sizeSeals   = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW
 	hugePage    = 2 << 20
-	maxNameByte = 200 // the kernel's limit is 249
+	undumped    = 1 << 30 // a core dump would make all pages of such a sparse segment exist
+	maxNameByte = 200     // the kernel's limit is 249
 )
 
 // CreateSegment makes a segment that only this process can write: it is sealed
@@ -252,6 +253,9 @@ func mapShared(fd, size int, writable bool) ([]byte, error) {
 	if size >= hugePage {
 		_ = unix.Madvise(mem, unix.MADV_HUGEPAGE)
 	}
+	if size >= undumped {
+		_ = unix.Madvise(mem, unix.MADV_DONTDUMP)
+	}
 	return mem, nil
 }
 
@@ -273,16 +277,17 @@ const headroom = 16 << 20
 // fallocate makes pages exist. It refuses a size that cannot fit before any
 // page is touched.
 func fallocate(fd, off, size int) error {
-	if size == 0 {
-		return nil
-	}
-	free, what, err := freeMemory("/")
-	if err == nil && uint64(size)+headroom > free {
-		return fmt.Errorf("%d bytes asked, %s has %d left, of which the process itself needs some: ask for less (SERRY_SHM_BYTES) or give it more: %w",
-			size, what, free, ErrNoMemory)
-	}
-	if err := retry(func() error { return unix.Fallocate(fd, 0, int64(off), int64(size)) }); err != nil {
-		return noRoom("fallocate", size, err)
+	// Other ranks of the host take memory at the same time, so what is left is checked again for each piece.
+	const piece = 32 << 20
+	for done := 0; done < size; done += piece {
+		free, what, err := freeMemory("/")
+		if err == nil && uint64(size-done)+headroom > free {
+			return fmt.Errorf("%d bytes asked, %s has %d left, of which the process itself needs some: ask for less (SERRY_SHM_BYTES) or give it more: %w",
+				size, what, free+uint64(done), ErrNoMemory)
+		}
+		if err := retry(func() error { return unix.Fallocate(fd, 0, int64(off+done), int64(min(piece, size-done))) }); err != nil {
+			return noRoom("fallocate", size, err)
+		}
 	}
 	return nil
 }

@@ -28,6 +28,8 @@ const policy = `
 	< internal/dtype, internal/slots, internal/wire, internal/faultpoint, internal/knob, internal/ops, internal/bug, internal/fork;
 
 	internal/dtype < internal/vec;
+	internal/bug < internal/blocks < collectives;
+	NONE < internal/epport < pg;
 	internal/bug, internal/fork < device/host, rendezvous, witness, internal/metrics, internal/status/probe; # who starts goroutines, or opens sockets
 
 	# The pure parts: decisions without a clock, a lock or a socket.

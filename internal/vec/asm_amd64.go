@@ -16,6 +16,7 @@ import (
 //go:generate go -C _asm run . -group max -pkg vec -out ../max_amd64.s -stubs ../max_amd64.go
 //go:generate go -C _asm run . -group min -pkg vec -out ../min_amd64.s -stubs ../min_amd64.go
 //go:generate go -C _asm run . -group avx512 -pkg vec -out ../avx512_amd64.s -stubs ../avx512_amd64.go
+//go:generate go -C _asm run . -group rows -pkg vec -out ../rows_amd64.s -stubs ../rows_amd64.go
 //go:generate go -C _asm run . -table ../table_amd64.go
 
 var (

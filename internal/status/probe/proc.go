@@ -73,7 +73,8 @@ func process(pid int) (out []*seen, err error) {
 			return out, err
 		}
 		s, err := read(f, f)
-		if err != nil || s.pid != inner {
+		// A process has a second descriptor of its own segment while it passes the segment to a peer.
+		if err != nil || s.pid != inner || slices.ContainsFunc(out, func(x *seen) bool { return x.nonce == s.nonce }) {
 			_ = f.Close()
 			if err != nil && !errors.Is(err, errNoCard) {
 				return out, err

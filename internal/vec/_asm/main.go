@@ -16,7 +16,7 @@ import (
 var width = 32
 
 func main() {
-	group := flag.String("group", "plain", "which kernels: one of groups, or crc")
+	group := flag.String("group", "plain", "which kernels: one of groups, rows or crc")
 	file := flag.String("table", "", "write the table of all kernels to this file instead")
 	flag.Parse()
 	if *file != "" {
@@ -34,6 +34,9 @@ func main() {
 	}
 	if *group == "plain" {
 		streamLines()
+	}
+	if *group == "rows" {
+		rowKernels()
 	}
 	if *group == "crc" {
 		crcBlocks()

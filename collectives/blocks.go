@@ -1,0 +1,163 @@
+package collectives
+
+import (
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/faultpoint"
+)
+
+// Pages commits and returns ranges of a process's arena.
+type Pages interface {
+	Commit(off, n int) error
+	Decommit(off, n int)
+}
+
+// space is the Arena as a blocks.Space. Blocks share its addresses with the areas of groups, so one cap limits both.
+type space struct{ *Arena }
+
+// Take implements blocks.Space.
+func (a space) Take(n int) (int, []byte, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	size := max(wholePages(n), pageBytes)
+	off, at := room(a.spans, dirBytes, size)
+	if n < 0 || size < n || size > len(a.mem)-off {
+		return 0, nil, NoRoom("no room for %d bytes of rows: %d of %d are left", n, len(a.mem)-off, len(a.mem))
+	}
+	a.spans = slices.Insert(a.spans, at, span{off: off, end: off + size, entry: noEntry})
+	return off, a.mem[off : off+size : off+size], nil
+}
+
+// noEntry marks a span that is a block, and so is not in the directory.
+const noEntry = -1
+
+// Give implements blocks.Space.
+func (a space) Give(off int) {
+	at := func(sp span) bool { return sp.off == off }
+	a.mu.Lock()
+	sp := a.spans[slices.IndexFunc(a.spans, at)]
+	a.mu.Unlock()
+	a.Decommit(sp.off, sp.end-sp.off) // before the range can be taken again
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.spans = slices.DeleteFunc(a.spans, at)
+}
+
+// Commit implements blocks.Space.
+func (a space) Commit(off, n int) error {
+	if a.Pages == nil {
+		return a.reserve(off + n)
+	}
+	return a.Pages.Commit(off, n)
+}
+
+// Decommit implements blocks.Space.
+func (a space) Decommit(off, n int) {
+	if a.Pages != nil {
+		a.Pages.Decommit(off, n)
+	}
+}
+
+// Capped implements blocks.Space.
+func (a space) Capped() bool { return !a.Uncapped }
+
+// Blocks gives the callbacks of an Exchange access to memory outside of the slots. Only package ep uses it.
+type Blocks struct {
+	*blocks.Pool
+	c  *Comm
+	op *Op // whose Fill or Take is running
+}
+
+// Blocks returns the group's blocks.
+func (c *Comm) Blocks() *Blocks { return &c.blocks }
+
+// Lend tells the pool that peers will read b in this exchange. It may be called only from Fill.
+func (x *Blocks) Lend(b *blocks.Block) {
+	b.Loan = blocks.Loan{Version: x.op.Ver, Seq: x.op.Seq, Slot: x.op.slot, Provisional: x.op.Provisional}
+}
+
+// Arena returns the shared memory of a rank in this exchange, or nil if it is on another host. It may be called only from
+// Take, and the memory may be read only until Take returns.
+func (x *Blocks) Arena(rank int) []byte {
+	if p := x.op.Ver.peers[rank]; p != nil {
+		return p.Arena
+	}
+	return nil
+}
+
+// Local reports whether a rank of the current version shares memory with this one.
+func (x *Blocks) Local(rank int) bool {
+	p := x.c.cur.Load().peers[rank]
+	return p != nil && p.Arena != nil
+}
+
+// readers is the Comm as blocks.Readers.
+type readers struct{ c *Comm }
+
+// Now implements blocks.Readers.
+func (r readers) Now() time.Duration { return r.c.mem.Now() }
+
+// EndLoan implements blocks.Readers. A loan ends when every member has completed its operation, or when a cut has undone
+// the operation. Ranks that a new version has dropped are not waited for. They check the slot's stamp after they have
+// read (Comm.still), so clearing the stamp fences them.
+func (r readers) EndLoan(l *blocks.Loan) bool {
+	c, v := r.c, l.Version.(*Version)
+	now := c.cur.Load()
+	if cut, over := v.cut(); !over || l.Seq <= cut {
+		if c.own.done.Load() < l.Seq {
+			return false
+		}
+		for _, p := range v.locals {
+			if a := p.area.Load(); !l.Provisional && now.peers[p.Rank] == p && (a == nil || a.done.Load() < l.Seq) {
+				return false
+			}
+		}
+	}
+	if now != v || v.next.Load() != nil {
+		pub := c.own.slots[l.Slot].pub
+		if w := pub.Load(); w>>stampShift == stampOf(v.Epoch, l.Seq) {
+			pub.CompareAndSwap(w, 0)
+			pub.Load() // orders the swap before the caller's plain stores, as in reopen
+		}
+	}
+	return true
+}
+
+// spill gives an exchange of n bytes a block if it does not fit in its slot.
+func (c *Comm) spill(o *Op, n int) (err error) {
+	if n > c.cfg.Shape.SlotBytes {
+		o.pool = c.blocks.Pool
+		o.spilled, err = o.pool.Alloc(blocks.Parts, n)
+	}
+	return err
+}
+
+// ownParts returns the memory that holds this rank's parts of an exchange.
+func (o *Op) ownParts(s *slotMem) []byte {
+	if o.spilled != nil {
+		return o.spilled.Data
+	}
+	return s.data
+}
+
+// fillExchange has the caller write its part for each member, and records in the slot where the parts are.
+func (c *Comm) fillExchange(o *Op, s *slotMem) {
+	c.blocks.op = o
+	origin := 0
+	if o.spilled != nil {
+		origin = o.spilled.Offset + 1
+		c.blocks.Lend(o.spilled)
+	}
+	s.origin.Store(uint64(origin))
+	data := o.ownParts(s)
+	for r, p := range o.Ver.peers {
+		if p != nil {
+			if r == c.size/2 {
+				faultpoint.Hit(faultpoint.PublishMid)
+			}
+			o.Fill(r, data[o.offs[r]:o.offs[r]+o.InParts[r]:o.offs[r]+o.InParts[r]])
+		}
+	}
+}

@@ -1,0 +1,95 @@
+// Package blocks manages buffers in a process's shared memory that other ranks of its host read in place: the rows of
+// dispatch and combine. A block is an address range whose pages are committed as they are needed. A Pool reuses a block
+// once no peer reads it, and returns pages that have not been used for a while.
+package blocks
+
+import "time"
+
+// Space is the shared memory that blocks are taken from. Offsets count from the start of the process's arena.
+type Space interface {
+	// Take reserves n bytes of addresses, page aligned. None of their pages need exist.
+	Take(n int) (offset int, mem []byte, err error)
+	// Give returns a range from Take, and its pages.
+	Give(offset int)
+	// Commit makes pages exist, so that using them cannot raise SIGBUS. Decommit returns them to the system.
+	Commit(offset, n int) error
+	Decommit(offset, n int)
+	// Capped reports whether addresses are scarce, because the user has limited them.
+	Capped() bool
+}
+
+// Use separates blocks by purpose, so that each is reused for requests of a similar size.
+type Use uint8
+
+// The uses.
+const (
+	Parts    Use = iota // an exchange that is larger than its slot
+	Tokens              // rows that a rank dispatches
+	Received            // rows that a rank receives
+	Results             // rows that its experts produce
+	Sums                // combined rows that wait for their caller
+)
+
+// Loan names the operation in which peers were told to read a block.
+type Loan struct {
+	Version any // of the group; nil if the block was not lent
+	Seq     uint64
+	Slot    int
+	// Provisional marks the dispatch half of a pair. Every peer has read it by the time the pair completes here.
+	Provisional bool
+}
+
+// chunkBytes is the unit in which pages are committed and returned.
+const chunkBytes = 64 << 10
+
+// Block is a range of shared memory. Between Pool.Get and Pool.Put it belongs to one goroutine.
+type Block struct {
+	Data   []byte // all of its addresses; only committed ranges may be touched
+	Offset int    // of Data in the arena
+	Loan   Loan
+
+	space     Space
+	use       Use
+	committed bitmap        // chunks whose pages exist
+	used      bitmap        // chunks asked for since the last trim
+	trimmed   time.Duration // when that was
+}
+
+// Commit makes n bytes from offset off of the block usable. It costs no system call if they were used recently.
+func (b *Block) Commit(off, n int) error {
+	if n == 0 {
+		return nil
+	}
+	first, end := off/chunkBytes, (off+n+chunkBytes-1)/chunkBytes
+	b.used.set(first, end)
+	for at := b.committed.next(first, end, false); at < end; at = b.committed.next(at, end, false) {
+		stop := b.committed.next(at, end, true)
+		if err := b.space.Commit(b.span(at, stop)); err != nil {
+			b.space.Decommit(b.span(at, stop))
+			return err
+		}
+		b.committed.set(at, stop)
+	}
+	return nil
+}
+
+// span converts a range of chunks to a range of the arena.
+func (b *Block) span(first, end int) (offset, n int) {
+	return b.Offset + first*chunkBytes, min(end*chunkBytes, len(b.Data)) - first*chunkBytes
+}
+
+// trim returns the chunks that were not used since the last trim, and reports whether any are left.
+func (b *Block) trim(now time.Duration) bool {
+	end := 64 * len(b.used)
+	for i, used := range b.used {
+		b.used[i], b.committed[i] = b.committed[i]&^used, b.committed[i]&used // used now lists the unused chunks
+	}
+	for at := b.used.next(0, end, true); at < end; {
+		stop := b.used.next(at, end, false)
+		b.space.Decommit(b.span(at, stop))
+		at = b.used.next(stop, end, true)
+	}
+	clear(b.used)
+	b.trimmed = now
+	return b.committed.next(0, end, true) < end
+}

@@ -1,0 +1,193 @@
+package main
+
+import (
+	"math"
+
+	. "github.com/mmcloughlin/avo/build"
+	. "github.com/mmcloughlin/avo/operand"
+	. "github.com/mmcloughlin/avo/reg"
+)
+
+// rowKernels writes the kernels of dispatch and combine.
+func rowKernels() {
+	for _, e := range []elements{f32, bf16, f16} {
+		weightedSum(e)
+	}
+	for _, e := range []elements{f32, bf16InOrder, f16} {
+		largest(e)
+		quantize(e)
+	}
+}
+
+const (
+	sumStep      = 128 // bytes of each row in a turn of the loop
+	termBytes    = 32  // size of a Term
+	termWeight   = 24  // offset of its weight
+	prefetchAway = 1024
+	fp8Group     = 128 // elements that share a scale
+)
+
+// functionOf returns a function that can load and pack e.
+func functionOf(e elements) *function {
+	return &function{kernel: &kernel{elements: e, from: e.of, to: e.of}}
+}
+
+func weightedSum(e elements) {
+	name := "weightedSum" + e.of
+	TEXT(name, NOSPLIT, "func(d, terms *byte, k, from, to int, stream bool)")
+	Pragma("noescape")
+	Doc(name+" is d[i] = 0 + terms[0].Weight*terms[0].Row[i] + ... for the bytes from from to to, a multiple of 128 and not 0.",
+		"Each product is rounded before it is added. k is not 0. With stream, d is aligned to 32 bytes and written past the caches.")
+	f := functionOf(e)
+	d, terms, end := Load(Param("d"), GP64()), Load(Param("terms"), GP64()), Load(Param("k"), GP64())
+	at, to, stream := Load(Param("from"), GP64()), Load(Param("to"), GP64()), Load(Param("stream"), GP8())
+	IMUL3Q(U8(termBytes), end, end)
+	ADDQ(terms, end)
+	e.setup(f)
+
+	Label("step")
+	sums := make([][]VecVirtual, sumStep/e.part)
+	for i := range sums {
+		for range 4 / sizes[e.of] {
+			x := YMM()
+			VXORPS(x, x, x)
+			sums[i] = append(sums[i], x)
+		}
+	}
+	term, row, weight := GP64(), GP64(), YMM()
+	MOVQ(terms, term)
+	Label("term")
+	MOVQ(Mem{Base: term}, row)
+	ADDQ(at, row)
+	VBROADCASTSS(Mem{Base: term, Disp: termWeight}, weight)
+	PREFETCHT0(Mem{Base: row, Disp: prefetchAway}) // the hardware does not prefetch across pages
+	PREFETCHT0(Mem{Base: row, Disp: prefetchAway + 64})
+	for i, sum := range sums {
+		for j, x := range e.load(f, Mem{Base: row, Disp: i * e.part}) {
+			VMULPS(weight, x, x)
+			VADDPS(x, sum[j], sum[j])
+		}
+	}
+	ADDQ(U8(termBytes), term)
+	CMPQ(term, end)
+	JB(LabelRef("term"))
+
+	for i := range sums {
+		sums[i] = e.pack(f, sums[i])
+	}
+	store := func(move func(from, to Op)) {
+		for i, sum := range sums {
+			move(sum[0], Mem{Base: d, Index: at, Scale: 1, Disp: i * e.part})
+		}
+		ADDQ(U32(sumStep), at)
+		CMPQ(at, to)
+		JL(LabelRef("step"))
+	}
+	TESTB(stream, stream)
+	JNZ(LabelRef("stream"))
+	store(VMOVDQU)
+	VZEROUPPER()
+	RET()
+	Label("stream")
+	store(VMOVNTDQ)
+	SFENCE()
+	VZEROUPPER()
+	RET()
+}
+
+// largest compares magnitudes as integers, so NaN is the largest.
+func largest(e elements) {
+	name, size := "largest"+e.of, sizes[e.of]
+	TEXT(name, NOSPLIT, "func(d *float32, s *byte, groups int)")
+	Pragma("noescape")
+	Doc(name + " sets d[g] to the largest magnitude among the 128 elements of group g, or to a NaN among them. groups is not 0.")
+	d, s, groups := Load(Param("d"), GP64()), Load(Param("s"), GP64()), Load(Param("groups"), GP64())
+	abs, greater := all(0x7fffffff), VPMAXUD
+	if size == 2 {
+		abs, greater = all(0x7fff7fff), VPMAXUW
+	}
+	Label("group")
+	most, x := YMM(), YMM()
+	VPAND(Mem{Base: s}, abs, most)
+	for at := 32; at < fp8Group*size; at += 32 {
+		if at%64 == 32 {
+			PREFETCHT0(Mem{Base: s, Disp: 2*prefetchAway + at})
+		}
+		VPAND(Mem{Base: s, Disp: at}, abs, x)
+		greater(x, most, most)
+	}
+	VEXTRACTI128(Imm(1), most, x.AsX())
+	greater(x.AsX(), most.AsX(), most.AsX())
+	for shift := 8; shift >= size; shift /= 2 {
+		VPSRLDQ(Imm(uint64(shift)), most.AsX(), x.AsX())
+		greater(x.AsX(), most.AsX(), most.AsX())
+	}
+	switch e.of {
+	case "BF16":
+		VPSLLD(Imm(16), most.AsX(), most.AsX())
+	case "F16":
+		VCVTPH2PS(most.AsX(), most.AsX())
+	}
+	VMOVD(most.AsX(), Mem{Base: d})
+	ADDQ(U8(4), d)
+	ADDQ(U32(fp8Group*size), s)
+	DECQ(groups)
+	JNZ(LabelRef("group"))
+	VZEROUPPER()
+	RET()
+}
+
+// quantize rounds as dtype.ToF8E4M3 does. Adding a power of two whose last place is that of the e4m3 result makes the
+// hardware round, to nearest even, for normal and subnormal results alike.
+func quantize(e elements) {
+	name, size := "quantize"+e.of, sizes[e.of]
+	TEXT(name, NOSPLIT, "func(d, s *byte, factors *float32, groups int)")
+	Pragma("noescape")
+	Doc(name+" sets d[i] to s[i] * factors[i/128] in e4m3fn. No product may be NaN or exceed 464 in magnitude. groups is not 0.")
+	f := functionOf(e)
+	d, s := Load(Param("d"), GP64()), Load(Param("s"), GP64())
+	factors, groups := Load(Param("factors"), GP64()), Load(Param("groups"), GP64())
+	const cut = 20 // bits of an f32's fraction that e4m3 lacks
+	lowest := math.Float32bits(0x1p-6)
+	abs, exponent, normal, unit := all(0x7fffffff), all(0x7f800000), all(lowest), all(cut<<23)
+	bias, sign, order, factor := all((lowest+cut<<23)>>cut&0xff*0x01010101), all(0x80808080), YMM(), YMM()
+	VPMOVZXBD(each64(0x0703060205010400), order)
+	Label("group")
+	VBROADCASTSS(Mem{Base: factors}, factor)
+	for at := 0; at < fp8Group; at += 32 {
+		var codes, signs []VecVirtual
+		for part := at * size; part < (at+32)*size; part += e.part {
+			for _, x := range e.load(f, Mem{Base: s, Disp: part}) {
+				a, t := YMM(), YMM()
+				VMULPS(factor, x, x)
+				VPAND(abs, x, a)
+				VPAND(exponent, x, t)
+				VPMAXSD(normal, t, t)
+				VPADDD(unit, t, t)
+				VADDPS(t, a, a) // the low bits now count units in the last place
+				VPSRLD(Imm(cut), t, t)
+				VPADDD(t, a, a) // the low byte is the code, plus a constant
+				VPAND(each(0xff), a, a)
+				codes, signs = append(codes, a), append(signs, x)
+				if n := len(codes); n%2 == 0 {
+					VPACKUSDW(codes[n-1], codes[n-2], codes[n-2])
+					VPACKSSDW(signs[n-1], signs[n-2], signs[n-2])
+				}
+			}
+		}
+		VPACKUSWB(codes[2], codes[0], codes[0])
+		VPACKSSWB(signs[2], signs[0], signs[0])
+		VPSUBB(bias, codes[0], codes[0])
+		VPAND(sign, signs[0], signs[0])
+		VPOR(signs[0], codes[0], codes[0])
+		VPERMD(codes[0], order, codes[0])
+		VMOVDQU(codes[0], Mem{Base: d, Disp: at})
+	}
+	ADDQ(U32(fp8Group), d)
+	ADDQ(U32(fp8Group*size), s)
+	ADDQ(U8(4), factors)
+	DECQ(groups)
+	JNZ(LabelRef("group"))
+	VZEROUPPER()
+	RET()
+}

@@ -1,0 +1,65 @@
+package pg
+
+import (
+	"math"
+	"sync"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/mesh"
+)
+
+// leastArena is the address space that groups, and World.Alloc, have at least if the user sets no cap.
+const leastArena = 64 << 20
+
+// arenaSizes divides a process's shared memory. The sizes are of address ranges: pages exist only while they are used.
+type arenaSizes struct {
+	groups int64 // slots of groups, and the rows of package ep
+	heap   int64 // World.Alloc
+	kept   int64 // of the heap: pages that stay after Free, for the copies that operations make
+}
+
+var hostLimits = sync.OnceValue(func() (l limits) {
+	l.memory, l.addresses, l.segment = host.Limits()
+	return l
+})
+
+// limits is the result of host.Limits.
+type limits struct{ memory, addresses, segment uint64 }
+
+func arenaSizesOf(c *Config) arenaSizes {
+	if n := c.ArenaBytes; n > 0 {
+		return arenaSizes{groups: n, heap: n, kept: n}
+	}
+	return hostLimits().uncapped(max(c.Capacity, 1))
+}
+
+// uncapped chooses ranges so large that physical memory runs out first. The padded layout of ep takes more addresses than
+// pages, so groups get a multiple of the memory. Every rank of a host maps the arenas of all the others, and those of ranks
+// that died a moment ago; together they get a fraction of the address space.
+func (l limits) uncapped(ranks int) arenaSizes {
+	const most = 256 << 30
+	share := min(l.addresses/8/uint64(ranks), l.segment/2)
+	whole := func(n uint64) int64 { return max(int64(min(n, most))&^(1<<20-1), leastArena) }
+	return arenaSizes{groups: whole(min(4*l.memory, share/4*3)), heap: whole(min(l.memory, share/4)), kept: leastArena}
+}
+
+// meshPages implements collectives.Pages.
+type meshPages struct{ *mesh.Mesh }
+
+func (m meshPages) Commit(off, n int) error { return m.ReserveAt(off, n) }
+func (m meshPages) Decommit(off, n int)     { m.ReleaseAt(off, n) }
+
+// anySlotBytes is the Options.SlotBytes of a group whose exchanges have no limit.
+const anySlotBytes = min(maxSlotBytes, math.MaxInt&^8191)
+
+// committedSlotBytes is the size of the slots that a group of so many ranks commits when it is made. A larger dispatch or
+// combine gets memory for as long as it lasts, and other operations never use more than 1 MiB of a slot.
+func (o Options) committedSlotBytes(ranks int) int {
+	switch {
+	case !o.Pairs:
+		return o.SlotBytes
+	case o.SlotBytes == anySlotBytes: // room for a header to each rank, so that running out of memory can be reported
+		return (32<<10 + 256*ranks + 8191) &^ 8191
+	}
+	return min(o.SlotBytes, 1<<20)
+}
