@@ -6,11 +6,11 @@
 // placement of the experts, nor on the transport, nor on which replica of an expert computed a row, as long as that
 // computation depends on the row alone.
 //
-// A step is one operation of a process group: dispatch and combine have one outcome, which is combine's and the same on
-// all ranks. Who is a member, and who learns of a death when, is the group's business; ep routes around the dead, tells
-// which tokens miss an expert, and adds no failure policy of its own but those in Config.
+// A step has one outcome, which is the same on all ranks. Who is a member, and who learns of a death when, is the group's
+// business; ep routes around the dead, tells which tokens miss an expert, and applies Config.Policy. docs/ep.md explains the
+// layouts and the policies. The layout PerRank is the exception to the paragraph above: its bits depend on the placement.
 //
-//	buf, err := ep.Open(ctx, group, ep.Config{Experts: 64, TopK: 4, Hidden: 1024, MaxTokens: 512, Placement: p, Policy: ep.Rerun})
+//	buf, err := ep.New(ctx, world.Group, ep.Config{Experts: 64, TopK: 4, Hidden: 1024, Placement: p, Policy: ep.Rerun})
 //	report, err := ep.Step(ctx, buf, x, experts, weights, func(h ep.Handle, y []float32) error {
 //		for _, b := range h.Blocks() { // the rows of one local expert
 //			ffn(b.Expert, h.X()[b.Offset*1024:][:b.Count*1024], y[b.Offset*1024:][:b.Count*1024])
@@ -29,10 +29,15 @@ import (
 )
 
 // Buffer runs the steps of one layer shape over a group. All ranks call it in the same order. It is for one goroutine at
-// a time, and it owns its memory: that grows to what steps really receive, then nothing is allocated any more.
+// a time, and it owns its memory: that follows what steps really receive, and Close returns it.
 type Buffer struct {
 	g          Group
+	owner      *privateGroup // g, if the Buffer is from New
 	cfg        Config
+	format     format
+	tokenBytes int // format.rowBytes
+	mem        sharedMemory
+	readers    route.Ranks // that are known to read rows in place if they are on this host
 	rank, size int
 	slotBytes  int
 	maxRows    int
@@ -57,6 +62,13 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	b := &Buffer{g: g, cfg: cfg, rank: g.Rank(), slotBytes: g.SlotBytes()}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
+	}
+	b.format, b.mem = cfg.format(), memoryOf(g)
+	b.tokenBytes = b.format.rowBytes()
+	if b.owner, _ = g.(*privateGroup); b.owner != nil {
+		b.readers = route.All(route.MaxRanks)
+	} else if cfg.Policy == Continue {
+		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
 	}
 	n := g.Depth()
 	if cfg.Handles > n {
@@ -243,8 +255,9 @@ func (b *Buffer) collect(ctx context.Context, s *slot) error {
 	return s.collect(ctx) // not reached: s is live
 }
 
-// Close ends the use of the Buffer on this rank; the group stays. Steps whose handle is live, or was released before its
-// end, are poisoned for the others and driven to their outcome. Its error says that this did not work in ctx.
+// Close ends the use of the Buffer on this rank and returns its memory; the group stays. Steps whose handle is live, or was
+// released before its end, are poisoned for the others and driven to their outcome. Its error says that this did not work in
+// ctx. All active ranks close a Buffer from New together; a rank that goes alone leaves its World without calling Close.
 func (b *Buffer) Close(ctx context.Context) error {
 	if b.closed {
 		return nil
@@ -255,7 +268,27 @@ func (b *Buffer) Close(ctx context.Context) error {
 		}
 	}
 	b.closed = true
-	return b.reap(ctx, true)
+	err := b.reap(ctx, true)
+	b.slots = nil
+	switch g := b.g.(type) {
+	case *privateGroup:
+		_ = g.fail(err)
+		for len(b.live) > 0 {
+			b.release(b.live[0])
+		}
+		return errors.Join(err, g.close(ctx))
+	case *pgGroup:
+		portOf(g.g).Drain(ctx)
+	}
+	return err
+}
+
+// underPolicy returns err, which reports a loss, as the policy has it.
+func (b *Buffer) underPolicy(loss *RankLost, err error) error {
+	if b.cfg.Policy == Rerun {
+		return &ErrRerun{Epoch: loss.Epoch, Lost: loss.Lost, Err: err}
+	}
+	return err
 }
 
 // lossVersion is the version without the lost ranks, if err is what a step returns that lost some; else 0.
@@ -272,9 +305,7 @@ func (b *Buffer) failed(ctx context.Context, s *slot, err error) error {
 	var rl *RankLost
 	switch {
 	case errors.As(err, &rl):
-		if b.cfg.Policy == Rerun {
-			err = &ErrRerun{Epoch: rl.Epoch, Lost: rl.Lost, Err: err}
-		}
+		err = b.underPolicy(rl, err)
 		if s == nil || !s.zombie {
 			b.pending, b.told = nil, max(b.told, rl.Epoch)
 		}

@@ -2,7 +2,7 @@ package ep
 
 import "unsafe"
 
-// The view below is of the machine's byte order; ranks of different byte orders are refused by the frame header.
+// The views below are of the machine's byte order; ranks of different byte orders are refused by the frame header.
 
 // bytesOf is the memory of s.
 func bytesOf[T float32 | uint16 | uint64](s []T) []byte {
@@ -10,4 +10,13 @@ func bytesOf[T float32 | uint16 | uint64](s []T) []byte {
 		return nil
 	}
 	return unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(s))), len(s)*int(unsafe.Sizeof(s[0])))
+}
+
+// As views memory as elements of type T, without a copy: uint16 for BF16 and F16, byte for FP8.
+func As[T float32 | uint16 | byte | int32 | int64](b []byte) []T {
+	if len(b) == 0 {
+		return nil
+	}
+	var x T
+	return unsafe.Slice((*T)(unsafe.Pointer(unsafe.SliceData(b))), len(b)/int(unsafe.Sizeof(x)))
 }

@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/vec"
 )
 
 // Combine is StartCombine and Result.
@@ -25,52 +25,69 @@ func (b *Buffer) CombineBF16(ctx context.Context, h Handle, y []uint16, out *Out
 	return h.Result(ctx, out)
 }
 
-func (s *slot) sizeCombine() {
-	rb := s.b.cfg.rowBytes()
+// CombineTensor is StartCombineTensor and Result.
+func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights []float32, out *Output) (Report, error) {
+	if err := h.StartCombineTensor(ctx, y, weights); err != nil {
+		return Report{}, err
+	}
+	return h.Result(ctx, out)
+}
+
+// planCombine sizes the parts for the ranks of the step that are still active.
+func (s *slot) planCombine(active route.Ranks) {
+	s.survivors, s.inPlace = s.active.And(active), route.Ranks{}
 	for r := range s.comb.Sizes {
-		switch {
-		case !s.active.Has(r):
+		switch src := &s.in.sources[r]; {
+		case !s.survivors.Has(r):
 			s.comb.Sizes[r] = 0
 		case s.bad():
 			s.comb.Sizes[r] = headerBytes
 		default:
-			s.comb.Sizes[r] = combinePart(s.from[r+1]-s.from[r], rb)
+			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.b.cfg.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
 		}
 	}
 	s.comb.Version = s.version
 }
 
-// fillCombine writes back the rows of the entries that rank r sent, in their order.
+// fillCombine tells rank r where the results for its rows are, or sends them in the order in which it sent the rows.
 func (s *slot) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
+	if len(dst) == 0 { // a rank that was lost before dispatch; this half will be redone without it
+		return
+	}
 	h := s.header(halfCombine)
 	if s.bad() {
 		s.poison(&h)
 		h.put(dst)
 		return
 	}
-	pos := s.pos[s.from[r]:s.from[r+1]]
-	h.entries, h.rows = uint32(len(pos)), uint32(len(pos))
-	h.put(dst)
-	rb := s.b.cfg.rowBytes()
-	rows := dst[headerBytes:]
-	for i, p := range pos {
-		copy(rows[i*rb:(i+1)*rb], s.y[int(p)*rb:])
+	src, rest := &s.in.sources[r], dst[headerBytes:]
+	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
+	if s.inPlace.Has(r) {
+		spans := s.in.spans[src.spans.from:src.spans.to]
+		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
+		s.b.mem.combine.Lend(s.in.results.block)
+		rest = rest[putOffset(rest, s.in.results.block.Offset):]
+		for i, sp := range spans {
+			sp.put(rest[i*spanBytes:])
+		}
+		clear(rest[len(spans)*spanBytes:])
+	} else {
+		clear(rest[ranges.Pack(rest, s.in.results.data, s.b.cfg.rowBytes(), s.in.moves[src.moves.from:src.moves.to]):])
 	}
-	clear(rows[len(pos)*rb:])
+	h.put(dst)
 }
 
-// takeCombine sums the experts' rows, straight from the parts: those of rank r lie in r's in the order of (token, k), so
-// that one walk over the tokens needs only a cursor for each part.
+// takeCombine finds the experts' rows for this rank's tokens and sums them where they lie.
 func (s *slot) takeCombine(parts [][]byte) {
-	if s.known {
+	if s.known || s.loss() != nil {
 		return
 	}
 	s.retake()
-	parts = s.ours(parts)
-	rb := s.b.cfg.rowBytes()
-	for r, part := range parts {
-		if !s.active.Has(r) {
+	s.sums.begin()
+	defer s.sums.end()
+	for r, part := range s.ours(parts) {
+		if !s.survivors.Has(r) {
 			continue
 		}
 		var h header
@@ -83,76 +100,36 @@ func (s *slot) takeCombine(parts [][]byte) {
 			s.verdict = &ErrPoisoned{Rank: int(h.rows), Reason: h.reason, A: h.entries, B: h.detail}
 			return
 		case s.own == nil:
-			err = h.parseCombine(part, rb, s.plan.Count(r))
+			err = s.sums.read(r, &h, part)
 		}
 		if err != nil {
 			s.mistrust(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
-		s.cursor[r] = headerBytes
 	}
-	if s.own == nil {
-		s.sum(parts, rb)
-	}
-}
-
-func (s *slot) sum(parts [][]byte, rb int) {
-	hidden, topK := s.b.cfg.Hidden, s.b.cfg.TopK
-	s.acc = grow(s.acc, s.tokens*hidden)
-	dt := dtype.F32
-	if s.b.cfg.DType == BF16 {
-		dt = dtype.BF16
-	}
-	i := 0
-	for t := range s.tokens {
-		acc := s.acc[t*hidden : (t+1)*hidden]
-		clear(acc)
-		for range topK {
-			o := s.plan.Owner[i]
-			w := s.weights[i]
-			i++
-			if o < 0 {
-				continue
-			}
-			at := s.cursor[o]
-			s.cursor[o] = at + rb
-			vec.AddScaled(bytesOf(acc), parts[o][at:at+rb], dt, w)
-		}
-	}
-}
-
-// checkOutput says whether out fits the batch.
-func (s *slot) checkOutput(out *Output) error {
-	if s.bad() {
-		return nil // nothing will be written
-	}
-	n := s.tokens * s.b.cfg.Hidden
-	if out == nil {
-		out = &Output{}
-	}
-	yf, yh := n, 0
-	if s.b.cfg.DType == BF16 {
-		yf, yh = 0, n
-	}
-	switch {
-	case len(out.Y) != yf:
-		return &ErrShape{Arg: "out.Y", Len: len(out.Y), Want: yf}
-	case len(out.YBF16) != yh:
-		return &ErrShape{Arg: "out.YBF16", Len: len(out.YBF16), Want: yh}
-	case out.Missing != nil && len(out.Missing) != s.tokens:
-		return &ErrShape{Arg: "out.Missing", Len: len(out.Missing), Want: s.tokens}
-	case out.LostMass != nil && len(out.LostMass) != s.tokens:
-		return &ErrShape{Arg: "out.LostMass", Len: len(out.LostMass), Want: s.tokens}
-	}
-	return nil
-}
-
-// write puts the sums out, after the outcome is known.
-func (s *slot) write(out *Output) {
-	if out == nil {
+	if s.own != nil {
 		return
 	}
-	copy(out.Y, s.acc)
-	vec.Convert(bytesOf(out.YBF16), dtype.BF16, bytesOf(s.acc[:len(out.YBF16)]), dtype.F32)
-	copy(out.Missing, s.missing)
-	copy(out.LostMass, s.mass)
+	if s.survivors != s.active {
+		s.out.lose(s.active.Minus(s.survivors))
+	}
+	if err := s.sums.sum(); err != nil {
+		s.mistrust(err, ReasonCorrupt, 0, 0)
+	}
+}
+
+// loss is the error of a step whose policy does not let it finish without the ranks that were lost in it, or nil. It
+// follows from agreed facts, so it is the same on all survivors. Only a Buffer from New gets this far after a loss.
+func (s *slot) loss() error {
+	lost := s.active.Minus(s.survivors)
+	switch policy := s.b.cfg.Policy; {
+	case s.comb.lastLoss == nil || policy == Continue:
+		return nil
+	case policy == Fail:
+		lost = lost.Or(s.comb.lost)
+	}
+	if lost.Empty() {
+		return nil
+	}
+	loss := &RankLost{Lost: lost.Slots(), Epoch: s.comb.lastLoss.Epoch, Err: s.comb.lastLoss.Err}
+	return s.b.underPolicy(loss, loss)
 }

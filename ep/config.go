@@ -1,29 +1,39 @@
 package ep
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/dtype"
 )
 
-// DType is the type of a row's elements: F32 or BF16. Sums are made in f32 for both.
+// DType is the type of a row's elements: F32, BF16 or F16. Sums are made in f32 for all.
 type DType = dtype.DType
 
 // The types.
 const (
 	F32  = dtype.F32
 	BF16 = dtype.BF16
+	F16  = dtype.F16
+
+	F8E4M3 = dtype.F8E4M3 // of dispatched rows with Config.FP8; it is no Config.DType
 )
+
+func isRowType(dt DType) bool { return dt == F32 || dt == BF16 || dt == F16 }
 
 // Policy says what a step does when ranks die in it.
 type Policy uint8
 
-// The policies. What happens to experts without a living replica, in both, is Config.Uncovered.
+// The policies. What happens to experts without a living replica, in all of them, is Config.Uncovered.
 const (
 	Fail  Policy = iota // the group's *RankLost comes out as it is; out is not written
 	Rerun               // it becomes *ErrRerun: the caller, or Step, repeats the step on the survivors
+	// Continue finishes the step without the experts of ranks that are lost after dispatch. Output says which experts each
+	// token misses. It is for callers that cannot run their experts again, and needs a Buffer from New.
+	Continue
 )
 
 // Uncovered says what becomes of an entry whose expert no active rank holds.
@@ -35,22 +45,33 @@ const (
 	Error                  // *ErrUncovered on the rank that named it, *ErrPoisoned on all
 )
 
-// Layout is the form of the received rows. In both the order is (expert, source rank, token, k).
+// Layout is the form of the received rows. All but PerRank have one row for each token and expert, in the order (expert,
+// source rank, token, k).
 type Layout uint8
 
 // The layouts.
 const (
 	Flat        Layout = iota // no gaps
 	ExpertMajor               // each local expert's block starts, and ends, at a multiple of Config.Align rows
+	// Padded is [local experts, ranks * MaxTokens, Hidden], as in DeepEP's low-latency mode. Each expert's rows are at the
+	// start of its block. Padding takes no memory unless it is touched.
+	Padded
+	// PerRank has one row for each token with any expert on this rank, in the order (source rank, token), as in DeepEP's
+	// normal mode. The caller gives back the weighted sum over its experts (Handle.TopKExperts, TopKWeights), and combine
+	// adds these partial sums in rank order. The bits of the output therefore depend on the placement.
+	PerRank
 )
 
-// Config is equal on all ranks, but for Joining. Open checks that.
+// MaxExtra is the number of further tensors that a token can have.
+const MaxExtra = 8
+
+// Config is equal on all ranks, but for Joining. New and Open check that.
 type Config struct {
 	Experts   int              // E, the number of logical experts
 	TopK      int              // K, choices per token
 	Hidden    int              // H, elements of a row
 	DType     DType            // of rows; 0 is F32
-	MaxTokens int              // T of a batch is at most this; 0: what the group's slot holds
+	MaxTokens int              // T of a batch is at most this; 0: any (Open: what the group's slot holds). Padded needs it
 	Placement *route.Placement // over all ranks of the group; not to be changed any more
 
 	Policy      Policy
@@ -59,15 +80,22 @@ type Config struct {
 	Layout      Layout
 	Align       int // rows, for ExpertMajor; 0 is 1
 
-	// MaxRows bounds the rows that a rank receives in a step (*ErrOverflow beyond; padding does not count). 0: as many as
-	// the group's slot can carry back.
+	// MaxRows bounds the rows that a rank receives in a step (*ErrOverflow beyond; padding does not count). 0: no bound
+	// (Open: as many as the group's slot can carry back).
 	MaxRows int
 	// Handles is the number of steps that may be under way (or not yet released) at a time; 0 is the group's depth, and it
 	// is at most that.
 	Handles int
 	// Joining is set by a process that joined a running group, whose members do not call Open again: its configuration is
-	// then checked at the first step.
+	// then checked at the first step. New ignores it.
 	Joining bool
+
+	// FP8 dispatches rows as e4m3 with one f32 scale for every 128 channels (see CastFP8). Combine stays in DType.
+	FP8 bool
+	// RoundScales rounds those scales up to powers of two.
+	RoundScales bool
+	// Extra is the bytes for each token of further tensors that are dispatched with the rows (Batch.Extra, Handle.Extra).
+	Extra [MaxExtra]int
 }
 
 const (
@@ -83,7 +111,10 @@ func (c *Config) align() int {
 	return 1
 }
 
-func (c *Config) rowBytes() int { return c.Hidden * c.DType.Size() }
+func (c *Config) dtype() DType { return cmp.Or(c.DType, F32) }
+
+// rowBytes is the size of a row in combine.
+func (c *Config) rowBytes() int { return c.Hidden * c.dtype().Size() }
 
 // Validate returns every complaint about c for a group of the given size, joined, or nil.
 func (c *Config) Validate(ranks int) error {
@@ -96,16 +127,28 @@ func (c *Config) Validate(ranks int) error {
 	in("Experts", c.Experts, 1, route.MaxExperts)
 	in("TopK", c.TopK, 1, maxTopK)
 	in("Hidden", c.Hidden, 1, maxHidden)
-	if c.DType != F32 && c.DType != BF16 {
-		errs = append(errs, fmt.Errorf("ep: DType is %v, want f32 or bf16", c.DType))
+	if !isRowType(c.dtype()) {
+		errs = append(errs, fmt.Errorf("ep: DType is %v, want f32, bf16 or f16 (for FP8 set Config.FP8)", c.DType))
 	}
 	in("MaxTokens", c.MaxTokens, 0, maxEntries/max(c.TopK, 1))
-	in("Policy", int(c.Policy), int(Fail), int(Rerun))
+	in("Policy", int(c.Policy), int(Fail), int(Continue))
 	in("Uncovered", int(c.Uncovered), int(Drop), int(Error))
-	in("Layout", int(c.Layout), int(Flat), int(ExpertMajor))
+	in("Layout", int(c.Layout), int(Flat), int(PerRank))
 	in("Align", c.Align, 0, 1<<20)
 	in("MaxRows", c.MaxRows, 0, 1<<31-1)
 	in("Handles", c.Handles, 0, 1<<10)
+	for i, n := range c.Extra {
+		in(fmt.Sprintf("Extra[%d]", i), n, 0, maxHidden)
+	}
+	if c.Layout == Padded {
+		in("MaxTokens, which sizes the layout Padded,", c.MaxTokens, 1, maxEntries/max(ranks, 1))
+	}
+	if c.RoundScales && !c.FP8 {
+		errs = append(errs, errors.New("ep: RoundScales is set, but FP8 is not"))
+	}
+	if c.Policy == Continue && c.Uncovered == Error {
+		errs = append(errs, errors.New("ep: the policy Continue drops lost experts, so Uncovered must be Drop"))
+	}
 	return errors.Join(append(errs, c.checkPlacement(c.Placement, ranks))...)
 }
 
@@ -124,7 +167,8 @@ func (c *Config) DispatchBytes(ranks int) int { return c.dispatchBytes(ranks, c.
 
 func (c *Config) dispatchBytes(ranks, tokens int) int {
 	// Worst: every token goes to as many ranks as it can, each part is rounded up.
-	return ranks*(headerBytes+partAlign) + tokens*(c.TopK*entryBytes+min(c.TopK, ranks)*c.rowBytes())
+	f := c.format()
+	return ranks*(headerBytes+partAlign) + tokens*(c.TopK*entryBytes+min(c.TopK, ranks)*f.rowBytes())
 }
 
 // SlotBytes is the slot size with which no step can overflow: every entry of every rank may come to one. It grows with
@@ -152,10 +196,19 @@ type field struct {
 	value uint64
 }
 
-const nFields = 12
+const nFields = 14
 
 func (c *Config) fields() [nFields]field {
-	var renorm, placement uint64
+	var renorm, fp8, extra, placement uint64
+	if c.FP8 {
+		fp8 = 1
+	}
+	if c.RoundScales {
+		fp8 += 2
+	}
+	for _, n := range slices.Backward(c.Extra[:]) { // the size itself if there is one tensor
+		extra = extra*1099511628211 + uint64(n)
+	}
 	if c.Renormalise {
 		renorm = 1
 	}
@@ -166,7 +219,7 @@ func (c *Config) fields() [nFields]field {
 		{"Experts", uint64(c.Experts)},
 		{"TopK", uint64(c.TopK)},
 		{"Hidden", uint64(c.Hidden)},
-		{"DType", uint64(c.DType)},
+		{"DType", uint64(c.dtype())},
 		{"MaxTokens", uint64(c.MaxTokens)},
 		{"Policy", uint64(c.Policy)},
 		{"Uncovered", uint64(c.Uncovered)},
@@ -174,6 +227,8 @@ func (c *Config) fields() [nFields]field {
 		{"Layout", uint64(c.Layout)},
 		{"Align", uint64(c.align())},
 		{"MaxRows", uint64(c.MaxRows)},
+		{"FP8", fp8},
+		{"Extra", extra},
 		{"Placement", placement},
 	}
 }

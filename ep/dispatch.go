@@ -3,9 +3,11 @@ package ep
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/pg"
 )
 
 // StartDispatch sends the rows of a batch to the experts and returns a handle for the rest of the step. x is [T, Hidden]
@@ -16,12 +18,17 @@ import (
 // What is wrong with the input does not show here, or the other ranks would wait: it is in the outcome of the step, on
 // this rank with its cause (Recv). Errors here: *RankLost or *ErrRerun, ErrNoBuffer, ErrSelf, ErrClosed, ErrDType, ctx.
 func (b *Buffer) StartDispatch(ctx context.Context, x []float32, experts []int32, weights []float32) (Handle, error) {
-	return b.start(ctx, F32, len(x), bytesOf(x), experts, weights)
+	return b.start(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights}, true)
 }
 
 // StartDispatchBF16 is StartDispatch for BF16 rows.
 func (b *Buffer) StartDispatchBF16(ctx context.Context, x []uint16, experts []int32, weights []float32) (Handle, error) {
-	return b.start(ctx, BF16, len(x), bytesOf(x), experts, weights)
+	return b.start(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights}, true)
+}
+
+// StartDispatchBatch is StartDispatch for every type of rows, with all that a Batch can have.
+func (b *Buffer) StartDispatchBatch(ctx context.Context, in Batch) (Handle, error) {
+	return b.start(ctx, in, false)
 }
 
 // Dispatch is StartDispatch and Recv. After an error there is no handle to release.
@@ -36,6 +43,12 @@ func (b *Buffer) DispatchBF16(ctx context.Context, x []uint16, experts []int32, 
 	return recv(ctx, h, err)
 }
 
+// DispatchBatch is StartDispatchBatch and Recv.
+func (b *Buffer) DispatchBatch(ctx context.Context, in Batch) (Handle, error) {
+	h, err := b.StartDispatchBatch(ctx, in)
+	return recv(ctx, h, err)
+}
+
 func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 	if err != nil {
 		return Handle{}, err
@@ -47,11 +60,14 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 	return h, nil
 }
 
-func (b *Buffer) start(ctx context.Context, dt DType, n int, x []byte, experts []int32, weights []float32) (Handle, error) {
+func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool) (Handle, error) {
+	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
+		in.X.DType = b.cfg.DType
+	}
 	switch {
 	case b.closed:
 		return Handle{}, ErrClosed
-	case dt != b.cfg.DType:
+	case in.X.DType != b.cfg.DType && (!b.cfg.FP8 || in.X.DType != F8E4M3):
 		return Handle{}, ErrDType
 	}
 	if err := b.reap(ctx, b.free() == nil); err != nil {
@@ -65,10 +81,8 @@ func (b *Buffer) start(ctx context.Context, dt DType, n int, x []byte, experts [
 	if s == nil {
 		return Handle{}, ErrNoBuffer
 	}
-	s.x, s.experts = x, experts
-	err := s.publish(ctx, n, weights)
-	s.x, s.experts = nil, nil
-	if err != nil {
+	s.accept(&in, needWeights)
+	if err := s.publish(ctx); err != nil {
 		s.reset()
 		return Handle{}, err
 	}
@@ -77,8 +91,31 @@ func (b *Buffer) start(ctx context.Context, dt DType, n int, x []byte, experts [
 	return Handle{s, s.gen}, nil
 }
 
+// accept checks a batch and stages it.
+func (s *slot) accept(in *Batch, needWeights bool) {
+	c := &s.b.cfg
+	if r := in.Routing; r != nil {
+		if in.Experts = r.experts; in.Weights == nil {
+			in.Weights = r.weights
+		}
+	}
+	tokens, shape := in.check(c, needWeights)
+	s.out.tokens = tokens
+	limit := c.MaxTokens
+	if limit == 0 {
+		limit = maxEntries / c.TopK
+	}
+	if shape != nil {
+		s.complain(shape, ReasonShape, uint32(shape.Len), uint32(shape.Want))
+	} else if tokens > limit {
+		s.complain(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
+	} else if err := s.out.stage(in, tokens); err != nil {
+		s.complain(err, ReasonMemory, 0, 0)
+	}
+}
+
 // publish routes the batch over the active ranks and starts the pair, again if they changed in between.
-func (s *slot) publish(ctx context.Context, n int, weights []float32) error {
+func (s *slot) publish(ctx context.Context) error {
 	b := s.b
 	for {
 		active, version := b.g.Active()
@@ -88,25 +125,13 @@ func (s *slot) publish(ctx context.Context, n int, weights []float32) error {
 		if active.Next(b.size) >= 0 {
 			return ErrGrown
 		}
-		b.retable(active, version)
-		s.active, s.version = active, version
-		s.own = nil
-		s.route(n, weights)
-		s.sizeDispatch()
-		if total := s.total(s.disp.Sizes); total > b.slotBytes {
-			s.complain(&ErrTooManyTokens{Tokens: s.tokens, Bytes: total, Slot: b.slotBytes},
-				ReasonTooManyTokens, uint32(s.tokens), uint32(b.cfg.MaxTokens))
-			s.sizeDispatch()
-		}
-		if s.own == nil {
-			s.account(weights)
-		}
-		s.disp.Version = version
+		s.planDispatch(active, version)
 		p, err := b.g.StartPair(ctx, &s.disp)
 		switch {
 		case err == nil:
 			s.pair = p
 			return nil
+		case s.starved(err):
 		case !errors.Is(err, ErrMoved):
 			return b.failed(ctx, nil, err)
 		case ctx.Err() != nil:
@@ -115,90 +140,43 @@ func (s *slot) publish(ctx context.Context, n int, weights []float32) error {
 	}
 }
 
-// route checks the batch and plans it.
-func (s *slot) route(n int, weights []float32) {
-	c := &s.b.cfg
-	s.tokens = n / c.Hidden
-	want := s.tokens * c.TopK
-	shape := func(arg string, l, want int) {
-		s.complain(&ErrShape{Arg: arg, Len: l, Want: want}, ReasonShape, uint32(l), uint32(want))
+// planDispatch routes the batch over a set of ranks and sizes the parts for them.
+func (s *slot) planDispatch(active route.Ranks, version uint64) {
+	b := s.b
+	b.retable(active, version)
+	s.active, s.survivors, s.version, s.disp.Version = active, active, version, version
+	if s.unroutable {
+		s.own, s.unroutable = nil, false
 	}
-	if n%c.Hidden != 0 {
-		shape("x", n, want/c.TopK*c.Hidden)
-		return
-	}
-	if len(s.experts) != want {
-		shape("experts", len(s.experts), want)
-		return
-	}
-	if len(weights) != want {
-		shape("weights", len(weights), want)
-		return
-	}
-	limit := c.MaxTokens
-	if limit == 0 {
-		limit = maxEntries / c.TopK
-	}
-	if s.tokens > limit {
-		s.complain(&ErrTooManyTokens{Tokens: s.tokens, Max: limit}, ReasonTooManyTokens, uint32(s.tokens), uint32(limit))
-		return
-	}
-	if err := s.plan.Build(&s.b.table, s.tokens, c.TopK, s.experts); err != nil {
-		var id uint32
-		if ie, ok := err.(*ErrInvalidExpert); ok {
-			id = uint32(ie.ID)
+	if s.own == nil {
+		if reason, x, y, err := s.out.route(); err != nil {
+			s.complain(err, reason, x, y)
+		} else if total := s.inlineDispatchBytes(); total > b.slotBytes {
+			s.complain(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.slotBytes},
+				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
-		s.complain(err, ReasonInvalidExpert, id, uint32(c.Experts-1))
-		return
+		s.unroutable = s.own != nil
 	}
-	if c.Uncovered == Error && s.plan.Missing > 0 {
-		for i, o := range s.plan.Owner {
-			if o == route.Lost {
-				e := &ErrUncovered{Token: i / c.TopK, K: i % c.TopK, Expert: int(s.experts[i])}
-				s.complain(e, ReasonUncovered, uint32(e.Expert), 0)
-				return
-			}
-		}
-	}
-}
-
-// account keeps the weights and what the batch misses.
-func (s *slot) account(weights []float32) {
-	s.weights = grow(s.weights, len(weights))
-	copy(s.weights, weights)
-	s.missing, s.mass = grow(s.missing, s.tokens), grow(s.mass, s.tokens)
-	s.tainted = s.plan.Loss(s.weights, s.missing, s.mass)
-	if s.b.cfg.Renormalise {
-		s.plan.Renormalise(s.weights)
-	}
-}
-
-func (s *slot) sizeDispatch() {
-	rb := s.b.cfg.rowBytes()
+	s.inPlace = route.Ranks{}
 	for r := range s.disp.Sizes {
 		switch {
-		case !s.active.Has(r):
+		case !active.Has(r):
 			s.disp.Sizes[r] = 0
 		case s.own != nil:
 			s.disp.Sizes[r] = headerBytes
 		default:
-			s.disp.Sizes[r] = dispatchPart(s.plan.Count(r), s.plan.TokenCount(r), rb)
+			entries := s.out.plan.Count(r)
+			s.disp.Sizes[r] = s.choose(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
 		}
 	}
 }
 
-func (s *slot) total(sizes []int) (n int) {
-	for _, v := range sizes {
-		n += v
+// inlineDispatchBytes is the size of all parts with their rows in them. The group's slot limits that, whatever the transport.
+func (s *slot) inlineDispatchBytes() (n int) {
+	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
+		n += dispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), s.b.tokenBytes)
 	}
 	return n
-}
-
-// header is that of this rank's parts.
-func (s *slot) header(h half) header {
-	b := s.b
-	return header{half: h, dtype: b.cfg.DType, tokens: uint32(s.tokens), hidden: uint32(b.cfg.Hidden), topK: uint32(b.cfg.TopK),
-		experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
 }
 
 // fillDispatch writes the part for rank r.
@@ -210,76 +188,47 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 		h.put(dst)
 		return
 	}
-	ids := s.plan.Rows(r)
-	h.entries, h.rows = uint32(len(ids)), uint32(s.plan.TokenCount(r))
-	h.put(dst)
-	topK, rb := s.b.cfg.TopK, s.b.cfg.rowBytes()
-	index, rows := dst[headerBytes:], dst[headerBytes+len(ids)*entryBytes:]
-	last, n := -1, 0
-	for i, id := range ids {
-		t := int(id) / topK
-		entry{token: uint32(t), k: uint16(int(id) - t*topK), exp: uint16(s.experts[id])}.put(index[i*entryBytes:])
-		if t != last {
-			copy(rows[n*rb:(n+1)*rb], s.x[t*rb:])
-			last = t
-			n++
-		}
-	}
-	clear(rows[n*rb:])
-}
-
-// takeDispatch reads what all ranks sent: headers first, then the indexes, then the rows, each to its place.
-func (s *slot) takeDispatch(parts [][]byte) {
-	s.empty()
-	s.retake()
-	parts = s.ours(parts)
-	s.readHeaders(parts)
-	if s.bad() {
-		return
-	}
-	s.layout()
-	hidden := s.b.cfg.Hidden
-	rb := s.b.cfg.rowBytes()
-	var dst []byte
-	if s.b.cfg.DType == BF16 {
-		s.xh = grow(s.xh, s.rows*hidden)
-		dst = bytesOf(s.xh)
+	h.entries, h.rows = uint32(s.out.plan.Count(r)), uint32(s.out.plan.TokenCount(r))
+	s.out.putEntries(dst[headerBytes:], r)
+	rest := dst[headerBytes+int(h.entries)*entryBytes:]
+	if s.inPlace.Has(r) {
+		h.flags |= flagShared
+		s.b.mem.dispatch.Lend(s.out.mem.block)
+		clear(rest[putOffset(rest, s.out.mem.block.Offset):])
 	} else {
-		s.xf = grow(s.xf, s.rows*hidden)
-		dst = bytesOf(s.xf)
+		clear(rest[s.out.putRows(rest, r):])
 	}
-	for r, part := range parts {
-		es := s.entries[s.from[r]:s.from[r+1]]
-		pos := s.pos[s.from[r]:s.from[r+1]]
-		if len(es) == 0 {
-			continue
+	h.put(dst)
+}
+
+// takeDispatch reads what all ranks sent: the headers and indexes first, which say how much memory is needed, then the rows.
+func (s *slot) takeDispatch(parts [][]byte) {
+	s.in.empty()
+	s.retake()
+	s.readDispatch(s.ours(parts))
+	if !s.bad() {
+		if e := s.in.arrange(); e != nil {
+			s.mistrust(e, ReasonOverflow, uint32(e.Rows), uint32(e.Max))
 		}
-		src := part[headerBytes+len(es)*entryBytes:]
-		n := -rb
-		last := -1
-		for i, e := range es {
-			if int(e.token) != last {
-				last = int(e.token)
-				n += rb
-			}
-			l := s.b.local[e.exp]
-			at := int(s.next[l])
-			s.next[l]++
-			pos[i] = int32(at)
-			s.rowSrc[at], s.rowTok[at] = int32(r), int32(e.token)
-			copy(dst[at*rb:(at+1)*rb], src[n:n+rb])
+	}
+	if !s.bad() {
+		s.in.place()
+		if err := s.in.gather(); err != nil {
+			s.mistrust(err, ReasonMemory, 0, 0)
 		}
+	}
+	if s.bad() {
+		s.in.empty()
 	}
 }
 
-// readHeaders checks all parts and reads their indexes. It leaves a verdict that all ranks reach alike (from headers,
-// which are the same for all receivers), or a complaint of this rank, or s.entries and s.from.
-func (s *slot) readHeaders(parts [][]byte) {
+// readDispatch checks all parts and reads their indexes. It leaves a verdict that all ranks reach alike (from headers,
+// which are the same for all receivers), or a complaint of this rank, or the sources and their entries.
+func (s *slot) readDispatch(parts [][]byte) {
 	b := s.b
 	var want header
-	first, total := true, 0
+	first := true
 	for r, part := range parts {
-		s.from[r] = total
 		if !s.active.Has(r) {
 			continue
 		}
@@ -300,29 +249,45 @@ func (s *slot) readHeaders(parts [][]byte) {
 		if s.verdict != nil {
 			return
 		}
+		b.noteReader(r, &h)
 		if s.own != nil {
 			continue
 		}
-		n := int(h.entries)
-		err := h.fits(part, b.cfg.rowBytes())
-		if err == nil && total+n <= b.maxRows {
-			if cap(s.entries) < total+n {
-				s.entries = append(make([]entry, 0, (total+n)*5/4), s.entries[:total]...)
-			}
-			s.entries = s.entries[:total+n]
-			err = h.parseEntries(part, b.local, s.entries[total:])
-		}
-		if err != nil {
+		if err := s.readSource(r, &h, part); err != nil {
 			s.mistrust(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
-			continue
 		}
-		total += n
 	}
-	s.from[b.size] = total
-	if total > b.maxRows {
-		s.mistrust(&ErrOverflow{Rows: total, Max: b.maxRows}, ReasonOverflow, uint32(total), uint32(b.maxRows))
+	if n := s.in.count; n > b.maxRows {
+		s.mistrust(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
 	}
-	s.count = total
+}
+
+// readSource reads the index of one rank's part and finds its rows.
+func (s *slot) readSource(r int, h *header, part []byte) (err error) {
+	b, in := s.b, &s.in
+	if int(h.topK) != b.cfg.TopK {
+		return fmt.Errorf("top %d, want %d", h.topK, b.cfg.TopK)
+	}
+	if err := h.fits(part, b.tokenBytes); err != nil {
+		return err
+	}
+	from, n := len(in.entries), int(h.entries)
+	src := source{mem: part[headerBytes+n*entryBytes:], held: int(h.rows), shared: h.shared(), rows: n, entries: interval{from, from + n}}
+	if b.cfg.Layout == PerRank {
+		src.rows = int(h.rows)
+	}
+	if src.shared {
+		src.held = int(h.tokens)
+		if src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, uint64(b.format.offset(nTensors, src.held, tensorAlign))); err != nil {
+			return err
+		}
+	}
+	if cap(in.entries) < from+n {
+		in.entries = append(make([]entry, 0, (from+n)*5/4), in.entries...)
+	}
+	in.entries = in.entries[:from+n]
+	in.sources[r], in.count = src, in.count+src.rows
+	return h.parseEntries(part, b.local, in.entries[from:])
 }
 
 // ours cuts off the parts of ranks that the group may have one day; there are at least as many as it has now.
@@ -348,45 +313,4 @@ func compare(r int, h, want *header) error {
 		}
 	}
 	return nil
-}
-
-// layout counts the rows of each local expert and gives every one its block.
-func (s *slot) layout() {
-	b := s.b
-	s.next = grow(s.next, len(b.residents))
-	clear(s.next)
-	for _, e := range s.entries[:s.count] {
-		s.next[b.local[e.exp]]++
-	}
-	s.blocks = grow(s.blocks, len(b.residents))
-	align, at := b.cfg.align(), 0
-	for i, e := range b.residents {
-		n := int(s.next[i])
-		s.blocks[i] = Block{Expert: e, Offset: at, Count: n}
-		s.next[i] = int32(at)
-		at = roundUp(at+n, align)
-	}
-	s.rows = at
-	s.pos = grow(s.pos, s.count)
-	s.rowExp, s.rowSrc, s.rowTok = grow(s.rowExp, at), grow(s.rowSrc, at), grow(s.rowTok, at)
-	for i, bl := range s.blocks {
-		end := s.rows
-		if i+1 < len(s.blocks) {
-			end = s.blocks[i+1].Offset
-		}
-		for r := bl.Offset; r < bl.Offset+bl.Count; r++ {
-			s.rowExp[r] = int32(bl.Expert)
-		}
-		for r := bl.Offset + bl.Count; r < end; r++ {
-			s.rowExp[r], s.rowSrc[r], s.rowTok[r] = -1, -1, -1
-		}
-	}
-}
-
-// grow returns s with length n, its contents undefined.
-func grow[T any](s []T, n int) []T {
-	if cap(s) >= n {
-		return s[:n]
-	}
-	return make([]T, n, n+n/4)
 }

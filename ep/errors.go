@@ -23,6 +23,8 @@ var (
 	ErrClosed = errors.New("ep: closed")
 	// ErrGrown: the group has more ranks than the placement: SetPlacement first.
 	ErrGrown = errors.New("ep: the group has more ranks than the placement")
+	// ErrStaleRouting: the active ranks or the placement have changed since a Routing was made. It comes inside *ErrPoisoned.
+	ErrStaleRouting = errors.New("ep: the routing is of another set of ranks or another placement: dispatch with expert ids again")
 	// ErrSelf: the group does not count this rank as active.
 	ErrSelf = errors.New("ep: this rank is not active in its group")
 )
@@ -64,7 +66,7 @@ func (e *ErrUncovered) Error() string {
 type ErrOverflow struct{ Rows, Max int }
 
 func (e *ErrOverflow) Error() string {
-	return fmt.Sprintf("ep: received %d rows, at most %d fit (Config.MaxRows, or the group's slot)", e.Rows, e.Max)
+	return fmt.Sprintf("ep: received %d rows, at most %d fit (Config.MaxRows, the group's slot, or one expert's block in the layout Padded)", e.Rows, e.Max)
 }
 
 // ErrCorrupt: a part that this rank received is not well formed.
@@ -104,6 +106,8 @@ const (
 	ReasonReleased             // Handle.Release before Result
 	ReasonConfig               // its configuration is invalid
 	ReasonMismatch             // *ErrMismatch there
+	ReasonMemory               // the host, or the cap on shared memory, had no room for its rows
+	ReasonStaleRouting         // ErrStaleRouting there
 	reasons
 )
 
@@ -129,6 +133,10 @@ func (r Reason) String() string {
 		return "invalid configuration"
 	case ReasonMismatch:
 		return "mismatch"
+	case ReasonMemory:
+		return "out of memory"
+	case ReasonStaleRouting:
+		return "stale routing"
 	}
 	return fmt.Sprintf("reason %d", uint8(r))
 }
@@ -166,7 +174,7 @@ func (e *ErrPoisoned) Unwrap() error { return e.Err }
 // alike, and in an operation that they repeat at the same place of their order; but if steps overlap, one rank may meet
 // it in StartDispatch of a later step where another meets it in Result of an earlier one. So then: start nothing new, ask
 // each live handle (Recv, StartCombine, Result), oldest first, and repeat those that are lost, in order. They are the
-// last ones. Step does all this where nothing overlaps.
+// last ones. Step does all this where nothing overlaps. A Buffer from New is simpler: Result reports each step's own outcome.
 type ErrRerun struct {
 	Epoch uint64 // the version without the lost ranks
 	Lost  []int  // ranks

@@ -60,6 +60,11 @@ type Exchange struct {
 	Take func(parts [][]byte)
 	// Digest is equal on all ranks: else the group is failed for good, on all.
 	Digest uint64
+
+	// Between a step and its lane, for a Buffer from New.
+	step     *slot       // plans the half again if the set of ranks changes
+	lost     route.Ranks // by the losses that the lane has charged to this half
+	lastLoss *RankLost   // that the lane has seen
 }
 
 // Result is the outcome of a pair, the same on all ranks.

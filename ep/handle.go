@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/pg"
 )
 
 // Handle is one step: StartDispatch, Recv, StartCombine, Result, Release, in this order. It is a small value; a copy is
@@ -15,12 +16,6 @@ import (
 type Handle struct {
 	s   *slot
 	gen uint64
-}
-
-// Block is where the rows of one expert of this rank lie among the received rows.
-type Block struct {
-	Expert        int
-	Offset, Count int // in rows; the rows from Offset+Count to the next Offset are padding
 }
 
 type state uint8
@@ -44,54 +39,33 @@ type slot struct {
 	err    error // the group's, ends the handle
 	result Result
 
-	version uint64
-	active  route.Ranks
+	version   uint64
+	active    route.Ranks // in dispatch
+	survivors route.Ranks // of those, in combine
+	inPlace   route.Ranks // that read this rank's rows of the half under way in its shared memory
 
-	// At the source.
-	tokens  int
-	plan    route.Plan
-	weights []float32 // those to sum with
-	missing []uint8
-	mass    []float32
-	tainted int
-	acc     []float32 // [tokens, Hidden] the sums
-	cursor  []int     // [ranks] rows of the part that were summed
-	x       []byte    // the caller's, during StartDispatch
-	experts []int32   // likewise
-	y       []byte    // the caller's, during StartCombine
-
-	// At the expert.
-	entries []entry // by source rank
-	from    []int   // [ranks+1] into entries
-	pos     []int32 // row of an entry
-	next    []int32 // [residents] scratch
-	rows    int     // with padding
-	count   int     // without
-	xf      []float32
-	xh      []uint16
-	yf      []float32 // Step's
-	yh      []uint16
-	blocks  []Block
-	rowExp  []int32
-	rowSrc  []int32
-	rowTok  []int32
+	out  outbound
+	in   inbound
+	sums sums
 
 	disp, comb Exchange
 	raw        [headerBytes]byte // of the header that is being parsed
 
 	// Complaints. verdict is the same on all ranks (all saw it), own is this rank's; reason, a and b go with own.
-	verdict error
-	known   bool // verdict is from the dispatch half
-	own     error
-	taken   bool // own is from the Take of the half under way
-	reason  Reason
-	a, d    uint32
+	verdict    error
+	known      bool // verdict is from the dispatch half
+	own        error
+	taken      bool // own is from the Take of the half under way
+	unroutable bool // own is from routing over this set of ranks
+	reason     Reason
+	a, d       uint32
 }
 
 func newSlot(b *Buffer) *slot {
-	s := &slot{b: b, cursor: make([]int, b.size), from: make([]int, b.size+1)}
-	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch}
-	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine}
+	s := &slot{b: b, out: outbound{b: b}, in: inbound{b: b, sources: make([]source, b.size)}}
+	s.sums = sums{b: b, out: &s.out, byRank: make([][]byte, b.size)}
+	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, step: s}
+	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, step: s}
 	return s
 }
 
@@ -100,15 +74,10 @@ func (s *slot) reset() {
 	s.gen++
 	s.state, s.zombie, s.used, s.known, s.taken = stateFree, false, false, false, false
 	s.pair, s.err, s.verdict, s.own, s.reason, s.a, s.d = nil, nil, nil, nil, 0, 0, 0
-	s.x, s.experts, s.y = nil, nil, nil
-	s.empty()
-}
-
-// empty leaves no received rows.
-func (s *slot) empty() {
-	s.rows, s.count = 0, 0
-	s.xf, s.xh = s.xf[:0], s.xh[:0]
-	s.blocks, s.rowExp, s.rowSrc, s.rowTok = s.blocks[:0], s.rowExp[:0], s.rowSrc[:0], s.rowTok[:0]
+	s.unroutable, s.out.reused, s.comb.lastLoss = false, nil, nil
+	s.out.mem.put()
+	s.in.release()
+	s.sums.staged.put()
 }
 
 func (s *slot) undecided() bool {
@@ -121,7 +90,7 @@ func (s *slot) end(err error) {
 	if s.pair != nil {
 		s.pair.Abandon()
 	}
-	s.empty()
+	s.in.empty()
 }
 
 // complain keeps this rank's first complaint; the next part that it sends is poisoned with it.
@@ -152,7 +121,7 @@ func (s *slot) bad() bool { return s.own != nil || s.verdict != nil }
 
 // poison turns h into one.
 func (s *slot) poison(h *header) {
-	h.flags, h.reason, h.entries, h.rows, h.detail = flagPoison, s.reason, s.a, uint32(s.b.rank), s.d
+	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, s.reason, s.a, uint32(s.b.rank), s.d
 	switch v := s.verdict.(type) {
 	case *ErrPoisoned:
 		h.reason, h.entries, h.rows, h.detail = v.Reason, v.A, uint32(v.Rank), v.B
@@ -163,6 +132,9 @@ func (s *slot) poison(h *header) {
 
 // outcome is the error of a decided step.
 func (s *slot) outcome() error {
+	if err := s.loss(); err != nil {
+		return err
+	}
 	if s.verdict == nil {
 		return s.own // a corrupt combine part, that only this rank saw
 	}
@@ -244,13 +216,25 @@ func (s *slot) owe(ctx context.Context) error {
 
 // combine goes from stateReceived to stateCombining.
 func (s *slot) combine(ctx context.Context, y []byte) error {
-	s.y = y
+	if !s.bad() {
+		err := s.in.keep(y)
+		if err == nil {
+			err = s.sums.reserve()
+		}
+		if err != nil {
+			s.complain(err, ReasonMemory, 0, 0)
+		}
+	}
 	s.known, s.taken = s.verdict != nil, false
-	s.sizeCombine()
-	err := s.pair.StartCombine(ctx, &s.comb)
-	s.y = nil
-	if err != nil {
-		return s.b.failed(ctx, s, err)
+	for {
+		s.planCombine(s.active)
+		err := s.pair.StartCombine(ctx, &s.comb)
+		if err == nil {
+			break
+		}
+		if !s.starved(err) {
+			return s.b.failed(ctx, s, err)
+		}
 	}
 	s.state = stateCombining
 	return nil
@@ -271,52 +255,46 @@ func (s *slot) collect(ctx context.Context) error {
 }
 
 // StartCombine sends the experts' rows back: y is [Rows, Hidden] in the order of the received rows; padding is not
-// read. y is the caller's again when it returns. It does not wait for peers. If the step has failed, y is not read.
+// read. y is the caller's again when it returns, unless it is the handle's own memory (YTensor, New). It does not wait for
+// peers. If the step has failed, y is not read.
 func (h Handle) StartCombine(ctx context.Context, y []float32) error {
-	return h.startCombine(ctx, F32, len(y), bytesOf(y))
+	return h.StartCombineTensor(ctx, pg.F32(y), nil)
 }
 
 // StartCombineBF16 is StartCombine for BF16 rows.
 func (h Handle) StartCombineBF16(ctx context.Context, y []uint16) error {
-	return h.startCombine(ctx, BF16, len(y), bytesOf(y))
+	return h.StartCombineTensor(ctx, pg.BF16(y), nil)
 }
 
-func (h Handle) startCombine(ctx context.Context, dt DType, n int, y []byte) error {
+// StartCombineTensor is StartCombine for every type of rows. weights is [T, TopK], for the tokens that this rank dispatched,
+// or nil for the weights given at dispatch. In the layout PerRank it must be nil: the experts' ranks apply the weights.
+func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []float32) error {
 	s, err := h.slot()
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case dt != s.b.cfg.DType:
+	}
+	c, entries := &s.b.cfg, len(s.out.experts)
+	switch {
+	case y.DType != c.DType && (y.DType != 0 || len(y.Data) > 0):
 		return ErrDType
 	case s.state != stateReceived:
 		return ErrOutOfStep
-	case !s.bad() && n != s.rows*s.b.cfg.Hidden:
-		return &ErrShape{Arg: "y", Len: n, Want: s.rows * s.b.cfg.Hidden}
+	case s.bad():
+	case len(y.Data) != s.in.rows*c.rowBytes():
+		return &ErrShape{Arg: "y", Len: len(y.Data) / c.DType.Size(), Want: s.in.rows * c.Hidden}
+	case c.Layout == PerRank && len(weights) > 0:
+		return errors.New("ep: the layout PerRank takes weights at dispatch only; its combine is a plain sum")
+	case c.Layout == PerRank || weights == nil && s.out.weighted:
+	case len(weights) != entries:
+		return &ErrShape{Arg: "weights", Len: len(weights), Want: entries}
+	default:
+		s.out.weights, s.out.weighted = append(s.out.weights[:0], weights...), true
 	}
-	return s.combine(ctx, y)
-}
-
-// Output is where Result writes. Only on success; what is nil is not written.
-type Output struct {
-	Y        []float32 // [T, Hidden], for F32
-	YBF16    []uint16  // [T, Hidden], for BF16
-	Missing  []uint8   // [T] number of the token's experts that no active rank holds (255: or more)
-	LostMass []float32 // [T] sum of their weights
-}
-
-// Report says what a step did. Epoch, Seq and Active are the same on all ranks.
-type Report struct {
-	Epoch   uint64 // version of the group
-	Seq     uint64 // number of the operation in the group
-	Active  route.Ranks
-	Tokens  int // T
-	Rows    int // received and computed here, without padding
-	Tainted int // tokens of this rank that miss an expert
-	Reruns  int // of Step: how often ranks were lost in it
+	return s.combine(ctx, y.Data)
 }
 
 // Result waits for the experts' rows, sums them and writes out. It returns the outcome of the step, which is the same on
-// all ranks: nil; *RankLost or *ErrRerun; *ErrPoisoned or *ErrMismatch. On any error out is untouched. *ErrShape: out does
+// all ranks: nil; *RankLost or *ErrRerun; *ErrPoisoned or *ErrMismatch. On any error out is untouched (but see New). *ErrShape: out does
 // not fit, nothing happened. ErrOutOfStep: an earlier step was not combined yet. *ErrCorrupt, on this rank alone: what
 // came back cannot be read.
 func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
@@ -327,19 +305,28 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	case s.state < stateCombining:
 		return Report{}, ErrOutOfStep
 	}
-	if err := s.checkOutput(out); err != nil {
-		return Report{}, err
+	if out == nil {
+		out = &Output{}
 	}
-	if err := s.b.collect(ctx, s); err != nil {
+	var y []byte
+	if !s.bad() { // else nothing will be written
+		if y, err = out.check(&s.b.cfg, s.out.tokens); err != nil {
+			return Report{}, err
+		}
+	}
+	if s.b.owner != nil {
+		s.sums.target = y
+	}
+	err = s.b.collect(ctx, s)
+	if s.sums.target = nil; err != nil {
 		return Report{}, err
 	}
 	s.used = true
 	if err := s.outcome(); err != nil {
 		return Report{}, err
 	}
-	s.write(out)
-	return Report{Epoch: s.result.Epoch, Seq: s.result.Seq, Active: s.result.Active, Tokens: s.tokens, Rows: s.count,
-		Tainted: s.tainted}, nil
+	return Report{Epoch: s.result.Epoch, Seq: s.result.Seq, Active: s.result.Active, Tokens: s.out.tokens, Rows: s.in.count,
+		Tainted: s.write(out, y)}, nil
 }
 
 // Fail gives the step up on all ranks because of cause: the others get *ErrPoisoned. It waits for the outcome and
@@ -386,74 +373,15 @@ func (h Handle) Release() {
 
 var errReleased = errors.New("ep: handle released before its result")
 
-// The received rows. They are the handle's, valid until Release.
-
-// Rows is the number of received rows, padding included.
-func (h Handle) Rows() int {
-	if s := h.peek(); s != nil {
-		return s.rows
-	}
-	return 0
-}
-
 // Tokens is the length of the batch that was dispatched.
 func (h Handle) Tokens() int {
 	if s := h.peek(); s != nil {
-		return s.tokens
+		return s.out.tokens
 	}
 	return 0
 }
 
-// X is [Rows, Hidden], for F32. Padding is not initialised.
-func (h Handle) X() []float32 {
-	if s := h.peek(); s != nil {
-		return s.xf
-	}
-	return nil
-}
-
-// XBF16 is [Rows, Hidden], for BF16.
-func (h Handle) XBF16() []uint16 {
-	if s := h.peek(); s != nil {
-		return s.xh
-	}
-	return nil
-}
-
-// Blocks has one element for each expert of this rank (Buffer.Experts), ascending, also where nothing was received.
-// It is empty if the step has failed.
-func (h Handle) Blocks() []Block {
-	if s := h.peek(); s != nil {
-		return s.blocks
-	}
-	return nil
-}
-
-// RowExpert is [Rows], the expert of each row; -1 for padding.
-func (h Handle) RowExpert() []int32 {
-	if s := h.peek(); s != nil {
-		return s.rowExp
-	}
-	return nil
-}
-
-// RowSource is [Rows], the rank that each row came from; -1 for padding.
-func (h Handle) RowSource() []int32 {
-	if s := h.peek(); s != nil {
-		return s.rowSrc
-	}
-	return nil
-}
-
-// RowToken is [Rows], the number of the row's token at its source; -1 for padding.
-func (h Handle) RowToken() []int32 {
-	if s := h.peek(); s != nil {
-		return s.rowTok
-	}
-	return nil
-}
-
-// Active returns the ranks and the version that the step runs with: one snapshot for both halves.
+// Active returns the ranks and the version that the step was dispatched with. They are final once Recv has returned.
 func (h Handle) Active() (route.Ranks, uint64) {
 	if s := h.peek(); s != nil {
 		return s.active, s.version

@@ -18,14 +18,12 @@ const (
 // are compared, and if they differ all ranks return the same *ErrMismatch; if one is invalid, that rank says why and the
 // others return *ErrPoisoned. With Policy = Rerun, ranks that die meanwhile do not matter.
 //
-// The group's slot must hold Config.DispatchBytes, and should hold Config.SlotBytes.
+// The group's slot must hold Config.DispatchBytes, and should hold Config.SlotBytes. New needs no sizes.
 func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 	if need := openBytes(g.Size()); need > g.SlotBytes() {
 		return nil, fmt.Errorf("ep: the group's slot has %d bytes, Open alone needs %d (Config.SlotBytes)", g.SlotBytes(), need)
 	}
-	if cfg.DType == 0 {
-		cfg.DType = F32
-	}
+	cfg.DType = cfg.dtype()
 	b, invalid := newBuffer(g, cfg)
 	if cfg.Joining {
 		if invalid != nil {
@@ -33,7 +31,7 @@ func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 		}
 		return b, nil
 	}
-	o := opening{cfg: cfg, invalid: invalid, rank: g.Rank(), size: g.Size()}
+	o := opening{b: b, cfg: cfg, invalid: invalid, rank: g.Rank(), size: g.Size()}
 	for {
 		err := o.exchange(ctx, g)
 		switch {
@@ -54,6 +52,7 @@ func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 
 // opening is one run of Open's operation.
 type opening struct {
+	b          *Buffer // nil or unusable if the configuration is invalid
 	cfg        Config
 	invalid    error
 	rank, size int
@@ -104,6 +103,8 @@ func (o *opening) fill(_ int, dst []byte) {
 		experts: uint32(o.cfg.Experts), config: o.cfg.digest(), placement: f[nFields-1].value, version: o.version}
 	if o.invalid != nil {
 		h.flags, h.reason, h.rows = flagPoison, ReasonConfig, uint32(o.rank)
+	} else {
+		h.flags = o.b.flags()
 	}
 	h.put(dst)
 	for i, v := range f {
@@ -134,6 +135,9 @@ func (o *opening) take(parts [][]byte) {
 		case len(part) < openBytes(1):
 			o.verdict = &ErrCorrupt{Rank: r, Why: fmt.Sprintf("%d bytes, want %d", len(part), openBytes(1))}
 			return
+		}
+		if o.invalid == nil {
+			o.b.noteReader(r, &h)
 		}
 		f := o.cfg.fields()
 		for i := range f {

@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/epport"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -24,19 +26,48 @@ func (p *pgGroup) Size() int      { return p.g.Size() }
 func (p *pgGroup) Depth() int     { return p.g.Options().Depth }
 func (p *pgGroup) SlotBytes() int { return p.g.Options().SlotBytes }
 
-func (p *pgGroup) Active() (route.Ranks, uint64) {
-	set, version := p.g.Active()
-	return p.ranks(set), version
+func (p *pgGroup) Active() (route.Ranks, uint64) { return activeRanks(p.g) }
+
+func activeRanks(g *pg.Group) (route.Ranks, uint64) {
+	set, version := g.Active()
+	return ranksOf(g, set), version
 }
 
-// ranks turns slots of the world into ranks of the group.
-func (p *pgGroup) ranks(set pg.Set) (r route.Ranks) {
-	for i, s := range p.g.Slots() {
+// ranksOf turns slots of the world into ranks of a group.
+func ranksOf(g *pg.Group, set pg.Set) (r route.Ranks) {
+	for i, s := range g.Slots() {
 		if set.Has(s) {
 			r.Add(i)
 		}
 	}
 	return r
+}
+
+// port is what package pg offers to this package alone.
+type port interface {
+	Blocks() *collectives.Blocks
+	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
+	Start(ctx context.Context, x *pg.Exchange) (*pg.Pair, error)
+	Uncombined(delta int)
+	Drain(ctx context.Context)
+}
+
+func portOf(g *pg.Group) port { return epport.Of(g).(port) }
+
+// memoryOf returns the shared memory that a Group offers.
+func memoryOf(g Group) sharedMemory {
+	switch g := g.(type) {
+	case *privateGroup:
+		combine := g.combine.port.Blocks()
+		return sharedMemory{dispatch: g.dispatch.port.Blocks(), combine: combine, own: combine}
+	case *pgGroup:
+		all := portOf(g.g).Blocks()
+		if all.Capped() { // the caller has sized the cap for slots, so only what peers read counts against it
+			return sharedMemory{dispatch: all, combine: all}
+		}
+		return sharedMemory{dispatch: all, combine: all, own: all}
+	}
+	return sharedMemory{}
 }
 
 func (p *pgGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error) {
@@ -114,7 +145,7 @@ func (q *pgPair) Combined(ctx context.Context) (Result, error) {
 	if err != nil {
 		return Result{}, translate(err)
 	}
-	res := Result{Seq: r.Seq, Epoch: r.Epoch, Active: q.g.ranks(r.Active)}
+	res := Result{Seq: r.Seq, Epoch: r.Epoch, Active: ranksOf(q.g.g, r.Active)}
 	q.g.free(q)
 	return res, nil
 }

@@ -3,6 +3,8 @@ package ep
 import (
 	"context"
 	"errors"
+
+	"github.com/serry-project/serry/pg"
 )
 
 // Step runs one whole step: it dispatches x, calls compute for the received rows, and combines what that wrote into y,
@@ -14,41 +16,26 @@ import (
 // errors are those of Recv and Result. y is not initialised; padding in it is not read.
 func Step(ctx context.Context, b *Buffer, x []float32, experts []int32, weights []float32,
 	compute func(h Handle, y []float32) error, out *Output) (Report, error) {
-	return again(ctx, func() (Report, error) {
-		h, err := b.Dispatch(ctx, x, experts, weights)
-		if err != nil {
-			return Report{}, err
-		}
-		defer h.Release()
-		h.s.yf = grow(h.s.yf, h.Rows()*b.cfg.Hidden)
-		if err := compute(h, h.s.yf); err != nil {
-			return Report{}, h.Fail(ctx, err)
-		}
-		return b.Combine(ctx, h, h.s.yf, out)
-	})
+	return b.step(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights},
+		func(h Handle, y Tensor) error { return compute(h, As[float32](y.Data)) }, out)
 }
 
 // StepBF16 is Step for BF16 rows.
 func StepBF16(ctx context.Context, b *Buffer, x []uint16, experts []int32, weights []float32,
 	compute func(h Handle, y []uint16) error, out *Output) (Report, error) {
-	return again(ctx, func() (Report, error) {
-		h, err := b.DispatchBF16(ctx, x, experts, weights)
-		if err != nil {
-			return Report{}, err
-		}
-		defer h.Release()
-		h.s.yh = grow(h.s.yh, h.Rows()*b.cfg.Hidden)
-		if err := compute(h, h.s.yh); err != nil {
-			return Report{}, h.Fail(ctx, err)
-		}
-		return b.CombineBF16(ctx, h, h.s.yh, out)
-	})
+	return b.step(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights},
+		func(h Handle, y Tensor) error { return compute(h, As[uint16](y.Data)) }, out)
 }
 
-// again repeats once as long as it says so and ctx lasts.
-func again(ctx context.Context, once func() (Report, error)) (Report, error) {
+// StepBatch is Step for every type of rows. The Batch must have weights, unless the layout is PerRank.
+func StepBatch(ctx context.Context, b *Buffer, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
+	return b.step(ctx, in, compute, out)
+}
+
+// step repeats a step as long as its error says so and ctx lasts.
+func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
 	for reruns := 0; ; reruns++ {
-		rep, err := once()
+		rep, err := b.stepOnce(ctx, in, compute, out)
 		rep.Reruns = reruns
 		if err == nil {
 			return rep, nil
@@ -61,4 +48,20 @@ func again(ctx context.Context, once func() (Report, error)) (Report, error) {
 			return rep, errors.Join(ctx.Err(), err)
 		}
 	}
+}
+
+func (b *Buffer) stepOnce(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
+	h, err := b.start(ctx, in, b.cfg.Layout != PerRank)
+	if h, err = recv(ctx, h, err); err != nil {
+		return Report{}, err
+	}
+	defer h.Release()
+	y, err := h.YTensor()
+	if err == nil {
+		err = compute(h, y)
+	}
+	if err != nil {
+		return Report{}, h.Fail(ctx, err)
+	}
+	return b.CombineTensor(ctx, h, y, nil, out)
 }

@@ -25,7 +25,8 @@ import (
 //	+------------+----------+------------+------------+
 //
 // flags: 1 = poison; then A and B are details of the reason, blame is the rank that gave the step up first as far as the
-// sender knows (itself, mostly), and nothing follows.
+// sender knows (itself, mostly), and nothing follows. 2 = the rows are in the sender's shared memory. 4 = the sender can read
+// rows there.
 //
 // Dispatch: entries of 8 bytes, ascending by (token, k):
 //
@@ -33,15 +34,28 @@ import (
 //	| token u32  | k u16  | expert  |
 //	+------------+--------+---------+
 //
-// then one row for each distinct token among them, in order: a token that goes to a rank for several of its experts is
-// sent there once. Combine: one row for each entry that was received from that rank, in the entries' order. Open: the
-// values of Config.fields, 8 bytes each.
+// then, tensor by tensor (format), one row for each distinct token among them, in order: a token that goes to a rank for
+// several of its experts is sent there once. With flag 2 the rows are replaced by the offset (u64) of all of the sender's
+// tokens in its arena.
+//
+// Combine: one row for each row that was received from that rank, in the entries' order. With flag 2: the offset (u64) of the
+// sender's results in its arena, then as many spans as the header has entries, one for each expert, or one in all for PerRank:
+//
+//	+------------+---------------+-----------+
+//	| expert u32 | first row u32 | rows u32  |
+//	+------------+---------------+-----------+
+//
+// Open: the values of Config.fields, 8 bytes each.
 const (
 	headerBytes = 64
 	entryBytes  = 8
+	offsetBytes = 8
+	spanBytes   = 12
 	partAlign   = 16
-	wireVersion = 1
+	wireVersion = 2
 	flagPoison  = 1
+	flagShared  = 2
+	flagReads   = 4
 )
 
 type half uint8
@@ -70,6 +84,7 @@ type header struct {
 }
 
 func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
+func (h *header) shared() bool   { return h.flags&flagShared != 0 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -140,6 +155,28 @@ func getEntry(b []byte) entry {
 	return entry{token: uint32(v), k: uint16(v >> 32), exp: uint16(v >> 48)}
 }
 
+// span is the rows of one expert, among a rank's results, that belong to one source.
+type span struct{ expert, first, count uint32 }
+
+func (s span) put(b []byte) {
+	binary.LittleEndian.PutUint32(b, s.expert)
+	binary.LittleEndian.PutUint32(b[4:], s.first)
+	binary.LittleEndian.PutUint32(b[8:], s.count)
+}
+
+func getSpan(b []byte) span {
+	le := binary.LittleEndian
+	return span{expert: le.Uint32(b), first: le.Uint32(b[4:]), count: le.Uint32(b[8:])}
+}
+
+// putOffset writes where a block lies, and returns the number of bytes.
+func putOffset(b []byte, offset int) int {
+	binary.LittleEndian.PutUint64(b, uint64(offset))
+	return offsetBytes
+}
+
+func getOffset(b []byte) uint64 { return binary.LittleEndian.Uint64(b) }
+
 func roundUp(n, to int) int { return (n + to - 1) / to * to }
 
 // dispatchPart is the size of a dispatch part.
@@ -150,15 +187,25 @@ func dispatchPart(entries, rows, rowBytes int) int {
 // combinePart is the size of a combine part.
 func combinePart(rows, rowBytes int) int { return roundUp(headerBytes+rows*rowBytes, partAlign) }
 
+// sharedDispatchPart and sharedCombinePart are the sizes of parts whose rows are read in place.
+func sharedDispatchPart(entries int) int { return dispatchPart(entries, 1, offsetBytes) }
+func sharedCombinePart(spans int) int {
+	return roundUp(headerBytes+offsetBytes+spans*spanBytes, partAlign)
+}
+
 // openBytes is the size of all parts that Open sends.
 func openBytes(ranks int) int { return ranks * roundUp(headerBytes+8*nFields, partAlign) }
 
 // fits checks the size of a dispatch part with a well-formed header.
 func (h *header) fits(part []byte, rowBytes int) error {
-	if want := dispatchPart(int(h.entries), int(h.rows), rowBytes); len(part) != want {
+	want := dispatchPart(int(h.entries), int(h.rows), rowBytes)
+	if h.shared() {
+		want = sharedDispatchPart(int(h.entries))
+	}
+	if len(part) != want {
 		return fmt.Errorf("%d bytes, want %d for %d entries and %d rows", len(part), want, h.entries, h.rows)
 	}
-	if uint64(h.entries) > uint64(h.tokens)*uint64(h.topK) {
+	if h.tokens > maxEntries || uint64(h.entries) > uint64(h.tokens)*uint64(h.topK) {
 		return fmt.Errorf("%d entries of %d tokens", h.entries, h.tokens)
 	}
 	return nil
@@ -197,7 +244,11 @@ func (h *header) parseCombine(part []byte, rowBytes, rows int) error {
 	if int(h.rows) != rows {
 		return fmt.Errorf("%d rows came back, %d went there", h.rows, rows)
 	}
-	if want := combinePart(rows, rowBytes); len(part) != want {
+	want := combinePart(rows, rowBytes)
+	if h.shared() {
+		want = sharedCombinePart(int(h.entries))
+	}
+	if len(part) != want {
 		return fmt.Errorf("%d bytes, want %d for %d rows", len(part), want, rows)
 	}
 	return nil

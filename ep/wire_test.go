@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/pg"
 )
 
 func TestHeaderRoundTrip(t *testing.T) {
@@ -35,7 +36,7 @@ func TestHeaderRoundTrip(t *testing.T) {
 		}
 	}
 	b[3] = wireVersion + 1
-	if err := g.parse(b, new([headerBytes]byte)); err == nil || !strings.Contains(err.Error(), "wire version 2, this is 1") {
+	if err := g.parse(b, new([headerBytes]byte)); err == nil || !strings.Contains(err.Error(), "wire version 3, this is 2") {
 		t.Error(err)
 	}
 }
@@ -127,12 +128,8 @@ func FuzzParts(f *testing.F) {
 			f.Fatal(err)
 		}
 		s := b.slots[0]
-		s.active, s.version = g.Active()
-		b.retable(s.active, s.version)
-		s.x, s.experts = bytesOf(make([]float32, 12)), []int32{0, 1, 2, 3, -1, 0, 1, 1}
-		s.route(12, make([]float32, 8))
-		s.account(make([]float32, 8))
-		s.sizeDispatch()
+		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true)
+		s.planDispatch(g.Active())
 		return s
 	}
 	s := newTarget()
@@ -153,13 +150,17 @@ func FuzzParts(f *testing.F) {
 			}
 		}
 		s.takeDispatch(parts)
-		if s.bad() && s.rows != 0 {
+		if s.bad() && s.in.rows != 0 {
 			t.Error("rows from a bad part")
 		}
-		for i, e := range s.rowExp {
-			if e < -1 || e >= 4 || s.rowSrc[i] > 1 {
-				t.Errorf("row %d is of expert %d from rank %d", i, e, s.rowSrc[i])
+		s.in.describe()
+		for i, e := range s.in.rowExp {
+			if e < -1 || e >= 4 || s.in.rowSrc[i] > 1 {
+				t.Errorf("row %d is of expert %d from rank %d", i, e, s.in.rowSrc[i])
 			}
+		}
+		if err := s.sums.reserve(); err != nil {
+			t.Fatal(err)
 		}
 		s.takeCombine(parts)
 	})

@@ -240,7 +240,7 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 			return nil, err
 		}
 		var err error
-		if g.uncombined.Load() > 0 && !g.comm.Failed() {
+		if g.uncombined.Load() > 0 && !g.comm.Failed() && g.aborted.Load() == nil {
 			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
 		}
 		for err == nil && len(g.queue) > 0 {

@@ -345,7 +345,7 @@ func TestFoundingRefuses(t *testing.T) {
 		{Config{Rank: -1, Size: 2}, "ranks of a world of 2 are 0 to 1"},
 		{Config{Rank: 0, Size: 0}, "the world's size is 0"},
 		{Config{Rank: 0, Size: 4, Capacity: 2}, "capacity 2 is less than size 4"},
-		{Config{Rank: 0, Size: 2, Options: Options{SlotBytes: 1 << 30}}, "raise SERRY_SHM_BYTES or use smaller slots"},
+		{Config{Rank: 0, Size: 2, ArenaBytes: 64 << 20, Options: Options{SlotBytes: 1 << 30}}, "raise SERRY_SHM_BYTES or use smaller slots"},
 	} {
 		c.cfg.Store = st
 		_, err := Join(ctx, c.cfg)

@@ -115,7 +115,7 @@ func (r *rank) join() (*pg.World, error) {
 	}
 	cfg.Size, cfg.Store, cfg.Links, cfg.Rejoin, cfg.Options.Mode = r.Size, st, r.Links, r.Rejoin, pg.Continue
 	cfg.Listen, cfg.NoChecksum = cmp.Or(r.Listen, cfg.Listen), cfg.NoChecksum || r.NoChecksum
-	if r.Shared {
+	if r.Shared && cfg.ArenaBytes > 0 {
 		cfg.ArenaBytes = max(cfg.ArenaBytes, 64<<20+r.Arena)
 	}
 	if dir, _ := knob.FlightDir.Get(); dir == "" { // the deaths are ours

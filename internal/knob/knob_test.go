@@ -46,7 +46,7 @@ func TestTable(t *testing.T) {
 func TestDefaults(t *testing.T) {
 	bare(t)
 	equal(t, "warn", Log)
-	equal(t, 64<<20, ShmBytes)
+	equal(t, 0, ShmBytes)
 	equal(t, 64<<10, RetainBytes)
 	equal(t, 100*time.Millisecond, Heartbeat)
 	equal(t, time.Second, HeartbeatLimit)

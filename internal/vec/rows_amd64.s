@@ -5,62 +5,51 @@
 #include "textflag.h"
 
 // func weightedSumF32(d *byte, terms *byte, k int, from int, to int, stream bool)
-// Requires: AVX, AVX2, MMX+
+// Requires: AVX, MMX+
 TEXT ·weightedSumF32(SB), NOSPLIT, $0-41
-	MOVQ         d+0(FP), AX
-	MOVQ         terms+8(FP), CX
-	MOVQ         k+16(FP), DX
-	MOVQ         from+24(FP), BX
-	MOVQ         to+32(FP), SI
-	MOVB         stream+40(FP), DI
-	IMUL3Q       $0x20, DX, DX
-	ADDQ         CX, DX
-	MOVL         $0x7fc00000, R8
-	VMOVD        R8, X0
-	VPBROADCASTD X0, Y0
+	MOVQ   d+0(FP), AX
+	MOVQ   terms+8(FP), CX
+	MOVQ   k+16(FP), DX
+	MOVQ   from+24(FP), BX
+	MOVQ   to+32(FP), SI
+	MOVB   stream+40(FP), DI
+	IMUL3Q $0x20, DX, DX
+	ADDQ   CX, DX
 
 step:
+	VXORPS Y0, Y0, Y0
 	VXORPS Y1, Y1, Y1
 	VXORPS Y2, Y2, Y2
 	VXORPS Y3, Y3, Y3
-	VXORPS Y4, Y4, Y4
 	MOVQ   CX, R8
 
 term:
 	MOVQ         (R8), R9
 	ADDQ         BX, R9
-	VBROADCASTSS 24(R8), Y5
+	VBROADCASTSS 24(R8), Y4
 	PREFETCHT0   1024(R9)
 	PREFETCHT0   1088(R9)
-	VMOVDQU      (R9), Y6
-	VMULPS       Y5, Y6, Y6
-	VADDPS       Y6, Y1, Y1
-	VMOVDQU      32(R9), Y6
-	VMULPS       Y5, Y6, Y6
-	VADDPS       Y6, Y2, Y2
-	VMOVDQU      64(R9), Y6
-	VMULPS       Y5, Y6, Y6
-	VADDPS       Y6, Y3, Y3
-	VMOVDQU      96(R9), Y6
-	VMULPS       Y5, Y6, Y6
-	VADDPS       Y6, Y4, Y4
+	VMOVDQU      (R9), Y5
+	VMULPS       Y4, Y5, Y5
+	VADDPS       Y5, Y0, Y0
+	VMOVDQU      32(R9), Y5
+	VMULPS       Y4, Y5, Y5
+	VADDPS       Y5, Y1, Y1
+	VMOVDQU      64(R9), Y5
+	VMULPS       Y4, Y5, Y5
+	VADDPS       Y5, Y2, Y2
+	VMOVDQU      96(R9), Y5
+	VMULPS       Y4, Y5, Y5
+	VADDPS       Y5, Y3, Y3
 	ADDQ         $0x20, R8
 	CMPQ         R8, DX
 	JB           term
-	VCMPPS       $0x03, Y1, Y1, Y5
-	VBLENDVPS    Y5, Y0, Y1, Y1
-	VCMPPS       $0x03, Y2, Y2, Y5
-	VBLENDVPS    Y5, Y0, Y2, Y2
-	VCMPPS       $0x03, Y3, Y3, Y5
-	VBLENDVPS    Y5, Y0, Y3, Y3
-	VCMPPS       $0x03, Y4, Y4, Y5
-	VBLENDVPS    Y5, Y0, Y4, Y4
 	TESTB        DI, DI
 	JNZ          stream
-	VMOVDQU      Y1, (AX)(BX*1)
-	VMOVDQU      Y2, 32(AX)(BX*1)
-	VMOVDQU      Y3, 64(AX)(BX*1)
-	VMOVDQU      Y4, 96(AX)(BX*1)
+	VMOVDQU      Y0, (AX)(BX*1)
+	VMOVDQU      Y1, 32(AX)(BX*1)
+	VMOVDQU      Y2, 64(AX)(BX*1)
+	VMOVDQU      Y3, 96(AX)(BX*1)
 	ADDQ         $0x00000080, BX
 	CMPQ         BX, SI
 	JL           step
@@ -68,10 +57,10 @@ term:
 	RET
 
 stream:
-	VMOVNTDQ Y1, (AX)(BX*1)
-	VMOVNTDQ Y2, 32(AX)(BX*1)
-	VMOVNTDQ Y3, 64(AX)(BX*1)
-	VMOVNTDQ Y4, 96(AX)(BX*1)
+	VMOVNTDQ Y0, (AX)(BX*1)
+	VMOVNTDQ Y1, 32(AX)(BX*1)
+	VMOVNTDQ Y2, 64(AX)(BX*1)
+	VMOVNTDQ Y3, 96(AX)(BX*1)
 	ADDQ     $0x00000080, BX
 	CMPQ     BX, SI
 	JL       step

@@ -15,7 +15,7 @@ type Term struct {
 
 // WeightedSum sets dst[i] to 0 + terms[0].Weight*terms[0].Row[i] + terms[1].Weight*terms[1].Row[i] + ..., from left to right
 // in f32. Each product is rounded before it is added, on every machine, and the sum is rounded once to dt, which is f32, bf16
-// or f16. NaN becomes canonical. All rows have dst's length and do not overlap it. With stream, dst is written past the
+// or f16. Which NaN an f32 result is depends on the machine. All rows have dst's length and do not overlap it. With stream, dst is written past the
 // caches where that is possible.
 func WeightedSum(dst []byte, terms []Term, dt dtype.DType, stream bool) {
 	for i := range terms {
@@ -61,7 +61,6 @@ func weightedSumFrom(dst []byte, terms []Term, dt dtype.DType, at int) {
 		}
 		if out := dst[at : at+n*size]; dt == dtype.F32 {
 			copy(view[float32](out), sums[:n])
-			settle(dt, out)
 		} else {
 			roundHalf(dt, out, unsafe.Slice((*byte)(unsafe.Pointer(&sums[0])), 4*n))
 		}

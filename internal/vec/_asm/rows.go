@@ -43,7 +43,9 @@ func weightedSum(e elements) {
 	at, to, stream := Load(Param("from"), GP64()), Load(Param("to"), GP64()), Load(Param("stream"), GP8())
 	IMUL3Q(U8(termBytes), end, end)
 	ADDQ(terms, end)
-	e.setup(f)
+	if e.of != "F32" {
+		e.setup(f)
+	}
 
 	Label("step")
 	sums := make([][]VecVirtual, sumStep/e.part)
@@ -73,7 +75,9 @@ func weightedSum(e elements) {
 	JB(LabelRef("term"))
 
 	for i := range sums {
-		sums[i] = e.pack(f, sums[i])
+		if e.of != "F32" { // which keeps the payload of a NaN
+			sums[i] = e.pack(f, sums[i])
+		}
 	}
 	store := func(move func(from, to Op)) {
 		for i, sum := range sums {

@@ -1,0 +1,113 @@
+package ep
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/pg"
+)
+
+// Tensor is memory with the type of its elements. pg.F32, pg.BF16, pg.F16 and pg.F8E4M3 make one of a slice, and As views
+// its Data as a slice; neither copies.
+type Tensor = pg.Buffer
+
+// Batch is what one rank dispatches: T tokens, where T may differ between ranks and may be 0.
+type Batch struct {
+	// X is [T, Hidden] of Config.DType. With Config.FP8 it is cast on the way, unless it is F8E4M3 already.
+	X Tensor
+	// Scales is [T, Hidden/128], rounded up, if X is F8E4M3, and nil otherwise.
+	Scales []float32
+	// Experts is [T, TopK]: ids from 0 to Experts-1, or -1 for none. A token may name an expert twice.
+	Experts []int32
+	// Weights is [T, TopK], or nil to give them at combine. In the layout PerRank they travel with the tokens, and nil
+	// stands for ones.
+	Weights []float32
+	// Extra has one tensor for each size in Config.Extra, of T times that many bytes.
+	Extra [][]byte
+	// Routing, if not nil, takes the place of Experts, and of Weights if that is nil.
+	Routing *Routing
+}
+
+// Routing is where the tokens of an earlier step went. If all ranks dispatch with their Routing of one step, every rank
+// receives its rows in the same order as in that step, as a backward pass needs. If the active ranks or the placement have
+// changed since, that is not possible: the step fails on all ranks with ReasonStaleRouting. A Routing never changes, and
+// outlives its handle.
+type Routing struct {
+	experts   []int32
+	weights   []float32
+	active    route.Ranks
+	placement uint64
+}
+
+// Routing returns the routing of this step, for Batch.Routing. It is nil before Recv, and if the step has failed.
+func (h Handle) Routing() *Routing {
+	s := h.peek()
+	if s == nil || s.state < stateReceived || s.bad() || s.err != nil {
+		return nil
+	}
+	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest}
+	if s.out.weighted {
+		r.weights = append([]float32{}, s.out.weights...)
+	}
+	return r
+}
+
+// CastFP8 is the cast that Config.FP8 applies. It converts x, which is [T, hidden] of F32, BF16 or F16, to e4m3fn in dst,
+// with one scale for every 128 channels in scales, which is [T, hidden/128], rounded up.
+//
+// With amax the largest magnitude of 128 channels, but at least 1e-4, a value v becomes v * (448/amax), rounded to nearest
+// even, and the scale is amax/448. With roundScales the scale is rounded up to a power of two, and v is divided by it. A NaN
+// makes its 128 channels and their scale NaN; an infinity becomes NaN, and the other 127 channels zero.
+func CastFP8(dst []byte, scales []float32, x Tensor, hidden int, roundScales bool) error {
+	if !isRowType(x.DType) || hidden < 1 {
+		return fmt.Errorf("ep: cannot cast rows of %d %v to FP8: want at least one f32, bf16 or f16", hidden, x.DType)
+	}
+	size, groups := x.DType.Size(), (hidden+vec.FP8Group-1)/vec.FP8Group
+	tokens := len(x.Data) / size / hidden
+	switch {
+	case len(x.Data) != tokens*hidden*size:
+		return &ErrShape{Arg: "x", Len: len(x.Data) / size, Want: tokens * hidden}
+	case len(dst) != tokens*hidden:
+		return &ErrShape{Arg: "dst", Len: len(dst), Want: tokens * hidden}
+	case len(scales) != tokens*groups:
+		return &ErrShape{Arg: "scales", Len: len(scales), Want: tokens * groups}
+	}
+	for t := range tokens {
+		vec.QuantizeFP8(dst[t*hidden:][:hidden], scales[t*groups:][:groups], x.Data[t*hidden*size:][:hidden*size], x.DType, roundScales)
+	}
+	return nil
+}
+
+// check returns the number of tokens of a batch, or the first slice that has the wrong length.
+func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
+	size := in.X.DType.Size()
+	tokens = len(in.X.Data) / size / c.Hidden
+	entries, scales := tokens*c.TopK, 0
+	if in.X.DType == F8E4M3 {
+		scales = tokens * c.scales()
+	}
+	switch {
+	case len(in.X.Data) != tokens*c.Hidden*size:
+		return tokens, &ErrShape{Arg: "x", Len: (len(in.X.Data) + size - 1) / size, Want: tokens * c.Hidden}
+	case len(in.Experts) != entries:
+		return tokens, &ErrShape{Arg: "experts", Len: len(in.Experts), Want: entries}
+	case len(in.Weights) != entries && (needWeights || in.Weights != nil):
+		return tokens, &ErrShape{Arg: "weights", Len: len(in.Weights), Want: entries}
+	case len(in.Scales) != scales:
+		return tokens, &ErrShape{Arg: "scales", Len: len(in.Scales), Want: scales}
+	case len(in.Extra) > MaxExtra:
+		return tokens, &ErrShape{Arg: "extra", Len: len(in.Extra), Want: MaxExtra}
+	}
+	for i, size := range c.Extra {
+		n := 0
+		if i < len(in.Extra) {
+			n = len(in.Extra[i])
+		}
+		if n != tokens*size {
+			return tokens, &ErrShape{Arg: fmt.Sprintf("extra[%d]", i), Len: n, Want: tokens * size}
+		}
+	}
+	return tokens, nil
+}

@@ -1,0 +1,64 @@
+package ep
+
+import "github.com/serry-project/serry/internal/vec"
+
+// The tensors that travel with a token. Those that a Config does not use have 0 bytes a row.
+const (
+	tensorX       = iota
+	tensorScales  // of FP8 rows
+	tensorWeights // top-k weights, in the layout PerRank
+	tensorExtra   // Config.Extra follow
+	nTensors      = tensorExtra + MaxExtra
+)
+
+// format is the bytes that one token takes in each tensor. Memory that holds n tokens has the tensors one after the other.
+type format [nTensors]int
+
+func (c *Config) format() (f format) {
+	f[tensorX] = c.rowBytes()
+	if c.FP8 {
+		f[tensorX], f[tensorScales] = c.Hidden, 4*c.scales()
+	}
+	if c.Layout == PerRank {
+		f[tensorWeights] = 4 * c.TopK
+	}
+	copy(f[tensorExtra:], c.Extra[:])
+	return f
+}
+
+// scales is the number of FP8 scales of a row.
+func (c *Config) scales() int { return (c.Hidden + vec.FP8Group - 1) / vec.FP8Group }
+
+// rowBytes is the size of one token in all tensors.
+func (f *format) rowBytes() (n int) {
+	for _, size := range f {
+		n += size
+	}
+	return n
+}
+
+// tensorAlign is the alignment of each tensor in a rank's own memory. In a part they follow each other without gaps.
+const tensorAlign = 64
+
+// offset returns where a tensor starts in memory that holds so many rows. That of nTensors is the size of the memory.
+func (f *format) offset(tensor, rows, align int) (at int) {
+	for _, size := range f[:tensor] {
+		if size > 0 {
+			at += (size*rows + align - 1) &^ (align - 1)
+		}
+	}
+	return at
+}
+
+// table is some rows in a format.
+type table [nTensors][]byte
+
+// cut divides memory that holds so many rows into its tensors.
+func (t *table) cut(f *format, mem []byte, rows, align int) {
+	for i, size := range f {
+		if t[i] = nil; size > 0 {
+			n := size * rows
+			t[i], mem = mem[:n:n], mem[min((n+align-1)&^(align-1), len(mem)):]
+		}
+	}
+}

@@ -1,0 +1,284 @@
+package ep
+
+import (
+	"sync"
+
+	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// inbound is what this rank's experts receive and produce in one step.
+type inbound struct {
+	b       *Buffer
+	sources []source // [ranks]
+	entries []entry  // by source
+	pos     []int32  // the row of each entry
+	moves   []ranges.Range
+	spans   []span
+	next    []int32 // [residents] scratch: the next free row
+	spanOf  []int32 // [residents] scratch: the last span
+
+	rows   int // with padding
+	count  int // without
+	counts []int32
+	blocks []Block
+
+	x, y    rowMemory
+	table   table
+	results *rowMemory // x or y, from StartCombine on
+
+	// The description of each row is made only if a caller asks for it, which several goroutines may do at once.
+	describing sync.Mutex
+	described  bool
+	rowExp     []int32
+	rowSrc     []int32
+	rowTok     []int32
+	topK       []int32
+}
+
+// source is what one rank has sent.
+type source struct {
+	mem    []byte // its rows; valid during Take only
+	held   int    // how many there are
+	shared bool   // they are all of its tokens, in its shared memory; otherwise those for this rank, in its part
+	rows   int    // that it adds to the received rows
+
+	entries, moves, spans interval
+}
+
+type interval struct{ from, to int }
+
+// empty leaves no received rows. Their memory stays until release, because the caller may still look at it.
+func (in *inbound) empty() {
+	in.rows, in.count, in.described, in.table = 0, 0, false, table{}
+	in.counts, in.blocks, in.entries = in.counts[:0], in.blocks[:0], in.entries[:0]
+	clear(in.sources)
+}
+
+func (in *inbound) release() {
+	in.empty()
+	in.x.put()
+	in.y.put()
+	in.results = nil
+}
+
+// arrange counts the rows of each local expert and gives every one its block.
+func (in *inbound) arrange() *ErrOverflow {
+	b := in.b
+	in.counts = grow(in.counts, len(b.residents))
+	clear(in.counts)
+	for _, e := range in.entries {
+		in.counts[b.local[e.exp]]++
+	}
+	if b.cfg.Layout == PerRank {
+		in.rows = in.count
+		return nil
+	}
+	in.blocks, in.next = grow(in.blocks, len(b.residents)), grow(in.next, len(b.residents))
+	align, room, at := b.cfg.align(), b.size*b.cfg.MaxTokens, 0
+	for i, e := range b.residents {
+		n := int(in.counts[i])
+		in.blocks[i], in.next[i] = Block{Expert: e, Offset: at, Count: n}, int32(at)
+		switch {
+		case b.cfg.Layout == Padded && n > room:
+			return &ErrOverflow{Rows: n, Max: room}
+		case b.cfg.Layout == Padded:
+			at += room
+		case align > 1:
+			at = roundUp(at+n, align)
+		default:
+			at += n
+		}
+	}
+	if at > maxEntries {
+		return &ErrOverflow{Rows: at, Max: maxEntries}
+	}
+	in.rows = at
+	return nil
+}
+
+// place gives every entry its row. It lists the ranges that gather each source's rows, in the order of its tokens, and the
+// spans in which that source finds the results.
+func (in *inbound) place() {
+	in.pos, in.moves, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.spans[:0]
+	in.spanOf = grow(in.spanOf, len(in.counts))
+	clear(in.spanOf)
+	perRank, next := in.b.cfg.Layout == PerRank, int32(0)
+	for r := range in.sources {
+		src := &in.sources[r]
+		src.moves.from, src.spans.from = len(in.moves), len(in.spans)
+		if perRank && src.rows > 0 {
+			in.spans = append(in.spans, span{first: uint32(next), count: uint32(src.rows)})
+		}
+		from, last := int32(-1), int64(-1)
+		for i := src.entries.from; i < src.entries.to; i++ {
+			e := in.entries[i]
+			again := int64(e.token) == last
+			if last = int64(e.token); src.shared {
+				from = int32(e.token)
+			} else if !again {
+				from++
+			}
+			switch {
+			case !perRank:
+				in.pos[i] = in.placeAtExpert(e, src.spans.from)
+			case again:
+				in.pos[i] = next - 1
+				continue
+			default:
+				in.pos[i] = next
+				next++
+			}
+			in.moves = ranges.Append(in.moves, src.moves.from, from, in.pos[i])
+		}
+		src.moves.to, src.spans.to = len(in.moves), len(in.spans)
+	}
+}
+
+// placeAtExpert returns the next row of an entry's expert, and adds it to the spans of its source, which start at first.
+func (in *inbound) placeAtExpert(e entry, first int) int32 {
+	l := in.b.local[e.exp]
+	row := in.next[l]
+	in.next[l]++
+	if int(in.spanOf[l]) <= first {
+		in.spans = append(in.spans, span{expert: uint32(e.exp), first: uint32(row)})
+		in.spanOf[l] = int32(len(in.spans))
+	}
+	in.spans[in.spanOf[l]-1].count++
+	return row
+}
+
+// commit makes the rows of a tensor usable. The padding of the layout Padded takes no memory.
+func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
+	if in.b.cfg.Layout != Padded {
+		return m.commit(offset, in.rows*rowBytes)
+	}
+	for _, bl := range in.blocks {
+		if err := m.commit(offset+bl.Offset*rowBytes, bl.Count*rowBytes); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// gather copies the rows of all sources to their places.
+func (in *inbound) gather() error {
+	f := &in.b.format
+	if err := in.x.get(in.b.mem.own, blocks.Received, f.offset(nTensors, in.rows, tensorAlign)); err != nil {
+		return err
+	}
+	for i, size := range f {
+		if size == 0 {
+			continue
+		}
+		if err := in.commit(&in.x, f.offset(i, in.rows, tensorAlign), size); err != nil {
+			return err
+		}
+	}
+	in.table.cut(f, in.x.data, in.rows, tensorAlign)
+	for r := range in.sources {
+		src := &in.sources[r]
+		if src.rows == 0 {
+			continue
+		}
+		align := 1
+		if src.shared {
+			align = tensorAlign
+		}
+		for i, size := range f {
+			if size > 0 {
+				stream := in.count*size >= streamBytes && size >= 1024
+				ranges.Copy(in.table[i], src.mem[f.offset(i, src.held, align):], size, in.moves[src.moves.from:src.moves.to], stream)
+			}
+		}
+		src.mem = nil
+	}
+	return nil
+}
+
+// output returns the memory that experts write into, and makes it on the first call.
+func (in *inbound) output() ([]byte, error) {
+	if in.y.data != nil || in.rows == 0 {
+		return in.y.data, nil
+	}
+	size := in.b.cfg.rowBytes()
+	err := in.y.get(in.b.mem.combine, blocks.Results, in.rows*size)
+	if err == nil {
+		err = in.commit(&in.y, 0, size)
+	}
+	if err != nil {
+		in.y.put()
+	}
+	return in.y.data, err
+}
+
+// keep makes y the results. It is copied unless it lies in this step's own memory, where the caller has promised not to change it.
+func (in *inbound) keep(y []byte) error {
+	if in.b.owner != nil && in.x.startsAt(y) {
+		in.results = &in.x
+		return nil
+	}
+	in.results = &in.y
+	if in.y.startsAt(y) {
+		return nil
+	}
+	dst, err := in.output()
+	if err != nil {
+		return err
+	}
+	size, move := in.b.cfg.rowBytes(), vec.Copy
+	if in.count*size >= streamBytes {
+		move = vec.Stream
+	}
+	if in.rows == in.count {
+		move(dst, y)
+		return nil
+	}
+	for _, bl := range in.blocks {
+		move(dst[bl.Offset*size:][:bl.Count*size], y[bl.Offset*size:][:bl.Count*size])
+	}
+	return nil
+}
+
+// describe lists the expert, source and token of each row, or in the layout PerRank its choices.
+func (in *inbound) describe() {
+	in.describing.Lock()
+	defer in.describing.Unlock()
+	if in.described {
+		return
+	}
+	in.described = true
+	perRank, topK := in.b.cfg.Layout == PerRank, in.b.cfg.TopK
+	in.rowSrc, in.rowTok = none(in.rowSrc, in.rows), none(in.rowTok, in.rows)
+	if perRank {
+		in.topK = none(in.topK, in.rows*topK)
+	} else {
+		in.rowExp = none(in.rowExp, in.rows)
+	}
+	for r, src := range in.sources {
+		for i := src.entries.from; i < src.entries.to; i++ {
+			e, row := in.entries[i], int(in.pos[i])
+			if in.rowSrc[row], in.rowTok[row] = int32(r), int32(e.token); perRank {
+				in.topK[row*topK+int(e.k)] = in.b.local[e.exp]
+			} else {
+				in.rowExp[row] = int32(e.exp)
+			}
+		}
+	}
+	weights := As[float32](in.table[tensorWeights])
+	for i := range weights {
+		if in.topK[i] < 0 {
+			weights[i] = 0
+		}
+	}
+}
+
+// none returns s with n elements that are -1.
+func none(s []int32, n int) []int32 {
+	s = grow(s, n)
+	for i := range s {
+		s[i] = -1
+	}
+	return s
+}

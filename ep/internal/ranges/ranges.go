@@ -1,0 +1,40 @@
+// Package ranges describes the movement of rows between two arrays as lists of row ranges, and carries it out on the CPU.
+package ranges
+
+import "github.com/serry-project/serry/internal/vec"
+
+// Range moves Count consecutive rows from row From of one array to row To of another.
+type Range struct{ From, To, Count int32 }
+
+// Append adds the move of one row to list[first:], extending its last range if the row follows that in both arrays.
+func Append(list []Range, first int, from, to int32) []Range {
+	if n := len(list); n > first {
+		if last := &list[n-1]; last.From+last.Count == from && last.To+last.Count == to {
+			last.Count++
+			return list
+		}
+	}
+	return append(list, Range{from, to, 1})
+}
+
+// Copy moves the rows of list from src to dst. With stream it writes past the caches.
+func Copy(dst, src []byte, rowBytes int, list []Range, stream bool) {
+	move := vec.Copy
+	if stream {
+		move = vec.Stream
+	}
+	for _, r := range list {
+		n := int(r.Count) * rowBytes
+		move(dst[int(r.To)*rowBytes:][:n], src[int(r.From)*rowBytes:][:n])
+	}
+}
+
+// Pack copies the destination rows of list from src to dst, one after the other. It returns the number of bytes.
+func Pack(dst, src []byte, rowBytes int, list []Range) (at int) {
+	for _, r := range list {
+		n := int(r.Count) * rowBytes
+		vec.Copy(dst[at:at+n], src[int(r.To)*rowBytes:][:n])
+		at += n
+	}
+	return at
+}

@@ -1,0 +1,167 @@
+package ep
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/pg"
+)
+
+// lane runs exchanges in order in one private group, and redoes over the survivors those that a loss cuts off.
+//
+// The group reports each loss at the same operation on all survivors, replacements included. The lane charges the loss to
+// that operation's Exchange, so what the Exchange learns of losses is the same on all ranks.
+type lane struct {
+	g        *pg.Group
+	port     port
+	queue    []*leg // not completed, oldest first
+	lastLoss *RankLost
+}
+
+// leg is one exchange on its way through a lane.
+type leg struct {
+	x      *Exchange // nil: its data is not ready yet
+	call   pg.Exchange
+	op     *pg.Pair // nil: it is not published
+	done   bool
+	lost   route.Ranks // by the losses charged to it
+	result Result
+}
+
+func (l *lane) open(ctx context.Context, parent *pg.Group, purpose string) (found bool, err error) {
+	if l.g, found, err = portOf(parent).Private(ctx, purpose); err == nil {
+		l.port = portOf(l.g)
+	}
+	return found, err
+}
+
+// add appends a leg to the order.
+func (l *lane) add(e *leg, x *Exchange) {
+	if e.call.Take == nil {
+		e.call.Take = func(parts [][]byte) error { e.x.Take(parts); return nil }
+	}
+	e.op, e.done, e.lost = nil, false, route.Ranks{}
+	e.give(x)
+	l.queue = append(l.queue, e)
+}
+
+func (e *leg) give(x *Exchange) {
+	if e.x = x; x != nil {
+		e.call.Sizes, e.call.Fill, e.call.Digest = x.Sizes, x.Fill, x.Digest
+	}
+}
+
+// publish starts the legs that are not published, up to the first one whose data is not ready.
+func (l *lane) publish(ctx context.Context) error {
+	for i := 0; i < len(l.queue) && l.queue[i].x != nil; {
+		e := l.queue[i]
+		if e.op != nil {
+			i++
+			continue
+		}
+		active, version := activeRanks(l.g)
+		e.call.Version, e.x.lost, e.x.lastLoss = version, e.lost, l.lastLoss
+		if e.x.step != nil {
+			e.x.step.replan(e.x, active, version, nil)
+		}
+		op, err := l.port.Start(ctx, &e.call)
+		switch loss := asLoss(err); {
+		case err == nil:
+			e.op = op
+		case loss != nil:
+			if err := l.recover(ctx, loss); err != nil {
+				return err
+			}
+			i = 0
+		case errors.Is(err, pg.ErrMoved):
+		case e.x.step == nil || !e.x.step.replan(e.x, active, version, err):
+			return err
+		}
+	}
+	return nil
+}
+
+// wait completes the legs up to e.
+func (l *lane) wait(ctx context.Context, e *leg) error {
+	for {
+		if err := l.publish(ctx); err != nil || e.done {
+			return err
+		}
+		if l.queue[0].op == nil {
+			return ErrOutOfStep
+		}
+		err := l.complete(ctx)
+		if loss := asLoss(err); loss != nil {
+			err = l.recover(ctx, loss)
+		}
+		if err != nil || e.done {
+			return err
+		}
+	}
+}
+
+// complete waits for the oldest leg, which is published.
+func (l *lane) complete(ctx context.Context) error {
+	e := l.queue[0]
+	res, err := e.op.Combined(ctx)
+	if err != nil {
+		return err
+	}
+	e.op, e.done, e.result = nil, true, Result{Seq: res.Seq, Epoch: res.Epoch, Active: ranksOf(l.g, res.Active)}
+	l.queue = slices.Delete(l.queue, 0, 1)
+	return nil
+}
+
+// recover completes the legs before the cut of a loss, and withdraws the others. The first of those is charged with the loss.
+func (l *lane) recover(ctx context.Context, loss *RankLost) error {
+	var lost route.Ranks
+	note := func(loss *RankLost) {
+		for _, r := range loss.Lost {
+			lost.Add(r)
+		}
+		if l.lastLoss == nil || loss.Epoch > l.lastLoss.Epoch {
+			l.lastLoss = loss
+		}
+	}
+	note(loss)
+	for i := 0; i < len(l.queue) && l.queue[i].op != nil; {
+		var err error
+		if i == 0 {
+			if err = l.complete(ctx); err == nil {
+				continue
+			}
+		} else {
+			_, err = l.queue[i].op.Combined(ctx) // it was cut off with the one before it
+		}
+		if loss = asLoss(err); loss == nil {
+			return err
+		}
+		note(loss)
+		l.queue[i].op = nil
+		i++
+	}
+	l.queue[0].lost = l.queue[0].lost.Or(lost)
+	return nil
+}
+
+// asLoss returns the loss that a process group's error reports, or nil.
+func asLoss(err error) *RankLost {
+	loss, _ := translate(err).(*RankLost)
+	return loss
+}
+
+// replan prepares a half for the set of ranks in which its lane is about to publish it. If a start has failed with cause, it
+// reports whether another try makes sense.
+func (s *slot) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
+	switch {
+	case cause != nil && !s.starved(cause):
+		return false
+	case x == &s.comb:
+		s.planCombine(active)
+	case cause != nil || version != s.version || s.own != nil:
+		s.planDispatch(active, version)
+	}
+	return true
+}

@@ -1,0 +1,83 @@
+package ep
+
+import (
+	"errors"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/blocks"
+)
+
+// streamBytes is the size from which rows are written past the caches, because they would be evicted before they are read.
+const streamBytes = 4 << 20
+
+// sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.
+type sharedMemory struct {
+	dispatch, combine *collectives.Blocks // what peers read in each half
+	own               *collectives.Blocks // received rows and sums; nil: they are on the Go heap
+}
+
+// rowMemory holds rows from get to put: a block of shared memory, or private memory that is kept for the next step.
+type rowMemory struct {
+	data    []byte
+	block   *blocks.Block
+	pool    *blocks.Pool
+	private []uint64
+}
+
+// get makes data n bytes with undefined contents, in private memory if from is nil. Shared memory must be committed.
+func (m *rowMemory) get(from *collectives.Blocks, use blocks.Use, n int) (err error) {
+	m.put()
+	switch {
+	case n == 0:
+	case from == nil:
+		m.private = grow(m.private, (n+7)/8)
+		m.data = bytesOf(m.private)[:n:n]
+	default:
+		if m.block, err = from.Get(use, n); err == nil {
+			m.pool, m.data = from.Pool, m.block.Data[:n:n]
+		}
+	}
+	return err
+}
+
+// commit makes n bytes from off on usable.
+func (m *rowMemory) commit(off, n int) error {
+	if m.block == nil {
+		return nil
+	}
+	return m.block.Commit(off, n)
+}
+
+// alloc is get and commit.
+func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error {
+	if err := m.get(from, use, n); err != nil {
+		return err
+	}
+	return m.commit(0, n)
+}
+
+func (m *rowMemory) put() {
+	if m.block != nil {
+		m.pool.Put(m.block)
+	}
+	m.data, m.block = nil, nil
+}
+
+// startsAt reports whether b is this memory, or its beginning.
+func (m *rowMemory) startsAt(b []byte) bool {
+	return len(b) > 0 && len(m.data) > 0 && &b[0] == &m.data[0]
+}
+
+// outOfMemory reports whether the host, or the cap on shared memory, had no room.
+func outOfMemory(err error) bool {
+	return err != nil && (errors.Is(err, host.ErrNoMemory) || errors.As(err, new(*collectives.ErrNoRoom)))
+}
+
+// grow returns s with length n, its contents undefined.
+func grow[T any](s []T, n int) []T {
+	if cap(s) >= n {
+		return s[:n]
+	}
+	return make([]T, n, n+n/4)
+}

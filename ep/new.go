@@ -1,0 +1,149 @@
+package ep
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/pg"
+)
+
+// New makes a Buffer for the ranks of g, which is any process group (of a World w it is w.Group). All active ranks of g call
+// it with equal configurations, and in the same order if they make several. A replacement makes the same calls and gets the
+// Buffers that the others have. Nothing needs a size: memory follows the rows that each step really moves.
+//
+// The Buffer communicates in private groups with g's timeout, so operations of g may run between dispatch and combine. It
+// differs from one made by Open in these ways:
+//
+//   - A loss is reported only by Result, Fail or Step, at the same call on all survivors, and for each step by itself. A
+//     dispatch that a loss interrupts is redone over the live replicas, without an error.
+//   - The policy Continue is available.
+//   - The received rows may be overwritten with the results and passed to StartCombine, which then copies nothing. They
+//     must not be written after that.
+//   - Result sums straight into its Output, which is undefined if this rank is evicted during the call.
+//   - Close is collective.
+//
+// Errors are those of Open.
+func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
+	if g == nil {
+		return nil, errors.New("ep: New needs a group, and this rank has none: only members of a subgroup call it")
+	}
+	p := &privateGroup{parent: g}
+	var err error
+	if cfg.Joining, err = p.dispatch.open(ctx, g, "dispatch"); err != nil {
+		return nil, fmt.Errorf("ep: %w", err)
+	}
+	if _, err = p.combine.open(ctx, g, "combine"); err != nil {
+		_ = p.dispatch.g.Close(ctx)
+		return nil, fmt.Errorf("ep: %w", err)
+	}
+	b, err := Open(ctx, p, cfg)
+	if err != nil {
+		if cfg.Joining { // the others are in their steps, and cannot close the groups with this rank
+			p.fail(err)
+		}
+		_ = p.close(ctx)
+	}
+	return b, err
+}
+
+// privateGroup is the Group of a Buffer from New. Dispatch and combine are operations of two process groups, each decided by
+// itself. Survivors therefore agree on whether a dispatch has happened, and a combine can be redone alone. With two groups,
+// ranks need not agree on how the halves of overlapping steps interleave.
+type privateGroup struct {
+	parent            *pg.Group
+	dispatch, combine lane
+	spare             []*privatePair
+	err               error // it has failed for good
+}
+
+func (p *privateGroup) Rank() int                     { return p.parent.Rank() }
+func (p *privateGroup) Size() int                     { return p.parent.Size() }
+func (p *privateGroup) Depth() int                    { return p.dispatch.g.Options().Depth }
+func (p *privateGroup) SlotBytes() int                { return p.dispatch.g.Options().SlotBytes }
+func (p *privateGroup) Active() (route.Ranks, uint64) { return activeRanks(p.dispatch.g) }
+
+func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error) {
+	if p.err != nil {
+		return nil, p.err
+	}
+	var q *privatePair
+	if n := len(p.spare); n > 0 {
+		q, p.spare = p.spare[n-1], p.spare[:n-1]
+	} else {
+		q = &privatePair{p: p}
+	}
+	p.dispatch.add(&q.dispatch, x)
+	p.combine.add(&q.combine, nil) // its place in the order
+	p.combine.port.Uncombined(1)
+	if err := p.dispatch.publish(ctx); err != nil {
+		return nil, p.fail(err)
+	}
+	return q, nil
+}
+
+// fail ends both groups for all ranks, so that none waits in one for a rank that has failed in the other.
+func (p *privateGroup) fail(err error) error {
+	if err != nil && p.err == nil {
+		p.err = err
+		for _, g := range []*pg.Group{p.dispatch.g, p.combine.g} {
+			g.Abort("its expert-parallel buffer has failed: " + err.Error())
+		}
+	}
+	return err
+}
+
+// close returns the memory and closes the groups. After a failure, which a call has returned already, it reports nothing.
+func (p *privateGroup) close(ctx context.Context) error {
+	p.dispatch.port.Drain(ctx)
+	p.combine.port.Drain(ctx)
+	err := p.dispatch.g.Close(ctx)
+	if err != nil {
+		p.combine.g.Abort("its expert-parallel buffer could not be closed: " + err.Error())
+	}
+	if second := p.combine.g.Close(ctx); err == nil {
+		err = second
+	}
+	if p.err != nil {
+		return nil
+	}
+	return err
+}
+
+// privatePair is used again when it is over, so that a step allocates nothing.
+type privatePair struct {
+	p                 *privateGroup
+	dispatch, combine leg
+}
+
+func (q *privatePair) Dispatched(ctx context.Context) error {
+	if q.p.err != nil {
+		return q.p.err
+	}
+	return q.p.fail(q.p.dispatch.wait(ctx, &q.dispatch))
+}
+
+func (q *privatePair) StartCombine(ctx context.Context, x *Exchange) error {
+	if q.p.err != nil {
+		return q.p.err
+	}
+	q.combine.give(x)
+	return q.p.fail(q.p.combine.publish(ctx))
+}
+
+func (q *privatePair) Combined(ctx context.Context) (Result, error) {
+	p := q.p
+	if p.err != nil {
+		return Result{}, p.err
+	}
+	if err := p.combine.wait(ctx, &q.combine); err != nil {
+		return Result{}, p.fail(err)
+	}
+	p.combine.port.Uncombined(-1)
+	p.spare = append(p.spare, q)
+	return q.combine.result, nil
+}
+
+// Abandon has nothing to do: a pair ends early only when the groups have failed.
+func (q *privatePair) Abandon() {}

@@ -1,0 +1,351 @@
+package ep
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/pg"
+)
+
+func bothLinks(t *testing.T, f func(t *testing.T, pc pg.Config)) {
+	for _, links := range []string{"auto", "tcp"} {
+		t.Run(links, func(t *testing.T) { f(t, pg.Config{Links: links}) })
+	}
+}
+
+func TestLayoutsAndTypes(t *testing.T) {
+	bothLinks(t, func(t *testing.T, pc pg.Config) {
+		for _, n := range []int{1, 3} {
+			onRanks(t, n, pc, func(ctx context.Context, w *pg.World) error {
+				for i := range 4 * 3 * 2 {
+					cfg := Config{Experts: 7, TopK: 3, Hidden: 200, MaxTokens: 30, Placement: mustPlace(t, 7, n, 1+i%2*(n/2)), Align: 4,
+						Layout: Layout(i % 4), DType: []DType{F32, BF16, F16}[i/4%3], FP8: i >= 12, RoundScales: i >= 18}
+					cfg.Extra[1] = 3 * (i % 3 % 2)
+					buf, err := New(ctx, w.Group, cfg)
+					for step := 0; step < 4 && err == nil; step++ {
+						_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), uint64(step), &cfg, (w.Rank()*3+step*5)%10))
+					}
+					if err == nil {
+						err = buf.Close(ctx)
+					}
+					if err != nil {
+						return fmt.Errorf("%+v: %w", cfg, err)
+					}
+				}
+				return nil
+			})
+		}
+	})
+}
+
+// withBuffer runs f on n ranks that have a Buffer of cfg.
+func withBuffer(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Context, w *pg.World, buf *Buffer) error) {
+	t.Helper()
+	onRanks(t, n, pc, func(ctx context.Context, w *pg.World) error {
+		buf, err := New(ctx, w.Group, cfg)
+		if err != nil {
+			return err
+		}
+		return f(ctx, w, buf)
+	})
+}
+
+func small(t *testing.T, ranks, replicas int, policy Policy) Config {
+	return Config{Experts: 9, TopK: 3, Hidden: 64, Placement: mustPlace(t, 9, ranks, replicas), Policy: policy}
+}
+
+// finish computes a received step and combines it.
+func finish(ctx context.Context, buf *Buffer, h Handle, b batch, weights []float32) (Report, error) {
+	defer h.Release()
+	y, err := h.YTensor()
+	if err == nil {
+		err = runExperts(buf, h, y)
+	}
+	if err != nil {
+		return Report{}, err
+	}
+	out := outputOf(&buf.cfg, b)
+	rep, err := buf.CombineTensor(ctx, h, y, weights, out)
+	if err != nil {
+		return rep, err
+	}
+	routed, _ := h.Active()
+	return rep, checkOutput(buf, b, out, routed, rep.Active)
+}
+
+func TestWeightsAtCombineAndResultsInPlace(t *testing.T) {
+	bothLinks(t, func(t *testing.T, pc pg.Config) {
+		cfg := small(t, 2, 1, Fail)
+		withBuffer(t, 2, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+			b := randomBatch(2, uint64(w.Rank()), 0, &cfg, 5)
+			h, err := buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Experts: b.experts})
+			if err != nil {
+				return err
+			}
+			defer h.Release()
+			if err := runExperts(buf, h, h.XTensor()); err != nil {
+				return err
+			}
+			var shape *ErrShape
+			if err := h.StartCombine(ctx, h.X()); !errors.As(err, &shape) || shape.Arg != "weights" {
+				return fmt.Errorf("combine without any weights: %v", err)
+			}
+			out := outputOf(&cfg, b)
+			rep, err := buf.CombineTensor(ctx, h, h.XTensor(), b.weights, out)
+			if err != nil {
+				return err
+			}
+			if h.s.in.y.data != nil {
+				return errors.New("results in place were copied")
+			}
+			return checkOutput(buf, b, out, rep.Active, rep.Active)
+		})
+	})
+}
+
+func TestRowsThatAreFP8Already(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	cfg.FP8, cfg.DType = true, BF16
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(2, uint64(w.Rank()), 0, &cfg, 5)
+		in := Batch{X: pg.F8E4M3(make([]byte, len(b.x))), Scales: make([]float32, 5), Experts: b.experts, Weights: b.weights}
+		if err := CastFP8(in.X.Data, in.Scales, encode(BF16, b.x), cfg.Hidden, false); err != nil {
+			return err
+		}
+		h, err := buf.DispatchBatch(ctx, in)
+		if err == nil {
+			_, err = finish(ctx, buf, h, b, nil)
+		}
+		if err != nil {
+			return err
+		}
+		if w.Rank() == 1 {
+			in.Scales = nil
+		}
+		_, err = buf.DispatchBatch(ctx, in)
+		wantPoison(t, buf, err, 1, ReasonShape)
+		return nil
+	})
+}
+
+func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
+	cfg := small(t, 3, 2, Continue)
+	cfg.Layout = PerRank
+	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(3, uint64(w.Rank()), 0, &cfg, 6)
+		h, err := buf.DispatchBatch(ctx, batchOf(buf, b))
+		if err != nil {
+			return err
+		}
+		routing, tokens := h.Routing(), slices.Clone(h.RowToken())
+		if _, err := finish(ctx, buf, h, b, nil); err != nil {
+			return err
+		}
+		b.x = randomBatch(4, uint64(w.Rank()), 0, &cfg, 6).x
+		if h, err = buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Routing: routing}); err != nil {
+			return err
+		}
+		if !slices.Equal(tokens, h.RowToken()) {
+			return fmt.Errorf("tokens %v, were %v", h.RowToken(), tokens)
+		}
+		if _, err := finish(ctx, buf, h, b, nil); err != nil {
+			return err
+		}
+		if _, err := w.Barrier(ctx); err != nil || w.Rank() == 2 {
+			return errors.Join(err, w.Leave(ctx))
+		}
+		if _, err = buf.DispatchBatch(ctx, Batch{X: pg.F32(b.x), Routing: routing}); !errors.Is(err, ErrStaleRouting) {
+			return fmt.Errorf("after a loss: %v", err)
+		}
+		_, err = checkedStep(ctx, buf, b)
+		return err
+	})
+}
+
+// The last rank goes before its dispatch, or between dispatch and combine, while the survivors run a collective there.
+func TestPoliciesWithACollectiveInBetween(t *testing.T) {
+	bothLinks(t, func(t *testing.T, pc pg.Config) {
+		for i := range 3*2 + 2 {
+			cfg, late := small(t, 3, 2, Policy(min(i/2, 2))), i%2 == 1 || i >= 6
+			if cfg.Renormalise = i >= 6; i == 7 {
+				cfg.Layout = PerRank
+			}
+			withBuffer(t, 3, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+				b := randomBatch(5, uint64(w.Rank()), 0, &cfg, 20)
+				if w.Rank() == 2 && !late {
+					return w.Leave(ctx)
+				}
+				h, err := buf.DispatchBatch(ctx, batchOf(buf, b))
+				if err != nil {
+					return err
+				}
+				if _, err := w.Barrier(ctx); err != nil {
+					return err
+				}
+				if w.Rank() == 2 {
+					if err := w.Leave(ctx); !errors.Is(err, pg.ErrOutOfStep) {
+						return fmt.Errorf("leaving in the middle of a step: %v", err)
+					}
+					return w.Close()
+				}
+				if res, err := w.Barrier(ctx); err != nil || res.Active.Len() != 2 {
+					return fmt.Errorf("barrier: %+v, %v", res, err)
+				}
+				rep, err := finish(ctx, buf, h, b, nil)
+				var lost *RankLost
+				switch fails := cfg.Policy == Fail || cfg.Policy == Rerun && late; {
+				case fails && (!errors.As(err, &lost) || !slices.Equal(lost.Lost, []int{2}) || errors.As(err, new(*ErrRerun)) != (cfg.Policy == Rerun)):
+					return fmt.Errorf("case %d: %v, want the loss of rank 2", i, err)
+				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != late):
+					return fmt.Errorf("case %d: %+v, %v", i, rep, err)
+				}
+				if rep, err = checkedStep(ctx, buf, b); err != nil || rep.Tainted > 0 || rep.Reruns > 0 {
+					return fmt.Errorf("case %d, the next step: %+v, %v", i, rep, err)
+				}
+				return buf.Close(ctx)
+			})
+		}
+	})
+}
+
+// Three steps are under way when a rank goes, and the survivors interleave their calls differently.
+func TestOverlappingStepsContinue(t *testing.T) {
+	cfg := small(t, 3, 1, Continue)
+	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) (err error) {
+		var hs [3]Handle
+		var bs [3]batch
+		start := func(i int) {
+			if bs[i] = randomBatch(6, uint64(w.Rank()), uint64(i), &cfg, 9); err == nil {
+				hs[i], err = buf.StartDispatchBatch(ctx, batchOf(buf, bs[i]))
+			}
+		}
+		compute := func(i int) {
+			var y Tensor
+			if err == nil {
+				err = hs[i].Recv(ctx)
+			}
+			if err == nil {
+				y, err = hs[i].YTensor()
+			}
+			if err == nil {
+				err = errors.Join(runExperts(buf, hs[i], y), hs[i].StartCombineTensor(ctx, y, nil))
+			}
+		}
+		start(0)
+		start(1)
+		switch w.Rank() {
+		case 0:
+			compute(0)
+			start(2)
+			compute(1)
+		case 1:
+			start(2)
+			compute(1)
+			compute(0)
+		default:
+			return errors.Join(err, hs[1].Recv(ctx), w.Close())
+		}
+		compute(2)
+		for _, i := range []int{2, 0, 1} {
+			if err != nil {
+				return err
+			}
+			out := outputOf(&cfg, bs[i])
+			rep, err := hs[i].Result(ctx, out)
+			routed, _ := hs[i].Active()
+			if err != nil || rep.Active != route.All(2) || routed != route.All(3-i/2) {
+				return fmt.Errorf("step %d: routed over %v: %+v, %v", i, routed, rep, err)
+			}
+			if err := checkOutput(buf, bs[i], out, routed, rep.Active); err != nil {
+				return err
+			}
+		}
+		return buf.Close(ctx)
+	})
+}
+
+func TestNewOnASubgroupAndBadConfigurations(t *testing.T) {
+	onRanks(t, 3, pg.Config{}, func(ctx context.Context, w *pg.World) error {
+		g, err := w.Sub(ctx, []int{0, 2}, pg.Options{})
+		if err != nil || g == nil {
+			return err
+		}
+		cfg := small(t, 2, 1, Rerun)
+		other := cfg
+		other.FP8 = g.Rank() == 1
+		var differs *ErrMismatch
+		if _, err := New(ctx, g, other); !errors.As(err, &differs) || differs.Field != "FP8" || differs.Rank != 1 {
+			return fmt.Errorf("different configurations: %v", err)
+		}
+		other = cfg
+		other.Layout = Layout(2 * g.Rank()) // Padded without MaxTokens
+		if _, err := New(ctx, g, other); err == nil || errors.As(err, new(*ErrPoisoned)) != (g.Rank() == 0) {
+			return fmt.Errorf("an invalid configuration on rank 1: %v", err)
+		}
+		buf, err := New(ctx, g, cfg)
+		if err == nil {
+			_, err = checkedStep(ctx, buf, randomBatch(7, uint64(g.Rank()), 0, &cfg, 4))
+		}
+		if err == nil {
+			err = buf.Close(ctx)
+		}
+		if n := len(w.Groups()); err == nil && n != 2 {
+			return fmt.Errorf("%d groups are left, want the world and the subgroup", n)
+		}
+		return err
+	})
+	_, err := Open(t.Context(), newLoop(1<<16), small(t, 1, 1, Continue))
+	require.ErrorContains(t, err, "needs a Buffer from New")
+}
+
+// wrapped hides that a Group is a process group, as a caller's own decorator does.
+type wrapped struct{ Group }
+
+func TestOneRankWrapsItsGroup(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	cfg.MaxTokens = 8
+	onRanks(t, 2, pg.Config{}, func(ctx context.Context, w *pg.World) error {
+		g, err := pairs(ctx, w, &cfg)
+		if err != nil {
+			return err
+		}
+		if w.Rank() == 1 {
+			g = wrapped{g}
+		}
+		buf, err := Open(ctx, g, cfg)
+		for i := 0; i < 3 && err == nil; i++ {
+			_, err = checkedStep(ctx, buf, randomBatch(8, uint64(w.Rank()), uint64(i), &cfg, 8))
+		}
+		return err
+	})
+}
+
+func TestDefaultDTypeCountsAsF32(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	cfg.MaxTokens = 8
+	f32 := cfg
+	f32.DType = F32
+	require.NoError(t, cfg.Validate(2))
+	require.Equal(t, f32.SlotBytes(2), cfg.SlotBytes(2))
+	require.Equal(t, f32.DispatchBytes(2), cfg.DispatchBytes(2))
+	require.Greater(t, cfg.DispatchBytes(2), 8*64*4)
+}
+
+func TestStepOverNewDoesNotAllocate(t *testing.T) {
+	cfg := small(t, 1, 1, Rerun)
+	withBuffer(t, 1, pg.Config{}, cfg, func(ctx context.Context, _ *pg.World, buf *Buffer) error {
+		b := randomBatch(1, 0, 0, &cfg, 32)
+		out, r := newOutput(&cfg, 32)
+		f := compute(cfg.Hidden)
+		if n := testing.AllocsPerRun(100, func() { r.rep, r.err = Step(ctx, buf, b.x, b.experts, b.weights, f, out) }); n != 0 {
+			return fmt.Errorf("%v allocations a step", n)
+		}
+		return checkResult(&cfg, b, r)
+	})
+}

@@ -1,0 +1,154 @@
+package ep
+
+import (
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// outbound is this rank's own batch in one step: a copy of its tokens, and where they go.
+type outbound struct {
+	b        *Buffer
+	tokens   int
+	experts  []int32
+	weights  []float32 // as the caller gave them
+	weighted bool      // they were given
+	reused   *Routing
+	plan     route.Plan
+
+	mem  rowMemory
+	rows table
+
+	effective  []float32 // the weights after renormalisation
+	dispatched []float32 // [tokens] for PerRank with Renormalise: the sum of the weights whose experts were live at dispatch
+}
+
+// stage copies a batch whose shapes are right, so that the caller has its memory back and peers can read the tokens.
+func (o *outbound) stage(in *Batch, tokens int) error {
+	b := o.b
+	o.tokens, o.reused = tokens, in.Routing
+	o.experts = append(o.experts[:0], in.Experts...)
+	o.weights, o.weighted = append(o.weights[:0], in.Weights...), len(in.Weights) == len(in.Experts)
+	if !o.weighted && b.cfg.Layout == PerRank {
+		for range in.Experts {
+			o.weights = append(o.weights, 1)
+		}
+		o.weighted = true
+	}
+	if err := o.mem.alloc(b.mem.dispatch, blocks.Tokens, b.format.offset(nTensors, tokens, tensorAlign)); err != nil {
+		return err
+	}
+	o.rows.cut(&b.format, o.mem.data, tokens, tensorAlign)
+	x, scales := o.rows[tensorX], As[float32](o.rows[tensorScales])
+	switch {
+	case b.cfg.FP8 && in.X.DType != F8E4M3:
+		if err := CastFP8(x, scales, in.X, b.cfg.Hidden, b.cfg.RoundScales); err != nil {
+			return err
+		}
+	case len(x) >= streamBytes:
+		vec.Stream(x, in.X.Data)
+	default:
+		vec.Copy(x, in.X.Data)
+	}
+	copy(scales, in.Scales)
+	for i, extra := range in.Extra {
+		vec.Copy(o.rows[tensorExtra+i], extra)
+	}
+	return nil
+}
+
+// route plans the batch over the Buffer's table. With an error comes its reason, and two details for the other ranks.
+func (o *outbound) route() (reason Reason, a, b uint32, err error) {
+	c := &o.b.cfg
+	if r := o.reused; r != nil && (r.active != o.b.active || r.placement != o.b.plDigest) {
+		return ReasonStaleRouting, 0, 0, ErrStaleRouting
+	}
+	if err := o.plan.Build(&o.b.table, o.tokens, c.TopK, o.experts); err != nil {
+		var id uint32
+		if ie, ok := err.(*ErrInvalidExpert); ok {
+			id = uint32(ie.ID)
+		}
+		return ReasonInvalidExpert, id, uint32(c.Experts - 1), err
+	}
+	if c.Uncovered == Error && o.plan.Missing > 0 {
+		for i, owner := range o.plan.Owner {
+			if owner == route.Lost {
+				e := &ErrUncovered{Token: i / c.TopK, K: i % c.TopK, Expert: int(o.experts[i])}
+				return ReasonUncovered, uint32(e.Expert), 0, e
+			}
+		}
+	}
+	if c.Layout == PerRank {
+		copy(As[float32](o.rows[tensorWeights]), o.effectiveWeights())
+		if c.Renormalise {
+			o.dispatched = grow(o.dispatched, o.tokens)
+			for t := range o.dispatched {
+				o.dispatched[t] = o.liveWeight(t)
+			}
+		}
+	}
+	return ReasonNone, 0, 0, nil
+}
+
+// effectiveWeights returns the weights, renormalised over the live experts if the Config says so.
+func (o *outbound) effectiveWeights() []float32 {
+	if !o.b.cfg.Renormalise || o.plan.Missing == 0 {
+		return o.weights
+	}
+	o.effective = append(o.effective[:0], o.weights...)
+	o.plan.Renormalise(o.effective)
+	return o.effective
+}
+
+// liveWeight is the sum of a token's weights whose experts are live, in the order of k.
+func (o *outbound) liveWeight(token int) (sum float32) {
+	for i := token * o.plan.TopK; i < (token+1)*o.plan.TopK; i++ {
+		if o.plan.Owner[i] >= 0 {
+			sum += o.weights[i]
+		}
+	}
+	return sum
+}
+
+// lose marks the entries that went to these ranks as lost.
+func (o *outbound) lose(ranks route.Ranks) {
+	for i, owner := range o.plan.Owner {
+		if owner >= 0 && ranks.Has(int(owner)) {
+			o.plan.Owner[i] = route.Lost
+			o.plan.Missing++
+		}
+	}
+}
+
+// expected is the number of rows that come back from a rank.
+func (o *outbound) expected(rank int) int {
+	if o.b.cfg.Layout == PerRank {
+		return o.plan.TokenCount(rank)
+	}
+	return o.plan.Count(rank)
+}
+
+// putEntries writes the index of the part for a rank.
+func (o *outbound) putEntries(dst []byte, rank int) {
+	topK := uint32(o.b.cfg.TopK)
+	for i, id := range o.plan.Rows(rank) {
+		entry{token: uint32(id) / topK, k: uint16(uint32(id) % topK), exp: uint16(o.experts[id])}.put(dst[i*entryBytes:])
+	}
+}
+
+// putRows writes each token that goes to a rank once, tensor by tensor, and returns the number of bytes.
+func (o *outbound) putRows(dst []byte, rank int) (at int) {
+	for i, size := range o.b.format {
+		if size == 0 {
+			continue
+		}
+		last := -1
+		for _, id := range o.plan.Rows(rank) {
+			if t := int(id) / o.b.cfg.TopK; t != last {
+				at += copy(dst[at:at+size], o.rows[i][t*size:])
+				last = t
+			}
+		}
+	}
+	return at
+}

@@ -1,0 +1,76 @@
+package ep
+
+import (
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// Output is where Result writes. Only on success; what is nil is not written. The sums go to one of Y, YBF16 and YTensor.
+type Output struct {
+	Y        []float32 // [T, Hidden], for F32
+	YBF16    []uint16  // [T, Hidden], for BF16
+	Missing  []uint8   // [T] number of the token's experts that did not contribute (255: or more)
+	LostMass []float32 // [T] sum of their weights
+
+	YTensor        Tensor  // [T, Hidden] of Config.DType
+	MissingExperts []int32 // [T, TopK] the id of each choice whose expert did not contribute, and -1 for the others
+}
+
+// Report says what a step did. Epoch, Seq and Active are the same on all ranks.
+type Report struct {
+	Epoch   uint64      // version of the group
+	Seq     uint64      // number of the operation in the group
+	Active  route.Ranks // whose experts contributed
+	Tokens  int         // T
+	Rows    int         // received and computed here, without padding
+	Tainted int         // tokens of this rank that miss an expert
+	Reruns  int         // of Step: how often it was repeated because ranks were lost
+}
+
+// check returns the memory for the sums of so many tokens, or says what does not fit them.
+func (out *Output) check(c *Config, tokens int) ([]byte, error) {
+	n := tokens * c.Hidden
+	f32, bf16, tensor, y := 0, 0, 0, out.YTensor.Data
+	switch {
+	case len(y) > 0 && out.YTensor.DType != c.DType:
+		return nil, ErrDType
+	case len(y) > 0 || c.DType == F16:
+		tensor = n
+	case c.DType == BF16:
+		bf16, y = n, bytesOf(out.YBF16)
+	default:
+		f32, y = n, bytesOf(out.Y)
+	}
+	switch size := c.DType.Size(); {
+	case len(out.Y) != f32:
+		return nil, &ErrShape{Arg: "out.Y", Len: len(out.Y), Want: f32}
+	case len(out.YBF16) != bf16:
+		return nil, &ErrShape{Arg: "out.YBF16", Len: len(out.YBF16), Want: bf16}
+	case len(out.YTensor.Data) != tensor*size:
+		return nil, &ErrShape{Arg: "out.YTensor", Len: len(out.YTensor.Data) / size, Want: tensor}
+	case out.Missing != nil && len(out.Missing) != tokens:
+		return nil, &ErrShape{Arg: "out.Missing", Len: len(out.Missing), Want: tokens}
+	case out.LostMass != nil && len(out.LostMass) != tokens:
+		return nil, &ErrShape{Arg: "out.LostMass", Len: len(out.LostMass), Want: tokens}
+	case out.MissingExperts != nil && len(out.MissingExperts) != tokens*c.TopK:
+		return nil, &ErrShape{Arg: "out.MissingExperts", Len: len(out.MissingExperts), Want: tokens * c.TopK}
+	}
+	return y, nil
+}
+
+// write fills out after the outcome is known; y is its memory for the sums. It returns how many tokens miss an expert.
+func (s *slot) write(out *Output, y []byte) (tainted int) {
+	switch {
+	case s.sums.direct:
+	case len(y) >= streamBytes:
+		vec.Stream(y, s.sums.staged.data)
+	default:
+		vec.Copy(y, s.sums.staged.data)
+	}
+	for i := range out.MissingExperts {
+		if out.MissingExperts[i] = -1; s.out.plan.Owner[i] == route.Lost {
+			out.MissingExperts[i] = s.out.experts[i]
+		}
+	}
+	return s.out.plan.Loss(s.out.weights, out.Missing, out.LostMass)
+}

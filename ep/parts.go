@@ -1,0 +1,63 @@
+package ep
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/collectives"
+)
+
+// header is that of this rank's parts.
+func (s *slot) header(h half) header {
+	b := s.b
+	return header{half: h, flags: b.flags(), dtype: b.cfg.DType, tokens: uint32(s.out.tokens), hidden: uint32(b.cfg.Hidden),
+		topK: uint32(b.cfg.TopK), experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
+}
+
+// flags are those of every header that this rank sends.
+func (b *Buffer) flags() uint8 {
+	if b.mem.dispatch == nil {
+		return 0
+	}
+	return flagReads
+}
+
+// noteReader remembers whether a rank can read rows in place. One that has wrapped its Group cannot.
+func (b *Buffer) noteReader(r int, h *header) {
+	if h.flags&flagReads != 0 {
+		b.readers.Add(r)
+	} else {
+		b.readers.Del(r)
+	}
+}
+
+// choose decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
+func (s *slot) choose(r int, mem *collectives.Blocks, inline, shared int) int {
+	if mem == nil || inline <= shared || !s.b.readers.Has(r) || !mem.Local(r) {
+		return inline
+	}
+	s.inPlace.Add(r)
+	return shared
+}
+
+// starved turns the lack of memory for a half's parts into a failure of the step on all ranks. It reports whether the half
+// should be sized and started again.
+func (s *slot) starved(err error) bool {
+	if s.bad() || !outOfMemory(err) {
+		return false
+	}
+	s.complain(err, ReasonMemory, 0, 0)
+	return true
+}
+
+// sharedRows returns n bytes from byte skip of the block that rank r has at an offset of its shared memory.
+func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte, error) {
+	if mem == nil {
+		return nil, errors.New("its rows are in shared memory, which this rank cannot read")
+	}
+	arena := mem.Arena(r)
+	if size := uint64(len(arena)); offset > size || skip > size-offset || n > size-offset-skip {
+		return nil, fmt.Errorf("its rows at %d+%d+%d lie outside of its %d bytes of shared memory", offset, skip, n, size)
+	}
+	return arena[offset+skip:][:n:n], nil
+}

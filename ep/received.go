@@ -1,0 +1,111 @@
+package ep
+
+// The received rows. They are the handle's, valid until Release.
+
+// Block is where the rows of one expert of this rank lie among the received rows.
+type Block struct {
+	Expert        int
+	Offset, Count int // in rows; the rows from Offset+Count to the next Offset are padding
+}
+
+var nothingReceived inbound
+
+func (h Handle) received() *inbound {
+	if s := h.peek(); s != nil {
+		return &s.in
+	}
+	return &nothingReceived
+}
+
+// Rows is the number of received rows, padding included.
+func (h Handle) Rows() int { return h.received().rows }
+
+// XTensor is [Rows, Hidden], of F8E4M3 with Config.FP8 and of Config.DType otherwise. Padding is not initialised.
+func (h Handle) XTensor() Tensor {
+	s := h.peek()
+	switch {
+	case s == nil:
+		return Tensor{}
+	case s.b.cfg.FP8:
+		return Tensor{DType: F8E4M3, Data: s.in.table[tensorX]}
+	}
+	return Tensor{DType: s.b.cfg.DType, Data: s.in.table[tensorX]}
+}
+
+// X is [Rows, Hidden], for F32. Padding is not initialised.
+func (h Handle) X() []float32 {
+	if x := h.XTensor(); x.DType == F32 {
+		return As[float32](x.Data)
+	}
+	return nil
+}
+
+// XBF16 is [Rows, Hidden], for BF16.
+func (h Handle) XBF16() []uint16 {
+	if x := h.XTensor(); x.DType == BF16 {
+		return As[uint16](x.Data)
+	}
+	return nil
+}
+
+// Scales is [Rows, Hidden/128], rounded up, with Config.FP8. A channel's value is its e4m3 number times its scale.
+func (h Handle) Scales() []float32 { return As[float32](h.received().table[tensorScales]) }
+
+// Extra is the i-th further tensor: Rows times Config.Extra[i] bytes, in the order of the rows.
+func (h Handle) Extra(i int) []byte {
+	if i < 0 || i >= MaxExtra {
+		return nil
+	}
+	return h.received().table[tensorExtra+i]
+}
+
+// YTensor returns memory for the experts' results after Recv: [Rows, Hidden] of Config.DType, not initialised. Ranks of this
+// host read it in place, so passing it to StartCombine saves a copy. It must not be written after that.
+//
+// If there is no memory for it, the step has failed: Fail tells all ranks.
+func (h Handle) YTensor() (Tensor, error) {
+	s, err := h.slot()
+	switch {
+	case err != nil:
+		return Tensor{}, err
+	case s.state != stateReceived:
+		return Tensor{}, ErrOutOfStep
+	}
+	y, err := s.in.output()
+	if err != nil {
+		s.complain(err, ReasonMemory, 0, 0)
+	}
+	return Tensor{DType: s.b.cfg.DType, Data: y}, err
+}
+
+// Blocks has one element for each expert of this rank (Buffer.Experts), ascending, also where nothing was received.
+// It is empty in the layout PerRank, and if the step has failed.
+func (h Handle) Blocks() []Block { return h.received().blocks }
+
+// Counts has the number of (token, choice) pairs that each expert of this rank received, in the order of Buffer.Experts.
+func (h Handle) Counts() []int32 { return h.received().counts }
+
+func (h Handle) described() *inbound {
+	in := h.received()
+	if in.rows == 0 {
+		return &nothingReceived
+	}
+	in.describe()
+	return in
+}
+
+// RowExpert is [Rows], the expert of each row; -1 for padding. It is empty in the layout PerRank.
+func (h Handle) RowExpert() []int32 { return h.described().rowExp }
+
+// RowSource is [Rows], the rank that each row came from; -1 for padding.
+func (h Handle) RowSource() []int32 { return h.described().rowSrc }
+
+// RowToken is [Rows], the number of the row's token at its source; -1 for padding.
+func (h Handle) RowToken() []int32 { return h.described().rowTok }
+
+// TopKExperts is [Rows, TopK] in the layout PerRank. A choice that this rank computes has the index of its expert in
+// Buffer.Experts; the others are -1.
+func (h Handle) TopKExperts() []int32 { return h.described().topK }
+
+// TopKWeights is [Rows, TopK] in the layout PerRank: the weight of each choice that this rank computes, and 0 for the others.
+func (h Handle) TopKWeights() []float32 { return As[float32](h.described().table[tensorWeights]) }

@@ -1,0 +1,168 @@
+package ep
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// sums adds up the rows that come back for this rank's tokens.
+//
+// The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by
+// taking the next row from the right queue.
+type sums struct {
+	b   *Buffer
+	out *outbound
+
+	byRank   [][]byte    // [ranks] the rows not taken yet
+	byExpert [][]byte    // [Experts] likewise, for the ranks in spanned
+	spanned  route.Ranks // ranks whose results are read in place, expert by expert
+	given    int         // rows in byExpert
+	terms    []vec.Term
+	ends     []int32 // [tokens] into terms
+	owners   []int32
+
+	target []byte    // the caller's output, while it may be written directly
+	staged rowMemory // otherwise the sums wait here
+	direct bool      // the last sum went to target
+}
+
+// reserve makes room for the sums of a Buffer from Open, which never go straight to the caller. It runs before combine is
+// published, when running out of memory can still be told to all ranks.
+func (m *sums) reserve() error {
+	if m.b.owner != nil {
+		return nil
+	}
+	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.b.cfg.rowBytes())
+}
+
+func (m *sums) begin() { m.spanned, m.given = route.Ranks{}, 0 }
+
+// end forgets the memory of peers.
+func (m *sums) end() {
+	clear(m.byRank)
+	clear(m.terms)
+	if m.given != 0 {
+		clear(m.byExpert)
+	}
+}
+
+// read notes where the rows of one rank's part are.
+func (m *sums) read(r int, h *header, part []byte) error {
+	size, rows := m.b.cfg.rowBytes(), m.out.expected(r)
+	if err := h.parseCombine(part, size, rows); err != nil {
+		return err
+	}
+	if !h.shared() {
+		m.byRank[r] = part[headerBytes:][:rows*size]
+		return nil
+	}
+	offset, spans := getOffset(part[headerBytes:]), part[headerBytes+offsetBytes:]
+	for i := range int(h.entries) {
+		sp := getSpan(spans[i*spanBytes:])
+		if rows -= int(sp.count); rows < 0 || int(sp.expert) >= m.b.cfg.Experts {
+			return fmt.Errorf("span %d has %d rows of expert %d", i, sp.count, sp.expert)
+		}
+		mem, err := sharedRows(m.b.mem.combine, r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size))
+		if err != nil {
+			return err
+		}
+		if m.b.cfg.Layout == PerRank {
+			m.byRank[r] = mem
+			continue
+		}
+		m.byExpert = grow(m.byExpert, m.b.cfg.Experts)
+		m.byExpert[sp.expert], m.given = mem, m.given+int(sp.count)
+		m.spanned.Add(r)
+	}
+	return nil
+}
+
+// sum finds all rows, and only then writes the sums.
+func (m *sums) sum() error {
+	o, c := m.out, &m.b.cfg
+	m.terms, m.ends = m.terms[:0], grow(m.ends, o.tokens)
+	weights := o.effectiveWeights()
+	for t := range o.tokens {
+		var err error
+		if c.Layout == PerRank {
+			err = m.partialSums(t)
+		} else {
+			err = m.expertRows(t, weights)
+		}
+		if err != nil {
+			return err
+		}
+		m.ends[t] = int32(len(m.terms))
+	}
+	dst, size, from := m.staged.data, c.rowBytes(), int32(0)
+	if m.direct = m.target != nil; m.direct {
+		dst = m.target
+	} else if len(dst) != o.tokens*size { // a later step's call has completed this one
+		_ = m.staged.get(nil, blocks.Sums, o.tokens*size)
+		dst = m.staged.data
+	}
+	for t, to := range m.ends {
+		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], c.DType, len(dst) >= streamBytes)
+		from = to
+	}
+	return nil
+}
+
+// expertRows lists a token's rows in the order of k, each with its weight.
+func (m *sums) expertRows(token int, weights []float32) error {
+	o := m.out
+	for i := token * o.plan.TopK; i < (token+1)*o.plan.TopK; i++ {
+		owner := int(o.plan.Owner[i])
+		if owner < 0 {
+			continue
+		}
+		queue := &m.byRank[owner]
+		if m.spanned.Has(owner) {
+			queue = &m.byExpert[o.experts[i]]
+			m.given--
+		}
+		if err := m.take(queue, owner, weights[i]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// partialSums lists a token's rows in the order of ranks. The ranks have applied the weights already.
+func (m *sums) partialSums(token int) error {
+	o := m.out
+	factor := float32(1)
+	if m.b.cfg.Renormalise && o.plan.Missing > 0 {
+		if live := o.liveWeight(token); live != 0 && live != o.dispatched[token] { // a rank was lost after dispatch
+			factor = o.dispatched[token] / live
+		}
+	}
+	m.owners = append(m.owners[:0], o.plan.Owner[token*o.plan.TopK:][:o.plan.TopK]...)
+	slices.Sort(m.owners)
+	for _, owner := range slices.Compact(m.owners) {
+		if owner < 0 {
+			continue
+		}
+		if err := m.take(&m.byRank[owner], int(owner), factor); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *sums) take(queue *[]byte, owner int, weight float32) error {
+	size := m.b.cfg.rowBytes()
+	if len(*queue) < size {
+		m.given = -1
+		return &ErrCorrupt{Rank: owner, Why: "its spans lack a row that was sent to it"}
+	}
+	m.terms = append(m.terms, vec.Term{Row: (*queue)[:size], Weight: weight})
+	if *queue = (*queue)[size:]; len(*queue) == 0 {
+		*queue = nil
+	}
+	return nil
+}
