@@ -202,7 +202,7 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 				switch fails := cfg.Policy == Fail || cfg.Policy == Rerun && late; {
 				case fails && (!errors.As(err, &lost) || !slices.Equal(lost.Lost, []int{2}) || errors.As(err, new(*ErrRerun)) != (cfg.Policy == Rerun)):
 					return fmt.Errorf("case %d: %v, want the loss of rank 2", i, err)
-				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != late):
+				case !fails && (err != nil || rep.Active != route.All(2) || (rep.Tainted > 0) != (late && w.Rank() == 0)): // rank 1 holds what rank 2 does
 					return fmt.Errorf("case %d: %+v, %v", i, rep, err)
 				}
 				if rep, err = checkedStep(ctx, buf, b); err != nil || rep.Tainted > 0 || rep.Reruns > 0 {

@@ -27,7 +27,7 @@ var (
 			does("directory for unix sockets where processes of a host do not share a network namespace")
 	ShmBytes = add(size("SERRY_SHM_BYTES", "", 1<<20, 1<<40)).
 			does("caps the shared memory of each process: so much for groups and expert rows, and as much again for tensors; " +
-				"unset: no cap, memory is committed as it is used")
+			"unset: no cap, memory is committed as it is used")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp")).
 		does("which links are used: auto (or shm) takes shared memory inside a host and tcp between hosts; tcp takes no shared memory")
 	Plan = add(oneOf("SERRY_PLAN", "auto", "auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving", "rabenseifner", "ring")).
