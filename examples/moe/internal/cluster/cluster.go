@@ -57,12 +57,13 @@ type Cluster struct {
 	ready    bool      // all workers have served at the same time
 	err      error     // why no more requests are accepted
 	counts   openai.Stats
+	crashes  []int // by rank: processes in a row that failed by themselves within crashWindow
 }
 
 // New checks that the host has memory for all workers. Run starts them.
 func New(cfg Config) (*Cluster, error) {
 	m := cfg.Model
-	c := &Cluster{cfg: cfg, streams: map[uint64]*stream{}, pageBytes: m.KVBytesPerToken() * llm.PageTokens}
+	c := &Cluster{cfg: cfg, streams: map[uint64]*stream{}, crashes: make([]int, cfg.Workers), pageBytes: m.KVBytesPerToken() * llm.PageTokens}
 	usable := int64(cfg.Rows) * int64((m.Context+llm.PageTokens-1)/llm.PageTokens)
 	pages := min(cfg.KVBytes/c.pageBytes, usable)
 	if pages < 1 {

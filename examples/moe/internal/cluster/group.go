@@ -18,7 +18,8 @@ const (
 	startTimeout = 10 * time.Minute // for a worker to load the model and join
 	checkEvery   = 250 * time.Millisecond
 	maxBackoff   = 10 * time.Second
-	crashWindow  = time.Minute // MaxAttempts crashes of a rank, each this soon after its start, end the cluster
+	maxDeferral  = 3 * time.Second // of a replacement's start, while the survivors take over
+	crashWindow  = time.Minute     // MaxAttempts crashes of a rank, each this soon after its start, end the cluster
 )
 
 // errRestart is wrapped by the reason for which a group ends and a new one takes over.
@@ -36,16 +37,17 @@ type group struct {
 	nextPlan, nextStep uint64 // messages about earlier steps are duplicates
 	load               load
 	requests           []int // by rank
+	active             []int // in the latest step
 }
 
 // worker is the latest process of a rank.
 type worker struct {
 	pool.Member
-	pid      int
-	epoch    uint64 // of its first step
-	lastLog  string
-	attempts int // earlier processes in a row that ended before they served
-	crashes  int // earlier processes in a row that failed by themselves within crashWindow
+	pid       int
+	epoch     uint64 // of its first step
+	lastLog   string
+	attempts  int       // earlier processes in a row that ended before they served
+	replaceAt time.Time // the earliest start of its replacement; zero if none is due
 }
 
 // Run starts the workers and supervises them. It returns when ctx ends or the workers cannot be kept running, after it
@@ -122,7 +124,7 @@ func (g *group) start(rank int) {
 		return
 	}
 	w := &g.workers[rank]
-	*w = worker{Member: pool.Member{Started: time.Now()}, pid: pid, attempts: w.attempts, crashes: w.crashes}
+	*w = worker{Member: pool.Member{Started: time.Now()}, pid: pid, attempts: w.attempts}
 	g.c.emit(Event{Kind: "worker_started", Rank: &rank, PID: pid})
 }
 
@@ -160,6 +162,7 @@ func (g *group) checkDeadlines() {
 			g.stop(fmt.Errorf("%w: %w", errRestart, err))
 		}
 	}
+	g.startReplacements()
 	if c.err != nil && (len(c.streams) == 0 || g.load.Paused) {
 		g.stop(c.err)
 	}
@@ -200,8 +203,8 @@ func (g *group) onExit(e launch.Event) {
 		w.attempts = 0
 	}
 	killed := e.Signal == syscall.SIGKILL || e.Signal == syscall.SIGTERM
-	if w.crashes++; killed || time.Since(w.Started) > crashWindow {
-		w.crashes = 0
+	if c.crashes[e.Rank]++; killed || time.Since(w.Started) > crashWindow {
+		c.crashes[e.Rank] = 0
 	}
 	members := make([]pool.Member, len(g.workers))
 	for i := range members {
@@ -210,21 +213,47 @@ func (g *group) onExit(e launch.Event) {
 	switch {
 	case e.Code == ExitCannotLoad, !killed && !c.ready:
 		g.giveUp(how)
-	case w.crashes >= pool.MaxAttempts:
-		g.giveUp(fmt.Errorf("%w; that is failure %d of this rank in a row", how, w.crashes))
+	case c.crashes[e.Rank] >= pool.MaxAttempts:
+		g.giveUp(fmt.Errorf("%w; that is failure %d of this rank in a row", how, c.crashes[e.Rank]))
 	case g.founded.IsZero():
 		g.stop(fmt.Errorf("%w: %w before the group had formed", errRestart, how))
 	case pool.AllGone(members, g.founded):
 		g.stop(fmt.Errorf("%w: %w, and no member is left", errRestart, how))
-	case w.attempts < 3:
-		g.start(e.Rank)
-	default: // perhaps the kernel kills it for lack of memory
-		time.AfterFunc(min(maxBackoff, 100*time.Millisecond<<min(w.attempts-3, 10)), func() {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			g.start(e.Rank)
-		})
+	default:
+		w.replaceAt = time.Now()
+		if w.attempts >= 3 { // perhaps the kernel kills it for lack of memory
+			w.replaceAt = w.replaceAt.Add(min(maxBackoff, 100*time.Millisecond<<min(w.attempts-3, 10)))
+		}
+		g.startReplacements()
 	}
+}
+
+// startReplacements starts the replacements that are due. Loading the model competes with the survivors for cores, so it
+// waits a little for them to finish the interrupted step and the takeover.
+func (g *group) startReplacements() {
+	for rank := range g.workers {
+		w := &g.workers[rank]
+		if w.replaceAt.IsZero() {
+			continue
+		}
+		if late := time.Since(w.replaceAt); late >= maxDeferral || late >= 0 && !(w.Served && g.takingOver(rank)) {
+			w.replaceAt = time.Time{}
+			g.start(rank)
+		}
+	}
+}
+
+// takingOver reports whether the survivors have yet to resume all streams after the death of a rank.
+func (g *group) takingOver(rank int) bool {
+	if len(g.c.streams) == 0 || g.load.Paused {
+		return false
+	}
+	for _, s := range g.c.streams {
+		if s.orphaned {
+			return true
+		}
+	}
+	return g.requests[rank] > 0 || slices.Contains(g.active, rank)
 }
 
 func (g *group) onLine(line []byte) {
@@ -242,6 +271,7 @@ func (g *group) onLine(line []byte) {
 	if m.Done != nil {
 		g.onStep(m.Rank, m.Step, m.Done)
 	}
+	g.startReplacements()
 }
 
 func (g *group) onPlan(p *planMessage) {
@@ -284,7 +314,7 @@ func (g *group) onStep(rank int, step uint64, s *stepMessage) {
 	if step < g.nextStep {
 		return
 	}
-	g.nextStep = step + 1
+	g.nextStep, g.active = step+1, s.Active
 	g.pool.Trim(s.Applied)
 	if s.Rows > 0 {
 		c.progress = time.Now()

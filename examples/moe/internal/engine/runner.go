@@ -123,18 +123,12 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	x, xn := grow(&r.x, n*m.Hidden), grow(&r.xn, n*m.Hidden)
 	weights, ids := grow(&r.weights, n*m.TopK), grow(&r.ids, n*m.TopK)
 	r.out = ep.Output{Y: grow(&r.y, n*m.Hidden), LostMass: grow(&r.mass, n)}
-	solo, share := n == p.Rows, max(1, r.cfg.Cores/r.router.Aliases.Ranks)
-	threads := share
-	if solo {
-		threads = max(share, min(r.cfg.Cores, maxSoloThreads))
-	}
-	r.batch.Threads = share
+	solo := n == p.Rows
 	m.Embed(r.rows, x)
 	for r.layer = range m.Layers {
 		if n > 0 {
-			r.batch.Threads = threads
+			r.batch.Threads = r.threads(solo)
 			m.Attend(r.batch, r.layer, x)
-			r.batch.Threads = share
 			m.Route(r.batch, r.layer, x, xn, ids, weights)
 			r.router.Route(ids, r.cfg.Balance && solo)
 		}
@@ -156,13 +150,23 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	}
 	r.batch.Commit()
 	r.stats.Steps++
-	r.batch.Threads = threads
+	r.batch.Threads = r.threads(solo)
 	return r.sample(chunks), true, nil
+}
+
+// threads returns this rank's share of the cores, which grows while other ranks are dead or, with solo, only wait for it.
+func (r *runner) threads(solo bool) int {
+	share := max(1, r.cfg.Cores/r.router.Live())
+	if solo {
+		return max(share, min(r.cfg.Cores, maxSoloThreads))
+	}
+	return share
 }
 
 // runExperts computes the rows that this rank received. The blocks of one expert's aliases are adjacent, and run as one.
 func (r *runner) runExperts(h ep.Handle, y []float32) error {
 	x, width, blocks := h.X(), r.model.Hidden, h.Blocks()
+	r.batch.Threads = r.threads(false)
 	for i := 0; i < len(blocks); {
 		expert, from := r.router.Expert(blocks[i].Expert), blocks[i].Offset
 		to := from

@@ -55,6 +55,9 @@ func (r *Router) SetActive(active route.Ranks) {
 	}
 }
 
+// Live returns the number of live ranks.
+func (r *Router) Live() int { return r.active.Len() }
+
 // Covered reports whether every expert has a live replica.
 func (r *Router) Covered() bool { return r.table.LostExperts() == 0 }
 
