@@ -71,7 +71,6 @@ func Worker(ctx context.Context, arg string) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrCannotLoad, err)
 	}
-	w.Config.ArenaBytes = max(w.Config.ArenaBytes, 1<<30) // address space for the slots of ep
 	joinCtx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	world, err := pg.Join(joinCtx, w.Config)

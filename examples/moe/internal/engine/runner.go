@@ -53,19 +53,8 @@ func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config) (*ru
 	r.experts = r.runExperts
 	r.stats.ExpertBytes, r.stats.AllExperts = m.ResidentExpertBytes(), m.ExpertBytes()*int64(m.Experts*m.Layers)
 	aliases := r.router.Aliases
-	r.buf, err = openBuffer(ctx, w, ep.Config{Experts: aliases.Experts, TopK: m.TopK, Hidden: m.Hidden, Placement: aliases, Policy: ep.Rerun}, cfg.Limits.Rows)
+	r.buf, err = ep.New(ctx, w.Group, ep.Config{Experts: aliases.Experts, TopK: m.TopK, Hidden: m.Hidden, Placement: aliases, Policy: ep.Rerun})
 	return r, err
-}
-
-func openBuffer(ctx context.Context, w *pg.World, ec ep.Config, rows int) (_ *ep.Buffer, err error) {
-	var g *pg.Group
-	ec.MaxTokens, ec.DType = rows, ep.F32
-	if ec.Joining = w.Joined().Replacement; ec.Joining {
-		g = w.Groups()[1]
-	} else if g, err = w.Sub(ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, Depth: 2, SlotBytes: max(ec.SlotBytes(w.Size()), 64<<10), Timeout: w.Options().Timeout}); err != nil {
-		return nil, err
-	}
-	return ep.Open(ctx, ep.FromGroup(g), ec)
 }
 
 // setActive records the live ranks, and reports whether they hold every expert.
@@ -145,6 +134,8 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 				return nil, false, nil
 			}
 			r.addLostMass(chunks)
+		} else if rep.Tainted > 0 {
+			return nil, false, fmt.Errorf("layer %d: %d rows miss an expert although ranks %v hold all of them", r.layer, rep.Tainted, rep.Active)
 		}
 		m.Residual(x, r.y)
 	}
