@@ -59,7 +59,7 @@ func (o Options) committedSlotBytes(ranks int) int {
 	case !o.Pairs:
 		return o.SlotBytes
 	case o.SlotBytes == anySlotBytes: // room for a header to each rank, so that running out of memory can be reported
-		return (32<<10 + 256*ranks + 8191) &^ 8191
+		return (16<<10 + 128*ranks + 8191) &^ 8191
 	}
 	return min(o.SlotBytes, 1<<20)
 }

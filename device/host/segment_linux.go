@@ -280,8 +280,7 @@ func fallocate(fd, off, size int) error {
 	// Other ranks of the host take memory at the same time, so what is left is checked again for each piece.
 	const piece = 32 << 20
 	for done := 0; done < size; done += piece {
-		free, what, err := freeMemory("/")
-		if err == nil && uint64(size-done)+headroom > free {
+		if ok, free, what := hasMemory(uint64(size-done), uint64(min(piece, size-done))); !ok {
 			return fmt.Errorf("%d bytes asked, %s has %d left, of which the process itself needs some: ask for less (SERRY_SHM_BYTES) or give it more: %w",
 				size, what, free+uint64(done), ErrNoMemory)
 		}

@@ -25,7 +25,7 @@ type layer struct {
 	mass []float32
 }
 
-// openEP opens the Buffer of group E.
+// openEP opens the Buffer of group E: by New in half of the worlds, and by Open in the others.
 func (r *rank) openEP(joining bool) error {
 	g := r.groups["E"]
 	if g == nil {
@@ -35,9 +35,14 @@ func (r *rank) openEP(joining bool) error {
 	if err != nil {
 		return err
 	}
+	place.Spread = true // else no row would leave its rank
 	cfg := ep.Config{Experts: epExperts, TopK: epTopK, Hidden: epHidden, MaxTokens: epTokens, Placement: place, Policy: ep.Rerun, Joining: joining}
 	r.ep = &layer{mass: make([]float32, epTokens)}
-	r.ep.buf, err = ep.Open(r.ctx, ep.FromGroup(g), cfg)
+	if r.prog.Seed%2 == 0 {
+		r.ep.buf, err = ep.New(r.ctx, g, cfg)
+	} else {
+		r.ep.buf, err = ep.Open(r.ctx, ep.FromGroup(g), cfg)
+	}
 	return err
 }
 

@@ -40,6 +40,9 @@ func (r *rank) takeOver(attached []byte) (step int, err error) {
 		}
 		for _, g := range r.w.Groups() {
 			o := g.Options()
+			if o.SlotBytes > 1<<30 { // a private group of the Buffer
+				continue
+			}
 			if g.ID() != r.w.ID() && slices.Equal(g.Slots(), members) && (name == "P" || name == "E") == o.Pairs && (name == "E") == (o.SlotBytes == epSlot) {
 				r.adopt(name, g)
 			}

@@ -80,7 +80,7 @@ const policy = `
 	pg, ep, transfer, store, internal/launch < examples;
 	internal/harness < internal/bench;
 	pg, ep, internal/history, internal/harness < internal/chaos;
-	pg, internal/history < internal/sim;
+	pg, ep, internal/history < internal/sim;
 	NONE < internal/outfile, internal/progress < internal/bench, internal/chaos;
 	internal/progress < examples;
 	bindings, internal/bench, internal/launch, internal/chaos, internal/sim < cmd;

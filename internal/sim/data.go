@@ -186,7 +186,7 @@ func cut(b []byte, n int) (ps [][]byte) {
 // want computes from the contributors what a process must have got, without the code that is tested.
 func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	at := int(e.Call>>20) - 1
-	if at >= len(w.steps) || e.Op == history.Boundary {
+	if at >= len(w.steps) || e.Op == history.Boundary || e.Op == history.Step {
 		return 0, false
 	}
 	st := &w.steps[at]

@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/internal/slots"
@@ -30,12 +31,14 @@ type step struct {
 	async  bool
 	within bool // in place
 	cut    int  // its buffers lie in pieces of so many words; 0: in one
+	opens  bool // of Step: it makes the Buffer
 }
 
 // program is where a process is in it.
 type program struct {
 	at      int
 	groups  map[int]*pg.Group
+	experts *ep.Buffer
 	works   []issued
 	tail    int
 	leaving bool
@@ -298,7 +301,7 @@ func (p *proc) join(ctx context.Context) bool {
 	if p.prog.at == len(w.steps) {
 		p.prog.tail--
 	}
-	return true
+	return !p.hasExperts() || p.openExperts(ctx)
 }
 
 // ends tells why the membership of a process is over, and ends it.
@@ -353,6 +356,9 @@ func (p *proc) do1(ctx context.Context, st *step) bool {
 	w.place(p)
 	if st.op == history.Boundary {
 		return p.boundary(ctx)
+	}
+	if st.op == history.Step {
+		return p.expertStep(ctx, st)
 	}
 	g := p.prog.groups[st.group]
 	if g == nil {

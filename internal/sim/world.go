@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/mesh"
@@ -30,6 +31,8 @@ type hostOf struct {
 
 // World is a simulated world, and what is known of it.
 type World struct {
+	experts *ep.Config // nil: its program has no steps of package ep
+
 	kernel
 	Seed     uint64
 	size     int // founders
@@ -235,6 +238,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w.witnessed()
 	w.joined = make([][]entry, w.capacity)
 	w.plan()
+	w.addExperts()
 	for i := range w.steps {
 		w.steps[i].drawType(seed<<16 + uint64(i))
 	}
@@ -266,7 +270,11 @@ func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
 		w.count(Skew)
 	}
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
-	p.arena = w.pool.take(arenaBytes+heapBytes, true)
+	arena := arenaBytes
+	if w.experts != nil {
+		arena *= 3
+	}
+	p.arena = w.pool.take(arena+heapBytes, true)
 	board := boardBytes
 	if w.size > 12 {
 		board = 64 << 10
@@ -285,7 +293,7 @@ func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
 	var err error
 	p.seat, err = pg.Simulate(pg.Config{
 		Rank: slot, Size: w.size, Capacity: w.capacity, Rejoin: rejoin, Options: opts, Retain: w.retain, HeartbeatLimit: heartbeatLimit,
-		ArenaBytes: arenaBytes, Log: w.logger(p),
+		ArenaBytes: int64(arena), Log: w.logger(p),
 	}, p, p.words, [16]byte{1})
 	if err != nil {
 		panic(err)

@@ -1,0 +1,39 @@
+package host
+
+import (
+	"sync"
+	"time"
+)
+
+// allowance is how much this process may commit without asking the kernel again what is free. Asking takes longer than
+// committing the memory of a small group.
+var allowance struct {
+	sync.Mutex
+	bytes   uint64
+	granted time.Time
+}
+
+// hasMemory reports whether need bytes are free, of which the caller commits next bytes now. If not, it says how much the
+// host or the cgroup has.
+func hasMemory(need, next uint64) (ok bool, free uint64, what string) {
+	a := &allowance
+	a.Lock()
+	if ok = need <= a.bytes && time.Since(a.granted) < time.Second; ok {
+		a.bytes -= next
+	}
+	a.Unlock()
+	if ok {
+		return true, 0, ""
+	}
+	free, what, err := freeMemory("/")
+	if err != nil {
+		return true, 0, ""
+	}
+	if need+headroom > free {
+		return false, free, what
+	}
+	a.Lock()
+	defer a.Unlock()
+	a.bytes, a.granted = min((free-need-headroom)/128, 32<<20), time.Now() // a small share, because other ranks commit too
+	return true, 0, ""
+}
