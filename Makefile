@@ -19,7 +19,7 @@ CHECK = go run scripts/check.go scripts/gotest.go scripts/python.go -p $(P) -pkg
 
 .DEFAULT_GOAL = build
 
-.PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-peers demo serve clean binaries reliability
+.PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -108,6 +108,13 @@ bench-c: ## operations between processes of C programs, over libserry.so.0
 
 bench-torch: python ## torch.distributed over serry and over gloo, by turns
 	build/venv/bin/python bindings/python/bench/run.py --json build/bench-torch.json --plot build/bench-torch.png
+
+bench-ep: ## dispatch and combine at DeepSeek-V3's shape beside Open MPI (10 min, 10 GiB; EPARGS="--ranks 2 --tokens 128" chooses)
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	@internal/bench/peers/install.sh
+	@internal/bench/peers/build.sh build/peers
+	build/serry bench ep --mpi build/peers/mpi_ep --json build/bench-ep.json $(EPARGS)
 
 bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and MPICH, by turns (PEERARGS chooses)
 	$(call compiling,serry)

@@ -13,8 +13,8 @@ import (
 )
 
 // Two ranks, here goroutines of one process, hold four experts, each on both of them: expert e multiplies a row by e+1.
-// Each rank sends two tokens of three elements to two experts each, and gets the weighted sums back. With processes, and a
-// group of Raise mode as here, a rank that dies makes Step repeat itself over the others' replicas.
+// Each rank sends two tokens of three elements to two experts each, and gets the weighted sums back. With processes, a rank
+// that dies makes Step repeat itself over the others' replicas.
 func Example() {
 	const experts, topK, hidden = 4, 2, 3
 	ctx := context.Background()
@@ -26,11 +26,8 @@ func Example() {
 			check(err)
 			place, err := route.Contiguous(experts, w.Size(), 2)
 			check(err)
-			cfg := ep.Config{Experts: experts, TopK: topK, Hidden: hidden, MaxTokens: 16, Placement: place, Policy: ep.Rerun}
-			g, err := w.Sub(ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: cfg.SlotBytes(w.Size())})
-			check(err)
-			// A replacement finds the group in w.Groups() instead, and sets cfg.Joining = w.Joined().Replacement.
-			buf, err := ep.Open(ctx, ep.FromGroup(g), cfg)
+			// A replacement makes the same call.
+			buf, err := ep.New(ctx, w.Group, ep.Config{Experts: experts, TopK: topK, Hidden: hidden, Placement: place, Policy: ep.Rerun})
 			check(err)
 
 			x := []float32{1, 2, 3, 10, 20, 30} // [tokens, hidden]

@@ -3,6 +3,7 @@ package ep
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
@@ -283,7 +284,7 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 	case len(y.Data) != s.in.rows*c.rowBytes():
 		return &ErrShape{Arg: "y", Len: len(y.Data) / c.DType.Size(), Want: s.in.rows * c.Hidden}
 	case c.Layout == PerRank && len(weights) > 0:
-		return errors.New("ep: the layout PerRank takes weights at dispatch only; its combine is a plain sum")
+		return fmt.Errorf("%w: the layout PerRank takes weights at dispatch only, and its combine is a plain sum", &ErrShape{Arg: "weights", Len: len(weights)})
 	case c.Layout == PerRank || weights == nil && s.out.weighted:
 	case len(weights) != entries:
 		return &ErrShape{Arg: "weights", Len: len(weights), Want: entries}

@@ -2,8 +2,10 @@ package ep
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"slices"
 	"testing"
 
@@ -11,6 +13,7 @@ import (
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/pg"
+	"github.com/serry-project/serry/rendezvous"
 )
 
 func bothLinks(t *testing.T, f func(t *testing.T, pc pg.Config)) {
@@ -347,5 +350,39 @@ func TestStepOverNewDoesNotAllocate(t *testing.T) {
 			return fmt.Errorf("%v allocations a step", n)
 		}
 		return checkResult(&cfg, b, r)
+	})
+}
+
+// Whatever a part that refers to shared memory says, reading it stays in bounds, and the next step works.
+func FuzzSharedParts(f *testing.F) {
+	w, err := pg.Join(f.Context(), pg.Config{Size: 1, Store: rendezvous.NewMem(), ArenaBytes: 16 << 20})
+	require.NoError(f, err)
+	f.Cleanup(func() { _ = w.Close() })
+	cfg := Config{Experts: 4, TopK: 2, Hidden: 64, Placement: mustPlace(f, 4, 1, 1)}
+	buf, err := New(f.Context(), w.Group, cfg)
+	require.NoError(f, err)
+	for at := range 28 {
+		f.Add(at%2 == 0, uint8(4*at+at%4), []byte{0xff})
+		f.Add(true, uint8(headerBytes+offsetBytes+4*at), []byte{1})
+	}
+	b := randomBatch(1, 0, 0, &cfg, 5)
+	f.Fuzz(func(t *testing.T, combine bool, at uint8, change []byte) {
+		x := &buf.slots[0].disp
+		if combine {
+			x = &buf.slots[0].comb
+		}
+		take := x.Take
+		x.Take = func(parts [][]byte) {
+			part := slices.Clone(parts[0])
+			for i := int(at); i < min(len(part), int(at)+len(change)); i++ {
+				part[i] ^= change[i-int(at)]
+			}
+			binary.LittleEndian.PutUint32(part[60:], crc32.Checksum(part[:60], castagnoli))
+			take([][]byte{part})
+		}
+		_, _ = Step(t.Context(), buf, b.x, b.experts, b.weights, compute(cfg.Hidden), &Output{Y: make([]float32, len(b.x))})
+		x.Take = take
+		_, err := checkedStep(t.Context(), buf, b)
+		require.NoError(t, err)
 	})
 }

@@ -23,7 +23,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram})
+	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram, "new": newProgram})
 }
 
 // pairs makes a group for ep of all ranks of a world.
@@ -369,7 +369,7 @@ func benchProgram(args []string, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	w, err := pg.Join(ctx, pg.Config{Rank: a.Rank, Size: a.Size, Store: st, Links: a.Links, ArenaBytes: 1 << 30})
+	w, err := pg.Join(ctx, pg.Config{Rank: a.Rank, Size: a.Size, Store: st, Links: a.Links})
 	if err != nil {
 		return err
 	}

@@ -10,8 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
-
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/pg"
@@ -23,8 +21,7 @@ func onRanks(t *testing.T, n int, pc pg.Config, f func(ctx context.Context, w *p
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	st, err := rendezvous.Open(ctx, fmt.Sprintf("mem://ep-%d", time.Now().UnixNano()))
-	require.NoError(t, err)
+	st := rendezvous.NewMem()
 	worlds := make([]*pg.World, n)
 	var wg sync.WaitGroup
 	for r := range n {

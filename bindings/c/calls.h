@@ -13,6 +13,7 @@ typedef const serry_ep_config *ep_config_in;
 typedef const serry_ep_batch *ep_batch_in;
 typedef const serry_ep_output *ep_output_in;
 typedef const int32_t *ranks_in;
+typedef const float *floats_in;
 typedef const char *text_in;
 typedef const void *bytes_in;
 

@@ -99,6 +99,10 @@ int serry_ep_open(serry_group group, const serry_ep_config *config, serry_ep *ep
   GO(goEPOpen(group, config, ep, error));
 }
 
+int serry_ep_new(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error) {
+  GO(goEPNew(group, config, ep, error));
+}
+
 int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error) {
   GO(goEPPlace(ep, placement, places, error));
 }
@@ -111,7 +115,21 @@ int serry_ep_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *s
 
 int serry_ep_receive(serry_ep_step step, serry_ep_rows *rows, serry_error *error) { GO(goEPReceive(step, rows, error)); }
 
-int serry_ep_combine(serry_ep_step step, const void *y, serry_error *error) { GO(goEPCombine(step, y, error)); }
+int serry_ep_combine(serry_ep_step step, const void *y, serry_error *error) { GO(goEPCombine(step, y, NULL, error)); }
+
+int serry_ep_combine_weighted(serry_ep_step step, const void *y, const float *weights, serry_error *error) {
+  GO(goEPCombine(step, y, weights, error));
+}
+
+int serry_ep_output_rows(serry_ep_step step, void **y, serry_error *error) { GO(goEPOutputRows(step, y, error)); }
+
+int serry_ep_keep_routing(serry_ep_step step, serry_ep_routing *routing, serry_error *error) {
+  GO(goEPKeepRouting(step, routing, error));
+}
+
+void serry_ep_free_routing(serry_ep_routing routing) {
+  if (!is_forked()) goEPFreeRouting(routing);
+}
 
 int serry_ep_result(serry_ep_step step, const serry_ep_output *output, serry_result *result, serry_error *error) {
   GO(goEPResult(step, output, result, error));

@@ -135,6 +135,9 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	var step *ep.ErrPoisoned
 	switch {
 	case errors.As(err, &lost):
+		if inStep := (*ep.RankLost)(nil); errors.As(err, &inStep) { // it may cover several of the group's losses
+			lost = &pg.RankLost{Lost: inStep.Lost, Epoch: inStep.Epoch}
+		}
 		e.epoch, e.lost = C.uint64_t(lost.Epoch), bits(setOf(lost.Lost))
 		if len(lost.Lost) == 1 {
 			e.peer = C.int32_t(lost.Lost[0])

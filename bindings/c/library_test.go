@@ -108,7 +108,7 @@ func TestConnections(t *testing.T) {
 func TestThreads(t *testing.T) {
 	for _, flags := range [][]string{nil, {"-fsanitize=thread"}} {
 		bin := program(t, "testdata/world.c", flags...)
-		for _, name := range []string{"losses", "experts", "reroutes"} {
+		for _, name := range []string{"losses", "experts", "reroutes", "continues"} {
 			t.Run(strings.Join(append([]string{name}, flags...), ""), func(t *testing.T) { well(t, run(t, 1, nil, bin, name)) })
 		}
 	}

@@ -350,12 +350,14 @@ SERRY_API int serry_next_event(serry_group world, int64_t timeout, serry_event *
 /* ---- expert parallelism: the rows of a mixture-of-experts layer ---- */
 
 /* A step sends the row of each token to the ranks that hold its experts, and brings back what they made of it, weighted and
- * summed at the source, in f32, in the order of the token's choices. It is one operation of a group that was made with pairs = 1
- * and SERRY_RAISE, and has one outcome on all ranks:
+ * summed at the source, in f32, in the order of the token's choices. It has one outcome on all ranks. docs/ep.md explains the layouts
+ * and the failure policies.
  *
+ *     serry_ep_new(group, &config, &ep, &error);       once, on any group; a replacement makes the same call
  *     serry_ep_dispatch(ep, &batch, &step, &error);    gives the rows away; waits for no peer
  *     serry_ep_receive(step, &rows, &error);           waits for the rows that this rank computes
- *     y = ... rows.x ...
+ *     serry_ep_output_rows(step, &y, &error);          memory for the experts' results, which peers read in place
+ *     y[...] = ... rows.x ...
  *     serry_ep_combine(step, y, &error);               gives the experts' rows back; waits for no peer
  *     serry_ep_result(step, &output, &result, &error); waits for the sums
  *     serry_ep_release(step);
@@ -364,16 +366,33 @@ SERRY_API int serry_next_event(serry_group world, int64_t timeout, serry_event *
  * on all ranks. Several steps may be under way; they receive, combine and end in the order in which they were dispatched. */
 typedef uint64_t serry_ep;      /* a layer over a group; its calls take turns */
 typedef uint64_t serry_ep_step; /* from dispatch to release */
+typedef uint64_t serry_ep_routing; /* where the tokens of an earlier step went */
+
+enum { /* what a step does when a rank is lost after its dispatch */
+  SERRY_EP_RERUN = 0,   /* SERRY_ERR_RANK_LOST: repeat the step */
+  SERRY_EP_FAIL = 1,    /* the same, and a loss that needs no repeat is reported too */
+  SERRY_EP_CONTINUE = 2 /* it finishes without that rank's experts, which serry_ep_output names; only with serry_ep_new */
+};
+
+enum { /* the layout of the received rows */
+  SERRY_EP_BY_EXPERT = 0, /* one row for each token and expert, expert after expert (see align) */
+  SERRY_EP_PADDED = 1,    /* the same as [local experts][ranks * max_tokens][hidden]; padding takes no memory */
+  SERRY_EP_PER_RANK = 2   /* one row for each token, with its top-k ids and weights; combine adds the ranks' rows in rank order */
+};
+
+enum { SERRY_EP_FP8 = 1, SERRY_EP_FP8_ROUND_SCALES = 2 }; /* e4m3 with one scale for 128 channels; scales that are powers of two */
+
+#define SERRY_EP_MAX_EXTRA 8
 
 /* Equal on all ranks, but for joining. */
 typedef struct serry_ep_config {
   uint32_t size;
-  uint32_t dtype;           /* of the rows: SERRY_F32 (0 too) or SERRY_BF16 */
+  uint32_t dtype;           /* of the rows: SERRY_F32 (0 too), SERRY_BF16 or SERRY_F16 */
   uint32_t experts;
   uint32_t top_k;           /* experts of a token */
   uint32_t hidden;          /* elements of a row */
-  uint32_t max_tokens;      /* of a rank in a step */
-  uint32_t max_rows;        /* that a rank receives in a step; 0: as many as the group's slots can carry back */
+  uint32_t max_tokens;      /* of a rank in a step; 0: any, except for SERRY_EP_PADDED */
+  uint32_t max_rows;        /* that a rank receives in a step; 0: any (serry_ep_open: what the group's slots carry back) */
   uint32_t align;           /* the rows of each expert begin at a multiple of so many; 0: 1 */
   uint32_t steps;           /* that may be under way at once; 0: as many as the group allows */
   uint32_t replicas;        /* without placement: how many ranks hold each expert; 0: 1 */
@@ -381,20 +400,31 @@ typedef struct serry_ep_config {
   uint32_t places;
   uint32_t strict;          /* 1: a token whose expert no active rank holds fails the step; 0: it goes without that expert */
   uint32_t renormalise;     /* 1: and its other weights make up for it */
-  uint32_t joining;         /* 1: this process came into a running group, whose members do not open again */
+  uint32_t joining;         /* 1: this process came into a running group, whose members do not open again (serry_ep_open) */
+  uint32_t policy;          /* SERRY_EP_RERUN, _FAIL or _CONTINUE */
+  uint32_t layout;          /* SERRY_EP_BY_EXPERT, _PADDED or _PER_RANK */
+  uint32_t fp8;             /* 0, SERRY_EP_FP8 or SERRY_EP_FP8_ROUND_SCALES: rows are dispatched in FP8, and combined in dtype */
+  uint32_t reserved;
+  uint32_t extra_bytes[SERRY_EP_MAX_EXTRA]; /* for each token, of further tensors that are dispatched with the rows */
 } serry_ep_config;
+
+/* serry_ep_new makes a layer on any group. All of its active ranks call it with equal configs, and a replacement gets the layer that the
+ * others have. Nothing needs a size: memory follows the rows of each step. Operations of the group may run between dispatch and
+ * combine. A loss is reported by serry_ep_result alone, for each step by itself. After SERRY_ERR_EVICTED the output is undefined. */
+SERRY_API int serry_ep_new(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error);
 
 /* serry_ep_slot_bytes is the slot_bytes with which the group is made if no step is to overflow. 0: the config makes no sense. */
 SERRY_API uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t ranks);
 
-/* serry_ep_open is an operation of the group, in which the ranks compare their configs. */
+/* serry_ep_open makes a layer whose steps are operations of a group that was made with pairs = 1, SERRY_RAISE and such slots. It is an
+ * operation of the group, in which the ranks compare their configs. */
 SERRY_API int serry_ep_open(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error);
 
 /* serry_ep_place changes the placement, on all ranks between the same two steps: to balance the load, or when the group has
  * grown. */
 SERRY_API int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error);
 
-/* serry_ep_close ends it here; the group stays. */
+/* serry_ep_close ends it here and returns its memory; the group stays. All active ranks close a layer of serry_ep_new together. */
 SERRY_API int serry_ep_close(serry_ep ep, serry_error *error);
 
 typedef struct serry_ep_batch {
@@ -402,7 +432,10 @@ typedef struct serry_ep_batch {
   uint32_t tokens;        /* may differ between ranks, and be 0 */
   const void *x;          /* [tokens][hidden] */
   const int32_t *experts; /* [tokens][top_k]; -1: none */
-  const float *weights;   /* [tokens][top_k] */
+  const float *weights;   /* [tokens][top_k]; NULL: given to serry_ep_combine_weighted (SERRY_EP_PER_RANK: ones) */
+  const float *scales;    /* with fp8: [tokens][hidden / 128, rounded up] if x is e4m3 already; NULL: x has dtype, and is cast */
+  const void *extra[SERRY_EP_MAX_EXTRA]; /* [tokens][extra_bytes[i]] */
+  serry_ep_routing routing; /* not 0: in place of experts, and of weights if that is NULL */
 } serry_ep_batch;
 
 typedef struct serry_ep_block { /* the rows of one expert */
@@ -413,11 +446,18 @@ typedef struct serry_ep_block { /* the rows of one expert */
 typedef struct serry_ep_rows {
   uint32_t size;
   uint32_t rows;                /* with those that only fill up (align) */
-  const void *x;                /* [rows][hidden] */
-  const serry_ep_block *blocks; /* one for each expert of this rank, ascending */
+  const void *x;                /* [rows][hidden]; e4m3 with fp8 */
+  const serry_ep_block *blocks; /* one for each expert of this rank, ascending; none with SERRY_EP_PER_RANK */
   uint32_t block_count;
   uint32_t reserved;
   const int32_t *expert, *source, *token; /* [rows]: its expert, the rank that sent it, the token there; -1: only fills up */
+  const float *scales;                   /* with fp8: [rows][hidden / 128, rounded up] */
+  const void *extra[SERRY_EP_MAX_EXTRA]; /* [rows][extra_bytes[i]] */
+  const int32_t *counts;                 /* [local_experts]: how many choices each expert of this rank has received */
+  uint64_t local_experts;
+  /* With SERRY_EP_PER_RANK the order is (source, token), and expert is NULL. */
+  const int32_t *top_k_experts; /* [rows][top_k]: the index among this rank's experts; -1: another rank computes it */
+  const float *top_k_weights;   /* [rows][top_k]; 0 where that is -1 */
 } serry_ep_rows;
 
 typedef struct serry_ep_output {
@@ -426,12 +466,25 @@ typedef struct serry_ep_output {
   void *y;           /* [tokens][hidden] */
   uint8_t *missing;  /* [tokens] or NULL: of how many experts the token had to do without */
   float *lost_mass;  /* [tokens] or NULL: the sum of their weights */
+  int32_t *missing_experts; /* [tokens][top_k] or NULL: the id of each such expert, and -1 for the other choices */
 } serry_ep_output;
 
 SERRY_API int serry_ep_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_error *error);
 SERRY_API int serry_ep_receive(serry_ep_step step, serry_ep_rows *rows, serry_error *error);
 SERRY_API int serry_ep_combine(serry_ep_step step, const void *y, serry_error *error); /* y: [rows][hidden], as received */
 SERRY_API int serry_ep_result(serry_ep_step step, const serry_ep_output *output, serry_result *result, serry_error *error);
+
+/* serry_ep_output_rows gives memory for y after serry_ep_receive. serry_ep_combine does not copy it, nor rows.x of a layer of serry_ep_new
+ * that was overwritten with the results; neither may be written after that. If it fails with SERRY_ERR_MEMORY, release the step. */
+SERRY_API int serry_ep_output_rows(serry_ep_step step, void **y, serry_error *error);
+
+/* serry_ep_combine_weighted is serry_ep_combine with the weights, [tokens][top_k], of the tokens that this rank has dispatched. */
+SERRY_API int serry_ep_combine_weighted(serry_ep_step step, const void *y, const float *weights, serry_error *error);
+
+/* serry_ep_keep_routing keeps the routing of a received step until serry_ep_free_routing. If all ranks dispatch with theirs, the rows
+ * arrive in the same order again. After a change of the active ranks or the placement such a step fails with SERRY_ERR_STEP. */
+SERRY_API int serry_ep_keep_routing(serry_ep_step step, serry_ep_routing *routing, serry_error *error);
+SERRY_API void serry_ep_free_routing(serry_ep_routing routing);
 
 /* serry_ep_release gives the step's memory back. Before its result it gives the step up, on all ranks. */
 SERRY_API void serry_ep_release(serry_ep_step step);

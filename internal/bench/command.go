@@ -38,7 +38,7 @@ after SIGHUP.`,
 	f.StringVar(&c.o.Profile, "profile", "", "write a CPU profile of each rank into this directory (allreduce, ep)")
 	f.StringVar(&c.o.Keep, "keep", "", "write what ranks said, and their goroutines, into this directory when something goes wrong")
 	f.StringVar(&c.killable, "faultpoint", "", "a serry built with -tags faultpoint, for failover: the points cost time where it is not asked about them")
-	root.AddCommand(c.allreduce(), c.collectives(), c.peers(), c.sharing(), c.withServing(c.ep()), c.failover(), c.join(), c.idle(), c.all(), reportCommand(), rankCommand())
+	root.AddCommand(c.allreduce(), c.collectives(), c.peers(), c.sharing(), c.withMPI(c.withServing(c.ep())), c.failover(), c.join(), c.idle(), c.all(), reportCommand(), rankCommand())
 	return root
 }
 

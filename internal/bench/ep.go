@@ -81,30 +81,16 @@ type layer struct {
 	mass []float32
 }
 
-// open makes the group of the steps, or takes it over from the members, and the Buffer.
+// open makes the Buffer, or takes it over from the members.
 func (r *rank) open(w *pg.World) (*layer, error) {
 	s := r.Shape
 	place, err := route.Contiguous(s.Experts, r.Size, s.Replicas)
 	if err != nil {
 		return nil, err
 	}
-	cfg := ep.Config{Experts: s.Experts, TopK: s.TopK, Hidden: s.Hidden, MaxTokens: s.Tokens, Placement: place, Policy: ep.Rerun}
-	var g *pg.Group
-	if w.Joined().Replacement {
-		cfg.Joining = true
-		gs := w.Groups()
-		if len(gs) != 2 {
-			return nil, fmt.Errorf("joined a world with %d groups, want 2", len(gs))
-		}
-		g = gs[1]
-	} else {
-		o := pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: max(cfg.SlotBytes(r.Size), 64<<10)}
-		if g, err = w.Sub(r.ctx, nil, o); err != nil {
-			return nil, err
-		}
-	}
+	cfg := ep.Config{Experts: s.Experts, TopK: s.TopK, Hidden: s.Hidden, Placement: place, Policy: ep.Rerun}
 	l := &layer{shape: s, rank: w.Rank()}
-	if l.buf, err = ep.Open(r.ctx, ep.FromGroup(g), cfg); err != nil {
+	if l.buf, err = ep.New(r.ctx, w.Group, cfg); err != nil {
 		return nil, err
 	}
 	n := s.Tokens * s.Hidden

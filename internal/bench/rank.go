@@ -29,6 +29,7 @@ type rankArgs struct {
 	N          int           `json:",omitempty"` // calls to time
 	Bytes      int           `json:",omitempty"`
 	Shape      shape         `json:",omitzero"`  // of an ep step
+	Variant    string        `json:",omitempty"` // of the program rows
 	Resident   int64         `json:",omitempty"` // bytes to touch before a kill
 	Pace       time.Duration `json:",omitempty"` // to sleep before each step
 	Grave      string        `json:",omitempty"` // file for the time of death
@@ -51,6 +52,7 @@ type rank struct {
 var programs = map[string]func(*rank) error{
 	"allreduce": (*rank).allreduce,
 	"ep":        (*rank).ep,
+	"rows":      (*rank).rows,
 	"steps":     (*rank).steps,
 	"idle":      (*rank).idle,
 	"orders":    (*rank).orders,

@@ -46,6 +46,11 @@ static void handles(serry_group bad) {
   NO_HANDLE(serry_next_event(bad, 0, &event, &error));
   NO_HANDLE(serry_alloc(bad, 8, &memory, &error));
   NO_HANDLE(serry_ep_open(bad, &config, &group, &error));
+  NO_HANDLE(serry_ep_new(bad, &config, &group, &error));
+  NO_HANDLE(serry_ep_output_rows(bad, NULL, &error));
+  NO_HANDLE(serry_ep_combine_weighted(bad, NULL, NULL, &error));
+  NO_HANDLE(serry_ep_keep_routing(bad, &group, &error));
+  serry_ep_free_routing(bad);
   NO_HANDLE(serry_ep_place(bad, &rank, 1, &error));
   NO_HANDLE(serry_ep_close(bad, &error));
   NO_HANDLE(serry_ep_dispatch(bad, &batch, &group, &error));

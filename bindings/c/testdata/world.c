@@ -346,9 +346,79 @@ static void *rerouting(void *arg) {
 
 static void reroutes(void) { all(3, rerouting); }
 
+/* ---- a layer on the world itself, which goes on without a lost rank ---- */
+
+static void *continuing(void *arg) {
+  enum { Hidden = 128, TopK = 2 };
+  const int rank = (int)(intptr_t)arg;
+  serry_error e = SERRY_INIT(serry_error);
+  serry_group world = enter(rank, 3, SERRY_CONTINUE);
+  serry_ep_config c = SERRY_INIT(serry_ep_config);
+  c.experts = 3, c.top_k = TopK, c.hidden = Hidden, c.max_tokens = 4, c.extra_bytes[0] = sizeof rank;
+  c.policy = SERRY_EP_CONTINUE, c.layout = SERRY_EP_PADDED, c.fp8 = SERRY_EP_FP8;
+  serry_ep padded, per_rank;
+  OK(serry_ep_new(world, &c, &padded, &e));
+  c.layout = SERRY_EP_PER_RANK, c.fp8 = 0;
+  OK(serry_ep_new(world, &c, &per_rank, &e));
+
+  float x[Hidden], out[Hidden], *y;
+  for (int h = 0; h < Hidden; h++) x[h] = 896; /* 448 with the scale 2 */
+  const int32_t experts[TopK] = {0, 2};
+  const float weights[TopK] = {0.25f, 0.5f};
+  int32_t missing[TopK];
+  serry_ep_batch batch = SERRY_INIT(serry_ep_batch);
+  batch.tokens = 1, batch.x = x, batch.experts = experts, batch.weights = weights, batch.extra[0] = &rank;
+  serry_ep_rows rows = SERRY_INIT(serry_ep_rows);
+  serry_ep_output output = SERRY_INIT(serry_ep_output);
+  output.y = out, output.missing_experts = missing;
+  serry_ep_step step;
+  for (int round = 0; round < 2; round++) { /* the second time by the routing of the first */
+    OK(serry_ep_dispatch(per_rank, &batch, &step, &e));
+    OK(serry_ep_receive(step, &rows, &e));
+    EXPECT(rows.rows == (rank == 1 ? 0u : 3u) && rows.local_experts == 1 && rows.counts[0] == (int)rows.rows);
+    OK(serry_ep_output_rows(step, (void **)&y, &e));
+    for (uint32_t i = 0; i < rows.rows; i++) {
+      EXPECT(((const int *)rows.extra[0])[i] == (int)i && rows.top_k_experts[i * TopK + rank / 2] == 0);
+      for (int h = 0; h < Hidden; h++) y[i * Hidden + h] = rows.top_k_weights[i * TopK + rank / 2] * ((const float *)rows.x)[i * Hidden + h];
+    }
+    if (round == 0) OK(serry_ep_keep_routing(step, &batch.routing, &e));
+    OK(serry_ep_combine(step, y, &e));
+    OK(serry_ep_result(step, &output, NULL, &e));
+    EXPECT(out[Hidden - 1] == 672 && missing[0] == -1 && missing[1] == -1);
+    serry_ep_release(step);
+    batch.experts = NULL, batch.weights = NULL;
+  }
+  serry_ep_free_routing(batch.routing);
+  EXPECT(serry_ep_dispatch(per_rank, &batch, &step, &e) == SERRY_ERR_HANDLE);
+  OK(serry_ep_close(per_rank, &e));
+
+  batch.routing = 0, batch.experts = experts;
+  OK(serry_ep_dispatch(padded, &batch, &step, &e));
+  OK(serry_ep_receive(step, &rows, &e));
+  EXPECT(rows.rows == 12 && rows.blocks[0].rows == (rank == 1 ? 0 : 3));
+  if (rank == 2) {
+    OK(serry_close(world, &e));
+    return NULL;
+  }
+  OK(serry_ep_output_rows(step, (void **)&y, &e));
+  for (int i = 0; i < rows.blocks[0].rows * Hidden; i++) {
+    EXPECT(((const uint8_t *)rows.x)[i] == 0x7e);
+    y[i] = 448 * rows.scales[i / Hidden];
+  }
+  OK(serry_ep_combine_weighted(step, y, weights, &e));
+  serry_result result = SERRY_INIT(serry_result);
+  OK(serry_ep_result(step, &output, &result, &e));
+  EXPECT(out[0] == 224 && missing[0] == -1 && missing[1] == 2 && result.active[0] == 3);
+  serry_ep_release(step);
+  OK(serry_ep_close(padded, &e));
+  OK(serry_leave(world, 0, &e));
+  return NULL;
+}
+
 int main(int argc, char **argv) {
   if (argc == 2 && strcmp(argv[1], "losses") == 0) return losses(), 0;
   if (argc == 2 && strcmp(argv[1], "experts") == 0) return experts(), 0;
   if (argc == 2 && strcmp(argv[1], "reroutes") == 0) return reroutes(), 0;
+  if (argc == 2 && strcmp(argv[1], "continues") == 0) return all(3, continuing), 0;
   return fprintf(stderr, "usage: world NAME\n"), 2;
 }

@@ -25,3 +25,7 @@ for mpi in openmpi mpich; do
 		compile mpicc.$mpi $mpi "$here/mpi.c"
 	fi
 done
+rm -f "$out/mpi_ep"
+if command -v mpicc.openmpi >/dev/null; then
+	mpicc.openmpi -std=gnu11 -O3 -march=native -Wall -Wextra -o "$out/mpi_ep" "$here/mpi_ep.c"
+fi

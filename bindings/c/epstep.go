@@ -1,0 +1,256 @@
+//go:build linux && cgo
+
+package main
+
+// #include "calls.h"
+import "C"
+
+import (
+	"runtime"
+	"unsafe"
+
+	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/pg"
+)
+
+// step is an ep.Handle that C has a handle of.
+type step struct {
+	*layer
+	h    ep.Handle
+	pins runtime.Pinner // what serry_ep_receive gave
+}
+
+var (
+	errStep    = refuse(C.SERRY_ERR_HANDLE, "no such step: it was released, or never was one")
+	errRouting = refuse(C.SERRY_ERR_HANDLE, "no such routing: it was freed, or never was one")
+)
+
+// tensor is n elements of the program's.
+func tensor(p unsafe.Pointer, n int, dt ep.DType) ep.Tensor {
+	return ep.Tensor{DType: dt, Data: optional[byte]((*C.char)(p), n*dt.Size())}
+}
+
+// optional is array for memory that may be NULL.
+func optional[T, C any](p *C, n int) []T {
+	if p == nil {
+		return nil
+	}
+	return array[T](p, n)
+}
+
+// batchOf views a batch of the program's. What is missing in it, but for x and experts, fails the step on all ranks.
+func batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
+	tokens := int(b.tokens)
+	if tokens > 0 && (b.x == nil || b.experts == nil && b.routing == 0) {
+		return in, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_dispatch: x and experts of %d tokens must be given", b.tokens)
+	}
+	if b.scales != nil && !cfg.FP8 {
+		return in, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_dispatch: scales are given, but the layer's config has no fp8")
+	}
+	if b.routing != 0 {
+		var ok bool
+		if in.Routing, ok = get[*ep.Routing](uint64(b.routing)); !ok {
+			return in, errRouting
+		}
+	}
+	if in.X = tensor(b.x, tokens*cfg.Hidden, cfg.DType); b.scales != nil {
+		in.X, in.Scales = tensor(b.x, tokens*cfg.Hidden, ep.F8E4M3), array[float32](b.scales, tokens*((cfg.Hidden+127)/128))
+	}
+	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
+	for i, p := range b.extra {
+		extra[i] = optional[byte]((*C.char)(p), tokens*cfg.Extra[i])
+	}
+	in.Extra = extra[:]
+	return in, nil
+}
+
+//export goEPDispatch
+func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	l, ok := get[*layer](uint64(handle))
+	if !ok {
+		return fail(e, errLayer, nil, 0)
+	}
+	b, err := read(batch)
+	if err = first(err, given("serry_ep_dispatch", "batch", batch), given("serry_ep_dispatch", "step", id)); err != nil {
+		return fail(e, err, l.g, 0)
+	}
+	*id = 0
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	cfg := l.buf.Config()
+	var extra [ep.MaxExtra][]byte
+	in, err := batchOf(&b, &cfg, &extra)
+	if err != nil {
+		return fail(e, err, l.g, 0)
+	}
+	h, err := l.buf.StartDispatchBatch(&patience{}, in)
+	l.g.reflect()
+	if err != nil {
+		return fail(e, err, l.g, 0)
+	}
+	if *id = C.serry_ep_step(handles.add(&step{layer: l, h: h})); *id == 0 {
+		h.Release()
+		return fail(e, errHandles, l.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+// pinned is where a slice of the step's lies, for C to keep until the release.
+func pinned[T any](s *step, x []T) unsafe.Pointer {
+	if len(x) == 0 {
+		return nil
+	}
+	s.pins.Pin(&x[0])
+	return unsafe.Pointer(&x[0])
+}
+
+//export goEPReceive
+func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	if err := first(given("serry_ep_receive", "rows", rows), sized(rows)); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	err := s.h.Recv(&patience{})
+	s.g.reflect()
+	if err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	s.pins.Unpin()
+	r := C.serry_ep_rows{rows: C.uint32_t(s.h.Rows()), block_count: C.uint32_t(len(s.h.Blocks()))}
+	r.x, r.scales = pinned(s, s.h.XTensor().Data), (*C.float)(pinned(s, s.h.Scales()))
+	for i := range r.extra {
+		r.extra[i] = pinned(s, s.h.Extra(i))
+	}
+	r.counts, r.local_experts = (*C.int32_t)(pinned(s, s.h.Counts())), C.uint64_t(len(s.h.Counts()))
+	r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
+	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
+	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
+	r.token = (*C.int32_t)(pinned(s, s.h.RowToken()))
+	write(rows, &r)
+	return C.SERRY_OK
+}
+
+// An ep.Block is a serry_ep_block.
+var _ = [1]struct{}{}[unsafe.Sizeof(ep.Block{})-unsafe.Sizeof(C.serry_ep_block{})]
+
+//export goEPCombine
+func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	cfg := s.buf.Config()
+	n := s.h.Rows() * cfg.Hidden
+	if n > 0 && y == nil {
+		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine: y of %d rows is NULL", s.h.Rows()), s.g, 0)
+	}
+	err := s.h.StartCombineTensor(&patience{}, tensor(unsafe.Pointer(y), n, cfg.DType), optional[float32](weights, s.h.Tokens()*cfg.TopK))
+	if err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goEPResult
+func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_result, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	o, err := read(output)
+	if err = first(err, given("serry_ep_result", "output", output), sized(result)); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	cfg, tokens := s.buf.Config(), s.h.Tokens()
+	if tokens > 0 && o.y == nil {
+		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_result: y of %d tokens is NULL", tokens), s.g, 0)
+	}
+	out := ep.Output{YTensor: tensor(o.y, tokens*cfg.Hidden, cfg.DType), Missing: optional[uint8](o.missing, tokens),
+		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*cfg.TopK)}
+	r, err := s.h.Result(&patience{}, &out)
+	s.g.reflect()
+	if err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	if result != nil {
+		write(result, &C.serry_result{peer: -1, sequence: C.uint64_t(r.Seq), epoch: C.uint64_t(r.Epoch), active: bits(pg.Set(r.Active))})
+	}
+	return C.SERRY_OK
+}
+
+//export goEPRelease
+func goEPRelease(id C.serry_ep_step) {
+	var code C.int
+	defer caught(&code, nil)
+	s, ok := get[*step](uint64(id))
+	if !ok || !handles.remove(uint64(id)) {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.h.Release()
+	s.pins.Unpin()
+}
+
+//export goEPOutputRows
+func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	if err := given("serry_ep_output_rows", "y", y); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t, err := s.h.YTensor()
+	if *y = pinned(s, t.Data); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goEPKeepRouting
+func goEPKeepRouting(id C.serry_ep_step, routing *C.serry_ep_routing, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	if err := given("serry_ep_keep_routing", "routing", routing); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r := s.h.Routing()
+	if *routing = 0; r == nil {
+		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_keep_routing: the step has not been received, or has failed"), s.g, 0)
+	}
+	if *routing = C.serry_ep_routing(handles.add(r)); *routing == 0 {
+		return fail(e, errHandles, s.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goEPFreeRouting
+func goEPFreeRouting(id C.serry_ep_routing) {
+	var code C.int
+	defer caught(&code, nil)
+	if _, ok := get[*ep.Routing](uint64(id)); ok {
+		handles.remove(uint64(id))
+	}
+}

@@ -1,0 +1,23 @@
+//go:build long
+
+package ep
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/serry-project/serry/internal/race"
+)
+
+// At DeepSeek-V3's shape, with default settings.
+func TestRealSizeThroughKillAndReplacement(t *testing.T) {
+	if race.Enabled {
+		t.Skip("the reference is too slow under the race detector")
+	}
+	for namespaces := 1; namespaces <= 2; namespaces++ {
+		t.Run(fmt.Sprintf("%d namespaces", namespaces), func(t *testing.T) {
+			cfg := Config{Experts: 256, TopK: 8, Hidden: 7168, DType: BF16, FP8: namespaces == 1, Policy: Rerun}
+			killAndReplace(t, newArgs{Config: cfg, Tokens: 4096}, namespaces)
+		})
+	}
+}

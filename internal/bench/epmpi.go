@@ -1,0 +1,205 @@
+package bench
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os/exec"
+	"strconv"
+	"strings"
+	"syscall"
+	"text/tabwriter"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/progress"
+)
+
+// epMPIConfig is what `serry bench ep --mpi` compares.
+type epMPIConfig struct {
+	Program string `json:"program"`
+	Ranks   []int  `json:"ranks"`
+	Tokens  []int  `json:"tokens"`
+	Shape   shape  `json:"shape"`
+	Rounds  int    `json:"rounds"`
+}
+
+// epCase is one row of the comparison. Times are medians over the rounds, and ratios are medians of each round's ratio.
+type epCase struct {
+	Ranks     int           `json:"ranks"`
+	Tokens    int           `json:"tokens"`
+	MPI       time.Duration `json:"mpi_ns"`
+	F32       time.Duration `json:"f32_ns"`
+	OverMPI   float64       `json:"f32_over_mpi"`
+	BF16      float64       `json:"bf16_over_f32"`
+	Step      float64       `json:"open_and_step_over_mpi"`
+	PSS       int64         `json:"pss_bytes"`  // of all ranks, with Open and Step
+	RowsBytes int64         `json:"rows_bytes"` // of their inputs, received rows, expert outputs and results
+}
+
+// epComparison is the table of the result, and its Args.
+type epComparison struct {
+	epMPIConfig
+	Cases []epCase           `json:"cases"`
+	Cast  map[string]float64 `json:"fp8_cast_gb_per_s"` // of bf16 on one core, by number of tokens
+}
+
+func (x *epComparison) print(w io.Writer) {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
+	fmt.Fprint(t, "  ranks\ttokens\tOpen MPI\tserry\tserry/MPI\tbf16/f32\tOpen+Step/MPI\tPSS\tPSS/rows\t\n")
+	for _, c := range x.Cases {
+		fmt.Fprintf(t, "  %d\t%d\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f\t\n", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), c.OverMPI, c.BF16, c.Step,
+			c.PSS>>20, float64(c.PSS)/float64(c.RowsBytes))
+	}
+	_ = t.Flush()
+	for _, tokens := range x.Tokens {
+		fmt.Fprintf(w, "  FP8 cast of %d tokens: %.1f GB/s of bf16 on one core\n", tokens, x.Cast[strconv.Itoa(tokens)])
+	}
+}
+
+// withMPI adds --mpi to `serry bench ep`.
+func (c *command) withMPI(cmd *cobra.Command) *cobra.Command {
+	cfg := epMPIConfig{Ranks: []int{2, 3, 4}, Tokens: []int{1, 16, 128, 1024, 4096}, Shape: shape{Tokens: 1, Hidden: 7168, TopK: 8, Experts: 256, Replicas: 1}}
+	f := cmd.Flags()
+	f.StringVar(&cfg.Program, "mpi", "", "compare with this build of peers/mpi_ep.c on Open MPI (make bench-ep builds it)")
+	f.IntVar(&cfg.Rounds, "mpi-rounds", 3, "with --mpi: how often each case is run")
+	cmd.Long += `
+
+With --mpi it compares with the same exchange over MPI_Alltoallv, by turns: H=7168, E=256, K=8, one replica and uniformly
+random routing, for 2 to 4 ranks and 1 to 4,096 tokens, unless flags choose otherwise. That takes 10 GiB of memory. It also
+measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks, and the FP8 cast.`
+	plain := cmd.RunE
+	compare := c.sub("ep", "", "", func(ctx context.Context) ([]*Result, error) { return single(epBesideMPI(ctx, c.o, cfg)) }).RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if cfg.Program == "" {
+			return plain(cmd, args)
+		}
+		for _, name := range []string{"model", "links", "replicas", "n"} {
+			if f.Changed(name) {
+				return &UsageError{fmt.Errorf("--%s does not go with --mpi", name)}
+			}
+		}
+		for name, list := range map[string]*[]int{"ranks": &cfg.Ranks, "tokens": &cfg.Tokens} {
+			if n, _ := f.GetInt(name); f.Changed(name) {
+				*list = []int{n}
+			}
+		}
+		for name, value := range map[string]*int{"hidden": &cfg.Shape.Hidden, "topk": &cfg.Shape.TopK, "experts": &cfg.Shape.Experts} {
+			if f.Changed(name) {
+				*value, _ = f.GetInt(name)
+			}
+		}
+		return compare(cmd, args)
+	}
+	return cmd
+}
+
+func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, error) {
+	var c checks
+	s := cfg.Shape
+	c.ranks(cfg.Ranks[0], 1)
+	c.number("tokens", cfg.Tokens[0], 1, 1<<20)
+	c.number("mpi-rounds", cfg.Rounds, 1, 1000)
+	c.shape(s, cfg.Ranks[0], 1)
+	c.that(s.TopK&(s.TopK-1) == 0, "topk", s.TopK, "a power of two with --mpi")
+	if err := c.err(); err != nil {
+		return nil, err
+	}
+	for _, program := range []string{"mpirun.openmpi", cfg.Program} {
+		if _, err := exec.LookPath(program); err != nil {
+			return nil, fmt.Errorf("--mpi: %w: make bench-ep installs Open MPI and builds the program", err)
+		}
+	}
+	x := &epComparison{epMPIConfig: cfg, Cast: map[string]float64{}}
+	res := newResult("ep", x, "dispatch + combine beside Open MPI, %d f32 a token, top %d of %d experts", s.Hidden, s.TopK, s.Experts)
+	res.rows = x
+	p := progress.On(o.Progress)
+	defer p.Clear()
+	o.Progress = nil
+	for _, ranks := range cfg.Ranks {
+		for _, s.Tokens = range cfg.Tokens {
+			p.Say("ep: %d ranks, %d tokens (case %d of %d)", ranks, s.Tokens, len(x.Cases)+1, len(cfg.Ranks)*len(cfg.Tokens))
+			one, err := compareCase(ctx, o, res, &cfg, ranks, s)
+			if err != nil {
+				return nil, fmt.Errorf("%d ranks, %d tokens: %w", ranks, s.Tokens, err)
+			}
+			x.Cases = append(x.Cases, one)
+		}
+	}
+	for _, tokens := range cfg.Tokens {
+		x.Cast[strconv.Itoa(tokens)] = castSpeed(tokens, s.Hidden)
+	}
+	return res, nil
+}
+
+func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, ranks int, s shape) (epCase, error) {
+	c := epCase{Ranks: ranks, Tokens: s.Tokens, RowsBytes: int64(ranks) * int64(s.Tokens) * int64(2+2*s.TopK) * int64(4*s.Hidden)}
+	steps := min(max(int(4e9/c.RowsBytes), 3), 2000)
+	var mpi, f32, overMPI, bf16, step []float64
+	for range cfg.Rounds {
+		theirs, err := runMPI(ctx, cfg.Program, ranks, s, steps)
+		if err != nil {
+			return c, err
+		}
+		ours := map[string]float64{}
+		for _, variant := range []string{rowsF32, rowsBF16, rowsStep} {
+			part := &Result{Name: "ep"}
+			worst, err := timed(ctx, o, part, ranks, rankArgs{Program: "rows", Links: "auto", N: steps, Shape: s, Variant: variant})
+			if err != nil {
+				return c, err
+			}
+			res.Violations, ours[variant] = append(res.Violations, part.Violations...), float64(worst[rowStep])
+			if variant == rowsStep && len(part.Notes) > 0 {
+				if err := json.Unmarshal([]byte(part.Notes[0]), &c.PSS); err != nil {
+					return c, fmt.Errorf("memory of the ranks: %w", err)
+				}
+			}
+		}
+		mpi, f32 = append(mpi, theirs), append(f32, ours[rowsF32])
+		overMPI, bf16, step = append(overMPI, ours[rowsF32]/theirs), append(bf16, ours[rowsBF16]/ours[rowsF32]), append(step, ours[rowsStep]/theirs)
+	}
+	c.MPI, c.F32, c.OverMPI, c.BF16, c.Step = time.Duration(middle(mpi)), time.Duration(middle(f32)), middle(overMPI), middle(bf16), middle(step)
+	return c, nil
+}
+
+// runMPI returns the median step of the MPI program in nanoseconds.
+func runMPI(ctx context.Context, program string, ranks int, s shape, steps int) (float64, error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	defer cancel()
+	args := []string{"--allow-run-as-root", "--oversubscribe", "--mca", "pml", "ob1", "--mca", "btl", "^tcp", "-n", strconv.Itoa(ranks), program}
+	for _, n := range []int{s.Tokens, s.Hidden, s.Experts, s.TopK, steps} {
+		args = append(args, strconv.Itoa(n))
+	}
+	var stderr strings.Builder
+	cmd := exec.CommandContext(ctx, "mpirun.openmpi", args...)
+	cmd.Stderr, cmd.WaitDelay = &stderr, 5*time.Second
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) } // so that it ends its ranks
+	out, err := cmd.Output()
+	if err != nil {
+		return 0, fmt.Errorf("%s: %w: %s", program, err, lastLines(stderr.String()))
+	}
+	us, err := strconv.ParseFloat(strings.TrimSpace(string(out)), 64)
+	if err != nil {
+		return 0, fmt.Errorf("%s printed %q, want a time in microseconds", program, lastLines(string(out)))
+	}
+	return us * 1000, nil
+}
+
+// castSpeed is the median speed of ep.CastFP8, in GB/s of bf16.
+func castSpeed(tokens, hidden int) float64 {
+	x := testRows(tokens*hidden, dtype.BF16)
+	dst, scales := make([]byte, tokens*hidden), make([]float32, tokens*((hidden+127)/128))
+	var speeds []float64
+	for begin := time.Now(); len(speeds) < 5 || time.Since(begin) < 200*time.Millisecond; {
+		at := time.Now()
+		if err := ep.CastFP8(dst, scales, x, hidden, false); err != nil {
+			panic(err) // the sizes are ours
+		}
+		speeds = append(speeds, float64(len(x.Data))/float64(time.Since(at)))
+	}
+	return middle(speeds)
+}

@@ -1,0 +1,131 @@
+package bench
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"os"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/pg"
+)
+
+// The variants of the program "rows". The experts do nothing while a step is timed, as in peers/mpi_ep.c.
+const (
+	rowsF32  = "f32"  // ep.New; the received rows are combined where they lie
+	rowsBF16 = "bf16" // the same with bf16
+	rowsStep = "step" // ep.Open and ep.Step, with f32; the results have memory of their own
+)
+
+// testRows is n small integers.
+func testRows(n int, dt dtype.DType) ep.Tensor {
+	t := ep.Tensor{DType: dt, Data: make([]byte, n*dt.Size())}
+	f32, bf16 := ep.As[float32](t.Data), ep.As[uint16](t.Data)
+	for i := range n {
+		if dt == dtype.BF16 {
+			bf16[i] = dtype.ToBF16(float32(i % 251))
+		} else {
+			f32[i] = float32(i % 251)
+		}
+	}
+	return t
+}
+
+func (r *rank) openRows(w *pg.World, cfg ep.Config) (_ *ep.Buffer, err error) {
+	if cfg.Placement, err = route.Contiguous(cfg.Experts, r.Size, 1); err != nil {
+		return nil, err
+	}
+	if r.Variant != rowsStep {
+		return ep.New(r.ctx, w.Group, cfg)
+	}
+	cfg.MaxTokens = r.Shape.Tokens
+	g, err := w.Sub(r.ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: cfg.SlotBytes(r.Size)})
+	if err != nil {
+		return nil, err
+	}
+	return ep.Open(r.ctx, ep.FromGroup(g), cfg)
+}
+
+// rows is one rank of the comparison with MPI.
+func (r *rank) rows() error {
+	w, err := r.join()
+	if err != nil {
+		return err
+	}
+	ctx, s, dt := r.ctx, r.Shape, ep.F32
+	if r.Variant == rowsBF16 {
+		dt = ep.BF16
+	}
+	buf, err := r.openRows(w, ep.Config{Experts: s.Experts, TopK: s.TopK, Hidden: s.Hidden, DType: dt, Policy: ep.Rerun})
+	if err != nil {
+		return err
+	}
+	in, random := ep.Batch{X: testRows(s.Tokens*s.Hidden, dt)}, rand.New(rand.NewPCG(1, uint64(r.Rank)))
+	for range s.Tokens * s.TopK {
+		in.Experts, in.Weights = append(in.Experts, int32(random.IntN(s.Experts))), append(in.Weights, 1/float32(s.TopK))
+	}
+	out := &ep.Output{YTensor: ep.Tensor{DType: dt, Data: make([]byte, len(in.X.Data))}}
+	took := newTimes()
+	for i := -3; i < r.N; i++ {
+		if _, err := w.Barrier(ctx); err != nil {
+			return err
+		}
+		begin := host.Nanotime()
+		if err := r.rowsStep(buf, in, out, i < 0); err != nil {
+			return err
+		}
+		if i >= 0 {
+			took.add(host.Nanotime() - begin)
+		}
+		if checked := i == -1 || i == r.N-1 && r.Variant != rowsStep; checked {
+			if !bytes.Equal(out.YTensor.Data, in.X.Data) {
+				r.say("violation step %d: identity experts did not give the input back", i)
+			}
+			clear(out.YTensor.Data)
+		}
+	}
+	if _, err := w.Barrier(ctx); err != nil {
+		return err
+	}
+	memory := []int64{pss()}
+	if _, err := w.AllReduce(ctx, pg.I64(memory), pg.I64(memory), dtype.Sum); err != nil {
+		return err
+	}
+	r.say("note %d", memory[0])
+	if err := r.give(rowStep, took); err != nil {
+		return err
+	}
+	r.say("done")
+	return w.Leave(ctx)
+}
+
+func (r *rank) rowsStep(buf *ep.Buffer, in ep.Batch, out *ep.Output, warmup bool) error {
+	if r.Variant == rowsStep {
+		_, err := ep.StepBatch(r.ctx, buf, in, func(h ep.Handle, y ep.Tensor) error {
+			if warmup {
+				copy(y.Data, h.XTensor().Data)
+			}
+			return nil
+		}, out)
+		return err
+	}
+	h, err := buf.DispatchBatch(r.ctx, in)
+	if err != nil {
+		return err
+	}
+	defer h.Release()
+	_, err = buf.CombineTensor(r.ctx, h, h.XTensor(), nil, out)
+	return err
+}
+
+// pss is this process's proportional set size in bytes, or 0 if the system does not tell.
+func pss() (n int64) {
+	text, _ := os.ReadFile("/proc/self/smaps_rollup")
+	if _, rest, ok := bytes.Cut(text, []byte("\nPss:")); ok {
+		_, _ = fmt.Sscan(string(rest), &n)
+	}
+	return n << 10
+}
