@@ -23,20 +23,21 @@ const (
 
 // killLoad sends the same streams to a server again and again.
 type killLoad struct {
-	server *serryServer
-	client *servingClient
+	server  *serryServer
+	client  *servingClient
+	streams int
 }
 
 // run streams all answers. It calls during, which may be nil, once every stream is decoding.
 func (l killLoad) run(ctx context.Context, during func(context.Context) error) ([][]streamedToken, error) {
-	streams := make([][]streamedToken, killStreams)
+	streams := make([][]streamedToken, l.streams)
 	var decoding atomic.Int32
 	g, groupCtx := errgroup.WithContext(ctx)
 	for i := range streams {
 		req := completionRequest{Prompt: servingPrompt(i+1, shortPromptWords), MaxTokens: killTokens, Temperature: 0.8, Seed: i + 1}
 		g.Go(func() (err error) {
 			streams[i], err = l.client.stream(groupCtx, req, func(count int) {
-				if count == killAfterTokens && decoding.Add(1) == killStreams && during != nil {
+				if count == killAfterTokens && int(decoding.Add(1)) == l.streams && during != nil {
 					g.Go(func() error { return during(groupCtx) })
 				}
 			})
@@ -49,8 +50,8 @@ func (l killLoad) run(ctx context.Context, during func(context.Context) error) (
 	return streams, l.server.attachSteps(ctx, streams)
 }
 
-// calibrate times steps without a failure. After a kill the survivors prefill the dead rank's requests beside their own
-// decoding, so some runs add such prefills to get steps of as many rows.
+// calibrate times steps without a failure. After a kill the survivors decode fewer streams, and prefill the dead rank's
+// requests beside them, so further runs have steps of those sizes.
 func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, normal stepTimes, err error) {
 	normal = stepTimes{}
 	if _, err = l.run(ctx, nil); err != nil { // the first steps fault in weights and buffers
@@ -60,6 +61,7 @@ func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, n
 		return nil, nil, err
 	}
 	normal.add(reference)
+	survivors := killLoad{l.server, l.client, l.streams - l.streams/killWorkers}
 	prefills := func(ctx context.Context) error {
 		for i, words := range []int{3, 6, 12, 18, 24} {
 			g, ctx := errgroup.WithContext(ctx)
@@ -75,8 +77,8 @@ func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, n
 		}
 		return nil
 	}
-	for range 3 {
-		streams, err := l.run(ctx, prefills)
+	for _, during := range []func(context.Context) error{nil, prefills, prefills, prefills} {
+		streams, err := survivors.run(ctx, during)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -96,7 +98,7 @@ func measureKills(ctx context.Context, o Options, cfg ServingConfig, line *progr
 		return nil, err
 	}
 	defer s.stop()
-	load := killLoad{s, s.client()}
+	load := killLoad{s, s.client(), killStreams}
 	reference, normal, err := load.calibrate(ctx)
 	if err != nil {
 		return nil, s.explain(err)
