@@ -86,6 +86,7 @@ type World struct {
 	tidyAt    time.Duration // when to look for what can be forgotten; 0: nothing is kept
 	owes      atomic.Bool   // a link had no room to say what is to be said about messages
 	oweAt     time.Duration // when to say it again; 0: nothing to say
+	collectAt time.Duration // when to unmap the memory of dead ranks; 0: none has died
 }
 
 // Joined says how this process came in.
@@ -371,6 +372,9 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	for _, m := range in.Lost {
+		if p := w.members[m.ID]; w.mesh != nil && p != nil && p.Arena() != nil {
+			w.collectAt = w.ground.Now() + collectAfter
+		}
 		delete(w.members, m.ID)
 	}
 	w.mu.Unlock()

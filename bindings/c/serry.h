@@ -226,7 +226,7 @@ typedef struct serry_config {
   uint32_t pairs;          /* 1: the group runs dispatch and combine */
   int64_t timeout;         /* of an operation; 0: 30 s */
   uint64_t slot_bytes;     /* shared memory for one contribution; 0: 1 MiB */
-  uint64_t arena_bytes;    /* shared memory of this process; 0: SERRY_SHM_BYTES */
+  uint64_t arena_bytes;    /* caps the shared memory of this process; 0: SERRY_SHM_BYTES, or no cap */
   /* Where members register again when the server behind the store was away and is back, so that who comes later finds them:
    * "torch://host:port/prefix", or tcp://. That server has the keys of the store, with the prefix and a slash before them. NULL:
    * who comes later needs the store as it was, or peers. */

@@ -108,16 +108,15 @@ func (p *Pool) Drain() bool {
 	return len(p.idle) == 0
 }
 
-// Tidy continues a Drain without blocking, and reports whether it has to be called again.
+// Tidy ends the loans that are over, because a loan keeps the memory of dead ranks mapped, and continues a Drain. It does
+// not block, and reports whether it has to be called again.
 func (p *Pool) Tidy() bool {
 	if !p.mu.TryLock() {
 		return true
 	}
 	defer p.mu.Unlock()
-	if p.draining {
-		p.free(p.unread, true)
-	}
-	return p.draining && len(p.idle) > 0
+	p.free(func(b *Block) bool { return p.unread(b) && p.draining }, true)
+	return slices.ContainsFunc(p.idle, func(b *Block) bool { return b.Loan.Version != nil })
 }
 
 // Close frees all idle blocks, and the others when they are put back. No peer may read any of them.
