@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/batch"
@@ -75,7 +76,7 @@ func newWorkload(ctx context.Context, o *options, progress io.Writer) (l *worklo
 		if err != nil {
 			return nil, err
 		}
-		b.Prompts = append(b.Prompts, ids)
+		b.Prompts = append(b.Prompts, slices.Concat(l.src.Start, ids))
 	}
 	kv := int64(0)
 	for _, p := range b.Prompts {

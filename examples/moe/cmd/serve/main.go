@@ -173,7 +173,7 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	out.listening(o, c.Context(), model.Context)
+	out.listening(o, c.Context(), model.Context-len(model.Start))
 	server := &http.Server{
 		Handler:           openai.NewHandler(c, model.Tokenizer, openai.Model{Name: o.name, Context: c.Context(), Vocab: model.Vocab}),
 		ReadHeaderTimeout: 30 * time.Second, IdleTimeout: 5 * time.Minute,

@@ -18,6 +18,7 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
 	"github.com/serry-project/serry/examples/moe/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/examples/moe/model"
 	"github.com/serry-project/serry/internal/harness"
 
 	"github.com/stretchr/testify/require"
@@ -131,13 +132,21 @@ func TestWorkersEndWithTheServer(t *testing.T) {
 }
 
 func TestEmbeddedModel(t *testing.T) {
-	_, url := startServer(t, "--model", "../../weights/model.safetensors", "--served-model-name", "bytes", "-n", "1", "--kv-memory", "32MiB")
-	resp, err := http.Post(url+"/v1/completions", "application/json", strings.NewReader(`{"model": "bytes", "prompt": "func ", "max_tokens": 5, "temperature": 0}`))
+	const weights = "../../weights/model.safetensors"
+	_, url := startServer(t, "--model", weights, "--served-model-name", "bytes", "-n", "1", "--kv-memory", "32MiB")
+	resp, err := http.Post(url+"/v1/completions", "application/json", strings.NewReader(`{"model": "bytes", "prompt": "// A", "max_tokens": 30, "temperature": 0}`))
 	require.NoError(t, err)
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
 	require.NoError(t, err)
-	require.Contains(t, string(body), `"completion_tokens":5`)
+	m, err := model.Load(weights, nil)
+	require.NoError(t, err)
+	want, err := m.Greedy("// A", 30)
+	require.NoError(t, err)
+	var got struct{ Choices []struct{ Text string } }
+	require.NoError(t, json.Unmarshal(body, &got))
+	require.Len(t, got.Choices, 1, "%s", body)
+	require.Equal(t, string(want), got.Choices[0].Text)
 }
 
 func TestErrors(t *testing.T) {

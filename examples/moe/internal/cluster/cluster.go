@@ -84,7 +84,7 @@ func New(cfg Config) (*Cluster, error) {
 
 // Context returns the most tokens that one request can have: the model's context, or fewer if a worker's KV memory ends first.
 func (c *Cluster) Context() int {
-	return min(c.cfg.Model.Context, c.job.Engine.Limits.KVPages*llm.PageTokens)
+	return min(c.cfg.Model.Context, c.job.Engine.Limits.KVPages*llm.PageTokens) - len(c.cfg.Model.Start)
 }
 
 func (c *Cluster) emit(e Event) {
@@ -95,7 +95,7 @@ func (c *Cluster) emit(e Event) {
 // Submit implements openai.Engine.
 func (c *Cluster) Submit(ctx context.Context, req openai.Request) (openai.Stream, error) {
 	spec := sched.Spec{
-		Prompt: req.Prompt, MaxTokens: req.MaxTokens, Stop: req.StopTokens,
+		Prompt: slices.Concat(c.cfg.Model.Start, req.Prompt), MaxTokens: req.MaxTokens, Stop: req.StopTokens,
 		Sampling: sample.Params{Temperature: req.Temperature, TopK: req.TopK, TopP: req.TopP, Seed: req.Seed},
 	}
 	if err := spec.Check(c.cfg.Model.Vocab, c.cfg.Model.Context); err != nil {

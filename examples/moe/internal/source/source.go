@@ -21,6 +21,7 @@ type Model struct {
 	llm.Config
 	Path      string // for llm.Load
 	Tokenizer *tokenizer.Tokenizer
+	Start     []int32 // tokens that precede every prompt, and that the tokenizer does not add
 }
 
 // Open takes a Hugging Face model name, a model folder, the byte model's file, or "embedded". It downloads a named model
@@ -46,7 +47,7 @@ func Local(path string) (m *Model, err error) {
 		return nil, err
 	}
 	if m.Architecture == llm.ByteModel {
-		m.Tokenizer = tokenizer.Bytes()
+		m.Tokenizer, m.Start = tokenizer.Bytes(), []int32{0}
 	} else if m.Tokenizer, err = tokenizer.Load(path); err != nil {
 		return nil, err
 	}
