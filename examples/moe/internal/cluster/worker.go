@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/engine"
+	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/pg"
@@ -67,7 +68,13 @@ func Worker(ctx context.Context, arg string) error {
 	if err != nil {
 		return err
 	}
-	m, err := engine.Load(j.Model, w.Config.Rank, w.Config.Size, j.Engine.Replicas)
+	var m *llm.Model
+	load := func() { m, err = engine.Load(j.Model, w.Config.Rank, w.Config.Size, j.Engine.Replicas) }
+	if w.Config.Rejoin {
+		inBackground(load) // open streams come first
+	} else {
+		load()
+	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrCannotLoad, err)
 	}

@@ -1,0 +1,6 @@
+//go:build !linux
+
+package cluster
+
+// inBackground runs f. Only Linux has a priority for each thread.
+func inBackground(f func()) { f() }
