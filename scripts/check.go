@@ -218,7 +218,7 @@ func cross(s *step) (r result) {
 		return r
 	}
 	for _, args := range [][]string{
-		{"./internal/vec", "./internal/dtype", "./device/devicetest"},
+		{"./internal/vec", "./internal/dtype", "./device/devicetest", "./examples/moe/internal/kernel"},
 		{"./device/host", "-skip", notEmulated, "-emulator", qemu},
 		{"./pg", "-run", "^Test(Operations|PartedOperations|Pieces|Mismatch)$/^auto$"}, // collectives over shared memory
 	} {
