@@ -188,8 +188,7 @@ func (in *inbound) gather() error {
 		}
 		for i, size := range f {
 			if size > 0 {
-				stream := in.count*size >= streamBytes && size >= 1024
-				ranges.Copy(in.table[i], src.mem[f.offset(i, src.held, align):], size, in.moves[src.moves.from:src.moves.to], stream)
+				ranges.Copy(in.table[i], src.mem[f.offset(i, src.held, align):], size, in.moves[src.moves.from:src.moves.to], in.count)
 			}
 		}
 		src.mem = nil
@@ -227,16 +226,13 @@ func (in *inbound) keep(y []byte) error {
 	if err != nil {
 		return err
 	}
-	size, move := in.b.cfg.rowBytes(), vec.Copy
-	if in.count*size >= streamBytes {
-		move = vec.Stream
-	}
+	size := in.b.cfg.rowBytes()
 	if in.rows == in.count {
-		move(dst, y)
+		vec.Move(dst, y, len(y))
 		return nil
 	}
 	for _, bl := range in.blocks {
-		move(dst[bl.Offset*size:][:bl.Count*size], y[bl.Offset*size:][:bl.Count*size])
+		vec.Move(dst[bl.Offset*size:][:bl.Count*size], y[bl.Offset*size:][:bl.Count*size], in.count*size)
 	}
 	return nil
 }

@@ -8,9 +8,6 @@ import (
 	"github.com/serry-project/serry/internal/blocks"
 )
 
-// streamBytes is the size from which rows are written past the caches, because they would be evicted before they are read.
-const streamBytes = 4 << 20
-
 // sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.
 type sharedMemory struct {
 	dispatch, combine *collectives.Blocks // what peers read in each half

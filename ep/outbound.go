@@ -40,15 +40,10 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 	}
 	o.rows.cut(&b.format, o.mem.data, tokens, tensorAlign)
 	x, scales := o.rows[tensorX], As[float32](o.rows[tensorScales])
-	switch {
-	case b.cfg.FP8 && in.X.DType != F8E4M3:
-		if err := CastFP8(x, scales, in.X, b.cfg.Hidden, b.cfg.RoundScales); err != nil {
-			return err
-		}
-	case len(x) >= streamBytes:
-		vec.Stream(x, in.X.Data)
-	default:
-		vec.Copy(x, in.X.Data)
+	if !b.cfg.FP8 || in.X.DType == F8E4M3 {
+		vec.Move(x, in.X.Data, len(x))
+	} else if err := CastFP8(x, scales, in.X, b.cfg.Hidden, b.cfg.RoundScales); err != nil {
+		return err
 	}
 	copy(scales, in.Scales)
 	for i, extra := range in.Extra {

@@ -60,12 +60,8 @@ func (out *Output) check(c *Config, tokens int) ([]byte, error) {
 
 // write fills out after the outcome is known; y is its memory for the sums. It returns how many tokens miss an expert.
 func (s *slot) write(out *Output, y []byte) (tainted int) {
-	switch {
-	case s.sums.direct:
-	case len(y) >= streamBytes:
-		vec.Stream(y, s.sums.staged.data)
-	default:
-		vec.Copy(y, s.sums.staged.data)
+	if !s.sums.direct {
+		vec.Move(y, s.sums.staged.data, len(y))
 	}
 	for i := range out.MissingExperts {
 		if out.MissingExperts[i] = -1; s.out.plan.Owner[i] == route.Lost {

@@ -106,7 +106,7 @@ func (m *sums) sum() error {
 		dst = m.staged.data
 	}
 	for t, to := range m.ends {
-		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], c.DType, len(dst) >= streamBytes)
+		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], c.DType, vec.ShouldStream(len(dst)))
 		from = to
 	}
 	return nil

@@ -22,6 +22,9 @@ import (
 var (
 	useAsm    = cpu.X86.HasAVX2 && cpu.X86.HasF16C
 	useAVX512 = useAsm && cpu.X86.HasAVX512F
+
+	// On Skylake and Cascade Lake servers one core copies faster through the caches than past them, at every size.
+	slowStreaming = cpu.X86.HasAVX512F && !cpu.X86.HasAVX512VBMI
 )
 
 // entry says what a kernel does.

@@ -4,7 +4,7 @@ package vec
 
 import "github.com/serry-project/serry/internal/dtype"
 
-const useAsm = false
+const useAsm, slowStreaming = false, false
 
 func kernelOf(from, to dtype.DType, op dtype.ReduceOp) kernel { return 0 }
 

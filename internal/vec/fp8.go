@@ -79,6 +79,10 @@ func quantizeGroup(dst, src []byte, dt dtype.DType, powerOfTwo bool) (scale floa
 		amax = max(amax, math.Float32bits(v)&0x7fffffff)
 	}
 	factor, scale := fp8Scale(math.Float32frombits(amax), powerOfTwo)
+	if amax > 0x7f800000 {
+		factor = math.Float32frombits(0x7fc00000)
+		scale = factor
+	}
 	for i, v := range values {
 		dst[i] = dtype.ToF8E4M3(float32(v * factor))
 	}
@@ -87,10 +91,6 @@ func quantizeGroup(dst, src []byte, dt dtype.DType, powerOfTwo bool) (scale floa
 
 // fp8Scale returns what the elements of a group are multiplied by, and the scale that undoes it.
 func fp8Scale(amax float32, powerOfTwo bool) (factor, scale float32) {
-	if amax != amax {
-		nan := math.Float32frombits(0x7fc00000)
-		return nan, nan
-	}
 	if amax < leastAmax {
 		amax = leastAmax
 	}

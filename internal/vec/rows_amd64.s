@@ -399,232 +399,248 @@ TEXT ·quantizeF32(SB), NOSPLIT, $0-32
 	MOVQ         s+8(FP), CX
 	MOVQ         factors+16(FP), DX
 	MOVQ         groups+24(FP), BX
-	MOVL         $0x7fffffff, SI
+	MOVL         $0x7f807f80, SI
 	VMOVD        SI, X0
 	VPBROADCASTD X0, Y0
-	MOVL         $0x7f800000, SI
+	MOVL         $0x3c803c80, SI
 	VMOVD        SI, X1
 	VPBROADCASTD X1, Y1
-	MOVL         $0x3c800000, SI
+	MOVL         $0x46804680, SI
 	VMOVD        SI, X2
 	VPBROADCASTD X2, Y2
-	MOVL         $0x0a000000, SI
+	MOVL         $0x7fff7fff, SI
 	VMOVD        SI, X3
 	VPBROADCASTD X3, Y3
-	MOVL         $0x68686868, SI
+	MOVL         $0xffff0000, SI
 	VMOVD        SI, X4
 	VPBROADCASTD X4, Y4
-	MOVL         $0x80808080, SI
-	VMOVD        SI, X5
-	VPBROADCASTD X5, Y5
-	VPMOVZXBD    x0703060205010400<>+0(SB), Y6
 
 group:
-	VBROADCASTSS (DX), Y7
-	VMOVDQU      (CX), Y8
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y9
-	VPAND        Y1, Y8, Y10
-	VPMAXSD      Y2, Y10, Y10
-	VPADDD       Y3, Y10, Y10
-	VADDPS       Y10, Y9, Y9
-	VPSRLD       $0x14, Y10, Y10
-	VPADDD       Y10, Y9, Y9
-	VPAND        x000000ff000000ff<>+0(SB), Y9, Y9
-	VMOVDQU      32(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y9, Y9
-	VPACKSSDW    Y10, Y8, Y8
-	VMOVDQU      64(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VMOVDQU      96(CX), Y12
-	VMULPS       Y7, Y12, Y12
-	VPAND        Y0, Y12, Y13
-	VPAND        Y1, Y12, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y11, Y11
-	VPACKSSDW    Y12, Y10, Y10
-	VPACKUSWB    Y11, Y9, Y9
-	VPACKSSWB    Y10, Y8, Y8
-	VPSUBB       Y4, Y9, Y9
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y9, Y9
-	VPERMD       Y9, Y6, Y9
-	VMOVDQU      Y9, (AX)
-	VMOVDQU      128(CX), Y8
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y9
-	VPAND        Y1, Y8, Y10
-	VPMAXSD      Y2, Y10, Y10
-	VPADDD       Y3, Y10, Y10
-	VADDPS       Y10, Y9, Y9
-	VPSRLD       $0x14, Y10, Y10
-	VPADDD       Y10, Y9, Y9
-	VPAND        x000000ff000000ff<>+0(SB), Y9, Y9
-	VMOVDQU      160(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y9, Y9
-	VPACKSSDW    Y10, Y8, Y8
-	VMOVDQU      192(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VMOVDQU      224(CX), Y12
-	VMULPS       Y7, Y12, Y12
-	VPAND        Y0, Y12, Y13
-	VPAND        Y1, Y12, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y11, Y11
-	VPACKSSDW    Y12, Y10, Y10
-	VPACKUSWB    Y11, Y9, Y9
-	VPACKSSWB    Y10, Y8, Y8
-	VPSUBB       Y4, Y9, Y9
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y9, Y9
-	VPERMD       Y9, Y6, Y9
-	VMOVDQU      Y9, 32(AX)
-	VMOVDQU      256(CX), Y8
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y9
-	VPAND        Y1, Y8, Y10
-	VPMAXSD      Y2, Y10, Y10
-	VPADDD       Y3, Y10, Y10
-	VADDPS       Y10, Y9, Y9
-	VPSRLD       $0x14, Y10, Y10
-	VPADDD       Y10, Y9, Y9
-	VPAND        x000000ff000000ff<>+0(SB), Y9, Y9
-	VMOVDQU      288(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y9, Y9
-	VPACKSSDW    Y10, Y8, Y8
-	VMOVDQU      320(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VMOVDQU      352(CX), Y12
-	VMULPS       Y7, Y12, Y12
-	VPAND        Y0, Y12, Y13
-	VPAND        Y1, Y12, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y11, Y11
-	VPACKSSDW    Y12, Y10, Y10
-	VPACKUSWB    Y11, Y9, Y9
-	VPACKSSWB    Y10, Y8, Y8
-	VPSUBB       Y4, Y9, Y9
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y9, Y9
-	VPERMD       Y9, Y6, Y9
-	VMOVDQU      Y9, 64(AX)
-	VMOVDQU      384(CX), Y8
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y9
-	VPAND        Y1, Y8, Y10
-	VPMAXSD      Y2, Y10, Y10
-	VPADDD       Y3, Y10, Y10
-	VADDPS       Y10, Y9, Y9
-	VPSRLD       $0x14, Y10, Y10
-	VPADDD       Y10, Y9, Y9
-	VPAND        x000000ff000000ff<>+0(SB), Y9, Y9
-	VMOVDQU      416(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y9, Y9
-	VPACKSSDW    Y10, Y8, Y8
-	VMOVDQU      448(CX), Y10
-	VMULPS       Y7, Y10, Y10
-	VPAND        Y0, Y10, Y11
-	VPAND        Y1, Y10, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VMOVDQU      480(CX), Y12
-	VMULPS       Y7, Y12, Y12
-	VPAND        Y0, Y12, Y7
-	VPAND        Y1, Y12, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y7, Y7
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y7, Y7
-	VPAND        x000000ff000000ff<>+0(SB), Y7, Y7
-	VPACKUSDW    Y7, Y11, Y11
-	VPACKSSDW    Y12, Y10, Y10
-	VPACKUSWB    Y11, Y9, Y9
-	VPACKSSWB    Y10, Y8, Y8
-	VPSUBB       Y4, Y9, Y9
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y9, Y9
-	VPERMD       Y9, Y6, Y9
-	VMOVDQU      Y9, 96(AX)
+	VBROADCASTSS (DX), Y3
+	VMOVDQU      (CX), Y6
+	VMOVDQU      32(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VMOVDQU      64(CX), Y6
+	VMOVDQU      96(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, (AX)
+	VMOVDQU      128(CX), Y6
+	VMOVDQU      160(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VMOVDQU      192(CX), Y6
+	VMOVDQU      224(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 32(AX)
+	VMOVDQU      256(CX), Y6
+	VMOVDQU      288(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VMOVDQU      320(CX), Y6
+	VMOVDQU      352(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 64(AX)
+	VMOVDQU      384(CX), Y6
+	VMOVDQU      416(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VMOVDQU      448(CX), Y6
+	VMOVDQU      480(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y3
+	VPBLENDW     $0xaa, Y6, Y3, Y3
+	VPAND        Y0, Y3, Y3
+	VPSUBUSW     Y1, Y3, Y3
+	VPADDW       Y2, Y3, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y5, Y5
+	VPAND        Y4, Y10, Y10
+	VADDPS       Y10, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y3, Y3
+	VPADDW       Y5, Y3, Y3
+	VPACKUSWB    Y3, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 96(AX)
 	ADDQ         $0x00000080, AX
 	ADDQ         $0x00000200, CX
 	ADDQ         $0x04, DX
@@ -633,17 +649,17 @@ group:
 	VZEROUPPER
 	RET
 
-DATA x0703060205010400<>+0(SB)/8, $0x0703060205010400
-DATA x0703060205010400<>+8(SB)/8, $0x0703060205010400
-DATA x0703060205010400<>+16(SB)/8, $0x0703060205010400
-DATA x0703060205010400<>+24(SB)/8, $0x0703060205010400
-GLOBL x0703060205010400<>(SB), RODATA|NOPTR, $32
+DATA x7fffffff7fffffff<>+0(SB)/8, $0x7fffffff7fffffff
+DATA x7fffffff7fffffff<>+8(SB)/8, $0x7fffffff7fffffff
+DATA x7fffffff7fffffff<>+16(SB)/8, $0x7fffffff7fffffff
+DATA x7fffffff7fffffff<>+24(SB)/8, $0x7fffffff7fffffff
+GLOBL x7fffffff7fffffff<>(SB), RODATA|NOPTR, $32
 
-DATA x000000ff000000ff<>+0(SB)/8, $0x000000ff000000ff
-DATA x000000ff000000ff<>+8(SB)/8, $0x000000ff000000ff
-DATA x000000ff000000ff<>+16(SB)/8, $0x000000ff000000ff
-DATA x000000ff000000ff<>+24(SB)/8, $0x000000ff000000ff
-GLOBL x000000ff000000ff<>(SB), RODATA|NOPTR, $32
+DATA x8080808080808080<>+0(SB)/8, $0x8080808080808080
+DATA x8080808080808080<>+8(SB)/8, $0x8080808080808080
+DATA x8080808080808080<>+16(SB)/8, $0x8080808080808080
+DATA x8080808080808080<>+24(SB)/8, $0x8080808080808080
+GLOBL x8080808080808080<>(SB), RODATA|NOPTR, $32
 
 // func largestBF16(d *float32, s *byte, groups int)
 // Requires: AVX, AVX2, MMX+
@@ -702,248 +718,200 @@ TEXT ·quantizeBF16(SB), NOSPLIT, $0-32
 	MOVQ         s+8(FP), CX
 	MOVQ         factors+16(FP), DX
 	MOVQ         groups+24(FP), BX
-	MOVL         $0x7fffffff, SI
+	MOVL         $0x7f807f80, SI
 	VMOVD        SI, X0
 	VPBROADCASTD X0, Y0
-	MOVL         $0x7f800000, SI
+	MOVL         $0x3c803c80, SI
 	VMOVD        SI, X1
 	VPBROADCASTD X1, Y1
-	MOVL         $0x3c800000, SI
+	MOVL         $0x46804680, SI
 	VMOVD        SI, X2
 	VPBROADCASTD X2, Y2
-	MOVL         $0x0a000000, SI
-	VMOVD        SI, X3
-	VPBROADCASTD X3, Y3
-	MOVL         $0x68686868, SI
+	MOVL         $0x7fff7fff, SI
 	VMOVD        SI, X4
 	VPBROADCASTD X4, Y4
-	MOVL         $0x80808080, SI
+	MOVL         $0xffff0000, SI
 	VMOVD        SI, X5
 	VPBROADCASTD X5, Y5
-	VPMOVZXBD    x0703060205010400<>+0(SB), Y6
 
 group:
-	VBROADCASTSS (DX), Y7
-	VPMOVZXWD    (CX), Y8
-	VPSLLD       $0x10, Y8, Y8
-	VPMOVZXWD    16(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VPMOVZXWD    32(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VPMOVZXWD    48(CX), Y11
-	VPSLLD       $0x10, Y11, Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, (AX)
-	VPMOVZXWD    64(CX), Y8
-	VPSLLD       $0x10, Y8, Y8
-	VPMOVZXWD    80(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VPMOVZXWD    96(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VPMOVZXWD    112(CX), Y11
-	VPSLLD       $0x10, Y11, Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 32(AX)
-	VPMOVZXWD    128(CX), Y8
-	VPSLLD       $0x10, Y8, Y8
-	VPMOVZXWD    144(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VPMOVZXWD    160(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VPMOVZXWD    176(CX), Y11
-	VPSLLD       $0x10, Y11, Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 64(AX)
-	VPMOVZXWD    192(CX), Y8
-	VPSLLD       $0x10, Y8, Y8
-	VPMOVZXWD    208(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VPMOVZXWD    224(CX), Y9
-	VPSLLD       $0x10, Y9, Y9
-	VPMOVZXWD    240(CX), Y11
-	VPSLLD       $0x10, Y11, Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y7
-	VPAND        Y1, Y11, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y7, Y7
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y7, Y7
-	VPAND        x000000ff000000ff<>+0(SB), Y7, Y7
-	VPACKUSDW    Y7, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 96(AX)
+	VBROADCASTSS (DX), Y3
+	VMOVDQU      (CX), Y8
+	VPAND        Y4, Y8, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y9
+	VPBLENDW     $0xaa, Y7, Y9, Y9
+	VPAND        Y0, Y9, Y9
+	VPSUBUSW     Y1, Y9, Y9
+	VPADDW       Y2, Y9, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y6, Y6
+	VPAND        Y5, Y10, Y10
+	VADDPS       Y10, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y9, Y9
+	VPADDW       Y6, Y9, Y9
+	VMOVDQU      32(CX), Y10
+	VPAND        Y4, Y10, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y11
+	VPBLENDW     $0xaa, Y7, Y11, Y11
+	VPAND        Y0, Y11, Y11
+	VPSUBUSW     Y1, Y11, Y11
+	VPADDW       Y2, Y11, Y12
+	VPSLLD       $0x10, Y12, Y13
+	VADDPS       Y13, Y6, Y6
+	VPAND        Y5, Y12, Y12
+	VADDPS       Y12, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y11, Y11
+	VPADDW       Y6, Y11, Y11
+	VPACKUSWB    Y11, Y9, Y9
+	VPACKSSWB    Y10, Y8, Y8
+	VPAND        x8080808080808080<>+0(SB), Y8, Y8
+	VPOR         Y8, Y9, Y9
+	VPERMQ       $0xd8, Y9, Y9
+	VMOVDQU      Y9, (AX)
+	VMOVDQU      64(CX), Y8
+	VPAND        Y4, Y8, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y9
+	VPBLENDW     $0xaa, Y7, Y9, Y9
+	VPAND        Y0, Y9, Y9
+	VPSUBUSW     Y1, Y9, Y9
+	VPADDW       Y2, Y9, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y6, Y6
+	VPAND        Y5, Y10, Y10
+	VADDPS       Y10, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y9, Y9
+	VPADDW       Y6, Y9, Y9
+	VMOVDQU      96(CX), Y10
+	VPAND        Y4, Y10, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y11
+	VPBLENDW     $0xaa, Y7, Y11, Y11
+	VPAND        Y0, Y11, Y11
+	VPSUBUSW     Y1, Y11, Y11
+	VPADDW       Y2, Y11, Y12
+	VPSLLD       $0x10, Y12, Y13
+	VADDPS       Y13, Y6, Y6
+	VPAND        Y5, Y12, Y12
+	VADDPS       Y12, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y11, Y11
+	VPADDW       Y6, Y11, Y11
+	VPACKUSWB    Y11, Y9, Y9
+	VPACKSSWB    Y10, Y8, Y8
+	VPAND        x8080808080808080<>+0(SB), Y8, Y8
+	VPOR         Y8, Y9, Y9
+	VPERMQ       $0xd8, Y9, Y9
+	VMOVDQU      Y9, 32(AX)
+	VMOVDQU      128(CX), Y8
+	VPAND        Y4, Y8, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y9
+	VPBLENDW     $0xaa, Y7, Y9, Y9
+	VPAND        Y0, Y9, Y9
+	VPSUBUSW     Y1, Y9, Y9
+	VPADDW       Y2, Y9, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y6, Y6
+	VPAND        Y5, Y10, Y10
+	VADDPS       Y10, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y9, Y9
+	VPADDW       Y6, Y9, Y9
+	VMOVDQU      160(CX), Y10
+	VPAND        Y4, Y10, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y11
+	VPBLENDW     $0xaa, Y7, Y11, Y11
+	VPAND        Y0, Y11, Y11
+	VPSUBUSW     Y1, Y11, Y11
+	VPADDW       Y2, Y11, Y12
+	VPSLLD       $0x10, Y12, Y13
+	VADDPS       Y13, Y6, Y6
+	VPAND        Y5, Y12, Y12
+	VADDPS       Y12, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y11, Y11
+	VPADDW       Y6, Y11, Y11
+	VPACKUSWB    Y11, Y9, Y9
+	VPACKSSWB    Y10, Y8, Y8
+	VPAND        x8080808080808080<>+0(SB), Y8, Y8
+	VPOR         Y8, Y9, Y9
+	VPERMQ       $0xd8, Y9, Y9
+	VMOVDQU      Y9, 64(AX)
+	VMOVDQU      192(CX), Y8
+	VPAND        Y4, Y8, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y9
+	VPBLENDW     $0xaa, Y7, Y9, Y9
+	VPAND        Y0, Y9, Y9
+	VPSUBUSW     Y1, Y9, Y9
+	VPADDW       Y2, Y9, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y6, Y6
+	VPAND        Y5, Y10, Y10
+	VADDPS       Y10, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y9, Y9
+	VPADDW       Y6, Y9, Y9
+	VMOVDQU      224(CX), Y10
+	VPAND        Y4, Y10, Y7
+	VPSLLD       $0x10, Y7, Y6
+	VPAND        Y5, Y7, Y7
+	VMULPS       Y3, Y6, Y6
+	VMULPS       Y3, Y7, Y7
+	VPSRLD       $0x10, Y6, Y3
+	VPBLENDW     $0xaa, Y7, Y3, Y3
+	VPAND        Y0, Y3, Y3
+	VPSUBUSW     Y1, Y3, Y3
+	VPADDW       Y2, Y3, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y6, Y6
+	VPAND        Y5, Y11, Y11
+	VADDPS       Y11, Y7, Y7
+	VPSLLD       $0x10, Y7, Y7
+	VPBLENDW     $0xaa, Y7, Y6, Y6
+	VPSRLW       $0x04, Y3, Y3
+	VPADDW       Y6, Y3, Y3
+	VPACKUSWB    Y3, Y9, Y9
+	VPACKSSWB    Y10, Y8, Y8
+	VPAND        x8080808080808080<>+0(SB), Y8, Y8
+	VPOR         Y8, Y9, Y9
+	VPERMQ       $0xd8, Y9, Y9
+	VMOVDQU      Y9, 96(AX)
 	ADDQ         $0x00000080, AX
 	ADDQ         $0x00000100, CX
 	ADDQ         $0x04, DX
@@ -1009,232 +977,248 @@ TEXT ·quantizeF16(SB), NOSPLIT, $0-32
 	MOVQ         s+8(FP), CX
 	MOVQ         factors+16(FP), DX
 	MOVQ         groups+24(FP), BX
-	MOVL         $0x7fffffff, SI
+	MOVL         $0x7f807f80, SI
 	VMOVD        SI, X0
 	VPBROADCASTD X0, Y0
-	MOVL         $0x7f800000, SI
+	MOVL         $0x3c803c80, SI
 	VMOVD        SI, X1
 	VPBROADCASTD X1, Y1
-	MOVL         $0x3c800000, SI
+	MOVL         $0x46804680, SI
 	VMOVD        SI, X2
 	VPBROADCASTD X2, Y2
-	MOVL         $0x0a000000, SI
+	MOVL         $0x7fff7fff, SI
 	VMOVD        SI, X3
 	VPBROADCASTD X3, Y3
-	MOVL         $0x68686868, SI
+	MOVL         $0xffff0000, SI
 	VMOVD        SI, X4
 	VPBROADCASTD X4, Y4
-	MOVL         $0x80808080, SI
-	VMOVD        SI, X5
-	VPBROADCASTD X5, Y5
-	VPMOVZXBD    x0703060205010400<>+0(SB), Y6
 
 group:
-	VBROADCASTSS (DX), Y7
-	VCVTPH2PS    (CX), Y8
-	VCVTPH2PS    16(CX), Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VCVTPH2PS    32(CX), Y9
-	VCVTPH2PS    48(CX), Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, (AX)
-	VCVTPH2PS    64(CX), Y8
-	VCVTPH2PS    80(CX), Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VCVTPH2PS    96(CX), Y9
-	VCVTPH2PS    112(CX), Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 32(AX)
-	VCVTPH2PS    128(CX), Y8
-	VCVTPH2PS    144(CX), Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VCVTPH2PS    160(CX), Y9
-	VCVTPH2PS    176(CX), Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y13
-	VPAND        Y1, Y11, Y14
-	VPMAXSD      Y2, Y14, Y14
-	VPADDD       Y3, Y14, Y14
-	VADDPS       Y14, Y13, Y13
-	VPSRLD       $0x14, Y14, Y14
-	VPADDD       Y14, Y13, Y13
-	VPAND        x000000ff000000ff<>+0(SB), Y13, Y13
-	VPACKUSDW    Y13, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 64(AX)
-	VCVTPH2PS    192(CX), Y8
-	VCVTPH2PS    208(CX), Y9
-	VMULPS       Y7, Y8, Y8
-	VPAND        Y0, Y8, Y10
-	VPAND        Y1, Y8, Y11
-	VPMAXSD      Y2, Y11, Y11
-	VPADDD       Y3, Y11, Y11
-	VADDPS       Y11, Y10, Y10
-	VPSRLD       $0x14, Y11, Y11
-	VPADDD       Y11, Y10, Y10
-	VPAND        x000000ff000000ff<>+0(SB), Y10, Y10
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y11
-	VPAND        Y1, Y9, Y12
-	VPMAXSD      Y2, Y12, Y12
-	VPADDD       Y3, Y12, Y12
-	VADDPS       Y12, Y11, Y11
-	VPSRLD       $0x14, Y12, Y12
-	VPADDD       Y12, Y11, Y11
-	VPAND        x000000ff000000ff<>+0(SB), Y11, Y11
-	VPACKUSDW    Y11, Y10, Y10
-	VPACKSSDW    Y9, Y8, Y8
-	VCVTPH2PS    224(CX), Y9
-	VCVTPH2PS    240(CX), Y11
-	VMULPS       Y7, Y9, Y9
-	VPAND        Y0, Y9, Y12
-	VPAND        Y1, Y9, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y12, Y12
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y12, Y12
-	VPAND        x000000ff000000ff<>+0(SB), Y12, Y12
-	VMULPS       Y7, Y11, Y11
-	VPAND        Y0, Y11, Y7
-	VPAND        Y1, Y11, Y13
-	VPMAXSD      Y2, Y13, Y13
-	VPADDD       Y3, Y13, Y13
-	VADDPS       Y13, Y7, Y7
-	VPSRLD       $0x14, Y13, Y13
-	VPADDD       Y13, Y7, Y7
-	VPAND        x000000ff000000ff<>+0(SB), Y7, Y7
-	VPACKUSDW    Y7, Y12, Y12
-	VPACKSSDW    Y11, Y9, Y9
-	VPACKUSWB    Y12, Y10, Y10
-	VPACKSSWB    Y9, Y8, Y8
-	VPSUBB       Y4, Y10, Y10
-	VPAND        Y5, Y8, Y8
-	VPOR         Y8, Y10, Y10
-	VPERMD       Y10, Y6, Y10
-	VMOVDQU      Y10, 96(AX)
+	VBROADCASTSS (DX), Y3
+	VCVTPH2PS    (CX), Y6
+	VCVTPH2PS    16(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VCVTPH2PS    32(CX), Y6
+	VCVTPH2PS    48(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, (AX)
+	VCVTPH2PS    64(CX), Y6
+	VCVTPH2PS    80(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VCVTPH2PS    96(CX), Y6
+	VCVTPH2PS    112(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 32(AX)
+	VCVTPH2PS    128(CX), Y6
+	VCVTPH2PS    144(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VCVTPH2PS    160(CX), Y6
+	VCVTPH2PS    176(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y10
+	VPBLENDW     $0xaa, Y6, Y10, Y10
+	VPAND        Y0, Y10, Y10
+	VPSUBUSW     Y1, Y10, Y10
+	VPADDW       Y2, Y10, Y11
+	VPSLLD       $0x10, Y11, Y12
+	VADDPS       Y12, Y5, Y5
+	VPAND        Y4, Y11, Y11
+	VADDPS       Y11, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y10, Y10
+	VPADDW       Y5, Y10, Y10
+	VPACKUSWB    Y10, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 64(AX)
+	VCVTPH2PS    192(CX), Y6
+	VCVTPH2PS    208(CX), Y7
+	VSHUFPS      $0x88, Y7, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y7, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y7
+	VPBLENDW     $0xaa, Y6, Y7, Y7
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y8
+	VPBLENDW     $0xaa, Y6, Y8, Y8
+	VPAND        Y0, Y8, Y8
+	VPSUBUSW     Y1, Y8, Y8
+	VPADDW       Y2, Y8, Y9
+	VPSLLD       $0x10, Y9, Y10
+	VADDPS       Y10, Y5, Y5
+	VPAND        Y4, Y9, Y9
+	VADDPS       Y9, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y8, Y8
+	VPADDW       Y5, Y8, Y8
+	VCVTPH2PS    224(CX), Y6
+	VCVTPH2PS    240(CX), Y9
+	VSHUFPS      $0x88, Y9, Y6, Y5
+	VPERMQ       $0xd8, Y5, Y5
+	VSHUFPS      $0xdd, Y9, Y6, Y6
+	VPERMQ       $0xd8, Y6, Y6
+	VPSRLD       $0x10, Y5, Y9
+	VPBLENDW     $0xaa, Y6, Y9, Y9
+	VPAND        x7fffffff7fffffff<>+0(SB), Y5, Y5
+	VPAND        x7fffffff7fffffff<>+0(SB), Y6, Y6
+	VMULPS       Y3, Y5, Y5
+	VMULPS       Y3, Y6, Y6
+	VPSRLD       $0x10, Y5, Y3
+	VPBLENDW     $0xaa, Y6, Y3, Y3
+	VPAND        Y0, Y3, Y3
+	VPSUBUSW     Y1, Y3, Y3
+	VPADDW       Y2, Y3, Y10
+	VPSLLD       $0x10, Y10, Y11
+	VADDPS       Y11, Y5, Y5
+	VPAND        Y4, Y10, Y10
+	VADDPS       Y10, Y6, Y6
+	VPSLLD       $0x10, Y6, Y6
+	VPBLENDW     $0xaa, Y6, Y5, Y5
+	VPSRLW       $0x04, Y3, Y3
+	VPADDW       Y5, Y3, Y3
+	VPACKUSWB    Y3, Y8, Y8
+	VPACKSSWB    Y9, Y7, Y7
+	VPAND        x8080808080808080<>+0(SB), Y7, Y7
+	VPOR         Y7, Y8, Y8
+	VPERMQ       $0xd8, Y8, Y8
+	VMOVDQU      Y8, 96(AX)
 	ADDQ         $0x00000080, AX
 	ADDQ         $0x00000100, CX
 	ADDQ         $0x04, DX

@@ -17,3 +17,16 @@ func Stream(dst, src []byte) {
 	}
 	Copy(dst, src)
 }
+
+// ShouldStream reports whether n bytes of rows are better written past the caches, because they would be evicted before
+// they are read.
+func ShouldStream(n int) bool { return n >= 4<<20 && !slowStreaming }
+
+// Move is Stream or Copy, whichever is better for a piece of total bytes of rows.
+func Move(dst, src []byte, total int) {
+	if len(dst) >= 1024 && ShouldStream(total) {
+		Stream(dst, src)
+	} else {
+		Copy(dst, src)
+	}
+}

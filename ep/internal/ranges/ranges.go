@@ -17,15 +17,11 @@ func Append(list []Range, first int, from, to int32) []Range {
 	return append(list, Range{from, to, 1})
 }
 
-// Copy moves the rows of list from src to dst. With stream it writes past the caches.
-func Copy(dst, src []byte, rowBytes int, list []Range, stream bool) {
-	move := vec.Copy
-	if stream {
-		move = vec.Stream
-	}
+// Copy moves the rows of list from src to dst. total is how many rows dst gets from all lists.
+func Copy(dst, src []byte, rowBytes int, list []Range, total int) {
 	for _, r := range list {
 		n := int(r.Count) * rowBytes
-		move(dst[int(r.To)*rowBytes:][:n], src[int(r.From)*rowBytes:][:n])
+		vec.Move(dst[int(r.To)*rowBytes:][:n], src[int(r.From)*rowBytes:][:n], total*rowBytes)
 	}
 }
 

@@ -13,7 +13,7 @@ func rowKernels() {
 	for _, e := range []elements{f32, bf16, f16} {
 		weightedSum(e)
 	}
-	for _, e := range []elements{f32, bf16InOrder, f16} {
+	for _, e := range []elements{f32, bf16, f16} {
 		largest(e)
 		quantize(e)
 	}
@@ -151,41 +151,69 @@ func quantize(e elements) {
 	f := functionOf(e)
 	d, s := Load(Param("d"), GP64()), Load(Param("s"), GP64())
 	factors, groups := Load(Param("factors"), GP64()), Load(Param("groups"), GP64())
-	const cut = 20 // bits of an f32's fraction that e4m3 lacks
-	lowest := math.Float32bits(0x1p-6)
-	abs, exponent, normal, unit := all(0x7fffffff), all(0x7f800000), all(lowest), all(cut<<23)
-	bias, sign, order, factor := all((lowest+cut<<23)>>cut&0xff*0x01010101), all(0x80808080), YMM(), YMM()
-	VPMOVZXBD(each64(0x0703060205010400), order)
+	// Exponents and codes are handled in 16-bit lanes, two elements in each 32 bits.
+	twice := func(x uint32) VecVirtual { return all(x<<16 | x) }
+	const unit = 20 << 7 // the bits of an f32's fraction that e4m3 lacks, as an exponent
+	normal := math.Float32bits(0x1p-6) >> 16
+	exponent, lowest, magic, factor := twice(0x7f80), twice(normal), twice(normal+unit), YMM()
+	abs := twice(0x7fff)
+	f.high = all(0xffff0000)
+	halves := func(even, odd VecVirtual) VecVirtual { // their upper 16 bits, interleaved
+		x := YMM()
+		VPSRLD(Imm(16), even, x)
+		VPBLENDW(Imm(0xaa), odd, x, x)
+		return x
+	}
+	// sixteen returns the codes of 16 elements without their signs, and lanes that have those signs.
+	sixteen := func(m Mem) (codes, signs VecVirtual) {
+		even, odd := YMM(), YMM()
+		if e.of == "BF16" {
+			signs = YMM()
+			VMOVDQU(m, signs)
+			VPAND(abs, signs, odd)
+			VPSLLD(Imm(16), odd, even)
+			VPAND(f.high, odd, odd)
+		} else {
+			v := e.load(f, m)
+			if len(v) == 1 {
+				v = append(v, e.load(f, m.Offset(32))...)
+			}
+			for i, x := range []VecVirtual{even, odd} {
+				VSHUFPS(Imm([]uint64{0x88, 0xdd}[i]), v[1], v[0], x)
+				VPERMQ(Imm(0xd8), x, x)
+			}
+			signs = halves(even, odd)
+			VPAND(each(0x7fffffff), even, even)
+			VPAND(each(0x7fffffff), odd, odd)
+		}
+		VMULPS(factor, even, even)
+		VMULPS(factor, odd, odd)
+		codes = halves(even, odd)
+		t, u := YMM(), YMM()
+		VPAND(exponent, codes, codes)
+		VPSUBUSW(lowest, codes, codes) // 0 for subnormal results
+		VPADDW(magic, codes, t)
+		VPSLLD(Imm(16), t, u)
+		VADDPS(u, even, even) // the low bits now count units in the last place
+		VPAND(f.high, t, t)
+		VADDPS(t, odd, odd)
+		VPSLLD(Imm(16), odd, odd)
+		VPBLENDW(Imm(0xaa), odd, even, even)
+		VPSRLW(Imm(4), codes, codes)
+		VPADDW(even, codes, codes)
+		return codes, signs
+	}
 	Label("group")
 	VBROADCASTSS(Mem{Base: factors}, factor)
 	for at := 0; at < fp8Group; at += 32 {
-		var codes, signs []VecVirtual
-		for part := at * size; part < (at+32)*size; part += e.part {
-			for _, x := range e.load(f, Mem{Base: s, Disp: part}) {
-				a, t := YMM(), YMM()
-				VMULPS(factor, x, x)
-				VPAND(abs, x, a)
-				VPAND(exponent, x, t)
-				VPMAXSD(normal, t, t)
-				VPADDD(unit, t, t)
-				VADDPS(t, a, a) // the low bits now count units in the last place
-				VPSRLD(Imm(cut), t, t)
-				VPADDD(t, a, a) // the low byte is the code, plus a constant
-				VPAND(each(0xff), a, a)
-				codes, signs = append(codes, a), append(signs, x)
-				if n := len(codes); n%2 == 0 {
-					VPACKUSDW(codes[n-1], codes[n-2], codes[n-2])
-					VPACKSSDW(signs[n-1], signs[n-2], signs[n-2])
-				}
-			}
-		}
-		VPACKUSWB(codes[2], codes[0], codes[0])
-		VPACKSSWB(signs[2], signs[0], signs[0])
-		VPSUBB(bias, codes[0], codes[0])
-		VPAND(sign, signs[0], signs[0])
-		VPOR(signs[0], codes[0], codes[0])
-		VPERMD(codes[0], order, codes[0])
-		VMOVDQU(codes[0], Mem{Base: d, Disp: at})
+		codes, signs := sixteen(Mem{Base: s, Disp: at * size})
+		moreCodes, moreSigns := sixteen(Mem{Base: s, Disp: (at + 16) * size})
+		VPACKUSWB(moreCodes, codes, codes)
+		VPACKSSWB(moreSigns, signs, signs)
+		VPAND(each(0x80808080), signs, signs)
+		VPOR(signs, codes, codes)
+		VPERMQ(Imm(0xd8), codes, codes)
+		VMOVDQU(codes, Mem{Base: d, Disp: at})
 	}
 	ADDQ(U32(fp8Group), d)
 	ADDQ(U32(fp8Group*size), s)

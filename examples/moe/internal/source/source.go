@@ -33,7 +33,10 @@ func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) 
 	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") {
 		return Local(name)
 	}
-	dir, err := hub.Resolve(ctx, name, progress)
+	dir, err := hub.Resolve(ctx, name, progress, func(dir string) error { // before the weights are downloaded
+		_, err := llm.ReadConfig(dir)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}
