@@ -109,7 +109,7 @@ bench-c: ## operations between processes of C programs, over libserry.so.0
 bench-torch: python ## torch.distributed over serry and over gloo, by turns
 	build/venv/bin/python bindings/python/bench/run.py --json build/bench-torch.json --plot build/bench-torch.png
 
-bench-ep: ## dispatch and combine at DeepSeek-V3's shape beside Open MPI (10 min, 10 GiB; EPARGS="--ranks 2 --tokens 128" chooses)
+bench-ep: ## dispatch and combine at DeepSeek-V3's shape beside Open MPI (over 10 min, 10 GiB; EPARGS="--ranks 2 --tokens 128" chooses)
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
 	@internal/bench/peers/install.sh

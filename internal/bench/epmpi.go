@@ -57,7 +57,9 @@ func (x *epComparison) print(w io.Writer) {
 	}
 	_ = t.Flush()
 	for _, tokens := range x.Tokens {
-		fmt.Fprintf(w, "  FP8 cast of %d tokens: %.1f GB/s of bf16 on one core\n", tokens, x.Cast[strconv.Itoa(tokens)])
+		if speed, ok := x.Cast[strconv.Itoa(tokens)]; ok {
+			fmt.Fprintf(w, "  FP8 cast of %d tokens: %.1f GB/s of bf16 on one core\n", tokens, speed)
+		}
 	}
 }
 
@@ -119,12 +121,16 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 	res.rows = x
 	p := progress.On(o.Progress)
 	defer p.Clear()
+	terminal := o.Progress
 	o.Progress = nil
 	for _, ranks := range cfg.Ranks {
 		for _, s.Tokens = range cfg.Tokens {
 			p.Say("ep: %d ranks, %d tokens (case %d of %d)", ranks, s.Tokens, len(x.Cases)+1, len(cfg.Ranks)*len(cfg.Tokens))
 			one, err := compareCase(ctx, o, res, &cfg, ranks, s)
 			if err != nil {
+				if p.Clear(); terminal != nil && len(x.Cases) > 0 { // what has been measured is not lost
+					x.print(terminal)
+				}
 				return nil, fmt.Errorf("%d ranks, %d tokens: %w", ranks, s.Tokens, err)
 			}
 			x.Cases = append(x.Cases, one)
