@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -209,6 +210,9 @@ func NewArena(mem []byte, reserve func(n int) error, first Shape) (*Arena, error
 type ErrNoRoom struct{ Why string }
 
 func (e *ErrNoRoom) Error() string {
+	if !strings.Contains(e.Why, "slots") {
+		return "collectives: " + e.Why + ": raise SERRY_SHM_BYTES, or unset it"
+	}
 	return "collectives: " + e.Why + ": raise SERRY_SHM_BYTES or use smaller slots"
 }
 

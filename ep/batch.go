@@ -80,6 +80,27 @@ func CastFP8(dst []byte, scales []float32, x Tensor, hidden int, roundScales boo
 	return nil
 }
 
+// UncastFP8 converts rows of so many e4m3fn channels, with their scales, to f32 in dst, which has x's length.
+func UncastFP8(dst []float32, x []byte, scales []float32, hidden int) error {
+	if hidden < 1 || len(x)%hidden != 0 {
+		return fmt.Errorf("ep: %d bytes of FP8 are not whole rows of %d", len(x), hidden)
+	}
+	tokens, groups := len(x)/hidden, (hidden+vec.FP8Group-1)/vec.FP8Group
+	switch {
+	case len(dst) != len(x):
+		return &ErrShape{Arg: "dst", Len: len(dst), Want: len(x)}
+	case len(scales) != tokens*groups:
+		return &ErrShape{Arg: "scales", Len: len(scales), Want: tokens * groups}
+	}
+	vec.Convert(bytesOf(dst), F32, x, F8E4M3)
+	for i, scale := range scales {
+		row, from := dst[i/groups*hidden:][:hidden], i%groups*vec.FP8Group
+		group := bytesOf(row[from:min(from+vec.FP8Group, hidden)])
+		vec.Scale(group, group, F32, float64(scale))
+	}
+	return nil
+}
+
 // check returns the number of tokens of a batch, or the first slice that has the wrong length.
 func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	size := in.X.DType.Size()

@@ -113,6 +113,9 @@ func (c *Config) align() int {
 
 func (c *Config) dtype() DType { return cmp.Or(c.DType, F32) }
 
+// dispatches reports whether tokens of this type can be dispatched.
+func (c *Config) dispatches(dt DType) bool { return dt == c.DType || c.FP8 && dt == F8E4M3 }
+
 // rowBytes is the size of a row in combine.
 func (c *Config) rowBytes() int { return c.Hidden * c.dtype().Size() }
 

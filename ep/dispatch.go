@@ -12,23 +12,24 @@ import (
 
 // StartDispatch sends the rows of a batch to the experts and returns a handle for the rest of the step. x is [T, Hidden]
 // float32; experts is [T, TopK], ids in 0..Experts-1 or -1 for none, one expert twice for a token is fine; weights is
-// [T, TopK] and stays here (that of a -1 is not read). T may differ between ranks and may be 0. All three are the
-// caller's again when it returns. It does not wait for peers but for free slots.
+// [T, TopK] and is applied by this rank in combine (that of a -1 is not read). T may differ between ranks and may be 0. All three are the
+// caller's again when it returns. It waits for peers only if they are several steps behind.
 //
 // What is wrong with the input does not show here, or the other ranks would wait: it is in the outcome of the step, on
-// this rank with its cause (Recv). Errors here: *RankLost or *ErrRerun, ErrNoBuffer, ErrSelf, ErrClosed, ErrDType, ctx.
+// this rank with its cause (Recv). Errors here: *RankLost or *ErrRerun, ErrNoBuffer, ErrSelf, ErrClosed, ctx, and for a
+// Buffer from Open ErrDType.
 func (b *Buffer) StartDispatch(ctx context.Context, x []float32, experts []int32, weights []float32) (Handle, error) {
-	return b.start(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights}, true)
+	return b.start(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights}, true, nil)
 }
 
 // StartDispatchBF16 is StartDispatch for BF16 rows.
 func (b *Buffer) StartDispatchBF16(ctx context.Context, x []uint16, experts []int32, weights []float32) (Handle, error) {
-	return b.start(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights}, true)
+	return b.start(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights}, true, nil)
 }
 
 // StartDispatchBatch is StartDispatch for every type of rows, with all that a Batch can have.
 func (b *Buffer) StartDispatchBatch(ctx context.Context, in Batch) (Handle, error) {
-	return b.start(ctx, in, false)
+	return b.start(ctx, in, false, nil)
 }
 
 // Dispatch is StartDispatch and Recv. After an error there is no handle to release.
@@ -60,14 +61,15 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 	return h, nil
 }
 
-func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool) (Handle, error) {
+// start begins a step. If out is not nil, it is checked with the batch.
+func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
 		in.X.DType = b.cfg.DType
 	}
 	switch {
 	case b.closed:
 		return Handle{}, ErrClosed
-	case in.X.DType != b.cfg.DType && (!b.cfg.FP8 || in.X.DType != F8E4M3):
+	case b.owner == nil && !b.cfg.dispatches(in.X.DType):
 		return Handle{}, ErrDType
 	}
 	if err := b.reap(ctx, b.free() == nil); err != nil {
@@ -81,7 +83,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool) (Handle,
 	if s == nil {
 		return Handle{}, ErrNoBuffer
 	}
-	s.accept(&in, needWeights)
+	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
 		s.reset()
 		return Handle{}, err
@@ -92,8 +94,13 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool) (Handle,
 }
 
 // accept checks a batch and stages it.
-func (s *slot) accept(in *Batch, needWeights bool) {
+func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 	c := &s.b.cfg
+	if !c.dispatches(in.X.DType) {
+		s.out.tokens = 0
+		s.refuse(&errDType{arg: "x", has: in.X.DType, want: c.DType})
+		return
+	}
 	if r := in.Routing; r != nil {
 		if in.Experts = r.experts; in.Weights == nil {
 			in.Weights = r.weights
@@ -105,8 +112,17 @@ func (s *slot) accept(in *Batch, needWeights bool) {
 	if limit == 0 {
 		limit = maxEntries / c.TopK
 	}
+	if s.b.owner != nil && shape != nil && shape.Arg == "x" && len(in.Experts) == (tokens+1)*c.TopK {
+		shape.Want += c.Hidden // the experts show that the last row is cut short
+	}
+	var unfit error
+	if out != nil {
+		_, unfit = out.check(c, tokens)
+	}
 	if shape != nil {
-		s.complain(shape, ReasonShape, uint32(shape.Len), uint32(shape.Want))
+		s.refuse(shape)
+	} else if unfit != nil {
+		s.refuse(unfit)
 	} else if tokens > limit {
 		s.complain(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
 	} else if err := s.out.stage(in, tokens); err != nil {

@@ -17,7 +17,7 @@ var (
 	ErrOutOfStep = errors.New("ep: out of step")
 	// ErrNoBuffer: Config.Handles handles (or the group's depth) are live. Release one.
 	ErrNoBuffer = errors.New("ep: too many live handles")
-	// ErrDType: the call is for the other Config.DType.
+	// ErrDType: the rows do not have the type Config.DType.
 	ErrDType = errors.New("ep: call for another type of rows than Config.DType")
 	// ErrClosed: the Buffer was closed.
 	ErrClosed = errors.New("ep: closed")
@@ -28,6 +28,26 @@ var (
 	// ErrSelf: the group does not count this rank as active.
 	ErrSelf = errors.New("ep: this rank is not active in its group")
 )
+
+// errDType is ErrDType with the argument and both types.
+type errDType struct {
+	arg       string
+	has, want DType
+}
+
+func (e *errDType) Error() string {
+	return fmt.Sprintf("ep: %s is %v, but Config.DType is %v", e.arg, e.has, e.want)
+}
+
+func (e *errDType) Unwrap() error { return ErrDType }
+
+// wrongType is the error for rows of another type. Callers of Open may compare it with ==.
+func (b *Buffer) wrongType(arg string, has DType) error {
+	if b.owner == nil {
+		return ErrDType
+	}
+	return &errDType{arg: arg, has: has, want: b.cfg.DType}
+}
 
 // ErrInvalidExpert names the entry of experts that is no expert.
 type ErrInvalidExpert = route.ErrInvalidExpert
@@ -42,7 +62,7 @@ func (e *ErrTooManyTokens) Error() string {
 	if e.Bytes > 0 {
 		return fmt.Sprintf("ep: %d tokens need %d bytes, the group's slot has %d", e.Tokens, e.Bytes, e.Slot)
 	}
-	return fmt.Sprintf("ep: %d tokens, at most %d are agreed", e.Tokens, e.Max)
+	return fmt.Sprintf("ep: %d tokens, at most %d are agreed (Config.MaxTokens)", e.Tokens, e.Max)
 }
 
 // ErrShape: a slice has the wrong length.
@@ -87,7 +107,22 @@ type ErrMismatch struct {
 }
 
 func (e *ErrMismatch) Error() string {
-	return fmt.Sprintf("ep: rank %d has %s %d, the lowest rank has %d", e.Rank, e.Field, e.Theirs, e.Want)
+	return fmt.Sprintf("ep: rank %d has %s %v, the lowest rank has %v", e.Rank, e.Field, fieldValue(e.Field, e.Theirs), fieldValue(e.Field, e.Want))
+}
+
+// fieldValue is the value of a field of Config as a program writes it.
+func fieldValue(field string, v uint64) any {
+	names := map[string][]string{
+		"Policy": {"Fail", "Rerun", "Continue"}, "Uncovered": {"Drop", "Error"}, "Layout": {"Flat", "ExpertMajor", "Padded", "PerRank"},
+		"Renormalise": {"false", "true"}, "FP8": {"false", "true", "false with RoundScales", "true with RoundScales"},
+	}[field]
+	switch {
+	case field == "DType":
+		return DType(v)
+	case v < uint64(len(names)):
+		return names[v]
+	}
+	return v
 }
 
 // Reason says why a rank gave a step up.
@@ -108,6 +143,7 @@ const (
 	ReasonMismatch             // *ErrMismatch there
 	ReasonMemory               // the host, or the cap on shared memory, had no room for its rows
 	ReasonStaleRouting         // ErrStaleRouting there
+	ReasonDType                // ErrDType there
 	reasons
 )
 
@@ -137,6 +173,8 @@ func (r Reason) String() string {
 		return "out of memory"
 	case ReasonStaleRouting:
 		return "stale routing"
+	case ReasonDType:
+		return "wrong type"
 	}
 	return fmt.Sprintf("reason %d", uint8(r))
 }
@@ -159,6 +197,8 @@ func (e *ErrPoisoned) Error() string {
 		s += fmt.Sprintf(" (%d, want -1 to %d)", int32(e.A), e.B)
 	case ReasonShape:
 		s += fmt.Sprintf(" (%d elements, want %d)", e.A, e.B)
+	case ReasonDType:
+		s += fmt.Sprintf(" (%v, want %v)", DType(e.A), DType(e.B))
 	case ReasonUncovered:
 		s += fmt.Sprintf(" (%d)", e.A)
 	}

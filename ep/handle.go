@@ -59,6 +59,7 @@ type slot struct {
 	taken      bool // own is from the Take of the half under way
 	unroutable bool // own is from routing over this set of ranks
 	reason     Reason
+	refused    error // the arguments of the last StartCombine
 	a, d       uint32
 }
 
@@ -75,7 +76,7 @@ func (s *slot) reset() {
 	s.gen++
 	s.state, s.zombie, s.used, s.known, s.taken = stateFree, false, false, false, false
 	s.pair, s.err, s.verdict, s.own, s.reason, s.a, s.d = nil, nil, nil, nil, 0, 0, 0
-	s.unroutable, s.out.reused, s.comb.lastLoss = false, nil, nil
+	s.unroutable, s.refused, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
 	s.out.mem.put()
 	s.in.release()
 	s.sums.staged.put()
@@ -98,6 +99,16 @@ func (s *slot) end(err error) {
 func (s *slot) complain(err error, reason Reason, a, b uint32) {
 	if s.own == nil {
 		s.own, s.reason, s.a, s.d = err, reason, a, b
+	}
+}
+
+// refuse is complain about an argument of the wrong shape or type.
+func (s *slot) refuse(err error) {
+	switch e := err.(type) {
+	case *ErrShape:
+		s.complain(err, ReasonShape, uint32(e.Len), uint32(e.Want))
+	case *errDType:
+		s.complain(err, ReasonDType, uint32(e.has), uint32(e.want))
 	}
 }
 
@@ -274,10 +285,18 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 	if err != nil {
 		return err
 	}
+	if s.refused = s.acceptResults(y, weights); s.refused != nil {
+		return s.refused
+	}
+	return s.combine(ctx, y.Data)
+}
+
+// acceptResults checks the arguments of a combine, and keeps its weights.
+func (s *slot) acceptResults(y Tensor, weights []float32) error {
 	c, entries := &s.b.cfg, len(s.out.experts)
 	switch {
 	case y.DType != c.DType && (y.DType != 0 || len(y.Data) > 0):
-		return ErrDType
+		return s.b.wrongType("y", y.DType)
 	case s.state != stateReceived:
 		return ErrOutOfStep
 	case s.bad():
@@ -286,12 +305,14 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 	case c.Layout == PerRank && len(weights) > 0:
 		return fmt.Errorf("%w: the layout PerRank takes weights at dispatch only, and its combine is a plain sum", &ErrShape{Arg: "weights", Len: len(weights)})
 	case c.Layout == PerRank || weights == nil && s.out.weighted:
+	case weights == nil:
+		return fmt.Errorf("%w: give them in Batch.Weights or to combine", &ErrShape{Arg: "weights", Want: entries})
 	case len(weights) != entries:
 		return &ErrShape{Arg: "weights", Len: len(weights), Want: entries}
 	default:
 		s.out.weights, s.out.weighted = append(s.out.weights[:0], weights...), true
 	}
-	return s.combine(ctx, y.Data)
+	return nil
 }
 
 // Result waits for the experts' rows, sums them and writes out. It returns the outcome of the step, which is the same on
@@ -365,6 +386,11 @@ func (h Handle) Release() {
 	}
 	s.gen++
 	s.zombie = true
+	if shape := (*ErrShape)(nil); s.b.owner != nil && errors.As(s.refused, &shape) { // tell the others why
+		s.refuse(shape)
+	} else if s.b.owner != nil {
+		s.refuse(s.refused)
+	}
 	s.complain(errReleased, ReasonReleased, 0, 0)
 	if s.state == stateReceived {
 		// Peers wait for this. What fails here is met again by the next call.

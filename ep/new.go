@@ -18,6 +18,7 @@ import (
 //
 //   - A loss is reported only by Result, Fail or Step, at the same call on all survivors, and for each step by itself. A
 //     dispatch that a loss interrupts is redone over the live replicas, without an error.
+//   - Tokens of the wrong type, and an Output of Step that does not fit, fail the step on all ranks.
 //   - The policy Continue is available.
 //   - The received rows may be overwritten with the results and passed to StartCombine, which then copies nothing. They
 //     must not be written after that.

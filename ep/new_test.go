@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -110,6 +111,70 @@ func TestWeightsAtCombineAndResultsInPlace(t *testing.T) {
 			return checkOutput(buf, b, out, rep.Active, rep.Active)
 		})
 	})
+}
+
+// A mistake of one rank fails that step on all ranks, with its reason, and leaves them in step.
+func TestMistakesFailTheStepOnAll(t *testing.T) {
+	cfg := small(t, 2, 1, Rerun)
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(2, uint64(w.Rank()), 0, &cfg, 3)
+		for i, want := range []string{"wrong type (bf16, want f32)", "(191 elements, want 192)", "(64 elements, want 192)",
+			"wrong type (f16, want f32)", "(5 elements, want 6)", "(0 elements, want 9)", "wrong type (bf16, want f32)"} {
+			in, out := batchOf(buf, b), outputOf(&cfg, b)
+			wrong := w.Rank() == 1
+			switch {
+			case !wrong:
+			case i == 0:
+				in.X = encode(BF16, b.x)
+			case i == 1:
+				in.X = pg.F32(b.x[1:])
+			case i == 2:
+				out.YTensor = pg.F32(make([]float32, 64))
+			case i == 3:
+				out.YTensor = encode(F16, b.x)
+			case i == 4:
+				in.X, in.Experts, in.Weights, out = pg.F32(b.x[:128]), b.experts[:6], nil, nil
+			case i == 5:
+				in.Weights = nil
+			}
+			var err error
+			if i < 4 || !wrong {
+				_, err = StepBatch(ctx, buf, in, func(Handle, Tensor) error { return nil }, out)
+			} else {
+				h, e := buf.DispatchBatch(ctx, in)
+				y, weights := h.XTensor(), b.weights[:5]
+				if i >= 5 {
+					weights = nil
+				}
+				if i == 6 {
+					y.DType = BF16
+				}
+				if _, err = buf.CombineTensor(ctx, h, y, weights, out); e != nil || err == nil {
+					return fmt.Errorf("case %d: %v, then %v", i, e, err)
+				}
+				h.Release()
+			}
+			if (i < 4 || !wrong) && (!errors.As(err, new(*ErrPoisoned)) || !strings.Contains(err.Error(), want)) {
+				return fmt.Errorf("case %d: %v, want %q", i, err, want)
+			}
+			if _, err := checkedStep(ctx, buf, b); err != nil {
+				return fmt.Errorf("after case %d: %w", i, err)
+			}
+		}
+		return buf.Close(ctx)
+	})
+	require.EqualError(t, &ErrMismatch{Rank: 1, Field: "Policy", Theirs: 2}, "ep: rank 1 has Policy Continue, the lowest rank has Fail")
+}
+
+func TestUncastFP8(t *testing.T) {
+	cfg := Config{Experts: 1, TopK: 1, Hidden: 200}
+	x := randomBatch(1, 0, 0, &cfg, 3).x
+	cast, scales, got := make([]byte, len(x)), make([]float32, 3*2), make([]float32, len(x))
+	require.NoError(t, CastFP8(cast, scales, pg.F32(x), 200, false))
+	require.NoError(t, UncastFP8(got, cast, scales, 200))
+	require.Equal(t, rowOf(pg.F8E4M3(cast), scales, 200, 2), got[400:])
+	require.InDeltaSlice(t, x, got, 0.3)
+	require.ErrorContains(t, UncastFP8(got, cast, scales[1:], 200), "scales has 5 elements, want 6")
 }
 
 func TestRowsThatAreFP8Already(t *testing.T) {

@@ -33,7 +33,7 @@ func (out *Output) check(c *Config, tokens int) ([]byte, error) {
 	f32, bf16, tensor, y := 0, 0, 0, out.YTensor.Data
 	switch {
 	case len(y) > 0 && out.YTensor.DType != c.DType:
-		return nil, ErrDType
+		return nil, &errDType{arg: "out.YTensor", has: out.YTensor.DType, want: c.DType}
 	case len(y) > 0 || c.DType == F16:
 		tensor = n
 	case c.DType == BF16:

@@ -32,7 +32,7 @@ func (h Handle) XTensor() Tensor {
 	return Tensor{DType: s.b.cfg.DType, Data: s.in.table[tensorX]}
 }
 
-// X is [Rows, Hidden], for F32. Padding is not initialised.
+// X is [Rows, Hidden], for F32 without Config.FP8; otherwise nil. Padding is not initialised.
 func (h Handle) X() []float32 {
 	if x := h.XTensor(); x.DType == F32 {
 		return As[float32](x.Data)
@@ -40,7 +40,7 @@ func (h Handle) X() []float32 {
 	return nil
 }
 
-// XBF16 is [Rows, Hidden], for BF16.
+// XBF16 is [Rows, Hidden], for BF16 without Config.FP8; otherwise nil.
 func (h Handle) XBF16() []uint16 {
 	if x := h.XTensor(); x.DType == BF16 {
 		return As[uint16](x.Data)

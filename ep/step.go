@@ -1,6 +1,7 @@
 package ep
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -51,7 +52,11 @@ func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Te
 }
 
 func (b *Buffer) stepOnce(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
-	h, err := b.start(ctx, in, b.cfg.Layout != PerRank)
+	var checked *Output // a Buffer from New checks it first, so that a wrong one fails the step on all ranks
+	if b.owner != nil {
+		checked = cmp.Or(out, &Output{})
+	}
+	h, err := b.start(ctx, in, b.cfg.Layout != PerRank, checked)
 	if h, err = recv(ctx, h, err); err != nil {
 		return Report{}, err
 	}

@@ -128,7 +128,7 @@ func FuzzParts(f *testing.F) {
 			f.Fatal(err)
 		}
 		s := b.slots[0]
-		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true)
+		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true, nil)
 		s.planDispatch(g.Active())
 		return s
 	}

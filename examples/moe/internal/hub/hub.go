@@ -69,7 +69,7 @@ func resolve(ctx context.Context, s settings, repo repo, line *progress.Line, ch
 	case unusable == nil && (complete || s.offline):
 		return cached, check(cached)
 	case s.offline:
-		return "", fmt.Errorf("%w, and HF_HUB_OFFLINE is set; unset it to download the model", unusable)
+		return "", fmt.Errorf("%w, and HF_HUB_OFFLINE is set; unset it to download the model, or give a folder that exists", unusable)
 	case unusable == nil:
 		s.metadataTimeout = min(s.metadataTimeout, refreshTimeout)
 	}
