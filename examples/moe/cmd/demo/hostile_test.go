@@ -312,7 +312,8 @@ func TestKilledDemo(t *testing.T) {
 	if testing.Short() {
 		t.Skip("long")
 	}
-	for _, when := range []string{"4 processes", "epoch 1", "rank 0 serves again"} {
+	// The demo may be over as soon as the last replacement serves, so the moments are before that.
+	for _, when := range []string{"4 processes", "epoch 1", "rank 2 serves again", "kill -9 rank 0"} {
 		t.Run(when, func(t *testing.T) {
 			d := startDemo(t)
 			d.await(when)
