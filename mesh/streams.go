@@ -1,6 +1,7 @@
 package mesh
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -34,14 +35,26 @@ func (l *loop) review(p *Peer) {
 	l.restripe(p, n)
 }
 
+// restripeDelay is how long the side with the higher nonce lets the other go first. Both sides of a busy link want more streams
+// at the same moment, and if both dial, each may give way to the other.
+const restripeDelay = 100 * time.Millisecond
+
 // restripe begins the change to n streams.
 func (l *loop) restripe(p *Peer, n int) {
 	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first is still parked when the last names it
 	p.restriping.Store(&cancel)
 	l.m.spawn(func() {
 		defer cancel()
-		if err := l.m.restripe(ctx, p, n); err != nil {
-			l.m.log.Info("mesh: streams stay as they are", "peer", p.name, "why", err)
+		if bytes.Compare(l.m.nonce[:], p.nonce[:]) > 0 {
+			select {
+			case <-time.After(restripeDelay):
+			case <-ctx.Done():
+			}
+		}
+		if p.base.Streams() != n {
+			if err := l.m.restripe(ctx, p, n); err != nil {
+				l.m.log.Info("mesh: streams stay as they are", "peer", p.name, "why", err)
+			}
 		}
 		l.do(func() {
 			if p.restriping.Store(nil); p.base.Down() != nil {
