@@ -241,7 +241,11 @@ func TestKilledBySomebodyElse(t *testing.T) {
 			continue
 		}
 		t.Run(when, func(t *testing.T) {
-			d := startDemo(t, longer()...) // long enough that no planned kill comes at the same time
+			args := longer()                   // long enough that no planned kill comes at the same time
+			if when == "rank 0 serves again" { // and that the demo outlasts the last replacement's start
+				args = []string{"--prompts", "12", "--max", "500"}
+			}
+			d := startDemo(t, args...)
 			d.await(when)
 			d.signal(3, syscall.SIGKILL)
 			d.end(0, true)
