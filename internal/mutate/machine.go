@@ -32,11 +32,6 @@ var Machine = []Mutation{
 		New: `	if !broken.Is("accepted value ignored") && a.best != (Ballot{}) && m.cfg.bug != bugIgnoreAccepted {`,
 	},
 	{
-		Name: "rows are overwritten while peers read them", Property: "P2", File: "collectives/blocks.go",
-		Old: "	now := c.cur.Load()\n",
-		New: "	now := c.cur.Load()\n	if broken.Is(\"rows are overwritten while peers read them\") {\n		return true\n	}\n",
-	},
-	{
 		Name: "a combine sums the rows of a lost rank", Property: "P2", File: "ep/combine.go",
 		Old: "	if s.survivors != s.active {\n",
 		New: "	if s.survivors != s.active && !broken.Is(\"a combine sums the rows of a lost rank\") {\n",

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"math"
 	"math/rand/v2"
+	"sort"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -73,18 +74,16 @@ func TestWeightedSumMatchesALoop(t *testing.T) {
 	}
 }
 
-// nearestE4M3 searches all codes; it shares nothing with the rounding under test.
+// nearestE4M3 searches the values of the codes; it shares nothing with the rounding under test.
 func nearestE4M3(v float32) byte {
 	if v != v {
 		return 0x7f
 	}
-	a, best := math.Abs(float64(v)), 0
-	for c := 1; c < 0x7f; c++ {
-		was, is := math.Abs(a-float64(e4m3[best])), math.Abs(a-float64(e4m3[c]))
-		if is < was || is == was && c%2 == 0 && c == best+1 {
-			best = c
-		}
-	}
+	a := math.Abs(float64(v))
+	best := sort.Search(0x7e, func(c int) bool {
+		middle := (float64(e4m3[c]) + float64(e4m3[c+1])) / 2
+		return a < middle || a == middle && c%2 == 0
+	})
 	return byte(best) | byte(math.Float32bits(v)>>24&0x80)
 }
 
