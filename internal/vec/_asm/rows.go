@@ -147,7 +147,7 @@ func quantize(e elements) {
 	name, size := "quantize"+e.of, sizes[e.of]
 	TEXT(name, NOSPLIT, "func(d, s *byte, factors *float32, groups int)")
 	Pragma("noescape")
-	Doc(name+" sets d[i] to s[i] * factors[i/128] in e4m3fn. No product may be NaN or exceed 464 in magnitude. groups is not 0.")
+	Doc(name + " sets d[i] to s[i] * factors[i/128] in e4m3fn. No product may be NaN or exceed 464 in magnitude. groups is not 0.")
 	f := functionOf(e)
 	d, s := Load(Param("d"), GP64()), Load(Param("s"), GP64())
 	factors, groups := Load(Param("factors"), GP64()), Load(Param("groups"), GP64())
