@@ -220,7 +220,7 @@ func (o *Op) keeps(rank int) bool {
 	return o.in.same(0, &o.out, at, o.Call.in)
 }
 
-// eager is up to how many bytes a contribution lies in the slot whole, to be taken after the decision.
+// eager is up to how many bytes a contribution lies whole in the slot (an exchange: or in a block), to be taken after the decision.
 func (c *Comm) eager(k Kind) int {
 	if k == Exchange {
 		return maxPart

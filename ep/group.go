@@ -31,7 +31,7 @@ type Group interface {
 	StartPair(ctx context.Context, x *Exchange) (Pair, error)
 }
 
-// Pair is one dispatch and combine: one operation with one outcome. Either all survivors get success from Combined, or
+// Pair is one dispatch and combine, with one outcome. Either all survivors get success from Combined, or
 // all get *RankLost for the pair, at the call that they are in then or at their next.
 type Pair interface {
 	// Dispatched waits until all active members have published their dispatch half, then calls Take. What was taken is

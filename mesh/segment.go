@@ -27,7 +27,7 @@ import (
 //	4096     death words, host.RobustStride apart, one per watcher: the owner hands each its index in the handshake
 //	20480    board, 64 KiB
 //	86016    what it shows people (Mesh.Shown), 256 KiB
-//	348160   arena, whose pages exist as far as Mesh.Reserve was asked for
+//	348160   arena, whose pages exist from Mesh.Reserve or ReserveAt until ReleaseAt
 //
 // The header is complete before the descriptor leaves the process and never changes, but for turns and the id of the words.
 // A reader copies each field once, and checks it, before it uses it.
