@@ -100,6 +100,8 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
   c.rank = rank, c.ranks = size, c.capacity = s.capacity;
   c.name = s.name.c_str(), c.store = meeting ? meeting->table() : nullptr;
   c.peers = s.peers.empty() ? nullptr : s.peers.c_str();
+  c.via = s.via.empty() ? nullptr : s.via.c_str();
+  c.keep = s.keep.empty() ? nullptr : s.keep.c_str();
   c.rejoin = s.rejoin, c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
   serry_group group = 0;
   auto joined = SERRY_INIT(serry_joined);
@@ -194,7 +196,7 @@ c10::intrusive_ptr<c10d::Backend> Backend::split(const StorePtr&, const std::vec
 
 c10::intrusive_ptr<c10d::Backend> Backend::merge(const StorePtr& store, const c10::intrusive_ptr<Options>& o, const int& rank, const int& size) {
   auto s = settings_;
-  s.name = o->group_name, s.timeout = o->timeout, s.rejoin = false, s.peers.clear(), s.capacity = 0;
+  s.name = o->group_name, s.timeout = o->timeout, s.rejoin = false, s.peers.clear(), s.keep.clear(), s.capacity = 0;
   return join(store, rank, size, s);
 }
 

@@ -67,6 +67,8 @@ struct Settings {
   int capacity = 0;
   bool rejoin = false;
   std::string peers;
+  std::string via;
+  std::string keep;
 };
 
 class Backend final : public c10d::Backend {

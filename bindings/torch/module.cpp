@@ -221,7 +221,9 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def_readwrite("mode", &Settings::mode)
       .def_readwrite("capacity", &Settings::capacity)
       .def_readwrite("rejoin", &Settings::rejoin)
-      .def_readwrite("peers", &Settings::peers);
+      .def_readwrite("peers", &Settings::peers)
+      .def_readwrite("via", &Settings::via)
+      .def_readwrite("keep", &Settings::keep);
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(m, "Backend" SERRY_DESTROY_WITHOUT_GIL)
       .def_static("join", &Backend::join, NoGil())
 #ifdef C10D_BACKEND_HAS_RECONFIGURE

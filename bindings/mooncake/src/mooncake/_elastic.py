@@ -40,6 +40,7 @@ class Elastic(Group):
     """A group whose members come and go."""
 
     all = weakref.WeakSet()  # the groups of this process
+    host: str | None = None  # the address given to set_host_ip
     _lost: dict[int, float] = {}  # when a group has lost a rank of the default group
 
     def __init__(self, opts, options, device):
@@ -54,7 +55,7 @@ class Elastic(Group):
         Elastic.all.add(self)
 
     def _enter(self, rejoin: bool):
-        self.backend = create(self.opts, serry.Options(capacity=self.capacity, on_failure="continue", rejoin=rejoin))
+        self.backend = create(self.opts, serry.Options(capacity=self.capacity, on_failure="continue", rejoin=rejoin), host=Elastic.host)
         self.joined = True
         now = self.backend.info()
         epoch, active = now["epoch"], now["active"]

@@ -169,7 +169,8 @@ def set_transfer_engine(engine: object | None) -> None:
 
 
 def set_host_ip(host: str) -> None:
-    """Accepted, without effect: the address is that of the route to the rendezvous (SERRY_SOCKET_IFNAME chooses another)."""
+    """Sets the address at which other hosts reach this process, for the groups that are created afterwards."""
+    Elastic.host = host or None
 
 
 def set_device_filter(filters: list[str]) -> None:

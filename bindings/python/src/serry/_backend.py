@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import uuid
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal
@@ -13,7 +11,6 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
 from . import _attached, _native, _rendezvous
-from ._rendezvous import is_private, worlds
 
 __all__ = ["Options", "create", "register"]
 
@@ -52,13 +49,14 @@ def register() -> None:
     _rendezvous.register()
 
 
-def create(about: Any, options: Any = None) -> Any:
+def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
     """Makes the group that torch describes, and waits for its other members.
 
     Args:
         about: torch's DistributedBackendOptions: store, group_rank, group_size, timeout, group_id, global_ranks_in_group (empty for
             the default group).
         options: an :class:`Options`, or None.
+        host: the address at which other hosts reach this process, if the program has chosen one.
 
     Returns:
         The c10d Backend.
@@ -86,37 +84,16 @@ def create(about: Any, options: Any = None) -> Any:
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say
             if options.capacity or shown is not None:
                 raise ValueError("serry.Options: capacity and active_ranks do not go with enable_reconfigure: each reconfigure chooses the ranks anew")
+            s.via = _rendezvous.route(about.store, host)
             return native.Backend.apart(about.store, about.group_rank, about.group_size, s)
-        s.capacity, s.rejoin = options.capacity, _rejoins(options)
-        key, count = _world(about.store, about.group_id, s.rejoin)
-        s.name = f"{about.group_id}.{count}"
-        if s.rejoin:
-            s.peers = os.environ.get("SERRY_PEERS", "")
-        store = None if s.peers and is_private(about.store) else about.store
-        backend = native.Backend.join(store, about.group_rank, about.group_size, s)
-        worlds[key] = count + 1
+        place = _rendezvous.locate(about.store, about.group_id, about.group_rank, about.group_size, rejoin=options.rejoin, host=host)
+        s.capacity, s.name, s.rejoin = options.capacity, place.name, place.rejoin
+        s.peers, s.via, s.keep = place.peers, place.via, place.keep
+        backend = native.Backend.join(place.store, about.group_rank, about.group_size, s)
+        _rendezvous.entered(place)
     if shown is not None:
         backend.mirror(shown)
     return backend
-
-
-def _rejoins(options: Options) -> bool:
-    if options.rejoin is not None:
-        return options.rejoin
-    return not worlds and os.environ.get("SERRY_REJOIN", "0") != "0"
-
-
-def _world(store: dist.Store, group: str, rejoin: bool) -> tuple[tuple[str, str], int]:
-    """Which world of a group in a store this process comes into: its key in _rendezvous.worlds, and how many there were before. torch gives the
-    second init_process_group of a process the same names, and under torchrun the same store as the first."""
-    key = store.compare_set("serry/store", "", uuid.uuid4().hex).decode(), group
-    count = worlds.get(key, 0)
-    latest = f"serry/latest/{group}"
-    if rejoin:
-        count = int(store.get(latest)) if store.check([latest]) else 0
-    else:
-        store.set(latest, str(count))
-    return key, count
 
 
 def _default(native: Any) -> Any:

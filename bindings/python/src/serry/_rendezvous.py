@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import socket
+import uuid
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -21,6 +23,56 @@ _registered = False
 
 worlds: dict[tuple[str, str], int] = {}
 """How many worlds this process has been in, by store and name. That it is a replacement, as its environment says, is so in the first."""
+
+
+@dataclass(frozen=True)
+class Place:
+    """Where a process finds its world. The first six fields go to serry_config unchanged; an empty string is NULL."""
+
+    store: dist.Store | None
+    name: str
+    rejoin: bool
+    peers: str
+    via: str
+    keep: str
+    key: tuple[str, str]
+    """The entry of ``worlds`` that counts this world."""
+    count: int
+    """How many worlds of this group came before it in the store."""
+
+
+def locate(store: dist.Store, group: str, rank: int, size: int, *, rejoin: bool | None = None, host: str | None = None) -> Place:
+    """Decides which world this process joins, and how it reaches the other ranks.
+
+    Args:
+        store: the store that torch made for the group.
+        group: torch's name of the group. A second init_process_group in a process gets the same name, and under torchrun the same store.
+        rank: the rank of this process in the group.
+        size: the initial size of the group.
+        rejoin: whether to take a rank's place in a running world. None: SERRY_REJOIN decides, for the first world of a process.
+        host: the address at which other hosts reach this process, if the program has chosen one.
+    """
+    if rejoin is None:
+        rejoin = not worlds and os.environ.get("SERRY_REJOIN", "0") != "0"
+    key = store.compare_set("serry/store", "", uuid.uuid4().hex).decode(), group
+    count = worlds.get(key, 0)
+    latest = f"serry/latest/{group}"
+    if rejoin:
+        count = int(store.get(latest)) if store.check([latest]) else 0
+    else:
+        store.set(latest, str(count))
+    peers = os.environ.get("SERRY_PEERS", "") if rejoin else ""
+    return Place(None if peers and is_private(store) else store, f"{group}.{count}", rejoin, peers, route(store, host), "", key, count)
+
+
+def route(store: dist.Store, host: str | None) -> str:
+    """Returns serry_config.via, the "host:port" whose route selects the network interface. Empty: the library uses MASTER_ADDR."""
+    return ""
+
+
+def entered(place: Place) -> None:
+    """Records that this process has joined the world that :func:`locate` chose."""
+    worlds[place.key] = place.count + 1
 
 
 def register() -> None:

@@ -24,6 +24,8 @@ class Settings:
     capacity: int
     rejoin: bool
     peers: str
+    via: str
+    keep: str
 
 class Work(dist.Work):
     """What every operation of the backend returns. Its properties wait for the end of the operation."""
