@@ -81,7 +81,7 @@ reliability: binaries ## what docs/reliability.md says, measured anew (about an 
 	-build/serry chaos --faults 300 --links tcp --faultpoint build/serry-faultpoint --json build/reliability/drawn-2-tcp.json
 	-build/serry chaos --faults 300 --hosts 3 --ranks 6 --faultpoint build/serry-faultpoint --json build/reliability/drawn-3-hosts.json
 	-go test -tags long -timeout 2h -v -run 'TestStates$$' ./collectives > build/reliability/states.log
-	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestMended' ./internal/mutate > build/reliability/mutations.log
+	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestMended' ./cmd/serry/internal/mutate > build/reliability/mutations.log
 	build/serry sim views --plot docs/views.svg
 	go run scripts/reliability.go build/reliability
 
@@ -112,15 +112,15 @@ bench-torch: python ## torch.distributed over serry and over gloo, by turns
 bench-ep: ## dispatch and combine at DeepSeek-V3's shape beside Open MPI (over 10 min, 10 GiB; EPARGS="--ranks 2 --tokens 128" chooses)
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
-	@internal/bench/peers/install.sh
-	@internal/bench/peers/build.sh build/peers
+	@cmd/serry/internal/bench/peers/install.sh
+	@cmd/serry/internal/bench/peers/build.sh build/peers
 	build/serry bench ep --mpi build/peers/mpi_ep --json build/bench-ep.json $(EPARGS)
 
 bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and MPICH, by turns (PEERARGS chooses)
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
-	@internal/bench/peers/install.sh
-	@internal/bench/peers/build.sh build/peers
+	@cmd/serry/internal/bench/peers/install.sh
+	@cmd/serry/internal/bench/peers/build.sh build/peers
 	$(if $(TORCH),,-@scripts/python.sh)
 	@rm -f build/peers/report*
 	build/serry bench peers --python $(or $(TORCH),build/venv/bin/python) --json build/peers/peers.json --report build/peers/report.md $(PEERARGS)

@@ -47,7 +47,7 @@ import (
 //   - Of those who could close the word for a change that drops somebody one does, and he does not stop to look how far the
 //     dropped have come. The first swap closes it for all, and the cut is the most that any of them says: he alone says the same.
 //
-// TestReduced compares what paths come to with those of whole explorations, and internal/mutate has each kind find the mistakes
+// TestReduced compares what paths come to with those of whole explorations, and cmd/serry/internal/mutate has each kind find the mistakes
 // that are made on purpose.
 
 // stConfigs are the explorations of the ordinary run, and with the tag "long" of the long one.

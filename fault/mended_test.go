@@ -218,7 +218,7 @@ func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 }
 
 // The caller enters Boundary 4 while its process learns that somebody wants to come in: only what is counted after the caller can
-// pass no more says where all can stop. Before, the others stood in 4 until the growth was given up (TestChurn in pg/proof).
+// pass no more says where all can stop. Before, the others stood in 4 until the growth was given up (TestChurn in cmd/serry/internal/proof).
 func TestWhatIsCountedBeforeTheHoldIsNotTold(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	m.Step(2*ms, Entered{3})

@@ -199,7 +199,7 @@ func TestANewcomersMessagesFailWithTheLoss(t *testing.T) {
 }
 
 // A rank is dropped while this one sends to it. Its link is closed before the group has the next version: that is a loss like any
-// other (TestChurn in pg/proof).
+// other (TestChurn in cmd/serry/internal/proof).
 func TestASendToWhoIsDroppedIsALoss(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	g := ws[0].Group

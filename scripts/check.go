@@ -300,7 +300,7 @@ func tags(s *step) (r result) {
 	return r
 }
 
-// race is short: of pg/proof's points it is those that -short chooses, some of each kind of link, killed in processes that
+// race is short: of cmd/serry/internal/proof's points it is those that -short chooses, some of each kind of link, killed in processes that
 // the race detector watches too.
 func race(s *step) result { return s.race(nil, "-short") }
 

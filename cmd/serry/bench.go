@@ -1,7 +1,7 @@
 package main
 
 import (
-	"github.com/serry-project/serry/internal/bench"
+	"github.com/serry-project/serry/cmd/serry/internal/bench"
 
 	"github.com/spf13/cobra"
 )

@@ -13,9 +13,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/chaos"
+	"github.com/serry-project/serry/cmd/serry/internal/chaos"
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/outfile"
 )
 
 func chaosCommand() *cobra.Command {

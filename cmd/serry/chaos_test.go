@@ -10,8 +10,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/chaos"
-	"github.com/serry-project/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/chaos"
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 )
 
 func TestChaosCommandLine(t *testing.T) {

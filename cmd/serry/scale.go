@@ -6,12 +6,12 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/scale"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/costs"
 	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/outfile"
 	"github.com/serry-project/serry/internal/progress"
-	"github.com/serry-project/serry/internal/sim/scale"
 )
 
 func scaleCommand() *cobra.Command {

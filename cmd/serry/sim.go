@@ -11,9 +11,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/sim"
 	"github.com/serry-project/serry/internal/progress"
-	"github.com/serry-project/serry/internal/sim"
 )
 
 func simCommand() *cobra.Command {

@@ -7,11 +7,11 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/views"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/outfile"
 	"github.com/serry-project/serry/internal/progress"
-	"github.com/serry-project/serry/internal/sim/chart"
-	"github.com/serry-project/serry/internal/sim/views"
 )
 
 func viewsCommand() *cobra.Command {

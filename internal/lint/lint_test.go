@@ -41,6 +41,7 @@ type rule func(t *tree) []string
 
 var rules = map[string]rule{
 	"imports":     imports,
+	"foundations": foundations,
 	"pure":        purity,
 	"unsafe":      unsafeFiles,
 	"cgo":         cgo,
@@ -79,6 +80,22 @@ func imports(t *tree) (bad []string) {
 		for _, p := range f.imports() {
 			if to, ok := t.within(p); ok && f.dir() != "." && !o.allows(f.dir(), to) {
 				bad = append(bad, fmt.Sprintf("%s: %s may not import %s: see policy", f.path, f.dir(), to))
+			}
+		}
+	})
+	return bad
+}
+
+// foundations keeps the top-level internal/ below pg and ep. Unlike the import policy, it also applies to tests.
+func foundations(t *tree) (bad []string) {
+	t.goFiles(func(f *file) {
+		if !strings.HasPrefix(f.path, "internal/") {
+			return
+		}
+		for _, p := range f.imports() {
+			to, ok := t.within(p)
+			if top, _, _ := strings.Cut(to, "/"); ok && (top == "pg" || top == "ep") {
+				bad = append(bad, fmt.Sprintf("%s: internal/ may not import %s: tools built on pg or ep belong in cmd/serry/internal", f.path, to))
 			}
 		}
 	})
@@ -156,7 +173,7 @@ func env(t *tree) (bad []string) {
 }
 
 // named lists the packages of internal whose names mean something to who reads an error: commands, and tools for us.
-var named = []string{"bench", "chaos", "sim", "views", "mutate", "broken"}
+var named = []string{"broken"}
 
 func errorNames(t *tree) (bad []string) {
 	t.goFiles(func(f *file) {

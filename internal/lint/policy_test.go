@@ -67,7 +67,7 @@ const policy = `
 	# The vote that decides between two halves. What speaks to an etcd is for programs to link in.
 	NONE < witness < witness/etcd;
 	witness < fault/agent;
-	witness/etcd < bindings, examples, internal/chaos, cmd;
+	witness/etcd < bindings, examples, cmd/serry/internal/chaos, cmd;
 
 	# Moving and keeping.
 	mesh < transfer;
@@ -75,23 +75,23 @@ const policy = `
 
 	# The ways in.
 	rendezvous < internal/launch;
-	pg, ep, transfer, store < bindings, internal/bench;
+	pg, ep, transfer, store < bindings, cmd/serry/internal/bench;
 	NONE < internal/version < bindings;
 	pg, ep, transfer, store, internal/launch < examples;
-	internal/harness < internal/bench;
-	pg, ep, internal/history, internal/harness < internal/chaos;
-	pg, ep, internal/history < internal/sim;
-	NONE < internal/outfile, internal/progress < internal/bench, internal/chaos;
+	internal/harness < cmd/serry/internal/bench;
+	pg, ep, internal/history, internal/harness < cmd/serry/internal/chaos;
+	pg, ep, internal/history < cmd/serry/internal/sim;
+	NONE < cmd/serry/internal/outfile, internal/progress < cmd/serry/internal/bench, cmd/serry/internal/chaos;
 	internal/progress < examples;
-	bindings, internal/bench, internal/launch, internal/chaos, internal/sim < cmd;
-	NONE < scripts, internal/lint, internal/mutate;
+	bindings, cmd/serry/internal/bench, internal/launch, cmd/serry/internal/chaos, cmd/serry/internal/sim < cmd;
+	NONE < scripts, internal/lint, internal/broken, cmd/serry/internal/mutate;
 
 	# A concrete link is chosen in device, mesh, examples and tests, nowhere else.
 	device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty, device/stream
-	!< fault/agent, collectives, pg, ep, transfer, store, store/master, bindings, internal/bench, cmd;
+	!< fault/agent, collectives, pg, ep, transfer, store, store/master, bindings, cmd/serry/internal/bench, cmd;
 
 	# Tools for tests.
-	NONE < internal/race < device/devicetest, examples, internal/chaos, internal/sim;
+	NONE < internal/race < device/devicetest, examples, cmd/serry/internal/chaos, cmd/serry/internal/sim;
 	internal/harness !< internal/vec, device, rendezvous, mesh, fault, fault/agent, collectives, pg, ep, transfer, store,
 		bindings, examples;
 `

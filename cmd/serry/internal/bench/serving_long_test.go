@@ -13,9 +13,9 @@ import (
 // TestServing runs the benchmark against the real server, on the embedded model.
 func TestServing(t *testing.T) {
 	cfg := ServingDefaults()
-	cfg.Model, cfg.Server = "../../examples/moe/weights/model.safetensors", filepath.Join(t.TempDir(), "serve")
+	cfg.Model, cfg.Server = "../../../../examples/moe/weights/model.safetensors", filepath.Join(t.TempDir(), "serve")
 	cfg.Repeat, cfg.PrefillWords, cfg.Kills = 1, 30, 4
-	out, err := exec.Command("go", "build", "-o", cfg.Server, "../../examples/moe/cmd/serve").CombinedOutput()
+	out, err := exec.Command("go", "build", "-o", cfg.Server, "../../../../examples/moe/cmd/serve").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
 	res, err := Serving(t.Context(), Options{}, cfg)

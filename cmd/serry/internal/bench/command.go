@@ -11,8 +11,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/outfile"
 
 	"github.com/spf13/cobra"
 )

@@ -25,13 +25,13 @@ var all bool
 var broke = regexp.MustCompile(`sim_test\.go:\d+: (schedule \d+: P\d+: .*)`)
 
 // TestWorlds: each mutation of Machine breaks a promise in one of the first 20,000 schedules of serry sim. (That nothing is
-// found without one is what internal/sim tests.)
+// found without one is what cmd/serry/internal/sim tests.)
 func TestWorlds(t *testing.T) {
-	root := filepath.Join("..", "..")
+	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "sim.test")
-	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./internal/sim")
+	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./cmd/serry/internal/sim")
 	names := Names(Machine)
 	for _, m := range soon {
 		require.Contains(t, names, m)
@@ -45,7 +45,7 @@ func TestWorlds(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 15*time.Minute)
 			defer cancel()
 			cmd := exec.CommandContext(ctx, bin, "-test.run", "^TestFind$", "-test.timeout", "0", "-sim.find", "20000", "-broken", name)
-			cmd.Dir = filepath.Join(root, "internal", "sim")
+			cmd.Dir = filepath.Join(root, "cmd", "serry", "internal", "sim")
 			out, err := cmd.CombinedOutput()
 			found := broke.FindStringSubmatch(string(out))
 			require.Error(t, err, "not found: %s", out)

@@ -13,7 +13,7 @@ import (
 
 // TestMended: each fault that was mended has a test that passes now, and fails when the fault is back.
 func TestMended(t *testing.T) {
-	root := filepath.Join("..", "..")
+	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	tests := map[string][]string{} // by package

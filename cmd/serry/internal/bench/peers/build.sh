@@ -3,8 +3,8 @@
 # and for Open MPI and MPICH. What this machine has no compiler for is left out.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-out=${1:-$here/../../../build/peers}
-c=$here/../../../bindings/c
+out=${1:-$here/../../../../../build/peers}
+c=$here/../../../../../bindings/c
 mkdir -p "$out"
 cp "$here/ranks.py" "$out/"
 

@@ -229,7 +229,7 @@ func TestPeers(t *testing.T) {
 			have = append(have, name)
 		}
 	}
-	for _, p := range []string{os.Getenv("SERRY_TEST_PYTHON"), "../../build/venv/bin/python", "python3"} {
+	for _, p := range []string{os.Getenv("SERRY_TEST_PYTHON"), "../../../../build/venv/bin/python", "python3"} {
 		if p != "" && exec.Command(p, "-c", "import importlib.util as u, sys; sys.exit(not (u.find_spec('torch') and u.find_spec('serry')))").Run() == nil {
 			cfg.Python, have = p, append(have, peerPython, peerGloo)
 			break

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/chaos"
+	"github.com/serry-project/serry/cmd/serry/internal/chaos"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/pg"
 

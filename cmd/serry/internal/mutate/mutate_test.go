@@ -25,7 +25,7 @@ func module(t *testing.T, file string) (root string) {
 	write("go.mod", "module example.test/m\n\ngo 1.26\n")
 	write("main.go", file)
 	for _, f := range []string{"broken.go", "names.go"} {
-		b, err := os.ReadFile(filepath.Join("broken", f))
+		b, err := os.ReadFile(filepath.Join("..", "..", "..", "..", brokenDir, f))
 		require.NoError(t, err)
 		write(filepath.Join(brokenDir, f), string(b))
 	}
@@ -113,7 +113,7 @@ var violation = regexp.MustCompile(`(?:states|wake)_test\.go:\d+: (P\d+: .*)`)
 // TestSharedWords: each mutation of the protocol on shared words is found in collectives' ordinary exploration of the states
 // of two ranks, and again in a reduced one; what breaks sleep also where that is alone. Without a mutation nothing is found.
 func TestSharedWords(t *testing.T) {
-	root := filepath.Join("..", "..")
+	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "collectives.test")

@@ -1,6 +1,6 @@
 package mutate
 
-// Machine breaks what membership and the groups' operations rest on, at least once for each promise. Worlds of internal/sim
+// Machine breaks what membership and the groups' operations rest on, at least once for each promise. Worlds of cmd/serry/internal/sim
 // find it (serry sim): see TestWorlds.
 var Machine = []Mutation{
 	{

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/outfile"
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 )
 
 func TestShort(t *testing.T) {

@@ -5,8 +5,8 @@ import (
 
 	"gonum.org/v1/plot/plotter"
 
+	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
 	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/sim/chart"
 )
 
 // Plot draws, for each size, time and messages against ranks as multiples of their lower bounds.

@@ -64,8 +64,8 @@ type RankArgs struct {
 
 // ours are the goroutines of a rank that last as long as it.
 var ours = []goleak.Option{
-	goleak.IgnoreAnyFunction("github.com/serry-project/serry/internal/chaos.(*rank).listen"),
-	goleak.IgnoreAnyFunction("github.com/serry-project/serry/internal/chaos.(*rank).watch"),
+	goleak.IgnoreAnyFunction("github.com/serry-project/serry/cmd/serry/internal/chaos.(*rank).listen"),
+	goleak.IgnoreAnyFunction("github.com/serry-project/serry/cmd/serry/internal/chaos.(*rank).watch"),
 	goleak.IgnoreAnyFunction("os/signal.loop"),
 }
 

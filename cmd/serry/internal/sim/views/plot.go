@@ -3,7 +3,7 @@ package views
 import (
 	"gonum.org/v1/plot/plotter"
 
-	"github.com/serry-project/serry/internal/sim/chart"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
 )
 
 // Plot draws messages and time of each change against the number of ranks, into a file whose name ends in .svg or .png.

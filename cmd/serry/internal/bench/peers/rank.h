@@ -6,7 +6,7 @@
  *     survive RANKS                                               answered by: ok
  *
  * or by `wrong` or `failed` and a sentence. The benchmark makes times of the clock's readings: no rank subtracts anything. While
- * others have their turn it sleeps in read. internal/bench/turn.go says what the words mean. */
+ * others have their turn it sleeps in read. cmd/serry/internal/bench/turn.go says what the words mean. */
 #ifndef SERRY_BENCH_RANK_H
 #define SERRY_BENCH_RANK_H
 
