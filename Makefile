@@ -1,4 +1,4 @@
-# Go 1.26 and make are needed; g++ and Python 3.11 for some of it (make deps says for what).
+# Needs Go 1.26. The Python packages and some checks need more: see make deps.
 
 PKG       ?= ./...
 P         ?= 2
@@ -13,67 +13,81 @@ CHAOSARGS ?= --faults 200
 BENCHPKG  ?= ./collectives/... ./ep/...
 
 # The first time, and after another Go, all that a program is made of is compiled: that is silent, and takes its time.
-compiling = @echo 'compiling $(1) (the first time that takes a minute or more) ...'
+compiling = @echo 'compiling $(1) (this takes a minute or more the first time) ...'
 
-CHECK = go run scripts/check.go scripts/gotest.go scripts/python.go -p $(P) -pkg "$(PKG)" -fuzztime $(FUZZTIME)
+include scripts/checks.mk
 
 .DEFAULT_GOAL = build
 
 .PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo 'PKG="./device/... ./mesh" chooses packages, P=2 how many are tested at once, FUZZTIME how long each target is fuzzed.'
-	@echo 'BENCHARGS="ep --ranks 8" is what serry bench runs (serry bench --help); SIMARGS and CHAOSARGS are for sim and chaos; BENCH, BENCHTIME, BENCHPKG for bench-go.'
-	@echo 'PEERARGS="--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms" is a quick look for bench-peers, TORCH=python a Python with torch and serry.'
+help: ## list the targets and variables
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' Makefile
+	@echo
+	@echo 'Variables:'
+	@printf '  %-10s %s\n' \
+		PKG 'packages to build and check, such as PKG="./device/... ./mesh"' \
+		P 'number of packages tested at once (2)' \
+		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
+		PYTHON 'the Python that build/venv is made from (python3)' \
+		FUZZTIME 'time per fuzz target (20s)' \
+		SIMARGS 'flags of serry sim' \
+		CHAOSARGS 'flags of serry chaos' \
+		BENCHARGS 'arguments of serry bench, such as "ep --ranks 8"' \
+		BENCH 'regular expression that selects benchmarks for bench-go; also BENCHPKG and BENCHTIME' \
+		EPARGS 'flags for bench-ep, such as "--ranks 2 --tokens 128"' \
+		PEERARGS 'flags for bench-peers, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
+		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
+		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
+		DEMOARGS 'more flags for demo; SERVEARGS for serve; SERVINGARGS for bench-serving'
 
-deps: ## bring what the other targets need, or say how
+deps: ## install missing tools (as root on Debian), or print how to
 	@scripts/deps.sh
 
-build: ## compile everything, and leave the command build/serry
+build: ## compile everything; the command is build/serry
 	$(call compiling,everything)
 	go build $(PKG)
 	go build -o build/serry ./cmd/serry
-	@echo 'build/serry is the command (build/serry --help); make help lists what else there is'
+	@echo 'built build/serry; see build/serry --help and make help'
 
-python: ## a Python with torch, serry and serry-mooncake in build/venv (2 GB to download, the first time)
+python: ## create build/venv with torch, serry and serry-mooncake (downloads 2 GB the first time)
 	@scripts/python.sh
 
-wheel: python ## wheels for manylinux_2_28 in dist, tried in a new virtual environment
+wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virtual environment
 	@scripts/wheels.sh
 
-test: deps ## all checks: build, lint, other systems, Python, tests, race detector (half an hour)
-	@$(CHECK) build fmt vet staticcheck nocgo cross python pylint pytest wheels test tags race
+test: deps ## run the static checks and the Go and Python tests (about 15 minutes on 2 cores)
+	$(call checks,lanes)
 
-test-long: deps binaries ## every point of the proof, soaks, also under the race detector, all versions of torch (an hour)
-	@$(CHECK) python long tags longrace pylong torches
+test-long: deps binaries ## run the full test matrices, soak tests, race detector, arm64, wheels and every torch version (hours)
+	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong torches))
 
-race: ## tests of the packages with goroutines under the race detector (needs gcc)
-	@$(CHECK) race
+race: ## run the short tests of all packages with goroutines under the race detector (needs gcc)
+	$(call checks,check-race)
 
-nocgo: ## compile everything without cgo
-	@$(CHECK) nocgo
+nocgo: ## compile everything with CGO_ENABLED=0
+	$(call checks,check-nocgo)
 
-lint: ## gofmt, go vet, staticcheck, the rules of the house; ruff and mypy after make python
-	@$(CHECK) fmt vet staticcheck lint pylint
+lint: ## run gofmt, go vet, staticcheck, internal/lint, clang-format, shellcheck, and ruff and mypy after make python
+	$(call checks,$(addprefix check-,fmt style vet staticcheck lint pylint))
 
-fuzz: ## every fuzz target for FUZZTIME
-	@$(CHECK) fuzz
+fuzz: ## run each fuzz target for FUZZTIME
+	$(call checks,check-fuzz)
 
 binaries: # those that the next targets run
-	$(call compiling,serry twice: with fault points and without)
+	$(call compiling,serry with and without fault points)
 	@go build -o build/serry ./cmd/serry
 	@go build -tags faultpoint -o build/serry-faultpoint ./cmd/serry
 
-sim: ## simulated worlds with faults, checked against every promise (1 min)
+sim: ## check the guarantees in simulated runs with faults (1 minute)
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
 	build/serry sim $(SIMARGS) --json build/sim.json
 
-chaos: binaries ## ranks as processes, killed and stopped and cut off, checked the same way (1 min)
+chaos: binaries ## check the guarantees while killing, stopping and disconnecting real processes (1 minute)
 	build/serry chaos $(CHAOSARGS) --faultpoint build/serry-faultpoint --json build/chaos.json
 
-reliability: binaries ## what docs/reliability.md says, measured anew (about an hour; as root)
+reliability: binaries ## measure the figures in docs/reliability.md again (about an hour; needs root)
 	mkdir -p build/reliability
 	-build/serry sim --schedules 1000000 --json build/reliability/sim.json
 	-build/serry chaos --scenario all --faultpoint build/serry-faultpoint --json build/reliability/scenarios.json
@@ -85,38 +99,38 @@ reliability: binaries ## what docs/reliability.md says, measured anew (about an 
 	build/serry sim views --plot docs/views.svg
 	go run scripts/reliability.go build/reliability
 
-bench: binaries ## everything that the project asks a time for: failover, join, ep, allreduce, idle, sharing (4 min)
+bench: binaries ## measure failover, join, expert parallelism, all_reduce, idle CPU and core sharing (4 minutes)
 	build/serry bench $(BENCHARGS) --faultpoint build/serry-faultpoint --json build/bench.json
 
-bench-go: ## Go benchmarks of collectives and expert parallelism, BENCHTIME each
+bench-go: ## run the Go benchmarks of collectives and ep, each for BENCHTIME
 	$(call compiling,the benchmarks)
 	go test -run '^$$' -bench '$(BENCH)' -benchtime $(BENCHTIME) $(BENCHPKG)
 
 .PHONY: bench-serving
-bench-serving: ## the model server beside vLLM, and under kills (installs vLLM, 6 GB, the first time); MODEL as for demo, SERVINGARGS has more flags
+bench-serving: ## compare the model server with vLLM, and measure it under kills (installs vLLM, 6 GB, the first time)
 	$(call compiling,serry and the server)
 	@go build -o build/serry ./cmd/serry
 	@go build -o build/serve ./examples/moe/cmd/serve
 	@scripts/vllm.sh build/vllm
 	build/serry bench ep --model "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --vllm build/vllm --json build/bench-serving.json $(SERVINGARGS)
 
-bench-c: ## operations between processes of C programs, over libserry.so.0
+bench-c: ## measure operations called from C through libserry.so.0
 	$(call compiling,the library)
 	@bindings/c/build.sh build/lib
 	$(CC) -O2 -Ibindings/c -o build/lib/bench bindings/c/bench/bench.c -Lbuild/lib -l:libserry.so.0 -Wl,-rpath,'$$ORIGIN'
 	build/lib/bench
 
-bench-torch: python ## torch.distributed over serry and over gloo, by turns
+bench-torch: python ## compare serry with gloo through torch.distributed
 	build/venv/bin/python bindings/python/bench/run.py --json build/bench-torch.json --plot build/bench-torch.png
 
-bench-ep: ## dispatch and combine at DeepSeek-V3's shape beside Open MPI (over 10 min, 10 GiB; EPARGS="--ranks 2 --tokens 128" chooses)
+bench-ep: ## compare dispatch and combine with Open MPI at DeepSeek-V3's shape (over 10 minutes, 10 GiB)
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
 	@cmd/serry/internal/bench/peers/install.sh
 	@cmd/serry/internal/bench/peers/build.sh build/peers
 	build/serry bench ep --mpi build/peers/mpi_ep --json build/bench-ep.json $(EPARGS)
 
-bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and MPICH, by turns (PEERARGS chooses)
+bench-peers: ## compare every operation, called from Go, C and Python, with gloo, Open MPI and MPICH
 	$(call compiling,serry)
 	@go build -o build/serry ./cmd/serry
 	@cmd/serry/internal/bench/peers/install.sh
@@ -125,14 +139,14 @@ bench-peers: ## every operation from Go, C and Python beside gloo, Open MPI and 
 	@rm -f build/peers/report*
 	build/serry bench peers --python $(or $(TORCH),build/venv/bin/python) --json build/peers/peers.json --report build/peers/report.md $(PEERARGS)
 
-demo: ## mixture of experts that survives two kills; MODEL names a Hugging Face model or folder, DEMOARGS has more flags
+demo: ## run a mixture-of-experts model that survives two kills
 	$(call compiling,the demo)
 	@go run ./examples/moe/cmd/demo $(if $(MODEL),--model "$$MODEL") $(DEMOARGS)
 
-serve: ## OpenAI-compatible server on 127.0.0.1:8000 whose workers can be killed; MODEL as for demo, SERVEARGS has more flags
+serve: ## start an OpenAI-compatible server on 127.0.0.1:8000 that survives the loss of workers
 	$(call compiling,the server)
 	@go build -o build/serve ./examples/moe/cmd/serve
 	@exec build/serve $(if $(MODEL),--model "$$MODEL") $(SERVEARGS)
 
-clean: ## remove what was built
+clean: ## remove build outputs
 	rm -rf build bin dist out

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Brings what the other targets need. Go 1.26 is required; for want of gcc or Python something is skipped, and counted.
+# Installs what the other targets need, or prints how to. Only Go 1.26 is required: checks that need a missing tool are skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -25,30 +25,40 @@ python=${PYTHON:-python3}
 skipped="the Python packages, and the Go tests that run torch programs, are skipped"
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null || true)
 if [[ $version =~ ^(2\..*|3\.[0-9]|3\.10)$ ]]; then
-	echo "deps: $python is Python $version: $skipped. Install 3.11 or later beside it, and say which: PYTHON=python3.12 make test"
+	echo "deps: $python is Python $version: $skipped. Install 3.11 or later and select it: PYTHON=python3.12 make test"
 elif ! "$python" -c 'import ensurepip, os, sys, sysconfig, venv
 sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null; then
 	name=$(basename "$python")
-	echo "deps: $python is missing, or its headers, or its package venv: without them $skipped"
+	echo "deps: $python or its headers or its venv module is missing: without them $skipped"
 	missing+=("$name-dev" "$name-venv")
 fi
 if ! command -v etcd >/dev/null; then
-	echo "deps: etcd is missing: without it the tests that take a witness are skipped (its package also begins a service: systemctl disable --now etcd)"
+	echo "deps: etcd is missing: without it the witness tests are skipped (its package also starts a service; stop that with: systemctl disable --now etcd)"
 	missing+=(etcd-server)
 fi
 if [ "$(uname)" = Linux ] && ! command -v qemu-aarch64 >/dev/null; then
 	echo "deps: qemu-aarch64 is missing: without it the tests on arm64 are skipped"
 	missing+=(qemu-user)
 fi
+for tool in clang-format shellcheck; do
+	if ! command -v $tool >/dev/null; then
+		echo "deps: $tool is missing: without it that style check is skipped"
+		missing+=("$tool")
+	fi
+done
+if ! command -v timeout >/dev/null && ! command -v gtimeout >/dev/null; then
+	echo "deps: timeout is missing: make test needs it for its time limits"
+	missing+=(coreutils)
+fi
 if [ ${#missing[@]} -gt 0 ]; then
 	install="apt-get install -y --no-install-recommends ${missing[*]}"
 	if ! command -v apt-get >/dev/null; then
-		echo "deps: install these in this system's way: ${missing[*]}"
+		echo "deps: install these with this system's package manager: ${missing[*]}"
 	elif [ "$(id -u)" -ne 0 ]; then
-		echo "deps: to install it: sudo $install"
+		echo "deps: to install them, run: sudo $install"
 	else
 		echo "deps: $install"
-		apt-get update -q && DEBIAN_FRONTEND=noninteractive $install || echo "deps: that failed; what needs it is skipped"
+		apt-get update -q && DEBIAN_FRONTEND=noninteractive $install || echo "deps: the installation failed; checks that need these tools will be skipped"
 		if [[ " ${missing[*]} " == *" etcd-server "* ]]; then
 			systemctl disable --now etcd 2>/dev/null || true # the tests start their own; in a container no service has begun
 		fi
@@ -56,4 +66,4 @@ if [ ${#missing[@]} -gt 0 ]; then
 fi
 
 go mod download
-echo "deps: Go modules are here"
+echo "deps: Go modules are downloaded"

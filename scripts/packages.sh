@@ -1,4 +1,4 @@
-# For scripts that install Python packages with build/venv's uv, which source this. They end with 3 if that is for want of a network
+# For scripts that install Python packages with build/venv's uv, which source this. They end with 77 if that is for want of a network
 # only, and with 1 if the fault is ours.
 bin=$PWD/build/venv/bin
 
@@ -15,5 +15,5 @@ missing() {
 		exit 1
 	fi
 	say "$*: PyPI cannot be reached"
-	exit 3
+	exit 77
 }

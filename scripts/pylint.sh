@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Runs ruff on all Python files that ruff.toml does not exempt, and mypy on those of them that are not tests. Exits with 3 if
+# Runs ruff on all Python files that ruff.toml does not exempt, and mypy on those of them that are not tests. Exits with 77 if
 # build/venv lacks the tools.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 bin=build/venv/bin
 if [ ! -x $bin/ruff ] || [ ! -x $bin/mypy ]; then
-	echo "build/venv has no ruff and mypy (make python)"
-	exit 3
+	echo "ruff or mypy is missing from build/venv (make python)"
+	exit 77
 fi
 
 failed=()
@@ -25,6 +25,6 @@ done <<<"$files"
 [ ${#sources[@]} = 0 ] || $bin/mypy "${sources[@]}" || failed+=(mypy)
 
 if [ ${#failed[@]} != 0 ]; then
-	echo "problems were found by: ${failed[*]}"
+	echo "failed: ${failed[*]}"
 	exit 1
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Leaves a Python with torch, serry and serry-mooncake in build/venv; a second call does only what has changed. Ends with 3 when
+# Leaves a Python with torch, serry and serry-mooncake in build/venv; a second call does only what has changed. Ends with 77 when
 # this machine cannot have one, and with another code when something is wrong. The last line says what it was.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -7,10 +7,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 say() { echo "python: $*"; }
 without() {
 	say "$*"
-	exit 3
+	exit 77
 }
 
-[ "$(uname -s)" = Linux ] || without "serry's library is for Linux"
+[ "$(uname -s)" = Linux ] || without "the Python packages need Linux"
 python=${PYTHON:-python3}
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || without "Python 3.11 or later is missing (make deps, or PYTHON=python3.12 make python)"
 for tool in go g++; do
@@ -27,16 +27,16 @@ venv=build/venv
 # What others have made. uv keeps it in the user's cache folder, from which the next checkout has it in seconds.
 wanted=$("$python" -V; sed -n '/^\[dependency-groups\]/,/^\[tool.hatch/p' bindings/python/pyproject.toml | sha256sum)
 if [ "$(cat $venv/.others 2>/dev/null)" != "$wanted" ] || ! "$bin/python" -c '' 2>/dev/null; then
-	say "torch and what else the tests need, into $venv (2 GB to download, the first time) ..."
+	say "installing torch and the test dependencies into $venv (downloads 2 GB the first time) ..."
 	# One that was interrupted while it was made has a Python, and no pip.
 	if [ "$("$bin/python" -V 2>/dev/null)" != "$("$python" -V)" ] || ! "$bin/python" -m pip --version >/dev/null 2>&1; then
 		rm -rf $venv
-		"$python" -m venv $venv || without "$python has no venv (make deps)"
+		"$python" -m venv $venv || without "$python has no venv module (make deps)"
 	fi
 	rm -f $venv/.ours
-	"$bin/python" -m pip install --quiet --disable-pip-version-check uv || missing "there is no uv"
+	"$bin/python" -m pip install --quiet --disable-pip-version-check uv || missing "could not install uv"
 	index
-	(cd bindings/python && "$bin/uv" pip install --python "$bin/python" --group dev) || missing "there is no torch"
+	(cd bindings/python && "$bin/uv" pip install --python "$bin/python" --group dev) || missing "could not install torch and the test dependencies"
 	echo "$wanted" >$venv/.others
 fi
 

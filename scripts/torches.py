@@ -2,7 +2,7 @@
 
     build/venv/bin/python scripts/torches.py [2.9.1 2.14.1 ...]
 
-Each wheel is downloaded (0.5 to 0.9 GB), stripped of all but its headers, and removed. Ends with 3 if there is no network.
+Each wheel is downloaded (0.5 to 0.9 GB), stripped of all but its headers, and removed. Ends with 77 if there is no network.
 """
 
 import re
@@ -30,8 +30,8 @@ def releases() -> list[str]:
     pip = subprocess.run([sys.executable, "-m", "pip", "index", "versions", "torch"], capture_output=True, text=True)
     _, found, versions = pip.stdout.partition("Available versions:")
     if not found:
-        say("PyPI does not say which versions of torch there are: no network?")
-        sys.exit(3)
+        say("could not list the versions of torch on PyPI; is the network down?")
+        sys.exit(77)
     last: dict[tuple[int, int], str] = {}
     for version in re.findall(r"(?<![\d.])\d+\.\d+\.\d+(?![\d.])", versions.splitlines()[0]):
         major, minor, _ = map(int, version.split("."))
@@ -67,7 +67,7 @@ def main() -> None:
                 say(f"{version}: compiles ({time.monotonic() - begin:.0f} s)")
     if failed:
         sys.exit(f"torches: the adapter does not compile with torch {', '.join(failed)}")
-    say("the adapter compiles with all of them")
+    say("the adapter compiles with every version")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Leaves the wheels of serry and serry-mooncake in dist/, for every Linux of manylinux_2_28, and tries them in a new virtual
-# environment. Wants build/venv (make python). Ends with 3 if what it needs is not here and there is no network.
+# environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -19,8 +19,8 @@ mkdir "$scratch"
 index
 
 "$bin/python" -c 'import ziglang, auditwheel' 2>/dev/null || {
-	say "zig and auditwheel, into build/venv (100 MB to download, the first time) ..."
-	(cd bindings/python && "$bin/uv" pip install --quiet --python "$bin/python" --group wheels) || missing "there is no zig and no auditwheel"
+	say "installing zig and auditwheel into build/venv (downloads 100 MB the first time) ..."
+	(cd bindings/python && "$bin/uv" pip install --quiet --python "$bin/python" --group wheels) || missing "could not install zig and auditwheel"
 }
 export PATH=$bin:$PATH # auditwheel looks there for patchelf
 (cd bindings/python && SERRY_POLICY=$policy python -m hatchling build -t wheel -d "$scratch")
@@ -28,11 +28,11 @@ rm -rf dist
 auditwheel repair --only-plat --plat "${policy}_$(uname -m)" --exclude 'libc10*' --exclude 'libtorch*' --wheel-dir dist "$scratch"/serry-*.whl
 (cd bindings/mooncake && python -m hatchling build -t wheel -d ../../dist)
 
-say "trying them in a new virtual environment ..."
+say "testing the wheels in a new virtual environment ..."
 torch=$(sed -n 's/^dev = \["\(torch==[^"]*\)".*/\1/p' bindings/python/pyproject.toml)
 python -m venv --without-pip "$scratch/venv"
 (cd bindings/python && uv pip install --quiet --python "$scratch/venv/bin/python" "$torch" numpy ../../dist/*.whl) ||
-	missing "the wheels are in dist, and there is no torch to try them with"
+	missing "the wheels are in dist, but torch could not be installed to test them"
 cd "$scratch"
 env -u PYTHONPATH "$scratch/venv/bin/python" - <<'PY'
 import tempfile
@@ -46,7 +46,8 @@ with tempfile.TemporaryDirectory() as d:
     dist.all_reduce(t)
     assert t.tolist() == [1, 1, 1, 1]
     dist.destroy_process_group()
-print("wheels: both are imported, and a group of one rank works")
+print("wheels: both packages import, and all_reduce works with one rank")
 PY
+"$scratch/venv/bin/serry" version
 cd - >/dev/null
 ls -sh dist

@@ -8,12 +8,12 @@ command -v mpicc.mpich >/dev/null || missing+=(mpich libmpich-dev)
 [ ${#missing[@]} -gt 0 ] || exit 0
 install="apt-get install -y --no-install-recommends ${missing[*]}"
 if ! command -v apt-get >/dev/null; then
-	echo "peers: an MPI is missing, and left out; Debian has them as ${missing[*]}"
+	echo "peers: skipping the MPI libraries that are not installed; their Debian packages are ${missing[*]}"
 elif [ "$(id -u)" -ne 0 ]; then
-	echo "peers: an MPI is missing, and left out; to install it: sudo $install"
+	echo "peers: skipping the MPI libraries that are not installed; to install them, run: sudo $install"
 else
 	echo "peers: $install"
 	log=$(mktemp)
-	{ apt-get update -q && DEBIAN_FRONTEND=noninteractive $install; } >"$log" 2>&1 || { tail -5 "$log"; echo "peers: that failed; what needs it is left out"; }
+	{ apt-get update -q && DEBIAN_FRONTEND=noninteractive $install; } >"$log" 2>&1 || { tail -5 "$log"; echo "peers: the installation failed; the missing MPI libraries will be skipped"; }
 	rm -f "$log"
 fi

@@ -1,0 +1,164 @@
+# The steps of make test, test-long, race, nocgo, lint and fuzz. docs/testing.md describes them.
+#
+# Every command runs through step.sh, which enforces the time limit that follows $(step), prints progress and records the
+# outcome without stopping make. summary.sh then reports all outcomes and sets the exit status.
+
+export CHECK_DIR = build/checks
+export STRICT
+
+step = @scripts/step.sh $(@:check-%=%)
+submake = $(MAKE) --no-print-directory -j1
+
+# $(call checks,TARGETS) runs the targets and prints the summary. The output is also written to $(CHECKLOG).
+CHECKLOG = build/check.log
+checks = @rm -rf $(CHECK_DIR) && mkdir -p $(CHECK_DIR) $(dir $(CHECKLOG)) && \
+	bash -o pipefail -c '{ $(submake) "$$@"; made=$$?; scripts/summary.sh && exit $$made; } 2>&1 | tee $(CHECKLOG)' checks $(1)
+
+# Package selection: the directories of PKG, and those of them in which a Go file matches a regular expression.
+dirs = $(patsubst $(shell go list -m)/%,./%,$(shell go list -e $(PKG)))
+having = $(patsubst %/,%,$(sort $(dir $(shell grep -lE '$(1)' /dev/null $(wildcard $(addsuffix /*.go,$(dirs)))))))
+tagged = $(call having,^//go:build .*\b$(1)\b|needs -tags $(1))
+goroutine = (^|[{;])[[:space:]]*go [[:alpha:]]|\.Go\(|"-race"
+# The race detector also checks pointer conversions, so it covers the packages with assembly too.
+concurrent = $(call having,$(goroutine)|^//go:build .*noasm)
+
+# $(call gotest,LIMIT,FLAGS,PACKAGES,PREFIX) tests the packages, if there are any. PREFIX goes before the command.
+gotest = $(if $(strip $(3)),$(step) $(1) $(4) go tool gotestsum --format pkgname-and-test-fails --format-icons text \
+	--format-hide-empty-pkg --jsonfile $(CHECK_DIR)/$(@:check-%=%).json -- -p $(P) $(2) $(3))
+
+# $(call pytest,LIMIT,MARKS,DIRECTORY). pytest exits with 5 if no test has the marks.
+pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python -m pytest --rootdir $(3) -m '$(2)' \
+	-p no:cacheprovider -o faulthandler_timeout=120 -rfEs --durations 5 $(3)
+
+# make test has two lanes. Tests run one step at a time. Steps that only compile or analyse run beside them at idle priority,
+# so they use the CPU time that the tests spend waiting, and their time limits allow for that.
+idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
+
+lanes:
+	@$(MAKE) --no-print-directory -j2 lane-tests lane-static
+
+lane-tests:
+	@$(submake) $(addprefix check-,python pylint pytest test tags race-quick)
+
+lane-static:
+	@$(idle) $(submake) $(addprefix check-,build precompile fmt style vet staticcheck nocgo cross-quick)
+
+.PHONY: lanes lane-tests lane-static
+
+# Static checks.
+
+check-build:
+	$(step) 20m go build $(PKG)
+
+# Fills the build cache for check-test and check-race-quick.
+check-precompile:
+	$(step) 20m go list -export -test -f '{{""}}' $(PKG)
+	$(if $(race_quick),$(step) 20m --needs gcc go list -race -export -test -f '{{""}}' $(race_quick))
+
+check-fmt:
+	$(step) 20m gofmt -d $(filter-out build/ dist/ bin/ out/,$(wildcard */))
+
+check-style:
+	$(step) 20m --needs clang-format scripts/style.sh clang-format
+	$(step) 20m --needs shellcheck scripts/style.sh shellcheck
+
+check-vet:
+	$(step) 20m go vet $(PKG)
+
+check-staticcheck:
+	$(step) 20m go tool staticcheck $(PKG)
+
+check-lint:
+	$(call gotest,5m,,./internal/lint/...)
+
+# The wheel's command is built with the same settings, so the two share the build cache.
+check-nocgo:
+	$(step) 20m env CGO_ENABLED=0 go build -trimpath $(PKG)
+
+# One target that differs in both operating system and architecture, for the libraries only. check-cross does the rest.
+check-cross-quick:
+	$(step) 20m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build ./pg ./ep
+
+# These tests need what qemu-user lacks: robust futexes, memory limits, a 1 TiB mapping, MSG_CTRUNC.
+not_emulated = ^Test(DeathIsSeenEarly|DeathWatchManyPeers|RobustMarksThreadDeath|Pidfd|NoRoomIsAnError|Reserve|TruncatedDescriptors)$$
+emulated = $(step) 15m --needs qemu-aarch64 env CGO_ENABLED=0 GOARCH=arm64 go test -short -exec qemu-aarch64
+
+check-cross:
+	$(step) 10m env CGO_ENABLED=0 GOOS=linux GOARCH=arm64 go build $(PKG)
+	$(step) 10m env CGO_ENABLED=0 GOOS=linux GOARCH=arm64 go vet $(PKG)
+	$(step) 10m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build $(PKG)
+	$(step) 10m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go vet $(PKG)
+	$(emulated) -tags long ./internal/vec ./internal/dtype ./device/devicetest ./examples/moe/internal/kernel
+	$(emulated) ./device/host -skip '$(not_emulated)' -emulator "$$(command -v qemu-aarch64)"
+	$(emulated) ./pg -run '^Test(Operations|PartedOperations|Pieces|Mismatch)$$/^auto$$'
+
+# Python.
+
+check-python:
+	$(step) 20m scripts/python.sh
+
+check-pylint:
+	$(step) 5m scripts/pylint.sh
+
+check-pytest:
+	$(call pytest,12m,not long,bindings/python/tests)
+	$(call pytest,5m,not long,bindings/mooncake/tests)
+
+check-pylong:
+	$(call pytest,90m,long,bindings/python/tests)
+	$(call pytest,20m,long,bindings/mooncake/tests)
+
+check-wheels:
+	$(step) 15m --needs build/venv/.ours scripts/wheels.sh
+
+check-torches:
+	$(step) 60m --needs build/venv/bin/python build/venv/bin/python scripts/torches.py
+
+# Go tests.
+
+# The slowest packages start first, so that none of them runs alone at the end.
+slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./cmd/serry/internal/sim ./collectives
+
+check-test:
+	$(call gotest,20m,-timeout 8m -vet off,$(filter $(dirs),$(slowest)) $(PKG))
+
+check-long:
+	$(call gotest,120m,-timeout 60m -tags long -count 1,$(PKG))
+
+# With fault points, only the tests that need them. check-tags-long runs the whole packages.
+check-tags:
+	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/faultpoint,$(call tagged,faultpoint)))
+	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint,$(filter ./internal/faultpoint,$(dirs)))
+	$(call gotest,5m,-timeout 3m -vet off -tags noasm,$(call tagged,noasm))
+
+check-tags-long:
+	$(call gotest,40m,-timeout 30m -tags 'faultpoint long',$(call tagged,faultpoint))
+	$(call gotest,40m,-timeout 30m -tags 'noasm long',$(call tagged,noasm))
+
+# make test runs the race detector on the packages whose goroutines share state, and on the tests of pg that call one group
+# from several goroutines.
+RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/blocks ./internal/metrics ./mesh
+RACE_PG = TwoCallersTakeTurns|ManyCallers|StartWaitsForItsTurn|StartBehindAnother|GivenUpInLine|LossInLine|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
+race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
+
+check-race-quick:
+	$(call gotest,10m,-timeout 5m -vet off -race -short,$(filter-out ./pg,$(race_quick)),--needs gcc)
+	$(call gotest,10m,-timeout 5m -vet off -race -short -run '^Test($(RACE_PG))$$',$(filter ./pg,$(race_quick)),--needs gcc)
+
+check-race:
+	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)
+
+# The examples run their short tests only: at full size their model arithmetic would take most of the time.
+check-race-long:
+	$(call gotest,180m,-timeout 90m -race -tags long,$(filter-out ./examples/%,$(concurrent)),--needs gcc)
+	$(call gotest,20m,-timeout 10m -race -short,$(filter ./examples/%,$(concurrent)),--needs gcc)
+
+# Without -fuzzminimizetime, a slow target spends all its time minimizing inputs.
+check-fuzz:
+	@found=; for dir in $(call having,^func Fuzz); do \
+		for target in $$(sed -n 's/^func \(Fuzz[A-Za-z0-9_]*\)(.*/\1/p' $$dir/*_test.go); do \
+			found=1; \
+			scripts/step.sh fuzz 60m go test -run '^$$' -fuzz "^$$target\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 100x $$dir || exit; \
+		done; \
+	done; \
+	[ -n "$$found" ] || scripts/step.sh fuzz 1m sh -c 'echo "there are no fuzz targets"; exit 77'
