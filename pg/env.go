@@ -5,15 +5,19 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
 
+	"github.com/serry-project/serry/internal/flight"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/metrics"
+	"github.com/serry-project/serry/internal/route"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -22,10 +26,10 @@ import (
 // reads the output, the process goes on from here on when that launcher has died.
 func FromEnv(ctx context.Context) (Config, error) {
 	var cfg Config
-	if errs := knob.Check(); len(errs) > 0 {
-		return cfg, errors.Join(errs...)
-	}
 	rank, _ := knob.Rank.Get()
+	if err := checkEnv(rank); err != nil {
+		return cfg, err
+	}
 	st, env, err := rendezvous.FromEnv(rendezvous.WithLog(ctx, logger(rank)), knob.Getenv)
 	if err != nil {
 		return cfg, err
@@ -36,6 +40,9 @@ func FromEnv(ctx context.Context) (Config, error) {
 	if cfg, err = Settings(env.Rank); err != nil {
 		return cfg, err
 	}
+	if scheme, addr, _ := strings.Cut(env.Rendezvous, "://"); scheme == "tcp" || scheme == "torch" {
+		cfg.Via = routable(strings.TrimSuffix(addr, "/"))
+	}
 	cfg.Size, cfg.Store, cfg.Hosts, cfg.Keep, cfg.Rejoin, cfg.Peers = env.Size, st, env.Hosts, env.Keep, env.Rejoin > 0, env.Peers
 	return cfg, nil
 }
@@ -44,8 +51,8 @@ func FromEnv(ctx context.Context) (Config, error) {
 // knows its rank and its Store itself.
 func Settings(rank int) (Config, error) {
 	cfg := Config{Rank: rank}
-	if errs := knob.Check(); len(errs) > 0 {
-		return cfg, errors.Join(errs...)
+	if err := checkEnv(rank); err != nil {
+		return cfg, err
 	}
 	// knob.Check has seen that the values can be read.
 	cfg.Links, _ = knob.Links.Get()
@@ -82,9 +89,8 @@ func Settings(rank int) (Config, error) {
 	cfg.Streams = int(streams)
 	cfg.ZeroCopy, _ = knob.ZeroCopy.Get()
 	if a, _ := knob.MasterAddr.Get(); a != "" {
-		if p := knob.Getenv("MASTER_PORT"); p != "" {
-			cfg.Via = a + ":" + p
-		}
+		port, _ := knob.MasterPort.Get()
+		cfg.Via = routable(net.JoinHostPort(strings.Trim(a, "[]"), strconv.Itoa(max(port, 1)))) // any port has the same route
 	}
 	if dir, _ := knob.Tape.Get(); dir != "" {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -103,17 +109,51 @@ func Settings(rank int) (Config, error) {
 			return cfg, fmt.Errorf("environment: %s: %w", knob.Metrics.Name(), err)
 		}
 	}
-	if cfg.Operations, _ = knob.FlightEntries.Get(); cfg.Operations == 0 {
+	if cfg.Operations = flightEntries(); cfg.Operations == 0 {
 		cfg.Operations = -1
 	}
 	switch cfg.DumpDir, _ = knob.FlightDir.Get(); cfg.DumpDir {
 	case "off":
 		cfg.DumpDir = ""
 	case "":
-		cfg.DumpDir = filepath.Join(os.TempDir(), fmt.Sprintf("serry-%d", os.Getuid()))
+		cfg.DumpDir = flight.DefaultDir()
 	}
 	cfg.Log = logger(rank)
 	return cfg, nil
+}
+
+// routable returns addr, or "" if there is no route to it. The environment may name a host that this process does not need.
+func routable(addr string) string {
+	if _, err := route.To(addr); err != nil {
+		return ""
+	}
+	return addr
+}
+
+// flightEntries returns the size of the flight recorder. torch's variables allow more than ours, so their values are capped.
+func flightEntries() int {
+	n, err := knob.FlightEntries.Get()
+	if err == nil {
+		return n
+	}
+	text, _ := knob.FlightEntries.Text(knob.Getenv)
+	if n, err = strconv.Atoi(text); err != nil || n < 0 {
+		return flight.DefaultEntries
+	}
+	return min(n, knob.MaxFlightEntries)
+}
+
+// warned holds the warnings about the environment that this process has logged.
+var warned sync.Map
+
+// checkEnv warns once of each unknown variable, and returns an error for unusable values.
+func checkEnv(rank int) error {
+	for _, line := range knob.Warnings() {
+		if _, before := warned.LoadOrStore(line, true); !before {
+			logger(rank).Warn(line)
+		}
+	}
+	return errors.Join(knob.Check()...)
 }
 
 // outliveOutput has this process go on when nobody reads its output any more: the launcher has died, which is no reason for a

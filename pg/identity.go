@@ -1,18 +1,23 @@
 package pg
 
 import (
+	"crypto/hmac"
+	"crypto/sha256"
 	"encoding/base64"
 	"encoding/binary"
 	"fmt"
 	"strings"
+
+	"github.com/serry-project/serry/internal/knob"
 )
 
-// identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), key (16), its rank
+// identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), seed (16), its rank
 // (4), length of the name (2), name, terms.
 type identity struct {
 	size, capacity int
 	world          [16]byte
-	key            [16]byte
+	seed           [16]byte // random; anyone who can read the store or an invitation knows it
+	key            [16]byte // authenticates links; see deriveKey
 	by             int
 	name           string // Config.Name
 	terms          terms
@@ -27,7 +32,7 @@ func (id *identity) encode() []byte {
 	le := binary.LittleEndian
 	b := le.AppendUint32([]byte{identityFormat}, uint32(id.size))
 	b = le.AppendUint32(b, uint32(id.capacity))
-	b = append(append(b, id.world[:]...), id.key[:]...)
+	b = append(append(b, id.world[:]...), id.seed[:]...)
 	b = le.AppendUint16(le.AppendUint32(b, uint32(id.by)), uint16(len(id.name)))
 	return id.terms.encode(append(b, id.name...))
 }
@@ -44,19 +49,31 @@ func (id *identity) decode(b []byte) (rest []byte, err error) {
 		}
 	}
 	if !ok {
-		return nil, fmt.Errorf("%d bytes that are no serry world of format %d: run the same serry on all ranks", len(b), identityFormat)
+		return nil, fmt.Errorf("%d bytes that do not describe a world in format %d: use the same serry version on all ranks", len(b), identityFormat)
 	}
 	id.size, id.capacity, id.by = int(le.Uint32(b[1:])), int(le.Uint32(b[5:])), int(le.Uint32(b[41:]))
 	copy(id.world[:], b[9:])
-	copy(id.key[:], b[25:])
+	copy(id.seed[:], b[25:])
+	id.deriveKey()
 	return rest, nil
+}
+
+// deriveKey sets the key that every link proves. With SERRY_SECRET it is an HMAC under that secret, so a client of the store
+// cannot compute it. Without a secret it is the seed.
+func (id *identity) deriveKey() {
+	id.key = id.seed
+	if secret, _ := knob.Secret.Get(); secret != "" {
+		h := hmac.New(sha256.New, []byte(secret))
+		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.world, id.seed, id.size, id.capacity, id.name, id.terms.witness)
+		copy(id.key[:], h.Sum(nil))
+	}
 }
 
 // stored reads what the rendezvous has.
 func (id *identity) stored(b []byte) error {
 	rest, err := id.decode(b)
 	if err == nil && len(rest) > 0 {
-		err = fmt.Errorf("%d bytes too many: run the same serry on all ranks", len(rest))
+		err = fmt.Errorf("%d unexpected bytes after the world's description: use the same serry version on all ranks", len(rest))
 	}
 	if err != nil {
 		return fmt.Errorf("the rendezvous holds %w", err)
@@ -67,6 +84,7 @@ func (id *identity) stored(b []byte) error {
 const inviteHead = "serry1:"
 
 // Invite is what a newcomer without a Store puts in Config.Peers: the address of this member, and the world's key.
+// If SERRY_SECRET is set, the newcomer needs that too: an invitation does not contain it.
 func (w *World) Invite() string {
 	return inviteHead + base64.RawURLEncoding.EncodeToString(append(w.identity.encode(), w.mesh.Addr()...))
 }
@@ -74,14 +92,14 @@ func (w *World) Invite() string {
 func readInvite(p string) (id identity, addr []byte, err error) {
 	text, ours := strings.CutPrefix(p, inviteHead)
 	if !ours {
-		return id, nil, fmt.Errorf("%q is no invitation (World.Invite): they start with %q", p, inviteHead)
+		return id, nil, fmt.Errorf("not an invitation (World.Invite): it must start with %q", inviteHead)
 	}
 	b, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil {
-		return id, nil, fmt.Errorf("the invitation %q is damaged: %w", p, err)
+		return id, nil, fmt.Errorf("the invitation is damaged: %w", err)
 	}
 	if addr, err = id.decode(b); err != nil {
-		return id, nil, fmt.Errorf("the invitation %q is cut off, or has %w", p, err)
+		return id, nil, fmt.Errorf("the invitation is cut off, or has %w", err)
 	}
 	return id, addr, nil
 }
@@ -99,7 +117,7 @@ func (w *World) invited() (id identity, addrs [][]byte, err error) {
 		}
 	}
 	if len(addrs) == 0 && len(w.cfg.Peers) > 0 && w.cfg.Store == nil {
-		err = fmt.Errorf("none of the %d invitations is to a world with the name %q", len(w.cfg.Peers), w.cfg.Name)
+		err = fmt.Errorf("none of the %d invitations is for a world named %q", len(w.cfg.Peers), w.cfg.Name)
 	}
 	return id, addrs, err
 }

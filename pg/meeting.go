@@ -11,6 +11,8 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/status/probe"
 	"github.com/serry-project/serry/rendezvous"
 	"github.com/serry-project/serry/witness"
 )
@@ -26,7 +28,8 @@ import (
 //
 // So each start of a rank does the same: it enters the world that runs, and founds one with the others if none does. A
 // rendezvous may end and come back at any time: each member tells it of the world again (register), within seconds. What others
-// have begun there meanwhile has not all ranks, is closed, and they enter too. Only who has Config.Rejoin never begins a world.
+// have begun there meanwhile has not all ranks, is closed, and they enter too. Only who has Config.Rejoin never begins a world,
+// and a worker of torchrun never enters one that runs (round.go).
 //
 // If all ranks are started once more while members live, and the rendezvous has just forgotten them, there are two worlds: a
 // founding takes less than a second. register can only warn then. Who starts all ranks anew ends the old ones first.
@@ -86,6 +89,22 @@ func peek(ctx context.Context, st rendezvous.Store, key string) ([]byte, error) 
 // identify finds out which world this is, and whether it is to be founded yet. addrs are members that are known without the
 // rendezvous.
 func (w *World) identify(ctx context.Context, st rendezvous.Store, over []byte) (id identity, addrs [][]byte, founds bool, err error) {
+	if id, addrs, founds, err = w.discover(ctx, st, over); err != nil {
+		return id, nil, false, err
+	}
+	if err := checkFileLimit(id.size); err != nil {
+		return id, nil, false, err
+	}
+	if secret, _ := knob.Secret.Get(); secret != "" && w.cfg.Witness == "" && id.terms.witness != "" {
+		// The URL can name a password file, and nothing has authenticated the identity yet.
+		return id, nil, false, &unlike{"the world has a witness, and SERRY_WITNESS is not set here: with SERRY_SECRET, every rank must set it"}
+	}
+	w.chooseAddress(ctx, st, &id, addrs)
+	return id, addrs, founds, nil
+}
+
+// discover finds the world in the invitations or in the store, and proposes a new one if none is running.
+func (w *World) discover(ctx context.Context, st rendezvous.Store, over []byte) (id identity, addrs [][]byte, founds bool, err error) {
 	if id, addrs, err = w.invited(); err != nil || len(addrs) > 0 {
 		return id, addrs, false, err
 	}
@@ -98,6 +117,11 @@ func (w *World) identify(ctx context.Context, st rendezvous.Store, over []byte) 
 			return id, nil, false, err
 		}
 		how, err := peek(ctx, id.in(st), foundedKey)
+		if err == nil && fromEarlierRound(&w.cfg, &id, how) {
+			w.log.Info("replacing the world of an earlier torchrun round", "world", fmt.Sprintf("%x", id.world[:4]))
+			over = b
+			continue
+		}
 		if err != nil || how == nil {
 			late := w.cfg.Rejoin && w.slot >= id.size // for a place that comes later, and before the world is founded
 			return id, nil, w.slot >= 0 && w.slot < w.cfg.Size && !late, err
@@ -140,7 +164,7 @@ func (w *World) latest(ctx context.Context, st rendezvous.Store, over []byte) ([
 func (w *World) first(ctx context.Context, st rendezvous.Store, over []byte) ([]byte, error) {
 	id := identity{size: w.cfg.Size, capacity: w.cfg.Capacity, by: w.cfg.Rank, name: w.cfg.Name, terms: terms{w.cfg.Options, w.cfg.Retain, witness.Shared(w.cfg.Witness)}}
 	_, _ = rand.Read(id.world[:])
-	_, _ = rand.Read(id.key[:])
+	_, _ = rand.Read(id.seed[:])
 	mine := id.encode()
 	remove := func() {}
 	if w.cfg.Witness != "" {
@@ -266,6 +290,7 @@ func (w *World) register(ctx context.Context, st rendezvous.Store) error {
 
 // keep has the rendezvous know this member as long as it is one.
 func (w *World) keep() {
+	enterRound(&w.cfg)
 	if w.cfg.Keep == nil {
 		return
 	}
@@ -280,4 +305,9 @@ func (w *World) keep() {
 			return err
 		})
 	})
+}
+
+// showFounding lets a launcher see that this process waits for the initial ranks of a world of this size (probe.Founding).
+func (w *World) showFounding() {
+	w.show.Change(func(c *probe.Card) { c.Size = w.identity.size })
 }

@@ -4,11 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/route"
 )
 
 // Env is what the environment says about this process and its group.
@@ -19,7 +24,7 @@ type Env struct {
 	LocalRank, LocalSize int
 
 	RunID   string // the same for all ranks of one run; may be empty
-	Attempt int    // how often torchrun has restarted the whole group; each attempt is a group of its own
+	Attempt int    // how often this host's torchrun agent has restarted its workers; hosts may differ
 
 	// Rejoin is how often this rank was started before: with more than 0 it joins a group that exists and never begins one.
 	Rejoin int
@@ -41,13 +46,12 @@ func (e *EnvError) Error() string {
 	if e.Value == "" {
 		return fmt.Sprintf("environment: %s is not set: %s", e.Name, e.Reason)
 	}
-	return fmt.Sprintf("environment: %s=%q: %s", e.Name, e.Value, e.Reason)
+	return fmt.Sprintf("environment: %s=%q: %s", e.Name, redact.URL(e.Value), e.Reason)
 }
 
 const (
-	howToStart   = "start the program with `serry run -n 4 -- program` or with torchrun"
+	howToStart   = "start the program with `serry run -n 4 -- program`, torchrun, srun or mpirun"
 	rejoinTries  = 2 * time.Second // for the store of one that has peers and so does not need it
-	torchTrue    = "True"
 	prefixOfOurs = "serry"
 )
 
@@ -58,12 +62,12 @@ const (
 //	SERRY_PEERS        addresses of members, with commas
 //	RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, MASTER_ADDR, MASTER_PORT,
 //	TORCHELASTIC_USE_AGENT_STORE, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT
-//	                   as torchrun and serry run set them
+//	                   as torchrun and serry run set them; the ranks and sizes also as Open MPI and Slurm set them
 //
 // Without SERRY_RENDEZVOUS the store is torch's at MASTER_ADDR:MASTER_PORT: the launcher's, if
 // TORCHELASTIC_USE_AGENT_STORE is "True"; otherwise rank 0 serves it, until it closes the Store, and the others connect. One
 // that rejoins serves it if nobody does.
-// The Store has a prefix for run and attempt. It is nil, with the reason in NoStore, only for a rank that rejoins, has
+// The Store has a prefix for the run and, except for the keys of package pg, for the attempt. It is nil, with the reason in NoStore, only for a rank that rejoins, has
 // Peers and does not reach the rendezvous: a group outlives that.
 func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error) {
 	env, err := parseEnv(getenv)
@@ -89,13 +93,13 @@ func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error
 	case err != nil:
 		return nil, Env{}, err
 	}
-	return Prefix(store, env.prefix()), env, nil
+	return env.view(store), env, nil
 }
 
 // CheckEnv is why [FromEnv] would refuse these variables, or nil. Where nothing says that this process is a rank, only
 // what is set is looked at.
 func CheckEnv(getenv func(string) string) error {
-	if u := getenv("SERRY_RENDEZVOUS"); u != "" {
+	if u, _ := knob.Rendezvous.Text(getenv); u != "" {
 		if _, _, err := parseURL(u); err != nil {
 			return &EnvError{"SERRY_RENDEZVOUS", u, fmt.Sprintf("%v; %s", err, hintURL)}
 		}
@@ -119,67 +123,78 @@ func (e Env) prefix() string {
 	return strings.Join(parts, "/")
 }
 
+// view returns the part of store that belongs to this run. The keys of worlds leave the attempt out: each torchrun agent counts
+// its own restarts, so the ranks of one round may disagree on it. Package pg tells the rounds apart itself.
+func (e Env) view(store Store) Store {
+	return &prefixed{store: store, prefix: e.prefix() + "/", worlds: Env{RunID: e.RunID}.prefix() + "/"}
+}
+
 // envReader reads numbers; the first that is none is kept in err.
 type envReader struct {
 	getenv func(string) string
 	err    error
 }
 
-func (r *envReader) number(name string, missing, least int) int {
-	value := r.getenv(name)
-	if value == "" {
-		return missing
+func (r *envReader) text(k *knob.Knob[string]) string {
+	value, _ := k.Text(r.getenv)
+	return value
+}
+
+// optional returns missing for an unusable value too: trainers set LOCAL_RANK to -1 to say that there is none.
+func (r *envReader) optional(k *knob.Knob[int], missing int) int {
+	if n, set, err := k.LookupIn(r.getenv); set && err == nil {
+		return n
 	}
-	n, err := strconv.Atoi(value)
-	if (err != nil || n < least) && r.err == nil {
-		r.err = &EnvError{name, value, fmt.Sprintf("not a whole number of at least %d", least)}
+	return missing
+}
+
+func (r *envReader) number(k *knob.Knob[int]) int {
+	n, _, err := k.LookupIn(r.getenv)
+	if bad := (*knob.Error)(nil); errors.As(err, &bad) && r.err == nil {
+		r.err = &EnvError{bad.Name, bad.Value, "want " + bad.Allowed}
 	}
 	return n
 }
 
-func (r *envReader) required(name string, least int) int {
-	if r.getenv(name) == "" && r.err == nil {
-		r.err = &EnvError{Name: name, Reason: howToStart}
+func (r *envReader) required(k *knob.Knob[int]) int {
+	if _, from := k.Text(r.getenv); from == "" && r.err == nil {
+		r.err = &EnvError{Name: k.Name(), Reason: howToStart}
 	}
-	return r.number(name, 0, least)
+	return r.number(k)
 }
 
 func parseEnv(getenv func(string) string) (Env, error) {
 	r := &envReader{getenv: getenv}
 	env := Env{
-		Rank:       r.required("RANK", 0),
-		Size:       r.required("WORLD_SIZE", 1),
-		LocalRank:  r.number("LOCAL_RANK", -1, 0),
-		LocalSize:  r.number("LOCAL_WORLD_SIZE", 0, 1),
-		RunID:      getenv("TORCHELASTIC_RUN_ID"),
-		Attempt:    r.number("TORCHELASTIC_RESTART_COUNT", 0, 0),
-		Rejoin:     r.number("SERRY_REJOIN", 0, 0),
-		Rendezvous: getenv("SERRY_RENDEZVOUS"),
+		Rank:       r.required(knob.Rank),
+		Size:       r.required(knob.WorldSize),
+		LocalRank:  r.optional(knob.LocalRank, -1),
+		LocalSize:  r.optional(knob.LocalWorldSize, 0),
+		RunID:      r.text(knob.ElasticRunID),
+		Attempt:    r.number(knob.ElasticRestartCount),
+		Rejoin:     r.number(knob.Rejoin),
+		Rendezvous: r.text(knob.Rendezvous),
 	}
-	for p := range strings.SplitSeq(getenv("SERRY_PEERS"), ",") {
-		if p = strings.TrimSpace(p); p != "" {
-			env.Peers = append(env.Peers, p)
-		}
-	}
+	env.Peers, _, _ = knob.Peers.LookupIn(getenv)
 	if r.err == nil && env.Rank >= env.Size {
-		r.err = &EnvError{"RANK", strconv.Itoa(env.Rank), fmt.Sprintf("must be less than WORLD_SIZE, which is %d", env.Size)}
+		_, rank := knob.Rank.Text(getenv)
+		_, size := knob.WorldSize.Text(getenv)
+		r.err = &EnvError{rank, strconv.Itoa(env.Rank), fmt.Sprintf("must be less than %s, which is %d", size, env.Size)}
 	}
 	if r.err != nil || env.Rendezvous != "" {
 		return env, r.err
 	}
-	addr, port := getenv("MASTER_ADDR"), r.number("MASTER_PORT", 0, 1)
+	addr := strings.Trim(r.text(knob.MasterAddr), "[]")
 	switch {
 	case addr == "" && env.Rejoin > 0 && len(env.Peers) > 0:
 		return env, nil
 	case addr == "":
-		r.err = &EnvError{Name: "SERRY_RENDEZVOUS", Reason: "nor is MASTER_ADDR: " + howToStart}
-	case port == 0:
-		_ = r.required("MASTER_PORT", 1)
-	case port > 65535:
-		r.err = &EnvError{"MASTER_PORT", strconv.Itoa(port), "a port is at most 65535"}
+		return env, &EnvError{Name: "SERRY_RENDEZVOUS", Reason: "nor is MASTER_ADDR: set MASTER_ADDR and MASTER_PORT to a free port on the host of rank 0, " +
+			"or start the program with `serry run` or torchrun"}
 	}
-	env.Rendezvous = "torch://" + net.JoinHostPort(addr, strconv.Itoa(port))
-	env.Served = getenv("TORCHELASTIC_USE_AGENT_STORE") != torchTrue
+	env.Rendezvous = "torch://" + net.JoinHostPort(addr, strconv.Itoa(r.required(knob.MasterPort)))
+	agent, _, _ := knob.ElasticUseAgentStore.LookupIn(getenv)
+	env.Served = !agent
 	return env, r.err
 }
 
@@ -191,7 +206,7 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	if e.Rejoin > 0 && e.answers(ctx) {
 		return Open(ctx, e.Rendezvous)
 	}
-	store, err := host(ctx, e.Rendezvous, e.Rank == 0)
+	store, err := e.host(ctx)
 	switch {
 	case err == nil:
 		e.Hosts = true
@@ -225,17 +240,45 @@ func (h *hosted) Close() error {
 	return h.server.Close()
 }
 
-// host serves the store at the address of rawURL. That may be an address by which others reach this host and which the
-// host does not have, behind a translating router or a service of a cluster: then rank 0 listens on all, as torch does.
-func host(ctx context.Context, rawURL string, all bool) (Store, error) {
-	_, addr, _ := strings.Cut(rawURL, "://")
-	server, err := Listen(ctx, addr, nil)
-	if all && errors.Is(err, syscall.EADDRNOTAVAIL) {
-		_, port, _ := net.SplitHostPort(addr)
-		server, err = Listen(ctx, ":"+port, nil)
+// host serves the store of e. Only rank 0 may listen on all addresses when the address is not one of this host: any other rank
+// is probably on another host.
+func (e Env) host(ctx context.Context) (Store, error) {
+	_, addr, _ := strings.Cut(e.Rendezvous, "://")
+	listen := Listen
+	switch {
+	case e.Rank == 0 && e.LocalSize != e.Size:
+		listen = ListenForHosts
+	case e.Rank == 0:
+		listen = listenBehindProxy
+	case e.LocalSize != e.Size:
+		addr = reachable(addr)
 	}
+	server, err := listen(ctx, addr, nil)
 	if err != nil {
 		return nil, err
 	}
 	return &hosted{server.Store(), server}, nil
+}
+
+// ListenForHosts is [Listen] for the address by which other hosts know this one. It listens on all addresses, as torch does, if
+// that is a name that resolves to loopback only here, or an address that this host does not have (NAT, a Kubernetes Service).
+func ListenForHosts(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
+	return listenBehindProxy(ctx, reachable(addr), log)
+}
+
+func listenBehindProxy(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
+	server, err := Listen(ctx, addr, log)
+	if errors.Is(err, syscall.EADDRNOTAVAIL) {
+		_, port, _ := net.SplitHostPort(addr)
+		return Listen(ctx, ":"+port, log)
+	}
+	return server, err
+}
+
+// reachable replaces a host name that resolves to loopback by the wildcard address.
+func reachable(addr string) string {
+	if host, port, err := net.SplitHostPort(addr); err == nil && route.LoopbackAlias(host) {
+		return ":" + port
+	}
+	return addr
 }

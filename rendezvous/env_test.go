@@ -187,18 +187,58 @@ func TestFromEnvFaults(t *testing.T) {
 	}{
 		"nothing":        {vars{}, "RANK is not set: start the program with `serry run"},
 		"no size":        {good.with("WORLD_SIZE", ""), "WORLD_SIZE is not set"},
-		"no number":      {good.with("RANK", "x"), `RANK="x": not a whole number of at least 0`},
-		"negative":       {good.with("WORLD_SIZE", "0"), `WORLD_SIZE="0": not a whole number of at least 1`},
+		"no number":      {good.with("RANK", "x"), `RANK="x": want a number from 0 to`},
+		"negative":       {good.with("WORLD_SIZE", "0"), `WORLD_SIZE="0": want a number from 1 to`},
 		"too high":       {good.with("RANK", "2"), "must be less than WORLD_SIZE, which is 2"},
 		"no address":     {good.with("MASTER_ADDR", ""), "SERRY_RENDEZVOUS is not set: nor is MASTER_ADDR"},
 		"no port":        {good.with("MASTER_PORT", ""), "MASTER_PORT is not set"},
 		"bad port":       {good.with("MASTER_PORT", "http"), "MASTER_PORT"},
-		"high port":      {good.with("MASTER_PORT", "70000"), "at most 65535"},
-		"bad rejoin":     {good.with("SERRY_REJOIN", "yes"), "SERRY_REJOIN"},
+		"high port":      {good.with("MASTER_PORT", "70000"), "from 1 to 65535"},
+		"bad rejoin":     {good.with("SERRY_REJOIN", "maybe"), "SERRY_REJOIN"},
 		"bad url":        {good.with("SERRY_RENDEZVOUS", "10.0.0.1:3"), "not the URL of a rendezvous"},
+		"password":       {good.with("SERRY_RENDEZVOUS", "tcp://me:hunter2@a:1"), "tcp://me:***@a:1: open: not the URL of a rendezvous: a rendezvous takes no user"},
 		"peers to found": {good.with("MASTER_ADDR", "", "SERRY_PEERS", "a:1"), "SERRY_RENDEZVOUS is not set"},
 	} {
 		_, _, err := rendezvous.FromEnv(soon(t), c.vars.get)
 		require.ErrorContains(t, err, c.want, name)
 	}
+}
+
+// Each torchrun agent counts its own restarts. The keys of worlds must not depend on that count.
+func TestAgentsWithDifferentRestartCounts(t *testing.T) {
+	v := torchrun(serve(t).Addr()).with("TORCHELASTIC_USE_AGENT_STORE", "True", "TORCHELASTIC_RUN_ID", "job")
+	add := func(v vars) int64 {
+		s, _, err := rendezvous.FromEnv(soon(t), v.get)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, s.Close()) }()
+		n, err := s.Add(soon(t), "serry/world/n", 1)
+		require.NoError(t, err)
+		return n
+	}
+	require.EqualValues(t, 1, add(v.with("TORCHELASTIC_RESTART_COUNT", "0")))
+	require.EqualValues(t, 2, add(v.with("TORCHELASTIC_RESTART_COUNT", "1")))
+	require.EqualValues(t, 1, add(v.with("TORCHELASTIC_RUN_ID", "another job")))
+}
+
+func TestOtherLaunchers(t *testing.T) {
+	base := vars{"SERRY_RENDEZVOUS": "mem://" + t.Name() + "\r", "MASTER_PORT": "tcp://10.0.0.1:29500", "LOCAL_WORLD_SIZE": "-1"}
+	slurm := base.with("SLURM_PROCID", "5", "SLURM_NTASKS", "8", "SLURM_LOCALID", "1")
+	mpi := slurm.with("OMPI_COMM_WORLD_RANK", "2", "OMPI_COMM_WORLD_SIZE", "4", "OMPI_COMM_WORLD_LOCAL_RANK", "0")
+	for _, c := range []struct {
+		vars vars
+		want [3]int
+	}{{slurm, [3]int{5, 8, 1}}, {mpi, [3]int{2, 4, 0}}, {mpi.with("RANK", "1 ", "WORLD_SIZE", "2", "LOCAL_RANK", "-1"), [3]int{1, 2, -1}}} {
+		s, env, err := rendezvous.FromEnv(soon(t), c.vars.get)
+		require.NoError(t, err)
+		require.NoError(t, s.Close())
+		require.Equal(t, c.want, [3]int{env.Rank, env.Size, env.LocalRank})
+	}
+}
+
+func TestAddIgnoresWhiteSpace(t *testing.T) {
+	s := serve(t).Store()
+	require.NoError(t, s.Set(soon(t), "n", []byte("5\n")))
+	n, err := s.Add(soon(t), "n", 1)
+	require.NoError(t, err)
+	require.EqualValues(t, 6, n)
 }

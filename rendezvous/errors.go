@@ -9,6 +9,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // What the cause of an [*Error] may be, for errors.Is; besides these the context's error, or that of the system.
@@ -36,7 +38,7 @@ type Error struct {
 
 func (e *Error) Error() string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "rendezvous %s: %s", e.Store, e.Op)
+	fmt.Fprintf(&b, "rendezvous %s: %s", redact.URL(e.Store), e.Op)
 	if e.Key != "" {
 		fmt.Fprintf(&b, " %s", quoteKey(e.Key))
 	}

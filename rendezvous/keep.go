@@ -21,7 +21,13 @@ const (
 // nothing, and tries again later if register fails. Where the ranks serve the store themselves one that lives goes on with
 // that, if the address is its host's.
 func (e Env) Keep(ctx context.Context, register func(context.Context, Store) error) {
-	keep(ctx, e.Rendezvous, e.prefix(), e.Served, register)
+	serveAt := ""
+	if _, addr, _ := strings.Cut(e.Rendezvous, "://"); e.Served {
+		if serveAt = addr; e.LocalSize != e.Size {
+			serveAt = reachable(addr)
+		}
+	}
+	keep(ctx, e.Rendezvous, e.view, serveAt, register)
 }
 
 // Keeper is Keep for a store that others serve, of which only this is known: tcp:// or torch://host:port/prefix, where prefix is what
@@ -36,11 +42,12 @@ func Keeper(rawURL string) (func(ctx context.Context, register func(context.Cont
 		return nil, &Error{Store: rawURL, Op: "keep", Err: fmt.Errorf("%w: want tcp:// or torch://", ErrBadURL)}
 	}
 	return func(ctx context.Context, register func(context.Context, Store) error) {
-		keep(ctx, server, prefix, false, register)
+		keep(ctx, server, func(s Store) Store { return Prefix(s, prefix) }, "", register)
 	}, nil
 }
 
-func keep(ctx context.Context, rawURL, prefix string, served bool, register func(context.Context, Store) error) {
+// keep serves the store itself at serveAt, unless that is empty, when no server answers.
+func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt string, register func(context.Context, Store) error) {
 	scheme, addr, err := parseURL(rawURL)
 	if err != nil || scheme != "tcp" && scheme != "torch" {
 		return // what is in a directory stays there
@@ -53,14 +60,14 @@ func keep(ctx context.Context, rawURL, prefix string, served bool, register func
 	}()
 	for pause := keepPauseMin; ctx.Err() == nil; pause = min(2*pause, keepPauseMax) {
 		conn, err := visitOnce(ctx, addr)
-		if err != nil && served && server == nil {
-			if server, err = Listen(ctx, addr, nil); err == nil {
+		if err != nil && serveAt != "" && server == nil {
+			if server, err = Listen(ctx, serveAt, nil); err == nil {
 				continue
 			}
 			server = nil // another rank was first, or the address is not ours
 		}
 		if conn != nil {
-			if tell(ctx, rawURL, prefix, register) == nil {
+			if tell(ctx, rawURL, view, register) == nil {
 				pause = keepPauseMin
 				awaitEnd(ctx, conn)
 			}
@@ -74,7 +81,7 @@ func keep(ctx context.Context, rawURL, prefix string, served bool, register func
 }
 
 // tell calls register with a store of its own: one that was opened before belongs to the server that is lost.
-func tell(ctx context.Context, rawURL, prefix string, register func(context.Context, Store) error) error {
+func tell(ctx context.Context, rawURL string, view func(Store) Store, register func(context.Context, Store) error) error {
 	ctx, cancel := context.WithTimeout(ctx, keepTime)
 	defer cancel()
 	s, err := Open(ctx, rawURL)
@@ -82,7 +89,7 @@ func tell(ctx context.Context, rawURL, prefix string, register func(context.Cont
 		return err
 	}
 	defer func() { _ = s.Close() }()
-	return register(ctx, Prefix(s, prefix))
+	return register(ctx, view(s))
 }
 
 // visitOnce connects to a server, of ours or of torch, if there is one now. Both answer torch's protocol.

@@ -1,6 +1,9 @@
 package rendezvous
 
-import "context"
+import (
+	"context"
+	"strings"
+)
 
 // Prefix returns a view of store in which every key has prefix and a slash before it, so that two users of one store do
 // not meet. Closing it closes store. An empty prefix returns store itself.
@@ -8,17 +11,24 @@ func Prefix(store Store, prefix string) Store {
 	if prefix == "" {
 		return store
 	}
-	return &prefixed{store, prefix + "/"}
+	return &prefixed{store: store, prefix: prefix + "/"}
 }
 
 type prefixed struct {
 	store  Store
 	prefix string
+	worlds string // if set, replaces prefix for keys that start with worldKeys
 }
+
+// worldKeys starts every key that package pg uses.
+const worldKeys = "serry/"
 
 func (p *prefixed) key(key string) (string, error) {
 	if key == "" {
 		return "", &Error{Store: "with prefix " + p.prefix, Op: "use", Err: checkKey("")}
+	}
+	if p.worlds != "" && strings.HasPrefix(key, worldKeys) {
+		return p.worlds + key, nil
 	}
 	return p.prefix + key, nil
 }

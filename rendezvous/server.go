@@ -284,7 +284,9 @@ func (c *serverConn) handle(t *turn, f frame, q request) {
 				return true
 			}
 			v, ok := c.server.table.get(q.keys[0])
-			if ok {
+			if err := checkValue(v); err != nil { // torch's append has no limit
+				fail(err)
+			} else if ok {
 				reply(kindValue, v)
 			}
 			return ok // else it was deleted since
@@ -366,6 +368,9 @@ func (s *Server) takeTurn(t *turn, k kind, q request) frame {
 		a = sumFrame(n, err)
 	} else {
 		v, ok, err := s.table.compareAndSet(q.keys[0], q.expected, q.value)
+		if err == nil {
+			err = checkValue(v)
+		}
 		switch {
 		case err != nil:
 			a = frame{kind: kindFailed, body: failedBody(err)}

@@ -12,6 +12,8 @@ import (
 	"fmt"
 	"net/url"
 	"strings"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // Limits of every store, in bytes. Torch's default server allows them too, so that a program that works on one store
@@ -94,6 +96,9 @@ func parseURL(rawURL string) (scheme, rest string, err error) {
 	scheme, rest, ok := strings.Cut(rawURL, "://")
 	if !ok {
 		return "", "", fmt.Errorf("%w: no scheme", ErrBadURL)
+	}
+	if redact.URL(rawURL) != rawURL && scheme != "file" && scheme != "mem" {
+		return "", "", fmt.Errorf("%w: a rendezvous takes no user or password", ErrBadURL)
 	}
 	switch scheme {
 	case "mem":

@@ -124,7 +124,7 @@ func (t *table) addLocked(key string, delta int64) (int64, error) {
 
 // parseNumber reads what Add stores.
 func parseNumber(value []byte) (int64, error) {
-	n, err := strconv.ParseInt(string(value), 10, 64)
+	n, err := strconv.ParseInt(string(bytes.TrimSpace(value)), 10, 64)
 	if err != nil {
 		shown := value
 		if len(shown) > 40 {
@@ -220,9 +220,6 @@ func (t *table) append(key string, value []byte) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	old := t.values[key]
-	if len(old)+len(value) > MaxValue {
-		return fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(old)+len(value), MaxValue)
-	}
 	joined := make([]byte, 0, len(old)+len(value))
 	return t.put(key, append(append(joined, old...), value...))
 }

@@ -44,7 +44,6 @@ func TestEnv(t *testing.T) {
 func TestEnvRefuses(t *testing.T) {
 	for vars, want := range map[string]string{
 		"SERRY_LOG=loud":                                    `SERRY_LOG="loud": want debug`,
-		"SERRY_LOOG=info":                                   "SERRY_LOOG is set and means nothing",
 		"SERRY_HEARTBEAT=2s":                                "want at most half of SERRY_HEARTBEAT_LIMIT",
 		"SERRY_RENDEZVOUS=node0:29500":                      "not the URL of a rendezvous",
 		"RANK=3 WORLD_SIZE=3 SERRY_RENDEZVOUS=a:1":          "not the URL",
@@ -55,7 +54,6 @@ func TestEnvRefuses(t *testing.T) {
 		"SERRY_SHM_BYTES=2MiB":                              "want at least 5MiB for SERRY_DEPTH=4",
 		"SERRY_SOCKET_DIR=/nowhere/at/all":                  "want a directory that is there",
 		"SERRY_METRICS_ADDR=9400":                           "want host:port or :port",
-		"TORCH_FR_BUFFER_SIZE=-1":                           `TORCH_FR_BUFFER_SIZE="-1": want a number from 0 to`,
 		"SERRY_PEERS=a:1":                                   `want invitations (World.Invite), which start with "serry1:"`,
 	} {
 		t.Run(vars, func(t *testing.T) {

@@ -35,7 +35,7 @@ func (s *State) Dump(dir, prefix string) (paths []string, err error) {
 	}
 	paths, err = dump(dir, []file{{lines, s.WriteJSON}, {fmt.Sprintf("%s%d", prefix, s.cfg.Rank), s.WriteTorch}})
 	if err != nil {
-		return nil, fmt.Errorf("rank %d cannot dump its operations to %s: %w: nothing was left there; is there room, and may this user write?",
+		return nil, fmt.Errorf("rank %d cannot write its flight recorder dump to %s: %w; check free space and permissions, or set SERRY_FR_DIR",
 			s.cfg.Rank, dir, err)
 	}
 	return paths, nil
@@ -48,6 +48,11 @@ type file struct {
 
 // dump writes all files beside their places and then moves them there.
 func dump(dir string, files []file) (paths []string, err error) {
+	if parent := filepath.Dir(dir); parent == DefaultDir() {
+		if err := makePrivate(parent); err != nil {
+			return nil, err
+		}
+	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}

@@ -30,7 +30,7 @@ func TestDumpWhereNothingCanBe(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	for dir, want := range map[string]error{file: unix.ENOTDIR, filepath.Join(file, "x"): unix.ENOTDIR, "/proc/self/serry": unix.ENOENT, "/proc/self": nil} {
 		_, err := r.State().Dump(dir, "")
-		require.ErrorContains(t, err, "rank 3 cannot dump its operations to "+dir)
+		require.ErrorContains(t, err, "rank 3 cannot write its flight recorder dump to "+dir)
 		if want != nil {
 			require.ErrorIs(t, err, want)
 		}

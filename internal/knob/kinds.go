@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -43,30 +44,61 @@ func list(name, def string) *Knob[[]string] {
 		}}
 }
 
+// synonyms are other spellings of the values of a choice. The first that the choice has counts.
+var synonyms = map[string][]string{
+	"on": {"on", "auto"}, "off": {"off"}, "none": {"off"}, "never": {"off"}, "always": {"on"},
+	"warning": {"warn"}, "err": {"error"}, "trace": {"debug"},
+}
+
 func oneOf(name, def string, values ...string) *Knob[string] {
 	last := len(values) - 1
 	return &Knob[string]{name: name, kind: "one of", def: def,
 		allowed: strings.Join(values[:last], ", ") + " or " + values[last],
 		parse: func(s string) (string, error) {
-			s = strings.ToLower(s)
-			if !slices.Contains(values, s) {
-				return "", errBad
+			s = strings.ReplaceAll(strings.ToLower(s), "_", "-")
+			if on, err := parseBool(s); err == nil && slices.Contains(values, "off") {
+				if s = "off"; on {
+					s = "on"
+				}
 			}
-			return s, nil
+			for _, v := range append([]string{s}, synonyms[s]...) {
+				if slices.Contains(values, v) {
+					return v, nil
+				}
+			}
+			return "", errBad
 		}}
 }
 
 func boolean(name, def string) *Knob[bool] {
-	return &Knob[bool]{name: name, kind: "bool", def: def, allowed: "on or off (1, 0, true, false, yes, no)",
-		parse: func(s string) (bool, error) {
-			switch strings.ToLower(s) {
-			case "on", "1", "true", "yes":
-				return true, nil
-			case "off", "0", "false", "no":
-				return false, nil
-			}
-			return false, errBad
-		}}
+	return &Knob[bool]{name: name, kind: "bool", def: def, allowed: "on or off (1, 0, true, false, yes, no)", parse: parseBool}
+}
+
+func parseBool(s string) (bool, error) {
+	switch strings.ToLower(s) {
+	case "on", "1", "true", "t", "yes", "y", "enable", "enabled":
+		return true, nil
+	case "off", "0", "false", "f", "no", "n", "disable", "disabled":
+		return false, nil
+	}
+	return false, errBad
+}
+
+// counter is a number from 0 that may also be written as a boolean.
+func counter(name string) *Knob[int] {
+	k := integer(name, "0", 0, 1<<30)
+	number := k.parse
+	k.allowed = "on, off or a number from 0"
+	k.parse = func(s string) (int, error) {
+		switch on, err := parseBool(s); {
+		case err != nil:
+			return number(s)
+		case on:
+			return 1, nil
+		}
+		return 0, nil
+	}
+	return k
 }
 
 func integer(name, def string, low, high int) *Knob[int] {
@@ -82,9 +114,9 @@ func integer(name, def string, low, high int) *Knob[int] {
 
 func duration(name, def string, low, high time.Duration) *Knob[time.Duration] {
 	return &Knob[time.Duration]{name: name, kind: "duration", def: def,
-		allowed: fmt.Sprintf("a time with its unit, such as 100ms or 1.5s, from %v to %v", low, high),
+		allowed: fmt.Sprintf("a duration such as 100ms or 1.5s (a bare number is seconds), from %v to %v", low, high),
 		parse: func(s string) (time.Duration, error) {
-			v, err := time.ParseDuration(s)
+			v, err := ParseDuration(s)
 			if err != nil || v < low || v > high {
 				return 0, errBad
 			}
@@ -94,7 +126,7 @@ func duration(name, def string, low, high time.Duration) *Knob[time.Duration] {
 
 func size(name, def string, low, high int64) *Knob[int64] {
 	return &Knob[int64]{name: name, kind: "bytes", def: def,
-		allowed: fmt.Sprintf("a number of bytes, KiB, MiB or GiB, such as 65536 or 64KiB, from %s to %s", Bytes(low), Bytes(high)),
+		allowed: fmt.Sprintf("a size such as 65536, 64KiB or 1G, from %s to %s", Bytes(low), Bytes(high)),
 		parse: func(s string) (int64, error) {
 			v, ok := ParseBytes(s)
 			if !ok || v < low || v > high {
@@ -107,24 +139,47 @@ func size(name, def string, low, high int64) *Knob[int64] {
 var units = []struct {
 	name  string
 	bytes int64
-}{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"B", 1}, {"", 1}}
+}{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}}
 
-// ParseBytes reads what Bytes writes.
+var sizeSyntax = regexp.MustCompile(`^\+?(\d+(?:\.\d+)?) *(?:([kmgt])i?)?b?$`)
+
+// ParseBytes reads a size such as 4096, 64k, 1Gi, 1.5 GB or 2MiB. Every unit is a power of 1024.
 func ParseBytes(s string) (int64, bool) {
-	for _, u := range units {
-		digits, ok := strings.CutSuffix(s, u.name)
-		if !ok {
-			continue
-		}
-		v, err := strconv.ParseInt(strings.TrimSpace(digits), 10, 64)
-		return v * u.bytes, err == nil && v >= 0 && v <= math.MaxInt64/u.bytes
+	m := sizeSyntax.FindStringSubmatch(strings.ToLower(strings.TrimSpace(s)))
+	if m == nil {
+		return 0, false
 	}
-	return 0, false
+	unit := int64(1)
+	if m[2] != "" {
+		unit <<= 10 * (1 + strings.Index("kmgt", m[2]))
+	}
+	if n, err := strconv.ParseInt(m[1], 10, 64); err == nil {
+		return n * unit, n <= math.MaxInt64/unit
+	}
+	f, err := strconv.ParseFloat(m[1], 64)
+	f *= float64(unit)
+	return int64(f), err == nil && unit > 1 && f < math.MaxInt64
+}
+
+var timeUnits = strings.NewReplacer(" ", "", "milliseconds", "ms", "msec", "ms", "seconds", "s", "second", "s", "secs", "s", "sec", "s",
+	"minutes", "m", "minute", "m", "mins", "m", "min", "m", "hours", "h", "hour", "h")
+
+// ParseDuration reads a duration such as 100ms, 1m30s or "2 min". A bare number is seconds.
+func ParseDuration(s string) (time.Duration, error) {
+	s = strings.ToLower(strings.TrimSpace(s))
+	if _, err := strconv.ParseFloat(s, 64); err == nil {
+		s += "s"
+	}
+	d, err := time.ParseDuration(timeUnits.Replace(s))
+	if err != nil {
+		return 0, errors.New("want a duration such as 100ms, 5s or 2m")
+	}
+	return d, nil
 }
 
 // Bytes spells a size as a knob takes it: 64KiB.
 func Bytes(n int64) string {
-	for _, u := range units[:3] {
+	for _, u := range units {
 		if n >= u.bytes && n%u.bytes == 0 {
 			return strconv.FormatInt(n/u.bytes, 10) + u.name
 		}

@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // Knob is one variable of type T.
@@ -20,6 +22,7 @@ type Knob[T any] struct {
 	def     string // "" is no default
 	allowed string
 	doc     string
+	secret  bool
 	parse   func(string) (T, error)
 }
 
@@ -28,8 +31,11 @@ func (k *Knob[T]) Name() string { return k.name }
 
 // Lookup returns the value, or the default and false if the variable is not set
 // or empty.
-func (k *Knob[T]) Lookup() (v T, set bool, err error) {
-	text, from := k.text()
+func (k *Knob[T]) Lookup() (v T, set bool, err error) { return k.LookupIn(getenv) }
+
+// LookupIn is Lookup in the given environment.
+func (k *Knob[T]) LookupIn(getenv func(string) string) (v T, set bool, err error) {
+	text, from := k.Text(getenv)
 	if from == "" {
 		if k.def == "" {
 			return v, false, nil
@@ -39,7 +45,7 @@ func (k *Knob[T]) Lookup() (v T, set bool, err error) {
 	}
 	v, err = k.parse(text)
 	if err != nil {
-		return v, true, &Error{Name: from, Value: text, Allowed: k.allowed}
+		return v, true, &Error{Name: from, Value: k.printable(text), Allowed: k.allowed}
 	}
 	return v, true, nil
 }
@@ -51,13 +57,29 @@ func (k *Knob[T]) Get() (T, error) {
 }
 
 // text is the value and the variable that it comes from, "" if none is set.
-func (k *Knob[T]) text() (value, from string) {
+func (k *Knob[T]) text() (value, from string) { return k.Text(getenv) }
+
+// Text returns the unparsed value in the given environment and the variable that holds it, or "" if none is set. It drops
+// surrounding white space and quotes, which env files leave behind.
+func (k *Knob[T]) Text(getenv func(string) string) (value, from string) {
 	for _, name := range append([]string{k.name}, k.aliases...) {
-		if v := getenv(name); v != "" {
+		v := strings.TrimSpace(getenv(name))
+		if n := len(v); n >= 2 && v[0] == v[n-1] && (v[0] == '"' || v[0] == '\'') {
+			v = v[1 : n-1]
+		}
+		if v != "" {
 			return v, name
 		}
 	}
 	return "", ""
+}
+
+// printable returns a value without the secrets in it.
+func (k *Knob[T]) printable(value string) string {
+	if k.secret && value != "" {
+		return redact.Mask
+	}
+	return redact.URL(value)
 }
 
 // Error is a variable with a value that cannot be used.
@@ -78,7 +100,7 @@ type Setting struct {
 	Default string // "" is none
 	Doc     string
 
-	Value string // as set, else the default
+	Value string // as set but without secrets, else the default
 	From  string // the variable that it comes from; "" is the default
 	Err   error  // why Value cannot be used
 }
@@ -86,6 +108,7 @@ type Setting struct {
 func (k *Knob[T]) setting() Setting {
 	s := Setting{Name: k.name, Aliases: slices.Clone(k.aliases), Type: k.kind, Allowed: k.allowed, Default: k.def, Doc: k.doc}
 	s.Value, s.From = k.text()
+	s.Value = k.printable(s.Value)
 	if s.From == "" {
 		s.Value = k.def
 	}
@@ -107,17 +130,16 @@ func List() []Setting {
 	return all
 }
 
-// Check returns an error for each variable that cannot be used, alone or with
-// the others, and for each SERRY_ variable that no knob has: a misspelt name
-// would otherwise do nothing.
+// Check returns an error for each SERRY_ variable that cannot be used, alone or with the others. Variables that belong to other
+// programs are checked only by the code that needs them.
 func Check() []error {
 	var errs []error
 	for _, s := range List() {
-		if s.Err != nil {
+		if s.Err != nil && strings.HasPrefix(s.From, prefix) {
 			errs = append(errs, s.Err)
 		}
 	}
-	return append(append(errs, together()...), unknown(environ())...)
+	return append(errs, together()...)
 }
 
 // together returns what is wrong with values that can be used alone.
@@ -132,26 +154,6 @@ func together() []error {
 		e = &Error{Heartbeat.name, every.String(), fmt.Sprintf("at most half of %s, which is %v", HeartbeatLimit.name, limit)}
 	}
 	return []error{e}
-}
-
-// reserved begin the variables by which tests talk to the processes that they
-// start, which may read the environment as any rank.
-var reserved = []string{prefix + "TEST_", prefix + "HARNESS_"}
-
-func isReserved(name string) bool {
-	return slices.ContainsFunc(reserved, func(r string) bool { return strings.HasPrefix(name, r) })
-}
-
-func unknown(environ []string) []error {
-	var errs []error
-	for _, kv := range environ {
-		name, _, _ := strings.Cut(kv, "=")
-		if strings.HasPrefix(name, prefix) && !has(name) && !isReserved(name) {
-			errs = append(errs, fmt.Errorf("environment: %s is set and means nothing: see serry env for the names", name))
-		}
-	}
-	slices.SortFunc(errs, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
-	return errs
 }
 
 // Getenv is os.Getenv for the names in the table and their aliases. It panics

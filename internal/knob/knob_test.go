@@ -2,7 +2,6 @@ package knob
 
 import (
 	"errors"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -97,15 +96,16 @@ func TestFrom(t *testing.T) {
 	defer given.Store(nil)
 	equal(t, "info", Log)
 	equal(t, "auto", Links)
-	require.Len(t, Check(), 1)
+	require.Empty(t, Check())
+	require.Len(t, Warnings(), 1)
 }
 
 func TestAliases(t *testing.T) {
 	bare(t)
-	t.Setenv("GLOO_SOCKET_IFNAME", "eth2")
-	equal(t, "eth2", SocketIfname)
 	t.Setenv("NCCL_SOCKET_IFNAME", "eth1")
 	equal(t, "eth1", SocketIfname)
+	t.Setenv("GLOO_SOCKET_IFNAME", "eth2")
+	equal(t, "eth2", SocketIfname)
 	t.Setenv("SERRY_SOCKET_IFNAME", "eth0")
 	equal(t, "eth0", SocketIfname)
 	require.Equal(t, "eth2", Getenv("GLOO_SOCKET_IFNAME"))
@@ -121,8 +121,8 @@ func TestBadValuesNameAllThree(t *testing.T) {
 		"SERRY_DEPTH=0":                        `environment: SERRY_DEPTH="0": want a number from 1 to 64`,
 		"RANK=-1":                              `environment: RANK="-1": want a number from 0 to 1048576`,
 		"MASTER_PORT=70000":                    `environment: MASTER_PORT="70000": want a number from 1 to 65535`,
-		"SERRY_HEARTBEAT=100":                  `environment: SERRY_HEARTBEAT="100": want a time with its unit, such as 100ms or 1.5s, from 1ms to 1m0s`,
-		"SERRY_SHM_BYTES=64M":                  `environment: SERRY_SHM_BYTES="64M": want a number of bytes, KiB, MiB or GiB, such as 65536 or 64KiB, from 1MiB to 1024GiB`,
+		"SERRY_HEARTBEAT=100":                  `environment: SERRY_HEARTBEAT="100": want a duration such as 100ms or 1.5s (a bare number is seconds), from 1ms to 1m0s`,
+		"SERRY_SHM_BYTES=64X":                  `environment: SERRY_SHM_BYTES="64X": want a size such as 65536, 64KiB or 1G, from 1MiB to 1024GiB`,
 		"SERRY_SHM_BYTES=1KiB":                 `from 1MiB to 1024GiB`,
 		"SERRY_SHM_BYTES=-5":                   `from 1MiB to 1024GiB`,
 		"SERRY_RETAIN_BYTES=99GiB":             `from 0 to 1GiB`,
@@ -134,7 +134,11 @@ func TestBadValuesNameAllThree(t *testing.T) {
 			t.Setenv(name, value)
 			i := slices.IndexFunc(List(), func(s Setting) bool { return s.Name == name })
 			require.ErrorContains(t, List()[i].Err, want)
-			require.Contains(t, Check(), List()[i].Err)
+			if strings.HasPrefix(name, prefix) {
+				require.Contains(t, Check(), List()[i].Err)
+			} else {
+				require.Empty(t, Check(), "another program's variable is checked only where it is used")
+			}
 			var e *Error
 			require.True(t, errors.As(List()[i].Err, &e))
 			require.Equal(t, name, e.Name)
@@ -158,13 +162,70 @@ func TestValuesTogether(t *testing.T) {
 }
 
 func TestMisspeltNames(t *testing.T) {
-	errs := unknown([]string{
-		"SERRY_LOG=info", "SERRY_LOOG=info", "PATH=x", "SERRY_A=1", "SERRY_TEST_PYTHON=x", "SERRY_HARNESS_ARGS=x",
+	require.Equal(t, []string{
+		"ignoring unknown variable SERRY_HEARTBEAT_LIMT; did you mean SERRY_HEARTBEAT_LIMIT?",
+		"ignoring unknown variable SERRY_HOME; serry env lists the known ones",
+		"ignoring unknown variable SERRY_IFNAME; did you mean SERRY_SOCKET_IFNAME?",
+		"ignoring unknown variable SERRY_LOOG; did you mean SERRY_LOG?",
+	}, unknown([]string{
+		"SERRY_LOG=info", "SERRY_LOOG=info", "PATH=x", "SERRY_HOME=1", "SERRY_TEST_PYTHON=x", "SERRY_HARNESS_ARGS=x",
+		"SERRY_HEARTBEAT_LIMT=1", "SERRY_IFNAME=eth0",
+	}))
+	service := []string{"SERRY_RENDEZVOUS_SERVICE_HOST=x", "SERRY_SERVICE_PORT_STORE=1", "SERRY_PORT=x", "SERRY_PORT_29500_TCP_ADDR=x"}
+	require.Len(t, unknown(service), 4)
+	require.Empty(t, unknown(append(service, "KUBERNETES_SERVICE_HOST=x")), "Kubernetes sets these in every pod")
+}
+
+func spellings[T any](t *testing.T, k *Knob[T], want T, texts ...string) {
+	t.Helper()
+	for _, text := range texts {
+		got, set, err := k.LookupIn(func(string) string { return text })
+		require.NoError(t, err)
+		require.True(t, set)
+		require.Equal(t, want, got, "%s=%q", k.name, text)
+	}
+}
+
+func TestValuesAsTyped(t *testing.T) {
+	spellings(t, ShmBytes, 1<<30, "1G", "1g", "1Gi", "1gb", "1 GiB", "1024M", "1073741824", "1G ", "1G\r", `"1G"`)
+	spellings(t, ShmBytes, 3<<29, "1.5G")
+	spellings(t, HeartbeatLimit, 5*time.Second, "5", "5.0", "5s", "5 s", "5S", "5sec", "5 seconds", "5000ms", "5\r\n")
+	spellings(t, HeartbeatLimit, 2*time.Minute, "2m", "2min", "120")
+	spellings(t, CRC, false, "0", "False", "NO", "n", "off ", "'off'")
+	spellings(t, Rejoin, 1, "1", "true", "yes", "ON")
+	spellings(t, Rejoin, 0, "0", "false", "0\r")
+	spellings(t, Rejoin, 3, " 3")
+	spellings(t, Log, "warn", "WARNING", "warn\r")
+	spellings(t, Log, "off", "none", "0")
+	spellings(t, CMA, "off", "0", "false", "never")
+	spellings(t, CMA, "auto", "1", "on")
+	spellings(t, CMA, "always", "always")
+	spellings(t, ZeroCopy, "on", "true", "1", "always")
+	spellings(t, Plan, "one-shot", "ONE_SHOT")
+	spellings(t, Tape, "/tmp/a b", "/tmp/a b\r")
+}
+
+func TestSecretsAreNotListed(t *testing.T) {
+	bare(t)
+	t.Setenv("SERRY_SECRET", "hunter2")
+	t.Setenv("SERRY_PEERS", "serry1:hunter2")
+	t.Setenv("SERRY_WITNESS", "etcd://root:hunter2@a:2379")
+	for _, s := range List() {
+		require.NotContains(t, s.Value, "hunter2", s.Name)
+	}
+	equal(t, "hunter2", Secret)
+}
+
+func FuzzParseBytes(f *testing.F) {
+	f.Add("1.5 GiB")
+	f.Add("9223372036854775808k")
+	f.Fuzz(func(t *testing.T, s string) {
+		if n, ok := ParseBytes(s); ok {
+			require.GreaterOrEqual(t, n, int64(0))
+			back, _ := ParseBytes(Bytes(n))
+			require.Equal(t, n, back)
+		}
 	})
-	require.Len(t, errs, 2)
-	require.EqualError(t, errs[1], "environment: SERRY_LOOG is set and means nothing: see serry env for the names")
-	require.NotPanics(t, func() { Check() })
-	_ = os.Environ()
 }
 
 func TestBytes(t *testing.T) {

@@ -7,88 +7,103 @@ const prefix = "SERRY_"
 // The knobs of serry.
 var (
 	Log = add(oneOf("SERRY_LOG", "warn", "debug", "info", "warn", "error", "off")).
-		does("what is logged to stderr: info has each change of the members, and why it came")
+		does("Log level on stderr. At info, every membership change is logged with its cause.")
 	Rendezvous = add(text("SERRY_RENDEZVOUS", "")).
-			does("where ranks find each other: a URL such as tcp://host:port, torch://host:port, file:///path")
-	Peers = add(list("SERRY_PEERS", "")).
-		does("invitations of members (World.Invite), separated by commas; one that lives is enough to join")
-	Rejoin = add(integer("SERRY_REJOIN", "0", 0, 1<<30)).
-		does("above 0 (how often this rank was started before): it only takes its place in the running group, also from a process that " +
-			"lives, and never begins one; unset it does either, and the place must be free")
+			does("URL of the store where ranks find each other: tcp://host:port, torch://host:port or file:///path. " +
+			"If unset, MASTER_ADDR and MASTER_PORT are used.")
+	Secret = add(text("SERRY_SECRET", "")).hidden().
+		does("Shared secret that authenticates every link between ranks. It is never sent or stored. " +
+			"Use a long random string, the same on all ranks.")
+	Peers = add(list("SERRY_PEERS", "")).hidden().
+		does("Comma-separated invitations (World.Invite) of running ranks. One live rank is enough to join without a rendezvous.")
+	Rejoin = add(counter("SERRY_REJOIN")).
+		does("If on or above 0, this process only joins a running world, and replaces the process that holds its rank even if that is alive. " +
+			"Otherwise it joins if its rank is free, or starts a new world if none is running. serry run sets it to the restart count.")
+	Launched = add(boolean("SERRY_LAUNCHED", "off")).
+			does("Set by serry run: ranks restart one at a time, so a restarted rank joins the running world. Under torchrun it starts a new one.")
 	Piped = add(boolean("SERRY_PIPED", "off")).
-		does("the output goes to a launcher that may die: the rank then goes on, and what it prints is lost; set by serry run")
+		does("Set by serry run: output goes through the launcher. If the launcher dies, the rank ignores SIGPIPE and keeps running.")
+	Python = add(text("SERRY_PYTHON", "python3")).or("PYTHON_EXEC").
+		does("Python interpreter with which serry run starts a .py script or a module. The pip-installed command defaults to its own.")
 	Witness = add(text("SERRY_WITNESS", "")).
-		does("what decides between two halves of the ranks, as the URL of an etcd that outlives either: etcd://host:2379,host2:2379; " +
-			"unset: only the half with the lowest rank can go on; equal on all ranks")
-	SocketIfname = add(text("SERRY_SOCKET_IFNAME", "")).or("NCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME").
-			does("interfaces for tcp, in NCCL's syntax: prefixes separated by commas, ^ excludes them, = means the whole name; " +
-			"unset: the route to the rendezvous")
+		does("URL of an etcd that breaks the tie when exactly half of the ranks are lost: etcd://host:2379,host2:2379. " +
+			"If unset, only the half with the lowest rank can continue. Must be the same on all ranks.")
+	SocketIfname = add(text("SERRY_SOCKET_IFNAME", "")).or("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME").
+			does("Network interface or local address for TCP links. Takes NCCL's syntax: comma-separated name prefixes, " +
+			"a leading ^ to exclude them, a leading = for exact names. If unset, the route to the rendezvous decides.")
 	SocketDir = add(text("SERRY_SOCKET_DIR", "")).
-			does("directory for unix sockets where processes of a host do not share a network namespace")
+			does("Directory for Unix sockets. Lets containers of one host share memory when they do not share a network namespace.")
 	ShmBytes = add(size("SERRY_SHM_BYTES", "", 1<<20, 1<<40)).
-			does("caps the shared memory of each process: so much for groups and expert rows, and as much again for tensors; " +
-			"unset: no cap, memory is committed as it is used")
+			does("Cap on the shared memory of each process: this much for groups and expert rows, and the same again for tensors. " +
+			"If unset, there is no cap and memory is committed as it is used.")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp")).
-		does("which links are used: auto (or shm) takes shared memory inside a host and tcp between hosts; tcp takes no shared memory")
+		does("Transport. auto and shm use shared memory within a host and TCP between hosts. tcp sends all data over TCP.")
 	Plan = add(oneOf("SERRY_PLAN", "auto", "auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving", "rabenseifner", "ring")).
-		does("the algorithm for every operation that it can do (serry plan --list); auto: the cheapest by measured costs; equal on all ranks")
+		does("Forces an algorithm for every operation that it supports (see serry plan --list). " +
+			"auto picks the cheapest by measured costs. Must be the same on all ranks.")
 	AnyOrder = add(boolean("SERRY_ANY_ORDER", "off")).
-			does("allows algorithms that sum in another order: all ranks get the same bits, but these depend on the hosts; equal on all ranks")
+			does("Allows algorithms that change the order of summation. All ranks still get identical results, " +
+			"but the bits depend on how ranks are placed on hosts. Must be the same on all ranks.")
 	Heartbeat = add(duration("SERRY_HEARTBEAT", "100ms", time.Millisecond, time.Minute)).
-			does("how often each process tells the others that it lives")
+			does("Interval between heartbeats to other hosts.")
 	HeartbeatLimit = add(duration("SERRY_HEARTBEAT_LIMIT", "1s", 5*time.Millisecond, time.Hour)).
-			does("silence after which a process of another host is suspected")
+			does("A rank on another host is suspected to have failed after this long without a heartbeat.")
 	RetainBytes = add(size("SERRY_RETAIN_BYTES", "64KiB", 0, 1<<30)).
-			does("up to this size an operation's bytes are kept by copy for those who still miss them; equal on all ranks")
+			does("Between hosts, operations up to this size keep a copy of their data for recovery, which saves an acknowledgement round. " +
+			"Must be the same on all ranks.")
 	Depth = add(integer("SERRY_DEPTH", "4", 1, 64)).
-		does("operations of a group with bytes in flight at once; equal on all ranks")
+		does("Maximum number of operations of one group in flight. Must be the same on all ranks.")
 	Tape = add(text("SERRY_TAPE", "")).
-		does("directory where each process records the steps of the machine that decides who is a member, for serry replay")
+		does("Directory where each process records the events of the membership protocol, for serry replay.")
 	Metrics = add(address("SERRY_METRICS_ADDR")).
-		does("host:port at which this process answers Prometheus (:9400, say): LOCAL_RANK is added to the port, 0 takes any free one " +
-			"and logs it (info); unset: no metrics")
-	FlightEntries = add(integer("SERRY_FR_BUFFER_SIZE", "2048", 0, 1<<20)).or("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE").
-			does("how many operations of each group the flight recorder remembers, 64 bytes for each; 0: none")
+		does("Address of the Prometheus endpoint, such as 127.0.0.1:9400. LOCAL_RANK is added to the port. " +
+			"Port 0 picks a free port and logs it at level info. If unset, metrics are off.")
+	FlightEntries = add(integer("SERRY_FR_BUFFER_SIZE", "2048", 0, MaxFlightEntries)).or("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE").
+			does("Number of operations per group that the flight recorder keeps, at 64 bytes each. 0 turns it off.")
 	FlightDir = add(text("SERRY_FR_DIR", "")).
-			does("directory where they are written after a failure; unset: serry-UID in the one for temporary files; off: nowhere")
+			does("Directory for flight recorder dumps after a failure, or off. If unset, serry-UID in the temporary directory.")
 	CMA = add(oneOf("SERRY_CMA", "auto", "auto", "off", "always", "any")).
-		does("single copy inside a host (process_vm_readv): where it is faster, never, always; any: as auto, and all processes of the user may trace this one")
+		does("Single-copy transfers within a host (process_vm_readv). auto uses them where they are faster. " +
+			"any is like auto, and also lets every process of this user trace this one, which Yama's ptrace_scope 1 requires.")
 	Spread = add(boolean("SERRY_SPREAD", "on")).
-		does("a thread that waits on a core which other ranks fill moves to a free one; its affinity stays what it was")
+		does("Moves a waiting thread from a core that other ranks crowd to a free one. Its affinity mask is restored afterwards.")
 	CRC = add(boolean("SERRY_CRC", "on")).
-		does("frames between hosts carry a checksum, if both sides want it")
+		does("Checksums TCP frames. A link has checksums only if both ends enable them.")
 	Streams = add(integer("SERRY_TCP_STREAMS", "0", 0, 16)).
-		does("sockets of a TCP link once it has carried 8 MiB; 0: one, or four where that is measured to be faster")
+		does("Number of sockets per TCP link once it has carried 8 MiB. 0 uses one, or four where that measures faster.")
 	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
-			does("large messages go by MSG_ZEROCOPY, on links with checksums; auto: where a probe shows that it wins")
+			does("Sends large messages with MSG_ZEROCOPY on links that have checksums. auto does so where a probe shows a gain.")
 )
+
+// MaxFlightEntries is the largest value of FlightEntries.
+const MaxFlightEntries = 1 << 20
 
 // What the Go runtime reads itself; here because it overrides what we would do.
 var GoMaxProcs = add(integer("GOMAXPROCS", "", 1, 1<<20)).
-	does("how many threads may run Go code at once; unset: the cores that may be used and 4 more, because a caller that waits holds one")
+	does("Number of threads that may run Go code at once. If unset, the usable cores plus 4, because a waiting caller occupies a thread.")
 
-// What launchers set.
+// What launchers set. Open MPI comes before Slurm: the ranks of an mpirun inside a Slurm job inherit the batch script's variables.
 var (
-	Rank = add(integer("RANK", "", 0, 1<<20)).
-		does("rank of this process, set by the launcher")
-	WorldSize = add(integer("WORLD_SIZE", "", 1, 1<<20)).
-			does("number of processes, set by the launcher")
-	LocalRank = add(integer("LOCAL_RANK", "", 0, 1<<20)).
-			does("rank among the processes of this host, set by the launcher")
-	LocalWorldSize = add(integer("LOCAL_WORLD_SIZE", "", 1, 1<<20)).
-			does("number of processes on this host, set by the launcher")
+	Rank = add(integer("RANK", "", 0, 1<<20)).or("OMPI_COMM_WORLD_RANK", "SLURM_PROCID").
+		does("Rank of this process.")
+	WorldSize = add(integer("WORLD_SIZE", "", 1, 1<<20)).or("OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS").
+			does("Number of ranks.")
+	LocalRank = add(integer("LOCAL_RANK", "", 0, 1<<20)).or("OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID").
+			does("Index of this process among the ranks on its host.")
+	LocalWorldSize = add(integer("LOCAL_WORLD_SIZE", "", 1, 1<<20)).or("OMPI_COMM_WORLD_LOCAL_SIZE").
+			does("Number of ranks on this host.")
 	MasterAddr = add(text("MASTER_ADDR", "")).
-			does("host of torch's store")
+			does("Host of torch's TCPStore.")
 	MasterPort = add(integer("MASTER_PORT", "", 1, 65535)).
-			does("port of torch's store")
+			does("Port of torch's TCPStore.")
 	ElasticRunID = add(text("TORCHELASTIC_RUN_ID", "")).
-			does("tells runs at one rendezvous apart: equal on all ranks of a run; set by torchrun and serry run")
+			does("Separates jobs that share a rendezvous. Must be the same on all ranks of a job. torchrun and serry run set it.")
 	ElasticRestartCount = add(integer("TORCHELASTIC_RESTART_COUNT", "", 0, 1<<30)).
-				does("how often torchrun has restarted the workers")
+				does("Number of times that torchrun has restarted the workers. If set, a worker starts a new world unless SERRY_REJOIN or SERRY_LAUNCHED is on.")
 	ElasticMaxRestarts = add(integer("TORCHELASTIC_MAX_RESTARTS", "", 0, 1<<30)).
-				does("how often torchrun will restart the workers")
+				does("Maximum number of restarts by torchrun.")
 	ElasticUseAgentStore = add(boolean("TORCHELASTIC_USE_AGENT_STORE", "")).
-				does("the launcher hosts torch's store, no rank does")
+				does("If True, the launcher serves the TCPStore. Otherwise rank 0 does.")
 )
 
 // table holds the knobs in the order of their declaration.
@@ -106,5 +121,11 @@ func (k *Knob[T]) does(doc string) *Knob[T] {
 
 func (k *Knob[T]) or(aliases ...string) *Knob[T] {
 	k.aliases = aliases
+	return k
+}
+
+// hidden marks a variable whose value is never printed.
+func (k *Knob[T]) hidden() *Knob[T] {
+	k.secret = true
 	return k
 }
