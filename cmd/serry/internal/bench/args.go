@@ -46,8 +46,8 @@ func (c *checks) shape(s shape, ranks, replicas int) {
 	c.number("tokens", s.Tokens, 1, 1<<20)
 	c.number("hidden", s.Hidden, 1, 1<<20)
 	c.number("experts", s.Experts, 1, 1<<16)
-	c.that(1 <= s.TopK && s.TopK <= s.Experts, "topk", s.TopK, "a number from 1 to that of the experts, %d", s.Experts)
-	c.that(replicas <= s.Replicas && s.Replicas <= ranks, "replicas", s.Replicas, "a number from %d to that of the ranks, %d", replicas, ranks)
+	c.that(1 <= s.TopK && s.TopK <= s.Experts, "topk", s.TopK, "a number from 1 to %d, the number of experts", s.Experts)
+	c.that(replicas <= s.Replicas && s.Replicas <= ranks, "replicas", s.Replicas, "a number from %d to %d, the number of ranks", replicas, ranks)
 }
 
 func (c checks) err() error {
