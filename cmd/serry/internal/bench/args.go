@@ -3,9 +3,10 @@ package bench
 import (
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/knob"
 
 	"github.com/serry-project/serry/internal/slots"
 )
@@ -67,17 +68,11 @@ func (s *size) Type() string { return "bytes" }
 
 // Set takes the value.
 func (s *size) Set(text string) error {
-	unit := int64(1)
-	for name, u := range map[string]int64{"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30} {
-		if rest, ok := strings.CutSuffix(text, name); ok {
-			text, unit = strings.TrimSpace(rest), u
-		}
-	}
-	n, err := strconv.ParseInt(strings.TrimSuffix(text, "B"), 10, 64)
-	if err != nil || n < 0 || n > most/unit {
+	n, ok := knob.ParseBytes(text)
+	if !ok || n > most {
 		return errors.New("want a number of bytes, such as 8, 64KiB, 256MiB or 1GiB")
 	}
-	*s = size(n * unit)
+	*s = size(n)
 	return nil
 }
 

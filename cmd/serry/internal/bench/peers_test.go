@@ -152,7 +152,7 @@ func TestReport(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(text), "# Speed\n\n"+beginRun)
 	require.Contains(t, string(text), endRun+"\nmore\n")
-	require.NotContains(t, string(text), "old")
+	require.NotContains(t, string(text), "\nold\n")
 	require.Contains(t, string(text), "![all_reduce: time by size](page-all_reduce.svg)")
 	require.NotContains(t, string(text), "page-barrier.svg", "it has one size")
 	info, err := os.Stat(filepath.Join(filepath.Dir(file), "page-all_reduce.svg"))

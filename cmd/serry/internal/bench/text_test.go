@@ -27,7 +27,7 @@ func TestShort(t *testing.T) {
 }
 
 func TestSizes(t *testing.T) {
-	for text, want := range map[string]int64{"8": 8, "8B": 8, "64KiB": 64 << 10, "256MiB": 256 << 20, "2 GiB": 2 << 30, "0": 0} {
+	for text, want := range map[string]int64{"8": 8, "8B": 8, "64KiB": 64 << 10, "256MiB": 256 << 20, "2 GiB": 2 << 30, "0": 0, "1MB": 1 << 20, "1.5Gi": 3 << 29} {
 		var s size
 		require.NoError(t, s.Set(text), text)
 		require.EqualValues(t, want, s)
@@ -35,7 +35,7 @@ func TestSizes(t *testing.T) {
 		require.NoError(t, back.Set(s.String()))
 		require.Equal(t, s, back)
 	}
-	for _, text := range []string{"", "x", "-1", "1MB", "9999999GiB", "1.5GiB"} {
+	for _, text := range []string{"", "x", "-1", "1XB", "9999999GiB", "1.5"} {
 		require.ErrorContains(t, new(size).Set(text), "such as", text)
 	}
 }
