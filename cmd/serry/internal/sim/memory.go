@@ -29,6 +29,7 @@ func (p *proc) access() {
 	if w.rnd.Uint32()&127 == 0 {
 		d = w.between(0, w.away) // off its core
 	}
+	d = w.stalls.grant(w.now, d)
 	if w.burnt(p) {
 		w.crash(p, 0)
 	}

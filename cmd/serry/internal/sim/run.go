@@ -74,6 +74,7 @@ func (r *Runner) Shrink(ctx context.Context, seed uint64, o Options) (*Result, O
 }
 
 func (r *Runner) run(seed uint64, o *Options) *World {
+	r.pool.keepAll = o.Ranks > 0
 	w := newWorld(seed, o, &r.pool)
 	if o.Trace {
 		w.trace = &strings.Builder{}

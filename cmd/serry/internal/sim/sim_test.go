@@ -25,7 +25,7 @@ func TestSchedules(t *testing.T) {
 	switch {
 	case testing.Short():
 		n = 300
-	case race.Enabled:
+	case race.Enabled || !long:
 		n = 2000
 	}
 	if *runs > 0 {

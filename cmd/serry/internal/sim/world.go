@@ -58,6 +58,7 @@ type World struct {
 	large      int           // elements of the largest operations
 	largely    float64       // their share
 	away       time.Duration // how long a thread may be off its core
+	stalls     stallBudget
 	retain     int
 
 	steps []step
@@ -112,6 +113,8 @@ type pool struct {
 	word   int
 	events [][]history.Event
 	idle   []*coroutine
+
+	keepAll bool // the next world has as many ranks, and needs all of its buffers
 }
 
 type lent struct {
@@ -143,7 +146,7 @@ func (pl *pool) giveBack(w *World) {
 		pl.free = map[int][][]byte{}
 	}
 	for _, u := range pl.used {
-		if s := pl.free[len(u.b)]; len(s)*len(u.b) < keep {
+		if s := pl.free[len(u.b)]; len(s)*len(u.b) < keep || pl.keepAll {
 			clear(u.b[:u.n])
 			pl.free[len(u.b)] = append(s, u.b)
 		}
