@@ -84,7 +84,7 @@ type Call struct {
 	InParts, OutParts []int
 
 	Factor   float64       // for PremulSum: what this rank's elements are multiplied with first; the ranks may have different ones
-	Deadline time.Duration // equal on all ranks; 0: the group's
+	Deadline time.Duration // the largest of those of the ranks that have arrived counts; 0: the group's
 	Digest   uint64        // Exchange: the caller's own digest
 
 	// Exchange only. See pg.Exchange.
@@ -288,7 +288,7 @@ func (c *Call) header(h *header, rank int, phase uint8) {
 		c.headParts(h)
 	}
 	d := uint64(h.kind) | uint64(h.dt)<<8 | uint64(h.red)<<16 | uint64(h.phase)<<24 | uint64(h.root)<<32
-	for _, x := range [...]uint64{h.bytes, uint64(h.deadline), h.caller, h.parts} {
+	for _, x := range [...]uint64{h.bytes, h.caller, h.parts} {
 		d = (d ^ x) * 0x9e3779b97f4a7c15
 		d ^= d >> 29
 	}
@@ -332,8 +332,6 @@ func (h *header) differs(o *header, mine, theirs int) string {
 		return f("root", h.root, o.root)
 	case h.bytes != o.bytes:
 		return f("length", fmt.Sprint(h.bytes, " bytes"), fmt.Sprint(o.bytes, " bytes"))
-	case h.deadline != o.deadline:
-		return f("deadline", time.Duration(h.deadline), time.Duration(o.deadline))
 	case h.caller != o.caller:
 		return f("digest", fmt.Sprintf("%x", h.caller), fmt.Sprintf("%x", o.caller))
 	case h.parts != o.parts:

@@ -424,7 +424,7 @@ func (c *Comm) arrive(o *Op) Status {
 			}
 			o.parts[p.Rank] = q
 			if q.set != v.digest {
-				o.Err = fmt.Errorf("operation %d: set: rank %d has another set of members for version %d than rank %d", o.Seq, p.Rank, v.Epoch, c.cfg.Rank)
+				o.Err = fmt.Errorf("operation %d: set: rank %d has another set of members for version %d than rank %d", o.Seq, p.Slot, v.Epoch, c.cfg.Slots[c.cfg.Rank])
 				return Mismatch
 			}
 			h = q.h
@@ -455,7 +455,7 @@ func (c *Comm) arrive(o *Op) Status {
 			}
 		}
 		if h.digest != o.h.digest {
-			o.Err = fmt.Errorf("operation %d: %s", o.Seq, o.h.differs(&h, c.cfg.Rank, p.Rank))
+			o.Err = fmt.Errorf("operation %d: %s", o.Seq, o.h.differs(&h, c.cfg.Slots[c.cfg.Rank], p.Slot))
 			return Mismatch
 		}
 		o.arrived++

@@ -68,6 +68,24 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	return s
 }
 
+// LongestDeadline returns the largest Deadline among the ranks that have arrived at an operation.
+func (c *Comm) LongestDeadline(o *Op) time.Duration {
+	longest := o.Deadline
+	for _, p := range o.Ver.locals {
+		if h, ok := c.headOf(o, p); ok {
+			longest = max(longest, time.Duration(h.deadline))
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, p := range o.Ver.remotes {
+		if q := c.inbox[inKey{p.Rank, o.Ver.Epoch, o.Seq, o.Phase}]; q != nil {
+			longest = max(longest, time.Duration(q.h.deadline))
+		}
+	}
+	return longest
+}
+
 // Arrived is the highest sequence at which this rank has arrived, in the version that the operation is in. One that waits
 // for a slot, until the others have told that they are done with what it held, has arrived: nobody waits for its program.
 func (c *Comm) Arrived() (seq uint64) {

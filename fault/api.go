@@ -150,7 +150,7 @@ type (
 	Silent struct{ ID ID }
 	// Heard takes Silent back.
 	Heard struct{ ID ID }
-	// Carrying says that data comes from a member, behind which an answer may be queued. It is of use while Machine.Asking.
+	// Carrying says that data moves on the link to a member, behind which a question or an answer may be queued. It is of use while Machine.AwaitsAnswers.
 	Carrying struct{ ID ID }
 	// Closed answers Close: for each group named there how far each living process of this host has got, and how far
 	// this process has issued.
@@ -181,6 +181,8 @@ type (
 		Arrived    uint64 // the last operation of the asked group at which this process has arrived
 		Owes       uint64 // the first of them that it has dispatched and not combined; 0: none
 		Held       bool   // the caller stands in a Boundary, until Release or Install
+		Concurrent bool   // another thread has used the asked group since this wait began
+		Waited     Time   // the total time that callers have spent waiting for other ranks
 	}
 	// Abort fails a group for good on all members (mismatch, abort, collective close); Group 1 is this rank's loss.
 	Abort struct {

@@ -51,19 +51,21 @@ type blame struct {
 // ago, so it is late only if it still says so when it is asked again.
 type idler struct {
 	question
-	at Time
+	at     Time
+	waited Time // status.Waited of that answer
 }
 
-// stillIdle says that a rank said the same AskTimeout ago, or longer.
-func (m *Machine) stillIdle(q question) bool {
-	b := &m.blame
+// stillIdle reports whether a rank has had AskTimeout to arrive since it first gave this answer. Time that it has spent waiting
+// for other ranks in between does not count.
+func (m *Machine) stillIdle(a *answer) bool {
+	b, q := &m.blame, a.question
 	if i := slices.IndexFunc(b.idle, func(x idler) bool { return x.question == q }); i >= 0 {
-		return m.t-b.idle[i].at >= m.cfg.AskTimeout
+		return m.t-b.idle[i].at-max(a.Waited-b.idle[i].waited, 0) >= m.cfg.AskTimeout
 	}
 	if len(b.idle) >= 4*MaxSlots {
 		b.idle = b.idle[1:]
 	}
-	b.idle = append(b.idle, idler{q, m.t})
+	b.idle = append(b.idle, idler{q, m.t, a.Waited})
 	return false
 }
 
@@ -118,6 +120,9 @@ func (m *Machine) answerLimit(p *Member) Time {
 // Asking says that ranks are being asked what they wait for.
 func (m *Machine) Asking() bool { return len(m.blame.chases) > 0 }
 
+// AwaitsAnswers reports whether a member could be dropped for not answering a question or a prepare.
+func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.att != nil && len(m.unanswered) > 0 }
+
 // behindData is for how many of its limits an answer is waited for while data comes instead.
 const behindData = 30
 
@@ -128,6 +133,7 @@ func (m *Machine) onCarrying(id ID) {
 		return
 	}
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
+	m.carried[id.Slot] = m.t
 	for _, c := range m.blame.chases {
 		for i := range c.asked {
 			if a := &c.asked[i]; a.slot == id.Slot && !a.mute {
@@ -166,7 +172,8 @@ func (m *Machine) onWaiting(e Waiting) {
 	w := b.pending[i]
 	b.pending = slices.Delete(b.pending, i, i+1)
 	m.send(w.from, status{head: m.head(), Token: w.x.Token, Group: w.x.Group, Seq: w.x.Seq, Arrived: e.Arrived, Owes: e.Owes,
-		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: slices.Contains(b.over, wait{e.Group, e.Seq}), Held: e.Held})
+		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: slices.Contains(b.over, wait{e.Group, e.Seq}), Held: e.Held,
+		Concurrent: e.Concurrent, Waited: e.Waited})
 }
 
 func (m *Machine) onStatus(from ID, x status) {
@@ -222,7 +229,7 @@ func (m *Machine) verdict(c chase) {
 		return
 	}
 	late, ring := judge(c.root, c.asked)
-	late = slices.DeleteFunc(late, func(a answer) bool { return !a.mute && !m.stillIdle(a.question) })
+	late = slices.DeleteFunc(late, func(a answer) bool { return !a.mute && !m.stillIdle(&a) })
 	for _, a := range late {
 		if p := m.at(a.slot); p != nil && !slices.ContainsFunc(m.late, func(s suspicion) bool { return s.ID == p.ID }) {
 			m.late = append(m.late, suspicion{ID: p.ID, Kind: CauseLate, Group: a.group, Seq: a.seq, Why: waitfor.Late(a.seen()) + "; the timeout of that is over"})
@@ -285,7 +292,8 @@ func (a *answer) seen() waitfor.Answer {
 	if !a.known {
 		return waitfor.Answer{Rank: a.slot, About: a.op(), Mute: a.mute, Held: !a.mute}
 	}
-	return waitfor.Answer{Rank: a.slot, About: a.op(), Arrived: a.reached(), Waits: waitfor.Op{Group: a.WaitGroup, Seq: a.WaitSeq}, Missing: a.Missing, Held: a.Held}
+	return waitfor.Answer{Rank: a.slot, About: a.op(), Arrived: a.reached(), Waits: waitfor.Op{Group: a.WaitGroup, Seq: a.WaitSeq}, Missing: a.Missing, Held: a.Held,
+		Concurrent: a.Concurrent}
 }
 
 func deadlock(ring []answer) string {

@@ -144,3 +144,60 @@ func TestAnAnswerBehindData(t *testing.T) {
 		t.Errorf("with endless data it is given up after %v", got)
 	}
 }
+
+// answering runs a chase of rank 0 for operation 1 of the world, and has each question answered by reply.
+func answering(m *Machine, now Time, reply func(slot int, q askStatus) status) {
+	effects := m.Step(now, Overdue{1, 1, SetOf(2)})
+	for i := 0; i < len(effects); i++ {
+		switch e := effects[i].(type) {
+		case AskWaiting: // rank 0 asks itself
+			s := reply(0, askStatus{Group: e.Group})
+			effects = append(effects, m.Step(now, Waiting{Token: e.Token, Group: s.WaitGroup, Seq: s.WaitSeq, Missing: s.Missing, Concurrent: s.Concurrent})...)
+		case Send:
+			if q, ok := e.Msg.(askStatus); ok {
+				s := reply(e.To.Slot, q)
+				s.head, s.Token, s.Group, s.Seq = q.head, q.Token, q.Group, q.Seq
+				effects = append(effects, m.Step(now, Received{From: e.To, Msg: s})...)
+			}
+		}
+	}
+}
+
+// A rank that is asked twice between two operations, and has waited for others in between, is not late.
+func TestTimeSpentWaitingIsNotLateness(t *testing.T) {
+	m := testMachine(ID{0, 1}, 0, 1, 2)
+	ask := m.cfg.AskTimeout
+	ticked := ms
+	idle := func(now, waited Time) {
+		for ; ticked < now; ticked += ms {
+			m.Step(ticked, Tick{})
+		}
+		answering(m, now, func(int, askStatus) status { return status{Waited: waited} })
+	}
+	idle(ms, time.Hour)
+	idle(ms+2*ask, time.Hour+3*ask/2)
+	if len(m.late) > 0 {
+		t.Fatalf("after half of its time: %+v", m.late)
+	}
+	idle(ms+5*ask/2, time.Hour+3*ask/2)
+	if len(m.late) != 1 || m.late[0].ID.Slot != 2 {
+		t.Fatalf("after all of its time: %+v", m.late)
+	}
+}
+
+// A prepare that is queued behind data gets more time, but not for ever.
+func TestAPromiseBehindData(t *testing.T) {
+	m := testMachine(ID{0, 1}, 0, 1, 2)
+	limit := m.cfg.HeartbeatLimit
+	m.unanswered[2] = ms
+	for _, c := range []struct {
+		carried, now Time
+		slow         bool
+	}{{0, 2 * limit, true}, {3 * limit, 3*limit + ms, false}, {3 * limit, 4 * limit, true}, {99 * limit, 99 * limit, true}} {
+		m.t = c.carried
+		m.onCarrying(ID{2, 1})
+		if m.t = c.now; m.waited(2) != c.slow {
+			t.Errorf("%+v", c)
+		}
+	}
+}

@@ -396,6 +396,8 @@ func (p *status) code(c *codec) {
 	c.set(&p.Missing)
 	c.bool(&p.Over)
 	c.bool(&p.Held)
+	c.bool(&p.Concurrent)
+	c.time(&p.Waited)
 }
 
 func (p *joinFwd) code(c *codec) {

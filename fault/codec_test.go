@@ -40,7 +40,7 @@ func samples() []Msg {
 		promise{head: h, Ballot: b},
 		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, patience{h, b}, commit{sampleValue()},
 		suspect{h, sampleReports()}, ask{h, ID{1, 2}}, vouch{h, ID{1, 2}, true},
-		askStatus{h, 1, 2, 3}, status{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true},
+		askStatus{h, 1, 2, 3}, status{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7},
 		joinFwd{h, sampleMembers()[0]}, growAsk{h, 1, SetOf(3)}, growCount{h, 1, 2}, growAt{h, 1, 2}, growReady{h, 1, 2}, growNo{h, 1, []Nonce{{7}}}, growOff{h, 1}, noQuorum{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
 		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},

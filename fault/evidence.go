@@ -404,9 +404,10 @@ func (m *Machine) counts(s suspicion, by ID, ours bool, silent map[int]Set) bool
 	return false
 }
 
-// waited says that a member has owed us a promise for HeartbeatLimit.
+// waited says that a member has owed us a promise for HeartbeatLimit, counted from when data last moved on its link.
 func (m *Machine) waited(slot int) bool {
 	since, ok := m.unanswered[slot]
+	since = max(since, min(m.carried[slot], since+behindData*m.cfg.HeartbeatLimit))
 	return ok && m.t-since >= m.cfg.HeartbeatLimit
 }
 

@@ -94,6 +94,7 @@ type Machine struct {
 	alone      Time         // since when no quorum can be reached; 0: it can
 	starved    Time         // since when our ballots have had no quorum of answers; 0: they had
 	unanswered map[int]Time // since when a member owes us a promise
+	carried    map[int]Time // when data last moved on the link to a member that we waited for
 
 	witness witness
 	blame   blame
@@ -118,7 +119,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	}
 	m := &Machine{
 		cfg: cfg, self: cfg.Self, first: cfg.View.Epoch, last: now, t: 1,
-		unanswered: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
+		unanswered: map[int]Time{}, carried: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
 	}
 	m.view = cloneView(cfg.View)
 	m.find()

@@ -122,6 +122,8 @@ type (
 		Missing            Set
 		Over               bool // the deadline of what it waits for is over
 		Held               bool // stands in a Boundary, where a growth or a change keeps it
+		Concurrent         bool // see Waiting
+		Waited             Time // see Waiting
 	}
 
 	joinFwd struct { // a Join, passed on to the coordinator

@@ -33,7 +33,7 @@ type Tape struct {
 // have a byte 1 before each of their items, and end with 0. Where a machine has panicked, the entry ends in the middle. A
 // process that is killed while it writes leaves an entry that is cut short, as the last.
 const (
-	tapeMagic = "serry tape 4\n"
+	tapeMagic = "serry tape 5\n"
 	tapeLimit = 64 << 20
 	entryHead = 8
 )
@@ -283,6 +283,8 @@ func (p *Waiting) code(c *codec) {
 	c.u64(&p.Arrived)
 	c.u64(&p.Owes)
 	c.bool(&p.Held)
+	c.bool(&p.Concurrent)
+	c.time(&p.Waited)
 }
 
 func (p *Abort) code(c *codec) {

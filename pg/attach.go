@@ -8,7 +8,7 @@ import (
 
 // What members attach for a newcomer, before the caller's own bytes:
 //
-//	count (4), then for each group {id (8), born (8), use (8), options (25), losses (1), then for each {epoch (8), slots (2), slot (2) each,
+//	count (4), then for each group {id (8), born (8), use (8), options (26), losses (1), then for each {epoch (8), slots (2), slot (2) each,
 //	length of the reason (2), reason}}
 //
 // The losses are those that no member has returned to its caller yet: they stand at the same place of the program, which

@@ -131,6 +131,8 @@ func (w *World) Newcomers() (in Set) {
 //
 // After an error, of ctx say, the process stands there still: if it calls Boundary again before anything else, that is the same one.
 //
+// A member that keeps the others waiting here for Options.Timeout is late, and is evicted as in any operation.
+//
 // It does not report a RankLost: the next operation does.
 //
 // What attach gives is at most MaxAttach bytes.
@@ -161,7 +163,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 
 // stop is Boundary n while somebody waits to come in.
 func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
-	told := uint64(0)
+	told, due, warned := uint64(0), w.ground.Now()+w.opts.Timeout, w.ground.Now()
 	defer func() {
 		if err != nil && told != 0 && w.overErr() == nil {
 			w.unquiet()
@@ -195,15 +197,21 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			w.agent.Do(func() { w.quiet(n, losses, b) })
 		}
 		begin := w.ground.Now()
+		if begin >= due {
+			w.boundaryOverdue(n * min(stand, 1))
+			due = begin + askAgain
+		}
 		w.hold.standing.Add(1)
 		w.show.Held(n, begin)
-		w.ground.Await(ctx, nagEvery, wait)
+		w.ground.Await(ctx, min(nagEvery, due-begin), wait)
 		w.show.Held(0, 0)
+		w.waits.end(w.ground.Now() - begin)
 		w.hold.standing.Add(-1)
 		if err := ctx.Err(); err != nil {
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a newcomer to be admitted: %w", n, err)
 		}
-		if w.ground.Now()-begin >= nagEvery {
+		if now := w.ground.Now(); now-warned >= nagEvery {
+			warned = now
 			w.log.Warn("stands in a Boundary for a newcomer: do all members call Boundary at the same places?", "boundary", n)
 		}
 	}

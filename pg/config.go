@@ -105,7 +105,7 @@ type Config struct {
 	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill; no sched_setaffinity at all
 	ArenaBytes int64  // caps the shared memory of this process: so much for groups and ep, and as much for World.Alloc (default: no cap)
 	Listen     string // address or interface to listen on (default: that of the route to Via)
-	Via        string // "host:port" of the rendezvous
+	Via        string // "host:port" of the rendezvous; with port 0, the address to listen on
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
 
 	// CMA says when ranks of one host read each other's inputs in a single copy, by process_vm_readv. "auto" (default): where the kernel

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -59,7 +60,13 @@ type RankLost struct {
 }
 
 func (e *RankLost) Error() string {
-	return fmt.Sprintf("serry: lost %s in epoch %d: %s", slots.Ranks(e.Lost), e.Epoch, e.Why)
+	switch {
+	case len(e.Lost) == 0:
+		return fmt.Sprintf("serry: %s in epoch %d", e.Why, e.Epoch)
+	case len(e.Slots) == 0 || slices.Equal(e.Lost, e.Slots):
+		return fmt.Sprintf("serry: lost %s in epoch %d: %s", slots.Ranks(e.Lost), e.Epoch, e.Why)
+	}
+	return fmt.Sprintf("serry: lost %s (group %s) in epoch %d: %s", slots.Ranks(e.Slots), slots.Ranks(e.Lost), e.Epoch, e.Why)
 }
 
 // GroupFailed says why a group is failed for good: a mismatch between ranks, a deadlock, an Abort.

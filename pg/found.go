@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"sync"
 	"syscall"
 	"time"
@@ -87,6 +88,10 @@ func (w *World) forgotten(ctx context.Context, all rendezvous.Store) error {
 // others returns all founders, once this process is linked to them.
 func (w *World) others(ctx context.Context, st rendezvous.Store) ([]fault.Member, error) {
 	size := w.identity.size
+	w.showFounding()
+	if err := w.agreeTimeout(ctx, st); err != nil {
+		return nil, err
+	}
 	if err := w.claim(ctx, st); err != nil {
 		return nil, err
 	}
@@ -100,7 +105,35 @@ func (w *World) others(ctx context.Context, st rendezvous.Store) ([]fault.Member
 			return nil, fmt.Errorf("%s of %d did not come: %w", slots.Ranks(w.absent(context.Background(), st, size)), size, err)
 		}
 	}
+	if err := w.agreeTimeout(ctx, st); err != nil { // all have offered theirs by now
+		return nil, err
+	}
+	if err := w.awaitReachable(ctx, st, addrs); err != nil {
+		return nil, err
+	}
 	return w.meet(ctx, st, addrs)
+}
+
+// timeoutKey holds the largest Options.Timeout of the initial members, in decimal nanoseconds.
+const timeoutKey = "timeout"
+
+// agreeTimeout raises the stored timeout to this rank's, or this rank's to the stored one.
+func (w *World) agreeTimeout(ctx context.Context, st rendezvous.Store) error {
+	mine := &w.cfg.Options.Timeout
+	for old := []byte(nil); ; {
+		got, err := st.CompareAndSet(ctx, timeoutKey, old, strconv.AppendInt(nil, int64(*mine), 10))
+		if err != nil {
+			return err
+		}
+		if stored, _ := strconv.ParseInt(string(got), 10, 64); time.Duration(stored) >= *mine {
+			*mine = time.Duration(stored)
+			return nil
+		}
+		if bytes.Equal(got, old) { // the store has lost the key
+			got = nil
+		}
+		old = got
+	}
 }
 
 // claim writes this process's address under its rank's key, in the place of one that has died.

@@ -10,7 +10,6 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/waitfor"
 )
 
 // Set is a set of slots of the world.
@@ -32,14 +31,19 @@ func (m Mode) String() string {
 	return "continue"
 }
 
-// Options of a group, equal on all its members. The zero value of a field means its default.
+// Options of a group, equal on all its members except for Timeout. The zero value of a field means its default.
 type Options struct {
 	Mode         Mode
-	Timeout      time.Duration // deadline of an operation (default 30 s): how late a rank may be
+	Timeout      time.Duration // deadline of an operation (default 30 s): how late a rank may be; the largest of the members counts
 	SlotBytes    int           // shared memory for one contribution (default 1 MiB in the world, 256 KiB in others)
 	Depth        int           // operations that may have bytes in flight (default 4)
 	Pairs        bool          // the group runs dispatch and combine: its slots have two halves
 	ManualResume bool          // Raise: go on only after Resume
+
+	// KeepMessages lets sends and receives between living ranks of a Raise group outlast the loss of another rank, as they do in
+	// a Continue group. A call that is blocked then reports the loss once, and transfers nothing. Without KeepMessages all
+	// messages fail until the group has resumed, and those not received by then are dropped. See also DiscardMessages.
+	KeepMessages bool
 
 	// Plan is the algorithm for every operation that it can do (default: the cheapest by measured costs; see `serry plan`).
 	// AnyOrder allows those that sum in another order than the fixed tree: all ranks still get the same bits, but these depend on
@@ -130,9 +134,10 @@ type Group struct {
 	spreading spreading
 
 	issued     atomic.Uint64
-	waiting    struct{ seq, epoch atomic.Uint64 } // what the driver waits for: a waitfor.Half; 0: nothing
-	aborted    atomic.Pointer[GroupFailed]        // by Abort here, agreed or not
-	uncombined atomic.Int32                       // of an ep.Buffer that are between their dispatch and their combine
+	waiting    opWait
+	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
+	aborted    atomic.Pointer[GroupFailed] // by Abort here, agreed or not
+	uncombined atomic.Int32                // of an ep.Buffer that are between their dispatch and their combine
 	closed     atomic.Bool
 	retired    atomic.Bool // closed here
 	inOrder    atomic.Bool // and by all, as an operation
@@ -257,10 +262,10 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 // caller's buffers any more, because nobody drives the group again. The error is for that caller; what the others get, now and later,
 // only tells of err: their contexts are not over.
 func (g *Group) giveUp(what string, err error) error {
-	g.failed = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.rank, what, err)
+	g.failed = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.w.slot, what, err)
 	g.drop(g.failed)
 	g.post(fmt.Sprintf("in %s: %v", what, err))
-	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.rank, what, err)
+	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.w.slot, what, err)
 }
 
 // issue puts an operation into the order. It does not wait.
@@ -298,6 +303,7 @@ func (g *Group) begin(w *Work) error {
 	}
 	g.seq++
 	g.issued.Store(g.seq)
+	g.markUsed()
 	w.started = 0
 	if w.tracked = (tracked{}); g.track.lane != nil {
 		w.issued = g.w.ground.Now()
@@ -418,6 +424,9 @@ const (
 	sleepAtMost = 100 * time.Millisecond
 	askAgain    = 200 * time.Millisecond
 	abortPoll   = 200 * time.Microsecond
+
+	// longOperation is the number of steps after which a rank that never had to wait counts as held in its operation.
+	longOperation = 8
 )
 
 // drive advances until w is done, or the context is over: that is the error.
@@ -439,7 +448,7 @@ func (g *Group) until(ctx context.Context, step, done func() bool, w *Work) erro
 // turn is not held any more. The error is that of ctx.
 func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
 	var since, first, turn time.Duration // since, first: the wait, with this turn and with those before
-	for n := 0; ; n++ {
+	for n, moves := 0, 0; ; n++ {
 		moved := step()
 		if done() {
 			break
@@ -456,6 +465,9 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if moved {
 			n, since, first = 0, 0, 0
 			g.moves()
+			if moves++; moves == longOperation {
+				g.enterWait(w, g.w.ground.Now())
+			}
 			if w.op.Copying() && ctx.Err() != nil {
 				g.waitsNot()
 				return true, ctx.Err()
@@ -482,7 +494,8 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			if first == 0 {
 				first = now
 			}
-			g.waitsFor(w, first)
+			g.enterWait(w, now)
+			g.trackWait(w, first)
 			g.spread(g.seq, now)
 			if err := ctx.Err(); err != nil {
 				g.waitsNot()
@@ -534,30 +547,4 @@ func (g *Group) wakeOff() {
 		g.ctxStop()
 	}
 	g.ctxDone, g.ctxStop = nil, nil
-}
-
-// overdue reports the head of the queue when its deadline is over, and again as long as it is.
-func (g *Group) overdue(now time.Duration, w *Work) {
-	if len(g.queue) == 0 {
-		return
-	}
-	h := g.queue[0]
-	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
-		h = w
-	}
-	if h.started == 0 {
-		h.started = now
-	}
-	if now-h.started < h.op.Deadline || now-g.blamed < askAgain {
-		return
-	}
-	g.blamed = now
-	epoch, seq, phase, at := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.at
-	// On the loop, which installs views: an operation that a view has moved on meanwhile is nobody's fault.
-	g.w.agent.Do(func() {
-		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
-			g.track.log.Waited(at, missing)
-			g.w.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
-		}
-	})
 }

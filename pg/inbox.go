@@ -53,7 +53,7 @@ func (p *p2p) seek(c *p2pCall) *message {
 	g := p.g
 	epoch, over := p.now()
 	if m := p.first(c.p2pKey, epoch); m != nil {
-		if m.total != len(c.data) {
+		if !c.fits(m) {
 			p.end(c, m.rank, misfit(c, m))
 			return nil
 		}
@@ -78,7 +78,7 @@ func (p *p2p) seek(c *p2pCall) *message {
 func misfit(c *p2pCall, m *message) error {
 	who := "it"
 	if c.rank == anybody {
-		who = fmt.Sprintf("rank %d", m.rank)
+		who = fmt.Sprintf("rank %d", c.g.slots[m.rank])
 	}
 	return during(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.total, len(c.data)))
 }
@@ -86,7 +86,7 @@ func misfit(c *p2pCall, m *message) error {
 // now is p2pEpoch for those who receive: in a Continue group they do not care in which version something was sent.
 func (p *p2p) now() (uint64, error) {
 	epoch, over := p.g.p2pEpoch()
-	if p.g.opts.Mode == Continue {
+	if p.g.opts.Mode == Continue || p.g.opts.KeepMessages {
 		epoch = ^uint64(0)
 	}
 	return epoch, over
@@ -196,7 +196,7 @@ func (p *p2p) part(in *inflow, k p2pKey, f *device.Frame) {
 		if m.landing == nil {
 			m.landing = new(device.Landing)
 		}
-		m.landing.Offer(f, m.to.data)
+		m.landing.Offer(f, m.to.data[:m.total])
 	}
 	if m.whole() {
 		m.landing.End()
@@ -221,7 +221,7 @@ func (p *p2p) deliver(in *inflow, m *message) {
 				break
 			}
 			p.unpost(c)
-			if len(c.data) == m.total {
+			if c.fits(m) {
 				m.to, c.msg, m.free, m.data = c, m, true, c.data[:0:m.total]
 				return
 			}
@@ -319,8 +319,10 @@ func (p *p2p) resume(min uint64, at *p2pPlace) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.at.Store(at)
-	p.min = min
-	p.forget(func(m *message) bool { return m.version < min })
+	if !p.g.opts.KeepMessages {
+		p.min = min
+		p.forget(func(m *message) bool { return m.version < min })
+	}
 	p.review()
 }
 
@@ -364,7 +366,9 @@ func (p *p2p) review() {
 			}
 			return err != nil
 		})
+		p.reviewUnconfirmed(out)
 		p.next(r)
 		p.tell(r)
 	}
+	p.applyLosses()
 }

@@ -94,7 +94,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	sizes := arenaSizesOf(&w.cfg)
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
-		Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
+		Listen: w.cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Latency: func() time.Duration { return w.latency(ctx, st) },
 		Status:  func() []byte { return probe.Answer(id.world) },
@@ -363,7 +363,11 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 			}
 		}
 	}
-	if g.pending = x.losses; len(g.pending) > 0 { // the others' sends and receives fail until it is returned: so do ours
+	if g.pending = x.losses; len(g.pending) > 0 && x.opts.KeepMessages {
+		at := *g.p2p.at.Load()
+		at.losses = slices.Clone(g.pending)
+		g.p2p.at.Store(&at)
+	} else if len(g.pending) > 0 { // the others' sends and receives fail until it is returned: so do ours
 		g.p2p.at.Store(&p2pPlace{epoch: g.pending[0].Epoch - 1, err: g.pending[0]})
 	}
 	if fg.ID == worldID {

@@ -114,9 +114,10 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		return nil, err
 	}
 	// The place in the order of creation comes after all that any of them has made, as of Sub.
-	in, out := make([]byte, 8), make([]byte, 8*len(p.slots))
+	in, out := make([]byte, 16), make([]byte, 16*len(p.slots))
 	binary.LittleEndian.PutUint64(in, w.tick(0))
-	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{8}, len(p.slots))}); err != nil {
+	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
+	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.slots))}); err != nil {
 		if w.overErr() == nil { // else the others lose this rank, and keep the group
 			_ = g.Close(ctx) // it is of no use to anybody, and the error says why
 		}
@@ -126,7 +127,10 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		return nil, during(what, err)
 	}
 	for i := range p.slots {
-		b.born = max(b.born, binary.LittleEndian.Uint64(out[8*i:])+1)
+		b.born = max(b.born, binary.LittleEndian.Uint64(out[16*i:])+1)
+		if t := time.Duration(binary.LittleEndian.Uint64(out[16*i+8:])); t > g.opts.Timeout {
+			g.opts.Timeout = t
+		}
 	}
 	w.mu.Lock()
 	w.order = slices.DeleteFunc(w.order, func(id uint64) bool { return id == g.id })
@@ -245,7 +249,7 @@ func decodeProposal(b []byte) (p proposal, err error) {
 
 // differs is ErrMismatch if two members do not make the same group.
 func (p *proposal) differs(name string, o *proposal) error {
-	if slices.Equal(p.slots, o.slots) && p.opts == o.opts {
+	if slices.Equal(p.slots, o.slots) && p.opts.shared() == o.opts.shared() {
 		return nil
 	}
 	return fmt.Errorf("%w: group %q: rank %d makes it of slots %v with %+v, rank %d of %v with %+v: give the same on all",

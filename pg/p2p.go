@@ -34,6 +34,8 @@ type p2p struct {
 	in     map[p2pKey][]*message // for which no receive was posted
 	posted map[p2pKey][]*p2pCall // receives for which nothing has come
 	min    uint64                // what was sent in earlier versions is dropped (Raise)
+	start  uint64                // known at first
+	known  uint64                // KeepMessages: the epoch of the last loss that the program was told of
 	count  uint64                // of messages and receives: their order
 	spare  []*p2pCall
 	waits  []p2pWait
@@ -49,6 +51,8 @@ type p2pPlace struct {
 	epoch uint64
 	ver   *collectives.Version // nil if err is not: it would hold the memory of the dead
 	err   error                // what comes next
+
+	losses []*RankLost // KeepMessages: passed, and not resumed from
 }
 
 // pass is the next version; it returns false if the place is before it for good, or until Resume.
@@ -56,6 +60,8 @@ func (p *p2pPlace) pass(g *Group, t note) bool {
 	switch {
 	case t.fail != "":
 		p.ver, p.err = nil, &GroupFailed{g.id, t.epoch, t.fail}
+	case t.loss != nil && !t.polite && g.opts.KeepMessages:
+		p.epoch, p.losses = t.epoch, append(slices.Clip(p.losses), t.loss)
 	case t.loss != nil && !t.polite:
 		p.ver, p.err = nil, t.loss
 	default:
@@ -67,9 +73,10 @@ func (p *p2pPlace) pass(g *Group, t note) bool {
 // p2pWait is a call that waits for another rank, as an edge of the wait-for graph. Who waits for anybody has none: it is not
 // late, and on no ring.
 type p2pWait struct {
-	seq   uint64 // see waitfor.Message
-	rank  int
-	since time.Duration
+	seq    uint64 // see waitfor.Message
+	rank   int
+	since  time.Duration
+	number uint64 // in the waitLog
 }
 
 type p2pKey struct {
@@ -79,7 +86,7 @@ type p2pKey struct {
 
 func (p *p2p) init(g *Group) {
 	v := g.comm.Current()
-	p.g = g
+	p.g, p.known, p.start = g, v.Epoch, v.Epoch
 	p.at.Store(&p2pPlace{epoch: v.Epoch, ver: v})
 	p.in, p.posted, p.flows = map[p2pKey][]*message{}, map[p2pKey][]*p2pCall{}, make([]flow, len(g.slots))
 }
@@ -88,14 +95,17 @@ func (p *p2p) init(g *Group) {
 func (p *p2p) wait(c *p2pCall) (seq uint64) {
 	p.calls++
 	seq = waitfor.Message(p.calls, c.tag, c.op == ops.Send)
-	p.waits = append(p.waits, p2pWait{seq, c.rank, c.begin})
+	p.waits = append(p.waits, p2pWait{seq, c.rank, p.g.w.ground.Now(), p.g.w.waits.begin()})
+	c.blocked++
 	p.show()
 	return seq
 }
 
-func (p *p2p) done(seq uint64) {
-	if seq != 0 {
-		p.waits = slices.DeleteFunc(p.waits, func(w p2pWait) bool { return w.seq == seq })
+func (p *p2p) done(c *p2pCall, seq uint64) {
+	if i := slices.IndexFunc(p.waits, func(w p2pWait) bool { return w.seq == seq }); i >= 0 {
+		p.g.w.waits.end(p.g.w.ground.Now() - p.waits[i].since)
+		p.waits = slices.Delete(p.waits, i, i+1)
+		c.blocked--
 		p.show()
 	}
 }
@@ -131,7 +141,7 @@ func (g *Group) p2pEpoch() (uint64, error) {
 		if v == nil {
 			return p.epoch, nil
 		}
-		n := &p2pPlace{epoch: p.epoch, ver: v}
+		n := &p2pPlace{epoch: p.epoch, ver: v, losses: p.losses}
 		n.pass(g, g.note(v))
 		g.p2p.at.CompareAndSwap(p, n)
 	}
@@ -148,7 +158,7 @@ func (g *Group) p2pEpoch() (uint64, error) {
 //
 // Errors: ctx's, or context.DeadlineExceeded after Options.Timeout: the message was not sent, and nothing happens to the
 // group. *RankLost: rank to is not active, or (Raise) one that did not just leave was lost, and no operation has returned
-// that yet. ErrFailed, ErrClosed, ErrEvicted: the group or the world is over.
+// that yet (but see Options.KeepMessages). ErrFailed, ErrClosed, ErrEvicted: the group or the world is over.
 func (g *Group) Send(ctx context.Context, buf Buffer, to int, tag uint32) (err error) {
 	c, err := g.message(ops.Send, buf, to, tag)
 	if err != nil {
@@ -213,7 +223,12 @@ func (g *Group) recv(ctx context.Context, buf Buffer, rank int, tag uint32) (fro
 // The Work ends as Send would return: after limit (one, or none: Options.Timeout) at the latest. StartSend itself fails only if the
 // call makes no sense, or the group or the world is over here.
 func (g *Group) StartSend(buf Buffer, to int, tag uint32, limit ...time.Duration) (*Work, error) {
-	w, c, err := g.startMessage(ops.Send, buf, to, tag, limit)
+	return g.StartSendWith(buf, to, tag, limited(limit))
+}
+
+// StartSendWith is StartSend with options.
+func (g *Group) StartSendWith(buf Buffer, to int, tag uint32, opts MessageOptions) (*Work, error) {
+	w, c, err := g.startMessage(ops.Send, buf, to, tag, opts)
 	if err != nil || w.Done() {
 		return w, err
 	}
@@ -241,7 +256,12 @@ func (g *Group) StartSend(buf Buffer, to int, tag uint32, limit ...time.Duration
 //
 // Its end and its errors are as StartSend has them.
 func (g *Group) StartRecv(buf Buffer, from int, tag uint32, limit ...time.Duration) (*Work, error) {
-	w, c, err := g.startMessage(ops.Recv, buf, from, tag, limit)
+	return g.StartRecvWith(buf, from, tag, limited(limit))
+}
+
+// StartRecvWith is StartRecv with options.
+func (g *Group) StartRecvWith(buf Buffer, from int, tag uint32, opts MessageOptions) (*Work, error) {
+	w, c, err := g.startMessage(ops.Recv, buf, from, tag, opts)
 	if err != nil || w.Done() {
 		return w, err
 	}
@@ -254,14 +274,12 @@ func (g *Group) StartRecv(buf Buffer, from int, tag uint32, limit ...time.Durati
 }
 
 // startMessage makes the Work of a message. It has ended already if nothing can come of it.
-func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, limit []time.Duration) (*Work, *p2pCall, error) {
+func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts MessageOptions) (*Work, *p2pCall, error) {
 	c, err := g.message(op, buf, rank, tag)
 	if err != nil {
 		return nil, nil, err
 	}
-	if len(limit) > 0 && limit[0] > 0 {
-		c.limit = limit[0]
-	}
+	c.apply(opts)
 	c.work = &Work{g: g, msg: c, from: anybody}
 	if op == ops.Send {
 		err = c.open()
@@ -282,13 +300,16 @@ type p2pCall struct {
 	p2pKey // the other rank, or anybody, and the tag
 	data   []byte
 	limit  time.Duration
+	opts   MessageOptions
+	due    atomic.Int64 // when limit expires; 0: it has not begun to count
 	local
-	work   *Work         // of StartSend and StartRecv
-	waited bool          // its caller waits for wake
-	wake   chan struct{} // it has ended, or has its turn
-	timer  *time.Timer   // ends it, if nobody waits for it
-	ended  chan struct{} // closed with the work; nil: nobody has waited for that
-	edge   uint64        // of the wait-for graph; 0: it has not waited yet
+	work    *Work         // of StartSend and StartRecv
+	waited  bool          // its caller waits for wake
+	wake    chan struct{} // it has ended, or has its turn
+	timer   *time.Timer   // ends it, if nobody waits for it
+	ended   chan struct{} // closed with the work; nil: nobody has waited for that
+	edge    uint64        // of the wait-for graph; 0: it has not waited yet
+	blocked int           // callers that wait for it
 
 	over bool
 	from int
@@ -296,6 +317,7 @@ type p2pCall struct {
 
 	// Of a send.
 	dst   collectives.Member
+	known uint64       // p2p.known when it was issued
 	turn  bool         // it is the one that goes to its rank now
 	stop  error        // why it is given up in its turn
 	off   int          // what has gone
@@ -331,8 +353,10 @@ func (g *Group) message(op ops.Op, buf Buffer, rank int, tag uint32) (*p2pCall, 
 	} else {
 		c = &p2pCall{wake: make(chan struct{}, 1)}
 	}
+	known := p.known
 	p.mu.Unlock()
-	*c = p2pCall{g: g, p2pKey: p2pKey{rank, tag}, data: buf.Data, limit: g.opts.Timeout, wake: c.wake, from: anybody}
+	g.markUsed()
+	*c = p2pCall{g: g, known: known, p2pKey: p2pKey{rank, tag}, data: buf.Data, limit: g.opts.Timeout, wake: c.wake, from: anybody}
 	in, out, peer := len(buf.Data), 0, rank
 	if op == ops.Recv {
 		in, out = out, in
@@ -341,6 +365,7 @@ func (g *Group) message(op ops.Op, buf Buffer, rank int, tag uint32) (*p2pCall, 
 		peer = g.rank // so it stands in the record: from itself a rank receives nothing
 	}
 	c.local = g.trackLocal(op, peer, uint64(tag), in, out, g.w.ground.Now())
+	c.countFrom(c.begin)
 	return c, nil
 }
 
@@ -348,6 +373,7 @@ func (g *Group) message(op ops.Op, buf Buffer, rank int, tag uint32) (*p2pCall, 
 func (p *p2p) close(c *p2pCall, err error) error {
 	p.g.trackLocalEnd(&c.local, err)
 	p.mu.Lock()
+	p.returned(c, err)
 	select {
 	case <-c.wake:
 	default:
@@ -361,11 +387,11 @@ func (p *p2p) close(c *p2pCall, err error) error {
 func (c *p2pCall) String() string {
 	switch {
 	case c.op == ops.Send:
-		return fmt.Sprintf("send to rank %d, tag %d", c.rank, c.tag)
+		return fmt.Sprintf("send to rank %d, tag %d", c.g.slots[c.rank], c.tag)
 	case c.rank == anybody:
-		return fmt.Sprintf("receive from anybody, tag %d", c.tag)
+		return fmt.Sprintf("receive from any rank, tag %d", c.tag)
 	}
-	return fmt.Sprintf("receive from rank %d, tag %d", c.rank, c.tag)
+	return fmt.Sprintf("receive from rank %d, tag %d", c.g.slots[c.rank], c.tag)
 }
 
 // barred is why nothing is issued in a group that was aborted here.
@@ -376,7 +402,7 @@ func (c *p2pCall) barred() error {
 		}
 		return a
 	}
-	return nil
+	return c.unresumed()
 }
 
 // open finds the process that a send is for.
@@ -422,12 +448,14 @@ func (c *p2pCall) await(ctx context.Context) {
 			continue
 		case c.edge == 0:
 			c.edge = p.wait(c)
+			p.reportLoss()
+			continue
 		}
 		p.mu.Unlock()
 		c.g.w.ground.Await(ctx, left, c.wake)
 		p.mu.Lock()
 	}
-	p.done(c.edge)
+	p.done(c, c.edge)
 	c.edge = 0
 }
 
@@ -440,41 +468,27 @@ func (c *p2pCall) wait(ctx context.Context) error {
 			c.ended = make(chan struct{})
 			w.listen(&ear{ch: c.ended})
 		}
+		if _, limited := ctx.Deadline(); !limited {
+			c.startTimeout()
+		}
 		edge := p.wait(c)
+		p.reportLoss()
 		p.mu.Unlock()
 		c.g.w.ground.Await(ctx, 0, c.ended)
 		p.mu.Lock()
-		p.done(edge)
+		p.done(c, edge)
 		p.mu.Unlock()
 		if !w.done.Load() {
 			return during("waiting for "+c.String(), ctx.Err())
 		}
 	}
 	if w.err != nil {
+		p.mu.Lock()
+		p.returned(c, w.err)
+		p.mu.Unlock()
 		c.g.w.watch.dumps.wait()
 	}
 	return w.err
-}
-
-func (c *p2pCall) left() time.Duration { return c.limit - (c.g.w.ground.Now() - c.begin) }
-
-func (c *p2pCall) late() error {
-	why := "nothing came"
-	if c.op == ops.Send {
-		why = fmt.Sprintf("rank %d has not received what was sent before", c.rank)
-	}
-	return during(c.String(), fmt.Errorf("%s in %v: %w", why, c.limit, context.DeadlineExceeded))
-}
-
-// expire has a call end at its deadline for which nobody waits. The caller holds p.mu.
-func (c *p2pCall) expire() {
-	if !c.over && !c.turn {
-		c.timer = time.AfterFunc(c.left(), func() {
-			c.g.p2p.mu.Lock()
-			defer c.g.p2p.mu.Unlock()
-			c.g.p2p.quit(c, c.late())
-		})
-	}
 }
 
 // quit gives up a call that waits. The caller holds p.mu.
@@ -485,6 +499,7 @@ func (p *p2p) quit(c *p2pCall, err error) {
 	if c.op == ops.Send {
 		out := &p.flows[c.rank].out
 		out.line = slices.DeleteFunc(out.line, func(x *p2pCall) bool { return x == c })
+		out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(x *p2pCall) bool { return x == c })
 		p.end(c, anybody, err)
 		p.next(c.rank)
 		return
@@ -504,6 +519,11 @@ func (g *Group) has(m collectives.Member) bool {
 }
 
 func (g *Group) lostRank(rank int, why string) error {
+	for _, e := range g.p2p.at.Load().losses {
+		if slices.Contains(e.Lost, rank) {
+			return e
+		}
+	}
 	return &RankLost{Lost: []int{rank}, Slots: []int{g.slots[rank]}, Epoch: g.comm.Current().Epoch, Why: why}
 }
 

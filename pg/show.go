@@ -6,7 +6,6 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/status/probe"
-	"github.com/serry-project/serry/internal/waitfor"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -81,13 +80,6 @@ func (w *World) showAsking() {
 	}
 }
 
-// waitsFor says, to our loop and to the recorder, that the caller who drives the group waits for w since then.
-func (g *Group) waitsFor(w *Work, since time.Duration) {
-	g.waiting.epoch.Store(w.op.Ver.Epoch)
-	g.waiting.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
-	g.trackWait(w, since)
-}
-
 // waitsOn shows people and the recorder that it has waited since then, and for whom. It reads the words of others, which in
 // a simulation would be steps.
 func (g *Group) waitsOn(w *Work, since, now time.Duration) {
@@ -101,9 +93,7 @@ func (g *Group) waitsOn(w *Work, since, now time.Duration) {
 
 // waitsNot says, to our loop and to people, that who drives the group does not wait any more. It has the turn.
 func (g *Group) waitsNot() {
-	if g.waiting.seq.Load() != 0 {
-		g.waiting.seq.Store(0)
-	}
+	g.leaveWait()
 	g.moves()
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// proposalBytes is what each rank says of a group that is to be made: {digest of slots and options (8), its clock (8)}.
-const proposalBytes = 16
+// proposalBytes is what each rank says of a group that is to be made: {digest of slots and options (8), its clock (8), its timeout (8)}.
+const proposalBytes = 24
 
 // birth is how a group came to be.
 type birth struct {
@@ -54,6 +54,7 @@ func (g *Group) Sub(ctx context.Context, slots []int, opts Options) (*Group, err
 	if err != nil || !slices.Contains(slots, g.w.slot) {
 		return nil, err
 	}
+	opts.Timeout = p.timeout
 	return g.w.create(ctx, b, slots, opts, g.among(slots, p.ver))
 }
 
@@ -92,16 +93,17 @@ func (g *Group) plan(slots []int, opts Options) ([]int, Options, error) {
 
 // agree is the operation that makes a group.
 func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, p proposed, err error) {
-	d := uint64(0)
+	d, shared := uint64(0), opts.shared()
 	for _, s := range slots {
 		d = wire.Hash(d, uint64(s))
 	}
-	for _, x := range opts.encode(nil) {
+	for _, x := range shared.encode(nil) {
 		d = wire.Hash(d, uint64(x))
 	}
 	in := make([]byte, proposalBytes)
 	binary.LittleEndian.PutUint64(in, d)
 	binary.LittleEndian.PutUint64(in[8:], g.w.tick(0))
+	binary.LittleEndian.PutUint64(in[16:], uint64(opts.Timeout))
 	parts := make([]int, len(g.slots))
 	for i := range parts {
 		parts[i] = proposalBytes
@@ -122,9 +124,12 @@ func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, 
 		}
 		x := out[r*proposalBytes:]
 		if binary.LittleEndian.Uint64(x) != d {
-			return b, p, fmt.Errorf("%w: rank %d makes a group of other slots or with other Options than rank %d (slots %v, %+v): give the same on all", ErrMismatch, r, g.rank, slots, opts)
+			return b, p, fmt.Errorf("%w: rank %d makes a group of other slots or with other Options than rank %d (slots %v, %+v): give the same on all", ErrMismatch, s, g.w.slot, slots, opts)
 		}
 		b.born = max(b.born, binary.LittleEndian.Uint64(x[8:])+1)
+		if slices.Contains(slots, s) {
+			p.timeout = max(p.timeout, time.Duration(binary.LittleEndian.Uint64(x[16:])))
+		}
 	}
 	g.w.tick(b.born)
 	return b, p, nil
@@ -152,6 +157,7 @@ type proposed struct {
 	since      uint64
 	active     Set
 	ver        *collectives.Version
+	timeout    time.Duration // the largest among the members of the new group
 	err        error
 	alone      bool // it ended so here, whatever it did for the others
 }
@@ -349,7 +355,7 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // nobody may wait for this rank, or use its memory when it is given back
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close it: %s", g.rank, bare(err))})
+		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close it: %s", g.w.slot, bare(err))})
 	}
 	g.inOrder.Store(err == nil)
 	g.retired.Store(true)

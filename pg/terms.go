@@ -26,7 +26,7 @@ func (e *unlike) Error() string { return e.why }
 
 func (e *unlike) Is(target error) bool { return target == ErrMismatch }
 
-// termsBytes is the size of encoded terms without a witness: options (25), retain (8), length of the witness (2), witness.
+// termsBytes is the size of encoded terms without a witness: options (26), retain (8), length of the witness (2), witness.
 const termsBytes = optionsBytes + 10
 
 func (t *terms) encode(b []byte) []byte {
@@ -70,16 +70,20 @@ func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
 		{"SERRY_PLAN (Config.Options.Plan)", o.Plan, w.Plan, g.Plan != 0},
 		{"SERRY_ANY_ORDER (Config.Options.AnyOrder)", o.AnyOrder, w.AnyOrder, g.AnyOrder},
 		{"Config.Options.SlotBytes", o.SlotBytes, w.SlotBytes, g.SlotBytes != 0},
-		{"Config.Options.Timeout", o.Timeout, w.Timeout, g.Timeout != 0},
 		{"Config.Options.Mode", o.Mode, w.Mode, g.Mode != 0},
 		{"Config.Options.Pairs", o.Pairs, w.Pairs, g.Pairs},
 		{"Config.Options.ManualResume", o.ManualResume, w.ManualResume, g.ManualResume},
+		{"Config.Options.KeepMessages", o.KeepMessages, w.KeepMessages, g.KeepMessages},
 	} {
 		if x.here != x.there && (x.given || !newcomer) {
 			return &unlike{fmt.Sprintf("%s is %v here, on rank %d, and %v in the world that rank %d began: give all ranks the same", x.name, x.here, c.Rank, x.there, by)}
 		}
 	}
+	timeout := o.Timeout
 	c.Options, c.Retain = world.opts, world.retain
+	if !newcomer {
+		o.Timeout = max(o.Timeout, timeout)
+	}
 	if c.Witness == "" {
 		c.Witness = world.witness
 	}
@@ -94,15 +98,15 @@ func named(witness string) string {
 }
 
 // optionsBytes is the size of encoded Options: mode (1), pairs (1), manual (1), timeout (8), slot bytes (8), depth (4),
-// plan (1), any order (1).
-const optionsBytes = 25
+// plan (1), any order (1), keep messages (1).
+const optionsBytes = 26
 
 func (o *Options) encode(b []byte) []byte {
 	le := binary.LittleEndian
 	b = append(b, byte(o.Mode), bit(o.Pairs), bit(o.ManualResume))
 	b = le.AppendUint64(b, uint64(o.Timeout))
 	b = le.AppendUint64(b, uint64(o.SlotBytes))
-	return append(le.AppendUint32(b, uint32(o.Depth)), byte(o.Plan), bit(o.AnyOrder))
+	return append(le.AppendUint32(b, uint32(o.Depth)), byte(o.Plan), bit(o.AnyOrder), bit(o.KeepMessages))
 }
 
 func (o *Options) decode(b []byte) {
@@ -110,8 +114,14 @@ func (o *Options) decode(b []byte) {
 	*o = Options{
 		Mode: Mode(b[0]), Pairs: b[1] == 1, ManualResume: b[2] == 1,
 		Timeout: time.Duration(le.Uint64(b[3:])), SlotBytes: int(le.Uint64(b[11:])), Depth: int(le.Uint32(b[19:])),
-		Plan: plan.ID(b[23]), AnyOrder: b[24] == 1,
+		Plan: plan.ID(b[23]), AnyOrder: b[24] == 1, KeepMessages: b[25] == 1,
 	}
+}
+
+// shared returns the options that have to be equal on all members.
+func (o Options) shared() Options {
+	o.Timeout = 0
+	return o
 }
 
 func bit(b bool) byte {

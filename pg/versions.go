@@ -127,6 +127,11 @@ func (g *Group) resume(gone func(*RankLost) bool) {
 	if len(g.pending) == 0 {
 		return
 	}
+	for _, e := range g.pending {
+		if g.opts.KeepMessages && gone(e) {
+			g.p2p.resumed(e)
+		}
+	}
 	if g.pending = slices.DeleteFunc(g.pending, gone); len(g.pending) == 0 {
 		g.p2p.resume(g.seen.epoch, g.place())
 	}

@@ -56,6 +56,8 @@ type outflow struct {
 	wants []uint32 // tags under which it waits, since then
 	last  bool     // it was asked whether all has come
 	come  uint64   // what it has said to have got whole
+
+	unconfirmed []*p2pCall // sent, and waiting for come to reach them
 }
 
 type inflow struct {
@@ -119,7 +121,7 @@ func (p *p2p) next(rank int) {
 	for !out.busy && !out.torn && len(out.line) > 0 {
 		i := 0
 		if c := out.line[0]; out.inc != c.dst.Inc {
-			*out = outflow{inc: c.dst.Inc, line: out.line}
+			*out = outflow{inc: c.dst.Inc, line: out.line, unconfirmed: out.unconfirmed}
 		} else if under := out.sent - out.taken; under > 0 && under+c.cost() > Window {
 			i = slices.IndexFunc(out.line, func(c *p2pCall) bool { return slices.Contains(out.wants, c.tag) })
 		}
@@ -148,7 +150,11 @@ func (p *p2p) next(rank int) {
 // begins gives a send its turn: whoever waits for that sends it, or a goroutine as long as that takes.
 func (c *p2pCall) begins(sent uint64) {
 	epoch, _ := c.g.p2pEpoch()
+	if c.g.opts.keepsMessages() {
+		epoch = c.known
+	}
 	f := &c.frame
+	f.Completed = uint64(bit(c.opts.Confirm))
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.g.id, c.tag, epoch, sent, uint64(len(c.data))
 	f.Loan = &c.loan
 	if c.turn = true; c.timer != nil {
@@ -206,7 +212,7 @@ func (p *p2p) sent(c *p2pCall, err error) {
 	c.loan.End()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.done(c.edge)
+	p.done(c, c.edge)
 	c.edge = 0
 	out := &p.flows[c.rank].out
 	if err != nil && c.off == 0 {
@@ -215,7 +221,9 @@ func (p *p2p) sent(c *p2pCall, err error) {
 	}
 	out.torn = err != nil && c.off > 0
 	out.busy, c.turn = false, false
-	p.end(c, anybody, err)
+	if err != nil || !p.awaitsConfirmation(c) {
+		p.end(c, anybody, err)
+	}
 	p.next(c.rank)
 }
 
@@ -298,6 +306,7 @@ func (p *p2p) frame(rank int, f *device.Frame) {
 	if f.Flags == p2pLast && f.Seq == 0 {
 		if f.Inc == out.inc {
 			out.come = f.Completed
+			p.reviewUnconfirmed(out)
 		}
 		return
 	}
@@ -322,6 +331,10 @@ func (p *p2p) frame(rank int, f *device.Frame) {
 		in.sent = f.Seq
 	}
 	if f.Flags == 0 {
+		if f.Completed != 0 && f.Offset+uint64(f.Length) == f.Total {
+			in.last = f.Seq
+			p.confirm(rank) // before the receive ends, after which the process may exit
+		}
 		p.part(in, p2pKey{rank, f.Tag}, f)
 	}
 }
@@ -334,6 +347,9 @@ func (p *p2p) sends() (more bool) {
 	for r := range p.flows {
 		out := &p.flows[r].out
 		if out.busy || len(out.line) > 0 {
+			for _, c := range out.line {
+				c.startTimeout()
+			}
 			more = true
 			continue
 		}
@@ -379,13 +395,7 @@ func (p *p2p) tell(rank int) {
 			in.told, in.asked = taken, false
 		}
 	}
-	if in.last != 0 {
-		var f device.Frame
-		f.Flags, f.Completed = p2pLast, in.last
-		if p.say(rank, in.inc, &f) {
-			in.last = 0
-		}
-	}
+	p.confirm(rank)
 	if !in.asked || !in.wants {
 		return
 	}

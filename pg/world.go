@@ -17,7 +17,6 @@ import (
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/status/probe"
-	"github.com/serry-project/serry/internal/waitfor"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/witness"
@@ -76,6 +75,7 @@ type World struct {
 	repeats  atomic.Bool   // it called Boundary last, which ended with an error
 	leaving  atomic.Bool   // it has asked the others to go on without it
 	hold     boundaryHold
+	waits    waitLog
 
 	show      *probe.Show // what we show people; nil in a simulation
 	watch     watch
@@ -410,44 +410,6 @@ func (h worldHost) Install(in fault.Install) {
 	w.showView(&in.View, in.Why, lostIn(&in)...)
 	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.events.put(e)
-}
-
-// Waiting implements agent.Host.
-func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
-	w := h.World
-	out.Held = w.hold.standing.Load() > 0
-	if g := w.group(group); g != nil {
-		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
-	}
-	for _, g := range w.Groups() {
-		seq := g.waiting.seq.Load()
-		if seq == 0 {
-			continue
-		}
-		op, half := waitfor.Halved(seq)
-		missing := g.comm.Missing(g.waiting.epoch.Load(), op, half)
-		if out.Group == 0 || g.id == group {
-			out.Group, out.Seq, out.Missing = g.id, seq, missing
-		}
-	}
-	if out.Group != 0 {
-		return out
-	}
-	if o := w.registers.waiting(); o != nil { // in Named
-		x := o.wait()
-		out.Group, out.Seq, out.Missing = x.Group, x.Seq, x.Missing
-		return out
-	}
-	for _, g := range w.Groups() {
-		if x, ok := g.p2p.waiting(); ok { // in Send or Recv
-			out.Group, out.Seq = g.id, x.seq
-			if x.rank != anybody {
-				out.Missing.Add(g.slots[x.rank])
-			}
-			return out
-		}
-	}
-	return out
 }
 
 // remaining is what a view that lost members changes in a group that is failed for good, of which the machine says nothing

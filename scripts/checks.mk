@@ -50,12 +50,9 @@ lane-static:
 check-build:
 	$(step) 20m go build $(PKG)
 
-# Fills the build cache for the Go test steps. Some tests build their own package again with fault points.
-with_points = $(call having,"faultpoint"|needs -tags faultpoint)
-
+# Fills the build cache for check-test and check-race-quick.
 check-precompile:
 	$(step) 20m go list -export -test -f '{{""}}' $(PKG)
-	$(if $(with_points),$(step) 20m go list -tags faultpoint -export -test -f '{{""}}' $(with_points))
 	$(if $(race_quick),$(step) 20m --needs gcc go list -race -export -test -f '{{""}}' $(race_quick))
 
 check-fmt:

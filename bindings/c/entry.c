@@ -85,6 +85,8 @@ int serry_abort(serry_group group, const char *reason, serry_error *error) { GO(
 
 int serry_resume(serry_group group, serry_result *now, serry_error *error) { GO(goResume(group, now, error)); }
 
+int serry_discard_messages(serry_group group, serry_error *error) { GO(goDiscardMessages(group, error)); }
+
 int serry_group_info(serry_group group, serry_info *info, serry_error *error) { GO(goGroupInfo(group, info, error)); }
 
 int serry_mirror(serry_group group, int32_t *ranks, uint32_t count, serry_error *error) { GO(goMirror(group, ranks, count, error)); }

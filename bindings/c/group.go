@@ -84,6 +84,7 @@ func (g *group) optionsIn(c *C.serry_group_config) (pg.Options, error) {
 	if c.mode == C.SERRY_DEFAULT_MODE {
 		o.Mode = g.Options().Mode
 	}
+	o.KeepMessages = g.Options().KeepMessages
 	if c.timeout == 0 {
 		o.Timeout = g.Options().Timeout
 	}
@@ -206,6 +207,17 @@ func goResume(id C.serry_group, now *C.serry_result, e *C.serry_error) (code C.i
 		return fail(e, err, g, 0)
 	}
 	g.result(now, &pg.Result{Epoch: epoch, Active: s}, -1)
+	return C.SERRY_OK
+}
+
+//export goDiscardMessages
+func goDiscardMessages(id C.serry_group, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	g, err := groupOf(id)
+	if err != nil {
+		return fail(e, err, nil, 0)
+	}
+	g.DiscardMessages()
 	return C.SERRY_OK
 }
 

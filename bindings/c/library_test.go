@@ -70,9 +70,10 @@ func TestArguments(t *testing.T) {
 }
 
 func TestWitness(t *testing.T) {
-	rs := run(t, 1, []string{"SERRY_WITNESS=etcd://127.0.0.1:1"}, program(t, "examples/ring.c"))
+	rs := run(t, 1, []string{"SERRY_WITNESS=etcd://me:hunter2@127.0.0.1:1?wish=1"}, program(t, "examples/ring.c"))
 	require.Error(t, rs[0].err)
-	require.Contains(t, rs[0].out, "build.sh OUT -tags witness")
+	require.Contains(t, rs[0].out, `"wish"`)
+	require.NotContains(t, rs[0].out, "hunter2")
 }
 
 func TestRanks(t *testing.T) {

@@ -70,7 +70,7 @@ func (o *operation) read(g *group, c *C.serry_call) (err error) {
 		return refuse(C.SERRY_ERR_ARGUMENT, "there is no operation %d", c.op)
 	}
 	if c.flags != 0 {
-		return refuse(C.SERRY_ERR_ARGUMENT, "flags are %#x: there are none yet", c.flags)
+		return refuse(C.SERRY_ERR_ARGUMENT, "flags are %#x, but only send and recv take flags", c.flags)
 	}
 	if c.timeout < 0 {
 		return refuse(C.SERRY_ERR_ARGUMENT, "timeout is %v", x.Deadline)
@@ -91,7 +91,9 @@ func (o *operation) read(g *group, c *C.serry_call) (err error) {
 }
 
 // result tells the program how an operation ended.
-func (g *group) result(to *C.serry_result, r *pg.Result, peer int) {
+func (g *group) result(to *C.serry_result, r *pg.Result, peer int) { g.resultWith(to, r, peer, 0) }
+
+func (g *group) resultWith(to *C.serry_result, r *pg.Result, peer, bytes int) {
 	if to == nil {
 		return
 	}
@@ -100,6 +102,7 @@ func (g *group) result(to *C.serry_result, r *pg.Result, peer int) {
 		v = &other
 	}
 	v.peer, v.sequence, v.epoch = C.int32_t(peer), C.uint64_t(r.Seq), C.uint64_t(r.Epoch)
+	v.bytes = C.uint64_t(bytes)
 	if v.active = bits(r.Active); g != g.world.all {
 		v.active = bits(g.ranks(r.Active))
 	}
@@ -157,6 +160,8 @@ func (g *group) message(c *C.serry_call) (b pg.Buffer, err error) {
 	switch {
 	case !anybody && (c.root < 0 || int(c.root) >= g.Size() || int(c.root) == g.Rank()):
 		return b, refuse(C.SERRY_ERR_ARGUMENT, "the other rank of a message is %d: this is rank %d of %d", c.root, g.Rank(), g.Size())
+	case c.flags >= C.SERRY_FAIL_ON_LOSS<<1:
+		return b, refuse(C.SERRY_ERR_ARGUMENT, "flags are %#x: see serry_message_flag for the valid ones", c.flags)
 	case count > 1:
 		return b, refuse(C.SERRY_ERR_ARGUMENT, "%s has %d pieces: a message lies in one", what, count)
 	}
@@ -170,21 +175,26 @@ func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.op == C.SERRY_OP_SEND {
-		return g.StartSend(b, int(c.root), uint32(c.tag), time.Duration(c.timeout))
+	o := pg.MessageOptions{
+		Timeout: time.Duration(c.timeout), TimeoutFromWait: c.flags&C.SERRY_TIMEOUT_FROM_WAIT != 0,
+		Confirm: c.flags&C.SERRY_SEND_CONFIRM != 0, Shorter: c.flags&C.SERRY_RECV_SHORTER != 0, FailOnLoss: c.flags&C.SERRY_FAIL_ON_LOSS != 0,
 	}
-	return g.StartRecv(b, int(c.root), uint32(c.tag), time.Duration(c.timeout))
+	if c.op == C.SERRY_OP_SEND {
+		return g.StartSendWith(b, int(c.root), uint32(c.tag), o)
+	}
+	return g.StartRecvWith(b, int(c.root), uint32(c.tag), o)
 }
 
 // runMessage is serry_run for a message.
 func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
-	if c.timeout != 0 {
+	defer g.reflect()
+	if c.timeout != 0 || c.flags != 0 {
 		w, err := g.startMessage(c)
 		if err == nil {
 			if _, err = w.Wait(&patience{}); !w.Done() {
 				w.Cancel(err) // its memory is the program's again
 			}
-			g.sent(result, w.From())
+			g.sent(result, w.From(), w.Bytes())
 		}
 		return err
 	}
@@ -201,14 +211,17 @@ func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
 	default:
 		err = g.Recv(ctx, b, from, uint32(c.tag))
 	}
-	g.sent(result, from)
+	if from < 0 || err != nil {
+		b.Data = nil
+	}
+	g.sent(result, from, len(b.Data))
 	return err
 }
 
 // sent is the result of a message: it has no place among the operations, but a time.
-func (g *group) sent(to *C.serry_result, from int) {
+func (g *group) sent(to *C.serry_result, from, bytes int) {
 	s, epoch := g.Active()
-	g.result(to, &pg.Result{Epoch: epoch, Active: s}, from)
+	g.resultWith(to, &pg.Result{Epoch: epoch, Active: s}, from, bytes)
 }
 
 func isMessage(op C.uint8_t) bool { return op == C.SERRY_OP_SEND || op == C.SERRY_OP_RECV }
@@ -276,6 +289,7 @@ func goWait(handle C.serry_work, timeout C.int64_t, result *C.serry_result, e *C
 	case w.Done():
 		r, err = w.Outcome()
 	default:
+		w.StartTimeout()
 		err = context.DeadlineExceeded
 	}
 	if err != nil {
@@ -287,7 +301,7 @@ func goWait(handle C.serry_work, timeout C.int64_t, result *C.serry_result, e *C
 		return fail(e, err, w.g, w.op)
 	}
 	if isMessage(w.op) {
-		w.g.sent(result, w.From())
+		w.g.sent(result, w.From(), w.Bytes())
 	} else {
 		w.g.result(result, &r, -1)
 	}

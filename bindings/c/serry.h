@@ -125,6 +125,13 @@ typedef enum serry_op {
 
 #define SERRY_ANY_RANK (-1)
 
+typedef enum serry_message_flag {
+  SERRY_RECV_SHORTER = 1,      /* the message may be shorter than the buffer; serry_result.bytes has its length */
+  SERRY_TIMEOUT_FROM_WAIT = 2, /* the timeout counts from the first serry_wait with timeout 0 or -1 */
+  SERRY_SEND_CONFIRM = 4,      /* the send ends only when the peer's process holds the data, whether or not a receive is posted */
+  SERRY_FAIL_ON_LOSS = 8       /* the call fails while the group has not resumed from a loss, even with keep_messages */
+} serry_message_flag;
+
 typedef struct serry_buffer {
   void *data;
   uint64_t bytes;
@@ -138,7 +145,7 @@ typedef struct serry_call {
   uint8_t op;                /* serry_op */
   uint8_t dtype;             /* serry_dtype; not for a barrier */
   uint8_t reduce;            /* serry_reduce, for those that reduce */
-  uint8_t flags;             /* 0 */
+  uint8_t flags;             /* serry_message_flag, for send and recv; otherwise 0 */
   int32_t root;              /* rank of the group: the root, or the peer of send and recv */
   uint32_t tag;              /* send, recv */
   const serry_buffer *in;    /* [in_count]; the array is borrowed for the call, what it names until the operation has ended */
@@ -148,7 +155,7 @@ typedef struct serry_call {
    * in_parts: all_to_all, reduce_scatter, scatter. out_parts: all_gather, all_to_all, gather. But for all_to_all they are equal on
    * all ranks. */
   const uint64_t *in_parts, *out_parts;
-  int64_t timeout;           /* equal on all ranks; 0: the group's. How late a rank may be */
+  int64_t timeout;           /* how late a rank may be; 0: the group's. The largest among the ranks that have arrived counts */
   double factor;             /* premul_sum: this rank's */
 } serry_call;
 
@@ -158,6 +165,7 @@ typedef struct serry_result {
   uint64_t sequence;         /* the operation's place in its group */
   uint64_t epoch;            /* the version of the group that it used */
   uint64_t active[SERRY_MAX_RANKS / 64]; /* bit r: rank r of the group contributed. Equal on all survivors */
+  uint64_t bytes;            /* recv: the length of the message */
 } serry_result;
 
 /* serry_run runs an operation to its end on the calling thread. result and error may be NULL. After an error out holds anything, and
@@ -219,18 +227,24 @@ typedef struct serry_config {
   /* NULL, and no peers: what the environment says (serry env), as `serry run` and torchrun set it; rank too, if ranks is 0 */
   const serry_store *store;
   const char *peers;       /* invitations of living members (serry_invite), with commas: who has one needs no store */
-  const char *via;         /* "host:port" of the rendezvous: its route chooses the interface; NULL: MASTER_ADDR */
+  const char *via;         /* "host:port" of the rendezvous: its route chooses the interface, unless that is loopback and a rank is
+                            * on another host. With port 0: the address to listen on. NULL: MASTER_ADDR */
   uint32_t rejoin;         /* 1: takes its place in a running world, also from a process that lives; never begins one */
   uint32_t mode;           /* serry_mode */
   uint32_t manual_resume;  /* 1, with raise: the group goes on only after serry_resume */
   uint32_t pairs;          /* 1: the group runs dispatch and combine */
-  int64_t timeout;         /* of an operation; 0: 30 s */
+  int64_t timeout;         /* of an operation; 0: 30 s. The largest among the initial members counts */
   uint64_t slot_bytes;     /* shared memory for one contribution; 0: 1 MiB */
   uint64_t arena_bytes;    /* caps the shared memory of this process; 0: SERRY_SHM_BYTES, or no cap */
   /* Where members register again when the server behind the store was away and is back, so that who comes later finds them:
    * "torch://host:port/prefix", or tcp://. That server has the keys of the store, with the prefix and a slash before them. NULL:
    * who comes later needs the store as it was, or peers. */
   const char *keep;
+  /* 1, with raise: messages between living ranks outlast the loss of another rank, also in the world's subgroups. A call that
+   * is blocked reports the loss once and transfers nothing; calls queued behind it for the same peer and tag end with it. 0:
+   * messages fail until the group has resumed, and those not received by then are dropped. */
+  uint32_t keep_messages;
+  uint32_t reserved;
 } serry_config;
 
 typedef struct serry_joined {
@@ -286,7 +300,7 @@ typedef struct serry_group_config {
    * group of its place by that name. The name is free again when all have closed the group. NULL: it is an
    * operation of the parent, which all of its active ranks call with equal arguments; who will not be in it gets the handle 0. */
   const char *name;
-  int64_t timeout;         /* of an operation; 0: the parent's */
+  int64_t timeout;         /* of an operation; 0: the parent's. The largest among the members counts */
   uint64_t slot_bytes;     /* 0: 256 KiB */
   uint32_t manual_resume;
   uint32_t pairs;
@@ -311,6 +325,10 @@ SERRY_API int serry_abort(serry_group group, const char *reason, serry_error *er
 
 /* serry_resume takes notice of a loss (manual_resume), and says with whom the group goes on. */
 SERRY_API int serry_resume(serry_group group, serry_result *now, serry_error *error);
+
+/* serry_discard_messages (keep_messages) drops the messages that peers sent before they knew of the last loss, and ends the
+ * posted receives. Call it on all survivors after serry_resume, to repeat an exchange from its beginning. */
+SERRY_API int serry_discard_messages(serry_group group, serry_error *error);
 
 typedef struct serry_info {
   uint32_t size;

@@ -98,9 +98,6 @@ func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error)
 			cfg.Store, err = newStore(&st)
 		}
 	}
-	if err == nil && cfg.Witness != "" && !hasWitness {
-		err = refuse(C.SERRY_ERR_UNSUPPORTED, "SERRY_WITNESS is %s: for its size this library has no client of an etcd: build it with one (bindings/c/build.sh OUT -tags witness)", cfg.Witness)
-	}
 	if err != nil {
 		return cfg, err
 	}
@@ -123,6 +120,7 @@ func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error)
 	env := cfg.Options
 	cfg.Options, err = optionsOf(c.mode, c.timeout, c.slot_bytes, c.manual_resume, c.pairs)
 	cfg.Options.Depth, cfg.Options.Plan, cfg.Options.AnyOrder = env.Depth, env.Plan, env.AnyOrder
+	cfg.Options.KeepMessages = c.keep_messages != 0
 	return cfg, err
 }
 

@@ -108,6 +108,7 @@ type Agent struct {
 	strange map[mesh.Nonce][]device.Frame // data of linked processes that our view does not have yet
 	parts   map[mesh.Nonce][]byte         // of a control message that comes in several frames
 	gone    []gone
+	drains  drainWatch
 }
 
 // gone is a process that died before a view had it; one that comes later may have it still.
@@ -348,7 +349,7 @@ const bulk = 4 << 10
 
 // carries tells the machine of data, if it waits for answers. Posted: the frame may have been read by a caller.
 func (a *Agent) carries(id fault.ID, f *device.Frame) {
-	if f.Length >= bulk && a.machine.Asking() {
+	if f.Length >= bulk && a.machine.AwaitsAnswers() {
 		a.Post(fault.Carrying{ID: id})
 	}
 }
@@ -396,6 +397,7 @@ func (a *Agent) Tick(now time.Duration) time.Duration {
 			f()
 		}
 	}
+	a.watchBacklogs(now)
 	if a.machine != nil && a.timer != 0 && now >= a.timer {
 		a.timer = 0
 		a.step(fault.Tick{})

@@ -15,6 +15,9 @@ import (
 // or Recv (see Message).
 type Op struct{ Group, Seq uint64 }
 
+// Boundaries is the Group of an Op whose Seq is the number of a Boundary. No real group has this id.
+const Boundaries = 1 << 63
+
 // combine marks the sequence of an operation whose second half is meant: the combine of a dispatch.
 const combine = 1 << 61
 
@@ -63,6 +66,10 @@ func IsMessage(seq uint64) bool { return seq >= messages }
 func (o Op) String() string {
 	op, half := Halved(o.Seq)
 	switch {
+	case o.Group == Boundaries && o.Seq == 0:
+		return "a Boundary"
+	case o.Group == Boundaries:
+		return fmt.Sprintf("Boundary %d", o.Seq)
 	case !IsMessage(o.Seq) && half > 0:
 		return fmt.Sprintf("the combine of op %d of group %x", op, o.Group)
 	case !IsMessage(o.Seq):
@@ -83,6 +90,10 @@ type Answer struct {
 	Waits   Op        // what it waits for itself; group 0: nothing
 	Missing slots.Set // and for whom
 	Held    bool      // it stands in a Boundary until a newcomer is in: it is not late
+
+	// Concurrent is set if another thread of the rank has used the group of About since the wait began. The wait is then not
+	// what keeps the rank from arriving.
+	Concurrent bool
 }
 
 // Judge finds the sinks of the graph, who are late, or if there are none a ring, which is a deadlock. Only an operation
@@ -97,12 +108,13 @@ func Judge(as []Answer, over func(Op) bool) (late, ring []int) {
 	if len(late) > 0 {
 		return late, nil
 	}
-	return nil, findRing(as)
+	return nil, findRing(as, over)
 }
 
 // findRing looks for a ring of ranks, each waiting for an operation at which the next has not arrived. The answer of each
 // is the one about the operation in which the one before it waits. A rank whose answers differ has moved: it is on none.
-func findRing(as []Answer) []int {
+// Nor is a rank whose other thread still has time to arrive.
+func findRing(as []Answer, over func(Op) bool) []int {
 	state := map[int]Op{}
 	var moved slots.Set
 	for _, a := range as {
@@ -120,7 +132,7 @@ func findRing(as []Answer) []int {
 	var visit func(i int) []int
 	visit = func(i int) []int {
 		a := &as[i]
-		if moved.Has(a.Rank) || a.Arrived.At(a.About.Seq) || finished.Has(a.Rank) {
+		if moved.Has(a.Rank) || a.Arrived.At(a.About.Seq) || a.Concurrent && !over(a.About) || finished.Has(a.Rank) {
 			return nil
 		}
 		if onPath.Has(a.Rank) {

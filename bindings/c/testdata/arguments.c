@@ -191,7 +191,7 @@ static void joins(void) {
   c.keep = NULL, store.size = 0;
   REFUSED_ARGUMENT(JOIN, "SERRY_INIT");
   c.store = NULL, c.peers = "nobody", c.rejoin = 1;
-  REFUSED_ARGUMENT(JOIN, "\"nobody\" is no invitation");
+  REFUSED_ARGUMENT(JOIN, "not an invitation");
   c.size = 0;
   REFUSED_ARGUMENT(JOIN, "SERRY_INIT");
 }

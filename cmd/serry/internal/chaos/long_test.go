@@ -1,6 +1,5 @@
-//go:build long
+//go:build long && !race
 
 package chaos
 
-// long is set by make test-long, which runs every scenario and more faults.
 const long = true

@@ -30,10 +30,11 @@ type peer struct {
 
 var _ pg.Peer = (*peer)(nil)
 
-func (x *peer) Nonce() mesh.Nonce { return x.to.nonce }
-func (x *peer) Name() string      { return x.to.String() }
-func (x *peer) Dead() bool        { return x.dead }
-func (x *peer) Silent() bool      { return x.silent }
+func (x *peer) Nonce() mesh.Nonce      { return x.to.nonce }
+func (x *peer) Name() string           { return x.to.String() }
+func (x *peer) Dead() bool             { return x.dead }
+func (x *peer) Silent() bool           { return x.silent }
+func (x *peer) Backlog() (int, uint64) { return x.link.Backlog() }
 func (x *peer) Forget() {
 	if x.gone = true; x.link != nil {
 		x.link.Fail(fmt.Errorf("%w: %v was dropped from the group", device.ErrClosed, x.to))

@@ -1,5 +1,5 @@
 //go:build !long
 
-package vec
+package pg
 
 const long = false

@@ -1,5 +1,5 @@
 //go:build !long
 
-package bench
+package fault
 
 const long = false

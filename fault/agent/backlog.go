@@ -1,0 +1,51 @@
+package agent
+
+import (
+	"time"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/mesh"
+)
+
+// backlogged is a Peer that can report its send queue, as *mesh.Peer does.
+type backlogged interface {
+	Backlog() (bytes int, acked uint64)
+}
+
+var _ backlogged = (*mesh.Peer)(nil)
+
+// sampleEvery is the shortest interval between two looks at the send queues.
+const sampleEvery = 50 * time.Millisecond
+
+// drainWatch finds members that are slow to answer only because our question is queued behind data that they are still reading.
+type drainWatch struct {
+	at    time.Duration
+	acked map[fault.ID]uint64 // at the last sample; nil while the machine waits for no answer
+}
+
+// watchBacklogs reports each member that has acknowledged more of a long send queue since the last sample.
+func (a *Agent) watchBacklogs(now time.Duration) {
+	d := &a.drains
+	if a.machine == nil || !a.machine.AwaitsAnswers() {
+		d.acked = nil
+		return
+	}
+	if d.acked == nil {
+		d.acked, d.at = map[fault.ID]uint64{}, now // most answers come before the first sample
+	}
+	if now-d.at < sampleEvery {
+		return
+	}
+	d.at = now
+	for _, m := range a.machine.View().Members {
+		p, ok := a.peers[m.Nonce].(backlogged)
+		if !ok {
+			continue
+		}
+		bytes, acked := p.Backlog()
+		before, sampled := d.acked[m.ID]
+		if d.acked[m.ID] = acked; sampled && acked > before && bytes >= bulk {
+			a.step(fault.Carrying{ID: m.ID})
+		}
+	}
+}

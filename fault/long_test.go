@@ -1,0 +1,5 @@
+//go:build long
+
+package fault
+
+const long = true

@@ -1,0 +1,5 @@
+//go:build long
+
+package pg
+
+const long = true

@@ -1,0 +1,136 @@
+package pg
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/waitfor"
+)
+
+// waitLog sums up the waits of a process's callers for other ranks. Peers use it to tell a late rank from one that is held up.
+type waitLog struct {
+	begun atomic.Uint64 // numbers the waits
+	total atomic.Int64  // nanoseconds spent in waits that have ended
+}
+
+// begin returns the number of a new wait.
+func (l *waitLog) begin() uint64 { return l.begun.Add(1) }
+
+func (l *waitLog) end(d time.Duration) { l.total.Add(int64(d)) }
+
+// opWait is the operation that the driver of a group waits in. The driver writes it and the loop reads it.
+type opWait struct {
+	seq, epoch atomic.Uint64 // seq is a waitfor.Half; 0: none
+	number     atomic.Uint64 // in the waitLog
+	since      time.Duration // the driver's own
+}
+
+// enterWait publishes that the driver is held in w.
+func (g *Group) enterWait(w *Work, now time.Duration) {
+	x := &g.waiting
+	if x.seq.Load() == 0 {
+		x.since = now
+		x.number.Store(g.w.waits.begin())
+	}
+	x.epoch.Store(w.op.Ver.Epoch)
+	x.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
+}
+
+// leaveWait undoes enterWait, if it was called.
+func (g *Group) leaveWait() {
+	if x := &g.waiting; x.seq.Load() != 0 {
+		g.w.waits.end(g.w.ground.Now() - x.since)
+		x.seq.Store(0)
+	}
+}
+
+// markUsed records that a caller issues something in the group now.
+func (g *Group) markUsed() {
+	if n := g.w.waits.begun.Load(); n != g.usedAfter.Load() {
+		g.usedAfter.Store(n)
+	}
+}
+
+// Waiting implements agent.Host.
+func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
+	w := h.World
+	out.Held, out.Waited = w.hold.standing.Load() > 0, time.Duration(w.waits.total.Load())
+	number := w.currentWait(group, &out)
+	if group == waitfor.Boundaries {
+		out.Arrived = w.entered.Load()
+	} else if g := w.group(group); g != nil {
+		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
+		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
+	}
+	return out
+}
+
+// currentWait fills in what a caller waits for, preferring an operation of the given group, and returns the wait's number or 0.
+func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
+	groups := w.Groups()
+	for _, g := range groups {
+		if seq := g.waiting.seq.Load(); seq != 0 && (out.Group == 0 || g.id == group) {
+			op, half := waitfor.Halved(seq)
+			out.Group, out.Seq, out.Missing = g.id, seq, g.comm.Missing(g.waiting.epoch.Load(), op, half)
+			number = g.waiting.number.Load()
+		}
+	}
+	if out.Group != 0 {
+		return number
+	}
+	if o := w.registers.waiting(); o != nil { // in Named
+		x := o.wait()
+		out.Group, out.Seq, out.Missing = x.Group, x.Seq, x.Missing
+		return 0
+	}
+	for _, g := range groups {
+		if x, ok := g.p2p.waiting(); ok { // in Send or Recv
+			out.Group, out.Seq = g.id, x.seq
+			if x.rank != anybody {
+				out.Missing.Add(g.slots[x.rank])
+			}
+			return x.number
+		}
+	}
+	return 0
+}
+
+// overdue reports the head of the queue when its deadline is over, and again as long as it is.
+func (g *Group) overdue(now time.Duration, w *Work) {
+	if len(g.queue) == 0 {
+		return
+	}
+	h := g.queue[0]
+	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
+		h = w
+	}
+	if h.started == 0 {
+		h.started = now
+	}
+	if now-h.started < h.op.Deadline || now-g.blamed < askAgain {
+		return
+	}
+	g.blamed = now
+	if now-h.started < g.comm.LongestDeadline(&h.op) {
+		return
+	}
+	epoch, seq, phase, at := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.at
+	// On the loop, which installs views: an operation that a view has moved on meanwhile is nobody's fault.
+	g.w.agent.Do(func() {
+		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
+			g.track.log.Waited(at, missing)
+			g.w.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
+		}
+	})
+}
+
+// boundaryOverdue asks the other members why they have not reached Boundary n. With n = 0 only those that do not answer are late.
+func (w *World) boundaryOverdue(n uint64) {
+	w.agent.Do(func() {
+		if w.hold.on.Load() {
+			active, _ := w.Active()
+			w.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: active})
+		}
+	})
+}
