@@ -31,7 +31,7 @@ func TestAsk(t *testing.T) {
 		"another key":        func(q *Question) { q.Key = []byte("other") },
 		"no key":             func(q *Question) { q.Key = nil },
 		"is not here":        func(q *Question) { q.Nonce[0]++ },
-		"is of world":        func(q *Question) { q.World[0]++ },
+		"another job":        func(q *Question) { q.World[0]++ },
 		"connection refused": func(q *Question) { q.TCP = "127.0.0.1:1" },
 	} {
 		q := good

@@ -5,8 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"log/slog"
 	"net"
 	"slices"
 	"syscall"
@@ -244,44 +242,8 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 	return nil
 }
 
-// accept serves a listener.
-func (m *Mesh) accept(l net.Listener) {
-	for {
-		select {
-		case m.slots <- struct{}{}:
-		case <-m.ctx.Done():
-			return
-		}
-		c, err := l.Accept()
-		if err != nil {
-			<-m.slots
-			if m.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
-				return
-			}
-			m.log.Warn("mesh: accept", "error", err)
-			select {
-			case <-time.After(50 * time.Millisecond): // out of descriptors, most likely
-			case <-m.ctx.Done():
-				return
-			}
-			continue
-		}
-		fork.Accepted(c)
-		m.spawn(func() {
-			defer func() { <-m.slots }()
-			if err := m.accepted(c); err != nil && err != errBusy && err != errOneStream && m.ctx.Err() == nil {
-				level := slog.LevelWarn
-				if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE) || isForgotten(err) {
-					level = slog.LevelDebug // it has ended, or did not want to any more, or was dropped
-				}
-				m.log.Log(m.ctx, level, "mesh: a connection came to nothing", "from", c.RemoteAddr().String(), "error", err)
-			}
-		})
-	}
-}
-
-// accepted runs the acceptor's handshake on c, which it owns.
-func (m *Mesh) accepted(c net.Conn) (err error) {
+// accepted runs the acceptor's handshake on c, which it owns. It calls greeted after a valid hello and proved after both proofs.
+func (m *Mesh) accepted(c net.Conn, greeted, proved func()) (err error) {
 	defer m.guard(c)()
 	handed := false
 	defer func() {
@@ -295,9 +257,10 @@ func (m *Mesh) accepted(c net.Conn) (err error) {
 		_, _ = t.receive(msgHello)
 		return t.refuse(err)
 	}
-	if err := t.accepted(m.addr, m.welcome); err != nil {
+	if err := t.accepted(m.addr, func(h *hello) error { greeted(); return m.welcome(h) }); err != nil {
 		return err
 	}
+	proved()
 	_, unix := c.(*net.UnixConn)
 	var mem *foreign
 	given := noWatcher
@@ -407,7 +370,7 @@ func (m *Mesh) welcome(h *hello) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if h.nonce == m.nonce {
-		return refused("it has the nonce of %s itself", m.cfg.Name)
+		return refused("a process cannot connect to itself")
 	}
 	p := m.peers[h.nonce]
 	if p != nil && p.over.Load() {
@@ -417,7 +380,7 @@ func (m *Mesh) welcome(h *hello) error {
 		return m.stranger(h.nonce)
 	}
 	if p != nil && p.base.Err() != nil {
-		return refused("the link is lost: %s", p.base.Err())
+		return refused("the link is permanently closed")
 	}
 	if h.purpose == forStream && m.cfg.Streams == 1 {
 		return errOneStream

@@ -6,6 +6,7 @@ import (
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/subtle"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -71,12 +72,18 @@ type RefusedError struct {
 	forgot bool
 	// unsure: it may also have missed the end of the first handshake, and be about to dial.
 	unsure bool
+	// misconfigured: the other side has another key or version, which the user should hear of on both sides.
+	misconfigured bool
 }
 
 func (e *RefusedError) Error() string { return e.Text }
 
 func refused(format string, a ...any) error {
 	return &RefusedError{Text: "mesh: " + fmt.Sprintf(format, a...)}
+}
+
+func misconfigured(format string, a ...any) error {
+	return &RefusedError{Text: "mesh: " + fmt.Sprintf(format, a...), misconfigured: true}
 }
 
 func forgotten(format string, a ...any) error {
@@ -107,6 +114,9 @@ const (
 	forgotText   = "forgotten: "
 	unknownText  = "unknown: "
 )
+
+// notHereText refuses a hello for another world or process. It is the same for both and names neither: anyone can provoke it.
+const notHereText = "the requested process is not here: it has exited, or the address belongs to another job"
 
 // hello is the first message of each side.
 type hello struct {
@@ -219,7 +229,7 @@ func (t *talk) receive(want uint8) ([]byte, error) {
 	size := binary.LittleEndian.Uint32(h[12:])
 	if h[8] != wire.Major || h[9] != wire.Minor {
 		_, _ = io.CopyN(io.Discard, t.c, int64(min(size, maxBody))) // what is unread would reset the answer
-		return nil, refused("%s speaks version %d.%d, this is %d.%d: run the same serry on all ranks", t.who(), h[8], h[9], wire.Major, wire.Minor)
+		return nil, misconfigured("%s uses protocol version %d.%d, this process uses %d.%d: use the same serry version on all ranks", t.who(), h[8], h[9], wire.Major, wire.Minor)
 	}
 	if size > maxBody {
 		return nil, fmt.Errorf("mesh: handshake message of %d bytes", size)
@@ -310,9 +320,9 @@ func (t *talk) proved(role string) error {
 			with, without = without, with
 		}
 		if t.mine.keyed != t.other.keyed {
-			return t.refuse(refused("%s has no key, %s has one: it must come from the rendezvous of the group", without, with))
+			return t.refuse(misconfigured("authentication failed: %s has no key, but %s has one; the key comes from the rendezvous", without, with))
 		}
-		return t.refuse(refused("%s has another key than %s: it is not of this group", t.other.name, t.mine.name))
+		return t.refuse(misconfigured("authentication failed: %s has another key than %s; set the same SERRY_SECRET on all ranks", t.other.name, t.mine.name))
 	}
 	t.raw = b[sha256.Size:]
 	if t.addr, err = ParseAddr(t.raw); err != nil {
@@ -366,11 +376,8 @@ func (t *talk) accepted(addr []byte, may func(*hello) error) error {
 		return t.refuse(err)
 	}
 	t.mine.purpose = t.other.purpose
-	if t.other.world != t.mine.world {
-		return t.refuse(refused("%s is of world %x, %s is of %x", t.who(), t.other.world, t.mine.name, t.mine.world))
-	}
-	if t.other.want != t.mine.nonce {
-		return t.refuse(refused("process %x is not here, this is %s, %x", t.other.want, t.mine.name, t.mine.nonce))
+	if subtle.ConstantTimeCompare(t.other.world[:], t.mine.world[:])&subtle.ConstantTimeCompare(t.other.want[:], t.mine.nonce[:]) == 0 {
+		return t.refuse(refused(notHereText))
 	}
 	t.mine.want = t.other.nonce
 	no := may(&t.other)

@@ -25,7 +25,7 @@ func TestRefused(t *testing.T) {
 	}{
 		{"key", func(c *Config) { c.Key = []byte("other") }, []string{"rank 1", "another key", "rank 0"}},
 		{"no key", func(c *Config) { c.Key = nil }, []string{"no key"}},
-		{"world", func(c *Config) { c.World = [16]byte{0xab, 0xcd} }, []string{"abcd", "0102"}},
+		{"world", func(c *Config) { c.World = [16]byte{0xab, 0xcd} }, []string{"another job"}},
 	} {
 		for _, far := range []bool{false, true} {
 			t.Run(fmt.Sprint(c.name, " far ", far), func(t *testing.T) {
@@ -177,7 +177,7 @@ func TestStrangers(t *testing.T) {
 			b := message(msgHello, nil)
 			b[12], b[13], b[14], b[15] = 255, 255, 255, 255
 			_, _ = c.Write(b)
-		default: // silent, and fewer than maxHandshakes
+		default: // silent
 		}
 	}
 	b := open(t, testConfig(t, "rank 1"), newRec())

@@ -36,7 +36,6 @@ type Mesh struct {
 	noShare string // why no memory is shared with anybody; empty: it is
 
 	unixL, tcpL net.Listener
-	slots       chan struct{} // handshakes that were accepted and are not done
 
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
@@ -62,8 +61,6 @@ type pendingMemory struct {
 	mem   *foreign
 	given uint32
 }
-
-const maxHandshakes = 64
 
 // Open makes the process's segment and listeners. Others can be told Addr now; Start begins to serve them.
 func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
@@ -100,7 +97,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}
 	m := &Mesh{
 		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links == "tcp", pidfd: -1, base: time.Now(),
-		slots: make(chan struct{}, maxHandshakes), haveWords: make(chan struct{}), peers: map[Nonce]*Peer{},
+		haveWords: make(chan struct{}), peers: map[Nonce]*Peer{},
 		pending: map[Nonce]pendingMemory{}, dialing: map[Nonce]time.Time{}, changed: make(chan struct{}),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))

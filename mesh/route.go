@@ -7,11 +7,14 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/internal/route"
 )
 
 // listenHost is where to listen: listen, a host or the name of an interface, either with a port if need be; else the
@@ -45,12 +48,11 @@ func listenHost(listen, via string) (string, error) {
 		}
 		return net.JoinHostPort(listen, port), nil
 	case via != "":
-		c, err := net.Dial("udp", via) // sends nothing, but asks for the route
+		ip, err := route.To(via)
 		if err != nil {
-			return "", fmt.Errorf("mesh: the way to the rendezvous %s: %w", via, err)
+			return "", fmt.Errorf("mesh: no route to the rendezvous at %s: %w", via, err)
 		}
-		defer c.Close()
-		return net.JoinHostPort(hostPart(c.LocalAddr()), port), nil
+		return net.JoinHostPort(ip.String(), port), nil
 	}
 	return net.JoinHostPort("127.0.0.1", port), nil
 }
@@ -79,13 +81,12 @@ func matchInterface(spec string) (*net.Interface, error) {
 	}
 	list := strings.Split(names, ",")
 	if not {
-		for i := range all {
-			out := all[i].Flags&net.FlagLoopback != 0
-			for _, n := range list {
-				out = out || match(&all[i], n)
-			}
-			if !out && usable(&all[i]) {
-				return &all[i], nil
+		for _, loopback := range []net.Flags{0, net.FlagLoopback} { // loopback is the last resort
+			for i := range all {
+				excluded := slices.ContainsFunc(list, func(n string) bool { return match(&all[i], n) })
+				if !excluded && all[i].Flags&net.FlagLoopback == loopback && usable(&all[i]) {
+					return &all[i], nil
+				}
 			}
 		}
 		return nil, fmt.Errorf("mesh: no interface that is up and has an address is left by %q", spec)
@@ -101,14 +102,6 @@ func matchInterface(spec string) (*net.Interface, error) {
 		return nil, fmt.Errorf("mesh: no interface that is up and has an address matches %q", spec)
 	}
 	return nil, nil
-}
-
-func hostPart(a net.Addr) string {
-	u := a.(*net.UDPAddr)
-	if u.Zone != "" {
-		return u.IP.String() + "%" + u.Zone
-	}
-	return u.IP.String()
 }
 
 // interfaceAddr prefers what others can reach.

@@ -1,6 +1,8 @@
 package mesh
 
 import (
+	"net"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -18,7 +20,18 @@ func TestMatchInterface(t *testing.T) {
 	require.Nil(t, ifi, "a host, not an interface")
 	_, err = matchInterface("=nosuch")
 	require.ErrorContains(t, err, `"=nosuch"`)
-	if ifi, err := matchInterface("^nosuch"); err == nil {
-		require.NotEqual(t, "lo", ifi.Name, "loopback is taken only by name")
+	ifi, err = matchInterface("^nosuch")
+	require.NoError(t, err)
+	all, err := net.Interfaces()
+	require.NoError(t, err)
+	others := []string{"nosuch"}
+	for _, other := range all {
+		if _, err := interfaceAddr(&other); err == nil && other.Name != "lo" && other.Flags&net.FlagUp != 0 {
+			require.NotEqual(t, "lo", ifi.Name, "loopback comes last")
+			others = append(others, other.Name)
+		}
 	}
+	ifi, err = matchInterface("^=" + strings.Join(others, ","))
+	require.NoError(t, err)
+	require.Equal(t, "lo", ifi.Name, "loopback is the last resort")
 }

@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/rendezvous"
 )
 
 // TestTapeFromEnv: the directory of SERRY_TAPE is made.
@@ -22,4 +24,33 @@ func TestTapeFromEnv(t *testing.T) {
 	files, err := filepath.Glob(filepath.Join(dir, "rank0.*.tape"))
 	require.NoError(t, err)
 	require.Len(t, files, 1)
+}
+
+// Variables of other programs stop no rank that does not need them.
+func TestForeignVariables(t *testing.T) {
+	t.Setenv("SERRY_LOG", "off")
+	t.Setenv("SERRY_RENDEZVOUS_SERVICE_HOST", "127.0.0.1")
+	t.Setenv("MASTER_ADDR", "::1")
+	t.Setenv("MASTER_PORT", "tcp://127.0.0.1:29500")
+	t.Setenv("LOCAL_RANK", "-1")
+	t.Setenv("TORCH_NCCL_TRACE_BUFFER_SIZE", "20000000")
+	cfg, err := Settings(0)
+	require.NoError(t, err)
+	require.Equal(t, maxOperations, cfg.Operations)
+	require.Equal(t, routable("[::1]:1"), cfg.Via)
+}
+
+// The route to the store in use chooses the interface, not MASTER_ADDR.
+func TestViaIsTheRendezvous(t *testing.T) {
+	server, err := rendezvous.Listen(t.Context(), "127.0.0.1:0", nil)
+	require.NoError(t, err)
+	defer server.Close()
+	t.Setenv("RANK", "0")
+	t.Setenv("WORLD_SIZE", "1")
+	t.Setenv("MASTER_ADDR", "127.0.0.2")
+	t.Setenv("SERRY_RENDEZVOUS", server.URL())
+	cfg, err := FromEnv(t.Context())
+	require.NoError(t, err)
+	require.NoError(t, cfg.Store.Close())
+	require.Equal(t, server.Addr(), cfg.Via)
 }

@@ -41,6 +41,7 @@ func TestShared(t *testing.T) {
 		"etcd://a:1,b:2/p?ttl=1h":              "etcd://a:1,b:2/p?ttl=1h",
 		"etcd://me:p@ss@a:1,b:2/p@x?user=a@b":  "etcd://a:1,b:2/p@x?user=a@b",
 		"etcds://a?user=me@home&password-file": "etcds://a?user=me@home&password-file",
+		"etcd://me:p/ss@a":                     "etcd://me:***@a",
 		"etcd://me@a":                          "etcd://a",
 		"":                                     "",
 		"nothing":                              "nothing",
@@ -62,6 +63,8 @@ func TestOpen(t *testing.T) {
 		_, err = witness.Open(url, "w", nil)
 		require.ErrorContains(t, err, "this program knows paper://", url)
 	}
+	_, err = witness.Open("stone://me:hunter2@desk", "w", nil)
+	require.ErrorContains(t, err, "stone://me:***@desk")
 	for _, world := range []string{"", "a/b", "a b"} {
 		_, err = witness.Open("paper://desk", world, nil)
 		require.ErrorContains(t, err, "is no name of a world")

@@ -16,6 +16,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // MaxVote is the most bytes that a register is sure to hold: the members of the largest world and their cuts are far less.
@@ -59,6 +61,9 @@ func Register(scheme string, open Opener) {
 
 // Shared is what others may know of a URL: all but a name and a password before the @, which each process has for itself.
 func Shared(url string) string {
+	if redact.Unescaped(url) {
+		return redact.URL(url)
+	}
 	scheme, rest, _ := strings.Cut(url, "://")
 	end := strings.IndexAny(rest, "/?")
 	if end < 0 {
@@ -83,9 +88,9 @@ func Open(url, world string, log *slog.Logger) (Witness, error) {
 	if !ok || open == nil {
 		slices.Sort(known)
 		if len(known) == 0 {
-			return nil, fmt.Errorf("witness: %q: this program has no kind of witness in it: import github.com/serry-project/serry/witness/etcd", url)
+			return nil, fmt.Errorf("witness: %q: this program has no kind of witness in it: import github.com/serry-project/serry/witness/etcd", redact.URL(url))
 		}
-		return nil, fmt.Errorf("witness: %q is no witness: this program knows %s", url, strings.Join(known, ", "))
+		return nil, fmt.Errorf("witness: %q is no witness: this program knows %s", redact.URL(url), strings.Join(known, ", "))
 	}
 	if world == "" || strings.Trim(world, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-") != "" {
 		return nil, fmt.Errorf("witness: %q is no name of a world: letters, digits and - are", world)

@@ -7,12 +7,12 @@ import (
 	"io"
 	"os"
 	"strings"
-	"text/tabwriter"
 
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -34,12 +34,11 @@ func envCommand() *cobra.Command {
 	var asJSON, all bool
 	cmd := &cobra.Command{
 		Use:   "env",
-		Short: "List every environment variable that is read, with its present value",
-		Long: `Lists every environment variable that serry reads, with what it does and its present value. * marks those that are set.
+		Short: "List the environment variables that serry reads, with their values",
+		Long: `List the environment variables that serry reads, with their current values and what they do. Secrets are masked.
 
-The exit code is 1 if a rank could not start with them: one has a value that cannot be used, alone or with the others, or
-a SERRY_ variable is set that means nothing. (Names that begin with SERRY_TEST_ and SERRY_HARNESS_ are left to tests.)
-Whether the rendezvous answers is not tried.`,
+The exit code is 1 if a rank could not start with these values. An unknown SERRY_ variable causes only a warning; names
+that start with SERRY_TEST_ or SERRY_HARNESS_ are reserved for tests. The rendezvous is not contacted.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			bad := checkEnv()
@@ -52,14 +51,17 @@ Whether the rendezvous answers is not tried.`,
 			} else {
 				err = table(cmd.OutOrStdout(), vs)
 			}
+			for _, line := range knob.Warnings() {
+				fmt.Fprintln(cmd.ErrOrStderr(), "serry: warning:", line)
+			}
 			if err == nil && len(bad) > 0 {
 				err = errors.Join(bad...)
 			}
 			return err
 		},
 	}
-	cmd.Flags().BoolVar(&asJSON, "json", false, "as a JSON array")
-	cmd.Flags().BoolVar(&all, "all", false, "also what launchers set and is not set now")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print a JSON array")
+	cmd.Flags().BoolVar(&all, "all", false, "also list unset variables that launchers normally set")
 	return cmd
 }
 
@@ -82,23 +84,50 @@ func variables(all bool, bad []error) (vs []variable) {
 	return vs
 }
 
+const (
+	envWidth  = 100
+	envIndent = "    "
+	envHeader = "Environment variables that serry reads. Sizes take K, M, G or T (also Ki or KiB), all powers of 1024. " +
+		"Durations take ms, s, m or h; a bare number is seconds."
+)
+
 func table(out io.Writer, vs []variable) error {
-	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	var b strings.Builder
+	wrap(&b, "", envHeader)
 	for _, v := range vs {
-		mark, value := " ", v.Value
-		if v.From != "" {
-			mark = "*"
+		switch {
+		case v.From == v.Name:
+			fmt.Fprintf(&b, "\n%s=%s (set)\n", v.Name, v.Value)
+		case v.From != "":
+			fmt.Fprintf(&b, "\n%s=%s (from %s)\n", v.Name, v.Value, v.From)
+		case v.Value != "":
+			fmt.Fprintf(&b, "\n%s=%s (default)\n", v.Name, v.Value)
+		default:
+			fmt.Fprintf(&b, "\n%s (not set)\n", v.Name)
 		}
-		if value == "" {
-			value = "-"
+		wrap(&b, envIndent, v.Doc)
+		if v.Type != "string" && v.Type != "list" {
+			wrap(&b, envIndent, "Values: "+v.Allowed+".")
 		}
-		kind := v.Type
-		if kind == "one of" {
-			kind = v.Allowed
+		if len(v.Aliases) > 0 {
+			wrap(&b, envIndent, "Falls back to "+strings.Join(v.Aliases, ", then ")+".")
 		}
-		fmt.Fprintf(w, "%s %s\t%s\t%s\t%s\n", mark, v.Name, value, kind, v.Doc)
 	}
-	return w.Flush()
+	_, err := io.WriteString(out, b.String())
+	return err
+}
+
+// wrap writes text as indented lines of at most envWidth columns.
+func wrap(b *strings.Builder, indent, text string) {
+	line := ""
+	for word := range strings.FieldsSeq(text) {
+		if line != "" && len(indent)+len(line)+1+len(word) > envWidth {
+			b.WriteString(indent + line + "\n")
+			line = ""
+		}
+		line = strings.TrimPrefix(line+" "+word, " ")
+	}
+	b.WriteString(indent + line + "\n")
 }
 
 // checkEnv returns what pg.FromEnv and pg.Join would refuse, as far as that shows without a network.
@@ -121,18 +150,18 @@ func checkEnv() []error {
 	depth, _ := knob.Depth.Get()
 	shm, _ := knob.ShmBytes.Get()
 	if need := arena(size, depth); shm > 0 && need > shm {
-		wrong(knob.ShmBytes.Name(), knob.Bytes(shm), fmt.Sprintf("at least %s for %s=%d and the slots of a world by default",
+		wrong(knob.ShmBytes.Name(), knob.Bytes(shm), fmt.Sprintf("at least %s for %s=%d and the default staging buffers",
 			knob.Bytes((need+1<<20-1)>>20<<20), knob.Depth.Name(), depth))
 	}
 	if dir, _ := knob.SocketDir.Get(); dir != "" {
 		if st, err := os.Stat(dir); err != nil || !st.IsDir() {
-			wrong(knob.SocketDir.Name(), dir, "a directory that is there")
+			wrong(knob.SocketDir.Name(), dir, "an existing directory")
 		}
 	}
 	peers, _ := knob.Peers.Get()
 	for _, p := range peers {
 		if !strings.HasPrefix(p, invitation) {
-			wrong(knob.Peers.Name(), p, fmt.Sprintf("invitations (World.Invite), which start with %q", invitation))
+			wrong(knob.Peers.Name(), redact.Mask, fmt.Sprintf("invitations (World.Invite), which start with %q", invitation))
 		}
 	}
 	return bad

@@ -29,15 +29,35 @@ func TestEnv(t *testing.T) {
 	t.Setenv("SERRY_TEST_X", "for a test")
 	var out bytes.Buffer
 	require.Zero(t, run([]string{"env"}, &out, &out), &out)
-	require.Contains(t, out.String(), "SERRY_HEARTBEAT ")
-	require.Regexp(t, `SERRY_LOG +warn +debug, info, warn, error or off +what is logged`, out.String())
+	require.Contains(t, out.String(), "SERRY_HEARTBEAT=100ms (default)\n")
+	require.Regexp(t, `SERRY_LOG=warn \(default\)\n +Log level.*\n +Values: debug, info, warn, error or off`, out.String())
 	require.Contains(t, out.String(), "TORCHELASTIC_RUN_ID ", "which who has no launcher sets")
 	require.NotContains(t, out.String(), "WORLD_SIZE ")
 	t.Setenv("SERRY_LOG", "info")
 	out.Reset()
 	require.Zero(t, run([]string{"env", "--all"}, &out, &out), &out)
-	require.Contains(t, out.String(), "* SERRY_LOG ")
+	require.Contains(t, out.String(), "\nSERRY_LOG=info (set)\n")
 	require.Contains(t, out.String(), "WORLD_SIZE ")
+}
+
+func TestEnvWarnsAndMasks(t *testing.T) {
+	bare(t)
+	for name, value := range map[string]string{
+		"SERRY_LOOG": "info", "SERRY_SECRET": "hunter2", "SERRY_PEERS": "serry1:hunter2", "SERRY_WITNESS": "etcd://me:hunter2@a:2379",
+		"MASTER_PORT": "tcp://10.0.0.1:29500", "LOCAL_RANK": "-1", "TORCH_NCCL_TRACE_BUFFER_SIZE": "20000000",
+	} {
+		t.Setenv(name, value)
+	}
+	var out, errs bytes.Buffer
+	require.Zero(t, run([]string{"env"}, &out, &errs), &errs)
+	require.Equal(t, "serry: warning: ignoring unknown variable SERRY_LOOG; did you mean SERRY_LOG?\n", errs.String())
+	for line := range strings.Lines(out.String()) {
+		require.LessOrEqual(t, len(line), envWidth+1, line)
+	}
+	t.Setenv("SERRY_PEERS", "hunter2")
+	t.Setenv("SERRY_RENDEZVOUS", "tcp://me:hunter2@a:1")
+	require.Equal(t, 1, run([]string{"env", "--json"}, &out, &out))
+	require.NotContains(t, out.String(), "hunter2")
 }
 
 // What a rank would be refused with is said before, and by name.
@@ -52,7 +72,7 @@ func TestEnvRefuses(t *testing.T) {
 		"RANK=0 WORLD_SIZE=2000 SERRY_RENDEZVOUS=tcp://a:1": `WORLD_SIZE="2000": want at most 1024 ranks`,
 		"SERRY_DEPTH=64 SERRY_SHM_BYTES=64MiB":              `SERRY_SHM_BYTES="64MiB": want at least`,
 		"SERRY_SHM_BYTES=2MiB":                              "want at least 5MiB for SERRY_DEPTH=4",
-		"SERRY_SOCKET_DIR=/nowhere/at/all":                  "want a directory that is there",
+		"SERRY_SOCKET_DIR=/nowhere/at/all":                  "want an existing directory",
 		"SERRY_METRICS_ADDR=9400":                           "want host:port or :port",
 		"SERRY_PEERS=a:1":                                   `want invitations (World.Invite), which start with "serry1:"`,
 	} {
@@ -74,7 +94,7 @@ func TestEnvRefuses(t *testing.T) {
 					errs++
 				}
 			}
-			require.Equal(t, !strings.Contains(vars, "LOOG"), errs > 0)
+			require.Positive(t, errs)
 		})
 	}
 }

@@ -20,21 +20,28 @@ const (
 	exitUsage  = 2
 )
 
-const help = `Groups of processes that keep answering while members die and come back.
+const help = `serry runs fault-tolerant collectives: a group of processes keeps working while ranks die and rejoin.
 
-Exit codes of all commands: 0 when all went well, 1 for a failure, 2 for a wrong command line (nothing was done), 130
-after Ctrl-C, 143 after SIGTERM, 129 after SIGHUP (but 0 of serry rendezvous, which ends no other way). serry run passes
-on that of a rank which failed; serry status has 3 when somebody is stuck or lost.`
+Exit codes
+  0              success
+  1              failure
+  2              wrong command line; nothing was done
+  3              serry status found a stuck or lost rank
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (serry rendezvous exits with 0)
+
+serry run exits with the code of the first rank that failed.`
 
 // root is the command with all its subcommands: a file and a line each.
 func root() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:           "serry",
-		Short:         "Groups of processes that keep answering while members die and come back",
+		Short:         "Fault-tolerant collectives and expert parallelism",
+		Version:       versionLine(),
 		Long:          help,
 		SilenceErrors: true, // run prints them
 		SilenceUsage:  true,
 	}
+	cmd.SetVersionTemplate("{{.Version}}\n")
 	cmd.CompletionOptions.HiddenDefaultCmd = true
 	cmd.AddCommand(
 		runCommand(),
@@ -68,7 +75,7 @@ func groups(cmd *cobra.Command) {
 func helpCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "help [COMMAND]...",
-		Short: "Explain a command",
+		Short: "Show the help of a command",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, rest, err := cmd.Root().Find(args)
 			if err == nil && len(rest) > 0 {

@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/serry-project/serry/internal/version"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -188,20 +189,30 @@ func TestUsage(t *testing.T) {
 		{"run --help", 0, "--max-restarts"},
 		{"rendezvous --help", 0, "--listen"},
 		{"frobnicate", 2, `unknown command "frobnicate"`},
-		{"run", 2, "which program?"},
+		{"run", 2, "missing the program"},
 		{"run --frobnicate x", 2, "unknown flag"},
 		{"run -n x true", 2, "invalid argument"},
 		{"run -n 0 true", 2, "--ranks 0: want at least 1"},
 		{"run -n -1 true", 2, "--ranks -1: want at least 1"},
 		{"run -n 9999 true", 2, "--ranks 9999: want at least 1, at most 1024"},
-		{"run -n 4 --nnodes 1000 true", 2, "--nnodes 1000: want at most 256 of --ranks 4"},
-		{"run --nnodes 2 --node-rank 2 true", 2, "--node-rank 2: want a number from 0, below that of --nnodes (2)"},
+		{"run -n 4 --nnodes 1000 true", 2, "--nnodes 1000: want at most 256 with --ranks 4"},
+		{"run --nnodes 2 --node-rank 2 true", 2, "--node-rank 2: want a number from 0 to 1, because --nnodes is 2"},
 		{"run --max-restarts -2 true", 2, "--max-restarts -2: want a number from 0, or -1"},
-		{"run --grace -1s true", 2, "--grace -1s: want a time from 0"},
-		{"run --grace 5 true", 2, "missing unit"},
+		{"run --grace -1s true", 2, "--grace -1s: want a duration of 0 or more"},
+		{"run --grace 5 true", 0, "exit code 0"},
+		{"run --grace soon true", 2, "want a duration such as"},
+		{"--version", 0, "serry " + version.Number + ", wire "},
+		{"run --nproc-per-node 2 true", 0, "rank 1: exit code 0"},
+		{"run --standalone --nnodes=1:1 --nproc_per_node=2 --max_restarts 1 true", 0, "rank 1: exit code 0"},
+		{"run --nproc-per-node gpu true", 2, "does not count GPUs"},
+		{"run --nnodes 1:4 true", 2, "want a fixed number of hosts"},
+		{"run --nnodes 2 --rdzv-backend c10d --rdzv-endpoint a:1 true", 2, "its own --node-rank"},
+		{"run --master-addr a --rdzv a:1 true", 2, "either --rdzv or"},
+		{"run --master_port 0 --rdzv_id job printenv TORCHELASTIC_RUN_ID", 0, "[0] job"},
+		{"run nosuch.py", 127, "cannot start nosuch.py"},
 		{"run --grace 99999999h true", 2, `invalid argument "99999999h" for "--grace"`},
-		{"run --backoff -1s true", 2, "--backoff -1s: want a time from 0"},
-		{"run --backoff 1m true", 2, "--backoff-max 15s: want at least that of --backoff (1m0s)"},
+		{"run --backoff -1s true", 2, "--backoff -1s: want a duration of 0 or more"},
+		{"run --backoff 1m true", 2, "--backoff-max 15s: want at least --backoff (1m0s)"},
 		{"run --color red true", 2, "--color red: want auto, always or never"},
 		{"run --rdzv nowhere true", 2, "--rdzv: rendezvous nowhere: write host:port"},
 		{"run --rdzv tcp://a:1 true", 2, "(--run-id)"},
@@ -223,13 +234,13 @@ func TestUsage(t *testing.T) {
 		{"bench all --part NaN", 2, "--part NaN: want more than 0"},
 		{"bench failover --points x", 2, `--points "x": want points that a step passes`},
 		{"bench idle --json /nowhere/file", 1, "--json: open /nowhere/file"},
-		{"status x", 2, `"x" is no pid, no host:port and no invitation`},
-		{"status 0", 2, "is no pid"},
+		{"status x", 2, `"x" is not a pid, a host:port or an invitation`},
+		{"status 0", 2, "is not a pid"},
 		{"status --after -1s", 2, "--after must not be negative"},
 		{"status 2000000000", 1, "there is no process 2000000000 on this host"},
 		{"status 127.0.0.1:1", 1, "no process of this host knows a rank at 127.0.0.1:1"},
 		{"status serry1:x", 1, "is damaged"},
-		{"status --help", 0, "Exit codes: 0 nobody is stuck, 3 somebody is stuck or lost, 1 there was no answer"},
+		{"status --help", 0, "Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer"},
 		{"completion x", 2, `unknown command "x"`},
 		{"help bench all", 0, "--part"},
 		{"help x", 2, `unknown command "x"`},
@@ -290,11 +301,11 @@ func TestWronglyStarted(t *testing.T) {
 	code := run(args("run -n 3 --max-restarts 3 --backoff 1ms --witness paper://c", ranks(t, "world=go")), &out, &errs)
 	require.Equal(t, 1, code)
 	require.Equal(t, 3, strings.Count(out.String(), `"paper://c"`), out.String())
-	require.Equal(t, 3, strings.Count(errs.String(), "; to start it again would change nothing\n"), errs.String())
+	require.Equal(t, 3, strings.Count(errs.String(), "; not restarting it, because its configuration is wrong\n"), errs.String())
 	errs.Reset() // one alone: the others cannot begin without it
 	code = run(args("run -n 3 --max-restarts 3 --backoff 1ms", ranks(t, "set=SERRY_WITNESS=paper://c@1", "world=go")), &out, &errs)
 	require.Equal(t, 1, code)
-	require.Equal(t, 3, strings.Count(errs.String(), "; to start it again would change nothing\n"), errs.String())
+	require.Equal(t, 3, strings.Count(errs.String(), "; not restarting it, because its configuration is wrong\n"), errs.String())
 	errs.Reset()
 	t.Setenv("SERRY_DEPTH", "0")
 	require.Equal(t, exitUsage, run(args("run -n 3", ranks(t, "world=go")), &out, &errs))
@@ -310,7 +321,7 @@ func TestRun(t *testing.T) {
 	require.Contains(t, stdout.String(), "[1] met 1 of 3\n")
 	for _, want := range []string{
 		"serry: rank 1: exit code 4; restart 1 of 1 in 1ms\n",
-		"serry: rank 1: exit code 4; no restart is left\n",
+		"serry: rank 1: exit code 4; not restarting it (--max-restarts is 1); use --fail-fast to stop the other ranks too\n",
 		"serry: rank 0: exit code 0, 0 restarts, ",
 		"serry: rank 1: exit code 4, 1 restart, ",
 	} {
@@ -350,6 +361,7 @@ func TestSecondInterruptKills(t *testing.T) {
 	out.await(t, "pid ", 2)
 	require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
 	out.await(t, "stopping all ranks", 1)
+	time.Sleep(echoWindow(syscall.SIGINT))
 	require.NoError(t, cmd.Process.Signal(syscall.SIGINT))
 	require.Equal(t, 130, exitCodeOf(t, cmd, out))
 	require.Contains(t, out.String(), "rank 0: ended by SIGKILL")

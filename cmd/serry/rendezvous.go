@@ -8,29 +8,39 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/serry-project/serry/internal/route"
 	"github.com/serry-project/serry/rendezvous"
 )
 
-const rendezvousHelp = `Serves the store at which the ranks of groups find each other, until it is stopped (Ctrl-C, SIGTERM): that is its normal
-end, with exit code 0. One port answers our own protocol and that of torch.distributed's TCPStore. All is in memory and
-gone at the end; when it is started again at the same address, the groups that run tell it of themselves.
+const rendezvousHelp = `Serve the store where ranks find each other, until Ctrl-C or SIGTERM (exit code 0). One port speaks serry's protocol
+and that of torch's TCPStore. The store lives in memory. If you restart it at the same address, running worlds register
+again.
 
-serry run serves one itself. This is for ranks that are started otherwise: give them SERRY_RENDEZVOUS=tcp://host:port, RANK
-and WORLD_SIZE, and groups that share it a TORCHELASTIC_RUN_ID each; programs of torch MASTER_ADDR, MASTER_PORT and
-TORCHELASTIC_USE_AGENT_STORE=True. A rank that has died is started again in the same way. There is no password: listen where
-only the ranks' hosts reach.`
+serry run has a rendezvous built in. Use this command for ranks that you start another way, or to keep the rendezvous on
+a host that runs no ranks. Give each rank RANK, WORLD_SIZE and:
+  Go and C programs   SERRY_RENDEZVOUS=tcp://host:port
+  torch programs      MASTER_ADDR, MASTER_PORT and TORCHELASTIC_USE_AGENT_STORE=True
+Jobs that share a rendezvous each need their own TORCHELASTIC_RUN_ID. To replace a dead rank, start it the same way.
+
+The store has no authentication. Listen only where trusted hosts can connect, and set SERRY_SECRET on the ranks.`
 
 func rendezvousCommand() *cobra.Command {
 	var listen string
+	var asJSON bool
 	cmd := &cobra.Command{
 		Use:   "rendezvous",
 		Short: "Serve the store where ranks find each other",
 		Long:  rendezvousHelp,
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			named, _, _ := net.SplitHostPort(listen)
+			serve, alias := rendezvous.Listen, route.LoopbackAlias(named)
+			if alias {
+				serve = rendezvous.ListenForHosts
+			}
 			s := catch()
 			defer s.release()
-			server, err := rendezvous.Listen(s.ctx, listen, logger(cmd.ErrOrStderr()))
+			server, err := serve(s.ctx, listen, logger(cmd.ErrOrStderr()))
 			if errors.Is(err, rendezvous.ErrBadURL) {
 				return &exitCode{exitUsage, fmt.Errorf("--listen: %w", err)}
 			}
@@ -38,16 +48,24 @@ func rendezvousCommand() *cobra.Command {
 				return err
 			}
 			host, port, _ := net.SplitHostPort(server.Addr())
-			if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
+			if alias {
+				host = named
+			} else if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
 				if name, err := os.Hostname(); err == nil {
 					host = name // which others can reach
 				}
 			}
-			fmt.Fprintf(cmd.OutOrStdout(), "SERRY_RENDEZVOUS=tcp://%s\nMASTER_ADDR=%s\nMASTER_PORT=%s\n", net.JoinHostPort(host, port), host, port)
+			url := "tcp://" + net.JoinHostPort(host, port)
+			if asJSON {
+				_ = printJSON(cmd.OutOrStdout(), map[string]string{"SERRY_RENDEZVOUS": url, "MASTER_ADDR": host, "MASTER_PORT": port})
+			} else {
+				fmt.Fprintf(cmd.OutOrStdout(), "SERRY_RENDEZVOUS=%s\nMASTER_ADDR=%s\nMASTER_PORT=%s\n", url, host, port)
+			}
 			<-s.ctx.Done()
 			return server.Close()
 		},
 	}
-	cmd.Flags().StringVar(&listen, "listen", "127.0.0.1:29500", "host:port; without a host all addresses of this one, port 0 for a free one")
+	cmd.Flags().StringVar(&listen, "listen", "127.0.0.1:29500", "host:port to listen on; :port for all addresses, port 0 for a free port")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print the variables for the ranks as JSON")
 	return cmd
 }

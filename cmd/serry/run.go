@@ -22,27 +22,40 @@ import (
 	"github.com/serry-project/serry/witness/etcd"
 )
 
-const runHelp = `Starts N processes of a program as the ranks of one group, and serves the rendezvous where they find each other:
-torch.distributed's TCPStore at MASTER_ADDR and MASTER_PORT, and our own protocol on the same port.
+const runHelp = `Start N copies of a program as the ranks of one world, and serve the rendezvous where they find each other. The
+rendezvous speaks serry's protocol and that of torch's TCPStore on one port.
 
-Each rank gets RANK, LOCAL_RANK, WORLD_SIZE, LOCAL_WORLD_SIZE, GROUP_RANK, MASTER_ADDR, MASTER_PORT, the TORCHELASTIC_
-variables that torch reads, and SERRY_RENDEZVOUS. A rank that dies is started again as often as --max-restarts says, and
-takes its place in the group; the others go on. If all have died they found the group anew, from the beginning. A rank that
-ends with exit code 0 is done.
+A PROGRAM that ends in .py runs under Python (SERRY_PYTHON, else python3). torchrun's flags work too: --nproc-per-node,
+--rdzv-endpoint and --rdzv-id are other names for --ranks, --rdzv and --run-id, and every flag may use underscores.
 
-The exit code is 0 if all ranks ended with 0, or that of the first one that failed for good (128 + N for signal N), at
-the end, when the others are done too. Ctrl-C (also SIGTERM, SIGHUP) is passed on to all ranks, and the exit code is then
-130 (143, 129), whatever theirs are; what is left after --grace, or at the second Ctrl-C, is killed. A program that is
-not there gives 127, one that cannot be executed 126, as with a shell; 2 is a wrong command line, 1 another failure of
-serry itself. With --nnodes each launcher gives the code of its own ranks.
+Each rank gets the variables that torchrun sets (RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS
+and so on) and SERRY_RENDEZVOUS.
 
-On several hosts run the same command on each, with --nnodes, its own --node-rank and the --rdzv of node 0, which the
-others wait for up to a minute. A host that was away comes back when the same command is run there again. While the
-rendezvous is away, a host replaces its ranks only as long as one of them lives there. A host whose ranks were started again
-or begin just as those of the others end for good may wait for them in vain, and warns of the missing ranks: end it with Ctrl-C.`
+Failures
+  A rank that fails is restarted up to --max-restarts times and rejoins the world while the others keep running. If all
+  ranks have failed, they start a new world. A rank that exits with code 0 is done. If a rank ends for good before the
+  world has started, the others are stopped.
+
+Signals
+  Ctrl-C, SIGTERM and SIGHUP are forwarded to all ranks. Ranks still running after --grace, or after a second Ctrl-C,
+  are killed.
+
+Several hosts
+  Run the same command on each host, with --nnodes, that host's --node-rank, and the --rdzv of node 0. The other nodes
+  wait up to a minute for node 0. To bring a host back, run its command again. While the rendezvous is down, a host can
+  replace a rank only if another of its ranks is alive. Ranks that start just as those of the other hosts exit may keep
+  waiting for them; they log which ranks are missing, and Ctrl-C ends them.
+
+Exit codes (with --nnodes, each launcher reports its own ranks)
+  0              every rank exited with 0
+  the rank's     the first rank that failed for good, once all have ended (128 + N for signal N)
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP
+  127, 126       PROGRAM was not found, or cannot be executed
+  2              wrong command line
+  1              another failure of the launcher`
 
 const runExample = `  serry run -n 4 -- ./worker --steps 100
-  serry run -n 8 --max-restarts 3 -- python train.py
+  serry run --nproc-per-node 8 --max-restarts 3 train.py
   serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 -- ./worker`
 
 type runFlags struct {
@@ -50,48 +63,56 @@ type runFlags struct {
 	json, color string
 	witness     string
 	tag, quiet  bool
+	torchrun    torchrunFlags
 }
 
 func runCommand() *cobra.Command {
 	f := &runFlags{}
 	cmd := &cobra.Command{
 		Use:     "run [flags] [--] PROGRAM [ARGUMENT]...",
-		Short:   "Start the ranks of a group and keep them going",
+		Short:   "Start ranks and restart those that fail",
 		Long:    runHelp,
 		Example: runExample,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return errors.New("which program? serry run -n 4 -- ./program")
+				return errors.New("missing the program to run, as in: serry run -n 4 -- ./program")
 			}
 			return nil
 		},
-		RunE: func(cmd *cobra.Command, args []string) error {
-			f.Command = args
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if err := f.torchrun.apply(f, cmd.Flags()); err != nil {
+				return &exitCode{exitUsage, err}
+			}
+			if f.Command, err = f.torchrun.command(args); err != nil {
+				return err
+			}
 			return f.run(cmd.OutOrStdout(), cmd.ErrOrStderr())
 		},
 	}
 	flags := cmd.Flags()
 	flags.SetInterspersed(false) // flags after the program are the program's
 	flags.SortFlags = false
-	flags.IntVarP(&f.Ranks, "ranks", "n", 1, "ranks to start on this host")
-	flags.IntVar(&f.Nodes, "nnodes", 1, "hosts; run the same command on each")
-	flags.IntVar(&f.Node, "node-rank", 0, "number of this host, from 0")
-	flags.StringVar(&f.Rendezvous, "rdzv", "", "host:port where node 0 serves the rendezvous (default: a free port of\n"+
-		"127.0.0.1), or tcp://host:port of one that runs already")
-	flags.StringVar(&f.RunID, "run-id", "", "tells runs on one rendezvous apart (default: the --rdzv of node 0, or random)")
-	flags.StringVar(&f.witness, "witness", "", "etcd://host:2379 of an etcd that outlives each host: if half of the ranks are lost, it\n"+
-		"decides that the others go on (SERRY_WITNESS)")
-	flags.IntVar(&f.MaxRestarts, "max-restarts", 0, "how often each rank that failed is started again; -1 for no limit")
-	flags.DurationVar(&f.Backoff, "backoff", launch.DefaultBackoff, "pause before the first restart of a rank; it doubles")
-	flags.DurationVar(&f.BackoffMax, "backoff-max", launch.DefaultBackoffMax, "longest pause; a rank that lived longer starts over")
-	flags.BoolVar(&f.FailFast, "fail-fast", false, "end all ranks when one has failed for good")
-	flags.DurationVar(&f.Grace, "grace", launch.DefaultGrace, "from a signal that is passed on to SIGKILL; 0 kills at once")
-	flags.StringVar(&f.LogDir, "log-dir", "", "directory for the ranks' output, a file rank-N.log each")
-	flags.StringVar(&f.json, "json", "", "file for what happens to the ranks, as lines of JSON while it happens")
-	flags.BoolVar(&f.tag, "tag", true, "mark each line with its rank; what is printed after this launcher was killed\n"+
-		"with -9 is lost, and ends programs that do not call pg.FromEnv (SIGPIPE).\n--tag=false: ranks write straight to our output")
-	flags.StringVar(&f.color, "color", "auto", "colour the marks: auto (on a terminal), always, never")
-	flags.BoolVarP(&f.quiet, "quiet", "q", false, "no words of our own, no summary")
+	f.Ranks, f.Nodes = 1, 1
+	flags.VarP(ranksValue{&f.Ranks}, "ranks", "n", "number of ranks on this host (also --nproc-per-node)")
+	flags.Var(nodesValue{&f.Nodes}, "nnodes", "number of hosts")
+	flags.IntVar(&f.Node, "node-rank", 0, "index of this host, from 0")
+	flags.StringVar(&f.Rendezvous, "rdzv", "", "host:port where node 0 serves the rendezvous, or tcp://host:port of one that\n"+
+		"is already running (default: a free port on 127.0.0.1)")
+	flags.StringVar(&f.RunID, "run-id", "", "separates jobs that share a rendezvous (default: the --rdzv of node 0, or random)")
+	flags.StringVar(&f.witness, "witness", "", "etcd://host:2379 of an etcd that breaks the tie when exactly half of the\n"+
+		"ranks are lost (sets SERRY_WITNESS)")
+	flags.IntVar(&f.MaxRestarts, "max-restarts", 0, "how many times each failed rank is restarted; -1 for no limit")
+	durationFlag(flags, &f.Backoff, "backoff", launch.DefaultBackoff, "delay before a rank's first restart; doubles with each restart")
+	durationFlag(flags, &f.BackoffMax, "backoff-max", launch.DefaultBackoffMax, "longest delay; a rank that ran for longer resets its delay")
+	flags.BoolVar(&f.FailFast, "fail-fast", false, "stop all ranks when one has failed and will not be restarted")
+	durationFlag(flags, &f.Grace, "grace", launch.DefaultGrace, "time between a forwarded signal and SIGKILL; 0 kills at once")
+	flags.StringVar(&f.LogDir, "log-dir", "", "also write each rank's output to rank-N.log in this directory")
+	flags.StringVar(&f.json, "json", "", "write start, exit and restart events to this file as JSON lines")
+	flags.BoolVar(&f.tag, "tag", true, "prefix each output line with its rank. If the launcher is killed, later output\n"+
+		"is lost, and programs that do not use serry get SIGPIPE. With --tag=false,\nranks write directly to the launcher's output")
+	flags.StringVar(&f.color, "color", "auto", "color the rank prefixes: auto (on a terminal), always or never")
+	flags.BoolVarP(&f.quiet, "quiet", "q", false, "do not print restarts or the final summary")
+	f.torchrun.register(flags)
 	return cmd
 }
 
@@ -104,7 +125,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	if f.witness != "" {
 		f.Env = append(f.Env, knob.Witness.Name()+"="+f.witness)
 	}
-	f.Stdout, f.Stderr, f.Invitations = stdout, stderr, probe.Invitations
+	f.Stdout, f.Stderr, f.Invitations, f.Founding = stdout, stderr, probe.Invitations, probe.Founding
 	if f.tag {
 		mu := &sync.Mutex{} // one for both: they may be the same terminal
 		f.Stdout, f.Stderr = oneAtATime{mu, stdout}, oneAtATime{mu, stderr}
@@ -116,7 +137,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	f.Log = logger(f.Stderr)
 
 	var events *os.File
-	onEvent := func(e launch.Event) { tell(say, e, f.MaxRestarts) }
+	onEvent := func(e launch.Event) { tell(say, e, &f.Config) }
 	if f.json != "" {
 		if events, err = os.OpenFile(f.json, os.O_WRONLY|os.O_CREATE, 0o644); err != nil {
 			return fmt.Errorf("--json: %w", err)
@@ -174,24 +195,20 @@ func (f *runFlags) check() error {
 	want(slices.Contains([]string{"auto", "always", "never"}, f.color), "--color", f.color, "auto, always or never")
 	ranks := want(1 <= f.Ranks && f.Ranks <= slots.Max, "--ranks", f.Ranks, "at least 1, at most %d", slots.Max)
 	if want(f.Nodes >= 1, "--nnodes", f.Nodes, "at least 1") {
-		want(0 <= f.Node && f.Node < f.Nodes, "--node-rank", f.Node, "a number from 0, below that of --nnodes (%d)", f.Nodes)
-		want(!ranks || f.Nodes <= slots.Max/f.Ranks, "--nnodes", f.Nodes, "at most %d of --ranks %d: a world has at most %d ranks", slots.Max/max(f.Ranks, 1), f.Ranks, slots.Max)
+		want(0 <= f.Node && f.Node < f.Nodes, "--node-rank", f.Node, "a number from 0 to %d, because --nnodes is %d", f.Nodes-1, f.Nodes)
+		want(!ranks || f.Nodes <= slots.Max/f.Ranks, "--nnodes", f.Nodes, "at most %d with --ranks %d: a world has at most %d ranks", slots.Max/max(f.Ranks, 1), f.Ranks, slots.Max)
 	}
 	want(f.MaxRestarts >= launch.Unlimited, "--max-restarts", f.MaxRestarts, "a number from 0, or %d for no limit", launch.Unlimited)
-	want(f.Grace >= 0, "--grace", f.Grace, "a time from 0")
-	if want(f.Backoff >= 0, "--backoff", f.Backoff, "a time from 0") {
-		want(f.BackoffMax >= f.Backoff, "--backoff-max", f.BackoffMax, "at least that of --backoff (%v)", f.Backoff)
+	want(f.Grace >= 0, "--grace", f.Grace, "a duration of 0 or more")
+	if want(f.Backoff >= 0, "--backoff", f.Backoff, "a duration of 0 or more") {
+		want(f.BackoffMax >= f.Backoff, "--backoff-max", f.BackoffMax, "at least --backoff (%v)", f.Backoff)
 	}
 	if strings.HasPrefix(f.witness, "etcd") { // the program may know others
 		if _, err := etcd.Parse(f.witness); err != nil {
 			bad = append(bad, fmt.Errorf("--witness: %w", err))
 		}
 	}
-	for _, err := range knob.Check() { // the ranks would all be refused with it; what is not ours we set, or it is nobody's
-		if strings.Contains(err.Error(), "SERRY_") {
-			bad = append(bad, err)
-		}
-	}
+	bad = append(bad, knob.Check()...) // every rank would refuse these values
 	for _, d := range []*time.Duration{&f.Grace, &f.Backoff, &f.BackoffMax} {
 		if *d == 0 {
 			*d = 1 // in a Config 0 is the default
@@ -201,16 +218,20 @@ func (f *runFlags) check() error {
 }
 
 // tell says to a person what they could not see otherwise.
-func tell(w io.Writer, e launch.Event, most int) {
+func tell(w io.Writer, e launch.Event, cfg *launch.Config) {
 	switch e.Kind {
 	case launch.Restarting:
 		of := ""
-		if most != launch.Unlimited {
-			of = fmt.Sprintf(" of %d", most)
+		if cfg.MaxRestarts != launch.Unlimited {
+			of = fmt.Sprintf(" of %d", cfg.MaxRestarts)
 		}
 		fmt.Fprintf(w, "serry: rank %d: %s; restart %d%s in %v\n", e.Rank, howEnded(e.Code, e.Signal), e.Restarts, of, e.Delay)
 	case launch.GaveUp:
-		fmt.Fprintf(w, "serry: rank %d: %s; %s\n", e.Rank, howEnded(e.Code, e.Signal), cmp.Or(e.Reason, "no restart is left"))
+		why := fmt.Sprintf("not restarting it (--max-restarts is %d)", cfg.MaxRestarts)
+		if !cfg.FailFast && cfg.Ranks*cfg.Nodes > 1 {
+			why += "; use --fail-fast to stop the other ranks too"
+		}
+		fmt.Fprintf(w, "serry: rank %d: %s; %s\n", e.Rank, howEnded(e.Code, e.Signal), cmp.Or(e.Reason, why))
 	case launch.Stopping:
 		fmt.Fprintf(w, "serry: stopping all ranks: %s\n", e.Reason)
 	}

@@ -6,6 +6,7 @@ import (
 	"os/signal"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/serry-project/serry/internal/launch"
 )
@@ -21,6 +22,7 @@ type signals struct {
 	mu       sync.Mutex
 	launcher *launch.Launcher
 	all      []syscall.Signal
+	last     time.Time // when the last of all came
 }
 
 func catch() *signals {
@@ -47,10 +49,22 @@ func catch() *signals {
 	return s
 }
 
+// echoWindow is how long after a signal the same one counts as a duplicate, and not as a request to skip the grace period.
+// timeout(1) and systemd signal both the process and its group. The window for Ctrl-C is short, because a person may press it twice.
+func echoWindow(sig syscall.Signal) time.Duration {
+	if sig == syscall.SIGINT {
+		return 200 * time.Millisecond
+	}
+	return 2 * time.Second
+}
+
 func (s *signals) take(sig syscall.Signal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.all = append(s.all, sig)
+	if n := len(s.all); n > 0 && s.all[n-1] == sig && time.Since(s.last) < echoWindow(sig) {
+		return
+	}
+	s.all, s.last = append(s.all, sig), time.Now()
 	s.cancel()
 	if s.launcher != nil {
 		s.launcher.Stop(sig)

@@ -25,24 +25,25 @@ func statusCommand() *cobra.Command {
 	var asJSON bool
 	cmd := &cobra.Command{
 		Use:   "status [PID|ADDR|INVITATION]...",
-		Short: "Say who in a group is stuck, and where",
-		Long: `Show what each rank of a world does: the last operation at which it has arrived and from which it has returned, for whom
-it waits and since when; and name the culprit, for whom in the end all others wait.
+		Short: "Show what each rank is doing, and which one holds up the others",
+		Long: `Show each rank of a world: the last operation it entered and completed, which ranks it waits for, and for how long.
+If ranks are stuck, name the rank that they all end up waiting for.
 
-Ranks of this host are read through /proc, whether they run, hang, are stopped or are dead; they notice nothing. Other
-hosts are asked by the network. Give the pid of any rank of this host, the address of a rank as logs have it (host:port),
-or an invitation (World.Invite); without arguments it is every world of this host that this user may look at.
+Give the pid of a rank or of its launcher, a rank's address (host:port, as in the logs), or an invitation
+(World.Invite). Without arguments, show every world on this host that this user can read.
 
-A rank is lost when its process has died or was dropped, until another one has its place. One that has left by itself is not.
+Ranks on this host are read through /proc without disturbing them, even if they hang, are stopped or have died. Ranks on
+other hosts are queried over the network. An invitation needs the job's SERRY_SECRET, if it has one.
 
-Ranks count as in the world, also in the lines of subgroups. One line is that of the group in which a rank waits longest;
+A rank is lost from the moment it dies or is evicted until a replacement joins. A rank that left cleanly is not lost.
+Rank numbers are world ranks, also for subgroups. Each line shows the group in which that rank has waited longest;
 --json has all groups.
 
-Exit codes: 0 nobody is stuck, 3 somebody is stuck or lost, 1 there was no answer, 2 wrong command line.`,
+Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.`,
 		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if after < 0 || timeout <= 0 {
-				return &exitCode{exitUsage, errors.New("--after must not be negative, and --timeout more than 0")}
+				return &exitCode{exitUsage, errors.New("--after must not be negative, and --timeout must be above 0")}
 			}
 			from, err := sources(args)
 			if err != nil {
@@ -72,9 +73,9 @@ Exit codes: 0 nobody is stuck, 3 somebody is stuck or lost, 1 there was no answe
 		},
 	}
 	f := cmd.Flags()
-	f.BoolVar(&asJSON, "json", false, "print all that is known, as a JSON array of worlds")
-	f.DurationVar(&after, "after", time.Second, "who waits for less is not stuck")
-	f.DurationVar(&timeout, "timeout", 2*time.Second, "who of another host has not answered then is silent")
+	f.BoolVar(&asJSON, "json", false, "print all details as a JSON array of worlds")
+	durationFlag(f, &after, "after", time.Second, "report a rank as stuck once it has waited this long")
+	durationFlag(f, &timeout, "timeout", 2*time.Second, "how long to wait for an answer from another host")
 	return cmd
 }
 
@@ -99,7 +100,7 @@ func sources(args []string) (from []probe.Source, err error) {
 			one, err = pg.Invited(a)
 			more = []probe.Source{one}
 		default:
-			err = &exitCode{exitUsage, fmt.Errorf("%q is no pid, no host:port and no invitation", a)}
+			err = &exitCode{exitUsage, fmt.Errorf("%.24q is not a pid, a host:port or an invitation", a)}
 		}
 		if err != nil {
 			return nil, err
@@ -111,9 +112,9 @@ func sources(args []string) (from []probe.Source, err error) {
 	}
 	from, denied := probe.Worlds()
 	if len(from) == 0 {
-		text := "no process of this host is in a world of serry"
+		text := "found no serry ranks on this host"
 		if denied > 0 {
-			text += fmt.Sprintf(", as far as this user may see (%d processes are of others: ask as their user, or as root)", denied)
+			text += fmt.Sprintf(" (%d processes belong to other users; run as their user or as root to see them)", denied)
 		}
 		return nil, errors.New(text)
 	}

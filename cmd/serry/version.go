@@ -12,11 +12,15 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
+func versionLine() string {
+	return fmt.Sprintf("serry %s, wire %d.%d, %s %s/%s", version.Number, wire.Major, wire.Minor, runtime.Version(), runtime.GOOS, runtime.GOARCH)
+}
+
 func versionCommand() *cobra.Command {
 	var asJSON bool
 	cmd := &cobra.Command{
 		Use:   "version",
-		Short: "Say which serry this is, and which wire version it speaks",
+		Short: "Print the version of serry and of its wire protocol",
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			v := struct {
@@ -41,10 +45,10 @@ func versionCommand() *cobra.Command {
 			if asJSON {
 				return json.NewEncoder(out).Encode(v)
 			}
-			_, err := fmt.Fprintf(out, "serry %s, wire %s, %s %s\n", v.Version, v.Wire, v.Go, v.System)
+			_, err := fmt.Fprintln(out, versionLine())
 			return err
 		},
 	}
-	cmd.Flags().BoolVar(&asJSON, "json", false, "as JSON")
+	cmd.Flags().BoolVar(&asJSON, "json", false, "print JSON")
 	return cmd
 }

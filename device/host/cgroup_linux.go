@@ -90,16 +90,21 @@ func memoryOf(dir string) (limit, usage, cache uint64, ok bool) {
 	stat, _ := os.ReadFile(filepath.Join(dir, "memory.stat"))
 	if l, ok := readInt(filepath.Join(dir, "memory.max")); ok { // "max" does not parse: no limit
 		u, ok := readInt(filepath.Join(dir, "memory.current"))
-		c, _ := field(stat, "inactive_file")
-		return uint64(l), uint64(u), c, ok
+		return uint64(l), uint64(u), pageCache(stat, ""), ok
 	}
 	l, okL := readInt(filepath.Join(dir, "memory.limit_in_bytes"))
 	u, okU := readInt(filepath.Join(dir, "memory.usage_in_bytes"))
 	if !okL || !okU || l >= math.MaxInt64/2 {
 		return 0, 0, 0, false
 	}
-	c, _ := field(stat, "total_inactive_file")
-	return uint64(l), uint64(u), c, true
+	return uint64(l), uint64(u), pageCache(stat, "total_"), true
+}
+
+// pageCache returns the file pages in a memory.stat. The kernel reclaims active ones too before it runs out of memory.
+func pageCache(stat []byte, prefix string) uint64 {
+	active, _ := field(stat, prefix+"active_file")
+	inactive, _ := field(stat, prefix+"inactive_file")
+	return active + inactive
 }
 
 // cgroupDirs lists the directories whose limits bind this process for one

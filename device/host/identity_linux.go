@@ -2,7 +2,9 @@ package host
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"fmt"
+	"net"
 	"os"
 	"strconv"
 	"strings"
@@ -13,14 +15,11 @@ import (
 // Identity reads who and where this process is.
 func Identity() (Ident, error) {
 	id := Ident{PID: os.Getpid()}
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	if err != nil {
-		return id, fmt.Errorf("host: identity: boot id: %w", err)
-	}
-	id.BootID = strings.TrimSpace(string(boot))
+	var err error
 	if id.Hostname, err = os.Hostname(); err != nil {
 		return id, fmt.Errorf("host: identity: hostname: %w", err)
 	}
+	id.BootID = bootID("/proc/sys/kernel/random/boot_id", id.Hostname)
 	if id.StartTime, err = startTimeOf("self"); err != nil {
 		return id, fmt.Errorf("host: identity: start time: %w", err)
 	}
@@ -29,12 +28,23 @@ func Identity() (Ident, error) {
 		ino  *uint64
 	}{{"net", &id.NetNS}, {"pid", &id.PidNS}, {"ipc", &id.IpcNS}} {
 		var st unix.Stat_t
-		if err := unix.Stat("/proc/self/ns/"+ns.name, &st); err != nil {
+		if err := unix.Stat("/proc/self/ns/"+ns.name, &st); err != nil && err != unix.ENOENT { // a kernel without such namespaces has one for all
 			return id, fmt.Errorf("host: identity: stat of the %s namespace: %w", ns.name, err)
 		}
 		*ns.ino = st.Ino
 	}
 	return id, nil
+}
+
+// bootID reads the kernel's boot id. Sandboxes such as older gVisor have none. There the host's name and addresses stand in for
+// it: two hosts that share both cannot reach each other anyway.
+func bootID(path, hostname string) string {
+	b, _ := os.ReadFile(path)
+	if id := strings.TrimSpace(string(b)); id != "" {
+		return id
+	}
+	addrs, _ := net.InterfaceAddrs()
+	return fmt.Sprintf("%.16x", sha256.Sum256(fmt.Append(nil, hostname, addrs)))
 }
 
 // StartTime is that of a process, as Ident has it.

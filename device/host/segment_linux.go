@@ -36,7 +36,8 @@ const (
 
 // CreateSegment makes a segment that only this process can write: it is sealed
 // with F_SEAL_FUTURE_WRITE once it is mapped here, so whoever gets the
-// descriptor can map it read-only and no more. The memory is zero.
+// descriptor can map it read-only and no more. Kernels before 5.1 lack that
+// seal, and the segment goes without it. The memory is zero.
 //
 // size is rounded up to whole pages. An error that wraps ErrNoMemory says how
 // much was asked and what to do.
@@ -91,12 +92,21 @@ func create(name string, size, reserve, seals int) (_ *Segment, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("host: segment %q: %w", name, noRoom("mmap", size, err))
 	}
-	if _, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals&^sizeSeals); err != nil {
+	if err := addSeals(fd, seals&^sizeSeals, unix.F_SEAL_FUTURE_WRITE); err != nil {
 		_ = unix.Munmap(mem)
 		return nil, fmt.Errorf("host: segment %q: fcntl F_ADD_SEALS %#x: %w", name, seals&^sizeSeals, err)
 	}
 	keepNear(mem)
 	return &Segment{mem: mem, fd: fd, reserved: min(reserve, size)}, nil
+}
+
+// addSeals adds seals, without the optional ones if the kernel does not know them.
+func addSeals(fd, seals, optional int) error {
+	_, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals)
+	if err == unix.EINVAL && seals&optional != 0 {
+		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals&^optional)
+	}
+	return err
 }
 
 // ReserveAt is Reserve for n bytes from off on. The caller keeps track of what

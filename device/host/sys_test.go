@@ -212,7 +212,7 @@ func TestCores(t *testing.T) {
 		"cg/pod/memory.current":            "1\n",
 		"cg/pod/box/memory.max":            "1048576\n",
 		"cg/pod/box/memory.current":        "1000000\n",
-		"cg/pod/box/memory.stat":           "anon 1\ninactive_file 400000\n",
+		"cg/pod/box/memory.stat":           "anon 1\ninactive_file 100000\nactive_file 300000\n",
 		"cg/elsewhere/memory.limit_in_xxx": "",
 	})
 	require.Equal(t, 3, coresUnder(v2, 8), "a parent's quota binds, rounded up")

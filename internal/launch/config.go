@@ -43,6 +43,10 @@ type Config struct {
 	// of them is enough for a rank that is started again, whatever has become of the rendezvous.
 	Invitations func(pids []int) []string
 
+	// Founding, if set, reports whether one of these processes waits for the initial ranks of a world of the given size. The
+	// launcher then stops all ranks once one has ended for good, because that world can never start.
+	Founding func(pids []int, size int) bool
+
 	Ranks int // to start on this host, the same on each; default 1
 	Nodes int // hosts, each with a launcher of its own; default 1
 	Node  int // number of this host, from 0. Its ranks are Node*Ranks and following

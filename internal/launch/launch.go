@@ -66,6 +66,7 @@ type Launcher struct {
 	failed   *ExitError  // the first failure for good
 	ended    bool        // a rank of whatever node has ended for good, as the rendezvous had it last
 	tasks    sync.WaitGroup
+	unwatch  context.CancelFunc // ends watchStartup
 }
 
 // New checks cfg, serves or finds the rendezvous, and starts nothing yet. The Launcher must be closed. What cfg cannot
@@ -97,13 +98,22 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	if l.nodes != nil {
 		l.nodes.watch(&l.tasks, func() { l.stop(syscall.SIGTERM, "a rank of another node failed", false) })
 	}
+	var life context.Context
+	life, l.unwatch = context.WithCancel(context.Background())
+	if cfg.Founding != nil {
+		l.tasks.Go(func() { l.watchStartup(life.Done()) })
+	}
 	return l, nil
 }
 
 func (l *Launcher) openStore(ctx context.Context) (err error) {
 	addr := l.cfg.Rendezvous
 	if l.cfg.serves() {
-		if l.server, err = rendezvous.Listen(ctx, addr, l.cfg.Log); err != nil {
+		listen := rendezvous.Listen
+		if l.cfg.Nodes > 1 {
+			listen = rendezvous.ListenForHosts
+		}
+		if l.server, err = listen(ctx, addr, l.cfg.Log); err != nil {
 			return err
 		}
 		l.store, l.url = l.server.Store(), l.server.URL()
@@ -363,6 +373,7 @@ func (l *Launcher) Close() error {
 		l.killer.Stop()
 	}
 	l.mu.Unlock()
+	l.unwatch()
 	if l.nodes != nil {
 		l.nodes.leave()
 	}

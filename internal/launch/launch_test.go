@@ -316,7 +316,7 @@ func TestRestartInVain(t *testing.T) {
 	l := start(t, cfg)
 	require.Equal(t, launch.ExitError{Rank: 1, Code: 3}, *exitError(t, l.Wait()))
 	require.Zero(t, l.Results()[1].Restarts)
-	require.Equal(t, "to start it again would change nothing", last.Reason)
+	require.Equal(t, "not restarting it, because its configuration is wrong", last.Reason)
 }
 
 // The group is meant to survive: the others go on, and the run's code is the dead rank's.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -188,7 +189,7 @@ func (l *Launcher) next(r *rank) {
 	default:
 		e := Event{Kind: GaveUp, Rank: r.index, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal}
 		if r.vain {
-			e.Reason = "to start it again would change nothing"
+			e.Reason = "not restarting it, because its configuration is wrong"
 		}
 		l.events.emit(e)
 		if l.failed == nil {
@@ -282,12 +283,30 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	number("LOCAL_WORLD_SIZE", l.cfg.Ranks)
 	number("GROUP_RANK", l.cfg.Node)
 	number("GROUP_WORLD_SIZE", l.cfg.Nodes)
+	number("ROLE_RANK", r.index)
+	number("ROLE_WORLD_SIZE", l.cfg.world())
+	set("ROLE_NAME", "default")
+	byDefault := func(name, value string) {
+		if !slices.ContainsFunc(l.cfg.Env, func(v string) bool { return strings.HasPrefix(v, name+"=") }) {
+			set(name, value)
+		}
+	}
+	if l.cfg.Ranks > 1 { // otherwise each rank starts a thread per core
+		byDefault("OMP_NUM_THREADS", "1")
+	}
+	byDefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+	errorFile := "" // torch's @record then only logs the exception
+	if l.logs != nil {
+		errorFile, _ = filepath.Abs(filepath.Join(l.cfg.LogDir, fmt.Sprintf("rank-%d.error.json", r.index)))
+	}
+	set("TORCHELASTIC_ERROR_FILE", errorFile)
 	set("TORCHELASTIC_USE_AGENT_STORE", "True")
-	// How often the whole group was restarted, which we never do: torch's env:// makes it part of every key.
+	// How often the whole group was restarted, which we never do: replacing one rank leaves it at 0.
 	number("TORCHELASTIC_RESTART_COUNT", 0)
 	number("TORCHELASTIC_MAX_RESTARTS", max(l.cfg.MaxRestarts, 0))
 	set("TORCHELASTIC_RUN_ID", l.cfg.RunID)
 	set("SERRY_RENDEZVOUS", l.url)
+	set("SERRY_LAUNCHED", "1")
 	if !l.cfg.Untagged {
 		set("SERRY_PIPED", "1")
 	}
@@ -325,12 +344,16 @@ func (l *Launcher) invitations(r *rank) []string {
 	if l.cfg.Invitations == nil {
 		return nil
 	}
-	var pids []int
-	for _, x := range l.ranks {
-		if pid := x.pid(); pid != 0 && x != r {
+	invites := l.cfg.Invitations(l.pids(r))
+	return invites[:min(len(invites), mostInvites)]
+}
+
+// pids returns the processes of the running ranks, without that of except. l.mu is held.
+func (l *Launcher) pids(except *rank) (pids []int) {
+	for _, r := range l.ranks {
+		if pid := r.pid(); pid != 0 && r != except {
 			pids = append(pids, pid)
 		}
 	}
-	invites := l.cfg.Invitations(pids)
-	return invites[:min(len(invites), mostInvites)]
+	return pids
 }

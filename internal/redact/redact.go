@@ -32,3 +32,16 @@ func userInfo(s string) string {
 	}
 	return s[:start] + user + ":" + Mask + s[at:]
 }
+
+var hostList = regexp.MustCompile(`^((\[[^\]]*\]|[^:,]*)(:\d+)?(,|$))*$`)
+
+// Unescaped reports whether a / or ? in the password of a URL ends the host part early, so that a parser would take the start
+// of the password for a port.
+func Unescaped(s string) bool {
+	_, rest, _ := strings.Cut(s, "://")
+	end := strings.IndexAny(rest, "/?")
+	if end < 0 || !strings.Contains(rest[end:], "@") {
+		return false
+	}
+	return !hostList.MatchString(rest[strings.LastIndexByte(rest[:end], '@')+1 : end])
+}

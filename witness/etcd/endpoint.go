@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 )
@@ -23,17 +26,26 @@ type endpoint struct {
 	mu   sync.Mutex
 	c    *clientv3.Client
 
+	maxBackoff time.Duration // between attempts to reconnect; 0 means reconnectEvery
+
 	said sync.Mutex
 	why  error // why there was no connection last; the client tries again and again, and says only that time is over
 }
+
+// reconnectEvery replaces gRPC's back-off, which grows to two minutes. A vote has a fraction of a second.
+const reconnectEvery = time.Second
 
 // client returns it; life ends it, and its making.
 func (e *endpoint) client(life context.Context, o *Options) (*clientv3.Client, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.c != nil {
+		if conn := e.c.ActiveConnection(); conn.GetState() == connectivity.TransientFailure {
+			conn.ResetConnectBackoff() // the caller cannot wait for the next attempt
+		}
 		return e.c, nil
 	}
+	pause := cmp.Or(e.maxBackoff, reconnectEvery)
 	creds := insecure.NewCredentials()
 	if o.tls != nil {
 		creds = credentials.NewTLS(o.tls.Clone())
@@ -41,8 +53,13 @@ func (e *endpoint) client(life context.Context, o *Options) (*clientv3.Client, e
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{o.scheme() + e.addr}, Username: o.User, Password: o.Password, TLS: o.tls,
 		Context: life, DialTimeout: o.DialTimeout, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
-		Logger: zap.NewNop(), MaxUnaryRetries: 1,
-		DialOptions: []grpc.DialOption{grpc.WithContextDialer(e.dial), grpc.WithTransportCredentials(handshake{creds, e})},
+		Logger: zap.NewNop(), MaxUnaryRetries: 2, // counts attempts: the second repeats a call whose login token had expired
+		DialOptions: []grpc.DialOption{
+			grpc.WithContextDialer(e.dial), grpc.WithTransportCredentials(handshake{creds, e}),
+			grpc.WithConnectParams(grpc.ConnectParams{
+				Backoff: backoff.Config{BaseDelay: pause, Multiplier: 1, Jitter: 0.2, MaxDelay: pause}, MinConnectTimeout: o.DialTimeout,
+			}),
+		},
 	})
 	if err == nil {
 		e.c = c

@@ -76,6 +76,9 @@ func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
 		w.ends = append(w.ends, &endpoint{addr: a})
 	}
 	w.bg.Go(w.keep)
+	for _, e := range w.ends {
+		w.bg.Go(func() { w.warm(e) })
+	}
 	return w, nil
 }
 
@@ -323,6 +326,29 @@ func (w *Etcd) keep() {
 		}
 	}
 }
+
+// warm keeps the connection and the login of an endpoint fresh, so that a vote that falls back to it needs only one round trip.
+// Failures are for keep to report: one endpoint that answers is enough.
+func (w *Etcd) warm(e *endpoint) {
+	defer bug.Caught()
+	t := time.NewTicker(warmEvery)
+	defer t.Stop()
+	for {
+		if c, err := e.client(w.ctx, &w.opts); err == nil {
+			ctx, cancel := context.WithTimeout(w.ctx, w.opts.DialTimeout)
+			_, _ = c.Get(ctx, w.key, clientv3.WithSerializable(), clientv3.WithCountOnly())
+			cancel()
+		}
+		select {
+		case <-w.ctx.Done():
+			return
+		case <-t.C:
+		}
+	}
+}
+
+// warmEvery is well below the five minutes after which etcd expires an unused token by default.
+const warmEvery = 30 * time.Second
 
 func size(vote []byte) error {
 	if len(vote) == 0 || len(vote) > witness.MaxVote {

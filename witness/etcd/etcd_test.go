@@ -368,7 +368,9 @@ func TestParse(t *testing.T) {
 		"etcds://a?cert=x&key=y":            "cert and key",
 		"etcd://a?password-file=/none":      "the password",
 		"etcd://:p@a":                       "a password without a user",
-		"etcd://u:secret@a?what=1":          "etcd://u:...@a",
+		"etcd://u:secret@a?what=1":          "etcd://u:***@a",
+		"etcd://u:secret/x@a":               "percent-encode",
+		"etcd://a?password=secret":          "password=***",
 	} {
 		_, err := Parse(url)
 		require.ErrorContains(t, err, want, url)

@@ -10,6 +10,8 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // Options say which etcd, and how to speak to it.
@@ -30,7 +32,7 @@ type Options struct {
 // Parse reads a URL; see the package comment.
 func Parse(s string) (o Options, err error) {
 	bad := func(f string, a ...any) (Options, error) {
-		return Options{}, fmt.Errorf("witness: %s: %s; want etcd://host:2379,host2:2379/prefix?option=value", hide(s), fmt.Sprintf(f, a...))
+		return Options{}, fmt.Errorf("witness: %s: %s; want etcd://host:2379,host2:2379/prefix?option=value", redact.URL(s), fmt.Sprintf(f, a...))
 	}
 	scheme, rest, _ := strings.Cut(s, "://")
 	switch scheme {
@@ -40,9 +42,13 @@ func Parse(s string) (o Options, err error) {
 	default:
 		return bad("the scheme is etcd or etcds")
 	}
+	if redact.Unescaped(s) {
+		return bad("percent-encode / and ? in the password (%%2F, %%3F), or use password-file")
+	}
 	rest, query, _ := strings.Cut(rest, "?")
 	hosts, prefix, _ := strings.Cut(rest, "/")
-	if who, where, ok := strings.Cut(hosts, "@"); ok {
+	if at := strings.LastIndexByte(hosts, '@'); at >= 0 {
+		who, where := hosts[:at], hosts[at+1:]
 		name, pass, _ := strings.Cut(who, ":")
 		if o.User, err = url.PathUnescape(name); err != nil {
 			return bad("the user's name cannot be read")
@@ -93,20 +99,6 @@ func Parse(s string) (o Options, err error) {
 	}
 	_, err = o.complete()
 	return o, err
-}
-
-// hide takes the password out of a URL.
-func hide(s string) string {
-	scheme, rest, _ := strings.Cut(s, "://")
-	hosts, tail, _ := strings.Cut(rest, "/")
-	if who, where, ok := strings.Cut(hosts, "@"); ok {
-		name, _, _ := strings.Cut(who, ":")
-		s = scheme + "://" + name + ":...@" + where
-		if tail != "" {
-			s += "/" + tail
-		}
-	}
-	return s
 }
 
 func (o *Options) scheme() string {

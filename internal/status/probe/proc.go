@@ -2,6 +2,7 @@ package probe
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -154,9 +155,8 @@ func everybody(is func(*seen) bool) (out []*seen, denied int) {
 	return out, denied
 }
 
-// Invitations are those of the members of worlds among these processes and what they have started (their process groups), for
-// who starts one of their neighbours anew.
-func Invitations(groups []int) (invites []string) {
+// inGroups calls f for each live process of a world in the given process groups.
+func inGroups(groups []int, f func(*seen)) {
 	dirs, _ := os.ReadDir("/proc")
 	for _, d := range dirs {
 		pid, err := strconv.Atoi(d.Name())
@@ -168,13 +168,44 @@ func Invitations(groups []int) (invites []string) {
 		}
 		ss, _ := process(pid)
 		for _, s := range ss {
-			if s.Over == "" && s.Invite != "" && s.state != status.Dead {
-				invites = append(invites, s.Invite)
+			if s.Over == "" && s.state != status.Dead {
+				f(s)
 			}
 		}
 		closeAll(ss)
 	}
+}
+
+// Invitations are those of the members of worlds among these processes and what they have started (their process groups), for
+// who starts one of their neighbours anew.
+func Invitations(groups []int) (invites []string) {
+	inGroups(groups, func(s *seen) {
+		if s.Invite != "" {
+			invites = append(invites, s.Invite)
+		}
+	})
 	return invites
+}
+
+// Founding reports whether a process in these process groups waits for the initial ranks of a world of the given size.
+func Founding(groups []int, size int) (waits bool) {
+	inGroups(groups, func(s *seen) { waits = waits || s.Epoch == 0 && s.Size == size })
+	return waits
+}
+
+// descends reports whether ancestor started the process pid, directly or through others.
+func descends(pid, ancestor int) bool {
+	for pid > 1 {
+		b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+		f := strings.Fields(string(b[bytes.LastIndexByte(b, ')')+1:])) // state, parent, ...
+		if err != nil || len(f) < 2 {
+			return false
+		}
+		if pid, _ = strconv.Atoi(f[1]); pid == ancestor {
+			return true
+		}
+	}
+	return false
 }
 
 // remains reads the memory of processes where it is mapped too, in their neighbours: of the dead, and of other containers.

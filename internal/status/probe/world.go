@@ -315,12 +315,15 @@ func Worlds() (from []Source, denied int) {
 	return from, denied
 }
 
-// Process finds the worlds of a process of this host.
+// Process finds the worlds of a process of this host. If it is in none, as a launcher is, it finds those of its descendants.
 func Process(pid int) (from []Source, err error) {
 	ss, err := process(pid)
+	if err == nil && len(ss) == 0 {
+		ss, _ = everybody(func(s *seen) bool { return descends(s.pid, pid) })
+	}
 	defer closeAll(ss)
 	for _, s := range ss {
-		if s.Epoch > 0 {
+		if s.Epoch > 0 && !slices.ContainsFunc(from, func(f Source) bool { return f.World == s.World }) {
 			from = append(from, Source{World: s.World, Key: s.Key})
 		}
 	}

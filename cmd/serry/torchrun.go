@@ -1,0 +1,141 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/knob"
+)
+
+// flagAliases maps the names that torchrun and mpirun use to ours.
+var flagAliases = map[string]string{
+	"nproc-per-node": "ranks", "nprocs-per-node": "ranks", "nproc": "ranks", "nprocs": "ranks", "np": "ranks",
+	"rdzv-endpoint": "rdzv", "rdzv-id": "run-id",
+}
+
+func normalizeFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+	name = strings.ReplaceAll(name, "_", "-")
+	return pflag.NormalizedName(cmp.Or(flagAliases[name], name))
+}
+
+// torchrunFlags are the flags of torchrun that are more than another name for one of ours.
+type torchrunFlags struct {
+	masterAddr, masterPort, backend string
+	standalone, module, noPython    bool
+}
+
+func (t *torchrunFlags) register(flags *pflag.FlagSet) {
+	flags.SetNormalizeFunc(normalizeFlag)
+	flags.BoolVarP(&t.module, "module", "m", false, "run PROGRAM as a Python module, like python -m")
+	flags.BoolVar(&t.noPython, "no-python", false, "execute PROGRAM directly even if its name ends in .py")
+	flags.StringVar(&t.masterAddr, "master-addr", "", "host part of --rdzv, as in torchrun (default 127.0.0.1)")
+	flags.StringVar(&t.masterPort, "master-port", "", "port part of --rdzv, as in torchrun (default 29500)")
+	flags.StringVar(&t.backend, "rdzv-backend", "", "accepted for torchrun's static and c10d; several hosts always need --node-rank")
+	flags.BoolVar(&t.standalone, "standalone", false, "one host with a private rendezvous, which is the default")
+}
+
+// apply translates the flags into f.
+func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
+	master := t.masterAddr != "" || t.masterPort != ""
+	switch {
+	case t.backend != "" && t.backend != "static" && t.backend != "c10d":
+		return fmt.Errorf("--rdzv-backend %s: want static or c10d (for etcd, see --witness)", t.backend)
+	case t.backend == "c10d" && f.Nodes > 1 && !flags.Changed("node-rank"):
+		return errors.New("--rdzv-backend c10d: serry run does not assign node ranks; give each host its own --node-rank")
+	case t.standalone && f.Nodes > 1:
+		return fmt.Errorf("--standalone runs on one host, but --nnodes is %d", f.Nodes)
+	case master && f.Rendezvous != "":
+		return errors.New("give either --rdzv or --master-addr and --master-port")
+	case t.module && t.noPython:
+		return errors.New("give either --module or --no-python")
+	case master:
+		f.Rendezvous = net.JoinHostPort(cmp.Or(strings.Trim(t.masterAddr, "[]"), "127.0.0.1"), cmp.Or(t.masterPort, "29500"))
+	}
+	return nil
+}
+
+// command returns what to execute: a Python script or module goes to the interpreter, unbuffered as under torchrun. An executable
+// script with a #! line chooses its own.
+func (t *torchrunFlags) command(args []string) ([]string, error) {
+	python, _ := knob.Python.Get()
+	switch {
+	case t.module:
+		return append([]string{python, "-u", "-m"}, args...), nil
+	case t.noPython || !strings.HasSuffix(args[0], ".py") || hasInterpreter(args[0]):
+		return args, nil
+	}
+	if _, err := os.Stat(args[0]); err != nil {
+		return nil, &exitCode{127, fmt.Errorf("cannot start %s: %w", args[0], err)}
+	}
+	return append([]string{python, "-u"}, args...), nil
+}
+
+func hasInterpreter(program string) bool {
+	path, err := exec.LookPath(program)
+	if err != nil {
+		return false
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	var head [2]byte
+	_, _ = f.Read(head[:])
+	return string(head[:]) == "#!"
+}
+
+// ranksValue is the value of --ranks: a number, or torchrun's "cpu".
+type ranksValue struct{ n *int }
+
+func (v ranksValue) String() string { return strconv.Itoa(*v.n) }
+func (v ranksValue) Type() string   { return "int" }
+
+func (v ranksValue) Set(s string) (err error) {
+	if s == "cpu" {
+		*v.n = host.Cores()
+	} else if *v.n, err = strconv.Atoi(strings.TrimSpace(s)); err != nil {
+		return errors.New("want a number, or cpu for one rank per core (serry run does not count GPUs)")
+	}
+	return nil
+}
+
+// nodesValue is the value of --nnodes: a number, or torchrun's MIN:MAX with both the same.
+type nodesValue struct{ n *int }
+
+func (v nodesValue) String() string { return strconv.Itoa(*v.n) }
+func (v nodesValue) Type() string   { return "int" }
+
+func (v nodesValue) Set(s string) (err error) {
+	least, most, isRange := strings.Cut(strings.TrimSpace(s), ":")
+	if *v.n, err = strconv.Atoi(least); err != nil || isRange && least != most {
+		return errors.New("want a fixed number of hosts")
+	}
+	return nil
+}
+
+// durationValue is a flag that takes durations as the environment does, so that 5 means 5s.
+type durationValue struct{ d *time.Duration }
+
+func durationFlag(flags *pflag.FlagSet, d *time.Duration, name string, value time.Duration, usage string) {
+	*d = value
+	flags.Var(durationValue{d}, name, usage)
+}
+
+func (v durationValue) String() string { return v.d.String() }
+func (v durationValue) Type() string   { return "duration" }
+
+func (v durationValue) Set(s string) (err error) {
+	*v.d, err = knob.ParseDuration(s)
+	return err
+}
