@@ -1,7 +1,8 @@
-"""The rendezvous scheme ``serry://``: ``init_process_group("serry", init_method="serry://")``.
+"""How a torch program finds its world: the world's name in the store, the route to the other ranks, and the scheme ``serry://``.
 
-Founders meet as with ``env://``. So does a process that is started again (SERRY_REJOIN, set by ``serry run``), if that store lives. If it
-has died, with rank 0 say, it comes into the running world by what its launcher knows of the members (SERRY_PEERS).
+With ``init_method="serry://"`` the initial ranks meet as with ``env://``, and so does a restarted rank (SERRY_REJOIN, set by
+``serry run``) while that store is alive. If the store has died, for example with rank 0, the rank joins the running world through the
+invitations that its launcher passes in SERRY_PEERS. The scheme also reads the rank variables of Open MPI and Slurm.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
+from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
@@ -53,21 +55,65 @@ def locate(store: dist.Store, group: str, rank: int, size: int, *, rejoin: bool 
         host: the address at which other hosts reach this process, if the program has chosen one.
     """
     if rejoin is None:
-        rejoin = not worlds and os.environ.get("SERRY_REJOIN", "0") != "0"
-    key = store.compare_set("serry/store", "", uuid.uuid4().hex).decode(), group
+        rejoin = not worlds and _is_on("SERRY_REJOIN")
+    token = store.compare_set("serry/store", "", uuid.uuid4().hex).decode()
+    # torch puts no run id into its keys, so two jobs on one store would otherwise share a world.
+    run = _getenv("TORCHELASTIC_RUN_ID")
+    name = f"{run}/{group}" if run else group
+    key = token, name
     count = worlds.get(key, 0)
-    latest = f"serry/latest/{group}"
+    latest = f"serry/latest/{name}"
     if rejoin:
         count = int(store.get(latest)) if store.check([latest]) else 0
     else:
         store.set(latest, str(count))
-    peers = os.environ.get("SERRY_PEERS", "") if rejoin else ""
-    return Place(None if peers and is_private(store) else store, f"{group}.{count}", rejoin, peers, route(store, host), "", key, count)
+    peers = _getenv("SERRY_PEERS") if rejoin else ""
+    if peers and is_private(store):
+        return Place(None, f"{name}.{count}", rejoin, peers, route(store, host), "", key, count)
+    return Place(store, f"{name}.{count}", rejoin, peers, route(store, host), _keep(store, token), key, count)
 
 
 def route(store: dist.Store, host: str | None) -> str:
     """Returns serry_config.via, the "host:port" whose route selects the network interface. Empty: the library uses MASTER_ADDR."""
-    return ""
+    if host and not _getenv("SERRY_SOCKET_IFNAME"):
+        return _address(host, 0)  # port 0: the address of this process itself
+    base = _base(store)
+    return _address(base.host, base.port) if isinstance(base, dist.TCPStore) else ""
+
+
+def _keep(store: dist.Store, token: str) -> str:
+    """Returns serry_config.keep, where this rank registers again after the store has been restarted.
+
+    That applies only to a store that outlives the ranks. When rank 0 or torchrun serves it, a new store belongs to a new world.
+    """
+    base = _base(store)
+    torchrun = _getenv("TORCHELASTIC_RESTART_COUNT") and not _is_on("SERRY_LAUNCHED")
+    if torchrun or not _is_on("TORCHELASTIC_USE_AGENT_STORE") or not isinstance(base, dist.TCPStore) or not hasattr(base, "list_keys"):
+        return ""
+    marker = f"serry/marker/{token}"  # a PrefixStore does not reveal its prefix, but the full name of a key does
+    store.set(marker, "")
+    full = next((k for k in base.list_keys() if k.endswith(marker)), None)
+    return "" if full is None else f"torch://{_address(base.host, base.port)}/{full.removesuffix(marker).removesuffix('/')}"
+
+
+def _base(store: dist.Store) -> dist.Store:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store
+
+
+def _address(host: str, port: int) -> str:
+    host = host.strip().strip("[]")
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _getenv(*names: str) -> str:
+    """Returns the first of these variables that is set, without surrounding white space and quotes, as the library reads it."""
+    return next(filter(None, (os.environ.get(name, "").strip().strip("\"'") for name in names)), "")
+
+
+def _is_on(name: str) -> bool:
+    return _getenv(name).lower() not in ("", "0", "off", "false", "f", "no", "n", "disable", "disabled")
 
 
 def entered(place: Place) -> None:
@@ -83,15 +129,14 @@ def register() -> None:
         _registered = True
 
 
-def _by_invitation() -> bool:
+def _by_invitation(rank: int) -> bool:
     """Whether this process comes into a running world whose store has died."""
-    env = os.environ
-    if worlds or env.get("SERRY_REJOIN", "0") == "0" or not env.get("SERRY_PEERS"):
+    if worlds or not _is_on("SERRY_REJOIN") or not _getenv("SERRY_PEERS"):
         return False
-    if env.get("TORCHELASTIC_USE_AGENT_STORE") != "True" and env.get("RANK") == "0":
+    if not _is_on("TORCHELASTIC_USE_AGENT_STORE") and rank == 0:
         return True  # it was that of this rank
     try:
-        with socket.create_connection((env["MASTER_ADDR"], int(env["MASTER_PORT"])), timeout=5):
+        with socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), timeout=5):
             return False
     except (KeyError, ValueError, OSError):
         return True
@@ -99,18 +144,31 @@ def _by_invitation() -> bool:
 
 def is_private(store: dist.Store) -> bool:
     """Whether a store is that of this process alone, which the scheme gives where there is no other."""
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
-    return isinstance(store, dist.HashStore)
+    return isinstance(_base(store), dist.HashStore)
+
+
+def _number(query: dict[str, str], argument: str, *names: str) -> int:
+    """Returns an argument of init_process_group, which torch passes in the URL, or else the first of the variables that is set."""
+    text = query.get(argument, "-1")
+    if text == "-1":
+        text = _getenv(*names)
+    if not text.isdecimal():
+        found = f"got {text!r}" if text else "none is set"
+        raise ValueError(f"serry: serry:// needs {argument}= or a number in one of {', '.join(names)}; {found}")
+    return int(text)
 
 
 def _handler(url: str, timeout: timedelta = default_pg_timeout, **_: Any) -> Iterator[tuple[dist.Store, int, int]]:
-    if url.removeprefix("serry://"):
-        raise ValueError(f"serry: {url} says too much: ranks find each other by their environment, so it is serry:// alone")
-    if not _by_invitation():
-        yield from rendezvous("env://", timeout=timeout)
-        return
-    missing = [name for name in ("RANK", "WORLD_SIZE") if name not in os.environ]
-    if missing:
-        raise ValueError(f"serry: serry:// needs {' and '.join(missing)} in the environment")
-    yield dist.HashStore(), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    parts = urlparse(url)
+    query = dict(parse_qsl(parts.query))
+    if parts.netloc or parts.path or query.keys() - {"rank", "world_size"}:
+        raise ValueError("serry: serry:// takes no address or options; set MASTER_ADDR and MASTER_PORT, or use tcp://host:port")
+    rank = _number(query, "rank", "RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID")
+    size = _number(query, "world_size", "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
+    server = urlparse(_getenv("SERRY_RENDEZVOUS"))
+    if _by_invitation(rank):
+        yield dist.HashStore(), rank, size
+    elif not _getenv("MASTER_ADDR") and server.scheme in ("tcp", "torch") and server.hostname and server.port:
+        yield dist.TCPStore(server.hostname, server.port, is_master=False, timeout=timeout), rank, size
+    else:
+        yield from rendezvous("env://", rank, size, timeout=timeout)
