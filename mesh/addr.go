@@ -69,10 +69,10 @@ func (a *Address) encode() []byte {
 func ParseAddr(b []byte) (*Address, error) {
 	d := dec{b: b}
 	if m := d.take(len(addrMagic)); string(m) != addrMagic || len(b) > maxAddr {
-		return nil, fmt.Errorf("mesh: address: %d bytes that start with %q are no address of serry", len(b), b[:min(len(b), 8)])
+		return nil, fmt.Errorf("mesh: address: %d bytes that start with %q are not a serry address", len(b), b[:min(len(b), 8)])
 	}
 	if v := d.u8(); v != addrVersion {
-		return nil, fmt.Errorf("mesh: address: it has version %d, this is %d: run the same serry on all ranks", v, addrVersion)
+		return nil, fmt.Errorf("mesh: the address has format %d, this process uses %d: use the same serry version on all ranks", v, addrVersion)
 	}
 	a := &Address{
 		Major: d.u8(), Minor: d.u8(), Nonce: d.id(), Name: d.str(), Host: d.u64(), BootID: d.str(), Hostname: d.str(),
@@ -88,10 +88,10 @@ func ParseAddr(b []byte) (*Address, error) {
 		d.bad = d.bad || math.IsNaN(*c)
 	}
 	if d.bad || len(d.b) > 0 {
-		return nil, errors.New("mesh: address: it is cut or has bytes too many")
+		return nil, errors.New("mesh: the address is truncated or has trailing bytes")
 	}
 	if a.Major != wire.Major || a.Minor != wire.Minor {
-		return nil, fmt.Errorf("mesh: %s speaks version %d.%d, this is %d.%d: run the same serry on all ranks", a.Name, a.Major, a.Minor, wire.Major, wire.Minor)
+		return nil, fmt.Errorf("mesh: %s uses protocol version %d.%d, this process uses %d.%d: use the same serry version on all ranks", a.Name, a.Major, a.Minor, wire.Major, wire.Minor)
 	}
 	return a, nil
 }

@@ -63,7 +63,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 // answer is the other side of it, after the proofs.
 func (m *Mesh) answer(t *talk) error {
 	if m.cfg.Status == nil {
-		return errors.New("mesh: this process has nothing to say of itself")
+		return errors.New("mesh: this process does not answer status requests")
 	}
 	b := m.cfg.Status()
 	if len(b) > maxAnswer {

@@ -37,7 +37,7 @@ func (m *mute) add(name string, now, every time.Duration) {
 // tell logs them when it is time; last: now.
 func (m *mute) tell(log *slog.Logger, now, limit time.Duration, last bool) {
 	if len(m.names) > 0 && (last || now >= m.at) {
-		log.Warn("nothing is heard of processes of other hosts", "silent", strings.Join(m.names, ", "), "for", limit)
+		log.Warn("no heartbeat from ranks on other hosts", "silent", strings.Join(m.names, ", "), "for", limit)
 		m.names = nil
 	}
 }

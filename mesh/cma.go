@@ -21,7 +21,7 @@ func (m *Mesh) showToken() error {
 		err = cma.AllowAny()
 	}
 	if err != nil {
-		m.log.Warn("mesh: others may not be able to read this process in a single copy", "error", err)
+		m.log.Warn("mesh: single-copy reads from this process may fail", "error", err)
 	}
 	binary.LittleEndian.PutUint64(m.seg.Bytes()[offToken:], t.Addr)
 	binary.LittleEndian.PutUint64(m.seg.Bytes()[offToken+8:], t.Value)

@@ -18,7 +18,7 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 		return nil, err
 	}
 	if a.Nonce == m.nonce {
-		return nil, errors.New("mesh: connect: that is this process itself")
+		return nil, errors.New("mesh: a process cannot connect to itself")
 	}
 	ctx, cancel := m.bound(ctx)
 	defer cancel()

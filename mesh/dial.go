@@ -50,7 +50,7 @@ func (m *Mesh) dial(ctx context.Context, a *Address, again *Peer) (*Peer, error)
 			return nil, err
 		}
 		why = "same host, but no shared memory: " + err.Error()
-		m.log.Warn("mesh: no shared memory with a process of this host", "peer", a.Name, "error", err)
+		m.log.Warn("mesh: cannot share memory with a rank on this host; using TCP", "peer", a.Name, "error", err)
 	case a.BootID == m.id.BootID:
 		why = m.whyApart(a)
 	}
@@ -73,7 +73,7 @@ func (m *Mesh) whyApart(a *Address) string {
 	case a.Unix == "":
 		return "the peer has no unix socket"
 	}
-	return fmt.Sprintf("same kernel, but network namespace %d, not %d, and no common SocketDir", a.NetNS, m.id.NetNS)
+	return fmt.Sprintf("same kernel, but another network namespace (%d, not %d) and no common SERRY_SOCKET_DIR", a.NetNS, m.id.NetNS)
 }
 
 // dialSame goes over the unix socket: for all of the link, or only for the memory.
@@ -264,7 +264,7 @@ func (m *Mesh) accepted(c net.Conn, greeted, proved func()) (err error) {
 	_, unix := c.(*net.UnixConn)
 	var mem *foreign
 	given := noWatcher
-	reason := "the peer came by tcp"
+	reason := "the peer connected over TCP"
 	switch p := t.mine.purpose; {
 	case p == forStatus:
 		return m.answer(t)
@@ -360,7 +360,7 @@ const keepForgotten = 1024
 // stranger is why a process that is no peer does not get its link back; mu is held.
 func (m *Mesh) stranger(n Nonce) error {
 	if slices.Contains(m.forgot, n) {
-		return forgotten("process %x was dropped", n)
+		return forgotten("process %x was evicted", n)
 	}
 	return errUnknown
 }
@@ -374,7 +374,7 @@ func (m *Mesh) welcome(h *hello) error {
 	}
 	p := m.peers[h.nonce]
 	if p != nil && p.over.Load() {
-		return forgotten("process %x is dead here", h.nonce)
+		return forgotten("process %x is considered dead", h.nonce)
 	}
 	if p == nil && h.purpose == forAgain {
 		return m.stranger(h.nonce)

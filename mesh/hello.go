@@ -218,11 +218,11 @@ func (t *talk) receive(want uint8) ([]byte, error) {
 	var h [headBytes]byte
 	n, err := t.readHead(h[:], want == msgMemory)
 	if n > 0 && !bytes.Equal(h[:min(n, 8)], []byte(hsMagic)[:min(n, 8)]) {
-		return nil, refused("%s is no serry process: it starts with %q", t.c.RemoteAddr(), h[:n])
+		return nil, refused("%s is not a serry process: it sent %q", t.c.RemoteAddr(), h[:n])
 	}
 	if err != nil {
 		if n == 0 && errors.Is(err, io.EOF) {
-			err = errors.New("closed without a word")
+			err = errors.New("the connection was closed during the handshake")
 		}
 		return nil, err
 	}
@@ -244,15 +244,15 @@ func (t *talk) receive(want uint8) ([]byte, error) {
 			return nil, errBusy
 		}
 		if s, ok := strings.CutPrefix(string(body), noMemoryText); ok {
-			return nil, noMemory("%s can not share memory: %s", t.who(), s)
+			return nil, noMemory("%s cannot share memory: %s", t.who(), s)
 		}
 		if s, ok := strings.CutPrefix(string(body), forgotText); ok && t.sure {
-			return nil, forgotten("%s refuses: %s", t.who(), s)
+			return nil, forgotten("%s refused the connection: %s", t.who(), s)
 		}
 		if s, ok := strings.CutPrefix(string(body), unknownText); ok && t.sure {
-			return nil, &RefusedError{Text: fmt.Sprintf("mesh: %s refuses: %s", t.who(), s), forgot: true, unsure: true}
+			return nil, &RefusedError{Text: fmt.Sprintf("mesh: %s refused the connection: %s", t.who(), s), forgot: true, unsure: true}
 		}
-		return nil, refused("%s refuses: %s", t.who(), strings.TrimPrefix(string(body), "mesh: "))
+		return nil, refused("%s refused the connection: %s", t.who(), strings.TrimPrefix(string(body), "mesh: "))
 	case want:
 	default:
 		return nil, fmt.Errorf("mesh: handshake message %d from %s, want %d", h[10], t.who(), want)
@@ -348,10 +348,10 @@ func (t *talk) dialled(addr []byte) error {
 		return err
 	}
 	if t.other.world != t.mine.world {
-		return refused("%s is of world %x, this process is of %x", t.who(), t.other.world, t.mine.world)
+		return refused("%s belongs to world %x, this process to world %x", t.who(), t.other.world, t.mine.world)
 	}
 	if t.other.nonce != t.mine.want {
-		return refused("%s is process %x, not %x, which was there before", t.who(), t.other.nonce, t.mine.want)
+		return refused("%s is process %x; process %x no longer listens there", t.who(), t.other.nonce, t.mine.want)
 	}
 	if err := t.prove("dialler", addr); err != nil {
 		return err

@@ -28,10 +28,10 @@ func ReadSegment(r io.ReaderAt) (*Segment, error) {
 	}
 	le := binary.LittleEndian
 	if string(h[:8]) != segMagic {
-		return nil, fmt.Errorf("mesh: a segment that starts with %q is not of serry", h[:8])
+		return nil, fmt.Errorf("mesh: a segment that starts with %q is not a serry segment", h[:8])
 	}
 	if v := le.Uint32(h[8:]); v != segVersion {
-		return nil, fmt.Errorf("mesh: the segment has layout version %d, this is %d: use the same serry as the ranks", v, segVersion)
+		return nil, fmt.Errorf("mesh: the segment has layout version %d, this is %d: use the same serry version as the ranks", v, segVersion)
 	}
 	size := le.Uint64(h[40:])
 	part := func(at int) (*io.SectionReader, error) {

@@ -158,12 +158,12 @@ func (l *loop) run(ready chan<- error) {
 	defer runtime.UnlockOSThread()
 	defer close(l.done)
 	if err := host.SchedPrompt(); err != nil {
-		l.m.log.Info("mesh: the loop waits for its turn like any thread", "error", err)
+		l.m.log.Info("mesh: cannot raise the scheduling priority of the event loop", "error", err)
 	}
 	words := l.m.seg.deathRegion()
 	robust, err := host.RegisterRobust(words, deathWords)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
-		l.m.log.Warn("mesh: the kernel will not mark this process's death early", "error", err)
+		l.m.log.Warn("mesh: no robust futex list; peers will detect this process's death later", "error", err)
 	}
 	defer func() { // for the others of this host a closed mesh is a dead process
 		if robust != nil {
@@ -191,7 +191,7 @@ func (l *loop) turn() {
 	evs, err := l.ep.Wait(timeout)
 	l.turning.Lock()
 	if err != nil {
-		l.m.log.Error("mesh: the loop can not wait", "error", err)
+		l.m.log.Error("mesh: the event loop cannot poll", "error", err)
 		time.Sleep(time.Millisecond)
 	}
 	l.turns.Add(1)
@@ -267,7 +267,7 @@ func (l *loop) timeout() time.Duration {
 func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 	if err := p.base.Attach(fds[0], peerHas, gen, fds[1:]...); err != nil {
 		if err != stream.ErrStale {
-			l.m.log.Warn("mesh: a link can not go on", "peer", p.name, "error", err)
+			l.m.log.Warn("mesh: cannot resume a link", "peer", p.name, "error", err)
 		}
 		if p.started {
 			l.lost(p)
@@ -300,7 +300,7 @@ func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 		l.h.Linked(p)
 		close(p.linked)
 	} else {
-		l.m.log.Info("mesh: connected again", "peer", p.name, "link", p.link.Caps().Name)
+		l.m.log.Info("mesh: reconnected", "peer", p.name, "link", p.link.Caps().Name)
 	}
 	l.poll(p)
 }
@@ -308,12 +308,12 @@ func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 func (l *loop) startWatch(p *Peer) {
 	if p.mem.watch != noWatcher {
 		if err := l.watch.Add(p.id, host.RobustWord(p.mem.death, int(p.mem.watch))); err != nil {
-			l.m.log.Warn("mesh: can not watch for a mark of death", "peer", p.name, "error", err)
+			l.m.log.Warn("mesh: cannot watch a peer's robust futex", "peer", p.name, "error", err)
 		}
 	}
 	if p.mem.pidfd >= 0 {
 		if err := l.ep.Add(p.mem.pidfd, host.ReadyIn, p.id<<tokenBits|tokenPidfd); err != nil {
-			l.m.log.Warn("mesh: can not watch a pidfd", "peer", p.name, "error", err)
+			l.m.log.Warn("mesh: cannot watch a peer's pidfd", "peer", p.name, "error", err)
 		}
 	}
 }
@@ -366,7 +366,7 @@ func (l *loop) poll(p *Peer) {
 		l.died(p, DeathClosed)
 	case err != nil:
 		p.failed = true
-		l.m.log.Warn("mesh: link", "peer", p.name, "error", err)
+		l.m.log.Warn("mesh: link error", "peer", p.name, "error", err)
 	case p.base.Down() != nil:
 		l.lost(p)
 	default:
@@ -433,7 +433,7 @@ func (l *loop) redialled(p *Peer, err error) {
 		return
 	}
 	p.base.Fail(fmt.Errorf("%w: %s: %w", device.ErrLost, p.name, err))
-	l.m.log.Warn("mesh: link is lost", "peer", p.name, "error", err)
+	l.m.log.Warn("mesh: link permanently lost", "peer", p.name, "error", err)
 	if p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
 		// The process lives, or its pidfd would have said so first, but nobody listens: its mesh is closed.
 		l.died(p, DeathUnheard)
@@ -462,7 +462,7 @@ func (l *loop) died(p *Peer, why Death) {
 	p.base.Fail(fmt.Errorf("%w: %s is dead: %v", device.ErrLost, p.name, why))
 	l.unwatch(p)
 	p.release.Do(func() { l.m.seg.release(p.given) })
-	l.m.log.Info("mesh: dead", "peer", p.name, "why", why.String())
+	l.m.log.Info("mesh: peer died", "peer", p.name, "why", why.String())
 	l.stirred = true
 	l.h.Died(p)
 }

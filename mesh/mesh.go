@@ -120,7 +120,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		return nil, err
 	}
 	if m.pidfd, err = host.SelfPidfd(); err != nil {
-		m.log.Info("mesh: no pidfd of this process", "error", err)
+		m.log.Info("mesh: pidfd is not available", "error", err)
 		m.pidfd = -1
 	}
 	var name [16]byte
@@ -143,7 +143,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		// A process that shares nothing is a host of its own: nobody may count on its words or vouch for its death.
 		m.hostID = hostHash(m.id.BootID, "alone "+string(m.nonce[:]))
 		m.noShare = err.Error()
-		m.log.Warn("mesh: no memory will be shared with other processes of this host", "error", err)
+		m.log.Warn("mesh: cannot listen on a Unix socket; using TCP instead of shared memory", "error", err)
 		unixName = ""
 	}
 	at, err := listenHost(cfg.Listen, cfg.Via)
@@ -194,7 +194,7 @@ func (m *Mesh) Start(h Handler) error {
 	m.mu.Lock()
 	if m.started || m.closed {
 		m.mu.Unlock()
-		return errors.New("mesh: it was started before, or is closed")
+		return errors.New("mesh: already started, or closed")
 	}
 	m.started = true
 	m.mu.Unlock()

@@ -159,7 +159,7 @@ func (p *Peer) Forget() {
 	}
 	m.forgot = append(m.forgot, p.nonce)
 	m.mu.Unlock()
-	p.base.Fail(fmt.Errorf("%w: %s was dropped from the group", device.ErrClosed, p.name))
+	p.base.Fail(fmt.Errorf("%w: %s was evicted", device.ErrClosed, p.name))
 	m.lp.do(func() { m.lp.drop(p) })
 }
 

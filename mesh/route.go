@@ -39,11 +39,11 @@ func listenHost(listen, via string) (string, error) {
 			return net.JoinHostPort(a, port), nil
 		}
 		if a, err := netip.ParseAddr(listen); err == nil && a.IsUnspecified() {
-			return "", fmt.Errorf("mesh: listen on %s: peers have to be told one address: name it, or the interface", listen)
+			return "", fmt.Errorf("mesh: cannot listen on the wildcard address %s: set SERRY_SOCKET_IFNAME to one address or interface", listen)
 		}
 		if _, err := netip.ParseAddr(listen); err != nil {
 			if ips, err := net.LookupHost(listen); err != nil || len(ips) == 0 {
-				return "", fmt.Errorf("mesh: listen on %q: no interface has that name, and no host: %w", listen, err)
+				return "", fmt.Errorf("mesh: %q is neither a network interface nor a host name; check SERRY_SOCKET_IFNAME, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME: %w", listen, err)
 			}
 		}
 		return net.JoinHostPort(listen, port), nil
@@ -89,7 +89,7 @@ func matchInterface(spec string) (*net.Interface, error) {
 				}
 			}
 		}
-		return nil, fmt.Errorf("mesh: no interface that is up and has an address is left by %q", spec)
+		return nil, fmt.Errorf("mesh: %q excludes every interface that is up and has an address", spec)
 	}
 	for _, n := range list {
 		for i := range all {

@@ -157,7 +157,7 @@ func openForeign(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *fo
 		return nil, fmt.Errorf("mesh: segment of %s starts with %q", a.Name, h[:8])
 	}
 	if v := le.Uint32(h[8:]); v != segVersion {
-		return nil, fmt.Errorf("mesh: segment of %s has layout version %d, this is %d: run the same serry on all ranks", a.Name, v, segVersion)
+		return nil, fmt.Errorf("mesh: segment of %s has layout version %d, this process uses %d: use the same serry version on all ranks", a.Name, v, segVersion)
 	}
 	if Nonce(h[16:32]) != a.Nonce || le.Uint64(h[32:]) != a.StartTime {
 		return nil, fmt.Errorf("mesh: segment of %s belongs to another process", a.Name)

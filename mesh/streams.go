@@ -53,7 +53,7 @@ func (l *loop) restripe(p *Peer, n int) {
 		}
 		if p.base.Streams() != n {
 			if err := l.m.restripe(ctx, p, n); err != nil {
-				l.m.log.Info("mesh: streams stay as they are", "peer", p.name, "why", err)
+				l.m.log.Info("mesh: keeping the number of TCP streams", "peer", p.name, "why", err)
 			}
 		}
 		l.do(func() {

@@ -24,7 +24,7 @@ import (
 // That is the relation of two hosts, so it needs no agreement: both sides compare the same two numbers.
 func (m *Mesh) MakeWords() error {
 	if m.words.Load() != nil {
-		return errors.New("mesh: this host has its words already")
+		return errors.New("mesh: this host already has a control block")
 	}
 	s, err := host.CreateShared("serry-words", wordsSize)
 	if err != nil {
@@ -35,7 +35,7 @@ func (m *Mesh) MakeWords() error {
 	host.Word64(s.Bytes(), WordsBytes).Store(binary.LittleEndian.Uint64(id[:]) | 1)
 	if !m.setWords(s) {
 		s.Close()
-		return errors.New("mesh: this host has its words already")
+		return errors.New("mesh: this host already has a control block")
 	}
 	return nil
 }
@@ -46,7 +46,7 @@ func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	case <-m.haveWords:
 		return m.words.Load().Bytes()[:WordsBytes:WordsBytes], nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("mesh: waiting for the host's shared words: %w", context.Cause(ctx))
+		return nil, fmt.Errorf("mesh: waiting for the host's shared control block: %w", context.Cause(ctx))
 	case <-m.ctx.Done():
 		return nil, errClosed
 	}
@@ -87,7 +87,7 @@ func (m *Mesh) passWords(p *Peer) {
 
 func (m *Mesh) passWordsNow(p *Peer) {
 	if err := m.sendWords(p); err != nil && !p.over.Load() && m.ctx.Err() == nil {
-		m.log.Warn("mesh: could not pass the host's shared words on", "to", p.name, "error", err)
+		m.log.Warn("mesh: cannot pass the host's control block to a peer", "to", p.name, "error", err)
 	}
 }
 
@@ -95,12 +95,12 @@ func (m *Mesh) passWordsNow(p *Peer) {
 func (m *Mesh) takeWords(fd int, from string) {
 	s, err := host.OpenSegment(fd, wordsSize, true)
 	if err != nil {
-		m.log.Warn("mesh: the host's shared words are of no use", "from", from, "error", err)
+		m.log.Warn("mesh: cannot map the host's control block", "from", from, "error", err)
 		return
 	}
 	if !m.setWords(s) {
 		if own, id := m.seg.wordsID().Load(), wordsIDOf(s); own != 0 && id != own {
-			m.log.Warn("mesh: two sets of shared words on one host: data between them goes in frames", "from", from)
+			m.log.Warn("mesh: two control blocks on one host; ranks with different ones exchange data over sockets", "from", from)
 		}
 		s.Close()
 	}
@@ -160,4 +160,4 @@ func (m *Mesh) dialUnix(ctx context.Context, a *Address) (net.Conn, error) {
 	return c, nil
 }
 
-var errClosed = fmt.Errorf("mesh: it is closed: %w", os.ErrClosed)
+var errClosed = fmt.Errorf("mesh: closed: %w", os.ErrClosed)

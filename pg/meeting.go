@@ -131,7 +131,7 @@ func (w *World) discover(ctx context.Context, st rendezvous.Store, over []byte) 
 			return id, nil, false, nil
 		}
 		if !errors.As(no, new(*elsewhere)) {
-			return id, nil, false, fmt.Errorf("%w (once that is mended: "+newRunID+", or a new rendezvous)", no)
+			return id, nil, false, fmt.Errorf("%w (after fixing that, use "+newRunID+" or a new rendezvous)", no)
 		}
 		if time.Since(begin) > goneFor {
 			over = b // the member that has closed it died before it wrote its own
@@ -154,7 +154,7 @@ func (w *World) latest(ctx context.Context, st rendezvous.Store, over []byte) ([
 	defer cancel()
 	b, err := st.Get(short, worldKey)
 	if err != nil && short.Err() != nil && ctx.Err() == nil {
-		err = fmt.Errorf("%w: the rendezvous knows no world, and no member has told it of one for %v: start all ranks again, without SERRY_REJOIN", ErrAllGone, unknownFor)
+		err = fmt.Errorf("%w: no world has registered at the rendezvous within %v: start all ranks again, without SERRY_REJOIN", ErrAllGone, unknownFor)
 	}
 	return b, err
 }
@@ -243,7 +243,7 @@ func (w *World) after(ctx context.Context, st rendezvous.Store, gone error) erro
 		case b != nil && !bytes.Equal(b, old):
 			return &elsewhere{why: "another world was begun"}
 		case !w.cfg.Rejoin:
-			w.log.Warn("all members are gone: the ranks found the world anew, from the beginning")
+			w.log.Warn("all previous members are gone; starting a new world")
 			return &elsewhere{why: gone.Error(), over: b}
 		case time.Since(begin) > goneFor:
 			return gone
@@ -282,7 +282,7 @@ func (w *World) register(ctx context.Context, st rendezvous.Store) error {
 			return err
 		}
 		if closed(how) == nil {
-			w.log.Warn("another world was founded at this rendezvous: newcomers find that one, not this", "this", fmt.Sprintf("%x", w.identity.world[:4]), "other", fmt.Sprintf("%x", other.world[:4]))
+			w.log.Warn("another world has started at this rendezvous; new ranks will join that one instead of this one", "this", fmt.Sprintf("%x", w.identity.world[:4]), "other", fmt.Sprintf("%x", other.world[:4]))
 			return nil
 		}
 	}
@@ -300,7 +300,7 @@ func (w *World) keep() {
 		w.cfg.Keep(w.life, func(ctx context.Context, st rendezvous.Store) error {
 			err := errors.Join(rendezvous.NotInVain(ctx, st, w.slot), w.register(ctx, rendezvous.Prefix(st, "serry/"+w.cfg.Name)))
 			if err != nil && ctx.Err() == nil {
-				w.log.Info("the rendezvous does not take this member's address", "err", err)
+				w.log.Info("cannot register this rank's address at the rendezvous", "err", err)
 			}
 			return err
 		})

@@ -142,7 +142,7 @@ func (v *visit) judge(ctx context.Context, err error) (hint string, final error)
 	case ended:
 		return "", nil
 	case v.torch:
-		return "write torch://" + v.addr, fmt.Errorf("%w of ours: it is a TCPStore of torch", ErrNotRendezvous)
+		return "write torch://" + v.addr, fmt.Errorf("%w that speaks serry's protocol: it is a torch TCPStore", ErrNotRendezvous)
 	case !v.asked:
 		v.asked = true
 		// Our own server would answer too, if it could not before: so our protocol gets another try.
@@ -164,8 +164,8 @@ func (v *visit) judge(ctx context.Context, err error) (hint string, final error)
 
 // How a server does not greet.
 var (
-	errSilent = errors.New("it accepts connections and does not greet")
-	errClosed = errors.New("it accepts connections and closes them without a greeting")
+	errSilent = errors.New("it accepts connections but does not answer the handshake")
+	errClosed = errors.New("it accepts connections but closes them before the handshake")
 )
 
 // checkAddr refuses what no attempt to connect can mend, and no attempt to listen.
@@ -175,7 +175,7 @@ func checkAddr(addr string, leastPort uint64) error {
 		return err
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n < leastPort {
-		return fmt.Errorf("port %q is no number from %d to 65535", port, leastPort)
+		return fmt.Errorf("port %q is not a number from %d to 65535", port, leastPort)
 	}
 	return nil
 }

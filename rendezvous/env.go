@@ -189,7 +189,7 @@ func parseEnv(getenv func(string) string) (Env, error) {
 	case addr == "" && env.Rejoin > 0 && len(env.Peers) > 0:
 		return env, nil
 	case addr == "":
-		return env, &EnvError{Name: "SERRY_RENDEZVOUS", Reason: "nor is MASTER_ADDR: set MASTER_ADDR and MASTER_PORT to a free port on the host of rank 0, " +
+		return env, &EnvError{Name: "SERRY_RENDEZVOUS", Reason: "neither is MASTER_ADDR; set MASTER_ADDR and MASTER_PORT to a free port on the host of rank 0, " +
 			"or start the program with `serry run` or torchrun"}
 	}
 	env.Rendezvous = "torch://" + net.JoinHostPort(addr, strconv.Itoa(r.required(knob.MasterPort)))

@@ -190,7 +190,7 @@ func TestFromEnvFaults(t *testing.T) {
 		"no number":      {good.with("RANK", "x"), `RANK="x": want a number from 0 to`},
 		"negative":       {good.with("WORLD_SIZE", "0"), `WORLD_SIZE="0": want a number from 1 to`},
 		"too high":       {good.with("RANK", "2"), "must be less than WORLD_SIZE, which is 2"},
-		"no address":     {good.with("MASTER_ADDR", ""), "SERRY_RENDEZVOUS is not set: nor is MASTER_ADDR"},
+		"no address":     {good.with("MASTER_ADDR", ""), "SERRY_RENDEZVOUS is not set: neither is MASTER_ADDR"},
 		"no port":        {good.with("MASTER_PORT", ""), "MASTER_PORT is not set"},
 		"bad port":       {good.with("MASTER_PORT", "http"), "MASTER_PORT"},
 		"high port":      {good.with("MASTER_PORT", "70000"), "from 1 to 65535"},

@@ -21,9 +21,9 @@ var (
 	ErrFull           = errors.New("the store is full")
 	ErrNotNumber      = errors.New("the value is not a number")
 	ErrClosed         = errors.New("the store is closed")
-	ErrNotRendezvous  = errors.New("what answers there is no rendezvous")
-	ErrRestarted      = errors.New("the server was restarted and has forgotten everything")
-	ErrUnknownOutcome = errors.New("the connection was lost before the answer, so it may have happened or not")
+	ErrNotRendezvous  = errors.New("the server there is not a rendezvous")
+	ErrRestarted      = errors.New("the server was restarted and has lost its keys")
+	ErrUnknownOutcome = errors.New("the connection was lost before the answer, so the operation may or may not have taken effect")
 	ErrCorrupt        = errors.New("damaged file")
 )
 
@@ -62,13 +62,13 @@ func quoteKey(key string) string {
 }
 
 const (
-	hintWait   = "another rank sets it: has every rank started, and with the same rendezvous?"
-	hintServer = "is the launcher (or rank 0, if it hosts the rendezvous) running, and does its address reach from here?"
+	hintWait   = "another rank sets this key; check that every rank has started and uses the same rendezvous"
+	hintServer = "check that the launcher (or rank 0, if it serves the rendezvous) is running and reachable from this host"
 	hintURL    = "write mem://name, file:///directory, tcp://host:port or torch://host:port"
-	hintReopen = "open it anew; what was in it before is gone"
+	hintReopen = "open the store again; its earlier contents are lost"
 	hintOther  = "is another program listening on that port? Compare host and port with those of the launcher"
 	hintSilent = "is another program listening on that port (torch's store is torch://, not tcp://), or is the launcher stopped?"
-	hintClosed = "is another program listening on that port, or a proxy before a server that is not up?"
+	hintClosed = "is another program listening on that port, or a proxy in front of a server that is not up yet?"
 )
 
 // waitedError is the end of a wait. It reads "no answer after 10s (connection refused)".

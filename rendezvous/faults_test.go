@@ -187,7 +187,7 @@ func TestServerRestarted(t *testing.T) {
 	r.cut()
 	err := s.Set(soon(t), "k", nil)
 	require.ErrorIs(t, err, rendezvous.ErrRestarted)
-	require.Contains(t, err.Error(), "open it anew")
+	require.Contains(t, err.Error(), "open the store again")
 }
 
 func TestServerGone(t *testing.T) {
@@ -290,7 +290,7 @@ func TestRubbishPeer(t *testing.T) {
 		defer cancel()
 		_, err = rendezvous.Open(ctx, scheme+addr)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Contains(t, err.Error(), "does not greet")
+		require.Contains(t, err.Error(), "does not answer the handshake")
 
 		addr = rubbish(t, "-ERR", true) // says little, and waits
 		_, err = rendezvous.Open(soon(t), scheme+addr)
@@ -336,7 +336,7 @@ func TestForeignServers(t *testing.T) {
 		defer cancel()
 		_, err := rendezvous.Open(ctx, scheme+rubbish(t, "", false)) // as a proxy before a server that is not up
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.ErrorContains(t, err, "closes them without a greeting")
+		require.ErrorContains(t, err, "closes them before the handshake")
 		require.ErrorContains(t, err, "a proxy")
 	}
 	if !testing.Short() {

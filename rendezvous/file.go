@@ -83,7 +83,7 @@ func (s *fileStore) mkdir() error {
 	return err
 }
 
-var errNoParent = errors.New("the directory around it does not exist")
+var errNoParent = errors.New("its parent directory does not exist")
 
 func (s *fileStore) fail(op, key string, err error) error {
 	e := &Error{Store: "file://" + s.dir, Op: op, Key: key, Err: err}

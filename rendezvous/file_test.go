@@ -106,7 +106,7 @@ func TestFileFaults(t *testing.T) {
 	mistyped := filepath.Join(dir, "no", "run")
 	_, err = rendezvous.Open(soon(t), "file://"+mistyped)
 	require.ErrorIs(t, err, fs.ErrNotExist)
-	require.ErrorContains(t, err, "the directory around it does not exist")
+	require.ErrorContains(t, err, "its parent directory does not exist")
 	require.ErrorContains(t, err, "correct the path, or make "+filepath.Dir(mistyped))
 	require.NoDirExists(t, filepath.Dir(mistyped))
 	for range 2 {

@@ -65,9 +65,9 @@ func Listen(ctx context.Context, addr string, log *slog.Logger) (*Server, error)
 	switch {
 	case isInUse(err):
 		return nil, fail(fmt.Errorf("port %s of %s is in use: %w", port, host, err),
-			"another program, maybe a launcher from before, listens there: end it, choose another port, or port 0 for a free one")
+			"another program, perhaps an earlier launcher, listens there: stop it, or choose another port (0 picks a free one)")
 	case err != nil:
-		return nil, fail(err, "the address must be one of this host")
+		return nil, fail(err, "the address must belong to this host")
 	}
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
@@ -191,7 +191,7 @@ func (c *serverConn) serve() error {
 	}
 	_, _ = c.in.Peek(16)
 	b, _ := c.in.Peek(c.in.Buffered())
-	return fmt.Errorf("it began with %q, which is neither our protocol nor torch's", b[:min(len(b), 16)])
+	return fmt.Errorf("it began with %q, which is neither serry's protocol nor torch's", b[:min(len(b), 16)])
 }
 
 func (c *serverConn) write(b []byte) error {
@@ -228,7 +228,7 @@ func (c *serverConn) serveOurs() error {
 		return err
 	}
 	if h.version != wireVersion {
-		return fmt.Errorf("it speaks version %d of our protocol, this is version %d", h.version, wireVersion)
+		return fmt.Errorf("it speaks version %d of serry's protocol, this server version %d", h.version, wireVersion)
 	}
 	if err := c.conn.SetReadDeadline(time.Time{}); err != nil {
 		return err

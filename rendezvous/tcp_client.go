@@ -103,7 +103,7 @@ func (s *tcpStore) greet(conn net.Conn) error {
 		return err
 	}
 	if h.version != wireVersion {
-		return fmt.Errorf("%w that we understand: it speaks version %d of our protocol, this program version %d",
+		return fmt.Errorf("%w of this version: it speaks version %d of serry's protocol, this program version %d",
 			ErrNotRendezvous, h.version, wireVersion)
 	}
 	if s.server == nil { // guarded by the token of dialing

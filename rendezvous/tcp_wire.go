@@ -61,7 +61,7 @@ const (
 // Codes of a failed answer: the causes that a client can tell apart.
 var failures = map[uint8]error{1: ErrNotNumber, 2: ErrFull, 3: ErrTooLarge, 4: ErrBadKey, 5: errBadFrame, 6: ErrClosed}
 
-var errBadFrame = errors.New("not a message of our protocol")
+var errBadFrame = errors.New("not a message of serry's protocol")
 
 type identity [16]byte
 

@@ -67,7 +67,7 @@ func TestOpen(t *testing.T) {
 	require.ErrorContains(t, err, "stone://me:***@desk")
 	for _, world := range []string{"", "a/b", "a b"} {
 		_, err = witness.Open("paper://desk", world, nil)
-		require.ErrorContains(t, err, "is no name of a world")
+		require.ErrorContains(t, err, "is not a valid world name")
 	}
 	w, err := witness.Open("paper://desk", "w-1", nil)
 	require.NoError(t, err)

@@ -88,12 +88,12 @@ func Open(url, world string, log *slog.Logger) (Witness, error) {
 	if !ok || open == nil {
 		slices.Sort(known)
 		if len(known) == 0 {
-			return nil, fmt.Errorf("witness: %q: this program has no kind of witness in it: import github.com/serry-project/serry/witness/etcd", redact.URL(url))
+			return nil, fmt.Errorf("witness: %q: this program was built without a witness client: import github.com/serry-project/serry/witness/etcd", redact.URL(url))
 		}
-		return nil, fmt.Errorf("witness: %q is no witness: this program knows %s", redact.URL(url), strings.Join(known, ", "))
+		return nil, fmt.Errorf("witness: %q is not a witness URL: this program knows %s", redact.URL(url), strings.Join(known, ", "))
 	}
 	if world == "" || strings.Trim(world, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-") != "" {
-		return nil, fmt.Errorf("witness: %q is no name of a world: letters, digits and - are", world)
+		return nil, fmt.Errorf("witness: %q is not a valid world name: use letters, digits and -", world)
 	}
 	return open(url, world, log)
 }

@@ -1,4 +1,4 @@
-//go:build linux && cgo && witness
+//go:build linux && cgo
 
 package main
 

@@ -158,7 +158,7 @@ func TestAllRanksDie(t *testing.T) {
 			}
 			kill(t, pids...)
 			w.await(out, pids, 0, 1, 2)
-			require.Contains(t, out.String(), "all members are gone: the ranks found the world anew")
+			require.Contains(t, out.String(), "all previous members are gone; starting a new world")
 		})
 	}
 }

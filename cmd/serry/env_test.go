@@ -68,7 +68,7 @@ func TestEnvRefuses(t *testing.T) {
 		"SERRY_RENDEZVOUS=node0:29500":                      "not the URL of a rendezvous",
 		"RANK=3 WORLD_SIZE=3 SERRY_RENDEZVOUS=a:1":          "not the URL",
 		"RANK=3 WORLD_SIZE=3 SERRY_RENDEZVOUS=tcp://a:1":    "must be less than WORLD_SIZE",
-		"RANK=0 WORLD_SIZE=2":                               "nor is MASTER_ADDR",
+		"RANK=0 WORLD_SIZE=2":                               "neither is MASTER_ADDR",
 		"RANK=0 WORLD_SIZE=2000 SERRY_RENDEZVOUS=tcp://a:1": `WORLD_SIZE="2000": want at most 1024 ranks`,
 		"SERRY_DEPTH=64 SERRY_SHM_BYTES=64MiB":              `SERRY_SHM_BYTES="64MiB": want at least`,
 		"SERRY_SHM_BYTES=2MiB":                              "want at least 5MiB for SERRY_DEPTH=4",

@@ -226,7 +226,7 @@ func TestUsage(t *testing.T) {
 		{"rendezvous x", 2, "unknown command"},
 		{"rendezvous --listen nowhere", 2, "write host:port"},
 		{"rendezvous --listen 127.0.0.1:70000", 2, "--listen: rendezvous tcp://127.0.0.1:70000"},
-		{"rendezvous --listen 192.0.2.1:0", 1, "the address must be one of this host"},
+		{"rendezvous --listen 192.0.2.1:0", 1, "the address must belong to this host"},
 		{"bench", 0, "serry bench [command]"},
 		{"bench x", 2, `unknown command "x" for "serry bench"`},
 		{"bench allreduce --ranks 0", 2, "--ranks 0: want a number from 1 to 1024"},
@@ -238,7 +238,7 @@ func TestUsage(t *testing.T) {
 		{"status 0", 2, "is not a pid"},
 		{"status --after -1s", 2, "--after must not be negative"},
 		{"status 2000000000", 1, "there is no process 2000000000 on this host"},
-		{"status 127.0.0.1:1", 1, "no process of this host knows a rank at 127.0.0.1:1"},
+		{"status 127.0.0.1:1", 1, "no process on this host knows a rank at 127.0.0.1:1"},
 		{"status serry1:x", 1, "is damaged"},
 		{"status --help", 0, "Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer"},
 		{"completion x", 2, `unknown command "x"`},
@@ -454,7 +454,7 @@ func TestNodesDisagree(t *testing.T) {
 	out1.await(t, "up", 1)
 	second, out2 := process(t, args("run -n 2 --nnodes 2 --node-rank 1 --rdzv", addr, ranks(t, "print=x")))
 	require.Equal(t, 1, exitCodeOf(t, second, out2))
-	require.Contains(t, out2.String(), "this launcher was told of 2 nodes with 2 ranks each, another of 2 nodes with 1 ranks each")
+	require.Contains(t, out2.String(), "this launcher expects 2 nodes with 2 ranks each, but another expects 2 nodes with 1 ranks each")
 	require.NoError(t, first.Process.Signal(syscall.SIGTERM))
 	require.Equal(t, 143, exitCodeOf(t, first, out1))
 }

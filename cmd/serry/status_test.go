@@ -140,7 +140,7 @@ func waiting(t *testing.T, pid, who int, ranks ...int) {
 func TestStatusStopped(t *testing.T) {
 	_, out, pid := stuckWorld(t, "world=go/4s")
 	text, w := asked(t, 0, strconv.Itoa(pid[1]))
-	require.Contains(t, text, "nobody is stuck")
+	require.Contains(t, text, "no rank is stuck")
 	require.Len(t, w.Ranks, 3)
 	for r, x := range w.Ranks {
 		require.Equal(t, pid[r], x.PID)
@@ -168,7 +168,7 @@ func TestStatusStopped(t *testing.T) {
 	})
 	text, now := asked(t, exitStuck, strconv.Itoa(pid[0]))
 	require.Contains(t, text, "epoch 2, active ranks 0-1 of 3 ("+w.Sentence)
-	require.Contains(t, text, "rank 2 is lost: the others go on without it")
+	require.Contains(t, text, "rank 2 is lost: the other ranks continue without it")
 	require.Equal(t, []int{2}, now.Culprits)
 	require.NoError(t, syscall.Kill(pid[2], syscall.SIGCONT))
 	out.await(t, "[2] ends: serry: evicted", 1)
@@ -185,8 +185,8 @@ func TestStatusLost(t *testing.T) {
 		return strings.Contains(js.String(), `"epoch": 2`)
 	})
 	text, w := asked(t, exitStuck, strconv.Itoa(pid[0]))
-	require.Contains(t, text, "it died; nobody has taken its place since epoch 2\n")
-	require.Contains(t, text, "rank 1 is lost: the others go on without it\nstart rank 1 again: ")
+	require.Contains(t, text, "it died; not replaced since epoch 2\n")
+	require.Contains(t, text, "rank 1 is lost: the other ranks continue without it\nrestart rank 1; ")
 	require.Equal(t, []int{1}, w.Culprits)
 	require.Len(t, w.Ranks, 3)
 	require.True(t, w.Ranks[1].Lost)
@@ -226,7 +226,7 @@ func TestStatusRemains(t *testing.T) {
 	require.NoError(t, syscall.Kill(pid[1], syscall.SIGKILL))
 	await(t, "it is dead", func() bool { return syscall.Kill(pid[1], 0) != nil })
 	text, w := asked(t, exitStuck, strconv.Itoa(pid[0]))
-	require.Contains(t, text, "rank 1: dead, and nobody waits for it yet; ranks 0,2: stopped, ")
+	require.Contains(t, text, "rank 1: dead, but no rank is waiting for it yet; ranks 0,2: stopped, ")
 	require.ElementsMatch(t, []int{0, 1, 2}, w.Culprits)
 	require.Equal(t, pid[1], w.Ranks[1].PID)
 	require.Equal(t, status.Dead, w.Ranks[1].State)
@@ -248,7 +248,7 @@ func stopped(t *testing.T, pid int) bool {
 func TestStatusErrors(t *testing.T) {
 	var out bytes.Buffer
 	require.Equal(t, 1, run([]string{"status", strconv.Itoa(os.Getpid())}, &out, &out))
-	require.Contains(t, out.String(), "is in no world of serry, or has not joined yet: give the pid of a rank")
+	require.Contains(t, out.String(), "is not a serry rank or launcher, or has not joined yet: give the pid of a rank")
 	out.Reset()
 	require.Equal(t, 1, run([]string{"status", "serry-0:40123"}, &out, &out))
 	require.Contains(t, out.String(), "knows a rank at serry-0:40123")

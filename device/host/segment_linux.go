@@ -274,7 +274,7 @@ func mapShared(fd, size int, writable bool) ([]byte, error) {
 func mayGrow(size int) error {
 	var lim unix.Rlimit
 	if unix.Getrlimit(unix.RLIMIT_FSIZE, &lim) == nil && uint64(size) > lim.Cur {
-		return fmt.Errorf("%d bytes asked, the file size limit is %d: raise it (ulimit -f) or ask for less (SERRY_SHM_BYTES): %w",
+		return fmt.Errorf("%d bytes requested, but the file size limit is %d: raise it (ulimit -f) or lower SERRY_SHM_BYTES: %w",
 			size, lim.Cur, ErrNoMemory)
 	}
 	return nil
@@ -291,7 +291,7 @@ func fallocate(fd, off, size int) error {
 	const piece = 32 << 20
 	for done := 0; done < size; done += piece {
 		if ok, free, what := hasMemory(uint64(size-done), uint64(min(piece, size-done))); !ok {
-			return fmt.Errorf("%d bytes asked, %s has %d left, of which the process itself needs some: ask for less (SERRY_SHM_BYTES) or give it more: %w",
+			return fmt.Errorf("%d bytes requested, but %s has only %d left, and the process needs some of that: raise the memory limit or lower SERRY_SHM_BYTES: %w",
 				size, what, free+uint64(done), ErrNoMemory)
 		}
 		if err := retry(func() error { return unix.Fallocate(fd, 0, int64(off+done), int64(min(piece, size-done))) }); err != nil {

@@ -154,7 +154,7 @@ func TestReserve(t *testing.T) {
 func TestNoRoomIsAnError(t *testing.T) {
 	_, err := CreateSegment("huge", 1<<50)
 	require.ErrorIs(t, err, ErrNoMemory)
-	require.ErrorContains(t, err, "1125899906842624 bytes asked, the")
+	require.ErrorContains(t, err, "1125899906842624 bytes requested, but the")
 	require.ErrorContains(t, err, "SERRY_SHM_BYTES")
 	_, err = CreateSegment("none", 0)
 	require.ErrorContains(t, err, "at least 1 byte")
@@ -162,7 +162,7 @@ func TestNoRoomIsAnError(t *testing.T) {
 	require.ErrorContains(t, err, "at most 200")
 
 	for kind, want := range map[string]string{
-		"fsize 64": "67108864 bytes asked, the file size limit is 8388608: raise it",
+		"fsize 64": "67108864 bytes requested, but the file size limit is 8388608: raise it",
 		"as 65536": "mmap 68719476736 bytes: not enough memory (cannot allocate memory)",
 		"fsize 1":  "<nil>",
 		"as 1":     "<nil>",

@@ -145,7 +145,7 @@ func (c *Config) fill() error {
 		fault("node %d of %d: nodes are numbered from 0", c.Node, c.Nodes)
 	}
 	if c.Grace < 0 || c.Backoff < 0 {
-		fault("a grace of %v, a back-off of %v: want a time from 0", c.Grace, c.Backoff)
+		fault("a grace of %v, a back-off of %v: want a duration of 0 or more", c.Grace, c.Backoff)
 	}
 	if c.BackoffMax < c.Backoff {
 		fault("a longest back-off (%v) below the first (%v)", c.BackoffMax, c.Backoff)
@@ -170,7 +170,7 @@ func (c *Config) fill() error {
 func (c *Config) fillRendezvous() error {
 	if c.Rendezvous == "" {
 		if c.Nodes > 1 {
-			return errors.New("several nodes need a rendezvous: host:port of node 0, the same for all")
+			return errors.New("several nodes need a rendezvous: give all of them the same host:port of node 0")
 		}
 		c.Rendezvous = "127.0.0.1:0"
 	}
@@ -178,7 +178,7 @@ func (c *Config) fillRendezvous() error {
 	if !external {
 		addr = c.Rendezvous
 	} else if scheme != "tcp" && scheme != "torch" {
-		return fmt.Errorf("rendezvous %s: one that runs already is tcp://host:port or torch://host:port", c.Rendezvous)
+		return fmt.Errorf("rendezvous %s: write tcp://host:port or torch://host:port for a server that is already running", c.Rendezvous)
 	}
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -187,13 +187,13 @@ func (c *Config) fillRendezvous() error {
 	n, err := strconv.ParseUint(port, 10, 16)
 	switch {
 	case err != nil:
-		return fmt.Errorf("rendezvous %s: the port is a number up to 65535", c.Rendezvous)
+		return fmt.Errorf("rendezvous %s: the port must be a number up to 65535", c.Rendezvous)
 	case host == "":
-		return fmt.Errorf("rendezvous %s: name the host, as the ranks reach it", c.Rendezvous)
+		return fmt.Errorf("rendezvous %s: the host is missing; give a name or address that all ranks can reach", c.Rendezvous)
 	case n == 0 && (c.Nodes > 1 || external):
-		return fmt.Errorf("rendezvous %s: port 0 is for one node alone, the others must know the port", c.Rendezvous)
+		return fmt.Errorf("rendezvous %s: port 0 works only on a single node, because other nodes must know the port", c.Rendezvous)
 	case external && c.RunID == "":
-		return fmt.Errorf("rendezvous %s: a rendezvous that outlives a run needs a run id (--run-id), which tells this run from others", c.Rendezvous)
+		return fmt.Errorf("rendezvous %s: a shared rendezvous needs a run id (--run-id) to separate this job from others", c.Rendezvous)
 	}
 	if c.RunID == "" && c.Node == 0 { // the others ask it, see sameRun
 		c.RunID = addr // so a host that comes back, and is told the same, finds its run

@@ -74,7 +74,7 @@ func JSONLines(w io.Writer, log *slog.Logger) func(Event) {
 			_, err = w.Write(append(b, '\n'))
 		}
 		if err != nil {
-			once.Do(func() { log.Warn("events are lost from here on", "err", err) })
+			once.Do(func() { log.Warn("cannot write events; later events are dropped", "err", err) })
 		}
 	}
 }

@@ -85,7 +85,7 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	}
 	if cfg.LogDir != "" {
 		if err := os.MkdirAll(cfg.LogDir, 0o755); err != nil {
-			cfg.Log.Warn("no log files; the ranks go on", "err", err)
+			cfg.Log.Warn("cannot create the log directory; running without log files", "err", err)
 		} else {
 			for _, r := range l.ranks {
 				l.logs = append(l.logs, openLog(cfg.LogDir, r.index, cfg.Log))
@@ -201,7 +201,7 @@ func (l *Launcher) Start(index int) error {
 	case r.state == resting:
 		l.active++
 	default:
-		return fmt.Errorf("rank %d: it runs already", index)
+		return fmt.Errorf("rank %d is already running", index)
 	}
 	if err := l.begin(r); err != nil {
 		if l.failed == nil {

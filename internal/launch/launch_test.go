@@ -472,13 +472,13 @@ func TestLogDirFaults(t *testing.T) {
 	cfg, out := config(t, 2, "many=x")
 	cfg.LogDir = dir
 	require.NoError(t, start(t, cfg).Wait())
-	require.Equal(t, 2, strings.Count(out.String(), "a log file is not complete"))
+	require.Equal(t, 2, strings.Count(out.String(), "cannot write a log file"))
 	require.Contains(t, out.String(), "no space left on device")
 	require.Equal(t, 600, strings.Count(out.String(), "] x "))
 
 	cfg.LogDir = filepath.Join(dir, "rank-0.log", "sub")
 	require.NoError(t, start(t, cfg).Wait())
-	require.Contains(t, out.String(), "no log files")
+	require.Contains(t, out.String(), "without log files")
 }
 
 type fullWriter struct{}
@@ -516,15 +516,15 @@ func TestBadConfig(t *testing.T) {
 		"several nodes need":         func(c *launch.Config) { c.Nodes = 2 },
 		"write host:port":            func(c *launch.Config) { c.Rendezvous = "host" },
 		"a number up to":             func(c *launch.Config) { c.Rendezvous = "host:http" },
-		"name the host":              func(c *launch.Config) { c.Rendezvous = ":29500" },
-		"port 0 is for one node":     func(c *launch.Config) { c.Nodes, c.Rendezvous = 2, "host:0" },
+		"the host is missing":              func(c *launch.Config) { c.Rendezvous = ":29500" },
+		"port 0 works only on a single node":     func(c *launch.Config) { c.Nodes, c.Rendezvous = 2, "host:0" },
 		"needs a run id":             func(c *launch.Config) { c.Rendezvous = "tcp://host:1" },
-		"one that runs already is":   func(c *launch.Config) { c.Rendezvous = "file:///x" },
+		"a server that is already running":   func(c *launch.Config) { c.Rendezvous = "file:///x" },
 		"a grace of -1s":             func(c *launch.Config) { c.Grace = -time.Second },
 		"1 nodes of -1 ranks":        func(c *launch.Config) { c.Ranks = -1 },
 		"-2 restarts":                func(c *launch.Config) { c.MaxRestarts = -2 },
 		"longest back-off":           func(c *launch.Config) { c.Backoff = time.Hour },
-		"the address must be one of": func(c *launch.Config) { c.Rendezvous = "192.0.2.1:0" },
+		"the address must belong to": func(c *launch.Config) { c.Rendezvous = "192.0.2.1:0" },
 	} {
 		cfg := good
 		change(&cfg)
@@ -587,5 +587,5 @@ func TestJSONLines(t *testing.T) {
 	on := launch.JSONLines(fullWriter{}, slog.New(slog.NewTextHandler(out, nil)))
 	on(launch.Event{})
 	on(launch.Event{})
-	require.Equal(t, 1, strings.Count(out.String(), "events are lost"))
+	require.Equal(t, 1, strings.Count(out.String(), "later events are dropped"))
 }

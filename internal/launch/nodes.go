@@ -56,11 +56,11 @@ func sameRun(ctx context.Context, store rendezvous.Store, cfg *Config) error {
 	id, err := store.Get(short, "run-id")
 	switch {
 	case err != nil && short.Err() != nil && ctx.Err() == nil:
-		return fmt.Errorf("no launcher of node 0 serves %s: a rendezvous that runs already is tcp://%[1]s (%w)", cfg.Rendezvous, err)
+		return fmt.Errorf("the server at %s is not the launcher of node 0; for a standalone rendezvous, write tcp://%[1]s (%w)", cfg.Rendezvous, err)
 	case err != nil:
 		return err
 	case cfg.RunID != "" && cfg.RunID != string(id):
-		return fmt.Errorf("this launcher was given the run id %s, that of node 0 has %s: give all the same", cfg.RunID, id)
+		return fmt.Errorf("this launcher has run id %s, but node 0 has %s: use the same --run-id on all nodes", cfg.RunID, id)
 	}
 	cfg.RunID = string(id)
 	return nil
@@ -75,14 +75,14 @@ func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, err
 		return nil, err
 	}
 	if string(theirs) != mine {
-		return nil, fmt.Errorf("this launcher was told of %s, another of %s: give all the same numbers", mine, theirs)
+		return nil, fmt.Errorf("this launcher expects %s, but another expects %s: use the same --nnodes and --ranks on all nodes", mine, theirs)
 	}
 	claims, err := n.store.Add(ctx, n.key("claims"), 1)
 	if err != nil {
 		return nil, err
 	}
 	if claims > 1 {
-		n.log.Warn("another launcher has said that it is this node; if it still runs, its ranks and these have the same numbers",
+		n.log.Warn("another launcher has used this --node-rank; if it is still running, ranks are duplicated",
 			"node", cfg.Node)
 	}
 	if cfg.outside() {
@@ -108,7 +108,7 @@ func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 		for n.life.Err() == nil {
 			if _, err := n.add(n.key("beat"), 1); err != nil && !told && n.life.Err() == nil {
 				told = true
-				n.log.Warn("the launcher of node 0 does not answer; the ranks go on", "err", err)
+				n.log.Warn("the rendezvous does not answer; the ranks keep running", "err", err)
 			}
 			select {
 			case <-n.life.Done():
@@ -196,7 +196,7 @@ func (n *nodes) linger(ctx context.Context) error {
 		}
 		if !told {
 			told = true
-			n.log.Warn("the ranks of this node have ended; serving the rendezvous until those of others have, or a signal",
+			n.log.Warn("this node's ranks have exited; serving the rendezvous until the other nodes finish (Ctrl-C to stop)",
 				"nodes", strings.Join(open, ","))
 		}
 		select {

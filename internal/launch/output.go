@@ -37,7 +37,7 @@ func (p *printer) print(which int, line []byte) {
 	}
 	if _, err := p.to[which].Write(line); err != nil {
 		p.broken[which] = true
-		p.log.Warn("cannot print the ranks' output any more; they go on", "err", err)
+		p.log.Warn("cannot print the ranks' output any more; the ranks keep running", "err", err)
 	}
 }
 
@@ -121,7 +121,7 @@ func openLog(dir string, rank int, log *slog.Logger) *logFile {
 func (l *logFile) warn(err error) {
 	if !l.warned {
 		l.warned = true
-		l.log.Warn("a log file is not complete; the rank goes on", "rank", l.rank, "err", err)
+		l.log.Warn("cannot write a log file; the rank keeps running", "rank", l.rank, "err", err)
 	}
 }
 

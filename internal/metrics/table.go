@@ -28,15 +28,15 @@ func (m *Metric) Desc() *prometheus.Desc { return m.desc }
 // The metrics of a world.
 var (
 	Epoch = gauge("serry_epoch",
-		"Version of the view that this process has installed last.")
+		"Current membership epoch.")
 	Member = gauge("serry_member",
 		"1 while this process is a member of its world, 0 after it was evicted, lost the quorum or left.")
 	Slot = gauge("serry_slot",
-		"Slot of this process in the world, which is its rank.")
+		"World rank of this process.")
 	Incarnation = gauge("serry_incarnation",
-		"How many processes have held the slot, this one included.")
+		"Number of processes that have held this rank, including this one.")
 	Active = gauge("serry_active_ranks",
-		"Ranks in the view.")
+		"Number of active ranks.")
 	Size = gauge("serry_world_ranks",
 		"Ranks of the world, active or not.")
 	Capacity = gauge("serry_world_capacity_ranks",
@@ -47,27 +47,27 @@ var (
 		"Operations that this process has issued and that have not ended.")
 
 	Operations = counter("serry_operations_total",
-		"Operations that have ended at this process, by how.", "group", "operation", "outcome")
+		"Completed operations, by outcome.", "group", "operation", "outcome")
 	OperationBytes = counter("serry_operation_bytes_total",
-		"Bytes that this process gave to operations that ended well.", "group", "operation")
+		"Bytes that this process contributed to successful operations.", "group", "operation")
 	OperationSeconds = histogram("serry_operation_duration_seconds",
-		"Time from issue to end of operations that ended well.", "group", "operation")
+		"Duration of successful operations, from issue to completion.", "group", "operation")
 
 	Detections = counter("serry_detections_total",
-		"Evidence that this process has had against others, by what it rested on. Evidence alone excludes nobody.", "cause")
+		"Suspected failures of other ranks, by cause. A suspicion alone evicts no rank.", "cause")
 	Evictions = counter("serry_evictions_total",
-		"Ranks that were no longer in a view that this process installed.")
+		"Ranks removed by membership changes.")
 	Rejoins = counter("serry_rejoins_total",
-		"Ranks that came back as a new incarnation in a view that this process installed.")
+		"Ranks that rejoined as a new incarnation.")
 	Views = counter("serry_views_installed_total",
-		"Views that this process has installed.")
+		"Membership changes that this process has applied.")
 
 	LinkReceived = counter("serry_link_received_bytes_total",
 		"Bytes received from other processes, by kind of link.", "link")
 	LinkSent = counter("serry_link_sent_bytes_total",
 		"Bytes sent to other processes, by kind of link.", "link")
 	LinkReconnects = counter("serry_link_reconnects_total",
-		"Connections that were lost and made again, by kind of link.", "link")
+		"Reconnections, by kind of link.", "link")
 )
 
 // table holds the metrics in the order of their declaration. It is the only place where a name of ours is made.

@@ -12,12 +12,12 @@ func TestColumns(t *testing.T) {
 	on := func(rank int) Rank {
 		return Rank{Rank: rank, PID: 4000 + rank, Address: "127.0.0.1:40000", State: Running, Groups: []Group{{ID: 1, Entered: 7, Completed: 7, Operation: "all_reduce", Bytes: 4}}}
 	}
-	w := World{ID: "ab", Ranks: []Rank{on(0), {Rank: 1, State: Out, Why: "stopped, and not in the view of epoch 2"}, on(2)}}
+	w := World{ID: "ab", Ranks: []Rank{on(0), {Rank: 1, State: Out, Why: "stopped, and not a member in epoch 2"}, on(2)}}
 	var out strings.Builder
 	require.NoError(t, w.Print(&out))
 	lines := strings.Split(out.String(), "\n")[1:]
 	require.Equal(t, strings.Index(lines[0], "operation"), strings.Index(lines[1], "all_reduce"))
-	require.Equal(t, strings.Index(lines[0], "group"), strings.Index(lines[2], "stopped, and not in the view of epoch 2"))
+	require.Equal(t, strings.Index(lines[0], "group"), strings.Index(lines[2], "stopped, and not a member in epoch 2"))
 	require.Equal(t, strings.Replace(lines[1], "0     4000", "2     4002", 1), lines[3])
 }
 

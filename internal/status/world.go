@@ -155,7 +155,7 @@ func (w *World) Judge(after time.Duration) {
 			}
 		}
 		if len(rs) > 0 {
-			say = append(say, fmt.Sprintf("%s: %s, and nobody waits for it yet", slots.Ranks(rs), s))
+			say = append(say, fmt.Sprintf("%s: %s, but no rank is waiting for it yet", slots.Ranks(rs), s))
 		}
 	}
 	switch {
@@ -169,13 +169,13 @@ func (w *World) Judge(after time.Duration) {
 		}
 		slices.Sort(v.Culprits)
 		v.Sentence = waitfor.Deadlock(rs)
-		v.Advice = []string{"these ranks call the operations of their groups in different orders: give all the same"}
+		v.Advice = []string{"these ranks call their groups in different orders; use the same order on every rank"}
 	case who >= 0:
-		v.Sentence = fmt.Sprintf("rank %d waits in %s for %s, and everybody has arrived or is held: the data is on its way, or a link is broken", who, longest.What, slots.Ranks(longest.For))
+		v.Sentence = fmt.Sprintf("rank %d waits in %s for %s, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken", who, longest.What, slots.Ranks(longest.For))
 	case !slices.ContainsFunc(w.Ranks, func(r Rank) bool { return r.State != Out }):
-		v.Sentence = "nobody is left of it"
+		v.Sentence = "no rank of this world is left"
 	default:
-		v.Stuck, v.Sentence = false, fmt.Sprintf("nobody is stuck: no rank waits for %v or longer", after)
+		v.Stuck, v.Sentence = false, fmt.Sprintf("no rank is stuck: none has waited for %v or longer", after)
 	}
 	w.Verdict = v
 	w.judgeLost()
@@ -191,7 +191,7 @@ func (w *World) judgeLost() {
 		}
 		lost = append(lost, r.Rank)
 		if j := slices.IndexFunc(w.Ranks, func(x Rank) bool { return x.Rank == r.Rank && x.asks() }); j >= 0 {
-			w.Advice = append(w.Advice, fmt.Sprintf("rank %d, pid %d, asks to be let in: if that takes long, see that all members call Boundary", r.Rank, w.Ranks[j].PID))
+			w.Advice = append(w.Advice, fmt.Sprintf("rank %d, pid %d, is waiting to join: if that takes long, check that all members call Boundary", r.Rank, w.Ranks[j].PID))
 		} else {
 			gone = append(gone, r.Rank)
 		}
@@ -199,16 +199,16 @@ func (w *World) judgeLost() {
 	if len(lost) == 0 || len(w.Active) == 0 {
 		return
 	}
-	says := slots.Ranks(lost) + " are lost: the others go on without them"
+	says := slots.Ranks(lost) + " are lost: the other ranks continue without them"
 	if len(lost) == 1 {
-		says = slots.Ranks(lost) + " is lost: the others go on without it"
+		says = slots.Ranks(lost) + " is lost: the other ranks continue without it"
 	}
 	if w.Stuck {
 		says = w.Sentence + "; " + says
 	}
 	w.Stuck, w.Sentence, w.Culprits = true, says, append(w.Culprits, lost...)
 	if len(gone) > 0 {
-		w.Advice = append(w.Advice, fmt.Sprintf("start %s again: `serry run --max-restarts` does that itself", slots.Ranks(gone)))
+		w.Advice = append(w.Advice, fmt.Sprintf("restart %s; `serry run --max-restarts` does so automatically", slots.Ranks(gone)))
 	}
 }
 
@@ -239,9 +239,9 @@ func (r *Rank) advice() string {
 	}
 	switch r.State {
 	case Stopped:
-		return fmt.Sprintf("rank %d, %s, was stopped by a signal or a debugger: `kill -CONT %d` lets it go on", r.Rank, at, r.PID)
+		return fmt.Sprintf("rank %d, %s, was stopped by a signal or a debugger: `kill -CONT %d` resumes it", r.Rank, at, r.PID)
 	case Running:
-		return fmt.Sprintf("rank %d, %s, is in code of its own: a debugger shows where, or for a Go program `kill -QUIT %d`, which ends it", r.Rank, at, r.PID)
+		return fmt.Sprintf("rank %d, %s, is running application code; to see where, use `py-spy dump --pid %d` (Python), a debugger, or `kill -QUIT %[3]d` (Go; ends the process)", r.Rank, at, r.PID)
 	case Silent:
 		return fmt.Sprintf("rank %d at %s: %s", r.Rank, r.Address, r.Why)
 	}

@@ -19,8 +19,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// endpoint is one member of the etcd, and a client that speaks to it alone. The client is made at the first use: with a
-// user, making it asks the member.
+// endpoint is one member of the etcd, and a client that speaks to it alone. The client is made at the first use.
 type endpoint struct {
 	addr string
 	mu   sync.Mutex
@@ -50,16 +49,20 @@ func (e *endpoint) client(life context.Context, o *Options) (*clientv3.Client, e
 	if o.tls != nil {
 		creds = credentials.NewTLS(o.tls.Clone())
 	}
+	dial := []grpc.DialOption{
+		grpc.WithContextDialer(e.dial), grpc.WithTransportCredentials(handshake{creds, e}),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{BaseDelay: pause, Multiplier: 1, Jitter: 0.2, MaxDelay: pause}, MinConnectTimeout: o.DialTimeout,
+		}),
+	}
+	if o.User != "" && o.Password != "" {
+		l := newLogin(o.User, o.Password)
+		dial = append(dial, grpc.WithPerRPCCredentials(l), grpc.WithChainUnaryInterceptor(l.intercept))
+	}
 	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{o.scheme() + e.addr}, Username: o.User, Password: o.Password, TLS: o.tls,
-		Context: life, DialTimeout: o.DialTimeout, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
-		Logger: zap.NewNop(), MaxUnaryRetries: 2, // counts attempts: the second repeats a call whose login token had expired
-		DialOptions: []grpc.DialOption{
-			grpc.WithContextDialer(e.dial), grpc.WithTransportCredentials(handshake{creds, e}),
-			grpc.WithConnectParams(grpc.ConnectParams{
-				Backoff: backoff.Config{BaseDelay: pause, Multiplier: 1, Jitter: 0.2, MaxDelay: pause}, MinConnectTimeout: o.DialTimeout,
-			}),
-		},
+		Endpoints: []string{o.scheme() + e.addr}, TLS: o.tls,
+		Context: life, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
+		Logger: zap.NewNop(), MaxUnaryRetries: 1, DialOptions: dial,
 	})
 	if err == nil {
 		e.c = c
@@ -116,7 +119,7 @@ func (h handshake) Clone() credentials.TransportCredentials {
 }
 
 // errEnded: a server that does not like who comes, or how, ends the connection; not always does it say why.
-var errEnded = errors.New("it ends the connection")
+var errEnded = errors.New("the server closed the connection")
 
 // refused notes that a server ended the connection before it said a word, which may be read or found in a write.
 type refused struct {

@@ -195,19 +195,19 @@ func (e *Error) Unwrap() error { return e.err }
 func advice(err error, ended, secure bool) string {
 	switch {
 	case errors.Is(err, rpctypes.ErrAuthFailed), errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrUserNotFound):
-		return "give the user and the password-file that etcdctl takes"
+		return "check the user and password-file options; they take the same values as etcdctl"
 	case errors.Is(err, rpctypes.ErrPermissionDenied):
-		return "give the user the right to read and write the keys under the prefix (etcdctl role grant-permission --prefix)"
+		return "grant the user read and write access to the keys under the prefix (etcdctl role grant-permission --prefix)"
 	case errors.Is(err, rpctypes.ErrNoSpace):
 		return "the etcd is full: compact and defragment it, then disarm the alarm (etcdctl alarm disarm)"
 	case errors.Is(err, rpctypes.ErrRequestTooLarge):
 		return "start the etcd with a larger --max-request-bytes"
 	case secure && ended:
-		return "see that cacert is the CA of the etcd's certificate, that it names the endpoint, and that cert and key are the client's"
+		return "check that cacert is the CA of the etcd's certificate, that it names the endpoint, and that cert and key are the client's"
 	case ended:
-		return "see that the etcd runs, and whether it wants TLS: then write etcds:// and cacert"
+		return "check that etcd is running; if it requires TLS, use etcds:// and cacert"
 	}
-	return "see that the etcd runs, has a leader, and can be reached from this host (etcdctl endpoint status)"
+	return "check that etcd is running, has a leader, and can be reached from this host (etcdctl endpoint status)"
 }
 
 // Create implements witness.Witness.
@@ -215,7 +215,7 @@ func (w *Etcd) Create(ctx context.Context, vote []byte) error {
 	if err := size(vote); err != nil {
 		return err
 	}
-	made, err := ask(ctx, w, "make the register", func(ctx context.Context, c *clientv3.Client) (bool, error) {
+	made, err := ask(ctx, w, "create the world's record", func(ctx context.Context, c *clientv3.Client) (bool, error) {
 		lease, err := c.Grant(ctx, int64(w.opts.TTL/time.Second))
 		if err != nil {
 			return false, err
@@ -262,7 +262,7 @@ func (w *Etcd) Swap(ctx context.Context, old, new []byte) ([]byte, error) {
 
 // Remove implements witness.Witness.
 func (w *Etcd) Remove(ctx context.Context) error {
-	_, err := ask(ctx, w, "remove the register", func(ctx context.Context, c *clientv3.Client) (struct{}, error) {
+	_, err := ask(ctx, w, "remove the world's record", func(ctx context.Context, c *clientv3.Client) (struct{}, error) {
 		r, err := c.Get(ctx, w.key)
 		if err != nil || len(r.Kvs) == 0 {
 			return struct{}{}, err
@@ -300,7 +300,7 @@ func (w *Etcd) keep() {
 	t := time.NewTicker(min(w.opts.TTL/4, time.Minute))
 	defer t.Stop()
 	for first := true; ; first = false {
-		there, err := ask(w.ctx, w, "say what it holds", func(ctx context.Context, c *clientv3.Client) (bool, error) {
+		there, err := ask(w.ctx, w, "answer", func(ctx context.Context, c *clientv3.Client) (bool, error) {
 			r, err := c.Get(ctx, w.key)
 			if err != nil || len(r.Kvs) == 0 {
 				return false, err
@@ -314,9 +314,9 @@ func (w *Etcd) keep() {
 		case w.ctx.Err() != nil:
 			return
 		case err != nil:
-			w.log.Warn("a loss of half of the ranks would stop the rest now", "err", err)
+			w.log.Warn("the witness is unreachable; losing half of the ranks now would stop the rest", "err", err)
 		case !there && !first:
-			w.log.Warn("a loss of half of the ranks would stop the rest: the witness has no record of this world, which was removed or has expired",
+			w.log.Warn("the witness has no record of this world (removed or expired); losing half of the ranks would stop the rest",
 				"key", w.key)
 		}
 		select {

@@ -95,7 +95,7 @@ func TestThreeMembers(t *testing.T) {
 	_, err = w.Swap(within(t, 500*time.Millisecond), []byte("1"), []byte("2"))
 	require.Error(t, err)
 	require.ErrorContains(t, err, "the witness (etcd, key /serry/witness/stopped) did not vote in ")
-	require.ErrorContains(t, err, "see that the etcd runs, has a leader, and can be reached from this host")
+	require.ErrorContains(t, err, "check that etcd is running, has a leader, and can be reached from this host")
 	for _, s := range members {
 		require.ErrorContains(t, err, s.Addr)
 	}
@@ -206,9 +206,9 @@ func TestUser(t *testing.T) {
 	require.Equal(t, "1", string(held))
 
 	for who, want := range map[string]string{
-		"otto:secret%20of%20otto@": "give the user the right to read and write the keys",
-		"anna:wrong@":              "give the user and the password-file",
-		"":                         "give the user and the password-file",
+		"otto:secret%20of%20otto@": "grant the user read and write access to the keys",
+		"anna:wrong@":              "check the user and password-file",
+		"":                         "check the user and password-file",
 	} {
 		_, err := open(t, "etcd://"+who+members[0].Addr, "w").Swap(ctx, []byte("1"), []byte("2"))
 		require.ErrorContains(t, err, want, who)
@@ -260,8 +260,8 @@ func TestTLS(t *testing.T) {
 	require.Equal(t, "1", string(held))
 
 	for url, want := range map[string]string{
-		url: "see that cacert is the CA", // no certificate of the client
-		"etcds://" + members[0].Addr + "?cert=" + cert + "&key=" + key: "see that cacert is the CA", // another CA
+		url: "check that cacert is the CA", // no certificate of the client
+		"etcds://" + members[0].Addr + "?cert=" + cert + "&key=" + key: "check that cacert is the CA", // another CA
 		"etcd://" + members[0].Addr:                                    "write etcds:// and cacert",
 	} {
 		_, err := open(t, url, "w").Swap(within(t, 3*time.Second), []byte("1"), []byte("2"))
@@ -339,7 +339,7 @@ func TestKeepSaysWhatIsWrong(t *testing.T) { // before the witness is needed
 	has := func(part string) func() bool { return func() bool { return strings.Contains(log.String(), part) } }
 	require.Eventually(t, has("the witness has no record of this world"), 30*time.Second, 20*time.Millisecond)
 	members[0].Kill()
-	require.Eventually(t, has("a loss of half of the ranks would stop the rest now"), 30*time.Second, 20*time.Millisecond)
+	require.Eventually(t, has("the witness is unreachable; losing half of the ranks now would stop the rest"), 30*time.Second, 20*time.Millisecond)
 }
 
 func TestParse(t *testing.T) {
@@ -360,9 +360,9 @@ func TestParse(t *testing.T) {
 		"http://a":                          "the scheme is etcd or etcds",
 		"etcd://":                           "no endpoint",
 		"etcd://a?colour=red":               `there is no option "colour"`,
-		"etcd://a?ttl=long":                 "is no time such as 24h",
+		"etcd://a?ttl=long":                 "is not a duration such as 24h",
 		"etcd://a?ttl=1s":                   "at least 4s",
-		"etcds://a?cert=x":                  "come together",
+		"etcds://a?cert=x":                  "must be given together",
 		"etcds://a?cacert=" + dir + "/none": "cacert",
 		"etcds://a?cacert=" + pass:          "has no certificate in PEM",
 		"etcds://a?cert=x&key=y":            "cert and key",

@@ -91,10 +91,10 @@ func Parse(s string) (o Options, err error) {
 			o.Key = v
 		case "ttl":
 			if o.TTL, err = time.ParseDuration(v); err != nil {
-				return bad("ttl=%s is no time such as 24h", v)
+				return bad("ttl=%s is not a duration such as 24h", v)
 			}
 		default:
-			return bad("there is no option %q: user, password-file, cacert, cert, key and ttl are", name)
+			return bad("there is no option %q (the options are user, password-file, cacert, cert, key and ttl)", name)
 		}
 	}
 	_, err = o.complete()
@@ -112,11 +112,11 @@ func (o *Options) scheme() string {
 func (o Options) complete() (Options, error) {
 	switch {
 	case len(o.Endpoints) == 0:
-		return o, errors.New("witness: no endpoint of the etcd is given: etcd://host:2379")
+		return o, errors.New("witness: no endpoint is given; write etcd://host:2379")
 	case o.TTL != 0 && o.TTL < 4*time.Second:
-		return o, fmt.Errorf("witness: a ttl of %v: at least 4s, better some hours: it is how long the members may be without the etcd", o.TTL)
+		return o, fmt.Errorf("witness: ttl=%v is too short: use at least 4s, preferably hours; it bounds how long etcd may be unreachable", o.TTL)
 	case (o.Cert == "") != (o.Key == ""):
-		return o, errors.New("witness: cert and key come together")
+		return o, errors.New("witness: cert and key must be given together")
 	case o.Password != "" && o.User == "":
 		return o, errors.New("witness: a password without a user")
 	}

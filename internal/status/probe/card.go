@@ -172,7 +172,7 @@ func decodeCard(b []byte) (c Card, err error) {
 	u32 := func() int { return int(le.Uint32(take(4))) }
 	str := func() string { return strings.Map(printable, string(take(int(le.Uint16(take(2)))))) }
 	if v := take(1)[0]; v != cardVersion && !bad {
-		return c, fmt.Errorf("it shows itself in version %d, this is %d: use the same serry as the ranks", v, cardVersion)
+		return c, fmt.Errorf("its status page has version %d, this command reads %d: use the same serry version as the ranks", v, cardVersion)
 	}
 	c = Card{World: [16]byte(take(16)), Key: [16]byte(take(16)), Slot: u32(), Inc: uint32(u32()), Epoch: le.Uint64(take(8)),
 		Size: u32(), Capacity: u32(), Change: str(), Over: str(), Invite: str()}
@@ -194,7 +194,7 @@ func decodeCard(b []byte) (c Card, err error) {
 		c.Gone = append(c.Gone, g)
 	}
 	if bad || len(b) > 0 {
-		return Card{}, errors.New("what it shows of itself is damaged")
+		return Card{}, errors.New("its status page is damaged")
 	}
 	return c, nil
 }
@@ -214,7 +214,7 @@ type look struct {
 func readCard(r *io.SectionReader) (l look, err error) {
 	le := binary.LittleEndian
 	if r.Size() < 2*cardHead || r.Size() > 1<<30 {
-		return l, fmt.Errorf("it shows itself in %d bytes", r.Size())
+		return l, fmt.Errorf("its status page has an invalid size of %d bytes", r.Size())
 	}
 	for range 100 {
 		var h [32]byte
@@ -242,5 +242,5 @@ func readCard(r *io.SectionReader) (l look, err error) {
 		l.Card, err = decodeCard(b[recordHead:][:size])
 		return l, err
 	}
-	return l, errors.New("what it shows of itself changes all the time")
+	return l, errors.New("its status page changes too fast to be read")
 }

@@ -257,7 +257,7 @@ func (s *seen) rank(hostname string) status.Rank {
 		return r
 	}
 	if s.Epoch == 0 {
-		r.State, r.Why = status.Out, "it asks to be let in, which the members do in a Boundary"
+		r.State, r.Why = status.Out, "waiting to join at the members' next Boundary"
 		return r
 	}
 	now := time.Duration(host.Mono()) - s.zero

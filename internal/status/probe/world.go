@@ -164,7 +164,7 @@ func World(ctx context.Context, from Source) (*status.World, error) {
 	}
 	if len(v.Members) == 0 {
 		if len(from.Ask) == 0 {
-			return nil, fmt.Errorf("world %x has ended meanwhile: no process of this host shows it any more", from.World[:4])
+			return nil, fmt.Errorf("world %x has just ended: no process on this host belongs to it", from.World[:4])
 		}
 		var errs []error
 		for _, m := range from.Ask {
@@ -241,7 +241,7 @@ func askOne(ctx context.Context, from *Source, m *Member) (*view, error) {
 	}
 	v := &view{}
 	if err := json.Unmarshal(b, v); err != nil {
-		return nil, fmt.Errorf("the answer of %s cannot be read: use the same serry as the ranks: %w", m.TCP, err)
+		return nil, fmt.Errorf("the answer of %s cannot be read: use the same serry version as the ranks: %w", m.TCP, err)
 	}
 	return v, nil
 }
@@ -266,7 +266,7 @@ func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
 			continue
 		}
 		if r.State != status.Out {
-			r.Why = fmt.Sprintf("%s, and not in the view of epoch %d", r.State, v.Epoch)
+			r.Why = fmt.Sprintf("%s, and not a member in epoch %d", r.State, v.Epoch)
 			r.State, r.Groups = status.Out, nil
 		}
 		w.Ranks = append(w.Ranks, r)
@@ -293,9 +293,9 @@ func (v *view) lost(w *status.World, g Gone) {
 	if there {
 		return
 	}
-	r := status.Rank{Rank: g.Slot, State: status.Out, Lost: !g.Left, Why: cmp.Or(g.Why, "it was dropped")}
+	r := status.Rank{Rank: g.Slot, State: status.Out, Lost: !g.Left, Why: cmp.Or(g.Why, "it was evicted")}
 	if r.Lost {
-		r.Why += "; nobody has taken its place"
+		r.Why += "; not replaced"
 	}
 	if g.Epoch > 0 {
 		r.Why += fmt.Sprintf(" since epoch %d", g.Epoch)
@@ -331,13 +331,13 @@ func Process(pid int) (from []Source, err error) {
 	case len(from) > 0:
 		return from, nil
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("there is no process %d on this host: `serry status` without arguments finds those of serry", pid)
+		return nil, fmt.Errorf("there is no process %d on this host: run `serry status` without arguments to list all ranks", pid)
 	case errors.Is(err, fs.ErrPermission):
-		return nil, fmt.Errorf("process %d may not be looked at: ask as its user, or as root (%w)", pid, err)
+		return nil, fmt.Errorf("no permission to inspect process %d: run as its user or as root (%w)", pid, err)
 	case err != nil:
 		return nil, fmt.Errorf("process %d: %w", pid, err)
 	}
-	return nil, fmt.Errorf("process %d is in no world of serry, or has not joined yet: give the pid of a rank (`serry status` without arguments finds them)", pid)
+	return nil, fmt.Errorf("process %d is not a serry rank or launcher, or has not joined yet: give the pid of a rank (`serry status` without arguments finds them)", pid)
 }
 
 // Listens finds the world that has a member which listens there ("host:port"), if a process of this host is in it.
@@ -347,7 +347,7 @@ func Listens(addr string) (from []Source, err error) {
 	})
 	defer closeAll(all)
 	if len(all) == 0 {
-		return nil, fmt.Errorf("no process of this host knows a rank at %s: ask there, by pid, or give the invitation (World.Invite) of a rank: it has the world's key", addr)
+		return nil, fmt.Errorf("no process on this host knows a rank at %s: run serry status on that host, or give an invitation (World.Invite), which holds the world's key", addr)
 	}
 	return []Source{{World: all[0].World, Key: all[0].Key}}, nil
 }

@@ -1,5 +1,0 @@
-//go:build linux && cgo && !witness
-
-package main
-
-const hasWitness = false // see configOf
