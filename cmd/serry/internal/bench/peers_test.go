@@ -88,7 +88,7 @@ func TestMeansCount(t *testing.T) {
 	require.Len(t, rs, 1)
 	require.InDelta(t, 0.9, rs[0].P50, 1e-9)
 	require.False(t, rs[0].Met)
-	require.Contains(t, rs[0].text(), "mean 3.60 missed")
+	require.Contains(t, rs[0].text(), "mean 3.60")
 
 	x.add(peerOpenMPI, c, []round{{apart: []time.Duration{9, 9, 900}}})
 	r := x.ratios()[0]
@@ -152,18 +152,24 @@ func TestReport(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(text), "# Speed\n\n"+beginRun)
 	require.Contains(t, string(text), endRun+"\nmore\n")
-	require.NotContains(t, string(text), "old")
+	require.NotContains(t, string(text), "\nold\n")
 	require.Contains(t, string(text), "![all_reduce: time by size](page-all_reduce.svg)")
 	require.NotContains(t, string(text), "page-barrier.svg", "it has one size")
 	info, err := os.Stat(filepath.Join(filepath.Dir(file), "page-all_reduce.svg"))
 	require.NoError(t, err)
 	require.Less(t, info.Size(), int64(64<<10))
 	require.Equal(t, 1, strings.Count(string(text), "### all_reduce"))
-	require.Contains(t, string(text), "| 8 B | ≤ 4: Go 2.50, C 3.00, Alloc 2.50 | ≤ 1: **Go 2.50**")
+	require.Contains(t, string(text), "| all_reduce | 8 B | **2.50** / **3.00** |")
+	require.Contains(t, string(text), "| all_gather | 8 B | 0.043 | 0.043 |", "Python against gloo")
+	require.Contains(t, string(text), "| all_reduce | 16 MiB | 0.89 / 0.89 |", "only losses are bold")
+	times, err := os.ReadFile(filepath.Join(filepath.Dir(file), "page-all_reduce.md"))
+	require.NoError(t, err)
+	require.Contains(t, string(times), "2.50 (2.50 to 2.50) of Open MPI")
+	require.NotRegexp(t, `\b(asked|bars?|met|missed|targets?)\b`, string(text)+string(times))
 	require.Less(t, len(text), 32<<10, "half is left for prose")
 	var b bytes.Buffer
 	r.print(&b)
-	require.Contains(t, b.String(), "bars are met")
+	require.Contains(t, b.String(), "of Open MPI")
 
 	js, err := json.Marshal(r)
 	require.NoError(t, err)
@@ -179,11 +185,18 @@ func TestReport(t *testing.T) {
 	require.NoError(t, err)
 	_, err = saved.plot(opAllReduce, filepath.Join(filepath.Dir(file), "look.png"))
 	require.NoError(t, err)
-	require.NoError(t, saved.report(file))
+	require.NoError(t, saved.report(file, false))
 	again, _ := os.ReadFile(file)
 	require.Equal(t, string(text), string(again))
 	_, err = readRecord([]byte(`{"name": "ep"}`))
 	require.ErrorContains(t, err, "want the JSON of serry bench peers")
+}
+
+func TestSummaryIsOnePage(t *testing.T) {
+	x := &record{Args: PeersDefaults(), Rows: invented(2).speeds()}
+	dir := t.TempDir()
+	require.NoError(t, x.report(filepath.Join(dir, "page.md"), true))
+	require.Equal(t, []string{"page-ratios.svg", "page.md"}, ls(t, dir))
 }
 
 func TestProseStays(t *testing.T) {
@@ -213,6 +226,9 @@ func TestWhoDecidesHasLongTurns(t *testing.T) {
 
 // Every library that this machine has gives right results in every operation.
 func TestPeers(t *testing.T) {
+	if !long {
+		t.Skip("with the build tag long")
+	}
 	if testing.Short() {
 		t.Skip("it compiles libserry.so.0")
 	}
@@ -264,7 +280,7 @@ func TestPeersWithout(t *testing.T) {
 	r, err := Peers(t.Context(), options(t), cfg)
 	clean(t, r, err)
 	require.Len(t, r.Notes, 6, "%v", r.Notes)
-	require.Contains(t, r.Notes[0], "2 ranks, shm: without serry (C): it is not there")
+	require.Contains(t, r.Notes[0], "2 ranks, shm: skipped serry (C): not installed")
 	require.Len(t, r.rows.(*comparison).all, 3, "two forms of all_reduce, and memcpy")
 
 	cfg.Who = []string{"nccl"}
