@@ -7,7 +7,12 @@ export CHECK_DIR = build/checks
 export STRICT
 
 step = @scripts/step.sh $(@:check-%=%)
-submake = $(MAKE) --no-print-directory -j1
+submake = $(MAKE) --no-print-directory
+
+# Steps run in order, even under make -j. Only the two lanes below run in parallel.
+ifeq ($(filter lane-%,$(MAKECMDGOALS)),)
+.NOTPARALLEL:
+endif
 
 # $(call checks,TARGETS) runs the targets and prints the summary. The output is also written to $(CHECKLOG).
 CHECKLOG = build/check.log
@@ -35,7 +40,7 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
 
 lanes:
-	@$(MAKE) --no-print-directory -j2 lane-tests lane-static
+	@$(submake) -j2 lane-tests lane-static
 
 lane-tests:
 	@$(submake) $(addprefix check-,python pylint pytest test tags race-quick)
