@@ -40,13 +40,13 @@ pytest = $(step) $(1) --needs build/venv/.ours --accept 5 build/venv/bin/python 
 idle = $(shell chrt --idle 0 true 2>/dev/null && echo chrt --idle 0 || echo nice -n 19)
 
 lanes:
-	@$(submake) -j2 lane-tests lane-static
+	+@$(submake) -j2 lane-tests lane-static
 
 lane-tests:
-	@$(submake) $(addprefix check-,python pylint pytest test tags race-quick)
+	+@$(submake) $(addprefix check-,python pylint pytest test tags race-quick)
 
 lane-static:
-	@$(idle) $(submake) $(addprefix check-,build precompile fmt style vet staticcheck nocgo cross-quick)
+	+@$(idle) $(submake) $(addprefix check-,build precompile fmt style vet staticcheck nocgo cross-quick)
 
 .PHONY: lanes lane-tests lane-static
 
@@ -55,9 +55,12 @@ lane-static:
 check-build:
 	$(step) 20m go build $(PKG)
 
-# Fills the build cache for check-test and check-race-quick.
+# Fills the build cache for the Go test steps. Some tests build their own package again with fault points.
+with_points = $(call having,"faultpoint"|needs -tags faultpoint)
+
 check-precompile:
 	$(step) 20m go list -export -test -f '{{""}}' $(PKG)
+	$(if $(with_points),$(step) 20m go list -tags faultpoint -export -test -f '{{""}}' $(with_points))
 	$(if $(race_quick),$(step) 20m --needs gcc go list -race -export -test -f '{{""}}' $(race_quick))
 
 check-fmt:

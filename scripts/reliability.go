@@ -82,7 +82,7 @@ func write(dir string) error {
 		make func(dir string) (string, error)
 	}{
 		{"simulation", simulation}, {"scenarios", scenarios}, {"drawn", drawn}, {"states", logged("states.log", "exploration", "states")},
-		{"mutations", logged("mutations.log", "what is broken", "found")},
+		{"mutations", logged("mutations.log", "mutation", "how it was detected")},
 	} {
 		table, err := p.make(dir)
 		if errors.Is(err, fs.ErrNotExist) {
@@ -99,7 +99,7 @@ func write(dir string) error {
 		return err
 	}
 	for _, err := range missing {
-		fmt.Fprintln(os.Stderr, "reliability: not renewed:", err)
+		fmt.Fprintln(os.Stderr, "reliability: table not updated:", err)
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ func between(text []byte, mark, table string) ([]byte, error) {
 	_, after, ok := bytes.Cut(text, begin)
 	at := bytes.Index(after, []byte("<!-- end -->"))
 	if !ok || at < 0 {
-		return nil, fmt.Errorf("%s has no %q with an end", page, strings.TrimSpace(string(begin)))
+		return nil, fmt.Errorf("%s lacks the marker %q or its <!-- end -->", page, strings.TrimSpace(string(begin)))
 	}
 	head := text[:len(text)-len(after)]
 	return slices.Concat(head, []byte(table), []byte("\n"), after[at:]), nil // a blank line ends a table
@@ -135,15 +135,15 @@ func simulation(dir string) (string, error) {
 	var w strings.Builder
 	fmt.Fprintf(&w, "`%s`:\n\n| | |\n|---|---|\n", b.Command)
 	fmt.Fprintf(&w, "| schedules | %s |\n| violations | %d |\n", thousands(int64(b.Schedules)), b.Violations)
-	fmt.Fprintf(&w, "| time | %.0f min on %d cores, %.0f schedules a second |\n", b.Seconds/60, b.Cores, b.PerSecond)
-	fmt.Fprintf(&w, "| distinct ends | %s |\n| operations returned | %s |\n| views | %s |\n| accesses to shared words | %s |\n\n",
+	fmt.Fprintf(&w, "| time | %.0f min on %d cores, %.0f schedules per second |\n", b.Seconds/60, b.Cores, b.PerSecond)
+	fmt.Fprintf(&w, "| distinct end states | %s |\n| operations returned | %s |\n| views | %s |\n| shared-memory accesses | %s |\n\n",
 		thousands(int64(b.Ends)), thousands(b.Operations), thousands(b.Views), thousands(b.Accesses))
 	names := make([]string, 0, len(b.Coverage))
 	for name := range b.Coverage {
 		names = append(names, name)
 	}
 	slices.SortFunc(names, func(x, y string) int { return cmp.Or(cmp.Compare(b.Coverage[y], b.Coverage[x]), cmp.Compare(x, y)) })
-	fmt.Fprintf(&w, "| fault | in %% of the schedules | fault | in %% |\n|---|---|---|---|\n")
+	fmt.Fprintf(&w, "| fault | %% of schedules | fault | %% of schedules |\n|---|---|---|---|\n")
 	half := (len(names) + 1) / 2
 	for i := range half {
 		fmt.Fprintf(&w, "| %s | %.1f |", names[i], 100*b.Coverage[names[i]])
@@ -170,10 +170,10 @@ func scenarios(dir string) (string, error) {
 		}
 	}
 	fmt.Fprintf(&w, "%s:\n\n", strings.Join(commands, ", "))
-	fmt.Fprintf(&w, "| scenario | what is asked | asked | measured | |\n|---|---|---|---|---|\n")
+	fmt.Fprintf(&w, "| scenario | measurement | result |\n|---|---|---|\n")
 	for _, r := range rs {
 		if r.Skipped != "" {
-			fmt.Fprintf(&w, "| %s | not run: %s | | | |\n", r.Name, r.Skipped)
+			fmt.Fprintf(&w, "| %s | not run: %s | |\n", r.Name, r.Skipped)
 			continue
 		}
 		name := r.Name
@@ -183,21 +183,17 @@ func scenarios(dir string) (string, error) {
 			if b.OK && slices.Contains([]string{"violations", "hangs", "wrong blames"}, b.What) {
 				continue // their sum follows
 			}
-			how, verdict := "at most", "ok"
-			if b.Least {
-				how = "at least"
+			result := strings.TrimSpace(fmt.Sprintf("%g %s", b.Measured, b.Unit))
+			if b.Least && b.Unit == "" && b.Measured <= b.Asked { // a count of the runs that behaved correctly
+				result += fmt.Sprintf(" of %g", b.Asked)
 			}
-			if !b.OK {
-				verdict = "**missed**"
-			}
-			fmt.Fprintf(&w, "| %s | %s | %s | %s | %s |\n", name, b.What, strings.TrimSpace(fmt.Sprintf("%s %g %s", how, b.Asked, b.Unit)),
-				strings.TrimSpace(fmt.Sprintf("%g %s", b.Measured, b.Unit)), verdict)
+			fmt.Fprintf(&w, "| %s | %s | %s |\n", name, b.What, result)
 			name = ""
 		}
 	}
 	if len(rs) > 0 {
-		fmt.Fprintf(&w, "\nIn all %s faults, %s operations checked; violations, hangs and wrong blames: %d.\n", thousands(int64(faults)), thousands(int64(operations)), broken)
-		fmt.Fprintf(&w, "%s, load %s when it began.\n", rs[0].Machine.System, rs[0].Machine.Load)
+		fmt.Fprintf(&w, "\nIn total, %s faults were injected and %s operations checked. Violations, hangs and wrongly blamed ranks: %d.\n", thousands(int64(faults)), thousands(int64(operations)), broken)
+		fmt.Fprintf(&w, "Measured on %s, with load averages of %s at the start.\n", rs[0].Machine.System, rs[0].Machine.Load)
 	}
 	return w.String(), nil
 }
@@ -208,7 +204,7 @@ func drawn(dir string) (string, error) {
 		return "", cmp.Or(err, error(&fs.PathError{Op: "glob", Path: filepath.Join(dir, "drawn-*.json"), Err: fs.ErrNotExist}))
 	}
 	var w strings.Builder
-	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | go on after: p50 | p99 | max |\n|---|---|---|---|---|---|---|---|---|---|---|\n")
+	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | recovery: p50 | p99 | max |\n|---|---|---|---|---|---|---|---|---|---|---|\n")
 	for _, f := range files {
 		var r run
 		if err := read(dir, filepath.Base(f), &r); err != nil {
@@ -244,7 +240,7 @@ func logged(name, what, came string) func(dir string) (string, error) {
 			}
 		}
 		if rows == 0 {
-			return "", fmt.Errorf("%s: no test says anything in it", filepath.Join(dir, name))
+			return "", fmt.Errorf("%s: contains no test output", filepath.Join(dir, name))
 		}
 		return w.String(), nil
 	}

@@ -1,6 +1,6 @@
-"""Builds what the wheel has beside Python: libserry.so.0 from Go, and the adapter for the installed torch from C++.
+"""Builds what the wheel has beside Python: libserry.so.0 and the command from Go, and, if torch is installed, its adapter from C++.
 
-SERRY_POLICY=manylinux_2_28 makes both load on all systems of that policy: the library is linked by zig (PyPI: ziglang), the adapter
+SERRY_POLICY=manylinux_2_28 makes them load on all systems of that policy: the library is linked by zig (PyPI: ziglang), the adapter
 by oldlinux.py (PyPI: auditwheel).
 """
 
@@ -16,6 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import packaging.tags
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
@@ -23,36 +24,34 @@ class Hook(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         bindings = Path(self.root).parent
         if self.target_name != "wheel":
-            sys.exit("serry: there is no source distribution: build the wheels in the repository (make wheel)")
+            sys.exit("serry: source distributions are not supported: build a wheel from the repository (make wheel)")
         if not (bindings / "c" / "build.sh").exists():
-            sys.exit("serry: the Go sources are missing: this folder can only be built inside the repository")
+            sys.exit("serry: the Go sources are missing: build this directory inside a full checkout of the repository")
+        if sys.platform != "linux":
+            sys.exit(f"serry: the Python package needs Linux, and this is {sys.platform}")
         policy = os.environ.get("SERRY_POLICY", "")
         build = _module(Path(self.root, "src/serry/_build.py"))
         self.scratch = tempfile.TemporaryDirectory(prefix="serry-")
+        out = Path(self.root, "src/serry") if version == "editable" else Path(self.scratch.name)
+        built = [self.library(bindings, out, policy), self.command(bindings, out)]
+        # Only the adapter depends on the version of Python. A wheel without one compiles it when the first group is made.
+        python = "py3-none"
         try:
-            torch = build.torch_folder()
-        except build.BuildError as err:
-            sys.exit(f"serry: {err}: install torch first, and build without isolation "
-                     "(pip install torch hatchling; pip install --no-build-isolation ./bindings/python)")  # fmt: skip
-        try:
-            if version == "editable":  # both lie in the tree; the adapter is compiled anew whenever its sources change
-                self.library(bindings, Path(self.root, "src/serry"), policy)
-                build.adapter()
-                return
-            library = self.library(bindings, Path(self.scratch.name), policy)
-            adapter = Path(self.scratch.name, build.file_name(build.torch_version(torch)))
-            self.say(f"compiling {adapter.name}")
-            oldlinux = _module(Path(self.root, "oldlinux.py")) if policy else None
-            link = oldlinux.flags(policy, Path(self.scratch.name)) if oldlinux else []
-            build.compile_adapter(bindings, torch, adapter, objects=bindings.parent / "build" / "objects", link=link)
-            if oldlinux:
-                oldlinux.check(adapter)
+            torch = self.torch(build)
+            if torch and version == "editable":  # the adapter is compiled anew whenever its sources change
+                build.adapter(torch)
+            elif torch:
+                built.append(self.adapter(build, bindings, torch, policy))
+                tag = next(packaging.tags.sys_tags())
+                python = f"{tag.interpreter}-{tag.abi}"
         except build.BuildError as err:
             sys.exit(f"serry: {err}")
-        build_data["force_include"].update({str(p): f"serry/{p.name}" for p in (library, adapter)})
+        if version == "editable":
+            return
+        build_data["force_include"].update({str(p): f"serry/{p.name}" for p in built})
         build_data["force_include"].update({str(p): f"serry/_src/{p.relative_to(bindings)}" for p in build.sources(bindings)})
         build_data["pure_python"] = False
-        build_data["tag"] = "py3-none-" + (policy or "linux") + "_" + os.uname().machine
+        build_data["tag"] = f"{python}-{policy or 'linux'}_{os.uname().machine}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self.scratch.cleanup()
@@ -60,19 +59,59 @@ class Hook(BuildHookInterface):
     def library(self, bindings: Path, out: Path, policy: str) -> Path:
         """Builds libserry.so.0 into the folder out."""
         if shutil.which("go") is None:
-            sys.exit("serry: Go is missing, which the library is written in: install version 1.26 or later (https://go.dev/doc/install)")
-        self.say("compiling libserry.so.0 (the first time that takes a minute or more)")
+            sys.exit("serry: Go is missing: install version 1.26 or later (https://go.dev/doc/install)")
+        self.say("compiling libserry.so.0 (this takes a minute or more the first time)")
         env = dict(os.environ)
         if policy:
             glibc = ".".join(policy.split("_")[1:])
             env["CC"] = f"{sys.executable} -m ziglang cc -target {os.uname().machine}-linux-gnu.{glibc}"
         done = subprocess.run([str(bindings / "c" / "build.sh"), str(out)], env=env, stdin=subprocess.DEVNULL)
         if done.returncode != 0:
-            sys.exit("serry: libserry.so.0 does not compile: see above")
+            sys.exit("serry: compiling libserry.so.0 failed: see the errors above")
         return out / "libserry.so.0"
+
+    def command(self, bindings: Path, out: Path) -> Path:
+        """Builds the serry command into the folder out. It is linked statically, so it meets every manylinux policy."""
+        self.say("compiling the serry command")
+        go = ["go", "build", "-trimpath", "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
+        if subprocess.run(go, cwd=bindings.parent, env=os.environ | {"CGO_ENABLED": "0"}, stdin=subprocess.DEVNULL).returncode != 0:
+            sys.exit("serry: compiling the serry command failed: see the errors above")
+        return out / "serry"
+
+    def torch(self, build: ModuleType) -> Path | None:
+        """Returns the folder of the torch to compile the adapter for, or None if there is no supported one."""
+        try:
+            torch = _torch_outside_isolation() if importlib.util.find_spec("torch") is None else None
+            torch = torch or build.torch_folder()
+            build.check_version(build.torch_version(torch))
+        except build.BuildError as err:
+            self.say(f"{err}. Building without the torch adapter, which the first init_process_group will compile")
+            return None
+        return torch
+
+    def adapter(self, build: ModuleType, bindings: Path, torch: Path, policy: str) -> Path:
+        """Compiles the adapter into the scratch folder."""
+        adapter = Path(self.scratch.name, build.file_name(build.torch_version(torch)))
+        self.say(f"compiling {adapter.name}")
+        oldlinux = _module(Path(self.root, "oldlinux.py")) if policy else None
+        link = oldlinux.flags(policy, Path(self.scratch.name)) if oldlinux else []
+        build.compile_adapter(bindings, torch, adapter, objects=bindings.parent / "build" / "objects", link=link)
+        if oldlinux:
+            oldlinux.check(adapter)
+        return adapter
 
     def say(self, text: str) -> None:
         print(f"serry: {text} ...", file=sys.stderr, flush=True)
+
+
+def _torch_outside_isolation() -> Path | None:
+    """Finds the torch of the Python that pip installs into. pip isolates a build by hiding that Python's packages with these
+    two variables. Only torch's headers and libraries are used: it is never imported."""
+    env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONNOUSERSITE")}
+    find = "import importlib.util; print(importlib.util.find_spec('torch').origin)"
+    done = subprocess.run([sys.executable, "-P", "-c", find], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
+    origin = Path(done.stdout.rstrip("\n").rpartition("\n")[2])
+    return origin.parent if done.returncode == 0 and origin.is_file() else None
 
 
 def _module(path: Path) -> ModuleType:

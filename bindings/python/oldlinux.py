@@ -46,7 +46,7 @@ def check(library: Path) -> None:
     ours = {name for lib in _LIBRARIES for name, version, _ in _symbols(Path(_of_compiler(lib))) if version}
     missing = [name for name, version, kind in _symbols(library) if version is None and kind == "needed" and name in ours]
     if missing:
-        raise RuntimeError(f"{library.name} needs what older systems do not have: {', '.join(missing)}")
+        raise RuntimeError(f"{library.name} needs symbols that older systems lack: {', '.join(missing)}")
 
 
 def _allowed(policy: str) -> set[str]:
@@ -55,7 +55,7 @@ def _allowed(policy: str) -> set[str]:
     for p in json.loads(text):
         if p["name"] == policy:
             return {f"{name}_{v}" for name, versions in p["symbol_versions"][os.uname().machine].items() for v in versions}
-    raise ValueError(f"auditwheel knows no policy {policy}")
+    raise ValueError(f"auditwheel does not know the policy {policy}")
 
 
 def _of_compiler(name: str) -> str:

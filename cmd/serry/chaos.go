@@ -30,24 +30,26 @@ func chaosCommand() *cobra.Command {
 	}
 	cmd := &cobra.Command{
 		Use:   "chaos",
-		Short: "Do to ranks what can happen to them, and check every promise",
-		Long: `Run ranks as processes through a program that is drawn from the seed (every operation, overlapping groups made and
-closed on the way, several asynchronous operations at a time, messages, dispatch and combine), do faults to them, and
-check all that they have seen against the promises P1 to P10, and every result against what its contributors give.
-A seed fixes the program and the faults; in which order processes run it cannot.
+		Short: "Run fault-injection tests against real processes",
+		Long: `Start ranks as processes, run a random program on them, and inject faults. The program covers every operation,
+overlapping subgroups, asynchronous calls, messages, dispatch and combine. What the ranks observe is checked against
+the guarantees P1 to P10 (see docs/reliability.md), and every result against the inputs of its contributors.
+The seed determines the program and the faults, but not how the kernel schedules the processes.
 
-The kinds of faults (--kinds):
+Kinds of fault (--kinds):
 ` + kinds.String() + `
-With --hosts the ranks run in network namespaces that are made for it and end with it; that takes root.
+With --hosts, the ranks run in temporary network namespaces, which needs root.
 
-To kill ranks at named points of the code takes a binary that is built with them: go build -tags faultpoint -o
-serry-faultpoint ./cmd/serry, used itself or named with --faultpoint.
+Killing a rank at a named point in the code needs a binary with fault points. Build it with
+"go build -tags faultpoint -o serry-faultpoint ./cmd/serry", then run that binary or pass it to --faultpoint.
 
---scenario runs a scenario with its bars instead of drawn faults; --scenario list lists them, and all runs all. Each has its
-own number of faults, or --faults if that is less, and may set the ranks, hosts, links, deadline and memory itself.
+--scenario runs a fixed scenario instead of random faults, and compares its measurements with limits. Use "list" to list
+the scenarios and "all" to run them all. A scenario injects its own number of faults, or --faults if that is smaller, and
+may override the ranks, hosts, links, deadline and memory.
 
-The exit code is 1 if a promise was not kept; the histories are then kept, and the tapes for serry replay, and the output
-says where. A run that is interrupted says what it has. A bar that is missed changes no exit code, because a busy machine misses it too.`,
+Exit status: 1 if a guarantee was violated. The histories, and the event logs for "serry replay", are then saved under
+--keep. A missed limit does not change the exit status, because a busy machine can cause it. An interrupted run prints
+its results so far.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if scenario == "list" {
@@ -99,21 +101,21 @@ says where. A run that is interrupted says what it has. A bar that is missed cha
 		},
 	}
 	f := cmd.Flags()
-	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of ranks, from 3")
-	f.IntVar(&cfg.Faults, "faults", cfg.Faults, "number of faults")
-	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "what all is drawn from")
-	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks each")
-	f.IntVar(&cfg.Hosts, "hosts", cfg.Hosts, "number of hosts, as network namespaces (1: all ranks on this one)")
-	f.StringSliceVar(&cfg.Kinds, "kinds", nil, "kinds of faults, separated by commas (default: all that can be done)")
-	f.StringSliceVar(&cfg.Points, "points", nil, "fault points, separated by commas (default: all)")
-	f.Int64Var(&resident, "resident", 64, "memory of each rank, in MiB")
-	f.DurationVar(&cfg.Deadline, "deadline", cfg.Deadline, "how late a rank may be")
-	f.IntVar(&cfg.PerWorld, "per-world", cfg.PerWorld, "faults before another program is begun")
-	f.StringVar(&scenario, "scenario", "", "a scenario with bars, list, or all")
-	f.StringVar(&tagged, "faultpoint", "", "a serry built with -tags faultpoint, for the ranks")
-	f.StringVar(&keep, "keep", filepath.Join(os.TempDir(), "serry-chaos-kept"), "directory for the histories and tapes of what went wrong")
+	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of ranks (3 to 64)")
+	f.IntVar(&cfg.Faults, "faults", cfg.Faults, "number of faults to inject")
+	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "seed for the program and the faults")
+	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks use each")
+	f.IntVar(&cfg.Hosts, "hosts", cfg.Hosts, "number of hosts, simulated by network namespaces (1: no namespaces)")
+	f.StringSliceVar(&cfg.Kinds, "kinds", nil, "comma-separated kinds of fault (default: all that are possible here)")
+	f.StringSliceVar(&cfg.Points, "points", nil, "comma-separated fault points (default: all)")
+	f.Int64Var(&resident, "resident", 64, "resident memory of each rank, in MiB")
+	f.DurationVar(&cfg.Deadline, "deadline", cfg.Deadline, "how late a rank may be before it is evicted")
+	f.IntVar(&cfg.PerWorld, "per-world", cfg.PerWorld, "faults to inject before starting a new world with a new program")
+	f.StringVar(&scenario, "scenario", "", `run this scenario; "list" lists them and "all" runs them all`)
+	f.StringVar(&tagged, "faultpoint", "", "run the ranks with this serry binary, built with -tags faultpoint")
+	f.StringVar(&keep, "keep", filepath.Join(os.TempDir(), "serry-chaos-kept"), "directory for the histories and event logs of failed runs")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
-	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
+	f.BoolVarP(&quiet, "quiet", "q", false, "do not print progress on stderr")
 	cmd.AddCommand(&cobra.Command{
 		Use: "rank JSON", Hidden: true, Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -138,7 +140,7 @@ func chaosResults(out io.Writer, results []*chaos.Result, file *outfile.File, te
 		failed = failed || r.Failed()
 	}
 	if failed {
-		err = errors.Join(err, errors.New("chaos: a promise was not kept"))
+		err = errors.Join(err, errors.New("chaos: a guarantee was violated"))
 	}
 	return err
 }

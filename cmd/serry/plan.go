@@ -43,12 +43,13 @@ func planCommand() *cobra.Command {
 	var list bool
 	cmd := &cobra.Command{
 		Use:   "plan",
-		Short: "Say which algorithm an operation would take, and why",
-		Long: `Say which algorithm an operation of the world would take if all hosts were like this one, and why. The costs are those that
-Join measures and caches. Times are the model's, for the next power of two of bytes: they serve to compare.
+		Short: "Show which algorithm an operation would use, and why",
+		Long: `Show which algorithm an operation on the world group would use if every host were like this one, and why. The choice
+uses the costs that serry measures and caches when a rank joins. Times are estimates from the cost model, with the size
+rounded up to a power of two; use them only to compare algorithms.
 
-SERRY_PLAN=name forces an algorithm, for every operation that it can do; SERRY_ANY_ORDER=on allows those that sum in
-another order than the fixed tree.`,
+SERRY_PLAN=name forces an algorithm for every operation that it supports. SERRY_ANY_ORDER=on also allows algorithms that
+do not sum in the fixed tree order.`,
 		Example: `  serry plan --ranks 64 --hosts 8 --gbit 25 --dtype bf16
   serry plan --ranks 16 --hosts 16 --ops all_reduce --bytes 1MiB --all
   serry plan --list`,
@@ -66,19 +67,19 @@ another order than the fixed tree.`,
 	forced, _ := knob.Plan.Get()
 	anyOrder, _ := knob.AnyOrder.Get()
 	f := cmd.Flags()
-	f.IntVar(&q.ranks, "ranks", 4, "of the group")
-	f.IntVar(&q.hosts, "hosts", 1, "that they are on, in blocks; with SERRY_LINKS=tcp one for each")
-	f.StringSliceVar(&q.ops, "ops", []string{"all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "barrier"}, "also: reduce, gather, scatter")
-	f.StringSliceVar(&q.bytes, "bytes", []string{"8", "64KiB", "16MiB"}, "sizes of the messages, all parts together")
-	f.StringVar(&q.dtype, "dtype", "f32", "of sums")
+	f.IntVar(&q.ranks, "ranks", 4, "number of ranks")
+	f.IntVar(&q.hosts, "hosts", 1, "number of hosts, each with consecutive ranks; with SERRY_LINKS=tcp the default is one per rank")
+	f.StringSliceVar(&q.ops, "ops", []string{"all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "barrier"}, "comma-separated operations; reduce, gather and scatter are also accepted")
+	f.StringSliceVar(&q.bytes, "bytes", []string{"8", "64KiB", "16MiB"}, "comma-separated message sizes, counting the parts of all ranks")
+	f.StringVar(&q.dtype, "dtype", "f32", "element type of reductions")
 	f.Float64Var(&q.gbit, "gbit", 0, "speed of a host's interface in Gbit/s (0: no limit, as on loopback)")
-	f.DurationVar(&q.latency, "latency", 0, "from host to host, which Join measures to the rendezvous (default: that of loopback)")
+	f.DurationVar(&q.latency, "latency", 0, "latency between hosts; a real run measures it to the rendezvous (default: loopback latency)")
 	f.StringVar(&q.plan, "plan", forced, "force this algorithm")
 	f.BoolVar(&q.anyOrder, "any-order", anyOrder, "allow other orders of summation")
-	f.BoolVar(&q.all, "all", false, "also the algorithms that are not chosen")
-	f.BoolVar(&q.measure, "measure", false, "measure the costs anew, and cache these")
-	f.BoolVar(&list, "list", false, "only the table of algorithms")
-	f.BoolVar(&q.json, "json", false, "as JSON")
+	f.BoolVar(&q.all, "all", false, "also show the algorithms that were not chosen")
+	f.BoolVar(&q.measure, "measure", false, "measure the costs again and update the cache")
+	f.BoolVar(&list, "list", false, "list the algorithms and exit")
+	f.BoolVar(&q.json, "json", false, "print JSON")
 	return cmd
 }
 
@@ -139,7 +140,7 @@ func (q *question) answer(out io.Writer) error {
 	case err != nil:
 		return usagef("--plan: %w", err)
 	case o.Force.Reorders() && !o.AnyOrder:
-		return usagef("--plan %v changes the order of summation: give --any-order too", o.Force)
+		return usagef("--plan %v changes the order of summation: add --any-order to allow that", o.Force)
 	case q.ranks < 1 || q.ranks > slots.Max:
 		return usagef("--ranks %d: want 1 to %d", q.ranks, slots.Max)
 	case q.hosts < 1 || q.hosts > q.ranks:
@@ -203,8 +204,8 @@ func (q *question) print(out io.Writer, rows []planned) error {
 }
 
 func printCosts(out io.Writer, c plan.Costs, source string) {
-	fmt.Fprintf(out, "costs in nanoseconds (%s)\n  inside a host: hop %.0f, switch %.0f; a byte copied %.3f, reduced %.3f\n", source, c.Hop, c.Switch, c.Copy, c.Reduce)
-	fmt.Fprintf(out, "  over TCP: latency %.0f, message %.0f; a byte sent %.3f, on the wire %.3f\n\n", c.Latency, c.Message, c.Byte, c.Wire)
+	fmt.Fprintf(out, "costs in nanoseconds (%s)\n  within a host: core-to-core hop %.0f, context switch %.0f; per byte: copy %.3f, reduce %.3f\n", source, c.Hop, c.Switch, c.Copy, c.Reduce)
+	fmt.Fprintf(out, "  over TCP: latency %.0f, per message %.0f; per byte: send %.3f, wire %.3f\n\n", c.Latency, c.Message, c.Byte, c.Wire)
 }
 
 func listAlgorithms(out io.Writer, asJSON bool) error {
@@ -226,7 +227,7 @@ func listAlgorithms(out io.Writer, asJSON bool) error {
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	for _, l := range lines {
 		if l.Reorders {
-			l.What += " (only with AnyOrder)"
+			l.What += " (needs --any-order or SERRY_ANY_ORDER=on)"
 		}
 		fmt.Fprintf(t, "%v\t%s\n\tfor %s\n\t%s costs %s\n", l.ID, l.What, strings.Join(l.Ops, ", "), l.Ops[0], l.Cost)
 	}

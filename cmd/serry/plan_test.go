@@ -24,7 +24,7 @@ func TestPlanAndScaleCommands(t *testing.T) {
 	require.Contains(t, says(0, "plan --hosts 4 --all"), "takes AnyOrder")
 	require.Contains(t, says(0, "plan --ranks 1"), "one-shot")
 	require.Contains(t, says(0, "plan --list"), "rabenseifner")
-	for _, bad := range []string{"--ranks 0", "--hosts 5", "--ops sum", "--bytes 1MB", "--dtype f3", "--plan tree", "--plan ring", "--gbit -1"} {
+	for _, bad := range []string{"--ranks 0", "--hosts 5", "--ops sum", "--bytes much", "--dtype f3", "--plan tree", "--plan ring", "--gbit -1"} {
 		require.Contains(t, says(2, "plan "+bad), strings.Fields(bad)[0])
 	}
 	plot := filepath.Join(t.TempDir(), "scale.svg")

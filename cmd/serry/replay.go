@@ -16,20 +16,20 @@ func replayCommand() *cobra.Command {
 	var quiet, verbose bool
 	cmd := &cobra.Command{
 		Use:   "replay TAPE...",
-		Short: "Run what a process's machine of membership was given again, and say it in words",
-		Long: `Each process has a machine that decides, with those of the others, who is a member. A tape has all that it was given and
-all that it answered. This runs tapes through the machine of this serry, and wants the same answers again. It prints each
-event, with the time since the process began, and below it what the machine did.
+		Short: "Replay and explain a rank's membership event log",
+		Long: `Each rank runs a state machine that agrees with the other ranks on who is a member. A tape is the log of that machine's
+inputs and outputs. This command feeds the inputs to the state machine of this binary and checks that the outputs are
+the same. It prints each event with its time since the process started, followed by the machine's response.
 
-The members change from epoch to epoch. To end one, a rank makes an attempt: the others promise to follow it, it proposes
-who goes on and up to which operation each group is complete (its cut), they accept, and it tells all what was decided.
-Ranks of one host also show each other in shared memory what they have promised and accepted, so that the living can vote
-for the dead. Group 1 is that of all ranks.
+Every membership change starts a new epoch. A coordinator asks the other ranks to promise to follow its attempt. It then
+proposes the next members and, for each group, the last operation that completes (the cut). Once a majority has accepted,
+it announces the decision. Ranks on one host also publish their promises and votes in shared memory, so that a living
+rank can vote for a dead one. Group 1 is the world group.
 
-Tapes are written by programs that run with SERRY_TAPE=DIR, and by serry chaos, which keeps them (--keep) when a promise
-was not kept.
+To record tapes, run a program with SERRY_TAPE=DIR. "serry chaos" also saves them, under --keep, when it finds a
+violation.
 
-The exit code is 1 if a step gives something else than it did, or a tape cannot be read.`,
+Exit status: 1 if an output differs from the recorded one, or if a tape cannot be read.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, files []string) error {
 			var wrong []error
@@ -65,24 +65,24 @@ The exit code is 1 if a step gives something else than it did, or a tape cannot 
 					wrong = append(wrong, fmt.Errorf("%s: %s", file, r.Differs))
 				}
 				if r.Steps == 0 && r.Differs == "" && !r.Full {
-					fmt.Fprintf(cmd.OutOrStdout(), "%s: no step is on it: the process was in no world, or could not write\n", file)
+					fmt.Fprintf(cmd.OutOrStdout(), "%s: the tape is empty: the process never joined a world, or could not write the file\n", file)
 					continue
 				}
 				end := ""
 				if r.Cut > 0 {
-					end = fmt.Sprintf("; the last %d bytes are of a step that was being written when the process ended", r.Cut)
+					end = fmt.Sprintf("; ignored the last %d bytes, a step that was only partly written when the process ended", r.Cut)
 				}
 				if r.Full {
-					end = "; then the tape was full"
+					end = "; recording stopped there because the tape was full"
 				}
-				fmt.Fprintf(cmd.OutOrStdout(), "%s: rank %d (incarnation %d), up to epoch %d: %d steps give the same again%s\n",
+				fmt.Fprintf(cmd.OutOrStdout(), "%s: rank %d (incarnation %d), up to epoch %d: %d steps replayed identically%s\n",
 					file, r.Self.Slot, r.Self.Inc, r.Epoch, r.Steps, end)
 			}
 			return errors.Join(wrong...)
 		},
 	}
-	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "only whether the steps give the same again")
-	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "also all fields of what happened")
+	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "print only whether the replay matches")
+	cmd.Flags().BoolVarP(&verbose, "verbose", "v", false, "also print all fields of each event")
 	return cmd
 }
 
@@ -107,7 +107,7 @@ func readTape(file string) ([]byte, error) {
 	}
 	rest, err := io.ReadAll(io.LimitReader(f, most))
 	if err == nil && len(rest) == most {
-		err = fmt.Errorf("%s: this is larger than any tape", file)
+		err = fmt.Errorf("%s: too large to be a tape (the limit is 1 GiB)", file)
 	}
 	return append(head, rest...), err
 }

@@ -21,10 +21,11 @@ func scaleCommand() *cobra.Command {
 	var quiet bool
 	cmd := &cobra.Command{
 		Use:   "scale",
-		Short: "Compare the operations of up to 1,024 ranks with the lower bounds",
-		Long: `Run every operation among ranks that are each a host, over a simulated network with the costs of TCP as measured here,
-and set time and messages beside the lower bounds: log2(ranks) hops, and the bytes that must pass a rank's port.
-The operations and the choice of their plans are those of production. 1,024 ranks take 14 GiB and more than a minute.`,
+		Short: "Compare simulated operations on up to 1,024 ranks with their lower bounds",
+		Long: `Run every operation with one rank per host, over a simulated network that has the TCP costs measured on this machine.
+Time and message count are compared with the lower bound: log2(ranks) hops, plus the bytes that must pass through a
+rank's port. The operations and the choice of algorithm are the production code. 1,024 ranks need 14 GiB of memory and
+more than a minute.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			sizes, err := parseSizes(bytes)
@@ -84,10 +85,10 @@ The operations and the choice of their plans are those of production. 1,024 rank
 		},
 	}
 	f := cmd.Flags()
-	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256}, "sizes of the worlds")
-	f.StringSliceVar(&bytes, "bytes", []string{"8", "1MiB"}, "sizes of the messages, all parts together")
+	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256}, "comma-separated world sizes")
+	f.StringSliceVar(&bytes, "bytes", []string{"8", "1MiB"}, "comma-separated message sizes, counting the parts of all ranks")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
-	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
-	f.StringVar(&plotFile, "plot", "", "draw the ratios into this .svg or .png")
+	f.BoolVarP(&quiet, "quiet", "q", false, "do not print progress on stderr")
+	f.StringVar(&plotFile, "plot", "", "plot the ratios to this .svg or .png file")
 	return cmd
 }

@@ -24,18 +24,19 @@ func simCommand() *cobra.Command {
 	var quiet bool
 	cmd := &cobra.Command{
 		Use:   "sim",
-		Short: "Run simulated worlds by the thousand, and check every promise",
-		Long: `Run the code that production runs (process groups, agreement, collectives, links) in simulated worlds: processes on
-hosts, shared memory, connections and clocks, with faults, all drawn from a seed, in virtual time. Everything that the
-processes see is checked against the promises P1 to P10, and every result against what its contributors give.
-A schedule has ` + sim.Least() + ` after all of these have worked, unless nobody is left before.
+		Short: "Check the guarantees in simulated runs with faults",
+		Long: `Run serry's production code (process groups, membership, collectives and links) in a deterministic simulator. Each
+schedule is one run in virtual time, whose hosts, shared memory, connections, clocks and faults are derived from a seed.
+What the ranks observe is checked against the guarantees P1 to P10 (see docs/reliability.md), and every result against
+the inputs of its contributors. Unless all of its ranks die first, a schedule has
+` + sim.Least() + `.
 
-The same seed does exactly the same. A schedule that breaks a promise is told with its seed, and with as few of its
-faults as still break it; --trace prints what happens in it, line by line:
+The same seed always gives the same schedule. A failing schedule is reported with its seed and the faults that are not
+needed to reproduce it. To see every event in it:
 
   serry sim --seed 4711 --schedules 1 --trace
 
-The exit code is 1 if a promise was not kept.`,
+Exit status: 1 if a guarantee was violated.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if n < 1 || threads < 1 {
@@ -45,13 +46,13 @@ The exit code is 1 if a promise was not kept.`,
 				return &exitCode{exitUsage, fmt.Errorf("--threads %d: want at most 1024", threads)}
 			}
 			if o.Trace && jsonFile == "-" {
-				return &exitCode{exitUsage, fmt.Errorf("--trace and --json - both want stdout: give --json a file")}
+				return &exitCode{exitUsage, fmt.Errorf("--trace and --json - both write to stdout: give --json a file name")}
 			}
 			if o.Ranks == 1 || o.Ranks < 0 || o.Ranks > 64 || o.Hosts < 0 || o.Hosts > 16 {
-				return &exitCode{exitUsage, fmt.Errorf("--ranks is 2 to 64, --hosts 1 to 16 (0: drawn)")}
+				return &exitCode{exitUsage, fmt.Errorf("--ranks must be 2 to 64 and --hosts 1 to 16, or 0 for random")}
 			}
 			if o.Faults != 0 && (o.Faults < sim.LeastFaults || o.Faults > 100) {
-				return &exitCode{exitUsage, fmt.Errorf("--faults is %d to 100 (0: drawn)", sim.LeastFaults)}
+				return &exitCode{exitUsage, fmt.Errorf("--faults must be %d to 100, or 0 for random", sim.LeastFaults)}
 			}
 			s := catch()
 			defer s.release()
@@ -84,21 +85,21 @@ The exit code is 1 if a promise was not kept.`,
 				return &exitCode{128 + int(sig), fmt.Errorf("interrupted (%v) after %s", sig, progress.Count(b.Schedules, "schedule"))}
 			}
 			if b.Violations > 0 {
-				return fmt.Errorf("a promise was broken in %d of %s: seeds %v", len(b.SeedsFailed), progress.Count(b.Schedules, "schedule"), head(b.SeedsFailed))
+				return fmt.Errorf("a guarantee was violated in %d of %s: seeds %v", len(b.SeedsFailed), progress.Count(b.Schedules, "schedule"), head(b.SeedsFailed))
 			}
 			return nil
 		},
 	}
 	f := cmd.Flags()
-	f.IntVar(&n, "schedules", 20_000, "how many worlds")
-	f.Uint64Var(&seed, "seed", 1, "seed of the first; the others follow")
-	f.IntVar(&threads, "threads", runtime.NumCPU(), "worlds at once")
-	f.IntVar(&o.Ranks, "ranks", 0, "ranks that found each world (0: 2 to 64, drawn)")
-	f.IntVar(&o.Hosts, "hosts", 0, "hosts of each world (0: 1 to 16, drawn)")
-	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults of each world (0: %d or some more, drawn)", sim.LeastFaults))
-	f.BoolVar(&o.Trace, "trace", false, "print what happens")
+	f.IntVar(&n, "schedules", 20_000, "number of schedules to run")
+	f.Uint64Var(&seed, "seed", 1, "seed of the first schedule; each later one adds 1")
+	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel")
+	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule (0: random, 2 to 64)")
+	f.IntVar(&o.Hosts, "hosts", 0, "hosts in each schedule (0: random, 1 to 16)")
+	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults in each schedule (0: random, at least %d)", sim.LeastFaults))
+	f.BoolVar(&o.Trace, "trace", false, "print every event")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
-	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
+	f.BoolVarP(&quiet, "quiet", "q", false, "do not print progress on stderr")
 	cmd.AddCommand(viewsCommand(), scaleCommand())
 	return cmd
 }
@@ -114,19 +115,19 @@ func simResult(out io.Writer, b *sim.Batch, file *outfile.File, text bool) error
 	if err := file.JSON(out, b); err != nil || !text {
 		return err
 	}
-	fmt.Fprintf(out, "%s from seed %d in %.0f s (%.0f/s, %s): %d operations, %d views, %d accesses to shared words, %.0f s of virtual time; %d distinct ends, up to %d ranks\n",
+	fmt.Fprintf(out, "%s from seed %d in %.0f s (%.0f/s, %s): %d operations, %d views, %d shared-memory accesses, %.0f s of virtual time; %d distinct end states, up to %d ranks\n",
 		progress.Count(b.Schedules, "schedule"), b.Seed, b.Seconds, b.PerSecond, progress.Count(b.Cores, "core"), b.Operations, b.Views, b.Accesses, b.Virtual, b.EndStates, b.Deepest)
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "fault\tin % of the schedules\t")
+	fmt.Fprintln(t, "fault\t% of schedules\t")
 	for _, k := range sim.Kinds() {
 		fmt.Fprintf(t, "%v\t%.2f\t\n", k, 100*b.Coverage[k.String()])
 	}
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	fmt.Fprintf(out, "%s in %d of them; in %d nobody was left before\n", sim.Least(), b.Schedules-b.Short, b.Short)
+	fmt.Fprintf(out, "%d reached the full length (%s); in %d all ranks died first\n", b.Schedules-b.Short, sim.Least(), b.Short)
 	for _, f := range b.Failed[:min(len(b.Failed), 20)] {
-		fmt.Fprintf(out, "seed %d, %d ranks: %s\n  faults: %s\n  not needed: %v\n", f.Seed, f.Ranks, strings.Join(f.Violations, "\n  "), strings.Join(f.Faults, "; "), f.Without)
+		fmt.Fprintf(out, "seed %d, %d ranks: %s\n  faults: %s\n  faults not needed to reproduce it: %v\n", f.Seed, f.Ranks, strings.Join(f.Violations, "\n  "), strings.Join(f.Faults, "; "), f.Without)
 	}
 	fmt.Fprintf(out, "violations: %d\n", b.Violations)
 	return nil

@@ -21,13 +21,14 @@ func viewsCommand() *cobra.Command {
 	var quiet bool
 	cmd := &cobra.Command{
 		Use:   "views",
-		Short: "Count what a change of the view costs, up to 1,024 ranks",
-		Long: `Let ranks, a coordinator and a host die and a rank join in simulated worlds of growing size, and count the messages and
-the time until all have the new view. The agents, machines and messages are those of production; the network is simulated,
-and what the agents compute takes as long as it takes here (--cpu=false: no time, and every run gives the same).
+		Short: "Measure simulated membership changes on up to 1,024 ranks",
+		Long: `In simulated worlds of increasing size, kill a rank, the coordinator and a whole host, and add a rank. For each change,
+count the messages and the time until every rank has the new membership. The membership code and its messages are the
+production code. The network is simulated, and computation takes as long as it does on this machine. With --cpu=false it
+takes no time, and the results are deterministic.
 
-The time counts from the first evidence: the kernel's word of a death on the same host, or a second of silence of a whole
-host.`,
+Time is counted from the first evidence of a failure: the kernel's notice of a death on the same host, or one second of
+silence from a whole host.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if cfg.PerHost < 1 {
@@ -45,7 +46,7 @@ host.`,
 			defer file.GiveUp()
 			out := cmd.OutOrStdout()
 			t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
-			fmt.Fprintln(t, "ranks\thosts\tms\tmessages\tfor each rank\tKiB\tof the busiest: messages\tms of its processor\tviews\t what\t")
+			fmt.Fprintln(t, "ranks\thosts\tms\tmessages\tper rank\tKiB\tbusiest rank: messages\tCPU ms\tviews\t change\t")
 			var all []views.Change
 			var line *progress.Line
 			if !quiet {
@@ -88,14 +89,14 @@ host.`,
 		},
 	}
 	f := cmd.Flags()
-	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256, 512, 1024}, "sizes of the worlds")
-	f.IntVar(&cfg.PerHost, "per-host", cfg.PerHost, "ranks of a host")
-	f.IntVar(&cfg.HostUpTo, "host-up-to", cfg.HostUpTo, "largest world that loses a host: a larger one takes minutes")
-	f.BoolVar(&cfg.CPU, "cpu", cfg.CPU, "what is computed takes its time")
-	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "what is drawn: when each notices the silence of a host")
+	f.IntSliceVar(&ranks, "ranks", []int{2, 4, 8, 16, 32, 64, 128, 256, 512, 1024}, "comma-separated world sizes")
+	f.IntVar(&cfg.PerHost, "per-host", cfg.PerHost, "ranks per host")
+	f.IntVar(&cfg.HostUpTo, "host-up-to", cfg.HostUpTo, "largest world in which to kill a host; larger ones take minutes")
+	f.BoolVar(&cfg.CPU, "cpu", cfg.CPU, "include the CPU time of the membership code")
+	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "seed for when each rank notices that a host is silent")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
-	f.BoolVarP(&quiet, "quiet", "q", false, "no progress on stderr")
-	f.StringVar(&plotFile, "plot", "", "draw messages and times into this .svg or .png")
+	f.BoolVarP(&quiet, "quiet", "q", false, "do not print progress on stderr")
+	f.StringVar(&plotFile, "plot", "", "plot messages and times to this .svg or .png file")
 	return cmd
 }
 

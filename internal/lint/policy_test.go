@@ -27,6 +27,9 @@ const policy = `
 	NONE
 	< internal/dtype, internal/slots, internal/wire, internal/faultpoint, internal/knob, internal/ops, internal/bug, internal/fork;
 
+	NONE < internal/route, internal/redact;
+	internal/route < rendezvous;
+	internal/redact < internal/knob, witness;
 	internal/dtype < internal/vec;
 	internal/bug < internal/blocks < collectives;
 	NONE < internal/epport < pg;

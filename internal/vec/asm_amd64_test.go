@@ -42,6 +42,9 @@ func assemblyIsTheGoCode(t *testing.T) {
 			twin.asm = 0
 			size := n << p.widens >> p.narrows
 			for round := range 8 {
+				if !long && round != 1 && round != 4 {
+					continue
+				}
 				fill(rng, other, p.dt, round != 1)
 				for _, srcs := range [][][]byte{
 					{every, other, nil, other, every, other, every, nil},

@@ -65,7 +65,7 @@ def size(bytes_):
 
 def table(all_rows):
     """For people. Times are medians in microseconds, with the mean over the loop in brackets."""
-    head = ["ranks", "operation", "size", "bar", "", "serry", "", "p99", "gloo", "torch alone", "and waiting", "from C", ""]
+    head = ["ranks", "operation", "size", "target", "", "serry", "(mean)", "p99", "gloo", "torch alone", "with waiting", "from C", ""]
     lines = [head]
     for r in all_rows:
         ours, gloo = r.times["serry"], r.times["gloo"]

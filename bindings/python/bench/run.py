@@ -1,8 +1,8 @@
-"""Measures torch.distributed over serry and over gloo in one run, by turns.
+"""Measures torch.distributed over serry and over gloo in one run, alternating between them.
 
   python run.py --json times.json --plot times.png
 
-The table at the end says which bars are met. Times depend on who else uses the cores: compare them within a run only.
+The table gives median times in microseconds. They depend on what else the machine runs, so compare them only within a run.
 """
 
 import argparse
@@ -51,11 +51,10 @@ def plot(rows, path):
             for who, style in {"gloo": "o-", "serry": "o-", "C": "x"}.items():
                 there = [r for r in mine if who in r.times]
                 ax.plot([r.bytes for r in there], [r.times[who].p50 for r in there], style, label="serry, from C" if who == "C" else who)
-            ax.plot([r.bytes for r in mine], [r.bar for r in mine], "k_", markersize=14, label="bar")
             ax.set(xscale="log", yscale="log", title=f"{name}, {n} ranks")
             ax.grid(alpha=0.3)
     for ax in grid[-1]:
-        ax.set_xlabel("bytes that a rank gives")
+        ax.set_xlabel("input bytes per rank")
     for axes in grid:
         axes[0].set_ylabel("microseconds (median)")
     grid[0][0].legend()
@@ -66,10 +65,10 @@ def plot(rows, path):
 def main():
     ap = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     ap.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
-    ap.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="bytes that a rank gives")
-    ap.add_argument("--calls", type=int, default=50, help=f"of each backend in each of {measure.ROUNDS} turns (20 for large tensors)")
-    ap.add_argument("--json", help="where the times go")
-    ap.add_argument("--plot", help="where the picture goes (PNG, SVG)")
+    ap.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="input bytes per rank")
+    ap.add_argument("--calls", type=int, default=50, help=f"calls per backend in each of {measure.ROUNDS} rounds (20 for large tensors)")
+    ap.add_argument("--json", help="write the times to this file")
+    ap.add_argument("--plot", help="write a plot to this PNG or SVG file")
     args = ap.parse_args()
     all_times = {}
     with tempfile.TemporaryDirectory() as folder:
@@ -84,7 +83,7 @@ def main():
     if args.plot:
         plot(rows, args.plot)
     print(bars.table(rows))
-    print(f"{sum(r.met for r in rows)} of {len(rows)} bars are met")
+    print(f"{sum(r.met for r in rows)} of {len(rows)} targets met")
 
 
 if __name__ == "__main__":

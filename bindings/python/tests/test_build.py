@@ -57,7 +57,7 @@ def test_ranks_compile_once(package):
     assert len(paths) == 1 and pathlib.Path(paths.pop()).read_text() == "built\n"
     assert links(package) == 1
     said = "".join(err for _, err in ended)
-    assert said.count("compiling one, which takes a minute or two, once") == 1 and said.count("kept as") == 1
+    assert said.count("compiling the adapter for torch") == 1 and said.count("cached as") == 1
     status, _, err = run(package)
     assert (status, err, links(package)) == (0, "", 1)
 
@@ -80,7 +80,7 @@ def test_adapter_of_the_wheel_comes_first(package):
 
 def test_compiler_that_fails_leaves_nothing(package):
     status, _, err = run(package, CXX="false")
-    assert status == 1 and "serry: false failed on the adapter between torch and serry" in err
+    assert status == 1 and "serry: false failed to compile the torch adapter" in err
     assert [f.suffix for f in (package.parent / ".cache").rglob("*.so*")] == [".lock"]
     assert run(package)[0] == 0  # the next try begins anew
 
@@ -91,12 +91,21 @@ def test_without_a_home_the_cache_is_in_tmp(package, tmp_path):
     assert found.startswith(f"{mine}/") and mine.stat().st_mode & 0o777 == 0o700
     mine.chmod(0o777)
     status, _, err = run(package, HOME="/nowhere", TMPDIR=str(tmp_path))
-    assert status == 1 and "belongs to somebody else" in err
+    assert status == 1 and "another user owns or can write to" in err
 
 
 def test_missing_compiler_says_what_to_install(package):
     status, _, err = run(package, CXX="no-such-compiler")
     assert status == 1 and "no-such-compiler is missing" in err and "apt-get install g++" in err
+
+
+def test_old_torch_is_refused(package, tmp_path):
+    old = tmp_path / "old" / "torch"
+    old.mkdir(parents=True)
+    (old / "__init__.py").touch()
+    (old / "version.py").write_text("__version__ = '2.8.0+cpu'\n")
+    status, _, err = run(package, PYTHONPATH=str(old.parent))
+    assert status == 1 and "torch 2.8.0 is too old" in err and links(package) == 0
 
 
 def test_build_without_go_says_what_to_install(tmp_path):

@@ -227,7 +227,7 @@ func TestKillAndReplace(t *testing.T) {
 	want := reference(t, cfg)
 	for _, links := range []string{"auto", "tcp"} {
 		for victim := range 4 {
-			if testing.Short() && (victim != 0 || links == "tcp") {
+			if (testing.Short() || !long) && (victim != 0 || links == "tcp") {
 				continue
 			}
 			t.Run(fmt.Sprintf("%s/%d", links, victim), func(t *testing.T) {
@@ -244,8 +244,8 @@ func TestKillAndReplace(t *testing.T) {
 
 // Two ranks die one after the other, without and then with a replacement in between.
 func TestTwoKills(t *testing.T) {
-	if testing.Short() {
-		t.Skip("long")
+	if testing.Short() || !long {
+		t.Skip("with the build tag long")
 	}
 	cfg := testConfig(50)
 	want := reference(t, cfg)
@@ -279,8 +279,8 @@ func TestTwoKills(t *testing.T) {
 
 // A replacement dies while it joins, at any moment; the next one comes in.
 func TestReplacementDiesWhileItJoins(t *testing.T) {
-	if testing.Short() {
-		t.Skip("long")
+	if testing.Short() || !long {
+		t.Skip("with the build tag long")
 	}
 	cfg := testConfig(150)
 	want := reference(t, cfg)

@@ -36,6 +36,8 @@ _FLAGS = ("-std=c++20", "-O2", "-g0", "-fPIC", "-fvisibility=hidden", "-fvisibil
           f"-DTORCH_EXTENSION_NAME={MODULE}", "-D_GLIBCXX_USE_CXX11_ABI=1", "-Wall", "-Wno-unknown-pragmas")  # fmt: skip
 _LIBRARIES = ("c10", "torch_cpu", "torch", "torch_python")
 
+_OLDEST_TORCH = (2, 9)
+
 #: Seconds after which a compiler that has not ended is given up.
 _PATIENCE = 1800.0
 
@@ -63,7 +65,7 @@ def torch_folder() -> Path:
     """Where the package torch is installed, without importing it."""
     spec = importlib.util.find_spec("torch")
     if spec is None or not spec.origin:
-        raise BuildError(f"{sys.executable} has no torch")
+        raise BuildError(f"torch is not installed for {sys.executable}: pip install torch")
     return Path(spec.origin).parent
 
 
@@ -72,9 +74,15 @@ def torch_version(torch: Path) -> str:
     each CUDA have the same headers; everything that is known of any other ("2.15.0a0+git1f2e3d4")."""
     match = re.search(r"^__version__ = '([^']+)'", (torch / "version.py").read_text(), re.MULTILINE)
     if match is None:
-        raise BuildError(f"{torch / 'version.py'} does not say which torch this is")
+        raise BuildError(f"cannot read torch's version from {torch / 'version.py'}")
     release, _, _ = match[1].partition("+")
     return release if re.fullmatch(r"[0-9.]+", release) else match[1]
+
+
+def check_version(torch: str) -> None:
+    """Raises BuildError if this version of torch is too old for the adapter."""
+    if tuple(int(n) for n in re.findall(r"\d+", torch)[:2]) < _OLDEST_TORCH:
+        raise BuildError(f"torch {torch} is too old: the backend needs torch {'.'.join(map(str, _OLDEST_TORCH))} or later")
 
 
 def file_name(torch: str) -> str:
@@ -82,13 +90,14 @@ def file_name(torch: str) -> str:
     return f"{MODULE}_{torch}{sysconfig.get_config_var('EXT_SUFFIX')}"
 
 
-def adapter() -> Path:
+def adapter(torch: Path | None = None) -> Path:
     """Returns the compiled adapter for the installed torch: that of the package, or one from the cache, or a new one.
 
     To compile takes a minute or two; what happens is said on stderr. Of several processes one compiles and the others wait.
     """
-    torch = torch_folder()
+    torch = torch or torch_folder()
     version = torch_version(torch)
+    check_version(version)
     name = file_name(version)
     if (_HERE / name).exists():
         return _HERE / name
@@ -101,10 +110,10 @@ def adapter() -> Path:
     with _locked(folder / f"{name}.lock"):
         if not found.exists():
             python = f"Python {sys.version_info.major}.{sys.version_info.minor}"
-            _say(f"this installation has no adapter for torch {version} and {python}: compiling one, which takes a minute or two, once")
+            _say(f"compiling the adapter for torch {version} and {python}; this happens once and takes a minute or two")
             begin = time.monotonic()
             compile_adapter(root, torch, found, objects=objects)
-            _say(f"compiled in {time.monotonic() - begin:.0f} s, kept as {found}")
+            _say(f"compiled in {time.monotonic() - begin:.0f} s and cached as {found}")
     return found
 
 
@@ -128,7 +137,7 @@ def cache_folder() -> Path:
     folder.mkdir(mode=0o700, exist_ok=True)
     about = folder.lstat()
     if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.getuid() or about.st_mode & 0o022:
-        raise BuildError(f"{folder} belongs to somebody else, and code is loaded from there: set XDG_CACHE_HOME to a folder of yours")
+        raise BuildError(f"refusing to load code from {folder}, which another user owns or can write to: set XDG_CACHE_HOME to a private directory")
     return folder
 
 
@@ -144,9 +153,9 @@ def _locked(path: Path) -> Iterator[None]:
                 break
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise BuildError(f"another process has held {path} for {_PATIENCE / 60:.0f} minutes: end it, or remove that file") from None
+                    raise BuildError(f"another process has held {path} for {_PATIENCE / 60:.0f} minutes: stop it, or remove that file") from None
                 if not told:
-                    _say("another process compiles the adapter for this torch: waiting for it")
+                    _say("waiting for another process to finish compiling the torch adapter")
                 told = True
                 time.sleep(0.1)
             except OSError:
@@ -175,7 +184,7 @@ def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
     compiler = _compiler()
     include = Path(sysconfig.get_path("include"))
     if not (include / "Python.h").exists():
-        raise BuildError(f"{include / 'Python.h'} is missing, which the adapter for torch is compiled with: install Python's headers "
+        raise BuildError(f"{include / 'Python.h'} is missing, and compiling the torch adapter needs it: install Python's headers "
                          f"(apt-get install python{sys.version_info.major}.{sys.version_info.minor}-dev)")  # fmt: skip
     theirs = [torch / "include", torch / "include/torch/csrc/api/include", include]
     folders = [f"-I{root / 'torch'}", f"-I{root / 'c'}", *(f"-isystem{d}" for d in theirs)]
@@ -208,7 +217,7 @@ def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
 def _compiler() -> list[str]:
     command = shlex.split(os.environ.get("CXX", "")) or ["g++"]
     if shutil.which(command[0]) is None:
-        raise BuildError(f"{command[0]} is missing, which compiles the adapter between torch and serry: "
+        raise BuildError(f"{command[0]} is missing, and compiling the torch adapter needs it: "
                          "install a C++ compiler (apt-get install g++), or set CXX to one")  # fmt: skip
     return command
 
@@ -217,7 +226,7 @@ def _run(command: Sequence[str]) -> None:
     done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", timeout=_PATIENCE)
     if done.returncode != 0:
         lines = done.stdout.strip().splitlines()
-        raise BuildError("\n".join([f"{command[0]} failed on the adapter between torch and serry:", shlex.join(command), *lines[:40]]))
+        raise BuildError("\n".join([f"{command[0]} failed to compile the torch adapter:", shlex.join(command), *lines[:40]]))
 
 
 def _say(text: str) -> None:

@@ -3,9 +3,10 @@ package bench
 import (
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/knob"
 
 	"github.com/serry-project/serry/internal/slots"
 )
@@ -46,8 +47,8 @@ func (c *checks) shape(s shape, ranks, replicas int) {
 	c.number("tokens", s.Tokens, 1, 1<<20)
 	c.number("hidden", s.Hidden, 1, 1<<20)
 	c.number("experts", s.Experts, 1, 1<<16)
-	c.that(1 <= s.TopK && s.TopK <= s.Experts, "topk", s.TopK, "a number from 1 to that of the experts, %d", s.Experts)
-	c.that(replicas <= s.Replicas && s.Replicas <= ranks, "replicas", s.Replicas, "a number from %d to that of the ranks, %d", replicas, ranks)
+	c.that(1 <= s.TopK && s.TopK <= s.Experts, "topk", s.TopK, "a number from 1 to %d, the number of experts", s.Experts)
+	c.that(replicas <= s.Replicas && s.Replicas <= ranks, "replicas", s.Replicas, "a number from %d to %d, the number of ranks", replicas, ranks)
 }
 
 func (c checks) err() error {
@@ -67,17 +68,11 @@ func (s *size) Type() string { return "bytes" }
 
 // Set takes the value.
 func (s *size) Set(text string) error {
-	unit := int64(1)
-	for name, u := range map[string]int64{"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30} {
-		if rest, ok := strings.CutSuffix(text, name); ok {
-			text, unit = strings.TrimSpace(rest), u
-		}
-	}
-	n, err := strconv.ParseInt(strings.TrimSuffix(text, "B"), 10, 64)
-	if err != nil || n < 0 || n > most/unit {
+	n, ok := knob.ParseBytes(text)
+	if !ok || n > most {
 		return errors.New("want a number of bytes, such as 8, 64KiB, 256MiB or 1GiB")
 	}
-	*s = size(n * unit)
+	*s = size(n)
 	return nil
 }
 

@@ -70,7 +70,7 @@ func TestFailoverNeedsPoints(t *testing.T) {
 	}
 	_, err := Failover(t.Context(), options(t), FailoverDefaults())
 	require.ErrorIs(t, err, ErrNoFaultpoints)
-	require.ErrorContains(t, err, "go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then --faultpoint")
+	require.ErrorContains(t, err, "go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then pass --faultpoint")
 }
 
 // Each error names the flag, its value and what is wanted.
@@ -93,7 +93,7 @@ func TestBadNumbersAreRefused(t *testing.T) {
 		"--replicas 5: want a number from 1":   func() error { c := EPDefaults(); c.Shape.Replicas = 5; _, err := EP(ctx, o, c); return err },
 		"--ranks 2: want a number from 3":      func() error { c := JoinDefaults(); c.Ranks = 2; _, err := Join(ctx, o, c); return err },
 		"--replicas 1: want a number from 2":   func() error { c := JoinDefaults(); c.Shape.Replicas = 1; _, err := Join(ctx, o, c); return err },
-		"--for 0s: want a time from 1ms":       func() error { _, err := Idle(ctx, o, IdleConfig{Ranks: 1, Links: "auto"}); return err },
+		"--for 0s: want at least 1ms":          func() error { _, err := Idle(ctx, o, IdleConfig{Ranks: 1, Links: "auto"}); return err },
 		"--kills 0: want a number from 1":      func() error { c := FailoverDefaults(); c.Kills = 0; return c.check() },
 		"--pace -1s: want a time from 0 to 1s": func() error { c := FailoverDefaults(); c.Pace = -time.Second; return c.check() },
 		`--points "join.hello": want points`:   func() error { c := FailoverDefaults(); c.Points = []string{"join.hello"}; return c.check() },
@@ -112,7 +112,7 @@ func TestRankFails(t *testing.T) {
 	c, o := AllReduceDefaults(), options(t)
 	o.Profile = "/nowhere/at/all"
 	_, err := AllReduce(t.Context(), o, c)
-	require.ErrorContains(t, err, "ended")
+	require.ErrorContains(t, err, "exited")
 	require.ErrorContains(t, err, o.Profile)
 }
 

@@ -202,7 +202,7 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 	res.rows = rows
 	if t.out == nil && cfg.Ranks > 1 {
 		if t.out = t.survive(ctx); t.out == nil {
-			res.note("rank %d was killed then: the same group went on with the other %d", cfg.Ranks-1, cfg.Ranks-1)
+			res.note("rank %d was then killed, and the group continued with the other %d", cfg.Ranks-1, cfg.Ranks-1)
 		}
 	}
 	var wrong *wrongError
@@ -234,7 +234,7 @@ type speeds []Speed
 
 func (rows speeds) print(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintf(t, "  %-*s\tsize\t\tcalls\tp50\tp99\tmean\tin a row\talgbw\tbusbw\tp50, same buffers\t", len(opReduceScatter), "")
+	fmt.Fprintf(t, "  %-*s\tsize\t\tcalls\tp50\tp99\tmean\tback to back\talgbw\tbusbw\tp50, same buffers\t", len(opReduceScatter), "")
 	if len(rows) > 0 && rows[0].Sent != nil {
 		fmt.Fprint(t, "bytes sent by each host\t")
 	}

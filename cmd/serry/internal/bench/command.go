@@ -23,21 +23,21 @@ func Command() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "bench",
 		Short: "Measure serry on this machine",
-		Long: `Measure serry on this machine. Every rank is a process of its own, started by this one and ended with it.
+		Long: `Measure serry on this machine. Each rank is a child process that ends with the benchmark.
 
-Times are written with their median, 99th percentile, mean and maximum. Where the project asks for a time, the
-result is held against it; a time that is missed changes no exit code, because a busy machine misses it too. A
-promise that is not kept (a wrong result, a hang, a wrong rank blamed) is a violation, and the exit code is 1.
+Times are reported as median, 99th percentile, mean and maximum. Some are compared with a target. A missed target does
+not change the exit status, because a busy machine can cause it. A wrong result, a hang or the eviction of a healthy
+rank is reported as a violation.
 
-Other exit codes: 1 if a measurement fails, 2 for a wrong command line, 130 after Ctrl-C, 143 after SIGTERM, 129
-after SIGHUP.`,
+Exit status: 1 for a violation or a failed measurement, 2 for a usage error, and 129, 130 or 143 after SIGHUP, Ctrl-C or
+SIGTERM.`,
 	}
 	f := root.PersistentFlags()
-	f.StringVar(&c.json, "json", "", "write the result as JSON to this file, at the end (-: stdout, instead of the table)")
-	f.BoolVarP(&c.quiet, "quiet", "q", false, "no progress on stderr")
-	f.StringVar(&c.o.Profile, "profile", "", "write a CPU profile of each rank into this directory (allreduce, ep)")
-	f.StringVar(&c.o.Keep, "keep", "", "write what ranks said, and their goroutines, into this directory when something goes wrong")
-	f.StringVar(&c.killable, "faultpoint", "", "a serry built with -tags faultpoint, for failover: the points cost time where it is not asked about them")
+	f.StringVar(&c.json, "json", "", "write the result as JSON to this file (- for stdout, replacing the table)")
+	f.BoolVarP(&c.quiet, "quiet", "q", false, "do not print progress on stderr")
+	f.StringVar(&c.o.Profile, "profile", "", "write a CPU profile of each rank to this directory (allreduce, ep)")
+	f.StringVar(&c.o.Keep, "keep", "", "on failure, save the ranks' output and goroutine stacks in this directory")
+	f.StringVar(&c.killable, "faultpoint", "", "a serry binary built with -tags faultpoint; used only for failover, because fault points add overhead")
 	root.AddCommand(c.allreduce(), c.collectives(), c.peers(), c.sharing(), c.withMPI(c.withServing(c.ep())), c.failover(), c.join(), c.idle(), c.all(), reportCommand(), rankCommand())
 	return root
 }
@@ -53,10 +53,12 @@ func rankCommand() *cobra.Command {
 }
 
 func reportCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "report JSON PAGE", Short: "Make tables and plots of the JSON of serry bench peers", Args: cobra.ExactArgs(2),
-		Long: `Write the ratios of a run of "serry bench peers --json JSON" into a page in Markdown, between the marks <!-- run --> and
-<!-- end -->; the rest of the page stays. Beside it go a plot and a page with all times for each operation.`,
+	var summary bool
+	cmd := &cobra.Command{
+		Use: "report JSON PAGE", Short: "Turn the JSON of serry bench peers into tables and plots", Args: cobra.ExactArgs(2),
+		Long: `Write the results of "serry bench peers --json JSON" into the Markdown file PAGE, between the markers <!-- run --> and
+<!-- end -->. The rest of the file is kept. PAGE gets tables and a plot of the ratios to the other libraries. A page with
+all times and a plot for each operation are written next to it.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			cmd.SilenceUsage = true
 			text, err := os.ReadFile(args[0])
@@ -67,9 +69,11 @@ func reportCommand() *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
-			return x.report(args[1])
+			return x.report(args[1], summary)
 		},
 	}
+	cmd.Flags().BoolVar(&summary, "summary", false, "write only the ratios, without the pages and plots of each operation")
+	return cmd
 }
 
 type command struct {
@@ -201,13 +205,13 @@ func single(r *Result, err error) ([]*Result, error) {
 
 func (c *command) allreduce() *cobra.Command {
 	cfg := AllReduceDefaults()
-	cmd := c.sub("allreduce", "Time all_reduce", `Time an all_reduce of int64, as each rank sees it: between barriers that are not timed, out of place and in place
-in turn; then one after another. Asked for: 2 ranks, 8 bytes, median at most 1 µs.`,
+	cmd := c.sub("allreduce", "Time all_reduce", `Time an int64 all_reduce as each rank sees it. Out-of-place and in-place calls alternate, separated by untimed barriers;
+then calls run back to back. Target: a median of at most 1 µs for 8 bytes on 2 ranks.`,
 		func(ctx context.Context) ([]*Result, error) { return single(AllReduce(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	bytes := size(cfg.Bytes)
-	f.Var(&bytes, "bytes", "length of the buffers")
+	f.Var(&bytes, "bytes", "buffer size")
 	f.IntVar(&cfg.N, "n", cfg.N, "number of calls of each kind")
 	links(cmd, &cfg.Links)
 	cmd.PreRun = func(*cobra.Command, []string) { cfg.Bytes = int(bytes) }
@@ -216,22 +220,22 @@ in turn; then one after another. Asked for: 2 ranks, 8 bytes, median at most 1 �
 
 func (c *command) collectives() *cobra.Command {
 	cfg := CollectivesDefaults()
-	cmd := c.sub("collectives", "Time every operation, by size", `Time operations between ranks: from when the last rank has entered a call until the last one has returned, on the clock that all
-processes share. Between calls lies a barrier that is not timed, and 20 calls go before those that are. From 1 MiB on the
-buffers are used in turns, so that none is in the cache; the time with the same buffers is beside it. The last call gets other
-values, and its whole result is checked. At the end a rank is killed, and the same group has to go on.
+	cmd := c.sub("collectives", "Time every operation, by size", `Time each operation from when the last rank enters the call until the last rank returns, on the clock that all processes
+share. An untimed barrier separates the calls, and 20 warm-up calls come first. From 1 MiB up, buffers are rotated so that
+none is in the cache; the time without rotation is also shown. The last call uses new values, and its whole result is
+checked. Finally a rank is killed, to check that the group continues.
 
-Sizes are those of nccl-tests: of the longer one of a rank's two buffers. The ranks obey the SERRY_ variables, such as
-SERRY_PLAN; but --links counts instead of SERRY_LINKS, and their logs are not shown.
+As in nccl-tests, a size is that of the larger of a rank's two buffers. The ranks read the SERRY_* variables, such as
+SERRY_PLAN, except that --links overrides SERRY_LINKS. Their logs are not shown.
 
-With --hosts the ranks run in blocks on network namespaces that a switch joins, which takes root, and each row has the bytes
-that the interface of each host sent for a call.`,
+With --hosts, the ranks are divided among network namespaces joined by a bridge, which needs root. Each row then also
+shows the bytes that each host sent per call.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Collectives(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().StringVar(&cfg.Link, "links", cfg.Link, "shm: shared memory; tcp: sockets only")
-	cmd.Flags().IntVar(&cfg.Hosts, "hosts", 0, "number of network namespaces to run the ranks on; --links is for the ranks of one")
-	cmd.Flags().StringVar(&cfg.Rate, "rate", "", "speed of each host's cable, such as 1gbit or 500mbit (default: no limit)")
-	cmd.Flags().StringVar(&cfg.DType, "dtype", cfg.DType, "of the elements: f32, bf16")
+	cmd.Flags().IntVar(&cfg.Hosts, "hosts", 0, "number of network namespaces to run the ranks in; --links then applies within each")
+	cmd.Flags().StringVar(&cfg.Rate, "rate", "", "link speed of each host, such as 1gbit or 500mbit (default: no limit)")
+	cmd.Flags().StringVar(&cfg.DType, "dtype", cfg.DType, "element type: f32 or bf16")
 	selection(cmd, &cfg.Ops, &cfg.Bytes, &cfg.Turns)
 	return cmd
 }
@@ -240,11 +244,11 @@ func (c *command) peers() *cobra.Command {
 	cfg := PeersDefaults()
 	report := ""
 	var res *Result
-	cmd := c.sub("peers", "Time every operation beside other libraries", `Time the same operations with serry from Go, C and Python, with gloo, Open MPI and MPICH, by turns, and hold serry's time
-against the best of the others. Times are those of "serry bench collectives". Each round is compared by itself: what
-counts is the median of the ratios, and the means have to meet the bar too.
+	cmd := c.sub("peers", "Compare every operation with gloo, Open MPI and MPICH", `Time the same operations with serry (from Go, C and Python), gloo, Open MPI and MPICH. The libraries take turns in each
+round. Times are measured as in "serry bench collectives". Ratios to the fastest peer are computed for each round, and
+their median is reported.
 
-make bench-peers builds what it needs. What is missing is named, and left out.`,
+"make bench-peers" builds the programs that this needs. Libraries that are not installed are reported and skipped.`,
 		func(ctx context.Context) ([]*Result, error) {
 			var err error
 			res, err = Peers(ctx, c.o, cfg)
@@ -259,38 +263,38 @@ make bench-peers builds what it needs. What is missing is named, and left out.`,
 		return err
 	}
 	f := cmd.Flags()
-	f.IntSliceVar(&cfg.Ranks, "ranks", cfg.Ranks, "numbers of processes, separated by commas")
-	f.StringSliceVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; or both, with a comma (then tcp has at most 4 ranks)")
-	f.StringSliceVar(&cfg.Who, "who", cfg.Who, "libraries, separated by commas")
-	f.StringVar(&cfg.Dir, "programs", cfg.Dir, "folder with the programs that peers/build.sh has made")
+	f.IntSliceVar(&cfg.Ranks, "ranks", cfg.Ranks, "comma-separated numbers of processes")
+	f.StringSliceVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; shm,tcp: both, with at most 4 ranks over tcp")
+	f.StringSliceVar(&cfg.Who, "who", cfg.Who, "comma-separated libraries")
+	f.StringVar(&cfg.Dir, "programs", cfg.Dir, "directory of the programs built by peers/build.sh")
 	f.StringVar(&cfg.Python, "python", cfg.Python, "a Python with torch and serry")
-	f.StringVar(&report, "report", "", "write tables and plots for this page, as serry bench report does")
+	f.StringVar(&report, "report", "", "write tables and plots to this Markdown page, as serry bench report does")
 	selection(cmd, &cfg.Ops, &cfg.Bytes, &cfg.Turns)
 	return cmd
 }
 
 func (c *command) sharing() *cobra.Command {
 	cfg := SharingDefaults()
-	cmd := c.sub("sharing", "Time a group that shares its cores", `Measure what a waiting group takes from others, and what a group loses to busy loops and to other groups of the same
-processes. Asked for: waiting for a late rank takes less than 2 % of a core; beside 2 busy loops an all_reduce takes at
-most 3 times as long; 4 groups at once have at least 0.9 of the bandwidth of one.`,
+	cmd := c.sub("sharing", "Time a group that competes for its cores", `Measure the CPU time of a waiting group, and how much busy loops and other groups slow a group down. Targets: waiting for
+a late rank uses less than 2% of a core; next to 2 busy loops, all_reduce takes at most 3 times as long; 4 concurrent
+groups reach at least 0.9 of the bandwidth of one.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Sharing(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
-	f.DurationVar(&cfg.Late, "late", cfg.Late, "how late one of them is")
+	f.DurationVar(&cfg.Late, "late", cfg.Late, "how late the last rank arrives")
 	f.IntVar(&cfg.Loops, "loops", cfg.Loops, "number of busy loops")
-	f.IntVar(&cfg.Groups, "groups", cfg.Groups, "number of groups at once")
-	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "how often each case is run")
+	f.IntVar(&cfg.Groups, "groups", cfg.Groups, "number of concurrent groups")
+	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
 	return cmd
 }
 
 // selection is the flags that say what to time, and for how long.
 func selection(cmd *cobra.Command, ops *[]string, bytes *[]int64, turns *Turns) {
 	f := cmd.Flags()
-	f.StringSliceVar(ops, "ops", *ops, "operations, separated by commas")
-	f.Var((*sizes)(bytes), "bytes", "sizes, separated by commas")
-	f.IntVar(&turns.Rounds, "rounds", turns.Rounds, "how often each case is run")
-	f.DurationVar(&turns.For, "turn", turns.For, "how long each time (it is 5 to 2000 calls; fewer of a peer that decides no bar)")
+	f.StringSliceVar(ops, "ops", *ops, "comma-separated operations")
+	f.Var((*sizes)(bytes), "bytes", "comma-separated sizes")
+	f.IntVar(&turns.Rounds, "rounds", turns.Rounds, "number of times to run each case")
+	f.DurationVar(&turns.For, "turn", turns.For, "duration of each run of a case (5 to 2000 calls; fewer for a much slower peer)")
 }
 
 func links(cmd *cobra.Command, s *string) {
@@ -299,17 +303,17 @@ func links(cmd *cobra.Command, s *string) {
 
 func shapeFlags(cmd *cobra.Command, s *shape) {
 	f := cmd.Flags()
-	f.IntVar(&s.Tokens, "tokens", s.Tokens, "tokens of each rank in a step")
-	f.IntVar(&s.Hidden, "hidden", s.Hidden, "f32 elements of a token")
-	f.IntVar(&s.TopK, "topk", s.TopK, "experts of a token")
+	f.IntVar(&s.Tokens, "tokens", s.Tokens, "tokens per rank per step")
+	f.IntVar(&s.Hidden, "hidden", s.Hidden, "f32 elements per token")
+	f.IntVar(&s.TopK, "topk", s.TopK, "experts per token")
 	f.IntVar(&s.Experts, "experts", s.Experts, "number of experts")
 	f.IntVar(&s.Replicas, "replicas", s.Replicas, "copies of each expert")
 }
 
 func (c *command) ep() *cobra.Command {
 	cfg := EPDefaults()
-	cmd := c.sub("ep", "Time dispatch and combine", `Time dispatch and combine, as each rank sees them, between barriers that are not timed. The experts give back what
-they get. Asked for: with the defaults, median at most 100 µs.`,
+	cmd := c.sub("ep", "Time dispatch and combine", `Time dispatch and combine as each rank sees them, between untimed barriers. The experts return their input unchanged.
+Target with the default flags: a median of at most 100 µs.`,
 		func(ctx context.Context) ([]*Result, error) { return single(EP(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().IntVar(&cfg.N, "n", cfg.N, "number of steps")
@@ -321,25 +325,26 @@ they get. Asked for: with the defaults, median at most 100 µs.`,
 func (c *command) failover() *cobra.Command {
 	cfg := FailoverDefaults()
 	bytes, points := size(cfg.Resident), "all"
-	cmd := c.sub("failover", "Kill ranks and time the pause of the others", `Kill ranks while all run steps: a Boundary, an expert-parallel step, an all_reduce or all_gather. The victim kills
-itself with SIGKILL at a named point of the code, half of the times in dispatch or combine, after it has touched
---resident bytes, which the kernel has to take back. The pause is from the kill until the last survivor has
-completed its first step without the dead rank. A replacement is let in before the next kill.
+	cmd := c.sub("failover", "Kill ranks and time how long the survivors pause", `Kill ranks while every rank runs steps. A step is a Boundary, a dispatch and combine, and an all_reduce or all_gather.
+The victim touches --resident bytes, which the kernel must reclaim, and sends itself SIGKILL at a named point in the
+code, half of the time in dispatch or combine. The pause lasts from the kill until the last survivor completes its first
+step without the victim. A replacement joins before the next kill.
 
-It needs a binary that can die at these points: go build -tags faultpoint -o serry-faultpoint ./cmd/serry, to be
-used itself or named with --faultpoint. Asked for: with the
-defaults, no pause longer than 50 ms. Violations: a wrong result, survivors that differ, a wrong rank blamed, a
-hang (5 s), a replacement that is not let in.
+This needs a binary with fault points. Build it with "go build -tags faultpoint -o serry-faultpoint ./cmd/serry", then
+run that binary or pass it to --faultpoint.
+
+Target with the default flags: no pause longer than 50 ms. These are violations: a wrong result, survivors that
+disagree, the wrong rank reported lost, a hang of 5 s, and a replacement that cannot join.
 
 Points: `+strings.Join(FailoverPoints(), ", "),
 		func(ctx context.Context) ([]*Result, error) { return single(Failover(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	f.IntVar(&cfg.Kills, "kills", cfg.Kills, "number of kills")
-	f.Var(&bytes, "resident", "memory of the victim")
-	f.StringVar(&points, "points", points, "where to die: all, or points separated by commas")
-	f.DurationVar(&cfg.Pace, "pace", cfg.Pace, "how long each rank sleeps before a step (a pause may get longer by that)")
-	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "chooses the order of the points")
+	f.Var(&bytes, "resident", "resident memory of the victim")
+	f.StringVar(&points, "points", points, "comma-separated fault points, or all")
+	f.DurationVar(&cfg.Pace, "pace", cfg.Pace, "how long each rank sleeps before a step (this can add to a pause)")
+	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "seed for the order of the fault points")
 	links(cmd, &cfg.Links)
 	shapeFlags(cmd, &cfg.Shape)
 	cmd.PreRun = func(*cobra.Command, []string) {
@@ -353,8 +358,8 @@ Points: `+strings.Join(FailoverPoints(), ", "),
 
 func (c *command) join() *cobra.Command {
 	cfg := JoinDefaults()
-	cmd := c.sub("join", "Time how a replacement comes in", `Kill a rank, start a process for its place, and time that from its call of Join to the end of its first step. The
-others run steps all the time. Asked for: 99th percentile at most 200 ms.`,
+	cmd := c.sub("join", "Time how long a replacement takes to join", `Kill a rank and start a replacement while the other ranks keep running steps. The time runs from the replacement's call
+of Join to the end of its first step. Target: a 99th percentile of at most 200 ms.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Join(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
 	cmd.Flags().IntVar(&cfg.N, "n", cfg.N, "number of replacements")
@@ -365,20 +370,20 @@ others run steps all the time. Asked for: 99th percentile at most 200 ms.`,
 
 func (c *command) idle() *cobra.Command {
 	cfg := IdleDefaults()
-	cmd := c.sub("idle", "Add up what ranks cost that do nothing", `Add up the processor time of ranks that have joined and opened an expert-parallel buffer, and do nothing. Asked for:
-4 ranks, 10 s, less than 100 ms in all.`,
+	cmd := c.sub("idle", "Measure the CPU time of idle ranks", `Measure the CPU time of ranks that have joined, opened an expert-parallel buffer, and then do nothing. Target: less than
+100 ms in total for 4 ranks over 10 s.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Idle(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
-	cmd.Flags().DurationVar(&cfg.For, "for", cfg.For, "how long to watch")
+	cmd.Flags().DurationVar(&cfg.For, "for", cfg.For, "how long to measure")
 	links(cmd, &cfg.Links)
 	return cmd
 }
 
 func (c *command) all() *cobra.Command {
 	fraction := 1.0
-	cmd := c.sub("all", "Run everything that the project asks a time for", `Run every measurement with its defaults and list what was asked for and what was measured.`,
+	cmd := c.sub("all", "Run allreduce, ep, failover, join, idle and sharing", `Run allreduce, ep, failover, join, idle and sharing with their default flags, and print a summary.`,
 		func(ctx context.Context) ([]*Result, error) { return All(ctx, c.o, fraction) })
-	cmd.Flags().Float64Var(&fraction, "part", fraction, "this part of the calls, kills, replacements and seconds, for a quick look (above 0, up to 1)")
+	cmd.Flags().Float64Var(&fraction, "part", fraction, "run only this fraction of the calls, kills, replacements and seconds (above 0, at most 1)")
 	return cmd
 }
 

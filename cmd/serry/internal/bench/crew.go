@@ -228,14 +228,14 @@ func (p *proc) tell(format string, a ...any) error {
 }
 
 func (p *proc) ended() string {
-	s := fmt.Sprintf("rank %d ended (%v)", p.rank, p.cmd.ProcessState)
+	s := fmt.Sprintf("rank %d exited (%v)", p.rank, p.cmd.ProcessState)
 	if t := p.stderr(); t != "" {
 		s += ": " + t[:min(len(t), 2000)]
 	}
 	return s
 }
 
-var errTimeout = errors.New("nothing came")
+var errTimeout = errors.New("timed out")
 
 // next is the next event, errTimeout after d, or ctx's end.
 func (c *crew) next(d time.Duration) (event, error) {
@@ -267,7 +267,7 @@ func (c *crew) gather(ps []*proc, prefix string, d time.Duration, f func(p *proc
 			for p := range missing {
 				s += fmt.Sprintf("; rank %d %s", p.rank, p.stderr())
 			}
-			return fmt.Errorf("bench: %d ranks did not say %q in %v%s", len(missing), strings.TrimSpace(prefix), d, s)
+			return fmt.Errorf("bench: %d ranks did not report %q within %v%s", len(missing), strings.TrimSpace(prefix), d, s)
 		case err != nil:
 			return err
 		}

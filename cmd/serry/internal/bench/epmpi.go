@@ -68,11 +68,11 @@ func (c *command) withMPI(cmd *cobra.Command) *cobra.Command {
 	cfg := epMPIConfig{Ranks: []int{2, 3, 4}, Tokens: []int{1, 16, 128, 1024, 4096}, Shape: shape{Tokens: 1, Hidden: 7168, TopK: 8, Experts: 256, Replicas: 1}}
 	f := cmd.Flags()
 	f.StringVar(&cfg.Program, "mpi", "", "compare with this build of peers/mpi_ep.c on Open MPI (make bench-ep builds it)")
-	f.IntVar(&cfg.Rounds, "mpi-rounds", 3, "with --mpi: how often each case is run")
+	f.IntVar(&cfg.Rounds, "mpi-rounds", 3, "with --mpi: number of times to run each case")
 	cmd.Long += `
 
-With --mpi it compares with the same exchange over MPI_Alltoallv, by turns: H=7168, E=256, K=8, one replica and uniformly
-random routing, for 2 to 4 ranks and 1 to 4,096 tokens, unless flags choose otherwise. That takes 10 GiB of memory. It also
+With --mpi, serry takes turns with the same exchange over MPI_Alltoallv. The defaults are then H=7168, E=256, K=8, one
+replica, uniformly random routing, 2 to 4 ranks and 1 to 4,096 tokens, which needs 10 GiB of memory. This mode also
 measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks, and the FP8 cast.`
 	plain := cmd.RunE
 	compare := c.sub("ep", "", "", func(ctx context.Context) ([]*Result, error) { return single(epBesideMPI(ctx, c.o, cfg)) }).RunE
@@ -82,7 +82,7 @@ measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks,
 		}
 		for _, name := range []string{"model", "links", "replicas", "n"} {
 			if f.Changed(name) {
-				return &UsageError{fmt.Errorf("--%s does not go with --mpi", name)}
+				return &UsageError{fmt.Errorf("--%s cannot be used with --mpi", name)}
 			}
 		}
 		for name, list := range map[string]*[]int{"ranks": &cfg.Ranks, "tokens": &cfg.Tokens} {
@@ -117,7 +117,7 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 		}
 	}
 	x := &epComparison{epMPIConfig: cfg, Cast: map[string]float64{}}
-	res := newResult("ep", x, "dispatch + combine beside Open MPI, %d f32 a token, top %d of %d experts", s.Hidden, s.TopK, s.Experts)
+	res := newResult("ep", x, "dispatch + combine compared with Open MPI, %d f32 per token, top %d of %d experts", s.Hidden, s.TopK, s.Experts)
 	res.rows = x
 	p := progress.On(o.Progress)
 	defer p.Clear()
@@ -161,7 +161,7 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 			res.Violations, ours[variant] = append(res.Violations, part.Violations...), float64(worst[rowStep])
 			if variant == rowsStep && len(part.Notes) > 0 {
 				if err := json.Unmarshal([]byte(part.Notes[0]), &c.PSS); err != nil {
-					return c, fmt.Errorf("memory of the ranks: %w", err)
+					return c, fmt.Errorf("reading the ranks' memory use: %w", err)
 				}
 			}
 		}

@@ -82,7 +82,7 @@ func (r *rank) rows() error {
 		}
 		if checked := i == -1 || i == r.N-1 && r.Variant != rowsStep; checked {
 			if !bytes.Equal(out.YTensor.Data, in.X.Data) {
-				r.say("violation step %d: identity experts did not give the input back", i)
+				r.say("violation step %d: identity experts did not return their input", i)
 			}
 			clear(out.YTensor.Data)
 		}

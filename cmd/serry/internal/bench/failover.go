@@ -36,7 +36,7 @@ func FailoverDefaults() FailoverConfig {
 }
 
 // ErrNoFaultpoints: this binary cannot die at a named point.
-var ErrNoFaultpoints = errors.New("bench: failover needs a binary that can die at named points: go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then --faultpoint ./serry-faultpoint")
+var ErrNoFaultpoints = errors.New("bench: failover needs a binary with fault points: run go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then pass --faultpoint ./serry-faultpoint")
 
 // The points that each phase of a step passes, and how often it passes them at least.
 var (
@@ -106,7 +106,7 @@ func (c *FailoverConfig) check() error {
 	bad.ranks(c.Ranks, 3)
 	bad.number("kills", c.Kills, 1, most)
 	bad.that(0 <= c.Resident && c.Resident <= 64<<30, "resident", sizeText(c.Resident), "at most 64 GiB")
-	bad.that(0 <= c.Pace && c.Pace <= hang/5, "pace", c.Pace, "a time from 0 to %v, or a pause looks like a hang", hang/5)
+	bad.that(0 <= c.Pace && c.Pace <= hang/5, "pace", c.Pace, "a time from 0 to %v; a longer pause would count as a hang", hang/5)
 	for _, p := range c.Points {
 		bad.that(slices.Contains(FailoverPoints(), p), "points", fmt.Sprintf("%q", p), "points that a step passes: %s", strings.Join(FailoverPoints(), ","))
 	}
@@ -199,7 +199,7 @@ func (f *failover) kill(k Kill) error {
 	err := f.until(patience, "the victim to die", func() bool { return v.gone || v.missed })
 	switch {
 	case errors.Is(err, errTimeout):
-		f.res.violate("rank %d was to die in %s and neither did nor went on for %v", k.Rank, k.where(), patience)
+		f.res.violate("rank %d should have died in %s but hung for %v", k.Rank, k.where(), patience)
 		f.keep()
 		return errBroken
 	case err != nil:
@@ -207,12 +207,12 @@ func (f *failover) kill(k Kill) error {
 	case !v.gone:
 		v.mayBeGone = false
 		f.missed++
-		f.res.note("rank %d never came to %s", k.Rank, k.where())
+		f.res.note("rank %d never reached %s", k.Rank, k.where())
 		return nil
 	}
 	b, err := os.ReadFile(f.grave(k.Rank))
 	if err != nil || len(b) != 8 || binary.LittleEndian.Uint64(b) == 0 {
-		f.res.violate("rank %d was to die in %s and died otherwise: %s", k.Rank, k.where(), v.ended())
+		f.res.violate("rank %d should have died in %s but exited for another reason: %s", k.Rank, k.where(), v.ended())
 		return errBroken
 	}
 	view, last, err := f.outlive(v)

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-var errLinux = errors.New("bench: this needs Linux")
+var errLinux = errors.New("bench: this benchmark needs Linux")
 
 func cpu(pid int) (ticked, exact time.Duration, err error) { return 0, 0, errLinux }
 

@@ -37,7 +37,7 @@ func (t *team) counters() (sent []int64, err error) {
 	for i, h := range t.hosts {
 		n, err := h.Sent()
 		if err != nil {
-			return nil, fmt.Errorf("bench: what host %d has sent: %w", i, err)
+			return nil, fmt.Errorf("bench: reading the byte counter of host %d: %w", i, err)
 		}
 		sent = append(sent, int64(n))
 	}

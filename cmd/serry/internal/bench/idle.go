@@ -25,11 +25,11 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	var bad checks
 	bad.ranks(cfg.Ranks, 1)
 	bad.links(cfg.Links)
-	bad.that(cfg.For >= time.Millisecond, "for", cfg.For, "a time from 1ms")
+	bad.that(cfg.For >= time.Millisecond, "for", cfg.For, "at least 1ms")
 	if err := bad.err(); err != nil {
 		return nil, err
 	}
-	res := newResult("idle", cfg, "%d ranks, links %s, processor time in %v", cfg.Ranks, cfg.Links, cfg.For)
+	res := newResult("idle", cfg, "%d ranks, links %s, CPU time over %v", cfg.Ranks, cfg.Links, cfg.For)
 	c, err := newCrew(ctx, o)
 	if err != nil {
 		return nil, err
@@ -53,7 +53,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 		case err == nil && e.end:
 			return fmt.Errorf("bench: %s", e.p.ended())
 		case err == nil:
-			return fmt.Errorf("bench: rank %d says %q", e.p.rank, e.text)
+			return fmt.Errorf("bench: unexpected output from rank %d: %q", e.p.rank, e.text)
 		case err == errTimeout:
 			return nil
 		}
@@ -76,7 +76,7 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.Say("idle: watching for %v", cfg.For)
+	p.Say("idle: measuring for %v", cfg.For)
 	if err := wait(cfg.For); err != nil {
 		return nil, err
 	}
@@ -86,13 +86,13 @@ func Idle(ctx context.Context, o Options, cfg IdleConfig) (*Result, error) {
 	}
 	var ticked, exact time.Duration
 	for i := range ps {
-		res.note("rank %d: %s by its clock, %s in ticks", i, short(e1[i]-e0[i]), short(t1[i]-t0[i]))
+		res.note("rank %d: %s by its CPU clock, %s by scheduler ticks", i, short(e1[i]-e0[i]), short(t1[i]-t0[i]))
 		ticked += t1[i] - t0[i]
 		exact += e1[i] - e0[i]
 	}
-	res.note("all: %s by their clocks, %s in ticks (utime + stime)", short(exact), short(ticked))
+	res.note("total: %s by CPU clocks, %s by scheduler ticks (utime + stime)", short(exact), short(ticked))
 	if cfg == IdleDefaults() {
-		res.bar("processor time of all", 100*time.Millisecond, max(ticked, exact))
+		res.bar("total CPU time", 100*time.Millisecond, max(ticked, exact))
 	}
 	return res, nil
 }

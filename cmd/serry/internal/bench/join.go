@@ -55,7 +55,7 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 		v := p.live[i%cfg.Ranks]
 		p.doom(v, "its step, by its parent")
 		v.kill()
-		if err := p.until(patience, "the victim to end", func() bool { return v.gone }); err != nil {
+		if err := p.until(patience, "the victim to exit", func() bool { return v.gone }); err != nil {
 			return err
 		}
 		if _, _, err := p.outlive(v); err != nil {
@@ -69,7 +69,7 @@ func Join(ctx context.Context, o Options, cfg JoinConfig) (*Result, error) {
 		all := time.Since(begin)
 		var joined, opened, step int64
 		if _, err := fmt.Sscan(m.entered, &joined, &opened, &step); err != nil {
-			return fmt.Errorf("bench: rank %d says it entered %q: %w", m.rank, m.entered, err)
+			return fmt.Errorf("bench: cannot parse the join times of rank %d, %q: %w", m.rank, m.entered, err)
 		}
 		for i, ns := range []int64{joined + opened + step, joined, opened, step, int64(all)} {
 			rows[i].add(ns)

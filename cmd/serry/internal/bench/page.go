@@ -37,25 +37,48 @@ func (r *Result) report(file string) error {
 	if err != nil {
 		return err
 	}
-	return x.report(file)
+	return x.report(file, false)
 }
 
-// report writes the ratios into a page in Markdown, and beside it a plot and a page with all times for each operation.
-func (x *record) report(file string) error {
+// report writes the tables of ratios into a Markdown page. Unless summary is set, it also writes a page with all times and
+// a plot for each operation next to it.
+func (x *record) report(file string, summary bool) error {
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s; %d cores used, %d rounds. Others used %.0f %% of the processors meanwhile", x.Machine, x.Cores, x.Args.Turns.Rounds, 100*x.Others)
+	fmt.Fprintf(&b, "Measured on %s, using %d cores, in %d rounds. Other programs used %.0f%% of the CPU time", x.Machine, x.Cores, x.Args.Turns.Rounds, 100*x.Others)
 	if x.Others > 0.1 {
-		b.WriteString(": these are not the times of the machine, and the run has to be made again when it is quiet")
+		b.WriteString(", which distorts these times: repeat the run on a quiet machine")
 	}
-	b.WriteString(".\n\n")
+	fmt.Fprintf(&b, ". After the timed calls, a rank was killed in %d serry groups that then continued.\n", x.Survived)
 	for _, v := range x.Violations {
-		fmt.Fprintf(&b, "- VIOLATION: %s\n", v)
+		fmt.Fprintf(&b, "\n- VIOLATION: %s\n", v)
 	}
-	for _, l := range slices.Concat(x.Notes, summary(x.Ratios)) {
-		fmt.Fprintf(&b, "- %s\n", l)
+	for _, note := range x.Notes {
+		fmt.Fprintf(&b, "\n- %s\n", note)
 	}
-	fmt.Fprintf(&b, "- %d groups of serry went on after one of their ranks was killed\n", x.Survived)
-	b.WriteString("\nA cell has the bar, then serry's time by the best peer's. **Missed** is heavy, with the ratio of the means where only that misses.\n")
+	stem := strings.TrimSuffix(file, filepath.Ext(file))
+	if drawn, err := x.plotRatios(stem + "-ratios.svg"); err != nil {
+		return err
+	} else if drawn {
+		fmt.Fprintf(&b, "\n![serry's time relative to the fastest MPI, by size](%s-ratios.svg)\n", filepath.Base(stem))
+	}
+	for _, m := range []matchup{againstMPI, againstGloo} {
+		if table := x.overview(m).markdown(); table != "" {
+			fmt.Fprintf(&b, "\n### %s\n\n%s\n%s", m.title, m.caption, table)
+		}
+	}
+	if !summary {
+		if err := x.details(&b, file, stem); err != nil {
+			return err
+		}
+	}
+	return replaceRun(file, b.String())
+}
+
+// details writes the page and the plot of each operation, and links to them from b.
+func (x *record) details(b *strings.Builder, file, stem string) error {
+	for _, line := range bf16Ratios(x.Ratios) {
+		fmt.Fprintf(b, "\n- %s\n", line)
+	}
 	sheets := x.sheets()
 	for _, op := range append(slices.Clone(collectiveOps), opSend) {
 		times := ""
@@ -67,41 +90,18 @@ func (x *record) report(file string) error {
 		if times == "" {
 			continue
 		}
-		stem := strings.TrimSuffix(file, filepath.Ext(file)) + "-" + op
-		if err := replaceRun(stem+".md", fmt.Sprintf("# Times of %s\n\nOf [this run](%s). %s\n%s", op, filepath.Base(file), sheetKey, times)); err != nil {
+		stem := stem + "-" + op
+		if err := replaceRun(stem+".md", fmt.Sprintf("# Times of %s\n\nFrom [this run](%s). %s\n%s", op, filepath.Base(file), sheetKey, times)); err != nil {
 			return err
 		}
-		fmt.Fprintf(&b, "\n### %s\n\n[All times, and the spread of the ratios](%s.md)\n", op, filepath.Base(stem))
+		fmt.Fprintf(b, "\n### %s\n\n[All times and ratios](%s.md)\n", op, filepath.Base(stem))
 		if drawn, err := x.plot(op, stem+".svg"); err != nil {
 			return err
 		} else if drawn {
-			fmt.Fprintf(&b, "\n![%s: time by size](%s.svg)\n", op, filepath.Base(stem))
+			fmt.Fprintf(b, "\n![%s: time by size](%s.svg)\n", op, filepath.Base(stem))
 		}
-		b.WriteString(x.overview(op).markdown())
 	}
-	return replaceRun(file, b.String())
-}
-
-// overview has the ratios of an operation: a line for each size and form, a column for each number of ranks and kind of link.
-func (x *record) overview(op string) sheet {
-	s := sheet{head: []string{"size"}}
-	var labels []string
-	cells := map[[2]string][]Ratio{}
-	for _, r := range x.Ratios {
-		if r.Op != op || r.Of == ofF32 {
-			continue
-		}
-		at := [2]string{r.label(), fmt.Sprintf("%d ranks, %s", r.Ranks, r.Link)}
-		labels, s.head, cells[at] = appendNew(labels, at[0]), appendNew(s.head, at[1]), append(cells[at], r)
-	}
-	for _, label := range labels {
-		line := []string{label}
-		for _, column := range s.head[1:] {
-			line = append(line, cell(cells[[2]string{label, column}]))
-		}
-		s.lines = append(s.lines, line)
-	}
-	return s
+	return nil
 }
 
 func appendNew[T comparable](all []T, x T) []T {
@@ -109,27 +109,6 @@ func appendNew[T comparable](all []T, x T) []T {
 		return all
 	}
 	return append(all, x)
-}
-
-func cell(rs []Ratio) string {
-	names := map[string]string{teamGo: "Go", peerC: "C", peerAlloc: "Alloc", peerNoCRC: "no CRC"}
-	slices.SortStableFunc(rs, func(a, b Ratio) int { return slices.Index(ours, a.Who) - slices.Index(ours, b.Who) })
-	var bars []string
-	got := map[string][]string{}
-	for _, r := range rs {
-		text := fmt.Sprintf("%s %.2f", names[r.Who], r.P50)
-		if !r.Met {
-			if r.P50 <= r.Most {
-				text += fmt.Sprintf(" (mean %.2f)", r.Mean)
-			}
-			text = "**" + text + "**"
-		}
-		bars, got[r.asked()] = appendNew(bars, r.asked()), append(got[r.asked()], text)
-	}
-	for i, asked := range bars {
-		bars[i] = "≤ " + asked + ": " + strings.Join(got[asked], ", ")
-	}
-	return strings.Join(bars, "<br>")
 }
 
 func (s sheet) markdown() string {
@@ -155,7 +134,7 @@ func replaceRun(file, text string) error {
 	case !begins:
 		after = "\n"
 	case !ends:
-		return fmt.Errorf("%s has %s without %s: put that where the tables end", file, beginRun, endRun)
+		return fmt.Errorf("%s has %s without %s: add that marker after the tables", file, beginRun, endRun)
 	}
 	return os.WriteFile(file, []byte(before+beginRun+"\n"+text+"\n"+endRun+after), 0o644)
 }

@@ -64,7 +64,7 @@ var (
 	peers   = []peer{
 		{teamGo, "serry (Go)", both, "", nil},
 		{peerAlloc, "serry (Go), Alloc", []string{"shm"}, "", nil},
-		{peerC, "serry (C)", both, "it takes a C compiler", func(g *gathering) ([]*proc, error) { return g.each(peerC, "serry") }},
+		{peerC, "serry (C)", both, "needs a C compiler", func(g *gathering) ([]*proc, error) { return g.each(peerC, "serry") }},
 		{peerPython, "serry (Python)", both, "make python", nil},
 		{peerGloo, "gloo", both, "make python", nil},
 		{peerOpenMPI, "Open MPI", both, "apt-get install openmpi-bin libopenmpi-dev", func(g *gathering) ([]*proc, error) {
@@ -77,9 +77,9 @@ var (
 			return g.launcher(peerMPICH, "mpiexec.mpich", "-n", fmt.Sprint(g.ranks))
 		}},
 		{peerNoCRC, "serry (Go), no CRC", []string{"tcp"}, "", nil},
-		{sockets[0], "1 socket", []string{"tcp"}, "it takes a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[0], "1") }},
-		{sockets[1], "2 sockets", []string{"tcp"}, "it takes a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[1], "2") }},
-		{sockets[2], "4 sockets", []string{"tcp"}, "it takes a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[2], "4") }},
+		{sockets[0], "1 socket", []string{"tcp"}, "needs a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[0], "1") }},
+		{sockets[1], "2 sockets", []string{"tcp"}, "needs a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[1], "2") }},
+		{sockets[2], "4 sockets", []string{"tcp"}, "needs a C compiler", func(g *gathering) ([]*proc, error) { return g.plain(sockets[2], "4") }},
 	}
 )
 
@@ -181,7 +181,7 @@ func (g *gathering) gather(arena int64) error {
 		ps, err := p.start(g)
 		t := g.enlist(p.name, g.ranks, ps)
 		if errors.Is(err, os.ErrNotExist) || errors.Is(err, exec.ErrNotFound) {
-			err = fmt.Errorf("it is not there (%s): %w", p.missing, err)
+			err = fmt.Errorf("not installed (%s): %w", p.missing, err)
 		}
 		t.out = err
 	}
@@ -205,7 +205,7 @@ func (g *gathering) gather(arena int64) error {
 		}
 		ps, err := g.each(peerPython, line...)
 		if errors.Is(err, os.ErrNotExist) {
-			err = fmt.Errorf("it is not there (make python): %w", err)
+			err = fmt.Errorf("not installed (make python): %w", err)
 		}
 		for _, name := range []string{peerPython, peerGloo} {
 			if wanted(name) {
@@ -325,7 +325,7 @@ func (cfg PeersConfig) compare(ctx context.Context, o Options, p *progress.Line,
 		case slices.Contains(ours, t.name) && t.complete():
 			res.violate("%d ranks, %s: %v", ranks, link, t.out)
 		default:
-			res.note("%d ranks, %s: without %s: %v", ranks, link, peerText(t.name), t.out)
+			res.note("%d ranks, %s: skipped %s: %v", ranks, link, peerText(t.name), t.out)
 		}
 	}
 	return ctx.Err()

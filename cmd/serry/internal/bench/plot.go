@@ -53,19 +53,24 @@ func (x *record) plot(op, file string) (drawn bool, err error) {
 		}
 		grid[i/columns] = append(grid[i/columns], p)
 	}
-	wide := min(columns, len(panels))
 	for _, row := range grid {
 		for _, p := range row {
 			p.Y.Min, p.Y.Max = math.Pow(10, math.Floor(math.Log10(low))), math.Pow(10, math.Ceil(math.Log10(high)))
 			p.Y.Tick.Marker = decades(p.Y.Min, p.Y.Max)
 		}
 	}
+	return true, drawGrid(grid, file)
+}
+
+// drawGrid writes rows of panels to an .svg or .png file.
+func drawGrid(grid [][]*plot.Plot, file string) error {
+	rows, wide := len(grid), len(grid[0])
 	for len(grid[rows-1]) < wide {
 		grid[rows-1] = append(grid[rows-1], nil)
 	}
 	c, err := draw.NewFormattedCanvas(vg.Points(float64(300*wide)), vg.Points(float64(320*rows)), strings.TrimPrefix(filepath.Ext(file), "."))
 	if err != nil {
-		return false, err
+		return err
 	}
 	c.SetColor(color.White) // between the panels too, on a dark page
 	c.Fill(draw.New(c).Rectangle.Path())
@@ -79,13 +84,13 @@ func (x *record) plot(op, file string) (drawn bool, err error) {
 	}
 	f, err := os.Create(file)
 	if err != nil {
-		return false, err
+		return err
 	}
 	if _, err = c.WriteTo(f); err != nil {
 		_ = f.Close()
-		return false, err
+		return err
 	}
-	return true, f.Close()
+	return f.Close()
 }
 
 // decades marks the powers of ten.
@@ -96,13 +101,10 @@ func decades(low, high float64) (ticks plot.ConstantTicks) {
 	return ticks
 }
 
-// panel draws a line for each library, of the form that all of them have, and the machine's limits.
-func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
-	p = plot.New()
-	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = fmt.Sprintf("%s, %d ranks, %s", c.Op, c.Ranks, c.Link), "bytes", "median"
-	if c.Op == opAllReduce {
-		p.Title.Text += ", in place"
-	}
+// newPanel returns an empty plot over sizes, with logarithmic axes.
+func newPanel(title, yLabel string) *plot.Plot {
+	p := plot.New()
+	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = title, "bytes", yLabel
 	p.Title.TextStyle.Font.Size, p.Title.Padding = vg.Points(11), vg.Points(6)
 	p.X.Scale, p.Y.Scale = plot.LogScale{}, plot.LogScale{}
 	p.Legend.Top, p.Legend.Left = true, true
@@ -111,6 +113,15 @@ func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
 	lines := plotter.NewGrid()
 	lines.Horizontal.Color, lines.Vertical.Color = color.Gray{225}, color.Gray{225}
 	p.Add(lines)
+	return p
+}
+
+// panel draws a line for each library, of the form that all of them have, and the machine's limits.
+func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
+	p = newPanel(fmt.Sprintf("%s, %d ranks, %s", c.Op, c.Ranks, c.Link), "median time")
+	if c.Op == opAllReduce {
+		p.Title.Text += ", in place"
+	}
 	low = math.Inf(1)
 	var sizes []int64
 	for _, s := range x.Rows {
@@ -139,12 +150,17 @@ func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
 		p.Add(line)
 		p.Legend.Add(curve.name, line)
 	}
+	markSizes(p, sizes)
+	return p, low, high, nil
+}
+
+// markSizes labels the x axis with these sizes.
+func markSizes(p *plot.Plot, sizes []int64) {
 	var xs plot.ConstantTicks
 	for _, n := range sizes {
 		xs = append(xs, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(sizeText(n))})
 	}
 	p.X.Tick.Marker, p.X.Tick.Label.Font.Size = xs, vg.Points(8)
-	return p, low, high, nil
 }
 
 func (s Speed) plotted(op string) bool {
@@ -169,11 +185,11 @@ func (x *record) curves(link string) (all []curve) {
 	limit := func(name string, f func(Case) float64, dashes ...vg.Length) {
 		all = append(all, curve{name, draw.LineStyle{Color: color.Black, Width: 0.8, Dashes: dashes}, f})
 	}
-	limit("memcpy in all ranks at once", func(c Case) float64 { return micros(x.Rows.memcpy(c)) }, 4, 3)
+	limit("memcpy on all ranks at once", func(c Case) float64 { return micros(x.Rows.memcpy(c)) }, 4, 3)
 	if k := x.Costs; link == "tcp" {
-		limit("a bare socket: send and receive", func(c Case) float64 { return (k.Latency + k.Message + k.Byte*float64(c.Bytes)) / 1e3 }, 1, 2)
+		limit("plain socket, send and receive", func(c Case) float64 { return (k.Latency + k.Message + k.Byte*float64(c.Bytes)) / 1e3 }, 1, 2)
 	} else {
-		limit("a cache line, core to core", func(Case) float64 { return k.Hop / 1e3 }, 1, 2)
+		limit("cache line, core to core", func(Case) float64 { return k.Hop / 1e3 }, 1, 2)
 	}
 	return all
 }

@@ -53,7 +53,7 @@ func (e epochLine) String() string {
 }
 
 // errBroken: the world cannot be used any more; a violation says why.
-var errBroken = errors.New("bench: the world is broken")
+var errBroken = errors.New("bench: the world has failed")
 
 const (
 	hang     = 5 * time.Second  // a survivor that has not gone on by then never will
@@ -86,7 +86,7 @@ func (p *population) found() error {
 		p.live[r] = &member{proc: q}
 	}
 	set := p.everybody()
-	err := p.until(patience, "the founders to step", func() bool { return p.all(nil, func(m *member) bool { return m.in(set) }) })
+	err := p.until(patience, "the initial ranks to complete a step", func() bool { return p.all(nil, func(m *member) bool { return m.in(set) }) })
 	if errors.Is(err, errBroken) {
 		return fmt.Errorf("%w: %s", err, p.res.Violations[len(p.res.Violations)-1])
 	}
@@ -149,13 +149,13 @@ func (m *member) hear(text string, res *Result) error {
 	case "epoch":
 		var e epochLine
 		if _, err := fmt.Sscan(rest, &e.epoch, &e.seq, &e.step, &e.at, &e.set); err != nil {
-			return fmt.Errorf("bench: rank %d says %q: %w", m.rank, text, err)
+			return fmt.Errorf("bench: unexpected output from rank %d: %q: %w", m.rank, text, err)
 		}
 		m.epochs = append(m.epochs, e)
 	case "lost":
 		l := lostLine{text: text}
 		if _, err := fmt.Sscan(rest, &l.epoch, &l.at, &l.who); err != nil {
-			return fmt.Errorf("bench: rank %d says %q: %w", m.rank, text, err)
+			return fmt.Errorf("bench: unexpected output from rank %d: %q: %w", m.rank, text, err)
 		}
 		m.lost = append(m.lost, l)
 	case "entered":
@@ -181,7 +181,7 @@ func (p *population) doom(victim *member, where string) {
 // outlive waits until all but the victim have gone on without it, checks what they say, and returns when the last of them
 // had agreed on a view without it, and had completed its first step (on the clock of mono).
 func (p *population) outlive(victim *member) (view, last int64, err error) {
-	err = p.until(hang, "the survivors to go on", func() bool {
+	err = p.until(hang, "the survivors to resume", func() bool {
 		return p.all(victim, func(m *member) bool { return len(m.epochs) > 0 && len(m.lost) > 0 })
 	})
 	if errors.Is(err, errTimeout) {
@@ -191,7 +191,7 @@ func (p *population) outlive(victim *member) (view, last int64, err error) {
 				stuck = append(stuck, fmt.Sprint(r))
 			}
 		}
-		p.res.violate("hang: %v after rank %d died in %s, ranks %s have completed no step without it", hang, victim.rank, victim.dies, strings.Join(stuck, ","))
+		p.res.violate("hang: %v after rank %d died in %s, ranks %s have not completed a step without it", hang, victim.rank, victim.dies, strings.Join(stuck, ","))
 		p.keep()
 		return 0, 0, errBroken
 	}
@@ -208,7 +208,7 @@ func (p *population) outlive(victim *member) (view, last int64, err error) {
 		e := m.epochs[0]
 		last = max(last, e.at)
 		if e.set != want {
-			p.res.violate("rank %d died in %s: rank %d goes on with ranks %s, want %s", victim.rank, victim.dies, r, e.set, want)
+			p.res.violate("rank %d died in %s: rank %d continued with ranks %s, want %s", victim.rank, victim.dies, r, e.set, want)
 		}
 		for _, l := range m.lost {
 			if l.who != fmt.Sprint(victim.rank) {
@@ -236,11 +236,11 @@ func (p *population) replace(victim *member) (*member, error) {
 	m := &member{proc: q}
 	p.live[a.Rank] = m
 	set := p.everybody()
-	err = p.until(2*hang, "the replacement to step", func() bool {
+	err = p.until(2*hang, "the replacement to complete a step", func() bool {
 		return m.entered != "" && p.all(nil, func(m *member) bool { return m.in(set) })
 	})
 	if errors.Is(err, errTimeout) {
-		p.res.violate("the replacement of rank %d, killed in %s, was not let in within %v", a.Rank, victim.dies, 2*hang)
+		p.res.violate("the replacement of rank %d, killed in %s, did not join within %v", a.Rank, victim.dies, 2*hang)
 		p.keep()
 		return nil, errBroken
 	}

@@ -40,7 +40,7 @@ func TestSurvivorsThatAgree(t *testing.T) {
 
 func TestViolationsAreFound(t *testing.T) {
 	for want, lines := range map[string][2]string{
-		"goes on with ranks 2":                {"epoch 5 70 9 1 2|lost 5 1 1 x", "epoch 5 70 9 1 2|lost 5 1 1 x"},
+		"continued with ranks 2":              {"epoch 5 70 9 1 2|lost 5 1 1 x", "epoch 5 70 9 1 2|lost 5 1 1 x"},
 		"rank 2 was told that rank 0 is lost": {"epoch 5 70 9 1 0,2|lost 5 1 1 x", "epoch 5 70 9 1 0,2|lost 5 1 0 x"},
 		"told that rank 0,1 is lost":          {"epoch 5 70 9 1 0,2|lost 5 1 1 x", "epoch 5 70 9 1 0,2|lost 5 1 0,1 x"},
 		"survivors of rank 1 differ: epoch 5 with ranks 0,2 at step 9, operation 70; rank 2: epoch 5 with ranks 0,2 at step 10": {
@@ -79,7 +79,7 @@ func TestSurvivorThatEndsIsFound(t *testing.T) {
 	say(2, "")
 	_, _, err := p.outlive(p.live[1])
 	require.ErrorIs(t, err, errBroken)
-	require.Contains(t, p.res.Violations[0], "rank 2 ended")
+	require.Contains(t, p.res.Violations[0], "rank 2 exited")
 	require.Contains(t, p.res.Violations[0], "evicted")
 }
 

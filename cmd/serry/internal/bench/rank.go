@@ -63,11 +63,11 @@ var programs = map[string]func(*rank) error{
 func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) error {
 	r := &rank{ctx: ctx, out: out, told: make(chan string, 16)}
 	if err := json.Unmarshal([]byte(args), &r.rankArgs); err != nil {
-		return fmt.Errorf("bench: a rank is started by the other subcommands, not by hand: %w", err)
+		return fmt.Errorf("bench: this subcommand is internal to serry bench: %w", err)
 	}
 	program := programs[r.Program]
 	if program == nil {
-		return fmt.Errorf("bench: no program %q", r.Program)
+		return fmt.Errorf("bench: unknown rank program %q", r.Program)
 	}
 	go func() {
 		sc := bufio.NewScanner(in)

@@ -30,7 +30,7 @@ type record struct {
 	Rows speeds      `json:"rows"`
 }
 
-// sheet is a table about one operation between so many ranks over one kind of link: medians, and what is asked.
+// sheet is a table about one operation between so many ranks over one kind of link: medians and ratios.
 type sheet struct {
 	op, link string
 	ranks    int
@@ -38,7 +38,9 @@ type sheet struct {
 	lines    [][]string
 }
 
-const sheetKey = "Medians [with the same buffers in each call]; ratios: the median of the rounds (the lowest to the highest)."
+const sheetKey = "Times are medians; those in brackets reuse the same buffers in every call. Ratios are serry's time divided by the " +
+	"named peer's in the same round: the median of the rounds, then their range. For in-place reductions, one memcpy is first " +
+	"subtracted from serry's time."
 
 func (s sheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
 
@@ -57,7 +59,7 @@ func (x *record) sheets() (all []*sheet) {
 			for _, who := range x.Args.Who {
 				s.head = append(s.head, peerText(who))
 			}
-			s.head = append(s.head, "memcpy", "asked", "Go", "C", "Go, Alloc", "Go, no CRC")
+			s.head = append(s.head, "memcpy", "ratio, Go", "ratio, C", "ratio, Alloc", "ratio, no CRC")
 			i, all = len(all), append(all, s)
 		}
 		all[i].lines = append(all[i].lines, x.line(c))
@@ -104,47 +106,29 @@ func (x *record) line(c Case) []string {
 		copied = short(d)
 	}
 	line = append(line, copied)
-	asked, got := []string{}, map[string][]string{}
+	got := map[string][]string{}
 	for _, r := range x.Ratios {
 		if r.Case != c {
 			continue
 		}
-		if a := r.asked(); !slices.Contains(asked, a) {
-			asked = append(asked, a)
-		}
 		got[r.Who] = append(got[r.Who], r.text())
 	}
-	line = append(line, strings.Join(asked, "; "))
 	for _, who := range ours {
 		line = append(line, strings.Join(got[who], "; "))
 	}
 	return line
 }
 
-func (r Ratio) asked() string {
-	if r.Link == "tcp" { // there one peer is named
-		return fmt.Sprintf("%.3g of %s", r.Most, peerText(r.Of))
-	}
-	return fmt.Sprint(r.Most)
-}
-
-// text is a ratio for people, its spread, and whether it is met.
+// text formats a ratio with its range and its peer. The ratio of the means is added if slow outliers make it much worse.
 func (r Ratio) text() string {
-	s := fmt.Sprintf("%.2f (%.2f to %.2f)", r.P50, r.Low, r.High)
-	if r.P50 <= r.Most && !r.Met {
+	s := fmt.Sprintf("%.2f (%.2f to %.2f) of %s", r.P50, r.Low, r.High, peerText(r.Of))
+	if r.Mean > 1.25*r.P50 {
 		s += fmt.Sprintf(", mean %.2f", r.Mean)
 	}
-	if s += " " + met(r.Met); !r.Met && r.InARow > 0 {
-		s += fmt.Sprintf(" (in a row %.2f)", r.InARow)
+	if r.P50 > 1 && r.InARow > 0 {
+		s += fmt.Sprintf(", back to back %.2f", r.InARow)
 	}
 	return s
-}
-
-func met(ok bool) string {
-	if ok {
-		return "met"
-	}
-	return "missed"
 }
 
 func (x *comparison) print(w io.Writer) {
@@ -159,22 +143,17 @@ func (x *comparison) print(w io.Writer) {
 		_ = t.Flush()
 	}
 	fmt.Fprintf(w, "\n%s\n", sheetKey)
-	for _, l := range summary(ratios) {
+	for _, l := range bf16Ratios(ratios) {
 		fmt.Fprintln(w, l)
 	}
 }
 
-// summary says how many bars are met, and what has no table.
-func summary(ratios []Ratio) (lines []string) {
-	n := 0
+// bf16Ratios describes the ratios of bf16 to f32, which appear in no table.
+func bf16Ratios(ratios []Ratio) (lines []string) {
 	for _, r := range ratios {
-		if r.Met {
-			n++
-		}
 		if r.Of == ofF32 {
-			lines = append(lines, fmt.Sprintf("all_reduce of bf16, %d ranks, by that of as many f32 (%s): at most %g is asked, %s",
-				r.Ranks, sizeText(r.asF32().Bytes), r.Most, r.text()))
+			lines = append(lines, fmt.Sprintf("all_reduce in bf16, %d ranks, as many elements as %s of f32: %s", r.Ranks, sizeText(r.asF32().Bytes), r.text()))
 		}
 	}
-	return append(lines, fmt.Sprintf("%d of %d bars are met", n, len(ratios)))
+	return lines
 }

@@ -60,7 +60,7 @@ type Result struct {
 type table interface{ print(w io.Writer) }
 
 // ErrViolations: something came out that serry promises never to happen. The result says what.
-var ErrViolations = errors.New("bench: a promise was not kept")
+var ErrViolations = errors.New("bench: a guarantee was violated")
 
 func (r *Result) note(format string, a ...any) { r.Notes = append(r.Notes, fmt.Sprintf(format, a...)) }
 
@@ -84,7 +84,7 @@ func newResult(name string, args any, about string, a ...any) *Result {
 // noteThrottling says if a quota stopped the processes: then that is what was measured, not the machine.
 func (r *Result) noteThrottling() {
 	if n := throttled() - r.began.throttled; n > 0 {
-		r.note("the cgroup's quota of processor time stopped the ranks %d times: these are not the times of the machine", n)
+		r.note("the cgroup's CPU quota throttled the ranks %d times, so these times are too high", n)
 	}
 }
 
@@ -116,7 +116,7 @@ func load() string {
 func (r *Result) print(w io.Writer) {
 	fmt.Fprintf(w, "%s: %s", r.Name, r.about)
 	if r.Load != "" {
-		fmt.Fprintf(w, " (%d cores, load %s, %.0f%% of them used by others)", r.Cores, r.Load, 100*r.Others)
+		fmt.Fprintf(w, " (%d cores, load %s, %.0f%% of CPU time used by other programs)", r.Cores, r.Load, 100*r.Others)
 	}
 	fmt.Fprintln(w)
 	if r.Skipped != "" {
@@ -142,7 +142,7 @@ func (r *Result) print(w io.Writer) {
 		fmt.Fprintf(w, "  %s\n", n)
 	}
 	for _, b := range r.Bars {
-		fmt.Fprintf(w, "  %s: asked at most %s, measured %s: %s\n", b.What, short(b.Asked), short(b.Measured), verdict(b.OK))
+		fmt.Fprintf(w, "  %s: %s (target at most %s): %s\n", b.What, short(b.Measured), short(b.Asked), verdict(b.OK))
 	}
 	for i, v := range r.Violations {
 		if i == 20 {
@@ -163,14 +163,14 @@ func verdict(ok bool) string {
 // printBars writes what was asked of all, and what came out.
 func printBars(w io.Writer, rs []*Result) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(t, "\tasked\tmeasured\t\tcores used by others\n")
+	fmt.Fprintf(t, "\ttarget\tmeasured\t\tCPU used by other programs\n")
 	bad := 0
 	for _, r := range rs {
 		switch {
 		case r.Skipped != "":
 			fmt.Fprintf(t, "%s\t\t\tnot run\n", r.Name)
 		case len(r.Bars)+len(r.Told) == 0:
-			fmt.Fprintf(t, "%s\t\t\tnothing is asked of a part\n", r.Name)
+			fmt.Fprintf(t, "%s\t\t\tno target with these flags\n", r.Name)
 		}
 		for _, b := range r.Bars {
 			fmt.Fprintf(t, "%s: %s\t%s\t%s\t%s\t%.0f%%\n", r.Name, b.What, short(b.Asked), short(b.Measured), verdict(b.OK), 100*r.Others)

@@ -123,7 +123,7 @@ func Serving(ctx context.Context, o Options, cfg ServingConfig) (*Result, error)
 			return nil, err
 		}
 		if cfg.VLLM == "" {
-			res.note("vLLM was left out: --vllm names its virtual environment")
+			res.note("vLLM was skipped: pass its virtual environment to --vllm")
 		}
 	}
 	if cfg.Kills > 0 {
@@ -150,7 +150,7 @@ func (r *servingReport) print(w io.Writer) {
 		for _, row := range r.Throughput {
 			cells := []string{"  " + row.Workload, row.Serry.String(), "-", "-", fmt.Sprintf("%.1fx", row.Target), ""}
 			if row.VLLM != nil {
-				cells[2], cells[3], cells[5] = row.VLLM.String(), fmt.Sprintf("%.2fx", row.Ratio), met(row.Ratio >= row.Target)
+				cells[2], cells[3], cells[5] = row.VLLM.String(), fmt.Sprintf("%.2fx", row.Ratio), verdict(row.Ratio >= row.Target)
 			}
 			fmt.Fprintln(t, strings.Join(cells, "\t"))
 		}

@@ -60,7 +60,7 @@ func TestServingRatios(t *testing.T) {
 	require.NoError(t, err)
 	var out strings.Builder
 	(&servingReport{Throughput: rows}).print(&out)
-	require.Regexp(t, `1 request .* 0.80x +1.2x +missed\n +16 requests .* 0.80x +0.7x +met\n +prefill of 500 tokens`, out.String())
+	require.Regexp(t, `1 request .* 0.80x +1.2x +missed\n +16 requests .* 0.80x +0.7x +ok\n +prefill of 500 tokens`, out.String())
 
 	_, err = throughputRows(cfg.workloads(), rates(8, 500), rates(10, 501))
 	require.ErrorContains(t, err, "500 tokens in the server and 501 in vLLM")

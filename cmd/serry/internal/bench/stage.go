@@ -91,13 +91,13 @@ func (s *stage) report(d time.Duration) error {
 		case e := <-s.events:
 			for _, t := range s.teams {
 				if e.end && t.out == nil && !t.complete() && slices.Contains(t.procs, e.p) {
-					t.out = fmt.Errorf("it did not start (%v): %s", e.p.cmd.ProcessState, lastLines(e.p.stderr()))
+					t.out = fmt.Errorf("failed to start (%v): %s", e.p.cmd.ProcessState, lastLines(e.p.stderr()))
 				}
 			}
 		case <-late:
 			for _, t := range s.teams {
 				if t.out == nil && !t.complete() {
-					t.retire(fmt.Errorf("not all of its ranks have started in %v", d))
+					t.retire(fmt.Errorf("some of its ranks did not start within %v", d))
 				}
 			}
 		case <-s.ctx.Done():

@@ -261,11 +261,11 @@ func (s *stepper) obey() {
 		}
 		o := &order{}
 		if _, err := fmt.Sscanf(line, "die %s %s %d", &o.phase, &o.point, &o.nth); err != nil {
-			s.say("violation the order %q cannot be read: %v", line, err)
+			s.say("violation cannot parse the command %q: %v", line, err)
 			continue
 		}
 		if err := harness.Touch(s.Resident); err != nil {
-			s.say("violation no memory: %v", err)
+			s.say("violation cannot allocate memory: %v", err)
 			continue
 		}
 		s.say("armed")

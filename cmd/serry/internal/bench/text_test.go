@@ -27,7 +27,7 @@ func TestShort(t *testing.T) {
 }
 
 func TestSizes(t *testing.T) {
-	for text, want := range map[string]int64{"8": 8, "8B": 8, "64KiB": 64 << 10, "256MiB": 256 << 20, "2 GiB": 2 << 30, "0": 0} {
+	for text, want := range map[string]int64{"8": 8, "8B": 8, "64KiB": 64 << 10, "256MiB": 256 << 20, "2 GiB": 2 << 30, "0": 0, "1MB": 1 << 20, "1.5Gi": 3 << 29} {
 		var s size
 		require.NoError(t, s.Set(text), text)
 		require.EqualValues(t, want, s)
@@ -35,7 +35,7 @@ func TestSizes(t *testing.T) {
 		require.NoError(t, back.Set(s.String()))
 		require.Equal(t, s, back)
 	}
-	for _, text := range []string{"", "x", "-1", "1MB", "9999999GiB", "1.5GiB"} {
+	for _, text := range []string{"", "x", "-1", "1XB", "9999999GiB", "1.5"} {
 		require.ErrorContains(t, new(size).Set(text), "such as", text)
 	}
 }
@@ -85,15 +85,15 @@ func TestTables(t *testing.T) {
 	require.NoError(t, err, "a bar that is missed is no error")
 	require.Contains(t, text, "allreduce: of 2")
 	require.Regexp(t, `calls +1 +900 ns +900 ns`, text)
-	require.Contains(t, text, "asked at most 800 ns, measured 900 ns: missed")
+	require.Contains(t, text, "900 ns (target at most 800 ns): missed")
 	require.Contains(t, text, "not run: no points")
 	require.Regexp(t, `allreduce: p50 +800 ns +900 ns +missed`, text)
 	require.Regexp(t, `violations +0 +0 +ok`, text)
-	require.NotContains(t, text, "of a part")
+	require.NotContains(t, text, "no target")
 	rs[0].Bars = nil
 	text, err = run(t, &command{}, true, rs...)
 	require.NoError(t, err)
-	require.Regexp(t, `allreduce +nothing is asked of a part`, text)
+	require.Regexp(t, `allreduce +no target with these flags`, text)
 	rs[0].violate("rank %d", 3)
 	text, err = run(t, &command{}, false, rs[0])
 	require.ErrorIs(t, err, ErrViolations)

@@ -243,7 +243,7 @@ func (t *team) times(answers []string, calls int) (took []time.Duration, inARow 
 	for i, a := range answers {
 		f := strings.Fields(a)
 		if len(f) != 2*calls {
-			return nil, 0, fmt.Errorf("bench: %s, rank %d: %d readings of the clock, want %d", t.name, i, len(f), 2*calls)
+			return nil, 0, fmt.Errorf("bench: %s, rank %d: got %d clock readings, want %d", t.name, i, len(f), 2*calls)
 		}
 		for ; len(f) > 0; f = f[2:] {
 			entered, err1 := strconv.ParseInt(f[0], 10, 64)

@@ -45,7 +45,7 @@ func (c *canaries) keep(what string, failed bool, buffers ...[]byte) {
 func (c *canaries) check() error {
 	for _, x := range c.kept {
 		if s := sum(x.data); s != x.sum {
-			return fmt.Errorf("a buffer of %s has changed after the call had returned (%d bytes, sum %x, was %x)", x.what, len(x.data), s, x.sum)
+			return fmt.Errorf("a buffer of %s changed after the call returned (%d bytes, checksum %x, was %x)", x.what, len(x.data), s, x.sum)
 		}
 	}
 	return nil

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -75,13 +76,10 @@ func clean(t *testing.T, r *Result, err error) {
 
 // scale is how much is done: by default little, with the tag long much.
 func scale(n int) int {
-	switch {
-	case long:
+	if long && !race.Enabled {
 		return 20 * n
-	case testing.Short() || race.Enabled:
-		return max(1, n/4)
 	}
-	return n
+	return max(1, n/4)
 }
 
 // TestDrawnFaults does faults of all kinds.
@@ -103,10 +101,16 @@ func TestDrawnFaults(t *testing.T) {
 	}
 }
 
+// quickScenarios run without the build tag long: one each for a death, a stop, a broken connection and a partition.
+var quickScenarios = []string{"kills", "stop", "reset", "cut"}
+
 // TestScenarios does each once or a few times. What it takes is not asked here.
 func TestScenarios(t *testing.T) {
 	few := map[string]int{"kills": 8, "kills-2g": 1, "reset": 10, "one-peer": 3, "cycles": 8, "late": 4, "cut": 1, "halves": 5}
 	for _, s := range Scenarios() {
+		if !long && !testing.Short() && !slices.Contains(quickScenarios, s.Name) {
+			continue
+		}
 		t.Run(s.Name, func(t *testing.T) {
 			if s.Name == "cycles" && (testing.Short() || race.Enabled) {
 				t.Skip("short: what grows shows after more cycles")

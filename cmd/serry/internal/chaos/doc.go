@@ -9,4 +9,4 @@ import "errors"
 const CalmSteps = 10
 
 // ErrNoFaultpoints: this binary cannot die at a named point.
-var ErrNoFaultpoints = errors.New("chaos: to die at named points takes a binary that is built with them: go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then use that, or name it with --faultpoint")
+var ErrNoFaultpoints = errors.New("chaos: killing ranks at named points needs a binary with fault points: run go build -tags faultpoint -o serry-faultpoint ./cmd/serry, then pass --faultpoint ./serry-faultpoint")

@@ -21,14 +21,14 @@ type kind struct {
 }
 
 var allKinds = []kind{
-	{"point", 24, "a rank kills itself at a named point of the code", (*runner).killAtPoint, func(r *runner) bool { return r.o.Tagged }},
-	{"kill", 6, "a rank is killed at any time", (*runner).killAnyTime, nil},
+	{"point", 24, "a rank kills itself at a named point in the code", (*runner).killAtPoint, func(r *runner) bool { return r.o.Tagged }},
+	{"kill", 6, "a rank is killed at a random moment", (*runner).killAnyTime, nil},
 	{"two", 3, "two ranks are killed at once", (*runner).killTwo, func(r *runner) bool { return r.cfg.Ranks >= 4 && r.cfg.Hosts == 1 }},
-	{"pause", 3, "a rank is stopped for less than the deadline, and continued", (*runner).pause, nil},
-	{"stop", 1, "a rank is stopped, excluded and continued", (*runner).stop, nil},
-	{"reset", 3, "a connection is closed under a rank", func(r *runner) error { return r.hurt("reset") }, (*runner).hasTCP},
-	{"garble", 3, "a connection gets bytes that are no frame", func(r *runner) error { return r.hurt("garble") }, (*runner).hasTCP},
-	{"cut", 1, "a host is cut off, and the cut heals", (*runner).cutHost, func(r *runner) bool { return r.net != nil && r.cfg.Hosts >= 3 }},
+	{"pause", 3, "a rank is stopped for less than the deadline, then resumed", (*runner).pause, nil},
+	{"stop", 1, "a rank is stopped until it is evicted, then resumed", (*runner).stop, nil},
+	{"reset", 3, "one of a rank's connections is closed", func(r *runner) error { return r.hurt("reset") }, (*runner).hasTCP},
+	{"garble", 3, "garbage is written to a connection", func(r *runner) error { return r.hurt("garble") }, (*runner).hasTCP},
+	{"cut", 1, "a host is partitioned from the others, then reconnected", (*runner).cutHost, func(r *runner) bool { return r.net != nil && r.cfg.Hosts >= 3 }},
 	{"host", 1, "a host is lost with all its ranks", (*runner).loseHost, func(r *runner) bool { return r.net != nil }},
 }
 
@@ -76,7 +76,7 @@ func (c *Config) check() error {
 		}
 	}
 	that(3 <= c.Ranks && c.Ranks <= 64, "--ranks %d: want a number from 3 to 64", c.Ranks)
-	that(1 <= c.Hosts && c.Hosts <= c.Ranks, "--hosts %d: want a number from 1 to that of the ranks, %d", c.Hosts, c.Ranks)
+	that(1 <= c.Hosts && c.Hosts <= c.Ranks, "--hosts %d: want a number from 1 to %d, the number of ranks", c.Hosts, c.Ranks)
 	that(1 <= c.Faults && c.Faults <= 1_000_000, "--faults %d: want a number from 1 to 1000000", c.Faults)
 	that(slices.Contains([]string{"shm", "tcp", "mixed"}, c.Links), "--links %s: want shm, tcp or mixed", c.Links)
 	that(100*time.Millisecond <= c.Deadline && c.Deadline <= time.Minute, "--deadline %v: want a time from 100ms to 1m", c.Deadline)
@@ -166,7 +166,7 @@ func (r *runner) survive(marks []int, where string, dead ...int) error {
 			return !slices.ContainsFunc(dead, func(d int) bool { return slices.Contains(in, fmt.Sprint(d)) })
 		})
 		if err != nil {
-			return r.broken("P5", "%s does not go on without ranks %v (%s): %v", m.Name, dead, where, firstLine(err))
+			return r.broken("P5", "%s did not resume after the loss of ranks %v (%s): %v", m.Name, dead, where, firstLine(err))
 		}
 		return nil
 	})
@@ -224,7 +224,7 @@ func (r *runner) tell(m *Member, format string, a ...any) error {
 		return r.broken("", "%v", err)
 	}
 	if err := r.find(m, from, patience, func(line string) bool { return line == "did "+order }); err != nil {
-		return r.broken("P5", "%s does not carry out %q: %s", m.Name, order, firstLine(err))
+		return r.broken("P5", "%s did not execute the command %q: %s", m.Name, order, firstLine(err))
 	}
 	return nil
 }
@@ -286,7 +286,7 @@ const misses = 3
 func (r *runner) killAtPoint() error {
 	ts := r.targets()
 	if len(ts) == 0 {
-		return fmt.Errorf("chaos: no rank comes to any of these points with links %s: %s", r.cfg.Links, strings.Join(r.cfg.Points, ","))
+		return fmt.Errorf("chaos: no rank reaches any of these fault points with links %s: %s", r.cfg.Links, strings.Join(r.cfg.Points, ","))
 	}
 	t := ts[r.turn%len(ts)]
 	r.turn++
@@ -351,12 +351,12 @@ func (r *runner) dies(m *Member, from int, point string) (died bool, err error) 
 	switch {
 	case m.Ended():
 		if killed, _ := readGrave(m.Args.Grave); killed == 0 {
-			return false, r.broken("", "%s was to die at %s and ended otherwise: %s", m.Name, point, m.Stderr())
+			return false, r.broken("", "%s should have died at %s but exited for another reason: %s", m.Name, point, m.Stderr())
 		}
 		m.killed = 1 // the grave says when
 		return true, nil
 	case err != nil:
-		return false, r.broken("P5", "%s was to die at %s and neither did nor went on", m.Name, point)
+		return false, r.broken("P5", "%s should have died at %s but hung", m.Name, point)
 	}
 	r.missed++
 	return false, nil
@@ -473,7 +473,7 @@ func (r *runner) pause() error {
 // step waits until a rank has begun another ten steps.
 func (r *runner) step(m *Member) error {
 	if err := r.find(m, m.Count(), hang, func(line string) bool { return strings.HasPrefix(line, "step ") }); err != nil {
-		return r.broken("P5", "%s does not go on: %s", m.Name, firstLine(err))
+		return r.broken("P5", "%s made no progress: %s", m.Name, firstLine(err))
 	}
 	return nil
 }
@@ -489,7 +489,7 @@ func (r *runner) stop() error {
 	}
 	r.w.Cont(m)
 	if !r.wait(m, hang) {
-		return r.broken("P5", "%s was stopped, excluded and continued, and does not end", m.Name)
+		return r.broken("P5", "%s did not exit after it was stopped, evicted and resumed", m.Name)
 	}
 	return r.replace(v)
 }
@@ -508,7 +508,7 @@ func (r *runner) hurt(how string) error {
 		return did || strings.HasPrefix(line, "cannot ")
 	})
 	if err != nil {
-		return r.broken("P5", "%s does not go on: %s", m.Name, firstLine(err))
+		return r.broken("P5", "%s made no progress: %s", m.Name, firstLine(err))
 	}
 	if !did {
 		return nil // it had no connection
@@ -543,7 +543,7 @@ func (r *runner) loseHost() error {
 	}
 	for _, x := range gone {
 		if !r.wait(r.w.Live[x], hang) {
-			return r.broken("", "%s was killed and does not end", r.w.Live[x].Name)
+			return r.broken("", "%s did not exit after it was killed", r.w.Live[x].Name)
 		}
 	}
 	if err := r.net.Renew(h); err != nil {
@@ -578,7 +578,7 @@ func (r *runner) cutHost() error {
 	}
 	for _, x := range cut {
 		if m := r.w.Live[x]; !r.wait(m, hang) {
-			return r.broken("P5", "%s is cut off and does not end", m.Name)
+			return r.broken("P5", "%s did not exit after its host was partitioned", m.Name)
 		}
 	}
 	if err := r.net.Hosts[h].Cut(false); err != nil {

@@ -1,5 +1,6 @@
-//go:build long && !race
+//go:build long
 
 package chaos
 
+// long is set by make test-long, which runs every scenario and more faults.
 const long = true

@@ -26,7 +26,7 @@ func (r *rank) attach(step int) []byte {
 // takeOver finds the groups of a newcomer, and the step. A group whose last other member died while it came in is no more.
 func (r *rank) takeOver(attached []byte) (step int, err error) {
 	if len(attached) < 4 {
-		return 0, fmt.Errorf("chaos: nothing was attached for rank %d", r.Rank)
+		return 0, fmt.Errorf("chaos: rank %d received no attached state when it joined", r.Rank)
 	}
 	step = int(binary.LittleEndian.Uint32(attached))
 	ids := map[string]uint64{}
@@ -48,7 +48,7 @@ func (r *rank) takeOver(attached []byte) (step int, err error) {
 			}
 		}
 		if g := r.groups[name]; ids[name] != 0 && (g == nil || g.ID() != ids[name]) {
-			return 0, fmt.Errorf("the newcomer has no group %s (attached: %s)", name, attached[4:])
+			return 0, fmt.Errorf("the joining rank has no group %s (attached: %s)", name, attached[4:])
 		}
 	}
 	return step, nil
@@ -162,7 +162,7 @@ func (r *rank) move(m move) error {
 func (r *rank) returned(o *op, c *collectives.Call, g guarded, res pg.Result, err error) error {
 	over := r.note(o, res, err, c.Out)
 	if !g.whole() {
-		r.say("violation %v has written around its output", o)
+		r.say("violation %v wrote outside its output buffer", o)
 	}
 	r.canaries.keep(o.String(), err != nil, g.all)
 	if len(c.In) > 0 && (len(c.Out) == 0 || &c.In[0] != &c.Out[0]) {

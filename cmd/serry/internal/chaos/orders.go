@@ -86,7 +86,7 @@ func (r *rank) carryOut(line string, step int) error {
 		if a.op = history.ParseOp(op); op == "" {
 			faultpoint.Arm(a.point, a.nth, r.fate(a.stop))
 		} else if a.op == 0 {
-			return fmt.Errorf("chaos: no operation has the name %q", op)
+			return fmt.Errorf("chaos: unknown operation %q", op)
 		}
 		r.aim = a
 		r.armed, r.until = line, step+tries
@@ -121,7 +121,7 @@ func (r *rank) carryOut(line string, step int) error {
 	case "invite":
 		r.say("invite %s", r.w.Invite())
 	default:
-		return fmt.Errorf("chaos: the order %q is unknown", line)
+		return fmt.Errorf("chaos: unknown command %q", line)
 	}
 	r.say("did %s", line)
 	return nil

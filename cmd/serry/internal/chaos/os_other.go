@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-var errNoSocket = errors.New("chaos: connections are hurt only on linux")
+var errNoSocket = errors.New("chaos: connection faults need Linux")
 
 func hurtSocket(n int, garble bool) error { return errNoSocket }
 

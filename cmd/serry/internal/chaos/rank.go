@@ -121,7 +121,7 @@ type started struct {
 func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err error) {
 	r := &rank{out: out, groups: map[string]*pg.Group{}, works: map[*op]*started{}, orders: make(chan string, 16)}
 	if err := json.Unmarshal([]byte(args), &r.RankArgs); err != nil {
-		return fmt.Errorf("chaos: a rank is started by serry chaos, not by hand: %w", err)
+		return fmt.Errorf("chaos: this subcommand is internal to serry chaos: %w", err)
 	}
 	if in != nil {
 		go r.listen(in)

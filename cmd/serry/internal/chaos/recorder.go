@@ -32,7 +32,7 @@ func newRecorder(path string) (*recorder, error) {
 func create(path string) (*os.File, error) {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL|os.O_APPEND, 0o600)
 	if err != nil {
-		return nil, fmt.Errorf("chaos: nothing can be recorded: %w", err)
+		return nil, fmt.Errorf("chaos: cannot record the history: %w", err)
 	}
 	return f, nil
 }

@@ -38,7 +38,7 @@ func TestMachineThatDiffers(t *testing.T) {
 	require.NoError(t, w.replay(&r))
 	require.Equal(t, 1, r.Machines)
 	require.Len(t, r.Problems, 2)
-	require.Contains(t, r.Problems[0], "the machine of b does not do again what it did: step 2 of rank 0 (incarnation 1), at 1ms: Closed{")
+	require.Contains(t, r.Problems[0], "replaying the membership log of b gave different outputs: step 2 of rank 0 (incarnation 1), at 1ms: Closed{")
 	require.Contains(t, r.Problems[1], "c: this is no tape")
 	res := newResult("x", &Config{})
 	res.take(&r, Found{})

@@ -86,7 +86,7 @@ type Result struct {
 	ByPoint     map[string]Point `json:"by_point"`
 	ByOperation map[string]int   `json:"by_operation,omitempty"` // kills at a point in an operation
 	ByRank      map[string]int   `json:"by_rank"`
-	Frames      int              `json:"frames"`         // that were delayed or refused besides
+	Frames      int              `json:"frames"`         // that were also delayed or refused
 	Operations  int              `json:"operations"`     // that ranks returned from, and that were checked
 	Steps       int              `json:"steps_replayed"` // of the machines of Machines processes, which gave the same again
 	Machines    int              `json:"machines_replayed"`
@@ -203,7 +203,7 @@ func (r *Result) Print(w io.Writer) {
 	}
 	if len(r.ByPoint) > 0 {
 		t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-		fmt.Fprintf(t, "  fault\ttimes\tgone on after: p50 ms\tp99\tmax\n")
+		fmt.Fprintf(t, "  fault\tcount\trecovery: p50 ms\tp99\tmax\n")
 		for _, name := range slices.Sorted(maps.Keys(r.ByPoint)) {
 			p := r.ByPoint[name]
 			if p.Resume.Count == 0 {
@@ -219,14 +219,14 @@ func (r *Result) Print(w io.Writer) {
 	}
 	if n := len(r.ByOperation); n > 0 {
 		least := slices.Min(slices.Collect(maps.Values(r.ByOperation)))
-		fmt.Fprintf(w, "  %s of a point and an operation, each %s or more\n", count(n, "pair"), count(least, "time"))
+		fmt.Fprintf(w, "  %s of fault point and operation, each hit at least %s\n", count(n, "combination"), count(least, "time"))
 	}
 	if r.Frames > 0 {
-		fmt.Fprintf(w, "  %s delayed or refused besides\n", count(r.Frames, "frame"))
+		fmt.Fprintf(w, "  %s also delayed or refused\n", count(r.Frames, "frame"))
 	}
 	fmt.Fprintf(w, "  %s, %s checked, %s, %s, %s, %.1f s\n", count(r.Faults, "fault"), count(r.Operations, "operation"),
 		count(r.Violations, "violation"), count(r.Hangs, "hang"), count(r.WrongBlames, "wrong blame"), r.Seconds)
-	fmt.Fprintf(w, "  %s of the machines of %s run again from their tapes\n", count(r.Steps, "step"), count(r.Machines, "process"))
+	fmt.Fprintf(w, "  %s replayed from the event logs of %s\n", count(r.Steps, "membership step"), count(r.Machines, "process"))
 	for _, n := range r.Notes {
 		fmt.Fprintf(w, "  %s\n", n)
 	}
@@ -238,7 +238,7 @@ func (r *Result) Print(w io.Writer) {
 		if !b.OK {
 			verdict = "missed"
 		}
-		fmt.Fprintf(w, "  %s: asked %s %g %s, measured %g: %s\n", b.What, how, b.Asked, b.Unit, b.Measured, verdict)
+		fmt.Fprintf(w, "  %s: %s (expected %s %g): %s\n", b.What, strings.TrimSpace(fmt.Sprintf("%g %s", b.Measured, b.Unit)), how, b.Asked, verdict)
 	}
 	slices.SortStableFunc(r.Found, func(a, b Found) int { return cmp.Compare(a.World, b.World) })
 	for i, f := range r.Found {
@@ -246,6 +246,6 @@ func (r *Result) Print(w io.Writer) {
 			fmt.Fprintf(w, "  ... and %d more\n", len(r.Found)-i)
 			break
 		}
-		fmt.Fprintf(w, "  VIOLATION %s: %s (world %d, program %d, kept in %s)\n", f.Property, f.Text, f.World, f.Seed, f.Kept)
+		fmt.Fprintf(w, "  VIOLATION %s: %s (world %d, program seed %d, saved in %s)\n", f.Property, f.Text, f.World, f.Seed, f.Kept)
 	}
 }

@@ -83,7 +83,7 @@ type runner struct {
 const frameFaults = "(full (kind data p2p) (chance 0.02)) (delay 2ms (every 53)) (delay 1ms recv (every 71))"
 
 // errBroken: the world cannot be used any more; a violation says why.
-var errBroken = errors.New("chaos: the world is broken")
+var errBroken = errors.New("chaos: the world has failed")
 
 // Run does faults to worlds, and checks all that their ranks saw. If it ends early it returns, beside the error, what it has.
 func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
@@ -97,7 +97,7 @@ func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
 	defer r.close()
 	kinds := r.kinds()
 	if len(kinds) == 0 {
-		return nil, fmt.Errorf("chaos: none of these faults can be done here: %s", strings.Join(cfg.Kinds, ","))
+		return nil, fmt.Errorf("chaos: none of these faults is possible with these ranks, hosts, links and binary: %s", strings.Join(cfg.Kinds, ","))
 	}
 	err = r.drawn(kinds)
 	r.sayNever()
@@ -122,7 +122,7 @@ func (r *runner) drawn(kinds []kind) error {
 		if r.res.Faults > before {
 			idle = 0
 		} else if idle++; idle == 5 {
-			return fmt.Errorf("chaos: in %d worlds no fault could be done; the last: %w", idle, cmp.Or(r.failed, errors.New("no rank came to its point")))
+			return fmt.Errorf("chaos: could not inject a fault in %d worlds; last error: %w", idle, cmp.Or(r.failed, errors.New("no rank reached its fault point")))
 		}
 	}
 	return nil
@@ -136,7 +136,7 @@ func (r *runner) result(err error) *Result {
 			r.res.Ended = "interrupted"
 		}
 		if n := r.res.Faults - r.checked; n > 0 {
-			r.res.Ended += fmt.Sprintf("; the last faults, %d, are not checked", n)
+			r.res.Ended += fmt.Sprintf("; the last %d faults were not checked", n)
 		}
 	}
 	r.res.end()
@@ -152,7 +152,7 @@ func (r *runner) sayNever() {
 		}
 	}
 	if slices.Sort(ts); len(ts) > 0 {
-		r.res.note("no rank comes to: %s", strings.Join(ts, ", "))
+		r.res.note("fault points that no rank reached: %s", strings.Join(ts, ", "))
 	}
 }
 
@@ -162,7 +162,7 @@ func newRunner(ctx context.Context, o Options, cfg Config, name string) (*runner
 	if cfg.Hosts > 1 {
 		var err error
 		if r.net, err = harness.NewNetwork(cfg.Hosts + cfg.spare); err != nil {
-			r.res.note("runs on one host: %v", err)
+			r.res.note("ran on one host: %v", err)
 			r.progress.Keep("chaos: %v: running on loopback", err)
 			r.cfg.Hosts, r.res.Hosts = 1, 1
 		}
@@ -287,7 +287,7 @@ func (p *problem) Error() string { return p.text }
 
 func (r *runner) begun(m *Member, d time.Duration) error {
 	if err := r.find(m, 0, d, func(line string) bool { return strings.HasPrefix(line, "begins ") }); err != nil {
-		return r.broken("P8", "%s was not let in: %v", m.Name, err)
+		return r.broken("P8", "%s could not join: %v", m.Name, err)
 	}
 	return nil
 }

@@ -66,7 +66,7 @@ func (r *runner) etcd(host *harness.Host) (url string, stop func(), err error) {
 func halves(r *runner, n int) error {
 	url, stop, err := r.etcd(r.net.Hosts[2])
 	if err != nil {
-		r.res.Skipped = fmt.Sprintf("what takes a witness: %v", err)
+		r.res.Skipped = fmt.Sprintf("the cases with a witness: %v", err)
 	} else {
 		defer stop()
 	}
@@ -104,14 +104,14 @@ func halves(r *runner, n int) error {
 			return err
 		}
 		if !h.nobody {
-			r.res.atLeast(h.name+": one half goes on", float64(times), float64(on), "")
-			r.res.atMost(h.name+": until it does, the longest", 1500, millis(x.on).Max, "ms")
+			r.res.atLeast(h.name+": runs in which one half continued", float64(times), float64(on), "")
+			r.res.atMost(h.name+": longest time until it continued", 1500, millis(x.on).Max, "ms")
 		}
 		if h.nobody || h.cut != nil {
-			r.res.atMost(h.name+": until the other has ErrNoQuorum, the longest", 1500, millis(x.out).Max, "ms")
+			r.res.atMost(h.name+": longest time until the other half got ErrNoQuorum", 1500, millis(x.out).Max, "ms")
 		}
 		if !h.witness {
-			r.res.atLeast(h.name+": its error says what to do", float64(times), float64(advised), "")
+			r.res.atLeast(h.name+": errors that said what to do", float64(times), float64(advised), "")
 		}
 	}
 	return nil
@@ -144,7 +144,7 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 		out = r.ended(upper)
 	}
 	if out == nil {
-		return false, "", r.broken("P5", "%s: no half ends", h.name)
+		return false, "", r.broken("P5", "%s: neither half stopped", h.name)
 	}
 	r.res.fault(h.name, out...)
 	for _, line := range r.w.Live[out[0]].Lines() {
@@ -156,7 +156,7 @@ func (r *runner) halve(h *halving) (on bool, why string, err error) {
 		return false, why, nil
 	}
 	if slices.Equal(out, h.on) {
-		return false, why, r.broken("P7", "%s: ranks %v do not go on: %s", h.name, out, why)
+		return false, why, r.broken("P7", "%s: ranks %v did not continue: %s", h.name, out, why)
 	}
 	if err := r.survive(marks, h.name, out...); err != nil {
 		return false, why, err

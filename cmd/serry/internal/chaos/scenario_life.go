@@ -62,7 +62,7 @@ func environment(r *runner, n int) error {
 		joined++
 		return nil
 	}, nil)
-	r.res.atLeast("replacements let in by SERRY_PEERS", float64(n), float64(joined), "")
+	r.res.atLeast("replacements that joined through SERRY_PEERS", float64(n), float64(joined), "")
 	return err
 }
 
@@ -92,7 +92,7 @@ func (r *runner) ask(m *Member, order string) (answer string, err error) {
 		return ok
 	})
 	if err != nil {
-		return "", r.broken("P5", "%s does not answer %s: %s", m.Name, order, firstLine(err))
+		return "", r.broken("P5", "%s did not answer %s: %s", m.Name, order, firstLine(err))
 	}
 	return answer, nil
 }
@@ -121,7 +121,7 @@ func cycles(r *runner, n int) error {
 				return r.broken("", "%v", err)
 			}
 			if !r.wait(m, hang) {
-				return r.broken("P5", "%s does not leave", m.Name)
+				return r.broken("P5", "%s did not leave", m.Name)
 			}
 		}
 		if err := r.survive(marks, "cycle", v); err != nil {
@@ -144,14 +144,14 @@ func cycles(r *runner, n int) error {
 		return err
 	}, nil)
 	r.res.atLeast("cycles", float64(n), float64(r.res.Faults), "")
-	r.res.atMost("goroutines more", 0, float64(last.Goroutines-first.Goroutines), "")
-	r.res.atMost("descriptors more", 0, float64(last.Descriptors-first.Descriptors), "")
-	r.res.atMost("memfds more", 0, float64(last.Memfds-first.Memfds), "")
-	r.res.atMost("mappings more", 0, float64(last.Mappings-first.Mappings), "")
-	r.res.atMost("resident memory more", 8, float64(last.Resident-first.Resident)/(1<<20), "MiB")
+	r.res.atMost("leaked goroutines", 0, float64(last.Goroutines-first.Goroutines), "")
+	r.res.atMost("leaked file descriptors", 0, float64(last.Descriptors-first.Descriptors), "")
+	r.res.atMost("leaked memfds", 0, float64(last.Memfds-first.Memfds), "")
+	r.res.atMost("leaked mappings", 0, float64(last.Mappings-first.Mappings), "")
+	r.res.atMost("growth of resident memory", 8, float64(last.Resident-first.Resident)/(1<<20), "MiB")
 	r.res.note("rank 0 after %d cycles: %+v", warm, first)
 	r.res.note("rank 0 after %d cycles: %+v", n, last)
-	r.res.note("each rank that leaves, also at the end, looks for goroutines that are left (goleak)")
+	r.res.note("every rank checks for leaked goroutines when it leaves")
 	return err
 }
 
@@ -173,7 +173,7 @@ func collecting(r *runner, n int) error {
 		r.res.fault("gc")
 		for _, m := range r.w.Live {
 			if !r.wait(m, patience) {
-				return r.broken("P5", "%s does not end", m.Name)
+				return r.broken("P5", "%s did not exit", m.Name)
 			}
 		}
 		st.end()
@@ -197,11 +197,11 @@ func collecting(r *runner, n int) error {
 		return nil
 	}, nil)
 	m, o := millis(late), millis(own)
-	r.res.atLeast("heartbeats looked at", 100, float64(m.Count), "")
-	r.res.atMost("the agent's heartbeats late, the longest, less the times in which a core stood still", 5, o.Max, "ms")
+	r.res.atLeast("heartbeats measured", 100, float64(m.Count), "")
+	r.res.atMost("longest heartbeat delay, excluding stalls of a whole core", 5, o.Max, "ms")
 	c := millis(calm)
-	r.res.note("cores that stood still for %v or more: %d times", stallFrom, len(st.all))
-	r.res.note("heartbeats late: p50 %.2f ms, p99 %.2f ms, longest %.2f ms; before, without a collection: %.2f, %.2f, %.2f ms (every %v, for %v each)",
+	r.res.note("core stalls of %v or more: %d", stallFrom, len(st.all))
+	r.res.note("heartbeat delay: p50 %.2f ms, p99 %.2f ms, longest %.2f ms; without garbage collection: %.2f, %.2f, %.2f ms (every %v, for %v each)",
 		m.P50, m.P99, m.Max, c.P50, c.P99, c.Max, beatEvery, collectFor/2)
 	return err
 }

@@ -15,14 +15,14 @@ func (x *reached) report(r *Result, n int, barOn, barOut bool) {
 	on, out := millis(x.on), millis(x.out)
 	r.atLeast("trials", float64(n), float64(len(x.on)), "")
 	if barOn {
-		r.atMost("from the cut to the majority's next operation, the longest", 1500, on.Max, "ms")
+		r.atMost("longest time from the partition to the majority's next operation", 1500, on.Max, "ms")
 	}
-	r.note("from the cut to the majority's next operation: p50 %.0f ms, longest %.0f ms", on.P50, on.Max)
+	r.note("from the partition to the majority's next operation: p50 %.0f ms, longest %.0f ms", on.P50, on.Max)
 	if out.Count > 0 {
 		if barOut {
-			r.atMost("from the cut to ErrNoQuorum, the longest", 1500, out.Max, "ms")
+			r.atMost("longest time from the partition to ErrNoQuorum", 1500, out.Max, "ms")
 		}
-		r.note("from the cut to ErrNoQuorum: p50 %.0f ms, longest %.0f ms", out.P50, out.Max)
+		r.note("from the partition to ErrNoQuorum: p50 %.0f ms, longest %.0f ms", out.P50, out.Max)
 	}
 }
 
@@ -58,7 +58,7 @@ func cutOne(r *runner, n int) error {
 	var x reached
 	err := r.within(n, 3, func(int) error { return r.cutHost() }, x.add)
 	x.report(r.res, n, true, false)
-	r.res.note("after the cut a replacement of the rank that was cut off has joined, each time")
+	r.res.note("after each partition, a replacement for the isolated rank joined")
 	return err
 }
 
@@ -94,7 +94,7 @@ func pairCut(r *runner, n int) error {
 		}
 		right++
 		if !r.wait(m, hang) {
-			return r.broken("P5", "%s was dropped and does not end", m.Name)
+			return r.broken("P5", "%s did not exit after it was evicted", m.Name)
 		}
 		if err := heal(); err != nil {
 			return err
@@ -110,8 +110,8 @@ func pairCut(r *runner, n int) error {
 		}
 	})
 	x.report(r.res, n, false, false)
-	r.res.atLeast("the higher rank was dropped", float64(n), float64(right), "")
-	r.res.atLeast("it got ErrEvicted", float64(n), float64(evicted), "")
+	r.res.atLeast("runs in which the higher rank was evicted", float64(n), float64(right), "")
+	r.res.atLeast("runs in which it got ErrEvicted", float64(n), float64(evicted), "")
 	return err
 }
 

@@ -91,8 +91,8 @@ func (x *exclusions) add(run *history.Run) {
 
 func (x *exclusions) report(r *Result, n int) {
 	r.atLeast("excluded", float64(n), float64(x.count), "")
-	r.atLeast("excluded by name", float64(n), float64(x.named), "")
-	r.atLeast("continued: ErrEvicted", float64(n), float64(x.evicted), "")
+	r.atLeast("evictions that named the stopped rank", float64(n), float64(x.named), "")
+	r.atLeast("resumed ranks that got ErrEvicted", float64(n), float64(x.evicted), "")
 }
 
 // stopped stops ranks at any time.
@@ -102,8 +102,8 @@ func stopped(r *runner, n int) error {
 		return err
 	}
 	x.report(r.res, n)
-	r.res.atLeast("from SIGSTOP to the exclusion, the shortest", ms(int64(r.cfg.Deadline)), ms(x.first), "ms")
-	r.res.note("from SIGSTOP to the exclusion, the longest: %.0f ms", ms(x.last))
+	r.res.atLeast("shortest time from SIGSTOP to eviction", ms(int64(r.cfg.Deadline)), ms(x.first), "ms")
+	r.res.note("longest time from SIGSTOP to eviction: %.0f ms", ms(x.last))
 	return nil
 }
 
@@ -117,7 +117,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 	}
 	for until := time.Now().Add(patience); m.State() != "T"; {
 		if time.Now().After(until) || m.Ended() {
-			return r.broken("P5", "%s was to stop at %s and did not", m.Name, point)
+			return r.broken("P5", "%s did not stop at %s", m.Name, point)
 		}
 		if err := r.sleep(time.Millisecond); err != nil {
 			return err
@@ -132,7 +132,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 	}
 	r.w.Cont(m)
 	if !r.wait(m, hang) {
-		return r.broken("P5", "%s was stopped at %s, excluded and continued, and does not end", m.Name, point)
+		return r.broken("P5", "%s did not exit after it was stopped at %s, evicted and resumed", m.Name, point)
 	}
 	return nil
 }
@@ -150,7 +150,7 @@ func midCopy(r *runner, n int) error {
 		})
 	}, x.add)
 	x.report(r.res, n)
-	r.res.note("each rank looks at its last %d buffers all the time; one that has changed is a violation of P4", canaryCount)
+	r.res.note("every rank keeps checking its last %d buffers; a changed buffer violates P4", canaryCount)
 	return err
 }
 
@@ -181,7 +181,7 @@ func reader(r *runner, n int) error {
 		success += successAfter(run)
 	})
 	x.report(r.res, n)
-	r.res.atMost("success of the operation that was stopped", 0, float64(success), "")
+	r.res.atMost("stopped operations that returned success", 0, float64(success), "")
 	return err
 }
 
@@ -242,8 +242,8 @@ func coordinator(r *runner, n int) error {
 	})
 	m := millis(took)
 	r.res.atLeast("trials", float64(n), float64(len(took)), "")
-	r.res.atMost("from the death to the new epoch, the longest", 200, m.Max, "ms")
-	r.res.atMost("coordinator excluded", 0, float64(excluded), "")
+	r.res.atMost("longest time from the death to the new epoch", 200, m.Max, "ms")
+	r.res.atMost("evictions of the coordinator", 0, float64(excluded), "")
 	r.res.note("from the death to the new epoch: p50 %.1f ms, p99 %.1f ms", m.P50, m.P99)
 	return err
 }
@@ -267,7 +267,7 @@ func late(r *runner, n int) error {
 	}, func(run *history.Run) {
 		excluded += excludedIn(run)
 	})
-	r.res.atLeast("times late", float64(n), float64(r.res.Faults), "")
+	r.res.atLeast("late arrivals", float64(n), float64(r.res.Faults), "")
 	r.res.atMost("excluded", 0, float64(excluded), "")
 	return err
 }

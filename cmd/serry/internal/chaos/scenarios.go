@@ -23,21 +23,21 @@ type Scenario struct {
 // Scenarios lists them, the most important first.
 func Scenarios() []Scenario {
 	return []Scenario{
-		{"kills", "ranks killed at every point, rank 0 as often as others; how long the others need (64 MiB resident)", 0, true, 1000, nil, kills(64<<20, 10, 50)},
-		{"kills-2g", "the same with 2 GiB resident in the victim", 0, true, 100, nil, kills(2<<30, 0, 100)},
-		{"stop", "a rank stopped beyond a deadline of 500 ms, continued, replaced", 0, false, 20, halfSecond, stopped},
-		{"midcopy", "stopped in mid-copy, excluded, replaced, continued: canaries", 0, true, 20, halfSecond, midCopy},
-		{"reader", "a reader of a decided operation stopped, continued after the slots were used again", 0, true, 20, halfSecond, reader},
-		{"coordinator", "the coordinator stopped while another dies", 0, false, 20, func(c *Config) { c.Deadline = 2 * time.Second }, coordinator},
-		{"late", "late by 250 of 500 ms, with 4 busy loops on the machine", 0, false, 500, halfSecond, late},
-		{"gc", "all callers wait while garbage is collected in a loop: how late the agent is", 3, false, 1, func(c *Config) { c.Ranks = 3 }, collecting},
-		{"cut", "3 hosts, one cut off, and the cut heals", 3, false, 5, three, cutOne},
-		{"halves", "2 + 2 ranks on two hosts: cut in half, or the half with the lowest rank lost for good; without a witness and with one", 2, false, 5, func(c *Config) { c.Ranks, c.Deadline, c.spare = 4, 10*time.Second, 1 }, halves},
-		{"pair", "3 hosts, two of them cut from each other, both ways and one way", 3, false, 4, three, pairCut},
-		{"reset", "connections reset in mid-operation", 0, false, 100, func(c *Config) { c.Links = "tcp" }, resets},
-		{"one-peer", "a rank killed in all_to_all when it has sent to exactly one peer", 0, false, 20, func(c *Config) { c.Links = "tcp" }, onePeer},
-		{"env", "torch's env:// with the store in rank 0, which is killed; its replacement has SERRY_PEERS only", 0, false, 5, nil, environment},
-		{"cycles", "join, leave, kill: nothing leaks", 0, false, 200, nil, cycles},
+		{"kills", "kill ranks, rank 0 included, at every fault point and time the recovery (64 MiB resident)", 0, true, 1000, nil, kills(64<<20, 10, 50)},
+		{"kills-2g", "like kills, with 2 GiB resident in the killed rank", 0, true, 100, nil, kills(2<<30, 0, 100)},
+		{"stop", "stop a rank for longer than a 500 ms deadline, then resume and replace it", 0, false, 20, halfSecond, stopped},
+		{"midcopy", "stop a rank in mid-copy, replace it, resume it, and check that it corrupts no buffer", 0, true, 20, halfSecond, midCopy},
+		{"reader", "stop a rank while it reads a result, and resume it after the staging buffers were reused", 0, true, 20, halfSecond, reader},
+		{"coordinator", "stop the coordinator while another rank dies", 0, false, 20, func(c *Config) { c.Deadline = 2 * time.Second }, coordinator},
+		{"late", "delay a rank by 250 ms of a 500 ms deadline, with 4 busy loops running", 0, false, 500, halfSecond, late},
+		{"gc", "measure heartbeat delay while callers wait and the garbage collector runs in a loop", 3, false, 1, func(c *Config) { c.Ranks = 3 }, collecting},
+		{"cut", "partition one of 3 hosts from the others, then reconnect it", 3, false, 5, three, cutOne},
+		{"halves", "partition two hosts of 2 ranks each, or lose the lowest rank's host, with and without a witness", 2, false, 5, func(c *Config) { c.Ranks, c.Deadline, c.spare = 4, 10*time.Second, 1 }, halves},
+		{"pair", "partition two of 3 hosts from each other, in one or both directions", 3, false, 4, three, pairCut},
+		{"reset", "reset connections in the middle of operations", 0, false, 100, func(c *Config) { c.Links = "tcp" }, resets},
+		{"one-peer", "kill a rank in all_to_all after it has sent to exactly one peer", 0, false, 20, func(c *Config) { c.Links = "tcp" }, onePeer},
+		{"env", "kill rank 0, which hosts torch's env:// store; its replacement joins through SERRY_PEERS", 0, false, 5, nil, environment},
+		{"cycles", "join, leave and kill repeatedly, and check for leaks", 0, false, 200, nil, cycles},
 	}
 }
 
@@ -93,7 +93,7 @@ func (s *Scenario) do(ctx context.Context, o Options, cfg Config) (*Result, erro
 	case s.points && !o.Tagged:
 		r.res.Skipped = ErrNoFaultpoints.Error()
 	case s.hosts > 1 && r.net == nil:
-		r.res.Skipped = "it takes network namespaces, which cannot be made here (they take root)"
+		r.res.Skipped = "cannot create network namespaces, which needs root"
 	default:
 		if err := s.run(r, min(s.times, cfg.Faults)); err != nil {
 			return r.result(err), err
@@ -123,7 +123,7 @@ func (r *runner) within(n, per int, f func(i int) error, after func(run *history
 		if i == began {
 			i++
 			if idle++; idle == 3 {
-				return fmt.Errorf("chaos: no world can be founded: %w", r.failed)
+				return fmt.Errorf("chaos: could not start a world: %w", r.failed)
 			}
 		}
 		r.after = after
@@ -165,11 +165,11 @@ func kills(resident int64, p50, p99 float64) func(r *runner, n int) error {
 		t := millis(r.res.resume)
 		r.res.atLeast("kills", float64(n), float64(r.res.Faults), "")
 		if p50 > 0 {
-			r.res.atMost("from kill(2) to the last survivor's next operation, p50", p50, t.P50, "ms")
+			r.res.atMost("time from the kill to the last survivor's next operation, p50", p50, t.P50, "ms")
 		}
-		r.res.atMost("from kill(2) to the last survivor's next operation, p99", p99, t.P99, "ms")
+		r.res.atMost("time from the kill to the last survivor's next operation, p99", p99, t.P99, "ms")
 		if r.missed > 0 {
-			r.res.note("%d times the victim did not come to its point: these are not counted", r.missed)
+			r.res.note("%d attempts are not counted because the rank did not reach its fault point", r.missed)
 		}
 		return nil
 	}

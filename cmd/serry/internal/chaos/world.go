@@ -235,7 +235,7 @@ func (w *World) replay(r *Report) error {
 		case err != nil:
 			r.Problems = append(r.Problems, fmt.Sprintf("%s: %v", m.Name, err))
 		case x.Differs != "":
-			r.Problems = append(r.Problems, fmt.Sprintf("the machine of %s does not do again what it did: %s", m.Name, x.Differs))
+			r.Problems = append(r.Problems, fmt.Sprintf("replaying the membership log of %s gave different outputs: %s", m.Name, x.Differs))
 		case x.Steps > 0:
 			r.Machines++
 		}

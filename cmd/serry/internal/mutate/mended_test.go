@@ -13,6 +13,9 @@ import (
 
 // TestMended: each fault that was mended has a test that passes now, and fails when the fault is back.
 func TestMended(t *testing.T) {
+	if !all {
+		t.Skip("with the build tag long")
+	}
 	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)

@@ -113,6 +113,9 @@ var violation = regexp.MustCompile(`(?:states|wake)_test\.go:\d+: (P\d+: .*)`)
 // TestSharedWords: each mutation of the protocol on shared words is found in collectives' ordinary exploration of the states
 // of two ranks, and again in a reduced one; what breaks sleep also where that is alone. Without a mutation nothing is found.
 func TestSharedWords(t *testing.T) {
+	if !all {
+		t.Skip("with the build tag long")
+	}
 	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)

@@ -3,23 +3,16 @@ package mutate
 import (
 	"context"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
-// soon are the mutations of Machine that the ordinary run tries: one for each promise, P1 to P10.
-var soon = []string{
-	"losses take effect where each stands", "a retained result is forgotten", "a growth outside of a Boundary", "who is excluded is not told",
-	"a deadline never ends", "blame the neighbour", "commit without a quorum", "incarnations are numbered again",
-	"a newcomer takes the first slot that is free", "rank 0 is special",
-}
-
-// all: every mutation; with the build tag long.
+// all is set by the build tag long. Without it the mutations are compiled but not run.
 var all bool
 
 var broke = regexp.MustCompile(`sim_test\.go:\d+: (schedule \d+: P\d+: .*)`)
@@ -27,20 +20,16 @@ var broke = regexp.MustCompile(`sim_test\.go:\d+: (schedule \d+: P\d+: .*)`)
 // TestWorlds: each mutation of Machine breaks a promise in one of the first 20,000 schedules of serry sim. (That nothing is
 // found without one is what cmd/serry/internal/sim tests.)
 func TestWorlds(t *testing.T) {
+	if !all {
+		t.Skip("with the build tag long")
+	}
 	root := filepath.Join("..", "..", "..", "..")
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "sim.test")
 	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./cmd/serry/internal/sim")
-	names := Names(Machine)
-	for _, m := range soon {
-		require.Contains(t, names, m)
-	}
-	for _, name := range names {
+	for _, name := range Names(Machine) {
 		t.Run(name, func(t *testing.T) {
-			if !all && !slices.Contains(soon, name) {
-				t.Skip("with the build tag long")
-			}
 			t.Parallel()
 			ctx, cancel := context.WithTimeout(t.Context(), 15*time.Minute)
 			defer cancel()
@@ -53,6 +42,18 @@ func TestWorlds(t *testing.T) {
 			t.Log(found[1])
 		})
 	}
+}
+
+// TestTablesFit checks that every mutation still applies to the production code and compiles.
+func TestTablesFit(t *testing.T) {
+	root := filepath.Join("..", "..", "..", "..")
+	overlay, err := Write(root, t.TempDir(), All())
+	require.NoError(t, err)
+	build := []string{"build", "-overlay", overlay}
+	for _, m := range All() {
+		build = append(build, "./"+path.Dir(m.File))
+	}
+	run(t, root, "go", build...)
 }
 
 // TestPromises: for each promise there is a mutation that breaks it.

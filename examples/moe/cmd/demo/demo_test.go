@@ -67,7 +67,7 @@ func readReport(t *testing.T, dir string) (r report, fields map[string]any) {
 // Two ranks are killed and replaced, rank 0 is one of them, and no bit differs.
 func TestDemo(t *testing.T) {
 	for _, links := range []string{"auto", "tcp"} {
-		if testing.Short() && links == "tcp" {
+		if (testing.Short() || !long) && links == "tcp" {
 			continue
 		}
 		t.Run(links, func(t *testing.T) {
@@ -141,8 +141,8 @@ func TestDemo(t *testing.T) {
 
 // Without a second replica a kill loses experts: the report says so, and the exit code.
 func TestOneReplicaIsNotEnough(t *testing.T) {
-	if testing.Short() {
-		t.Skip("long")
+	if testing.Short() || !long {
+		t.Skip("with the build tag long")
 	}
 	dir := t.TempDir()
 	code, _, stderr := runDemo(t, dir, "--replicas", "1")
@@ -174,8 +174,8 @@ func TestOneFlippedBitIsNoticed(t *testing.T) {
 
 // A replacement that dies while it joins is replaced in turn.
 func TestReplacementThatDies(t *testing.T) {
-	if testing.Short() {
-		t.Skip("long")
+	if testing.Short() || !long {
+		t.Skip("with the build tag long")
 	}
 	mark := filepath.Join(t.TempDir(), "died")
 	t.Setenv(dieOnce, mark)

@@ -1,0 +1,5 @@
+//go:build !long
+
+package serve
+
+const long = false

@@ -1,0 +1,5 @@
+//go:build !long
+
+package vec
+
+const long = false
