@@ -79,7 +79,7 @@ func (c *Comm) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error)
 		b = b[c.cfg.Shape.place(k):]
 	}
 	if at > uint64(len(b)) || uint64(hi-lo) > uint64(len(b))-at {
-		return nil, 0, fmt.Errorf("operation %d: rank %d says its part lies at %d+%d of %d bytes", o.Seq, p.Slot, at, hi-lo, len(b))
+		return nil, 0, fmt.Errorf("operation %d: rank %d published a corrupt range, %d+%d of %d bytes", o.Seq, p.Slot, at, hi-lo, len(b))
 	}
 	return b[at:][:hi-lo], lo, nil
 }

@@ -207,7 +207,7 @@ func (c *Call) check(size, rank int) error {
 // checkPieces is check for buffers in several pieces.
 func (c *Call) checkPieces(es int) error {
 	if c.Ins != nil && c.In != nil || c.Outs != nil && c.Out != nil {
-		return &ErrBadCall{c.Kind, "a buffer is given in one piece and in several: one of the two must be nil"}
+		return &ErrBadCall{c.Kind, "a buffer is given both as one slice and as a list of slices: one must be nil"}
 	}
 	for _, ps := range [...][][]byte{c.Ins, c.Outs} {
 		for i, p := range ps {

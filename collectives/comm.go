@@ -428,7 +428,7 @@ func (c *Comm) bind(p *peer) (*area, error) {
 	}
 	a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape)
 	if err != nil {
-		return nil, fmt.Errorf("rank %d (slot %d) and this one do not agree about the group's memory: %w", p.Rank, p.Slot, err)
+		return nil, fmt.Errorf("rank %d and this rank disagree about the group's memory layout: %w", p.Slot, err)
 	}
 	if a != nil {
 		p.area.Store(a)

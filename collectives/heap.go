@@ -48,7 +48,7 @@ func (h *Heap) alloc(n, limit int) ([]byte, error) {
 	off, at := room(h.spans, h.from, size)
 	if n < 0 || size < n || size > limit-off {
 		h.mu.Unlock()
-		return nil, NoRoom("no room for %d bytes of the program: %d of %d are left", n, limit-off, limit-h.from)
+		return nil, NoRoom("no room for %d bytes of user buffers: %d of %d are left", n, limit-off, limit-h.from)
 	}
 	h.spans = slices.Insert(h.spans, at, span{off: off, end: off + size})
 	h.mu.Unlock()

@@ -112,7 +112,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		size, rest := r.expected(l, v)
 		if cells {
 			if _, _, size = parseCell(b); size == 0 {
-				return nil, fmt.Errorf("operation %d: %v: what rank %d passes on is cut off", o.Seq, o.Kind, p.Slot)
+				return nil, fmt.Errorf("operation %d: %v: the data that rank %d forwarded is truncated", o.Seq, o.Kind, p.Slot)
 			}
 			rest = 0
 		}

@@ -34,7 +34,7 @@ type ErrSourceLost struct {
 }
 
 func (e *ErrSourceLost) Error() string {
-	return fmt.Sprintf("serry: %v: its root, rank %d, is lost and nobody has the data", e.Kind, e.Rank)
+	return fmt.Sprintf("serry: %v: the root (group rank %d) was lost, and no survivor has its data", e.Kind, e.Rank)
 }
 
 // Op is one operation under way. The zero value is ready for Start; it may be reused after it ended.
@@ -109,7 +109,7 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 func (c *Comm) fits(o *Op, v *Version) error {
 	slot, n := c.cfg.Shape.SlotBytes, 0
 	bad := func(f string, a ...any) error {
-		return &ErrBadCall{o.Kind, fmt.Sprintf(f+": open it with larger ones", a...)}
+		return &ErrBadCall{o.Kind, fmt.Sprintf(f+": create the group with a larger SlotBytes", a...)}
 	}
 	switch {
 	case o.Kind == Exchange:
@@ -119,7 +119,7 @@ func (c *Comm) fits(o *Op, v *Version) error {
 			}
 		}
 		if most := max(slot, c.cfg.MaxExchange); n > most {
-			return bad("%d bytes to give, the group's slots hold %d", n, most)
+			return bad("%d bytes to send, the group's slots hold %d", n, most)
 		}
 		return c.spill(o, n)
 	case !o.Kind.parted() && o.Kind != AllToAll:

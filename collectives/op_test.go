@@ -79,9 +79,12 @@ func (k *task) verify(x *simRank, o *Op) error {
 	return nil
 }
 
-// TestSizes runs each operation at the boundaries of slots and chunks, on 1 to 6 ranks, on 1 to 3 hosts.
+// TestSizes runs each operation at the boundaries of slots and chunks, on 1 to 3 ranks (6 with the tag long), on 1 to 3 hosts.
 func TestSizes(t *testing.T) {
 	for size := 1; size <= 6; size++ {
+		if !long && size > 3 {
+			continue
+		}
 		for hosts := 1; hosts <= min(size, 3); hosts++ {
 			t.Run(fmt.Sprintf("%d ranks on %d hosts", size, hosts), func(t *testing.T) {
 				runSizes(t, hosts, size, testSlot, 0, 8, testSlot/2-8, testSlot/2, testSlot/2+8, testSlot-8, testSlot, testSlot+8, 3*testSlot+40)
@@ -163,7 +166,7 @@ func (x *simRank) share(c *Call) []byte {
 func TestSchedules(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 600
-	if testing.Short() {
+	if !long || testing.Short() {
 		count = 100
 	}
 	for i := range uint64(count) {

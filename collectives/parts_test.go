@@ -50,7 +50,7 @@ func TestSlotsTooSmallForAllParts(t *testing.T) {
 		if ok {
 			require.NoError(t, err)
 		} else {
-			require.EqualError(t, err, "serry: reduce_scatter: the group's slots of 64 bytes are too small for parts of 6 ranks: open it with larger ones")
+			require.EqualError(t, err, "serry: reduce_scatter: the group's slots of 64 bytes are too small for parts of 6 ranks: create the group with a larger SlotBytes")
 		}
 	}
 }

@@ -45,6 +45,9 @@ func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 // has changed the order, that holds for integers, and all ranks have the same.
 func TestEveryPlanGivesTheSameBits(t *testing.T) {
 	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
+	if !long {
+		sizes = []int{2, 5, 8}
+	}
 	if race.Enabled || testing.Short() {
 		sizes = []int{5}
 	}

@@ -69,7 +69,7 @@ func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 		}
 	}
 	if n > uint64(len(s.data)) || off > uint64(len(s.data))-n {
-		return nil, fmt.Errorf("operation %d: rank %d says its part lies at %d+%d of a slot of %d bytes", o.Seq, p.Slot, off, n, len(s.data))
+		return nil, fmt.Errorf("operation %d: rank %d published a corrupt range, %d+%d of a staging buffer of %d bytes", o.Seq, p.Slot, off, n, len(s.data))
 	}
 	return s.data[off : off+n : off+n], nil
 }
@@ -189,7 +189,7 @@ func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) {
 }
 
 func (c *Comm) wrongLength(o *Op, r, has, want int) error {
-	return fmt.Errorf("operation %d: %v: length: rank %d gives %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
+	return fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
 }
 
 // balance says whether in an AllToAll at which all have arrived each takes what the other gives; the error is about a
@@ -252,7 +252,7 @@ func (c *Comm) takeAll(o *Op) (moved bool, err error) {
 				return false, nil
 			}
 			if h.length > maxPart || c.chunksOf(o.Kind, int(h.length)) > maxChunks {
-				return false, fmt.Errorf("operation %d: %v: rank %d says that it gives %d bytes", o.Seq, o.Kind, p.Slot, h.length)
+				return false, fmt.Errorf("operation %d: %v: rank %d published an impossible length of %d bytes", o.Seq, o.Kind, p.Slot, h.length)
 			}
 			n = max(n, c.chunksOf(o.Kind, int(h.length)))
 		}

@@ -250,7 +250,7 @@ func (w *stepSim) decide() {
 func TestSteps(t *testing.T) {
 	seed := uint64(time.Now().UnixNano())
 	count := 400
-	if testing.Short() {
+	if !long || testing.Short() {
 		count = 60
 	}
 	for i := range uint64(count) {

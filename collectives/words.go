@@ -91,7 +91,7 @@ func (x index) claim(group uint64) (off int, use uint64, err error) {
 	}
 }
 
-var errNoWord = errors.New("no word of the host is free")
+var errNoWord = errors.New("the host's control block is full")
 
 // place finds or makes a group's place. Several may do that at once, and die at it, and places that are given back leave
 // gaps, so who has taken a free place looks at all others before he makes it the group's. Of two who do, one at least sees
@@ -136,7 +136,7 @@ func (x index) place(group uint64) (int, error) {
 			return i, nil
 		}
 	}
-	return 0, fmt.Errorf("collectives: the host's words are contested: too many processes make group %#x at once", group)
+	return 0, fmt.Errorf("collectives: contention on the host's control block: too many processes create group %#x at once", group)
 }
 
 // confirm makes the claim of place at the group's, unless somebody else has one.

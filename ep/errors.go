@@ -10,21 +10,21 @@ import (
 // Errors of the program that calls. Nothing was sent, and the handle is as before.
 var (
 	// ErrStale: the handle was released, or the version that it belongs to is over.
-	ErrStale = errors.New("ep: stale handle: it was released, or its version of the group is over")
+	ErrStale = errors.New("ep: stale handle: it was released, or the group has changed since its dispatch")
 	// ErrUsed: Result or Fail has ended the handle before.
-	ErrUsed = errors.New("ep: the result of this handle was taken before")
+	ErrUsed = errors.New("ep: the result of this handle was already taken")
 	// ErrOutOfStep: the calls on a handle came in another order than StartDispatch, Recv, StartCombine, Result.
 	ErrOutOfStep = errors.New("ep: out of step")
 	// ErrNoBuffer: Config.Handles handles (or the group's depth) are live. Release one.
 	ErrNoBuffer = errors.New("ep: too many live handles")
 	// ErrDType: the rows do not have the type Config.DType.
-	ErrDType = errors.New("ep: call for another type of rows than Config.DType")
+	ErrDType = errors.New("ep: the row type of the call differs from Config.DType")
 	// ErrClosed: the Buffer was closed.
 	ErrClosed = errors.New("ep: closed")
 	// ErrGrown: the group has more ranks than the placement: SetPlacement first.
 	ErrGrown = errors.New("ep: the group has more ranks than the placement")
 	// ErrStaleRouting: the active ranks or the placement have changed since a Routing was made. It comes inside *ErrPoisoned.
-	ErrStaleRouting = errors.New("ep: the routing is of another set of ranks or another placement: dispatch with expert ids again")
+	ErrStaleRouting = errors.New("ep: the routing was made for another set of ranks or another placement: dispatch with expert ids again")
 	// ErrSelf: the group does not count this rank as active.
 	ErrSelf = errors.New("ep: this rank is not active in its group")
 )
@@ -96,7 +96,7 @@ type ErrCorrupt struct {
 }
 
 func (e *ErrCorrupt) Error() string {
-	return fmt.Sprintf("ep: corrupt part of rank %d: %s", e.Rank, e.Why)
+	return fmt.Sprintf("ep: corrupt part of group rank %d: %s", e.Rank, e.Why)
 }
 
 // ErrMismatch: two ranks do not run the same configuration. All ranks return the same one.
@@ -107,7 +107,7 @@ type ErrMismatch struct {
 }
 
 func (e *ErrMismatch) Error() string {
-	return fmt.Sprintf("ep: rank %d has %s %v, the lowest rank has %v", e.Rank, e.Field, fieldValue(e.Field, e.Theirs), fieldValue(e.Field, e.Want))
+	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, e.Field, fieldValue(e.Field, e.Theirs), fieldValue(e.Field, e.Want))
 }
 
 // fieldValue is the value of a field of Config as a program writes it.
@@ -189,7 +189,7 @@ type ErrPoisoned struct {
 }
 
 func (e *ErrPoisoned) Error() string {
-	s := fmt.Sprintf("ep: rank %d gave the step up: %v", e.Rank, e.Reason)
+	s := fmt.Sprintf("ep: group rank %d gave the step up: %v", e.Rank, e.Reason)
 	switch e.Reason {
 	case ReasonTooManyTokens, ReasonOverflow:
 		s += fmt.Sprintf(" (%d, at most %d)", e.A, e.B)
@@ -222,7 +222,7 @@ type ErrRerun struct {
 }
 
 func (e *ErrRerun) Error() string {
-	return fmt.Sprintf("ep: ranks %v lost, repeat the step in version %d", e.Lost, e.Epoch)
+	return fmt.Sprintf("ep: group ranks %v lost, repeat the step in epoch %d", e.Lost, e.Epoch)
 }
 
 func (e *ErrRerun) Unwrap() error { return e.Err }

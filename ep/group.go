@@ -88,7 +88,7 @@ func (e *RankLost) Error() string {
 	if e.Err != nil {
 		return e.Err.Error()
 	}
-	return fmt.Sprintf("ep: ranks %v lost, version %d goes on without them", e.Lost, e.Epoch)
+	return fmt.Sprintf("ep: group ranks %v lost, epoch %d continues without them", e.Lost, e.Epoch)
 }
 
 func (e *RankLost) Unwrap() error { return e.Err }

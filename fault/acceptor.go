@@ -178,7 +178,7 @@ func (m *Machine) sendPromise() {
 			v, err := parseValue(r.Value)
 			if err != nil {
 				x.Dead = nil
-				m.note("the record of a process of this host cannot be read: %v", err)
+				m.note("cannot decode the acceptor state of a process on this host: %v", err)
 				continue
 			}
 			x.Accepted, x.Value = r.Accepted, v

@@ -300,7 +300,7 @@ func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
 		}
 		found = true
 		m.slow = append(m.slow, suspicion{ID: m.at(s).ID, Kind: CauseSlow, Why: fmt.Sprintf(
-			"rank %d gave no word for %v, and nobody of its host gave it in its place", s, m.cfg.HeartbeatLimit)})
+			"rank %d did not respond to a view change for %v, and no rank on its host could answer for it", s, m.cfg.HeartbeatLimit)})
 	}
 	return found
 }

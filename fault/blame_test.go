@@ -28,7 +28,7 @@ func TestProbeThroughAnother(t *testing.T) {
 	l.w.cut(func(p, q *proc) bool { return p.id.Slot == 1 && q.id.Slot == 0 }, 10*time.Second)
 	l.run(3 * simHL)
 	l.wantView(l.rank(0).m.View().Epoch, "0 2")
-	l.wantEnd(l.rank(1), "do not reach each other")
+	l.wantEnd(l.rank(1), "cannot reach each other")
 	if !strings.HasPrefix(l.rank(1).ended, "evicted") {
 		t.Error(l.rank(1).ended)
 	}

@@ -110,7 +110,7 @@ func (m *Machine) onVouch(from ID, x vouch) {
 		if m.isSilent(x.ID) && !slices.Contains(m.vouched, x.ID) {
 			m.vouched = append(m.vouched, x.ID)
 		}
-		m.note("rank %d does not answer; rank %d, on its host, says that it lives: it is late, not lost", x.ID.Slot, from.Slot)
+		m.note("rank %d does not respond, but rank %d on the same host reports it alive: it is late, not lost", x.ID.Slot, from.Slot)
 	}
 }
 
@@ -151,7 +151,7 @@ func (m *Machine) own() report {
 		r.Silent.Add(id.Slot)
 		if m.voucher(*p) == nil {
 			r.Suspects = append(r.Suspects, suspicion{ID: id, Kind: CauseSilent, Why: fmt.Sprintf(
-				"rank %d was silent for %v to rank %d, and nobody of its host speaks for it", id.Slot, m.cfg.HeartbeatLimit, m.self.Slot)})
+				"rank %d sent no heartbeat for %v to rank %d, and no rank on its host reports it alive", id.Slot, m.cfg.HeartbeatLimit, m.self.Slot)})
 		}
 	}
 	for _, id := range m.proof {
@@ -318,7 +318,7 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 				continue
 			}
 			add(suspicion{ID: m.at(s).ID, Kind: CauseLink,
-				Why: fmt.Sprintf("rank %d and others do not reach each other, and it has the fewest working links", s)})
+				Why: fmt.Sprintf("rank %d and others cannot reach each other, and it has the fewest working links", s)})
 		}
 	}
 	slices.SortFunc(drop, func(a, b suspicion) int { return cmp.Compare(a.ID.Slot, b.ID.Slot) })

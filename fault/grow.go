@@ -101,7 +101,7 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 		return
 	}
 	if p.Slot >= m.view.Capacity {
-		m.refuse(p, fmt.Sprintf("slot %d does not exist: the capacity is %d slots", p.Slot, m.view.Capacity))
+		m.refuse(p, fmt.Sprintf("rank %d does not exist: the capacity is %d ranks", p.Slot, m.view.Capacity))
 		return
 	}
 	i := slices.IndexFunc(m.growth.joiners, func(j joiner) bool { return j.Nonce == p.Nonce })
@@ -123,15 +123,15 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 // in.
 const WasMember = "this process was a member "
 
-const unaware = "before it heard of it, and was dropped"
+const unaware = "but was evicted before it learned of its admission"
 
 // disown refuses one that was a member. It may come back as another process, unless one has its place by now.
 func (m *Machine) disown(p Member, when string) {
 	if m.at(p.Slot) != nil {
-		m.refuse(p, fmt.Sprintf("rank %d is another process now: this one was a member %s", p.Slot, when))
+		m.refuse(p, fmt.Sprintf("another process is rank %d now: this one was a member %s", p.Slot, when))
 		return
 	}
-	m.refuse(p, WasMember+when+": it asks again with a new nonce")
+	m.refuse(p, WasMember+when+": it will ask again as a new process")
 }
 
 // dropped gives those who were members until they were dropped, as far as this member knows: the others have no link to them
@@ -154,7 +154,7 @@ func (m *Machine) refuse(p Member, why string) {
 func (m *Machine) driveGrowth(c ID, work bool) {
 	g := &m.growth
 	if h := g.hold; h != nil && m.promised == (Ballot{}) && m.t-h.heard >= 2*m.cfg.HeartbeatLimit {
-		m.note("the growth that rank %d started is silent: going on without it", h.by.Slot)
+		m.note("rank %d, which coordinates a join, is silent: continuing without the join", h.by.Slot)
 		g.hold = nil
 		m.emit(Release{})
 	}
@@ -164,7 +164,7 @@ func (m *Machine) driveGrowth(c ID, work bool) {
 	})
 	switch r := g.run; {
 	case r != nil && (c != m.self || work && (m.att == nil || len(m.att.prep.Joiners) == 0)):
-		m.endGrowth("the view changes meanwhile")
+		m.endGrowth("the view is changing")
 	case r != nil && m.att != nil:
 		if m.t >= r.beat {
 			r.beat = m.t + m.cfg.HeartbeatLimit/2
@@ -187,7 +187,7 @@ func (m *Machine) newcomers() (in []Member) {
 				p.Slot++
 			}
 			if p.Slot >= m.view.Capacity {
-				m.refuse(j.Member, fmt.Sprintf("no slot is free: %d of %d slots (the capacity) have a member",
+				m.refuse(j.Member, fmt.Sprintf("no rank is free: %d of %d ranks (the capacity) have a member",
 					taken.Len(), m.view.Capacity))
 				continue
 			}
@@ -225,10 +225,10 @@ func (m *Machine) keepGrowing(r *run) {
 	limit := m.cfg.HeartbeatLimit << min(m.growth.patience, 5)
 	switch {
 	case m.t-r.heard >= m.cfg.HeartbeatLimit:
-		m.endGrowth("the joiner asks no more")
+		m.endGrowth("the joining process stopped asking")
 		return
 	case r.at != 0 && r.stands == 0 && !slices.EqualFunc(m.newcomers(), r.joiners, func(a, b Member) bool { return a.Nonce == b.Nonce }):
-		m.endGrowth("others want in by now")
+		m.endGrowth("the set of joining processes has changed")
 		m.growth.next = m.t
 		return
 	case r.stands != 0 && m.t-r.stands >= limit:
@@ -236,7 +236,7 @@ func (m *Machine) keepGrowing(r *run) {
 		if r.at == 0 { // who is stopped does not count, and callers are held meanwhile
 			m.endGrowth(fmt.Sprintf("%d of %d members did not answer in %v", len(m.view.Members)-len(r.counts), len(m.view.Members), limit))
 		} else {
-			m.endGrowth(fmt.Sprintf("ranks %v did not come to boundary %d in %v", m.slots().Minus(r.ready).Slots(), r.at, limit))
+			m.endGrowth(fmt.Sprintf("ranks %v did not reach Boundary %d in %v", m.slots().Minus(r.ready).Slots(), r.at, limit))
 		}
 		return
 	}
@@ -260,7 +260,7 @@ func (m *Machine) endGrowth(why string) {
 	for _, p := range m.view.Members {
 		m.send(p.ID, growOff{m.head(), r.token})
 	}
-	m.note("the growth is put off: %s", why)
+	m.note("the join is postponed: %s", why)
 }
 
 func (m *Machine) onEntered(count uint64) {

@@ -304,21 +304,21 @@ func whyOf(drop []suspicion, fails []failing, joiners []Member) string {
 	var s []string
 	for _, d := range drop {
 		if len(s) == 8 && len(drop) > 9 {
-			s = append(s, fmt.Sprintf("and %d more ranks were dropped", len(drop)-8))
+			s = append(s, fmt.Sprintf("and %d more ranks were evicted", len(drop)-8))
 			break
 		}
 		s = append(s, d.Why)
 	}
 	for _, f := range fails {
 		if f.Why != "" {
-			s = append(s, fmt.Sprintf("group %d is failed: %s", f.Group, f.Why))
+			s = append(s, fmt.Sprintf("group %x failed: %s", f.Group, f.Why))
 		}
 	}
 	for _, j := range joiners {
 		s = append(s, fmt.Sprintf("rank %d (incarnation %d) joins", j.Slot, j.Inc))
 	}
 	if len(s) == 0 {
-		return "no member was lost: what was suspected did not hold"
+		return "no member was lost: the suspicion was withdrawn"
 	}
 	return clip(strings.Join(s, "; "))
 }

@@ -137,7 +137,7 @@ func TestDeathOfAWholeHost(t *testing.T) { // nobody there can vouch or prove: s
 	l.wantView(1, "0 1 2 3")
 	l.run(60 * ms)
 	l.wantView(2, "0 1 2")
-	l.wantWhy(2, "nobody of its host speaks for it")
+	l.wantWhy(2, "no rank on its host reports it alive")
 	l.goOn()
 }
 
@@ -244,7 +244,7 @@ func TestLate(t *testing.T) {
 	l.run(4 * simHL)
 	l.wantView(2, "0 1 2")
 	l.wantWhy(2, "rank 3 is late: it has not arrived at op ")
-	l.wantWhy(2, "and waits for nothing; the timeout of that is over")
+	l.wantWhy(2, "and is not blocked in serry (timeout expired)")
 	l.wantEnd(p, "rank 3 is late")
 	l.goOn()
 }
@@ -428,7 +428,7 @@ func TestStaleMemberIsEvicted(t *testing.T) {
 		t.Fatalf("it is still there: %+v", v)
 	}
 	l.run(4 * simHL)
-	l.wantEnd(p, "evicted: rank 2 was silent")
+	l.wantEnd(p, "evicted: rank 2 sent no heartbeat")
 	l.goOn()
 }
 

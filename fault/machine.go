@@ -442,7 +442,7 @@ func (m *Machine) catchUp(to ID, e uint64, again bool) {
 	}
 	m.caught[to] = m.view.Epoch
 	if len(m.hist) == 0 || m.hist[0].value.Epoch > e+1 {
-		m.send(to, behind{m.head(), e, fmt.Sprintf("rank %d is %d epochs behind, of which the others do not know any more",
+		m.send(to, behind{m.head(), e, fmt.Sprintf("rank %d is %d epochs behind, and the others no longer keep those views",
 			to.Slot, m.view.Epoch-e)})
 		return
 	}

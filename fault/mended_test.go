@@ -199,7 +199,7 @@ func TestWhoWasReplacedStaysOut(t *testing.T) {
 	i := slices.IndexFunc(effs, func(e Effect) bool { s, ok := e.(Send); return ok && s.Nonce == old.Nonce })
 	require.GreaterOrEqual(t, i, 0)
 	why := effs[i].(Send).Msg.(Refused).Reason
-	require.Contains(t, why, "rank 1 is another process now")
+	require.Contains(t, why, "another process is rank 1 now")
 	require.False(t, strings.HasPrefix(why, WasMember))
 }
 

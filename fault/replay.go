@@ -27,7 +27,7 @@ type Replayed struct {
 // after the other, and the last one is what r tells of.
 func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) {
 	if !IsTape(tape) {
-		return r, errors.New("this is no tape of a machine, or one of another version")
+		return r, errors.New("not a membership log, or one written by another serry release")
 	}
 	p := player{say: say}
 	rest := tape[min(len(tape), len(tapeMagic)):]

@@ -32,7 +32,7 @@ func tapes(t testing.TB, run func(seed uint64, b bug, trace bool) *world, seed u
 // TestTapes runs what was recorded again: a machine depends on nothing but what it is given.
 func TestTapes(t *testing.T) {
 	steps, size, n := 0, 0, uint64(100)
-	if testing.Short() {
+	if !long || testing.Short() {
 		n = 20
 	}
 	for seed := range n {

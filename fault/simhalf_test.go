@@ -250,7 +250,7 @@ func TestSimulationOfHalves(t *testing.T) {
 	}
 	runs := *simRuns
 	if runs == 0 {
-		if runs = 3000; testing.Short() {
+		if runs = 3000; !long || testing.Short() {
 			runs = 300
 		}
 	}

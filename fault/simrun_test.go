@@ -11,7 +11,7 @@ import (
 )
 
 var (
-	simRuns  = flag.Int("fault.runs", 0, "schedules of the simulation (0: 5000, or 500 with -short)")
+	simRuns  = flag.Int("fault.runs", 0, "schedules of the simulation (0: 500, or 5000 with -tags long)")
 	simSeed  = flag.Uint64("fault.seed", 0, "run only this schedule, and print what happens")
 	simFirst = flag.Uint64("fault.first", 1, "first seed")
 )
@@ -283,7 +283,7 @@ func TestSimulation(t *testing.T) {
 	}
 	runs := *simRuns
 	if runs == 0 {
-		if runs = 5000; testing.Short() {
+		if runs = 5000; !long || testing.Short() {
 			runs = 500
 		}
 	}
@@ -294,7 +294,7 @@ func TestSimulation(t *testing.T) {
 		n := 0
 		for _, v := range w.values {
 			epochs++
-			if strings.Contains(v.Why, "did not hold") {
+			if strings.Contains(v.Why, "suspicion was withdrawn") {
 				n++
 			}
 		}

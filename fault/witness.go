@@ -146,13 +146,13 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	}
 	r, err := parseRegister(e.Held)
 	if err != nil {
-		w.why = fmt.Sprintf("what it holds cannot be read: %v", err)
+		w.why = fmt.Sprintf("its record cannot be decoded: %v", err)
 		return
 	}
 	news := !bytes.Equal(w.held, e.Held)
 	w.held, w.reg = e.Held, r
 	if r.Epoch > m.view.Epoch && m.cfg.bug != bugWitnessLater {
-		w.why = fmt.Sprintf("it has voted in epoch %d: the others have gone on", r.Epoch)
+		w.why = fmt.Sprintf("it has voted in epoch %d: the others have continued", r.Epoch)
 		return
 	}
 	if news { // or it does not do what it is asked
@@ -192,16 +192,16 @@ func (m *Machine) witnessDue() Time {
 }
 
 // anew is what is left where nobody can go on. Under the old run id all would wait for those who may live.
-const anew = "start all ranks with a new run id, from what was saved"
+const anew = "start all ranks with a new run id, from a checkpoint"
 
 // advice says what a process without a quorum can do.
 func (m *Machine) advice(can Set) string {
 	switch {
 	case m.cfg.Witness || !exactlyHalf(m.view, can):
-		return "the others may have gone on without this one, which joins them again once it reaches them; if they are lost for good, " + anew
+		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + anew
 	}
-	return fmt.Sprintf("of two halves the one with the lowest rank (%d) goes on, which may have happened, and this is the other; "+
-		"if that half is lost for good, %s; with a witness (SERRY_WITNESS) either half can go on", m.view.Members[0].Slot, anew)
+	return fmt.Sprintf("in an even split only the half with the lowest rank (%d) continues, and this rank is in the other half; "+
+		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", m.view.Members[0].Slot, anew)
 }
 
 // unwitnessed says why a half cannot decide.
@@ -210,8 +210,8 @@ func (m *Machine) unwitnessed() string {
 	if why == "" {
 		why = "no answer"
 	}
-	return fmt.Sprintf("this half needs the vote of the witness, and did not get it in %v (%s): see that the witness can be reached "+
-		"from here, and join again; if the others are lost for good, %s", m.cfg.WitnessLimit, why, anew)
+	return fmt.Sprintf("this half needs the vote of the witness, and did not get it in %v (%s): check that the witness is reachable "+
+		"from here, and join again; if the others are lost permanently, %s", m.cfg.WitnessLimit, why, anew)
 }
 
 // reachesNone says that all of these are silent or dead, and some are there.

@@ -82,15 +82,15 @@ func TestTheLowestHalfIsLost(t *testing.T) { // for good, with its host: nobody 
 	l = newLab(t, []int{0, 0, 1, 1}) // and without a witness
 	l.kill(0, 1)
 	l.run(bound)
-	l.wantEnd(l.rank(2), "2 of the 4 ranks of epoch 1 cannot be reached (0, 1): of two halves the one with the lowest rank (0) goes on")
-	l.wantEnd(l.rank(3), "with a witness (SERRY_WITNESS) either half can go on")
+	l.wantEnd(l.rank(2), "2 of the 4 ranks of epoch 1 cannot be reached (0, 1): in an even split only the half with the lowest rank (0) continues")
+	l.wantEnd(l.rank(3), "with a witness (SERRY_WITNESS) either half can continue")
 }
 
 func TestWitnessDoesNotAnswer(t *testing.T) {
 	for name, trouble := range map[string]func(*world){
 		"it is down":         func(w *world) { w.witness.down = true },
 		"it has no record":   func(w *world) { w.witness.held = nil },
-		"cannot be read":     func(w *world) { w.witness.held = []byte{99} },
+		"cannot be decoded":  func(w *world) { w.witness.held = []byte{99} },
 		"no way to it":       func(w *world) { w.witness.cut = map[int]bool{0: true, 1: true} },
 		"no answer":          func(w *world) { w.witness.slow = time.Second },
 		"voted in epoch 900": func(w *world) { w.witness.held = register{Epoch: 900}.encode() },
@@ -104,7 +104,7 @@ func TestWitnessDoesNotAnswer(t *testing.T) {
 				l.run(boundWitnessed)
 				for s := range 4 {
 					l.wantEnd(l.rank(s), "no quorum: 2 of the 4 ranks of epoch 1 cannot be reached")
-					l.wantEnd(l.rank(s), "if the others are lost for good, start all ranks with a new run id, from what was saved")
+					l.wantEnd(l.rank(s), "if the others are lost permanently, start all ranks with a new run id, from a checkpoint")
 					l.wantEnd(l.rank(s), name)
 				}
 				if !slices.Equal(held, l.w.witness.held) {
@@ -236,7 +236,7 @@ func TestVoteOfALaterEpochStays(t *testing.T) {
 	}
 	held := l.w.witness.held
 	l.run(4 * simHL)
-	l.wantEnd(l.rank(2), "it has voted in epoch 2: the others have gone on")
+	l.wantEnd(l.rank(2), "it has voted in epoch 2: the others have continued")
 	l.wantHalf(3, "0", 2, 3)
 	if !slices.Equal(held, l.w.witness.held) {
 		t.Errorf("it holds %s", registerText(l.w.witness.held))

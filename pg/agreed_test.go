@@ -169,5 +169,5 @@ func TestWaitingInRecv(t *testing.T) {
 	require.Zero(t, worldHost{ws[0]}.Waiting(worldID).Group)
 	err := ws[0].Recv(ctx, U8(make([]byte, 1)), 1, 0)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
-	require.Equal(t, "serry: receive from rank 1, tag 0: nothing came in 300ms: context deadline exceeded", err.Error())
+	require.Equal(t, "serry: receive from rank 1, tag 0: no message arrived within 300ms: context deadline exceeded", err.Error())
 }

@@ -95,7 +95,7 @@ func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
 		m[id] = x
 	}
 	if short {
-		return nil, nil, fmt.Errorf("serry: what the members attached (%d bytes) cannot be read", all)
+		return nil, nil, fmt.Errorf("serry: cannot decode the state that the members attached (%d bytes): run the same serry release on all ranks", all)
 	}
 	return m, b, nil
 }

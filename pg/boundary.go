@@ -187,11 +187,11 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			if attach != nil {
 				b = attach()
 				if err := ctx.Err(); err != nil {
-					return Passed{Count: n}, during(fmt.Sprintf("Boundary %d, attaching for the newcomer", n), err)
+					return Passed{Count: n}, during(fmt.Sprintf("Boundary %d, while attaching state for the joining rank", n), err)
 				}
 			}
 			if len(b) > MaxAttach {
-				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach gave %d bytes for the newcomer, at most %d can be carried", n, len(b), MaxAttach)
+				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach returned %d bytes for the joining rank; the limit is %d", n, len(b), MaxAttach)
 			}
 			told = stand
 			w.agent.Do(func() { w.quiet(n, losses, b) })
@@ -208,11 +208,11 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 		w.waits.end(w.ground.Now() - begin)
 		w.hold.standing.Add(-1)
 		if err := ctx.Err(); err != nil {
-			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a newcomer to be admitted: %w", n, err)
+			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a joining rank to be admitted: %w", n, err)
 		}
 		if now := w.ground.Now(); now-warned >= nagEvery {
 			warned = now
-			w.log.Warn("stands in a Boundary for a newcomer: do all members call Boundary at the same places?", "boundary", n)
+			w.log.Warn("waiting in Boundary to admit a rank; check that all members call Boundary at the same points", "boundary", n)
 		}
 	}
 }
@@ -238,7 +238,7 @@ func (w *World) goesOn() error {
 	return nil
 }
 
-var errLeaving = fmt.Errorf("%w: this process has asked the others to go on without it: call Leave again, until they have", ErrClosed)
+var errLeaving = fmt.Errorf("%w: this rank is leaving; call Leave again until it succeeds", ErrClosed)
 
 // drain completes everything that this process has issued, and returns the losses that its next calls will return.
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
@@ -317,7 +317,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 	for _, g := range w.Groups() { // who has closed a group, also meanwhile, may have forgotten it, and does not answer
 		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.sends() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
-				return during("leaving: what was sent has not gone yet", err)
+				return during("leaving: sent messages have not been delivered yet", err)
 			}
 			w.ground.Await(ctx, d, w.isOver)
 		}
@@ -338,7 +338,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
-			return during("leaving: the others do not agree", err)
+			return during("leaving: the other ranks have not agreed on the new view yet", err)
 		}
 		w.ground.Await(ctx, 0, w.left, w.isOver)
 	}
@@ -358,7 +358,7 @@ func (w *World) acknowledged(ctx context.Context) error {
 				return err
 			}
 			if err := ctx.Err(); err != nil {
-				return fmt.Errorf("not all members have completed what this rank has, up to operation %d of group %x: %w", g.comm.Done(), g.id, err)
+				return fmt.Errorf("some members have not completed operation %d of group %x yet: %w", g.comm.Done(), g.id, err)
 			}
 		}
 	}

@@ -27,9 +27,9 @@ const (
 func (o *Options) check() error {
 	switch {
 	case o.Mode > Raise:
-		return fmt.Errorf("Options.Mode is %d: there are Continue (%d) and Raise (%d)", o.Mode, Continue, Raise)
+		return fmt.Errorf("Options.Mode is %d: want Continue (%d) or Raise (%d)", o.Mode, Continue, Raise)
 	case !o.Plan.Known():
-		return fmt.Errorf("Options.Plan is %d: `serry plan --list` has those that there are", o.Plan)
+		return fmt.Errorf("Options.Plan is %d: `serry plan --list` shows the valid plans", o.Plan)
 	case o.Plan.Reorders() && !o.AnyOrder:
 		return fmt.Errorf("Options.Plan (SERRY_PLAN) is %v, which changes the order of summation: set AnyOrder (SERRY_ANY_ORDER) too", o.Plan)
 	case o.Timeout < 0:
@@ -37,11 +37,11 @@ func (o *Options) check() error {
 	case o.SlotBytes < 0:
 		return negative("Options.SlotBytes", o.SlotBytes)
 	case int64(o.SlotBytes) > maxSlotBytes:
-		return fmt.Errorf("Options.SlotBytes is %d: at most %d can be", o.SlotBytes, int64(maxSlotBytes))
+		return fmt.Errorf("Options.SlotBytes is %d: the limit is %d", o.SlotBytes, int64(maxSlotBytes))
 	case o.Depth < 0:
 		return negative("Options.Depth", o.Depth)
 	case o.Depth > maxDepth/o.lanes():
-		return fmt.Errorf("Options.Depth is %d: at most %d can be, or %d with Pairs", o.Depth, maxDepth, maxDepth/2)
+		return fmt.Errorf("Options.Depth is %d: the limit is %d, or %d with Pairs", o.Depth, maxDepth, maxDepth/2)
 	}
 	return nil
 }
@@ -60,9 +60,9 @@ func (c *Config) check() error {
 	case c.HeartbeatLimit < 0:
 		return negative("Config.HeartbeatLimit", c.HeartbeatLimit)
 	case c.Operations > maxOperations:
-		return fmt.Errorf("Config.Operations is %d: at most %d can be", c.Operations, maxOperations)
+		return fmt.Errorf("Config.Operations is %d: the limit is %d", c.Operations, maxOperations)
 	case c.Links != "" && c.Links != "auto" && c.Links != "tcp":
-		return fmt.Errorf("Config.Links is %q: it is auto or tcp", c.Links)
+		return fmt.Errorf("Config.Links is %q: want auto or tcp", c.Links)
 	}
 	if err := c.Options.check(); err != nil {
 		return fmt.Errorf("Config.%w", err)
@@ -177,7 +177,7 @@ func (c *Config) fill() error {
 	case c.Store == nil && len(c.Peers) == 0:
 		return bad("neither a Store nor Peers are given")
 	case c.Size < 1 && !c.Rejoin:
-		return bad("the world's size is %d", c.Size)
+		return bad("the world size is %d: want at least 1", c.Size)
 	case !c.Rejoin && (c.Rank < 0 || c.Rank >= c.Size):
 		return bad("ranks of a world of %d are 0 to %d", c.Size, c.Size-1)
 	case c.Capacity < c.Size:
@@ -185,7 +185,7 @@ func (c *Config) fill() error {
 	case c.Capacity > fault.MaxSlots:
 		return bad("capacity %d is more than %d", c.Capacity, fault.MaxSlots)
 	case !c.Rejoin && c.Store == nil:
-		return bad("founding needs a Store")
+		return bad("creating a world needs a Store")
 	}
 	if c.Rejoin {
 		return nil // the members' options count
@@ -196,7 +196,7 @@ func (c *Config) fill() error {
 // fits says whether the world's slots have room in the arena.
 func (c *Config) fits() error {
 	if n, room := int64(c.shape().Bytes())+64<<10, arenaSizesOf(c).groups; n > room {
-		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's slots take %d bytes, the arena has %d", n, room)}
+		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's staging buffers need %d bytes, but shared memory is capped at %d", n, room)}
 	}
 	return nil
 }

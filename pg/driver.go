@@ -93,7 +93,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 	defer cancel()
 	err := g.awaitTurn(ctx)
 	if err != nil && ctx.Err() != nil && g.w.overErr() == nil {
-		return fmt.Errorf("serry: nothing was issued: another call is in an operation of group %x since %v: %w", g.id, d, err)
+		return fmt.Errorf("serry: nothing was issued: another call has blocked group %x for %v: %w", g.id, d, err)
 	}
 	return err
 }
@@ -145,7 +145,7 @@ func (g *Group) letGo(ctx context.Context, w *Work) error {
 		left := end - g.w.ground.Now()
 		if left <= 0 || ctx.Err() != nil {
 			g.leave(c, false)
-			return fmt.Errorf("the world is over (%s), but group %x still has the buffers of its operations: another call is in a step, a Fill or a Take: %w",
+			return fmt.Errorf("the world has ended (%s), but group %x still uses the buffers of its operations: a Fill or Take callback of another call has not returned: %w",
 				bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 		g.w.ground.Await(ctx, left, c.ch)

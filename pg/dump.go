@@ -17,7 +17,7 @@ const (
 	dumpsKept = 16               // changes of a view whose dumps stay in the directory
 )
 
-var errDumpHangs = fmt.Errorf("the files of the change before are not written after %v: see whether the disk answers", dumpEvery)
+var errDumpHangs = fmt.Errorf("the previous flight recorder dump is still unwritten after %v: check the disk", dumpEvery)
 
 // dumps writes the last operations to disk when something has gone wrong that they may explain.
 type dumps struct {
@@ -30,7 +30,7 @@ type dumps struct {
 // for each operation. Who runs the program can ask for them at /debug/flight of Config.MetricsAddr.
 func (w *World) Dump(dir string) (paths []string, err error) {
 	if w.watch.recorder == nil {
-		return nil, fmt.Errorf("serry: no operations are remembered (Config.Operations)")
+		return nil, fmt.Errorf("serry: the flight recorder is off (Config.Operations)")
 	}
 	return w.watch.recorder.State().Dump(dir, "")
 }
@@ -56,10 +56,10 @@ func (w *World) dump(epoch uint64, last bool) {
 			_, err = state.Dump(dir, "")
 		}
 		if err != nil {
-			w.log.Warn("the last operations could not be written", "dir", dir, "err", err)
+			w.log.Warn("cannot write the flight recorder dump", "dir", dir, "err", err)
 			return
 		}
-		w.log.Warn("the last operations were written", "dir", dir)
+		w.log.Warn("wrote the flight recorder dump", "dir", dir)
 		flight.Prune(w.cfg.DumpDir, "world-*.epoch-*", dumpsKept)
 	}()
 }

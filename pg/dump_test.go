@@ -32,7 +32,7 @@ func TestDumpHangs(t *testing.T) {
 		require.Equal(t, dumpWait, time.Since(begin))
 		<-*w.watch.dumps.now.Load()
 		require.Equal(t, dumpEvery, time.Since(begin))
-		require.Contains(t, log.String(), "see whether the disk answers")
+		require.Contains(t, log.String(), "check the disk")
 		w.dump(3, true)
 		<-*w.watch.dumps.now.Load()
 		require.Equal(t, dumpEvery, time.Since(begin))

@@ -71,7 +71,7 @@ func TestOrdinaryEnds(t *testing.T) {
 				}
 				t.Run(fmt.Sprintf("%s/%s/%v", how, l, mode), func(t *testing.T) {
 					least := 1 << 30
-					for k := range 6 {
+					for k := range sized(2, 6) {
 						size := 2 + k%3
 						dir := t.TempDir()
 						ps := make([]*harness.Proc, size)

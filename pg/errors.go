@@ -77,7 +77,7 @@ type GroupFailed struct {
 }
 
 func (e *GroupFailed) Error() string {
-	return fmt.Sprintf("serry: group %x is failed for good in epoch %d: %s", e.Group, e.Epoch, e.Reason)
+	return fmt.Sprintf("serry: group %x failed permanently in epoch %d: %s", e.Group, e.Epoch, e.Reason)
 }
 
 // Is makes errors.Is(err, ErrFailed) true, and ErrMismatch or ErrDeadlock by the kind of reason.

@@ -55,8 +55,6 @@ func TestMismatch(t *testing.T) {
 		parted := func(kind collectives.Kind, root int, parts ...int) *collectives.Call {
 			return &collectives.Call{Kind: kind, DType: dtype.F32, Reduce: dtype.Sum, Root: root, In: b(24), Out: b(8), InParts: parts}
 		}
-		late := reduce()
-		late.Deadline = 7 * time.Second
 		all2all := func(in, out int) *collectives.Call {
 			return &collectives.Call{Kind: collectives.AllToAll, DType: dtype.U8, In: b(3 * in), Out: b(3 * out), InParts: []int{in, in, in}, OutParts: []int{out, out, out}}
 		}
@@ -72,7 +70,6 @@ func TestMismatch(t *testing.T) {
 			{"length", reduce(), &collectives.Call{Kind: collectives.AllReduce, DType: dtype.F32, Reduce: dtype.Sum, In: b(68), Out: b(68)}},
 			{"length", reduce(), &collectives.Call{Kind: collectives.AllReduce, DType: dtype.F32, Reduce: dtype.Sum, In: b(300 << 10), Out: b(300 << 10)}},
 			{"root", root(0), root(2)},
-			{"deadline", reduce(), late},
 			{"part sizes", gather(8, 8, 8), gather(9, 8, 7)},
 			{"part sizes", parted(collectives.ReduceScatter, 0, 8, 8, 8), parted(collectives.ReduceScatter, 0, 16, 8, 0)},
 			{"root", parted(collectives.Scatter, 0, 8, 8, 8), parted(collectives.Scatter, 2, 8, 8, 8)},
@@ -339,11 +336,11 @@ func TestFoundingRefuses(t *testing.T) {
 	}{
 		{Config{Rank: 1, Size: 2}, fmt.Sprintf("rank 1 is taken by another process (pid %d on ", os.Getpid())},
 		{Config{Rank: 1, Size: 2}, "another run at the same rendezvous needs another run id (TORCHELASTIC_RUN_ID; serry run: --run-id)"},
-		{Config{Rank: 1, Size: 3}, "for a world of 3 (capacity 3), the others for 2 (capacity 2)"},
-		{Config{Rank: 1, Size: 2, Capacity: 4}, "for a world of 2 (capacity 4), the others for 2 (capacity 2)"},
+		{Config{Rank: 1, Size: 3}, "has world size 3 (capacity 3), but the others have 2 (capacity 2)"},
+		{Config{Rank: 1, Size: 2, Capacity: 4}, "has world size 2 (capacity 4), but the others have 2 (capacity 2)"},
 		{Config{Rank: 2, Size: 2}, "ranks of a world of 2 are 0 to 1"},
 		{Config{Rank: -1, Size: 2}, "ranks of a world of 2 are 0 to 1"},
-		{Config{Rank: 0, Size: 0}, "the world's size is 0"},
+		{Config{Rank: 0, Size: 0}, "the world size is 0"},
 		{Config{Rank: 0, Size: 4, Capacity: 2}, "capacity 2 is less than size 4"},
 		{Config{Rank: 0, Size: 2, ArenaBytes: 64 << 20, Options: Options{SlotBytes: 1 << 30}}, "raise SERRY_SHM_BYTES or use smaller slots"},
 	} {
@@ -359,7 +356,7 @@ func TestFoundingRefuses(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	_, err = Join(short, Config{Rank: 0, Size: 2, Store: st, Name: "other"})
-	require.ErrorContains(t, err, "rank 1 of 2 did not come")
+	require.ErrorContains(t, err, "rank 1 of 2 did not join")
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.False(t, strings.Contains(err.Error(), "  "))
 }

@@ -79,8 +79,8 @@ func (w *World) forgotten(ctx context.Context, all rendezvous.Store) error {
 		case <-time.After(lookEvery):
 		}
 		if b, err := peek(ctx, all, worldKey); err == nil && !bytes.Equal(b, me) {
-			w.log.Info("the rendezvous has forgotten the world that was to be founded: looking for the next one")
-			return &elsewhere{why: "the rendezvous has forgotten this world"}
+			w.log.Info("the rendezvous store was reset during startup; starting again")
+			return &elsewhere{why: "the rendezvous store no longer has this world"}
 		}
 	}
 }
@@ -100,9 +100,9 @@ func (w *World) others(ctx context.Context, st rendezvous.Store) ([]fault.Member
 		var err error
 		if addrs[r], err = st.Get(ctx, rankKey(r)); err != nil {
 			if ctx.Err() == nil { // then nobody can say who has come
-				return nil, fmt.Errorf("waiting for rank %d of %d: the rendezvous (the store) has failed: %w", r, size, err)
+				return nil, fmt.Errorf("waiting for rank %d of %d: the rendezvous store failed: %w", r, size, err)
 			}
-			return nil, fmt.Errorf("%s of %d did not come: %w", slots.Ranks(w.absent(context.Background(), st, size)), size, err)
+			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(w.absent(context.Background(), st, size)), size, err)
 		}
 	}
 	if err := w.agreeTimeout(ctx, st); err != nil { // all have offered theirs by now
@@ -165,7 +165,7 @@ func taken(rank int, addr []byte) error {
 	if a, err := mesh.ParseAddr(addr); err == nil {
 		who = fmt.Sprintf(" (pid %d on %s)", a.PID, a.Hostname)
 	}
-	return fmt.Errorf("rank %d is taken by another process%s, which lives: start each rank once. To replace it set SERRY_REJOIN=1; "+
+	return fmt.Errorf("rank %d is taken by another process%s, which is still running: start each rank once. To replace it set SERRY_REJOIN=1; "+
 		"another run at the same rendezvous needs another run id (TORCHELASTIC_RUN_ID; serry run: --run-id)", rank, who)
 }
 
@@ -223,7 +223,7 @@ func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []
 			return m, joinErr(last, err)
 		}
 		if !bytes.Equal(now, addr) {
-			w.log.Info("a rank has started again before the founding", "rank", r)
+			w.log.Info("a rank restarted during startup", "rank", r)
 			addr = now
 			continue
 		}
@@ -240,7 +240,7 @@ func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []
 			if m.Host != w.mesh.Host() && founded(nonces, w.slot, w.mesh.Nonce()) && founded(nonces, r, m.Nonce) {
 				return m, nil // it died since. The others see that; of our own host they would ask us
 			}
-			return m, &elsewhere{why: fmt.Sprintf("the world was founded, and rank %d is dead since", r)}
+			return m, &elsewhere{why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
 		}
 		select {
 		case <-ctx.Done():
@@ -264,7 +264,7 @@ func (w *World) settle(ctx context.Context, st rendezvous.Store, ms []fault.Memb
 	}
 	for r := range ms {
 		if !founded(got, r, ms[r].Nonce) {
-			return &elsewhere{why: fmt.Sprintf("the world was founded with another process of rank %d", r)}
+			return &elsewhere{why: fmt.Sprintf("the world has started with another process as rank %d", r)}
 		}
 	}
 	return nil

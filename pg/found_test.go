@@ -92,7 +92,7 @@ func TestFoundedOnce(t *testing.T) {
 	require.NoError(t, w.settle(ctx, st, ms(1, 2, 3)))
 	var e *elsewhere
 	require.ErrorAs(t, w.settle(ctx, st, ms(9, 2, 3)), &e)
-	require.ErrorContains(t, w.settle(ctx, st, ms(1, 2, 4)), "founded with another process of rank 2")
+	require.ErrorContains(t, w.settle(ctx, st, ms(1, 2, 4)), "started with another process as rank 2")
 }
 
 // claimed waits until a founder has written its address, and returns what its world has at the rendezvous.
@@ -209,7 +209,7 @@ func TestFoundersOfAnyNonce(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, closed(b))
 		ms[1].Nonce[0] = 8
-		require.ErrorContains(t, w.settle(t.Context(), st, ms), "with another process of rank 1")
+		require.ErrorContains(t, w.settle(t.Context(), st, ms), "with another process as rank 1")
 	}
 }
 
@@ -232,7 +232,7 @@ func TestTheStoreDiesInAJoin(t *testing.T) {
 	for r := range 2 {
 		eg.Go(func() error {
 			_, err := Join(ctx, Config{Rank: r, Size: 3, Store: dying{st}})
-			if want := fmt.Sprintf("rank %d cannot join: waiting for rank 2 of 3: the rendezvous (the store) has failed: ", r); err == nil || !strings.Contains(err.Error(), want) {
+			if want := fmt.Sprintf("rank %d cannot join: waiting for rank 2 of 3: the rendezvous store failed: ", r); err == nil || !strings.Contains(err.Error(), want) {
 				return fmt.Errorf("want %q, got %w", want, err)
 			}
 			return nil

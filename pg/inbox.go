@@ -113,10 +113,10 @@ func (p *p2p) nobody(rank int) error {
 		if g.IsActive(rank) {
 			return nil
 		}
-		return g.lostRank(rank, "nothing more comes from it")
+		return g.lostRank(rank, "the sender is no longer active")
 	}
 	v := g.comm.Current()
-	e := &RankLost{Epoch: v.Epoch, Why: "nobody is left who could send"}
+	e := &RankLost{Epoch: v.Epoch, Why: "no other rank is active"}
 	for r := range g.Size() {
 		if r == g.rank {
 			continue

@@ -178,7 +178,7 @@ func TestOrderOfReceives(t *testing.T) {
 		}
 		require.NoError(t, ws[0].Send(ctx, U8([]byte{6}), 2, 4))
 		_, err = ws[2].RecvAny(ctx, U8(nil), 4)
-		require.ErrorContains(t, err, "receive from anybody, tag 4: rank 0 sent 1 bytes, the buffer has 0")
+		require.ErrorContains(t, err, "receive from any rank, tag 4: rank 0 sent 1 bytes, the buffer has 0")
 	})
 }
 
@@ -194,7 +194,7 @@ func TestMessagesInAnyOrder(t *testing.T) {
 		ctx := within(t, 100*time.Second)
 		const tags, each = 3, 8
 		sizes := []int{0, 10, 100_000, Window / 3, Window + 1}
-		for round := range 3 {
+		for round := range sized(1, 3) {
 			all(t, ws, func(w *World) error {
 				rnd := rand.New(rand.NewPCG(uint64(round), uint64(w.Rank())))
 				type one struct{ peer, tag int }

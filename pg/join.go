@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/status/probe"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/rendezvous"
@@ -54,7 +55,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return nil, &JoinError{cfg.Rank, "", err}
 	}
 	stop := func() {
-		w.end(fmt.Errorf("%w: it did not join", ErrClosed))
+		w.end(fmt.Errorf("%w: the join failed", ErrClosed))
 		w.unwatch()
 	}
 	fail := func(what string, err error) (*World, error) {
@@ -73,12 +74,12 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	id, addrs, founds, err := w.identify(ctx, st, over)
 	if err != nil {
-		return fail("meeting the others", err)
+		return fail("rendezvous", err)
 	}
 	differs := w.cfg.agree(&id, !founds, &given)
 	w.cfg.Capacity = id.capacity
 	if differs != nil && (founds || cfg.Rejoin) { // otherwise it counts only if a member lives
-		return fail("meeting the others", differs)
+		return fail("rendezvous", differs)
 	}
 	if err := w.cfg.fits(); err != nil {
 		stop()
@@ -188,13 +189,13 @@ func (w *World) nag(ctx context.Context, st rendezvous.Store, size int, founds b
 			}
 			after := time.Since(begin).Round(time.Second)
 			if !founds {
-				w.log.Warn("no member has let this process in yet: do the members live, and call Boundary? If nobody can go on, because a host is lost for good, start all ranks with "+newRunID, "after", after)
+				w.log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
 			} else if missing := w.absent(ctx, st, size); ctx.Err() != nil {
 				return
 			} else if len(missing) > 1 || missing[0] != w.slot {
-				w.log.Warn("the world cannot be founded yet", "missing_ranks", missing, "after", after)
+				w.log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
 			} else {
-				w.log.Warn("all ranks are there, but not linked to each other yet", "after", after)
+				w.log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
 			}
 		}
 	}()
@@ -283,7 +284,7 @@ func (w *World) share(ctx context.Context, ms []fault.Member) error {
 				if ctx.Err() == nil {
 					continue
 				}
-				return fmt.Errorf("waiting for the host's shared words to reach all: %w", ctx.Err())
+				return fmt.Errorf("waiting for all ranks of this host to map its control block: %w", ctx.Err())
 			}
 			return nil
 		case ctx.Err() != nil:
@@ -322,7 +323,7 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 			x, ok := opts[fg.ID]
 			if x.untold {
 				if w.lacks(fg.ID) {
-					w.agent.Post(fault.Abort{Group: fg.ID, Reason: "those who could tell a newcomer of it have died"})
+					w.agent.Post(fault.Abort{Group: fg.ID, Reason: "every member that could describe the group to a joining rank has died"})
 				}
 				continue
 			}

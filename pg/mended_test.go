@@ -146,7 +146,7 @@ func TestNewcomersWhoDoNotReachEachOther(t *testing.T) {
 		w.ground = f
 		err := w.reach(t.Context(), ms)
 		require.ErrorIs(t, err, ErrEvicted)
-		require.ErrorContains(t, err, fmt.Sprintf("let in as rank %d, but rank %d cannot be reached", slot, 3-slot))
+		require.ErrorContains(t, err, fmt.Sprintf("admitted as rank %d, but rank %d is unreachable", slot, 3-slot))
 		require.Equal(t, most, f.now)
 	}
 }

@@ -40,7 +40,7 @@ type proposal struct {
 func (w *World) Named(ctx context.Context, name string, slots []int, opts Options) (*Group, error) {
 	slots, opts, err := w.plan(slots, opts)
 	if err == nil && !slices.Contains(slots, w.slot) {
-		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: its members make it, and rank %d is none: %v", name, w.slot, slots)}
+		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.slot, slots)}
 	}
 	if err != nil {
 		return nil, err
@@ -236,7 +236,7 @@ func (p *proposal) encode() []byte {
 func decodeProposal(b []byte) (p proposal, err error) {
 	const head = 10 + optionsBytes
 	if len(b) < head || (len(b)-head)%2 != 0 {
-		return p, fmt.Errorf("its answer (%d bytes) cannot be read", len(b))
+		return p, fmt.Errorf("cannot decode its reply (%d bytes)", len(b))
 	}
 	le := binary.LittleEndian
 	p.epoch, p.by = le.Uint64(b), int(le.Uint16(b[8:]))
@@ -252,6 +252,6 @@ func (p *proposal) differs(name string, o *proposal) error {
 	if slices.Equal(p.slots, o.slots) && p.opts.shared() == o.opts.shared() {
 		return nil
 	}
-	return fmt.Errorf("%w: group %q: rank %d makes it of slots %v with %+v, rank %d of %v with %+v: give the same on all",
+	return fmt.Errorf("%w: group %q: rank %d passed ranks %v and %+v, but rank %d passed %v and %+v: pass the same on all members",
 		ErrMismatch, name, p.by, p.slots, p.opts, o.by, o.slots, o.opts)
 }

@@ -113,7 +113,7 @@ func TestAttach(t *testing.T) {
 	}, got)
 	for i := range len(b) - len("step 5") {
 		_, _, err := decodeAttach(b[:i])
-		require.ErrorContains(t, err, "cannot be read", i)
+		require.ErrorContains(t, err, "cannot decode", i)
 	}
 }
 

@@ -340,7 +340,7 @@ func (g *Group) message(op ops.Op, buf Buffer, rank int, tag uint32) (*p2pCall, 
 		if op == ops.Recv {
 			what = "receive from"
 		}
-		return nil, fmt.Errorf("serry: %s rank %d: this is rank %d of %d", what, rank, g.rank, g.Size())
+		return nil, fmt.Errorf("serry: cannot %s group rank %d: this is rank %d of %d", what, rank, g.rank, g.Size())
 	}
 	if err := g.overErr(); err != nil {
 		return nil, err
@@ -412,7 +412,7 @@ func (c *p2pCall) open() error {
 	}
 	m, ok := c.g.comm.Member(c.rank)
 	if !ok {
-		return c.g.lostRank(c.rank, "it is not active")
+		return c.g.lostRank(c.rank, "the receiver is no longer active")
 	}
 	c.dst = m
 	return nil

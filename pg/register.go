@@ -81,7 +81,7 @@ func (w *World) offer(ctx context.Context, key registerKey, slot int, value []by
 			return nil, err
 		}
 		if w.ground.Now() > end {
-			return nil, fmt.Errorf("it is a member, and does not answer: %w", context.DeadlineExceeded)
+			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
 		late := again && w.ground.Now() >= due
 		w.agent.Do(func() { w.present(o, value, late) })

@@ -120,7 +120,7 @@ func (x *naming) works(ranks ...int) {
 func TestNamedDeathAtEachStage(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
-			for _, dies := range []int{0, 1, 3} {
+			for _, dies := range sized([]int{1}, []int{0, 1, 3}) {
 				for frames := range int64(6) {
 					t.Run(fmt.Sprintf("%v/rank %d after %d frames", mode, dies, frames), func(t *testing.T) {
 						x := newNaming(t, cfg, 5, mode, 0, 1, 2, 3)

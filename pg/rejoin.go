@@ -72,12 +72,12 @@ func (w *World) rejoin(ctx context.Context, st rendezvous.Store, addrs [][]byte,
 		case since.IsZero():
 			since = time.Now()
 		case time.Since(since) > goneFor:
-			return fmt.Errorf("%w: none of the %d whose addresses are known has been there for %v, so there is nobody to go on from: start all ranks again, without SERRY_REJOIN (last: %w)",
+			return fmt.Errorf("%w: none of the %d known members has been reachable for %v: start all ranks again, without SERRY_REJOIN (last: %w)",
 				ErrAllGone, len(addrs), goneFor, last)
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("no living member lets this process in (asked %d addresses): %w", len(addrs), joinErr(last, ctx.Err()))
+			return fmt.Errorf("no member has admitted this process (tried %d addresses): %w", len(addrs), joinErr(last, ctx.Err()))
 		case <-time.After(min(time.Duration(n+1)*5*time.Millisecond, 100*time.Millisecond)):
 		}
 	}
@@ -244,7 +244,7 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 		}
 		if !ok {
 			if silent++; silent > 1 && (p.Dead() || p.Silent()) {
-				return nil, fmt.Errorf("%s does not answer", p.Name())
+				return nil, fmt.Errorf("%s does not respond", p.Name())
 			}
 			if silent > 200 {
 				return nil, fmt.Errorf("%s has not admitted this process in 10 s: do the members call Boundary?", p.Name())
@@ -258,7 +258,7 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 			return nil, &refused{m.Reason}
 		case fault.Stale:
 			if err := w.link(ctx, m.View.Members); err != nil {
-				return nil, fmt.Errorf("linking to the members of epoch %d: %w", m.View.Epoch, err)
+				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
 			for i := range m.View.Members {
 				if x := &m.View.Members[i]; w.yields && x.Slot == me.Slot { // we have linked to it, so it lives
@@ -285,7 +285,7 @@ func (w *World) enter(ctx context.Context, st rendezvous.Store, m *fault.Welcome
 	}
 	if st != nil { // we are a member: that the next newcomer does not find us there is no reason to die
 		if err := st.Set(ctx, rankKey(w.slot), w.mesh.Addr()); err != nil {
-			w.log.Warn("the rendezvous does not take this process's address: newcomers find other members", "err", err)
+			w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 		}
 	}
 	return nil
@@ -310,7 +310,7 @@ func (w *World) reach(ctx context.Context, ms []fault.Member) error {
 				most *= 2
 			}
 			if m.Slot != w.slot && w.find(m.Nonce) == nil && w.ground.Now()-begun >= most {
-				return fmt.Errorf("%w: let in as rank %d, but rank %d cannot be reached from here: see that all hosts reach each other, and start this process again",
+				return fmt.Errorf("%w: admitted as rank %d, but rank %d is unreachable from here: check that all hosts can reach each other, and restart this process",
 					ErrEvicted, w.slot, m.Slot)
 			}
 		}
@@ -357,7 +357,7 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 			for _, x := range m.View.Members {
 				if p := w.find(x.Nonce); !m.Gained.Has(x.Slot) && g.Slots.Has(x.Slot) && p != nil && !p.Dead() && !answered[mesh.Nonce(x.Nonce)] && (n == 0 || !answers.goes(x.ID)) {
 					if p.Silent() && w.ground.Now()-begun > 2*w.cfg.HeartbeatLimit {
-						return fmt.Errorf("%w: let in as rank %d, but rank %d, which knows group %x, does not answer: start this process again",
+						return fmt.Errorf("%w: admitted as rank %d, but rank %d, which holds the options of group %x, does not respond: restart this process",
 							ErrEvicted, w.slot, x.Slot, g.ID)
 					}
 					ask[mesh.Nonce(x.Nonce)] = true
@@ -397,7 +397,7 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 func hearOptions(m fault.Msg, opts map[uint64]groupOptions) (told bool, err error) {
 	switch m := m.(type) {
 	case fault.Refused:
-		return false, fmt.Errorf("%w: let in, and dropped before it could begin: %s", ErrEvicted, m.Reason)
+		return false, fmt.Errorf("%w: admitted, but evicted before it could start: %s", ErrEvicted, m.Reason)
 	case fault.Welcome:
 		more, _, err := decodeAttach(m.Attach)
 		if err != nil {

@@ -30,7 +30,7 @@ func TestReplaceTheLiving(t *testing.T) {
 				require.NoError(t, err)
 				line, err := ps[rank].Line("error ", 10*time.Second)
 				require.NoError(t, err)
-				require.Contains(t, line, "evicted (slot")
+				require.Contains(t, line, "evicted (rank")
 				require.Contains(t, line, "is replaced by a new process")
 				other := ps[2]
 				line, err = other.Line("epoch 3 ", 10*time.Second)
@@ -117,7 +117,7 @@ func TestJoinersDie(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0))
 	for _, l := range []string{"auto", "tcp"} {
 		var waits []time.Duration
-		for range 10 {
+		for range sized(3, 10) {
 			waits = append(waits, time.Duration(rnd.IntN(120))*time.Millisecond)
 		}
 		t.Run(l, func(t *testing.T) {
@@ -188,7 +188,7 @@ func TestAllGone(t *testing.T) {
 			for _, p := range []*harness.Proc{p, q} {
 				code, err := p.Wait(20 * time.Second)
 				require.Equal(t, 1, code)
-				require.ErrorContains(t, err, "all members are gone: none of the 3 whose addresses are known")
+				require.ErrorContains(t, err, "all members are gone: none of the 3 known members")
 			}
 		})
 	}

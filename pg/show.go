@@ -59,9 +59,9 @@ func missing(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 
 // goneBy says a cause in a few words.
 var goneBy = map[fault.Cause]string{
-	fault.CauseDied: "it died", fault.CauseSilent: "nothing was heard of its host", fault.CauseLink: "its links to others were broken",
-	fault.CauseSlow: "it gave no word when the others agreed", fault.CauseLate: "it was late", fault.CauseReplaced: "it made room for a new process",
-	fault.CauseLeft: "it has left", fault.CauseAbort: "it has given up",
+	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
+	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
+	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted",
 }
 
 // lostIn is who was lost in a change of the view.

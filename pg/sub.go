@@ -78,10 +78,10 @@ func (g *Group) plan(slots []int, opts Options) ([]int, Options, error) {
 	slices.Sort(slots)
 	for i, s := range slots {
 		if !slices.Contains(g.slots, s) {
-			return bad("slot %d is not in the parent %v", s, g.slots)
+			return bad("rank %d is not in the parent group %v", s, g.slots)
 		}
 		if i > 0 && slots[i-1] == s {
-			return bad("slot %d is named twice", s)
+			return bad("rank %d is listed twice", s)
 		}
 	}
 	opts.Plan, opts.AnyOrder = cmp.Or(opts.Plan, g.w.opts.Plan), opts.AnyOrder || g.w.opts.AnyOrder
@@ -124,7 +124,7 @@ func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, 
 		}
 		x := out[r*proposalBytes:]
 		if binary.LittleEndian.Uint64(x) != d {
-			return b, p, fmt.Errorf("%w: rank %d makes a group of other slots or with other Options than rank %d (slots %v, %+v): give the same on all", ErrMismatch, s, g.w.slot, slots, opts)
+			return b, p, fmt.Errorf("%w: rank %d creates the group with other ranks or Options than rank %d (ranks %v, %+v): pass the same on all ranks", ErrMismatch, s, g.w.slot, slots, opts)
 		}
 		b.born = max(b.born, binary.LittleEndian.Uint64(x[8:])+1)
 		if slices.Contains(slots, s) {
@@ -184,7 +184,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed
 	switch {
 	case !w.done.Load():
 		p.alone, p.epoch = true, w.op.Ver.Epoch
-		p.err = g.giveUp(fmt.Sprintf("making a group (operation %d)", p.seq), err)
+		p.err = g.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
 	case w.err != nil:
 		p.alone, p.err = w.err == g.failed, g.report(w)
 	default:
@@ -227,7 +227,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		if state.Load() == 2 {
 			err = fmt.Errorf("rank %d gave up", w.slot)
 		} else if missed := w.missed(b.since); missed > 0 {
-			err = fmt.Errorf("rank %d was too slow: %d views came while it made the group, of which it remembers the last %d", w.slot, missed, keepPast)
+			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.slot, missed, keepPast)
 		} else if n, err = w.makeGroup(b.id, slots, opts, b.epoch, ms); err == nil && !state.CompareAndSwap(0, 1) {
 			err = fmt.Errorf("rank %d gave up", w.slot)
 			n.comm.Release(false)
@@ -264,7 +264,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 			end = ctx.Err()
 		}
 		if end == nil {
-			end = fmt.Errorf("the loop does not answer in %v", loopAnswers)
+			end = fmt.Errorf("the event loop did not respond within %v", loopAnswers)
 		}
 	}
 	if end != nil && state.CompareAndSwap(0, 2) {
@@ -306,7 +306,7 @@ func (w *World) makeGroup(id uint64, slots []int, opts Options, epoch uint64, ms
 func (w *World) unmade(fg fault.Group, epoch uint64, why error) {
 	if w.lacks(fg.ID) {
 		w.agent.Step(fault.Created{Group: fg, Epoch: epoch})
-		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not be made there: " + bare(why)})
+		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + bare(why)})
 	}
 }
 
@@ -339,7 +339,7 @@ const closeWait = 50 * time.Millisecond
 // good on all its members.
 func (g *Group) Close(ctx context.Context) error {
 	if g.id == worldID {
-		return fmt.Errorf("serry: the world is left or closed, not its group")
+		return fmt.Errorf("serry: cannot close the world group; use World.Leave or World.Close")
 	}
 	if g.retired.Load() {
 		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
@@ -355,7 +355,7 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // nobody may wait for this rank, or use its memory when it is given back
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close it: %s", g.w.slot, bare(err))})
+		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.slot, bare(err))})
 	}
 	g.inOrder.Store(err == nil)
 	g.retired.Store(true)

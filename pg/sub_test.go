@@ -65,7 +65,7 @@ func TestSubGivenUp(t *testing.T) {
 				begin := time.Now()
 				for _, err := range onAll(ws[1:], func(w *World) error { _, err := gs[w.Rank()].Barrier(ctx); return err }) {
 					require.ErrorIs(t, err, ErrFailed)
-					require.ErrorContains(t, err, "could not be made there: closed: rank 0 gave up making a group")
+					require.ErrorContains(t, err, "could not create the group: closed: rank 0 gave up creating a group")
 				}
 				require.Less(t, time.Since(begin), 5*time.Second)
 				for _, err := range onAll(ws[1:], func(w *World) error { _, err := ps[w.Rank()].Barrier(ctx); return err }) {
@@ -198,7 +198,7 @@ func TestSubTooSlow(t *testing.T) {
 	begin := time.Now()
 	for _, err := range onAll(ws[:2], func(w *World) error { _, err := gs[w.Rank()].Barrier(ctx); return err }) {
 		require.ErrorIs(t, err, ErrFailed)
-		require.ErrorContains(t, err, "could not be made there: rank 3 was too slow")
+		require.ErrorContains(t, err, "could not create the group: rank 3 was too slow")
 	}
 	require.Less(t, time.Since(begin), 5*time.Second)
 

@@ -54,7 +54,7 @@ func (t *terms) decode(b []byte) (rest []byte, ok bool) {
 // newcomer takes over what was not given to it.
 func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
 	if !(newcomer && c.Rejoin) && id.size != c.Size || !c.Rejoin && id.capacity != c.Capacity {
-		return &unlike{fmt.Sprintf("this rank was started for a world of %d (capacity %d), the others for %d (capacity %d): give all the same",
+		return &unlike{fmt.Sprintf("this rank has world size %d (capacity %d), but the others have %d (capacity %d): use the same on all ranks",
 			c.Size, c.Capacity, id.size, id.capacity)}
 	}
 	world, by := id.terms, id.by
@@ -76,7 +76,7 @@ func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
 		{"Config.Options.KeepMessages", o.KeepMessages, w.KeepMessages, g.KeepMessages},
 	} {
 		if x.here != x.there && (x.given || !newcomer) {
-			return &unlike{fmt.Sprintf("%s is %v here, on rank %d, and %v in the world that rank %d began: give all ranks the same", x.name, x.here, c.Rank, x.there, by)}
+			return &unlike{fmt.Sprintf("%s is %v here, on rank %d, but %v in the world that rank %d started: use the same on all ranks", x.name, x.here, c.Rank, x.there, by)}
 		}
 	}
 	timeout := o.Timeout

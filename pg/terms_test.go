@@ -44,28 +44,28 @@ func TestTermsDiffer(t *testing.T) {
 		change func(*Config)
 		want   string
 	}{
-		{func(c *Config) { c.Options.Depth = 0 }, "SERRY_DEPTH (Config.Options.Depth) is 4 here, on rank 0, and 2 in the world that rank 1 began: give all ranks the same"},
-		{func(c *Config) { c.Retain = 0 }, "SERRY_RETAIN_BYTES (Config.Retain) is 65536 here, on rank 0, and 4096 in the world that rank 1 began"},
-		{func(c *Config) { c.Retain = -1 }, "SERRY_RETAIN_BYTES (Config.Retain) is -1 here, on rank 0, and 4096 in"},
-		{func(c *Config) { c.Witness = "test://elsewhere" }, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank 0, and test://here in the world that rank 1 began"},
-		{func(c *Config) { c.Witness = "" }, "SERRY_WITNESS (Config.Witness) is not set here, on rank 0, and test://here in the world that rank 1 began"},
-		{func(c *Config) { c.Options.SlotBytes = 32 << 10 }, "Config.Options.SlotBytes is 32768 here, on rank 0, and 16384 in"},
-		{func(c *Config) { c.Options.Timeout = time.Second }, "Config.Options.Timeout is 1s here, on rank 0, and 20s in"},
-		{func(c *Config) { c.Options.Mode = Continue }, "Config.Options.Mode is continue here, on rank 0, and raise in"},
-		{func(c *Config) { c.Options.Pairs = true }, "Config.Options.Pairs is true here, on rank 0, and false in"},
-		{func(c *Config) { c.Options.ManualResume = true }, "Config.Options.ManualResume is true here, on rank 0, and false in"},
-		{func(c *Config) { c.Size = 3 }, "this rank was started for a world of 3 (capacity 3), the others for 2 (capacity 3): give all the same"},
-		{func(c *Config) { c.ArenaBytes = 64 << 10 }, "the world's slots take 114688 bytes, the arena has 65536: raise SERRY_SHM_BYTES or use smaller slots"},
+		{func(c *Config) { c.Options.Depth = 0 }, "SERRY_DEPTH (Config.Options.Depth) is 4 here, on rank 0, but 2 in the world that rank 1 started: use the same on all ranks"},
+		{func(c *Config) { c.Retain = 0 }, "SERRY_RETAIN_BYTES (Config.Retain) is 65536 here, on rank 0, but 4096 in the world that rank 1 began"},
+		{func(c *Config) { c.Retain = -1 }, "SERRY_RETAIN_BYTES (Config.Retain) is -1 here, on rank 0, but 4096 in"},
+		{func(c *Config) { c.Witness = "test://elsewhere" }, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank 0, but test://here in the world that rank 1 began"},
+		{func(c *Config) { c.Witness = "" }, "SERRY_WITNESS (Config.Witness) is not set here, on rank 0, but test://here in the world that rank 1 began"},
+		{func(c *Config) { c.Options.SlotBytes = 32 << 10 }, "Config.Options.SlotBytes is 32768 here, on rank 0, but 16384 in"},
+		{func(c *Config) { c.Options.KeepMessages = true }, "Config.Options.KeepMessages is true here, on rank 0, but false in"},
+		{func(c *Config) { c.Options.Mode = Continue }, "Config.Options.Mode is continue here, on rank 0, but raise in"},
+		{func(c *Config) { c.Options.Pairs = true }, "Config.Options.Pairs is true here, on rank 0, but false in"},
+		{func(c *Config) { c.Options.ManualResume = true }, "Config.Options.ManualResume is true here, on rank 0, but false in"},
+		{func(c *Config) { c.Size = 3 }, "this rank has world size 3 (capacity 3), but the others have 2 (capacity 3): use the same on all ranks"},
+		{func(c *Config) { c.ArenaBytes = 64 << 10 }, "the world's staging buffers need 114688 bytes, but shared memory is capped at 65536: raise SERRY_SHM_BYTES or use smaller slots"},
 		{func(c *Config) { c.ArenaBytes = -1 }, "Config.ArenaBytes is -1: it cannot be negative"},
 		{func(c *Config) { c.HeartbeatLimit = -1 }, "Config.HeartbeatLimit is -1ns: it cannot be negative"},
 		{func(c *Config) { c.HeartbeatEvery = -1 }, "Config.HeartbeatEvery is -1ns: it cannot be negative"},
 		{func(c *Config) { c.Options.Timeout = -1 }, "Config.Options.Timeout is -1ns: it cannot be negative"},
 		{func(c *Config) { c.Options.SlotBytes = -1 }, "Config.Options.SlotBytes is -1: it cannot be negative"},
-		{func(c *Config) { c.Options.SlotBytes = 1 << 62 }, "Config.Options.SlotBytes is 4611686018427387904: at most 1099511627776 can be"},
+		{func(c *Config) { c.Options.SlotBytes = 1 << 62 }, "Config.Options.SlotBytes is 4611686018427387904: the limit is 1099511627776"},
 		{func(c *Config) { c.Options.Depth = -1 }, "Config.Options.Depth is -1: it cannot be negative"},
-		{func(c *Config) { c.Options.Depth = 1 << 32 }, "Config.Options.Depth is 4294967296: at most 1024 can be"},
+		{func(c *Config) { c.Options.Depth = 1 << 32 }, "Config.Options.Depth is 4294967296: the limit is 1024"},
 		{func(c *Config) { c.Options.Mode = 9 }, "Config.Options.Mode is 9"},
-		{func(c *Config) { c.Links = "shm" }, `Config.Links is "shm": it is auto or tcp`},
+		{func(c *Config) { c.Links = "shm" }, `Config.Links is "shm": want auto or tcp`},
 	} {
 		st, err := rendezvous.Open(ctx, fmt.Sprintf("mem://%s-%d-%d", t.Name(), i, time.Now().UnixNano()))
 		require.NoError(t, err)
@@ -107,7 +107,7 @@ func TestTermsDiffer(t *testing.T) {
 func TestSubOptionsDiffer(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 30*time.Second)
-	for _, o := range []Options{{Mode: Raise}, {Timeout: time.Second}, {SlotBytes: 8 << 10}, {Depth: 2}, {Pairs: true}, {ManualResume: true}} {
+	for _, o := range []Options{{Mode: Raise}, {KeepMessages: true}, {SlotBytes: 8 << 10}, {Depth: 2}, {Pairs: true}, {ManualResume: true}} {
 		for r, err := range onAll(ws, func(w *World) error {
 			opts := Options{}
 			if w.Rank() == 1 {
@@ -118,7 +118,7 @@ func TestSubOptionsDiffer(t *testing.T) {
 			return err
 		}) {
 			require.ErrorIs(t, err, ErrMismatch)
-			require.ErrorContains(t, err, fmt.Sprintf("rank %d makes a group of other slots or with other Options than rank %d", 1-r, r))
+			require.ErrorContains(t, err, fmt.Sprintf("rank %d creates the group with other ranks or Options than rank %d", 1-r, r))
 		}
 		require.Len(t, ws[0].Groups(), 1)
 	}

@@ -20,7 +20,7 @@ func TestStartWaitsForItsTurn(t *testing.T) {
 	begin := time.Now()
 	_, err := g.Start(call)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
-	require.ErrorContains(t, err, "serry: nothing was issued: another call is in an operation of group 1 since 500ms")
+	require.ErrorContains(t, err, "serry: nothing was issued: another call has blocked group 1 for 500ms")
 	require.Less(t, time.Since(begin), 5*time.Second)
 	require.Zero(t, g.seq)
 

@@ -325,7 +325,7 @@ func TestLossInLine(t *testing.T) {
 func TestAbortRefuses(t *testing.T) {
 	for n := 1; n <= 2; n++ {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
-			for range 30 {
+			for range sized(8, 30) {
 				ws := worlds(t, n, Config{Options: Options{Mode: Raise}})
 				ctx := within(t, 30*time.Second)
 				gs := make([]*Group, n)

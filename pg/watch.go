@@ -50,7 +50,7 @@ func (w *World) count() error {
 		return err
 	}
 	// The process that this one replaces may live, or end just now, and have the port: nobody is refused for that.
-	w.log.Warn("no metrics until the port is free", "err", err)
+	w.log.Warn("metrics are unavailable until the port is free", "err", err)
 	go func() {
 		defer bug.Caught()
 		t := time.NewTicker(portAgain)
@@ -232,7 +232,7 @@ func (h watched) Refused(p *mesh.Peer, why error) { h.Handler.(mesh.Refuser).Ref
 // them.
 func (w *World) serveOperations(out http.ResponseWriter, r *http.Request) {
 	if !w.watch.begun.Load() || w.watch.recorder == nil {
-		http.Error(out, "no operations are remembered: this process is not a member yet, or was told not to", http.StatusNotFound)
+		http.Error(out, "no flight recorder data: this process has not joined yet, or the recorder is off", http.StatusNotFound)
 		return
 	}
 	state := w.watch.recorder.State()
@@ -243,11 +243,11 @@ func (w *World) serveOperations(out http.ResponseWriter, r *http.Request) {
 		write, kind = state.WriteTorch, "application/octet-stream"
 		out.Header().Set("Content-Disposition", fmt.Sprintf("attachment; filename=%s%d", flight.DefaultPrefix, w.slot))
 	default:
-		http.Error(out, fmt.Sprintf("format %q: there are json and torch", f), http.StatusBadRequest)
+		http.Error(out, fmt.Sprintf("unknown format %q: want json or torch", f), http.StatusBadRequest)
 		return
 	}
 	out.Header().Set("Content-Type", kind)
 	if err := write(out); err != nil {
-		w.log.Info("somebody asked for the last operations, and did not take them", "err", err)
+		w.log.Info("could not send the flight recorder dump to the client", "err", err)
 	}
 }

@@ -105,7 +105,7 @@ func (p *p2p) hopeless(c *p2pCall) error {
 		return during(c.String(), err)
 	}
 	if !p.g.has(c.dst) {
-		return p.g.lostRank(c.rank, "while sending to it")
+		return p.g.lostRank(c.rank, "the receiver was lost during the send")
 	}
 	return nil
 }
@@ -243,7 +243,7 @@ func (c *p2pCall) put(ctx context.Context, f *device.Frame, patient bool) error 
 			return over
 		}
 		if !g.has(c.dst) {
-			return g.lostRank(c.rank, "while sending to it")
+			return g.lostRank(c.rank, "the receiver was lost during the send")
 		}
 		if over := g.overErr(); over != nil {
 			return during(c.String(), over)

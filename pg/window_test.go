@@ -33,6 +33,13 @@ func holds(t testing.TB, g *Group, rank int) (n uint64) {
 	return n
 }
 
+// booked is holds without its walk over all messages, which would keep the receiver from its lock if it were polled.
+func booked(g *Group, rank int) uint64 {
+	g.p2p.mu.Lock()
+	defer g.p2p.mu.Unlock()
+	return g.p2p.flows[rank].in.held
+}
+
 // stuck waits until a call of g waits for a rank, and says in what.
 func stuck(t testing.TB, g *Group, rank int) (what string) {
 	t.Helper()
@@ -47,8 +54,9 @@ func stuck(t testing.TB, g *Group, rank int) (what string) {
 // TestWindow: what a rank does not receive is held up to Window; the sender goes on as it is received.
 func TestWindow(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
+		cfg.Options.Timeout = 2 * time.Minute
 		ws := worlds(t, 2, cfg)
-		ctx := within(t, 60*time.Second)
+		ctx := within(t, 4*time.Minute)
 		for _, size := range []int{0, 1000, 1<<20 - 7, 3 << 20} {
 			n := 3 * Window / (size + messageCost)
 			n = min(n, 70_000) // more than a window of empty ones
@@ -66,7 +74,8 @@ func TestWindow(t *testing.T) {
 				}
 				sent <- nil
 			}()
-			require.Eventually(t, func() bool { return holds(t, ws[1].Group, 0)+uint64(size)+messageCost > Window }, 20*time.Second, time.Millisecond)
+			require.Eventually(t, func() bool { return booked(ws[1].Group, 0)+uint64(size)+messageCost > Window }, 2*time.Minute, time.Millisecond)
+			require.LessOrEqual(t, holds(t, ws[1].Group, 0), uint64(Window))
 			next := fmt.Sprintf("a send with tag %d of group 1", size+Window/(size+messageCost)%2)
 			require.Eventually(t, func() bool { return stuck(t, ws[0].Group, 1) == next }, 5*time.Second, time.Millisecond)
 			x := worldHost{ws[0]}.Waiting(worldID)

@@ -34,7 +34,7 @@ func (w *World) openWitness(world [16]byte) (witness.Witness, error) {
 func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, over []byte, log *slog.Logger) (other []byte, err error) {
 	mctx, cancel := context.WithTimeout(ctx, registerIn)
 	defer cancel()
-	const waits = "the witness is waited for: a world that has one does not begin without it"
+	const waits = "waiting for the witness; a world that has one cannot start without it"
 	late := time.AfterFunc(time.Second, func() { log.Warn(waits) }) // who does not answer fails only at the end
 	defer late.Stop()
 	for {
@@ -53,7 +53,7 @@ func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, o
 		}
 		select {
 		case <-mctx.Done():
-			return nil, fmt.Errorf("a world with a witness (SERRY_WITNESS) does not begin without it: %w", err)
+			return nil, fmt.Errorf("cannot start without the witness (SERRY_WITNESS): %w", err)
 		case <-time.After(100 * time.Millisecond):
 		}
 	}

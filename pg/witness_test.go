@@ -91,11 +91,11 @@ func TestWitnessIsMissing(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
 	defer cancel()
 	_, err := join(short)
-	require.ErrorContains(t, err, "a world with a witness (SERRY_WITNESS) does not begin without it: nobody is there")
+	require.ErrorContains(t, err, "cannot start without the witness (SERRY_WITNESS): nobody is there")
 	time.AfterFunc(200*time.Millisecond, func() { r.Down(nil) })
 	w, err := join(ctx)
 	require.NoError(t, err)
-	require.Contains(t, log.String(), "the witness is waited for")
+	require.Contains(t, log.String(), "waiting for the witness")
 	require.NoError(t, w.Leave(ctx))
 
 	_, err = Join(ctx, Config{Size: 1, Store: rendezvous.NewMem(), Witness: "stone://desk"})

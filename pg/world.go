@@ -436,13 +436,13 @@ func cuts(in *fault.Install, group uint64) bool {
 // Over implements agent.Host.
 func (h worldHost) Over(err error) {
 	o := err.(*agent.Over)
-	kind, epoch := ErrEvicted, o.Epoch
+	kind, epoch, what := ErrEvicted, o.Epoch, "was evicted"
 	if o.NoQuorum {
-		kind, epoch = ErrNoQuorum, o.Epoch+1
+		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
 	}
 	h.dump(epoch, true)
-	h.log.Warn("this process is out: its calls return the reason", "epoch", o.Epoch)
-	h.end(fmt.Errorf("%w (slot %d, epoch %d): %s", kind, h.slot, o.Epoch, o.Why))
+	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.slot, what, o.Why), "epoch", o.Epoch)
+	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.slot, o.Epoch, o.Why))
 }
 
 // Left implements agent.Host.

@@ -22,7 +22,7 @@ type layer struct {
 	buf *ep.Buffer
 }
 
-var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never was one")
+var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never existed")
 
 func places(p *C.int32_t, n C.uint32_t, experts, ranks int) (*route.Placement, error) {
 	slots := make([]int, int(n))

@@ -21,8 +21,8 @@ type step struct {
 }
 
 var (
-	errStep    = refuse(C.SERRY_ERR_HANDLE, "no such step: it was released, or never was one")
-	errRouting = refuse(C.SERRY_ERR_HANDLE, "no such routing: it was freed, or never was one")
+	errStep    = refuse(C.SERRY_ERR_HANDLE, "no such step: it was released, or never existed")
+	errRouting = refuse(C.SERRY_ERR_HANDLE, "no such routing: it was freed, or never existed")
 )
 
 // tensor is n elements of the program's.

@@ -36,10 +36,10 @@ func (r *refusal) Error() string { return "serry: " + r.why }
 func refuse(code C.int, f string, a ...any) error { return &refusal{code, fmt.Sprintf(f, a...)} }
 
 var (
-	errGroup       = refuse(C.SERRY_ERR_HANDLE, "no such group: it was closed or left, or never was one")
-	errWork        = refuse(C.SERRY_ERR_HANDLE, "no such work: it was freed, or never was one")
-	errHandles     = refuse(C.SERRY_ERR_SYSTEM, "there are too many groups and works: free some")
-	errNothing     = refuse(C.SERRY_ERR_ARGUMENT, "attach has failed: it did not call give (with 0 bytes, if there are none)")
+	errGroup       = refuse(C.SERRY_ERR_HANDLE, "no such group: it was closed or left, or never existed")
+	errWork        = refuse(C.SERRY_ERR_HANDLE, "no such work: it was freed, or never existed")
+	errHandles     = refuse(C.SERRY_ERR_SYSTEM, "too many group and work handles: free some")
+	errNothing     = refuse(C.SERRY_ERR_ARGUMENT, "the attach callback did not call give (call it with 0 bytes if there is no state)")
 	errInterrupted = refuse(C.SERRY_ERR_INTERRUPTED, "interrupted")
 )
 

@@ -107,7 +107,7 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	all := g.Slots()
 	for _, r := range array[int32](ranks, int(count)) {
 		if r < 0 || int(r) >= len(all) {
-			return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_group_new: rank %d: the parent has %d", r, len(all)), g, 0)
+			return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_group_new: rank %d: the parent has %d ranks", r, len(all)), g, 0)
 		}
 		slots = append(slots, all[r])
 	}

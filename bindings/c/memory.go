@@ -44,7 +44,7 @@ func goAlloc(id C.serry_group, bytes C.size_t, memory *unsafe.Pointer, e *C.serr
 		}
 	}
 	if *memory = C.memory_for(bytes); *memory == nil { // peers get copies of it
-		return fail(e, refuse(C.SERRY_ERR_MEMORY, "serry_alloc: there are no %d bytes", bytes), w.all, 0)
+		return fail(e, refuse(C.SERRY_ERR_MEMORY, "serry_alloc: cannot allocate %d bytes", bytes), w.all, 0)
 	}
 	return C.SERRY_OK
 }

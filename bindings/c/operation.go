@@ -73,7 +73,7 @@ func (o *operation) read(g *group, c *C.serry_call) (err error) {
 		return refuse(C.SERRY_ERR_ARGUMENT, "flags are %#x, but only send and recv take flags", c.flags)
 	}
 	if c.timeout < 0 {
-		return refuse(C.SERRY_ERR_ARGUMENT, "timeout is %v", x.Deadline)
+		return refuse(C.SERRY_ERR_ARGUMENT, "timeout is %v: it cannot be negative", x.Deadline)
 	}
 	if x.In, x.Ins, err = memory("in", c.in, c.in_count, &o.ins); err != nil {
 		return err
@@ -159,11 +159,11 @@ func (g *group) message(c *C.serry_call) (b pg.Buffer, err error) {
 	anybody := c.root == C.SERRY_ANY_RANK && !send && g.Size() > 1
 	switch {
 	case !anybody && (c.root < 0 || int(c.root) >= g.Size() || int(c.root) == g.Rank()):
-		return b, refuse(C.SERRY_ERR_ARGUMENT, "the other rank of a message is %d: this is rank %d of %d", c.root, g.Rank(), g.Size())
+		return b, refuse(C.SERRY_ERR_ARGUMENT, "invalid peer rank %d: this is rank %d of %d", c.root, g.Rank(), g.Size())
 	case c.flags >= C.SERRY_FAIL_ON_LOSS<<1:
 		return b, refuse(C.SERRY_ERR_ARGUMENT, "flags are %#x: see serry_message_flag for the valid ones", c.flags)
 	case count > 1:
-		return b, refuse(C.SERRY_ERR_ARGUMENT, "%s has %d pieces: a message lies in one", what, count)
+		return b, refuse(C.SERRY_ERR_ARGUMENT, "%s has %d pieces: a message takes one buffer", what, count)
 	}
 	b.Data, _, err = memory(what, from, count, new([][]byte))
 	return b, err

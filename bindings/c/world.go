@@ -131,7 +131,7 @@ func optionsOf(mode C.uint32_t, timeout C.int64_t, slot C.uint64_t, manual, pair
 	case C.SERRY_RAISE:
 		o.Mode = pg.Raise
 	default:
-		return o, refuse(C.SERRY_ERR_ARGUMENT, "mode is %d: there are SERRY_CONTINUE (%d) and SERRY_RAISE (%d)", mode, C.SERRY_CONTINUE, C.SERRY_RAISE)
+		return o, refuse(C.SERRY_ERR_ARGUMENT, "mode is %d: want SERRY_CONTINUE (%d) or SERRY_RAISE (%d)", mode, C.SERRY_CONTINUE, C.SERRY_RAISE)
 	}
 	o.Timeout, o.SlotBytes, o.ManualResume, o.Pairs = time.Duration(timeout), int(slot), manual != 0, pairs != 0
 	return o, nil
@@ -275,7 +275,7 @@ func worldOf(id C.serry_group) (*world, error) {
 		return nil, err
 	}
 	if g != g.world.all {
-		return nil, refuse(C.SERRY_ERR_ARGUMENT, "this is a group where the world is wanted: the handle that serry_join gave")
+		return nil, refuse(C.SERRY_ERR_ARGUMENT, "this call needs the world's handle, from serry_join, not that of a subgroup")
 	}
 	return g.world, nil
 }

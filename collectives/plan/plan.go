@@ -128,7 +128,7 @@ func (p *Planner) candidates(r Request) []Candidate {
 func (p *Planner) refuses(a *Algorithm, r Request) string {
 	switch {
 	case a.Reorders && !p.opts.AnyOrder:
-		return "it changes the order of summation, which takes AnyOrder"
+		return "it changes the order of summation, which needs AnyOrder"
 	case a.ID == TwoShot && len(p.hosts) > 1:
 		return "not all ranks share memory"
 	case a.ID.Scheduled() && len(p.hosts) == 1:
@@ -181,7 +181,7 @@ func (p *Planner) Explain(r Request) Choice {
 	case len(cs) == 1 || cs[1].Not != "":
 		c.Why = "the only one that can do it"
 	case cs[1].Time-cs[0].Time < cs[0].Time/100:
-		c.Why = fmt.Sprintf("the cheapest, level with %v", cs[1].ID)
+		c.Why = fmt.Sprintf("the cheapest, tied with %v", cs[1].ID)
 	default:
 		c.Why = fmt.Sprintf("the cheapest; %v would take %.2f times as long", cs[1].ID, float64(cs[1].Time)/float64(max(cs[0].Time, 1)))
 	}

@@ -235,7 +235,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 			a.early = append(a.early, early{p, g})
 		} else {
 			a.early = nil
-			a.effect(fault.Evicted{Why: fmt.Sprintf("%s sent more than the %d MiB that are kept until this process has begun", p.Name(), a.keep>>20)})
+			a.effect(fault.Evicted{Why: fmt.Sprintf("%s sent more than the %d MiB that can be buffered before this rank has started", p.Name(), a.keep>>20)})
 		}
 		return
 	}
@@ -249,7 +249,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 			if g, ok := a.keepFrame(p, f); ok {
 				a.strange[n] = append(a.strange[n], g)
 			} else {
-				a.log.Warn("a process that no view has sent more than is kept of it: it is dropped", "peer", p.Name(), "MiB", a.keep>>20)
+				a.log.Warn("a non-member exceeded the buffer limit and was disconnected", "peer", p.Name(), "MiB", a.keep>>20)
 				a.forget(n)
 				a.silent[n] = true // a view that has it has one that we cannot hear
 			}
@@ -261,7 +261,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 	}
 	msg, err := fault.ParseMsg(f.Payload)
 	if err != nil {
-		a.log.Warn("a message cannot be read", "peer", p.Name(), "err", err)
+		a.log.Warn("cannot decode a membership message", "peer", p.Name(), "err", err)
 		return
 	}
 	if n := a.host.Entered(); n != a.entered {
@@ -296,7 +296,7 @@ func (a *Agent) join(p Peer, f *device.Frame) *device.Frame {
 		b = nil
 	}
 	if f.Total > maxControl || f.Offset != uint64(len(b)) || f.Offset+uint64(len(f.Payload)) > f.Total {
-		a.log.Warn("a part of a message does not fit", "peer", p.Name(), "offset", f.Offset, "bytes", len(f.Payload), "of", f.Total, "have", len(b))
+		a.log.Warn("ignoring an out-of-order fragment of a membership message", "peer", p.Name(), "offset", f.Offset, "bytes", len(f.Payload), "of", f.Total, "have", len(b))
 		delete(a.parts, p.Nonce())
 		return nil
 	}
@@ -330,7 +330,7 @@ func (a *Agent) Died(p Peer) {
 	if !ok {
 		a.gone = append(a.gone, gone{p, a.m.Now()})
 	} else if a.machine != nil {
-		a.log.Info("a member is gone for good, by the kernel's word or its own", "slot", id.Slot, "inc", id.Inc)
+		a.log.Info("a member has exited", "slot", id.Slot, "inc", id.Inc)
 		a.step(fault.Died{ID: id})
 	}
 }
@@ -339,7 +339,7 @@ func (a *Agent) Died(p Peer) {
 func (a *Agent) Silent(p Peer) {
 	a.silent[p.Nonce()] = true
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
-		a.log.Info("a member of another host is silent", "slot", id.Slot, "inc", id.Inc)
+		a.log.Info("a member on another host missed its heartbeats", "slot", id.Slot, "inc", id.Inc)
 		a.step(fault.Silent{ID: id})
 	}
 }
@@ -367,7 +367,7 @@ func (a *Agent) Heard(p Peer) {
 func (a *Agent) Refused(p Peer, why error) {
 	if a.machine == nil && a.onJoin != nil { // it was let in and dropped again, before it heard of either
 		a.refused = append(a.refused, func() { a.Refused(p, why) }) // it may have begun before it looks at the answer
-		a.onJoin(p.Nonce(), fault.Refused{Reason: fmt.Sprintf("%v; it was a member, and dropped before it could begin: start it again", why)})
+		a.onJoin(p.Nonce(), fault.Refused{Reason: fmt.Sprintf("%v; this process was admitted, but evicted before it could start: restart it", why)})
 		return
 	}
 	id, ok := a.ids[p.Nonce()]
@@ -376,7 +376,7 @@ func (a *Agent) Refused(p Peer, why error) {
 	}
 	v := a.machine.View()
 	if slices.ContainsFunc(v.Members, func(m fault.Member) bool { return m.ID == id }) {
-		a.step(fault.Disowned(id, v.Epoch, fmt.Sprintf("rank %d has dropped this process: %v", id.Slot, why)))
+		a.step(fault.Disowned(id, v.Epoch, fmt.Sprintf("rank %d has evicted this process: %v", id.Slot, why)))
 	}
 }
 
@@ -526,7 +526,7 @@ func (a *Agent) send(e fault.Send) {
 	}
 	b := fault.AppendMsg(nil, e.Msg)
 	if len(b) > maxControl {
-		a.log.Error("a message is too large to be sent", "peer", p.Name(), "bytes", len(b), "most", maxControl)
+		a.log.Error("a membership message is too large to send", "peer", p.Name(), "bytes", len(b), "most", maxControl)
 		return
 	}
 	for off := 0; off == 0 || off < len(b); off += wire.MaxPayload {
@@ -538,7 +538,7 @@ func (a *Agent) send(e fault.Send) {
 		}
 		f.Length = uint32(len(f.Payload))
 		if err := p.Send(&f); err != nil && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
-			a.log.Error("a message cannot be sent", "peer", p.Name(), "bytes", len(b), "err", err)
+			a.log.Error("cannot send a membership message", "peer", p.Name(), "bytes", len(b), "err", err)
 		} // what a lost link costs is evidence, which the mesh reports
 	}
 }

@@ -160,7 +160,7 @@ func TestTooManyEarlyFramesEndTheJoin(t *testing.T) {
 	select {
 	case o := <-a.o.over:
 		require.False(t, o.NoQuorum)
-		require.ErrorContains(t, o, b.m.Peers()[0].Name()+" sent more than the 1 MiB that are kept until this process has begun")
+		require.ErrorContains(t, o, b.m.Peers()[0].Name()+" sent more than the 1 MiB that can be buffered before this rank has started")
 	case <-time.After(10 * time.Second):
 		t.Fatal("it is not over")
 	}

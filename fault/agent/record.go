@@ -17,7 +17,7 @@ func (a *Agent) Record(w io.Writer) {
 		}
 		if _, err := w.Write(b); err != nil {
 			failed = true
-			a.log.Warn("the steps of the machine are not recorded any more", "err", err)
+			a.log.Warn("stopped recording the membership log", "err", err)
 		}
 	}}
 }

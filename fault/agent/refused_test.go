@@ -30,7 +30,7 @@ func TestRefused(t *testing.T) {
 	a.Asking(func(_ mesh.Nonce, m fault.Msg) { said = m })
 	a.on(func() { a.Refused(p, errors.New("unknown here")) })
 	require.IsType(t, fault.Refused{}, said)
-	require.Contains(t, said.(fault.Refused).Reason, "unknown here; it was a member, and dropped before it could begin: start it again")
+	require.Contains(t, said.(fault.Refused).Reason, "unknown here; this process was admitted, but evicted before it could start: restart it")
 
 	a.begin(t, member(t, b, 1)) // it did not look at the answer: seed 44019351 with 12 faults
 	a.on(func() {})

@@ -91,7 +91,7 @@ func (c cache) open() (*os.Root, error) {
 		}
 		dir.Close()
 	}
-	return nil, fmt.Errorf("%s is not a directory of this user alone: remove it", c.dir)
+	return nil, fmt.Errorf("%s is not a private directory of this user: remove it", c.dir)
 }
 
 func (c cache) read(dir *os.Root) entry {

@@ -97,7 +97,7 @@ func (c cache) get(measure func() measurement, anew bool) (e entry, source strin
 
 func (m measurement) describe(source string) string {
 	if m.Disturbed {
-		source += ", beside other work"
+		source += ", while the cores were busy"
 	}
 	return strings.Join(append([]string{source}, m.Missing...), "; ")
 }

@@ -77,7 +77,7 @@ func (m *meter) step(what string, f func() error) bool {
 	err := f()
 	m.Disturbed = m.Disturbed || m.late()
 	if err != nil {
-		m.Missing = append(m.Missing, fmt.Sprintf("no %s: %v", what, err))
+		m.Missing = append(m.Missing, fmt.Sprintf("%s not measured: %v", what, err))
 	}
 	return err == nil
 }

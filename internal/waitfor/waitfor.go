@@ -166,13 +166,13 @@ func findRing(as []Answer, over func(Op) bool) []int {
 func Late(a Answer) string {
 	switch {
 	case a.Dead:
-		return fmt.Sprintf("rank %d is dead, and is waited for in %v", a.Rank, a.About)
+		return fmt.Sprintf("rank %d is dead, and others wait for it in %v", a.Rank, a.About)
 	case a.Mute:
-		return fmt.Sprintf("rank %d is late: it is waited for in %v, and does not answer", a.Rank, a.About)
+		return fmt.Sprintf("rank %d is late: others wait for it in %v, and it does not respond", a.Rank, a.About)
 	case IsMessage(a.About.Seq):
-		return fmt.Sprintf("rank %d is late: it is waited for in %v, and waits for nothing", a.Rank, a.About)
+		return fmt.Sprintf("rank %d is late: another rank waits for it in %v, and it is not blocked in serry", a.Rank, a.About)
 	}
-	return fmt.Sprintf("rank %d is late: it has not arrived at %v, and waits for nothing", a.Rank, a.About)
+	return fmt.Sprintf("rank %d is late: it has not arrived at %v, and is not blocked in serry", a.Rank, a.About)
 }
 
 // Deadlock names a ring. It starts at its lowest rank, so that all who find it say the same.

@@ -11,10 +11,10 @@ import (
 // The graph itself is tested with the answers that the machine gets, in package fault.
 func TestSentences(t *testing.T) {
 	op := Op{0x1f, 7}
-	require.Equal(t, "rank 2 is late: it has not arrived at op 7 of group 1f, and waits for nothing", Late(Answer{Rank: 2, About: op}))
-	require.Equal(t, "rank 2 is late: it is waited for in op 7 of group 1f, and does not answer", Late(Answer{Rank: 2, About: op, Mute: true}))
-	require.Equal(t, "rank 2 is dead, and is waited for in op 7 of group 1f", Late(Answer{Rank: 2, About: op, Mute: true, Dead: true}))
-	require.Equal(t, "rank 2 is late: it has not arrived at the combine of op 7 of group 1f, and waits for nothing", Late(Answer{Rank: 2, About: Op{0x1f, Half(7, 1)}}))
+	require.Equal(t, "rank 2 is late: it has not arrived at op 7 of group 1f, and is not blocked in serry", Late(Answer{Rank: 2, About: op}))
+	require.Equal(t, "rank 2 is late: others wait for it in op 7 of group 1f, and it does not respond", Late(Answer{Rank: 2, About: op, Mute: true}))
+	require.Equal(t, "rank 2 is dead, and others wait for it in op 7 of group 1f", Late(Answer{Rank: 2, About: op, Mute: true, Dead: true}))
+	require.Equal(t, "rank 2 is late: it has not arrived at the combine of op 7 of group 1f, and is not blocked in serry", Late(Answer{Rank: 2, About: Op{0x1f, Half(7, 1)}}))
 	ring := []Answer{
 		{Rank: 1, Waits: Op{1, Message(3, 7, true)}, Missing: slots.Of(2)},
 		{Rank: 2, Waits: Op{1, 17}, Missing: slots.Of(0)},

@@ -255,7 +255,7 @@ int main(void) {
   const int32_t rank = 0;
   serry_group group;
   OK(serry_group_new(world, &rank, 1, NULL, &group, &error));
-  REFUSED_ARGUMENT(serry_leave(group, 0, &error), "the world is wanted");
+  REFUSED_ARGUMENT(serry_leave(group, 0, &error), "needs the world's handle");
   OK(serry_leave(world, 0, &error));
   handles(world), handles(group);
   return 0;

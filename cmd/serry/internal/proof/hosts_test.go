@@ -149,6 +149,6 @@ func TestStoppedOnAnotherHost(t *testing.T) {
 	w.Cont(w.Live[3])
 	line, err := w.Live[3].Line("over ", 20*time.Second)
 	require.NoError(t, err)
-	require.Contains(t, line, "evicted (slot 3")
+	require.Contains(t, line, "evicted (rank 3")
 	t.Log(w.finish(3))
 }

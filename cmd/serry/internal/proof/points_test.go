@@ -173,7 +173,7 @@ func (d dying) runStopped(t testing.TB, seed uint64) (count map[string]int) {
 	w.Cont(victim)
 	line, err := victim.Line("over ", 20*time.Second)
 	require.NoError(t, err)
-	require.Contains(t, line, "evicted (slot")
+	require.Contains(t, line, "evicted (rank")
 	time.Sleep(20 * time.Millisecond)
 	count = w.finish(append(d.first, d.victim)...)
 	return count
