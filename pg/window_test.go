@@ -154,7 +154,7 @@ func TestBlockedSendEnds(t *testing.T) {
 		fill(t, ctx, ws[0].Group, 1)
 		err := ws[0].Send(ctx, one, 1, 9)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, "serry: send to rank 1, tag 9: rank 1 has not received what was sent before in 400ms: context deadline exceeded", err.Error())
+		require.Equal(t, "serry: send to rank 1, tag 9: the peer did not receive the earlier messages within 400ms: context deadline exceeded", err.Error())
 		short, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
 		require.ErrorIs(t, ws[0].Send(short, one, 1, 9), context.DeadlineExceeded)
 		cancel()

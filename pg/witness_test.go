@@ -99,5 +99,5 @@ func TestWitnessIsMissing(t *testing.T) {
 	require.NoError(t, w.Leave(ctx))
 
 	_, err = Join(ctx, Config{Size: 1, Store: rendezvous.NewMem(), Witness: "stone://desk"})
-	require.ErrorContains(t, err, `SERRY_WITNESS (Config.Witness): witness: "stone://desk" is no witness`)
+	require.ErrorContains(t, err, `SERRY_WITNESS (Config.Witness): witness: "stone://desk" is not a witness URL`)
 }

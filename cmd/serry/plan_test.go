@@ -21,7 +21,7 @@ func TestPlanAndScaleCommands(t *testing.T) {
 	var doc struct{ Rows []planned }
 	require.NoError(t, json.Unmarshal([]byte(says(0, "plan --ranks 6 --hosts 3 --gbit 0.1 --ops all_gather --bytes 16MiB --json")), &doc))
 	require.Equal(t, plan.TwoLevel, doc.Rows[0].ID)
-	require.Contains(t, says(0, "plan --hosts 4 --all"), "takes AnyOrder")
+	require.Contains(t, says(0, "plan --hosts 4 --all"), "needs AnyOrder")
 	require.Contains(t, says(0, "plan --ranks 1"), "one-shot")
 	require.Contains(t, says(0, "plan --list"), "rabenseifner")
 	for _, bad := range []string{"--ranks 0", "--hosts 5", "--ops sum", "--bytes much", "--dtype f3", "--plan tree", "--plan ring", "--gbit -1"} {

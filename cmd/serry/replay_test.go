@@ -30,7 +30,7 @@ func TestReplayCommand(t *testing.T) {
 		{[]string{"replay", "-v", good}, 0, []string{"Boundary 7\n        Entered{Count 7}\n"}},
 		{[]string{"replay", "-q", good, bad}, 1, []string{"2 steps", "bad: the tape is damaged"}},
 		{[]string{"replay", "/nowhere", good}, 1, []string{"no such file", "2 steps"}},
-		{[]string{"replay", "/dev/zero", "/tmp"}, 1, []string{"/dev/zero: this is no tape", "is a directory"}},
+		{[]string{"replay", "/dev/zero", "/tmp"}, 1, []string{"/dev/zero: not a membership log", "is a directory"}},
 		{[]string{"replay", "/dev/null"}, 0, []string{"/dev/null: the tape is empty"}},
 		{[]string{"replay"}, 2, []string{"at least 1 arg"}},
 	} {

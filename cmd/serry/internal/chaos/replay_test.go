@@ -39,7 +39,7 @@ func TestMachineThatDiffers(t *testing.T) {
 	require.Equal(t, 1, r.Machines)
 	require.Len(t, r.Problems, 2)
 	require.Contains(t, r.Problems[0], "replaying the membership log of b gave different outputs: step 2 of rank 0 (incarnation 1), at 1ms: Closed{")
-	require.Contains(t, r.Problems[1], "c: this is no tape")
+	require.Contains(t, r.Problems[1], "c: not a membership log")
 	res := newResult("x", &Config{})
 	res.take(&r, Found{})
 	require.True(t, res.Failed())
