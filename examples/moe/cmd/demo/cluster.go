@@ -102,7 +102,7 @@ func (c *cluster) happened(e launch.Event) {
 		if k == nil {
 			k = &kill{Rank: e.Rank, AtToken: w.tokens, at: e.Time}
 			p.kill = k
-			w.say(bad, "%v, and not by the demo, after %d %s", how, k.AtToken, w.unit)
+			w.say(bad, "%v (not by the demo) after %d %s", how, k.AtToken, w.unit)
 		}
 		k.Signal, k.Served, k.after, k.down = launch.SignalName(e.Signal), p.serves(), p.last, w.down()
 		c.kills = append(c.kills, k)
@@ -113,9 +113,9 @@ func (c *cluster) happened(e launch.Event) {
 	switch {
 	case c.ending && k != nil: // all was answered: nobody waits for a replacement
 	case c.ending || k == nil && (p.serves() || len(c.kills) == 0): // after a kill at the founding another may end too
-		c.stop(fmt.Errorf("%w, with its work not done; ranks that did not serve at that time: %v", how, w.down()))
+		c.stop(fmt.Errorf("%w, before it finished its work; ranks that were down at the time: %v", how, w.down()))
 	case w.nobody():
-		c.stop(fmt.Errorf("%w, as the last one: nobody is left to go on from", how))
+		c.stop(fmt.Errorf("%w, and it was the last one: no rank is left to continue", how))
 	case p.tries == pool.MaxAttempts:
 		c.stop(pool.GaveUp(e))
 	default:
@@ -132,7 +132,7 @@ func (c *cluster) until(what string, cond func() bool) error { return c.w.until(
 
 // finish lets the ranks end once all is answered and all of them serve, and waits for their ends.
 func (c *cluster) finish() error {
-	err := c.until("all answers, and all ranks", func() bool {
+	err := c.until("all answers and all replacements", func() bool {
 		c.ending = len(c.w.down()) == 0 && c.w.answered()
 		return c.ending
 	})
@@ -142,7 +142,7 @@ func (c *cluster) finish() error {
 	if err := c.pool.Append(endCommand{}); err != nil {
 		return err
 	}
-	return c.until("the ends of all ranks", func() bool {
+	return c.until("all ranks to exit", func() bool {
 		for _, p := range c.w.procs {
 			if !p.ended {
 				return false

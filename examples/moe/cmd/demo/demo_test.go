@@ -182,7 +182,7 @@ func TestReplacementThatDies(t *testing.T) {
 	dir := t.TempDir()
 	code, stdout, _ := runDemo(t, dir)
 	require.Zero(t, code)
-	require.Contains(t, stdout, "rank 2 was ended by SIGKILL, and not by the demo")
+	require.Contains(t, stdout, "rank 2 was ended by SIGKILL (not by the demo)")
 	r, _ := readReport(t, dir)
 	require.True(t, r.Identical)
 }

@@ -44,7 +44,7 @@ func (c *cluster) drama() error {
 	}{{c.o.ranks / 2, 0.2}, {0, 0.55}} {
 		at := int(act.at * float64(w.total))
 		var p *process
-		err := c.until(fmt.Sprintf("all ranks, and %d %s, to kill rank %d", at, w.unit, act.rank), func() bool {
+		err := c.until(fmt.Sprintf("all ranks to serve and %d %s to be generated before killing rank %d", at, w.unit, act.rank), func() bool {
 			if len(w.down()) > 0 || w.tokens < at && !w.answered() {
 				return false
 			}
@@ -74,14 +74,14 @@ func (c *cluster) drama() error {
 func (c *cluster) replace(rank int, k *kill) error {
 	w := c.w
 	if k != nil && k.Served {
-		if err := c.until("a step of all survivors", func() bool { return k.finish(w) }); err != nil {
+		if err := c.until("the survivors to complete a step", func() bool { return k.finish(w) }); err != nil {
 			return err
 		}
 		w.say(plain, "%s", k)
 	}
 	if k != nil && k.Planned { // the survivors serve alone for a moment
 		alone := k.AtToken + w.total/20
-		if err := c.until("the survivors' bytes", func() bool { return w.tokens >= alone || w.answered() }); err != nil {
+		if err := c.until("output from the survivors", func() bool { return w.tokens >= alone || w.answered() }); err != nil {
 			return err
 		}
 	}
@@ -127,9 +127,9 @@ func (k *kill) String() string {
 	case !k.Served:
 		return "before it served"
 	case k.Epoch == 0:
-		return "when all was answered"
+		return "after all prompts were answered"
 	}
-	s := fmt.Sprintf("all serve on in %.1f ms, %d requests taken over", k.ResumeMs, k.Taken)
+	s := fmt.Sprintf("all survivors resumed in %.1f ms, %d requests taken over", k.ResumeMs, k.Taken)
 	if k.Planned {
 		s = fmt.Sprintf("new view in %.1f ms, %s", k.DetectMs, s)
 	}

@@ -208,7 +208,7 @@ func TestStoppedWorker(t *testing.T) {
 			pid := d.worker(1)
 			require.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
 			d.end(1, false)
-			require.Contains(t, d.stderr.String(), "nothing has happened for 3s, waiting for ")
+			require.Contains(t, d.stderr.String(), "no progress for 3s, waiting for ")
 			require.Contains(t, d.stderr.String(), fmt.Sprintf("rank 1 (process %d) is stopped", pid))
 		})
 	}
@@ -267,7 +267,7 @@ func TestKilledBySomebodyElse(t *testing.T) {
 			for i, other := range r.Kills {
 				require.Equal(t, i != at, other.Planned)
 			}
-			require.Contains(t, d.shown(), "rank 3 was ended by SIGKILL, and not by the demo")
+			require.Contains(t, d.shown(), "rank 3 was ended by SIGKILL (not by the demo)")
 			require.Contains(t, d.shown(), "rank 3 ended by SIGKILL, not by the demo: ")
 		})
 	}
@@ -294,7 +294,7 @@ func TestTooManyAtOnce(t *testing.T) {
 		d.signal(1, syscall.SIGKILL)
 		d.end(3, true)
 		require.Contains(t, d.stderr.String(), "NOT identical")
-		require.Contains(t, d.stderr.String(), "ranks [1 2] did not serve at the same time")
+		require.Contains(t, d.stderr.String(), "ranks [1 2] were down at the same time")
 		r, _ := readReport(t, d.dir)
 		require.Greater(t, r.LostMass, 0.0)
 		require.Len(t, r.Rejoins, 2)
@@ -307,7 +307,7 @@ func TestTooManyAtOnce(t *testing.T) {
 			d.signal(rank, syscall.SIGKILL)
 		}
 		d.end(1, false)
-		require.Contains(t, d.stderr.String(), "nobody is left to go on from")
+		require.Contains(t, d.stderr.String(), "no rank is left to continue")
 	})
 }
 

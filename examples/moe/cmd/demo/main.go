@@ -93,7 +93,7 @@ func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(opt
 	var o options
 	cmd := &cobra.Command{
 		Use:           "demo",
-		Short:         "Serve a MoE language model over processes that are killed and replaced, and compare every bit",
+		Short:         "Serve a mixture-of-experts model while workers are killed, and check that the output is bit-identical",
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -107,22 +107,22 @@ func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(opt
 	}
 	f := cmd.Flags()
 	o.given = f.Changed
-	f.IntVarP(&o.ranks, "ranks", "n", 4, "worker processes, 1 to 16; of fewer than 3 none is killed")
+	f.IntVarP(&o.ranks, "ranks", "n", 4, "worker processes, 1 to 16; with fewer than 3, none is killed")
 	f.IntVar(&o.prompts, "prompts", len(prompts), fmt.Sprintf("prompts to answer, 1 to %d; %d for a Hugging Face model", len(prompts), chatPrompts))
 	f.IntVar(&o.most, "max", 400, fmt.Sprintf("tokens to generate for each prompt; %d for a Hugging Face model", chatMax))
-	f.IntVar(&o.replicas, "replicas", 2, "replicas of each expert; 1: a kill loses experts, and the answers differ")
-	f.Float64Var(&o.sampling.Temperature, "temperature", 0.7, "of the sampling; 0: always the likeliest byte")
-	f.IntVar(&o.sampling.TopK, "top-k", 40, "sample among so many of the likeliest bytes; 0: among all")
-	f.Uint64Var(&o.sampling.Seed, "seed", 1, "of the sampling")
-	f.IntVar(&o.flip, "flip", -1, "rank whose weights get one wrong bit, to see that it is noticed; -1: none")
+	f.IntVar(&o.replicas, "replicas", 2, "replicas of each expert; with 1, a kill loses experts and the answers differ")
+	f.Float64Var(&o.sampling.Temperature, "temperature", 0.7, "sampling temperature; 0 is greedy")
+	f.IntVar(&o.sampling.TopK, "top-k", 40, "sample from this many of the likeliest tokens; 0 means all")
+	f.Uint64Var(&o.sampling.Seed, "seed", 1, "sampling seed")
+	f.IntVar(&o.flip, "flip", -1, "flip one bit in this rank's weights, to show that the comparison detects it; -1 means none")
 	f.StringVar(&o.out, "out", "out/demo", "folder for report.json, answers.txt, timeline.svg, timeline.png")
-	f.StringVar(&o.weights, "weights", source.Embedded, "the byte model's file")
+	f.StringVar(&o.weights, "weights", source.Embedded, "weight file of the byte-level model")
 	f.StringVar(&o.model, "model", "", "a Hugging Face model name or folder to serve instead, with chat prompts")
 	f.StringVar(&o.links, "links", "auto", "auto (shared memory on one host) or tcp")
-	f.DurationVar(&o.patience, "patience", 20*time.Second, "give up when no process has done anything for so long; 2m for a Hugging Face model")
-	f.BoolVar(&o.noKill, "no-kill", false, "let everybody live")
-	f.BoolVar(&o.plain, "plain", false, "lines instead of a picture that is redrawn, as without a terminal")
-	f.BoolVar(&o.json, "json", false, "print the report alone to stdout, and what happens to stderr")
+	f.DurationVar(&o.patience, "patience", 20*time.Second, "give up after this long without progress; 2m for a Hugging Face model")
+	f.BoolVar(&o.noKill, "no-kill", false, "do not kill any worker")
+	f.BoolVar(&o.plain, "plain", false, "print lines instead of redrawing the screen (the default without a terminal)")
+	f.BoolVar(&o.json, "json", false, "print only the JSON report on stdout, and progress on stderr")
 	cmd.AddCommand(&cobra.Command{
 		Use: "worker JOB", Hidden: true, Args: cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, a []string) error { *usage = false; return worker(a[0]) },

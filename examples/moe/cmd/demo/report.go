@@ -111,7 +111,7 @@ func (r *report) verdict() error {
 			down = k.down
 		}
 	}
-	return fmt.Errorf("%w: ranks %v did not serve at the same time, and nobody else had some of their experts: with %d replicas of each no more than %d may be missing",
+	return fmt.Errorf("%w: ranks %v were down at the same time and held the only replicas of some experts: with %d replicas, at most %d ranks may be down",
 		errDiffers, down, r.Replicas, r.Replicas-1)
 }
 
@@ -255,7 +255,7 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "rank %d again: %.0f ms from Join to its first step, %.0f ms from its start\n", j.Rank, j.JoinMs, j.TotalMs)
 	}
 	if len(r.Kills) > 0 {
-		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f until all were back, %.0f after\n", w.unit, r.Before, r.During, r.After)
+		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f during recovery, %.0f after\n", w.unit, r.Before, r.During, r.After)
 	} else {
 		fmt.Fprintf(out, "%s per second: %.0f\n", w.unit, r.Before)
 	}

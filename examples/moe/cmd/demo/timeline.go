@@ -27,7 +27,7 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	p := plot.New()
-	p.Title.Text = fmt.Sprintf("%d processes write %d answers: %s per second, and who lives", r.World, r.Prompts, w.unit)
+	p.Title.Text = fmt.Sprintf("%d processes write %d answers: %s per second, and live ranks", r.World, r.Prompts, w.unit)
 	p.Title.Padding = vg.Points(8)
 	p.X.Label.Text, p.Y.Label.Text = "seconds", w.unit+" per second"
 	p.X.Padding, p.Y.Padding = vg.Points(4), vg.Points(4)
@@ -61,7 +61,7 @@ func (w *watcher) timeline(r *report) (*plot.Plot, error) {
 		}
 		says := k.Signal
 		if k.Epoch > 0 {
-			says += fmt.Sprintf(": the others serve on after %.0f ms", math.Ceil(k.ResumeMs))
+			says += fmt.Sprintf(": the others resume after %.0f ms", math.Ceil(k.ResumeMs))
 		}
 		if j := r.back(&k); j != nil {
 			says += fmt.Sprintf("; a replacement joins in %.0f ms", math.Ceil(j.JoinMs))

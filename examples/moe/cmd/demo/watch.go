@@ -136,7 +136,7 @@ func (w *watcher) event(e serve.Event) {
 		}
 		w.steps[e.Epoch][e.Rank] = at
 		if was, ok := w.sets[e.Epoch]; ok && !slices.Equal(was, e.Active) {
-			w.differ("rank %d: epoch %d has ranks %v, another said %v", e.Rank, e.Epoch, e.Active, was)
+			w.differ("rank %d: epoch %d has ranks %v, but another rank reported %v", e.Rank, e.Epoch, e.Active, was)
 		}
 		w.sets[e.Epoch] = e.Active
 		if p.last = e.Epoch; !p.serves() {
@@ -153,7 +153,7 @@ func (w *watcher) event(e serve.Event) {
 		key := takeover{e.Step, e.From}
 		was, ok := w.taken[key]
 		if ok && !slices.Equal(was.requests, e.Requests) {
-			w.differ("rank %d: takes requests %v of rank %d over, another said %v", e.Rank, e.Requests, e.From, was.requests)
+			w.differ("rank %d: took over requests %v of rank %d, but another rank reported %v", e.Rank, e.Requests, e.From, was.requests)
 		}
 		w.taken[key] = took{max(was.epoch, e.Epoch), e.Requests}
 	case "joining":
@@ -176,7 +176,7 @@ func (w *watcher) signal() {
 func (w *watcher) token(e serve.Event, at time.Time) {
 	r := e.Request
 	if r < 0 || r >= len(w.want) {
-		w.differ("rank %d: a byte for request %d", e.Rank, r)
+		w.differ("rank %d: a byte for unknown request %d", e.Rank, r)
 		return
 	}
 	if w.owner[r] != e.Rank && w.owner[r] >= 0 {
@@ -188,9 +188,9 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 	case e.Pos >= len(a.Hashes):
 		w.differ("request %d, byte %d, rank %d: the reference has only %d", r, e.Pos, e.Rank, len(a.Hashes))
 	case a.Hashes[e.Pos] != e.Hash:
-		w.differ("request %d, byte %d, rank %d: the logits' bits", r, e.Pos, e.Rank)
+		w.differ("request %d, byte %d, rank %d: the logits differ", r, e.Pos, e.Rank)
 	case w.wantTokens[r][e.Pos] != int32(e.Token):
-		w.differ("request %d, byte %d, rank %d: the byte", r, e.Pos, e.Rank)
+		w.differ("request %d, byte %d, rank %d: the byte differs", r, e.Pos, e.Rank)
 	}
 	switch n := len(w.hashes[r]); {
 	case e.Pos < n:
@@ -215,7 +215,7 @@ func (w *watcher) token(e serve.Event, at time.Time) {
 func (w *watcher) answer(e serve.Event) {
 	r := e.Request
 	if r < 0 || r >= len(w.want) || e.Answer == nil {
-		w.differ("rank %d: an answer to request %d", e.Rank, r)
+		w.differ("rank %d: an answer to unknown request %d", e.Rank, r)
 		return
 	}
 	w.procs[e.Rank].answers++
@@ -227,7 +227,7 @@ func (w *watcher) answer(e serve.Event) {
 		}
 		w.differ("request %d, at the end, rank %d: %d bytes, the reference has %d; they differ from byte %d on", r, e.Rank, len(e.Answer.Text), len(a.Text), at)
 	} else if !slices.Equal(e.Answer.Hashes, a.Hashes) {
-		w.differ("request %d, at the end, rank %d: the logits' bits", r, e.Rank)
+		w.differ("request %d, at the end, rank %d: the logits differ", r, e.Rank)
 	}
 	w.final[r] = e.Answer
 }
@@ -282,18 +282,18 @@ func (w *watcher) stuck(d time.Duration) error {
 		case p.ended:
 			silent = append(silent, fmt.Sprintf("rank %d has ended", rank))
 		case isStopped(p.pid):
-			stopped = append(stopped, fmt.Sprintf("rank %d (process %d) is stopped: kill -CONT %d lets it go on, after kill -9 %d it is replaced", rank, p.pid, p.pid, p.pid))
+			stopped = append(stopped, fmt.Sprintf("rank %d (process %d) is stopped: resume it with kill -CONT %d, or have it replaced with kill -9 %d", rank, p.pid, p.pid, p.pid))
 		case p.heard.IsZero():
-			silent = append(silent, fmt.Sprintf("rank %d (process %d) has said nothing yet", rank, p.pid))
+			silent = append(silent, fmt.Sprintf("rank %d (process %d) has not reported yet", rank, p.pid))
 		default:
-			silent = append(silent, fmt.Sprintf("rank %d (process %d) said something %.1f s ago", rank, p.pid, time.Since(p.heard).Seconds()))
+			silent = append(silent, fmt.Sprintf("rank %d (process %d) last reported %.1f s ago", rank, p.pid, time.Since(p.heard).Seconds()))
 		}
 	}
 	who := strings.Join(stopped, "; ")
 	if len(stopped) == 0 {
-		who = strings.Join(silent, ", ") + "; SERRY_LOG=info makes them say more, --patience gives a slow machine more time"
+		who = strings.Join(silent, ", ") + "; set SERRY_LOG=info for more detail, or raise --patience on a slow machine"
 	}
-	return fmt.Errorf("nothing has happened for %v, waiting for %s: %s", d, strings.Join(w.waits, " and "), who)
+	return fmt.Errorf("no progress for %v, waiting for %s: %s", d, strings.Join(w.waits, " and "), who)
 }
 
 // isStopped says that a process was sent SIGSTOP or the like, where the system tells it.
@@ -391,7 +391,7 @@ func (w *watcher) verdict() []string {
 	for r := range w.want {
 		// Who made the last byte may have died before it could say so, when nothing was left to take over.
 		if n := len(w.hashes[r]); n < len(w.want[r].Hashes)-1 || len(w.early[r]) > 0 {
-			bad = append(bad, fmt.Sprintf("request %d: nobody said byte %d", r, n))
+			bad = append(bad, fmt.Sprintf("request %d: no rank reported byte %d", r, n))
 		}
 	}
 	return bad
