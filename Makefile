@@ -87,9 +87,10 @@ sim: ## check the guarantees in simulated runs with faults (1 minute)
 chaos: binaries ## check the guarantees while killing, stopping and disconnecting real processes (1 minute)
 	build/serry chaos $(CHAOSARGS) --faultpoint build/serry-faultpoint --json build/chaos.json
 
-reliability: binaries ## measure the figures in docs/reliability.md again (about an hour; needs root)
+reliability: binaries ## measure the figures in docs/reliability.md again (2 to 3 hours on 2 cores; needs root)
 	mkdir -p build/reliability
 	-build/serry sim --schedules 1000000 --json build/reliability/sim.json
+	-build/serry sim --ranks 64 --schedules 2000 --json build/reliability/sim-64.json
 	-build/serry chaos --scenario all --faultpoint build/serry-faultpoint --json build/reliability/scenarios.json
 	-build/serry chaos --faults 1000 --faultpoint build/serry-faultpoint --json build/reliability/drawn-1-shm.json
 	-build/serry chaos --faults 300 --links tcp --faultpoint build/serry-faultpoint --json build/reliability/drawn-2-tcp.json

@@ -84,7 +84,10 @@ func TestNobodyOwesAWordToABallotThatYielded(t *testing.T) {
 
 // Several are stopped and several die at once, links are down for moments: whoever lives and ran all the while stays.
 func TestStormsBlameNobody(t *testing.T) {
-	runs := 300
+	runs := 60
+	if long {
+		runs = 300
+	}
 	if *simRuns > 0 {
 		runs = *simRuns
 	}

@@ -347,8 +347,8 @@ func TestFull(t *testing.T) { // capacity 4
 	q := l.w.newProc(0)
 	q.join(7)
 	l.run(4 * simHL)
-	l.wantEnd(p, "4 of 4 slots")
-	l.wantEnd(q, "slot 7 does not exist: the capacity is 4 slots")
+	l.wantEnd(p, "4 of 4 ranks")
+	l.wantEnd(q, "rank 7 does not exist: the capacity is 4 ranks")
 	l.goOn()
 }
 

@@ -42,12 +42,12 @@ func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) 
 		}
 		b := rest[entryHead : entryHead+n]
 		if crc32.Checksum(b, castagnoli) != sum {
-			return r, fmt.Errorf("the tape is damaged at byte %d, after %d steps", len(tape)-len(rest), r.Steps)
+			return r, fmt.Errorf("the log is damaged at byte %d, after %d steps", len(tape)-len(rest), r.Steps)
 		}
 		rest = rest[entryHead+n:]
 		p.entry(b)
 		if p.err != nil {
-			return r, fmt.Errorf("step %d of the tape cannot be read: %w", r.Steps+1, p.err)
+			return r, fmt.Errorf("step %d of the log cannot be decoded: %w", r.Steps+1, p.err)
 		}
 		if p.m != nil {
 			r.Self, r.Epoch = p.m.self, p.m.view.Epoch
@@ -119,7 +119,7 @@ func (p *player) entry(b []byte) {
 			p.say("    it panicked", "")
 		}
 		if panicked == nil {
-			p.differs = "it panicked then, and does not now"
+			p.differs = "it panicked then, but not in the replay"
 		}
 	}
 	var got codec
@@ -133,7 +133,7 @@ func (p *player) entry(b []byte) {
 		p.differs = fmt.Sprintf("it panics: %v", panicked)
 	case p.differs != "":
 	case len(p.calls) > 0:
-		p.differs = fmt.Sprintf("it does not call the Board any more for: %s", &p.calls[0])
+		p.differs = fmt.Sprintf("the replay omits this access to the host's shared records: %s", &p.calls[0])
 	case !bytes.Equal(got.b, want):
 		p.differs = difference(es, theirs, err)
 	}
@@ -196,7 +196,7 @@ func (p *player) next(x boardCall) boardCall {
 		}
 	}
 	if p.differs == "" {
-		p.differs = fmt.Sprintf("of the Board it asks now: %s; then: %s", &x, &want)
+		p.differs = fmt.Sprintf("the replay accesses the host's shared records with: %s; recorded: %s", &x, &want)
 	}
 	return boardCall{}
 }
@@ -238,7 +238,7 @@ func parseEffects(b []byte) (es []Effect, err error) {
 // difference says where two lists of effects part.
 func difference(now, then []Effect, err error) string {
 	if err != nil {
-		return fmt.Sprintf("what it gave then cannot be read (%v); now: %s", err, details(now))
+		return fmt.Sprintf("the recorded output cannot be decoded (%v); the replay gives: %s", err, details(now))
 	}
 	at := func(es []Effect, i int) string {
 		if i < len(es) {
@@ -255,7 +255,7 @@ func difference(now, then []Effect, err error) string {
 				continue
 			}
 		}
-		return fmt.Sprintf("effect %d is now: %s; then: %s", i+1, at(now, i), at(then, i))
+		return fmt.Sprintf("output %d of the replay is: %s; recorded: %s", i+1, at(now, i), at(then, i))
 	}
 	return "the same effects in another form"
 }

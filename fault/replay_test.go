@@ -122,13 +122,13 @@ func TestWords(t *testing.T) {
 		want string
 	}{
 		{Received{From: ID{2, 1}, Msg: promise{head{1}, Ballot{ballotBase(1) + 1, 0}, Ballot{}, Value{}, nil, []ID{{3, 1}}, nil, nil}},
-			"rank 2 says: I follow attempt 1 of rank 0, also for the dead rank 3"},
+			"rank 2 says: promise for ballot 1 of rank 0, also for the dead rank 3"},
 		{Send{To: ID{1, 3}, Msg: prepare{head{4}, Ballot{ballotBase(4) + 2, 0}, []suspicion{{ID: ID{2, 1}, Why: "rank 2 died"}}, nil, 0, 0, nil}},
-			"tells rank 1 (incarnation 3): follow attempt 2 of rank 0 to end epoch 4: rank 2 died"},
+			"tells rank 1 (incarnation 3): prepare ballot 2 of rank 0 to end epoch 4: rank 2 died"},
 		{Install{View: testView(0, 0), Lost: []Member{{ID: ID{2, 1}}}, Cuts: []Cut{{Group: 1, Seq: 17}}, Why: "rank 2 died"},
 			"begins epoch 1, with ranks 0-1; lost: rank 2; group 1 is cut after op 17 (rank 2 died)"},
-		{Overdue{Group: 1, Seq: 7, Missing: SetOf(2)}, "the deadline of op 7 of group 1 is over, and rank 2 has not arrived"},
-		{JoinAsk{Member: Member{ID: ID{Slot: -1}, Nonce: Nonce{0xab}}}, "newcomer ab000000 asks to be let in"},
+		{Overdue{Group: 1, Seq: 7, Missing: SetOf(2)}, "op 7 of group 1 timed out, and rank 2 has not arrived"},
+		{JoinAsk{Member: Member{ID: ID{Slot: -1}, Nonce: Nonce{0xab}}}, "newcomer ab000000 asks to join"},
 	} {
 		if got := words(c.x); got != c.want {
 			t.Errorf("%q\nwant %q", got, c.want)
@@ -145,7 +145,7 @@ func TestTapeThatDiffers(t *testing.T) {
 		t.Fatalf("%+v, %v", whole, err)
 	}
 	text := strings.Join(said, "\n")
-	for _, want := range []string{"at 0s: rank 0 begins in epoch 1, with ranks 0-", " says: ", "\n    tells rank", "\n    shows its host: in epoch 1, attempt 1 of rank ", "\n    sees "} {
+	for _, want := range []string{"at 0s: rank 0 begins in epoch 1, with ranks 0-", " says: ", "\n    tells rank", "\n    shows its host: in epoch 1, ballot 1 of rank ", "\n    sees "} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is not said:\n%.3000s", want, text)
 		}

@@ -17,18 +17,18 @@ func words(x any) string {
 	case started:
 		return begins(&x)
 	case tapeEnd:
-		return "the tape is full: what follows is not on it"
+		return "the log is full: later steps were not recorded"
 
 	case Received:
 		return fmt.Sprintf("%s says: %s", peer(x.From, x.Nonce), message(x.Msg))
 	case Died:
 		return fmt.Sprintf("the kernel says that %s is dead", who(x.ID))
 	case Silent:
-		return fmt.Sprintf("nothing is heard of %s any more", who(x.ID))
+		return fmt.Sprintf("%s missed its heartbeats", who(x.ID))
 	case Carrying:
-		return fmt.Sprintf("data comes from %s", who(x.ID))
+		return fmt.Sprintf("data moves on the link to %s", who(x.ID))
 	case Heard:
-		return fmt.Sprintf("%s is heard again", who(x.ID))
+		return fmt.Sprintf("%s sends heartbeats again", who(x.ID))
 	case Closed:
 		if len(x.Groups) == 0 {
 			return "no group had to stop for " + attemptOf(x.Ballot)
@@ -37,37 +37,37 @@ func words(x any) string {
 			return fmt.Sprintf("group %x, in which %s", g.Group, reached(g.Done))
 		}))
 	case Created:
-		return fmt.Sprintf("group %x was made, of %s", x.Group.ID, ranks(x.Group.Slots))
+		return fmt.Sprintf("group %x was created with %s", x.Group.ID, ranks(x.Group.Slots))
 	case Dropped:
 		return fmt.Sprintf("this rank has left group %x", x.Group)
 	case Overdue:
-		return fmt.Sprintf("the deadline of %v is over, and %s has not arrived", waitfor.Op{Group: x.Group, Seq: x.Seq}, ranks(x.Missing))
+		return fmt.Sprintf("%v timed out, and %s has not arrived", waitfor.Op{Group: x.Group, Seq: x.Seq}, ranks(x.Missing))
 	case Waiting:
 		return "the caller " + waits(x.Group, x.Seq, x.Missing, x.Held)
 	case Abort:
 		if x.Group == 1 {
-			return "this rank gives up: " + x.Reason
+			return "this rank aborts: " + x.Reason
 		}
-		return fmt.Sprintf("group %x is to fail for good: %s", x.Group, x.Reason)
+		return fmt.Sprintf("group %x is aborted: %s", x.Group, x.Reason)
 	case Leave:
 		return "this rank wants to leave"
 	case JoinAsk:
-		return fmt.Sprintf("%s asks to be let in%s", newcomer(x.Member.Nonce), asRank(x.Member.Slot))
+		return fmt.Sprintf("%s asks to join%s", newcomer(x.Member.Nonce), asRank(x.Member.Slot))
 	case Entered:
 		return fmt.Sprintf("the caller has entered Boundary %d", x.Count)
 	case Quiet:
-		return fmt.Sprintf("the caller stands in Boundary %d, with everything completed", x.Count)
+		return fmt.Sprintf("the caller waits in Boundary %d, with all operations complete", x.Count)
 	case Witnessed:
 		return witnessed(&x)
 	case Tick:
-		return "its timer is over"
+		return "its timer expires"
 
 	case Send:
 		return fmt.Sprintf("tells %s: %s", peer(x.To, x.Nonce), message(x.Msg))
 	case Close:
 		return fmt.Sprintf("stops %s for %s", groups(x.Groups), attemptOf(x.Ballot))
 	case Reopen:
-		return fmt.Sprintf("lets %s go on as before", groups(x.Groups))
+		return fmt.Sprintf("reopens %s", groups(x.Groups))
 	case Install:
 		return installs(&x)
 	case Timer:
@@ -85,18 +85,18 @@ func words(x any) string {
 		return "asks the witness to hold: " + holds(&r)
 	case Hold:
 		if x.Count == 0 {
-			return "will stop the caller in its next Boundary, for a newcomer"
+			return "will stop the caller in its next Boundary, for a joining rank"
 		}
-		return fmt.Sprintf("will stop the caller in Boundary %d, for a newcomer", x.Count)
+		return fmt.Sprintf("will stop the caller in Boundary %d, for a joining rank", x.Count)
 	case Release:
-		return "lets the caller go on"
+		return "releases the caller"
 	case Evicted:
-		return fmt.Sprintf("ends: the others go on without this rank from epoch %d on: %s", x.Epoch, x.Why)
+		return fmt.Sprintf("is evicted in epoch %d: %s", x.Epoch, x.Why)
 	case NoQuorum:
 		return "ends without a quorum: " + x.Why
 	case Left:
 		if x.Last {
-			return "has left, as the last"
+			return "has left, as the last member"
 		}
 		return "has left"
 	case Note:
@@ -113,37 +113,37 @@ func message(m Msg) string {
 	case behind:
 		return fmt.Sprintf("we are in epoch %d without you, who were in %d: %s", m.Epoch, m.At, m.Why)
 	case prepare:
-		return fmt.Sprintf("follow %s to end epoch %d: %s", attemptOf(m.Ballot), m.Epoch, reasons(&m))
+		return fmt.Sprintf("prepare %s to end epoch %d: %s", attemptOf(m.Ballot), m.Epoch, reasons(&m))
 	case promise:
-		s := "I follow " + attemptOf(m.Ballot)
+		s := "promise for " + attemptOf(m.Ballot)
 		if m.Accepted != (Ballot{}) {
 			s += fmt.Sprintf("; on my host %s was accepted before, for %s", attemptOf(m.Accepted), proposed(&m.Value))
 		}
 		return s + votesFor(m.Dead) + and(reports(m.Reports))
 	case nack:
-		return fmt.Sprintf("I do not follow %s: I follow %s", attemptOf(m.Ballot), attemptOf(m.Promised))
+		return fmt.Sprintf("reject %s: I promised %s", attemptOf(m.Ballot), attemptOf(m.Promised))
 	case accept:
 		return fmt.Sprintf("accept in %s: %s", attemptOf(m.Ballot), proposed(&m.Value))
 	case accepted:
-		return "I accept what was proposed in " + attemptOf(m.Ballot) + votesFor(m.Dead)
+		return "accepted " + attemptOf(m.Ballot) + votesFor(m.Dead)
 	case patience:
-		return fmt.Sprintf("%s goes on: it waits for others", attemptOf(m.Ballot))
+		return fmt.Sprintf("%s is still running, and waits for others", attemptOf(m.Ballot))
 	case commit:
-		return "it is decided: " + proposed(&m.Value)
+		return "commit: " + proposed(&m.Value)
 	case suspect:
 		if s := reports(m.Reports); s != "" {
 			return s
 		}
-		return "nobody has anything against anybody any more"
+		return "all suspicions are withdrawn"
 	case ask:
-		return fmt.Sprintf("does %s live?", who(m.ID))
+		return fmt.Sprintf("is %s alive?", who(m.ID))
 	case vouch:
 		if m.Dead {
 			return who(m.ID) + " is dead"
 		}
 		return who(m.ID) + " lives"
 	case askStatus:
-		return fmt.Sprintf("you are missed in %v: what do you wait for?", waitfor.Op{Group: m.Group, Seq: m.Seq})
+		return fmt.Sprintf("%v is waiting for you: what are you waiting for?", waitfor.Op{Group: m.Group, Seq: m.Seq})
 	case status:
 		s := "I have not arrived at "
 		if (waitfor.Reached{Op: m.Arrived, Owes: m.Owes}).At(m.Seq) {
@@ -151,29 +151,29 @@ func message(m Msg) string {
 		}
 		return fmt.Sprintf("%s%v; my caller %s", s, waitfor.Op{Group: m.Group, Seq: m.Seq}, waits(m.WaitGroup, m.WaitSeq, m.Missing, m.Held))
 	case joinFwd:
-		return fmt.Sprintf("%s asks to be let in%s", newcomer(m.Member.Nonce), asRank(m.Member.Slot))
+		return fmt.Sprintf("%s asks to join%s", newcomer(m.Member.Nonce), asRank(m.Member.Slot))
 	case growAsk:
-		return "somebody asks to be let in: stop in your next Boundary, and say how many you have entered"
+		return "a process asks to join: stop in your next Boundary, and say how many you have entered"
 	case growCount:
 		return fmt.Sprintf("I have entered %d Boundaries", m.Count)
 	case growAt:
-		return fmt.Sprintf("the newcomer enters in Boundary %d: stop there", m.At)
+		return fmt.Sprintf("a rank joins at Boundary %d: stop there", m.At)
 	case growReady:
-		return fmt.Sprintf("I stand in Boundary %d", m.At)
+		return fmt.Sprintf("I wait in Boundary %d", m.At)
 	case growNo:
-		return "I do not stand in that Boundary any more"
+		return "I no longer wait in that Boundary"
 	case growOff:
-		return "no newcomer for now: go on"
+		return "the join is off: continue"
 	case noQuorum:
-		return "I end, and vote no more: " + m.Why
+		return "I am ending and no longer vote: " + m.Why
 	case Join:
-		return "let me in" + asRank(m.Member.Slot)
+		return "I ask to join" + asRank(m.Member.Slot)
 	case Welcome:
 		return fmt.Sprintf("you are %s from epoch %d on, and begin in Boundary %d with %s", who(m.Self), m.View.Epoch, m.At, ranks(slotsOf(m.View.Members)))
 	case Refused:
-		return "you cannot come in: " + m.Reason
+		return "join refused: " + m.Reason
 	case Stale:
-		return fmt.Sprintf("epoch %d has %s: link to them and ask again", m.View.Epoch, ranks(slotsOf(m.View.Members)))
+		return fmt.Sprintf("epoch %d has %s: connect to them and ask again", m.View.Epoch, ranks(slotsOf(m.View.Members)))
 	}
 	return detail(m)
 }
@@ -212,7 +212,7 @@ func proposed(v *Value) string {
 func cutsOf(cs []Cut) string {
 	return and(some(cs, func(c Cut) string {
 		if c.Fail != "" {
-			return fmt.Sprintf("group %x fails for good after op %d: %s", c.Group, c.Seq, c.Fail)
+			return fmt.Sprintf("group %x fails permanently after op %d: %s", c.Group, c.Seq, c.Fail)
 		}
 		return fmt.Sprintf("group %x is cut after op %d", c.Group, c.Seq)
 	}))
@@ -225,13 +225,13 @@ func reasons(m *prepare) string {
 		s = append(s, some(m.Suspects, func(x suspicion) string { return x.Why }))
 	}
 	if len(m.Joiners) > 0 {
-		s = append(s, fmt.Sprintf("%s comes in, in Boundary %d", ranks(slotsOf(m.Joiners)), m.At))
+		s = append(s, fmt.Sprintf("%s joins at Boundary %d", ranks(slotsOf(m.Joiners)), m.At))
 	}
 	if len(s) == 0 && len(m.Groups) > 0 {
 		s = append(s, groups(m.Groups)+" must be cut, or has failed")
 	}
 	if len(s) == 0 {
-		return "what was begun before must come to an end"
+		return "an earlier ballot must be completed"
 	}
 	return strings.Join(s, "; ")
 }
@@ -273,7 +273,7 @@ func witnessed(x *Witnessed) string {
 	}
 	r, err := parseRegister(x.Held)
 	if err != nil {
-		return fmt.Sprintf("what the witness holds cannot be read: %v", err)
+		return fmt.Sprintf("the witness's record cannot be decoded: %v", err)
 	}
 	return "the witness holds: " + holds(&r)
 }
@@ -283,7 +283,7 @@ func holds(r *register) string {
 	case r.Accepted != (Ballot{}):
 		return fmt.Sprintf("%s is accepted, for %s", attemptOf(r.Accepted), proposed(&r.Value))
 	case r.Promised != (Ballot{}):
-		return fmt.Sprintf("%s is followed, to end epoch %d", attemptOf(r.Promised), r.Epoch)
+		return fmt.Sprintf("%s is promised, to end epoch %d", attemptOf(r.Promised), r.Epoch)
 	}
 	return "no vote yet"
 }
@@ -295,7 +295,7 @@ func (x *boardCall) words() string {
 	case x.Accepted != (Ballot{}):
 		vote = attemptOf(x.Accepted) + " is accepted"
 	case x.Promised != (Ballot{}):
-		vote = attemptOf(x.Promised) + " is followed"
+		vote = attemptOf(x.Promised) + " is promised"
 	}
 	switch {
 	case !x.Read:
@@ -310,7 +310,7 @@ func (x *boardCall) words() string {
 func waits(group, seq uint64, missing Set, held bool) string {
 	switch {
 	case held:
-		return "is held in a Boundary, for a newcomer"
+		return "is held in a Boundary, for a joining rank"
 	case group == 0:
 		return "waits for nothing"
 	}
@@ -318,7 +318,7 @@ func waits(group, seq uint64, missing Set, held bool) string {
 }
 
 func reached(ds []Done) string {
-	return some(ds, func(d Done) string { return fmt.Sprintf("rank %d has got to op %d", d.Slot, d.Seq) })
+	return some(ds, func(d Done) string { return fmt.Sprintf("rank %d has reached op %d", d.Slot, d.Seq) })
 }
 
 // attemptOf names a ballot.
@@ -326,7 +326,7 @@ func attemptOf(b Ballot) string {
 	if b == (Ballot{}) {
 		return "no attempt"
 	}
-	return fmt.Sprintf("attempt %d of rank %d", (b.Num-1)&(1<<ballotBits-1)+1, b.Slot)
+	return fmt.Sprintf("ballot %d of rank %d", (b.Num-1)&(1<<ballotBits-1)+1, b.Slot)
 }
 
 func who(id ID) string {

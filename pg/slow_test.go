@@ -21,6 +21,8 @@ type slowWay struct {
 	t  *testing.T
 	mu sync.Mutex
 	by map[string]string
+
+	pass func(to, from net.Conn) // relays one direction
 }
 
 var endpoint = regexp.MustCompile(`127\.0\.0\.1:\d{5}`)
@@ -49,8 +51,8 @@ func (s *slowWay) way(to string) string {
 					_ = c.Close()
 					return
 				}
-				go slowly(c, d)
-				go slowly(d, c)
+				go s.pass(c, d)
+				go s.pass(d, c)
 			}
 		}()
 	}
@@ -85,7 +87,7 @@ func TestSlowHandshake(t *testing.T) {
 		eg.Go(func() (err error) {
 			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp"}
 			if r == 1 { // it dials
-				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}}
+				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}, pass: slowly}
 			}
 			ws[r], err = Join(ctx, cfg)
 			return err
@@ -93,4 +95,46 @@ func TestSlowHandshake(t *testing.T) {
 	}
 	require.NoError(t, eg.Wait())
 	all(t, ws, func(w *World) error { return w.Leave(ctx) })
+}
+
+// throttled relays 2 MB per second.
+func throttled(to, from net.Conn) {
+	defer to.Close()
+	b := make([]byte, 64<<10)
+	for {
+		n, err := from.Read(b)
+		if err != nil {
+			return
+		}
+		time.Sleep(time.Duration(n) * 500 * time.Nanosecond)
+		if _, err := to.Write(b[:n]); err != nil {
+			return
+		}
+	}
+}
+
+// The root's timeout expires while its data fills the link, so its question to the receiver is queued for seconds.
+func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
+	t.Parallel()
+	mem, ctx := rendezvous.NewMem(), within(t, time.Minute)
+	ws := make([]*World, 2)
+	var eg errgroup.Group
+	for r := range ws {
+		eg.Go(func() (err error) {
+			cfg := Config{Rank: r, Size: 2, Store: mem, Links: "tcp", HeartbeatLimit: 4 * time.Second, Options: Options{Timeout: 100 * time.Millisecond}}
+			if r == 1 { // it dials
+				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}, pass: throttled}
+			}
+			if ws[r], err = Join(ctx, cfg); err == nil {
+				t.Cleanup(func() { _ = ws[r].Close() })
+			}
+			return err
+		})
+	}
+	require.NoError(t, eg.Wait())
+	all(t, ws, func(w *World) error {
+		_, err := w.Broadcast(ctx, U8(make([]byte, 16<<20)), 0)
+		return err
+	})
+	require.EqualValues(t, 1, ws[0].Epoch())
 }

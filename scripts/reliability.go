@@ -4,7 +4,7 @@
 //
 //	go run scripts/reliability.go DIR
 //
-// DIR has what make reliability leaves there: sim.json (serry sim), scenarios.json (serry chaos --scenario all), kills.json
+// DIR has what make reliability leaves there: sim.json and sim-64.json (serry sim), scenarios.json (serry chaos --scenario all), kills.json
 // and others of serry chaos, and the output of the tests that explore states and break code (*.log). What is missing is
 // named, and its part of the page stays as it was.
 package main
@@ -30,9 +30,6 @@ type batch struct {
 	Command, Error string
 	Schedules      int
 	Violations     int
-	PerSecond      float64 `json:"schedules_per_s"`
-	Seconds        float64
-	Cores          int
 	Ends           int `json:"distinct_end_states"`
 	Views          int64
 	Operations     int64
@@ -81,8 +78,9 @@ func write(dir string) error {
 		mark string
 		make func(dir string) (string, error)
 	}{
-		{"simulation", simulation}, {"scenarios", scenarios}, {"drawn", drawn}, {"states", logged("states.log", "exploration", "states")},
-		{"mutations", logged("mutations.log", "mutation", "how it was detected")},
+		{"simulation", simulation}, {"scenarios", scenarios}, {"drawn", drawn},
+		{"states", logged("states.log", "exploration", "states", regexp.MustCompile(`^\d+`))},
+		{"mutations", logged("mutations.log", "mutation", "violated property", regexp.MustCompile(`\bP\d+\b`))},
 	} {
 		table, err := p.make(dir)
 		if errors.Is(err, fs.ErrNotExist) {
@@ -128,16 +126,18 @@ func read(dir, name string, into any) error {
 }
 
 func simulation(dir string) (string, error) {
-	var b batch
-	if err := read(dir, "sim.json", &b); err != nil {
+	var b, large batch
+	if err := cmp.Or(read(dir, "sim.json", &b), read(dir, "sim-64.json", &large)); err != nil {
 		return "", err
 	}
 	var w strings.Builder
-	fmt.Fprintf(&w, "`%s`:\n\n| | |\n|---|---|\n", b.Command)
-	fmt.Fprintf(&w, "| schedules | %s |\n| violations | %d |\n", thousands(int64(b.Schedules)), b.Violations)
-	fmt.Fprintf(&w, "| time | %.0f min on %d cores, %.0f schedules per second |\n", b.Seconds/60, b.Cores, b.PerSecond)
-	fmt.Fprintf(&w, "| distinct end states | %s |\n| operations returned | %s |\n| views | %s |\n| shared-memory accesses | %s |\n\n",
-		thousands(int64(b.Ends)), thousands(b.Operations), thousands(b.Views), thousands(b.Accesses))
+	fmt.Fprintf(&w, "| command | schedules | violations | distinct end states | operations | views | shared-memory accesses |\n|---|--:|--:|--:|--:|--:|--:|\n")
+	for _, x := range []batch{b, large} {
+		command, _, _ := strings.Cut(x.Command, " --json")
+		fmt.Fprintf(&w, "| `%s` | %s | %d | %s | %s | %s | %s |\n", command, thousands(int64(x.Schedules)), x.Violations,
+			thousands(int64(x.Ends)), thousands(x.Operations), thousands(x.Views), thousands(x.Accesses))
+	}
+	fmt.Fprintf(&w, "\nFaults in the first run:\n\n")
 	names := make([]string, 0, len(b.Coverage))
 	for name := range b.Coverage {
 		names = append(names, name)
@@ -218,8 +218,8 @@ func drawn(dir string) (string, error) {
 
 var said = regexp.MustCompile(`^\s+\w+_test\.go:\d+: (.*)$`)
 
-// logged makes a table of what the subtests of a test said, from the output of go test -v: a row for each line.
-func logged(name, what, came string) func(dir string) (string, error) {
+// logged makes a table from the output of go test -v: a row for each subtest, with the first match of result in what it logged.
+func logged(name, what, came string, result *regexp.Regexp) func(dir string) (string, error) {
 	return func(dir string) (string, error) {
 		text, err := os.ReadFile(filepath.Join(dir, name))
 		if err != nil {
@@ -232,8 +232,9 @@ func logged(name, what, came string) func(dir string) (string, error) {
 			line = strings.TrimRight(line, "\n")
 			if strings.HasPrefix(line, "=== ") {
 				_, test, _ = strings.Cut(line, "/")
-			} else if m := said.FindStringSubmatch(line); m != nil && test != "" {
-				fmt.Fprintf(&w, "| %s | %s |\n", strings.ReplaceAll(test, "_", " "), strings.ReplaceAll(m[1], "|", "\\|"))
+			} else if m := said.FindStringSubmatch(line); m != nil && test != "" && result.MatchString(m[1]) {
+				fmt.Fprintf(&w, "| %s | %s |\n", strings.ReplaceAll(test, "_", " "), result.FindString(m[1]))
+				test = ""
 				rows++
 			} else if strings.HasPrefix(strings.TrimSpace(line), "--- FAIL") {
 				return "", fmt.Errorf("%s: %s", filepath.Join(dir, name), strings.TrimSpace(line))

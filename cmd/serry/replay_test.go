@@ -28,7 +28,7 @@ func TestReplayCommand(t *testing.T) {
 	}{
 		{[]string{"replay", good}, 0, []string{"good:\nat 0s: rank 0 begins in epoch 1, with rank 0\n", "\nat 1ms: the caller has entered Boundary 7\n", "good: rank 0 (incarnation 1), up to epoch 1: 2 steps replayed identically"}},
 		{[]string{"replay", "-v", good}, 0, []string{"Boundary 7\n        Entered{Count 7}\n"}},
-		{[]string{"replay", "-q", good, bad}, 1, []string{"2 steps", "bad: the tape is damaged"}},
+		{[]string{"replay", "-q", good, bad}, 1, []string{"2 steps", "bad: the log is damaged"}},
 		{[]string{"replay", "/nowhere", good}, 1, []string{"no such file", "2 steps"}},
 		{[]string{"replay", "/dev/zero", "/tmp"}, 1, []string{"/dev/zero: not a membership log", "is a directory"}},
 		{[]string{"replay", "/dev/null"}, 0, []string{"/dev/null: the tape is empty"}},

@@ -41,7 +41,7 @@ type Algorithm struct {
 }
 
 // Legend explains Algorithm.Cost.
-const Legend = "p ranks, l on each of h hosts, n bytes; L latency, m message, s hop inside a host; a byte: b sent, r reduced, c copied"
+const Legend = "p ranks, l on each of h hosts, n bytes; L latency, m message, s hop inside a host; cost per byte: b to send, r to reduce, c to copy"
 
 var names = [...]string{"auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving",
 	"rabenseifner", "ring"}
@@ -50,10 +50,10 @@ var sliced = []ops.Op{ops.AllReduce, ops.ReduceScatter, ops.AllGather, ops.Broad
 
 // Most are from Thakur, Rabenseifner and Gropp, "Optimization of Collective Communication Operations in MPICH" (2005).
 var table = [...]Algorithm{
-	{ID: OneShot, What: "one hop over the full mesh: each gives every other what it needs, through its slot or in frames",
+	{ID: OneShot, What: "one hop: each rank sends directly to every other, through shared memory or TCP",
 		Cost: "s + L + (p-l)(m + n b + 3 n c) + n c + p n r", work: oneShotWork,
 		Ops: append([]ops.Op{ops.AllReduce, ops.Barrier, ops.AllToAll, ops.Gather, ops.Scatter}, sliced[1:]...)},
-	{ID: TwoShot, What: "in shared memory: each reduces a share of every chunk, and copies those of the others",
+	{ID: TwoShot, What: "in shared memory: each rank reduces one share of every chunk, and copies the other shares",
 		Cost: "2 s + 2 (p-1)/p n c + n r", work: twoShotWork, Ops: sliced[:1]},
 	{ID: Slices, What: "direct reduce-scatter, then direct all-gather",
 		Cost: "2 L + 2 (p-1)(m + n/p b) + n r", work: slicesWork, build: (*builder).slices, Ops: sliced},
@@ -63,16 +63,16 @@ var table = [...]Algorithm{
 		Cost: "L + (p-1)(m + n/p b)", work: pairwiseWork, build: (*builder).pairwise, Ops: []ops.Op{ops.AllToAll, ops.Gather, ops.Scatter}},
 	{ID: Doubling, What: "recursive doubling: neighbours in the tree over ranks exchange their sums",
 		Cost: "log p (L + m + n b + 2 n r)", work: doublingWork, build: (*builder).doubling, Ops: sliced[:1]},
-	{ID: Bruck, What: "in round k, what has come so far to the rank 2^k away; of all_to_all only the small parts",
+	{ID: Bruck, What: "in round k, send everything received so far to the rank 2^k away; for all_to_all, only small parts",
 		Cost: "log p (L + m) + (p-1)/p n (b + 2 c)", work: bruckWork, build: (*builder).bruck,
 		Ops: []ops.Op{ops.AllGather, ops.Barrier, ops.AllToAll, ops.AllReduce, ops.Broadcast}},
-	{ID: Binomial, What: "up the tree over ranks to one rank, down from it",
+	{ID: Binomial, What: "reduce up a binomial tree to one rank, and broadcast down from it",
 		Cost: "log p (L + m + n b)", work: binomialWork, build: (*builder).binomial, Ops: []ops.Op{ops.Broadcast, ops.Reduce, ops.AllReduce}},
 	{ID: Halving, What: "recursive halving up the tree over ranks, doubling down; balanced for a power of two",
 		Cost: "2 log p (L + m) + 2 (p-1)/p n (b + 2 c + r)", work: halvingWork, build: (*builder).halving, Ops: sliced[:2]},
 	{ID: Rabenseifner, What: "halving among a power of two of ranks, onto which the others are folded first", Reorders: true,
 		Cost: "halving + 2 (L + m + n b)", work: rabenseifnerWork, build: (*builder).rabenseifner, Ops: sliced[:1]},
-	{ID: Ring, What: "slices go round, each rank adds its own; one neighbour to send to", Reorders: true,
+	{ID: Ring, What: "slices travel around a ring, and each rank adds its own", Reorders: true,
 		Cost: "2 (p-1)(L + m + n/p (b + r)) + n c", work: ringWork, build: (*builder).ring, Ops: sliced[:2]},
 }
 

@@ -179,21 +179,21 @@ func (p *Planner) Explain(r Request) Choice {
 	case c.ID == p.opts.Force:
 		c.Why = "forced"
 	case len(cs) == 1 || cs[1].Not != "":
-		c.Why = "the only one that can do it"
+		c.Why = "the only applicable algorithm"
 	case cs[1].Time-cs[0].Time < cs[0].Time/100:
 		c.Why = fmt.Sprintf("the cheapest, tied with %v", cs[1].ID)
 	default:
 		c.Why = fmt.Sprintf("the cheapest; %v would take %.2f times as long", cs[1].ID, float64(cs[1].Time)/float64(max(cs[0].Time, 1)))
 	}
 	if f := p.opts.Force; f != Auto && f != c.ID {
-		not := "it has no " + r.Op.String()
+		not := "it does not support " + r.Op.String()
 		if i := slices.IndexFunc(cs, func(x Candidate) bool { return x.ID == f }); i >= 0 {
 			not = cs[i].Not
 		}
 		c.Why += fmt.Sprintf(" (%v is forced, but %s)", f, not)
 	}
 	if r.Op == ops.AllToAll {
-		c.Why += "; for any size, as no rank knows all parts"
+		c.Why += "; the same for all sizes, because no rank knows every part's size"
 	}
 	if p.Reorders(c.ID, r.Op) {
 		c.Why += "; not in the fixed order of summation"

@@ -41,6 +41,7 @@ static void handles(serry_group bad) {
   NO_HANDLE(serry_close(bad, &error));
   NO_HANDLE(serry_abort(bad, NULL, &error));
   NO_HANDLE(serry_resume(bad, NULL, &error));
+  NO_HANDLE(serry_discard_messages(bad, &error));
   NO_HANDLE(serry_group_info(bad, &info, &error));
   NO_HANDLE(serry_mirror(bad, &rank, 1, &error));
   NO_HANDLE(serry_next_event(bad, 0, &event, &error));
@@ -83,6 +84,7 @@ static void nulls(void) {
   OK(serry_run(world, &call, NULL, NULL));
   OK(serry_boundary(world, NULL, NULL, 0, NULL, NULL, NULL));
   OK(serry_resume(world, NULL, NULL));
+  OK(serry_discard_messages(world, NULL));
   OK(serry_mirror(world, NULL, 0, NULL));
   serry_free(NULL), serry_set_interrupt(NULL);
 }
