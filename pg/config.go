@@ -196,7 +196,7 @@ func (c *Config) fill() error {
 // fits says whether the world's slots have room in the arena.
 func (c *Config) fits() error {
 	if n, room := int64(c.shape().Bytes())+64<<10, arenaSizesOf(c).groups; n > room {
-		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's staging buffers need %d bytes, but shared memory is capped at %d", n, room)}
+		return &JoinError{Rank: c.Rank, Err: collectives.NoRoom("the world's slots need %d bytes, but shared memory is capped at %d", n, room)}
 	}
 	return nil
 }

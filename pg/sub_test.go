@@ -118,7 +118,7 @@ func TestSubGivenUpBefore(t *testing.T) {
 			return err
 		}) {
 			require.ErrorIs(t, err, ErrFailed)
-			require.ErrorContains(t, err, "making a group (operation 1): context canceled")
+			require.ErrorContains(t, err, "creating a group (operation 1): context canceled")
 		}
 		all(t, ws, func(w *World) error { _, err := w.Barrier(ctx); return err })
 		require.Len(t, ws[1].Groups(), 2)
@@ -220,7 +220,7 @@ func TestSubOptions(t *testing.T) {
 		opts Options
 		want string
 	}{
-		{Options{SlotBytes: 1 << 62}, "Options.SlotBytes is 4611686018427387904: at most"},
+		{Options{SlotBytes: 1 << 62}, "Options.SlotBytes is 4611686018427387904: the limit is"},
 		{Options{SlotBytes: 1<<63 - 1}, "Options.SlotBytes is 9223372036854775807: at most"},
 		{Options{SlotBytes: -5}, "Options.SlotBytes is -5: it cannot be negative"},
 		{Options{Depth: 1 << 51}, "Options.Depth is 2251799813685248: at most"},

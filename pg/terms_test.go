@@ -45,17 +45,17 @@ func TestTermsDiffer(t *testing.T) {
 		want   string
 	}{
 		{func(c *Config) { c.Options.Depth = 0 }, "SERRY_DEPTH (Config.Options.Depth) is 4 here, on rank 0, but 2 in the world that rank 1 started: use the same on all ranks"},
-		{func(c *Config) { c.Retain = 0 }, "SERRY_RETAIN_BYTES (Config.Retain) is 65536 here, on rank 0, but 4096 in the world that rank 1 began"},
+		{func(c *Config) { c.Retain = 0 }, "SERRY_RETAIN_BYTES (Config.Retain) is 65536 here, on rank 0, but 4096 in the world that rank 1 started"},
 		{func(c *Config) { c.Retain = -1 }, "SERRY_RETAIN_BYTES (Config.Retain) is -1 here, on rank 0, but 4096 in"},
-		{func(c *Config) { c.Witness = "test://elsewhere" }, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank 0, but test://here in the world that rank 1 began"},
-		{func(c *Config) { c.Witness = "" }, "SERRY_WITNESS (Config.Witness) is not set here, on rank 0, but test://here in the world that rank 1 began"},
+		{func(c *Config) { c.Witness = "test://elsewhere" }, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank 0, but test://here in the world that rank 1 started"},
+		{func(c *Config) { c.Witness = "" }, "SERRY_WITNESS (Config.Witness) is not set here, on rank 0, but test://here in the world that rank 1 started"},
 		{func(c *Config) { c.Options.SlotBytes = 32 << 10 }, "Config.Options.SlotBytes is 32768 here, on rank 0, but 16384 in"},
 		{func(c *Config) { c.Options.KeepMessages = true }, "Config.Options.KeepMessages is true here, on rank 0, but false in"},
 		{func(c *Config) { c.Options.Mode = Continue }, "Config.Options.Mode is continue here, on rank 0, but raise in"},
 		{func(c *Config) { c.Options.Pairs = true }, "Config.Options.Pairs is true here, on rank 0, but false in"},
 		{func(c *Config) { c.Options.ManualResume = true }, "Config.Options.ManualResume is true here, on rank 0, but false in"},
 		{func(c *Config) { c.Size = 3 }, "this rank has world size 3 (capacity 3), but the others have 2 (capacity 3): use the same on all ranks"},
-		{func(c *Config) { c.ArenaBytes = 64 << 10 }, "the world's staging buffers need 114688 bytes, but shared memory is capped at 65536: raise SERRY_SHM_BYTES or use smaller slots"},
+		{func(c *Config) { c.ArenaBytes = 64 << 10 }, "the world's slots need 114688 bytes, but shared memory is capped at 65536: raise SERRY_SHM_BYTES or use smaller slots"},
 		{func(c *Config) { c.ArenaBytes = -1 }, "Config.ArenaBytes is -1: it cannot be negative"},
 		{func(c *Config) { c.HeartbeatLimit = -1 }, "Config.HeartbeatLimit is -1ns: it cannot be negative"},
 		{func(c *Config) { c.HeartbeatEvery = -1 }, "Config.HeartbeatEvery is -1ns: it cannot be negative"},
@@ -92,11 +92,11 @@ func TestTermsDiffer(t *testing.T) {
 	defer ws[1].Close()
 
 	_, err = join(st, -1, Config{Rejoin: true, Options: Options{Depth: 3}})
-	require.ErrorContains(t, err, "SERRY_DEPTH (Config.Options.Depth) is 3 here, on rank -1, and 2 in the world that rank 1 began")
+	require.ErrorContains(t, err, "SERRY_DEPTH (Config.Options.Depth) is 3 here, on rank -1, and 2 in the world that rank 1 started")
 	_, err = Join(ctx, Config{Rank: -1, Rejoin: true, Peers: []string{ws[0].Invite()}, Retain: 5})
 	require.ErrorContains(t, err, "SERRY_RETAIN_BYTES (Config.Retain) is 5 here")
 	_, err = Join(ctx, Config{Rank: -1, Rejoin: true, Peers: []string{ws[0].Invite()}, Witness: "test://elsewhere"})
-	require.ErrorContains(t, err, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank -1, and test://here in the world that rank 1 began")
+	require.ErrorContains(t, err, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank -1, and test://here in the world that rank 1 started")
 	rejoined(t, ctx, ws, 2, Config{Options: Options{Depth: 2}})
 	require.Equal(t, "test://here", ws[2].cfg.Witness)
 	require.Equal(t, ws[0].Options(), ws[2].Options())
