@@ -22,6 +22,23 @@ namespace {
 std::mutex worlds_mutex;
 std::vector<std::weak_ptr<World>> worlds;
 
+std::vector<std::weak_ptr<World>> take_worlds() {
+  const std::lock_guard lock(worlds_mutex);
+  return std::exchange(worlds, {});
+}
+
+// drain waits for the held collectives of a world before it is left, at most as long as serry_leave would. It reports whether all have
+// started.
+bool drain(serry_group world, int64_t timeout) {
+  if (!Order::busy()) return true;
+  auto info = SERRY_INIT(serry_info);
+  if (lib.group_info(world, &info, nullptr) != SERRY_OK) return true;
+  const auto end = Order::Clock::now() + (timeout > 0 ? std::chrono::nanoseconds(timeout) : std::chrono::minutes(1));
+  while (!Order::drain_for({world, 0}, Milliseconds(100)))
+    if (Order::Clock::now() > end || interrupted()) return false;
+  return true;
+}
+
 } // namespace
 
 World::~World() {
@@ -29,25 +46,31 @@ World::~World() {
 }
 
 void World::leave_all(int64_t timeout) {
-  std::vector<std::weak_ptr<World>> all;
-  {
-    const std::lock_guard lock(worlds_mutex);
-    all.swap(worlds);
-  }
-  for (const auto& w : all)
+  for (const auto& w : take_worlds())
     if (const auto world = w.lock()) world->end(timeout);
+}
+
+void World::abort_all(const std::string& why) {
+  for (const auto& w : take_worlds())
+    if (const auto world = w.lock(); world && !world->over_.exchange(true)) {
+      lib.abort(world->group, why.c_str(), nullptr);
+      lib.close(world->group, nullptr);
+    }
 }
 
 void World::end(int64_t timeout) {
   if (handling) { // the call that waits below us uses its memory
-    lib.abort(group, "a signal handler has destroyed the group", nullptr);
+    lib.abort(group, "a signal handler destroyed the process group", nullptr);
     return;
   }
-  if (!over_.exchange(true) && lib.leave(group, timeout, nullptr) != SERRY_OK) lib.close(group, nullptr);
+  if (!over_.exchange(true) && (!drain(group, timeout) || lib.leave(group, timeout, nullptr) != SERRY_OK)) lib.close(group, nullptr);
 }
 
 void World::leave(int64_t timeout) {
   may_wait();
+  const bool drained = drain(group, timeout);
+  raised();
+  TORCH_CHECK_WITH(DistBackendError, drained, "serry: leave timed out waiting for earlier collectives and their callbacks; this rank is still a member");
   if (over_.exchange(true)) return;
   auto e = SERRY_INIT(serry_error);
   const int code = lib.leave(group, timeout, &e);
@@ -72,7 +95,7 @@ void World::tidy() {
 }
 
 void World::part(serry_group g, const std::string& name, std::chrono::nanoseconds patience) {
-  const auto parting = Parting::begin(g);
+  const auto parting = Parting::begin(group, g);
   const std::lock_guard lock(mutex_);
   std::erase_if(parting_, [](auto& p) { return p.second->wait({}); });
   if (parting->wait(parting_.empty() ? patience : patience.zero())) return;
@@ -88,8 +111,8 @@ void World::vacant(const std::string& name, Milliseconds timeout) {
   const auto end = std::chrono::steady_clock::now() + std::min(timeout, Longest);
   while (before && !before->wait(Milliseconds(100))) {
     if (interrupted()) raised();
-    TORCH_CHECK_WITH(DistBackendError, std::chrono::steady_clock::now() < end, "serry: the group ", name,
-                     " cannot be made again: other ranks have not destroyed the one before it in ", timeout.count(), " ms");
+    TORCH_CHECK_WITH(DistBackendError, std::chrono::steady_clock::now() < end, "serry: cannot create group ", name, " again: after ",
+                     timeout.count(), " ms, other ranks have still not destroyed the previous group of that name");
   }
 }
 
@@ -102,6 +125,7 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
   c.peers = s.peers.empty() ? nullptr : s.peers.c_str();
   c.via = s.via.empty() ? nullptr : s.via.c_str();
   c.keep = s.keep.empty() ? nullptr : s.keep.c_str();
+  c.keep_messages = 1;
   c.rejoin = s.rejoin, c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
   serry_group group = 0;
   auto joined = SERRY_INIT(serry_joined);
@@ -117,26 +141,28 @@ c10::intrusive_ptr<Backend> Backend::join(StorePtr store, int rank, int size, co
 }
 
 c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const Settings& s) {
-  TORCH_CHECK(std::is_sorted(ranks.begin(), ranks.end()), here(__func__), "the ranks of a group are in ascending order (sort_ranks=True), got ", ranks);
   may_wait();
   world()->tidy();
   world_->vacant(s.name, s.timeout);
   auto c = SERRY_INIT(serry_group_config);
   c.name = s.name.c_str(), c.existing = s.rejoin;
   c.mode = s.mode, c.timeout = nanoseconds(s.timeout);
+  auto members = ranks;
+  for (auto& r : members) r = numbering().to_library(r);
   serry_group group = 0;
   auto e = SERRY_INIT(serry_error);
-  check(lib.group_new(handle(), ranks.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, failures_.get());
+  check(lib.group_new(handle(), members.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, state_.get());
   auto info = SERRY_INIT(serry_info);
   info.rank = static_cast<int32_t>(std::find(ranks.begin(), ranks.end(), getRank()) - ranks.begin()), info.ranks = static_cast<int32_t>(ranks.size());
-  return c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s);
+  return c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s, Numbering(members));
 }
 
-Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s)
+Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s, Numbering numbering)
     : c10d::Backend(info.rank, info.ranks), group_(group), world_(std::move(world)), store_(std::move(store)), settings_(s),
       options_(c10::make_intrusive<Options>("serry", s.timeout)), founders_(info.ranks),
       ranks_{world_ && group == world_->group ? &world_->ranks : &founders_} {
   options_->group_name = s.name;
+  state_->numbering = std::move(numbering);
   if (group) ++world_->groups;
 }
 
@@ -156,20 +182,31 @@ serry_group Backend::release() {
 serry_group Backend::handle() const {
   const auto g = group_.load(std::memory_order_relaxed);
   if (!g) world();
-  TORCH_CHECK(g, "serry: the group ", settings_.name, " was destroyed on this rank, ", getRank(), ": init_process_group or new_group makes another");
+  TORCH_CHECK(g, "serry: group ", settings_.name, " has been destroyed in this process. Create a new one with init_process_group or new_group");
   return g;
 }
 
 const std::shared_ptr<World>& Backend::world() const {
-  TORCH_CHECK(world_, "serry: the group ", settings_.name, " has no members yet: it was made with enable_reconfigure, and waits for reconfigure");
+  TORCH_CHECK(world_, "serry: group ", settings_.name, " has no members yet: it was created with enable_reconfigure, so call reconfigure first");
   return world_;
 }
 
-std::string Backend::here(const char* what) const { return c10::str("serry: ", what, " on rank ", getRank(), " of ", int{ranks_}, ": "); }
+serry_info Backend::info() const {
+  auto info = about(handle());
+  numbering().to_torch(info);
+  return info;
+}
+
+bool Backend::is_subgroup() const { return world_ && ranks_.of != &world_->ranks; }
+
+std::string Backend::here(const char* what) const {
+  if (!is_subgroup()) return c10::str("serry: ", what, " on rank ", getRank(), " of ", int{ranks_}, ": ");
+  return c10::str("serry: ", what, " on group rank ", getRank(), " of ", int{ranks_}, " (global rank ", world_->rank, "): ");
+}
 
 std::shared_ptr<const serry_error> Backend::failure() const {
-  const std::lock_guard lock(failures_->mutex);
-  return failures_->last;
+  const std::lock_guard lock(state_->mutex);
+  return state_->last;
 }
 
 void Backend::setTimeout(Milliseconds timeout) { timeout_ = nanoseconds(timeout), options_->timeout = timeout; }
@@ -214,7 +251,7 @@ c10::intrusive_ptr<c10d::Backend> Backend::shrink(const std::vector<int64_t>& ex
 void Backend::abort() {
   const auto g = release();
   if (!g) return;
-  world_->abort(g, c10::str("abort was called on rank ", getRank()));
+  world_->abort(g, c10::str("the program aborted the group on global rank ", world_->rank));
   if (--world_->groups == 0) world_->end(0);
 }
 
@@ -231,9 +268,9 @@ void Backend::shutdown() {
 }
 
 at::Tensor Backend::allocateTensor(long elements, at::TensorOptions options) {
-  TORCH_CHECK(options.device().is_cpu(), here(__func__), "it gives host memory only");
+  TORCH_CHECK(options.device().is_cpu(), here(__func__), "only CPU tensors can be allocated, but got device ", options.device());
   size_t bytes = 0;
-  TORCH_CHECK(!__builtin_mul_overflow(elements, options.dtype().itemsize(), &bytes), here(__func__), "no tensor has ", elements, " elements");
+  TORCH_CHECK(!__builtin_mul_overflow(elements, options.dtype().itemsize(), &bytes), here(__func__), "invalid number of elements: ", elements);
   void* memory = nullptr;
   auto e = SERRY_INIT(serry_error);
   check(lib.alloc(world()->group, bytes, &memory, &e), e);

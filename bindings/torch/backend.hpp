@@ -26,7 +26,7 @@ class Parting;
 class World {
  public:
   World(serry_group group, const serry_joined& joined)
-      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), ranks(about(group).ranks),
+      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), rank(about(group).rank), ranks(about(group).ranks),
         entry(replacement ? boundary : 0) {}
   ~World(); // without a word to the others, if nobody has left it
   void leave(int64_t timeout); // throws what goes wrong; then this process is a member still, or is leaving: call it again
@@ -38,11 +38,13 @@ class World {
   void end(int64_t timeout);   // in order if that can be
   void grown() { ranks = about(group).ranks; } // after a Boundary
   static void leave_all(int64_t timeout); // at the end of the process
+  static void abort_all(const std::string& why); // at the end of a process that has failed: the others see a death
 
   std::atomic<int> groups = 0; // that are not shut down
   const serry_group group;
   const bool replacement; // it came into a running world,
   const uint64_t boundary; // at this Boundary
+  const int rank;          // of this process
   std::atomic<int> ranks;  // active or not
   std::atomic<uint64_t> entry; // the last Boundary at which somebody came in
 
@@ -79,7 +81,8 @@ class Backend final : public c10d::Backend {
   // if they have destroyed it since, it is so here from the beginning.
   c10::intrusive_ptr<Backend> group(const std::vector<int>& ranks, const Settings& s);
 
-  Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s);
+  Backend(serry_group group, std::shared_ptr<World> world, StorePtr store, const serry_info& info, const Settings& s,
+          Numbering numbering = {});
   ~Backend() override;
 
   const std::string getBackendName() const override { return "serry"; }
@@ -141,15 +144,20 @@ class Backend final : public c10d::Backend {
   bool open() const { return group_ != 0; }
   serry_group handle() const; // throws after shutdown
   const std::shared_ptr<World>& world() const; // throws before there is one
+  GroupKey key() const { return {world()->group, handle()}; }
+  const Numbering& numbering() const { return state_->numbering; }
+  serry_info info() const; // in torch's numbering
   std::shared_ptr<const serry_error> failure() const;
   int size_now() const { return ranks_; } // that of the world grows
   void keep(at::Tensor mirror) { mirror_ = std::move(mirror); }
 
  private:
   std::string here(const char* what) const; // "serry: all_reduce on rank 1 of 3: "
+  bool is_subgroup() const;
   serry_group release(); // the handle, which nobody else gets any more; 0 if somebody has it
   void recount();
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
+  WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
   WorkPtr sparse(at::Tensor& t, const c10d::AllreduceOptions& o);
 
   std::atomic<serry_group> group_;
@@ -157,7 +165,7 @@ class Backend final : public c10d::Backend {
   const StorePtr store_;
   const Settings settings_;
   const c10::intrusive_ptr<Options> options_;
-  const std::shared_ptr<Failures> failures_ = std::make_shared<Failures>();
+  const std::shared_ptr<GroupState> state_ = std::make_shared<GroupState>();
   std::atomic<int64_t> timeout_ = 0; // nanoseconds, if it was changed since
   const std::atomic<int> founders_;
   Size ranks_;

@@ -1,17 +1,10 @@
 // A Call describes one operation to the library, and knows the tensors that it reads and writes.
 //
-// A dense tensor in host memory is used where it lies. Any other goes through a dense copy in host memory (pinned, for a device),
-// on the stream that is current when the call is made; what the library wrote there is copied back when the operation has ended.
+// A dense tensor in host memory is used where it lies. Any other goes through a staging buffer (staging.hpp).
 #pragma once
 
-#include "errors.hpp"
+#include "staging.hpp"
 
-#include <ATen/ATen.h>
-#include <ATen/MemoryOverlap.h>
-#include <c10/core/Event.h>
-#include <c10/core/InferenceMode.h>
-#include <c10/core/StreamGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/SmallVector.h>
 #include <torch/csrc/distributed/c10d/Types.hpp>
 
@@ -20,23 +13,8 @@
 
 namespace serry {
 
-enum Use { Read = 1, Write = 2, Both = 3 };
-
-// A Copy is a result that is not yet where it belongs.
-struct Copy {
-  at::Tensor host, to;
-};
-
-// bring copies results home, on stream if that is a device's.
-inline void bring(c10::ArrayRef<Copy> copies, const std::optional<c10::Stream>& stream) {
-  const at::NoGradGuard plain; // the memory changes as it would have without a copy
-  const c10::OptionalStreamGuard guard(stream);
-  for (const auto& c : copies) {
-    std::optional<c10::InferenceMode> mode; // this thread need not be in the one in which the operation was issued
-    if (c.to.is_inference()) mode.emplace();
-    c.to.copy_(c.host, /*non_blocking=*/true);
-  }
-}
+// Echo is for the root of a broadcast: the tensor is a result of the operation, which leaves it as it is.
+enum Use { Read = 1, Write = 2, Both = 3, Echo = 7 };
 
 inline serry_dtype element(at::ScalarType t) {
   switch (t) {
@@ -70,15 +48,15 @@ class Call {
     used_.push_back({&t, use});
     if (C10_LIKELY(t.device().is_cpu() && t.is_contiguous() && !t.is_conj() && !t.is_neg()))
       return {use == Read ? const_cast<void*>(t.const_data_ptr()) : t.mutable_data_ptr(), t.nbytes()};
-    return through_copy(t, use);
+    return staging.add(t, use & Read, use & Write && use != Echo);
   }
 
   void in(serry_buffer b) { in_.push_back(b); }
   void out(serry_buffer b) { out_.push_back(b); }
   void in(const at::Tensor& t) { in(memory(t, Read)); }
   void out(const at::Tensor& t) { out(memory(t, Write)); }
-  void both(const at::Tensor& t) {
-    const auto b = memory(t, Both);
+  void both(const at::Tensor& t, Use use = Both) {
+    const auto b = memory(t, use);
     in(b), out(b);
   }
   void in_part(uint64_t bytes) { in_parts_.push_back(bytes); }
@@ -93,7 +71,7 @@ class Call {
   // reduces says what is done with them.
   void reduces(at::ScalarType t, const c10d::ReduceOp& op) {
     call.dtype = static_cast<uint8_t>(element(t));
-    TORCH_CHECK(call.dtype, "serry: ", t, " cannot be reduced");
+    TORCH_CHECK(call.dtype, "serry: reductions do not support the dtype ", t);
     switch (op.op_) {
       case c10d::ReduceOp::SUM: call.reduce = SERRY_SUM; return;
       case c10d::ReduceOp::AVG: call.reduce = SERRY_AVG; return;
@@ -105,33 +83,36 @@ class Call {
       case c10d::ReduceOp::BXOR: call.reduce = SERRY_BXOR; return;
       case c10d::ReduceOp::PREMUL_SUM: {
         const auto* with = dynamic_cast<const c10d::NCCLPreMulSumSupplement*>(op.supplement_.get());
-        TORCH_CHECK(with, "serry: a PREMUL_SUM without its factor");
+        TORCH_CHECK(with, "serry: ReduceOp.PREMUL_SUM needs a factor");
         call.factor = with->tensor_factor.defined() ? with->tensor_factor.item<double>() : with->double_factor;
         call.reduce = SERRY_PREMUL_SUM;
         return;
       }
-      default: TORCH_CHECK(false, "serry: there is no reduction ", static_cast<int>(op.op_));
+      default: TORCH_CHECK(false, "serry: unsupported ReduceOp ", static_cast<int>(op.op_));
     }
   }
 
-  // ready has the struct point to what was collected, and waits for the copies to host memory.
+  // renumber turns the root and the order of the per-rank parts from torch's numbering into the library's.
+  void renumber(const Numbering& numbering) {
+    const auto is = [&](auto... ops) { return ((call.op == ops) || ...); };
+    if (is(SERRY_OP_BROADCAST, SERRY_OP_REDUCE, SERRY_OP_GATHER, SERRY_OP_SCATTER, SERRY_OP_SEND, SERRY_OP_RECV))
+      call.root = numbering.to_library(call.root);
+    if (is(SERRY_OP_ALL_TO_ALL, SERRY_OP_REDUCE_SCATTER, SERRY_OP_SCATTER)) reorder(in_, in_parts_, numbering);
+    if (is(SERRY_OP_ALL_TO_ALL, SERRY_OP_ALL_GATHER, SERRY_OP_GATHER)) reorder(out_, out_parts_, numbering);
+  }
+
+  // ready has the struct point to what was collected.
   const serry_call& ready() {
     call.in = in_.data(), call.in_count = static_cast<uint32_t>(in_.size());
     call.out = out_.data(), call.out_count = static_cast<uint32_t>(out_.size());
     call.in_parts = in_parts_.empty() ? nullptr : in_parts_.data();
     call.out_parts = out_parts_.empty() ? nullptr : out_parts_.data();
-    if (C10_UNLIKELY(stream_.has_value())) stream_->synchronize();
     return call;
   }
 
-  // finish brings the results home, once the operation has ended well.
-  void finish() const {
-    if (C10_UNLIKELY(!copies_.empty())) bring(copies_, stream_);
-  }
-
-  // For an operation that goes on after the caller's return: all whose memory the library uses; what it writes; the rest of finish.
+  // For an operation that goes on after the caller's return: all whose memory the library uses; what it writes.
   std::vector<at::Tensor> held() const {
-    std::vector<at::Tensor> r(hosts_.begin(), hosts_.end());
+    std::vector<at::Tensor> r;
     for (const auto& u : used_) r.push_back(*u.tensor);
     return r;
   }
@@ -148,40 +129,45 @@ class Call {
       if (u.use & Read) r.push_back(*u.tensor);
     return r.empty() ? results() : r;
   }
-  const auto& copies() const { return copies_; }
-  const auto& stream() const { return stream_; }
 
   serry_call call = SERRY_INIT(serry_call);
+  Staging staging;
 
  private:
-  serry_buffer through_copy(const at::Tensor& t, Use use) {
-    const at::NoGradGuard plain;
-    TORCH_CHECK(t.layout() == at::kStrided, "serry: a tensor with the layout ", t.layout(), " cannot be sent, except in all_reduce");
-    auto how = t.options().device(at::kCPU).memory_format(at::MemoryFormat::Contiguous);
-    if (!t.device().is_cpu()) {
-      TORCH_CHECK(t.has_storage() && t.device().type() != at::kMeta, "serry: a tensor on ", t.device(), " has no memory");
-      const auto s = c10::impl::VirtualGuardImpl(t.device().type()).getStream(t.device());
-      TORCH_CHECK(!stream_ || *stream_ == s, "serry: the tensors of one operation lie on different devices");
-      stream_ = s, how = how.pinned_memory(true);
+  using Pieces = c10::SmallVector<serry_buffer, 4>;
+  using Parts = c10::SmallVector<uint64_t, 8>;
+
+  // reorder cuts the pieces at the borders between the ranks' parts, and lists the parts in the library's order. No data moves.
+  static void reorder(Pieces& pieces, Parts& parts, const Numbering& numbering) {
+    const auto ranks = numbering.size();
+    uint64_t total = 0;
+    for (const auto& p : pieces) total += p.bytes;
+    if (total == 0) return;
+    std::vector<Pieces> by_rank(ranks);
+    auto next = pieces.begin();
+    for (size_t r = 0; r < ranks; r++)
+      for (auto left = parts.empty() ? total / ranks : parts[r]; left > 0;) {
+        const auto bytes = std::min(left, next->bytes);
+        if (bytes > 0) by_rank[r].push_back({next->data, bytes});
+        next->data = static_cast<char*>(next->data) + bytes, next->bytes -= bytes, left -= bytes;
+        if (next->bytes == 0) ++next;
+      }
+    const Parts given = parts;
+    pieces.clear();
+    for (size_t r = 0; r < ranks; r++) {
+      const int from = numbering.to_torch(static_cast<int>(r));
+      pieces.append(by_rank[from]);
+      if (!parts.empty()) parts[r] = given[from];
     }
-    if (use & Write) at::assert_no_internal_overlap(t);
-    auto host = at::empty(t.sizes(), how);
-    if (use & Read) host.copy_(t, /*non_blocking=*/true);
-    if (use & Write) copies_.push_back({host, t});
-    hosts_.push_back(host);
-    return {host.mutable_data_ptr(), host.nbytes()};
   }
 
   struct Used {
     const at::Tensor* tensor;
     Use use;
   };
-  c10::SmallVector<serry_buffer, 4> in_, out_;
-  c10::SmallVector<uint64_t, 8> in_parts_, out_parts_;
+  Pieces in_, out_;
+  Parts in_parts_, out_parts_;
   c10::SmallVector<Used, 4> used_;
-  c10::SmallVector<at::Tensor, 1> hosts_;
-  c10::SmallVector<Copy, 1> copies_;
-  std::optional<c10::Stream> stream_;
 };
 
 } // namespace serry

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "library.hpp"
+#include "numbering.hpp"
 
 #include <c10/util/Exception.h>
 
@@ -23,6 +24,7 @@ struct Lost : c10::DistBackendError {
 struct Failures {
   std::mutex mutex;
   std::shared_ptr<const serry_error> last;
+  Numbering numbering; // of the group; errors are translated to torch's ranks
 };
 
 // exception is what e means. failures may be null.
@@ -50,8 +52,8 @@ extern thread_local bool handling;
 
 // may_wait refuses a call in a signal handler.
 inline void may_wait() {
-  TORCH_CHECK(!handling, "serry: this signal handler runs while its thread waits in a call of serry, and cannot begin another one that waits: ",
-              "have it set a flag, and do it afterwards");
+  TORCH_CHECK(!handling, "serry: cannot make a blocking call from a signal handler that has interrupted another serry call. ",
+              "Set a flag in the handler, and make the call after the handler has returned");
 }
 
 } // namespace serry

@@ -15,14 +15,14 @@ void load(const std::string& path) {
   const std::lock_guard lock(once);
   if (lib.run) return;
   void* so = dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL); // for good: a Go runtime cannot be unloaded
-  TORCH_CHECK(so, "serry: the library cannot be loaded: ", dlerror());
+  TORCH_CHECK(so, "serry: cannot load the native library: ", dlerror());
   const auto find = [&](const char* name) {
     void* f = dlsym(so, name);
-    TORCH_CHECK(f, "serry: ", path, " has no ", name, ": it is of another version than this adapter. Install serry anew");
+    TORCH_CHECK(f, "serry: ", path, " does not export ", name, ": the library and the torch adapter are from different versions. Reinstall serry");
     return f;
   };
   const auto abi = reinterpret_cast<decltype(&serry_abi)>(find("serry_abi"))();
-  TORCH_CHECK(abi == SERRY_ABI, "serry: ", path, " has ABI ", abi, ", this adapter wants ", SERRY_ABI, ". Install serry anew");
+  TORCH_CHECK(abi == SERRY_ABI, "serry: ", path, " has ABI version ", abi, ", but the torch adapter needs ", SERRY_ABI, ". Reinstall serry");
   Library all;
 #define SERRY_FIND(name) all.name = reinterpret_cast<decltype(all.name)>(find("serry_" #name));
   SERRY_EACH_FUNCTION(SERRY_FIND)
@@ -30,13 +30,16 @@ void load(const std::string& path) {
   lib = all;
 }
 
-std::exception_ptr exception(const serry_error& e, Failures* failures) {
+std::exception_ptr exception(const serry_error& reported, Failures* failures) {
+  serry_error e = reported;
+  std::string text = e.text;
   if (failures) {
+    failures->numbering.to_torch(e);
+    text += failures->numbering.legend();
     const std::lock_guard lock(failures->mutex);
     failures->last = std::make_shared<const serry_error>(e);
   }
   const c10::SourceLocation here{__func__, __FILE__, __LINE__};
-  const std::string text = e.text;
   switch (e.code) {
     case SERRY_ERR_INTERRUPTED:
       if (interruption) return std::exchange(interruption, nullptr);

@@ -1,5 +1,6 @@
 // The Python module _torch: what the package serry is made of. Everything that may wait does so without the GIL.
 #include "backend.hpp"
+#include "callbacks.hpp"
 
 #include <torch/csrc/utils/pybind.h>
 
@@ -48,7 +49,7 @@ void start(const std::string& path, const py::function& errors) {
 
 py::dict info(const Backend& b) {
   using namespace py::literals;
-  const auto i = about(b.handle());
+  const auto i = b.info();
   return py::dict("rank"_a = i.rank, "ranks"_a = i.ranks, "capacity"_a = i.capacity, "incarnation"_a = i.incarnation, "epoch"_a = i.epoch,
                   "active"_a = mask(i.active), "id"_a = i.id, "continues"_a = i.mode == SERRY_CONTINUE);
 }
@@ -93,6 +94,7 @@ py::object boundary(Backend& b, const py::object& attach, Milliseconds timeout) 
   auto e = SERRY_INIT(serry_error);
   {
     const py::gil_scoped_release free;
+    Order::drain({group, 0});
     const auto limit = timeout.count() > 0 ? nanoseconds(timeout) : about(group).timeout;
     code = lib.boundary(group, attach.is_none() ? nullptr : +call, &ask, limit, &count, &joined, &e);
   }
@@ -115,6 +117,7 @@ py::object admit(Backend& b, const py::int_& wanted, Milliseconds timeout) {
   const auto world = b.world();
   {
     const py::gil_scoped_release free;
+    Order::drain({world->group, 0});
     check(lib.admit(world->group, ranks, nanoseconds(timeout), &e), e);
   }
   world->grown();
@@ -127,15 +130,18 @@ py::bytes attached(const Backend& b) {
   return s;
 }
 
-py::dict resume(Backend& b) {
+py::dict resume(Backend& b, bool discard_messages) {
   using namespace py::literals;
   may_wait();
   auto now = SERRY_INIT(serry_result);
   auto e = SERRY_INIT(serry_error);
   {
     const py::gil_scoped_release free;
+    Order::drain(b.key());
     check(lib.resume(b.handle(), &now, &e), e);
+    if (discard_messages) check(lib.discard_messages(b.handle(), &e), e);
   }
+  b.numbering().to_torch(now);
   return py::dict("epoch"_a = now.epoch, "active"_a = mask(now.active));
 }
 
@@ -200,6 +206,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   py::module_::import("torch.distributed");
   py::register_exception_translator(translate);
   m.def("start", start);
+  m.def("abort_all", &World::abort_all, NoGil());
   m.def("leave_all", [](double seconds) {
     World::leave_all(static_cast<int64_t>(seconds * 1e9));
     Callback::end(std::chrono::seconds(1));
@@ -211,7 +218,10 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def_property_readonly("epoch", [](Outcome& w) { return outcome(w).epoch; })
       .def_property_readonly("lost", lost);
   py::class_<Ended, Outcome, c10::intrusive_ptr<Ended>>(m, "EndedWork");
-  py::class_<Pending, Outcome, c10::intrusive_ptr<Pending>>(m, "PendingWork");
+  py::class_<Pending, Outcome, c10::intrusive_ptr<Pending>>(m, "PendingWork")
+      .def_property_readonly("_groups", [](const Pending& w) { return w.group.second ? std::vector{w.group} : std::vector<GroupKey>{}; });
+  py::class_<Several, c10d::Work, c10::intrusive_ptr<Several>>(m, "CoalescedWork").def_property_readonly("_groups", &Several::groups);
+  bind_callbacks(m);
 
   py::enum_<serry_mode>(m, "Mode").value("DEFAULT", SERRY_DEFAULT_MODE).value("CONTINUE", SERRY_CONTINUE).value("RAISE", SERRY_RAISE);
   py::class_<Settings>(m, "Settings")
@@ -231,11 +241,12 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
 #endif
       .def("group", &Backend::group, NoGil())
       .def("info", info)
+      .def("perform_nocolor_split", [](Backend&, const py::object&) {}) // new_group calls it on non-members, which take no part here
       .def("get_error", &Backend::getError) // torch shows it to Python for NCCL alone
       .def("boundary", boundary)
       .def("admit", admit, py::arg("ranks"), py::arg("timeout") = Milliseconds(0))
       .def("leave", [](Backend& b, Milliseconds t) { b.world()->leave(nanoseconds(t)); }, NoGil())
-      .def("resume", resume)
+      .def("resume", resume, py::arg("discard_messages") = false)
       .def("next_event", next_event)
       .def("status", [](const Backend& b) { return text(b, lib.status); }, NoGil())
       .def("invite", [](const Backend& b) { return text(b, lib.invite); }, NoGil())

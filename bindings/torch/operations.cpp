@@ -64,37 +64,71 @@ WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   serry_error e; // filled by the library if there is something to say
   e.size = sizeof e;
   const Profiled profiled(title, [&] { return c.inputs(); });
+  const bool renumbered = C10_UNLIKELY(numbering().differs()), staged = C10_UNLIKELY(!c.staging.empty());
+  if (renumbered) c.renumber(numbering());
+  const bool collective = c.call.op < SERRY_OP_SEND;
+  if (C10_UNLIKELY(staged || (collective && Order::busy()))) {
+    const auto own = about(group).timeout; // throws in a forked child, where Order must not be used
+    const std::chrono::nanoseconds limit(std::max(c.call.timeout, own));
+    const bool turn = !collective || Order::admit(key());
+    if (!turn || (staged && (later || (c.staging.reads() && !lib.done(state_->newest))))) return enqueue(c, later, limit, profiled);
+    c.staging.load(limit);
+  }
   if (!later) {
     auto w = c10::make_intrusive<Ended>(getRank(), ranks_, type, profiled, c.results());
     const int code = lib.run(group, &c.ready(), w->ending(), &e);
     w->end();
-    check(code, e, failures_.get());
-    c.finish();
+    check(code, e, state_.get());
+    if (renumbered) numbering().to_torch(*w->ending());
+    if (staged) c.staging.store();
     return w;
   }
   serry_work handle = 0;
   if (const int code = lib.start(group, &c.ready(), &handle, &e)) {
     together_ = false, issued_together_.clear();
-    check(code, e, failures_.get());
+    check(code, e, state_.get());
   }
-  auto w = c10::make_intrusive<Pending>(getRank(), ranks_, type, profiled, c, handle, failures_);
+  auto w = c10::make_intrusive<Pending>(getRank(), ranks_, type, profiled, c, collective ? GroupKey{world_->group, group} : GroupKey{}, state_);
+  w->started(handle);
   if (together_) issued_together_.push_back(w);
   return w;
 }
 
+// enqueue is the rest of issue for an operation that cannot go straight to the library.
+WorkPtr Backend::enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled) {
+  const auto group = key();
+  auto w = c10::make_intrusive<Pending>(getRank(), ranks_, name(c.call).type, profiled, c, c.call.op < SERRY_OP_SEND ? group : GroupKey{}, state_);
+  w->enqueue(group.second, std::move(c), timeout);
+  if (const auto refusal = w->refusal()) {
+    together_ = false, issued_together_.clear();
+    std::rethrow_exception(refusal);
+  }
+  if (later) {
+    if (together_) issued_together_.push_back(w);
+    return w;
+  }
+  try {
+    w->wait(kNoTimeout);
+  } catch (...) { // as the library does when a synchronous collective is interrupted
+    if (!w->isCompleted()) lib.abort(group.second, c10::str("a collective was interrupted on global rank ", world_->rank).c_str(), nullptr);
+    throw;
+  }
+  return w;
+}
+
 WorkPtr Backend::broadcast(Tensors& tensors, const c10d::BroadcastOptions& o) {
-  SERRY_EXPECT(tensors.size() == 1, "wants one tensor, got ", tensors.size());
-  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "there is no rank ", o.rootRank, " that could be the root");
+  SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
+  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
   Call c(SERRY_OP_BROADCAST);
   c.moves(tensors[0].scalar_type());
   c.call.root = static_cast<int32_t>(o.rootRank);
-  if (o.rootRank == getRank()) c.both(tensors[0]);
+  if (o.rootRank == getRank()) c.both(tensors[0], Echo);
   else c.out(tensors[0]);
   return issue(c, o.asyncOp, o.timeout);
 }
 
 WorkPtr Backend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& o) {
-  SERRY_EXPECT(tensors.size() == 1, "wants one tensor, got ", tensors.size());
+  SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
   if (tensors[0].is_sparse()) return sparse(tensors[0], o);
   Call c(SERRY_OP_ALL_REDUCE);
   c.reduces(tensors[0].scalar_type(), o.reduceOp);
@@ -103,12 +137,12 @@ WorkPtr Backend::allreduce(Tensors& tensors, const c10d::AllreduceOptions& o) {
 }
 
 WorkPtr Backend::allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoalescedOptions& o) {
-  SERRY_EXPECT(!tensors.empty(), "wants tensors, got none");
+  SERRY_EXPECT(!tensors.empty(), "expected at least one tensor");
   Call c(SERRY_OP_ALL_REDUCE);
   c.reduces(tensors[0].scalar_type(), o.reduceOp);
   for (const auto& t : tensors) {
     SERRY_EXPECT(t.scalar_type() == tensors[0].scalar_type() && t.device() == tensors[0].device(),
-                 "the tensors must all have the same type and device, got ", tensors[0].toString(), " and ", t.toString());
+                 "all tensors must have the same dtype and device, but got ", tensors[0].toString(), " and ", t.toString());
     c.both(t);
   }
   return issue(c, o.asyncOp, o.timeout);
@@ -117,11 +151,12 @@ WorkPtr Backend::allreduce_coalesced(Tensors& tensors, const c10d::AllreduceCoal
 // Sparse tensors: each rank gets the indices and values of all, and adds them up in the order of the ranks. How many a rank has is
 // known only after a first exchange, so this runs to its end here, also if the caller would not wait.
 WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
-  SERRY_EXPECT(o.reduceOp == c10d::ReduceOp::SUM, "sparse tensors can only be summed up");
-  SERRY_EXPECT(t.dim() <= 8, "a sparse tensor may have at most 8 dimensions, got ", t.dim());
+  SERRY_EXPECT(o.reduceOp == c10d::ReduceOp::SUM, "sparse tensors support only ReduceOp.SUM");
+  SERRY_EXPECT(t.dim() <= 8, "a sparse tensor may have at most 8 dimensions, but got ", t.dim());
   const int n = ranks_;
   const Profiled profiled("serry:sparse_all_reduce", [&] { return Tensors{t}; });
   auto done = c10::make_intrusive<Ended>(getRank(), n, c10d::OpType::_ALLREDUCE_SPARSE, profiled, Tensors{t});
+  Order::drain(key()); // an earlier collective may be writing to the values
   const auto mine = t.coalesce();
   const auto indices = mine.indices().cpu().contiguous(), values = mine.values().cpu().contiguous();
   auto about = at::zeros({12}, at::kLong), all = at::zeros({n, 12}, at::kLong);
@@ -144,7 +179,7 @@ WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
       rows.push_back(0);
       continue;
     }
-    SERRY_EXPECT(std::equal(a + 1, a + 12, b + 1), "rank ", r, " has a tensor of another shape or type than ", shape(t));
+    SERRY_EXPECT(std::equal(a + 1, a + 12, b + 1), "the tensor of group rank ", r, " differs in shape or dtype from this rank's, ", shape(t));
     rows.push_back(b[0]), sum += b[0];
   }
   auto where = at::empty({sum, t.sparse_dim()}, at::kLong);
@@ -155,14 +190,14 @@ WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
   auto w = exchange(values, what, rows);
   const at::NoGradGuard plain;
   t.copy_(at::sparse_coo_tensor(where.t(), what, t.sizes()).coalesce().to(t.device()));
-  *done->ending() = static_cast<Ended&>(*w).outcome();
+  *done->ending() = static_cast<Outcome&>(*w).outcome();
   done->end();
   return done;
 }
 
 WorkPtr Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& o) {
-  SERRY_EXPECT(tensors.size() == 1, "wants one tensor, got ", tensors.size());
-  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "there is no rank ", o.rootRank, " that could be the root");
+  SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
+  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
   Call c(SERRY_OP_REDUCE);
   c.reduces(tensors[0].scalar_type(), o.reduceOp);
   c.call.root = static_cast<int32_t>(o.rootRank);
@@ -173,33 +208,40 @@ WorkPtr Backend::reduce(Tensors& tensors, const c10d::ReduceOptions& o) {
 
 // SERRY_EXPECT_LIST checks a list that has a tensor for every rank, all like another one.
 #define SERRY_EXPECT_LIST(list, like, what)                                                                                      \
-  SERRY_EXPECT((list).size() == static_cast<size_t>(ranks_), "wants a list of ", ranks_, " " what " tensors, one for each rank, got ",     \
+  SERRY_EXPECT((list).size() == static_cast<size_t>(ranks_), "expected ", ranks_, " " what " tensors, one per rank, but got ",     \
                (list).size());                                                                                                   \
   for (const auto& t : (list))                                                                                                   \
-  SERRY_EXPECT(t.scalar_type() == (like).scalar_type() && t.sizes() == (like).sizes(), "the " what " tensors must be like the other one, ", \
+  SERRY_EXPECT(t.scalar_type() == (like).scalar_type() && t.sizes() == (like).sizes(), "every " what " tensor must be ", \
                shape(like), ", but one is ", shape(t))
 
 WorkPtr Backend::allgather(std::vector<Tensors>& outs, Tensors& ins, const c10d::AllgatherOptions& o) {
-  SERRY_EXPECT(ins.size() == 1 && outs.size() == 1, "wants one input and one list of outputs");
-  SERRY_EXPECT_LIST(outs[0], ins[0], "output");
+  SERRY_EXPECT(ins.size() == 1 && outs.size() == 1, "expected one input and one list of outputs");
+  SERRY_EXPECT(outs[0].size() == static_cast<size_t>(ranks_), "expected ", ranks_, " output tensors, one per rank, but got ", outs[0].size());
+  const auto& mine = outs[0][getRank()];
+  SERRY_EXPECT(mine.sizes() == ins[0].sizes(), "this rank's output must match its input, ", shape(ins[0]), ", but is ", shape(mine));
   Call c(SERRY_OP_ALL_GATHER);
   c.moves(ins[0].scalar_type());
   c.in(ins[0]);
-  for (const auto& t : outs[0]) c.out(t);
+  const bool even = std::all_of(outs[0].begin(), outs[0].end(), [&](auto& t) { return t.numel() == mine.numel(); });
+  for (const auto& t : outs[0]) {
+    SERRY_EXPECT(t.scalar_type() == ins[0].scalar_type(), "the outputs must have the dtype of the input, ", ins[0].scalar_type(), ", but one is ", shape(t));
+    c.out(t);
+    if (!even) c.out_part(t.nbytes());
+  }
   return issue(c, o.asyncOp, o.timeout);
 }
 
 WorkPtr Backend::allgather_coalesced(std::vector<Tensors>& outs, Tensors& ins, const c10d::AllgatherOptions& o) {
-  SERRY_EXPECT(!ins.empty(), "wants tensors, got none");
-  SERRY_EXPECT(outs.size() == static_cast<size_t>(ranks_), "wants ", ranks_, " lists of outputs, one for each rank, got ", outs.size());
+  SERRY_EXPECT(!ins.empty(), "expected at least one tensor");
+  SERRY_EXPECT(outs.size() == static_cast<size_t>(ranks_), "expected ", ranks_, " lists of outputs, one per rank, but got ", outs.size());
   Call c(SERRY_OP_ALL_GATHER);
   c.moves(alike(ins));
   for (const auto& t : ins) c.in(t);
   for (const auto& of : outs) {
-    SERRY_EXPECT(of.size() == ins.size(), "wants ", ins.size(), " outputs of each rank, as there are inputs, got ", of.size());
+    SERRY_EXPECT(of.size() == ins.size(), "expected ", ins.size(), " outputs per rank, one per input, but got ", of.size());
     for (size_t i = 0; i < of.size(); i++) {
       SERRY_EXPECT(of[i].scalar_type() == ins[i].scalar_type() && of[i].sizes() == ins[i].sizes(), "output ", i, " is ", shape(of[i]),
-                   ", the input is ", shape(ins[i]));
+                   ", but its input is ", shape(ins[i]));
       c.out(of[i]);
     }
   }
@@ -207,8 +249,8 @@ WorkPtr Backend::allgather_coalesced(std::vector<Tensors>& outs, Tensors& ins, c
 }
 
 WorkPtr Backend::_allgather_base(at::Tensor& out, at::Tensor& in, const c10d::AllgatherOptions& o) {
-  SERRY_EXPECT(out.scalar_type() == in.scalar_type() && out.numel() == in.numel() * ranks_, "the output must hold ", ranks_,
-               " times the input, ", shape(in), ", but is ", shape(out));
+  SERRY_EXPECT(out.scalar_type() == in.scalar_type() && out.numel() == in.numel() * ranks_, "the output must have the dtype of the input and ", ranks_,
+               " times its elements. The input is ", shape(in), ", and the output is ", shape(out));
   Call c(SERRY_OP_ALL_GATHER);
   c.moves(in.scalar_type());
   c.in(in), c.out(out);
@@ -216,7 +258,7 @@ WorkPtr Backend::_allgather_base(at::Tensor& out, at::Tensor& in, const c10d::Al
 }
 
 WorkPtr Backend::allgather_into_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::AllgatherOptions& o) {
-  SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "wants as many outputs as inputs, got ", outs.size(), " and ", ins.size());
+  SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "expected one output per input, but got ", outs.size(), " outputs and ", ins.size(), " inputs");
   Call c(SERRY_OP_ALL_GATHER);
   c.moves(alike(ins));
   c10::SmallVector<serry_buffer, 8> whole;
@@ -231,49 +273,49 @@ WorkPtr Backend::allgather_into_tensor_coalesced(Tensors& outs, Tensors& ins, co
 }
 
 WorkPtr Backend::gather(std::vector<Tensors>& outs, Tensors& ins, const c10d::GatherOptions& o) {
-  SERRY_EXPECT(ins.size() == 1, "wants one input, got ", ins.size());
-  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "there is no rank ", o.rootRank, " that could be the root");
+  SERRY_EXPECT(ins.size() == 1, "expected one input, but got ", ins.size());
+  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
   Call c(SERRY_OP_GATHER);
   c.moves(ins[0].scalar_type());
   c.call.root = static_cast<int32_t>(o.rootRank);
   c.in(ins[0]);
   if (o.rootRank == getRank()) {
-    SERRY_EXPECT(outs.size() == 1, "the root wants one list of outputs, got ", outs.size());
+    SERRY_EXPECT(outs.size() == 1, "expected one list of outputs on the root, but got ", outs.size());
     SERRY_EXPECT_LIST(outs[0], ins[0], "output");
     for (const auto& t : outs[0]) c.out(t);
   } else {
-    SERRY_EXPECT(outs.empty(), "only the root, rank ", o.rootRank, ", has outputs");
+    SERRY_EXPECT(outs.empty(), "only the root, group rank ", o.rootRank, ", may pass outputs");
   }
   return issue(c, o.asyncOp, o.timeout);
 }
 
 WorkPtr Backend::scatter(Tensors& outs, std::vector<Tensors>& ins, const c10d::ScatterOptions& o) {
-  SERRY_EXPECT(outs.size() == 1, "wants one output, got ", outs.size());
-  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "there is no rank ", o.rootRank, " that could be the root");
+  SERRY_EXPECT(outs.size() == 1, "expected one output, but got ", outs.size());
+  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
   Call c(SERRY_OP_SCATTER);
   c.moves(outs[0].scalar_type());
   c.call.root = static_cast<int32_t>(o.rootRank);
   if (o.rootRank == getRank()) {
-    SERRY_EXPECT(ins.size() == 1, "the root wants one list of inputs, got ", ins.size());
+    SERRY_EXPECT(ins.size() == 1, "expected one list of inputs on the root, but got ", ins.size());
     SERRY_EXPECT_LIST(ins[0], outs[0], "input");
     for (const auto& t : ins[0]) c.in(t);
   } else {
-    SERRY_EXPECT(ins.empty(), "only the root, rank ", o.rootRank, ", has inputs");
+    SERRY_EXPECT(ins.empty(), "only the root, group rank ", o.rootRank, ", may pass inputs");
   }
   c.out(outs[0]);
   return issue(c, o.asyncOp, o.timeout);
 }
 
 WorkPtr Backend::reduce_scatter(Tensors& outs, std::vector<Tensors>& ins, const c10d::ReduceScatterOptions& o) {
-  SERRY_EXPECT(outs.size() == 1 && ins.size() == 1, "wants one output and one list of inputs");
-  SERRY_EXPECT(ins[0].size() == static_cast<size_t>(ranks_), "wants a list of ", ranks_, " inputs, one for each rank, got ", ins[0].size());
+  SERRY_EXPECT(outs.size() == 1 && ins.size() == 1, "expected one output and one list of inputs");
+  SERRY_EXPECT(ins[0].size() == static_cast<size_t>(ranks_), "expected ", ranks_, " inputs, one per rank, but got ", ins[0].size());
   const auto& mine = ins[0][getRank()];
-  SERRY_EXPECT(mine.sizes() == outs[0].sizes(), "the output must be like this rank's input, ", shape(mine), ", but is ", shape(outs[0]));
+  SERRY_EXPECT(mine.sizes() == outs[0].sizes(), "the output must match this rank's input, ", shape(mine), ", but is ", shape(outs[0]));
   Call c(SERRY_OP_REDUCE_SCATTER);
   c.reduces(outs[0].scalar_type(), o.reduceOp);
   const bool even = std::all_of(ins[0].begin(), ins[0].end(), [&](auto& t) { return t.nbytes() == outs[0].nbytes(); });
   for (const auto& t : ins[0]) {
-    SERRY_EXPECT(t.scalar_type() == outs[0].scalar_type(), "the inputs must have the type of the output, ", outs[0].scalar_type(), ", but one is ",
+    SERRY_EXPECT(t.scalar_type() == outs[0].scalar_type(), "the inputs must have the dtype of the output, ", outs[0].scalar_type(), ", but one is ",
                  shape(t));
     const auto b = c.memory(t, Read);
     c.in(b);
@@ -284,8 +326,8 @@ WorkPtr Backend::reduce_scatter(Tensors& outs, std::vector<Tensors>& ins, const 
 }
 
 WorkPtr Backend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in, const c10d::ReduceScatterOptions& o) {
-  SERRY_EXPECT(out.scalar_type() == in.scalar_type() && in.numel() == out.numel() * ranks_, "the input must hold ", ranks_,
-               " times the output, ", shape(out), ", but is ", shape(in));
+  SERRY_EXPECT(out.scalar_type() == in.scalar_type() && in.numel() == out.numel() * ranks_, "the input must have the dtype of the output and ", ranks_,
+               " times its elements. The output is ", shape(out), ", and the input is ", shape(in));
   Call c(SERRY_OP_REDUCE_SCATTER);
   c.reduces(in.scalar_type(), o.reduceOp);
   c.in(in), c.out(out);
@@ -293,12 +335,12 @@ WorkPtr Backend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in, const c10
 }
 
 WorkPtr Backend::reduce_scatter_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::ReduceScatterOptions& o) {
-  SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "wants as many outputs as inputs, got ", outs.size(), " and ", ins.size());
+  SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "expected one output per input, but got ", outs.size(), " outputs and ", ins.size(), " inputs");
   Call c(SERRY_OP_REDUCE_SCATTER);
   c.reduces(ins[0].scalar_type(), o.reduceOp);
   c10::SmallVector<serry_buffer, 8> whole;
   for (size_t i = 0; i < ins.size(); i++) {
-    SERRY_EXPECT(ins[i].scalar_type() == ins[0].scalar_type(), "the tensors must all have the same type, got ", shape(ins[0]), " and ",
+    SERRY_EXPECT(ins[i].scalar_type() == ins[0].scalar_type(), "all tensors must have the same dtype, but got ", shape(ins[0]), " and ",
                  shape(ins[i]));
     SERRY_EXPECT(outs[i].scalar_type() == ins[i].scalar_type() && ins[i].numel() == outs[i].numel() * ranks_, "input ", i, " must hold ",
                  ranks_, " times its output, ", shape(outs[i]), ", but is ", shape(ins[i]));
@@ -311,12 +353,12 @@ WorkPtr Backend::reduce_scatter_tensor_coalesced(Tensors& outs, Tensors& ins, co
 
 WorkPtr Backend::alltoall(Tensors& outs, Tensors& ins, const c10d::AllToAllOptions& o) {
   const auto n = static_cast<size_t>(ranks_);
-  SERRY_EXPECT(outs.size() == n && ins.size() == n, "wants ", n, " inputs and outputs, one for each rank, got ", ins.size(), " and ", outs.size());
+  SERRY_EXPECT(outs.size() == n && ins.size() == n, "expected ", n, " inputs and outputs, one per rank, but got ", ins.size(), " and ", outs.size());
   Call c(SERRY_OP_ALL_TO_ALL);
   c.moves(ins[0].scalar_type());
   for (size_t r = 0; r < n; r++) {
     SERRY_EXPECT(ins[r].scalar_type() == ins[0].scalar_type() && outs[r].scalar_type() == ins[0].scalar_type(),
-                 "the tensors must all have the same type, got ", shape(ins[0]), ", ", shape(ins[r]), " and ", shape(outs[r]));
+                 "all tensors must have the same dtype, but got ", shape(ins[0]), ", ", shape(ins[r]), " and ", shape(outs[r]));
     c.in(ins[r]), c.in_part(ins[r].nbytes());
     c.out(outs[r]), c.out_part(outs[r].nbytes());
   }
@@ -325,7 +367,7 @@ WorkPtr Backend::alltoall(Tensors& outs, Tensors& ins, const c10d::AllToAllOptio
 
 WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int64_t>& out_splits, std::vector<int64_t>& in_splits,
                                const c10d::AllToAllOptions& o) {
-  SERRY_EXPECT(out.scalar_type() == in.scalar_type(), "input and output must have the same type, got ", shape(in), " and ", shape(out));
+  SERRY_EXPECT(out.scalar_type() == in.scalar_type(), "input and output must have the same dtype, but got ", shape(in), " and ", shape(out));
   Call c(SERRY_OP_ALL_TO_ALL);
   c.moves(in.scalar_type());
   c.in(in), c.out(out);
@@ -336,16 +378,16 @@ WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int6
       for (int r = 0; r < ranks_; r++) add(t.nbytes() / ranks_);
       return;
     }
-    TORCH_CHECK(splits.size() == static_cast<size_t>(ranks_), here("alltoall_base"), "wants ", ranks_, " ", which, " splits, one for each rank, got ", splits.size());
+    TORCH_CHECK(splits.size() == static_cast<size_t>(ranks_), here("alltoall_base"), "expected ", ranks_, " ", which, " splits, one per rank, but got ", splits.size());
     int64_t sum = 0;
     for (const auto s : splits) {
-      TORCH_CHECK(s >= 0, here("alltoall_base"), "the ", which, " splits ", at::IntArrayRef(splits), " have a negative one");
+      TORCH_CHECK(s >= 0, here("alltoall_base"), "the ", which, " splits ", at::IntArrayRef(splits), " must not be negative");
       sum += s, add(rows ? s * (t.nbytes() / rows) : 0);
     }
     TORCH_CHECK(sum == rows, here("alltoall_base"), "the ", which, " splits ", at::IntArrayRef(splits), " add up to ", sum, ", but its first dimension is ", rows);
   };
   if (in_splits.empty() && out_splits.empty()) {
-    SERRY_EXPECT(in.nbytes() == out.nbytes(), "input and output must be equally large, got ", shape(in), " and ", shape(out));
+    SERRY_EXPECT(in.nbytes() == out.nbytes(), "without splits, input and output must have the same size, but got ", shape(in), " and ", shape(out));
     SERRY_EXPECT((in.dim() ? in.size(0) : 1) % ranks_ == 0, "the first dimension of ", shape(in), " cannot be split evenly over ", ranks_, " ranks");
     return issue(c, o.asyncOp, o.timeout);
   }
@@ -355,22 +397,24 @@ WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int6
 }
 
 WorkPtr Backend::send(Tensors& tensors, int to, int tag) {
-  SERRY_EXPECT(tensors.size() == 1, "wants one tensor, got ", tensors.size());
-  SERRY_EXPECT(to >= 0 && to < ranks_, "there is no rank ", to, " to send to");
-  SERRY_EXPECT(tag >= 0, "a tag must not be negative, got ", tag);
+  SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
+  SERRY_EXPECT(to >= 0 && to < ranks_, "invalid destination rank ", to);
+  SERRY_EXPECT(tag >= 0, "the tag must not be negative, but got ", tag);
   Call c(SERRY_OP_SEND);
   c.moves(tensors[0].scalar_type());
+  c.call.flags = SERRY_SEND_CONFIRM | SERRY_TIMEOUT_FROM_WAIT;
   c.call.root = to, c.call.tag = static_cast<uint32_t>(tag);
   c.in(tensors[0]);
   return issue(c, true, c10d::kUnsetTimeout);
 }
 
 WorkPtr Backend::recv(Tensors& tensors, int from, int tag) {
-  SERRY_EXPECT(tensors.size() == 1, "wants one tensor, got ", tensors.size());
-  SERRY_EXPECT(from == SERRY_ANY_RANK || (from >= 0 && from < ranks_), "there is no rank ", from, " to receive from");
-  SERRY_EXPECT(tag >= 0, "a tag must not be negative, got ", tag);
+  SERRY_EXPECT(tensors.size() == 1, "expected one tensor, but got ", tensors.size());
+  SERRY_EXPECT(from == SERRY_ANY_RANK || (from >= 0 && from < ranks_), "invalid source rank ", from);
+  SERRY_EXPECT(tag >= 0, "the tag must not be negative, but got ", tag);
   Call c(SERRY_OP_RECV);
   c.moves(tensors[0].scalar_type());
+  c.call.flags = SERRY_RECV_SHORTER | SERRY_TIMEOUT_FROM_WAIT;
   c.call.root = from, c.call.tag = static_cast<uint32_t>(tag);
   c.out(tensors[0]);
   return issue(c, true, c10d::kUnsetTimeout);
@@ -388,8 +432,9 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   using Clock = std::chrono::steady_clock;
   may_wait();
   const auto limit = std::min(o.timeout.count() >= 0 ? o.timeout : options_->timeout, Longest);
-  TORCH_CHECK(limit.count() > 0, "serry: Rank ", getRank(), " timed out in monitoredBarrier: its timeout is 0");
-  const auto now = about(handle());
+  const auto scope = is_subgroup() ? c10::str(" (these are ranks in group ", settings_.name, ", not global ranks)") : "";
+  TORCH_CHECK(limit.count() > 0, "serry: Rank ", getRank(), " timed out in monitoredBarrier: the timeout is 0", scope);
+  const auto now = info();
   std::vector<int> active;
   for (int r = 0; r < now.ranks; r++)
     if (now.active[r / 64] >> r % 64 & 1) active.push_back(r);
@@ -400,21 +445,22 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   const auto tag = 0x80000000u | static_cast<uint32_t>((since_ * 0x9e3779b1u + monitored_++) % 0x7fffffffu);
   const auto exchange = [&](serry_op op, int peer, serry_buffer b, Clock::duration patience) {
     Call c(op);
-    c.call.dtype = SERRY_U8, c.call.root = peer, c.call.tag = tag;
+    c.call.dtype = SERRY_U8, c.call.root = numbering().to_library(peer), c.call.tag = tag;
+    c.call.flags = SERRY_FAIL_ON_LOSS;
     c.call.timeout = std::max<int64_t>(std::chrono::nanoseconds(patience).count(), 1);
     op == SERRY_OP_SEND ? c.in(b) : c.out(b);
     serry_error e;
     e.size = sizeof e;
     const int code = lib.run(handle(), &c.ready(), nullptr, &e);
-    const bool dead = code == SERRY_ERR_RANK_LOST && e.lost[peer / 64] >> peer % 64 & 1;
-    if (code != SERRY_ERR_TIMEOUT && !(dead && getRank() == first)) check(code, e, failures_.get());
+    const bool dead = code == SERRY_ERR_RANK_LOST && e.lost[c.call.root / 64] >> c.call.root % 64 & 1;
+    if (code != SERRY_ERR_TIMEOUT && !(dead && getRank() == first)) check(code, e, state_.get());
     return code == SERRY_OK;
   };
   std::array<char, SERRY_MAX_RANKS> missing{}; // by rank, from the first one
   char here = 1;
   if (getRank() != first) {
     const bool heard = exchange(SERRY_OP_SEND, first, {&here, 1}, limit) && exchange(SERRY_OP_RECV, first, {missing.data(), missing.size()}, 2 * limit);
-    TORCH_CHECK(heard, "serry: Rank ", getRank(), " timed out in monitoredBarrier: rank ", first, " did not answer in ", 2 * limit.count(), " ms");
+    TORCH_CHECK(heard, "serry: Rank ", getRank(), " timed out in monitoredBarrier: rank ", first, " did not answer in ", 2 * limit.count(), " ms", scope);
   } else {
     const auto end = Clock::now() + limit;
     for (const int r : active) {
@@ -429,7 +475,7 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
   for (const int r : active)
     if (missing[r]) late.push_back(r);
   if (late.empty()) return;
-  const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", late), " failed to pass monitoredBarrier in ", limit.count(), " ms");
+  const auto who = c10::str(all ? "Ranks " : "Rank ", c10::Join(", ", late), " failed to pass monitoredBarrier in ", limit.count(), " ms", scope);
   TORCH_CHECK(getRank() == first, "serry: Rank ", getRank(), " successfully reached monitoredBarrier, but received errors while waiting for send/recv from rank ", first, ": ", who);
   TORCH_CHECK(false, "serry: ", who);
 }
@@ -438,7 +484,7 @@ void Backend::monitoredBarrier(const c10d::BarrierOptions& o, bool all) {
 void Backend::startCoalescing() { together_ = true, issued_together_.clear(); }
 
 WorkPtr Backend::endCoalescing() {
-  SERRY_EXPECT(together_, "without startCoalescing");
+  SERRY_EXPECT(together_, "startCoalescing was not called");
   together_ = false;
   return c10::make_intrusive<Several>(getRank(), std::exchange(issued_together_, {}));
 }

@@ -11,9 +11,9 @@ namespace serry {
 
 class Parting : public std::enable_shared_from_this<Parting> {
  public:
-  static std::shared_ptr<Parting> begin(serry_group group) {
+  static std::shared_ptr<Parting> begin(serry_group world, serry_group group) {
     const auto p = std::make_shared<Parting>(group);
-    p->say();
+    Order::enqueue({world, group}, [p](Order::Position at) { p->say(), Order::release(at); }, /*may_run_here=*/true);
     return p;
   }
   explicit Parting(serry_group group) : group_(group) {}

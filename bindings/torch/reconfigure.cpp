@@ -35,8 +35,8 @@ WorkPtr Backend::reconfigure(const c10d::ReconfigureOptions& o) {
   std::visit([&](const auto& handles) { members.assign(handles.begin(), handles.end()); }, o.handles);
   if (o.handles.index() == 0) std::sort(members.begin(), members.end());
   const auto place = std::find(members.begin(), members.end(), me);
-  TORCH_CHECK(place != members.end(), here(__func__), "the handle of this process, ", me, ", is not among the ", members.size(), " given");
-  TORCH_CHECK(uuids_.insert(o.uuid).second, here(__func__), "the uuid ", o.uuid, " was already used");
+  TORCH_CHECK(place != members.end(), here(__func__), "the ", members.size(), " handles do not include the handle of this process, ", me);
+  TORCH_CHECK(uuids_.insert(o.uuid).second, here(__func__), "uuid ", o.uuid, " was already used; each reconfigure needs a new one");
   auto s = settings_;
   s.name = c10::str(settings_.name, "/", o.uuid), s.timeout = o.timeout.value_or(settings_.timeout);
   const auto next = join(store_, static_cast<int>(place - members.begin()), static_cast<int>(members.size()), s);

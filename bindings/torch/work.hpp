@@ -3,8 +3,10 @@
 #pragma once
 
 #include "call.hpp"
+#include "order.hpp"
 
 #include <ATen/record_function.h>
+#include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include <atomic>
@@ -56,6 +58,11 @@ struct Profiled {
   std::optional<std::vector<at::Tensor>> inputs;
 };
 
+// GroupState is the part of a group that its operations share. They may outlive the Backend.
+struct GroupState : Failures {
+  std::atomic<serry_work> newest = 0; // the last asynchronous collective that was handed to the library
+};
+
 // Outcome is what an operation that ended well says of itself.
 class Outcome : public c10d::Work {
  public:
@@ -66,6 +73,11 @@ class Outcome : public c10d::Work {
   uint64_t getSequencenumber() const override { return result_.sequence; }
 
  protected:
+  // unregister drops the reference that torch keeps to a collective until it is waited for, if in-flight collectives may be graph inputs.
+  void unregister() {
+    if (C10_UNLIKELY(c10d::allow_inflight_collective_as_graph_input())) c10d::unregister_work(c10::intrusive_ptr<Work>::reclaim_copy(this));
+  }
+
   serry_result result_ = SERRY_INIT(serry_result);
 };
 
@@ -83,8 +95,8 @@ class Ended final : public Outcome {
   const serry_result& outcome() override { return result_; }
   bool isCompleted() override { return true; }
   bool isSuccess() const override { return true; }
-  bool wait(Milliseconds) override { return true; }
-  void synchronize() override {}
+  bool wait(Milliseconds) override { return unregister(), true; }
+  void synchronize() override { unregister(); }
   std::vector<at::Tensor> result() override { return tensors_; }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
     std::vector<c10::Device> devices;
@@ -100,20 +112,48 @@ class Ended final : public Outcome {
 
 class Pending final : public Outcome {
  public:
-  Pending(int rank, int ranks, c10d::OpType type, const Profiled& p, const Call& c, serry_work handle, std::shared_ptr<Failures> failures)
-      : Outcome(rank, ranks, type, p), handle_(handle), failures_(std::move(failures)), results_(c.results()),
-        stream_(c.stream()), left_{c.held(), {c.copies().begin(), c.copies().end()}} {}
+  // group is that of a collective, and zero for a message. Either started or enqueue must follow.
+  Pending(int rank, int ranks, c10d::OpType type, const Profiled& p, const Call& c, GroupKey group, std::shared_ptr<GroupState> state)
+      : Outcome(rank, ranks, type, p), group(group), state_(std::move(state)), results_(c.results()), held_(c.held()) {}
 
   // The memory belongs to the operation until its end, also if nobody wants its outcome.
   ~Pending() override {
-    if (completed_) {
+    if (completed_ || !handle_) {
       lib.work_free(handle_);
       return;
     }
-    auto* last = new Last{handle_, std::move(left_), stream_};
+    auto* last = new Last{handle_, std::move(held_), std::move(staged_)};
     auto e = SERRY_INIT(serry_error);
     if (lib.on_done(handle_, &Last::ended, last, &e) != SERRY_OK) delete last;
   }
+
+  // started is for an operation without staging buffers that the caller has handed to the library.
+  void started(serry_work handle) {
+    handle_.store(handle, std::memory_order_release);
+    if (group.second) state_->newest.store(handle, std::memory_order_release);
+  }
+
+  // enqueue is for an operation that has staging buffers or has to wait for its turn. A failure to start is the Work's outcome.
+  void enqueue(serry_group on, Call&& c, std::chrono::nanoseconds timeout) {
+    c.staging.use_side_stream();
+    const bool instant = !c.staging.stream() && (!c.staging.reads() || lib.done(state_->newest));
+    stream_ = c.staging.stream(), timeout_ = timeout, enqueued_ = true;
+    staged_ = std::make_unique<Call>(std::move(c));
+    if (!group.second) return submit(on, std::nullopt); // messages keep the order of the calls
+    auto* self = c10::intrusive_ptr<Pending>::reclaim_copy(this).release();
+    Order::enqueue(group, [self, on](Order::Position at) {
+      const Callback here;
+      if (here) c10::intrusive_ptr<Pending>::reclaim(self)->submit(on, at);
+    }, instant);
+  }
+
+  // refusal is the error with which an enqueued operation could not be started, if that is known yet.
+  std::exception_ptr refusal() const {
+    const auto error = exception();
+    return handle_ ? nullptr : error;
+  }
+
+  const GroupKey group;
 
   const serry_result& outcome() override {
     wait(kNoTimeout);
@@ -121,18 +161,21 @@ class Pending final : public Outcome {
   }
 
   bool wait(Milliseconds timeout) override {
-    if (!settled()) settle(nanoseconds(timeout));
-    if (exception_) {
-      if (!handling) lib.wait(handle_, 0, nullptr, nullptr); // a callback may have seen it first: from here on it has been returned
-      std::rethrow_exception(exception_);
+    const bool ordered = group.second && (enqueued_ || Order::busy());
+    if (C10_UNLIKELY(ordered)) await_passively(timeout);
+    else if (!settled()) settle(nanoseconds(timeout));
+    unregister();
+    if (C10_UNLIKELY(ordered || exception_) && !handling) {
+      if (ordered && exception_) Order::drain(group); // held collectives fail with this one, as they do on ranks that did not hold them
+      lib.wait(handle_, 0, nullptr, nullptr); // a callback may have seen it first: from here on it has been returned
     }
-    if (copied_) copied_->block(c10::impl::VirtualGuardImpl(copied_->device_type()).getStream(copied_->device()));
+    if (exception_) std::rethrow_exception(exception_);
     return true;
   }
   void synchronize() override { wait(kNoTimeout); }
 
   bool isCompleted() override {
-    if (!settled() && lib.done(handle_)) settle(Look);
+    if (!settled() && submitted() && lib.done(handle_)) settle(Look);
     return settled();
   }
   bool isSuccess() const override {
@@ -157,31 +200,85 @@ class Pending final : public Outcome {
       complete();
       return future_;
     }
-    auto e = SERRY_INIT(serry_error);
-    auto self = c10::intrusive_ptr<Pending>::reclaim_copy(this);
-    if (lib.on_done(handle_, &Pending::ended, self.get(), &e) == SERRY_OK) self.release();
-    else settle(0);
+    if (!group.second) lib.wait(handle_, Look, nullptr, nullptr); // the timeout of a message counts from here
+    watch();
     return future_;
   }
 
  private:
-  // Left is what has to live until the end, and be done there.
-  struct Left {
-    std::vector<at::Tensor> tensors;
-    c10::SmallVector<Copy, 1> copies;
-  };
+  // Last is what has to live until the end of an operation whose Work was dropped.
   struct Last {
     serry_work handle;
-    Left left;
-    std::optional<c10::Stream> stream;
+    std::vector<at::Tensor> tensors;
+    std::unique_ptr<Call> staged;
     static void ended(void* arg) noexcept {
       const Callback here;
       if (!here) return;
       const std::unique_ptr<Last> self(static_cast<Last*>(arg));
-      if (lib.wait(self->handle, Look, nullptr, nullptr) == SERRY_OK) bring(self->left.copies, self->stream);
       lib.work_free(self->handle);
     }
   };
+
+  // submit fills the staging buffers and hands an enqueued operation to the library. One with staged results keeps its position in Order
+  // until they are copied back.
+  void submit(serry_group on, std::optional<Order::Position> at) {
+    const bool copies_back = staged_->staging.writes();
+    serry_work handle = 0;
+    try {
+      if (at && staged_->staging.reads()) // an earlier collective may be writing to the input; the library bounds that wait
+        poll_until([&] { return lib.done(state_->newest); }, Longest, "an earlier collective");
+      staged_->staging.load(timeout_);
+      auto e = SERRY_INIT(serry_error);
+      if (lib.start(on, &staged_->ready(), &handle, &e) != SERRY_OK) std::rethrow_exception(serry::exception(e, state_.get()));
+    } catch (...) {
+      if (at) Order::release(*at);
+      finish(std::current_exception());
+      return complete();
+    }
+    if (at) state_->newest = handle;
+    bool wanted = copies_back;
+    {
+      const std::lock_guard lock(mutex_);
+      if (copies_back) position_ = at;
+      handle_ = handle, wanted |= watch_wanted_;
+    }
+    if (at && !copies_back) Order::release(*at);
+    if (wanted) watch();
+  }
+
+  bool submitted() const { return handle_.load(std::memory_order_acquire) != 0; }
+
+  // watch has the Work settled when the operation ends, whether or not anybody waits for it.
+  void watch() {
+    {
+      const std::lock_guard lock(mutex_);
+      watch_wanted_ = true;
+      if (!submitted() || std::exchange(watched_, true)) return;
+    }
+    auto e = SERRY_INIT(serry_error);
+    auto self = c10::intrusive_ptr<Pending>::reclaim_copy(this);
+    if (lib.on_done(handle_, &Pending::ended, self.get(), &e) == SERRY_OK) self.release();
+    else settle(0);
+  }
+
+  // await_passively waits for the end without serry_wait, which would resume the group after a loss while collectives are still held.
+  void await_passively(Milliseconds timeout) {
+    if (isCompleted()) return;
+    may_wait();
+    watch();
+    const auto begin = Order::Clock::now();
+    const auto end = begin + (timeout.count() > 0 ? std::min(timeout, Longest) : Longest);
+    for (auto now = begin; now < end; now = Order::Clock::now()) {
+      {
+        std::unique_lock lock(mutex_);
+        const auto step = std::min<std::chrono::nanoseconds>(end - now, Milliseconds(100));
+        if (cv_.wait_until(lock, std::chrono::system_clock::now() + step, [&] { return completed_; })) return;
+      }
+      if (interrupted()) raised();
+      if (!submitted()) Order::check_progress(begin, timeout_);
+    }
+    TORCH_CHECK_WITH(DistBackendError, false, "serry: Work.wait timed out after ", timeout.count(), " ms; the collective is still in progress");
+  }
 
   static void ended(void* arg) noexcept {
     const Callback here;
@@ -203,7 +300,9 @@ class Pending final : public Outcome {
     if (timeout != Look) raised();
     if (code != SERRY_OK && !lib.done(handle_)) check(code, e); // only the waiting is over
     if (code == SERRY_ERR_TIMEOUT) code = lib.wait(handle_, Look, &r, &e); // it has ended since
-    Left left;
+    std::vector<at::Tensor> held;
+    std::unique_ptr<Call> staged;
+    std::optional<Order::Position> position;
     {
       std::unique_lock lock(mutex_);
       if (settling_) {
@@ -211,19 +310,19 @@ class Pending final : public Outcome {
         return;
       }
       settling_ = true;
-      std::swap(left, left_);
+      held.swap(held_), staged.swap(staged_), position.swap(position_);
     }
     std::exception_ptr failed;
-    if (code != SERRY_OK) failed = serry::exception(e, failures_.get());
+    if (code != SERRY_OK) failed = serry::exception(e, state_.get());
     else try {
       result_ = r;
-      if (!left.copies.empty()) {
-        bring(left.copies, stream_);
-        if (stream_) copied_.emplace(stream_->device_type()), copied_->record(*stream_);
-      }
+      if (C10_UNLIKELY(state_->numbering.differs())) state_->numbering.to_torch(result_);
+      if (staged && staged->call.op == SERRY_OP_RECV) staged->staging.keep_beyond(r.bytes);
+      if (staged) staged->staging.store(), staged->staging.synchronize(timeout_);
     } catch (...) {
       failed = std::current_exception();
     }
+    if (position) Order::release(*position);
     finish(failed);
     complete();
   }
@@ -239,12 +338,18 @@ class Pending final : public Outcome {
     else future_->markCompleted(c10::IValue(results_));
   }
 
-  const serry_work handle_;
-  const std::shared_ptr<Failures> failures_;
+  std::atomic<serry_work> handle_ = 0; // 0 until the library has the operation
+  const std::shared_ptr<GroupState> state_;
   const std::vector<at::Tensor> results_;
-  const std::optional<c10::Stream> stream_;
-  Left left_;
-  std::optional<c10::Event> copied_;
+  std::vector<at::Tensor> held_;
+  // Of an enqueued operation.
+  std::unique_ptr<Call> staged_;
+  std::optional<c10::Stream> stream_;
+  std::optional<Order::Position> position_;
+  std::chrono::nanoseconds timeout_{0};
+  bool enqueued_ = false;
+
+  bool watch_wanted_ = false, watched_ = false;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
   bool settling_ = false, told_ = false;
 };
@@ -253,6 +358,13 @@ class Pending final : public Outcome {
 class Several final : public c10d::Work {
  public:
   Several(int rank, std::vector<c10::intrusive_ptr<c10d::Work>> works) : Work(rank, c10d::OpType::COALESCED), works_(std::move(works)) {}
+  // groups are those on which it has collectives.
+  std::vector<GroupKey> groups() const {
+    std::vector<GroupKey> all;
+    for (const auto& w : works_)
+      if (const auto group = static_cast<const Pending&>(*w).group; group.second) all.push_back(group);
+    return all;
+  }
   bool isCompleted() override {
     return std::all_of(works_.begin(), works_.end(), [](auto& w) { return w->isCompleted(); });
   }
@@ -277,16 +389,22 @@ class Several final : public c10d::Work {
   }
   c10::intrusive_ptr<c10::ivalue::Future> getFuture() override {
     c10::List<c10::intrusive_ptr<c10::ivalue::Future>> all(c10::FutureType::create(c10::ListType::ofTensors()));
-    for (const auto& w : works_) all.push_back(w->getFuture());
-    auto first = c10::collectAll(all);
-    return first->then([works = works_](c10::ivalue::Future& f) {
+    std::vector<c10::Device> devices;
+    for (const auto& w : works_) {
+      const auto f = w->getFuture();
+      devices.insert(devices.end(), f->devices().begin(), f->devices().end());
+      all.push_back(f);
+    }
+    auto future = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors(), std::move(devices));
+    c10::collectAll(all)->addCallback([future, works = works_](c10::ivalue::Future&) {
       std::vector<at::Tensor> tensors;
       for (const auto& w : works) {
-        if (auto e = w->exception()) std::rethrow_exception(e);
+        if (auto e = w->exception()) return future->setError(e);
         for (auto& t : w->result()) tensors.push_back(std::move(t));
       }
-      return c10::IValue(tensors);
-    }, c10::ListType::ofTensors());
+      future->markCompleted(c10::IValue(tensors));
+    });
+    return future;
   }
 
  private:

@@ -25,6 +25,13 @@ TIMEOUT = 60.0  # seconds that a test's ranks may take, if it does not say other
 _context = multiprocessing.get_context("forkserver")
 
 
+def long(*values):
+    """A case of a parametrized test that runs only with -m long."""
+    import pytest
+
+    return pytest.param(*values, marks=pytest.mark.long)
+
+
 class Failed(AssertionError):
     """Ranks raised, hung, or ended otherwise than they should have."""
 

@@ -32,7 +32,7 @@ def use_destroyed():
 
 # What each rank of three does, and what the sentence has to name.
 LIKE_GLOO = {
-    "all_gather: an output of another shape": (lambda: dist.all_gather([ones(2), ones(3), ones(2)], ones(2)), ["[3]", "[2]"]),
+    "all_gather: an output of another shape": (lambda: dist.all_gather([ones(3), ones(3), ones(3)], ones(2)), ["[3]", "[2]"]),
     "all_gather_single: the output is too small": (lambda: dist.all_gather_single(ones(5), ones(2)), ["[5]", "[2]"]),
     "all_gather_single: another type": (lambda: dist.all_gather_single(ones(6, dtype=torch.int32), ones(2)), ["Int", "Float"]),
     "reduce_scatter_single: does not divide": (lambda: dist.reduce_scatter_single(ones(2), ones(7)), ["[7]", "[2]"]),

@@ -8,29 +8,52 @@
     dist.init_process_group("serry")
 
 Importing registers the backend and the rendezvous scheme ``serry://``. The native library is loaded when the first group is made.
+Without torch the package still imports, for the ``serry`` command and the C library, but its Python interface is not available.
 """
 
 from __future__ import annotations
 
-from ._backend import Options, register
-from ._control import (
-    Event,
-    Joined,
-    active_ranks,
-    boundary,
-    epoch,
-    events,
-    failure,
-    invite,
-    join,
-    joined,
-    leave,
-    resume,
-    status,
-    waiting,
-)
-from ._ddp import ddp_hook
-from .errors import Code, Evicted, Failure, RankLost, SourceLost
+import importlib.util
+import sys
+from typing import TYPE_CHECKING, Any
+
+
+def _needs_torch_interface() -> bool:
+    """Reports whether torch is installed and wanted. ``python -m serry`` imports this package first, and should not wait for torch."""
+    arguments = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]  # up to the name of the module
+    is_command = sys.argv[:1] == ["-m"] and arguments[-1:] in (["serry"], ["-mserry"])
+    return not is_command and importlib.util.find_spec("torch") is not None
+
+
+if TYPE_CHECKING or _needs_torch_interface():
+    from ._backend import Options, register
+    from ._control import (
+        Event,
+        Joined,
+        active_ranks,
+        boundary,
+        epoch,
+        events,
+        failure,
+        invite,
+        join,
+        joined,
+        leave,
+        resume,
+        status,
+        waiting,
+    )
+    from ._ddp import ddp_hook
+    from .errors import Code, Evicted, Failure, RankLost, SourceLost
+
+    register()
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name in __all__:
+            raise ModuleNotFoundError(f"serry.{name} needs PyTorch: pip install torch", name="torch")
+        raise AttributeError(f"module 'serry' has no attribute {name!r}")
+
 
 __all__ = [
     "Code",
@@ -56,5 +79,3 @@ __all__ = [
     "status",
     "waiting",
 ]
-
-register()

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _attached, _native, _rendezvous
+from . import _attached, _native, _patches, _rendezvous
 
 __all__ = ["Options", "create", "register"]
 
@@ -34,11 +34,11 @@ class Options:
         if self.on_failure not in (None, "raise", "continue"):
             raise ValueError(f'serry.Options: on_failure must be "raise" or "continue", not {self.on_failure!r}')
         if self.capacity < 0:
-            raise ValueError(f"serry.Options: capacity must not be negative, got {self.capacity}")
+            raise ValueError(f"serry.Options: capacity must not be negative, but is {self.capacity}")
         t = self.active_ranks
         if t is not None and not (isinstance(t, torch.Tensor) and t.dtype == torch.int32 and t.device.type == "cpu" and t.dim() == 1 and t.is_contiguous()):
             got = f"{t.dtype}, {list(t.shape)}, on {t.device}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
-            raise ValueError(f"serry.Options: active_ranks must be a contiguous int32 tensor of one dimension in host memory, got {got}")
+            raise ValueError(f"serry.Options: active_ranks must be a contiguous one-dimensional int32 CPU tensor, but got {got}")
 
 
 def register() -> None:
@@ -46,6 +46,7 @@ def register() -> None:
     from torch 2.14 on torch calls it itself where the name is used."""
     if "SERRY" not in dist.Backend._plugins:
         dist.Backend.register_backend("serry", create, extended_api=True, devices=["cpu", "cuda"])
+        _patches.install(native_group)
     _rendezvous.register()
 
 
@@ -68,12 +69,14 @@ def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
         raise TypeError(f"serry: pg_options must be a serry.Options, not {type(options).__name__}")
     shown = options.active_ranks
     if shown is not None and len(shown) < about.group_size:
-        raise ValueError(f"serry.Options: active_ranks has room for {len(shown)} ranks, and the group has {about.group_size}")
+        raise ValueError(f"serry.Options: active_ranks has {len(shown)} elements, but the group has {about.group_size} ranks")
     s = native.Settings()
     s.name, s.timeout = about.group_id, about.timeout
     ranks = list(about.global_ranks_in_group)
     parent = _default(native) if ranks else None
     if parent is not None and max(ranks) < parent.ranks:
+        if shown is not None and ranks != sorted(ranks):
+            raise ValueError("serry.Options: active_ranks cannot be used with sort_ranks=False; call serry.active_ranks(group) instead")
         s.mode = {None: native.Mode.DEFAULT, "raise": native.Mode.RAISE, "continue": native.Mode.CONTINUE}[options.on_failure]
         s.rejoin = s.name.isdecimal() and int(s.name) < _attached.unpack(parent.attached())[0]
         backend = parent.group(ranks, s)
@@ -83,7 +86,7 @@ def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
         s.mode = native.Mode.CONTINUE if options.on_failure == "continue" else native.Mode.RAISE
         if getattr(about, "enable_reconfigure", False):  # from torch 2.14 on: who is in it, its reconfigure will say
             if options.capacity or shown is not None:
-                raise ValueError("serry.Options: capacity and active_ranks do not go with enable_reconfigure: each reconfigure chooses the ranks anew")
+                raise ValueError("serry.Options: capacity and active_ranks cannot be used with enable_reconfigure, because each reconfigure renumbers the ranks")
             s.via = _rendezvous.route(about.store, host)
             return native.Backend.apart(about.store, about.group_rank, about.group_size, s)
         place = _rendezvous.locate(about.store, about.group_id, about.group_rank, about.group_size, rejoin=options.rejoin, host=host)

@@ -24,10 +24,10 @@ def _of(group: Any) -> Any:
     if group is None:
         group = dist.group.WORLD
         if group is None:
-            raise RuntimeError("serry: there is no default group yet: call init_process_group first")
+            raise RuntimeError("serry: the default process group is not initialized; call init_process_group first")
     found = native_group(group, native)
     if found is None:
-        raise ValueError("serry: this group has another backend than serry")
+        raise ValueError("serry: this process group does not use the serry backend")
     return found
 
 
@@ -98,14 +98,19 @@ def leave(group: Group = None, *, timeout: float | timedelta | None = None) -> N
     _of(group).leave(timeout_of(timeout))
 
 
-def resume(group: Group = None) -> list[int]:
+def resume(group: Group = None, *, discard_messages: bool = False) -> list[int]:
     """Takes notice of a loss, where nobody has waited for the operation that failed: after an exception in the backward pass of
     DistributedDataParallel, say.
+
+    Args:
+        group: the group that has lost a rank.
+        discard_messages: also drop the messages that were sent before their senders knew of the loss, and end the posted receives.
+            Pass it on all survivors to repeat an exchange from its beginning.
 
     Returns:
         The ranks with which the group goes on.
     """
-    return list(ranks_of(_of(group).resume()["active"]))
+    return list(ranks_of(_of(group).resume(discard_messages)["active"]))
 
 
 def epoch(group: Group = None) -> int:

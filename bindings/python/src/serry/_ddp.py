@@ -5,6 +5,8 @@
 import torch
 import torch.distributed as dist
 
+from ._callbacks import then_unordered
+
 
 def ddp_hook(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     """A communication hook that averages gradients over the ranks that gave some.
@@ -21,4 +23,4 @@ def ddp_hook(group: dist.ProcessGroup | None, bucket: dist.GradBucket) -> torch.
     """
     gradients = bucket.buffer()
     work = dist.all_reduce(gradients, op=dist.ReduceOp.AVG, group=group, async_op=True)
-    return work.get_future().then(lambda done: done.value()[0])
+    return then_unordered(work.get_future(), lambda done: done.value()[0])

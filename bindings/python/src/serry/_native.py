@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import importlib.util
-import os
 import sys
 from importlib.machinery import ExtensionFileLoader
 from pathlib import Path
 from typing import Any
 
-from . import _build, _shrink, errors
-
-#: Seconds that the end of the process waits for the others to have what they need of it.
-_GOODBYE = 5.0
+from . import _build
 
 
 @functools.cache
 def load() -> Any:
     """Returns the adapter between torch and libserry.so.0, the module that ``_torch.pyi`` describes."""
+    from . import _callbacks, _exit, _shrink, errors  # these need torch
+
     name = f"{__package__}.{_build.MODULE}"
     path = str(_build.adapter())
     spec = importlib.util.spec_from_file_location(name, path, loader=ExtensionFileLoader(name, path))
@@ -29,11 +26,6 @@ def load() -> Any:
     module.start(str(Path(__file__).with_name("libserry.so.0")), errors.error_of)
     module.Backend.shrink = _shrink.shrink
     sys.modules[name] = module
-    atexit.register(_end, module, os.getpid())
+    _callbacks.install(module)
+    _exit.install(module)
     return module
-
-
-def _end(module: Any, pid: int) -> None:
-    """Leaves all worlds while torch is still whole: our threads hold tensors."""
-    if os.getpid() == pid:
-        module.leave_all(_GOODBYE)
