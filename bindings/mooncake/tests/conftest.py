@@ -12,6 +12,11 @@ from torch.distributed import TCPStore
 ranks.PRELOAD = ["mooncake.pg"]
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: a slow repetition; runs only when asked for (-m long)")
+    config.option.markexpr = config.option.markexpr or "not long"
+
+
 class Meeting:
     """Where ranks find each other, whoever of them dies: the test serves it, as `serry run` and torchrun do. The test and its ranks also tell
     each other by it how far they are (programs.signal)."""

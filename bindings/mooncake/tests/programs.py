@@ -351,8 +351,8 @@ def hasty(rank, size):
 
     create = _elastic.create
 
-    def slow(*args):
-        backend = create(*args)
+    def slow(*args, **named):
+        backend = create(*args, **named)
         while rank == 2 and backend.info()["active"] != 0b101:
             time.sleep(0.001)
         return backend
@@ -498,3 +498,89 @@ def told(rank, size, back=False):
         time.sleep(0.01)
     assert pg.activate_ranks(world, [2]).status == pg.ProposalStatus.Applied
     return total(1)[0]
+
+
+# ---- after a departure ----
+
+
+@program
+def sends_after_an_exit(rank, size):
+    """Rank 1 exits. The others exchange messages with everybody in one batch; then rank 0 and rank 2 run a collective."""
+    pg, world = begin(rank, size)
+    total(1)
+    if rank == 1:
+        signal().wait(["ready 0", "ready 2"])
+        os._exit(0)
+    signal().set(f"ready {rank}", "")
+    signal().wait(["gone"])
+    got = torch.tensor([-1])
+    ops = [dist.P2POp(dist.isend, torch.tensor([rank]), 2 - rank), dist.P2POp(dist.irecv, got, 2 - rank)]
+    if rank == 0:  # only this rank learns of the exit from a message
+        ops.insert(0, dist.P2POp(dist.isend, torch.tensor([rank]), 1))
+    works = dist.batch_isend_irecv(ops)
+    for work in works:
+        work.wait()
+    results = [(pg.get_local_success(work), pg.get_failed_ranks_hint(work).tolist()) for work in works]
+    return results, int(got), state()[0], total(1), total(1), state()
+
+
+@program
+def deactivates_itself(rank, size, poll, automatic):
+    """The last rank deactivates itself and comes back, twice. The others only poll, or go straight to a collective."""
+    pg, world = begin(rank, size, size, False, automatic, automatic)
+    last, rows = size - 1, []
+    for _ in range(2):
+        total(1)
+        if rank == last:
+            pg.deactivate_ranks(world, [last])
+            signal().wait([f"seen {len(rows)} {r}" for r in range(last)])
+            pg.join_group(world)
+            rows.append(None)
+            continue
+        while poll == "mask" and pg.get_active_ranks(world)[last] or poll == "peer" and pg.get_peer_state(world, [last])[0]:
+            time.sleep(0.005)
+        first = total(1) if poll == "none" else None
+        seen = state()
+        into = [None] * dist.get_world_size()
+        first = first or total(1)
+        dist.all_gather_object(into, rank)
+        signal().set(f"seen {len(rows)} {rank}", "")
+        rows.append((seen, first, into))
+        recover(pg, world, [last])
+    return rows, total(1)
+
+
+@program
+def short_forms(rank, size):
+    """Functional collectives, the methods of the group that take single tensors, and a size that means the default."""
+    from torch.distributed import _functional_collectives as functional
+
+    pg, world = begin(rank, size, -1)
+    mine, everyone = torch.tensor([rank + 1.0]), [r + 1.0 for r in range(size)]
+    assert pg.get_active_ranks(world).tolist() == [1] * size
+    assert functional.all_gather_single(mine, 0, world).tolist() == everyone
+    assert functional.reduce_scatter_single(torch.tensor(everyone), "sum", 0, world).tolist() == [size * (rank + 1)]
+    assert functional.all_reduce(mine, "sum", world).tolist() == [sum(everyone)]
+
+    def result(method, *args, **named):
+        method(t := mine.clone(), *args, **named).wait()
+        return t.item()
+
+    def parts():
+        return [torch.tensor([x]) for x in everyone]
+
+    assert result(world.allreduce) == sum(everyone)
+    assert result(world.allreduce, op=dist.ReduceOp.MAX, timeout=timedelta(seconds=30)) == size
+    assert result(lambda t: world.allreduce([t], dist.ReduceOp.MIN)) == 1
+    assert result(world.broadcast, 1) == 2
+    assert result(world.reduce, 1) == (sum(everyone) if rank == 1 else rank + 1)
+    assert result(lambda t: world.scatter(t.zero_(), parts() if rank == 1 else [], 1)) == rank + 1
+    assert result(world.reduce_scatter, parts()) == size * (rank + 1)
+    world.allgather(into := [torch.zeros(1) for _ in everyone], mine).wait()
+    assert torch.cat(into).tolist() == everyone
+    world.gather(into := [torch.zeros(1) for _ in everyone] if rank == 1 else [], mine, 1).wait()
+    assert rank != 1 or torch.cat(into).tolist() == everyone
+    world.alltoall(into := [torch.zeros(1) for _ in everyone], parts()).wait()
+    world.alltoall_base(whole := torch.zeros(size), torch.tensor(everyone), [], []).wait()
+    assert torch.cat(into).tolist() == whole.tolist() == [rank + 1] * size
+    world.barrier(timedelta(seconds=30)).wait()

@@ -23,6 +23,11 @@ def test_objects_and_a_second_group(meeting):
         ranks.results()
 
 
+def test_short_forms_and_functional_collectives(meeting):
+    with meeting.start(programs.short_forms, 2) as ranks:
+        ranks.results()
+
+
 def test_what_is_not_ours(meeting):
     with meeting.start(programs.unlike, 2) as ranks:
         assert ranks.results() == 2 * [[False, None, True, True, True, True]]
@@ -76,6 +81,24 @@ def test_a_death_at_the_beginning(meeting):
     assert a == b == ((ALL, 3, 1), (4, False, [0, 1, 0]), ([1, 0, 1], 3, 2))
 
 
+def test_sends_after_an_exit(meeting):
+    with meeting.start(programs.sends_after_an_exit, 3) as ranks:
+        ranks.processes[1].join(20)
+        meeting.store.set("gone", "")
+        a, _, b = ranks.results(dead=[1])
+    good, failed = (True, [0, 0, 0]), (False, [0, 1, 0])
+    assert a[:3] == ([failed, good, good], 2, [1, 0, 1]) and b[:2] == ([good, good], 0)
+    assert a[3:] == b[3:] == ((2, *failed), (2, *good), ([1, 0, 1], 3, 2)), "collectives still report the same on all ranks"
+
+
+@pytest.mark.parametrize(("poll", "automatic"), [("mask", True), ("peer", True), ("none", True), ("mask", False)])
+def test_a_rank_deactivates_itself(meeting, poll, automatic):
+    with meeting.start(programs.deactivates_itself, 3, poll, automatic) as ranks:
+        a, b, last = ranks.results()
+    whole = 3, True, [0, 0, 0]
+    assert a == b == ([(([1, 1, 0], 2, epoch), (2, True, [0, 0, 0]), [0, 1]) for epoch in (2, 4)], whole) and last[1] == whole
+
+
 # ---- ranks come ----
 
 
@@ -121,7 +144,7 @@ def test_the_same_process_comes_back(meeting):
     assert results == [[(4, [1, 0, 1]), back], [(2, [0, 1, 0]), back], [(4, [1, 0, 1]), back]]
 
 
-@pytest.mark.parametrize("asks", [False, True])
+@pytest.mark.parametrize("asks", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_who_was_left_out_comes_back(meeting, asks):
     with meeting.start(programs.late, 3, asks) as ranks:
         whole = 6, True, [0, 0, 0]
@@ -186,7 +209,7 @@ def test_options():
     mirror = torch.zeros(1, dtype=torch.int32)
     assert Options(mirror, True)._active_ranks is mirror, "a tensor with one element is no number"
     assert Options(mirror, True, 1)._capacity == Options(1, False, True, False)._capacity == 1
-    for wrong, args in (("contiguous int32", (torch.zeros(2),)), ("from 1 to", (0,)), ("needs auto_deactivate", (4, False, False, True))):
+    for wrong, args in (("contiguous int32", (torch.zeros(2),)), ("at most 1024", (1025,)), ("needs auto_deactivate", (4, False, False, True))):
         with pytest.raises(ValueError, match=wrong):
             Options(*args)
 
@@ -204,7 +227,8 @@ def test_who_was_not_started_is_not_ready(monkeypatch):
     from mooncake import _elastic
 
     monkeypatch.setattr(_elastic, "STOOD", 0)
-    group = types.SimpleNamespace(capacity=2, joined=True, _in_vain=0, _catch_up=lambda _: None, backend=types.SimpleNamespace(admit=lambda _: 0b01))
+    group = types.SimpleNamespace(capacity=2, joined=True, _in_vain=0, _catch_up=lambda _: None, deactivated=int, active=0b01,
+                                  backend=types.SimpleNamespace(admit=lambda _: 0b01))
     group.present = lambda: 0b01
     assert [_elastic.Elastic.ready(group, 0b11) for _ in range(3)] == [0b01] * 3
     group.present = lambda: 0b11

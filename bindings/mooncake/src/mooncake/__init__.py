@@ -8,5 +8,5 @@ import sys
 
 _theirs = sorted({d.name.split("-")[0].replace("_", "-") for p in sys.path for d in pathlib.Path(p or ".").glob("mooncake_transfer_engine*-info")})
 if _theirs:
-    raise ImportError(f"serry-mooncake and {' and '.join(_theirs)} are both installed, and both are the package `mooncake`: uninstall both, then "
-                      "install the one that you want")
+    raise ImportError(f"serry-mooncake and {' and '.join(_theirs)} are both installed, and both provide the package `mooncake`. Uninstall both, "
+                      "then install only one of them")

@@ -15,6 +15,7 @@ from serry._backend import create
 
 from ._alone import Alone
 from ._group import Group, bits, ranks
+from ._notices import Notices
 
 PATIENCE = 20.0  # seconds that the members wait for each other where they change who is active
 CATCH_UP = 2.0  # seconds in which a group learns of a death that another one has seen
@@ -50,13 +51,16 @@ class Elastic(Group):
         self._in_vain = 0
         self._let_in = 0  # the ranks for which get_peer_state has said last that all are active
         self._known: dict[int, float] = {}  # when this group has last heard whether a rank lives
+        self._heard = 0  # the epoch of the last event
+        self._notices = None
+        self._retired = 0  # the ranks that have deactivated themselves since they were last activated
         if not self.extension:
             self._enter(rejoin=False)
         Elastic.all.add(self)
 
     def _enter(self, rejoin: bool):
         self.backend = create(self.opts, serry.Options(capacity=self.capacity, on_failure="continue", rejoin=rejoin), host=Elastic.host)
-        self.joined = True
+        self.joined, self._notices = True, Notices(self.backend)
         now = self.backend.info()
         epoch, active = now["epoch"], now["active"]
         for first in self._events()[:1]:  # somebody is lost already: the next operation tells it, to all alike
@@ -65,20 +69,54 @@ class Elastic(Group):
 
     def _isolate(self):
         self.backend, self.joined = Alone(self.opts.group_rank, self.opts.group_size), False
+        self._notices, self._retired, self.departed, self.unreported = None, 0, 0, 0
         self.show(self.me)
 
     def _events(self) -> list[serry.Event]:
         """The changes of the world since this was last called. All ranks have the same ones, but at a given moment one may know more than another."""
-        return list(serry.events(SETTLE, self.backend))
+        events = list(serry.events(SETTLE, self.backend))
+        self._heard = max([self._heard, *(e.epoch for e in events)])
+        return events
 
     def _adopt(self, meant):
         """Takes over the view that the last change has made for which meant(event) is true."""
-        for event in [e for e in self._events() if e.epoch > self.epoch and meant(e)][-1:]:
+        now, events, end = self.backend.info()["epoch"], self._events(), time.monotonic() + CATCH_UP
+        while max(self._heard, self.epoch) < now and time.monotonic() < end:  # on a busy host an event takes longer than SETTLE
+            events += self._events()
+        for event in [e for e in events if e.epoch > self.epoch and meant(e)][-1:]:
             self.view(event.epoch, bits(event.active))
 
     def view(self, epoch, active):
         super().view(epoch, active)
         self._let_in &= active
+
+    def notice(self, absent):
+        retired = self.deactivated()
+        if self.joined and (lost := absent & self.active & ~retired & ~self.live()):
+            self.noted(lost)
+            self.unsynced = True
+            if not self.manual:
+                self.unreported |= lost
+                self._remove(lost)
+
+    def deactivated(self):
+        if self.joined and (retired := self._notices.received()):
+            self._retired |= retired
+            end = time.monotonic() + CATCH_UP  # the notice comes just before the rank leaves
+            while retired & self.live() and time.monotonic() < end:
+                time.sleep(PAUSE)
+            self.noted(retired)
+            self._remove(retired)
+        return self._retired
+
+    def _remove(self, gone: int):
+        """Removes ranks from the mask ahead of the next collective. The epoch follows if nothing else has changed."""
+        self.departed |= gone
+        self._let_in &= ~gone
+        self.show(self.active & ~gone)
+        now = self.backend.info()
+        if now["active"] == self.active:
+            self.epoch = now["epoch"]
 
     def live(self) -> int:
         """Who is in the world: the next operation tells all ranks."""
@@ -119,12 +157,15 @@ class Elastic(Group):
     def ready(self, wanted: int) -> int:
         """Which of the ranks are active, or wait to be. If these are all, they are active from here on."""
         if wanted >> self.capacity:
-            raise ValueError(f"ranks {ranks(wanted)}: the group has room for {self.capacity} (max_group_size)")
+            raise ValueError(f"group ranks {ranks(wanted)} are out of range: max_group_size is {self.capacity}")
         if not self.joined:
             return wanted & self.me
+        self.deactivated()
         self._catch_up(wanted)
         come, begin = not wanted & ~self.present(), time.monotonic()
         there = self.backend.admit(wanted)
+        if absent := wanted & ~there & self.active:
+            self.notice(absent)
         self._let_in = wanted if there == wanted else 0
         if there == wanted:
             self._in_vain = 0
@@ -137,14 +178,16 @@ class Elastic(Group):
     def activate(self, wanted: int):
         """All active ranks call it, and return when all that they want are active."""
         if not self.joined:
-            raise Rejected("this process has not joined the group")
+            raise Rejected("this process has not joined the group; call join_group first")
         if wanted >> self.capacity:
-            raise Rejected(f"ranks {ranks(wanted)}: the group has room for {self.capacity} (max_group_size)")
+            raise Rejected(f"group ranks {ranks(wanted)} are out of range: max_group_size is {self.capacity}")
         if wanted & ~self._let_in:  # for the others get_peer_state has said it; if one has died since, the next operation does
             self._catch_up(wanted)
             until(lambda: self.backend.admit(wanted) == wanted,
-                  lambda: f"ranks {ranks(wanted & ~self.live())} have not called join_group, or an active rank has not called activate_ranks")
+                  lambda: f"timed out: group ranks {ranks(wanted & ~self.live())} have not called join_group, or an active rank has not called activate_ranks")
         self._let_in = 0
+        self.deactivated()  # a notice from before the activation must not count after it
+        self._retired, self.departed, self.unreported = self._retired & ~wanted, self.departed & ~wanted, self.unreported & ~wanted
         self._adopt(lambda event: event.joined)
         self.show(self.active | wanted)
         if not self._members and (known := dist.distributed_c10d._world.pg_group_ranks.get(self)) is not None:
@@ -152,11 +195,13 @@ class Elastic(Group):
 
     def deactivate(self, unwanted: int):
         if not self.joined:
-            raise Rejected("this process has not joined the group")
+            raise Rejected("this process has not joined the group; call join_group first")
         if unwanted & self.me:
+            self._notices.send(ranks(self.live() & ~self.me), PATIENCE)
             serry.leave(self.backend)
             return self._isolate()
         until(lambda: not unwanted & self.live(),
-              lambda: f"ranks {ranks(unwanted & self.live())} live, and have not called deactivate_ranks themselves")
+              lambda: f"group ranks {ranks(unwanted & self.live())} are still running; a running rank must call deactivate_ranks itself")
+        self.unreported &= ~unwanted
         self.show(self.active & ~unwanted)
         self._adopt(lambda event: bits(event.lost) & unwanted)

@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 
+from . import _overloads
 from ._alone import Absent, Alone
 from ._options import MooncakeBackendOptions, from_environment
 
@@ -28,7 +29,7 @@ class Work(dist.Work):
     def __init__(self, group, work, source, local, room):
         super().__init__()
         self.group, self._work, self._source, self._local, self._room = group, work, source, local, room
-        self._before = group.active
+        self._before = group.active | group.unreported
         self._lost = None
 
     def wait(self, timeout=_UNLIMITED):
@@ -50,14 +51,19 @@ class Work(dist.Work):
             self._lost = 1 << self._source
             group.unsynced = True
             if not self._local:
+                group.unreported &= ~self._lost
                 group.lose(self._lost)
+            else:
+                group.notice(self._lost)
         elif work and not self._local:
             took_part = group.learn(work)
-            self._lost = self._before & ~took_part
+            if absent := self._before & ~took_part:
+                group.unreported &= ~absent
+                self._lost = absent & ~group.deactivated()
             group.unsynced |= self._lost != 0
             if self._room is not None and took_part >> self._room:
-                raise ValueError(f"there is room for {self._room} ranks, and rank {took_part.bit_length() - 1} is active: sizes follow "
-                                 "torch.distributed.get_world_size(group)")
+                raise ValueError(f"the tensors have room for {self._room} ranks, but group rank {took_part.bit_length() - 1} is active: "
+                                 "size them with torch.distributed.get_world_size(group)")
 
     def lost(self) -> int:
         """The ranks that it lost, as bits; 0 as long as it goes on."""
@@ -79,26 +85,28 @@ class Work(dist.Work):
 class Group(dist.ProcessGroup):
     """A process group with slots for capacity ranks. Its size is that of the highest active one, plus 1.
 
-    active changes only inside calls of this process, and with the results of collectives: so it is the same on all ranks at the same place
-    of their program.
+    active changes only inside calls of this process. With the results of collectives it changes on all ranks at the same place of their
+    program. One rank may learn of a departure earlier, from a message or a query; the next collective still reports it on every rank.
     """
 
     def __init__(self, opts, options: MooncakeBackendOptions | None, device: str):
         super().__init__(opts.group_rank, opts.group_size)
         options = options or from_environment()
         if not isinstance(options, MooncakeBackendOptions):
-            raise TypeError(f"pg_options is a {type(options).__name__}: mooncake.pg.MooncakeBackendOptions is wanted")
+            raise TypeError(f"pg_options must be a mooncake.pg.MooncakeBackendOptions, not {type(options).__name__}")
         self.capacity = options._capacity or opts.group_size
         if self.capacity < opts.group_size:
-            raise ValueError(f"max_group_size is {self.capacity}, and the group begins with {opts.group_size} ranks")
+            raise ValueError(f"max_group_size is {self.capacity}, but the group starts with {opts.group_size} ranks")
         self.mirror = options._active_ranks
         if self.mirror is None:
             self.mirror = torch.zeros(self.capacity, dtype=torch.int32, device=device if device == "cpu" or torch.cuda.is_available() else "cpu")
         elif self.mirror.numel() < self.capacity:
-            raise ValueError(f"active_ranks has {self.mirror.numel()} elements, and the group can have {self.capacity} ranks")
+            raise ValueError(f"active_ranks has {self.mirror.numel()} elements, but max_group_size is {self.capacity}")
         self.opts, self.device, self.me = opts, torch.device(device), 1 << opts.group_rank
         self.extension, self.manual = options._extension, not options._auto_deactivate
         self.active = self.epoch = 0
+        self.departed = 0  # ranks known to be gone, which the result of an older collective must not bring back
+        self.unreported = 0  # those of them that were lost, and that no collective has reported yet
         self.unsynced = False  # somebody was lost, and sync_after_failure has not been called since
         self._name = self._desc = ""
         self.backend = Alone(opts.group_rank, opts.group_size)
@@ -130,7 +138,7 @@ class Group(dist.ProcessGroup):
         if lost := self.active & ~active:
             self.unsynced = True
             self.noted(lost)
-        self.show(active | self.active if self.manual else active)
+        self.show((active | self.active if self.manual else active) & ~self.departed)
 
     def noted(self, lost: int):
         """These ranks are lost."""
@@ -140,6 +148,13 @@ class Group(dist.ProcessGroup):
         if self.joined and not self.manual:
             self.show(self.active & ~lost)
 
+    def notice(self, absent: int):
+        """Shows that ranks are gone, when this rank has learned it outside a collective."""
+
+    def deactivated(self) -> int:
+        """Returns the ranks that have deactivated themselves, and removes them from the active ones."""
+        return 0
+
     def size(self):
         return self.active.bit_length() if self.joined else self.opts.group_size
 
@@ -147,7 +162,7 @@ class Group(dist.ProcessGroup):
 
     def _issue(self, call, *args, source=None, local=False, room=None):
         if self.device.type == "cuda" and torch.cuda.is_current_stream_capturing():
-            raise RuntimeError("an operation of mooncake's group cannot be captured in a CUDA graph: it goes through host memory")
+            raise RuntimeError("mooncake.pg: an operation cannot be captured in a CUDA graph, because its data goes through host memory")
         try:
             return Work(self, call(*args), source, local, room)
         except _LOST:
@@ -160,21 +175,26 @@ class Group(dist.ProcessGroup):
         missing = self.backend.ranks - len(parts)
         return (parts, None) if missing <= 0 else ([*parts, *(torch.zeros_like(like) for _ in range(missing))], len(parts))
 
+    @_overloads.also(_overloads.allreduce)
     def allreduce(self, tensors, opts=None):
         return self._issue(self.backend.allreduce, tensors, opts or c10d.AllreduceOptions())
 
     def allreduce_coalesced(self, tensors, opts=None):
         return self._issue(self.backend.allreduce_coalesced, tensors, opts or c10d.AllreduceCoalescedOptions())
 
+    @_overloads.also(_overloads.reduce)
     def reduce(self, tensors, opts):
         return self._issue(self.backend.reduce, tensors, opts, source=opts.rootRank)
 
+    @_overloads.also(_overloads.broadcast)
     def broadcast(self, tensors, opts):
         return self._issue(self.backend.broadcast, tensors, opts, source=opts.rootRank)
 
+    @_overloads.also(_overloads.barrier)
     def barrier(self, opts=None):
         return self._issue(self.backend.barrier, opts or c10d.BarrierOptions())
 
+    @_overloads.also(_overloads.allgather)
     def allgather(self, outputs, inputs, opts=None):
         parts, room = self._parts(outputs[0], inputs[0])
         return self._issue(self.backend.allgather, [parts], inputs, opts or c10d.AllgatherOptions(), room=room)
@@ -185,6 +205,7 @@ class Group(dist.ProcessGroup):
             return self.allgather([list(output.view(-1).split(input.numel()))], [input.reshape(-1)], opts)
         return self._issue(self.backend._allgather_base, output, input, opts)
 
+    @_overloads.also(_overloads.gather)
     def gather(self, outputs, inputs, opts):
         room = None
         if outputs:
@@ -192,6 +213,7 @@ class Group(dist.ProcessGroup):
             outputs = [parts]
         return self._issue(self.backend.gather, outputs, inputs, opts, source=opts.rootRank, room=room)
 
+    @_overloads.also(_overloads.scatter)
     def scatter(self, outputs, inputs, opts):
         room = None
         if inputs:
@@ -199,6 +221,7 @@ class Group(dist.ProcessGroup):
             inputs = [parts]
         return self._issue(self.backend.scatter, outputs, inputs, opts, source=opts.rootRank, room=room)
 
+    @_overloads.also(_overloads.reduce_scatter)
     def reduce_scatter(self, outputs, inputs, opts=None):
         parts, room = self._parts(inputs[0], outputs[0])
         return self._issue(self.backend.reduce_scatter, outputs, [parts], opts or c10d.ReduceScatterOptions(), room=room)
@@ -209,16 +232,26 @@ class Group(dist.ProcessGroup):
             return self.reduce_scatter([output.view(-1)], [list(input.reshape(-1).split(output.numel()))], opts)
         return self._issue(self.backend._reduce_scatter_base, output, input, opts)
 
+    @_overloads.also(_overloads.alltoall)
     def alltoall(self, outputs, inputs, opts=None):
         (outputs, room), (inputs, _) = self._parts(outputs, outputs[0]), self._parts(inputs, inputs[0])
         return self._issue(self.backend.alltoall, outputs, inputs, opts or c10d.AllToAllOptions(), room=room)
 
+    @_overloads.also(_overloads.all_to_all_single)
     def all_to_all_single(self, output, input, output_splits, input_splits, opts=None):
         opts = opts or c10d.AllToAllOptions()
         if self.size() < self.backend.ranks:
             parts = (list(t.split(sizes) if sizes else t.chunk(self.size())) for t, sizes in ((output, output_splits), (input, input_splits)))
             return self.alltoall(*parts, opts)
         return self._issue(self.backend.alltoall_base, output, input, output_splits, input_splits, opts)
+
+    # Functional collectives call these two. Collectives end in order, so the Work of the last one stands for all.
+
+    def allgather_into_tensor_coalesced(self, outputs, inputs, opts=None):
+        return [self.all_gather_single(*pair, opts) for pair in zip(outputs, inputs, strict=True)][-1]
+
+    def reduce_scatter_tensor_coalesced(self, outputs, inputs, opts=None):
+        return [self.reduce_scatter_single(*pair, opts) for pair in zip(outputs, inputs, strict=True)][-1]
 
     def send(self, tensors, rank, tag):
         return self._issue(self.backend.send, tensors, rank, tag, source=rank, local=True)
@@ -230,6 +263,8 @@ class Group(dist.ProcessGroup):
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single
     alltoall_base = all_to_all_single
+    all_gather_single_coalesced = allgather_into_tensor_coalesced
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
 
     # ---- what torch asks of a group ----
 

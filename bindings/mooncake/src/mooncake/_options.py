@@ -11,14 +11,14 @@ MAX_RANKS = 1024  # serry's
 def _enabled(name: str) -> bool:
     value = os.environ.get(name, "1")
     if value not in ("0", "1"):
-        raise ValueError(f"{name}={value!r}: it is 0 or 1")
+        raise ValueError(f"{name}={value!r} is invalid: use 0 or 1")
     return value == "1"
 
 
 class MooncakeBackendOptions:
     """pg_options of a group over the backends "mooncake-cpu" and "mooncake".
 
-    max_group_size: how many ranks the group can ever have (default: those that it begins with).
+    max_group_size: how many ranks the group can ever have (default, and for 0 or less: those that it begins with).
     active_ranks: int32 [max_group_size] or longer, on any device: shows from now on who is active (1) and who is not (0). What it holds before
         does not matter. It changes only inside calls of this process.
     is_extension: this process is to join a group that runs. Until join_group its collectives have itself alone as member.
@@ -44,18 +44,20 @@ class MooncakeBackendOptions:
 
     def _mirrored(self, active_ranks, is_extension=False, max_group_size=None):
         if active_ranks.dtype != torch.int32 or not active_ranks.is_contiguous():
-            raise ValueError(f"active_ranks must be contiguous int32, it is {active_ranks.dtype} with strides {active_ranks.stride()}")
+            raise ValueError(f"active_ranks must be a contiguous int32 tensor, but is {active_ranks.dtype} with strides {active_ranks.stride()}")
         self._sized(max_group_size, is_extension)
         self._active_ranks = active_ranks
 
     def _sized(self, max_group_size, is_extension=False, auto_deactivate_on_failure=None, auto_sync_on_failure=None):
         if (auto_deactivate_on_failure is None) != (auto_sync_on_failure is None):
-            raise TypeError("auto_deactivate_on_failure and auto_sync_on_failure are given together or not at all")
+            raise TypeError("auto_deactivate_on_failure and auto_sync_on_failure must be given together")
         deactivate = auto_deactivate_on_failure if auto_deactivate_on_failure is not None else True
         if auto_sync_on_failure and not deactivate:
             raise ValueError("auto_sync_on_failure needs auto_deactivate_on_failure")
-        if max_group_size is not None and not 0 < max_group_size <= MAX_RANKS:
-            raise ValueError(f"max_group_size is {max_group_size}: it must be from 1 to {MAX_RANKS}")
+        if max_group_size is not None and max_group_size <= 0:
+            max_group_size = None
+        if max_group_size is not None and max_group_size > MAX_RANKS:
+            raise ValueError(f"max_group_size must be at most {MAX_RANKS}, but is {max_group_size}")
         self._active_ranks = None
         self._capacity, self._extension, self._auto_deactivate = max_group_size, bool(is_extension), bool(deactivate)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 try:
     import serry
 except (ImportError, OSError) as e:
-    raise ModuleNotFoundError(f"mooncake.pg is serry's, and serry does not load: {e}", name="mooncake") from e
+    raise ModuleNotFoundError(f"mooncake.pg needs the serry package, which failed to import: {e}", name="mooncake") from e
 
 import torch
 import torch.distributed as dist
@@ -82,7 +82,7 @@ def _group(backend) -> Elastic:
     for group in Elastic.all:
         if backend is group or backend is group.backend:
             return group
-    raise TypeError(f"a ProcessGroup over mooncake-cpu or mooncake is wanted, and this is a {type(backend).__name__} of others")
+    raise TypeError(f"expected a ProcessGroup with the backend mooncake-cpu or mooncake, but got a {type(backend).__name__} of another backend")
 
 
 # ---- who is active ----
@@ -90,12 +90,16 @@ def _group(backend) -> Elastic:
 
 def get_active_ranks(backend: dist.ProcessGroup) -> torch.Tensor:
     """int32 [max_group_size], 1 for active ranks; or the tensor that the options gave. It changes in place."""
-    return _group(backend).mirror
+    group = _group(backend)
+    group.deactivated()
+    return group.mirror
 
 
 def get_current_epoch(backend: dist.ProcessGroup) -> int:
-    """Grows whenever who is active changes; equal on all ranks at the same place of their program."""
-    return _group(backend).epoch
+    """Grows whenever who is active changes; equal on all ranks after a collective."""
+    group = _group(backend)
+    group.deactivated()
+    return group.epoch
 
 
 def get_num_synced_ranks(backend: dist.ProcessGroup) -> int:
@@ -139,7 +143,7 @@ def join_group(backend: dist.ProcessGroup) -> None:
 def extend_group_size_to(backend: dist.ProcessGroup, size: int) -> None:
     """Does nothing: max_group_size says how large a group can be."""
     _group(backend)
-    warnings.warn("extend_group_size_to does nothing: give max_group_size when the group is made", DeprecationWarning, stacklevel=2)
+    warnings.warn("extend_group_size_to has no effect; set max_group_size when creating the group", DeprecationWarning, stacklevel=2)
 
 
 # ---- what became of an operation ----
@@ -179,7 +183,7 @@ def set_device_filter(filters: list[str]) -> None:
 
 def _time(us: int) -> None:
     if us < 0:
-        raise ValueError(f"{us} microseconds")
+        raise ValueError(f"the time must not be negative, but is {us} microseconds")
 
 
 def set_collective_timeout_us(us: int) -> None:
