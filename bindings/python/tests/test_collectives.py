@@ -270,7 +270,7 @@ def ordered(rank, gloo):
         assert t.eq(n * (n - 1) / 2 + n * i).all(), i
 
 
-@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize("size", [ranks.long(2), 3, ranks.long(4)])
 @pytest.mark.parametrize("operation", [all_reduce, reduce, reduce_scatter, broadcast, all_gather, gather_scatter, all_to_all, send_recv,
                                        coalesced, strided, large, ordered], ids=lambda f: f.__name__)
 def test_operation(operation, size):

@@ -54,7 +54,7 @@ def ranks_there():
     return t.item()
 
 
-@pytest.mark.parametrize("all_of_it", [False, True])
+@pytest.mark.parametrize("all_of_it", [ranks.long(False), True])
 def test_destroyed_early(all_of_it):
     """One rank destroys its groups, or leaves altogether, while others use them."""
     took = ranks.run(early, 3, all_of_it)
@@ -75,11 +75,12 @@ def destroy_after_a_death(rank):
     return time.monotonic() - began
 
 
+@pytest.mark.long
 def test_destroy_after_a_death():
     assert max(ranks.run(destroy_after_a_death, 3, dead=[1])[::2]) < 4
 
 
-def ask_and_wait(rank):
+def ask_and_wait(rank, rounds):
     """One thread waits for works that hold the last references to their tensors; another one asks whether they have ended."""
     works, over = [], threading.Event()
 
@@ -90,7 +91,7 @@ def ask_and_wait(rank):
 
     t = threading.Thread(target=ask)
     t.start()
-    for _ in range(300):
+    for _ in range(rounds):
         outs = [torch.empty(2, 10) for _ in range(8)]
         works[:] = [dist.all_gather_single(out, torch.ones(10), async_op=True) for out in outs]
         for w in works:
@@ -99,8 +100,9 @@ def ask_and_wait(rank):
     t.join()
 
 
-def test_two_threads_and_a_work():
-    ranks.run(ask_and_wait, 2)
+@pytest.mark.parametrize("rounds", [30, ranks.long(300)])
+def test_two_threads_and_a_work(rounds):
+    ranks.run(ask_and_wait, 2, rounds)
 
 
 def given_up(rank):
@@ -231,6 +233,7 @@ time.sleep(1)
 """
 
 
+@pytest.mark.long
 def test_end_with_works_that_never_end(tmp_path):
     both = [subprocess.Popen([sys.executable, "-c", LAST, tmp_path / "store", str(r)], stderr=subprocess.PIPE, text=True) for r in range(2)]
     for p in both:
@@ -263,6 +266,7 @@ def same_name(rank):
     return took, t.item()
 
 
+@pytest.mark.long
 def test_same_name_again():
     a, b, _ = ranks.run(same_name, 3, dead=[2])
     assert a[1] == b[1] == 2 and a[0] > 2 > b[0]

@@ -72,7 +72,7 @@ def killed(folder, kind, size, victims, seed, **how):
         return [s for s in r.results(dead=victims) if s]
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, ranks.long(1)])
 @pytest.mark.parametrize("kind", ["small", "large", "asynchronous", "mixed"])
 def test_raise(kind, seed, tmp_path):
     """All survivors get the same error at the same place of the program, and go on without the dead."""
@@ -115,7 +115,7 @@ def survivors(rank, folder):
             return seen
 
 
-@pytest.mark.parametrize("victims", [[1, 3], [0, 2], [0, 1, 2]])
+@pytest.mark.parametrize("victims", [ranks.long([1, 3]), [0, 2], ranks.long([0, 1, 2])])
 def test_continue(victims, tmp_path):
     with ranks.Ranks(survivors, 4, str(tmp_path)) as r:
         r.until(lambda: len(list(tmp_path.glob("began*"))) == 4)

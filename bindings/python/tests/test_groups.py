@@ -208,6 +208,7 @@ def own_timeout(rank):
 
 
 @pytest.mark.serry
+@pytest.mark.long
 def test_timeout_of_subgroup():
     assert 0.9 < ranks.run(own_timeout, 2)[0] < 2.9
 

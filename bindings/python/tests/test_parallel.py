@@ -66,7 +66,7 @@ def ddp(rank, how):
     return {**plain(model.module.state_dict().items()), **{f"grad {k}": p.grad for k, p in model.module.named_parameters()}}
 
 
-@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("size", [2, ranks.long(3)])
 @pytest.mark.parametrize("how", ["plain", "unused", "static", "views", "small buckets", "accumulation"])
 def test_ddp(how, size):
     results = ranks.same_as_gloo(ddp, size, how, **CLOSE[size])
@@ -93,8 +93,8 @@ def fsdp(rank, half):
     return losses, plain(model.state_dict().items())
 
 
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("half", [False, True], ids=["f32", "bf16"])
+@pytest.mark.parametrize("size", [2, ranks.long(3)])
+@pytest.mark.parametrize("half", [False, ranks.long(True)], ids=["f32", "bf16"])
 def test_fsdp(half, size):
     ranks.same_as_gloo(fsdp, size, half, **CLOSE[size])
 
@@ -139,7 +139,7 @@ def functional(rank, compiled):
     return [f(batch(rank, step)) for step in range(3)]
 
 
-@pytest.mark.parametrize("compiled", [None, "aot_eager", pytest.param("inductor", marks=pytest.mark.long)])
+@pytest.mark.parametrize("compiled", [None, ranks.long("aot_eager"), pytest.param("inductor", marks=pytest.mark.long)])
 def test_functional(compiled):
     results = ranks.same_as_gloo(functional, 2, compiled, timeout=300)
     if compiled:
@@ -200,7 +200,7 @@ def load(_rank, folder):
     return state["step"], plain(model.state_dict().items())
 
 
-@pytest.mark.parametrize("asynchronous", [False, True], ids=["save", "async_save"])
+@pytest.mark.parametrize("asynchronous", [False, ranks.long(True)], ids=["save", "async_save"])
 def test_checkpoint(asynchronous, tmp_path):
     """Saved by 3 ranks, loaded by 2."""
     ranks.run(save, 3, str(tmp_path), asynchronous)

@@ -220,7 +220,7 @@ def crashes(rank, when):
     time.sleep(1)
 
 
-@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("when", ["before", ranks.long("after")])
 def test_crash_elsewhere_is_reported(when):
     """A segmentation fault of other code ends the process as ever, with faulthandler's report; it was on before we were loaded, or after."""
     with ranks.Ranks(crashes, 2, when) as r:
@@ -247,7 +247,7 @@ if sys.argv[3] == "raises":
 """
 
 
-@pytest.mark.parametrize("how", ["waits", "drops", "raises"])
+@pytest.mark.parametrize("how", [ranks.long("waits"), "drops", ranks.long("raises")])
 def test_end_without_destroy(how, tmp_path):
     """The interpreter ends in time and without a word, with groups and work left."""
     began = time.monotonic()
@@ -257,3 +257,28 @@ def test_end_without_destroy(how, tmp_path):
         assert p.returncode == (3 if how == "raises" else 0), said
         assert "serry" not in said and "Fatal" not in said, said
     assert time.monotonic() - began < 100
+
+
+CRASH = """
+import sys
+import torch, torch.distributed as dist
+import serry
+dist.init_process_group("serry", init_method="file://" + sys.argv[1], rank=1, world_size=2)
+dist.recv(torch.zeros(1), 0)
+raise MemoryError
+"""
+
+
+def beside_a_crash(rank, store):
+    import serry
+
+    with subprocess.Popen([sys.executable, "-c", CRASH, store]) as other:
+        dist.init_process_group("serry", init_method=f"file://{store}", rank=0, world_size=2)
+        dist.isend(torch.zeros(1), 1)
+        why = next(e for e in serry.events(60) if e.lost).why
+    return other.returncode, why
+
+
+def test_an_uncaught_exception_is_a_death(tmp_path):
+    [(code, why)] = ranks.run(beside_a_crash, 1, str(tmp_path / "store"), group=False, timeout=120)
+    assert code == 1 and "MemoryError" in why and "left" not in why, why

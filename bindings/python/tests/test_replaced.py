@@ -87,7 +87,7 @@ def parts(rank, folder, mode):
     return t.item()
 
 
-@pytest.mark.parametrize("mode", ["raise", "continue"])
+@pytest.mark.parametrize("mode", ["raise", ranks.long("continue")])
 def test_group_destroyed_before_and_after(mode, tmp_path):
     assert run(parts, str(tmp_path), mode) == [3, 3, None, 3]
 

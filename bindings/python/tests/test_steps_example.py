@@ -2,15 +2,32 @@
 
 import os
 import pathlib
+import runpy
 import socket
 import subprocess
 import sys
 
 import pytest
 
+import ranks
+from test_groups import free_port
+
 EXAMPLE = pathlib.Path(__file__).parents[3] / "examples/torch/steps.py"
 
 
+def example(rank):
+    runpy.run_path(str(EXAMPLE), run_name="__main__")
+    return os.getpid()
+
+
+@pytest.mark.serry
+def test_steps_in_warm_processes():
+    with ranks.Ranks(example, 2, group=False, env={"STEPS": "20", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}) as r:
+        for rank, pid in enumerate(r.results()):
+            assert r.output(rank) == f"step 0: 2 ranks, pid {pid}\n"
+
+
+@pytest.mark.long
 @pytest.mark.serry
 def test_steps():
     with socket.socket() as s:

@@ -1,6 +1,7 @@
 """torch's own tests of a backend: torch_tests.toml says which, torch_suite.py how."""
 
 import pathlib
+import re
 import tomllib
 from collections import Counter
 
@@ -10,6 +11,10 @@ import ranks
 import torch_suite
 
 TESTS = tomllib.loads(pathlib.Path(__file__).with_name("torch_tests.toml").read_text())
+
+# Variants of a test that make test runs (another group, reduction, dtype or profiler), and tests that wait for a timeout.
+LONG = re.compile(r"_full_group|(?<!reduce)_group|_group_(max|min|product)|_subgroup|_complex|_(min|max|product)$|_timeout|_failure_order|barrier_gloo"
+                  r"|_autograd_profiler|(source|tag)_torch_profiler|_grad_is_view")
 
 
 def cases(size):
@@ -24,7 +29,7 @@ def check(size, name, folder):
     assert skipped == [""] * size
 
 
-@pytest.mark.parametrize("name", cases(3))
+@pytest.mark.parametrize("name", [ranks.long(name) if LONG.search(name) else name for name in cases(3)])
 def test_3_ranks(name, tmp_path):
     check(3, name, tmp_path)
 
