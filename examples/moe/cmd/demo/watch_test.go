@@ -92,12 +92,12 @@ func TestVerdict(t *testing.T) {
 		"request 0, byte 2, rank 1: the byte":                                     {Kind: "token", Rank: 1, Pos: 2, Token: 'x', Hash: 3},
 		"byte 3, rank 1: the reference has only 3":                                {Kind: "token", Rank: 1, Pos: 3, Token: 'x', Hash: 3},
 		"request 0: no rank reported byte 3":                                      {Kind: "token", Rank: 1, Pos: 4, Token: 'x', Hash: 3},
-		"rank 1: a byte for request 7":                                            {Kind: "token", Rank: 1, Request: 7},
-		"rank 1: an answer to request -1":                                         {Kind: "answer", Rank: 1, Request: -1},
+		"rank 1: a byte for unknown request 7":                                    {Kind: "token", Rank: 1, Request: 7},
+		"rank 1: an answer to unknown request -1":                                 {Kind: "answer", Rank: 1, Request: -1},
 		"rank 3: 3 bytes, the reference has 3; they differ from byte 2 ":          {Kind: "answer", Rank: 3, Answer: &wrong},
 		"request 0, at the end, rank 3: the logits differ":                        {Kind: "answer", Rank: 3, Answer: &bits},
 		"rank 2: took over requests [1] of rank 2, but another rank reported [0]": {Kind: "taken", Rank: 2, Step: 9, From: 2, Requests: []int{1}},
-		"rank 2: epoch 2 has ranks [0 1], another said [0 1 3]":                   {Kind: "step", Rank: 2, Epoch: 2, Active: []int{0, 1}},
+		"rank 2: epoch 2 has ranks [0 1], but another rank reported [0 1 3]":      {Kind: "step", Rank: 2, Epoch: 2, Active: []int{0, 1}},
 	} {
 		a := acted(t)
 		a.tell(90, e)
