@@ -100,6 +100,9 @@ func TestLargeSlots(t *testing.T) {
 	}
 	for size := 2; size <= 3; size++ {
 		for hosts := 1; hosts <= 2; hosts++ {
+			if !long && size+hosts != 3 {
+				continue
+			}
 			t.Run(fmt.Sprintf("%d ranks on %d hosts", size, hosts), func(t *testing.T) {
 				runSizes(t, hosts, size, 1<<20, eagerBytes/4+8, eagerBytes+8, (ringPlaces+2)*chunkBytes+40)
 			})

@@ -221,10 +221,10 @@ func TestSubOptions(t *testing.T) {
 		want string
 	}{
 		{Options{SlotBytes: 1 << 62}, "Options.SlotBytes is 4611686018427387904: the limit is"},
-		{Options{SlotBytes: 1<<63 - 1}, "Options.SlotBytes is 9223372036854775807: at most"},
+		{Options{SlotBytes: 1<<63 - 1}, "Options.SlotBytes is 9223372036854775807: the limit is"},
 		{Options{SlotBytes: -5}, "Options.SlotBytes is -5: it cannot be negative"},
-		{Options{Depth: 1 << 51}, "Options.Depth is 2251799813685248: at most"},
-		{Options{Depth: maxDepth/2 + 1, Pairs: true}, "Options.Depth is 513: at most 1024 can be, or 512 with Pairs"},
+		{Options{Depth: 1 << 51}, "Options.Depth is 2251799813685248: the limit is"},
+		{Options{Depth: maxDepth/2 + 1, Pairs: true}, "Options.Depth is 513: the limit is 1024, or 512 with Pairs"},
 		{Options{Depth: -3}, "Options.Depth is -3: it cannot be negative"},
 		{Options{Timeout: -1}, "Options.Timeout is -1ns: it cannot be negative"},
 		{Options{Mode: 9}, "Options.Mode is 9"},

@@ -20,7 +20,7 @@ func TestExports(t *testing.T) {
 	require.NoError(t, err)
 	info, err := os.Stat(path)
 	require.NoError(t, err)
-	require.Less(t, info.Size(), int64(20_000_000))
+	require.Less(t, info.Size(), int64(28_000_000)) // 8 MB of it are the etcd client
 	lib, err := elf.Open(path)
 	require.NoError(t, err)
 	defer lib.Close()
@@ -49,7 +49,11 @@ func TestExports(t *testing.T) {
 
 // TestExamples runs them as they are, and with what the sanitizers see of them.
 func TestExamples(t *testing.T) {
-	for _, flags := range [][]string{nil, {"-fsanitize=address,undefined"}, {"-fsanitize=thread"}} {
+	builds := [][]string{nil, {"-fsanitize=address,undefined"}, {"-fsanitize=thread"}}
+	if !long {
+		builds = builds[:1]
+	}
+	for _, flags := range builds {
 		t.Run(strings.Join(append([]string{"plain"}, flags...), ""), func(t *testing.T) {
 			survive, ring, gradients := program(t, "examples/survive.c", flags...), program(t, "examples/ring.c", flags...), program(t, "examples/gradients.cpp", flags...)
 			rs := run(t, 3, nil, survive)

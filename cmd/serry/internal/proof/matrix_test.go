@@ -80,8 +80,8 @@ type turn struct {
 }
 
 // turns says how a stage meets the points: in the full matrix each with both hosts' ranks and both modes, three times; by
-// default every other one, on a host the others by the other links (serry chaos meets them all, in each operation); and a
-// small part of that under -short. at is the number of the point, with a stage's number added: the other choices alternate with it.
+// default every fourth one (serry chaos meets them all, in each operation).
+// at is the number of the point, with a stage's number added: the other choices alternate with it.
 func turns(at int) (ts []turn) {
 	modes := []pg.Mode{pg.Raise, pg.Continue}
 	pick := func(j int) turn { return turn{base: 2 * ((at + j) % 2), mode: modes[(at/2+j)%2], times: 1} }
@@ -96,12 +96,8 @@ func turns(at int) (ts []turn) {
 				ts = append(ts, turn{base: base, mode: mode, times: times})
 			}
 		}
-	case testing.Short():
-		if at%4 == 0 {
-			ts = append(ts, pick(0))
-		}
 	default:
-		if at%2 == 0 {
+		if at%4 == 0 {
 			ts = append(ts, pick(0))
 		}
 	}

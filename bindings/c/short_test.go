@@ -1,0 +1,5 @@
+//go:build linux && cgo && !long
+
+package main
+
+const long = false
