@@ -24,7 +24,7 @@ type identity struct {
 }
 
 const (
-	identityFormat = 6
+	identityFormat = 7
 	identityBytes  = 47 // without name and terms
 )
 

@@ -47,7 +47,7 @@ func (s *store) failed(op, key string, code C.int, why *[whyBytes]C.char) error 
 	if text == "" {
 		text = "no reason was given"
 	}
-	e := &rendezvous.Error{Store: "of the program", Op: op, Key: key, Err: errors.New(text)}
+	e := &rendezvous.Error{Store: "(the program's store)", Op: op, Key: key, Err: errors.New(text)}
 	if code == C.SERRY_ERR_TIMEOUT {
 		e.Err = errors.Join(e.Err, context.DeadlineExceeded)
 	}
@@ -87,7 +87,7 @@ func (s *store) Get(ctx context.Context, key string) ([]byte, error) {
 	k := keyOf(key)
 	for pause := time.Millisecond; ; pause = min(2*pause, lookEvery) {
 		if err := ctx.Err(); err != nil {
-			return nil, &rendezvous.Error{Store: "of the program", Op: "get", Key: key, Err: err}
+			return nil, &rendezvous.Error{Store: "(the program's store)", Op: "get", Key: key, Err: err}
 		}
 		var why [whyBytes]C.char
 		begin := host.Nanotime()

@@ -3,5 +3,3 @@
 package main
 
 import _ "github.com/serry-project/serry/witness/etcd" // 8 MB
-
-const hasWitness = true

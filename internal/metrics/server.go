@@ -92,11 +92,11 @@ func listenError(addr string, err error) error {
 	why := ""
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
-		why = ": another process has the port: give each process of the host its own, or port 0"
+		why = ": another process has the port: give each process on this host its own, or use port 0"
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
 		why = ": the address is not one of this host"
 	case errors.Is(err, syscall.EACCES):
-		why = ": this user may not have the port: take one above 1023"
+		why = ": this user may not bind that port: use one above 1023"
 	}
 	return fmt.Errorf("cannot serve on %q: %w%s", addr, err, why)
 }

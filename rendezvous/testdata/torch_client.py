@@ -46,6 +46,9 @@ assert c.get("a") == b"v1"  # after a wait that was cancelled
 c.append("ap", "12")
 c.append("ap", "34")
 assert c.multi_get(["ap", "n"]) == [b"1234", b"y"]
+for _ in range(3):  # append has no limit, unlike set
+    c.append("big", "x" * (3 << 20))
+assert len(c.get("big")) == 9 << 20 and c.delete_key("big")
 c.multi_set(["q", "r"], ["1", "22"])
 assert c.multi_get(["q", "r"]) == [b"1", b"22"]
 assert c.delete_key("q") and not c.delete_key("q") and not c.check(["q"])

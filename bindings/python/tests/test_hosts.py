@@ -23,6 +23,7 @@ pytestmark = pytest.mark.serry
 
 PORT = 29500
 TIMEOUT = timedelta(seconds=60)
+RANKS = {"group": False, "timeout": 240}  # the first test also waits for torch to be imported
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000
 DEFAULTS = dict.fromkeys(["SERRY_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "MASTER_ADDR"], "") | {
     "SERRY_FR_DIR": "off",
@@ -124,6 +125,15 @@ def total(value):
     return t.item()
 
 
+def last_total(value):
+    """Leaves the world afterwards. A rank that just exits counts as lost, which may fail the others' last operation."""
+    import torch.distributed as dist
+
+    result = total(value)
+    dist.destroy_process_group()
+    return result
+
+
 def three_ranks(rank, how, pids, ips, folder, victim):
     """Ranks 0 and 1 are on node0, rank 2 is on node1."""
     import serry
@@ -137,7 +147,7 @@ def three_ranks(rank, how, pids, ips, folder, victim):
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(serry.RankLost):
         total(0)
-    return before, total(1 << rank)
+    return before, last_total(1 << rank)
 
 
 def wait_for(condition, explain=str):
@@ -156,7 +166,7 @@ def matrix(kinds, quick):
 @pytest.mark.parametrize(("how", "family"), matrix(["env", "name", "tcp", "file", "store", "serry"], [("name", "ipv4"), ("file", "ipv6"), ("tcp", "ipv6")]))
 def test_two_hosts_and_a_kill(how, hosts):
     victim = 1  # its neighbour reports the death to the other host
-    got = ranks.run(three_ranks, 3, how, hosts.pids, hosts.ips, hosts.folder, victim, dead=[victim], group=False, env=DEFAULTS)
+    got = ranks.run(three_ranks, 3, how, hosts.pids, hosts.ips, hosts.folder, victim, dead=[victim], env=DEFAULTS, **RANKS)
     assert got == [(7, 5), None, (7, 5)]
 
 
@@ -164,7 +174,7 @@ def test_two_hosts_and_a_kill(how, hosts):
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_kill_of_the_store_or_of_a_whole_host(victim, hosts):
-    got = ranks.run(three_ranks, 3, "env", hosts.pids, hosts.ips, hosts.folder, victim, dead=[victim], group=False, env=DEFAULTS)
+    got = ranks.run(three_ranks, 3, "env", hosts.pids, hosts.ips, hosts.folder, victim, dead=[victim], env=DEFAULTS, **RANKS)
     assert got == [None if rank == victim else (7, 7 - (1 << victim)) for rank in range(3)]
 
 
@@ -176,7 +186,7 @@ def on_loopback(rank, pids, ips, folder):
 
 @pytest.mark.parametrize("family", ["ipv4"])
 def test_loopback_by_request_is_an_error_on_two_hosts(hosts):
-    ranks.run(on_loopback, 2, hosts.pids, hosts.ips, hosts.folder, group=False, env=DEFAULTS | {"GLOO_SOCKET_IFNAME": "lo"})
+    ranks.run(on_loopback, 2, hosts.pids, hosts.ips, hosts.folder, env=DEFAULTS | {"GLOO_SOCKET_IFNAME": "lo"}, **RANKS)
 
 
 def listening():
@@ -195,13 +205,13 @@ def one_host(rank, pids, ips, folder):
     enter(pids[0])
     init("file", rank, 2, ips, folder)
     found = listening()
-    total(0)
+    last_total(0)
     return found
 
 
 @pytest.mark.parametrize("family", ["ipv4"])
 def test_one_host_stays_on_loopback(hosts):
-    assert ranks.run(one_host, 2, hosts.pids, hosts.ips, hosts.folder, group=False, env=DEFAULTS) == [{"127.0.0.1"}] * 2
+    assert ranks.run(one_host, 2, hosts.pids, hosts.ips, hosts.folder, env=DEFAULTS, **RANKS) == [{"127.0.0.1"}] * 2
 
 
 def mooncake_rank(rank, pids, ips, own, folder):
@@ -216,7 +226,7 @@ def mooncake_rank(rank, pids, ips, own, folder):
     if rank == 1:
         wait_for(lambda: len(list(folder.glob("summed*"))) == 3)
         os.kill(os.getpid(), signal.SIGKILL)
-    return own[rank // 2] in found, before, total(1 << rank)
+    return own[rank // 2] in found, before, last_total(1 << rank)
 
 
 @pytest.mark.parametrize("family", ["ipv4", pytest.param("ipv6", marks=pytest.mark.long)])
@@ -225,7 +235,7 @@ def test_mooncake_listens_on_the_host_ip(hosts):
     own = [ip.replace("77", "78") for ip in hosts.ips]  # not on the route to the store
     for i in 0, 1:
         hosts.ip(i, f"address add dev eth0 {own[i]}{hosts.prefix}")
-    got = ranks.run(mooncake_rank, 3, hosts.pids, hosts.ips, own, hosts.folder, dead=[1], group=False, env=DEFAULTS)
+    got = ranks.run(mooncake_rank, 3, hosts.pids, hosts.ips, own, hosts.folder, dead=[1], env=DEFAULTS, **RANKS)
     assert got == [(True, 7, 5), None, (True, 7, 5)]
 
 
@@ -236,7 +246,10 @@ dist.init_process_group("serry")
 first = not (folder / "killed").exists()
 t = torch.ones(1)
 dist.all_reduce(t)
+(folder / f"summed{dist.get_rank()}").touch()
 if first and dist.get_rank() == 1:
+    while not (folder / "summed0").exists():
+        time.sleep(0.02)
     (folder / "killed").touch()
     os.kill(os.getpid(), signal.SIGKILL)
 if first:
@@ -299,11 +312,15 @@ def client_of(store):
     return DEFAULTS | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
 
 
-def job_rank(rank, value):
+def join_job(rank):
     import torch.distributed as dist
 
     dist.init_process_group("serry", init_method="serry://", rank=rank, world_size=2, timeout=TIMEOUT)
-    return total(value)
+
+
+def job_rank(rank, value):
+    join_job(rank)
+    return last_total(value)
 
 
 def registered(store):
@@ -312,7 +329,7 @@ def registered(store):
 
 def test_two_jobs_on_one_store_do_not_mix():
     store = serve_store()
-    with ranks.Ranks(job_rank, 0, group=False, env=client_of(store)) as jobs:
+    with ranks.Ranks(job_rank, 0, env=client_of(store), **RANKS) as jobs:
         jobs.add(job_rank, 0, 1, TORCHELASTIC_RUN_ID="a")
         jobs.add(job_rank, 1, 100, TORCHELASTIC_RUN_ID="b")
         jobs.until(lambda: registered(store) == 2)  # together they would be a complete world
@@ -322,14 +339,15 @@ def test_two_jobs_on_one_store_do_not_mix():
 
 
 def stays(rank, folder):
-    job_rank(rank, 0)
+    join_job(rank)
+    total(0)
     (folder / f"joined{rank}").touch()
     wait_for((folder / "end").exists)
 
 
 def test_each_torchrun_round_is_a_new_world(tmp_path):
     store = serve_store()
-    with ranks.Ranks(stays, 2, tmp_path, group=False, env=client_of(store) | {"TORCHELASTIC_RESTART_COUNT": "0"}) as job:
+    with ranks.Ranks(stays, 2, tmp_path, env=client_of(store) | {"TORCHELASTIC_RESTART_COUNT": "0"}, **RANKS) as job:
         job.until(lambda: len(list(tmp_path.glob("joined*"))) == 2)
         job.signal(0, signal.SIGSTOP)  # like a host that no longer answers
         job.signal(1)
@@ -341,7 +359,7 @@ def test_each_torchrun_round_is_a_new_world(tmp_path):
 def test_ranks_register_with_a_restarted_store(tmp_path):
     store = serve_store()
     port = store.port
-    with ranks.Ranks(stays, 2, tmp_path, group=False, env=client_of(store)) as job:
+    with ranks.Ranks(stays, 2, tmp_path, env=client_of(store), **RANKS) as job:
         job.until(lambda: len(list(tmp_path.glob("joined*"))) == 2)
         before = {key for key in store.list_keys() if "/rank/" in key}
         del store
@@ -358,11 +376,11 @@ def foreign_rank(rank, variables):
     del os.environ["RANK"], os.environ["WORLD_SIZE"]
     os.environ.update(zip(variables, [str(rank), "2"], strict=True))
     dist.init_process_group("serry", init_method="serry://", timeout=TIMEOUT)
-    return dist.get_rank(), total(1)
+    return dist.get_rank(), last_total(1)
 
 
 @pytest.mark.parametrize("variables", [("SLURM_PROCID", "SLURM_NTASKS"), ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE")])
 def test_rank_variables_of_other_launchers(variables):
     store = serve_store()
     env = DEFAULTS | {"SERRY_RENDEZVOUS": f"torch://127.0.0.1:{store.port}"}
-    assert ranks.run(foreign_rank, 2, variables, group=False, env=env) == [(0, 2), (1, 2)]
+    assert ranks.run(foreign_rank, 2, variables, env=env, **RANKS) == [(0, 2), (1, 2)]
