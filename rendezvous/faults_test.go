@@ -216,7 +216,7 @@ func TestNobodyListens(t *testing.T) {
 		_, err := rendezvous.Open(ctx, scheme+addr)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorIs(t, err, syscall.ECONNREFUSED)
-		require.Regexp(t, `^rendezvous `+scheme+addr+`: connect: no answer after \d+ms \(connection refused\); is the launcher`, err)
+		require.Regexp(t, `^rendezvous `+scheme+addr+`: connect: no answer after \d+ms \(connection refused\); check that the launcher`, err)
 
 		canceled, cancel := context.WithCancel(context.Background())
 		time.AfterFunc(20*time.Millisecond, cancel)
@@ -409,7 +409,7 @@ func TestTorchByTheWrongName(t *testing.T) {
 	defer func() { _ = l.Close() }()
 	_, err = rendezvous.Open(soon(t), "tcp://"+l.Addr().String())
 	require.ErrorIs(t, err, rendezvous.ErrNotRendezvous)
-	require.ErrorContains(t, err, "it is a TCPStore of torch; write torch://"+l.Addr().String())
+	require.ErrorContains(t, err, "it is a torch TCPStore; write torch://"+l.Addr().String())
 }
 
 // A peer that greets well and then talks rubbish costs the call, not the process.

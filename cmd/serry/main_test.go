@@ -209,6 +209,7 @@ func TestUsage(t *testing.T) {
 		{"run --nnodes 2 --rdzv-backend c10d --rdzv-endpoint a:1 true", 2, "its own --node-rank"},
 		{"run --master-addr a --rdzv a:1 true", 2, "either --rdzv or"},
 		{"run --master_port 0 --rdzv_id job printenv TORCHELASTIC_RUN_ID", 0, "[0] job"},
+		{"run --rdzv tcp://me:hunter2@a:1 true", 2, "tcp://me:***@a:1: a rendezvous takes no user or password"},
 		{"run nosuch.py", 127, "cannot start nosuch.py"},
 		{"run --grace 99999999h true", 2, `invalid argument "99999999h" for "--grace"`},
 		{"run --backoff -1s true", 2, "--backoff -1s: want a duration of 0 or more"},

@@ -158,7 +158,7 @@ func TestStatusStopped(t *testing.T) {
 	text, w = asked(t, exitStuck, strconv.Itoa(pid[2])) // the stopped one can be asked itself
 	require.Equal(t, []int{2}, w.Culprits)
 	require.Contains(t, text, fmt.Sprintf("kill -CONT %d", pid[2]))
-	require.Contains(t, w.Sentence, "rank 2 is late: it is waited for in op ")
+	require.Contains(t, w.Sentence, "rank 2 is late: others wait for it in op ")
 
 	// Once the deadline is over the others go on without it. It learns why when it is continued.
 	await(t, "the others go on", func() bool {
@@ -198,7 +198,7 @@ func TestStatusHangs(t *testing.T) {
 	waiting(t, pid[0], 0, 1, 2)
 	text, w := asked(t, exitStuck, "--after", "10ms", strconv.Itoa(pid[1]))
 	require.Equal(t, []int{0}, w.Culprits)
-	require.Contains(t, text, "rank 0 is late: it has not arrived at op 52 of group 1, and waits for nothing\n")
+	require.Contains(t, text, "rank 0 is late: it has not arrived at op 52 of group 1, and is not blocked in serry\n")
 	require.Contains(t, text, fmt.Sprintf("pid %d", pid[0]))
 	require.EqualValues(t, 51, w.Ranks[0].Groups[0].Entered)
 	require.EqualValues(t, 52, w.Ranks[1].Groups[0].Entered)
@@ -294,7 +294,7 @@ func TestStatusOfHosts(t *testing.T) {
 	ps[2].Signal(syscall.SIGSTOP)
 	await(t, "ranks wait for rank 2", func() bool {
 		text, code = status(invite, "--timeout", "15s")
-		return strings.Contains(text, "rank 2 is late: it is waited for in op ")
+		return strings.Contains(text, "rank 2 is late: others wait for it in op ")
 	})
 	require.Equal(t, exitStuck, code, text)
 	require.Contains(t, text, fmt.Sprintf("kill -CONT %d", ps[2].Pid()))

@@ -18,6 +18,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // Defaults of Config.
@@ -173,6 +175,9 @@ func (c *Config) fillRendezvous() error {
 			return errors.New("several nodes need a rendezvous: give all of them the same host:port of node 0")
 		}
 		c.Rendezvous = "127.0.0.1:0"
+	}
+	if masked := redact.URL(c.Rendezvous); masked != c.Rendezvous {
+		return fmt.Errorf("rendezvous %s: a rendezvous takes no user or password", masked)
 	}
 	scheme, addr, external := strings.Cut(c.Rendezvous, "://")
 	if !external {

@@ -510,21 +510,21 @@ func TestUntagged(t *testing.T) {
 func TestBadConfig(t *testing.T) {
 	good, _ := config(t, 1)
 	for want, change := range map[string]func(*launch.Config){
-		"no program to start":        func(c *launch.Config) { c.Command = nil },
-		"cannot start ./missing":     func(c *launch.Config) { c.Command = []string{"./missing"} },
-		"node 2 of 2":                func(c *launch.Config) { c.Nodes, c.Node, c.Rendezvous = 2, 2, "a:1" },
-		"several nodes need":         func(c *launch.Config) { c.Nodes = 2 },
-		"write host:port":            func(c *launch.Config) { c.Rendezvous = "host" },
-		"a number up to":             func(c *launch.Config) { c.Rendezvous = "host:http" },
-		"the host is missing":              func(c *launch.Config) { c.Rendezvous = ":29500" },
-		"port 0 works only on a single node":     func(c *launch.Config) { c.Nodes, c.Rendezvous = 2, "host:0" },
-		"needs a run id":             func(c *launch.Config) { c.Rendezvous = "tcp://host:1" },
+		"no program to start":                func(c *launch.Config) { c.Command = nil },
+		"cannot start ./missing":             func(c *launch.Config) { c.Command = []string{"./missing"} },
+		"node 2 of 2":                        func(c *launch.Config) { c.Nodes, c.Node, c.Rendezvous = 2, 2, "a:1" },
+		"several nodes need":                 func(c *launch.Config) { c.Nodes = 2 },
+		"write host:port":                    func(c *launch.Config) { c.Rendezvous = "host" },
+		"a number up to":                     func(c *launch.Config) { c.Rendezvous = "host:http" },
+		"the host is missing":                func(c *launch.Config) { c.Rendezvous = ":29500" },
+		"port 0 works only on a single node": func(c *launch.Config) { c.Nodes, c.Rendezvous = 2, "host:0" },
+		"needs a run id":                     func(c *launch.Config) { c.Rendezvous = "tcp://host:1" },
 		"a server that is already running":   func(c *launch.Config) { c.Rendezvous = "file:///x" },
-		"a grace of -1s":             func(c *launch.Config) { c.Grace = -time.Second },
-		"1 nodes of -1 ranks":        func(c *launch.Config) { c.Ranks = -1 },
-		"-2 restarts":                func(c *launch.Config) { c.MaxRestarts = -2 },
-		"longest back-off":           func(c *launch.Config) { c.Backoff = time.Hour },
-		"the address must belong to": func(c *launch.Config) { c.Rendezvous = "192.0.2.1:0" },
+		"a grace of -1s":                     func(c *launch.Config) { c.Grace = -time.Second },
+		"1 nodes of -1 ranks":                func(c *launch.Config) { c.Ranks = -1 },
+		"-2 restarts":                        func(c *launch.Config) { c.MaxRestarts = -2 },
+		"longest back-off":                   func(c *launch.Config) { c.Backoff = time.Hour },
+		"the address must belong to":         func(c *launch.Config) { c.Rendezvous = "192.0.2.1:0" },
 	} {
 		cfg := good
 		change(&cfg)

@@ -74,7 +74,7 @@ func TestRunIsThatOfNodeZero(t *testing.T) {
 	zero := start(t, cfg)
 	cfg, _ = node(t, 1, "localhost:"+port, "other", "meet")
 	_, err = launch.New(context.Background(), cfg)
-	require.ErrorContains(t, err, "this launcher was given the run id other, that of node 0 has 127.0.0.1:"+port)
+	require.ErrorContains(t, err, "this launcher has run id other, but node 0 has 127.0.0.1:"+port)
 	cfg.RunID = ""
 	one := start(t, cfg)
 	require.Equal(t, zero.RunID(), one.RunID())

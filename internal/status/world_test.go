@@ -52,19 +52,19 @@ func TestJudge(t *testing.T) {
 		sentence string
 	}{
 		"a moment":                        {[]Rank{at(0, 1, 7, 0.1, 2), at(1, 1, 7, 0.1, 2), at(2, 1, 6, 0)}, nil, "no rank is stuck: none has waited for 1s or longer"},
-		"one computes":                    {[]Rank{at(0, 1, 7, 3, 1, 2), at(1, 1, 7, 2, 2), at(2, 1, 6, 0)}, []int{2}, "rank 2 is late: it has not arrived at op 7 of group 1, and waits for nothing"},
-		"one computes between the halves": {[]Rank{combines, computes}, []int{1}, "rank 1 is late: it has not arrived at the combine of op 7 of group 5, and waits for nothing"},
-		"behind another":                  {[]Rank{at(0, 1, 7, 3, 1), at(1, 5, 2, 3, 2), at(2, 1, 6, 0)}, []int{2}, "rank 2 is late: it has not arrived at op 2 of group 5, and waits for nothing"},
-		"stopped a moment":                {[]Rank{at(0, 1, 7, 0.1, 2), at(1, 1, 7, 0.1, 2), in(Stopped, at(2, 1, 6, 0))}, []int{2}, "rank 2 is late: it is waited for in op 7 of group 1, and does not answer"},
-		"dead":                            {[]Rank{at(0, 1, 7, 0.1, 2), at(1, 1, 7, 0.1, 2), in(Dead, at(2, 1, 6, 0))}, []int{2}, "rank 2 is dead, and is waited for in op 7 of group 1"},
+		"one computes":                    {[]Rank{at(0, 1, 7, 3, 1, 2), at(1, 1, 7, 2, 2), at(2, 1, 6, 0)}, []int{2}, "rank 2 is late: it has not arrived at op 7 of group 1, and is not blocked in serry"},
+		"one computes between the halves": {[]Rank{combines, computes}, []int{1}, "rank 1 is late: it has not arrived at the combine of op 7 of group 5, and is not blocked in serry"},
+		"behind another":                  {[]Rank{at(0, 1, 7, 3, 1), at(1, 5, 2, 3, 2), at(2, 1, 6, 0)}, []int{2}, "rank 2 is late: it has not arrived at op 2 of group 5, and is not blocked in serry"},
+		"stopped a moment":                {[]Rank{at(0, 1, 7, 0.1, 2), at(1, 1, 7, 0.1, 2), in(Stopped, at(2, 1, 6, 0))}, []int{2}, "rank 2 is late: others wait for it in op 7 of group 1, and it does not respond"},
+		"dead":                            {[]Rank{at(0, 1, 7, 0.1, 2), at(1, 1, 7, 0.1, 2), in(Dead, at(2, 1, 6, 0))}, []int{2}, "rank 2 is dead, and others wait for it in op 7 of group 1"},
 		"not missed":                      {[]Rank{at(0, 1, 7, 0), in(Silent, at(1, 1, 7, 0)), at(2, 1, 7, 0)}, []int{1}, "rank 1: silent, but no rank is waiting for it yet"},
 		"a ring":                          {[]Rank{at(0, 5, 1, 3, 1), at(1, 6, 1, 3, 0), at(2, 1, 6, 3, 0, 1)}, []int{0, 1}, "deadlock: rank 0 waits in op 1 of group 5 for rank 1, rank 1 waits in op 1 of group 6 for rank 0"},
 		"all have arrived":                {[]Rank{at(0, 1, 7, 3, 1), at(1, 1, 7, 0), at(2, 1, 7, 0)}, nil, "rank 0 waits in op 7 of group 1 for rank 1, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken"},
 		"held in a Boundary":              {[]Rank{at(0, 1, 7, 3, 2), at(1, 1, 7, 3, 2), held}, nil, "rank 0 waits in op 7 of group 1 for rank 2, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken"},
-		"a message":                       {[]Rank{message, at(1, 1, 6, 0)}, []int{1}, "rank 1 is late: it is waited for in a receive with tag 5 of group 1, and waits for nothing"},
+		"a message":                       {[]Rank{message, at(1, 1, 6, 0)}, []int{1}, "rank 1 is late: another rank waits for it in a receive with tag 5 of group 1, and it is not blocked in serry"},
 		"dropped":                         {[]Rank{at(0, 1, 7, 0), in(Out, at(1, 1, 6, 0))}, nil, "no rank is stuck: none has waited for 1s or longer"},
 		"lost":                            {[]Rank{at(0, 1, 7, 0), lost(1), at(2, 1, 7, 0)}, []int{1}, "rank 1 is lost: the other ranks continue without it"},
-		"lost, and one computes":          {[]Rank{at(0, 1, 7, 3, 3), lost(1), lost(2), at(3, 1, 6, 0)}, []int{3, 1, 2}, "rank 3 is late: it has not arrived at op 7 of group 1, and waits for nothing; ranks 1-2 are lost: the other ranks continue without them"},
+		"lost, and one computes":          {[]Rank{at(0, 1, 7, 3, 3), lost(1), lost(2), at(3, 1, 6, 0)}, []int{3, 1, 2}, "rank 3 is late: it has not arrived at op 7 of group 1, and is not blocked in serry; ranks 1-2 are lost: the other ranks continue without them"},
 		"nobody":                          {[]Rank{in(Out, at(1, 1, 6, 0))}, nil, "no rank of this world is left"},
 	} {
 		w := World{ID: strings.Repeat("ab", 16), Epoch: 3, Active: []int{0, 1, 2}, Size: 3, Ranks: c.ranks}

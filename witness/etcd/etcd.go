@@ -77,7 +77,10 @@ func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
 	}
 	w.bg.Go(w.keep)
 	for _, e := range w.ends {
-		w.bg.Go(func() { w.warm(e) })
+		w.bg.Go(func() {
+			defer bug.Caught()
+			w.warm(e)
+		})
 	}
 	return w, nil
 }
@@ -330,7 +333,6 @@ func (w *Etcd) keep() {
 // warm keeps the connection and the login of an endpoint fresh, so that a vote that falls back to it needs only one round trip.
 // Failures are for keep to report: one endpoint that answers is enough.
 func (w *Etcd) warm(e *endpoint) {
-	defer bug.Caught()
 	t := time.NewTicker(warmEvery)
 	defer t.Stop()
 	for {

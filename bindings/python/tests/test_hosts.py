@@ -16,7 +16,6 @@ import time
 from datetime import timedelta
 
 import pytest
-
 import ranks
 
 pytestmark = pytest.mark.serry
@@ -45,7 +44,9 @@ class Hosts:
             names = self.folder / f"hosts{i}"
             names.write_text(f"127.0.0.1 localhost\n127.0.1.1 node{i}\n{self.ips[1 - i]} node{1 - i}\n")
             script = f'hostname node{i} && mount --bind "$0" /etc/hosts && ip link set lo up && echo up && read -r _'
-            holder = subprocess.Popen(["unshare", "--net", "--uts", "--mount", "sh", "-c", script, names], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            holder = subprocess.Popen(
+                ["unshare", "--net", "--uts", "--mount", "sh", "-c", script, names], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            )
             self.processes.append(holder)
             self.pids.append(holder.pid)
             if holder.stdout.readline() != b"up\n":
@@ -163,7 +164,9 @@ def matrix(kinds, quick):
     return [pytest.param(*case, marks=() if case in quick else pytest.mark.long) for case in cases]
 
 
-@pytest.mark.parametrize(("how", "family"), matrix(["env", "name", "tcp", "file", "store", "serry"], [("name", "ipv4"), ("file", "ipv6"), ("tcp", "ipv6")]))
+@pytest.mark.parametrize(
+    ("how", "family"), matrix(["env", "name", "tcp", "file", "store", "serry"], [("name", "ipv4"), ("file", "ipv6"), ("tcp", "ipv6")])
+)
 def test_two_hosts_and_a_kill(how, hosts):
     victim = 1  # its neighbour reports the death to the other host
     got = ranks.run(three_ranks, 3, how, hosts.pids, hosts.ips, hosts.folder, victim, dead=[victim], env=DEFAULTS, **RANKS)

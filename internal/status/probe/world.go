@@ -164,7 +164,7 @@ func World(ctx context.Context, from Source) (*status.World, error) {
 	}
 	if len(v.Members) == 0 {
 		if len(from.Ask) == 0 {
-			return nil, fmt.Errorf("world %x has just ended: no process on this host belongs to it", from.World[:4])
+			return nil, fmt.Errorf("world %x has ended: no process on this host belongs to it", from.World[:4])
 		}
 		var errs []error
 		for _, m := range from.Ask {
