@@ -71,7 +71,7 @@ func TestDumpToAFullDisk(t *testing.T) {
 	defer func() { require.NoError(t, unix.Unmount(dir, 0)) }()
 	_, err := some().State().Dump(dir, "")
 	require.ErrorIs(t, err, unix.ENOSPC)
-	require.ErrorContains(t, err, "is there room")
+	require.ErrorContains(t, err, "check free space")
 	require.Empty(t, files(t, dir))
 }
 
