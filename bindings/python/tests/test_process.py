@@ -281,4 +281,5 @@ def beside_a_crash(rank, store):
 
 def test_an_uncaught_exception_is_a_death(tmp_path):
     [(code, why)] = ranks.run(beside_a_crash, 1, str(tmp_path / "store"), group=False, timeout=120)
-    assert code == 1 and "MemoryError" in why and "left" not in why, why
+    assert code == 1 and "left" not in why, why
+    assert "rank 1 died" in why or "uncaught MemoryError" in why, why  # the kernel's notice may come before the rank's reason
