@@ -6,6 +6,10 @@
 export CHECK_DIR = build/checks
 export STRICT
 
+# Tests import torch many times, which takes twice as long without cached bytecode.
+unexport PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX = $(CURDIR)/build/pycache
+
 step = @scripts/step.sh $(@:check-%=%)
 submake = $(MAKE) --no-print-directory
 
