@@ -117,7 +117,7 @@ func (w *World) discover(ctx context.Context, st rendezvous.Store, over []byte) 
 			return id, nil, false, err
 		}
 		how, err := peek(ctx, id.in(st), foundedKey)
-		if err == nil && fromEarlierRound(&w.cfg, &id, how) {
+		if err == nil && fromEarlierRound(ctx, st, &w.cfg, &id, how) {
 			w.log.Info("replacing the world of an earlier torchrun round", "world", fmt.Sprintf("%x", id.world[:4]))
 			over = b
 			continue
