@@ -163,7 +163,7 @@ func TestMistakesFailTheStepOnAll(t *testing.T) {
 		}
 		return buf.Close(ctx)
 	})
-	require.EqualError(t, &ErrMismatch{Rank: 1, Field: "Policy", Theirs: 2}, "ep: rank 1 has Policy Continue, the lowest rank has Fail")
+	require.EqualError(t, &ErrMismatch{Rank: 1, Field: "Policy", Theirs: 2}, "ep: group rank 1 has Policy Continue, the lowest rank has Fail")
 }
 
 func TestUncastFP8(t *testing.T) {

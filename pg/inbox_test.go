@@ -280,9 +280,9 @@ func TestStartedMessagesEnd(t *testing.T) {
 					return x
 				}
 				_, err := ws[0].StartSend(one, -1, 0)
-				require.ErrorContains(t, err, "send to rank -1: this is rank 0 of 3")
+				require.ErrorContains(t, err, "cannot send to group rank -1: this is rank 0 of 3")
 				_, err = ws[0].StartRecv(one, 0, 0)
-				require.ErrorContains(t, err, "receive from rank 0: this is rank 0 of 3")
+				require.ErrorContains(t, err, "cannot receive from group rank 0: this is rank 0 of 3")
 
 				fill(t, ctx, ws[0].Group, 1)
 				before := runtime.NumGoroutine()

@@ -53,7 +53,7 @@ func TestANewcomerAndTheSilent(t *testing.T) {
 	_ = w.cfg.fill() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
 	_, err := w.ask(t.Context(), silent{}, fault.Member{}, &answers{})
-	require.ErrorContains(t, err, "rank 0 does not answer")
+	require.ErrorContains(t, err, "rank 0 does not respond")
 	require.Less(t, q.now, time.Second)
 
 	m := &fault.Welcome{Gained: slots.Of(1), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 1)}}}

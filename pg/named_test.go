@@ -74,7 +74,7 @@ func TestNamedMismatch(t *testing.T) {
 			return err
 		})
 		require.ErrorIs(t, errs[1], ErrMismatch)
-		require.ErrorContains(t, errs[1], "rank 1 of [0 1 2]")
+		require.ErrorContains(t, errs[1], "rank 1 passed [0 1 2]")
 		for _, r := range []int{0, 2} {
 			require.ErrorIs(t, errs[r], ErrFailed, "rank %d", r)
 		}

@@ -92,11 +92,11 @@ func TestTermsDiffer(t *testing.T) {
 	defer ws[1].Close()
 
 	_, err = join(st, -1, Config{Rejoin: true, Options: Options{Depth: 3}})
-	require.ErrorContains(t, err, "SERRY_DEPTH (Config.Options.Depth) is 3 here, on rank -1, and 2 in the world that rank 1 started")
+	require.ErrorContains(t, err, "SERRY_DEPTH (Config.Options.Depth) is 3 here, on rank -1, but 2 in the world that rank 1 started")
 	_, err = Join(ctx, Config{Rank: -1, Rejoin: true, Peers: []string{ws[0].Invite()}, Retain: 5})
 	require.ErrorContains(t, err, "SERRY_RETAIN_BYTES (Config.Retain) is 5 here")
 	_, err = Join(ctx, Config{Rank: -1, Rejoin: true, Peers: []string{ws[0].Invite()}, Witness: "test://elsewhere"})
-	require.ErrorContains(t, err, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank -1, and test://here in the world that rank 1 started")
+	require.ErrorContains(t, err, "SERRY_WITNESS (Config.Witness) is test://elsewhere here, on rank -1, but test://here in the world that rank 1 started")
 	rejoined(t, ctx, ws, 2, Config{Options: Options{Depth: 2}})
 	require.Equal(t, "test://here", ws[2].cfg.Witness)
 	require.Equal(t, ws[0].Options(), ws[2].Options())

@@ -71,7 +71,7 @@ func TestForcing(t *testing.T) {
 	require.Equal(t, "forced", why(2, Options{Force: TwoLevel, AnyOrder: true}))
 	require.Contains(t, why(1, Options{Force: Ring}), "ring is forced, but it changes the order")
 	require.Contains(t, why(6, Options{Force: Slices}), "but all ranks share memory")
-	require.Contains(t, why(1, Options{Force: Pairwise}), "but it has no all_reduce")
+	require.Contains(t, why(1, Options{Force: Pairwise}), "but it does not support all_reduce")
 }
 
 func TestNames(t *testing.T) {

@@ -49,7 +49,7 @@ func TestMeasure(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(4))
 	cores := host.Allowed()
 	m := measureOn(cores[:1], time.Minute)
-	require.Equal(t, []string{"no hop: this process may use one core only", "no latency: this process may use one core only"}, m.Missing)
+	require.Equal(t, []string{"hop not measured: this process may use one core only", "latency not measured: this process may use one core only"}, m.Missing)
 	require.Positive(t, min(m.Costs.Switch, m.Costs.Copy, m.Costs.Reduce, m.Costs.Message, m.Costs.Byte))
 	if len(cores) > 1 {
 		m = measureOn(cores, time.Minute)
@@ -59,7 +59,7 @@ func TestMeasure(t *testing.T) {
 	}
 	m = measureOn(cores, 0)
 	require.True(t, m.Disturbed)
-	require.Contains(t, m.Missing, "no switch: the cores were busy")
+	require.Contains(t, m.Missing, "switch not measured: the cores were busy")
 	require.Positive(t, m.Costs.Copy)
 	require.Equal(t, cores, host.Allowed())
 }

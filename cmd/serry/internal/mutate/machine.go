@@ -122,7 +122,7 @@ var Machine = []Mutation{
 		New: "	if m.member(m.self) == nil && !broken.Is(\"who is excluded is not told\") {\n",
 	},
 	{
-		Name: "a deadline never ends", Property: "P5", File: "pg/group.go",
+		Name: "a deadline never ends", Property: "P5", File: "pg/waits.go",
 		Old: "	if now-h.started < h.op.Deadline || ",
 		New: `	if broken.Is("a deadline never ends") || now-h.started < h.op.Deadline || `,
 	},
@@ -137,8 +137,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "blame the neighbour", Property: "P6", File: "fault/blame.go",
-		Old: "func (m *Machine) stillIdle(q question) bool {\n",
-		New: "func (m *Machine) stillIdle(q question) bool {\n	if broken.Is(\"blame the neighbour\") {\n		return true\n	}\n",
+		Old: "func (m *Machine) stillIdle(a *answer) bool {\n",
+		New: "func (m *Machine) stillIdle(a *answer) bool {\n	if broken.Is(\"blame the neighbour\") {\n		return true\n	}\n",
 	},
 	{
 		Name: "commit without a quorum", Property: "P7", File: "fault/ballot.go",

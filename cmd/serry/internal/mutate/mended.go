@@ -12,14 +12,14 @@ var Mended = []Mutation{
 	{
 		Name: "late after one answer", Property: "P6", File: "fault/blame.go",
 		Test: "fault TestLateOnlyWhenItSaysSoTwice",
-		Old:  "return !a.mute && !m.stillIdle(a.question)",
-		New:  `return !broken.Is("late after one answer") && !a.mute && !m.stillIdle(a.question)`,
+		Old:  "return !a.mute && !m.stillIdle(&a)",
+		New:  `return !broken.Is("late after one answer") && !a.mute && !m.stillIdle(&a)`,
 	},
 	{
 		Name: "who is held is late", Property: "P6", File: "fault/blame.go",
 		Test: "fault TestWhoIsHeldIsNotLate",
-		Old:  "Missing: a.Missing, Held: a.Held}",
-		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late")}`,
+		Old:  "Missing: a.Missing, Held: a.Held,",
+		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late"),`,
 	},
 	{
 		Name: "a cut never falls", Property: "P5", File: "fault/acceptor.go",
@@ -235,8 +235,8 @@ var Mended = []Mutation{
 	{
 		Name: "a newcomer does not know of a loss where it sends", Property: "P5", File: "pg/join.go",
 		Test: "pg TestANewcomersMessagesFailWithTheLoss",
-		Old:  "if g.pending = x.losses; len(g.pending) > 0 {",
-		New:  `if g.pending = x.losses; len(g.pending) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
+		Old:  "} else if len(g.pending) > 0 {",
+		New:  `} else if len(g.pending) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
 	},
 	{
 		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/grow.go",
