@@ -27,7 +27,7 @@ Exit codes
   1              failure
   2              wrong command line; nothing was done
   3              serry status found a stuck or lost rank
-  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (serry rendezvous exits with 0)
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (serry rendezvous and serry metadata exit with 0)
 
 serry run exits with the code of the first rank that failed.`
 
@@ -51,6 +51,7 @@ func root() *cobra.Command {
 		replayCommand(),
 		statusCommand(),
 		rendezvousCommand(),
+		metadataCommand(),
 		planCommand(),
 		envCommand(),
 		versionCommand(),

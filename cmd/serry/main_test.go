@@ -224,6 +224,7 @@ func TestUsage(t *testing.T) {
 		{"run /nowhere/program", 127, "cannot start /nowhere/program"},
 		{"run /dev/null", 126, "cannot start /dev/null"},
 		{"run --json /nowhere/file true", 1, "--json: open /nowhere/file"},
+		{"metadata --listen nowhere", 2, "want host:port"},
 		{"rendezvous x", 2, "unknown command"},
 		{"rendezvous --listen nowhere", 2, "write host:port"},
 		{"rendezvous --listen 127.0.0.1:70000", 2, "--listen: rendezvous tcp://127.0.0.1:70000"},
@@ -288,7 +289,7 @@ func TestPortInUse(t *testing.T) {
 	require.NoError(t, err)
 	defer func() { _ = l.Close() }()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	for _, a := range []string{"run --rdzv " + l.Addr().String() + " true", "rendezvous --listen " + l.Addr().String()} {
+	for _, a := range []string{"run --rdzv " + l.Addr().String() + " true", "rendezvous --listen " + l.Addr().String(), "metadata --listen " + l.Addr().String()} {
 		var out bytes.Buffer
 		require.Equal(t, 1, run(strings.Fields(a), &out, &out))
 		require.Contains(t, out.String(), "port "+port+" of 127.0.0.1 is in use")

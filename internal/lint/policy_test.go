@@ -72,6 +72,10 @@ const policy = `
 	witness < fault/agent;
 	witness/etcd < bindings, examples, cmd/serry/internal/chaos, cmd;
 
+	# Where the names of transfer engines are published.
+	NONE < internal/etcdlogin < witness/etcd;
+	internal/etcdlogin, internal/bug, internal/fork, internal/redact < internal/metadata < transfer, cmd;
+
 	# Moving and keeping.
 	mesh < transfer;
 	transfer, store/place, rendezvous < store/master < store;

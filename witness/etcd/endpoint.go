@@ -17,6 +17,8 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/serry-project/serry/internal/etcdlogin"
 )
 
 // endpoint is one member of the etcd, and a client that speaks to it alone. The client is made at the first use.
@@ -56,8 +58,7 @@ func (e *endpoint) client(life context.Context, o *Options) (*clientv3.Client, e
 		}),
 	}
 	if o.User != "" && o.Password != "" {
-		l := newLogin(o.User, o.Password)
-		dial = append(dial, grpc.WithPerRPCCredentials(l), grpc.WithChainUnaryInterceptor(l.intercept))
+		dial = append(dial, etcdlogin.DialOptions(o.User, o.Password)...)
 	}
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{o.scheme() + e.addr}, TLS: o.tls,

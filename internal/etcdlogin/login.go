@@ -1,4 +1,5 @@
-package etcd
+// Package etcdlogin authenticates a connection to etcd with a user name and password.
+package etcdlogin
 
 import (
 	"context"
@@ -20,8 +21,10 @@ type login struct {
 	renewing       chan struct{}          // a lock that a context can give up on
 }
 
-func newLogin(user, password string) *login {
-	return &login{user: user, password: password, renewing: make(chan struct{}, 1)}
+// DialOptions makes one connection log in before its first call, and again whenever its token has expired.
+func DialOptions(user, password string) []grpc.DialOption {
+	l := &login{user: user, password: password, renewing: make(chan struct{}, 1)}
+	return []grpc.DialOption{grpc.WithPerRPCCredentials(l), grpc.WithChainUnaryInterceptor(l.intercept)}
 }
 
 func isLoginCall(method string) bool { return strings.HasSuffix(method, "/Authenticate") }
