@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -32,7 +33,7 @@ func metadataCommand() *cobra.Command {
 		Long:  metadataHelp,
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			_, port, err := net.SplitHostPort(listen)
+			host, port, err := net.SplitHostPort(listen)
 			if _, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil {
 				return &exitCode{exitUsage, fmt.Errorf("--listen %q: want host:port, [IPv6]:port or :port, with a port from 0 to 65535", listen)}
 			}
@@ -40,7 +41,7 @@ func metadataCommand() *cobra.Command {
 			defer s.release()
 			l, err := net.Listen("tcp", listen)
 			if errors.Is(err, syscall.EADDRINUSE) {
-				return fmt.Errorf("%w; stop the process that listens there, or choose another port", err)
+				return fmt.Errorf("port %s of %s is in use: stop the process that listens there, or choose another port", port, cmp.Or(host, "this host"))
 			} else if err != nil {
 				return err
 			}
