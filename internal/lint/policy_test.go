@@ -51,6 +51,7 @@ const policy = `
 	device/stream
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;
+	device < internal/region;
 
 	# What a process has once.
 	internal/knob < rendezvous;

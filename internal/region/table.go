@@ -1,0 +1,143 @@
+// Package region is the table of registered memory that the transports of a channel share. Peers on the same host read the table
+// directly (View), so a one-sided read needs no help from its owner.
+package region
+
+import (
+	crand "crypto/rand"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+)
+
+const (
+	pageSlots = 256
+	maxPages  = 4096
+
+	// MaxRegions is the most regions that a Table holds at once.
+	MaxRegions = pageSlots * maxPages
+)
+
+// slot is the part of a region that peers read. Its secret is 0 while it is free.
+type slot struct {
+	secret             atomic.Uint64
+	addr, size, access uint64
+}
+
+const slotBytes = 32
+
+// page starts with its slots, so its address is that of the first slot.
+type page struct {
+	slots [pageSlots]slot
+	spans [pageSlots]device.Span
+}
+
+// Table is a device.Registry. A key's ID is the index of its slot, and its secret is random.
+type Table struct {
+	mu     sync.RWMutex
+	pages  *[maxPages]*page // neither the directory nor a page ever moves
+	used   uint64           // slots that have been handed out
+	free   []uint64
+	random *rand.ChaCha8
+}
+
+// NewTable returns an empty table.
+func NewTable() *Table {
+	var seed [32]byte
+	_, _ = crand.Read(seed[:])
+	return &Table{pages: new([maxPages]*page), random: rand.NewChaCha8(seed)}
+}
+
+// Register implements device.Registry.
+func (t *Table) Register(s device.Span, access device.Access) (device.Key, error) {
+	if len(s.Bytes) == 0 {
+		return device.Key{}, errors.New("cannot register an empty region")
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := t.used
+	switch n := len(t.free); {
+	case n > 0:
+		id, t.free = t.free[n-1], t.free[:n-1]
+	case id == MaxRegions:
+		return device.Key{}, fmt.Errorf("%d regions are registered, which is the limit: register fewer and larger ones", MaxRegions)
+	default:
+		if t.used++; id%pageSlots == 0 {
+			t.pages[id/pageSlots] = new(page)
+		}
+	}
+	key := device.Key{ID: id}
+	for key.Secret == 0 {
+		key.Secret = t.random.Uint64()
+	}
+	p := t.pages[id/pageSlots]
+	p.spans[id%pageSlots] = s
+	e := &p.slots[id%pageSlots]
+	e.addr, e.size, e.access = cma.Addr(s.Bytes), uint64(len(s.Bytes)), uint64(access)
+	e.secret.Store(key.Secret)
+	return key, nil
+}
+
+// Revoke implements device.Registry.
+func (t *Table) Revoke(k device.Key) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if e, span := t.find(k); e != nil {
+		e.secret.Store(0)
+		*span = device.Span{}
+		t.free = append(t.free, k.ID)
+	}
+}
+
+func (t *Table) find(k device.Key) (*slot, *device.Span) {
+	if k.ID >= t.used || k.Secret == 0 {
+		return nil, nil
+	}
+	p, i := t.pages[k.ID/pageSlots], k.ID%pageSlots
+	if p.slots[i].secret.Load() != k.Secret {
+		return nil, nil
+	}
+	return &p.slots[i], &p.spans[i]
+}
+
+// RLock keeps all keys valid until RUnlock. Revoke waits for it, so hold it only for one copy or one non-blocking system call.
+func (t *Table) RLock() { t.mu.RLock() }
+
+// RUnlock ends RLock.
+func (t *Table) RUnlock() { t.mu.RUnlock() }
+
+// Resolve returns n bytes of a region from offset on, or device.ErrKey, ErrAccess or ErrRange. The caller holds RLock for as long
+// as it uses them.
+func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]byte, error) {
+	e, span := t.find(k)
+	if e == nil {
+		return nil, device.ErrKey
+	}
+	if err := check(e.size, device.Access(e.access), offset, n, need); err != nil {
+		return nil, err
+	}
+	return span.Bytes[offset : offset+n : offset+n], nil
+}
+
+// Span returns what was registered under a key that allows reading. The caller holds RLock.
+func (t *Table) Span(k device.Key) (device.Span, error) {
+	if _, err := t.Resolve(k, 0, 0, device.RemoteRead); err != nil {
+		return device.Span{}, err
+	}
+	_, span := t.find(k)
+	return *span, nil
+}
+
+func check(size uint64, have device.Access, offset, n uint64, need device.Access) error {
+	switch {
+	case have&need != need:
+		return device.ErrAccess
+	case offset > size || n > size-offset:
+		return device.ErrRange
+	}
+	return nil
+}
