@@ -21,6 +21,7 @@ type Link struct {
 	polling    bool
 	frame      device.Frame // what fn gets
 	ready      chan struct{}
+	lost       func() // of a Remote's end: called when the end of the stream arrives
 }
 
 var _ device.Link = (*Link)(nil)
@@ -31,9 +32,12 @@ type parcel struct {
 	payload        []byte // from the pool
 	depart, arrive time.Duration
 	end            bool
+
+	carried int    // bytes of one-sided traffic, which has no payload here
+	arrived func() // nil: it is a frame
 }
 
-func (p *parcel) size() int { return wire.Size + len(p.payload) }
+func (p *parcel) size() int { return wire.Size + len(p.payload) + p.carried }
 
 // credit is bytes that the peer has polled, and when the sender learns of it.
 type credit struct {
@@ -105,7 +109,7 @@ func (d *direction) truncate(keep int) {
 }
 
 func (d *direction) drop(p parcel) {
-	if p.end {
+	if p.end || p.arrived != nil {
 		return
 	}
 	d.bytes -= p.size()
@@ -127,8 +131,15 @@ func (d *direction) next() (due time.Duration, ok bool) {
 
 func (d *direction) deliver(now time.Duration) {
 	for !d.blocked && d.queue.len() > 0 && d.queue.at(0).arrive <= now {
-		d.inbox.push(d.queue.pop())
-		d.to.signal()
+		switch p := d.queue.pop(); {
+		case p.arrived != nil:
+			d.to.net.arrived.push(p.arrived)
+		case p.end && d.to.lost != nil:
+			d.to.net.arrived.push(d.to.lost)
+		default:
+			d.inbox.push(p)
+			d.to.signal()
+		}
 	}
 	d.reap(now)
 }
@@ -342,10 +353,14 @@ func (n *Network) recycle(b []byte) {
 	if len(b) == 0 {
 		return
 	}
-	b[0] = 0xDB
-	for done := 1; done < len(b); done *= 2 {
-		copy(b[done:], b[:done])
-	}
+	spoil(b)
 	class := bits.Len(uint(len(b) - 1))
 	n.pool[class] = append(n.pool[class], b)
+}
+
+// spoil overwrites memory whose contents nobody may rely on.
+func spoil(b []byte) {
+	for done := copy(b, "\xDB"); done < len(b); done *= 2 {
+		copy(b[done:], b[:done])
+	}
 }

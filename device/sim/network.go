@@ -5,6 +5,8 @@
 // end, Poll hands it over. The chance of every direction of every link is a stream of its own, so what befalls a frame
 // depends on the seed and on what was sent before it in that direction, not on how goroutines interleave elsewhere.
 //
+// One-sided access (Registry, Remote) runs on the same network, or on any other clock through a Path.
+//
 // A test steps the clock itself, from Next to Next, or lets Drive do it in a goroutine, in real time or in the bubble of
 // testing/synctest; there a waiter sleeps on Link.Ready.
 package sim
@@ -60,6 +62,7 @@ type Network struct {
 	oneWay  map[[2]int]bool      // from, to: nothing gets through
 	alone   map[int]bool         // nodes that Isolate cut off
 	pool    [25][][]byte         // free payload buffers by log2 of their size
+	arrived ring[func()]         // one-sided traffic that is due
 	scratch [wire.Size]byte
 }
 
@@ -151,8 +154,9 @@ func (n *Network) Next() (at time.Duration, ok bool) {
 // from the clock as it is then: for exact times go from Next to Next.
 func (n *Network) Advance(now time.Duration) {
 	n.mu.Lock()
-	defer n.mu.Unlock()
 	n.advance(now)
+	n.mu.Unlock()
+	n.callArrived()
 }
 
 func (n *Network) advance(now time.Duration) {
@@ -197,6 +201,7 @@ func (n *Network) Drive(stop <-chan struct{}) {
 			wait = n.events[0].due - n.now
 		}
 		n.mu.Unlock()
+		n.callArrived()
 		timer.Reset(wait)
 		select {
 		case <-timer.C:

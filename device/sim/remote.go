@@ -1,0 +1,231 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/serry-project/serry/device"
+)
+
+// Path delays the traffic between a Remote and the owner of the regions. Network.Remote makes one; a simulation with its own
+// clock brings its own.
+type Path interface {
+	// Carry calls arrive once n bytes that are sent now have reached the owner (toOwner) or the Remote, or never if the path stays
+	// cut. It does not call arrive itself.
+	Carry(toOwner bool, n int, arrive func())
+}
+
+// Remote is a device.Remote on a virtual clock. It moves bytes as late as a transport may, so that a caller who revokes a key or
+// reuses a buffer too early is noticed: Post overwrites the destinations of reads with garbage, and the bytes are copied
+// when the last of them has arrived.
+type Remote struct {
+	owner *Registry
+	path  Path
+
+	mu      sync.Mutex
+	err     error   // why all work fails
+	pending []*post // oldest first
+	free    []*post
+}
+
+var _ device.Remote = (*Remote)(nil)
+
+// NewRemote returns access to the regions of owner.
+func NewRemote(owner *Registry, path Path) *Remote { return &Remote{owner: owner, path: path} }
+
+// requestBytes is what a request, or a response without data, takes on the path.
+const requestBytes = 32
+
+// post is the work of one Post. It travels to the owner and back.
+type post struct {
+	queue    *queue // nil: it was drained, or has failed
+	id       uint64
+	requests []device.Request
+	reads    int // bytes
+	err      error
+
+	atOwner, atRemote func()
+}
+
+// NewQueue implements device.Remote.
+func (r *Remote) NewQueue() device.Queue { return &queue{remote: r} }
+
+// Map implements device.Remote. Simulated processes share no memory through it.
+func (r *Remote) Map(context.Context, device.Key) ([]byte, func(), error) {
+	return nil, nil, fmt.Errorf("sim: mapping a region: %w", errors.ErrUnsupported)
+}
+
+// Caps implements device.Remote.
+func (r *Remote) Caps() device.Caps {
+	return device.Caps{Name: "sim", OneSidedPut: true, OneSidedGet: true}
+}
+
+// Close implements device.Remote.
+func (r *Remote) Close() error {
+	r.fail(fmt.Errorf("sim: %w", device.ErrClosed))
+	return nil
+}
+
+// Lose tells the Remote that the owner's process has ended: pending and later work fails with device.ErrLost.
+func (r *Remote) Lose() {
+	r.fail(fmt.Errorf("sim: the owner of the regions has ended: %w", device.ErrLost))
+}
+
+func (r *Remote) fail(err error) {
+	r.mu.Lock()
+	if r.err == nil {
+		r.err = err
+	}
+	var wakes []func()
+	for _, p := range r.pending {
+		wakes = append(wakes, p.queue.complete(p.id, r.err))
+		p.queue, p.requests = nil, nil
+	}
+	r.pending = nil
+	r.mu.Unlock()
+	for _, wake := range wakes {
+		wake()
+	}
+}
+
+// Any reports whether match is true for the local memory of some pending request. Checkers use it to find work that was not drained.
+func (r *Remote) Any(match func([]byte) bool) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range r.pending {
+		if slices.ContainsFunc(p.requests, func(q device.Request) bool { return match(q.Local) }) {
+			return true
+		}
+	}
+	return false
+}
+
+func (r *Remote) newPost() *post {
+	if n := len(r.free); n > 0 {
+		p := r.free[n-1]
+		r.free = r.free[:n-1]
+		return p
+	}
+	p := &post{}
+	p.atOwner, p.atRemote = func() { r.reachOwner(p) }, func() { r.reachRemote(p) }
+	return p
+}
+
+// serve carries out the requests of a post that have one direction.
+func (r *Remote) serve(p *post, op device.Op) {
+	for i := 0; i < len(p.requests) && p.err == nil; i++ {
+		if p.requests[i].Op == op {
+			p.err = r.owner.serve(&p.requests[i])
+		}
+	}
+}
+
+func (r *Remote) reachOwner(p *post) {
+	r.mu.Lock()
+	if p.queue == nil {
+		r.free = append(r.free, p)
+		r.mu.Unlock()
+		return
+	}
+	r.serve(p, device.Write)
+	r.mu.Unlock()
+	r.path.Carry(false, requestBytes+p.reads, p.atRemote)
+}
+
+func (r *Remote) reachRemote(p *post) {
+	wake := noWake
+	r.mu.Lock()
+	if p.queue != nil {
+		r.serve(p, device.Read)
+		wake = p.queue.complete(p.id, p.err)
+		r.pending = slices.DeleteFunc(r.pending, func(x *post) bool { return x == p })
+	}
+	p.queue, p.requests = nil, nil
+	r.free = append(r.free, p)
+	r.mu.Unlock()
+	wake()
+}
+
+// queue is a device.Queue. The mutex of its Remote guards it.
+type queue struct {
+	remote *Remote
+	done   ring[device.Completion]
+	wake   func()
+}
+
+func noWake() {}
+
+// complete adds a completion, and returns what to call once the mutex is released.
+func (q *queue) complete(id uint64, err error) (wake func()) {
+	q.done.push(device.Completion{ID: id, Err: err})
+	if wake, q.wake = q.wake, nil; wake == nil {
+		return noWake
+	}
+	return wake
+}
+
+func (q *queue) Post(id uint64, requests []device.Request) {
+	r := q.remote
+	r.mu.Lock()
+	if r.err != nil {
+		wake := q.complete(id, r.err)
+		r.mu.Unlock()
+		wake()
+		return
+	}
+	p, sent := r.newPost(), requestBytes*len(requests)
+	p.queue, p.id, p.requests, p.reads, p.err = q, id, requests, 0, nil
+	for _, x := range requests {
+		if x.Op == device.Write {
+			sent += len(x.Local)
+		} else {
+			p.reads += len(x.Local)
+			spoil(x.Local)
+		}
+	}
+	r.pending = append(r.pending, p)
+	r.mu.Unlock()
+	r.path.Carry(true, sent, p.atOwner)
+}
+
+func (q *queue) Poll(done []device.Completion) (n int) {
+	q.remote.mu.Lock()
+	defer q.remote.mu.Unlock()
+	for ; n < len(done) && q.done.len() > 0; n++ {
+		done[n] = q.done.pop()
+	}
+	return n
+}
+
+func (q *queue) Arm(wake func()) {
+	q.remote.mu.Lock()
+	ready := q.done.len() > 0
+	if q.wake = wake; ready {
+		q.wake = nil
+	}
+	q.remote.mu.Unlock()
+	if ready {
+		wake()
+	}
+}
+
+// Drain never has to wait: the bytes of a write are copied when it reaches the owner, so a drained one cannot land.
+func (q *queue) Drain(context.Context) error {
+	r := q.remote
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.pending = slices.DeleteFunc(r.pending, func(p *post) bool {
+		if p.queue != q {
+			return false
+		}
+		p.queue, p.requests = nil, nil
+		return true
+	})
+	for q.done.len() > 0 {
+		q.done.pop()
+	}
+	return nil
+}
