@@ -77,6 +77,9 @@ const policy = `
 	NONE < internal/etcdlogin < witness/etcd;
 	internal/etcdlogin, internal/bug, internal/fork, internal/redact < internal/metadata < transfer, cmd;
 
+	# Mooncake's engine interface and wire protocol.
+	internal/bug, internal/fork, internal/region < internal/mooncake/protocol;
+
 	# Moving and keeping.
 	mesh < transfer;
 	transfer, store/place, rendezvous < store/master < store;
