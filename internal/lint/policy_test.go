@@ -52,6 +52,7 @@ const policy = `
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
+	internal/region, device/tcp < internal/rma;
 
 	# What a process has once.
 	internal/knob < rendezvous;

@@ -38,9 +38,11 @@ type page struct {
 
 // Table is a device.Registry. A key's ID is the index of its slot, and its secret is random.
 type Table struct {
-	mu     sync.RWMutex
-	pages  *[maxPages]*page // neither the directory nor a page ever moves
-	used   uint64           // slots that have been handed out
+	mu    sync.RWMutex     // keeps keys valid; Register does not take it
+	pages *[maxPages]*page // neither the directory nor a page ever moves
+	used  atomic.Uint64    // slots that have been handed out
+
+	alloc  sync.Mutex // guards what follows; taken after mu
 	free   []uint64
 	random *rand.ChaCha8
 }
@@ -57,18 +59,19 @@ func (t *Table) Register(s device.Span, access device.Access) (device.Key, error
 	if len(s.Bytes) == 0 {
 		return device.Key{}, errors.New("cannot register an empty region")
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	id := t.used
+	t.alloc.Lock()
+	defer t.alloc.Unlock()
+	id := t.used.Load()
 	switch n := len(t.free); {
 	case n > 0:
 		id, t.free = t.free[n-1], t.free[:n-1]
 	case id == MaxRegions:
 		return device.Key{}, fmt.Errorf("%d regions are registered, which is the limit: register fewer and larger ones", MaxRegions)
 	default:
-		if t.used++; id%pageSlots == 0 {
+		if id%pageSlots == 0 {
 			t.pages[id/pageSlots] = new(page)
 		}
+		t.used.Add(1)
 	}
 	key := device.Key{ID: id}
 	for key.Secret == 0 {
@@ -89,12 +92,14 @@ func (t *Table) Revoke(k device.Key) {
 	if e, span := t.find(k); e != nil {
 		e.secret.Store(0)
 		*span = device.Span{}
+		t.alloc.Lock()
 		t.free = append(t.free, k.ID)
+		t.alloc.Unlock()
 	}
 }
 
 func (t *Table) find(k device.Key) (*slot, *device.Span) {
-	if k.ID >= t.used || k.Secret == 0 {
+	if k.ID >= t.used.Load() || k.Secret == 0 {
 		return nil, nil
 	}
 	p, i := t.pages[k.ID/pageSlots], k.ID%pageSlots

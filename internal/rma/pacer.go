@@ -1,0 +1,53 @@
+package rma
+
+import "time"
+
+const (
+	minSliceBytes = 64 << 10
+	sliceTime     = 2 * time.Millisecond
+	initialRate   = 128e6 // bytes per second
+	maxWindow     = 64 << 20
+
+	// sampleBytes is the smallest slice whose time says more about bandwidth than about latency.
+	sampleBytes = 32 << 10
+	// decay is the weight of earlier samples against a new one.
+	decay = 0.85
+)
+
+// pacer measures the speed of a lane, and derives how much work it should hold: enough to keep its path busy, and so little that
+// a slow path does not hold up the end of a batch, and that other traffic does not queue long behind it. Times are arguments.
+type pacer struct {
+	bytes, seconds float64 // decayed sums of the samples
+	rtt            time.Duration
+	lastDone       time.Duration
+}
+
+// observe records a slice that was given to the lane at start and has completed now.
+func (p *pacer) observe(bytes int, start, now time.Duration) {
+	p.rtt = min(p.rtt, now-start)
+	if bytes >= sampleBytes {
+		p.bytes = decay*p.bytes + float64(bytes)
+		p.seconds = decay*p.seconds + max(now-max(start, p.lastDone), time.Microsecond).Seconds()
+	}
+	p.lastDone = now
+}
+
+// rate is in bytes per second.
+func (p *pacer) rate() float64 {
+	if p.seconds == 0 {
+		return initialRate
+	}
+	return p.bytes / p.seconds
+}
+
+func (p *pacer) sliceBytes() int {
+	return int(min(max(p.rate()*sliceTime.Seconds(), minSliceBytes), maxSliceBytes)) &^ (minSliceBytes - 1)
+}
+
+// window is the bytes that the lane may hold. It covers two round trips, so it doubles until the path is the limit.
+func (p *pacer) window() int {
+	return max(3*p.sliceBytes(), int(min(p.rate()*(2*p.rtt+time.Millisecond).Seconds(), maxWindow)))
+}
+
+// finish estimates the seconds until a lane that holds so many bytes would complete one more small slice.
+func (p *pacer) finish(held int) float64 { return float64(held+minSliceBytes) / p.rate() }

@@ -1,0 +1,395 @@
+package rma
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
+)
+
+// maxChecksumFailures is how often a slice may arrive damaged before its work fails.
+const maxChecksumFailures = 8
+
+// Remote implements device.Remote. It schedules the work of its queues over the lanes of a pool.
+type Remote struct {
+	route   Route
+	options Options
+
+	mu      sync.Mutex
+	pool    pool
+	fences  fences
+	waiting []*work   // with bytes that are in no slice; they take turns
+	turn    int       // index in waiting
+	repeat  sliceList // from broken lanes, or damaged
+	err     error     // why it is closed
+	stats   Stats
+
+	spareSlices sliceList
+	spareWorks  []*work
+}
+
+// NewRemote returns a Remote that connects when it is first used.
+func NewRemote(route Route, o Options) *Remote {
+	r := &Remote{route: route, options: o.withDefaults()}
+	r.pool.init(r)
+	return r
+}
+
+func now() time.Duration { return time.Duration(host.Nanotime()) }
+
+// NewQueue implements device.Remote.
+func (r *Remote) NewQueue() device.Queue { return &queue{remote: r} }
+
+// Close implements device.Remote. No wake function is called after it has returned.
+func (r *Remote) Close() error {
+	r.mu.Lock()
+	if r.err == nil {
+		r.err = fmt.Errorf("connection to %s: %w", r.route.Peer, device.ErrClosed)
+		r.pool.close()
+		r.failWaiting(r.err)
+		r.fences.changed()
+	}
+	r.mu.Unlock()
+	r.pool.goroutines.Wait()
+	return nil
+}
+
+// post takes new work. If it returns a lane, the work is one small slice there, and the caller sends it.
+func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error) *lane {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var w *work
+	if n := len(r.spareWorks); n > 0 {
+		w, r.spareWorks = r.spareWorks[n-1], r.spareWorks[:n-1]
+	} else {
+		w = new(work)
+	}
+	*w = work{queue: q, epoch: q.epoch, id: id, requests: requests, index: len(q.works), err: err}
+	q.works = append(q.works, w)
+	if w.err == nil {
+		w.err = r.err
+	}
+	if w.err != nil || w.exhausted() {
+		r.settle(w)
+		return nil
+	}
+	w.waiting = true
+	r.waiting = append(r.waiting, w)
+	if l := r.pool.idle(); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && small(requests) {
+		s := r.nextSlice(inlineBytes)
+		if r.assign(l, s); !w.waiting {
+			s.inline = true
+			return l
+		}
+		signal(l.requests)
+	}
+	r.dispatch()
+	return nil
+}
+
+func small(requests []device.Request) bool {
+	n := 0
+	for i := 0; i < len(requests) && n <= inlineBytes; i++ {
+		n += len(requests[i].Local) + 1
+	}
+	return n <= inlineBytes+len(requests) && len(requests) <= maxEntries
+}
+
+func (r *Remote) hasWork() bool { return len(r.waiting) > 0 || r.repeat.head != nil }
+
+// dispatch gives slices to lanes that have room, and asks for more lanes if work is left.
+func (r *Remote) dispatch() {
+	for r.hasWork() {
+		l := r.pool.best()
+		if l == nil {
+			break
+		}
+		r.sendFences(l)
+		r.assign(l, r.nextSlice(l.pacer.sliceBytes()))
+		signal(l.requests)
+	}
+	if r.fences.awaited > 0 && !r.fences.none() {
+		for _, l := range r.pool.lanes {
+			r.sendFences(l)
+			signal(l.requests)
+		}
+	}
+	r.pool.grow(r.hasWork() || len(r.pool.lanes) == 0 && r.fences.awaited > 0)
+}
+
+// sendFences puts the fences that are not confirmed yet in front of a lane's next slice.
+func (r *Remote) sendFences(l *lane) {
+	for i := range r.fences.open {
+		if f := &r.fences.open[i]; !slices.Contains(f.sentOn, l) {
+			f.sentOn = append(f.sentOn, l)
+			s := r.newSlice()
+			*s = slice{fence: f.lane}
+			r.assign(l, s)
+		}
+	}
+}
+
+func (r *Remote) newSlice() *slice {
+	if s := r.spareSlices.pop(); s != nil {
+		return s
+	}
+	return new(slice)
+}
+
+// nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
+func (r *Remote) nextSlice(limit int) *slice {
+	if s := r.repeat.pop(); s != nil {
+		s.inline = false
+		return s
+	}
+	r.turn %= len(r.waiting)
+	w, s := r.waiting[r.turn], r.newSlice()
+	if w.cut(s, limit); w.exhausted() {
+		r.stopCutting(w)
+	} else {
+		r.turn++
+	}
+	return s
+}
+
+func (r *Remote) stopCutting(w *work) {
+	if w.waiting {
+		w.waiting = false
+		i := slices.Index(r.waiting, w)
+		r.waiting = slices.Delete(r.waiting, i, i+1)
+	}
+}
+
+func (r *Remote) assign(l *lane, s *slice) {
+	if s.since = now(); l.held == 0 {
+		l.lastProgress = s.since
+	}
+	l.held += s.cost()
+	l.unsent.push(s)
+	r.pool.watch()
+}
+
+// nextUnsent returns the slice that a lane should send next, with the queue and epoch that guard its memory.
+func (r *Remote) nextUnsent(l *lane) (s *slice, q *queue, epoch uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if s = l.unsent.head; s == nil || l.dead {
+		return nil, nil, 0
+	}
+	if s.work == nil {
+		return s, nil, 0
+	}
+	return s, s.work.queue, s.work.epoch
+}
+
+func (r *Remote) markSent(l *lane) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := l.unsent.pop()
+	if l.sent.push(s); l.dead && s.writes() {
+		r.orphan(l, s)
+	}
+}
+
+func (r *Remote) oldestSent(l *lane) *slice {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l.dead {
+		return nil
+	}
+	return l.sent.head
+}
+
+// finish ends the oldest slice of one of a lane's lists.
+func (r *Remote) finish(l *lane, list *sliceList, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := list.pop()
+	l.held -= s.cost()
+	switch w := s.work; {
+	case w == nil:
+		r.fences.confirm(s.fence)
+		r.spareSlices.push(s)
+	case err == errChecksum && w.err == nil && r.err == nil && s.failures < maxChecksumFailures:
+		s.failures++
+		r.stats.ChecksumErrors++
+		r.repeat.push(s)
+	case err != nil || w.err != nil:
+		r.fail(w, err)
+		r.release(s)
+	default:
+		l.pacer.observe(s.bytes, s.since, now())
+		l.path.bytes[s.op] += uint64(s.bytes)
+		r.release(s)
+	}
+	r.dispatch()
+}
+
+// fail stops a work. It completes when the slices that lanes hold have ended.
+func (r *Remote) fail(w *work, err error) {
+	if w.err != nil {
+		return
+	}
+	w.err = err
+	r.stopCutting(w)
+	all := r.repeat
+	r.repeat = sliceList{}
+	for s := all.pop(); s != nil; s = all.pop() {
+		if s.work != w {
+			r.repeat.push(s)
+			continue
+		}
+		s.work = nil
+		r.spareSlices.push(s)
+		w.slices--
+	}
+}
+
+// release ends a slice of a work.
+func (r *Remote) release(s *slice) {
+	w := s.work
+	s.work = nil
+	r.spareSlices.push(s)
+	w.slices--
+	r.settle(w)
+}
+
+// settle completes a work if nothing of it is left.
+func (r *Remote) settle(w *work) {
+	q := w.queue
+	if w.slices > 0 || w.waiting || w.epoch != q.epoch {
+		return
+	}
+	last := q.works[len(q.works)-1]
+	q.works[w.index], last.index = last, w.index
+	q.works = q.works[:len(q.works)-1]
+	if w.err != nil && w.orphans && !r.fences.none() {
+		w.err = fmt.Errorf("%w; %w", w.err, device.ErrMayLand)
+		q.unfenced = true
+	}
+	q.complete(w.id, w.err)
+	*w = work{}
+	r.spareWorks = append(r.spareWorks, w)
+}
+
+// failWaiting fails all work that waits for a lane.
+func (r *Remote) failWaiting(err error) {
+	for len(r.waiting) > 0 {
+		w := r.waiting[0]
+		r.fail(w, err)
+		r.settle(w)
+	}
+	for r.repeat.head != nil {
+		w := r.repeat.head.work
+		r.fail(w, err)
+		r.settle(w)
+	}
+}
+
+// broken kills a lane after an error on it.
+func (r *Remote) broken(l *lane, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.kill(l, err)
+}
+
+// kill closes a lane. Its slices are repeated once its goroutines have let go of them (retire).
+func (r *Remote) kill(l *lane, why error) {
+	if l.dead {
+		return
+	}
+	l.dead = true
+	if l.permit != nil {
+		l.permit.Withdraw()
+	}
+	l.pipe.close()
+	close(l.ended)
+	for s := l.sent.head; s != nil; s = s.next {
+		if s.writes() {
+			r.orphan(l, s)
+		}
+	}
+	r.pool.remove(l, why)
+}
+
+// orphan notes a write that may be under way on a dead lane.
+func (r *Remote) orphan(l *lane, s *slice) {
+	s.work.orphans = true
+	r.fences.add(l)
+}
+
+// retire takes back the slices of a dead lane.
+func (r *Remote) retire(l *lane) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l.permit != nil && !l.fenced {
+		l.permit.Free()
+	}
+	for _, list := range []*sliceList{&l.sent, &l.unsent} {
+		for s := list.pop(); s != nil; s = list.pop() {
+			switch w := s.work; {
+			case w == nil:
+				r.spareSlices.push(s)
+			case w.err != nil || r.err != nil:
+				r.fail(w, r.err)
+				r.release(s)
+			default:
+				r.stats.Retries++
+				r.repeat.push(s)
+			}
+		}
+	}
+	r.dispatch()
+}
+
+// cancel drains a queue, whose guard the caller holds. It returns the lanes that must be fenced before its writes are known to have
+// ended, and whether one of them lets the target read this process's memory.
+func (r *Remote) cancel(q *queue) (unfenced []uint64, pulled bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, l := range slices.Backward(r.pool.lanes) {
+		for s := l.sent.head; s != nil && !l.dead; s = s.next {
+			if s.writes() && s.work.queue == q {
+				r.kill(l, errDrained)
+			}
+		}
+	}
+	for _, w := range q.works {
+		q.unfenced = q.unfenced || w.orphans
+		r.fail(w, errDrained)
+	}
+	if q.unfenced {
+		unfenced, pulled = r.fences.list()
+	}
+	clear(q.works)
+	clear(q.done)
+	q.epoch++
+	q.works, q.done, q.wake, q.unfenced = q.works[:0], q.done[:0], nil, false
+	q.ready.Store(false)
+	return unfenced, pulled
+}
+
+// awaitFences reports whether the target confirmed the end of the lanes before ctx was done.
+func (r *Remote) awaitFences(ctx context.Context, lanes []uint64) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.fences.awaited++
+	defer func() { r.fences.awaited-- }()
+	for slices.ContainsFunc(lanes, r.fences.has) {
+		if r.dispatch(); r.err != nil || ctx.Err() != nil || r.pool.lost() != nil {
+			return false
+		}
+		change := r.fences.next()
+		r.mu.Unlock()
+		select {
+		case <-change:
+		case <-ctx.Done():
+		}
+		r.mu.Lock()
+	}
+	return true
+}

@@ -1,0 +1,104 @@
+package rma
+
+import (
+	"crypto/rand"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/region"
+)
+
+// Server gives peers access to the regions of a table.
+type Server struct {
+	table   *region.Table
+	options Options
+
+	mu       sync.Mutex
+	sessions map[uint64]*session // by lane id
+	closed   bool
+}
+
+// NewServer returns a server for the regions of t.
+func NewServer(t *region.Table, o Options) *Server {
+	return &Server{table: t, options: o.withDefaults(), sessions: map[uint64]*session{}}
+}
+
+// Counters are the payload bytes that a peer has read from and written into this process. Reads in one copy are not seen here.
+type Counters struct{ Read, Written atomic.Uint64 }
+
+// Serve answers the requests on an authenticated connection until it ends, and closes it.
+func (s *Server) Serve(c net.Conn) { s.ServeCounted(c, new(Counters)) }
+
+// ServeCounted is Serve, and adds what the connection moves to counters.
+func (s *Server) ServeCounted(c net.Conn, counters *Counters) {
+	defer c.Close()
+	if err := s.serve(c, counters); errors.Is(err, errCorrupt) {
+		s.options.Log.Warn("dropping a transfer connection", "from", c.RemoteAddr().String(), "error", err)
+	}
+}
+
+func (s *Server) serve(c net.Conn, counters *Counters) error {
+	_ = c.SetDeadline(time.Now().Add(setupTimeout))
+	theirs, err := readHello(c)
+	switch {
+	case errors.Is(err, device.ErrLost): // the answer tells the initiator our version
+		_, _ = c.Write(hello{}.encode())
+		return err
+	case err != nil:
+		return err
+	case theirs.flags&flagMap != 0:
+		return serveMapping(c, device.Key{ID: theirs.words[0], Secret: theirs.words[1]}, s.table)
+	}
+	// The session is listed before its id is sent, so that a fence cannot overtake it.
+	var id [8]byte
+	_, _ = rand.Read(id[:])
+	x := &session{server: s, socket: c, counters: counters}
+	if !s.add(le.Uint64(id[:]), x) {
+		return device.ErrClosed
+	}
+	defer s.fence(le.Uint64(id[:]))
+	conn, err := acceptLane(c, theirs, le.Uint64(id[:]), s.table, s.options)
+	if err != nil {
+		return err
+	}
+	defer conn.pipe.free()
+	defer conn.pipe.close()
+	return x.run(conn)
+}
+
+func (s *Server) add(id uint64, x *session) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.closed {
+		s.sessions[id] = x
+	}
+	return !s.closed
+}
+
+// fence ends a lane. When it returns, the lane touches no region any more.
+func (s *Server) fence(id uint64) {
+	s.mu.Lock()
+	x := s.sessions[id]
+	s.mu.Unlock()
+	if x == nil {
+		return
+	}
+	x.fence()
+	s.mu.Lock()
+	delete(s.sessions, id)
+	s.mu.Unlock()
+}
+
+// Close ends all connections. When it returns, the server touches no region any more.
+func (s *Server) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closed = true
+	for _, x := range s.sessions {
+		x.fence()
+	}
+}

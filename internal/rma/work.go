@@ -1,0 +1,147 @@
+package rma
+
+import (
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+)
+
+// work is one Post. Its fields are guarded by Remote.mu.
+type work struct {
+	queue    *queue
+	epoch    uint64 // of the queue: the work is drained once they differ
+	id       uint64
+	requests []device.Request
+	index    int // in queue.works
+
+	next    position // the first byte that is in no slice yet
+	slices  int      // that are not finished
+	waiting bool     // it is in Remote.waiting
+	err     error
+	orphans bool // a write of it was on a lane that broke
+}
+
+// position is a byte in a list of requests.
+type position struct{ request, offset int }
+
+// slice is up to maxEntries consecutive parts of a work's requests, all in one direction; or a fence.
+type slice struct {
+	work  *work // nil for a fence
+	fence uint64
+	op    device.Op
+	start position
+	bytes int
+	parts int
+
+	since    time.Duration // when it was given to its lane
+	failures int           // of its checksum
+	inline   bool          // Poll reads its reply
+	next     *slice
+}
+
+// cost is what a slice takes of a lane's window, which also limits the number of small ones.
+func (s *slice) cost() int { return s.bytes + 4096 + 256*s.parts }
+
+func (s *slice) writes() bool { return s.work != nil && s.op == device.Write }
+
+// check refuses what no region can hold.
+func check(requests []device.Request) error {
+	for i := range requests {
+		r := &requests[i]
+		if r.Op > device.Write {
+			return fmt.Errorf("request %d has the unknown operation %d", i, r.Op)
+		}
+		if r.Offset > math.MaxUint64-uint64(len(r.Local)) {
+			return refused(requests, i, device.ErrRange)
+		}
+	}
+	return nil
+}
+
+func refused(requests []device.Request, i int, err error) error {
+	r := &requests[i]
+	return fmt.Errorf("request %d (%s of %d bytes at offset %d): %w", i, [...]string{"read", "write"}[r.Op], len(r.Local), r.Offset, err)
+}
+
+// exhausted skips empty requests, and reports whether nothing is left to cut.
+func (w *work) exhausted() bool {
+	for w.next.request < len(w.requests) && w.next.offset == len(w.requests[w.next.request].Local) {
+		w.next = position{w.next.request + 1, 0}
+	}
+	return w.next.request == len(w.requests)
+}
+
+// cut fills s with the next bytes, at most limit. The work must not be exhausted.
+func (w *work) cut(s *slice, limit int) {
+	*s = slice{work: w, op: w.requests[w.next.request].Op, start: w.next}
+	for s.bytes < limit && s.parts < maxEntries && !w.exhausted() && w.requests[w.next.request].Op == s.op {
+		n := min(len(w.requests[w.next.request].Local)-w.next.offset, limit-s.bytes)
+		w.next.offset, s.bytes, s.parts = w.next.offset+n, s.bytes+n, s.parts+1
+	}
+	w.slices++
+}
+
+// each calls fn for the parts of a slice: the index of the request, the offset in it, and the local memory.
+func (s *slice) each(fn func(request, offset int, local []byte)) {
+	for at, left := s.start, s.bytes; left > 0; at = (position{at.request + 1, 0}) {
+		if b := s.work.requests[at.request].Local[at.offset:]; len(b) > 0 {
+			b = b[:min(len(b), left)]
+			left -= len(b)
+			fn(at.request, at.offset, b)
+		}
+	}
+}
+
+// appendEntries appends the slice as it is sent. The addresses of local memory are included only for a pull.
+func (s *slice) appendEntries(entries []entry, pull bool) []entry {
+	s.each(func(request, offset int, local []byte) {
+		r := &s.work.requests[request]
+		e := entry{key: r.Key, offset: r.Offset + uint64(offset), extent: uint64(len(r.Local) - offset), length: uint32(len(local))}
+		if pull {
+			e.source = cma.Addr(local)
+		}
+		entries = append(entries, e)
+	})
+	return entries
+}
+
+// addLocal adds the slice's local memory to list.
+func (s *slice) addLocal(list *buffers) {
+	s.each(func(_, _ int, local []byte) { list.add(local) })
+}
+
+// refused describes the failure of the part with this index.
+func (s *slice) refused(part int, err error) error {
+	index := s.start.request
+	s.each(func(request, _ int, _ []byte) {
+		if part == 0 {
+			index = request
+		}
+		part--
+	})
+	return refused(s.work.requests, index, err)
+}
+
+// sliceList is a queue of slices.
+type sliceList struct{ head, tail *slice }
+
+func (l *sliceList) push(s *slice) {
+	if s.next = nil; l.head == nil {
+		l.head = s
+	} else {
+		l.tail.next = s
+	}
+	l.tail = s
+}
+
+// pop returns nil if the list is empty.
+func (l *sliceList) pop() *slice {
+	s := l.head
+	if s != nil {
+		l.head = s.next
+	}
+	return s
+}
