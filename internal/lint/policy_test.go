@@ -54,9 +54,11 @@ const policy = `
 	device < internal/region;
 	internal/region, device/tcp < internal/rma;
 
-	# What a process has once.
+	# What a process has once, and one world's session on it.
 	internal/knob < rendezvous;
-	LINKS, rendezvous < mesh;
+	NONE < internal/codec;
+	device/host, internal/codec, internal/route, internal/rma < internal/endpoint < endpoint;
+	LINKS, rendezvous, endpoint < mesh;
 
 	# Who is alive, and the operations of those who are. Neither knows the other;
 	# pg tells each what it needs of both.
