@@ -56,8 +56,8 @@ func (r *Registry) Any(match func([]byte) bool) bool {
 	return false
 }
 
-// serve carries out a request.
-func (r *Registry) serve(q *device.Request) error {
+// serve checks a request and carries it out. Of a read that is not delivered yet, it only spoils the destination.
+func (r *Registry) serve(q *device.Request, delivered bool) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	x, known := r.regions[q.Key]
@@ -74,8 +74,10 @@ func (r *Registry) serve(q *device.Request) error {
 		return device.ErrRange
 	case q.Op == device.Write:
 		copy(x.bytes[q.Offset:], q.Local)
-	default:
+	case delivered:
 		copy(q.Local, x.bytes[q.Offset:])
+	default:
+		spoil(q.Local)
 	}
 	return nil
 }

@@ -19,8 +19,8 @@ type Path interface {
 }
 
 // Remote is a device.Remote on a virtual clock. It moves bytes as late as a transport may, so that a caller who revokes a key or
-// reuses a buffer too early is noticed: Post overwrites the destinations of reads with garbage, and the bytes are copied
-// when the last of them has arrived.
+// reuses a buffer too early is noticed: the destination of a read holds garbage from when the owner accepts it, and the bytes
+// are copied when the last of them has arrived.
 type Remote struct {
 	owner *Registry
 	path  Path
@@ -114,11 +114,12 @@ func (r *Remote) newPost() *post {
 	return p
 }
 
-// serve carries out the requests of a post that have one direction.
-func (r *Remote) serve(p *post, op device.Op) {
+// serve passes the requests of a post to the owner, up to the first that is refused: all on their arrival, and the reads again
+// on delivery.
+func (r *Remote) serve(p *post, delivered bool) {
 	for i := 0; i < len(p.requests) && p.err == nil; i++ {
-		if p.requests[i].Op == op {
-			p.err = r.owner.serve(&p.requests[i])
+		if q := &p.requests[i]; q.Op == device.Read || !delivered {
+			p.err = r.owner.serve(q, delivered)
 		}
 	}
 }
@@ -130,7 +131,7 @@ func (r *Remote) reachOwner(p *post) {
 		r.mu.Unlock()
 		return
 	}
-	r.serve(p, device.Write)
+	r.serve(p, false)
 	r.mu.Unlock()
 	r.path.Carry(false, requestBytes+p.reads, p.atRemote)
 }
@@ -139,7 +140,7 @@ func (r *Remote) reachRemote(p *post) {
 	wake := noWake
 	r.mu.Lock()
 	if p.queue != nil {
-		r.serve(p, device.Read)
+		r.serve(p, true)
 		wake = p.queue.complete(p.id, p.err)
 		r.pending = slices.DeleteFunc(r.pending, func(x *post) bool { return x == p })
 	}
@@ -183,7 +184,6 @@ func (q *queue) Post(id uint64, requests []device.Request) {
 			sent += len(x.Local)
 		} else {
 			p.reads += len(x.Local)
-			spoil(x.Local)
 		}
 	}
 	r.pending = append(r.pending, p)
@@ -212,8 +212,8 @@ func (q *queue) Arm(wake func()) {
 	}
 }
 
-// Drain never has to wait: the bytes of a write are copied when it reaches the owner, so a drained one cannot land.
-func (q *queue) Drain(context.Context) error {
+// Drain does not wait, because the clock stands still meanwhile. So the owner confirms nothing, although no drained write lands.
+func (q *queue) Drain(context.Context) (err error) {
 	r := q.remote
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -221,11 +221,14 @@ func (q *queue) Drain(context.Context) error {
 		if p.queue != q {
 			return false
 		}
+		if slices.ContainsFunc(p.requests, func(x device.Request) bool { return x.Op == device.Write }) {
+			err = device.ErrMayLand
+		}
 		p.queue, p.requests = nil, nil
 		return true
 	})
 	for q.done.len() > 0 {
 		q.done.pop()
 	}
-	return nil
+	return err
 }

@@ -6,9 +6,24 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/devicetest"
 
 	"github.com/stretchr/testify/require"
 )
+
+func TestQueues(t *testing.T) {
+	devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
+		n, regions := New(1), NewRegistry(1)
+		go n.Drive(t.Context().Done())
+		return devicetest.Target{
+			Registry: regions,
+			Remote:   n.Remote(0, 1, regions, Params{Latency: 50 * time.Microsecond, Jitter: 20 * time.Microsecond, Bandwidth: 1e10}),
+			Stall:    func() func() { n.Partition(0, 1); return n.HealAll },
+			Cut:      func() { n.Cut(0, 1) },
+			Gone:     func() { n.Crash(1) },
+		}
+	})
+}
 
 // reading is node 0 about to read 1 MB of node 1, over a path of 1 ms and 1 GB/s.
 type reading struct {
