@@ -19,6 +19,7 @@ type Network struct {
 	sw     netns.NsHandle
 	in     *netlink.Handle // of the switch
 	bridge *netlink.Bridge
+	first  *Network // whose second rail this is
 }
 
 // Host is a network namespace: processes in different ones share neither abstract sockets nor, so, memory. It ends with
@@ -33,11 +34,19 @@ type Host struct {
 }
 
 // NewNetwork makes n hosts, each with a cable to a switch in a namespace of its own, so that each reaches each.
-func NewNetwork(n int) (_ *Network, err error) {
+func NewNetwork(n int) (*Network, error) {
 	if n < 1 || n > 250 {
 		return nil, fmt.Errorf("a network of %d hosts: from 1 to 250 can be", n)
 	}
-	w := &Network{sw: netns.None()}
+	return newNetwork(n, nil)
+}
+
+// NewRail gives each host of w a second interface, on another switch and subnet. The hosts of the result are the same namespaces,
+// but their addresses, limits and cuts are those of the second interface. The caller closes it.
+func (w *Network) NewRail() (*Network, error) { return newNetwork(len(w.Hosts), w) }
+
+func newNetwork(n int, first *Network) (_ *Network, err error) {
+	w := &Network{sw: netns.None(), first: first}
 	defer func() {
 		if err != nil {
 			w.Close()
@@ -73,7 +82,14 @@ func (w *Network) make(i int) (err error) {
 	h := &Host{ns: netns.None(), IP: net.IPv4(10, 99, 0, byte(i+1)).String(), name: "serry0",
 		mac: net.HardwareAddr{0x02, 0x5e, 0x44, 0, 1, byte(i + 1)}} // the next one in its place has it too, as others know it
 	w.Hosts[i] = h
-	if h.ns, err = newNetns(); err == nil {
+	if w.first == nil {
+		h.ns, err = newNetns()
+	} else {
+		var fd int
+		fd, err = unix.FcntlInt(uintptr(w.first.Hosts[i].ns), unix.F_DUPFD_CLOEXEC, 0)
+		h.ns, h.IP, h.name, h.mac[4] = netns.NsHandle(fd), net.IPv4(10, 99, 1, byte(i+1)).String(), "serry1", 2
+	}
+	if err == nil {
 		err = h.join(w.in, w.bridge, i)
 	}
 	if err != nil {

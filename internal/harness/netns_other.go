@@ -18,6 +18,9 @@ type Host struct{ IP string }
 // NewNetwork says that there is none on this system.
 func NewNetwork(n int) (*Network, error) { return nil, errHosts }
 
+// NewRail gives each host a second interface.
+func (w *Network) NewRail() (*Network, error) { return nil, errHosts }
+
 // Close gives up the namespaces.
 func (w *Network) Close() {}
 

@@ -58,6 +58,11 @@ var (
 	Metrics = add(address("SERRY_METRICS_ADDR")).
 		does("Address of the Prometheus endpoint, such as 127.0.0.1:9400. LOCAL_RANK is added to the port. " +
 			"Port 0 picks a free port and logs it at level info. If unset, metrics are off.")
+	TransferMetrics = add(address("SERRY_TRANSFER_METRICS_ADDR")).
+			does("Address of the transfer engine's Prometheus endpoint. LOCAL_RANK is added to the port. If unset, its metrics are off.")
+	TransferInterfaces = add(list("SERRY_TRANSFER_INTERFACES", "")).
+				does("Comma-separated interfaces or local addresses on which the transfer engine listens besides its main one. " +
+			"Peers spread their transfers over all of them.")
 	FlightEntries = add(integer("SERRY_FR_BUFFER_SIZE", "2048", 0, MaxFlightEntries)).or("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE").
 			does("Number of operations per group that the flight recorder keeps, at 64 bytes each. 0 turns it off.")
 	FlightDir = add(text("SERRY_FR_DIR", "")).

@@ -84,7 +84,7 @@ const policy = `
 	internal/bug, internal/fork, internal/region < internal/mooncake/protocol;
 
 	# Moving and keeping.
-	mesh < transfer;
+	endpoint, internal/knob, internal/metrics < transfer;
 	transfer, store/place, rendezvous < store/master < store;
 
 	# The ways in.
@@ -111,7 +111,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"ep/eplb", "device/rdma", "device/nvlink", "device/cuda", "transfer", "store", "store/place",
+var rooms = []string{"ep/eplb", "device/rdma", "device/nvlink", "device/cuda", "store", "store/place",
 	"store/master"}
 
 // forbidden is what the design forbids by name: the policy must not come to

@@ -71,14 +71,17 @@ type Server struct {
 }
 
 // Serve listens on addr (host:port; without a host on all interfaces, port 0 takes a free one) and answers until Close.
-func (e *Exporter) Serve(addr string) (*Server, error) {
+func (e *Exporter) Serve(addr string) (*Server, error) { return ServeHandler(addr, e.Handler()) }
+
+// ServeHandler is Exporter.Serve for any handler.
+func ServeHandler(addr string, h http.Handler) (*Server, error) {
 	lc := net.ListenConfig{Control: fork.Control}
 	ln, err := lc.Listen(context.Background(), "tcp", addr)
 	if err != nil {
 		return nil, listenError(addr, err)
 	}
 	s := &Server{
-		http: &http.Server{Handler: e.Handler(), ReadHeaderTimeout: readTimeout, IdleTimeout: time.Minute},
+		http: &http.Server{Handler: h, ReadHeaderTimeout: readTimeout, IdleTimeout: time.Minute},
 		addr: ln.Addr().String(), done: make(chan error, 1),
 	}
 	go func() {

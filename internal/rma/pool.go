@@ -128,14 +128,16 @@ func (p *pool) grow(needed bool) {
 		if !x.dialing && x.lanes < p.perPath && p.usable(x) && now() >= x.retryAt {
 			x.dialing = true
 			timeout := min(dialTimeout<<min(x.failures/4, 3), setupTimeout)
-			p.goroutines.Go(func() { p.dial(x, timeout) })
+			p.goroutines.Go(func() {
+				defer bug.Caught()
+				p.dial(x, timeout)
+			})
 		}
 	}
 	p.watch()
 }
 
 func (p *pool) dial(x *path, timeout time.Duration) {
-	defer bug.Caught()
 	conn, err := p.connect(x, timeout)
 	r := p.remote
 	r.mu.Lock()

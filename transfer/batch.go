@@ -1,0 +1,100 @@
+package transfer
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/bug"
+)
+
+// BatchOptions modify one batch.
+type BatchOptions struct {
+	// Timeout cancels the batch if it has not completed by then. The default follows from Config.Timeout.
+	Timeout time.Duration
+	// Notification, unless it is nil, is delivered to the peer after all data has arrived, and only then. The batch completes when
+	// the peer has it.
+	Notification []byte
+	// UnregisteredLocal allows local memory that is not registered. The caller then vouches that it is mapped.
+	UnregisteredLocal bool
+}
+
+// Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The end of ctx
+// cancels the batch. After an error the destinations hold anything.
+func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions) error {
+	if ctx.Err() != nil {
+		return p.batchError(len(requests), contextError(ctx))
+	}
+	j, err := p.start(requests, o)
+	if err != nil {
+		return err
+	}
+	j.spin()
+	return j.finish(ctx)
+}
+
+// Submit starts a batch and returns at once. The requests, their local memory and the notification belong to the engine until the
+// batch is done.
+func (p *Peer) Submit(requests []Request, o BatchOptions) (*Batch, error) {
+	j, err := p.start(requests, o)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	b := &Batch{cancel: cancel, done: make(chan struct{})}
+	go func() {
+		defer bug.Caught()
+		defer close(b.done)
+		defer cancel()
+		defer bug.Returned(&b.err)
+		b.err = j.finish(ctx)
+	}()
+	return b, nil
+}
+
+// Batch is a submitted batch. It is safe for concurrent use, and need not be waited for.
+type Batch struct {
+	cancel context.CancelFunc
+	done   chan struct{}
+	err    error
+}
+
+// Done is closed when the batch has completed or failed.
+func (b *Batch) Done() <-chan struct{} { return b.done }
+
+// Poll reports whether the batch is done, and its outcome if it is.
+func (b *Batch) Poll() (done bool, err error) {
+	select {
+	case <-b.done:
+		return true, b.err
+	default:
+		return false, nil
+	}
+}
+
+// Wait returns the outcome of the batch. If ctx ends first, Wait returns ctx.Err() and the batch goes on, with its memory.
+func (b *Batch) Wait(ctx context.Context) error {
+	select {
+	case <-b.done:
+	case <-ctx.Done():
+	}
+	if done, err := b.Poll(); done {
+		return err
+	}
+	return ctx.Err()
+}
+
+// Cancel stops the batch and returns its outcome: nil if it had completed. It takes up to a second if the peer does not confirm
+// that unfinished writes have ended.
+func (b *Batch) Cancel() error {
+	b.cancel()
+	<-b.done
+	return b.err
+}
+
+func (p *Peer) batchError(requests int, err error) error {
+	if requests == 1 {
+		return fmt.Errorf("transfer with %s: %w", p.key, err)
+	}
+	return fmt.Errorf("transfer of %d requests with %s: %w", requests, p.key, err)
+}

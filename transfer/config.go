@@ -1,0 +1,121 @@
+package transfer
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/metrics"
+)
+
+// Config configures an Engine. The zero value listens on a free port of 127.0.0.1 and needs no server. A field that is not set takes
+// the value of the environment variable that its comment names.
+type Config struct {
+	// Name is published in Metadata, and tells peers who sent a notification. The default is the engine's "host:port".
+	Name string
+	// Listen has a host or an interface, either with an optional ":port", for each network path (SERRY_SOCKET_IFNAME). Batches are
+	// spread over all of them, and over those in SERRY_TRANSFER_INTERFACES. The default is the local address of the route to
+	// Metadata, or else 127.0.0.1.
+	Listen []string
+	// Metadata is the service in which names are published and looked up: "http://host:8080/metadata" or "etcd://host:2379".
+	// Without one, peers connect by address.
+	Metadata string
+	// Endpoint shares the listeners of worlds in this process. Listen must then be empty.
+	Endpoint *endpoint.Endpoint
+
+	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET)
+	TLS        *tls.Config // encrypts TCP connections; it is used both as a server and as a client
+	Links      string      // "auto", or "tcp" to use TCP within a host too (SERRY_LINKS)
+	NoChecksum bool        // leaves the CRC32C out of TCP data, if the peer agrees (SERRY_CRC=off)
+
+	// Timeout limits Connect, Regions and Notify, unless their context ends earlier (default 30 s). A batch without its own timeout
+	// gets this, and one second more for each 100 MB.
+	Timeout time.Duration
+
+	MetricsAddr string       // "host:port" at which to serve /metrics (SERRY_TRANSFER_METRICS_ADDR)
+	Log         *slog.Logger // default: stderr, at the level of SERRY_LOG
+}
+
+// settings is a Config with its defaults.
+type settings struct {
+	Config
+	socketDir string
+	noCMA     bool
+}
+
+func (c Config) resolve() (s settings, err error) {
+	s.Config = c
+	if err := errors.Join(knob.Check()...); err != nil {
+		return s, classified{err, ErrInvalid}
+	}
+	if s.Log == nil {
+		s.Log = defaultLogger()
+	}
+	if err := s.check(); err != nil {
+		return s, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	s.Metadata, s.Timeout = strings.TrimSpace(s.Metadata), cmp.Or(s.Timeout, 30*time.Second)
+	s.Secret, s.Links = cmp.Or(s.Secret, get(knob.Secret)), cmp.Or(s.Links, get(knob.Links))
+	s.NoChecksum, s.socketDir, s.noCMA = s.NoChecksum || !get(knob.CRC), get(knob.SocketDir), get(knob.CMA) == "off"
+	if len(s.Listen) == 0 {
+		s.Listen = []string{get(knob.SocketIfname)}
+	}
+	s.Listen = append(s.Listen[:len(s.Listen):len(s.Listen)], get(knob.TransferInterfaces)...)
+	if get(knob.CMA) == "any" {
+		if err := cma.AllowAny(); err != nil {
+			s.Log.Warn("transfers within this host may take two copies", "error", err)
+		}
+	}
+	if addr := get(knob.TransferMetrics); s.MetricsAddr == "" && addr != "" {
+		s.MetricsAddr, err = metrics.Addr(addr, get(knob.LocalRank))
+	}
+	return s, err
+}
+
+func (c *Config) check() error {
+	switch {
+	case c.Links != "" && c.Links != "auto" && c.Links != "shm" && c.Links != "tcp":
+		return fmt.Errorf("Config.Links is %q: want auto or tcp", c.Links)
+	case c.Timeout < 0:
+		return fmt.Errorf("Config.Timeout is %v: want a positive duration, or 0 for the default", c.Timeout)
+	case c.Endpoint != nil && len(c.Listen) > 0:
+		return errors.New("Config.Listen and Config.Endpoint are both set: give the addresses to endpoint.Open")
+	case c.Name != strings.TrimSpace(c.Name):
+		return fmt.Errorf("the name %q starts or ends with a space", c.Name)
+	}
+	return checkName(c.Name)
+}
+
+func checkName(name string) error {
+	switch {
+	case len(name) > MaxName:
+		return fmt.Errorf("a name of %d bytes: at most %d are allowed", len(name), MaxName)
+	case !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
+		return fmt.Errorf("the name %q is not printable UTF-8", name)
+	}
+	return nil
+}
+
+// get returns the value of a variable that knob.Check has accepted.
+func get[T any](k interface{ Get() (T, error) }) T {
+	v, _ := k.Get()
+	return v
+}
+
+func defaultLogger() *slog.Logger {
+	var level slog.Level
+	if level.UnmarshalText([]byte(get(knob.Log))) != nil { // off
+		return slog.New(slog.DiscardHandler)
+	}
+	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level}))
+}

@@ -1,0 +1,123 @@
+package transfer
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/metadata"
+)
+
+const (
+	keyPrefix = "serry/engines/"
+	// ownerTimeout is how long the owner of a name has to answer before the name is taken over.
+	ownerTimeout = 3 * time.Second
+)
+
+// directory maps names to addresses through a metadata service.
+type directory struct {
+	client *metadata.Client
+	log    *slog.Logger
+}
+
+// record is what is published under a name.
+type record struct {
+	TCP     []string `json:"tcp"` // for people
+	Address []byte   `json:"address"`
+}
+
+func parseRecord(b []byte) (endpoint.Address, error) {
+	var r record
+	if err := json.Unmarshal(b, &r); err != nil {
+		return endpoint.Address{}, err
+	}
+	return endpoint.ParseAddress(r.Address)
+}
+
+func openDirectory(ctx context.Context, url string, log *slog.Logger) (*directory, error) {
+	client, err := metadata.Open(ctx, url, log)
+	if errors.Is(err, metadata.ErrURL) {
+		err = classified{err, ErrInvalid}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &directory{client, log}, nil
+}
+
+// serverOf returns a "host:port" on the route to the first server in a metadata URL, or "".
+func serverOf(url string) string {
+	if _, rest, ok := strings.Cut(url, "://"); ok {
+		url = rest
+	}
+	url, _, _ = strings.Cut(url, "/")
+	url = url[strings.LastIndex(url, "@")+1:]
+	url, _, _ = strings.Cut(url, ",")
+	if url = strings.TrimSpace(url); url == "" {
+		return ""
+	}
+	if _, _, err := net.SplitHostPort(url); err != nil {
+		return net.JoinHostPort(strings.Trim(url, "[]"), "1")
+	}
+	return url
+}
+
+// publish claims a name for a channel. An earlier owner keeps it only if it still answers.
+func (d *directory) publish(ctx context.Context, name string, c *endpoint.Channel) error {
+	value, err := json.Marshal(record{TCP: c.Address().TCP, Address: c.Address().Encode()})
+	if err != nil {
+		return err
+	}
+	owners := make(chan endpoint.Address, 1)
+	_, err = d.client.Publish(ctx, keyPrefix+name, value, func(ctx context.Context, old []byte) bool {
+		owner, err := parseRecord(old)
+		if err != nil {
+			return true
+		}
+		ctx, cancel := context.WithTimeout(ctx, ownerTimeout)
+		defer cancel()
+		p := c.Peer(owner)
+		defer p.Close()
+		if _, err := p.Call(ctx, methodPing, nil); err != nil && !errors.Is(err, endpoint.ErrSecret) {
+			return true
+		}
+		select {
+		case owners <- owner:
+		default:
+		}
+		return false
+	})
+	if !errors.Is(err, metadata.ErrTaken) {
+		return err
+	}
+	by := "another process"
+	if len(owners) > 0 {
+		by = "the engine at " + strings.Join((<-owners).TCP, ", ")
+	}
+	return fmt.Errorf("cannot publish %q: %w by %s; give each engine its own name", name, ErrNameTaken, by)
+}
+
+// lookup returns the address under a name. The error wraps metadata.ErrNotFound if there is none.
+func (d *directory) lookup(ctx context.Context, name string) (endpoint.Address, error) {
+	b, err := d.client.Get(ctx, keyPrefix+name)
+	if err != nil {
+		return endpoint.Address{}, err
+	}
+	a, err := parseRecord(b)
+	if err != nil {
+		return a, fmt.Errorf("its entry in the metadata service is malformed: %w", err)
+	}
+	return a, nil
+}
+
+func (d *directory) close() {
+	if err := d.client.Close(); err != nil {
+		d.log.Warn("cannot withdraw the engine's name; it expires with its lease", "error", err)
+	}
+}

@@ -1,0 +1,125 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"sync"
+
+	public "github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/rma"
+)
+
+// channelID is the same in all engines, so an endpoint has at most one.
+var channelID = [16]byte([]byte("serry transfer 1"))
+
+// Engine offers registered memory to peers, and accesses theirs. It is safe for concurrent use.
+type Engine struct {
+	settings  settings
+	name      string
+	endpoint  *public.Endpoint
+	channel   *endpoint.Channel
+	directory *directory // nil without a metadata service
+
+	regions regions
+	running running
+	peers   peers
+	inbox   inbox
+	metrics exporter
+
+	ctx       context.Context // ends with Close
+	cancel    context.CancelCauseFunc
+	closeOnce sync.Once
+}
+
+// Open starts an engine, and publishes its name if there is a metadata service. ctx bounds only the call.
+func Open(ctx context.Context, cfg Config) (*Engine, error) {
+	s, err := cfg.resolve()
+	if err != nil {
+		return nil, fmt.Errorf("transfer: %w", err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
+	defer cancel()
+	e := &Engine{settings: s}
+	e.ctx, e.cancel = context.WithCancelCause(context.Background())
+	e.running.init()
+	e.peers.init(e)
+	e.metrics.init(e)
+	if err := e.start(ctx); err != nil {
+		_ = e.Close()
+		return nil, fmt.Errorf("transfer: %w", err)
+	}
+	s.Log.Info("transfer engine started", "name", e.name, "addresses", e.channel.Address().TCP)
+	return e, nil
+}
+
+func (e *Engine) start(ctx context.Context) (err error) {
+	s := &e.settings
+	if s.Metadata != "" {
+		if e.directory, err = openDirectory(ctx, s.Metadata, s.Log); err != nil {
+			return err
+		}
+	}
+	if e.endpoint = s.Endpoint; e.endpoint == nil {
+		e.endpoint, err = public.Open(ctx, public.Config{Listen: s.Listen, Via: serverOf(s.Metadata), SocketDir: s.socketDir, Log: s.Log})
+		if err != nil {
+			return err
+		}
+	}
+	e.name = cmp.Or(s.Name, e.Addr())
+	var key []byte
+	if s.Secret != "" {
+		sum := sha256.Sum256(append(channelID[:], s.Secret...))
+		key = sum[:]
+	}
+	e.channel, err = endpoint.Of(e.endpoint).OpenChannel(endpoint.ChannelConfig{
+		ID: channelID, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp",
+		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Log: s.Log}, Served: e.metrics.servedTo,
+	})
+	if err != nil {
+		return fmt.Errorf("an endpoint can have one transfer engine: %w", err)
+	}
+	e.regions.table = e.channel.Regions()
+	e.channel.Handle(methodPing, func(context.Context, endpoint.Address, []byte) ([]byte, error) { return nil, nil })
+	e.channel.Handle(methodRegions, func(context.Context, endpoint.Address, []byte) ([]byte, error) { return e.regions.listing(), nil })
+	e.channel.Handle(methodNotify, func(_ context.Context, from endpoint.Address, message []byte) ([]byte, error) {
+		return nil, e.inbox.add(Notification{From: from.Name, Message: message})
+	})
+	if err := e.metrics.serve(s.MetricsAddr); err != nil || e.directory == nil {
+		return err
+	}
+	return e.directory.publish(ctx, e.name, e.channel)
+}
+
+// Name returns Config.Name or its default.
+func (e *Engine) Name() string { return e.name }
+
+// Addr returns the "host:port" at which peers can connect without a metadata service.
+func (e *Engine) Addr() string { return e.endpoint.Addr() }
+
+// Endpoint returns the engine's listeners, for pg.Config.Endpoint.
+func (e *Engine) Endpoint() *public.Endpoint { return e.endpoint }
+
+// Close fails the running batches with ErrClosed, unregisters all memory and withdraws the name. When it returns, no registered
+// memory is touched any more. It is idempotent.
+func (e *Engine) Close() (err error) {
+	e.closeOnce.Do(func() {
+		e.cancel(ErrClosed)
+		e.running.close()
+		e.regions.close()
+		e.peers.close()
+		if e.channel != nil {
+			err = e.channel.Close()
+		}
+		if e.endpoint != nil && e.settings.Endpoint == nil {
+			_ = e.endpoint.Close()
+		}
+		if e.directory != nil {
+			e.directory.close()
+		}
+		e.metrics.close()
+	})
+	return err
+}

@@ -1,0 +1,220 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
+)
+
+const (
+	// A caller polls for spinTime for a batch of up to spinBytes, because being woken takes longer than such a batch.
+	spinBytes = 64 << 10
+	spinTime  = 200 * time.Microsecond
+
+	// confirmTime is how long a canceled batch waits for the peer to confirm that its writes have ended.
+	confirmTime = time.Second
+	timePerByte = 10 * time.Nanosecond
+
+	maxSpareJobs = 64
+)
+
+// job runs one batch at a time, and is reused for the next.
+type job struct {
+	peer  *Peer
+	queue device.Queue
+	wake  func()
+	woken chan struct{}
+	stop  chan error // running.stop says why the batch must let go of its memory
+	timer *time.Timer
+
+	requests     []Request
+	notification []byte
+	bytes        int
+	started      time.Time
+	timeout      time.Duration
+	outcome      [1]device.Completion
+	complete     bool
+
+	index  int // in running.jobs
+	serial uint64
+}
+
+func (p *Peer) newJob() *job {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if n := len(p.spare); n > 0 {
+		j := p.spare[n-1]
+		p.spare = p.spare[:n-1]
+		return j
+	}
+	j := &job{peer: p, queue: p.remote.NewQueue(), woken: make(chan struct{}, 1), stop: make(chan error, 1), timer: time.NewTimer(time.Hour)}
+	j.timer.Stop()
+	j.wake = func() {
+		select {
+		case j.woken <- struct{}{}:
+		default:
+		}
+	}
+	return j
+}
+
+func (j *job) free() {
+	j.requests, j.notification, j.outcome[0], j.complete = nil, nil, device.Completion{}, false
+	p := j.peer
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.spare) < maxSpareJobs {
+		p.spare = append(p.spare, j)
+	}
+}
+
+func checkBatch(requests []Request, o *BatchOptions) (bytes int, err error) {
+	switch {
+	case len(requests) > MaxBatch:
+		return 0, fmt.Errorf("%w: at most %d requests are allowed; split the batch", ErrInvalid, MaxBatch)
+	case o.Timeout < 0:
+		return 0, fmt.Errorf("%w: the timeout %v is negative", ErrInvalid, o.Timeout)
+	}
+	for i := range requests {
+		if requests[i].Op > Write {
+			return 0, fmt.Errorf("%w: request %d has the operation %d; want Read or Write", ErrInvalid, i, requests[i].Op)
+		}
+		bytes += len(requests[i].Local)
+	}
+	return bytes, checkNotification(o.Notification)
+}
+
+// start checks a batch and posts it.
+func (p *Peer) start(requests []Request, o BatchOptions) (*job, error) {
+	e := p.engine
+	bytes, err := checkBatch(requests, &o)
+	if err == nil && p.ctx.Err() != nil {
+		err = context.Cause(p.ctx)
+	}
+	if err != nil {
+		return nil, p.batchError(len(requests), err)
+	}
+	j := p.newJob()
+	j.requests, j.notification, j.bytes, j.started = requests, o.Notification, bytes, time.Now()
+	j.timeout = cmp.Or(o.Timeout, max(e.settings.Timeout, e.settings.Timeout+time.Duration(bytes)*timePerByte))
+	// The job is listed before its memory is checked, so that Unregister either stops it or fails the check.
+	if err = e.running.add(j); err == nil && !o.UnregisteredLocal {
+		if err = e.regions.checkLocal(requests); err != nil {
+			e.running.remove(j)
+		}
+	}
+	if err != nil {
+		j.free()
+		return nil, p.batchError(len(requests), err)
+	}
+	j.queue.Post(0, requests)
+	return j, nil
+}
+
+func (j *job) poll() bool {
+	j.complete = j.complete || j.queue.Poll(j.outcome[:]) == 1
+	return j.complete
+}
+
+func (j *job) spin() {
+	for j.bytes <= spinBytes && !j.poll() && time.Since(j.started) < spinTime {
+		host.SchedYield()
+	}
+}
+
+// finish waits for the data, sends the notification, and frees the job.
+func (j *job) finish(ctx context.Context) error {
+	p := j.peer
+	defer j.free()
+	err := j.await(ctx)
+	p.engine.running.remove(j)
+	if err == nil && j.notification != nil {
+		err = j.notify(ctx)
+	}
+	if p.counters.observe(time.Since(j.started), err); err != nil {
+		return p.batchError(len(j.requests), p.note(err))
+	}
+	return nil
+}
+
+func (j *job) await(ctx context.Context) error {
+	if !j.poll() {
+		j.timer.Reset(j.timeout - time.Since(j.started))
+		defer j.timer.Stop()
+	}
+	for !j.poll() {
+		j.queue.Arm(j.wake)
+		select {
+		case <-j.woken:
+		case <-j.timer.C:
+			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Round(time.Millisecond), j.peer.trouble()), confirmTime)
+		case <-ctx.Done():
+			return j.cancel(contextError(ctx), confirmTime)
+		case why := <-j.stop:
+			return j.cancel(why, 0)
+		}
+	}
+	return j.explain(j.outcome[0].Err)
+}
+
+// cancel takes the memory back, unless the batch has just completed.
+func (j *job) cancel(why error, patience time.Duration) error {
+	if j.poll() {
+		return j.explain(j.outcome[0].Err)
+	}
+	ctx, cancel := context.WithTimeout(j.peer.ctx, patience)
+	defer cancel()
+	return withLanding(why, j.queue.Drain(ctx))
+}
+
+// explain turns the error of a completion into that of the batch. A transport reports only that it was closed when the peer has ended.
+func (j *job) explain(err error) error {
+	p := j.peer
+	if err == nil {
+		return nil
+	}
+	if !errors.Is(err, device.ErrClosed) {
+		return classify(context.Background(), err)
+	}
+	if ended := p.link.Err(); ended != nil {
+		p.end(classify(context.Background(), ended))
+	}
+	return withLanding(cmp.Or(context.Cause(p.ctx), ErrClosed), err)
+}
+
+// withLanding adds to why whether the transport's error leaves a write under way.
+func withLanding(why, transport error) error {
+	if errors.Is(transport, ErrMayLand) {
+		return fmt.Errorf("%w; %w", why, ErrMayLand)
+	}
+	return fmt.Errorf("%w; no remote write is pending", why)
+}
+
+func (j *job) notify(ctx context.Context) error {
+	ctx, cancel := context.WithDeadline(ctx, j.started.Add(j.timeout))
+	defer cancel()
+	if _, err := j.peer.call(ctx, methodNotify, j.notification); err != nil {
+		return fmt.Errorf("the data has arrived, but the notification may not have: %w", err)
+	}
+	return nil
+}
+
+// trouble describes the paths that have failed, for the text of a timeout.
+func (p *Peer) trouble() string {
+	var failed []string
+	for _, path := range p.stats().Paths {
+		if path.Err != nil {
+			failed = append(failed, fmt.Sprintf("%s: %v", path.Name, path.Err))
+		}
+	}
+	if len(failed) == 0 {
+		return " (the peer is stopped or overloaded, or the network is slow)"
+	}
+	return " (" + strings.Join(failed, "; ") + ")"
+}

@@ -1,0 +1,111 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/endpoint"
+)
+
+// Peer is the engine of one other process, or this engine itself. It is safe for concurrent use. Once the process has ended, every
+// call fails with ErrPeerLost, and Engine.Connect finds its successor.
+type Peer struct {
+	engine *Engine
+	key    string // as given to Connect
+	link   *endpoint.Peer
+	remote device.Remote
+
+	ctx     context.Context // its cause says why the peer has ended
+	end     context.CancelCauseFunc
+	doubted atomic.Bool // something has timed out, so its name may have moved to another process
+
+	counters peerCounters
+
+	mu    sync.Mutex
+	spare []*job
+}
+
+func newPeer(e *Engine, key string, link *endpoint.Peer) *Peer {
+	p := &Peer{engine: e, key: key, link: link, remote: link.Remote()}
+	p.ctx, p.end = context.WithCancelCause(e.ctx)
+	return p
+}
+
+// Name returns the name that the peer has given itself.
+func (p *Peer) Name() string { return p.link.Address().Name }
+
+// Transport names how data moves: "cma" (one copy within a host), "shm" (two copies), "tcp", "tls" or "local". Before the first batch
+// it is a prediction.
+func (p *Peer) Transport() string { return p.remote.Caps().Name }
+
+// Regions asks the peer for its listed regions, in the order of their registration.
+func (p *Peer) Regions(ctx context.Context) (list []RegionInfo, err error) {
+	b, err := p.call(ctx, methodRegions, nil)
+	if err == nil {
+		list, err = parseListing(b)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("transfer: list the regions of %s: %w", p.key, err)
+	}
+	return list, nil
+}
+
+// Close closes the connections to the peer, for all callers that share it. Its batches fail with ErrClosed. A peer whose process ends
+// is closed automatically.
+func (p *Peer) Close() error {
+	p.end(ErrClosed)
+	return p.link.Close()
+}
+
+func (p *Peer) call(ctx context.Context, method uint16, request []byte) ([]byte, error) {
+	if p.ctx.Err() != nil {
+		return nil, context.Cause(p.ctx)
+	}
+	ctx, cancel := context.WithTimeout(ctx, p.engine.settings.Timeout)
+	defer cancel()
+	b, err := p.link.Call(ctx, method, request)
+	if err != nil {
+		return nil, p.note(classify(ctx, err))
+	}
+	return b, nil
+}
+
+// note draws conclusions about the peer from an error, and returns it.
+func (p *Peer) note(err error) error {
+	switch {
+	case errors.Is(err, ErrPeerLost):
+		p.end(ErrPeerLost)
+	case errors.Is(err, ErrTimeout):
+		p.doubted.Store(true)
+	}
+	return err
+}
+
+// classify gives an error of a lower layer its kind.
+func classify(ctx context.Context, err error) error {
+	switch {
+	case errors.Is(err, ErrProtocol), errors.Is(err, endpoint.ErrSecret):
+		return err
+	case errors.Is(err, device.ErrLost), errors.Is(err, endpoint.ErrAbsent):
+		return classified{err, ErrPeerLost}
+	case errors.Is(err, device.ErrClosed), context.Cause(ctx) == ErrClosed:
+		return classified{err, ErrClosed}
+	case errors.Is(err, context.DeadlineExceeded), ctx.Err() == context.DeadlineExceeded:
+		return classified{err, ErrTimeout}
+	case errors.Is(err, context.Canceled):
+		return classified{err, ErrCanceled}
+	}
+	return err
+}
+
+// contextError says why ctx is done, both as this package does and as package context does.
+func contextError(ctx context.Context) error {
+	if ctx.Err() == context.DeadlineExceeded {
+		return classified{ErrTimeout, ctx.Err()}
+	}
+	return classified{ErrCanceled, ctx.Err()}
+}

@@ -1,0 +1,202 @@
+package transfer
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/region"
+)
+
+// RegionOptions describe memory to register.
+type RegionOptions struct {
+	Name     string // optional; unique in the engine
+	ReadOnly bool   // peers may not write it
+	Listed   bool   // every peer that can connect learns its key from Peer.Regions
+}
+
+// RegionInfo describes a listed region of a peer.
+type RegionInfo struct {
+	Name string
+	Key  Key
+	Addr uint64 // in its owner's address space
+	Size uint64
+}
+
+// Register makes b accessible to peers that have the returned key, and usable as the local memory of requests. b must stay mapped
+// until Unregister or Close has returned. Regions must not overlap.
+func (e *Engine) Register(b []byte, o RegionOptions) (Key, error) {
+	key, err := e.regions.add(b, o)
+	if err != nil {
+		return key, fmt.Errorf("transfer: register %d bytes at %#x: %w", len(b), cma.Addr(b), err)
+	}
+	return key, nil
+}
+
+// Unregister ends all access to a region: by peers, and by this engine's own batches, which fail with ErrCanceled. When it returns,
+// nothing lands in the memory any more, and it may be reused or freed.
+func (e *Engine) Unregister(k Key) error {
+	r, err := e.regions.remove(k)
+	if err != nil {
+		return fmt.Errorf("transfer: unregister: %w", err)
+	}
+	e.running.stop(errUnregistered, func(requests []Request) bool { return slices.ContainsFunc(requests, r.overlaps) })
+	return nil
+}
+
+var errUnregistered = fmt.Errorf("%w: its local memory was unregistered", ErrCanceled)
+
+type registered struct {
+	RegionInfo
+	listed bool
+	serial uint64
+}
+
+func (r *registered) overlaps(q Request) bool {
+	at := cma.Addr(q.Local)
+	return len(q.Local) > 0 && at < r.Addr+r.Size && r.Addr < at+uint64(len(q.Local))
+}
+
+func (r *registered) contains(b []byte) bool {
+	offset := cma.Addr(b) - r.Addr
+	return offset < r.Size && uint64(len(b)) <= r.Size-offset
+}
+
+// regions indexes an engine's registered memory by address, key and name.
+type regions struct {
+	table *region.Table
+
+	mu          sync.RWMutex
+	byAddr      []*registered
+	byKey       map[Key]*registered
+	names       map[string]bool
+	serial      uint64
+	listedBytes int
+	closed      bool
+}
+
+// after returns the index of the first region that ends after addr.
+func (x *regions) after(addr uint64) int {
+	i, _ := slices.BinarySearchFunc(x.byAddr, addr, func(r *registered, addr uint64) int { return cmp.Compare(r.Addr+r.Size-1, addr) })
+	return i
+}
+
+func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
+	if err := checkName(o.Name); err != nil {
+		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, x.serial}
+	i := x.after(r.Addr)
+	switch {
+	case x.closed:
+		return key, ErrClosed
+	case i < len(x.byAddr) && x.byAddr[i].overlaps(Request{Local: b}):
+		return key, fmt.Errorf("%w: it overlaps the region of %d bytes at %#x", ErrInvalid, x.byAddr[i].Size, x.byAddr[i].Addr)
+	case x.names[o.Name]:
+		return key, fmt.Errorf("%q: %w by another region", o.Name, ErrNameTaken)
+	case x.listedBytes+r.listingBytes() > endpoint.MaxMessage:
+		return key, fmt.Errorf("%w: the list of regions would exceed %d MiB; register fewer and larger ones", ErrInvalid, endpoint.MaxMessage>>20)
+	}
+	access := device.RemoteRead | device.RemoteWrite
+	if o.ReadOnly {
+		access = device.RemoteRead
+	}
+	if r.Key, err = x.table.Register(device.Span{Bytes: b}, access); err != nil {
+		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	if x.byKey == nil {
+		x.byKey, x.names = map[Key]*registered{}, map[string]bool{}
+	}
+	x.byAddr, x.byKey[r.Key] = slices.Insert(x.byAddr, i, r), r
+	if o.Name != "" {
+		x.names[o.Name] = true
+	}
+	x.serial++
+	x.listedBytes += r.listingBytes()
+	return r.Key, nil
+}
+
+func (x *regions) remove(k Key) (*registered, error) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	r := x.byKey[k]
+	switch {
+	case x.closed:
+		return nil, ErrClosed
+	case r == nil:
+		return nil, classified{fmt.Errorf("this engine has no region with the key %d", k.ID), ErrKey}
+	}
+	x.table.Revoke(k)
+	i := x.after(r.Addr)
+	x.byAddr = slices.Delete(x.byAddr, i, i+1)
+	delete(x.byKey, k)
+	delete(x.names, r.Name)
+	x.listedBytes -= r.listingBytes()
+	return r, nil
+}
+
+func (x *regions) close() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, r := range x.byAddr {
+		x.table.Revoke(r.Key)
+	}
+	x.byAddr, x.byKey, x.closed = nil, nil, true
+}
+
+// checkLocal returns an error unless the local memory of each request is inside one region.
+func (x *regions) checkLocal(requests []Request) error {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	last := &registered{}
+	for n := range requests {
+		b := requests[n].Local
+		if len(b) == 0 || last.contains(b) {
+			continue
+		}
+		i := x.after(cma.Addr(b))
+		if i == len(x.byAddr) || !x.byAddr[i].contains(b) {
+			err := fmt.Errorf("request %d: its %d bytes of local memory at %#x are not inside one registered region; register them first", n, len(b), cma.Addr(b))
+			return classified{err, ErrRange}
+		}
+		last = x.byAddr[i]
+	}
+	return nil
+}
+
+// listing encodes the listed regions, in the order of their registration.
+func (x *regions) listing() []byte {
+	x.mu.RLock()
+	all := slices.Clone(x.byAddr)
+	x.mu.RUnlock()
+	slices.SortFunc(all, func(a, b *registered) int { return cmp.Compare(a.serial, b.serial) })
+	var b []byte
+	for _, r := range all {
+		if r.listed {
+			b = appendRegion(b, r.RegionInfo)
+		}
+	}
+	return b
+}
+
+func (r *registered) listingBytes() int {
+	if !r.listed {
+		return 0
+	}
+	return regionBytes + len(r.Name)
+}
+
+func (x *regions) bytes() (n uint64) {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	for _, r := range x.byAddr {
+		n += r.Size
+	}
+	return n
+}

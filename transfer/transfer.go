@@ -1,0 +1,76 @@
+// Package transfer reads and writes the memory of other processes, which need not belong to a common group. It is meant for moving
+// KV blocks and weights between inference servers.
+//
+// A process opens an [Engine] and registers memory, which yields a [Key]. A peer that has the key connects by name or address and
+// submits batches of reads and writes. The owner's program takes no part in them. Within a host the bytes move in one copy, and
+// between hosts over TCP, on every interface that the owner listens on.
+//
+// Completion can be trusted:
+//
+//   - Success means that all bytes are in their destination, and that no duplicate of them can arrive later.
+//   - After an error, local memory is not touched again. If a write may still reach the peer, the error wraps [ErrMayLand].
+//   - After [Engine.Unregister] returns, nothing lands in that memory.
+//   - A key of a restarted peer or of memory that was unregistered gives an error, never another owner's bytes.
+//
+// docs/transfer.md is the manual.
+package transfer
+
+import (
+	"errors"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/endpoint"
+)
+
+// Key names a registered region and grants access to it. Send its two numbers to peers by any means, or list the region
+// (RegionOptions.Listed).
+type Key = device.Key
+
+// Request is one read or write: len(Local) bytes between Local and the peer's region Key, from Offset on.
+type Request = device.Request
+
+// The directions of a Request.
+const (
+	Read  = device.Read
+	Write = device.Write
+)
+
+// Limits. Input beyond them is refused with ErrInvalid.
+const (
+	MaxBatch        = 1 << 20 // requests in a batch
+	MaxNotification = 1 << 20 // bytes of a notification
+	MaxName         = 255     // bytes of the name of an engine or a region
+)
+
+// Errors, for errors.Is.
+var (
+	ErrKey    = device.ErrKey    // the key is stale or wrong
+	ErrRange  = device.ErrRange  // a local or remote range is not inside one registered region
+	ErrAccess = device.ErrAccess // a write to a read-only region
+	// ErrMayLand accompanies another error. The destination may change until the peer unregisters it, or until a later write to
+	// the same Peer has succeeded.
+	ErrMayLand = device.ErrMayLand
+
+	ErrPeerLost  = errors.New("the peer is not running")
+	ErrTimeout   = errors.New("timed out")
+	ErrCanceled  = errors.New("canceled")
+	ErrClosed    = errors.New("the transfer engine or the peer was closed")
+	ErrProtocol  = endpoint.ErrProtocol // something other than serry listens at the address
+	ErrNameTaken = errors.New("the name is in use")
+	ErrInvalid   = errors.New("invalid argument")
+)
+
+// The methods of the engine's channel.
+const (
+	methodPing uint16 = iota + 1
+	methodRegions
+	methodNotify
+)
+
+// classified gives an error one of this package's kinds without changing its text.
+type classified struct {
+	error
+	kind error
+}
+
+func (e classified) Unwrap() []error { return []error{e.error, e.kind} }
