@@ -29,7 +29,10 @@ type Key = device.Key
 // Request is one read or write: len(Local) bytes between Local and the peer's region Key, from Offset on.
 type Request = device.Request
 
-// The directions of a Request.
+// Op is the direction of a Request.
+type Op = device.Op
+
+// The directions.
 const (
 	Read  = device.Read
 	Write = device.Write
