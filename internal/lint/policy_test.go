@@ -52,7 +52,7 @@ const policy = `
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
-	internal/region, device/tcp < internal/rma;
+	internal/region, device/tcp, internal/race < internal/rma;
 
 	# What a process has once, and one world's session on it.
 	internal/knob < rendezvous;

@@ -2,11 +2,13 @@ package rma
 
 import (
 	"net"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/tcp"
+	"github.com/serry-project/serry/internal/race"
 )
 
 // pipe is a byte stream whose data calls never block, so that they can run under a lock. Each direction is for one goroutine at a time.
@@ -26,6 +28,16 @@ type pipe interface {
 	// free releases the pipe's memory, after close and the last other call.
 	free()
 }
+
+// transmitted tells the race detector that a message orders its sender before its receiver, as package syscall does. That matters
+// where both are in one process.
+func transmitted() {
+	if race.Enabled {
+		transmissions.Add(1)
+	}
+}
+
+var transmissions atomic.Uint64
 
 // newPipe returns the pipe for a connection that carries its own payloads.
 func newPipe(c net.Conn) (pipe, error) {
@@ -66,6 +78,8 @@ type socketCall struct {
 
 func (p *socketPipe) call(c *socketCall, v [][]byte) (int, error) {
 	c.v = v
+	transmitted()
+	defer transmitted()
 	if err := p.raw.Control(c.run); err != nil {
 		return 0, err
 	}

@@ -154,6 +154,11 @@ func (p *pool) dial(x *path, timeout time.Duration) {
 	if x.err != nil && x.lanes == 0 {
 		r.options.Log.Info("transfer path is up again", "peer", r.route.Peer, "path", x.Name)
 	}
+	for _, other := range p.lanes {
+		if other.path == x { // this setup has queued behind its data
+			conn.rtt = min(conn.rtt, other.pacer.rtt)
+		}
+	}
 	l := newLane(r, x, conn)
 	x.lanes, x.err, x.transport = x.lanes+1, nil, conn.transport
 	p.lanes = append(p.lanes, l)

@@ -129,6 +129,7 @@ func (p *ringPipe) trySend(v [][]byte) (int, error) {
 	if at == start {
 		return 0, nil
 	}
+	transmitted()
 	p.out.sent.Store(at)
 	return int(at - start), p.ring()
 }
@@ -138,6 +139,7 @@ func (p *ringPipe) tryRecv(v [][]byte) (int, error) {
 	if err != nil {
 		return 0, err
 	}
+	transmitted()
 	at := start
 	for _, b := range v {
 		for len(b) > 0 && at < end {
