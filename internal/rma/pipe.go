@@ -21,7 +21,7 @@ type pipe interface {
 	waitSend() error
 	// flush blocks until what trySend took is on its way.
 	flush() error
-	// waitRecv blocks until tryRecv may return more. It may first poll for as long as spin.
+	// waitRecv blocks until tryRecv may return more, and not at all if it would now. It may first poll for as long as spin.
 	waitRecv(spin time.Duration) error
 	// close ends all waits, and discards unsent bytes. It may be called from any goroutine, more than once.
 	close()

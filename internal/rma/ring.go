@@ -163,10 +163,16 @@ func (p *ringPipe) wait(c <-chan struct{}) error {
 	}
 }
 
-func (p *ringPipe) waitSend() error              { return p.wait(p.room) }
-func (p *ringPipe) waitRecv(time.Duration) error { return p.wait(p.data) }
-func (p *ringPipe) flush() error                 { return nil }
-func (p *ringPipe) close()                       { p.bell.close() }
+func (p *ringPipe) waitRecv(time.Duration) error {
+	if p.in.sent.Load() != p.in.received.Load() {
+		return nil
+	}
+	return p.wait(p.data)
+}
+
+func (p *ringPipe) waitSend() error { return p.wait(p.room) }
+func (p *ringPipe) flush() error    { return nil }
+func (p *ringPipe) close()          { p.bell.close() }
 
 func (p *ringPipe) free() {
 	for _, s := range []*host.Segment{p.own, p.theirs} {

@@ -202,6 +202,29 @@ func TestNoFreeDescriptors(t *testing.T) {
 	require.NoError(t, do(t, r, device.Read, key, []byte{0}))
 }
 
+func TestRingReportsUnreadBytes(t *testing.T) {
+	x, pipes := newTarget(t, Options{}), make(chan pipe)
+	c, err := pathTo(x.listen("unix", func(c net.Conn) {
+		p, _ := newRingPipe(c.(*net.UnixConn), false)
+		pipes <- p
+	})).Dial(t.Context())
+	require.NoError(t, err)
+	from, err := newRingPipe(c.(*net.UnixConn), true)
+	require.NoError(t, err)
+	to := <-pipes
+	defer from.free()
+	defer to.free()
+	_, err = from.trySend([][]byte{[]byte("one wake-up")})
+	require.NoError(t, err)
+	from.close()
+	for _, want := range []byte("one wake-up") {
+		require.NoError(t, to.waitRecv(0))
+		got := []byte{0}
+		_, _ = to.tryRecv([][]byte{got})
+		require.Equal(t, want, got[0])
+	}
+}
+
 func TestPacer(t *testing.T) {
 	p := pacer{rtt: 10 * time.Millisecond}
 	now := time.Duration(0)
