@@ -1,13 +1,12 @@
 package mesh
 
 import (
-	"crypto/sha256"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
 
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -37,57 +36,57 @@ const (
 )
 
 func (a *Address) encode() []byte {
-	var e enc
+	var e codec.Encoder
 	e = append(e, addrMagic...)
-	e.u8(addrVersion)
-	e.u8(a.Major)
-	e.u8(a.Minor)
-	e.id(a.Nonce)
-	e.str(a.Name)
-	e.u64(a.Host)
-	e.str(a.BootID)
-	e.str(a.Hostname)
-	e.u64(uint64(a.PID))
-	e.u64(a.StartTime)
-	e.u64(a.NetNS)
-	e.u64(a.PidNS)
-	e.str(a.Unix)
-	e.u8(uint8(len(a.TCP)))
+	e.U8(addrVersion)
+	e.U8(a.Major)
+	e.U8(a.Minor)
+	e.ID(a.Nonce)
+	e.Text(a.Name)
+	e.U64(a.Host)
+	e.Text(a.BootID)
+	e.Text(a.Hostname)
+	e.U64(uint64(a.PID))
+	e.U64(a.StartTime)
+	e.U64(a.NetNS)
+	e.U64(a.PidNS)
+	e.Text(a.Unix)
+	e.U8(uint8(len(a.TCP)))
 	for _, t := range a.TCP {
-		e.str(t)
+		e.Text(t)
 	}
-	e.bool(a.OnlyTCP)
-	e.bool(a.NoChecksum)
-	e.u32(uint32(a.Cores))
+	e.Bool(a.OnlyTCP)
+	e.Bool(a.NoChecksum)
+	e.U32(uint32(a.Cores))
 	for _, c := range a.Costs.Fields() {
-		e.u32(math.Float32bits(float32(*c)))
+		e.U32(math.Float32bits(float32(*c)))
 	}
 	return e
 }
 
 // ParseAddr decodes the address of a process.
 func ParseAddr(b []byte) (*Address, error) {
-	d := dec{b: b}
-	if m := d.take(len(addrMagic)); string(m) != addrMagic || len(b) > maxAddr {
+	d := codec.Decoder{Rest: b}
+	if m := d.Take(len(addrMagic)); string(m) != addrMagic || len(b) > maxAddr {
 		return nil, fmt.Errorf("mesh: address: %d bytes that start with %q are not a serry address", len(b), b[:min(len(b), 8)])
 	}
-	if v := d.u8(); v != addrVersion {
+	if v := d.U8(); v != addrVersion {
 		return nil, fmt.Errorf("mesh: the address has format %d, this process uses %d: use the same serry version on all ranks", v, addrVersion)
 	}
 	a := &Address{
-		Major: d.u8(), Minor: d.u8(), Nonce: d.id(), Name: d.str(), Host: d.u64(), BootID: d.str(), Hostname: d.str(),
-		PID: int(d.u64()), StartTime: d.u64(), NetNS: d.u64(), PidNS: d.u64(), Unix: d.str(),
+		Major: d.U8(), Minor: d.U8(), Nonce: d.ID(), Name: d.Text(), Host: d.U64(), BootID: d.Text(), Hostname: d.Text(),
+		PID: int(d.U64()), StartTime: d.U64(), NetNS: d.U64(), PidNS: d.U64(), Unix: d.Text(),
 	}
-	for n := d.u8(); n > 0 && !d.bad; n-- {
-		a.TCP = append(a.TCP, d.str())
+	for n := d.U8(); n > 0 && !d.Bad; n-- {
+		a.TCP = append(a.TCP, d.Text())
 	}
-	a.OnlyTCP, a.NoChecksum = d.u8() != 0, d.u8() != 0
-	a.Cores = int(d.u32())
+	a.OnlyTCP, a.NoChecksum = d.U8() != 0, d.U8() != 0
+	a.Cores = int(d.U32())
 	for _, c := range a.Costs.Fields() {
-		*c = float64(math.Float32frombits(d.u32()))
-		d.bad = d.bad || math.IsNaN(*c)
+		*c = float64(math.Float32frombits(d.U32()))
+		d.Bad = d.Bad || math.IsNaN(*c)
 	}
-	if d.bad || len(d.b) > 0 {
+	if d.Bad || len(d.Rest) > 0 {
 		return nil, errors.New("mesh: the address is truncated or has trailing bytes")
 	}
 	if a.Major != wire.Major || a.Minor != wire.Minor {
@@ -103,16 +102,4 @@ func HostOf(addr []byte) (uint64, error) {
 		return 0, err
 	}
 	return a.Host, nil
-}
-
-// hostHash makes a host's number from what its processes have in common.
-func hostHash(boot, what string, x ...uint64) uint64 {
-	var e enc
-	e.str(boot)
-	e.str(what)
-	for _, v := range x {
-		e.u64(v)
-	}
-	s := sha256.Sum256(e)
-	return binary.LittleEndian.Uint64(s[:]) | 1
 }

@@ -1,6 +1,5 @@
-// Package mesh is what a process has once: its identity, its shared-memory segment, its listeners, one link to each
-// peer, and the evidence of their deaths. Process groups, expert parallelism, transfer and store borrow it, so nothing is
-// connected or registered twice.
+// Package mesh is one world's session on an endpoint: the process's identity in that world, its shared-memory segment, one
+// link to each peer, and the evidence of their deaths.
 //
 // One thread of its own, the loop, waits for all sockets, pidfds, timers and posts in its own epoll and calls the
 // Handler; nothing else reads a link, but a caller in its place (Attend). Memory of peers is read by anybody, inline.
@@ -11,9 +10,10 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/endpoint"
 )
 
-// Nonce names a process for its lifetime.
+// Nonce names a process for the lifetime of its Mesh.
 type Nonce = [16]byte
 
 // Config says how a process takes part. The zero value of a field means its default.
@@ -26,6 +26,9 @@ type Config struct {
 	Arena  int64    // bytes of shared memory for slots (default 64 MiB)
 	Listen string   // host or interface to listen on; default: the address of the route to Via, never 0.0.0.0
 	Via    string   // "host:port" of the rendezvous, to find that route; empty: loopback
+
+	// Endpoint, if set, provides the listeners, and Listen, Via and SocketDir are ignored. Close leaves it open.
+	Endpoint *endpoint.Endpoint
 
 	// SocketDir is where unix sockets lie, if abstract ones do not reach from one container to the next: processes with
 	// the same directory are on one host.

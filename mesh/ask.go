@@ -2,15 +2,13 @@ package mesh
 
 import (
 	"context"
-	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"time"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/endpoint"
 )
 
 // Question is for a process that need not be linked to whom asks: how it and those of its host are (`serry status`). Who
@@ -29,8 +27,7 @@ const maxAnswer = 64 << 20
 func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
-	var d net.Dialer
-	c, err := d.DialContext(ctx, "tcp", q.TCP)
+	c, err := endpoint.Dial(ctx, "tcp", q.TCP)
 	if err != nil {
 		return nil, err
 	}
@@ -41,11 +38,9 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 			err = fmt.Errorf("no answer: %w", ctx.Err())
 		}
 	}()
-	me := Address{Major: wire.Major, Minor: wire.Minor, Name: "serry status"}
-	_, _ = rand.Read(me.Nonce[:])
-	t := newTalk(ctx, c, q.Key, hello{purpose: forStatus, world: q.World, nonce: me.Nonce, want: q.Nonce, name: me.Name})
-	if err := t.dialled(me.encode()); err != nil {
-		return nil, err
+	s, err := endpoint.OpenGuestStream(ctx, c, endpoint.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}, forStatus, q.Nonce)
+	if err != nil {
+		return nil, fromEndpoint(err)
 	}
 	var n [4]byte
 	if _, err := io.ReadFull(c, n[:]); err != nil {
@@ -53,7 +48,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	}
 	size := binary.LittleEndian.Uint32(n[:])
 	if size > maxAnswer {
-		return nil, fmt.Errorf("mesh: %s answers with %d bytes", t.who(), size)
+		return nil, fmt.Errorf("mesh: %s answers with %d bytes", s, size)
 	}
 	b := make([]byte, size)
 	_, err = io.ReadFull(c, b)
@@ -61,7 +56,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 }
 
 // answer is the other side of it, after the proofs.
-func (m *Mesh) answer(t *talk) error {
+func (m *Mesh) answer(s *endpoint.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")
 	}
@@ -69,7 +64,7 @@ func (m *Mesh) answer(t *talk) error {
 	if len(b) > maxAnswer {
 		return fmt.Errorf("mesh: an answer of %d bytes", len(b))
 	}
-	t.within(handshakeTime)
-	_, err := t.c.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(b))), b...))
+	s.Within(handshakeTime)
+	_, err := s.Conn.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(b))), b...))
 	return err
 }

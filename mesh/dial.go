@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/endpoint"
 )
 
 // dial makes one connection, and the peer if again is nil.
@@ -88,8 +88,8 @@ func (m *Mesh) dialSame(ctx context.Context, a *Address, onlyMemory bool) (*Peer
 	}
 	defer c.Close()
 	defer m.guard(c)()
-	t := m.newTalk(c, forMemory, a.Nonce)
-	if err := t.dialled(m.addr); err != nil {
+	t, err := m.greet(m.ctx, c, forMemory, a.Nonce)
+	if err != nil {
 		return nil, nil, noWatcher, err
 	}
 	f, given, err := m.swapMemory(t, true)
@@ -109,10 +109,9 @@ func (m *Mesh) dropMemory(f *foreign, given uint32) {
 }
 
 func (m *Mesh) dialTCP(ctx context.Context, a *Address) (net.Conn, error) {
-	d := net.Dialer{KeepAlive: -1, Control: fork.Control}
 	var errs []error
 	for _, t := range a.TCP {
-		c, err := d.DialContext(ctx, "tcp", t)
+		c, err := endpoint.Dial(ctx, "tcp", t)
 		if err == nil {
 			return c, nil
 		}
@@ -133,14 +132,10 @@ func (m *Mesh) guard(c net.Conn) func() {
 // dialled runs the dialler's handshake on c, which it owns, and hands the socket to the loop.
 func (m *Mesh) dialled(ctx context.Context, c net.Conn, a *Address, why purpose, p *Peer, mem *foreign, given uint32, reason string, more ...*talk) (*Peer, error) {
 	defer m.guard(c)()
-	t := m.newTalk(c, why, a.Nonce)
-	for _, s := range more {
-		t.streams = append(t.streams, s.mine.challenge)
-	}
-	if d, ok := ctx.Deadline(); ok {
-		t.within(time.Until(d))
-	}
-	err := t.dialled(m.addr)
+	deadline, _ := ctx.Deadline() // ctx may be cancelled earlier, but a handshake that is cut short leaves half a link
+	until, cancel := context.WithDeadline(m.ctx, deadline)
+	defer cancel()
+	t, err := m.greet(until, c, why, a.Nonce)
 	if _, unix := c.(*net.UnixConn); err == nil && unix && why == forLink {
 		mem, given, err = m.swapMemory(t, true)
 	}
@@ -148,6 +143,9 @@ func (m *Mesh) dialled(ctx context.Context, c net.Conn, a *Address, why purpose,
 		m.dropMemory(mem, given)
 		c.Close()
 		return nil, err
+	}
+	for _, s := range more {
+		t.streams = append(t.streams, s.ID)
 	}
 	if p == nil {
 		if p, err = m.adopt(t, mem, given, reason); err != nil {
@@ -184,7 +182,7 @@ func (m *Mesh) adopt(t *talk, mem *foreign, given uint32, reason string) (*Peer,
 		p.hands++
 		return p, nil
 	}
-	p = m.newPeer(t.addr, bytes.Clone(t.raw), mem, given, reason)
+	p = m.newPeer(t, mem, given, reason)
 	p.hands = 1
 	m.peers[p.nonce] = p
 	if mem != nil && m.words.Load() != nil && !mem.hasWords {
@@ -217,6 +215,7 @@ func (m *Mesh) settled(p *Peer) {
 	if never {
 		p.over.Store(true)
 		p.base.Close()
+		p.closeRemote()
 		p.release.Do(func() { m.seg.release(p.given) })
 	}
 }
@@ -242,32 +241,38 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 	return nil
 }
 
-// accepted runs the acceptor's handshake on c, which it owns. It calls greeted after a valid hello and proved after both proofs.
-func (m *Mesh) accepted(c net.Conn, greeted, proved func()) (err error) {
+// serve takes a stream that a peer has opened.
+func (m *Mesh) serve(s *endpoint.Stream) {
+	// The dialling side retries or reports a failure, and gives up handshakes in normal operation.
+	if err := m.accepted(s); err != nil && err != errBusy && m.ctx.Err() == nil {
+		m.log.Debug("mesh: an incoming handshake did not complete", "from", s.String(), "error", err)
+	}
+}
+
+// accepted runs the rest of the acceptor's handshake on s, which it owns.
+func (m *Mesh) accepted(s *endpoint.Stream) (err error) {
+	c, handed := s.Conn, false
 	defer m.guard(c)()
-	handed := false
 	defer func() {
 		if !handed {
 			c.Close()
 		}
 	}()
-	t := m.newTalk(c, 0, Nonce{})
-	if _, err := sameUser(c); err != nil {
-		t.within(time.Second)
-		_, _ = t.receive(msgHello)
-		return t.refuse(err)
+	if s.Kind == forStatus {
+		return m.answer(s)
 	}
-	if err := t.accepted(m.addr, func(h *hello) error { greeted(); return m.welcome(h) }); err != nil {
+	t, err := newTalk(s)
+	if err != nil {
 		return err
 	}
-	proved()
+	if err := m.welcome(s.Kind, t.addr.Nonce); isForgotten(err) {
+		return t.turnAway(err)
+	}
 	_, unix := c.(*net.UnixConn)
 	var mem *foreign
 	given := noWatcher
 	reason := "the peer connected over TCP"
-	switch p := t.mine.purpose; {
-	case p == forStatus:
-		return m.answer(t)
+	switch p := t.Kind; {
 	case p == forStream && !unix:
 		err = m.park(t)
 		handed = err == nil
@@ -301,7 +306,7 @@ func (m *Mesh) accepted(c net.Conn, greeted, proved func()) (err error) {
 		return t.refuse(fmt.Errorf("mesh: purpose %d over %s", p, c.RemoteAddr().Network()))
 	}
 	var p *Peer
-	if t.mine.purpose == forAgain {
+	if t.Kind == forAgain {
 		m.mu.Lock()
 		p = m.peers[t.addr.Nonce]
 		no := m.stranger(t.addr.Nonce)
@@ -365,29 +370,45 @@ func (m *Mesh) stranger(n Nonce) error {
 	return errUnknown
 }
 
+// admit decides on a dialler before the proofs, once the mesh has started. A process that is forgotten is told so only after
+// them, so that it can believe it.
+func (m *Mesh) admit(why purpose, from Nonce) error {
+	select {
+	case <-m.running:
+	case <-m.ctx.Done():
+		return errShutDown
+	case <-time.After(handshakeTime):
+		return toEndpoint(errBusy)
+	}
+	if err := m.welcome(why, from); err != nil && !isForgotten(err) {
+		return toEndpoint(err)
+	}
+	return nil
+}
+
 // welcome decides whether a dialler's connection is wanted: when both sides dial at once, that of the lower nonce stays.
-func (m *Mesh) welcome(h *hello) error {
+func (m *Mesh) welcome(why purpose, from Nonce) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if h.nonce == m.nonce {
+	if from == m.nonce {
 		return refused("a process cannot connect to itself")
 	}
-	p := m.peers[h.nonce]
+	p := m.peers[from]
 	if p != nil && p.over.Load() {
-		return forgotten("process %x is considered dead", h.nonce)
+		return forgotten("process %x is considered dead", from)
 	}
-	if p == nil && h.purpose == forAgain {
-		return m.stranger(h.nonce)
+	if p == nil && why == forAgain {
+		return m.stranger(from)
 	}
 	if p != nil && p.base.Err() != nil {
 		return refused("the link is permanently closed")
 	}
-	if h.purpose == forStream && m.cfg.Streams == 1 {
+	if why == forStream && m.cfg.Streams == 1 {
 		return errOneStream
 	}
-	since, mine := m.dialing[h.nonce]
-	mine = mine && time.Since(since) < time.Second || h.purpose == forStream && p != nil && p.restriping.Load() != nil
-	if mine && h.purpose != forWords && bytes.Compare(m.nonce[:], h.nonce[:]) < 0 {
+	since, mine := m.dialing[from]
+	mine = mine && time.Since(since) < time.Second || why == forStream && p != nil && p.restriping.Load() != nil
+	if mine && why != forWords && bytes.Compare(m.nonce[:], from[:]) < 0 {
 		return errBusy
 	}
 	return nil

@@ -3,10 +3,7 @@
 package mesh
 
 import (
-	"context"
 	"encoding/binary"
-	"io"
-	"net"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -15,53 +12,14 @@ import (
 	"github.com/serry-project/serry/device/tcp"
 )
 
-// FuzzAccept lets a stranger say anything to the acceptor, and what it says first to the dialler.
-func FuzzAccept(f *testing.F) {
-	m, err := Open(context.Background(), Config{World: testWorld, Name: "m"})
-	if err != nil {
-		f.Fatal(err)
-	}
-	f.Cleanup(func() { m.Close() })
-	h := hello{purpose: forLink, world: testWorld, nonce: Nonce{1}, want: m.nonce, name: "x"}
-	f.Add(message(msgHello, h.encode()))
-	f.Add(append(message(msgHello, h.encode()), message(msgProof, make([]byte, 100))...))
-	f.Add([]byte("GET / HTTP/1.1\r\n\r\n"))
-	f.Fuzz(func(t *testing.T, in []byte) {
-		for _, dial := range []bool{false, true} {
-			a, b := net.Pipe()
-			go func() {
-				go func() { _, _ = io.Copy(io.Discard, b) }()
-				_, _ = b.Write(in)
-				b.Close()
-			}()
-			tk := m.newTalk(a, forLink, Nonce{1})
-			if dial {
-				err = tk.dialled(m.addr)
-			} else {
-				err = tk.accepted(m.addr, m.welcome)
-			}
-			if err == nil {
-				t.Error("accepted without the key")
-			}
-			a.Close()
-		}
-	})
-}
-
 // FuzzReady lets a proved dialler name any streams.
 func FuzzReady(f *testing.F) {
 	for _, n := range []int{0, 8, 32, 40, 41, 8 + 32*(tcp.MaxStreams-1), 8 + 32*tcp.MaxStreams} {
 		f.Add(make([]byte, n))
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
-		a, b := net.Pipe()
-		defer a.Close()
-		go func() {
-			_, _ = b.Write(message(msgReady, in))
-			_, _ = io.Copy(io.Discard, b)
-		}()
-		tk := newTalk(t.Context(), a, nil, hello{})
-		_, _, err := tk.ready(false, noLink)
+		var tk talk
+		_, err := tk.parseReady(in, true)
 		if good := len(in)%32 == 8 && len(in)/32 < tcp.MaxStreams; good != (err == nil) || good && len(tk.streams) != len(in)/32 {
 			t.Errorf("%d bytes: %d streams, %v", len(in), len(tk.streams), err)
 		}

@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
@@ -14,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/wire"
 )
 
 // TestRefused: who is not of the group is refused, by both sides, with the reason.
@@ -62,44 +61,11 @@ func TestRefused(t *testing.T) {
 
 // fakeAddr is an address at which somebody else listens.
 func fakeAddr(tcp string) []byte {
-	return (&Address{Major: 1, Minor: 2, Nonce: Nonce{9}, Name: "rank 9", Host: 77, TCP: []string{tcp}}).encode()
+	return (&Address{Major: wire.Major, Minor: wire.Minor, Nonce: Nonce{9}, Name: "rank 9", Host: 77, TCP: []string{tcp}}).encode()
 }
 
 func TestVersion(t *testing.T) {
 	a := open(t, testConfig(t, "rank 0"), newRec())
-	other := func(b []byte) []byte { b[8], b[9] = 7, 3; return b }
-
-	// Somebody of another version dials us.
-	ad, _ := ParseAddr(a.Addr())
-	c, err := net.Dial("tcp", ad.TCP[0])
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
-	_, _ = c.Write(other(message(msgHello, make([]byte, 200))))
-	got, _ := io.ReadAll(c)
-	if !bytes.Contains(got, []byte("7.3")) || !bytes.Contains(got, []byte("1.2")) || !bytes.HasPrefix(got, []byte(hsMagic+"\x01\x02")) {
-		t.Errorf("%q", got)
-	}
-
-	// We dial somebody of another version.
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	go func() {
-		c, err := l.Accept()
-		if err == nil {
-			_, _ = io.ReadFull(c, make([]byte, 30))
-			_, _ = c.Write(other(message(msgHello, make([]byte, 100))))
-			_, _ = io.Copy(io.Discard, c)
-			c.Close()
-		}
-	}()
-	if _, err = a.Connect(short(t), fakeAddr(l.Addr().String())); err == nil || !strings.Contains(err.Error(), "7.3") || !strings.Contains(err.Error(), "1.2") {
-		t.Error(err)
-	}
 	bad := (&Address{Major: 4, Minor: 2, Name: "rank 3"}).encode()
 	if _, err := a.Connect(short(t), bad); err == nil || !strings.Contains(err.Error(), "4.2") {
 		t.Error(err)
@@ -144,52 +110,6 @@ func TestNoSerry(t *testing.T) {
 	}
 }
 
-// TestStrangers: garbage and silence on the listeners harm nobody.
-func TestStrangers(t *testing.T) {
-	cfg := testConfig(t, "rank 0")
-	cfg.Log = nil
-	a := open(t, cfg, newRec())
-	ad, _ := ParseAddr(a.Addr())
-	r := rand.New(rand.NewPCG(1, 2))
-	for i := range 100 {
-		network, at := "tcp", ad.TCP[0]
-		if i%2 == 0 {
-			network, at = "unix", ad.Unix
-		}
-		c, err := net.Dial(network, at)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer c.Close()
-		switch i % 5 {
-		case 0:
-			_, _ = c.Write([]byte("GET / HTTP/1.1\r\n\r\n"))
-		case 1:
-			b := make([]byte, 5000)
-			for i := range b {
-				b[i] = byte(r.Uint32())
-			}
-			_, _ = c.Write(b)
-		case 2: // well-formed up to somewhere
-			b := message(msgHello, make([]byte, 100))
-			_, _ = c.Write(b[:r.IntN(len(b))])
-		case 3:
-			b := message(msgHello, nil)
-			b[12], b[13], b[14], b[15] = 255, 255, 255, 255
-			_, _ = c.Write(b)
-		default: // silent
-		}
-	}
-	b := open(t, testConfig(t, "rank 1"), newRec())
-	p, err := b.Connect(short(t), a.Addr())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := p.Send(frame(0, nil)); err != nil {
-		t.Error(err)
-	}
-}
-
 func TestBothDial(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		for range 20 {
@@ -218,21 +138,10 @@ func TestBothDial(t *testing.T) {
 	})
 }
 
-func TestListen(t *testing.T) {
-	for _, c := range []struct{ listen, via, want string }{
-		{"", "", "127.0.0.1:0"},
-		{"lo", "", "127.0.0.1:0"},
-		{"127.0.0.1:1234", "", "127.0.0.1:1234"},
-		{"[::1]", "", "[::1]:0"},
-		{"::1", "", "[::1]:0"},
-		{"", "127.0.0.1:80", "127.0.0.1:0"},
-		{"0.0.0.0", "", ""},
-		{"::", "", ""},
-		{"no-such-interface", "", ""},
-	} {
-		got, err := listenHost(c.listen, c.via)
-		if got != c.want || (err != nil) != (c.want == "") {
-			t.Errorf("listen %q via %q: %q, %v", c.listen, c.via, got, err)
+func TestWildcardIsRefused(t *testing.T) {
+	for _, listen := range []string{"0.0.0.0", "::", "[::]:1234"} {
+		if _, err := Open(t.Context(), Config{Listen: listen}); err == nil || !strings.Contains(err.Error(), "wildcard") {
+			t.Errorf("%s: %v", listen, err)
 		}
 	}
 }

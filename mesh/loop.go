@@ -460,6 +460,7 @@ func (l *loop) died(p *Peer, why Death) {
 	p.death.Store(uint32(why))
 	p.dead.Store(true)
 	p.base.Fail(fmt.Errorf("%w: %s is dead: %v", device.ErrLost, p.name, why))
+	p.closeRemote()
 	l.unwatch(p)
 	p.release.Do(func() { l.m.seg.release(p.given) })
 	l.m.log.Info("mesh: peer died", "peer", p.name, "why", why.String())

@@ -1,16 +1,15 @@
 package mesh
 
 import (
-	"errors"
 	"fmt"
-	"io"
 	"net"
-	"os"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
 )
 
 // The memory message, on a unix socket:
@@ -28,79 +27,6 @@ func closeFds(fds []int) {
 	for _, fd := range fds {
 		closeFd(fd)
 	}
-}
-
-// readHead reads a message's head, and the descriptors that come with it if they are expected.
-func (t *talk) readHead(h []byte, withFds bool) (int, error) {
-	c, ok := t.c.(*net.UnixConn)
-	if !withFds || !ok {
-		return io.ReadFull(t.c, h)
-	}
-	rc, err := c.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	n := 0
-	for n < len(h) {
-		var k int
-		var fds []int
-		var rerr error
-		err := rc.Read(func(fd uintptr) bool {
-			k, fds, rerr = host.RecvFds(int(fd), h[n:])
-			return !errors.Is(rerr, unix.EAGAIN)
-		})
-		t.fds = append(t.fds, fds...)
-		if err == nil {
-			err = rerr
-		}
-		if err != nil {
-			return n, err
-		}
-		n += k
-	}
-	return n, nil
-}
-
-func (t *talk) sendFds(kind uint8, body []byte, fds ...int) error {
-	rc, err := t.c.(*net.UnixConn).SyscallConn()
-	if err != nil {
-		return err
-	}
-	b := message(kind, body)
-	var n int
-	var serr error
-	err = rc.Write(func(fd uintptr) bool {
-		n, serr = host.SendFds(int(fd), b, fds...)
-		return !errors.Is(serr, unix.EAGAIN)
-	})
-	if err == nil {
-		err = serr
-	}
-	if err == nil && n < len(b) {
-		_, err = t.c.Write(b[n:])
-	}
-	return t.sent(err)
-}
-
-// sameUser checks whose process is at the other end of a unix socket.
-func sameUser(c net.Conn) (pid int, err error) {
-	u, ok := c.(*net.UnixConn)
-	if !ok {
-		return 0, nil
-	}
-	rc, err := u.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	var uid int
-	cerr := rc.Control(func(fd uintptr) { pid, uid, err = host.PeerCred(int(fd)) })
-	if cerr != nil {
-		return 0, cerr
-	}
-	if err == nil && uid != os.Geteuid() {
-		err = noMemory("it runs as user %d, this process as %d", uid, os.Geteuid())
-	}
-	return pid, err
 }
 
 // swapMemory gives the other side our segment and maps its own. given is the index of our death word that it watches.
@@ -132,9 +58,9 @@ func (m *Mesh) swapMemory(t *talk, first bool) (f *foreign, given uint32, err er
 }
 
 func (m *Mesh) giveMemory(t *talk, given uint32) (words bool, err error) {
-	var e enc
-	e.u64(m.seg.size)
-	e.u32(given)
+	var e codec.Encoder
+	e.U64(m.seg.size)
+	e.U32(given)
 	flags := uint8(0)
 	seg, err := m.seg.ReadOnlyFD()
 	if err != nil {
@@ -150,20 +76,17 @@ func (m *Mesh) giveMemory(t *talk, given uint32) (words bool, err error) {
 		flags |= withWords
 		fds = append(fds, w.FD())
 	}
-	e.u8(flags)
-	return flags&withWords != 0, t.sendFds(msgMemory, e, fds...)
+	e.U8(flags)
+	return flags&withWords != 0, t.send(msgMemory, e, fds...)
 }
 
 func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
-	b, err := t.receive(msgMemory)
-	fds := t.fds
-	t.fds = nil
+	b, fds, err := t.receiveFiles(msgMemory)
 	if err != nil {
-		closeFds(fds)
 		return nil, err
 	}
-	d := dec{b: b}
-	size, watch, flags := d.u64(), d.u32(), d.u8()
+	d := codec.Decoder{Rest: b}
+	size, watch, flags := d.U64(), d.U32(), d.U8()
 	want := 1
 	if flags&withPidfd != 0 {
 		want++
@@ -171,7 +94,7 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 	if flags&withWords != 0 {
 		want++
 	}
-	if d.bad || len(fds) != want {
+	if d.Bad || len(fds) != want {
 		closeFds(fds)
 		return nil, t.refuse(noMemory("memory message of %d bytes with %d descriptors, want %d", len(b), len(fds), want))
 	}
@@ -179,7 +102,7 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 	rest := fds[1:]
 	if flags&withPidfd != 0 {
 		pidfd, rest = rest[0], rest[1:]
-	} else if pid, err := sameUser(t.c); err == nil && pid > 0 {
+	} else if pid, err := endpoint.PeerPID(t.Conn); err == nil && pid > 0 {
 		// Its kernel has no pidfds to pass, or forbids them: then the number, right after we talked to it, must do.
 		if fd, err := host.PidfdOpen(pid); err == nil {
 			pidfd = fd

@@ -7,17 +7,21 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/rma"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -35,7 +39,8 @@ type Mesh struct {
 	base    time.Time
 	noShare string // why no memory is shared with anybody; empty: it is
 
-	unixL, tcpL net.Listener
+	channel *endpoint.Channel
+	running chan struct{} // closed by Start
 
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
@@ -62,7 +67,7 @@ type pendingMemory struct {
 	given uint32
 }
 
-// Open makes the process's segment and listeners. Others can be told Addr now; Start begins to serve them.
+// Open makes the process's segment, and its channel on the endpoint. Others can be told Addr now; Start begins to serve them.
 func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if cfg.Arena == 0 {
 		cfg.Arena = 64 << 20
@@ -97,7 +102,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}
 	m := &Mesh{
 		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links == "tcp", pidfd: -1, base: time.Now(),
-		haveWords: make(chan struct{}), peers: map[Nonce]*Peer{},
+		haveWords: make(chan struct{}), running: make(chan struct{}), peers: map[Nonce]*Peer{},
 		pending: map[Nonce]pendingMemory{}, dialing: map[Nonce]time.Time{}, changed: make(chan struct{}),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
@@ -110,8 +115,16 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 			}
 		}
 	}()
-	if m.id, err = host.Identity(); err != nil {
-		return nil, fmt.Errorf("mesh: %w", err)
+	e := endpoint.Of(cfg.Endpoint)
+	if e == nil {
+		if e, err = privateEndpoint(ctx, &cfg); err != nil {
+			return nil, fmt.Errorf("mesh: %w", err)
+		}
+		defer e.Close() // it then lasts as long as the channel
+	}
+	at := e.Address()
+	if m.id, m.hostID = e.Identity(), at.Host; at.Unix == "" {
+		m.noShare = e.UnixErr().Error()
 	}
 	if m.seg, err = createSegment(m.id, m.nonce, cfg.Arena); err != nil {
 		return nil, err
@@ -123,42 +136,12 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		m.log.Info("mesh: pidfd is not available", "error", err)
 		m.pidfd = -1
 	}
-	var name [16]byte
-	_, _ = rand.Read(name[:])
-	unixName := fmt.Sprintf("@serry-%x", name)
-	m.hostID = hostHash(m.id.BootID, "net", m.id.NetNS)
-	if cfg.SocketDir != "" {
-		dir, herr := hostOfDir(m.id.BootID, cfg.SocketDir)
-		if herr != nil {
-			return nil, herr
-		}
-		sweep(cfg.SocketDir)
-		m.hostID, unixName = dir, fmt.Sprintf("%s/serry-%x", cfg.SocketDir, name)
-	}
-	if cfg.testHost != 0 {
-		m.hostID = cfg.testHost
-	}
-	lc := net.ListenConfig{Control: fork.Control}
-	if m.unixL, err = lc.Listen(ctx, "unix", unixName); err != nil {
-		// A process that shares nothing is a host of its own: nobody may count on its words or vouch for its death.
-		m.hostID = hostHash(m.id.BootID, "alone "+string(m.nonce[:]))
-		m.noShare = err.Error()
-		m.log.Warn("mesh: cannot listen on a Unix socket; using TCP instead of shared memory", "error", err)
-		unixName = ""
-	}
-	at, err := listenHost(cfg.Listen, cfg.Via)
-	if err != nil {
-		return nil, err
-	}
-	if m.tcpL, err = lc.Listen(ctx, "tcp", at); err != nil {
-		return nil, fmt.Errorf("mesh: %w", err)
-	}
 	raiseProcs()
 	if cfg.NoAffinity {
 		costs.NoAffinity()
 	}
 	measured, source := costs.Host()
-	ip := m.tcpL.Addr().(*net.TCPAddr).IP
+	ip := net.IP(netip.MustParseAddrPort(at.TCP[0]).Addr().AsSlice())
 	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {
 		measured.Latency = max(measured.Latency, float64(cfg.Latency())-measured.Message)
 	}
@@ -167,7 +150,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		Cores: host.Cores(), Costs: measured,
 		Major: wire.Major, Minor: wire.Minor, Nonce: m.nonce, Name: cfg.Name, Host: m.hostID, BootID: m.id.BootID,
 		Hostname: m.id.Hostname, PID: m.id.PID, StartTime: m.id.StartTime, NetNS: m.id.NetNS, PidNS: m.id.PidNS,
-		Unix: unixName, TCP: []string{m.tcpL.Addr().String()}, OnlyTCP: m.onlyTCP, NoChecksum: cfg.NoChecksum,
+		Unix: at.Unix, TCP: at.TCP, OnlyTCP: m.onlyTCP, NoChecksum: cfg.NoChecksum,
 	}).encode()
 	if len(m.addr) > maxAddr {
 		return nil, fmt.Errorf("mesh: name of %d bytes", len(cfg.Name))
@@ -175,8 +158,34 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.lp, err = newLoop(m); err != nil {
 		return nil, err
 	}
+	if m.channel, err = e.OpenChannel(m.channelConfig()); err != nil {
+		return nil, fmt.Errorf("mesh: %w", err)
+	}
 	runtime.AddCleanup(m, func(s *host.Segment) { _ = s.Close() }, m.seg.Segment)
 	return m, nil
+}
+
+func privateEndpoint(ctx context.Context, cfg *Config) (*endpoint.Endpoint, error) {
+	name := cfg.Listen
+	if h, _, err := net.SplitHostPort(name); err == nil {
+		name = h
+	}
+	if net.ParseIP(strings.Trim(name, "[]")).IsUnspecified() {
+		return nil, fmt.Errorf("cannot listen on the wildcard address %s: set SERRY_SOCKET_IFNAME to one address or interface", name)
+	}
+	return endpoint.Open(ctx, endpoint.Config{Listen: []string{cfg.Listen}, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log, TestHost: cfg.testHost})
+}
+
+func (m *Mesh) channelConfig() endpoint.ChannelConfig {
+	streams := map[purpose]func(*endpoint.Stream){}
+	for why := forLink; why <= forStream; why++ {
+		streams[why] = m.serve
+	}
+	return endpoint.ChannelConfig{
+		ID: m.cfg.World, Key: m.cfg.Key, Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
+		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Log: m.log},
+		Session: m.nonce, BySession: true, Info: m.addr, Streams: streams, Admit: m.admit,
+	}
 }
 
 // raiseProcs makes room for callers that wait on their core.
@@ -201,10 +210,7 @@ func (m *Mesh) Start(h Handler) error {
 	if err := m.lp.start(h); err != nil {
 		return err
 	}
-	if m.unixL != nil {
-		m.spawn(func() { m.accept(m.unixL) })
-	}
-	m.spawn(func() { m.accept(m.tcpL) })
+	close(m.running)
 	return nil
 }
 
@@ -260,6 +266,9 @@ func (m *Mesh) Board() []byte { return m.seg.Bytes()[offBoard:offShown:offShown]
 // stays mapped as long as Arena.
 func (m *Mesh) Shown() []byte { return m.seg.Bytes()[offShown:offArena:offArena] }
 
+// Regions holds the memory that peers of this world can access through Peer.Remote. Close ends all access.
+func (m *Mesh) Regions() device.Registry { return m.channel.Regions() }
+
 // Now is the time of Handler.Tick.
 func (m *Mesh) Now() time.Duration { return time.Since(m.base) }
 
@@ -312,10 +321,7 @@ func (m *Mesh) Close() error {
 	started := m.started
 	m.mu.Unlock()
 	m.cancel()
-	if m.unixL != nil {
-		m.unixL.Close()
-	}
-	m.tcpL.Close()
+	_ = m.channel.Close()
 	m.wg.Wait()
 	if started {
 		m.lp.stop()
@@ -333,12 +339,6 @@ func (m *Mesh) Close() error {
 
 // free gives back what Open made, but for the memory.
 func (m *Mesh) free() {
-	if m.unixL != nil {
-		m.unixL.Close()
-	}
-	if m.tcpL != nil {
-		m.tcpL.Close()
-	}
 	if m.lp != nil {
 		m.lp.free()
 	}

@@ -29,6 +29,8 @@ type Peer struct {
 	share bool     // data goes by shared memory
 	why   string   // the link is what it is
 
+	remote remote
+
 	base *stream.Link
 	link device.Link // base, or what Config.Wrap made of it
 
@@ -58,7 +60,7 @@ type Peer struct {
 
 	release sync.Once
 	hands   int                // handshakes that are to give it a connection; of Mesh.mu
-	parked  map[[32]byte]*talk // further streams for one of them, by challenge; of Mesh.mu
+	parked  map[[32]byte]*talk // further streams for one of them, by ID; of Mesh.mu
 }
 
 // Nonce names the process.
@@ -160,6 +162,7 @@ func (p *Peer) Forget() {
 	m.forgot = append(m.forgot, p.nonce)
 	m.mu.Unlock()
 	p.base.Fail(fmt.Errorf("%w: %s was evicted", device.ErrClosed, p.name))
+	p.closeRemote()
 	m.lp.do(func() { m.lp.drop(p) })
 }
 
@@ -182,13 +185,15 @@ func (p *Peer) wake() {
 
 var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
 
-// newPeer makes the peer of an address; mem is what the handshake got, nil for none.
-func (m *Mesh) newPeer(a *Address, raw []byte, mem *foreign, given uint32, why string) *Peer {
+// newPeer makes the peer at the other end of a handshake; mem is what the handshake got, nil for none.
+func (m *Mesh) newPeer(t *talk, mem *foreign, given uint32, why string) *Peer {
+	a := t.addr
 	m.lastID++
 	p := &Peer{
-		m: m, id: m.lastID, nonce: a.Nonce, addr: raw, a: a, name: a.Name, mem: mem, given: given, why: why,
+		m: m, id: m.lastID, nonce: a.Nonce, addr: t.Info, a: a, name: a.Name, mem: mem, given: given, why: why,
 		share: mem != nil && !m.onlyTCP && !a.OnlyTCP, linked: make(chan struct{}), epoch: -1,
 	}
+	p.remote.at = t.Peer
 	if p.name == "" {
 		p.name = fmt.Sprintf("process %x", a.Nonce[:4])
 	}

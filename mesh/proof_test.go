@@ -2,14 +2,15 @@ package mesh
 
 import (
 	"errors"
-	"io"
-	"net"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/endpoint"
 )
 
 // TestTwoSetsOfWords: processes of one host with different words share no memory, but data still goes.
@@ -137,21 +138,17 @@ func TestForgottenIsProved(t *testing.T) {
 		}
 	}
 
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	go func() {
-		if c, err := l.Accept(); err == nil {
-			_, _ = io.ReadFull(c, make([]byte, headBytes+92)) // the hello of "rank 0"
-			_, _ = c.Write(message(msgRefuse, []byte(forgotText+"gone")))
-			_, _ = io.Copy(io.Discard, c)
-			c.Close()
-		}
-	}()
+	e, err := endpoint.Open(t.Context(), endpoint.Config{})
+	require.NoError(t, err)
+	defer e.Close()
+	keyless, err := e.OpenChannel(endpoint.ChannelConfig{
+		ID: testWorld, Session: Nonce{9}, Streams: map[purpose]func(*endpoint.Stream){forLink: func(*endpoint.Stream) {}},
+		Admit: func(purpose, Nonce) error { return toEndpoint(forgotten("gone")) },
+	})
+	require.NoError(t, err)
+	defer keyless.Close()
 	a := open(t, testConfig(t, "rank 0"), newRec())
-	_, err = a.Connect(short(t), fakeAddr(l.Addr().String()))
+	_, err = a.Connect(short(t), fakeAddr(e.Address().TCP[0]))
 	var no *RefusedError
 	if !errors.As(err, &no) || isForgotten(err) {
 		t.Error(err)

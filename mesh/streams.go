@@ -13,7 +13,7 @@ import (
 
 // A link changes its number of streams as it replaces a lost connection. Who wants more dials them while the old connection still
 // works, each with a handshake of its own (forStream), and the other side parks them. The ready message of a forAgain then names
-// them by their challenges. So a lost connection comes back with one stream, and as soon as ever.
+// them by their IDs. So a lost connection comes back with one stream, and as soon as ever.
 
 // manyPeers on other hosts are flows enough.
 const manyPeers = 16
@@ -111,8 +111,8 @@ func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*talk, error) {
 		return nil, err
 	}
 	defer context.AfterFunc(ctx, func() { c.Close() })()
-	t := m.newTalk(c, forStream, p.nonce)
-	if err = t.dialled(m.addr); err == nil {
+	t, err := m.greet(m.ctx, c, forStream, p.nonce)
+	if err == nil {
 		_, _, err = t.ready(true, noLink)
 	}
 	if err != nil {
@@ -132,7 +132,7 @@ func (m *Mesh) expects(p *Peer) bool {
 // hangUp closes connections, unless they were handed on.
 func hangUp(ts []*talk) {
 	for _, t := range ts {
-		t.c.Close()
+		t.Conn.Close()
 	}
 }
 
@@ -140,7 +140,7 @@ var errOneStream = refused("it is set to one stream")
 
 // park keeps a proved connection for the forAgain that follows.
 func (m *Mesh) park(t *talk) error {
-	id := t.other.challenge
+	id := t.ID
 	m.mu.Lock()
 	p := m.peers[t.addr.Nonce]
 	ok := p != nil && !p.share && len(p.parked) < 2*tcp.MaxStreams && p.parked[id] == nil
@@ -184,12 +184,8 @@ func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*talk, _ error) {
 // sockets turns the streams of a connection into tuned descriptors.
 func sockets(ts []*talk) (fds []int, route tcp.Route, _ error) {
 	for _, t := range ts {
-		c, isTCP := t.c.(*net.TCPConn)
-		if isTCP && len(ts) > 1 {
-			// Heartbeats stay on one stream for minutes, in which a firewall would forget the others.
-			_ = c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true})
-		}
-		fd, err := descriptor(t.c)
+		_, isTCP := t.Conn.(*net.TCPConn)
+		fd, err := descriptor(t.Conn)
 		if err != nil {
 			closeAll(fds)
 			return nil, route, err

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -58,10 +59,10 @@ func TestStreamNeedsTheKey(t *testing.T) {
 	c, err := a.dialTCP(short(t), ab.a)
 	require.NoError(t, err)
 	defer c.Close()
-	s := a.newTalk(c, forStream, ab.nonce)
-	s.key = []byte("another")
-	require.ErrorContains(t, s.dialled(a.addr), "another key")
-	_, err = b.unpark(ba, [][32]byte{s.mine.challenge})
+	_, err = endpoint.OpenGuestStream(short(t), c, endpoint.ChannelConfig{ID: testWorld, Key: []byte("another")}, forStream, ab.nonce)
+	require.ErrorContains(t, err, "another key")
+	require.False(t, b.expects(ba), "a stream was parked")
+	_, err = b.unpark(ba, [][32]byte{{1}})
 	require.ErrorContains(t, err, "has not dialled")
 }
 
@@ -99,6 +100,6 @@ func TestAParkedStreamLeavesWhoRedials(t *testing.T) {
 	_, b, ab, ba := pair(t, newRec(), newRec(), far())
 	s, err := b.dialStream(short(t), ba)
 	require.NoError(t, err)
-	s.c.Close()
+	s.Conn.Close()
 	require.True(t, ab.dialer.Load())
 }

@@ -11,7 +11,7 @@ import (
 	"runtime"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/endpoint"
 )
 
 // MakeWords makes the shared words of this host: WordsBytes of zeroed memory that every process of the world on this
@@ -115,11 +115,11 @@ func (m *Mesh) sendWords(p *Peer) error {
 	}
 	defer c.Close()
 	defer m.guard(c)()
-	t := m.newTalk(c, forWords, p.nonce)
-	if err := t.dialled(m.addr); err != nil {
+	t, err := m.greet(m.ctx, c, forWords, p.nonce)
+	if err != nil {
 		return err
 	}
-	if err := t.sendFds(msgMemory, nil, m.words.Load().FD()); err != nil {
+	if err := t.send(msgMemory, nil, m.words.Load().FD()); err != nil {
 		return err
 	}
 	_, _, err = t.ready(false, noLink)
@@ -128,9 +128,7 @@ func (m *Mesh) sendWords(p *Peer) error {
 
 // acceptWords is the other side of it.
 func (m *Mesh) acceptWords(t *talk) error {
-	_, err := t.receive(msgMemory)
-	fds := t.fds
-	t.fds = nil
+	_, fds, err := t.receiveFiles(msgMemory)
 	if err != nil || len(fds) != 1 {
 		closeFds(fds)
 		return errors.Join(err, fmt.Errorf("mesh: words message with %d descriptors", len(fds)))
@@ -148,16 +146,8 @@ func (m *Mesh) acceptWords(t *talk) error {
 func noLink() (recv, gen uint64) { return 0, 0 }
 
 func (m *Mesh) dialUnix(ctx context.Context, a *Address) (net.Conn, error) {
-	d := net.Dialer{Control: fork.Control}
-	c, err := d.DialContext(ctx, "unix", a.Unix)
-	if err != nil {
-		return nil, err
-	}
-	if _, err := sameUser(c); err != nil {
-		c.Close()
-		return nil, err
-	}
-	return c, nil
+	c, err := endpoint.Dial(ctx, "unix", a.Unix)
+	return c, fromEndpoint(err)
 }
 
 var errClosed = fmt.Errorf("mesh: closed: %w", os.ErrClosed)

@@ -26,7 +26,7 @@ func (w *World) chooseAddress(ctx context.Context, st rendezvous.Store, id *iden
 	if own, port, err := net.SplitHostPort(w.cfg.Via); err == nil && port == "0" {
 		w.cfg.Listen = own // port 0 names no rendezvous, but this process's own address
 	}
-	if w.cfg.Listen != "" {
+	if w.cfg.Listen != "" || w.cfg.Endpoint != nil {
 		return
 	}
 	if w.cfg.Via != "" {
@@ -83,7 +83,9 @@ func (w *World) awaitReachable(ctx context.Context, st rendezvous.Store, addrs [
 	}
 	if onLoopback(self) {
 		why := fmt.Sprintf("the interface or address is set to %q", w.cfg.Listen)
-		if w.cfg.Listen == "" {
+		if w.cfg.Endpoint != nil {
+			why = "the shared endpoint was opened at " + w.cfg.Endpoint.Addr()
+		} else if w.cfg.Listen == "" {
 			_, err := externalAddress(ranks)
 			if err == nil {
 				return &elsewhere{why: "other hosts cannot reach a loopback address"}

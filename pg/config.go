@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
@@ -107,6 +108,10 @@ type Config struct {
 	Listen     string // address or interface to listen on (default: that of the route to Via)
 	Via        string // "host:port" of the rendezvous; with port 0, the address to listen on
 	SocketDir  string // for unix sockets where a host's processes share no network namespace (default: abstract names)
+
+	// Endpoint, if set, provides the listeners, which other worlds and a transfer engine may share. Listen and SocketDir are
+	// ignored then. Leaving the world, or being evicted from it, does not affect the endpoint's other users.
+	Endpoint *endpoint.Endpoint
 
 	// CMA says when ranks of one host read each other's inputs in a single copy, by process_vm_readv. "auto" (default): where the kernel
 	// permits it and it is measured to be faster; "always": also where it is slower; "any": as auto, and every process of

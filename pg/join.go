@@ -95,7 +95,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	sizes := arenaSizesOf(&w.cfg)
 	w.mesh, err = mesh.Open(ctx, mesh.Config{
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
-		Listen: w.cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
+		Endpoint: cfg.Endpoint, Listen: w.cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Latency: func() time.Duration { return w.latency(ctx, st) },
 		Status:  func() []byte { return probe.Answer(id.world) },

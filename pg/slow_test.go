@@ -25,11 +25,11 @@ type slowWay struct {
 	pass func(to, from net.Conn) // relays one direction
 }
 
-var endpoint = regexp.MustCompile(`127\.0\.0\.1:\d{5}`)
+var tcpAddress = regexp.MustCompile(`127\.0\.0\.1:\d{5}`)
 
 func (s *slowWay) Get(ctx context.Context, key string) ([]byte, error) {
 	b, err := s.Store.Get(ctx, key)
-	return endpoint.ReplaceAllFunc(b, func(to []byte) []byte { return []byte(s.way(string(to))) }), err
+	return tcpAddress.ReplaceAllFunc(b, func(to []byte) []byte { return []byte(s.way(string(to))) }), err
 }
 
 func (s *slowWay) way(to string) string {

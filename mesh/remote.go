@@ -1,0 +1,46 @@
+package mesh
+
+import (
+	"sync"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/endpoint"
+)
+
+// remote is the endpoint's side of a Peer, made when it is first needed.
+type remote struct {
+	at endpoint.Address
+
+	mu     sync.Mutex
+	peer   *endpoint.Peer
+	closed bool
+}
+
+// Remote gives one-sided access to the peer's Regions. It connects when it is first used, and is closed when the peer dies or is
+// forgotten. It is nil if the peer shares its Arena.
+func (p *Peer) Remote() device.Remote {
+	if p.Arena() != nil {
+		return nil
+	}
+	r := &p.remote
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.peer == nil {
+		if r.peer = p.m.channel.Peer(r.at); r.closed {
+			_ = r.peer.Close()
+		}
+	}
+	return r.peer.Remote()
+}
+
+// closeRemote does not block, because it is called on the loop.
+func (p *Peer) closeRemote() {
+	r := &p.remote
+	r.mu.Lock()
+	peer := r.peer
+	r.closed = true
+	r.mu.Unlock()
+	if peer != nil {
+		p.m.spawn(func() { _ = peer.Close() })
+	}
+}
