@@ -49,6 +49,9 @@ type Config struct {
 	Wrap           func(device.Link) device.Link // tests: put device/faulty around every link
 	Log            *slog.Logger
 
+	// Data, if set, gets the frames of kind >= wire.KindData in place of Handler.Frame, under the same rules.
+	Data func(p *Peer, f *device.Frame)
+
 	// Status is what this process tells who has the world's key and asks how it is (Ask). It may be called at any time, also
 	// several times at once, and must not wait for anybody.
 	Status func() []byte

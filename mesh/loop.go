@@ -385,10 +385,11 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 		l.beat.heard(l, p)
 	}
 	switch {
+	case f.Kind >= wire.KindControl && f.World != l.m.cfg.World:
+	case f.Kind >= wire.KindData && l.m.cfg.Data != nil:
+		l.m.cfg.Data(p, f)
 	case f.Kind >= wire.KindControl:
-		if f.World == l.m.cfg.World {
-			l.h.Frame(p, f)
-		}
+		l.h.Frame(p, f)
 	case f.Kind == wire.KindHello && f.Op == opBye:
 		p.bye = true
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
@@ -97,6 +98,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
 		Endpoint: cfg.Endpoint, Listen: w.cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
+		Data:    func(p *mesh.Peer, f *device.Frame) { w.agent.Gate().Frame(p, f) },
 		Latency: func() time.Duration { return w.latency(ctx, st) },
 		Status:  func() []byte { return probe.Answer(id.world) },
 	})
@@ -375,7 +377,7 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 		w.Group = g
 	}
 	w.enlist(g, x.born)
-	w.replay(g)
+	w.route(g)
 	return nil
 }
 

@@ -256,7 +256,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		}
 		w.mu.Unlock()
 		w.agent.Step(fault.Created{Group: fg, Epoch: b.epoch})
-		w.replay(n)
+		w.route(n)
 	})
 	var end error
 	if w.ground.Await(ctx, loopAnswers, ch, w.isOver); !isClosed(ch) {
@@ -313,10 +313,9 @@ func (w *World) unmade(fg fault.Group, epoch uint64, why error) {
 // lacks notes that this process has not a group that others have, and says that it has to be failed.
 func (w *World) lacks(id uint64) bool {
 	w.mu.Lock()
-	w.gone.add(id)
 	failed := slices.ContainsFunc(w.past, func(in fault.Install) bool { return failsIn(&in, id) })
 	w.mu.Unlock()
-	w.early = slices.DeleteFunc(w.early, func(h heldFrame) bool { return h.f.Group == id })
+	w.routes.Remove(id)
 	if failed {
 		return false
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/demux"
 	"github.com/serry-project/serry/internal/status/probe"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/mesh"
@@ -49,8 +50,7 @@ type World struct {
 	life     context.Context // ends with the membership
 	endLife  context.CancelFunc
 	kept     sync.WaitGroup      // see keep
-	early    []heldFrame         // of groups that we do not have yet
-	gone     forgotten           // guarded by mu
+	routes   demux.Groups        // the loop's own
 	without  map[uint64]struct{} // groups that the others have, and that will be failed for it; the loop's own
 
 	mu      sync.Mutex
@@ -462,25 +462,16 @@ func (h worldHost) Data(from fault.ID, f *device.Frame) {
 		h.nameFrame(from, f)
 		return
 	}
-	g := h.group(f.Group)
-	if g == nil {
-		h.World.held(from, f)
-		return
-	}
-	g.frame(from, f)
+	h.routes.Frame(from, f)
 }
 
-func (g *Group) frame(from fault.ID, f *device.Frame) {
-	for r, s := range g.slots {
-		if s != from.Slot {
-			continue
-		}
-		f.Inc = from.Inc // what the handshake proved, not what the header says
-		if f.Kind == wire.KindP2P {
-			g.p2pFrame(r, f)
-		} else {
-			g.comm.Frame(r, f)
-		}
-		return
+// route has the frames of a new group delivered to it, beginning with those that came before it. It runs on the loop.
+func (w *World) route(g *Group) { w.routes.Add(g.id, g.slots, g.frame) }
+
+func (g *Group) frame(rank int, f *device.Frame) {
+	if f.Kind == wire.KindP2P {
+		g.p2pFrame(rank, f)
+	} else {
+		g.comm.Frame(rank, f)
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/demux"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/mesh"
@@ -36,7 +37,7 @@ type Host interface {
 	Over(err error)
 	// Left says that our Leave is done; last: nobody is a member any more.
 	Left(last bool)
-	// Data is a frame of kind >= wire.KindData from a member.
+	// Data is a frame of kind >= wire.KindData from a member (see Gate).
 	Data(from fault.ID, f *device.Frame)
 	// Idle runs after each batch; it returns when it wants to run again (0: when something happens).
 	Idle(now time.Duration) time.Duration
@@ -91,10 +92,11 @@ type Agent struct {
 	peers   map[mesh.Nonce]Peer
 	ids     map[mesh.Nonce]fault.ID
 	byID    map[fault.ID]mesh.Nonce
-	early   []early // frames that came before the machine was there
+	gate    demux.Gate
+	watch   func(fault.ID, *device.Frame) // carries
+	early   []early                       // control frames that came before the machine was there
 	refused []func()
-	keep    int // most bytes that are kept of one process, in early or strange
-	kept    map[mesh.Nonce]int
+	kept    map[mesh.Nonce]int // bytes in early
 	timer   time.Duration
 	onJoin  func(mesh.Nonce, fault.Msg) // a joiner's answers
 	over    bool
@@ -104,9 +106,8 @@ type Agent struct {
 	next    []func() fault.Event // answers that the machine waits for
 	running bool
 	vote    Vote
-	entered uint64                        // Boundaries, as the machine was told with the last message
-	strange map[mesh.Nonce][]device.Frame // data of linked processes that our view does not have yet
-	parts   map[mesh.Nonce][]byte         // of a control message that comes in several frames
+	entered uint64                // Boundaries, as the machine was told with the last message
+	parts   map[mesh.Nonce][]byte // of a control message that comes in several frames
 	gone    []gone
 	drains  drainWatch
 }
@@ -118,8 +119,6 @@ type gone struct {
 }
 
 const (
-	maxKept    = 1 << 30         // bytes of one process that is no member yet, or of before this one is: see keepFrame
-	frameCost  = 256             // of a frame that is kept, besides its payload
 	maxControl = 32 << 20        // bytes of one control message
 	keepGone   = 5 * time.Second // memory of one that no view has had
 )
@@ -131,13 +130,14 @@ type early struct {
 
 // New makes an agent.
 func New(m Mesh, host Host, log *slog.Logger) *Agent {
-	return &Agent{
+	a := &Agent{
 		m: m, host: host, log: log,
 		peers: map[mesh.Nonce]Peer{}, ids: map[mesh.Nonce]fault.ID{}, byID: map[fault.ID]mesh.Nonce{},
 		died: map[mesh.Nonce]bool{}, silent: map[mesh.Nonce]bool{},
-		strange: map[mesh.Nonce][]device.Frame{}, parts: map[mesh.Nonce][]byte{},
-		keep: maxKept, kept: map[mesh.Nonce]int{},
+		parts: map[mesh.Nonce][]byte{}, kept: map[mesh.Nonce]int{},
 	}
+	a.gate, a.watch = demux.Gate{Deliver: host.Data, Expects: a.expects, Limit: maxKept, Overflow: a.overflow}, a.carries
+	return a
 }
 
 // Do runs f on the loop thread soon.
@@ -171,7 +171,7 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 		a.machine = m
 		ready()
 		if a.over {
-			return // too much came before: see keepFrame
+			return // too much came before: see maxKept
 		}
 		a.run(effs)
 		for _, m := range cfg.View.Members {
@@ -182,6 +182,11 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 		for _, m := range cfg.View.Members {
 			if a.silent[m.Nonce] {
 				a.step(fault.Silent{ID: m.ID})
+			}
+		}
+		for _, m := range cfg.View.Members {
+			if id, still := a.ids[m.Nonce]; still {
+				a.gate.Admit(m.Nonce, id)
 			}
 		}
 		es := a.early
@@ -211,8 +216,12 @@ func (a *Agent) learn(ms []fault.Member) {
 	}
 }
 
-// Frame is mesh.Handler's, like Died, Silent, Heard, Linked, Tick and Refused.
+// Frame is mesh.Handler's, like Died, Silent, Heard, Linked, Tick and Refused. It passes data frames to the Gate.
 func (a *Agent) Frame(p Peer, f *device.Frame) {
+	if f.Kind >= wire.KindData {
+		a.gate.Frame(p, f)
+		return
+	}
 	if f.Kind == wire.KindControl && f.Total != 0 {
 		if f = a.join(p, f); f == nil {
 			return
@@ -231,28 +240,10 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 		return
 	}
 	if a.machine == nil {
-		if g, ok := a.keepFrame(p, f); ok {
-			a.early = append(a.early, early{p, g})
+		if a.kept[p.Nonce()] += len(f.Payload) + demux.FrameCost; a.kept[p.Nonce()] > a.gate.Limit {
+			a.overflow(p)
 		} else {
-			a.early = nil
-			a.effect(fault.Evicted{Why: fmt.Sprintf("%s sent more than the %d MiB that can be buffered before this rank has started", p.Name(), a.keep>>20)})
-		}
-		return
-	}
-	id, known := a.ids[p.Nonce()]
-	if f.Kind >= wire.KindData {
-		if known {
-			a.carries(id, f)
-			a.host.Data(id, f)
-		} else if n := p.Nonce(); a.peers[n] == p && !a.died[n] {
-			// A newcomer's that others have admitted, of which we hear in a moment.
-			if g, ok := a.keepFrame(p, f); ok {
-				a.strange[n] = append(a.strange[n], g)
-			} else {
-				a.log.Warn("a non-member exceeded the buffer limit and was disconnected", "peer", p.Name(), "MiB", a.keep>>20)
-				a.forget(n)
-				a.silent[n] = true // a view that has it has one that we cannot hear
-			}
+			a.early = append(a.early, early{p, demux.Clone(f)})
 		}
 		return
 	}
@@ -268,25 +259,11 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 		a.entered = n
 		a.step(fault.Entered{Count: n})
 	}
-	if known {
+	if id, known := a.ids[p.Nonce()]; known {
 		a.step(fault.Received{From: id, Nonce: p.Nonce(), Msg: msg})
 	} else {
 		a.step(fault.Received{Nonce: p.Nonce(), Msg: msg})
 	}
-}
-
-// keepFrame copies a frame for later, and says whether there is room for it. A frame that is dropped never comes again, so
-// who has none must end the link, or itself. What honest processes send before they are known are the contributions to the
-// first operations and at most a window of messages. Contributions to other hosts may be of any size, and come as fast as
-// the link takes them; the moment is short, so what comes in it is bounded by the link's speed, not by the group's depth.
-func (a *Agent) keepFrame(p Peer, f *device.Frame) (g device.Frame, ok bool) {
-	n := p.Nonce()
-	if a.kept[n] += len(f.Payload) + frameCost; a.kept[n] > a.keep {
-		return g, false
-	}
-	g.Header = f.Header
-	g.Payload = append([]byte(nil), f.Payload...)
-	return g, true
 }
 
 // join puts a control message of several frames together; nil: it is not whole yet.
@@ -318,7 +295,7 @@ func (a *Agent) forget(n mesh.Nonce) {
 	delete(a.peers, n)
 	delete(a.died, n)
 	delete(a.silent, n)
-	delete(a.strange, n)
+	a.gate.Drop(n)
 	delete(a.kept, n)
 	delete(a.parts, n)
 }
@@ -341,16 +318,6 @@ func (a *Agent) Silent(p Peer) {
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
 		a.log.Info("a member on another host missed its heartbeats", "slot", id.Slot, "inc", id.Inc)
 		a.step(fault.Silent{ID: id})
-	}
-}
-
-// bulk is the least payload that holds up what is behind it.
-const bulk = 4 << 10
-
-// carries tells the machine of data, if it waits for answers. Posted: the frame may have been read by a caller.
-func (a *Agent) carries(id fault.ID, f *device.Frame) {
-	if f.Length >= bulk && a.machine.AwaitsAnswers() {
-		a.Post(fault.Carrying{ID: id})
 	}
 }
 
@@ -427,7 +394,16 @@ func (a *Agent) step(ev fault.Event) {
 	a.run(a.tape.Step(a.machine, a.m.Now(), ev))
 }
 
+// end stops the machine and the data frames.
+func (a *Agent) end() {
+	a.over = true
+	a.gate.Close()
+}
+
 func (a *Agent) run(effs []fault.Effect) {
+	if a.gate.Watch = nil; a.machine.AwaitsAnswers() {
+		a.gate.Watch = a.watch
+	}
 	for _, e := range effs {
 		a.effect(e)
 	}
@@ -464,12 +440,7 @@ func (a *Agent) effect(e fault.Effect) {
 			delete(a.byID, m.ID)
 		}
 		for _, m := range e.Joined {
-			fs := a.strange[m.Nonce]
-			delete(a.strange, m.Nonce)
-			delete(a.kept, m.Nonce)
-			for i := range fs {
-				a.host.Data(m.ID, &fs[i])
-			}
+			a.gate.Admit(m.Nonce, m.ID)
 		}
 		for _, m := range e.Joined { // it may have ended before it was a member
 			if a.died[m.Nonce] {
@@ -494,13 +465,13 @@ func (a *Agent) effect(e fault.Effect) {
 	case fault.Release:
 		a.host.Release()
 	case fault.Evicted:
-		a.over = true
+		a.end()
 		a.host.Over(&Over{Epoch: e.Epoch, Why: e.Why})
 	case fault.NoQuorum:
-		a.over = true
+		a.end()
 		a.host.Over(&Over{NoQuorum: true, Epoch: a.machine.View().Epoch, Why: e.Why})
 	case fault.Left:
-		a.over = true
+		a.end()
 		a.host.Left(e.Last)
 	case fault.Note:
 		a.log.Debug(e.Text)

@@ -56,7 +56,7 @@ func start(t testing.TB) *process {
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
 	p := &process{m: m, o: &owner{over: make(chan *Over, 8)}}
 	p.Agent = New(m, p.o, slog.New(slog.DiscardHandler))
-	p.keep = 1 << 20
+	p.gate.Limit = 1 << 20
 	require.NoError(t, m.Start(p.Handler()))
 	return p
 }
@@ -96,7 +96,12 @@ func (p *process) got() (seqs []uint64, from []fault.ID) {
 
 // held counts what is kept of others.
 func (p *process) held() (n int) {
-	p.on(func() { n = len(p.kept) + len(p.early) + len(p.strange) })
+	p.on(func() {
+		n = len(p.kept) + len(p.early)
+		for nonce := range p.peers {
+			n += p.gate.Buffered(nonce)
+		}
+	})
 	return n
 }
 
@@ -142,7 +147,7 @@ func (p *process) begin(t testing.TB, ms ...fault.Member) {
 func TestEarlyFramesAreKept(t *testing.T) {
 	a, b := start(t), start(t)
 	send(t, link(t, b, a), 0, 12)
-	a.eventually(t, func() bool { return len(a.early) == 12 })
+	a.eventually(t, func() bool { return a.gate.Buffered(b.m.Nonce()) == 12 })
 	a.begin(t, member(t, b, 1))
 	a.eventually(t, func() bool { return len(a.o.data) == 12 })
 	seqs, from := a.got()
@@ -175,7 +180,7 @@ func TestStrangersFramesAreKept(t *testing.T) {
 	a, b := start(t), start(t)
 	a.begin(t)
 	send(t, link(t, b, a), 0, 12)
-	a.eventually(t, func() bool { return len(a.strange[b.m.Nonce()]) == 12 })
+	a.eventually(t, func() bool { return a.gate.Buffered(b.m.Nonce()) == 12 })
 	x := member(t, b, 1)
 	a.on(func() { a.effect(joined(x)) })
 	seqs, _ := a.got()
@@ -197,9 +202,9 @@ func TestTooManyFramesOfAStranger(t *testing.T) {
 	send(t, bToA, 0, 40)
 	n := b.m.Nonce()
 	a.eventually(t, func() bool { return a.silent[n] })
-	a.eventually(t, func() bool { return len(a.strange[c.m.Nonce()]) == 3 })
+	a.eventually(t, func() bool { return a.gate.Buffered(c.m.Nonce()) == 3 })
 	known := true
-	a.on(func() { known = a.peers[n] != nil || len(a.strange[n]) > 0 || a.kept[n] != 0 })
+	a.on(func() { known = a.peers[n] != nil || a.gate.Buffered(n) > 0 || a.kept[n] != 0 })
 	require.False(t, known)
 	require.Nil(t, a.m.Peer(n), "the link is given up")
 	require.Eventually(t, func() bool { // and the other end hears of it

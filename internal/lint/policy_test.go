@@ -62,7 +62,8 @@ const policy = `
 
 	# Who is alive, and the operations of those who are. Neither knows the other;
 	# pg tells each what it needs of both.
-	mesh, fault < fault/agent;
+	device, fault < internal/demux;
+	mesh, internal/demux < fault/agent;
 	mesh, collectives/plan, internal/vec < collectives;
 	internal/ops < internal/metrics;
 	device/host, collectives/plan, internal/vec, internal/race < internal/costs < mesh;
