@@ -8,7 +8,10 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/flight"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/witness"
 )
@@ -148,16 +151,19 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	faultpoint.Hit(faultpoint.BoundaryEnter)
 	if !again && !w.hold.on.Load() {
 		if err := w.overErr(); err != nil {
-			w.watch.dumps.wait()
+			w.recorder.Wait()
 			return Passed{Count: n}, err
 		}
-		w.track.lane.Ended(ops.Boundary, ops.OK, 0, 0)
+		w.track.PassedBoundary()
 		return Passed{Count: n}, nil
 	}
-	l := w.trackLocal(ops.Boundary, 0, n, 0, 0, w.ground.Now())
+	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.ground.Now())
 	p, err := w.stop(ctx, n, attach)
 	w.repeats.Store(err != nil)
-	w.trackLocalEnd(&l, err)
+	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
+	if err != nil {
+		w.recorder.Wait()
+	}
 	return p, err
 }
 
@@ -187,7 +193,7 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			if attach != nil {
 				b = attach()
 				if err := ctx.Err(); err != nil {
-					return Passed{Count: n}, during(fmt.Sprintf("Boundary %d, while attaching state for the joining rank", n), err)
+					return Passed{Count: n}, errs.During(fmt.Sprintf("Boundary %d, while attaching state for the joining rank", n), err)
 				}
 			}
 			if len(b) > MaxAttach {
@@ -202,15 +208,15 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			due = begin + askAgain
 		}
 		w.hold.standing.Add(1)
-		w.show.Held(n, begin)
-		w.ground.Await(ctx, min(nagEvery, due-begin), wait)
-		w.show.Held(0, 0)
+		w.card.Held(n, begin)
+		w.ground.Await(ctx, min(warnEvery, due-begin), wait)
+		w.card.Held(0, 0)
 		w.waits.end(w.ground.Now() - begin)
 		w.hold.standing.Add(-1)
 		if err := ctx.Err(); err != nil {
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a joining rank to be admitted: %w", n, err)
 		}
-		if now := w.ground.Now(); now-warned >= nagEvery {
+		if now := w.ground.Now(); now-warned >= warnEvery {
 			warned = now
 			w.log.Warn("waiting in Boundary to admit a rank; check that all members call Boundary at the same points", "boundary", n)
 		}
@@ -304,7 +310,7 @@ func (w *World) Leave(ctx context.Context) error {
 	}
 	w.ground.Await(context.Background(), time.Millisecond) // the last frames are on their way
 	if w.last.Load() {
-		w.endWitness(func(x witness.Witness) { w.removeRegister(ctx, x) })
+		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.log) })
 	}
 	return w.Close()
 }
@@ -315,9 +321,9 @@ func (w *World) takeLeave(ctx context.Context) error {
 		return err
 	}
 	for _, g := range w.Groups() { // who has closed a group, also meanwhile, may have forgotten it, and does not answer
-		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.sends() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
+		for d := 100 * time.Microsecond; !g.closed.Load() && !g.comm.Failed() && g.p2p.Sending() && w.overErr() == nil; d = min(2*d, 5*time.Millisecond) {
 			if err := ctx.Err(); err != nil {
-				return during("leaving: sent messages have not been delivered yet", err)
+				return errs.During("leaving: sent messages have not been delivered yet", err)
 			}
 			w.ground.Await(ctx, d, w.isOver)
 		}
@@ -329,7 +335,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 		g.comm.Tell()
 	}
 	if err := w.acknowledged(ctx); err != nil {
-		return during("leaving", err)
+		return errs.During("leaving", err)
 	}
 	w.leaving.Store(true)
 	w.agent.Post(fault.Leave{})
@@ -338,7 +344,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
-			return during("leaving: the other ranks have not agreed on the new view yet", err)
+			return errs.During("leaving: the other ranks have not agreed on the new view yet", err)
 		}
 		w.ground.Await(ctx, 0, w.left, w.isOver)
 	}
@@ -375,3 +381,6 @@ func (g *Group) Abort(reason string) {
 	}
 	g.abort(reason)
 }
+
+// warnEvery is how often a Boundary that takes long says what it waits for.
+const warnEvery = 5 * time.Second

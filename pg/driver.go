@@ -8,6 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/serry-project/serry/internal/errs"
 )
 
 // turns hands a group from one driver to the next. Who drives steps the operations of all callers, and tells each whose
@@ -146,7 +148,7 @@ func (g *Group) letGo(ctx context.Context, w *Work) error {
 		if left <= 0 || ctx.Err() != nil {
 			g.leave(c, false)
 			return fmt.Errorf("the world has ended (%s), but group %x still uses the buffers of its operations: a Fill or Take callback of another call has not returned: %w",
-				bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
+				errs.Bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 		g.w.ground.Await(ctx, left, c.ch)
 	}

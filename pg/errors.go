@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -24,7 +26,7 @@ var (
 	ErrFailed = errors.New("serry: group failed")
 	// ErrAllGone: no member lives any more whom this process could join, and it may not begin a world (Config.Rejoin): all
 	// ranks have to be started without that.
-	ErrAllGone = errors.New("serry: all members are gone")
+	ErrAllGone = errs.ErrAllGone
 	// ErrClosed: the world or group was closed, left or aborted here.
 	ErrClosed = errors.New("serry: closed")
 	// ErrMoved: the group has another version than the caller has computed for.
@@ -32,23 +34,6 @@ var (
 	// ErrOutOfStep: the call does not fit what is open in the group (a pair that is not combined yet).
 	ErrOutOfStep = errors.New("serry: out of step")
 )
-
-// during says in what an error came; "serry: " stands once.
-func during(what string, err error) error { return &duringError{what, err} }
-
-type duringError struct {
-	what string
-	err  error
-}
-
-func (e *duringError) Error() string { return "serry: " + e.what + ": " + bare(e.err) }
-
-func (e *duringError) Unwrap() error { return e.err }
-
-// bare is an error without the names of our packages, which say nothing to who reads it after "serry: ".
-func bare(err error) string { return ourNames.ReplaceAllString(err.Error(), "$1") }
-
-var ourNames = regexp.MustCompile(`(^|: )(?:(?:serry|mesh|host|collectives|fault|stream): )+`)
 
 // RankLost is what all survivors get alike for the first operation after a cut of a Raise group. The call after the one
 // that returned it goes on over the survivors.
@@ -101,7 +86,7 @@ var reasonOf = regexp.MustCompile(`^(aborted by rank \d+: )?` + mismatchReason)
 // Kinds of GroupFailed, for errors.Is.
 var (
 	// ErrMismatch: the ranks do not run the same program; the reason names rank and field.
-	ErrMismatch = errors.New("serry: mismatch between ranks")
+	ErrMismatch = errs.ErrMismatch
 	// ErrDeadlock: ranks wait for each other in a cycle, which the reason names.
 	ErrDeadlock = errors.New("serry: deadlock")
 )
@@ -119,7 +104,7 @@ func (e *JoinError) Error() string {
 		s += ": " + e.What
 	}
 	if e.Err != nil {
-		s += ": " + bare(e.Err)
+		s += ": " + errs.Bare(e.Err)
 	}
 	return s
 }
@@ -128,7 +113,7 @@ func (e *JoinError) Unwrap() error { return e.Err }
 
 // tellLauncher says that this rank cannot join because it was started wrongly, so that it is not started again and again.
 func tellLauncher(c *Config, why error) {
-	if !errors.As(why, new(*unlike)) && !errors.As(why, new(*JoinError)) || c.Store == nil || c.Rank < 0 {
+	if !errors.As(why, new(*bootstrap.Mismatch)) && !errors.As(why, new(*JoinError)) || c.Store == nil || c.Rank < 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)

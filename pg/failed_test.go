@@ -4,12 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/collectives"
-
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/wire"
 )
 
 // TestFailedGroupIsReleased: a member of a failed group that never returned from what the others have keeps their memory
@@ -172,7 +176,12 @@ func TestIssuedBeforeAClose(t *testing.T) {
 
 // TestLeaveWhileAGroupCloses: whether the last messages have come, nobody says any more in a group that all have closed.
 func TestLeaveWhileAGroupCloses(t *testing.T) {
-	ws := worlds(t, 2, Config{})
+	var mute atomic.Bool
+	ws := worlds(t, 2, Config{Wrap: func(l device.Link) device.Link {
+		return choosy{l, func(f *device.Frame) bool {
+			return mute.Load() && f.Kind == wire.KindP2P && f.Flags == p2p.FlagLast && f.Seq == 0
+		}}
+	}})
 	ctx := within(t, 10*time.Second)
 	gs := make([]*Group, 2)
 	all(t, ws, func(w *World) (err error) {
@@ -180,9 +189,7 @@ func TestLeaveWhileAGroupCloses(t *testing.T) {
 		return err
 	})
 	require.NoError(t, gs[0].Send(ctx, F32([]float32{1}), 1, 0))
-	gs[0].p2p.mu.Lock()
-	gs[0].p2p.flows[1].out.last = true // it was asked, and the answer does not come
-	gs[0].p2p.mu.Unlock()
+	mute.Store(true) // the question whether it has come gets no answer
 	left := make(chan error, 1)
 	go func() { left <- ws[0].Leave(ctx) }()
 	require.Never(t, func() bool { return len(left) > 0 }, 50*time.Millisecond, time.Millisecond)

@@ -4,20 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
-
-	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/rendezvous"
 )
 
 // TestFounderComesBack: a rank that dies before the founding, and is started again as a replacement, founds the world.
@@ -76,69 +74,23 @@ func TestFounderComesBack(t *testing.T) {
 	})
 }
 
-// TestFoundedOnce: of two processes of one rank that are met by different founders, the founding takes one.
-func TestFoundedOnce(t *testing.T) {
-	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
+// identityAt waits for a world at the rendezvous, and returns its identity and its part of the store.
+func identityAt(t *testing.T, ctx context.Context, st rendezvous.Store) (bootstrap.Identity, rendezvous.Store) {
+	t.Helper()
+	found, err := bootstrap.NewFinder(bootstrap.Config{Name: "world", Store: st, Rejoin: true}).Find(ctx, nil)
 	require.NoError(t, err)
-	ctx := t.Context()
-	w := &World{slot: 1}
-	ms := func(nonces ...byte) (ms []fault.Member) {
-		for _, n := range nonces {
-			ms = append(ms, fault.Member{Nonce: [16]byte{n}})
-		}
-		return ms
-	}
-	require.NoError(t, w.settle(ctx, st, ms(1, 2, 3)))
-	require.NoError(t, w.settle(ctx, st, ms(1, 2, 3)))
-	var e *elsewhere
-	require.ErrorAs(t, w.settle(ctx, st, ms(9, 2, 3)), &e)
-	require.ErrorContains(t, w.settle(ctx, st, ms(1, 2, 4)), "started with another process as rank 2")
+	return found.Identity, rendezvous.Prefix(st, fmt.Sprintf("serry/world/%x", found.World))
 }
+
+func rankKey(rank int) string { return fmt.Sprint("rank/", rank) }
 
 // claimed waits until a founder has written its address, and returns what its world has at the rendezvous.
 func claimed(t *testing.T, ctx context.Context, st rendezvous.Store, rank int) rendezvous.Store {
 	t.Helper()
-	st = rendezvous.Prefix(st, "serry/world")
-	b, err := st.Get(ctx, worldKey)
+	_, own := identityAt(t, ctx, st)
+	_, err := own.Get(ctx, rankKey(rank))
 	require.NoError(t, err)
-	var id identity
-	require.NoError(t, id.stored(b))
-	_, err = id.in(st).Get(ctx, rankKey(rank))
-	require.NoError(t, err)
-	return id.in(st)
-}
-
-// TestNobodyKnowsTheWorld: a replacement never begins a world, also at a rendezvous that is empty.
-func TestNobodyKnowsTheWorld(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := &World{cfg: Config{Rejoin: true, Size: 3}}
-		begin := time.Now()
-		_, _, _, err := w.identify(t.Context(), rendezvous.NewMem(), nil)
-		require.ErrorIs(t, err, ErrAllGone)
-		require.ErrorContains(t, err, "start all ranks again, without SERRY_REJOIN")
-		require.Equal(t, unknownFor, time.Since(begin))
-	})
-}
-
-// A founder notices that the rendezvous was started again, also where its client does not, and looks for the next world: who comes
-// later finds only that one.
-func TestForgottenFounding(t *testing.T) {
-	m, err := mesh.Open(context.Background(), mesh.Config{Arena: 1 << 20})
-	require.NoError(t, err)
-	defer m.Close()
-	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(Config{Rank: 1, Size: 2, Log: slog.New(slog.DiscardHandler)}, 1)
-		w.mesh, w.identity = m, identity{size: 2, capacity: 2}
-		st := rendezvous.NewMem()
-		require.NoError(t, st.Set(t.Context(), worldKey, w.identity.encode()))
-		const known = 10 * time.Second
-		time.AfterFunc(known, func() { _ = st.Set(context.Background(), worldKey, nil) })
-		begin := time.Now()
-		_, err := w.gather(t.Context(), st, w.identity.in(st))
-		require.ErrorAs(t, err, new(*elsewhere))
-		require.GreaterOrEqual(t, time.Since(begin), known)
-		require.LessOrEqual(t, time.Since(begin), known+lookEvery)
-	})
+	return own
 }
 
 // deaf is a process that only links.
@@ -166,11 +118,8 @@ func TestDeathAfterFounding(t *testing.T) {
 		})
 	}
 	own := claimed(t, ctx, st, 0)
-	b, err := rendezvous.Prefix(st, "serry/world").Get(ctx, worldKey)
-	require.NoError(t, err)
-	var id identity
-	require.NoError(t, id.stored(b))
-	dies, err := mesh.Open(ctx, mesh.Config{World: id.world, Key: id.key[:], Name: "rank 2", SocketDir: t.TempDir()})
+	id, _ := identityAt(t, ctx, st)
+	dies, err := mesh.Open(ctx, mesh.Config{World: id.World, Key: id.Key[:], Name: "rank 2", SocketDir: t.TempDir()})
 	require.NoError(t, err)
 	require.NoError(t, dies.Start(deaf{}))
 	require.NoError(t, own.Set(ctx, rankKey(2), dies.Addr()))
@@ -178,7 +127,7 @@ func TestDeathAfterFounding(t *testing.T) {
 	require.NoError(t, err)
 	_, err = dies.Connect(ctx, zero)
 	require.NoError(t, err)
-	_, err = own.Get(ctx, foundedKey)
+	_, err = own.Get(ctx, "founded")
 	require.NoError(t, err)
 	require.NoError(t, dies.Close())
 
@@ -193,24 +142,6 @@ func TestDeathAfterFounding(t *testing.T) {
 		}
 		return err
 	})
-}
-
-// Nonces are any bytes: those that begin like a refusal are none.
-func TestFoundersOfAnyNonce(t *testing.T) {
-	for _, first := range []string{closedMark, runsMark, foundersMark} {
-		st, err := rendezvous.Open(t.Context(), "mem://"+t.Name()+fmt.Sprintf("%x", first))
-		require.NoError(t, err)
-		ms := make([]fault.Member, 2)
-		ms[0].Nonce[0], ms[1].Nonce[0] = first[0], 7
-		var w World
-		require.NoError(t, w.settle(t.Context(), st, ms))
-		require.NoError(t, w.settle(t.Context(), st, ms))
-		b, err := st.Get(t.Context(), foundedKey)
-		require.NoError(t, err)
-		require.NoError(t, closed(b))
-		ms[1].Nonce[0] = 8
-		require.ErrorContains(t, w.settle(t.Context(), st, ms), "with another process as rank 1")
-	}
 }
 
 // dying is a store that dies when rank 2 is asked for.

@@ -10,6 +10,8 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/telemetry"
 )
 
 // Set is a set of slots of the world.
@@ -145,8 +147,9 @@ type Group struct {
 	progressOnce sync.Once
 	quit         chan struct{}
 
-	p2p   p2p
-	track track
+	p2p    *p2p.Mailbox
+	cursor cursor
+	track  telemetry.Group
 }
 
 func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
@@ -169,7 +172,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	g.seen = noteOf(g.last)
 	g.issued.Store(done)
 	g.turns.init()
-	g.p2p.init(g)
+	g.openMailbox()
 	g.track = w.newTrack(g, g.last)
 	return g, nil
 }
@@ -305,9 +308,7 @@ func (g *Group) begin(w *Work) error {
 	g.issued.Store(g.seq)
 	g.markUsed()
 	w.started = 0
-	if w.tracked = (tracked{}); g.track.lane != nil {
-		w.issued = g.w.ground.Now()
-	}
+	w.trace = g.track.Issue()
 	g.queue = append(g.queue, w)
 	return nil
 }

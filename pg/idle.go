@@ -54,7 +54,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	if w.oweAt != 0 && now >= w.oweAt {
 		w.oweAt = 0
 		for _, g := range w.all() {
-			g.p2p.tellAll()
+			g.p2p.Retry()
 		}
 		if w.owes.Swap(false) {
 			w.oweAt = now + oweEvery
@@ -93,7 +93,7 @@ func (w *World) tidy() (more bool) {
 			w.mu.Unlock()
 			w.routes.Remove(g.id)
 			g.comm.Release(true)
-			g.track.log.Close()
+			g.track.Close()
 			w.agent.Step(fault.Dropped{Group: g.id})
 		}
 	}
@@ -106,9 +106,7 @@ func (g *Group) hide() bool {
 		return false
 	}
 	defer g.release()
-	g.p2p.mu.Lock()
-	defer g.p2p.mu.Unlock()
-	g.comm.Hide()
+	g.p2p.Exclusive(g.comm.Hide)
 	return true
 }
 

@@ -11,10 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
-
-	"github.com/stretchr/testify/require"
+	"github.com/serry-project/serry/internal/p2p"
 )
 
 // waits waits for all works.
@@ -81,9 +82,8 @@ func TestSendsBeforeReceives(t *testing.T) {
 			return nil
 		})
 		for _, w := range ws {
-			require.Empty(t, w.p2p.in)
-			require.Empty(t, w.p2p.posted)
 			for r := range 3 {
+				require.Equal(t, p2p.Usage{}, w.p2p.Usage(r))
 				require.Zero(t, holds(t, w.Group, r))
 			}
 		}
@@ -125,7 +125,7 @@ func TestReceivedAsItComes(t *testing.T) {
 		require.EqualValues(t, 7, b[size-1])
 		require.EqualValues(t, Window, holds(t, ws[1].Group, 0))
 		for range 4 {
-			require.NoError(t, ws[1].Recv(ctx, U8(b[:Window/4-messageCost]), 0, 1))
+			require.NoError(t, ws[1].Recv(ctx, U8(b[:Window/4-p2p.MessageCost]), 0, 1))
 		}
 		for range 3 {
 			require.NoError(t, ws[1].Recv(ctx, U8(b[:1000]), 0, 1))
@@ -306,8 +306,8 @@ func TestStartedMessagesEnd(t *testing.T) {
 
 				// With a message half way.
 				half := &device.Frame{}
-				half.Inc, half.Tag, half.Total, half.Version, half.Seq = 1, 9, 1, 1, 1+messageCost
-				ws[0].p2pFrame(1, half)
+				half.Inc, half.Tag, half.Total, half.Version, half.Seq = 1, 9, 1, 1, 1+p2p.MessageCost
+				ws[0].p2p.Frame(1, half)
 				gone(t, ws, 1)
 				for i, x := range works {
 					if mode == Continue && i%4 >= 2 { // rank 2 may send still

@@ -13,11 +13,14 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/status/probe"
+	"github.com/serry-project/serry/internal/telemetry"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/rendezvous"
+	"github.com/serry-project/serry/witness"
 )
 
 // Join makes this process a member of a world. If one runs it takes its rank's place there, at the members' next Boundary;
@@ -26,11 +29,11 @@ import (
 func Join(ctx context.Context, cfg Config) (*World, error) {
 	for over := []byte(nil); ; {
 		w, err := join(ctx, cfg, over)
-		var e *elsewhere
-		if !errors.As(err, &e) {
+		e, again := errors.AsType[*bootstrap.Restart](err)
+		if !again {
 			return w, err
 		}
-		over = e.over
+		over = e.Over
 		if cfg.Store != nil {
 			cfg.Peers = nil // they led to a world that is over
 		}
@@ -41,23 +44,23 @@ func Join(ctx context.Context, cfg Config) (*World, error) {
 func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	given := cfg
 	wrong := cfg.fill()
-	var st rendezvous.Store
-	if cfg.Store != nil {
-		st = rendezvous.Prefix(cfg.Store, "serry/"+cfg.Name)
-	}
+	finder := bootstrap.NewFinder(bootstrap.Config{
+		Rank: cfg.Rank, Size: cfg.Size, Capacity: cfg.Capacity, Name: cfg.Name, Rejoin: cfg.Rejoin, Store: cfg.Store, Peers: cfg.Peers,
+		Witness: cfg.Witness, Terms: cfg.terms(), Log: cfg.Log,
+	})
 	if wrong != nil {
-		decline(st, &cfg, wrong)
+		decline(finder, &cfg, wrong)
 		return nil, wrong
 	}
 	w := newWorld(cfg, keptEvents)
-	if err := w.count(); err != nil {
+	if err := w.startMetrics(); err != nil {
 		w.end(err)
-		decline(st, &cfg, err)
+		decline(finder, &cfg, err)
 		return nil, &JoinError{cfg.Rank, "", err}
 	}
 	stop := func() {
 		w.end(fmt.Errorf("%w: the join failed", ErrClosed))
-		w.unwatch()
+		w.stopTelemetry()
 	}
 	fail := func(what string, err error) (*World, error) {
 		stop()
@@ -65,74 +68,39 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 			_ = w.mesh.Close()
 		}
 		w.endWitness(nil)
-		if e := ctx.Err(); e != nil && err == nil {
-			err = e
-		}
-		if u := (*unlike)(nil); errors.As(err, &u) {
-			decline(st, &cfg, u)
+		if m, ok := errors.AsType[*bootstrap.Mismatch](err); ok {
+			decline(finder, &cfg, m)
 		}
 		return nil, &JoinError{cfg.Rank, what, err}
 	}
-	id, addrs, founds, err := w.identify(ctx, st, over)
+	t, err := finder.Find(ctx, over)
 	if err != nil {
 		return fail("rendezvous", err)
 	}
-	differs := w.cfg.agree(&id, !founds, &given)
-	w.cfg.Capacity = id.capacity
-	if differs != nil && (founds || cfg.Rejoin) { // otherwise it counts only if a member lives
+	differs := w.cfg.agree(&t.Identity, !t.Founds, &given)
+	w.identity, w.cfg.Capacity, w.yields = t.Identity, t.Capacity, !cfg.Rejoin
+	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise it counts only if a member lives
 		return fail("rendezvous", differs)
 	}
 	if err := w.cfg.fits(); err != nil {
 		stop()
-		decline(st, &cfg, err)
+		decline(finder, &cfg, err)
 		return nil, err
 	}
 	if w.cfg.Witness != "" {
-		if w.witness, err = w.openWitness(id.world); err != nil {
+		if w.witness, err = bootstrap.OpenWitness(w.cfg.Witness, t.World, w.log); err != nil {
 			return fail("", err)
 		}
 		w.vote = agent.VoteOf(w.witness)
 	}
-	sizes := arenaSizesOf(&w.cfg)
-	w.mesh, err = mesh.Open(ctx, mesh.Config{
-		World: id.world, Key: id.key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
-		Endpoint: cfg.Endpoint, Listen: w.cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
-		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
-		Data:    func(p *mesh.Peer, f *device.Frame) { w.agent.Gate().Frame(p, f) },
-		Latency: func() time.Duration { return w.latency(ctx, st) },
-		Status:  func() []byte { return probe.Answer(id.world) },
-	})
-	if err != nil {
-		return fail("opening shared memory and listeners", err)
+	if what, err := w.open(ctx, finder, t); err != nil {
+		return fail(what, err)
 	}
-	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, w.cfg.shape()); err != nil {
-		return fail("shared memory", err)
-	}
-	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(sizes.groups), w.mesh.ReserveAt)
-	w.arena.Pages, w.arena.Uncapped = meshPages{w.mesh}, cfg.ArenaBytes == 0
-	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.mesh})
-	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
-	w.arena.Locals = w.mesh.Arenas
-	w.ground = machine{w.mesh}
-	w.show = probe.NewShow(w.mesh.Shown(), w.mesh.Now())
-	w.agent = agent.New(w.mesh, worldHost{w}, cfg.Log)
-	if cfg.Tape != nil {
-		w.agent.Record(cfg.Tape)
-	}
-	if err := w.mesh.Start(watched{w.agent.Handler(), w.watch.counters}); err != nil {
-		return fail("starting", err)
-	}
-	own := st
-	if st != nil {
-		own = id.in(st)
-	}
-	done := w.nag(ctx, own, id.size, founds)
-	defer done()
-	w.identity, w.yields = id, !cfg.Rejoin
-	if founds {
-		err = w.found(ctx, st, own)
-	} else if err = w.rejoin(ctx, own, addrs, differs); errors.Is(err, ErrAllGone) {
-		err = w.after(ctx, st, err)
+	defer t.Warn(ctx, cfg.Rank, w.log)()
+	if t.Founds {
+		err = w.found(ctx, t)
+	} else if err = w.rejoin(ctx, t, differs); errors.Is(err, ErrAllGone) {
+		err = finder.After(ctx, t, err)
 	}
 	if err == nil {
 		err = w.overErr() // evicted already, say
@@ -140,27 +108,112 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("", err)
 	}
+	finder.Joined()
 	w.keep()
-	w.log.Info("joined", "rank", w.slot, "at", seenAs(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", id.capacity, "epoch", w.Epoch(), "links", w.describe(), "host", host.Topology().String())
+	w.log.Info("joined", "rank", w.slot, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.Epoch(), "links", w.describe(), "host", host.Topology().String())
 	return w, nil
 }
 
-// latency is half of the shortest of a few round trips to a rendezvous on the network; 0 if there is none.
-func (w *World) latency(ctx context.Context, st rendezvous.Store) (least time.Duration) {
-	if st == nil || w.cfg.Via == "" || len(w.cfg.Peers) > 0 { // with Peers it may be gone
-		return 0
+// open makes the mesh, the arena and the agent, and starts the loop. what names the step that failed.
+func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap.Target) (what string, err error) {
+	cfg, sizes := &w.cfg, arenaSizesOf(&w.cfg)
+	if cfg.Endpoint == nil {
+		cfg.Listen = t.ListenAddress(ctx, cfg.Listen, cfg.Via)
 	}
-	for i, begin := 0, time.Now(); i < 8 && (i < 2 || time.Since(begin) < 2*time.Millisecond); i++ {
-		at := time.Now()
-		if _, err := peek(ctx, st, declinedKey); err != nil {
-			break
-		}
-		if d := time.Since(at) / 2; i == 0 || d < least {
-			least = d
-		}
+	mc := mesh.Config{
+		World: t.World, Key: t.Key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
+		Endpoint: cfg.Endpoint, Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
+		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
+		Data:   func(p *mesh.Peer, f *device.Frame) { w.agent.Gate().Frame(p, f) },
+		Status: func() []byte { return probe.Answer(t.World) },
 	}
-	return least
+	if cfg.Via != "" { // the rendezvous is on the network
+		mc.Latency = func() time.Duration { return finder.Latency(ctx) }
+	}
+	if w.mesh, err = mesh.Open(ctx, mc); err != nil {
+		return "opening shared memory and listeners", err
+	}
+	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, cfg.shape()); err != nil {
+		return "shared memory", err
+	}
+	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(sizes.groups), w.mesh.ReserveAt)
+	w.arena.Pages, w.arena.Uncapped = meshPages{w.mesh}, cfg.ArenaBytes == 0
+	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.mesh})
+	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
+	w.arena.Locals = w.mesh.Arenas
+	w.ground = machine{w.mesh}
+	w.card = telemetry.NewCard(w.mesh, t.World, t.Key, w.Invite())
+	w.agent = agent.New(w.mesh, worldHost{w}, cfg.Log)
+	if cfg.Tape != nil {
+		w.agent.Record(cfg.Tape)
+	}
+	return "starting", w.mesh.Start(w.metrics.Watch(w.agent.Handler()))
 }
+
+// found founds the world with the other initial ranks.
+func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
+	f := bootstrap.Founder{Target: t, Links: w.mesh, Rank: w.slot, Rejoin: w.cfg.Rejoin, Timeout: w.cfg.Options.Timeout, Log: w.log}
+	if w.cfg.Endpoint != nil {
+		f.Pinned = "the shared endpoint was opened at " + w.cfg.Endpoint.Addr()
+	} else if w.cfg.Listen != "" {
+		f.Pinned = fmt.Sprintf("the interface or address is set to %q", w.cfg.Listen)
+	}
+	w.card.Founding(t.Size)
+	ms, err := f.Gather(ctx)
+	if err == nil {
+		err = w.share(ctx, ms)
+	}
+	if err != nil {
+		return err
+	}
+	w.inc, w.cfg.Options.Timeout = 1, f.Timeout
+	view := fault.View{Epoch: 1, Size: t.Size, Capacity: t.Capacity, Members: ms}
+	return w.begin(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
+}
+
+// share gets the shared words of this host.
+func (w *World) share(ctx context.Context, ms []fault.Member) (err error) {
+	if w.cfg.Links == "tcp" {
+		w.words = make([]byte, collectives.WordsBytes)
+		return nil
+	}
+	w.words, err = bootstrap.ShareWords(ctx, w.mesh, w.slot, ms)
+	return err
+}
+
+// decline tells the launcher and the other founders why this process does not come.
+func decline(finder *bootstrap.Finder, c *Config, why error) {
+	tellLauncher(c, why)
+	if j, ok := errors.AsType[*JoinError](why); !ok {
+		finder.Decline(why.Error())
+	} else if j.What != "" {
+		finder.Decline(j.What)
+	} else {
+		finder.Decline(errs.Bare(j.Err))
+	}
+}
+
+// keep has the rendezvous know this member as long as it is one.
+func (w *World) keep() {
+	if w.cfg.Keep == nil {
+		return
+	}
+	w.kept.Go(func() {
+		defer bug.Caught()
+		defer w.guard()
+		w.cfg.Keep(w.life, func(ctx context.Context, st rendezvous.Store) error {
+			err := errors.Join(rendezvous.NotInVain(ctx, st, w.slot), bootstrap.Register(ctx, st, &w.identity, w.slot, w.mesh.Addr(), w.log))
+			if err != nil && ctx.Err() == nil {
+				w.log.Info("cannot register this rank's address at the rendezvous", "err", err)
+			}
+			return err
+		})
+	})
+}
+
+// Invite is what a newcomer without a Store puts in Config.Peers: the address of this member, and the world's key.
+// If SERRY_SECRET is set, the newcomer needs that too: an invitation does not contain it.
+func (w *World) Invite() string { return w.identity.Invite(w.mesh.Addr()) }
 
 func newWorld(cfg Config, news int) *World {
 	life, end := context.WithCancel(context.Background())
@@ -169,39 +222,6 @@ func newWorld(cfg Config, news int) *World {
 		cfg: cfg, slot: cfg.Rank, log: cfg.Log, groups: map[uint64]*Group{}, born: map[uint64]uint64{}, members: map[fault.ID]Peer{},
 		left: make(chan struct{}), isOver: make(chan struct{}), events: events{ch: make(chan Event, news)},
 	}
-}
-
-// nagEvery is how often a Join that takes long says what it waits for.
-const nagEvery = 5 * time.Second
-
-// nag warns as long as the Join is not done.
-func (w *World) nag(ctx context.Context, st rendezvous.Store, size int, founds bool) (done func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	begin, gone := time.Now(), make(chan struct{})
-	go func() {
-		defer bug.Caught()
-		defer close(gone)
-		t := time.NewTicker(nagEvery)
-		defer t.Stop()
-		for {
-			select {
-			case <-ctx.Done():
-				return
-			case <-t.C:
-			}
-			after := time.Since(begin).Round(time.Second)
-			if !founds {
-				w.log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
-			} else if missing := w.absent(ctx, st, size); ctx.Err() != nil {
-				return
-			} else if len(missing) > 1 || missing[0] != w.slot {
-				w.log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
-			} else {
-				w.log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
-			}
-		}
-	}()
-	return func() { cancel(); <-gone } // nobody uses the store after the Join
 }
 
 func (w *World) describe() string {
@@ -214,6 +234,7 @@ func (w *World) describe() string {
 	}
 	return strings.Join(s, "; ")
 }
+
 func worldGroup(v fault.View) fault.Group {
 	g := fault.Group{ID: worldID, Version: 1}
 	for i := range v.Capacity {
@@ -223,78 +244,6 @@ func worldGroup(v fault.View) fault.Group {
 		g.Active.Add(m.Slot)
 	}
 	return g
-}
-
-// absent lists the ranks that have not come, for the error.
-func (w *World) absent(ctx context.Context, st rendezvous.Store, size int) (r []int) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	for i := range size {
-		if b, err := peek(ctx, st, rankKey(i)); err == nil && b == nil {
-			r = append(r, i)
-		}
-	}
-	if len(r) == 0 {
-		r = []int{w.slot}
-	}
-	return r
-}
-
-func memberOf(slot int, addr []byte) (m fault.Member, err error) {
-	a, err := mesh.ParseAddr(addr)
-	if err != nil {
-		return m, err
-	}
-	h, err := mesh.HostOf(addr)
-	return fault.Member{ID: fault.ID{Slot: slot}, Nonce: fault.Nonce(a.Nonce), Host: h, Addr: addr}, err
-}
-
-// share gets the shared words of this host: those that it has, or new ones made by the lowest of those who need some.
-func (w *World) share(ctx context.Context, ms []fault.Member) error {
-	if w.cfg.Links == "tcp" {
-		w.words = make([]byte, collectives.WordsBytes)
-		return nil
-	}
-	// Of this host are those whose memory we share, whatever their addresses say: others would wait for words in vain.
-	near := func(m fault.Member) *mesh.Peer {
-		if p := w.mesh.Peer(mesh.Nonce(m.Nonce)); p != nil && p.Arena() != nil && !p.Dead() {
-			return p
-		}
-		return nil
-	}
-	for start := time.Now(); ; {
-		lowest, waiting := true, time.Since(start) < 2*time.Second
-		for _, m := range ms {
-			switch p := near(m); {
-			case p == nil:
-			case p.HasWords(): // It passes them on. If that fails, some of our own do: then we share no memory with it.
-				lowest = lowest && !waiting
-			default:
-				lowest = lowest && m.Slot > w.slot
-			}
-		}
-		// Who has words has passed them on in the handshake: if there are none now, nobody has any.
-		some, cancel := context.WithTimeout(ctx, time.Millisecond)
-		b, err := w.mesh.Words(some)
-		cancel()
-		switch {
-		case err == nil:
-			w.words = b
-			// What the others have decides with whom we share memory, so it must not change any more.
-			if slices.ContainsFunc(ms, func(m fault.Member) bool { p := near(m); return p != nil && !p.HasWords() }) {
-				time.Sleep(100 * time.Microsecond)
-				if ctx.Err() == nil {
-					continue
-				}
-				return fmt.Errorf("waiting for all ranks of this host to map its control block: %w", ctx.Err())
-			}
-			return nil
-		case ctx.Err() != nil:
-			return err
-		case lowest:
-			_ = w.mesh.MakeWords() // fails if some come at the same moment
-		}
-	}
 }
 
 // begin makes the groups and starts the machine, on the loop. entry is how a newcomer came in.
@@ -313,9 +262,9 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 	w.mu.Lock()
 	w.learn(&view)
 	w.view = view
-	w.remember()
+	w.reportMember()
 	w.mu.Unlock()
-	w.showView(&view, entry.Change.Why)
+	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
 	w.agent.Start(fault.Config{
 		Self: fault.ID{Slot: w.slot, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit,
 		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach,
@@ -367,11 +316,13 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 		}
 	}
 	if g.pending = x.losses; len(g.pending) > 0 && x.opts.KeepMessages {
-		at := *g.p2p.at.Load()
-		at.losses = slices.Clone(g.pending)
-		g.p2p.at.Store(&at)
+		at := *g.cursor.at.Load()
+		for _, e := range g.pending {
+			at.losses = append(at.losses, e.forMessages())
+		}
+		g.cursor.at.Store(&at)
 	} else if len(g.pending) > 0 { // the others' sends and receives fail until it is returned: so do ours
-		g.p2p.at.Store(&p2pPlace{epoch: g.pending[0].Epoch - 1, err: g.pending[0]})
+		g.cursor.at.Store(&p2pPlace{epoch: g.pending[0].Epoch - 1, err: g.pending[0]})
 	}
 	if fg.ID == worldID {
 		w.Group = g
@@ -393,7 +344,7 @@ func (w *World) Close() error {
 	for _, g := range w.Groups() {
 		g.stop()
 	}
-	w.unwatch()
+	w.stopTelemetry()
 	if w.mesh == nil {
 		return nil
 	}
@@ -404,4 +355,19 @@ func (w *World) Close() error {
 	}
 	defer w.endWitness(nil)
 	return w.mesh.Close()
+}
+
+// endWitness ends the use of the witness, after last (or nil).
+func (w *World) endWitness(last func(witness.Witness)) {
+	w.mu.Lock()
+	x := w.witness
+	w.witness = nil
+	w.mu.Unlock()
+	if x == nil {
+		return
+	}
+	if last != nil {
+		last(x)
+	}
+	_ = x.Close()
 }

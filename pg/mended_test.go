@@ -8,16 +8,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/mesh"
-
-	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 )
 
 // quiet is a Ground whose only other process is silent. Who waits there lets time pass.
@@ -133,7 +133,7 @@ type far struct{ quiet }
 
 func (f *far) Peer(mesh.Nonce) Peer { return nil }
 func (f *far) Link(context.Context, []fault.Member) error {
-	f.now += linkTime
+	f.now += bootstrap.LinkTime
 	return fmt.Errorf("rank 1: %w", context.DeadlineExceeded)
 }
 
@@ -196,20 +196,6 @@ func TestANewcomersMessagesFailWithTheLoss(t *testing.T) {
 	g := w.group(99)
 	require.Same(t, error(loss), g.Recv(t.Context(), U8(make([]byte, 1)), 1, 0))
 	require.Same(t, error(loss), g.Send(t.Context(), U8(make([]byte, 1)), 1, 0))
-}
-
-// A rank is dropped while this one sends to it. Its link is closed before the group has the next version: that is a loss like any
-// other (TestChurn in cmd/serry/internal/proof).
-func TestASendToWhoIsDroppedIsALoss(t *testing.T) {
-	ws := worlds(t, 2, Config{})
-	g := ws[0].Group
-	gone := collectives.Member{Rank: 1, Slot: 1, Inc: 7, Send: func(*device.Frame) error {
-		return fmt.Errorf("%w: rank 1 was dropped from the group", device.ErrClosed)
-	}}
-	c := &p2pCall{g: g, p2pKey: p2pKey{rank: 1}, dst: gone, local: local{op: ops.Send, begin: ws[0].ground.Now()}}
-	var lost *RankLost
-	require.ErrorAs(t, c.put(t.Context(), &device.Frame{}, true), &lost)
-	require.Equal(t, []int{1}, lost.Lost)
 }
 
 // A newcomer received a message, its first operation returned a loss, and its Boundary after that was taken for the one at which it

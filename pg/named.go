@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -52,14 +53,14 @@ func (w *World) Named(ctx context.Context, name string, slots []int, opts Option
 		return g, was.differs(name, &mine)
 	}
 	if err := w.keepOut(ctx, opts.Timeout); err != nil {
-		return nil, during(fmt.Sprintf("new group %q", name), err)
+		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
 	defer w.hold.letIn()
 	use := w.nextUse(name)
 	mine.epoch = w.Epoch()
 	first, err := w.walk(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
 	if err != nil {
-		return nil, during(fmt.Sprintf("new group %q", name), err)
+		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
 	w.used(name, use)
 	b := birth{id: w.namedID(name, use, first.slots), use: use, epoch: first.epoch, since: first.epoch}
@@ -101,7 +102,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		}
 		if err != nil {
 			w.forsake(b, p.slots, err)
-			return nil, during(what, err)
+			return nil, errs.During(what, err)
 		}
 	}
 	w.mu.Lock()
@@ -124,7 +125,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
 			return nil, w.explained(*lost)
 		}
-		return nil, during(what, err)
+		return nil, errs.During(what, err)
 	}
 	for i := range p.slots {
 		b.born = max(b.born, binary.LittleEndian.Uint64(out[16*i:])+1)
@@ -194,7 +195,7 @@ func (w *World) used(name string, n uint64) {
 // namedID is that of group number n of a name. Groups without a common member do not hear of each other: their slots keep them apart.
 func (w *World) namedID(name string, n uint64, slots []int) uint64 {
 	le := binary.LittleEndian
-	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.world[:])), le.Uint64(w.identity.world[8:]))
+	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.World[:])), le.Uint64(w.identity.World[8:]))
 	for _, c := range []byte(name) {
 		h = wire.Hash(h, uint64(c))
 	}

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/p2p"
 )
 
 func keeping(t *testing.T, f func(t *testing.T, ctx context.Context, ws []*World)) {
@@ -133,7 +135,7 @@ func TestConfirmedSendOutlivesItsSender(t *testing.T) {
 		sent := bytes.Repeat([]byte{7}, 12<<20)
 		require.NoError(t, sendConfirmed(ctx, ws[2], nil, 0))
 		require.NoError(t, sendConfirmed(ctx, ws[2], sent, 0))
-		require.EqualValues(t, len(sent)+2*messageCost, holds(t, ws[0].Group, 2))
+		require.EqualValues(t, len(sent)+2*p2p.MessageCost, holds(t, ws[0].Group, 2))
 		loseLast(t, ws)
 		got := make([]byte, len(sent))
 		require.NoError(t, ws[0].Recv(ctx, U8(nil), 2, 0))

@@ -88,9 +88,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	p.ver = first.Ver
 	w := p.w
 	w.pair, w.started = p, 0
-	if w.tracked = (tracked{}); g.track.lane != nil {
-		w.issued = g.w.ground.Now()
-	}
+	w.trace = g.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
 	g.queue = append(g.queue, w)
 	g.owe()

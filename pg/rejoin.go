@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -9,134 +8,45 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/rendezvous"
 )
 
 // rejoin asks a living member to be let in, until it is. differs, if not nil, is why that cannot be if one lives.
-func (w *World) rejoin(ctx context.Context, st rendezvous.Store, addrs [][]byte, differs error) error {
-	w.showAsking()
+func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
+	w.card.Asking(w.slot)
 	answers := w.asking()
-	me, err := memberOf(w.cfg.Rank, w.mesh.Addr())
+	me, err := bootstrap.MemberOf(w.cfg.Rank, w.mesh.Addr())
 	if err != nil {
 		return err
 	}
-	var last error
-	var since time.Time // everybody that we know of is gone
-	invited, stored := addrs, make([][]byte, w.identity.capacity)
-	for n := 0; ; n++ {
-		here := 0 // may live
-		if st != nil {
-			lookUp(ctx, st, stored)
-			addrs = slices.Clone(invited)
-			for _, a := range stored {
-				if a != nil && !slices.ContainsFunc(addrs, func(b []byte) bool { return bytes.Equal(a, b) }) {
-					addrs = append(addrs, a)
-				}
-			}
+	s := bootstrap.Seeker{Target: t, Links: w.mesh}
+	return s.Seek(ctx, func(p *mesh.Peer) (done bool, err error) {
+		if differs != nil {
+			return true, differs
 		}
-		for d := range w.dialAll(ctx, addrs) {
-			if d.err != nil {
-				if last = d.err; !isGone(d.err) {
-					here++
-				}
-				continue
-			}
-			if here++; differs != nil {
-				return differs
-			}
-			faultpoint.Hit(faultpoint.JoinHello)
-			wel, err := w.ask(ctx, d.peer, me, answers)
-			if err != nil {
-				if r, ok := err.(*refused); ok {
-					if strings.HasPrefix(r.why, fault.WasMember) {
-						return &elsewhere{why: r.why} // as another process it can come in
-					}
-					return r
-				}
-				last = err
-				continue
-			}
-			return w.enter(ctx, st, wel, me, answers)
-		}
+		faultpoint.Hit(faultpoint.JoinHello)
+		welcome, err := w.ask(ctx, p, me, answers)
+		r, final := err.(*refused)
 		switch {
-		case here > 0 || len(addrs) == 0:
-			since = time.Time{}
-		case since.IsZero():
-			since = time.Now()
-		case time.Since(since) > goneFor:
-			return fmt.Errorf("%w: none of the %d known members has been reachable for %v: start all ranks again, without SERRY_REJOIN (last: %w)",
-				ErrAllGone, len(addrs), goneFor, last)
+		case final && strings.HasPrefix(r.why, fault.WasMember):
+			return true, &bootstrap.Restart{Why: r.why} // as another process it can come in
+		case err != nil:
+			return final, err
 		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("no member has admitted this process (tried %d addresses): %w", len(addrs), joinErr(last, ctx.Err()))
-		case <-time.After(min(time.Duration(n+1)*5*time.Millisecond, 100*time.Millisecond)):
-		}
-	}
+		return true, w.enter(ctx, t, welcome, me, answers)
+	})
 }
-
-// dialled is what came of one address.
-type dialled struct {
-	peer *mesh.Peer
-	err  error
-}
-
-// dialAll links to the processes with these addresses, to all at once, and gives each as soon as something has come of it: one
-// whose host is dead takes all the time that it may.
-func (w *World) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
-	out := make(chan dialled, len(addrs)) // who has found a member looks at no more
-	var wg sync.WaitGroup
-	for _, a := range addrs {
-		if bytes.Equal(a, w.mesh.Addr()) {
-			continue
-		}
-		wg.Go(func() {
-			defer bug.Caught()
-			ctx, cancel := context.WithTimeout(ctx, linkTime)
-			defer cancel()
-			p, err := w.mesh.Connect(ctx, a)
-			out <- dialled{p, err}
-		})
-	}
-	go func() {
-		defer bug.Caught()
-		wg.Wait()
-		close(out)
-	}()
-	return out
-}
-
-// linkTime is how long a newcomer tries to link to others before it looks whether they are still those that it wants.
-const linkTime = 2 * time.Second
 
 // link links to all of these that can be linked to (see Ground).
 func (w *World) link(ctx context.Context, ms []fault.Member) error {
-	ctx, cancel := context.WithTimeout(ctx, linkTime)
+	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
 	defer cancel()
 	return w.ground.Link(ctx, ms)
-}
-
-// goneFor is how long nobody may be there: one who has just entered has not told the rendezvous yet.
-const goneFor = 3 * time.Second
-
-// isGone says that nobody listens at an address any more: the process has ended.
-func isGone(err error) bool {
-	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
-}
-
-func joinErr(last, end error) error {
-	if last == nil {
-		return end
-	}
-	return fmt.Errorf("%w; last: %w", end, last)
 }
 
 // answer is what a member says to a newcomer.
@@ -262,7 +172,7 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 			}
 			for i := range m.View.Members {
 				if x := &m.View.Members[i]; w.yields && x.Slot == me.Slot { // we have linked to it, so it lives
-					return nil, &refused{taken(me.Slot, x.Addr).Error()}
+					return nil, &refused{bootstrap.Taken(me.Slot, x.Addr).Error()}
 				}
 			}
 			epoch = m.View.Epoch
@@ -271,7 +181,7 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 }
 
 // enter makes us the member that the welcome says we are.
-func (w *World) enter(ctx context.Context, st rendezvous.Store, m *fault.Welcome, me fault.Member, answers *answers) error {
+func (w *World) enter(ctx context.Context, t *bootstrap.Target, m *fault.Welcome, me fault.Member, answers *answers) error {
 	faultpoint.Hit(faultpoint.JoinWelcome)
 	w.slot, w.inc = m.Self.Slot, m.Self.Inc
 	if err := w.reach(ctx, m.View.Members); err != nil {
@@ -283,10 +193,8 @@ func (w *World) enter(ctx context.Context, st rendezvous.Store, m *fault.Welcome
 	if err := w.become(ctx, m, me, answers); err != nil {
 		return err
 	}
-	if st != nil { // we are a member: that the next newcomer does not find us there is no reason to die
-		if err := st.Set(ctx, rankKey(w.slot), w.mesh.Addr()); err != nil {
-			w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
-		}
+	if err := t.Publish(ctx, w.slot, w.mesh.Addr()); err != nil { // we are a member: that the next newcomer does not find us there is no reason to die
+		w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 	}
 	return nil
 }
@@ -417,23 +325,6 @@ func untold(m *fault.Welcome, opts map[uint64]groupOptions, answered map[mesh.No
 			return g.Slots.Has(x.Slot) && answered[x.Nonce]
 		}) {
 			opts[g.ID] = groupOptions{untold: true}
-		}
-	}
-}
-
-// lookUp brings the addresses of the ranks up to date. Those that the store does not tell any more stay: it may have ended, or
-// have been started again, which this handle does not survive.
-func lookUp(ctx context.Context, st rendezvous.Store, addrs [][]byte) {
-	for r := range addrs {
-		cctx, cancel := context.WithTimeout(ctx, time.Second)
-		b, err := peek(cctx, st, rankKey(r))
-		silent := cctx.Err() != nil
-		cancel()
-		if silent {
-			return
-		}
-		if err == nil && b != nil {
-			addrs[r] = b
 		}
 	}
 }

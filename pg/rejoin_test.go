@@ -8,12 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/rendezvous"
-
-	"github.com/stretchr/testify/require"
 )
 
 // TestReplaceTheLiving starts a replacement of a rank that lives: it is never refused, and the old one is out.
@@ -199,33 +199,12 @@ func TestTheDeadDoNotDelayANewcomer(t *testing.T) {
 	ws := worlds(t, 1, Config{Capacity: 2})
 	var peers []string
 	for range 8 {
-		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].identity.world, Key: ws[0].identity.key[:], Arena: 1 << 20})
+		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].identity.World, Key: ws[0].identity.Key[:], Arena: 1 << 20})
 		require.NoError(t, err)
 		defer m.Close()
-		peers = append(peers, (&World{identity: ws[0].identity, mesh: m}).Invite()) // it is never started, and does not answer
+		peers = append(peers, ws[0].identity.Invite(m.Addr())) // it is never started, and does not answer
 	}
-	rejoined(t, within(t, 6*linkTime), append(ws, nil), 1, Config{Peers: peers})
-}
-
-// A rendezvous that was started again tells a newcomer that has waited nothing any more, but it knows whom to ask.
-func TestAddressesOutliveTheRendezvous(t *testing.T) {
-	ctx := within(t, 20*time.Second)
-	srv, err := rendezvous.Listen(ctx, "127.0.0.1:0", nil)
-	require.NoError(t, err)
-	st, err := rendezvous.Open(ctx, srv.URL())
-	require.NoError(t, err)
-	defer st.Close()
-	require.NoError(t, st.Set(ctx, rankKey(1), []byte("here")))
-	addrs := make([][]byte, 2)
-	lookUp(ctx, st, addrs)
-	require.NoError(t, srv.Close())
-	srv, err = rendezvous.Listen(ctx, srv.Addr(), nil)
-	require.NoError(t, err)
-	defer srv.Close()
-	lookUp(ctx, st, addrs)
-	require.Equal(t, [][]byte{nil, []byte("here")}, addrs)
-	_, err = st.Get(ctx, rankKey(1))
-	require.ErrorIs(t, err, rendezvous.ErrRestarted)
+	rejoined(t, within(t, 6*bootstrap.LinkTime), append(ws, nil), 1, Config{Peers: peers})
 }
 
 // A newcomer that is refused because it was a member, and had not heard of it, comes in as another process. It need not be

@@ -27,8 +27,8 @@ func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, e
 	cfg.NoSpread = true    // it has no cores
 	_ = cfg.fill()         // who sits here needs no rendezvous
 	w := newWorld(cfg, 16) // they are read at each turn
-	w.ground, w.words, w.identity.world = ground, words, world
-	w.identity.capacity = cfg.Capacity
+	w.ground, w.words, w.identity.World = ground, words, world
+	w.identity.Capacity = cfg.Capacity
 	var err error
 	if w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.cfg.shape()); err != nil {
 		return nil, err

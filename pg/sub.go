@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -143,7 +144,7 @@ func (g *Group) childID(seq, epoch uint64) uint64 {
 		epoch = 0
 	}
 	le := binary.LittleEndian
-	h := wire.Hash(wire.Hash(0, le.Uint64(g.w.identity.world[:])), le.Uint64(g.w.identity.world[8:]))
+	h := wire.Hash(wire.Hash(0, le.Uint64(g.w.identity.World[:])), le.Uint64(g.w.identity.World[8:]))
 	h = wire.Hash(wire.Hash(wire.Hash(h, g.id), epoch), seq) &^ (1 << 63)
 	if h <= worldID {
 		h += worldID + 1
@@ -231,7 +232,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		} else if n, err = w.makeGroup(b.id, slots, opts, b.epoch, ms); err == nil && !state.CompareAndSwap(0, 1) {
 			err = fmt.Errorf("rank %d gave up", w.slot)
 			n.comm.Release(false)
-			n.track.log.Close()
+			n.track.Close()
 		}
 		if err != nil {
 			w.unmade(fg, b.epoch, err)
@@ -268,13 +269,13 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		}
 	}
 	if end != nil && state.CompareAndSwap(0, 2) {
-		return nil, during(fmt.Sprintf("new group %x", b.id), end)
+		return nil, errs.During(fmt.Sprintf("new group %x", b.id), end)
 	}
 	for !isClosed(ch) {
 		w.ground.Await(context.Background(), 0, ch)
 	}
 	if err != nil {
-		return nil, during(fmt.Sprintf("new group %x", b.id), err)
+		return nil, errs.During(fmt.Sprintf("new group %x", b.id), err)
 	}
 	return n, nil
 }
@@ -306,7 +307,7 @@ func (w *World) makeGroup(id uint64, slots []int, opts Options, epoch uint64, ms
 func (w *World) unmade(fg fault.Group, epoch uint64, why error) {
 	if w.lacks(fg.ID) {
 		w.agent.Step(fault.Created{Group: fg, Epoch: epoch})
-		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + bare(why)})
+		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + errs.Bare(why)})
 	}
 }
 
@@ -354,7 +355,7 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // nobody may wait for this rank, or use its memory when it is given back
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.slot, bare(err))})
+		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.slot, errs.Bare(err))})
 	}
 	g.inOrder.Store(err == nil)
 	g.retired.Store(true)
@@ -375,7 +376,7 @@ func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
 		close(g.quit)
 		g.comm.Wake()
-		g.p2p.wake()
+		g.p2p.Wake()
 		if g.try() {
 			g.wakeOff()
 			g.release()

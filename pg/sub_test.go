@@ -129,7 +129,7 @@ func TestSubGivenUpBefore(t *testing.T) {
 
 func TestChildIDs(t *testing.T) {
 	w := &World{}
-	w.identity.world = [16]byte{1, 2, 3}
+	w.identity.World = [16]byte{1, 2, 3}
 	seen := map[uint64]bool{0: true, worldID: true}
 	put := func(id uint64) {
 		require.False(t, seen[id])
@@ -147,7 +147,7 @@ func TestChildIDs(t *testing.T) {
 			}
 		}
 	}
-	w.identity.world[15]++
+	w.identity.World[15]++
 	put((&Group{w: w, id: worldID}).childID(1, 7))
 }
 

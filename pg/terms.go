@@ -6,67 +6,33 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/witness"
 )
 
-// terms are what has to be equal on all ranks of a world: who differed would wait for bytes that never come, or take a
-// result for complete that others still need. The founder that is first writes its own for all (identity). Checksums need
-// no term: a link has them unless one of its two sides wants none.
-type terms struct {
-	opts    Options
-	retain  int
-	witness string // as witness.Shared has it; "": none
-}
-
-// unlike is the error of a rank that was started otherwise than the others, and of those who cannot found a world because of it.
-// To start them again mends nothing.
-type unlike struct{ why string }
-
-func (e *unlike) Error() string { return e.why }
-
-func (e *unlike) Is(target error) bool { return target == ErrMismatch }
-
-// termsBytes is the size of encoded terms without a witness: options (26), retain (8), length of the witness (2), witness.
-const termsBytes = optionsBytes + 10
-
-func (t *terms) encode(b []byte) []byte {
-	le := binary.LittleEndian
-	b = le.AppendUint64(t.opts.encode(b), uint64(t.retain))
-	return append(le.AppendUint16(b, uint16(len(t.witness))), t.witness...)
-}
-
-// decode reads terms from the beginning of b, and returns what follows; ok false: they are cut off.
-func (t *terms) decode(b []byte) (rest []byte, ok bool) {
-	if len(b) < termsBytes {
-		return nil, false
-	}
-	t.opts.decode(b)
-	t.retain = int(binary.LittleEndian.Uint64(b[optionsBytes:]))
-	n := int(binary.LittleEndian.Uint16(b[optionsBytes+8:]))
-	if b = b[termsBytes:]; len(b) < n {
-		return nil, false
-	}
-	t.witness = string(b[:n])
-	return b[n:], true
+// terms returns what this process proposes for a new world.
+func (c *Config) terms() bootstrap.Terms {
+	return bootstrap.Terms{Options: [optionsBytes]byte(c.Options.encode(nil)), Retain: c.Retain, Witness: witness.Shared(c.Witness)}
 }
 
 // agree compares the size and terms of this process with those of the world. The error names the first that differs. A
 // newcomer takes over what was not given to it.
-func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
-	if !(newcomer && c.Rejoin) && id.size != c.Size || !c.Rejoin && id.capacity != c.Capacity {
-		return &unlike{fmt.Sprintf("this rank has world size %d (capacity %d), but the others have %d (capacity %d): use the same on all ranks",
-			c.Size, c.Capacity, id.size, id.capacity)}
+func (c *Config) agree(id *bootstrap.Identity, newcomer bool, given *Config) error {
+	if !(newcomer && c.Rejoin) && id.Size != c.Size || !c.Rejoin && id.Capacity != c.Capacity {
+		return &bootstrap.Mismatch{Why: fmt.Sprintf("this rank has world size %d (capacity %d), but the others have %d (capacity %d): use the same on all ranks",
+			c.Size, c.Capacity, id.Size, id.Capacity)}
 	}
-	world, by := id.terms, id.by
-	o, g, w := &c.Options, &given.Options, &world.opts
+	world, by := id.Terms, id.By
+	o, g, w := &c.Options, &given.Options, new(Options)
+	w.decode(world.Options[:])
 	for _, x := range []struct {
 		name        string
 		here, there any
 		given       bool
 	}{
 		{"SERRY_DEPTH (Config.Options.Depth)", o.Depth, w.Depth, g.Depth != 0},
-		{"SERRY_RETAIN_BYTES (Config.Retain)", c.Retain, world.retain, given.Retain != 0},
-		{"SERRY_WITNESS (Config.Witness)", named(witness.Shared(c.Witness)), named(world.witness), given.Witness != ""},
+		{"SERRY_RETAIN_BYTES (Config.Retain)", c.Retain, world.Retain, given.Retain != 0},
+		{"SERRY_WITNESS (Config.Witness)", named(witness.Shared(c.Witness)), named(world.Witness), given.Witness != ""},
 		{"SERRY_PLAN (Config.Options.Plan)", o.Plan, w.Plan, g.Plan != 0},
 		{"SERRY_ANY_ORDER (Config.Options.AnyOrder)", o.AnyOrder, w.AnyOrder, g.AnyOrder},
 		{"Config.Options.SlotBytes", o.SlotBytes, w.SlotBytes, g.SlotBytes != 0},
@@ -76,16 +42,16 @@ func (c *Config) agree(id *identity, newcomer bool, given *Config) error {
 		{"Config.Options.KeepMessages", o.KeepMessages, w.KeepMessages, g.KeepMessages},
 	} {
 		if x.here != x.there && (x.given || !newcomer) {
-			return &unlike{fmt.Sprintf("%s is %v here, on rank %d, but %v in the world that rank %d started: use the same on all ranks", x.name, x.here, c.Rank, x.there, by)}
+			return &bootstrap.Mismatch{Why: fmt.Sprintf("%s is %v here, on rank %d, but %v in the world that rank %d started: use the same on all ranks", x.name, x.here, c.Rank, x.there, by)}
 		}
 	}
 	timeout := o.Timeout
-	c.Options, c.Retain = world.opts, world.retain
+	c.Options, c.Retain = *w, world.Retain
 	if !newcomer {
 		o.Timeout = max(o.Timeout, timeout)
 	}
 	if c.Witness == "" {
-		c.Witness = world.witness
+		c.Witness = world.Witness
 	}
 	return nil
 }
@@ -99,7 +65,7 @@ func named(witness string) string {
 
 // optionsBytes is the size of encoded Options: mode (1), pairs (1), manual (1), timeout (8), slot bytes (8), depth (4),
 // plan (1), any order (1), keep messages (1).
-const optionsBytes = 26
+const optionsBytes = bootstrap.OptionsBytes
 
 func (o *Options) encode(b []byte) []byte {
 	le := binary.LittleEndian

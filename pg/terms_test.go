@@ -6,9 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/rendezvous"
-
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/rendezvous"
 )
 
 // TestTermsDiffer: a founder or a newcomer that was started with other terms than the world is told which, and by whom;
@@ -30,10 +31,8 @@ func TestTermsDiffer(t *testing.T) {
 			ws[1], err = Join(ctx, cfg)
 			others <- err
 		}()
-		require.Eventually(t, func() bool {
-			b, err := peek(ctx, rendezvous.Prefix(st, "serry/world"), "world")
-			return err == nil && b != nil
-		}, 10*time.Second, time.Millisecond)
+		_, err := rendezvous.Prefix(st, "serry/world").Get(ctx, "world")
+		require.NoError(t, err)
 		return others
 	}
 	join := func(st rendezvous.Store, r int, cfg Config) (*World, error) {
@@ -130,8 +129,8 @@ func TestNotInVain(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	st, err := rendezvous.Open(ctx, fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 	require.NoError(t, err)
-	tellLauncher(&Config{Store: st}, &unlike{})
-	said, err := peek(ctx, st, "in-vain/0")
+	tellLauncher(&Config{Store: st}, &bootstrap.Mismatch{})
+	said, err := st.Get(ctx, "in-vain/0")
 	require.NoError(t, err)
 	require.Equal(t, "yes", string(said))
 	registered := make(chan error, 1)
@@ -142,7 +141,7 @@ func TestNotInVain(t *testing.T) {
 	defer w.Close()
 	require.NoError(t, <-registered) // before Close would cancel it
 	require.Eventually(t, func() bool {
-		said, err = peek(ctx, st, "in-vain/0")
+		said, err = st.Get(ctx, "in-vain/0")
 		return err == nil && string(said) == "no"
 	}, 10*time.Second, time.Millisecond)
 }

@@ -32,7 +32,7 @@ func (g *Group) note(v *collectives.Version) note {
 // settle takes notice of new versions, and returns what stands in the way of a new operation.
 func (g *Group) settle() error {
 	if err := g.notice(); err != nil {
-		g.w.watch.dumps.wait()
+		g.w.recorder.Wait()
 		return err
 	}
 	if e := g.lost(); e != nil {
@@ -42,7 +42,7 @@ func (g *Group) settle() error {
 		return e
 	}
 	if g.ended != nil {
-		g.w.watch.dumps.wait()
+		g.w.recorder.Wait()
 	}
 	return g.ended
 }
@@ -129,11 +129,12 @@ func (g *Group) resume(gone func(*RankLost) bool) {
 	}
 	for _, e := range g.pending {
 		if g.opts.KeepMessages && gone(e) {
-			g.p2p.resumed(e)
+			g.p2p.Resumed(e.forMessages())
 		}
 	}
 	if g.pending = slices.DeleteFunc(g.pending, gone); len(g.pending) == 0 {
-		g.p2p.resume(g.seen.epoch, g.place())
+		at := g.place()
+		g.p2p.Resume(g.seen.epoch, func() { g.cursor.at.Store(at) })
 	}
 }
 
@@ -151,7 +152,7 @@ func (g *Group) place() *p2pPlace {
 // report returns w's error to the caller; a loss is reported by that.
 func (g *Group) report(w *Work) error {
 	if w.err != nil {
-		g.w.watch.dumps.wait()
+		g.w.recorder.Wait()
 	}
 	if e, ok := w.err.(*RankLost); ok && !g.opts.ManualResume {
 		g.resume(func(x *RankLost) bool { return x == e })
@@ -176,7 +177,7 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 // idle lets go of the versions that nobody is in any more. It changes nothing that a call would not find by itself: the
 // losses stay to be reported. It runs on the loop.
 func (g *Group) idle() {
-	_, _ = g.p2pEpoch()
+	_, _ = g.cursor.Epoch()
 	if g.try() {
 		_ = g.notice()
 		g.release()

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/p2p"
 	"github.com/serry-project/serry/internal/waitfor"
 )
 
@@ -85,12 +86,12 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 		return 0
 	}
 	for _, g := range groups {
-		if x, ok := g.p2p.waiting(); ok { // in Send or Recv
-			out.Group, out.Seq = g.id, x.seq
-			if x.rank != anybody {
-				out.Missing.Add(g.slots[x.rank])
+		if x, ok := g.p2p.Waiting(); ok { // in Send or Recv
+			out.Group, out.Seq = g.id, x.Seq
+			if x.Rank != p2p.Anybody {
+				out.Missing.Add(g.slots[x.Rank])
 			}
-			return x.number
+			return x.Number
 		}
 	}
 	return 0
@@ -115,11 +116,11 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 	if now-h.started < g.comm.LongestDeadline(&h.op) {
 		return
 	}
-	epoch, seq, phase, at := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.at
+	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
 	// On the loop, which installs views: an operation that a view has moved on meanwhile is nobody's fault.
 	g.w.agent.Do(func() {
 		if missing := g.comm.Missing(epoch, seq, phase); !missing.Empty() {
-			g.track.log.Waited(at, missing)
+			g.track.Waited(trace, missing)
 			g.w.agent.Step(fault.Overdue{Group: g.id, Seq: waitfor.Half(seq, phase), Missing: missing})
 		}
 	})

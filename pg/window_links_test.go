@@ -7,10 +7,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
-
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/wire"
 )
 
 // choosy is a link that has no room for some frames.
@@ -72,7 +73,7 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 				cfg := cfg
 				cfg.Wrap = func(l device.Link) device.Link {
 					return choosy{l, func(f *device.Frame) bool {
-						return cut.Load() && (f.Offset > 0 || f.Flags == p2pCancel && !told)
+						return cut.Load() && (f.Offset > 0 || f.Flags == p2p.FlagCancel && !told)
 					}}
 				}
 				ws := worlds(t, 2, cfg)
@@ -87,7 +88,7 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 					fill(t, ctx, ws[0].Group, 1)
 					require.False(t, torn(ws[0].Group, 1))
 					for range 4 {
-						require.NoError(t, ws[1].Recv(ctx, U8(make([]byte, Window/4-messageCost)), 0, 1))
+						require.NoError(t, ws[1].Recv(ctx, U8(make([]byte, Window/4-p2p.MessageCost)), 0, 1))
 					}
 				}
 				require.Zero(t, holds(t, ws[1].Group, 0))
@@ -98,9 +99,7 @@ func TestSendGivenUpInTheMiddle(t *testing.T) {
 
 // torn says that the receiver does not know yet that a message was given up.
 func torn(g *Group, to int) bool {
-	g.p2p.mu.Lock()
-	defer g.p2p.mu.Unlock()
-	return g.p2p.flows[to].out.torn
+	return g.p2p.Usage(to).Torn
 }
 
 // TestCancelInTheMiddle: a send that is given up while the link has no room ends, and not only at its deadline. However often somebody
@@ -117,7 +116,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 		_, err = w.Wait(within(t, time.Millisecond))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	}
-	require.Nil(t, w.ears.Load().next)
+	require.Nil(t, w.ears.Load())
 	begin := time.Now()
 	w.Cancel(context.Canceled)
 	require.Less(t, time.Since(begin), 5*time.Second)
@@ -126,11 +125,8 @@ func TestCancelInTheMiddle(t *testing.T) {
 	cut.Store(false)
 	ctx := within(t, 20*time.Second)
 	require.NoError(t, ws[0].Send(ctx, U8([]byte{1}), 1, 1))
-	p := &ws[1].Group.p2p
 	require.Eventually(t, func() bool { // a receive would take what has begun to come, until its end is known
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		return p.flows[0].in.open == nil
+		return !ws[1].p2p.Usage(0).Arriving
 	}, 10*time.Second, time.Millisecond)
 	require.NoError(t, ws[1].Recv(ctx, U8([]byte{0}), 0, 1))
 }

@@ -9,44 +9,31 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/waitfor"
-
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/waitfor"
 )
 
 // holds is what a group holds of a rank's messages, and asserts that its books say the same.
 func holds(t testing.TB, g *Group, rank int) (n uint64) {
 	t.Helper()
-	p := &g.p2p
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	in := &p.flows[rank].in
-	for k, q := range p.in {
-		for _, m := range q {
-			if k.rank == rank && m.inc == in.inc && !m.free {
-				n += cost(m)
-			}
-		}
-	}
-	require.Equal(t, n, in.held)
-	return n
+	require.NoError(t, g.p2p.Audit(rank))
+	return booked(g, rank)
 }
 
 // booked is holds without its walk over all messages, which would keep the receiver from its lock if it were polled.
 func booked(g *Group, rank int) uint64 {
-	g.p2p.mu.Lock()
-	defer g.p2p.mu.Unlock()
-	return g.p2p.flows[rank].in.held
+	return g.p2p.Usage(rank).Held
 }
 
 // stuck waits until a call of g waits for a rank, and says in what.
 func stuck(t testing.TB, g *Group, rank int) (what string) {
 	t.Helper()
 	require.Eventually(t, func() bool {
-		x, ok := g.p2p.waiting()
-		what = waitfor.Op{Group: g.id, Seq: x.seq}.String()
-		return ok && x.rank == rank
+		x, ok := g.p2p.Waiting()
+		what = waitfor.Op{Group: g.id, Seq: x.Seq}.String()
+		return ok && x.Rank == rank
 	}, 10*time.Second, time.Millisecond)
 	return what
 }
@@ -58,7 +45,7 @@ func TestWindow(t *testing.T) {
 		ws := worlds(t, 2, cfg)
 		ctx := within(t, 4*time.Minute)
 		for _, size := range []int{0, 1000, 1<<20 - 7, 3 << 20} {
-			n := 3 * Window / (size + messageCost)
+			n := 3 * Window / (size + p2p.MessageCost)
 			n = min(n, 70_000) // more than a window of empty ones
 			sent := make(chan error, 1)
 			go func() {
@@ -74,9 +61,9 @@ func TestWindow(t *testing.T) {
 				}
 				sent <- nil
 			}()
-			require.Eventually(t, func() bool { return booked(ws[1].Group, 0)+uint64(size)+messageCost > Window }, 2*time.Minute, time.Millisecond)
+			require.Eventually(t, func() bool { return booked(ws[1].Group, 0)+uint64(size)+p2p.MessageCost > Window }, 2*time.Minute, time.Millisecond)
 			require.LessOrEqual(t, holds(t, ws[1].Group, 0), uint64(Window))
-			next := fmt.Sprintf("a send with tag %d of group 1", size+Window/(size+messageCost)%2)
+			next := fmt.Sprintf("a send with tag %d of group 1", size+Window/(size+p2p.MessageCost)%2)
 			require.Eventually(t, func() bool { return stuck(t, ws[0].Group, 1) == next }, 5*time.Second, time.Millisecond)
 			x := worldHost{ws[0]}.Waiting(worldID)
 			require.True(t, waitfor.IsMessage(x.Seq) && x.Missing.Has(1) && x.Missing.Len() == 1)
@@ -132,7 +119,7 @@ func TestLargerThanWindow(t *testing.T) {
 // fill sends until nothing more fits.
 func fill(t testing.TB, ctx context.Context, g *Group, to int) {
 	for range 4 {
-		require.NoError(t, g.Send(ctx, U8(make([]byte, Window/4-messageCost)), to, 1))
+		require.NoError(t, g.Send(ctx, U8(make([]byte, Window/4-p2p.MessageCost)), to, 1))
 	}
 }
 
@@ -202,72 +189,6 @@ func TestBlockedSendEnds(t *testing.T) {
 	})
 }
 
-// TestWindowBooks gives frames to a group by hand: messages given up in the middle, of a version that is over, of one that
-// was replaced, and lost ones leave no hole in the window.
-func TestWindowBooks(t *testing.T) {
-	w := worlds(t, 2, Config{})[0]
-	p := &w.p2p
-	part := func(inc uint32, tag uint32, sent uint64, off, n, total int) {
-		f := &device.Frame{Payload: make([]byte, n)}
-		f.Inc, f.Tag, f.Seq, f.Offset, f.Total, f.Length, f.Version = inc, tag, sent, uint64(off), uint64(total), uint32(n), 5
-		w.p2pFrame(1, f)
-	}
-	flag := func(inc uint32, flags uint8, sent, taken uint64) {
-		f := &device.Frame{}
-		f.Inc, f.Flags, f.Seq, f.Completed = inc, flags, sent, taken
-		w.p2pFrame(1, f)
-	}
-	taken := func() uint64 { in := &p.flows[1].in; return in.sent - in.held }
-	const c = messageCost
-	part(1, 1, 100+c, 0, 60, 100)
-	require.EqualValues(t, 100+c, holds(t, w.Group, 1))
-	flag(1, p2pCancel, 100+c, 0)
-	part(1, 1, 100+c, 60, 40, 100) // its rest does not come
-	require.Zero(t, holds(t, w.Group, 1))
-	require.Empty(t, p.in)
-	require.EqualValues(t, 100+c, taken())
-
-	part(1, 1, 200+2*c, 0, 60, 100)
-	part(1, 2, 230+3*c, 0, 30, 30) // another one begins, under another tag
-	require.EqualValues(t, 30+c, holds(t, w.Group, 1))
-	require.EqualValues(t, 200+2*c, taken())
-	part(1, 2, 1230+5*c, 0, 30, 30) // one between them has got lost
-	require.EqualValues(t, 60+2*c, holds(t, w.Group, 1))
-	require.EqualValues(t, 1170+3*c, taken())
-
-	p.resume(6, p.at.Load())
-	require.Zero(t, holds(t, w.Group, 1))
-	part(1, 2, 1330+6*c, 0, 100, 100) // of a version that is over
-	require.Zero(t, holds(t, w.Group, 1))
-	require.EqualValues(t, 1330+6*c, taken())
-
-	p.min = 0
-	part(1, 3, 1430+7*c, 0, 100, 100)
-	part(1, 3, 1530+8*c, 0, 50, 100)
-	part(2, 3, 100+c, 0, 100, 100) // the next incarnation
-	require.EqualValues(t, 100+c, holds(t, w.Group, 1))
-	require.Len(t, p.in[p2pKey{1, 3}], 2, "whole ones of the dead can be received")
-	part(1, 3, 1630+9*c, 0, 100, 100)
-	require.Len(t, p.in[p2pKey{1, 3}], 2)
-	flag(2, p2pAsk, 100+c, 0)
-	require.True(t, p.flows[1].in.asked)
-	for range 2 {
-		require.NoError(t, w.Recv(context.Background(), U8(make([]byte, 100)), 1, 3))
-	}
-	require.Zero(t, holds(t, w.Group, 1))
-	require.False(t, p.flows[1].in.asked)
-	require.EqualValues(t, 100+c, taken())
-
-	out := &p.flows[1].out
-	out.inc, out.sent = 4, 1000
-	flag(3, p2pCredit, 0, 500)
-	require.Zero(t, out.taken, "of another process")
-	flag(4, p2pCredit, 0, 500)
-	flag(4, p2pCredit, 0, 400)
-	flag(4, p2pCredit, 0, 1001)
-	require.EqualValues(t, 500, out.taken)
-}
-
 // rejoined lets a process take a free slot at a Boundary of the others.
 func rejoined(t testing.TB, ctx context.Context, ws []*World, r int, cfg Config) {
 	t.Helper()
@@ -317,11 +238,8 @@ func TestWindowAfterRejoin(t *testing.T) {
 					go func() { full <- ws[0].Send(ctx, U8([]byte{1}), 1, 1) }()
 					stuck(t, ws[0].Group, 1)
 					require.Eventually(t, func() bool { // all of it has come, to the end
-						p := &ws[0].p2p
-						p.mu.Lock()
-						defer p.mu.Unlock()
-						in := &p.flows[1].in
-						return in.held == Window && in.open == nil
+						u := ws[0].p2p.Usage(1)
+						return u.Held == Window && !u.Arriving
 					}, 10*time.Second, time.Millisecond)
 					gone(t, ws, 1)
 					require.ErrorAs(t, <-full, new(*RankLost))
@@ -334,12 +252,12 @@ func TestWindowAfterRejoin(t *testing.T) {
 					})
 					if mode == Continue { // what the dead has sent is there
 						for range 4 {
-							require.NoError(t, ws[0].Recv(ctx, U8(make([]byte, Window/4-messageCost)), 1, 1))
+							require.NoError(t, ws[0].Recv(ctx, U8(make([]byte, Window/4-p2p.MessageCost)), 1, 1))
 						}
 					}
 					all(t, ws[:2], func(w *World) error {
 						other := 1 - w.Rank()
-						b := make([]byte, Window/4-messageCost)
+						b := make([]byte, Window/4-p2p.MessageCost)
 						for i := range 4 {
 							if err := w.Send(ctx, U8(b), other, uint32(i)); err != nil {
 								return err

@@ -8,6 +8,9 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/errs"
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/telemetry"
 )
 
 // Work is an operation that Start has issued. Wait for it, or ask whether it is Done; its buffers belong to it until then.
@@ -23,10 +26,10 @@ type Work struct {
 	seq     uint64
 	done    atomic.Bool
 	ears    atomic.Pointer[ear]
-	parts   [2][]int // scratch for those of a call: in, out
-	msg     *p2pCall // a send or a receive, and no operation
+	parts   [2][]int  // scratch for those of a call: in, out
+	msg     *p2p.Call // a send or a receive, and no operation
 	from    int
-	tracked
+	trace   telemetry.Trace
 }
 
 // ear hears of the end of a Work.
@@ -88,7 +91,7 @@ func (w *Work) hurry() {
 // From is the rank that has sent what a receive has got, once it has ended; -1 of anything else.
 func (w *Work) From() int {
 	if w.msg == nil || !w.done.Load() {
-		return anybody
+		return p2p.Anybody
 	}
 	return w.from
 }
@@ -110,7 +113,7 @@ func (w *Work) finish(err error) {
 		w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
 		w.res.Plan, w.res.Reordered = w.op.Plan()
 	}
-	if w.g.track.on && w.op.Ver != nil {
+	if w.g.track.On() && w.op.Ver != nil {
 		w.g.trackEnd(w)
 	}
 	w.op.End()
@@ -147,11 +150,7 @@ func (w *Work) Outcome() (Result, error) { return w.res, w.err }
 // Cancel ends a send or a receive that still waits, with why; from its return on nothing touches the buffer. What has begun to go
 // goes on as long as the link has room.
 func (w *Work) Cancel(why error) {
-	p := &w.g.p2p
-	p.mu.Lock()
-	w.msg.stop = why
-	p.quit(w.msg, why)
-	p.mu.Unlock()
+	w.msg.Cancel(why)
 	_, _ = w.Wait(context.Background())
 }
 
@@ -162,13 +161,13 @@ func (w *Work) Cancel(why error) {
 func (w *Work) Wait(ctx context.Context) (Result, error) {
 	g := w.g
 	if w.msg != nil {
-		return w.res, w.msg.wait(ctx)
+		return w.res, w.waitMessage(ctx)
 	}
 	err := w.wait(ctx)
 	if w.done.Load() {
 		if _, ok := w.err.(*RankLost); !ok || g.opts.ManualResume {
 			if w.err != nil {
-				g.w.watch.dumps.wait()
+				g.w.recorder.Wait()
 			}
 			return w.res, w.err
 		}
@@ -180,7 +179,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 			return w.res, w.err
 		}
 	}
-	return Result{}, during(fmt.Sprintf("waiting for %v %d", w.kind, w.seq), err)
+	return Result{}, errs.During(fmt.Sprintf("waiting for %v %d", w.kind, w.seq), err)
 }
 
 func (w *Work) wait(ctx context.Context) (err error) {

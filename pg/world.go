@@ -15,9 +15,10 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
+	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/demux"
-	"github.com/serry-project/serry/internal/status/probe"
+	"github.com/serry-project/serry/internal/telemetry"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/witness"
@@ -46,7 +47,7 @@ type World struct {
 	vote     agent.Vote   // nil: the world has no witness
 	log      *slog.Logger
 	joined   Joined
-	identity identity
+	identity bootstrap.Identity
 	life     context.Context // ends with the membership
 	endLife  context.CancelFunc
 	kept     sync.WaitGroup      // see keep
@@ -77,8 +78,10 @@ type World struct {
 	hold     boundaryHold
 	waits    waitLog
 
-	show      *probe.Show // what we show people; nil in a simulation
-	watch     watch
+	metrics  telemetry.Metrics
+	recorder telemetry.Recorder
+	card     telemetry.Card
+
 	events    events
 	registers registry
 	completed atomic.Bool   // an operation of a group with remote members, since the loop looked
@@ -180,7 +183,7 @@ func (w *World) overErr() error {
 func (w *World) end(err error) {
 	if w.over.CompareAndSwap(nil, &err) {
 		w.events.put(Event{Epoch: w.Epoch(), Why: err.Error(), Over: true, At: time.Now()})
-		w.show.Change(func(c *probe.Card) { c.Over = err.Error() })
+		w.card.Over(err)
 		close(w.isOver)
 		w.endLife()
 		w.wakeAll()
@@ -201,7 +204,7 @@ func (w *World) all() []*Group {
 func (w *World) wakeAll() {
 	for _, g := range w.all() {
 		g.comm.Wake()
-		g.p2p.wake()
+		g.p2p.Wake()
 	}
 	w.hold.wake()
 }
@@ -344,7 +347,7 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.mu.Lock()
-	w.countView(&in)
+	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.members[id] })
 	w.learn(&in.View)
 	w.view = in.View
 	if len(in.Joined) > 0 {
@@ -384,12 +387,12 @@ func (h worldHost) Install(in fault.Install) {
 			w.agent.Post(fault.Dropped{Group: id})
 		}
 	}
-	if worthDump(&in) {
-		w.dump(in.View.Epoch, false)
+	if telemetry.WorthDump(&in) {
+		w.recorder.Dump(in.View.Epoch, false, w.ground.Now())
 	}
 	for _, s := range steps {
 		s.g.install(&in, s.c, s.ms)
-		s.g.p2p.wake()
+		s.g.p2p.Wake()
 	}
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
@@ -407,7 +410,7 @@ func (h worldHost) Install(in fault.Install) {
 	if len(in.Joined) > 0 {
 		w.hold.install(in.At, e.Joined)
 	}
-	w.showView(&in.View, in.Why, lostIn(&in)...)
+	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &in)
 	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.events.put(e)
 }
@@ -440,7 +443,7 @@ func (h worldHost) Over(err error) {
 	if o.NoQuorum {
 		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
 	}
-	h.dump(epoch, true)
+	h.recorder.Dump(epoch, true, h.ground.Now())
 	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.slot, what, o.Why), "epoch", o.Epoch)
 	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.slot, o.Epoch, o.Why))
 }
@@ -470,7 +473,7 @@ func (w *World) route(g *Group) { w.routes.Add(g.id, g.slots, g.frame) }
 
 func (g *Group) frame(rank int, f *device.Frame) {
 	if f.Kind == wire.KindP2P {
-		g.p2pFrame(rank, f)
+		g.p2p.Frame(rank, f)
 	} else {
 		g.comm.Frame(rank, f)
 	}

@@ -69,7 +69,11 @@ const policy = `
 	device/host, collectives/plan, internal/vec, internal/race < internal/costs < mesh;
 	internal/ops, internal/dtype, internal/slots < internal/flight;
 	collectives, internal/status < internal/status/probe;
-	fault/agent, collectives, internal/metrics, internal/flight, internal/status/probe < pg;
+	NONE < internal/errs;
+	fault, internal/metrics, internal/flight, internal/status/probe < internal/telemetry;
+	internal/telemetry, internal/errs < internal/p2p;
+	mesh, fault, witness, internal/errs < internal/bootstrap;
+	fault/agent, internal/p2p, internal/bootstrap < pg;
 	pg, ep/route, ep/eplb < ep;
 
 	# The vote that decides between two halves. What speaks to an etcd is for programs to link in.
@@ -103,7 +107,7 @@ const policy = `
 
 	# A concrete link is chosen in device, mesh, examples and tests, nowhere else.
 	device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty, device/stream
-	!< fault/agent, collectives, pg, ep, transfer, store, store/master, bindings, cmd/serry/internal/bench, cmd;
+	!< fault/agent, collectives, internal/p2p, internal/bootstrap, internal/telemetry, pg, ep, transfer, store, store/master, bindings, cmd/serry/internal/bench, cmd;
 
 	# Tools for tests.
 	NONE < internal/race < device/devicetest, examples, cmd/serry/internal/chaos, cmd/serry/internal/sim;

@@ -245,8 +245,8 @@ var Mended = []Mutation{
 		New:  `	if g.hold.knows || broken.Is("Boundaries are counted before the hold") { // else`,
 	},
 	{
-		Name: "a closed link is no loss", Property: "P6", File: "pg/window.go",
-		Test: "pg TestASendToWhoIsDroppedIsALoss",
+		Name: "a closed link is no loss", Property: "P6", File: "internal/p2p/window.go",
+		Test: "internal/p2p TestASendToWhoIsDroppedIsALoss",
 		Old:  "&& !errors.Is(err, device.ErrClosed) {",
 		New:  `&& (broken.Is("a closed link is no loss") || !errors.Is(err, device.ErrClosed)) {`,
 	},

@@ -1,4 +1,4 @@
-package pg
+package bootstrap
 
 import (
 	"crypto/hmac"
@@ -11,16 +11,17 @@ import (
 	"github.com/serry-project/serry/internal/knob"
 )
 
-// identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), seed (16), its rank
+// Identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), seed (16), its rank
 // (4), length of the name (2), name, terms.
-type identity struct {
-	size, capacity int
-	world          [16]byte
-	seed           [16]byte // random; anyone who can read the store or an invitation knows it
-	key            [16]byte // authenticates links; see deriveKey
-	by             int
-	name           string // Config.Name
-	terms          terms
+type Identity struct {
+	Size, Capacity int
+	World          [16]byte
+	Key            [16]byte // authenticates links; see deriveKey
+	By             int      // the rank that proposed it
+	Terms          Terms
+
+	seed [16]byte // random; anyone who can read the store or an invitation knows it
+	name string   // Config.Name
 }
 
 const (
@@ -28,31 +29,31 @@ const (
 	identityBytes  = 47 // without name and terms
 )
 
-func (id *identity) encode() []byte {
+func (id *Identity) encode() []byte {
 	le := binary.LittleEndian
-	b := le.AppendUint32([]byte{identityFormat}, uint32(id.size))
-	b = le.AppendUint32(b, uint32(id.capacity))
-	b = append(append(b, id.world[:]...), id.seed[:]...)
-	b = le.AppendUint16(le.AppendUint32(b, uint32(id.by)), uint16(len(id.name)))
-	return id.terms.encode(append(b, id.name...))
+	b := le.AppendUint32([]byte{identityFormat}, uint32(id.Size))
+	b = le.AppendUint32(b, uint32(id.Capacity))
+	b = append(append(b, id.World[:]...), id.seed[:]...)
+	b = le.AppendUint16(le.AppendUint32(b, uint32(id.By)), uint16(len(id.name)))
+	return id.Terms.encode(append(b, id.name...))
 }
 
-// decode reads an identity, and returns what follows it.
-func (id *identity) decode(b []byte) (rest []byte, err error) {
+// decode reads an Identity, and returns what follows it.
+func (id *Identity) decode(b []byte) (rest []byte, err error) {
 	le := binary.LittleEndian
 	ok := len(b) > identityBytes && b[0] == identityFormat
 	if ok {
 		n := identityBytes + int(le.Uint16(b[identityBytes-2:]))
 		if ok = len(b) > n; ok {
 			id.name = string(b[identityBytes:n])
-			rest, ok = id.terms.decode(b[n:])
+			rest, ok = id.Terms.decode(b[n:])
 		}
 	}
 	if !ok {
 		return nil, fmt.Errorf("%d bytes that do not describe a world in format %d: use the same serry version on all ranks", len(b), identityFormat)
 	}
-	id.size, id.capacity, id.by = int(le.Uint32(b[1:])), int(le.Uint32(b[5:])), int(le.Uint32(b[41:]))
-	copy(id.world[:], b[9:])
+	id.Size, id.Capacity, id.By = int(le.Uint32(b[1:])), int(le.Uint32(b[5:])), int(le.Uint32(b[41:]))
+	copy(id.World[:], b[9:])
 	copy(id.seed[:], b[25:])
 	id.deriveKey()
 	return rest, nil
@@ -60,17 +61,17 @@ func (id *identity) decode(b []byte) (rest []byte, err error) {
 
 // deriveKey sets the key that every link proves. With SERRY_SECRET it is an HMAC under that secret, so a client of the store
 // cannot compute it. Without a secret it is the seed.
-func (id *identity) deriveKey() {
-	id.key = id.seed
+func (id *Identity) deriveKey() {
+	id.Key = id.seed
 	if secret, _ := knob.Secret.Get(); secret != "" {
 		h := hmac.New(sha256.New, []byte(secret))
-		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.world, id.seed, id.size, id.capacity, id.name, id.terms.witness)
-		copy(id.key[:], h.Sum(nil))
+		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.World, id.seed, id.Size, id.Capacity, id.name, id.Terms.Witness)
+		copy(id.Key[:], h.Sum(nil))
 	}
 }
 
 // stored reads what the rendezvous has.
-func (id *identity) stored(b []byte) error {
+func (id *Identity) stored(b []byte) error {
 	rest, err := id.decode(b)
 	if err == nil && len(rest) > 0 {
 		err = fmt.Errorf("%d unexpected bytes after the world's description: use the same serry version on all ranks", len(rest))
@@ -83,13 +84,13 @@ func (id *identity) stored(b []byte) error {
 
 const inviteHead = "serry1:"
 
-// Invite is what a newcomer without a Store puts in Config.Peers: the address of this member, and the world's key.
-// If SERRY_SECRET is set, the newcomer needs that too: an invitation does not contain it.
-func (w *World) Invite() string {
-	return inviteHead + base64.RawURLEncoding.EncodeToString(append(w.identity.encode(), w.mesh.Addr()...))
+// Invite returns an invitation to the member at addr.
+func (id *Identity) Invite(addr []byte) string {
+	return inviteHead + base64.RawURLEncoding.EncodeToString(append(id.encode(), addr...))
 }
 
-func readInvite(p string) (id identity, addr []byte, err error) {
+// ParseInvite reads the result of Invite.
+func ParseInvite(p string) (id Identity, addr []byte, err error) {
 	text, ours := strings.CutPrefix(p, inviteHead)
 	if !ours {
 		return id, nil, fmt.Errorf("not an invitation (World.Invite): it must start with %q", inviteHead)
@@ -106,18 +107,18 @@ func readInvite(p string) (id identity, addr []byte, err error) {
 
 // invited reads Config.Peers: the world to which they lead, and where its members are. A process may be in worlds of other
 // names too.
-func (w *World) invited() (id identity, addrs [][]byte, err error) {
-	for _, p := range w.cfg.Peers {
-		x, addr, err := readInvite(p)
+func (f *Finder) invited() (id Identity, addrs [][]byte, err error) {
+	for _, p := range f.cfg.Peers {
+		x, addr, err := ParseInvite(p)
 		if err != nil {
 			return id, nil, err
 		}
-		if x.name == w.cfg.Name {
+		if x.name == f.cfg.Name {
 			id, addrs = x, append(addrs, addr)
 		}
 	}
-	if len(addrs) == 0 && len(w.cfg.Peers) > 0 && w.cfg.Store == nil {
-		err = fmt.Errorf("none of the %d invitations is for a world named %q", len(w.cfg.Peers), w.cfg.Name)
+	if len(addrs) == 0 && len(f.cfg.Peers) > 0 && f.cfg.Store == nil {
+		err = fmt.Errorf("none of the %d invitations is for a world named %q", len(f.cfg.Peers), f.cfg.Name)
 	}
 	return id, addrs, err
 }

@@ -1,4 +1,4 @@
-package pg
+package bootstrap
 
 import (
 	"context"
@@ -41,7 +41,7 @@ func underTorchrun() (restarts int, is bool) {
 }
 
 // fromEarlierRound reports whether the world id, whose foundedKey holds state, is left over from an earlier round of torchrun.
-func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *identity, state []byte) bool {
+func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *Identity, state []byte) bool {
 	restarts, is := underTorchrun()
 	key := roundKey{c.Name, c.Rank}
 	seen, _ := rounds.Load(key)
@@ -50,7 +50,7 @@ func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *i
 		return false
 	case state != nil && closed(state) == nil:
 		return !anyMemberAnswers(ctx, st, id)
-	case seen == nil && (id.size != c.Size || state != nil && restarts > 0):
+	case seen == nil && (id.Size != c.Size || state != nil && restarts > 0):
 		// The earlier round had other hosts, or failed to start. Ranks of this round that disagree look the same, so each
 		// process replaces such a world only once and then reports the error.
 		rounds.Store(key, roundReplaced)
@@ -63,8 +63,8 @@ func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *i
 const memberAnswersIn = 2 * time.Second
 
 // anyMemberAnswers reports whether a process that is registered in the world id answers a status request.
-func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *identity) bool {
-	known := make([][]byte, min(id.capacity, fault.MaxSlots))
+func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *Identity) bool {
+	known := make([][]byte, min(id.Capacity, fault.MaxSlots))
 	lookUp(ctx, id.in(st), known)
 	ctx, cancel := context.WithTimeout(ctx, memberAnswersIn)
 	defer cancel()
@@ -77,7 +77,7 @@ func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *identity) bo
 		}
 		asking.Go(func() {
 			defer bug.Caught()
-			if _, err := mesh.Ask(ctx, mesh.Question{World: id.world, Key: id.key[:], Nonce: a.Nonce, TCP: a.TCP[0]}); err == nil {
+			if _, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]}); err == nil {
 				answered.Store(true)
 				cancel()
 			}
@@ -87,9 +87,9 @@ func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *identity) bo
 	return answered.Load()
 }
 
-// enterRound records that this process has joined the world of the current round.
-func enterRound(c *Config) {
+// Joined records that this process has joined the world of the current round.
+func (f *Finder) Joined() {
 	if _, is := underTorchrun(); is {
-		rounds.Store(roundKey{c.Name, c.Rank}, roundEntered)
+		rounds.Store(roundKey{f.cfg.Name, f.cfg.Rank}, roundEntered)
 	}
 }

@@ -1,4 +1,4 @@
-package pg
+package bootstrap
 
 import (
 	"bytes"
@@ -20,11 +20,11 @@ const (
 	unregisterIn = 2 * time.Second  // a register that is not removed expires
 )
 
-// openWitness makes that of a world ready to be asked, and does not wait for it.
-func (w *World) openWitness(world [16]byte) (witness.Witness, error) {
-	x, err := witness.Open(w.cfg.Witness, fmt.Sprintf("%x", world), w.log)
+// OpenWitness makes that of a world ready to be asked, and does not wait for it.
+func OpenWitness(url string, world [16]byte, log *slog.Logger) (witness.Witness, error) {
+	x, err := witness.Open(url, fmt.Sprintf("%x", world), log)
 	if err != nil {
-		return nil, &unlike{"SERRY_WITNESS (Config.Witness): " + err.Error()}
+		return nil, &Mismatch{"SERRY_WITNESS (Config.Witness): " + err.Error()}
 	}
 	return x, nil
 }
@@ -59,26 +59,11 @@ func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, o
 	}
 }
 
-// removeRegister ends the world at its witness.
-func (w *World) removeRegister(ctx context.Context, x witness.Witness) {
+// RemoveRegister ends the world at its witness.
+func RemoveRegister(ctx context.Context, x witness.Witness, log *slog.Logger) {
 	ctx, cancel := context.WithTimeout(ctx, unregisterIn)
 	defer cancel()
 	if err := x.Remove(ctx); err != nil {
-		w.log.Info("the witness keeps its record of this world until it expires", "err", err)
+		log.Info("the witness keeps its record of this world until it expires", "err", err)
 	}
-}
-
-// endWitness ends the use of the witness, after last (or nil).
-func (w *World) endWitness(last func(witness.Witness)) {
-	w.mu.Lock()
-	x := w.witness
-	w.witness = nil
-	w.mu.Unlock()
-	if x == nil {
-		return
-	}
-	if last != nil {
-		last(x)
-	}
-	_ = x.Close()
 }

@@ -1,21 +1,22 @@
-package pg
+package p2p
 
 import (
 	"fmt"
 	"slices"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/errs"
 )
 
 // message is one that has begun to come.
 type message struct {
-	p2pKey         // who has sent it, and under which tag
+	key            // who has sent it, and under which tag
 	data    []byte // as far as it has come: memory of its own, or the buffer of to
 	total   int
 	inc     uint32
 	version uint64
 	order   uint64
-	to      *p2pCall        // the receive that takes it
+	to      *Call           // the receive that takes it
 	free    bool            // it takes no room of the window any more
 	landing *device.Landing // in the buffer of to
 }
@@ -26,7 +27,7 @@ func (m *message) whole() bool { return len(m.data) == m.total }
 
 // take gives a receive its message if one has come or begun to come, ends it if none can come any more, and else has it wait.
 // apart: the caller has issued it, and copies what is there without p.mu.
-func (p *p2p) take(c *p2pCall, apart bool) {
+func (p *Mailbox) take(c *Call, apart bool) {
 	for m := p.seek(c); m != nil; m = p.seek(c) {
 		had := m.data
 		m.to, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
@@ -49,10 +50,9 @@ func (p *p2p) take(c *p2pCall, apart bool) {
 }
 
 // seek takes the message that is next for a receive out of those that nobody has asked for.
-func (p *p2p) seek(c *p2pCall) *message {
-	g := p.g
+func (p *Mailbox) seek(c *Call) *message {
 	epoch, over := p.now()
-	if m := p.first(c.p2pKey, epoch); m != nil {
+	if m := p.first(c.key, epoch); m != nil {
 		if !c.fits(m) {
 			p.end(c, m.rank, misfit(c, m))
 			return nil
@@ -63,43 +63,43 @@ func (p *p2p) seek(c *p2pCall) *message {
 	}
 	err := over
 	if err == nil {
-		err = g.overErr()
+		err = p.group.Closed()
 	}
 	if err != nil {
-		p.end(c, anybody, err)
+		p.end(c, Anybody, err)
 	} else if err = p.nobody(c.rank); err != nil {
-		p.end(c, anybody, err)
+		p.end(c, Anybody, err)
 	} else {
 		p.post(c)
 	}
 	return nil
 }
 
-func misfit(c *p2pCall, m *message) error {
+func misfit(c *Call, m *message) error {
 	who := "it"
-	if c.rank == anybody {
-		who = fmt.Sprintf("rank %d", c.g.slots[m.rank])
+	if c.rank == Anybody {
+		who = fmt.Sprintf("rank %d", c.p.cfg.Slots[m.rank])
 	}
-	return during(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.total, len(c.data)))
+	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.total, len(c.data)))
 }
 
-// now is p2pEpoch for those who receive: in a Continue group they do not care in which version something was sent.
-func (p *p2p) now() (uint64, error) {
-	epoch, over := p.g.p2pEpoch()
-	if p.g.opts.Mode == Continue || p.g.opts.KeepMessages {
+// now is Group.Epoch for those who receive: in a Continue group they do not care in which version something was sent.
+func (p *Mailbox) now() (uint64, error) {
+	epoch, over := p.group.Epoch()
+	if !p.cfg.Raise || p.cfg.KeepMessages {
 		epoch = ^uint64(0)
 	}
 	return epoch, over
 }
 
 // first is the oldest message for a receive, of a version that has begun here.
-func (p *p2p) first(k p2pKey, epoch uint64) (m *message) {
+func (p *Mailbox) first(k key, epoch uint64) (m *message) {
 	low, high := k.rank, k.rank
-	if k.rank == anybody {
+	if k.rank == Anybody {
 		low, high = 0, len(p.flows)-1
 	}
 	for r := low; r <= high; r++ {
-		if q := p.in[p2pKey{r, k.tag}]; len(q) > 0 && q[0].version <= epoch && (m == nil || q[0].order < m.order) {
+		if q := p.in[key{r, k.tag}]; len(q) > 0 && q[0].version <= epoch && (m == nil || q[0].order < m.order) {
 			m = q[0]
 		}
 	}
@@ -107,39 +107,38 @@ func (p *p2p) first(k p2pKey, epoch uint64) (m *message) {
 }
 
 // nobody is the loss of those from whom a receive could get something.
-func (p *p2p) nobody(rank int) error {
-	g := p.g
-	if rank != anybody {
-		if g.IsActive(rank) {
+func (p *Mailbox) nobody(rank int) error {
+	v := p.group.Version()
+	if rank != Anybody {
+		if v.Ranks.Has(rank) {
 			return nil
 		}
-		return g.lostRank(rank, "the sender is no longer active")
+		return p.lostRank(rank, "the sender is no longer active")
 	}
-	v := g.comm.Current()
-	e := &RankLost{Epoch: v.Epoch, Why: "no other rank is active"}
-	for r := range g.Size() {
-		if r == g.rank {
+	var lost []int
+	for r := range p.group.Size() {
+		if r == p.cfg.Rank {
 			continue
 		}
 		if v.Ranks.Has(r) {
 			return nil
 		}
-		e.Lost, e.Slots = append(e.Lost, r), append(e.Slots, g.slots[r])
+		lost = append(lost, r)
 	}
-	return e
+	return p.group.LossError(lost, v.Epoch, "no other rank is active")
 }
 
 // post has a receive wait, at its place among the others; who waits for room to send may hear that it is wanted.
-func (p *p2p) post(c *p2pCall) {
+func (p *Mailbox) post(c *Call) {
 	if c.order == 0 {
 		p.count++
 		c.order = p.count
 	}
-	q := p.posted[c.p2pKey]
-	i, _ := slices.BinarySearchFunc(q, c.order, func(x *p2pCall, n uint64) int { return int(int64(x.order - n)) })
-	p.posted[c.p2pKey] = slices.Insert(q, i, c)
+	q := p.posted[c.key]
+	i, _ := slices.BinarySearchFunc(q, c.order, func(x *Call, n uint64) int { return int(int64(x.order - n)) })
+	p.posted[c.key] = slices.Insert(q, i, c)
 	for r := range p.flows {
-		if in := &p.flows[r].in; in.asked && (c.rank == r || c.rank == anybody) {
+		if in := &p.flows[r].in; in.asked && (c.rank == r || c.rank == Anybody) {
 			in.wants = true
 			p.tell(r)
 		}
@@ -147,28 +146,28 @@ func (p *p2p) post(c *p2pCall) {
 }
 
 // unpost takes a receive out of those that wait.
-func (p *p2p) unpost(c *p2pCall) {
-	q := slices.DeleteFunc(p.posted[c.p2pKey], func(x *p2pCall) bool { return x == c })
-	if p.posted[c.p2pKey] = q; len(q) == 0 {
-		delete(p.posted, c.p2pKey)
+func (p *Mailbox) unpost(c *Call) {
+	q := slices.DeleteFunc(p.posted[c.key], func(x *Call) bool { return x == c })
+	if p.posted[c.key] = q; len(q) == 0 {
+		delete(p.posted, c.key)
 	}
 }
 
 // withdraw takes a receive back. What has come of its message is kept for the next one.
-func (p *p2p) withdraw(c *p2pCall) {
+func (p *Mailbox) withdraw(c *Call) {
 	p.unpost(c)
 	if m := c.msg; m != nil {
 		m.landing.End()
 		m.to, c.msg = nil, nil
 		m.data = append(make([]byte, 0, min(m.total, max(len(m.data), Window))), m.data...)
-		p.in[m.p2pKey] = append(p.in[m.p2pKey], m)
+		p.in[m.key] = append(p.in[m.key], m)
 	}
 }
 
 // wanted are the tags under which receives wait for a rank.
-func (p *p2p) wanted(rank int) (tags []uint32) {
+func (p *Mailbox) wanted(rank int) (tags []uint32) {
 	for k := range p.posted {
-		if (k.rank == rank || k.rank == anybody) && !slices.Contains(tags, k.tag) {
+		if (k.rank == rank || k.rank == Anybody) && !slices.Contains(tags, k.tag) {
 			tags = append(tags, k.tag)
 		}
 	}
@@ -177,14 +176,14 @@ func (p *p2p) wanted(rank int) (tags []uint32) {
 }
 
 // part takes a part of a message.
-func (p *p2p) part(in *inflow, k p2pKey, f *device.Frame) {
+func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
 	m := in.open
 	if f.Offset == 0 {
 		if f.Version < p.min || f.Total > maxMessage {
 			return
 		}
 		p.count++
-		m = &message{p2pKey: k, total: int(f.Total), inc: f.Inc, version: f.Version, order: p.count}
+		m = &message{key: k, total: int(f.Total), inc: f.Inc, version: f.Version, order: p.count}
 		in.open = m
 		p.deliver(in, m)
 	}
@@ -208,12 +207,12 @@ func (p *p2p) part(in *inflow, k p2pKey, f *device.Frame) {
 }
 
 // deliver gives a message that begins to the receive that has waited for it longest, or keeps it.
-func (p *p2p) deliver(in *inflow, m *message) {
-	if epoch, _ := p.now(); len(p.in[m.p2pKey]) == 0 && m.version <= epoch {
+func (p *Mailbox) deliver(in *inflow, m *message) {
+	if epoch, _ := p.now(); len(p.in[m.key]) == 0 && m.version <= epoch {
 		for {
-			var c *p2pCall
-			for _, r := range [...]int{m.rank, anybody} {
-				if q := p.posted[p2pKey{r, m.tag}]; len(q) > 0 && (c == nil || q[0].order < c.order) {
+			var c *Call
+			for _, r := range [...]int{m.rank, Anybody} {
+				if q := p.posted[key{r, m.tag}]; len(q) > 0 && (c == nil || q[0].order < c.order) {
 					c = q[0]
 				}
 			}
@@ -229,13 +228,13 @@ func (p *p2p) deliver(in *inflow, m *message) {
 		}
 	}
 	m.data = make([]byte, 0, min(m.total, Window))
-	p.in[m.p2pKey] = append(p.in[m.p2pKey], m)
+	p.in[m.key] = append(p.in[m.key], m)
 	in.held += cost(m)
 }
 
 // remove takes a message out of those that nobody has asked for.
-func (p *p2p) remove(m *message) {
-	q := p.in[m.p2pKey]
+func (p *Mailbox) remove(m *message) {
+	q := p.in[m.key]
 	i := slices.Index(q, m)
 	if i == 0 {
 		q[0] = nil // else the array holds its bytes
@@ -243,13 +242,13 @@ func (p *p2p) remove(m *message) {
 	} else if i > 0 {
 		q = slices.Delete(q, i, i+1)
 	}
-	if p.in[m.p2pKey] = q; len(q) == 0 {
-		delete(p.in, m.p2pKey)
+	if p.in[m.key] = q; len(q) == 0 {
+		delete(p.in, m.key)
 	}
 }
 
 // drop forgets a message of which the rest does not come. The receive that was to get it takes the next one.
-func (p *p2p) drop(in *inflow) {
+func (p *Mailbox) drop(in *inflow) {
 	m := in.open
 	if m == nil {
 		return
@@ -268,7 +267,7 @@ func (p *p2p) drop(in *inflow) {
 }
 
 // forget drops all messages that nobody has asked for and for which gone is true.
-func (p *p2p) forget(gone func(*message) bool) {
+func (p *Mailbox) forget(gone func(*message) bool) {
 	for k, q := range p.in {
 		in := &p.flows[k.rank].in
 		q = slices.DeleteFunc(q, func(m *message) bool {
@@ -289,7 +288,7 @@ func (p *p2p) forget(gone func(*message) bool) {
 
 // bury drops the messages of the oldest incarnations of a rank, until those of the dead are Window at most. All of one go
 // together: a receiver that misses some cannot tell that from a death that came earlier.
-func (p *p2p) bury(rank int) {
+func (p *Mailbox) bury(rank int) {
 	in := &p.flows[rank].in
 	in.dead = 0
 	for k, q := range p.in {
@@ -314,29 +313,29 @@ func (p *p2p) bury(rank int) {
 	}
 }
 
-// resume drops what was not received of versions before min, and goes on from there.
-func (p *p2p) resume(min uint64, at *p2pPlace) {
+// Resume drops what was not received of versions before min, and goes on from there. advance moves Group.Epoch past the loss.
+func (p *Mailbox) Resume(min uint64, advance func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.at.Store(at)
-	if !p.g.opts.KeepMessages {
+	advance()
+	if !p.cfg.KeepMessages {
 		p.min = min
 		p.forget(func(m *message) bool { return m.version < min })
 	}
 	p.review()
 }
 
-// wake looks at everything that waits, after a new version or an end.
-func (p *p2p) wake() {
+// Wake looks at everything that waits, after a new version or an end.
+func (p *Mailbox) Wake() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.review()
 }
 
-func (p *p2p) review() {
-	_, over := p.g.p2pEpoch()
+func (p *Mailbox) review() {
+	_, over := p.group.Epoch()
 	if over == nil {
-		over = p.g.overErr()
+		over = p.group.Closed()
 	}
 	for r := range p.flows {
 		in := &p.flows[r].in
@@ -344,25 +343,25 @@ func (p *p2p) review() {
 		if m == nil {
 			continue
 		}
-		if x, ok := p.g.comm.Member(r); !ok || x.Inc != m.inc || m.to != nil && over != nil {
+		if x, ok := p.group.Member(r); !ok || x.Inc != m.inc || m.to != nil && over != nil {
 			p.drop(in) // the rest does not come, and its receive finds what is over
 		}
 	}
-	var cs []*p2pCall
+	var cs []*Call
 	for _, q := range p.posted {
 		cs = append(cs, q...)
 	}
-	slices.SortFunc(cs, func(a, b *p2pCall) int { return int(int64(a.order - b.order)) })
+	slices.SortFunc(cs, func(a, b *Call) int { return int(int64(a.order - b.order)) })
 	clear(p.posted)
 	for _, c := range cs {
 		p.take(c, false)
 	}
 	for r := range p.flows {
 		out := &p.flows[r].out
-		out.line = slices.DeleteFunc(out.line, func(c *p2pCall) bool {
+		out.line = slices.DeleteFunc(out.line, func(c *Call) bool {
 			err := p.hopeless(c)
 			if err != nil {
-				p.end(c, anybody, err)
+				p.end(c, Anybody, err)
 			}
 			return err != nil
 		})

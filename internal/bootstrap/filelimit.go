@@ -1,4 +1,4 @@
-package pg
+package bootstrap
 
 import (
 	"fmt"
@@ -17,7 +17,7 @@ func checkFileLimit(size int) error {
 	open, _ := os.ReadDir("/proc/self/fd") // without /proc, count none
 	peers := max(size-1, 0)
 	if need := len(open) + fixed + peers + perLocalPeer*min(peers, localPeers); uint64(need) > limit.Cur {
-		return &unlike{fmt.Sprintf("a world of %d ranks needs at least %d open files in this process, and the limit is %d: raise it with ulimit -n",
+		return &Mismatch{fmt.Sprintf("a world of %d ranks needs at least %d open files in this process, and the limit is %d: raise it with ulimit -n",
 			size, need, limit.Cur)}
 	}
 	return nil

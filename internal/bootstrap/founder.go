@@ -1,22 +1,22 @@
-package pg
+package bootstrap
 
 import (
 	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strconv"
 	"sync"
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/mesh"
-	"github.com/serry-project/serry/rendezvous"
-
-	"golang.org/x/sync/errgroup"
 )
 
 // How a world is founded. Each rank writes its address under its key, takes the others' addresses and links to them. Who
@@ -24,41 +24,49 @@ import (
 // then start with the same one. Until then a rank that died may come back: it takes its key over, and who cannot reach the
 // old address reads the key again. Once it is founded, a rank that comes back is a replacement.
 
-// found founds the world with the others. all is the rendezvous, of which st is this world's part.
-func (w *World) found(ctx context.Context, all, st rendezvous.Store) error {
-	ms, err := w.gather(ctx, all, st)
-	if err != nil {
-		return err
-	}
-	view := fault.View{Epoch: 1, Size: w.identity.size, Capacity: w.identity.capacity, Members: ms}
-	if err := w.share(ctx, view.Members); err != nil {
-		return err
-	}
-	w.inc = 1
-	return w.begin(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
+// Links is the process among the others, as *mesh.Mesh provides it.
+type Links interface {
+	Addr() []byte
+	Nonce() mesh.Nonce
+	Host() uint64
+	Connect(ctx context.Context, addr []byte) (*mesh.Peer, error)
+	Await(ctx context.Context, addr []byte) (*mesh.Peer, error)
 }
 
-// gather meets the other founders, until the world is founded, closed, or forgotten.
-func (w *World) gather(ctx context.Context, all, st rendezvous.Store) ([]fault.Member, error) {
+// Founder starts a world together with its other initial ranks.
+type Founder struct {
+	Target *Target
+	Links  Links
+	Rank   int
+	Rejoin bool // it takes its rank also from a process that lives
+	// Timeout is this rank's Options.Timeout. Gather raises it to the largest of all founders.
+	Timeout time.Duration
+	// Pinned says why this process cannot listen on another address; empty: it can.
+	Pinned string
+	Log    *slog.Logger
+}
+
+// Gather links to the other founders and returns the members of the first view. It ends early if the world is closed or forgotten.
+func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 	fctx, cancel := context.WithCancelCause(ctx)
 	var watch sync.WaitGroup
 	defer watch.Wait()
 	defer cancel(nil)
 	watch.Go(func() {
 		defer bug.Caught()
-		if b, err := st.Get(fctx, foundedKey); err == nil && closed(b) != nil {
+		if b, err := f.Target.own.Get(fctx, foundedKey); err == nil && closed(b) != nil {
 			cancel(closed(b))
 		}
 	})
 	watch.Go(func() {
 		defer bug.Caught()
-		if err := w.forgotten(fctx, all); err != nil {
+		if err := f.forgotten(fctx); err != nil {
 			cancel(err)
 		}
 	})
-	ms, err := w.others(fctx, st)
+	ms, err := f.others(fctx)
 	if err == nil {
-		err = w.settle(ctx, st, ms)
+		err = f.settle(ctx, ms)
 	}
 	if no := context.Cause(fctx); err != nil && no != nil && ctx.Err() == nil {
 		return nil, no
@@ -71,57 +79,56 @@ const lookEvery = time.Second
 
 // forgotten returns when the rendezvous has another world, or none: it was started again, which not every Store notices, and the
 // others meet in the next world.
-func (w *World) forgotten(ctx context.Context, all rendezvous.Store) error {
-	for me := w.identity.encode(); ; {
+func (f *Founder) forgotten(ctx context.Context) error {
+	for me := f.Target.encode(); ; {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-time.After(lookEvery):
 		}
-		if b, err := peek(ctx, all, worldKey); err == nil && !bytes.Equal(b, me) {
-			w.log.Info("the rendezvous store was reset during startup; starting again")
-			return &elsewhere{why: "the rendezvous store no longer has this world"}
+		if b, err := peek(ctx, f.Target.all, worldKey); err == nil && !bytes.Equal(b, me) {
+			f.Log.Info("the rendezvous store was reset during startup; starting again")
+			return &Restart{Why: "the rendezvous store no longer has this world"}
 		}
 	}
 }
 
 // others returns all founders, once this process is linked to them.
-func (w *World) others(ctx context.Context, st rendezvous.Store) ([]fault.Member, error) {
-	size := w.identity.size
-	w.showFounding()
-	if err := w.agreeTimeout(ctx, st); err != nil {
+func (f *Founder) others(ctx context.Context) ([]fault.Member, error) {
+	size := f.Target.Size
+	if err := f.agreeTimeout(ctx); err != nil {
 		return nil, err
 	}
-	if err := w.claim(ctx, st); err != nil {
+	if err := f.claim(ctx); err != nil {
 		return nil, err
 	}
 	addrs := make([][]byte, size)
 	for r := range addrs {
 		var err error
-		if addrs[r], err = st.Get(ctx, rankKey(r)); err != nil {
+		if addrs[r], err = f.Target.own.Get(ctx, rankKey(r)); err != nil {
 			if ctx.Err() == nil { // then nobody can say who has come
 				return nil, fmt.Errorf("waiting for rank %d of %d: the rendezvous store failed: %w", r, size, err)
 			}
-			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(w.absent(context.Background(), st, size)), size, err)
+			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(f.Target.absent(context.Background(), f.Rank)), size, err)
 		}
 	}
-	if err := w.agreeTimeout(ctx, st); err != nil { // all have offered theirs by now
+	if err := f.agreeTimeout(ctx); err != nil { // all have offered theirs by now
 		return nil, err
 	}
-	if err := w.awaitReachable(ctx, st, addrs); err != nil {
+	if err := f.awaitReachable(ctx, addrs); err != nil {
 		return nil, err
 	}
-	return w.meet(ctx, st, addrs)
+	return f.meet(ctx, addrs)
 }
 
 // timeoutKey holds the largest Options.Timeout of the initial members, in decimal nanoseconds.
 const timeoutKey = "timeout"
 
 // agreeTimeout raises the stored timeout to this rank's, or this rank's to the stored one.
-func (w *World) agreeTimeout(ctx context.Context, st rendezvous.Store) error {
-	mine := &w.cfg.Options.Timeout
+func (f *Founder) agreeTimeout(ctx context.Context) error {
+	mine := &f.Timeout
 	for old := []byte(nil); ; {
-		got, err := st.CompareAndSet(ctx, timeoutKey, old, strconv.AppendInt(nil, int64(*mine), 10))
+		got, err := f.Target.own.CompareAndSet(ctx, timeoutKey, old, strconv.AppendInt(nil, int64(*mine), 10))
 		if err != nil {
 			return err
 		}
@@ -137,20 +144,20 @@ func (w *World) agreeTimeout(ctx context.Context, st rendezvous.Store) error {
 }
 
 // claim writes this process's address under its rank's key, in the place of one that has died.
-func (w *World) claim(ctx context.Context, st rendezvous.Store) error {
-	me := w.mesh.Addr()
+func (f *Founder) claim(ctx context.Context) error {
+	me := f.Links.Addr()
 	var old []byte
 	for {
-		got, err := st.CompareAndSet(ctx, rankKey(w.slot), old, me)
+		got, err := f.Target.own.CompareAndSet(ctx, rankKey(f.Rank), old, me)
 		if err != nil || bytes.Equal(got, me) {
 			return err
 		}
-		if !w.cfg.Rejoin && len(got) > 0 {
+		if !f.Rejoin && len(got) > 0 {
 			short, cancel := context.WithTimeout(ctx, 2*time.Second)
-			_, err := w.mesh.Connect(short, got)
+			_, err := f.Links.Connect(short, got)
 			cancel()
 			if err == nil {
-				return taken(w.slot, got)
+				return Taken(f.Rank, got)
 			}
 		}
 		if old = got; len(old) == 0 {
@@ -159,8 +166,8 @@ func (w *World) claim(ctx context.Context, st rendezvous.Store) error {
 	}
 }
 
-// taken is the error of a process that was not started to replace another one, and whose rank another one has.
-func taken(rank int, addr []byte) error {
+// Taken is the error of a process that was not started to replace another one, and whose rank another one has.
+func Taken(rank int, addr []byte) error {
 	who := ""
 	if a, err := mesh.ParseAddr(addr); err == nil {
 		who = fmt.Sprintf(" (pid %d on %s)", a.PID, a.Hostname)
@@ -170,13 +177,13 @@ func taken(rank int, addr []byte) error {
 }
 
 // meet links to all other founders, and returns them all. It ends with ctx, or when one of them cannot be the right one.
-func (w *World) meet(ctx context.Context, st rendezvous.Store, addrs [][]byte) ([]fault.Member, error) {
+func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, error) {
 	ms := make([]fault.Member, len(addrs))
 	eg, ectx := errgroup.WithContext(ctx)
 	for r, a := range addrs {
 		eg.Go(func() (err error) {
 			defer bug.Returned(&err)
-			ms[r], err = w.meetOne(ectx, st, r, a)
+			ms[r], err = f.meetOne(ectx, r, a)
 			if err != nil {
 				return fmt.Errorf("rank %d: %w", r, err)
 			}
@@ -194,17 +201,17 @@ const (
 	dialPatience = 6 * time.Second
 )
 
-func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []byte) (fault.Member, error) {
+func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member, error) {
 	var last error
 	late := false
 	for {
-		m, err := memberOf(r, addr)
-		if err != nil || r == w.slot {
+		m, err := MemberOf(r, addr)
+		if err != nil || r == f.Rank {
 			return m, err
 		}
-		link, most := w.mesh.Connect, dialPatience // of two founders the higher slot dials
-		if r > w.slot && !late {
-			link, most = w.mesh.Await, patience
+		link, most := f.Links.Connect, dialPatience // of two founders the higher slot dials
+		if r > f.Rank && !late {
+			link, most = f.Links.Await, patience
 		}
 		cctx, cancel := context.WithTimeout(ctx, most)
 		_, err = link(cctx, addr)
@@ -218,12 +225,12 @@ func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []
 		if ctx.Err() != nil {
 			return m, last
 		}
-		now, err := st.Get(ctx, rankKey(r))
+		now, err := f.Target.own.Get(ctx, rankKey(r))
 		if err != nil {
-			return m, joinErr(last, err)
+			return m, withLast(last, err)
 		}
 		if !bytes.Equal(now, addr) {
-			w.log.Info("a rank restarted during startup", "rank", r)
+			f.Log.Info("a rank restarted during startup", "rank", r)
 			addr = now
 			continue
 		}
@@ -232,15 +239,15 @@ func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []
 			return m, last
 		}
 		// Nobody comes back to found a world that is founded: then who does not come is dialled, to see whether it lives.
-		nonces, err := peek(ctx, st, foundedKey)
+		nonces, err := peek(ctx, f.Target.own, foundedKey)
 		if err != nil {
-			return m, joinErr(last, err)
+			return m, withLast(last, err)
 		}
 		if late = nonces != nil; late && errors.Is(last, syscall.ECONNREFUSED) {
-			if m.Host != w.mesh.Host() && founded(nonces, w.slot, w.mesh.Nonce()) && founded(nonces, r, m.Nonce) {
+			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
 				return m, nil // it died since. The others see that; of our own host they would ask us
 			}
-			return m, &elsewhere{why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
+			return m, &Restart{Why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
 		}
 		select {
 		case <-ctx.Done():
@@ -250,12 +257,12 @@ func (w *World) meetOne(ctx context.Context, st rendezvous.Store, r int, addr []
 }
 
 // settle makes the founders that this process has met the first view, or finds out that others did.
-func (w *World) settle(ctx context.Context, st rendezvous.Store, ms []fault.Member) error {
+func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
 	mine := []byte(foundersMark)
 	for _, m := range ms {
 		mine = append(mine, m.Nonce[:]...)
 	}
-	got, err := st.CompareAndSet(ctx, foundedKey, nil, mine)
+	got, err := f.Target.own.CompareAndSet(ctx, foundedKey, nil, mine)
 	if err != nil || bytes.Equal(got, mine) {
 		return err
 	}
@@ -264,7 +271,7 @@ func (w *World) settle(ctx context.Context, st rendezvous.Store, ms []fault.Memb
 	}
 	for r := range ms {
 		if !founded(got, r, ms[r].Nonce) {
-			return &elsewhere{why: fmt.Sprintf("the world has started with another process as rank %d", r)}
+			return &Restart{Why: fmt.Sprintf("the world has started with another process as rank %d", r)}
 		}
 	}
 	return nil
@@ -274,4 +281,14 @@ func (w *World) settle(ctx context.Context, st rendezvous.Store, ms []fault.Memb
 func founded(b []byte, rank int, n fault.Nonce) bool {
 	at := len(foundersMark) + rank*len(n)
 	return bytes.HasPrefix(b, []byte(foundersMark)) && len(b) >= at+len(n) && bytes.Equal(b[at:][:len(n)], n[:])
+}
+
+// MemberOf describes the process at addr as the member of a slot.
+func MemberOf(slot int, addr []byte) (m fault.Member, err error) {
+	a, err := mesh.ParseAddr(addr)
+	if err != nil {
+		return m, err
+	}
+	h, err := mesh.HostOf(addr)
+	return fault.Member{ID: fault.ID{Slot: slot}, Nonce: fault.Nonce(a.Nonce), Host: h, Addr: addr}, err
 }

@@ -1,4 +1,4 @@
-package pg
+package p2p
 
 import (
 	"context"
@@ -10,18 +10,17 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// Window is how many bytes of messages a rank holds at most, of one process and group, before it receives them (see
-// Group.Send), and as many of all the dead ones before that process (see Group.Recv). A message of any size may go when
-// none is held. Each counts for 256 bytes more than it has.
+// Window is pg.Window.
 const Window = 16 << 20
 
-const (
-	messageCost = 256
-	maxMessage  = 1 << 40 // more than any memory: it does not come from this code
-)
+// MessageCost is what a message counts for in the window besides its bytes.
+const MessageCost = 256
+
+const maxMessage = 1 << 40 // more than any memory: it does not come from this code
 
 // The window between two processes. The sender counts what it has sent, and says so with each message; the receiver knows
 // what it holds of that. The difference is what it has received or dropped, and the sender hears of it: at each quarter of
@@ -30,13 +29,13 @@ const (
 // stands in line behind others. All counts run from the first message of one process to the other: a frame more or less
 // changes nothing, and with another incarnation they begin anew.
 
-// Flags of a frame of KindP2P; none of them: a part of a message, and Seq is what was sent with it.
+// Flags of a frame of KindP2P. With none of them: a part of a message, and Seq is what was sent with it.
 const (
-	p2pCredit = 1 // Completed: of what was sent, so much is not held any more
-	p2pAsk    = 2 // Completed: what we know of the credit; asks for more
-	p2pCancel = 3 // Seq: what was sent; the rest of the last message does not come
-	p2pWants  = 4 // Seq: what was sent, as we know it; the payload: tags (4 each) under which receives wait
-	p2pLast   = 5 // Seq 1: the sender leaves, and asks whether all has come, Completed bytes; 0: these have
+	FlagCredit = 1 // Completed: of what was sent, so much is not held any more
+	FlagAsk    = 2 // Completed: what we know of the credit; asks for more
+	FlagCancel = 3 // Seq: what was sent; the rest of the last message does not come
+	FlagWants  = 4 // Seq: what was sent, as we know it; the payload: tags (4 each) under which receives wait
+	FlagLast   = 5 // Seq 1: the sender leaves, and asks whether all has come, Completed bytes; 0: these have
 )
 
 // flow is what a rank keeps of another one, in both directions.
@@ -46,10 +45,10 @@ type flow struct {
 }
 
 type outflow struct {
-	inc   uint32     // of the receiver
-	line  []*p2pCall // sends that wait, oldest first
-	busy  bool       // a message goes, or was given up in the middle and the receiver has to hear of that first
-	torn  bool       // the latter
+	inc   uint32  // of the receiver
+	line  []*Call // sends that wait, oldest first
+	busy  bool    // a message goes, or was given up in the middle and the receiver has to hear of that first
+	torn  bool    // the latter
 	sent  uint64
 	taken uint64   // of that, what the receiver has said that it does not hold any more
 	asked uint64   // sent+taken when it was asked last: once for each
@@ -57,7 +56,7 @@ type outflow struct {
 	last  bool     // it was asked whether all has come
 	come  uint64   // what it has said to have got whole
 
-	unconfirmed []*p2pCall // sent, and waiting for come to reach them
+	unconfirmed []*Call // sent, and waiting for come to reach them
 }
 
 type inflow struct {
@@ -73,9 +72,9 @@ type inflow struct {
 	open  *message // what has begun to come, and is not whole
 }
 
-func cost(m *message) uint64 { return uint64(m.total) + messageCost }
+func cost(m *message) uint64 { return uint64(m.total) + MessageCost }
 
-func (c *p2pCall) cost() uint64 { return uint64(len(c.data)) + messageCost }
+func (c *Call) cost() uint64 { return uint64(len(c.data)) + MessageCost }
 
 // release gives the room of a message back.
 func (in *inflow) release(m *message) {
@@ -90,32 +89,32 @@ func (in *inflow) release(m *message) {
 }
 
 // line puts a send in line. The caller holds p.mu, here and in next and hopeless.
-func (p *p2p) line(c *p2pCall) {
+func (p *Mailbox) line(c *Call) {
 	out := &p.flows[c.rank].out
 	out.line = append(out.line, c)
 	p.next(c.rank)
 }
 
 // hopeless is why a send can never go.
-func (p *p2p) hopeless(c *p2pCall) error {
-	if _, over := p.g.p2pEpoch(); over != nil {
+func (p *Mailbox) hopeless(c *Call) error {
+	if _, over := p.group.Epoch(); over != nil {
 		return over
 	}
-	if err := p.g.overErr(); err != nil {
-		return during(c.String(), err)
+	if err := p.group.Closed(); err != nil {
+		return errs.During(c.String(), err)
 	}
-	if !p.g.has(c.dst) {
-		return p.g.lostRank(c.rank, "the receiver was lost during the send")
+	if !p.has(c.dst) {
+		return p.lostRank(c.rank, "the receiver was lost during the send")
 	}
 	return nil
 }
 
 // next lets the next message to a rank go if there is room for it, or a receive waits for it. If not it asks the rank, once.
-func (p *p2p) next(rank int) {
+func (p *Mailbox) next(rank int) {
 	out := &p.flows[rank].out
 	if out.torn {
 		var f device.Frame
-		f.Flags, f.Seq = p2pCancel, out.sent
+		f.Flags, f.Seq = FlagCancel, out.sent
 		out.torn = !p.say(rank, out.inc, &f)
 	}
 	for !out.busy && !out.torn && len(out.line) > 0 {
@@ -123,12 +122,12 @@ func (p *p2p) next(rank int) {
 		if c := out.line[0]; out.inc != c.dst.Inc {
 			*out = outflow{inc: c.dst.Inc, line: out.line, unconfirmed: out.unconfirmed}
 		} else if under := out.sent - out.taken; under > 0 && under+c.cost() > Window {
-			i = slices.IndexFunc(out.line, func(c *p2pCall) bool { return slices.Contains(out.wants, c.tag) })
+			i = slices.IndexFunc(out.line, func(c *Call) bool { return slices.Contains(out.wants, c.tag) })
 		}
 		if i < 0 {
 			if out.asked != out.sent+out.taken {
 				var f device.Frame
-				f.Flags, f.Completed = p2pAsk, out.taken
+				f.Flags, f.Completed = FlagAsk, out.taken
 				if p.say(rank, out.inc, &f) {
 					out.asked = out.sent + out.taken
 				}
@@ -138,7 +137,7 @@ func (p *p2p) next(rank int) {
 		c := out.line[i]
 		out.line = slices.Delete(out.line, i, i+1)
 		if err := p.hopeless(c); err != nil {
-			p.end(c, anybody, err)
+			p.end(c, Anybody, err)
 			continue
 		}
 		out.sent += c.cost()
@@ -148,14 +147,16 @@ func (p *p2p) next(rank int) {
 }
 
 // begins gives a send its turn: whoever waits for that sends it, or a goroutine as long as that takes.
-func (c *p2pCall) begins(sent uint64) {
-	epoch, _ := c.g.p2pEpoch()
-	if c.g.opts.keepsMessages() {
+func (c *Call) begins(sent uint64) {
+	epoch, _ := c.p.group.Epoch()
+	if c.p.keepsMessages() {
 		epoch = c.known
 	}
 	f := &c.frame
-	f.Completed = uint64(bit(c.opts.Confirm))
-	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.g.id, c.tag, epoch, sent, uint64(len(c.data))
+	if f.Completed = 0; c.opts.Confirm {
+		f.Completed = 1
+	}
+	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.p.cfg.ID, c.tag, epoch, sent, uint64(len(c.data))
 	f.Loan = &c.loan
 	if c.turn = true; c.timer != nil {
 		c.timer.Stop() // who sends it looks at the clock
@@ -168,10 +169,10 @@ func (c *p2pCall) begins(sent uint64) {
 }
 
 // push sends on what its caller does not wait for.
-func (c *p2pCall) push() {
+func (c *Call) push() {
 	defer bug.Caught()
-	defer c.g.w.guard()
-	c.g.p2p.sent(c, c.transmit(context.Background(), true))
+	defer c.p.cfg.Guard()
+	c.p.sent(c, c.transmit(context.Background(), true))
 }
 
 // errLater: the link has no room now.
@@ -179,9 +180,9 @@ var errLater = errors.New("later")
 
 // transmit sends a message that has its turn to the end, or gives it up; if it is not patient it returns errLater where it
 // would wait.
-func (c *p2pCall) transmit(ctx context.Context, patient bool) error {
+func (c *Call) transmit(ctx context.Context, patient bool) error {
 	for {
-		if patient && c.off > 0 && c.g.w.mesh != nil && c.dst.Arena == nil && !c.loan.Pending() {
+		if patient && c.off > 0 && c.p.cfg.Links != nil && c.dst.Arena == nil && !c.loan.Pending() {
 			if c.pace(); c.off == len(c.data) {
 				return nil
 			}
@@ -199,7 +200,7 @@ func (c *p2pCall) transmit(ctx context.Context, patient bool) error {
 }
 
 // next is the part that goes next.
-func (c *p2pCall) next() *device.Frame {
+func (c *Call) next() *device.Frame {
 	k := min(len(c.data)-c.off, wire.MaxPayload)
 	f := &c.frame
 	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
@@ -208,7 +209,7 @@ func (c *p2pCall) next() *device.Frame {
 }
 
 // sent ends the turn of a message that has gone, or was given up.
-func (p *p2p) sent(c *p2pCall, err error) {
+func (p *Mailbox) sent(c *Call, err error) {
 	c.loan.End()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -222,14 +223,14 @@ func (p *p2p) sent(c *p2pCall, err error) {
 	out.torn = err != nil && c.off > 0
 	out.busy, c.turn = false, false
 	if err != nil || !p.awaitsConfirmation(c) {
-		p.end(c, anybody, err)
+		p.end(c, Anybody, err)
 	}
 	p.next(c.rank)
 }
 
 // put sends a frame, and waits for room in the link, or for the view that says that the link is lost.
-func (c *p2pCall) put(ctx context.Context, f *device.Frame, patient bool) error {
-	g := c.g
+func (c *Call) put(ctx context.Context, f *device.Frame, patient bool) error {
+	p := c.p
 	for {
 		err := c.dst.Send(f)
 		if err == nil {
@@ -237,59 +238,58 @@ func (c *p2pCall) put(ctx context.Context, f *device.Frame, patient bool) error 
 		}
 		// Closed is the link to one that was dropped, a moment before the group hears of it.
 		if !errors.Is(err, device.ErrFull) && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
-			return during(c.String(), err)
+			return errs.During(c.String(), err)
 		}
-		if _, over := g.p2pEpoch(); over != nil {
+		if _, over := p.group.Epoch(); over != nil {
 			return over
 		}
-		if !g.has(c.dst) {
-			return g.lostRank(c.rank, "the receiver was lost during the send")
+		if !p.has(c.dst) {
+			return p.lostRank(c.rank, "the receiver was lost during the send")
 		}
-		if over := g.overErr(); over != nil {
-			return during(c.String(), over)
+		if over := p.group.Closed(); over != nil {
+			return errs.During(c.String(), over)
 		}
 		if !patient {
 			return errLater
 		}
 		left := c.left()
 		if left <= 0 {
-			return during(c.String(), fmt.Errorf("not sent (%w) in %v: %w", err, c.limit, context.DeadlineExceeded))
+			return errs.During(c.String(), fmt.Errorf("not sent (%w) in %v: %w", err, c.limit, context.DeadlineExceeded))
 		}
-		g.p2p.mu.Lock()
-		if c.edge == 0 && c.work == nil {
-			c.edge = g.p2p.wait(c)
+		p.mu.Lock()
+		if c.edge == 0 && c.owner == nil {
+			c.edge = p.wait(c)
 		}
 		stop := c.stop
-		g.p2p.mu.Unlock()
+		p.mu.Unlock()
 		if stop != nil {
-			return during(c.String(), stop)
+			return errs.During(c.String(), stop)
 		}
-		g.w.ground.Await(ctx, min(time.Millisecond, left))
+		p.proc.Await(ctx, min(time.Millisecond, left))
 		if err := ctx.Err(); err != nil {
-			return during(c.String(), err)
+			return errs.During(c.String(), err)
 		}
 	}
 }
 
-// p2pFrame takes a frame of KindP2P; it runs on the loop.
-func (g *Group) p2pFrame(rank int, f *device.Frame) {
-	p := &g.p2p
+// Frame takes a frame of KindP2P; it runs on the loop.
+func (p *Mailbox) Frame(rank int, f *device.Frame) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.frame(rank, f)
 	p.tell(rank)
 }
 
-func (p *p2p) frame(rank int, f *device.Frame) {
+func (p *Mailbox) frame(rank int, f *device.Frame) {
 	out, in := &p.flows[rank].out, &p.flows[rank].in
 	switch f.Flags {
-	case p2pCredit:
+	case FlagCredit:
 		if f.Inc == out.inc && f.Completed > out.taken && f.Completed <= out.sent {
 			out.taken = f.Completed
 			p.next(rank)
 		}
 		return
-	case p2pWants:
+	case FlagWants:
 		if f.Inc != out.inc {
 			return
 		}
@@ -303,7 +303,7 @@ func (p *p2p) frame(rank int, f *device.Frame) {
 		p.next(rank)
 		return
 	}
-	if f.Flags == p2pLast && f.Seq == 0 {
+	if f.Flags == FlagLast && f.Seq == 0 {
 		if f.Inc == out.inc {
 			out.come = f.Completed
 			p.reviewUnconfirmed(out)
@@ -318,11 +318,11 @@ func (p *p2p) frame(rank int, f *device.Frame) {
 		*in = inflow{inc: f.Inc}
 		p.bury(rank)
 	}
-	if f.Flags == p2pLast {
+	if f.Flags == FlagLast {
 		in.last = f.Completed
 		return
 	}
-	if f.Flags == p2pAsk {
+	if f.Flags == FlagAsk {
 		in.asked, in.wants, in.told = true, true, f.Completed
 		return
 	}
@@ -335,13 +335,13 @@ func (p *p2p) frame(rank int, f *device.Frame) {
 			in.last = f.Seq
 			p.confirm(rank) // before the receive ends, after which the process may exit
 		}
-		p.part(in, p2pKey{rank, f.Tag}, f)
+		p.part(in, key{rank, f.Tag}, f)
 	}
 }
 
-// sends says that a message has not gone yet, or not arrived at one that is a member still. It is for who leaves: what is on
+// Sending says that a message has not gone yet, or not arrived at one that is a member still. It is for who leaves: what is on
 // its way when the others drop a process is lost. Each send ends at its deadline.
-func (p *p2p) sends() (more bool) {
+func (p *Mailbox) Sending() (more bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for r := range p.flows {
@@ -353,12 +353,12 @@ func (p *p2p) sends() (more bool) {
 			more = true
 			continue
 		}
-		if m, ok := p.g.comm.Member(r); !ok || m.Inc != out.inc || out.come == out.sent {
+		if m, ok := p.group.Member(r); !ok || m.Inc != out.inc || out.come == out.sent {
 			continue
 		}
 		if more = true; !out.last {
 			var f device.Frame
-			f.Flags, f.Seq, f.Completed = p2pLast, 1, out.sent
+			f.Flags, f.Seq, f.Completed = FlagLast, 1, out.sent
 			out.last = p.say(r, out.inc, &f)
 		}
 	}
@@ -366,31 +366,29 @@ func (p *p2p) sends() (more bool) {
 }
 
 // say sends a rank a frame about the window, if it is still that process; it returns false if the link has no room: then next
-// and tell come again (tellAll). As the caller holds p.mu, and gives turns under it, no cancel comes between the parts of
+// and tell come again (Retry). As the caller holds p.mu, and gives turns under it, no cancel comes between the parts of
 // the next message.
-func (p *p2p) say(rank int, inc uint32, f *device.Frame) bool {
-	m, ok := p.g.comm.Member(rank)
+func (p *Mailbox) say(rank int, inc uint32, f *device.Frame) bool {
+	m, ok := p.group.Member(rank)
 	if !ok || m.Inc != inc {
 		return true
 	}
-	f.Kind, f.Group = wire.KindP2P, p.g.id
+	f.Kind, f.Group = wire.KindP2P, p.cfg.ID
 	if err := m.Send(f); !errors.Is(err, device.ErrFull) {
 		return true
 	}
-	if !p.g.w.owes.Swap(true) {
-		p.g.w.ground.Post()
-	}
+	p.cfg.Congested()
 	return false
 }
 
 // tell tells a rank what of its messages is held no more, if it is time, and if it waits for room under which tags we wait.
 // The caller holds p.mu.
-func (p *p2p) tell(rank int) {
+func (p *Mailbox) tell(rank int) {
 	in := &p.flows[rank].in
 	taken := in.sent - in.held
 	if more := taken - in.told; more > 0 && (in.due || in.asked || more >= Window/4) {
 		var f device.Frame
-		f.Flags, f.Completed = p2pCredit, taken
+		f.Flags, f.Completed = FlagCredit, taken
 		if in.due = !p.say(rank, in.inc, &f); !in.due {
 			in.told, in.asked = taken, false
 		}
@@ -400,7 +398,7 @@ func (p *p2p) tell(rank int) {
 		return
 	}
 	var f device.Frame
-	f.Flags, f.Seq = p2pWants, in.sent
+	f.Flags, f.Seq = FlagWants, in.sent
 	for _, tag := range p.wanted(rank) {
 		f.Payload = binary.LittleEndian.AppendUint32(f.Payload, tag)
 	}
@@ -409,8 +407,8 @@ func (p *p2p) tell(rank int) {
 	in.wants = len(f.Payload) > 0 && !p.say(rank, in.inc, &f)
 }
 
-// tellAll tells again what links had no room for.
-func (p *p2p) tellAll() {
+// Retry tells again what links had no room for.
+func (p *Mailbox) Retry() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for r := range p.flows {

@@ -1,4 +1,4 @@
-package pg
+package telemetry
 
 import (
 	"bytes"
@@ -13,28 +13,24 @@ import (
 	"github.com/serry-project/serry/internal/flight"
 )
 
-type stillGround struct{ Ground }
-
-func (stillGround) Now() time.Duration { return 0 }
-
 // TestDumpHangs: a dump that never ends keeps neither a caller nor the dumps after it.
 func TestDumpHangs(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
-		w := &World{cfg: Config{DumpDir: dir}, ground: stillGround{}, log: slog.New(slog.NewTextHandler(&log, nil))}
-		w.watch.recorder = flight.New(flight.Config{Entries: 1})
+		var r Recorder
+		r.Start(RecorderConfig{Flight: flight.Config{Entries: 1}, DumpDir: dir, Log: slog.New(slog.NewTextHandler(&log, nil)), Guard: func() {}})
 		hangs := make(chan struct{})
-		w.watch.dumps.now.Store(&hangs)
+		r.writing.Store(&hangs)
 		begin := time.Now()
-		w.dump(2, true)
-		w.watch.dumps.wait()
+		r.Dump(2, true, 0)
+		r.Wait()
 		require.Equal(t, dumpWait, time.Since(begin))
-		<-*w.watch.dumps.now.Load()
+		<-*r.writing.Load()
 		require.Equal(t, dumpEvery, time.Since(begin))
 		require.Contains(t, log.String(), "check the disk")
-		w.dump(3, true)
-		<-*w.watch.dumps.now.Load()
+		r.Dump(3, true, 0)
+		<-*r.writing.Load()
 		require.Equal(t, dumpEvery, time.Since(begin))
 		made, err := os.ReadDir(dir)
 		require.NoError(t, err)

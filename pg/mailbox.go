@@ -1,0 +1,144 @@
+package pg
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/flight"
+	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/telemetry"
+)
+
+// This file connects a group to its p2p.Mailbox.
+
+func (g *Group) openMailbox() {
+	v := g.comm.Current()
+	g.cursor.g = g
+	g.cursor.at.Store(&p2pPlace{epoch: v.Epoch, ver: v})
+	cfg := p2p.Config{
+		ID: g.id, Rank: g.rank, Slots: g.slots, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
+		Group: &g.cursor, Process: g.w.ground, Observer: messageObserver{g}, Guard: g.w.guard, Congested: g.w.congested,
+	}
+	if g.w.mesh != nil {
+		cfg.Links = g.w.mesh
+	}
+	g.p2p = p2p.New(cfg, v.Epoch)
+}
+
+// congested has the loop retry what a link had no room for.
+func (w *World) congested() {
+	if !w.owes.Swap(true) {
+		w.ground.Post()
+	}
+}
+
+// p2pPlace is the version that sends and receives are in: the last, or the one before a loss that was not returned to
+// anybody.
+type p2pPlace struct {
+	epoch uint64
+	ver   *collectives.Version // nil if err is not: it would hold the memory of the dead
+	err   error                // what comes next
+
+	losses []p2p.Loss // KeepMessages: passed, and not resumed from
+}
+
+// pass is the next version; it returns false if the place is before it for good, or until Resume.
+func (p *p2pPlace) pass(g *Group, t note) bool {
+	switch {
+	case t.fail != "":
+		p.ver, p.err = nil, &GroupFailed{g.id, t.epoch, t.fail}
+	case t.loss != nil && !t.polite && g.opts.KeepMessages:
+		p.epoch, p.losses = t.epoch, append(slices.Clip(p.losses), t.loss.forMessages())
+	case t.loss != nil && !t.polite:
+		p.ver, p.err = nil, t.loss
+	default:
+		p.epoch = t.epoch
+	}
+	return p.err == nil
+}
+
+func (e *RankLost) forMessages() p2p.Loss { return p2p.Loss{Epoch: e.Epoch, Ranks: e.Lost, Err: e} }
+
+// cursor follows the versions of a group on behalf of its messages. It implements p2p.Group.
+type cursor struct {
+	g  *Group
+	at atomic.Pointer[p2pPlace]
+}
+
+func (c *cursor) Epoch() (uint64, error) {
+	for {
+		p := c.at.Load()
+		if p.err != nil {
+			return p.epoch, p.err
+		}
+		v := p.ver.Next()
+		if v == nil {
+			return p.epoch, nil
+		}
+		n := &p2pPlace{epoch: p.epoch, ver: v, losses: p.losses}
+		n.pass(c.g, c.g.note(v))
+		c.at.CompareAndSwap(p, n)
+	}
+}
+
+// epoch is Epoch without advancing.
+func (c *cursor) epoch() uint64 { return c.at.Load().epoch }
+
+func (c *cursor) Losses() []p2p.Loss                         { return c.at.Load().losses }
+func (c *cursor) Size() int                                  { return c.g.Size() }
+func (c *cursor) Version() *collectives.Version              { return c.g.comm.Current() }
+func (c *cursor) Member(rank int) (collectives.Member, bool) { return c.g.comm.Member(rank) }
+func (c *cursor) Closed() error                              { return c.g.overErr() }
+
+func (c *cursor) Aborted() error {
+	if a := c.g.aborted.Load(); a != nil {
+		return a
+	}
+	return nil
+}
+
+func (c *cursor) LossError(ranks []int, epoch uint64, why string) error {
+	e := &RankLost{Lost: ranks, Epoch: epoch, Why: why}
+	for _, r := range ranks {
+		e.Slots = append(e.Slots, c.g.slots[r])
+	}
+	return e
+}
+
+func (c *cursor) LossEpoch(err error) uint64 {
+	if e, ok := errors.AsType[*RankLost](err); ok {
+		return e.Epoch
+	}
+	return 0
+}
+
+// overErr is why nothing can be called any more in the group; nil if something can.
+func (g *Group) overErr() error {
+	if err := g.w.overErr(); err != nil {
+		return err
+	}
+	if g.closed.Load() {
+		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	}
+	return nil
+}
+
+// messageObserver implements p2p.Observer.
+type messageObserver struct{ g *Group }
+
+func (o messageObserver) Began(c flight.Call, now time.Duration) telemetry.Local {
+	o.g.markUsed()
+	return o.g.track.BeginLocal(&c, o.g.cursor.epoch(), now)
+}
+
+func (o messageObserver) Ended(l telemetry.Local, err error) {
+	o.g.track.EndLocal(l, outcomeOf(err), o.g.cursor.epoch())
+}
+
+func (o messageObserver) WaitBegan() uint64            { return o.g.w.waits.begin() }
+func (o messageObserver) WaitEnded(took time.Duration) { o.g.w.waits.end(took) }
+func (o messageObserver) ShowWait(w p2p.Wait)          { o.g.comm.ShowMessage(w.Seq, w.Rank, w.Since) }
