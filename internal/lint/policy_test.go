@@ -87,6 +87,7 @@ const policy = `
 
 	# Mooncake's engine interface and wire protocol.
 	internal/bug, internal/fork, internal/region < internal/mooncake/protocol;
+	transfer, internal/mooncake/protocol < internal/mooncake < bindings;
 
 	# Moving and keeping.
 	endpoint, internal/knob, internal/metrics < transfer;

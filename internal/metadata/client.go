@@ -46,6 +46,7 @@ type backend interface {
 	swap(ctx context.Context, key string, old, value []byte) error
 	// renew extends the lease of a key that holds value.
 	renew(ctx context.Context, key string, value []byte) error
+	addr() string
 	close()
 }
 
@@ -95,6 +96,9 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 	}
 	return c, nil
 }
+
+// Addr returns the "host:port" of the server, or of the first member of an etcd.
+func (c *Client) Addr() string { return c.backend.addr() }
 
 // Get returns the value of a key, or an error that wraps ErrNotFound.
 func (c *Client) Get(ctx context.Context, key string) ([]byte, error) {

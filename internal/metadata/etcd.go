@@ -139,4 +139,9 @@ func (e *etcdBackend) renew(ctx context.Context, key string, value []byte) error
 	return err
 }
 
+func (e *etcdBackend) addr() string {
+	_, addr, _ := strings.Cut(e.client.Endpoints()[0], "://")
+	return addr
+}
+
 func (e *etcdBackend) close() { _ = e.client.Close() }

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -143,6 +144,10 @@ func (h *httpBackend) write(ctx context.Context, key string, old, value []byte) 
 		return errConflict
 	}
 	return err
+}
+
+func (h *httpBackend) addr() string {
+	return net.JoinHostPort(h.url.Hostname(), cmp.Or(h.url.Port(), map[string]string{"http": "80", "https": "443"}[h.url.Scheme]))
 }
 
 func (h *httpBackend) close() { h.client.CloseIdleConnections() }
