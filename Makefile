@@ -36,6 +36,7 @@ help: ## list the targets and variables
 		BENCHARGS 'arguments of serry bench, such as "ep --ranks 8"' \
 		BENCH 'regular expression that selects benchmarks for bench-go; also BENCHPKG and BENCHTIME' \
 		EPARGS 'flags for bench-ep, such as "--ranks 2 --tokens 128"' \
+		TRANSFERARGS 'flags for bench-transfer, such as "--parts tcp --rounds 9"' \
 		PEERARGS 'flags for bench-peers, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
 		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
@@ -59,7 +60,7 @@ wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virt
 test: deps ## run the static checks and the Go and Python tests (about 15 minutes on 2 cores)
 	$(call checks,lanes)
 
-test-long: deps binaries ## run the full test matrices, soak tests, race detector, arm64, wheels and every torch version (hours)
+test-long: deps binaries ## run the full test matrices, soak tests, race detector, arm64, wheels, every torch version, Mooncake and vLLM (hours)
 	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong torches))
 
 race: ## run the short tests of all packages with goroutines under the race detector (needs gcc)
@@ -114,6 +115,14 @@ bench-serving: ## compare the model server with vLLM, and measure it under kills
 	@go build -o build/serve ./examples/moe/cmd/serve
 	@scripts/vllm.sh build/vllm
 	build/serry bench ep --model "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --vllm build/vllm --json build/bench-serving.json $(SERVINGARGS)
+
+.PHONY: bench-transfer
+bench-transfer: ## compare the transfer engine with memcpy and with Mooncake's; as root also over two network paths (1 minute)
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	-@scripts/python.sh
+	-@scripts/mooncake.sh
+	build/serry bench transfer --json build/bench-transfer.json $(TRANSFERARGS)
 
 bench-c: ## measure operations called from C through libserry.so.0
 	$(call compiling,the library)

@@ -56,6 +56,7 @@ var programs = map[string]func(*rank) error{
 	"steps":     (*rank).steps,
 	"idle":      (*rank).idle,
 	"orders":    (*rank).orders,
+	"transfer":  (*rank).transfer,
 }
 
 // Rank is one rank of a measurement: what the command line Options.Self, with one more argument, has to call. It ends when

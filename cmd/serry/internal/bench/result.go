@@ -45,6 +45,7 @@ type Result struct {
 	Notes      []string                 `json:"notes,omitempty"`
 	Bars       []Bar                    `json:"bars,omitempty"`
 	Ratios     []Ratio                  `json:"ratios,omitempty"`
+	Transfers  []TransferRow            `json:"transfers,omitempty"`
 	Told       []Bar                    `json:"told,omitempty"`       // of which nothing is asked
 	Violations []string                 `json:"violations,omitempty"` // of what serry promises
 	Kills      []Kill                   `json:"kills,omitempty"`

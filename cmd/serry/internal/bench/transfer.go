@@ -1,0 +1,329 @@
+package bench
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os/exec"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/serry-project/serry/internal/harness"
+)
+
+// TransferConfig holds the flags of serry bench transfer.
+type TransferConfig struct {
+	Parts    []string
+	Bytes    int64 // of the large transfer
+	Rounds   int
+	Turn     time.Duration
+	Rate     string // of each network path
+	Python   string // has serry-mooncake
+	Mooncake string // has Mooncake's own engine
+}
+
+var transferParts = []string{"host", "tcp", "batch", "paths"}
+
+// TransferDefaults returns the default flags.
+func TransferDefaults() TransferConfig {
+	return TransferConfig{Parts: transferParts, Bytes: 64 << 20, Rounds: 5, Turn: 150 * time.Millisecond, Rate: "1gbit",
+		Python: "build/venv/bin/python", Mooncake: "build/mooncake/bin/python"}
+}
+
+func (c *command) transfer() *cobra.Command {
+	cfg := TransferDefaults()
+	cmd := c.sub("transfer", "Compare the transfer engine with memcpy and with Mooncake's", `Time the transfer engine between two processes, called from Go and through mooncake.engine. The contestants take turns in
+each round, and the bytes of every turn are checked. A ratio is the median of the rounds' ratios of median times.
+
+  host   a large write and read within a host, beside memcpy. Target: 0.9 of its speed.
+  tcp    the same over TCP on loopback, one write of 4 KiB, and 256 writes of 64 KiB, beside Mooncake. Targets: 1.5, 2 and 3
+         times its speed.
+  batch  time and peak memory of 100,000 entries beside 10,000, each in new processes. Target: at most 12 times as much.
+  paths  one and two rate-limited network paths, and a cut of one of the two. It needs root. Targets: two are 1.9 times as
+         fast, and the other has its full speed within 1 s of the cut.
+
+"make bench-transfer" installs both Python environments. What is missing is reported and skipped. --profile applies to the
+Go processes that ran last.`,
+		func(ctx context.Context) ([]*Result, error) { return single(Transfer(ctx, c.o, cfg)) })
+	f := cmd.Flags()
+	f.StringSliceVar(&cfg.Parts, "parts", cfg.Parts, "comma-separated parts to run")
+	f.Var((*size)(&cfg.Bytes), "bytes", "size of the large transfer")
+	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
+	f.DurationVar(&cfg.Turn, "turn", cfg.Turn, "duration of each run of a case (at least 3 batches)")
+	f.StringVar(&cfg.Rate, "rate", cfg.Rate, "speed of each network path")
+	f.StringVar(&cfg.Python, "python", cfg.Python, "a Python with serry-mooncake")
+	f.StringVar(&cfg.Mooncake, "mooncake", cfg.Mooncake, "a Python with Mooncake's own engine")
+	return cmd
+}
+
+// TransferRow is one contestant's result for one kind of batch.
+type TransferRow struct {
+	Part string `json:"part"`
+	batchShape
+	Who    string        `json:"who"`
+	P50    time.Duration `json:"p50_ns"`
+	Memory int64         `json:"peak_memory_bytes,omitempty"` // growth in both processes
+	Ratio  float64       `json:"ratio,omitempty"`
+	Of     string        `json:"ratio_of,omitempty"` // what the ratio compares
+	Target float64       `json:"target,omitempty"`
+	Met    bool          `json:"met,omitempty"`
+}
+
+type transferTable []TransferRow
+
+func (rows transferTable) print(w io.Writer) {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(t, "  \t\t\tp50\tGB/s\t")
+	for _, r := range rows {
+		fmt.Fprintf(t, "  %s\t%v\t%s\t%s\t%.3g\t", r.Part, r.batchShape, r.Who, short(r.P50), float64(r.Entries*r.Size)/float64(r.P50))
+		if r.Of != "" {
+			fmt.Fprintf(t, "%.2fx %s", r.Ratio, r.Of)
+		}
+		if r.Target != 0 {
+			fmt.Fprintf(t, " (target %g): %s", r.Target, verdict(r.Met))
+		}
+		fmt.Fprintln(t)
+	}
+	_ = t.Flush()
+}
+
+// transferRun is one run of serry bench transfer.
+type transferRun struct {
+	TransferConfig
+	ctx    context.Context
+	o      Options
+	result *Result
+	rows   transferTable
+}
+
+// Transfer runs the parts that cfg names.
+func Transfer(ctx context.Context, o Options, cfg TransferConfig) (*Result, error) {
+	var bad checks
+	for _, p := range cfg.Parts {
+		bad.that(slices.Contains(transferParts, p), "parts", p, "some of %s", strings.Join(transferParts, ", "))
+	}
+	bad.that(len(cfg.Parts) > 0, "parts", `""`, "some of %s", strings.Join(transferParts, ", "))
+	bad.that(1 <= cfg.Bytes && cfg.Bytes <= 4<<30, "bytes", cfg.Bytes, "1 byte to 4 GiB")
+	bad.number("rounds", cfg.Rounds, 1, 1000)
+	bad.that(0 < cfg.Turn && cfg.Turn <= 2*time.Second, "turn", cfg.Turn, "a duration up to 2s")
+	bad.that(bitsPerSecond(cfg.Rate) != 0, "rate", cfg.Rate, "a speed from 1mbit to 100gbit")
+	if err := bad.err(); err != nil {
+		return nil, err
+	}
+	t := &transferRun{TransferConfig: cfg, ctx: ctx, o: o, result: newResult("transfer", cfg, "2 processes, %d rounds", cfg.Rounds)}
+	t.Python, t.Mooncake = t.usable("--python", cfg.Python), t.usable("--mooncake", cfg.Mooncake)
+	for i, run := range []func() error{t.host, t.tcp, t.batch, t.paths} {
+		if !slices.Contains(cfg.Parts, transferParts[i]) {
+			continue
+		}
+		if o.Progress != nil {
+			fmt.Fprintf(o.Progress, "transfer: measuring %s ...\n", transferParts[i])
+		}
+		if err := run(); err != nil {
+			return nil, fmt.Errorf("bench: transfer, part %s: %w", transferParts[i], err)
+		}
+	}
+	t.result.rows, t.result.Transfers = t.rows, t.rows
+	t.result.noteThrottling()
+	return t.result, nil
+}
+
+// usable returns python if it has mooncake.engine, and otherwise "".
+func (t *transferRun) usable(flag, python string) string {
+	ctx, cancel := context.WithTimeout(t.ctx, workerPatience)
+	defer cancel()
+	if python != "" && exec.CommandContext(ctx, python, "-c", "import mooncake.engine").Run() != nil {
+		t.result.note("skipped %s %s: it cannot import mooncake.engine (make bench-transfer installs it)", flag, python)
+		return ""
+	}
+	return python
+}
+
+// ours returns serry's contestants on one transport.
+func (t *transferRun) ours(links string) []engineKind {
+	kinds := []engineKind{{"serry, Go", "", links}}
+	if t.Python != "" {
+		kinds = append(kinds, engineKind{"serry, Python", t.Python, links})
+	}
+	return kinds
+}
+
+// contest is one kind of batch, and the least speed that is wanted relative to the baseline.
+type contest struct {
+	batchShape
+	target float64
+}
+
+// compare lets the contestants take turns. The last one is the baseline, if it is named so.
+func (t *transferRun) compare(part string, kinds []engineKind, baseline string, contests ...contest) error {
+	bytes := 0
+	for _, c := range contests {
+		bytes = max(bytes, c.span())
+	}
+	pairs := make([]*enginePair, len(kinds))
+	for i, kind := range kinds {
+		p, err := startPair(t.ctx, t.o, kind, bytes, [2]placement{})
+		if err != nil {
+			return err
+		}
+		defer p.close()
+		pairs[i] = p
+	}
+	for _, c := range contests {
+		medians := make([][]float64, len(pairs))
+		for round := range t.Rounds {
+			for turn := range pairs {
+				i, s := (round+turn)%len(pairs), c.batchShape
+				if pairs[i].name == opMemcpy {
+					s.Op = opMemcpy
+				}
+				times, err := pairs[i].turn(t.result, s, t.Turn, nil)
+				if err != nil {
+					return err
+				}
+				medians[i] = append(medians[i], medianTime(times))
+			}
+		}
+		last := len(pairs) - 1
+		for i, p := range pairs {
+			row := TransferRow{Part: part, batchShape: c.batchShape, Who: p.name, P50: time.Duration(median(slices.Clone(medians[i])))}
+			if i != last && pairs[last].name == baseline {
+				ratios := make([]float64, t.Rounds)
+				for round := range ratios {
+					ratios[round] = medians[last][round] / medians[i][round]
+				}
+				row.Ratio, row.Of, row.Target = median(ratios), "the speed of "+baseline, c.target
+				row.Met = row.Ratio >= c.target
+			}
+			t.rows = append(t.rows, row)
+		}
+	}
+	return nil
+}
+
+func medianTime(times []time.Duration) float64 {
+	return float64(slices.Sorted(slices.Values(times))[len(times)/2])
+}
+
+func (t *transferRun) large(op string) batchShape { return batchShape{op, 1, int(t.Bytes)} }
+
+func (t *transferRun) host() error {
+	kinds := append(t.ours("auto"), engineKind{opMemcpy, "", "auto"})
+	return t.compare("host", kinds, opMemcpy, contest{t.large("write"), 0.9}, contest{t.large("read"), 0.9})
+}
+
+func (t *transferRun) tcp() error {
+	kinds := t.ours("tcp")
+	if t.Mooncake != "" {
+		kinds = append(kinds, engineKind{"Mooncake", t.Mooncake, "tcp"})
+	}
+	return t.compare("tcp", kinds, "Mooncake", contest{t.large("write"), 1.5}, contest{t.large("read"), 1.5},
+		contest{batchShape{"write", 1, 4 << 10}, 2}, contest{batchShape{"write", 256, 64 << 10}, 3})
+}
+
+// batch measures the growth of the peak memory over that of a pair that has moved the same bytes in one entry. It includes
+// the caller's own list of entries.
+func (t *transferRun) batch() error {
+	const entryBytes, most = 256, 12
+	for _, kind := range append(t.ours("auto"), t.ours("tcp")...) {
+		var rows [2]TransferRow
+		for i, entries := range []int{10_000, 100_000} {
+			s := batchShape{"write", entries, entryBytes}
+			rows[i] = TransferRow{Part: "batch", batchShape: s, Who: kind.name + map[string]string{"auto": ", host", "tcp": ", TCP"}[kind.links]}
+			p, err := startPair(t.ctx, t.o, kind, s.span(), [2]placement{})
+			if err != nil {
+				return err
+			}
+			_, err1 := p.turn(t.result, batchShape{"write", 1, s.span()}, 0, nil)
+			before, err2 := p.peakMemory()
+			times, err3 := p.turn(t.result, s, 2*t.Turn, nil)
+			after, err4 := p.peakMemory()
+			p.close()
+			if err := errors.Join(err1, err2, err3, err4); err != nil {
+				return err
+			}
+			rows[i].P50, rows[i].Memory = time.Duration(medianTime(times)), max(after-before, 4096)
+		}
+		small, big := &rows[0], &rows[1]
+		memory := float64(big.Memory) / float64(small.Memory)
+		big.Ratio, big.Target = float64(big.P50)/float64(small.P50), most
+		big.Of = fmt.Sprintf("the time and %.1fx the memory (%.1f MB) of %d entries", memory, float64(big.Memory)/1e6, small.Entries)
+		big.Met = big.Ratio <= most && memory <= most
+		t.rows = append(t.rows, rows[:]...)
+	}
+	return nil
+}
+
+func (t *transferRun) paths() error {
+	first, err := harness.NewNetwork(2)
+	if err != nil {
+		t.result.note("skipped the part paths: %v", err)
+		return nil
+	}
+	defer first.Close()
+	second, err := first.NewRail()
+	if err != nil {
+		return err
+	}
+	defer second.Close()
+	rate := bitsPerSecond(t.Rate)
+	if err := errors.Join(first.Limit(rate), second.Limit(rate)); err != nil {
+		t.result.note("skipped the part paths: %v", err)
+		return nil
+	}
+	s := batchShape{"write", 1, int(min(rate/8/4, 1<<30))} // a quarter of a second on one path
+	var rows [2]TransferRow
+	var places [2]placement
+	var p *enginePair
+	for i, rail := range []*harness.Network{first, second} {
+		for side := range places {
+			places[side] = placement{first.Hosts[side], append(places[side].listen, rail.Hosts[side].IP)}
+		}
+		if p, err = startPair(t.ctx, t.o, engineKind{"serry, Go", "", "tcp"}, s.Size, places); err != nil {
+			return err
+		}
+		defer p.close()
+		times, err := p.turn(t.result, s, 2*time.Duration(t.Rounds)*t.Turn, nil)
+		if err != nil {
+			return err
+		}
+		rows[i] = TransferRow{Part: "paths", batchShape: s, Who: fmt.Sprintf("%d x %s", i+1, t.Rate), P50: time.Duration(medianTime(times))}
+	}
+	two := &rows[1]
+	two.Ratio, two.Of, two.Target = float64(rows[0].P50)/float64(two.P50), "the speed of one path", 1.9
+	two.Met = two.Ratio >= two.Target
+	t.rows = append(t.rows, rows[:]...)
+
+	// Shorter batches show more exactly when the speed is back.
+	const before, after = 300 * time.Millisecond, 3 * time.Second
+	s.Size /= 4
+	var cut time.Duration
+	times, err := p.turn(t.result, s, before+after, func() error {
+		begun := time.Now()
+		time.Sleep(before)
+		cut = time.Since(begun)
+		return second.Hosts[1].Cut(true)
+	})
+	if err == nil {
+		t.result.bar("paths: time to 0.9 of one path's speed after a cut", time.Second, recovery(times, cut, rows[0].P50/4*10/9))
+	}
+	return err
+}
+
+// recovery returns how long after the cut the first of three batches in a row began that each took at most full. The batches ran
+// back to back from time 0. If there are no such three, it returns the rest of the run.
+func recovery(times []time.Duration, cut, full time.Duration) time.Duration {
+	var begun time.Duration
+	for i, d := range times {
+		if begun >= cut && i+3 <= len(times) && slices.Max(times[i:i+3]) <= full {
+			break
+		}
+		begun += d
+	}
+	return begun - cut
+}
