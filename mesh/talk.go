@@ -49,9 +49,14 @@ type RefusedError struct {
 	forgot bool
 	// unsure: it may also have missed the end of the first handshake, and be about to dial.
 	unsure bool
+	// absent: another process listens at the address of the one that was wanted.
+	absent bool
 }
 
 func (e *RefusedError) Error() string { return e.Text }
+
+// Is makes a refusal by another process at the same port count as the absence of the one that was wanted.
+func (e *RefusedError) Is(target error) bool { return e.absent && target == endpoint.ErrAbsent }
 
 func refused(format string, a ...any) error {
 	return &RefusedError{Text: "mesh: " + fmt.Sprintf(format, a...)}
@@ -120,6 +125,8 @@ func fromEndpoint(err error) error {
 		return noMemory("cannot share memory: %s", r.Text)
 	case reasonForgotten, reasonUnknown:
 		return &RefusedError{Text: "mesh: " + r.Text, forgot: r.Proved, unsure: r.Reason == reasonUnknown}
+	case endpoint.NotHere:
+		return &RefusedError{Text: "mesh: " + r.Text, absent: true}
 	case endpoint.Ended: // a private endpoint would have closed its listeners
 		return fmt.Errorf("mesh: %s: %w", r.Text, syscall.ECONNREFUSED)
 	}

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"strconv"
 	"sync"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -235,7 +234,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 			continue
 		}
 		var no *mesh.RefusedError
-		if errors.As(last, &no) {
+		if errors.As(last, &no) && !notListening(last) {
 			return m, last
 		}
 		// Nobody comes back to found a world that is founded: then who does not come is dialled, to see whether it lives.
@@ -243,7 +242,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		if err != nil {
 			return m, withLast(last, err)
 		}
-		if late = nonces != nil; late && errors.Is(last, syscall.ECONNREFUSED) {
+		if late = nonces != nil; late && notListening(last) {
 			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
 				return m, nil // it died since. The others see that; of our own host they would ask us
 			}

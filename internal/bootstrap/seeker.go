@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/rendezvous"
@@ -113,9 +114,14 @@ func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
 // goneFor is how long nobody may be there: one who has just entered has not told the rendezvous yet.
 const goneFor = 3 * time.Second
 
-// isGone says that nobody listens at an address any more: the process has ended.
+// notListening says that nobody listens at the address of a process, or another process does.
+func notListening(err error) bool {
+	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, endpoint.ErrAbsent)
+}
+
+// isGone says that a process has ended.
 func isGone(err error) bool {
-	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
+	return notListening(err) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
 }
 
 // withLast adds the last failure, if any, to the error that ended the attempts.
