@@ -86,7 +86,10 @@ func (x *peers) connect(name string) (_ *Peer, err error) {
 	}
 	p := newPeer(x.engine, name, link)
 	x.byName[name] = p
-	x.watchers.Go(func() { x.watch(p) })
+	x.watchers.Go(func() {
+		defer bug.Caught()
+		x.watch(p)
+	})
 	return p, nil
 }
 
@@ -120,7 +123,6 @@ func (x *peers) resolve(ctx context.Context, name string) (*endpoint.Peer, error
 
 // watch releases a peer when its process ends or it is closed.
 func (x *peers) watch(p *Peer) {
-	defer bug.Caught()
 	select {
 	case <-p.link.Done():
 		p.end(classify(context.Background(), p.link.Err()))
