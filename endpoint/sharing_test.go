@@ -30,7 +30,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"owner": owner, "member": member, "subject": subject})
+	harness.Main(m, map[string]harness.Program{"owner": owner, "member": member, "subject": subject, "flooder": flooder})
 }
 
 const patience = 2 * time.Minute
