@@ -14,6 +14,7 @@ static int forked(serry_error *error) {
   memset(error, 0, offsetof(serry_error, text));
   error->size = size, error->code = SERRY_ERR_FORK, error->rank = error->peer = -1;
   memcpy(error->text, text, sizeof text);
+  if (size >= offsetof(serry_error, may_land) + sizeof error->may_land) error->may_land = 0;
   return SERRY_ERR_FORK;
 }
 
@@ -139,6 +140,70 @@ int serry_ep_result(serry_ep_step step, const serry_ep_output *output, serry_res
 
 void serry_ep_release(serry_ep_step step) {
   if (!is_forked()) goEPRelease(step);
+}
+
+int serry_engine_open(const serry_engine_config *config, int64_t timeout, serry_engine *engine, serry_error *error) {
+  GO(goEngineOpen(config, timeout, engine, error));
+}
+
+int serry_engine_describe(serry_engine engine, serry_engine_info *info, serry_error *error) {
+  GO(goEngineDescribe(engine, info, error));
+}
+
+int serry_engine_close(serry_engine engine, serry_error *error) {
+  GO(goEngineClose(engine, error));
+}
+
+int serry_engine_register(serry_engine engine, const serry_memory *memory, serry_key *key, serry_error *error) {
+  GO(goEngineRegister(engine, memory, key, error));
+}
+
+int serry_engine_unregister(serry_engine engine, const serry_key *key, serry_error *error) {
+  GO(goEngineUnregister(engine, key, error));
+}
+
+int serry_engine_connect(serry_engine engine, const char *name, int64_t timeout, serry_peer *peer, serry_error *error) {
+  GO(goEngineConnect(engine, name, timeout, peer, error));
+}
+
+void serry_engine_peer_free(serry_peer peer) {
+  if (!is_forked()) goEnginePeerFree(peer);
+}
+
+int serry_engine_regions(serry_peer peer, int64_t timeout, serry_region **regions, uint32_t *count, serry_error *error) {
+  GO(goEngineRegions(peer, timeout, regions, count, error));
+}
+
+int serry_engine_transfer(serry_peer peer, const serry_transfer *transfer, serry_error *error) {
+  GO(goEngineTransfer(peer, transfer, error));
+}
+
+int serry_engine_submit(serry_peer peer, const serry_transfer *transfer, serry_batch *batch, serry_error *error) {
+  GO(goEngineSubmit(peer, transfer, batch, error));
+}
+
+int serry_engine_wait(serry_batch batch, int64_t timeout, serry_error *error) {
+  GO(goEngineWait(batch, timeout, error));
+}
+
+int serry_engine_poll(serry_batch batch, int *done, serry_error *error) {
+  GO(goEnginePoll(batch, done, error));
+}
+
+int serry_engine_cancel(serry_batch batch, serry_error *error) {
+  GO(goEngineCancel(batch, error));
+}
+
+void serry_engine_batch_free(serry_batch batch) {
+  if (!is_forked()) goEngineBatchFree(batch);
+}
+
+int serry_engine_notify(serry_peer peer, const void *message, size_t bytes, int64_t timeout, serry_error *error) {
+  GO(goEngineNotify(peer, message, bytes, timeout, error));
+}
+
+int serry_engine_notification(serry_engine engine, int64_t timeout, serry_notification *notification, serry_error *error) {
+  GO(goEngineNotification(engine, timeout, notification, error));
 }
 
 int serry_alloc(serry_group world, size_t bytes, void **memory, serry_error *error) { GO(goAlloc(world, bytes, memory, error)); }

@@ -17,6 +17,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/internal/bug"
@@ -80,6 +81,7 @@ func has[T error](err error) bool {
 
 func codeOf(err error) C.int {
 	var own *refusal
+	var ofEngine *engineError
 	switch {
 	case has[*bug.Error](err):
 		return C.SERRY_ERR_BUG
@@ -87,6 +89,8 @@ func codeOf(err error) C.int {
 		return C.SERRY_ERR_LATE
 	case errors.As(err, &own):
 		return own.code
+	case errors.As(err, &ofEngine):
+		return ofEngine.code
 	case has[*ep.ErrPoisoned](err):
 		return C.SERRY_ERR_STEP
 	case has[*ep.ErrMismatch](err):
@@ -129,6 +133,9 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 		e.rank = C.int32_t(g.Rank())
 		_, epoch := g.Active()
 		e.epoch = C.uint64_t(epoch)
+	}
+	if errors.Is(err, device.ErrMayLand) {
+		e.may_land = 1
 	}
 	var lost *pg.RankLost
 	var source *collectives.ErrSourceLost

@@ -3,13 +3,22 @@
 package main
 
 import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
 	"debug/elf"
+	"encoding/pem"
+	"net"
+	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/serry-project/serry/internal/metadata"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -28,8 +37,12 @@ func TestExports(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"libserry.so.0"}, name)
 
-	header, err := os.ReadFile("serry.h")
-	require.NoError(t, err)
+	var header []byte
+	for _, name := range []string{"serry.h", "serry_engine.h", "mooncake.h"} {
+		text, err := os.ReadFile(name)
+		require.NoError(t, err)
+		header = append(header, text...)
+	}
 	var want, got []string
 	for _, m := range regexp.MustCompile(`(?m)^SERRY_API [^(]*?\b(serry_\w+)\(`).FindAllSubmatch(header, -1) {
 		want = append(want, string(m[1]))
@@ -71,6 +84,33 @@ func TestExamples(t *testing.T) {
 
 func TestArguments(t *testing.T) {
 	well(t, run(t, 1, nil, program(t, "testdata/arguments.c")))
+}
+
+func TestEngine(t *testing.T) {
+	server := httptest.NewServer(metadata.NewServer())
+	defer server.Close()
+	bin := program(t, "testdata/engine.c")
+	for _, links := range []string{"auto", "tcp"} {
+		for _, name := range []string{"batches", "refusals", "stopped", "names", "shared"} {
+			t.Run(links+"/"+name, func(t *testing.T) { well(t, run(t, 1, []string{"SERRY_LINKS=" + links}, bin, name, server.URL)) })
+		}
+	}
+	t.Run("tls", func(t *testing.T) { well(t, run(t, 1, []string{"SERRY_LINKS=tcp"}, bin, "tls", certificate(t))) })
+}
+
+// certificate writes a self-signed certificate for loopback and its key into one file.
+func certificate(t *testing.T) string {
+	public, private, err := ed25519.GenerateKey(nil)
+	require.NoError(t, err)
+	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
+	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	require.NoError(t, err)
+	key, err := x509.MarshalPKCS8PrivateKey(private)
+	require.NoError(t, err)
+	text := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
+	path := filepath.Join(t.TempDir(), "engine.pem")
+	require.NoError(t, os.WriteFile(path, text, 0o600))
+	return path
 }
 
 func TestWitness(t *testing.T) {

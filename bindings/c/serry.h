@@ -1,7 +1,7 @@
 /* serry.h: groups of processes that keep answering while members die and come back.
  *
- * This header is all that a binding needs: every function is plain C, no macro does anything that a declaration could not,
- * and libserry.so.0 exports these names and no others.
+ * This header and serry_engine.h, which it includes, are all that a binding needs: every function is plain C, and no macro does
+ * anything that a declaration could not.
  *
  * Handles. A world (this process's membership), a group, a piece of work are numbers, 0 is none. A handle that is over is
  * refused with SERRY_ERR_HANDLE, never used for another object.
@@ -74,7 +74,14 @@ typedef enum serry_code {
   SERRY_ERR_SYSTEM = 18,     /* anything else from the operating system */
   SERRY_ERR_BUG = 19,        /* a fault of serry's own; the text has the stack. This process is out of all its worlds, and joins no other */
   SERRY_ERR_STEP = 20,       /* expert parallelism: a rank could not do its part of a step, which fails alike on all */
-  SERRY_ERR_LATE = 21        /* from serry_wait: the work has ended, because its own time (serry_call.timeout) was over. Messages only */
+  SERRY_ERR_LATE = 21,       /* from serry_wait or serry_engine_wait: the message or batch has ended, because its own timeout expired */
+  SERRY_ERR_KEY = 22,        /* the key is not valid: its memory was unregistered, or the peer has restarted */
+  SERRY_ERR_RANGE = 23,      /* a range is not inside one registered region */
+  SERRY_ERR_ACCESS = 24,     /* the region is read-only */
+  SERRY_ERR_PEER_LOST = 25,  /* the peer engine is absent, has exited or has restarted */
+  SERRY_ERR_CANCELED = 26,   /* the batch was canceled */
+  SERRY_ERR_PROTOCOL = 27,   /* something other than a serry engine listens at the peer's address */
+  SERRY_ERR_NAME_TAKEN = 28  /* a running engine, or another region, has this name */
 } serry_code;
 
 typedef struct serry_error {
@@ -88,6 +95,7 @@ typedef struct serry_error {
   uint64_t epoch;    /* in which it happened */
   uint64_t lost[SERRY_MAX_RANKS / 64]; /* RANK_LOST: bit r is rank r of the group */
   char text[1024];   /* one sentence, what to do included; ends with 0 */
+  uint64_t may_land; /* transfers: 1 if writes of the failed batch may still reach the peer's memory */
 } serry_error;
 
 /* ---- element types and reductions; the numbers are those of the wire ---- */
@@ -245,6 +253,7 @@ typedef struct serry_config {
    * messages fail until the group has resumed, and those not received by then are dropped. */
   uint32_t keep_messages;
   uint32_t reserved;
+  uint64_t engine;         /* a serry_engine whose listeners the world shares, whatever via says; 0: it opens its own */
 } serry_config;
 
 typedef struct serry_joined {
@@ -535,6 +544,13 @@ SERRY_API void serry_set_interrupt(int (*check)(void));
 #ifdef __cplusplus
 }
 template <class T> inline T serry_init_() { T t{}; t.size = sizeof(T); return t; }
+#endif
+
+/* A program that makes no transfers needs a copy of this file alone. */
+#ifdef __has_include
+#if __has_include("serry_engine.h")
+#include "serry_engine.h"
+#endif
 #endif
 
 #endif

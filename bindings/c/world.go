@@ -114,6 +114,13 @@ func configOf(ctx context.Context, c *C.serry_config) (cfg pg.Config, err error)
 			return cfg, err
 		}
 	}
+	if c.engine != 0 {
+		owner, ok := get[endpointOwner](uint64(c.engine))
+		if !ok {
+			return cfg, errEngine
+		}
+		cfg.Endpoint = owner.Endpoint()
+	}
 	if c.arena_bytes != 0 {
 		cfg.ArenaBytes = int64(c.arena_bytes)
 	}

@@ -1,0 +1,45 @@
+//go:build linux && cgo
+
+/* mooncake.c: the functions of mooncake.h, each in front of the Go function of the same name. */
+#include "mooncake.h"
+
+#include "_cgo_export.h"
+#include "guest.h"
+
+#include <stdio.h>
+
+/* refused reports, and logs, that this process must not enter Go. */
+static int refused(void) {
+  if (!is_forked()) return 0;
+  fputs("serry: mooncake.engine cannot be used in a process that was forked after an engine or group was started; use spawn\n", stderr);
+  return 1;
+}
+
+int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, uint64_t *engine, int *port) {
+  return refused() ? -1 : goMooncakeOpen(name, metadata, protocol, engine, port);
+}
+
+void serry_mooncake_close(uint64_t engine) {
+  if (!is_forked()) goMooncakeClose(engine);
+}
+
+int serry_mooncake_register(uint64_t engine, const uint64_t *addresses, const uint64_t *sizes, size_t count) {
+  return refused() ? -1 : goMooncakeRegister(engine, addresses, sizes, count);
+}
+
+int serry_mooncake_unregister(uint64_t engine, const uint64_t *addresses, size_t count) {
+  return refused() ? -1 : goMooncakeUnregister(engine, addresses, count);
+}
+
+int serry_mooncake_transfer(uint64_t engine, const char *peer, int op, const uint64_t *entries, size_t count, const char *notification,
+                            uint64_t *batch) {
+  return refused() ? -1 : goMooncakeTransfer(engine, peer, op, entries, count, notification, batch);
+}
+
+int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait) { return refused() ? -1 : goMooncakeStatus(engine, batch, wait); }
+
+uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer) { return refused() ? 0 : goMooncakeFirstBuffer(engine, peer); }
+
+int serry_mooncake_probe(uint64_t engine, const char *peer) { return refused() ? -1 : goMooncakeProbe(engine, peer); }
+
+char *serry_mooncake_notifications(uint64_t engine) { return refused() ? NULL : goMooncakeNotifications(engine); }
