@@ -71,6 +71,7 @@ struct Settings {
   std::string peers;
   std::string via;
   std::string keep;
+  uint64_t engine = 0;
 };
 
 class Backend final : public c10d::Backend {

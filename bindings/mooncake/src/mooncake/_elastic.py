@@ -6,6 +6,7 @@ call these at the same places of their program, as Mooncake's own programs and S
 get_peer_state never says "ready" on one rank and "not yet" on another, whose programs would part there.
 """
 
+import sys
 import time
 import weakref
 
@@ -37,11 +38,20 @@ def until(f, why):
         time.sleep(PAUSE)
 
 
+def _handle(engine: object | None) -> int:
+    """Returns serry_config.engine for a TransferEngine or its get_engine(). Any other object has no listeners to share."""
+    module = sys.modules.get("mooncake.engine")
+    if module and isinstance(engine, module.TransferEngine):
+        engine = engine.get_engine()
+    return engine.handle if module and isinstance(engine, module.InnerTransferEngine) else 0
+
+
 class Elastic(Group):
     """A group whose members come and go."""
 
     all = weakref.WeakSet()  # the groups of this process
     host: str | None = None  # the address given to set_host_ip
+    engine: object | None = None  # the one given to set_transfer_engine
     _lost: dict[int, float] = {}  # when a group has lost a rank of the default group
 
     def __init__(self, opts, options, device):
@@ -59,7 +69,8 @@ class Elastic(Group):
         Elastic.all.add(self)
 
     def _enter(self, rejoin: bool):
-        self.backend = create(self.opts, serry.Options(capacity=self.capacity, on_failure="continue", rejoin=rejoin), host=Elastic.host)
+        options = serry.Options(capacity=self.capacity, on_failure="continue", rejoin=rejoin)
+        self.backend = create(self.opts, options, host=Elastic.host, engine=_handle(Elastic.engine))
         self.joined, self._notices = True, Notices(self.backend)
         now = self.backend.info()
         epoch, active = now["epoch"], now["active"]

@@ -169,7 +169,8 @@ def sync_after_failure(backend: dist.ProcessGroup) -> SyncAfterFailureResponse:
 
 
 def set_transfer_engine(engine: object | None) -> None:
-    """Accepted, without effect: the data does not go through a transfer engine."""
+    """Makes the groups that are created afterwards share the listeners of a mooncake.engine.TransferEngine. None ends that."""
+    Elastic.engine = engine
 
 
 def set_host_ip(host: str) -> None:

@@ -50,7 +50,7 @@ def register() -> None:
     _rendezvous.register()
 
 
-def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
+def create(about: Any, options: Any = None, *, host: str | None = None, engine: int = 0) -> Any:
     """Makes the group that torch describes, and waits for its other members.
 
     Args:
@@ -58,6 +58,7 @@ def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
             the default group).
         options: an :class:`Options`, or None.
         host: the address at which other hosts reach this process, if the program has chosen one.
+        engine: the handle of a transfer engine whose listeners a new world shares, or 0.
 
     Returns:
         The c10d Backend.
@@ -71,7 +72,7 @@ def create(about: Any, options: Any = None, *, host: str | None = None) -> Any:
     if shown is not None and len(shown) < about.group_size:
         raise ValueError(f"serry.Options: active_ranks has {len(shown)} elements, but the group has {about.group_size} ranks")
     s = native.Settings()
-    s.name, s.timeout = about.group_id, about.timeout
+    s.name, s.timeout, s.engine = about.group_id, about.timeout, engine
     ranks = list(about.global_ranks_in_group)
     parent = _default(native) if ranks else None
     if parent is not None and max(ranks) < parent.ranks:

@@ -33,6 +33,7 @@ class Settings:
     peers: str
     via: str
     keep: str
+    engine: int
 
 class Work(dist.Work):
     """What every operation of the backend returns. Its properties wait for the end of the operation."""

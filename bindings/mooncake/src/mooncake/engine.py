@@ -1,0 +1,387 @@
+"""Mooncake's transfer engine: one-sided reads and writes of another process's registered memory, by address.
+
+::
+
+    engine = TransferEngine()
+    engine.initialize("10.0.0.1", "P2PHANDSHAKE", "tcp", "")
+    engine.register_memory(address, size)
+    engine.transfer_sync_write(f"10.0.0.2:{peer_port}", address, peer_address, size)
+
+Methods return Mooncake's codes, and the reason of a failure is logged on stderr. Calls release the GIL, and any thread may make
+them. The peer may be serry or Mooncake itself. See docs/mooncake.md of serry for the differences.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import json
+import logging
+import mmap
+import threading
+import weakref
+from array import array
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from . import _library
+
+__all__ = [
+    "SUPPORT_CUDA",
+    "SUPPORT_EFA",
+    "SUPPORT_HIP",
+    "SUPPORT_INTRA_NVLINK",
+    "SUPPORT_MNNVL",
+    "SUPPORT_MUSA",
+    "InnerTransferEngine",
+    "Read",
+    "TransferEngine",
+    "TransferNotify",
+    "TransferOpcode",
+    "Write",
+]
+
+_library.serry_file("libserry.so.0")  # programs test for Mooncake by importing this module
+
+SUPPORT_CUDA = SUPPORT_EFA = SUPPORT_HIP = SUPPORT_INTRA_NVLINK = SUPPORT_MNNVL = SUPPORT_MUSA = False
+
+_log = logging.getLogger(__name__)
+
+
+class TransferOpcode(enum.IntEnum):
+    """The direction of a transfer, as the initiator sees it."""
+
+    Read = 0
+    Write = 1
+
+
+Read, Write = TransferOpcode.Read, TransferOpcode.Write
+
+
+@dataclass
+class TransferNotify:
+    """A message that reaches the peer's get_notifies after the data of its transfer."""
+
+    name: str = ""
+    msg: str = ""
+
+
+def _words(*columns: Sequence[int]) -> array[int]:
+    """Returns the numbers of all columns, one column after another, as uint64."""
+    words = array("Q")
+    try:
+        for column in columns:
+            words.fromlist(column if type(column) is list else list(column))
+    except OverflowError:
+        raise TypeError("addresses and lengths must be integers from 0 to 2**64 - 1") from None
+    return words
+
+
+def _text(value: str | bytes) -> bytes:
+    if isinstance(value, str):
+        value = value.encode()
+    elif not isinstance(value, bytes):
+        raise TypeError(f"expected a str, got {type(value).__name__}")
+    if 0 in value:
+        raise TypeError(f"{value!r} contains a null character")
+    return value
+
+
+def _json(notify: TransferNotify) -> bytes:
+    name, msg = (text.decode(errors="replace") if isinstance(text, bytes) else text for text in (notify.name, notify.msg))
+    return json.dumps({"name": name, "notify_msg": msg}).encode()
+
+
+def _failed(reason: str) -> int:
+    _log.error("mooncake.engine: %s", reason)
+    return -1
+
+
+class InnerTransferEngine:
+    """The native engine. It is closed when the last reference to it goes, or when the interpreter exits."""
+
+    def __init__(self, library: ctypes.CDLL, handle: int, port: int) -> None:
+        self.library, self.handle, self.port = library, handle, port
+        self.managed: dict[int, mmap.mmap] = {}
+        weakref.finalize(self, _close, library, handle, self.managed)
+
+
+def _close(library: ctypes.CDLL, handle: int, _managed: object) -> None:
+    """The last argument keeps the managed buffers mapped for as long as peers can write into them."""
+    library.serry_mooncake_close(handle)
+
+
+_NOT_INITIALIZED = "the engine is not initialized: call initialize first, and check that it returns 0"
+
+
+class TransferEngine:
+    """One engine. Local memory need not be registered, and a transfer with a length of 0 does nothing."""
+
+    TransferOpcode = TransferOpcode
+
+    def __init__(self) -> None:
+        self._inner: InnerTransferEngine | None = None
+        self._initializing = threading.Lock()
+
+    def initialize(self, local_hostname: str, metadata_server: str, protocol: str, device_name: str) -> int:
+        """Starts the engine, and returns 0 or -1.
+
+        Args:
+            local_hostname: with P2PHANDSHAKE, the host at which peers reach this process; a port in it is ignored. Otherwise the
+                name to publish.
+            metadata_server: "P2PHANDSHAKE", "http://host:8080/metadata", or the addresses of an etcd.
+            protocol: "tcp". Any other falls back to it, with one warning. Peers on this host use memory either way.
+            device_name: ignored.
+        """
+        arguments = _text(local_hostname), _text(metadata_server), _text(protocol)
+        with self._initializing:
+            if self._inner is not None:
+                return _failed("initialize was called twice; create another TransferEngine instead")
+            library, handle, port = _library.load(), ctypes.c_uint64(), ctypes.c_int()
+            code: int = library.serry_mooncake_open(*arguments, ctypes.byref(handle), ctypes.byref(port))
+            if code == 0:
+                self._inner = InnerTransferEngine(library, handle.value, port.value)
+            return code
+
+    def initialize_ext(self, local_hostname: str, metadata_server: str, protocol: str, device_name: str, metadata_type: str) -> int:
+        """Like initialize. metadata_type is the scheme of a metadata_server that has none."""
+        if metadata_type and "://" not in metadata_server and metadata_server.upper() != "P2PHANDSHAKE":
+            metadata_server = f"{metadata_type}://{metadata_server}"
+        return self.initialize(local_hostname, metadata_server, protocol, device_name)
+
+    def get_rpc_port(self) -> int:
+        """Returns the port in this engine's name for P2PHANDSHAKE peers."""
+        return self._inner.port if self._inner else _failed(_NOT_INITIALIZED)
+
+    def get_engine(self) -> InnerTransferEngine | None:
+        """Returns the native engine, for mooncake.pg.set_transfer_engine."""
+        return self._inner
+
+    def get_engine_ptr(self) -> int:
+        """Returns the native engine's handle, which is not a pointer."""
+        return self._inner.handle if self._inner else 0
+
+    def get_local_topology(self, device_name: str | None = None) -> str:
+        """Returns the topology matrix, which lists no RDMA device."""
+        return json.dumps({"cpu:0": [[], []]})
+
+    def warmup_efa_segment(self, segment_name: str) -> int:
+        """Does nothing."""
+        return 0
+
+    # ---- memory ----
+
+    def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
+        """Lets all peers read and write host memory. Returns 0, -7 if it overlaps a registered buffer, or -1."""
+        return self.batch_register_memory([buffer_addr], [capacity], location)
+
+    def batch_register_memory(self, buffer_addresses: Sequence[int], capacities: Sequence[int], location: str = "*") -> int:
+        """Registers all of the buffers, or none."""
+        addresses, sizes = _words(buffer_addresses), _words(capacities)
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        if len(addresses) != len(sizes):
+            return _failed(f"batch_register_memory got {len(addresses)} addresses and {len(sizes)} capacities")
+        if location.startswith(("cuda", "hip", "musa", "npu")):
+            return _failed(f"cannot register memory of {location}: only host memory is supported")
+        return int(inner.library.serry_mooncake_register(inner.handle, addresses.buffer_info()[0], sizes.buffer_info()[0], len(sizes)))
+
+    def unregister_memory(self, buffer_addr: int) -> int:
+        """Returns 0, after which no peer touches the buffer, or -3 if no buffer begins at the address."""
+        return self.batch_unregister_memory([buffer_addr])
+
+    def batch_unregister_memory(self, buffer_addresses: Sequence[int]) -> int:
+        """Unregisters the buffers, even if it returns -3 because one of them is unknown."""
+        addresses = _words(buffer_addresses)
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        return int(inner.library.serry_mooncake_unregister(inner.handle, addresses.buffer_info()[0], len(addresses)))
+
+    def allocate_managed_buffer(self, length: int) -> int:
+        """Returns the address of new, registered memory, or 0."""
+        (length,) = _words([length])
+        try:
+            memory = mmap.mmap(-1, max(1, -(-length // 8192)) * 8192, flags=mmap.MAP_PRIVATE)  # Mooncake's smallest size class
+        except (OSError, OverflowError) as err:
+            _failed(f"cannot allocate {length} bytes: {err}")
+            return 0
+        address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        if self.register_memory(address, len(memory)) != 0 or self._inner is None:
+            return 0
+        self._inner.managed[address] = memory
+        return address
+
+    def free_managed_buffer(self, buffer_addr: int, length: int) -> int:
+        """Unregisters and frees the memory of allocate_managed_buffer."""
+        memory = self._inner.managed.pop(buffer_addr, None) if self._inner else None
+        if memory is None:
+            return _failed(f"{buffer_addr:#x} is not the address of a managed buffer")
+        with memory:
+            return self.unregister_memory(buffer_addr)
+
+    def write_bytes_to_buffer(self, dest_address: int, data: bytes | str, length: int) -> int:
+        """Copies into local memory."""
+        data = data.encode() if isinstance(data, str) else bytes(data)
+        if not dest_address or not 0 <= length <= len(data):
+            return _failed(f"cannot write {length} of {len(data)} bytes to {dest_address:#x}")
+        ctypes.memmove(dest_address, data, length)
+        return 0
+
+    def read_bytes_from_buffer(self, source_address: int, length: int) -> bytes:
+        """Copies out of local memory."""
+        return bytes((ctypes.c_char * length).from_address(source_address))
+
+    # ---- peers ----
+
+    def get_first_buffer_address(self, segment_name: str) -> int:
+        """Returns the address of the buffer that a peer has registered first, or 0."""
+        if (inner := self._inner) is None:
+            _failed(_NOT_INITIALIZED)
+            return 0
+        return int(inner.library.serry_mooncake_first_buffer(inner.handle, _text(segment_name)))
+
+    def send_probe(self, peer_server_name: str) -> int:
+        """Returns 0 if the peer answers within 5 seconds."""
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        return int(inner.library.serry_mooncake_probe(inner.handle, _text(peer_server_name)))
+
+    def get_notifies(self) -> list[TransferNotify]:
+        """Returns the notifications that have arrived since the last call."""
+        inner = self._inner
+        if inner is None or not (text := inner.library.serry_mooncake_notifications(inner.handle)):
+            return []
+        try:
+            return [TransferNotify(n["name"], n["notify_msg"]) for n in json.loads(ctypes.string_at(text))]
+        finally:
+            inner.library.serry_free(text)
+
+    # ---- transfers that return 0 once all bytes have arrived, or -1 ----
+
+    def _run(self, peer: str, opcode: int, entries: array[int], notify: TransferNotify | None = None, batch: Any = None) -> int:
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        if opcode not in (0, 1):
+            raise TypeError(f"opcode must be TransferOpcode.Read or TransferOpcode.Write, not {opcode!r}")
+        address, words = entries.buffer_info()
+        message = None if notify is None else _json(notify)
+        code: int = inner.library.serry_mooncake_transfer(inner.handle, _text(peer), opcode, address, words // 3, message, batch)
+        return code
+
+    def _run_batch(
+        self, peer: str, opcode: int, columns: tuple[Sequence[int], ...], notify: TransferNotify | None = None, batch: Any = None
+    ) -> int:
+        local, remote, lengths = map(len, columns)
+        if not local == remote == lengths:
+            return _failed(f"a batch for {peer} has {local} buffers, {remote} peer_buffer_addresses and {lengths} lengths")
+        entries = _words(*columns)
+        if len(entries) != 3 * lengths:
+            return _failed(f"the lists of a batch for {peer} changed during the call")
+        return self._run(peer, opcode, entries, notify, batch)
+
+    def transfer_sync(
+        self,
+        target_hostname: str,
+        buffer: int,
+        peer_buffer_address: int,
+        length: int,
+        opcode: int,
+        notify: TransferNotify | None = None,
+        transport_hint: str = "",
+    ) -> int:
+        return self._run(target_hostname, opcode, _words([buffer, peer_buffer_address, length]), notify)
+
+    def transfer_sync_write(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = ""
+    ) -> int:
+        return self._run(target_hostname, 1, _words([buffer, peer_buffer_address, length]))
+
+    def transfer_sync_read(self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "") -> int:
+        return self._run(target_hostname, 0, _words([buffer, peer_buffer_address, length]))
+
+    def batch_transfer_sync(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        opcode: int,
+        notify: TransferNotify | None = None,
+        transport_hint: str = "",
+    ) -> int:
+        return self._run_batch(target_hostname, opcode, (buffers, peer_buffer_addresses, lengths), notify)
+
+    def batch_transfer_sync_write(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        transport_hint: str = "",
+    ) -> int:
+        return self._run_batch(target_hostname, 1, (buffers, peer_buffer_addresses, lengths))
+
+    def batch_transfer_sync_read(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        transport_hint: str = "",
+    ) -> int:
+        return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths))
+
+    # ---- transfers that return a batch id at once, or 0 ----
+
+    def batch_transfer_async(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        opcode: int,
+        transport_hint: str = "",
+    ) -> int:
+        batch = ctypes.c_uint64()
+        self._run_batch(target_hostname, opcode, (buffers, peer_buffer_addresses, lengths), None, ctypes.byref(batch))
+        return batch.value
+
+    def batch_transfer_async_write(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        transport_hint: str = "",
+    ) -> int:
+        return self.batch_transfer_async(target_hostname, buffers, peer_buffer_addresses, lengths, Write)
+
+    def batch_transfer_async_read(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        transport_hint: str = "",
+    ) -> int:
+        return self.batch_transfer_async(target_hostname, buffers, peer_buffer_addresses, lengths, Read)
+
+    def transfer_submit_write(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = ""
+    ) -> int:
+        return self.batch_transfer_async(target_hostname, [buffer], [peer_buffer_address], [length], Write)
+
+    def _status(self, batch_id: int, wait: bool) -> int:
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        return int(inner.library.serry_mooncake_status(inner.handle, _words([batch_id])[0], wait))
+
+    def transfer_check_status(self, batch_id: int) -> int:
+        """Returns 0 while the batch runs. 1 (done), -1 (failed) and -2 (timed out) free the id."""
+        return self._status(batch_id, wait=False)
+
+    def get_batch_transfer_status(self, batch_ids: Sequence[int]) -> int:
+        """Waits for all of the batches and frees their ids. Returns 0 if all have succeeded, otherwise -1."""
+        statuses = [self._status(batch_id, wait=True) for batch_id in batch_ids]
+        return 0 if all(status == 1 for status in statuses) else -1

@@ -1,0 +1,58 @@
+"""An engine that runs the calls that it reads from stdin. It uses only Mooncake's interface, so either implementation can run it."""
+
+import ast
+import ctypes
+import hashlib
+import os
+import random
+import sys
+
+from mooncake import engine as module
+
+engine = module.TransferEngine()
+kept = []
+
+
+def alloc(size, seed=None):
+    """Returns the address of zeros, or of random bytes."""
+    kept.append(ctypes.create_string_buffer(b"" if seed is None else random.Random(seed).randbytes(size), size))
+    return ctypes.addressof(kept[-1])
+
+
+def digest(address, size):
+    return hashlib.sha256(ctypes.string_at(address, size)).hexdigest()
+
+
+def notified_write(peer, local, remote, size, name, msg):
+    return engine.batch_transfer_sync(peer, [local], [remote], [size], module.Write, module.TransferNotify(name, msg))
+
+
+def notifications():
+    return [(n.name, n.msg) for n in engine.get_notifies()]
+
+
+def signatures():
+    """Returns the names of the keyword arguments of each method."""
+    import inspect
+    import re
+
+    found = {}
+    for name in dir(engine):
+        if name[0].islower():
+            method = getattr(engine, name)
+            text = str(inspect.signature(method)) if inspect.isfunction(method.__func__) else method.__doc__.splitlines()[0]
+            found[name] = [a for a in re.findall(r"(\w+): ", text) if a != "self"]
+    return found
+
+
+def evaluate(expression):
+    return eval(expression)
+
+
+for line in sys.stdin:
+    name, args = ast.literal_eval(line)
+    try:
+        result = (globals().get(name) or getattr(engine, name))(*args)
+    except TypeError:
+        result = "TypeError"
+    os.write(1, f"{result!r}\n".encode())
