@@ -118,7 +118,9 @@ check-pytest:
 
 check-pylong:
 	$(call pytest,90m,long,bindings/python/tests)
-	$(call pytest,20m,long,bindings/mooncake/tests)
+	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
+	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
+	$(call pytest,50m,long,bindings/mooncake/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh
