@@ -38,7 +38,7 @@ env -u PYTHONPATH "$scratch/venv/bin/python" - <<'PY'
 import tempfile
 
 import serry, torch, torch.distributed as dist
-from mooncake import pg
+from mooncake import engine, pg
 
 with tempfile.TemporaryDirectory() as d:
     dist.init_process_group("serry", init_method=f"file://{d}/store", rank=0, world_size=1)
@@ -46,7 +46,8 @@ with tempfile.TemporaryDirectory() as d:
     dist.all_reduce(t)
     assert t.tolist() == [1, 1, 1, 1]
     dist.destroy_process_group()
-print("wheels: both packages import, and all_reduce works with one rank")
+assert engine.TransferEngine().initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
+print("wheels: both packages import, all_reduce works with one rank, and an engine starts")
 PY
 "$scratch/venv/bin/serry" version
 cd - >/dev/null

@@ -123,7 +123,7 @@ func (e *Engine) run(b *Batch, deadline time.Time) (err error) {
 		err = e.attempt(p, b, deadline)
 	}
 	if err != nil && errors.Is(first, device.ErrMayLand) && !errors.Is(err, device.ErrMayLand) {
-		err = fmt.Errorf("%w; the attempt before that: %w", err, first)
+		err = fmt.Errorf("%w; a second attempt failed too: %w", first, err)
 	}
 	return err
 }

@@ -1,7 +1,7 @@
 """Records the writes of a vLLM process, and injects faults into them. Files in the folder SERRY_TEST_HOOKS control it:
 
 writes    gets the return code, the bytes and the seconds of each write
-flip      one byte of the next write is inverted
+flip      one byte of the next write is changed
 pause     the next write stops when half of it has arrived, creates the file paused, and goes on when pause is removed
 """
 
@@ -23,7 +23,7 @@ def write(self, peer, sources, targets, lengths):
     if (folder / "flip").exists():
         (folder / "flip").unlink()
         copy = bytearray(ctypes.string_at(sources[0], lengths[0]))
-        copy[3] ^= 0x80  # the sign of the first float32
+        copy[3] = 0x44  # the top byte of the first float32, which makes it 512 or more
         sources = [ctypes.addressof(ctypes.c_char.from_buffer(copy)), *sources[1:]]
     if (folder / "pause").exists():
         assert original(self, peer, sources, targets, [n // 2 for n in lengths]) == 0
