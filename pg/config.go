@@ -126,8 +126,7 @@ type Config struct {
 	// HeartbeatLimit (default 1 s) is the silence after which a process of another host is suspected; HeartbeatEvery
 	// (default a tenth of it) is how often this one is heard.
 	HeartbeatEvery, HeartbeatLimit time.Duration
-	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none; one-sided
-	// reads of large data have none if both do.
+	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none.
 	NoChecksum bool
 	// Streams is the number of sockets of a TCP link that carries much (default: by route and measurement). ZeroCopy says whether
 	// large messages go by MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on" or "off".

@@ -36,7 +36,7 @@ type Config struct {
 	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET)
 	TLS        *tls.Config // encrypts TCP connections; it is used both as a server and as a client
 	Links      string      // "auto", or "tcp" to use TCP within a host too (SERRY_LINKS)
-	NoChecksum bool        // leaves the CRC32C out of TCP data, if the peer agrees (SERRY_CRC=off)
+	NoChecksum bool        // leaves the CRC32C out of this engine's TCP data, in both directions (SERRY_CRC=off)
 
 	// Timeout limits Connect, Regions and Notify, unless their context ends earlier (default 30 s). A batch without its own timeout
 	// gets this, and one second more for each 100 MB.

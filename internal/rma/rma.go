@@ -22,7 +22,7 @@ import (
 
 // Options configure a Server or a Remote.
 type Options struct {
-	NoChecksum bool // leave the CRC32C out of TCP payloads; it is used unless both sides say so
+	NoChecksum bool // leave the CRC32C out of TCP payloads; one side is enough
 	NoCMA      bool // do not read other processes' memory, and do not offer this one's
 	Log        *slog.Logger
 }

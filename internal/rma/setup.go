@@ -128,7 +128,7 @@ func openLane(c net.Conn, o Options) (_ *connection, err error) {
 	if err != nil {
 		return nil, err
 	}
-	conn.rtt, conn.id, conn.checksum = time.Since(start), theirs.words[2], (mine.flags|theirs.flags)&flagChecksum != 0
+	conn.rtt, conn.id, conn.checksum = time.Since(start), theirs.words[2], mine.flags&theirs.flags&flagChecksum != 0
 	if sameHost {
 		direct := byte(0)
 		if target := cma.Probe(peerProcess(unix), theirs.token()); conn.permit != nil && target.Err() == nil {
@@ -145,7 +145,7 @@ func openLane(c net.Conn, o Options) (_ *connection, err error) {
 func acceptLane(c net.Conn, theirs hello, id uint64, table *region.Table, o Options) (*connection, error) {
 	mine := hello{flags: checksumFlag(c, o)}
 	mine.words[2] = id
-	conn := &connection{id: id, transport: transportOf(c), checksum: (mine.flags|theirs.flags)&flagChecksum != 0}
+	conn := &connection{id: id, transport: transportOf(c), checksum: mine.flags&theirs.flags&flagChecksum != 0}
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {
 		token, err := cma.Self()
