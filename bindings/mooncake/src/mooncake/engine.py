@@ -18,6 +18,7 @@ import enum
 import json
 import logging
 import mmap
+import struct
 import threading
 import weakref
 from array import array
@@ -67,15 +68,27 @@ class TransferNotify:
     msg: str = ""
 
 
+_ENTRY = struct.Struct("3L")
+_NOT_A_WORD = "addresses and lengths must be integers from 0 to 2**64 - 1"
+
+
 def _words(*columns: Sequence[int]) -> array[int]:
     """Returns the numbers of all columns, one column after another, as uint64."""
-    words = array("Q")
+    words = array("L")  # 64 bits on Linux, and converts several times faster than "Q"
     try:
         for column in columns:
             words.fromlist(column if type(column) is list else list(column))
     except OverflowError:
-        raise TypeError("addresses and lengths must be integers from 0 to 2**64 - 1") from None
+        raise TypeError(_NOT_A_WORD) from None
     return words
+
+
+def _entry(local: int, remote: int, length: int) -> bytes:
+    """Returns a batch of one entry, faster than _words."""
+    try:
+        return _ENTRY.pack(local, remote, length)
+    except struct.error:
+        raise TypeError(_NOT_A_WORD) from None
 
 
 def _text(value: str | bytes) -> bytes:
@@ -259,14 +272,15 @@ class TransferEngine:
 
     # ---- transfers that return 0 once all bytes have arrived, or -1 ----
 
-    def _run(self, peer: str, opcode: int, entries: array[int], notify: TransferNotify | None = None, batch: Any = None) -> int:
+    def _run(
+        self, peer: str, opcode: int, entries: bytes | int, count: int, notify: TransferNotify | None = None, batch: Any = None
+    ) -> int:
         if (inner := self._inner) is None:
             return _failed(_NOT_INITIALIZED)
         if opcode not in (0, 1):
             raise TypeError(f"opcode must be TransferOpcode.Read or TransferOpcode.Write, not {opcode!r}")
-        address, words = entries.buffer_info()
         message = None if notify is None else _json(notify)
-        code: int = inner.library.serry_mooncake_transfer(inner.handle, _text(peer), opcode, address, words // 3, message, batch)
+        code: int = inner.library.serry_mooncake_transfer(inner.handle, _text(peer), opcode, entries, count, message, batch)
         return code
 
     def _run_batch(
@@ -278,7 +292,7 @@ class TransferEngine:
         entries = _words(*columns)
         if len(entries) != 3 * lengths:
             return _failed(f"the lists of a batch for {peer} changed during the call")
-        return self._run(peer, opcode, entries, notify, batch)
+        return self._run(peer, opcode, entries.buffer_info()[0], lengths, notify, batch)
 
     def transfer_sync(
         self,
@@ -290,15 +304,15 @@ class TransferEngine:
         notify: TransferNotify | None = None,
         transport_hint: str = "",
     ) -> int:
-        return self._run(target_hostname, opcode, _words([buffer, peer_buffer_address, length]), notify)
+        return self._run(target_hostname, opcode, _entry(buffer, peer_buffer_address, length), 1, notify)
 
     def transfer_sync_write(
         self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = ""
     ) -> int:
-        return self._run(target_hostname, 1, _words([buffer, peer_buffer_address, length]))
+        return self._run(target_hostname, 1, _entry(buffer, peer_buffer_address, length), 1)
 
     def transfer_sync_read(self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, transport_hint: str = "") -> int:
-        return self._run(target_hostname, 0, _words([buffer, peer_buffer_address, length]))
+        return self._run(target_hostname, 0, _entry(buffer, peer_buffer_address, length), 1)
 
     def batch_transfer_sync(
         self,
