@@ -15,6 +15,15 @@ def offsets(entries: int, size: int) -> range:
     return range(0, 2 * entries * size, 2 * size)
 
 
+def fill(view: memoryview) -> None:
+    """Repeats a random block in place, because a temporary copy would hide the peak memory of a batch."""
+    done = min(4099, len(view))
+    view[:done] = os.urandom(done)
+    while (more := min(done, len(view) - done)) > 0:
+        view[done : done + more] = view[:more]
+        done += more
+
+
 def timed(call: Callable[[], int], nanoseconds: int) -> list[int]:
     # Mooncake's first call after some seconds of idleness may fail, and it connects again a second later.
     for _ in range(5):
@@ -59,7 +68,7 @@ def main() -> None:
         entries, size, checksum = int(args[0]), int(args[1]), 0
         span = (2 * entries - 1) * size
         if order == "fill":
-            view[:span] = memoryview(os.urandom(4099) * (span // 4099 + 1))[:span]
+            fill(view[:span])
         for at in offsets(entries, size):
             checksum = zlib.crc32(view[at : at + size], checksum)
         print("done", checksum, flush=True)
