@@ -128,7 +128,7 @@ func TestServerWithoutLeases(t *testing.T) { testNames(t, serve(t, withoutExtens
 func TestEtcd(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1)
+	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1, "--bcrypt-cost", "4")
 	if errors.Is(err, harness.ErrNoEtcd) {
 		t.Skip(err)
 	}
@@ -137,6 +137,17 @@ func TestEtcd(t *testing.T) {
 	testNames(t, harness.EtcdURL(members))
 	testRace(t, members[0].Addr)
 	testLease(t, harness.EtcdURL(members), 2*time.Second)
+
+	admin := dial(t, members[0].Addr, leaseTime).backend.(*etcdBackend).client
+	_, err1 := admin.UserAdd(ctx, "root", "hunter/2")
+	_, err2 := admin.UserGrantRole(ctx, "root", "root")
+	_, err3 := admin.AuthEnable(ctx)
+	require.NoError(t, errors.Join(err1, err2, err3))
+	_, err = dial(t, "etcd://root:hunter%2F2@"+members[0].Addr, leaseTime).Publish(ctx, "private", []byte("1"), nil)
+	require.NoError(t, err)
+	_, err = Open(ctx, "etcd://root:hunter3@"+members[0].Addr, nil)
+	require.ErrorContains(t, err, "invalid user ID or password")
+	require.NotContains(t, err.Error(), "hunter")
 }
 
 func TestIPv6(t *testing.T) {

@@ -8,6 +8,7 @@ import pathlib
 import runpy
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -132,6 +133,13 @@ def cluster(tmp_path_factory):
 @pytest.mark.parametrize(("requests", "concurrency"), [(4, 1), (16, 8)])
 def test_same_answers(cluster, requests, concurrency):
     assert max(cluster.differences(requests, concurrency)) < TOLERANCE
+
+
+def test_example_command(cluster):
+    prompt, want = cluster.unused.pop()
+    servers = ["--prefiller", cluster.prefiller.url, "--bootstrap", cluster.bootstrap, "--decoder", cluster.decoder.url]
+    output = subprocess.check_output([sys.executable, EXAMPLE / "complete.py", "--json", *servers, prompt], timeout=300)
+    assert difference(json.loads(output), want) < TOLERANCE
 
 
 def test_rdma_falls_back_with_one_warning(cluster):

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -59,8 +60,11 @@ func listen(t testing.TB, serve func(net.Conn)) net.Listener {
 }
 
 func newFixture(t testing.TB, size int) *fixture {
-	f, table := &fixture{memory: make([]byte, size), notifications: make(chan Notification, 1)}, region.NewTable()
-	var err error
+	// The race detector ignores memory outside the Go heap. Concurrent one-sided accesses are not ordered.
+	memory, err := syscall.Mmap(-1, 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = syscall.Munmap(memory) })
+	f, table := &fixture{memory: memory, notifications: make(chan Notification, 1)}, region.NewTable()
 	f.key, err = table.Register(device.Span{Bytes: f.memory}, device.RemoteRead|device.RemoteWrite)
 	require.NoError(t, err)
 	f.Target = NewTarget(f, table, listen(t, nil), slog.New(slog.DiscardHandler))
@@ -76,13 +80,6 @@ func (f *fixture) dial(t testing.TB) *net.TCPConn {
 	return c
 }
 
-// snapshot reads the memory in a way that the race detector can order after the target's writes.
-func (f *fixture) snapshot(t testing.TB) []byte {
-	_, err := f.table.Register(device.Span{Bytes: f.memory}, device.RemoteRead)
-	require.NoError(t, err)
-	return bytes.Clone(f.memory)
-}
-
 func TestTransfer(t *testing.T) {
 	for version := 1; version <= 2; version++ {
 		t.Run(fmt.Sprint(version), func(t *testing.T) {
@@ -96,7 +93,7 @@ func TestTransfer(t *testing.T) {
 				requests = append(requests, Request{base + uint64(at), source[at : at+piece]})
 			}
 			require.NoError(t, i.Transfer(t.Context(), device.Write, requests))
-			require.True(t, bytes.Equal(source, f.snapshot(t)))
+			require.True(t, bytes.Equal(source, f.memory))
 			for _, addr := range []uint64{0, base - 1, base + size - 1, 1<<64 - 1} {
 				for _, op := range []device.Op{device.Read, device.Write} {
 					err := i.Transfer(t.Context(), op, []Request{{addr, make([]byte, 2)}})
