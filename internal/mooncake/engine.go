@@ -44,11 +44,11 @@ type Config struct {
 // Engine is safe for concurrent use.
 type Engine struct {
 	settings
-	log     *slog.Logger
-	ctx     context.Context // ends with Close
-	stop    context.CancelFunc
-	running sync.RWMutex // read-locked by every transfer, so that Close can wait for them
-	closed  sync.Once
+	log    *slog.Logger
+	ctx    context.Context // ends with Close
+	stop   context.CancelFunc
+	active activeBatches
+	closed sync.Once
 
 	endpoint *endpoint.Endpoint
 	native   *transfer.Engine
@@ -212,18 +212,20 @@ func (e *Engine) Register(addrs, sizes []uint64) error {
 	return err
 }
 
-// Unregister withdraws the buffers that begin at the addresses. Nothing lands in them after it has returned.
+// Unregister withdraws the buffers that begin at the addresses, and cancels this engine's batches that use them. Nothing lands in
+// them after it has returned.
 func (e *Engine) Unregister(addrs []uint64) error {
 	defer e.republish()
-	return e.host.memory.remove(addrs)
+	removed, err := e.host.memory.remove(addrs)
+	e.active.stop(func(b *Batch) bool { return removed.touches(b.Local, b.Sizes) })
+	return err
 }
 
 // Close ends all transfers, and returns when the engine touches no memory any more. It is idempotent.
 func (e *Engine) Close() {
 	e.closed.Do(func() {
 		e.stop()
-		e.running.Lock()
-		defer e.running.Unlock()
+		e.active.stop(func(*Batch) bool { return true })
 		if e.target != nil {
 			impl.Of(e.endpoint).HandleForeign(nil)
 			e.target.Close()

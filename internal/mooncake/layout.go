@@ -46,6 +46,17 @@ func (l layout) find(addr, size uint64) (*buffer, error) {
 	return b, nil
 }
 
+// touches reports whether one of the ranges overlaps a buffer.
+func (l layout) touches(addrs, sizes []uint64) bool {
+	for n, addr := range addrs {
+		i := sort.Search(len(l), func(i int) bool { return l[i].addr+l[i].size > addr })
+		if i < len(l) && sizes[n] > 0 && l[i].addr < addr+sizes[n] {
+			return true
+		}
+	}
+	return false
+}
+
 // merge returns a new layout with the buffers of both. The error wraps ErrOverlap.
 func (l layout) merge(added layout) (layout, error) {
 	all := make(layout, 0, len(l)+len(added))

@@ -105,6 +105,32 @@ func TestMooncakeProtocol(t *testing.T) {
 	require.ErrorIs(t, err, protocol.ErrRejected, "only what was registered by address is served")
 }
 
+func TestUnregisterCancelsOwnReads(t *testing.T) {
+	for _, foreign := range []bool{false, true} {
+		a, b := open(t, "127.0.0.1", PeerToPeer), open(t, "127.0.0.1", PeerToPeer)
+		if foreign {
+			unused, err := net.Listen("tcp", "127.0.0.1:0")
+			require.NoError(t, err)
+			front := protocol.NewTarget(disguised{b.host}, nil, unused, b.log)
+			defer front.Close()
+			impl.Of(b.endpoint).HandleForeign(front.ServeHandshake)
+		}
+		source, from := memory(t)
+		copy(source, "hello")
+		require.NoError(t, b.Register([]uint64{from}, []uint64{4096}))
+		local, to := memory(t)
+		for range 50 {
+			require.NoError(t, a.Register([]uint64{to}, []uint64{4096}))
+			pending, err := a.Submit(&Batch{b.Name(), device.Read, []uint64{to}, []uint64{from}, []uint64{5}, nil})
+			require.NoError(t, err)
+			require.NoError(t, a.Unregister([]uint64{to}))
+			clear(local)
+			_ = pending.Wait()
+			require.Equal(t, make([]byte, 5), local[:5], "Mooncake's protocol: %v", foreign)
+		}
+	}
+}
+
 func TestPeerOfPackageTransfer(t *testing.T) {
 	a := open(t, "127.0.0.1", PeerToPeer)
 	b, err := transfer.Open(t.Context(), transfer.Config{Name: "go"})

@@ -66,23 +66,23 @@ func (r *registry) add(addrs, sizes []uint64) error {
 	return nil
 }
 
-// remove unregisters the buffers that begin at the addresses. It also removes the others if one of them is unknown.
-func (r *registry) remove(addrs []uint64) error {
+// remove unregisters the buffers that begin at the addresses, and returns them. It also removes the others if one of them is unknown.
+func (r *registry) remove(addrs []uint64) (gone layout, unknown error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	var unknown error
 	all, removed := slices.Clone(r.layout()), map[uint64]bool{}
 	for _, addr := range addrs {
 		if b := all.at(addr); b != nil && b.addr == addr && !removed[addr] {
 			r.revoke(b)
-			removed[addr] = true
+			removed[addr], gone = true, append(gone, *b)
 		} else if unknown == nil {
 			unknown = fmt.Errorf("no buffer begins at %#x: %w", addr, ErrNotRegistered)
 		}
 	}
 	all = slices.DeleteFunc(all, func(b buffer) bool { return removed[b.addr] })
 	r.current.Store(&all)
-	return unknown
+	gone.sort()
+	return gone, unknown
 }
 
 func (r *registry) revoke(b *buffer) {

@@ -50,13 +50,17 @@ func (e *Engine) Transfer(b *Batch) error {
 	if err != nil {
 		return err
 	}
-	return e.run(b, deadline)
+	ctx, p := e.active.begin(e.ctx, b)
+	defer e.active.end(p)
+	return e.run(ctx, b, deadline)
 }
 
 // Pending is a batch that runs in the background.
 type Pending struct {
-	done chan struct{}
-	err  error
+	batch  *Batch // until it ends
+	cancel context.CancelFunc
+	done   chan struct{}
+	err    error
 }
 
 // Done reports whether the batch has ended.
@@ -80,47 +84,45 @@ func (p *Pending) Wait() error {
 func (e *Engine) Submit(b *Batch) (*Pending, error) {
 	deadline, err := e.deadline(b)
 	if err == nil && e.peers.cached(b.Peer) == nil {
-		_, err = e.refresh(b.Peer, deadline)
+		_, err = e.refresh(e.ctx, b.Peer, deadline)
 	}
 	if err != nil {
 		return nil, err
 	}
 	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification}
-	p := &Pending{done: make(chan struct{})}
+	ctx, p := e.active.begin(e.ctx, own)
 	go func() {
 		defer bug.Caught()
-		defer close(p.done)
+		defer e.active.end(p)
 		defer bug.Returned(&p.err)
-		p.err = e.run(own, deadline)
+		p.err = e.run(ctx, own, deadline)
 	}()
 	return p, nil
 }
 
-func (e *Engine) refresh(name string, deadline time.Time) (*peer, error) {
-	ctx, cancel := context.WithDeadline(e.ctx, deadline)
+func (e *Engine) refresh(ctx context.Context, name string, deadline time.Time) (*peer, error) {
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	return e.peers.refresh(ctx, name)
 }
 
 // run tries what it knows of the peer. If that is out of date, it asks the peer and tries once more.
-func (e *Engine) run(b *Batch, deadline time.Time) (err error) {
-	e.running.RLock()
-	defer e.running.RUnlock()
+func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err error) {
 	if e.ctx.Err() != nil {
 		return transfer.ErrClosed
 	}
 	var first error
 	p := e.peers.cached(b.Peer)
 	if p != nil {
-		if first = e.attempt(p, b, deadline); first == nil {
+		if first = e.attempt(ctx, p, b, deadline); first == nil {
 			return nil
 		} else if !p.outdated(first) {
 			e.peers.replace(b.Peer, nil)
 			return first
 		}
 	}
-	if p, err = e.refresh(b.Peer, deadline); err == nil {
-		err = e.attempt(p, b, deadline)
+	if p, err = e.refresh(ctx, b.Peer, deadline); err == nil {
+		err = e.attempt(ctx, p, b, deadline)
 	}
 	if err != nil && errors.Is(first, device.ErrMayLand) && !errors.Is(err, device.ErrMayLand) {
 		err = fmt.Errorf("%w; a second attempt failed too: %w", first, err)
@@ -141,7 +143,7 @@ func (p *peer) outdated(err error) bool {
 
 var requestPool = sync.Pool{New: func() any { return new([]transfer.Request) }}
 
-func (e *Engine) attempt(p *peer, b *Batch, deadline time.Time) error {
+func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.Time) error {
 	pooled := requestPool.Get().(*[]transfer.Request)
 	requests := slices.Grow((*pooled)[:0], len(b.Sizes))
 	defer func() {
@@ -164,22 +166,22 @@ func (e *Engine) attempt(p *peer, b *Batch, deadline time.Time) error {
 		requests = append(requests, r)
 	}
 	if p.foreign != nil {
-		return e.toMooncake(p, b, requests, deadline)
+		return e.toMooncake(ctx, p, b, requests, deadline)
 	}
-	return e.toSerry(p.native, b, requests, deadline)
+	return toSerry(ctx, p.native, b, requests, deadline)
 }
 
-func (e *Engine) toSerry(p *transfer.Peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
+func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
 	o := transfer.BatchOptions{Timeout: max(time.Until(deadline), 1), UnregisteredLocal: true}
 	if b.Notification != nil {
 		o.Notification = encodeNotification(b.Notification)
 	}
-	return p.Transfer(e.ctx, requests, o)
+	return p.Transfer(ctx, requests, o)
 }
 
 // toMooncake takes requests whose offsets are addresses.
-func (e *Engine) toMooncake(p *peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
-	ctx, cancel := context.WithDeadline(e.ctx, deadline)
+func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	ranges := make([]protocol.Request, len(requests))
 	for i, r := range requests {
@@ -193,7 +195,7 @@ func (e *Engine) toMooncake(p *peer, b *Batch, requests []transfer.Request, dead
 
 // FirstBuffer returns the address of the buffer that a peer has registered first, or 0 if it has none.
 func (e *Engine) FirstBuffer(name string) (uint64, error) {
-	p, err := e.refresh(name, time.Now().Add(e.timeout))
+	p, err := e.refresh(e.ctx, name, time.Now().Add(e.timeout))
 	if err != nil {
 		return 0, err
 	}
@@ -203,7 +205,7 @@ func (e *Engine) FirstBuffer(name string) (uint64, error) {
 // Probe checks that a peer answers.
 func (e *Engine) Probe(name string) error {
 	deadline := time.Now().Add(minTimeout)
-	p, err := e.refresh(name, deadline)
+	p, err := e.refresh(e.ctx, name, deadline)
 	if err != nil || p.foreign == nil {
 		return err
 	}
