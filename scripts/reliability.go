@@ -4,7 +4,7 @@
 //
 //	go run scripts/reliability.go DIR
 //
-// DIR has what make reliability leaves there: sim.json and sim-64.json (serry sim), scenarios.json (serry chaos --scenario all), kills.json
+// DIR has what make reliability leaves there: sim.json and sim-64.json (serry sim; sim-part*.json if a run was continued), scenarios.json (serry chaos --scenario all), kills.json
 // and others of serry chaos, and the output of the tests that explore states and break code (*.log). What is missing is
 // named, and its part of the page stays as it was.
 package main
@@ -130,9 +130,18 @@ func simulation(dir string) (string, error) {
 	if err := cmp.Or(read(dir, "sim.json", &b), read(dir, "sim-64.json", &large)); err != nil {
 		return "", err
 	}
+	runs := []batch{b}
+	parts, _ := filepath.Glob(filepath.Join(dir, "sim-part*.json"))
+	for _, name := range parts {
+		var part batch
+		if err := read(dir, filepath.Base(name), &part); err != nil {
+			return "", err
+		}
+		runs = append(runs, part)
+	}
 	var w strings.Builder
 	fmt.Fprintf(&w, "| command | schedules | violations | distinct end states | operations | views | shared-memory accesses |\n|---|--:|--:|--:|--:|--:|--:|\n")
-	for _, x := range []batch{b, large} {
+	for _, x := range append(runs, large) {
 		command, _, _ := strings.Cut(x.Command, " --json")
 		fmt.Fprintf(&w, "| `%s` | %s | %d | %s | %s | %s | %s |\n", command, thousands(int64(x.Schedules)), x.Violations,
 			thousands(int64(x.Ends)), thousands(x.Operations), thousands(x.Views), thousands(x.Accesses))

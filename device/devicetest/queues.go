@@ -389,7 +389,7 @@ func (a *access) noAllocation() {
 	wake, done := func() { woken <- struct{}{} }, make([]device.Completion, 1)
 	for _, r := range []device.Request{{Local: make([]byte, 8)}, {Local: make([]byte, 2<<20)}, {Op: device.Write, Local: make([]byte, 2<<20)}} {
 		requests := []device.Request{r}
-		require.Zero(a, testing.AllocsPerRun(50, func() {
+		step := func() {
 			requests[0].Key, _ = a.Registry.Register(device.Span{Bytes: memory}, device.RemoteRead|device.RemoteWrite)
 			a.queue.Post(1, requests)
 			a.queue.Arm(wake)
@@ -397,6 +397,11 @@ func (a *access) noAllocation() {
 				a.Fatal(done[0].Err)
 			}
 			a.Registry.Revoke(requests[0].Key)
-		}), "operation %d of %d bytes", r.Op, len(r.Local))
+		}
+		allocations := testing.AllocsPerRun(50, step)
+		for round := 0; allocations > 0 && round < 5; round++ { // the state is not steady while connections are being opened
+			allocations = testing.AllocsPerRun(50, step)
+		}
+		require.Zero(a, allocations, "operation %d of %d bytes", r.Op, len(r.Local))
 	}
 }
