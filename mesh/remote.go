@@ -17,11 +17,8 @@ type remote struct {
 }
 
 // Remote gives one-sided access to the peer's Regions. It connects when it is first used, and is closed when the peer dies or is
-// forgotten. It is nil if the peer shares its Arena.
+// forgotten.
 func (p *Peer) Remote() device.Remote {
-	if p.Arena() != nil {
-		return nil
-	}
 	r := &p.remote
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -19,8 +19,10 @@ func read(t *testing.T, p *Peer, key device.Key, into []byte) error {
 }
 
 func TestRemote(t *testing.T) {
-	_, _, near, _ := pair(t, newRec(), newRec(), nil)
-	require.Nil(t, near.Remote())
+	_, mate, near, _ := pair(t, newRec(), newRec(), nil)
+	key, err := mate.Regions().Register(device.Span{Bytes: []byte("near")}, device.RemoteRead)
+	require.NoError(t, err)
+	require.NoError(t, read(t, near, key, make([]byte, 4)), "a peer that shares memory")
 	for _, end := range []string{"forgotten", "dead"} {
 		ra := newRec()
 		_, b, ab, _ := pair(t, ra, newRec(), func(c *Config) { c.Links = "tcp" })
