@@ -2,6 +2,7 @@ package collectives
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/internal/faultpoint"
 )
@@ -26,9 +27,14 @@ func (o *Op) enterAllToAll(c *Comm) {
 	for _, n := range o.OutParts[:me] {
 		at += n
 	}
-	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
+	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || o.exported(c) || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
 		c.stage(o) // it would be overwritten with what others give
 	}
+}
+
+// exported reports whether a member of another host reads its part in this rank's input.
+func (o *Op) exported(c *Comm) bool {
+	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !c.inlinePart(o, o.InParts[p.Rank]) })
 }
 
 func (o *Op) putColumns(b []byte, me int) {
@@ -113,11 +119,11 @@ func (c *Comm) takeColumns(o *Op, k int) error {
 			}
 			c.keep(&o.out, at, &o.in, o.offs[r], n)
 		default: // of another host: it came whole
-			b := o.parts[r].data
-			if len(b) != n {
-				return c.wrongLength(o, r, len(b), n)
+			q := o.parts[r]
+			if !q.has(n) {
+				return c.wrongLength(o, r, q.length, n)
 			}
-			c.take(&o.out, at, b)
+			c.take(&o.out, at, q.data)
 		}
 		at += n
 	}

@@ -67,7 +67,7 @@ func (a space) Capped() bool { return !a.Uncapped }
 type Blocks struct {
 	*blocks.Pool
 	c  *Comm
-	op *Op // whose Fill or Take is running
+	op *Op // whose Fill, fetch or Take is running
 }
 
 // Blocks returns the group's blocks.
@@ -78,8 +78,39 @@ func (x *Blocks) Lend(b *blocks.Block) {
 	b.Loan = blocks.Loan{Version: x.op.Ver, Seq: x.op.Seq, Slot: x.op.slot, Provisional: x.op.Provisional}
 }
 
+// Attach lets the ranks of other hosts read b, a part of a lent block, in this exchange. It may be called only from Fill, and an
+// exchange has one attachment.
+func (x *Blocks) Attach(b []byte) { x.op.remote.attached = b }
+
+// OnAttached has fetch called before Take if a rank of another host has attached something. fetch gets the parts that Take will get,
+// before the exchange is decided. It may be called only from Fill.
+func (x *Blocks) OnAttached(fetch func(parts [][]byte)) {
+	if len(x.op.Ver.remotes) > 0 {
+		x.op.remote.fetch = fetch
+	}
+}
+
+// Attached reports whether a rank of another host has attached n bytes from offset on. It may be called only from fetch and Take.
+func (x *Blocks) Attached(rank int, offset, n uint64) bool {
+	q := x.op.parts[rank]
+	return q != nil && offset <= q.attached.length && n <= q.attached.length-offset
+}
+
+// Read fills dst from the attachment of a rank, which has that range, by the time Take is called. It may be called only from fetch,
+// and dst must stay valid until the exchange has ended.
+func (x *Blocks) Read(rank int, offset uint64, dst []byte) {
+	if len(dst) > 0 {
+		x.c.readAttached(x.op, rank, offset, dst)
+	}
+}
+
+// Inline reports whether n bytes for a rank of another host are better sent in its part than attached.
+func (x *Blocks) Inline(n int) bool {
+	return n <= min(x.c.cfg.InlineBytes, maxInlinePart) || x.c.cfg.Regions == nil
+}
+
 // Arena returns the shared memory of a rank in this exchange, or nil if it is on another host. It may be called only from
-// Take, and the memory may be read only until Take returns.
+// Fill, fetch and Take, and the memory may be read only until Take returns.
 func (x *Blocks) Arena(rank int) []byte {
 	if p := x.op.Ver.peers[rank]; p != nil {
 		return p.Arena

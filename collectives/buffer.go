@@ -33,6 +33,14 @@ func (b *buffer) find(off, n int) []byte {
 	return p[:min(n, len(p))]
 }
 
+// locate is at, and also returns the piece in which the bytes lie.
+func (b *buffer) locate(off, n int) (part, piece []byte) {
+	if part = b.at(off, n); len(part) == 0 {
+		return nil, nil
+	}
+	return part, b.piece(b.i)
+}
+
 // read copies the bytes from off on.
 func (b *buffer) read(dst []byte, off int) {
 	for len(dst) > 0 {

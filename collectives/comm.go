@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
@@ -19,10 +20,11 @@ type Member struct {
 	Rank  int // in the group
 	Slot  int
 	Inc   uint32
-	Arena []byte                    // its arena, if we share memory; nil: its data comes in frames
+	Arena []byte                    // its arena, if we share memory; nil: it is on another host
 	Send  func(*device.Frame) error // nil for ourselves
 
-	Private Private // nil: no operation with it goes in a single copy
+	Remote  device.Remote // reads its Config.Regions; schedules need it for members of this host too
+	Private Private       // nil: no operation with it goes in a single copy
 
 	// What plans are chosen by (plan.Member): all members must have the same of it.
 	Host  uint64
@@ -34,6 +36,8 @@ type peer struct {
 	Member
 	area atomic.Pointer[area]
 	done atomic.Uint64 // remote: completed-through, as it last said
+
+	idleQueues []device.Queue // of Remote; the driver's
 }
 
 // completed notes that it has come so far.
@@ -97,6 +101,12 @@ type Config struct {
 	// MaxExchange lets an Exchange give so many bytes even if the slots are smaller. Its parts then lie in a block.
 	MaxExchange int
 
+	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none;
+	// without it, no part of a one-shot operation may exceed a frame.
+	Regions device.Registry
+	// InlineBytes is the size up to which data for another host travels in a frame instead (default and most: plan.InlineBytes).
+	InlineBytes int
+
 	Plan     plan.ID // forced
 	AnyOrder bool
 	Log      *slog.Logger // is told each choice of a plan once; may be nil
@@ -115,6 +125,8 @@ type Comm struct {
 	dec   Word
 	gen   Word32
 	sleep Word32
+
+	parking parking
 
 	cur   atomic.Pointer[Version]
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
@@ -136,6 +148,12 @@ type Comm struct {
 	run      run
 	outgoing device.Frame
 
+	described    atomic.Uint64 // counts the frames that have brought extents
+	idleReads    []*read
+	completion   [1]device.Completion
+	onCompletion func() // notify
+	warned       time.Duration
+
 	mu       sync.Mutex // guards what follows
 	inbox    map[inKey]*part
 	holds    map[inKey]struct{}
@@ -148,6 +166,9 @@ type Comm struct {
 func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	// What is retained must be whole: in the slot for those of the host, in one frame for whom it is forwarded to.
 	cfg.Retain = min(cfg.Retain, cfg.Shape.eager(), wire.MaxPayload-callBytes)
+	if cfg.InlineBytes <= 0 || cfg.InlineBytes > plan.InlineBytes {
+		cfg.InlineBytes = plan.InlineBytes
+	}
 	m := cfg.Arena.Memory
 	if m == nil {
 		m = machine{}
@@ -172,6 +193,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		srcs: make([][]byte, cfg.Shape.Size), inbox: map[inKey]*part{}, holds: map[inKey]struct{}{}, told: done,
 		messages: map[messageKey]message{},
 	}
+	c.onCompletion, c.parking.wakes = c.notify, make(chan struct{}, 1)
 	c.blocks = Blocks{Pool: blocks.NewPool(space{cfg.Arena}, readers{c}), c: c}
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)

@@ -95,6 +95,7 @@ func (c *Comm) still(o *Op) bool {
 
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
+	o.remote.end() // before the slot and the blocks may be used again
 	if o.lending.size != nil {
 		c.noteWay(o)
 	}

@@ -21,13 +21,21 @@ type inKey struct {
 // part is what one remote rank contributes to one operation for us: the call and the bytes. It is retained until every
 // member of its version has completed the operation, so that it can be forwarded to one that lacks it.
 type part struct {
-	h     header
-	set   uint64 // digest of the set that its sender has for the version
-	data  []byte
-	total int // of data; -1: not known yet
+	h      header
+	set    uint64 // digest of the set that its sender has for the version
+	length int
+	data   []byte // nil: inPlace, or it was not read because its length is wrong
+
+	extents  []byte // where its bytes are, until the driver starts to read them
+	attached extent // a block of the sender that it refers to
+	reading  bool   // the bytes, or those needed of the block, have not arrived yet
+	inPlace  bool   // the bytes were read into the output
 }
 
-func (p *part) complete() bool { return p != nil && p.total >= 0 && len(p.data) == p.total }
+func (p *part) complete() bool { return p != nil && !p.reading }
+
+// has reports whether the part has brought n bytes.
+func (p *part) has(n int) bool { return p.length == n && (p.inPlace || len(p.data) == n) }
 
 // maxPart bounds what one rank may contribute to one operation.
 const maxPart = 1 << 40
@@ -57,7 +65,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 		c.answer(rank, f)
 		return
 	}
-	c.nudge()
+	c.notify()
 }
 
 // stale says that nobody here needs the operation any more: it lies behind a cut of its version.
@@ -75,31 +83,51 @@ func (c *Comm) deposit(rank int, f *device.Frame) {
 	done := c.own.done.Load()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.stale(f.Version, f.Seq) || f.Total < callBytes || f.Total > maxPart {
+	if c.stale(f.Version, f.Seq) || len(f.Payload) < callBytes {
 		return
 	}
 	if f.Seq > done+uint64(c.cfg.Shape.Depth) {
 		return // nobody publishes that before we have completed more: it is no peer of ours that runs this protocol
 	}
 	k := inKey{rank, f.Version, f.Seq, f.Phase}
-	p := c.inbox[k]
-	if p.complete() {
+	if c.inbox[k] != nil {
 		return // forwarded twice
 	}
-	b := f.Payload
-	if f.Offset == 0 {
-		if len(b) < callBytes {
-			return
-		}
-		p = c.spare.part(int(f.Total) - callBytes)
-		p.set = f.SetDigest
-		p.h.get(b)
-		c.inbox[k] = p
-		b = b[callBytes:]
-	} else if p == nil || f.Offset != uint64(callBytes+len(p.data)) {
-		return // of a forwarding that began before another completed
+	p := c.spare.part()
+	if !p.parse(f, &c.spare) {
+		c.spare.put(p)
+		return
 	}
-	p.data = append(c.spare.grow(p.data, len(b), p.total), b...)
+	if c.inbox[k] = p; p.reading {
+		c.described.Add(1)
+	}
+}
+
+// parse fills an empty part from a frame that has a call, and reports whether the rest is well formed.
+func (p *part) parse(f *device.Frame, memory *spare) bool {
+	p.set = f.SetDigest
+	p.h.get(f.Payload)
+	b := f.Payload[callBytes:]
+	if f.Flags&flagAttached != 0 {
+		if len(b) < extentBytes {
+			return false
+		}
+		p.attached, b = parseExtent(b), b[extentBytes:]
+	}
+	if f.Flags&flagExtents != 0 {
+		p.extents, p.length, p.reading = append(p.extents, b...), extents{list: b}.length(), true
+		return p.length > 0
+	}
+	p.data = memory.get(len(b))
+	p.length = copy(p.data, b)
+	return true
+}
+
+// announced returns the part of a rank for an operation, complete or not.
+func (c *Comm) announced(rank int, o *Op) *part {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.inbox[inKey{rank, o.Ver.Epoch, o.Seq, o.Phase}]
 }
 
 func (c *Comm) lookup(rank int, v, seq uint64, phase uint8) *part {
@@ -200,7 +228,7 @@ func (c *Comm) answer(to int, f *device.Frame) {
 func (c *Comm) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if p := c.inbox[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && p.total <= wire.MaxPayload {
+	if p := c.inbox[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && len(p.data) == p.length && p.length <= wire.MaxPayload {
 		return p.h, append([]byte{}, p.data...)
 	}
 	return h, nil

@@ -11,7 +11,8 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot.
+// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, by a read (bulk.go), or
+// through the slot.
 // A step that has to wait returns for whom.
 
 // messageKey names a message. It has all that sender and receiver must agree on, so that one of another call is never taken.
@@ -20,9 +21,13 @@ type messageKey struct {
 	version, seq, set, call, offset uint64
 }
 
+// released is set in the phase of a key that names the confirmation of a message.
+const released = 1 << 8
+
 type message struct {
 	*device.Buffer
 	total uint64
+	flags uint8
 }
 
 // file keeps a message until its step takes it.
@@ -31,12 +36,46 @@ func (c *Comm) file(rank int, f *device.Frame) {
 		return
 	}
 	k := messageKey{uint64(rank), uint64(f.Tag), uint64(f.Phase), f.Version, f.Seq, f.SetDigest, f.CallDigest, f.Offset}
-	m := message{f.Keep(), f.Total - f.Offset}
+	if f.Flags&flagReleased != 0 {
+		k.phase |= released
+	}
+	m := message{f.Keep(), f.Total - f.Offset, f.Flags}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.stale(k.version, k.seq) {
 		c.messages[k] = m
 	}
+	if m.flags&flagExtents != 0 {
+		c.described.Add(1)
+	}
+}
+
+func (c *Comm) message(k messageKey) (message, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m, ok := c.messages[k]
+	return m, ok
+}
+
+// forget removes a message, whose buffer is the caller's from then on.
+func (c *Comm) forget(k messageKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.messages, k)
+}
+
+// key names the message that the peer of a step sends.
+func (r *run) key(l *lane, s *plan.Step) messageKey {
+	o := r.o
+	return messageKey{uint64(s.Peer), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest, uint64(l.wave * r.piece)}
+}
+
+// frame is an empty frame for the peer of a step.
+func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
+	f := r.c.frameOf(r.o, wire.KindStep)
+	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
+	f.Total = f.Offset
+	return f
 }
 
 // skips says that a message of n bytes is left out.
@@ -57,15 +96,15 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 	if s.Stage != 0 && p.Arena != nil || r.skips(l, s, n) {
 		return nil
 	}
-	f := c.frameOf(r.o, wire.KindStep)
-	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
-	f.Total = f.Offset + uint64(n+rest)
-	if len(s.Values) == 1 {
-		val := &l.values[s.Values[0]]
-		if f.Payload = val.b; val.callers {
-			f.Loan = &r.loan
+	f := r.frame(l, s)
+	switch f.Total += uint64(n + rest); {
+	case !c.inline(r.o, n) && !r.carries(s, plan.Cell):
+		if r.describe(l, s, f) != nil {
+			return p
 		}
-	} else {
+	case len(s.Values) == 1:
+		f.Payload = l.values[s.Values[0]].b
+	default:
 		f.Payload = c.frame(n)[:0]
 		for _, v := range s.Values {
 			f.Payload = append(f.Payload, l.values[v].b...)
@@ -75,17 +114,17 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 		c.again(fullWait)
 		return p
 	}
+	if f.Flags&flagRelease != 0 {
+		l.unconfirmed = append(l.unconfirmed, s)
+	}
 	faultpoint.Hit(faultpoint.PublishMid)
 	return nil
 }
 
 func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 	c, o, p := r.c, r.o, r.o.Ver.peers[s.Peer]
-	cells, n, total := r.carries(s, plan.Cell), 0, 0
-	for i := 0; i < len(s.Values) && !cells; i++ {
-		size, rest := r.expected(l, s.Values[i])
-		n, total = n+size, total+size+rest
-	}
+	cells := r.carries(s, plan.Cell)
+	n, total := r.expectedAll(l, s)
 	if r.skips(l, s, n) {
 		return nil, nil
 	}
@@ -97,10 +136,22 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		l.values[s.Values[0]] = operand{b: r.place(l, slot, s.Values[0])[:n], rest: total - n}
 		return nil, nil
 	}
-	k := messageKey{uint64(p.Rank), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest, uint64(l.wave * r.piece)}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	m, ok := c.messages[k]
+	if n > c.cfg.InlineBytes {
+		r.readAhead(l)
+	}
+	k := r.key(l, s)
+	m, ok := c.message(k)
+	if ok && m.flags&flagExtents != 0 && l.readOf(l.step) == nil {
+		if err := r.startRead(l, l.step, m); err != nil {
+			return nil, err
+		}
+	}
+	if l.readOf(l.step) != nil {
+		if r.finishRead(l, s) {
+			return nil, nil
+		}
+		return p, nil
+	}
 	if !ok {
 		return p, nil
 	}
@@ -118,7 +169,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		}
 		l.values[v], b = operand{b: b[:size:size], rest: rest}, b[size:]
 	}
-	delete(c.messages, k)
+	c.forget(k)
 	l.buffers = append(l.buffers, m.Buffer)
 	return nil, nil
 }
@@ -128,6 +179,18 @@ func (r *run) expected(l *lane, v int32) (n, rest int) {
 	x := r.s.Values[v]
 	_, n, rest = r.span(l, x.Form, r.blocks[x.Block].len)
 	return n, rest
+}
+
+// expectedAll is the bytes of the message of a Recv step, and their sum with those of the later waves. It is 0 for cells.
+func (r *run) expectedAll(l *lane, s *plan.Step) (n, total int) {
+	if r.carries(s, plan.Cell) {
+		return 0, 0
+	}
+	for _, v := range s.Values {
+		size, rest := r.expected(l, v)
+		n, total = n+size, total+size+rest
+	}
+	return n, total
 }
 
 // A cell (plan.Cell):

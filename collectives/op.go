@@ -70,7 +70,6 @@ type Op struct {
 	column    int // parted operations: where in a chunk of a rank after it that lies which is for this rank
 	arrived   int
 	sentTo    int
-	sentOff   int
 	held      int           // remote members that have been told that we hold all, and one: the local ones
 	asked     time.Duration // when we last asked for what a lost member owed us
 	asks      int           // how often
@@ -78,6 +77,7 @@ type Op struct {
 	decided   bool
 	pulled    bool
 	lending   lending
+	remote    remote
 
 	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
 	pool    *blocks.Pool  // which it goes back to
@@ -102,6 +102,9 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	}
 	o.Seq, o.slot = seq, c.slotOf(seq, o.Phase)
 	o.enter(c, v)
+	if len(v.remotes) > 0 {
+		return c.fitsFrames(o)
+	}
 	return nil
 }
 
@@ -146,6 +149,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 		c.own.completing.Store(n)
 	}
 	o.Ver, o.Err = v, nil
+	o.remote.end()
 	o.lending.takeBack()
 	o.lending = lending{open: o.copies() >= c.cfg.Shape.leastLent()}
 	o.header(&o.h, c.cfg.Rank, o.Phase)
@@ -165,7 +169,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	if o.Kind == AllToAll {
 		o.h.balance = o.balanceOf(c.cfg.Rank, &v.Ranks)
 	}
-	o.published, o.consumed, o.rounds, o.arrived, o.sentTo, o.sentOff = 0, 0, 0, 0, 0, 0
+	o.published, o.consumed, o.rounds, o.arrived, o.sentTo = 0, 0, 0, 0, 0
 	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct, o.sealed = 0, 0, false, false, false, false, false, false
 	if o.run != nil {
 		o.run.end()
@@ -236,8 +240,10 @@ func (c *Comm) chunksOf(k Kind, n int) int {
 	return (n + chunk - 1) / chunk
 }
 
-// End forgets the buffers of an operation that is over.
+// End forgets the buffers of an operation that is over. Its reads are cancelled, and other hosts cannot read it any more; so the
+// first half of a pair must not end before the second.
 func (o *Op) End() {
+	o.remote.end()
 	o.lending.takeBack()
 	if o.run != nil {
 		o.run.end()
@@ -272,7 +278,7 @@ func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.V
 
 // Brief says that members of other hosts take part, and that no step of it takes long.
 func (o *Op) Brief() bool {
-	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
+	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
 }
 
 // Quiet says that nobody waits for this rank any more in the operation, until the next one.
@@ -310,6 +316,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	if !head {
 		return blockedOr(moved)
 	}
+	if len(v.remotes) > 0 && c.readParts(o) {
+		moved = true
+	}
 	st := c.arrive(o)
 	if st == Mismatch {
 		return st
@@ -337,6 +346,14 @@ func (c *Comm) Step(o *Op, head bool) Status {
 			return blockedOr(moved) // those whose parts do not fit say so
 		}
 		o.balanced = true
+	}
+	if o.remote.fetch != nil {
+		if err := c.fetch(o); err != nil {
+			return c.misfit(o, err)
+		}
+	}
+	if len(o.remote.reads) > 0 {
+		return blockedOr(moved)
 	}
 	if !o.decided && !o.Provisional {
 		if !agreed && !c.heldByAll(o) || !c.decide(o) {
@@ -418,16 +435,18 @@ func (c *Comm) arrive(o *Op) Status {
 		}
 		var h header
 		if p.Arena == nil {
-			q := c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase)
+			q := c.announced(p.Rank, o)
 			if q == nil {
 				return Blocked
 			}
-			o.parts[p.Rank] = q
 			if q.set != v.digest {
 				o.Err = fmt.Errorf("operation %d: set: rank %d has another set of members for version %d than rank %d", o.Seq, p.Slot, v.Epoch, c.cfg.Slots[c.cfg.Rank])
 				return Mismatch
 			}
-			h = q.h
+			if h = q.h; h.digest == o.h.digest && q.reading {
+				return Blocked
+			}
+			o.parts[p.Rank] = q
 		} else {
 			a, err := c.bind(p)
 			if err != nil {

@@ -112,7 +112,8 @@ func TestLargeSlots(t *testing.T) {
 
 // runSizes runs each operation twice with contributions of these sizes.
 func runSizes(t *testing.T, hosts, size, slot int, bytes ...int) {
-	w := newSim(t, hosts, size, Shape{SlotBytes: slot, Depth: 3, Lanes: 1})
+	w := &sim{setup: setup{inline: slot / 2}}
+	w.build(t, hosts, size, Shape{SlotBytes: slot, Depth: 3, Lanes: 1}, func(int) Memory { return nil })
 	r := rand.New(rand.NewPCG(uint64(size), uint64(hosts)))
 	for _, kind := range kinds {
 		for _, n := range bytes {
@@ -186,6 +187,7 @@ func schedule(t testing.TB, seed uint64) {
 	if r.IntN(2) == 0 {
 		w.plan, w.aloof = plan.ID(r.IntN(int(plan.Rabenseifner))), r.IntN(4) == 0
 	}
+	w.inline = []int{0, 1, 500}[r.IntN(3)]
 	w.build(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1}, func(int) Memory { return nil })
 	w.rnd = r
 	w.mayLend(seed%3 == 0, failsOneIn(r, 30))

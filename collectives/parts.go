@@ -163,7 +163,7 @@ func (o *Op) enterParts(c *Comm) {
 	o.single = o.spread == 1
 	o.rounds, o.chunks, o.column = o.spread, 1, 0
 	if len(o.Ver.locals) == 0 {
-		o.rounds = 1 // what comes in frames is taken whole
+		o.rounds = 1 // what comes from other hosts is taken whole
 	}
 	own, at := 0, 0 // where in the input that lies which this rank gives to itself; where in the output it belongs
 	switch o.Kind {
@@ -327,7 +327,7 @@ func (c *Comm) takeParts(o *Op, k int) error {
 func (c *Comm) collectPart(o *Op, r, at, n, k int) error {
 	lo, hi := o.piece(n, k)
 	switch p := o.Ver.peers[r]; {
-	case lo == hi:
+	case lo == hi, o.inPlace(r):
 	case p == nil:
 		o.out.zero(at+lo, hi-lo)
 	case r == c.cfg.Rank:
@@ -345,11 +345,11 @@ func (c *Comm) collectPart(o *Op, r, at, n, k int) error {
 // from is what another rank gives to this one in round k: the bytes from lo to hi of a part of n.
 func (c *Comm) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
 	if p.Arena == nil {
-		b := o.parts[p.Rank].data
-		if len(b) != n {
-			return nil, c.wrongLength(o, p.Rank, len(b), n)
+		q := o.parts[p.Rank]
+		if !q.has(n) {
+			return nil, c.wrongLength(o, p.Rank, q.length, n)
 		}
-		return b[lo:hi], nil
+		return q.data[lo:hi], nil
 	}
 	s := c.slot(p.area.Load(), o)
 	b, at := s.data, o.column

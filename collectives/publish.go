@@ -1,8 +1,6 @@
 package collectives
 
 import (
-	"errors"
-
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/wire"
@@ -143,42 +141,6 @@ func (c *Comm) acked(o *Op, n int) bool {
 	return o.consumed >= n
 }
 
-// sendParts sends each remote member its part, as far as the links take it.
-func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
-	for o.sentTo < len(o.Ver.remotes) {
-		p := o.Ver.remotes[o.sentTo]
-		src, from, n := c.partFor(o, s, p.Rank)
-		total := callBytes + n
-		for {
-			f := c.frameOf(o, wire.KindData)
-			f.Offset, f.Total = uint64(o.sentOff), uint64(total)
-			if o.sentOff == 0 {
-				f.Payload = c.frame(min(total, wire.MaxPayload))
-				src.read(f.Payload[callBytes:], from)
-				o.h.put(f.Payload)
-			} else {
-				at := o.sentOff - callBytes
-				m := min(n-at, wire.MaxPayload)
-				if f.Payload = src.at(from+at, m); len(f.Payload) < m { // it lies in several pieces
-					f.Payload = c.frame(m)
-					src.read(f.Payload, from+at)
-				}
-			}
-			if err := c.send(p, f); errors.Is(err, device.ErrFull) {
-				c.again(fullWait)
-				return moved
-			}
-			moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back
-			if o.sentOff += len(f.Payload); o.sentOff >= total {
-				break
-			}
-		}
-		o.sentTo++
-		o.sentOff = 0
-	}
-	return moved
-}
-
 // frameOf is a frame of an operation, until the next call: the driver has one, so that none is allocated.
 func (c *Comm) frameOf(o *Op, kind wire.Kind) *device.Frame {
 	c.outgoing = device.Frame{Header: wire.Header{
@@ -189,27 +151,8 @@ func (c *Comm) frameOf(o *Op, kind wire.Kind) *device.Frame {
 
 // frame is scratch for a payload of n bytes.
 func (c *Comm) frame(n int) []byte {
-	if len(c.buf) < n {
+	if cap(c.buf) < n {
 		c.buf = make([]byte, n)
 	}
 	return c.buf[:n]
-}
-
-// partFor says where that lies which a member of another host gets: n bytes of src from off on.
-func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
-	switch {
-	case o.Kind == AllToAll:
-		return o.in, o.offs[to], o.InParts[to]
-	case o.Kind.parted():
-		off, n = o.forRank(c.cfg.Rank, to)
-		return o.in, off, n
-	case o.Kind == Exchange || o.single:
-		src.one = o.ownParts(s)
-	default:
-		src = o.in
-	}
-	if o.InParts != nil {
-		return src, o.offs[to], o.InParts[to]
-	}
-	return src, 0, int(o.h.length)
 }

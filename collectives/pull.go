@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/vec"
 )
 
-// allSingle says that every contribution of the operation lies whole in a slot or has come whole in frames, so that it is
+// allSingle says that every contribution of the operation lies whole in a slot or has come whole from another host, so that it is
 // pulled at once, after the decision. Otherwise it is consumed in rounds of one chunk of each member, before it.
 func (c *Comm) allSingle(o *Op) bool {
 	if len(o.Ver.locals) == 0 || o.Kind == Exchange || o.Kind == Barrier {
@@ -42,8 +42,13 @@ func (c *Comm) headOf(o *Op, p *peer) (h header, ok bool) {
 	return h, true
 }
 
-// whole returns the contribution of rank r, nil if r is not active or if it is ours and lies in our input alone. For Exchange it
-// is the part for us.
+// inPlace reports whether the contribution of rank r was read straight into the output.
+func (o *Op) inPlace(r int) bool {
+	return len(o.Ver.remotes) > 0 && o.parts[r] != nil && o.parts[r].inPlace
+}
+
+// whole returns the contribution of rank r, nil if r is not active, if it is ours and lies in our input alone, or if it is in
+// place. For Exchange it is the part for us.
 func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 	p := o.Ver.peers[r]
 	if p == nil {
@@ -57,7 +62,12 @@ func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 		}
 		s = c.slot(c.own, o)
 	case p.Arena == nil:
-		return o.parts[r].data, nil
+		q := o.parts[r]
+		if q.data == nil && !q.inPlace {
+			_, n, _ := c.destination(o, r, q.length)
+			return nil, c.wrongLength(o, r, q.length, n)
+		}
+		return q.data, nil
 	default:
 		s = c.slot(p.area.Load(), o)
 	}
@@ -109,6 +119,9 @@ func (c *Comm) pull(o *Op) error {
 			c.keep(&o.out, 0, &o.in, 0, o.Call.out)
 			return nil
 		}
+		if o.inPlace(o.Root) {
+			return nil
+		}
 		b, err := c.whole(o, o.Root)
 		if err == nil && len(b) != o.Call.out {
 			err = c.wrongLength(o, o.Root, len(b), o.Call.out)
@@ -141,6 +154,7 @@ func (c *Comm) pull(o *Op) error {
 			o.out.zero(at, n)
 		case r == c.cfg.Rank && (!o.single || n >= pageBytes && (o.keeps(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
 			c.keep(&o.out, at, &o.in, 0, n)
+		case o.inPlace(r):
 		case len(b) != n:
 			return c.wrongLength(o, r, len(b), n)
 		case o.Outs == nil:
@@ -220,7 +234,7 @@ func (c *Comm) given(o *Op, r int) int {
 	case r == c.cfg.Rank:
 		return o.InParts[r]
 	case p.Arena == nil:
-		return len(o.parts[r].data)
+		return o.parts[r].length
 	default:
 		return int(le.Uint64(c.slot(p.area.Load(), o).counts[16*c.cfg.Rank+8:]))
 	}
@@ -262,7 +276,11 @@ func (c *Comm) takeAll(o *Op) (moved bool, err error) {
 					return false, nil
 				}
 			}
-			n = max(n, c.chunksOf(o.Kind, len(o.parts[p.Rank].data)))
+			b, err := c.whole(o, p.Rank)
+			if err != nil {
+				return false, err
+			}
+			n = max(n, c.chunksOf(o.Kind, len(b)))
 		}
 		o.rounds = n
 	}

@@ -1,6 +1,7 @@
 package collectives
 
 import (
+	"math"
 	"slices"
 
 	"github.com/serry-project/serry/collectives/plan"
@@ -21,7 +22,6 @@ type run struct {
 	waves  int
 	first  int // the oldest wave that is not over
 	lanes  [plan.MostLanes]lane
-	loan   device.Loan // of the caller's memory
 	srcs   [][]byte
 }
 
@@ -37,13 +37,20 @@ type lane struct {
 	wave, step int
 	values     []operand
 	buffers    []*device.Buffer // in which they lie
+
+	exports     exports      // of those buffers, and of slots
+	unconfirmed []*plan.Step // the sends that refer to them
+	reads       []stepRead
+	seen        uint64 // Comm.described at the last readAhead
+	lookAgain   int    // the step from which its window needs to move
 }
 
 // operand is the bytes of a plan.Value.
 type operand struct {
-	b       []byte
-	rest    int  // bytes of it in later waves
-	callers bool // it lies in the caller's memory, so that it can be lent
+	b      []byte
+	rest   int    // bytes of it in later waves
+	whole  []byte // the piece of the caller's memory in which it lies, or nil
+	stored bool   // it was read into its place in the output
 }
 
 // begin makes ready for an operation.
@@ -57,13 +64,13 @@ func (r *run) begin(c *Comm, o *Op) error {
 	if !r.worksInPlace() {
 		c.stage(o)
 	}
-	r.loan.Lasting = !c.retains(o)
 	r.cut()
-	r.piece = r.s.Piece(o.widen)
+	if r.piece = r.s.Piece(o.widen); !c.inline(o, math.MaxInt) {
+		r.piece = r.s.ReadPiece(o.widen)
+	}
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
 	}
-	r.loan.More = r.waves > r.s.Lanes // the frames of several waves go in one write
 	return nil
 }
 
@@ -133,9 +140,8 @@ func (r *run) cut() {
 	}
 }
 
-// abandon makes the schedule over, wherever it stands: from here on no link reads the caller's memory.
+// abandon makes the schedule over, wherever it stands: from here on no read writes the caller's memory.
 func (r *run) abandon() {
-	r.loan.End()
 	for i := range r.lanes[:min(r.waves, r.s.Lanes)] {
 		r.lanes[i].clear()
 	}
@@ -151,6 +157,12 @@ func (r *run) end() {
 }
 
 func (l *lane) clear() {
+	for _, x := range l.reads {
+		x.free()
+	}
+	clear(l.reads)
+	l.exports.revoke()
+	l.reads, l.unconfirmed, l.seen, l.lookAgain = l.reads[:0], l.unconfirmed[:0], 0, 0
 	for _, b := range l.buffers {
 		b.Free()
 	}
@@ -207,11 +219,15 @@ func (r *run) steps(l *lane) (err error) {
 			r.sum(l, s)
 		}
 		if awaited != nil {
-			r.c.awaits[l.wave%r.s.Lanes].Store(stampOf(r.o.Ver.Epoch, r.o.Seq)<<stampShift | uint64(awaited.Slot))
+			r.await(l, awaited)
 		}
 		if awaited != nil || err != nil {
 			return err
 		}
+	}
+	if p := r.awaitReaders(l); p != nil {
+		r.await(l, p)
+		return nil
 	}
 	if r.s.Place > 0 {
 		r.reach(l, plan.Stages)
@@ -220,6 +236,11 @@ func (r *run) steps(l *lane) (err error) {
 	l.clear()
 	l.wave += r.s.Lanes
 	return nil
+}
+
+// await records for whom a wave waits.
+func (r *run) await(l *lane, p *peer) {
+	r.c.awaits[l.wave%r.s.Lanes].Store(stampOf(r.o.Ver.Epoch, r.o.Seq)<<stampShift | uint64(p.Slot))
 }
 
 // span is where a wave's piece begins in a block of that length; its bytes in a form other than Cell, and those that follow.
@@ -245,7 +266,8 @@ func (r *run) load(l *lane, v int32) {
 		return
 	}
 	at, n, rest := r.span(l, x.Form, b.inLen)
-	if l.values[v] = (operand{b.in.at(b.inAt+at, n), rest, true}); len(l.values[v].b) < n { // it lies in several pieces
+	part, whole := b.in.locate(b.inAt+at, n)
+	if l.values[v] = (operand{b: part, rest: rest, whole: whole}); len(part) < n { // it lies in several pieces
 		l.values[v] = operand{b: l.scratch(n), rest: rest}
 		b.in.read(l.values[v].b, b.inAt+at)
 	}
@@ -256,7 +278,7 @@ func (r *run) store(l *lane, s *plan.Step) error {
 	for _, v := range s.Values {
 		x, val := r.s.Values[v], &l.values[v]
 		b := &r.blocks[x.Block]
-		if len(val.b) == 0 {
+		if len(val.b) == 0 || val.stored {
 			continue
 		}
 		if x.Form == plan.Cell {
@@ -268,12 +290,12 @@ func (r *run) store(l *lane, s *plan.Step) error {
 			continue
 		}
 		at := b.at + l.wave*r.piece
-		switch dst := out.at(at, len(val.b)); {
+		switch dst, whole := out.locate(at, len(val.b)); {
 		case x.Input: // in place, nothing is written
 			r.c.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
 		case x.Read && len(dst) == len(val.b): // it stays in the cache, and is passed on from there without a copy
 			vec.Copy(dst, val.b)
-			val.b, val.callers = dst, true
+			val.b, val.whole = dst, whole
 		default:
 			r.c.take(out, at, val.b)
 		}
@@ -288,10 +310,12 @@ func (r *run) sum(l *lane, s *plan.Step) {
 	at, n, rest := r.span(l, x.Form, b.len)
 	if n == 0 || len(terms) == 1 && o.widen == 1 {
 		*val = l.values[terms[0]]
+		val.stored = false
 		return
 	}
 	if s.Do == plan.SumStore {
-		*val = operand{o.out.at(b.at+at, n), rest, true}
+		*val = operand{rest: rest}
+		val.b, val.whole = o.out.locate(b.at+at, n)
 	}
 	if len(val.b) < n {
 		*val = operand{b: l.scratch(n), rest: rest}
@@ -315,7 +339,7 @@ func (r *run) sum(l *lane, s *plan.Step) {
 		vec.Finish(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
 	}
 	clear(srcs)
-	if r.srcs = srcs; s.Do == plan.SumStore && !val.callers {
+	if r.srcs = srcs; s.Do == plan.SumStore && val.whole == nil {
 		r.c.take(&o.out, b.at+at, val.b)
 	}
 	faultpoint.Hit(faultpoint.PullMid)

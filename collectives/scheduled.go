@@ -135,7 +135,6 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 	if !c.decide(o) {
 		return blockedOr(moved)
 	}
-	r.loan.Received = !c.retains(o) // the completion hop has said so, to us or to whom the cut follows
 	r.end()
 	for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
 		p.completed(o.Seq - 1)
@@ -212,8 +211,8 @@ func (c *Comm) announce(o *Op) {
 func (c *Comm) retain(o *Op) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	p := c.spare.part(o.Call.out)
-	p.h, p.data = o.h, p.data[:p.total]
+	p := c.spare.part()
+	p.h, p.length, p.data = o.h, o.Call.out, c.spare.get(o.Call.out)
 	o.out.read(p.data, 0)
 	c.inbox[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }

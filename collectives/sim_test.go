@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	devsim "github.com/serry-project/serry/device/sim"
 
 	"github.com/stretchr/testify/require"
 )
@@ -23,7 +24,8 @@ type sim struct {
 	shape Shape
 	ranks []*simRank
 	wire  [][]device.Frame // by from*n+to: in order
-	sent  int              // bytes of payloads
+	reads []func()         // one-sided traffic under way, in no order
+	sent  int              // bytes of payloads, and of responses to reads
 	epoch uint64
 	todo  []*simInstall
 	lost  map[int]bool
@@ -35,20 +37,22 @@ type setup struct {
 	aloof    bool                      // rank 1 shares no memory with its host after all
 	plan     plan.ID
 	anyOrder bool
+	inline   int // Config.InlineBytes
 }
 
 // testCosts put the sizes at which plans change among those of the tests.
 var testCosts = plan.Costs{Hop: 20, Copy: 0.03, Reduce: 0.03, Latency: 2000, Message: 100, Byte: 0.3, Wire: 0.3}
 
 type simRank struct {
-	w     *sim
-	rank  int
-	host  int
-	mem   []byte
-	comm  *Comm
-	dead  bool
-	seq   uint64 // issued
-	queue []*Op
+	w       *sim
+	rank    int
+	host    int
+	mem     []byte
+	regions *devsim.Registry
+	comm    *Comm
+	dead    bool
+	seq     uint64 // issued
+	queue   []*Op
 }
 
 // programBytes of each arena are for the program.
@@ -84,7 +88,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 	}
 	var all []int
 	for r := range ranks {
-		w.ranks = append(w.ranks, &simRank{w: w, rank: r, host: w.place(r), mem: make([]byte, dirBytes+pageBytes+shape.Bytes()+programBytes)})
+		w.ranks = append(w.ranks, &simRank{w: w, rank: r, regions: devsim.NewRegistry(uint64(r)), host: w.place(r), mem: make([]byte, dirBytes+pageBytes+shape.Bytes()+programBytes)})
 		all = append(all, r)
 	}
 	if w.aloof {
@@ -96,6 +100,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 		a.Memory, a.Heap = memory(r), NewHeap(x.mem, len(x.mem)-programBytes, func(int, int) error { return nil })
 		x.comm, err = New(Config{
 			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10, Plan: w.plan, AnyOrder: w.anyOrder,
+			Regions: x.regions, InlineBytes: w.inline,
 		}, 1, 0, w.members(r, all))
 		require.NoError(t, err)
 	}
@@ -110,6 +115,7 @@ func (w *sim) members(r int, who []int) (ms []Member) {
 		}
 		if q != r {
 			m.Send = func(f *device.Frame) error { return w.send(r, q, f) }
+			m.Remote = devsim.NewRemote(w.ranks[q].regions, simPath{w, r, q})
 		}
 		ms = append(ms, m)
 	}
@@ -124,26 +130,41 @@ func (w *sim) send(from, to int, f *device.Frame) error {
 	w.sent += len(f.Payload)
 	g := *f
 	g.Inc = 1
-	if f.Loan != nil {
-		f.Loan.Borrow(w)
-	} else {
-		g.Payload = slices.Clone(f.Payload)
-	}
+	g.Payload = slices.Clone(f.Payload)
 	*q = append(*q, g)
 	return nil
 }
 
-func (w *sim) Pending() bool { return false }
+// simPath carries the reads of one rank from another.
+type simPath struct {
+	w             *sim
+	reader, owner int
+}
 
-// Return implements device.Borrower: what is lent is read as late as a link may.
-func (w *sim) Return(l *device.Loan) {
-	for _, q := range w.wire {
-		for i := range q {
-			if f := &q[i]; f.Loan == l {
-				f.Payload, f.Loan = slices.Clone(f.Payload), nil
-			}
-		}
+func (p simPath) Carry(toOwner bool, n int, arrive func()) {
+	if !toOwner {
+		p.w.sent += n
 	}
+	p.w.reads = append(p.w.reads, func() {
+		if !p.w.ranks[p.reader].dead && !p.w.ranks[p.owner].dead {
+			arrive()
+		}
+	})
+}
+
+// deliverRead delivers a request or a response, if there is one.
+func (w *sim) deliverRead() bool {
+	if len(w.reads) == 0 {
+		return false
+	}
+	i := 0
+	if w.rnd != nil {
+		i = w.rnd.IntN(len(w.reads))
+	}
+	arrive := w.reads[i]
+	w.reads = slices.Delete(w.reads, i, i+1)
+	arrive()
+	return true
 }
 
 // deliver gives the next frame of one link to its receiver.
@@ -223,6 +244,9 @@ func (w *sim) run(done func(x *simRank, o *Op)) {
 				if w.deliver(from, x.rank) {
 					idle = 0
 				}
+			}
+			if w.deliverRead() {
+				idle = 0
 			}
 		}
 		for _, x := range w.ranks {

@@ -5,54 +5,53 @@ import (
 	"slices"
 )
 
-// spare is memory for contributions that come in frames, to be used again: new memory costs more than what is copied into it.
+// spare keeps the parts of completed operations and their memory for reuse: new memory costs more than what is copied into it.
 type spare struct {
-	free [][]*part // by the bits of their capacity
-	held int       // bytes
-	used bool      // since the last tidy
+	parts []*part
+	free  [][][]byte // by the bits of their capacity
+	held  int        // bytes
+	used  bool       // since the last tidy
 }
 
-const (
-	mostSpare = 256 << 20
-	firstPart = 4 << 20 // what a contribution gets before it has come: its sender may say any length
-)
+const mostSpare = 256 << 20
 
-// part returns one for a contribution of n bytes, empty.
-func (s *spare) part(n int) *part {
+// part returns an empty one.
+func (s *spare) part() *part {
 	s.used = true
+	if n := len(s.parts); n > 0 {
+		p := s.parts[n-1]
+		s.parts = s.parts[:n-1]
+		return p
+	}
+	return &part{}
+}
+
+// get returns n bytes that hold anything, never nil.
+func (s *spare) get(n int) []byte {
 	if k := bits.Len(uint(n)); k < len(s.free) && len(s.free[k]) > 0 {
 		last := len(s.free[k]) - 1
-		p := s.free[k][last]
+		b := s.free[k][last]
 		s.free[k] = slices.Delete(s.free[k], last, last+1)
-		if s.held -= cap(p.data); cap(p.data) >= n { // else a larger one takes its place
-			*p = part{total: n, data: p.data[:0]}
-			return p
+		if s.held -= cap(b); cap(b) >= n { // else a larger one takes its place
+			return b[:n]
 		}
 	}
-	return &part{total: n, data: make([]byte, 0, min(n, firstPart))}
+	return make([]byte, n)
 }
 
-// grow makes room for n bytes more of a contribution of total.
-func (s *spare) grow(b []byte, n, total int) []byte {
-	if len(b)+n <= cap(b) {
-		return b
-	}
-	more := make([]byte, len(b), min(max(total, len(b)+n), 4*cap(b)+n))
-	copy(more, b)
-	return more
-}
-
-// put takes back what nobody reads any more.
+// put takes back a part that nobody reads any more.
 func (s *spare) put(p *part) {
-	if s.held+cap(p.data) > mostSpare {
+	b := p.data
+	*p = part{extents: p.extents[:0]}
+	if s.parts = append(s.parts, p); cap(b) == 0 || s.held+cap(b) > mostSpare {
 		return
 	}
-	k := bits.Len(uint(cap(p.data)))
+	k := bits.Len(uint(cap(b)))
 	for len(s.free) <= k {
 		s.free = append(s.free, nil)
 	}
-	s.free[k] = append(s.free[k], p)
-	s.held += cap(p.data)
+	s.free[k] = append(s.free[k], b)
+	s.held += cap(b)
 }
 
 // tidy gives everything back if nothing was used since it was called last. It says whether something is left.

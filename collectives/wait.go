@@ -175,6 +175,9 @@ func (c *Comm) LastOfCore(o *Op) bool {
 // Sleep waits until something changes in the group, for at most d. The caller has seen a Step that was Blocked; check
 // steps once more after we have said that somebody sleeps, and returns true if there is something to do after all.
 func (c *Comm) Sleep(d time.Duration, check func() bool) {
+	if c.park(d, check) {
+		return
+	}
 	g := c.gen.Load()
 	for s := c.sleep.Load(); !c.sleep.CompareAndSwap(s, (s|1)+2); {
 		s = c.sleep.Load()
@@ -183,10 +186,15 @@ func (c *Comm) Sleep(d time.Duration, check func() bool) {
 	if check() {
 		return
 	}
+	c.mem.Wait(c.gen, g, c.untilAgain(d))
+}
+
+// untilAgain shortens a sleep to what the last step has asked for.
+func (c *Comm) untilAgain(d time.Duration) time.Duration {
 	if soon := c.soon.Load(); soon != 0 {
-		d = min(d, time.Duration(soon))
+		return min(d, time.Duration(soon))
 	}
-	c.mem.Wait(c.gen, g, d)
+	return d
 }
 
 // again has a caller who is about to sleep step again within d, though nobody wakes it.
@@ -207,7 +215,10 @@ func (c *Comm) nudge() {
 }
 
 // Wake is nudge for rare events: it does not rely on what others have said.
-func (c *Comm) Wake() { c.wake(c.sleep.Load()) }
+func (c *Comm) Wake() {
+	c.parking.wake()
+	c.wake(c.sleep.Load())
+}
 
 func (c *Comm) wake(said uint32) {
 	c.gen.Add(1)

@@ -52,6 +52,9 @@ func (s *slot) planCombine(active route.Ranks) {
 // fillCombine tells rank r where the results for its rows are, or sends them in the order in which it sent the rows.
 func (s *slot) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
+	if s.b.mem.combine != nil {
+		s.b.mem.combine.OnAttached(s.comb.fetch)
+	}
 	if len(dst) == 0 { // a rank that was lost before dispatch; this half will be redone without it
 		return
 	}
@@ -66,8 +69,7 @@ func (s *slot) fillCombine(r int, dst []byte) {
 	if s.inPlace.Has(r) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
 		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
-		s.b.mem.combine.Lend(s.in.results.block)
-		rest = rest[putOffset(rest, s.in.results.block.Offset):]
+		rest = rest[lend(s.b.mem.combine, r, s.in.results, rest):]
 		for i, sp := range spans {
 			sp.put(rest[i*spanBytes:])
 		}
@@ -78,13 +80,32 @@ func (s *slot) fillCombine(r int, dst []byte) {
 	h.put(dst)
 }
 
+// fetchCombine runs before takeCombine if rows have to be read from other hosts. It leaves all complaints to takeCombine, which
+// finds the same parts and runs only once the half is decided.
+func (s *slot) fetchCombine(parts [][]byte) {
+	if s.known || s.own != nil && !s.taken || s.loss() != nil {
+		return
+	}
+	s.sums.begin(true)
+	defer s.sums.end()
+	for r, part := range s.ours(parts) {
+		if !s.survivors.Has(r) || !onAnotherHost(s.b.mem.combine, r) {
+			continue
+		}
+		var h header
+		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.poisoned() || s.sums.read(r, &h, part) != nil {
+			return
+		}
+	}
+}
+
 // takeCombine finds the experts' rows for this rank's tokens and sums them where they lie.
 func (s *slot) takeCombine(parts [][]byte) {
 	if s.known || s.loss() != nil {
 		return
 	}
 	s.retake()
-	s.sums.begin()
+	s.sums.begin(false)
 	defer s.sums.end()
 	for r, part := range s.ours(parts) {
 		if !s.survivors.Has(r) {

@@ -198,6 +198,9 @@ func (s *slot) inlineDispatchBytes() (n int) {
 // fillDispatch writes the part for rank r.
 func (s *slot) fillDispatch(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPDispatchEncode)
+	if s.b.mem.dispatch != nil {
+		s.b.mem.dispatch.OnAttached(s.disp.fetch)
+	}
 	h := s.header(halfDispatch)
 	if s.own != nil {
 		s.poison(&h)
@@ -209,16 +212,30 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 	rest := dst[headerBytes+int(h.entries)*entryBytes:]
 	if s.inPlace.Has(r) {
 		h.flags |= flagShared
-		s.b.mem.dispatch.Lend(s.out.mem.block)
-		clear(rest[putOffset(rest, s.out.mem.block.Offset):])
+		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
 	} else {
 		clear(rest[s.out.putRows(rest, r):])
 	}
 	h.put(dst)
 }
 
-// takeDispatch reads what all ranks sent: the headers and indexes first, which say how much memory is needed, then the rows.
+// fetchDispatch runs before takeDispatch if rows have to be read from other hosts. They are read straight into their places.
+func (s *slot) fetchDispatch(parts [][]byte) {
+	s.fetched = true
+	s.layOut(parts)
+	s.in.fetch()
+}
+
+// takeDispatch completes the received rows.
 func (s *slot) takeDispatch(parts [][]byte) {
+	if !s.fetched {
+		s.layOut(parts)
+	}
+	s.in.gather()
+}
+
+// layOut reads the headers and indexes of all ranks, and gives every row its memory.
+func (s *slot) layOut(parts [][]byte) {
 	s.in.empty()
 	s.retake()
 	s.readDispatch(s.ours(parts))
@@ -229,7 +246,7 @@ func (s *slot) takeDispatch(parts [][]byte) {
 	}
 	if !s.bad() {
 		s.in.place()
-		if err := s.in.gather(); err != nil {
+		if err := s.in.allocate(); err != nil {
 			s.mistrust(err, ReasonMemory, 0, 0)
 		}
 	}
@@ -294,7 +311,13 @@ func (s *slot) readSource(r int, h *header, part []byte) (err error) {
 	}
 	if src.shared {
 		src.held = int(h.tokens)
-		if src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, uint64(b.format.offset(nTensors, src.held, tensorAlign))); err != nil {
+		size := uint64(b.format.offset(nTensors, src.held, tensorAlign))
+		if src.remote = onAnotherHost(b.mem.dispatch, r); !src.remote {
+			src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
+		} else if src.mem = nil; !b.mem.dispatch.Attached(r, 0, size) {
+			err = fmt.Errorf("its %d tokens lie outside of the memory that it has lent", src.held)
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -61,6 +61,8 @@ type Exchange struct {
 	// Digest is equal on all ranks: else the group is failed for good, on all.
 	Digest uint64
 
+	fetch func(parts [][]byte) // reads the rows of other hosts before Take (collectives.Blocks.OnAttached)
+
 	// Between a step and its lane, for a Buffer from New.
 	step     *slot       // plans the half again if the set of ranks changes
 	lost     route.Ranks // by the losses that the lane has charged to this half

@@ -43,7 +43,8 @@ type slot struct {
 	version   uint64
 	active    route.Ranks // in dispatch
 	survivors route.Ranks // of those, in combine
-	inPlace   route.Ranks // that read this rank's rows of the half under way in its shared memory
+	inPlace   route.Ranks // that read this rank's rows of the half under way where they lie
+	fetched   bool        // fetchDispatch has laid out the received rows
 
 	out  outbound
 	in   inbound
@@ -66,20 +67,21 @@ type slot struct {
 func newSlot(b *Buffer) *slot {
 	s := &slot{b: b, out: outbound{b: b}, in: inbound{b: b, sources: make([]source, b.size)}}
 	s.sums = sums{b: b, out: &s.out, byRank: make([][]byte, b.size)}
-	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, step: s}
-	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, step: s}
+	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
+	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
 	return s
 }
 
 // reset makes the slot free and its handles stale.
 func (s *slot) reset() {
 	s.gen++
-	s.state, s.zombie, s.used, s.known, s.taken = stateFree, false, false, false, false
+	s.state, s.zombie, s.used, s.known, s.taken, s.fetched = stateFree, false, false, false, false, false
 	s.pair, s.err, s.verdict, s.own, s.reason, s.a, s.d = nil, nil, nil, nil, 0, 0, 0
 	s.unroutable, s.refused, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
 	s.out.mem.put()
 	s.in.release()
 	s.sums.staged.put()
+	s.sums.fetched.put()
 }
 
 func (s *slot) undecided() bool {
@@ -231,7 +233,7 @@ func (s *slot) combine(ctx context.Context, y []byte) error {
 	if !s.bad() {
 		err := s.in.keep(y)
 		if err == nil {
-			err = s.sums.reserve()
+			err = s.sums.reserve(s.active)
 		}
 		if err != nil {
 			s.complain(err, ReasonMemory, 0, 0)

@@ -15,6 +15,8 @@ type inbound struct {
 	entries []entry  // by source
 	pos     []int32  // the row of each entry
 	moves   []ranges.Range
+	firsts  []ranges.Range // scratch of fetch
+	repeats []ranges.Range
 	spans   []span
 	next    []int32 // [residents] scratch: the next free row
 	spanOf  []int32 // [residents] scratch: the last span
@@ -42,9 +44,11 @@ type source struct {
 	mem    []byte // its rows; valid during Take only
 	held   int    // how many there are
 	shared bool   // they are all of its tokens, in its shared memory; otherwise those for this rank, in its part
+	remote bool   // shared, but on another host: they are fetched, and mem is nil
 	rows   int    // that it adds to the received rows
 
 	entries, moves, spans interval
+	repeats               interval // remote: copies of the tokens that go to several experts here
 }
 
 type interval struct{ from, to int }
@@ -101,7 +105,7 @@ func (in *inbound) arrange() *ErrOverflow {
 // place gives every entry its row. It lists the ranges that gather each source's rows, in the order of its tokens, and the
 // spans in which that source finds the results.
 func (in *inbound) place() {
-	in.pos, in.moves, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.spans[:0]
+	in.pos, in.moves, in.repeats, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.repeats[:0], in.spans[:0]
 	in.spanOf = grow(in.spanOf, len(in.counts))
 	clear(in.spanOf)
 	perRank, next := in.b.cfg.Layout == PerRank, int32(0)
@@ -162,8 +166,8 @@ func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
 	return nil
 }
 
-// gather copies the rows of all sources to their places.
-func (in *inbound) gather() error {
+// allocate makes the memory for the received rows.
+func (in *inbound) allocate() error {
 	f := &in.b.format
 	if err := in.x.get(in.b.mem.own, blocks.Received, f.offset(nTensors, in.rows, tensorAlign)); err != nil {
 		return err
@@ -177,23 +181,52 @@ func (in *inbound) gather() error {
 		}
 	}
 	in.table.cut(f, in.x.data, in.rows, tensorAlign)
+	return nil
+}
+
+// fetch has each token of the remote sources read once, into the first row that needs it, and lists the other rows in repeats.
+func (in *inbound) fetch() {
+	f := &in.b.format
 	for r := range in.sources {
 		src := &in.sources[r]
-		if src.rows == 0 {
+		if !src.remote {
 			continue
 		}
+		src.repeats.from = len(in.repeats)
+		in.firsts, in.repeats = ranges.Distinct(in.firsts[:0], in.repeats, in.moves[src.moves.from:src.moves.to])
+		src.repeats.to = len(in.repeats)
+		for i, size := range f {
+			if size == 0 {
+				continue
+			}
+			tensor := f.offset(i, src.held, tensorAlign)
+			for _, m := range in.firsts {
+				in.b.mem.dispatch.Read(r, uint64(tensor+int(m.From)*size), in.table[i][int(m.To)*size:][:int(m.Count)*size])
+			}
+		}
+	}
+}
+
+// gather copies the rows that are not in their places yet.
+func (in *inbound) gather() {
+	f := &in.b.format
+	for r := range in.sources {
+		src := &in.sources[r]
 		align := 1
 		if src.shared {
 			align = tensorAlign
 		}
 		for i, size := range f {
-			if size > 0 {
+			switch {
+			case size == 0 || src.rows == 0:
+			case src.remote:
+				ranges.Copy(in.table[i], in.table[i], size, in.repeats[src.repeats.from:src.repeats.to], in.count)
+			case src.mem != nil:
 				ranges.Copy(in.table[i], src.mem[f.offset(i, src.held, align):], size, in.moves[src.moves.from:src.moves.to], in.count)
 			}
 		}
 		src.mem = nil
 	}
-	return nil
 }
 
 // output returns the memory that experts write into, and makes it on the first call.

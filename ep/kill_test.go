@@ -52,6 +52,7 @@ func newProgram(args []string, out io.Writer) error {
 	if err != nil {
 		return err
 	}
+	faultpoint.InlineBytes = 256 // other hosts read the rows
 	w, err := pg.Join(ctx, pg.Config{Rank: a.Rank, Size: a.Size, Store: st, Links: a.Links, Listen: a.Listen, Rejoin: a.Rejoin})
 	if err != nil {
 		return err

@@ -155,6 +155,10 @@ func asLoss(err error) *RankLost {
 // replan prepares a half for the set of ranks in which its lane is about to publish it. If a start has failed with cause, it
 // reports whether another try makes sense.
 func (s *slot) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
+	if x == &s.disp && s.fetched { // a loss has undone that attempt, and with it what this rank found in the parts
+		s.fetched = false
+		s.retake()
+	}
 	switch {
 	case cause != nil && !s.starved(cause):
 		return false

@@ -94,7 +94,7 @@ func TestRunningOutOfMemoryFailsTheStepOnAll(t *testing.T) {
 			for _, c := range []struct{ tokens, rank int }{{130, 0}, {250, 0}, {500, 0}, {4000, 1}} {
 				b := toOneRank(&cfg, c.tokens*w.Rank())
 				_, err := Step(ctx, buf, b.x, b.experts, b.weights, nothing, &Output{Y: b.x})
-				if c.tokens == 130 && pc.Links != "tcp" { // only the copy for another host does not fit
+				if c.tokens == 130 { // it fits: nothing is copied, for another host either
 					if err != nil {
 						return err
 					}

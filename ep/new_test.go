@@ -48,6 +48,28 @@ func TestLayoutsAndTypes(t *testing.T) {
 	})
 }
 
+// Rows above the inline size are read by the other hosts. With more choices than ranks, most tokens go to several experts of one.
+func TestLargeRowsBetweenHosts(t *testing.T) {
+	onRanks(t, 3, pg.Config{Links: "tcp"}, func(ctx context.Context, w *pg.World) error {
+		for i := range 8 {
+			cfg := Config{Experts: 7, TopK: 4, Hidden: 8192, MaxTokens: 40, Placement: mustPlace(t, 7, 3, 1+i%2), Align: 4,
+				Layout: Layout(i % 4), DType: []DType{F32, BF16}[i/4], FP8: i >= 4}
+			cfg.Extra[1] = 3 * (i % 3 % 2)
+			buf, err := New(ctx, w.Group, cfg)
+			for step := 0; step < 2 && err == nil; step++ {
+				_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), uint64(step), &cfg, []int{30, 1, 24}[(w.Rank()+step)%3]))
+			}
+			if err == nil {
+				err = buf.Close(ctx)
+			}
+			if err != nil {
+				return fmt.Errorf("%+v: %w", cfg, err)
+			}
+		}
+		return nil
+	})
+}
+
 // withBuffer runs f on n ranks that have a Buffer of cfg.
 func withBuffer(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Context, w *pg.World, buf *Buffer) error) {
 	t.Helper()

@@ -33,12 +33,25 @@ func (b *Buffer) noteReader(r int, h *header) {
 
 // choose decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
 func (s *slot) choose(r int, mem *collectives.Blocks, inline, shared int) int {
-	if mem == nil || inline <= shared || !s.b.readers.Has(r) || !mem.Local(r) {
+	if mem == nil || inline <= shared || !s.b.readers.Has(r) || !mem.Local(r) && mem.Inline(inline) {
 		return inline
 	}
 	s.inPlace.Add(r)
 	return shared
 }
+
+// lend lets rank r read rows in place, and writes where they are. It returns the number of bytes written.
+func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
+	mem.Lend(rows.block)
+	if mem.Arena(r) == nil {
+		mem.Attach(rows.data)
+		return putOffset(dst, 0)
+	}
+	return putOffset(dst, rows.block.Offset)
+}
+
+// onAnotherHost reports whether the rows that rank r has lent must be fetched.
+func onAnotherHost(mem *collectives.Blocks, r int) bool { return mem != nil && mem.Arena(r) == nil }
 
 // starved turns the lack of memory for a half's parts into a failure of the step on all ranks. It reports whether the half
 // should be sized and started again.

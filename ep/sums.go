@@ -25,21 +25,40 @@ type sums struct {
 	ends     []int32 // [tokens] into terms
 	owners   []int32
 
+	fetched  rowMemory // the rows that are read from other hosts, in the order of their ranks and spans
+	filled   int       // bytes of it that are assigned
+	fetching bool      // read starts those reads; otherwise they are complete
+
 	target []byte    // the caller's output, while it may be written directly
 	staged rowMemory // otherwise the sums wait here
 	direct bool      // the last sum went to target
 }
 
-// reserve makes room for the sums of a Buffer from Open, which never go straight to the caller. It runs before combine is
-// published, when running out of memory can still be told to all ranks.
-func (m *sums) reserve() error {
+// reserve makes room for the rows from other hosts, and for the sums of a Buffer from Open, which never go straight to the caller.
+// It runs before combine is published, when running out of memory can still be told to all ranks.
+func (m *sums) reserve(active route.Ranks) error {
+	rows, mem := 0, &m.b.mem
+	for r := active.Next(0); r >= 0 && mem.combine != nil; r = active.Next(r + 1) {
+		if !mem.combine.Local(r) {
+			rows += m.out.expected(r)
+		}
+	}
+	from := mem.own
+	if from != nil && from.Capped() { // no peer reads them, so they need not count against the cap
+		from = nil
+	}
+	if err := m.fetched.alloc(from, blocks.Returned, rows*m.b.cfg.rowBytes()); err != nil {
+		return err
+	}
 	if m.b.owner != nil {
 		return nil
 	}
 	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.b.cfg.rowBytes())
 }
 
-func (m *sums) begin() { m.spanned, m.given = route.Ranks{}, 0 }
+func (m *sums) begin(fetching bool) {
+	m.spanned, m.given, m.filled, m.fetching = route.Ranks{}, 0, 0, fetching
+}
 
 // end forgets the memory of peers.
 func (m *sums) end() {
@@ -66,7 +85,7 @@ func (m *sums) read(r int, h *header, part []byte) error {
 		if rows -= int(sp.count); rows < 0 || int(sp.expert) >= m.b.cfg.Experts {
 			return fmt.Errorf("span %d has %d rows of expert %d", i, sp.count, sp.expert)
 		}
-		mem, err := sharedRows(m.b.mem.combine, r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size))
+		mem, err := m.find(r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size))
 		if err != nil {
 			return err
 		}
@@ -79,6 +98,22 @@ func (m *sums) read(r int, h *header, part []byte) error {
 		m.spanned.Add(r)
 	}
 	return nil
+}
+
+// find returns n bytes from byte skip of the results that rank r has lent.
+func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
+	mem := m.b.mem.combine
+	if !onAnotherHost(mem, r) {
+		return sharedRows(mem, r, offset, skip, n)
+	}
+	room := m.fetched.data[m.filled:]
+	if n > uint64(len(room)) || !mem.Attached(r, skip, n) {
+		return nil, fmt.Errorf("its rows at %d+%d lie outside of its results", skip, n)
+	}
+	if m.filled += int(n); m.fetching {
+		mem.Read(r, skip, room[:n])
+	}
+	return room[:n:n], nil
 }
 
 // sum finds all rows, and only then writes the sums.

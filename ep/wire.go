@@ -25,7 +25,7 @@ import (
 //	+------------+----------+------------+------------+
 //
 // flags: 1 = poison; then A and B are details of the reason, blame is the rank that gave the step up first as far as the
-// sender knows (itself, mostly), and nothing follows. 2 = the rows are in the sender's shared memory. 4 = the sender can read
+// sender knows (itself, mostly), and nothing follows. 2 = the rows are in a block of the sender. 4 = the sender can read
 // rows there.
 //
 // Dispatch: entries of 8 bytes, ascending by (token, k):
@@ -36,7 +36,7 @@ import (
 //
 // then, tensor by tensor (format), one row for each distinct token among them, in order: a token that goes to a rank for
 // several of its experts is sent there once. With flag 2 the rows are replaced by the offset (u64) of all of the sender's
-// tokens in its arena.
+// tokens in its arena. For a rank of another host the offset is 0, here and in combine: the block is attached to the part.
 //
 // Combine: one row for each row that was received from that rank, in the entries' order. With flag 2: the offset (u64) of the
 // sender's results in its arena, then as many spans as the header has entries, one for each expert, or one in all for PerRank:

@@ -159,7 +159,7 @@ func FuzzParts(f *testing.F) {
 				t.Errorf("row %d is of expert %d from rank %d", i, e, s.in.rowSrc[i])
 			}
 		}
-		if err := s.sums.reserve(); err != nil {
+		if err := s.sums.reserve(s.active); err != nil {
 			t.Fatal(err)
 		}
 		s.takeCombine(parts)

@@ -163,7 +163,8 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
 		Shape:       opts.shape(len(slots)),
 		MaxExchange: opts.SlotBytes,
-		Retain:      w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
+		Regions:     w.regions(), InlineBytes: w.inlineBytes(),
+		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err
@@ -485,7 +486,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if n == brief {
 			g.trackIssue(w)
 		}
-		if g.w.canSpin() && n < spinSteps {
+		if g.w.canSpin() && n < spinSteps && !w.bulk() {
 			g.w.ground.Spin()
 			continue
 		}
@@ -507,7 +508,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if now-since < holdFor && !g.w.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
 			continue // to yield would only have the core in the middle of a switch when the last rank comes
 		}
-		if now-since < yieldFor {
+		if now-since < yieldFor && !w.bulk() {
 			g.w.ground.Yield()
 			continue
 		}

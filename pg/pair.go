@@ -167,8 +167,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		return true
 	case collectives.Done:
 		if o == &p.half {
-			p.taken = true
-			o.End()
+			p.taken = true // it ends with the pair: other hosts may still read it
 			return true
 		}
 		p.w.finish(nil)

@@ -33,7 +33,7 @@ func (g *Group) receive(w *Work) {
 	begin := m.Now()
 	for last := begin; g.wants.Load() == 0; {
 		moved := g.advance()
-		if w.done.Load() || moved && !g.receives(w) {
+		if w.done.Load() || w.op.Bulk() || moved && !g.receives(w) {
 			return
 		}
 		now := m.Now()

@@ -117,7 +117,7 @@ func (w *Work) finish(err error) {
 		w.g.trackEnd(w)
 	}
 	w.op.End()
-	if w.pair != nil && !w.pair.taken {
+	if w.pair != nil {
 		w.pair.half.End()
 	}
 	if w.async {

@@ -252,7 +252,7 @@ func (w *World) member(rank int, x *fault.Member) collectives.Member {
 		return m
 	}
 	if p := w.members[id]; p != nil {
-		m.Arena, m.Send = p.Arena(), p.Send
+		m.Arena, m.Send, m.Remote = p.Arena(), p.Send, remoteOf(p)
 		if p, ok := p.(*mesh.Peer); ok && m.Arena != nil {
 			m.Private = p.Private()
 		}

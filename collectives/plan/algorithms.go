@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/wire"
 )
 
 // ID names an algorithm. The numbers are on the wire.
@@ -41,7 +40,7 @@ type Algorithm struct {
 }
 
 // Legend explains Algorithm.Cost.
-const Legend = "p ranks, l on each of h hosts, n bytes; L latency, m message, s hop inside a host; cost per byte: b to send, r to reduce, c to copy"
+const Legend = "p ranks, l on each of h hosts, n bytes; L latency, m message, s hop inside a host; cost per byte: b to send, r to reduce, c to copy; k is 3 in frames, 1 for a large sum, else 0"
 
 var names = [...]string{"auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving",
 	"rabenseifner", "ring"}
@@ -51,7 +50,7 @@ var sliced = []ops.Op{ops.AllReduce, ops.ReduceScatter, ops.AllGather, ops.Broad
 // Most are from Thakur, Rabenseifner and Gropp, "Optimization of Collective Communication Operations in MPICH" (2005).
 var table = [...]Algorithm{
 	{ID: OneShot, What: "one hop: each rank sends directly to every other, through shared memory or TCP",
-		Cost: "s + L + (p-l)(m + n b + 3 n c) + n c + p n r", work: oneShotWork,
+		Cost: "s + L + (p-l)(m + n b + k n c) + n c + p n r", work: oneShotWork,
 		Ops: append([]ops.Op{ops.AllReduce, ops.Barrier, ops.AllToAll, ops.Gather, ops.Scatter}, sliced[1:]...)},
 	{ID: TwoShot, What: "in shared memory: each rank reduces one share of every chunk, and copies the other shares",
 		Cost: "2 s + 2 (p-1)/p n c + n r", work: twoShotWork, Ops: sliced[:1]},
@@ -126,7 +125,11 @@ func (p *Planner) terms(id ID, r Request) terms {
 	t.wide = t.n * int64(r.Widen)
 	if id.Scheduled() {
 		l := p.layout(id, r.Op, 0)
-		t.waves = max(1, ceil(t.n/int64(l.Blocks), int64(l.Piece(r.Widen))))
+		piece := l.ReadPiece(r.Widen)
+		if r.Retained {
+			piece = l.Piece(r.Widen)
+		}
+		t.waves = max(1, ceil(t.n/int64(l.Blocks), int64(piece)))
 	}
 	if reduces(r.Op) {
 		t.up = 1
@@ -153,8 +156,11 @@ func oneShotWork(t terms) work {
 	if parted(t.op) {
 		part /= t.p
 	}
-	w := work{rounds: min(far, 1), messages: far * max(1, ceil(part, wire.MaxPayload)), bytes: far * part, reduced: t.up * t.p * part}
-	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // it is kept for replay, assembled, and read again
+	w := work{rounds: min(far, 1), messages: far * max(1, ceil(part, readBytes)), bytes: far * part, reduced: t.up * t.p * part}
+	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // a frame is assembled, kept for replay, and copied to the inbox
+	if part > InlineBytes {
+		w.copied = t.up*w.bytes + t.n // only what is summed passes through scratch memory
+	}
 	if t.op == ops.Broadcast || t.op == ops.Reduce || t.op == ops.Gather || t.op == ops.Scatter {
 		w.hostBytes = w.bytes
 	}

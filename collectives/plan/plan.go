@@ -25,7 +25,7 @@ type Member struct {
 type Options struct {
 	Force     ID   // is taken for every operation that it can do
 	AnyOrder  bool // sums may be made in another order than the fixed tree
-	SlotBytes int  // shared memory of a rank for one operation; no message of a Schedule is larger
+	SlotBytes int  // shared memory of a rank for one operation; if it is less than a frame, no message of a Schedule is larger
 }
 
 // Request is an operation, as far as it is equal on all ranks.

@@ -11,7 +11,7 @@ import (
 // Schedule is what one rank does in an operation, of whatever size and type.
 //
 // The message is cut into blocks (Layout), and each block into pieces. The steps are run once for each wave: wave w works on
-// piece w of every block. So no message is larger than a frame, what is under way stays in the caches, and the rounds of several
+// piece w of every block. So messages have a bounded size, what is under way stays in the caches, and the rounds of several
 // waves overlap. After the first wave a message without bytes is left out.
 type Schedule struct {
 	Layout
@@ -26,7 +26,8 @@ type Layout struct {
 	Lanes  int // waves that are under way at once
 	Place  int // bytes of the slot for a piece: lane l has block b at (l*Blocks+b)*Place; 0: nothing is shared
 
-	message int // most bytes of one
+	message int // most bytes of one that travels in a frame
+	read    int // most bytes of one that its receiver reads
 	widest  int // most values in a message
 }
 
@@ -39,13 +40,23 @@ const (
 	Align = 16
 	// CellBytes is the largest part that a Cell has in it.
 	CellBytes = 256
+	// InlineBytes is the size up to which data for another host travels in a frame. The receiver reads larger data itself, which
+	// saves two copies and costs a round trip.
+	InlineBytes = wire.MaxPayload
+	// readBytes bounds a message that is read.
+	readBytes = 1 << 20
 	// Stages bounds Step.Stage from above.
 	Stages = 3
 )
 
-// Piece is the bytes of a block in one wave, where partial sums are that many times as large.
-func (l *Layout) Piece(widen int) int {
-	n := max(Align, l.message/widen/l.widest&^(Align-1))
+// Piece is the bytes of a block in one wave, where partial sums are that many times as large and every message fits in a frame.
+func (l *Layout) Piece(widen int) int { return l.piece(l.message, widen) }
+
+// ReadPiece is Piece for an operation whose large messages are read by their receivers.
+func (l *Layout) ReadPiece(widen int) int { return l.piece(l.read, widen) }
+
+func (l *Layout) piece(message, widen int) int {
+	n := max(Align, message/widen/l.widest&^(Align-1))
 	if l.Place > 0 {
 		return min(n, l.Place)
 	}
@@ -54,11 +65,12 @@ func (l *Layout) Piece(widen int) int {
 
 // Value is a piece of a block that a rank has for the time of a wave. It is made by one step and never changes.
 type Value struct {
-	Block int32
-	Leaf  int32 // its place in the tree of the Sum that takes it
-	Form  Form
-	Input bool // a Load makes it
-	Read  bool // a step after its Store reads it
+	Block  int32
+	Leaf   int32 // its place in the tree of the Sum that takes it
+	Form   Form
+	Input  bool // a Load makes it
+	Stored bool // a Store takes it
+	Read   bool // a step after its Store reads it
 }
 
 // Form is what the bytes of a Value are.
@@ -133,6 +145,9 @@ func (p *Planner) place() int { return p.opts.SlotBytes / sharedLanes / len(p.ra
 func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 	n := len(p.ranks)
 	l := Layout{Blocks: n, Lanes: MostLanes, message: min(wire.MaxPayload, p.opts.SlotBytes), widest: 1}
+	if l.read = l.message; l.message == wire.MaxPayload {
+		l.read = readBytes
+	}
 	switch id {
 	case Slices:
 		if op == ops.Broadcast {
@@ -185,7 +200,8 @@ func (b *builder) value(block int, f Form) int32 {
 func (b *builder) step(s Step, vs ...int32) {
 	s.Values = slices.Clone(vs)
 	for _, v := range vs {
-		b.s.Values[v].Read = s.Do != Store
+		x := &b.s.Values[v]
+		x.Read, x.Stored = s.Do != Store, x.Stored || s.Do == Store
 	}
 	b.s.Steps = append(b.s.Steps, s)
 }

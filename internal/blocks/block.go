@@ -27,6 +27,7 @@ const (
 	Tokens              // rows that a rank dispatches
 	Received            // rows that a rank receives
 	Results             // rows that its experts produce
+	Returned            // results that are read from other hosts
 	Sums                // combined rows that wait for their caller
 )
 

@@ -41,3 +41,7 @@ func All() []string {
 		BoundaryEnter, BoundaryStop, JoinHello, JoinWelcome, TCPFrameMid, NewGroup,
 	}
 }
+
+// InlineBytes, if it is set before a world is joined, lowers the size above which collectives read from other hosts. Fault injection
+// uses it to reach that path with small operations.
+var InlineBytes int

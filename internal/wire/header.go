@@ -43,7 +43,8 @@ import (
 // Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
 //
 // Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
-// begins in each block, and the whole ends with the step's last wave. Flags are 0 in all other kinds.
+// begins in each block, and the whole ends with the step's last wave. In data and step, flags say that the payload has extents
+// of registered memory in place of the bytes (collectives/extent.go). Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
 	Kind       Kind
@@ -76,7 +77,7 @@ const (
 	KindHeartbeat Kind = 3  // liveness, with a counter in Seq
 	KindControl   Kind = 16 // payload: a message of package fault
 	KindAgent     Kind = 17 // reserved: nobody sends it, and who gets it drops it
-	KindData      Kind = 32 // a part of a contribution to an operation
+	KindData      Kind = 32 // a contribution to an operation
 	KindHold      Kind = 33 // "I hold all of Seq"
 	KindNeed      Kind = 34 // asks for the contribution of rank Tag of the group to Seq
 	KindForward   Kind = 35 // answers it: the contribution of rank Tag
@@ -92,7 +93,7 @@ const Size = 128
 // The version that this code speaks. The same major and minor interoperate.
 const (
 	Major = 1
-	Minor = 2
+	Minor = 3
 )
 
 // MaxPayload bounds the payload of one frame.

@@ -17,6 +17,23 @@ func Append(list []Range, first int, from, to int32) []Range {
 	return append(list, Range{from, to, 1})
 }
 
+// Distinct splits a list whose source rows ascend, with repetitions. It appends to firsts the first move of each source row, and to
+// repeats the others, as moves within the destination array. No source of a repeat is the destination of another.
+func Distinct(firsts, repeats, list []Range) (_, _ []Range) {
+	last, lastTo := int32(-1), int32(0) // the highest source row so far, and where it went first
+	for _, r := range list {
+		if r.From == last {
+			repeats = append(repeats, Range{lastTo, r.To, 1})
+			r = Range{r.From + 1, r.To + 1, r.Count - 1}
+		}
+		if r.Count > 0 {
+			firsts = append(firsts, r)
+			last, lastTo = r.From+r.Count-1, r.To+r.Count-1
+		}
+	}
+	return firsts, repeats
+}
+
 // Copy moves the rows of list from src to dst. total is how many rows dst gets from all lists.
 func Copy(dst, src []byte, rowBytes int, list []Range, total int) {
 	for _, r := range list {

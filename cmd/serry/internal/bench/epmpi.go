@@ -22,6 +22,7 @@ import (
 // epMPIConfig is what `serry bench ep --mpi` compares.
 type epMPIConfig struct {
 	Program string `json:"program"`
+	Links   string `json:"links"`
 	Ranks   []int  `json:"ranks"`
 	Tokens  []int  `json:"tokens"`
 	Shape   shape  `json:"shape"`
@@ -73,18 +74,20 @@ func (c *command) withMPI(cmd *cobra.Command) *cobra.Command {
 
 With --mpi, serry takes turns with the same exchange over MPI_Alltoallv. The defaults are then H=7168, E=256, K=8, one
 replica, uniformly random routing, 2 to 4 ranks and 1 to 4,096 tokens, which needs 10 GiB of memory. This mode also
-measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks, and the FP8 cast.`
+measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks, and the FP8 cast. With --links tcp,
+both libraries use TCP on loopback.`
 	plain := cmd.RunE
 	compare := c.sub("ep", "", "", func(ctx context.Context) ([]*Result, error) { return single(epBesideMPI(ctx, c.o, cfg)) }).RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if cfg.Program == "" {
 			return plain(cmd, args)
 		}
-		for _, name := range []string{"model", "links", "replicas", "n"} {
+		for _, name := range []string{"model", "replicas", "n"} {
 			if f.Changed(name) {
 				return &UsageError{fmt.Errorf("--%s cannot be used with --mpi", name)}
 			}
 		}
+		cfg.Links, _ = f.GetString("links")
 		for name, list := range map[string]*[]int{"ranks": &cfg.Ranks, "tokens": &cfg.Tokens} {
 			if n, _ := f.GetInt(name); f.Changed(name) {
 				*list = []int{n}
@@ -106,6 +109,7 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 	c.ranks(cfg.Ranks[0], 1)
 	c.number("tokens", cfg.Tokens[0], 1, 1<<20)
 	c.number("mpi-rounds", cfg.Rounds, 1, 1000)
+	c.links(cfg.Links)
 	c.shape(s, cfg.Ranks[0], 1)
 	c.that(s.TopK&(s.TopK-1) == 0, "topk", s.TopK, "a power of two with --mpi")
 	if err := c.err(); err != nil {
@@ -117,7 +121,8 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 		}
 	}
 	x := &epComparison{epMPIConfig: cfg, Cast: map[string]float64{}}
-	res := newResult("ep", x, "dispatch + combine compared with Open MPI, %d f32 per token, top %d of %d experts", s.Hidden, s.TopK, s.Experts)
+	res := newResult("ep", x, "dispatch + combine compared with Open MPI, %d f32 per token, top %d of %d experts, links %s",
+		s.Hidden, s.TopK, s.Experts, cfg.Links)
 	res.rows = x
 	p := progress.On(o.Progress)
 	defer p.Clear()
@@ -147,14 +152,14 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 	steps := min(max(int(4e9/c.RowsBytes), 3), 2000)
 	var mpi, f32, overMPI, bf16, step []float64
 	for range cfg.Rounds {
-		theirs, err := runMPI(ctx, cfg.Program, ranks, s, steps)
+		theirs, err := runMPI(ctx, cfg, ranks, s, steps)
 		if err != nil {
 			return c, err
 		}
 		ours := map[string]float64{}
 		for _, variant := range []string{rowsF32, rowsBF16, rowsStep} {
 			part := &Result{Name: "ep"}
-			worst, err := timed(ctx, o, part, ranks, rankArgs{Program: "rows", Links: "auto", N: steps, Shape: s, Variant: variant})
+			worst, err := timed(ctx, o, part, ranks, rankArgs{Program: "rows", Links: cfg.Links, N: steps, Shape: s, Variant: variant})
 			if err != nil {
 				return c, err
 			}
@@ -173,10 +178,14 @@ func compareCase(ctx context.Context, o Options, res *Result, cfg *epMPIConfig, 
 }
 
 // runMPI returns the median step of the MPI program in nanoseconds.
-func runMPI(ctx context.Context, program string, ranks int, s shape, steps int) (float64, error) {
+func runMPI(ctx context.Context, cfg *epMPIConfig, ranks int, s shape, steps int) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
-	args := []string{"--allow-run-as-root", "--oversubscribe", "--mca", "pml", "ob1", "--mca", "btl", "^tcp", "-n", strconv.Itoa(ranks), program}
+	program, transport := cfg.Program, []string{"--mca", "btl", "^tcp"}
+	if cfg.Links == "tcp" {
+		transport = []string{"--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo"}
+	}
+	args := append(transport, "--allow-run-as-root", "--oversubscribe", "--mca", "pml", "ob1", "-n", strconv.Itoa(ranks), program)
 	for _, n := range []int{s.Tokens, s.Hidden, s.Experts, s.TopK, steps} {
 		args = append(args, strconv.Itoa(n))
 	}

@@ -21,8 +21,9 @@ type Program struct {
 }
 
 const (
-	slotSize = 16 << 10 // small, so that many operations take several chunks
-	halfSlot = slotSize / 2
+	slotSize    = 16 << 10 // small, so that many operations take several chunks
+	inlineBytes = 512      // small, so that about half of the data between hosts is read instead of sent
+	halfSlot    = slotSize / 2
 )
 
 // capacity is how many slots the world has.

@@ -256,6 +256,7 @@ func (r *rank) join() (step int, err error) {
 	if cfg.Wrap, err = r.faults.wrap(&r.RankArgs); err != nil {
 		return 0, err
 	}
+	faultpoint.InlineBytes = inlineBytes
 	r.w, err = pg.Join(r.ctx, cfg)
 	if err != nil {
 		return 0, err

@@ -87,6 +87,21 @@ var Machine = []Mutation{
 		New: `; before >= 0 && !broken.Is("a wave overwrites what the one before has shared") {`,
 	},
 	{
+		Name: "memory stays registered after the call", Property: "P4", File: "collectives/remote.go",
+		Old: "	x.exports.revoke()\n",
+		New: "	if !broken.Is(\"memory stays registered after the call\") {\n		x.exports.revoke()\n	}\n",
+	},
+	{
+		Name: "a cancelled read is not drained", Property: "P4", File: "collectives/read.go",
+		Old: "func (r *read) free() {\n	if r.state == readPosted {",
+		New: "func (r *read) free() {\n	if r.state == readPosted && !broken.Is(\"a cancelled read is not drained\") {",
+	},
+	{
+		Name: "rows are taken before they are read", Property: "P2", File: "collectives/op.go",
+		Old: "	if len(o.remote.reads) > 0 {",
+		New: `	if len(o.remote.reads) > 0 && !broken.Is("rows are taken before they are read") {`,
+	},
+	{
 		Name: "a retained result is forgotten", Property: "P2", File: "collectives/inbox.go",
 		Old: "	for _, p := range v.remotes {\n		low = min(low, p.done.Load())\n	}\n",
 		New: "	for _, p := range v.remotes {\n		if !broken.Is(\"a retained result is forgotten\") {\n			low = min(low, p.done.Load())\n		}\n	}\n",

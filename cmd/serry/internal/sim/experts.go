@@ -123,6 +123,7 @@ func (p *proc) expertStep(ctx context.Context, st *step) bool {
 	if err == nil {
 		rep, err = p.compute(ctx, buf, h, st.within, y)
 	}
+	p.checkIdle()
 	routed, version := h.Active()
 	if err == nil && !slices.Equal(y, p.wantTokens(x, experts, weights, routed, rep.Active)) {
 		p.w.violate("P2", "%v: step %x, routed over %v and combined from %v, differs from the reference", p, e.Call, routed, rep.Active)

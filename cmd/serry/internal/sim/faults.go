@@ -403,6 +403,7 @@ func (w *World) sever(k Kind, which func(x, y *hostOf) bool) {
 
 // flood delivers what has waited at cuts that are healed.
 func (w *World) flood() {
+	w.resumeReads()
 	for _, p := range w.procs {
 		for _, x := range p.linked {
 			c := x.conn

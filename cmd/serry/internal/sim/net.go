@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
+	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/device/stream"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg"
@@ -26,6 +27,7 @@ type peer struct {
 	since  time.Duration // nothing can come from it since then; -1: something can
 	watch  uint64        // of the last watch: earlier ones are void
 	takes  func(*device.Frame)
+	remote *devsim.Remote // nil until it is asked for
 }
 
 var _ pg.Peer = (*peer)(nil)

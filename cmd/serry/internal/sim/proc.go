@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/mesh"
@@ -31,6 +32,8 @@ type proc struct {
 	arena []byte
 	board []byte
 	words []byte
+
+	regions *devsim.Registry
 
 	loop, caller, second *thread
 	idle, posted         bool // of the loop
@@ -365,6 +368,7 @@ func (w *World) cont(p *proc) {
 		w.wake(t, w.between(0, 50*time.Microsecond))
 	}
 	p.frozen = p.frozen[:0]
+	w.resumeReads()
 	w.watchAll()
 }
 

@@ -409,6 +409,9 @@ func (p *proc) reap(ctx context.Context) bool {
 
 // returned notes how an operation has ended; false: the process is out.
 func (p *proc) returned(st *step, g *pg.Group, call uint64, res pg.Result, sum uint64, err error) bool {
+	if p.pending == 0 {
+		p.checkIdle()
+	}
 	p.news()
 	e := history.Event{Kind: history.Return, Op: st.op, Group: g.ID(), Call: call, Outcome: outcome(err), Seq: res.Seq, Epoch: res.Epoch, Set: res.Active, Sum: sum}
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/history"
@@ -53,6 +54,7 @@ type World struct {
 	slow      map[[2]int]time.Duration
 	corrupt   int
 	pipeBytes int
+	oneSided  oneSided
 
 	frameBytes int
 	large      int           // elements of the largest operations
@@ -194,7 +196,7 @@ const (
 
 func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w := &World{Seed: seed, cut: map[[2]int]int{}, slow: map[[2]int]time.Duration{}, slots: map[uint64][]int{}, byNonce: map[mesh.Nonce]*proc{},
-		pool: pl}
+		pool: pl, oneSided: drawOneSided(seed)}
 	w.q, pl.queue = pl.queue, nil
 	w.rnd, w.limit = rand.New(rand.NewPCG(seed, 0x5e44)), endOfTime
 	switch x := w.rnd.Float64(); {
@@ -273,6 +275,7 @@ func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
 		w.count(Skew)
 	}
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
+	p.regions = devsim.NewRegistry(uint64(p.pid) + 1)
 	arena := arenaBytes
 	if w.experts != nil {
 		arena *= 3

@@ -3,7 +3,7 @@
 //
 // The model is that of the bounds (Chan, Heimlich, Purkayastha and van de Geijn, "Collective communication: theory, practice, and
 // experience", 2007): one port, full duplex. A frame of n bytes takes the sender's port for Message + n Byte, and Latency later the
-// receiver's for as long. Sums and copies take no time, here and in the bounds.
+// receiver's for as long; so do the request and the response of a read. Sums and copies take no time, here and in the bounds.
 package scale
 
 import (

@@ -33,6 +33,7 @@ type rank struct {
 	out             []byte
 	done            bool
 	sent            int
+	regions         *sim.Registry
 	outFree, inFree time.Duration // its port
 }
 
@@ -44,10 +45,12 @@ func newWorld(costs plan.Costs, n int) (*world, error) {
 		slots[i] = i
 	}
 	for i := range n {
-		r := &rank{rank: i}
+		r := &rank{rank: i, regions: sim.NewRegistry(uint64(i))}
+		remotes := make([]remote, n)
 		send := func(f *device.Frame) error { return w.send(r, f) }
 		for j := range members {
-			members[j] = collectives.Member{Rank: j, Slot: j, Host: uint64(j), Cores: 1, Costs: costs, Send: send}
+			members[j] = collectives.Member{Rank: j, Slot: j, Host: uint64(j), Cores: 1, Costs: costs, Send: send, Remote: &remotes[j]}
+			remotes[j] = remote{w: w, reader: r, owner: j}
 		}
 		arena, err := collectives.NewArena(make([]byte, shape.Bytes()+64<<10), func(int) error { return nil }, shape)
 		if err != nil {
@@ -56,6 +59,7 @@ func newWorld(costs plan.Costs, n int) (*world, error) {
 		arena.Memory = memory{w.net}
 		r.comm, err = collectives.New(collectives.Config{
 			Group: 1, Rank: i, Slots: slots, Arena: arena, Words: make([]byte, collectives.WordsBytes), Shape: shape, Retain: collectives.DefaultRetain,
+			Regions: r.regions,
 		}, 1, 0, members)
 		if err != nil {
 			return nil, err
@@ -107,10 +111,7 @@ func (w *world) send(from *rank, f *device.Frame) error {
 	if w.links[here] == nil {
 		w.links[here], w.links[there] = w.net.Pair(from.rank, to.rank, sim.Params{Latency: latency})
 	}
-	from.sent++
-	takes := time.Duration(w.costs.Message + float64(len(f.Payload))*w.costs.Byte)
-	leaves := max(w.net.Now(), from.outFree)
-	from.outFree = leaves + takes
+	leaves, takes := w.leave(from, len(f.Payload))
 	out := kept(f)
 	w.at(leaves, func() {
 		w.err = cmp.Or(w.err, w.links[here].Send(&device.Frame{Header: out.Header, Payload: out.Payload}))
@@ -119,15 +120,54 @@ func (w *world) send(from *rank, f *device.Frame) error {
 	w.at(leaves+latency, func() {
 		_, err := w.links[there].Poll(func(f *device.Frame) {
 			in := kept(f)
-			to.inFree = max(w.net.Now(), to.inFree) + takes
-			w.at(to.inFree, func() {
-				to.comm.Frame(from.rank, in)
-				w.step(to)
-			})
+			w.enter(to, takes, func() { to.comm.Frame(from.rank, in) })
 		})
 		w.err = cmp.Or(w.err, err)
 	})
 	return nil
+}
+
+// remote is the device.Remote of one rank for another, and its sim.Path. Most are never used, so the real one is made on demand.
+type remote struct {
+	device.Remote
+	w      *world
+	reader *rank
+	owner  int
+}
+
+func (x *remote) NewQueue() device.Queue {
+	if x.Remote == nil {
+		x.Remote = sim.NewRemote(x.w.ranks[x.owner].regions, x)
+	}
+	return x.Remote.NewQueue()
+}
+
+// Carry treats a request or a response like a frame.
+func (x *remote) Carry(toOwner bool, bytes int, arrive func()) {
+	w, from, to := x.w, x.w.ranks[x.owner], x.reader
+	if toOwner {
+		from, to = to, from
+	}
+	leaves, takes := w.leave(from, bytes)
+	w.at(leaves+time.Duration(w.costs.Latency), func() { w.enter(to, takes, arrive) })
+}
+
+// leave books the sender's port for a message, and returns when and for how long.
+func (w *world) leave(from *rank, bytes int) (leaves, takes time.Duration) {
+	from.sent++
+	takes = time.Duration(w.costs.Message + float64(bytes)*w.costs.Byte)
+	leaves = max(w.net.Now(), from.outFree)
+	from.outFree = leaves + takes
+	return leaves, takes
+}
+
+// enter passes a message through the receiver's port, and then delivers it.
+func (w *world) enter(to *rank, takes time.Duration, deliver func()) {
+	to.inFree = max(w.net.Now(), to.inFree) + takes
+	w.at(to.inFree, func() {
+		deliver()
+		w.step(to)
+	})
 }
 
 func kept(f *device.Frame) *device.Frame {

@@ -1,0 +1,137 @@
+package collectives
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
+)
+
+// A large message of a schedule carries the extents of its values, and the receiver reads each into the output if it is stored there,
+// or else into scratch memory. The caller's memory stays exported until the operation ends, which is after the completion hop. Scratch
+// memory and slots are needed again when the wave is over, so the receiver confirms that it has read such a message.
+
+// stepRead is the read for a Recv step.
+type stepRead struct {
+	*read
+	step    int
+	release bool // the sender waits for a confirmation
+}
+
+// readWindow is how many Recv steps of a wave may be read at once.
+const readWindow = 16
+
+// describe makes f carry the extents of a Send step's values. It fails if memory cannot be registered.
+func (r *run) describe(l *lane, s *plan.Step, f *device.Frame) (err error) {
+	c, o := r.c, r.o
+	f.Flags, f.Payload, o.remote.bulk = flagExtents, c.frame(extentBytes * len(s.Values))[:0], true
+	for _, v := range s.Values {
+		switch val := &l.values[v]; {
+		case len(val.b) == 0:
+		case val.whole != nil:
+			f.Payload, err = o.remote.exports.describe(c, f.Payload, val.b, val.whole)
+		default:
+			f.Flags |= flagRelease
+			f.Payload, err = l.exports.describe(c, f.Payload, val.b, val.b)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	f.Total = max(f.Total, f.Offset+uint64(len(f.Payload)))
+	return nil
+}
+
+// readAhead starts the reads for the next Recv steps of a wave whose extents have arrived, so that they overlap.
+func (r *run) readAhead(l *lane) {
+	n := r.c.described.Load()
+	if n == l.seen && l.step < l.lookAgain {
+		return
+	}
+	l.seen, l.lookAgain = n, len(r.s.Steps)
+	for i, left := l.step, readWindow; i < len(r.s.Steps); i++ {
+		s := &r.s.Steps[i]
+		if s.Do != plan.Recv || s.Stage != 0 && r.o.Ver.peers[s.Peer].Arena != nil {
+			continue
+		}
+		if l.readOf(i) == nil {
+			if m, ok := r.c.message(r.key(l, s)); ok && m.flags&flagExtents != 0 {
+				_ = r.startRead(l, i, m) // the step reports a wrong length when its turn comes
+			}
+		}
+		if left--; left == readWindow/2 {
+			l.lookAgain = i
+		} else if left == 0 {
+			return
+		}
+	}
+}
+
+func (l *lane) readOf(step int) *stepRead {
+	if i := slices.IndexFunc(l.reads, func(x stepRead) bool { return x.step == step }); i >= 0 {
+		return &l.reads[i]
+	}
+	return nil
+}
+
+// startRead gives the values of a Recv step their memory, and posts the read.
+func (r *run) startRead(l *lane, step int, m message) error {
+	c, o, s := r.c, r.o, &r.s.Steps[step]
+	from := extents{list: m.Bytes}
+	n, total := r.expectedAll(l, s)
+	if r.carries(s, plan.Cell) || from.length() != n || n == 0 || m.total != uint64(max(total, len(m.Bytes))) {
+		return c.wrongLength(o, s.Peer, int(m.total), total)
+	}
+	x := c.newRead(o.Ver.peers[s.Peer])
+	for _, v := range s.Values {
+		size, rest := r.expected(l, v)
+		val := operand{rest: rest}
+		if value := r.s.Values[v]; value.Stored && size > 0 {
+			val.b, val.whole = o.out.locate(r.blocks[value.Block].at+l.wave*r.piece, size)
+		}
+		if val.stored = len(val.b) == size; !val.stored {
+			val.b, val.whole = l.scratch(size), nil
+		}
+		l.values[v], x.requests = val, from.into(x.requests, val.b)
+	}
+	c.forget(r.key(l, s))
+	m.Free()
+	l.reads, o.remote.bulk = append(l.reads, stepRead{x, step, m.flags&flagRelease != 0}), true
+	x.done()
+	return nil
+}
+
+// finishRead reports whether the read of the current step is complete, and confirmed if its sender has asked for that.
+func (r *run) finishRead(l *lane, s *plan.Step) bool {
+	x := l.readOf(l.step)
+	if !x.done() {
+		return false
+	}
+	if x.release {
+		f := r.frame(l, s)
+		if f.Flags = flagReleased; errors.Is(r.c.send(x.from, f), device.ErrFull) {
+			r.c.again(fullWait)
+			return false
+		}
+	}
+	x.free()
+	l.reads = slices.DeleteFunc(l.reads, func(x stepRead) bool { return x.step == l.step })
+	return true
+}
+
+// awaitReaders returns a rank that may still read the wave's scratch memory, or nil.
+func (r *run) awaitReaders(l *lane) *peer {
+	for ; len(l.unconfirmed) > 0; l.unconfirmed = l.unconfirmed[:len(l.unconfirmed)-1] {
+		s := l.unconfirmed[len(l.unconfirmed)-1]
+		k := r.key(l, s)
+		k.phase |= released
+		m, ok := r.c.message(k)
+		if !ok {
+			return r.o.Ver.peers[s.Peer]
+		}
+		r.c.forget(k)
+		m.Free()
+	}
+	return nil
+}

@@ -1,0 +1,66 @@
+package collectives
+
+import "github.com/serry-project/serry/device"
+
+// extent is a range of a region that its owner has registered. A frame carries a list of extents in place of a large payload, and
+// the receiver reads the bytes itself.
+//
+//	0 key (16)   16 offset   24 length
+type extent struct {
+	key            device.Key
+	offset, length uint64
+}
+
+const extentBytes = 32
+
+// The flags of data and step frames.
+const (
+	flagExtents  = 1 << iota // the bytes are replaced by their extents
+	flagAttached             // data: the call is followed by the extent of a block that the part refers to
+	flagRelease              // step: the sender needs its memory back, and waits for a frame with flagReleased
+	flagReleased             // step: that answer; the receiver has read the message
+)
+
+func (e extent) append(b []byte) []byte {
+	b = le.AppendUint64(le.AppendUint64(b, e.key.ID), e.key.Secret)
+	return le.AppendUint64(le.AppendUint64(b, e.offset), e.length)
+}
+
+func parseExtent(b []byte) extent {
+	return extent{device.Key{ID: le.Uint64(b), Secret: le.Uint64(b[8:])}, le.Uint64(b[16:]), le.Uint64(b[24:])}
+}
+
+// extents is an encoded list, and a position in the bytes that it describes.
+type extents struct {
+	list []byte
+	used uint64 // of the first extent
+}
+
+// length returns the number of bytes that the list describes, or -1 if it is malformed.
+func (x extents) length() (n int) {
+	if len(x.list)%extentBytes != 0 {
+		return -1
+	}
+	for b := x.list; len(b) > 0; b = b[extentBytes:] {
+		e := parseExtent(b)
+		if n += int(min(e.length, maxPart+1)); n > maxPart {
+			return -1
+		}
+	}
+	return n
+}
+
+// into appends the requests that read the next len(dst) bytes into dst. The list must have that many.
+func (x *extents) into(requests []device.Request, dst []byte) []device.Request {
+	for len(dst) > 0 {
+		e := parseExtent(x.list)
+		n := min(e.length-x.used, uint64(len(dst)))
+		if n > 0 {
+			requests = append(requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset + x.used, Local: dst[:n]})
+		}
+		if dst, x.used = dst[n:], x.used+n; x.used == e.length {
+			x.list, x.used = x.list[extentBytes:], 0
+		}
+	}
+	return requests
+}

@@ -1,0 +1,52 @@
+package collectives
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// parking lets a caller sleep in Go's scheduler instead of on the group's futex, when no other process can wake it. A thread that
+// sleeps in a system call keeps its P until the runtime takes it back, and meanwhile the goroutines of the transport may not run.
+type parking struct {
+	taken atomic.Bool // by the one sleeper that it has room for
+	wakes chan struct{}
+	timer *time.Timer
+}
+
+// park is Sleep for a group in which no member shares memory with this rank. It reports false if the caller must use the futex.
+func (c *Comm) park(d time.Duration, check func() bool) bool {
+	p := &c.parking
+	if c.mem != (machine{}) || len(c.cur.Load().locals) > 0 || !p.taken.CompareAndSwap(false, true) {
+		return false
+	}
+	defer p.taken.Store(false)
+	if c.soon.Store(0); check() {
+		return true
+	}
+	d = c.untilAgain(d)
+	if p.timer == nil {
+		p.timer = time.NewTimer(d)
+	}
+	p.timer.Reset(d)
+	select {
+	case <-p.wakes:
+		p.timer.Stop()
+	case <-p.timer.C:
+	}
+	return true
+}
+
+func (p *parking) wake() {
+	if p.taken.Load() {
+		select {
+		case p.wakes <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// notify is nudge for what arrives from another host.
+func (c *Comm) notify() {
+	c.parking.wake()
+	c.nudge()
+}

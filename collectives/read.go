@@ -1,0 +1,113 @@
+package collectives
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/device"
+)
+
+// read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
+//
+// A read that fails is no verdict on the peer. If the peer has revoked the key or is gone, the operation is being redone or
+// failed, and the read waits for the new version to say so. Any other error is local and may pass, so the read is posted again.
+type read struct {
+	c        *Comm
+	from     *peer
+	requests []device.Request
+	queue    device.Queue // while it is posted
+	state    readState
+	retryAt  time.Duration
+}
+
+type readState uint8
+
+const (
+	readDue readState = iota // to be posted at retryAt
+	readPosted
+	readComplete
+	readRefused
+)
+
+const (
+	retryAfter = 10 * time.Millisecond
+	warnEvery  = 10 * time.Second
+)
+
+// newRead returns a read without requests. The first call of done posts it.
+func (c *Comm) newRead(from *peer) *read {
+	if n := len(c.idleReads); n > 0 {
+		r := c.idleReads[n-1]
+		c.idleReads, r.from = c.idleReads[:n-1], from
+		return r
+	}
+	return &read{c: c, from: from}
+}
+
+// done advances the read, and reports whether all bytes are in place. A caller who then sleeps is woken by the completion.
+func (r *read) done() bool {
+	if r.state == readDue {
+		r.post()
+	}
+	if c := r.c; r.state == readPosted && r.queue.Poll(c.completion[:]) > 0 {
+		r.releaseQueue()
+		switch err := c.completion[0].Err; {
+		case err == nil:
+			r.state = readComplete
+		case errors.Is(err, device.ErrKey), errors.Is(err, device.ErrLost), errors.Is(err, device.ErrClosed):
+			if r.state = readRefused; c.cfg.Log != nil {
+				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
+			}
+		default:
+			c.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
+			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
+			c.again(retryAfter)
+		}
+	}
+	return r.state == readComplete
+}
+
+func (r *read) post() {
+	c, p := r.c, r.from
+	if r.retryAt != 0 && c.mem.Now() < r.retryAt {
+		c.again(retryAfter)
+		return
+	}
+	if p.Remote == nil { // it was gone before this process could link to it
+		r.state = readRefused
+		return
+	}
+	if n := len(p.idleQueues); n > 0 {
+		r.queue, p.idleQueues = p.idleQueues[n-1], p.idleQueues[:n-1]
+	} else {
+		r.queue = p.Remote.NewQueue()
+	}
+	r.state = readPosted
+	r.queue.Post(0, r.requests)
+	r.queue.Arm(c.onCompletion)
+}
+
+func (r *read) releaseQueue() {
+	r.from.idleQueues, r.queue = append(r.from.idleQueues, r.queue), nil
+}
+
+// free cancels what is unfinished, and recycles the read. When it returns, the destinations are not written any more.
+func (r *read) free() {
+	if r.state == readPosted {
+		_ = r.queue.Drain(context.Background()) // only writes make it wait or fail
+		r.releaseQueue()
+	}
+	clear(r.requests)
+	*r = read{c: r.c, requests: r.requests[:0]}
+	r.c.idleReads = append(r.c.idleReads, r)
+}
+
+// warn logs a problem that is being retried, at most once in warnEvery.
+func (c *Comm) warn(what string, err error) {
+	if now := c.mem.Now(); c.cfg.Log != nil && (c.warned == 0 || now-c.warned > warnEvery) {
+		c.warned = now
+		c.cfg.Log.Warn(what, "group", fmt.Sprintf("%x", c.cfg.Group), "error", err)
+	}
+}

@@ -1,0 +1,274 @@
+package collectives
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// In the one-shot algorithm a rank sends each member of another host one frame: its call, and its part for that member. A large part is
+// replaced by its extents, and the member reads it into the output, or into scratch memory if it is summed. Such an operation has a
+// completion hop, and a rank enters that only after its reads, so nobody reads a rank that has completed the operation.
+
+// remote is the one-sided state of an operation.
+type remote struct {
+	exports exports
+	reads   []partRead
+	seen    uint64 // Comm.described when the inbox was last searched
+	packed  []byte // a copy of an input that has too many pieces to describe
+	bulk    bool   // it has exported or read something
+
+	attached []byte               // Exchange: the block that this rank's parts refer to
+	fetch    func(parts [][]byte) // Exchange: reads from the blocks of others; nil once it has run
+}
+
+// partRead is the read of a part, or of rows in the block that is attached to it.
+type partRead struct {
+	*read
+	part *part
+}
+
+// maxPieces is the number of pieces up to which an input is read where it lies.
+const maxPieces = 256
+
+// end cancels the reads and revokes the exports. When it returns, no other host reaches the operation's memory.
+func (x *remote) end() {
+	if x.fetch, x.attached, x.seen = nil, nil, 0; !x.bulk {
+		return
+	}
+	for _, r := range x.reads {
+		r.free()
+	}
+	x.exports.revoke()
+	clear(x.reads)
+	x.reads, x.packed, x.bulk = x.reads[:0], nil, false
+}
+
+// Bulk reports whether the operation moves data by one-sided reads. Its caller should sleep rather than spin, because the
+// transport may need the core.
+func (o *Op) Bulk() bool { return o.remote.bulk }
+
+// inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop.
+func (c *Comm) inline(o *Op, n int) bool {
+	return n <= c.cfg.InlineBytes || c.cfg.Regions == nil || c.retains(o)
+}
+
+// inlinePart is inline for a part, which shares its frame with the call.
+func (c *Comm) inlinePart(o *Op, n int) bool {
+	if n > maxInlinePart {
+		n = math.MaxInt
+	}
+	return c.inline(o, n)
+}
+
+const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
+
+// fitsFrames refuses a part that needs one-sided access in a group that has none.
+func (c *Comm) fitsFrames(o *Op) error {
+	if c.cfg.Regions != nil || o.plan.Scheduled() {
+		return nil
+	}
+	for _, p := range o.Ver.remotes {
+		if _, _, n := c.partFor(o, c.slot(c.own, o), p.Rank); n > wire.MaxPayload-callBytes {
+			return &ErrBadCall{o.Kind, fmt.Sprintf("%d bytes for rank %d do not fit in a frame: set Config.Regions and Member.Remote", n, p.Slot)}
+		}
+	}
+	return nil
+}
+
+// sendParts sends each remote member its part, as far as the links take it.
+func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
+	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
+		p := o.Ver.remotes[o.sentTo]
+		f, err := c.partFrame(o, s, p.Rank)
+		if err != nil {
+			return moved
+		}
+		if err := c.send(p, f); errors.Is(err, device.ErrFull) {
+			c.again(fullWait)
+			return moved
+		}
+		moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back
+	}
+	return moved
+}
+
+// partFrame makes the frame for a member of another host. It fails if memory cannot be registered.
+func (c *Comm) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, err error) {
+	src, from, n := c.partFor(o, s, to)
+	x, b := &o.remote, c.frame(callBytes)
+	f = c.frameOf(o, wire.KindData)
+	o.h.put(b)
+	if len(x.attached) > 0 {
+		f.Flags, x.bulk = flagAttached, true
+		if b, err = x.exports.describe(c, b, x.attached, x.attached); err != nil {
+			return nil, err
+		}
+	}
+	if c.inlinePart(o, n) {
+		b = slices.Grow(b, n)[:len(b)+n]
+		src.read(b[len(b)-n:], from)
+	} else {
+		f.Flags, x.bulk = f.Flags|flagExtents, true
+		if b, err = x.describe(c, b, &src, from, n); err != nil {
+			return nil, err
+		}
+	}
+	c.buf, f.Payload, f.Total = b, b, uint64(len(b))
+	return f, nil
+}
+
+// describe exports n bytes of src from off on, and appends their extents to list.
+func (x *remote) describe(c *Comm, list []byte, src *buffer, off, n int) (_ []byte, err error) {
+	if src.pieces() > maxPieces {
+		if x.packed == nil {
+			x.packed = slices.Concat(src.many...)
+		}
+		*src = buffer{one: x.packed}
+	}
+	for n > 0 && err == nil {
+		b, piece := src.locate(off, n)
+		list, err = x.exports.describe(c, list, b, piece)
+		off, n = off+len(b), n-len(b)
+	}
+	return list, err
+}
+
+// partFor returns the part for a member of another host: n bytes of src from off on.
+func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
+	switch {
+	case o.Kind == AllToAll:
+		return o.in, o.offs[to], o.InParts[to]
+	case o.Kind.parted():
+		off, n = o.forRank(c.cfg.Rank, to)
+		return o.in, off, n
+	case o.Kind == Exchange || o.single:
+		src.one = o.ownParts(s)
+	default:
+		src = o.in
+	}
+	if o.InParts != nil {
+		return src, o.offs[to], o.InParts[to]
+	}
+	return src, 0, int(o.h.length)
+}
+
+// readParts starts to read the parts whose extents have arrived, and marks those that are complete.
+func (c *Comm) readParts(o *Op) (moved bool) {
+	x := &o.remote
+	if n := c.described.Load(); n != x.seen && o.arrived < c.size {
+		x.seen = n
+		for _, p := range o.Ver.remotes {
+			q := c.announced(p.Rank, o)
+			if q != nil && len(q.extents) > 0 && q.set == o.Ver.digest && q.h.digest == o.h.digest {
+				c.startPart(o, p, q)
+				moved = true
+			}
+		}
+	}
+	x.reads = slices.DeleteFunc(x.reads, func(r partRead) bool {
+		if !r.done() {
+			return false
+		}
+		r.free()
+		c.mu.Lock()
+		r.part.reading = false
+		c.mu.Unlock()
+		faultpoint.Hit(faultpoint.PullMid)
+		moved = true
+		return true
+	})
+	return moved
+}
+
+// startPart gives a described part its destination. One of a wrong length is left without bytes, for its consumer to report.
+func (c *Comm) startPart(o *Op, p *peer, q *part) {
+	at, n, inPlace := c.destination(o, p.Rank, q.length)
+	from := extents{list: q.extents}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if q.extents = q.extents[:0]; n != q.length || n == 0 {
+		q.reading = false
+		return
+	}
+	r := c.newRead(p)
+	if q.inPlace = inPlace; !inPlace {
+		q.data = c.spare.get(n)
+		r.requests = from.into(r.requests, q.data)
+	}
+	for inPlace && n > 0 {
+		dst := o.out.at(at, n)
+		r.requests = from.into(r.requests, dst)
+		at, n = at+len(dst), n-len(dst)
+	}
+	o.remote.reads, o.remote.bulk = append(o.remote.reads, partRead{r, q}), true
+}
+
+// destination returns the length that the part of a rank must have, and whether it is read straight into the output, at which byte.
+// The output is written before the decision then, so it must not hold input that a peer or a redo needs.
+func (c *Comm) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
+	me := c.cfg.Rank
+	switch o.Kind {
+	case Barrier:
+		return 0, 0, false
+	case Exchange:
+		return 0, min(offered, max(c.cfg.Shape.SlotBytes, c.cfg.MaxExchange)), false
+	case AllReduce:
+		return 0, o.Call.out, false
+	case Reduce, ReduceScatter:
+		return 0, o.part(from, me), false
+	case Broadcast, Scatter:
+		if from == o.Root {
+			n = o.Call.out
+		}
+		return 0, n, true
+	}
+	if !o.takes(me) {
+		return 0, 0, false
+	}
+	for _, n := range o.OutParts[:from] {
+		at += n
+	}
+	return at, o.OutParts[from], o.Kind == Gather || !o.in.overlaps(&o.out) || o.Kind == AllGather && o.keeps(me)
+}
+
+// fetch lets an exchange, all of whose parts have arrived, read from the blocks that are attached to them.
+func (c *Comm) fetch(o *Op) error {
+	fetch := o.remote.fetch
+	o.remote.fetch = nil
+	if !slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 }) {
+		return nil
+	}
+	for r := range c.srcs {
+		var err error
+		if c.srcs[r], err = c.whole(o, r); err != nil {
+			return err
+		}
+	}
+	c.blocks.op = o
+	fetch(c.srcs)
+	c.readParts(o)
+	return nil
+}
+
+// readAttached adds a read of the block that a rank has attached to its part.
+func (c *Comm) readAttached(o *Op, rank int, offset uint64, dst []byte) {
+	x, q := &o.remote, o.parts[rank]
+	i := len(x.reads) - 1
+	for i >= 0 && x.reads[i].part != q {
+		i--
+	}
+	if i < 0 {
+		i, x.reads, x.bulk = len(x.reads), append(x.reads, partRead{c.newRead(o.Ver.peers[rank]), q}), true
+		c.mu.Lock()
+		q.reading = true
+		c.mu.Unlock()
+	}
+	r := x.reads[i]
+	r.requests = append(r.requests, device.Request{Op: device.Read, Key: q.attached.key, Offset: q.attached.offset + offset, Local: dst})
+}

@@ -1,0 +1,40 @@
+package pg
+
+import (
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/faultpoint"
+)
+
+// One-sided access is an optional part of a Ground and of its peers. Collectives use it for large data between hosts.
+
+// regions returns where this process registers memory for its peers, or nil if the Ground has no one-sided access.
+func (w *World) regions() device.Registry {
+	if g, ok := w.ground.(interface{ Regions() device.Registry }); ok {
+		return g.Regions()
+	}
+	return nil
+}
+
+// inlineBytes returns collectives.Config.InlineBytes. Only simulations and fault injection lower it.
+func (w *World) inlineBytes() int {
+	if g, ok := w.ground.(interface{ InlineBytes() int }); ok {
+		return g.InlineBytes()
+	}
+	return faultpoint.InlineBytes
+}
+
+// remoteOf returns access to the regions of a peer, or nil.
+func remoteOf(p any) device.Remote {
+	if p, ok := p.(interface{ Remote() device.Remote }); ok {
+		return p.Remote()
+	}
+	return nil
+}
+
+// bulk reports whether the operation moves data by one-sided reads, so that its caller should leave the core to the transport.
+func (w *Work) bulk() bool {
+	if p := w.pair; p != nil && !p.taken {
+		return p.half.Bulk()
+	}
+	return w.op.Bulk()
+}
