@@ -48,7 +48,7 @@ var errDrained = errors.New("a write on it was cancelled")
 
 func newLane(r *Remote, p *path, c *connection) *lane {
 	l := &lane{
-		connection: c, remote: r, path: p, pacer: pacer{rtt: c.rtt},
+		connection: c, remote: r, path: p, pacer: pacer{rtt: c.rtt, local: c.loopback},
 		requests: make(chan struct{}, 1), replies: make(chan struct{}, 1), ended: make(chan struct{}),
 	}
 	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum

@@ -20,6 +20,9 @@ type pacer struct {
 	bytes, seconds float64 // decayed sums of the samples
 	rtt            time.Duration
 	lastDone       time.Duration
+
+	// local says that the path is loopback. Its rate then only tells how many lanes share the cores, and small slices would lower it.
+	local bool
 }
 
 // observe records a slice that was given to the lane at start and has completed now.
@@ -41,12 +44,19 @@ func (p *pacer) rate() float64 {
 }
 
 func (p *pacer) sliceBytes() int {
+	if p.local {
+		return maxSliceBytes
+	}
 	return int(min(max(p.rate()*sliceTime.Seconds(), minSliceBytes), maxSliceBytes)) &^ (minSliceBytes - 1)
 }
 
 // window is the bytes that the lane may hold. It covers two round trips, so it doubles until the path is the limit.
 func (p *pacer) window() int {
-	return max(3*p.sliceBytes(), int(min(p.rate()*(2*p.rtt+time.Millisecond).Seconds(), maxWindow)))
+	slices := 3
+	if p.local {
+		slices = 2
+	}
+	return max(slices*p.sliceBytes(), int(min(p.rate()*(2*p.rtt+time.Millisecond).Seconds(), maxWindow)))
 }
 
 // finish estimates the seconds until a lane that holds so many bytes would complete one more small slice.

@@ -238,6 +238,10 @@ func TestPacer(t *testing.T) {
 
 	p.observe(8, now, now+time.Hour)
 	require.InEpsilon(t, 65.536e6, p.rate(), 0.01, "a small slice is no sample")
+
+	p.local = true
+	require.Equal(t, maxSliceBytes, p.sliceBytes())
+	require.Equal(t, 2*maxSliceBytes, p.window())
 }
 
 func FuzzParseRequest(f *testing.F) {

@@ -16,6 +16,9 @@ import (
 // than serving one.
 const requestSpin = 60 * time.Microsecond
 
+// spinBytes is the size up to which a request counts as small for that.
+const spinBytes = 16 << 10
+
 // session is the target's end of a lane.
 type session struct {
 	server   *Server
@@ -94,7 +97,7 @@ func (x *session) readRequest() (r request, err error) {
 	for i := range x.entries {
 		x.bytes += int(x.entries[i].length)
 	}
-	if x.bytes <= inlineBytes && host.Nanotime()-idleSince < int64(4*requestSpin) {
+	if x.bytes <= spinBytes && host.Nanotime()-idleSince < int64(4*requestSpin) {
 		x.spin = requestSpin
 	}
 	return r, err

@@ -81,6 +81,7 @@ type connection struct {
 	id        uint64
 	transport string // "tcp", "tls", "cma" or "shm"
 	checksum  bool
+	loopback  bool // TCP within one network stack
 	rtt       time.Duration
 
 	// With single-copy access:
@@ -99,6 +100,12 @@ func transportOf(c net.Conn) string {
 	return "tls"
 }
 
+func isLoopback(c net.Conn) bool {
+	from, ok := c.LocalAddr().(*net.TCPAddr)
+	to, _ := c.RemoteAddr().(*net.TCPAddr)
+	return ok && to != nil && (to.IP.IsLoopback() || to.IP.Equal(from.IP))
+}
+
 func checksumFlag(c net.Conn, o Options) uint8 {
 	if o.NoChecksum || transportOf(c) != "tcp" {
 		return 0
@@ -108,7 +115,7 @@ func checksumFlag(c net.Conn, o Options) uint8 {
 
 // openLane runs the initiator's side of the setup.
 func openLane(c net.Conn, o Options) (_ *connection, err error) {
-	conn := &connection{transport: transportOf(c)}
+	conn := &connection{transport: transportOf(c), loopback: isLoopback(c)}
 	mine := hello{flags: checksumFlag(c, o)}
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {
