@@ -59,11 +59,11 @@ type Buffer struct {
 }
 
 var (
-	classes = [...]int{1 << 10, 16 << 10, 64 << 10, wire.MaxPayload, 1 << 20}
+	classes = [...]int{1 << 10, 16 << 10, 64 << 10, wire.MaxPayload, 1 << 20, 4 << 20}
 	buffers [len(classes)]sync.Pool
 )
 
-// NewBuffer returns one of n bytes, at most 1 MiB, that hold anything.
+// NewBuffer returns one of n bytes, at most 4 MiB, that hold anything.
 func NewBuffer(n int) *Buffer {
 	class := 0
 	for classes[class] < n {

@@ -43,8 +43,9 @@ const (
 	// InlineBytes is the size up to which data for another host travels in a frame. The receiver reads larger data itself, which
 	// saves two copies and costs a round trip.
 	InlineBytes = wire.MaxPayload
-	// readBytes bounds a message that is read.
-	readBytes = 1 << 20
+	// readBytes bounds a message that is read, and directBytes one that is neither summed nor passed on, and so needs no pipeline.
+	readBytes   = 1 << 20
+	directBytes = 4 << 20
 	// Stages bounds Step.Stage from above.
 	Stages = 3
 )
@@ -147,6 +148,9 @@ func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 	l := Layout{Blocks: n, Lanes: MostLanes, message: min(wire.MaxPayload, p.opts.SlotBytes), widest: 1}
 	if l.read = l.message; l.message == wire.MaxPayload {
 		l.read = readBytes
+		if id == Pairwise || id == Slices && (op == ops.AllGather || op == ops.Broadcast && n == 2) {
+			l.read = directBytes
+		}
 	}
 	switch id {
 	case Slices:
