@@ -153,6 +153,7 @@ type Comm struct {
 	completion   [1]device.Completion
 	onCompletion func() // notify
 	warned       time.Duration
+	stall        stall
 
 	mu       sync.Mutex // guards what follows
 	inbox    map[inKey]*part

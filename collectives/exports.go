@@ -24,9 +24,11 @@ func (x *exports) describe(c *Comm, list, b, whole []byte) ([]byte, error) {
 	key, err := x.registry.Register(device.Span{Bytes: whole}, device.RemoteRead)
 	if err != nil {
 		c.warn("cannot register memory for other hosts to read; retrying", err)
+		c.stall.note(c.mem.Now(), -1, err)
 		c.again(retryAfter)
 		return list, err
 	}
+	c.stall.reset()
 	x.regions = append(x.regions, export{key, whole})
 	return extent{key, uint64(offsetIn(whole, b)), uint64(len(b))}.append(list), nil
 }

@@ -13,6 +13,7 @@ import (
 //
 // A read that fails is no verdict on the peer. If the peer has revoked the key or is gone, the operation is being redone or
 // failed, and the read waits for the new version to say so. Any other error is local and may pass, so the read is posted again.
+// Comm.Stalled bounds both.
 type read struct {
 	c        *Comm
 	from     *peer
@@ -20,6 +21,8 @@ type read struct {
 	queue    device.Queue // while it is posted
 	state    readState
 	retryAt  time.Duration
+	bytes    int   // while it is posted
+	err      error // of the last attempt
 }
 
 type readState uint8
@@ -53,9 +56,11 @@ func (r *read) done() bool {
 	}
 	if c := r.c; r.state == readPosted && r.queue.Poll(c.completion[:]) > 0 {
 		r.releaseQueue()
-		switch err := c.completion[0].Err; {
+		r.err = c.completion[0].Err
+		switch err := r.err; {
 		case err == nil:
 			r.state = readComplete
+			c.stall.reset()
 		case errors.Is(err, device.ErrKey), errors.Is(err, device.ErrLost), errors.Is(err, device.ErrClosed):
 			if r.state = readRefused; c.cfg.Log != nil {
 				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
@@ -65,6 +70,9 @@ func (r *read) done() bool {
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
 			c.again(retryAfter)
 		}
+	}
+	if r.state != readComplete {
+		r.c.stall.note(r.c.mem.Now(), r.from.Slot, r.err)
 	}
 	return r.state == readComplete
 }
@@ -76,7 +84,7 @@ func (r *read) post() {
 		return
 	}
 	if p.Remote == nil { // it was gone before this process could link to it
-		r.state = readRefused
+		r.state, r.err = readRefused, device.ErrLost
 		return
 	}
 	if n := len(p.idleQueues); n > 0 {
@@ -84,12 +92,16 @@ func (r *read) post() {
 	} else {
 		r.queue = p.Remote.NewQueue()
 	}
-	r.state = readPosted
+	for i := range r.requests {
+		r.bytes += len(r.requests[i].Local)
+	}
+	r.state, c.stall.pending = readPosted, c.stall.pending+r.bytes
 	r.queue.Post(0, r.requests)
 	r.queue.Arm(c.onCompletion)
 }
 
 func (r *read) releaseQueue() {
+	r.c.stall.pending, r.bytes = r.c.stall.pending-r.bytes, 0
 	r.from.idleQueues, r.queue = append(r.from.idleQueues, r.queue), nil
 }
 
@@ -99,6 +111,7 @@ func (r *read) free() {
 		_ = r.queue.Drain(context.Background()) // only writes make it wait or fail
 		r.releaseQueue()
 	}
+	r.c.stall.reset()
 	clear(r.requests)
 	*r = read{c: r.c, requests: r.requests[:0]}
 	r.c.idleReads = append(r.c.idleReads, r)

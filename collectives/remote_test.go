@@ -3,6 +3,7 @@ package collectives
 import (
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
@@ -156,6 +157,37 @@ func TestRefusedReadWaitsForTheNextVersion(t *testing.T) {
 			require.NoError(t, k.verify(x, o))
 			require.Equal(t, 2, o.Ver.N)
 		})
+	})
+}
+
+// steppedClock is the machine's memory with a clock that the test moves.
+type steppedClock struct {
+	machine
+	now *time.Duration
+}
+
+func (m steppedClock) Now() time.Duration { return *m.now }
+
+func TestReadsThatNeverCompleteAreReported(t *testing.T) {
+	forEachPath(t, func(t *testing.T, w *sim, k *task) {
+		now, c := time.Second, w.ranks[0].comm
+		c.mem = steppedClock{now: &now}
+		for _, x := range w.ranks {
+			x.start(k.call(x.rank), true)
+		}
+		wait := func(turns int, each time.Duration) {
+			for range turns {
+				now += each
+				w.turn()
+			}
+		}
+		wait(4, time.Hour)
+		require.NoError(t, c.Stalled(10*time.Second), "time in which the process did not run")
+		wait(120, 100*time.Millisecond)
+		require.ErrorContains(t, c.Stalled(10*time.Second), "could not read from rank")
+		require.NoError(t, c.Stalled(10*time.Second))
+		w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
+		require.Zero(t, c.stall.pending)
 	})
 }
 

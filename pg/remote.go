@@ -1,6 +1,8 @@
 package pg
 
 import (
+	"time"
+
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
 )
@@ -38,3 +40,16 @@ func (w *Work) bulk() bool {
 	}
 	return w.op.Bulk()
 }
+
+// abortIfStalled fails the group if an overdue operation cannot read its data. It waits long enough for a peer that has stopped or
+// died to be evicted first.
+func (g *Group) abortIfStalled(timeout time.Duration) {
+	if err := g.comm.Stalled(2*timeout + stallHeartbeats*g.w.cfg.HeartbeatLimit + stallGrace); err != nil {
+		g.abort(err.Error())
+	}
+}
+
+const (
+	stallHeartbeats = 4
+	stallGrace      = 10 * time.Second
+)

@@ -113,9 +113,11 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 		return
 	}
 	g.blamed = now
-	if now-h.started < g.comm.LongestDeadline(&h.op) {
+	timeout := g.comm.LongestDeadline(&h.op)
+	if now-h.started < timeout {
 		return
 	}
+	g.abortIfStalled(timeout)
 	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
 	// On the loop, which installs views: an operation that a view has moved on meanwhile is nobody's fault.
 	g.w.agent.Do(func() {
