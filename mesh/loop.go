@@ -434,7 +434,11 @@ func (l *loop) redialled(p *Peer, err error) {
 		return
 	}
 	p.base.Fail(fmt.Errorf("%w: %s: %w", device.ErrLost, p.name, err))
-	l.m.log.Warn("mesh: link permanently lost", "peer", p.name, "error", err)
+	if isForgotten(err) { // normal for a rank that is leaving; the handler reports a real eviction
+		l.m.log.Info("mesh: a peer no longer counts this process as a member", "peer", p.name)
+	} else {
+		l.m.log.Warn("mesh: link permanently lost", "peer", p.name, "error", err)
+	}
 	if p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
 		// The process lives, or its pidfd would have said so first, but nobody listens: its mesh is closed.
 		l.died(p, DeathUnheard)

@@ -2,6 +2,7 @@ package mesh
 
 import (
 	"errors"
+	"log/slog"
 	"os"
 	"strings"
 	"testing"
@@ -110,6 +111,8 @@ func TestForgottenIsProved(t *testing.T) {
 			change(&ca)
 			change(&cb)
 		}
+		var warnings strings.Builder
+		ca.Log = slog.New(slog.NewTextHandler(&warnings, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		ra := refuser{newRec(), make(chan error, 1)}
 		a, err := Open(t.Context(), ca)
 		if err != nil {
@@ -132,6 +135,9 @@ func TestForgottenIsProved(t *testing.T) {
 		case why := <-ra.why:
 			if !isForgotten(why) {
 				t.Error(why)
+			}
+			if strings.Contains(warnings.String(), "evicted") {
+				t.Errorf("a rank that leaves would warn: %s", &warnings)
 			}
 		case <-time.After(refusedTime):
 			t.Fatal("it has not learned at once that it was forgotten: by then it would have given up without a quorum")

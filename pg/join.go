@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/status/probe"
 	"github.com/serry-project/serry/internal/telemetry"
@@ -70,6 +71,8 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		w.endWitness(nil)
 		if m, ok := errors.AsType[*bootstrap.Mismatch](err); ok {
 			decline(finder, &cfg, m)
+		} else if _, ok := errors.AsType[endpoint.InterfaceError](err); ok {
+			decline(finder, &cfg, &JoinError{cfg.Rank, "", err})
 		}
 		return nil, &JoinError{cfg.Rank, what, err}
 	}

@@ -154,7 +154,7 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	case errors.As(err, &step):
 		e.peer = C.int32_t(step.Rank)
 	}
-	text := err.Error()
+	text := strings.ReplaceAll(err.Error(), context.DeadlineExceeded.Error(), "timed out")
 	var b *bug.Error
 	if errors.As(err, &b) {
 		text += ", in " + frames(b.Stack)

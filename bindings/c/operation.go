@@ -8,6 +8,7 @@ import "C"
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -297,6 +298,8 @@ func goWait(handle C.serry_work, timeout C.int64_t, result *C.serry_result, e *C
 			if _, own := w.Outcome(); own == err { // not that of this wait, after which it ended
 				err = late{err}
 			}
+		} else if timeout > 0 && errors.Is(err, context.DeadlineExceeded) {
+			err = fmt.Errorf("%w after %v; the operation is still pending", err, time.Duration(timeout))
 		}
 		return fail(e, err, w.g, w.op)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/internal/slots"
@@ -130,7 +131,7 @@ func wrap(b *strings.Builder, indent, text string) {
 	b.WriteString(indent + line + "\n")
 }
 
-// checkEnv returns what pg.FromEnv and pg.Join would refuse, as far as that shows without a network.
+// checkEnv returns what pg.FromEnv and pg.Join would refuse, as far as that shows without contacting a peer.
 func checkEnv() []error {
 	bad := knob.Check()
 	if len(bad) > 0 { // they would be said again
@@ -156,6 +157,11 @@ func checkEnv() []error {
 	if dir, _ := knob.SocketDir.Get(); dir != "" {
 		if st, err := os.Stat(dir); err != nil || !st.IsDir() {
 			wrong(knob.SocketDir.Name(), dir, "an existing directory")
+		}
+	}
+	if name, _ := knob.SocketIfname.Get(); name != "" {
+		if err := endpoint.CheckListen(name); err != nil {
+			wrong(knob.SocketIfname.Name(), name, fmt.Sprintf("an interface or address of this host (%v)", err))
 		}
 	}
 	peers, _ := knob.Peers.Get()

@@ -73,6 +73,7 @@ func TestEnvRefuses(t *testing.T) {
 		"SERRY_DEPTH=64 SERRY_SHM_BYTES=64MiB":              `SERRY_SHM_BYTES="64MiB": want at least`,
 		"SERRY_SHM_BYTES=2MiB":                              "want at least 5MiB for SERRY_DEPTH=4",
 		"SERRY_SOCKET_DIR=/nowhere/at/all":                  "want an existing directory",
+		"SERRY_SOCKET_IFNAME=eht0,eht1":                     "no interface that is up",
 		"SERRY_METRICS_ADDR=9400":                           "want host:port or :port",
 		"SERRY_PEERS=a:1":                                   `want invitations (World.Invite), which start with "serry1:"`,
 	} {

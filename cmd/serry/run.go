@@ -25,7 +25,8 @@ import (
 const runHelp = `Start N copies of a program as the ranks of one world, and serve the rendezvous where they find each other. The
 rendezvous speaks serry's protocol and that of torch's TCPStore on one port.
 
-A PROGRAM that ends in .py runs under Python (SERRY_PYTHON, else python3). torchrun's flags work too: --nproc-per-node,
+A PROGRAM that ends in .py runs under SERRY_PYTHON, else the Python that pip installed this command for, else python3.
+torchrun's flags work too: --nproc-per-node,
 --rdzv-endpoint and --rdzv-id are other names for --ranks, --rdzv and --run-id, and every flag may use underscores.
 
 Each rank gets the variables that torchrun sets (RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS

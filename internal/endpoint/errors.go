@@ -15,6 +15,12 @@ var (
 	ErrSecret   = errors.New("the peer has another secret")
 )
 
+// InterfaceError says that Config.Listen names nothing that this host has, so another attempt would fail too.
+type InterfaceError struct{ error }
+
+// Unwrap returns the cause.
+func (e InterfaceError) Unwrap() error { return e.error }
+
 // Reason classifies a Refusal.
 type Reason uint8
 

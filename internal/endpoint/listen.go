@@ -79,6 +79,12 @@ func sourceFor(rails []netip.Prefix, to netip.Addr, i int) netip.Addr {
 	return near[i%len(near)].Addr()
 }
 
+// CheckListen returns why an entry of Config.Listen cannot be used. It may look up a host name, but does not listen.
+func CheckListen(listen string) error {
+	_, err := listenHost(listen, "")
+	return err
+}
+
 // listenHost is where to listen: listen, a host or the name of an interface, either with a port if need be; else the
 // own address on the way to via; else loopback.
 func listenHost(listen, via string) (string, error) {
@@ -91,7 +97,7 @@ func listenHost(listen, via string) (string, error) {
 	case listen != "":
 		ifi, err := matchInterface(listen)
 		if err != nil {
-			return "", err
+			return "", InterfaceError{err}
 		}
 		if ifi != nil {
 			a, err := interfaceAddr(ifi)
@@ -102,7 +108,12 @@ func listenHost(listen, via string) (string, error) {
 		}
 		if _, err := netip.ParseAddr(listen); err != nil {
 			if ips, err := net.LookupHost(listen); err != nil || len(ips) == 0 {
-				return "", fmt.Errorf("%q is neither a network interface nor a host name; check SERRY_SOCKET_IFNAME, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME: %w", listen, err)
+				dns, _ := errors.AsType[*net.DNSError](err)
+				err = fmt.Errorf("%q is neither a network interface nor a host name; check SERRY_SOCKET_IFNAME, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME: %w", listen, err)
+				if dns != nil && dns.IsTimeout {
+					return "", err
+				}
+				return "", InterfaceError{err}
 			}
 		}
 		return net.JoinHostPort(listen, port), nil

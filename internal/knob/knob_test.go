@@ -238,3 +238,8 @@ func TestBytes(t *testing.T) {
 	_, ok := ParseBytes("xB")
 	require.False(t, ok)
 }
+
+func TestSuggestionsForSwapsAndSynonyms(t *testing.T) {
+	require.Equal(t, "SERRY_LOG", nearest("SERRY_LGO"))
+	require.Equal(t, "SERRY_HEARTBEAT_LIMIT", nearest("SERRY_HEARTBEAT_TIMEOUT"))
+}

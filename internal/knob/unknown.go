@@ -53,11 +53,21 @@ func nearest(name string) (best string) {
 		if longer == "" && len(typed) >= 3 && (strings.Contains(known, typed) || typed == known+"_LEVEL") {
 			longer = k.Name()
 		}
+		if stem, ok := strings.CutSuffix(typed, "_TIMEOUT"); ok && known == stem+"_LIMIT" || letters(typed) == letters(known) {
+			return k.Name()
+		}
 	}
 	if best == "" {
 		return longer
 	}
 	return best
+}
+
+// letters returns the letters of a name in order, which is the same after some were swapped.
+func letters(name string) string {
+	b := []byte(name)
+	slices.Sort(b)
+	return string(b)
 }
 
 // editDistance is the Levenshtein distance.

@@ -199,6 +199,29 @@ def test_ddp_after_a_death(tmp_path):
     torch.testing.assert_close(a[2], b[2], rtol=0, atol=0)
 
 
+def documented_ddp(rank):
+    """The settings of docs/torch.md, with a model that has buffers. Rank 0 dies before DDP would have reordered its buckets."""
+    import serry
+    from torch.nn.parallel import DistributedDataParallel
+
+    group = dist.new_group(pg_options=serry.Options(on_failure="continue"))
+    model = torch.nn.BatchNorm1d(1)
+    ddp = DistributedDataParallel(model, process_group=group, init_sync=False, broadcast_buffers=False, find_unused_parameters=True)
+    ddp.register_comm_hook(group, serry.ddp_hook)
+    gradients = []
+    for step in range(4):
+        if rank == 0 and step == 1:
+            os.kill(os.getpid(), 9)
+        ddp.zero_grad()
+        ddp(torch.randn(4, 1)).sum().backward()
+        gradients.append(model.bias.grad.item())
+    return gradients
+
+
+def test_documented_ddp_settings_survive_rank_0():
+    assert ranks.run(documented_ddp, 3, dead=[0]) == [None, [4.0] * 4, [4.0] * 4]
+
+
 def member(rank, folder, port, peers):
     """Steps until everybody has been here, left, and come back. A newcomer goes on at the step of the others."""
     import serry
