@@ -126,8 +126,6 @@ type Comm struct {
 	gen   Word32
 	sleep Word32
 
-	parking parking
-
 	cur   atomic.Pointer[Version]
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
 
@@ -154,6 +152,7 @@ type Comm struct {
 	onCompletion func() // notify
 	warned       time.Duration
 	stall        stall
+	parking      parking
 
 	mu       sync.Mutex // guards what follows
 	inbox    map[inKey]*part

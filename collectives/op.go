@@ -77,7 +77,6 @@ type Op struct {
 	decided   bool
 	pulled    bool
 	lending   lending
-	remote    remote
 
 	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
 	pool    *blocks.Pool  // which it goes back to
@@ -87,6 +86,8 @@ type Op struct {
 	run       *run          // while it is in its schedule
 	stuck     time.Duration // since when it has not moved there
 	announced slots.Set     // ranks that were sent the call
+
+	remote remote
 }
 
 // Start begins operation seq of version v, the last that the caller has taken notice of: if it is over, the operation
@@ -177,6 +178,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	if c.choose(o); o.plan.Scheduled() {
 		o.stuck, o.announced = 0, slots.Set{}
 	}
+	o.remote.used = len(v.remotes) > 0 || o.plan.Scheduled()
 	if len(v.remotes) > 0 {
 		if len(o.parts) != c.size {
 			o.parts = make([]*part, c.size)

@@ -17,6 +17,7 @@ import (
 
 // remote is the one-sided state of an operation.
 type remote struct {
+	used    bool // the version has members of other hosts, or a schedule that may read
 	exports exports
 	reads   []partRead
 	seen    uint64 // Comm.described when the inbox was last searched
@@ -38,15 +39,18 @@ const maxPieces = 256
 
 // end cancels the reads and revokes the exports. When it returns, no other host reaches the operation's memory.
 func (x *remote) end() {
-	if x.fetch, x.attached, x.seen = nil, nil, 0; !x.bulk {
-		return
+	if x.used {
+		x.release()
 	}
+}
+
+func (x *remote) release() {
 	for _, r := range x.reads {
 		r.free()
 	}
 	x.exports.revoke()
 	clear(x.reads)
-	x.reads, x.packed, x.bulk = x.reads[:0], nil, false
+	*x = remote{exports: x.exports, reads: x.reads[:0]}
 }
 
 // Bulk reports whether the operation moves data by one-sided reads. Its caller should sleep rather than spin, because the
