@@ -15,7 +15,7 @@ type BatchOptions struct {
 	// Notification, unless it is nil, is delivered to the peer after all data has arrived, and only then. The batch completes when
 	// the peer has it.
 	Notification []byte
-	// UnregisteredLocal allows local memory that is not registered. The caller then vouches that it is mapped.
+	// UnregisteredLocal allows local memory that is not registered. Each such request costs system calls that check it.
 	UnregisteredLocal bool
 }
 

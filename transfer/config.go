@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"strings"
+	"sync"
 	"time"
 	"unicode"
 	"unicode/utf8"
@@ -24,8 +25,8 @@ type Config struct {
 	// Name is published in Metadata, and tells peers who sent a notification. The default is the engine's "host:port".
 	Name string
 	// Listen has a host or an interface, either with an optional ":port", for each network path (SERRY_SOCKET_IFNAME). Batches are
-	// spread over all of them, and over those in SERRY_TRANSFER_INTERFACES. The default is the local address of the route to
-	// Metadata, or else 127.0.0.1.
+	// spread over all of them, and over those in SERRY_TRANSFER_INTERFACES. The default host, also of ":7000", is the local
+	// address of the route to Metadata, or else 127.0.0.1. "0.0.0.0" and "::" mean all addresses.
 	Listen []string
 	// Metadata is the service in which names are published and looked up: "http://host:8080/metadata" or "etcd://host:2379".
 	// Without one, peers connect by address.
@@ -67,6 +68,15 @@ func (c Config) resolve() (s settings, err error) {
 	s.Metadata, s.Timeout = strings.TrimSpace(s.Metadata), cmp.Or(s.Timeout, 30*time.Second)
 	s.Secret, s.Links = cmp.Or(s.Secret, get(knob.Secret)), cmp.Or(s.Links, get(knob.Links))
 	s.NoChecksum, s.socketDir, s.noCMA = s.NoChecksum || !get(knob.CRC), get(knob.SocketDir), get(knob.CMA) == "off"
+	if strings.EqualFold(s.Metadata, "P2PHANDSHAKE") { // Mooncake's name for no server
+		s.Metadata = ""
+	}
+	warnOfUnknownVariables(s.Log)
+	if s.Endpoint == nil {
+		if err := cmp.Or(checkListen("Config.Listen", s.Listen), checkListen(knob.TransferInterfaces.Name(), get(knob.TransferInterfaces))); err != nil {
+			return s, err
+		}
+	}
 	if len(s.Listen) == 0 {
 		s.Listen = []string{get(knob.SocketIfname)}
 	}
@@ -104,6 +114,16 @@ func checkName(name string) error {
 		return fmt.Errorf("the name %q is not printable UTF-8", name)
 	}
 	return nil
+}
+
+var unknownVariables sync.Once
+
+func warnOfUnknownVariables(log *slog.Logger) {
+	unknownVariables.Do(func() {
+		for _, line := range knob.Warnings() {
+			log.Warn(line)
+		}
+	})
 }
 
 // get returns the value of a variable that knob.Check has accepted.

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
@@ -43,10 +45,9 @@ func parseRecord(b []byte) (endpoint.Address, error) {
 func openDirectory(ctx context.Context, url string, log *slog.Logger) (*directory, error) {
 	client, err := metadata.Open(ctx, url, log)
 	if errors.Is(err, metadata.ErrURL) {
-		err = classified{err, ErrInvalid}
-	}
-	if err != nil {
-		return nil, err
+		return nil, classified{err, ErrInvalid}
+	} else if err != nil {
+		return nil, classified{err, ErrUnreachable}
 	}
 	return &directory{client, log}, nil
 }
@@ -80,11 +81,7 @@ func (d *directory) publish(ctx context.Context, name string, c *endpoint.Channe
 		if err != nil {
 			return true
 		}
-		ctx, cancel := context.WithTimeout(ctx, ownerTimeout)
-		defer cancel()
-		p := c.Peer(owner)
-		defer p.Close()
-		if _, err := p.Call(ctx, methodPing, nil); err != nil && !errors.Is(err, endpoint.ErrSecret) {
+		if !mayRun(ctx, c, owner) {
 			return true
 		}
 		select {
@@ -100,7 +97,24 @@ func (d *directory) publish(ctx context.Context, name string, c *endpoint.Channe
 	if len(owners) > 0 {
 		by = "the engine at " + strings.Join((<-owners).TCP, ", ")
 	}
-	return fmt.Errorf("cannot publish %q: %w by %s; give each engine its own name", name, ErrNameTaken, by)
+	return fmt.Errorf("cannot publish %q: %w by %s; give each engine its own name, or wait 30 s if that one has died", name, ErrNameTaken, by)
+}
+
+// mayRun reports whether the owner of a name answers, or cannot be asked because it listens on the loopback of another host.
+func mayRun(ctx context.Context, c *endpoint.Channel, owner endpoint.Address) bool {
+	routable := func(hostport string) bool {
+		a, err := netip.ParseAddrPort(hostport)
+		return err != nil || !a.Addr().IsLoopback()
+	}
+	if self := c.Address(); owner.Network != self.Network && owner.Host != self.Host && !slices.ContainsFunc(owner.TCP, routable) {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, ownerTimeout)
+	defer cancel()
+	p := c.Peer(owner)
+	defer p.Close()
+	_, err := p.Call(ctx, methodPing, nil)
+	return err == nil || errors.Is(err, endpoint.ErrSecret)
 }
 
 // lookup returns the address under a name. The error wraps metadata.ErrNotFound if there is none.

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"sync"
+	"syscall"
 
 	public "github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/internal/endpoint"
@@ -64,6 +66,9 @@ func (e *Engine) start(ctx context.Context) (err error) {
 	}
 	if e.endpoint = s.Endpoint; e.endpoint == nil {
 		e.endpoint, err = public.Open(ctx, public.Config{Listen: s.Listen, Via: serverOf(s.Metadata), SocketDir: s.socketDir, Log: s.Log})
+		if errors.As(err, new(endpoint.InterfaceError)) || errors.Is(err, syscall.EADDRNOTAVAIL) {
+			err = classified{err, ErrInvalid}
+		}
 		if err != nil {
 			return err
 		}

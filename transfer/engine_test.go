@@ -66,6 +66,7 @@ func TestBadRequests(t *testing.T) {
 			{transfer.Request{Key: key, Local: local[99:101]}, transfer.ErrRange},
 			{transfer.Request{Key: key, Local: local[150:]}, transfer.ErrRange},
 			{transfer.Request{Op: transfer.Write, Key: readOnly, Local: local[:1]}, transfer.ErrAccess},
+			{transfer.Request{Local: local[:1]}, transfer.ErrKey},
 			{transfer.Request{Op: 2, Key: key, Local: local[:1]}, transfer.ErrInvalid},
 		} {
 			err := p.Transfer(t.Context(), append(one(transfer.Read, key, local[:5]), c.request), transfer.BatchOptions{Notification: []byte("x")})
@@ -121,7 +122,8 @@ func TestRegions(t *testing.T) {
 
 func TestBadSettingsAndPeers(t *testing.T) {
 	e := open(t, transfer.Config{})
-	for _, cfg := range []transfer.Config{{Links: "ib"}, {Timeout: -1}, {Name: "a\nb"}, {Metadata: "ftp://x"}, {Endpoint: e.Endpoint(), Listen: []string{"lo"}}} {
+	for _, cfg := range []transfer.Config{{Links: "ib"}, {Timeout: -1}, {Name: "a\nb"}, {Metadata: "ftp://x"}, {Endpoint: e.Endpoint(), Listen: []string{"lo"}},
+		{Listen: []string{"127.0.0.1,127.0.0.2"}}, {Listen: []string{"127.0.0.1:99999"}}, {Listen: []string{"192.0.2.1"}}} {
 		_, err := transfer.Open(t.Context(), cfg)
 		require.ErrorIs(t, err, transfer.ErrInvalid, "%+v", cfg)
 	}
@@ -136,6 +138,10 @@ func TestBadSettingsAndPeers(t *testing.T) {
 	web.Close()
 	_, err = e.Connect(t.Context(), web.Listener.Addr().String())
 	require.ErrorIs(t, err, transfer.ErrPeerLost)
+	_, err = transfer.Open(t.Context(), transfer.Config{Metadata: web.URL + "/metadata"})
+	require.ErrorIs(t, err, transfer.ErrUnreachable)
+	_, err = open(t, transfer.Config{Secret: "x", Metadata: "P2PHANDSHAKE"}).Connect(t.Context(), e.Addr())
+	require.ErrorIs(t, err, transfer.ErrSecret)
 	for _, name := range []string{"", "decode-0"} {
 		_, err = e.Connect(t.Context(), name)
 		require.ErrorIs(t, err, transfer.ErrInvalid)

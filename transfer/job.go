@@ -85,6 +85,9 @@ func checkBatch(requests []Request, o *BatchOptions) (bytes int, err error) {
 		if requests[i].Op > Write {
 			return 0, fmt.Errorf("%w: request %d has the operation %d; want Read or Write", ErrInvalid, i, requests[i].Op)
 		}
+		if requests[i].Key == (Key{}) && len(requests[i].Local) > 0 {
+			return 0, classified{fmt.Errorf("request %d has no Key: get one from Peer.Regions, or from the region's owner", i), ErrKey}
+		}
 		bytes += len(requests[i].Local)
 	}
 	return bytes, checkNotification(o.Notification)
@@ -104,8 +107,8 @@ func (p *Peer) start(requests []Request, o BatchOptions) (*job, error) {
 	j.requests, j.notification, j.bytes, j.started = requests, o.Notification, bytes, time.Now()
 	j.timeout = cmp.Or(o.Timeout, max(e.settings.Timeout, e.settings.Timeout+time.Duration(bytes)*timePerByte))
 	// The job is listed before its memory is checked, so that Unregister either stops it or fails the check.
-	if err = e.running.add(j); err == nil && !o.UnregisteredLocal {
-		if err = e.regions.checkLocal(requests); err != nil {
+	if err = e.running.add(j); err == nil {
+		if err = e.regions.checkLocal(requests, o.UnregisteredLocal); err != nil {
 			e.running.remove(j)
 		}
 	}
@@ -153,7 +156,7 @@ func (j *job) await(ctx context.Context) error {
 		select {
 		case <-j.woken:
 		case <-j.timer.C:
-			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Round(time.Millisecond), j.peer.trouble()), confirmTime)
+			return j.cancel(fmt.Errorf("%w after %v%s", ErrTimeout, j.timeout.Truncate(min(j.timeout, time.Millisecond)), j.peer.trouble()), confirmTime)
 		case <-ctx.Done():
 			return j.cancel(contextError(ctx), confirmTime)
 		case why := <-j.stop:

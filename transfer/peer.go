@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"sync/atomic"
 
@@ -19,9 +20,10 @@ type Peer struct {
 	link   *endpoint.Peer
 	remote device.Remote
 
-	ctx     context.Context // its cause says why the peer has ended
-	end     context.CancelCauseFunc
-	doubted atomic.Bool // something has timed out, so its name may have moved to another process
+	ctx      context.Context // its cause says why the peer has ended
+	end      context.CancelCauseFunc
+	doubted  atomic.Bool  // something has timed out, so its name may have moved to another process
+	lookedUp atomic.Int64 // host.Nanotime when the metadata service was last asked; 0 without one
 
 	counters peerCounters
 
@@ -98,6 +100,8 @@ func classify(ctx context.Context, err error) error {
 		return classified{err, ErrTimeout}
 	case errors.Is(err, context.Canceled):
 		return classified{err, ErrCanceled}
+	case errors.As(err, new(*net.OpError)):
+		return classified{err, ErrUnreachable}
 	}
 	return err
 }

@@ -9,9 +9,11 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/metadata"
@@ -21,7 +23,7 @@ import (
 // and is cached while that process lives. Call Connect for each batch to follow a peer that restarts.
 func (e *Engine) Connect(ctx context.Context, name string) (*Peer, error) {
 	name = strings.TrimSpace(name)
-	if p := e.peers.cached(name); p != nil && !p.doubted.Load() {
+	if p := e.peers.cached(name); p != nil && !p.doubted.Load() && !e.peers.moved(ctx, p) {
 		return p, nil
 	}
 	var r singleflight.Result
@@ -63,6 +65,34 @@ func (x *peers) all() []*Peer {
 	return slices.Collect(maps.Values(x.byName))
 }
 
+// A cached name is looked up again after nameAge, for at most recheckTimeout. If the service does not answer, it is left alone for
+// recheckPause.
+const (
+	nameAge        = time.Second
+	recheckTimeout = 250 * time.Millisecond
+	recheckPause   = 10 * time.Second
+)
+
+// moved reports whether another process has published the name of a peer. That happens if the peer was silent for a while.
+func (x *peers) moved(ctx context.Context, p *Peer) bool {
+	last := p.lookedUp.Load()
+	if last == 0 || host.Nanotime()-last < int64(nameAge) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, recheckTimeout)
+	defer cancel()
+	a, err := x.engine.directory.lookup(ctx, p.key)
+	if err == nil && a.Session != p.link.Address().Session {
+		return true
+	}
+	now := host.Nanotime()
+	if err != nil && !errors.Is(err, metadata.ErrNotFound) {
+		now += int64(recheckPause)
+	}
+	p.lookedUp.Store(now)
+	return false
+}
+
 // connect finds out which process has a name now. It keeps the cached Peer if that is the one.
 func (x *peers) connect(name string) (_ *Peer, err error) {
 	defer bug.Returned(&err)
@@ -85,6 +115,9 @@ func (x *peers) connect(name string) (_ *Peer, err error) {
 		return nil, ErrClosed
 	}
 	p := newPeer(x.engine, name, link)
+	if x.engine.directory != nil {
+		p.lookedUp.Store(host.Nanotime())
+	}
 	x.byName[name] = p
 	x.watchers.Go(func() {
 		defer bug.Caught()
@@ -115,7 +148,7 @@ func (x *peers) resolve(ctx context.Context, name string) (*endpoint.Peer, error
 		case notAddress != nil && errors.Is(err, metadata.ErrNotFound):
 			return nil, fmt.Errorf("%w: the metadata service has no engine with this name", ErrPeerLost)
 		case notAddress != nil:
-			return nil, err
+			return nil, classified{err, ErrUnreachable}
 		}
 	}
 	return e.channel.Connect(ctx, name)

@@ -3,9 +3,13 @@ package transfer_test
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net"
+	"net/http/httptest"
 	"os"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -13,7 +17,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/metadata"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -265,6 +271,62 @@ func TestDefaultsBetweenHostsWithEtcd(t *testing.T) {
 		target.kill()
 		require.Contains(t, initiator.ask("read decode-0"), "decode-0")
 	}
+}
+
+func TestConnectFollowsANameThatWasTakenOver(t *testing.T) {
+	t.Parallel()
+	server := httptest.NewServer(metadata.NewServer())
+	t.Cleanup(server.Close)
+	s := spec{Name: "decode", Metadata: server.URL + "/metadata", Size: 100}
+	e, local, first := open(t, transfer.Config{Metadata: s.Metadata}), make([]byte, 100), spawn(t, s)
+	register(t, e, local)
+	require.NoError(t, move(e, "decode", transfer.Read, local))
+	first.stop()
+	s.Seed = 1
+	spawn(t, s)
+	first.Signal(syscall.SIGCONT)
+	require.NoError(t, move(e, "decode", transfer.Read, local))
+	require.Equal(t, random(1, 100), local)
+}
+
+func TestNameOnAnotherLoopbackIsNotTakenOver(t *testing.T) {
+	server := httptest.NewServer(metadata.NewServer())
+	t.Cleanup(server.Close)
+	url := server.URL + "/metadata"
+	client, err := metadata.Open(t.Context(), url, slog.New(slog.DiscardHandler))
+	require.NoError(t, err)
+	defer client.Close()
+	record, err := json.Marshal(map[string][]byte{"address": endpoint.Address{Host: 1, Network: 1, TCP: []string{"127.0.0.1:1"}}.Encode()})
+	require.NoError(t, err)
+	_, err = client.Publish(t.Context(), "serry/engines/decode", record, nil)
+	require.NoError(t, err)
+	_, err = transfer.Open(t.Context(), transfer.Config{Name: "decode", Metadata: url})
+	require.ErrorIs(t, err, transfer.ErrNameTaken)
+}
+
+func TestInaccessibleMemoryIsAnError(t *testing.T) {
+	mapped := func(protection int) []byte {
+		b, err := syscall.Mmap(-1, 0, 8192, protection, syscall.MAP_PRIVATE|syscall.MAP_ANON)
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = syscall.Munmap(b) })
+		return b
+	}
+	none, constant := mapped(syscall.PROT_NONE), mapped(syscall.PROT_READ)
+	if runtime.GOOS != "linux" {
+		t.Skip("this system cannot check the protection of memory")
+	}
+	target, e := open(t, transfer.Config{Links: "tcp"}), open(t, transfer.Config{})
+	_, err := target.Register(none, transfer.RegionOptions{})
+	require.ErrorIs(t, err, transfer.ErrInvalid)
+	register(t, target, mapped(syscall.PROT_READ))
+	p, key := connect(t, e, target.Addr())
+	lenient := transfer.BatchOptions{UnregisteredLocal: true}
+	require.ErrorIs(t, p.Transfer(t.Context(), one(transfer.Write, key, constant), lenient), transfer.ErrAccess)
+	require.ErrorIs(t, p.Transfer(t.Context(), one(transfer.Write, key, none), lenient), transfer.ErrRange)
+	require.ErrorIs(t, p.Transfer(t.Context(), one(transfer.Read, key, constant), lenient), transfer.ErrRange)
+	register(t, e, constant)
+	require.ErrorIs(t, p.Transfer(t.Context(), one(transfer.Read, key, constant), plain), transfer.ErrRange)
+	require.NoError(t, p.Transfer(t.Context(), one(transfer.Read, key, make([]byte, 8)), lenient))
 }
 
 func TestIPv6(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 // RegionOptions describe memory to register.
 type RegionOptions struct {
 	Name     string // optional; unique in the engine
-	ReadOnly bool   // peers may not write it
+	ReadOnly bool   // peers may not write it; implied by a read-only mapping
 	Listed   bool   // every peer that can connect learns its key from Peer.Regions
 }
 
@@ -52,8 +52,9 @@ var errUnregistered = fmt.Errorf("%w: its local memory was unregistered", ErrCan
 
 type registered struct {
 	RegionInfo
-	listed bool
-	serial uint64
+	listed   bool
+	writable bool // by this process
+	serial   uint64
 }
 
 func (r *registered) overlaps(q Request) bool {
@@ -89,9 +90,13 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	if err := checkName(o.Name); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
+	if !region.Accessible(b, false) {
+		return key, fmt.Errorf("%w: it is not mapped host memory", ErrInvalid)
+	}
+	writable := region.Accessible(b, true)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, x.serial}
+	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, writable, x.serial}
 	i := x.after(r.Addr)
 	switch {
 	case x.closed:
@@ -104,7 +109,7 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 		return key, fmt.Errorf("%w: the list of regions would exceed %d MiB; register fewer and larger ones", ErrInvalid, endpoint.MaxMessage>>20)
 	}
 	access := device.RemoteRead | device.RemoteWrite
-	if o.ReadOnly {
+	if o.ReadOnly || !writable {
 		access = device.RemoteRead
 	}
 	if r.Key, err = x.table.Register(device.Span{Bytes: b}, access); err != nil {
@@ -150,22 +155,34 @@ func (x *regions) close() {
 	x.byAddr, x.byKey, x.closed = nil, nil, true
 }
 
-// checkLocal returns an error unless the local memory of each request is inside one region.
-func (x *regions) checkLocal(requests []Request) error {
+// checkLocal returns an error unless the local memory of each request is inside one region or, if that is allowed, is other mapped
+// memory.
+func (x *regions) checkLocal(requests []Request, unregistered bool) error {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	last := &registered{}
 	for n := range requests {
 		b := requests[n].Local
-		if len(b) == 0 || last.contains(b) {
+		if len(b) == 0 {
 			continue
 		}
-		i := x.after(cma.Addr(b))
-		if i == len(x.byAddr) || !x.byAddr[i].contains(b) {
-			err := fmt.Errorf("request %d: its %d bytes of local memory at %#x are not inside one registered region; register them first", n, len(b), cma.Addr(b))
-			return classified{err, ErrRange}
+		if !last.contains(b) {
+			if i := x.after(cma.Addr(b)); i < len(x.byAddr) && x.byAddr[i].contains(b) {
+				last = x.byAddr[i]
+			}
 		}
-		last = x.byAddr[i]
+		problem := ""
+		switch inside, stores := last.contains(b), requests[n].Op == Read; {
+		case inside && stores && !last.writable:
+			problem = "are mapped read-only"
+		case !inside && !unregistered:
+			problem = "are not inside one registered region; register them first"
+		case !inside && !region.Accessible(b, stores):
+			problem = "are not mapped host memory that allows this access"
+		}
+		if problem != "" {
+			return classified{fmt.Errorf("request %d: its %d bytes of local memory at %#x %s", n, len(b), cma.Addr(b), problem), ErrRange}
+		}
 	}
 	return nil
 }

@@ -24,9 +24,18 @@ import (
 
 // Key names a registered region and grants access to it. Send its two numbers to peers by any means, or list the region
 // (RegionOptions.Listed).
+//
+//	type Key struct{ ID, Secret uint64 }
 type Key = device.Key
 
-// Request is one read or write: len(Local) bytes between Local and the peer's region Key, from Offset on.
+// Request is one read or write.
+//
+//	type Request struct {
+//		Op     Op     // the zero value is Read, which overwrites Local
+//		Key    Key    // of the peer's region
+//		Offset uint64 // in that region
+//		Local  []byte // its length is that of the request
+//	}
 type Request = device.Request
 
 // Op is the direction of a Request.
@@ -54,13 +63,15 @@ var (
 	// the same Peer has succeeded.
 	ErrMayLand = device.ErrMayLand
 
-	ErrPeerLost  = errors.New("the peer is not running")
-	ErrTimeout   = errors.New("timed out")
-	ErrCanceled  = errors.New("canceled")
-	ErrClosed    = errors.New("the transfer engine or the peer was closed")
-	ErrProtocol  = endpoint.ErrProtocol // something other than serry listens at the address
-	ErrNameTaken = errors.New("the name is in use")
-	ErrInvalid   = errors.New("invalid argument")
+	ErrPeerLost    = errors.New("the peer is not running")
+	ErrUnreachable = errors.New("the peer or the metadata service cannot be reached")
+	ErrSecret      = endpoint.ErrSecret // the peer has another secret, or only one side has one
+	ErrTimeout     = errors.New("timed out")
+	ErrCanceled    = errors.New("canceled")
+	ErrClosed      = errors.New("the transfer engine or the peer was closed")
+	ErrProtocol    = endpoint.ErrProtocol // something other than serry listens at the address
+	ErrNameTaken   = errors.New("the name is in use")
+	ErrInvalid     = errors.New("invalid argument")
 )
 
 // The methods of the engine's channel.

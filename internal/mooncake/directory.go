@@ -67,7 +67,10 @@ func (d *directory) close() {
 // refresh asks the engine that has the name now for its buffers.
 func (d *directory) refresh(ctx context.Context, name string) (p *peer, err error) {
 	if old := d.cached(name); old != nil && old.native != nil {
-		p, _ = listRegions(ctx, old.addr, old.native)
+		if p, err = listRegions(ctx, old.addr, old.native); err != nil && ctx.Err() != nil { // no time is left to look it up
+			d.replace(name, nil)
+			return nil, fmt.Errorf("the peer does not answer: %w", err)
+		}
 	}
 	if p == nil && d.names == nil {
 		p, err = d.byAddress(ctx, name)

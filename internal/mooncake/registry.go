@@ -53,7 +53,11 @@ func (r *registry) add(addrs, sizes []uint64) error {
 		b := all.at(addr)
 		memory, _ := memoryAt(addr, b.size)
 		if b.key, err = r.native.Register(memory, transfer.RegionOptions{Listed: true}); err == nil {
-			b.served, err = r.served.Register(device.Span{Bytes: memory}, device.RemoteRead|device.RemoteWrite)
+			access := device.RemoteRead
+			if region.Accessible(memory, true) {
+				access |= device.RemoteWrite
+			}
+			b.served, err = r.served.Register(device.Span{Bytes: memory}, access)
 		}
 		if err != nil {
 			for _, addr := range addrs[:i+1] {

@@ -11,6 +11,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -185,6 +186,9 @@ func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []t
 	defer cancel()
 	ranges := make([]protocol.Request, len(requests))
 	for i, r := range requests {
+		if !region.Accessible(r.Local, b.Op == device.Read) {
+			return fmt.Errorf("%w: the %d bytes of local memory of a request are not mapped host memory that allows this access", ErrInvalid, len(r.Local))
+		}
 		ranges[i] = protocol.Request{Addr: r.Offset, Local: r.Local}
 	}
 	if err := p.foreign.Transfer(ctx, b.Op, ranges); err != nil || b.Notification == nil {

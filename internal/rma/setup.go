@@ -81,7 +81,7 @@ type connection struct {
 	id        uint64
 	transport string // "tcp", "tls", "cma" or "shm"
 	checksum  bool
-	loopback  bool // TCP within one network stack
+	loopback  bool // both ends are on this host
 	rtt       time.Duration
 
 	// With single-copy access:
@@ -115,7 +115,7 @@ func checksumFlag(c net.Conn, o Options) uint8 {
 
 // openLane runs the initiator's side of the setup.
 func openLane(c net.Conn, o Options) (_ *connection, err error) {
-	conn := &connection{transport: transportOf(c), loopback: isLoopback(c)}
+	conn := &connection{transport: transportOf(c), loopback: isLoopback(c) || transportOf(c) == "cma"}
 	mine := hello{flags: checksumFlag(c, o)}
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {

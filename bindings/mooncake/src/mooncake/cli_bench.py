@@ -109,7 +109,7 @@ def _measure(engine: TransferEngine, local: int, args: argparse.Namespace) -> No
             stop.set()
     seconds, counts = time.monotonic() - start, list(results)
     if -1 in counts:
-        sys.exit("transfer_engine_bench: a transfer failed; see the error above")
+        sys.exit("transfer_engine_bench: a transfer failed; see the error above, and check that both sides have the same --buffer_size")
     rate = sum(counts) * args.batch_size * args.block_size / seconds
     if args.json:
         print(json.dumps({"seconds": seconds, "batches": sum(counts), "bytes_per_second": rate}))

@@ -1,0 +1,45 @@
+package region
+
+import (
+	"os"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/cma"
+)
+
+// Accessible reports whether b, which may come from a raw address, is mapped, and whether its first and last page can be read or
+// written. It catches wild and device pointers without touching every page.
+func Accessible(b []byte, write bool) bool {
+	if len(b) == 0 {
+		return true
+	}
+	page := uintptr(os.Getpagesize())
+	start := uintptr(cma.Addr(b))
+	first, last := start&^(page-1), (start+uintptr(len(b))-1)&^(page-1)
+	probe := readable
+	if write {
+		probe = writable
+	}
+	if first == 0 || !probe(first) {
+		return false
+	}
+	if last == first {
+		return true
+	}
+	_, _, errno := unix.Syscall(unix.SYS_MSYNC, first, last-first+page, unix.MS_ASYNC) // fails only for a hole
+	return errno != unix.ENOMEM && probe(last)
+}
+
+// readable has the kernel read a word: rt_sigprocmask does that before it refuses an invalid operation.
+func readable(addr uintptr) bool {
+	_, _, errno := unix.Syscall6(unix.SYS_RT_SIGPROCMASK, ^uintptr(0), addr, 0, 8, 0, 0)
+	return errno != unix.EFAULT
+}
+
+// writable has the kernel add 0 to a word atomically.
+func writable(addr uintptr) bool {
+	const privateWakeOp, addZero = 5 | 128, 1 << 28
+	_, _, errno := unix.Syscall6(unix.SYS_FUTEX, addr, privateWakeOp, 0, 0, addr, addZero)
+	return errno != unix.EFAULT
+}
