@@ -106,7 +106,7 @@ func (x *Blocks) Read(rank int, offset uint64, dst []byte) {
 
 // Inline reports whether n bytes for a rank of another host are better sent in its part than attached.
 func (x *Blocks) Inline(n int) bool {
-	return n <= min(x.c.cfg.InlineBytes, maxInlinePart) || x.c.cfg.Regions == nil
+	return n <= min(x.c.cfg.InlineBytes, maxInlinePart)
 }
 
 // Arena returns the shared memory of a rank in this exchange, or nil if it is on another host. It may be called only from

@@ -101,8 +101,8 @@ type Config struct {
 	// MaxExchange lets an Exchange give so many bytes even if the slots are smaller. Its parts then lie in a block.
 	MaxExchange int
 
-	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none;
-	// without it, no part of a one-shot operation may exceed a frame.
+	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none.
+	// Without it, Member.Remote is not used: reads travel in frames, and a rank serves them when it calls Step.
 	Regions device.Registry
 	// InlineBytes is the size up to which data for another host travels in a frame instead (default and most: plan.InlineBytes).
 	InlineBytes int
@@ -153,6 +153,7 @@ type Comm struct {
 	warned       time.Duration
 	stall        stall
 	parking      parking
+	framed       *framed // nil if the caller has supplied Config.Regions
 
 	mu       sync.Mutex // guards what follows
 	inbox    map[inKey]*part
@@ -193,6 +194,10 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		srcs: make([][]byte, cfg.Shape.Size), inbox: map[inKey]*part{}, holds: map[inKey]struct{}{}, told: done,
 		messages: map[messageKey]message{},
 	}
+	if cfg.Regions == nil {
+		c.framed = newFramed(c)
+		c.cfg.Regions = c.framed.table
+	}
 	c.onCompletion, c.parking.wakes = c.notify, make(chan struct{}, 1)
 	c.blocks = Blocks{Pool: blocks.NewPool(space{cfg.Arena}, readers{c}), c: c}
 	v := c.version(nil, epoch, done, members)
@@ -216,6 +221,9 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 		if p == nil {
 			p = &peer{Member: m}
 			p.done.Store(from)
+			if c.framed != nil && m.Send != nil {
+				p.Remote = framedRemote{c.framed, p}
+			}
 		}
 		v.peers[m.Rank] = p
 		v.Ranks.Add(m.Rank)

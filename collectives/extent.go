@@ -19,6 +19,8 @@ const (
 	flagAttached             // data: the call is followed by the extent of a block that the part refers to
 	flagRelease              // step: the sender needs its memory back, and waits for a frame with flagReleased
 	flagReleased             // step: that answer; the receiver has read the message
+	flagRequest              // data: a read that travels in frames (framed.go)
+	flagResponse             // data: its answer
 )
 
 func (e extent) append(b []byte) []byte {

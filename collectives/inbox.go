@@ -43,12 +43,17 @@ const maxPart = 1 << 40
 // Frame takes a frame of this group from the member with this rank. It runs on the mesh's loop.
 func (c *Comm) Frame(rank int, f *device.Frame) {
 	v := c.cur.Load()
-	if p := v.peers[rank]; p != nil && p.Inc == f.Inc {
+	p := v.peers[rank]
+	if p != nil && p.Inc == f.Inc {
 		p.completed(f.Completed)
 	}
 	switch f.Kind {
 	case wire.KindData:
-		c.deposit(rank, f)
+		if f.Flags&(flagRequest|flagResponse) == 0 {
+			c.deposit(rank, f)
+		} else if c.framed != nil && p != nil {
+			c.framed.receive(p, f)
+		}
 	case wire.KindStep:
 		c.file(rank, f)
 	case wire.KindForward:

@@ -103,9 +103,6 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	}
 	o.Seq, o.slot = seq, c.slotOf(seq, o.Phase)
 	o.enter(c, v)
-	if len(v.remotes) > 0 {
-		return c.fitsFrames(o)
-	}
 	return nil
 }
 
@@ -242,8 +239,8 @@ func (c *Comm) chunksOf(k Kind, n int) int {
 	return (n + chunk - 1) / chunk
 }
 
-// End forgets the buffers of an operation that is over. Its reads are cancelled, and other hosts cannot read it any more; so the
-// first half of a pair must not end before the second.
+// End forgets the buffers of an operation that is over. Its reads are cancelled, and other hosts cannot read it any more; so with
+// Config.Regions the first half of a pair must not end before the second.
 func (o *Op) End() {
 	o.remote.end()
 	o.lending.takeBack()
@@ -291,6 +288,9 @@ func (c *Comm) Quiet(o *Op) bool {
 // Step takes an operation as far as it goes without waiting. Operations complete in order: only the head, whose
 // predecessors are all complete, goes beyond its publication.
 func (c *Comm) Step(o *Op, head bool) Status {
+	if c.framed != nil {
+		c.framed.flush()
+	}
 	v := o.Ver
 	cut, agreed := v.cut()
 	if v.Fail != "" || agreed && o.Seq > cut {
@@ -355,6 +355,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		}
 	}
 	if len(o.remote.reads) > 0 {
+		return blockedOr(moved)
+	}
+	if o.Provisional && c.framed != nil && !o.pulled && !agreed && !c.framed.mayLeave(o) {
 		return blockedOr(moved)
 	}
 	if !o.decided && !o.Provisional {

@@ -2,7 +2,6 @@ package collectives
 
 import (
 	"errors"
-	"fmt"
 	"math"
 	"slices"
 
@@ -59,7 +58,7 @@ func (o *Op) Bulk() bool { return o.remote.bulk }
 
 // inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop.
 func (c *Comm) inline(o *Op, n int) bool {
-	return n <= c.cfg.InlineBytes || c.cfg.Regions == nil || c.retains(o)
+	return n <= c.cfg.InlineBytes || c.retains(o)
 }
 
 // inlinePart is inline for a part, which shares its frame with the call.
@@ -71,19 +70,6 @@ func (c *Comm) inlinePart(o *Op, n int) bool {
 }
 
 const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
-
-// fitsFrames refuses a part that needs one-sided access in a group that has none.
-func (c *Comm) fitsFrames(o *Op) error {
-	if c.cfg.Regions != nil || o.plan.Scheduled() {
-		return nil
-	}
-	for _, p := range o.Ver.remotes {
-		if _, _, n := c.partFor(o, c.slot(c.own, o), p.Rank); n > wire.MaxPayload-callBytes {
-			return &ErrBadCall{o.Kind, fmt.Sprintf("%d bytes for rank %d do not fit in a frame: set Config.Regions and Member.Remote", n, p.Slot)}
-		}
-	}
-	return nil
-}
 
 // sendParts sends each remote member its part, as far as the links take it.
 func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {

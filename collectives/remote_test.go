@@ -8,7 +8,6 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/wire"
 
 	"github.com/stretchr/testify/require"
 )
@@ -214,14 +213,6 @@ func TestReadPartOfAWrongLength(t *testing.T) {
 		}
 		require.ErrorContains(t, w.stand(0, 1), "length: rank", id)
 	}
-}
-
-func TestWithoutRegionsPartsMustFitAFrame(t *testing.T) {
-	w := setup{place: placements["apart"], plan: plan.OneShot}.sim(t, 2, testSlot, 1)
-	c := w.ranks[0].comm
-	c.cfg.Regions = nil
-	o := &Op{Call: *(&task{kind: AllGather, dt: dtype.I32, n: wire.MaxPayload, size: 2}).call(0)}
-	require.ErrorContains(t, c.Start(o, 1, c.Current()), "set Config.Regions")
 }
 
 // A peer may send anything in the place of its extents.

@@ -37,7 +37,8 @@ type setup struct {
 	aloof    bool                      // rank 1 shares no memory with its host after all
 	plan     plan.ID
 	anyOrder bool
-	inline   int // Config.InlineBytes
+	inline   int  // Config.InlineBytes
+	framed   bool // no Config.Regions
 }
 
 // testCosts put the sizes at which plans change among those of the tests.
@@ -98,9 +99,13 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 		a, err := NewArena(x.mem, func(int) error { return nil }, shape)
 		require.NoError(t, err)
 		a.Memory, a.Heap = memory(r), NewHeap(x.mem, len(x.mem)-programBytes, func(int, int) error { return nil })
+		var regions device.Registry
+		if !w.framed {
+			regions = x.regions
+		}
 		x.comm, err = New(Config{
 			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10, Plan: w.plan, AnyOrder: w.anyOrder,
-			Regions: x.regions, InlineBytes: w.inline,
+			Regions: regions, InlineBytes: w.inline,
 		}, 1, 0, w.members(r, all))
 		require.NoError(t, err)
 	}

@@ -44,7 +44,8 @@ import (
 //
 // Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
 // begins in each block, and the whole ends with the step's last wave. In data and step, flags say that the payload has extents
-// of registered memory in place of the bytes (collectives/extent.go). Flags are 0 in all other kinds.
+// of registered memory in place of the bytes (collectives/extent.go), or that a data frame carries a read
+// (collectives/framed.go). Flags are 0 in all other kinds.
 type Header struct {
 	Length     uint32
 	Kind       Kind
