@@ -253,6 +253,11 @@ func TestABoundaryIsRepeated(t *testing.T) {
 	})
 	for _, w := range ws {
 		require.Eventually(t, func() bool { return w.Newcomers() == fault.SetOf(2) }, 10*time.Second, time.Millisecond)
+		require.Eventually(t, func() bool { // a Boundary that is entered before this is settled moves the newcomer to the next one
+			w.hold.mu.Lock()
+			defer w.hold.mu.Unlock()
+			return w.hold.at == 1
+		}, 10*time.Second, time.Millisecond)
 	}
 	over, end := context.WithCancel(ctx)
 	_, err := ws[0].Boundary(over, func() []byte { end(); return nil }) // it cannot attach

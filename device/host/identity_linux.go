@@ -28,7 +28,8 @@ func Identity() (Ident, error) {
 		ino  *uint64
 	}{{"net", &id.NetNS}, {"pid", &id.PidNS}, {"ipc", &id.IpcNS}} {
 		var st unix.Stat_t
-		if err := unix.Stat("/proc/self/ns/"+ns.name, &st); err != nil && err != unix.ENOENT { // a kernel without such namespaces has one for all
+		// Not /proc/self: a program may have moved its main thread into another namespace, and ended its goroutine there.
+		if err := unix.Stat("/proc/thread-self/ns/"+ns.name, &st); err != nil && err != unix.ENOENT { // a kernel without such namespaces has one for all
 			return id, fmt.Errorf("host: identity: stat of the %s namespace: %w", ns.name, err)
 		}
 		*ns.ino = st.Ino
