@@ -12,8 +12,8 @@ var (
 			does("URL of the store where ranks find each other: tcp://host:port, torch://host:port or file:///path. " +
 			"If unset, MASTER_ADDR and MASTER_PORT are used.")
 	Secret = add(text("SERRY_SECRET", "")).hidden().
-		does("Shared secret that authenticates every link between ranks. It is never sent or stored. " +
-			"Use a long random string, the same on all ranks.")
+		does("Shared secret that authenticates every connection between ranks, and between transfer engines. It is never sent or stored. " +
+			"Use a long random string, the same in all of them.")
 	Peers = add(list("SERRY_PEERS", "")).hidden().
 		does("Comma-separated invitations (World.Invite) of running ranks. One live rank is enough to join without a rendezvous.")
 	Rejoin = add(counter("SERRY_REJOIN")).
@@ -73,11 +73,12 @@ var (
 	Spread = add(boolean("SERRY_SPREAD", "on")).
 		does("Moves a waiting thread from a core that other ranks crowd to a free one. Its affinity mask is restored afterwards.")
 	CRC = add(boolean("SERRY_CRC", "on")).
-		does("Checksums TCP frames. A link has checksums only if both ends enable them.")
+		does("Checksums data on TCP. A connection has checksums only if both ends enable them.")
 	Streams = add(integer("SERRY_TCP_STREAMS", "0", 0, 16)).
-		does("Number of sockets per TCP link once it has carried 8 MiB. 0 uses one, or four where that measures faster.")
+		does("Number of sockets per TCP link once it has carried 8 MiB. 0 uses one, or four where that measures faster. " +
+			"Large collectives and transfers have their own connections, which this does not change.")
 	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
-			does("Sends large messages with MSG_ZEROCOPY on links that have checksums. auto does so where a probe shows a gain.")
+			does("Sends large point-to-point messages with MSG_ZEROCOPY on links that have checksums. auto does so where a probe shows a gain.")
 )
 
 // MaxFlightEntries is the largest value of FlightEntries.
