@@ -9,19 +9,62 @@ import (
 type activeBatches struct {
 	mu  sync.Mutex
 	all map[*Pending]struct{}
+
+	spare []*Pending // of synchronous batches that nobody has cancelled
 }
 
-// begin lists a batch. The caller runs it under the returned context, and then calls end.
-func (a *activeBatches) begin(ctx context.Context, b *Batch) (context.Context, *Pending) {
-	p := &Pending{batch: b, done: make(chan struct{})}
-	ctx, p.cancel = context.WithCancel(ctx)
+const maxSpare = 64
+
+// beginSync is begin for a batch that nobody else waits for. It copies b, and allocates nothing in a steady state. ctx must be the
+// same in every call. The caller calls endSync.
+func (a *activeBatches) beginSync(ctx context.Context, b *Batch) *Pending {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	var p *Pending
+	if n := len(a.spare); n > 0 {
+		p, a.spare = a.spare[n-1], a.spare[:n-1]
+	} else {
+		p = newPending(ctx, new(Batch))
+	}
+	*p.batch = *b
+	a.add(p)
+	return p
+}
+
+func (a *activeBatches) endSync(p *Pending) {
+	a.mu.Lock()
+	reusable := p.ctx.Err() == nil && len(a.spare) < maxSpare
+	if reusable {
+		delete(a.all, p)
+		*p.batch = Batch{}
+		a.spare = append(a.spare, p)
+	}
+	a.mu.Unlock()
+	if !reusable {
+		a.end(p)
+	}
+}
+
+func newPending(ctx context.Context, b *Batch) *Pending {
+	p := &Pending{batch: b, done: make(chan struct{})}
+	p.ctx, p.cancel = context.WithCancel(ctx)
+	return p
+}
+
+// begin lists a batch. The caller runs it under Pending.ctx, and then calls end.
+func (a *activeBatches) begin(ctx context.Context, b *Batch) *Pending {
+	p := newPending(ctx, b)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.add(p)
+	return p
+}
+
+func (a *activeBatches) add(p *Pending) {
 	if a.all == nil {
 		a.all = map[*Pending]struct{}{}
 	}
 	a.all[p] = struct{}{}
-	return ctx, p
 }
 
 func (a *activeBatches) end(p *Pending) {

@@ -51,14 +51,15 @@ func (e *Engine) Transfer(b *Batch) error {
 	if err != nil {
 		return err
 	}
-	ctx, p := e.active.begin(e.ctx, b)
-	defer e.active.end(p)
-	return e.run(ctx, b, deadline)
+	p := e.active.beginSync(e.ctx, b)
+	defer e.active.endSync(p)
+	return e.run(p.ctx, p.batch, deadline)
 }
 
 // Pending is a batch that runs in the background.
 type Pending struct {
 	batch  *Batch // until it ends
+	ctx    context.Context
 	cancel context.CancelFunc
 	done   chan struct{}
 	err    error
@@ -91,12 +92,12 @@ func (e *Engine) Submit(b *Batch) (*Pending, error) {
 		return nil, err
 	}
 	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification}
-	ctx, p := e.active.begin(e.ctx, own)
+	p := e.active.begin(e.ctx, own)
 	go func() {
 		defer bug.Caught()
 		defer e.active.end(p)
 		defer bug.Returned(&p.err)
-		p.err = e.run(ctx, own, deadline)
+		p.err = e.run(p.ctx, own, deadline)
 	}()
 	return p, nil
 }

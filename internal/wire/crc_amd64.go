@@ -4,10 +4,15 @@
 
 package wire
 
-// crcBlocks is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.
+// crcBlocks128 is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.
 //
 //go:noescape
-func crcBlocks(crc uint32, p *byte, n int) uint32
+func crcBlocks128(crc uint32, p *byte, n int) uint32
 
-// crcSupported says whether the processor and the system can run crcBlocks.
-func crcSupported() bool
+// crcBlocks256 is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.
+//
+//go:noescape
+func crcBlocks256(crc uint32, p *byte, n int) uint32
+
+// crcVectorBytes returns the width of the widest kernel that the processor and the system can run: 0, 16 or 32.
+func crcVectorBytes() int

@@ -8,9 +8,127 @@ DATA fold<>+0(SB)/8, $0x00000000dcb17aa4
 DATA fold<>+8(SB)/8, $0x00000000b9e02b86
 GLOBL fold<>(SB), RODATA|NOPTR, $16
 
-// func crcBlocks(crc uint32, p *byte, n int) uint32
+// func crcBlocks128(crc uint32, p *byte, n int) uint32
+// Requires: AVX, MMX+, PCLMULQDQ, SSE4.2
+TEXT ·crcBlocks128(SB), NOSPLIT, $16-28
+	MOVL    crc+0(FP), AX
+	MOVQ    p+8(FP), CX
+	MOVQ    n+16(FP), DX
+	ADDQ    CX, DX
+	VMOVDQU fold<>+0(SB), X0
+	VPXOR   X1, X1, X1
+	VPXOR   X2, X2, X2
+	VPXOR   X3, X3, X3
+	VPXOR   X4, X4, X4
+	VPXOR   X5, X5, X5
+	VPXOR   X6, X6, X6
+	VPXOR   X7, X7, X7
+	VPXOR   X8, X8, X8
+
+next:
+	PREFETCHT0 2048(CX)
+	PREFETCHT0 2112(CX)
+	PREFETCHT0 2176(CX)
+	PREFETCHT0 2240(CX)
+	VPCLMULQDQ $0x00, X0, X1, X9
+	VPCLMULQDQ $0x11, X0, X1, X1
+	VPXOR      64(CX), X9, X9
+	VPXOR      X9, X1, X1
+	CRC32Q     (CX), AX
+	CRC32Q     8(CX), AX
+	CRC32Q     16(CX), AX
+	CRC32Q     24(CX), AX
+	CRC32Q     32(CX), AX
+	CRC32Q     40(CX), AX
+	CRC32Q     48(CX), AX
+	CRC32Q     56(CX), AX
+	VMOVD      AX, X9
+	VPXOR      X9, X1, X1
+	XORL       AX, AX
+	VPCLMULQDQ $0x00, X0, X2, X9
+	VPCLMULQDQ $0x11, X0, X2, X2
+	VPXOR      80(CX), X9, X9
+	VPXOR      X9, X2, X2
+	VPCLMULQDQ $0x00, X0, X3, X9
+	VPCLMULQDQ $0x11, X0, X3, X3
+	VPXOR      96(CX), X9, X9
+	VPXOR      X9, X3, X3
+	VPCLMULQDQ $0x00, X0, X4, X9
+	VPCLMULQDQ $0x11, X0, X4, X4
+	VPXOR      112(CX), X9, X9
+	VPXOR      X9, X4, X4
+	VPCLMULQDQ $0x00, X0, X5, X9
+	VPCLMULQDQ $0x11, X0, X5, X5
+	VPXOR      192(CX), X9, X9
+	VPXOR      X9, X5, X5
+	CRC32Q     128(CX), AX
+	CRC32Q     136(CX), AX
+	CRC32Q     144(CX), AX
+	CRC32Q     152(CX), AX
+	CRC32Q     160(CX), AX
+	CRC32Q     168(CX), AX
+	CRC32Q     176(CX), AX
+	CRC32Q     184(CX), AX
+	VMOVD      AX, X9
+	VPXOR      X9, X5, X5
+	XORL       AX, AX
+	VPCLMULQDQ $0x00, X0, X6, X9
+	VPCLMULQDQ $0x11, X0, X6, X6
+	VPXOR      208(CX), X9, X9
+	VPXOR      X9, X6, X6
+	VPCLMULQDQ $0x00, X0, X7, X9
+	VPCLMULQDQ $0x11, X0, X7, X7
+	VPXOR      224(CX), X9, X9
+	VPXOR      X9, X7, X7
+	VPCLMULQDQ $0x00, X0, X8, X9
+	VPCLMULQDQ $0x11, X0, X8, X8
+	VPXOR      240(CX), X9, X9
+	VPXOR      X9, X8, X8
+	ADDQ       $0x00000100, CX
+	CMPQ       CX, DX
+	JB         next
+
+	// One block is left: the vectors, and zeros between them.
+	XORQ    CX, CX
+	VMOVDQU X1, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X2, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X3, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X4, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	CRC32Q  CX, AX
+	VMOVDQU X5, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X6, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X7, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	VMOVDQU X8, (SP)
+	CRC32Q  (SP), AX
+	CRC32Q  8(SP), AX
+	MOVL    AX, ret+24(FP)
+	VZEROUPPER
+	RET
+
+// func crcBlocks256(crc uint32, p *byte, n int) uint32
 // Requires: AVX, AVX2, MMX+, SSE4.2, VPCLMULQDQ
-TEXT ·crcBlocks(SB), NOSPLIT, $32-28
+TEXT ·crcBlocks256(SB), NOSPLIT, $32-28
 	MOVL           crc+0(FP), AX
 	MOVQ           p+8(FP), CX
 	MOVQ           n+16(FP), DX
@@ -102,9 +220,10 @@ next:
 	VZEROUPPER
 	RET
 
-// func crcSupported() bool
+// func crcVectorBytes() int
 // Requires: CPUID
-TEXT ·crcSupported(SB), NOSPLIT, $0-1
+TEXT ·crcVectorBytes(SB), NOSPLIT, $0-8
+	XORL R8, R8
 	MOVL $0x00000000, AX
 	XORL CX, CX
 	CPUID
@@ -113,14 +232,15 @@ TEXT ·crcSupported(SB), NOSPLIT, $0-1
 	MOVL $0x00000001, AX
 	XORL CX, CX
 	CPUID
-	ANDL $0x18100000, CX
-	CMPL CX, $0x18100000
+	ANDL $0x18100002, CX
+	CMPL CX, $0x18100002
 	JNE  done
 	XORL CX, CX
 	XGETBV
 	ANDL $0x00000006, AX
 	CMPL AX, $0x00000006
 	JNE  done
+	MOVL $0x00000010, R8
 	MOVL $0x00000007, AX
 	XORL CX, CX
 	CPUID
@@ -130,8 +250,8 @@ TEXT ·crcSupported(SB), NOSPLIT, $0-1
 	ANDL $0x00000400, CX
 	CMPL CX, $0x00000400
 	JNE  done
+	MOVL $0x00000020, R8
 
 done:
-	SETEQ AL
-	MOVB  AL, ret+0(FP)
+	MOVQ R8, ret+0(FP)
 	RET

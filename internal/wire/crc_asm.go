@@ -11,13 +11,18 @@ const (
 	crcLeast = 2048 // the kernel's last block is slow
 )
 
-var useAsm = crcSupported()
+var vectorBytes = crcVectorBytes()
 
 // update is crc32.Update. The kernel cannot be preempted, but no payload is longer than MaxPayload.
 func update(crc uint32, b []byte) uint32 {
-	if useAsm && len(b) >= crcLeast {
+	if vectorBytes > 0 && len(b) >= crcLeast {
 		n := len(b) - len(b)%crcBlock
-		crc, b = ^crcBlocks(^crc, &b[0], n), b[n:]
+		if vectorBytes == 32 {
+			crc = ^crcBlocks256(^crc, &b[0], n)
+		} else {
+			crc = ^crcBlocks128(^crc, &b[0], n)
+		}
+		b = b[n:]
 	}
 	return crc32.Update(crc, castagnoli, b)
 }

@@ -11,7 +11,7 @@ import (
 // CRC32 and VPCLMULQDQ run in different units, so each takes half of a block:
 //
 //	0        64           128      192          256
-//	| CRC32  | 2 vectors  | CRC32  | 2 vectors  |
+//	| CRC32  | vectors    | CRC32  | vectors    |
 //
 // A CRC is linear: bytes may be replaced by zeros if their CRC is xored into the 4 bytes behind them. So no run of CRC32 waits for
 // another, the vectors are folded onto those of the next block, and memory is read in one stream.
@@ -30,23 +30,35 @@ func power(n int) U64 {
 	return U64(p)
 }
 
-// crcBlocks writes the checksum of package wire.
-func crcBlocks() {
+// crcKernels writes the checksum of package wire.
+func crcKernels() {
 	fold := GLOBL("fold", RODATA|NOPTR)
 	DATA(0, power(8*crcBlock+31))
 	DATA(8, power(8*crcBlock-33))
+	crcBlocks("crcBlocks128", fold, 16, XMM)
+	crcBlocks("crcBlocks256", fold, 32, YMM)
+	crcVectorBytes()
+}
 
-	TEXT("crcBlocks", NOSPLIT, "func(crc uint32, p *byte, n int) uint32")
+// crcBlocks writes the kernel for vectors of width bytes.
+func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual) {
+	perHalf := 64 / width
+	TEXT(name, NOSPLIT, "func(crc uint32, p *byte, n int) uint32")
 	Pragma("noescape")
-	Doc("crcBlocks is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.")
-	crc, by := GP64(), YMM()
+	Doc(name + " is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.")
+	crc, by := GP64(), vector()
 	Load(Param("crc"), crc.As32())
 	p, end := Mem{Base: Load(Param("p"), GP64())}, Load(Param("n"), GP64())
 	ADDQ(p.Base, end)
-	VBROADCASTI128(fold, by)
-	acc := []VecVirtual{YMM(), YMM(), YMM(), YMM()}
-	for _, a := range acc {
-		VPXOR(a, a, a)
+	if width == 16 {
+		VMOVDQU(fold, by)
+	} else {
+		VBROADCASTI128(fold, by)
+	}
+	acc := make([]VecVirtual, 2*perHalf)
+	for i := range acc {
+		acc[i] = vector()
+		VPXOR(acc[i], acc[i], acc[i])
 	}
 	run := func(m Mem, n int) {
 		for i := 0; i < n; i += 8 {
@@ -59,12 +71,12 @@ func crcBlocks() {
 		PREFETCHT0(p.Offset(crcAhead + i))
 	}
 	for i, a := range acc {
-		half, low := p.Offset(i/2*crcBlock/2), YMM()
+		half, low := p.Offset(i/perHalf*crcBlock/2), vector()
 		VPCLMULQDQ(Imm(0x00), by, a, low)
 		VPCLMULQDQ(Imm(0x11), by, a, a)
-		VPXOR(half.Offset(crcRun+i%2*32), low, low)
+		VPXOR(half.Offset(crcRun+i%perHalf*width), low, low)
 		VPXOR(low, a, a)
-		if i%2 == 0 {
+		if i%perHalf == 0 {
 			run(half, crcRun)
 			VMOVD(crc.As32(), low.AsX())
 			VPXOR(low, a, a)
@@ -76,26 +88,27 @@ func crcBlocks() {
 	JB(LabelRef("next"))
 
 	Comment("One block is left: the vectors, and zeros between them.")
-	tmp, zero := AllocLocal(32), GP64()
+	tmp, zero := AllocLocal(width), GP64()
 	XORQ(zero, zero)
 	for i, a := range acc {
-		if i == 2 {
+		if i == perHalf {
 			for range crcRun / 8 {
 				CRC32Q(zero, crc)
 			}
 		}
 		VMOVDQU(a, tmp)
-		run(tmp, 32)
+		run(tmp, width)
 	}
 	Store(crc.As32(), ReturnIndex(0))
 	VZEROUPPER()
 	RET()
 }
 
-// crcSupported is ours because package cpu tells of VPCLMULQDQ only where there is AVX-512.
-func crcSupported() {
-	TEXT("crcSupported", NOSPLIT, "func() bool")
-	Doc("crcSupported says whether the processor and the system can run crcBlocks.")
+// crcVectorBytes is ours because package cpu tells of VPCLMULQDQ only where there is AVX-512.
+func crcVectorBytes() {
+	TEXT("crcVectorBytes", NOSPLIT, "func() int")
+	Doc("crcVectorBytes returns the width of the widest kernel that the processor and the system can run: 0, 16 or 32.")
+	XORL(R8L, R8L)
 	cpuid := func(leaf uint32) {
 		MOVL(U32(leaf), EAX)
 		XORL(ECX, ECX)
@@ -110,15 +123,16 @@ func crcSupported() {
 	CMPL(EAX, Imm(7))
 	JB(LabelRef("done"))
 	cpuid(1)
-	need(ECX, 1<<20|1<<27|1<<28) // SSE4.2, OSXSAVE, AVX
+	need(ECX, 1<<1|1<<20|1<<27|1<<28) // PCLMULQDQ, SSE4.2, OSXSAVE, AVX
 	XORL(ECX, ECX)
 	XGETBV()
 	need(EAX, 1<<1|1<<2) // the system saves XMM and YMM
+	MOVL(U32(16), R8L)
 	cpuid(7)
 	need(EBX, 1<<5)  // AVX2
 	need(ECX, 1<<10) // VPCLMULQDQ
+	MOVL(U32(32), R8L)
 	Label("done")
-	SETEQ(AL)
-	Store(AL, ReturnIndex(0))
+	Store(R8, ReturnIndex(0))
 	RET()
 }

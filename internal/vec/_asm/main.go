@@ -39,8 +39,7 @@ func main() {
 		rowKernels()
 	}
 	if *group == "crc" {
-		crcBlocks()
-		crcSupported()
+		crcKernels()
 	}
 	Generate()
 }
