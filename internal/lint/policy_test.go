@@ -117,7 +117,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"ep/eplb", "device/rdma", "device/nvlink", "device/cuda", "store", "store/place",
+var rooms = []string{"ep/eplb", "device/nvlink", "device/cuda", "store", "store/place",
 	"store/master"}
 
 // forbidden is what the design forbids by name: the policy must not come to

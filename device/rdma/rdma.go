@@ -1,0 +1,121 @@
+// Package rdma drives RDMA adapters: InfiniBand and RoCE through libibverbs, and AWS EFA through libfabric. Both libraries are
+// loaded at run time. It has run on Soft-RoCE and on libfabric's tcp provider only, never on a real adapter.
+//
+// The package offers what the hardware does: registered memory, and reliable connections that read and write it. Package
+// internal/rma builds device.Remote on that, with keys, slicing and failover.
+package rdma
+
+import (
+	"errors"
+	"net/netip"
+
+	"github.com/serry-project/serry/device"
+)
+
+// Fabric is a kind of network. Only ports of one kind can be connected.
+type Fabric uint8
+
+// The fabrics.
+const (
+	InfiniBand Fabric = iota + 1
+	RoCE
+	EFA // also any other libfabric provider
+)
+
+func (f Fabric) String() string {
+	switch f {
+	case InfiniBand:
+		return "InfiniBand"
+	case RoCE:
+		return "RoCE"
+	case EFA:
+		return "EFA"
+	}
+	return "unknown"
+}
+
+// Port describes a usable port of an adapter.
+type Port struct {
+	Device string // such as "mlx5_0"
+	Number int    // from 1
+	Fabric Fabric
+	Subnet uint64       // InfiniBand: the subnet prefix
+	IP     netip.Prefix // RoCE: the address of the chosen GID, and the length of its network if that is known
+	Gbps   float64      // 0 if it is not known
+}
+
+// Adapter is a port that can be opened.
+type Adapter interface {
+	Port() Port
+	// Open returns a new protection domain. Its memory is accessible only through its own connections.
+	Open() (Domain, error)
+}
+
+// Domain holds the memory and the connections of one user of a port. It is safe for concurrent use.
+type Domain interface {
+	// Register pins b, which has at most Limits.MemoryBytes. With writable, b can be the destination of local reads.
+	// device.RemoteWrite implies writable. The error wraps ErrMemlock if the limit on locked memory is the cause.
+	Register(b []byte, remote device.Access, writable bool) (Memory, error)
+	// Deregister unpins memory. When it returns, the adapter does not touch it any more, and requests that name it fail.
+	Deregister(Memory)
+	// NewConn returns a connection that is not connected yet. It fails if the port is down now.
+	NewConn() (Conn, error)
+	Limits() Limits
+	// Close is called after all connections are closed and all memory is deregistered.
+	Close()
+}
+
+// Limits are those of a Domain.
+type Limits struct {
+	MemoryBytes int // of one registration; at least 1 MiB
+	Requests    int // that a connection can hold; at least 256
+	InlineBytes int // up to which a write needs no registered source
+}
+
+// Memory is one registration. A pair of an address and a remote key is never valid for two registrations, although adapters reuse keys.
+type Memory struct {
+	Addr      uint64 // by which requests name the first byte, local ones too; not its virtual address
+	LocalKey  uint64
+	RemoteKey uint64
+	Handle    uintptr // for the Domain
+}
+
+// Request moves Length bytes, from 1 to 1 MiB, within one local and one remote registration.
+type Request struct {
+	Local, LocalKey   uint64 // if Inline, Local is a virtual address and LocalKey is ignored
+	Remote, RemoteKey uint64
+	Length            uint32
+	Inline            bool // a write of at most Limits.InlineBytes, whose source is copied during Post
+}
+
+// Conn is one end of a reliable connection. The other end need not call anything after Connect. One goroutine may call Post while
+// another calls Poll and Wait, and any may call Close. Post and Poll neither block nor allocate.
+type Conn interface {
+	// Address returns what the other end passes to Connect, at most MaxAddress bytes.
+	Address() []byte
+	// Connect checks the address, which comes from the network, and makes the connection ready. It waits for no peer.
+	Connect(address []byte) error
+	// Post starts a chain of requests, and keeps no reference to the slice. The caller never has more than Limits.Requests
+	// in chains that are not complete.
+	Post(op device.Op, chain []Request) error
+	// Poll returns how many more chains are complete, in the order of their posting. All bytes of a complete chain are in their
+	// destination. After an error no later chain completes, and any part of one may have been performed. An error is no
+	// verdict on the peer's process, and neither is a completion: a stopped process can be read.
+	Poll() (chains int, err error)
+	// Wait blocks until Poll may have something to return, and not at all if it has now. It uses no CPU where the adapter can interrupt.
+	Wait() error
+	// Close destroys this end. When it returns, the adapter touches no memory on behalf of either end, and the other calls
+	// return device.ErrClosed. It is idempotent.
+	Close()
+}
+
+// MaxAddress is the most bytes in a connection's address.
+const MaxAddress = 256
+
+// Errors that others wrap.
+var (
+	// ErrRefused says that the other end has refused a request, because its memory is not registered any more.
+	ErrRefused = errors.New("remote access error")
+	// ErrMemlock says that memory could not be pinned.
+	ErrMemlock = errors.New("the limit on locked memory is too low; raise it (ulimit -l unlimited, or docker run --ulimit memlock=-1)")
+)
