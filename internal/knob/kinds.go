@@ -85,8 +85,8 @@ func parseBool(s string) (bool, error) {
 }
 
 // counter is a number from 0 that may also be written as a boolean.
-func counter(name string) *Knob[int] {
-	k := integer(name, "0", 0, 1<<30)
+func counter(name, def string) *Knob[int] {
+	k := integer(name, def, 0, 1<<30)
 	number := k.parse
 	k.allowed = "on, off or a number from 0"
 	k.parse = func(s string) (int, error) {

@@ -16,7 +16,7 @@ var (
 			"Use a long random string, the same in all of them.")
 	Peers = add(list("SERRY_PEERS", "")).hidden().
 		does("Comma-separated invitations (World.Invite) of running ranks. One live rank is enough to join without a rendezvous.")
-	Rejoin = add(counter("SERRY_REJOIN")).
+	Rejoin = add(counter("SERRY_REJOIN", "0")).
 		does("If on or above 0, this process only joins a running world, and replaces the process that holds its rank even if that is alive. " +
 			"Otherwise it joins if its rank is free, or starts a new world if none is running. serry run sets it to the restart count.")
 	Launched = add(boolean("SERRY_LAUNCHED", "off")).
@@ -79,6 +79,41 @@ var (
 			"Large collectives and transfers have their own connections, which this does not change.")
 	ZeroCopy = add(oneOf("SERRY_TCP_ZEROCOPY", "auto", "auto", "on", "off")).
 			does("Sends large point-to-point messages with MSG_ZEROCOPY on links that have checksums. auto does so where a probe shows a gain.")
+)
+
+// MCFilters is the alias of RDMADevices whose names are exact.
+const MCFilters = "MC_TE_FILTERS"
+
+// The settings of RDMA.
+var (
+	RDMADevices = add(text("SERRY_RDMA_DEVICES", "")).or(MCFilters, "NCCL_IB_HCA").
+			does("RDMA devices to use, or none. Takes NCCL's syntax: comma-separated name prefixes with an optional :port, " +
+			"a leading ^ to exclude them, a leading = for exact names. If unset, all active ports are used.")
+	MCFiltersExclude = add(text("MC_TE_FILTERS_EXCLUDE", "")).
+				does("Comma-separated RDMA devices not to use. Ignored if SERRY_RDMA_DEVICES or MC_TE_FILTERS is set.")
+	NCCLIBDisable = add(boolean("NCCL_IB_DISABLE", "off")).
+			does("Turns RDMA off, unless SERRY_RDMA_DEVICES or the program names devices.")
+	RDMAPort = add(integer("SERRY_RDMA_PORT", "0", 0, 255)).or("MC_IB_PORT").
+			does("The only port number to use on each RDMA device. 0 uses all ports.")
+	RDMAGIDIndex = add(integer("SERRY_RDMA_GID_INDEX", "-1", -1, 255)).or("MC_GID_INDEX", "NCCL_IB_GID_INDEX").
+			does("Index of the GID that RDMA connections use. -1 prefers RoCE v2 and a routable IPv4 address.")
+	RDMAMTU = add(integer("SERRY_RDMA_MTU", "4096", 256, 65536)).or("MC_MTU").
+		does("Upper bound on the path MTU of RDMA connections. They use the smaller active MTU of their two ports.")
+	RDMATrafficClass = add(integer("SERRY_RDMA_TC", "0", -1, 255)).or("MC_IB_TC", "NCCL_IB_TC").
+				does("Traffic class of RDMA packets: on RoCE v2, four times the DSCP value plus the ECN bits.")
+	RDMAServiceLevel = add(integer("SERRY_RDMA_SL", "0", -1, 15)).or("MC_IB_SL", "NCCL_IB_SL").
+				does("Service level of RDMA packets.")
+	RDMAPKeyIndex = add(integer("SERRY_RDMA_PKEY_INDEX", "0", 0, 65535)).or("MC_PKEY_INDEX", "NCCL_IB_PKEY").
+			does("Index of the InfiniBand partition key.")
+	RDMATimeout = add(integer("SERRY_RDMA_TIMEOUT", "14", 0, 31)).or("NCCL_IB_TIMEOUT").
+			does("An RDMA packet is sent again after 4.096 microseconds times 2 to this power, and its connection fails after 7 tries. " +
+			"0 means the default.")
+	RDMAMemoryBytes = add(size("SERRY_RDMA_MAX_MR_SIZE", "", 1<<20, 1<<62)).or("MC_MAX_MR_SIZE").
+			does("Upper bound on one memory registration. Larger buffers are registered in pieces. If unset, the device's limit applies.")
+	RDMARelaxedOrdering = add(counter("SERRY_RDMA_RELAXED_ORDERING", "1")).or("MC_IB_PCI_RELAXED_ORDERING", "NCCL_IB_PCI_RELAXED_ORDERING").
+				does("Registers memory with PCIe relaxed ordering where the device offers it.")
+	RDMAProvider = add(text("SERRY_RDMA_PROVIDER", "")).
+			does("A libfabric provider to use instead of verbs, such as tcp for tests. EFA devices use the efa provider without this.")
 )
 
 // MaxFlightEntries is the largest value of FlightEntries.

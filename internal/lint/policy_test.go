@@ -52,6 +52,7 @@ const policy = `
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
+	device/rdma, internal/knob < internal/rails;
 	internal/region, device/tcp, internal/race < internal/rma;
 
 	# What a process has once, and one world's session on it.

@@ -1,0 +1,7 @@
+package rdma
+
+import "errors"
+
+var errNoCgo = errors.New("this build has no RDMA support, which needs Linux and CGO_ENABLED=1")
+
+func probeVerbs(Config, filter) ([]candidate, error) { return nil, errNoCgo }

@@ -1,0 +1,56 @@
+package rails
+
+import (
+	"errors"
+	"strings"
+
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/knob"
+)
+
+// Config reads the RDMA settings from the environment. devices, if not empty, overrides the variables that select devices. Its
+// names are exact, as in Mooncake's device_name, and it may have NCCL_IB_HCA's ^ and ":port". "none" turns RDMA off.
+func Config(devices string) (rdma.Config, error) {
+	var errs []error
+	cfg := rdma.Config{
+		Port:         get(&errs, knob.RDMAPort),
+		MTU:          get(&errs, knob.RDMAMTU),
+		TrafficClass: max(get(&errs, knob.RDMATrafficClass), 0),
+		ServiceLevel: max(get(&errs, knob.RDMAServiceLevel), 0),
+		PKeyIndex:    get(&errs, knob.RDMAPKeyIndex),
+		Timeout:      get(&errs, knob.RDMATimeout),
+		MemoryBytes:  int(get(&errs, knob.RDMAMemoryBytes)),
+		StrictOrder:  get(&errs, knob.RDMARelaxedOrdering) == 0,
+		Provider:     get(&errs, knob.RDMAProvider),
+	}
+	if index := get(&errs, knob.RDMAGIDIndex); index >= 0 {
+		cfg.GIDIndex = &index
+	}
+	list, from := knob.RDMADevices.Text(knob.Getenv)
+	exact := from == knob.MCFilters
+	switch excluded := get(&errs, knob.MCFiltersExclude); {
+	case strings.TrimSpace(devices) != "":
+		list, from, exact = strings.TrimSpace(devices), "the device list", true
+	case from == knob.RDMADevices.Name():
+	case get(&errs, knob.NCCLIBDisable):
+		return rdma.Config{Off: knob.NCCLIBDisable.Name() + " is set"}, nil
+	case excluded != "" && from != knob.MCFilters:
+		list, exact = "^"+excluded, true
+	}
+	switch strings.ToLower(list) {
+	case "none", "off":
+		return rdma.Config{Off: from + " is " + list}, nil
+	case "", "all", "auto":
+	default:
+		if cfg.Devices = list; exact {
+			cfg.Devices = "=" + list
+		}
+	}
+	return cfg, errors.Join(errs...)
+}
+
+func get[T any](errs *[]error, k *knob.Knob[T]) T {
+	v, err := k.Get()
+	*errs = append(*errs, err)
+	return v
+}
