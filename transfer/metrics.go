@@ -22,7 +22,7 @@ import (
 // Metrics returns a handler that serves the engine's metrics in Prometheus's format.
 func (e *Engine) Metrics() http.Handler {
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(&e.metrics)
+	registry.MustRegister(&e.metrics, metrics.RDMA{})
 	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{Timeout: 10 * time.Second, MaxRequestsInFlight: 4})
 }
 

@@ -58,6 +58,9 @@ func cpuQuota(dir string) (quota, period int64) {
 	return quota, period
 }
 
+// FreeMemory returns how many more bytes this process can get, and what sets that limit: the host or a cgroup.
+func FreeMemory() (free uint64, what string, err error) { return freeMemory("/") }
+
 // freeMemory is what the host or a cgroup around this process could still
 // give, page cache counted as free, and the name of the tighter one.
 func freeMemory(root string) (free uint64, what string, err error) {

@@ -38,6 +38,9 @@ var (
 			"If unset, there is no cap and memory is committed as it is used.")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp")).
 		does("Transport. auto and shm use shared memory within a host and TCP between hosts. tcp sends all data over TCP.")
+	Topology = add(text("SERRY_TOPOLOGY", "")).or("MC_CUSTOM_TOPO_JSON").
+			does("Topology file in Mooncake's format, or the JSON itself: the preferred RDMA devices for each memory location. " +
+			"If unset, the closest devices are preferred (see serry topo).")
 	Plan = add(oneOf("SERRY_PLAN", "auto", "auto", "one-shot", "two-shot", "slices", "two-level", "pairwise", "doubling", "bruck", "binomial", "halving", "rabenseifner", "ring")).
 		does("Forces an algorithm for every operation that it supports (see serry plan --list). " +
 			"auto picks the cheapest by measured costs. Must be the same on all ranks.")
@@ -122,6 +125,9 @@ const MaxFlightEntries = 1 << 20
 // What the Go runtime reads itself; here because it overrides what we would do.
 var GoMaxProcs = add(integer("GOMAXPROCS", "", 1, 1<<20)).
 	does("Number of threads that may run Go code at once. If unset, the usable cores plus 4, because a waiting caller occupies a thread.")
+
+// CUDAVisibleDevices numbers the GPUs in serry topo. It is not in the table, because no rank reads it.
+var CUDAVisibleDevices = text("CUDA_VISIBLE_DEVICES", "")
 
 // What launchers set. Open MPI comes before Slurm: the ranks of an mpirun inside a Slurm job inherit the batch script's variables.
 var (

@@ -23,7 +23,7 @@ const maxLines = 600
 // pure lists the packages without clock, lock, goroutine or I/O.
 var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/place", "internal/ops", "internal/wire",
 	"internal/dtype", "internal/slots", "internal/history", "internal/waitfor", "internal/status", "examples/moe/internal/sched",
-	"examples/moe/internal/sample"}
+	"examples/moe/internal/sample", "internal/hardware"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}

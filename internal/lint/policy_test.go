@@ -52,6 +52,8 @@ const policy = `
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
+	PURE < internal/hardware;
+	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
 	device/rdma, internal/knob < internal/rails;
 	internal/region, device/tcp, internal/race < internal/rma;
 

@@ -55,7 +55,7 @@ type Exporter struct {
 func New(snapshot func() Snapshot) *Exporter {
 	e := &Exporter{reg: prometheus.NewRegistry(), process: prometheus.NewRegistry(), mux: http.NewServeMux(), snapshot: snapshot, last: map[string]Link{}}
 	e.reg.MustRegister(worldCollector{e})
-	e.process.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	e.process.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), RDMA{})
 	e.routes()
 	return e
 }

@@ -1,0 +1,75 @@
+package rails
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/hardware"
+	"github.com/serry-project/serry/internal/hardware/discover"
+)
+
+// maxDevices is the number of bits in the result of Preference.For.
+const maxDevices = 64
+
+// Preference tells which RDMA devices are closest to a buffer in host memory. It is safe for concurrent use.
+type Preference struct {
+	all    uint64
+	byNode map[int]uint64
+}
+
+// NewPreference ranks the devices, such as "mlx5_0", for each NUMA node. A device is named once for each of its ports in use.
+// It fails if the topology file (SERRY_TOPOLOGY) cannot be used.
+func NewPreference(devices []string) (*Preference, error) {
+	if len(devices) == 0 || len(devices) > maxDevices {
+		return nil, fmt.Errorf("found %d RDMA ports, want 1 to %d; select some with SERRY_RDMA_DEVICES", len(devices), maxDevices)
+	}
+	h := discover.Host()
+	present := h.NICNames()
+	for _, name := range devices {
+		if !slices.Contains(present, name) { // a libfabric provider need not be in sysfs
+			present = append(present, name)
+		}
+	}
+	override, _, err := discover.Override(present)
+	if err != nil {
+		return nil, err
+	}
+	p := &Preference{all: ^uint64(0) >> (maxDevices - len(devices)), byNode: map[int]uint64{}}
+	matrix := hardware.MatrixOf(h.Rank(devices, override))
+	for _, node := range h.Nodes {
+		for i, name := range devices {
+			if slices.Contains(matrix[hardware.CPULocation(node.ID)][0], name) {
+				p.byNode[node.ID] |= 1 << i
+			}
+		}
+	}
+	return p, nil
+}
+
+// For returns a mask in which bit i is set if devices[i] is preferred for b. It is never 0. If b is nil or its pages cannot be
+// located, the NUMA nodes on which the calling thread may run decide.
+func (p *Preference) For(b []byte) uint64 {
+	if len(p.byNode) == 1 {
+		for _, mask := range p.byNode {
+			return mask
+		}
+	}
+	nodes := discover.NodesOf(b)
+	if len(nodes) == 0 {
+		for _, cpu := range host.Allowed() {
+			nodes = append(nodes, host.Topology().CPU(cpu).Node)
+		}
+	}
+	return p.forNodes(nodes)
+}
+
+func (p *Preference) forNodes(nodes []int) (mask uint64) {
+	for _, node := range nodes {
+		mask |= p.byNode[node]
+	}
+	if mask == 0 {
+		return p.all
+	}
+	return mask
+}
