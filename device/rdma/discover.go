@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 )
@@ -75,10 +76,24 @@ var errPortDown = errors.New("the port is down")
 
 // probe lists the ports of this host, and says why if there are none.
 func probe(cfg Config, f filter) (found []candidate, absent error) {
-	if entries, _ := os.ReadDir(sysfsDevices); len(entries) == 0 {
+	verbs, _ := listDevices(sysfsDevices)
+	if len(verbs) == 0 {
 		return nil, errors.New("this host has no RDMA device (" + sysfsDevices + " lists none)")
 	}
-	return probeVerbs(cfg, f)
+	return probeVerbs(cfg, f, verbs)
+}
+
+// listDevices returns the names of the devices in a sysfs directory. EFA devices have no reliable connections, so verbs cannot use them.
+func listDevices(dir string) (verbs, efa []string) {
+	entries, _ := os.ReadDir(dir)
+	for _, e := range entries {
+		if driver, _ := os.Readlink(filepath.Join(dir, e.Name(), "device", "driver")); filepath.Base(driver) == "efa" {
+			efa = append(efa, e.Name())
+		} else {
+			verbs = append(verbs, e.Name())
+		}
+	}
+	return verbs, efa
 }
 
 // survey sorts the candidates that the filter selects into adapters and problems. memlock is the problem with locked memory, if any.

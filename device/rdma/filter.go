@@ -73,7 +73,7 @@ func (f filter) unmatched(found []candidate) (problems []error) {
 		if e.port != 0 {
 			e.name += ":" + strconv.Itoa(e.port)
 		}
-		problems = append(problems, fmt.Errorf("unknown RDMA device %q; correct the device list (usable names here: %s)", e.name, portNames(found)))
+		problems = append(problems, fmt.Errorf("unknown RDMA device %q; correct the device list (this host has %s)", e.name, portNames(found)))
 	}
 	return problems
 }

@@ -30,3 +30,16 @@ func mayLockAnyAmount() bool {
 	ids, err := os.ReadFile("/proc/self/uid_map")
 	return err != nil || strings.Contains(string(ids), "4294967295")
 }
+
+// explainPinning adds the likely cause to the error of a call that pins memory.
+func explainPinning(err error) error {
+	var limit unix.Rlimit
+	switch {
+	case err == unix.EFAULT:
+		return fmt.Errorf("%w; memory that is read-only, or mapped from a file on disk, cannot be pinned for writing", err)
+	case err != unix.ENOMEM && err != unix.EPERM:
+	case unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit) == nil && limit.Cur != unix.RLIM_INFINITY && !mayLockAnyAmount():
+		return fmt.Errorf("this process may lock %d KiB: %w", limit.Cur>>10, ErrMemlock)
+	}
+	return err
+}

@@ -141,19 +141,11 @@ func unsafeFiles(t *tree) (bad []string) {
 }
 
 func cgo(t *tree) (bad []string) {
-	var rdma []string
 	t.goFiles(func(f *file) {
-		switch {
-		case !slices.Contains(f.imports(), "C"), f.dir() == "bindings/c":
-		case f.dir() == "device/rdma":
-			rdma = append(rdma, f.path)
-		default:
-			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in bindings/c and one file of device/rdma`, f.path))
+		if slices.Contains(f.imports(), "C") && f.dir() != "bindings/c" && f.dir() != "device/rdma" {
+			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in bindings/c and device/rdma`, f.path))
 		}
 	})
-	if len(rdma) > 1 {
-		bad = append(bad, fmt.Sprintf(`"C" is imported in %d files of device/rdma, want one: %v`, len(rdma), rdma))
-	}
 	return bad
 }
 

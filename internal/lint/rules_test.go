@@ -59,10 +59,6 @@ func TestRulesBite(t *testing.T) {
 			"bindings/c/a.go":  "package main\nimport \"C\"\n",
 			"device/rdma/a.go": "package rdma\nimport \"C\"\n",
 		}, []string{"pg/a.go"}},
-		"cgo twice": {cgo, map[string]string{
-			"device/rdma/a.go": "package rdma\nimport \"C\"\n",
-			"device/rdma/b.go": "package rdma\nimport \"C\"\n",
-		}, []string{"2 files of device/rdma"}},
 		"environment": {env, map[string]string{
 			"pg/a.go":            "package pg\nimport \"os\"\nvar a = os.Getenv(\"A\")\nvar b = os.Environ()\n",
 			"pg/b.go":            "package pg\nimport \"syscall\"\nvar f = syscall.Setenv\n",

@@ -1,0 +1,21 @@
+package rdma
+
+import "errors"
+
+// maxRequests is Limits.Requests of every domain.
+const maxRequests = 1024
+
+// memoryLimit returns Limits.MemoryBytes for a device that can register so many bytes at once.
+func memoryLimit(device int, cfg Config) int {
+	if cfg.MemoryBytes > 0 {
+		device = min(device, cfg.MemoryBytes)
+	}
+	return max(device, 1<<20)
+}
+
+// Misuse of a Conn.
+var (
+	errNotConnected = errors.New("the RDMA connection is not connected yet")
+	errConnected    = errors.New("the RDMA connection is connected already")
+	errEmptyChain   = errors.New("a chain of RDMA requests is empty")
+)

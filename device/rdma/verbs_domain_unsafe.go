@@ -1,0 +1,132 @@
+//go:build linux && cgo
+
+package rdma
+
+// #include "verbs.h"
+import "C"
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"sync"
+	"syscall"
+
+	"github.com/serry-project/serry/device"
+)
+
+// addresses is shared by all domains, since an adapter's keys are.
+var addresses addressSpace
+
+// verbsDomain is a protection domain on a device context of its own.
+type verbsDomain struct {
+	*verbsAdapter
+	dev    *verbsDevice
+	pd     *C.struct_ibv_pd
+	limits Limits
+
+	mu     sync.Mutex
+	memory map[uint64]verbsMemory // by Memory.Addr
+}
+
+type verbsMemory struct {
+	mr    *C.struct_ibv_mr
+	bytes []byte // keeps Go memory from being collected
+}
+
+func (a *verbsAdapter) Open() (Domain, error) {
+	d := &verbsDomain{verbsAdapter: a, memory: map[uint64]verbsMemory{}}
+	err := errors.New("the device has been removed")
+	eachDevice(func(name string, dev *C.struct_ibv_device) {
+		if name == a.port.Device {
+			d.dev, err = openDevice(dev)
+		}
+	})
+	if err != nil {
+		return nil, err
+	}
+	if d.pd, err = C.verbs_alloc_pd(d.dev.context); d.pd == nil {
+		d.dev.close()
+		return nil, fmt.Errorf("cannot allocate a protection domain: %w", errnoOf(err))
+	}
+	d.limits = Limits{MemoryBytes: memoryLimit(int(min(uint64(d.dev.attr.max_mr_size), math.MaxInt)), a.cfg), Requests: maxRequests, InlineBytes: d.inlineBytes()}
+	live.domains.Add(1)
+	return d, nil
+}
+
+// inlineBytes finds out by trial how much the device can send inline, since no attribute says so.
+func (d *verbsDomain) inlineBytes() int {
+	for _, n := range []int{64, 32} {
+		if q := C.verbs_create(d.dev.context, d.pd, 1, C.int(n), 0); q != nil {
+			C.verbs_destroy(q)
+			return n
+		}
+	}
+	return 0
+}
+
+func (d *verbsDomain) Limits() Limits { return d.limits }
+
+func (d *verbsDomain) Register(b []byte, remote device.Access, writable bool) (Memory, error) {
+	if len(b) == 0 || len(b) > d.limits.MemoryBytes {
+		return Memory{}, fmt.Errorf("cannot register %d bytes: want 1 to %d", len(b), d.limits.MemoryBytes)
+	}
+	var access C.uint
+	if writable {
+		access |= C.IBV_ACCESS_LOCAL_WRITE
+	}
+	if remote&device.RemoteRead != 0 {
+		access |= C.IBV_ACCESS_REMOTE_READ
+	}
+	if remote&device.RemoteWrite != 0 {
+		access |= C.IBV_ACCESS_REMOTE_WRITE | C.IBV_ACCESS_LOCAL_WRITE
+	}
+	start := virtualAddress(b)
+	addr, ok := addresses.reserve(start, uint64(len(b)))
+	if !ok {
+		return Memory{}, errors.New("this process has registered 8 EiB in all, and has no addresses left; restart it")
+	}
+	register := func(access C.uint) (*C.struct_ibv_mr, error) {
+		mr, err := C.verbs_register(d.pd, C.uintptr_t(start), C.size_t(len(b)), C.uint64_t(addr), access)
+		return mr, err
+	}
+	var mr *C.struct_ibv_mr
+	var err error
+	if !d.cfg.StrictOrder {
+		mr, err = register(access | C.IBV_ACCESS_RELAXED_ORDERING)
+	}
+	if mr == nil && (d.cfg.StrictOrder || err == syscall.EINVAL || err == syscall.EOPNOTSUPP) {
+		mr, err = register(access)
+	}
+	if mr == nil {
+		return Memory{}, fmt.Errorf("cannot register %d bytes: %w", len(b), explainPinning(errnoOf(err)))
+	}
+	countMemory(+1, b)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.memory[addr] = verbsMemory{mr, b}
+	return Memory{Addr: addr, LocalKey: uint64(mr.lkey), RemoteKey: uint64(mr.rkey)}, nil
+}
+
+func (d *verbsDomain) Deregister(m Memory) {
+	d.mu.Lock()
+	held, ok := d.memory[m.Addr]
+	delete(d.memory, m.Addr)
+	d.mu.Unlock()
+	if ok && C.verbs_deregister(held.mr) == 0 {
+		countMemory(-1, held.bytes)
+	}
+}
+
+func (d *verbsDomain) Close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.pd == nil {
+		return
+	}
+	if C.verbs_dealloc_pd(d.pd) == 0 {
+		live.domains.Add(-1)
+	}
+	d.pd = nil
+	d.dev.close()
+}
