@@ -21,17 +21,19 @@ type Address struct {
 	PID          int
 	StartTime    uint64
 	NetNS, PidNS uint64
-	Unix         string     // "@" and an abstract name, or a path; empty: no shared memory
-	TCP          []string   // endpoints, best first
-	OnlyTCP      bool       // Config.Links is "tcp"
-	NoChecksum   bool       // Config.NoChecksum: one side's is enough
-	Cores        int        // that it may use
-	Costs        plan.Costs // of its host: a view has the addresses, so all members plan with the same
+	Unix         string         // "@" and an abstract name, or a path; empty: no shared memory
+	TCP          []string       // endpoints, best first
+	OnlyTCP      bool           // Config.Links is "tcp" or "rdma": it shares no memory
+	NoChecksum   bool           // Config.NoChecksum: one side's is enough
+	Cores        int            // that it may use
+	Costs        plan.Costs     // of its host: a view has the addresses, so all members plan with the same
+	RDMA         plan.RDMACosts // zero if it has no RDMA
+	ForcesRDMA   bool           // Config.Links is "rdma"
 }
 
 const (
 	addrMagic   = "serryAD"
-	addrVersion = 2
+	addrVersion = 3
 	maxAddr     = 4096
 )
 
@@ -58,10 +60,16 @@ func (a *Address) encode() []byte {
 	e.Bool(a.OnlyTCP)
 	e.Bool(a.NoChecksum)
 	e.U32(uint32(a.Cores))
-	for _, c := range a.Costs.Fields() {
+	e.Bool(a.ForcesRDMA)
+	for _, c := range a.costs() {
 		e.U32(math.Float32bits(float32(*c)))
 	}
 	return e
+}
+
+func (a *Address) costs() []*float64 {
+	fields := a.Costs.Fields()
+	return append(fields[:], &a.RDMA.Wire, &a.RDMA.Register, &a.RDMA.Pin)
 }
 
 // ParseAddr decodes the address of a process.
@@ -82,7 +90,8 @@ func ParseAddr(b []byte) (*Address, error) {
 	}
 	a.OnlyTCP, a.NoChecksum = d.U8() != 0, d.U8() != 0
 	a.Cores = int(d.U32())
-	for _, c := range a.Costs.Fields() {
+	a.ForcesRDMA = d.Bool()
+	for _, c := range a.costs() {
 		*c = float64(math.Float32frombits(d.U32()))
 		d.Bad = d.Bad || math.IsNaN(*c)
 	}

@@ -44,6 +44,9 @@ func (m *Mesh) dial(ctx context.Context, a *Address, again *Peer) (*Peer, error)
 		}
 		if err == nil {
 			mem, given, why = f, g, "links are set to tcp"
+			if m.cfg.Links == "rdma" || a.ForcesRDMA {
+				why = "links are set to rdma"
+			}
 			break
 		}
 		if final(err) || err == errBusy || ctx.Err() != nil {

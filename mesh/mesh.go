@@ -21,6 +21,7 @@ import (
 	"github.com/serry-project/serry/internal/costs"
 	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/rma"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -39,6 +40,7 @@ type Mesh struct {
 	base    time.Time
 	noShare string // why no memory is shared with anybody; empty: it is
 
+	rails   *rails.Set // nil without RDMA; the channel closes it
 	channel *endpoint.Channel
 	running chan struct{} // closed by Start
 
@@ -87,9 +89,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	switch cfg.Links {
 	case "":
 		cfg.Links = "auto"
-	case "auto", "tcp":
+	case "auto", "tcp", "rdma":
 	default:
-		return nil, fmt.Errorf("mesh: links %q: want auto or tcp", cfg.Links)
+		return nil, fmt.Errorf("mesh: links %q: want auto, tcp or rdma", cfg.Links)
 	}
 	if _, ok := zeroCopies[cfg.ZeroCopy]; !ok {
 		return nil, fmt.Errorf("mesh: zero copy %q: want auto, on or off", cfg.ZeroCopy)
@@ -101,7 +103,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		_, _ = rand.Read(cfg.Nonce[:])
 	}
 	m := &Mesh{
-		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links == "tcp", pidfd: -1, base: time.Now(),
+		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links != "auto", pidfd: -1, base: time.Now(),
 		haveWords: make(chan struct{}), running: make(chan struct{}), peers: map[Nonce]*Peer{},
 		pending: map[Nonce]pendingMemory{}, dialing: map[Nonce]time.Time{}, changed: make(chan struct{}),
 	}
@@ -110,6 +112,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		if err != nil {
 			m.cancel()
 			m.free()
+			m.rails.Close()
 			if m.seg != nil {
 				_ = m.seg.Close()
 			}
@@ -146,8 +149,12 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 		measured.Latency = max(measured.Latency, float64(cfg.Latency())-measured.Message)
 	}
 	m.log.Info("mesh: costs of this host, in nanoseconds", "costs", measured, "source", source)
+	rdma, err := m.openRails()
+	if err != nil {
+		return nil, fmt.Errorf("mesh: %w", err)
+	}
 	m.addr = (&Address{
-		Cores: host.Cores(), Costs: measured,
+		Cores: host.Cores(), Costs: measured, RDMA: rdma, ForcesRDMA: cfg.Links == "rdma",
 		Major: wire.Major, Minor: wire.Minor, Nonce: m.nonce, Name: cfg.Name, Host: m.hostID, BootID: m.id.BootID,
 		Hostname: m.id.Hostname, PID: m.id.PID, StartTime: m.id.StartTime, NetNS: m.id.NetNS, PidNS: m.id.PidNS,
 		Unix: at.Unix, TCP: at.TCP, OnlyTCP: m.onlyTCP, NoChecksum: cfg.NoChecksum,
@@ -183,7 +190,7 @@ func (m *Mesh) channelConfig() endpoint.ChannelConfig {
 	}
 	return endpoint.ChannelConfig{
 		ID: m.cfg.World, Key: m.cfg.Key, Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
-		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Log: m.log},
+		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Rails: m.rails, Log: m.log},
 		Session: m.nonce, BySession: true, Info: m.addr, Streams: streams, Admit: m.admit,
 	}
 }

@@ -37,7 +37,10 @@ func (p *Peer) closeRemote() {
 	peer := r.peer
 	r.closed = true
 	r.mu.Unlock()
-	if peer != nil {
-		p.m.spawn(func() { _ = peer.Close() })
-	}
+	p.m.spawn(func() {
+		p.m.channel.Disconnect(r.at.Session) // a stopped process would keep its queue pairs here for ever
+		if peer != nil {
+			_ = peer.Close()
+		}
+	})
 }

@@ -98,7 +98,7 @@ func (m machine) Link(ctx context.Context, ms []fault.Member) error {
 func (machine) Describe(x *fault.Member) plan.Member {
 	d := plan.Member{Host: x.Host}
 	if a, err := mesh.ParseAddr(x.Addr); err == nil {
-		if d.Cores, d.Costs = a.Cores, a.Costs; a.OnlyTCP {
+		if d.Cores, d.Costs, d.RDMA = a.Cores, a.Costs, a.RDMA; a.OnlyTCP {
 			d.Host = binary.LittleEndian.Uint64(x.Nonce[:])
 		}
 	}

@@ -176,7 +176,10 @@ func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 
 // share gets the shared words of this host.
 func (w *World) share(ctx context.Context, ms []fault.Member) (err error) {
-	if w.cfg.Links == "tcp" {
+	if err := checkRDMA(ms); err != nil {
+		return err
+	}
+	if w.cfg.Links == "tcp" || w.cfg.Links == "rdma" {
 		w.words = make([]byte, collectives.WordsBytes)
 		return nil
 	}

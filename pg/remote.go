@@ -1,10 +1,15 @@
 package pg
 
 import (
+	"cmp"
+	"fmt"
 	"time"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/mesh"
 )
 
 // One-sided access is an optional part of a Ground and of its peers. Collectives use it for large data between hosts.
@@ -15,6 +20,25 @@ func (w *World) regions() device.Registry {
 		return g.Regions()
 	}
 	return nil
+}
+
+// checkRDMA returns an error if one member forces RDMA and another has none.
+func checkRDMA(ms []fault.Member) error {
+	var forces, lacks *mesh.Address
+	for _, m := range ms {
+		switch a, err := mesh.ParseAddr(m.Addr); {
+		case err != nil:
+		case a.ForcesRDMA:
+			forces = cmp.Or(forces, a)
+		case a.RDMA == plan.RDMACosts{}:
+			lacks = cmp.Or(lacks, a)
+		}
+	}
+	if forces == nil || lacks == nil {
+		return nil
+	}
+	return fmt.Errorf("%s forces RDMA, but %s has no usable RDMA port: run serry doctor on %s, or set SERRY_LINKS=auto on all ranks to allow TCP",
+		forces.Name, lacks.Name, lacks.Hostname)
 }
 
 // inlineBytes returns collectives.Config.InlineBytes. Only simulations and fault injection lower it.

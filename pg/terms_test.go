@@ -64,7 +64,7 @@ func TestTermsDiffer(t *testing.T) {
 		{func(c *Config) { c.Options.Depth = -1 }, "Config.Options.Depth is -1: it cannot be negative"},
 		{func(c *Config) { c.Options.Depth = 1 << 32 }, "Config.Options.Depth is 4294967296: the limit is 1024"},
 		{func(c *Config) { c.Options.Mode = 9 }, "Config.Options.Mode is 9"},
-		{func(c *Config) { c.Links = "shm" }, `Config.Links is "shm": want auto or tcp`},
+		{func(c *Config) { c.Links = "shm" }, `Config.Links is "shm": want auto, tcp or rdma`},
 	} {
 		st, err := rendezvous.Open(ctx, fmt.Sprintf("mem://%s-%d-%d", t.Name(), i, time.Now().UnixNano()))
 		require.NoError(t, err)

@@ -17,6 +17,7 @@ import (
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/metrics"
+	"github.com/serry-project/serry/internal/rails"
 )
 
 // Config configures an Engine. The zero value listens on a free port of 127.0.0.1 and needs no server. A field that is not set takes
@@ -35,8 +36,9 @@ type Config struct {
 	Endpoint *endpoint.Endpoint
 
 	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET)
-	TLS        *tls.Config // encrypts TCP connections; it is used both as a server and as a client
-	Links      string      // "auto", or "tcp" to use TCP within a host too (SERRY_LINKS)
+	TLS        *tls.Config // encrypts TCP connections; it is used both as a server and as a client, and turns RDMA off
+	Links      string      // "auto"; "tcp" for TCP only; or "rdma" to require RDMA and use it within a host too (SERRY_LINKS)
+	Devices    string      // the RDMA devices to use, such as "mlx5_0,mlx5_1", or "none" (SERRY_RDMA_DEVICES)
 	NoChecksum bool        // leaves the CRC32C out of this engine's TCP data, in both directions (SERRY_CRC=off)
 
 	// Timeout limits Connect, Regions and Notify, unless their context ends earlier (default 30 s). A batch without its own timeout
@@ -92,10 +94,21 @@ func (c Config) resolve() (s settings, err error) {
 	return s, err
 }
 
+// openRails returns the engine's RDMA ports, or nil.
+func (s *settings) openRails() (*rails.Set, error) {
+	switch {
+	case s.TLS == nil:
+		return rails.Open(s.Links, s.Devices, s.Log)
+	case s.Links == "rdma":
+		return nil, errors.New("RDMA is forced and TLS is set, but RDMA data is not encrypted: choose one of them")
+	}
+	return nil, nil
+}
+
 func (c *Config) check() error {
 	switch {
-	case c.Links != "" && c.Links != "auto" && c.Links != "shm" && c.Links != "tcp":
-		return fmt.Errorf("Config.Links is %q: want auto or tcp", c.Links)
+	case c.Links != "" && c.Links != "auto" && c.Links != "shm" && c.Links != "tcp" && c.Links != "rdma":
+		return fmt.Errorf("Config.Links is %q: want auto, tcp or rdma", c.Links)
 	case c.Timeout < 0:
 		return fmt.Errorf("Config.Timeout is %v: want a positive duration, or 0 for the default", c.Timeout)
 	case c.Endpoint != nil && len(c.Listen) > 0:

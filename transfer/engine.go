@@ -11,6 +11,7 @@ import (
 
 	public "github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/rma"
 )
 
@@ -31,9 +32,10 @@ type Engine struct {
 	inbox   inbox
 	metrics exporter
 
-	ctx       context.Context // ends with Close
-	cancel    context.CancelCauseFunc
-	closeOnce sync.Once
+	ctx        context.Context // ends with Close
+	cancel     context.CancelCauseFunc
+	closeOnce  sync.Once
+	pinWarning sync.Once
 }
 
 // Open starts an engine, and publishes its name if there is a metadata service. ctx bounds only the call.
@@ -79,9 +81,12 @@ func (e *Engine) start(ctx context.Context) (err error) {
 		sum := sha256.Sum256(append(channelID[:], s.Secret...))
 		key = sum[:]
 	}
+	if e.regions.rails, err = s.openRails(); err != nil {
+		return classified{err, ErrInvalid}
+	}
 	e.channel, err = endpoint.Of(e.endpoint).OpenChannel(endpoint.ChannelConfig{
-		ID: channelID, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp",
-		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Log: s.Log}, Served: e.metrics.servedTo,
+		ID: channelID, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
+		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Rails: e.regions.rails, Log: s.Log}, Served: e.metrics.servedTo,
 	})
 	if err != nil {
 		return fmt.Errorf("an endpoint can have one transfer engine: %w", err)
@@ -103,6 +108,14 @@ func (e *Engine) Name() string { return e.name }
 
 // Addr returns the "host:port" at which peers can connect without a metadata service.
 func (e *Engine) Addr() string { return e.endpoint.Addr() }
+
+// Devices returns the RDMA ports that the engine uses, such as "mlx5_0" or "mlx5_0:2".
+func (e *Engine) Devices() (names []string) {
+	for _, p := range e.regions.rails.Ports() {
+		names = append(names, rails.Name(p))
+	}
+	return names
+}
 
 // Endpoint returns the engine's listeners, for pg.Config.Endpoint.
 func (e *Engine) Endpoint() *public.Endpoint { return e.endpoint }

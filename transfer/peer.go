@@ -40,9 +40,26 @@ func newPeer(e *Engine, key string, link *endpoint.Peer) *Peer {
 // Name returns the name that the peer has given itself.
 func (p *Peer) Name() string { return p.link.Address().Name }
 
-// Transport names how data moves: "cma" (one copy within a host), "shm" (two copies), "tcp", "tls" or "local". Before the first batch
+// Transport names how data moves: "cma" (one copy within a host), "shm" (two copies), "rdma", "tcp", "tls" or "local". Before the first batch
 // it is a prediction.
 func (p *Peer) Transport() string { return p.remote.Caps().Name }
+
+// PathStatus describes one way to a peer.
+type PathStatus struct {
+	Name          string // a socket's address, or a pair of RDMA ports such as "mlx5_0 -> mlx5_0"
+	Transport     string // as Peer.Transport; empty if the path was never used
+	Connections   int
+	Read, Written uint64 // payload bytes
+	Err           error  // why it has no connection, if it has failed
+}
+
+// Paths describes the ways to the peer. Those over RDMA are known after the first batch.
+func (p *Peer) Paths() (paths []PathStatus) {
+	for _, x := range p.stats().Paths {
+		paths = append(paths, PathStatus(x))
+	}
+	return paths
+}
 
 // Regions asks the peer for its listed regions, in the order of their registration.
 func (p *Peer) Regions(ctx context.Context) (list []RegionInfo, err error) {

@@ -9,6 +9,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/region"
 )
 
@@ -28,23 +29,50 @@ type RegionInfo struct {
 }
 
 // Register makes b accessible to peers that have the returned key, and usable as the local memory of requests. b must stay mapped
-// until Unregister or Close has returned. Regions must not overlap.
+// until Unregister or Close has returned. Regions must not overlap. On a host with RDMA it is pinned.
 func (e *Engine) Register(b []byte, o RegionOptions) (Key, error) {
 	key, err := e.regions.add(b, o)
+	if err == nil {
+		err = e.pin(key)
+	}
 	if err != nil {
-		return key, fmt.Errorf("transfer: register %d bytes at %#x: %w", len(b), cma.Addr(b), err)
+		return Key{}, fmt.Errorf("transfer: register %d bytes at %#x: %w", len(b), cma.Addr(b), err)
 	}
 	return key, nil
+}
+
+// pin registers a region with the RDMA adapters. If that fails and RDMA is not forced, batches that need it go over TCP.
+func (e *Engine) pin(k Key) error {
+	set, r := e.regions.rails, e.regions.find(k)
+	if set == nil || r == nil {
+		return nil
+	}
+	err := set.Pin(k, r.writable)
+	if err != nil && set.Forced() {
+		_ = e.Unregister(k)
+		return classified{err, ErrInvalid}
+	}
+	if err != nil {
+		e.pinWarning.Do(func() { e.settings.Log.Warn("RDMA is not available for some memory; using TCP for it", "reason", err) })
+	}
+	return nil
 }
 
 // Unregister ends all access to a region: by peers, and by this engine's own batches, which fail with ErrCanceled. When it returns,
 // nothing lands in the memory any more, and it may be reused or freed.
 func (e *Engine) Unregister(k Key) error {
+	stop := func(r *registered) {
+		e.running.stop(errUnregistered, func(requests []Request) bool { return slices.ContainsFunc(requests, r.overlaps) })
+	}
+	if r := e.regions.find(k); r != nil && e.regions.rails != nil { // an adapter must let go of local memory before it is unpinned
+		e.regions.rails.Unlist(k)
+		stop(r)
+	}
 	r, err := e.regions.remove(k)
 	if err != nil {
 		return fmt.Errorf("transfer: unregister: %w", err)
 	}
-	e.running.stop(errUnregistered, func(requests []Request) bool { return slices.ContainsFunc(requests, r.overlaps) })
+	stop(r)
 	return nil
 }
 
@@ -70,6 +98,7 @@ func (r *registered) contains(b []byte) bool {
 // regions indexes an engine's registered memory by address, key and name.
 type regions struct {
 	table *region.Table
+	rails *rails.Set // nil without RDMA
 
 	mu          sync.RWMutex
 	byAddr      []*registered
@@ -84,6 +113,12 @@ type regions struct {
 func (x *regions) after(addr uint64) int {
 	i, _ := slices.BinarySearchFunc(x.byAddr, addr, func(r *registered, addr uint64) int { return cmp.Compare(r.Addr+r.Size-1, addr) })
 	return i
+}
+
+func (x *regions) find(k Key) *registered {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	return x.byKey[k]
 }
 
 func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {

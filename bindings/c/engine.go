@@ -155,10 +155,12 @@ func engineConfigOf(c *C.serry_engine_config) (cfg transfer.Config, err error) {
 	cfg = transfer.Config{
 		Name: C.GoString(c.name), Metadata: C.GoString(c.metadata), Secret: C.GoString(c.secret), MetricsAddr: C.GoString(c.metrics),
 		Listen:  strings.FieldsFunc(C.GoString(c.listen), func(r rune) bool { return r == ',' || r == ' ' }),
-		Timeout: time.Duration(c.timeout), NoChecksum: c.no_checksum != 0,
+		Devices: C.GoString(c.devices), Timeout: time.Duration(c.timeout), NoChecksum: c.no_checksum != 0,
 	}
 	if c.only_tcp != 0 {
 		cfg.Links = "tcp"
+	} else if c.only_rdma != 0 {
+		cfg.Links = "rdma"
 	}
 	if c.tls_cert != nil || c.tls_key != nil || c.tls_ca != nil {
 		cfg.TLS, err = mutualTLS(C.GoString(c.tls_cert), C.GoString(c.tls_key), C.GoString(c.tls_ca))

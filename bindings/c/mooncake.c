@@ -15,8 +15,8 @@ static int refused(void) {
   return 1;
 }
 
-int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, uint64_t *engine, int *port) {
-  return refused() ? -1 : goMooncakeOpen(name, metadata, protocol, engine, port);
+int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, const char *devices, uint64_t *engine, int *port) {
+  return refused() ? -1 : goMooncakeOpen(name, metadata, protocol, devices, engine, port);
 }
 
 void serry_mooncake_close(uint64_t engine) {

@@ -86,13 +86,15 @@ func failedIf(err error) C.int {
 }
 
 //export goMooncakeOpen
-func goMooncakeOpen(name, metadata, protocol C.text_in, id *C.uint64_t, port *C.int) (code C.int) {
+func goMooncakeOpen(name, metadata, protocol, devices C.text_in, id *C.uint64_t, port *C.int) (code C.int) {
 	code = mooncakeFailed
 	defer caught(new(C.int), nil)
 	err := prepareEngine()
 	x := &mooncakeEngine{log: mooncakeLog()}
 	if err == nil {
-		x.Engine, err = mooncake.Open(mooncake.Config{Name: C.GoString(name), Metadata: C.GoString(metadata), Protocol: C.GoString(protocol), Log: x.log})
+		x.Engine, err = mooncake.Open(mooncake.Config{
+			Name: C.GoString(name), Metadata: C.GoString(metadata), Protocol: C.GoString(protocol), Devices: C.GoString(devices), Log: x.log,
+		})
 	}
 	if err == nil {
 		var handle uint64

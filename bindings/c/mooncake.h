@@ -8,7 +8,8 @@
 #include "serry.h"
 
 /* The handle is also valid as serry_config.engine. */
-SERRY_API int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, uint64_t *engine, int *port);
+SERRY_API int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, const char *devices, uint64_t *engine,
+                                  int *port);
 SERRY_API void serry_mooncake_close(uint64_t engine);
 
 SERRY_API int serry_mooncake_register(uint64_t engine, const uint64_t *addresses, const uint64_t *sizes, size_t count);

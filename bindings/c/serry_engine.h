@@ -37,7 +37,8 @@ typedef struct serry_engine_config {
   const char *tls_cert, *tls_key, *tls_ca; /* PEM files, all or none: TCP then uses TLS, and both sides need a certificate of that CA */
   int64_t timeout; /* of a batch, which gets 1 s more for each 100 MB, and of calls to a peer; 0: 30 s */
   uint32_t no_checksum; /* 1: TCP data has no checksum; 0: as SERRY_CRC says */
-  uint32_t reserved;
+  uint32_t only_rdma; /* require RDMA, and use it within a host too (SERRY_LINKS=rdma) */
+  const char *devices; /* RDMA devices, such as "mlx5_0,mlx5_1", or "none" (SERRY_RDMA_DEVICES) */
 } serry_engine_config;
 
 typedef struct serry_engine_info {

@@ -58,7 +58,7 @@ do not sum in the fixed tree order.`,
 			if list {
 				return listAlgorithms(cmd.OutOrStdout(), q.json)
 			}
-			if links, _ := knob.Links.Get(); links == "tcp" && !cmd.Flags().Changed("hosts") {
+			if links, _ := knob.Links.Get(); (links == "tcp" || links == "rdma") && !cmd.Flags().Changed("hosts") {
 				q.hosts = q.ranks
 			}
 			return q.answer(cmd.OutOrStdout())

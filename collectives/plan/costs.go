@@ -3,6 +3,8 @@ package plan
 import (
 	"slices"
 	"time"
+
+	"github.com/serry-project/serry/internal/wire"
 )
 
 // Costs is what a host has measured of itself. All are nanoseconds.
@@ -22,6 +24,13 @@ func (c *Costs) Fields() [8]*float64 {
 	return [...]*float64{&c.Hop, &c.Switch, &c.Copy, &c.Reduce, &c.Latency, &c.Message, &c.Byte, &c.Wire}
 }
 
+// RDMACosts is what large messages cost a host that has RDMA, in nanoseconds. It is the zero value on other hosts.
+type RDMACosts struct {
+	Wire     float64 `json:"wire"`     // a byte on all of the host's ports together; 0: they set no limit
+	Register float64 `json:"register"` // to register the memory of a message, and to deregister it
+	Pin      float64 `json:"pin"`      // and each byte of it
+}
+
 // work is what an algorithm asks of the rank that has most to do.
 type work struct {
 	hops             int64 // waits for others of its host
@@ -31,7 +40,12 @@ type work struct {
 }
 
 // prices is Costs in picoseconds. Integers, because all ranks must come to the same choice, whatever their processors round.
-type prices struct{ hop, copy, reduce, latency, message, byte, wire int64 }
+type prices struct {
+	hop, copy, reduce, latency, message, byte, wire int64
+
+	onlyTCP                 bool // some member has no RDMA
+	register, pin, rdmaWire int64
+}
 
 const once, aByte = 1e8, 100 // the most that is believed
 
@@ -58,6 +72,9 @@ func (p *prices) include(m *Member, mates int) {
 	p.message = max(p.message, picos(c.Message, once))
 	p.copy, p.reduce = max(p.copy, picos(c.Copy, aByte)), max(p.reduce, picos(c.Reduce, aByte))
 	p.byte, p.wire = max(p.byte, picos(c.Byte, aByte)), max(p.wire, picos(c.Wire, aByte))
+	r := &m.RDMA
+	p.onlyTCP = p.onlyTCP || *r == RDMACosts{}
+	p.register, p.pin, p.rdmaWire = max(p.register, picos(r.Register, once)), max(p.pin, picos(r.Pin, aByte)), max(p.rdmaWire, picos(r.Wire, aByte))
 }
 
 // latencyOf is the median: it is measured to the rendezvous, which is near to some members and was busy for others.
@@ -72,5 +89,11 @@ func latencyOf(ms []Member) int64 {
 
 func (p *prices) of(w work) time.Duration {
 	waits := w.hops*p.hop/1000 + w.rounds*(p.latency/1000) + w.messages*(p.message/1000)
-	return time.Duration(waits + max(w.bytes*p.byte/1000, w.hostBytes/1000*p.wire) + (w.reduced*p.reduce+w.copied*p.copy)/1000)
+	perByte, perWireByte := p.byte, p.wire
+	if !p.onlyTCP && w.bytes > w.messages*wire.MaxPayload {
+		// The messages are read by RDMA. The reader asks the sender to register each, and copies it out of a staging buffer.
+		waits += 2*w.rounds*(p.latency/1000) + w.messages*((2*p.message+p.register)/1000)
+		perByte, perWireByte = p.pin+p.copy, p.rdmaWire
+	}
+	return time.Duration(waits + max(w.bytes*perByte/1000, w.hostBytes/1000*perWireByte) + (w.reduced*p.reduce+w.copied*p.copy)/1000)
 }

@@ -19,6 +19,7 @@ type Member struct {
 	Host  uint64 // equal for those that expect to share memory; where they do not after all, it only costs time
 	Cores int    // that it may use
 	Costs Costs
+	RDMA  RDMACosts
 }
 
 // Options are those of a group.

@@ -68,7 +68,7 @@ type Domain interface {
 // Limits are those of a Domain.
 type Limits struct {
 	MemoryBytes int // of one registration; at least 1 MiB
-	Requests    int // that a connection can hold; at least 256
+	Requests    int // that a connection can hold; at least 1024
 	InlineBytes int // up to which a write needs no registered source
 }
 

@@ -19,7 +19,7 @@ type ChannelConfig struct {
 	Name    string      // of this side, for errors and logs
 	TLS     *tls.Config // if set, TCP connections must use it, in both directions
 	OnlyTCP bool        // calls and one-sided access use TCP also within a host
-	RMA     rma.Options
+	RMA     rma.Options // the channel closes RMA.Rails
 	// Served, if set, returns the counters for what a peer moves over one connection to this channel's regions, or nil.
 	Served func(from Address) *rma.Counters
 
@@ -50,8 +50,9 @@ type Channel struct {
 	rma     *rma.Server
 	closing sync.Once
 
-	mu    sync.Mutex
-	peers map[*Peer]struct{} // nil after Close
+	mu         sync.Mutex
+	peers      map[*Peer]struct{}   // nil after Close
+	initiators map[*Stream]struct{} // the connections of one-sided access to this channel
 }
 
 // OpenChannel adds a channel, which accepts connections at once.
@@ -67,7 +68,7 @@ func (e *Endpoint) OpenChannel(cfg ChannelConfig) (*Channel, error) {
 	addr.Session, addr.Name, addr.OnlyTCP = cmp.Or(cfg.Session, random()), cfg.Name, cfg.OnlyTCP
 	c := &Channel{
 		credentials: newCredentials(cfg.ID, cfg.Key, addr, cfg.Info),
-		e:           e, cfg: cfg, tasks: newTasks(), regions: region.NewTable(), peers: map[*Peer]struct{}{},
+		e:           e, cfg: cfg, tasks: newTasks(), regions: region.NewTable(), peers: map[*Peer]struct{}{}, initiators: map[*Stream]struct{}{},
 	}
 	c.calls, c.rma = newServer(c.tasks), rma.NewServer(c.regions, cfg.RMA)
 	if err := e.add(c); err != nil {
@@ -99,6 +100,7 @@ func (c *Channel) Close() error {
 		}
 		c.rma.Close()
 		c.tasks.stop(errChannelClosed)
+		c.cfg.RMA.Rails.Close()
 		c.calls.forgetAll()
 		if last {
 			c.e.shutDown()
@@ -170,5 +172,22 @@ func (c *Channel) serveRMA(s *Stream) {
 	if c.cfg.Served != nil {
 		counters = c.cfg.Served(s.Peer)
 	}
+	c.mu.Lock()
+	c.initiators[s] = struct{}{}
+	c.mu.Unlock()
 	c.rma.ServeCounted(s.Conn, cmp.Or(counters, new(rma.Counters)))
+	c.mu.Lock()
+	delete(c.initiators, s)
+	c.mu.Unlock()
+}
+
+// Disconnect ends the connections over which a session of another process accesses this channel's regions.
+func (c *Channel) Disconnect(session [16]byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for s := range c.initiators {
+		if s.Peer.Session == session {
+			abort(s.Conn)
+		}
+	}
 }

@@ -116,7 +116,7 @@ func TestAliases(t *testing.T) {
 func TestBadValuesNameAllThree(t *testing.T) {
 	for kv, want := range map[string]string{
 		"SERRY_LOG=loud":                       `environment: SERRY_LOG="loud": want debug, info, warn, error or off`,
-		"SERRY_LINKS=rdma":                     `environment: SERRY_LINKS="rdma": want auto, shm or tcp`,
+		"SERRY_LINKS=pigeon":                   `environment: SERRY_LINKS="pigeon": want auto, shm, tcp or rdma`,
 		"SERRY_CRC=maybe":                      `environment: SERRY_CRC="maybe": want on or off (1, 0, true, false, yes, no)`,
 		"SERRY_DEPTH=0":                        `environment: SERRY_DEPTH="0": want a number from 1 to 64`,
 		"RANK=-1":                              `environment: RANK="-1": want a number from 0 to 1048576`,

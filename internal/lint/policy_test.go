@@ -54,8 +54,8 @@ const policy = `
 	device < internal/region;
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
-	device/rdma, internal/knob < internal/rails;
-	internal/region, device/tcp, internal/race < internal/rma;
+	device/rdma, internal/knob, internal/region < internal/rails;
+	internal/region, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;
 
 	# What a process has once, and one world's session on it.
 	internal/knob < rendezvous;

@@ -20,6 +20,7 @@ import (
 	"github.com/serry-project/serry/internal/fork"
 	"github.com/serry-project/serry/internal/metadata"
 	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -38,6 +39,7 @@ type Config struct {
 	Name     string // with PeerToPeer a host, whose port is ignored; otherwise the name to publish
 	Metadata string // PeerToPeer, or the URL of a metadata server
 	Protocol string
+	Devices  string       // comma-separated RDMA devices; empty: all
 	Log      *slog.Logger // not nil
 }
 
@@ -74,10 +76,10 @@ func Open(cfg Config) (_ *Engine, err error) {
 	}()
 	ctx, cancel := context.WithTimeout(e.ctx, e.timeout)
 	defer cancel()
-	if p := strings.ToLower(strings.TrimSpace(cfg.Protocol)); p != "tcp" && p != "" && !e.forceTCP {
-		fallbackWarning.Do(func() {
-			e.log.Warn("this protocol is not available; using same-host memory and TCP (choose tcp to silence this)", "protocol", cfg.Protocol)
-		})
+	native := transfer.Config{Devices: cfg.Devices, Timeout: e.timeout, Log: e.log}
+	asked := strings.ToLower(strings.TrimSpace(cfg.Protocol))
+	if asked == "tcp" || e.forceTCP {
+		asked, native.Devices = "", "none"
 	}
 	e.host = &host{}
 	if !strings.EqualFold(strings.TrimSpace(cfg.Metadata), PeerToPeer) {
@@ -92,9 +94,11 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if e.native, err = transfer.Open(ctx, transfer.Config{Name: e.host.name, Endpoint: e.endpoint, Timeout: e.timeout, Log: e.log}); err != nil {
+	native.Name, native.Endpoint = e.host.name, e.endpoint
+	if e.native, err = transfer.Open(ctx, native); err != nil {
 		return nil, err
 	}
+	e.warnOfFallback(asked)
 	e.host.memory = newRegistry(e.native)
 	if !e.private {
 		if err := e.serveMooncake(ctx, bind); err != nil {
@@ -108,6 +112,19 @@ func Open(cfg Config) (_ *Engine, err error) {
 		}
 	}
 	return e, nil
+}
+
+// warnOfFallback warns once if the protocol that was asked for is not in use, unless the engine has already said why.
+func (e *Engine) warnOfFallback(asked string) {
+	hasRDMA := len(e.native.Devices()) > 0
+	if asked == "" || hasRDMA && (asked == "rdma" || asked == "efa") || !hasRDMA && rails.Warned() {
+		return
+	}
+	using := "same-host memory and TCP (choose tcp to silence this)"
+	if hasRDMA {
+		using = "same-host memory and RDMA (choose rdma to silence this)"
+	}
+	fallbackWarning.Do(func() { e.log.Warn("this protocol is not available; using "+using, "protocol", asked) })
 }
 
 // listen opens the endpoint, and returns the address to which its main listener is bound.

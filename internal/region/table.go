@@ -42,7 +42,9 @@ type Table struct {
 	pages *[maxPages]*page // neither the directory nor a page ever moves
 	used  atomic.Uint64    // slots that have been handed out
 
-	alloc  sync.Mutex // guards what follows; taken after mu
+	onRevoke func(device.Key)
+
+	alloc  sync.Mutex // guards what follows
 	free   []uint64
 	random *rand.ChaCha8
 }
@@ -88,14 +90,40 @@ func (t *Table) Register(s device.Span, access device.Access) (device.Key, error
 // Revoke implements device.Registry.
 func (t *Table) Revoke(k device.Key) {
 	t.mu.Lock()
-	defer t.mu.Unlock()
-	if e, span := t.find(k); e != nil {
+	e, span := t.find(k)
+	if e != nil {
 		e.secret.Store(0)
 		*span = device.Span{}
-		t.alloc.Lock()
-		t.free = append(t.free, k.ID)
-		t.alloc.Unlock()
 	}
+	t.mu.Unlock()
+	if e == nil {
+		return
+	}
+	if t.onRevoke != nil {
+		t.onRevoke(k)
+	}
+	t.alloc.Lock()
+	t.free = append(t.free, k.ID)
+	t.alloc.Unlock()
+}
+
+// OnRevoke has Revoke call fn when a key has become invalid, and before its ID is reused. It is for a transport that reaches memory
+// without the table. It is called before the table is used.
+func (t *Table) OnRevoke(fn func(device.Key)) { t.onRevoke = fn }
+
+// Valid reports whether a key is valid now. It needs no lock.
+func (t *Table) Valid(k device.Key) bool {
+	e, _ := t.find(k)
+	return e != nil
+}
+
+// Lookup returns a whole region and its access rights, or device.ErrKey. The caller holds RLock.
+func (t *Table) Lookup(k device.Key) ([]byte, device.Access, error) {
+	e, span := t.find(k)
+	if e == nil {
+		return nil, 0, device.ErrKey
+	}
+	return span.Bytes, device.Access(e.access), nil
 }
 
 func (t *Table) find(k device.Key) (*slot, *device.Span) {
@@ -122,7 +150,7 @@ func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]b
 	if e == nil {
 		return nil, device.ErrKey
 	}
-	if err := check(e.size, device.Access(e.access), offset, n, need); err != nil {
+	if err := Check(e.size, device.Access(e.access), offset, n, need); err != nil {
 		return nil, err
 	}
 	return span.Bytes[offset : offset+n : offset+n], nil
@@ -137,7 +165,8 @@ func (t *Table) Span(k device.Key) (device.Span, error) {
 	return *span, nil
 }
 
-func check(size uint64, have device.Access, offset, n uint64, need device.Access) error {
+// Check returns device.ErrAccess or ErrRange unless a region of this size and with these rights allows an access.
+func Check(size uint64, have device.Access, offset, n uint64, need device.Access) error {
 	switch {
 	case have&need != need:
 		return device.ErrAccess

@@ -92,7 +92,7 @@ func (v *View) resolve(ranges []Range) (int, error) {
 		if le.Uint64(b) != r.Key.Secret {
 			return i, device.ErrKey
 		}
-		if err := check(le.Uint64(b[16:]), device.Access(le.Uint64(b[24:])), r.Offset, r.Extent, device.RemoteRead); err != nil {
+		if err := Check(le.Uint64(b[16:]), device.Access(le.Uint64(b[24:])), r.Offset, r.Extent, device.RemoteRead); err != nil {
 			return i, err
 		}
 		v.addrs = append(v.addrs, le.Uint64(b[8:])+r.Offset)

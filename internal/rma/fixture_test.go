@@ -29,12 +29,19 @@ type target struct {
 	mu        sync.Mutex
 	listeners []net.Listener
 	conns     []net.Conn
+
+	goroutines sync.WaitGroup // of the server
 }
 
 func newTarget(t testing.TB, o Options) *target {
 	x := &target{t: t, table: region.NewTable()}
 	x.server = NewServer(x.table, o)
-	t.Cleanup(x.end)
+	t.Cleanup(func() {
+		x.end()
+		if o.Rails != nil { // they are closed next
+			x.goroutines.Wait()
+		}
+	})
 	return x
 }
 
@@ -52,7 +59,7 @@ func (x *target) listen(network string, serve func(net.Conn)) net.Addr {
 	l, err := net.Listen(network, address)
 	require.NoError(x.t, err)
 	x.listeners = append(x.listeners, l)
-	go func() {
+	x.goroutines.Go(func() {
 		for {
 			c, err := l.Accept()
 			if err != nil {
@@ -61,9 +68,9 @@ func (x *target) listen(network string, serve func(net.Conn)) net.Addr {
 			x.mu.Lock()
 			x.conns = append(x.conns, c)
 			x.mu.Unlock()
-			go serve(c)
+			x.goroutines.Go(func() { serve(c) })
 		}
-	}()
+	})
 	return l.Addr()
 }
 
@@ -89,8 +96,10 @@ func (x *target) stall() func() {
 	x.server.mu.Lock()
 	var held []*session
 	for _, s := range x.server.sessions {
-		s.mu.Lock()
-		held = append(held, s)
+		if s, ok := s.(*session); ok {
+			s.mu.Lock()
+			held = append(held, s)
+		}
 	}
 	return func() {
 		for _, s := range held {

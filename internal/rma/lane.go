@@ -8,15 +8,17 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/region"
 )
 
 // lane is the initiator's end of one connection. One goroutine sends its slices and another reads the replies. The caller of Post
 // and Poll takes their place for a small slice.
 type lane struct {
-	*connection
-	remote *Remote
-	path   *path
+	carrier   carrier
+	remote    *Remote
+	path      *path
+	id        uint64 // by which the target fences it
+	transport string
+	permit    *cma.Permit // lets the target read this process; nil without single-copy access
 
 	requests, replies chan struct{} // wake the two goroutines
 	ended             chan struct{} // closed by Remote.kill
@@ -31,28 +33,28 @@ type lane struct {
 	lastSteps    uint64
 	lastProgress time.Duration
 
-	sending   sync.Mutex // guards what follows, and is taken before a queue's guard
-	out       sender
-	outQueue  *queue // whose memory the message in out carries, if any
-	outEpoch  uint64
-	head      []byte
-	entries   []entry
-	ranges    []region.Range
-	direct    buffers
-	receiving sync.Mutex // the same for what follows
-	in        receiver
-	inPayload bool // the reply to the oldest sent slice has been read, and its payload follows
+	sending, receiving sync.Mutex // held for the carrier's send and receive; taken before a queue's guard
 }
 
-var errDrained = errors.New("a write on it was cancelled")
+// carrier is the transport of a lane.
+type carrier interface {
+	// send starts the lane's unsent slices until none is left. Without wait it does not block, and stops after one.
+	send(wait bool) (done bool, err error)
+	// receive finishes the lane's sent slices, in order, until none is left. Without wait it does not block.
+	receive(wait bool) (done bool, err error)
+	// close ends all waits. When it returns, memory is touched only by send and receive. It is called once, under Remote.mu.
+	close()
+	// free releases the rest, after close and the last other call.
+	free()
+}
 
-func newLane(r *Remote, p *path, c *connection) *lane {
-	l := &lane{
-		connection: c, remote: r, path: p, pacer: pacer{rtt: c.rtt, local: c.loopback},
+var errDrained = errors.New("a request on it was cancelled")
+
+func newLane(r *Remote, p *path, id uint64, transport string) *lane {
+	return &lane{
+		remote: r, path: p, id: id, transport: transport,
 		requests: make(chan struct{}, 1), replies: make(chan struct{}, 1), ended: make(chan struct{}),
 	}
-	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum
-	return l
 }
 
 // run serves the lane until it is killed, and then returns its slices.
@@ -61,14 +63,14 @@ func (l *lane) run() {
 	var replies sync.WaitGroup
 	replies.Go(func() {
 		defer bug.Caught()
-		l.loop(l.replies, &l.receiving, l.receive)
+		l.loop(l.replies, &l.receiving, l.carrier.receive)
 	})
-	l.loop(l.requests, &l.sending, l.send)
+	l.loop(l.requests, &l.sending, l.carrier.send)
 	replies.Wait()
 	// An inline caller may still be at work. Later ones find the lane dead.
 	l.sending.Lock()
 	l.receiving.Lock()
-	l.pipe.free()
+	l.carrier.free()
 	l.remote.retire(l)
 	l.receiving.Unlock()
 	l.sending.Unlock()
@@ -92,13 +94,13 @@ func (l *lane) loop(wake <-chan struct{}, role *sync.Mutex, serve func(wait bool
 
 // sendInline sends what the lane holds without waiting, and leaves the rest to its goroutine.
 func (l *lane) sendInline() {
-	if !l.inline(&l.sending, l.send) {
+	if !l.inline(&l.sending, l.carrier.send) {
 		signal(l.requests)
 	}
 }
 
 // receiveInline reads replies without waiting, and reports whether none is outstanding.
-func (l *lane) receiveInline() bool { return l.inline(&l.receiving, l.receive) }
+func (l *lane) receiveInline() bool { return l.inline(&l.receiving, l.carrier.receive) }
 
 func (l *lane) inline(role *sync.Mutex, serve func(wait bool) (bool, error)) bool {
 	if !role.TryLock() {
@@ -110,182 +112,4 @@ func (l *lane) inline(role *sync.Mutex, serve func(wait bool) (bool, error)) boo
 		l.remote.broken(l, err)
 	}
 	return done
-}
-
-// send sends slices until none is left. Without wait it stops after one, or when the pipe is full.
-func (l *lane) send(wait bool) (done bool, err error) {
-	for more := true; more; {
-		if l.out.done() {
-			if more, err = l.begin(wait); err != nil {
-				return false, err
-			}
-		}
-		for !l.out.done() {
-			moved, err := l.sendStep()
-			switch {
-			case err != nil || !moved && !wait:
-				return false, err
-			case !moved:
-				err = l.pipe.waitSend()
-			case l.out.done():
-				l.out.start(nil)
-				err = l.pipe.flush()
-			}
-			if err != nil {
-				return false, err
-			}
-		}
-		if !wait {
-			break
-		}
-	}
-	return true, err
-}
-
-func (l *lane) sendStep() (moved bool, err error) {
-	select {
-	case <-l.ended:
-		return false, errDrained
-	default:
-	}
-	if q := l.outQueue; q != nil {
-		if !q.enter(l.outEpoch) {
-			return false, errDrained
-		}
-		defer q.leave()
-	}
-	if moved, err = l.out.step(); moved {
-		l.steps.Add(1)
-	}
-	return moved, err
-}
-
-// begin takes the next slice, if there is one, and either performs it or starts its message. own says that the caller is the
-// lane's goroutine.
-func (l *lane) begin(own bool) (taken bool, err error) {
-	s, q, epoch := l.remote.nextUnsent(l)
-	switch {
-	case s == nil:
-		return false, nil
-	case q == nil:
-		l.outQueue, l.head = nil, appendRequest(l.head[:0], kindFence, s.fence, nil)
-		l.out.start(l.head)
-	case !q.enter(epoch):
-		l.remote.finish(l, &l.unsent, nil)
-		return true, nil
-	case l.view != nil && !s.writes():
-		defer q.leave()
-		return true, l.readDirectly(s)
-	default:
-		defer q.leave()
-		l.encode(s)
-	}
-	wakeReader := own || !s.inline
-	if l.remote.markSent(l); wakeReader {
-		signal(l.replies)
-	}
-	return true, nil
-}
-
-func (l *lane) encode(s *slice) {
-	k := kindRead
-	if s.writes() {
-		if k = kindWrite; l.view != nil {
-			k = kindPull
-		}
-	}
-	l.entries = s.appendEntries(l.entries[:0], k == kindPull)
-	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, 0, l.entries)
-	if l.out.start(l.head); k == kindWrite {
-		l.outQueue, l.outEpoch = s.work.queue, s.work.epoch
-		s.addLocal(&l.out.payload)
-	}
-}
-
-// readDirectly performs a read from a process on this host.
-func (l *lane) readDirectly(s *slice) error {
-	l.entries, l.ranges = s.appendEntries(l.entries[:0], false), l.ranges[:0]
-	for i := range l.entries {
-		e := &l.entries[i]
-		l.ranges = append(l.ranges, region.Range{Key: e.key, Offset: e.offset, Extent: e.extent})
-	}
-	s.addLocal(&l.direct)
-	part, err := l.view.Read(l.direct.rest(), l.ranges)
-	l.direct.reset()
-	l.steps.Add(1)
-	switch {
-	case errors.Is(err, cma.ErrGone), errors.Is(err, cma.ErrRefused):
-		return err
-	case err != nil:
-		err = s.refused(part, statusErrors[statusOf(err)])
-	}
-	l.remote.finish(l, &l.unsent, err)
-	return nil
-}
-
-// receive reads replies until none is outstanding. Without wait it stops when the pipe is empty.
-func (l *lane) receive(wait bool) (done bool, err error) {
-	for {
-		s := l.remote.oldestSent(l)
-		if s == nil {
-			return true, nil
-		}
-		for finished := false; !finished; {
-			var moved bool
-			if moved, finished, err = l.receiveStep(s); moved {
-				l.steps.Add(1)
-			} else if err == nil && !wait {
-				return false, nil
-			} else if err == nil {
-				err = l.pipe.waitRecv(0)
-			}
-			if err != nil {
-				return false, err
-			}
-		}
-	}
-}
-
-func (l *lane) receiveStep(s *slice) (moved, finished bool, err error) {
-	wanted := s.work != nil && s.work.queue.enter(s.work.epoch)
-	if wanted {
-		defer s.work.queue.leave()
-	}
-	var outcome error
-	switch {
-	case !l.inPayload:
-		b, err := l.in.peek(replyBytes)
-		if b == nil {
-			return false, false, err
-		}
-		st, part, err := parseReply(b)
-		if l.in.consume(replyBytes); err != nil {
-			return false, false, err
-		}
-		if outcome = statusErrors[st]; wanted && st != statusOK && st != statusChecksum {
-			outcome = s.refused(part, outcome)
-		}
-		if l.inPayload = st == statusOK && s.work != nil && !s.writes(); l.inPayload {
-			if l.in.expect(s.bytes); wanted {
-				s.addLocal(&l.in.payload)
-			}
-			return true, false, nil
-		}
-	case l.in.missing > 0 && wanted:
-		moved, err = l.in.step()
-		return moved, false, err
-	case l.in.missing > 0:
-		moved, err = l.in.skip()
-		return moved, false, err
-	default:
-		done, intact, err := l.in.finish()
-		if !done {
-			return false, false, err
-		}
-		if l.inPayload = false; !intact {
-			outcome = errChecksum
-		}
-	}
-	l.remote.finish(l, &l.sent, outcome)
-	return true, true, nil
 }

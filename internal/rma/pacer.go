@@ -3,10 +3,11 @@ package rma
 import "time"
 
 const (
-	minSliceBytes = 64 << 10
-	sliceTime     = 2 * time.Millisecond
-	initialRate   = 128e6 // bytes per second
-	maxWindow     = 64 << 20
+	minSliceBytes     = 64 << 10
+	minRailSliceBytes = 256 << 10
+	sliceTime         = 2 * time.Millisecond
+	initialRate       = 128e6 // bytes per second
+	maxWindow         = 64 << 20
 
 	// sampleBytes is the smallest slice whose time says more about bandwidth than about latency.
 	sampleBytes = 32 << 10
@@ -23,12 +24,18 @@ type pacer struct {
 
 	// local says that the path is loopback. Its rate then only tells how many lanes share the cores, and small slices would lower it.
 	local bool
+	// rail says that an adapter moves the data. Each slice then costs an interrupt and nothing per byte, so they are larger.
+	rail bool
 }
 
-// observe records a slice that was given to the lane at start and has completed now.
-func (p *pacer) observe(bytes int, start, now time.Duration) {
+// observe records a slice that was given to the lane at start and has completed now. A batched one extends the last sample,
+// because its own time is unknown.
+func (p *pacer) observe(bytes int, start, now time.Duration, batched bool) {
 	p.rtt = min(p.rtt, now-start)
-	if bytes >= sampleBytes {
+	switch {
+	case batched && p.seconds > 0:
+		p.bytes, p.seconds = p.bytes+float64(bytes), p.seconds+(now-p.lastDone).Seconds()
+	case bytes >= sampleBytes:
 		p.bytes = decay*p.bytes + float64(bytes)
 		p.seconds = decay*p.seconds + max(now-max(start, p.lastDone), time.Microsecond).Seconds()
 	}
@@ -47,7 +54,11 @@ func (p *pacer) sliceBytes() int {
 	if p.local {
 		return maxSliceBytes
 	}
-	return int(min(max(p.rate()*sliceTime.Seconds(), minSliceBytes), maxSliceBytes)) &^ (minSliceBytes - 1)
+	least := float64(minSliceBytes)
+	if p.rail {
+		least = minRailSliceBytes
+	}
+	return int(min(max(p.rate()*sliceTime.Seconds(), least), maxSliceBytes)) &^ (minSliceBytes - 1)
 }
 
 // window is the bytes that the lane may hold. It covers two round trips, so it doubles until the path is the limit.

@@ -3,16 +3,15 @@ package rma
 import (
 	"context"
 	"errors"
-	"fmt"
-	"os"
 	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/rails"
 )
 
 const (
@@ -22,35 +21,21 @@ const (
 	// reconnectAfter is the same without another path. The peer may be stopped, but a firewall may also have dropped the connection.
 	reconnectAfter = 10 * time.Second
 
-	firstBackoff = 10 * time.Millisecond
-	maxBackoff   = 500 * time.Millisecond
-	// dialTimeout doubles with each failure, up to setupTimeout. It starts short, because TCP repeats a lost SYN only after a second.
-	dialTimeout = time.Second
+	// maxRefusals is how often in a row a rail may break because of a revoked key before that counts as its own failure.
+	maxRefusals = 3
 )
 
 var errStalled = errors.New("no progress")
 
-// path is a Path and its state.
-type path struct {
-	Path
-	sameHost bool
-
-	lanes     int
-	dialing   bool
-	err       error // of the last dial or lane; nil once a lane is open
-	failures  int
-	retryAt   time.Duration
-	transport string
-	bytes     [2]uint64 // by device.Op
-}
-
 // pool keeps the lanes of a Remote: it opens them on demand, notices those that stall, and retries failed paths while there is work.
 // An idle pool has no timer. It is guarded by Remote.mu.
 type pool struct {
-	remote  *Remote
-	paths   []*path // the same-host one first
+	remote *Remote
+	paths
 	lanes   []*lane // that are alive
 	perPath int
+	wanted  uint64 // the rails that any work has preferred
+	warned  bool   // of the fallback to TCP, since a rail last carried data
 
 	timer    *time.Timer
 	watching bool
@@ -66,12 +51,7 @@ var lanesPerPath = sync.OnceValue(func() int { return min(max(host.Cores()/2, 2)
 func (p *pool) init(r *Remote) {
 	p.remote, p.perPath = r, lanesPerPath()
 	p.ctx, p.cancel = context.WithCancel(context.Background())
-	if r.route.SameHost != nil {
-		p.paths = append(p.paths, &path{Path: *r.route.SameHost, sameHost: true})
-	}
-	for _, network := range r.route.Network {
-		p.paths = append(p.paths, &path{Path: network})
-	}
+	p.paths.init(r.route, r.options.Rails)
 }
 
 func (p *pool) close() {
@@ -84,32 +64,20 @@ func (p *pool) close() {
 	}
 }
 
-// usable reports whether a path should carry work: the network only if the same-host path has failed for another reason than a
-// peer that does not answer.
-func (p *pool) usable(x *path) bool {
-	near := p.paths[0]
-	return x.sameHost || !near.sameHost || near.lanes == 0 && near.failures > 1 && !isTimeout(near.err) ||
-		near.lanes == 0 && errors.Is(near.err, device.ErrLost)
-}
-
-func isTimeout(err error) bool {
-	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, errStalled)
-}
-
-// best returns the lane with room that would complete another slice first, or nil.
-func (p *pool) best() (best *lane) {
+// best returns the chosen lane with room that would complete another slice first, or nil.
+func (p *pool) best(c choice) (best *lane) {
 	for _, l := range p.lanes {
-		if l.held < l.pacer.window() && p.usable(l.path) && (best == nil || l.pacer.finish(l.held) < best.pacer.finish(best.held)) {
+		if l.held < l.pacer.window() && c.has(l.path) && (best == nil || l.pacer.finish(l.held) < best.pacer.finish(best.held)) {
 			best = l
 		}
 	}
 	return best
 }
 
-// idle returns a lane that holds nothing and whose calls never block, or nil.
-func (p *pool) idle() *lane {
+// idle returns a chosen lane that holds nothing and whose calls never block, or nil.
+func (p *pool) idle(c choice) *lane {
 	for _, l := range p.lanes {
-		if l.held == 0 && l.transport != "tls" && p.usable(l.path) {
+		if l.held == 0 && l.transport != "tls" && c.has(l.path) {
 			return l
 		}
 	}
@@ -121,101 +89,41 @@ func (p *pool) grow(needed bool) {
 	if !needed || p.ctx.Err() != nil {
 		return
 	}
-	if len(p.paths) == 0 {
-		p.remote.failWaiting(p.lost())
+	switch {
+	case len(p.all) == 0:
+		p.remote.failWaiting(p.lost(p.remote.route.Peer))
+	case p.unfit != nil && p.refusesTCP():
+		p.remote.failWaiting(p.forcedError(p.unfit))
 	}
-	for _, x := range p.paths {
-		if !x.dialing && x.lanes < p.perPath && p.usable(x) && now() >= x.retryAt {
-			x.dialing = true
-			timeout := min(dialTimeout<<min(x.failures/4, 3), setupTimeout)
-			p.goroutines.Go(func() {
-				defer bug.Caught()
-				p.dial(x, timeout)
-			})
+	c := p.choose(p.wanted)
+	for _, x := range p.all {
+		if c.has(x) {
+			p.startDial(x)
 		}
 	}
 	p.watch()
 }
 
-func (p *pool) dial(x *path, timeout time.Duration) {
-	conn, err := p.connect(x, timeout)
-	r := p.remote
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if x.dialing = false; err != nil {
-		p.failed(x, err)
-		if err := p.hopeless(err); err != nil {
-			r.failWaiting(err)
-			r.fences.changed()
-		}
-		r.dispatch()
-		return
+// noteUse warns once when work goes over TCP although this process has RDMA.
+func (p *pool) noteUse(x *path) {
+	if r := p.remote; x.kind == network && p.set != nil && !p.warned {
+		p.warned = true
+		r.options.Log.Warn("RDMA is not available; using TCP", "peer", r.route.Peer, "reason", p.railFailure())
 	}
-	if x.err != nil && x.lanes == 0 {
-		r.options.Log.Info("transfer path is up again", "peer", r.route.Peer, "path", x.Name)
-	}
-	for _, other := range p.lanes {
-		if other.path == x { // this setup has queued behind its data
-			conn.rtt = min(conn.rtt, other.pacer.rtt)
-		}
-	}
-	l := newLane(r, x, conn)
-	x.lanes, x.err, x.transport = x.lanes+1, nil, conn.transport
-	p.lanes = append(p.lanes, l)
-	p.goroutines.Go(l.run)
-	if r.err != nil {
-		r.kill(l, device.ErrClosed)
-	}
-	r.dispatch()
-}
-
-func (p *pool) connect(x *path, timeout time.Duration) (*connection, error) {
-	ctx, cancel := context.WithTimeout(p.ctx, timeout)
-	defer cancel()
-	c, err := x.Dial(ctx)
-	if err != nil {
-		return nil, err
-	}
-	stop := context.AfterFunc(p.ctx, func() { abort(c) })
-	defer stop()
-	conn, err := openLane(c, p.remote.options)
-	if err != nil {
-		abort(c)
-	}
-	return conn, err
-}
-
-// failed notes an error on a path, and delays the next attempt from the second error on.
-func (p *pool) failed(x *path, err error) {
-	x.err, x.retryAt = err, now()
-	if x.failures++; x.failures > 1 {
-		x.retryAt += min(firstBackoff<<min(x.failures, 8), maxBackoff)
-	}
-}
-
-// hopeless returns why waiting work should fail after a dial has failed with err, or nil.
-func (p *pool) hopeless(err error) error {
-	if len(p.lanes) == 0 && (errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)) {
-		return fmt.Errorf("cannot connect to %s: %w; raise the limit on open files (ulimit -n)", p.remote.route.Peer, err)
-	}
-	return p.lost()
-}
-
-// lost returns an error if the peer is gone from every path.
-func (p *pool) lost() error {
-	if len(p.paths) == 0 {
-		return fmt.Errorf("%s has no address that this process can reach: %w", p.remote.route.Peer, device.ErrLost)
-	}
-	if len(p.lanes) > 0 || slices.ContainsFunc(p.paths, func(x *path) bool { return !errors.Is(x.err, device.ErrLost) }) {
-		return nil
-	}
-	return p.paths[len(p.paths)-1].err
 }
 
 // remove forgets a lane that was killed.
 func (p *pool) remove(l *lane, why error) {
 	p.lanes = slices.DeleteFunc(p.lanes, func(x *lane) bool { return x == l })
 	if l.path.lanes--; why == errDrained || why == device.ErrClosed {
+		return
+	}
+	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals {
+		l.path.refusals++
+		return
+	}
+	if rails.IsPinError(why) && p.set.Forced() {
+		p.remote.failHeld(l, p.forcedError(why))
 		return
 	}
 	if l.pacer.lastDone > 0 { // it has worked, so this is a first failure
@@ -256,9 +164,12 @@ func (p *pool) tick() {
 			p.watch()
 		}
 	}
-	for _, x := range p.paths {
+	for _, x := range p.all {
 		if p.stalled(x, t) {
 			p.abandon(x)
+		}
+		if x.kind == rail && x.err != nil { // other paths may take all work, so that grow is not called
+			p.startDial(x)
 		}
 	}
 	r.dispatch()
@@ -270,9 +181,9 @@ func (l *lane) stalledFor(t, limit time.Duration) bool {
 
 // stalled reports whether a path's work should be taken away.
 func (p *pool) stalled(x *path, t time.Duration) bool {
-	limit := reconnectAfter
-	for _, other := range p.paths {
-		if other == x || !p.usable(other) {
+	limit, c := reconnectAfter, p.choose(anyRail)
+	for _, other := range p.all {
+		if other == x || !c.has(other) || x.kind == rail { // the adapter notices a rail that is cut
 			continue
 		}
 		suspect := func(l *lane) bool { return l.path == other && l.stalledFor(t, failoverAfter/2) }
@@ -283,7 +194,7 @@ func (p *pool) stalled(x *path, t time.Duration) bool {
 	if slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.stalledFor(t, failoverAfter/2) }) && len(p.remote.route.Network) > 1 {
 		p.grow(true) // small transfers may have used only one path so far
 	}
-	return !x.sameHost && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, limit) })
+	return x.kind != sameHost && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, limit) })
 }
 
 // abandon kills all lanes of a path, since the idle ones would stall next.

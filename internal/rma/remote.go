@@ -39,7 +39,8 @@ func NewRemote(route Route, o Options) *Remote {
 	return r
 }
 
-func now() time.Duration { return time.Duration(host.Nanotime()) }
+// now is replaced in tests that run on a virtual clock.
+var now = func() time.Duration { return time.Duration(host.Nanotime()) }
 
 // NewQueue implements device.Remote.
 func (r *Remote) NewQueue() device.Queue { return &queue{remote: r} }
@@ -60,6 +61,10 @@ func (r *Remote) Close() error {
 
 // post takes new work. If it returns a lane, the work is one small slice there, and the caller sends it.
 func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error) *lane {
+	preferred := anyRail
+	if set := r.options.Rails; set != nil && len(requests) > 0 {
+		preferred = set.Preferred(requests[0].Local)
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	var w *work
@@ -68,7 +73,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	} else {
 		w = new(work)
 	}
-	*w = work{queue: q, epoch: q.epoch, id: id, requests: requests, index: len(q.works), err: err}
+	*w = work{queue: q, epoch: q.epoch, id: id, requests: requests, index: len(q.works), preferred: preferred, err: err}
 	q.works = append(q.works, w)
 	if w.err == nil {
 		w.err = r.err
@@ -77,9 +82,9 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 		r.settle(w)
 		return nil
 	}
-	w.waiting = true
+	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
 	r.waiting = append(r.waiting, w)
-	if l := r.pool.idle(); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && small(requests) {
+	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && small(requests) {
 		s := r.nextSlice(inlineBytes)
 		if r.assign(l, s); !w.waiting {
 			s.inline = true
@@ -104,7 +109,7 @@ func (r *Remote) hasWork() bool { return len(r.waiting) > 0 || r.repeat.head != 
 // dispatch gives slices to lanes that have room, and asks for more lanes if work is left.
 func (r *Remote) dispatch() {
 	for r.hasWork() {
-		l := r.pool.best()
+		l := r.nextLane()
 		if l == nil {
 			break
 		}
@@ -119,6 +124,31 @@ func (r *Remote) dispatch() {
 		}
 	}
 	r.pool.grow(r.hasWork() || len(r.pool.lanes) == 0 && r.fences.awaited > 0)
+}
+
+// maxSkipped is how many waiting works are passed over because their rails are full.
+const maxSkipped = 16
+
+// nextLane returns the lane for nextSlice, or nil. It passes the turn on if the rails of a work are full and others are not.
+func (r *Remote) nextLane() *lane {
+	if s := r.repeat.head; s != nil {
+		return r.pool.best(r.pool.choose(s.work.preferred))
+	}
+	var full uint64
+	for range min(len(r.waiting), maxSkipped) {
+		r.turn %= len(r.waiting)
+		if preferred := r.waiting[r.turn].preferred; preferred&^full != 0 {
+			if l := r.pool.best(r.pool.choose(preferred)); l != nil {
+				return l
+			}
+			full |= preferred
+		}
+		if r.pool.wanted&^full == 0 {
+			break
+		}
+		r.turn++
+	}
+	return nil
 }
 
 // sendFences puts the fences that are not confirmed yet in front of a lane's next slice.
@@ -143,7 +173,7 @@ func (r *Remote) newSlice() *slice {
 // nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
 func (r *Remote) nextSlice(limit int) *slice {
 	if s := r.repeat.pop(); s != nil {
-		s.inline = false
+		s.inline, s.direct, s.batched = false, false, false
 		return s
 	}
 	r.turn %= len(r.waiting)
@@ -170,6 +200,9 @@ func (r *Remote) assign(l *lane, s *slice) {
 	}
 	l.held += s.cost()
 	l.unsent.push(s)
+	if s.work != nil {
+		r.pool.noteUse(l.path)
+	}
 	r.pool.watch()
 }
 
@@ -209,7 +242,7 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := list.pop()
-	l.held -= s.cost()
+	l.held, l.path.refusals = l.held-s.cost(), 0
 	switch w := s.work; {
 	case w == nil:
 		r.fences.confirm(s.fence)
@@ -222,7 +255,8 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 		r.fail(w, err)
 		r.release(s)
 	default:
-		l.pacer.observe(s.bytes, s.since, now())
+		l.pacer.observe(s.bytes, s.since, now(), s.batched)
+		r.pool.warned = r.pool.warned && l.path.kind != rail
 		l.path.bytes[s.op] += uint64(s.bytes)
 		r.release(s)
 	}
@@ -290,6 +324,13 @@ func (r *Remote) failWaiting(err error) {
 	}
 }
 
+// failHeld fails the work whose slice a dead lane was about to send.
+func (r *Remote) failHeld(l *lane, err error) {
+	if s := l.unsent.head; s != nil && s.work != nil {
+		r.fail(s.work, err)
+	}
+}
+
 // broken kills a lane after an error on it.
 func (r *Remote) broken(l *lane, err error) {
 	r.mu.Lock()
@@ -306,7 +347,7 @@ func (r *Remote) kill(l *lane, why error) {
 	if l.permit != nil {
 		l.permit.Withdraw()
 	}
-	l.pipe.close()
+	l.carrier.close()
 	close(l.ended)
 	for s := l.sent.head; s != nil; s = s.next {
 		if s.writes() {
@@ -353,7 +394,7 @@ func (r *Remote) cancel(q *queue) (unfenced []uint64, pulled bool) {
 	defer r.mu.Unlock()
 	for _, l := range slices.Backward(r.pool.lanes) {
 		for s := l.sent.head; s != nil && !l.dead; s = s.next {
-			if s.writes() && s.work.queue == q {
+			if (s.writes() || s.direct) && s.work.queue == q {
 				r.kill(l, errDrained)
 			}
 		}
@@ -380,7 +421,7 @@ func (r *Remote) awaitFences(ctx context.Context, lanes []uint64) bool {
 	r.fences.awaited++
 	defer func() { r.fences.awaited-- }()
 	for slices.ContainsFunc(lanes, r.fences.has) {
-		if r.dispatch(); r.err != nil || ctx.Err() != nil || r.pool.lost() != nil {
+		if r.dispatch(); r.err != nil || ctx.Err() != nil || r.pool.lost(r.route.Peer) != nil {
 			return false
 		}
 		change := r.fences.next()

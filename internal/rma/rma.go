@@ -1,8 +1,9 @@
-// Package rma implements one-sided access (device.Remote) over TCP, TLS and same-host memory.
+// Package rma implements one-sided access (device.Remote) over RDMA, TCP, TLS and same-host memory.
 //
 // A Remote cuts posted work into slices and spreads them over lanes. A lane is one connection on one path to the peer, whose Server
-// answers its slices in order. The payload of a slice moves in one of three ways:
+// answers its slices in order. The payload of a slice moves in one of four ways:
 //
+//   - By RDMA, as one chain of work requests. The connection then only sets the lane up, and grants access to regions.
 //   - Through the connection, with a CRC32C unless TLS protects it.
 //   - In one copy, on a host whose kernel allows cross-process reads. The initiator performs a read by itself. The target performs
 //     a write by reading the initiator's memory, so no process ever stores into another.
@@ -11,19 +12,23 @@
 // When a lane breaks, its slices are repeated on another. The target is first told to fence the broken lane, so that bytes which
 // are still under way on it cannot land after the repetition has completed.
 //
-// User memory is touched only inside non-blocking steps, under a lock that Revoke and Drain take. Neither waits for a peer.
+// User memory is touched only inside non-blocking steps, under a lock that Revoke and Drain take. Neither waits for a peer. They
+// stop an adapter by deregistering the region, or by destroying the lane's queue pair.
 package rma
 
 import (
 	"context"
 	"log/slog"
 	"net"
+
+	"github.com/serry-project/serry/internal/rails"
 )
 
 // Options configure a Server or a Remote.
 type Options struct {
-	NoChecksum bool // leave the CRC32C out of TCP payloads; one side is enough
-	NoCMA      bool // do not read other processes' memory, and do not offer this one's
+	NoChecksum bool       // leave the CRC32C out of TCP payloads; one side is enough
+	NoCMA      bool       // do not read other processes' memory, and do not offer this one's
+	Rails      *rails.Set // nil: no RDMA. A Server and its Remotes share one, which their owner closes after them.
 	Log        *slog.Logger
 }
 

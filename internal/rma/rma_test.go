@@ -230,13 +230,13 @@ func TestPacer(t *testing.T) {
 	now := time.Duration(0)
 	for range 50 { // 64 KiB each millisecond, of which the lane always holds several
 		now += time.Millisecond
-		p.observe(64<<10, now-20*time.Millisecond, now)
+		p.observe(64<<10, now-20*time.Millisecond, now, false)
 	}
 	require.InEpsilon(t, 65.536e6, p.rate(), 0.01)
 	require.Equal(t, 64<<10, p.sliceBytes())
 	require.InEpsilon(t, 65.536e6*0.021, p.window(), 0.01)
 
-	p.observe(8, now, now+time.Hour)
+	p.observe(8, now, now+time.Hour, false)
 	require.InEpsilon(t, 65.536e6, p.rate(), 0.01, "a small slice is no sample")
 
 	p.local = true

@@ -18,16 +18,25 @@ type Server struct {
 	options Options
 
 	mu       sync.Mutex
-	sessions map[uint64]*session // by lane id
+	sessions map[uint64]fencer // by lane id
 	closed   bool
+}
+
+// fencer is the target's end of a lane.
+type fencer interface {
+	// fence ends the lane. When it returns, the lane touches no region any more.
+	fence()
 }
 
 // NewServer returns a server for the regions of t.
 func NewServer(t *region.Table, o Options) *Server {
-	return &Server{table: t, options: o.withDefaults(), sessions: map[uint64]*session{}}
+	if o.Rails != nil {
+		o.Rails.Attach(t)
+	}
+	return &Server{table: t, options: o.withDefaults(), sessions: map[uint64]fencer{}}
 }
 
-// Counters are the payload bytes that a peer has read from and written into this process. Reads in one copy are not seen here.
+// Counters are the payload bytes that a peer has read from and written into this process. RDMA, and reads in one copy, are not seen here.
 type Counters struct{ Read, Written atomic.Uint64 }
 
 // Serve answers the requests on an authenticated connection until it ends, and closes it.
@@ -56,6 +65,14 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	// The session is listed before its id is sent, so that a fence cannot overtake it.
 	var id [8]byte
 	_, _ = rand.Read(id[:])
+	if theirs.flags&flagRails != 0 {
+		x := &railSession{server: s, control: control{conn: c}}
+		if !s.add(le.Uint64(id[:]), x) {
+			return device.ErrClosed
+		}
+		defer s.fence(le.Uint64(id[:]))
+		return x.run(le.Uint64(id[:]))
+	}
 	x := &session{server: s, socket: c, counters: counters}
 	if !s.add(le.Uint64(id[:]), x) {
 		return device.ErrClosed
@@ -70,7 +87,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	return x.run(conn)
 }
 
-func (s *Server) add(id uint64, x *session) bool {
+func (s *Server) add(id uint64, x fencer) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.closed {

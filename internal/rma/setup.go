@@ -19,6 +19,7 @@ import (
 //	a lane, initiator   its token (2 words)
 //	a lane, target      its token (2 words), the lane's id, the address of its region table
 //	a mapping           the key (2 words); the target answers with the sizes of the region and of its file, and passes the file
+//	RDMA control        nothing; the target answers with the lane's id as the third word (control.go)
 //
 // On a Unix socket the initiator then sends one byte: 1 if each side can read the other's memory, or 0, and the two exchange rings.
 const (
@@ -27,6 +28,7 @@ const (
 
 	flagChecksum = 1 << 0
 	flagMap      = 1 << 1
+	flagRails    = 1 << 2
 
 	setupTimeout = 5 * time.Second
 )

@@ -12,7 +12,7 @@ type Stats struct {
 // PathStats describes one path.
 type PathStats struct {
 	Name          string
-	Transport     string // "cma", "shm", "tcp" or "tls"; empty if it was never used
+	Transport     string // "cma", "shm", "rdma", "tcp" or "tls"; empty if it was never used
 	Connections   int
 	Read, Written uint64 // payload bytes
 	Err           error  // why it has no connection, if it has failed
@@ -23,7 +23,7 @@ func (r *Remote) Stats() Stats {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.stats
-	for _, x := range r.pool.paths {
+	for _, x := range r.pool.all {
 		p := PathStats{Name: x.Name, Transport: x.transport, Connections: x.lanes, Read: x.bytes[device.Read], Written: x.bytes[device.Write]}
 		if x.lanes == 0 {
 			p.Err = x.err
@@ -38,11 +38,15 @@ func (r *Remote) Caps() device.Caps {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	caps := device.Caps{Name: "tcp", SharesMemory: r.route.SameHost != nil, OneSidedPut: true, OneSidedGet: true}
-	if caps.SharesMemory {
+	c := r.pool.choose(anyRail)
+	switch {
+	case c.kind == sameHost:
 		caps.Name = "cma"
+	case c.kind == rail || !r.pool.asked:
+		caps.Name = "rdma"
 	}
 	for _, l := range r.pool.lanes {
-		if r.pool.usable(l.path) {
+		if l.path.kind == c.kind {
 			caps.Name = l.transport
 		}
 	}

@@ -11,11 +11,12 @@ import (
 
 // work is one Post. Its fields are guarded by Remote.mu.
 type work struct {
-	queue    *queue
-	epoch    uint64 // of the queue: the work is drained once they differ
-	id       uint64
-	requests []device.Request
-	index    int // in queue.works
+	queue     *queue
+	epoch     uint64 // of the queue: the work is drained once they differ
+	id        uint64
+	requests  []device.Request
+	index     int    // in queue.works
+	preferred uint64 // the rails that suit its local memory
 
 	next    position // the first byte that is in no slice yet
 	slices  int      // that are not finished
@@ -39,6 +40,8 @@ type slice struct {
 	since    time.Duration // when it was given to its lane
 	failures int           // of its checksum
 	inline   bool          // Poll reads its reply
+	direct   bool          // an adapter touches its local memory, until its lane is killed
+	batched  bool          // it was found complete together with the slice before it
 	next     *slice
 }
 

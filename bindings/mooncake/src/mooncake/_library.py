@@ -13,7 +13,7 @@ from ctypes import c_char_p, c_int, c_size_t, c_uint64, c_void_p
 from pathlib import Path
 
 _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
-    "serry_mooncake_open": (c_int, [c_char_p, c_char_p, c_char_p, c_void_p, c_void_p]),
+    "serry_mooncake_open": (c_int, [c_char_p, c_char_p, c_char_p, c_char_p, c_void_p, c_void_p]),
     "serry_mooncake_close": (None, [c_uint64]),
     "serry_mooncake_register": (c_int, [c_uint64, c_void_p, c_void_p, c_size_t]),
     "serry_mooncake_unregister": (c_int, [c_uint64, c_void_p, c_size_t]),

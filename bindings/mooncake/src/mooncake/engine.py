@@ -144,10 +144,11 @@ class TransferEngine:
             local_hostname: with P2PHANDSHAKE, the host at which peers reach this process; a port in it is ignored. Otherwise the
                 name to publish.
             metadata_server: "P2PHANDSHAKE", "http://host:8080/metadata", or the addresses of an etcd.
-            protocol: "tcp". Any other falls back to it, with one warning. Peers on this host use memory either way.
-            device_name: ignored.
+            protocol: "rdma", "efa" or "tcp". Without a usable device the first two fall back to TCP, with one warning. Peers on
+                this host use memory either way. RDMA has been tested on Soft-RoCE only.
+            device_name: comma-separated RDMA devices, such as "mlx5_0,mlx5_1"; empty for all.
         """
-        arguments = _text(local_hostname), _text(metadata_server), _text(protocol)
+        arguments = _text(local_hostname), _text(metadata_server), _text(protocol), _text(device_name)
         with self._initializing:
             if self._inner is not None:
                 return _failed("initialize was called twice; create another TransferEngine instead")

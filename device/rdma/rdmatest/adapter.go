@@ -1,0 +1,173 @@
+// Package rdmatest simulates RDMA adapters within one process, with the rules of reliable connections:
+//
+//   - Chains complete in order, and the target's process takes no part.
+//   - A request for memory that is not registered breaks both ends of its connection.
+//   - A request to an end that is closed, or over a link that is cut, fails only after a timeout.
+//   - Keys are reused at once, so only the address tells a stale request from a valid one.
+//
+// It uses only package time's clock, so it runs in a synctest bubble too.
+package rdmatest
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/rdma"
+)
+
+// Network joins adapters. Its fields are set before the first one is made.
+type Network struct {
+	Timeout time.Duration // until a request without an answer fails
+	Latency time.Duration // from a chain's last byte until Poll returns it
+	NoData  bool          // requests are checked and take their time, and move no bytes
+	Instant bool          // chains complete during Post, unchecked: for measuring what their caller costs
+
+	mu      sync.Mutex // guards everything in the package
+	conns   map[uint64]*conn
+	serial  uint64
+	address uint64
+	held    chan struct{} // closed when requests may go on
+}
+
+// Hold stops all requests until resume is called, as a congested switch does.
+func (n *Network) Hold() (resume func()) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	held := make(chan struct{})
+	n.held = held
+	return func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.held = nil
+		close(held)
+	}
+}
+
+// Adapter implements rdma.Adapter.
+type Adapter struct {
+	network *Network
+	port    rdma.Port
+
+	state     State
+	usage     Usage
+	busyUntil time.Time
+}
+
+// State is what a test can change while an adapter is in use.
+type State struct {
+	Cut     bool    // nothing passes
+	Rate    float64 // bytes per second; 0: no limit
+	Memlock int     // the most bytes that can be registered; 0: no limit
+}
+
+// Usage counts what an adapter holds and has done.
+type Usage struct {
+	Domains, Conns, Registrations, Pinned int
+	Bytes                                 int // of the requests that it has started and completed
+}
+
+// NewAdapter adds an adapter to the network.
+func (n *Network) NewAdapter(port rdma.Port) *Adapter { return &Adapter{network: n, port: port} }
+
+// Set changes the adapter's state.
+func (a *Adapter) Set(s State) {
+	a.network.mu.Lock()
+	defer a.network.mu.Unlock()
+	a.state = s
+}
+
+// Usage returns the adapter's counters.
+func (a *Adapter) Usage() Usage {
+	a.network.mu.Lock()
+	defer a.network.mu.Unlock()
+	return a.usage
+}
+
+// Port implements rdma.Adapter.
+func (a *Adapter) Port() rdma.Port { return a.port }
+
+// Open implements rdma.Adapter.
+func (a *Adapter) Open() (rdma.Domain, error) {
+	a.network.mu.Lock()
+	defer a.network.mu.Unlock()
+	a.usage.Domains++
+	return &domain{Adapter: a}, nil
+}
+
+// The limits are the least that the interface allows, so that tests cross them.
+var limits = rdma.Limits{MemoryBytes: 1 << 20, Requests: 1024, InlineBytes: 64}
+
+type domain struct {
+	*Adapter
+	memory []registration // by key; free if bytes is nil
+	conns  int
+}
+
+type registration struct {
+	addr     uint64
+	bytes    []byte
+	remote   device.Access
+	writable bool
+}
+
+func (r registration) free() bool { return r.bytes == nil }
+
+func (d *domain) Limits() rdma.Limits { return limits }
+
+func (d *domain) Register(b []byte, remote device.Access, writable bool) (rdma.Memory, error) {
+	n := d.network
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	switch {
+	case len(b) == 0 || len(b) > limits.MemoryBytes:
+		return rdma.Memory{}, fmt.Errorf("a registration of %d bytes", len(b))
+	case d.state.Memlock > 0 && d.usage.Pinned+len(b) > d.state.Memlock:
+		return rdma.Memory{}, rdma.ErrMemlock
+	}
+	key := slices.IndexFunc(d.memory, registration.free)
+	if key < 0 {
+		key, d.memory = len(d.memory), append(d.memory, registration{})
+	}
+	n.address += uint64(limits.MemoryBytes)
+	d.memory[key] = registration{n.address, b, remote, writable || remote&device.RemoteWrite != 0}
+	d.usage.Registrations, d.usage.Pinned = d.usage.Registrations+1, d.usage.Pinned+len(b)
+	return rdma.Memory{Addr: n.address, LocalKey: uint64(key), RemoteKey: uint64(key)}, nil
+}
+
+func (d *domain) Deregister(m rdma.Memory) {
+	d.network.mu.Lock()
+	defer d.network.mu.Unlock()
+	r := &d.memory[m.LocalKey]
+	if r.free() || r.addr != m.Addr {
+		panic("rdmatest: memory was deregistered twice")
+	}
+	d.usage.Registrations, d.usage.Pinned = d.usage.Registrations-1, d.usage.Pinned-len(r.bytes)
+	*r = registration{}
+}
+
+var errProtection = errors.New("local protection error")
+
+// resolve returns registered bytes, or nil.
+func (d *domain) resolve(key, addr uint64, length uint32) ([]byte, *registration) {
+	if key >= uint64(len(d.memory)) {
+		return nil, nil
+	}
+	r := &d.memory[key]
+	if at := addr - r.addr; at < uint64(len(r.bytes)) && uint64(length) <= uint64(len(r.bytes))-at {
+		return r.bytes[at:][:length], r
+	}
+	return nil, nil
+}
+
+func (d *domain) Close() {
+	d.network.mu.Lock()
+	defer d.network.mu.Unlock()
+	if d.conns > 0 || slices.ContainsFunc(d.memory, func(r registration) bool { return !r.free() }) {
+		panic("rdmatest: a domain was closed before its connections or its memory")
+	}
+	d.usage.Domains--
+}

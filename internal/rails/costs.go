@@ -1,0 +1,37 @@
+package rails
+
+import "time"
+
+// Costs is what RDMA costs on this host, in nanoseconds.
+type Costs struct {
+	Wire     float64 // a byte on all ports together; 0 if their speed is not known
+	Register float64 // to register and deregister a page
+	Pin      float64 // and each byte more
+}
+
+// Measure times registrations on the first rail.
+func (s *Set) Measure() (c Costs, err error) {
+	gbps := 0.0
+	for _, r := range s.rails {
+		gbps += r.Port.Gbps
+	}
+	if gbps > 0 {
+		c.Wire = 8 / gbps
+	}
+	r, b := s.rails[0], make([]byte, StagingBytes)
+	if err := r.open(); err != nil {
+		return c, err
+	}
+	fastest := [2]time.Duration{time.Hour, time.Hour}
+	for round := range 6 {
+		start := time.Now()
+		m, err := r.register(r.domain, b[:[2]int{ProbeBytes, len(b)}[round%2]], 0, true)
+		if err != nil {
+			return c, err
+		}
+		r.domain.Deregister(m)
+		fastest[round%2] = min(fastest[round%2], time.Since(start))
+	}
+	c.Register, c.Pin = float64(fastest[0]), float64(max(fastest[1]-fastest[0], 0))/float64(len(b)-ProbeBytes)
+	return c, nil
+}

@@ -1,2 +1,0 @@
-// Package rails decides which RDMA ports a process uses, and pairs them with those of a peer.
-package rails

@@ -1,0 +1,76 @@
+package rails
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/device/rdma"
+)
+
+// Discover is replaced by tests that use simulated adapters.
+var Discover = rdma.Discover
+
+// Open returns the rails of this host, or nil if it has none that can be used. links is a value of SERRY_LINKS, and devices is as
+// for Config. With links "rdma" a problem is an error. Otherwise it is logged, once in a process.
+func Open(links, devices string, log *slog.Logger) (*Set, error) {
+	if links == "tcp" {
+		return nil, nil
+	}
+	forced := links == "rdma"
+	cfg, err := Config(devices)
+	if err != nil {
+		if forced {
+			return nil, err
+		}
+		warned.Store(true)
+		logOnce(log.Warn, "RDMA is not available; using TCP between hosts", err)
+		return nil, nil
+	}
+	survey := Discover(cfg)
+	problem, none := errors.Join(survey.Problems...), len(survey.Adapters) == 0
+	switch {
+	case forced && (problem != nil || none):
+		return nil, fmt.Errorf("RDMA is forced, and cannot be used: %s (run serry doctor, or set SERRY_LINKS=auto to allow TCP)", oneLine(errors.Join(problem, survey.Absent)))
+	case survey.Absent != nil:
+		logOnce(log.Info, "not using RDMA", survey.Absent)
+	case none:
+		warned.Store(true)
+		logOnce(log.Warn, "RDMA is not available; using TCP between hosts", problem)
+	case problem != nil:
+		logOnce(log.Warn, "not using some RDMA ports", problem)
+	}
+	if none {
+		return nil, nil
+	}
+	var names, all []string
+	for _, a := range survey.Adapters[:min(len(survey.Adapters), Max)] {
+		names, all = append(names, a.Port().Device), append(all, Name(a.Port()))
+	}
+	preference, err := NewPreference(names)
+	if err != nil {
+		return nil, err
+	}
+	log.Info("using RDMA, which has been tested on Soft-RoCE only", "ports", all)
+	return New(survey.Adapters, forced, preference.For), nil
+}
+
+func oneLine(err error) string { return strings.ReplaceAll(fmt.Sprint(err), "\n", "; ") }
+
+var (
+	logged sync.Map
+	warned atomic.Bool
+)
+
+// Warned reports whether Open has warned that this process cannot use RDMA.
+func Warned() bool { return warned.Load() }
+
+func logOnce(log func(string, ...any), message string, reason error) {
+	text := oneLine(reason)
+	if _, again := logged.LoadOrStore(message+text, true); !again {
+		log(message, "reason", text)
+	}
+}

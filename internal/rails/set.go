@@ -1,0 +1,163 @@
+// Package rails holds the RDMA ports of one channel: which are used, which of a peer's they are paired with, and the memory that is
+// pinned on them. A rail is one local port.
+package rails
+
+import (
+	"fmt"
+	"sync"
+
+	"github.com/serry-project/serry/device/rdma"
+)
+
+// Max is the most rails in a Set, so that a uint64 can hold a subset.
+const Max = 64
+
+// Set is the rails of a channel. Its ports are opened when they are first used. It is safe for concurrent use.
+type Set struct {
+	rails  []*Rail
+	forced bool
+	prefer func(b []byte) uint64
+	usual  uint64 // preferred for memory that is not pinned
+
+	memory
+}
+
+// New returns a Set of the first Max adapters. prefer returns the rails that suit a buffer as a bit mask; nil means all.
+func New(adapters []rdma.Adapter, forced bool, prefer func(b []byte) uint64) *Set {
+	if prefer == nil {
+		prefer = func([]byte) uint64 { return ^uint64(0) }
+	}
+	s := &Set{forced: forced, prefer: prefer, usual: prefer(nil)}
+	for i, a := range adapters[:min(len(adapters), Max)] {
+		s.rails = append(s.rails, &Rail{Port: a.Port(), index: i, adapter: a})
+	}
+	return s
+}
+
+// Forced reports whether a peer that cannot be reached by RDMA is an error, rather than a reason to use TCP.
+func (s *Set) Forced() bool { return s.forced }
+
+// Rails returns the rails, which the caller must not change. A nil Set has none.
+func (s *Set) Rails() []*Rail {
+	if s == nil {
+		return nil
+	}
+	return s.rails
+}
+
+// Ports describes the rails.
+func (s *Set) Ports() (ports []rdma.Port) {
+	for _, r := range s.Rails() {
+		ports = append(ports, r.Port)
+	}
+	return ports
+}
+
+// Close unpins all memory and closes the ports. All connections must be closed, and all buffers put back. It is idempotent,
+// and does nothing for a nil Set.
+func (s *Set) Close() {
+	if s == nil {
+		return
+	}
+	s.memory.close()
+	for _, r := range s.rails {
+		r.close()
+	}
+}
+
+// Rail is one port, with its protection domain and its staging buffers.
+type Rail struct {
+	Port    rdma.Port
+	index   int
+	adapter rdma.Adapter
+
+	mu     sync.Mutex
+	domain rdma.Domain
+	limits Limits
+	probe  *Buffer
+	spare  []*Buffer
+	closed bool
+}
+
+// Limits are those of an open rail.
+type Limits struct {
+	rdma.Limits
+	PieceShift uint // regions are pinned in pieces of 1<<PieceShift bytes
+}
+
+// Bounds of Limits.PieceShift. Larger pieces would make a peer wait too long for one of them.
+const (
+	MinPieceShift = 20
+	MaxPieceShift = 30
+)
+
+// Name returns the device's name, with the port's number unless that is 1.
+func Name(p rdma.Port) string {
+	if p.Number > 1 {
+		return fmt.Sprintf("%s:%d", p.Device, p.Number)
+	}
+	return p.Device
+}
+
+// Mask returns the rail's bit in a subset.
+func (r *Rail) Mask() uint64 { return 1 << r.index }
+
+// open opens the rail if necessary. After it has succeeded, domain, limits and probe do not change.
+func (r *Rail) open() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case r.closed:
+		return fmt.Errorf("%s is closed", Name(r.Port))
+	case r.domain != nil:
+		return nil
+	}
+	domain, err := r.adapter.Open()
+	if err != nil {
+		return fmt.Errorf("cannot open %s: %w", Name(r.Port), err)
+	}
+	if r.probe, err = r.newBuffer(domain, 2*ProbeBytes, true); err != nil {
+		domain.Close()
+		return err
+	}
+	r.domain, r.limits = domain, Limits{domain.Limits(), MaxPieceShift}
+	for r.limits.PieceShift > MinPieceShift && 1<<r.limits.PieceShift > r.limits.MemoryBytes {
+		r.limits.PieceShift--
+	}
+	return nil
+}
+
+// ProbeBytes is the size of the read that tests a new connection: a packet of the largest MTU.
+const ProbeBytes = 4096
+
+// End is a new connection of a rail.
+type End struct {
+	rdma.Conn
+	Limits Limits
+	// Probe is 2*ProbeBytes of memory without meaning. Peers read its first half into the second half of theirs.
+	Probe rdma.Memory
+}
+
+// NewEnd returns a connection that is not connected yet.
+func (r *Rail) NewEnd() (End, error) {
+	if err := r.open(); err != nil {
+		return End{}, err
+	}
+	c, err := r.domain.NewConn()
+	if err != nil {
+		return End{}, fmt.Errorf("%s: %w", Name(r.Port), err)
+	}
+	return End{c, r.limits, r.probe.Memory}, nil
+}
+
+func (r *Rail) close() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.domain != nil && !r.closed {
+		for _, b := range append(r.spare, r.probe) {
+			r.domain.Deregister(b.Memory)
+		}
+		r.domain.Close()
+	}
+	r.spare, r.closed = nil, true
+}

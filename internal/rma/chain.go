@@ -1,0 +1,163 @@
+package rma
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/region"
+)
+
+// maxRequestsPerPart follows from a part being no larger than a piece: it crosses at most one local and one remote border.
+const maxRequestsPerPart = 3
+
+// chainBuilder turns slices into work requests.
+type chainBuilder struct {
+	set         *rails.Set
+	rail        *rails.Rail
+	pieceShift  uint // of the target
+	inlineBytes int
+
+	grants  map[pieceID]grant
+	wanted  []wantedGrant
+	invalid []wantedGrant // of the last answer; they are not kept, so that wrong keys cannot fill the map
+	recent  [128]struct { // in front of grants, whose lookup would be a quarter of a request's cost
+		wantedGrant
+		rails.Grant
+	}
+
+	// The outcome of build:
+	requests    []rdma.Request
+	direct      bool          // the adapter touches the user's memory after Post has returned
+	stage       *rails.Buffer // stays for the next chain if this one does not use it
+	stagedBytes int
+	copies      [][]byte
+}
+
+type wantedGrant struct {
+	key   device.Key
+	index uint64
+}
+
+func (b *chainBuilder) init(set *rails.Set, rail *rails.Rail, c *railConnection) {
+	*b = chainBuilder{set: set, rail: rail, pieceShift: c.pieceShift, inlineBytes: c.Limits.InlineBytes, grants: map[pieceID]grant{}}
+}
+
+// build makes the chain of a slice, under the guard of its queue. It may lack something, or return why the target would refuse it.
+func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
+	clear(b.copies)
+	b.requests, b.copies, b.wanted, b.direct, b.stagedBytes = b.requests[:0], b.copies[:0], b.wanted[:0], false, 0
+	need, locals := device.RemoteRead<<s.op, b.set.Locals()
+	s.each(func(request, offset int, local []byte) {
+		r := &s.work.requests[request]
+		for at := r.Offset + uint64(offset); len(local) > 0 && refusal == nil; {
+			size := uint64(1) << b.pieceShift
+			within := at & (size - 1)
+			n := int(min(uint64(len(local)), size-within))
+			if g := b.grant(wantedGrant{r.Key, at >> b.pieceShift}); g != nil {
+				if err := checkGrant(g, r, need); err != nil {
+					refusal = refused(s.work.requests, request, err)
+				} else if !b.add(&locals, s.op, local[:n], g.Addr+within, g.Key) {
+					missing = lacksStage
+				}
+			}
+			at, local = at+uint64(n), local[n:]
+		}
+	})
+	locals.Done()
+	b.invalid = b.invalid[:0]
+	switch {
+	case refusal != nil:
+		return lacksNothing, refusal
+	case len(b.wanted) > 0:
+		return lacksGrants, nil
+	case missing == lacksNothing && s.op == device.Write:
+		b.fillStage()
+	}
+	return missing, nil
+}
+
+// checkGrant refuses a request whole, as the target's session would.
+func checkGrant(g *rails.Grant, r *device.Request, need device.Access) error {
+	if g.Size == 0 {
+		return device.ErrKey
+	}
+	return region.Check(g.Size, g.Access, r.Offset, uint64(len(r.Local)), need)
+}
+
+// grant returns the grant for a piece, or notes that it is wanted.
+func (b *chainBuilder) grant(w wantedGrant) *rails.Grant {
+	recent := &b.recent[(w.key.ID+w.index*37)%uint64(len(b.recent))]
+	if recent.wantedGrant == w && recent.Size > 0 {
+		return &recent.Grant
+	}
+	if g, ok := b.grants[pieceID{w.key.ID, w.index}]; ok && g.secret == w.key.Secret {
+		recent.wantedGrant, recent.Grant = w, g.Grant
+		return &recent.Grant
+	}
+	if slices.Contains(b.invalid, w) {
+		recent.Grant = rails.Grant{}
+		return &recent.Grant
+	}
+	if !slices.Contains(b.wanted, w) {
+		b.wanted = append(b.wanted, w)
+	}
+	return nil
+}
+
+// add appends the requests for local memory whose remote side lies in one piece. It reports false if it needs a staging buffer.
+func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, remote, key uint64) bool {
+	for len(local) > 0 {
+		r, n := rdma.Request{Remote: remote, RemoteKey: key}, len(local)
+		if op == device.Write && n <= b.inlineBytes {
+			r.Local, r.Inline = cma.Addr(local), true
+		} else if r.Local, r.LocalKey, n = locals.Find(b.rail, local, op == device.Read); n > 0 {
+			b.direct = true
+		} else {
+			if b.stage == nil {
+				if b.stage = b.rail.Spare(); b.stage == nil {
+					return false
+				}
+			}
+			r.Local, r.LocalKey, n = b.stage.Addr+uint64(b.stagedBytes), b.stage.LocalKey, len(local)
+			b.copies, b.stagedBytes = append(b.copies, local), b.stagedBytes+n
+		}
+		r.Length = uint32(n)
+		b.requests, remote, local = append(b.requests, r), remote+uint64(n), local[n:]
+	}
+	return true
+}
+
+func (b *chainBuilder) fillStage() {
+	at := 0
+	for _, from := range b.copies {
+		at += copy(b.stage.Bytes[at:], from)
+	}
+}
+
+func (b *chainBuilder) appendGrantRequest(e *codec.Encoder) {
+	e.U8(controlGrant)
+	for _, w := range b.wanted {
+		e.U64(w.key.ID)
+		e.U64(w.key.Secret)
+		e.U64(w.index)
+	}
+}
+
+// takeGrants keeps the answer to appendGrantRequest.
+func (b *chainBuilder) takeGrants(d *codec.Decoder) error {
+	for _, w := range b.wanted {
+		if g := parseGrant(d); g.Size == 0 {
+			b.invalid = append(b.invalid, w)
+		} else {
+			b.grants[pieceID{w.key.ID, w.index}] = grant{w.key.Secret, g}
+		}
+	}
+	if !d.Complete() {
+		return errControl
+	}
+	return nil
+}

@@ -1,0 +1,168 @@
+package rma
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/rails"
+)
+
+const (
+	firstBackoff = 10 * time.Millisecond
+	maxBackoff   = 500 * time.Millisecond
+	// pinBackoff is how long a rail is left alone after memory could not be pinned for it.
+	pinBackoff = 30 * time.Second
+	// dialTimeout doubles with each failure, up to setupTimeout. It starts short, because TCP repeats a lost SYN only after a second.
+	dialTimeout = time.Second
+)
+
+func isTimeout(err error) bool {
+	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, errStalled)
+}
+
+// attempt is one dial of a path. It gives a lane's connection, or else the peer's RDMA ports, which the first dial asks for.
+type attempt struct {
+	path    *path
+	via     int // of a rail: paths.control
+	dial    func(ctx context.Context) (net.Conn, error)
+	timeout time.Duration
+	ask     bool
+
+	stream *connection
+	rail   *railConnection
+	ports  []rdma.Port
+	err    error
+}
+
+// startDial dials a path, unless it has enough lanes or must wait.
+func (p *pool) startDial(x *path) {
+	if x.dialing || x.lanes >= p.perPath || x.kind == rail && x.lanes > 0 || now() < x.retryAt || p.ctx.Err() != nil {
+		return
+	}
+	a := &attempt{path: x, dial: x.Dial, timeout: min(dialTimeout<<min(x.failures/4, 3), setupTimeout), ask: x.kind == network && !p.asked}
+	if x.kind == rail {
+		a.via, a.dial = p.control, p.remote.route.Network[p.control].Dial
+	}
+	x.dialing = true
+	p.goroutines.Go(func() {
+		defer bug.Caught()
+		a.err = a.run(p.ctx, p.remote.options)
+		p.remote.mu.Lock()
+		defer p.remote.mu.Unlock()
+		p.dialed(a)
+		p.remote.dispatch()
+	})
+}
+
+func (a *attempt) run(pool context.Context, o Options) (err error) {
+	ctx, cancel := context.WithTimeout(pool, a.timeout)
+	defer cancel()
+	c, err := a.dial(ctx)
+	if err != nil {
+		return controlError{err}
+	}
+	stop := context.AfterFunc(pool, func() { abort(c) })
+	defer stop()
+	switch {
+	case a.ask:
+		a.ports, err = askPorts(c)
+	case a.path.kind == rail:
+		a.rail, err = openRail(pool, c, a.path.rail, a.path.port)
+	default:
+		a.stream, err = openLane(c, o)
+	}
+	if err != nil {
+		abort(c)
+	}
+	return err
+}
+
+func (p *pool) dialed(a *attempt) {
+	r, x := p.remote, a.path
+	x.dialing = false
+	switch {
+	case a.err != nil:
+		x.via = a.via
+		p.failed(x, a.err)
+		p.giveUp(a.err)
+		return
+	case a.ask:
+		if x.err, x.failures = nil, 0; !p.asked {
+			p.addRails(a.ports)
+		}
+		return
+	}
+	if x.err != nil && x.lanes == 0 {
+		r.options.Log.Info("transfer path is up again", "peer", r.route.Peer, "path", x.Name)
+	}
+	l := p.newLane(a)
+	x.lanes, x.err, x.transport = x.lanes+1, nil, l.transport
+	p.lanes = append(p.lanes, l)
+	p.goroutines.Go(l.run)
+	if r.err != nil {
+		r.kill(l, device.ErrClosed)
+	}
+}
+
+func (p *pool) newLane(a *attempt) *lane {
+	r, x := p.remote, a.path
+	if a.rail != nil {
+		var patience time.Duration
+		if len(r.route.Network) > 1 {
+			patience = dialTimeout << min(x.failures, 3)
+		}
+		x.via, p.worked = a.via, true
+		return newRailLane(r, x, a.rail, patience)
+	}
+	for _, other := range p.lanes {
+		if other.path == x { // this setup has queued behind its data
+			a.stream.rtt = min(a.stream.rtt, other.pacer.rtt)
+		}
+	}
+	return newStreamLane(r, x, a.stream)
+}
+
+// failed notes an error on a path, and delays the next attempt from the second error on.
+func (p *pool) failed(x *path, err error) {
+	x.err, x.retryAt = err, now()
+	if x.failures++; x.failures > 1 {
+		x.retryAt += min(firstBackoff<<min(x.failures, 8), maxBackoff)
+	}
+	switch {
+	case x.kind != rail:
+	case errors.As(err, new(controlError)) && x.via == p.control:
+		p.control = (p.control + 1) % len(p.remote.route.Network)
+	case rails.IsPinError(err) && !p.set.Forced():
+		x.failures, x.retryAt = max(x.failures, 2), now()+pinBackoff
+	}
+}
+
+// giveUp fails the waiting work if there is no hope for it, after a dial has failed with err.
+func (p *pool) giveUp(err error) {
+	r := p.remote
+	if len(p.lanes) == 0 && (errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)) {
+		err = fmt.Errorf("cannot connect to %s: %w; raise the limit on open files (ulimit -n)", r.route.Peer, err)
+	} else if err = p.lost(r.route.Peer); err == nil && p.refusesTCP() {
+		if err = p.railFailure(); isTimeout(err) { // the peer may only be stopped
+			err = nil
+		} else if err != nil {
+			err = p.forcedError(err)
+		}
+	}
+	if err != nil {
+		r.failWaiting(err)
+		r.fences.changed()
+	}
+}
+
+func (p *pool) forcedError(why error) error {
+	return fmt.Errorf("cannot use RDMA with %s: %w (RDMA is forced; set SERRY_LINKS=auto to allow TCP)", p.remote.route.Peer, why)
+}

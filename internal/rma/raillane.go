@@ -1,0 +1,279 @@
+package rma
+
+import (
+	"net"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/rails"
+)
+
+// maxStaged is how many staging buffers a lane may hold.
+const maxStaged = 8
+
+// railLane is a lane whose slices are chains of work requests on an RDMA connection. It asks the target over a control connection
+// for the address and remote key of each piece that it accesses, and keeps these grants. A grant for a key that has been revoked
+// since makes the adapter break the connection, and the next lane is then told that the key is not valid.
+type railLane struct {
+	*lane
+	conn     *railConnection
+	rail     *rails.Rail
+	patience time.Duration // for an answer; 0 if there is no other path for the control connection
+
+	answers chan []byte
+	reader  sync.WaitGroup
+
+	// Guarded by lane.sending:
+	chain chainBuilder
+	timer *time.Timer
+
+	mu       sync.Mutex // guards what follows
+	posted   []postedChain
+	first    int // index of the oldest in posted
+	count    int
+	requests int
+	staged   int
+	room     chan struct{} // a chain has completed
+}
+
+// postedChain is what a sent slice holds until it completes.
+type postedChain struct {
+	requests int
+	stage    *rails.Buffer
+	copies   [][]byte // the destinations of a read's staged bytes, in order
+}
+
+func newRailLane(r *Remote, p *path, c *railConnection, patience time.Duration) *lane {
+	l := &railLane{
+		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: p.rail, patience: patience,
+		answers: make(chan []byte), room: make(chan struct{}, 1), posted: make([]postedChain, 128), timer: time.NewTimer(time.Hour),
+	}
+	l.timer.Stop()
+	l.chain.init(r.options.Rails, p.rail, c)
+	l.carrier, l.pacer = l, pacer{rtt: c.rtt, rail: true}
+	l.reader.Go(l.readAnswers)
+	return l.lane
+}
+
+func (l *railLane) close() {
+	l.conn.Close()
+	abort(l.conn.control.conn)
+}
+
+func (l *railLane) free() {
+	l.reader.Wait()
+	for l.count > 0 {
+		l.pop()
+	}
+	if l.chain.stage != nil {
+		l.rail.Put(l.chain.stage)
+	}
+}
+
+// readAnswers also notices at once when the target's process or session has ended, which the adapter does only by a timeout.
+func (l *railLane) readAnswers() {
+	defer bug.Caught()
+	for {
+		b, err := l.conn.control.read()
+		if err != nil {
+			l.remote.broken(l.lane, controlError{err})
+			return
+		}
+		select {
+		case l.answers <- b:
+		case <-l.ended:
+			return
+		}
+	}
+}
+
+// call sends the control message that was begun, and waits for the answer. Without patience the pool's check for stalls bounds it.
+func (l *railLane) call() (d codec.Decoder, err error) {
+	if err := l.conn.control.write(); err != nil {
+		return d, controlError{err}
+	}
+	if l.patience > 0 {
+		l.timer.Reset(l.patience)
+		defer l.timer.Stop()
+	}
+	select {
+	case b := <-l.answers:
+		l.steps.Add(1)
+		return parseAnswer(b)
+	case <-l.timer.C:
+		return d, controlError{os.ErrDeadlineExceeded}
+	case <-l.ended:
+		return d, net.ErrClosed
+	}
+}
+
+func (l *railLane) send(wait bool) (done bool, err error) {
+	for {
+		s, q, epoch := l.remote.nextUnsent(l.lane)
+		if s == nil {
+			return true, nil
+		}
+		missing := lacksFence
+		if q != nil {
+			if missing, err = l.post(s, q, epoch, wait); err != nil {
+				return false, err
+			}
+		}
+		if !wait {
+			return missing == lacksNothing, nil
+		}
+		if err := l.obtain(missing, s); err != nil {
+			return false, err
+		}
+	}
+}
+
+// lack is what a slice needs before it can be posted. Getting it blocks, so that is done without the guard of the slice's queue.
+type lack uint8
+
+const (
+	lacksNothing lack = iota
+	lacksFence
+	lacksGrants
+	lacksStage
+	lacksRoom
+)
+
+func (l *railLane) obtain(what lack, s *slice) (err error) {
+	switch what {
+	case lacksFence: // later slices do not pass through the target's process, so they wait for its answer here
+		e := l.conn.control.begin()
+		e.U8(controlFence)
+		e.U64(s.fence)
+		if _, err = l.call(); err == nil {
+			l.remote.finish(l.lane, &l.unsent, nil)
+		}
+	case lacksGrants:
+		var d codec.Decoder
+		l.chain.appendGrantRequest(l.conn.control.begin())
+		if d, err = l.call(); err == nil {
+			err = l.chain.takeGrants(&d)
+		}
+	case lacksStage:
+		l.chain.stage, err = l.rail.NewBuffer()
+	case lacksRoom:
+		select {
+		case <-l.room:
+		case <-l.ended:
+			err = net.ErrClosed
+		}
+	}
+	return err
+}
+
+// post starts a slice or ends it, unless it lacks something. own says that the caller is the lane's goroutine.
+func (l *railLane) post(s *slice, q *queue, epoch uint64, own bool) (lack, error) {
+	if !q.enter(epoch) {
+		l.remote.finish(l.lane, &l.unsent, nil)
+		return lacksNothing, nil
+	}
+	defer q.leave()
+	if !l.hasRoom(maxRequestsPerPart * s.parts) {
+		return lacksRoom, nil
+	}
+	missing, refusal := l.chain.build(s)
+	if refusal != nil {
+		l.remote.finish(l.lane, &l.unsent, refusal)
+	}
+	if missing != lacksNothing || refusal != nil {
+		return missing, nil
+	}
+	op, wakeReader := s.op, own || !s.inline
+	s.direct = l.chain.direct
+	l.push()
+	l.remote.markSent(l.lane)
+	err := l.conn.Post(op, l.chain.requests)
+	if wakeReader {
+		signal(l.replies)
+	}
+	return lacksNothing, err
+}
+
+func (l *railLane) hasRoom(requests int) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.count < len(l.posted) && l.staged < maxStaged && l.requests+requests <= l.conn.Limits.Requests
+}
+
+// push records the chain that was just built, and takes its staging buffer if it uses one.
+func (l *railLane) push() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	c, b := &l.posted[(l.first+l.count)%len(l.posted)], &l.chain
+	c.requests, c.copies, b.copies = len(b.requests), b.copies, c.copies
+	if b.stagedBytes > 0 {
+		c.stage, b.stage = b.stage, nil
+		l.staged++
+	}
+	l.count, l.requests = l.count+1, l.requests+c.requests
+}
+
+func (l *railLane) oldest() *postedChain {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return &l.posted[l.first]
+}
+
+func (l *railLane) pop() {
+	l.mu.Lock()
+	c := &l.posted[l.first]
+	stage := c.stage
+	if stage != nil {
+		l.staged--
+	}
+	l.first, l.count, l.requests = (l.first+1)%len(l.posted), l.count-1, l.requests-c.requests
+	clear(c.copies)
+	*c = postedChain{copies: c.copies[:0]}
+	l.mu.Unlock()
+	if stage != nil {
+		l.rail.Put(stage)
+	}
+	signal(l.room)
+}
+
+func (l *railLane) receive(wait bool) (done bool, err error) {
+	for l.remote.oldestSent(l.lane) != nil {
+		chains, err := l.conn.Poll()
+		for i := range chains {
+			s := l.remote.oldestSent(l.lane)
+			if s == nil { // the lane is dead, and its slices will be repeated
+				return true, nil
+			}
+			s.batched = i > 0
+			l.complete(s)
+		}
+		switch {
+		case err != nil, chains > 0:
+		case wait:
+			err = l.conn.Wait()
+		default:
+			return false, nil
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+func (l *railLane) complete(s *slice) {
+	if c, w := l.oldest(), s.work; s.op == device.Read && c.stage != nil && w.queue.enter(w.epoch) {
+		from := c.stage.Bytes
+		for _, to := range c.copies {
+			from = from[copy(to, from):]
+		}
+		w.queue.leave()
+	}
+	l.pop()
+	l.steps.Add(1)
+	l.remote.finish(l.lane, &l.sent, nil)
+}

@@ -1,0 +1,26 @@
+package mesh
+
+import (
+	"fmt"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/rails"
+)
+
+// openRails finds the RDMA ports for large data, and returns what they cost. Without any it returns the zero value.
+func (m *Mesh) openRails() (_ plan.RDMACosts, err error) {
+	if m.rails, err = rails.Open(m.cfg.Links, "", m.log); m.rails == nil {
+		return plan.RDMACosts{}, err
+	}
+	c, err := m.rails.Measure()
+	if err != nil && m.rails.Forced() {
+		return plan.RDMACosts{}, fmt.Errorf("RDMA is forced, and cannot be used: %w", err)
+	}
+	if err != nil {
+		m.log.Warn("RDMA is not available; using TCP between hosts", "reason", err)
+		m.rails.Close()
+		m.rails = nil
+		return plan.RDMACosts{}, nil
+	}
+	return plan.RDMACosts{Wire: c.Wire, Register: max(c.Register, 1), Pin: c.Pin}, nil
+}
