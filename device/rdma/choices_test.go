@@ -210,3 +210,30 @@ func TestAddressSpace(t *testing.T) {
 	_, ok := s.reserve(0, 2<<20)
 	require.False(t, ok)
 }
+
+// TestFreshKey uses a provider that always hands out its lowest free key.
+func TestFreshKey(t *testing.T) {
+	var revoked revokedKeys
+	taken := map[uint64]bool{}
+	release := func(g grant) { delete(taken, g.key) }
+	cycle := func(start uint64) uint64 {
+		g, err := freshKey(func() (grant, error) {
+			g := grant{1, start, 100}
+			for taken[g.key] {
+				g.key++
+			}
+			taken[g.key] = true
+			return g, nil
+		}, revoked.revives, release)
+		require.NoError(t, err)
+		require.Equal(t, map[uint64]bool{g.key: true}, taken)
+		revoked.add(g)
+		release(g)
+		return g.key
+	}
+	for want := range uint64(maxKeyTries) {
+		require.Equal(t, want+1, cycle(1000+want))
+	}
+	require.EqualValues(t, maxKeyTries, cycle(1000), "the search is bounded")
+	require.EqualValues(t, 1, cycle(1100), "other memory may have the key")
+}

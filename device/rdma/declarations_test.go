@@ -16,7 +16,8 @@ import (
 // TestDeclarations has the C compiler compare our declarations with the libraries' own headers.
 func TestDeclarations(t *testing.T) {
 	for file, headers := range map[string][]string{
-		"verbs_abi.h": {"infiniband/verbs.h"},
+		"verbs_abi.h":  {"infiniband/verbs.h"},
+		"fabric_abi.h": {"rdma/fabric.h", "rdma/fi_cm.h", "rdma/fi_errno.h", "rdma/fi_rma.h"},
 	} {
 		t.Run(file, func(t *testing.T) {
 			var includes string

@@ -53,8 +53,11 @@ func Discover(cfg Config) Survey {
 		return Survey{Problems: []error{err}}
 	}
 	found, absent := probe(cfg, f)
+	if len(found) == 0 && cfg.Provider != "" {
+		return Survey{Problems: []error{absent}, Absent: absent}
+	}
 	var memlock error
-	if len(found) > 0 {
+	if len(found) > 0 && !strings.HasPrefix(cfg.Provider, "tcp") { // which pins nothing
 		memlock = checkMemlock()
 	}
 	s := survey(f, found, memlock)
@@ -76,11 +79,20 @@ var errPortDown = errors.New("the port is down")
 
 // probe lists the ports of this host, and says why if there are none.
 func probe(cfg Config, f filter) (found []candidate, absent error) {
-	verbs, _ := listDevices(sysfsDevices)
-	if len(verbs) == 0 {
-		return nil, errors.New("this host has no RDMA device (" + sysfsDevices + " lists none)")
+	if cfg.Provider != "" {
+		return probeFabric(cfg, cfg.Provider)
 	}
-	return probeVerbs(cfg, f, verbs)
+	verbs, efa := listDevices(sysfsDevices)
+	absent = errors.New("this host has no RDMA device (" + sysfsDevices + " lists none)")
+	if len(verbs) > 0 {
+		found, absent = probeVerbs(cfg, f, verbs)
+	}
+	if len(efa) > 0 {
+		var more []candidate
+		more, absent = probeFabric(cfg, "efa")
+		found = append(found, more...)
+	}
+	return found, absent
 }
 
 // listDevices returns the names of the devices in a sysfs directory. EFA devices have no reliable connections, so verbs cannot use them.

@@ -23,6 +23,16 @@ type pair struct {
 	a, b rdma.Adapter
 	// anyError says that a refused request need not fail with ErrRefused: software providers drop the connection instead.
 	anyError bool
+	// fragileReads says that a connection must not be closed in the middle of a read: libfabric's tcp provider crashes then before 1.18.
+	fragileReads bool
+}
+
+// interruptible returns the operations in whose middle a connection may be closed.
+func (p pair) interruptible() []device.Op {
+	if p.fragileReads {
+		return []device.Op{device.Write}
+	}
+	return []device.Op{device.Read, device.Write}
 }
 
 // runSuite checks the promises of Adapter, Domain and Conn.
@@ -305,7 +315,7 @@ func testClosedPeer(b *bench) {
 // testCloseEndsAccess closes the end whose memory is being written, in the middle of a long chain.
 func testCloseEndsAccess(b *bench) {
 	const n = 1 << 20
-	for _, op := range []device.Op{device.Read, device.Write} {
+	for _, op := range b.interruptible() {
 		near, far := b.connect()
 		local, remote := b.register(b.near, random(n), 0), b.register(b.far, random(n), both)
 		require.NoError(b, b.do(near, op, request(local, remote, 0, 1)))
@@ -337,7 +347,7 @@ func testCloseAtAnyTime(b *bench) {
 		var waitErr error
 		wg.Go(func() { waitErr = await(c, 1<<30) })
 		wg.Go(func() {
-			for i := 0; i < 100*round && c.Post(device.Read, chain) == nil; i++ {
+			for i := 0; i < 100*round && c.Post(b.interruptible()[0], chain) == nil; i++ {
 				runtime.Gosched()
 			}
 		})

@@ -1,0 +1,116 @@
+// Calls into libfabric. Those that can fail return a negative error code.
+#pragma once
+
+#include <errno.h>
+#include <stdbool.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "fabric_abi.h"
+
+extern struct fabric_library fabric;
+
+static inline uint32_t fabric_version(void) { return fabric.fi_version(); }
+static inline const char* fabric_error(int code) { return fabric.fi_strerror(code); }
+static inline void fabric_free_info(struct fi_info* info) { fabric.fi_freeinfo(info); }
+static inline int fabric_close(void* object) { return object ? ((struct fid*)object)->ops->close(object) : 0; }
+
+// fabric_list lists what a provider offers for reliable, unordered reads and writes with manual progress.
+static inline int fabric_list(const char* provider, uint32_t version, int mr_mode, struct fi_info** list) {
+  struct fi_info* hints = fabric.fi_dupinfo(NULL);
+  if (!hints) return -ENOMEM;
+  hints->caps = FI_RMA | FI_READ | FI_WRITE | FI_REMOTE_READ | FI_REMOTE_WRITE;
+  hints->mode = FI_CONTEXT | FI_CONTEXT2;
+  hints->tx_attr->op_flags = FI_DELIVERY_COMPLETE;
+  hints->ep_attr->type = FI_EP_RDM;
+  hints->domain_attr->threading = FI_THREAD_SAFE;
+  hints->domain_attr->data_progress = FI_PROGRESS_MANUAL;
+  hints->domain_attr->mr_mode = mr_mode;
+  hints->fabric_attr->prov_name = strdup(provider);
+  const int err = fabric.fi_getinfo(version, NULL, NULL, 0, hints, list);
+  fabric.fi_freeinfo(hints);
+  return err;
+}
+
+static inline int fabric_open(struct fi_info* info, struct fid_fabric** f, struct fid_domain** domain) {
+  int err = fabric.fi_fabric(info->fabric_attr, f, NULL);
+  if (!err && (err = (*f)->ops->domain(*f, info, domain, NULL))) fabric_close(*f);
+  return err;
+}
+
+static inline int fabric_register(struct fid_domain* domain, uintptr_t start, size_t length, uint64_t access, uint64_t key,
+                                  struct fid_mr** mr) {
+  return domain->mr->reg(&domain->fid, (const void*)start, length, access, 0, key, 0, mr, NULL);
+}
+
+// An endpoint that serves one peer. Closing it is the only way to end the requests of both ends.
+struct fabric_endpoint {
+  struct fid_av* av;
+  struct fid_cq* cq;
+  struct fid_ep* ep;
+  uint64_t peer;
+  int provider_error;
+  struct fi_context2* slots; // one for each request
+};
+
+static inline int fabric_destroy(struct fabric_endpoint* e) {
+  const int err = fabric_close(e->ep);
+  if (err) return err; // the provider may still use the slots
+  fabric_close(e->cq);
+  fabric_close(e->av);
+  free(e->slots);
+  free(e);
+  return 0;
+}
+
+// fabric_create opens an endpoint, and stores its address in name.
+static inline int fabric_create(struct fid_domain* domain, struct fi_info* info, size_t requests, void* name, size_t* name_bytes,
+                                struct fabric_endpoint** out) {
+  struct fabric_endpoint* e = calloc(1, sizeof *e);
+  if (!e) return -ENOMEM;
+  struct fi_av_attr av = {.type = FI_AV_TABLE, .count = 1};
+  struct fi_cq_attr cq = {.size = requests, .format = FI_CQ_FORMAT_CONTEXT, .wait_obj = FI_WAIT_NONE};
+  e->slots = calloc(requests, sizeof *e->slots);
+  int err = e->slots ? 0 : -ENOMEM;
+  if (!err) err = domain->ops->av_open(domain, &av, &e->av, NULL);
+  if (!err) err = domain->ops->cq_open(domain, &cq, &e->cq, NULL);
+  if (!err) err = domain->ops->endpoint(domain, info, &e->ep, NULL);
+  if (!err) err = e->ep->fid.ops->bind(&e->ep->fid, &e->av->fid, 0);
+  if (!err) err = e->ep->fid.ops->bind(&e->ep->fid, &e->cq->fid, FI_SEND | FI_RECV);
+  if (!err) err = e->ep->fid.ops->control(&e->ep->fid, FI_ENABLE, NULL);
+  if (!err) err = e->ep->cm->getname(&e->ep->fid, name, name_bytes);
+  if (err) fabric_destroy(e);
+  else *out = e;
+  return err;
+}
+
+static inline int fabric_connect(struct fabric_endpoint* e, const void* name) {
+  const int n = e->av->ops->insert(e->av, name, 1, &e->peer, 0, NULL);
+  return n == 1 ? 0 : n < 0 ? n : -EINVAL;
+}
+
+// fabric_issue starts a request. It returns -EAGAIN if the provider has no room yet.
+static inline int fabric_issue(struct fabric_endpoint* e, int slot, bool write, uintptr_t local, uintptr_t descriptor, uint64_t remote,
+                               uint64_t key, size_t length) {
+  void* desc = (void*)descriptor;
+  const struct iovec here = {(void*)local, length};
+  const struct fi_rma_iov there = {remote, length, key};
+  const struct fi_msg_rma msg = {&here, &desc, 1, e->peer, &there, 1, e->slots + slot, 0};
+  if (write) return (int)e->ep->rma->writemsg(e->ep, &msg, FI_COMPLETION | FI_DELIVERY_COMPLETE);
+  return (int)e->ep->rma->readmsg(e->ep, &msg, FI_COMPLETION);
+}
+
+enum { fabric_batch = 64 };
+
+// fabric_reap lets the provider make progress, also on the peer's requests. It stores the slots of up to fabric_batch completed
+// requests, and returns their number.
+static inline int fabric_reap(struct fabric_endpoint* e, int* slots) {
+  struct fi_cq_entry entries[fabric_batch];
+  const int n = (int)e->cq->ops->read(e->cq, entries, fabric_batch);
+  for (int i = 0; i < n; i++) slots[i] = (int)((struct fi_context2*)entries[i].op_context - e->slots);
+  if (n != -FI_EAVAIL) return n == -EAGAIN ? 0 : n;
+  struct fi_cq_err_entry room[4] = {0}; // the real structure is longer
+  if (e->cq->ops->readerr(e->cq, room, 0) < 0) return 0;
+  e->provider_error = room->prov_errno;
+  return room->err ? -abs(room->err) : -EIO;
+}
