@@ -22,5 +22,5 @@ func (m *Mesh) openRails() (_ plan.RDMACosts, err error) {
 		m.rails = nil
 		return plan.RDMACosts{}, nil
 	}
-	return plan.RDMACosts{Wire: c.Wire, Register: max(c.Register, 1), Pin: c.Pin}, nil
+	return plan.RDMACosts(c), nil
 }

@@ -35,6 +35,7 @@ func digest(b []byte) string { return fmt.Sprintf("%x", sha256.Sum256(b)) }
 // spec describes an engine in a process of its own, with one listed region of random bytes.
 type spec struct {
 	Name, Metadata, Links string
+	Devices               string
 	Listen                []string
 	Size                  int
 	Seed                  byte
@@ -53,7 +54,7 @@ func engineProgram(args []string, out io.Writer) error {
 		}
 	}
 	ctx := context.Background()
-	e, err := transfer.Open(ctx, transfer.Config{Name: s.Name, Metadata: s.Metadata, Links: s.Links, Listen: s.Listen})
+	e, err := transfer.Open(ctx, transfer.Config{Name: s.Name, Metadata: s.Metadata, Links: s.Links, Devices: s.Devices, Listen: s.Listen})
 	if err != nil {
 		return err
 	}

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"io"
+	"log/slog"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -17,6 +18,7 @@ import (
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/vec"
 )
@@ -68,7 +70,7 @@ do not sum in the fixed tree order.`,
 	anyOrder, _ := knob.AnyOrder.Get()
 	f := cmd.Flags()
 	f.IntVar(&q.ranks, "ranks", 4, "number of ranks")
-	f.IntVar(&q.hosts, "hosts", 1, "number of hosts, each with consecutive ranks; with SERRY_LINKS=tcp the default is one per rank")
+	f.IntVar(&q.hosts, "hosts", 1, "number of hosts, each with consecutive ranks; with SERRY_LINKS=tcp or rdma the default is one per rank")
 	f.StringSliceVar(&q.ops, "ops", []string{"all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "barrier"}, "comma-separated operations; reduce, gather and scatter are also accepted")
 	f.StringSliceVar(&q.bytes, "bytes", []string{"8", "64KiB", "16MiB"}, "comma-separated message sizes, counting the parts of all ranks")
 	f.StringVar(&q.dtype, "dtype", "f32", "element type of reductions")
@@ -165,9 +167,13 @@ func (q *question) answer(out io.Writer) error {
 	if q.gbit > 0 {
 		measured.Wire = 8 / q.gbit
 	}
+	rdma, err := q.rdmaCosts()
+	if err != nil {
+		return err
+	}
 	members, cores := make([]plan.Member, q.ranks), host.Cores()
 	for r := range members {
-		members[r] = plan.Member{Rank: r, Host: uint64(r * q.hosts / q.ranks), Cores: cores, Costs: measured}
+		members[r] = plan.Member{Rank: r, Host: uint64(r * q.hosts / q.ranks), Cores: cores, Costs: measured, RDMA: rdma}
 	}
 	planner := plan.New(members, o)
 	var rows []planned
@@ -175,10 +181,28 @@ func (q *question) answer(out io.Writer) error {
 		rows = append(rows, planned{r.Op.String(), r.Bytes, planner.Explain(r)})
 	}
 	if q.json {
-		return printJSON(out, map[string]any{"ranks": q.ranks, "hosts": q.hosts, "costs": measured, "rows": rows})
+		return printJSON(out, map[string]any{"ranks": q.ranks, "hosts": q.hosts, "costs": measured, "rdma": rdma, "rows": rows})
 	}
 	printCosts(out, measured, source)
+	if rdma != (plan.RDMACosts{}) {
+		fmt.Fprintf(out, "Large messages use RDMA: %.0f ns to register memory, %.3f ns to pin a byte, %.3f ns per byte on the wire.\n\n", rdma.Register, rdma.Pin, rdma.Wire)
+	}
 	return q.print(out, rows)
+}
+
+// rdmaCosts measures this host's RDMA ports, if ranks would use them.
+func (q *question) rdmaCosts() (plan.RDMACosts, error) {
+	if q.hosts == 1 {
+		return plan.RDMACosts{}, nil
+	}
+	links, _ := knob.Links.Get()
+	set, err := rails.Open(links, "", slog.New(slog.DiscardHandler))
+	if set == nil {
+		return plan.RDMACosts{}, err
+	}
+	defer set.Close()
+	c, err := set.Measure()
+	return plan.RDMACosts(c), err
 }
 
 func (q *question) print(out io.Writer, rows []planned) error {

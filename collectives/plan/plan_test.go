@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/ops"
@@ -218,4 +219,17 @@ func wanted(ranks []int, op ops.Op, root, me, block int) string {
 
 func unordered(sum string) string {
 	return fmt.Sprint(slices.Sorted(strings.FieldsFuncSeq(sum, func(c rune) bool { return strings.ContainsRune("(+)", c) })))
+}
+
+func TestRDMACountsForLargeMessagesIfAllHaveIt(t *testing.T) {
+	estimate := func(withRDMA, bytes int) time.Duration {
+		ms := members(4, 1, lan)
+		for i := range withRDMA {
+			ms[i].RDMA = RDMACosts{Wire: 0.02, Register: 50e3, Pin: 0.02}
+		}
+		return New(ms, Options{SlotBytes: 1 << 20}).Explain(allReduce(bytes)).Candidates[0].Time
+	}
+	require.Less(t, estimate(4, 64<<20), estimate(0, 64<<20)/2)
+	require.Equal(t, estimate(0, 64<<20), estimate(3, 64<<20))
+	require.Equal(t, estimate(0, 64<<10), estimate(4, 64<<10))
 }

@@ -2,7 +2,7 @@ package rails
 
 import "time"
 
-// Costs is what RDMA costs on this host, in nanoseconds.
+// Costs is what RDMA costs on this host, in nanoseconds. It converts to plan.RDMACosts.
 type Costs struct {
 	Wire     float64 // a byte on all ports together; 0 if their speed is not known
 	Register float64 // to register and deregister a page
@@ -32,6 +32,6 @@ func (s *Set) Measure() (c Costs, err error) {
 		r.domain.Deregister(m)
 		fastest[round%2] = min(fastest[round%2], time.Since(start))
 	}
-	c.Register, c.Pin = float64(fastest[0]), float64(max(fastest[1]-fastest[0], 0))/float64(len(b)-ProbeBytes)
+	c.Register, c.Pin = float64(max(fastest[0], 1)), float64(max(fastest[1]-fastest[0], 0))/float64(len(b)-ProbeBytes)
 	return c, nil
 }

@@ -2,7 +2,6 @@ package rails
 
 import (
 	"cmp"
-	"errors"
 	"slices"
 	"sync"
 
@@ -279,6 +278,3 @@ func (l *Locals) Find(r *Rail, b []byte, store bool) (addr, key uint64, n int) {
 	m, within := &p.local[r.index][offset>>r.limits.PieceShift], offset&(size-1)
 	return m.Addr + within, m.LocalKey, int(min(uint64(len(b)), size-within))
 }
-
-// IsPinError reports whether err wraps a PinError.
-func IsPinError(err error) bool { return errors.As(err, new(PinError)) }

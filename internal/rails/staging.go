@@ -1,6 +1,7 @@
 package rails
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/serry-project/serry/device"
@@ -27,7 +28,10 @@ type PinError struct{ error }
 func (e PinError) Unwrap() error { return e.error }
 
 // NewPinError returns a PinError with the text of a peer's.
-func NewPinError(text string) error { return PinError{fmt.Errorf("%s", text)} }
+func NewPinError(text string) error { return PinError{errors.New(text)} }
+
+// IsPinError reports whether err wraps a PinError.
+func IsPinError(err error) bool { return errors.As(err, new(PinError)) }
 
 func (r *Rail) register(d rdma.Domain, b []byte, remote device.Access, writable bool) (rdma.Memory, error) {
 	m, err := d.Register(b, remote, writable)
@@ -43,8 +47,10 @@ func (r *Rail) newBuffer(d rdma.Domain, size int, public bool) (b *Buffer, err e
 		remote = device.RemoteRead
 	}
 	b = &Buffer{Bytes: make([]byte, size)}
-	b.Memory, err = r.register(d, b.Bytes, remote, true)
-	return b, err
+	if b.Memory, err = r.register(d, b.Bytes, remote, true); err != nil {
+		return nil, err
+	}
+	return b, nil
 }
 
 // Spare returns an unused staging buffer, or nil.
