@@ -28,6 +28,9 @@ type Batch struct {
 	Extra [][]byte
 	// Routing, if not nil, takes the place of Experts, and of Weights if that is nil.
 	Routing *Routing
+	// Invalid, if not nil, is why the caller has no tokens that it could dispatch. The step then fails on all ranks with
+	// ReasonInput, and with a Buffer from New their errors have its text. The other fields are not read.
+	Invalid error
 }
 
 // Routing is where the tokens of an earlier step went. If all ranks dispatch with their Routing of one step, every rank
@@ -105,13 +108,17 @@ func UncastFP8(dst []float32, x []byte, scales []float32, hidden int) error {
 func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	size := in.X.DType.Size()
 	tokens = len(in.X.Data) / size / c.Hidden
+	elements := tokens * c.Hidden
+	if c.CombineOnly {
+		tokens, elements = len(in.Experts)/c.TopK, 0
+	}
 	entries, scales := tokens*c.TopK, 0
 	if in.X.DType == F8E4M3 {
 		scales = tokens * c.scales()
 	}
 	switch {
-	case len(in.X.Data) != tokens*c.Hidden*size:
-		return tokens, &ErrShape{Arg: "x", Len: (len(in.X.Data) + size - 1) / size, Want: tokens * c.Hidden}
+	case len(in.X.Data) != elements*size:
+		return tokens, &ErrShape{Arg: "x", Len: (len(in.X.Data) + size - 1) / size, Want: elements}
 	case len(in.Experts) != entries:
 		return tokens, &ErrShape{Arg: "experts", Len: len(in.Experts), Want: entries}
 	case len(in.Weights) != entries && (needWeights || in.Weights != nil):

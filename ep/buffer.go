@@ -24,6 +24,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/serry-project/serry/ep/route"
 )
@@ -31,15 +32,11 @@ import (
 // Buffer runs the steps of one layer shape over a group. All ranks call it in the same order. It is for one goroutine at
 // a time, and it owns its memory: that follows what steps really receive, and Close returns it.
 type Buffer struct {
-	g          Group
-	owner      *privateGroup // g, if the Buffer is from New
+	*channel
 	cfg        Config
 	format     format
 	tokenBytes int // format.rowBytes
-	mem        sharedMemory
-	readers    route.Ranks // that are known to read rows in place if they are on this host
-	rank, size int
-	slotBytes  int
+	size       int // ranks of the placement
 	maxRows    int
 	cfgDigest  uint64
 	plDigest   uint64
@@ -50,6 +47,16 @@ type Buffer struct {
 	tabled  bool
 	version uint64
 	active  route.Ranks
+}
+
+// channel is the group and the ordered steps in it, which a Buffer shares with those derived from it.
+type channel struct {
+	g         Group
+	owner     *privateGroup // g, if the Buffer is from New
+	mem       sharedMemory
+	readers   route.Ranks // that are known to read rows in place if they are on this host
+	rank      int
+	slotBytes int
 
 	slots   []*slot
 	live    []*slot // from StartDispatch to Release, oldest first
@@ -59,12 +66,10 @@ type Buffer struct {
 }
 
 func newBuffer(g Group, cfg Config) (*Buffer, error) {
-	b := &Buffer{g: g, cfg: cfg, rank: g.Rank(), slotBytes: g.SlotBytes()}
+	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), slotBytes: g.SlotBytes()}}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
 	}
-	b.format, b.mem = cfg.format(), memoryOf(g)
-	b.tokenBytes = b.format.rowBytes()
 	if b.owner, _ = g.(*privateGroup); b.owner != nil {
 		b.readers = route.All(route.MaxRanks)
 	} else if cfg.Policy == Continue {
@@ -77,10 +82,53 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	if cfg.Handles > 0 {
 		n = cfg.Handles
 	}
-	b.cfgDigest = cfg.digest()
-	b.slots = make([]*slot, n)
-	b.live = make([]*slot, 0, n)
-	return b, b.place(cfg.Placement)
+	err := b.configure(cfg)
+	b.slots, b.live = make([]*slot, n), make([]*slot, 0, n)
+	for i := range b.slots {
+		b.slots[i] = new(slot)
+		b.slots[i].bind(b)
+	}
+	return b, err
+}
+
+// configure gives a new Buffer its configuration, which is valid.
+func (b *Buffer) configure(cfg Config) error {
+	b.cfg, b.cfgDigest, b.format = cfg, cfg.digest(), cfg.format()
+	b.tokenBytes = b.format.rowBytes()
+	return b.place(cfg.Placement)
+}
+
+// Derive returns a Buffer with another configuration that shares the groups, the memory and the order of steps with b, which
+// must be from New. It is local and cheap: the ranks compare their configurations in every step, which fails with
+// *ErrMismatch on all if they differ. Steps of both Buffers may be in flight together, up to the Handles of the first one, and
+// each keeps the configuration and placement that it started with. Close closes all of them.
+func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
+	switch {
+	case b.closed:
+		return nil, ErrClosed
+	case b.owner == nil:
+		return nil, errors.New("ep: Derive needs a Buffer from New")
+	}
+	cfg.DType, cfg.Handles, cfg.Joining = cfg.dtype(), b.cfg.Handles, b.cfg.Joining
+	if err := cfg.Validate(b.g.Size()); err != nil {
+		return nil, err
+	}
+	d := &Buffer{channel: b.channel}
+	if err := d.configure(cfg); err != nil {
+		return nil, err
+	}
+	return d, nil
+}
+
+// SetTimeout sets how late a rank may be in the halves that start from now on, for a Buffer from New and all that share its
+// groups. The largest timeout among the ranks that have arrived counts. 0 restores the timeout of the group.
+func (b *Buffer) SetTimeout(d time.Duration) error {
+	if b.owner == nil || d < 0 {
+		return fmt.Errorf("ep: SetTimeout(%v) needs a Buffer from New and a timeout that is not negative", d)
+	}
+	b.owner.dispatch.port.SetTimeout(d)
+	b.owner.combine.port.SetTimeout(d)
+	return nil
 }
 
 // place makes p the placement.
@@ -98,13 +146,7 @@ func (b *Buffer) place(p *route.Placement) error {
 		return fmt.Errorf("ep: the group's slot has %d bytes, enough for %d rows in combine, not for the %d of an even load"+
 			" (Config.SlotBytes; MaxRows allows it)", b.slotBytes, maxRows, want)
 	}
-	b.maxRows = maxRows
-	if b.size != size {
-		b.size = size
-		for i := range b.slots {
-			b.slots[i] = newSlot(b)
-		}
-	}
+	b.maxRows, b.size = maxRows, size
 	b.cfg.Placement, b.plDigest = p, p.Digest()
 	b.residents = p.Resident(b.rank)
 	b.local = make([]int32, p.Experts)

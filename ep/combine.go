@@ -41,7 +41,7 @@ func (s *slot) planCombine(active route.Ranks) {
 		case !s.survivors.Has(r):
 			s.comb.Sizes[r] = 0
 		case s.bad():
-			s.comb.Sizes[r] = headerBytes
+			s.comb.Sizes[r] = s.poisonBytes()
 		default:
 			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.b.cfg.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
 		}
@@ -60,8 +60,7 @@ func (s *slot) fillCombine(r int, dst []byte) {
 	}
 	h := s.header(halfCombine)
 	if s.bad() {
-		s.poison(&h)
-		h.put(dst)
+		s.putPoison(&h, dst)
 		return
 	}
 	src, rest := &s.in.sources[r], dst[headerBytes:]
@@ -118,7 +117,7 @@ func (s *slot) takeCombine(parts [][]byte) {
 		case h.half != halfCombine || h.version != s.version:
 			err = fmt.Errorf("half %d of version %d, want %d of %d", h.half, h.version, halfCombine, s.version)
 		case h.poisoned():
-			s.verdict = &ErrPoisoned{Rank: int(h.rows), Reason: h.reason, A: h.entries, B: h.detail}
+			s.verdict = h.poisonOf(int(h.rows), part)
 			return
 		case s.own == nil:
 			err = s.sums.read(r, &h, part)

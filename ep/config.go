@@ -96,6 +96,12 @@ type Config struct {
 	RoundScales bool
 	// Extra is the bytes for each token of further tensors that are dispatched with the rows (Batch.Extra, Handle.Extra).
 	Extra [MaxExtra]int
+
+	// BlockRows is the size of each expert's block in the layout Padded; 0 is ranks * MaxTokens. It may differ between ranks.
+	BlockRows int
+	// CombineOnly dispatches the routing without the rows: Batch.X is empty, and so are the received rows. With Batch.Routing
+	// it repeats the combine of an earlier step, as a backward pass may need.
+	CombineOnly bool
 }
 
 const (
@@ -115,6 +121,9 @@ func (c *Config) dtype() DType { return cmp.Or(c.DType, F32) }
 
 // dispatches reports whether tokens of this type can be dispatched.
 func (c *Config) dispatches(dt DType) bool { return dt == c.DType || c.FP8 && dt == F8E4M3 }
+
+// blockRows is the size of an expert's block in the layout Padded.
+func (c *Config) blockRows(ranks int) int { return cmp.Or(c.BlockRows, ranks*c.MaxTokens) }
 
 // rowBytes is the size of a row in combine.
 func (c *Config) rowBytes() int { return c.Hidden * c.dtype().Size() }
@@ -139,6 +148,7 @@ func (c *Config) Validate(ranks int) error {
 	in("Layout", int(c.Layout), int(Flat), int(PerRank))
 	in("Align", c.Align, 0, 1<<20)
 	in("MaxRows", c.MaxRows, 0, 1<<31-1)
+	in("BlockRows", c.BlockRows, 0, maxEntries)
 	in("Handles", c.Handles, 0, 1<<10)
 	for i, n := range c.Extra {
 		in(fmt.Sprintf("Extra[%d]", i), n, 0, maxHidden)
@@ -148,6 +158,9 @@ func (c *Config) Validate(ranks int) error {
 	}
 	if c.RoundScales && !c.FP8 {
 		errs = append(errs, errors.New("ep: RoundScales is set, but FP8 is not"))
+	}
+	if c.CombineOnly && c.FP8 {
+		errs = append(errs, errors.New("ep: CombineOnly dispatches no rows, so FP8 must not be set"))
 	}
 	if c.Policy == Continue && c.Uncovered == Error {
 		errs = append(errs, errors.New("ep: the policy Continue drops lost experts, so Uncovered must be Drop"))
@@ -199,10 +212,10 @@ type field struct {
 	value uint64
 }
 
-const nFields = 14
+const nFields = 15
 
 func (c *Config) fields() [nFields]field {
-	var renorm, fp8, extra, placement uint64
+	var renorm, combineOnly, fp8, extra, placement uint64
 	if c.FP8 {
 		fp8 = 1
 	}
@@ -214,6 +227,9 @@ func (c *Config) fields() [nFields]field {
 	}
 	if c.Renormalise {
 		renorm = 1
+	}
+	if c.CombineOnly {
+		combineOnly = 1
 	}
 	if c.Placement != nil {
 		placement = c.Placement.Digest()
@@ -232,18 +248,41 @@ func (c *Config) fields() [nFields]field {
 		{"MaxRows", uint64(c.MaxRows)},
 		{"FP8", fp8},
 		{"Extra", extra},
+		{"CombineOnly", combineOnly},
 		{"Placement", placement},
 	}
 }
 
-// digest is a hash of all fields but the placement, which has its own and may change.
+// digestLayout lists the fields that a digest holds exactly, from its lowest bit up, so that an error can name the one that differs.
+var digestLayout = [...]struct {
+	name string
+	bits int
+}{{"CombineOnly", 1}, {"Layout", 2}, {"FP8", 2}, {"MaxTokens", 31}, {"Policy", 2}, {"Uncovered", 1}, {"Renormalise", 1}}
+
+// digest stands for all fields but the placement, which has its own and may change. The bits above digestLayout are a hash.
 func (c *Config) digest() uint64 {
-	h := uint64(14695981039346656037)
+	hash := uint64(14695981039346656037)
 	f := c.fields()
 	for _, v := range f[:nFields-1] {
 		for i := range 8 {
-			h = (h ^ v.value>>(8*i)&255) * 1099511628211
+			hash = (hash ^ v.value>>(8*i)&255) * 1099511628211
 		}
 	}
-	return h
+	d := hash ^ hash>>32
+	for _, l := range slices.Backward(digestLayout[:]) {
+		i := slices.IndexFunc(f[:], func(f field) bool { return f.name == l.name })
+		d = d<<l.bits | f[i].value&(1<<l.bits-1)
+	}
+	return d
+}
+
+// digestDifference returns the first field in which two digests differ, and its two values.
+func digestDifference(a, b uint64) (name string, _, _ uint64) {
+	for _, l := range digestLayout {
+		if mask := uint64(1)<<l.bits - 1; a&mask != b&mask {
+			return l.name, a & mask, b & mask
+		}
+		a, b = a>>l.bits, b>>l.bits
+	}
+	return "Align, MaxRows or Extra with the hash", a, b
 }

@@ -83,6 +83,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 	if s == nil {
 		return Handle{}, ErrNoBuffer
 	}
+	s.bind(b)
 	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
 		s.reset()
@@ -96,6 +97,11 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 // accept checks a batch and stages it.
 func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 	c := &s.b.cfg
+	if in.Invalid != nil {
+		s.out.tokens = 0
+		s.complain(in.Invalid, ReasonInput, 0, 0)
+		return
+	}
 	if !c.dispatches(in.X.DType) {
 		s.out.tokens = 0
 		s.refuse(&errDType{arg: "x", has: in.X.DType, want: c.DType})
@@ -179,7 +185,7 @@ func (s *slot) planDispatch(active route.Ranks, version uint64) {
 		case !active.Has(r):
 			s.disp.Sizes[r] = 0
 		case s.own != nil:
-			s.disp.Sizes[r] = headerBytes
+			s.disp.Sizes[r] = s.poisonBytes()
 		default:
 			entries := s.out.plan.Count(r)
 			s.disp.Sizes[r] = s.choose(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
@@ -203,8 +209,7 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 	}
 	h := s.header(halfDispatch)
 	if s.own != nil {
-		s.poison(&h)
-		h.put(dst)
+		s.putPoison(&h, dst)
 		return
 	}
 	h.entries, h.rows = uint32(s.out.plan.Count(r)), uint32(s.out.plan.TokenCount(r))
@@ -274,10 +279,11 @@ func (s *slot) readDispatch(parts [][]byte) {
 			want, first = h, false
 			want.version, want.half = s.version, halfDispatch
 		}
-		if v := compare(r, &h, &want); v != nil {
+		// A rank with invalid input may not know the shape of the step, so its configuration does not count.
+		if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
 			s.verdict = v
 		} else if h.poisoned() {
-			s.verdict = &ErrPoisoned{Rank: r, Reason: h.reason, A: h.entries, B: h.detail}
+			s.verdict = h.poisonOf(r, part)
 		}
 		if s.verdict != nil {
 			return

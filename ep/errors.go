@@ -3,6 +3,7 @@ package ep
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/serry-project/serry/ep/route"
 )
@@ -107,14 +108,19 @@ type ErrMismatch struct {
 }
 
 func (e *ErrMismatch) Error() string {
-	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, e.Field, fieldValue(e.Field, e.Theirs), fieldValue(e.Field, e.Want))
+	field, theirs, want := e.Field, e.Theirs, e.Want
+	if field == "Config" {
+		field, theirs, want = digestDifference(theirs, want)
+	}
+	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, field, fieldValue(field, theirs), fieldValue(field, want))
 }
 
 // fieldValue is the value of a field of Config as a program writes it.
 func fieldValue(field string, v uint64) any {
 	names := map[string][]string{
 		"Policy": {"Fail", "Rerun", "Continue"}, "Uncovered": {"Drop", "Error"}, "Layout": {"Flat", "ExpertMajor", "Padded", "PerRank"},
-		"Renormalise": {"false", "true"}, "FP8": {"false", "true", "false with RoundScales", "true with RoundScales"},
+		"CombineOnly": {"false", "true"}, "Renormalise": {"false", "true"},
+		"FP8": {"false", "true", "false with RoundScales", "true with RoundScales"},
 	}[field]
 	switch {
 	case field == "DType":
@@ -144,6 +150,7 @@ const (
 	ReasonMemory               // the host, or the cap on shared memory, had no room for its rows
 	ReasonStaleRouting         // ErrStaleRouting there
 	ReasonDType                // ErrDType there
+	ReasonInput                // Batch.Invalid
 	reasons
 )
 
@@ -175,6 +182,8 @@ func (r Reason) String() string {
 		return "stale routing"
 	case ReasonDType:
 		return "wrong type"
+	case ReasonInput:
+		return "invalid input"
 	}
 	return fmt.Sprintf("reason %d", uint8(r))
 }
@@ -186,6 +195,8 @@ type ErrPoisoned struct {
 	Reason Reason
 	A, B   uint32 // details of the reason: what was found and what is allowed
 	Err    error  // this rank's own complaint, if it has one: errors.As finds *ErrTooManyTokens and the like
+
+	text string // of the error that the rank's caller has given, with a Buffer from New
 }
 
 func (e *ErrPoisoned) Error() string {
@@ -201,6 +212,9 @@ func (e *ErrPoisoned) Error() string {
 		s += fmt.Sprintf(" (%v, want %v)", DType(e.A), DType(e.B))
 	case ReasonUncovered:
 		s += fmt.Sprintf(" (%d)", e.A)
+	}
+	if e.text != "" && (e.Err == nil || !strings.HasPrefix(e.Err.Error(), e.text)) {
+		s += ": " + e.text
 	}
 	if e.Err != nil {
 		s += "; here: " + e.Err.Error()

@@ -15,7 +15,9 @@ const (
 type format [nTensors]int
 
 func (c *Config) format() (f format) {
-	f[tensorX] = c.rowBytes()
+	if !c.CombineOnly {
+		f[tensorX] = c.rowBytes()
+	}
 	if c.FP8 {
 		f[tensorX], f[tensorScales] = c.Hidden, 4*c.scales()
 	}

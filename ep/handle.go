@@ -64,12 +64,15 @@ type slot struct {
 	a, d       uint32
 }
 
-func newSlot(b *Buffer) *slot {
-	s := &slot{b: b, out: outbound{b: b}, in: inbound{b: b, sources: make([]source, b.size)}}
-	s.sums = sums{b: b, out: &s.out, byRank: make([][]byte, b.size)}
+// bind prepares a free slot for a step of b.
+func (s *slot) bind(b *Buffer) {
+	s.b, s.out.b, s.in.b, s.sums.b = b, b, b, b
+	if len(s.in.sources) == b.size {
+		return
+	}
+	s.in.sources, s.sums.out, s.sums.byRank = make([]source, b.size), &s.out, make([][]byte, b.size)
 	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
 	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
-	return s
 }
 
 // reset makes the slot free and its handles stale.
@@ -142,6 +145,28 @@ func (s *slot) poison(h *header) {
 	case *ErrMismatch:
 		h.reason, h.entries, h.rows, h.detail = ReasonMismatch, 0, uint32(v.Rank), 0
 	}
+}
+
+// maxExplanation is how many bytes of a caller's error reach the other ranks.
+const maxExplanation = 400
+
+// explanation is the text that follows the header in this rank's poisoned parts: the error that its caller has given.
+func (s *slot) explanation() string {
+	if s.b.owner == nil || s.own == nil || s.verdict != nil || s.reason != ReasonFailed && s.reason != ReasonInput {
+		return ""
+	}
+	text := s.own.Error()
+	return text[:min(len(text), maxExplanation)]
+}
+
+// poisonBytes is the size of a poisoned part.
+func (s *slot) poisonBytes() int { return roundUp(headerBytes+len(s.explanation()), partAlign) }
+
+// putPoison writes a poisoned part.
+func (s *slot) putPoison(h *header, dst []byte) {
+	s.poison(h)
+	h.put(dst)
+	clear(dst[headerBytes+copy(dst[headerBytes:], s.explanation()):])
 }
 
 // outcome is the error of a decided step.
@@ -401,6 +426,19 @@ func (h Handle) Release() {
 }
 
 var errReleased = errors.New("ep: handle released before its result")
+
+// Err returns why the step will fail, if this rank knows that already. It tells a Recv without rows from one that has failed
+// while other steps were in flight.
+func (h Handle) Err() error {
+	s, err := h.slot()
+	if err != nil || !s.bad() {
+		return err
+	}
+	if s.verdict == nil {
+		return &ErrPoisoned{Rank: s.b.rank, Reason: s.reason, A: s.a, B: s.d, Err: s.own}
+	}
+	return s.outcome()
+}
 
 // Tokens is the length of the batch that was dispatched.
 func (h Handle) Tokens() int {

@@ -36,6 +36,7 @@ type inbound struct {
 	rowExp     []int32
 	rowSrc     []int32
 	rowTok     []int32
+	rowChoice  []int32
 	topK       []int32
 }
 
@@ -80,7 +81,7 @@ func (in *inbound) arrange() *ErrOverflow {
 		return nil
 	}
 	in.blocks, in.next = grow(in.blocks, len(b.residents)), grow(in.next, len(b.residents))
-	align, room, at := b.cfg.align(), b.size*b.cfg.MaxTokens, 0
+	align, room, at := b.cfg.align(), b.cfg.blockRows(b.size), 0
 	for i, e := range b.residents {
 		n := int(in.counts[i])
 		in.blocks[i], in.next[i] = Block{Expert: e, Offset: at, Count: n}, int32(at)
@@ -166,10 +167,19 @@ func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
 	return nil
 }
 
+// reserve takes the addresses for so many received rows, unless the step has them already.
+func (in *inbound) reserve(rows int) error {
+	n := in.b.format.offset(nTensors, rows, tensorAlign)
+	if n == len(in.x.data) {
+		return nil
+	}
+	return in.x.get(in.b.mem.own, blocks.Received, n)
+}
+
 // allocate makes the memory for the received rows.
 func (in *inbound) allocate() error {
 	f := &in.b.format
-	if err := in.x.get(in.b.mem.own, blocks.Received, f.offset(nTensors, in.rows, tensorAlign)); err != nil {
+	if err := in.reserve(in.rows); err != nil {
 		return err
 	}
 	for i, size := range f {
@@ -281,9 +291,9 @@ func (in *inbound) describe() {
 	perRank, topK := in.b.cfg.Layout == PerRank, in.b.cfg.TopK
 	in.rowSrc, in.rowTok = none(in.rowSrc, in.rows), none(in.rowTok, in.rows)
 	if perRank {
-		in.topK = none(in.topK, in.rows*topK)
+		in.topK, in.rowExp, in.rowChoice = none(in.topK, in.rows*topK), in.rowExp[:0], in.rowChoice[:0]
 	} else {
-		in.rowExp = none(in.rowExp, in.rows)
+		in.topK, in.rowExp, in.rowChoice = in.topK[:0], none(in.rowExp, in.rows), none(in.rowChoice, in.rows)
 	}
 	for r, src := range in.sources {
 		for i := src.entries.from; i < src.entries.to; i++ {
@@ -291,7 +301,7 @@ func (in *inbound) describe() {
 			if in.rowSrc[row], in.rowTok[row] = int32(r), int32(e.token); perRank {
 				in.topK[row*topK+int(e.k)] = in.b.local[e.exp]
 			} else {
-				in.rowExp[row] = int32(e.exp)
+				in.rowExp[row], in.rowChoice[row] = int32(e.exp), int32(e.k)
 			}
 		}
 	}
@@ -305,9 +315,11 @@ func (in *inbound) describe() {
 
 // none returns s with n elements that are -1.
 func none(s []int32, n int) []int32 {
-	s = grow(s, n)
-	for i := range s {
-		s[i] = -1
+	if s = grow(s, n); n > 0 {
+		s[0] = -1
+	}
+	for i := 1; i < n; i *= 2 { // the layout Padded has many rows, and copy is vectorised
+		copy(s[i:], s[:i])
 	}
 	return s
 }

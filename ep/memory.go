@@ -2,6 +2,7 @@ package ep
 
 import (
 	"errors"
+	"sync/atomic"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
@@ -20,6 +21,7 @@ type rowMemory struct {
 	block   *blocks.Block
 	pool    *blocks.Pool
 	private []uint64
+	owners  *atomic.Int32 // of the block, if it was shared: the last one gives it back
 }
 
 // get makes data n bytes with undefined contents, in private memory if from is nil. Shared memory must be committed.
@@ -55,10 +57,21 @@ func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error
 }
 
 func (m *rowMemory) put() {
-	if m.block != nil {
+	if m.block != nil && (m.owners == nil || m.owners.Add(-1) == 0) {
 		m.pool.Put(m.block)
 	}
-	m.data, m.block = nil, nil
+	m.data, m.block, m.owners = nil, nil, nil
+}
+
+// share adds an owner to the block, and returns its put.
+func (m *rowMemory) share() (put func()) {
+	if m.owners == nil {
+		m.owners = new(atomic.Int32)
+		m.owners.Store(1)
+	}
+	m.owners.Add(1)
+	other := *m
+	return other.put
 }
 
 // startsAt reports whether b is this memory, or its beginning.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/route"
@@ -49,6 +50,7 @@ type port interface {
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
 	Start(ctx context.Context, x *pg.Exchange) (*pg.Pair, error)
 	Uncombined(delta int)
+	SetTimeout(d time.Duration)
 	Drain(ctx context.Context)
 }
 

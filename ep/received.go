@@ -1,5 +1,10 @@
 package ep
 
+import (
+	"errors"
+	"fmt"
+)
+
 // The received rows. They are the handle's, valid until Release.
 
 // Block is where the rows of one expert of this rank lie among the received rows.
@@ -78,6 +83,44 @@ func (h Handle) YTensor() (Tensor, error) {
 	return Tensor{DType: s.b.cfg.DType, Data: y}, err
 }
 
+// Reserve returns the memory in which Recv will put the rows and their scales, for callers that must hand it out earlier. It
+// needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
+func (h Handle) Reserve() (x []byte, scales []float32, err error) {
+	s, err := h.slot()
+	if err != nil {
+		return nil, nil, err
+	}
+	b := s.b
+	if b.cfg.Layout != Padded || s.state > stateReceived {
+		return nil, nil, fmt.Errorf("%w: Reserve needs the layout Padded, and must come before combine", ErrOutOfStep)
+	}
+	rows := len(b.residents) * b.cfg.blockRows(b.size)
+	if rows > maxEntries {
+		return nil, nil, &ErrOverflow{Rows: rows, Max: maxEntries}
+	}
+	if err := s.in.reserve(rows); err != nil {
+		return nil, nil, err
+	}
+	var t table
+	t.cut(&b.format, s.in.x.data, rows, tensorAlign)
+	return t[tensorX], As[float32](t[tensorScales]), nil
+}
+
+// Keep makes memory of the step outlast Release, until free is called, which any goroutine may do once. rows is the Data of
+// XTensor (the scales, weights and extra tensors stay with it), of Reserve or of YTensor. It needs a Buffer from New.
+func (h Handle) Keep(rows []byte) (free func(), err error) {
+	s := h.peek()
+	if s == nil {
+		return nil, ErrStale
+	}
+	for _, m := range [...]*rowMemory{&s.in.x, &s.in.y} {
+		if s.b.owner != nil && m.startsAt(rows) {
+			return m.share(), nil
+		}
+	}
+	return nil, errors.New("ep: Keep needs the received rows or the results of a step of a Buffer from New")
+}
+
 // Blocks has one element for each expert of this rank (Buffer.Experts), ascending, also where nothing was received.
 // It is empty in the layout PerRank, and if the step has failed.
 func (h Handle) Blocks() []Block { return h.received().blocks }
@@ -102,6 +145,9 @@ func (h Handle) RowSource() []int32 { return h.described().rowSrc }
 
 // RowToken is [Rows], the number of the row's token at its source; -1 for padding.
 func (h Handle) RowToken() []int32 { return h.described().rowTok }
+
+// RowChoice is [Rows], which of its token's TopK choices each row is; -1 for padding. It is empty in the layout PerRank.
+func (h Handle) RowChoice() []int32 { return h.described().rowChoice }
 
 // TopKExperts is [Rows, TopK] in the layout PerRank. A choice that this rank computes has the index of its expert in
 // Buffer.Experts; the others are -1.

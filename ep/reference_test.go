@@ -116,7 +116,7 @@ func runExperts(buf *Buffer, h Handle, y Tensor) error {
 		copy(y.Data[row*c.rowBytes():], encode(c.DType, out).Data)
 	}
 	for i, b := range h.Blocks() {
-		if c.Layout == Padded && b.Offset != i*buf.size*c.MaxTokens || b.Count != int(counts[i]) {
+		if c.Layout == Padded && b.Offset != i*c.blockRows(buf.size) || b.Count != int(counts[i]) {
 			return fmt.Errorf("block %d is %+v, with %d rows", i, b, counts[i])
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"strings"
 )
 
 // A part, what one rank gives another in one half, is a header and, unless it is poisoned, what the half carries.
@@ -25,8 +26,8 @@ import (
 //	+------------+----------+------------+------------+
 //
 // flags: 1 = poison; then A and B are details of the reason, blame is the rank that gave the step up first as far as the
-// sender knows (itself, mostly), and nothing follows. 2 = the rows are in a block of the sender. 4 = the sender can read
-// rows there.
+// sender knows (itself, mostly), and only a text may follow, padded with zeros. 2 = the rows are in a block of the sender.
+// 4 = the sender can read rows there.
 //
 // Dispatch: entries of 8 bytes, ascending by (token, k):
 //
@@ -134,6 +135,13 @@ func (h *header) parse(part []byte, raw *[headerBytes]byte) error {
 		return fmt.Errorf("poison of %v", h.reason)
 	}
 	return nil
+}
+
+// poisonOf is the error that a poisoned part reports of a rank.
+func (h *header) poisonOf(rank int, part []byte) *ErrPoisoned {
+	text := string(part[headerBytes:min(len(part), headerBytes+maxExplanation)])
+	text = strings.ToValidUTF8(strings.TrimRight(text, "\x00"), "")
+	return &ErrPoisoned{Rank: rank, Reason: h.reason, A: h.entries, B: h.detail, text: text}
 }
 
 // entry is one element of the index of a dispatch part.

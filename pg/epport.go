@@ -43,6 +43,9 @@ func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
 // Uncombined adds to the number of steps between dispatch and combine. No newcomer can enter while there is one.
 func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }
 
+// SetTimeout sets the timeout of the exchanges that start from now on; 0 is the group's.
+func (p epPort) SetTimeout(d time.Duration) { p.g.exchangeTimeout.Store(int64(d)) }
+
 // drainWait is how long Drain waits for peers that are still reading.
 const drainWait = 2 * time.Second
 

@@ -140,9 +140,11 @@ type Group struct {
 	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
 	aborted    atomic.Pointer[GroupFailed] // by Abort here, agreed or not
 	uncombined atomic.Int32                // of an ep.Buffer that are between their dispatch and their combine
-	closed     atomic.Bool
-	retired    atomic.Bool // closed here
-	inOrder    atomic.Bool // and by all, as an operation
+
+	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
+	closed          atomic.Bool
+	retired         atomic.Bool // closed here
+	inOrder         atomic.Bool // and by all, as an operation
 
 	progressOnce sync.Once
 	quit         chan struct{}

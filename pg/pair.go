@@ -1,10 +1,12 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 )
@@ -121,7 +123,8 @@ func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 		sizes = p.w.parts[half]
 		clear(sizes[copy(sizes, x.Sizes):])
 	}
-	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: p.g.opts.Timeout}
+	timeout := cmp.Or(time.Duration(p.g.exchangeTimeout.Load()), p.g.opts.Timeout)
+	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: timeout}
 }
 
 // publish moves the half that has begun as far as it goes without its caller.

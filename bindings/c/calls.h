@@ -17,6 +17,7 @@ typedef const serry_memory *memory_in;
 typedef const serry_key *key_in;
 typedef const serry_transfer *transfer_in;
 typedef const uint64_t *words_in;
+typedef const int64_t *ids_in;
 typedef const int32_t *ranks_in;
 typedef const float *floats_in;
 typedef const char *text_in;

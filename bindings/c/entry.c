@@ -106,6 +106,21 @@ int serry_ep_new(serry_group group, const serry_ep_config *config, serry_ep *ep,
   GO(goEPNew(group, config, ep, error));
 }
 
+int serry_ep_derive(serry_ep ep, const serry_ep_config *config, serry_ep *derived, serry_error *error) {
+  GO(goEPDerive(ep, config, derived, error));
+}
+
+int serry_ep_set_timeout(serry_ep ep, int64_t timeout, serry_error *error) { GO(goEPSetTimeout(ep, timeout, error)); }
+
+int serry_ep_describe(serry_ep ep, serry_ep_info *info, int32_t *experts, uint32_t capacity, serry_error *error) {
+  GO(goEPDescribe(ep, info, experts, capacity, error));
+}
+
+int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t *per_rank, int32_t *per_expert, uint8_t *in_rank,
+                   serry_error *error) {
+  GO(goEPCount(ep, tokens, experts, per_rank, per_expert, in_rank, error));
+}
+
 int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error) {
   GO(goEPPlace(ep, placement, places, error));
 }
@@ -137,6 +152,20 @@ void serry_ep_free_routing(serry_ep_routing routing) {
 int serry_ep_result(serry_ep_step step, const serry_ep_output *output, serry_result *result, serry_error *error) {
   GO(goEPResult(step, output, result, error));
 }
+
+int serry_ep_reserve(serry_ep_step step, serry_ep_rows *rows, serry_error *error) { GO(goEPReserve(step, rows, error)); }
+
+int serry_ep_keep_rows(serry_ep_step step, const void *rows, serry_ep_memory *memory, serry_error *error) {
+  GO(goEPKeepRows(step, rows, memory, error));
+}
+
+void serry_ep_free_rows(serry_ep_memory memory) {
+  if (!is_forked()) goEPFreeRows(memory);
+}
+
+int serry_ep_check(serry_ep_step step, serry_error *error) { GO(goEPCheck(step, error)); }
+
+int serry_ep_fail(serry_ep_step step, const char *why, serry_error *error) { GO(goEPFail(step, why, error)); }
 
 void serry_ep_release(serry_ep_step step) {
   if (!is_forked()) goEPRelease(step);

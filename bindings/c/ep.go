@@ -7,7 +7,10 @@ import "C"
 
 import (
 	"context"
+	"math"
+	"slices"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
@@ -18,8 +21,11 @@ import (
 // layer is an ep.Buffer that C has a handle of. An ep.Buffer is for one goroutine at a time: mu.
 type layer struct {
 	g   *group
-	mu  sync.Mutex
+	mu  *sync.Mutex // shared with the layers that are derived from it
 	buf *ep.Buffer
+
+	derived bool
+	ids     []int32 // scratch for 64-bit expert ids
 }
 
 var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never existed")
@@ -37,7 +43,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 	cfg = ep.Config{
 		Experts: int(c.experts), TopK: int(c.top_k), Hidden: int(c.hidden), DType: dtype.DType(c.dtype), MaxTokens: int(c.max_tokens),
 		MaxRows: int(c.max_rows), Handles: int(c.steps), Renormalise: c.renormalise != 0, Joining: c.joining != 0,
-		FP8: c.fp8 != 0, RoundScales: c.fp8 == C.SERRY_EP_FP8_ROUND_SCALES,
+		FP8: c.fp8 != 0, RoundScales: c.fp8 == C.SERRY_EP_FP8_ROUND_SCALES, BlockRows: int(c.block_rows), CombineOnly: c.combine_only != 0,
 	}
 	policies, layouts := []ep.Policy{ep.Rerun, ep.Fail, ep.Continue}, []ep.Layout{ep.Flat, ep.Padded, ep.PerRank}
 	if int(c.policy) >= len(policies) || int(c.layout) >= len(layouts) || c.fp8 > C.SERRY_EP_FP8_ROUND_SCALES {
@@ -120,10 +126,118 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
-	if *handle = C.serry_ep(handles.add(&layer{g: g, buf: buf})); *handle == 0 {
+	if *handle = C.serry_ep(handles.add(&layer{g: g, mu: new(sync.Mutex), buf: buf})); *handle == 0 {
 		return fail(e, errHandles, g, 0)
 	}
 	return C.SERRY_OK
+}
+
+// withLayer runs f while it has the layer to itself, and reports its error.
+func withLayer(handle C.serry_ep, e *C.serry_error, f func(*layer) error) C.int {
+	l, ok := get[*layer](uint64(handle))
+	if !ok {
+		return fail(e, errLayer, nil, 0)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err := f(l); err != nil {
+		return fail(e, err, l.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+// asArgument gives an error the code SERRY_ERR_ARGUMENT.
+func asArgument(err error) error {
+	if err == nil {
+		return nil
+	}
+	return refuse(C.SERRY_ERR_ARGUMENT, "%v", err)
+}
+
+//export goEPDerive
+func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		c, err := read(config)
+		if err = first(err, given("serry_ep_derive", "config", config), given("serry_ep_derive", "derived", derived)); err != nil {
+			return err
+		}
+		*derived = 0
+		cfg, err := epConfig(&c, l.g.Size())
+		if err != nil {
+			return err
+		}
+		buf, err := l.buf.Derive(cfg)
+		if err != nil {
+			return asArgument(err)
+		}
+		if *derived = C.serry_ep(handles.add(&layer{g: l.g, mu: l.mu, buf: buf, derived: true})); *derived == 0 {
+			return errHandles
+		}
+		return nil
+	})
+}
+
+//export goEPSetTimeout
+func goEPSetTimeout(handle C.serry_ep, timeout C.int64_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error { return asArgument(l.buf.SetTimeout(min(time.Duration(timeout), forever))) })
+}
+
+//export goEPDescribe
+func goEPDescribe(handle C.serry_ep, info *C.serry_ep_info, experts *C.int32_t, capacity C.uint32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		if err := first(given("serry_ep_describe", "info", info), sized(info)); err != nil {
+			return err
+		}
+		local, cfg := l.buf.Experts(), l.buf.Config()
+		for i, ids := 0, optional[int32](experts, int(capacity)); i < min(len(ids), len(local)); i++ {
+			ids[i] = int32(local[i])
+		}
+		active, _ := l.buf.Active()
+		write(info, &C.serry_ep_info{joined: flag(cfg.Joining), local_experts: C.uint32_t(len(local)), active: bits(pg.Set(active))})
+		return nil
+	})
+}
+
+// narrow converts expert ids to 32 bits, in memory that the next call reuses. An id that does not fit stays out of range.
+func (l *layer) narrow(ids []int64) []int32 {
+	l.ids = slices.Grow(l.ids[:0], len(ids))[:len(ids)]
+	for i, id := range ids {
+		l.ids[i] = int32(min(max(id, math.MinInt32), math.MaxInt32))
+	}
+	return l.ids
+}
+
+//export goEPCount
+func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, perExpert *C.int32_t, inRank *C.uint8_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		if perRank == nil || perExpert == nil || tokens > 0 && (experts == nil || inRank == nil) {
+			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_count: experts, per_rank, per_expert and in_rank must not be NULL")
+		}
+		cfg, n := l.buf.Config(), int(tokens)
+		ids, ranks := l.narrow(optional[int64](experts, n*cfg.TopK)), cfg.Placement.Ranks
+		active, _ := l.buf.Active()
+		var table route.Table
+		var plan route.Plan
+		table.Reset(cfg.Placement, active, l.g.Rank())
+		if err := plan.Build(&table, n, cfg.TopK, ids); err != nil {
+			return asArgument(err)
+		}
+		toRank, toExpert, goesTo := array[int32](perRank, ranks), array[int32](perExpert, cfg.Experts), optional[uint8](inRank, n*ranks)
+		clear(toExpert)
+		clear(goesTo)
+		for r := range toRank {
+			toRank[r] = int32(plan.TokenCount(r))
+			for _, i := range plan.Rows(r) {
+				toExpert[ids[i]]++
+				goesTo[int(i)/cfg.TopK*ranks+r] = 1
+			}
+		}
+		return nil
+	})
 }
 
 //export goEPPlace
@@ -155,7 +269,9 @@ func goEPClose(handle C.serry_ep, e *C.serry_error) (code C.int) {
 	if !ok {
 		return fail(e, errLayer, nil, 0)
 	}
-	handles.remove(uint64(handle))
+	if handles.remove(uint64(handle)); l.derived {
+		return C.SERRY_OK
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err := l.buf.Close(&patience{}); err != nil {

@@ -6,6 +6,7 @@ package main
 import "C"
 
 import (
+	"errors"
 	"runtime"
 	"unsafe"
 
@@ -39,9 +40,12 @@ func optional[T, C any](p *C, n int) []T {
 }
 
 // batchOf views a batch of the program's. What is missing in it, but for x and experts, fails the step on all ranks.
-func batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
+func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
+	if b.invalid != nil {
+		return ep.Batch{Invalid: errors.New(C.GoString(b.invalid))}, nil
+	}
 	tokens := int(b.tokens)
-	if tokens > 0 && (b.x == nil || b.experts == nil && b.routing == 0) {
+	if tokens > 0 && (b.x == nil && !cfg.CombineOnly || b.experts == nil && b.experts64 == nil && b.routing == 0) {
 		return in, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_dispatch: x and experts of %d tokens must be given", b.tokens)
 	}
 	if b.scales != nil && !cfg.FP8 {
@@ -57,6 +61,9 @@ func batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (i
 		in.X, in.Scales = tensor(b.x, tokens*cfg.Hidden, ep.F8E4M3), array[float32](b.scales, tokens*((cfg.Hidden+127)/128))
 	}
 	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
+	if b.experts64 != nil {
+		in.Experts = l.narrow(array[int64](b.experts64, tokens*cfg.TopK))
+	}
 	for i, p := range b.extra {
 		extra[i] = optional[byte]((*C.char)(p), tokens*cfg.Extra[i])
 	}
@@ -80,7 +87,7 @@ func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e
 	defer l.mu.Unlock()
 	cfg := l.buf.Config()
 	var extra [ep.MaxExtra][]byte
-	in, err := batchOf(&b, &cfg, &extra)
+	in, err := l.batchOf(&b, &cfg, &extra)
 	if err != nil {
 		return fail(e, err, l.g, 0)
 	}
@@ -132,7 +139,7 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
 	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
 	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
-	r.token = (*C.int32_t)(pinned(s, s.h.RowToken()))
+	r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
 	write(rows, &r)
 	return C.SERRY_OK
 }
@@ -222,6 +229,82 @@ func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) (co
 		return fail(e, err, s.g, 0)
 	}
 	return C.SERRY_OK
+}
+
+// withStep runs f while it has the step's layer to itself, and reports its error.
+func withStep(id C.serry_ep_step, e *C.serry_error, f func(*step) error) C.int {
+	s, ok := get[*step](uint64(id))
+	if !ok {
+		return fail(e, errStep, nil, 0)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := f(s); err != nil {
+		return fail(e, err, s.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goEPReserve
+func goEPReserve(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withStep(id, e, func(s *step) error {
+		if err := first(given("serry_ep_reserve", "rows", rows), sized(rows)); err != nil {
+			return err
+		}
+		x, scales, err := s.h.Reserve()
+		write(rows, &C.serry_ep_rows{x: pinned(s, x), scales: (*C.float)(pinned(s, scales))})
+		return err
+	})
+}
+
+// keptRows is memory that C has a handle of. The group keeps the World alive, whose arena would otherwise be unmapped.
+type keptRows struct {
+	g    *group
+	free func()
+}
+
+//export goEPKeepRows
+func goEPKeepRows(id C.serry_ep_step, rows C.bytes_in, memory *C.serry_ep_memory, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withStep(id, e, func(s *step) error {
+		if err := given("serry_ep_keep_rows", "memory", memory); err != nil {
+			return err
+		}
+		free, err := s.h.Keep(optional[byte]((*C.char)(rows), 1))
+		if *memory = 0; err != nil {
+			return asArgument(err)
+		}
+		if *memory = C.serry_ep_memory(handles.add(&keptRows{s.g, free})); *memory == 0 {
+			free()
+			return errHandles
+		}
+		return nil
+	})
+}
+
+//export goEPFreeRows
+func goEPFreeRows(id C.serry_ep_memory) {
+	var code C.int
+	defer caught(&code, nil)
+	if k, ok := get[*keptRows](uint64(id)); ok && handles.remove(uint64(id)) {
+		k.free()
+	}
+}
+
+//export goEPCheck
+func goEPCheck(id C.serry_ep_step, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withStep(id, e, func(s *step) error { return s.h.Err() })
+}
+
+//export goEPFail
+func goEPFail(id C.serry_ep_step, why C.text_in, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withStep(id, e, func(s *step) error {
+		defer s.g.reflect()
+		return s.h.Fail(&patience{}, errors.New(C.GoString(why)))
+	})
 }
 
 //export goEPKeepRouting

@@ -140,6 +140,7 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	var lost *pg.RankLost
 	var source *collectives.ErrSourceLost
 	var step *ep.ErrPoisoned
+	var mismatch *ep.ErrMismatch
 	switch {
 	case errors.As(err, &lost):
 		if inStep := (*ep.RankLost)(nil); errors.As(err, &inStep) { // it may cover several of the group's losses
@@ -153,6 +154,8 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 		e.peer, e.epoch = C.int32_t(source.Rank), C.uint64_t(source.Epoch)
 	case errors.As(err, &step):
 		e.peer = C.int32_t(step.Rank)
+	case errors.As(err, &mismatch):
+		e.peer = C.int32_t(mismatch.Rank)
 	}
 	text := strings.ReplaceAll(err.Error(), context.DeadlineExceeded.Error(), "timed out")
 	var b *bug.Error

@@ -394,6 +394,7 @@ SERRY_API int serry_next_event(serry_group world, int64_t timeout, serry_event *
 typedef uint64_t serry_ep;      /* a layer over a group; its calls take turns */
 typedef uint64_t serry_ep_step; /* from dispatch to release */
 typedef uint64_t serry_ep_routing; /* where the tokens of an earlier step went */
+typedef uint64_t serry_ep_memory;  /* rows that outlast their step */
 
 enum { /* what a step does when a rank is lost after its dispatch */
   SERRY_EP_RERUN = 0,   /* SERRY_ERR_RANK_LOST: repeat the step */
@@ -433,12 +434,37 @@ typedef struct serry_ep_config {
   uint32_t fp8;             /* 0, SERRY_EP_FP8 or SERRY_EP_FP8_ROUND_SCALES: rows are dispatched in FP8, and combined in dtype */
   uint32_t reserved;
   uint32_t extra_bytes[SERRY_EP_MAX_EXTRA]; /* for each token, of further tensors that are dispatched with the rows */
+  uint32_t block_rows;      /* of each expert with SERRY_EP_PADDED; 0: ranks * max_tokens. It may differ between ranks */
+  uint32_t combine_only;    /* 1: dispatch moves the routing without the rows, and x is NULL on both sides */
 } serry_ep_config;
 
 /* serry_ep_new makes a layer on any group. All of its active ranks call it with equal configs, and a replacement gets the layer that the
  * others have. Nothing needs a size: memory follows the rows of each step. Operations of the group may run between dispatch and
  * combine. A loss is reported by serry_ep_result alone, for each step by itself. After SERRY_ERR_EVICTED the output is undefined. */
 SERRY_API int serry_ep_new(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error);
+
+/* serry_ep_derive makes a layer with another config that shares the groups, the memory and the order of steps with one from
+ * serry_ep_new. It is local: the ranks compare their configs in every step. Closing a derived layer only frees its handle. */
+SERRY_API int serry_ep_derive(serry_ep ep, const serry_ep_config *config, serry_ep *derived, serry_error *error);
+
+/* serry_ep_set_timeout sets how late a rank may be in the dispatches and combines that start from now on; 0: as in the group. */
+SERRY_API int serry_ep_set_timeout(serry_ep ep, int64_t timeout, serry_error *error);
+
+typedef struct serry_ep_info {
+  uint32_t size;
+  uint32_t joined;        /* 1: this process is a replacement, and has got a layer that the others had */
+  uint32_t local_experts; /* how many experts this rank holds */
+  uint32_t reserved;
+  uint64_t active[SERRY_MAX_RANKS / 64]; /* the ranks with which the next step starts */
+} serry_ep_info;
+
+/* serry_ep_describe fills info, and copies at most capacity ids of this rank's experts, ascending. experts may be NULL. */
+SERRY_API int serry_ep_describe(serry_ep ep, serry_ep_info *info, int32_t *experts, uint32_t capacity, serry_error *error);
+
+/* serry_ep_count says where a dispatch of experts, [tokens][top_k], would go now: how many tokens to each rank, [ranks], how many
+ * choices to each expert, [experts], and 1 where a token goes to a rank, [tokens][ranks]. It is local. */
+SERRY_API int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t *per_rank, int32_t *per_expert, uint8_t *in_rank,
+                             serry_error *error);
 
 /* serry_ep_slot_bytes is the slot_bytes with which the group is made if no step is to overflow. 0: the config makes no sense. */
 SERRY_API uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t ranks);
@@ -463,6 +489,8 @@ typedef struct serry_ep_batch {
   const float *scales;    /* with fp8: [tokens][hidden / 128, rounded up] if x is e4m3 already; NULL: x has dtype, and is cast */
   const void *extra[SERRY_EP_MAX_EXTRA]; /* [tokens][extra_bytes[i]] */
   serry_ep_routing routing; /* not 0: in place of experts, and of weights if that is NULL */
+  const int64_t *experts64; /* not NULL: in place of experts */
+  const char *invalid;      /* not NULL: why this rank has no valid batch. The step fails on all ranks with this text */
 } serry_ep_batch;
 
 typedef struct serry_ep_block { /* the rows of one expert */
@@ -485,6 +513,7 @@ typedef struct serry_ep_rows {
   /* With SERRY_EP_PER_RANK the order is (source, token), and expert is NULL. */
   const int32_t *top_k_experts; /* [rows][top_k]: the index among this rank's experts; -1: another rank computes it */
   const float *top_k_weights;   /* [rows][top_k]; 0 where that is -1 */
+  const int32_t *choice;        /* [rows]: which of its token's choices a row is; NULL with SERRY_EP_PER_RANK */
 } serry_ep_rows;
 
 typedef struct serry_ep_output {
@@ -512,6 +541,22 @@ SERRY_API int serry_ep_combine_weighted(serry_ep_step step, const void *y, const
  * arrive in the same order again. After a change of the active ranks or the placement such a step fails with SERRY_ERR_STEP. */
 SERRY_API int serry_ep_keep_routing(serry_ep_step step, serry_ep_routing *routing, serry_error *error);
 SERRY_API void serry_ep_free_routing(serry_ep_routing routing);
+
+/* serry_ep_reserve sets x and scales in rows before serry_ep_receive, which will put the data there. It needs SERRY_EP_PADDED. */
+SERRY_API int serry_ep_reserve(serry_ep_step step, serry_ep_rows *rows, serry_error *error);
+
+/* serry_ep_keep_rows makes rows.x (with scales, extra and top_k_weights) or the memory of serry_ep_output_rows outlast the step, the layer
+ * and the world, until serry_ep_free_rows. It needs a layer of serry_ep_new. */
+SERRY_API int serry_ep_keep_rows(serry_ep_step step, const void *rows, serry_ep_memory *memory, serry_error *error);
+SERRY_API void serry_ep_free_rows(serry_ep_memory memory);
+
+/* serry_ep_check returns the error with which a received step will fail, if this rank knows it already. While other steps are under way,
+ * serry_ep_receive does not report that, but gives no rows. */
+SERRY_API int serry_ep_check(serry_ep_step step, serry_error *error);
+
+/* serry_ep_fail takes the place of combine and result: the step fails on all ranks with this text. It waits for that outcome, and returns
+ * it; or SERRY_ERR_ARGUMENT, without waiting, if an earlier step is not combined yet. Release the step afterwards. */
+SERRY_API int serry_ep_fail(serry_ep_step step, const char *why, serry_error *error);
 
 /* serry_ep_release gives the step's memory back. Before its result it gives the step up, on all ranks. */
 SERRY_API void serry_ep_release(serry_ep_step step);
