@@ -121,6 +121,8 @@ int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t
   GO(goEPCount(ep, tokens, experts, per_rank, per_expert, in_rank, error));
 }
 
+int serry_eplb(const serry_eplb_problem *problem, int32_t *placement, serry_error *error) { GO(goEPLB(problem, placement, error)); }
+
 int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error) {
   GO(goEPPlace(ep, placement, places, error));
 }

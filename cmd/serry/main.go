@@ -53,6 +53,7 @@ func root() *cobra.Command {
 		rendezvousCommand(),
 		metadataCommand(),
 		planCommand(),
+		eplbCommand(),
 		envCommand(),
 		versionCommand(),
 	)

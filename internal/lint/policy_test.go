@@ -40,6 +40,7 @@ const policy = `
 	< PURE
 	< fault, collectives/plan, ep/route, ep/eplb, device/topo, store/place, internal/history, internal/waitfor;
 	internal/ops, internal/wire < collectives/plan;
+	ep/route < ep/eplb;
 	internal/waitfor < fault, internal/status;
 
 	# Memory and links.
@@ -120,7 +121,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"ep/eplb", "device/nvlink", "device/cuda", "store", "store/place",
+var rooms = []string{"device/nvlink", "device/cuda", "store", "store/place",
 	"store/master"}
 
 // forbidden is what the design forbids by name: the policy must not come to

@@ -1,0 +1,71 @@
+package loads
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+var forms = []string{
+	`[[10, 2.5, 0, 7], [1, 2, 3, 4]]`,
+	"\ufeff{\"logical_count\": [[[4, 2.5, 0, 7], [1, 1, 1, 1]],\r\n[[6, 0, 0, 0], [0, 1, 2, 3]]]}",
+	"10,2.5,0,7\n1,2,3,4\n",
+	"\ufeffExpert loads\r\n\r\nLayer;e0;e1;e2;e3;\r\nmlp 1;10;2,5;0;7;\r\nmlp 2;1;2;3;4;\r\n;;;;;\r\n",
+	"e10,e9,layer,e1,e0\ntokens,tokens,,tokens,tokens\n7,0,0,2.5,10\n4,3,1,2,1",
+	",0,1,2,3\n0,10,2.5,0,7\n1,1,2,3,4",
+	"0\t1\t2\t3\n# a comment\n1e1\t2.5\t0\t7\r1\t2\t3\t4",
+	"tokens, Expert ID, layer\n4,3,4\n3,2,4\n2,1,4\n1,0,4\n7,3,3\n\"2.5\",1,3\n6,0,3\n4,0,3\n",
+	"\xff\xfe" + strings.Join(strings.Split("10,2.5,0,7\n1,2,3,4", ""), "\x00") + "\x00",
+}
+
+func TestForms(t *testing.T) {
+	for _, text := range forms {
+		layers, err := Read(strings.NewReader(text))
+		require.NoError(t, err, text)
+		require.Equal(t, [][]float64{{10, 2.5, 0, 7}, {1, 2, 3, 4}}, layers, text)
+	}
+	for _, text := range []string{"[3, 4]", "load\n3\n4\n", "3,4", "expert,load\n1,4\n0,3"} {
+		layers, err := Read(strings.NewReader(text))
+		require.NoError(t, err, text)
+		require.Equal(t, [][]float64{{3, 4}}, layers, text)
+	}
+}
+
+func TestErrors(t *testing.T) {
+	for text, want := range map[string]string{
+		"":                           "no loads",
+		"[]":                         "no loads",
+		"[1,\n2,,]":                  "line 2: invalid character",
+		"[1, null]":                  "want an array of numbers",
+		`{"x": [1]}`:                 `under the key "loads"`,
+		"[[1, 2], [3]]":              "layer 1 has 1 experts",
+		"[[[1]], [[1, 2]]]":          "step 1 has another shape",
+		"[[[5]], [[-1]]]":            "step 1, layer 0: the load of expert 0 is -1",
+		"1,2\n\n3,-4":                `line 3, column 2: "-4" is not a load`,
+		"NaN,NaN\n1,2":               `line 1, column 1: "NaN" is not a load`,
+		"1,2\n3,4,5":                 "line 2 has 3 columns, but line 1 has 2",
+		"1,2\ntotal,3":               `line 2, column 1: "total"`,
+		"1.234;5\n6;7":               "may be a fraction or thousands",
+		"\"1,234\",5":                "may be a fraction or thousands",
+		"expert,n\n1,2":              "none named load",
+		"expert,load\n1.5,2":         "expert 1.5 is not an index",
+		"expert,load\n99999999999,2": "is not an index",
+	} {
+		_, err := Read(strings.NewReader(text))
+		require.ErrorContains(t, err, want, text)
+	}
+}
+
+func FuzzRead(f *testing.F) {
+	for _, text := range forms {
+		f.Add(text)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		layers, err := Read(strings.NewReader(text))
+		require.Equal(t, err == nil, len(layers) > 0)
+		for _, l := range layers {
+			require.Len(t, l, len(layers[0]))
+		}
+	})
+}

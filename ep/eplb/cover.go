@@ -1,0 +1,107 @@
+package eplb
+
+import "slices"
+
+// cover raises the coverage of all experts, one level at a time and the most loaded first, as far as the slots allow.
+func (s *state) cover() {
+	order := descending(s.weights)
+	for want := oneRank; want <= s.best; want++ {
+		var hopeless []uint64 // ranks, or for twoHosts hosts, for whose experts no slot was found
+		for _, e := range order {
+			if s.coverage(e) != want-1 {
+				continue
+			}
+			var home uint64
+			if want > oneRank {
+				if home = uint64(s.holders[e][0]); want == twoHosts {
+					home = s.hosts[home]
+				}
+			}
+			if !slices.Contains(hopeless, home) && !s.addReplica(e, want) && !s.makeRoom(e, want) {
+				hopeless = append(hopeless, home)
+			}
+		}
+	}
+}
+
+// spares reports whether a slot can be given up to raise some expert to want, and how much coverage its own expert loses by that.
+func (s *state) spares(x slot, want coverage) (loss coverage, ok bool) {
+	f := s.at(x)
+	if f == Empty {
+		return 0, true
+	}
+	after := s.coverageOf(s.holders[f], x.rank, -1)
+	if after == unplaced {
+		return 0, false
+	}
+	loss = s.coverage(f) - after
+	return loss, after >= want || loss == 0
+}
+
+// addReplica puts e into a spare slot. It prefers more coverage, then a free slot, then the least load on the ranks that it changes.
+func (s *state) addReplica(e int, want coverage) bool {
+	var best slot
+	var bestScore [3]int64
+	found := false
+	for _, r := range s.live {
+		gain := s.coverageOf(s.holders[e], -1, r)
+		if s.holds(r, e) || gain < want {
+			continue
+		}
+		for i, f := range s.layout[r] {
+			if s.free[r] > 0 && f != Empty {
+				continue
+			}
+			loss, ok := s.spares(slot{r, i}, want)
+			if !ok {
+				continue
+			}
+			score := [3]int64{int64(loss - gain), 0, s.loads[r] - s.share(f)}
+			if f != Empty {
+				score[1], score[2] = 1, score[2]+s.weights[f]/int64(len(s.holders[f])-1)
+			}
+			if !found || slices.Compare(score[:], bestScore[:]) < 0 {
+				best, bestScore, found = slot{r, i}, score, true
+			}
+		}
+	}
+	if found {
+		s.put(best, e)
+	}
+	return found
+}
+
+// makeRoom is for when the spare slots are only where e is already. It moves another expert into one, and e into that expert's place.
+func (s *state) makeRoom(e int, want coverage) bool {
+	for _, near := range s.live {
+		for i, g := range s.layout[near] {
+			if _, ok := s.spares(slot{near, i}, want); !ok && (g != e || want != twoHosts) {
+				continue
+			}
+			if far, ok := s.displaceable(e, g, near, want); ok {
+				f := s.at(far)
+				s.put(far, Empty)
+				s.put(slot{near, i}, f)
+				s.put(far, e)
+				return true
+			}
+			break
+		}
+	}
+	return false
+}
+
+// displaceable returns the slot of the lightest expert that can move to the rank near, replacing g, and whose place would raise e to want.
+func (s *state) displaceable(e, g, near int, want coverage) (best slot, found bool) {
+	for _, r := range s.live {
+		if s.holds(r, e) || s.coverageOf(s.holders[e], -1, r) < want {
+			continue
+		}
+		for i, f := range s.layout[r] {
+			if f != Empty && f != g && (!found || s.shares[f] < s.shares[s.at(best)]) && s.canMove(f, r, near) {
+				best, found = slot{r, i}, true
+			}
+		}
+	}
+	return best, found
+}
