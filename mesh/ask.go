@@ -1,11 +1,13 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"time"
 
 	"github.com/serry-project/serry/internal/endpoint"
@@ -34,8 +36,8 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	defer c.Close()
 	defer context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Unix(1, 0)) })()
 	defer func() {
-		if err != nil && ctx.Err() != nil {
-			err = fmt.Errorf("no answer: %w", ctx.Err())
+		if err != nil && (ctx.Err() != nil || errors.Is(err, os.ErrDeadlineExceeded)) { // the socket may notice the deadline first
+			err = fmt.Errorf("no answer: %w", cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 	}()
 	s, err := endpoint.OpenGuestStream(ctx, c, endpoint.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}, forStatus, q.Nonce)
