@@ -222,6 +222,7 @@ type PeerStatus struct {
 	PID        int
 	Link       string // "shm", "tcp"
 	Why        string // this link
+	Bulk       string // the transport of large data: Link, or "rdma"
 	SameHost   bool
 	SingleCopy string // of the same host: "yes", or "no: " and why its private memory cannot be read
 	State      string // "up", "connecting", "silent", "dead"
@@ -252,6 +253,7 @@ func (p *Peer) Status() PeerStatus {
 		Name: p.name, Nonce: p.nonce, Hostname: p.a.Hostname, PID: p.a.PID, Link: p.link.Caps().Name, Why: p.why,
 		SameHost: p.mem != nil, State: "up", Reconnects: max(p.base.Attached()-1, 0),
 	}
+	s.Bulk = p.Bulk()
 	s.SingleCopy = p.mem.singleCopy()
 	s.In, s.Out = p.Bytes()
 	if err := p.base.Down(); err != nil {

@@ -3,6 +3,7 @@ package mesh
 import (
 	"sync"
 
+	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/endpoint"
 )
@@ -28,6 +29,19 @@ func (p *Peer) Remote() device.Remote {
 		}
 	}
 	return r.peer.Remote()
+}
+
+// Bulk names the transport of large data: "rdma" if both sides have it and Remote has not fallen back, otherwise that of the link.
+// It makes no connection.
+func (p *Peer) Bulk() string {
+	p.remote.mu.Lock()
+	peer := p.remote.peer
+	p.remote.mu.Unlock()
+	link := p.link.Caps().Name
+	if link == "tcp" && p.m.rails != nil && p.a.RDMA != (plan.RDMACosts{}) && (peer == nil || peer.Remote().Caps().Name == "rdma") {
+		return "rdma"
+	}
+	return link
 }
 
 // closeRemote does not block, because it is called on the loop.

@@ -37,7 +37,7 @@ other hosts are queried over the network. An invitation needs the job's SERRY_SE
 
 A rank is lost from the moment it dies or is evicted until a replacement joins. A rank that left cleanly is not lost.
 Rank numbers are world ranks, also for subgroups. Each line shows the group in which that rank has waited longest;
---json has all groups.
+--json has all groups. The lines after the table name the transport of large data between the ranks: shm, tcp or rdma.
 
 Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.`,
 		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123",

@@ -141,6 +141,8 @@ func TestStatusStopped(t *testing.T) {
 	_, out, pid := stuckWorld(t, "world=go/4s")
 	text, w := asked(t, 0, strconv.Itoa(pid[1]))
 	require.Contains(t, text, "no rank is stuck")
+	require.Contains(t, text, "links: shm among ranks 0-2\n")
+	require.Equal(t, map[string][]int{"shm": {0, 2}}, w.Ranks[1].Links)
 	require.Len(t, w.Ranks, 3)
 	for r, x := range w.Ranks {
 		require.Equal(t, pid[r], x.PID)
@@ -289,6 +291,7 @@ func TestStatusOfHosts(t *testing.T) {
 	require.Contains(t, text, "active ranks 0-3 of 4")
 	require.Equal(t, 4, strings.Count(text, " running "), text)
 	require.Equal(t, 2, strings.Count(text, hosts[1].IP+":"), text)
+	require.Contains(t, text, "links: shm among ranks 2-3\nlinks: tcp from 0-1 to 2-3\n")
 
 	// One of the other host is stopped: its neighbour speaks for it.
 	ps[2].Signal(syscall.SIGSTOP)

@@ -57,7 +57,7 @@ func (w *World) Print(out io.Writer) error {
 			lines[i+1] = lines[i+1][:group] + w.Ranks[i].Why
 		}
 	}
-	for _, line := range lines {
+	for _, line := range append(lines, w.linkLines()...) {
 		fmt.Fprintln(out, strings.TrimRight(line, " "))
 	}
 	_, err := fmt.Fprintln(out, strings.Join(append([]string{w.Sentence}, w.Advice...), "\n"))

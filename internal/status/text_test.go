@@ -30,3 +30,13 @@ func TestBeforeTheFirstOperation(t *testing.T) {
 	require.Contains(t, line, "none yet")
 	require.NotContains(t, line, "?")
 }
+
+func TestLinkLines(t *testing.T) {
+	w := World{ID: "ab", Ranks: []Rank{
+		{Rank: 0, Links: map[string][]int{"shm": {1}, "rdma": {2}, "tcp": {3}}},
+		{Rank: 1, Links: map[string][]int{"shm": {0}, "rdma": {2}, "tcp": {3}}},
+		{Rank: 2, Links: map[string][]int{"rdma": {0, 1}, "tcp": {3}}},
+		{Rank: 3, State: Silent},
+	}}
+	require.Equal(t, []string{"links: rdma from 0-1 to 2", "links: rdma from 2 to 0-1", "links: shm among ranks 0-1", "links: tcp from 0-2 to 3"}, w.linkLines())
+}

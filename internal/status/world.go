@@ -50,6 +50,8 @@ type Rank struct {
 	Epoch       uint64  `json:"epoch,omitempty"`
 	Groups      []Group `json:"groups,omitempty"`
 	Boundary    uint64  `json:"held_in_boundary,omitempty"` // it stands there until a newcomer is in
+
+	Links map[string][]int `json:"links,omitempty"` // the other ranks, by the transport of large data: shm, tcp or rdma
 }
 
 // Group is what a rank does in one group.

@@ -12,13 +12,14 @@ import (
 // Card is the part of a process's shared memory from which `serry status` reads who the process is and what its view is.
 type Card struct {
 	show       *probe.Show
+	mesh       *mesh.Mesh
 	world, key [16]byte
 	invite     string
 }
 
 // NewCard begins to write a card in the shared memory of a mesh.
 func NewCard(m *mesh.Mesh, world, key [16]byte, invite string) Card {
-	return Card{probe.NewShow(m.Shown(), m.Now()), world, key, invite}
+	return Card{probe.NewShow(m.Shown(), m.Now()), m, world, key, invite}
 }
 
 // On reports whether there is a card. A simulation has none.
@@ -60,6 +61,43 @@ func (c *Card) View(self fault.ID, in *fault.Install) {
 		}
 		x.Gone = missing(v, append(lostIn(in), x.Gone...))
 	})
+	c.showLinks()
+}
+
+func (c *Card) showLinks() {
+	c.show.Links(func(nonce [16]byte) string {
+		if p := c.mesh.Peer(nonce); p != nil {
+			return p.Bulk()
+		}
+		return ""
+	})
+}
+
+// Watch wraps a handler that is also a mesh.Refuser, to keep the card's transports current. It never wakes the event loop for that.
+func (c *Card) Watch(h mesh.Handler) mesh.Handler { return &linkWatcher{Handler: h, card: c} }
+
+type linkWatcher struct {
+	mesh.Handler
+	card *Card
+	due  time.Duration
+}
+
+// Linked implements mesh.Handler.
+func (w *linkWatcher) Linked(p *mesh.Peer) {
+	w.due = 0
+	w.Handler.Linked(p)
+}
+
+// Refused implements mesh.Refuser.
+func (w *linkWatcher) Refused(p *mesh.Peer, why error) { w.Handler.(mesh.Refuser).Refused(p, why) }
+
+// Tick implements mesh.Handler.
+func (w *linkWatcher) Tick(now time.Duration) time.Duration {
+	if now >= w.due {
+		w.due = now + time.Second
+		w.card.showLinks()
+	}
+	return w.Handler.Tick(now)
 }
 
 // missing is who has no process in a view and had one, with what is known of it.

@@ -53,6 +53,7 @@ type Gone struct {
 //	0      number of the last record; record (number & 1) is whole
 //	8      the clock that all processes of the host share, when this process's own was 0 (8)
 //	16     the Boundary in which its caller is held (8), 0: none; 24 since when, by its own clock (8)
+//	64     the transport of the link to each rank (1 each)
 //	4096   record 0, and at half of it all record 1: number (8), length (4), then
 //	       version (1), world (16), key (16), slot (4), incarnation (4), epoch (8), size (4), capacity (4),
 //	       change, why it is over, invitation (length (2) and bytes, each), members (4); for each: slot (4), incarnation (4),
@@ -208,6 +209,7 @@ type look struct {
 	zero     time.Duration // of the process's clock, on that of the host
 	boundary uint64
 	since    time.Duration
+	links    map[string][]int
 }
 
 // readCard reads the card of a process that may be writing it, or have been ended while it did.
@@ -240,6 +242,7 @@ func readCard(r *io.SectionReader) (l look, err error) {
 		}
 		l = look{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
 		l.Card, err = decodeCard(b[recordHead:][:size])
+		l.links = readLinks(r, l.Members)
 		return l, err
 	}
 	return l, errors.New("its status page changes too fast to be read")
