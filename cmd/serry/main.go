@@ -50,6 +50,8 @@ func root() *cobra.Command {
 		chaosCommand(),
 		replayCommand(),
 		statusCommand(),
+		topoCommand(),
+		doctorCommand(),
 		rendezvousCommand(),
 		metadataCommand(),
 		planCommand(),

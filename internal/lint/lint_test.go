@@ -23,7 +23,7 @@ const maxLines = 600
 // pure lists the packages without clock, lock, goroutine or I/O.
 var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/place", "internal/ops", "internal/wire",
 	"internal/dtype", "internal/slots", "internal/history", "internal/waitfor", "internal/status", "examples/moe/internal/sched",
-	"examples/moe/internal/sample", "internal/hardware"}
+	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}
@@ -141,9 +141,10 @@ func unsafeFiles(t *tree) (bad []string) {
 }
 
 func cgo(t *tree) (bad []string) {
+	allowed := []string{"bindings/c", "device/rdma", "cmd/serry/internal/topology"}
 	t.goFiles(func(f *file) {
-		if slices.Contains(f.imports(), "C") && f.dir() != "bindings/c" && f.dir() != "device/rdma" {
-			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in bindings/c and device/rdma`, f.path))
+		if slices.Contains(f.imports(), "C") && !slices.Contains(allowed, f.dir()) {
+			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in %s`, f.path, strings.Join(allowed, ", ")))
 		}
 	})
 	return bad

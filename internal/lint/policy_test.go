@@ -108,6 +108,8 @@ const policy = `
 	NONE < cmd/serry/internal/outfile, internal/progress < cmd/serry/internal/bench, cmd/serry/internal/chaos;
 	internal/progress < examples;
 	bindings, cmd/serry/internal/bench, internal/launch, cmd/serry/internal/chaos, cmd/serry/internal/sim < cmd;
+	internal/rails < cmd/serry/internal/topology < cmd;
+	internal/rails, transfer < cmd/serry/internal/doctor < cmd;
 	NONE < scripts, internal/lint, internal/broken, cmd/serry/internal/mutate;
 
 	# A concrete link is chosen in device, mesh, examples and tests, nowhere else.

@@ -1,0 +1,111 @@
+// Package checks holds the decisions of `serry doctor`: it turns facts about a host into findings and remedies. It is pure.
+package checks
+
+import (
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/serry-project/serry/internal/hardware"
+)
+
+// Level says how much a finding matters.
+type Level string
+
+// The levels.
+const (
+	OK      Level = "ok"
+	Note    Level = "note"    // worth knowing, and often intended
+	Warning Level = "warning" // serry runs, but slower or only up to some size
+	Failure Level = "failure" // serry does not run as configured
+)
+
+// Finding is the result of a check.
+type Finding struct {
+	Check  string `json:"check"`
+	Level  Level  `json:"level"`
+	Detail string `json:"detail"`
+	Fix    string `json:"fix,omitempty"`
+}
+
+// Unlimited is the value of a limit that is not set.
+const Unlimited = math.MaxUint64
+
+// Facts are what the checks know about a host and this process. Errors are texts, and empty if there is none.
+type Facts struct {
+	BadVariables, UnknownVariables []string
+
+	SharedMemoryError string
+	PtraceScope       int // of Yama; 0 without it
+	CMA               string
+
+	OpenFiles, AddressSpace, FileSize, Memlock uint64 // limits; 0 if they are unknown
+
+	FreeMemory  uint64
+	CgroupLimit bool // a cgroup, not the host, sets FreeMemory
+	Cores, CPUs int  // Cores is less than CPUs under a CPU quota
+
+	Address, AddressError string // at which other hosts would reach this one
+	LoopbackHostname      string // the host's name, if it resolves to loopback
+
+	RDMA RDMA
+}
+
+// RDMA are the facts about RDMA.
+type RDMA struct {
+	Forced, Off  bool
+	Absent       string // why nothing was examined
+	Problems     []string
+	MemlockError string
+	Devices      []hardware.NIC // all that sysfs lists
+	Ports        []Port         // those that serry uses
+
+	GPUs               int
+	PeerMemory, DMABuf bool
+}
+
+// Port is a port that serry uses. The fields from Address on are those of RoCE.
+type Port struct {
+	Name, Fabric string
+	Gbps         float64
+
+	Address, Subnet string
+	LinkLocal       bool
+	Interface       Interface
+}
+
+// Interface is the network interface of a RoCE port. Its Name is empty if it is not in this network namespace.
+type Interface struct {
+	Name                                        string
+	MTU                                         int
+	ARPIgnore, ARPAnnounce, ARPFilter, RPFilter int  // the effective values
+	Gateway                                     bool // a route through a gateway leaves by it
+	OwnTable                                    bool // a rule or a VRF routes by source address
+}
+
+// Run returns the findings of all checks.
+func Run(f Facts) []Finding {
+	return slices.Concat(variables(f), []Finding{sharedMemory(f), singleCopy(f)}, limits(f), address(f), rdma(f))
+}
+
+// Count returns the number of findings with a level.
+func Count(findings []Finding, level Level) (n int) {
+	for _, f := range findings {
+		if f.Level == level {
+			n++
+		}
+	}
+	return n
+}
+
+func size(bytes uint64) string {
+	switch {
+	case bytes == Unlimited:
+		return "unlimited"
+	case bytes >= 1<<30:
+		return fmt.Sprintf("%.1f GiB", float64(bytes)/(1<<30))
+	case bytes >= 1<<20:
+		return fmt.Sprintf("%d MiB", bytes>>20)
+	}
+	return fmt.Sprintf("%d KiB", bytes>>10)
+}

@@ -1,0 +1,15 @@
+//go:build !linux
+
+package doctor
+
+import (
+	"net/netip"
+
+	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
+)
+
+func readLimits(*checks.Facts) {}
+
+func kernelHasDMABuf() bool { return false }
+
+func interfaceOf(netip.Addr) (checks.Interface, string) { return checks.Interface{}, "" }
