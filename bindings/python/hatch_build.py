@@ -33,7 +33,7 @@ class Hook(BuildHookInterface):
         build = _module(Path(self.root, "src/serry/_build.py"))
         self.scratch = tempfile.TemporaryDirectory(prefix="serry-")
         out = Path(self.root, "src/serry") if version == "editable" else Path(self.scratch.name)
-        built = [self.library(bindings, out, policy), self.command(bindings, out)]
+        built = [self.library(bindings, out, policy), self.command(bindings, out, policy)]
         # Only the adapter depends on the version of Python. A wheel without one compiles it when the first group is made.
         python = "py3-none"
         try:
@@ -61,20 +61,17 @@ class Hook(BuildHookInterface):
         if shutil.which("go") is None:
             sys.exit("serry: Go is missing: install version 1.26 or later (https://go.dev/doc/install)")
         self.say("compiling libserry.so.0 (this takes a minute or more the first time)")
-        env = dict(os.environ)
-        if policy:
-            glibc = ".".join(policy.split("_")[1:])
-            env["CC"] = f"{sys.executable} -m ziglang cc -target {os.uname().machine}-linux-gnu.{glibc}"
-        done = subprocess.run([str(bindings / "c" / "build.sh"), str(out)], env=env, stdin=subprocess.DEVNULL)
+        done = subprocess.run([str(bindings / "c" / "build.sh"), str(out)], env=_cgo_environment(policy), stdin=subprocess.DEVNULL)
         if done.returncode != 0:
             sys.exit("serry: compiling libserry.so.0 failed: see the errors above")
         return out / "libserry.so.0"
 
-    def command(self, bindings: Path, out: Path) -> Path:
-        """Builds the serry command into the folder out. It is linked statically, so it meets every manylinux policy."""
+    def command(self, bindings: Path, out: Path, policy: str) -> Path:
+        """Builds the serry command into the folder out, with cgo, so that topo and doctor see the RDMA devices that the library uses."""
         self.say("compiling the serry command")
-        go = ["go", "build", "-trimpath", "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
-        if subprocess.run(go, cwd=bindings.parent, env=os.environ | {"CGO_ENABLED": "0"}, stdin=subprocess.DEVNULL).returncode != 0:
+        tags = ["-tags", "nonvml"] if policy else []  # zig does not take go-nvml's linker flags
+        go = ["go", "build", "-trimpath", *tags, "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
+        if subprocess.run(go, cwd=bindings.parent, env=_cgo_environment(policy), stdin=subprocess.DEVNULL).returncode != 0:
             sys.exit("serry: compiling the serry command failed: see the errors above")
         return out / "serry"
 
@@ -112,6 +109,14 @@ def _torch_outside_isolation() -> Path | None:
     done = subprocess.run([sys.executable, "-P", "-c", find], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
     origin = Path(done.stdout.rstrip("\n").rpartition("\n")[2])
     return origin.parent if done.returncode == 0 and origin.is_file() else None
+
+
+def _cgo_environment(policy: str) -> dict[str, str]:
+    env = os.environ | {"CGO_ENABLED": "1"}
+    if policy:
+        glibc = ".".join(policy.split("_")[1:])
+        env["CC"] = f"{sys.executable} -m ziglang cc -target {os.uname().machine}-linux-gnu.{glibc}"
+    return env
 
 
 def _module(path: Path) -> ModuleType:

@@ -114,7 +114,7 @@ def test_one_engine(start, kind):
     assert e.transfer_sync_write(e.name, x, managed, 6) == 0
     assert e.read_bytes_from_buffer(managed, 6) == "ab\0cé".encode()
     assert e.free_managed_buffer(managed, 1000) == 0
-    assert json.loads(e.get_local_topology())["cpu:0"] == [[], []]
+    assert json.loads(e.get_local_topology("none"))["cpu:0"] == [[], []]
     absent = f"127.0.0.1:{engines.free_port()}"
     assert [e.transfer_sync_write(absent, x, x, 1), e.transfer_submit_write(absent, x, x, 1)] == [-1, 0]
 

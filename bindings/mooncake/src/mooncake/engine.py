@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from . import _library
+from ._topology import local_topology
 
 __all__ = [
     "SUPPORT_CUDA",
@@ -177,8 +178,8 @@ class TransferEngine:
         return self._inner.handle if self._inner else 0
 
     def get_local_topology(self, device_name: str | None = None) -> str:
-        """Returns the topology matrix, which lists no RDMA device."""
-        return json.dumps({"cpu:0": [[], []]})
+        """Returns the topology matrix, as JSON: for each memory location, the preferred RDMA devices and the others."""
+        return local_topology(device_name)
 
     def warmup_efa_segment(self, segment_name: str) -> int:
         """Does nothing."""
