@@ -9,7 +9,8 @@ from mooncake.engine import TransferEngine
 
 
 def dump(*flags):
-    return subprocess.run([sys.executable, "-m", "mooncake.transfer_engine_topology_dump", *flags], capture_output=True, text=True, timeout=60)
+    command = [sys.executable, "-m", "mooncake.transfer_engine_topology_dump", *flags]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
 def test_dump_can_be_used_as_topology_file(tmp_path, monkeypatch):
