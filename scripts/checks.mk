@@ -121,6 +121,7 @@ check-pylong:
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
 	$(call pytest,50m,long,bindings/mooncake/tests)
+	$(call pytest,60m,long,bindings/vllm/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh

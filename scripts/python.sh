@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Leaves a Python with torch, serry and serry-mooncake in build/venv; a second call does only what has changed. Ends with 77 when
+# Leaves a Python with torch and serry's Python packages in build/venv; a second call does only what has changed. Ends with 77 when
 # this machine cannot have one, and with another code when something is wrong. The last line says what it was.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -48,7 +48,7 @@ sources() {
 wanted=$(sources | xargs -0 sha256sum | sha256sum)
 if [ "$(cat $venv/.ours 2>/dev/null)" != "$wanted" ]; then
 	rm -rf build/wheels $venv/.ours
-	for d in python mooncake; do
+	for d in python mooncake vllm; do
 		(cd bindings/$d && "$bin/python" -m hatchling build -t wheel -d ../../build/wheels)
 	done
 	"$bin/uv" pip install --quiet --offline --python "$bin/python" --no-deps --reinstall build/wheels/*.whl

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Leaves the wheels of serry and serry-mooncake in dist/, for every Linux of manylinux_2_28, and tries them in a new virtual
+# Leaves the wheels of serry, serry-mooncake and serry-vllm in dist/, for every Linux of manylinux_2_28, and tries them in a new virtual
 # environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -27,6 +27,7 @@ export PATH=$bin:$PATH # auditwheel looks there for patchelf
 rm -rf dist
 auditwheel repair --only-plat --plat "${policy}_$(uname -m)" --exclude 'libc10*' --exclude 'libtorch*' --wheel-dir dist "$scratch"/serry-*.whl
 (cd bindings/mooncake && python -m hatchling build -t wheel -d ../../dist)
+(cd bindings/vllm && python -m hatchling build -t wheel -d ../../dist)
 
 say "testing the wheels in a new virtual environment ..."
 torch=$(sed -n 's/^dev = \["\(torch==[^"]*\)".*/\1/p' bindings/python/pyproject.toml)
@@ -37,7 +38,7 @@ cd "$scratch"
 env -u PYTHONPATH "$scratch/venv/bin/python" - <<'PY'
 import tempfile
 
-import serry, torch, torch.distributed as dist
+import serry, serry_vllm, torch, torch.distributed as dist
 from mooncake import engine, pg
 
 with tempfile.TemporaryDirectory() as d:
@@ -47,7 +48,7 @@ with tempfile.TemporaryDirectory() as d:
     assert t.tolist() == [1, 1, 1, 1]
     dist.destroy_process_group()
 assert engine.TransferEngine().initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
-print("wheels: both packages import, all_reduce works with one rank, and an engine starts")
+print("wheels: the packages import, all_reduce works with one rank, and an engine starts")
 PY
 "$scratch/venv/bin/serry" version
 cd - >/dev/null

@@ -26,6 +26,7 @@ def _needs_torch_interface() -> bool:
 
 
 if TYPE_CHECKING or _needs_torch_interface():
+    from . import ep
     from ._backend import Options, register
     from ._control import (
         Event,
@@ -67,6 +68,7 @@ __all__ = [
     "active_ranks",
     "boundary",
     "ddp_hook",
+    "ep",
     "epoch",
     "events",
     "failure",

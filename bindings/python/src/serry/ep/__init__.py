@@ -1,0 +1,16 @@
+"""Expert parallelism for torch: dispatch and combine with DeepEP's call shapes, over a group that survives the loss of ranks.
+
+::
+
+    buffer = serry.ep.Buffer(group, num_experts=64, replicas=2, on_failure="rerun")
+    out, handle = buffer.run(x, topk_idx, topk_weights, experts)
+
+Tensors must be in host memory. docs/ep-torch.md is the manual.
+"""
+
+from ._buffer import Buffer, Policy
+from ._errors import Rerun, StepFailed
+from ._handle import Handle
+from ._kernels import Config, EventOverlap
+
+__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "Policy", "Rerun", "StepFailed"]

@@ -1,0 +1,174 @@
+"""The serry_ep_* part of serry.h for ctypes. Each call releases the GIL."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+from ctypes import POINTER, c_char, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
+from pathlib import Path
+from typing import Any
+
+import torch
+
+RERUN, FAIL, CONTINUE = range(3)
+BY_EXPERT, PADDED, PER_RANK = range(3)
+FP8, FP8_ROUND_SCALES = 1, 2
+DTYPES = {torch.float32: 1, torch.bfloat16: 2, torch.float16: 3}
+
+_Ranks = c_uint64 * 16
+_MAX_EXTRA = 8
+
+
+def _fields(kind: Any, names: str) -> list[tuple[str, Any]]:
+    return [(name, kind) for name in names.split()]
+
+
+class _Sized(ctypes.Structure):
+    """A struct that begins with its size."""
+
+    _fields_ = [("size", c_uint32)]
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(ctypes.sizeof(self), **fields)
+
+
+class Error(_Sized):
+    _fields_ = [
+        *_fields(c_int32, "code rank peer op reserved"),
+        *_fields(c_uint64, "sequence epoch"),
+        ("lost", _Ranks),
+        ("text", c_char * 1024),
+    ]
+
+
+class Result(_Sized):
+    _fields_ = [("peer", c_int32), *_fields(c_uint64, "sequence epoch"), ("active", _Ranks)]
+
+
+class Info(_Sized):
+    _fields_ = [*_fields(c_uint32, "joined local_experts reserved"), ("active", _Ranks)]
+
+
+class Config(_Sized):
+    _fields_ = [
+        *_fields(c_uint32, "dtype experts top_k hidden max_tokens max_rows align steps replicas"),
+        ("placement", c_void_p),
+        *_fields(c_uint32, "places strict renormalise joining policy layout fp8 reserved extra_bytes"),
+        ("further_extra_bytes", c_uint32 * (_MAX_EXTRA - 1)),
+        *_fields(c_uint32, "block_rows combine_only"),
+    ]
+
+
+class Batch(_Sized):
+    _fields_ = [
+        ("tokens", c_uint32),
+        *_fields(c_void_p, "x experts weights scales extra"),
+        ("further_extra", c_void_p * (_MAX_EXTRA - 1)),
+        ("routing", c_uint64),
+        ("experts64", c_void_p),
+        ("invalid", c_char_p),
+    ]
+
+
+class Rows(_Sized):
+    _fields_ = [
+        ("rows", c_uint32),
+        *_fields(c_void_p, "x blocks"),
+        *_fields(c_uint32, "block_count reserved"),
+        *_fields(c_void_p, "expert source token scales extra"),
+        ("further_extra", c_void_p * (_MAX_EXTRA - 1)),
+        ("counts", c_void_p),
+        ("local_experts", c_uint64),
+        *_fields(c_void_p, "top_k_experts top_k_weights choice"),
+    ]
+
+
+class Output(_Sized):
+    _fields_ = [("reserved", c_uint32), *_fields(c_void_p, "y missing lost_mass missing_experts")]
+
+
+_handle = POINTER(c_uint64)
+
+#: The arguments between the handle and the error.
+_FUNCTIONS: dict[str, list[Any]] = {
+    "new": [POINTER(Config), _handle],
+    "derive": [POINTER(Config), _handle],
+    "set_timeout": [c_int64],
+    "describe": [POINTER(Info), c_void_p, c_uint32],
+    "count": [c_uint32, c_void_p, c_void_p, c_void_p, c_void_p],
+    "close": [],
+    "dispatch": [POINTER(Batch), _handle],
+    "reserve": [POINTER(Rows)],
+    "receive": [POINTER(Rows)],
+    "check": [],
+    "keep_rows": [c_void_p, _handle],
+    "keep_routing": [_handle],
+    "output_rows": [POINTER(c_void_p)],
+    "combine_weighted": [c_void_p, c_void_p],
+    "result": [POINTER(Output), POINTER(Result)],
+    "fail": [c_char_p],
+}
+
+
+@functools.cache
+def load() -> ctypes.CDLL:
+    """Returns libserry.so.0, which the torch adapter has loaded already."""
+    library = ctypes.CDLL(str(Path(__file__).parents[1] / "libserry.so.0"))
+    for name, arguments in _FUNCTIONS.items():
+        function = getattr(library, f"serry_ep_{name}")
+        function.restype, function.argtypes = c_int, [c_uint64, *arguments, POINTER(Error)]
+    for name in "release", "free_rows", "free_routing":
+        function = getattr(library, f"serry_ep_{name}")
+        function.restype, function.argtypes = None, [c_uint64]
+    return library
+
+
+def mask(words: Any) -> int:
+    """Returns a set of ranks as a number whose bit r is rank r."""
+    return int.from_bytes(words, "little")
+
+
+def pointer(tensor: torch.Tensor | None) -> int | None:
+    """Returns the address of a contiguous tensor, and NULL for None."""
+    return None if tensor is None else int(tensor.data_ptr())
+
+
+class Owned:
+    """A handle of the library that is freed with this object."""
+
+    __slots__ = ("_free", "value")
+
+    def __init__(self, value: int, free: Any) -> None:
+        self.value, self._free = value, free
+
+    def __del__(self) -> None:
+        self._free(self.value)
+
+
+class _Memory(ctypes.Array[c_char]):
+    """Memory of any length. ctypes would make a class for each length, which takes longer than a small step."""
+
+    _type_, _length_ = c_char, 1 << 46
+    owner: Owned
+
+
+def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None) -> torch.Tensor:
+    """Returns a tensor over the library's memory. The owner lives as long as the tensor's storage."""
+    if not address or owner is None or 0 in shape:
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    memory = _Memory.from_address(address)
+    memory.owner = owner
+    return torch.frombuffer(memory, dtype=dtype, count=math.prod(shape)).resize_(shape)
+
+
+def copy(tensor: torch.Tensor, address: int | None) -> torch.Tensor:
+    """Fills a contiguous tensor from the library's memory, and returns it."""
+    if address:
+        ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
+    return tensor
+
+
+def integers(address: int | None, count: int) -> list[int]:
+    """Returns an array of int32_t as a list."""
+    return memoryview(ctypes.string_at(address, 4 * count)).cast("i").tolist() if address else []

@@ -1,0 +1,111 @@
+"""Gradients. The backward pass of a dispatch is a combine with the same routing, and that of a combine is a dispatch.
+
+The exchanges have run, or started, before these functions put their results into the graph.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from ._handle import Handle
+
+_Gradients = tuple[torch.Tensor | None, ...]
+
+
+class _Attach(torch.autograd.Function):  # type: ignore[misc]
+    """Makes finished tensors the outputs of a node with a given backward function."""
+
+    @staticmethod
+    def forward(ctx: Any, backward: Callable[..., _Gradients], outputs: _Gradients, saved: _Gradients, *_: Any) -> _Gradients:
+        ctx.gradients = backward
+        ctx.save_for_backward(*saved)
+        return tuple(None if t is None else t.detach() for t in outputs)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> _Gradients:
+        if torch.is_grad_enabled():
+            raise RuntimeError("serry.ep: dispatch and combine can be differentiated only once; do not pass create_graph=True")
+        return None, None, None, *ctx.gradients(*ctx.saved_tensors, *gradients)
+
+
+def wanted(*tensors: torch.Tensor | None) -> bool:
+    """Reports whether a call with these inputs belongs in the graph."""
+    return bool(torch.is_grad_enabled()) and any(t is not None and t.requires_grad for t in tensors)
+
+
+def dispatched(
+    handle: Handle, x: torch.Tensor, weights: torch.Tensor | None, rows: torch.Tensor, row_weights: torch.Tensor | None
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Returns the received rows and weights as functions of x and weights."""
+    x_wanted, weights_wanted, renormalise = wanted(x), wanted(weights), handle._step.shape.renormalise
+    local = handle._local_choices
+
+    def backward(weights: torch.Tensor | None, to_rows: torch.Tensor, to_row_weights: torch.Tensor, _: torch.Tensor) -> _Gradients:
+        to_x = handle._sum(to_rows)[0] if x_wanted else None
+        if not weights_wanted:
+            return to_x, None
+        to_weights, outcome = handle._sum(_by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
+        return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
+
+    rows, row_weights, handle._link = _Attach.apply(backward, (rows, row_weights, torch.empty(0)), (weights,), x, weights)
+    return rows, row_weights
+
+
+def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
+    """Returns the result of a combine without weights as a function of the rows."""
+    padding = handle._padding()
+
+    def backward(to_out: torch.Tensor) -> _Gradients:
+        to_rows = handle._send(to_out)[0]
+        return to_rows if padding is None else to_rows.masked_fill_(padding[:, None], 0), None
+
+    link, handle._link = handle._link, None
+    return _Attach.apply(backward, (out,), (), rows, link)[0]
+
+
+def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
+    """Returns the result of a weighted combine as a function of the rows and the weights."""
+    weights_wanted, renormalise = wanted(weights), handle._step.shape.renormalise
+
+    def backward(rows: torch.Tensor, weights: torch.Tensor, to_out: torch.Tensor) -> _Gradients:
+        assert handle._choice is not None
+        missing = handle.missing_experts
+        to_sums, all_weights = handle._send(to_out, (_renormalised(handle, weights, missing) if renormalise else weights).contiguous())
+        valid = (handle._choice >= 0).nonzero()[:, 0]
+        to_sums, flat = to_sums[valid].float(), rows.flatten(end_dim=-2)
+        to_rows = torch.zeros_like(flat)
+        to_rows[valid] = (to_sums * all_weights[valid, handle._choice[valid], None]).to(rows.dtype)
+        to_weights = None
+        if weights_wanted:
+            products = torch.zeros(len(flat), dtype=torch.float32).index_put_((valid,), (to_sums * flat[valid].float()).sum(1))
+            to_weights = handle._sum(_by_choice(handle, products))[0]
+            if renormalise:
+                to_weights = _through_renormalisation(handle, weights, missing, to_weights)
+        return to_rows.view(rows.shape), to_weights, None
+
+    link, handle._link = handle._link, None
+    return _Attach.apply(backward, (out,), (rows, weights), rows, weights, link)[0]
+
+
+def _by_choice(handle: Handle, values: torch.Tensor) -> torch.Tensor:
+    """Puts one value for each row into the column of its choice, so that a combine gives [tokens, top_k]."""
+    assert handle._choice is not None
+    return values[:, None].where(handle._choice[:, None] == torch.arange(handle.topk_idx.shape[1]), 0)
+
+
+def _renormalised(handle: Handle, weights: torch.Tensor, missing_experts: torch.Tensor) -> torch.Tensor:
+    """Returns the weights that the library applies under the policy "renormalise"."""
+    named = handle.topk_idx >= 0
+    live = weights.where(named & (missing_experts < 0), 0)
+    all_sum, live_sum = weights.where(named, 0).sum(1, keepdim=True), live.sum(1, keepdim=True)
+    scaled = (missing_experts >= 0).any(1, keepdim=True) & (live_sum != 0)
+    return torch.where(scaled, live * all_sum / live_sum.where(scaled, 1), live)
+
+
+def _through_renormalisation(handle: Handle, weights: Any, missing_experts: torch.Tensor, gradient: torch.Tensor) -> torch.Tensor:
+    with torch.enable_grad():
+        weights = weights.detach().requires_grad_()
+        return torch.autograd.grad(_renormalised(handle, weights, missing_experts), weights, gradient)[0]

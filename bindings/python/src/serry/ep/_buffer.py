@@ -1,0 +1,599 @@
+"""The public calls: they check their arguments, run a step on the channel, and give the results DeepEP's shapes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Literal
+
+import torch
+from torch.distributed import DistBackendError
+
+from ..errors import ranks_of
+from . import _abi, _autograd, _checks, _rows, _world
+from ._abi import pointer
+from ._channel import Channel, Settings, Shape, State, Step
+from ._errors import Rerun
+from ._handle import Handle
+from ._kernels import Config, EventOverlap, KernelSettings
+
+Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
+Tokens = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
+"""Rows, or rows in FP8 with one scale for every 128 channels."""
+Hook = Callable[[], None]
+
+_POLICIES = {"fail": _abi.FAIL, "rerun": _abi.RERUN, "drop": _abi.CONTINUE, "renormalise": _abi.CONTINUE, "renormalize": _abi.CONTINUE}
+
+
+class Buffer(KernelSettings):
+    """Dispatch and combine over a process group. All ranks make the same calls in the same order, from one thread at a time.
+
+    Bad input on one rank raises :class:`StepFailed` on all, and the next step works. The arguments that size DeepEP's memory, tune
+    its kernels or choose its streams are accepted without effect.
+
+    Args:
+        group: a process group of any backend; None is the default one. Only a group of the backend serry admits replacements.
+        on_failure: what happens to a step in which a rank is lost. "fail" raises :class:`serry.RankLost`. "rerun" raises
+            :class:`Rerun`, on which :meth:`run` repeats the step. "drop" finishes without the rank's experts, and "renormalise" also
+            scales the other weights of their tokens to the same sum.
+        strict: fail a step that needs an expert without a live replica, instead of leaving the expert out. For "fail" and "rerun".
+        num_experts: for the calls that do not get it.
+        replicas: on how many ranks each expert is, if there is no placement.
+        placement: the expert in each slot of each rank, [ranks, slots] or flat as EPLB gives it; -1 is an empty slot.
+        device: where the tensors are. Only the CPU is supported.
+        stream: the stream on which to communicate; None is the current one.
+    """
+
+    def __init__(
+        self,
+        group: Any = None,
+        num_nvl_bytes: int = 0,
+        num_rdma_bytes: int = 0,
+        low_latency_mode: bool = False,
+        num_qps_per_rank: int = 0,
+        allow_nvlink_for_low_latency_mode: bool = True,
+        allow_mnnvl: bool = False,
+        explicitly_destroy: bool = False,
+        enable_shrink: bool = False,
+        *,
+        on_failure: Policy | None = None,
+        strict: bool = False,
+        num_experts: int | None = None,
+        replicas: int = 1,
+        placement: Any = None,
+        device: torch.device | str = "cpu",
+        stream: Any = None,
+    ) -> None:
+        backend, self._own_world = _world.backend_of(group)
+        self._channel = Channel(backend)
+        self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
+        self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
+        self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
+        self.device, self.stream = torch.device("cpu"), stream
+        self.num_experts: int | None = None
+        self._renormalise = self.on_failure in ("renormalise", "renormalize")
+        self._local: dict[int, list[int]] = {}
+        alone = bool(self._channel.info().joined)  # a replacement: the others are in their steps, and compare their settings there
+        try:
+            try:
+                if not isinstance(self.on_failure, str) or self.on_failure not in _POLICIES:
+                    raise ValueError(f'on_failure must be "fail", "rerun", "drop" or "renormalise", but is {on_failure!r}')
+                if strict and _POLICIES[self.on_failure] == _abi.CONTINUE:
+                    raise ValueError(f'strict needs on_failure "fail" or "rerun", but that is "{self.on_failure}"')
+                if str(device).partition(":")[0] != "cpu":
+                    raise ValueError(f"device must be cpu, but is {device}: serry moves host memory only")
+                self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict)))
+                self._place(placement, replicas, num_experts)
+            except ValueError as error:
+                if alone:
+                    raise
+                self._refuse(error)
+            if not alone:
+                self._agree()
+        except ValueError:
+            if not alone:
+                with contextlib.suppress(DistBackendError):
+                    self.destroy()
+            raise
+
+    def destroy(self) -> None:
+        """Returns the buffer's memory. All active ranks call it together. Tensors that it has returned stay valid."""
+        try:
+            self._channel.close()
+        finally:
+            if self._own_world:
+                self._channel.backend.shutdown()
+
+    def synchronize(self) -> None:
+        """Ends the steps that are in flight, as :func:`serry.boundary` needs. All ranks call it together. Handles stay valid."""
+        self._channel.drain()
+
+    def set_timeout(self, timeout: float | timedelta | None) -> None:
+        """Sets how many seconds a rank may be late in a dispatch or combine before it is evicted. None: the timeout of the group."""
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if seconds is not None and not seconds > 0:
+            raise ValueError(f"serry.ep: timeout must be positive or None, but is {timeout!r}")
+        self._channel.set_timeout(0 if seconds is None else max(1, int(min(seconds, 1e9) * 1e9)))
+
+    # Placement.
+
+    def set_placement(self, placement: Any = None, *, replicas: int = 1, num_experts: int | None = None) -> None:
+        """Changes where the experts are. All ranks call it between the same two dispatches; steps in flight keep their placement.
+
+        It moves no weights. If it raises, the placement is as before. It is also needed after the group has grown.
+        """
+        before = self._channel.settings, self.num_experts, self.group_size
+        try:
+            try:
+                self._place(placement, replicas, self.num_experts if num_experts is None else num_experts)
+            except ValueError as error:
+                self._refuse(error)
+            self._agree()
+        except ValueError:
+            settings, self.num_experts, self.group_size = before
+            self._channel.configure(settings)
+            self._local.clear()
+            raise
+
+    def _place(self, placement: Any, replicas: Any, num_experts: Any) -> None:
+        self.group_size = self._channel.backend.ranks
+        slots = None if placement is None else _checks.placement(placement, self.group_size)
+        if num_experts is None and slots is not None:
+            num_experts = int(slots.max()) + 1
+        self.num_experts = None if num_experts is None else _checks.number("num_experts", num_experts, 1, _checks.MAX_EXPERTS)
+        replicas = _checks.number("replicas", replicas, 1, self.group_size)
+        self._channel.configure(self._channel.settings._replace(replicas=replicas, placement=slots))
+        self._local.clear()
+        try:
+            self._channel.layer(Shape(experts=self.num_experts or 1))
+        except ValueError as error:
+            raise ValueError(f"placement is not valid: {_reason(error)}") from None
+
+    def _agree(self) -> None:
+        self._channel.agree(Shape(experts=self.num_experts or 1, renormalise=self._renormalise))
+
+    def local_experts(self, num_experts: int | None = None) -> list[int]:
+        """Returns the experts of this rank, ascending and each once. Received rows and counts are in this order."""
+        experts = self._experts(num_experts)
+        if experts not in self._local:
+            self._local[experts] = self._channel.local_experts(experts)
+        return list(self._local[experts])
+
+    def active_ranks(self) -> tuple[int, ...]:
+        """Returns the ranks that the next step starts with."""
+        return ranks_of(_abi.mask(self._channel.info().active))
+
+    def _experts(self, num_experts: Any) -> int:
+        """Returns the number of experts of a call."""
+        if self._channel.backend.ranks != self.group_size:
+            raise ValueError(f"the group has grown to {self._channel.backend.ranks} ranks: call set_placement on the earlier ranks")
+        experts = _checks.number("num_experts", self.num_experts if num_experts is None else num_experts, 1, _checks.MAX_EXPERTS)
+        if self.num_experts not in (None, experts):
+            raise ValueError(f"num_experts is {experts}, but the buffer has {self.num_experts}")
+        return experts
+
+    def _refuse(self, error: ValueError) -> Any:
+        self._channel.refuse(_reason(error))
+
+    # One row for each token and rank, or for each token and expert.
+
+    def get_dispatch_layout(
+        self,
+        topk_idx: torch.Tensor,
+        num_experts: int | None = None,
+        previous_event: EventOverlap | None = None,
+        async_finish: bool = False,
+        allocate_on_comm_stream: bool = False,
+    ) -> tuple[torch.Tensor, None, torch.Tensor, torch.Tensor, EventOverlap]:
+        """Says where the tokens will go. It waits for no rank, unless its input is bad: that fails the others' next dispatch.
+
+        Returns:
+            num_tokens_per_rank (int32 [ranks]), None, num_tokens_per_expert (int32 [experts]), is_token_in_rank (bool [tokens, ranks])
+            and an event.
+        """
+        try:
+            ids, experts = _checks.topk_idx(topk_idx, "tokens"), self._experts(num_experts)
+            per_rank, per_expert = (torch.empty(n, dtype=torch.int32, device="cpu") for n in (self.group_size, experts))
+            in_rank = torch.empty((len(ids), self.group_size), dtype=torch.bool, device="cpu")
+            layer = self._channel.layer(Shape(experts=experts, top_k=ids.shape[1]))
+            try:
+                self._channel.call(
+                    self._channel.library.serry_ep_count, layer, len(ids), *map(pointer, (ids, per_rank, per_expert, in_rank))
+                )
+            except ValueError as error:
+                raise ValueError(f"topk_idx is out of range: {_reason(error)}") from None
+        except ValueError as error:
+            self._refuse(error)
+        return per_rank, None, per_expert, in_rank, EventOverlap()
+
+    def dispatch(
+        self,
+        x: Tokens,
+        handle: Handle | None = None,
+        num_tokens_per_rank: torch.Tensor | None = None,
+        num_tokens_per_rdma_rank: torch.Tensor | None = None,
+        is_token_in_rank: torch.Tensor | None = None,
+        num_tokens_per_expert: torch.Tensor | None = None,
+        topk_idx: torch.Tensor | None = None,
+        topk_weights: torch.Tensor | None = None,
+        expert_alignment: int = 1,
+        num_worst_tokens: int = 0,
+        config: Config | None = None,
+        previous_event: EventOverlap | None = None,
+        async_finish: bool = False,
+        allocate_on_comm_stream: bool = False,
+        *,
+        num_experts: int | None = None,
+        do_expand: bool = False,
+    ) -> tuple[Tokens, torch.Tensor | None, torch.Tensor | None, list[int] | None, Handle, EventOverlap]:
+        """Sends each token once to each rank that computes any of its experts. Rows arrive in the order (source rank, token).
+
+        Args:
+            x: [tokens, hidden], or a pair of float8_e4m3fn rows and their scales, whose combine takes bfloat16.
+            handle: of an earlier dispatch, in place of topk_idx: the rows arrive in the same order as then.
+            topk_idx: [tokens, top_k]; -1 is no expert. Without it, is_token_in_rank says where the tokens go.
+            num_worst_tokens: if not 0, the outputs are padded to so many rows.
+            do_expand: give one row for each token and expert, grouped by expert and padded with zeros to expert_alignment.
+
+        Returns:
+            The rows; their experts as indexes into :meth:`local_experts`, with -1 for those of other ranks (None with do_expand);
+            their weights ([rows] with do_expand); the number of rows for each local expert, rounded up to expert_alignment; the
+            handle; and an event. With a handle, the second to fourth are None.
+        """
+        if handle is not None:
+            return self._dispatch_again(x, handle, topk_idx, topk_weights), None, None, None, handle, EventOverlap()
+        try:
+            rows, scales = _checks.tokens(x)
+            if num_experts is None and num_tokens_per_expert is not None:
+                num_experts = len(_checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, "experts"))
+            experts = self._experts(num_experts)
+            by_rank = topk_idx is None and is_token_in_rank is not None and not do_expand
+            ids = self._one_expert_per_rank(is_token_in_rank, len(rows), experts) if by_rank else _checks.topk_idx(topk_idx, len(rows))
+            weights = None if topk_weights is None else _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape)
+            align, worst = (
+                _checks.number("expert_alignment", expert_alignment, 1, 1 << 20),
+                _checks.number("num_worst_tokens", num_worst_tokens, 0),
+            )
+            shape = _rows.shape_of(_abi.PER_RANK, rows, scales, experts, ids.shape[1], self._renormalise)
+            if do_expand and self._renormalise:
+                raise ValueError('do_expand does not work with on_failure="renormalise": use run, which weights the rows at their source')
+            if do_expand:
+                shape = shape._replace(layout=_abi.BY_EXPERT, align=align, extra_bytes=0 if weights is None else 4 * ids.shape[1])
+            self._channel.layer(shape)
+        except ValueError as error:
+            self._refuse(error)
+        handle = self._start(shape, rows, scales, ids, weights)
+        got = handle._receive()
+        if 0 < worst < got.rows:
+            self._channel.retire(before=handle._step)
+            handle._step.fail(f"num_worst_tokens is {worst}, but {got.rows} rows have arrived")
+        received, received_scales = _rows.received(handle, zero_padding=True)
+        counts = _abi.integers(got.counts, got.local_experts)
+        local_ids, row_weights = _rows.choices(handle, weights is not None)
+        if scales is None and _autograd.wanted(rows, weights):
+            handle._local_choices = None if local_ids is None else local_ids >= 0
+            received, row_weights = _autograd.dispatched(handle, rows, weights, received, row_weights)
+        handle._worst_rows = worst
+        counts = [] if worst else [-(-n // align) * align for n in counts]
+        local_ids, row_weights = None if by_rank else _rows.pad(local_ids, worst, -1), _rows.pad(row_weights, worst)
+        return (
+            _rows.pair(_rows.pad(received, worst), _rows.pad(received_scales, worst)),
+            local_ids,
+            row_weights,
+            counts,
+            handle,
+            EventOverlap(),
+        )
+
+    def _one_expert_per_rank(self, is_token_in_rank: Any, tokens: int, experts: int) -> torch.Tensor:
+        """Returns expert ids that send each token to the given ranks."""
+        wanted = _checks.tensor("is_token_in_rank", is_token_in_rank, (torch.bool,), tokens, self.group_size)
+        settings = self._channel.settings
+        if settings.placement is not None or settings.replicas > 1 or experts < self.group_size:
+            raise ValueError("topk_idx is needed: is_token_in_rank alone works only if every rank has experts and none is replicated")
+        return torch.where(wanted, (torch.arange(self.group_size) * experts + self.group_size - 1) // self.group_size, -1)
+
+    def _start(
+        self, shape: Shape, rows: torch.Tensor, scales: torch.Tensor | None, ids: torch.Tensor, weights: torch.Tensor | None = None
+    ) -> Handle:
+        batch = _abi.Batch(tokens=rows.shape[0], x=pointer(rows), scales=pointer(scales), experts64=pointer(ids))
+        if weights is not None:
+            batch.weights, batch.extra = (None, pointer(weights)) if shape.extra_bytes else (pointer(weights), None)
+        return Handle(self._channel, self._channel.start(shape, batch), ids)
+
+    def _dispatch_again(self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any) -> Tokens:
+        try:
+            if topk_idx is not None or topk_weights is not None:
+                raise ValueError("topk_idx and topk_weights must be None if handle is given")
+            old = self._own(handle, padded=False)._step.shape
+            if handle._routing is None:
+                raise ValueError("handle is stale: its dispatch has failed")
+            rows, scales = _checks.tokens(x, handle._step.tokens)
+            shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)._replace(
+                align=old.align
+            )
+            self._channel.layer(shape)
+        except ValueError as error:
+            self._refuse(error)
+        handle._step = handle._restart(shape, x=pointer(rows), scales=pointer(scales))
+        received, received_scales = _rows.received(handle, zero_padding=True)
+        if scales is None and _autograd.wanted(rows):
+            received = _autograd.dispatched(handle, rows, None, received, None)[0]
+        return _rows.pair(_rows.pad(received, handle._worst_rows), _rows.pad(received_scales, handle._worst_rows))
+
+    def _own(self, handle: Any, padded: bool) -> Handle:
+        if not isinstance(handle, Handle) or handle._channel is not self._channel:
+            raise ValueError(f"handle must come from a dispatch of this buffer, but is a {type(handle).__name__} that does not")
+        if (handle._step.shape.layout == _abi.PADDED) != padded:
+            raise ValueError(f"handle must come from {'low_latency_dispatch' if padded else 'dispatch'}")
+        return handle
+
+    def _before_combine(self, handle: Any, padded: bool) -> Handle:
+        """Checks a handle, and waits for its rows if their hook was not called."""
+        try:
+            step = self._own(handle, padded)._step
+            if (step.combined or step.error is not None) and self._channel.uncombined():
+                raise ValueError("handle is stale: its step is over, and a later dispatch is waiting for its combine")
+        except ValueError as error:
+            self._channel.refuse_combine(_reason(error))
+        step.complete()
+        checked: Handle = handle
+        return checked
+
+    def _refuse_combine(self, step: Step, error: BaseException | str) -> Any:
+        if step.state != State.RECEIVED:
+            self._channel.refuse(_reason(error))
+        self._channel.retire(before=step)
+        step.fail(_reason(error))
+
+    def combine(
+        self,
+        x: torch.Tensor,
+        handle: Handle,
+        topk_weights: torch.Tensor | None = None,
+        bias: torch.Tensor | tuple[torch.Tensor, torch.Tensor] | None = None,
+        config: Config | None = None,
+        previous_event: EventOverlap | None = None,
+        async_finish: bool = False,
+        allocate_on_comm_stream: bool = False,
+    ) -> tuple[torch.Tensor, torch.Tensor | None, EventOverlap]:
+        """Adds the rows of each token at its source, in float32 and without weights: the caller has applied them.
+
+        Args:
+            x: one row for each received row. If it is the received tensor itself, it is not copied, and must not be written afterwards.
+            topk_weights: float32 [rows, top_k], to be summed in the same way.
+            bias: one or two tensors [tokens, hidden], to be added to the result.
+
+        Returns:
+            [tokens, hidden], the summed topk_weights or None, and an event.
+        """
+        step = self._before_combine(handle, padded=False)._step
+        shape, count = step.shape, handle._rows[0]
+        try:
+            rows = _checks.tensor("x", x, (shape.dtype,), handle._worst_rows or count, shape.hidden)
+            if topk_weights is not None:
+                topk_weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, len(rows), shape.top_k)[:count]
+            given = bias if isinstance(bias, tuple | list) else (bias,)
+            biases = [_checks.tensor("bias", b, (shape.dtype,), step.tokens, shape.hidden) for b in given if b is not None]
+        except ValueError as error:
+            self._refuse_combine(step, error)
+        rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
+        out = torch.empty((step.tokens, shape.hidden), dtype=shape.dtype, device="cpu")
+        step.combine(rows, handle._ones())
+        handle._outcome = step.result(out)
+        if _autograd.wanted(rows, handle._link):
+            out = _autograd.summed(handle, rows, out)
+        weights = None if topk_weights is None else handle._sum(topk_weights)[0]
+        if _autograd.wanted(topk_weights):
+            weights = _autograd.summed(handle, topk_weights, weights)
+        if biases:
+            out = sum(biases, out.float()).to(shape.dtype)
+        return out, weights, EventOverlap()
+
+    # A block of fixed size for each expert.
+
+    def low_latency_dispatch(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        num_max_dispatch_tokens_per_rank: int,
+        num_experts: int | None = None,
+        cumulative_local_expert_recv_stats: torch.Tensor | None = None,
+        dispatch_wait_recv_cost_stats: torch.Tensor | None = None,
+        use_fp8: bool = True,
+        round_scale: bool = False,
+        use_ue8m0: bool = False,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+        *,
+        rows_per_expert: int | None = None,
+    ) -> tuple[Tokens, torch.Tensor, Handle, EventOverlap, Hook | None]:
+        """Sends each token to each of its experts. An expert's rows arrive in the order (source rank, token).
+
+        Args:
+            cumulative_local_expert_recv_stats: int32 [local experts], to which the counts are added.
+            use_fp8: cast the rows to float8_e4m3fn, with one float32 scale for every 128 channels.
+            round_scale: round the scales up to powers of two. use_ue8m0 then packs their exponents, four to an int32.
+            return_recv_hook: return without waiting for the other ranks. The outputs are valid once the hook has been called.
+            rows_per_expert: the size of each block, if not ranks * num_max_dispatch_tokens_per_rank.
+
+        Returns:
+            [local experts, ranks * num_max_dispatch_tokens_per_rank, hidden], with its scales if use_fp8; int32 [local experts], the
+            number of rows at the start of each block; the handle; an event; and the hook or None. Padding is not initialised and takes
+            no memory, unless x requires a gradient: then it is zero.
+        """
+        stats = cumulative_local_expert_recv_stats
+        try:
+            rows = _checks.tokens(_checks.tensor("x", x, _abi.DTYPES, "tokens", "hidden"))[0]
+            (count, hidden), experts = rows.shape, self._experts(num_experts)
+            ids, local = _checks.topk_idx(topk_idx, count), len(self._local.get(experts) or self.local_experts(experts))
+            limit = _checks.number("num_max_dispatch_tokens_per_rank", num_max_dispatch_tokens_per_rank, 1)
+            block = limit * self.group_size if rows_per_expert is None else _checks.number("rows_per_expert", rows_per_expert, 1)
+            _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * block, 0)
+            differentiable, groups = _autograd.wanted(rows), _checks.scales_of(hidden)
+            if count > limit:
+                raise ValueError(f"x has too many tokens: {count}, but num_max_dispatch_tokens_per_rank is {limit}")
+            if stats is not None:
+                _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, local)
+            if dispatch_wait_recv_cost_stats is not None:
+                raise ValueError("dispatch_wait_recv_cost_stats is not supported")
+            if use_fp8 and differentiable:
+                raise ValueError("x requires a gradient, which FP8 does not have: pass use_fp8=False or x.detach()")
+            if use_ue8m0 and not (use_fp8 and round_scale and groups % 4 == 0):
+                raise ValueError("use_ue8m0 needs use_fp8, round_scale and a hidden size that is a multiple of 512")
+            fp8 = 0 if not use_fp8 else _abi.FP8_ROUND_SCALES if round_scale else _abi.FP8
+            shape = Shape(_abi.PADDED, rows.dtype, experts, ids.shape[1], hidden, limit, block, fp8=fp8, renormalise=self._renormalise)
+            self._channel.layer(shape)
+        except ValueError as error:
+            self._refuse(error)
+        handle = self._start(shape, rows, None, ids)
+        step, handle._rows = handle._step, (local, block)
+        step.reserve()
+        in_place, scales = _rows.received(handle, zero_padding=False)
+        received = torch.zeros_like(in_place) if differentiable else in_place
+        exponents = torch.empty((local, block, groups), dtype=torch.uint8, device="cpu") if use_ue8m0 else None
+        counts = torch.empty(local, dtype=torch.int32, device="cpu")
+
+        def receive(received: torch.Tensor = received) -> None:
+            _abi.copy(counts, handle._receive().counts)
+            if stats is not None:
+                stats.add_(counts)
+            for i, n in enumerate(counts.tolist() if differentiable or use_ue8m0 else ()):
+                if exponents is not None and scales is not None:
+                    exponents[i, :n] = scales[i, :n].view(torch.int32) >> 23
+                else:
+                    received.data[i, :n] = in_place[i, :n]
+
+        step.pending = receive
+        if not return_recv_hook:
+            step.complete()
+        if differentiable:
+            received = _autograd.dispatched(handle, rows, None, received, None)[0]
+        result = _rows.pair(received, scales if exponents is None else exponents.view(torch.int32))
+        return result, counts, handle, EventOverlap(), step.complete if return_recv_hook else None
+
+    def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
+        """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
+        step = self._before_combine(handle, padded=True)._combining_step()
+        return step.results((*handle._rows, step.shape.hidden))
+
+    def low_latency_combine(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        topk_weights: torch.Tensor,
+        handle: Handle,
+        use_logfmt: bool = False,
+        zero_copy: bool = False,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+        out: torch.Tensor | None = None,
+        combine_wait_recv_cost_stats: torch.Tensor | None = None,
+    ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
+        """Sums the experts' rows at each token's source, with its weights, in float32 and in the order of its choices.
+
+        Args:
+            x: the results, shaped like the received rows. If it is the received tensor itself, it is not copied, and must not be
+                written afterwards.
+            topk_idx: as in the dispatch. An id that has become -1 gets the weight 0.
+            use_logfmt: has no effect: the rows are not compressed.
+            zero_copy: take the results from :meth:`get_next_low_latency_combine_buffer`.
+
+        Returns:
+            [tokens, hidden], an event, and the hook or None.
+        """
+        step = self._before_combine(handle, padded=True)._step
+        shape = step.shape
+        try:
+            rows = _checks.tensor("x", x, (shape.dtype,), *handle._rows, shape.hidden)
+            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, step.tokens, shape.top_k)
+            if topk_idx is not handle.topk_idx:
+                ids = _checks.tensor("topk_idx", topk_idx, _checks.IDS, step.tokens, shape.top_k)
+                if ((ids != handle.topk_idx) & (ids != -1)).any():
+                    raise ValueError("topk_idx differs from that of the dispatch which has returned handle")
+                weights = weights.where(ids != -1, 0)
+            if out is not None:
+                _checks.target("out", out, (shape.dtype,), step.tokens, shape.hidden)
+            if combine_wait_recv_cost_stats is not None:
+                raise ValueError("combine_wait_recv_cost_stats is not supported")
+            if zero_copy and (step.state != State.RECEIVED or _autograd.wanted(rows, weights, handle._link)):
+                raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle, and has no gradient")
+        except ValueError as error:
+            self._refuse_combine(step, error)
+        out = self._combine_weighted(handle, step.results(rows.shape) if zero_copy else rows, weights, out)
+        if not return_recv_hook:
+            handle._step.complete()
+        return out, EventOverlap(), handle._step.complete if return_recv_hook else None
+
+    def _combine_weighted(self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
+        """Starts a combine. The result is valid when the handle's step is complete."""
+        step = handle._combining_step()
+        sums = torch.empty((step.tokens, step.shape.hidden), dtype=step.shape.dtype, device="cpu") if out is None else out
+        step.combine(rows, weights)
+        step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
+        return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums
+
+    def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
+        """Writes 1 for each rank that is lost, and 0 for the others, into int32 [ranks]."""
+        active = self.active_ranks()
+        mask = torch.tensor([rank not in active for rank in range(self.group_size)])
+        _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
+
+    # A whole step.
+
+    def run(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        topk_weights: torch.Tensor,
+        experts: Callable[[torch.Tensor, list[int]], torch.Tensor],
+        num_experts: int | None = None,
+    ) -> tuple[torch.Tensor, Handle]:
+        """Dispatches, calls the experts and combines; under the policy "rerun", again whenever a rank is lost.
+
+        The sum is that of :meth:`low_latency_combine`, but the rows are not padded and their number has no limit.
+
+        Args:
+            experts: gets [rows, hidden], grouped by expert, and the number of rows for each of :meth:`local_experts`. It returns one
+                result for each row. If it raises, the step fails on all ranks.
+
+        Returns:
+            [tokens, hidden], and the handle, which reports the missing experts.
+        """
+        try:
+            rows = _checks.tokens(_checks.tensor("x", x, _abi.DTYPES, "tokens", "hidden"))[0]
+            ids = _checks.topk_idx(topk_idx, rows.shape[0])
+            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape)
+            shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
+            self._channel.layer(shape)
+        except ValueError as error:
+            self._refuse(error)
+        while True:
+            with contextlib.suppress(Rerun):
+                return self._run_once(self._start(shape, rows, None, ids), rows, weights, experts)
+
+    def _run_once(
+        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
+    ) -> tuple[torch.Tensor, Handle]:
+        got, step = handle._receive(), handle._step
+        received = _rows.received(handle, zero_padding=False)[0]
+        if _autograd.wanted(rows):
+            received = _autograd.dispatched(handle, rows, None, received, None)[0]
+        try:
+            results = experts(received, _abi.integers(got.counts, got.local_experts))
+        except Exception as error:
+            self._channel.retire(before=step)
+            step.abandon(f"experts raised {type(error).__name__}: {error}")
+            raise
+        try:
+            results = _checks.tensor("the result of experts", results, (rows.dtype,), *received.shape)
+        except ValueError as error:
+            self._refuse_combine(step, error)
+        out = self._combine_weighted(handle, results, weights, None)
+        handle._step.complete()
+        return out, handle
+
+
+def _reason(error: BaseException | str) -> str:
+    return str(error).removeprefix("serry.ep: ")

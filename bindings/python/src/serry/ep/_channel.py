@@ -1,0 +1,285 @@
+"""The steps of a buffer, in their order. The library wants one combine for each dispatch; DeepEP's callers may make any number."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import enum
+from collections.abc import Callable
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+
+from ..errors import RankLost
+from . import _abi
+from ._abi import Owned, pointer
+from ._errors import StepFailed, exception
+
+#: How many steps the library has in flight.
+_DEPTH = 4
+
+
+class Shape(NamedTuple):
+    """The part of serry_ep_config that may differ from step to step."""
+
+    layout: int = _abi.BY_EXPERT
+    dtype: torch.dtype = torch.float32
+    experts: int = 1
+    top_k: int = 1
+    hidden: int = 1
+    max_tokens: int = 0
+    block_rows: int = 0
+    align: int = 0
+    fp8: int = 0
+    extra_bytes: int = 0
+    renormalise: bool = False
+    combine_only: bool = False
+
+
+class Settings(NamedTuple):
+    """The rest of serry_ep_config."""
+
+    policy: int = _abi.RERUN
+    strict: bool = False
+    replicas: int = 1
+    placement: torch.Tensor | None = None
+
+
+class Outcome(NamedTuple):
+    """What a combine reports beside its sums."""
+
+    missing_experts: torch.Tensor
+    lost_weight: torch.Tensor
+    active: int
+
+
+class State(enum.IntEnum):
+    SENT = 0
+    RECEIVED = 1
+    COMBINING = 2
+    OVER = 3
+
+
+class Channel:
+    """A serry_ep, with one derived layer for each shape."""
+
+    def __init__(self, backend: Any) -> None:
+        self.backend, self.library = backend, _abi.load()
+        self.settings = Settings()
+        self.steps: list[Step] = []
+        """Those that are not over, oldest first."""
+        self._error = _abi.Error()
+        self._layers: dict[Shape, int] = {}
+        self._timeout = 0
+        self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
+
+    def call(self, function: Any, *arguments: Any) -> None:
+        """Calls a function of the library, and raises its error."""
+        if function(*arguments, self._error):
+            error = exception(self._error, self.settings.policy == _abi.RERUN)
+            with contextlib.suppress(RuntimeError):
+                self.backend.info()  # raises the exception of a signal handler that has interrupted the call
+            raise error
+
+    def make(self, function: Any, *arguments: Any) -> int:
+        """Calls a function whose result is a handle."""
+        made = ctypes.c_uint64()
+        self.call(function, *arguments, made)
+        return made.value
+
+    def _config(self, shape: Shape) -> _abi.Config:
+        s = self.settings
+        fields = shape._asdict() | {"dtype": _abi.DTYPES[shape.dtype], "places": 0 if s.placement is None else s.placement.numel()}
+        return _abi.Config(policy=s.policy, strict=s.strict, replicas=s.replicas, placement=pointer(s.placement), **fields)
+
+    def layer(self, shape: Shape) -> int:
+        """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
+        if (layer := self._layers.get(shape)) is None:
+            layer = self._layers[shape] = self.make(self.library.serry_ep_derive, self._base, self._config(shape))
+        return layer
+
+    def configure(self, settings: Settings) -> None:
+        """Changes the settings of the steps that start from now on."""
+        while self._layers:
+            self.call(self.library.serry_ep_close, self._layers.popitem()[1])
+        self.settings = settings
+
+    def set_timeout(self, nanoseconds: int) -> None:
+        if nanoseconds != self._timeout:
+            self.call(self.library.serry_ep_set_timeout, self._base, nanoseconds)
+            self._timeout = nanoseconds
+
+    def info(self) -> _abi.Info:
+        info = _abi.Info()
+        self.call(self.library.serry_ep_describe, self._base, info, None, 0)
+        return info
+
+    def local_experts(self, experts: int) -> list[int]:
+        info, ids = _abi.Info(), (ctypes.c_int32 * experts)()
+        self.call(self.library.serry_ep_describe, self.layer(Shape(experts=experts)), info, ids, experts)
+        return ids[: info.local_experts]
+
+    def start(self, shape: Shape, batch: _abi.Batch) -> Step:
+        """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
+        if not self._base:
+            raise RuntimeError("serry.ep: the buffer was destroyed")
+        if len(self.steps) == _DEPTH:
+            self.steps[0].retire()
+        layer = self._base if batch.invalid else self.layer(shape)
+        step = Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
+        self.steps.append(step)
+        return step
+
+    def agree(self, shape: Shape) -> None:
+        """Runs a step without tokens, which fails unless all ranks have the same shape and settings."""
+        step = self.start(shape, _abi.Batch())
+        step.receive()
+        step.abandon("the step had no tokens")
+
+    def refuse(self, why: str) -> NoReturn:
+        """Takes the place of a dispatch: the step fails on all ranks."""
+        with contextlib.suppress(RankLost):
+            self.start(Shape(), _abi.Batch(invalid=_text(why))).receive()
+        raise self.failure(why)
+
+    def refuse_combine(self, why: str) -> NoReturn:
+        """Takes the place of a combine whose step is not known: every step that the other ranks could be combining fails."""
+        steps = self.uncombined()
+        if not steps:
+            self.refuse(why)
+        error = self.failure(why)
+        for step in steps:
+            step.error = error
+            step.abandon(why)
+        raise error
+
+    def failure(self, why: str) -> StepFailed:
+        """Returns the exception for a step that this rank has given up."""
+        return StepFailed(f"serry.ep: group rank {self.backend.rank()} gave the step up: {why}", self.backend.rank())
+
+    def uncombined(self) -> list[Step]:
+        return [step for step in self.steps if step.state < State.COMBINING]
+
+    def retire(self, before: Step | None = None) -> None:
+        """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined."""
+        for step in self.uncombined():
+            if step is before:
+                return
+            step.retire()
+
+    def drain(self) -> None:
+        """Ends all steps."""
+        while self.steps:
+            self.steps[0].retire()
+
+    def close(self) -> None:
+        if self._base:
+            try:
+                self.drain()
+            finally:
+                self.configure(Settings())
+                base, self._base = self._base, 0
+                self.call(self.library.serry_ep_close, base)
+
+
+class Step:
+    """A serry_ep_step. After an error it is over, and each of its calls raises that error again."""
+
+    def __init__(self, channel: Channel, handle: int, shape: Shape, tokens: int) -> None:
+        self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
+        self.state = State.SENT
+        self.combined = False
+        self.rows = _abi.Rows()
+        """Its pointers are valid until the step is over."""
+        self.error: BaseException | None = None
+        self.pending: Callable[[], None] | None = None
+        """Completes the half that has been started."""
+
+    def _call(self, function: Any, *arguments: Any) -> None:
+        if self.error is not None:
+            raise self.error
+        try:
+            self.channel.call(function, self.handle, *arguments)
+        except BaseException as error:
+            self.error = error
+            self.abandon(str(error))
+            raise
+
+    def _own(self, function: Any, free: Any, *arguments: Any) -> Owned:
+        made = ctypes.c_uint64()
+        self._call(function, *arguments, made)
+        return Owned(made.value, free)
+
+    def keep(self, address: int | None) -> Owned | None:
+        """Makes the received rows, or the memory for the results, outlast the step."""
+        library = self.channel.library
+        return self._own(library.serry_ep_keep_rows, library.serry_ep_free_rows, address) if address else None
+
+    def routing(self) -> Owned:
+        return self._own(self.channel.library.serry_ep_keep_routing, self.channel.library.serry_ep_free_routing)
+
+    def reserve(self) -> None:
+        """Sets rows.x and rows.scales ahead of receive."""
+        self._call(self.channel.library.serry_ep_reserve, self.rows)
+
+    def receive(self) -> None:
+        self._call(self.channel.library.serry_ep_receive, self.rows)
+        self.state = State.RECEIVED
+        if not self.rows.rows:
+            self._call(self.channel.library.serry_ep_check)
+
+    def results(self, shape: tuple[int, ...]) -> torch.Tensor:
+        """Returns memory for the experts' results that combine does not copy."""
+        address = ctypes.c_void_p()
+        self._call(self.channel.library.serry_ep_output_rows, address)
+        return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value))
+
+    def combine(self, y: torch.Tensor, weights: torch.Tensor | None) -> None:
+        """Publishes the results. The earlier steps that have no combine yet are ended without one."""
+        self.channel.retire(before=self)
+        self._call(self.channel.library.serry_ep_combine_weighted, pointer(y), pointer(weights))
+        self.state, self.combined = State.COMBINING, True
+
+    def result(self, out: torch.Tensor) -> Outcome:
+        missing = torch.empty((self.tokens, self.shape.top_k), dtype=torch.int32, device="cpu")
+        lost, result = torch.empty(self.tokens, dtype=torch.float32, device="cpu"), _abi.Result()
+        output = _abi.Output(y=pointer(out), lost_mass=pointer(lost), missing_experts=pointer(missing))
+        self._call(self.channel.library.serry_ep_result, output, result)
+        self._release()
+        return Outcome(missing, lost, _abi.mask(result.active))
+
+    def complete(self) -> None:
+        """Waits for the half that has been started. This is the receive hook, which may be called more than once."""
+        pending, self.pending = self.pending, None
+        if pending is not None:
+            pending()
+        if self.error is not None:
+            raise self.error
+
+    def retire(self) -> None:
+        """Ends the step, and keeps its error for the caller of its hook or handle."""
+        with contextlib.suppress(StepFailed, RankLost):
+            self.complete()
+        self.abandon("it has not combined this step, but gone on to a later one")
+
+    def fail(self, why: str) -> NoReturn:
+        """Takes the place of a combine: the step fails on all ranks."""
+        self.error = error = self.channel.failure(why)
+        self.abandon(why)
+        raise error
+
+    def abandon(self, why: str) -> None:
+        """Ends the step without a combine. Ranks that combine it get StepFailed."""
+        if self.state < State.COMBINING:
+            self.channel.library.serry_ep_fail(self.handle, _text(why), None)  # a failure of the group shows in the next call
+        self._release()
+
+    def _release(self) -> None:
+        if self.state != State.OVER:
+            self.state, self.pending = State.OVER, None
+            self.channel.steps.remove(self)
+            self.channel.library.serry_ep_release(self.handle)
+
+
+def _text(why: str) -> bytes:
+    return why.encode(errors="replace").replace(b"\0", b" ") or b"no reason given"

@@ -1,0 +1,79 @@
+"""Checks of arguments. Each raises ValueError with the argument's name, which the caller turns into an error on all ranks."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from . import _abi
+
+IDS = (torch.int64, torch.int32)
+FLOAT = (torch.float32,)
+MAX_EXPERTS = 1 << 16
+FP8_GROUP = 128
+
+
+def tensor(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str) -> torch.Tensor:
+    """Returns value as a contiguous tensor. A string in the shape names a dimension of any size."""
+    if not isinstance(value, torch.Tensor):
+        raise ValueError(f"{name} must be a tensor, but is {'None' if value is None else 'a ' + type(value).__name__}")
+    if not value.is_cpu or value.layout != torch.strided:
+        raise ValueError(f"{name} must be a dense tensor on the device cpu, but is on {value.device} with the layout {value.layout}")
+    if value.dtype not in dtypes:
+        raise ValueError(f"{name} must have the dtype {' or '.join(map(str, dtypes))}, but has {value.dtype}")
+    has = value.shape
+    if has != shape and (len(has) != len(shape) or any(n != want and type(want) is int for n, want in zip(has, shape, strict=True))):
+        raise ValueError(f"{name} must have the shape [{', '.join(map(str, shape))}], but has {list(has)}")
+    return value.contiguous()
+
+
+def target(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str) -> torch.Tensor:
+    """Checks a tensor that is written in place."""
+    if tensor(name, value, dtypes, *shape) is not value:
+        raise ValueError(f"{name} must be contiguous")
+    return value
+
+
+def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
+    try:
+        if low <= (n := operator.index(value)) <= high:
+            return n
+    except TypeError:
+        pass
+    raise ValueError(f"{name} must be an integer from {low} to {high}, but is {value!r}")
+
+
+def tokens(x: Any, count: int | str = "tokens") -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Returns the rows of x and, if it is a pair in FP8, their scales."""
+    pair = isinstance(x, tuple | list) and len(x) == 2
+    rows = tensor("x[0]", x[0], (torch.float8_e4m3fn,), count, "hidden") if pair else tensor("x", x, _abi.DTYPES, count, "hidden")
+    hidden = number("the hidden size of x", rows.shape[1], 1, 1 << 24)
+    return rows, tensor("x[1]", x[1], FLOAT, rows.shape[0], scales_of(hidden)) if pair else None
+
+
+def scales_of(hidden: int) -> int:
+    """Returns the number of FP8 scales of a row."""
+    return -(-hidden // FP8_GROUP)
+
+
+def topk_idx(value: Any, count: int | str) -> torch.Tensor:
+    ids = tensor("topk_idx", value, IDS, count, "top_k")
+    number("the second dimension of topk_idx", ids.shape[1], 1, (1 << 16) - 1)
+    return ids.long()
+
+
+def placement(value: Any, ranks: int) -> torch.Tensor:
+    """Returns a private copy of a map from slots to experts."""
+    try:
+        slots = torch.as_tensor(value, device="cpu")
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise ValueError(f"placement must be a tensor or lists of equal length (-1 is an empty slot): {error}") from None
+    fits = slots.dim() == 1 and slots.numel() % ranks == 0 or slots.dim() == 2 and len(slots) == ranks
+    if slots.is_floating_point() or slots.dtype == torch.bool or not fits or not slots.numel():
+        raise ValueError(f"placement must be integers [{ranks}, slots] or [{ranks} * slots], but is {slots.dtype} {list(slots.shape)}")
+    for bound in slots.min(), slots.max():
+        number("each expert in placement", int(bound), -1, MAX_EXPERTS - 1)
+    return slots.to(torch.int32, copy=True).flatten().contiguous()

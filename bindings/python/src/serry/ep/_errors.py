@@ -1,0 +1,57 @@
+"""The exceptions of a step, and how the library's errors become them."""
+
+from __future__ import annotations
+
+import re
+
+from torch.distributed import DistBackendError
+
+from .. import errors
+from ..errors import Code, RankLost
+from . import _abi
+
+
+class StepFailed(DistBackendError, ValueError):  # type: ignore[misc]
+    """A rank had bad input or could not do its part. All ranks get this for the same step, and the next step works."""
+
+    def __init__(self, text: str = "", rank: int | None = None) -> None:
+        super().__init__(text)
+        self.rank = rank
+        """The rank of the group that the error is about."""
+
+
+class Rerun(RankLost):
+    """A rank was lost during the step, under the policy "rerun". All survivors get this, and must repeat the step from its dispatch."""
+
+
+#: What the library's messages mention, and the argument behind it.
+_ARGUMENTS = {
+    "has Experts": "num_experts",
+    "has TopK": "topk_idx",
+    "has (Hidden|DType)": "x",
+    "has MaxTokens": "num_max_dispatch_tokens_per_rank",
+    "has FP8": "x, use_fp8 or round_scale",
+    "has (Policy|Renormalise)": "on_failure",
+    "has Uncovered": "strict",
+    "has Placement": "placement or replicas",
+    "has Align": "expert_alignment or topk_weights",
+    "has Layout": "do_expand or expert_alignment, or the ranks have called different methods",
+    "has CombineOnly|stale routing": "handle",
+    "(invalid|uncovered) expert|: overflow": "topk_idx",
+}
+
+
+def exception(error: _abi.Error, rerun: bool) -> Exception:
+    """Returns the exception for an error of the library."""
+    code, text = Code(error.code), "serry.ep: " + error.text.decode(errors="replace").removeprefix("serry: ").removeprefix("ep: ")
+    if code in (Code.STEP, Code.MISMATCH):
+        if argument := next((name for pattern, name in _ARGUMENTS.items() if re.search(pattern, text)), None):
+            text += f" (check {argument})"
+        return StepFailed(text, error.peer if error.peer >= 0 else None)
+    if code in (Code.RANK_LOST, Code.EVICTED):
+        facts = {"code": code, "text": text, "lost": _abi.mask(error.lost), "epoch": error.epoch, "rank": error.rank, "peer": error.peer}
+        if rerun and code == Code.RANK_LOST:
+            return Rerun(text, errors.failure_of(facts))
+        return errors.error_of(code, text, facts)
+    failure: Exception = ValueError(text) if code == Code.ARGUMENT else DistBackendError(text)
+    return failure

@@ -1,0 +1,121 @@
+"""The routing of one dispatch, and the exchanges that follow it."""
+
+from __future__ import annotations
+
+import torch
+
+from ..errors import ranks_of
+from . import _abi
+from ._abi import Owned, pointer
+from ._channel import Channel, Outcome, Shape, State, Step
+
+
+class Handle:
+    """What a dispatch returns for its combine, and for dispatches with the same routing.
+
+    It stays valid until the active ranks or the placement change. The rows of the received tensor count as one dimension here.
+    """
+
+    source_rank: torch.Tensor
+    """int32 [rows]: the rank that sent each received row; -1 for padding. Set once the rows have arrived."""
+    source_token: torch.Tensor
+    """int32 [rows]: the index of each received row's token on that rank; -1 for padding."""
+
+    def __init__(self, channel: Channel, step: Step, topk_idx: torch.Tensor) -> None:
+        self.topk_idx = topk_idx
+        """The expert ids that were dispatched."""
+        self._channel, self._step = channel, step
+        self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
+        self._worst_rows = 0
+        self._routing: Owned | None = None
+        self._choice: torch.Tensor | None = None  # which of its token's experts each row is for; -1 for padding
+        self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
+        self._outcome: Outcome | None = None
+        self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
+
+    @property
+    def missing_experts(self) -> torch.Tensor:
+        """int32 [tokens, top_k], after combine: the id of each expert that did not contribute to a token, and -1 elsewhere."""
+        return self._combined().missing_experts
+
+    @property
+    def lost_weight(self) -> torch.Tensor:
+        """float32 [tokens], after combine: the sum of the weights of a token's missing experts."""
+        return self._combined().lost_weight
+
+    @property
+    def active_ranks(self) -> tuple[int, ...]:
+        """After combine: the ranks whose experts contributed. Equal on all survivors."""
+        return ranks_of(self._combined().active)
+
+    def _combined(self) -> Outcome:
+        if self._outcome is None:
+            raise RuntimeError("serry.ep: the step has no result yet: call combine, and its hook if it has one")
+        return self._outcome
+
+    def _receive(self) -> _abi.Rows:
+        """Waits for the rows of the first dispatch, and notes where they came from."""
+        step = self._step
+        step.receive()
+        rows = step.rows
+        described = torch.empty((3, rows.rows), dtype=torch.int32, device="cpu").unbind()
+        self.source_rank, self.source_token = _abi.copy(described[0], rows.source), _abi.copy(described[1], rows.token)
+        if step.shape.layout != _abi.PER_RANK:
+            self._choice = _abi.copy(described[2], rows.choice)
+        self._routing, self._rows = step.routing(), self._rows or (rows.rows,)
+        return rows
+
+    def _padding(self) -> torch.Tensor | None:
+        """Returns bool [rows], true for padding, if the layout has any."""
+        shape = self._step.shape
+        return self._choice < 0 if self._choice is not None and (shape.align > 1 or shape.layout == _abi.PADDED) else None
+
+    def _restart(self, shape: Shape, **pointers: int | None) -> Step:
+        """Runs another dispatch with this routing."""
+        assert self._routing is not None
+        step = self._channel.start(shape, _abi.Batch(tokens=self._step.tokens, routing=self._routing.value, **pointers))
+        step.receive()
+        if step.rows.rows != len(self.source_rank):
+            why = f"handle is stale: it is for {len(self.source_rank)} rows, but the handles of the other ranks give {step.rows.rows}"
+            self._channel.retire(before=step)
+            step.fail(why)
+        return step
+
+    def _shape_of(self, rows: torch.Tensor) -> Shape:
+        return self._step.shape._replace(
+            dtype=rows.dtype, hidden=rows.shape[-1], fp8=0, extra_bytes=0, renormalise=False, combine_only=False
+        )
+
+    def _send(self, x: torch.Tensor, extra: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
+        """Dispatches [tokens, n] and float32 [tokens, top_k] with this routing, without a combine. Padding is not initialised."""
+        x, shape = x.contiguous(), self._shape_of(x)
+        shape = shape._replace(extra_bytes=0 if extra is None else 4 * shape.top_k)
+        step = self._restart(shape, x=pointer(x), extra=pointer(extra))
+        rows = step.rows
+        owner = step.keep(rows.x)
+        received = _abi.view(rows.x, x.dtype, (rows.rows, shape.hidden), owner)
+        extras = _abi.view(rows.extra, torch.float32, (rows.rows, shape.extra_bytes // 4), owner)
+        self._channel.retire()
+        return received, extras
+
+    def _sum(self, y: torch.Tensor) -> tuple[torch.Tensor, Outcome]:
+        """Combines [rows, n] with this routing and without weights, in a step of its own."""
+        y, shape = y.contiguous(), self._shape_of(y)._replace(combine_only=True)
+        step = self._restart(shape)
+        step.combine(y, self._ones())
+        out = torch.empty((step.tokens, shape.hidden), dtype=y.dtype, device="cpu")
+        return out, step.result(out)
+
+    def _ones(self) -> torch.Tensor | None:
+        """Returns the weights of a plain sum."""
+        step = self._step
+        return (
+            None if step.shape.layout == _abi.PER_RANK else torch.ones((step.tokens, step.shape.top_k), dtype=torch.float32, device="cpu")
+        )
+
+    def _combining_step(self) -> Step:
+        """Returns the step of the last dispatch, or a new one without rows if that has had its combine or was ended without."""
+        step = self._step
+        if step.state != State.RECEIVED:
+            self._step = self._restart(step.shape._replace(fp8=0, extra_bytes=0, combine_only=True))
+        return self._step

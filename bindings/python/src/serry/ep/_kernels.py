@@ -1,0 +1,76 @@
+"""The parts of DeepEP's interface that concern streams and kernels. Work on CPU tensors has ended when its call or hook returns."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+
+@dataclass
+class EventOverlap:
+    """The end of a dispatch or combine on its stream. As a context manager it waits at the end of the block."""
+
+    event: Any = None
+    extra_tensors: Any = None
+
+    def current_stream_wait(self) -> None:
+        """Makes the current stream wait for the event."""
+        if self.event is not None:
+            self.event.current_stream_wait()
+
+    def __enter__(self) -> EventOverlap:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.current_stream_wait()
+
+
+class Config:
+    """DeepEP's kernel settings. They have no effect, and no buffer needs a size."""
+
+    def __init__(self, num_sms: int = 0, *chunk_sizes: int, **named_chunk_sizes: int) -> None:
+        self.num_sms = num_sms
+
+    def get_nvl_buffer_size_hint(self, hidden_bytes: int, num_ranks: int) -> int:
+        """Returns 0."""
+        return 0
+
+    get_rdma_buffer_size_hint = get_nvl_buffer_size_hint
+
+
+class KernelSettings:
+    """The methods of a buffer that choose streams, tune kernels and size memory."""
+
+    num_sms = 0
+    stream: Any = None
+
+    def get_comm_stream(self) -> Any:
+        """Returns the stream on which the buffer communicates."""
+        return self.stream or torch.cpu.current_stream()
+
+    def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:
+        """Does nothing: no step depends on what an earlier one has left."""
+
+    @staticmethod
+    def capture() -> EventOverlap:
+        """Returns an event for the work on the current stream."""
+        return EventOverlap()
+
+    @staticmethod
+    def set_num_sms(new_num_sms: int) -> None:
+        """Has no effect on CPU tensors."""
+        KernelSettings.num_sms = new_num_sms
+
+    @staticmethod
+    def get_dispatch_config(num_ranks: int) -> Config:
+        """Returns settings without effect."""
+        return Config()
+
+    get_combine_config = get_dispatch_config
+
+    @staticmethod
+    def get_low_latency_rdma_size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
+        """Returns the bytes of a step's received rows and results in bfloat16, with their padding. Nothing is allocated in advance."""
+        return 4 * num_experts * num_max_dispatch_tokens_per_rank * hidden

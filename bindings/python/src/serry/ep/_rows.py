@@ -1,0 +1,56 @@
+"""Tensors of what a step has received."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from . import _abi, _checks
+from ._channel import Shape
+from ._handle import Handle
+
+
+def shape_of(layout: int, rows: torch.Tensor, scales: torch.Tensor | None, experts: int, top_k: int, renormalise: bool) -> Shape:
+    """Returns the shape of a step that dispatches these rows. Rows in FP8 are combined in bfloat16."""
+    dtype, fp8 = (rows.dtype, 0) if scales is None else (torch.bfloat16, _abi.FP8)
+    return Shape(layout, dtype, experts, top_k, rows.shape[1], fp8=fp8, renormalise=renormalise)
+
+
+def received(handle: Handle, zero_padding: bool) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Returns the rows of the handle's step and their FP8 scales. Neither is a copy."""
+    step = handle._step
+    shape, got = step.shape, step.rows
+    owner = step.keep(got.x)
+    rows = _abi.view(got.x, torch.float8_e4m3fn if shape.fp8 else shape.dtype, (*handle._rows, shape.hidden), owner)
+    scales = _abi.view(got.scales, torch.float32, (*handle._rows, _checks.scales_of(shape.hidden)), owner) if shape.fp8 else None
+    if zero_padding and (padding := handle._padding()) is not None:
+        rows.view(torch.uint8)[padding] = 0
+        if scales is not None:
+            scales[padding] = 0
+    return rows, scales
+
+
+def choices(handle: Handle, weighted: bool) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+    """Returns the local expert ids and the weights of the received rows, as dispatch does."""
+    got, top_k = handle._step.rows, handle._step.shape.top_k
+
+    def copy(address: int | None, dtype: torch.dtype) -> torch.Tensor:
+        return _abi.copy(torch.empty((got.rows, top_k), dtype=dtype, device="cpu"), address)
+
+    if (choice := handle._choice) is None:
+        return copy(got.top_k_experts, torch.int32).long(), copy(got.top_k_weights, torch.float32) if weighted else None
+    if not weighted:
+        return None, None
+    return None, copy(got.extra, torch.float32).gather(1, choice.clamp(min=0).long()[:, None])[:, 0].where(choice >= 0, 0)
+
+
+def pad(rows: Any, count: int, value: int = 0) -> Any:
+    """Extends a tensor to so many rows. None, and any tensor if count is 0, stay as they are."""
+    if rows is None or not count:
+        return rows
+    return torch.cat([rows, torch.full((count - len(rows), *rows.shape[1:]), value, dtype=rows.dtype, device="cpu")])
+
+
+def pair(rows: torch.Tensor, scales: torch.Tensor | None) -> Any:
+    return rows if scales is None else (rows, scales)

@@ -1,0 +1,44 @@
+"""Finds the serry group behind a torch process group, or makes one beside it."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
+
+from .. import _backend, _native
+
+
+def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta) -> Any:
+    """Makes a new world of the processes that call this with the same store and name, and returns its backend."""
+    about = SimpleNamespace(store=store, group_id=name, group_rank=rank, group_size=size, timeout=timeout, global_ranks_in_group=[])
+    return _backend.create(about, _backend.Options(on_failure="continue", rejoin=False))
+
+
+def backend_of(group: Any) -> tuple[Any, bool]:
+    """Returns a backend with the ranks of a group, and whether it is a new world, which the caller must shut down."""
+    if group is None:
+        group = dist.group.WORLD
+        if group is None:
+            raise RuntimeError("serry.ep: the default process group is not initialized; call init_process_group first")
+    native = _native.load()
+    if isinstance(group, native.Backend):
+        return group, False
+    if not isinstance(group, dist.ProcessGroup):
+        raise TypeError(f"serry.ep: group must be a process group that this rank is a member of, but is {group!r}")
+    backend = _backend.native_group(group, native)
+    members = dist.get_process_group_ranks(group)
+    if backend is not None and members == sorted(members):  # the library numbers ranks in ascending order
+        return backend, False
+    store = dist.distributed_c10d._get_process_group_store(group)
+    return join(store, f"ep/{group.group_name}", group.rank(), group.size(), _timeout(group)), True
+
+
+def _timeout(group: Any) -> timedelta:
+    for device in group._device_types:
+        if timeout := getattr(getattr(group._get_backend(device), "options", None), "_timeout", None):
+            return timedelta(seconds=timeout.total_seconds())
+    return timedelta(seconds=default_pg_timeout.total_seconds())
