@@ -550,8 +550,7 @@ SERRY_API int serry_ep_reserve(serry_ep_step step, serry_ep_rows *rows, serry_er
 SERRY_API int serry_ep_keep_rows(serry_ep_step step, const void *rows, serry_ep_memory *memory, serry_error *error);
 SERRY_API void serry_ep_free_rows(serry_ep_memory memory);
 
-/* serry_ep_check returns the error with which a received step will fail, if this rank knows it already. While other steps are under way,
- * serry_ep_receive does not report that, but gives no rows. */
+/* serry_ep_check returns why a received step will fail, if that is known. With other steps under way, serry_ep_receive only gives no rows. */
 SERRY_API int serry_ep_check(serry_ep_step step, serry_error *error);
 
 /* serry_ep_fail takes the place of combine and result: the step fails on all ranks with this text. It waits for that outcome, and returns

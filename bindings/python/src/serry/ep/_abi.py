@@ -27,7 +27,7 @@ def _fields(kind: Any, names: str) -> list[tuple[str, Any]]:
 class _Sized(ctypes.Structure):
     """A struct that begins with its size."""
 
-    _fields_ = [("size", c_uint32)]
+    _fields_ = _fields(c_uint32, "size")
 
     def __init__(self, **fields: Any) -> None:
         super().__init__(ctypes.sizeof(self), **fields)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch.distributed import DistBackendError
@@ -19,7 +19,7 @@ from ._handle import Handle
 from ._kernels import Config, EventOverlap, KernelSettings
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
-Tokens = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
+Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows in FP8 with one scale for every 128 channels."""
 Hook = Callable[[], None]
 

@@ -18,6 +18,13 @@ def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta)
     return _backend.create(about, _backend.Options(on_failure="continue", rejoin=False))
 
 
+def subgroup(world: Any, members: list[int], name: str) -> Any:
+    """Returns the backend of a group of some ranks of a world. Only they call this."""
+    settings = _native.load().Settings()
+    settings.name, settings.mode = name, _native.load().Mode.CONTINUE
+    return world.group(members, settings)
+
+
 def backend_of(group: Any) -> tuple[Any, bool]:
     """Returns a backend with the ranks of a group, and whether it is a new world, which the caller must shut down."""
     if group is None:
