@@ -161,14 +161,22 @@ func (b *Buffer) place(p *route.Placement) error {
 }
 
 // SetPlacement changes the placement (after a rebalancing, say, or because the group has grown), on all ranks between
-// the same two steps, while no handle is live. A rank that does it alone is found out in the next step (*ErrMismatch, on
-// all). The placement is over all ranks that the group has now.
+// the same two steps. Handles in flight keep the placement that they started with. A rank that does it alone is found out in
+// the next step (*ErrMismatch, on all). The placement is over all ranks that the group has now.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
 	if b.closed {
 		return ErrClosed
 	}
-	if len(b.live) > 0 {
-		return fmt.Errorf("ep: SetPlacement with %d live handles: %w", len(b.live), ErrOutOfStep)
+	var old *Buffer
+	for _, s := range b.live {
+		if s.b != b {
+			continue
+		}
+		if old == nil {
+			old = new(*b)
+			b.table, b.tabled = route.Table{}, false
+		}
+		s.bind(old)
 	}
 	return b.place(p)
 }

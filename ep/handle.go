@@ -64,7 +64,7 @@ type slot struct {
 	a, d       uint32
 }
 
-// bind prepares a free slot for a step of b.
+// bind prepares a free slot for a step of b, or gives a live one a copy of its Buffer.
 func (s *slot) bind(b *Buffer) {
 	s.b, s.out.b, s.in.b, s.sums.b = b, b, b, b
 	if len(s.in.sources) == b.size {
@@ -181,6 +181,14 @@ func (s *slot) outcome() error {
 		p.Err = s.own
 	}
 	return s.verdict
+}
+
+// Placement returns the placement that the step started with, or nil for a handle that is released.
+func (h Handle) Placement() *route.Placement {
+	if s := h.peek(); s != nil {
+		return s.b.cfg.Placement
+	}
+	return nil
 }
 
 func (h Handle) slot() (*slot, error) {

@@ -38,7 +38,7 @@ func TestHandleOrder(t *testing.T) {
 		is("recv", h.Recv(ctx), nil)
 		is("recv again", h.Recv(ctx), nil)
 		is("result before combine", result(h), ErrOutOfStep)
-		is("SetPlacement with a live handle", buf.SetPlacement(cfg.Placement), ErrOutOfStep)
+		is("SetPlacement with a live handle", buf.SetPlacement(cfg.Placement), nil)
 		var shape *ErrShape
 		if err := h.StartCombine(ctx, make([]float32, h.Rows()*3+1)); !errors.As(err, &shape) || shape.Arg != "y" || shape.Want != h.Rows()*3 {
 			t.Errorf("y: %v", err)

@@ -473,3 +473,37 @@ func FuzzSharedParts(f *testing.F) {
 		require.NoError(t, err)
 	})
 }
+
+func TestHandlesKeepTheirPlacement(t *testing.T) {
+	cfg := Config{Experts: 6, TopK: 2, Hidden: 8, DType: F32, Handles: 2, Placement: mustPlace(t, 6, 3, 1)}
+	placements := []*route.Placement{cfg.Placement, {Experts: 6, Ranks: 3, Replicas: [][]int{{2}, {2}, {2}, {0}, {1}, {1}}, Version: 1}}
+	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) (err error) {
+		var handles [2]Handle
+		b := randomBatch(1, uint64(w.Rank()), 0, &cfg, 9)
+		for i := 0; i < 2 && err == nil; i++ {
+			if err = buf.SetPlacement(placements[i]); err == nil {
+				handles[i], err = buf.StartDispatchBatch(ctx, batchOf(buf, b))
+			}
+		}
+		for i, h := range handles {
+			if err != nil {
+				break
+			}
+			require.NoError(t, h.Recv(ctx))
+			require.Same(t, placements[i], h.Placement())
+			var here []int
+			for _, block := range h.Blocks() {
+				here = append(here, block.Expert)
+			}
+			require.Equal(t, placements[i].Resident(w.Rank()), here)
+			y, _ := h.YTensor()
+			require.NoError(t, runExperts(h.s.b, h, y))
+			out := outputOf(&buf.cfg, b)
+			if _, err = buf.CombineTensor(ctx, h, y, nil, out); err == nil {
+				err = checkOutput(h.s.b, b, out, route.All(3), route.All(3))
+			}
+			h.Release()
+		}
+		return err
+	})
+}

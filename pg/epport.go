@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/mesh"
 )
 
 func init() { epport.Of = func(g any) any { return epPort{g.(*Group)} } }
@@ -17,6 +19,16 @@ type epPort struct{ g *Group }
 
 // Blocks returns the shared memory that the group's exchanges can refer to.
 func (p epPort) Blocks() *collectives.Blocks { return p.g.comm.Blocks() }
+
+// ListenHost returns the IP address at which other ranks reach this process.
+func (p epPort) ListenHost() string {
+	a, err := mesh.ParseAddr(p.g.w.mesh.Addr())
+	if err != nil {
+		return ""
+	}
+	host, _, _ := net.SplitHostPort(a.TCP[0])
+	return host
+}
 
 // Private makes a group of the same ranks for exchanges of any size, as a collective call of the group's active members.
 // A replacement gets the group that its slot already has, and found is true. Ranks that die meanwhile do not matter.

@@ -38,6 +38,10 @@ type Placement struct {
 	// Spread: a copy at home is not preferred. More rows travel, and each holder of an expert computes an equal share of
 	// them, also where the sources' loads differ.
 	Spread bool
+	// Partial allows experts that are on no rank. They are missing, as if all their ranks were lost.
+	Partial bool
+	// Version numbers the placements of a layer, for a program that changes them. Ranks with different versions fail a step.
+	Version uint64
 }
 
 // Contiguous places every expert on replicas different ranks. The primary of expert e is rank e*ranks/experts, so that
@@ -164,7 +168,7 @@ func (p *Placement) Validate() error {
 		complain("replicas of %d experts, want %d", len(p.Replicas), p.Experts)
 	}
 	for e, l := range p.Replicas {
-		if len(l) == 0 {
+		if len(l) == 0 && !p.Partial {
 			complain("expert %d is on no rank", e)
 		}
 		for i, r := range l {
@@ -242,6 +246,10 @@ func (p *Placement) Digest() uint64 {
 	put(p.Ranks)
 	if p.Spread {
 		put(1)
+	}
+	if p.Version != 0 {
+		put(int(uint32(p.Version)))
+		put(int(uint32(p.Version >> 32)))
 	}
 	for _, l := range p.Replicas {
 		put(len(l))

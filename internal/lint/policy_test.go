@@ -95,6 +95,7 @@ const policy = `
 
 	# Moving and keeping.
 	endpoint, internal/knob, internal/metrics < transfer;
+	ep, transfer < ep/elastic < examples, cmd/serry/internal/bench;
 	transfer, store/place, rendezvous < store/master < store;
 
 	# The ways in.

@@ -1,0 +1,222 @@
+// Package elastic keeps the experts of a model placed well while ranks fail and join, and while loads shift.
+//
+// Each rank has a Manager, which owns the weights of that rank's experts. After a loss the ranks copy the experts that have too few
+// replicas from each other, in the background. A new rank gets tokens only for experts that it has fetched. Every copy is verified
+// before it is used, and a new placement takes effect in the same call of Sync on all ranks.
+//
+//	for {
+//		_, err = world.Boundary(ctx, state)
+//		status, err := m.Sync(ctx)
+//		for layer, buf := range buffers {
+//			if status.Changed {
+//				err = buf.SetPlacement(m.Placement(layer))
+//			}
+//			m.Observe(layer, experts)
+//			_, err = ep.Step(ctx, buf, x, experts, weights, compute, out) // compute uses m.Expert(layer, block.Expert)
+//		}
+//	}
+package elastic
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"time"
+
+	"github.com/serry-project/serry/ep/eplb"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/pg"
+	"github.com/serry-project/serry/transfer"
+)
+
+// Defaults and limits of a Config.
+const (
+	DefaultBytesPerSecond = 128 << 20
+	DefaultRebalanceEvery = 1000
+	DefaultTolerance      = 0.1
+
+	MaxLayers = 1 << 12
+)
+
+// Config describes one rank's part. Layers, Experts and Tolerance must be equal on all ranks.
+type Config struct {
+	Layers, Experts int
+	// Slots is how many experts of each layer this rank may hold. To restore two replicas after a loss, the survivors need 2*Experts
+	// together. While a placement changes, a rank holds its old and its new experts.
+	Slots int
+	// Initial says which experts New loads, in every layer. It is nil for a rank that joins a running group, which fetches them.
+	Initial *route.Placement
+
+	// Load reads the weights of an expert from storage: those of Initial, and later any that no live rank holds. All ranks must get
+	// equal bytes for an expert, and the bytes must not change afterwards. It is called from other goroutines too.
+	Load func(ctx context.Context, layer, expert int) ([]byte, error)
+	// Alloc returns memory for weights that are fetched (default: make). Free, if set, gets the memory from Load and Alloc back.
+	Alloc func(bytes int) ([]byte, error)
+	Free  func([]byte)
+
+	// BytesPerSecond caps what this rank fetches. The default is DefaultBytesPerSecond.
+	BytesPerSecond int64
+	// RebalanceEvery is the number of calls of Sync after which the loads are examined. The default is DefaultRebalanceEvery. If it is
+	// negative, they are examined only when the ranks change.
+	RebalanceEvery int
+	// Tolerance is the share of the best balance that is given up to move fewer experts. The default is DefaultTolerance.
+	Tolerance float64
+
+	// Engine moves the weights. Without one, the Manager opens its own on the address of the group's links.
+	Engine *transfer.Engine
+	Log    *slog.Logger // default: none
+}
+
+func (c *Config) check(g *pg.Group) error {
+	switch {
+	case c.Layers < 1 || c.Layers > MaxLayers:
+		return fmt.Errorf("Config.Layers is %d: want 1 to %d", c.Layers, MaxLayers)
+	case c.Experts < 1 || c.Experts > route.MaxExperts:
+		return fmt.Errorf("Config.Experts is %d: want 1 to %d", c.Experts, route.MaxExperts)
+	case c.Slots < 1:
+		return fmt.Errorf("Config.Slots is %d: want at least 1", c.Slots)
+	case c.Load == nil:
+		return errors.New("Config.Load is nil")
+	case c.BytesPerSecond < 0:
+		return fmt.Errorf("Config.BytesPerSecond is %d: want a positive rate, or 0 for the default", c.BytesPerSecond)
+	case !(c.Tolerance >= 0 && c.Tolerance <= 1):
+		return fmt.Errorf("Config.Tolerance is %v: want 0 to 1", c.Tolerance)
+	case c.Initial == nil:
+		return nil
+	}
+	if err := c.Initial.Validate(); err != nil {
+		return fmt.Errorf("Config.Initial: %w", err)
+	}
+	switch n := len(c.Initial.Resident(g.Rank())); {
+	case c.Initial.Experts != c.Experts || c.Initial.Ranks != g.Size():
+		return fmt.Errorf("Config.Initial places %d experts on %d ranks: want %d on %d", c.Initial.Experts, c.Initial.Ranks, c.Experts, g.Size())
+	case n > c.Slots:
+		return fmt.Errorf("Config.Initial gives this rank %d experts, but Config.Slots is %d", n, c.Slots)
+	}
+	return nil
+}
+
+// Status is the outcome of Sync. It is the same on all ranks, but for Changed on one that has just joined.
+type Status struct {
+	// Version counts the placements. Changed says that Placement returns another for some layer than before this call.
+	Version uint64
+	Changed bool
+	// Missing counts the experts of all layers that no active rank holds.
+	Missing int
+	// SurvivesRank and SurvivesHost say that no expert would be missing after the loss of any one more rank, or host.
+	SurvivesRank, SurvivesHost bool
+	// Busy says that the ranks are planning or fetching. Sync must be called again for that to take effect, also while no step runs.
+	Busy bool
+	// FetchedBytes of PlannedBytes have arrived, on all ranks together, while Busy.
+	FetchedBytes, PlannedBytes int64
+}
+
+// Manager is one rank's part in keeping the placement. Its methods are for one goroutine, but Expert and Placement may be called from
+// several between two calls of Sync.
+type Manager struct {
+	cfg    Config
+	group  *pg.Group
+	engine *transfer.Engine
+	self   member
+	store  *store
+
+	counts     []int64 // by layer and expert: this rank's choices, halved at each examination
+	loads      []int64 // their sum over the ranks
+	sinceLoads int     // calls of Sync
+
+	members    []uint64 // the identity of each rank at the last exchange; 0 for a lost one
+	placements []*route.Placement
+	status     Status
+	unbalanced bool // the ranks have changed, and only coverage has been planned since
+	degraded   time.Time
+
+	worker     *worker // nil while there is no plan
+	send, recv []byte
+}
+
+// New loads this rank's initial experts. It does not communicate: the first Sync does, and there is no placement before it.
+func New(ctx context.Context, g *pg.Group, cfg Config) (*Manager, error) {
+	m, err := newManager(ctx, g, cfg)
+	if err != nil {
+		return nil, fmt.Errorf("elastic: rank %d: %w", g.Rank(), err)
+	}
+	return m, nil
+}
+
+func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err error) {
+	if err := cfg.check(g); err != nil {
+		return nil, err
+	}
+	cfg.Slots, cfg.Log = min(cfg.Slots, cfg.Experts), cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
+	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
+	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
+	n := cfg.Layers * cfg.Experts
+	m := &Manager{cfg: cfg, group: g, engine: cfg.Engine, counts: make([]int64, n), loads: make([]int64, n), placements: make([]*route.Placement, cfg.Layers)}
+	if m.engine == nil {
+		host := epport.Of(g).(interface{ ListenHost() string }).ListenHost()
+		if m.engine, err = transfer.Open(ctx, transfer.Config{Listen: []string{host}}); err != nil {
+			return nil, err
+		}
+	}
+	m.store = newStore(&m.cfg, m.engine)
+	m.self = member{
+		id: rand.Uint64() | 1, layers: cfg.Layers, experts: cfg.Experts, tolerance: cfg.Tolerance, slots: cfg.Slots,
+		host: endpoint.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
+	}
+	if cfg.Initial != nil {
+		if err := m.store.loadAll(ctx, cfg.Initial.Resident(g.Rank())); err != nil {
+			_ = m.Close()
+			return nil, err
+		}
+	}
+	return m, nil
+}
+
+// Placement returns the present placement of a layer. It must not be changed.
+func (m *Manager) Placement(layer int) *route.Placement { return m.placements[layer] }
+
+// Expert returns the weights of an expert, or nil if this rank does not serve it. One that a new placement takes from this rank stays
+// until the next Sync, so that steps in flight can end.
+func (m *Manager) Expert(layer, expert int) []byte {
+	return m.store.serving[m.store.index(layer, expert)]
+}
+
+// Observe counts the experts that this rank's tokens have chosen in a layer. Ids that name no expert are ignored.
+func (m *Manager) Observe(layer int, experts []int32) {
+	counts := m.counts[layer*m.cfg.Experts:][:m.cfg.Experts]
+	for _, e := range experts {
+		if uint(e) < uint(len(counts)) {
+			counts[e]++
+		}
+	}
+}
+
+// Loads returns the loads of a layer's experts over all ranks, as they were last examined. Older tokens count less.
+func (m *Manager) Loads(layer int) []float64 {
+	loads := make([]float64, m.cfg.Experts)
+	for e, n := range m.loads[layer*m.cfg.Experts:][:m.cfg.Experts] {
+		loads[e] = float64(n)
+	}
+	return loads
+}
+
+// Layout returns the experts that each rank serves in a layer.
+func (m *Manager) Layout(layer int) eplb.Layout { return eplb.LayoutOf(m.placements[layer]) }
+
+// Close stops fetching and frees all weights. It does not communicate.
+func (m *Manager) Close() error {
+	if m.worker != nil {
+		m.worker.stop()
+		<-m.worker.done
+	}
+	m.store.close()
+	if m.cfg.Engine == nil {
+		return m.engine.Close()
+	}
+	return nil
+}

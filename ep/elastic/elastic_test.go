@@ -1,0 +1,365 @@
+package elastic
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/ep/eplb"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/pg"
+	"github.com/serry-project/serry/rendezvous"
+)
+
+const (
+	layers, experts = 2, 8
+	expertBytes     = chunkBytes + 1000
+	limit           = time.Minute
+)
+
+var weights = func() (all [layers][experts][]byte) {
+	rng := rand.NewChaCha8([32]byte{})
+	for l := range all {
+		for e := range all[l] {
+			all[l][e] = make([]byte, expertBytes)
+			_, _ = rng.Read(all[l][e])
+		}
+	}
+	return all
+}()
+
+// cluster runs ranks that serve without a pause, and check every output and every expert that they use.
+type cluster struct {
+	*testing.T
+	size, replicas int
+	cfg            Config
+	store          rendezvous.Store
+	ranks          map[int]*rank
+
+	hot             atomic.Int32 // 1 + the expert that most tokens choose
+	storageReads    atomic.Int64 // after the start
+	storageDown     atomic.Bool
+	storageFailures atomic.Int64
+	allowMissing    atomic.Bool
+	unfreed         atomic.Int64
+}
+
+type rank struct {
+	kill, done chan struct{}
+
+	mu      sync.Mutex
+	status  Status
+	layouts [layers]eplb.Layout
+	active  pg.Set
+	during  func(*Manager) // is called once between two steps
+}
+
+func newCluster(t *testing.T, size, replicas int, cfg Config) *cluster {
+	c := &cluster{T: t, size: size, replicas: replicas, cfg: cfg, store: rendezvous.NewMem(), ranks: map[int]*rank{}}
+	c.cfg.Layers, c.cfg.Experts = layers, experts
+	c.cfg.Alloc = func(n int) ([]byte, error) { c.unfreed.Add(1); return make([]byte, n), nil }
+	c.cfg.Free = func(b []byte) { c.unfreed.Add(-1); clear(b) }
+	t.Cleanup(func() {
+		c.allowMissing.Store(true)
+		for r := range c.ranks {
+			c.kill(r)
+		}
+		require.Zero(t, c.unfreed.Load())
+	})
+	for r := range size {
+		c.start(r, false)
+	}
+	c.until("the start", func(s Status, active pg.Set) bool { return active.Len() == size && !s.Busy })
+	return c
+}
+
+func (c *cluster) start(r int, joining bool) {
+	x := &rank{kill: make(chan struct{}), done: make(chan struct{})}
+	c.ranks[r] = x
+	go func() {
+		defer close(x.done)
+		if err := c.serve(x, r, joining); err != nil {
+			c.Errorf("rank %d: %v", r, err)
+		}
+	}()
+}
+
+func (c *cluster) kill(r int) {
+	close(c.ranks[r].kill)
+	<-c.ranks[r].done
+	delete(c.ranks, r)
+}
+
+func (c *cluster) serve(x *rank, r int, joining bool) error {
+	ctx := context.Background()
+	w, err := pg.Join(ctx, pg.Config{Rank: r, Size: c.size, Capacity: c.size + 1, Store: c.store, Rejoin: joining, Options: pg.Options{Timeout: limit}})
+	if err != nil {
+		return err
+	}
+	defer w.Close()
+	cfg, started := c.cfg, new(atomic.Bool)
+	cfg.Load = func(_ context.Context, l, e int) ([]byte, error) {
+		if started.Load() {
+			if c.storageDown.Load() {
+				c.storageFailures.Add(1)
+				return nil, errors.New("the storage is down")
+			}
+			c.storageReads.Add(1)
+		}
+		c.unfreed.Add(1)
+		return bytes.Clone(weights[l][e]), nil
+	}
+	if !joining {
+		cfg.Initial, _ = route.Contiguous(experts, c.size, c.replicas)
+	}
+	m, err := New(ctx, w.Group, cfg)
+	if err != nil {
+		return err
+	}
+	defer m.Close()
+	started.Store(true)
+	var buf *ep.Buffer
+	for step := 0; ; step++ {
+		select {
+		case <-x.kill:
+			return nil
+		case <-time.After(time.Millisecond):
+		}
+		if step > 0 || !joining {
+			if _, err := w.Boundary(ctx, nil); err != nil {
+				return err
+			}
+		}
+		status, err := m.Sync(ctx)
+		if err == nil && buf == nil {
+			buf, err = ep.New(ctx, w.Group, ep.Config{Experts: experts, TopK: 1, Hidden: 1, Placement: m.Placement(0), Policy: ep.Rerun})
+		}
+		for l := 0; l < layers && err == nil; l++ {
+			err = c.step(ctx, m, buf, l, step)
+		}
+		if err != nil {
+			return err
+		}
+		x.mu.Lock()
+		x.status, x.layouts = status, [layers]eplb.Layout{m.Layout(0), m.Layout(1)}
+		x.active = pg.Set{}
+		for r, id := range m.members {
+			if id != 0 {
+				x.active.Add(r)
+			}
+		}
+		if x.during != nil {
+			x.during(m)
+			x.during = nil
+		}
+		x.mu.Unlock()
+	}
+}
+
+// step has each token read another byte of its expert.
+func (c *cluster) step(ctx context.Context, m *Manager, buf *ep.Buffer, l, step int) error {
+	const tokens = 4 * experts
+	var x, ones, y [tokens]float32
+	var ids [tokens]int32
+	for i := range ids {
+		x[i], ones[i], ids[i] = float32(expertBytes-1-(step*tokens+i)*7919%(expertBytes-1)), 1, int32(i%experts)
+		if hot := c.hot.Load(); hot > 0 && i >= experts {
+			ids[i] = hot - 1
+		}
+	}
+	m.Observe(l, ids[:])
+	if err := buf.SetPlacement(m.Placement(l)); err != nil {
+		return err
+	}
+	out := &ep.Output{Y: y[:], Missing: make([]uint8, tokens)}
+	_, err := ep.Step(ctx, buf, x[:], ids[:], ones[:], func(h ep.Handle, y []float32) error {
+		for _, b := range h.Blocks() {
+			for i := b.Offset; i < b.Offset+b.Count; i++ {
+				y[i] = float32(m.Expert(l, b.Expert)[int(h.X()[i])])
+			}
+		}
+		return nil
+	}, out)
+	for i := 0; i < tokens && err == nil; i++ {
+		if want := float32(weights[l][ids[i]][int(x[i])]); y[i] != want && (out.Missing[i] == 0 || !c.allowMissing.Load()) {
+			err = fmt.Errorf("expert %d of layer %d gave %v, want %v (missing: %d)", ids[i], l, y[i], want, out.Missing[i])
+		}
+	}
+	return err
+}
+
+// until waits for a condition on all ranks, and returns the layouts of one.
+func (c *cluster) until(what string, ok func(Status, pg.Set) bool) (layouts [layers]eplb.Layout) {
+	c.Helper()
+	for _, x := range c.ranks {
+		require.Eventually(c, func() bool {
+			x.mu.Lock()
+			defer x.mu.Unlock()
+			layouts = x.layouts
+			return c.Failed() || ok(x.status, x.active)
+		}, limit, time.Millisecond, what)
+	}
+	return layouts
+}
+
+func (c *cluster) untilSafe() [layers]eplb.Layout {
+	c.Helper()
+	return c.until("the repair", func(s Status, active pg.Set) bool { return active.Len() == len(c.ranks) && s.SurvivesRank && !s.Busy })
+}
+
+func (c *cluster) untilCopying() {
+	c.Helper()
+	c.until("a copy", func(s Status, active pg.Set) bool { return active.Len() == len(c.ranks) && s.FetchedBytes > 0 })
+}
+
+func (c *cluster) on(r int, f func(*Manager)) {
+	x, done := c.ranks[r], make(chan struct{})
+	x.mu.Lock()
+	x.during = func(m *Manager) { f(m); close(done) }
+	x.mu.Unlock()
+	<-done
+}
+
+func TestTwoLossesWithARepairBetween(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4, 2, Config{Slots: 8})
+	c.kill(0)
+	c.untilSafe()
+	c.kill(2)
+	for _, l := range c.untilSafe() {
+		require.Len(t, l[1], experts)
+	}
+	require.Zero(t, c.storageReads.Load())
+}
+
+func TestNewRanksFetchFromPeers(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, 2, Config{Slots: 6})
+	c.kill(1)
+	c.start(1, true)
+	c.untilSafe()
+	c.start(3, true)
+	for _, l := range c.untilSafe() {
+		for r, held := range l {
+			require.True(t, len(held) >= 2 && len(held) <= 6, "rank %d holds %v", r, held)
+		}
+	}
+	require.Zero(t, c.storageReads.Load())
+}
+
+func TestSourceDiesInMidCopy(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4, 2, Config{Slots: 8, BytesPerSecond: 4 << 20})
+	c.kill(3)
+	c.untilCopying()
+	c.allowMissing.Store(true)
+	c.kill(1)
+	c.untilSafe()
+	c.allowMissing.Store(false)
+	require.NotZero(t, c.storageReads.Load(), "an expert without a live replica comes from storage")
+	for r := range c.ranks {
+		c.on(r, func(m *Manager) {
+			for i, b := range m.store.serving {
+				if !bytes.Equal(b, weights[i/experts][i%experts]) {
+					t.Errorf("rank %d: %s is wrong", r, m.store.name(i))
+				}
+			}
+		})
+	}
+}
+
+func TestDamagedWeightsAreNotCopied(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, 2, Config{Slots: 8})
+	c.storageDown.Store(true)
+	var damaged int
+	c.on(0, func(m *Manager) {
+		damaged = slices.IndexFunc(m.Placement(0).Replicas, func(ranks []int) bool { return slices.Equal(ranks, []int{0, 2}) })
+		m.Expert(0, damaged)[0] ^= 1 // no token reads this byte
+	})
+	c.kill(2)
+	layouts := c.until("all other copies", func(s Status, _ pg.Set) bool { return c.storageFailures.Load() > 1 && s.PlannedBytes == expertBytes })
+	require.NotContains(t, layouts[0][1], damaged)
+	require.Len(t, layouts[1][1], experts)
+	c.storageDown.Store(false)
+	c.untilSafe()
+	require.EqualValues(t, 1, c.storageReads.Load())
+}
+
+func TestRebalancesWhileServing(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4, 2, Config{Slots: 5, RebalanceEvery: 20})
+	for _, hot := range []int{5, 2} {
+		c.hot.Store(int32(1 + hot))
+		require.Eventually(t, func() bool {
+			layout := c.untilSafe()[1]
+			return t.Failed() || !slices.ContainsFunc(layout, func(held []int) bool { return !slices.Contains(held, hot) })
+		}, limit, time.Millisecond, "the hot expert is on every rank")
+	}
+}
+
+func TestTooFewSlotsKeepWhatIsThere(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4, 1, Config{Slots: 2})
+	c.allowMissing.Store(true)
+	c.kill(1)
+	c.until("the loss", func(s Status, _ pg.Set) bool { return s.Missing == 2*layers && !s.Busy })
+	c.start(1, true)
+	c.until("the replacement", func(s Status, _ pg.Set) bool { return s.Version > 0 && s.Missing == 0 && !s.Busy })
+	require.EqualValues(t, 2*layers, c.storageReads.Load())
+}
+
+func TestRanksThatDifferAllFail(t *testing.T) {
+	for want, change := range map[string]func(*Config){
+		"rank 1 has 3 layers": func(c *Config) { c.Layers = 3 },
+		"ranks 0 and 1 have different weights for expert 0 of layer 0": func(c *Config) {
+			c.Load = func(context.Context, int, int) ([]byte, error) { return []byte{2}, nil }
+		},
+	} {
+		store := rendezvous.NewMem()
+		var ranks, synced sync.WaitGroup
+		synced.Add(2)
+		for r := range 2 {
+			ranks.Go(func() {
+				w, err := pg.Join(t.Context(), pg.Config{Rank: r, Size: 2, Store: store})
+				require.NoError(t, err)
+				defer w.Close()
+				cfg := Config{Layers: 1, Experts: 2, Slots: 2, Load: func(context.Context, int, int) ([]byte, error) { return []byte{1}, nil }}
+				cfg.Initial, _ = route.Contiguous(2, 2, 2)
+				_, err = New(t.Context(), w.Group, Config{Layers: 1, Experts: 2, Slots: 1, Load: cfg.Load, Initial: cfg.Initial})
+				require.ErrorContains(t, err, "gives this rank 2 experts, but Config.Slots is 1")
+				if r == 1 {
+					change(&cfg)
+				}
+				m, err := New(t.Context(), w.Group, cfg)
+				require.NoError(t, err)
+				defer m.Close()
+				_, err = m.Sync(t.Context())
+				synced.Done()
+				synced.Wait()
+				require.ErrorContains(t, err, want)
+			})
+		}
+		ranks.Wait()
+	}
+}
+
+func FuzzParseMember(f *testing.F) {
+	f.Add((&member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", replicas: []replica{{index: 1, size: 9}, {index: 4, size: 1}}, target: []int{0, 4}}).encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if m, err := parseMember(b); err == nil {
+			require.Equal(t, b, m.encode())
+			require.Len(t, roster{m}.layouts(), m.layers)
+		}
+	})
+}

@@ -1,0 +1,237 @@
+package elastic
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/serry-project/serry/ep/eplb"
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/transfer"
+)
+
+// progress is how far a rank is with the present plan.
+type progress uint8
+
+const (
+	idle progress = iota // there is no plan
+	working
+	ready // it holds all of its target
+	failed
+)
+
+// member is what a rank tells the others when the placement may change. The zero value stands for a lost rank.
+type member struct {
+	id              uint64 // random; a replacement has another
+	layers, experts int
+	tolerance       float64
+	slots           int
+	host            uint64
+	engine          string
+
+	version  uint64
+	progress progress
+	replicas []replica // by index
+	target   []int     // the indices that the plan gives it, ascending
+}
+
+func (m *member) encode() []byte {
+	var e codec.Encoder
+	e.U64(m.id)
+	e.U32(uint32(m.layers))
+	e.U32(uint32(m.experts))
+	e.U64(math.Float64bits(m.tolerance))
+	e.U32(uint32(m.slots))
+	e.U64(m.host)
+	e.Text(m.engine)
+	e.U64(m.version)
+	e.U8(uint8(m.progress))
+	e.U32(uint32(len(m.replicas)))
+	for _, r := range m.replicas {
+		e.U32(uint32(r.index))
+		e.U64(r.key.ID)
+		e.U64(r.key.Secret)
+		e.U64(uint64(r.size))
+		e.U32(r.checksum)
+	}
+	e.U32(uint32(len(m.target)))
+	for _, index := range m.target {
+		e.U32(uint32(index))
+	}
+	return e
+}
+
+var errMalformed = errors.New("its message is malformed; call Sync at the same point on all ranks")
+
+func parseMember(b []byte) (member, error) {
+	d := codec.Decoder{Rest: b}
+	m := member{
+		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), tolerance: math.Float64frombits(d.U64()), slots: int(d.U32()),
+		host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
+	}
+	d.Bad = d.Bad || m.id == 0 || m.layers > MaxLayers || m.experts > route.MaxExperts || m.slots > m.experts || m.progress > failed
+	next := func(last int) int {
+		index := int(d.U32())
+		d.Bad = d.Bad || index <= last || index >= m.layers*m.experts
+		return index
+	}
+	for n, last := d.U32(), -1; n > 0 && !d.Bad; n-- {
+		last = next(last)
+		r := replica{last, transfer.Key{ID: d.U64(), Secret: d.U64()}, int(d.U64()), d.U32()}
+		m.replicas, d.Bad = append(m.replicas, r), d.Bad || r.size <= 0
+	}
+	for n, last := d.U32(), -1; n > 0 && !d.Bad; n-- {
+		last = next(last)
+		m.target = append(m.target, last)
+	}
+	if !d.Complete() {
+		return member{}, errMalformed
+	}
+	return m, nil
+}
+
+func (m *member) replica(index int) (replica, bool) {
+	i, ok := slices.BinarySearchFunc(m.replicas, index, func(r replica, index int) int { return r.index - index })
+	if !ok {
+		return replica{}, false
+	}
+	return m.replicas[i], true
+}
+
+// roster is the members of a group, by rank. All ranks have the same, and derive all decisions from it.
+type roster []member
+
+// first returns the lowest rank that is not lost.
+func (r roster) first() int { return slices.IndexFunc(r, func(m member) bool { return m.id != 0 }) }
+
+func (r roster) ids() (ids []uint64) {
+	for _, m := range r {
+		ids = append(ids, m.id)
+	}
+	return ids
+}
+
+func (r roster) hosts() (hosts []uint64) {
+	for _, m := range r {
+		hosts = append(hosts, m.host)
+	}
+	return hosts
+}
+
+// check returns an error if two ranks differ in their configuration, or in the weights of an expert.
+func (r roster) check() error {
+	a := r.first()
+	type holder struct {
+		rank int
+		replica
+	}
+	seen := map[int]holder{}
+	for b, m := range r {
+		if x := &r[a]; m.id != 0 && (m.layers != x.layers || m.experts != x.experts || m.tolerance != x.tolerance) {
+			return fmt.Errorf("rank %d has %d layers, %d experts and the tolerance %v, but rank %d has %d, %d and %v",
+				b, m.layers, m.experts, m.tolerance, a, x.layers, x.experts, x.tolerance)
+		}
+		for _, x := range m.replicas {
+			if y, ok := seen[x.index]; !ok {
+				seen[x.index] = holder{b, x}
+			} else if x.size != y.size || x.checksum != y.checksum {
+				return fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; give all ranks the same model",
+					y.rank, b, x.index%m.experts, x.index/m.experts)
+			}
+		}
+	}
+	return nil
+}
+
+// complete reports whether every rank holds all of its target.
+func (r roster) complete() bool {
+	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready })
+}
+
+// keepTargets leaves each rank only the replicas of its target.
+func (r roster) keepTargets() {
+	for i := range r {
+		m := &r[i]
+		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
+			_, wanted := slices.BinarySearch(m.target, x.index)
+			return !wanted
+		})
+	}
+}
+
+// layouts returns, for each layer, the experts that each rank holds. Those of its target come first, so that they are the ones that
+// a new plan keeps if the rank holds more than its slots.
+func (r roster) layouts() []eplb.Layout {
+	layers, experts := r[r.first()].layers, r[r.first()].experts
+	layouts := make([]eplb.Layout, layers)
+	for l := range layouts {
+		layouts[l] = make(eplb.Layout, len(r))
+	}
+	for rank, m := range r {
+		for _, targeted := range []bool{true, false} {
+			for _, x := range m.replicas {
+				if _, in := slices.BinarySearch(m.target, x.index); in == targeted {
+					layouts[x.index/experts][rank] = append(layouts[x.index/experts][rank], x.index%experts)
+				}
+			}
+		}
+	}
+	return layouts
+}
+
+// placementOf routes to all replicas in a layout.
+func placementOf(l eplb.Layout, experts int) *route.Placement {
+	p := &route.Placement{Experts: experts, Ranks: len(l), Replicas: make([][]int, experts), Spread: true, Partial: true}
+	for rank, held := range l {
+		for _, e := range held {
+			p.Replicas[e] = append(p.Replicas[e], rank)
+		}
+	}
+	return p
+}
+
+// describe returns which experts are missing from the layouts, and which failures they survive.
+func (r roster) describe(layouts []eplb.Layout) (s Status, err error) {
+	s.SurvivesRank, s.SurvivesHost = true, true
+	hosts, equal := r.hosts(), make([]float64, r[r.first()].experts)
+	for _, l := range layouts {
+		report, err := eplb.Evaluate(l, equal, hosts)
+		if err != nil {
+			return s, err
+		}
+		s.Missing += len(report.Missing)
+		s.SurvivesRank, s.SurvivesHost = s.SurvivesRank && report.SurvivesRank(), s.SurvivesHost && report.SurvivesHost()
+	}
+	return s, nil
+}
+
+// priorLoad is added to each expert's count, so that a few tokens move no expert.
+const priorLoad = 64
+
+// targetOf plans all layers, and returns the indices of one rank's experts. loads is by index.
+func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, tolerance float64) (target []int, err error) {
+	experts := r[rank].experts
+	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}
+	for _, m := range r {
+		p.Slots = append(p.Slots, m.slots)
+	}
+	for layer, current := range layouts {
+		for e := range p.Loads {
+			p.Loads[e] = float64(max(loads[layer*experts+e], 0) + priorLoad)
+		}
+		p.Current = current
+		l, err := eplb.Place(p)
+		if err != nil {
+			return nil, err
+		}
+		for _, e := range l[rank] {
+			if e != eplb.Empty {
+				target = append(target, layer*experts+e)
+			}
+		}
+	}
+	slices.Sort(target)
+	return target, nil
+}

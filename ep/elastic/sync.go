@@ -1,0 +1,162 @@
+package elastic
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/pg"
+)
+
+// Sync is a collective call between steps. It must follow each Boundary before the next step, on the ranks that have just joined too,
+// because a new rank does not hold its predecessor's experts. A step that began before one call must end before the next.
+//
+// It is usually one small AllGather, and never waits for a copy. If it returns *pg.RankLost, call it again after Resume. If ranks differ
+// in their Config or their weights, it fails on all of them.
+func (m *Manager) Sync(ctx context.Context) (Status, error) {
+	m.store.freeRetired()
+	m.status.Changed = false
+	due, examine, err := m.poll(ctx)
+	if err == nil && due {
+		err = m.replace(ctx, examine)
+	}
+	if err != nil {
+		return Status{}, fmt.Errorf("elastic: %w", err)
+	}
+	return m.status, nil
+}
+
+// pollBytes is a rank's part of poll: its identity, its progress, whether it wants the loads examined, and two counts of bytes.
+const pollBytes = 8 + 1 + 1 + 8 + 8
+
+// poll reports whether the placement may change, and whether the loads are to be examined for that.
+func (m *Manager) poll(ctx context.Context) (due, examine bool, err error) {
+	m.sinceLoads++
+	state, fetched, planned := m.worker.state()
+	e := codec.Encoder(m.send[:0])
+	e.U64(m.self.id)
+	e.U8(uint8(state))
+	e.Bool(m.cfg.RebalanceEvery > 0 && m.sinceLoads >= m.cfg.RebalanceEvery)
+	e.U64(uint64(fetched))
+	e.U64(uint64(planned))
+	size := m.group.Size()
+	m.send, m.recv = e, slices.Grow(m.recv[:0], size*pollBytes)[:size*pollBytes]
+	if _, err := m.group.AllGather(ctx, pg.U8(m.recv), pg.U8(m.send), nil); err != nil {
+		return false, false, err
+	}
+	changed, seen := len(m.members) != size, [failed + 1]bool{}
+	m.status.FetchedBytes, m.status.PlannedBytes = 0, 0
+	for rank := range size {
+		d := codec.Decoder{Rest: m.recv[rank*pollBytes:]}
+		id, state := d.U64(), min(progress(d.U8()), failed)
+		changed = changed || id != m.members[rank]
+		seen[state], examine = seen[state] || id != 0, d.Bool() || examine
+		m.status.FetchedBytes += int64(d.U64())
+		m.status.PlannedBytes += int64(d.U64())
+	}
+	return changed || !seen[working] && (seen[ready] || seen[failed] || examine), examine, nil
+}
+
+// exchange returns the roster, and the loads of all ranks together.
+func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
+	self := m.self
+	self.progress, _, _ = m.worker.state() // first, so that a rank which is ready lists all that it has fetched
+	self.version, self.replicas, self.target = m.status.Version, m.store.replicas(), m.worker.goal()
+	mine, sizes := self.encode(), make([]int64, m.group.Size())
+	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(mine))}), nil); err != nil {
+		return nil, nil, err
+	}
+	counts, total := make([]int, len(sizes)), 0
+	for rank, n := range sizes {
+		counts[rank], total = int(n), total+int(n)
+	}
+	all, r := make([]byte, total), make(roster, len(sizes))
+	res, err := m.group.AllGather(ctx, pg.U8(all), pg.U8(mine), counts)
+	if err != nil {
+		return nil, nil, err
+	}
+	for rank, n := range counts {
+		if res.Active.Has(rank) {
+			if r[rank], err = parseMember(all[:n]); err != nil {
+				return nil, nil, fmt.Errorf("rank %d: %w", rank, err)
+			}
+		}
+		all = all[n:]
+	}
+	if err := r.check(); err != nil {
+		return nil, nil, err
+	}
+	loads := make([]int64, len(m.counts))
+	_, err = m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.counts), pg.Sum)
+	return r, loads, err
+}
+
+// replace makes a new placement of what the ranks hold, and starts the next plan. It changes nothing unless all its collectives
+// have succeeded.
+//
+// Replicas are given up only when every rank holds its whole target, and no rank has changed since that was planned. Otherwise all
+// complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.
+func (m *Manager) replace(ctx context.Context, examine bool) error {
+	r, loads, err := m.exchange(ctx)
+	if err != nil {
+		return err
+	}
+	changed := !slices.Equal(r.ids(), m.members)
+	complete := !changed && r.complete()
+	unfinished := !complete && m.worker != nil
+	if complete {
+		r.keepTargets()
+	}
+	layouts := r.layouts()
+	status, err := r.describe(layouts)
+	if err != nil {
+		return err
+	}
+	m.store.serve(r[m.group.Rank()].replicas, complete)
+	m.members, m.loads, status.Changed = r.ids(), loads, changed
+	for _, x := range r {
+		status.Version = max(status.Version, x.version)
+	}
+	for layer, l := range layouts {
+		status.Changed = status.Changed || !slices.EqualFunc(placementOf(l, m.cfg.Experts).Replicas, m.placements[layer].Replicas, slices.Equal)
+	}
+	if status.Changed {
+		status.Version++
+		for layer, l := range layouts {
+			m.placements[layer] = placementOf(l, m.cfg.Experts)
+			m.placements[layer].Version = status.Version
+		}
+	}
+
+	previous := m.worker
+	if m.worker = nil; previous != nil {
+		previous.stop()
+	}
+	switch {
+	case changed || unfinished:
+		m.worker, m.unbalanced = m.start(previous, r, layouts, 1), true
+	case m.unbalanced || examine:
+		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, layouts, m.cfg.Tolerance), false, 0
+		for i := range m.counts {
+			m.counts[i] /= 2
+		}
+	}
+	status.Busy = m.worker != nil
+	m.report(status)
+	return nil
+}
+
+// report takes a new status, and logs when the group loses and regains the ability to survive a failure.
+func (m *Manager) report(s Status) {
+	switch {
+	case m.status.SurvivesRank && !s.SurvivesRank:
+		m.degraded = time.Now()
+		m.cfg.Log.Warn("some experts have no second replica; repairing", "missing", s.Missing, "version", s.Version)
+	case s.SurvivesRank && !m.degraded.IsZero():
+		m.cfg.Log.Info("the group can survive another failure", "after", time.Since(m.degraded).Round(time.Millisecond), "version", s.Version)
+		m.degraded = time.Time{}
+	}
+	m.status = s
+}
