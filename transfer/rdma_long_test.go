@@ -4,7 +4,6 @@ package transfer_test
 
 import (
 	"os"
-	"os/exec"
 	"strconv"
 	"strings"
 	"syscall"
@@ -12,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/transfer"
@@ -25,7 +25,6 @@ type twoRails struct {
 	key    transfer.Key
 	local  []byte
 	seed   byte
-	late   bool // the transfer was over when the last fault took effect
 }
 
 func newTwoRails(t *testing.T, size int) *twoRails {
@@ -67,7 +66,8 @@ func (r *twoRails) roundTrip(op transfer.Op, during func()) (bytes [3]uint64) {
 			before = start
 			require.Eventually(r, func() bool { return r.carried()[0] > start[0] }, limit, time.Millisecond)
 			during()
-			r.late, _ = b.Poll()
+			done, _ := b.Poll()
+			require.False(r, done, "the fault came after the transfer")
 		}
 		require.NoError(r, b.Wait(r.Context()))
 		if direction == transfer.Write {
@@ -92,21 +92,18 @@ func (r *twoRails) untilBothCarry() {
 	}
 }
 
-// untilInTime starts with both rails, and repeats a trial whose fault came too late.
-func (r *twoRails) untilInTime(trial func()) {
-	for range 5 {
-		r.untilBothCarry()
-		if trial(); !r.late {
-			return
-		}
+// cut takes an interface down, or makes it lose all packets silently. It returns the repair.
+func (r *twoRails) cut(name string, silently bool) (heal func()) {
+	link, err := netlink.LinkByName(name)
+	require.NoError(r, err)
+	if !silently {
+		require.NoError(r, netlink.LinkSetDown(link))
+		return func() { require.NoError(r, netlink.LinkSetUp(link)) }
 	}
-	r.Fatal("the fault never hit a running transfer")
-}
-
-func (r *twoRails) run(command string) {
-	words := strings.Fields(command)
-	out, err := exec.Command(words[0], words[1:]...).CombinedOutput()
-	require.NoError(r, err, "%s: %s", command, out)
+	root := netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Handle: netlink.MakeHandle(1, 0), Parent: netlink.HANDLE_ROOT}
+	loss := netlink.NewNetem(root, netlink.NetemQdiscAttrs{Loss: 100})
+	require.NoError(r, netlink.QdiscAdd(loss))
+	return func() { require.NoError(r, netlink.QdiscDel(loss)) }
 }
 
 func receivedPackets(t *testing.T, device string) int {
@@ -133,32 +130,35 @@ func TestRDMAEqualRailsShareTheBytes(t *testing.T) {
 func TestRDMARailIsCutAndHealed(t *testing.T) {
 	r := newTwoRails(t, 16<<20)
 	for _, fault := range []struct {
-		name, cut, heal string
-		op              transfer.Op
+		name, link string
+		silent     bool
+		op         transfer.Op
 	}{
-		{"far link down, in a write", "ip link set veth1 down", "ip link set veth1 up", transfer.Write},
-		{"own link down, in a read", "ip link set veth0 down", "ip link set veth0 up", transfer.Read},
-		{"silent loss, in a write", "tc qdisc add dev veth0 root netem loss 100%", "tc qdisc del dev veth0 root", transfer.Write},
-		{"silent loss, in a read", "tc qdisc add dev veth1 root netem loss 100%", "tc qdisc del dev veth1 root", transfer.Read},
+		{"far link down, in a write", "veth1", false, transfer.Write},
+		{"own link down, in a read", "veth0", false, transfer.Read},
+		{"silent loss, in a write", "veth0", true, transfer.Write},
+		{"silent loss, in a read", "veth1", true, transfer.Read},
 	} {
-		r.untilInTime(func() {
-			defer r.run(fault.heal)
-			bytes := r.roundTrip(fault.op, func() { r.run(fault.cut) })
-			t.Logf("%s: the rails and TCP carried %v", fault.name, bytes)
-			require.Zero(t, bytes[2], fault.name)
-			require.Zero(t, r.roundTrip(0, nil)[0], fault.name)
+		t.Run(fault.name, func(t *testing.T) {
+			r.T = t
+			r.untilBothCarry()
+			bytes := r.roundTrip(fault.op, func() { t.Cleanup(r.cut(fault.link, fault.silent)) })
+			t.Logf("the rails and TCP carried %v", bytes)
+			require.Zero(t, bytes[2])
+			require.Zero(t, r.roundTrip(0, nil)[0])
 		})
 	}
-	r.untilInTime(func() {
-		defer r.run("ip link set veth1 up")
-		defer r.run("tc qdisc del dev veth2 root")
+	t.Run("both rails", func(t *testing.T) {
+		r.T = t
+		r.untilBothCarry()
 		bytes := r.roundTrip(transfer.Write, func() {
-			r.run("ip link set veth1 down")
-			r.run("tc qdisc add dev veth2 root netem loss 100%")
+			t.Cleanup(r.cut("veth1", false))
+			t.Cleanup(r.cut("veth2", true))
 		})
 		require.NotZero(t, bytes[2], "without a rail, TCP carries the rest")
 		require.Equal(t, "tcp", r.peer.Transport())
 	})
+	r.T = t
 	r.untilBothCarry()
 	require.Equal(t, "rdma", r.peer.Transport())
 }

@@ -2,6 +2,7 @@
 package costs
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -46,7 +47,8 @@ func on(core int, f func()) {
 	}
 }
 
-// Host is what this host costs, but for Wire, and where that comes from. What cannot be measured is 0, and source says why.
+// Host is what this host costs, but for Wire, and where that comes from. What cannot be measured is 0 or, for Switch, a
+// typical value, and source says why.
 // Two processes may get different numbers: who must choose alike has to agree on them.
 func Host() (c plan.Costs, source string) {
 	process.Lock()
@@ -54,16 +56,26 @@ func Host() (c plan.Costs, source string) {
 	if process.source == "" || process.Disturbed && !process.fresh() {
 		process.entry, process.source = hostCache(tmp).get(measure, false)
 	}
-	return process.Costs, process.source
+	return withWaits(process.Costs), process.source
 }
 
-// Measure is Host without what is cached, which it replaces. The error says what is 0; the rest is valid.
+// typicalSwitch is in nanoseconds.
+const typicalSwitch = 3000
+
+// withWaits makes waiting cost something. On busy cores neither Hop nor Switch may be measured, and algorithms with more hops would
+// then be chosen for the smallest operations.
+func withWaits(c plan.Costs) plan.Costs {
+	c.Switch = cmp.Or(c.Switch, typicalSwitch)
+	return c
+}
+
+// Measure is Host without what is cached, which it replaces. The error says what was not measured; the rest is valid.
 func Measure() (plan.Costs, error) {
 	process.Lock()
 	defer process.Unlock()
 	process.entry, process.source = hostCache(tmp).get(measure, true)
 	if len(process.Missing) > 0 {
-		return process.Costs, errors.New("costs: " + strings.Join(process.Missing, "; "))
+		return withWaits(process.Costs), errors.New("costs: " + strings.Join(process.Missing, "; "))
 	}
 	return process.Costs, nil
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/ops"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -164,4 +165,13 @@ func TestWithoutAffinity(t *testing.T) {
 	require.NotEqual(t, pinned, hostCache(tmp).name)
 	m := measureOn([]int{1022, 1023}, time.Minute) // to which no thread could be bound
 	require.Empty(t, m.Missing)
+}
+
+func TestUnmeasuredWaitsAreNotFree(t *testing.T) {
+	members := make([]plan.Member, 3)
+	for r := range members {
+		members[r] = plan.Member{Rank: r, Cores: 8, Costs: withWaits(plan.Costs{Copy: 0.1, Reduce: 0.3})}
+	}
+	id, _ := plan.New(members, plan.Options{SlotBytes: 1 << 20}).Choose(plan.Request{Op: ops.AllReduce, Bytes: 8, Widen: 1})
+	require.Equal(t, plan.OneShot, id)
 }

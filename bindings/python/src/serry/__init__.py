@@ -26,7 +26,7 @@ def _needs_torch_interface() -> bool:
 
 
 if TYPE_CHECKING or _needs_torch_interface():
-    from . import ep
+    from . import ep, eplb
     from ._backend import Options, register
     from ._control import (
         Event,
@@ -69,6 +69,7 @@ __all__ = [
     "boundary",
     "ddp_hook",
     "ep",
+    "eplb",
     "epoch",
     "events",
     "failure",
