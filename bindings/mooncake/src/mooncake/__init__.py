@@ -1,7 +1,7 @@
 """Mooncake's interfaces over serry: programs written for them run on it unchanged.
 
-`mooncake.engine` is the transfer engine, and `mooncake.pg` the process group. Mooncake itself installs a package of the same name: of the
-two only one can be there.
+`mooncake.engine` is the transfer engine, `mooncake.pg` the process group, and `mooncake.ep` expert parallelism. Mooncake itself installs a
+package of the same name: of the two only one can be there.
 """
 
 import pathlib

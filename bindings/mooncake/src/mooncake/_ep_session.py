@@ -1,0 +1,149 @@
+"""Mooncake's low-latency steps among some of the ranks, on a serry.ep.Buffer of those ranks.
+
+In Mooncake each rank has a mask and skips the ranks in it. In serry all members of a group take part in every step, so each set of
+unmasked ranks has a group of its own. Experts keep Mooncake's numbering: rank r has those from r * experts_per_rank on.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import serry
+import torch
+import torch.distributed as dist
+from serry.ep import _checks, _world
+
+Hook = Callable[[], None]
+OnLoss = Callable[[list[int]], None]
+"""Gets the members that are lost, which may be none, when a dispatch or combine has ended."""
+
+
+class Handle(tuple[Any, ...]):
+    """Mooncake's handle, (src_info, layout_range, ...), with what serry needs for the combine."""
+
+    session: Session
+    step: serry.ep.Handle
+    topk_idx: torch.Tensor
+    table: torch.Tensor | None
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """The numbers of a dispatch, as its caller counts them."""
+
+    ranks: int
+    experts: int
+    max_tokens: int
+
+
+def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
+    """Returns the bytes that Mooncake needs for these steps. serry allocates nothing in advance."""
+    return 16 * num_experts + 4 * num_experts * num_max_dispatch_tokens_per_rank * (32 + 2 * hidden)
+
+
+class Session:
+    """The buffer of a set of ranks."""
+
+    def __init__(self, backend: Any, members: list[int]) -> None:
+        self.backend, self.members = backend, members
+        self.buffer = serry.ep.Buffer(backend, on_failure="drop")
+
+    @classmethod
+    def alone(cls, rank: int) -> Session:
+        return cls(_world.join(dist.HashStore(), "ep", 0, 1, timedelta(minutes=1)), [rank])
+
+    def lost(self) -> list[int]:
+        """Returns the members that the next step will start without."""
+        return self._absent(self.buffer.active_ranks())
+
+    def _absent(self, active: tuple[int, ...]) -> list[int]:
+        return [rank for i, rank in enumerate(self.members) if i not in active]
+
+    def refuse(self, error: ValueError) -> NoReturn:
+        """Fails the dispatch that the other ranks are making."""
+        self.buffer._channel.refuse(str(error))
+
+    def refuse_combine(self, error: ValueError) -> NoReturn:
+        self.buffer._channel.refuse_combine(str(error))
+
+    def dispatch(
+        self, x: Any, topk_idx: Any, sizes: Sizes, more: tuple[int, ...], after: OnLoss, return_recv_hook: bool, **options: Any
+    ) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook | None]:
+        """Runs a dispatch. more are the last elements of the handle."""
+        try:
+            experts = _checks.number("num_experts", sizes.experts, 1, _checks.MAX_EXPERTS)
+            limit = _checks.number("num_max_dispatch_tokens_per_rank", sizes.max_tokens, 1)
+            if experts % sizes.ranks:
+                raise ValueError(f"num_experts must be a multiple of the {sizes.ranks} ranks, but is {experts}")
+            local = experts // sizes.ranks
+            table = None if len(self.members) == sizes.ranks else _table(tuple(self.members), sizes.ranks, local)
+            ids = _translate(table, topk_idx)
+        except ValueError as error:
+            self.refuse(error)
+        received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
+            x, ids, limit, local * len(self.members), return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
+        )
+        src_info = torch.empty((local, sizes.ranks * limit), dtype=torch.int32, device="cpu")
+        layout_range = torch.zeros((local, sizes.ranks), dtype=torch.int64, device="cpu")
+        handle = Handle((src_info, layout_range, *more))
+        handle.session, handle.step, handle.topk_idx, handle.table = self, step, topk_idx, table
+
+        def hook() -> None:
+            assert arrive is not None
+            arrive()
+            src_info.copy_(step.source_token.view_as(src_info))
+            sources = step.source_rank.view_as(src_info)[:, : int(counts.max())].long() + 1  # 0 is padding
+            rows = torch.zeros((local, len(self.members) + 1), dtype=torch.int64).scatter_add_(1, sources, torch.ones_like(sources))[:, 1:]
+            layout_range[:, self.members] = (rows.cumsum(1) - rows) << 32 | rows
+            after(self.lost())
+
+        return received, counts, handle, event, _now_or_later(hook, return_recv_hook)
+
+    def combine(
+        self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, after: OnLoss, return_recv_hook: bool, **options: Any
+    ) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook | None]:
+        try:
+            ids = handle.step.topk_idx if topk_idx is handle.topk_idx else _translate(handle.table, topk_idx)
+        except ValueError as error:
+            self.refuse_combine(error)
+        out, event, arrive = self.buffer.low_latency_combine(x, ids, topk_weights, handle.step, return_recv_hook=True, **options)
+
+        def hook() -> None:
+            assert arrive is not None
+            arrive()
+            after(self._absent(handle.step.active_ranks))
+
+        return out, event, _now_or_later(hook, return_recv_hook)
+
+
+def _now_or_later(hook: Hook, later: bool) -> Hook | None:
+    if later:
+        return hook
+    hook()
+    return None
+
+
+@functools.lru_cache(maxsize=16)
+def _table(members: tuple[int, ...], ranks: int, local: int) -> torch.Tensor:
+    """Returns each expert's id among the experts of the members, or -1. The last element stands for the id -1."""
+    ids = [members.index(r) * local + i if r in members else -1 for r in range(ranks) for i in range(local)]
+    return torch.tensor([*ids, -1], device="cpu")
+
+
+def _translate(table: torch.Tensor | None, topk_idx: Any) -> Any:
+    if table is None:
+        return topk_idx
+    ids = _checks.topk_idx(topk_idx, "tokens")
+    for bound in ids.aminmax() if len(ids) else ():
+        _checks.number("each expert in topk_idx", int(bound), -1, len(table) - 2)
+    return table[ids]
+
+
+def checked_handle(handle: Any) -> Handle:
+    if not isinstance(handle, Handle):
+        raise ValueError(f"handle must be the one that dispatch has returned, but is a {type(handle).__name__}")
+    return handle

@@ -1,0 +1,238 @@
+"""Buffer.create_elastic: ranks without a process group, which meet in a store and may be connected and masked at any time."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from serry.ep import EventOverlap, _checks, _world
+
+from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, size_hint
+
+_MAX_RANKS = 1024
+
+
+def _until(condition: Callable[[], bool], seconds: float) -> bool:
+    end = time.monotonic() + seconds
+    while not (met := condition()) and time.monotonic() < end:
+        time.sleep(0.005)
+    return met
+
+
+class StoreBuffer:
+    """A buffer whose ranks are those that are connected and not masked.
+
+    The first dispatch or barrier of a set of ranks connects them through the store. A rank that is lost, or later than timeout_ms, is
+    masked on all others in the same step.
+    """
+
+    get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
+    capture = staticmethod(EventOverlap)
+
+    def __init__(
+        self,
+        disable_ll_nvlink: bool = False,
+        explicitly_destroy: bool = False,
+        rank: int = 0,
+        tcp_store_group: dist.Store | None = None,
+        timeout_ms: int = 30000,
+        metadata_timeout_ms: int = 300000,
+    ) -> None:
+        self.rank = _checks.number("rank", rank, 0, _MAX_RANKS - 1)
+        self.group_size = self.num_experts_per_rank = 0
+        self._timeout = _checks.number("timeout_ms", timeout_ms, 1) / 1e3
+        self._metadata_timeout = _checks.number("metadata_timeout_ms", metadata_timeout_ms, 1) / 1e3
+        self._store = tcp_store_group
+        self._connected: set[int] = {self.rank}
+        self._masked: set[int] = set()
+        self._sessions: dict[Session, set[int]] = {}  # with the members that they have not lost
+
+    def update_memory_buffers(self, num_ranks: int, num_experts_per_rank: int, num_rdma_bytes: int = 0) -> None:
+        """Sets how many ranks there can ever be, and how many experts each has. Nothing is allocated."""
+        self.group_size = _checks.number("num_ranks", num_ranks, max(self._connected) + 1, _MAX_RANKS)
+        self.num_experts_per_rank = _checks.number("num_experts_per_rank", num_experts_per_rank, 1, _checks.MAX_EXPERTS // num_ranks)
+
+    def set_tcp_store_group(self, tcp_store_group: dist.Store | None) -> None:
+        """Sets the store in which ranks meet from now on. None keeps the last one, which the next dispatch may need."""
+        self._store = self._store if tcp_store_group is None else tcp_store_group
+
+    def _peers(self, name: str, ranks: Iterable[int]) -> set[int]:
+        if not self.group_size:
+            raise RuntimeError(f"mooncake.ep: rank {self.rank} must call update_memory_buffers first")
+        return {_checks.number(f"on rank {self.rank}, {name}", rank, 0, self.group_size - 1) for rank in ranks} - {self.rank}
+
+    def _meeting_place(self) -> dist.Store:
+        if self._store is None:
+            raise RuntimeError(f"mooncake.ep: rank {self.rank} has no store: pass tcp_store_group, or call set_tcp_store_group")
+        return dist.PrefixStore("serry/ep", self._store)
+
+    def connect_ranks(self, remote_ranks: Iterable[int], activate: bool = True) -> None:
+        """Waits until these ranks have called it for this one. With activate=False they stay masked."""
+        peers = self._peers("each of remote_ranks", remote_ranks) - self._connected
+        if not peers:
+            return
+        store, mine = self._meeting_place(), f"num_ranks={self.group_size}, num_experts_per_rank={self.num_experts_per_rank}"
+        store.set(f"sizes/{self.rank}", mine)
+        calls = {peer: store.add(f"connect/{self.rank}/{peer}", 1) for peer in peers}
+
+        def absent() -> list[int]:
+            return sorted(peer for peer, count in calls.items() if store.add(f"connect/{peer}/{self.rank}", 0) < count)
+
+        if not _until(lambda: not absent(), self._metadata_timeout):
+            late = absent()
+            for peer in peers:  # so that the call can be repeated
+                store.add(f"connect/{self.rank}/{peer}", -1)
+            raise TimeoutError(f"mooncake.ep: ranks {late} have not connected to rank {self.rank} in {self._metadata_timeout:g} s")
+        for peer in sorted(peers):
+            if (theirs := store.get(f"sizes/{peer}").decode()) != mine:
+                raise ValueError(f"mooncake.ep: rank {peer} has {theirs}, but rank {self.rank} has {mine}")
+        self._connected |= peers
+        self._masked = self._masked - peers if activate else self._masked | peers
+
+    def disconnect_ranks(self, remote_ranks: Iterable[int]) -> None:
+        """Ends the connections to these ranks, which may be alive or not. No step with them may be in flight."""
+        peers = self._peers("each of remote_ranks", remote_ranks)
+        self._connected -= peers
+        self._masked -= peers
+        for session in [session for session, members in self._sessions.items() if members & peers]:
+            self._leave(session)
+
+    def _leave(self, session: Session) -> None:
+        del self._sessions[session]
+        session.backend.shutdown()
+        with contextlib.suppress(dist.DistBackendError):  # it only returns the memory now
+            session.buffer.destroy()
+
+    def update_mask_buffer(self, rank_to_mask: int, mask: bool = False) -> None:
+        """Masks a connected rank, or unmasks it."""
+        peers = self._peers("rank_to_mask", [rank_to_mask])
+        if mask and not peers:
+            raise ValueError(f"mooncake.ep: rank {self.rank} cannot mask itself")
+        if not mask and peers - self._connected:
+            raise ValueError(f"mooncake.ep: rank {self.rank} cannot unmask rank {rank_to_mask}, which is not connected")
+        self._masked = self._masked | peers if mask else self._masked - peers
+
+    def query_mask_buffer(self, mask_status: torch.Tensor) -> None:
+        """Writes 0 for each active rank, and 1 for one that is masked or not connected, into int32 [num_ranks]."""
+        target = _checks.target(f"on rank {self.rank}, mask_status", mask_status, (torch.int32,), self.group_size)
+        target.fill_(1)[sorted(self._connected - self._masked)] = 0
+
+    def clean_mask_buffer(self) -> None:
+        """Unmasks all connected ranks."""
+        self._masked.clear()
+
+    def _session(self) -> Session:
+        self._peers("", ())
+        wanted = self._connected - self._masked
+        session = next((session for session, members in self._sessions.items() if members == wanted), None)
+        if session is None:
+            session = self._meet(sorted(wanted))
+            session.buffer.set_timeout(self._timeout)
+            self._sessions[session] = set(session.members)
+            self._masked |= wanted.difference(session.members)
+        return session
+
+    def _meet(self, wanted: list[int]) -> Session:
+        """Makes a world of those ranks that arrive in time. The first to stop waiting decides who they are."""
+        if wanted == [self.rank]:
+            return Session.alone(self.rank)
+        store, name, count = self._meeting_place(), f"{sum(1 << rank for rank in wanted):x}", 0
+        while store.check([f"{name}/{count}/members"]):
+            count += 1
+        name = f"{name}/{count}"
+        store.set(f"{name}/{self.rank}", "")
+        _until(lambda: bool(store.check([f"{name}/members"]) or store.check([f"{name}/{rank}" for rank in wanted])), self._timeout)
+        arrived = " ".join(str(rank) for rank in wanted if store.check([f"{name}/{rank}"]))
+        members = [int(rank) for rank in store.compare_set(f"{name}/members", "", arrived).split()]
+        if self.rank not in members:
+            raise TimeoutError(f"mooncake.ep: rank {self.rank} came too late: ranks {members} have masked it after timeout_ms")
+        timeout = timedelta(seconds=self._metadata_timeout)
+        return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members)
+
+    def _record(self, session: Session, lost: list[int]) -> None:
+        if session in self._sessions:
+            self._masked |= self._sessions[session].intersection(lost)
+            self._sessions[session].difference_update(lost)
+
+    def barrier(self) -> None:
+        """Waits for the active ranks, and masks those that do not come."""
+        session = self._session()
+        session.buffer._agree()
+        self._record(session, session.lost())
+
+    def dispatch(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        num_max_dispatch_tokens_per_rank: int,
+        num_experts: int | None = None,
+        cumulative_local_expert_recv_stats: torch.Tensor | None = None,
+        dispatch_wait_recv_cost_stats: torch.Tensor | None = None,
+        use_fp8: bool = True,
+        round_scale: bool = False,
+        use_ue8m0: bool = False,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+    ) -> tuple[Any, torch.Tensor, Handle, EventOverlap, Hook | None]:
+        """Returns (recv_x, recv_count, handle, event, hook). num_experts covers at least the active ranks; None is all that can be."""
+        session, local = self._session(), self.num_experts_per_rank
+        experts = self.group_size * local if num_experts is None else num_experts
+        if experts not in range((session.members[-1] + 1) * local, self.group_size * local + 1, local):
+            session.refuse(ValueError(f"num_experts is {experts}, but ranks {session.members} are active with {local} experts each"))
+        return session.dispatch(
+            x,
+            topk_idx,
+            Sizes(experts // local, experts, num_max_dispatch_tokens_per_rank),
+            (num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0),
+            lambda lost: self._record(session, lost),
+            return_recv_hook,
+            cumulative_local_expert_recv_stats=cumulative_local_expert_recv_stats,
+            dispatch_wait_recv_cost_stats=dispatch_wait_recv_cost_stats,
+            use_fp8=use_fp8,
+            round_scale=round_scale,
+            use_ue8m0=use_ue8m0,
+        )
+
+    def combine(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        topk_weights: torch.Tensor,
+        handle: Handle,
+        use_logfmt: bool = False,
+        zero_copy: bool = False,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+        out: torch.Tensor | None = None,
+        combine_wait_recv_cost_stats: torch.Tensor | None = None,
+    ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
+        """Returns (combined_x, event, hook)."""
+        try:
+            session = checked_handle(handle).session
+        except ValueError as error:
+            self._session().refuse_combine(error)
+        options = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
+        return session.combine(x, topk_idx, topk_weights, handle, lambda lost: self._record(session, lost), return_recv_hook, **options)
+
+    def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
+        """Returns memory for the experts' results, which combine takes with zero_copy=True."""
+        return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.step)
+
+    def get_comm_stream(self) -> Any:
+        """Returns the CPU's stream."""
+        return torch.cpu.current_stream()
+
+    def get_local_buffer_tensor(self, dtype: torch.dtype, size: Any = None, offset: int = 0, use_rdma_buffer: bool = True) -> torch.Tensor:
+        """Returns scratch memory that no step uses. vLLM clears it after a fault, which serry does not need."""
+        return torch.zeros(0 if size is None else size, dtype=dtype, device="cpu")
+
+    def destroy(self) -> None:
+        """Leaves in order. The other ranks need not call it."""
+        for session in list(self._sessions):
+            self._leave(session)
+        self._connected, self._masked, self._store = {self.rank}, set(), None

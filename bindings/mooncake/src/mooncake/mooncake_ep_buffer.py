@@ -1,0 +1,166 @@
+"""Mooncake's expert-parallel buffer, for CPU tensors: low-latency dispatch and combine that go on without lost ranks.
+
+All survivors see a loss in the same step, and a death is noticed at once, whatever the timeout.
+"""
+
+from __future__ import annotations
+
+import collections
+import time
+from typing import Any
+
+import torch
+from serry.ep import EventOverlap, _checks, _world
+
+from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, size_hint
+from ._ep_store import StoreBuffer
+from ._group import Group, bits, ranks
+
+__all__ = ["Buffer", "EventOverlap"]
+
+#: Seconds for which a rank that the caller has masked may still look alive here, although it has died.
+_CATCH_UP = 0.2
+
+_buffers: collections.Counter[str] = collections.Counter()  # by the name of their group
+
+
+class Buffer:
+    """Dispatch and combine over a process group. Rank r holds the r-th share of the experts. The size arguments have no effect."""
+
+    create_elastic = StoreBuffer
+    get_ep_buffer_size_hint = get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
+    _use_fallback = False
+
+    def __init__(self, group: Any, num_ep_buffer_bytes: int = 0, disable_p2p: bool = False) -> None:
+        self.group, self.backend, self.num_ep_buffer_bytes = group, group, num_ep_buffer_bytes
+        self.rank, self.group_size = int(group.rank()), int(group.size())
+        _buffers[group.group_name] += 1
+        self._name = f"mooncake.ep {_buffers[group.group_name]}"
+        self._foreign = None if isinstance(group, Group) else _world.backend_of(group)[0]
+        self._world: Any = None
+        self._sessions: dict[int, Session] = {}  # by their members, as bits
+        self._current = 0
+        self.connect()
+
+    def connect(self, is_update: bool = False) -> None:
+        """Takes new and returned ranks into the buffer. All active ranks call it; for a newcomer the constructor does."""
+        if self._follow_group():
+            everybody = (1 << self.group_size) - 1
+            self.group_size = self._world.ranks
+            session = self._sessions.pop(everybody, None) or Session(self._world, [])
+            session.members = list(range(self.group_size))
+            session.buffer.set_placement()
+            self._sessions[bits(session.members)], self._current = session, 0
+
+    def update_ep_member(self) -> None:
+        """Is :meth:`connect`."""
+        self.connect(is_update=True)
+
+    def _follow_group(self) -> bool:
+        """Reports whether this process is in the group's world. A newcomer is alone until join_group."""
+        world = self._foreign or (self.group.backend if self.group.joined else None)
+        if world is not self._world:
+            self._world, self._sessions, self._current = world, {}, 0
+            self.group_size = self.group_size if world is None else world.ranks
+        return world is not None
+
+    def _session(self, unmasked: int) -> Session:
+        """Returns the session for a mask. Lost ranks stay members, so that ranks which learn of a loss at different times agree."""
+        everybody = (1 << self.group_size) - 1
+        if not self._follow_group() or not unmasked >> self.rank & 1:
+            self._current = 1 << self.rank
+        elif unmasked & everybody != self._current and (not self._current or (unmasked ^ self._current) & everybody & self._alive()):
+            end = time.monotonic() + _CATCH_UP
+            while everybody & ~unmasked & self._alive() and time.monotonic() < end:
+                time.sleep(0.002)
+            self._current = everybody & (unmasked | ~self._alive())
+        if self._current not in self._sessions:
+            members = ranks(self._current)
+            if self._world is not None and self._current == everybody:
+                session = Session(self._world, members)
+            elif members == [self.rank]:
+                session = Session.alone(self.rank)
+            else:
+                session = Session(_world.subgroup(self._world, members, f"{self._name} of {self._current:x}"), members)
+            self._sessions[self._current] = session
+        return self._sessions[self._current]
+
+    def _alive(self) -> int:
+        return int(self._world.info()["active"])
+
+    def _mask(self, active_ranks: Any) -> torch.Tensor:
+        """Checks the caller's mask, which may have room for ranks that the group can grow by."""
+        if active_ranks is None:
+            return self.group.mirror if isinstance(self.group, Group) else torch.ones(self.group_size, dtype=torch.int32)
+        mask = _checks.target("active_ranks", active_ranks, (torch.int32,), "ranks")
+        if not self.group_size <= len(mask) <= max(self.group_size, getattr(self.group, "capacity", 0)):
+            raise ValueError(f"active_ranks has {len(mask)} elements, but the group has {self.group_size} ranks")
+        return mask
+
+    def _recorder(self, active_ranks: torch.Tensor | None) -> OnLoss:
+        def record(lost: list[int]) -> None:
+            if lost and active_ranks is not None:
+                active_ranks[lost] = 0
+
+        return record
+
+    def dispatch(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        active_ranks: torch.Tensor | None,
+        num_max_dispatch_tokens_per_rank: int,
+        num_experts: int,
+        timeout_us: int,
+        use_fp8: bool | None = None,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+        topk_weights: torch.Tensor | None = None,
+    ) -> tuple[Any, torch.Tensor, Handle, EventOverlap, Hook | None]:
+        """Sends each token to its experts on the unmasked ranks, and returns (recv_x, recv_count, handle, event, hook).
+
+        Args:
+            active_ranks: int32 [ranks], 0 for a rank to leave out; None is the group's mask. Ranks that are lost become 0 in it.
+            timeout_us: how late a living rank may be before it is evicted; -1 is the timeout of the group.
+            use_fp8: None is True.
+        """
+        try:
+            mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
+        except ValueError as error:
+            self._session(self._current or -1).refuse(error)
+        session = self._session(bits(rank for rank, active in enumerate(mask.tolist()) if active))
+        session.buffer.set_timeout(timeout)
+        sizes = Sizes(self.group_size, num_experts, num_max_dispatch_tokens_per_rank)
+        more = num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts
+        return session.dispatch(x, topk_idx, sizes, more, self._recorder(active_ranks), return_recv_hook, use_fp8=use_fp8 is not False)
+
+    def combine(
+        self,
+        x: torch.Tensor,
+        topk_idx: torch.Tensor,
+        topk_weights: torch.Tensor,
+        active_ranks: torch.Tensor | None,
+        timeout_us: int,
+        handle: Handle,
+        zero_copy: bool = False,
+        async_finish: bool = False,
+        return_recv_hook: bool = False,
+        out: torch.Tensor | None = None,
+    ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
+        """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
+        try:
+            session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
+        except ValueError as error:
+            self._session(self._current or -1).refuse_combine(error)
+        session.buffer.set_timeout(timeout)
+        return session.combine(
+            x, topk_idx, topk_weights, handle, self._recorder(active_ranks), return_recv_hook, zero_copy=zero_copy, out=out
+        )
+
+    def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
+        """Returns memory for the experts' results, which combine takes with zero_copy=True."""
+        return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.step)
+
+
+def _seconds(timeout_us: Any) -> float | None:
+    return None if timeout_us == -1 else _checks.number("timeout_us, unless it is -1,", timeout_us, 1, 1 << 62) / 1e6

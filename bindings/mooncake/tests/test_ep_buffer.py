@@ -1,0 +1,220 @@
+"""mooncake.ep as SGLang and vLLM call it, bit for bit against the reference of serry.ep."""
+
+import time
+
+import ep_reference as ref
+import pytest
+import serry
+import torch
+import torch.distributed as dist
+from ep_reference import equal
+from programs import begin, die, program, signal
+
+L, N = 4, 16
+
+
+def check_dispatch(rank, sources, experts, step, received, counts, handle):
+    batches = {r: ref.batch(r, step, experts=experts) for r in sources}
+    for i in range(L):
+        rows, origins, tokens = ref.rows_of_expert(batches, rank * L + i)
+        equal(received[i, : counts[i]], rows)
+        equal(handle[0][i, : counts[i]], tokens)
+        for r, packed in enumerate(handle[1][i].tolist()):
+            assert origins[packed >> 32 :][: packed & 0xFFFFFFFF].tolist() == [r] * int((origins == r).sum())
+
+
+def without(b, ranks):
+    return ref.combined(b, [r * L + i for r in ranks for i in range(L)])[0]
+
+
+def sglang_step(buffer, mask, step, sources, between=lambda: None, timeout=-1, absent=()):
+    """Runs a step among the sources. absent are the ranks that are lost between its halves."""
+    rank, size = buffer.rank, buffer.group_size
+    b, hooked = ref.batch(rank, step, experts=size * L), step % 2 == 1
+    how = {"async_finish": not hooked, "return_recv_hook": hooked}
+    received, counts, handle, event, hook = buffer.dispatch(b.x, b.ids, mask, N, size * L, timeout, use_fp8=False, **how)
+    hook() if hooked else event.current_stream_wait()
+    assert received.shape == (L, size * N, 256) and handle[2:] == (N, 256, size * L)
+    check_dispatch(rank, sources, size * L, step, received, counts, handle)
+    between()
+    y = ref.padded_experts(range(rank * L, rank * L + L), received, counts)
+    out, event, hook = buffer.combine(y, b.ids, b.weights, mask, timeout, handle, **how)
+    hook() if hooked else event.current_stream_wait()
+    equal(out, without(b, {*range(size)} - {*sources} | {*absent}))
+
+
+def sglang_buffer(group):
+    from mooncake.mooncake_ep_buffer import Buffer
+
+    return Buffer(group, Buffer.get_ep_buffer_size_hint(N, 256, group.size(), L * group.size()))
+
+
+def admit(pg, group, buffer, mask, rank):
+    while not all(pg.get_peer_state(group, [rank])):
+        time.sleep(0.01)
+    pg.recover_ranks(group, [rank])
+    buffer.update_ep_member()
+    mask[rank] = 1
+
+
+@program
+def founder(rank, size):
+    pg, group = begin(rank, size, torch.zeros(4, dtype=torch.int32), False, 4)
+    buffer, mask = sglang_buffer(group), torch.tensor([1, 1, 1, 0], dtype=torch.int32)
+    sglang_step(buffer, mask, 0, [0, 1, 2])
+    sglang_step(buffer, None, 1, [0, 1, 2])
+    b = ref.batch(rank)
+    (rows, scales), counts, handle, *_ = buffer.dispatch(b.x, b.ids, mask, N, 3 * L, 60_000_000)  # FP8 is the default
+    ref.padded_experts(range(rank * L, rank * L + L), (rows, scales), counts, buffer.get_next_combine_buffer(handle))
+    out = buffer.combine(buffer.get_next_combine_buffer(handle), b.ids, b.weights, mask, 60_000_000, handle, zero_copy=True)[0]
+    equal(out, ref.combined(ref.Batch(ref.uncast_fp8(*ref.cast_fp8(b.x)), b.ids, b.weights))[0])
+    for wrong in mask[:2], mask.long(), torch.ones(5, dtype=torch.int32):
+        with pytest.raises(serry.ep.StepFailed, match="rank 2 .*active_ranks"):
+            buffer.dispatch(b.x, b.ids, wrong if rank == 2 else mask, N, 3 * L, -1)
+    if rank != 1:  # it lives, but is masked and makes no call
+        sglang_step(buffer, torch.tensor([1, 0, 1], dtype=torch.int32), 2, [0, 2])
+    sglang_step(buffer, mask, 3, [0, 1, 2], lambda: (dist.barrier(), rank == 1 and die()), absent=[1])
+    assert mask.tolist() == [1, 0, 1, 0]
+    sglang_step(buffer, mask, 4, [0, 2])
+    signal().set("lost", "")
+    admit(pg, group, buffer, mask, 1)
+    sglang_step(buffer, mask, 5, [0, 1, 2])
+    grow(pg, group, buffer, mask)
+
+
+def grow(pg, group, buffer, mask):
+    signal().set("recovered", "")
+    admit(pg, group, buffer, mask, 3)
+    sglang_step(buffer, mask, 6, [0, 1, 2, 3])
+
+
+@program
+def newcomer(rank, size):
+    pg, group = begin(rank, size, torch.zeros(4, dtype=torch.int32), True, 4)
+    buffer, mask = sglang_buffer(group), torch.tensor([1, 1, 1, rank == 3], dtype=torch.int32)
+    sglang_step(buffer, mask, 0, [rank])  # it warms up alone
+    pg.join_group(group)
+    buffer.update_ep_member()
+    if rank == 1:
+        sglang_step(buffer, mask, 5, [0, 1, 2])
+        grow(pg, group, buffer, mask)
+    else:
+        sglang_step(buffer, mask, 6, [0, 1, 2, 3])
+
+
+def test_loss_recovery_and_growth(meeting):
+    with meeting.start(founder, 3) as ranks:
+        ranks.until(lambda: meeting.store.check(["lost"]), dead=[1])
+        ranks.add(newcomer, 1, 3)
+        ranks.until(lambda: meeting.store.check(["recovered"]), dead=[1])
+        ranks.add(newcomer, 3, 4)
+        ranks.results(dead=[1])
+
+
+def one_is_late(rank, size):
+    _, group = begin(rank, size, timeout=600)
+    buffer, mask = sglang_buffer(group), torch.ones(3, dtype=torch.int32)
+    if rank == 2:
+        signal().wait(["done 0", "done 1"])
+        with pytest.raises(serry.Evicted):
+            sglang_step(buffer, mask, 0, [2])
+    else:
+        sglang_step(buffer, mask, 0, [0, 1], timeout=3_000_000)
+        assert mask.tolist() == [1, 1, 0]
+        signal().set(f"done {rank}", "")
+        dist.destroy_process_group()
+
+
+def test_timeout_masks_a_late_rank(meeting):
+    with meeting.start(one_is_late, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
+        ranks.results()
+
+
+def vllm_step(buffer, step, sources, between=lambda: None, absent=()):
+    rank, b = buffer.rank, ref.batch(buffer.rank, step, experts=4 * L)
+    received, counts, handle, _, hook = buffer.dispatch(b.x, b.ids, N, 4 * L, use_fp8=False, async_finish=False, return_recv_hook=True)
+    hook()
+    assert received.shape == (L, 4 * N, 256) and len(handle) == 4
+    check_dispatch(rank, sources, 4 * L, step, received, counts, handle)
+    between()
+    y, out = ref.padded_experts(range(rank * L, rank * L + L), received, counts), torch.empty_like(b.x)
+    buffer.combine(y, b.ids, b.weights, handle, async_finish=False, zero_copy=False, return_recv_hook=True, out=out)[2]()
+    equal(out, without(b, {0, 1, 2, 3} - {*sources} | {*absent}))
+    status = torch.empty(4, dtype=torch.int32)
+    buffer.query_mask_buffer(status)
+    assert status.tolist() == [int(r not in sources or r in absent) for r in range(4)]
+
+
+def scaled(rank, size, replacement=False):
+    """Ranks 0 and 1 begin. Rank 2 is staged and committed, dies, is replaced, and is then removed."""
+    from mooncake.ep import Buffer
+
+    store = signal()
+    buffer = Buffer.create_elastic(rank=rank, tcp_store_group=store, timeout_ms=50_000)
+    buffer.update_memory_buffers(4, L, Buffer.get_rdma_size_hint(N, 256, 4, 4 * L))
+    buffer.connect_ranks(range(3 if rank == 2 else 2))
+    if rank < 2:
+        vllm_step(buffer, 0, [0, 1])
+        if rank == 0:  # as vLLM warms up
+            buffer.update_mask_buffer(1, mask=True)
+            vllm_step(buffer, 1, [0])
+            buffer.update_mask_buffer(1, mask=False)
+        buffer.connect_ranks([2], activate=False)
+        vllm_step(buffer, 2, [0, 1])
+        buffer.update_mask_buffer(2, mask=False)
+    if not replacement:
+
+        def kill():
+            store.set(f"received {rank}", "")
+            if rank == 2:
+                store.wait(["received 0", "received 1"])
+                die()
+
+        vllm_step(buffer, 3, [0, 1, 2], kill, absent=[2])
+        vllm_step(buffer, 4, [0, 1])
+        store.set("lost", "")
+        buffer.disconnect_ranks([2])
+        buffer.connect_ranks([2])
+    buffer.barrier()
+    with pytest.raises(serry.ep.StepFailed, match="rank 1 .*topk_idx"):
+        buffer.dispatch(torch.zeros(1, 256).bfloat16(), torch.tensor([[4 * L if rank == 1 else 0]]), N)
+    vllm_step(buffer, 5, [0, 1, 2])
+    if rank < 2:
+        buffer.disconnect_ranks([2])
+        vllm_step(buffer, 6, [0, 1])
+    buffer.destroy()
+
+
+def test_create_elastic(meeting):
+    with meeting.start(scaled, 3) as ranks:
+        ranks.until(lambda: meeting.store.check(["lost"]), dead=[2])
+        ranks.add(scaled, 2, 3, True)
+        ranks.results(dead=[2])
+
+
+@program
+def elastic_buffer(rank, size):
+    from mooncake.mooncake_elastic_buffer import ElasticBuffer
+
+    _, group = begin(rank, size)
+    buffer = ElasticBuffer(group, num_max_tokens_per_rank=N, hidden=256, num_topk=3)
+    batches, placement = {r: ref.batch(r) for r in range(size)}, ref.contiguous(12, size)
+    b, local = batches[rank], placement[rank]
+    x, ids, weights, handle, _ = buffer.dispatch(b.x, b.ids, b.weights, 12)
+    tokens = [ref.among(batch.ids, local).any(1).nonzero()[:, 0] for batch in batches.values()]
+    equal(handle.recv_src_metadata[:, 0], torch.cat([r * N + t for r, t in enumerate(tokens)]).int())
+    equal(handle.psum_num_recv_tokens_per_scaleup_rank, torch.tensor([len(t) for t in tokens]).cumsum(0).int())
+    equal(buffer.combine(ref.rank_experts(local, x, ids, weights), handle)[0], ref.combined_by_rank(b, placement))
+    equal(buffer.dispatch(b.x, handle=handle)[0], x)
+    buffer.barrier()
+    x, _, _, handle, _ = buffer.dispatch(b.x, b.ids, num_experts=12, expert_alignment=4, do_expand=True)
+    y = ref.experts_of(local)(x, handle.num_recv_tokens_per_expert_list)
+    equal(buffer.combine(y, handle)[0], ref.combined(ref.Batch(b.x, b.ids, torch.ones_like(b.weights)))[0])
+    with pytest.raises(serry.ep.StepFailed, match="rank 1 .*too many tokens"):
+        buffer.dispatch(b.x, b.ids, num_experts=12, num_max_tokens_per_rank=8)
+    buffer.destroy()
+
+
+def test_elastic_buffer(meeting):
+    with meeting.start(elastic_buffer, 2) as ranks:
+        ranks.results()
