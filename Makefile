@@ -51,7 +51,7 @@ build: ## compile everything; the command is build/serry
 	go build -o build/serry ./cmd/serry
 	@echo 'built build/serry; see build/serry --help and make help'
 
-python: ## create build/venv with torch, serry and serry-mooncake (downloads 2 GB the first time)
+python: ## create build/venv with torch, serry, serry-mooncake and serry-vllm (downloads 2 GB the first time)
 	@scripts/python.sh
 
 wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virtual environment
@@ -139,6 +139,12 @@ bench-ep: ## compare dispatch and combine with Open MPI at DeepSeek-V3's shape (
 	@cmd/serry/internal/bench/peers/install.sh
 	@cmd/serry/internal/bench/peers/build.sh build/peers
 	build/serry bench ep --mpi build/peers/mpi_ep --json build/bench-ep.json $(EPARGS)
+
+.PHONY: bench-ep-python
+bench-ep-python: python ## compare dispatch and combine from Python with Go and with gloo (2 minutes)
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	build/serry bench ep --python build/venv/bin/python --json build/bench-ep-python.json $(EPARGS)
 
 bench-peers: ## compare every operation, called from Go, C and Python, with gloo, Open MPI and MPICH
 	$(call compiling,serry)

@@ -1,6 +1,9 @@
 """serry.ep without failures, bit for bit against ep_reference."""
 
 import gc
+import json
+import subprocess
+import sys
 
 import ep_reference as ref
 import pytest
@@ -248,3 +251,13 @@ def differentiate(rank):
 @pytest.mark.parametrize("size", [1, 3])
 def test_gradients(size):
     ranks.run(differentiate, size)
+
+
+@pytest.mark.long
+def test_benchmark(tmp_path):
+    command = [sys.executable, "-m", "serry", "bench", "ep", "--python", sys.executable, "--ranks", "2", "--hidden", "256"]
+    refused = subprocess.run([*command, "--experts", "9"], capture_output=True, text=True, timeout=60)
+    assert refused.returncode == 2 and "a multiple of the 2 ranks" in refused.stderr
+    subprocess.run([*command, "--python-rounds", "1", "--json", tmp_path / "times.json"], check=True, timeout=600)
+    (case,) = json.loads((tmp_path / "times.json").read_text())["results"][0]["args"]["cases"]
+    assert case["ranks"] == 2 and min(case["go_ns"], case["low_latency_ns"], case["gloo_ns"]) > 0
