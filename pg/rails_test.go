@@ -61,6 +61,9 @@ func TestLargeDataTakesRDMABetweenHosts(t *testing.T) {
 	}
 	all(t, ws, sum(6))
 	require.GreaterOrEqual(t, adapter.Usage().Bytes, 4*4*n)
+	for _, l := range ws[0].Links() {
+		require.Equal(t, [2]string{"tcp", "rdma"}, [2]string{l.Link, l.Bulk})
+	}
 
 	require.NoError(t, ws[2].Close())
 	all(t, ws[:2], sum(3))
