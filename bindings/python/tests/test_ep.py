@@ -259,5 +259,5 @@ def test_benchmark(tmp_path):
     refused = subprocess.run([*command, "--experts", "9"], capture_output=True, text=True, timeout=60)
     assert refused.returncode == 2 and "a multiple of the 2 ranks" in refused.stderr
     subprocess.run([*command, "--python-rounds", "1", "--json", tmp_path / "times.json"], check=True, timeout=600)
-    (case,) = json.loads((tmp_path / "times.json").read_text())["results"][0]["args"]["cases"]
+    (case,) = json.loads((tmp_path / "times.json").read_text())["args"]["cases"]
     assert case["ranks"] == 2 and min(case["go_ns"], case["low_latency_ns"], case["gloo_ns"]) > 0

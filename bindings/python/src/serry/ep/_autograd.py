@@ -33,7 +33,10 @@ class _Attach(torch.autograd.Function):  # type: ignore[misc]
 
 def wanted(*tensors: torch.Tensor | None) -> bool:
     """Reports whether a call with these inputs belongs in the graph."""
-    return bool(torch.is_grad_enabled()) and any(t is not None and t.requires_grad for t in tensors)
+    for tensor in tensors:
+        if tensor is not None and tensor.requires_grad:
+            return bool(torch.is_grad_enabled())
+    return False
 
 
 def dispatched(
@@ -56,10 +59,9 @@ def dispatched(
 
 def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Returns the result of a combine without weights as a function of the rows."""
-    padding = handle._padding()
 
     def backward(to_out: torch.Tensor) -> _Gradients:
-        to_rows = handle._send(to_out)[0]
+        to_rows, padding = handle._send(to_out)[0], handle._padding()
         return to_rows if padding is None else to_rows.masked_fill_(padding[:, None], 0), None
 
     link, handle._link = handle._link, None
@@ -71,9 +73,9 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
     weights_wanted, renormalise = wanted(weights), handle._step.shape.renormalise
 
     def backward(rows: torch.Tensor, weights: torch.Tensor, to_out: torch.Tensor) -> _Gradients:
-        assert handle._choice is not None
         missing = handle.missing_experts
         to_sums, all_weights = handle._send(to_out, (_renormalised(handle, weights, missing) if renormalise else weights).contiguous())
+        assert handle._choice is not None
         valid = (handle._choice >= 0).nonzero()[:, 0]
         to_sums, flat = to_sums[valid].float(), rows.flatten(end_dim=-2)
         to_rows = torch.zeros_like(flat)

@@ -425,7 +425,7 @@ class Buffer(KernelSettings):
         """
         stats = cumulative_local_expert_recv_stats
         try:
-            rows = _checks.tokens(_checks.tensor("x", x, _abi.DTYPES, "tokens", "hidden"))[0]
+            rows = _checks.rows(x)
             (count, hidden), experts = rows.shape, self._experts(num_experts)
             ids, local = _checks.topk_idx(topk_idx, count), len(self._local.get(experts) or self.local_experts(experts))
             limit = _checks.number("num_max_dispatch_tokens_per_rank", num_max_dispatch_tokens_per_rank, 1)
@@ -562,7 +562,7 @@ class Buffer(KernelSettings):
             [tokens, hidden], and the handle, which reports the missing experts.
         """
         try:
-            rows = _checks.tokens(_checks.tensor("x", x, _abi.DTYPES, "tokens", "hidden"))[0]
+            rows = _checks.rows(x)
             ids = _checks.topk_idx(topk_idx, rows.shape[0])
             weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import array
 import contextlib
 import ctypes
 import enum
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
@@ -45,12 +47,21 @@ class Settings(NamedTuple):
     placement: torch.Tensor | None = None
 
 
-class Outcome(NamedTuple):
-    """What a combine reports beside its sums."""
+class Outcome:
+    """What a combine reports beside its sums. Few callers look, so its tensors are made on demand."""
 
-    missing_experts: torch.Tensor
-    lost_weight: torch.Tensor
-    active: int
+    def __init__(self, tokens: int, top_k: int) -> None:
+        self._shape = tokens, top_k
+        self.result = _abi.Result()
+        self.missing, self.lost = array.array("i", [0]) * (tokens * top_k), array.array("f", [0]) * tokens
+
+    @functools.cached_property
+    def missing_experts(self) -> torch.Tensor:
+        return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0])
+
+    @functools.cached_property
+    def lost_weight(self) -> torch.Tensor:
+        return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0])
 
 
 class State(enum.IntEnum):
@@ -241,12 +252,11 @@ class Step:
         self.state, self.combined = State.COMBINING, True
 
     def result(self, out: torch.Tensor) -> Outcome:
-        missing = torch.empty((self.tokens, self.shape.top_k), dtype=torch.int32, device="cpu")
-        lost, result = torch.empty(self.tokens, dtype=torch.float32, device="cpu"), _abi.Result()
-        output = _abi.Output(y=pointer(out), lost_mass=pointer(lost), missing_experts=pointer(missing))
-        self._call(self.channel.library.serry_ep_result, output, result)
+        outcome = Outcome(self.tokens, self.shape.top_k)
+        output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
+        self._call(self.channel.library.serry_ep_result, output, outcome.result)
         self._release()
-        return Outcome(missing, lost, _abi.mask(result.active))
+        return outcome
 
     def complete(self) -> None:
         """Waits for the half that has been started. This is the receive hook, which may be called more than once."""

@@ -13,6 +13,7 @@ from . import _abi
 IDS = (torch.int64, torch.int32)
 FLOAT = (torch.float32,)
 MAX_EXPERTS = 1 << 16
+MAX_HIDDEN = 1 << 24
 FP8_GROUP = 128
 
 
@@ -25,9 +26,12 @@ def tensor(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int |
     if value.dtype not in dtypes:
         raise ValueError(f"{name} must have the dtype {' or '.join(map(str, dtypes))}, but has {value.dtype}")
     has = value.shape
-    if has != shape and (len(has) != len(shape) or any(n != want and type(want) is int for n, want in zip(has, shape, strict=True))):
+    fits = len(has) == len(shape)
+    for n, want in zip(has, shape, strict=False):
+        fits = fits and (n == want or type(want) is str)
+    if not fits:
         raise ValueError(f"{name} must have the shape [{', '.join(map(str, shape))}], but has {list(has)}")
-    return value.contiguous()
+    return value if value.is_contiguous() else value.contiguous()
 
 
 def target(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str) -> torch.Tensor:
@@ -46,12 +50,20 @@ def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
     raise ValueError(f"{name} must be an integer from {low} to {high}, but is {value!r}")
 
 
+def rows(x: Any, count: int | str = "tokens") -> torch.Tensor:
+    """Returns x, which is not in FP8."""
+    checked = tensor("x", x, _abi.DTYPES, count, "hidden")
+    number("the hidden size of x", checked.shape[1], 1, MAX_HIDDEN)
+    return checked
+
+
 def tokens(x: Any, count: int | str = "tokens") -> tuple[torch.Tensor, torch.Tensor | None]:
     """Returns the rows of x and, if it is a pair in FP8, their scales."""
-    pair = isinstance(x, tuple | list) and len(x) == 2
-    rows = tensor("x[0]", x[0], (torch.float8_e4m3fn,), count, "hidden") if pair else tensor("x", x, _abi.DTYPES, count, "hidden")
-    hidden = number("the hidden size of x", rows.shape[1], 1, 1 << 24)
-    return rows, tensor("x[1]", x[1], FLOAT, rows.shape[0], scales_of(hidden)) if pair else None
+    if not isinstance(x, tuple | list) or len(x) != 2:
+        return rows(x, count), None
+    cast = tensor("x[0]", x[0], (torch.float8_e4m3fn,), count, "hidden")
+    hidden = number("the hidden size of x", cast.shape[1], 1, MAX_HIDDEN)
+    return cast, tensor("x[1]", x[1], FLOAT, len(cast), scales_of(hidden))
 
 
 def scales_of(hidden: int) -> int:
@@ -62,7 +74,7 @@ def scales_of(hidden: int) -> int:
 def topk_idx(value: Any, count: int | str) -> torch.Tensor:
     ids = tensor("topk_idx", value, IDS, count, "top_k")
     number("the second dimension of topk_idx", ids.shape[1], 1, (1 << 16) - 1)
-    return ids.long()
+    return ids if ids.dtype == torch.int64 else ids.long()
 
 
 def placement(value: Any, ranks: int) -> torch.Tensor:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 
 from ..errors import ranks_of
@@ -16,11 +18,6 @@ class Handle:
     It stays valid until the active ranks or the placement change. The rows of the received tensor count as one dimension here.
     """
 
-    source_rank: torch.Tensor
-    """int32 [rows]: the rank that sent each received row; -1 for padding. Set once the rows have arrived."""
-    source_token: torch.Tensor
-    """int32 [rows]: the index of each received row's token on that rank; -1 for padding."""
-
     def __init__(self, channel: Channel, step: Step, topk_idx: torch.Tensor) -> None:
         self.topk_idx = topk_idx
         """The expert ids that were dispatched."""
@@ -28,10 +25,35 @@ class Handle:
         self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
         self._worst_rows = 0
         self._routing: Owned | None = None
-        self._choice: torch.Tensor | None = None  # which of its token's experts each row is for; -1 for padding
+        self._origins: torch.Tensor | None = None  # [3, rows]; copied on demand, because that would slow a padded step down
         self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
         self._outcome: Outcome | None = None
         self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
+
+    @property
+    def source_rank(self) -> torch.Tensor:
+        """int32 [rows], between the arrival of the rows and the combine: the rank that sent each row; -1 for padding."""
+        return self._describe(self._step)[0]
+
+    @property
+    def source_token(self) -> torch.Tensor:
+        """int32 [rows], likewise: the index of each row's token on that rank."""
+        return self._describe(self._step)[1]
+
+    @property
+    def _choice(self) -> torch.Tensor | None:
+        """int32 [rows], if there is one for each token and expert: which of its token's choices a row is; -1 for padding."""
+        return None if self._step.shape.layout == _abi.PER_RANK else self._describe(self._step)[2]
+
+    def _describe(self, step: Step) -> torch.Tensor:
+        if self._origins is None:
+            if step.state not in (State.RECEIVED, State.COMBINING):
+                raise RuntimeError("serry.ep: read the sources of the rows after their hook has been called, and before their combine")
+            rows = step.rows
+            self._origins = torch.empty((3, rows.rows), dtype=torch.int32, device="cpu")
+            for target, address in zip(self._origins, (rows.source, rows.token, rows.choice), strict=True):
+                _abi.copy(target, address)
+        return self._origins
 
     @property
     def missing_experts(self) -> torch.Tensor:
@@ -46,7 +68,7 @@ class Handle:
     @property
     def active_ranks(self) -> tuple[int, ...]:
         """After combine: the ranks whose experts contributed. Equal on all survivors."""
-        return ranks_of(self._combined().active)
+        return ranks_of(_abi.mask(self._combined().result.active))
 
     def _combined(self) -> Outcome:
         if self._outcome is None:
@@ -58,25 +80,21 @@ class Handle:
         step = self._step
         step.receive()
         rows = step.rows
-        described = torch.empty((3, rows.rows), dtype=torch.int32, device="cpu").unbind()
-        self.source_rank, self.source_token = _abi.copy(described[0], rows.source), _abi.copy(described[1], rows.token)
-        if step.shape.layout != _abi.PER_RANK:
-            self._choice = _abi.copy(described[2], rows.choice)
         self._routing, self._rows = step.routing(), self._rows or (rows.rows,)
         return rows
 
     def _padding(self) -> torch.Tensor | None:
         """Returns bool [rows], true for padding, if the layout has any."""
         shape = self._step.shape
-        return self._choice < 0 if self._choice is not None and (shape.align > 1 or shape.layout == _abi.PADDED) else None
+        return self._describe(self._step)[2] < 0 if shape.align > 1 or shape.layout == _abi.PADDED else None
 
     def _restart(self, shape: Shape, **pointers: int | None) -> Step:
         """Runs another dispatch with this routing."""
         assert self._routing is not None
         step = self._channel.start(shape, _abi.Batch(tokens=self._step.tokens, routing=self._routing.value, **pointers))
         step.receive()
-        if step.rows.rows != len(self.source_rank):
-            why = f"handle is stale: it is for {len(self.source_rank)} rows, but the handles of the other ranks give {step.rows.rows}"
+        if step.rows.rows != math.prod(self._rows):
+            why = f"handle is stale: it is for {math.prod(self._rows)} rows, but the handles of the other ranks give {step.rows.rows}"
             self._channel.retire(before=step)
             step.fail(why)
         return step
@@ -91,6 +109,7 @@ class Handle:
         x, shape = x.contiguous(), self._shape_of(x)
         shape = shape._replace(extra_bytes=0 if extra is None else 4 * shape.top_k)
         step = self._restart(shape, x=pointer(x), extra=pointer(extra))
+        self._describe(step)
         rows = step.rows
         owner = step.keep(rows.x)
         received = _abi.view(rows.x, x.dtype, (rows.rows, shape.hidden), owner)
