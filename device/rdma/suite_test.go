@@ -21,8 +21,8 @@ const patience = time.Minute
 // pair is two adapters that can be connected. They may be the same.
 type pair struct {
 	a, b rdma.Adapter
-	// anyError says that a refused request need not fail with ErrRefused: software providers drop the connection instead.
-	anyError bool
+	// libfabric says that a refused request need not fail with ErrRefused: providers have codes of their own, or drop the connection.
+	libfabric bool
 	// fragileReads says that a connection must not be closed in the middle of a read: libfabric's tcp provider crashes then before 1.18.
 	fragileReads bool
 }
@@ -154,7 +154,7 @@ func (b *bench) do(c rdma.Conn, op device.Op, chain ...rdma.Request) error {
 
 func (b *bench) refused(err error) {
 	b.Helper()
-	if require.Error(b, err); !b.anyError {
+	if require.Error(b, err); !b.libfabric {
 		require.ErrorIs(b, err, rdma.ErrRefused)
 	}
 }
@@ -292,7 +292,7 @@ func testReusedKey(b *bench) {
 	c, _ := b.connect()
 	require.NoError(b, b.do(c, device.Read, request(local, current, 0, 100)))
 	b.refused(b.do(c, device.Read, request(local, stale, 0, 100)))
-	if b.a.Port().Fabric != rdma.EFA { // libfabric chooses the addresses
+	if !b.libfabric { // libfabric chooses the addresses
 		c, _ = b.connect()
 		stale.RemoteKey = current.RemoteKey
 		b.refused(b.do(c, device.Read, request(local, stale, 0, 1)))
@@ -343,6 +343,9 @@ func testCloseAtAnyTime(b *bench) {
 	chain := []rdma.Request{request(local, remote, 0, 100)}
 	for round := range 10 {
 		c, far := b.connect()
+		if b.libfabric { // libfabric's tcp provider can crash if an endpoint closes while it accepts its first connection
+			require.NoError(b, b.do(c, device.Read, chain...))
+		}
 		var wg sync.WaitGroup
 		var waitErr error
 		wg.Go(func() { waitErr = await(c, 1<<30) })

@@ -38,7 +38,7 @@ func hostPair(t *testing.T) pair {
 	if len(s.Adapters) == 0 {
 		t.Skip(s.Absent, s.Problems)
 	}
-	return pair{a: s.Adapters[0], b: s.Adapters[0], anyError: s.Adapters[0].Port().Fabric == rdma.EFA}
+	return pair{a: s.Adapters[0], b: s.Adapters[0], libfabric: s.Adapters[0].Port().Fabric == rdma.EFA}
 }
 
 func TestRDMAAdapter(t *testing.T) {
