@@ -29,25 +29,33 @@ type Remote struct {
 	err     error   // why all work fails
 	pending []*post // oldest first
 	free    []*post
+	conn    connection
 }
 
 var _ device.Remote = (*Remote)(nil)
 
 // NewRemote returns access to the regions of owner.
-func NewRemote(owner *Registry, path Path) *Remote { return &Remote{owner: owner, path: path} }
+func NewRemote(owner *Registry, path Path) *Remote {
+	r := &Remote{owner: owner, path: path}
+	r.conn.adapter, _ = path.(Adapter)
+	return r
+}
 
 // requestBytes is what a request, or a response without data, takes on the path.
 const requestBytes = 32
 
 // post is the work of one Post. It travels to the owner and back.
 type post struct {
-	queue    *queue // nil: it was drained, or has failed
-	id       uint64
-	requests []device.Request
-	reads    int // bytes
-	err      error
+	queue       *queue // nil: it was drained, or has failed
+	id          uint64
+	requests    []device.Request
+	sent, reads int // bytes
+	err         error
 
-	atOwner, atRemote func()
+	connection int  // on which it was sent
+	refused    bool // it has broken a connection
+
+	atOwner, atRemote, atProcess func()
 }
 
 // NewQueue implements device.Remote.
@@ -110,7 +118,7 @@ func (r *Remote) newPost() *post {
 		return p
 	}
 	p := &post{}
-	p.atOwner, p.atRemote = func() { r.reachOwner(p) }, func() { r.reachRemote(p) }
+	p.atOwner, p.atRemote, p.atProcess = func() { r.reachOwner(p) }, func() { r.reachRemote(p) }, func() { r.mu.Lock(); r.report(p) }
 	return p
 }
 
@@ -131,16 +139,39 @@ func (r *Remote) reachOwner(p *post) {
 		r.mu.Unlock()
 		return
 	}
+	if r.interrupted(p) {
+		r.send(p)
+		return
+	}
 	r.serve(p, false)
 	r.mu.Unlock()
 	r.path.Carry(false, requestBytes+p.reads, p.atRemote)
 }
 
 func (r *Remote) reachRemote(p *post) {
-	wake := noWake
 	r.mu.Lock()
+	if r.interrupted(p) {
+		r.send(p)
+		return
+	}
 	if p.queue != nil {
 		r.serve(p, true)
+	}
+	switch {
+	case p.queue == nil || r.conn.adapter == nil:
+		r.report(p)
+	case p.err != nil && !p.refused:
+		r.refuse(p)
+	default:
+		r.mu.Unlock()
+		r.conn.adapter.Report(p.atProcess)
+	}
+}
+
+// report completes a post, unless it was drained or has failed. It releases the mutex.
+func (r *Remote) report(p *post) {
+	wake := noWake
+	if p.queue != nil {
 		wake = p.queue.complete(p.id, p.err)
 		r.pending = slices.DeleteFunc(r.pending, func(x *post) bool { return x == p })
 	}
@@ -177,18 +208,18 @@ func (q *queue) Post(id uint64, requests []device.Request) {
 		wake()
 		return
 	}
-	p, sent := r.newPost(), requestBytes*len(requests)
-	p.queue, p.id, p.requests, p.reads, p.err = q, id, requests, 0, nil
+	p := r.newPost()
+	p.queue, p.id, p.requests, p.err, p.refused = q, id, requests, nil, false
+	p.sent, p.reads = requestBytes*len(requests), 0
 	for _, x := range requests {
 		if x.Op == device.Write {
-			sent += len(x.Local)
+			p.sent += len(x.Local)
 		} else {
 			p.reads += len(x.Local)
 		}
 	}
 	r.pending = append(r.pending, p)
-	r.mu.Unlock()
-	r.path.Carry(true, sent, p.atOwner)
+	r.send(p)
 }
 
 func (q *queue) Poll(done []device.Completion) (n int) {

@@ -10,7 +10,7 @@ import (
 // oneSided is how the processes of a world read each other's memory.
 type oneSided struct {
 	inlineBytes int
-	hardware    bool     // a stopped process still serves reads, and its own still land, as with RDMA
+	hardware    bool     // RDMA: a stopped process still serves reads, its own still land, and the rules of devsim.Adapter apply
 	held        []func() // traffic that waits for a cut to heal or a process to continue
 }
 
@@ -27,9 +27,38 @@ func (p *proc) InlineBytes() int         { return p.w.oneSided.inlineBytes }
 // Remote is the optional part of pg.Peer.
 func (x *peer) Remote() device.Remote {
 	if x.remote == nil {
-		x.remote = devsim.NewRemote(x.to.regions, x)
+		var path devsim.Path = x
+		if x.p.w.oneSided.hardware {
+			path = adapter{x}
+		}
+		x.remote = devsim.NewRemote(x.to.regions, path)
 	}
 	return x.remote
+}
+
+// adapter is the path to a peer over RDMA.
+type adapter struct{ *peer }
+
+// retryTime is how long an adapter sends a request again before it gives up.
+const retryTime = 500 * time.Millisecond
+
+// Reconnect and Report implement devsim.Adapter.
+func (a adapter) Reconnect(done func()) { a.within(50*time.Millisecond, done) }
+func (a adapter) Report(done func()) {
+	if a.p.w.rnd.Uint32()&15 == 0 {
+		a.within(5*time.Millisecond, done)
+	} else {
+		a.within(50*time.Microsecond, done)
+	}
+}
+
+// within calls f at some time up to limit from now, if the process still lives then.
+func (x *peer) within(limit time.Duration, f func()) {
+	x.p.w.after(x.p.w.between(0, limit), func() {
+		if !x.p.dead {
+			f()
+		}
+	})
 }
 
 // Carry implements devsim.Path.
@@ -42,6 +71,8 @@ func (x *peer) Carry(toOwner bool, _ int, arrive func()) {
 	deliver = func() {
 		switch {
 		case x.p.dead:
+		case x.to.dead && w.oneSided.hardware: // its memory is gone at once, and only a timeout says so
+			x.within(retryTime, x.remote.Lose)
 		case x.to.dead, x.gone, x.to.peers[x.p.pid].gone:
 			x.remote.Lose()
 		case w.isCut(from.host, to.host), to.stopped && !w.oneSided.hardware:
