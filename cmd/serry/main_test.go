@@ -232,7 +232,7 @@ func TestUsage(t *testing.T) {
 		{"bench", 0, "serry bench [command]"},
 		{"bench x", 2, `unknown command "x" for "serry bench"`},
 		{"bench allreduce --ranks 0", 2, "--ranks 0: want a number from 1 to 1024"},
-		{"bench allreduce --n -1 --links rope", 2, "serry: --links rope: want auto or tcp"},
+		{"bench allreduce --n -1 --links rope", 2, "serry: --links rope: want auto, tcp or rdma"},
 		{"bench all --part NaN", 2, "--part NaN: want more than 0"},
 		{"bench failover --points x", 2, `--points "x": want points that a step passes`},
 		{"bench idle --json /nowhere/file", 1, "--json: open /nowhere/file"},

@@ -41,7 +41,9 @@ func (c *checks) number(flag string, v, low, high int) {
 
 func (c *checks) ranks(v, low int) { c.number("ranks", v, low, slots.Max) }
 
-func (c *checks) links(v string) { c.that(v == "auto" || v == "tcp", "links", v, "auto or tcp") }
+func (c *checks) links(v string) {
+	c.that(v == "auto" || v == "tcp" || v == "rdma", "links", v, "auto, tcp or rdma")
+}
 
 func (c *checks) shape(s shape, ranks, replicas int) {
 	c.number("tokens", s.Tokens, 1, 1<<20)

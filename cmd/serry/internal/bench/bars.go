@@ -32,7 +32,7 @@ const ofF32 = "f32"
 
 // barsOf a case; there are sizes for which nothing is asked.
 func barsOf(c Case) []bar {
-	if c.Op == opMemcpy {
+	if c.Op == opMemcpy || c.Link == "rdma" {
 		return nil
 	}
 	if c.DType == "bf16" {

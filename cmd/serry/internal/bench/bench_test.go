@@ -87,7 +87,7 @@ func TestBadNumbersAreRefused(t *testing.T) {
 		"--ranks 0: want a number from 1":      func() error { return allReduce(func(c *AllReduceConfig) { c.Ranks = 0 }) },
 		"--ranks 9999: want a number from 1":   func() error { return allReduce(func(c *AllReduceConfig) { c.Ranks = 9999 }) },
 		"--n -3: want a number from 1":         func() error { return allReduce(func(c *AllReduceConfig) { c.N = -3 }) },
-		"--links rope: want auto or tcp":       func() error { return allReduce(func(c *AllReduceConfig) { c.Links = "rope" }) },
+		"--links rope: want auto, tcp or rdma": func() error { return allReduce(func(c *AllReduceConfig) { c.Links = "rope" }) },
 		"--topk 17: want a number from 1":      func() error { c := EPDefaults(); c.Shape.TopK = 17; _, err := EP(ctx, o, c); return err },
 		"--tokens 0: want a number from 1":     func() error { c := EPDefaults(); c.Shape.Tokens = 0; _, err := EP(ctx, o, c); return err },
 		"--replicas 5: want a number from 1":   func() error { c := EPDefaults(); c.Shape.Replicas = 5; _, err := EP(ctx, o, c); return err },

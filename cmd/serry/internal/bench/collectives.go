@@ -40,7 +40,7 @@ const longest = 1 << 30
 
 func (c *checks) collectives(cfg CollectivesConfig) {
 	c.ranks(cfg.Ranks, 1)
-	c.that(cfg.Link == "shm" || cfg.Link == "tcp", "links", cfg.Link, "shm or tcp")
+	c.that(cfg.Link == "shm" || cfg.Link == "tcp" || cfg.Link == "rdma", "links", cfg.Link, "shm, tcp or rdma")
 	c.that(cfg.DType == "f32" || cfg.DType == "bf16" && cfg.Ranks <= 32, "dtype", cfg.DType, "f32, or bf16 with at most 32 ranks")
 	for _, op := range cfg.Ops {
 		c.that(slices.Contains(collectiveOps, op) || op == opSend && cfg.Ranks > 1, "ops", op, "some of %s; send with 2 ranks or more", strings.Join(collectiveOps, ", "))
@@ -221,7 +221,7 @@ func Collectives(ctx context.Context, o Options, cfg CollectivesConfig) (*Result
 const teamGo = "serry-go"
 
 // serryLinks is what serry calls the links of a case: it takes shared memory where it can.
-var serryLinks = map[string]string{"shm": "auto", "tcp": "tcp"}
+var serryLinks = map[string]string{"shm": "auto", "tcp": "tcp", "rdma": "rdma"}
 
 // serryGo starts ranks of this program.
 func (s *stage) serryGo(name string, n int, link string, arena int64) (*team, error) {

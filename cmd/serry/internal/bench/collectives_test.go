@@ -116,7 +116,7 @@ func TestBandwidths(t *testing.T) {
 
 func TestCollectivesRefuses(t *testing.T) {
 	for want, change := range map[string]func(c *CollectivesConfig){
-		"--links auto: want shm or tcp":        func(c *CollectivesConfig) { c.Link = "auto" },
+		"--links auto: want shm, tcp or rdma":  func(c *CollectivesConfig) { c.Link = "auto" },
 		"--ops allreduce: want some of all_":   func(c *CollectivesConfig) { c.Ops = []string{"allreduce"} },
 		"--ops : want at least one":            func(c *CollectivesConfig) { c.Ops = nil },
 		"--bytes 0: want sizes from 1":         func(c *CollectivesConfig) { c.Bytes = []int64{8, 0} },

@@ -109,7 +109,7 @@ func epBesideMPI(ctx context.Context, o Options, cfg epMPIConfig) (*Result, erro
 	c.ranks(cfg.Ranks[0], 1)
 	c.number("tokens", cfg.Tokens[0], 1, 1<<20)
 	c.number("mpi-rounds", cfg.Rounds, 1, 1000)
-	c.links(cfg.Links)
+	c.that(cfg.Links == "auto" || cfg.Links == "tcp", "links", cfg.Links, "auto or tcp with --mpi")
 	c.shape(s, cfg.Ranks[0], 1)
 	c.that(s.TopK&(s.TopK-1) == 0, "topk", s.TopK, "a power of two with --mpi")
 	if err := c.err(); err != nil {

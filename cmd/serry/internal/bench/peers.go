@@ -255,6 +255,7 @@ func (cfg PeersConfig) check() error {
 	var bad checks
 	for _, n := range cfg.Ranks {
 		for _, l := range cfg.Links {
+			bad.that(l != "rdma", "links", l, "shm, tcp or both; serry bench collectives measures RDMA")
 			bad.collectives(cfg.one(n, l))
 			if len(bad) > 0 {
 				return bad.err()

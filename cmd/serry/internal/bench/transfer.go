@@ -22,12 +22,13 @@ type TransferConfig struct {
 	Bytes    int64 // of the large transfer
 	Rounds   int
 	Turn     time.Duration
-	Rate     string // of each network path
-	Python   string // has serry-mooncake
-	Mooncake string // has Mooncake's own engine
+	Rate     string   // of each network path
+	Python   string   // has serry-mooncake
+	Mooncake string   // has Mooncake's own engine
+	Devices  []string // of the initiator and the target in the part rdma
 }
 
-var transferParts = []string{"host", "tcp", "batch", "paths"}
+var transferParts = []string{"host", "tcp", "batch", "paths", "rdma"}
 
 // TransferDefaults returns the default flags.
 func TransferDefaults() TransferConfig {
@@ -46,6 +47,8 @@ each round, and the bytes of every turn are checked. A ratio is the median of th
   batch  time and peak memory of 100,000 entries beside 10,000, each in new processes. Target: at most 12 times as much.
   paths  one and two rate-limited network paths, and a cut of one of the two. It needs root. Targets: two are 1.9 times as
          fast, and the other has its full speed within 1 s of the cut.
+  rdma   reads of 1 MiB over RDMA, 16 at a time, beside ib_read_bw, whose server listens on all interfaces for a moment.
+         Target: 0.8 of its speed.
 
 "make bench-transfer" installs both Python environments. What is missing is reported and skipped. --profile applies to the
 Go processes that ran last.`,
@@ -56,6 +59,7 @@ Go processes that ran last.`,
 	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
 	f.DurationVar(&cfg.Turn, "turn", cfg.Turn, "duration of each run of a case (at least 3 batches)")
 	f.StringVar(&cfg.Rate, "rate", cfg.Rate, "speed of each network path")
+	f.StringSliceVar(&cfg.Devices, "devices", nil, "RDMA devices of the initiator and the target (default: the first usable port for both)")
 	f.StringVar(&cfg.Python, "python", cfg.Python, "a Python with serry-mooncake")
 	f.StringVar(&cfg.Mooncake, "mooncake", cfg.Mooncake, "a Python with Mooncake's own engine")
 	return cmd
@@ -109,6 +113,7 @@ func Transfer(ctx context.Context, o Options, cfg TransferConfig) (*Result, erro
 	}
 	bad.that(len(cfg.Parts) > 0, "parts", `""`, "some of %s", strings.Join(transferParts, ", "))
 	bad.that(1 <= cfg.Bytes && cfg.Bytes <= 4<<30, "bytes", cfg.Bytes, "1 byte to 4 GiB")
+	bad.that(len(cfg.Devices) <= 2, "devices", strings.Join(cfg.Devices, ","), "one device, or two")
 	bad.number("rounds", cfg.Rounds, 1, 1000)
 	bad.that(0 < cfg.Turn && cfg.Turn <= 2*time.Second, "turn", cfg.Turn, "a duration up to 2s")
 	bad.that(bitsPerSecond(cfg.Rate) != 0, "rate", cfg.Rate, "a speed from 1mbit to 100gbit")
@@ -117,7 +122,7 @@ func Transfer(ctx context.Context, o Options, cfg TransferConfig) (*Result, erro
 	}
 	t := &transferRun{TransferConfig: cfg, ctx: ctx, o: o, result: newResult("transfer", cfg, "2 processes, %d rounds", cfg.Rounds)}
 	t.Python, t.Mooncake = t.usable("--python", cfg.Python), t.usable("--mooncake", cfg.Mooncake)
-	for i, run := range []func() error{t.host, t.tcp, t.batch, t.paths} {
+	for i, run := range []func() error{t.host, t.tcp, t.batch, t.paths, t.rdma} {
 		if !slices.Contains(cfg.Parts, transferParts[i]) {
 			continue
 		}
@@ -282,7 +287,7 @@ func (t *transferRun) paths() error {
 	var p *enginePair
 	for i, rail := range []*harness.Network{first, second} {
 		for side := range places {
-			places[side] = placement{first.Hosts[side], append(places[side].listen, rail.Hosts[side].IP)}
+			places[side] = placement{host: first.Hosts[side], listen: append(places[side].listen, rail.Hosts[side].IP)}
 		}
 		if p, err = startPair(t.ctx, t.o, engineKind{"serry, Go", "", "tcp"}, s.Size, places); err != nil {
 			return err

@@ -65,8 +65,9 @@ type enginePair struct {
 
 // placement is where a worker runs. The zero value is loopback on this host.
 type placement struct {
-	host   *harness.Host
-	listen []string
+	host    *harness.Host
+	listen  []string
+	devices string // SERRY_RDMA_DEVICES
 }
 
 func startPair(ctx context.Context, o Options, kind engineKind, bytes int, places [2]placement) (_ *enginePair, err error) {
@@ -89,6 +90,9 @@ func startPair(ctx context.Context, o Options, kind engineKind, bytes int, place
 		}
 		cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 		cmd.Env = append(os.Environ(), "SERRY_LINKS="+kind.links, "SERRY_TRANSFER_METRICS_ADDR=")
+		if places[i].devices != "" {
+			cmd.Env = append(cmd.Env, "SERRY_RDMA_DEVICES="+places[i].devices)
+		}
 		if places[i].host != nil {
 			places[i].host.In()(cmd)
 		}

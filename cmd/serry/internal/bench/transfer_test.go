@@ -28,9 +28,9 @@ func TestTransfer(t *testing.T) {
 	}
 	require.Equal(t, "the speed of memcpy", r.Transfers[0].Of)
 
-	cfg.Parts, cfg.Rate = []string{"rdma"}, "fast"
+	cfg.Parts, cfg.Rate = []string{"rope"}, "fast"
 	_, err = Transfer(t.Context(), options(t), cfg)
-	require.ErrorContains(t, err, "--parts rdma")
+	require.ErrorContains(t, err, "--parts rope")
 	require.ErrorContains(t, err, "--rate fast")
 }
 
