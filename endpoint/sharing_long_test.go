@@ -3,9 +3,14 @@
 package endpoint_test
 
 import (
+	"log/slog"
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/hardware/discover"
 	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/rails"
 )
 
 // The same between two hosts, where the subject misses the default timeout.
@@ -15,4 +20,18 @@ func TestEvictionLeavesTheOtherUsersAcrossHosts(t *testing.T) {
 		subject: []harness.Option{hosts[0].In()}, others: []harness.Option{hosts[1].In()},
 		othersIP: hosts[1].IP, link: "tcp", late: true,
 	}.run(t)
+}
+
+// The same over RDMA, where the subject is stopped, evicted and continued.
+func TestRDMAEvictionLeavesTheOtherUsers(t *testing.T) {
+	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
+	if set.Close(); err != nil {
+		t.Skip(err)
+	}
+	t.Setenv("SERRY_LINKS", "rdma")
+	before, _ := discover.ReceivedPackets()
+	scene{othersIP: "127.0.0.1", link: "tcp", stopped: true}.run(t)
+	if after, counted := discover.ReceivedPackets(); counted {
+		require.Greater(t, after-before, uint64(30*len(pattern)/4096))
+	}
 }

@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -66,6 +67,12 @@ func join(at string, cfg pg.Config) (w *pg.World, err error) {
 		return nil, err
 	}
 	cfg.Size, cfg.Via = sizes[cfg.Name], at
+	if os.Getenv("SERRY_LINKS") == "rdma" {
+		cfg.Links, cfg.HeartbeatLimit = "rdma", 15*time.Second
+		if cfg.Name == "b" { // it outlasts the stop for which world a evicts the subject
+			cfg.HeartbeatLimit, cfg.Options.Timeout = patience, patience
+		}
+	}
 	return pg.Join(ctx, cfg)
 }
 
@@ -167,7 +174,7 @@ func untilEvicted(e *endpoint.Endpoint, at string, out io.Writer, stall *atomic.
 
 func readForever(e *endpoint.Endpoint, owner string, reads *atomic.Int64) error {
 	ctx := context.Background()
-	engine, err := transfer.Open(ctx, transfer.Config{Endpoint: e})
+	engine, err := transfer.Open(ctx, transfer.Config{Endpoint: e, Timeout: patience})
 	if err != nil {
 		return err
 	}
@@ -220,6 +227,7 @@ type scene struct {
 	subject, others []harness.Option
 	othersIP, link  string
 	late            bool // it misses a timeout; otherwise it is replaced
+	stopped         bool // it is stopped until it has been evicted
 }
 
 func (s scene) run(t *testing.T) {
@@ -239,6 +247,10 @@ func (s scene) run(t *testing.T) {
 	ports := listeningPorts(t, p.Pid())
 	if s.late {
 		require.NoError(t, p.Tell("stall"))
+	} else if s.stopped {
+		p.Signal(syscall.SIGSTOP)
+		line(a1, "new epoch ")
+		p.Signal(syscall.SIGCONT)
 	} else {
 		start("a", "0")
 	}

@@ -38,7 +38,8 @@ The seed determines the program and the faults, but not how the kernel schedules
 
 Kinds of fault (--kinds):
 ` + kinds.String() + `
-With --hosts, the ranks run in temporary network namespaces, which needs root.
+With --hosts, the ranks run in temporary network namespaces, which needs root. With --links rdma, the run also checks
+the devices' packet counters, and that no queue pair or registration is leaked.
 
 Killing a rank at a named point in the code needs a binary with fault points. Build it with
 "go build -tags faultpoint -o serry-faultpoint ./cmd/serry", then run that binary or pass it to --faultpoint.
@@ -104,7 +105,7 @@ its results so far.`,
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of ranks (3 to 64)")
 	f.IntVar(&cfg.Faults, "faults", cfg.Faults, "number of faults to inject")
 	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "seed for the program and the faults")
-	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks use each")
+	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks use each; rdma: RDMA for large data")
 	f.IntVar(&cfg.Hosts, "hosts", cfg.Hosts, "number of hosts, simulated by network namespaces (1: no namespaces)")
 	f.StringSliceVar(&cfg.Kinds, "kinds", nil, "comma-separated kinds of fault (default: all that are possible here)")
 	f.StringSliceVar(&cfg.Points, "points", nil, "comma-separated fault points (default: all)")

@@ -30,3 +30,14 @@ func Counters() (all []Counter) {
 	}
 	return all
 }
+
+// ReceivedPackets returns how many packets all ports have received, and false if no port counts them.
+func ReceivedPackets() (n uint64, counted bool) {
+	for _, c := range Counters() {
+		switch c.Name {
+		case "port_rcv_packets", "rcvd_pkts", "rx_pkts": // the standard counter, Soft-RoCE's and EFA's
+			n, counted = n+c.Value, true
+		}
+	}
+	return n, counted
+}

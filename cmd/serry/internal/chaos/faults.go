@@ -78,7 +78,8 @@ func (c *Config) check() error {
 	that(3 <= c.Ranks && c.Ranks <= 64, "--ranks %d: want a number from 3 to 64", c.Ranks)
 	that(1 <= c.Hosts && c.Hosts <= c.Ranks, "--hosts %d: want a number from 1 to %d, the number of ranks", c.Hosts, c.Ranks)
 	that(1 <= c.Faults && c.Faults <= 1_000_000, "--faults %d: want a number from 1 to 1000000", c.Faults)
-	that(slices.Contains([]string{"shm", "tcp", "mixed"}, c.Links), "--links %s: want shm, tcp or mixed", c.Links)
+	that(slices.Contains([]string{"shm", "tcp", "mixed", "rdma"}, c.Links), "--links %s: want shm, tcp, mixed or rdma", c.Links)
+	that(c.Links != "rdma" || c.Hosts == 1, "--links rdma: want --hosts 1, because network namespaces do not separate RDMA devices")
 	that(100*time.Millisecond <= c.Deadline && c.Deadline <= time.Minute, "--deadline %v: want a time from 100ms to 1m", c.Deadline)
 	that(0 <= c.Resident && c.Resident <= 64<<30, "--resident: want at most 64 GiB")
 	that(1 <= c.PerWorld, "--per-world %d: want 1 or more", c.PerWorld)
@@ -156,7 +157,7 @@ func (r *runner) marks() []int {
 // survive waits until all but the dead have completed an operation of the world without them.
 func (r *runner) survive(marks []int, where string, dead ...int) error {
 	return r.all(dead, func(m *Member) error {
-		err := r.find(m, marks[m.Args.Rank], hang, func(line string) bool {
+		err := r.find(m, marks[m.Args.Rank], r.resumeWithin(), func(line string) bool {
 			rest, ok := strings.CutPrefix(line, "epoch ")
 			if !ok {
 				return false

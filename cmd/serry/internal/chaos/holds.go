@@ -5,19 +5,22 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+
+	"github.com/serry-project/serry/device/rdma"
 )
 
 // Holding is what a process holds of the system.
 type Holding struct {
 	Goroutines, Descriptors, Mappings, Memfds int
 	Resident                                  int64 // bytes
+	RDMA                                      rdma.Usage
 }
 
 // holds counts it, after a collection of garbage.
 func holds() (h Holding) {
 	runtime.GC()
 	runtime.GC() // what the first one has found finalizers of
-	h.Goroutines = runtime.NumGoroutine()
+	h.Goroutines, h.RDMA = runtime.NumGoroutine(), rdma.Live()
 	if es, err := os.ReadDir("/proc/self/fd"); err == nil {
 		h.Descriptors = len(es) - 1 // that of the directory
 		for _, e := range es {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/harness"
@@ -31,7 +32,7 @@ import (
 type RankArgs struct {
 	Rank, Ranks int
 	Dir         string  // where the ranks meet, and the file that ends the program
-	Links       string  // auto or tcp
+	Links       string  // auto, tcp or rdma
 	Listen      string  `json:",omitempty"`
 	Witness     string  `json:",omitempty"`
 	Mode        pg.Mode // of all groups but those for dispatch and combine
@@ -184,6 +185,9 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err er
 	}
 	if err := goleak.Find(ours...); err != nil {
 		r.say("violation after Leave: %s", strings.ReplaceAll(err.Error(), "\n", "; "))
+	}
+	if u := rdma.Live(); u != (rdma.Usage{}) {
+		r.say("violation after Leave: it still holds RDMA resources: %+v", u)
 	}
 	r.say("left")
 	return r.rec.err

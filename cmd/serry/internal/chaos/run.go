@@ -27,7 +27,7 @@ type Config struct {
 	Hosts    int // network namespaces; 1: all on this host
 	Faults   int
 	Seed     uint64
-	Links    string   // shm, tcp, mixed
+	Links    string   // shm, tcp, mixed, rdma
 	Kinds    []string // of faults; none: all
 	Points   []string // at which to kill; none: all
 	Resident int64    // memory that each rank has touched
@@ -54,6 +54,8 @@ type Options struct {
 	Progress io.Writer
 	// Keep is the directory for the histories of worlds in which something was not kept.
 	Keep string
+
+	env func(rank int) []string // more environment for a rank
 }
 
 // runner is one run.
@@ -65,6 +67,7 @@ type runner struct {
 	rng      *rand.Rand
 	progress *progress.Line
 	net      *harness.Network
+	rdma     *rdmaRun // nil with other links
 
 	w       *World
 	worlds  int
@@ -139,6 +142,9 @@ func (r *runner) result(err error) *Result {
 			r.res.Ended += fmt.Sprintf("; the last %d faults were not checked", n)
 		}
 	}
+	if r.rdma != nil {
+		r.rdma.report(r.res)
+	}
 	r.res.end()
 	return r.res
 }
@@ -158,7 +164,13 @@ func (r *runner) sayNever() {
 
 func newRunner(ctx context.Context, o Options, cfg Config, name string) (*runner, error) {
 	r := &runner{ctx: ctx, o: o, cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 7)), never: map[target]int{}, progress: progress.On(o.Progress)}
-	r.res = newResult(name, &cfg)
+	r.res, r.env = newResult(name, &cfg), o.env
+	if cfg.Links == "rdma" {
+		var err error
+		if r.rdma, err = startRDMA(); err != nil {
+			return nil, err
+		}
+	}
 	if cfg.Hosts > 1 {
 		var err error
 		if r.net, err = harness.NewNetwork(cfg.Hosts + cfg.spare); err != nil {
@@ -196,6 +208,9 @@ func (r *runner) world() error {
 	if r.cfg.Frames && r.worlds%2 == 0 {
 		args.LinkFaults = frameFaults
 	}
+	if r.rdma != nil { // so that a longer deadline also suits an emulated machine
+		args.Limit = max(time.Second, r.cfg.Deadline/2)
+	}
 	if r.edit != nil {
 		r.edit(&args)
 	}
@@ -224,6 +239,9 @@ func (r *runner) world() error {
 }
 
 func (r *runner) links(rank int) string {
+	if r.rdma != nil {
+		return "rdma"
+	}
 	if r.cfg.Links == "tcp" || r.cfg.Links == "mixed" && (rank+r.worlds)%2 == 0 {
 		return "tcp"
 	}
@@ -337,6 +355,11 @@ func (r *runner) endWorld() error {
 	}()
 	if err := r.ctx.Err(); err != nil {
 		return err
+	}
+	if r.rdma != nil && r.failed == nil {
+		if err := r.checkRDMALeaks(); err != nil && !errors.Is(err, errBroken) {
+			return err
+		}
 	}
 	found := Found{World: r.worlds, Seed: w.Args.Seed}
 	var dead []int

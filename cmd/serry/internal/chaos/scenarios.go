@@ -81,6 +81,9 @@ func (s *Scenario) do(ctx context.Context, o Options, cfg Config) (*Result, erro
 	if s.set != nil {
 		s.set(&cfg)
 	}
+	if cfg.Links == "rdma" && s.hosts > 1 {
+		cfg.Links = "shm" // network namespaces do not separate RDMA devices
+	}
 	if err := cfg.check(); err != nil {
 		return nil, err
 	}

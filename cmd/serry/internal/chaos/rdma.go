@@ -1,0 +1,81 @@
+package chaos
+
+import (
+	"encoding/json"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/internal/rails"
+)
+
+// rdmaRun is what a run with --links rdma checks besides the histories.
+type rdmaRun struct {
+	packets uint64 // that the devices had received before
+	worlds  int    // checked for leaks
+}
+
+// startRDMA fails if the ranks could not use RDMA.
+func startRDMA() (*rdmaRun, error) {
+	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
+	set.Close()
+	packets, _ := discover.ReceivedPackets()
+	return &rdmaRun{packets: packets}, err
+}
+
+func (x *rdmaRun) report(res *Result) {
+	res.note("worlds whose last rank was checked for leaked queue pairs and registrations: %d", x.worlds)
+	if packets, counted := discover.ReceivedPackets(); counted {
+		res.atLeast("packets that the RDMA devices received", 1, float64(packets-x.packets), "")
+	}
+}
+
+// checkRDMALeaks has all ranks leave but the oldest, which has seen the most losses. It must then hold no queue pair, and no
+// registration but its rails' own buffers.
+func (r *runner) checkRDMALeaks() error {
+	if slices.ContainsFunc(r.w.Live, func(m *Member) bool { return m.killed != 0 || m.Ended() }) {
+		return nil
+	}
+	oldest := slices.MinFunc(r.w.Live, func(a, b *Member) int { return a.index - b.index })
+	err := r.all([]int{oldest.Args.Rank}, func(m *Member) error {
+		r.w.Deed(m, history.Leave, true)
+		if err := m.Tell("leave"); err != nil {
+			return r.broken("", "%v", err)
+		}
+		if !r.wait(m, patience) {
+			return r.broken("P5", "%s did not leave", m.Name)
+		}
+		return nil
+	})
+	for deadline := time.Now().Add(hang); err == nil; err = r.sleep(50 * time.Millisecond) {
+		answer, err := r.ask(oldest, "stats")
+		if err != nil {
+			return err
+		}
+		var h Holding
+		if err := json.Unmarshal([]byte(answer), &h); err != nil {
+			return err
+		}
+		// A rail keeps one small buffer and its staging buffers. All that the program registers is smaller than those.
+		leaked := h.RDMA.Registrations - h.RDMA.Domains - int(h.RDMA.PinnedBytes/rails.StagingBytes)
+		if h.RDMA.Conns == 0 && leaked == 0 {
+			r.rdma.worlds++
+			return nil
+		}
+		if time.Now().After(deadline) {
+			return r.broken("", "%s has no peer left, and still holds %d queue pairs and %d registrations", oldest.Name, h.RDMA.Conns, leaked)
+		}
+	}
+	return err
+}
+
+// resumeWithin is how long survivors may take to go on. A run over Soft-RoCE needs a deadline as long as hang, and a stopped rank
+// is evicted only after it.
+func (r *runner) resumeWithin() time.Duration {
+	if r.rdma != nil {
+		return max(hang, 4*r.cfg.Deadline)
+	}
+	return hang
+}
