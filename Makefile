@@ -6,6 +6,7 @@ FUZZTIME  ?= 20s
 BENCHARGS ?= all
 PEERARGS  ?=
 TORCH     ?=
+RDMAPARTS ?= go python bench
 BENCH     ?= .
 BENCHTIME ?= 100x
 SIMARGS   ?= --schedules 20000
@@ -19,7 +20,7 @@ include scripts/checks.mk
 
 .DEFAULT_GOAL = build
 
-.PHONY: help deps build python wheel test test-long race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
+.PHONY: help deps build python wheel test test-long test-rdma race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
 
 help: ## list the targets and variables
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' Makefile
@@ -31,6 +32,7 @@ help: ## list the targets and variables
 		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
 		PYTHON 'the Python that build/venv is made from (python3)' \
 		FUZZTIME 'time per fuzz target (20s)' \
+		RDMAPARTS 'parts of test-rdma (go python bench); RDMA_VM=1 uses the guest even if there are devices' \
 		SIMARGS 'flags of serry sim' \
 		CHAOSARGS 'flags of serry chaos' \
 		BENCHARGS 'arguments of serry bench, such as "ep --ranks 8"' \
@@ -60,8 +62,11 @@ wheel: python ## build manylinux_2_28 wheels in dist/ and try them in a new virt
 test: deps ## run the static checks and the Go and Python tests (about 15 minutes on 2 cores)
 	$(call checks,lanes)
 
-test-long: deps binaries ## run the full test matrices, soak tests, race detector, arm64, wheels, every torch version, Mooncake and vLLM (hours)
-	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong torches))
+test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and vLLM (hours)
+	$(call checks,$(addprefix check-,python cross wheels long tags-long race-long pylong rdma torches))
+
+test-rdma: ## test RDMA on this host's devices, or else in an emulated guest with Soft-RoCE (installs QEMU)
+	$(call checks,$(addprefix check-,$(if $(filter python,$(RDMAPARTS)),python) rdma))
 
 race: ## run the short tests of all packages with goroutines under the race detector (needs gcc)
 	$(call checks,check-race)

@@ -129,6 +129,9 @@ check-wheels:
 check-torches:
 	$(step) 60m --needs build/venv/bin/python build/venv/bin/python scripts/torches.py
 
+check-rdma:
+	$(step) 120m scripts/rdma-test.sh $(RDMAPARTS)
+
 # Go tests.
 
 # The slowest packages start first, so that none of them runs alone at the end.
