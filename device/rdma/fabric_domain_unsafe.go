@@ -3,6 +3,8 @@
 package rdma
 
 /*
+#cgo noescape fabric_register
+#cgo nocallback fabric_register
 #include "fabric.h"
 
 struct fabric_library fabric;
