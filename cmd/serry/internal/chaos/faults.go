@@ -157,7 +157,7 @@ func (r *runner) marks() []int {
 // survive waits until all but the dead have completed an operation of the world without them.
 func (r *runner) survive(marks []int, where string, dead ...int) error {
 	return r.all(dead, func(m *Member) error {
-		err := r.find(m, marks[m.Args.Rank], r.resumeWithin(), func(line string) bool {
+		err := r.find(m, marks[m.Args.Rank], hang, func(line string) bool {
 			rest, ok := strings.CutPrefix(line, "epoch ")
 			if !ok {
 				return false

@@ -49,7 +49,7 @@ func (r *runner) checkRDMALeaks() error {
 		}
 		return nil
 	})
-	for deadline := time.Now().Add(hang); err == nil; err = r.sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(r.scaled(hang)); err == nil; err = r.sleep(50 * time.Millisecond) {
 		answer, err := r.ask(oldest, "stats")
 		if err != nil {
 			return err
@@ -71,11 +71,10 @@ func (r *runner) checkRDMALeaks() error {
 	return err
 }
 
-// resumeWithin is how long survivors may take to go on. A run over Soft-RoCE needs a deadline as long as hang, and a stopped rank
-// is evicted only after it.
-func (r *runner) resumeWithin() time.Duration {
-	if r.rdma != nil {
-		return max(hang, 4*r.cfg.Deadline)
+// scaled stretches a limit on waiting in a run over RDMA as much as its deadline exceeds the default. An emulated machine needs both.
+func (r *runner) scaled(d time.Duration) time.Duration {
+	if r.rdma == nil {
+		return d
 	}
-	return hang
+	return d * max(1, r.cfg.Deadline/Defaults().Deadline)
 }

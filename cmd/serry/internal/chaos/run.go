@@ -204,7 +204,7 @@ func (r *runner) world() error {
 	r.worlds++
 	r.failed = nil
 	args := RankArgs{Ranks: r.cfg.Ranks, Mode: pg.Mode(r.worlds % 2), Seed: r.cfg.Seed<<16 + uint64(r.worlds), Late: r.cfg.Deadline,
-		Pause: time.Millisecond, Resident: r.cfg.Resident, Life: 10 * time.Minute}
+		Pause: time.Millisecond, Resident: r.cfg.Resident, Life: r.scaled(10 * time.Minute)}
 	if r.cfg.Frames && r.worlds%2 == 0 {
 		args.LinkFaults = frameFaults
 	}
@@ -313,7 +313,7 @@ func (r *runner) begun(m *Member, d time.Duration) error {
 // find waits for a line in small parts, so that the end of ctx ends it. A rank that still writes its history does not hang,
 // it is slow: it has five times as long.
 func (r *runner) find(m *Member, from int, d time.Duration, is func(string) bool) error {
-	wrote := m.wrote()
+	wrote, d := m.wrote(), r.scaled(d)
 	for until, most := time.Now().Add(d), time.Now().Add(5*d); ; {
 		at, err := m.Find(from, max(0, min(time.Until(until), 100*time.Millisecond)), is)
 		if err == nil || m.Ended() {
@@ -335,7 +335,7 @@ func (r *runner) find(m *Member, from int, d time.Duration, is func(string) bool
 
 // wait waits for the end of a process.
 func (r *runner) wait(m *Member, d time.Duration) bool {
-	t := time.NewTimer(d)
+	t := time.NewTimer(r.scaled(d))
 	defer t.Stop()
 	select {
 	case <-m.Done():

@@ -115,7 +115,7 @@ func (r *runner) stopAt(point string, nth int, f func(v int) error) error {
 	if err := r.tell(m, "stop %s %d", point, nth); err != nil {
 		return err
 	}
-	for until := time.Now().Add(patience); m.State() != "T"; {
+	for until := time.Now().Add(r.scaled(patience)); m.State() != "T"; {
 		if time.Now().After(until) || m.Ended() {
 			return r.broken("P5", "%s did not stop at %s", m.Name, point)
 		}
