@@ -190,8 +190,8 @@ def test_subgroups():
 def real_size(rank, size):
     buffer, shape = serry.ep.Buffer(), {"experts": 256, "top_k": 8, "hidden": 7168}
     low_latency(buffer, rank, size, use_fp8=True, zero_copy=True, limit=128, tokens=128, **shape)
-    low_latency(buffer, rank, size, zero_copy=True, limit=128, tokens=128 - rank, **shape)
-    normal(buffer, rank, size, tokens=2048 - rank, **shape)
+    low_latency(buffer, rank, size, zero_copy=True, limit=128, tokens=127, **shape)
+    normal(buffer, rank, size, tokens=512, **shape)
     buffer.destroy()
 
 

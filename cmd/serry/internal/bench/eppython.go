@@ -117,7 +117,7 @@ func epBesidePython(ctx context.Context, o Options, cfg epPythonConfig) (*Result
 	defer p.Clear()
 	o.Progress = nil
 	for _, ranks := range cfg.Ranks {
-		steps := min(max(int(4e9/(int64(ranks)*int64(s.Tokens*s.TopK)*int64(2*s.Hidden))), 3), 2000)
+		steps := min(max(int(4e9/(int64(ranks)*int64(s.Tokens*s.TopK)*int64(2*s.Hidden))), 3), 300)
 		var inGo, python, gloo, overGo, run, speedup []float64
 		for round := range cfg.Rounds {
 			p.Say("ep: %d ranks, round %d of %d", ranks, round+1, cfg.Rounds)
