@@ -221,7 +221,7 @@ func unordered(sum string) string {
 	return fmt.Sprint(slices.Sorted(strings.FieldsFuncSeq(sum, func(c rune) bool { return strings.ContainsRune("(+)", c) })))
 }
 
-func TestRDMACountsForLargeMessagesIfAllHaveIt(t *testing.T) {
+func TestRailsCountForLargeMessagesIfAllHaveIt(t *testing.T) {
 	estimate := func(withRDMA, bytes int) time.Duration {
 		ms := members(4, 1, lan)
 		for i := range withRDMA {

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
 )
 
-func TestRDMACounters(t *testing.T) {
+func TestCountersOfRDMAPorts(t *testing.T) {
 	tree := hardwaretest.New(t)
 	tree.NIC("sys/devices/virtual", "rxe0", "veth0")
 	tree.NIC("sys/devices/virtual", "mlx5_0", "eth0")
