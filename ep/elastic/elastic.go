@@ -43,12 +43,14 @@ const (
 	MaxLayers = 1 << 12
 )
 
-// Config describes one rank's part. Layers, Experts and Tolerance must be equal on all ranks.
+// Config describes one rank's part. Layers, Experts, Replicas and Tolerance must be equal on all ranks.
 type Config struct {
 	Layers, Experts int
 	// Slots is how many experts of each layer this rank may hold. To restore two replicas after a loss, the survivors need 2*Experts
 	// together. While a placement changes, a rank holds its old and its new experts.
 	Slots int
+	// Replicas, if it is above 2, is the number of replicas that every expert gets as far as the slots allow. Two are always sought.
+	Replicas int
 	// Initial says which experts New loads, in every layer. It is nil for a rank that joins a running group, which fetches them.
 	Initial *route.Placement
 
@@ -80,6 +82,8 @@ func (c *Config) check(g *pg.Group) error {
 		return fmt.Errorf("Config.Experts is %d: want 1 to %d", c.Experts, route.MaxExperts)
 	case c.Slots < 1:
 		return fmt.Errorf("Config.Slots is %d: want at least 1", c.Slots)
+	case c.Replicas < 0 || c.Replicas > route.MaxRanks:
+		return fmt.Errorf("Config.Replicas is %d: want 0 to %d", c.Replicas, route.MaxRanks)
 	case c.Load == nil:
 		return errors.New("Config.Load is nil")
 	case c.BytesPerSecond < 0:
@@ -165,7 +169,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	}
 	m.store = newStore(&m.cfg, m.engine)
 	m.self = member{
-		id: rand.Uint64() | 1, layers: cfg.Layers, experts: cfg.Experts, tolerance: cfg.Tolerance, slots: cfg.Slots,
+		id: rand.Uint64() | 1, layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: cfg.Slots,
 		host: endpoint.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Initial != nil {

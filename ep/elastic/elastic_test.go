@@ -278,6 +278,27 @@ func TestSourceDiesInMidCopy(t *testing.T) {
 	}
 }
 
+func TestThreeReplicasAreRestored(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 5, 3, Config{Slots: 7, Replicas: 3})
+	c.kill(1)
+	for _, l := range c.untilSafe() {
+		for e, ranks := range placementOf(l, experts).Replicas {
+			require.GreaterOrEqual(t, len(ranks), 3, "expert %d", e)
+		}
+	}
+}
+
+func TestMissingExpertsDoNotWaitForCopies(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 4, 2, Config{Slots: 8, BytesPerSecond: 1})
+	c.allowMissing.Store(true)
+	c.kill(3)
+	c.kill(1)
+	c.until("the missing experts", func(s Status, active pg.Set) bool { return active.Len() == 2 && s.Missing == 0 && s.Busy })
+	require.NotZero(t, c.storageReads.Load())
+}
+
 func TestDamagedWeightsAreNotCopied(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, 2, Config{Slots: 8})

@@ -18,14 +18,15 @@ type progress uint8
 const (
 	idle progress = iota // there is no plan
 	working
-	ready // it holds all of its target
-	failed
+	ready  // it holds all of its target
+	failed // it has stopped short of that
 )
 
 // member is what a rank tells the others when the placement may change. The zero value stands for a lost rank.
 type member struct {
 	id              uint64 // random; a replacement has another
 	layers, experts int
+	minReplicas     int
 	tolerance       float64
 	slots           int
 	host            uint64
@@ -42,6 +43,7 @@ func (m *member) encode() []byte {
 	e.U64(m.id)
 	e.U32(uint32(m.layers))
 	e.U32(uint32(m.experts))
+	e.U32(uint32(m.minReplicas))
 	e.U64(math.Float64bits(m.tolerance))
 	e.U32(uint32(m.slots))
 	e.U64(m.host)
@@ -68,8 +70,8 @@ var errMalformed = errors.New("its message is malformed; call Sync at the same p
 func parseMember(b []byte) (member, error) {
 	d := codec.Decoder{Rest: b}
 	m := member{
-		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), tolerance: math.Float64frombits(d.U64()), slots: int(d.U32()),
-		host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
+		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), minReplicas: int(d.U32()), tolerance: math.Float64frombits(d.U64()),
+		slots: int(d.U32()), host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
 	}
 	d.Bad = d.Bad || m.id == 0 || m.layers > MaxLayers || m.experts > route.MaxExperts || m.slots > m.experts || m.progress > failed
 	next := func(last int) int {
@@ -129,9 +131,9 @@ func (r roster) check() error {
 	}
 	seen := map[int]holder{}
 	for b, m := range r {
-		if x := &r[a]; m.id != 0 && (m.layers != x.layers || m.experts != x.experts || m.tolerance != x.tolerance) {
-			return fmt.Errorf("rank %d has %d layers, %d experts and the tolerance %v, but rank %d has %d, %d and %v",
-				b, m.layers, m.experts, m.tolerance, a, x.layers, x.experts, x.tolerance)
+		if x := &r[a]; m.id != 0 && (m.layers != x.layers || m.experts != x.experts || m.minReplicas != x.minReplicas || m.tolerance != x.tolerance) {
+			return fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
+				b, m.layers, m.experts, m.minReplicas, m.tolerance, a, x.layers, x.experts, x.minReplicas, x.tolerance)
 		}
 		for _, x := range m.replicas {
 			if y, ok := seen[x.index]; !ok {
@@ -226,6 +228,7 @@ func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, toleran
 		if err != nil {
 			return nil, err
 		}
+		addReplicas(l, p.Hosts, experts, r[rank].minReplicas)
 		for _, e := range l[rank] {
 			if e != eplb.Empty {
 				target = append(target, layer*experts+e)

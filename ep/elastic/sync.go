@@ -98,6 +98,7 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 //
 // Replicas are given up only when every rank holds its whole target, and no rank has changed since that was planned. Otherwise all
 // complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.
+// If experts are missing, they are loaded and put in service before anything is copied.
 func (m *Manager) replace(ctx context.Context, examine bool) error {
 	r, loads, err := m.exchange(ctx)
 	if err != nil {
@@ -136,9 +137,9 @@ func (m *Manager) replace(ctx context.Context, examine bool) error {
 	}
 	switch {
 	case changed || unfinished:
-		m.worker, m.unbalanced = m.start(previous, r, layouts, 1), true
+		m.worker, m.unbalanced = m.start(previous, r, layouts, 1, changed && status.Missing > 0), true
 	case m.unbalanced || examine:
-		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, layouts, m.cfg.Tolerance), false, 0
+		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, layouts, m.cfg.Tolerance, false), false, 0
 		for i := range m.counts {
 			m.counts[i] /= 2
 		}

@@ -44,8 +44,8 @@ type worker struct {
 	fetched, planned int64
 }
 
-// start runs a plan once the previous worker, which has been stopped, has ended.
-func (m *Manager) start(previous *worker, r roster, layouts []eplb.Layout, tolerance float64) *worker {
+// start runs a plan once the previous worker, which has been stopped, has ended. With urgent, it obtains only experts that no rank holds.
+func (m *Manager) start(previous *worker, r roster, layouts []eplb.Layout, tolerance float64, urgent bool) *worker {
 	ctx, cancel := context.WithCancel(context.Background())
 	burst := max(chunkBytes, int(m.cfg.BytesPerSecond/100))
 	w := &worker{
@@ -59,7 +59,7 @@ func (m *Manager) start(previous *worker, r roster, layouts []eplb.Layout, toler
 		if previous != nil {
 			<-previous.done
 		}
-		w.run(ctx, layouts, loads, tolerance)
+		w.run(ctx, layouts, loads, tolerance, urgent)
 	}()
 	return w
 }
@@ -90,7 +90,7 @@ func (w *worker) update(change func()) {
 	change()
 }
 
-func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, tolerance float64) {
+func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, tolerance float64, urgent bool) {
 	target, err := w.roster.targetOf(w.rank, layouts, loads, tolerance)
 	if err != nil { // on all ranks alike, so all keep what they have
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
@@ -99,6 +99,10 @@ func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, 
 		}
 	}
 	missing := slices.DeleteFunc(slices.Clone(target), w.store.has)
+	wanted := len(missing)
+	if urgent {
+		missing = slices.DeleteFunc(missing, func(index int) bool { return len(w.sources(index)) > 0 })
+	}
 	planned := int64(0)
 	for _, index := range missing {
 		if sources := w.sources(index); len(sources) > 0 {
@@ -120,6 +124,8 @@ func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, 
 		case <-time.After(retryAfter):
 		case <-ctx.Done():
 		}
+	} else if len(missing) < wanted {
+		outcome = failed
 	}
 	w.update(func() { w.progress = outcome })
 }

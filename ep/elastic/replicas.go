@@ -1,0 +1,58 @@
+package elastic
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/ep/eplb"
+)
+
+// addReplicas raises the experts of a layout from two replicas to n, as far as there are spare slots. A slot is spare if it is empty, or
+// if its expert has more than n replicas and stays on two hosts without it.
+func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
+	if n <= 2 {
+		return
+	}
+	holders := make([][]int, experts)
+	for rank, slots := range l {
+		for _, e := range slots {
+			if e != eplb.Empty {
+				holders[e] = append(holders[e], rank)
+			}
+		}
+	}
+	without := func(e, rank int) []int {
+		return slices.DeleteFunc(slices.Clone(holders[e]), func(r int) bool { return r == rank })
+	}
+	onTwoHosts := func(ranks []int) bool {
+		return slices.ContainsFunc(ranks, func(r int) bool { return hosts[r] != hosts[ranks[0]] })
+	}
+	// spareSlots lists the empty ones first.
+	spareSlots := func(rank int) (spare []int) {
+		for i, e := range l[rank] {
+			if e == eplb.Empty {
+				spare = slices.Insert(spare, 0, i)
+			} else if len(holders[e]) > n && onTwoHosts(without(e, rank)) == onTwoHosts(holders[e]) {
+				spare = append(spare, i)
+			}
+		}
+		return spare
+	}
+	for want := 3; want <= min(n, len(l)); want++ {
+		for e := range holders {
+			best, bestSpare := 0, []int(nil)
+			for rank := 0; rank < len(l) && len(holders[e]) < want; rank++ {
+				if spare := spareSlots(rank); len(spare) > len(bestSpare) && !slices.Contains(holders[e], rank) {
+					best, bestSpare = rank, spare
+				}
+			}
+			if bestSpare == nil {
+				continue
+			}
+			slot := &l[best][bestSpare[0]]
+			if *slot != eplb.Empty {
+				holders[*slot] = without(*slot, best)
+			}
+			*slot, holders[e] = e, append(holders[e], best)
+		}
+	}
+}
