@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/examples/moe/internal/cluster"
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/source"
@@ -31,9 +33,10 @@ const shutdownTimeout = 2 * time.Second
 type options struct {
 	model, name, host, links                  string
 	port, workers, replicas, rows, replayRows int
-	kvMemory                                  byteSize
+	slots, rebalanceEvery                     int
+	kvMemory, copyRate                        byteSize
 	stallTimeout                              time.Duration
-	json                                      bool
+	json, noReplace                           bool
 }
 
 // stopped is the signal that ended the server.
@@ -45,13 +48,13 @@ func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
 // run returns the exit code.
 func run(args []string, stdout, stderr io.Writer) int {
-	o := options{kvMemory: 1 << 30}
+	o := options{kvMemory: 1 << 30, copyRate: elastic.DefaultBytesPerSecond}
 	usage := true
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Serve a MoE model over OpenAI's API, from workers that can be killed",
 		Long: `Serve a mixture-of-experts model over OpenAI's API. If a worker is killed, open streams continue with the same
-text and a replacement joins. GET /health lists the workers' process ids.
+text, the others restore its replicas, and a replacement joins. GET /health lists the workers' process ids.
 
 Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 		Args: cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
@@ -74,6 +77,10 @@ Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 	f.StringVar(&o.name, "served-model-name", "", "the model's name in the API (default: the value of --model)")
 	f.IntVarP(&o.workers, "workers", "n", 4, "worker processes, 1 to 16")
 	f.IntVar(&o.replicas, "replicas", 2, "workers that hold each expert; streams pause when all of them are dead")
+	f.IntVar(&o.slots, "slots", 0, "experts of each layer that a worker may hold (default: enough to restore all replicas after one loss)")
+	f.Var(&o.copyRate, "copy-rate", "bytes of experts that a worker may fetch from the others in a second")
+	f.IntVar(&o.rebalanceEvery, "rebalance-every", elastic.DefaultRebalanceEvery, "steps between two checks of the experts' loads; 0 checks only when workers die or join")
+	f.BoolVar(&o.noReplace, "no-replace", false, "start no replacement for a dead worker while any other is left")
 	f.StringVar(&o.host, "host", "127.0.0.1", "address to listen on; the server has no authentication")
 	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 picks a free one")
 	f.Var(&o.kvMemory, "kv-memory", "KV cache limit of each worker, such as 512MiB or 1.5GB; requests beyond it queue")
@@ -134,6 +141,10 @@ func (o *options) check() error {
 		return fmt.Errorf("--workers is %d, want 1 to 16", o.workers)
 	case o.replicas < 1 || o.replicas > 16:
 		return fmt.Errorf("--replicas is %d, want 1 to 16", o.replicas)
+	case o.slots < 0:
+		return fmt.Errorf("--slots is %d, want a number of experts, or 0 for the default", o.slots)
+	case o.rebalanceEvery < 0:
+		return fmt.Errorf("--rebalance-every is %d, want a number of steps, or 0", o.rebalanceEvery)
 	case o.port < 0 || o.port > 65535:
 		return fmt.Errorf("--port is %d, want 0 to 65535", o.port)
 	case o.rows < 1 || o.rows > 8192:
@@ -169,6 +180,7 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	c, err := cluster.New(cluster.Config{
 		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, ReplayRows: o.replayRows,
 		KVBytes: int64(o.kvMemory), StallTimeout: o.stallTimeout, OnEvent: out.event,
+		Slots: o.slots, CopyBytesPerSecond: int64(o.copyRate), RebalanceEvery: cmp.Or(o.rebalanceEvery, -1), NoReplace: o.noReplace,
 	})
 	if err != nil {
 		return err

@@ -162,6 +162,10 @@ func TestErrors(t *testing.T) {
 	}{
 		{[]string{"--workers", "0"}, 2, "--workers is 0"},
 		{[]string{"--replicas", "0"}, 2, "--replicas is 0"},
+		{[]string{"--slots", "-1"}, 2, "--slots is -1"},
+		{[]string{"--slots", "3"}, 1, "raise --slots to at least 4"},
+		{[]string{"--copy-rate", "0"}, 2, "--copy-rate"},
+		{[]string{"--rebalance-every", "-1"}, 2, "--rebalance-every is -1"},
 		{[]string{"--port", "70000"}, 2, "--port is 70000"},
 		{[]string{"--host", ""}, 2, "--host is empty"},
 		{[]string{"--links", "pigeon"}, 2, "want auto or tcp"},

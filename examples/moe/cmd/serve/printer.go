@@ -89,7 +89,11 @@ func describe(l line) string {
 	case "ready":
 		return fmt.Sprintf("serving on %s/v1; kill -9 any worker, and open streams go on (%s/health lists the workers)", l.URL, l.URL)
 	case "paused":
-		return "some experts have no live replica: requests wait for a replacement"
+		return "some experts have no live replica: requests wait until a worker has loaded them"
+	case "degraded":
+		return "some experts may have one replica only: the workers copy them as far as their slots allow"
+	case "repaired":
+		return fmt.Sprintf("the server can survive another failure, %.1f s after the last one", l.Millis/1000)
 	case "takeover":
 		return fmt.Sprintf("the surviving ranks take over requests %v of rank %d", l.Requests, *l.Rank)
 	case "resumed":

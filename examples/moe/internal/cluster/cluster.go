@@ -6,6 +6,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,6 +38,12 @@ type Config struct {
 	Links             string
 	Rows, ReplayRows  int   // see sched.Limits
 	KVBytes           int64 // limit of each worker
+	// Slots, CopyBytesPerSecond and RebalanceEvery are as in engine.Config, but 0 Slots means engine.DefaultSlots.
+	Slots              int
+	CopyBytesPerSecond int64
+	RebalanceEvery     int
+	// NoReplace starts no process for a worker that has died, while any other is left.
+	NoReplace bool
 	// StallTimeout is how long open requests wait while no step completes, for replacements for example, before they fail.
 	StallTimeout time.Duration
 	// OnEvent is called with the cluster locked: it must not block or call the cluster.
@@ -60,7 +67,7 @@ type Cluster struct {
 	crashes  []int // by rank: processes in a row that failed by themselves within crashWindow
 }
 
-// New checks that the host has memory for all workers. Run starts them.
+// New checks that the host has memory for all workers, without their spare slots. Run starts them.
 func New(cfg Config) (*Cluster, error) {
 	m := cfg.Model
 	c := &Cluster{cfg: cfg, streams: map[uint64]*stream{}, crashes: make([]int, cfg.Workers), pageBytes: m.KVBytesPerToken() * llm.PageTokens}
@@ -70,8 +77,14 @@ func New(cfg Config) (*Cluster, error) {
 		return nil, fmt.Errorf("a KV memory limit of %d bytes is less than one page of %d tokens, which takes %d bytes; raise --kv-memory",
 			cfg.KVBytes, llm.PageTokens, c.pageBytes)
 	}
+	slots := cmp.Or(cfg.Slots, engine.DefaultSlots(m.Experts, cfg.Workers, cfg.Replicas))
+	if least := engine.MinSlots(m.Experts, cfg.Workers, cfg.Replicas); slots < least {
+		return nil, fmt.Errorf("%d workers with %d slots each cannot hold %d replicas of %d experts; raise --slots to at least %d, or lower --replicas",
+			cfg.Workers, slots, cfg.Replicas, m.Experts, least)
+	}
 	c.job = job{Model: m.Path, Engine: engine.Config{
 		Replicas: cfg.Replicas, Balance: true, Cores: runtime.GOMAXPROCS(0),
+		Slots: slots, CopyBytesPerSecond: cfg.CopyBytesPerSecond, RebalanceEvery: cfg.RebalanceEvery,
 		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.ReplayRows, KVPages: int(pages), PageTokens: llm.PageTokens},
 	}}
 	c.counts.KVLimitBytes = int64(cfg.Workers) * pages * c.pageBytes
@@ -203,6 +216,8 @@ func (c *Cluster) Health() error {
 		return c.err
 	case g == nil || g.founded.IsZero() || !c.ready:
 		return errors.New("the workers are loading the model")
+	case g.load.Paused && (c.cfg.NoReplace || len(g.down()) == 0):
+		return errors.New("some experts have no live replica; the remaining workers load them if they have enough slots")
 	case g.load.Paused:
 		return fmt.Errorf("waiting for the replacements of ranks %v: some experts have no live replica", g.down())
 	}
@@ -219,13 +234,29 @@ func (c *Cluster) Stats() openai.Stats {
 	if g != nil {
 		stats.Running, stats.KVBytes = g.load.Running, int64(g.load.Pages)*c.pageBytes
 		stats.Waiting = max(0, len(c.streams)-stats.Running)
+		stats.Epoch, stats.Placement = g.placement.epoch, g.placement.stats()
 	}
 	for rank := range c.cfg.Workers {
 		w := openai.Worker{Rank: rank}
 		if g != nil && !g.workers[rank].Ended {
 			w.PID, w.Ready, w.Requests = g.workers[rank].pid, g.workers[rank].Served, g.requests[rank]
+			w.Epoch, w.Experts, w.StorageReads = g.workers[rank].epoch, g.workers[rank].usage.experts(), g.workers[rank].usage.storageReads
 		}
 		stats.Workers = append(stats.Workers, w)
 	}
 	return stats
+}
+
+// ExpertLoads returns the recent rows of each replica by rank, layer and expert, and NotHeld where there is no replica. A rank
+// that does not serve has no layers.
+func (c *Cluster) ExpertLoads() [][][]float32 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	loads := make([][][]float32, c.cfg.Workers)
+	for rank := range loads {
+		if g := c.group; g != nil && g.workers[rank].Served && !g.workers[rank].Ended {
+			loads[rank] = slices.Clone(g.workers[rank].usage.loads)
+		}
+	}
+	return loads
 }

@@ -212,12 +212,12 @@ func (f *fixture) submitEndless(n int) (clients []*client) {
 	return clients
 }
 
-// advance waits until each client has a few more tokens.
+// advance waits until each client has a few more tokens, or all of them.
 func (f *fixture) advance(clients []*client) {
 	f.t.Helper()
 	var want []int
 	for _, c := range clients {
-		want = append(want, len(c.received())+5)
+		want = append(want, min(len(c.received())+5, c.req.MaxTokens))
 	}
 	for i, c := range clients {
 		f.until("a stream advances", func() bool { return len(c.received()) >= want[i] })
@@ -227,7 +227,7 @@ func (f *fixture) advance(clients []*client) {
 // reference returns the first n tokens of a request from a single process, without their ranks.
 func (f *fixture) reference(req openai.Request, n int) (want []openai.Token) {
 	tokens, hashes, err := engine.Reference(context.Background(), f.whole, sched.Spec{
-		Prompt: req.Prompt, MaxTokens: n, Stop: req.StopTokens,
+		Prompt: slices.Concat(f.cfg.Model.Start, req.Prompt), MaxTokens: n, Stop: req.StopTokens,
 		Sampling: sample.Params{Temperature: req.Temperature, TopK: req.TopK, TopP: req.TopP, Seed: req.Seed},
 	})
 	require.NoError(f.t, err)
@@ -346,12 +346,17 @@ func TestReplacementGetsNewRequestsOnly(t *testing.T) {
 }
 
 func TestStreamsWaitWhileAnExpertHasNoReplica(t *testing.T) {
-	f := start(t, tinyConfig(t))
+	cfg := tinyConfig(t)
+	cfg.Slots = 5 // of 8 experts
+	f := start(t, cfg)
 	clients := f.submitEndless(4)
 	f.holdReplacements()
-	f.kill(0, 1)
-	f.until("the engine pauses", func() bool { return f.Health() != nil })
-	require.ErrorContains(t, f.Health(), "replacements of ranks [0 1]")
+	f.kill(0, 1) // the other two have room for the lost experts, and load them
+	f.advance(clients)
+	f.until("a survivor has read more experts", func() bool { return f.Stats().Workers[2].StorageReads+f.Stats().Workers[3].StorageReads > 16 })
+	f.kill(2) // one alone has not
+	f.until("the engine pauses", func() bool { return f.Health() != nil && f.Stats().Placement.Missing > 0 })
+	require.ErrorContains(t, f.Health(), "replacements of ranks [0 1 2]")
 	f.releaseReplacements()
 	f.allReady()
 	f.advance(clients)

@@ -14,7 +14,10 @@ import (
 //	worker_log      Message: a line of a worker's stderr
 //	ready           all workers serve for the first time
 //	restart         Message: all workers are started anew, and open requests resume
-//	paused          an expert has no live replica, and requests wait for a replacement
+//	paused          an expert has no live replica, and requests wait until a worker has loaded it
+//	degraded        a worker is lost, and the loss of another might leave an expert without a replica
+//	repaired        Millis since then: every expert has two replicas again
+//	placement       Version: the experts have a new placement
 //	assigned        Request, Rank, Rows to prefill
 //	takeover        Rank, Requests: that rank died, and its requests need a new owner
 //	resumed         Request, Rank, Millis since the request's previous token: its first token after a takeover
@@ -29,6 +32,7 @@ type Event struct {
 	Requests []uint64       `json:"requests,omitempty"`
 	Step     uint64         `json:"step,omitempty"`
 	Epoch    uint64         `json:"epoch,omitempty"`
+	Version  uint64         `json:"version,omitempty"`
 	Rows     int            `json:"rows,omitempty"`
 	Reruns   int            `json:"reruns,omitempty"`
 	Millis   float64        `json:"duration_ms,omitempty"`

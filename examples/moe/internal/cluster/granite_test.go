@@ -14,9 +14,19 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestFiftyKillsOnGranite(t *testing.T) {
+func graniteConfig(t *testing.T) Config {
 	m, err := source.Open(t.Context(), "ibm-granite/granite-3.1-1b-a400m-instruct", os.Stderr)
 	require.NoError(t, err)
+	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, ReplayRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
+}
+
+func TestTwoKillsWithARepairBetweenOnGranite(t *testing.T) { twoKills(t, graniteConfig(t)) }
+
+func TestReplacementFetchesItsExpertsOnGranite(t *testing.T) { replacementFetches(t, graniteConfig(t)) }
+
+func TestFiftyKillsOnGranite(t *testing.T) {
+	cfg := graniteConfig(t)
+	m := cfg.Model
 	var requests []openai.Request
 	for i, question := range []string{
 		"Why is the sky blue?", "Write a Go function that reverses a string.", "東京について教えてください。",
@@ -29,6 +39,5 @@ func TestFiftyKillsOnGranite(t *testing.T) {
 		require.NoError(t, err)
 		requests = append(requests, req)
 	}
-	cfg := Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, ReplayRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
 	soak(t, cfg, 50, requests, 2*time.Second)
 }

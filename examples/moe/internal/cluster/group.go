@@ -38,6 +38,7 @@ type group struct {
 	load               load
 	requests           []int // by rank
 	active             []int // in the latest step
+	placement          placement
 }
 
 // worker is the latest process of a rank.
@@ -45,6 +46,7 @@ type worker struct {
 	pool.Member
 	pid       int
 	epoch     uint64 // of its first step
+	usage     usage
 	lastLog   string
 	attempts  int       // earlier processes in a row that ended before they served
 	replaceAt time.Time // the earliest start of its replacement; zero if none is due
@@ -199,6 +201,9 @@ func (g *group) onExit(e launch.Event) {
 	}
 	c.counts.Failures++
 	c.emit(Event{Kind: "worker_exited", Rank: &e.Rank, PID: e.Pid, Message: how.Error()})
+	if slices.Contains(g.active, e.Rank) {
+		g.placement.memberDied(c.emit)
+	}
 	if w.attempts++; w.Served {
 		w.attempts = 0
 	}
@@ -219,7 +224,7 @@ func (g *group) onExit(e launch.Event) {
 		g.stop(fmt.Errorf("%w: %w before the group had formed", errRestart, how))
 	case pool.AllGone(members, g.founded):
 		g.stop(fmt.Errorf("%w: %w, and no member is left", errRestart, how))
-	default:
+	case !c.cfg.NoReplace:
 		w.replaceAt = time.Now()
 		if w.attempts >= 3 { // perhaps the kernel kills it for lack of memory
 			w.replaceAt = w.replaceAt.Add(min(maxBackoff, 100*time.Millisecond<<min(w.attempts-3, 10)))
@@ -267,6 +272,9 @@ func (g *group) onLine(line []byte) {
 	if m.Plan != nil && m.Step >= g.nextPlan {
 		g.nextPlan = m.Step + 1
 		g.onPlan(m.Plan)
+	}
+	if m.Usage != nil {
+		g.workers[m.Rank].usage.add(m.Usage)
 	}
 	if m.Done != nil {
 		g.onStep(m.Rank, m.Step, m.Done)
@@ -321,6 +329,7 @@ func (g *group) onStep(rank int, step uint64, s *stepMessage) {
 		c.counts.Steps++
 		c.emit(Event{Kind: "step", Step: step, Epoch: s.Epoch, Rows: s.Rows, Reruns: s.Reruns, Millis: milliseconds(s.Duration), Tokens: s.Tokens})
 	}
+	g.placement.report(s.Placement, s.Epoch, c.emit)
 	// A worker that hangs is evicted by the others, and does not exit by itself.
 	for r, w := range g.workers {
 		if w.Served && !w.Ended && w.epoch < s.Epoch && !slices.Contains(s.Active, r) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/examples/moe/internal/engine"
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/pool"
@@ -33,6 +34,18 @@ type message struct {
 	Step uint64
 	Plan *planMessage `json:",omitempty"`
 	Done *stepMessage `json:",omitempty"`
+
+	Usage *usageMessage `json:",omitempty"`
+}
+
+// usageEvery is how often a worker that computes reports the loads of its experts.
+const usageEvery = time.Second
+
+// usageMessage describes the sender's own experts in one layer. All layers might not fit in a line.
+type usageMessage struct {
+	Layer        int
+	Rows         []int64 // by expert: computed since the previous message, or NotHeld
+	StorageReads int
 }
 
 // planMessage is sent before a step if the assignment of requests or their memory has changed.
@@ -69,11 +82,10 @@ func Worker(ctx context.Context, arg string) error {
 		return err
 	}
 	var m *llm.Model
-	load := func() { m, err = engine.Load(j.Model, w.Config.Rank, w.Config.Size, j.Engine.Replicas) }
 	if w.Config.Rejoin {
-		inBackground(load) // open streams come first
+		inBackground(func() { m, err = engine.LoadWithoutExperts(j.Model) }) // open streams come first
 	} else {
-		load()
+		m, err = engine.Load(j.Model, w.Config.Rank, w.Config.Size, j.Engine.Replicas)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrCannotLoad, err)
@@ -85,7 +97,7 @@ func Worker(ctx context.Context, arg string) error {
 		return err
 	}
 	defer world.Close()
-	r := &reporter{emit: w.Emit, rank: world.Rank(), requests: make([]int, world.Size())}
+	r := &reporter{emit: w.Emit, rank: world.Rank(), requests: make([]int, world.Size()), model: m, reported: make([]int64, m.Layers*m.Experts)}
 	_, err = engine.Run(ctx, world, m, j.Engine, engine.Input{Commands: w.Commands}, r)
 	return err
 }
@@ -97,6 +109,12 @@ type reporter struct {
 	requests       []int
 	load           load
 	epoch, applied uint64
+	placement      elastic.Status
+
+	model      *llm.Model
+	reported   []int64 // Report.ExpertRows at the last usageMessage
+	reportedAt time.Time
+	computed   bool // since then
 }
 
 func (r *reporter) Scheduled(s *sched.State, p *engine.Planned) {
@@ -118,11 +136,31 @@ func (r *reporter) Scheduled(s *sched.State, p *engine.Planned) {
 }
 
 func (r *reporter) Stepped(s *sched.State, rep *engine.Report) {
-	if rep.Rows == 0 && rep.Epoch == r.epoch && s.Applied == r.applied {
+	r.computed = r.computed || rep.Rows > 0
+	if rep.Placement.Version != r.placement.Version || r.computed && time.Since(r.reportedAt) >= usageEvery {
+		r.reportUsage(rep)
+	}
+	if rep.Rows == 0 && rep.Epoch == r.epoch && s.Applied == r.applied && rep.Placement == r.placement {
 		return
 	}
-	r.epoch, r.applied = rep.Epoch, s.Applied
+	r.epoch, r.applied, r.placement = rep.Epoch, s.Applied, rep.Placement
 	r.emit(message{Rank: r.rank, Step: s.Step, Done: &stepMessage{*rep, s.Active, s.Applied}})
+}
+
+func (r *reporter) reportUsage(rep *engine.Report) {
+	r.reportedAt, r.computed = time.Now(), false
+	m := usageMessage{Rows: make([]int64, r.model.Experts), StorageReads: rep.StorageReads}
+	for layer, totals := range rep.ExpertRows {
+		reported := r.reported[layer*len(totals):]
+		for e, total := range totals {
+			if m.Rows[e] = total - reported[e]; !r.model.HasExpert(layer, e) {
+				m.Rows[e] = NotHeld
+			}
+		}
+		copy(reported, totals)
+		m.Layer = layer
+		r.emit(message{Rank: r.rank, Usage: &m})
+	}
 }
 
 func milliseconds(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }

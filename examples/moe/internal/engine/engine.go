@@ -3,7 +3,7 @@
 //
 // No rank leads. Each holds a copy of the scheduler's state and runs the same loop:
 //
-//  1. Boundary admits replacements, which receive the state.
+//  1. Boundary admits replacements, which receive the state. A new placement of the experts takes effect, if its copies are complete.
 //  2. The scheduler plans the step, with the same result on every rank.
 //  3. The forward pass runs. If a rank dies in it, ep.Step repeats the layer on the surviving replicas.
 //  4. One AllGather exchanges the sampled tokens and the number of commands that each rank has received. All ranks commit
@@ -17,6 +17,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/pg"
@@ -29,6 +30,13 @@ type Config struct {
 	Requests []sched.Spec // queued at the start
 	Keep     bool         // see sched.State.Keep
 
+	// Slots is how many experts of a layer a rank may hold. The ranks copy experts from each other to restore lost replicas and to
+	// balance their loads, and a replacement starts without any. With 0 the experts stay where Placement says.
+	Slots int
+	// CopyBytesPerSecond and RebalanceEvery are as in elastic.Config.
+	CopyBytesPerSecond int64
+	RebalanceEvery     int
+
 	// Balance spreads a step's experts evenly over their replicas when one rank has all rows. Otherwise an expert always
 	// runs on its first live replica.
 	Balance bool
@@ -38,7 +46,7 @@ type Config struct {
 	Cores int
 
 	// DropMissing computes without experts that have no live replica, which changes the output. Otherwise the engine pauses
-	// until replacements have joined.
+	// until some rank has loaded them.
 	DropMissing bool
 }
 
@@ -74,6 +82,12 @@ type Report struct {
 	Reruns   int // layers repeated because a rank died
 	Duration time.Duration
 	Tokens   []Token
+
+	Placement elastic.Status // with Config.Slots
+
+	// These describe this process only.
+	ExpertRows   [][]int64 `json:"-"` // computed so far, by layer and expert
+	StorageReads int       `json:"-"` // with Config.Slots: experts read from the model's files
 }
 
 // Token is one generated token.
@@ -105,6 +119,7 @@ type engine struct {
 	cfg     Config
 	world   *pg.World
 	state   *sched.State
+	placer  *placer
 	runner  *runner
 	inbox   inbox
 	observe Observer
@@ -114,7 +129,8 @@ type engine struct {
 	send, recv []byte
 }
 
-// Run serves as one rank of w until in.End ends it, ctx ends or an error occurs. m must hold this rank's experts: see Load.
+// Run serves as one rank of w until in.End ends it, ctx ends or an error occurs. m must be from Load or
+// LoadWithoutExperts. With Config.Slots it has no experts afterwards.
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, observe Observer) (Stats, error) {
 	mem, err := newMembership(w, m, &cfg)
 	if err != nil {
@@ -124,7 +140,11 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 	if e.state, err = mem.initialState(ctx); err != nil {
 		return Stats{}, err
 	}
-	if e.runner, err = newRunner(ctx, w, m, &e.cfg); err != nil {
+	if e.placer, err = newPlacer(ctx, w, m, &e.cfg); err != nil {
+		return Stats{}, err
+	}
+	defer e.placer.close()
+	if e.runner, err = newRunner(ctx, w, m, &e.cfg, e.placer); err != nil {
 		return Stats{}, err
 	}
 	defer e.runner.releaseAll()
@@ -136,13 +156,16 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 		if err != nil {
 			return Stats{}, err
 		}
+		if err := e.place(ctx); err != nil {
+			return Stats{}, err
+		}
 		e.schedule(orphans)
 		// A rank that has just joined always completes a step, which is how observers learn that it serves.
 		if e.planned.Rows == 0 && !joined && !first {
 			if e.state.Ending && e.state.Done() {
 				break
 			}
-			if err := e.inbox.wait(ctx, w, e.report.Epoch); err != nil {
+			if err := e.inbox.wait(ctx, w, e.report.Epoch, e.placer.status != e.report.Placement || e.placer.status.Busy); err != nil {
 				return Stats{}, err
 			}
 		}
@@ -152,10 +175,20 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 		e.state.Step++
 	}
 	stats := e.runner.stats
+	stats.ExpertBytes, stats.AllExperts = m.ResidentExpertBytes(), m.ExpertBytes()*int64(m.Experts*m.Layers)
 	for _, l := range w.Links() {
 		stats.SocketBytes += l.Out
 	}
 	return stats, nil
+}
+
+// place routes the following steps by the placement that the ranks agree on.
+func (e *engine) place(ctx context.Context) error {
+	changed, err := e.placer.sync(ctx)
+	for layer := 0; changed && err == nil && layer < len(e.runner.layers); layer++ {
+		err = e.runner.setPlacement(layer, e.placer.placement(layer))
+	}
+	return err
 }
 
 func (e *engine) schedule(orphans []sched.Orphans) {
@@ -194,7 +227,7 @@ func (e *engine) step(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	e.report = Report{Epoch: res.Epoch, Reruns: int(e.runner.stats.Reruns - reruns), Tokens: e.report.Tokens[:0]}
+	e.report = Report{Epoch: res.Epoch, Reruns: int(e.runner.stats.Reruns - reruns), Tokens: e.report.Tokens[:0], ExpertRows: e.runner.expertRows}
 	received := uint64(math.MaxUint64)
 	for i := range plan.Ranks {
 		rp := &plan.Ranks[i]
@@ -208,7 +241,9 @@ func (e *engine) step(ctx context.Context) error {
 			e.commit(rp, b[headerBytes:])
 		}
 	}
-	if res.Active.Len() != len(e.state.Active) { // ranks join only at a Boundary
+	lost := res.Active.Len() != len(e.state.Active) // ranks join only at a Boundary
+	e.placer.describe(&e.report, lost)
+	if lost {
 		e.planned.Orphans = e.state.SetActive(res.Active.Slots(), nil)
 	}
 	for e.state.Applied < received {

@@ -12,6 +12,7 @@ const (
 	idlePoll = 50 * time.Millisecond // how often an idle rank checks, locally, for a death or a replacement
 	idleStep = time.Second           // how often idle ranks run an empty step, which finds ranks that hang
 	joinStep = 2 * time.Millisecond  // the same while a replacement waits for a Boundary
+	busyStep = 20 * time.Millisecond // the same while the placement is changing
 )
 
 // inbox holds the input that this rank has received and the ranks have not applied yet.
@@ -43,14 +44,18 @@ func (in *inbox) pop() sched.Command {
 }
 
 // wait sleeps until there is a reason for a step. Every rank gets the same commands and views, so all wake at about the
-// same time. epoch is that of the previous step.
-func (in *inbox) wait(ctx context.Context, w *pg.World, epoch uint64) error {
+// same time. epoch is that of the previous step, and busy says that the placement is changing.
+func (in *inbox) wait(ctx context.Context, w *pg.World, epoch uint64, busy bool) error {
 	if len(in.pending) > 0 {
 		return nil
 	}
+	polls, interval := int(idleStep/idlePoll), idlePoll
+	if busy {
+		polls, interval = 2, busyStep
+	}
 	t := time.NewTimer(joinStep)
 	defer t.Stop()
-	for range idleStep / idlePoll {
+	for range polls {
 		select {
 		case c := <-in.commands:
 			in.pending = append(in.pending, c)
@@ -64,7 +69,7 @@ func (in *inbox) wait(ctx context.Context, w *pg.World, epoch uint64) error {
 		if joining := w.Newcomers(); !joining.Empty() || w.Epoch() != epoch {
 			return nil
 		}
-		t.Reset(idlePoll)
+		t.Reset(interval)
 	}
 	return nil
 }

@@ -21,11 +21,14 @@ type runner struct {
 	rank    int
 	model   *llm.Model
 	batch   *llm.Batch
-	buf     *ep.Buffer
-	router  *sched.Router
+	placer  *placer
+	layers  []layerRoute
+	active  route.Ranks
 	sampler sample.Sampler
 	caches  map[uint64]*sequence // by request ID
 	stats   Stats
+
+	expertRows [][]int64 // computed here, by layer and expert
 
 	layer                         int                              // the layer that is being computed
 	experts                       func(ep.Handle, []float32) error // runExperts, bound once
@@ -37,6 +40,12 @@ type runner struct {
 	sent                          route.Plan
 }
 
+// layerRoute takes the rows of one layer to its experts. The buffers of all layers share their memory.
+type layerRoute struct {
+	router *sched.Router
+	buf    *ep.Buffer
+}
+
 // sequence is what the owner of a request keeps beside the shared state.
 type sequence struct {
 	cache    *llm.Cache
@@ -44,27 +53,40 @@ type sequence struct {
 	step     uint64  // the last step in which this rank owned the request
 }
 
-func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config) (*runner, error) {
-	place, err := Placement(m.Experts, w.Size(), cfg.Replicas)
-	if err != nil {
-		return nil, err
-	}
-	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), router: sched.NewRouter(place, w.Rank()), caches: map[uint64]*sequence{}}
+func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config, p *placer) (*runner, error) {
+	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), placer: p, caches: map[uint64]*sequence{}}
 	r.experts = r.runExperts
-	r.stats.ExpertBytes, r.stats.AllExperts = m.ResidentExpertBytes(), m.ExpertBytes()*int64(m.Experts*m.Layers)
-	aliases := r.router.Aliases
-	r.buf, err = ep.New(ctx, w.Group, ep.Config{Experts: aliases.Experts, TopK: m.TopK, Hidden: m.Hidden, Placement: aliases, Policy: ep.Rerun})
+	router := sched.NewRouter(p.initial, r.rank)
+	buf, err := ep.New(ctx, w.Group, r.bufferConfig(router))
+	for range m.Layers {
+		r.layers, r.expertRows = append(r.layers, layerRoute{router, buf}), append(r.expertRows, make([]int64, m.Experts))
+	}
 	return r, err
 }
 
+func (r *runner) bufferConfig(router *sched.Router) ep.Config {
+	return ep.Config{Experts: router.Aliases.Experts, TopK: r.model.TopK, Hidden: r.model.Hidden, Placement: router.Aliases, Policy: ep.Rerun}
+}
+
+// setPlacement must be called on all ranks between the same two steps.
+func (r *runner) setPlacement(layer int, p *route.Placement) (err error) {
+	l := &r.layers[layer]
+	l.router = sched.NewRouter(p, r.rank)
+	l.buf, err = l.buf.Derive(r.bufferConfig(l.router))
+	return err
+}
+
 // setActive records the live ranks, and reports whether they hold every expert.
-func (r *runner) setActive(ranks []int) bool {
-	var active route.Ranks
+func (r *runner) setActive(ranks []int) (covered bool) {
+	r.active, covered = route.Ranks{}, true
 	for _, rank := range ranks {
-		active.Add(rank)
+		r.active.Add(rank)
 	}
-	r.router.SetActive(active)
-	return r.router.Covered()
+	for _, l := range r.layers {
+		l.router.SetActive(r.active)
+		covered = covered && l.router.Covered()
+	}
+	return covered
 }
 
 // updateCaches releases the KV caches of requests that this rank no longer owns, and makes those of admitted requests.
@@ -115,21 +137,25 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 	solo := n == p.Rows
 	m.Embed(r.rows, x)
 	for r.layer = range m.Layers {
+		router := r.layers[r.layer].router
+		router.SetActive(r.active)
 		if n > 0 {
 			r.batch.Threads = r.threads(solo)
 			m.Attend(r.batch, r.layer, x)
 			m.Route(r.batch, r.layer, x, xn, ids, weights)
-			r.router.Route(ids, r.cfg.Balance && solo)
+			r.placer.observe(r.layer, ids)
+			router.Route(ids, r.cfg.Balance && solo)
 		}
-		rep, err := ep.Step(ctx, r.buf, xn, ids, weights, r.experts, &r.out)
+		rep, err := ep.Step(ctx, r.layers[r.layer].buf, xn, ids, weights, r.experts, &r.out)
 		if err != nil {
 			return nil, false, fmt.Errorf("layer %d: %w", r.layer, err)
 		}
-		r.router.SetActive(rep.Active)
-		if err := r.count(rep); err != nil {
+		r.active = rep.Active
+		router.SetActive(r.active)
+		if err := r.count(router, rep); err != nil {
 			return nil, false, err
 		}
-		if !r.router.Covered() {
+		if !router.Covered() {
 			if !r.cfg.DropMissing {
 				return nil, false, nil
 			}
@@ -147,7 +173,7 @@ func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Re
 
 // threads returns this rank's share of the cores, which grows while other ranks are dead or, with solo, only wait for it.
 func (r *runner) threads(solo bool) int {
-	share := max(1, r.cfg.Cores/r.router.Live())
+	share := max(1, r.cfg.Cores/r.active.Len())
 	if solo {
 		return max(share, min(r.cfg.Cores, maxSoloThreads))
 	}
@@ -156,17 +182,18 @@ func (r *runner) threads(solo bool) int {
 
 // runExperts computes the rows that this rank received. The blocks of one expert's aliases are adjacent, and run as one.
 func (r *runner) runExperts(h ep.Handle, y []float32) error {
-	x, width, blocks := h.X(), r.model.Hidden, h.Blocks()
+	x, width, blocks, router := h.X(), r.model.Hidden, h.Blocks(), r.layers[r.layer].router
 	r.batch.Threads = r.threads(false)
 	for i := 0; i < len(blocks); {
-		expert, from := r.router.Expert(blocks[i].Expert), blocks[i].Offset
+		expert, from := router.Expert(blocks[i].Expert), blocks[i].Offset
 		to := from
-		for ; i < len(blocks) && r.router.Expert(blocks[i].Expert) == expert && blocks[i].Offset == to; i++ {
+		for ; i < len(blocks) && router.Expert(blocks[i].Expert) == expert && blocks[i].Offset == to; i++ {
 			to += blocks[i].Count
 		}
 		if to == from {
 			continue
 		}
+		r.expertRows[r.layer][expert] += int64(to - from)
 		if err := r.model.Expert(r.batch, r.layer, expert, x[from*width:to*width], y[from*width:to*width]); err != nil {
 			return err
 		}
@@ -212,14 +239,14 @@ func (r *runner) addLostMass(chunks []sched.Chunk) {
 }
 
 // count adds one layer to the statistics.
-func (r *runner) count(rep ep.Report) error {
+func (r *runner) count(router *sched.Router, rep ep.Report) error {
 	s, rowBytes := &r.stats, int64(4*r.model.Hidden)
 	s.Reruns += int64(rep.Reruns)
 	s.Computed += int64(rep.Rows)
-	if err := r.sent.Build(r.router.Table(), len(r.rows), r.model.TopK, r.ids); err != nil {
+	if err := r.sent.Build(router.Table(), len(r.rows), r.model.TopK, r.ids); err != nil {
 		return err
 	}
-	for rank := range r.router.Aliases.Ranks {
+	for rank := range router.Aliases.Ranks {
 		s.Rows += int64(r.sent.Count(rank))
 		if rank != r.rank {
 			s.RemoteRows += int64(r.sent.Count(rank))

@@ -9,7 +9,8 @@ const hugePage = 2 << 20
 // huge pages and does not raise the garbage collector's heap target. It is unmapped when none of its matrices is
 // reachable any more.
 type Arena struct {
-	free []float32 // nil if the matrices are on the Go heap
+	free   []float32 // nil if the matrices are on the Go heap
+	parent *Arena    // keeps free mapped
 }
 
 // NewArena returns an arena for matrices of the given total size in bytes (see MatrixBytes).
@@ -25,11 +26,20 @@ func NewArena(bytes int64) (*Arena, error) {
 
 // NewMatrix returns a matrix of zeros. It panics if the arena is too small.
 func (a *Arena) NewMatrix(f Format, out, in int) Matrix {
-	m, n := Matrix{Out: out, In: in, format: f, arena: a}, MatrixBytes(f, out, in)/4
-	if a.free == nil {
-		m.w = make([]float32, n)
-	} else {
-		m.w, a.free = a.free[:n:n], a.free[n:]
-	}
-	return m
+	return Matrix{Out: out, In: in, format: f, w: asFloats(a.Take(MatrixBytes(f, out, in))), arena: a}
 }
+
+// Take returns zeroed memory, which is valid while the arena is reachable. It panics if the arena is too small.
+func (a *Arena) Take(bytes int64) []byte {
+	n := bytes / 4
+	if a.free == nil {
+		return asBytes(make([]float32, n))
+	}
+	w := a.free[:n:n]
+	a.free = a.free[n:]
+	return asBytes(w)
+}
+
+// ArenaOver returns an arena whose matrices lie in b, and so have its contents. b is from parent's Take. If parent is nil,
+// the caller keeps that arena reachable.
+func ArenaOver(b []byte, parent *Arena) *Arena { return &Arena{free: asFloats(b), parent: parent} }

@@ -17,3 +17,11 @@ func (a *Arena) mapMemory(bytes int) error {
 	runtime.AddCleanup(a, func(b []byte) { _ = unix.Munmap(b) }, mapping)
 	return nil
 }
+
+// Release gives the whole pages of b back to the system until they are written again. The contents are lost.
+func Release(b []byte) {
+	if page := unix.Getpagesize(); len(b) >= 2*page {
+		b = alignUp(b, uintptr(page))
+		_ = unix.Madvise(b[:len(b)/page*page], unix.MADV_DONTNEED) // if it fails, the pages stay
+	}
+}

@@ -59,7 +59,11 @@ type layer struct {
 	experts                         []atomic.Pointer[expert]
 }
 
-type expert struct{ up, down kernel.Matrix }
+type expert struct {
+	up, down kernel.Matrix
+	packed   []byte        // the memory of both
+	arena    *kernel.Arena // keeps it mapped; nil if an ExpertStore does
+}
 
 // ReadConfig returns the config of the model at path, a Hugging Face folder or the byte model's file. It reads no
 // weights, but checks that every file is complete and every tensor has the right shape.
@@ -113,23 +117,33 @@ func load(path string, open func(string) (*source, error), keep func(layer, expe
 // LoadExperts reads the experts for which keep returns true and that are not resident yet. It refuses files that no
 // longer match Digest. Passes may run meanwhile.
 func (m *Model) LoadExperts(keep func(layer, expert int) bool) error {
-	s, err := openSource(m.path)
+	s, err := m.reopen()
 	if err != nil {
 		return err
 	}
 	defer s.close()
-	digest, err := s.digest()
-	if err != nil {
-		return err
-	}
-	if digest != m.Digest {
-		return fmt.Errorf("%s: the weights changed since they were loaded: SHA-256 %x, want %x; restore the file or load the model anew", m.path, digest, m.Digest)
-	}
 	wanted, bytes := m.missingExperts(keep)
 	if err := CheckMemory("more experts of "+m.path, bytes); err != nil {
 		return err
 	}
 	return m.readExperts(s, wanted)
+}
+
+// reopen opens the model's files again, if they still match Digest.
+func (m *Model) reopen() (*source, error) {
+	s, err := openSource(m.path)
+	if err != nil {
+		return nil, err
+	}
+	digest, err := s.digest()
+	if err == nil && digest != m.Digest {
+		err = fmt.Errorf("%s: the weights changed since they were loaded: SHA-256 %x, want %x; restore the file or load the model anew", m.path, digest, m.Digest)
+	}
+	if err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
 }
 
 // missingExperts returns each layer's experts that keep wants and that are not resident, and the memory they need.
@@ -164,9 +178,14 @@ func (m *Model) readDense(s *source) error {
 func (m *Model) readExperts(s *source, wanted [][]int) error {
 	r := reader{files: s.files, format: m.weights}
 	for l, t := range s.layout.layers {
-		r.reserve(int64(len(wanted[l])) * m.packedExpertBytes())
+		arena, err := kernel.NewArena(int64(len(wanted[l])) * m.packedExpertBytes())
+		if err != nil {
+			return err
+		}
 		for _, e := range wanted[l] {
-			x := &expert{up: r.matrix(t.up[e]), down: r.matrix(t.down[e])}
+			x := &expert{packed: arena.Take(m.packedExpertBytes()), arena: arena}
+			r.arena = kernel.ArenaOver(x.packed, arena)
+			x.up, x.down = r.matrix(t.up[e]), r.matrix(t.down[e])
 			if r.err != nil {
 				return r.err
 			}

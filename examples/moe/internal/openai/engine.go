@@ -79,7 +79,19 @@ type Stats struct {
 	Steps        uint64 // forward passes since the start
 	Failures     uint64 // workers lost since the start
 	Takeovers    uint64 // requests that moved to another worker after a failure
+	Epoch        uint64 // of the workers' latest step
 	Workers      []Worker
+	Placement    Placement
+}
+
+// Placement is the state of the experts' replicas.
+type Placement struct {
+	Version         uint64 `json:"version"`
+	SurvivesFailure bool   `json:"survives_failure"` // every expert would have a replica after the loss of any one more worker
+	Missing         int    `json:"missing_experts"`  // of all layers: those without a live replica
+	Busy            bool   `json:"busy"`             // the workers are planning or copying
+	FetchedBytes    int64  `json:"fetched_bytes"`    // of PlannedBytes, while Busy
+	PlannedBytes    int64  `json:"planned_bytes"`
 }
 
 // Worker is the state of one rank.
@@ -88,6 +100,10 @@ type Worker struct {
 	PID      int  `json:"pid"`      // 0 if the rank has no process
 	Ready    bool `json:"ready"`    // it is a member of the group and takes part in steps
 	Requests int  `json:"requests"` // running requests that it owns
+
+	Epoch        uint64 `json:"joined_epoch,omitempty"`
+	Experts      int    `json:"experts,omitempty"`       // of all layers: those that it serves
+	StorageReads int    `json:"storage_reads,omitempty"` // experts that its process has read from the model's files
 }
 
 // Model describes the served model.

@@ -25,5 +25,6 @@ func (h *handler) health(c *conn) error {
 	stats := h.engine.Stats()
 	return c.writeJSON(http.StatusOK, map[string]any{
 		"status": "ok", "running": stats.Running, "waiting": stats.Waiting, "workers": append([]Worker{}, stats.Workers...),
+		"epoch": stats.Epoch, "placement": stats.Placement,
 	})
 }

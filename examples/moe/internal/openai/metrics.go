@@ -76,13 +76,21 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 	send(counter, "steps_total", "Forward passes.", float64(s.Steps), nil)
 	send(counter, "worker_failures_total", "Workers that were lost.", float64(s.Failures), nil)
 	send(counter, "takeovers_total", "Requests that moved to another worker after a failure.", float64(s.Takeovers), nil)
+	send(gauge, "survives_failure", "1 if every expert would have a replica after the loss of any one more worker.", oneIf(s.Placement.SurvivesFailure), nil)
+	send(gauge, "experts_missing", "Experts of all layers that have no live replica.", float64(s.Placement.Missing), nil)
+	send(gauge, "placement_version", "Number of the experts' placement.", float64(s.Placement.Version), nil)
+	send(gauge, "placement_pending_bytes", "Weights that the workers have yet to copy.", float64(s.Placement.PlannedBytes-s.Placement.FetchedBytes), nil)
 	for _, w := range s.Workers {
 		rank := prometheus.Labels{"rank": strconv.Itoa(w.Rank)}
-		ready := 0.0
-		if w.Ready {
-			ready = 1
-		}
-		send(gauge, "worker_ready", "1 if the worker takes part in steps.", ready, rank)
+		send(gauge, "worker_ready", "1 if the worker takes part in steps.", oneIf(w.Ready), rank)
+		send(gauge, "worker_experts", "Experts of all layers that the worker serves.", float64(w.Experts), rank)
 		send(gauge, "worker_requests", "Running requests that the worker owns.", float64(w.Requests), rank)
 	}
+}
+
+func oneIf(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
 }

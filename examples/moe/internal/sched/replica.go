@@ -1,6 +1,7 @@
 package sched
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
@@ -29,11 +30,14 @@ type Router struct {
 // weightCost is the time to read an expert's weights, in units of the time to compute one row.
 const weightCost = 4
 
-// NewRouter returns the router of one rank. Every expert of p must have the same number of replicas.
+// NewRouter returns the router of one rank in one layer.
 func NewRouter(p *route.Placement, rank int) *Router {
-	n := len(p.Replicas[0])
+	n := 1
+	for _, holders := range p.Replicas {
+		n = max(n, len(holders))
+	}
 	r := &Router{
-		Aliases: &route.Placement{Experts: p.Experts * n, Ranks: p.Ranks, Spread: true},
+		Aliases: &route.Placement{Experts: p.Experts * n, Ranks: p.Ranks, Spread: true, Partial: p.Partial, Version: p.Version},
 		experts: p, replicas: n, rank: rank,
 		rows: make([]int32, p.Experts), alias: make([]int32, p.Experts), load: make([]int32, p.Ranks),
 	}
@@ -54,9 +58,6 @@ func (r *Router) SetActive(active route.Ranks) {
 		r.table.Reset(r.Aliases, active, r.rank)
 	}
 }
-
-// Live returns the number of live ranks.
-func (r *Router) Live() int { return r.active.Len() }
 
 // Covered reports whether every expert has a live replica.
 func (r *Router) Covered() bool { return r.table.LostExperts() == 0 }
@@ -96,4 +97,39 @@ func (r *Router) Route(ids []int32, balance bool) {
 	for i, e := range ids {
 		ids[i] = r.alias[e]
 	}
+}
+
+// priorRows is added to each expert's load, so that the first few tokens decide nothing.
+const priorRows = 64
+
+// ChoosePrimaries returns p with each expert's holders reordered, so that the ranks have about equal work if every expert runs
+// on its first holder. loads has the rows of each expert. Half of the work is taken to be reading weights, whatever the load.
+func ChoosePrimaries(p *route.Placement, loads []float64) *route.Placement {
+	q := *p
+	q.Replicas = make([][]int, p.Experts)
+	costs, work, mean := make([]int64, p.Experts), make([]int64, p.Ranks), int64(0)
+	for _, load := range loads {
+		mean += int64(load) / int64(p.Experts)
+	}
+	var held []int
+	for e, holders := range p.Replicas {
+		if q.Replicas[e], costs[e] = slices.Clone(holders), int64(loads[e])+mean+priorRows; len(holders) > 0 {
+			held = append(held, e)
+			work[holders[0]] += costs[e]
+		}
+	}
+	slices.SortStableFunc(held, func(a, b int) int { return cmp.Compare(costs[b], costs[a]) })
+	for moved := true; moved; { // each move lowers the sum of the squares of work
+		moved = false
+		for _, e := range held {
+			holders := q.Replicas[e]
+			for i, rank := range holders {
+				if work[rank]+costs[e] < work[holders[0]] {
+					work[rank], work[holders[0]] = work[rank]+costs[e], work[holders[0]]-costs[e]
+					holders[0], holders[i], moved = rank, holders[0], true
+				}
+			}
+		}
+	}
+	return &q
 }

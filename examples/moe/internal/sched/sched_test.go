@@ -193,6 +193,10 @@ func TestRouter(t *testing.T) {
 		ranks := rapid.IntRange(1, 6).Draw(t, "ranks")
 		p, err := route.Contiguous(16, ranks, rapid.IntRange(1, ranks).Draw(t, "replicas"))
 		require.NoError(t, err)
+		p.Partial = true
+		for _, e := range rapid.SliceOf(rapid.IntRange(0, 15)).Draw(t, "experts with a replica less") {
+			p.Replicas[e] = p.Replicas[e][:max(0, len(p.Replicas[e])-1)]
+		}
 		var active route.Ranks
 		for _, r := range rapid.SliceOfN(rapid.IntRange(0, ranks-1), 1, 12).Draw(t, "active") {
 			active.Add(r)
@@ -216,6 +220,25 @@ func TestRouter(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestPrimariesShareTheWork(t *testing.T) {
+	p, err := route.Contiguous(32, 4, 2)
+	require.NoError(t, err)
+	for _, holders := range p.Replicas {
+		slices.Sort(holders) // rank 0 is now first for 16 experts, and rank 3 for none
+	}
+	loads := make([]float64, 32)
+	count := func() (n [4]int) {
+		for e, holders := range ChoosePrimaries(p, loads).Replicas {
+			require.ElementsMatch(t, p.Replicas[e], holders)
+			n[holders[0]]++
+		}
+		return n
+	}
+	require.Equal(t, [4]int{8, 8, 8, 8}, count())
+	loads[5] = 1e6
+	require.Less(t, count()[ChoosePrimaries(p, loads).Replicas[5][0]], 3, "the rank of a hot expert runs few others")
 }
 
 func TestRouterBalancesOneToken(t *testing.T) {
