@@ -27,6 +27,7 @@ type ServingConfig struct {
 	AnswerTokens int    `json:"answer_tokens"`
 	PrefillWords int    `json:"prefill_words"`
 	Kills        int    `json:"kills"`
+	Repair       bool   `json:"repair"`
 }
 
 // ServingDefaults returns the settings for which the project has targets.
@@ -43,7 +44,11 @@ Rates are tokens divided by the wall time of the requests, as the median of --re
 Then the server runs on 4 workers with 8 streams, and a worker is killed with SIGKILL --kills times. The pause is the
 time between two tokens of a stream that another rank owns. It is compared with a step of equally many rows in a run
 without kills. The takeover time runs from the kill until the last stream of the dead rank has its next token. A token
-or a logit bit that differs from the run without kills is a violation.`
+or a logit bit that differs from the run without kills is a violation.
+
+With --repair, one of 4 workers is killed and not replaced, and 8 streams stay open until the others have restored its
+replicas. Each step meanwhile is compared with steps of equally many rows on 4 workers before the kill, and on 3 after
+the repair. --repeat 0 --kills 0 --repair measures only this.`
 
 // withServing adds --model and its flags to the ep command.
 func (c *command) withServing(cmd *cobra.Command) *cobra.Command {
@@ -59,6 +64,7 @@ func (c *command) withServing(cmd *cobra.Command) *cobra.Command {
 	f.IntVar(&cfg.AnswerTokens, "answer-tokens", cfg.AnswerTokens, "with --model: tokens that each request generates")
 	f.IntVar(&cfg.PrefillWords, "prefill-words", cfg.PrefillWords, "with --model: length of the long prompt")
 	f.IntVar(&cfg.Kills, "kills", cfg.Kills, "with --model: workers to kill; 0 measures throughput only")
+	f.BoolVar(&cfg.Repair, "repair", false, "with --model: also measure the repair of a dead worker's replicas")
 
 	// foreign returns a flag that was given and that belongs to the other benchmark.
 	foreign := func(forServing bool) (name string) {
@@ -95,7 +101,7 @@ func (cfg *ServingConfig) check() error {
 	c.number("answer-tokens", cfg.AnswerTokens, 1, 1024)
 	c.number("prefill-words", cfg.PrefillWords, 1, 2000)
 	c.number("kills", cfg.Kills, 0, 10000)
-	c.that(cfg.Repeat > 0 || cfg.Kills > 0, "repeat", cfg.Repeat, "at least 1 with --kills 0")
+	c.that(cfg.Repeat > 0 || cfg.Kills > 0 || cfg.Repair, "repeat", cfg.Repeat, "at least 1 with --kills 0")
 	_, err := exec.LookPath(cfg.Server)
 	c.that(err == nil, "server", cfg.Server, "the server's binary: go build -o build/serve ./examples/moe/cmd/serve")
 	if cfg.VLLM != "" {
@@ -133,6 +139,13 @@ func Serving(ctx context.Context, o Options, cfg ServingConfig) (*Result, error)
 		}
 		report.Failover.judge(res)
 	}
+	if cfg.Repair {
+		var err error
+		if report.Repair, err = measureRepair(ctx, o, cfg, line); err != nil {
+			return nil, err
+		}
+		report.Repair.judge(res)
+	}
 	res.noteThrottling()
 	return res, nil
 }
@@ -141,6 +154,7 @@ func Serving(ctx context.Context, o Options, cfg ServingConfig) (*Result, error)
 type servingReport struct {
 	Throughput []throughputRow `json:"throughput,omitempty"`
 	Failover   *killReport     `json:"failover,omitempty"`
+	Repair     *repairReport   `json:"repair,omitempty"`
 }
 
 func (r *servingReport) print(w io.Writer) {
@@ -158,6 +172,9 @@ func (r *servingReport) print(w io.Writer) {
 	}
 	if r.Failover != nil {
 		r.Failover.print(w)
+	}
+	if r.Repair != nil {
+		r.Repair.print(w)
 	}
 }
 

@@ -63,6 +63,19 @@ func (c *servingClient) healthy(ctx context.Context) bool {
 	return err == nil
 }
 
+// settled reports whether our server is healthy and copies no experts.
+func (c *servingClient) settled(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	defer cancel()
+	body, err := c.call(ctx, http.MethodGet, "/health", nil)
+	if err != nil {
+		return false
+	}
+	defer body.Close()
+	var health struct{ Placement struct{ Busy bool } }
+	return json.NewDecoder(body).Decode(&health) == nil && !health.Placement.Busy
+}
+
 func (c *servingClient) call(ctx context.Context, method, path string, body []byte) (io.ReadCloser, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.url+path, bytes.NewReader(body))
 	if err != nil {

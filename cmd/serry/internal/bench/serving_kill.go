@@ -50,6 +50,28 @@ func (l killLoad) run(ctx context.Context, during func(context.Context) error) (
 	return streams, l.server.attachSteps(ctx, streams)
 }
 
+// survivors returns the load without one worker's streams.
+func (l killLoad) survivors() killLoad {
+	return killLoad{l.server, l.client, l.streams - l.streams/killWorkers}
+}
+
+// prefills sends prompts of several lengths, as many at a time as one worker has streams.
+func (l killLoad) prefills(ctx context.Context) error {
+	for i, words := range []int{3, 6, 12, 18, 24} {
+		g, ctx := errgroup.WithContext(ctx)
+		for j := range killStreams / killWorkers {
+			g.Go(func() error {
+				_, err := l.client.complete(ctx, completionRequest{Prompt: servingPrompt(100+10*i+j, words), MaxTokens: 1})
+				return err
+			})
+		}
+		if err := g.Wait(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // calibrate times steps without a failure. After a kill the survivors decode fewer streams, and prefill the dead rank's
 // requests beside them, so further runs have steps of those sizes.
 func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, normal stepTimes, err error) {
@@ -61,24 +83,8 @@ func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, n
 		return nil, nil, err
 	}
 	normal.add(reference)
-	survivors := killLoad{l.server, l.client, l.streams - l.streams/killWorkers}
-	prefills := func(ctx context.Context) error {
-		for i, words := range []int{3, 6, 12, 18, 24} {
-			g, ctx := errgroup.WithContext(ctx)
-			for j := range killStreams / killWorkers {
-				g.Go(func() error {
-					_, err := l.client.complete(ctx, completionRequest{Prompt: servingPrompt(100+10*i+j, words), MaxTokens: 1})
-					return err
-				})
-			}
-			if err := g.Wait(); err != nil {
-				return err
-			}
-		}
-		return nil
-	}
-	for _, during := range []func(context.Context) error{nil, prefills, prefills, prefills} {
-		streams, err := survivors.run(ctx, during)
+	for _, during := range []func(context.Context) error{nil, l.prefills, l.prefills, l.prefills} {
+		streams, err := l.survivors().run(ctx, during)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -90,7 +96,7 @@ func (l killLoad) calibrate(ctx context.Context) (reference [][]streamedToken, n
 	return reference, normal, nil
 }
 
-// measureKills kills each rank in turn, at a random moment of a step, and waits for its replacement.
+// measureKills kills each rank in turn, at a random moment of a step, and waits until its replacement has its experts.
 func measureKills(ctx context.Context, o Options, cfg ServingConfig, line *progress.Line) (*killReport, error) {
 	line.Keep("starting the server on %d workers, and timing steps without kills", killWorkers)
 	s, err := startSerry(ctx, o, cfg, killWorkers)
@@ -114,6 +120,9 @@ func measureKills(ctx context.Context, o Options, cfg ServingConfig, line *progr
 		})
 		if err == nil {
 			err = s.awaitWorkers(ctx)
+		}
+		if err == nil {
+			err = s.awaitPlacement(ctx)
 		}
 		if err != nil {
 			return nil, s.explain(fmt.Errorf("kill %d, of rank %d: %w", i+1, rank, err))

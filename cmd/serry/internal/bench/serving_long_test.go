@@ -14,7 +14,7 @@ import (
 func TestServing(t *testing.T) {
 	cfg := ServingDefaults()
 	cfg.Model, cfg.Server = "../../../../examples/moe/weights/model.safetensors", filepath.Join(t.TempDir(), "serve")
-	cfg.Repeat, cfg.PrefillWords, cfg.Kills = 1, 30, 4
+	cfg.Repeat, cfg.PrefillWords, cfg.Kills, cfg.Repair = 1, 30, 4, true
 	out, err := exec.Command("go", "build", "-o", cfg.Server, "../../../../examples/moe/cmd/serve").CombinedOutput()
 	require.NoError(t, err, "%s", out)
 
@@ -24,6 +24,8 @@ func TestServing(t *testing.T) {
 	report := res.rows.(*servingReport)
 	require.Len(t, report.Throughput, 3)
 	require.Equal(t, len(servingPrompt(36, 30)), report.Throughput[2].Serry.PromptTokens, "a token is a byte, and 35 prompts go before")
+	require.Positive(t, report.Repair.Repair)
+	require.GreaterOrEqual(t, report.Repair.Tokens, killStreams*killTokens)
 	require.Len(t, report.Failover.Kills, 4)
 	for rank, k := range report.Failover.Kills {
 		require.Equal(t, rank, k.Rank)

@@ -126,6 +126,10 @@ type serryServer struct {
 	url   string
 	pids  map[int]int           // of the workers that serve, by rank
 	steps map[string]serverStep // by the logits hash of each token that a step sampled
+
+	timed     []timedStep
+	streaming bool // the latest step has left a stream open
+	repaired  time.Time
 }
 
 type serverStep struct {
@@ -134,7 +138,7 @@ type serverStep struct {
 }
 
 // startSerry returns when all workers serve.
-func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int) (*serryServer, error) {
+func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int, flags ...string) (*serryServer, error) {
 	events, w, err := os.Pipe()
 	if err != nil {
 		return nil, err
@@ -142,7 +146,7 @@ func startSerry(ctx context.Context, o Options, cfg ServingConfig, workers int) 
 	defer w.Close()
 	cmd := exec.Command(cfg.Server, "--model="+cfg.Model, "--served-model-name", servedName, "--workers", strconv.Itoa(workers),
 		"--host", "127.0.0.1", "--port", "0", "--json")
-	cmd.Stdout = w
+	cmd.Args, cmd.Stdout = append(cmd.Args, flags...), w
 	s := &serryServer{workers: workers, pids: map[int]int{}, steps: map[string]serverStep{}}
 	go func() {
 		defer events.Close()
@@ -167,7 +171,9 @@ func (s *serryServer) readEvents(r io.Reader) {
 			Event, URL      string
 			Rank, PID, Rows int
 			Epoch           uint64
-			Tokens          []struct{ Hash uint64 }
+			Time            time.Time
+			Millis          float64 `json:"duration_ms"`
+			Tokens          []struct{ Hash, Finish uint64 }
 		}
 		if json.Unmarshal(lines.Bytes(), &e) != nil {
 			continue
@@ -182,8 +188,16 @@ func (s *serryServer) readEvents(r io.Reader) {
 			if s.pids[e.Rank] == e.PID {
 				delete(s.pids, e.Rank)
 			}
+		case "repaired":
+			s.repaired = e.Time
 		case "step":
+			step := timedStep{e.Time, time.Duration(e.Millis * 1e6), e.Rows}
+			if n := len(s.timed); n > 0 && s.streaming {
+				step.took = e.Time.Sub(s.timed[n-1].end)
+			}
+			s.timed, s.streaming = append(s.timed, step), false
 			for _, t := range e.Tokens {
+				s.streaming = s.streaming || t.Finish == 0
 				s.steps[fmt.Sprintf("%016x", t.Hash)] = serverStep{e.Rows, e.Epoch}
 			}
 		}
@@ -197,6 +211,27 @@ func (s *serryServer) awaitWorkers(ctx context.Context) error {
 		defer s.mu.Unlock()
 		return s.url != "" && len(s.pids) == s.workers
 	})
+}
+
+// awaitPlacement waits until no expert is being copied.
+func (s *serryServer) awaitPlacement(ctx context.Context) error {
+	client := s.client()
+	return s.await(ctx, "the experts to be copied", func() bool { return client.settled(ctx) })
+}
+
+// takeSteps returns the steps since the previous call.
+func (s *serryServer) takeSteps() (steps []timedStep) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	steps, s.timed = s.timed, nil
+	return steps
+}
+
+// repairedAt returns when the server last regained the ability to survive a failure; zero if it never has.
+func (s *serryServer) repairedAt() time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.repaired
 }
 
 func (s *serryServer) client() *servingClient {
