@@ -40,6 +40,12 @@ if [ "$(uname)" = Linux ] && ! command -v qemu-aarch64 >/dev/null; then
 	echo "deps: qemu-aarch64 is missing: without it the tests on arm64 are skipped"
 	missing+=(qemu-user)
 fi
+if ! command -v chromium chromium-browser google-chrome >/dev/null; then
+	echo "deps: chromium is missing: without it the test of the model server's page is skipped"
+	if grep -qs '^ID=debian' /etc/os-release; then # Ubuntu has it only as a snap
+		missing+=(chromium)
+	fi
+fi
 for tool in clang-format shellcheck; do
 	if ! command -v $tool >/dev/null; then
 		echo "deps: $tool is missing: without it that style check is skipped"

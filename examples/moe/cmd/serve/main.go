@@ -20,6 +20,7 @@ import (
 	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/examples/moe/internal/cluster"
 	"github.com/serry-project/serry/examples/moe/internal/openai"
+	"github.com/serry-project/serry/examples/moe/internal/page"
 	"github.com/serry-project/serry/examples/moe/internal/source"
 
 	"github.com/spf13/cobra"
@@ -54,7 +55,8 @@ func run(args []string, stdout, stderr io.Writer) int {
 		Use:   "serve",
 		Short: "Serve a MoE model over OpenAI's API, from workers that can be killed",
 		Long: `Serve a mixture-of-experts model over OpenAI's API. If a worker is killed, open streams continue with the same
-text, the others restore its replicas, and a replacement joins. GET /health lists the workers' process ids.
+text, the others restore its replicas, and a replacement joins. The page at / has a chat and shows the
+workers; GET /health lists their process ids.
 
 Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 		Args: cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
@@ -177,19 +179,22 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	}
 	out := newPrinter(stdout, stderr, o.json, listener.Addr().String())
 	defer out.close()
+	history := new(page.History)
+	onEvent := func(e cluster.Event) {
+		out.event(e)
+		history.Record(e)
+	}
 	c, err := cluster.New(cluster.Config{
 		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, ReplayRows: o.replayRows,
-		KVBytes: int64(o.kvMemory), StallTimeout: o.stallTimeout, OnEvent: out.event,
+		KVBytes: int64(o.kvMemory), StallTimeout: o.stallTimeout, OnEvent: onEvent,
 		Slots: o.slots, CopyBytesPerSecond: int64(o.copyRate), RebalanceEvery: cmp.Or(o.rebalanceEvery, -1), NoReplace: o.noReplace,
 	})
 	if err != nil {
 		return err
 	}
 	out.listening(o, c.Context(), model.Context-len(model.Start))
-	server := &http.Server{
-		Handler:           openai.NewHandler(c, model.Tokenizer, openai.Model{Name: o.name, Context: c.Context(), Vocab: model.Vocab}),
-		ReadHeaderTimeout: 30 * time.Second, IdleTimeout: 5 * time.Minute,
-	}
+	api := openai.NewHandler(c, model.Tokenizer, openai.Model{Name: o.name, Context: c.Context(), Vocab: model.Vocab})
+	server := &http.Server{Handler: page.NewHandler(o.name, c, history, api), ReadHeaderTimeout: 30 * time.Second, IdleTimeout: 5 * time.Minute}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(server.Serve(listener)) }()

@@ -87,7 +87,7 @@ func describe(l line) string {
 	case "worker_ready":
 		return fmt.Sprintf("rank %d is serving, %.1f s after its start", *l.Rank, l.Millis/1000)
 	case "ready":
-		return fmt.Sprintf("serving on %s/v1; kill -9 any worker, and open streams go on (%s/health lists the workers)", l.URL, l.URL)
+		return fmt.Sprintf("serving on %s/v1; kill -9 any worker, and open streams go on (open %s/ to chat and to see the workers)", l.URL, l.URL)
 	case "paused":
 		return "some experts have no live replica: requests wait until a worker has loaded them"
 	case "degraded":
