@@ -23,7 +23,7 @@ func host() (found []candidate) {
 		c.adapter = namedAdapter{name: fmt.Sprintf("%s:%d", c.device, c.number)}
 		found = append(found, c)
 	}
-	return append(found, candidate{device: "mlx5_1", number: 2, err: errPortDown}, candidate{device: "irdma0", err: errors.New("iWARP")})
+	return append(found, candidate{device: "mlx5_1", number: 2, err: ErrPortDown}, candidate{device: "irdma0", err: errors.New("iWARP")})
 }
 
 func TestSurvey(t *testing.T) {

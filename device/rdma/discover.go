@@ -75,7 +75,8 @@ type candidate struct {
 	err     error
 }
 
-var errPortDown = errors.New("the port is down")
+// ErrPortDown is wrapped by the problem of a port that has no link.
+var ErrPortDown = errors.New("the port is down")
 
 // probe lists the ports of this host, and says why if there are none.
 func probe(cfg Config, f filter) (found []candidate, absent error) {
@@ -121,7 +122,7 @@ func survey(f filter, found []candidate, memlock error) (s Survey) {
 		case !f.selects(c.device, c.number):
 		case c.err == nil:
 			s.Adapters, usable = append(s.Adapters, c.adapter), append(usable, c.device)
-		case errors.Is(c.err, errPortDown) && !f.includes():
+		case errors.Is(c.err, ErrPortDown) && !f.includes():
 			down = append(down, c.err)
 		default:
 			s.Problems = append(s.Problems, c.err)

@@ -142,9 +142,9 @@ func (d *verbsDevice) activePort(number int) (attr C.struct_ibv_port_attr, table
 	switch {
 	case attr.state == C.IBV_PORT_ACTIVE:
 	case attr.link_layer == C.IBV_LINK_LAYER_ETHERNET:
-		return attr, nil, fmt.Errorf("%w; check its cable, and bring its network interface up (rdma link shows which)", errPortDown)
+		return attr, nil, fmt.Errorf("%w; check its cable, and bring its network interface up (the command `rdma link` names it)", ErrPortDown)
 	default:
-		return attr, nil, fmt.Errorf("%w; check its cable, and that a subnet manager runs", errPortDown)
+		return attr, nil, fmt.Errorf("%w; check its cable, and that a subnet manager runs", ErrPortDown)
 	}
 	// The library returns the valid entries of all ports at once.
 	entries := make([]C.struct_ibv_gid_entry, max(int(attr.gid_tbl_len), 256)*int(d.attr.phys_port_cnt))

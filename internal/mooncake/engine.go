@@ -18,6 +18,7 @@ import (
 	"github.com/serry-project/serry/endpoint"
 	impl "github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/metadata"
 	"github.com/serry-project/serry/internal/mooncake/protocol"
 	"github.com/serry-project/serry/internal/rails"
@@ -79,7 +80,9 @@ func Open(cfg Config) (_ *Engine, err error) {
 	native := transfer.Config{Devices: cfg.Devices, Timeout: e.timeout, Log: e.log}
 	asked := strings.ToLower(strings.TrimSpace(cfg.Protocol))
 	if asked == "tcp" || e.forceTCP {
-		asked, native.Devices = "", "none"
+		if asked, native.Devices = "", "none"; setting(knob.Links, e.log) == "rdma" {
+			return nil, fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
+		}
 	}
 	e.host = &host{}
 	if !strings.EqualFold(strings.TrimSpace(cfg.Metadata), PeerToPeer) {
@@ -120,11 +123,15 @@ func (e *Engine) warnOfFallback(asked string) {
 	if asked == "" || hasRDMA && (asked == "rdma" || asked == "efa") || !hasRDMA && rails.Warned() {
 		return
 	}
-	using := "same-host memory and TCP (choose tcp to silence this)"
+	using, reason := "same-host memory and TCP (choose tcp to silence this)", "serry has only rdma, efa and tcp"
 	if hasRDMA {
 		using = "same-host memory and RDMA (choose rdma to silence this)"
+	} else if asked == "rdma" || asked == "efa" {
+		reason = "this host has no usable RDMA device, or RDMA is turned off; serry doctor says which"
 	}
-	fallbackWarning.Do(func() { e.log.Warn("this protocol is not available; using "+using, "protocol", asked) })
+	fallbackWarning.Do(func() {
+		e.log.Warn("this protocol is not available; using "+using, "protocol", asked, "reason", reason)
+	})
 }
 
 // listen opens the endpoint, and returns the address to which its main listener is bound.

@@ -10,6 +10,7 @@ import (
 
 // Config reads the RDMA settings from the environment. devices, if not empty, overrides the variables that select devices. Its
 // names are exact, as in Mooncake's device_name, and it may have NCCL_IB_HCA's ^ and ":port". "none" turns RDMA off.
+// The error lists invalid variables, in whose place the Config has the defaults.
 func Config(devices string) (rdma.Config, error) {
 	var errs []error
 	cfg := rdma.Config{
@@ -51,6 +52,9 @@ func Config(devices string) (rdma.Config, error) {
 
 func get[T any](errs *[]error, k *knob.Knob[T]) T {
 	v, err := k.Get()
-	*errs = append(*errs, err)
+	if err != nil {
+		*errs = append(*errs, err)
+		v, _, _ = k.LookupIn(func(string) string { return "" })
+	}
 	return v
 }

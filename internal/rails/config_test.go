@@ -59,7 +59,8 @@ func TestConfigValues(t *testing.T) {
 		MemoryBytes: 1 << 40, StrictOrder: true, Provider: "tcp"}, cfg)
 
 	withVariables(t, "NCCL_IB_SL=16 MC_GID_INDEX=three")
-	_, err = Config("")
+	cfg, err = Config("")
+	require.Equal(t, rdma.Config{MTU: 4096, Timeout: 14}, cfg)
 	require.ErrorContains(t, err, `NCCL_IB_SL="16"`)
 	require.ErrorContains(t, err, `MC_GID_INDEX="three"`)
 }

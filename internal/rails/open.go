@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -22,18 +23,13 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	}
 	forced := links == "rdma"
 	cfg, err := Config(devices)
-	if err != nil {
-		if forced {
-			return nil, err
-		}
-		warned.Store(true)
-		logOnce(log.Warn, "RDMA is not available; using TCP between hosts", err)
-		return nil, nil
+	if err != nil { // of NCCL or Mooncake: serry's own were checked before
+		logOnce(log.Warn, "ignoring an invalid variable", err)
 	}
 	survey := Discover(cfg)
 	problem, none := errors.Join(survey.Problems...), len(survey.Adapters) == 0
 	switch {
-	case forced && (problem != nil || none):
+	case forced && (none || slices.ContainsFunc(survey.Problems, isMistake)):
 		return nil, fmt.Errorf("RDMA is forced, and cannot be used: %s (run serry doctor, or set SERRY_LINKS=auto to allow TCP)", oneLine(errors.Join(problem, survey.Absent)))
 	case survey.Absent != nil:
 		logOnce(log.Info, "not using RDMA", survey.Absent)
@@ -57,6 +53,9 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	log.Info("using RDMA, which has been tested on Soft-RoCE only", "ports", all)
 	return New(survey.Adapters, forced, preference.For), nil
 }
+
+// isMistake is false for a port that is down. The other ports are used then, so that a process can restart after a link has failed.
+func isMistake(problem error) bool { return !errors.Is(problem, rdma.ErrPortDown) }
 
 func oneLine(err error) string { return strings.ReplaceAll(fmt.Sprint(err), "\n", "; ") }
 

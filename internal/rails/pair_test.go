@@ -80,3 +80,18 @@ func TestOpenWarnsOnceOrFails(t *testing.T) {
 		require.Nil(t, set)
 	}
 }
+
+func TestForcedOpenToleratesWhatOnlyCostsARail(t *testing.T) {
+	t.Setenv("MC_GID_INDEX", "abc")
+	real := Discover
+	defer func() { Discover = real }()
+	Discover = func(rdma.Config) rdma.Survey {
+		return rdma.Survey{Adapters: []rdma.Adapter{new(rdmatest.Network).NewAdapter(ports("sim0=ib")[0])}, Problems: []error{rdma.ErrPortDown}}
+	}
+	logged.Clear()
+	var text bytes.Buffer
+	set, err := Open("rdma", "", slog.New(slog.NewTextHandler(&text, nil)))
+	require.NoError(t, err)
+	require.Len(t, set.Rails(), 1)
+	require.Regexp(t, "WARN.*ignoring an invalid variable.*MC_GID_INDEX.*\n.*WARN.*the port is down", text.String())
+}

@@ -76,7 +76,7 @@ func (p *paths) addRails(theirs []rdma.Port) {
 	case len(theirs) == 0:
 		p.unfit = fmt.Errorf("the peer has no usable RDMA port to connect to %s; run serry doctor there", describe(p.set.Ports()))
 	case len(pairs) == 0:
-		p.unfit = fmt.Errorf("no port here (%s) is on the network of one of the peer's (%s); choose others with SERRY_RDMA_DEVICES",
+		p.unfit = fmt.Errorf("no port here (%s) is on the network of one of the peer's (%s); check SERRY_RDMA_DEVICES and SERRY_RDMA_GID_INDEX on both sides",
 			describe(p.set.Ports()), describe(theirs))
 	}
 }
@@ -84,7 +84,11 @@ func (p *paths) addRails(theirs []rdma.Port) {
 func describe(ports []rdma.Port) string {
 	var names []string
 	for _, p := range ports {
-		names = append(names, fmt.Sprintf("%s on %v", rails.Name(p), p.Fabric))
+		name := fmt.Sprintf("%s on %v", rails.Name(p), p.Fabric)
+		if p.IP.IsValid() {
+			name += " at " + p.IP.Addr().String()
+		}
+		names = append(names, name)
 	}
 	return strings.Join(names, ", ")
 }

@@ -180,8 +180,8 @@ func TestRailProblemsFallBackOrFail(t *testing.T) {
 		there func(*rdmatest.Network) []rdma.Adapter
 		want  string
 	}{
-		{func(*rdmatest.Network) []rdma.Adapter { return nil }, "the peer has no usable RDMA port to connect to sim0 on RoCE; run serry doctor there"},
-		{infiniBand, "no port here (sim0 on RoCE) is on the network of one of the peer's (ib0 on InfiniBand)"},
+		{func(*rdmatest.Network) []rdma.Adapter { return nil }, "the peer has no usable RDMA port to connect to sim0 on RoCE at 10.0.0.1; run serry doctor there"},
+		{infiniBand, "no port here (sim0 on RoCE at 10.0.0.1) is on the network of one of the peer's (ib0 on InfiniBand)"},
 		{withState(rdmatest.State{Cut: true}), "sim0 -> sim0: a test read has failed"},
 		{withState(rdmatest.State{Memlock: 1}), "at the peer: cannot register 8192 bytes with sim0: the limit on locked memory is too low"},
 		{withState(rdmatest.State{Memlock: 100_000}), "at the peer: cannot register 1048576 bytes with sim0: the limit on locked memory is too low"},

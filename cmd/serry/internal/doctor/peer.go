@@ -50,7 +50,7 @@ func (h *Host) TestPaths(ctx context.Context, address string, timeout time.Durat
 			case (p.Transport == "rdma") != (cfg.Links == "rdma"):
 			case p.Err != nil && err == nil:
 				report(checks.Finding{Check: "path", Level: checks.Failure, Detail: fmt.Sprintf("%s %s: %v", cfg.Links, p.Name, p.Err), Fix: fix})
-			case p.Read+p.Written > 0 && err == nil:
+			case p.Written > 0 && err == nil:
 				report(checks.Finding{Check: "path", Level: checks.OK,
 					Detail: fmt.Sprintf("%s %s: wrote %d KiB and read %d KiB, verified", cfg.Links, p.Name, p.Written>>10, p.Read>>10)})
 			}

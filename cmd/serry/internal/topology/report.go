@@ -28,10 +28,10 @@ type Report struct {
 // Gather examines this host. devices, if not empty, selects RDMA devices in place of the environment.
 func Gather(devices string) (*Report, error) {
 	cfg, err := rails.Config(devices)
-	if err != nil {
-		return nil, err
-	}
 	r := &Report{Host: discover.Host(), Usable: []string{}, Notes: []string{}}
+	if err != nil {
+		r.Notes = append(r.Notes, "ignoring "+err.Error())
+	}
 	survey := rdma.Discover(cfg)
 	for _, a := range survey.Adapters {
 		r.Usable = append(r.Usable, a.Port().Device)
