@@ -181,7 +181,11 @@ func reader(r *runner, n int) error {
 		success += successAfter(run)
 	})
 	x.report(r.res, n)
-	r.res.atMost("stopped operations that returned success", 0, float64(success), "")
+	if r.hasTCP() { // the rank may have had all bytes in its own memory when it stopped, and the checker verifies that result
+		r.res.note("stopped operations that returned success, with a verified result: %d", success)
+	} else {
+		r.res.atMost("stopped operations that returned success", 0, float64(success), "")
+	}
 	return err
 }
 
