@@ -228,10 +228,12 @@ func TestDumpNamesWhoWasLate(t *testing.T) {
 	require.Len(t, events, 1)
 	require.Regexp(t, `^world-[0-9a-f]{8}\.epoch-2$`, events[0].Name())
 	at := filepath.Join(dumps, events[0].Name())
-	for r := range ps { // that of rank 1 was whole when it ended by the error
-		require.FileExists(t, filepath.Join(at, fmt.Sprintf("serry_trace_rank_%d", r)))
-	}
+	require.FileExists(t, filepath.Join(at, "serry_trace_rank_1")) // it was whole when the rank ended by the error
 	for _, r := range []int{0, 2} {
+		require.Eventually(t, func() bool { // survivors write in the background, and this file last
+			_, err := os.Stat(filepath.Join(at, fmt.Sprintf("serry_trace_rank_%d", r)))
+			return err == nil
+		}, time.Minute, 10*time.Millisecond, "rank %d wrote no dump", r)
 		f, err := os.Open(filepath.Join(at, fmt.Sprintf("operations.%d.1.jsonl", r)))
 		require.NoError(t, err)
 		es, err := flight.ReadJSON(f)
