@@ -21,7 +21,7 @@ import (
 const maxLines = 600
 
 // pure lists the packages without clock, lock, goroutine or I/O.
-var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/place", "internal/ops", "internal/wire",
+var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/internal/place", "internal/ops", "internal/wire",
 	"internal/dtype", "internal/slots", "internal/history", "internal/waitfor", "internal/status", "examples/moe/internal/sched",
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks"}
 

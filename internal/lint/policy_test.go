@@ -38,7 +38,7 @@ const policy = `
 	# The pure parts: decisions without a clock, a lock or a socket.
 	internal/dtype, internal/slots
 	< PURE
-	< fault, collectives/plan, ep/route, ep/eplb, device/topo, store/place, internal/history, internal/waitfor;
+	< fault, collectives/plan, ep/route, ep/eplb, device/topo, internal/history, internal/waitfor;
 	internal/ops, internal/wire < collectives/plan;
 	ep/route < ep/eplb;
 	internal/waitfor < fault, internal/status;
@@ -96,7 +96,10 @@ const policy = `
 	# Moving and keeping.
 	endpoint, internal/knob, internal/metrics < transfer;
 	ep, transfer < ep/elastic < examples, cmd/serry/internal/bench;
-	transfer, store/place, rendezvous < store/master < store;
+	NONE < store/info;
+	PURE < store/internal/place;
+	transfer, store/info, store/internal/place < store/internal < store/master < store;
+	store/master < store/admin < bindings, cmd/serry/internal/chaos, cmd/serry/internal/bench;
 
 	# The ways in.
 	rendezvous < internal/launch;
@@ -104,7 +107,7 @@ const policy = `
 	NONE < internal/version < bindings;
 	pg, ep, transfer, store, internal/launch < examples;
 	internal/harness < cmd/serry/internal/bench;
-	pg, ep, internal/history, internal/harness < cmd/serry/internal/chaos;
+	pg, ep, store, internal/history, internal/harness < cmd/serry/internal/chaos;
 	pg, ep, internal/history < cmd/serry/internal/sim;
 	NONE < cmd/serry/internal/outfile, internal/progress < cmd/serry/internal/bench, cmd/serry/internal/chaos;
 	internal/progress < examples;
@@ -124,8 +127,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"device/nvlink", "device/cuda", "store", "store/place",
-	"store/master"}
+var rooms = []string{"device/nvlink", "device/cuda", "store/admin"}
 
 // forbidden is what the design forbids by name: the policy must not come to
 // allow it. "from -> to": from imports to.

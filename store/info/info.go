@@ -1,0 +1,133 @@
+// Package info has the types in which clients and masters of the store describe a pool and its objects.
+package info
+
+import (
+	"fmt"
+	"time"
+)
+
+// Pin says how an object is protected from eviction.
+type Pin uint8
+
+// The pins.
+const (
+	KeepPin Pin = iota // in a put: the pin of the object that is replaced, or none
+	NoPin
+	SoftPin // evicted only after all unpinned objects of its segment; it ends if the object is not used for a while
+	HardPin // never evicted
+)
+
+// String returns "none", "soft" or "hard".
+func (p Pin) String() string {
+	switch p {
+	case SoftPin:
+		return "soft"
+	case HardPin:
+		return "hard"
+	}
+	return "none"
+}
+
+// MarshalText implements encoding.TextMarshaler.
+func (p Pin) MarshalText() ([]byte, error) { return []byte(p.String()), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (p *Pin) UnmarshalText(text []byte) error {
+	for *p = NoPin; *p <= HardPin; *p++ {
+		if p.String() == string(text) {
+			return nil
+		}
+	}
+	*p = KeepPin
+	return fmt.Errorf("unknown pin %q: want none, soft or hard", text)
+}
+
+// Object describes a stored value.
+type Object struct {
+	Tenant   string `json:"tenant"`
+	Key      string `json:"key"` // any bytes
+	Size     int64  `json:"size"`
+	Version  uint64 `json:"version"` // grows with every put of the pool
+	Pin      Pin    `json:"pin"`
+	Replicas int    `json:"replicas"` // how many were asked for
+	Copies   []Copy `json:"copies,omitempty"`
+}
+
+// Copy is one replica of one stripe of an object.
+type Copy struct {
+	Segment  string `json:"segment"` // its name
+	Address  string `json:"address"` // of its owner's transfer engine
+	Disk     bool   `json:"disk"`
+	Start    int64  `json:"start"` // in the object
+	Size     int64  `json:"size"`
+	Offset   uint64 `json:"offset"` // in a memory segment
+	Checksum uint32 `json:"checksum"`
+}
+
+// Segment describes memory or a disk that a client contributes. Memory of more than 4 GiB is several segments with one name.
+type Segment struct {
+	ID      string `json:"id"`
+	Name    string `json:"name"`
+	Address string `json:"address"`
+	Host    string `json:"host"`
+	Disk    bool   `json:"disk"`
+	// State is "ok", "mounting", "draining", "slow" (its owner does not answer) or "away" (its owner has left, and may return).
+	State  string `json:"state"`
+	Size   int64  `json:"size"`
+	Used   int64  `json:"used"`
+	Copies int64  `json:"copies"`
+	// Fragmented is memory that large objects cannot use: padding, and free ranges below 64 KiB.
+	Fragmented int64 `json:"fragmented"`
+}
+
+// Tenant describes a namespace of keys.
+type Tenant struct {
+	Name    string `json:"name"`
+	Quota   int64  `json:"quota"` // bytes of memory, replicas included; 0 without a limit
+	Used    int64  `json:"used"`
+	Objects int64  `json:"objects"`
+}
+
+// Counters count from the moment at which a master began to lead. Requests are counted by key.
+type Counters struct {
+	Puts         uint64 `json:"puts"`
+	PutBytes     uint64 `json:"put_bytes"`
+	PutsRefused  uint64 `json:"puts_refused"` // for lack of space or quota
+	PutsWaited   uint64 `json:"puts_waited"`  // calls that waited for space
+	PutsFenced   uint64 `json:"puts_fenced"`  // abandoned by their writers
+	MemoryHits   uint64 `json:"memory_hits"`
+	DiskHits     uint64 `json:"disk_hits"`
+	Misses       uint64 `json:"misses"`
+	ExistsHits   uint64 `json:"exists_hits"`
+	ExistsMisses uint64 `json:"exists_misses"`
+	Removes      uint64 `json:"removes"`
+
+	Evictions     uint64 `json:"evictions"` // objects, from memory
+	EvictedBytes  uint64 `json:"evicted_bytes"`
+	DiskEvictions uint64 `json:"disk_evictions"`
+	Offloads      uint64 `json:"offloads"`   // stripes copied to a disk
+	Promotions    uint64 `json:"promotions"` // stripes copied from a disk
+	Restores      uint64 `json:"restores"`   // stripes copied between memory segments
+	CorruptCopies uint64 `json:"corrupt_copies"`
+}
+
+// Pool describes a master and what it manages.
+type Pool struct {
+	ID      string `json:"id"`
+	Address string `json:"address"`
+	// Role is "leader", "recovering" (a leader that waits for the owners' reports) or "standby", for which the rest is empty.
+	Role   string        `json:"role"`
+	Uptime time.Duration `json:"uptime_ns"` // as the leader
+
+	Clients         int64 `json:"clients"`
+	Objects         int64 `json:"objects"`
+	SoftPinned      int64 `json:"soft_pinned"`
+	HardPinned      int64 `json:"hard_pinned"`
+	UnderReplicated int64 `json:"under_replicated"` // objects in memory with fewer replicas than were asked for
+	Tombstones      int64 `json:"tombstones"`       // removals that are recorded for segments that are away
+	IndexBytes      int64 `json:"index_bytes"`      // memory of the master's index
+
+	Segments []Segment `json:"segments"`
+	Tenants  []Tenant  `json:"tenants"`
+	Counters Counters  `json:"counters"`
+}

@@ -1,0 +1,294 @@
+package protocol
+
+import (
+	"bytes"
+	"encoding/gob"
+	"fmt"
+	"iter"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/info"
+)
+
+// Method is the kind of a request. A hold is a number that the client chooses for the leases or the reserved space of one call.
+type Method uint8
+
+// The methods. A list is a count (4 bytes) and its elements.
+const (
+	// Heartbeat renews the session: the newest hold, and a list of the open ones. The master ends all others up to the newest.
+	Heartbeat Method = 1 + iota
+	// Exist has a list of keys. For each it returns a Status and the size.
+	Exist
+	// Lookup has a hold and a list of keys. For each it returns a Status and, if that is OK, a Layout.
+	Lookup
+	// Begin has a hold, the longest wait for space, PutOptions and a list of (key, size, group). It returns the same as Lookup.
+	Begin
+	// Refresh has a hold and the index of a key in its Begin. It returns the Layout with the keys that are valid now.
+	Refresh
+	// Commit has a hold and a list of (index, Action, list of checksums). For each it returns a Status.
+	Commit
+	// Remove has a flag that spares leased objects, and a list of keys. For each it returns a Status.
+	Remove
+
+	// The remaining methods have a Query and return an Answer. The session of Hello ends with its connection.
+	Hello
+	Describe
+	Suspect
+	Stat
+	List
+	Overview
+	RemoveMatching
+	Replicate
+	Drain
+)
+
+// Action says how a put ends.
+type Action uint8
+
+// The actions.
+const (
+	Publish Action = iota
+	Abort          // no write is under way
+	Abandon        // a write may still land
+)
+
+// Header starts every request.
+type Header struct {
+	Session  uint64
+	Timeout  time.Duration
+	Released []uint64 // holds of reads that have ended
+}
+
+// Encode appends h.
+func (h *Header) Encode(e *codec.Encoder) {
+	e.U64(h.Session)
+	e.U64(uint64(max(h.Timeout, 0)))
+	EncodeNumbers(e, h.Released)
+}
+
+// Decode reads h, and reuses its memory.
+func (h *Header) Decode(d *codec.Decoder) {
+	h.Session, h.Timeout = d.U64(), time.Duration(min(d.U64(), uint64(24*time.Hour)))
+	h.Released = DecodeNumbers(d, h.Released[:0])
+}
+
+// Count reads the length of a list whose elements have at least so many bytes.
+func Count(d *codec.Decoder, elementBytes int) int {
+	n := int(d.U32())
+	if n > len(d.Rest)/elementBytes {
+		d.Bad = true
+		return 0
+	}
+	return n
+}
+
+// EncodeNumbers appends a list.
+func EncodeNumbers(e *codec.Encoder, list []uint64) {
+	e.U32(uint32(len(list)))
+	for _, x := range list {
+		e.U64(x)
+	}
+}
+
+// DecodeNumbers reads a list, and appends it to list.
+func DecodeNumbers(d *codec.Decoder, list []uint64) []uint64 {
+	for range Count(d, 8) {
+		list = append(list, d.U64())
+	}
+	return list
+}
+
+// EncodeText appends a string without converting it.
+func EncodeText(e *codec.Encoder, s string) {
+	e.U32(uint32(len(s)))
+	*e = append(*e, s...)
+}
+
+// PutOptions apply to all keys of a Begin.
+type PutOptions struct {
+	Replace   bool
+	Replicas  uint8 // 0: those of the replaced object, or 1
+	Pin       info.Pin
+	PinTime   time.Duration // of a soft pin; 0: the master's default
+	Preferred []string      // names of segments
+	Avoid     []uint64      // numbers of segments to which a write has failed
+}
+
+// Encode appends o.
+func (o *PutOptions) Encode(e *codec.Encoder) {
+	e.Bool(o.Replace)
+	e.U8(o.Replicas)
+	e.U8(uint8(o.Pin))
+	e.U64(uint64(o.PinTime))
+	e.U32(uint32(len(o.Preferred)))
+	for _, name := range o.Preferred {
+		EncodeText(e, name)
+	}
+	EncodeNumbers(e, o.Avoid)
+}
+
+// Decode reads o, and reuses its memory.
+func (o *PutOptions) Decode(d *codec.Decoder) {
+	o.Replace, o.Replicas, o.Pin, o.PinTime = d.Bool(), d.U8(), info.Pin(d.U8()), time.Duration(d.U64())
+	before := o.Preferred
+	o.Preferred = o.Preferred[:0]
+	for i := range Count(d, 4) {
+		if name := d.Bytes(); i < len(before) && before[i] == string(name) {
+			o.Preferred = append(o.Preferred, before[i])
+		} else {
+			o.Preferred = append(o.Preferred, string(name))
+		}
+	}
+	o.Avoid = DecodeNumbers(d, o.Avoid[:0])
+	d.Bad = d.Bad || o.Replicas > MaxReplicas || o.Pin > info.HardPin || o.PinTime < 0
+}
+
+// Shape says how an object is cut into stripes. All but the last have Stripe bytes.
+type Shape struct{ Size, Stripe uint64 }
+
+// Valid reports whether the shape is within the limits.
+func (s Shape) Valid() bool {
+	return s.Size > 0 && s.Size <= MaxObject && s.Stripe > 0 && s.Stripe <= MaxStripe && s.Stripes() <= MaxStripes
+}
+
+// Stripes returns the number of stripes.
+func (s Shape) Stripes() int { return int((s.Size + s.Stripe - 1) / s.Stripe) }
+
+// Length returns the bytes of a stripe.
+func (s Shape) Length(index uint32) uint64 { return min(s.Stripe, s.Size-uint64(index)*s.Stripe) }
+
+// Location is where one replica of a stripe is.
+type Location struct {
+	Segment  uint32 // a number that holds for one session
+	Index    uint32 // of the stripe
+	Checksum uint32
+	Key      device.Key // of a memory segment
+	Offset   uint64
+}
+
+const locationBytes = 36
+
+// Encode appends l.
+func (l *Location) Encode(e *codec.Encoder) {
+	e.U32(l.Segment)
+	e.U32(l.Index)
+	e.U32(l.Checksum)
+	encodeKey(e, l.Key)
+	e.U64(l.Offset)
+}
+
+func decodeLocation(d *codec.Decoder) Location {
+	return Location{Segment: d.U32(), Index: d.U32(), Checksum: d.U32(), Key: decodeKey(d), Offset: d.U64()}
+}
+
+func encodeKey(e *codec.Encoder, k device.Key) {
+	e.U64(k.ID)
+	e.U64(k.Secret)
+}
+
+func decodeKey(d *codec.Decoder) device.Key { return device.Key{ID: d.U64(), Secret: d.U64()} }
+
+// Layout is where an object is. Its locations are sorted by stripe, and every stripe has at least one.
+type Layout struct {
+	Version uint64 // 0 during a put
+	Shape
+	Locations []Location
+}
+
+// Encode appends l.
+func (l *Layout) Encode(e *codec.Encoder) {
+	e.U64(l.Version)
+	e.U64(l.Size)
+	e.U64(l.Stripe)
+	e.U32(uint32(len(l.Locations)))
+	for i := range l.Locations {
+		l.Locations[i].Encode(e)
+	}
+}
+
+// Decode reads l. It appends the locations to arena, which it returns.
+func (l *Layout) Decode(d *codec.Decoder, arena []Location) []Location {
+	l.Version, l.Size, l.Stripe = d.U64(), d.U64(), d.U64()
+	from, stripes := len(arena), uint32(0)
+	for range Count(d, locationBytes) {
+		at := decodeLocation(d)
+		if at.Index == stripes {
+			stripes++
+		}
+		d.Bad = d.Bad || stripes == 0 || at.Index != stripes-1
+		arena = append(arena, at)
+	}
+	l.Locations = arena[from:len(arena):len(arena)]
+	d.Bad = d.Bad || !l.Valid() || int(stripes) != l.Stripes()
+	return arena
+}
+
+// Query has the arguments of the methods whose speed does not matter.
+type Query struct {
+	Tenant  string // Hello
+	Name    string
+	Key     string
+	Pattern string
+	Segment uint32  // Describe, Suspect
+	Piece   PieceID // Suspect
+	Cursor  uint64  // List
+
+	KeepLeased bool     // RemoveMatching
+	Add, Drop  []string // Replicate and Drain: names or IDs of segments
+}
+
+// Answer has their results.
+type Answer struct {
+	Session uint64 // Hello
+	TTL     time.Duration
+	Segment SegmentAddress
+	Objects []info.Object
+	Cursor  uint64 // 0 after the last objects
+	Count   int
+	Pool    info.Pool
+}
+
+// SegmentAddress says how to reach a segment.
+type SegmentAddress struct {
+	ID     ID
+	Name   string
+	Disk   bool
+	Engine string // "host:port"
+	Owner  []byte // the endpoint.Address of the owner's channel
+}
+
+// EncodeValue appends a Query or an Answer.
+func EncodeValue[T Query | Answer](e *codec.Encoder, v *T) {
+	b := bytes.NewBuffer(*e)
+	_ = gob.NewEncoder(b).Encode(v) // these types can be encoded
+	*e = b.Bytes()
+}
+
+// DecodeValue reads the rest of d as a Query or an Answer.
+func DecodeValue[T Query | Answer](d *codec.Decoder, v *T) {
+	d.Bad = d.Bad || gob.NewDecoder(bytes.NewReader(d.Rest)).Decode(v) != nil
+	d.Rest = nil
+}
+
+// Pages yields the objects of repeated List calls, and ends after an error.
+func Pages(pattern string, list func(Query) (Answer, error)) iter.Seq2[info.Object, error] {
+	return func(yield func(info.Object, error) bool) {
+		for q := (Query{Pattern: pattern}); ; {
+			a, err := list(q)
+			if err != nil {
+				yield(info.Object{}, fmt.Errorf("store: list: %w", err))
+				return
+			}
+			for _, x := range a.Objects {
+				if !yield(x, nil) {
+					return
+				}
+			}
+			if q.Cursor = a.Cursor; q.Cursor == 0 {
+				return
+			}
+		}
+	}
+}

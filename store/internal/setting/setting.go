@@ -1,0 +1,52 @@
+// Package setting reads and checks the settings that the store's clients and masters have in common.
+package setting
+
+import (
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Get returns the value of a variable that knob.Check has accepted.
+func Get[T any](k interface{ Get() (T, error) }) T {
+	v, _ := k.Get()
+	return v
+}
+
+// Logger returns log, or else one that writes to stderr at the level of SERRY_LOG.
+func Logger(log *slog.Logger) *slog.Logger {
+	var level slog.Level
+	switch {
+	case log != nil:
+		return log
+	case level.UnmarshalText([]byte(Get(knob.Log))) != nil: // off
+		return slog.New(slog.DiscardHandler)
+	}
+	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level}))
+}
+
+// CheckName refuses a name of a tenant, a segment or a cluster that is too long or not printable.
+func CheckName(what, name string) error {
+	switch {
+	case len(name) > protocol.MaxName:
+		return fmt.Errorf("%w: the %s has %d bytes, and at most %d are allowed", protocol.ErrInvalid, what, len(name), protocol.MaxName)
+	case !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
+		return fmt.Errorf("%w: the %s %q is not printable UTF-8", protocol.ErrInvalid, what, name)
+	}
+	return nil
+}
+
+// WithPort adds the master's default port to a host that has none.
+func WithPort(address string) string {
+	if _, _, err := net.SplitHostPort(address); err != nil {
+		return net.JoinHostPort(strings.Trim(address, "[]"), protocol.DefaultPort)
+	}
+	return address
+}
