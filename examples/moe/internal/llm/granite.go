@@ -14,16 +14,30 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/safetensors"
 )
 
-// openGranite opens a Hugging Face folder.
-func openGranite(dir string) (*source, error) {
+// CheckConfig returns an error if the config.json in a folder is not that of a supported model. It needs no other file.
+func CheckConfig(dir string) error {
+	_, err := readGraniteConfig(dir)
+	return err
+}
+
+func readGraniteConfig(dir string) (Config, error) {
 	path := filepath.Join(dir, "config.json")
 	text, err := safetensors.ReadJSON(path)
 	if err != nil {
-		return nil, fmt.Errorf("reading the model's config: %w; a model folder needs config.json and safetensors weights", err)
+		return Config{}, fmt.Errorf("reading the model's config: %w; a model folder needs config.json and safetensors weights", err)
 	}
-	s := &source{}
-	if s.config, err = parseGraniteConfig(text); err != nil {
-		return nil, fmt.Errorf("%s: %w", path, err)
+	config, err := parseGraniteConfig(text)
+	if err != nil {
+		return Config{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return config, nil
+}
+
+// openGranite opens a Hugging Face folder.
+func openGranite(dir string) (s *source, err error) {
+	s = &source{}
+	if s.config, err = readGraniteConfig(dir); err != nil {
+		return nil, err
 	}
 	if s.files, err = safetensors.OpenFolder(dir); err != nil {
 		return nil, err

@@ -33,10 +33,7 @@ func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) 
 	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") {
 		return Local(name)
 	}
-	dir, err := hub.Resolve(ctx, name, progress, func(dir string) error { // before the weights are downloaded
-		_, err := llm.ReadConfig(dir)
-		return err
-	})
+	dir, err := hub.Resolve(ctx, name, progress, llm.CheckConfig)
 	if err != nil {
 		return nil, err
 	}
