@@ -1,0 +1,125 @@
+package disk
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Open opens or creates the volume in dir, and locks it. A capacity of 0 is 90 % of what the volume holds and the free space together.
+// If the volume holds more than the capacity, nothing is lost, and Put fails until enough is deleted.
+func Open(dir string, capacity int64, log *slog.Logger) (*Volume, error) {
+	v, err := open(osDirectory(dir), capacity, cmp.Or(log, slog.Default()).With("dir", dir))
+	if err != nil {
+		return nil, fmt.Errorf("cannot use the disk directory %s: %w", dir, err)
+	}
+	return v, nil
+}
+
+func open(dir directory, capacity int64, log *slog.Logger) (_ *Volume, err error) {
+	if capacity < 0 {
+		return nil, fmt.Errorf("%w: a capacity of %d bytes", protocol.ErrInvalid, capacity)
+	}
+	v := &Volume{records: map[protocol.PieceID]*record{}, writing: map[protocol.PieceID]bool{}}
+	v.changed.L = &v.mu
+	defer func() {
+		if err != nil {
+			_ = v.Close()
+		}
+	}()
+	if v.identityFile, err = dir.Lock(volumeName); err != nil {
+		return nil, err
+	}
+	var copies int
+	if v.identity, copies, err = readIdentity(v.identityFile); err != nil {
+		return nil, err
+	}
+	if v.index.file, err = dir.Open(indexName, false); err != nil {
+		return nil, err
+	}
+	if v.data.file, err = dir.Open(dataName, true); err != nil {
+		return nil, err
+	}
+	if err := dir.Sync(); err != nil {
+		return nil, err
+	}
+	switch copies {
+	case 0:
+		if size, _ := v.index.file.Size(); size > 0 {
+			log.Error("both copies of the disk's identity are damaged; starting with an empty disk")
+		}
+		err = v.reset()
+	case 1:
+		log.Warn("repairing one copy of the disk's identity")
+		err = errors.Join(writeIdentity(v.identityFile, v.identity), v.load(log))
+	default:
+		err = v.load(log)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if v.capacity = uint64(capacity); capacity == 0 {
+		free, err := dir.Free()
+		if err != nil {
+			return nil, err
+		}
+		v.capacity = (free + v.data.size*pageBytes + v.index.slots*slotBytes) / 10 * 9
+	}
+	v.data.limit = v.capacity / pageBytes
+	return v, nil
+}
+
+// load reads the index, erases what is not a whole piece, and works out the free pages.
+func (v *Volume) load(log *slog.Logger) error {
+	v.index.volume = v.identity.id
+	records, rejected, damaged, err := v.index.load()
+	if err != nil {
+		return err
+	}
+	size, err := v.data.file.Size()
+	if err != nil {
+		return err
+	}
+	// A crash can leave two records of a piece that was deleted and put again. The later one counts.
+	slices.SortFunc(records, func(a, b *record) int { return cmp.Compare(b.serial, a.serial) })
+	used := make([]extent, 0, len(records))
+	for _, r := range records {
+		if slices.ContainsFunc(r.extents, func(e extent) bool { return e.end() > uint64(size)/pageBytes }) {
+			rejected, damaged = append(rejected, r.slots...), damaged+len(r.slots)
+		} else if v.records[r.piece.PieceID] != nil {
+			rejected = append(rejected, r.slots...)
+		} else {
+			v.records[r.piece.PieceID] = r
+			v.used += r.footprint()
+			used = append(used, r.extents...)
+		}
+	}
+	slices.SortFunc(used, func(a, b extent) int { return cmp.Compare(a.first, b.first) })
+	free, end, shared := newSpace(), uint64(0), false
+	for _, e := range used {
+		if e.first < end {
+			shared = true
+		} else {
+			free.add(extent{end, e.first - end})
+		}
+		end = max(end, e.end())
+	}
+	if shared {
+		// Only a disk that drops synced writes, or a mix of two backups, gets here. Either may bring deleted pieces back.
+		log.Error("the disk's index gives the same pages to two pieces; starting with an empty disk")
+		return v.reset()
+	}
+	if damaged > 0 {
+		log.Warn("the disk is damaged; the pieces of some index entries are lost", "entries", damaged, "kept", len(v.records))
+	}
+	// The sync also covers what a killed process wrote and did not sync, before its free pages are reused.
+	if err := errors.Join(v.index.erase(rejected), v.index.file.Sync()); err != nil {
+		return err
+	}
+	v.index.free = append(v.index.free, rejected...)
+	return v.data.cutTo(end, free)
+}

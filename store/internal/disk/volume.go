@@ -1,0 +1,281 @@
+package disk
+
+import (
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Volume is an open disk directory. It is safe for concurrent use. The tenants and keys of the pieces that it returns must not be changed.
+type Volume struct {
+	capacity uint64
+
+	files        sync.RWMutex // held for reading during I/O; Reset and Close exclude that
+	closed       bool
+	identityFile file
+	data         dataFile
+	index        indexFile // belongs to the caller that is committing
+
+	identityWrite sync.Mutex
+
+	mu         sync.Mutex
+	changed    sync.Cond
+	identity   identity
+	records    map[protocol.PieceID]*record
+	writing    map[protocol.PieceID]bool
+	used       uint64    // footprints of the records, the puts in progress and unerased
+	unerased   []*record // deleted, and perhaps still in the index
+	next       *batch
+	committing bool
+}
+
+// ID returns the ID of the volume.
+func (v *Volume) ID() protocol.ID { return v.currentIdentity().id }
+
+// Pool returns the ID of the pool that the pieces belong to. It is zero for a new volume.
+func (v *Volume) Pool() protocol.ID { return v.currentIdentity().pool }
+
+// Capacity returns the limit on the sum of the pieces' footprints.
+func (v *Volume) Capacity() uint64 { return v.capacity }
+
+func (v *Volume) currentIdentity() identity {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.identity
+}
+
+// SetPool records the pool durably.
+func (v *Volume) SetPool(pool protocol.ID) error {
+	v.files.RLock()
+	defer v.files.RUnlock()
+	if v.closed {
+		return os.ErrClosed
+	}
+	return v.setIdentity(v.ID(), pool)
+}
+
+func (v *Volume) setIdentity(id, pool protocol.ID) error {
+	v.identityWrite.Lock()
+	defer v.identityWrite.Unlock()
+	next := identity{v.currentIdentity().generation + 1, id, pool}
+	if err := writeIdentity(v.identityFile, next); err != nil {
+		return err
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.identity = next
+	return nil
+}
+
+// Reset durably empties the volume, and then gives it a new ID and no pool.
+func (v *Volume) Reset() error {
+	v.files.Lock()
+	defer v.files.Unlock()
+	if v.closed {
+		return os.ErrClosed
+	}
+	return v.reset()
+}
+
+func (v *Volume) reset() error {
+	if err := v.index.file.Truncate(0); err != nil {
+		return err
+	}
+	v.mu.Lock()
+	v.records, v.used, v.unerased = map[protocol.PieceID]*record{}, 0, nil
+	v.mu.Unlock()
+	v.index.slots, v.index.free = 0, nil
+	if err := v.index.file.Sync(); err != nil {
+		return err
+	}
+	if err := v.data.cutTo(0, newSpace()); err != nil {
+		return err
+	}
+	err := v.setIdentity(protocol.NewID(), protocol.ID{})
+	v.index.volume = v.ID()
+	return err
+}
+
+// Close waits for calls in progress and unlocks the directory.
+func (v *Volume) Close() (err error) {
+	v.files.Lock()
+	defer v.files.Unlock()
+	for _, f := range []file{v.data.file, v.index.file, v.identityFile} {
+		if f != nil && !v.closed {
+			err = errors.Join(err, f.Close())
+		}
+	}
+	v.closed = true
+	return err
+}
+
+// Pieces yields the pieces that the volume holds when the iteration starts, except those that are deleted before their turn.
+func (v *Volume) Pieces() iter.Seq[protocol.Piece] {
+	return func(yield func(protocol.Piece) bool) {
+		v.mu.Lock()
+		all := slices.AppendSeq(make([]*record, 0, len(v.records)), maps.Values(v.records))
+		v.mu.Unlock()
+		for _, r := range all {
+			if p, ok := v.Piece(r.piece.PieceID); ok && !yield(p) {
+				return
+			}
+		}
+	}
+}
+
+// Piece returns the description of a piece.
+func (v *Volume) Piece(id protocol.PieceID) (protocol.Piece, bool) {
+	if r := v.record(id); r != nil {
+		return r.piece, true
+	}
+	return protocol.Piece{}, false
+}
+
+func (v *Volume) record(id protocol.PieceID) *record {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.records[id]
+}
+
+// Put stores a piece durably, without its Offset and Replaces. Concurrent calls share their syncs. It returns protocol.ErrCorrupt if data
+// does not match the checksum, protocol.ErrNoSpace if the capacity or the file system is full, and nil if the piece is there already.
+func (v *Volume) Put(p protocol.Piece, data []byte) error {
+	if !validPiece(&p) || uint64(len(data)) != p.Bytes() {
+		return fmt.Errorf("%w: %d bytes for stripe %d of key %q", protocol.ErrInvalid, len(data), p.Index, p.Key)
+	}
+	v.files.RLock()
+	defer v.files.RUnlock()
+	if v.closed {
+		return os.ErrClosed
+	}
+	r := &record{piece: p, sums: make([]uint32, 0, ceil(p.Bytes(), blockBytes))}
+	r.piece.Offset, r.piece.Replaces = 0, false
+	r.piece.Tenant, r.piece.Key = cloneNames(p.Tenant, p.Key)
+	if fresh, err := v.admit(r); !fresh {
+		return err
+	}
+	err := v.writeData(r, data)
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if err == nil {
+		err = v.commit(r)
+	} else {
+		v.release(r)
+	}
+	delete(v.writing, p.PieceID)
+	v.changed.Broadcast()
+	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.EFBIG) {
+		return fmt.Errorf("%w: %w", protocol.ErrNoSpace, err)
+	}
+	return err
+}
+
+// admit reserves the ID and the footprint of r, unless the volume has the piece or no room.
+func (v *Volume) admit(r *record) (fresh bool, err error) {
+	id := r.piece.PieceID
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for waited := false; ; waited = true {
+		for v.writing[id] {
+			v.changed.Wait()
+		}
+		switch {
+		case v.records[id] != nil:
+			return false, nil
+		case v.used+r.footprint() <= v.capacity:
+			v.writing[id] = true
+			v.used += r.footprint()
+			return true, nil
+		case waited || len(v.unerased) == 0:
+			return false, fmt.Errorf("%w: the disk holds %d of %d bytes", protocol.ErrNoSpace, v.used, v.capacity)
+		}
+		_ = v.commit(nil) // Deletions in progress free space.
+	}
+}
+
+func (v *Volume) writeData(r *record, data []byte) (err error) {
+	var sum uint32
+	for block := range slices.Chunk(data, blockBytes) {
+		sum = wire.Checksum(sum, block)
+		r.sums = append(r.sums, sum)
+	}
+	if sum != r.piece.Checksum {
+		return fmt.Errorf("%w: stripe %d of key %q", protocol.ErrCorrupt, r.piece.Index, r.piece.Key)
+	}
+	if r.extents, err = v.data.allocate(ceil(uint64(len(data)), pageBytes)); err != nil {
+		return err
+	}
+	return v.data.write(r.extents, data)
+}
+
+// release frees the pages and the footprint of a record that is not in the index. The caller holds mu.
+func (v *Volume) release(r *record) {
+	v.data.release(r.extents)
+	v.used -= r.footprint()
+}
+
+// Delete removes pieces durably, and ignores unknown IDs. It needs no free space. After an error the pieces are no longer readable, but may
+// return at the next Open; a later Delete that succeeds, with any IDs, completes their removal.
+func (v *Volume) Delete(ids []protocol.PieceID) error {
+	v.files.RLock()
+	defer v.files.RUnlock()
+	if v.closed {
+		return os.ErrClosed
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for _, id := range ids {
+		if r := v.records[id]; r != nil {
+			delete(v.records, id)
+			v.unerased = append(v.unerased, r)
+		}
+	}
+	if len(v.unerased) == 0 {
+		return nil
+	}
+	return v.commit(nil)
+}
+
+// Read reads and verifies n bytes at an offset of a piece. buf is page-aligned and has at least n+Slack bytes; the result is
+// buf[start:start+n]. Read returns protocol.ErrNotFound, or protocol.ErrCorrupt if the bytes are damaged or unreadable.
+func (v *Volume) Read(id protocol.PieceID, offset, n uint64, buf []byte) (start int, err error) {
+	v.files.RLock()
+	defer v.files.RUnlock()
+	r := v.record(id)
+	if r == nil || v.closed {
+		return 0, protocol.ErrNotFound
+	}
+	length := r.piece.Bytes()
+	if offset > length || n > length-offset || uint64(len(buf)) < n+Slack {
+		return 0, fmt.Errorf("%w: %d bytes at offset %d of a stripe of %d, into a buffer of %d", protocol.ErrInvalid, n, offset, length, len(buf))
+	}
+	if n == 0 {
+		return 0, nil
+	}
+	first := offset / blockBytes
+	from, to := first*blockBytes, min(ceil(offset+n, blockBytes)*blockBytes, length)
+	if err = v.data.readPages(r.extents, from, buf[:ceil(to-from, pageBytes)*pageBytes]); err == nil {
+		var sum uint32
+		if first > 0 {
+			sum = r.sums[first-1]
+		}
+		if wire.Checksum(sum, buf[:to-from]) != r.sums[(to-1)/blockBytes] {
+			err = fmt.Errorf("bytes %d to %d on the disk", from, to)
+		}
+	}
+	if v.record(id) != r { // Its pages may have been reused during the read.
+		return 0, protocol.ErrNotFound
+	}
+	if err != nil {
+		return 0, fmt.Errorf("%w: stripe %d of key %q: %w", protocol.ErrCorrupt, id.Index, r.piece.Key, err)
+	}
+	return int(offset - from), nil
+}
