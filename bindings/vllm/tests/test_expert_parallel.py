@@ -17,8 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-pytestmark = pytest.mark.long
-
 VENV = pathlib.Path(__file__).parents[3] / "build" / "vllm"
 MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"
 FLAGS = "--host 127.0.0.1 --max-model-len 512 --kv-cache-memory-bytes 536870912 --no-enable-prefix-caching".split()
@@ -28,23 +26,32 @@ TOPICS = ["rivers", "the moon", "sorting algorithms", "bread", "the Roman Empire
 PROMPTS = [f"{'Answer briefly and clearly. ' * (i % 3)}Here are three facts about {topic}:\n1." for i, topic in enumerate(TOPICS)]
 CORES = [str(core) for core in sorted(os.sched_getaffinity(0))[:2]]
 
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(not (VENV / "bin/vllm").exists() or len(CORES) < 2, reason="needs two cores and vLLM (scripts/vllm.sh)"),
+]
+
 _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def our_packages(folder):
+    """Returns a PYTHONPATH with serry and the plugin, so that vLLM's environment stays as it is."""
+    folder.mkdir()
+    metadata = importlib.metadata.distribution("serry-vllm")._path
+    for path in metadata, *(pathlib.Path(importlib.util.find_spec(package).origin).parent for package in ("serry", "serry_vllm")):
+        (folder / path.name).symlink_to(path)
+    return str(folder)
 
 
 @contextlib.contextmanager
 def server(folder, name, flags, cores):
     """Runs vllm serve, and gives its URL and its log."""
-    packages = folder / f"{name}-packages"  # vLLM's environment stays as it is
-    packages.mkdir()
-    metadata = importlib.metadata.distribution("serry-vllm")._path
-    for path in metadata, *(pathlib.Path(importlib.util.find_spec(package).origin).parent for package in ("serry", "serry_vllm")):
-        (packages / path.name).symlink_to(path)
     with socket.create_server(("127.0.0.1", 0)) as s:
         port = s.getsockname()[1]
     url, log = f"http://127.0.0.1:{port}", folder / f"{name}.log"
     with tempfile.TemporaryDirectory() as sockets, log.open("w") as output:
         env = os.environ | {
-            "PYTHONPATH": str(packages),
+            "PYTHONPATH": our_packages(folder / f"{name}-packages"),
             "VLLM_CPU_OMP_THREADS_BIND": cores,
             "VLLM_RPC_BASE_PATH": sockets,  # short enough for a socket
             "VLLM_HOST_IP": "127.0.0.1",
@@ -100,21 +107,27 @@ def distance(ours, theirs):
     return statistics.mean(differences or [float("inf")]), len(differences) / (len(PROMPTS) * TOKENS)
 
 
-@pytest.fixture(scope="module")
-def single(tmp_path_factory):
-    if not (VENV / "bin/vllm").exists() or len(CORES) < 2:
-        pytest.skip("needs two cores and vLLM (scripts/vllm.sh)")
-    with server(tmp_path_factory.mktemp("vllm"), "single", ["--enforce-eager"], ",".join(CORES)) as (url, log):
-        answers = runs("one instance on both cores, eager", url)
-        assert "serry.ep routes" not in log.read_text()
-    return answers
+def test_layer_is_bit_identical(tmp_path):
+    env = os.environ | {"PYTHONPATH": our_packages(tmp_path / "packages"), "GLOO_SOCKET_IFNAME": "lo"}
+    command = [VENV / "bin/python", pathlib.Path(__file__).with_name("layer_rank.py"), tmp_path / "store"]
+    ranks = [subprocess.Popen([*command, str(rank)], env=env) for rank in range(2)]
+    try:
+        assert [rank.wait(900) for rank in ranks] == [0, 0]
+    finally:
+        for rank in ranks:
+            rank.kill()
 
 
 @pytest.mark.parametrize("mode", ["eager", "compiled"])
-def test_same_answers(single, tmp_path, mode):
-    with server(tmp_path, mode, PARALLEL + ["--enforce-eager"] * (mode == "eager"), "|".join(CORES)) as (url, log):
+def test_same_answers(tmp_path, mode):
+    flags = ["--enforce-eager"] * (mode == "eager")  # on both sides: compilation changes the rounding of vLLM's other layers
+    with server(tmp_path, "single", flags, ",".join(CORES)) as (url, log):
+        single = runs(f"one instance on both cores, {mode}", url)
+        assert "serry.ep routes" not in log.read_text()
+    with server(tmp_path, "parallel", PARALLEL + flags, "|".join(CORES)) as (url, log):
         answers = runs(f"two ranks with serry.ep, {mode}", url)
         assert log.read_text().count("has 16 of 32 experts") == 2
+        assert "differ from a single instance" not in log.read_text()
     own = distance(*single)
     found = [distance(ours, theirs) for ours, theirs in zip(answers, single, strict=True)]
     print(f"(mean difference of log-probabilities, share of equal tokens): {own} between the single instance's runs, {found} with serry.ep")

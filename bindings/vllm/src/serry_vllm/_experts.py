@@ -1,8 +1,4 @@
-"""vLLM's routed experts, with serry.ep around its own CPU kernel.
-
-That kernel knows nothing of experts on other ranks. It therefore gets one row for each token and local expert, as a token with a
-single expert of weight 1, and the token's own rank applies the weights.
-"""
+"""vLLM's routed experts, with serry.ep around its own CPU kernel, which knows nothing of experts on other ranks."""
 
 from __future__ import annotations
 
@@ -18,6 +14,8 @@ from vllm.model_executor.layers.fused_moe.modular_kernel import FusedMoEKernel
 from vllm.model_executor.layers.fused_moe.prepare_finalize import make_moe_prepare_and_finalize_no_dp_ep
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.unquantized_fused_moe_method import UnquantizedFusedMoEMethod
+
+from ._layer import Layer
 
 if TYPE_CHECKING:
     import serry.ep
@@ -58,7 +56,7 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
         if parallel.ep_size != parallel.dp_size:
             raise NotImplementedError("serry-vllm: --enable-expert-parallel with --data-parallel-size needs --tensor-parallel-size 1")
         self._serry_buffer = _buffer(self.global_num_experts, tuple((self.expert_map >= 0).nonzero()[:, 0].tolist()))
-        self._serry_kernel: Any = None
+        self._serry_layer: Layer | None = None
         _layers[self.layer_name] = self
 
     def forward_modular(self, x: torch.Tensor, topk_weights: torch.Tensor, topk_ids: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
@@ -75,24 +73,30 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
             ids = torch.full_like(ids, -1)
         elif (padding := getattr(context, "is_padding", None)) is not None:
             ids = ids.masked_fill(padding[: len(ids), None], -1)
-        return self._serry_buffer.run(x, ids, weights.float(), self._local_experts)[0]
+        if self._serry_layer is None:  # vLLM chooses its kernel after the weights are loaded
+            self._serry_layer = self._make_layer()
+        return self._serry_layer(x, weights.float(), ids)
 
-    def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        if not len(rows):
-            return rows
-        if self._serry_kernel is None:  # vLLM chooses its kernel after the weights are loaded
-            self._serry_kernel = FusedMoEKernel(make_moe_prepare_and_finalize_no_dp_ep(False), self.quant_method.moe_kernel.fused_experts)
-        return self._serry_kernel.apply(
-            hidden_states=rows,
-            w1=self.w13_weight,
-            w2=self.w2_weight,
-            topk_weights=torch.ones((len(rows), 1), dtype=torch.float32),
-            topk_ids=torch.repeat_interleave(torch.tensor(counts, dtype=torch.int32), output_size=len(rows))[:, None],
-            activation=self.activation,
-            global_num_experts=len(counts),
-            expert_map=None,
-            apply_router_weight_on_input=False,
-        )
+    def _make_layer(self) -> Layer:
+        kernel = FusedMoEKernel(make_moe_prepare_and_finalize_no_dp_ep(False), self.quant_method.moe_kernel.fused_experts)
+
+        def apply(x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> Any:
+            return kernel.apply(
+                hidden_states=x,
+                w1=self.w13_weight,
+                w2=self.w2_weight,
+                topk_weights=weights,
+                topk_ids=ids,
+                activation=self.activation,
+                global_num_experts=len(self.w2_weight),
+                expert_map=None,
+                apply_router_weight_on_input=False,
+            )
+
+        layer = Layer(self._serry_buffer, apply, self.w2_weight)
+        if not layer.exact:
+            logger.warning_once("serry-vllm does not know this vLLM's expert kernel: answers differ from a single instance's by rounding")
+        return layer
 
 
 # As an operator, the step is opaque to torch.compile, which cannot trace it.
