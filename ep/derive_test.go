@@ -69,6 +69,18 @@ func TestErrorsOfDerivedBuffersNameTheCause(t *testing.T) {
 	})
 }
 
+// runExperts counts the rows that are described as no padding.
+func TestPaddingIsDescribedAfterEveryStep(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	cfg.Layout, cfg.MaxTokens, cfg.BlockRows = Padded, 4, 200
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) (err error) {
+		for step := 0; step < 20 && err == nil; step++ {
+			_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), uint64(step), &buf.cfg, step%5))
+		}
+		return err
+	})
+}
+
 func TestReservedRowsAreKept(t *testing.T) {
 	cfg := small(t, 2, 1, Fail)
 	cfg.Layout, cfg.MaxTokens, cfg.BlockRows = Padded, 4, 24

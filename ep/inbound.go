@@ -38,6 +38,7 @@ type inbound struct {
 	rowTok     []int32
 	rowChoice  []int32
 	topK       []int32
+	listed     []int32 // the rows that are not -1 in the description by expert
 }
 
 // source is what one rank has sent.
@@ -289,11 +290,11 @@ func (in *inbound) describe() {
 	}
 	in.described = true
 	perRank, topK := in.b.cfg.Layout == PerRank, in.b.cfg.TopK
-	in.rowSrc, in.rowTok = none(in.rowSrc, in.rows), none(in.rowTok, in.rows)
 	if perRank {
+		in.rowSrc, in.rowTok = none(in.rowSrc, in.rows), none(in.rowTok, in.rows)
 		in.topK, in.rowExp, in.rowChoice = none(in.topK, in.rows*topK), in.rowExp[:0], in.rowChoice[:0]
 	} else {
-		in.topK, in.rowExp, in.rowChoice = in.topK[:0], none(in.rowExp, in.rows), none(in.rowChoice, in.rows)
+		in.blank()
 	}
 	for r, src := range in.sources {
 		for i := src.entries.from; i < src.entries.to; i++ {
@@ -311,6 +312,22 @@ func (in *inbound) describe() {
 			weights[i] = 0
 		}
 	}
+}
+
+// blank sets the description of all rows to -1, for a layout by expert. The layout Padded is mostly padding, which stays -1 from
+// step to step.
+func (in *inbound) blank() {
+	mostlyBlank := len(in.rowExp) == in.rows && len(in.listed) < in.rows/8
+	for _, list := range [...]*[]int32{&in.rowSrc, &in.rowTok, &in.rowExp, &in.rowChoice} {
+		if !mostlyBlank {
+			*list = none(*list, in.rows)
+			continue
+		}
+		for _, row := range in.listed {
+			(*list)[row] = -1
+		}
+	}
+	in.topK, in.listed = in.topK[:0], append(in.listed[:0], in.pos[:len(in.entries)]...)
 }
 
 // none returns s with n elements that are -1.

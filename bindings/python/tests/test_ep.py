@@ -253,6 +253,27 @@ def test_gradients(size):
     ranks.run(differentiate, size)
 
 
+def reuse_sums(rank):
+    buffer = serry.ep.Buffer(num_experts=E)
+    ids, weights = torch.arange(32)[:, None] % E, torch.ones(32, 1)
+
+    def step(value):
+        return buffer.run(torch.full((32, 2048), float(value)), ids, weights, lambda rows, _: rows)[0]
+
+    kept = step(1)[5]  # a view keeps the memory too
+    dropped = step(2).data_ptr()
+    last = step(3)
+    assert last.data_ptr() == dropped
+    step(4)
+    buffer.destroy()
+    equal(kept, torch.full((2048,), 1.0))
+    equal(last, torch.full((32, 2048), 3.0))
+
+
+def test_memory_of_sums_is_reused_only_when_dropped():
+    ranks.run(reuse_sums, 1)
+
+
 @pytest.mark.long
 def test_benchmark(tmp_path):
     command = [sys.executable, "-m", "serry", "bench", "ep", "--python", sys.executable, "--ranks", "2", "--hidden", "256"]

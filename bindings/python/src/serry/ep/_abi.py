@@ -135,11 +135,11 @@ def pointer(tensor: torch.Tensor | None) -> int | None:
 
 
 class Owned:
-    """A handle of the library that is freed with this object."""
+    """A handle of the library, or other memory, that is freed with this object."""
 
     __slots__ = ("_free", "value")
 
-    def __init__(self, value: int, free: Any) -> None:
+    def __init__(self, value: Any, free: Any) -> None:
         self.value, self._free = value, free
 
     def __del__(self) -> None:

@@ -379,7 +379,7 @@ class Buffer(KernelSettings):
         except ValueError as error:
             self._refuse_combine(step, error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
-        out = torch.empty((step.tokens, shape.hidden), dtype=shape.dtype, device="cpu")
+        out = self._channel.sums.empty(step.tokens, shape.hidden, shape.dtype)
         step.combine(rows, handle._ones())
         handle._outcome = step.result(out)
         if _autograd.wanted(rows, handle._link):
@@ -529,7 +529,7 @@ class Buffer(KernelSettings):
     def _combine_weighted(self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
         """Starts a combine. The result is valid when the handle's step is complete."""
         step = handle._combining_step()
-        sums = torch.empty((step.tokens, step.shape.hidden), dtype=step.shape.dtype, device="cpu") if out is None else out
+        sums = self._channel.sums.empty(step.tokens, step.shape.hidden, step.shape.dtype) if out is None else out
         step.combine(rows, weights)
         step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
         return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums

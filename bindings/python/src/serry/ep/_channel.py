@@ -16,6 +16,7 @@ from ..errors import RankLost
 from . import _abi
 from ._abi import Owned, pointer
 from ._errors import StepFailed, exception
+from ._sums import SumMemory
 
 #: How many steps the library has in flight.
 _DEPTH = 4
@@ -79,6 +80,7 @@ class Channel:
         self.settings = Settings()
         self.steps: list[Step] = []
         """Those that are not over, oldest first."""
+        self.sums = SumMemory()
         self._error = _abi.Error()
         self._layers: dict[Shape, int] = {}
         self._timeout = 0
@@ -188,6 +190,7 @@ class Channel:
             try:
                 self.drain()
             finally:
+                self.sums.clear()
                 self.configure(Settings())
                 base, self._base = self._base, 0
                 self.call(self.library.serry_ep_close, base)
@@ -247,7 +250,8 @@ class Step:
 
     def combine(self, y: torch.Tensor, weights: torch.Tensor | None) -> None:
         """Publishes the results. The earlier steps that have no combine yet are ended without one."""
-        self.channel.retire(before=self)
+        if self.channel.steps[:1] != [self]:
+            self.channel.retire(before=self)
         self._call(self.channel.library.serry_ep_combine_weighted, pointer(y), pointer(weights))
         self.state, self.combined = State.COMBINING, True
 

@@ -25,12 +25,12 @@ def tensor(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int |
         raise ValueError(f"{name} must be a dense tensor on the device cpu, but is on {value.device} with the layout {value.layout}")
     if value.dtype not in dtypes:
         raise ValueError(f"{name} must have the dtype {' or '.join(map(str, dtypes))}, but has {value.dtype}")
-    has = value.shape
-    fits = len(has) == len(shape)
-    for n, want in zip(has, shape, strict=False):
-        fits = fits and (n == want or type(want) is str)
-    if not fits:
-        raise ValueError(f"{name} must have the shape [{', '.join(map(str, shape))}], but has {list(has)}")
+    if (has := value.shape) != shape:
+        fits = len(has) == len(shape)
+        for i, want in enumerate(shape):
+            fits = fits and (type(want) is str or has[i] == want)
+        if not fits:
+            raise ValueError(f"{name} must have the shape [{', '.join(map(str, shape))}], but has {list(has)}")
     return value if value.is_contiguous() else value.contiguous()
 
 

@@ -122,7 +122,7 @@ class Handle:
         y, shape = y.contiguous(), self._shape_of(y)._replace(combine_only=True)
         step = self._restart(shape)
         step.combine(y, self._ones())
-        out = torch.empty((step.tokens, shape.hidden), dtype=y.dtype, device="cpu")
+        out = self._channel.sums.empty(step.tokens, shape.hidden, y.dtype)
         return out, step.result(out)
 
     def _ones(self) -> torch.Tensor | None:
