@@ -19,7 +19,7 @@ type Volume struct {
 	capacity uint64
 
 	files        sync.RWMutex // held for reading during I/O; Reset and Close exclude that
-	closed       bool
+	unusable     error        // os.ErrClosed, or why the last Reset failed
 	identityFile file
 	data         dataFile
 	index        indexFile // belongs to the caller that is committing
@@ -56,8 +56,8 @@ func (v *Volume) currentIdentity() identity {
 func (v *Volume) SetPool(pool protocol.ID) error {
 	v.files.RLock()
 	defer v.files.RUnlock()
-	if v.closed {
-		return os.ErrClosed
+	if v.unusable != nil {
+		return v.unusable
 	}
 	return v.setIdentity(v.ID(), pool)
 }
@@ -75,14 +75,15 @@ func (v *Volume) setIdentity(id, pool protocol.ID) error {
 	return nil
 }
 
-// Reset durably empties the volume, and then gives it a new ID and no pool.
+// Reset durably empties the volume, and then gives it a new ID and no pool. If it fails, it is not known which ID a crash would leave, so
+// all changes fail until a Reset succeeds.
 func (v *Volume) Reset() error {
 	v.files.Lock()
 	defer v.files.Unlock()
-	if v.closed {
-		return os.ErrClosed
+	if v.unusable != os.ErrClosed {
+		v.unusable = v.reset()
 	}
-	return v.reset()
+	return v.unusable
 }
 
 func (v *Volume) reset() error {
@@ -109,11 +110,11 @@ func (v *Volume) Close() (err error) {
 	v.files.Lock()
 	defer v.files.Unlock()
 	for _, f := range []file{v.data.file, v.index.file, v.identityFile} {
-		if f != nil && !v.closed {
+		if f != nil && v.unusable != os.ErrClosed {
 			err = errors.Join(err, f.Close())
 		}
 	}
-	v.closed = true
+	v.unusable = os.ErrClosed
 	return err
 }
 
@@ -153,8 +154,8 @@ func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	}
 	v.files.RLock()
 	defer v.files.RUnlock()
-	if v.closed {
-		return os.ErrClosed
+	if v.unusable != nil {
+		return v.unusable
 	}
 	r := &record{piece: p, sums: make([]uint32, 0, ceil(p.Bytes(), blockBytes))}
 	r.piece.Offset, r.piece.Replaces = 0, false
@@ -227,8 +228,8 @@ func (v *Volume) release(r *record) {
 func (v *Volume) Delete(ids []protocol.PieceID) error {
 	v.files.RLock()
 	defer v.files.RUnlock()
-	if v.closed {
-		return os.ErrClosed
+	if v.unusable != nil {
+		return v.unusable
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -250,7 +251,7 @@ func (v *Volume) Read(id protocol.PieceID, offset, n uint64, buf []byte) (start 
 	v.files.RLock()
 	defer v.files.RUnlock()
 	r := v.record(id)
-	if r == nil || v.closed {
+	if r == nil || v.unusable != nil {
 		return 0, protocol.ErrNotFound
 	}
 	length := r.piece.Bytes()
