@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -201,4 +202,42 @@ func BenchmarkOpen(b *testing.B) {
 		v = mustOpen(b, dir, 1<<30)
 		require.Len(b, v.records, pieces)
 	}
+}
+
+// BenchmarkMegabytes writes and reads 256 pieces of 1 MiB, 32 at a time.
+func BenchmarkMegabytes(b *testing.B) {
+	const callers, each = 32, 8
+	v := mustOpen(b, osDirectory(b.TempDir()), 1<<30)
+	p, data := sample(1, 1<<20, 150)
+	buffers := make([][]byte, callers)
+	for i := range buffers {
+		buffers[i] = alignedBytes(len(data) + Slack)
+		copy(buffers[i], data)
+	}
+	all := func(b *testing.B, do func(p protocol.Piece, buf []byte) error) {
+		b.SetBytes(callers * each << 20)
+		var wg sync.WaitGroup
+		for caller, buf := range buffers {
+			wg.Go(func() {
+				for p, i := p, 0; i < each; i++ {
+					p.Version = uint64(1 + caller*each + i)
+					assert.NoError(b, do(p, buf))
+				}
+			})
+		}
+		wg.Wait()
+	}
+	write := func(p protocol.Piece, buf []byte) error { return v.Put(p, buf[:len(data)]) }
+	all(b, write)
+	b.Run("write", func(b *testing.B) {
+		for b.Loop() {
+			require.NoError(b, v.Delete(slices.Collect(maps.Keys(v.records))))
+			all(b, write)
+		}
+	})
+	b.Run("read", func(b *testing.B) {
+		for b.Loop() {
+			all(b, func(p protocol.Piece, buf []byte) error { _, err := v.Read(p.PieceID, 0, p.Size, buf); return err })
+		}
+	})
 }
