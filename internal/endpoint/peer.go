@@ -125,6 +125,15 @@ func (p *Peer) Call(ctx context.Context, method uint16, request []byte) ([]byte,
 	return p.client.call(ctx, method, request)
 }
 
+// OpenStream opens a stream of a kind that the peer's channel handles, over the first path that answers. Its connection has no
+// deadline, and belongs to the caller.
+func (p *Peer) OpenStream(ctx context.Context, kind Kind) (*Stream, error) {
+	ctx, cancel := endWith(ctx, p.tasks.ctx)
+	defer cancel()
+	a := p.route.race(ctx, kind, nil)
+	return a.stream, a.err
+}
+
 func (p *Peer) watch() { p.start.Do(func() { p.run(attempt{}) }) }
 
 // run keeps a connection until the peer ends, beginning with that of first if it has one.

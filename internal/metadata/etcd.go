@@ -19,6 +19,7 @@ import (
 
 	"github.com/serry-project/serry/internal/etcdlogin"
 	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/redact"
 )
 
 // etcdBackend stores keys under their own names, as Mooncake does. All keys of one client share a lease.
@@ -74,6 +75,26 @@ func etcdConfig(address string, secure bool) (c clientv3.Config, err error) {
 }
 
 func newEtcd(address string, secure bool, lease time.Duration) (backend, error) {
+	client, err := etcdClient(address, secure)
+	if err != nil {
+		return nil, err
+	}
+	return &etcdBackend{client: client, seconds: max(1, int64(lease/time.Second))}, nil
+}
+
+// EtcdClient returns a client for an etcd:// or etcds:// URL, as Open reads it. It does not wait for a connection.
+func EtcdClient(url string) (*clientv3.Client, error) {
+	scheme, rest, found := strings.Cut(strings.TrimSpace(url), "://")
+	if !found {
+		scheme, rest = "etcd", scheme
+	}
+	if scheme = strings.ToLower(scheme); scheme != "etcd" && scheme != "etcds" || redact.Unescaped("etcd://"+strings.ReplaceAll(rest, ";", ",")) {
+		return nil, errors.New("want etcd://host:2379,host2:2379, with / and ? in a password percent-encoded")
+	}
+	return etcdClient(rest, scheme == "etcds")
+}
+
+func etcdClient(address string, secure bool) (*clientv3.Client, error) {
 	c, err := etcdConfig(address, secure)
 	if err != nil {
 		return nil, err
@@ -86,11 +107,7 @@ func newEtcd(address string, secure bool, lease time.Duration) (backend, error) 
 		grpc.WithConnectParams(grpc.ConnectParams{ // gRPC's own back-off grows beyond the lease
 			Backoff: backoff.Config{BaseDelay: time.Second, Multiplier: 1, Jitter: 0.2, MaxDelay: time.Second}, MinConnectTimeout: requestTimeout,
 		}))
-	client, err := clientv3.New(c)
-	if err != nil {
-		return nil, err
-	}
-	return &etcdBackend{client: client, seconds: max(1, int64(lease/time.Second))}, nil
+	return clientv3.New(c)
 }
 
 func (e *etcdBackend) get(ctx context.Context, key string) ([]byte, error) {

@@ -19,7 +19,7 @@ type Method uint8
 const (
 	// Heartbeat renews the session: the newest hold, and a list of the open ones. The master ends all others up to the newest.
 	Heartbeat Method = 1 + iota
-	// Exist has a list of keys. For each it returns a Status and the size.
+	// Exist has a flag that makes it count as no use, and a list of keys. For each it returns a Status and the size.
 	Exist
 	// Lookup has a hold and a list of keys. For each it returns a Status and, if that is OK, a Layout.
 	Lookup

@@ -1,0 +1,159 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/owner"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/session"
+	"github.com/serry-project/serry/store/master"
+	"github.com/serry-project/serry/transfer"
+)
+
+// Client reads and writes the objects of one tenant, and contributes memory and a disk. It follows the master through restarts and
+// elections. It is safe for concurrent use.
+type Client struct {
+	cfg      Config
+	embedded *master.Master
+	locator  *session.Locator
+	engine   *transfer.Engine
+	channel  *endpoint.Channel
+	link     *session.Link
+	owner    *owner.Owner
+	segments segments
+
+	calls      sync.RWMutex // read-locked by every call that touches a caller's memory
+	closed     atomic.Bool
+	closeOnce  sync.Once
+	operations sync.Pool
+	counters   struct{ puts, putBytes, gets, getBytes, misses, diskReads, failovers atomic.Uint64 }
+}
+
+// Open connects to the master, and returns when the contributed memory and disk are in the pool. If the master is not running yet, it
+// waits for Config.Timeout. ctx bounds only the call.
+func Open(ctx context.Context, cfg Config) (*Client, error) {
+	cfg, err := cfg.resolve()
+	if err != nil {
+		return nil, fmt.Errorf("store: %w", err)
+	}
+	c := &Client{cfg: cfg}
+	if err := c.start(ctx); err != nil {
+		_ = c.Close()
+		return nil, fmt.Errorf("store: %w", err)
+	}
+	return c, nil
+}
+
+func (c *Client) start(ctx context.Context) (err error) {
+	cfg := &c.cfg
+	if cfg.Master == "" {
+		embedded := master.Config{Secret: cfg.Secret, TLS: cfg.TLS, Log: cfg.Log}
+		if cfg.DiskDir != "" {
+			embedded.Dir = filepath.Join(cfg.DiskDir, "master")
+		}
+		if c.embedded, err = master.Start(ctx, embedded); err != nil {
+			return err
+		}
+		cfg.Master = c.embedded.Addr()
+	}
+	if c.locator, err = session.NewLocator(cfg.Master, cfg.Cluster); err != nil {
+		return err
+	}
+	if err := c.openEngine(ctx); err != nil {
+		return err
+	}
+	cfg.Name = cmp.Or(cfg.Name, c.engine.Addr())
+	channel := protocol.Channel(cfg.Secret)
+	channel.Name, channel.TLS, channel.BySession, channel.OnlyTCP = cfg.Name, cfg.TLS, true, cfg.Links == "tcp"
+	if c.channel, err = endpoint.Of(c.engine.Endpoint()).OpenChannel(channel); err != nil {
+		return err
+	}
+	c.owner = owner.New(owner.Config{Engine: c.engine, Channel: c.channel, Name: cfg.Name, Log: cfg.Log})
+	c.link = session.Start(session.Config{
+		Locator: c.locator, Channel: c.channel, Tenant: cfg.Tenant, Name: cfg.Name, Log: cfg.Log,
+		Home: &mover.Home{Engine: c.engine, Channel: c.channel, Stager: c.owner},
+	})
+	if _, err := c.link.Session(ctx, c.deadline(ctx)); err != nil {
+		return err
+	}
+	c.owner.Start(c.link)
+	if cfg.Memory > 0 {
+		if _, err := c.allocate(ctx, cfg.Memory); err != nil {
+			return err
+		}
+	}
+	if cfg.DiskDir != "" {
+		return c.mountDisk(ctx)
+	}
+	return nil
+}
+
+func (c *Client) openEngine(ctx context.Context) (err error) {
+	cfg := &c.cfg
+	if c.engine = cfg.Engine; c.engine != nil {
+		return nil
+	}
+	listen, err := c.locator.Listen(ctx, c.deadline(ctx), cfg.Listen, cfg.Secret)
+	if err != nil {
+		return err
+	}
+	c.engine, err = transfer.Open(ctx, transfer.Config{
+		Listen: listen, Links: cfg.Links, Devices: cfg.Devices, Secret: cfg.Secret, TLS: cfg.TLS, Log: cfg.Log,
+	})
+	return err
+}
+
+// Name returns Config.Name or its default.
+func (c *Client) Name() string { return c.cfg.Name }
+
+// MasterAddr returns Config.Master, or the "host:port" of the client's own master.
+func (c *Client) MasterAddr() string { return c.cfg.Master }
+
+// Engine returns the transfer engine, with which buffers can be registered.
+func (c *Client) Engine() *transfer.Engine { return c.engine }
+
+// Connected reports whether the master has answered recently. It does not wait.
+func (c *Client) Connected() bool { return !c.closed.Load() && c.link.Connected() }
+
+// Stats returns the client's counters.
+func (c *Client) Stats() Stats {
+	n := &c.counters
+	return Stats{n.puts.Load(), n.putBytes.Load(), n.gets.Load(), n.getBytes.Load(), n.misses.Load(), n.diskReads.Load(), n.failovers.Load()}
+}
+
+// Close ends the running calls with ErrClosed and withdraws the client's segments. Replicas in its memory are lost: call
+// Segment.Drain first to keep them. It is idempotent.
+func (c *Client) Close() (err error) {
+	c.closeOnce.Do(func() {
+		c.closed.Store(true)
+		if c.owner != nil {
+			err = c.owner.Close()
+		}
+		if c.link != nil {
+			c.link.Close()
+		}
+		if c.engine != nil && c.cfg.Engine == nil {
+			_ = c.engine.Close()
+		}
+		c.calls.Lock()
+		defer c.calls.Unlock()
+		if c.channel != nil {
+			_ = c.channel.Close()
+		}
+		if c.locator != nil {
+			c.locator.Close()
+		}
+		if c.embedded != nil {
+			err = cmp.Or(err, c.embedded.Close())
+		}
+		c.segments.free()
+	})
+	return err
+}

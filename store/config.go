@@ -1,0 +1,62 @@
+package store
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/setting"
+	"github.com/serry-project/serry/transfer"
+)
+
+// Config configures a Client. A field that is not set takes the value of the environment variable that its comment names.
+type Config struct {
+	// Master is "host:port" (the default port is 50051), or "etcd://host:2379,host2:2379" for masters that elect a leader. If it
+	// is empty, the client runs a master of its own, which other processes of the host reach at Client.MasterAddr. That master
+	// keeps its state under DiskDir.
+	Master  string
+	Cluster string // tells pools apart that share an etcd (default "default")
+	Tenant  string // the namespace of this client's keys (default "default")
+	Name    string // of the segments that this client contributes (default: the "host:port" of its engine)
+
+	Memory    int64  // bytes of memory to contribute; they are committed as they are used
+	DiskDir   string // a directory to contribute as an SSD tier; its objects are found again after a restart
+	DiskBytes int64  // the most that it may hold (default: 90% of what it holds and what its file system has free)
+
+	// Engine is a transfer engine to share. It must stay open until Close has returned. By default the client opens one.
+	Engine *transfer.Engine
+	// Listen, Links and Devices are those of transfer.Config. The default host is the local address of the route to the master.
+	Listen  []string
+	Links   string
+	Devices string
+	Secret  string      // the same in all clients and masters (SERRY_SECRET)
+	TLS     *tls.Config // as in transfer.Config, and also for the connections to the master
+
+	NoVerify bool // gets skip the checksum; they still verify the version
+	// Timeout limits how long a call waits for the master, for space or for an owner, unless its context has a deadline (default
+	// 30 s). A call that moves data goes on for as long as it makes progress.
+	Timeout time.Duration
+	Log     *slog.Logger // default: stderr, at the level of SERRY_LOG
+}
+
+func (c Config) resolve() (Config, error) {
+	if err := errors.Join(knob.Check()...); err != nil {
+		return c, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	c.Master, c.Timeout = strings.TrimSpace(c.Master), cmp.Or(c.Timeout, 30*time.Second)
+	c.Tenant, c.Cluster = cmp.Or(c.Tenant, protocol.DefaultTenant), cmp.Or(c.Cluster, protocol.DefaultCluster)
+	c.Secret, c.Links, c.Log = cmp.Or(c.Secret, setting.Get(knob.Secret)), cmp.Or(c.Links, setting.Get(knob.Links)), setting.Logger(c.Log)
+	switch {
+	case c.Memory < 0 || c.DiskBytes < 0 || c.Timeout < 0:
+		return c, fmt.Errorf("%w: Config.Memory, DiskBytes and Timeout must not be negative", ErrInvalid)
+	case c.Engine != nil && len(c.Listen) > 0:
+		return c, fmt.Errorf("%w: Config.Engine and Config.Listen are both set; give the addresses to transfer.Open", ErrInvalid)
+	}
+	return c, cmp.Or(setting.CheckName("tenant", c.Tenant), setting.CheckName("name", c.Name), setting.CheckName("cluster", c.Cluster))
+}

@@ -1,0 +1,220 @@
+package catalog
+
+import (
+	"math"
+	"time"
+
+	"github.com/serry-project/serry/store/info"
+)
+
+// Urgency says what an eviction may take. It grows while a put waits.
+type Urgency uint8
+
+// The urgencies.
+const (
+	background Urgency = iota // unpinned objects that nobody is about to read, and that are on a disk if there is one
+	Demand                    // also soft-pinned ones, if there are no others
+	Force                     // also those that a client has asked for
+	Desperate                 // also those that are not on a disk yet
+)
+
+// maxSkips bounds the objects that one eviction passes over.
+const maxSkips = 128
+
+// evictor frees space, from the least recently used end of a segment's or a tenant's lists. It never scans the whole index.
+type evictor struct {
+	c      *Catalog
+	active bool // the pool has passed its high watermark, and is not back below the low one
+}
+
+// sweep is one eviction.
+type sweep struct {
+	lists   *[pins]list
+	which   int
+	disk    bool
+	urgency Urgency
+	bytes   uint64 // to free
+	objects int    // at most
+
+	freed      uint64
+	offloading bool // a candidate is on its way to a disk
+}
+
+func (e *evictor) batchBytes() uint64 {
+	return uint64(float64(e.c.placer.capacity) * min(e.c.policy.EvictionRatio, 0.02))
+}
+
+func (e *evictor) objectOf(rid ref) *object { return e.c.objects.At(e.c.replicas.At(rid).object) }
+
+func (e *evictor) pinEnded(o *object) bool { return e.c.now-o.used > time.Duration(o.pinTime)*time.Second }
+
+// oldest orders segments by what they would lose next. It is math.MaxInt64 for one that has nothing to evict.
+func (e *evictor) oldest(s *segment) int64 {
+	age := int64(math.MaxInt64)
+	if rid := s.lists[unpinned].tail; rid != 0 {
+		age = int64(e.objectOf(rid).used)
+	}
+	if rid := s.lists[softPinned].tail; rid != 0 {
+		if o := e.objectOf(rid); e.pinEnded(o) {
+			age = min(age, int64(o.used))
+		} else if !e.c.policy.KeepSoftPinned {
+			age = min(age, int64(o.used)+math.MaxInt64/2)
+		}
+	}
+	return age
+}
+
+// oldestOf returns the segment with the oldest object, or nil.
+func (e *evictor) oldestOf(segments []*segment) (found *segment) {
+	age := int64(math.MaxInt64)
+	for _, s := range segments {
+		if a := e.oldest(s); a < age && s.open() && !s.owner.slow {
+			found, age = s, a
+		}
+	}
+	return found
+}
+
+// background keeps some memory free, so that puts need not wait. It evicts at most so many objects.
+func (e *evictor) background(objects int) {
+	p := &e.c.policy
+	for objects > 0 {
+		capacity, available, _ := e.c.placer.totals()
+		used, low := float64(capacity-available), max(p.HighWatermark-p.EvictionRatio, 0)*float64(capacity)
+		if e.active = used > p.HighWatermark*float64(capacity) || e.active && used > low; !e.active {
+			return
+		}
+		x := sweep{bytes: uint64(used-low) + 1, objects: min(objects, 16)}
+		if s := e.oldestOf(e.c.placer.segments); s != nil {
+			x.lists = &s.lists
+			e.run(&x)
+		}
+		if objects -= 16; x.freed == 0 {
+			e.active = x.offloading
+			return
+		}
+	}
+}
+
+// makeRoom evicts from a memory segment, and reports whether space is being freed there.
+func (e *evictor) makeRoom(s *segment, bytes uint64, u Urgency) bool {
+	if s.freeing >= bytes {
+		return !s.owner.slow
+	}
+	x := sweep{lists: &s.lists, urgency: u, bytes: bytes - s.freeing, objects: scanStep}
+	if u >= Force { // the next puts should not wait as long
+		x.bytes = max(x.bytes, e.batchBytes())
+	}
+	e.run(&x)
+	return !s.owner.slow && (s.freeing > 0 || x.offloading)
+}
+
+func (e *evictor) fromTenant(t *tenant, bytes uint64, u Urgency) {
+	e.run(&sweep{lists: &t.lists, which: byTenant, urgency: u, bytes: bytes, objects: scanStep})
+}
+
+func (e *evictor) fromDisk(s *segment, bytes uint64) {
+	e.run(&sweep{lists: &s.lists, disk: true, urgency: Force, bytes: bytes, objects: scanStep})
+}
+
+// dropOldest removes one object from all tiers, and reports whether there was one.
+func (e *evictor) dropOldest() bool {
+	s := e.oldestOf(e.c.Owners.mounted)
+	if s == nil {
+		return false
+	}
+	rid := s.lists[unpinned].tail
+	if rid == 0 {
+		rid = s.lists[softPinned].tail
+	}
+	e.c.counters.Evictions++
+	e.c.discard(e.c.replicas.At(rid).object)
+	return true
+}
+
+func (e *evictor) run(x *sweep) {
+	if e.pass(x, false); x.urgency >= Demand && !e.c.policy.KeepSoftPinned && (x.lists[unpinned].len == 0 || x.urgency >= Force && !x.offloading) {
+		e.pass(x, true)
+	}
+}
+
+// pass evicts unpinned objects and those whose soft pin has ended, or else soft-pinned ones.
+func (e *evictor) pass(x *sweep, soft bool) {
+	c := e.c
+	var passed [pins]ref // the last replica of each list that stays where it is
+	next := func(list int) ref {
+		if passed[list] != 0 && c.replicas.At(passed[list]).state == live {
+			return c.replicas.At(passed[list]).links[x.which].prev
+		}
+		return x.lists[list].tail
+	}
+	for skips := 0; x.freed < x.bytes && x.objects > 0 && skips < maxSkips; {
+		list, rid := unpinned, next(unpinned)
+		if s := next(softPinned); soft || s != 0 && e.pinEnded(e.objectOf(s)) && (rid == 0 || e.objectOf(s).used < e.objectOf(rid).used) {
+			list, rid = softPinned, s
+		}
+		if rid == 0 {
+			return
+		}
+		id, o := c.replicas.At(rid).object, e.objectOf(rid)
+		switch {
+		case x.urgency == background && float64(o.size) > float64(c.placer.capacity)*(1-c.policy.HighWatermark+c.policy.EvictionRatio):
+			return // it would free far more than was asked for, so it waits for a put that needs the space
+		case e.awaitsDisk(x, id, o):
+			passed[list], x.offloading = rid, true
+			skips++
+		case e.inUse(x, o):
+			c.toFront(&x.lists[list], x.which, rid)
+			skips++
+		default:
+			e.evictGroup(x, id)
+		}
+	}
+}
+
+func (e *evictor) inUse(x *sweep, o *object) bool {
+	return o.readers > 0 || x.urgency < Force && o.flags&promised != 0 && o.leased > e.c.now
+}
+
+// awaitsDisk starts the offload of an object that should not leave memory without it.
+func (e *evictor) awaitsDisk(x *sweep, id ref, o *object) bool {
+	return !x.disk && x.urgency < Desperate && o.state == complete && o.flags&onDisk == 0 && e.c.copier.offload(id) != impossible
+}
+
+func (e *evictor) evictGroup(x *sweep, id ref) {
+	var members []ref
+	for at := e.c.objects.At(id).peers.next; at != 0 && at != id; at = e.c.objects.At(at).peers.next {
+		members = append(members, at)
+	}
+	e.evict(x, id)
+	for _, member := range members {
+		if o := e.c.objects.At(member); o.state == complete && o.pin != info.HardPin && o.readers == 0 && !e.awaitsDisk(x, member, o) {
+			e.evict(x, member)
+		}
+	}
+}
+
+// evict drops the replicas that an object has in one tier, and the rest of it if the other tier does not have it whole.
+func (e *evictor) evict(x *sweep, id ref) {
+	c := e.c
+	o, before := c.objects.At(id), x.freed
+	for rid, r := range c.replicasOf(o) {
+		s := c.segmentOf(r)
+		if r.state != live || s.Disk != x.disk {
+			continue
+		}
+		if c.drop(rid); x.disk && x.lists == &s.lists {
+			x.freed += c.diskBytes(o, r.index)
+		} else if x.which == byTenant || x.lists == &s.lists {
+			x.freed += o.shape().Length(r.index)
+		}
+	}
+	if x.objects--; x.disk {
+		c.counters.DiskEvictions++
+	} else if o.flags&inMemory != 0 || x.freed > before {
+		c.counters.Evictions, c.counters.EvictedBytes, o.hits = c.counters.Evictions+1, c.counters.EvictedBytes+o.size, 0
+	}
+	if c.update(id); o.state == partial {
+		c.discard(id)
+	}
+}

@@ -1,0 +1,83 @@
+package catalog
+
+import (
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// fullResponse is the size from which a response leaves the remaining keys for later.
+const fullResponse = 1 << 20
+
+// Exist appends the results of protocol.Exist. Like the other requests, it returns the round to wait for before they are sent, or 0.
+func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) (round uint64) {
+	for i := range keys {
+		id, o := c.find(cl.tenant.id, &keys[i])
+		if o == nil {
+			c.counters.ExistsMisses++
+			out.U8(uint8(protocol.NotFound))
+			out.U64(0)
+			continue
+		}
+		if round = max(round, c.Rounds.show(o)); !probe {
+			o.leased, o.flags = c.now+c.policy.LeaseTime, o.flags|promised
+			c.touch(id)
+		}
+		c.counters.ExistsHits++
+		out.U8(uint8(protocol.OK))
+		out.U64(o.size)
+	}
+	return round
+}
+
+// Lookup appends the results of protocol.Lookup.
+func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder) (round uint64) {
+	h := c.Clients.newHold()
+	for i := range keys {
+		if len(*out) > fullResponse {
+			out.U8(uint8(protocol.Later))
+			continue
+		}
+		id, o := c.find(cl.tenant.id, &keys[i])
+		if o == nil {
+			c.counters.Misses++
+			out.U8(uint8(protocol.NotFound))
+			continue
+		}
+		round, h.objects = max(round, c.Rounds.show(o)), append(h.objects, id)
+		o.readers, o.leased, o.flags = o.readers+1, c.now+c.policy.LeaseTime, o.flags&^promised
+		if c.touch(id); o.flags&inMemory != 0 {
+			c.counters.MemoryHits++
+		} else {
+			c.counters.DiskHits++
+			c.copier.noteDiskHit(id, o)
+		}
+		out.U8(uint8(protocol.OK))
+		c.encodeLayout(o, live, out)
+	}
+	c.Clients.keep(cl, hold, h, len(h.objects) == 0)
+	return round
+}
+
+func (c *Catalog) location(r *replica) protocol.Location {
+	return protocol.Location{Segment: r.segment, Index: r.index, Checksum: r.checksum, Key: c.segmentOf(r).key, Offset: r.offset()}
+}
+
+func (c *Catalog) encodeLayout(o *object, state replicaState, out *codec.Encoder) {
+	l := &c.layout
+	l.Version, l.Shape, l.Locations = o.version, o.shape(), l.Locations[:0]
+	for _, r := range c.replicasOf(o) {
+		if r.state == state {
+			l.Locations = append(l.Locations, c.location(r))
+		}
+	}
+	l.Encode(out)
+}
+
+// Suspect has the owner of a replica check it, because a reader has found a wrong checksum.
+func (c *Catalog) Suspect(number uint32, piece protocol.PieceID) {
+	if s := c.Owners.find(number); s != nil {
+		m := c.Owners.message(protocol.Verify, s)
+		m.Piece.PieceID = piece
+		c.Owners.send(s.owner, m)
+	}
+}

@@ -1,0 +1,312 @@
+package catalog
+
+import (
+	"bytes"
+	"math/bits"
+	"time"
+
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/slab"
+	"github.com/serry-project/serry/store/internal/space"
+)
+
+type ref = slab.Ref
+
+// object is one version of a key. It has no pointers, because it lives outside the heap.
+type object struct {
+	chain    ref // the next object of its bucket
+	key      ref
+	hash     uint64
+	version  uint64
+	size     uint64
+	group    uint64
+	round    uint64 // it is not shown before this round has settled
+	used     time.Duration
+	leased   time.Duration // until
+	stripe   uint32
+	pinTime  uint32 // seconds
+	replicas ref    // the first; they are sorted by stripe
+	peers    links  // the ring of its group
+	readers  uint32 // leases and fetches; its memory is not reused while there are any
+	keyBytes uint16
+	tenant   uint16
+	wanted   uint8 // replicas in memory
+	pin      info.Pin
+	state    objectState
+	flags    flags
+	hits     uint8 // gets since it left memory
+}
+
+type objectState uint8
+
+const (
+	writing  objectState = 1 + iota // a put has reserved its space
+	complete                        // every stripe has a replica; a key has at most one such version
+	partial                         // the other stripes may be on segments that are away
+	dead                            // kept until its owners have dropped it
+)
+
+type flags uint8
+
+const (
+	indexed  flags = 1 << iota // it is in the hash table
+	inMemory                   // every stripe is
+	onDisk                     // every stripe is
+	degraded                   // it should have more replicas in memory
+	promised                   // a client was told that it exists, and has not read it yet
+	doubtful                   // an earlier master may not have removed its predecessors
+	promoted                   // it waits to be copied from a disk
+)
+
+func (o *object) shape() protocol.Shape { return protocol.Shape{Size: o.size, Stripe: uint64(o.stripe)} }
+
+func (o *object) set(f flags, on bool) {
+	if o.flags &^= f; on {
+		o.flags |= f
+	}
+}
+
+// replica is one stripe of an object in one segment.
+type replica struct {
+	object   ref
+	next     ref
+	links    [2]links // bySegment and byTenant
+	segment  uint32
+	index    uint32
+	checksum uint32
+	unit     uint32 // its offset, in space.Align bytes
+	state    replicaState
+}
+
+func (r *replica) offset() uint64 { return uint64(r.unit) * space.Align }
+
+type replicaState uint8
+
+const (
+	reserved    replicaState = 1 + iota // a client writes it
+	filling                             // its owner fetches it
+	live                                // it can be read
+	doomed                              // it is dropped once the owners know of its successor
+	dropping                            // its owner has been told to forget it
+	dropped                             // its space waits for the last reader
+	quarantined                         // its space waits until its writer is fenced
+)
+
+type links struct{ prev, next ref }
+
+const (
+	bySegment = iota
+	byTenant
+)
+
+// list has replicas, the most recently used first.
+type list struct {
+	head, tail ref
+	len        int
+}
+
+const keyUnit = 16
+
+// index stores objects, their keys and their replicas. Its hash table grows by one bucket at a time (linear hashing), so no insertion
+// takes long.
+type index struct {
+	objects  slab.Of[object]
+	replicas slab.Of[replica]
+	keys     [protocol.MaxKey/keyUnit + 1]slab.Bytes // by length
+	buckets  slab.Of[ref]
+	indexed  int
+}
+
+func (x *index) init() {
+	x.objects, x.replicas, x.buckets = slab.New[object](), slab.New[replica](), slab.New[ref]()
+	for class := 1; class < len(x.keys); class++ {
+		x.keys[class] = slab.NewBytes(class * keyUnit)
+	}
+	x.buckets.New()
+}
+
+func (x *index) eachSlab(fn func(*slab.Bytes)) {
+	fn(&x.objects.Bytes)
+	fn(&x.replicas.Bytes)
+	fn(&x.buckets.Bytes)
+	for class := 1; class < len(x.keys); class++ {
+		fn(&x.keys[class])
+	}
+}
+
+func (x *index) keysOf(o *object) *slab.Bytes { return &x.keys[(int(o.keyBytes)+keyUnit-1)/keyUnit] }
+
+func (x *index) key(o *object) []byte { return x.keysOf(o).At(o.key)[:o.keyBytes] }
+
+func (x *index) is(o *object, tenant uint16, k *Key) bool {
+	return o.hash == k.Hash && o.tenant == tenant && bytes.Equal(x.key(o), k.Bytes)
+}
+
+func (x *index) newObject(tenant uint16, k *Key) (ref, *object) {
+	id := x.objects.New()
+	o := x.objects.At(id)
+	o.hash, o.tenant, o.keyBytes = k.Hash, tenant, uint16(len(k.Bytes))
+	o.key = x.keysOf(o).New()
+	copy(x.key(o), k.Bytes)
+	return id, o
+}
+
+func (x *index) freeObject(id ref) {
+	o := x.objects.At(id)
+	if o.flags&indexed != 0 {
+		at := x.bucket(o.hash)
+		for *at != id {
+			at = &x.objects.At(*at).chain
+		}
+		*at = o.chain
+		x.indexed--
+	}
+	x.keysOf(o).Free(o.key)
+	x.objects.Free(id)
+}
+
+// bucket returns the head of the chain that has all indexed objects with a hash.
+func (x *index) bucket(hash uint64) *ref {
+	n := uint64(x.buckets.Len())
+	mask := uint64(1)<<bits.Len64(n-1) - 1
+	i := hash & mask
+	if i >= n {
+		i &= mask >> 1
+	}
+	return x.buckets.At(ref(i + 1))
+}
+
+func (x *index) insert(id ref) {
+	x.link(id)
+	x.objects.At(id).flags |= indexed
+	if x.indexed++; x.indexed <= x.buckets.Len()/2 {
+		return
+	}
+	for range 2 {
+		n := uint(x.buckets.Len())
+		x.buckets.New()
+		split := x.buckets.At(ref(n&^(1<<(bits.Len(n)-1)) + 1))
+		moved := *split
+		for *split = 0; moved != 0; {
+			next := x.objects.At(moved).chain
+			x.link(moved)
+			moved = next
+		}
+	}
+}
+
+func (x *index) link(id ref) {
+	o := x.objects.At(id)
+	head := x.bucket(o.hash)
+	o.chain, *head = *head, id
+}
+
+// find returns the complete version of a key, or 0 and nil.
+func (x *index) find(tenant uint16, k *Key) (ref, *object) {
+	for id := *x.bucket(k.Hash); id != 0; {
+		o := x.objects.At(id)
+		if o.state == complete && x.is(o, tenant, k) {
+			return id, o
+		}
+		id = o.chain
+	}
+	return 0, nil
+}
+
+// newReplica adds a replica to an object. That is quickest for the lowest stripe.
+func (x *index) newReplica(id ref, stripe uint32) (ref, *replica) {
+	at := &x.objects.At(id).replicas
+	for *at != 0 && x.replicas.At(*at).index < stripe {
+		at = &x.replicas.At(*at).next
+	}
+	rid := x.replicas.New()
+	r := x.replicas.At(rid)
+	r.object, r.index, r.next, *at = id, stripe, *at, rid
+	return rid, r
+}
+
+func (x *index) freeReplica(rid ref) {
+	r := x.replicas.At(rid)
+	at := &x.objects.At(r.object).replicas
+	for *at != rid {
+		at = &x.replicas.At(*at).next
+	}
+	*at = r.next
+	x.replicas.Free(rid)
+}
+
+// replicasOf yields the replicas of an object. The caller may free the current one.
+func (x *index) replicasOf(o *object) func(func(ref, *replica) bool) {
+	return func(yield func(ref, *replica) bool) {
+		for rid := o.replicas; rid != 0; {
+			r := x.replicas.At(rid)
+			next := r.next
+			if !yield(rid, r) {
+				return
+			}
+			rid = next
+		}
+	}
+}
+
+func (x *index) push(l *list, which int, rid ref) {
+	x.replicas.At(rid).links[which] = links{next: l.head}
+	if l.len++; l.head == 0 {
+		l.tail = rid
+	} else {
+		x.replicas.At(l.head).links[which].prev = rid
+	}
+	l.head = rid
+}
+
+func (x *index) unlink(l *list, which int, rid ref) {
+	at := x.replicas.At(rid).links[which]
+	if l.len--; at.prev == 0 {
+		l.head = at.next
+	} else {
+		x.replicas.At(at.prev).links[which].next = at.next
+	}
+	if at.next == 0 {
+		l.tail = at.prev
+	} else {
+		x.replicas.At(at.next).links[which].prev = at.prev
+	}
+}
+
+func (x *index) toFront(l *list, which int, rid ref) {
+	if l.head != rid {
+		x.unlink(l, which, rid)
+		x.push(l, which, rid)
+	}
+}
+
+// groups has one member of each group's ring.
+type groups map[uint64]ref
+
+func (g groups) join(x *index, id ref) {
+	o := x.objects.At(id)
+	if o.group == 0 {
+		return
+	}
+	first := g[o.group]
+	if first == 0 {
+		g[o.group], o.peers = id, links{id, id}
+		return
+	}
+	next := &x.objects.At(first).peers.next
+	o.peers = links{first, *next}
+	x.objects.At(*next).peers.prev, *next = id, id
+}
+
+func (g groups) leave(x *index, id ref) {
+	o := x.objects.At(id)
+	switch at := o.peers; at.next {
+	case 0:
+	case id:
+		delete(g, o.group)
+	default:
+		x.objects.At(at.prev).peers.next, x.objects.At(at.next).peers.prev, g[o.group] = at.next, at.prev, at.next
+	}
+	o.peers = links{}
+}

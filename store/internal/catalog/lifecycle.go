@@ -1,0 +1,256 @@
+package catalog
+
+import (
+	"math"
+
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/disk"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/space"
+)
+
+// Live replicas are listed by their pin.
+const (
+	unpinned = iota
+	softPinned
+	hardPinned
+	pins
+)
+
+func (o *object) list() int { return int(o.pin - info.NoPin) }
+
+func (c *Catalog) segmentOf(r *replica) *segment { return c.Owners.byNumber[r.segment] }
+
+func (c *Catalog) diskBytes(o *object, stripe uint32) uint64 {
+	return disk.Footprint(len(c.tenants[o.tenant].name)+int(o.keyBytes), o.shape().Length(stripe))
+}
+
+// setState moves a replica between the lists and sums of its segment and tenant. State 0 is in none.
+func (c *Catalog) setState(rid ref, to replicaState) {
+	r := c.replicas.At(rid)
+	s := c.segmentOf(r)
+	c.account(rid, r, s, false)
+	r.state = to
+	c.account(rid, r, s, true)
+	c.placer.refresh(s)
+}
+
+func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
+	if r.state == 0 {
+		return
+	}
+	o := c.objects.At(r.object)
+	t, bytes, sign := c.tenants[o.tenant], o.shape().Length(r.index), uint64(1)
+	if !add {
+		sign = math.MaxUint64
+	}
+	enlist := func(l *list, which int) {
+		if add {
+			c.push(l, which, rid)
+		} else {
+			c.unlink(l, which, rid)
+		}
+	}
+	if r.state == live {
+		enlist(&s.lists[o.list()], bySegment)
+	} else {
+		enlist(&s.inactive, bySegment)
+	}
+	if r.state == doomed {
+		c.Rounds.doomed += int(sign)
+	}
+	if s.Disk {
+		if r.state < dropping { // its owner deletes before it writes anything else
+			s.diskUsed += sign * c.diskBytes(o, r.index)
+		}
+		return
+	}
+	s.padding += sign * (space.Round(bytes) - bytes)
+	switch r.state {
+	case reserved, filling:
+		t.used, s.incoming = t.used+sign*bytes, s.incoming+int(sign)
+	case live:
+		enlist(&t.lists[o.list()], byTenant)
+		if t.used += sign * bytes; o.pin == info.HardPin {
+			s.pinned += sign * space.Round(bytes)
+		}
+	case doomed, dropping, quarantined:
+		s.freeing += sign * space.Round(bytes)
+	}
+}
+
+// release frees a replica and its space.
+func (c *Catalog) release(rid ref) {
+	r := c.replicas.At(rid)
+	if s := c.segmentOf(r); !s.Disk {
+		s.space.Free(r.offset(), c.objects.At(r.object).shape().Length(r.index))
+	}
+	c.setState(rid, 0)
+	c.freeReplica(rid)
+}
+
+// drop tells the owner of a replica to forget it. The caller updates the object.
+func (c *Catalog) drop(rid ref) {
+	r := c.replicas.At(rid)
+	s := c.segmentOf(r)
+	c.setState(rid, dropping)
+	m := c.Owners.message(protocol.Drop, s)
+	m.Piece.PieceID = protocol.PieceID{Version: c.objects.At(r.object).version, Index: r.index}
+	c.Owners.send(s.owner, m)
+	s.owner.drops, s.owner.needSync = append(s.owner.drops, rid), true
+}
+
+// piece describes a replica to its owner.
+func (c *Catalog) piece(o *object, r *replica) protocol.Piece {
+	return protocol.Piece{
+		PieceID: protocol.PieceID{Version: o.version, Index: r.index}, Shape: o.shape(), Tenant: c.tenants[o.tenant].name, Key: c.key(o),
+		Checksum: r.checksum, Offset: r.offset(), Group: o.group, Replicas: o.wanted, Pin: o.pin, PinSeconds: o.pinTime,
+		Replaces: o.flags&doubtful != 0 || o.round > c.Rounds.settled,
+	}
+}
+
+// publish makes a replica readable, and has the owner of its memory remember it.
+func (c *Catalog) publish(rid ref) {
+	r := c.replicas.At(rid)
+	c.setState(rid, live)
+	if s := c.segmentOf(r); !s.Disk {
+		m := c.Owners.message(protocol.Add, s)
+		m.Piece = c.piece(c.objects.At(r.object), r)
+		c.Owners.send(s.owner, m)
+	}
+}
+
+// coverage counts the replicas of an object that are in one state.
+type coverage struct {
+	stripes   int // that have any
+	memory    int // the fewest that a stripe has in memory
+	anyMemory bool
+	disk      bool // every stripe is on a disk
+}
+
+func (c *Catalog) coverage(o *object, state replicaState) coverage {
+	x, onDisk := coverage{memory: math.MaxInt}, 0
+	for rid := o.replicas; rid != 0; {
+		memory, disk := 0, 0
+		for stripe := c.replicas.At(rid).index; rid != 0 && c.replicas.At(rid).index == stripe; rid = c.replicas.At(rid).next {
+			if r := c.replicas.At(rid); r.state == state && c.segmentOf(r).Disk {
+				disk = 1
+			} else if r.state == state {
+				memory++
+			}
+		}
+		x.stripes, onDisk = x.stripes+min(memory+disk, 1), onDisk+disk
+		x.memory, x.anyMemory = min(x.memory, memory), x.anyMemory || memory > 0
+	}
+	stripes := o.shape().Stripes()
+	if x.disk = onDisk == stripes; x.stripes < stripes {
+		x.memory = 0
+	}
+	return x
+}
+
+// count adds an object to the totals, or with -1 takes it out.
+func (c *Catalog) count(o *object, n int64) {
+	if o.state != complete {
+		return
+	}
+	c.counts.objects += n
+	c.tenants[o.tenant].objects += n
+	if o.flags&degraded != 0 {
+		c.counts.degraded += n
+	}
+	switch o.pin {
+	case info.SoftPin:
+		c.counts.soft += n
+	case info.HardPin:
+		c.counts.hard += n
+	}
+}
+
+// update follows every change of an object's replicas or readers. It may free the object.
+func (c *Catalog) update(id ref) {
+	o := c.objects.At(id)
+	if o.state == complete || o.state == partial {
+		c.classify(id, o)
+	}
+	if o.readers > 0 {
+		return
+	}
+	for rid, r := range c.replicasOf(o) {
+		if r.state == dropped {
+			c.release(rid)
+		}
+	}
+	if o.state == dead && o.replicas == 0 {
+		c.freeObject(id)
+	}
+}
+
+func (c *Catalog) classify(id ref, o *object) {
+	x, before := c.coverage(o, live), o.flags
+	if x.stripes == 0 {
+		c.retire(id, dropping)
+		return
+	}
+	c.count(o, -1)
+	if o.state = partial; x.stripes == o.shape().Stripes() {
+		o.state = complete
+	}
+	o.set(inMemory, x.memory > 0)
+	o.set(onDisk, x.disk)
+	o.set(degraded, o.state == complete && x.memory < int(o.wanted) && (x.anyMemory || o.pin == info.HardPin))
+	if c.count(o, 1); o.flags&^before&degraded != 0 {
+		c.copier.restores.push(handle{id, o.version})
+	}
+}
+
+// retire hides an object for good. Its replicas are dropped, or doomed. The caller updates it.
+func (c *Catalog) retire(id ref, to replicaState) {
+	o := c.objects.At(id)
+	c.count(o, -1)
+	c.groups.leave(&c.index, id)
+	o.state = dead
+	for rid, r := range c.replicasOf(o) {
+		switch {
+		case r.state != live && r.state != filling:
+		case to == doomed:
+			c.setState(rid, doomed)
+		default:
+			c.drop(rid)
+		}
+	}
+}
+
+// discard drops all replicas of an object.
+func (c *Catalog) discard(id ref) {
+	c.retire(id, dropping)
+	c.update(id)
+}
+
+func (c *Catalog) unread(id ref) {
+	o := c.objects.At(id)
+	if o.readers--; o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
+		c.update(id)
+	}
+}
+
+// touch counts an object and its group as used now.
+func (c *Catalog) touch(id ref) {
+	for at := id; ; {
+		o := c.objects.At(at)
+		if o.used == c.now && at == id {
+			return
+		}
+		o.used = c.now
+		for rid, r := range c.replicasOf(o) {
+			if s := c.segmentOf(r); r.state == live {
+				if c.toFront(&s.lists[o.list()], bySegment, rid); !s.Disk {
+					c.toFront(&c.tenants[o.tenant].lists[o.list()], byTenant, rid)
+				}
+			}
+		}
+		if at = o.peers.next; at == 0 || at == id {
+			return
+		}
+	}
+}

@@ -1,0 +1,238 @@
+package catalog
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// slowTime is how long an owner may leave a Sync unanswered before new objects avoid it.
+const slowTime = time.Second
+
+// Sink carries commands to an owner. Send copies the message. Neither call blocks.
+type Sink interface {
+	Send(*protocol.Message)
+	Flush()
+	Close()
+}
+
+// Owner is the connection of a client that contributes segments.
+type Owner struct {
+	sink     Sink
+	number   uint64
+	host     uint64
+	hostname string
+	address  []byte
+	segments map[protocol.ID]*segment
+
+	sent, synced uint64 // numbers of Syncs
+	syncs        []pendingSync
+	drops        []ref // replicas that it has not confirmed, oldest first; 0 for those of a segment that has left
+	dropsAwaited int   // by syncs
+	heard, asked time.Duration
+
+	memoryLoad, diskLoad        load
+	needSync, dirty, slow, gone bool
+}
+
+type pendingSync struct {
+	drops int
+	stamp uint64 // the ledger's, if all drops up to it had been sent
+	sent  time.Duration
+}
+
+// Mark is a point in the commands to an owner.
+type Mark struct {
+	owner *Owner
+	sync  uint64
+}
+
+// Reached reports whether the owner has carried out the commands before the mark, and whether that is final.
+func (m Mark) Reached() (reached, final bool) {
+	reached = m.owner.synced >= m.sync
+	return reached, reached || m.owner.gone
+}
+
+// Owners has the connected owners and their segments.
+type Owners struct {
+	c        *Catalog
+	all      map[*Owner]bool
+	attached uint64
+	dirty    []*Owner
+	scratch  protocol.Message
+
+	byNumber       []*segment // nil for those that have left
+	byID           map[protocol.ID]*segment
+	mounted, disks []*segment
+
+	awaited   map[*ledger.Segment]bool // by the recovery; nil after it
+	collected time.Duration
+}
+
+func (x *Owners) init(c *Catalog) {
+	x.c, x.all, x.byID, x.byNumber, x.awaited = c, map[*Owner]bool{}, map[protocol.ID]*segment{}, []*segment{nil}, map[*ledger.Segment]bool{}
+	for _, s := range c.ledger.Absent() {
+		x.awaited[s] = true
+	}
+	x.checkRecovery()
+}
+
+// Attach adds an owner. address is its encoded endpoint.Address, and host is equal for the owners of a machine.
+func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string) *Owner {
+	x.attached++
+	w := &Owner{
+		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, segments: map[protocol.ID]*segment{},
+		heard: x.c.now, asked: x.c.now,
+	}
+	x.all[w] = true
+	return w
+}
+
+// Detach removes an owner whose connection has ended. Its segments are away.
+func (x *Owners) Detach(w *Owner) {
+	if w.gone {
+		return
+	}
+	w.gone = true
+	delete(x.all, w)
+	for _, s := range w.segments {
+		x.leave(s, false)
+	}
+	w.sink.Close()
+}
+
+// message returns the command that the next send sends.
+func (x *Owners) message(op protocol.Op, s *segment) *protocol.Message {
+	x.scratch.Op, x.scratch.Segment = op, s.ID
+	return &x.scratch
+}
+
+func (x *Owners) send(w *Owner, m *protocol.Message) {
+	w.sink.Send(m)
+	x.flushLater(w)
+}
+
+func (x *Owners) flushLater(w *Owner) {
+	if !w.dirty {
+		w.dirty, x.dirty = true, append(x.dirty, w)
+	}
+}
+
+// mark returns the number of the Sync that follows the commands so far.
+func (x *Owners) mark(w *Owner) uint64 {
+	w.needSync = true
+	x.flushLater(w)
+	return w.sent + 1
+}
+
+// Flush appends the sinks that have commands. The caller flushes them before it answers the request of this turn, and may do so
+// without holding its lock.
+func (c *Catalog) Flush(sinks []Sink) []Sink {
+	x := &c.Owners
+	for _, w := range x.dirty {
+		if w.needSync {
+			p := pendingSync{drops: len(w.drops) - w.dropsAwaited, sent: c.now}
+			if c.Rounds.doomed == 0 {
+				p.stamp = c.ledger.Stamp()
+			}
+			w.sent, w.asked, w.syncs, w.dropsAwaited = w.sent+1, c.now, append(w.syncs, p), len(w.drops)
+			x.scratch.Op, x.scratch.Number = protocol.Sync, w.sent
+			w.sink.Send(&x.scratch)
+		}
+		w.needSync, w.dirty, sinks = false, false, append(sinks, w.sink)
+	}
+	x.dirty = x.dirty[:0]
+	return sinks
+}
+
+// Handle takes a report. After an error the caller detaches the owner.
+func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
+	if w.heard = x.c.now; w.gone {
+		return protocol.ErrExpired
+	}
+	switch s := w.segments[m.Segment]; {
+	case m.Op == protocol.Synced:
+		return x.synced(w, m.Number)
+	case m.Op == protocol.Mount:
+		return x.mount(w, m)
+	case s == nil:
+	case m.Op == protocol.Holds && s.state == reporting:
+		return x.c.adopt(s, &m.Piece)
+	case m.Op == protocol.Mounted && s.state == reporting:
+		x.finishMount(s)
+	case m.Op == protocol.Unmount:
+		x.leave(s, !s.Disk)
+	case m.Op == protocol.Fetched:
+		x.c.copier.fetched(s, m.Piece.PieceID, m.Status)
+	case m.Op == protocol.Damaged:
+		x.c.dropDamaged(s, &m.Piece)
+	case m.Op == protocol.Fenced:
+		x.fenced(s, m)
+	default:
+		return fmt.Errorf("%w: an owner has sent message %d out of turn", protocol.ErrInvalid, m.Op)
+	}
+	return nil
+}
+
+func (x *Owners) synced(w *Owner, number uint64) error {
+	if number != w.synced+1 || len(w.syncs) == 0 {
+		return fmt.Errorf("%w: an owner has answered a Sync that was not sent", protocol.ErrInvalid)
+	}
+	c, p := x.c, w.syncs[0]
+	for _, rid := range w.drops[:p.drops] {
+		if rid == 0 {
+			continue
+		}
+		r := c.replicas.At(rid)
+		id := r.object
+		if c.segmentOf(r).Disk || c.objects.At(id).readers == 0 {
+			c.release(rid)
+		} else {
+			c.setState(rid, dropped)
+		}
+		c.update(id)
+	}
+	w.synced, w.syncs = number, slices.Delete(w.syncs, 0, 1)
+	w.drops, w.dropsAwaited = slices.Delete(w.drops, 0, p.drops), w.dropsAwaited-p.drops
+	for _, s := range w.segments {
+		if s.state == ready && number >= s.readySync && p.stamp != 0 {
+			c.ledger.CaughtUp(s.Segment, p.stamp)
+		}
+	}
+	x.setSlow(w, x.overdue(w))
+	return nil
+}
+
+func (x *Owners) overdue(w *Owner) bool { return len(w.syncs) > 0 && x.c.now-w.syncs[0].sent > slowTime }
+
+func (x *Owners) setSlow(w *Owner, slow bool) {
+	if w.slow != slow {
+		w.slow = slow
+		for _, s := range w.segments {
+			x.c.placer.refresh(s)
+		}
+	}
+}
+
+func (x *Owners) tick() {
+	c, ttl := x.c, x.c.policy.ClientTTL
+	for w := range x.all {
+		switch {
+		case len(w.syncs) > 0 && c.now-max(w.heard, w.syncs[0].sent) > ttl:
+			x.Detach(w)
+		case x.overdue(w):
+			x.setSlow(w, true)
+		case len(w.syncs) == 0 && c.now-w.asked > min(ttl/5, time.Second):
+			x.mark(w)
+		}
+	}
+	if x.checkRecovery(); c.now-x.collected > 200*time.Millisecond {
+		x.collected = c.now
+		for _, s := range c.ledger.Collect(c.now, x.away) {
+			x.forget(s, false)
+		}
+	}
+}

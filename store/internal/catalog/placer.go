@@ -1,0 +1,158 @@
+package catalog
+
+import (
+	"math"
+	"slices"
+
+	"github.com/serry-project/serry/store/internal/place"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/space"
+)
+
+// placer shows the memory segments to package place, and allocates where that decides.
+type placer struct {
+	c        *Catalog
+	segments []*segment
+	views    []place.Segment // of those
+	byName   map[string][]int
+	largest  uint64
+	owners   int // that take objects
+
+	capacity, available, unpinned uint64 // sums over the segments that take objects
+
+	request place.Request
+	draws   uint64
+}
+
+// rebuild follows a change of the set of segments that take objects.
+func (p *placer) rebuild() {
+	p.segments, p.views, p.byName, p.largest = nil, nil, map[string][]int{}, 0
+	p.capacity, p.available, p.unpinned = 0, 0, 0
+	owners := map[*Owner]bool{}
+	for _, s := range p.c.Owners.mounted {
+		if s.Disk {
+			continue
+		}
+		s.view, s.available = len(p.views), 0
+		v := place.Segment{Owner: s.owner.number, Host: s.owner.host, Size: s.Size / space.Align * space.Align, Closed: !s.open()}
+		p.segments, p.views = append(p.segments, s), append(p.views, v)
+		if !v.Closed {
+			p.byName[s.Name], p.largest, p.capacity, owners[s.owner] = append(p.byName[s.Name], s.view), max(p.largest, v.Size), p.capacity+v.Size, true
+		}
+		p.refresh(s)
+	}
+	p.owners = len(owners)
+}
+
+// refresh follows every change of a segment.
+func (p *placer) refresh(s *segment) {
+	if s.Disk {
+		return
+	}
+	v := &p.views[s.view]
+	available, unpinned := s.space.FreeBytes()+s.freeing, v.Size-s.pinned
+	if !v.Closed {
+		p.available, p.unpinned = p.available+available-s.available, p.unpinned+unpinned-v.Unpinned
+	}
+	s.available, v.Largest, v.Unpinned, v.Slow = available, s.space.Largest(), unpinned, s.owner.slow
+}
+
+// totals returns the bytes of all memory, of what is free or being freed, and of what is not hard-pinned.
+func (p *placer) totals() (capacity, available, unpinned uint64) { return p.capacity, p.available, p.unpinned }
+
+// prepare sets the wishes for the next calls of place.
+func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {
+	r := &p.request
+	r.Preferred, r.Avoid = r.Preferred[:0], r.Avoid[:0]
+	for _, name := range o.Preferred {
+		r.Preferred = append(r.Preferred, p.byName[name]...)
+	}
+	if p.c.policy.PreferLocal {
+		r.Preferred = append(r.Preferred, p.byName[cl.name]...)
+	}
+	for _, number := range o.Avoid {
+		if s := p.c.Owners.find(uint32(number)); s != nil && !s.Disk {
+			r.Avoid = append(r.Avoid, s.view)
+		}
+	}
+}
+
+// choose returns the segment for a replica, or nil. If it has no room, something in it can be evicted or is being freed.
+func (p *placer) choose(r *place.Request) (s *segment, fits bool) {
+	p.draws++
+	r.Draw = p.draws * 0xd1342543de82ef95
+	i, fits := place.Choose(p.views, p.largest, r)
+	if i >= 0 && !fits {
+		views := slices.Clone(p.views)
+		for n, s := range p.segments {
+			if views[n].Oldest = p.c.evictor.oldest(s); views[n].Oldest == math.MaxInt64 && s.freeing == 0 {
+				views[n].Unpinned = 0
+			}
+		}
+		i, fits = place.Choose(views, p.largest, r)
+	}
+	if i < 0 {
+		return nil, false
+	}
+	return p.segments[i], fits
+}
+
+// shortage is a segment in which so many bytes should be evicted.
+type shortage struct {
+	segment *segment
+	bytes   uint64
+}
+
+// place reserves the replicas of a new object, in the largest stripes that fit. need is the bytes of all replicas.
+func (p *placer) place(id ref, need uint64) (short shortage, placed bool) {
+	o := p.c.objects.At(id)
+	for stripe := range place.Stripes(o.size, protocol.MaxStripe, protocol.MaxStripes) {
+		o.stripe = uint32(stripe)
+		if short, placed = p.placeStripes(id, o); placed {
+			return short, true
+		}
+		for rid := range p.c.replicasOf(o) {
+			p.c.release(rid)
+		}
+		var free uint64
+		for i, s := range p.segments {
+			if !p.views[i].Closed {
+				free += s.space.FreeBytes()
+			}
+		}
+		if short.segment != nil && free < need { // smaller stripes would not fit either
+			short.bytes = min(max(short.bytes, need-free), protocol.MaxStripe)
+			break
+		}
+	}
+	return short, false
+}
+
+func (p *placer) placeStripes(id ref, o *object) (shortage, bool) {
+	r := &p.request
+	for stripe := o.shape().Stripes() - 1; stripe >= 0; stripe-- {
+		r.Bytes, r.Taken = o.shape().Length(uint32(stripe)), r.Taken[:0]
+		for len(r.Taken) < min(int(o.wanted), max(p.owners, 1)) {
+			s, fits := p.choose(r)
+			if len(r.Taken) > 0 && (s == nil || s.owner.slow || slices.Contains(r.Avoid, s.view)) {
+				break // the replica is made when a segment can take it
+			}
+			if !fits {
+				return shortage{s, r.Bytes}, false
+			}
+			p.allocate(id, uint32(stripe), s, reserved)
+			r.Taken = append(r.Taken, s.view)
+		}
+	}
+	return shortage{}, true
+}
+
+// allocate adds a replica in a segment that has room for it.
+func (p *placer) allocate(id ref, stripe uint32, s *segment, state replicaState) (ref, *replica) {
+	rid, r := p.c.newReplica(id, stripe)
+	if r.segment = s.number; !s.Disk {
+		r.unit = uint32(s.space.Allocate(p.c.objects.At(id).shape().Length(stripe)) / space.Align)
+	}
+	p.c.setState(rid, state)
+	return rid, r
+}

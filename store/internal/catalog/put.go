@@ -1,0 +1,230 @@
+package catalog
+
+import (
+	"cmp"
+	"math"
+	"time"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Put is the arguments of protocol.Begin.
+type Put struct {
+	Hold    uint64
+	Options protocol.PutOptions
+	Keys    []Key
+	Urgency Urgency
+	Last    bool // the put cannot wait any longer
+}
+
+// Wait says why a put has not begun.
+type Wait uint8
+
+// The reasons.
+const (
+	NoWait   Wait = iota
+	Evicting      // space is being freed for it
+	Stuck         // nothing can be evicted now
+)
+
+// Begin reserves space and appends the results, unless the first key has to wait. Keys after one that has to wait are left for later,
+// because the earlier ones cannot be evicted before they are committed.
+func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, round uint64) {
+	h := c.Clients.newHold()
+	h.replace = p.Options.Replace
+	c.placer.prepare(cl, &p.Options)
+	var ahead uint64
+	for i := range p.Keys {
+		ahead += p.Keys[i].Size
+	}
+	for i := range p.Keys {
+		k, id, status := &p.Keys[i], ref(0), protocol.Later
+		if old, o := c.find(cl.tenant.id, k); o != nil && !h.replace {
+			c.touch(old)
+			round, status = max(round, c.Rounds.show(o)), protocol.Exists
+		} else if wait == NoWait && len(*out) <= fullResponse {
+			id, status, wait = c.reserve(cl.tenant, k, p, ahead)
+			switch {
+			case wait == NoWait:
+			case i == 0 && !p.Last:
+				c.Clients.recycle(h)
+				return wait, 0
+			case i > 0 && (!p.Last || wait == Evicting):
+				status = protocol.Later
+			default:
+				wait = NoWait
+			}
+		}
+		ahead, h.objects = ahead-k.Size, append(h.objects, id)
+		if out.U8(uint8(status)); id != 0 {
+			h.puts++
+			c.encodeLayout(c.objects.At(id), reserved, out)
+		} else if status != protocol.Later && status != protocol.Exists {
+			c.counters.PutsRefused++
+		}
+	}
+	c.evictor.background(2*h.puts + 32)
+	c.Clients.keep(cl, p.Hold, h, h.puts == 0)
+	return NoWait, round
+}
+
+// CountWait counts a put that has to wait for space.
+func (c *Catalog) CountWait() { c.counters.PutsWaited++ }
+
+// reserve returns a new object with its space, or why there is none. ahead is the bytes that the rest of the batch will need.
+func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protocol.Status, Wait) {
+	wanted, pin, pinTime := p.Options.Replicas, p.Options.Pin, uint32(min((p.Options.PinTime+time.Second-1)/time.Second, math.MaxUint32))
+	if _, old := c.find(t.id, k); old != nil {
+		if wanted = cmp.Or(wanted, old.wanted); pin == info.KeepPin {
+			pin, pinTime = old.pin, cmp.Or(pinTime, old.pinTime)
+		}
+	}
+	wanted = max(wanted, 1)
+	need := k.Size * uint64(min(int(wanted), max(c.placer.owners, 1)))
+	if status, wait := c.admit(t, k, need, p.Urgency); status != protocol.OK {
+		return 0, status, wait
+	}
+	id, o := c.newObject(t.id, k)
+	o.state, o.size, o.group, o.wanted, o.pin = writing, k.Size, k.Group, wanted, cmp.Or(pin, info.NoPin)
+	o.pinTime = cmp.Or(pinTime, uint32(min((c.policy.SoftPinTime+time.Second-1)/time.Second, math.MaxUint32)))
+	short, placed := c.placer.place(id, need)
+	if placed {
+		return id, protocol.OK, NoWait
+	}
+	c.freeObject(id)
+	if short.segment != nil && c.evictor.makeRoom(short.segment, max(short.bytes, min(ahead, c.evictor.batchBytes())), p.Urgency) {
+		return 0, protocol.NoSpace, Evicting
+	}
+	return 0, protocol.NoSpace, Stuck
+}
+
+// admit checks the limits of the pool and the tenant, and evicts to stay within them.
+func (c *Catalog) admit(t *tenant, k *Key, need uint64, u Urgency) (protocol.Status, Wait) {
+	quota := c.quota(t)
+	switch capacity, _, unpinned := c.placer.totals(); {
+	case quota == 0 && c.policy.StrictTenants:
+		return protocol.Tenant, NoWait
+	case quota > 0 && need > quota:
+		return protocol.Quota, NoWait
+	case need > capacity && need > capacity+c.Owners.absentMemory():
+		return protocol.TooLarge, NoWait
+	case need > unpinned, c.counts.objects >= c.policy.MaxObjects && !c.evictor.dropOldest():
+		return protocol.NoSpace, Stuck
+	}
+	excess := func() uint64 {
+		used := t.used + need
+		if _, old := c.find(t.id, k); old != nil && old.flags&inMemory != 0 {
+			used -= old.size * uint64(c.coverage(old, live).memory)
+		}
+		return used - min(used, quota)
+	}
+	if quota > 0 && excess() > 0 {
+		if c.evictor.fromTenant(t, excess(), u); excess() > 0 {
+			return protocol.Quota, Stuck
+		}
+	}
+	return protocol.OK, NoWait
+}
+
+// put returns an open put, or 0.
+func (cl *Client) put(hold uint64, position uint32) (*hold, ref) {
+	if h := cl.holds[hold]; h != nil && h.puts > 0 && int(position) < len(h.objects) {
+		return h, h.objects[position]
+	}
+	return nil, 0
+}
+
+// Refresh appends the result of protocol.Refresh, and reports whether the put can still succeed.
+func (c *Catalog) Refresh(cl *Client, hold uint64, position uint32, out *codec.Encoder) bool {
+	_, id := cl.put(hold, position)
+	if id == 0 {
+		return false
+	}
+	o := c.objects.At(id)
+	c.encodeLayout(o, reserved, out)
+	return c.coverage(o, reserved).memory > 0
+}
+
+// Ending is one element of protocol.Commit.
+type Ending struct {
+	Position  uint32
+	Action    protocol.Action
+	Checksums []uint32
+
+	Status protocol.Status // the result
+	Marks  []Mark          // of a hard pin: it is safe from a crash of the master once these are reached
+}
+
+// Commit ends a put. It returns the round to wait for before its result is sent, or 0.
+func (c *Catalog) Commit(cl *Client, hold uint64, e *Ending) (round uint64) {
+	h, id := cl.put(hold, e.Position)
+	if e.Status, e.Marks = protocol.OK, e.Marks[:0]; id == 0 {
+		e.Status = protocol.Unavailable
+		return 0
+	}
+	replace := h.replace
+	if h.objects[e.Position], h.puts = 0, h.puts-1; h.puts == 0 {
+		c.Clients.end(cl, hold)
+	}
+	o := c.objects.At(id)
+	k := Key{Bytes: c.key(o), Hash: o.hash}
+	switch _, old := c.find(o.tenant, &k); {
+	case e.Action == protocol.Abandon:
+		c.abandon(id)
+		return 0
+	case e.Action == protocol.Abort:
+	case len(e.Checksums) != o.shape().Stripes():
+		e.Status = protocol.Invalid
+	case old != nil && !replace:
+		e.Status, round = protocol.Exists, c.Rounds.show(old)
+	case c.coverage(o, reserved).memory == 0:
+		e.Status = protocol.NoSegment
+	default:
+		return c.install(id, &k, e)
+	}
+	for rid := range c.replicasOf(o) {
+		c.release(rid)
+	}
+	c.freeObject(id)
+	return round
+}
+
+func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
+	o, how := c.objects.At(id), replacing
+	if o.pin == info.HardPin {
+		how = pinning
+	}
+	o.version = c.ledger.NextVersion()
+	o.round, o.state, o.used = c.Rounds.supersede(o.tenant, k, o.version, how), partial, c.now
+	c.insert(id)
+	c.groups.join(&c.index, id)
+	for rid, r := range c.replicasOf(o) {
+		r.checksum = e.Checksums[r.index]
+		c.publish(rid)
+		w := c.segmentOf(r).owner
+		if len(c.Rounds.next.doomed) > 0 {
+			c.Rounds.next.await(c, w)
+		}
+		if o.pin == info.HardPin {
+			e.Marks = append(e.Marks, Mark{w, c.Owners.mark(w)})
+		}
+	}
+	c.classify(id, o)
+	c.counters.Puts, c.counters.PutBytes = c.counters.Puts+1, c.counters.PutBytes+o.size
+	c.copier.notePut(id, o)
+	return o.round
+}
+
+// abandon ends a put whose writer may still write. Its space is freed when the keys of its segments have been replaced.
+func (c *Catalog) abandon(id ref) {
+	o := c.objects.At(id)
+	o.state = dead
+	for rid, r := range c.replicasOf(o) {
+		c.setState(rid, quarantined)
+		c.Owners.fence(c.segmentOf(r), rid)
+	}
+	c.counters.PutsFenced++
+	c.update(id)
+}

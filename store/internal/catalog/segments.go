@@ -1,0 +1,237 @@
+package catalog
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/space"
+)
+
+// recoveryTime is how long a new master waits at most for an owner that neither reports nor is proved dead.
+const recoveryTime = 5 * time.Second
+
+// segment is memory or a disk whose owner is connected.
+type segment struct {
+	*ledger.Segment
+	owner     *Owner
+	number    uint32
+	state     segmentState
+	round     uint64 // that records its mount
+	readySync uint64 // the first Sync after its report
+	draining  int
+
+	lists    [pins]list // its live replicas
+	inactive list       // the others
+	fetches  map[protocol.PieceID]ref
+
+	// Of memory:
+	key                                 device.Key
+	space                               *space.Space
+	view                                int // in placer.views
+	pinned, freeing, padding, available uint64
+	incoming                            int
+	quarantine                          []ref
+
+	// Of a disk:
+	diskUsed, diskLimit       uint64
+	limitedUntil, pausedUntil time.Duration
+}
+
+type segmentState uint8
+
+const (
+	recording segmentState = iota
+	reporting
+	ready
+)
+
+func (s *segment) open() bool { return s.state == ready && s.draining == 0 }
+
+func (x *Owners) find(number uint32) *segment {
+	if int(number) < len(x.byNumber) {
+		return x.byNumber[number]
+	}
+	return nil
+}
+
+// Describe returns the result of protocol.Describe.
+func (x *Owners) Describe(number uint32) (protocol.SegmentAddress, error) {
+	s := x.find(number)
+	if s == nil {
+		return protocol.SegmentAddress{}, fmt.Errorf("%w: it has left the pool", protocol.ErrNoSegment)
+	}
+	return protocol.SegmentAddress{ID: s.ID, Name: s.Name, Disk: s.Disk, Engine: s.Engine, Owner: s.owner.address}, nil
+}
+
+func (x *Owners) mount(w *Owner, m *protocol.Message) error {
+	if old := x.byID[m.Segment]; old != nil {
+		if old.owner == w || !bytes.Equal(old.owner.address, w.address) && !old.owner.slow {
+			return errors.New("the segment is mounted already; if its directory was copied, delete the copy")
+		}
+		x.Detach(old.owner)
+	}
+	record := x.c.ledger.Admit(m.Segment, m.Pool, m.Mount, w.address)
+	if record == nil {
+		x.send(w, &protocol.Message{Op: protocol.Reject, Segment: m.Segment, Pool: x.c.ledger.Pool})
+		return nil
+	}
+	s := &segment{Segment: record, owner: w, number: uint32(len(x.byNumber)), round: x.c.Rounds.Next(), key: m.Key, fetches: map[protocol.PieceID]ref{}}
+	if s.Disk {
+		s.diskLimit, x.disks = s.Size, append(x.disks, s)
+	} else {
+		s.space = space.New(s.Size)
+	}
+	x.byNumber, x.byID[s.ID], x.mounted, w.segments[s.ID] = append(x.byNumber, s), s, append(x.mounted, s), s
+	x.c.placer.rebuild()
+	return nil
+}
+
+// acceptMounts asks for the pieces of the segments that the journal has now.
+func (x *Owners) acceptMounts() {
+	for _, s := range x.mounted {
+		if s.state == recording && s.round <= x.c.Rounds.settled {
+			m := x.message(protocol.Accept, s)
+			s.state, m.Pool = reporting, x.c.ledger.Pool
+			x.send(s.owner, m)
+		}
+	}
+}
+
+func (x *Owners) finishMount(s *segment) {
+	s.state, s.readySync = ready, x.mark(s.owner)
+	x.c.ledger.Mounted(s.Segment)
+	x.send(s.owner, x.message(protocol.Ready, s))
+	x.c.placer.rebuild()
+	x.c.copier.rescan()
+	delete(x.awaited, s.Segment)
+	x.checkRecovery()
+}
+
+// leave takes the replicas of a segment out of the index. Unless it is gone for good, the ledger learns which keys it may hold.
+func (x *Owners) leave(s *segment, gone bool) {
+	c, w := x.c, s.owner
+	for i, rid := range w.drops {
+		if rid != 0 && c.replicas.At(rid).segment == s.number {
+			w.drops[i] = 0
+		}
+	}
+	var fetched []ref
+	for piece := range s.fetches {
+		fetched = append(fetched, c.copier.endFetch(s, piece))
+	}
+	// All replicas go before any object is updated, which could tell the segment to drop another.
+	objects := make([]ref, 0, s.inactive.len+s.lists[unpinned].len+s.lists[softPinned].len+s.lists[hardPinned].len)
+	filter := ledger.NewFilter(cap(objects))
+	for _, l := range []*list{&s.inactive, &s.lists[unpinned], &s.lists[softPinned], &s.lists[hardPinned]} {
+		for l.head != 0 {
+			rid := l.head
+			id := c.replicas.At(rid).object
+			filter.Add(c.objects.At(id).hash)
+			c.objects.At(id).readers++
+			objects = append(objects, id)
+			c.setState(rid, 0)
+			c.freeReplica(rid)
+		}
+	}
+	is := func(other *segment) bool { return other == s }
+	x.byNumber[s.number], x.mounted, x.disks = nil, slices.DeleteFunc(x.mounted, is), slices.DeleteFunc(x.disks, is)
+	delete(x.byID, s.ID)
+	delete(w.segments, s.ID)
+	c.placer.rebuild()
+	for _, id := range append(objects, fetched...) {
+		c.objects.At(id).readers--
+		c.update(id)
+	}
+	if gone {
+		x.forget(s.Segment, true)
+		return
+	}
+	var wipes []ledger.Wipe
+	for _, wipe := range c.wipes {
+		wipes = append(wipes, wipe.record)
+	}
+	c.ledger.Left(s.Segment, filter, wipes, c.now)
+	c.Rounds.buryAll()
+}
+
+func (x *Owners) forget(s *ledger.Segment, gone bool) {
+	x.c.ledger.Forget(s, gone)
+	x.c.copier.rescan()
+	delete(x.awaited, s)
+	x.checkRecovery()
+}
+
+func (x *Owners) away(s *ledger.Segment) bool { return x.byID[s.ID] == nil }
+
+// Away returns the segments whose owners are not connected.
+func (x *Owners) Away() []*ledger.Segment {
+	return slices.DeleteFunc(x.c.ledger.Absent(), func(s *ledger.Segment) bool { return !x.away(s) })
+}
+
+// Dead takes the proof that the owner with an address has exited. Its memory is lost, and its disk may return with another.
+func (x *Owners) Dead(address []byte) {
+	for _, s := range x.Away() {
+		if bytes.Equal(s.Owner, address) {
+			if delete(x.awaited, s); !s.Disk {
+				x.forget(s, true)
+			}
+		}
+	}
+	x.checkRecovery()
+}
+
+// Forget gives up the segments with a name or an ID that are away. It returns the round that makes this final.
+func (x *Owners) Forget(name string) (uint64, error) {
+	err := fmt.Errorf("%w: none named %.300q is away", protocol.ErrNoSegment, name)
+	for _, s := range x.Away() {
+		if s.Name == name || s.ID.String() == name {
+			x.forget(s, false)
+			err = nil
+		}
+	}
+	return x.c.Rounds.Next(), err
+}
+
+func (x *Owners) absentMemory() (bytes uint64) {
+	for _, s := range x.c.ledger.Absent() {
+		if !s.Disk {
+			bytes += s.Size
+		}
+	}
+	return bytes
+}
+
+// Recovering reports whether a new master is still waiting for the owners of its predecessor.
+func (x *Owners) Recovering() bool { return x.awaited != nil }
+
+func (x *Owners) checkRecovery() {
+	for s := range x.awaited {
+		if !x.away(s) || x.c.now < min(recoveryTime, x.c.policy.ClientTTL) {
+			return
+		}
+	}
+	x.awaited = nil
+}
+
+// fence has the key of a segment replaced, after which a quarantined replica is free.
+func (x *Owners) fence(s *segment, rid ref) {
+	if s.quarantine = append(s.quarantine, rid); len(s.quarantine) == 1 {
+		x.send(s.owner, x.message(protocol.Fence, s))
+	}
+}
+
+// fenced frees the whole quarantine: no put that was abandoned until now has had the new key.
+func (x *Owners) fenced(s *segment, m *protocol.Message) {
+	for _, rid := range s.quarantine {
+		id := x.c.replicas.At(rid).object
+		x.c.release(rid)
+		x.c.update(id)
+	}
+	s.key, s.quarantine = m.Key, nil
+}

@@ -1,0 +1,133 @@
+package journal
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"go.etcd.io/bbolt"
+	bolterrors "go.etcd.io/bbolt/errors"
+)
+
+// FileName is the journal's file in a master's directory. It is a bbolt database with one bucket. The record digestName has the sum of
+// the hashes of all other records, because bbolt does not notice damage to them.
+const FileName = "state.db"
+
+const digestName = "digest"
+
+var bucket = []byte("records")
+
+type file struct {
+	exclusive
+	db *bbolt.DB
+}
+
+// OpenDir opens the journal in a directory, and creates both if necessary.
+func OpenDir(dir string) (_ Journal, err error) {
+	path := filepath.Join(dir, FileName)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, fmt.Errorf("cannot create the master's state directory: %w", err)
+	}
+	defer contain(path, debug.SetPanicOnFault(true), &err)
+	db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: 2 * time.Second, FreelistType: bbolt.FreelistMapType})
+	switch {
+	case errors.Is(err, bolterrors.ErrTimeout):
+		return nil, fmt.Errorf("another master uses %s; give this one a directory of its own", dir)
+	case errors.As(err, new(*os.PathError)):
+		return nil, fmt.Errorf("cannot open the master's state: %w", err)
+	case err != nil:
+		return nil, damaged(path, err)
+	}
+	if d, err := os.Open(dir); err == nil {
+		_ = d.Sync()
+		_ = d.Close()
+	}
+	return &file{db: db}, nil
+}
+
+// contain turns a panic of bbolt over a damaged page into an error.
+func contain(path string, panicOnFault bool, err *error) {
+	if debug.SetPanicOnFault(panicOnFault); err != nil {
+		if r := recover(); r != nil {
+			*err = damaged(path, r)
+		}
+	}
+}
+
+func damaged(path string, why any) error {
+	return fmt.Errorf("%s is damaged (%v); delete it to start a new pool, with empty memory and disks", path, why)
+}
+
+func hash(name, value []byte) uint64 {
+	return xxhash.Sum64(binary.LittleEndian.AppendUint64(bytes.Clone(name), xxhash.Sum64(value)))
+}
+
+func storedDigest(b *bbolt.Bucket) uint64 {
+	if v := b.Get([]byte(digestName)); len(v) == 8 {
+		return binary.LittleEndian.Uint64(v)
+	}
+	return 0
+}
+
+func (f *file) Load(context.Context) (records map[string][]byte, err error) {
+	defer contain(f.db.Path(), debug.SetPanicOnFault(true), &err)
+	records = map[string][]byte{}
+	return records, f.db.View(func(tx *bbolt.Tx) error {
+		b := tx.Bucket(bucket)
+		if b == nil {
+			if name, _ := tx.Cursor().First(); name != nil {
+				return damaged(f.db.Path(), "it has no records")
+			}
+			return nil
+		}
+		var digest uint64
+		_ = b.ForEach(func(name, value []byte) error {
+			if string(name) != digestName && len(value) <= MaxValue {
+				records[string(name)], digest = bytes.Clone(value), digest+hash(name, value)
+			}
+			return nil
+		})
+		if digest != storedDigest(b) || len(records) == 0 {
+			return damaged(f.db.Path(), "wrong checksum")
+		}
+		return nil
+	})
+}
+
+func (f *file) Apply(_ context.Context, changes []Change) error {
+	err := f.db.Update(func(tx *bbolt.Tx) error {
+		b, err := tx.CreateBucketIfNotExists(bucket)
+		if err != nil {
+			return err
+		}
+		digest := storedDigest(b)
+		for _, c := range changes {
+			name := []byte(c.Name)
+			if old := b.Get(name); old != nil {
+				digest -= hash(name, old)
+			}
+			if c.Value == nil {
+				err = b.Delete(name)
+			} else {
+				digest, err = digest+hash(name, c.Value), b.Put(name, c.Value)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return b.Put([]byte(digestName), binary.LittleEndian.AppendUint64(nil, digest))
+	})
+	if err != nil {
+		return fmt.Errorf("cannot write %s: %w", f.db.Path(), err)
+	}
+	return nil
+}
+
+func (f *file) Close() error { return f.db.Close() }

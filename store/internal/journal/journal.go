@@ -1,0 +1,42 @@
+// Package journal keeps the durable records of a master: in a directory, or in etcd, where it also elects the leader. Package ledger
+// defines what they mean.
+package journal
+
+import "context"
+
+// MaxValue is the size limit of a record.
+const MaxValue = 512 << 10
+
+// Change writes a record, or deletes it if Value is nil.
+type Change struct {
+	Name  string
+	Value []byte
+}
+
+// Journal is the records of one pool, held by the master that leads it.
+type Journal interface {
+	// Load returns all records.
+	Load(ctx context.Context) (map[string][]byte, error)
+	// Apply makes changes durable, in order. After an error, any number of the first ones may have been made.
+	Apply(ctx context.Context, changes []Change) error
+	// Valid reports whether it is certain that no other master has begun to lead.
+	Valid() bool
+	// Lost is closed when another one may.
+	Lost() <-chan struct{}
+	Close() error
+}
+
+// exclusive is the leadership of a master that has no standby.
+type exclusive struct{}
+
+func (exclusive) Valid() bool           { return true }
+func (exclusive) Lost() <-chan struct{} { return nil }
+
+// None returns a journal that keeps nothing.
+func None() Journal { return none{} }
+
+type none struct{ exclusive }
+
+func (none) Load(context.Context) (map[string][]byte, error) { return nil, nil }
+func (none) Apply(context.Context, []Change) error           { return nil }
+func (none) Close() error                                    { return nil }

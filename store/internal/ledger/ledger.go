@@ -1,0 +1,244 @@
+// Package ledger is what a master must remember across restarts, so that a removed or replaced value never returns: the segments
+// that may hold pieces, and the removals that some of them have missed. It does no I/O: its owner writes its changes to a journal.
+//
+// A removal needs no record if every segment that might hold the key confirms it. Otherwise it leaves a tombstone, which is kept until
+// all segments have caught up. A segment that the ledger does not know is emptied when it returns.
+package ledger
+
+import (
+	"cmp"
+	"maps"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/serry-project/serry/store/internal/journal"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// A segment that is absent is given up after these times, or when it has missed too much.
+const (
+	MemoryRetention = 10 * time.Minute
+	DiskRetention   = 7 * 24 * time.Hour
+	MaxTombstones   = 1 << 20
+	MaxWipes        = 64
+)
+
+// versionBlock is how many versions are reserved at a time. A new master starts beyond all that were reserved.
+const versionBlock = 1 << 36
+
+// TenantHash returns the seed of a tenant's key hashes.
+func TenantHash(name []byte) uint64 { return xxhash.Sum64(name) }
+
+// KeyHash names a key in tombstones and filters.
+func KeyHash(tenant uint64, key []byte) uint64 { return xxhash.Sum64(key) ^ tenant }
+
+// Segment is a segment that may hold pieces.
+type Segment struct {
+	ID protocol.ID
+	protocol.MountInfo
+	Owner []byte // an encoded endpoint.Address
+
+	absent bool          // not all of its pieces are in the master's index
+	since  time.Duration // when it left
+	filter Filter        // of the keys that it may hold while it is absent
+	stored int           // records of that filter
+	wipes  []Wipe        // that it has missed
+	clean  uint64        // it has applied all removals up to this stamp
+}
+
+// Wipe removes the keys of a tenant that match a pattern, in all versions below one.
+type Wipe struct {
+	Tenant  string
+	Pattern *regexp.Regexp
+	Version uint64
+}
+
+// Ledger is the state of one pool.
+type Ledger struct {
+	Pool   protocol.ID
+	Quotas map[string]int64 // read only
+
+	next, reserved uint64 // versions
+	segments       map[protocol.ID]*Segment
+	absent         []*Segment // also those that were forgotten, until that is durable
+	tombstones     tombstones
+
+	changes            []journal.Change
+	forgotten, writing []*Segment
+}
+
+// NextVersion returns a number above all earlier ones of the pool.
+func (l *Ledger) NextVersion() uint64 {
+	if l.next++; l.reserved-l.next < versionBlock/2 {
+		l.reserved += versionBlock
+		l.writePool()
+	}
+	return l.next
+}
+
+// Stamp names the present for CaughtUp.
+func (l *Ledger) Stamp() uint64 { return l.next }
+
+// SetQuota stores a quota, or with 0 removes it.
+func (l *Ledger) SetQuota(tenant string, bytes int64) {
+	if l.Quotas[tenant] = bytes; bytes == 0 {
+		delete(l.Quotas, tenant)
+	}
+	l.writeQuota(tenant, bytes)
+}
+
+// Absent returns the segments that are away or mounting.
+func (l *Ledger) Absent() []*Segment {
+	return slices.DeleteFunc(slices.Clone(l.absent), func(s *Segment) bool { return l.segments[s.ID] != s })
+}
+
+// Admit records that a segment begins to mount. pool is the one that it has belonged to, or zero. It returns nil if the segment must
+// start anew. Nothing may be put into the segment until the changes are durable.
+func (l *Ledger) Admit(id, pool protocol.ID, info protocol.MountInfo, owner []byte) *Segment {
+	s := l.segments[id]
+	if pool != (protocol.ID{}) && (pool != l.Pool || s == nil) {
+		return nil
+	}
+	if s == nil {
+		s = &Segment{ID: id, absent: true, filter: NewFilter(0), clean: l.next}
+		l.segments[id], l.absent = s, append(l.absent, s)
+	}
+	s.MountInfo, s.Owner = info, owner
+	l.deleteFilter(s)
+	l.writeSegment(s)
+	return s
+}
+
+// Mounted records that all pieces of a segment have been reported.
+func (l *Ledger) Mounted(s *Segment) {
+	s.absent, s.filter = false, nil
+	l.absent = slices.DeleteFunc(l.absent, func(other *Segment) bool { return other == s })
+}
+
+// CaughtUp records that a mounted segment has applied all removals that came before a stamp.
+func (l *Ledger) CaughtUp(s *Segment, stamp uint64) {
+	if s.clean = stamp; len(s.wipes) > 0 {
+		s.wipes = nil
+		l.writeSegment(s)
+	}
+}
+
+// Left records that a segment is away. The filter has its keys, unless it was still mounting. It misses the given wipes.
+func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration) {
+	if s.since = now; !s.absent {
+		s.absent, s.filter, l.absent = true, filter, append(l.absent, s)
+	}
+	if s.Disk { // memory is soon proved gone, or returns
+		l.writeFilter(s)
+	}
+	for _, w := range wipes {
+		l.addWipe(s, w)
+	}
+}
+
+// Forget gives a segment up. If it is gone for certain, removals need not wait until that is durable.
+func (l *Ledger) Forget(s *Segment, gone bool) {
+	if l.segments[s.ID] != s {
+		return
+	}
+	delete(l.segments, s.ID)
+	l.deleteFilter(s)
+	l.changes = append(l.changes, journal.Change{Name: segmentPrefix + s.ID.String()})
+	if gone {
+		l.Mounted(s)
+	} else {
+		l.forgotten = append(l.forgotten, s)
+	}
+}
+
+// MayHold reports whether an absent segment may hold a key.
+func (l *Ledger) MayHold(hash uint64) bool {
+	for _, s := range l.absent {
+		if s.filter.contains(hash) {
+			return true
+		}
+	}
+	return false
+}
+
+// Bury leaves a tombstone for the versions of a key below one.
+func (l *Ledger) Bury(hash, version uint64) { l.tombstones.add(hash, version, l.NextVersion()) }
+
+// Tombstones returns their number.
+func (l *Ledger) Tombstones() int { return l.tombstones.count }
+
+// AddWipe records a wipe for all absent segments.
+func (l *Ledger) AddWipe(w Wipe) {
+	for _, s := range l.Absent() {
+		l.addWipe(s, w)
+	}
+}
+
+func (l *Ledger) addWipe(s *Segment, w Wipe) {
+	s.wipes = append(slices.DeleteFunc(s.wipes, func(old Wipe) bool {
+		return old.Tenant == w.Tenant && old.Version <= w.Version && (w.Pattern.String() == "" || w.Pattern.String() == old.Pattern.String())
+	}), w)
+	if len(s.wipes) > MaxWipes { // dropping more of its pieces is safe
+		s.wipes = slices.DeleteFunc(s.wipes, func(old Wipe) bool { return old.Tenant == w.Tenant })
+		s.wipes = append(s.wipes, Wipe{w.Tenant, regexp.MustCompile(""), l.NextVersion()})
+	}
+	l.writeSegment(s)
+}
+
+// Stale reports whether a piece that a mounting segment holds was removed or replaced while it was away.
+func (l *Ledger) Stale(s *Segment, hash uint64, p *protocol.Piece) bool {
+	return p.Version < l.tombstones.byHash[hash].version || slices.ContainsFunc(s.wipes, func(w Wipe) bool {
+		return p.Version < w.Version && w.Tenant == string(p.Tenant) && w.Pattern.Match(p.Key)
+	})
+}
+
+// Collect drops the tombstones that no segment needs. It returns the absent segments that should be given up, of those for which away
+// reports true.
+func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired []*Segment) {
+	var laggard *Segment
+	if l.tombstones.count > 0 {
+		floor := l.next
+		if len(l.segments) > 0 {
+			laggard = slices.MinFunc(slices.Collect(maps.Values(l.segments)), func(a, b *Segment) int { return cmp.Compare(a.clean, b.clean) })
+			floor = laggard.clean
+		}
+		for _, serial := range l.tombstones.dropThrough(floor) {
+			l.changes = append(l.changes, journal.Change{Name: tombstoneName(serial)})
+		}
+	}
+	for _, s := range l.Absent() {
+		retention := MemoryRetention
+		if s.Disk {
+			retention = DiskRetention
+		}
+		if away(s) && (now-s.since > retention || s == laggard && l.tombstones.count > MaxTombstones) {
+			expired = append(expired, s)
+		}
+	}
+	return expired
+}
+
+// Dirty reports whether there are changes to write.
+func (l *Ledger) Dirty() bool { return len(l.changes) > 0 || l.tombstones.dirty() }
+
+// Changes returns what must be written. Written must follow before the next call.
+func (l *Ledger) Changes() []journal.Change {
+	changes := l.tombstones.encodeDirty(l.changes)
+	l.changes, l.writing, l.forgotten = nil, append(l.writing, l.forgotten...), nil
+	return changes
+}
+
+// Written takes the outcome of writing the changes. After an error, the next Changes has them again.
+func (l *Ledger) Written(changes []journal.Change, err error) {
+	if err != nil {
+		l.changes = append(changes, l.changes...)
+		return
+	}
+	for _, s := range l.writing {
+		l.Mounted(s)
+	}
+	l.writing = nil
+}

@@ -1,0 +1,202 @@
+package ledger
+
+import (
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/serry-project/serry/store/internal/journal"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Format is the version of the records:
+//
+//	pool              JSON: the format, the pool's ID, and a bound on all versions
+//	quota/TENANT      bytes, in decimal
+//	segment/ID        JSON: a segment, and the wipes that it has missed
+//	filter/ID/I/N     part I of N of the Bloom filter of an absent disk; without all parts, it may hold any key
+//	tombstones/SERIAL a stamp, and pairs of KeyHash and version, as little-endian 64-bit numbers
+const Format = 1
+
+const (
+	poolName        = "pool"
+	quotaPrefix     = "quota/"
+	segmentPrefix   = "segment/"
+	filterPrefix    = "filter/"
+	tombstonePrefix = "tombstones/"
+)
+
+type poolRecord struct {
+	Format   int    `json:"format"`
+	ID       string `json:"id"`
+	Reserved uint64 `json:"reserved"`
+}
+
+type segmentRecord struct {
+	Name   string       `json:"name"`
+	Engine string       `json:"engine"`
+	Disk   bool         `json:"disk"`
+	Size   uint64       `json:"size"`
+	Owner  []byte       `json:"owner"`
+	Wipes  []wipeRecord `json:"wipes,omitempty"`
+}
+
+type wipeRecord struct {
+	Tenant  string `json:"tenant"`
+	Pattern string `json:"pattern"`
+	Version uint64 `json:"version"`
+}
+
+func (l *Ledger) writeJSON(name string, record any) {
+	value, _ := json.Marshal(record) // these types can be encoded
+	l.changes = append(l.changes, journal.Change{Name: name, Value: value})
+}
+
+func (l *Ledger) writePool() { l.writeJSON(poolName, poolRecord{Format, l.Pool.String(), l.reserved}) }
+
+func (l *Ledger) writeQuota(tenant string, bytes int64) {
+	c := journal.Change{Name: quotaPrefix + tenant}
+	if bytes > 0 {
+		c.Value = strconv.AppendInt(nil, bytes, 10)
+	}
+	l.changes = append(l.changes, c)
+}
+
+func (l *Ledger) writeSegment(s *Segment) {
+	r := segmentRecord{Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner}
+	for _, w := range s.wipes {
+		r.Wipes = append(r.Wipes, wipeRecord{w.Tenant, w.Pattern.String(), w.Version})
+	}
+	l.writeJSON(segmentPrefix+s.ID.String(), r)
+}
+
+func filterName(id protocol.ID, part, parts int) string {
+	return fmt.Sprintf("%s%s/%d/%d", filterPrefix, id, part, parts)
+}
+
+func (l *Ledger) writeFilter(s *Segment) {
+	parts := slices.Collect(slices.Chunk(s.filter, journal.MaxValue))
+	for i, part := range parts {
+		l.changes = append(l.changes, journal.Change{Name: filterName(s.ID, i, len(parts)), Value: part})
+	}
+	s.stored = len(parts)
+}
+
+func (l *Ledger) deleteFilter(s *Segment) {
+	for i := range s.stored {
+		l.changes = append(l.changes, journal.Change{Name: filterName(s.ID, i, s.stored)})
+	}
+	s.stored = 0
+}
+
+// Load returns the ledger of a new master, for which all segments are absent. Without records it is that of a new pool. Its changes
+// must be durable before any version is used.
+func Load(records map[string][]byte) (*Ledger, error) {
+	l := &Ledger{Pool: protocol.NewID(), Quotas: map[string]int64{}, segments: map[protocol.ID]*Segment{}}
+	if len(records) > 0 {
+		if err := l.decodePool(records[poolName]); err != nil {
+			return nil, err
+		}
+	}
+	names := slices.Sorted(maps.Keys(records))
+	for _, name := range names {
+		if err := l.decode(name, records[name]); err != nil {
+			return nil, fmt.Errorf("the record %.100q is malformed: %w", name, err)
+		}
+	}
+	l.loadFilters(names, records)
+	l.reserved = l.next + versionBlock
+	l.writePool()
+	return l, nil
+}
+
+func parseID(text string) (protocol.ID, error) {
+	b, err := hex.DecodeString(text)
+	if err != nil || len(b) != len(protocol.ID{}) {
+		return protocol.ID{}, errors.New("not an ID")
+	}
+	return protocol.ID(b), nil
+}
+
+func (l *Ledger) decodePool(value []byte) (err error) {
+	var r poolRecord
+	if err = json.Unmarshal(value, &r); r.Format > Format {
+		return fmt.Errorf("it has format %d, and this release reads formats up to %d; use a later release", r.Format, Format)
+	}
+	if err == nil {
+		l.next = r.Reserved
+		l.Pool, err = parseID(r.ID)
+	}
+	if err != nil {
+		return fmt.Errorf("the record %q is missing or malformed: %w", poolName, err)
+	}
+	return nil
+}
+
+func (l *Ledger) decode(name string, value []byte) (err error) {
+	switch kind, rest, _ := strings.Cut(name, "/"); kind + "/" {
+	case quotaPrefix:
+		l.Quotas[rest], err = strconv.ParseInt(string(value), 10, 64)
+	case segmentPrefix:
+		err = l.decodeSegment(rest, value)
+	case tombstonePrefix:
+		var serial uint64
+		if serial, err = strconv.ParseUint(rest, 16, 64); err == nil && !l.tombstones.decode(serial, value) {
+			err = errors.New("wrong length")
+		}
+	}
+	return err
+}
+
+func (l *Ledger) decodeSegment(name string, value []byte) error {
+	var r segmentRecord
+	id, err := parseID(name)
+	if err = errors.Join(err, json.Unmarshal(value, &r)); err != nil {
+		return err
+	}
+	s := &Segment{ID: id, MountInfo: protocol.MountInfo{Name: r.Name, Engine: r.Engine, Disk: r.Disk, Size: r.Size}, Owner: r.Owner, absent: true}
+	for _, w := range r.Wipes {
+		pattern, err := regexp.Compile(w.Pattern)
+		if err != nil {
+			return err
+		}
+		s.wipes = append(s.wipes, Wipe{w.Tenant, pattern, w.Version})
+	}
+	l.segments[id], l.absent = s, append(l.absent, s)
+	return nil
+}
+
+// loadFilters joins the parts of each complete filter, and deletes all other parts.
+func (l *Ledger) loadFilters(names []string, records map[string][]byte) {
+	used := map[string]bool{}
+	for _, name := range names {
+		fields := strings.Split(name, "/")
+		if len(fields) != 4 || fields[0]+"/" != filterPrefix || fields[2] != "0" {
+			continue
+		}
+		id, _ := parseID(fields[1])
+		parts, _ := strconv.Atoi(fields[3])
+		var filter Filter
+		found := 0
+		for ; found < parts && len(records[filterName(id, found, parts)]) > 0; found++ {
+			filter = append(filter, records[filterName(id, found, parts)]...)
+		}
+		if s := l.segments[id]; s != nil && s.filter == nil && found == parts {
+			s.filter, s.stored = filter, parts
+			for i := range parts {
+				used[filterName(id, i, parts)] = true
+			}
+		}
+	}
+	for _, name := range names {
+		if strings.HasPrefix(name, filterPrefix) && !used[name] {
+			l.changes = append(l.changes, journal.Change{Name: name})
+		}
+	}
+}

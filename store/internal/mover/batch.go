@@ -1,0 +1,214 @@
+package mover
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/transfer"
+)
+
+const (
+	maxWorkers    = 32
+	maxChunkSpans = 512
+	keptSpans     = 1 << 16 // a larger batch does not keep its memory
+)
+
+// ErrLocalMemory says that a buffer cannot be accessed.
+var ErrLocalMemory = errors.New("a buffer is not mapped host memory that allows this access")
+
+// Span is a range of one replica of a stripe, and the local memory for it.
+type Span struct {
+	Target *Target
+	Piece  protocol.PieceID
+	Key    transfer.Key
+	Offset uint64 // in the memory segment, or in the piece on a disk
+	Local  []byte
+	Tag    int    // the caller's name for the stripe
+	Sum    bool   // compute Checksum
+	After  uint64 // bytes of the stripe that follow the range
+
+	// The exclusive or of the checksums of spans that cover a stripe once is the stripe's CRC32C.
+	Checksum uint32
+	Err      error
+}
+
+// Batch is a list of spans. Its zero value is empty, and it can be reused.
+type Batch struct {
+	Spans []Span
+
+	lanes    []lane
+	order    []*Span // by target
+	requests []transfer.Request
+	chunks   []chunk
+
+	ctx     context.Context
+	timeout time.Duration
+	next    atomic.Int64 // in chunks
+	workers sync.WaitGroup
+	mu      sync.Mutex // guards lane.err
+}
+
+// lane is the spans of one target.
+type lane struct {
+	target     *Target
+	start, end int   // in Batch.order
+	err        error // makes the remaining chunks fail at once
+}
+
+// chunk is the spans that one transfer moves.
+type chunk struct{ lane, rank, start, end int }
+
+// Reset empties the batch.
+func (b *Batch) Reset() {
+	if cap(b.Spans) > keptSpans {
+		b.Spans, b.order, b.requests = nil, nil, nil
+	}
+	clear(b.Spans)
+	clear(b.requests)
+	b.Spans, b.requests, b.ctx = b.Spans[:0], b.requests[:0], nil
+}
+
+// Add appends a span, in several parts if it is large.
+func (b *Batch) Add(s Span) {
+	for limit := s.Target.chunkBytes; len(s.Local) > limit; s.Local, s.Offset = s.Local[limit:], s.Offset+uint64(limit) {
+		part := s
+		part.Local, part.After = s.Local[:limit], s.After+uint64(len(s.Local)-limit)
+		b.Spans = append(b.Spans, part)
+	}
+	b.Spans = append(b.Spans, s)
+}
+
+// Run moves all spans, and gives each its outcome. A chunk fails if it takes longer than timeout.
+func (b *Batch) Run(ctx context.Context, op transfer.Op, timeout time.Duration) {
+	b.ctx, b.timeout = ctx, timeout
+	b.sortByTarget()
+	workers := b.cut(op)
+	b.next.Store(0)
+	for range min(workers, len(b.chunks), maxWorkers) - 1 {
+		b.workers.Add(1)
+		go b.help()
+	}
+	b.work()
+	b.workers.Wait()
+}
+
+func (b *Batch) sortByTarget() {
+	b.lanes = b.lanes[:0]
+	last := 0
+	laneOf := func(t *Target) *lane {
+		if last >= len(b.lanes) || b.lanes[last].target != t {
+			if last = slices.IndexFunc(b.lanes, func(l lane) bool { return l.target == t }); last < 0 {
+				last, b.lanes = len(b.lanes), append(b.lanes, lane{target: t})
+			}
+		}
+		return &b.lanes[last]
+	}
+	for i := range b.Spans {
+		laneOf(b.Spans[i].Target).end++
+	}
+	at := 0
+	for i := range b.lanes {
+		l := &b.lanes[i]
+		l.start, l.end, at = at, at, at+l.end
+	}
+	b.order = slices.Grow(b.order[:0], at)[:at]
+	for i := range b.Spans {
+		l := laneOf(b.Spans[i].Target)
+		b.order[l.end] = &b.Spans[i]
+		l.end++
+	}
+}
+
+// cut makes the requests and the chunks, in an order in which the targets take turns. It returns how many can move at once.
+func (b *Batch) cut(op transfer.Op) (workers int) {
+	b.requests, b.chunks = b.requests[:0], b.chunks[:0]
+	for n, l := range b.lanes {
+		c, bytes := chunk{lane: n, start: l.start}, 0
+		for i := l.start; i < l.end; i++ {
+			s := b.order[i]
+			if i > c.start && (bytes+len(s.Local) > l.target.chunkBytes || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
+				c.end = i
+				b.chunks, c, bytes = append(b.chunks, c), chunk{lane: n, rank: c.rank + 1, start: i}, 0
+			}
+			b.requests, bytes = append(b.requests, transfer.Request{Op: op, Key: s.Key, Offset: s.Offset, Local: s.Local}), bytes+len(s.Local)
+		}
+		c.end = l.end
+		b.chunks, workers = append(b.chunks, c), workers+l.target.workers
+	}
+	if len(b.lanes) > 1 {
+		slices.SortFunc(b.chunks, func(x, y chunk) int { return cmp.Compare(x.rank, y.rank) })
+	}
+	return workers
+}
+
+// follows reports whether a span continues another in the same stripe.
+func follows(before, s *Span) bool {
+	return before.Tag == s.Tag && before.After == uint64(len(s.Local))+s.After
+}
+
+func (b *Batch) help() {
+	defer bug.Caught()
+	defer b.workers.Done()
+	b.work()
+}
+
+func (b *Batch) work() {
+	for i := int(b.next.Add(1)) - 1; i < len(b.chunks); i = int(b.next.Add(1)) - 1 {
+		b.move(b.chunks[i])
+	}
+}
+
+func (b *Batch) move(c chunk) {
+	l, spans := &b.lanes[c.lane], b.order[c.start:c.end]
+	b.mu.Lock()
+	err := cmp.Or(l.err, b.ctx.Err())
+	b.mu.Unlock()
+	if err == nil {
+		err = l.target.move(b.ctx, spans[0].Piece, b.requests[c.start:c.end], b.timeout)
+	}
+	switch {
+	case err == nil:
+		sum(spans)
+		return
+	case errors.Is(err, transfer.ErrRange) && len(spans) > 1 && !l.target.Disk: // one bad buffer must not fail the others
+		for i := c.start; i < c.end; i++ {
+			b.move(chunk{lane: c.lane, start: i, end: i + 1})
+		}
+		return
+	case errors.Is(err, transfer.ErrRange) && !accessible(b.requests[c.start:c.end]):
+		err = ErrLocalMemory
+	case Unreachable(err), errors.Is(err, transfer.ErrTimeout):
+		b.mu.Lock()
+		l.err = err
+		b.mu.Unlock()
+	}
+	for _, s := range spans {
+		s.Err = err
+	}
+}
+
+func accessible(requests []transfer.Request) bool {
+	return !slices.ContainsFunc(requests, func(r transfer.Request) bool { return !region.Accessible(r.Local, r.Op == transfer.Read) })
+}
+
+// sum computes one CRC for each run of spans that follow each other.
+func sum(spans []*Span) {
+	crc := uint32(0)
+	for i, s := range spans {
+		if !s.Sum {
+			continue
+		}
+		if crc = wire.Checksum(crc, s.Local); i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
+			s.Checksum, crc = shift(crc, s.After), 0
+		}
+	}
+}

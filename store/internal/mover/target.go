@@ -1,0 +1,199 @@
+// Package mover moves the bytes of the store's objects with a transfer engine. It cuts them into chunks, moves several at once, and
+// computes each chunk's checksum while it is in the cache.
+package mover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/transfer"
+)
+
+// suspicion is how long a segment is read last after it has failed.
+const suspicion = 5 * time.Second
+
+// Home is the process that moves the bytes.
+type Home struct {
+	Engine  *transfer.Engine
+	Channel *endpoint.Channel
+	Stager  Stager // for its own disk
+}
+
+// Stager reads from a disk into registered memory.
+type Stager interface {
+	Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error)
+	// Unstage reports whether the memory was reserved until now.
+	Unstage(ctx context.Context, ticket uint64) bool
+}
+
+// Target is a segment as seen from a Home.
+type Target struct {
+	Number uint32
+	Name   string
+	Disk   bool
+
+	home        *Home
+	id          protocol.ID
+	engine      string
+	unreachable error
+	distance    int
+	chunkBytes  int
+	workers     int
+	stager      Stager
+
+	peer         atomic.Pointer[transfer.Peer]
+	suspectUntil atomic.Int64
+}
+
+// NewTarget prepares the access to a segment. It does not connect.
+func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, error) {
+	owner, err := endpoint.ParseAddress(s.Owner)
+	if err != nil {
+		return nil, err
+	}
+	t := &Target{Number: number, Name: s.Name, Disk: s.Disk, home: h, id: s.ID, engine: s.Engine, workers: min(runtime.GOMAXPROCS(0), 8)}
+	own := h.Channel.Address()
+	switch {
+	case owner.Nonce == own.Nonce:
+		t.distance, t.chunkBytes = 0, 256<<10
+	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:
+		t.distance, t.chunkBytes = 1, 512<<10
+	default:
+		t.distance, t.chunkBytes, t.workers = 2, 1<<20, max(t.workers, 4)
+	}
+	if at, _ := netip.ParseAddrPort(s.Engine); at.Addr().IsLoopback() && owner.Network != own.Network {
+		t.unreachable = fmt.Errorf("%w: its owner listens only on the loopback of %s; give it an address that connects the hosts",
+			transfer.ErrUnreachable, owner.Hostname)
+	}
+	if t.stager = h.Stager; owner.Session != own.Session {
+		t.stager = &remoteStager{channel: h.Channel, address: owner}
+	}
+	if s.Disk {
+		t.distance, t.chunkBytes, t.workers = t.distance+3, protocol.MaxStaged, 8
+	}
+	return t, nil
+}
+
+// Distance orders the replicas of a stripe: this process, this host, other hosts, then disks, and last what has failed recently.
+func (t *Target) Distance() int {
+	if until := t.suspectUntil.Load(); t.unreachable != nil || until != 0 && host.Nanotime() < until {
+		return t.distance + 6
+	}
+	return t.distance
+}
+
+// Close ends the calls to the segment's owner.
+func (t *Target) Close() {
+	if r, ok := t.stager.(*remoteStager); ok {
+		r.close()
+	}
+}
+
+// Unreachable reports whether an error says that a segment's owner cannot be reached, rather than that it is slow.
+func Unreachable(err error) bool {
+	return errors.Is(err, transfer.ErrUnreachable) || errors.Is(err, transfer.ErrPeerLost) || errors.Is(err, transfer.ErrSecret) ||
+		errors.Is(err, transfer.ErrProtocol) || errors.Is(err, transfer.ErrClosed)
+}
+
+// move runs one batch. With a disk, the requests are contiguous reads of one piece.
+func (t *Target) move(ctx context.Context, piece protocol.PieceID, requests []transfer.Request, timeout time.Duration) (err error) {
+	if t.Disk {
+		err = t.readDisk(ctx, piece, requests, timeout)
+	} else {
+		err = t.transfer(ctx, requests, timeout)
+	}
+	if err != nil && (Unreachable(err) || errors.Is(err, transfer.ErrTimeout)) {
+		t.peer.Store(nil)
+		t.suspectUntil.Store(host.Nanotime() + int64(suspicion))
+	}
+	return err
+}
+
+func (t *Target) transfer(ctx context.Context, requests []transfer.Request, timeout time.Duration) (err error) {
+	peer := t.peer.Load()
+	if peer == nil {
+		if t.unreachable != nil {
+			return t.unreachable
+		}
+		connecting, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		if peer, err = t.home.Engine.Connect(connecting, t.engine); err != nil {
+			return err
+		}
+		t.peer.Store(peer)
+	}
+	return peer.Transfer(ctx, requests, transfer.BatchOptions{Timeout: timeout, UnregisteredLocal: true})
+}
+
+func (t *Target) readDisk(ctx context.Context, piece protocol.PieceID, requests []transfer.Request, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, 4*timeout)
+	defer cancel()
+	r := protocol.StageRequest{Segment: t.id, Piece: piece, Offset: requests[0].Offset}
+	for i := range requests {
+		r.Length += uint64(len(requests[i].Local))
+	}
+	staged, err := t.stager.Stage(ctx, r)
+	if err != nil {
+		return err
+	}
+	for i := range requests {
+		requests[i].Key, requests[i].Offset = staged.Key, requests[i].Offset-r.Offset+staged.Offset
+	}
+	if err = t.transfer(ctx, requests, timeout); !t.stager.Unstage(ctx, staged.Ticket) && err == nil {
+		return fmt.Errorf("%w: the owner has reused its read buffer", transfer.ErrTimeout)
+	}
+	return err
+}
+
+// remoteStager calls the owner of a disk.
+type remoteStager struct {
+	channel *endpoint.Channel
+	address endpoint.Address
+	once    sync.Once
+	peer    *endpoint.Peer
+}
+
+func (r *remoteStager) link() *endpoint.Peer {
+	r.once.Do(func() { r.peer = r.channel.Peer(r.address) })
+	return r.peer
+}
+
+func (r *remoteStager) close() { _ = r.link().Close() }
+
+func (r *remoteStager) Stage(ctx context.Context, request protocol.StageRequest) (staged protocol.Staged, err error) {
+	var e codec.Encoder
+	request.Encode(&e)
+	response, err := r.link().Call(ctx, protocol.MethodStage, e)
+	switch {
+	case errors.Is(err, context.DeadlineExceeded):
+		return staged, fmt.Errorf("%w: %w", transfer.ErrTimeout, err)
+	case err != nil && r.link().Err() != nil:
+		return staged, fmt.Errorf("%w: %w", transfer.ErrPeerLost, err)
+	case err != nil:
+		return staged, err
+	}
+	d := codec.Decoder{Rest: response}
+	if status := protocol.Status(d.U8()); status == protocol.Corrupt {
+		return staged, protocol.ErrCorrupt
+	} else if staged.Decode(&d); status != protocol.OK || !d.Complete() {
+		return staged, errors.New("the disk no longer has the object")
+	}
+	return staged, nil
+}
+
+func (r *remoteStager) Unstage(ctx context.Context, ticket uint64) bool {
+	var e codec.Encoder
+	e.U64(ticket)
+	response, err := r.link().Call(ctx, protocol.MethodUnstage, e)
+	return err == nil && len(response) == 1 && response[0] == 1
+}

@@ -1,0 +1,204 @@
+package owner
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/rpc"
+	"github.com/serry-project/serry/store/internal/session"
+)
+
+const (
+	// lingerTime is how long the connection outlasts its session, so that the last commands of a dead master are still read.
+	lingerTime  = time.Second
+	reportBatch = 4096 // pieces
+)
+
+// attachment is an owner's connection to one master.
+type attachment struct {
+	owner   *Owner
+	session *session.Session
+	conn    *rpc.Conn
+	out     *rpc.Outbox
+	fetches fetches
+	scratch codec.Encoder
+}
+
+// attach mounts all segments, and runs the master's commands until the connection ends.
+func (o *Owner) attach(s *session.Session) error {
+	dialling, cancel := context.WithTimeout(o.ctx, s.TTL())
+	conn, err := s.Open(dialling, protocol.StreamOwner)
+	if cancel(); err != nil {
+		return err
+	}
+	defer conn.Close()
+	for _, ctx := range []context.Context{o.ctx, s.Context()} {
+		defer context.AfterFunc(ctx, func() { time.AfterFunc(lingerTime, func() { _ = conn.Close() }) })()
+	}
+	a := &attachment{owner: o, session: s, conn: conn, out: rpc.NewOutbox(conn)}
+	a.fetches.init(a)
+	o.mu.Lock()
+	o.attached.Store(a)
+	for _, segment := range append([]*Segment(nil), o.segments...) {
+		a.mount(segment)
+	}
+	o.mu.Unlock()
+	a.out.Flush()
+	err = a.serve()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	a.fetches.stop(nil)
+	a.flushDeletes()
+	o.attached.Store(nil)
+	return err
+}
+
+func (a *attachment) send(m protocol.Message) { a.out.Send(&m) }
+
+func (a *attachment) serve() error {
+	var m protocol.Message
+	var limit time.Time
+	for o := a.owner; ; {
+		if ttl := a.session.TTL(); time.Until(limit) < 3*ttl { // the master sends a Sync much more often
+			limit = time.Now().Add(4 * ttl)
+			_ = a.conn.SetReadDeadline(limit)
+		}
+		_, body, err := a.conn.ReadFrame()
+		if err != nil {
+			return err
+		}
+		d := codec.Decoder{Rest: body}
+		o.mu.Lock()
+		for len(d.Rest) > 0 && !d.Bad {
+			if m.Decode(&d); !d.Bad {
+				a.run(&m)
+			}
+		}
+		o.mu.Unlock()
+		if a.out.Flush(); d.Bad {
+			return rpc.ErrFrame
+		}
+	}
+}
+
+func (a *attachment) run(m *protocol.Message) {
+	o := a.owner
+	if m.Op == protocol.Sync {
+		a.flushDeletes()
+		a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
+		return
+	}
+	var s *Segment
+	for _, candidate := range o.segments {
+		if candidate.ID() == m.Segment {
+			s = candidate
+		}
+	}
+	switch {
+	case s == nil: // the master has not seen its Unmount yet
+	case m.Op == protocol.Accept:
+		a.report(s, m.Pool)
+	case m.Op == protocol.Reject:
+		a.startAnew(s, m.Pool)
+	case m.Op == protocol.Ready:
+		s.finishMount(nil)
+	case m.Op == protocol.Drop:
+		a.fetches.cancel(s, m.Piece.PieceID)
+		if delete(s.pieces, m.Piece.PieceID); s.volume != nil {
+			s.deleted = append(s.deleted, m.Piece.PieceID)
+		}
+	case m.Op == protocol.Fetch:
+		if len(s.deleted) > 0 { // the master counts on that space
+			a.flushDeletes()
+		}
+		a.fetches.start(s, m)
+	case s.volume != nil: // the rest is for memory; a disk verifies every read
+	case m.Op == protocol.Add:
+		s.add(&m.Piece, &a.scratch)
+	case m.Op == protocol.Verify:
+		if p, ok := s.find(m.Piece.PieceID); ok && wire.Checksum(0, s.bytesOf(&p)) != p.Checksum {
+			a.damaged(s, p)
+		}
+	case m.Op == protocol.Fence:
+		if err := s.register(o.cfg.Engine); err != nil {
+			o.fail(s, err)
+		} else {
+			a.send(protocol.Message{Op: protocol.Fenced, Segment: m.Segment, Key: s.key})
+		}
+	}
+}
+
+func (a *attachment) damaged(s *Segment, p protocol.Piece) {
+	a.owner.cfg.Log.Warn("dropping a corrupt replica from the store", "key", fmt.Sprintf("%.200s", p.Key), "disk", s.dir)
+	a.send(protocol.Message{Op: protocol.Damaged, Segment: s.ID(), Piece: p})
+}
+
+// flushDeletes makes the drops from the disk durable. If that fails, the disk leaves the pool, and the master records them instead.
+func (a *attachment) flushDeletes() {
+	s := a.owner.disk.Load()
+	if s == nil || len(s.deleted) == 0 {
+		return
+	}
+	err := s.use(func() error { return s.volume.Delete(s.deleted) })
+	if s.deleted = s.deleted[:0]; err != nil && !s.released {
+		a.owner.fail(s, err)
+	}
+}
+
+// mount offers a segment. Puts and leases of an earlier master are unknown to this one, so their key is replaced first.
+func (a *attachment) mount(s *Segment) {
+	cfg := &a.owner.cfg
+	info := protocol.MountInfo{Name: cfg.Name, Engine: cfg.Engine.Addr(), Disk: s.volume != nil, Size: uint64(len(s.memory))}
+	if info.Disk {
+		info.Size = s.volume.Capacity()
+	} else if s.published {
+		if err := s.register(cfg.Engine); err != nil {
+			a.owner.fail(s, err)
+			return
+		}
+	}
+	s.published = true
+	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key})
+}
+
+func (a *attachment) report(s *Segment, pool protocol.ID) {
+	if s.volume != nil && s.pool != pool {
+		if err := s.volume.SetPool(pool); err != nil {
+			a.owner.fail(s, err)
+			return
+		}
+	}
+	s.pool = pool
+	m := protocol.Message{Op: protocol.Holds, Segment: s.ID()}
+	for m.Piece = range s.all() {
+		if a.out.Send(&m); a.owner.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
+			return
+		}
+	}
+	a.send(protocol.Message{Op: protocol.Mounted, Segment: s.ID()})
+}
+
+// startAnew empties a segment whose pieces the master cannot trust, because it has not recorded the removals that they missed.
+func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
+	o := a.owner
+	switch {
+	case s.empty():
+	case pool == s.pool:
+		o.cfg.Log.Warn("emptying a segment that the store's master had given up", "name", o.cfg.Name, "disk", s.dir)
+	case s.volume == nil:
+		o.cfg.Log.Warn("emptying a segment, because the store's master has lost its state and started a new pool", "name", o.cfg.Name)
+	default:
+		o.fail(s, fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
+			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool))
+		return
+	}
+	if err := s.reset(); err != nil {
+		o.fail(s, err)
+		return
+	}
+	a.mount(s)
+}

@@ -1,0 +1,150 @@
+package owner
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/transfer"
+)
+
+// fetchPatience is how long a chunk of a fetch may take before another source is tried.
+const fetchPatience = 3 * time.Second
+
+// fetches copy pieces into an owner's segments, in the background. The master limits how many run at once.
+type fetches struct {
+	attachment *attachment
+
+	mu      sync.Mutex
+	running map[fetchKey]*fetch
+	warned  time.Time
+}
+
+type fetchKey struct {
+	segment *Segment
+	piece   protocol.PieceID
+}
+
+type fetch struct {
+	target  *Segment
+	piece   protocol.Piece
+	sources []protocol.Location
+	local   *Segment // has the piece, at data
+	data    []byte
+	cancel  context.CancelFunc
+	done    chan struct{}
+}
+
+func (x *fetches) init(a *attachment) { x.attachment, x.running = a, map[fetchKey]*fetch{} }
+
+// start begins a Fetch. Owner.mu is held.
+func (x *fetches) start(target *Segment, m *protocol.Message) {
+	f := &fetch{target: target, piece: m.Piece, sources: m.Sources, done: make(chan struct{})}
+	f.piece.Key, f.piece.Tenant = bytes.Clone(m.Piece.Key), bytes.Clone(m.Piece.Tenant)
+	for _, s := range x.attachment.owner.segments {
+		if p, ok := s.find(m.Piece.PieceID); ok && target.volume != nil {
+			f.local, f.data = s, s.bytesOf(&p)
+		}
+	}
+	ctx, cancel := context.WithCancel(x.attachment.owner.ctx)
+	f.cancel = cancel
+	key := fetchKey{target, f.piece.PieceID}
+	x.mu.Lock()
+	x.running[key] = f
+	x.mu.Unlock()
+	go func() {
+		defer bug.Caught()
+		defer close(f.done)
+		defer cancel()
+		err := target.use(func() error { return x.copy(ctx, f) })
+		x.mu.Lock()
+		defer x.mu.Unlock()
+		delete(x.running, key)
+		if err != nil && ctx.Err() == nil && time.Since(x.warned) > time.Minute {
+			x.warned = time.Now()
+			x.attachment.owner.cfg.Log.Warn("cannot copy an object into a segment of the store", "disk", target.dir, "reason", err)
+		}
+		x.attachment.send(protocol.Message{Op: protocol.Fetched, Segment: target.ID(), Piece: f.piece, Status: protocol.StatusOf(err)})
+		x.attachment.out.Flush()
+	}()
+}
+
+// cancel returns when a piece is no longer being copied into a segment, and the master has been told the outcome.
+func (x *fetches) cancel(s *Segment, id protocol.PieceID) {
+	x.mu.Lock()
+	f := x.running[fetchKey{s, id}]
+	x.mu.Unlock()
+	if f != nil {
+		f.cancel()
+		<-f.done
+	}
+}
+
+// stop is cancel for all fetches into a segment, or with nil into any.
+func (x *fetches) stop(s *Segment) {
+	var stopped []*fetch
+	x.mu.Lock()
+	for key, f := range x.running {
+		if s == nil || key.segment == s {
+			f.cancel()
+			stopped = append(stopped, f)
+		}
+	}
+	x.mu.Unlock()
+	for _, f := range stopped {
+		<-f.done
+	}
+}
+
+func (x *fetches) copy(ctx context.Context, f *fetch) error {
+	volume := f.target.volume
+	switch {
+	case volume == nil:
+		into := f.target.bytesOf(&f.piece)
+		if into == nil {
+			return protocol.ErrInvalid
+		}
+		return x.read(ctx, f, into)
+	case f.data != nil:
+		return f.local.use(func() error { return volume.Put(f.piece, f.data) })
+	}
+	data := make([]byte, f.piece.Bytes())
+	if err := x.read(ctx, f, data); err != nil {
+		return err
+	}
+	return volume.Put(f.piece, data)
+}
+
+// read gets the piece from the nearest source that has it intact.
+func (x *fetches) read(ctx context.Context, f *fetch, into []byte) error {
+	var spans []mover.Span
+	problem := errors.New("no replica can be read")
+	for _, at := range f.sources {
+		if t, err := x.attachment.session.Target(ctx, time.Now().Add(fetchPatience), at.Segment); err == nil {
+			spans = append(spans, mover.Span{Target: t, Piece: f.piece.PieceID, Key: at.Key, Offset: at.Offset, Local: into, Sum: true})
+		}
+	}
+	slices.SortStableFunc(spans, func(a, b mover.Span) int { return cmp.Compare(a.Target.Distance(), b.Target.Distance()) })
+	for _, span := range spans {
+		var batch mover.Batch
+		batch.Add(span)
+		batch.Run(ctx, transfer.Read, fetchPatience)
+		var checksum uint32
+		problem = nil
+		for _, s := range batch.Spans {
+			checksum, problem = checksum^s.Checksum, cmp.Or(problem, s.Err)
+		}
+		if problem == nil && checksum == f.piece.Checksum {
+			return nil
+		}
+		problem = cmp.Or(problem, protocol.ErrCorrupt)
+	}
+	return problem
+}

@@ -1,0 +1,36 @@
+package owner
+
+import (
+	"fmt"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Allocate maps private memory, in huge pages where the kernel has them. It is committed as it is written, so a size that could
+// never be committed is refused here.
+func Allocate(size int64) ([]byte, error) {
+	if size <= 0 {
+		return nil, fmt.Errorf("%w: %d bytes of memory; want a positive size", protocol.ErrInvalid, size)
+	}
+	if limit, _, _ := host.Limits(); limit > 0 && uint64(size) > limit {
+		return nil, fmt.Errorf("%w: cannot contribute %s of memory, because this process may use only %s",
+			protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(limit)))
+	}
+	b, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	if err != nil {
+		return nil, fmt.Errorf("%w: cannot allocate %s of memory: %w; contribute less", protocol.ErrInvalid, knob.Bytes(size), err)
+	}
+	advise(b)
+	return b, nil
+}
+
+// Free unmaps a result of Allocate, or nil.
+func Free(b []byte) {
+	if b != nil {
+		_ = unix.Munmap(b)
+	}
+}

@@ -1,0 +1,143 @@
+package owner
+
+import (
+	"bytes"
+	"iter"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/internal/disk"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/transfer"
+)
+
+// Segment is a range of memory under one key, or a disk. Owner.mu guards it.
+type Segment struct {
+	id   atomic.Pointer[protocol.ID]
+	pool protocol.ID // zero until a master has recorded the segment
+
+	memory    []byte
+	key       transfer.Key
+	published bool                        // a master has had the key
+	pieces    map[protocol.PieceID][]byte // encoded
+
+	volume  *disk.Volume
+	dir     string
+	deleted []protocol.PieceID // not yet on the disk
+
+	mounted chan struct{} // closed with the outcome of the first mount, which is problem
+	problem error
+
+	access   sync.RWMutex // read-locked by those who touch the memory or the disk without Owner.mu
+	released bool
+}
+
+func newSegment(id protocol.ID) *Segment {
+	s := &Segment{mounted: make(chan struct{})}
+	s.id.Store(&id)
+	return s
+}
+
+// ID changes when the segment has to start anew.
+func (s *Segment) ID() protocol.ID { return *s.id.Load() }
+
+// finishMount reports whether this is the outcome of the first mount.
+func (s *Segment) finishMount(err error) (first bool) {
+	select {
+	case <-s.mounted:
+		return false
+	default:
+		s.problem = err
+		close(s.mounted)
+		return true
+	}
+}
+
+// register gives the memory a new key. Whoever has the old one is fenced: none of their writes lands afterwards.
+func (s *Segment) register(engine *transfer.Engine) (err error) {
+	if s.key != (transfer.Key{}) {
+		if err := engine.Unregister(s.key); err != nil {
+			return err
+		}
+	}
+	s.key, err = engine.Register(s.memory, transfer.RegionOptions{})
+	return err
+}
+
+func (s *Segment) release(engine *transfer.Engine) error {
+	if s.volume == nil {
+		_ = engine.Unregister(s.key) // fails only if the engine is closed
+	}
+	s.access.Lock()
+	defer s.access.Unlock()
+	if s.released, s.pieces = true, nil; s.volume != nil {
+		return s.volume.Close()
+	}
+	return nil
+}
+
+// use runs fn unless the segment has been released.
+func (s *Segment) use(fn func() error) error {
+	s.access.RLock()
+	defer s.access.RUnlock()
+	if s.released {
+		return protocol.ErrNoSegment
+	}
+	return fn()
+}
+
+// reset empties the segment and gives it a new ID.
+func (s *Segment) reset() error {
+	id := protocol.NewID()
+	if s.volume != nil {
+		if err := s.volume.Reset(); err != nil {
+			return err
+		}
+		id = s.volume.ID()
+	}
+	clear(s.pieces)
+	s.pool = protocol.ID{}
+	s.id.Store(&id)
+	return nil
+}
+
+// bytesOf returns the memory of a piece, or nil if it is out of range.
+func (s *Segment) bytesOf(p *protocol.Piece) []byte {
+	if size := uint64(len(s.memory)); p.Offset > size || p.Bytes() > size-p.Offset {
+		return nil
+	}
+	return s.memory[p.Offset:][:p.Bytes()]
+}
+
+func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
+	*scratch = (*scratch)[:0]
+	p.Encode(scratch)
+	s.pieces[p.PieceID] = bytes.Clone(*scratch)
+}
+
+// find returns a piece in memory.
+func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
+	b, ok := s.pieces[id]
+	return protocol.DecodePiece(&codec.Decoder{Rest: b}), ok
+}
+
+func (s *Segment) all() iter.Seq[protocol.Piece] {
+	if s.volume != nil {
+		return s.volume.Pieces()
+	}
+	return func(yield func(protocol.Piece) bool) {
+		for _, b := range s.pieces {
+			if !yield(protocol.DecodePiece(&codec.Decoder{Rest: b})) {
+				return
+			}
+		}
+	}
+}
+
+func (s *Segment) empty() bool {
+	for range s.all() {
+		return false
+	}
+	return true
+}

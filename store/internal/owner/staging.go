@@ -1,0 +1,170 @@
+package owner
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/disk"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/transfer"
+)
+
+const (
+	maxSlots = 32
+	// slotTime is how long a slot waits for its reader before another may take it.
+	slotTime = 3 * time.Second
+)
+
+// staging is the registered memory through which pieces on the disk are read.
+type staging struct {
+	engine *transfer.Engine
+	freed  chan struct{}
+
+	mu      sync.Mutex
+	slots   []*slot
+	tickets uint64
+	closed  bool
+}
+
+type slot struct {
+	memory []byte
+	key    transfer.Key
+	ticket uint64    // 0: free
+	filled time.Time // zero while the disk is read
+}
+
+func (x *staging) init(e *transfer.Engine) { x.engine, x.freed = e, make(chan struct{}, maxSlots) }
+
+func (x *staging) acquire(ctx context.Context) (*slot, error) {
+	for {
+		if s, err := x.take(); s != nil || err != nil {
+			return s, err
+		}
+		select {
+		case <-x.freed:
+		case <-time.After(slotTime / 10):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+}
+
+func (x *staging) take() (*slot, error) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.closed {
+		return nil, errClosed
+	}
+	i := slices.IndexFunc(x.slots, func(s *slot) bool { return s.ticket == 0 })
+	if i < 0 && len(x.slots) < maxSlots {
+		memory, err := Allocate(protocol.MaxStaged + disk.Slack)
+		if err != nil {
+			return nil, err
+		}
+		key, err := x.engine.Register(memory, transfer.RegionOptions{ReadOnly: true})
+		if err != nil {
+			Free(memory)
+			return nil, err
+		}
+		i, x.slots = len(x.slots), append(x.slots, &slot{memory: memory, key: key})
+	}
+	if i < 0 {
+		if i = slices.IndexFunc(x.slots, func(s *slot) bool { return !s.filled.IsZero() && time.Since(s.filled) > slotTime }); i < 0 {
+			return nil, nil
+		}
+	}
+	x.tickets++
+	x.slots[i].ticket, x.slots[i].filled = x.tickets, time.Time{}
+	return x.slots[i], nil
+}
+
+// hand starts the time of a slot's reader, and returns its ticket.
+func (x *staging) hand(s *slot) uint64 {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	s.filled = time.Now()
+	return s.ticket
+}
+
+func (x *staging) release(ticket uint64) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	i := slices.IndexFunc(x.slots, func(s *slot) bool { return s.ticket == ticket && !s.filled.IsZero() })
+	if i >= 0 {
+		x.slots[i].ticket, x.slots[i].filled = 0, time.Time{}
+		select {
+		case x.freed <- struct{}{}:
+		default:
+		}
+	}
+	return i >= 0
+}
+
+// close follows the release of the disk, so nothing writes to the slots.
+func (x *staging) close() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, s := range x.slots {
+		_ = x.engine.Unregister(s.key)
+		Free(s.memory)
+	}
+	x.slots, x.closed = nil, true
+}
+
+// Stage implements mover.Stager.
+func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error) {
+	s := o.disk.Load()
+	if s == nil || s.ID() != r.Segment {
+		return protocol.Staged{}, errors.New("the disk has left the pool")
+	}
+	slot, err := o.staging.acquire(ctx)
+	if err != nil {
+		return protocol.Staged{}, err
+	}
+	var start int
+	err = s.use(func() (err error) {
+		piece, _ := s.volume.Piece(r.Piece)
+		start, err = s.volume.Read(r.Piece, r.Offset, r.Length, slot.memory)
+		if a := o.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
+			a.damaged(s, piece)
+			a.out.Flush()
+		}
+		return err
+	})
+	ticket := o.staging.hand(slot)
+	if err == nil {
+		return protocol.Staged{Ticket: ticket, Key: slot.key, Offset: uint64(start)}, nil
+	}
+	if o.staging.release(ticket); !errors.Is(err, protocol.ErrCorrupt) {
+		err = errors.New("the disk no longer has the object")
+	}
+	return protocol.Staged{}, err
+}
+
+// Unstage implements mover.Stager.
+func (o *Owner) Unstage(_ context.Context, ticket uint64) bool { return o.staging.release(ticket) }
+
+func (o *Owner) serveStage(ctx context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+	var r protocol.StageRequest
+	d := codec.Decoder{Rest: request}
+	if r.Decode(&d); !d.Complete() {
+		return nil, protocol.ErrInvalid
+	}
+	staged, err := o.Stage(ctx, r)
+	e := codec.Encoder{uint8(protocol.StatusOf(err))}
+	if err == nil {
+		staged.Encode(&e)
+	}
+	return e, nil
+}
+
+func (o *Owner) serveUnstage(_ context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+	var e codec.Encoder
+	e.Bool(o.staging.release((&codec.Decoder{Rest: request}).U64()))
+	return e, nil
+}

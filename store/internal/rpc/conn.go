@@ -1,0 +1,187 @@
+// Package rpc carries the store's messages in frames. Its calls run on the caller's goroutine and poll briefly before they sleep,
+// because a wake-up takes longer than the master's work.
+package rpc
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net"
+	"runtime"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// A frame has a head of 9 bytes:
+//
+//	0 length of the body (4)   4 CRC32C of the kind and the body (4)   8 kind
+const headBytes = 9
+
+const (
+	bufferBytes = 16 << 10
+	keptBytes   = 1 << 20 // a larger buffer is released after use
+)
+
+// ErrFrame says that a connection has delivered something other than a frame.
+var ErrFrame = errors.New("malformed message")
+
+// Start empties e, and leaves room for the head of a frame.
+func Start(e *codec.Encoder) {
+	if cap(*e) > keptBytes {
+		*e = nil
+	}
+	*e = append((*e)[:0], make([]byte, headBytes)...)
+}
+
+func seal(frame []byte, kind uint8) {
+	frame[8] = kind
+	binary.LittleEndian.PutUint32(frame, uint32(len(frame)-headBytes))
+	binary.LittleEndian.PutUint32(frame[4:], wire.Checksum(0, frame[8:]))
+}
+
+// Conn reads and writes frames. Each direction is for one goroutine at a time.
+type Conn struct {
+	net.Conn
+	raw syscall.RawConn // nil with TLS
+
+	buffer     []byte
+	start, end int // of the unread bytes
+	pollUntil  int64
+	poll       func(fd uintptr)
+
+	unsent []byte
+	send   func(fd uintptr)
+}
+
+// NewConn wraps a connection, and clears its deadline.
+func NewConn(c net.Conn) *Conn {
+	_ = c.SetDeadline(time.Time{})
+	x := &Conn{Conn: c, buffer: make([]byte, bufferBytes)}
+	if s, ok := c.(syscall.Conn); ok {
+		x.raw, _ = s.SyscallConn()
+	}
+	x.poll, x.send = x.pollSocket, x.sendSome
+	return x
+}
+
+// Close ends the connection at once. It bypasses TLS, whose Close would wait for a peer that does not read.
+func (c *Conn) Close() error {
+	if t, ok := c.Conn.(interface{ NetConn() net.Conn }); ok {
+		return t.NetConn().Close()
+	}
+	return c.Conn.Close()
+}
+
+// WriteFrame sends a frame that was begun with Start. After an error the other side cannot have received it.
+func (c *Conn) WriteFrame(kind uint8, frame []byte) error {
+	if len(frame)-headBytes > protocol.MaxMessage {
+		return fmt.Errorf("%w: a message of %d bytes", protocol.ErrInvalid, len(frame))
+	}
+	seal(frame, kind)
+	_, err := c.Write(frame)
+	return err
+}
+
+// tryWrite sends what the socket takes without waiting, and returns the rest. A later Write reports errors.
+func (c *Conn) tryWrite(b []byte) (rest []byte) {
+	if c.unsent = b; c.raw != nil {
+		_ = c.raw.Control(c.send)
+	}
+	return c.unsent
+}
+
+func (c *Conn) sendSome(fd uintptr) {
+	if n, err := unix.SendmsgN(int(fd), c.unsent, nil, nil, unix.MSG_NOSIGNAL); err == nil {
+		c.unsent = c.unsent[n:]
+	}
+}
+
+// pollers counts the goroutines in Poll. They leave one processor to the others.
+var (
+	pollers    atomic.Int64
+	maxPollers = int64(max(1, runtime.GOMAXPROCS(0)-1))
+)
+
+// Poll waits for at most d without sleeping, and reports whether ReadFrame will find bytes.
+func (c *Conn) Poll(d time.Duration) bool {
+	if c.start < c.end || c.raw == nil {
+		return c.start < c.end
+	}
+	if c.reset(); pollers.Add(1) <= maxPollers {
+		c.pollUntil = host.Nanotime() + int64(d)
+		_ = c.raw.Control(c.poll)
+	}
+	pollers.Add(-1)
+	return c.end > 0
+}
+
+func (c *Conn) pollSocket(fd uintptr) {
+	for {
+		n, err := unix.Read(int(fd), c.buffer)
+		if c.end = max(n, 0); err != unix.EAGAIN || host.Nanotime() > c.pollUntil {
+			return
+		}
+		host.SchedYield()
+	}
+}
+
+func (c *Conn) reset() {
+	if c.start, c.end = 0, 0; len(c.buffer) > keptBytes {
+		c.buffer = make([]byte, bufferBytes)
+	}
+}
+
+// Buffered reports whether the next frame has arrived whole.
+func (c *Conn) Buffered() bool {
+	n := c.end - c.start
+	return n >= headBytes && n-headBytes >= int(binary.LittleEndian.Uint32(c.buffer[c.start:]))
+}
+
+// ReadFrame returns the next frame. Its body is valid until the next call of ReadFrame or Poll.
+func (c *Conn) ReadFrame() (kind uint8, body []byte, err error) {
+	if c.start == c.end {
+		c.reset()
+	}
+	if err := c.fill(headBytes); err != nil {
+		return 0, nil, err
+	}
+	n := int(binary.LittleEndian.Uint32(c.buffer[c.start:]))
+	if n > protocol.MaxMessage {
+		return 0, nil, fmt.Errorf("%w: it has %d bytes", ErrFrame, n)
+	}
+	if err := c.fill(headBytes + n); err != nil {
+		return 0, nil, err
+	}
+	frame := c.buffer[c.start:][:headBytes+n]
+	if c.start += len(frame); wire.Checksum(0, frame[8:]) != binary.LittleEndian.Uint32(frame[4:]) {
+		return 0, nil, fmt.Errorf("%w: wrong checksum", ErrFrame)
+	}
+	return frame[8], frame[headBytes:], nil
+}
+
+// fill reads until n bytes are unread.
+func (c *Conn) fill(n int) error {
+	if c.start+n > len(c.buffer) {
+		c.start, c.end = 0, copy(c.buffer, c.buffer[c.start:c.end])
+		if n > len(c.buffer) {
+			c.buffer = slices.Grow(c.buffer[:c.end], n-c.end)
+			c.buffer = c.buffer[:cap(c.buffer)]
+		}
+	}
+	for c.end-c.start < n {
+		got, err := c.Read(c.buffer[c.end:])
+		if c.end += got; err != nil && c.end-c.start < n {
+			return err
+		}
+	}
+	return nil
+}

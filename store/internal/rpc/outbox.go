@@ -1,0 +1,98 @@
+package rpc
+
+import (
+	"sync"
+
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// frameBytes is the size from which a frame of messages takes no more.
+const frameBytes = 128 << 10
+
+// Outbox sends messages in order, and never makes its caller wait for the other side. It is safe for concurrent use. A failed write
+// only ends the sending: the connection's reader may still have messages to read, and closes it.
+type Outbox struct {
+	conn *Conn
+
+	mu      sync.Mutex
+	idle    sync.Cond
+	queued  codec.Encoder
+	open    int  // where the frame starts that takes the next message; -1 if there is none
+	writing bool // a goroutine is waiting for the socket
+	failed  bool
+}
+
+// NewOutbox takes over the sending side of a connection.
+func NewOutbox(c *Conn) *Outbox {
+	o := &Outbox{conn: c, open: -1}
+	o.idle.L = &o.mu
+	return o
+}
+
+// Send queues a message until the next Flush.
+func (o *Outbox) Send(m *protocol.Message) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.failed {
+		return
+	}
+	if o.open < 0 {
+		o.open, o.queued = len(o.queued), append(o.queued, make([]byte, headBytes)...)
+	}
+	if m.Encode(&o.queued); len(o.queued)-o.open >= frameBytes {
+		o.endFrame()
+	}
+}
+
+func (o *Outbox) endFrame() {
+	if o.open >= 0 {
+		seal(o.queued[o.open:], 0)
+		o.open = -1
+	}
+}
+
+// Flush hands the queued messages to the kernel, which delivers them even if this process is killed. What the socket does not take
+// now is sent in the background.
+func (o *Outbox) Flush() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.writing || len(o.queued) == 0 {
+		return
+	}
+	o.endFrame()
+	rest := o.conn.tryWrite(o.queued)
+	if len(rest) == 0 && cap(o.queued) <= keptBytes {
+		o.queued = o.queued[:0]
+		return
+	}
+	o.queued, o.writing = nil, true
+	go o.write(rest)
+}
+
+func (o *Outbox) write(b []byte) {
+	defer bug.Caught()
+	for more := true; more; {
+		_, err := o.conn.Write(b)
+		o.mu.Lock()
+		o.endFrame()
+		b, o.queued, o.failed = o.queued, nil, err != nil
+		if more = len(b) > 0 && err == nil; !more {
+			o.writing = false
+			o.idle.Broadcast()
+		}
+		o.mu.Unlock()
+	}
+}
+
+// Drain is Flush, and waits until the socket has taken everything or the connection is closed. It reports which.
+func (o *Outbox) Drain() (sent bool) {
+	o.Flush()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for o.writing {
+		o.idle.Wait()
+	}
+	return !o.failed
+}

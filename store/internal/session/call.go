@@ -1,0 +1,188 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/rpc"
+)
+
+const (
+	pollTime = 200 * time.Microsecond
+	// answerTime is how long after a call's deadline its answer may come. The master itself waits until the deadline.
+	answerTime   = time.Second
+	maxIdleCalls = 16
+)
+
+// Call is a connection to the master with the buffers of one request and its response.
+type Call struct {
+	Out codec.Encoder // the caller appends the arguments
+	In  codec.Decoder // the results, after Do
+
+	session *Session
+	conn    *rpc.Conn
+	ctx     context.Context
+	limit   time.Time // the connection's deadline
+	broken  bool
+}
+
+// callPool has the connections of a session.
+type callPool struct {
+	mu     sync.Mutex
+	idle   []*Call
+	all    map[*Call]bool
+	closed bool
+}
+
+func (p *callPool) take() *Call {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	n := len(p.idle)
+	if n == 0 {
+		return nil
+	}
+	c := p.idle[n-1]
+	p.idle = p.idle[:n-1]
+	return c
+}
+
+func (p *callPool) add(c *Call) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.all == nil {
+		p.all = map[*Call]bool{}
+	}
+	if p.all[c] = true; p.closed {
+		_ = c.conn.Close()
+	}
+}
+
+func (p *callPool) close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for c := range p.all {
+		_ = c.conn.Close()
+	}
+	p.closed = true
+}
+
+// NewCall starts a request. Close must follow.
+func (s *Session) NewCall(ctx context.Context, deadline time.Time) (*Call, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	c := s.calls.take()
+	if c == nil {
+		dialling, cancel := context.WithDeadline(ctx, deadline)
+		defer cancel()
+		conn, err := s.Open(dialling, protocol.StreamCalls)
+		if err != nil {
+			return nil, err
+		}
+		c = &Call{session: s, conn: conn}
+		s.calls.add(c)
+	}
+	c.start(ctx, deadline)
+	return c, nil
+}
+
+func (c *Call) start(ctx context.Context, deadline time.Time) {
+	// Setting a deadline can wake a thread, so one that is nearly right is kept.
+	if late := c.limit.Sub(deadline); late < answerTime/2 || late > answerTime {
+		c.limit = deadline.Add(answerTime)
+		_ = c.conn.SetDeadline(c.limit)
+	}
+	c.ctx = ctx
+	rpc.Start(&c.Out)
+	c.session.holds.encodeHeader(&c.Out, protocol.Header{Session: c.session.id, Timeout: time.Until(deadline)})
+}
+
+// Close ends the call. Its results are no longer valid.
+func (c *Call) Close() {
+	p := &c.session.calls
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if c.ctx = nil; !c.broken && len(p.idle) < maxIdleCalls {
+		p.idle = append(p.idle, c)
+		return
+	}
+	delete(p.all, c)
+	_ = c.conn.Close()
+}
+
+// Do sends the request and waits for the response.
+func (c *Call) Do(method protocol.Method) error {
+	if err := c.conn.WriteFrame(uint8(method), c.Out); err != nil {
+		return c.fail(err)
+	}
+	kind, body, err := c.receive()
+	if err != nil {
+		if err = c.fail(err); method == protocol.Commit || method == protocol.Remove || method == protocol.RemoveMatching {
+			err = fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
+		}
+		return err
+	}
+	c.In = codec.Decoder{Rest: body}
+	switch status := protocol.Status(kind); status {
+	case protocol.OK:
+		return nil
+	case protocol.Expired:
+		c.session.end(protocol.ErrExpired)
+		return fmt.Errorf("%w: %w", protocol.ErrUnavailable, protocol.ErrExpired)
+	case protocol.Uncertain:
+		return errors.Join(&protocol.RemoteError{Status: status, Text: string(body)}, protocol.ErrUnavailable)
+	default:
+		return &protocol.RemoteError{Status: status, Text: string(body)}
+	}
+}
+
+func (c *Call) receive() (kind uint8, body []byte, err error) {
+	if !c.conn.Poll(pollTime) && c.ctx.Done() != nil {
+		ctx, conn := c.ctx, c.conn
+		stop := context.AfterFunc(ctx, func() {
+			if ctx.Err() == context.Canceled {
+				_ = conn.Close()
+			}
+		})
+		defer func() { c.broken = !stop() || c.broken }()
+	}
+	return c.conn.ReadFrame()
+}
+
+func (c *Call) fail(err error) error {
+	c.broken = true
+	switch {
+	case errors.Is(err, protocol.ErrInvalid):
+		return err
+	case c.ctx.Err() == context.Canceled:
+		return c.ctx.Err()
+	case c.ctx.Err() != nil:
+		err = c.ctx.Err()
+	case c.session.ctx.Err() != nil:
+		err = context.Cause(c.session.ctx)
+	}
+	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, c.session.address, err)
+}
+
+// Complete returns an error unless the results were well-formed and have all been read.
+func (c *Call) Complete() error {
+	if c.In.Complete() {
+		return nil
+	}
+	c.broken = true
+	return fmt.Errorf("%w: its answer is malformed", protocol.ErrVersion)
+}
+
+func (c *Call) query(method protocol.Method, q *protocol.Query) (a protocol.Answer, err error) {
+	protocol.EncodeValue(&c.Out, q)
+	if err := c.Do(method); err != nil {
+		return a, err
+	}
+	protocol.DecodeValue(&c.In, &a)
+	return a, c.Complete()
+}

@@ -1,0 +1,90 @@
+package session
+
+import (
+	"sync"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// holds are the leases and puts of a session that are in use.
+type holds struct {
+	released chan struct{} // ended is no longer empty
+
+	mu        sync.Mutex
+	newest    uint64
+	open      map[uint64]struct{}
+	ended     []uint64 // that the master has not been told of
+	signalled bool
+	abandoned bool
+}
+
+func (h *holds) init() { h.open, h.released = map[uint64]struct{}{}, make(chan struct{}, 1) }
+
+// NewHold returns a number for a Lookup or a Begin. Heartbeats renew it until Release or Forget.
+func (s *Session) NewHold() uint64 {
+	h := &s.holds
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.newest++
+	h.open[h.newest] = struct{}{}
+	return h.newest
+}
+
+// Forget stops renewing a hold that has probably ended. If it has not, the next heartbeat ends it.
+func (s *Session) Forget(hold uint64) {
+	h := &s.holds
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	delete(h.open, hold)
+}
+
+// Release ends a hold with the next request.
+func (s *Session) Release(hold uint64) {
+	h := &s.holds
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	delete(h.open, hold)
+	if h.ended = append(h.ended, hold); !h.signalled {
+		h.signalled = true
+		h.released <- struct{}{}
+	}
+}
+
+// unreported follows a receive from released, and reports whether ended holds are still waiting for a request.
+func (h *holds) unreported() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.signalled = false
+	return len(h.ended) > 0
+}
+
+// encodeHeader starts a request, which takes the ended holds along.
+func (h *holds) encodeHeader(e *codec.Encoder, header protocol.Header) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	header.Released, h.ended = h.ended, h.ended[:0]
+	header.Encode(e)
+}
+
+// abandon makes later heartbeats end all holds.
+func (h *holds) abandon() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.abandoned = true
+}
+
+// encode appends the arguments of a heartbeat, and reports whether they renew the holds.
+func (h *holds) encode(e *codec.Encoder) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if e.U64(h.newest); h.abandoned {
+		e.U32(0)
+		return false
+	}
+	e.U32(uint32(len(h.open)))
+	for id := range h.open {
+		e.U64(id)
+	}
+	return true
+}

@@ -1,0 +1,137 @@
+// Package session keeps a client connected to the master that leads: it finds it, renews the client's leases, and makes its calls.
+package session
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/route"
+	"github.com/serry-project/serry/store/internal/journal"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/setting"
+)
+
+// Locator finds the address of the master.
+type Locator struct {
+	name     string // without secrets
+	address  string
+	election *journal.Election // nil with a fixed address
+}
+
+// NewLocator takes "host:port" or the URL of an etcd. It does not connect.
+func NewLocator(master, cluster string) (*Locator, error) {
+	l := &Locator{name: redact.URL(master)}
+	if strings.Contains(master, "://") {
+		var err error
+		if l.election, err = journal.NewElection(master, cluster); err != nil {
+			return nil, fmt.Errorf("%w: the master %q is neither host:port nor an etcd: %w", protocol.ErrInvalid, l.name, err)
+		}
+		return l, nil
+	}
+	l.address = setting.WithPort(master)
+	host, port, err := net.SplitHostPort(l.address)
+	if n, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || n == 0 || strings.ContainsAny(host, " /@") {
+		return nil, fmt.Errorf("%w: the master is %q; want host:port or etcd://host:2379", protocol.ErrInvalid, l.name)
+	}
+	if host == "" || host == "0.0.0.0" {
+		l.address = net.JoinHostPort("127.0.0.1", port)
+	}
+	return l, nil
+}
+
+func (l *Locator) find(ctx context.Context) (string, error) {
+	if l.election == nil {
+		return l.address, nil
+	}
+	return l.election.Leader(ctx)
+}
+
+// Listen completes the addresses on which a client listens. Those without a host get the one at which the master's other clients
+// can reach it. It waits for the master until the deadline.
+func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []string, secret string) ([]string, error) {
+	switch {
+	case len(listen) == 0 && setting.Get(knob.SocketIfname) != "":
+		return nil, nil
+	case len(listen) == 0:
+		listen = []string{":0"}
+	case !strings.HasPrefix(listen[0], ":") || strings.HasPrefix(listen[0], "::"):
+		return listen, nil
+	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	var problem error
+	for {
+		host, err := l.localHost(ctx, secret)
+		if err == nil {
+			return append([]string{net.JoinHostPort(host, listen[0][1:])}, listen[1:]...), nil
+		}
+		if problem == nil || ctx.Err() == nil {
+			problem = err
+		}
+		if !pause(ctx, retryTime) {
+			return nil, l.unavailable(ctx, problem)
+		}
+	}
+}
+
+func (l *Locator) localHost(ctx context.Context, secret string) (string, error) {
+	address, err := l.find(ctx)
+	if err != nil {
+		return "", err
+	}
+	local, err := route.To(address)
+	if err != nil || !local.IsLoopback() {
+		return local.String(), err
+	}
+	// A master on this host may have clients on others, if it listens beyond loopback.
+	conn, err := endpoint.Dial(ctx, "tcp", address)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Close()
+	if s, err := endpoint.OpenGuestStream(ctx, conn, protocol.Channel(secret), protocol.StreamCalls, [16]byte{}); err == nil && len(s.Peer.TCP) > 0 {
+		if public, err := route.To(s.Peer.TCP[0]); err == nil {
+			local = public
+		}
+	}
+	return local.String(), nil
+}
+
+func (l *Locator) unavailable(ctx context.Context, problem error) error {
+	switch {
+	case errors.Is(ctx.Err(), context.Canceled):
+		return fmt.Errorf("%w while waiting for the master at %s", ctx.Err(), l.name)
+	case problem == nil:
+		problem = errors.New("it does not answer")
+	case errors.Is(problem, endpoint.ErrAbsent) && l.election == nil:
+		problem = fmt.Errorf("%w; start it with: serry master --listen %s", problem, l.name)
+	}
+	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, l.name, problem)
+}
+
+// Close ends the connection to etcd.
+func (l *Locator) Close() {
+	if l.election != nil {
+		l.election.Close()
+	}
+}
+
+// pause waits, and reports whether ctx has outlasted that.
+func pause(ctx context.Context, d time.Duration) bool {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}

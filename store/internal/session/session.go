@@ -1,0 +1,219 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/rpc"
+)
+
+const (
+	// releaseDelay is how long the end of a read waits for a request that can carry it.
+	releaseDelay = 10 * time.Millisecond
+	goodbyeTime  = 200 * time.Millisecond
+)
+
+// Session is a client's registration with one master process. Its leases and puts end with it. It is safe for concurrent use.
+type Session struct {
+	cfg     *Config
+	address string
+	peer    *endpoint.Peer
+	id      uint64
+	ttl     time.Duration
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+
+	lifeline   *Call        // carries the heartbeats
+	validUntil atomic.Int64 // host.Nanotime
+	holds      holds
+	calls      callPool
+
+	mu      sync.RWMutex
+	targets map[uint32]*mover.Target // nil after close
+}
+
+func newSession(cfg *Config, address string, peer *endpoint.Peer) *Session {
+	s := &Session{cfg: cfg, address: address, peer: peer, targets: map[uint32]*mover.Target{}}
+	s.ctx, s.cancel = context.WithCancelCause(context.Background())
+	s.holds.init()
+	return s
+}
+
+func (s *Session) hello(ctx context.Context) (err error) {
+	deadline, _ := ctx.Deadline()
+	if s.lifeline, err = s.NewCall(ctx, deadline); err != nil {
+		return err
+	}
+	sent := host.Nanotime()
+	a, err := s.lifeline.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
+	s.id, s.ttl = a.Session, a.TTL
+	s.validUntil.Store(sent + int64(s.ttl))
+	return err
+}
+
+// run sends heartbeats until the session or ctx ends, and then closes the session.
+func (s *Session) run(ctx context.Context) (err error) {
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	defer func() {
+		s.close(err)
+		err = context.Cause(s.ctx)
+	}()
+	watcher.Go(func() {
+		defer bug.Caught()
+		s.watch(ctx)
+	})
+	ticker := time.NewTicker(min(s.ttl/10, time.Second))
+	defer ticker.Stop()
+	for err == nil {
+		select {
+		case <-ticker.C:
+		case <-s.holds.released:
+			if pause(s.ctx, releaseDelay); !s.holds.unreported() {
+				continue
+			}
+		case <-s.ctx.Done():
+			return nil
+		case <-ctx.Done():
+			s.validUntil.Store(0)
+			s.holds.abandon()
+			_ = s.heartbeat()
+			return errClosed
+		}
+		err = s.heartbeat()
+	}
+	return err
+}
+
+func (s *Session) heartbeat() error {
+	sent := host.Nanotime()
+	// A master that was stopped keeps its sessions, so it is given more time than it gives.
+	s.lifeline.start(context.Background(), time.Now().Add(3*s.ttl))
+	open := s.holds.encode(&s.lifeline.Out)
+	err := s.lifeline.Do(protocol.Heartbeat)
+	if err == nil && open {
+		s.validUntil.Store(sent + int64(s.ttl))
+	}
+	return err
+}
+
+// watch ends the session when its master has exited or another one leads, and shortly after ctx.
+func (s *Session) watch(ctx context.Context) {
+	var tick <-chan time.Time
+	if s.cfg.Locator.election != nil {
+		ticker := time.NewTicker(leaderPeriod)
+		defer ticker.Stop()
+		tick = ticker.C
+	}
+	for s.ctx.Err() == nil {
+		select {
+		case <-s.ctx.Done():
+		case <-s.peer.Done():
+			s.end(s.peer.Err())
+		case <-ctx.Done():
+			pause(s.ctx, goodbyeTime)
+			s.end(errClosed)
+		case <-tick:
+			if silence := time.Duration(host.Nanotime()-s.validUntil.Load()) + s.ttl; silence > min(s.ttl/5, 2*time.Second) {
+				s.checkLeader(ctx)
+			}
+		}
+	}
+}
+
+func (s *Session) checkLeader(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, leaderPeriod)
+	defer cancel()
+	if address, err := s.cfg.Locator.find(ctx); err == nil && address != s.address {
+		s.end(fmt.Errorf("the master at %s leads now", address))
+	}
+}
+
+// end makes the session's calls fail.
+func (s *Session) end(why error) {
+	s.cancel(why)
+	s.calls.close()
+}
+
+func (s *Session) close(why error) {
+	s.end(why)
+	_ = s.peer.Close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, t := range s.targets {
+		t.Close()
+	}
+	s.targets = nil
+}
+
+// Context ends with the session.
+func (s *Session) Context() context.Context { return s.ctx }
+
+// TTL is the silence after which the master gives a client up.
+func (s *Session) TTL() time.Duration { return s.ttl }
+
+// Valid reports whether the master is certain to have kept the session's leases until now.
+func (s *Session) Valid() bool { return host.Nanotime() < s.validUntil.Load() }
+
+// Open opens one more connection to the master.
+func (s *Session) Open(ctx context.Context, kind endpoint.Kind) (*rpc.Conn, error) {
+	stream, err := s.peer.OpenStream(ctx, kind)
+	if err != nil {
+		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
+	}
+	conn := rpc.NewConn(stream.Conn)
+	if err := protocol.CheckVersion(stream); err != nil {
+		_ = conn.Close()
+		return nil, err
+	}
+	return conn, nil
+}
+
+// Target returns the segment with a number from a Location.
+func (s *Session) Target(ctx context.Context, deadline time.Time, number uint32) (*mover.Target, error) {
+	s.mu.RLock()
+	t := s.targets[number]
+	s.mu.RUnlock()
+	if t != nil {
+		return t, nil
+	}
+	a, err := s.Query(ctx, deadline, protocol.Describe, protocol.Query{Segment: number})
+	if err != nil {
+		return nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.targets == nil {
+		return nil, fmt.Errorf("%w: %w", protocol.ErrUnavailable, protocol.ErrExpired)
+	}
+	if t = s.targets[number]; t == nil {
+		if t, err = s.cfg.Home.NewTarget(number, a.Segment); err == nil {
+			s.targets[number] = t
+		}
+	}
+	return t, err
+}
+
+// Query makes a call that has a protocol.Query.
+func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
+	call, err := s.NewCall(ctx, deadline)
+	if err != nil {
+		return protocol.Answer{}, err
+	}
+	defer call.Close()
+	return call.query(method, &q)
+}
+
+// Repeatable reports whether a call has failed for want of a master, and has changed nothing.
+func Repeatable(err error) bool {
+	return errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrUncertain)
+}

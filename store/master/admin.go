@@ -1,0 +1,77 @@
+package master
+
+import (
+	"context"
+	"iter"
+
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Status describes the pool. It does not wait.
+func (m *Master) Status() info.Pool {
+	if l := m.leader.Load(); l != nil {
+		return l.overview()
+	}
+	return info.Pool{Address: m.Addr(), Role: "standby"}
+}
+
+// query answers as it would a client of the tenant. The errors are those of package store.
+func (m *Master) query(ctx context.Context, tenant string, method protocol.Method, q protocol.Query) (protocol.Answer, error) {
+	l, err := m.leading()
+	if err != nil {
+		return protocol.Answer{}, err
+	}
+	return l.query(ctx, tenant, method, &q)
+}
+
+// Stat describes an object and its copies. Like the calls below, it returns the errors of package store: store.ErrNotFound, and
+// store.ErrUnavailable from a standby.
+func (m *Master) Stat(ctx context.Context, tenant, key string) (info.Object, error) {
+	a, err := m.query(ctx, tenant, protocol.Stat, protocol.Query{Key: key})
+	if err != nil {
+		return info.Object{}, err
+	}
+	return a.Objects[0], nil
+}
+
+// List yields the objects of a tenant whose keys contain a match of a regular expression, as store.Client.List does.
+func (m *Master) List(ctx context.Context, tenant, pattern string) iter.Seq2[info.Object, error] {
+	return protocol.Pages(pattern, func(q protocol.Query) (protocol.Answer, error) { return m.query(ctx, tenant, protocol.List, q) })
+}
+
+// RemoveMatching removes those objects, and returns their number. keepLeased is store.RemoveOptions.KeepLeased.
+func (m *Master) RemoveMatching(ctx context.Context, tenant, pattern string, keepLeased bool) (int, error) {
+	a, err := m.query(ctx, tenant, protocol.RemoveMatching, protocol.Query{Pattern: pattern, KeepLeased: keepLeased})
+	return a.Count, err
+}
+
+// Drain does what store.Segment.Drain does, for the segments with the given names or IDs. If targets are named, only they take the
+// objects. It lasts until ctx ends at most; Status shows its progress.
+func (m *Master) Drain(ctx context.Context, segments, targets []string) error {
+	_, err := m.query(ctx, "", protocol.Drain, protocol.Query{Drop: segments, Add: targets})
+	return err
+}
+
+// SetQuota stores a limit on the memory of a tenant's objects, replicas included. 0 removes it. A tenant that is above its quota loses
+// objects at its next put.
+func (m *Master) SetQuota(ctx context.Context, tenant string, bytes int64) error {
+	l, err := m.leading()
+	if err == nil {
+		err = checkQuota(tenant, bytes)
+	}
+	if err != nil {
+		return err
+	}
+	return l.setQuota(ctx, tenant, bytes)
+}
+
+// Forget gives up the segments with this name or ID that are away. The master stops recording removals for them, and if one
+// returns, it is emptied.
+func (m *Master) Forget(ctx context.Context, segment string) error {
+	l, err := m.leading()
+	if err != nil {
+		return err
+	}
+	return l.forget(ctx, segment)
+}

@@ -1,0 +1,333 @@
+package master
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/rpc"
+	"github.com/serry-project/serry/store/internal/setting"
+)
+
+const (
+	// pollTime is how long a connection polls for the next request while they come back to back.
+	pollTime = 100 * time.Microsecond
+	// settleTime is how long a change may take at least, even if its caller's deadline is nearer.
+	settleTime = 400 * time.Millisecond
+)
+
+var errMalformed = fmt.Errorf("%w: malformed request", protocol.ErrInvalid)
+
+// connection answers the calls on one connection of a client. Its buffers are reused from call to call.
+type connection struct {
+	leader   *leader
+	opened   *catalog.Client // the session that ends with this connection
+	header   protocol.Header
+	deadline time.Time
+	in       codec.Decoder
+	out      codec.Encoder
+
+	put     catalog.Put // its keys are those of every request
+	groups  [][]byte
+	endings []catalog.Ending
+	numbers []uint64
+}
+
+func (l *leader) serveCalls(s *endpoint.Stream) {
+	conn := rpc.NewConn(s.Conn)
+	defer conn.Close()
+	if protocol.CheckVersion(s) != nil {
+		return // the client reports it
+	}
+	x := &connection{leader: l}
+	defer x.close()
+	for busy := false; ; {
+		idleSince := host.Nanotime()
+		if busy {
+			conn.Poll(pollTime)
+		}
+		method, body, err := conn.ReadFrame()
+		if err != nil {
+			return
+		}
+		busy = host.Nanotime()-idleSince < int64(2*pollTime)
+		status := x.answer(protocol.Method(method), body)
+		// A master whose lease has ended says nothing, because another may have changed what it has just read.
+		if !l.journal.Valid() || conn.WriteFrame(uint8(status), x.out) != nil {
+			return
+		}
+	}
+}
+
+func (x *connection) close() {
+	if x.opened != nil {
+		_ = x.leader.with(func(c *catalog.Catalog) { c.Clients.Close(x.opened) })
+	}
+}
+
+func (x *connection) answer(method protocol.Method, body []byte) protocol.Status {
+	x.in = codec.Decoder{Rest: body}
+	x.header.Decode(&x.in)
+	x.deadline = time.Now().Add(x.header.Timeout)
+	rpc.Start(&x.out)
+	var err error
+	switch method {
+	case protocol.Heartbeat:
+		err = x.heartbeat()
+	case protocol.Exist, protocol.Lookup, protocol.Remove:
+		err = x.keyed(method)
+	case protocol.Begin:
+		err = x.begin()
+	case protocol.Refresh:
+		err = x.refresh()
+	case protocol.Commit:
+		err = x.commit()
+	default:
+		err = x.query(method)
+	}
+	if err != nil {
+		rpc.Start(&x.out)
+		x.out = append(x.out, err.Error()...)
+	}
+	return protocol.StatusOf(err)
+}
+
+// turn gives fn a turn with the catalog and the request's session, after the recovery.
+func (x *connection) turn(fn func(c *catalog.Catalog, cl *catalog.Client)) error {
+	if !x.in.Complete() {
+		return errMalformed
+	}
+	expired := protocol.ErrExpired
+	err := x.leader.whenReady(x.leader.ctx, x.deadline, func(c *catalog.Catalog) {
+		if cl := c.Clients.Resume(&x.header); cl != nil {
+			expired = nil
+			fn(c, cl)
+		}
+	})
+	return cmp.Or(err, expired)
+}
+
+func (x *connection) heartbeat() error {
+	newest := x.in.U64()
+	if x.numbers = protocol.DecodeNumbers(&x.in, x.numbers[:0]); !x.in.Complete() {
+		return errMalformed
+	}
+	slices.Sort(x.numbers)
+	expired := protocol.ErrExpired
+	err := x.leader.with(func(c *catalog.Catalog) {
+		if cl := c.Clients.Resume(&x.header); cl != nil {
+			c.Clients.Heartbeat(cl, newest, x.numbers)
+			expired = nil
+		}
+	})
+	return cmp.Or(err, expired)
+}
+
+// decodeKeys reads a list of keys, each with a size and a group if they are those of a put.
+func (x *connection) decodeKeys(put bool) {
+	n := protocol.Count(&x.in, 5)
+	x.put.Keys, x.groups, x.in.Bad = x.put.Keys[:0], x.groups[:0], x.in.Bad || n > protocol.MaxBatch
+	for ; n > 0 && !x.in.Bad; n-- {
+		k := catalog.Key{Bytes: x.in.Bytes()}
+		if put {
+			k.Size = x.in.U64()
+			x.groups = append(x.groups, x.in.Bytes())
+		}
+		x.in.Bad = x.in.Bad || len(k.Bytes) == 0 || len(k.Bytes) > protocol.MaxKey || put && (k.Size == 0 || k.Size > protocol.MaxObject)
+		x.put.Keys = append(x.put.Keys, k)
+	}
+}
+
+func (x *connection) hashKeys(cl *catalog.Client) []catalog.Key {
+	_, tenant := cl.Tenant()
+	for i := range x.put.Keys {
+		k := &x.put.Keys[i]
+		if k.Hash = ledger.KeyHash(tenant, k.Bytes); len(x.groups) > 0 && len(x.groups[i]) > 0 {
+			k.Group = ledger.KeyHash(tenant, x.groups[i]) | 1
+		}
+	}
+	return x.put.Keys
+}
+
+func (x *connection) keyed(method protocol.Method) error {
+	var hold, round uint64
+	var flag bool
+	if method == protocol.Lookup {
+		hold = x.in.U64()
+	} else {
+		flag = x.in.Bool()
+	}
+	x.decodeKeys(false)
+	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
+		switch keys := x.hashKeys(cl); method {
+		case protocol.Exist:
+			round = c.Exist(cl, keys, flag, &x.out)
+		case protocol.Lookup:
+			round = c.Lookup(cl, hold, keys, &x.out)
+		default:
+			round = c.Remove(cl, keys, flag, &x.out)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	return x.await(round, method == protocol.Remove)
+}
+
+// await waits for a round. changed says that the request has changed something, so that an error leaves its outcome open.
+func (x *connection) await(round uint64, changed bool) error {
+	if round == 0 {
+		return nil
+	}
+	err := x.leader.awaitRound(x.leader.ctx, later(x.deadline, time.Now().Add(settleTime)), round)
+	if err != nil && changed {
+		return fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
+	}
+	return err
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}
+
+func (x *connection) begin() error {
+	p := &x.put
+	p.Hold, p.Urgency, p.Last = x.in.U64(), catalog.Demand, false
+	spaceWait := time.Duration(x.in.U64())
+	p.Options.Decode(&x.in)
+	x.decodeKeys(true)
+	wait, round := catalog.Evicting, uint64(0)
+	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
+		if x.hashKeys(cl); !x.leader.starving {
+			wait, round = c.Begin(cl, p, &x.out)
+		}
+		if wait != catalog.NoWait {
+			c.CountWait()
+		}
+	})
+	if err == nil && wait != catalog.NoWait {
+		limit := time.Until(x.deadline)
+		if spaceWait > 0 {
+			limit = min(limit, spaceWait)
+		}
+		round, err = x.awaitSpace(limit)
+	}
+	if err != nil {
+		return err
+	}
+	return x.await(round, false)
+}
+
+func (x *connection) refresh() error {
+	hold, position, found := x.in.U64(), x.in.U32(), false
+	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) { found = c.Refresh(cl, hold, position, &x.out) })
+	if err == nil && !found {
+		return fmt.Errorf("%w: that of the put has left the pool", protocol.ErrNoSegment)
+	}
+	return err
+}
+
+func (x *connection) decodeEndings() {
+	n := protocol.Count(&x.in, 9)
+	if x.in.Bad = x.in.Bad || n > protocol.MaxBatch; x.in.Bad {
+		n = 0
+	}
+	x.endings = slices.Grow(x.endings[:0], n)[:n]
+	for i := range x.endings {
+		e := &x.endings[i]
+		e.Position, e.Action, e.Checksums = x.in.U32(), protocol.Action(x.in.U8()), e.Checksums[:0]
+		for range protocol.Count(&x.in, 4) {
+			e.Checksums = append(e.Checksums, x.in.U32())
+		}
+		x.in.Bad = x.in.Bad || e.Action > protocol.Abandon
+	}
+}
+
+func (x *connection) commit() error {
+	hold, round, pinned := x.in.U64(), uint64(0), false
+	x.decodeEndings()
+	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
+		for i := range x.endings {
+			round = max(round, c.Commit(cl, hold, &x.endings[i]))
+			pinned = pinned || len(x.endings[i].Marks) > 0
+		}
+	})
+	if err = cmp.Or(err, x.await(round, true)); err != nil {
+		return err
+	}
+	if pinned {
+		x.awaitOwners()
+	}
+	for i := range x.endings {
+		x.out.U8(uint8(x.endings[i].Status))
+	}
+	return nil
+}
+
+// awaitOwners waits until the owners of hard-pinned objects have recorded them. A put for which that is not certain fails.
+func (x *connection) awaitOwners() {
+	var pinned []*catalog.Ending
+	for i := range x.endings {
+		if e := &x.endings[i]; len(e.Marks) > 0 {
+			e.Status, pinned = protocol.Uncertain, append(pinned, e)
+		}
+	}
+	_, _ = x.leader.until(x.leader.ctx, later(x.deadline, time.Now().Add(settleTime)), func(*catalog.Catalog) bool {
+		pinned = slices.DeleteFunc(pinned, func(e *catalog.Ending) bool {
+			for _, m := range e.Marks {
+				if reached, final := m.Reached(); !reached {
+					return final
+				}
+			}
+			e.Status = protocol.OK
+			return true
+		})
+		return len(pinned) == 0
+	})
+}
+
+func (x *connection) query(method protocol.Method) error {
+	var q protocol.Query
+	var a protocol.Answer
+	if protocol.DecodeValue(&x.in, &q); !x.in.Complete() {
+		return errMalformed
+	}
+	l, tenant, problem := x.leader, "", protocol.ErrExpired
+	err := l.with(func(c *catalog.Catalog) {
+		if method == protocol.Hello {
+			a, problem = x.hello(c, &q)
+		} else if cl := c.Clients.Resume(&x.header); cl != nil {
+			name, _ := cl.Tenant()
+			tenant, problem = string(name), nil
+		}
+	})
+	if err = cmp.Or(err, problem); err == nil && method != protocol.Hello {
+		ctx, cancel := context.WithDeadline(l.ctx, x.deadline)
+		defer cancel()
+		a, err = l.query(ctx, tenant, method, &q)
+	}
+	protocol.EncodeValue(&x.out, &a)
+	return err
+}
+
+func (x *connection) hello(c *catalog.Catalog, q *protocol.Query) (a protocol.Answer, err error) {
+	if err := errors.Join(setting.CheckName("tenant", q.Tenant), setting.CheckName("name", q.Name)); err != nil || x.opened != nil {
+		return a, cmp.Or(err, errMalformed)
+	}
+	if x.opened, err = c.Clients.Open(q.Tenant, q.Name); err != nil {
+		return a, err
+	}
+	return protocol.Answer{Session: x.opened.ID(), TTL: x.leader.cfg.ClientTTL}, nil
+}

@@ -1,0 +1,267 @@
+package master
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/journal"
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+const (
+	idleTick = 100 * time.Millisecond
+	busyTick = 2 * time.Millisecond
+	// maxStep is the most that the catalog's time advances at once, so that a master that was stopped expires nobody.
+	maxStep = 3 * idleTick
+	// confirmTime is how long a round waits for an owner before it leaves tombstones instead.
+	confirmTime = 250 * time.Millisecond
+)
+
+var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
+
+// leader runs a catalog for as long as a master leads: it gives it time, connections and a journal.
+type leader struct {
+	cfg     *Config
+	journal journal.Journal
+	channel *endpoint.Channel
+	address string
+	ctx     context.Context
+	cancel  context.CancelFunc
+	running sync.WaitGroup
+	due     chan struct{} // a round is
+	turn    chan struct{} // held by the put for which space is being freed
+
+	mu       sync.Mutex
+	catalog  *catalog.Catalog // nil after close
+	now      time.Duration
+	read     int64         // host.Nanotime of now
+	changed  chan struct{} // closed by broadcast; nil while nobody waits
+	starving bool          // other puts must not take the space that is being freed
+	problem  error         // of the journal
+}
+
+func newLeader(ctx context.Context, cfg *Config, e *endpoint.Endpoint, j journal.Journal) (*leader, error) {
+	records, err := j.Load(ctx)
+	if err != nil {
+		return nil, err
+	}
+	state, err := ledger.Load(records)
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the pool's state in %s: %w", cfg.place(), err)
+	}
+	for tenant, bytes := range cfg.Quotas {
+		state.SetQuota(tenant, bytes)
+	}
+	if err := j.Apply(ctx, state.Changes()); err != nil {
+		return nil, err
+	}
+	l := &leader{
+		cfg: cfg, journal: j, address: e.Address().TCP[0], due: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		catalog: catalog.New(cfg.policy(), state, rand.Uint64()), read: host.Nanotime(),
+	}
+	l.ctx, l.cancel = context.WithCancel(context.Background())
+	channel := protocol.Channel(cfg.Secret)
+	channel.Name, channel.TLS = "the store's master", cfg.TLS
+	channel.Streams = map[endpoint.Kind]func(*endpoint.Stream){protocol.StreamCalls: l.serveCalls, protocol.StreamOwner: l.serveOwner}
+	if l.channel, err = e.OpenChannel(channel); err != nil {
+		l.cancel()
+		l.catalog.Close()
+		return nil, err
+	}
+	for _, loop := range []func(){l.tick, l.settle} {
+		l.running.Go(func() {
+			defer bug.Caught()
+			loop()
+		})
+	}
+	return l, nil
+}
+
+func (l *leader) close() error {
+	l.cancel()
+	_ = l.channel.Close()
+	l.running.Wait()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.catalog.Close()
+	l.catalog = nil
+	return l.journal.Close()
+}
+
+// with gives fn a turn with the catalog, and then sends the commands that it has made. fn is not called once the leader has stopped.
+func (l *leader) with(fn func(c *catalog.Catalog)) error {
+	var buffer [4]catalog.Sink
+	sinks, err := l.locked(fn, buffer[:0])
+	for _, s := range sinks {
+		s.Flush()
+	}
+	return err
+}
+
+func (l *leader) locked(fn func(c *catalog.Catalog), sinks []catalog.Sink) ([]catalog.Sink, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	c := l.catalog
+	if l.ctx.Err() != nil || !l.journal.Valid() {
+		return nil, errStopped
+	}
+	read := host.Nanotime()
+	l.now, l.read = l.now+min(max(time.Duration(read-l.read), 1), maxStep), read
+	c.Advance(l.now)
+	if fn(c); c.Rounds.Due() {
+		select {
+		case l.due <- struct{}{}:
+		default:
+		}
+	}
+	return c.Flush(sinks), nil
+}
+
+// broadcast wakes all who wait in until. It is called within a turn.
+func (l *leader) broadcast() {
+	if l.changed != nil {
+		close(l.changed)
+		l.changed = nil
+	}
+}
+
+// until gives done a turn now and after every change, until it returns true. It reports whether that happened before the deadline.
+func (l *leader) until(ctx context.Context, deadline time.Time, done func(c *catalog.Catalog) bool) (bool, error) {
+	var timer *time.Timer
+	for {
+		var changed chan struct{}
+		err := l.with(func(c *catalog.Catalog) {
+			if !done(c) {
+				if l.changed == nil {
+					l.changed = make(chan struct{})
+				}
+				changed = l.changed
+			}
+		})
+		if err != nil || changed == nil {
+			return err == nil, err
+		}
+		if timer == nil {
+			timer = time.NewTimer(time.Until(deadline))
+		}
+		select {
+		case <-changed:
+		case <-timer.C:
+			return false, nil
+		case <-ctx.Done():
+			return false, nil
+		case <-l.ctx.Done():
+		}
+	}
+}
+
+// whenReady is with, after the recovery.
+func (l *leader) whenReady(ctx context.Context, deadline time.Time, fn func(c *catalog.Catalog)) error {
+	ready, err := l.until(ctx, deadline, func(c *catalog.Catalog) bool {
+		if c.Owners.Recovering() {
+			return false
+		}
+		fn(c)
+		return true
+	})
+	if err == nil && !ready {
+		return fmt.Errorf("%w: it has just started, and is waiting for the owners' reports", protocol.ErrUnavailable)
+	}
+	return err
+}
+
+// awaitRound waits until a round is final, or not at all for 0.
+func (l *leader) awaitRound(ctx context.Context, deadline time.Time, round uint64) error {
+	if round == 0 {
+		return nil
+	}
+	var problem error
+	settled, err := l.until(ctx, deadline, func(c *catalog.Catalog) bool {
+		problem = l.problem
+		return c.Rounds.Settled() >= round
+	})
+	switch {
+	case err != nil || settled:
+		return err
+	case problem != nil:
+		return fmt.Errorf("%w: %w", protocol.ErrUnavailable, problem)
+	}
+	return fmt.Errorf("%w: it has not recorded the change in time", protocol.ErrUnavailable)
+}
+
+func (l *leader) tick() {
+	p := prober{leader: l}
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for {
+		select {
+		case <-timer.C:
+		case <-l.ctx.Done():
+			return
+		}
+		period := idleTick
+		_ = l.with(func(c *catalog.Catalog) {
+			if c.Tick() || l.changed != nil {
+				period = busyTick
+			}
+			p.watch(c.Owners.Away())
+			l.broadcast()
+		})
+		timer.Reset(period)
+	}
+}
+
+// settle runs the catalog's rounds.
+func (l *leader) settle() {
+	confirmed := func(c *catalog.Catalog) bool { return c.Rounds.Confirmed() }
+	for {
+		select {
+		case <-l.due:
+		case <-l.ctx.Done():
+			return
+		}
+		due := false
+		_ = l.with(func(c *catalog.Catalog) {
+			if due = c.Rounds.Due(); due {
+				c.Rounds.Begin()
+			}
+		})
+		if !due {
+			continue
+		}
+		deadline := time.Now().Add(confirmTime)
+		_, _ = l.until(l.ctx, deadline, confirmed)
+		_ = l.with(func(c *catalog.Catalog) { c.Rounds.ReleaseDoomed() })
+		_, _ = l.until(l.ctx, deadline, confirmed)
+		var changes []journal.Change
+		err := l.with(func(c *catalog.Catalog) { changes = c.Rounds.Changes() })
+		if err != nil {
+			return
+		}
+		if len(changes) > 0 {
+			err = l.journal.Apply(l.ctx, changes)
+		}
+		_ = l.with(func(c *catalog.Catalog) {
+			if err != nil && l.problem == nil {
+				l.cfg.Log.Error("the store's master cannot write its state; removals and mounts wait for it", "reason", err)
+			}
+			c.Rounds.End(changes, err)
+			l.problem = err
+			l.broadcast()
+		})
+		if err != nil {
+			select {
+			case <-time.After(idleTick):
+			case <-l.ctx.Done():
+			}
+		}
+	}
+}

@@ -1,0 +1,123 @@
+package master
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/rpc"
+)
+
+type ownerSink struct {
+	*rpc.Outbox
+	conn *rpc.Conn
+}
+
+func (s ownerSink) Close() { _ = s.conn.Close() }
+
+// serveOwner passes the reports of an owner to the catalog.
+func (l *leader) serveOwner(s *endpoint.Stream) {
+	conn := rpc.NewConn(s.Conn)
+	defer conn.Close()
+	var w *catalog.Owner
+	host := s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname)
+	if protocol.CheckVersion(s) != nil || l.with(func(c *catalog.Catalog) {
+		w = c.Owners.Attach(ownerSink{rpc.NewOutbox(conn), conn}, s.Peer.Encode(), host, s.Peer.Hostname)
+	}) != nil {
+		return
+	}
+	var m protocol.Message
+	var problem error
+	for problem == nil {
+		_, body, err := conn.ReadFrame()
+		if err != nil {
+			break
+		}
+		d := codec.Decoder{Rest: body}
+		if l.with(func(c *catalog.Catalog) {
+			for len(d.Rest) > 0 && problem == nil {
+				if m.Decode(&d); d.Bad {
+					problem = rpc.ErrFrame
+				} else {
+					problem = c.Owners.Handle(w, &m)
+				}
+			}
+			l.broadcast()
+		}) != nil {
+			return
+		}
+	}
+	if problem != nil {
+		l.cfg.Log.Warn("disconnecting an owner of segments", "owner", s.Peer.Name, "reason", problem)
+	}
+	_ = l.with(func(c *catalog.Catalog) {
+		c.Owners.Detach(w)
+		l.broadcast()
+	})
+}
+
+// prober seeks proof that the owners of segments that are away have exited.
+type prober struct {
+	leader *leader
+	probes map[string]context.CancelFunc // by the owner's address
+}
+
+func (p *prober) watch(away []*ledger.Segment) {
+	if len(away) == 0 && len(p.probes) == 0 {
+		return
+	}
+	wanted := map[string]context.CancelFunc{}
+	for _, s := range away {
+		address := string(s.Owner)
+		if wanted[address] == nil && p.probes[address] == nil {
+			wanted[address] = p.start(s.Owner)
+		} else if wanted[address] == nil {
+			wanted[address] = p.probes[address]
+		}
+	}
+	for address, cancel := range p.probes {
+		if wanted[address] == nil {
+			cancel()
+		}
+	}
+	p.probes = wanted
+}
+
+func (p *prober) start(owner []byte) context.CancelFunc {
+	l := p.leader
+	ctx, cancel := context.WithCancel(l.ctx)
+	address, err := endpoint.ParseAddress(owner)
+	if err != nil || !l.canReach(address) {
+		return cancel
+	}
+	l.running.Go(func() {
+		defer bug.Caught()
+		peer := l.channel.Peer(address)
+		defer peer.Close()
+		select {
+		case <-ctx.Done():
+		case <-peer.Done():
+			_ = l.with(func(c *catalog.Catalog) {
+				c.Owners.Dead(owner)
+				l.broadcast()
+			})
+		}
+	})
+	return cancel
+}
+
+// canReach is false for an owner that listens only on the loopback of another host, whose absence here proves nothing.
+func (l *leader) canReach(a endpoint.Address) bool {
+	return a.Network == l.channel.Address().Network || slices.ContainsFunc(a.TCP, func(address string) bool {
+		at, err := netip.ParseAddrPort(address)
+		return err == nil && !at.Addr().IsLoopback()
+	})
+}

@@ -1,0 +1,141 @@
+package master
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"time"
+
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// queryTime limits a query whose context has no deadline.
+const queryTime = time.Hour
+
+func deadlineOf(ctx context.Context) time.Time {
+	if at, ok := ctx.Deadline(); ok {
+		return at
+	}
+	return time.Now().Add(queryTime)
+}
+
+func (l *leader) overview() info.Pool {
+	p := info.Pool{Role: "standby"}
+	_ = l.with(func(c *catalog.Catalog) { p = c.Overview() })
+	p.Address = l.address
+	return p
+}
+
+// query answers the calls that have a protocol.Query, for a client or an administrator.
+func (l *leader) query(ctx context.Context, tenant string, method protocol.Method, q *protocol.Query) (a protocol.Answer, err error) {
+	tenant = cmp.Or(tenant, protocol.DefaultTenant)
+	deadline := deadlineOf(ctx)
+	var problem error
+	switch method {
+	case protocol.Overview:
+		a.Pool = l.overview()
+	case protocol.Describe:
+		err = l.with(func(c *catalog.Catalog) { a.Segment, problem = c.Owners.Describe(q.Segment) })
+	case protocol.Suspect:
+		err = l.with(func(c *catalog.Catalog) { c.Suspect(q.Segment, q.Piece) })
+	case protocol.Stat:
+		a.Objects, err = l.stat(ctx, tenant, q.Key)
+	case protocol.List, protocol.RemoveMatching:
+		var pattern *regexp.Regexp
+		if pattern, err = compile(q.Pattern); err == nil && method == protocol.List {
+			err = l.whenReady(ctx, deadline, func(c *catalog.Catalog) { a.Objects, a.Cursor = c.List(tenant, pattern, q.Cursor) })
+		} else if err == nil {
+			a.Count, err = l.wipe(ctx, tenant, pattern, q.KeepLeased)
+		}
+	case protocol.Replicate:
+		err = l.steps(ctx, func(c *catalog.Catalog) (bool, error) { return c.Replicate(tenant, []byte(q.Key), q.Add, q.Drop) })
+	case protocol.Drain:
+		err = l.drain(ctx, q.Drop, q.Add)
+	default:
+		err = errMalformed
+	}
+	return a, cmp.Or(err, problem)
+}
+
+func compile(pattern string) (*regexp.Regexp, error) {
+	if len(pattern) > protocol.MaxPattern {
+		return nil, fmt.Errorf("%w: the pattern has %d bytes; want at most %d", protocol.ErrInvalid, len(pattern), protocol.MaxPattern)
+	}
+	re, err := regexp.Compile(pattern)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
+	}
+	return re, nil
+}
+
+func (l *leader) stat(ctx context.Context, tenant, key string) ([]info.Object, error) {
+	var x info.Object
+	var round uint64
+	var found bool
+	err := l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { x, round, found = c.Stat(tenant, []byte(key)) })
+	if err == nil && !found {
+		err = protocol.ErrNotFound
+	}
+	return []info.Object{x}, cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round))
+}
+
+func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp, keepLeased bool) (int, error) {
+	var w *catalog.Wipe
+	if err := l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { w = c.NewWipe(tenant, pattern, keepLeased) }); err != nil {
+		return 0, err
+	}
+	defer func() { _ = l.with(func(*catalog.Catalog) { w.End() }) }()
+	for done := false; !done; {
+		var round uint64
+		err := l.with(func(*catalog.Catalog) { round, done = w.Step() })
+		if err = cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round)); err != nil {
+			return w.Removed, fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
+		}
+	}
+	return w.Removed, nil
+}
+
+// steps repeats a step after every change of the catalog, until it is done.
+func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bool, err error)) (problem error) {
+	done, err := l.until(ctx, deadlineOf(ctx), func(c *catalog.Catalog) (done bool) {
+		if !c.Owners.Recovering() {
+			done, problem = step(c)
+		}
+		return done
+	})
+	if err == nil && !done {
+		return fmt.Errorf("%w: the copies were not finished in time", protocol.ErrUnavailable)
+	}
+	return cmp.Or(err, problem)
+}
+
+func (l *leader) drain(ctx context.Context, segments, targets []string) error {
+	var d *catalog.Drain
+	err := l.steps(ctx, func(c *catalog.Catalog) (done bool, err error) {
+		if d == nil {
+			if d, err = c.NewDrain(segments, targets); err != nil {
+				return true, err
+			}
+		}
+		return d.Step()
+	})
+	if err != nil && d != nil {
+		_ = l.with(func(*catalog.Catalog) { d.Cancel() })
+	}
+	return err
+}
+
+func (l *leader) setQuota(ctx context.Context, tenant string, bytes int64) error {
+	var round uint64
+	err := l.with(func(c *catalog.Catalog) { round = c.SetQuota(tenant, bytes) })
+	return cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round))
+}
+
+func (l *leader) forget(ctx context.Context, segment string) (problem error) {
+	var round uint64
+	err := l.with(func(c *catalog.Catalog) { round, problem = c.Owners.Forget(segment) })
+	return cmp.Or(err, problem, l.awaitRound(ctx, deadlineOf(ctx), round))
+}

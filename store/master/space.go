@@ -1,0 +1,61 @@
+package master
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/serry-project/serry/store/internal/catalog"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// A put that has waited for so long, or for a third and two thirds of its time, evicts more.
+const (
+	forceAfter     = time.Second
+	desperateAfter = 5 * time.Second
+	stuckPause     = 10 * time.Millisecond
+)
+
+// awaitSpace repeats the connection's Begin until it has its results. The puts that wait take turns, and while space is being freed for
+// one, no other begins. So small puts cannot starve a large one.
+func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
+	l, p, start := x.leader, &x.put, time.Now()
+	deadline, wait := start.Add(limit), catalog.Stuck
+	attempt := func(c *catalog.Catalog) {
+		if waited := time.Since(start); waited > min(desperateAfter, limit/3*2) {
+			p.Urgency = catalog.Desperate
+		} else if waited > min(forceAfter, limit/3) {
+			p.Urgency = catalog.Force
+		}
+		if cl := c.Clients.Resume(&x.header); cl != nil {
+			wait, round = c.Begin(cl, p, &x.out)
+		} else {
+			wait, err = catalog.NoWait, protocol.ErrExpired
+		}
+	}
+	timer := time.NewTimer(limit)
+	defer timer.Stop()
+	for time.Now().Before(deadline) && l.ctx.Err() == nil {
+		select {
+		case l.turn <- struct{}{}:
+		case <-timer.C:
+			continue
+		case <-l.ctx.Done():
+			continue
+		}
+		_, stopped := l.until(l.ctx, deadline, func(c *catalog.Catalog) bool {
+			attempt(c)
+			l.starving = wait == catalog.Evicting
+			return !l.starving
+		})
+		if wait == catalog.Evicting {
+			_ = l.with(func(*catalog.Catalog) { l.starving = false })
+		}
+		if <-l.turn; stopped != nil || wait == catalog.NoWait {
+			return round, cmp.Or(stopped, err)
+		}
+		time.Sleep(min(stuckPause, time.Until(deadline)))
+	}
+	p.Last = true
+	stopped := l.with(attempt)
+	return round, cmp.Or(stopped, err)
+}

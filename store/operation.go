@@ -1,0 +1,247 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/session"
+)
+
+const (
+	// A chunk of data that does not move for firstPatience is tried elsewhere. Each attempt waits twice as long.
+	firstPatience = time.Second
+	// After so many attempts, an item whose owner cannot be reached fails before its deadline.
+	unreachableAttempts = 10
+)
+
+// operation is the state of one call. It is reused, so that calls allocate nothing.
+type operation struct {
+	client   *Client
+	ctx      context.Context
+	items    []Item
+	single   [1]Item
+	buffers  [][]byte // of single
+	deadline time.Time
+	attempt  int
+
+	todo, next []int // indices of items: for this attempt, and for the next
+	deferred   []int // those that the master has left for a later call of this attempt
+
+	put       protocol.PutOptions
+	spaceWait time.Duration
+	remove    RemoveOptions
+
+	objects   []object
+	locations []protocol.Location
+	stripes   []stripe
+	spans     mover.Batch
+	allocated []bool // by item: GetBatch has made its buffer
+}
+
+// object is an item whose layout is known.
+type object struct {
+	item     int
+	position int // in the request that returned the layout
+	layout   protocol.Layout
+	first    int // of its stripes in operation.stripes
+	err      error
+	mayLand  bool // a write to it has failed, and may still arrive
+}
+
+func (c *Client) deadline(ctx context.Context) time.Time {
+	if at, ok := ctx.Deadline(); ok {
+		return at
+	}
+	return time.Now().Add(c.cfg.Timeout)
+}
+
+// begin returns an operation on items, with all that have a valid key as its work. free must follow.
+func (c *Client) begin(ctx context.Context, items []Item) *operation {
+	o := c.newOperation(ctx)
+	o.start(items)
+	return o
+}
+
+// beginOne is begin for one item, which is o.items[0].
+func (c *Client) beginOne(ctx context.Context, key string, buffers ...[]byte) *operation {
+	o := c.newOperation(ctx)
+	o.single[0].Key, o.buffers = key, append(o.buffers[:0], buffers...)
+	if len(buffers) > 0 {
+		o.single[0].Buffers = o.buffers
+	}
+	o.start(o.single[:])
+	return o
+}
+
+func (c *Client) newOperation(ctx context.Context) *operation {
+	c.calls.RLock()
+	o, _ := c.operations.Get().(*operation)
+	if o == nil {
+		o = &operation{client: c}
+	}
+	o.ctx, o.deadline, o.attempt = ctx, c.deadline(ctx), 0
+	return o
+}
+
+func (o *operation) start(items []Item) {
+	o.items, o.todo, o.next, o.deferred = items, o.todo[:0], o.next[:0], o.deferred[:0]
+	for i := range items {
+		if items[i].Err = checkKey(items[i].Key); items[i].Err == nil {
+			o.todo = append(o.todo, i)
+		}
+	}
+}
+
+func (o *operation) free() {
+	o.ctx, o.items, o.single[0] = nil, nil, Item{}
+	o.put = protocol.PutOptions{Avoid: o.put.Avoid[:0]}
+	clear(o.buffers)
+	o.spans.Reset()
+	o.client.calls.RUnlock()
+	o.client.operations.Put(o)
+}
+
+func checkKey(key string) error {
+	if key == "" || len(key) > MaxKey {
+		return fmt.Errorf("%w: the key has %d bytes; want 1 to %d", ErrInvalid, len(key), MaxKey)
+	}
+	return nil
+}
+
+// check removes the items from the work for which fn returns an error.
+func (o *operation) check(fn func(*Item) error) {
+	kept := o.todo[:0]
+	for _, i := range o.todo {
+		if o.items[i].Err = fn(&o.items[i]); o.items[i].Err == nil {
+			kept = append(kept, i)
+		}
+	}
+	o.todo = kept
+}
+
+// step handles some items in one session. It gives each an outcome, or passes it to retry or postpone. If it returns an error
+// instead, that is the outcome of all.
+type step func(o *operation, s *session.Session, batch []int) error
+
+// run repeats a step until every item has its outcome.
+func (o *operation) run(do step) {
+	for {
+		for rest := o.todo; len(rest) > 0; {
+			batch := rest[:min(len(rest), protocol.MaxBatch)]
+			o.runBatch(do, batch)
+			rest = rest[len(batch)-len(o.deferred):]
+			copy(rest, o.deferred)
+			o.deferred = o.deferred[:0]
+		}
+		if o.todo, o.next = o.next, o.todo[:0]; len(o.todo) == 0 || !o.pause() {
+			return
+		}
+		o.attempt++
+	}
+}
+
+func (o *operation) runBatch(do step, batch []int) {
+	s, err := o.client.link.Session(o.ctx, o.deadline)
+	if err == nil {
+		err = do(o, s, batch)
+	}
+	if err == nil {
+		return
+	}
+	again := s != nil && session.Repeatable(err)
+	if o.client.closed.Load() && !errors.Is(err, ErrUncertain) {
+		err, again = ErrClosed, false
+	}
+	for _, i := range batch {
+		if o.items[i].Err = err; again {
+			o.next = append(o.next, i)
+		}
+	}
+}
+
+// retry leaves an item for the next attempt. If there is none, err is its outcome.
+func (o *operation) retry(item int, err error) {
+	if o.items[item].Err = err; o.attempt < unreachableAttempts || !mover.Unreachable(err) {
+		o.next = append(o.next, item)
+	}
+}
+
+// postpone leaves an item for the next call.
+func (o *operation) postpone(item int) { o.deferred = append(o.deferred, item) }
+
+// progress extends the deadline of a call that has moved data.
+func (o *operation) progress() { o.deadline = o.client.deadline(o.ctx) }
+
+func (o *operation) patience() time.Duration { return firstPatience << min(o.attempt, 4) }
+
+// pause waits before the next attempt, and reports whether there is time for one.
+func (o *operation) pause() bool {
+	wait := min(time.Millisecond<<min(o.attempt, 10), 500*time.Millisecond)
+	if time.Until(o.deadline) < wait {
+		return false
+	}
+	timer := time.NewTimer(wait)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-o.ctx.Done():
+		for _, i := range o.todo {
+			o.items[i].Err = fmt.Errorf("%w (after: %w)", o.ctx.Err(), o.items[i].Err)
+		}
+		return false
+	}
+}
+
+// result returns the error of the first item that has one other than harmless.
+func (o *operation) result(verb string, harmless error) error {
+	for i := range o.items {
+		if item := &o.items[i]; item.Err != nil && item.Err != harmless {
+			return &keyError{verb, item.Key, item.Err}
+		}
+	}
+	return nil
+}
+
+// sendKeys appends the keys of a batch to a request.
+func (o *operation) sendKeys(call *session.Call, batch []int) {
+	call.Out.U32(uint32(len(batch)))
+	for _, i := range batch {
+		protocol.EncodeText(&call.Out, o.items[i].Key)
+	}
+}
+
+// receiveLayouts reads the response of a Lookup or a Begin into o.objects and the items.
+func (o *operation) receiveLayouts(call *session.Call, batch []int) error {
+	deferred := len(o.deferred)
+	for position, i := range batch {
+		switch status := protocol.Status(call.In.U8()); status {
+		case protocol.OK:
+			x := object{item: i, position: position}
+			o.locations = x.layout.Decode(&call.In, o.locations)
+			o.objects = append(o.objects, x)
+		case protocol.Later:
+			o.postpone(i)
+		default:
+			o.items[i].Err = status.Err()
+		}
+	}
+	err := call.Complete()
+	if err != nil {
+		o.deferred = o.deferred[:deferred]
+	}
+	return err
+}
+
+// keyError formats its text only when asked, because a miss is no rare event.
+type keyError struct {
+	verb, key string
+	err       error
+}
+
+func (e *keyError) Error() string { return fmt.Sprintf("store: %s %.200q: %v", e.verb, e.key, e.err) }
+func (e *keyError) Unwrap() error { return e.err }

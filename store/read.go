@@ -1,0 +1,147 @@
+package store
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/session"
+	"github.com/serry-project/serry/transfer"
+)
+
+// read fills the buffers of o.objects. Each stripe comes from its nearest replica, and from the next one if that fails. An object
+// gets an error if one of its stripes has no replica left.
+func (o *operation) read(s *session.Session) {
+	o.listStripes()
+	for n := range o.objects {
+		x := &o.objects[n]
+		for f := range fragments(&o.items[x.item], x.layout.Shape) {
+			st := &o.stripes[x.first+f.stripe]
+			st.pending, st.ordered = true, st.ordered && f.offset == st.covered
+			st.covered += uint64(len(f.bytes))
+		}
+	}
+	for o.planReads(s) {
+		o.spans.Run(o.ctx, transfer.Read, o.patience())
+		o.collect()
+		for i := range o.stripes {
+			if st := &o.stripes[i]; st.pending && o.objects[st.object].err == nil {
+				o.finishRead(s, st)
+			}
+		}
+	}
+}
+
+// verifies reports whether a stripe is read whole, so that it can be compared with its checksum.
+func (o *operation) verifies(st *stripe) bool {
+	return !o.client.cfg.NoVerify && st.ordered && st.covered == o.objects[st.object].layout.Length(st.index)
+}
+
+// planReads fills o.spans for the pending stripes, and reports whether there are any.
+func (o *operation) planReads(s *session.Session) bool {
+	o.spans.Reset()
+	for i := range o.stripes {
+		if st := &o.stripes[i]; st.pending && o.objects[st.object].err == nil {
+			o.objects[st.object].err = o.chooseSource(s, st)
+		}
+	}
+	for n := range o.objects {
+		x := &o.objects[n]
+		if x.err != nil {
+			continue
+		}
+		for f := range fragments(&o.items[x.item], x.layout.Shape) {
+			if st := &o.stripes[x.first+f.stripe]; st.pending {
+				o.addSpan(st.target, x, &st.locations[st.source], f, o.verifies(st))
+			}
+		}
+	}
+	return len(o.spans.Spans) > 0
+}
+
+func (o *operation) addSpan(target *mover.Target, x *object, at *protocol.Location, f fragment, checksum bool) {
+	o.spans.Add(mover.Span{
+		Target: target, Piece: protocol.PieceID{Version: x.layout.Version, Index: at.Index}, Key: at.Key, Offset: at.Offset + f.offset,
+		Local: f.bytes, Tag: x.first + f.stripe, Sum: checksum, After: x.layout.Length(at.Index) - f.offset - uint64(len(f.bytes)),
+	})
+}
+
+// chooseSource picks the nearest replica of a stripe that has not been tried, and at random among equally near ones.
+func (o *operation) chooseSource(s *session.Session, st *stripe) error {
+	st.target, st.checksum = nil, 0
+	start := 0
+	if len(st.locations) > 1 {
+		start = rand.IntN(len(st.locations))
+	}
+	for n := range min(len(st.locations), 64) {
+		i := (start + n) % len(st.locations)
+		if st.tried&(1<<(i%64)) != 0 {
+			continue
+		}
+		t, err := s.Target(o.ctx, o.deadline, st.locations[i].Segment)
+		if err != nil {
+			st.tried, st.failed, st.err = st.tried|1<<(i%64), true, fmt.Errorf("%w: %v", ErrTransfer, err)
+		} else if st.target == nil || t.Distance() < st.target.Distance() {
+			st.target, st.source = t, i
+		}
+	}
+	switch {
+	case st.target != nil:
+		st.tried, st.err = st.tried|1<<(st.source%64), nil
+		return nil
+	case st.failed && errors.Is(st.err, ErrCorrupt): // a replica that could not be read may be intact
+		return fmt.Errorf("%w: %v, and another replica could not be read", ErrTransfer, st.err)
+	}
+	return st.err
+}
+
+// collect adds the outcomes of o.spans to their stripes.
+func (o *operation) collect() {
+	moved := false
+	for i := range o.spans.Spans {
+		span := &o.spans.Spans[i]
+		st := &o.stripes[span.Tag]
+		st.checksum ^= span.Checksum
+		if span.Err == nil {
+			moved = true
+		} else if st.err == nil {
+			st.err = transferError(span)
+		}
+	}
+	if moved && o.attempt == 0 {
+		o.progress()
+	}
+}
+
+func transferError(span *mover.Span) error {
+	switch {
+	case errors.Is(span.Err, mover.ErrLocalMemory):
+		return fmt.Errorf("%w: %w", ErrInvalid, span.Err)
+	case errors.Is(span.Err, ErrCorrupt):
+		return fmt.Errorf("%w, on the disk of %s", ErrCorrupt, span.Target.Name)
+	}
+	return fmt.Errorf("%w: segment %s: %w", ErrTransfer, span.Target.Name, span.Err)
+}
+
+func (o *operation) finishRead(s *session.Session, st *stripe) {
+	x, at := &o.objects[st.object], &st.locations[st.source]
+	if st.err == nil && o.verifies(st) && st.checksum != at.Checksum {
+		st.err = fmt.Errorf("%w, in segment %s (or the buffers were written meanwhile)", ErrCorrupt, st.target.Name)
+		// The owner checks its copy before it is dropped, because the fault may be in this process.
+		suspect := protocol.Query{Key: o.items[x.item].Key, Segment: at.Segment, Piece: protocol.PieceID{Version: x.layout.Version, Index: at.Index}}
+		_, _ = s.Query(o.ctx, o.deadline, protocol.Suspect, suspect)
+	}
+	switch {
+	case st.err == nil:
+		if st.pending = false; st.target.Disk {
+			o.client.counters.diskReads.Add(1)
+		}
+	case errors.Is(st.err, ErrInvalid), o.ctx.Err() != nil:
+		x.err = st.err
+	default:
+		st.failed = st.failed || !errors.Is(st.err, ErrCorrupt)
+		o.client.counters.failovers.Add(1)
+	}
+}

@@ -1,0 +1,159 @@
+package store
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/serry-project/serry/store/internal/disk"
+	"github.com/serry-project/serry/store/internal/owner"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// Segment is memory or a disk that a client contributes.
+type Segment struct {
+	client    *Client
+	id        string
+	size      int64
+	disk      bool
+	parts     []*owner.Segment
+	allocated []byte // by the client, which frees it
+}
+
+// segments is the mounted segments of a client.
+type segments struct {
+	mu   sync.Mutex
+	list []*Segment
+}
+
+// remove reports whether s was mounted.
+func (x *segments) remove(s *Segment) bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	n := len(x.list)
+	x.list = slices.DeleteFunc(x.list, func(other *Segment) bool { return other == s })
+	return len(x.list) < n
+}
+
+func (x *segments) free() {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for _, s := range x.list {
+		owner.Free(s.allocated)
+	}
+	x.list = nil
+}
+
+// Segments returns what the client contributes, in the order of mounting.
+func (c *Client) Segments() []*Segment {
+	c.segments.mu.Lock()
+	defer c.segments.mu.Unlock()
+	return slices.Clone(c.segments.list)
+}
+
+// Allocate contributes so many more bytes of memory.
+func (c *Client) Allocate(ctx context.Context, size int64) (*Segment, error) {
+	s, err := c.allocate(ctx, size)
+	if err != nil {
+		return nil, fmt.Errorf("store: %w", err)
+	}
+	return s, nil
+}
+
+func (c *Client) allocate(ctx context.Context, size int64) (*Segment, error) {
+	memory, err := owner.Allocate(size)
+	if err != nil {
+		return nil, err
+	}
+	return c.mountMemory(ctx, memory, memory)
+}
+
+// Mount contributes memory of the caller, who must keep it mapped and leave it alone until Unmount or Close has returned.
+func (c *Client) Mount(ctx context.Context, memory []byte) (*Segment, error) {
+	s, err := c.mountMemory(ctx, memory, nil)
+	if err != nil {
+		return nil, fmt.Errorf("store: %w", err)
+	}
+	return s, nil
+}
+
+func (c *Client) mountMemory(ctx context.Context, memory, allocated []byte) (*Segment, error) {
+	s := &Segment{client: c, size: int64(len(memory)), allocated: allocated}
+	if len(memory) == 0 {
+		return nil, fmt.Errorf("%w: there is no memory to contribute", ErrInvalid)
+	}
+	for part := range slices.Chunk(memory, protocol.MaxSegment) {
+		added, err := c.owner.AddMemory(part)
+		if err != nil {
+			_ = s.withdraw()
+			return nil, err
+		}
+		s.parts = append(s.parts, added)
+	}
+	return c.mount(ctx, s)
+}
+
+func (c *Client) mountDisk(ctx context.Context) error {
+	volume, err := disk.Open(c.cfg.DiskDir, c.cfg.DiskBytes, c.cfg.Log)
+	if err != nil {
+		return err
+	}
+	part, err := c.owner.AddDisk(volume, c.cfg.DiskDir)
+	if err == nil {
+		_, err = c.mount(ctx, &Segment{client: c, size: int64(volume.Capacity()), disk: true, parts: []*owner.Segment{part}})
+	}
+	return err
+}
+
+func (c *Client) mount(ctx context.Context, s *Segment) (*Segment, error) {
+	c.calls.RLock()
+	defer c.calls.RUnlock()
+	for _, part := range s.parts {
+		if err := c.owner.AwaitMount(ctx, c.deadline(ctx), part); err != nil {
+			_ = s.withdraw()
+			return nil, err
+		}
+	}
+	s.id = s.parts[0].ID().String()
+	c.segments.mu.Lock()
+	defer c.segments.mu.Unlock()
+	c.segments.list = append(c.segments.list, s)
+	return s, nil
+}
+
+// ID returns a name that no other segment has.
+func (s *Segment) ID() string { return s.id }
+
+// Size returns the capacity in bytes.
+func (s *Segment) Size() int64 { return s.size }
+
+// Disk reports whether the segment is a disk.
+func (s *Segment) Disk() bool { return s.disk }
+
+// Drain stops new objects from going to the segment, and copies those in its memory to other clients or to a disk. It returns
+// ErrNoSpace if the only replica of some is left. A disk keeps its objects. The segment takes objects again if Drain fails.
+func (s *Segment) Drain(ctx context.Context) error {
+	var q protocol.Query
+	for _, part := range s.parts {
+		q.Drop = append(q.Drop, part.ID().String())
+	}
+	if _, err := s.client.query(ctx, protocol.Drain, q); err != nil {
+		return fmt.Errorf("store: drain: %w", err)
+	}
+	return nil
+}
+
+// Unmount withdraws the segment with the replicas that it has. When it returns, nothing touches the memory any more. It is idempotent.
+func (s *Segment) Unmount() error {
+	if !s.client.segments.remove(s) {
+		return nil
+	}
+	return s.withdraw()
+}
+
+func (s *Segment) withdraw() error {
+	err := s.client.owner.Remove(s.parts...)
+	owner.Free(s.allocated)
+	return err
+}

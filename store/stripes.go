@@ -1,0 +1,91 @@
+package store
+
+import (
+	"fmt"
+	"iter"
+
+	"github.com/serry-project/serry/store/internal/mover"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// stripe is the state of one stripe of an object while its bytes move.
+type stripe struct {
+	object    int // in operation.objects
+	index     uint32
+	locations []protocol.Location
+	covered   uint64 // bytes that the item's buffers have in it
+	ordered   bool   // those buffers follow each other from its start
+	checksum  uint32 // of those bytes
+
+	// Of a read:
+	pending bool
+	source  int // in locations
+	target  *mover.Target
+	tried   uint64 // a bit for each location
+	failed  bool   // by something other than a wrong checksum
+	err     error
+}
+
+// listStripes fills o.stripes for all o.objects.
+func (o *operation) listStripes() {
+	o.stripes = o.stripes[:0]
+	for n := range o.objects {
+		x := &o.objects[n]
+		x.first = len(o.stripes)
+		for rest := x.layout.Locations; len(rest) > 0; {
+			replicas := 1
+			for replicas < len(rest) && rest[replicas].Index == rest[0].Index {
+				replicas++
+			}
+			o.stripes = append(o.stripes, stripe{object: n, index: rest[0].Index, locations: rest[:replicas], ordered: true})
+			rest = rest[replicas:]
+		}
+	}
+}
+
+// fragment is the part of a buffer that belongs to one stripe.
+type fragment struct {
+	stripe int
+	offset uint64 // in the stripe
+	bytes  []byte
+}
+
+// fragments cuts the buffers of an item at the ends of stripes, and at the end of the object.
+func fragments(item *Item, shape protocol.Shape) iter.Seq[fragment] {
+	return func(yield func(fragment) bool) {
+		at := uint64(0)
+		for i, b := range item.Buffers {
+			if item.Offsets != nil {
+				at = uint64(item.Offsets[i])
+			}
+			for len(b) > 0 && at < shape.Size {
+				offset := at % shape.Stripe
+				n := min(uint64(len(b)), shape.Stripe-offset, shape.Size-at)
+				if !yield(fragment{int(at / shape.Stripe), offset, b[:n]}) {
+					return
+				}
+				b, at = b[n:], at+n
+			}
+		}
+	}
+}
+
+func totalBytes(buffers [][]byte) (n int64) {
+	for _, b := range buffers {
+		n += int64(len(b))
+	}
+	return n
+}
+
+// checkRanges returns an error unless every buffer of an item with offsets lies within an object of the given size.
+func checkRanges(item *Item, size int64) error {
+	if len(item.Offsets) != len(item.Buffers) {
+		return fmt.Errorf("%w: there are %d offsets for %d buffers", ErrInvalid, len(item.Offsets), len(item.Buffers))
+	}
+	for i, at := range item.Offsets {
+		if n := int64(len(item.Buffers[i])); at < 0 || at > size || n > size-at {
+			return fmt.Errorf("%w: range %d, of %d bytes at offset %d, is outside the object of %d bytes", ErrInvalid, i, n, at, size)
+		}
+	}
+	return nil
+}
