@@ -89,6 +89,7 @@ func (c *Catalog) Tick() (busy bool) {
 	if c.Owners.tick(); c.Owners.Recovering() {
 		return true
 	}
+	c.evictor.findEndedPins()
 	c.evictor.background(4096)
 	c.copier.scan()
 	c.copier.pump()

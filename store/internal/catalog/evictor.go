@@ -25,6 +25,7 @@ const maxSkips = 128
 type evictor struct {
 	c      *Catalog
 	active bool // the pool has passed its high watermark, and is not back below the low one
+	cursor ref  // of findEndedPins
 }
 
 // sweep is one eviction.
@@ -46,7 +47,30 @@ func (e *evictor) batchBytes() uint64 {
 
 func (e *evictor) objectOf(rid ref) *object { return e.c.objects.At(e.c.replicas.At(rid).object) }
 
-func (e *evictor) pinEnded(o *object) bool { return e.c.now-o.used > time.Duration(o.pinTime)*time.Second }
+func (e *evictor) pinEnded(o *object) bool {
+	return e.c.now-o.used > time.Duration(o.pinTime)*time.Second
+}
+
+// findEndedPins visits a few objects, and moves those whose soft pin has ended to where eviction looks. Pins differ in length, so
+// the least recently used one need not end first.
+func (e *evictor) findEndedPins() {
+	c := e.c
+	for n := min(scanStep/4, c.objects.End()-1); n > 0 && c.counts.soft > 0; n-- {
+		e.cursor = e.cursor%(c.objects.End()-1) + 1
+		o := c.objects.At(e.cursor)
+		if o.state != complete || o.pin != info.SoftPin || !e.pinEnded(o) {
+			continue
+		}
+		for rid, r := range c.replicasOf(o) {
+			if s := c.segmentOf(r); r.state == live && !e.pinEnded(e.objectOf(s.lists[softPinned].tail)) {
+				c.toBack(&s.lists[softPinned], bySegment, rid)
+			}
+			if l := &c.tenants[o.tenant].lists[softPinned]; r.state == live && !c.segmentOf(r).Disk && !e.pinEnded(e.objectOf(l.tail)) {
+				c.toBack(l, byTenant, rid)
+			}
+		}
+	}
+}
 
 // oldest orders segments by what they would lose next. It is math.MaxInt64 for one that has nothing to evict.
 func (e *evictor) oldest(s *segment) int64 {

@@ -59,7 +59,9 @@ const (
 	promoted                   // it waits to be copied from a disk
 )
 
-func (o *object) shape() protocol.Shape { return protocol.Shape{Size: o.size, Stripe: uint64(o.stripe)} }
+func (o *object) shape() protocol.Shape {
+	return protocol.Shape{Size: o.size, Stripe: uint64(o.stripe)}
+}
 
 func (o *object) set(f flags, on bool) {
 	if o.flags &^= f; on {
@@ -278,6 +280,14 @@ func (x *index) toFront(l *list, which int, rid ref) {
 	if l.head != rid {
 		x.unlink(l, which, rid)
 		x.push(l, which, rid)
+	}
+}
+
+func (x *index) toBack(l *list, which int, rid ref) {
+	if l.tail != rid {
+		x.unlink(l, which, rid)
+		x.replicas.At(rid).links[which] = links{prev: l.tail}
+		x.replicas.At(l.tail).links[which].next, l.tail, l.len = rid, rid, l.len+1
 	}
 }
 

@@ -206,7 +206,9 @@ func (x *Owners) synced(w *Owner, number uint64) error {
 	return nil
 }
 
-func (x *Owners) overdue(w *Owner) bool { return len(w.syncs) > 0 && x.c.now-w.syncs[0].sent > slowTime }
+func (x *Owners) overdue(w *Owner) bool {
+	return len(w.syncs) > 0 && x.c.now-w.syncs[0].sent > slowTime
+}
 
 func (x *Owners) setSlow(w *Owner, slow bool) {
 	if w.slow != slow {

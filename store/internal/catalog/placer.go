@@ -58,7 +58,9 @@ func (p *placer) refresh(s *segment) {
 }
 
 // totals returns the bytes of all memory, of what is free or being freed, and of what is not hard-pinned.
-func (p *placer) totals() (capacity, available, unpinned uint64) { return p.capacity, p.available, p.unpinned }
+func (p *placer) totals() (capacity, available, unpinned uint64) {
+	return p.capacity, p.available, p.unpinned
+}
 
 // prepare sets the wishes for the next calls of place.
 func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {

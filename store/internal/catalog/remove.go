@@ -71,4 +71,6 @@ func (w *Wipe) Step() (round uint64, done bool) {
 }
 
 // End ends the wipe.
-func (w *Wipe) End() { w.c.wipes = slices.DeleteFunc(w.c.wipes, func(other *Wipe) bool { return other == w }) }
+func (w *Wipe) End() {
+	w.c.wipes = slices.DeleteFunc(w.c.wipes, func(other *Wipe) bool { return other == w })
+}

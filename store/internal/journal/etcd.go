@@ -110,7 +110,9 @@ type term struct {
 }
 
 // extend leaves a tenth of the lease for the difference between clocks.
-func (t *term) extend(asked, seconds int64) { t.validUntil.Store(asked + seconds*int64(time.Second)/10*9) }
+func (t *term) extend(asked, seconds int64) {
+	t.validUntil.Store(asked + seconds*int64(time.Second)/10*9)
+}
 
 func (t *term) renew(ctx context.Context) {
 	defer bug.Caught()

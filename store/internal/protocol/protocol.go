@@ -21,7 +21,7 @@ const Version = 1
 const (
 	MaxKey      = 4096
 	MaxName     = 255 // of a tenant or a segment
-	MaxPattern = 1024
+	MaxPattern  = 1024
 	MaxObject   = 1 << 40
 	MaxReplicas = 8
 	MaxBatch    = 1024 // keys in one call

@@ -1,0 +1,97 @@
+package store_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/store"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/master"
+)
+
+func TestLostReplicasAreRestored(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	c, owner := p.client(store.Config{}), p.client(store.Config{Memory: 16 * mib})
+	for i := range 100 {
+		put(t, c, name(i), 50*kib, store.PutOptions{Replicas: 2})
+	}
+	for range 3 {
+		p.await("a replica is missing", func(s info.Pool) bool { return s.UnderReplicated == 100 })
+		next := p.client(store.Config{Memory: 16 * mib})
+		p.await("all are restored", func(s info.Pool) bool { return s.UnderReplicated == 0 && s.Objects == 100 })
+		require.NoError(t, owner.Close())
+		for i := range 100 {
+			holds(t, c, name(i), value(name(i), 50*kib))
+		}
+		owner = next
+	}
+}
+
+func TestCorruptMemory(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	c, memory := p.client(store.Config{Name: "near"}), make([]byte, mib)
+	_, err := c.Mount(ctx, memory)
+	require.NoError(t, err)
+	put(t, c, "single", 1000, hard)
+	p.client(store.Config{Memory: mib})
+	put(t, c, "double", 1000, store.PutOptions{Replicas: 2})
+	for _, key := range []string{"single", "double"} {
+		x, err := c.Stat(ctx, key)
+		require.NoError(t, err)
+		memory[x.Copies[slices.IndexFunc(x.Copies, func(at info.Copy) bool { return at.Segment == "near" })].Offset+999] ^= 1
+	}
+	holds(t, c, "double", value("double", 1000))
+	require.EqualValues(t, 1, c.Stats().Failovers)
+	_, err = c.Get(ctx, "single")
+	require.ErrorIs(t, err, store.ErrCorrupt)
+	p.await("both are dropped, and one is restored", func(s info.Pool) bool {
+		return s.Counters.CorruptCopies == 2 && s.Objects == 1 && s.Counters.Restores == 1
+	})
+	lacks(t, c, "single")
+}
+
+// The checksums differ because the reads overwrite each other. That must cost no replica.
+func TestReaderCannotCondemnAReplica(t *testing.T) {
+	t.Parallel()
+	c, shared := open(t, store.Config{Memory: mib}), make([]byte, 100)
+	put(t, c, "a", 100, hard)
+	put(t, c, "b", 100, hard)
+	require.ErrorIs(t, c.GetBatch(ctx, []store.Item{{Key: "a", Buffers: [][]byte{shared}}, {Key: "b", Buffers: [][]byte{shared}}}), store.ErrCorrupt)
+	put(t, c, "follows the check", 1, hard)
+	holds(t, c, "a", value("a", 100))
+}
+
+func TestReplicateAndDrain(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	a, c := p.client(store.Config{Name: "a", Memory: 8 * mib}), p.client(store.Config{})
+	for i := range 600 {
+		put(t, c, name(i), 4*kib, hard)
+	}
+	require.ErrorIs(t, a.Segments()[0].Drain(ctx), store.ErrNoSpace)
+	put(t, c, "k", 10, plain)
+
+	p.client(store.Config{Name: "b", Memory: 8 * mib})
+	p.client(store.Config{Name: "c", Memory: 8 * mib})
+	put(t, c, "preferred", 10, store.PutOptions{Preferred: []string{"unknown", "c"}})
+	require.Equal(t, []string{"c"}, places(t, c, "preferred"))
+	require.NoError(t, c.Replicate(ctx, "k", []string{"b"}, nil))
+	require.NoError(t, c.Replicate(ctx, "k", []string{"c"}, []string{"a"}))
+	require.ElementsMatch(t, []string{"b", "c"}, places(t, c, "k"))
+	require.ErrorIs(t, c.Replicate(ctx, "k", []string{"d"}, nil), store.ErrNoSegment)
+	require.ErrorIs(t, c.Replicate(ctx, "k", nil, []string{"a"}), store.ErrNoSegment)
+
+	require.NoError(t, a.Segments()[0].Drain(ctx))
+	require.NoError(t, a.Segments()[0].Unmount())
+	require.Empty(t, a.Segments())
+	require.NoError(t, p.master.Drain(ctx, []string{"b"}, []string{"c"}))
+	p.restart()
+	for i := range 600 {
+		holds(t, c, name(i), value(name(i), 4*kib))
+	}
+	require.Equal(t, []string{"c"}, places(t, c, name(0)))
+}
