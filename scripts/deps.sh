@@ -41,7 +41,7 @@ if [ "$(uname)" = Linux ] && ! command -v qemu-aarch64 >/dev/null; then
 	missing+=(qemu-user)
 fi
 if ! command -v chromium chromium-browser google-chrome >/dev/null; then
-	echo "deps: chromium is missing: without it the test of the model server's page is skipped"
+	echo "deps: chromium is missing: without it the tests of the web pages are skipped"
 	if grep -qs '^ID=debian' /etc/os-release; then # Ubuntu has it only as a snap
 		missing+=(chromium)
 	fi

@@ -9,5 +9,5 @@ from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 class Hook(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
-        metadata["dependencies"] = [f"serry=={metadata['version']}"]
+        metadata["dependencies"] = [f"serry=={metadata['version']}", "PyYAML>=6"]
         metadata["optional-dependencies"] = {"torch": [f"serry[torch]=={metadata['version']}"]}

@@ -26,8 +26,8 @@ Exit codes
   0              success
   1              failure
   2              wrong command line; nothing was done
-  3              serry status found a stuck or lost rank
-  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (serry rendezvous and serry metadata exit with 0)
+  3              serry status found a stuck or lost rank; serry store did not find a key, or a put found one
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (servers exit with 0: rendezvous, metadata, master, store serve)
 
 serry run exits with the code of the first rank that failed.`
 
@@ -54,6 +54,8 @@ func root() *cobra.Command {
 		doctorCommand(),
 		rendezvousCommand(),
 		metadataCommand(),
+		masterCommand(),
+		storeCommand(),
 		planCommand(),
 		eplbCommand(),
 		envCommand(),

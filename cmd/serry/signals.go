@@ -15,6 +15,7 @@ import (
 type signals struct {
 	ctx    context.Context // ends with the first
 	cancel context.CancelFunc
+	again  chan struct{} // closed by the second
 	got    chan os.Signal
 	done   chan struct{}
 	tasks  sync.WaitGroup
@@ -26,7 +27,7 @@ type signals struct {
 }
 
 func catch() *signals {
-	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{})}
+	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{}), again: make(chan struct{})}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	// A reader of our output that goes away must not end us by SIGPIPE: the ranks go on.
 	want := []os.Signal{os.Interrupt, syscall.SIGTERM, syscall.SIGPIPE}
@@ -70,6 +71,7 @@ func (s *signals) take(sig syscall.Signal) {
 		s.launcher.Stop(sig)
 	}
 	if len(s.all) == 2 {
+		close(s.again)
 		signal.Stop(s.got) // so that a third one ends us, should a rank not even die of SIGKILL
 	}
 }

@@ -120,6 +120,13 @@ var (
 			does("A libfabric provider to use instead of verbs, such as tcp for tests. EFA devices use the efa provider without this.")
 )
 
+// AdminToken protects the HTTP routes of serry master.
+var AdminToken = add(text("SERRY_ADMIN_TOKEN", "")).hidden().
+	does("Token that the HTTP routes of serry master require for every change. If unset, changes are allowed only if they listen on loopback.")
+
+// XDGStateHome is where serry master keeps its state by default. It is not in the table, because no rank reads it.
+var XDGStateHome = text("XDG_STATE_HOME", "")
+
 // MaxFlightEntries is the largest value of FlightEntries.
 const MaxFlightEntries = 1 << 20
 

@@ -99,7 +99,7 @@ const policy = `
 	NONE < store/info;
 	PURE < store/internal/place;
 	transfer, store/info, store/internal/place < store/internal < store/master < store;
-	store/master < store/admin < bindings, cmd/serry/internal/chaos, cmd/serry/internal/bench;
+	store < cmd/serry/internal/admin < cmd;
 
 	# The ways in.
 	rendezvous < internal/launch;
@@ -127,7 +127,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"device/nvlink", "device/cuda", "store/admin"}
+var rooms = []string{"device/nvlink", "device/cuda"}
 
 // forbidden is what the design forbids by name: the policy must not come to
 // allow it. "from -> to": from imports to.

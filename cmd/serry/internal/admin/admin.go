@@ -1,0 +1,88 @@
+// Package admin is the HTTP interface of a store's master: Prometheus metrics, a status page, and Mooncake's admin routes.
+package admin
+
+import (
+	"context"
+	"embed"
+	"io/fs"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/serry-project/serry/store/master"
+)
+
+//go:embed static
+var static embed.FS
+
+// callTimeout bounds a request that waits for the master.
+const callTimeout = 5 * time.Minute
+
+// Server is the http.Handler.
+type Server struct {
+	master *master.Master
+	guard  guard
+	mux    *http.ServeMux
+	drains *drains
+}
+
+// New returns the handler for a server that is bound to an address. Calls that change anything need the token. If it is empty, they
+// are allowed only if that address is a loopback address.
+func New(m *master.Master, bound net.Addr, token string) *Server {
+	s := &Server{master: m, guard: newGuard(bound, token), mux: http.NewServeMux(), drains: newDrains(m)}
+	files, _ := fs.Sub(static, "static")
+	for _, path := range []string{"/{$}", "/page.js", "/page.css"} {
+		s.mux.Handle("GET "+path, http.FileServerFS(files))
+	}
+	s.mux.Handle("GET /metrics", metricsHandler(poolCollector{m.Status}))
+	for pattern, route := range map[string]func(http.ResponseWriter, *http.Request) error{
+		"GET /api/v1/status":           s.status,
+		"GET /api/v1/objects":          s.objects,
+		"POST /api/v1/segments/forget": s.forget,
+
+		"GET /metrics/summary":           s.summary,
+		"GET /health":                    s.health,
+		"GET /role":                      s.role,
+		"GET /ha_status":                 s.haStatus,
+		"GET /leader":                    s.leader,
+		"GET /kv_events/status":          s.kvEvents,
+		"GET /query_key":                 s.queryKey,
+		"GET /batch_query_keys":          s.queryKeys,
+		"GET /get_all_keys":              s.allKeys,
+		"POST /api/v1/remove_all":        s.removeAll,
+		"GET /get_all_segments":          s.allSegments,
+		"GET /get_segments_detail":       s.segmentsDetail,
+		"GET /query_segment":             s.querySegment,
+		"GET /api/v1/segments/status":    s.segmentStatus,
+		"POST /api/v1/drain_jobs":        s.drains.create,
+		"GET /api/v1/drain_jobs/query":   s.drains.query,
+		"POST /api/v1/drain_jobs/cancel": s.drains.cancel,
+		"GET /api/v1/tenant_quotas":      s.getQuotas,
+		"PUT /api/v1/tenant_quotas":      s.putQuota,
+		"DELETE /api/v1/tenant_quotas":   s.deleteQuota,
+	} {
+		s.mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
+			ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
+			defer cancel()
+			if err := route(w, r.WithContext(ctx)); err != nil {
+				writeError(w, err)
+			}
+		})
+	}
+	return s
+}
+
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	h := w.Header()
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("Content-Security-Policy", "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'; base-uri 'none'")
+	h.Set("Cache-Control", "no-store")
+	if err := s.guard.check(r); err != nil {
+		writeError(w, err)
+		return
+	}
+	s.mux.ServeHTTP(w, r)
+}
+
+// Close cancels the drain jobs, and waits for them to end.
+func (s *Server) Close() { s.drains.close() }

@@ -1,0 +1,68 @@
+package admin
+
+import (
+	"fmt"
+	"net/http"
+
+	"github.com/serry-project/serry/store/info"
+)
+
+func (s *Server) status(w http.ResponseWriter, _ *http.Request) error {
+	return writeJSON(w, s.master.Status())
+}
+
+// haState returns Mooncake's words for a master's role and state.
+func haState(pool *info.Pool) (role, state string) {
+	switch pool.Role {
+	case "standby":
+		return "standby", "standby"
+	case "recovering":
+		return "leader", "recovering"
+	}
+	return "leader", "serving"
+}
+
+// leaderAddress is nil on a standby, which does not follow the leader.
+func leaderAddress(pool *info.Pool) any {
+	if pool.Role == "standby" {
+		return nil
+	}
+	return pool.Address
+}
+
+func (s *Server) health(w http.ResponseWriter, _ *http.Request) error {
+	pool := s.master.Status()
+	role, state := haState(&pool)
+	return writeJSON(w, fields{"status": "ok", "role": role, "ha_state": state, "service_ready": role == "leader",
+		"leader_address": leaderAddress(&pool), "view_version": nil})
+}
+
+func (s *Server) role(w http.ResponseWriter, _ *http.Request) error {
+	pool := s.master.Status()
+	role, _ := haState(&pool)
+	return writeText(w, role)
+}
+
+func (s *Server) haStatus(w http.ResponseWriter, _ *http.Request) error {
+	pool := s.master.Status()
+	_, state := haState(&pool)
+	return writeText(w, state)
+}
+
+func (s *Server) leader(w http.ResponseWriter, _ *http.Request) error {
+	pool := s.master.Status()
+	return writeJSON(w, fields{"present": leaderAddress(&pool) != nil, "leader_address": leaderAddress(&pool), "view_version": nil})
+}
+
+func (s *Server) kvEvents(w http.ResponseWriter, _ *http.Request) error {
+	return writeJSON(w, fields{"enabled": false, "published_batches": 0, "published_events": 0, "dropped_events": 0, "skipped_unparsed_keys": 0})
+}
+
+func (s *Server) summary(w http.ResponseWriter, _ *http.Request) error {
+	pool := s.master.Status()
+	role, state := haState(&pool)
+	memory, disk := Tiers(pool.Segments)
+	return writeText(w, fmt.Sprintf("role=%s, state=%s, service_ready=%t, master={Mem Storage: %s / %s | SSD Storage: %s / %s | "+
+		"Keys: %d (soft-pinned: %d) | Clients: %d | Evictions: %d}", role, state, role == "leader", Bytes(memory.Used), Bytes(memory.Size),
+		Bytes(disk.Used), Bytes(disk.Size), pool.Objects, pool.SoftPinned, pool.Clients, pool.Counters.Evictions))
+}

@@ -1,0 +1,127 @@
+package admin
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/serry-project/serry/store"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/master"
+)
+
+// Mooncake's error codes.
+const (
+	codeInternal      = -1
+	codeNoSegment     = -101
+	codeNoSpace       = -200
+	codeInvalid       = -600
+	codeIllegalClient = -601
+	codeNotFound      = -704
+	codeUnavailable   = -1010
+	codeNoJob         = -1402
+)
+
+const maxBody = 1 << 20
+
+// fields is a JSON object.
+type fields = map[string]any
+
+type apiError struct {
+	status, code int
+	text         string
+}
+
+func (e *apiError) Error() string { return e.text }
+
+func invalid(format string, a ...any) error {
+	return &apiError{http.StatusBadRequest, codeInvalid, fmt.Sprintf(format, a...)}
+}
+
+// classify returns the HTTP status and the code of an error. Where Mooncake's clients compare the text, it is Mooncake's.
+func classify(err error) *apiError {
+	var known *apiError
+	switch {
+	case errors.As(err, &known):
+		return known
+	case errors.Is(err, store.ErrNotFound):
+		return &apiError{http.StatusNotFound, codeNotFound, "OBJECT_NOT_FOUND"}
+	case errors.Is(err, store.ErrNoSegment):
+		return &apiError{http.StatusNotFound, codeNoSegment, "SEGMENT_NOT_FOUND"}
+	case errors.Is(err, store.ErrInvalid):
+		return &apiError{http.StatusBadRequest, codeInvalid, err.Error()}
+	case errors.Is(err, store.ErrNoSpace):
+		return &apiError{http.StatusConflict, codeNoSpace, err.Error()}
+	case errors.Is(err, store.ErrUnavailable), errors.Is(err, store.ErrUncertain), errors.Is(err, context.DeadlineExceeded):
+		return &apiError{http.StatusServiceUnavailable, codeUnavailable, err.Error()}
+	}
+	return &apiError{http.StatusInternalServerError, codeInternal, err.Error()}
+}
+
+func writeError(w http.ResponseWriter, err error) {
+	e := classify(err)
+	if e.status == http.StatusUnauthorized {
+		w.Header().Set("WWW-Authenticate", "Bearer")
+	}
+	w.Header().Set("Content-Type", "application/json; charset=utf-8")
+	w.WriteHeader(e.status)
+	_ = json.NewEncoder(w).Encode(fields{"success": false, "error_code": e.code, "error_message": e.text})
+}
+
+// writeJSON and writeText return nil, as a route does that has answered: a failed write means that the client has gone.
+func writeJSON(w http.ResponseWriter, value any) error {
+	w.Header().Set("Content-Type", "application/json; charset=utf-8")
+	_ = json.NewEncoder(w).Encode(value)
+	return nil
+}
+
+func writeText(w http.ResponseWriter, text string) error {
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	_, _ = io.WriteString(w, text)
+	return nil
+}
+
+// readJSON decodes the body of a request, which may begin with a BOM.
+func readJSON(w http.ResponseWriter, r *http.Request, into any) error {
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
+	if err == nil {
+		err = json.Unmarshal([]byte(strings.TrimPrefix(string(body), "\ufeff")), into)
+	}
+	if err != nil {
+		return invalid("the body is not the JSON that this route takes: %v", err)
+	}
+	return nil
+}
+
+// parameters returns the query of a call that changes something. It refuses a malformed, empty or unknown parameter, because a default would
+// then apply the change to the wrong thing.
+func parameters(r *http.Request, known ...string) (url.Values, error) {
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil {
+		return nil, invalid("malformed query: %v", err)
+	}
+	for name := range query {
+		if !slices.Contains(known, name) {
+			return nil, invalid("unknown parameter %q; this route takes %s", name, strings.Join(known, ", "))
+		}
+		if len(query[name]) > 1 || query.Get(name) == "" {
+			return nil, invalid("the parameter %s needs exactly one value", name)
+		}
+	}
+	return query, nil
+}
+
+// leading returns the status of a master that is not a standby.
+func leading(m *master.Master) (info.Pool, error) {
+	pool := m.Status()
+	if pool.Role == "standby" {
+		return pool, fmt.Errorf("%w: this master is a standby; ask the leader", store.ErrUnavailable)
+	}
+	return pool, nil
+}

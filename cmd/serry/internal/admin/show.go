@@ -1,0 +1,69 @@
+package admin
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/serry-project/serry/store/info"
+)
+
+// KeyText returns a key as it is shown: itself if that is unambiguous on one line, and otherwise quoted, with Go's escapes.
+func KeyText(key string) string {
+	if key == "" || key[0] == '"' || strings.TrimSpace(key) != key || !utf8.ValidString(key) ||
+		strings.ContainsFunc(key, func(r rune) bool { return !strconv.IsPrint(r) }) {
+		return strconv.Quote(key)
+	}
+	return key
+}
+
+// Object is an object as JSON. JSON has no strings of arbitrary bytes, so only KeyText is exact for every key.
+type Object struct {
+	info.Object
+	KeyText string `json:"key_text"`
+}
+
+// Show adds the text of its key to an object.
+func Show(o info.Object) Object { return Object{o, KeyText(o.Key)} }
+
+// Bytes returns a size for people.
+func Bytes(n int64) string {
+	if n < 1024 {
+		return fmt.Sprintf("%d B", n)
+	}
+	value, unit := float64(n)/1024, 0
+	for ; value >= 1024; unit++ {
+		value /= 1024
+	}
+	return fmt.Sprintf("%.1f %ciB", value, "KMGTPE"[unit])
+}
+
+// Usage is the sum over some segments.
+type Usage struct{ Size, Used, Copies, Fragmented int64 }
+
+func (u *Usage) add(s *info.Segment) {
+	u.Size, u.Used, u.Copies, u.Fragmented = u.Size+s.Size, u.Used+s.Used, u.Copies+s.Copies, u.Fragmented+s.Fragmented
+}
+
+// Tiers sums the segments that are not away.
+func Tiers(segments []info.Segment) (memory, disk Usage) {
+	for _, s := range segments {
+		switch {
+		case s.State == "away":
+		case s.Disk:
+			disk.add(&s)
+		default:
+			memory.add(&s)
+		}
+	}
+	return memory, disk
+}
+
+// Tier returns the name of a tier.
+func Tier(disk bool) string {
+	if disk {
+		return "disk"
+	}
+	return "memory"
+}

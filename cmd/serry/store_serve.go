@@ -1,0 +1,142 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/serry-project/serry/cmd/serry/internal/admin"
+	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/store"
+)
+
+const serveHelp = `Contribute memory, a directory on an SSD, or both to the pool, until Ctrl-C or SIGTERM (exit code 0). Memory is committed
+as it is used. The objects in the directory are found again after a restart. The process follows restarts of the master.
+
+On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace. A second signal
+skips that. Objects that have no other copy are then lost.`
+
+// serveFlags are the flags of serry store serve that are not in store.Config.
+type serveFlags struct {
+	*storeFlags
+	grace   time.Duration
+	metrics string
+}
+
+func (c *storeFlags) serveCommand() *cobra.Command {
+	// The other subcommands share c, and must contribute nothing.
+	v, memory := &serveFlags{storeFlags: c}, int64(1<<30)
+	cmd := &cobra.Command{
+		Use: "serve", Short: "Contribute memory and a disk to the pool", Long: serveHelp, Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			s := catch()
+			defer s.release()
+			if c.Memory = memory; !cmd.Flags().Changed("timeout") {
+				c.Timeout = time.Minute // A service manager may start the master later.
+			}
+			return storeExit(v.run(cmd, s), s)
+		},
+	}
+	f := cmd.Flags()
+	f.Var(sizeValue{&memory}, "memory", "memory to contribute; 0 for none")
+	f.StringVar(&c.DiskDir, "disk", "", "`directory` to contribute as the SSD tier")
+	f.Var(sizeValue{&c.DiskBytes}, "disk-size", "the most that the directory may hold (default: 90% of what it holds and the free space)")
+	f.StringVar(&c.Name, "name", "", "name of the segments (default: this process's host:port)")
+	f.StringSliceVar(&c.Listen, "listen", nil, "a host or an interface, with an optional :port, for each network path (default: the route to the master)")
+	f.StringVar(&c.Links, "links", "", "auto, tcp or rdma (default: SERRY_LINKS)")
+	f.StringVar(&c.Devices, "devices", "", "RDMA devices to use, or none (default: SERRY_RDMA_DEVICES)")
+	durationFlag(f, &v.grace, "grace", 25*time.Second, "time to move the objects out of memory after a signal; 0 exits at once")
+	f.StringVar(&v.metrics, "metrics", "off", "host:port of /metrics, /metrics/transfer and /healthz")
+	return cmd
+}
+
+func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
+	switch {
+	case v.Memory == 0 && v.DiskDir == "":
+		return &exitCode{exitUsage, errors.New("there is nothing to contribute: give --memory or --disk")}
+	case v.DiskBytes != 0 && v.DiskDir == "":
+		return &exitCode{exitUsage, errors.New("--disk-size needs --disk")}
+	case v.grace < 0:
+		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
+	}
+	var web net.Listener
+	if v.metrics != "off" {
+		if web, err = listenFlag("--metrics", v.metrics); err != nil {
+			return err
+		}
+		defer web.Close()
+	}
+	client, err := v.open(s.ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, client.Close()) }()
+	ended, metricsURL := make(chan error, 1), ""
+	if web != nil {
+		defer serveHTTP(web, admin.Owner(client), time.Minute, ended).Close()
+		metricsURL = httpURL(web, "/metrics")
+	}
+	v.announce(cmd.OutOrStdout(), client, metricsURL)
+	select {
+	case err := <-ended:
+		return err
+	case <-s.ctx.Done():
+		v.drain(client, s, progress.On(cmd.ErrOrStderr()))
+		return nil
+	}
+}
+
+func (v *serveFlags) announce(out io.Writer, client *store.Client, metricsURL string) {
+	sizes := map[bool]int64{}
+	for _, segment := range client.Segments() {
+		sizes[segment.Disk()] += segment.Size()
+	}
+	if v.json {
+		_ = json.NewEncoder(out).Encode(map[string]any{"name": client.Name(), "memory": sizes[false], "disk": sizes[true], "metrics": metricsURL})
+		return
+	}
+	fmt.Fprintf(out, "%s serves %s of memory and %s of disk\n", client.Name(), admin.Bytes(sizes[false]), admin.Bytes(sizes[true]))
+	if metricsURL != "" {
+		fmt.Fprintln(out, "metrics:", metricsURL)
+	}
+}
+
+// drain moves the objects out of the client's memory, until the grace time ends or a second signal comes.
+func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line) {
+	if v.grace == 0 || v.Memory == 0 {
+		return
+	}
+	line.Keep("serry: moving objects out of memory for up to %v; a second signal skips this", v.grace)
+	ctx, cancel := context.WithTimeout(context.Background(), v.grace)
+	defer cancel()
+	done, begun := make(chan error, 1), time.Now()
+	go func() {
+		var err error
+		for _, segment := range client.Segments() {
+			if !segment.Disk() {
+				err = errors.Join(err, segment.Drain(ctx))
+			}
+		}
+		done <- err
+	}()
+	for again := s.again; ; {
+		select {
+		case <-again:
+			cancel()
+			again = nil
+		case <-time.After(time.Second):
+			line.Say("moving objects: %v of %v", time.Since(begun).Round(time.Second), v.grace)
+		case err := <-done:
+			if line.Clear(); err != nil {
+				line.Keep("serry: leaving before all objects were moved; those without another copy are lost: %v", err)
+			}
+			return
+		}
+	}
+}

@@ -1,0 +1,104 @@
+package main
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/store"
+)
+
+// sizeValue is a flag for a number of bytes.
+type sizeValue struct{ n *int64 }
+
+func (v sizeValue) String() string { return knob.Bytes(*v.n) }
+func (v sizeValue) Type() string   { return "size" }
+
+func (v sizeValue) Set(text string) error {
+	n, ok := knob.ParseBytes(text)
+	if !ok {
+		return errors.New("want a size such as 4096, 512MiB or 4GB")
+	}
+	*v.n = n
+	return nil
+}
+
+// quotasValue is a flag that may be repeated: TENANT=SIZE.
+type quotasValue map[string]int64
+
+func (v quotasValue) String() string { return "" }
+func (v quotasValue) Type() string   { return "tenant=size" }
+
+func (v quotasValue) Set(text string) error {
+	at := strings.LastIndex(text, "=")
+	n, ok := knob.ParseBytes(text[at+1:])
+	if at < 1 || !ok {
+		return errors.New("want a tenant and a size, such as team-a=4GB")
+	}
+	v[text[:at]] = n
+	return nil
+}
+
+// tlsFlags name the PEM files of a master or a client.
+type tlsFlags struct{ cert, key, ca string }
+
+func (t *tlsFlags) add(f *pflag.FlagSet) {
+	f.StringVar(&t.cert, "tls-cert", "", "PEM `file` with this process's certificate; turns on mutual TLS for the pool's TCP connections")
+	f.StringVar(&t.key, "tls-key", "", "PEM `file` with its private key")
+	f.StringVar(&t.ca, "tls-ca", "", "PEM `file` with the authority that signs the certificates of the pool")
+}
+
+func (t *tlsFlags) config() (*tls.Config, error) {
+	if *t == (tlsFlags{}) {
+		return nil, nil
+	}
+	if t.cert == "" || t.key == "" || t.ca == "" {
+		return nil, &exitCode{exitUsage, errors.New("TLS needs all of --tls-cert, --tls-key and --tls-ca")}
+	}
+	cert, err1 := readText("--tls-cert", t.cert)
+	key, err2 := readText("--tls-key", t.key)
+	ca, err3 := readText("--tls-ca", t.ca)
+	if err := errors.Join(err1, err2, err3); err != nil {
+		return nil, err
+	}
+	pair, err := tls.X509KeyPair([]byte(cert), []byte(key))
+	if err != nil {
+		return nil, fmt.Errorf("--tls-cert %s and --tls-key %s: %w", t.cert, t.key, err)
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM([]byte(ca)) {
+		return nil, fmt.Errorf("--tls-ca %s: the file has no PEM certificate", t.ca)
+	}
+	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots, ClientAuth: tls.RequireAndVerifyClientCert}, nil
+}
+
+// readText returns the file that a flag names, without a BOM and surrounding white space.
+func readText(flag, path string) (string, error) {
+	b, err := os.ReadFile(path)
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", flag, err)
+	}
+	return strings.TrimSpace(strings.TrimPrefix(string(b), "\ufeff")), nil
+}
+
+// storeExit gives an error of the store its exit code.
+func storeExit(err error, s *signals) error {
+	var known *exitCode
+	switch {
+	case err == nil || errors.As(err, &known):
+		return err
+	case s.first() != 0:
+		return &exitCode{128 + int(s.first()), nil}
+	case errors.Is(err, store.ErrInvalid):
+		return &exitCode{exitUsage, err}
+	case errors.Is(err, store.ErrNotFound), errors.Is(err, store.ErrExists):
+		return &exitCode{exitKey, err}
+	}
+	return err
+}
