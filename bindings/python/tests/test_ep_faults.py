@@ -1,5 +1,6 @@
 """serry.ep when ranks die, come and go, and when one has bad input."""
 
+import contextlib
 import os
 import signal
 import threading
@@ -136,7 +137,8 @@ def after_a_loss(rank):
     b, gradient = test_ep.small_integers(rank, 1)
     with torch.no_grad():
         rows, ids, weights, _, handle, _ = buffer.dispatch(b.x, topk_idx=b.ids, topk_weights=b.weights)
-        dist.barrier()
+        with contextlib.suppress(serry.RankLost):  # rank 2 may leave the barrier and die before a survivor has left it
+            dist.barrier()
         if rank == 2:
             die()
         out = buffer.combine(ref.rank_experts(buffer.local_experts(), rows, ids, weights), handle)[0]
