@@ -31,10 +31,10 @@ type cluster struct {
 // errClosed is the end of a cluster's context when all is over.
 var errClosed = errors.New("the run is over")
 
-func startCluster(ctx context.Context, o options, j job, w *watcher) (_ *cluster, err error) {
+func startCluster(ctx context.Context, o options, j job, env []string, w *watcher) (_ *cluster, err error) {
 	c := &cluster{o: o, w: w}
 	c.ctx, c.stop = context.WithCancelCause(ctx)
-	c.pool, err = pool.New(c.ctx, pool.Config{Ranks: o.ranks, Links: o.links, Job: j, OnLine: c.event, OnLog: c.said, OnExit: c.happened})
+	c.pool, err = pool.New(c.ctx, pool.Config{Ranks: o.ranks, Links: o.links, Env: env, Job: j, OnLine: c.event, OnLog: c.said, OnExit: c.happened})
 	if err != nil {
 		return nil, err
 	}

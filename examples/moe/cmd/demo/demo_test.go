@@ -105,6 +105,7 @@ func TestDemo(t *testing.T) {
 				require.Greater(t, j.TotalMs, j.JoinMs)
 			}
 			require.Positive(t, r.Kills[0].Taken)
+			require.Positive(t, r.Restored)
 			require.Greater(t, r.Before, 0.0)
 			require.Greater(t, r.During, 0.0)
 			require.Len(t, r.Ranks, 4)

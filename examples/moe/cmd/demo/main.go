@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/kvstore"
 	"github.com/serry-project/serry/examples/moe/internal/source"
 	"github.com/serry-project/serry/examples/moe/serve"
 
@@ -186,7 +187,7 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	s := newScreen(show, o.plain)
 	defer s.close()
 	w := l.watcher(s, o.ranks)
-	kills, rejoins, err := play(ctx, o, l.job, w)
+	kills, rejoins, err := play(ctx, o, l, w)
 	s.close()
 	if err != nil {
 		return err
@@ -209,8 +210,14 @@ func demo(ctx context.Context, o options, stdout, stderr io.Writer) error {
 }
 
 // play runs the workers and what happens to them, until all is answered.
-func play(ctx context.Context, o options, j job, w *watcher) (kills []*kill, rejoins []rejoin, err error) {
-	c, err := startCluster(ctx, o, j, w)
+func play(ctx context.Context, o options, l *workload, w *watcher) (kills []*kill, rejoins []rejoin, err error) {
+	store, err := kvstore.StartHost(ctx, l.storeBytes, o.links)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer store.Close()
+	l.job.Batch.KVStore = store.MasterAddr()
+	c, err := startCluster(ctx, o, l.job, store.Env, w)
 	if err != nil {
 		return nil, nil, err
 	}

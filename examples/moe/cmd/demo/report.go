@@ -41,6 +41,8 @@ type report struct {
 	LostMass    float64      `json:"lost_mass"`
 	Kills       []kill       `json:"kills"`
 	Rejoins     []rejoin     `json:"rejoins"`
+	Restored    int          `json:"restored_tokens"`
+	Recomputed  int          `json:"recomputed_tokens"`
 	Before      float64      `json:"tokens_per_s_before"`
 	During      float64      `json:"tokens_per_s_during"` // from the first kill to the last rejoin
 	After       float64      `json:"tokens_per_s_after"`
@@ -69,6 +71,11 @@ func (w *watcher) report(o options, kills []*kill, rejoins []rejoin) *report {
 	for _, k := range kills {
 		k.finish(w)
 		r.Kills = append(r.Kills, *k)
+	}
+	for _, step := range w.restored {
+		for _, x := range step {
+			r.Restored, r.Recomputed = r.Restored+x.Tokens, r.Recomputed+x.Recomputed
+		}
 	}
 	slices.SortFunc(r.Kills, func(a, b kill) int { return a.at.Compare(b.at) })
 	slices.SortFunc(r.Rejoins, func(a, b rejoin) int { return a.at.Compare(b.at) })
@@ -255,6 +262,7 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "rank %d again: %.0f ms from Join to its first step, %.0f ms from its start\n", j.Rank, j.JoinMs, j.TotalMs)
 	}
 	if len(r.Kills) > 0 {
+		fmt.Fprintf(out, "lost KV caches: %d %s restored from the store, %d recomputed\n", r.Restored, w.unit, r.Recomputed)
 		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f during recovery, %.0f after\n", w.unit, r.Before, r.During, r.After)
 	} else {
 		fmt.Fprintf(out, "%s per second: %.0f\n", w.unit, r.Before)

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/engine"
 	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/examples/moe/serve"
 )
@@ -38,16 +39,17 @@ type watcher struct {
 	differs []string
 	early   []map[int]serve.Event // by request and position: bytes that came before those before them
 
-	procs []*process                   // of each rank the latest
-	waits []string                     // what the demo waits for
-	epoch uint64                       // the last one in which a step was made
-	first time.Time                    // of all steps
-	sets  map[uint64][]int             // by epoch of a step: the active ranks
-	steps map[uint64]map[int]time.Time // by epoch and rank: its first step
-	views map[uint64]sight             // by epoch
-	taken map[takeover]took
-	final []*serve.Answer // by request, as a rank gave it
-	stats map[int]*serve.Stats
+	procs    []*process                   // of each rank the latest
+	waits    []string                     // what the demo waits for
+	epoch    uint64                       // the last one in which a step was made
+	first    time.Time                    // of all steps
+	sets     map[uint64][]int             // by epoch of a step: the active ranks
+	steps    map[uint64]map[int]time.Time // by epoch and rank: its first step
+	views    map[uint64]sight             // by epoch
+	taken    map[takeover]took
+	restored map[uint64][]engine.Restored // by step
+	final    []*serve.Answer              // by request, as a rank gave it
+	stats    map[int]*serve.Stats
 }
 
 // process is one process of a rank.
@@ -89,7 +91,7 @@ func newWatcher(scr screen, prompts []string, want []serve.Answer, ranks, total 
 		begin: time.Now(), scr: scr, prompts: prompts, want: want, ranks: ranks, total: total, changed: make(chan struct{}),
 		text: make([][]byte, n), hashes: make([][]uint64, n), owner: make([]int, n), moved: make([]time.Time, n), final: make([]*serve.Answer, n),
 		sets: map[uint64][]int{}, steps: map[uint64]map[int]time.Time{}, views: map[uint64]sight{}, taken: map[takeover]took{},
-		stats: map[int]*serve.Stats{},
+		stats: map[int]*serve.Stats{}, restored: map[uint64][]engine.Restored{},
 	}
 	w.unit, w.decode = "bytes", func(token int32) []byte { return []byte{byte(token)}[:min(token, 1)] }
 	for _, a := range want {
@@ -156,6 +158,8 @@ func (w *watcher) event(e serve.Event) {
 			w.differ("rank %d: took over requests %v of rank %d, but another rank reported %v", e.Rank, e.Requests, e.From, was.requests)
 		}
 		w.taken[key] = took{max(was.epoch, e.Epoch), e.Requests}
+	case "restored":
+		w.restored[e.Step] = e.Restored
 	case "joining":
 		p.joining = at
 	case "answer":

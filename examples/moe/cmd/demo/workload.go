@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/batch"
+	"github.com/serry-project/serry/examples/moe/internal/kvstore"
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/source"
 	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
@@ -24,14 +25,15 @@ const (
 
 // workload is what the workers are asked, and what a single process answers.
 type workload struct {
-	src     *source.Model
-	job     job
-	prompts []string
-	unit    string // what a token is called
-	digest  string
-	want    []serve.Answer
-	tokens  [][]int32 // of want
-	total   int       // tokens in all answers
+	src        *source.Model
+	job        job
+	prompts    []string
+	unit       string // what a token is called
+	digest     string
+	want       []serve.Answer
+	tokens     [][]int32 // of want
+	total      int       // tokens in all answers
+	storeBytes int64     // for copies of the KV caches
 }
 
 // newWorkload finds the model, sets the defaults in o that depend on it, and tokenizes the prompts.
@@ -82,7 +84,8 @@ func newWorkload(ctx context.Context, o *options, progress io.Writer) (l *worklo
 	for _, p := range b.Prompts {
 		kv += int64(min(len(p)+min(o.most, l.src.Context), l.src.Context)) * l.src.KVBytesPerToken()
 	}
-	if err := llm.CheckMemory(fmt.Sprintf("%d workers", o.ranks), l.src.WeightBytes(o.ranks, o.replicas)+kv); err != nil {
+	l.storeBytes = kvstore.SizeFor(kv)
+	if err := llm.CheckMemory(fmt.Sprintf("%d workers", o.ranks), l.src.WeightBytes(o.ranks, o.replicas)+kv+l.storeBytes); err != nil {
 		return nil, fmt.Errorf("%w (lower --ranks or --replicas)", err)
 	}
 	return l, nil

@@ -35,9 +35,9 @@ type options struct {
 	model, name, host, links                  string
 	port, workers, replicas, rows, replayRows int
 	slots, rebalanceEvery                     int
-	kvMemory, copyRate                        byteSize
+	kvMemory, kvStoreMemory, copyRate         byteSize
 	stallTimeout                              time.Duration
-	json, noReplace                           bool
+	json, noReplace, noKVStore                bool
 }
 
 // stopped is the signal that ended the server.
@@ -86,8 +86,10 @@ Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 	f.StringVar(&o.host, "host", "127.0.0.1", "address to listen on; the server has no authentication")
 	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 picks a free one")
 	f.Var(&o.kvMemory, "kv-memory", "KV cache limit of each worker, such as 512MiB or 1.5GB; requests beyond it queue")
+	f.Var(&o.kvStoreMemory, "kv-store-memory", "memory for copies of the KV caches, from which a dead worker's requests resume (default: enough for all caches)")
+	f.BoolVar(&o.noKVStore, "no-kv-store", false, "keep no copies of the KV caches, and prefill a dead worker's requests again")
 	f.IntVar(&o.rows, "rows", 256, "tokens that a worker computes in one step; longer prompts are prefilled in chunks")
-	f.IntVar(&o.replayRows, "replay-rows", 32, "of --rows, those that prefill a dead worker's requests again while other streams are open")
+	f.IntVar(&o.replayRows, "replay-rows", 32, "of --rows, those that recompute lost KV caches while other streams are open")
 	f.StringVar(&o.links, "links", "auto", "auto (shared memory) or tcp")
 	f.DurationVar(&o.stallTimeout, "stall-timeout", 2*time.Minute, "fail open requests when no step completes for this long")
 	f.BoolVar(&o.json, "json", false, "print events to stdout as JSON lines, including every step")
@@ -155,11 +157,16 @@ func (o *options) check() error {
 		return fmt.Errorf("--replay-rows is %d, want at least 1", o.replayRows)
 	case o.links != "auto" && o.links != "tcp":
 		return fmt.Errorf("--links is %q, want auto or tcp", o.links)
+	case o.noKVStore && o.kvStoreMemory > 0:
+		return errors.New("--no-kv-store and --kv-store-memory contradict each other; give one of them")
 	case o.stallTimeout < time.Second:
 		return fmt.Errorf("--stall-timeout is %v, want at least 1s", o.stallTimeout)
 	}
 	if o.name == "" {
 		o.name = o.model
+	}
+	if o.noKVStore {
+		o.kvStoreMemory = -1
 	}
 	o.replicas = min(o.replicas, o.workers)
 	return nil
@@ -186,7 +193,7 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	}
 	c, err := cluster.New(cluster.Config{
 		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, ReplayRows: o.replayRows,
-		KVBytes: int64(o.kvMemory), StallTimeout: o.stallTimeout, OnEvent: onEvent,
+		KVBytes: int64(o.kvMemory), KVStoreBytes: int64(o.kvStoreMemory), StallTimeout: o.stallTimeout, OnEvent: onEvent,
 		Slots: o.slots, CopyBytesPerSecond: int64(o.copyRate), RebalanceEvery: cmp.Or(o.rebalanceEvery, -1), NoReplace: o.noReplace,
 	})
 	if err != nil {

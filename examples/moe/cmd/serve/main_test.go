@@ -164,6 +164,7 @@ func TestErrors(t *testing.T) {
 		{[]string{"--replicas", "0"}, 2, "--replicas is 0"},
 		{[]string{"--slots", "-1"}, 2, "--slots is -1"},
 		{[]string{"--slots", "3"}, 1, "raise --slots to at least 4"},
+		{[]string{"--no-kv-store", "--kv-store-memory", "1GB"}, 2, "contradict"},
 		{[]string{"--copy-rate", "0"}, 2, "--copy-rate"},
 		{[]string{"--rebalance-every", "-1"}, 2, "--rebalance-every is -1"},
 		{[]string{"--port", "70000"}, 2, "--port is 70000"},

@@ -112,6 +112,7 @@ func testPageThroughAKill(b *browser) {
 	b.await("#events .bad", "rank 0")
 	b.await("#rate .failure", "")
 	b.await("#events", "replicas repaired")
+	b.await("#restored", "restored from the store")
 	b.await("#summary", "Epoch 3,")
 	b.await("#ranks tr:first-child td:nth-child(4)", "3")
 	b.await("#state", "can survive")

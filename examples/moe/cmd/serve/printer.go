@@ -96,6 +96,8 @@ func describe(l line) string {
 		return fmt.Sprintf("the server can survive another failure, %.1f s after the last one", l.Millis/1000)
 	case "takeover":
 		return fmt.Sprintf("the surviving ranks take over requests %v of rank %d", l.Requests, *l.Rank)
+	case "restored":
+		return fmt.Sprintf("request %d has %d tokens of its KV cache back from the store; rank %d recomputes %d", l.Request, *l.Restored, *l.Rank, *l.Recomputed)
 	case "resumed":
 		return fmt.Sprintf("request %d continues on rank %d after %.0f ms", l.Request, *l.Rank, l.Millis)
 	}

@@ -36,6 +36,11 @@ func (b *byteSize) Set(text string) error {
 	return nil
 }
 
-func (b *byteSize) String() string { return knob.Bytes(int64(*b)) }
+func (b *byteSize) String() string {
+	if *b == 0 {
+		return "" // not set, so the help shows no default
+	}
+	return knob.Bytes(int64(*b))
+}
 
 func (b *byteSize) Type() string { return "size" }

@@ -24,8 +24,9 @@ type Config struct {
 	Stop     []int32
 	Sampling sample.Params // Stream is set to the prompt's index
 	Replicas int
-	Rows     int // of one rank in a step
-	Cores    int // see engine.Config
+	Rows     int    // of one rank in a step
+	Cores    int    // see engine.Config
+	KVStore  string // likewise
 }
 
 func (c *Config) spec(m *llm.Model, i int) sched.Spec {
@@ -59,28 +60,29 @@ type Answer struct {
 
 // Event is serve.Event, which documents the kinds.
 type Event struct {
-	Kind     string        `json:"kind"`
-	Rank     int           `json:"rank"`
-	Step     uint64        `json:"step"`
-	Time     int64         `json:"time"` // Unix nanoseconds
-	Request  int           `json:"request,omitempty"`
-	Pos      int           `json:"pos,omitempty"`
-	Token    int           `json:"token,omitempty"`
-	Hash     uint64        `json:"hash,omitempty"` // of the logits' bits
-	Lost     float64       `json:"lost_mass,omitempty"`
-	Epoch    uint64        `json:"epoch,omitempty"`
-	From     int           `json:"from,omitempty"`
-	Active   []int         `json:"active,omitempty"`
-	Requests []int         `json:"requests,omitempty"`
-	Answer   *Answer       `json:"answer,omitempty"`
-	Stats    *engine.Stats `json:"stats,omitempty"`
+	Kind     string            `json:"kind"`
+	Rank     int               `json:"rank"`
+	Step     uint64            `json:"step"`
+	Time     int64             `json:"time"` // Unix nanoseconds
+	Request  int               `json:"request,omitempty"`
+	Pos      int               `json:"pos,omitempty"`
+	Token    int               `json:"token,omitempty"`
+	Hash     uint64            `json:"hash,omitempty"` // of the logits' bits
+	Lost     float64           `json:"lost_mass,omitempty"`
+	Epoch    uint64            `json:"epoch,omitempty"`
+	From     int               `json:"from,omitempty"`
+	Active   []int             `json:"active,omitempty"`
+	Requests []int             `json:"requests,omitempty"`
+	Answer   *Answer           `json:"answer,omitempty"`
+	Restored []engine.Restored `json:"restored,omitempty"` // the kind "restored", which only a run with a KVStore has
+	Stats    *engine.Stats     `json:"stats,omitempty"`
 }
 
 // Run answers all prompts as one rank of w. The ranks then stay, so that a replacement finds them, until end is closed on
 // any of them; nil counts as closed. out is called on this goroutine.
 func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, decode Decoder, end <-chan struct{}, out func(Event)) error {
 	ec := engine.Config{
-		Replicas: cfg.Replicas, Cores: cfg.Cores, Keep: true, DropMissing: true,
+		Replicas: cfg.Replicas, Cores: cfg.Cores, KVStore: cfg.KVStore, Keep: true, DropMissing: true,
 		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.Rows, PageTokens: 1},
 	}
 	for i := range cfg.Prompts {
@@ -159,6 +161,9 @@ func (o *observer) Stepped(s *sched.State, r *engine.Report) {
 		if t.Owner == o.rank {
 			o.emit(Event{Kind: "token", Request: int(t.Request), Pos: t.Pos, Token: int(t.Token), Hash: t.Hash, Lost: t.LostMass})
 		}
+	}
+	if len(r.Restored) > 0 && o.cfg.KVStore != "" {
+		o.emit(Event{Kind: "restored", Restored: slices.Clone(r.Restored)})
 	}
 	if r.Epoch != o.epoch {
 		o.epoch = r.Epoch

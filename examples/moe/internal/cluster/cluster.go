@@ -2,7 +2,7 @@
 //
 // The server's process is not a rank. It sends every request to all workers and hears every token from all of them, so the
 // death of any worker loses nothing. It replaces workers that die. If all die, it starts new ones and submits the open
-// requests again, with the tokens that they already have.
+// requests again, with the tokens that they already have. It also holds the store with the copies of the KV caches.
 package cluster
 
 import (
@@ -17,11 +17,13 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/engine"
+	"github.com/serry-project/serry/examples/moe/internal/kvstore"
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/sample"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/examples/moe/internal/source"
+	"github.com/serry-project/serry/internal/knob"
 )
 
 // Limits on open requests, running or queued. They keep a step's message within one line of a worker's output, and the
@@ -38,6 +40,9 @@ type Config struct {
 	Links             string
 	Rows, ReplayRows  int   // see sched.Limits
 	KVBytes           int64 // limit of each worker
+	// KVStoreBytes is the memory for copies of the KV caches. 0 is enough for all of them, or less if the host's memory is short. A
+	// negative value keeps no copies.
+	KVStoreBytes int64
 	// Slots, CopyBytesPerSecond and RebalanceEvery are as in engine.Config, but 0 Slots means engine.DefaultSlots.
 	Slots              int
 	CopyBytesPerSecond int64
@@ -55,6 +60,7 @@ type Cluster struct {
 	cfg       Config
 	job       job
 	pageBytes int64
+	store     *kvstore.Host // while Run runs, and if there is one
 
 	mu       sync.Mutex
 	group    *group // the current workers; nil between two groups
@@ -89,10 +95,35 @@ func New(cfg Config) (*Cluster, error) {
 	}}
 	c.counts.KVLimitBytes = int64(cfg.Workers) * pages * c.pageBytes
 	what := fmt.Sprintf("the weights and KV caches of %d workers", cfg.Workers)
-	if err := llm.CheckMemory(what, m.WeightBytes(cfg.Workers, cfg.Replicas)+c.counts.KVLimitBytes); err != nil {
+	need := m.WeightBytes(cfg.Workers, cfg.Replicas) + c.counts.KVLimitBytes
+	if err := llm.CheckMemory(what, need); err != nil {
 		return nil, fmt.Errorf("%w (lower --kv-memory, --workers or --replicas)", err)
 	}
+	if err := c.sizeStore(need); err != nil {
+		return nil, err
+	}
 	return c, nil
+}
+
+// sizeStore chooses the size of the KV store, beside so many other bytes.
+func (c *Cluster) sizeStore(other int64) error {
+	size, least := c.cfg.KVStoreBytes, kvstore.SizeFor(2*c.pageBytes)
+	check := func() error { return llm.CheckMemory("the workers and the KV store", other+size) }
+	switch {
+	case size < 0:
+		return nil
+	case size == 0:
+		for size = max(least, kvstore.SizeFor(c.counts.KVLimitBytes)); size/2 >= least && check() != nil; {
+			size /= 2
+		}
+	case size < least:
+		return fmt.Errorf("a KV store of %d bytes is too small; raise --kv-store-memory to at least %s, or use --no-kv-store", size, knob.Bytes(least))
+	}
+	if err := check(); err != nil {
+		return fmt.Errorf("%w (lower --kv-store-memory, or use --no-kv-store)", err)
+	}
+	c.counts.KVStoreBytes = size
+	return nil
 }
 
 // Context returns the most tokens that one request can have: the model's context, or fewer if a worker's KV memory ends first.

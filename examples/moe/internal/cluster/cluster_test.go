@@ -306,7 +306,8 @@ func soak(t *testing.T, cfg Config, kills int, requests []openai.Request, pause 
 	require.Positive(t, stats.Takeovers)
 	require.Empty(t, f.eventsOf("restart"))
 	require.Empty(t, f.eventsOf("error"))
-	t.Logf("%d kills, %d requests taken over, %d tokens identical to a single process", kills, stats.Takeovers, compared)
+	t.Logf("%d kills, %d requests taken over with %d tokens restored and %d recomputed, %d tokens identical to a single process",
+		kills, stats.Takeovers, stats.RestoredTokens, stats.RecomputedTokens, compared)
 }
 
 func TestKillsChangeNoBit(t *testing.T) {

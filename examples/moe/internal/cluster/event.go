@@ -18,24 +18,27 @@ import (
 //	degraded        a worker is lost, and the loss of another might leave an expert without a replica
 //	repaired        Millis since then: every expert has two replicas again
 //	placement       Version: the experts have a new placement
-//	assigned        Request, Rank, Rows to prefill
+//	assigned        Request, Rank, Rows: its tokens so far
 //	takeover        Rank, Requests: that rank died, and its requests need a new owner
+//	restored        Request, Rank: of the KV cache that it had lost, so many tokens are Restored from the store, and so many Recomputed
 //	resumed         Request, Rank, Millis since the request's previous token: its first token after a takeover
 //	step            Step, Epoch, Rows of all ranks, Reruns of layers, Millis, Tokens
 //	error           Message: requests failed, or the cluster is about to end
 type Event struct {
-	Kind     string         `json:"event"`
-	Time     time.Time      `json:"time"`
-	Rank     *int           `json:"rank,omitempty"`
-	PID      int            `json:"pid,omitempty"`
-	Request  uint64         `json:"request,omitempty"` // numbered from 1 in order of arrival
-	Requests []uint64       `json:"requests,omitempty"`
-	Step     uint64         `json:"step,omitempty"`
-	Epoch    uint64         `json:"epoch,omitempty"`
-	Version  uint64         `json:"version,omitempty"`
-	Rows     int            `json:"rows,omitempty"`
-	Reruns   int            `json:"reruns,omitempty"`
-	Millis   float64        `json:"duration_ms,omitempty"`
-	Tokens   []engine.Token `json:"tokens,omitempty"`
-	Message  string         `json:"message,omitempty"`
+	Kind       string         `json:"event"`
+	Time       time.Time      `json:"time"`
+	Rank       *int           `json:"rank,omitempty"`
+	PID        int            `json:"pid,omitempty"`
+	Request    uint64         `json:"request,omitempty"` // numbered from 1 in order of arrival
+	Requests   []uint64       `json:"requests,omitempty"`
+	Step       uint64         `json:"step,omitempty"`
+	Epoch      uint64         `json:"epoch,omitempty"`
+	Version    uint64         `json:"version,omitempty"`
+	Rows       int            `json:"rows,omitempty"`
+	Reruns     int            `json:"reruns,omitempty"`
+	Restored   *int           `json:"restored_tokens,omitempty"`
+	Recomputed *int           `json:"recomputed_tokens,omitempty"`
+	Millis     float64        `json:"duration_ms,omitempty"`
+	Tokens     []engine.Token `json:"tokens,omitempty"`
+	Message    string         `json:"message,omitempty"`
 }

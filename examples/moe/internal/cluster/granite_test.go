@@ -24,6 +24,10 @@ func TestTwoKillsWithARepairBetweenOnGranite(t *testing.T) { twoKills(t, granite
 
 func TestReplacementFetchesItsExpertsOnGranite(t *testing.T) { replacementFetches(t, graniteConfig(t)) }
 
+func TestRequestsResumeWithoutAPrefillOnGranite(t *testing.T) {
+	resumes(t, graniteConfig(t), 200, 1000, 2)
+}
+
 func TestFiftyKillsOnGranite(t *testing.T) {
 	cfg := graniteConfig(t)
 	m := cfg.Model

@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/kvstore"
 	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/internal/launch"
 )
@@ -54,23 +55,8 @@ type worker struct {
 
 // Run starts the workers and supervises them. It returns when ctx ends or the workers cannot be kept running, after it
 // has ended all workers and all open requests.
-func (c *Cluster) Run(ctx context.Context) (err error) {
-	for failures := 0; ; {
-		var served bool
-		if served, err = c.runGroup(ctx); !errors.Is(err, errRestart) {
-			break
-		}
-		if failures++; served {
-			failures = 0
-		}
-		if failures == pool.MaxAttempts {
-			err = fmt.Errorf("the workers did not start in %d attempts; the last one: %v", failures, err)
-			break
-		}
-		c.mu.Lock()
-		c.emit(Event{Kind: "restart", Message: err.Error()})
-		c.mu.Unlock()
-	}
+func (c *Cluster) Run(ctx context.Context) error {
+	err := c.runGroups(ctx)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.err = err
@@ -78,13 +64,43 @@ func (c *Cluster) Run(ctx context.Context) (err error) {
 	return err
 }
 
+// runGroups runs the store, and one group after the other.
+func (c *Cluster) runGroups(ctx context.Context) error {
+	cfg := pool.Config{Ranks: c.cfg.Workers, Links: c.cfg.Links}
+	j := c.job
+	if size := c.Stats().KVStoreBytes; size > 0 {
+		var err error
+		if c.store, err = kvstore.StartHost(ctx, size, c.cfg.Links); err != nil {
+			return fmt.Errorf("%w; --no-kv-store serves without it", err)
+		}
+		defer c.store.Close()
+		j.Engine.KVStore, cfg.Env = c.store.MasterAddr(), c.store.Env
+	}
+	cfg.Job = j
+	for failures := 0; ; {
+		served, err := c.runGroup(ctx, cfg)
+		if !errors.Is(err, errRestart) {
+			return err
+		}
+		if failures++; served {
+			failures = 0
+		}
+		if failures == pool.MaxAttempts {
+			return fmt.Errorf("the workers did not start in %d attempts; the last one: %v", failures, err)
+		}
+		c.mu.Lock()
+		c.emit(Event{Kind: "restart", Message: err.Error()})
+		c.mu.Unlock()
+	}
+}
+
 // runGroup runs one group to its end, and reports whether it ever served.
-func (c *Cluster) runGroup(ctx context.Context) (served bool, err error) {
+func (c *Cluster) runGroup(ctx context.Context, cfg pool.Config) (served bool, err error) {
 	g := &group{c: c, workers: make([]worker, c.cfg.Workers), requests: make([]int, c.cfg.Workers)}
 	g.ctx, g.stop = context.WithCancelCause(ctx)
 	defer g.stop(nil)
-	g.pool, err = pool.New(g.ctx, pool.Config{Ranks: c.cfg.Workers, Links: c.cfg.Links, Job: c.job, OnLine: g.onLine, OnLog: g.onLog, OnExit: g.onExit})
-	if err != nil {
+	cfg.OnLine, cfg.OnLog, cfg.OnExit = g.onLine, g.onLog, g.onExit
+	if g.pool, err = pool.New(g.ctx, cfg); err != nil {
 		return false, err
 	}
 	c.mu.Lock()
@@ -324,6 +340,11 @@ func (g *group) onStep(rank int, step uint64, s *stepMessage) {
 	}
 	g.nextStep, g.active = step+1, s.Active
 	g.pool.Trim(s.Applied)
+	for _, r := range s.Restored {
+		c.counts.RestoredTokens += uint64(r.Tokens)
+		c.counts.RecomputedTokens += uint64(r.Recomputed)
+		c.emit(Event{Kind: "restored", Request: r.Request, Rank: &r.Owner, Restored: &r.Tokens, Recomputed: &r.Recomputed})
+	}
 	if s.Rows > 0 {
 		c.progress = time.Now()
 		c.counts.Steps++

@@ -59,7 +59,7 @@ type planMessage struct {
 type admission struct {
 	Request uint64
 	Owner   int
-	Tokens  int // to prefill
+	Tokens  int // of its prompt and output
 }
 
 type load struct {
@@ -140,7 +140,7 @@ func (r *reporter) Stepped(s *sched.State, rep *engine.Report) {
 	if rep.Placement.Version != r.placement.Version || r.computed && time.Since(r.reportedAt) >= usageEvery {
 		r.reportUsage(rep)
 	}
-	if rep.Rows == 0 && rep.Epoch == r.epoch && s.Applied == r.applied && rep.Placement == r.placement {
+	if rep.Rows == 0 && len(rep.Restored) == 0 && rep.Epoch == r.epoch && s.Applied == r.applied && rep.Placement == r.placement {
 		return
 	}
 	r.epoch, r.applied, r.placement = rep.Epoch, s.Applied, rep.Placement

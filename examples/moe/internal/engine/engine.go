@@ -8,6 +8,8 @@
 //  3. The forward pass runs. If a rank dies in it, ep.Step repeats the layer on the surviving replicas.
 //  4. One AllGather exchanges the sampled tokens and the number of commands that each rank has received. All ranks commit
 //     the tokens, apply the commands that all of them have, and queue the requests of dead ranks again.
+//
+// The new owner of such a request restores its KV cache from the store in the background, and says in a later AllGather how far it came.
 package engine
 
 import (
@@ -44,6 +46,9 @@ type Config struct {
 	// Cores is the number of cores that all ranks share, if they run on one host. Each computes on its share of them, and
 	// uses them all for attention and logits while the other ranks have no rows. 0 is one thread for each rank.
 	Cores int
+
+	// KVStore is the address of a kvstore.Host. Without one, the requests of a dead rank are prefilled again.
+	KVStore string
 
 	// DropMissing computes without experts that have no live replica, which changes the output. Otherwise the engine pauses
 	// until some rank has loaded them.
@@ -82,6 +87,7 @@ type Report struct {
 	Reruns   int // layers repeated because a rank died
 	Duration time.Duration
 	Tokens   []Token
+	Restored []Restored `json:",omitempty"`
 
 	Placement elastic.Status // with Config.Slots
 
@@ -99,6 +105,14 @@ type Token struct {
 	Owner    int          `json:"owner"`
 	Finish   sched.Finish `json:"finish,omitempty"`
 	LostMass float64      `json:"lost_mass,omitempty"`
+}
+
+// Restored says that a request which had lost its KV cache has got back what the store has of it.
+type Restored struct {
+	Request    uint64 `json:"request"`
+	Owner      int    `json:"owner"`
+	Tokens     int    `json:"restored_tokens"`
+	Recomputed int    `json:"recomputed_tokens"` // the rest of the lost cache
 }
 
 // Stats counts the work of one process.
@@ -121,6 +135,7 @@ type engine struct {
 	state   *sched.State
 	placer  *placer
 	runner  *runner
+	caches  *caches
 	inbox   inbox
 	observe Observer
 
@@ -140,14 +155,15 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 	if e.state, err = mem.initialState(ctx); err != nil {
 		return Stats{}, err
 	}
+	e.caches = newCaches(w.Rank(), m, cfg.KVStore)
+	defer e.caches.close()
 	if e.placer, err = newPlacer(ctx, w, m, &e.cfg); err != nil {
 		return Stats{}, err
 	}
 	defer e.placer.close()
-	if e.runner, err = newRunner(ctx, w, m, &e.cfg, e.placer); err != nil {
+	if e.runner, err = newRunner(ctx, w, m, &e.cfg, e.placer, e.caches); err != nil {
 		return Stats{}, err
 	}
-	defer e.runner.releaseAll()
 	if in.Commands != nil {
 		e.inbox.commands = in.Commands(e.state.Applied)
 	}
@@ -161,7 +177,7 @@ func Run(ctx context.Context, w *pg.World, m *llm.Model, cfg Config, in Input, o
 		}
 		e.schedule(orphans)
 		// A rank that has just joined always completes a step, which is how observers learn that it serves.
-		if e.planned.Rows == 0 && !joined && !first {
+		if e.planned.Rows == 0 && e.planned.Restoring == 0 && !joined && !first {
 			if e.state.Ending && e.state.Done() {
 				break
 			}
@@ -196,16 +212,21 @@ func (e *engine) schedule(orphans []sched.Orphans) {
 	p.Orphans = append(p.Orphans, orphans...)
 	p.Paused = !e.runner.setActive(e.state.Active) && !e.cfg.DropMissing
 	e.state.Schedule(&e.cfg.Limits, &p.Plan, p.Paused)
-	e.runner.updateCaches(e.state, &p.Plan)
+	e.caches.update(e.state, &p.Plan)
 	e.observe.Scheduled(e.state, p)
 	p.Orphans = nil
 }
 
-// A rank's contribution to a step's AllGather is a header, followed by a record for each of its chunks that samples.
+// A rank's contribution to a step's AllGather is a header, a word for each request that it is restoring, and a record for each of its
+// chunks that samples.
 const (
 	headerBytes = 16 // commands received (8), told to end (1)
+	wordBytes   = 4  // 0 while the request is being restored, and then 1 + its positions
 	recordBytes = 20 // token (4), hash (8), lost mass (8)
 )
+
+// restoreWait is how long a step without rows waits for caches from the store.
+const restoreWait = 20 * time.Millisecond
 
 // step runs the planned step and agrees on its result.
 func (e *engine) step(ctx context.Context) error {
@@ -220,14 +241,17 @@ func (e *engine) step(ctx context.Context) error {
 	}
 	size := headerBytes
 	for i := range plan.Ranks {
-		size = max(size, headerBytes+recordBytes*plan.Ranks[i].Samples)
+		size = max(size, headerBytes+wordBytes*len(plan.Ranks[i].Restoring)+recordBytes*plan.Ranks[i].Samples)
 	}
 	e.encode(grow(&e.send, size), results)
 	res, err := e.world.AllGather(ctx, pg.U8(grow(&e.recv, size*e.world.Size())), pg.U8(e.send), nil)
 	if err != nil {
 		return err
 	}
-	e.report = Report{Epoch: res.Epoch, Reruns: int(e.runner.stats.Reruns - reruns), Tokens: e.report.Tokens[:0], ExpertRows: e.runner.expertRows}
+	e.report = Report{
+		Epoch: res.Epoch, Reruns: int(e.runner.stats.Reruns - reruns), ExpertRows: e.runner.expertRows,
+		Tokens: e.report.Tokens[:0], Restored: e.report.Restored[:0],
+	}
 	received := uint64(math.MaxUint64)
 	for i := range plan.Ranks {
 		rp := &plan.Ranks[i]
@@ -237,8 +261,9 @@ func (e *engine) step(ctx context.Context) error {
 		b := e.recv[rp.Rank*size:]
 		received = min(received, binary.LittleEndian.Uint64(b))
 		e.state.Ending = e.state.Ending || b[8] != 0
+		e.commitRestored(rp, b[headerBytes:])
 		if computed {
-			e.commit(rp, b[headerBytes:])
+			e.commit(rp, b[headerBytes+wordBytes*len(rp.Restoring):])
 		}
 	}
 	lost := res.Active.Len() != len(e.state.Active) // ranks join only at a Boundary
@@ -261,11 +286,32 @@ func (e *engine) encode(b []byte, results []sched.Result) {
 	if e.inbox.ended {
 		b[8] = 1
 	}
+	b = b[headerBytes:]
+	var deadline time.Time
+	if e.planned.Rows == 0 {
+		deadline = time.Now().Add(restoreWait)
+	}
+	for _, r := range e.planned.Of(e.world.Rank()).Restoring {
+		if positions, done := e.caches.restored(r, deadline); done {
+			le.PutUint32(b, uint32(1+positions))
+		}
+		b = b[wordBytes:]
+	}
 	for i, r := range results {
-		rec := b[headerBytes+i*recordBytes:]
+		rec := b[i*recordBytes:]
 		le.PutUint32(rec, uint32(r.Token))
 		le.PutUint64(rec[4:], r.Hash)
 		le.PutUint64(rec[12:], math.Float64bits(r.LostMass))
+	}
+}
+
+// commitRestored applies the words that one rank sent.
+func (e *engine) commitRestored(rp *sched.RankPlan, words []byte) {
+	for i, r := range rp.Restoring {
+		if positions := int(binary.LittleEndian.Uint32(words[i*wordBytes:])) - 1; positions >= 0 {
+			e.report.Restored = append(e.report.Restored, Restored{r.ID, rp.Rank, positions, max(0, r.Lost-positions)})
+			r.Restored(positions)
+		}
 	}
 }
 

@@ -25,7 +25,7 @@ type runner struct {
 	layers  []layerRoute
 	active  route.Ranks
 	sampler sample.Sampler
-	caches  map[uint64]*sequence // by request ID
+	caches  *caches
 	stats   Stats
 
 	expertRows [][]int64 // computed here, by layer and expert
@@ -46,15 +46,8 @@ type layerRoute struct {
 	buf    *ep.Buffer
 }
 
-// sequence is what the owner of a request keeps beside the shared state.
-type sequence struct {
-	cache    *llm.Cache
-	lostMass float64 // since the last token
-	step     uint64  // the last step in which this rank owned the request
-}
-
-func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config, p *placer) (*runner, error) {
-	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), placer: p, caches: map[uint64]*sequence{}}
+func newRunner(ctx context.Context, w *pg.World, m *llm.Model, cfg *Config, p *placer, c *caches) (*runner, error) {
+	r := &runner{cfg: cfg, rank: w.Rank(), model: m, batch: m.NewBatch(), placer: p, caches: c}
 	r.experts = r.runExperts
 	router := sched.NewRouter(p.initial, r.rank)
 	buf, err := ep.New(ctx, w.Group, r.bufferConfig(router))
@@ -89,40 +82,13 @@ func (r *runner) setActive(ranks []int) (covered bool) {
 	return covered
 }
 
-// updateCaches releases the KV caches of requests that this rank no longer owns, and makes those of admitted requests.
-func (r *runner) updateCaches(s *sched.State, p *sched.Plan) {
-	for _, req := range s.Requests {
-		if seq := r.caches[req.ID]; seq != nil && req.Running() && req.Owner == r.rank && req.Cached == seq.cache.Len() {
-			seq.step = s.Step
-		}
-	}
-	for id, seq := range r.caches {
-		if seq.step != s.Step {
-			seq.cache.Release()
-			delete(r.caches, id)
-		}
-	}
-	for _, req := range p.Admitted {
-		if req.Owner == r.rank {
-			r.caches[req.ID] = &sequence{cache: r.model.NewCache(), step: s.Step}
-		}
-	}
-}
-
-func (r *runner) releaseAll() {
-	for _, seq := range r.caches {
-		seq.cache.Release()
-	}
-	clear(r.caches)
-}
-
 // forward runs a step together with the other ranks, and returns a result for each of this rank's chunks that samples.
 // If an expert loses its last replica meanwhile, all ranks abandon the pass at the same layer, and computed is false.
 func (r *runner) forward(ctx context.Context, p *sched.Plan) (results []sched.Result, computed bool, err error) {
 	m, chunks := r.model, p.Of(r.rank).Chunks
 	r.rows = r.rows[:0]
 	for _, c := range chunks {
-		cache := r.caches[c.Request.ID].cache
+		cache := r.caches.owned[c.Request.ID].cache
 		for pos := c.From; pos < c.To; pos++ {
 			r.rows = append(r.rows, llm.Row{Cache: cache, Pos: pos, Token: c.Request.Token(pos)})
 		}
@@ -220,7 +186,7 @@ func (r *runner) sample(chunks []sched.Chunk) []sched.Result {
 		if !c.Samples {
 			continue
 		}
-		req, seq, row := c.Request, r.caches[c.Request.ID], logits[len(r.results)*m.Vocab:][:m.Vocab]
+		req, seq, row := c.Request, r.caches.owned[c.Request.ID], logits[len(r.results)*m.Vocab:][:m.Vocab]
 		r.results = append(r.results, sched.Result{Token: r.sampler.Pick(&req.Sampling, row, len(req.Output)), Hash: sample.Hash(row), LostMass: seq.lostMass})
 		seq.lostMass = 0
 	}
@@ -231,8 +197,9 @@ func (r *runner) sample(chunks []sched.Chunk) []sched.Result {
 func (r *runner) addLostMass(chunks []sched.Chunk) {
 	mass := r.mass
 	for _, c := range chunks {
+		seq := r.caches.owned[c.Request.ID]
 		for _, lost := range mass[:c.To-c.From] {
-			r.caches[c.Request.ID].lostMass += float64(lost)
+			seq.lostMass, seq.tainted = seq.lostMass+float64(lost), seq.tainted || lost != 0
 		}
 		mass = mass[c.To-c.From:]
 	}

@@ -82,6 +82,10 @@ type Stats struct {
 	Epoch        uint64 // of the workers' latest step
 	Workers      []Worker
 	Placement    Placement
+
+	KVStoreBytes int64 // the size of the store with copies of the KV caches
+	// Of the tokens in lost KV caches, those that came back from the store, and the others.
+	RestoredTokens, RecomputedTokens uint64
 }
 
 // Placement is the state of the experts' replicas.

@@ -30,14 +30,16 @@ type Source interface {
 
 // snapshot is the body of /status.
 type snapshot struct {
-	Model     string           `json:"model"`
-	Problem   string           `json:"problem,omitempty"` // why requests cannot be served
-	Epoch     uint64           `json:"epoch"`
-	Running   int              `json:"running"`
-	Waiting   int              `json:"waiting"`
-	Workers   []openai.Worker  `json:"workers"`
-	Placement openai.Placement `json:"placement"`
-	Loads     [][][]float32    `json:"loads"`
+	Model      string           `json:"model"`
+	Problem    string           `json:"problem,omitempty"` // why requests cannot be served
+	Epoch      uint64           `json:"epoch"`
+	Running    int              `json:"running"`
+	Waiting    int              `json:"waiting"`
+	Restored   uint64           `json:"restored_tokens"`
+	Recomputed uint64           `json:"recomputed_tokens"`
+	Workers    []openai.Worker  `json:"workers"`
+	Placement  openai.Placement `json:"placement"`
+	Loads      [][][]float32    `json:"loads"`
 	recent
 }
 
@@ -50,6 +52,7 @@ func NewHandler(model string, source Source, history *History, api http.Handler)
 			stats := source.Stats()
 			s := snapshot{
 				Model: model, Epoch: stats.Epoch, Running: stats.Running, Waiting: stats.Waiting, Workers: stats.Workers,
+				Restored: stats.RestoredTokens, Recomputed: stats.RecomputedTokens,
 				Placement: stats.Placement, Loads: source.ExpertLoads(), recent: history.recent(time.Now()),
 			}
 			if err := source.Health(); err != nil {

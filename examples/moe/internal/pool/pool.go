@@ -21,8 +21,9 @@ import (
 // Config says what to run. The callbacks are called from the pool's goroutines; OnExit follows the process's last line.
 type Config struct {
 	Ranks  int
-	Links  string // auto or tcp
-	Job    any    // reaches Connect as JSON
+	Links  string   // auto or tcp
+	Env    []string // added to the workers' environment
+	Job    any      // reaches Connect as JSON
 	OnLine func(json []byte)
 	OnLog  func(line string) // a line of a worker's stderr, after its rank
 	OnExit func(launch.Event)
@@ -57,7 +58,7 @@ func New(ctx context.Context, cfg Config) (*Pool, error) {
 	}
 	arg, _ := json.Marshal(envelope{log.listener.Addr().String(), job}) // job is valid JSON
 	l, err := launch.New(ctx, launch.Config{
-		Command: []string{exe, "worker", string(arg)}, Env: os.Environ(), Ranks: cfg.Ranks,
+		Command: []string{exe, "worker", string(arg)}, Env: append(os.Environ(), cfg.Env...), Ranks: cfg.Ranks,
 		RankEnv: func(int, int) []string { return []string{"SERRY_LINKS=" + cfg.Links} },
 		Stdout: lineFunc(func(line []byte) {
 			_, text, _ := bytes.Cut(line, []byte("] "))

@@ -16,10 +16,20 @@ func spec(id uint64, prompt, maxTokens int) Spec {
 	return Spec{ID: id, Prompt: make([]int32, prompt), MaxTokens: maxTokens}
 }
 
-// step schedules and commits one step. The token at each position of an output is that position, modulo vocab.
+// step schedules and commits one step. The token at each position of an output is that position, modulo vocab. Before it
+// come the steps without rows in which caches are restored, each to half of what was lost.
 func step(s *State, l *Limits) *Plan {
 	p := new(Plan)
-	s.Schedule(l, p, false)
+	var preempted []*Request
+	for s.Schedule(l, p, false); p.Restoring > 0; s.Schedule(l, p, false) {
+		preempted = append(preempted, p.Preempted...)
+		for _, rp := range p.Ranks {
+			for _, r := range rp.Restoring {
+				r.Restored(r.Lost / 2)
+			}
+		}
+	}
+	p.Preempted = append(p.Preempted, preempted...)
 	for _, rp := range p.Ranks {
 		for _, c := range rp.Chunks {
 			s.Commit(c, Result{Token: int32(len(c.Request.Output) % vocab)})
@@ -131,7 +141,29 @@ func TestReplayIsBoundedWhileOthersDecode(t *testing.T) {
 	s.SetActive([]int{1}, nil)
 	require.Equal(t, 1+8, step(s, l).Rows)
 	require.Equal(t, 1+8, step(s, l).Rows)
-	require.Equal(t, 61-16, step(s, l).Rows, "request 1 has finished, so nobody waits for the replay")
+	require.Equal(t, 61-30-16, step(s, l).Rows, "request 1 has finished, so nobody waits for the replay")
+}
+
+func TestOthersDecodeWhileACacheIsRestored(t *testing.T) {
+	l, s, p := &Limits{Rows: 64, ReplayRows: 8, PageTokens: 1}, &State{Active: []int{0, 1, 2}}, new(Plan)
+	for id := range uint64(3) {
+		s.Add(spec(id, 60, 100))
+	}
+	step(s, l)
+	orphan := s.Requests[0]
+	s.SetActive([]int{1, 2}, nil)
+	for _, rows := range []int{0, 2, 2} {
+		s.Schedule(l, p, false)
+		require.Equal(t, rows, p.Rows)
+		require.Equal(t, []*Request{orphan}, p.Of(1).Restoring)
+	}
+	s.SetActive([]int{2}, nil) // its new owner dies too
+	s.Schedule(l, p, false)
+	require.Equal(t, 2, p.Restoring)
+	require.Equal(t, 60, orphan.Lost)
+	orphan.Restored(60)
+	s.Schedule(l, p, false)
+	require.Equal(t, []Chunk{{orphan, 60, 61, true}, {s.Requests[2], 60, 61, true}}, p.Of(2).Chunks)
 }
 
 func TestKVLimitQueuesAndPreempts(t *testing.T) {

@@ -32,12 +32,13 @@ type Chunk struct {
 
 // RankPlan is one rank's part of a step.
 type RankPlan struct {
-	Rank     int
-	Chunks   []Chunk
-	Rows     int // in Chunks
-	Samples  int // chunks that sample
-	Requests int // running requests that it owns
-	Pages    int // KV pages that they hold or are filling
+	Rank      int
+	Chunks    []Chunk
+	Restoring []*Request
+	Rows      int // in Chunks
+	Samples   int // chunks that sample
+	Requests  int // running requests that it owns
+	Pages     int // KV pages that they hold or are filling
 
 	promised int // Pages with headroom
 }
@@ -48,6 +49,7 @@ type Plan struct {
 	Admitted  []*Request // got an owner in this step; their caches start empty
 	Preempted []*Request // returned to the queue because their rank ran out of KV memory
 	Rows      int        // of all ranks
+	Restoring int        // requests of all ranks
 	Waiting   int        // requests in the queue
 }
 
@@ -58,15 +60,21 @@ func (p *Plan) Of(rank int) *RankPlan {
 
 // Schedule plans the next step, and updates the owners of requests to match. With pause it only counts: no request is
 // admitted and the step has no rows.
+//
+// A step in which a request begins Restoring has no rows either. A short cache is back within it, and its request then need not sit out a
+// whole forward pass.
 func (s *State) Schedule(l *Limits, p *Plan, pause bool) {
 	p.Ranks = slices.Grow(p.Ranks[:0], len(s.Active))[:len(s.Active)]
 	for i, rank := range s.Active {
-		p.Ranks[i] = RankPlan{Rank: rank, Chunks: p.Ranks[i].Chunks[:0]}
+		p.Ranks[i] = RankPlan{Rank: rank, Chunks: p.Ranks[i].Chunks[:0], Restoring: p.Ranks[i].Restoring[:0]}
 	}
-	p.Admitted, p.Preempted, p.Rows, p.Waiting = p.Admitted[:0], p.Preempted[:0], 0, 0
+	p.Admitted, p.Preempted, p.Rows, p.Restoring, p.Waiting = p.Admitted[:0], p.Preempted[:0], 0, 0, 0
 	s.preempt(l, p)
 	s.admit(l, p, pause)
-	if !pause {
+	for i := range p.Ranks {
+		p.Restoring += len(p.Ranks[i].Restoring)
+	}
+	if !pause && !slices.ContainsFunc(p.Admitted, func(r *Request) bool { return r.Restoring }) {
 		s.chunk(l, p)
 	}
 }
@@ -77,6 +85,9 @@ func (rp *RankPlan) hold(l *Limits, r *Request) {
 	rp.Requests++
 	rp.Pages += l.pages(r.Len())
 	rp.promised += l.promise(r)
+	if r.Restoring {
+		rp.Restoring = append(rp.Restoring, r)
+	}
 }
 
 // preempt counts the running requests, oldest first, and queues those for which their rank has no more KV pages.
@@ -114,7 +125,7 @@ func (s *State) admit(l *Limits, p *Plan, blocked bool) {
 			p.Waiting++
 			continue
 		}
-		r.Owner = best.Rank
+		r.Owner, r.Restoring = best.Rank, r.Lost > 0
 		best.hold(l, r)
 		p.Admitted = append(p.Admitted, r)
 	}
@@ -123,7 +134,7 @@ func (s *State) admit(l *Limits, p *Plan, blocked bool) {
 // chunk gives one row to every decoding request, and the rest of each rank's rows to prefill, oldest request first.
 func (s *State) chunk(l *Limits, p *Plan) {
 	for _, r := range s.Requests {
-		if r.Running() && r.Len()-r.Cached == 1 {
+		if r.Running() && !r.Restoring && r.Len()-r.Cached == 1 {
 			p.add(p.Of(r.Owner), r, 1)
 		}
 	}
@@ -131,11 +142,11 @@ func (s *State) chunk(l *Limits, p *Plan) {
 	for i := range p.Ranks {
 		rp, replay := &p.Ranks[i], l.ReplayRows
 		for _, r := range s.Requests {
-			if !r.Running() || r.Owner != rp.Rank || r.Len()-r.Cached == 1 {
+			if !r.Running() || r.Restoring || r.Owner != rp.Rank || r.Len()-r.Cached == 1 {
 				continue
 			}
 			n := min(r.Len()-r.Cached, l.Rows-rp.Rows)
-			if r.Replay && decoding {
+			if r.Lost > 0 && decoding {
 				n = min(n, replay)
 				replay -= n
 			}

@@ -60,7 +60,11 @@ type Request struct {
 	Owner  int // the rank that holds its KV cache, or Queued
 	Cached int // positions in that cache
 	Finish Finish
-	Replay bool // it lost a cache, and its prefill repeats earlier work
+
+	// Lost is the positions of a cache that it has lost, until its next token. While it is Restoring, its owner fetches what the store has
+	// of that cache, and it gets no rows.
+	Lost      int
+	Restoring bool
 
 	// With State.Keep: the hash of the logits behind each token, and the routing weight of experts that were missing.
 	Hashes   []uint64
@@ -81,7 +85,12 @@ func (r *Request) Token(pos int) int32 {
 // Running reports whether the request has an owner and needs more tokens.
 func (r *Request) Running() bool { return r.Finish == Unfinished && r.Owner != Queued }
 
-func (r *Request) requeue() { r.Owner, r.Cached, r.Replay = Queued, 0, r.Replay || r.Cached > 0 }
+func (r *Request) requeue() {
+	r.Owner, r.Cached, r.Lost, r.Restoring = Queued, 0, max(r.Lost, r.Cached), false
+}
+
+// Restored records that the owner of a Restoring request has so many positions in its cache, which are fewer than Len.
+func (r *Request) Restored(positions int) { r.Cached, r.Restoring = positions, false }
 
 // State is what all ranks agree on between two steps.
 type State struct {
@@ -113,7 +122,11 @@ func (s *State) Apply(c Command) {
 // Add queues a request that has passed Check.
 func (s *State) Add(spec Spec) {
 	spec.Output = slices.Clone(spec.Output)
-	s.Requests = append(s.Requests, &Request{Spec: spec, Owner: Queued})
+	r := &Request{Spec: spec, Owner: Queued}
+	if len(r.Output) > 0 { // it comes from ranks that have all died
+		r.Lost = r.Len() - 1
+	}
+	s.Requests = append(s.Requests, r)
 }
 
 // Orphans are the requests whose KV caches were lost with a rank.
@@ -158,7 +171,7 @@ func (s *State) Commit(c Chunk, res Result) {
 	if !c.Samples {
 		return
 	}
-	r.Output, r.Replay = append(r.Output, res.Token), false
+	r.Output, r.Lost = append(r.Output, res.Token), 0
 	if s.Keep {
 		r.Hashes, r.LostMass = append(r.Hashes, res.Hash), r.LostMass+res.LostMass
 	}

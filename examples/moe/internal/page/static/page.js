@@ -131,6 +131,7 @@ function showRanks(status) {
   setText($("model"), status.model);
   setText($("state"), ...stateOf(status));
   setText($("summary"), `Epoch ${status.epoch}, placement ${status.placement.version}. Requests: ${status.running} running, ${status.waiting} waiting.`);
+  setText($("restored"), `Tokens of lost KV caches: ${status.restored_tokens} restored from the store, ${status.recomputed_tokens} recomputed.`);
   const rows = resize($("ranks"), status.workers.length, () => element("tr"));
   status.workers.forEach((w, i) => {
     const [state, className] = w.ready ? ["serving", "good"] : w.pid ? ["starting", "warn"] : ["down", "bad"];
