@@ -237,6 +237,41 @@ int serry_engine_notification(serry_engine engine, int64_t timeout, serry_notifi
   GO(goEngineNotification(engine, timeout, notification, error));
 }
 
+int serry_kv_open(const serry_kv_config *config, serry_kv *kv, serry_error *error) { GO(goKVOpen(config, kv, error)); }
+
+int serry_kv_describe(serry_kv kv, serry_kv_info *info, serry_error *error) { GO(goKVDescribe(kv, info, error)); }
+
+int serry_kv_close(serry_kv kv, serry_error *error) { GO(goKVClose(kv, error)); }
+
+int serry_kv_register(serry_kv kv, void *data, uint64_t bytes, serry_error *error) { GO(goKVRegister(kv, (uintptr_t)data, bytes, error)); }
+
+int serry_kv_unregister(serry_kv kv, void *data, serry_error *error) { GO(goKVUnregister(kv, (uintptr_t)data, error)); }
+
+int serry_kv_put(serry_kv kv, const void *key, size_t key_bytes, const void *value, uint64_t bytes, const serry_kv_options *options,
+                 serry_error *error) {
+  GO(goKVOne(kv, SERRY_KV_PUT, key, key_bytes, (uintptr_t)value, bytes, options, NULL, error));
+}
+
+int serry_kv_get(serry_kv kv, const void *key, size_t key_bytes, void *buffer, uint64_t capacity, uint64_t *bytes, serry_error *error) {
+  GO(goKVOne(kv, SERRY_KV_GET, key, key_bytes, (uintptr_t)buffer, capacity, NULL, bytes, error));
+}
+
+int serry_kv_exists(serry_kv kv, const void *key, size_t key_bytes, uint64_t *bytes, serry_error *error) {
+  GO(goKVOne(kv, SERRY_KV_EXISTS, key, key_bytes, 0, 0, NULL, bytes, error));
+}
+
+int serry_kv_remove(serry_kv kv, const void *key, size_t key_bytes, const serry_kv_options *options, serry_error *error) {
+  GO(goKVOne(kv, SERRY_KV_REMOVE, key, key_bytes, 0, 0, options, NULL, error));
+}
+
+int serry_kv_remove_matching(serry_kv kv, const char *pattern, const serry_kv_options *options, uint64_t *removed, serry_error *error) {
+  GO(goKVRemoveMatching(kv, pattern, options, removed, error));
+}
+
+int serry_kv_batch(serry_kv kv, int op, serry_kv_item *items, size_t count, const serry_kv_options *options, serry_error *error) {
+  GO(goKVBatch(kv, op, items, count, options, error));
+}
+
 int serry_alloc(serry_group world, size_t bytes, void **memory, serry_error *error) { GO(goAlloc(world, bytes, memory, error)); }
 
 void serry_free(void *memory) {

@@ -29,7 +29,7 @@ func TestExports(t *testing.T) {
 	require.NoError(t, err)
 	info, err := os.Stat(path)
 	require.NoError(t, err)
-	require.Less(t, info.Size(), int64(28_000_000)) // 8 MB of it are the etcd client
+	require.Less(t, info.Size(), int64(30_500_000)) // 8 MB of it are the etcd client, and 2 MB the KV store
 	lib, err := elf.Open(path)
 	require.NoError(t, err)
 	defer lib.Close()
@@ -38,7 +38,7 @@ func TestExports(t *testing.T) {
 	require.Equal(t, []string{"libserry.so.0"}, name)
 
 	var header []byte
-	for _, name := range []string{"serry.h", "serry_engine.h", "serry_eplb.h", "mooncake.h"} {
+	for _, name := range []string{"serry.h", "serry_engine.h", "serry_eplb.h", "serry_kv.h", "mooncake.h"} {
 		text, err := os.ReadFile(name)
 		require.NoError(t, err)
 		header = append(header, text...)
@@ -96,6 +96,16 @@ func TestEngine(t *testing.T) {
 		}
 	}
 	t.Run("tls", func(t *testing.T) { well(t, run(t, 1, []string{"SERRY_LINKS=tcp"}, bin, "tls", certificate(t))) })
+}
+
+func TestKV(t *testing.T) {
+	bin := program(t, "testdata/kv.c")
+	for _, links := range []string{"auto", "tcp"} {
+		t.Run(links, func(t *testing.T) { well(t, run(t, 1, []string{"SERRY_LINKS=" + links}, bin, t.TempDir())) })
+	}
+	rs := run(t, 1, nil, program(t, "examples/cache.c"))
+	well(t, rs)
+	require.Equal(t, "block 0: keys values\nblock 1: missing\n", rs[0].out)
 }
 
 // certificate writes a self-signed certificate for loopback and its key into one file.

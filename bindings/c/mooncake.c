@@ -11,7 +11,7 @@
 /* refused reports, and logs, that this process must not enter Go. */
 static int refused(void) {
   if (!is_forked()) return 0;
-  fputs("serry: mooncake.engine cannot be used in a process that was forked after an engine or group was started; use spawn\n", stderr);
+  fputs("serry: mooncake cannot be used in a process that was forked after an engine, store or group was started; use spawn\n", stderr);
   return 1;
 }
 
@@ -43,3 +43,22 @@ uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer) { return
 int serry_mooncake_probe(uint64_t engine, const char *peer) { return refused() ? -1 : goMooncakeProbe(engine, peer); }
 
 char *serry_mooncake_notifications(uint64_t engine) { return refused() ? NULL : goMooncakeNotifications(engine); }
+
+int64_t serry_mooncake_store_open(const char *config, uint64_t engine) { return refused() ? -1 : goMooncakeStoreOpen(config, engine); }
+
+void serry_mooncake_store_close(uint64_t store) {
+  if (!is_forked()) goMooncakeStoreClose(store);
+}
+
+int64_t serry_mooncake_store_one(uint64_t store, int op, const void *key, size_t key_bytes, const void *data, uint64_t bytes,
+                                 const void *options, uint64_t *handle) {
+  return refused() ? -1 : goMooncakeStoreOne(store, op, key, key_bytes, (uintptr_t)data, bytes, options, handle);
+}
+
+int serry_mooncake_store_batch(uint64_t store, int op, const serry_mooncake_columns *columns, const void *options) {
+  return refused() ? -1 : goMooncakeStoreBatch(store, op, (serry_mooncake_columns *)columns, options);
+}
+
+char *serry_mooncake_store_control(uint64_t store, const char *request) {
+  return refused() ? NULL : goMooncakeStoreControl(store, request);
+}

@@ -1,4 +1,4 @@
-/* mooncake.h: what the Python module mooncake.engine calls. It is private to serry-mooncake, and may change in any release.
+/* mooncake.h: what mooncake.engine and mooncake.store call. It is private to serry-mooncake, and may change in any release.
  *
  * The functions return Mooncake's codes, 0 or a negative number, and log the reason of an error on stderr. A notification is JSON:
  * {"name": ..., "notify_msg": ...}. */
@@ -29,5 +29,34 @@ SERRY_API int serry_mooncake_probe(uint64_t engine, const char *peer);
 
 /* serry_mooncake_notifications returns a JSON array, for serry_free, or NULL if none has arrived. */
 SERRY_API char *serry_mooncake_notifications(uint64_t engine);
+
+/* The store. op is a serry_kv_op. A result is a negative code, or else the bytes of the object (GET, EXISTS, PROBE, LEASE), the bytes of the
+ * ranges (GET with offsets, WRITE), or 0. options is NULL or points to 5 words (flags, replicas, pin, pin time in milliseconds, bytes
+ * of text), followed by that text: the preferred segments, each ended by a null character. */
+
+/* config is the JSON of mooncakeStoreConfig. engine is 0 or a handle of serry_mooncake_open. It returns a handle or a code. */
+SERRY_API int64_t serry_mooncake_store_open(const char *config, uint64_t engine);
+SERRY_API void serry_mooncake_store_close(uint64_t store);
+
+/* handle is NULL, or points to a lease: LEASE sets it, and GET reads that version and releases it. */
+SERRY_API int64_t serry_mooncake_store_one(uint64_t store, int op, const void *key, size_t key_bytes, const void *data, uint64_t bytes,
+                                           const void *options, uint64_t *handle);
+
+/* The columns of a batch, each of them NULL if it is not used. */
+typedef struct serry_mooncake_columns {
+  uint64_t count;
+  const char *keys, *groups; /* one after the other */
+  const uint64_t *key_bytes, *group_bytes;
+  const uint64_t *buffer_counts; /* NULL: each key has one buffer, or none without addresses */
+  const uint64_t *addresses, *sizes, *offsets; /* by buffer; BEGIN has a size for each key */
+  uint64_t *handles;
+  int64_t *results;
+} serry_mooncake_columns;
+
+/* It returns 0, or a code that applies to all keys. */
+SERRY_API int serry_mooncake_store_batch(uint64_t store, int op, const serry_mooncake_columns *columns, const void *options);
+
+/* serry_mooncake_store_control runs a rare call. Request and answer are JSON; the answer is for serry_free, and NULL after a fork. */
+SERRY_API char *serry_mooncake_store_control(uint64_t store, const char *request);
 
 #endif

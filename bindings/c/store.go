@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// store is a rendezvous.Store over the program's functions.
-type store struct{ c C.serry_store }
+// callbackStore is a rendezvous.Store over the program's functions.
+type callbackStore struct{ c C.serry_store }
 
 // newStore checks what the program gave; nil is no store.
 func newStore(s *C.serry_store) (rendezvous.Store, error) {
@@ -30,7 +30,7 @@ func newStore(s *C.serry_store) (rendezvous.Store, error) {
 	if s.get == nil || s.set == nil || s.compare_set == nil || s.add == nil {
 		return nil, refuse(C.SERRY_ERR_ARGUMENT, "serry_store: get, set, compare_set and add must all be given")
 	}
-	return &store{*s}, nil
+	return &callbackStore{*s}, nil
 }
 
 const (
@@ -42,7 +42,7 @@ const (
 )
 
 // failed is the error of a call that returned a code.
-func (s *store) failed(op, key string, code C.int, why *[whyBytes]C.char) error {
+func (s *callbackStore) failed(op, key string, code C.int, why *[whyBytes]C.char) error {
 	text := C.GoString(&why[0])
 	if text == "" {
 		text = "no reason was given"
@@ -83,7 +83,7 @@ func keyOf(key string) *C.char {
 }
 
 // Get implements rendezvous.Store. The program's get waits in slices, or not at all.
-func (s *store) Get(ctx context.Context, key string) ([]byte, error) {
+func (s *callbackStore) Get(ctx context.Context, key string) ([]byte, error) {
 	k := keyOf(key)
 	for pause := time.Millisecond; ; pause = min(2*pause, lookEvery) {
 		if err := ctx.Err(); err != nil {
@@ -107,7 +107,7 @@ func (s *store) Get(ctx context.Context, key string) ([]byte, error) {
 }
 
 // Set implements rendezvous.Store.
-func (s *store) Set(_ context.Context, key string, value []byte) error {
+func (s *callbackStore) Set(_ context.Context, key string, value []byte) error {
 	k := keyOf(key)
 	var why [whyBytes]C.char
 	p, n := bytesOf(value)
@@ -118,7 +118,7 @@ func (s *store) Set(_ context.Context, key string, value []byte) error {
 }
 
 // Wait implements rendezvous.Store.
-func (s *store) Wait(ctx context.Context, keys ...string) error {
+func (s *callbackStore) Wait(ctx context.Context, keys ...string) error {
 	for _, k := range keys {
 		if _, err := s.Get(ctx, k); err != nil {
 			return err
@@ -128,7 +128,7 @@ func (s *store) Wait(ctx context.Context, keys ...string) error {
 }
 
 // Add implements rendezvous.Store.
-func (s *store) Add(_ context.Context, key string, delta int64) (int64, error) {
+func (s *callbackStore) Add(_ context.Context, key string, delta int64) (int64, error) {
 	k := keyOf(key)
 	var why [whyBytes]C.char
 	var sum C.int64_t
@@ -139,7 +139,7 @@ func (s *store) Add(_ context.Context, key string, delta int64) (int64, error) {
 }
 
 // CompareAndSet implements rendezvous.Store.
-func (s *store) CompareAndSet(_ context.Context, key string, expected, desired []byte) ([]byte, error) {
+func (s *callbackStore) CompareAndSet(_ context.Context, key string, expected, desired []byte) ([]byte, error) {
 	k := keyOf(key)
 	var why [whyBytes]C.char
 	e, en := bytesOf(expected)
@@ -152,7 +152,7 @@ func (s *store) CompareAndSet(_ context.Context, key string, expected, desired [
 }
 
 // Close implements rendezvous.Store: the store is the program's.
-func (s *store) Close() error { return nil }
+func (s *callbackStore) Close() error { return nil }
 
 // invitations splits a list with commas.
 func invitations(list string) (peers []string, err error) {

@@ -14,3 +14,11 @@ var (
 	MCLanes           = integer("MC_TCP_LANES_PER_PEER", "4", 1, 16).or("MC_TCP_MAX_CONNECTIONS_PER_PEER")
 	MCLogLevel        = oneOf("MC_LOG_LEVEL", "", "debug", "info", "warn", "error", "off")
 )
+
+// The variables that mooncake.store honours.
+var (
+	MCStoreMinPort = integer("MC_STORE_CLIENT_MIN_PORT", "12300", 1, 65535)
+	MCStoreMaxPort = integer("MC_STORE_CLIENT_MAX_PORT", "14300", 1, 65535)
+	MCRPCTimeout   = integer("MC_RPC_TIMEOUT_MS", "30000", 1, 1<<30)
+	MCStoreCluster = text("MC_STORE_CLUSTER_ID", "mooncake_cluster")
+)

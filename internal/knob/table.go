@@ -127,6 +127,10 @@ var AdminToken = add(text("SERRY_ADMIN_TOKEN", "")).hidden().
 // XDGStateHome is where serry master keeps its state by default. It is not in the table, because no rank reads it.
 var XDGStateHome = text("XDG_STATE_HOME", "")
 
+// StoreReplicas is read by the Python module mooncake.store.
+var StoreReplicas = add(integer("SERRY_STORE_REPLICAS", "1", 1, 8)).
+	does("The default of ReplicateConfig.replica_num in mooncake.store, for programs that have no such setting.")
+
 // MaxFlightEntries is the largest value of FlightEntries.
 const MaxFlightEntries = 1 << 20
 

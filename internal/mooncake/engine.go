@@ -77,12 +77,9 @@ func Open(cfg Config) (_ *Engine, err error) {
 	}()
 	ctx, cancel := context.WithTimeout(e.ctx, e.timeout)
 	defer cancel()
-	native := transfer.Config{Devices: cfg.Devices, Timeout: e.timeout, Log: e.log}
-	asked := strings.ToLower(strings.TrimSpace(cfg.Protocol))
-	if asked == "tcp" || e.forceTCP {
-		if asked, native.Devices = "", "none"; setting(knob.Links, e.log) == "rdma" {
-			return nil, fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
-		}
+	native, asked, err := e.nativeConfig(cfg)
+	if err != nil {
+		return nil, err
 	}
 	e.host = &host{}
 	if !strings.EqualFold(strings.TrimSpace(cfg.Metadata), PeerToPeer) {
@@ -101,7 +98,7 @@ func Open(cfg Config) (_ *Engine, err error) {
 	if e.native, err = transfer.Open(ctx, native); err != nil {
 		return nil, err
 	}
-	e.warnOfFallback(asked)
+	warnOfFallback(e.native, asked, e.log)
 	e.host.memory = newRegistry(e.native)
 	if !e.private {
 		if err := e.serveMooncake(ctx, bind); err != nil {
@@ -117,9 +114,20 @@ func Open(cfg Config) (_ *Engine, err error) {
 	return e, nil
 }
 
+// nativeConfig applies the protocol and the devices of cfg. asked is the protocol, or empty for TCP.
+func (s *settings) nativeConfig(cfg Config) (native transfer.Config, asked string, err error) {
+	native = transfer.Config{Devices: cfg.Devices, Timeout: s.timeout, Log: cfg.Log}
+	if asked = strings.ToLower(strings.TrimSpace(cfg.Protocol)); asked == "tcp" || s.forceTCP {
+		if asked, native.Devices = "", "none"; setting(knob.Links, cfg.Log) == "rdma" {
+			err = fmt.Errorf("%w: SERRY_LINKS=rdma contradicts the protocol tcp or MC_FORCE_TCP; unset one of them", ErrInvalid)
+		}
+	}
+	return native, asked, err
+}
+
 // warnOfFallback warns once if the protocol that was asked for is not in use, unless the engine has already said why.
-func (e *Engine) warnOfFallback(asked string) {
-	hasRDMA := len(e.native.Devices()) > 0
+func warnOfFallback(native *transfer.Engine, asked string, log *slog.Logger) {
+	hasRDMA := len(native.Devices()) > 0
 	if asked == "" || hasRDMA && (asked == "rdma" || asked == "efa") || !hasRDMA && rails.Warned() {
 		return
 	}
@@ -130,7 +138,7 @@ func (e *Engine) warnOfFallback(asked string) {
 		reason = "this host has no usable RDMA device, or RDMA is turned off; serry doctor says which"
 	}
 	fallbackWarning.Do(func() {
-		e.log.Warn("this protocol is not available; using "+using, "protocol", asked, "reason", reason)
+		log.Warn("this protocol is not available; using "+using, "protocol", asked, "reason", reason)
 	})
 }
 
@@ -226,6 +234,9 @@ func (e *Engine) Port() int { return e.host.port }
 
 // Endpoint returns the listeners, for process groups to share.
 func (e *Engine) Endpoint() *endpoint.Endpoint { return e.endpoint }
+
+// Native returns the engine that serry peers talk to, for a store client to share.
+func (e *Engine) Native() *transfer.Engine { return e.native }
 
 // Register offers ranges of memory to all peers: either all of them or none. The slices have equal lengths.
 func (e *Engine) Register(addrs, sizes []uint64) error {

@@ -1,0 +1,329 @@
+//go:build linux && cgo
+
+package main
+
+// #include "calls.h"
+// #include "mooncake.h"
+import "C"
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync/atomic"
+	"time"
+	"unsafe"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/mooncake"
+	"github.com/serry-project/serry/store"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/transfer"
+)
+
+// Return codes of Mooncake's store. kvCodes has the others.
+const (
+	mooncakeInvalid   = -600
+	mooncakeRPCFailed = -900
+)
+
+const (
+	// mooncakeSpaceWait is how long a put waits for eviction. Mooncake's callers expect -200 soon, and back off.
+	mooncakeSpaceWait = 3 * time.Second
+	// mooncakeOutage is how long calls wait for a lost master. After that they fail at once, because an inference engine does
+	// better to recompute than to wait in every request.
+	mooncakeOutage = 5 * time.Second
+)
+
+var errMasterLost = fmt.Errorf("%w: the connection to the master is lost", store.ErrUnavailable)
+
+// mooncakeStoreConfig holds the arguments of MooncakeDistributedStore.setup.
+type mooncakeStoreConfig struct {
+	Hostname, Protocol, Devices string
+	Master, Cluster, Tenant     string
+	Memory, DiskBytes           int64
+	DiskDir                     string
+	MasterWait                  int      // milliseconds that setup waits for the master; 0: as long as any call
+	Preferred                   []string // for puts that name no segment
+}
+
+type mooncakeStore struct {
+	kvClient
+	log       *slog.Logger
+	engine    *transfer.Engine // nil if it is shared
+	cluster   string
+	preferred []string
+
+	lostAt   atomic.Int64 // by host.Nanotime: when a call first found the master lost; 0 while it is connected
+	loggedAt atomic.Int64 // when a lack of space or of a master was last logged
+}
+
+func mooncakeCode(err error) int64 {
+	if err == nil {
+		return 0
+	}
+	for _, c := range kvCodes {
+		if errors.Is(err, c.is) {
+			return c.mooncake
+		}
+	}
+	return mooncakeFailed
+}
+
+//export goMooncakeStoreOpen
+func goMooncakeStoreOpen(config C.text_in, shared C.uint64_t) (handle C.int64_t) {
+	handle = mooncakeFailed
+	defer caught(new(C.int), nil)
+	var c mooncakeStoreConfig
+	err := first(prepareEngine(), json.Unmarshal([]byte(C.GoString(config)), &c))
+	x := &mooncakeStore{log: mooncakeLog(), preferred: c.Preferred}
+	if err == nil {
+		err = x.setup(c, shared)
+	}
+	if err == nil {
+		var id uint64
+		if id, err = x.owned.add(x); err == nil {
+			return C.int64_t(id)
+		}
+	}
+	x.shut()
+	x.log.Error("mooncake.store: setup failed", "local_hostname", c.Hostname, "err", err)
+	return C.int64_t(mooncakeCode(err))
+}
+
+func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
+	milliseconds, err := knob.MCRPCTimeout.Get()
+	if err != nil {
+		x.log.Warn("ignoring an invalid variable", "err", err)
+		milliseconds = 0
+	}
+	cfg := store.Config{
+		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory, DiskDir: c.DiskDir, DiskBytes: c.DiskBytes,
+		Timeout: time.Duration(milliseconds) * time.Millisecond, Log: x.log,
+	}
+	cfg.Cluster, _ = knob.MCStoreCluster.Get()
+	cfg.Cluster = cmp.Or(c.Cluster, cfg.Cluster)
+	x.cluster = cfg.Cluster
+	ctx, cancel := context.WithTimeout(context.Background(), cmp.Or(cfg.Timeout, engineTimeout))
+	defer cancel()
+	if c.MasterWait > 0 {
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(c.MasterWait)*time.Millisecond)
+		defer cancel()
+	}
+	if shared != 0 {
+		e, err := lookup[*mooncakeEngine](shared, fmt.Errorf("%w: the engine has been closed", store.ErrInvalid))
+		if err != nil {
+			return err
+		}
+		cfg.Engine, cfg.Name = e.Native(), e.Name()
+		return x.open(ctx, cfg)
+	}
+	engine := mooncake.Config{Name: c.Hostname, Protocol: c.Protocol, Devices: c.Devices, Log: x.log}
+	if x.engine, cfg.Name, err = mooncake.OpenForStore(ctx, engine, c.Master); err != nil {
+		return err
+	}
+	cfg.Engine = x.engine
+	return x.open(ctx, cfg)
+}
+
+func (x *mooncakeStore) shut() {
+	if x.Client != nil {
+		if _, err := x.close(); err != nil {
+			x.log.Warn("mooncake.store: close", "err", err)
+		}
+	}
+	if x.engine != nil {
+		_ = x.engine.Close()
+	}
+}
+
+//export goMooncakeStoreClose
+func goMooncakeStoreClose(id C.uint64_t) {
+	defer caught(new(C.int), nil)
+	if x, ok := get[*mooncakeStore](uint64(id)); ok {
+		x.shut()
+	}
+}
+
+// withMooncakeStore runs f on the store behind a handle, and returns Mooncake's code for its error.
+func withMooncakeStore(id C.uint64_t, f func(*mooncakeStore) error) (code int64) {
+	x, ok := get[*mooncakeStore](uint64(id))
+	if !ok {
+		mooncakeLog().Error("mooncake.store: the store has been closed")
+		return mooncakeInvalid
+	}
+	defer func() {
+		if r := recover(); r != nil {
+			broke(bug.Of(r))
+			code = mooncakeFailed
+		}
+	}()
+	err := f(x)
+	x.report(err)
+	return mooncakeCode(err)
+}
+
+// report logs an error, unless it is an ordinary answer. Errors that recur in every call are logged once a second.
+func (x *mooncakeStore) report(err error) {
+	if err == nil || errors.Is(err, store.ErrNotFound) || errors.Is(err, store.ErrExists) || errors.Is(err, store.ErrLeased) {
+		return
+	}
+	if code := mooncakeCode(err); code != mooncakeInvalid {
+		last, now := x.loggedAt.Load(), host.Nanotime()
+		if last != 0 && now-last < int64(time.Second) || !x.loggedAt.CompareAndSwap(last, now) {
+			return
+		}
+	}
+	x.log.Error("mooncake.store: a call failed", "code", mooncakeCode(err), "err", err)
+}
+
+// awaitMaster waits for a lost master until mooncakeOutage after the first call that missed it.
+func (x *mooncakeStore) awaitMaster() error {
+	for !x.Connected() {
+		now := host.Nanotime()
+		x.lostAt.CompareAndSwap(0, now)
+		if since := x.lostAt.Load(); since != 0 && now-since > int64(mooncakeOutage) {
+			return errMasterLost
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
+	if x.lostAt.Load() != 0 {
+		x.lostAt.Store(0)
+	}
+	return nil
+}
+
+func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
+	o.put = store.PutOptions{Preferred: x.preferred, SpaceWait: mooncakeSpaceWait}
+	if packed == nil {
+		return o
+	}
+	var words [5]uint64
+	copyBytes(unsafe.Pointer(&words), unsafe.Pointer(packed), unsafe.Sizeof(words))
+	o.put.Replace, o.remove.KeepLeased = words[0]&C.SERRY_KV_REPLACE != 0, words[0]&C.SERRY_KV_KEEP_LEASED != 0
+	o.put.Replicas, o.put.Pin, o.put.PinTime = int(min(words[1], store.MaxReplicas)), info.Pin(words[2]), time.Duration(words[3])*time.Millisecond
+	if words[4] > 0 {
+		o.put.Preferred = strings.Split(textAt(unsafe.Add(unsafe.Pointer(packed), unsafe.Sizeof(words)), words[4]-1), "\x00")
+	}
+	return o
+}
+
+// apply runs a batch and writes Mooncake's result for each item.
+func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results []int64) {
+	var err error
+	if op != C.SERRY_KV_RELEASE && op != C.SERRY_KV_COMMIT && op != C.SERRY_KV_ABORT { // these end their handles in any case
+		err = b.fail(x.awaitMaster())
+	}
+	if err == nil {
+		o := x.options(options)
+		err = x.run(op, b, &o)
+	}
+	x.report(err)
+	for i := range b.items {
+		results[i] = mooncakeResult(op, &b.items[i])
+	}
+}
+
+func mooncakeResult(op C.int, item *store.Item) int64 {
+	switch {
+	case item.Err == nil && item.Offsets != nil:
+		n := 0
+		for _, b := range item.Buffers {
+			n += len(b)
+		}
+		return int64(n)
+	case item.Err == nil && (op == C.SERRY_KV_GET || op == C.SERRY_KV_EXISTS || op == C.SERRY_KV_PROBE || op == C.SERRY_KV_LEASE):
+		return item.Size
+	case op == C.SERRY_KV_PUT || op == C.SERRY_KV_COMMIT:
+		if errors.Is(item.Err, store.ErrExists) {
+			return 0
+		}
+	case op != C.SERRY_KV_BEGIN && (item.Key == "" || len(item.Key) > store.MaxKey):
+		return mooncakeCode(store.ErrNotFound)
+	}
+	return mooncakeCode(item.Err)
+}
+
+//export goMooncakeStoreOne
+func goMooncakeStoreOne(id C.uint64_t, op C.int, key C.bytes_in, keyBytes C.size_t, address C.uintptr_t, bytes C.uint64_t, options C.bytes_in,
+	handle *C.uint64_t,
+) C.int64_t {
+	var result [1]int64
+	code := withMooncakeStore(id, func(x *mooncakeStore) error {
+		b := newKVBatch()
+		defer b.free()
+		if b.add(textAt(unsafe.Pointer(key), uint64(keyBytes)), 0); handle != nil {
+			b.handles[0] = uint64(*handle)
+		}
+		if err := b.addBuffer(uint64(address), uint64(bytes)); err != nil {
+			return err
+		}
+		if x.apply(op, b, options, result[:]); handle != nil {
+			if op == C.SERRY_KV_GET {
+				_ = x.run(C.SERRY_KV_RELEASE, b, nil)
+			}
+			*handle = C.uint64_t(b.handles[0])
+		}
+		return nil
+	})
+	return C.int64_t(cmp.Or(code, result[0]))
+}
+
+func wordAt(column *C.uint64_t, i uint64) *uint64 {
+	return (*uint64)(unsafe.Add(unsafe.Pointer(column), 8*i))
+}
+
+// addColumns appends the items of a batch from Python, which has checked the lengths of its columns.
+func (b *kvBatch) addColumns(op C.int, c *C.serry_mooncake_columns) error {
+	var keyAt, groupAt, bufferAt uint64
+	for i := range uint64(c.count) {
+		n := *wordAt(c.key_bytes, i)
+		item := b.add(textAt(unsafe.Add(unsafe.Pointer(c.keys), keyAt), n), 0)
+		if keyAt += n; c.handles != nil {
+			b.handles[i] = *wordAt(c.handles, i)
+		}
+		if c.groups != nil {
+			n = *wordAt(c.group_bytes, i)
+			item.Group, groupAt = textAt(unsafe.Add(unsafe.Pointer(c.groups), groupAt), n), groupAt+n
+		}
+		if op == C.SERRY_KV_BEGIN {
+			item.Size = int64(*wordAt(c.sizes, i))
+		}
+		if c.addresses == nil {
+			continue
+		}
+		if n = 1; c.buffer_counts != nil {
+			n = *wordAt(c.buffer_counts, i)
+		}
+		if c.offsets != nil {
+			item.Offsets = array[int64](wordAt(c.offsets, bufferAt), int(n))
+		}
+		for end := bufferAt + n; bufferAt < end; bufferAt++ {
+			if err := b.addBuffer(*wordAt(c.addresses, bufferAt), *wordAt(c.sizes, bufferAt)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+//export goMooncakeStoreBatch
+func goMooncakeStoreBatch(id C.uint64_t, op C.int, c *C.serry_mooncake_columns, options C.bytes_in) C.int {
+	return C.int(withMooncakeStore(id, func(x *mooncakeStore) error {
+		b := newKVBatch()
+		defer b.free()
+		if err := b.addColumns(op, c); err != nil {
+			return err
+		}
+		if x.apply(op, b, options, array[int64](c.results, int(c.count))); c.handles != nil {
+			copy(array[uint64](c.handles, int(c.count)), b.handles)
+		}
+		return nil
+	}))
+}
