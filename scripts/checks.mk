@@ -120,6 +120,7 @@ check-pylong:
 	$(call pytest,90m,long,bindings/python/tests)
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
+	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
 	$(call pytest,50m,long,bindings/mooncake/tests)
 	$(call pytest,60m,long,bindings/vllm/tests)
 

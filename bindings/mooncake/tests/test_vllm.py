@@ -33,6 +33,8 @@ PROMPTS = [f"{i:03d} The quick brown fox jumps over the lazy dog while the moon 
 class Server:
     """One vllm serve, with all its processes."""
 
+    connector = "MooncakeConnector"
+
     def __init__(self, cluster, role=None):
         self.cluster, self.role, self.port, self.process = cluster, role, engines.free_port(), None
         self.url, self.log = f"http://127.0.0.1:{self.port}", cluster.folder / f"{role or 'single'}.log"
@@ -42,7 +44,7 @@ class Server:
         flags = "--dtype float32 --enforce-eager --max-model-len 512 --block-size 32 --kv-cache-memory-bytes 268435456 --max-num-seqs 8"
         command = [self.cluster.venv / "bin/vllm", "serve", "model", *flags.split(), "--host", "127.0.0.1", "--port", str(self.port)]
         if self.role:  # with vLLM's default protocol, rdma
-            command += ["--kv-transfer-config", json.dumps({"kv_connector": "MooncakeConnector", "kv_role": self.role})]
+            command += ["--kv-transfer-config", json.dumps({"kv_connector": self.connector, "kv_role": self.role})]
         cores = sorted(os.sched_getaffinity(0))
         env = self.cluster.env | env | {"VLLM_CPU_OMP_THREADS_BIND": str(cores[-1 if self.role == "kv_consumer" else 0])}
         with self.log.open("w") as log:

@@ -1,7 +1,7 @@
 """Mooncake's interfaces over serry: programs written for them run on it unchanged.
 
-`mooncake.engine` is the transfer engine, `mooncake.pg` the process group, and `mooncake.ep` expert parallelism. Mooncake itself installs a
-package of the same name: of the two only one can be there.
+`mooncake.engine` is the transfer engine, `mooncake.store` the KV store, `mooncake.pg` the process group, and `mooncake.ep` expert
+parallelism. Mooncake itself installs a package of the same name: of the two only one can be there.
 """
 
 import pathlib
@@ -11,3 +11,11 @@ _theirs = sorted({d.name.split("-")[0].replace("_", "-") for p in sys.path for d
 if _theirs:
     raise ImportError(f"serry-mooncake and {' and '.join(_theirs)} are both installed, and both provide the package `mooncake`. Uninstall both, "
                       "then install only one of them")
+
+
+def __getattr__(name: str) -> object:
+    if name not in ("BufferPool", "RegisteredBufferPool"):
+        raise AttributeError(f"module 'mooncake' has no attribute {name!r}")
+    from .buffer_pool import BufferPool
+
+    return BufferPool

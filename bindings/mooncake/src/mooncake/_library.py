@@ -1,7 +1,7 @@
 """Finds the files of the serry package, and declares the functions of mooncake.h.
 
-The package is never imported here, because that imports torch. The library is loaded by the first engine that is initialized,
-so a process that has only imported mooncake.engine may still fork.
+The package is never imported here, because that imports torch. The library is loaded by the first engine or store that is
+started, so a process that has only imported their modules may still fork.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import importlib.util
-from ctypes import c_char_p, c_int, c_size_t, c_uint64, c_void_p
+from ctypes import c_char_p, c_int, c_int64, c_size_t, c_uint64, c_void_p
 from pathlib import Path
 
 _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
@@ -22,6 +22,11 @@ _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
     "serry_mooncake_first_buffer": (c_uint64, [c_uint64, c_char_p]),
     "serry_mooncake_probe": (c_int, [c_uint64, c_char_p]),
     "serry_mooncake_notifications": (c_void_p, [c_uint64]),
+    "serry_mooncake_store_open": (c_int64, [c_char_p, c_uint64]),
+    "serry_mooncake_store_close": (None, [c_uint64]),
+    "serry_mooncake_store_one": (c_int64, [c_uint64, c_int, c_char_p, c_size_t, c_void_p, c_uint64, c_char_p, c_void_p]),
+    "serry_mooncake_store_batch": (c_int, [c_uint64, c_int, c_char_p, c_char_p]),
+    "serry_mooncake_store_control": (c_void_p, [c_uint64, c_char_p]),
     "serry_free": (None, [c_void_p]),
 }
 

@@ -1,0 +1,156 @@
+"""The library's store client: packs keys, addresses and sizes into the few calls of mooncake.h."""
+
+from __future__ import annotations
+
+import base64
+import ctypes
+import json
+import struct
+import weakref
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from .. import _library
+from . import codes, replicate
+from .replicate import ReplicateConfig
+
+PUT, GET, EXISTS, REMOVE, LEASE, RELEASE, BEGIN, WRITE, COMMIT, ABORT, PROBE = range(1, 12)  # serry_kv_op
+
+Key = str | bytes
+
+_COLUMNS = struct.Struct("11L")  # serry_mooncake_columns
+_BYTES_HEADER = bytes.__basicsize__ - 1
+_NOT_A_WORD = "addresses, sizes and offsets must be integers from 0 to 2**64 - 1"
+
+
+def encode(key: Key) -> bytes:
+    if isinstance(key, str):
+        return key.encode()
+    if isinstance(key, bytes | bytearray):
+        return bytes(key)
+    raise TypeError(f"a key must be a str, not {type(key).__name__}")
+
+
+def word(number: int) -> int:
+    """Checks an address or a size, which ctypes would silently truncate."""
+    return number if type(number) is int and 0 <= number < 1 << 64 else words([number])[0]
+
+
+def words(numbers: Sequence[int]) -> array[int]:
+    column = array("L")  # 64 bits on Linux, and converts several times faster than "Q"
+    try:
+        column.fromlist(numbers if type(numbers) is list else list(numbers))
+    except OverflowError:
+        raise TypeError(_NOT_A_WORD) from None
+    return column
+
+
+def flatten(rows: Sequence[Sequence[int]]) -> tuple[array[int], array[int]]:
+    """Returns the numbers of all rows, and the length of each row."""
+    flat: list[int] = []
+    counts = []
+    for row in rows:
+        before = len(flat)
+        flat.extend(row)
+        counts.append(len(flat) - before)
+    return words(flat), words(counts)
+
+
+def address_of_bytes(value: bytes) -> int:
+    return id(value) + _BYTES_HEADER
+
+
+def _texts(texts: Sequence[Key]) -> tuple[bytes, array[int]]:
+    """Returns the texts one after the other, and the length of each in bytes."""
+    if isinstance(texts, str | bytes):
+        raise TypeError("expected a list of keys, got one key")
+    texts = list(texts)  # the library trusts the lengths, and another thread may change the caller's list
+    try:
+        joined = "".join(texts)  # type: ignore[arg-type]
+    except TypeError:
+        joined = None
+    if joined is not None and joined.isascii():
+        return joined.encode(), words(list(map(len, texts)))
+    encoded = list(map(encode, texts))
+    return b"".join(encoded), words(list(map(len, encoded)))
+
+
+def _not_set_up(*_: object) -> int:
+    return codes.failed("the store is not set up: call setup first, and check that it returns 0")
+
+
+class Client:
+    """One connection to the pool. Without a handle it stands for a store that is not set up, and every call fails."""
+
+    def __init__(self, handle: int = 0, keep: object = None) -> None:
+        """keep is what must outlive the native client: a shared engine, and mounted memory."""
+        self.handle = handle
+        self.one: Callable[..., int] = _not_set_up
+        self._batch: Callable[..., int] = _not_set_up
+        self.close: Callable[[], object] = lambda: None
+        self._default = ReplicateConfig()
+        if handle:
+            library = _library.load()
+            self.one, self._batch = library.serry_mooncake_store_one, library.serry_mooncake_store_batch
+            self.close = weakref.finalize(self, _close, library, handle, keep)
+
+    def options(self, config: ReplicateConfig | None, replace: bool = False) -> bytes | int:
+        return replicate.pack(self._default if config is None else config, replace)
+
+    def batch(
+        self,
+        op: int,
+        keys: Sequence[Key],
+        *,
+        addresses: array[int] | None = None,
+        sizes: array[int] | None = None,
+        counts: array[int] | None = None,
+        offsets: array[int] | None = None,
+        handles: array[int] | None = None,
+        options: bytes | None = None,
+        groups: Sequence[str] | None = None,
+    ) -> list[int]:
+        """Returns a result for each key. addresses, sizes and offsets are by buffer, and counts says how many buffers each key has."""
+        text, lengths = _texts(keys)
+        group_text, group_lengths = (b"", None) if groups is None else _texts(groups)
+        n = len(lengths)
+        buffers = n if counts is None else sum(counts)
+        if any(c is not None and len(c) != n for c in (counts, handles, group_lengths)) or any(
+            c is not None and len(c) != buffers for c in (addresses, sizes, offsets)
+        ):
+            return [codes.failed(f"a batch of {n} keys needs as many buffers, sizes, offsets and group_ids, where it has any")] * n
+        results = array("l", bytes(8 * n))
+        columns = _COLUMNS.pack(
+            n,
+            address_of_bytes(text),
+            address_of_bytes(group_text) if group_text else 0,
+            *[c.buffer_info()[0] if c else 0 for c in (lengths, group_lengths, counts, addresses, sizes, offsets, handles, results)],
+        )
+        code = self._batch(self.handle, op, columns, options) if n else 0
+        return [code] * n if code else results.tolist()
+
+    def put(self, op: int, keys: Sequence[Key], config: ReplicateConfig | None, replace: bool, **columns: Any) -> list[int]:
+        """Is batch for PUT and BEGIN."""
+        options = self.options(config, replace)
+        if isinstance(options, int):
+            return [options] * len(keys)
+        return self.batch(op, keys, options=options, groups=None if config is None else config.group_ids, **columns)
+
+    def control(self, call: str, key: Key = b"", **arguments: object) -> tuple[int, Any]:
+        """Runs a rare call, and returns its code with its value or the text of its error."""
+        if not self.handle:
+            return _not_set_up(), "the store is not set up"
+        library = _library.load()
+        request = json.dumps({"call": call, "key": base64.b64encode(encode(key)).decode(), **arguments})
+        if not (answer := library.serry_mooncake_store_control(self.handle, request.encode())):
+            return codes.INTERNAL_ERROR, "the process was forked"
+        try:
+            code, value = json.loads(ctypes.string_at(answer))
+        finally:
+            library.serry_free(answer)
+        return code, value
+
+
+def _close(library: ctypes.CDLL, handle: int, _keep: object) -> None:
+    library.serry_mooncake_store_close(handle)

@@ -1,0 +1,90 @@
+"""What a client contributes besides its first segment: mapped files, more memory, and a directory on an SSD."""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import IO, Any
+
+from . import codes
+from .client import Client, word
+from .codes import INTERNAL_ERROR
+from .memory import address_of_map
+
+SLAB = 16 << 20  # Mooncake rounds an allocated segment up to this
+MAX_GRACE = 2**31 - 1
+_MAX_DISK_USERS = 1024
+
+
+def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
+    """Returns the first subdirectory of root that no running client uses, and the open file that holds it. The ranks of a server
+    are given one path, and each needs a directory of its own, which a restarted one finds again."""
+    Path(root).mkdir(parents=True, exist_ok=True)
+    for number in range(_MAX_DISK_USERS):
+        lock = open(Path(root, f"serry-{number}.lock"), "ab")
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.close()
+        else:
+            return Path(root, f"serry-{number}"), lock
+    raise OSError(f"{_MAX_DISK_USERS} clients use {root} already")
+
+
+class Mounts:
+    """Like Mooncake's, these calls return -1 for every failure."""
+
+    def __init__(self, client: Client, mapped: dict[str, mmap.mmap | None]) -> None:
+        """The client keeps mapped alive until it is closed."""
+        self._client, self._mapped = client, mapped
+        self._allocated: set[str] = set()
+
+    def mount(self, path: str | os.PathLike[str] | int, size: int, offset: int, location: str) -> dict[str, Any]:
+        memory = None
+        try:
+            if location.startswith(("cuda", "hip", "musa", "npu")) or word(size) == 0:
+                raise ValueError("a segment must be host memory of at least one byte")
+            if isinstance(path, int):
+                address = word(path + offset)
+            else:
+                with open(path, "r+b", buffering=0) as file:
+                    memory = mmap.mmap(file.fileno(), size, offset=word(offset))
+                address = address_of_map(memory)
+        except (OSError, ValueError, OverflowError) as err:
+            return {"ret": codes.failed(f"cannot mount {size} bytes of {path!r} at {offset}: {err}", INTERNAL_ERROR), "segment_ids": []}
+        code, segment = self._client.control("mount", address=address, size=word(size))
+        if code:
+            return {"ret": INTERNAL_ERROR, "segment_ids": []}
+        self._mapped[segment] = memory
+        return {"ret": 0, "segment_ids": [segment]}
+
+    def allocate(self, size: int) -> dict[str, Any]:
+        size = -(-word(size) // SLAB) * SLAB
+        code, segment = self._client.control("allocate", size=size)
+        if code:
+            return {"ret": INTERNAL_ERROR, "segment_ids": [], "allocated_size": 0}
+        self._allocated.add(segment)
+        return {"ret": 0, "segment_ids": [segment], "allocated_size": size}
+
+    def _withdraw(self, segment: str, grace: int) -> int:
+        return INTERNAL_ERROR if self._client.control("unmount", segment=segment, seconds=min(word(grace), MAX_GRACE))[0] else 0
+
+    def unmount(self, segments: Sequence[str], grace: int, allocated: bool) -> int:
+        result = 0
+        for segment in segments:
+            if segment not in (self._allocated if allocated else self._mapped):
+                maker = "allocate_and_mount_segment" if allocated else "mount_segment"
+                result = codes.failed(f"{segment!r} is not a segment of this store's {maker}", INTERNAL_ERROR)
+            elif self._withdraw(segment, grace):
+                result = INTERNAL_ERROR
+            else:
+                self._allocated.discard(segment)
+                self._mapped.pop(segment, None)
+        return result
+
+    def unmount_disk(self, grace: int) -> int:
+        code, state = self._client.control("describe")
+        return INTERNAL_ERROR if code else min((self._withdraw(s["id"], grace) for s in state["segments"] if s["disk"]), default=0)

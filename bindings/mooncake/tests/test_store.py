@@ -1,0 +1,312 @@
+"""mooncake.store: the cases that it shares with Mooncake's own module, and what it does beyond them."""
+
+import asyncio
+import ctypes
+import json
+import pathlib
+import random
+import re
+import subprocess
+import sys
+import sysconfig
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import engines
+import pytest
+from engines import until
+from mooncake import store as module
+from mooncake._store import layout
+from mooncake.async_store import MooncakeDistributedStoreAsync
+from mooncake.engine import TransferEngine
+from mooncake.store import BufferPool, MooncakeDistributedStore, ReplicateConfig
+from pools import Pool, request
+
+HERE = pathlib.Path(__file__).parent
+MIB = 1 << 20
+
+
+@pytest.fixture
+def pool(tmp_path):
+    with Pool(tmp_path) as p:
+        yield p.start_master()
+
+
+def config(**attributes):
+    c = ReplicateConfig()
+    for name, value in attributes.items():
+        setattr(c, name, value)
+    return c
+
+
+def address(buffer):
+    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+
+
+def endpoints(store, key):
+    return {d.get_memory_descriptor().buffer_descriptor.transport_endpoint for d in store.get_replica_desc(key) if d.is_memory_replica()}
+
+
+def run_cases(pool, kind, monkeypatch):
+    monkeypatch.chdir(pool.folder)
+    script = pool.start(kind, str(HERE / "store_script.py"), pool.address, kind, sysconfig.get_path("purelib"))
+    cases = sum(" => " in line for line in (HERE / "store_cases.txt").read_text("utf-8").splitlines())
+    assert script.process.communicate(timeout=300)[0].decode() == f"{cases} cases\n", script.log()[-3000:]
+    assert script.process.returncode == 0
+
+
+def test_cases(tmp_path, monkeypatch):
+    with Pool(tmp_path) as pool:
+        run_cases(pool.start_master("--default_kv_lease_ttl=10m"), "serry", monkeypatch)
+
+
+@pytest.mark.long
+def test_cases_on_mooncake(tmp_path, monkeypatch):
+    (master,) = engines.environment("mooncake", "mooncake.sh").glob("lib/*/site-packages/mooncake/mooncake_master")
+    with Pool(tmp_path) as pool:
+        flags = f"--port={pool.port} --rpc_address=127.0.0.1 --metrics_host=127.0.0.1 --metrics_port={engines.free_port()}"
+        pool.callback(pool.enter_context(subprocess.Popen([master, *flags.split(), "--default_kv_lease_ttl=10m"])).kill)
+        until(lambda: engines.listens(pool.port))
+        run_cases(pool, "mooncake", monkeypatch)
+
+
+@pytest.mark.long
+def test_names_and_keywords_are_mooncakes():
+    code = "import json, mooncake.store as m; print(json.dumps([dir(m), {n: f.__doc__ for n in dir(m.MooncakeDistributedStore) "
+    code += "if n[0] != '_' and (f := getattr(m.MooncakeDistributedStore, n))}]))"
+    names, methods = json.loads(subprocess.check_output([engines.python("mooncake"), "-I", "-c", code], timeout=engines.PATIENCE))
+    assert [name for name in names if not hasattr(module, name)] == []
+    for name, text in methods.items():
+        ours = getattr(MooncakeDistributedStore, name).__code__
+        theirs = re.findall(r"[(,] ?(\w+): ", text.splitlines()[0])
+        if name != "setup" and "arg0" not in theirs:
+            assert list(ours.co_varnames[: ours.co_argcount + ours.co_kwonlyargcount]) == theirs, name
+
+
+def test_wild_pointers(pool):
+    store = pool.store(16 * MIB)
+    assert store.put("a", bytes(10_000)) == 0
+    for wild in 0, 8, 1 << 45, 2**64 - 100:
+        assert store.put_from("b", wild, 10_000) == store.get_into("a", wild, 10_000) == store.register_buffer(wild, 10_000) == -600
+        assert store.batch_put_from(["b"], [wild], [10_000]) == store.batch_get_into_multi_buffers(["a"], [[wild]], [[10_000]]) == [-600]
+        assert store.put_tensor_from("b", wild, 10_000) == -600 and store.get_tensor_into("a", wild, 10_000) is None
+        assert store.mount_segment(wild, MIB)["ret"] == -1
+    assert store.is_exist("b") == 0 and store.get("a") == bytes(10_000)
+
+
+def test_calls_without_setup_fail(caplog):
+    store = MooncakeDistributedStore()
+    assert (store.put("a", b"x"), store.get("a"), store.is_exist("a"), store.batch_is_exist(["a"])) == (-600, b"", 0, [-600])
+    assert (store.get_buffer("a"), store.remove_all(), store.get_size("a"), store.get_replica_desc("a")) == (None, -600, -600, [])
+    assert "call setup first" in caplog.text
+    for name in "EngramStore", "EngramStoreConfig", "MooncakeDistributedNoFRegister":
+        with pytest.raises(NotImplementedError, match="serry"):
+            getattr(module, name)()
+
+
+def test_no_master(monkeypatch, capfd):
+    monkeypatch.setenv("MC_RPC_TIMEOUT_MS", "200")
+    master = f"127.0.0.1:{engines.free_port()}"
+    assert MooncakeDistributedStore().setup("127.0.0.1", "", 0, 0, "tcp", "", master) == -900
+    assert master in capfd.readouterr().err
+
+
+def test_embedded_master():
+    store = MooncakeDistributedStore()
+    for _ in range(2):
+        assert store.setup({"local_hostname": "localhost", "metadata_server": "P2PHANDSHAKE", "enable_embedded_master": "true"}) == 0
+        assert store.get_hostname().startswith("localhost:")
+        assert (store.is_exist("a"), store.put("a", b"x"), store.get("a"), store.close()) == (0, 0, b"x", 0)
+
+
+def test_full_pool(pool):
+    store, value = pool.store(16 * MIB), bytes(3 * MIB)
+    assert [store.put(f"evictable {i}", value) for i in range(20)] == [0] * 20
+    assert store.put("pinned", bytes(14 * MIB), config(with_hard_pin=True)) == 0
+    assert store.put("one more", value) == -200
+    assert store.get_size("pinned") == 14 * MIB
+
+
+def test_threads_read_whole_values(pool):
+    pool.owner()
+    store = pool.store()
+
+    def work(seed):
+        rng = random.Random(seed)
+        for _ in range(150):
+            key, n = f"key {rng.randrange(4)}", rng.randrange(1, 100)
+            assert store.upsert(key, bytes([n]) * 1000 * n) == 0
+            for value in store.get(key), store.get_batch([key])[0], bytes(store.get_buffer(key)):
+                assert value == value[:1] * 1000 * value[0]
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(work, range(4)))
+
+
+def test_close_during_calls(pool):
+    store, running = pool.store(16 * MIB), threading.Event()
+
+    def work():
+        while store.upsert("a", bytes(MIB)) == 0:
+            assert store.get("a") in (b"", bytes(MIB))
+            running.set()
+
+    with ThreadPoolExecutor(2) as threads:
+        calls = [threads.submit(work) for _ in range(2)]
+        assert running.wait(engines.PATIENCE) and store.close() == 0
+        assert [call.result() for call in calls] == [None, None]
+
+
+def test_tenants(pool):
+    first, second = pool.store(16 * MIB), pool.store(tenant_id="other")
+    assert (first.put("a", b"1"), second.put("a", b"2"), first.get("a"), second.get("a")) == (0, 0, b"1", b"2")
+    assert (second.remove_all(force=True), first.get("a")) == (1, b"1")
+
+
+def test_master_restart_and_owner_death(pool, monkeypatch):
+    monkeypatch.setenv("SERRY_STORE_REPLICAS", "2")
+    owners, store = [pool.owner(), pool.owner()], pool.store()
+    values = {f"key {i}": random.Random(i).randbytes(10_000) for i in range(50)}
+    assert store.put_batch(list(values), list(values.values())) == 0
+    assert endpoints(store, "key 0") == {owner.name for owner in owners}
+    pool.master.kill()
+    until(lambda: store.health_check() == 2)
+    assert (store.batch_is_exist(["key 0"]), store.is_exist("key 0"), store.put("new", b"x")) == ([-900], 0, -900)
+    pool.start_master()
+    until(lambda: store.health_check() == 0 and all(len(endpoints(store, key)) == 2 for key in values))
+    owners[0].kill()
+    assert store.get_batch(list(values)) == list(values.values())
+
+
+def test_get_session_outlives_an_upsert(pool):
+    store, out = pool.store(16 * MIB), bytearray(3)
+    assert (store.put("a", b"old"), store.batch_get_session_start(["a"]), store.upsert("a", b"new")) == (0, [0], 0)
+    assert store.batch_get_into_multi_buffer_ranges(["a"], [[address(out)]], [[3]], [[0]]) == [3] and out == b"old"
+    assert store.batch_get_session_start(["a"]) == [0]
+    assert store.batch_get_into_multi_buffer_ranges(["a"], [[address(out)]], [[3]], [[0]]) == [3] and out == b"new"
+
+
+def test_probe_takes_no_lease(pool):
+    store = pool.store(16 * MIB)
+    assert store.put_batch(["a", "b", "c", "d", "e"], [b"x"] * 5) == 0
+    assert (store.batch_probe_key(["a", "no"]), store.probe_key("a"), store.probe_key("no")) == ([1, 0], 1, 0)
+    assert store.batch_probe_key(["a", "b", "c", "d", "e", "no"], "LastHitOnly", 2) == [1, 1, 1, 1, 1, 0]
+    assert store.batch_remove(["a", "b", "c", "d", "e"]) == [0, 0, -706, -706, 0]
+    assert store.batch_probe_key(["a"], "LastHitOnly", 2) == [-600]
+    with pytest.raises(ValueError, match="LastHitOnly"):
+        store.batch_probe_key(["a"], "other")
+
+
+def test_dummy_clients(pool):
+    pool.owner()
+    owner = pool.owner("--tenant_id=team")
+    first, second = MooncakeDistributedStore(), MooncakeDistributedStore()
+    assert first.setup_dummy(16 * MIB, 16 * MIB, owner.address) == 0
+    at = first.alloc_from_mem_pool(100)
+    ctypes.memmove(at, b"value", 5)
+    assert first.batch_put_from(list("abcdefgh"), [at] * 8, [5] * 8) == [0] * 8
+    assert (first.get_hostname(), first.close()) == (owner.name, 0)
+    assert second.setup_dummy(16 * MIB, 16 * MIB, owner.address) == 0
+    pool.callback(second.close)
+    assert second.get("a") == b"value" and {name for key in "abcdefgh" for name in endpoints(second, key)} == {owner.name}
+    assert pool.store().is_exist("a") == 0
+    for wrong in f"127.0.0.1:{engines.free_port()}", "nonsense":
+        assert first.setup_dummy(MIB, MIB, wrong) == -1
+
+
+def test_shared_engine(pool):
+    engine, out = TransferEngine(), bytearray(5)
+    assert engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
+    name = f"127.0.0.1:{engine.get_rpc_port()}"
+    store = pool.store(16 * MIB, engine=engine.get_engine())
+    assert store.get_hostname() == name and store.register_buffer(address(out), 5) == 0
+    assert pool.store().put("a", b"value") == 0 and endpoints(store, "a") == {name}
+    assert store.get_into("a", address(out), 5) == 5 and out == b"value"
+    assert store.close() == engine.register_memory(address(out), 5) == engine.send_probe(name) == 0
+
+
+def test_grace_period_keeps_the_objects(pool):
+    store = pool.store()
+    segments = store.allocate_and_mount_segment(16 * MIB)["segment_ids"]
+    assert store.put("a", b"value") == 0
+    owner = pool.owner()
+    assert store.unmount_and_free_segment(segments, grace_period_seconds=60) == 0
+    assert store.get("a") == b"value" and endpoints(store, "a") == {owner.name}
+
+
+def test_ssd_survives_a_restart(pool, monkeypatch):
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "256MB")
+    keywords = {"enable_ssd_offload": True, "ssd_offload_path": str(pool.folder / "ssd")}
+    ranks, value = [pool.store(16 * MIB, **keywords) for _ in range(2)], random.Random(1).randbytes(MIB)
+    assert ranks[0].put("a", value) == 0
+    until(lambda: any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a")))
+    assert [rank.close() for rank in ranks] == [0, 0]
+    ranks = [pool.store(16 * MIB, **keywords) for _ in range(2)]
+    assert ranks[0].get("a") == value and ranks[0].get_offload_rpc_read_count() > 0
+    assert [rank.unmount_local_disk_segment() for rank in ranks] == [0, 0]
+    assert not any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a"))
+
+
+def test_http_server(pool):
+    port = engines.free_port()
+    store = pool.store(16 * MIB, enable_client_http_server=True, client_http_port=port)
+    assert store.put("a", b"value") == 0
+    assert request(port, "GET", "/health") == (200, {"status": "healthy", "code": 0})
+    assert b"\nmooncake_transfer_write_bytes 5\n" in request(port, "GET", "/metrics")[1]
+    assert request(port, "GET", "/metrics/summary")[0] == 200 and request(port, "GET", "/other")[0] == 404
+    pool.store(enable_client_http_server=True, client_http_port=port)  # a port that is taken does not fail the setup
+    assert store.close() == 0 and not engines.listens(port)
+
+
+def test_async_store(pool):
+    store = pool.store(16 * MIB, MooncakeDistributedStoreAsync)
+
+    async def calls():
+        await asyncio.gather(*(store.async_put(key, key.encode()) for key in "ab"))
+        return await store.async_get_batch(["a", "b"]), await store.async_remove("a", force=True)
+
+    assert asyncio.run(calls()) == ([b"a", b"b"], 0)
+    assert not hasattr(store, "async_nothing")
+
+
+def test_buffer_pool_waits_and_reuses(pool):
+    buffers = BufferPool(pool.store(), max_bytes=16 * MIB)
+    first = buffers.acquire(9 * MIB)
+    at = first.ptr
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(buffers.acquire, 10 * MIB)
+        first.release()
+        assert waiting.result().ptr == at and at % (8 * MIB) == 0
+    del waiting
+    assert all([buffers.acquire(MIB, block=False) for _ in range(16)])  # they displace the idle buffer
+    buffers.close()
+
+
+def test_forked_child_is_refused(pool):
+    code = f"""if True:
+        import os, mooncake.store as m
+        s = m.MooncakeDistributedStore()
+        assert s.setup("127.0.0.1", "", 1 << 24, 0, "tcp", "", "{pool.address}") == 0 == s.put("a", b"x")
+        if os.fork() == 0:
+            raise SystemExit((s.put("b", b"x"), s.get("a"), s.batch_is_exist(["a"]), s.remove_all()) != (-1, b"", [-1], -1))
+        assert os.wait()[1] == 0 and s.get("a") == b"x"
+    """
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=engines.PATIENCE)
+    assert done.returncode == 0 and "use spawn" in done.stderr, done.stderr
+
+
+def test_damaged_tensor_headers():
+    rng = random.Random(1)
+    header = layout.Header(0, (2, 3), (4, 3), [layout.Axis("pp", 1, 2, stage=3), layout.Axis("tp", 1, 2, 0)])
+    manifest = layout.Manifest(0, (4, 3), 0, 2)
+    for good, decode in (header, lambda data: layout.Header.decode(data, layout.HEADER_SIZE + 24)), (manifest, layout.Manifest.decode):
+        assert decode(good.encode()) == good
+        for _ in range(5000):
+            data = bytearray(good.encode())
+            for _ in range(rng.randrange(1, 4)):
+                data[rng.randrange(len(data))] = rng.choice([0, 1, 8, 127, 128, 255])
+            try:
+                decoded = decode(bytes(data[: rng.choice([len(data), len(data), rng.randrange(len(data))])]))
+            except ValueError:
+                continue
+            assert decode(decoded.encode()) == decoded

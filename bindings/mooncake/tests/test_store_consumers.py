@@ -1,0 +1,141 @@
+"""Unmodified vLLM, SGLang and LMCache on mooncake.store."""
+
+import importlib.util
+import json
+import os
+import pathlib
+import subprocess
+import tempfile
+import urllib.request
+
+import engines
+import pytest
+from engines import until
+from mooncake._library import serry_file
+from pools import Pool
+from test_vllm import EXAMPLE, PROMPTS, TOKENS, TOLERANCE, Server, client, difference
+
+pytestmark = pytest.mark.long
+
+BLOCK = 32
+
+
+def environment(folder, *paths):
+    """Returns the variables with which vLLM's Python finds serry's packages."""
+    packages = folder / "packages"
+    packages.mkdir()
+    for name in ("mooncake", "serry"):
+        (packages / name).symlink_to(pathlib.Path(importlib.util.find_spec(name).origin).parent)
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [*paths, packages])), "HF_HUB_OFFLINE": "1"}
+
+
+@pytest.mark.parametrize("name", ["sglang", "lmcache"])
+def test_storage_classes(tmp_path, name):
+    python, installed = engines.environment("vllm", "vllm.sh") / "bin/python", engines.ROOT / "build/kv-consumers"
+    if not (installed / ".installed").exists():
+        (pytest.fail if os.environ.get("STRICT") == "1" else pytest.skip)(f"{installed} is missing: run scripts/kv-consumers.sh")
+    env = environment(tmp_path, installed) | {"LMCACHE_TRACK_USAGE": "false", "PYTHONHASHSEED": "0", "HOME": str(tmp_path)}
+    with Pool(tmp_path) as pool:
+        owner = pool.start_master().owner()
+        command = [python, pathlib.Path(__file__).parent / f"consumers/with_{name}.py", pool.address, owner.address]
+        done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0 and done.stdout.endswith("passed\n"), done.stderr[-5000:]
+    assert "mooncake.store:" not in done.stderr, done.stderr[-5000:]
+
+
+class Instance(Server):
+    connector = "MooncakeStoreConnector"
+
+    def hits(self):
+        """Returns how many tokens have come from the store."""
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{self.url}/metrics", timeout=60) as answer:
+            lines = answer.read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith("vllm:external_prefix_cache_hits_total"))
+
+
+class Cluster(Pool):
+    """A writer and a reader, which contribute no memory, and two owners with a replica of every block each."""
+
+    def start_all(self):
+        self.venv = engines.environment("vllm", "vllm.sh")
+        settings = {"metadata_server": "P2PHANDSHAKE", "master_server_address": self.address, "protocol": "tcp", "device_name": ""}
+        settings |= {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "64MB"}
+        (self.folder / "mooncake.json").write_text(json.dumps(settings))
+        self.env = environment(self.folder, EXAMPLE / "cpu") | {
+            "MOONCAKE_CONFIG_PATH": str(self.folder / "mooncake.json"),
+            "SERRY_STORE_REPLICAS": "2",
+            "PYTHONHASHSEED": "0",  # the hashes of blocks are the keys
+            "VLLM_HOST_IP": "127.0.0.1",
+            "VLLM_NO_USAGE_STATS": "1",
+            "VLLM_CPU_CI_ENV": "1",
+        }
+        subprocess.run([self.venv / "bin/python", EXAMPLE / "make_model.py", self.folder / "model"], env=self.env, check=True, timeout=600)
+        self.owners = [self.start_master().owner(), self.owner()]
+        self.inspector, self.unused = self.store(), list(PROMPTS)
+        self.writer, self.reader = (
+            Instance(self, role).start(VLLM_RPC_BASE_PATH=self.enter_context(tempfile.TemporaryDirectory()))
+            for role in ("kv_both", "kv_consumer")
+        )
+        self.writer.wait()
+        self.reader.wait()
+
+    def pool(self):
+        """Returns the master's description of the pool, which is empty while it is away."""
+        code, status = self.inspector._client.control("status")
+        return {} if code else status
+
+    def write(self, count=4):
+        """Returns new prompts with the answers that the writer has computed for them, once their blocks are stored."""
+        prompts, objects, hits = [self.unused.pop() for _ in range(count)], self.pool()["objects"], self.writer.hits()
+        cases = [(prompt, client["complete"](self.writer.url, prompt, TOKENS)) for prompt in prompts]
+        until(lambda: self.pool()["objects"] >= objects + sum(len(prompt) // BLOCK for prompt in prompts))
+        assert self.writer.hits() == hits
+        return cases
+
+    def read(self, cases):
+        """Returns how far the reader's answers are from the writer's, after checking that it has loaded their blocks."""
+        hits = self.reader.hits()
+        worst = max(difference(client["complete"](self.reader.url, prompt, TOKENS), want) for prompt, want in cases)
+        until(lambda: self.reader.hits() - hits >= sum((len(prompt) - 1) // BLOCK * BLOCK for prompt, _ in cases))
+        assert "mooncake.store:" not in self.reader.log.read_text(), "a load has failed, and vLLM may have computed the block"
+        print(f"{self.reader.hits() - hits:.0f} tokens from the store; log-probabilities differ by at most {worst:g}")
+        return worst
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("vllm")) as c:
+        c.start_all()
+        yield c
+
+
+def test_vllm_instances_share_a_prefix(cluster):
+    assert cluster.read(cluster.write()) < TOLERANCE
+
+
+def test_vllm_computes_with_the_stored_bytes(cluster):
+    assert cluster.inspector.remove_all(force=True) >= 0
+    cases = cluster.write(1)
+    listing = subprocess.check_output([serry_file("serry"), "store", "ls", "--master", cluster.address, "--json"], timeout=60)
+    for line in listing.splitlines():
+        key = json.loads(line)["key"]
+        assert cluster.inspector.upsert(key, bytes(cluster.inspector.get_size(key))) == 0
+    assert cluster.read(cases) > TOLERANCE
+    assert cluster.inspector.remove_all(force=True) > 0
+
+
+def test_vllm_hits_after_a_master_restart(cluster):
+    cases, objects = cluster.write(), cluster.pool()["objects"]
+    cluster.master.kill()
+    cluster.start_master()
+    until(lambda: cluster.pool().get("objects") == objects)
+    assert cluster.read(cases) < TOLERANCE
+    assert cluster.read(cluster.write()) < TOLERANCE
+
+
+def test_vllm_hits_after_an_owner_dies(cluster):
+    cases = cluster.write()
+    assert cluster.pool()["under_replicated"] == 0
+    cluster.owners[0].kill()
+    assert cluster.read(cases) < TOLERANCE
+    assert cluster.read(cluster.write()) < TOLERANCE

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# kv-consumers.sh [FOLDER]: installs SGLang and LMCache into a folder (default build/kv-consumers) for the tests of mooncake.store.
+# They get only the dependencies that their storage classes import and that vllm.sh does not install. Later calls do nothing.
+set -euo pipefail
+case ${1:-} in -*)
+	sed -n '2,3s/^# //p' "$0"
+	[ "$1" = --help ] || [ "$1" = -h ] || exit 2
+	exit 0
+	;;
+esac
+build=$(dirname "${BASH_SOURCE[0]}")/../build
+folder=${1:-$build/kv-consumers}
+alone=(sglang==0.5.23 lmcache==0.5.6 torchvision==0.28.0 gguf)
+others=(aiofile aiofiles ipython nvtx orjson sortedcontainers)
+
+[ "$(cat "$folder/.installed" 2>/dev/null)" != "${alone[*]} ${others[*]}" ] || exit 0
+echo "kv-consumers: installing ${alone[*]} into $folder ..."
+pip=("${SERRY_TEST_VLLM:-$build/vllm}/bin/python" -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --no-compile)
+pip+=(--only-binary :all: --upgrade --target "$folder")
+"${pip[@]}" --no-deps "${alone[@]}"
+"${pip[@]}" "${others[@]}"
+echo "${alone[*]} ${others[*]}" >"$folder/.installed"
