@@ -231,7 +231,8 @@ def test_grace_period_keeps_the_objects(pool):
     assert store.put("a", b"value") == 0
     owner = pool.owner()
     assert store.unmount_and_free_segment(segments, grace_period_seconds=60) == 0
-    assert store.get("a") == b"value" and endpoints(store, "a") == {owner.name}
+    assert store.get("a") == b"value"
+    until(lambda: endpoints(store, "a") == {owner.name})
 
 
 def test_ssd_survives_a_restart(pool, monkeypatch):
@@ -244,7 +245,7 @@ def test_ssd_survives_a_restart(pool, monkeypatch):
     ranks = [pool.store(16 * MIB, **keywords) for _ in range(2)]
     assert ranks[0].get("a") == value and ranks[0].get_offload_rpc_read_count() > 0
     assert [rank.unmount_local_disk_segment() for rank in ranks] == [0, 0]
-    assert not any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a"))
+    until(lambda: not any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a")))
 
 
 def test_http_server(pool):

@@ -72,7 +72,8 @@ def test_client_command(pool):
     taken = run("cli_client", "--host=127.0.0.1", f"--master_server_address={pool.address}", "--global_segment_size=0", f"--port={port}")
     assert taken.returncode == 1 and "choose another --port" in taken.stderr
     owner.process.send_signal(signal.SIGTERM)
-    assert owner.process.wait(engines.PATIENCE) == 0 and store.is_exist("a") == 0
+    assert owner.process.wait(engines.PATIENCE) == 0
+    engines.until(lambda: store.is_exist("a") == 0)
 
 
 @pytest.mark.parametrize(
@@ -135,10 +136,12 @@ def test_rest_mounts(pool):
         segments = post(mount, **body)[1]["segment_ids"]
         assert store.put("a", b"value") == 0
         assert post(unmount, segment_ids=segments[0]) == SUCCESS and post(unmount, segment_ids=segments)[0] == 500
+        engines.until(lambda: store.is_exist("a") == 0)
     for _ in range(2):
         assert post("reconfigure", mode="decode", path=str(shared), size=4 << 20)[1]["mode"] == "decode"
     assert store.put("b", b"in the file") == 0 and b"in the file" in shared.read_bytes()
-    assert post("reconfigure", mode="prefill") == (200, {"status": "success", "mode": "prefill"}) and store.is_exist("b") == 0
+    assert post("reconfigure", mode="prefill") == (200, {"status": "success", "mode": "prefill"})
+    engines.until(lambda: store.is_exist("b") == 0)
     assert post("unmount_local_disk") == SUCCESS
     refused = post("mount", size=0), post("unmount"), post("mount_shm", name="../x", size=1), post("reconfigure", mode="decode")
     assert [status for status, _ in refused] == [400] * 4

@@ -37,7 +37,7 @@ def pages(pool, first, count):
 
 
 for layout in "page_first", "layer_first":  # the second has several buffers for each key
-    writer, source = storage(layout, "default", master_server_address=MASTER, global_segment_size="64mb", enable_group_semantics=True)
+    writer, source = storage(layout, "default", master_server_address=MASTER, global_segment_size=64 << 20, enable_group_semantics=True)
     reader, target = storage(layout, "mooncake", client_server_address=CLIENT, standalone_storage=True)
     source.kv_buffer.normal_()
     keys = [f"page{n}" for n in range(4)]
