@@ -128,10 +128,11 @@ func (c *Client) Stats() Stats {
 	return Stats{n.puts.Load(), n.putBytes.Load(), n.gets.Load(), n.getBytes.Load(), n.misses.Load(), n.diskReads.Load(), n.failovers.Load()}
 }
 
-// Close ends the running calls with ErrClosed and withdraws the client's segments. Replicas in its memory are lost: call
-// Segment.Drain first to keep them. It is idempotent.
+// Close ends the running calls with ErrClosed and withdraws the client's segments. A client with a disk first waits up to 10 seconds
+// for the objects in its memory to be offloaded. Otherwise those replicas are lost: call Segment.Drain to keep them. It is idempotent.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
+		c.saveToDisk()
 		c.closed.Store(true)
 		if c.owner != nil {
 			err = c.owner.Close()

@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/store/internal/session"
 )
 
-// Lease keeps one version of an object readable, also if it is removed or replaced, and is renewed until Release. If the master
-// restarts meanwhile, reads go on if that version is still current, and otherwise fail with ErrChanged or ErrNotFound.
+// Lease keeps one version of an object readable in memory, also if it is removed or replaced, and is renewed until Release. From a disk,
+// or after a restart of the master, reads go on while that version is current, and otherwise fail with ErrChanged or ErrNotFound.
 type Lease struct {
 	hold     *sharedHold
 	key      string

@@ -34,7 +34,7 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"client": runClient, "master": runMaster})
+	harness.Main(m, map[string]harness.Program{"client": runClient, "master": runMaster, "workload": runWorkload})
 }
 
 // pool is a master in this process that can be restarted.

@@ -79,10 +79,6 @@ func runClient(args []string, out io.Writer) error {
 			upload[0].Buffers, upload[0].Offsets = [][]byte{want[1:]}, []int64{1}
 			time.AfterFunc(200*time.Microsecond, func() { _ = syscall.Kill(os.Getpid(), syscall.SIGSTOP) })
 			err = c.Write(ctx, upload)
-			time.Sleep(100 * time.Millisecond)
-			for deadline := time.Now().Add(patience); err == nil && !c.Connected() && time.Now().Before(deadline); {
-				time.Sleep(time.Millisecond)
-			}
 		case "commit":
 			err = c.Commit(ctx, upload)
 		}
@@ -204,7 +200,7 @@ func TestOwnerStopsOrDiesDuringARead(t *testing.T) {
 
 func TestStoppedOwnerReturnsWithoutWhatWasRemoved(t *testing.T) {
 	t.Parallel()
-	p := newPool(t, master.Config{ClientTTL: 2 * time.Second})
+	p := newPool(t, master.Config{ClientTTL: 3 * time.Second})
 	c, owner := p.client(store.Config{}), startClient(t, store.Config{Master: p.cfg.Listen, Memory: mib})
 	for _, key := range []string{"early", "late", "kept"} {
 		put(t, c, key, 100, hard)
@@ -222,10 +218,9 @@ func TestStoppedOwnerReturnsWithoutWhatWasRemoved(t *testing.T) {
 }
 
 // stoppedWriter checks that a writer which is stopped in mid-put, and continued after its space was reused, changes nothing.
-func stoppedWriter(t *testing.T, links string, options ...harness.Option) {
-	const size = 32 * mib
-	p := newPool(t, master.Config{ClientTTL: 2 * time.Second})
-	owner := p.client(store.Config{Memory: size, Links: links})
+func stoppedWriter(t *testing.T, links string, size int, ttl time.Duration, options ...harness.Option) {
+	p := newPool(t, master.Config{ClientTTL: ttl})
+	owner := p.client(store.Config{Memory: int64(size), Links: links, Timeout: patience})
 	writer := startClient(t, store.Config{Master: p.cfg.Listen, Links: links}, options...)
 	command := fmt.Sprint("stop-in-write late ", size)
 	writer.do(fmt.Sprint("begin late ", size))
@@ -243,10 +238,11 @@ func stoppedWriter(t *testing.T, links string, options ...harness.Option) {
 
 func TestStoppedWriterIsFenced(t *testing.T) {
 	t.Parallel()
+	const size, ttl = 32 * mib, 3 * time.Second
 	twoCopies := func(cmd *exec.Cmd) { cmd.Env = append(cmd.Environ(), "SERRY_CMA=off") }
-	t.Run("cma", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "auto") })
-	t.Run("shm", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "auto", twoCopies) })
-	t.Run("tcp", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "tcp") })
+	t.Run("cma", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "auto", size, ttl) })
+	t.Run("shm", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "auto", size, ttl, twoCopies) })
+	t.Run("tcp", func(t *testing.T) { t.Parallel(); stoppedWriter(t, "tcp", size, ttl) })
 }
 
 func TestKilledWriterFreesItsKeyAndSpace(t *testing.T) {

@@ -30,14 +30,16 @@ func TestDiskSurvivesItsOwnerAndTheEmbeddedMaster(t *testing.T) {
 	put(t, c, "plain", 100*kib, plain)
 	put(t, c, "pinned", 100*kib, hard)
 	put(t, c, "removed", 100*kib, plain)
-	require.NoError(t, c.Segments()[0].Drain(ctx))
+	eventually(t, "it is on the disk", func() bool { return len(places(t, c, "removed")) == 2 })
 	require.NoError(t, c.Remove(ctx, "removed", force))
+	put(t, c, "last", 3*mib, plain)
 	require.NoError(t, c.Close())
 
 	c = open(t, cfg)
 	eventually(t, "the pinned object is in memory again", func() bool { return len(places(t, c, "pinned")) == 2 })
 	holds(t, c, "plain", value("plain", 100*kib))
 	holds(t, c, "pinned", value("pinned", 100*kib))
+	holds(t, c, "last", value("last", 3*mib))
 	lacks(t, c, "removed")
 }
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/owner"
@@ -134,14 +135,39 @@ func (s *Segment) Disk() bool { return s.disk }
 // Drain stops new objects from going to the segment, and copies those in its memory to other clients or to a disk. It returns
 // ErrNoSpace if the only replica of some is left. A disk keeps its objects. The segment takes objects again if Drain fails.
 func (s *Segment) Drain(ctx context.Context) error {
-	var q protocol.Query
-	for _, part := range s.parts {
-		q.Drop = append(q.Drop, part.ID().String())
-	}
-	if _, err := s.client.query(ctx, protocol.Drain, q); err != nil {
+	if _, err := s.client.query(ctx, protocol.Drain, protocol.Query{Drop: partIDs(s)}); err != nil {
 		return fmt.Errorf("store: drain: %w", err)
 	}
 	return nil
+}
+
+func partIDs(segments ...*Segment) (ids []string) {
+	for _, s := range segments {
+		for _, part := range s.parts {
+			ids = append(ids, part.ID().String())
+		}
+	}
+	return ids
+}
+
+// saveTime is how long Close waits for the objects in memory to reach a disk.
+const saveTime = 10 * time.Second
+
+// saveToDisk writes what a client with a disk has only in memory.
+func (c *Client) saveToDisk() {
+	segments := c.Segments()
+	if !slices.ContainsFunc(segments, (*Segment).Disk) || len(segments) == 1 || !c.Connected() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), saveTime)
+	defer cancel()
+	s, err := c.link.Session(ctx, c.deadline(ctx))
+	if err == nil {
+		_, err = s.Query(ctx, c.deadline(ctx), protocol.Drain, protocol.Query{Drop: partIDs(segments...), DiskOnly: true})
+	}
+	if err != nil {
+		c.cfg.Log.Warn("not all objects in memory have reached a disk", "reason", err)
+	}
 }
 
 // Unmount withdraws the segment with the replicas that it has. When it returns, nothing touches the memory any more. It is idempotent.

@@ -84,7 +84,7 @@ type PutOptions struct {
 	SpaceWait time.Duration
 }
 
-// RemoveOptions modify a removal. Reads that have begun are never disturbed by one.
+// RemoveOptions modify a removal.
 type RemoveOptions struct {
 	// KeepLeased spares the objects that were looked up within master.Config.LeaseTime. Their error is ErrLeased.
 	KeepLeased bool

@@ -53,7 +53,7 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 	case protocol.Replicate:
 		err = l.steps(ctx, func(c *catalog.Catalog) (bool, error) { return c.Replicate(tenant, []byte(q.Key), q.Add, q.Drop) })
 	case protocol.Drain:
-		err = l.drain(ctx, q.Drop, q.Add)
+		err = l.drain(ctx, q)
 	default:
 		err = errMalformed
 	}
@@ -112,13 +112,14 @@ func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bo
 	return cmp.Or(err, problem)
 }
 
-func (l *leader) drain(ctx context.Context, segments, targets []string) error {
+func (l *leader) drain(ctx context.Context, q *protocol.Query) error {
 	var d *catalog.Drain
 	err := l.steps(ctx, func(c *catalog.Catalog) (done bool, err error) {
 		if d == nil {
-			if d, err = c.NewDrain(segments, targets); err != nil {
+			if d, err = c.NewDrain(q.Drop, q.Add); err != nil {
 				return true, err
 			}
+			d.DiskOnly = q.DiskOnly
 		}
 		return d.Step()
 	})

@@ -206,6 +206,9 @@ func (x *copier) offload(id ref) outcome {
 	if o.flags&onDisk != 0 {
 		return started
 	}
+	if o.state != complete {
+		return impossible
+	}
 	for stripe := range uint32(o.shape().Stripes()) {
 		n := x.census(o, stripe)
 		if n.onDisk || n.toDisk {

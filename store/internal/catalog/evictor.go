@@ -202,7 +202,7 @@ func (e *evictor) inUse(x *sweep, o *object) bool {
 
 // awaitsDisk starts the offload of an object that should not leave memory without it.
 func (e *evictor) awaitsDisk(x *sweep, id ref, o *object) bool {
-	return !x.disk && x.urgency < Desperate && o.state == complete && o.flags&onDisk == 0 && e.c.copier.offload(id) != impossible
+	return !x.disk && x.urgency < Desperate && o.flags&onDisk == 0 && e.c.copier.offload(id) != impossible
 }
 
 func (e *evictor) evictGroup(x *sweep, id ref) {

@@ -13,6 +13,8 @@ const drainStep = 256
 
 // Drain empties memory segments.
 type Drain struct {
+	DiskOnly bool // copy nothing to other memory
+
 	c        *Catalog
 	segments []*segment
 	targets  []string
@@ -98,6 +100,9 @@ func (d *Drain) vacate(rid ref, only []int) outcome {
 	o := c.objects.At(id)
 	n := c.copier.census(o, stripe)
 	switch {
+	case d.DiskOnly && !n.onDisk:
+		return c.copier.offload(id)
+	case d.DiskOnly:
 	case len(n.taken) > n.live, n.live < int(o.wanted) && c.copier.toMemory(id, stripe, only) != impossible:
 		return blocked
 	case n.live == 0 && !n.onDisk:

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/fnv"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -45,6 +46,10 @@ func OpenDir(dir string) (_ Journal, err error) {
 	case err != nil:
 		return nil, damaged(path, err)
 	}
+	if !metaPagesIntact(path, db.Info().PageSize) {
+		_ = db.Close()
+		return nil, damaged(path, "wrong checksum of a meta page")
+	}
 	if d, err := os.Open(dir); err == nil {
 		_ = d.Sync()
 		_ = d.Close()
@@ -52,12 +57,31 @@ func OpenDir(dir string) (_ Journal, err error) {
 	return &file{db: db}, nil
 }
 
+// metaPagesIntact checks both of bbolt's meta pages. With only one it would open the state before the last transaction, which may
+// lack a tombstone. A crash cannot tear one, because it lies within a sector.
+func metaPagesIntact(path string, pageBytes int) bool {
+	const headerBytes, metaBytes = 16, 56
+	f, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	for page := range 2 {
+		var meta [metaBytes + 8]byte
+		_, err := f.ReadAt(meta[:], int64(page*pageBytes+headerBytes))
+		sum := fnv.New64a()
+		if _, _ = sum.Write(meta[:metaBytes]); err != nil || sum.Sum64() != binary.NativeEndian.Uint64(meta[metaBytes:]) {
+			return false
+		}
+	}
+	return true
+}
+
 // contain turns a panic of bbolt over a damaged page into an error.
 func contain(path string, panicOnFault bool, err *error) {
-	if debug.SetPanicOnFault(panicOnFault); err != nil {
-		if r := recover(); r != nil {
-			*err = damaged(path, r)
-		}
+	debug.SetPanicOnFault(panicOnFault)
+	if r := recover(); r != nil {
+		*err = damaged(path, r)
 	}
 }
 

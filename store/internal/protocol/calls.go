@@ -237,6 +237,7 @@ type Query struct {
 
 	KeepLeased bool     // RemoveMatching
 	Add, Drop  []string // Replicate and Drain: names or IDs of segments
+	DiskOnly   bool     // Drain: copy nothing to other memory
 }
 
 // Answer has their results.

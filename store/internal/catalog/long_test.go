@@ -1,0 +1,5 @@
+//go:build long
+
+package catalog
+
+const simulations = 3000

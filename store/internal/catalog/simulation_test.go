@@ -1,0 +1,474 @@
+package catalog
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/info"
+	"github.com/serry-project/serry/store/internal/journal"
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/space"
+)
+
+// The simulation runs a catalog against owners whose messages are delayed at random, with crashes and broken connections between any
+// two messages. It checks that no client sees an old version, that no space is given out twice, and that all sums and lists agree.
+
+const (
+	simKeys   = 12
+	simMemory = 1 << 20
+)
+
+// wire is one direction of a connection.
+type wire struct {
+	queue  []codec.Encoder
+	closed bool
+}
+
+func (w *wire) Send(m *protocol.Message) {
+	var e codec.Encoder
+	m.Encode(&e)
+	w.queue = append(w.queue, e)
+}
+func (w *wire) Flush() {}
+func (w *wire) Close() { w.closed = true }
+
+func (w *wire) next() (m protocol.Message) {
+	d := codec.Decoder{Rest: w.queue[0]}
+	if m.Decode(&d); !d.Complete() {
+		panic(fmt.Sprintf("malformed: %+v", m))
+	}
+	w.queue = w.queue[1:]
+	return m
+}
+
+type simSegment struct {
+	id, pool protocol.ID
+	disk     bool
+	key      device.Key
+	pieces   map[protocol.PieceID]protocol.Piece
+}
+
+type simOwner struct {
+	name     string
+	segments []*simSegment
+	owner    *Owner // nil while it is not connected
+	down, up *wire
+	fetches  []protocol.Message
+}
+
+type simPut struct {
+	hold   uint64
+	key    int
+	layout protocol.Layout
+}
+
+type simulation struct {
+	t       *testing.T
+	random  *rand.Rand
+	policy  Policy
+	records map[string][]byte
+	c       *Catalog
+	client  *Client
+	owners  []*simOwner
+	ids     uint64
+	now     time.Duration
+
+	phase   int // of the current round
+	changes []journal.Change
+	puts    []simPut
+	leases  []uint64
+	wipe    *Wipe
+	drain   *Drain
+	answers []func() bool // each is called until it has been given
+	floor   [simKeys]uint64
+	shown   int
+}
+
+func simKey(n int) Key {
+	b := fmt.Appendf(nil, "key-%d", n)
+	return Key{Bytes: b, Hash: ledger.KeyHash(ledger.TenantHash([]byte("t")), b)}
+}
+
+func (s *simulation) newID() (id protocol.ID) {
+	s.ids++
+	copy(id[:], fmt.Sprint(s.ids))
+	return id
+}
+
+func (s *simulation) apply(changes []journal.Change) {
+	for _, c := range changes {
+		if s.records[c.Name] = slices.Clone(c.Value); c.Value == nil {
+			delete(s.records, c.Name)
+		}
+	}
+}
+
+func (s *simulation) startMaster() {
+	if s.c != nil {
+		s.apply(s.changes[:s.random.IntN(len(s.changes)+1)])
+		for _, o := range s.owners {
+			s.disconnect(o)
+		}
+		s.c.Close()
+	}
+	l, err := ledger.Load(maps.Clone(s.records))
+	require.NoError(s.t, err)
+	l.SetQuota("t", int64(s.random.IntN(2))*simMemory)
+	s.apply(l.Changes())
+	s.c, s.now, s.phase, s.changes = New(s.policy, l, s.random.Uint64()), 0, 0, nil
+	s.puts, s.leases, s.answers, s.wipe, s.drain = nil, nil, nil, nil, nil
+	s.client, err = s.c.Clients.Open("t", "client")
+	require.NoError(s.t, err)
+}
+
+// disconnect loses the messages that are under way, after some first ones.
+func (s *simulation) disconnect(o *simOwner) {
+	if o.owner == nil {
+		return
+	}
+	for n := s.random.IntN(len(o.down.queue) + 1); n > 0; n-- {
+		s.command(o)
+	}
+	s.c.Owners.Detach(o.owner)
+	o.owner, o.fetches = nil, nil
+}
+
+func (s *simulation) mount(o *simOwner, x *simSegment) {
+	x.key.Secret++
+	o.up.Send(&protocol.Message{
+		Op: protocol.Mount, Segment: x.id, Pool: x.pool, Key: x.key, Mount: protocol.MountInfo{Name: o.name, Disk: x.disk, Size: simMemory},
+	})
+}
+
+func (s *simulation) endFetch(o *simOwner, i int) {
+	m := o.fetches[i]
+	o.fetches = slices.Delete(o.fetches, i, i+1)
+	m.Op, m.Status = protocol.Fetched, []protocol.Status{protocol.NoSpace, protocol.Corrupt, protocol.Unavailable, 20: protocol.OK}[s.random.IntN(21)]
+	if x := o.find(m.Segment); x != nil && x.disk && m.Status == protocol.OK {
+		require.False(s.t, m.Piece.Replaces)
+		x.pieces[m.Piece.PieceID] = m.Piece
+	}
+	o.up.Send(&m)
+}
+
+func (o *simOwner) find(id protocol.ID) *simSegment {
+	if i := slices.IndexFunc(o.segments, func(x *simSegment) bool { return x.id == id }); i >= 0 {
+		return o.segments[i]
+	}
+	return nil
+}
+
+func (x *simSegment) sorted() []protocol.Piece {
+	return slices.SortedFunc(maps.Values(x.pieces), func(a, b protocol.Piece) int { return int(a.Version-b.Version)<<16 + int(a.Index) - int(b.Index) })
+}
+
+func (s *simulation) command(o *simOwner) {
+	m := o.down.next()
+	switch x := o.find(m.Segment); m.Op {
+	case protocol.Sync:
+		o.up.Send(&protocol.Message{Op: protocol.Synced, Number: m.Number})
+	case protocol.Accept:
+		x.pool = m.Pool
+		for _, p := range x.sorted() {
+			o.up.Send(&protocol.Message{Op: protocol.Holds, Segment: x.id, Piece: p})
+		}
+		o.up.Send(&protocol.Message{Op: protocol.Mounted, Segment: x.id})
+	case protocol.Reject:
+		x.id, x.pool = s.newID(), protocol.ID{}
+		clear(x.pieces)
+		s.mount(o, x)
+	case protocol.Add:
+		for _, p := range x.pieces {
+			require.False(s.t, p.Offset < m.Piece.Offset+m.Piece.Bytes() && m.Piece.Offset < p.Offset+p.Bytes(), "space was given out twice")
+		}
+		x.pieces[m.Piece.PieceID] = m.Piece
+	case protocol.Drop:
+		if i := slices.IndexFunc(o.fetches, func(f protocol.Message) bool { return f.Segment == x.id && f.Piece.PieceID == m.Piece.PieceID }); i >= 0 {
+			s.endFetch(o, i)
+		}
+		delete(x.pieces, m.Piece.PieceID)
+	case protocol.Fetch:
+		require.NotEmpty(s.t, m.Sources)
+		o.fetches = append(o.fetches, m)
+	case protocol.Fence:
+		x.key.Secret++
+		o.up.Send(&protocol.Message{Op: protocol.Fenced, Segment: x.id, Key: x.key})
+	case protocol.Verify:
+		if p, ok := x.pieces[m.Piece.PieceID]; ok {
+			o.up.Send(&protocol.Message{Op: protocol.Damaged, Segment: x.id, Piece: p})
+		}
+	}
+}
+
+func (s *simulation) stepOwner(o *simOwner) {
+	switch {
+	case o.owner == nil:
+		o.down, o.up = &wire{}, &wire{}
+		o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name)
+		for _, x := range o.segments {
+			s.mount(o, x)
+		}
+	case o.down.closed:
+		s.disconnect(o)
+	case len(o.fetches) > 0 && s.random.IntN(3) == 0:
+		s.endFetch(o, s.random.IntN(len(o.fetches)))
+	case len(o.up.queue) > 0 && s.random.IntN(2) == 0:
+		m := o.up.next()
+		require.NoError(s.t, s.c.Owners.Handle(o.owner, &m))
+	case len(o.down.queue) > 0:
+		s.command(o)
+	}
+}
+
+func (s *simulation) stepRound() {
+	r, impatient := &s.c.Rounds, s.random.IntN(20) == 0
+	switch {
+	case s.phase == 0 && r.Due():
+		r.Begin()
+	case s.phase == 1 && (r.Confirmed() || impatient):
+		r.ReleaseDoomed()
+	case s.phase == 2 && (r.Confirmed() || impatient):
+		s.changes = r.Changes()
+	case s.phase == 3 && impatient:
+		s.apply(s.changes[:s.random.IntN(len(s.changes)+1)])
+		r.End(s.changes, errors.New("the disk is full"))
+		r.Next()
+		s.changes = nil
+	case s.phase == 3:
+		s.apply(s.changes)
+		r.End(s.changes, nil)
+		s.changes = nil
+	default:
+		return
+	}
+	s.phase = (s.phase + 1) % 4
+}
+
+// answer tells a client, once a round has settled, that a key has no version below one.
+func (s *simulation) answer(round uint64, key int, version uint64) {
+	s.answers = append(s.answers, func() bool {
+		if s.c.Rounds.Settled() >= round {
+			s.floor[key] = max(s.floor[key], version)
+		}
+		return s.c.Rounds.Settled() >= round
+	})
+}
+
+func (s *simulation) begin(n int) {
+	k := simKey(n)
+	k.Size, k.Group = 1+s.random.Uint64N(simMemory>>s.random.IntN(8)), s.random.Uint64N(8)/6*s.random.Uint64N(3)
+	s.ids++
+	p := Put{Hold: s.ids, Keys: []Key{k}, Urgency: Demand + Urgency(s.random.IntN(3)), Options: protocol.PutOptions{
+		Replace: s.random.IntN(2) == 0, Replicas: uint8(s.random.IntN(3)), Pin: []info.Pin{info.HardPin, info.SoftPin, info.KeepPin, info.NoPin, info.NoPin}[s.random.IntN(5)],
+	}}
+	var out codec.Encoder
+	if wait, _ := s.c.Begin(s.client, &p, &out); wait == NoWait && out[0] == uint8(protocol.OK) {
+		put, d := simPut{hold: p.Hold, key: n}, codec.Decoder{Rest: out[1:]}
+		put.layout.Decode(&d, nil)
+		require.True(s.t, d.Complete())
+		s.puts = append(s.puts, put)
+	}
+}
+
+func (s *simulation) commit() {
+	put := s.puts[0]
+	e := Ending{Action: []protocol.Action{protocol.Abort, protocol.Abandon, 9: protocol.Publish}[s.random.IntN(10)], Checksums: make([]uint32, put.layout.Stripes())}
+	k := simKey(put.key)
+	round := s.c.Commit(s.client, put.hold, &e)
+	if _, o := s.c.find(0, &k); e.Action == protocol.Publish && (e.Status == protocol.OK || e.Status == protocol.Exists) {
+		s.answer(round, put.key, o.version)
+	}
+	s.puts = s.puts[1:]
+}
+
+func (s *simulation) lookup(n int) {
+	var out codec.Encoder
+	var layout protocol.Layout
+	s.ids++
+	if round := s.c.Lookup(s.client, s.ids, []Key{simKey(n)}, &out); out[0] == uint8(protocol.OK) {
+		d := codec.Decoder{Rest: out[1:]}
+		layout.Decode(&d, nil)
+		require.True(s.t, d.Complete())
+		require.GreaterOrEqual(s.t, layout.Version, s.floor[n], "key %d has gone back", n)
+		s.answer(round, n, layout.Version)
+		s.leases, s.shown = append(s.leases, s.ids), s.shown+1
+	}
+}
+
+func (s *simulation) stepWipe() {
+	if s.wipe == nil {
+		s.wipe = s.c.NewWipe("t", regexp.MustCompile("key-1"), false)
+		return
+	}
+	round, _ := s.wipe.Step()
+	for _, n := range []int{1, 10, 11} {
+		s.answer(round, n, s.wipe.record.Version)
+	}
+	s.wipe.End()
+	s.wipe = nil
+}
+
+func (s *simulation) stepClient() {
+	n, name := s.random.IntN(simKeys), s.owners[s.random.IntN(len(s.owners))].name
+	switch draw := s.random.IntN(100); {
+	case s.c.Owners.Recovering():
+	case draw < 20:
+		s.begin(n)
+	case draw < 45 && len(s.puts) > 0:
+		s.commit()
+	case draw < 70 && len(s.leases) > 0:
+		s.c.Clients.end(s.client, s.leases[0])
+		s.leases = s.leases[1:]
+	case draw < 90:
+		s.lookup(n)
+	case draw < 94:
+		before := s.c.ledger.Stamp()
+		s.answer(s.c.Remove(s.client, []Key{simKey(n)}, false, new(codec.Encoder)), n, before+1)
+	case draw < 95:
+		s.stepWipe()
+	case draw < 97:
+		_, _ = s.c.Replicate("t", simKey(n).Bytes, []string{name}, []string{s.owners[0].name}[:draw%2])
+	case s.drain == nil && draw == 97:
+		s.drain, _ = s.c.NewDrain([]string{name}, nil)
+	case s.drain != nil:
+		if done, _ := s.drain.Step(); done || draw == 99 {
+			s.drain.Cancel()
+			s.drain = nil
+		}
+	}
+}
+
+func (s *simulation) fault() {
+	switch o := s.owners[s.random.IntN(len(s.owners))]; s.random.IntN(6) {
+	case 0, 1:
+		s.startMaster()
+	case 2, 3:
+		s.disconnect(o)
+	case 4:
+		s.disconnect(o)
+		s.c.Owners.Dead([]byte(o.name))
+		o.segments[0] = &simSegment{id: s.newID(), pieces: map[protocol.PieceID]protocol.Piece{}}
+	default:
+		_, _ = s.c.Owners.Forget(o.name)
+	}
+}
+
+func (s *simulation) step(active bool) {
+	s.now += time.Millisecond
+	s.c.Advance(s.now)
+	s.client.heard = s.now
+	switch draw, o := s.random.IntN(1000), s.owners[s.random.IntN(len(s.owners))]; {
+	case draw < 4 && active:
+		s.fault()
+	case draw < 200 && active:
+		s.stepClient()
+	case draw < 230:
+		s.c.Tick()
+	case draw < 330:
+		s.stepRound()
+	case o.owner != nil || !active || s.random.IntN(60) == 0:
+		s.stepOwner(o)
+	}
+	s.c.Flush(nil)
+	s.answers = slices.DeleteFunc(s.answers, func(give func() bool) bool { return give() })
+}
+
+// audit computes every sum again.
+func (s *simulation) audit() {
+	c := s.c
+	type sums struct {
+		bytes, pinned, disk uint64
+		listed              int
+	}
+	want, current := map[*segment]sums{}, map[uint64]bool{}
+	var objects, degradedObjects int64
+	var used uint64
+	for id := ref(1); id < c.objects.End(); id++ {
+		o := c.objects.At(id)
+		if o.state == complete {
+			require.False(s.t, current[o.hash], "a key has two versions")
+			require.Equal(s.t, o.shape().Stripes(), c.coverage(o, live).stripes)
+			current[o.hash], objects, degradedObjects = true, objects+1, degradedObjects+int64(min(o.flags&degraded, 1))
+		}
+		for _, r := range c.replicasOf(o) {
+			x, bytes := want[c.segmentOf(r)], o.shape().Length(r.index)
+			if x.listed++; c.segmentOf(r).Disk && r.state < dropping {
+				x.disk += c.diskBytes(o, r.index)
+			} else if !c.segmentOf(r).Disk {
+				if x.bytes += space.Round(bytes); r.state <= live {
+					used += bytes
+				}
+				if r.state == live && o.pin == info.HardPin {
+					x.pinned += space.Round(bytes)
+				}
+			}
+			want[c.segmentOf(r)] = x
+		}
+	}
+	for _, x := range c.Owners.mounted {
+		got := sums{pinned: x.pinned, disk: x.diskUsed, listed: x.inactive.len + x.lists[0].len + x.lists[1].len + x.lists[2].len}
+		if !x.Disk {
+			got.bytes = x.Size - x.space.FreeBytes()
+		}
+		require.Equal(s.t, want[x], got)
+	}
+	require.Equal(s.t, []any{objects, degradedObjects, used}, []any{c.counts.objects, c.counts.degraded, c.tenants[0].used})
+}
+
+func simulate(t *testing.T, seed uint64) {
+	s := &simulation{t: t, random: rand.New(rand.NewPCG(seed, 0)), records: map[string][]byte{}, policy: Policy{
+		ClientTTL: 300 * time.Millisecond, LeaseTime: time.Second, SoftPinTime: time.Second, HighWatermark: 0.8, EvictionRatio: 0.1,
+		MaxObjects: simKeys - int64(seed%4), PromoteAfter: 2, OffloadOnEvict: seed%3 == 0,
+	}}
+	for i, name := range []string{"a", "b", "c"} {
+		o := &simOwner{name: name}
+		for _, disk := range []bool{false, true}[:min(i+1, 2)] {
+			o.segments = append(o.segments, &simSegment{id: s.newID(), disk: disk, pieces: map[protocol.PieceID]protocol.Piece{}})
+		}
+		s.owners = append(s.owners, o)
+	}
+	s.startMaster()
+	defer func() { s.c.Close() }()
+	for n := range 10_000 {
+		if s.step(true); n%10 == 0 {
+			s.audit()
+		}
+	}
+	require.Positive(t, s.shown)
+
+	s.c.Clients.Heartbeat(s.client, s.ids, nil)
+	s.c.NewWipe("t", regexp.MustCompile(""), false).Step()
+	empty := func() bool {
+		return s.c.objects.Len()+s.c.replicas.Len()+s.c.ledger.Tombstones()+len(s.c.groups) == 0 && len(s.c.ledger.Absent()) == 0
+	}
+	for n := 0; !empty(); n++ {
+		if s.step(false); n%500 == 0 {
+			for _, x := range s.c.Owners.Away() { // memory whose proof of death a crash has lost
+				if !slices.ContainsFunc(s.owners, func(o *simOwner) bool { return o.find(x.ID) != nil }) {
+					s.c.Owners.forget(x, true)
+				}
+			}
+		}
+		require.Less(t, n, 50_000, "something is never freed: %+v", s.c.counts)
+	}
+	s.audit()
+}
+
+func TestSimulation(t *testing.T) {
+	for seed := range uint64(simulations) {
+		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed) }) {
+			break
+		}
+	}
+}

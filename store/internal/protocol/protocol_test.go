@@ -1,0 +1,53 @@
+package protocol
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/store/info"
+)
+
+func FuzzMessage(f *testing.F) {
+	piece := Piece{PieceID: PieceID{7, 1}, Shape: Shape{100, 60}, Tenant: []byte("t"), Key: []byte("k"), Replicas: 1, Pin: info.NoPin}
+	for op := range Synced + 1 {
+		var e codec.Encoder
+		(&Message{Op: op, Piece: piece, Sources: []Location{{Segment: 1}}, Mount: MountInfo{Name: "n"}}).Encode(&e)
+		f.Add([]byte(e))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		var m, again Message
+		d := codec.Decoder{Rest: b}
+		if m.Decode(&d); d.Bad {
+			return
+		}
+		var e codec.Encoder
+		m.Encode(&e)
+		again.Decode(&codec.Decoder{Rest: e})
+		require.Equal(t, m, again)
+		if m.Op == Add {
+			require.Positive(t, m.Piece.Bytes())
+		}
+	})
+}
+
+func FuzzLayout(f *testing.F) {
+	var e codec.Encoder
+	(&Layout{Version: 1, Shape: Shape{100, 60}, Locations: []Location{{}, {}, {Index: 1}}}).Encode(&e)
+	f.Add([]byte(e))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		var l Layout
+		d := codec.Decoder{Rest: b}
+		if l.Decode(&d, nil); !d.Bad {
+			require.Zero(t, l.Locations[0].Index)
+			require.EqualValues(t, l.Stripes()-1, l.Locations[len(l.Locations)-1].Index)
+		}
+	})
+}
+
+func TestStatusesSurviveTheirErrors(t *testing.T) {
+	for s := NotFound; s <= Corrupt; s++ {
+		require.Equal(t, s, StatusOf(&RemoteError{Status: s}))
+	}
+}
