@@ -170,6 +170,23 @@ func TestKilledMasterLosesNothing(t *testing.T) {
 	}
 }
 
+// The descriptions of these objects exceed what the owner's socket holds.
+func TestMasterIsKilledRightAfterALargeBatch(t *testing.T) {
+	t.Parallel()
+	cfg := master.Config{Dir: t.TempDir()}
+	m := startMaster(t, cfg)
+	cfg.Listen = m.address
+	c, items := open(t, store.Config{Master: m.address, Memory: 16 * mib}), make([]store.Item, 2048)
+	for i := range items {
+		items[i] = store.Item{Key: fmt.Sprintf("%01000d", i), Buffers: [][]byte{{1}}}
+	}
+	require.NoError(t, c.PutBatch(ctx, items, plain))
+	m.kill()
+	startMaster(t, cfg)
+	awaitPool(t, c, "the owner is back", settled(1))
+	require.NoError(t, c.GetBatch(ctx, items))
+}
+
 func TestOwnerStopsOrDiesDuringARead(t *testing.T) {
 	t.Parallel()
 	for _, signal := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {

@@ -256,18 +256,18 @@ func (x *connection) decodeEndings() {
 }
 
 func (x *connection) commit() error {
-	hold, round, pinned := x.in.U64(), uint64(0), false
+	hold, round, marked := x.in.U64(), uint64(0), false
 	x.decodeEndings()
 	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
 		for i := range x.endings {
 			round = max(round, c.Commit(cl, hold, &x.endings[i]))
-			pinned = pinned || len(x.endings[i].Marks) > 0
+			marked = marked || len(x.endings[i].Marks) > 0
 		}
 	})
 	if err = cmp.Or(err, x.await(round, true)); err != nil {
 		return err
 	}
-	if pinned {
+	if marked {
 		x.awaitOwners()
 	}
 	for i := range x.endings {
@@ -276,16 +276,18 @@ func (x *connection) commit() error {
 	return nil
 }
 
-// awaitOwners waits until the owners of hard-pinned objects have recorded them. A put for which that is not certain fails.
+// awaitOwners waits until the owners have recorded the new objects. A hard-pinned put for which that is not certain fails.
 func (x *connection) awaitOwners() {
-	var pinned []*catalog.Ending
+	var open []*catalog.Ending
 	for i := range x.endings {
 		if e := &x.endings[i]; len(e.Marks) > 0 {
-			e.Status, pinned = protocol.Uncertain, append(pinned, e)
+			if open = append(open, e); e.Marks[0].Required {
+				e.Status = protocol.Uncertain
+			}
 		}
 	}
 	_, _ = x.leader.until(x.leader.ctx, later(x.deadline, time.Now().Add(settleTime)), func(*catalog.Catalog) bool {
-		pinned = slices.DeleteFunc(pinned, func(e *catalog.Ending) bool {
+		open = slices.DeleteFunc(open, func(e *catalog.Ending) bool {
 			for _, m := range e.Marks {
 				if reached, final := m.Reached(); !reached {
 					return final
@@ -294,7 +296,7 @@ func (x *connection) awaitOwners() {
 			e.Status = protocol.OK
 			return true
 		})
-		return len(pinned) == 0
+		return len(open) == 0
 	})
 }
 

@@ -95,7 +95,7 @@ func (c *Config) policy() catalog.Policy {
 	return catalog.Policy{
 		ClientTTL: c.ClientTTL, LeaseTime: c.LeaseTime, SoftPinTime: c.SoftPinTime, HighWatermark: c.HighWatermark, EvictionRatio: c.EvictionRatio,
 		KeepSoftPinned: c.KeepSoftPinned, MaxObjects: c.MaxObjects, PreferLocal: c.PreferLocal, OffloadOnEvict: c.OffloadOnEvict,
-		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants,
+		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: c.TLS != nil,
 	}
 }
 

@@ -31,6 +31,8 @@ type Policy struct {
 	PromoteAfter                      int
 
 	KeepSoftPinned, PreferLocal, OffloadOnEvict, StrictTenants bool
+
+	BufferedSinks bool // a flushed command may still be in this process, as with TLS
 }
 
 // Catalog is the state of one pool.

@@ -12,6 +12,14 @@ import (
 // slowTime is how long an owner may leave a Sync unanswered before new objects avoid it.
 const slowTime = time.Second
 
+// A command that is in a socket's buffer reaches its owner even if the master is killed. So a put is answered at once while no more than
+// the window is unconfirmed, which any socket holds. The other two estimate what a command, and a write, take of that buffer.
+const (
+	window       = 64 << 10
+	commandBytes = 96
+	writeBytes   = 768
+)
+
 // Sink carries commands to an owner. Send copies the message. Neither call blocks.
 type Sink interface {
 	Send(*protocol.Message)
@@ -34,26 +42,30 @@ type Owner struct {
 	dropsAwaited int   // by syncs
 	heard, asked time.Duration
 
+	queued, covered, confirmed int // bytes of commands: all, those before the last Sync, and those before the last Synced
+
 	memoryLoad, diskLoad        load
 	needSync, dirty, slow, gone bool
 }
 
 type pendingSync struct {
-	drops int
-	stamp uint64 // the ledger's, if all drops up to it had been sent
-	sent  time.Duration
+	drops  int
+	queued int
+	stamp  uint64 // the ledger's, if all drops up to it had been sent
+	sent   time.Duration
 }
 
 // Mark is a point in the commands to an owner.
 type Mark struct {
-	owner *Owner
-	sync  uint64
+	owner    *Owner
+	sync     uint64
+	Required bool // otherwise it is given up when the owner is slow
 }
 
 // Reached reports whether the owner has carried out the commands before the mark, and whether that is final.
 func (m Mark) Reached() (reached, final bool) {
 	reached = m.owner.synced >= m.sync
-	return reached, reached || m.owner.gone
+	return reached, reached || m.owner.gone || m.owner.slow && !m.Required
 }
 
 // Owners has the connected owners and their segments.
@@ -112,6 +124,9 @@ func (x *Owners) message(op protocol.Op, s *segment) *protocol.Message {
 
 func (x *Owners) send(w *Owner, m *protocol.Message) {
 	w.sink.Send(m)
+	if w.queued += commandBytes; m.Op == protocol.Add || m.Op == protocol.Fetch {
+		w.queued += len(m.Piece.Tenant) + len(m.Piece.Key)
+	}
 	x.flushLater(w)
 }
 
@@ -133,8 +148,9 @@ func (x *Owners) mark(w *Owner) uint64 {
 func (c *Catalog) Flush(sinks []Sink) []Sink {
 	x := &c.Owners
 	for _, w := range x.dirty {
-		if w.needSync {
-			p := pendingSync{drops: len(w.drops) - w.dropsAwaited, sent: c.now}
+		if w.queued += writeBytes; w.needSync || w.queued-w.covered > window/3 {
+			p := pendingSync{drops: len(w.drops) - w.dropsAwaited, queued: w.queued, sent: c.now}
+			w.covered = w.queued
 			if c.Rounds.doomed == 0 {
 				p.stamp = c.ledger.Stamp()
 			}
@@ -195,7 +211,7 @@ func (x *Owners) synced(w *Owner, number uint64) error {
 		}
 		c.update(id)
 	}
-	w.synced, w.syncs = number, slices.Delete(w.syncs, 0, 1)
+	w.synced, w.confirmed, w.syncs = number, p.queued, slices.Delete(w.syncs, 0, 1)
 	w.drops, w.dropsAwaited = slices.Delete(w.drops, 0, p.drops), w.dropsAwaited-p.drops
 	for _, s := range w.segments {
 		if s.state == ready && number >= s.readySync && p.stamp != 0 {

@@ -154,7 +154,7 @@ type Ending struct {
 	Checksums []uint32
 
 	Status protocol.Status // the result
-	Marks  []Mark          // of a hard pin: it is safe from a crash of the master once these are reached
+	Marks  []Mark          // it is safe from a crash of the master once these are reached
 }
 
 // Commit ends a put. It returns the round to wait for before its result is sent, or 0.
@@ -207,8 +207,8 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 		if len(c.Rounds.next.doomed) > 0 {
 			c.Rounds.next.await(c, w)
 		}
-		if o.pin == info.HardPin {
-			e.Marks = append(e.Marks, Mark{w, c.Owners.mark(w)})
+		if o.pin == info.HardPin || c.policy.BufferedSinks || w.queued-w.confirmed > window {
+			e.Marks = append(e.Marks, Mark{w, c.Owners.mark(w), o.pin == info.HardPin})
 		}
 	}
 	c.classify(id, o)
