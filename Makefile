@@ -39,6 +39,7 @@ help: ## list the targets and variables
 		BENCH 'regular expression that selects benchmarks for bench-go; also BENCHPKG and BENCHTIME' \
 		EPARGS 'flags for bench-ep, such as "--ranks 2 --tokens 128"' \
 		TRANSFERARGS 'flags for bench-transfer, such as "--parts tcp --rounds 9"' \
+		STOREARGS 'flags for bench-store, such as "--parts scale --objects 1000000,10000000"' \
 		PEERARGS 'flags for bench-peers, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
 		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
@@ -128,6 +129,14 @@ bench-transfer: ## compare the transfer engine with memcpy and with Mooncake's; 
 	-@scripts/python.sh
 	-@scripts/mooncake.sh
 	build/serry bench transfer --json build/bench-transfer.json $(TRANSFERARGS)
+
+.PHONY: bench-store
+bench-store: ## compare the KV store with Mooncake's, and its SSD tier with fio if that is installed (a few minutes)
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	-@scripts/python.sh
+	-@scripts/mooncake.sh
+	build/serry bench store --disk-dir build --json build/bench-store.json $(STOREARGS)
 
 bench-c: ## measure operations called from C through libserry.so.0
 	$(call compiling,the library)

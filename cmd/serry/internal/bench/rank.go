@@ -57,6 +57,9 @@ var programs = map[string]func(*rank) error{
 	"idle":      (*rank).idle,
 	"orders":    (*rank).orders,
 	"transfer":  (*rank).transfer,
+
+	"store":        (*rank).store,
+	"store-master": (*rank).storeMaster,
 }
 
 // Rank is one rank of a measurement: what the command line Options.Self, with one more argument, has to call. It ends when

@@ -46,6 +46,7 @@ type Result struct {
 	Bars       []Bar                    `json:"bars,omitempty"`
 	Ratios     []Ratio                  `json:"ratios,omitempty"`
 	Transfers  []TransferRow            `json:"transfers,omitempty"`
+	Store      []StoreRow               `json:"store,omitempty"`
 	Told       []Bar                    `json:"told,omitempty"`       // of which nothing is asked
 	Violations []string                 `json:"violations,omitempty"` // of what serry promises
 	Kills      []Kill                   `json:"kills,omitempty"`

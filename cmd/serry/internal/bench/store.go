@@ -1,0 +1,209 @@
+package bench
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+)
+
+// StoreConfig holds the flags of serry bench store.
+type StoreConfig struct {
+	Parts          []string
+	Bytes          int64 // of the large object
+	Rounds         int
+	Turn           time.Duration
+	Objects        []int // of the part scale
+	RestartObjects int
+	DiskBytes      int64
+	DiskDir        string
+	Python         string // has serry-mooncake
+	Mooncake       string // has Mooncake's own store
+}
+
+var storeParts = []string{"own", "other", "master", "scale", "restart", "disk"}
+
+// StoreDefaults returns the default flags.
+func StoreDefaults() StoreConfig {
+	return StoreConfig{Parts: storeParts, Bytes: 16 << 20, Rounds: 5, Turn: 150 * time.Millisecond, Objects: []int{1_000_000}, RestartObjects: 100_000,
+		DiskBytes: 512 << 20, DiskDir: ".", Python: "build/venv/bin/python", Mooncake: "build/mooncake/bin/python"}
+}
+
+func (c *command) store() *cobra.Command {
+	cfg := StoreDefaults()
+	cmd := c.sub("store", "Compare the KV store with Mooncake's, and its SSD tier with fio", `Time the KV store with its default settings, called from Go and through mooncake.store. Each contestant has its own master
+process. They take turns in each round, and the values are checked. A ratio is the median of the rounds' ratios.
+
+  own      put, get and exists with the pool's memory in the client's process, beside Mooncake. They use registered buffers,
+           except the cases "bytes". A "first put" writes to memory that has never been used, the others to reused memory.
+           Targets: 4 times Mooncake's speed, but 1 for the large get, 3 for a batch get, and 2.5 for exists.
+  other    the same with the memory in another process.
+  master   keys per second of a master on one core, in batches of 128, by the clock and by its CPU time. Target: 500,000.
+  scale    the master's memory for each object (150-byte keys, 64-byte values), and a put beside one into an empty pool.
+           Targets: 400 bytes, and 1.5 times the time. Mooncake gets at most 100,000 objects.
+  restart  time from kill -9 of the master until all objects have been read again. Target: 3 s.
+  disk     1 MiB objects to and from the SSD tier, from Go, beside fio with direct I/O, 32 requests at a time and a sync
+           after each write. Target: 0.8 of its speed.
+
+"make bench-store" installs both Python environments. What is missing is reported and skipped. --profile applies to the Go
+processes that ran last.`,
+		func(ctx context.Context) ([]*Result, error) { return single(Store(ctx, c.o, cfg)) })
+	f := cmd.Flags()
+	f.StringSliceVar(&cfg.Parts, "parts", cfg.Parts, "comma-separated parts to run")
+	f.Var((*size)(&cfg.Bytes), "bytes", "size of the large object")
+	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
+	f.DurationVar(&cfg.Turn, "turn", cfg.Turn, "duration of each run of a case (at least 3 calls)")
+	f.IntSliceVar(&cfg.Objects, "objects", cfg.Objects, "numbers of objects in the part scale; 10000000 needs several GB of memory")
+	f.IntVar(&cfg.RestartObjects, "restart-objects", cfg.RestartObjects, "number of objects in the part restart")
+	f.Var((*size)(&cfg.DiskBytes), "disk-bytes", "what the part disk writes and reads in each round")
+	f.StringVar(&cfg.DiskDir, "disk-dir", cfg.DiskDir, "where it makes its temporary directory")
+	f.StringVar(&cfg.Python, "python", cfg.Python, "a Python with serry-mooncake")
+	f.StringVar(&cfg.Mooncake, "mooncake", cfg.Mooncake, "a Python with Mooncake's own store")
+	return cmd
+}
+
+// StoreRow is one contestant's result in one case.
+type StoreRow struct {
+	Part   string  `json:"part"`
+	Case   string  `json:"case"`
+	Who    string  `json:"who"`
+	Value  float64 `json:"value"`
+	Unit   string  `json:"unit"`
+	Bytes  int     `json:"bytes,omitempty"` // that are moved in the time
+	Ratio  float64 `json:"ratio,omitempty"`
+	Of     string  `json:"ratio_of,omitempty"` // what the ratio compares
+	Target float64 `json:"target,omitempty"`   // for the ratio, or without one for the value
+	Met    bool    `json:"met,omitempty"`
+}
+
+const nanoseconds = "ns"
+
+type storeTable []StoreRow
+
+func (rows storeTable) print(w io.Writer) {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	for _, r := range rows {
+		text := func(v float64) string {
+			if r.Unit == nanoseconds {
+				return short(time.Duration(v))
+			}
+			return fmt.Sprintf("%.0f %s", v, r.Unit)
+		}
+		fmt.Fprintf(t, "  %s\t%s\t%s\t%s\t", r.Part, r.Case, r.Who, text(r.Value))
+		if r.Bytes > 0 {
+			fmt.Fprintf(t, "%.3g GB/s", float64(r.Bytes)/r.Value)
+		}
+		fmt.Fprint(t, "\t")
+		target := text(r.Target)
+		if r.Of != "" {
+			fmt.Fprintf(t, "%.2fx %s ", r.Ratio, r.Of)
+			target = fmt.Sprint(r.Target)
+		}
+		if r.Target != 0 {
+			fmt.Fprintf(t, "(target %s): %s", target, verdict(r.Met))
+		}
+		fmt.Fprintln(t)
+	}
+	_ = t.Flush()
+}
+
+// storeRun is one run of serry bench store.
+type storeRun struct {
+	StoreConfig
+	ctx    context.Context
+	o      Options
+	result *Result
+	rows   storeTable
+	kinds  []storeKind // serry's first
+	part   string
+}
+
+func (cfg *StoreConfig) check() error {
+	var bad checks
+	for _, p := range cfg.Parts {
+		bad.that(slices.Contains(storeParts, p), "parts", p, "some of %s", strings.Join(storeParts, ", "))
+	}
+	bad.that(len(cfg.Parts) > 0, "parts", `""`, "some of %s", strings.Join(storeParts, ", "))
+	bad.that(1 <= cfg.Bytes && cfg.Bytes <= 64<<20, "bytes", cfg.Bytes, "1 byte to 64 MiB")
+	bad.number("rounds", cfg.Rounds, 1, 20)
+	bad.that(0 < cfg.Turn && cfg.Turn <= 2*time.Second, "turn", cfg.Turn, "a duration up to 2s")
+	for _, n := range cfg.Objects {
+		bad.number("objects", n, 1000, 40_000_000)
+	}
+	bad.number("restart-objects", cfg.RestartObjects, 1, 10_000_000)
+	bad.that(diskBatch<<20 <= cfg.DiskBytes && cfg.DiskBytes <= 16<<30, "disk-bytes", cfg.DiskBytes, "32 MiB to 16 GiB")
+	if err := bad.err(); err != nil || !slices.Contains(cfg.Parts, "disk") {
+		return err
+	}
+	return outfile.Dir("--disk-dir", cfg.DiskDir)
+}
+
+// Store runs the parts that cfg names.
+func Store(ctx context.Context, o Options, cfg StoreConfig) (*Result, error) {
+	if err := cfg.check(); err != nil {
+		return nil, err
+	}
+	s := &storeRun{StoreConfig: cfg, ctx: ctx, o: o, result: newResult("store", cfg, "%d rounds", cfg.Rounds), kinds: []storeKind{goStore}}
+	if _, ok := s.packageDir("--python", cfg.Python); ok {
+		s.kinds = append(s.kinds, storeKind{name: "serry, Python", python: cfg.Python})
+	}
+	if dir, ok := s.packageDir("--mooncake", cfg.Mooncake); ok {
+		s.kinds = append(s.kinds, storeKind{name: mooncakeName, python: cfg.Mooncake, master: dir + "/mooncake_master"})
+	}
+	for i, run := range []func() error{s.objects, s.objects, s.master, s.scale, s.restart, s.disk} {
+		if s.part = storeParts[i]; !slices.Contains(cfg.Parts, s.part) {
+			continue
+		}
+		s.progress("")
+		if err := run(); err != nil {
+			return nil, fmt.Errorf("bench: store, part %s: %w", s.part, err)
+		}
+	}
+	s.result.rows, s.result.Store = s.rows, s.rows
+	s.result.noteThrottling()
+	return s.result, nil
+}
+
+func (s *storeRun) progress(detail string) {
+	if s.o.Progress != nil {
+		fmt.Fprintf(s.o.Progress, "store: measuring %s%s ...\n", s.part, detail)
+	}
+}
+
+func (s *storeRun) add(row StoreRow) {
+	row.Part = s.part
+	s.rows = append(s.rows, row)
+}
+
+// packageDir returns the directory of a Python's package mooncake, if that has mooncake.store.
+func (s *storeRun) packageDir(flag, python string) (string, bool) {
+	if python == "" {
+		return "", false
+	}
+	ctx, cancel := context.WithTimeout(s.ctx, workerPatience)
+	defer cancel()
+	dir, err := exec.CommandContext(ctx, python, "-c", "import mooncake.store; print(mooncake.__path__[0])").Output()
+	if err != nil {
+		s.result.note("skipped %s %s: it cannot import mooncake.store (make bench-store installs it)", flag, python)
+	}
+	return strings.TrimSpace(string(dir)), err == nil
+}
+
+// residentBytes returns the resident memory of a process.
+func residentBytes(pid int) (int64, error) {
+	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
+	var size, pages int64
+	if err == nil {
+		_, err = fmt.Sscan(string(b), &size, &pages)
+	}
+	return pages * int64(os.Getpagesize()), err
+}
