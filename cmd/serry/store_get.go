@@ -25,7 +25,7 @@ func (c *storeFlags) getCommand() *cobra.Command {
 		Use: "get KEY [FILE]", Short: "Write the value of a key to a file or to stdout",
 		Long: "Write the value of a key to FILE, or to stdout. FILE is replaced only when the whole value has been read and verified.",
 		Args: func(cmd *cobra.Command, args []string) error {
-			if c.json && (len(args) == 1 || len(args) == 2 && args[1] == "-") {
+			if c.json && (len(args) == 1 || len(args) == 2 && isStdout(args[1])) {
 				return errors.New("--json needs a FILE, because the value would go to stdout too")
 			}
 			return cobra.RangeArgs(1, 2)(cmd, args)
@@ -37,7 +37,7 @@ func (c *storeFlags) getCommand() *cobra.Command {
 			}
 			defer items[0].Lease.Release()
 			write := func(w io.Writer) error { return download(ctx, client, items[0], w, progress.On(cmd.ErrOrStderr())) }
-			if len(args) == 1 || args[1] == "-" {
+			if len(args) == 1 || isStdout(args[1]) {
 				return quietPipe(write(cmd.OutOrStdout()))
 			}
 			if err := replaceFile(args[1], write); err != nil || !c.json {
@@ -46,6 +46,13 @@ func (c *storeFlags) getCommand() *cobra.Command {
 			return printJSON(cmd.OutOrStdout(), map[string]any{"key_text": admin.KeyText(args[0]), "size": items[0].Size, "file": args[1]})
 		}),
 	}, 1)
+}
+
+// isStdout also recognizes /dev/stdout, which must not be replaced when it leads to a file.
+func isStdout(path string) bool {
+	named, err1 := os.Stat(path)
+	stdout, err2 := os.Stdout.Stat()
+	return path == "-" || err1 == nil && err2 == nil && os.SameFile(named, stdout)
 }
 
 // download reads a leased object in chunks of whole stripes, because a checksum covers a stripe.

@@ -43,6 +43,8 @@ func (c *storeFlags) putCommand() *cobra.Command {
 		switch {
 		case errors.Is(err, store.ErrExists):
 			return fmt.Errorf("%w; --replace replaces it", keyError(args[0], err))
+		case errors.Is(err, store.ErrTooLarge):
+			return fmt.Errorf("%w; serry store stat shows the memory, and serry store serve adds some", keyError(args[0], err))
 		case err != nil || !c.json:
 			return keyError(args[0], err)
 		}

@@ -20,7 +20,7 @@ const serveHelp = `Contribute memory, a directory on an SSD, or both to the pool
 as it is used. The objects in the directory are found again after a restart. The process follows restarts of the master.
 
 On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace. A second signal
-skips that. Objects that have no other copy are then lost.`
+skips that. With --disk, what is still only in memory is then written there for up to 10 s. Objects without another copy are lost.`
 
 // serveFlags are the flags of serry store serve that are not in store.Config.
 type serveFlags struct {
@@ -51,7 +51,7 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	f.StringSliceVar(&c.Listen, "listen", nil, "a host or an interface, with an optional :port, for each network path (default: the route to the master)")
 	f.StringVar(&c.Links, "links", "", "auto, tcp or rdma (default: SERRY_LINKS)")
 	f.StringVar(&c.Devices, "devices", "", "RDMA devices to use, or none (default: SERRY_RDMA_DEVICES)")
-	durationFlag(f, &v.grace, "grace", 25*time.Second, "time to move the objects out of memory after a signal; 0 exits at once")
+	durationFlag(f, &v.grace, "grace", 25*time.Second, "time to move the objects out of memory after a signal; 0 skips that")
 	f.StringVar(&v.metrics, "metrics", "off", "host:port of /metrics, /metrics/transfer and /healthz")
 	return cmd
 }
