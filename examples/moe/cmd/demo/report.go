@@ -262,7 +262,7 @@ func (w *watcher) summary(out io.Writer, r *report, dir string) {
 		fmt.Fprintf(out, "rank %d again: %.0f ms from Join to its first step, %.0f ms from its start\n", j.Rank, j.JoinMs, j.TotalMs)
 	}
 	if len(r.Kills) > 0 {
-		fmt.Fprintf(out, "lost KV caches: %d %s restored from the store, %d recomputed\n", r.Restored, w.unit, r.Recomputed)
+		fmt.Fprintf(out, "lost KV caches: %d positions restored from the store, %d recomputed\n", r.Restored, r.Recomputed)
 		fmt.Fprintf(out, "%s per second: %.0f before the kills, %.0f during recovery, %.0f after\n", w.unit, r.Before, r.During, r.After)
 	} else {
 		fmt.Fprintf(out, "%s per second: %.0f\n", w.unit, r.Before)
