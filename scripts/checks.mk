@@ -156,7 +156,7 @@ check-tags-long:
 
 # make test runs the race detector on the packages whose goroutines share state, and on the tests of pg that call one group
 # from several goroutines.
-RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/blocks ./internal/metrics ./mesh
+RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/blocks ./internal/metrics ./mesh ./store
 RACE_PG = TwoCallersTakeTurns|ManyCallers|StartWaitsForItsTurn|StartBehindAnother|GivenUpInLine|LossInLine|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
 race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
 
