@@ -28,6 +28,7 @@ func TestEvictionOrder(t *testing.T) {
 	}
 	for i := range 300 {
 		put(t, c, name(i), 64*kib, plain)
+		require.NoError(t, c.PutBatch(ctx, []store.Item{{Key: "growing " + name(i), Group: "growing", Buffers: [][]byte{{1}}}}, plain))
 		holds(t, c, "hot", value("hot", 64*kib))
 		holds(t, c, "hot member", value("hot member", kib))
 	}
@@ -35,6 +36,7 @@ func TestEvictionOrder(t *testing.T) {
 		require.Equal(t, want, has(t, c, key), key)
 	}
 	require.True(t, has(t, c, name(299)))
+	require.True(t, has(t, c, "growing "+name(0)))
 
 	put(t, c, "all the rest", 4*mib-64*kib, plain)
 	require.False(t, has(t, c, "soft"))

@@ -211,7 +211,9 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 			e.Marks = append(e.Marks, Mark{w, c.Owners.mark(w), o.pin == info.HardPin})
 		}
 	}
-	c.classify(id, o)
+	if c.classify(id, o); o.peers.next != 0 {
+		c.touch(o.peers.prev)
+	}
 	c.counters.Puts, c.counters.PutBytes = c.counters.Puts+1, c.counters.PutBytes+o.size
 	c.copier.notePut(id, o)
 	return o.round
