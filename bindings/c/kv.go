@@ -116,7 +116,10 @@ func goKVOpen(config C.kv_config_in, id *C.serry_kv, e *C.serry_error) (code C.i
 		return kvOutcome(e, err)
 	}
 	x := &kv{}
-	if _, err := bounded(timeoutOr(c.timeout, engineTimeout), func(ctx context.Context) (any, error) { return nil, x.open(ctx, cfg) }); err != nil {
+	// cfg.Timeout limits each wait. A deadline for all of it would also limit the time in which a large disk is read.
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	if _, err := asking(cancel, func() (any, error) { return nil, x.open(ctx, cfg) }); err != nil {
 		return kvOutcome(e, err)
 	}
 	x.name, x.master = C.CString(x.Name()), C.CString(x.MasterAddr())

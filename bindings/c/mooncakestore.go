@@ -49,7 +49,7 @@ type mooncakeStoreConfig struct {
 	Master, Cluster, Tenant     string
 	Memory, DiskBytes           int64
 	DiskDir                     string
-	MasterWait                  int      // milliseconds that setup waits for the master; 0: as long as any call
+	Timeout                     int      // milliseconds; 0: MC_RPC_TIMEOUT_MS
 	Preferred                   []string // for puts that name no segment
 }
 
@@ -103,6 +103,7 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 		x.log.Warn("ignoring an invalid variable", "err", err)
 		milliseconds = 0
 	}
+	milliseconds = cmp.Or(c.Timeout, milliseconds)
 	cfg := store.Config{
 		Master: c.Master, Tenant: c.Tenant, Memory: c.Memory, DiskDir: c.DiskDir, DiskBytes: c.DiskBytes,
 		Timeout: time.Duration(milliseconds) * time.Millisecond, Log: x.log,
@@ -110,26 +111,22 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 	cfg.Cluster, _ = knob.MCStoreCluster.Get()
 	cfg.Cluster = cmp.Or(c.Cluster, cfg.Cluster)
 	x.cluster = cfg.Cluster
-	ctx, cancel := context.WithTimeout(context.Background(), cmp.Or(cfg.Timeout, engineTimeout))
-	defer cancel()
-	if c.MasterWait > 0 {
-		ctx, cancel = context.WithTimeout(ctx, time.Duration(c.MasterWait)*time.Millisecond)
-		defer cancel()
-	}
 	if shared != 0 {
 		e, err := lookup[*mooncakeEngine](shared, fmt.Errorf("%w: the engine has been closed", store.ErrInvalid))
 		if err != nil {
 			return err
 		}
 		cfg.Engine, cfg.Name = e.Native(), e.Name()
-		return x.open(ctx, cfg)
+		return x.open(context.Background(), cfg)
 	}
+	ctx, cancel := context.WithTimeout(context.Background(), engineTimeout)
+	defer cancel()
 	engine := mooncake.Config{Name: c.Hostname, Protocol: c.Protocol, Devices: c.Devices, Log: x.log}
 	if x.engine, cfg.Name, err = mooncake.OpenForStore(ctx, engine, c.Master); err != nil {
 		return err
 	}
 	cfg.Engine = x.engine
-	return x.open(ctx, cfg)
+	return x.open(context.Background(), cfg)
 }
 
 func (x *mooncakeStore) shut() {

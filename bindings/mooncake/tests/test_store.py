@@ -29,7 +29,7 @@ MIB = 1 << 20
 @pytest.fixture
 def pool(tmp_path):
     with Pool(tmp_path) as p:
-        yield p.start_master()
+        yield p.start_master("--default_kv_lease_ttl=10m")
 
 
 def config(**attributes):
@@ -55,9 +55,8 @@ def run_cases(pool, kind, monkeypatch):
     assert script.process.returncode == 0
 
 
-def test_cases(tmp_path, monkeypatch):
-    with Pool(tmp_path) as pool:
-        run_cases(pool.start_master("--default_kv_lease_ttl=10m"), "serry", monkeypatch)
+def test_cases(pool, monkeypatch):
+    run_cases(pool, "serry", monkeypatch)
 
 
 @pytest.mark.long

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import dataclasses
 import json
 import os
 import signal
@@ -32,10 +34,17 @@ class MooncakeStoreService:
         deadline = time.monotonic() + max_wait_time
         while not (shutdown_event and shutdown_event.is_set()):
             milliseconds = int(1000 * min(max(deadline - time.monotonic(), 1), 5))
-            code = await asyncio.to_thread(self.store._setup, self.config, None, False, masterWait=milliseconds)
+            if (code := await asyncio.to_thread(self._try_master, milliseconds)) == 0:
+                return await asyncio.to_thread(self.store._setup, self.config, None, False) == 0
             if code != codes.RPC_FAIL or time.monotonic() >= deadline:
-                return code == 0
+                break
         return False
+
+    def _try_master(self, milliseconds: int) -> int:
+        """Connects with a client that contributes nothing, so that a short timeout does no harm."""
+        config = dataclasses.replace(self.config, global_segment_size=0, enable_ssd_offload=False, enable_client_http_server=False)
+        with contextlib.closing(MooncakeDistributedStore()) as probe:
+            return probe._setup(config, None, False, timeout=milliseconds)
 
     async def start_http_service(self, port: int = 8080, host: str = "127.0.0.1") -> bool:
         host = host.strip().strip("[]")

@@ -26,7 +26,7 @@ def storage(layout, allocator, **extra):
         info, 2, 0, PAGE, layout, pin_memory=False, allocator_type=allocator, device_capacity_tokens=TOKENS, start_layer=0, end_layer=LAYERS
     )
     extra |= {"local_hostname": "127.0.0.1", "protocol": "tcp"}
-    config = HiCacheStorageConfig(0, 1, 0, 1, 0, 1, False, False, layout == "page_first", f"org/{layout}", extra_config=extra)
+    config = HiCacheStorageConfig(0, 1, 0, 1, 0, 1, False, False, True, f"org/{layout}", extra_config=extra)
     backend = MooncakeStore(config, pool)
     backend.register_mem_pool_host(pool)
     return backend, pool
@@ -36,7 +36,7 @@ def pages(pool, first, count):
     return torch.stack([pool.get_data_page(PAGE * n) for n in range(first, first + count)])
 
 
-for layout in "page_first", "layer_first":  # the second has several buffers for each key
+for layout in "page_first", "page_first_direct":
     writer, source = storage(layout, "default", master_server_address=MASTER, global_segment_size=64 << 20, enable_group_semantics=True)
     reader, target = storage(layout, "mooncake", client_server_address=CLIENT, standalone_storage=True)
     source.kv_buffer.normal_()
