@@ -6,6 +6,7 @@ import json
 import pathlib
 import random
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -175,6 +176,24 @@ def test_master_restart_and_owner_death(pool, monkeypatch):
     until(lambda: store.health_check() == 0 and all(len(endpoints(store, key)) == 2 for key in values))
     owners[0].kill()
     assert store.get_batch(list(values)) == list(values.values())
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is missing")
+def test_standby_master_takes_over(tmp_path):
+    etcd, peer = (f"127.0.0.1:{engines.free_port()}" for _ in range(2))
+    flags = f"--listen-client-urls=http://{etcd} --advertise-client-urls=http://{etcd} --listen-peer-urls=http://{peer}".split()
+    ha = "--port=0", "--enable_ha", f"--etcd_endpoints={etcd}"
+    with Pool(tmp_path) as pool:
+        pool.callback(pool.enter_context(subprocess.Popen(["etcd", f"--data-dir={tmp_path}/etcd", *flags], stderr=subprocess.DEVNULL)).kill)
+        until(lambda: engines.listens(int(etcd.partition(":")[2])))
+        pool.address, leader = f"etcd://{etcd};{etcd}", pool.start_master(*ha).master
+        owner, store = pool.owner(), MooncakeDistributedStore()
+        pool.callback(store.close)
+        assert store.setup_dummy(0, 0, owner.address) == store.put("a", b"value") == 0
+        pool.start_master(*ha)
+        leader.kill()
+        until(lambda: store.get("a") == b"value")
 
 
 def test_get_session_outlives_an_upsert(pool):
