@@ -23,6 +23,7 @@ func TestLostReplicasAreRestored(t *testing.T) {
 		next := p.client(store.Config{Memory: 16 * mib})
 		p.await("all are restored", func(s info.Pool) bool { return s.UnderReplicated == 0 && s.Objects == 100 })
 		require.NoError(t, owner.Close())
+		require.Equal(t, []string{next.Name()}, places(t, c, name(0)))
 		for i := range 100 {
 			holds(t, c, name(i), value(name(i), 50*kib))
 		}

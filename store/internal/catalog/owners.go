@@ -174,13 +174,16 @@ func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
 		return x.synced(w, m.Number)
 	case m.Op == protocol.Mount:
 		return x.mount(w, m)
+	case m.Op == protocol.Unmount:
+		if s != nil {
+			x.leave(s, !s.Disk)
+		}
+		x.send(w, &protocol.Message{Op: protocol.Unmounted, Segment: m.Segment})
 	case s == nil:
 	case m.Op == protocol.Holds && s.state == reporting:
 		return x.c.adopt(s, &m.Piece)
 	case m.Op == protocol.Mounted && s.state == reporting:
 		x.finishMount(s)
-	case m.Op == protocol.Unmount:
-		x.leave(s, !s.Disk)
 	case m.Op == protocol.Fetched:
 		x.c.copier.fetched(s, m.Piece.PieceID, m.Status)
 	case m.Op == protocol.Damaged:

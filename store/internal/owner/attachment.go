@@ -26,6 +26,8 @@ type attachment struct {
 	out     *rpc.Outbox
 	fetches fetches
 	scratch codec.Encoder
+
+	unmounts []chan struct{} // each is closed when the master has answered an Unmount, in order
 }
 
 // attach mounts all segments, and runs the master's commands until the connection ends.
@@ -53,6 +55,9 @@ func (o *Owner) attach(s *session.Session) error {
 	defer o.mu.Unlock()
 	a.fetches.stop(nil)
 	a.flushDeletes()
+	for _, answered := range a.unmounts {
+		close(answered)
+	}
 	o.attached.Store(nil)
 	return err
 }
@@ -90,6 +95,11 @@ func (a *attachment) run(m *protocol.Message) {
 	if m.Op == protocol.Sync {
 		a.flushDeletes()
 		a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
+		return
+	}
+	if m.Op == protocol.Unmounted && len(a.unmounts) > 0 {
+		close(a.unmounts[0])
+		a.unmounts = a.unmounts[1:]
 		return
 	}
 	var s *Segment

@@ -3,7 +3,6 @@
 package owner
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -133,12 +132,22 @@ func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) 
 	}
 }
 
-// Remove withdraws segments. When it returns, nothing touches their memory.
+// Remove withdraws segments. When it returns, nothing touches their memory, and a master that answers has forgotten their replicas.
 func (o *Owner) Remove(segments ...*Segment) (err error) {
+	var answered chan struct{}
 	o.mu.Lock()
-	defer o.mu.Unlock()
 	for _, s := range segments {
 		err = errors.Join(err, o.remove(s))
+	}
+	if a := o.attached.Load(); a != nil && len(a.unmounts) > 0 {
+		answered = a.unmounts[len(a.unmounts)-1]
+	}
+	o.mu.Unlock()
+	if answered != nil {
+		select {
+		case <-answered:
+		case <-time.After(lingerTime):
+		}
 	}
 	return err
 }
@@ -152,6 +161,7 @@ func (o *Owner) remove(s *Segment) error {
 	if a := o.attached.Load(); a != nil {
 		a.fetches.stop(s)
 		a.send(protocol.Message{Op: protocol.Unmount, Segment: s.ID()})
+		a.unmounts = append(a.unmounts, make(chan struct{}))
 		a.out.Flush()
 	}
 	return s.release(o.cfg.Engine)
@@ -169,14 +179,12 @@ func (o *Owner) fail(s *Segment, err error) {
 func (o *Owner) Close() (err error) {
 	o.cancel() // leaves the attachment a moment for what follows
 	o.mu.Lock()
-	for len(o.segments) > 0 {
-		err = cmp.Or(err, o.remove(o.segments[0]))
-	}
+	segments := slices.Clone(o.segments)
+	o.mu.Unlock()
+	err = o.Remove(segments...)
 	if a := o.attached.Load(); a != nil {
-		a.out.Drain()
 		_ = a.conn.Close()
 	}
-	o.mu.Unlock()
 	o.running.Wait()
 	o.staging.close()
 	return err

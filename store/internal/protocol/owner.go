@@ -71,15 +71,16 @@ type Op uint8
 
 // What a master tells an owner, and the fields of Message that go with it.
 const (
-	Accept Op = 1 + iota // Segment, Pool: report its pieces
-	Reject               // Segment, Pool: what it holds is of another pool, or has been forgotten; mount it empty under a new ID
-	Ready                // Segment is in use
-	Add                  // Segment, Piece: a client has written it
-	Drop                 // Segment, Piece.PieceID: forget it, and end a Fetch of it
-	Fetch                // Segment, Piece, Sources: copy it here, and answer Fetched
-	Verify               // Segment, Piece.PieceID: answer Damaged if it is
-	Fence                // Segment: replace its key, and answer Fenced
-	Sync                 // Number: answer Synced when all earlier commands have taken effect, on a disk durably
+	Accept    Op = 1 + iota // Segment, Pool: report its pieces
+	Reject                  // Segment, Pool: what it holds is of another pool, or has been forgotten; mount it empty under a new ID
+	Ready                   // Segment is in use
+	Add                     // Segment, Piece: a client has written it
+	Drop                    // Segment, Piece.PieceID: forget it, and end a Fetch of it
+	Fetch                   // Segment, Piece, Sources: copy it here, and answer Fetched
+	Verify                  // Segment, Piece.PieceID: answer Damaged if it is
+	Fence                   // Segment: replace its key, and answer Fenced
+	Unmounted               // Segment: the master has taken its replicas out of the index
+	Sync                    // Number: answer Synced when all earlier commands have taken effect, on a disk durably
 )
 
 // What an owner tells a master.
@@ -176,7 +177,7 @@ func (m *Message) Decode(d *codec.Decoder) {
 		d.Bad = d.Bad || len(m.Mount.Name) > MaxName || !m.Mount.Disk && m.Mount.Size > MaxSegment
 	case Fenced:
 		m.Key = decodeKey(d)
-	case Ready, Fence, Mounted, Unmount:
+	case Ready, Fence, Mounted, Unmount, Unmounted:
 	default:
 		d.Bad = true
 	}
