@@ -15,5 +15,12 @@ wheel=mooncake-transfer-engine-non-cuda==0.3.13.post1
 echo "mooncake: installing $wheel into $venv ..."
 "$venv/bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$venv"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check "$wheel"
+if ! "$venv/bin/python" -c 'import ctypes; ctypes.CDLL("libibverbs.so.1")' 2>/dev/null; then
+	if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
+		echo "mooncake: the wheel needs libibverbs; on Debian, run: sudo apt-get install libibverbs1" >&2
+		exit 1
+	fi
+	apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends libibverbs1
+fi
 "$venv/bin/python" -c 'import mooncake.engine'
 echo "$wheel" >"$venv/.mooncake"
