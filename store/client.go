@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/store/internal/mover"
@@ -66,6 +67,8 @@ func (c *Client) start(ctx context.Context) (err error) {
 	if c.locator, err = session.NewLocator(cfg.Master, cfg.Cluster); err != nil {
 		return err
 	}
+	notice := time.AfterFunc(3*time.Second, func() { cfg.Log.Warn("waiting for the store's master", "master", c.locator.String()) })
+	defer notice.Stop()
 	if err := c.openEngine(ctx); err != nil {
 		return err
 	}
@@ -83,6 +86,7 @@ func (c *Client) start(ctx context.Context) (err error) {
 	if _, err := c.link.Session(ctx, c.deadline(ctx)); err != nil {
 		return err
 	}
+	notice.Stop()
 	c.owner.Start(c.link)
 	if cfg.Memory > 0 {
 		if _, err := c.allocate(ctx, cfg.Memory); err != nil {

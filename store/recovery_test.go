@@ -139,14 +139,18 @@ func TestMasterThatLostItsState(t *testing.T) {
 	p.restart()
 	p.await("the memory is back", settled(1))
 	lacks(t, owner, "k")
-	require.NoError(t, owner.Close())
 
-	cfg.Master, cfg.Log = p.cfg.Listen, quiet
-	_, err := store.Open(ctx, cfg)
-	require.ErrorContains(t, err, cfg.DiskDir+" holds objects of the pool")
+	copied := store.Config{Master: p.cfg.Listen, DiskDir: t.TempDir(), DiskBytes: cfg.DiskBytes, Log: quiet}
+	require.NoError(t, os.CopyFS(copied.DiskDir, os.DirFS(cfg.DiskDir)))
+	_, err := store.Open(ctx, copied)
+	require.ErrorContains(t, err, copied.DiskDir+" holds objects of the pool")
+
 	p.cfg.Dir = dir
 	p.restart()
-	holds(t, p.client(cfg), "k", value("k", 10))
+	eventually(t, "the disk is back", func() bool { return has(t, owner, "k") })
+	_, err = store.Open(ctx, copied)
+	require.ErrorContains(t, err, "is in the pool already")
+	holds(t, owner, "k", value("k", 10))
 }
 
 func TestCorruptDisk(t *testing.T) {

@@ -47,6 +47,7 @@ var errMasterLost = fmt.Errorf("%w: the connection to the master is lost", store
 type mooncakeStoreConfig struct {
 	Hostname, Protocol, Devices string
 	Master, Cluster, Tenant     string
+	Name                        string // of the segments; the default follows from Hostname
 	Memory, DiskBytes           int64
 	DiskDir                     string
 	Timeout                     int      // milliseconds; 0: MC_RPC_TIMEOUT_MS
@@ -125,7 +126,7 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 	if x.engine, cfg.Name, err = mooncake.OpenForStore(ctx, engine, c.Master); err != nil {
 		return err
 	}
-	cfg.Engine = x.engine
+	cfg.Engine, cfg.Name = x.engine, cmp.Or(c.Name, cfg.Name)
 	return x.open(context.Background(), cfg)
 }
 
@@ -166,9 +167,13 @@ func withMooncakeStore(id C.uint64_t, f func(*mooncakeStore) error) (code int64)
 	return mooncakeCode(err)
 }
 
+func ordinary(err error) bool {
+	return err == nil || errors.Is(err, store.ErrNotFound) || errors.Is(err, store.ErrExists) || errors.Is(err, store.ErrLeased)
+}
+
 // report logs an error, unless it is an ordinary answer. Errors that recur in every call are logged once a second.
 func (x *mooncakeStore) report(err error) {
-	if err == nil || errors.Is(err, store.ErrNotFound) || errors.Is(err, store.ErrExists) || errors.Is(err, store.ErrLeased) {
+	if ordinary(err) {
 		return
 	}
 	if code := mooncakeCode(err); code != mooncakeInvalid {
@@ -221,10 +226,13 @@ func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results 
 		o := x.options(options)
 		err = x.run(op, b, &o)
 	}
-	x.report(err)
 	for i := range b.items {
-		results[i] = mooncakeResult(op, &b.items[i])
+		item := &b.items[i]
+		if results[i] = mooncakeResult(op, item); item.Err != nil && ordinary(err) && !ordinary(item.Err) {
+			err = fmt.Errorf("%.200q: %w", item.Key, item.Err)
+		}
 	}
+	x.report(err)
 }
 
 func mooncakeResult(op C.int, item *store.Item) int64 {

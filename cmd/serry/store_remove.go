@@ -17,6 +17,7 @@ func (c *storeFlags) removeCommand() *cobra.Command {
 	var all bool
 	cmd := &cobra.Command{
 		Use: "rm KEY... | --match PATTERN | --all", Short: "Remove keys, pinned or not",
+		Long: "Remove keys, pinned or not. A key whose only replica is away is reported as not found, and is removed all the same.",
 		Args: func(_ *cobra.Command, args []string) error {
 			if keys, match := len(args) > 0, pattern != ""; keys && match || all == (keys || match) {
 				return errors.New("give one of: keys, --match with a pattern, or --all")

@@ -62,6 +62,8 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 		return &exitCode{exitUsage, errors.New("there is nothing to contribute: give --memory or --disk")}
 	case v.DiskBytes != 0 && v.DiskDir == "":
 		return &exitCode{exitUsage, errors.New("--disk-size needs --disk")}
+	case v.Memory > 0 && v.Memory < 64<<10, v.DiskBytes > 0 && v.DiskBytes < 64<<10:
+		return &exitCode{exitUsage, errors.New("--memory and --disk-size need at least 64KiB; a number without a unit, such as 4 for 4GiB, is bytes")}
 	case v.grace < 0:
 		return &exitCode{exitUsage, fmt.Errorf("--grace %v: want a duration of 0 or more", v.grace)}
 	}

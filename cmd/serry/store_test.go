@@ -182,6 +182,7 @@ func TestStoreUsage(t *testing.T) {
 		"master --listen :0 --http nowhere":      "want host:port",
 		"store serve --memory lots":              "want a size such as",
 		"store serve --memory 0":                 "nothing to contribute",
+		"store serve --memory 4":                 "without a unit",
 		"store serve --disk-size 1G":             "needs --disk",
 		"store put a --pin firm":                 "want none, soft or hard",
 		"store get a --json":                     "needs a FILE",

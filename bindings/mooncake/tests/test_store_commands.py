@@ -1,6 +1,7 @@
 """mooncake_client, the REST service, and their configuration."""
 
 import codecs
+import ctypes
 import json
 import signal
 import subprocess
@@ -74,6 +75,37 @@ def test_client_command(pool):
     owner.process.send_signal(signal.SIGTERM)
     assert owner.process.wait(engines.PATIENCE) == 0
     engines.until(lambda: store.is_exist("a") == 0)
+
+
+def test_client_command_hands_over_its_objects_and_keeps_its_name(pool):
+    flag = f"--port={engines.free_port()}"
+    owner, store = pool.start_master().owner(flag), pool.store()
+    assert store.put("a", b"value") == 0
+    pool.owner()
+    owner.process.send_signal(signal.SIGTERM)
+    assert owner.process.wait(engines.PATIENCE) == 0
+    assert store.get("a") == b"value" and pool.owner(flag).name == owner.name
+
+
+def test_ctrl_c_ends_the_wait_for_a_master(pool):
+    setup = f"setup('127.0.0.1', 'P2PHANDSHAKE', 0, 0, 'tcp', '', '{pool.address}')"
+    program = f"import signal, mooncake.store as s; signal.signal(2, signal.default_int_handler); s.MooncakeDistributedStore().{setup}"
+    waiting = pool.start("serry", "-c", program, MC_RPC_TIMEOUT_MS="3600000")
+    engines.until(lambda: "waiting for the store's master" in waiting.log())
+    waiting.process.send_signal(signal.SIGINT)
+    assert waiting.process.wait(engines.PATIENCE) != 0 and "KeyboardInterrupt" in waiting.log()
+
+
+def test_misspelled_keys_are_named(caplog):
+    MooncakeConfig.from_dict(SETTINGS | {"tenant": "a", "global_segmnt_size": 1, "mode": "embedded", "transfer_timeout": 1})
+    assert [record.args[1:] for record in caplog.records] == [("tenant", "tenant_id"), ("global_segmnt_size", "global_segment_size")]
+
+
+def test_failure_after_a_miss_is_logged(pool, capfd):
+    store = pool.start_master().store(1 << 20)
+    at = ctypes.create_string_buffer(8)
+    assert store.put("k", b"value") == 0 and store.batch_get_into(["none", "k"], [ctypes.addressof(at)] * 2, [3, 3]) == [-704, -600]
+    assert "buffers are smaller" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

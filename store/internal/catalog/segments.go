@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -72,7 +71,8 @@ func (x *Owners) Describe(number uint32) (protocol.SegmentAddress, error) {
 func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	if old := x.byID[m.Segment]; old != nil {
 		if old.owner == w || !bytes.Equal(old.owner.address, w.address) && !old.owner.slow {
-			return errors.New("the segment is mounted already; if its directory was copied, delete the copy")
+			x.send(w, x.message(protocol.Busy, old))
+			return nil
 		}
 		x.Detach(old.owner)
 	}

@@ -184,6 +184,8 @@ func (s *simulation) command(o *simOwner) {
 			o.up.Send(&protocol.Message{Op: protocol.Holds, Segment: x.id, Piece: p})
 		}
 		o.up.Send(&protocol.Message{Op: protocol.Mounted, Segment: x.id})
+	case protocol.Busy:
+		s.mount(o, x)
 	case protocol.Reject:
 		x.id, x.pool = s.newID(), protocol.ID{}
 		clear(x.pieces)

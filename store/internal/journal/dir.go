@@ -3,6 +3,7 @@ package journal
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -36,6 +37,13 @@ func OpenDir(dir string) (_ Journal, err error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("cannot create the master's state directory: %w", err)
 	}
+	if x, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
+		if err := create(path); err != nil {
+			return nil, fmt.Errorf("cannot create the master's state: %w", err)
+		}
+	} else if err == nil && x.Size() == 0 {
+		return nil, damaged(path, "it is empty")
+	}
 	defer contain(path, debug.SetPanicOnFault(true), &err)
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{Timeout: 2 * time.Second, FreelistType: bbolt.FreelistMapType})
 	switch {
@@ -55,6 +63,23 @@ func OpenDir(dir string) (_ Journal, err error) {
 		_ = d.Close()
 	}
 	return &file{db: db}, nil
+}
+
+// create makes the file appear whole, so that an empty one is a sign of damage. Of two masters that start at once, one creates it.
+func create(path string) error {
+	temporary := fmt.Sprintf("%s.%s", path, rand.Text())
+	defer os.Remove(temporary)
+	db, err := bbolt.Open(temporary, 0o600, nil)
+	if err == nil {
+		err = db.Close()
+	}
+	if err != nil {
+		return err
+	}
+	if err := os.Link(temporary, path); err == nil || errors.Is(err, os.ErrExist) {
+		return nil
+	}
+	return os.Rename(temporary, path) // the file system has no links
 }
 
 // metaPagesIntact checks both of bbolt's meta pages. With only one it would open the state before the last transaction, which may

@@ -76,6 +76,11 @@ func TestDamageIsNoticed(t *testing.T) {
 		}
 	}
 	require.Positive(t, noticed)
+	for _, size := range []int64{5000, 0} {
+		require.NoError(t, os.Truncate(filepath.Join(dir, FileName), size))
+		_, err := load(t, dir)
+		require.ErrorContains(t, err, "is damaged")
+	}
 }
 
 func TestEtcd(t *testing.T) {

@@ -16,6 +16,9 @@ const (
 	// lingerTime is how long the connection outlasts its session, so that the last commands of a dead master are still read.
 	lingerTime  = time.Second
 	reportBatch = 4096 // pieces
+	// A master gives up a silent former owner of a disk within about 2 seconds, so a disk that it refuses for longer is a copy.
+	maxRefusals  = 16
+	refusalPause = 250 * time.Millisecond
 )
 
 // attachment is an owner's connection to one master.
@@ -115,7 +118,10 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Reject:
 		a.startAnew(s, m.Pool)
 	case m.Op == protocol.Ready:
+		s.refusals = 0
 		s.finishMount(nil)
+	case m.Op == protocol.Busy:
+		a.mountLater(s)
 	case m.Op == protocol.Drop:
 		a.fetches.cancel(s, m.Piece.PieceID)
 		if delete(s.pieces, m.Piece.PieceID); s.volume != nil {
@@ -175,6 +181,22 @@ func (a *attachment) mount(s *Segment) {
 	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key})
 }
 
+func (a *attachment) mountLater(s *Segment) {
+	o := a.owner
+	if s.refusals++; s.refusals > maxRefusals {
+		o.fail(s, fmt.Errorf("%w: the disk %s is in the pool already, through another client; if it is a copy, delete it", protocol.ErrInvalid, s.dir))
+		return
+	}
+	time.AfterFunc(refusalPause, func() {
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		if o.attached.Load() == a && !s.released {
+			a.mount(s)
+			a.out.Flush()
+		}
+	})
+}
+
 func (a *attachment) report(s *Segment, pool protocol.ID) {
 	if s.volume != nil && s.pool != pool {
 		if err := s.volume.SetPool(pool); err != nil {
@@ -202,8 +224,11 @@ func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 	case s.volume == nil:
 		o.cfg.Log.Warn("emptying a segment, because the store's master has lost its state and started a new pool", "name", o.cfg.Name)
 	default:
-		o.fail(s, fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
-			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool))
+		err := fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
+			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool)
+		if !s.finishMount(err) { // the next master is offered it again
+			o.cfg.Log.Error("the store's master has refused a disk", "reason", err)
+		}
 		return
 	}
 	if err := s.reset(); err != nil {

@@ -22,9 +22,10 @@ type Segment struct {
 	published bool                        // a master has had the key
 	pieces    map[protocol.PieceID][]byte // encoded
 
-	volume  *disk.Volume
-	dir     string
-	deleted []protocol.PieceID // not yet on the disk
+	volume   *disk.Volume
+	dir      string
+	deleted  []protocol.PieceID // not yet on the disk
+	refusals int                // in a row, because the master has it mounted
 
 	mounted chan struct{} // closed with the outcome of the first mount, which is problem
 	problem error

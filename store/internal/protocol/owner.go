@@ -73,6 +73,7 @@ type Op uint8
 const (
 	Accept    Op = 1 + iota // Segment, Pool: report its pieces
 	Reject                  // Segment, Pool: what it holds is of another pool, or has been forgotten; mount it empty under a new ID
+	Busy                    // Segment is mounted by another owner, which answers
 	Ready                   // Segment is in use
 	Add                     // Segment, Piece: a client has written it
 	Drop                    // Segment, Piece.PieceID: forget it, and end a Fetch of it
@@ -177,7 +178,7 @@ func (m *Message) Decode(d *codec.Decoder) {
 		d.Bad = d.Bad || len(m.Mount.Name) > MaxName || !m.Mount.Disk && m.Mount.Size > MaxSegment
 	case Fenced:
 		m.Key = decodeKey(d)
-	case Ready, Fence, Mounted, Unmount, Unmounted:
+	case Busy, Ready, Fence, Mounted, Unmount, Unmounted:
 	default:
 		d.Bad = true
 	}

@@ -7,7 +7,7 @@ var (
 	ErrNotFound    = errors.New("no such key")
 	ErrExists      = errors.New("the key exists")
 	ErrNoSpace     = errors.New("the pool has no space that can be evicted")
-	ErrTooLarge    = errors.New("the object is larger than the pool's memory")
+	ErrTooLarge    = errors.New("the object is larger than the pool's memory, or no client contributes any")
 	ErrQuota       = errors.New("the tenant's quota is used up")
 	ErrTenant      = errors.New("the tenant has no quota, and the master admits only tenants that have one")
 	ErrLeased      = errors.New("the object was read recently")

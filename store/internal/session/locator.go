@@ -111,11 +111,15 @@ func (l *Locator) unavailable(ctx context.Context, problem error) error {
 		return fmt.Errorf("%w while waiting for the master at %s", ctx.Err(), l.name)
 	case problem == nil:
 		problem = errors.New("it does not answer")
+	case errors.Is(problem, endpoint.ErrAbsent) && errors.As(problem, new(*endpoint.Refusal)):
+		problem = errors.New("the serry process there is a standby, or no master; for masters that elect a leader, give their etcd://host:2379")
 	case errors.Is(problem, endpoint.ErrAbsent) && l.election == nil:
 		problem = fmt.Errorf("%w; start it with: serry master --listen %s", problem, l.name)
 	}
 	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, l.name, problem)
 }
+
+func (l *Locator) String() string { return l.name }
 
 // Close ends the connection to etcd.
 func (l *Locator) Close() {

@@ -7,6 +7,7 @@ import contextlib
 import json
 import re
 import signal
+import socket
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -24,6 +25,7 @@ _SWITCHES = {
     "alsologtostderr": argparse.SUPPRESS,
     "json": "print the name and the port as one line of JSON",
 }
+_GRACE_SECONDS = 25
 _INERT = "metadata_server", "threads", "mmap_arena_pool_size", "log_dir", "v", "minloglevel"
 
 
@@ -41,7 +43,8 @@ def _parse(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="mooncake_client",
         allow_abbrev=False,
-        description="Contribute memory to a KV store until Ctrl-C or SIGTERM. Dummy clients (setup_dummy) of this host find the pool "
+        description="Contribute memory to a KV store until Ctrl-C or SIGTERM, after which its objects are moved to other clients "
+        f"for up to {_GRACE_SECONDS} s, or until a second signal. Dummy clients (setup_dummy) of this host find the pool "
         "through --port. Mooncake's other flags, such as --metadata_server and --threads, are accepted and have no effect.",
         epilog="Exit codes: 0 after Ctrl-C or SIGTERM, 1 for a failure, 2 for a wrong command line.",
     )
@@ -63,15 +66,22 @@ def _parse(argv: list[str]) -> argparse.Namespace:
     return parser.parse_args(["-" + word if re.match(r"-([a-z]{2}|v=)", word) else word for word in argv])  # gflags also takes one dash
 
 
+def _segment_name(host: str, port: int) -> str:
+    """Returns a name that a restart keeps, so that dummy clients go on preferring it, or "" for the default."""
+    if not port or ":" in host:
+        return ""
+    return f"{socket.gethostname() if host == '0.0.0.0' else host}:{port}"
+
+
 def main() -> None:
     args = _parse(sys.argv[1:])
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # setup does not return to Python while it waits for the master
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     config = MooncakeConfig(
         args.host, "", args.global_segment_size, 0, args.protocol, args.device_names, args.master_server_address, args.enable_offload,
         tenant_id=args.tenant_id, enable_client_http_server=args.enable_http_server, client_http_port=args.http_port,
     )  # fmt: skip
     with contextlib.closing(MooncakeDistributedStore()) as store:
-        if code := store._setup(config, None, False):
+        if code := store._setup(config, None, False, name=_segment_name(args.host, args.port)):
             sys.exit(f"mooncake_client: cannot join the pool (error {code}); the reason is above")
         state = store._client.control("describe")[1]
         pool = {
@@ -88,6 +98,9 @@ def main() -> None:
             text = f"contributing {args.global_segment_size} bytes as {state['name']}; dummy clients connect to 127.0.0.1:{server.port}"
             print(json.dumps({"segment": state["name"], "port": server.port}) if args.json else text, flush=True)
             web.sleep_until_interrupted()
+        for number in signal.SIGINT, signal.SIGTERM:
+            signal.signal(number, signal.SIG_DFL)
+        store._mounts.unmount_memory(_GRACE_SECONDS)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import difflib
 import json
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -105,7 +107,8 @@ class MooncakeConfig:
 
     @staticmethod
     def from_dict(values: Mapping[str, Any], source: str = "the configuration", **defaults: Any) -> MooncakeConfig:
-        """Ignores unknown keys, which other programs keep in the same file. Raises ValueError for a missing or invalid one."""
+        """Ignores unknown keys, which other programs keep in the same file, but warns of those that look misspelled. Raises ValueError
+        for a missing or invalid one."""
         fields = {"global_segment_size": DEFAULT_GLOBAL_SEGMENT_SIZE, "local_buffer_size": DEFAULT_LOCAL_BUFFER_SIZE}
         parsed: dict[str, Any] = {**fields, "protocol": "tcp", "device_name": "", **defaults}
         for key, value in values.items():
@@ -114,6 +117,8 @@ class MooncakeConfig:
                     parsed[name] = _PARSERS.get(name, _parse_text)(value)
                 except ValueError as err:
                     raise ValueError(f"{source}: {key}: {err}") from None
+            elif name not in _VARIABLES and (meant := difflib.get_close_matches(str(key), [*_VARIABLES, *_ALIASES], 1, 0.8)):
+                logging.getLogger("mooncake.store").warning("%s: ignoring unknown key %r; did you mean %r?", source, key, meant[0])
         if missing := [name for name in _REQUIRED if not parsed.get(name)]:
             raise ValueError(f"{source} lacks {' and '.join(missing)}")
         return MooncakeConfig(**parsed)

@@ -14,16 +14,14 @@ them. The master and all clients must be serry's. See docs/mooncake.md of serry 
 from __future__ import annotations
 
 import contextlib
-import json
 import mmap
 import os
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-from . import _library
 from ._store import codes, layout, mounts, replicas, shards, web
-from ._store.client import Client, Key, word
+from ._store.client import Client, Key, open_native, word
 from ._store.layout import ParallelAxis, ReadTarget, TensorParallelism
 from ._store.memory import (
     BufferHandle,
@@ -181,7 +179,7 @@ class MooncakeDistributedStore(TensorCalls):
                     return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
                 native["diskDir"] = str(directory)
                 cleanup.enter_context(lock)
-            handle: int = _library.load().serry_mooncake_store_open(json.dumps(native).encode(), engine.handle if engine else 0)
+            handle = open_native(native, engine.handle if engine else 0)
             if handle < 0:
                 return handle
             mapped: dict[str, mmap.mmap | None] = {}

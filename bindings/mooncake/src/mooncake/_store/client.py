@@ -6,9 +6,11 @@ import base64
 import ctypes
 import json
 import struct
+import threading
 import weakref
 from array import array
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError, wait
 from typing import Any
 
 from .. import _library
@@ -78,6 +80,28 @@ def _texts(texts: Sequence[Key]) -> tuple[bytes, array[int]]:
 
 def _not_set_up(*_: object) -> int:
     return codes.failed("the store is not set up: call setup first, and check that it returns 0")
+
+
+def open_native(settings: dict[str, Any], engine: int) -> int:
+    """Returns the handle of a new client, or a negative code. It waits on another thread, so that this one can handle Ctrl-C."""
+    library, opened = _library.load(), Future[int]()
+
+    def run() -> None:
+        handle = library.serry_mooncake_store_open(json.dumps(settings).encode(), engine)
+        try:
+            opened.set_result(handle)
+        except InvalidStateError:  # the caller has left
+            library.serry_mooncake_store_close(max(handle, 0))
+
+    threading.Thread(target=run, name="mooncake.store setup", daemon=True).start()
+    try:
+        while not wait([opened], 0.1).done:  # a signal that another thread receives does not end a wait
+            pass
+    except BaseException:
+        if not opened.cancel():
+            library.serry_mooncake_store_close(max(opened.result(), 0))
+        raise
+    return opened.result()
 
 
 class Client:

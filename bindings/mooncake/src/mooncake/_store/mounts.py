@@ -86,5 +86,13 @@ class Mounts:
         return result
 
     def unmount_disk(self, grace: int) -> int:
+        return self._unmount_tier(True, grace)
+
+    def unmount_memory(self, grace: int) -> int:
+        return self._unmount_tier(False, grace)
+
+    def _unmount_tier(self, disk: bool, grace: int) -> int:
         code, state = self._client.control("describe")
-        return INTERNAL_ERROR if code else min((self._withdraw(s["id"], grace) for s in state["segments"] if s["disk"]), default=0)
+        if code:
+            return INTERNAL_ERROR
+        return min((self._withdraw(s["id"], grace) for s in state["segments"] or () if s["disk"] == disk), default=0)

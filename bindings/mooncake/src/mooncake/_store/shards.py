@@ -39,8 +39,12 @@ def header_of(tensor: Tensor) -> Header:
 
     if not isinstance(tensor, torch.Tensor):
         raise ValueError(f"expected a torch.Tensor, got {type(tensor).__name__}")
-    if str(tensor.dtype) not in _NUMBERS or tensor.dim() > layout.MAX_DIMS or tensor.layout != torch.strided or tensor.is_meta:
-        raise ValueError(f"cannot store a {tensor.layout} tensor of {tensor.dtype} with {tensor.dim()} dimensions on {tensor.device}")
+    if str(tensor.dtype) not in _NUMBERS:
+        raise ValueError(f"the stored layout has no {tensor.dtype}; view the tensor as another type")
+    if tensor.dim() > layout.MAX_DIMS:
+        raise ValueError(f"the tensor has {tensor.dim()} dimensions, and at most {layout.MAX_DIMS} are allowed")
+    if tensor.layout != torch.strided or tensor.is_meta:
+        raise ValueError(f"only dense tensors with data can be stored, and this one is {tensor.layout} on {tensor.device}")
     return Header(_NUMBERS[str(tensor.dtype)], tuple(tensor.shape), tuple(tensor.shape))
 
 
