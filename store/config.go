@@ -25,7 +25,7 @@ type Config struct {
 	Tenant  string // the namespace of this client's keys (default "default")
 	Name    string // of the segments that this client contributes (default: the "host:port" of its engine)
 
-	Memory    int64  // bytes of memory to contribute; they are committed as they are used
+	Memory    int64  // bytes of memory to contribute; they are committed up to 256 MiB ahead of their use
 	DiskDir   string // a directory to contribute as an SSD tier; its objects are found again after a restart
 	DiskBytes int64  // the most that it may hold (default: 90% of what it holds and what its file system has free)
 

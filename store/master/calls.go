@@ -44,8 +44,8 @@ type connection struct {
 
 func (l *leader) serveCalls(s *endpoint.Stream) {
 	conn := rpc.NewConn(s.Conn)
-	defer conn.Close()
-	if protocol.CheckVersion(s) != nil {
+	defer conn.Free()
+	if protocol.CheckVersion(s) != nil || conn.OfferMailboxes(s) != nil {
 		return // the client reports it
 	}
 	x := &connection{leader: l}

@@ -8,3 +8,6 @@ func advise(b []byte) {
 		_ = unix.Madvise(b, advice)
 	}
 }
+
+// populate commits pages without changing them.
+func populate(b []byte) error { return unix.Madvise(b, unix.MADV_POPULATE_WRITE) }

@@ -2,4 +2,8 @@
 
 package owner
 
+import "errors"
+
 func advise([]byte) {}
+
+func populate([]byte) error { return errors.ErrUnsupported }

@@ -86,6 +86,7 @@ func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 	if err := s.register(o.cfg.Engine); err != nil {
 		return nil, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}
+	s.prefault(0)
 	return s, o.add(s)
 }
 

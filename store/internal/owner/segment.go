@@ -19,6 +19,7 @@ type Segment struct {
 
 	memory    []byte
 	key       transfer.Key
+	faults    prefault
 	published bool                        // a master has had the key
 	pieces    map[protocol.PieceID][]byte // encoded
 
@@ -115,6 +116,7 @@ func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
 	*scratch = (*scratch)[:0]
 	p.Encode(scratch)
 	s.pieces[p.PieceID] = bytes.Clone(*scratch)
+	s.prefault(p.Offset + p.Bytes())
 }
 
 // find returns a piece in memory.

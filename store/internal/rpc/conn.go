@@ -58,6 +58,9 @@ type Conn struct {
 	pollUntil  int64
 	poll       func(fd uintptr)
 
+	shared  *host.Segment // nil without mailboxes
+	in, out mailbox
+
 	unsent []byte
 	send   func(fd uintptr)
 }
@@ -86,7 +89,9 @@ func (c *Conn) WriteFrame(kind uint8, frame []byte) error {
 	if len(frame)-headBytes > protocol.MaxMessage {
 		return fmt.Errorf("%w: a message of %d bytes", protocol.ErrInvalid, len(frame))
 	}
-	seal(frame, kind)
+	if seal(frame, kind); c.post(frame) {
+		return nil
+	}
 	_, err := c.Write(frame)
 	return err
 }
@@ -118,7 +123,9 @@ func (c *Conn) Poll(d time.Duration) bool {
 	}
 	if c.reset(); pollers.Add(1) <= maxPollers {
 		c.pollUntil = host.Nanotime() + int64(d)
-		_ = c.raw.Control(c.poll)
+		if c.shared == nil || !c.pollMailbox() && c.in.state.Load() == bypassed {
+			_ = c.raw.Control(c.poll)
+		}
 	}
 	pollers.Add(-1)
 	return c.end > 0
@@ -140,16 +147,12 @@ func (c *Conn) reset() {
 	}
 }
 
-// Buffered reports whether the next frame has arrived whole.
-func (c *Conn) Buffered() bool {
-	n := c.end - c.start
-	return n >= headBytes && n-headBytes >= int(binary.LittleEndian.Uint32(c.buffer[c.start:]))
-}
-
 // ReadFrame returns the next frame. Its body is valid until the next call of ReadFrame or Poll.
 func (c *Conn) ReadFrame() (kind uint8, body []byte, err error) {
 	if c.start == c.end {
-		c.reset()
+		if c.reset(); c.shared != nil {
+			c.collect()
+		}
 	}
 	if err := c.fill(headBytes); err != nil {
 		return 0, nil, err

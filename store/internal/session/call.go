@@ -29,6 +29,8 @@ type Call struct {
 	ctx     context.Context
 	limit   time.Time // the connection's deadline
 	broken  bool
+
+	unhurried bool // it does not poll
 }
 
 // callPool has the connections of a session.
@@ -68,7 +70,10 @@ func (p *callPool) close() {
 	for c := range p.all {
 		_ = c.conn.Close()
 	}
-	p.closed = true
+	for _, c := range p.idle {
+		c.conn.Free()
+	}
+	p.idle, p.closed = nil, true
 }
 
 // NewCall starts a request. Close must follow.
@@ -107,12 +112,12 @@ func (c *Call) Close() {
 	p := &c.session.calls
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if c.ctx = nil; !c.broken && len(p.idle) < maxIdleCalls {
+	if c.ctx = nil; !c.broken && !p.closed && len(p.idle) < maxIdleCalls {
 		p.idle = append(p.idle, c)
 		return
 	}
 	delete(p.all, c)
-	_ = c.conn.Close()
+	c.conn.Free()
 }
 
 // Do sends the request and waits for the response.
@@ -122,7 +127,8 @@ func (c *Call) Do(method protocol.Method) error {
 	}
 	kind, body, err := c.receive()
 	if err != nil {
-		if err = c.fail(err); method == protocol.Commit || method == protocol.Remove || method == protocol.RemoveMatching {
+		changes := method == protocol.Commit || method == protocol.Remove || method == protocol.RemoveMatching
+		if err = c.fail(err); !c.conn.Withdraw() && changes {
 			err = fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
 		return err
@@ -142,7 +148,7 @@ func (c *Call) Do(method protocol.Method) error {
 }
 
 func (c *Call) receive() (kind uint8, body []byte, err error) {
-	if !c.conn.Poll(pollTime) && c.ctx.Done() != nil {
+	if (c.unhurried || !c.conn.Poll(pollTime)) && c.ctx.Done() != nil {
 		ctx, conn := c.ctx, c.conn
 		stop := context.AfterFunc(ctx, func() {
 			if ctx.Err() == context.Canceled {

@@ -53,6 +53,7 @@ func (s *Session) hello(ctx context.Context) (err error) {
 	if s.lifeline, err = s.NewCall(ctx, deadline); err != nil {
 		return err
 	}
+	s.lifeline.unhurried = true
 	sent := host.Nanotime()
 	a, err := s.lifeline.query(protocol.Hello, &protocol.Query{Tenant: s.cfg.Tenant, Name: s.cfg.Name})
 	s.id, s.ttl = a.Session, a.TTL
@@ -145,7 +146,9 @@ func (s *Session) end(why error) {
 }
 
 func (s *Session) close(why error) {
-	s.end(why)
+	if s.end(why); s.lifeline != nil {
+		s.lifeline.Close()
+	}
 	_ = s.peer.Close()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,6 +177,12 @@ func (s *Session) Open(ctx context.Context, kind endpoint.Kind) (*rpc.Conn, erro
 	if err := protocol.CheckVersion(stream); err != nil {
 		_ = conn.Close()
 		return nil, err
+	}
+	if kind == protocol.StreamCalls {
+		if err := conn.AcceptMailboxes(stream); err != nil {
+			conn.Free()
+			return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
+		}
 	}
 	return conn, nil
 }

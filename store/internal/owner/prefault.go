@@ -1,0 +1,40 @@
+package owner
+
+import (
+	"sync/atomic"
+
+	"github.com/serry-project/serry/internal/bug"
+)
+
+// The first write to a page takes several times as long as the copy itself. Space is handed out from the start of a segment, so its
+// pages are committed in the background, up to prefaultBytes beyond the last piece.
+const (
+	prefaultBytes = 256 << 20
+	prefaultStep  = 4 << 20
+)
+
+type prefault struct {
+	wanted  atomic.Uint64
+	running atomic.Bool
+	done    uint64 // belongs to the goroutine that runs
+}
+
+// prefault follows the use of the memory up to an offset.
+func (s *Segment) prefault(used uint64) {
+	p, size := &s.faults, uint64(len(s.memory))
+	if p.wanted.Load() >= min(used+prefaultBytes/2, size) {
+		return
+	}
+	if p.wanted.Store(min(used+prefaultBytes, size)); p.running.Swap(true) {
+		return
+	}
+	go func() {
+		defer bug.Caught()
+		defer p.running.Store(false)
+		for ; p.done < p.wanted.Load(); p.done += prefaultStep {
+			if s.use(func() error { return populate(s.memory[p.done:min(p.done+prefaultStep, size)]) }) != nil {
+				return
+			}
+		}
+	}()
+}
