@@ -59,7 +59,8 @@ func (l *leader) serveCalls(s *endpoint.Stream) {
 		if err != nil {
 			return
 		}
-		busy = host.Nanotime()-idleSince < int64(2*pollTime)
+		// Polling for one connection would keep the others waiting.
+		busy = l.served.Swap(x) == x && host.Nanotime()-idleSince < int64(2*pollTime)
 		status := x.answer(protocol.Method(method), body)
 		// A master whose lease has ended says nothing, because another may have changed what it has just read.
 		if !l.journal.Valid() || conn.WriteFrame(uint8(status), x.out) != nil {
@@ -147,7 +148,7 @@ func (x *connection) decodeKeys(put bool) {
 	}
 }
 
-func (x *connection) hashKeys(cl *catalog.Client) []catalog.Key {
+func (x *connection) hashKeys(c *catalog.Catalog, cl *catalog.Client) []catalog.Key {
 	_, tenant := cl.Tenant()
 	for i := range x.put.Keys {
 		k := &x.put.Keys[i]
@@ -155,6 +156,7 @@ func (x *connection) hashKeys(cl *catalog.Client) []catalog.Key {
 			k.Group = ledger.KeyHash(tenant, x.groups[i]) | 1
 		}
 	}
+	c.Prefetch(x.put.Keys)
 	return x.put.Keys
 }
 
@@ -168,7 +170,7 @@ func (x *connection) keyed(method protocol.Method) error {
 	}
 	x.decodeKeys(false)
 	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
-		switch keys := x.hashKeys(cl); method {
+		switch keys := x.hashKeys(c, cl); method {
 		case protocol.Exist:
 			round = c.Exist(cl, keys, flag, &x.out)
 		case protocol.Lookup:
@@ -210,7 +212,7 @@ func (x *connection) begin() error {
 	x.decodeKeys(true)
 	wait, round := catalog.Evicting, uint64(0)
 	err := x.turn(func(c *catalog.Catalog, cl *catalog.Client) {
-		if x.hashKeys(cl); !x.leader.starving {
+		if x.hashKeys(c, cl); !x.leader.starving {
 			wait, round = c.Begin(cl, p, &x.out)
 		}
 		if wait != catalog.NoWait {

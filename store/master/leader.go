@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/device/host"
@@ -36,8 +37,9 @@ type leader struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-	due     chan struct{} // a round is
-	turn    chan struct{} // held by the put for which space is being freed
+	due     chan struct{}              // a round is
+	turn    chan struct{}              // held by the put for which space is being freed
+	served  atomic.Pointer[connection] // had the last request
 
 	mu       sync.Mutex
 	catalog  *catalog.Catalog // nil after close

@@ -118,6 +118,8 @@ type index struct {
 	keys     [protocol.MaxKey/keyUnit + 1]slab.Bytes // by length
 	buckets  slab.Of[ref]
 	indexed  int
+
+	prefetched uint64 // keeps those loads from being optimized away
 }
 
 func (x *index) init() {
@@ -204,11 +206,26 @@ func (x *index) link(id ref) {
 	o.chain, *head = *head, id
 }
 
+// Prefetch loads what finding the keys will read. The loads do not depend on each other, so their cache misses overlap.
+func (x *index) Prefetch(keys []Key) {
+	if len(keys) < 4 {
+		return
+	}
+	for i := range keys {
+		x.prefetched += uint64(*x.bucket(keys[i].Hash))
+	}
+	for i := range keys {
+		if id := *x.bucket(keys[i].Hash); id != 0 {
+			x.prefetched += x.objects.At(id).hash
+		}
+	}
+}
+
 // find returns the complete version of a key, or 0 and nil.
 func (x *index) find(tenant uint16, k *Key) (ref, *object) {
 	for id := *x.bucket(k.Hash); id != 0; {
 		o := x.objects.At(id)
-		if o.state == complete && x.is(o, tenant, k) {
+		if x.is(o, tenant, k) && o.state == complete {
 			return id, o
 		}
 		id = o.chain
