@@ -17,7 +17,7 @@ import (
 const requestSpin = 60 * time.Microsecond
 
 // spinBytes is the size up to which a request counts as small for that.
-const spinBytes = 16 << 10
+const spinBytes = 64 << 10
 
 // session is the target's end of a lane.
 type session struct {

@@ -16,21 +16,15 @@ import (
 	"github.com/serry-project/serry/store/internal/rpc"
 )
 
-type ownerSink struct {
-	*rpc.Outbox
-	conn *rpc.Conn
-}
-
-func (s ownerSink) Close() { _ = s.conn.Close() }
-
 // serveOwner passes the reports of an owner to the catalog.
 func (l *leader) serveOwner(s *endpoint.Stream) {
 	conn := rpc.NewConn(s.Conn)
-	defer conn.Close()
+	out := rpc.NewOutbox(conn)
+	defer out.Close()
 	var w *catalog.Owner
 	host := s.Peer.Network ^ xxhash.Sum64String(s.Peer.Hostname)
-	if protocol.CheckVersion(s) != nil || l.with(func(c *catalog.Catalog) {
-		w = c.Owners.Attach(ownerSink{rpc.NewOutbox(conn), conn}, s.Peer.Encode(), host, s.Peer.Hostname)
+	if protocol.CheckVersion(s) != nil || out.OfferMirror(s) != nil || l.with(func(c *catalog.Catalog) {
+		w = c.Owners.Attach(out, s.Peer.Encode(), host, s.Peer.Hostname)
 	}) != nil {
 		return
 	}

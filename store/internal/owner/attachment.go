@@ -28,6 +28,7 @@ type attachment struct {
 	conn    *rpc.Conn
 	out     *rpc.Outbox
 	fetches fetches
+	command protocol.Message
 	scratch codec.Encoder
 
 	unmounts []chan struct{} // each is closed when the master has answered an Unmount, in order
@@ -40,7 +41,7 @@ func (o *Owner) attach(s *session.Session) error {
 	if cancel(); err != nil {
 		return err
 	}
-	defer conn.Close()
+	defer conn.Free()
 	for _, ctx := range []context.Context{o.ctx, s.Context()} {
 		defer context.AfterFunc(ctx, func() { time.AfterFunc(lingerTime, func() { _ = conn.Close() }) })()
 	}
@@ -68,29 +69,37 @@ func (o *Owner) attach(s *session.Session) error {
 func (a *attachment) send(m protocol.Message) { a.out.Send(&m) }
 
 func (a *attachment) serve() error {
-	var m protocol.Message
 	var limit time.Time
-	for o := a.owner; ; {
+	for {
 		if ttl := a.session.TTL(); time.Until(limit) < 3*ttl { // the master sends a Sync much more often
 			limit = time.Now().Add(4 * ttl)
 			_ = a.conn.SetReadDeadline(limit)
 		}
 		_, body, err := a.conn.ReadFrame()
 		if err != nil {
+			for _, body := range a.conn.HeldBack() {
+				a.runAll(body)
+			}
 			return err
 		}
-		d := codec.Decoder{Rest: body}
-		o.mu.Lock()
-		for len(d.Rest) > 0 && !d.Bad {
-			if m.Decode(&d); !d.Bad {
-				a.run(&m)
-			}
-		}
-		o.mu.Unlock()
-		if a.out.Flush(); d.Bad {
+		if !a.runAll(body) {
 			return rpc.ErrFrame
 		}
 	}
+}
+
+// runAll runs the commands of a frame, and reports whether they were well-formed.
+func (a *attachment) runAll(body []byte) bool {
+	defer a.out.Flush()
+	a.owner.mu.Lock()
+	defer a.owner.mu.Unlock()
+	d := codec.Decoder{Rest: body}
+	for len(d.Rest) > 0 && !d.Bad {
+		if a.command.Decode(&d); !d.Bad {
+			a.run(&a.command)
+		}
+	}
+	return !d.Bad
 }
 
 func (a *attachment) run(m *protocol.Message) {

@@ -48,6 +48,10 @@ func seal(frame []byte, kind uint8) {
 	binary.LittleEndian.PutUint32(frame[4:], wire.Checksum(0, frame[8:]))
 }
 
+func intact(frame []byte) bool {
+	return wire.Checksum(0, frame[8:]) == binary.LittleEndian.Uint32(frame[4:])
+}
+
 // Conn reads and writes frames. Each direction is for one goroutine at a time.
 type Conn struct {
 	net.Conn
@@ -60,6 +64,9 @@ type Conn struct {
 
 	shared  *host.Segment // nil without mailboxes
 	in, out mailbox
+
+	mirror   *host.Segment
+	received uint64 // bytes of whole frames
 
 	unsent []byte
 	send   func(fd uintptr)
@@ -82,6 +89,17 @@ func (c *Conn) Close() error {
 		return t.NetConn().Close()
 	}
 	return c.Conn.Close()
+}
+
+// Free is Close, and unmaps the shared memory. It is for the goroutine that reads the connection.
+func (c *Conn) Free() {
+	_ = c.Close()
+	for _, s := range []*host.Segment{c.shared, c.mirror} {
+		if s != nil {
+			_ = s.Close()
+		}
+	}
+	c.shared, c.mirror = nil, nil
 }
 
 // WriteFrame sends a frame that was begun with Start. After an error the other side cannot have received it.
@@ -165,9 +183,10 @@ func (c *Conn) ReadFrame() (kind uint8, body []byte, err error) {
 		return 0, nil, err
 	}
 	frame := c.buffer[c.start:][:headBytes+n]
-	if c.start += len(frame); wire.Checksum(0, frame[8:]) != binary.LittleEndian.Uint32(frame[4:]) {
+	if !intact(frame) {
 		return 0, nil, fmt.Errorf("%w: wrong checksum", ErrFrame)
 	}
+	c.start, c.received = c.start+len(frame), c.received+uint64(len(frame))
 	return frame[8], frame[headBytes:], nil
 }
 

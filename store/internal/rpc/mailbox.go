@@ -2,11 +2,7 @@ package rpc
 
 import (
 	"encoding/binary"
-	"net"
 	"sync/atomic"
-	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/endpoint"
@@ -15,9 +11,8 @@ import (
 // Within a host, a frame for a side that is polling goes through shared memory, which saves the system calls and wakes no thread. Each
 // direction has one mailbox, so the two sides must take turns. The socket carries all other frames, and tells when a side has gone.
 const (
-	mailboxBytes   = 64 << 10
-	mailboxMessage = endpoint.FirstCustomMessage
-	spinsPerYield  = 64
+	mailboxBytes  = sharedBytes / 2
+	spinsPerYield = 64
 )
 
 // The states of a mailbox.
@@ -37,43 +32,20 @@ func newMailbox(memory []byte) mailbox {
 	return mailbox{host.Word32(memory, 0), memory[host.LineBytes:mailboxBytes]}
 }
 
-// OfferMailboxes is the server's part of setting them up. A side that cannot map them goes on without.
-func (c *Conn) OfferMailboxes(s *endpoint.Stream) error {
-	if _, ok := s.Conn.(*net.UnixConn); !ok {
-		return nil
+// OfferMailboxes is the master's part of setting them up.
+func (c *Conn) OfferMailboxes(s *endpoint.Stream) (err error) {
+	if c.shared, err = offerMemory(s); c.shared != nil {
+		c.in, c.out = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
-	shared, err := host.CreateShared("serry-store-calls", 2*mailboxBytes)
-	if err != nil {
-		return s.Send(mailboxMessage, nil)
-	}
-	c.shared, c.in, c.out = shared, newMailbox(shared.Bytes()), newMailbox(shared.Bytes()[mailboxBytes:])
-	return s.Send(mailboxMessage, nil, shared.FD())
-}
-
-// AcceptMailboxes is the client's part.
-func (c *Conn) AcceptMailboxes(s *endpoint.Stream) error {
-	if _, ok := s.Conn.(*net.UnixConn); !ok {
-		return nil
-	}
-	s.Within(endpoint.HandshakeTime)
-	_, fds, err := s.ReceiveFiles(mailboxMessage)
-	for _, fd := range fds {
-		if c.shared != nil {
-			_ = unix.Close(fd)
-		} else if shared, err := host.OpenSegment(fd, 2*mailboxBytes, true); err == nil {
-			c.shared, c.out, c.in = shared, newMailbox(shared.Bytes()), newMailbox(shared.Bytes()[mailboxBytes:])
-		}
-	}
-	_ = c.SetDeadline(time.Time{})
 	return err
 }
 
-// Free closes the connection and unmaps its mailboxes. Unlike Close, it is for the goroutine that uses the connection.
-func (c *Conn) Free() {
-	if _ = c.Close(); c.shared != nil {
-		_ = c.shared.Close()
-		c.shared = nil
+// AcceptMailboxes is the client's part.
+func (c *Conn) AcceptMailboxes(s *endpoint.Stream) (err error) {
+	if c.shared, err = acceptMemory(s); c.shared != nil {
+		c.out, c.in = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
+	return err
 }
 
 // post reports whether a frame has gone through the mailbox. This side's own is ready for the answer in any case.

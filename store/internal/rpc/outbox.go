@@ -8,8 +8,10 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// frameBytes is the size from which a frame of messages takes no more.
-const frameBytes = 128 << 10
+const (
+	frameBytes = 128 << 10 // from this size on, a frame takes no more messages
+	smallPiece = 1 << 20   // its Add may be held back
+)
 
 // Outbox sends messages in order, and never makes its caller wait for the other side. It is safe for concurrent use. A failed write
 // only ends the sending: the connection's reader may still have messages to read, and closes it.
@@ -22,6 +24,8 @@ type Outbox struct {
 	open    int  // where the frame starts that takes the next message; -1 if there is none
 	writing bool // a goroutine is waiting for the socket
 	failed  bool
+	urgent  bool // not all queued messages may be held back
+	mirror  mirror
 }
 
 // NewOutbox takes over the sending side of a connection.
@@ -41,6 +45,7 @@ func (o *Outbox) Send(m *protocol.Message) {
 	if o.open < 0 {
 		o.open, o.queued = len(o.queued), append(o.queued, make([]byte, headBytes)...)
 	}
+	o.urgent = o.urgent || m.Op != protocol.Add || m.Piece.Bytes() >= smallPiece
 	if m.Encode(&o.queued); len(o.queued)-o.open >= frameBytes {
 		o.endFrame()
 	}
@@ -53,15 +58,19 @@ func (o *Outbox) endFrame() {
 	}
 }
 
-// Flush hands the queued messages to the kernel, which delivers them even if this process is killed. What the socket does not take
-// now is sent in the background.
+// Flush hands the queued messages to the kernel or the mirror, so that they arrive even if this process is killed. What the socket
+// does not take now is sent in the background.
 func (o *Outbox) Flush() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.writing || len(o.queued) == 0 {
 		return
 	}
-	o.endFrame()
+	if o.endFrame(); !o.urgent && o.mirror.hold(o.queued) {
+		return
+	}
+	o.urgent = false
+	o.mirror.sent(len(o.queued))
 	rest := o.conn.tryWrite(o.queued)
 	if len(rest) == 0 && cap(o.queued) <= keptBytes {
 		o.queued = o.queued[:0]
@@ -77,12 +86,24 @@ func (o *Outbox) write(b []byte) {
 		_, err := o.conn.Write(b)
 		o.mu.Lock()
 		o.endFrame()
-		b, o.queued, o.failed = o.queued, nil, err != nil
+		o.mirror.sent(len(o.queued))
+		b, o.queued, o.failed = o.queued, nil, o.failed || err != nil
 		if more = len(b) > 0 && err == nil; !more {
 			o.writing = false
 			o.idle.Broadcast()
 		}
 		o.mu.Unlock()
+	}
+}
+
+// Close closes the connection.
+func (o *Outbox) Close() {
+	_ = o.conn.Close()
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.failed = true; o.mirror.shared != nil {
+		_ = o.mirror.shared.Close()
+		o.mirror.shared = nil
 	}
 }
 

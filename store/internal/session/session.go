@@ -178,11 +178,13 @@ func (s *Session) Open(ctx context.Context, kind endpoint.Kind) (*rpc.Conn, erro
 		_ = conn.Close()
 		return nil, err
 	}
-	if kind == protocol.StreamCalls {
-		if err := conn.AcceptMailboxes(stream); err != nil {
-			conn.Free()
-			return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
-		}
+	accept := conn.AcceptMailboxes
+	if kind == protocol.StreamOwner {
+		accept = conn.AcceptMirror
+	}
+	if err := accept(stream); err != nil {
+		conn.Free()
+		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
 	}
 	return conn, nil
 }

@@ -1,0 +1,48 @@
+package rpc
+
+import (
+	"net"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/endpoint"
+)
+
+// Over a Unix socket, the master's first message after the handshake has memory that the two sides share, if it can create any.
+const (
+	sharedMessage = endpoint.FirstCustomMessage
+	sharedBytes   = 128 << 10
+)
+
+func offerMemory(s *endpoint.Stream) (*host.Segment, error) {
+	if _, ok := s.Conn.(*net.UnixConn); !ok {
+		return nil, nil
+	}
+	shared, err := host.CreateShared("serry-store", sharedBytes)
+	if err != nil {
+		return nil, s.Send(sharedMessage, nil)
+	}
+	if err := s.Send(sharedMessage, nil, shared.FD()); err != nil {
+		_ = shared.Close()
+		return nil, err
+	}
+	return shared, nil
+}
+
+// acceptMemory returns an error if memory was offered and cannot be mapped, because the master may rely on it.
+func acceptMemory(s *endpoint.Stream) (*host.Segment, error) {
+	if _, ok := s.Conn.(*net.UnixConn); !ok {
+		return nil, nil
+	}
+	s.Within(endpoint.HandshakeTime)
+	_, fds, err := s.ReceiveFiles(sharedMessage)
+	if _ = s.Conn.SetDeadline(time.Time{}); len(fds) == 0 {
+		return nil, err
+	}
+	for _, fd := range fds[1:] {
+		_ = unix.Close(fd)
+	}
+	return host.OpenSegment(fds[0], sharedBytes, true)
+}
