@@ -108,9 +108,12 @@ type list struct {
 	len        int
 }
 
-const keyUnit = 16
+const (
+	keyUnit      = 16
+	splitBuckets = 64 // at a time, so that their cache misses overlap
+)
 
-// index stores objects, their keys and their replicas. Its hash table grows by one bucket at a time (linear hashing), so no insertion
+// index stores objects, their keys and their replicas. Its hash table grows by a few buckets at a time (linear hashing), so no insertion
 // takes long.
 type index struct {
 	objects  slab.Of[object]
@@ -187,10 +190,17 @@ func (x *index) insert(id ref) {
 	if x.indexed++; x.indexed <= x.buckets.Len()/2 {
 		return
 	}
-	for range 2 {
-		n := uint(x.buckets.Len())
+	from := uint(x.buckets.Len())
+	to := from + min(from, splitBuckets)
+	origin := func(n uint) *ref { return x.buckets.At(ref(n&^(1<<(bits.Len(n)-1)) + 1)) }
+	for n := from; n < to; n++ {
+		if id := *origin(n); id != 0 {
+			x.prefetched += x.objects.At(id).hash
+		}
+	}
+	for n := from; n < to; n++ {
 		x.buckets.New()
-		split := x.buckets.At(ref(n&^(1<<(bits.Len(n)-1)) + 1))
+		split := origin(n)
 		moved := *split
 		for *split = 0; moved != 0; {
 			next := x.objects.At(moved).chain

@@ -67,7 +67,7 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	case owner.Nonce == own.Nonce:
 		t.distance, t.chunkBytes = 0, 256<<10
 	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:
-		t.distance, t.chunkBytes = 1, 512<<10
+		t.distance, t.chunkBytes, t.workers = 1, 2<<20, t.workers+1
 	default:
 		t.distance, t.chunkBytes, t.workers = 2, 1<<20, max(t.workers, 4)
 	}
