@@ -1,7 +1,9 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -24,7 +26,8 @@ balances, and moves few experts. deepseek is DeepSeek's EPLB, which only balance
 FILE (- for standard input) is JSON or CSV, up to 64 MiB:
   JSON  an array [expert], [layer][expert] or [step][layer][expert], alone or under "loads", "logical_count" or "weight"
   CSV   a row for each layer and a column for each expert, with an optional header and "layer" column;
-        or the columns expert, load and optionally layer
+        or the columns expert, load and optionally layer. Commas, semicolons, tabs or spaces separate the columns
+Layers keep the numbers of the "layer" column. Without one they count from 0.
 
 Moves are counted from the layout in --current. Without it they are counted from one replica of each expert, in equal
 blocks; or with --lose, from the placement on all ranks.`
@@ -40,6 +43,7 @@ type eplbFlags struct {
 
 // placedLayer is one layer in its output.
 type placedLayer struct {
+	Layer  *int        `json:"layer"` // nil in a file of an earlier version
 	Layout eplb.Layout `json:"layout"`
 	eplb.Report
 	BalanceBefore float64     `json:"balance_before"`
@@ -48,6 +52,22 @@ type placedLayer struct {
 
 type placedLayers struct {
 	Layers []placedLayer `json:"layers"`
+}
+
+// layoutOf returns the layout of a layer: by its position if the layers have no numbers, and nil if there are no layers.
+func (p placedLayers) layoutOf(id, position int) (_ eplb.Layout, ok bool) {
+	if len(p.Layers) == 0 {
+		return nil, true
+	}
+	if l := p.Layers[position]; l.Layer == nil || *l.Layer == id {
+		return l.Layout, true
+	}
+	for _, l := range p.Layers {
+		if l.Layer != nil && *l.Layer == id {
+			return l.Layout, true
+		}
+	}
+	return nil, false
 }
 
 func eplbCommand() *cobra.Command {
@@ -77,16 +97,20 @@ func eplbCommand() *cobra.Command {
 				}
 			}
 			out := placedLayers{make([]placedLayer, len(layers))}
-			copy(out.Layers, current.Layers)
 			for i, l := range layers {
-				if out.Layers[i], err = o.place(l, out.Layers[i].Layout); err != nil {
-					return fmt.Errorf("%s, layer %d: %w", args[0], i, err)
+				layout, ok := current.layoutOf(l.ID, i)
+				if !ok {
+					return fmt.Errorf("%s has no layer %d, which %s has", o.current, l.ID, args[0])
 				}
+				if out.Layers[i], err = o.place(l.Loads, layout); err != nil {
+					return fmt.Errorf("%s, layer %d: %w", args[0], l.ID, err)
+				}
+				out.Layers[i].Layer = &l.ID
 			}
 			if o.json {
 				return printJSON(cmd.OutOrStdout(), out)
 			}
-			return o.print(cmd.OutOrStdout(), len(layers[0]), out.Layers)
+			return o.print(cmd.OutOrStdout(), len(layers[0].Loads), out.Layers)
 		},
 	}
 	f := cmd.Flags()
@@ -140,13 +164,20 @@ func readInput[T any](cmd *cobra.Command, name string, read func(io.Reader) (T, 
 
 func readLayouts(r io.Reader) (p placedLayers, err error) {
 	text, err := loads.ReadText(r)
-	if err == nil {
-		err = json.Unmarshal(text, &p)
-	}
 	if err != nil {
-		err = fmt.Errorf("want the output of serry eplb --json: %w", err)
+		return p, err
 	}
-	return p, err
+	const want = `want the output of serry eplb --json, {"layers": [{"layout": [[the experts of rank 0], ...]}, ...]}`
+	err = json.Unmarshal(text, &p)
+	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		return p, fmt.Errorf("%s, but %s is a JSON %s", want, cmp.Or(wrong.Field, "the file"), wrong.Value)
+	} else if err != nil {
+		return p, fmt.Errorf("%s: %w", want, err)
+	}
+	if len(p.Layers) == 0 || slices.ContainsFunc(p.Layers, func(l placedLayer) bool { return l.Layout == nil }) {
+		return p, errors.New(want + ", but a layout is missing")
+	}
+	return p, nil
 }
 
 func (o *eplbFlags) slotsPerRank(experts int) int {
@@ -200,7 +231,7 @@ func (o *eplbFlags) print(out io.Writer, experts int, layers []placedLayer) erro
 	fmt.Fprintf(out, "%s: %d experts on %d ranks with %d slots each\n\n", o.algorithm, experts, o.ranks, o.slotsPerRank(experts))
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 	fmt.Fprintln(t, "layer\tbalance before\tbalance\tlost with a rank\tlost with a host\tmoves\tfrom storage\t")
-	for i, l := range layers {
+	for _, l := range layers {
 		withHost, stored := "-", 0
 		if o.hosts > 1 {
 			withHost = fmt.Sprint(slices.Max(l.LostWithHost))
@@ -210,7 +241,7 @@ func (o *eplbFlags) print(out io.Writer, experts int, layers []placedLayer) erro
 				stored++
 			}
 		}
-		fmt.Fprintf(t, "%d\t%.3f\t%.3f\t%d\t%s\t%d\t%d\t\n", i, l.BalanceBefore, l.Balance, slices.Max(l.LostWithRank), withHost, len(l.Moves), stored)
+		fmt.Fprintf(t, "%d\t%.3f\t%.3f\t%d\t%s\t%d\t%d\t\n", *l.Layer, l.BalanceBefore, l.Balance, slices.Max(l.LostWithRank), withHost, len(l.Moves), stored)
 	}
 	return t.Flush()
 }

@@ -30,7 +30,7 @@ type table struct {
 
 var keyColumns = []string{"layer", "layer_id", "layer_idx", "expert", "expert_id", "expert_idx"}
 
-func fromCSV(text []byte) ([][]float64, error) {
+func fromCSV(text []byte) ([]Layer, error) {
 	t, err := readTable(text)
 	if err != nil {
 		return nil, err
@@ -45,13 +45,22 @@ func fromCSV(text []byte) ([][]float64, error) {
 	return t.matrix(layer)
 }
 
+// spaced matches a row of numbers with spaces between them, as numpy.savetxt writes it.
+var spaced = regexp.MustCompile(`^(?i) *(?:[-+]?(?:[\d.][\d.e+-]*|nan|inf)(?: +|$)){2,}$`)
+
 func readTable(text []byte) (*table, error) {
 	text = bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))
 	t := &table{comma: ','}
 	data := bytes.TrimSpace(text)
 	last := data[bytes.LastIndexByte(data, '\n')+1:]
+	for len(last) > 0 && last[0] == '#' { // a comment does not show the separator
+		data = bytes.TrimSpace(data[:len(data)-len(last)])
+		last = data[bytes.LastIndexByte(data, '\n')+1:]
+	}
 	if i := slices.IndexFunc([]byte(";\t|"), func(c byte) bool { return bytes.IndexByte(last, c) >= 0 }); i >= 0 {
 		t.comma = rune(";\t|"[i])
+	} else if spaced.Match(last) {
+		t.comma = ' '
 	}
 	r := csv.NewReader(bytes.NewReader(text))
 	r.Comma, r.Comment, r.FieldsPerRecord, r.LazyQuotes, r.TrimLeadingSpace = t.comma, '#', -1, true, t.comma != '\t'
@@ -123,10 +132,11 @@ func (t *table) number(r row, column int) (float64, error) {
 }
 
 // matrix reads a row for each layer, or a single column as one layer. layerColumn, unless it is -1, names the layer.
-func (t *table) matrix(layerColumn int) (layers [][]float64, err error) {
+func (t *table) matrix(layerColumn int) ([]Layer, error) {
 	if len(t.rows) == 0 {
 		return nil, nil
 	}
+	var layers [][]float64
 	columns := t.expertColumns(layerColumn)
 	for _, r := range t.rows {
 		if len(r.cells) != len(t.rows[0].cells) {
@@ -143,9 +153,30 @@ func (t *table) matrix(layerColumn int) (layers [][]float64, err error) {
 		layers = append(layers, layer)
 	}
 	if len(columns) == 1 {
-		return [][]float64{slices.Concat(layers...)}, nil
+		return []Layer{{0, slices.Concat(layers...)}}, nil
 	}
-	return layers, nil
+	return t.identify(numbered(layers), layerColumn)
+}
+
+var digits = regexp.MustCompile(`\d+`)
+
+// identify gives the layers of a matrix the first number in their names, such as 3 or "layers.3.mlp", if all have one.
+func (t *table) identify(layers []Layer, layerColumn int) ([]Layer, error) {
+	if layerColumn < 0 || layerColumn >= len(t.rows[0].cells) {
+		return layers, nil
+	}
+	named, lines := slices.Clone(layers), map[int]int{}
+	for i, r := range t.rows {
+		id, err := strconv.Atoi(digits.FindString(r.cells[layerColumn]))
+		if err != nil {
+			return layers, nil
+		}
+		if line, ok := lines[id]; ok {
+			return nil, fmt.Errorf("lines %d and %d are both for layer %d; want one row for each layer", line, r.line, id)
+		}
+		named[i].ID, lines[id] = id, r.line
+	}
+	return named, nil
 }
 
 var lastNumber = regexp.MustCompile(`\d+$`)
@@ -170,7 +201,7 @@ func (t *table) expertColumns(layerColumn int) (columns []int) {
 }
 
 // list reads a row for each expert. Rows for the same expert are added up, and an expert without a row has no load.
-func (t *table) list(layerColumn, expertColumn int) ([][]float64, error) {
+func (t *table) list(layerColumn, expertColumn int) ([]Layer, error) {
 	loadColumn := t.column("load", "loads", "tokens", "count", "weight")
 	if loadColumn < 0 {
 		return nil, fmt.Errorf("the header has the column %s, but none named load, tokens, count or weight", t.header[expertColumn])
@@ -199,13 +230,13 @@ func (t *table) list(layerColumn, expertColumn int) ([][]float64, error) {
 			return nil, fmt.Errorf("line %d: more than %d experts in all layers together", r.line, maxCells)
 		}
 	}
-	var layers [][]float64
+	var layers []Layer
 	for _, index := range slices.Sorted(maps.Keys(byLayer)) {
 		layer := make([]float64, experts)
 		for e, x := range byLayer[index] {
 			layer[e] = x
 		}
-		layers = append(layers, layer)
+		layers = append(layers, Layer{index, layer})
 	}
 	return layers, nil
 }

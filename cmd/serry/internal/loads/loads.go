@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
+	"slices"
 
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
@@ -24,25 +26,41 @@ func ReadText(r io.Reader) ([]byte, error) {
 	return b, err
 }
 
-// Read returns the load of each expert in each layer. All layers have the same number of experts.
-func Read(r io.Reader) (layers [][]float64, err error) {
+// Layer is the load of each expert in one layer.
+type Layer struct {
+	ID    int // the number that the file gives it, or else its position
+	Loads []float64
+}
+
+// numbered gives layers their positions as IDs.
+func numbered(loads [][]float64) (layers []Layer) {
+	for i, l := range loads {
+		layers = append(layers, Layer{i, l})
+	}
+	return layers
+}
+
+// Read returns the layers of a file. All have the same number of experts.
+func Read(r io.Reader) (layers []Layer, err error) {
 	text, err := ReadText(r)
 	switch start := bytes.TrimSpace(text); {
 	case err != nil:
 	case len(start) > 0 && (start[0] == '[' || start[0] == '{'):
-		layers, err = fromJSON(text)
+		var loads [][]float64
+		loads, err = fromJSON(text)
+		layers = numbered(loads)
 	default:
 		layers, err = fromCSV(text)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if len(layers) == 0 || len(layers[0]) == 0 {
+	if len(layers) == 0 || len(layers[0].Loads) == 0 {
 		return nil, errors.New("there are no loads in it")
 	}
 	for i, l := range layers {
-		if len(l) != len(layers[0]) {
-			return nil, fmt.Errorf("layer %d has %d experts, but layer 0 has %d", i, len(l), len(layers[0]))
+		if len(l.Loads) != len(layers[0].Loads) {
+			return nil, fmt.Errorf("layer %d has %d experts, but layer 0 has %d", i, len(l.Loads), len(layers[0].Loads))
 		}
 	}
 	return layers, nil
@@ -52,6 +70,7 @@ var errShape = errors.New(`want an array of numbers [expert], [layer][expert] or
 
 func fromJSON(text []byte) ([][]float64, error) {
 	var v any
+	text = quoteNonFinite(text)
 	if err := json.Unmarshal(text, &v); err != nil {
 		if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
 			return nil, fmt.Errorf("line %d: %w", 1+bytes.Count(text[:syntax.Offset], []byte("\n")), err)
@@ -65,6 +84,9 @@ func fromJSON(text []byte) ([][]float64, error) {
 			}
 		}
 	}
+	if err := findNonNumber(v, nil); err != nil {
+		return nil, err
+	}
 	if layer, ok := numbers(v); ok {
 		return [][]float64{layer}, nil
 	}
@@ -76,6 +98,54 @@ func fromJSON(text []byte) ([][]float64, error) {
 		return nil, errShape
 	}
 	return sumOfSteps(steps)
+}
+
+var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)
+
+// quoteNonFinite turns NaN and Infinity, which Python writes although JSON has neither, into strings.
+func quoteNonFinite(text []byte) []byte {
+	if !bytes.Contains(text, []byte("NaN")) && !bytes.Contains(text, []byte("Infinity")) {
+		return text
+	}
+	return stringOrNonFinite.ReplaceAllFunc(text, func(m []byte) []byte {
+		if m[0] == '"' {
+			return m
+		}
+		return fmt.Appendf(nil, "%q", m)
+	})
+}
+
+// findNonNumber returns an error for the first value that stands in the place of a load and is none. path leads to v.
+func findNonNumber(v any, path []int) error {
+	list, _ := v.([]any)
+	holdsLists := slices.ContainsFunc(list, func(v any) bool { _, ok := v.([]any); return ok })
+	for i, item := range list {
+		switch item.(type) {
+		case float64, map[string]any:
+		case []any:
+			if len(path) == 2 {
+				return errShape
+			} else if err := findNonNumber(item, append(path, i)); err != nil {
+				return err
+			}
+		default:
+			if holdsLists {
+				return errShape
+			}
+			where := "layer 0"
+			if len(path) == 1 {
+				where = fmt.Sprintf("layer %d", path[0])
+			} else if len(path) == 2 {
+				where = fmt.Sprintf("step %d, layer %d", path[0], path[1])
+			}
+			text, _ := json.Marshal(item)
+			if item == "NaN" || item == "Infinity" || item == "-Infinity" {
+				text = bytes.Trim(text, `"`)
+			}
+			return fmt.Errorf("%s: the load of expert %d is %.40s; want a number, 0 or more", where, i, text)
+		}
+	}
+	return nil
 }
 
 func listOf[T any](v any, item func(any) (T, bool)) ([]T, bool) {

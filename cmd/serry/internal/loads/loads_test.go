@@ -11,6 +11,9 @@ var forms = []string{
 	`[[10, 2.5, 0, 7], [1, 2, 3, 4]]`,
 	"\ufeff{\"logical_count\": [[[4, 2.5, 0, 7], [1, 1, 1, 1]],\r\n[[6, 0, 0, 0], [0, 1, 2, 3]]]}",
 	"10,2.5,0,7\n1,2,3,4\n",
+	"# numpy\n1.000e+01 2.500e+00 0.000e+00 7.000e+00\n1.000e+00 2.000e+00 3.000e+00 4.000e+00\n# a footer; with a semicolon\n",
+	"layer e0 e1 e2 e3\n 0  10 2.5 0 7 \n 1   1   2 3 4 \n",
+	`{"note": "NaN \" NaN", "loads": [[10, 2.5, 0, 7], [1, 2, 3, 4]], "mean": NaN}`,
 	"\ufeffExpert loads\r\n\r\nLayer;e0;e1;e2;e3;\r\nmlp 1;10;2,5;0;7;\r\nmlp 2;1;2;3;4;\r\n;;;;;\r\n",
 	"e10,e9,layer,e1,e0\ntokens,tokens,,tokens,tokens\n7,0,0,2.5,10\n4,3,1,2,1",
 	",0,1,2,3\n0,10,2.5,0,7\n1,1,2,3,4",
@@ -23,12 +26,23 @@ func TestForms(t *testing.T) {
 	for _, text := range forms {
 		layers, err := Read(strings.NewReader(text))
 		require.NoError(t, err, text)
-		require.Equal(t, [][]float64{{10, 2.5, 0, 7}, {1, 2, 3, 4}}, layers, text)
+		require.Equal(t, [][]float64{{10, 2.5, 0, 7}, {1, 2, 3, 4}}, [][]float64{layers[0].Loads, layers[1].Loads}, text)
+		require.Len(t, layers, 2, text)
 	}
-	for _, text := range []string{"[3, 4]", "load\n3\n4\n", "3,4", "expert,load\n1,4\n0,3"} {
+	for _, text := range []string{"[3, 4]", "load\n3\n4\n", "3,4", "3 4", "expert,load\n1,4\n0,3"} {
 		layers, err := Read(strings.NewReader(text))
 		require.NoError(t, err, text)
-		require.Equal(t, [][]float64{{3, 4}}, layers, text)
+		require.Equal(t, []Layer{{0, []float64{3, 4}}}, layers, text)
+	}
+}
+
+func TestLayersKeepTheirNumbers(t *testing.T) {
+	for _, text := range []string{
+		"layer,expert,load\n7,0,3\n7,1,4\n3,0,1\n3,1,2", "layer,e0,e1\n3,1,2\n7,3,4", ",0,1\nlayers.3.mlp,1,2\nlayers.7.mlp,3,4",
+	} {
+		layers, err := Read(strings.NewReader(text))
+		require.NoError(t, err, text)
+		require.Equal(t, []Layer{{3, []float64{1, 2}}, {7, []float64{3, 4}}}, layers, text)
 	}
 }
 
@@ -37,7 +51,12 @@ func TestErrors(t *testing.T) {
 		"":                           "no loads",
 		"[]":                         "no loads",
 		"[1,\n2,,]":                  "line 2: invalid character",
-		"[1, null]":                  "want an array of numbers",
+		"[1, null]":                  "layer 0: the load of expert 1 is null",
+		"[[1, 2], [NaN, 3]]":         "layer 1: the load of expert 0 is NaN",
+		"[[[1, -Infinity]]]":         "step 0, layer 0: the load of expert 1 is -Infinity",
+		"[[1], null]":                "want an array of numbers",
+		"1 2\n3 nan":                 `line 2, column 2: "nan" is not a load`,
+		"layer,a,b\n3,1,2\n3,4,5":    "lines 2 and 3 are both for layer 3",
 		`{"x": [1]}`:                 `under the key "loads"`,
 		"[[1, 2], [3]]":              "layer 1 has 1 experts",
 		"[[[1]], [[1, 2]]]":          "step 1 has another shape",
@@ -65,7 +84,7 @@ func FuzzRead(f *testing.F) {
 		layers, err := Read(strings.NewReader(text))
 		require.Equal(t, err == nil, len(layers) > 0)
 		for _, l := range layers {
-			require.Len(t, l, len(layers[0]))
+			require.Len(t, l.Loads, len(layers[0].Loads))
 		}
 	})
 }
