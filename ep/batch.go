@@ -35,13 +35,14 @@ type Batch struct {
 
 // Routing is where the tokens of an earlier step went. If all ranks dispatch with their Routing of one step, every rank
 // receives its rows in the same order as in that step, as a backward pass needs. If the active ranks or the placement have
-// changed since, that is not possible: the step fails on all ranks with ReasonStaleRouting. A Routing never changes, and
-// outlives its handle.
+// changed since, that is not possible: the step fails on all ranks with ReasonStaleRouting. If the ranks give Routings of
+// different steps, or one with tokens gives none, it fails with *ErrMismatch. A Routing never changes, and outlives its handle.
 type Routing struct {
 	experts   []int32
 	weights   []float32
 	active    route.Ranks
 	placement uint64
+	origin    uint32
 }
 
 // Routing returns the routing of this step, for Batch.Routing. It is nil before Recv, and if the step has failed.
@@ -50,7 +51,7 @@ func (h Handle) Routing() *Routing {
 	if s == nil || s.state < stateReceived || s.bad() || s.err != nil {
 		return nil
 	}
-	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest}
+	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin}
 	if s.out.weighted {
 		r.weights = append([]float32{}, s.out.weights...)
 	}

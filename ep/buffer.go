@@ -62,6 +62,7 @@ type channel struct {
 	live    []*slot // from StartDispatch to Release, oldest first
 	pending error   // a loss that nobody was told of yet
 	told    uint64  // the version of the last one that somebody was
+	started uint32  // steps
 	closed  bool
 }
 

@@ -117,7 +117,8 @@ func (s *slot) takeCombine(parts [][]byte) {
 		case h.half != halfCombine || h.version != s.version:
 			err = fmt.Errorf("half %d of version %d, want %d of %d", h.half, h.version, halfCombine, s.version)
 		case h.poisoned():
-			s.verdict = h.poisonOf(int(h.rows), part)
+			p := h.poisonOf(int(h.rows), part)
+			p.everywhere, s.verdict = p.Reason == ReasonFailed && s.failedAlike(parts, p.text), p
 			return
 		case s.own == nil:
 			err = s.sums.read(r, &h, part)
@@ -135,6 +136,17 @@ func (s *slot) takeCombine(parts [][]byte) {
 	if err := s.sums.sum(); err != nil {
 		s.mistrust(err, ReasonCorrupt, 0, 0)
 	}
+}
+
+// failedAlike reports whether all ranks have called Fail with this text.
+func (s *slot) failedAlike(parts [][]byte, text string) bool {
+	for r := s.survivors.Next(0); r >= 0; r = s.survivors.Next(r + 1) {
+		var h header
+		if h.parse(parts[r], &s.raw) != nil || !h.poisoned() || h.reason != ReasonFailed || h.poisonOf(r, parts[r]).text != text {
+			return false
+		}
+	}
+	return text != ""
 }
 
 // loss is the error of a step whose policy does not let it finish without the ranks that were lost in it, or nil. It

@@ -319,7 +319,7 @@ func TestTooManyTokensFailsTheStepOnAll(t *testing.T) {
 		if !errors.As(err, &p) || p.Rank != 1 || p.Reason != ReasonTooManyTokens || p.A != 5 || p.B != 4 {
 			t.Errorf("rank %d: %v", buf.rank, err)
 		}
-		if !strings.Contains(err.Error(), "rank 1 gave the step up: too many tokens (5, at most 4)") {
+		if !strings.Contains(err.Error(), "rank 1 failed the step: too many tokens (5, at most 4)") {
 			t.Error(err)
 		}
 		good := randomBatch(2, uint64(buf.rank), 1, &cfg, 4)

@@ -84,6 +84,8 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		return Handle{}, ErrNoBuffer
 	}
 	s.bind(b)
+	b.started++
+	s.origin = b.started
 	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
 		s.reset()
@@ -213,6 +215,9 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 		return
 	}
 	h.entries, h.rows = uint32(s.out.plan.Count(r)), uint32(s.out.plan.TokenCount(r))
+	if h.detail = s.origin; s.out.reused != nil {
+		h.flags, h.detail = h.flags|flagReuses, s.out.reused.origin
+	}
 	s.out.putEntries(dst[headerBytes:], r)
 	rest := dst[headerBytes+int(h.entries)*entryBytes:]
 	if s.inPlace.Has(r) {
@@ -265,6 +270,7 @@ func (s *slot) layOut(parts [][]byte) {
 func (s *slot) readDispatch(parts [][]byte) {
 	b := s.b
 	var want header
+	var routings routingCheck
 	first := true
 	for r, part := range parts {
 		if !s.active.Has(r) {
@@ -278,9 +284,12 @@ func (s *slot) readDispatch(parts [][]byte) {
 		if first {
 			want, first = h, false
 			want.version, want.half = s.version, halfDispatch
+			s.origin = h.detail
 		}
 		// A rank with invalid input may not know the shape of the step, so its configuration does not count.
-		if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
+		if v := routings.add(r, &h); v != nil {
+			s.verdict = v
+		} else if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
 			s.verdict = v
 		} else if h.poisoned() {
 			s.verdict = h.poisonOf(r, part)
@@ -299,6 +308,29 @@ func (s *slot) readDispatch(parts [][]byte) {
 	if n := s.in.count; n > b.maxRows {
 		s.mistrust(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
 	}
+}
+
+// routingCheck finds ranks whose Routings are not of one step: they would receive other rows than they expect.
+type routingCheck struct {
+	seen bool
+	want uint64
+}
+
+// add compares the header of rank r with those before it. A rank without tokens needs no Routing.
+func (c *routingCheck) add(r int, h *header) error {
+	if h.poisoned() || h.half != halfDispatch || !h.reuses() && h.tokens == 0 {
+		return nil
+	}
+	var origin uint64 // 0: no Routing
+	if h.reuses() {
+		origin = uint64(h.detail) + 1
+	}
+	if !c.seen {
+		c.seen, c.want = true, origin
+	} else if origin != c.want {
+		return &ErrMismatch{Rank: r, Field: "Routing", Theirs: origin, Want: c.want}
+	}
+	return nil
 }
 
 // readSource reads the index of one rank's part and finds its rows.

@@ -103,14 +103,23 @@ func (e *ErrCorrupt) Error() string {
 // ErrMismatch: two ranks do not run the same configuration. All ranks return the same one.
 type ErrMismatch struct {
 	Rank         int    // the lowest rank that differs from the lowest active one
-	Field        string // of Config, or "Placement", "half", "version"
+	Field        string // of Config, or "Placement", "Routing", "half", "version"
 	Theirs, Want uint64 // its value, and that of the lowest active rank (digests, for a placement)
 }
 
 func (e *ErrMismatch) Error() string {
 	field, theirs, want := e.Field, e.Theirs, e.Want
-	if field == "Config" {
+	switch {
+	case field == "Config":
 		field, theirs, want = digestDifference(theirs, want)
+	case field == "Placement":
+		return fmt.Sprintf("ep: group rank %d has a different Placement than the lowest rank", e.Rank)
+	case field == "Routing" && theirs == 0:
+		return fmt.Sprintf("ep: group rank %d starts a new dispatch, but a lower rank reuses the routing of an earlier one", e.Rank)
+	case field == "Routing" && want == 0:
+		return fmt.Sprintf("ep: group rank %d reuses the routing of an earlier dispatch, but a lower rank starts a new one", e.Rank)
+	case field == "Routing":
+		return fmt.Sprintf("ep: group rank %d has a stale routing: a lower rank reuses that of a different dispatch", e.Rank)
 	}
 	return fmt.Sprintf("ep: group rank %d has %s %v, the lowest rank has %v", e.Rank, field, fieldValue(field, theirs), fieldValue(field, want))
 }
@@ -196,11 +205,12 @@ type ErrPoisoned struct {
 	A, B   uint32 // details of the reason: what was found and what is allowed
 	Err    error  // this rank's own complaint, if it has one: errors.As finds *ErrTooManyTokens and the like
 
-	text string // of the error that the rank's caller has given, with a Buffer from New
+	text       string // of the error that the rank's caller has given, with a Buffer from New
+	everywhere bool   // all ranks have called Fail with that text
 }
 
 func (e *ErrPoisoned) Error() string {
-	s := fmt.Sprintf("ep: group rank %d gave the step up: %v", e.Rank, e.Reason)
+	s := fmt.Sprintf("ep: group rank %d failed the step: %v", e.Rank, e.Reason)
 	switch e.Reason {
 	case ReasonTooManyTokens, ReasonOverflow:
 		s += fmt.Sprintf(" (%d, at most %d)", e.A, e.B)
@@ -213,11 +223,18 @@ func (e *ErrPoisoned) Error() string {
 	case ReasonUncovered:
 		s += fmt.Sprintf(" (%d)", e.A)
 	}
-	if e.text != "" && (e.Err == nil || !strings.HasPrefix(e.Err.Error(), e.text)) {
+	switch {
+	case e.text != "" && e.Err != nil && strings.HasPrefix(e.Err.Error(), e.text):
+		s += ": " + e.Err.Error()
+	case e.text != "" && e.Err != nil:
+		s += ": " + e.text + "; on this rank: " + e.Err.Error()
+	case e.text != "":
 		s += ": " + e.text
+	case e.Err != nil:
+		s += "; on this rank: " + e.Err.Error()
 	}
-	if e.Err != nil {
-		s += "; here: " + e.Err.Error()
+	if e.everywhere { // serry.ep looks for these words
+		s += " (on all ranks)"
 	}
 	return s
 }

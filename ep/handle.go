@@ -40,6 +40,7 @@ type slot struct {
 	err    error // the group's, ends the handle
 	result Result
 
+	origin    uint32 // names the dispatch that made the routing; equal on all ranks once the rows are here
 	version   uint64
 	active    route.Ranks // in dispatch
 	survivors route.Ranks // of those, in combine

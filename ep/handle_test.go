@@ -546,7 +546,7 @@ func TestErrorTexts(t *testing.T) {
 		err  error
 		want string
 	}{
-		{&ErrPoisoned{Rank: 3, Reason: ReasonOverflow, A: 9, B: 8}, "ep: group rank 3 gave the step up: overflow (9, at most 8)"},
+		{&ErrPoisoned{Rank: 3, Reason: ReasonOverflow, A: 9, B: 8}, "ep: group rank 3 failed the step: overflow (9, at most 8)"},
 		{&ErrMismatch{Rank: 1, Field: "TopK", Theirs: 2, Want: 4}, "ep: group rank 1 has TopK 2, the lowest rank has 4"},
 		{&ErrRerun{Epoch: 5, Lost: []int{2}}, "ep: group ranks [2] lost, repeat the step in epoch 5"},
 		{&RankLost{Lost: []int{2}, Epoch: 5}, "ep: group ranks [2] lost, epoch 5 continues without them"},

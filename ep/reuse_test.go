@@ -82,3 +82,37 @@ func TestADroppedReaderIsFenced(t *testing.T) {
 		return err
 	})
 }
+
+// Routings of different steps would deliver other rows than each rank expects.
+func TestRoutingsMustBeOfOneStep(t *testing.T) {
+	cfg := small(t, 2, 1, Fail)
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		a := randomBatch(1, uint64(w.Rank()), 0, &cfg, 8)
+		step := func(r *Routing) (*Routing, error) {
+			in := batchOf(buf, a)
+			in.Routing = r
+			h, err := buf.DispatchBatch(ctx, in)
+			if err != nil {
+				return nil, err
+			}
+			r = h.Routing()
+			_, err = finish(ctx, buf, h, a, nil)
+			return r, err
+		}
+		first, err1 := step(nil)
+		second, err2 := step(nil)
+		again, err3 := step(first)
+		_, err4 := step([]*Routing{first, again}[w.Rank()]) // a step with a Routing passes it on
+		if err := errors.Join(err1, err2, err3, err4); err != nil {
+			return err
+		}
+		for _, routings := range [][]*Routing{{first, second}, {first, nil}, {nil, first}} {
+			_, err := step(routings[w.Rank()])
+			if m, ok := errors.AsType[*ErrMismatch](err); !ok || m.Rank != 1 || m.Field != "Routing" {
+				return fmt.Errorf("routings %v: %v", routings, err)
+			}
+		}
+		_, err := step(second)
+		return err
+	})
+}

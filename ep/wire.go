@@ -27,7 +27,8 @@ import (
 //
 // flags: 1 = poison; then A and B are details of the reason, blame is the rank that gave the step up first as far as the
 // sender knows (itself, mostly), and only a text may follow, padded with zeros. 2 = the rows are in a block of the sender.
-// 4 = the sender can read rows there.
+// 4 = the sender can read rows there. 8 = the sender dispatches with a Routing. Without poison, the detail of a dispatch is
+// the origin of that Routing, or else the number of steps that the sender has started.
 //
 // Dispatch: entries of 8 bytes, ascending by (token, k):
 //
@@ -57,6 +58,7 @@ const (
 	flagPoison  = 1
 	flagShared  = 2
 	flagReads   = 4
+	flagReuses  = 8
 )
 
 type half uint8
@@ -86,6 +88,7 @@ type header struct {
 
 func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
 func (h *header) shared() bool   { return h.flags&flagShared != 0 }
+func (h *header) reuses() bool   { return h.flags&flagReuses != 0 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
