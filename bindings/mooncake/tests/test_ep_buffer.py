@@ -130,6 +130,29 @@ def test_timeout_masks_a_late_rank(meeting):
         ranks.results()
 
 
+def masks_differ(rank, size):
+    _, group = begin(rank, size, timeout=600)
+    buffer, mask, b = sglang_buffer(group), torch.ones(3, dtype=torch.int32), ref.batch(rank)
+    for wrong in 0, 1:  # with two batches in flight, a mask of the wrong length fails its own hook on all ranks
+        masks = [mask[:2] if (rank, i) == (1, wrong) else mask for i in (0, 1)]
+        steps = [buffer.dispatch(b.x, b.ids, m, N, 3 * L, -1, use_fp8=False, return_recv_hook=True) for m in masks]
+        with pytest.raises(serry.ep.StepFailed, match="rank 1 .*active_ranks"):
+            for received, _, handle, _, hook in steps:
+                hook()
+                buffer.combine(received, b.ids, b.weights, mask, -1, handle, return_recv_hook=True)
+        sglang_step(buffer, mask, 0, [0, 1, 2])
+    dist.barrier()
+    with pytest.raises(dist.DistBackendError, match=rf"ranks \[., .*active_ranks differ; on rank {rank} it selects"):
+        buffer.dispatch(b.x, b.ids, torch.tensor([1, 1, rank != 1], dtype=torch.int32), N, 3 * L, 5_000_000)
+    sglang_step(sglang_buffer(group), mask, 1, [0, 1, 2])
+    dist.destroy_process_group()
+
+
+def test_masks_differ(meeting):
+    with meeting.start(masks_differ, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
+        ranks.results()
+
+
 def vllm_step(buffer, step, sources, between=lambda: None, absent=()):
     rank, b = buffer.rank, ref.batch(buffer.rank, step, experts=4 * L)
     received, counts, handle, _, hook = buffer.dispatch(b.x, b.ids, N, 4 * L, use_fp8=False, async_finish=False, return_recv_hook=True)

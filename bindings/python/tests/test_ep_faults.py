@@ -1,6 +1,7 @@
 """serry.ep when ranks die, come and go, and when one has bad input."""
 
 import contextlib
+import itertools
 import os
 import signal
 import threading
@@ -252,7 +253,7 @@ def bad_input(rank):
         return pytest.raises(serry.ep.StepFailed, match=f"rank 1 .*{text}")
 
     for wrong, text in [
-        ({"on_failure": "drop"}, "on_failure"),
+        ({"on_failure": "drop"}, 'on_failure="drop" or "renormalise", but the lowest rank has "fail"'),
         ({"on_failure": "ignore"}, "on_failure must be"),
         ({"device": "cuda"}, "device must be cpu"),
         ({"replicas": 2}, "placement"),
@@ -282,3 +283,71 @@ def bad_input(rank):
 
 def test_bad_input():
     ranks.run(bad_input, 3)
+
+
+def two_batches(buffer, b, wrong, order=(0, 1), hooks=True):
+    """Overlaps two steps. wrong has other arguments for some calls, by (call, step)."""
+
+    def make(call, i, **arguments):
+        return getattr(buffer, f"low_latency_{call}")(**arguments | wrong.get((call, i), {}), return_recv_hook=hooks)
+
+    steps = [make("dispatch", i, x=b.x, topk_idx=b.ids, num_max_dispatch_tokens_per_rank=N, use_fp8=False) for i in (0, 1)]
+    results = []
+    for i in order:
+        received, _, handle, _, hook = steps[i]
+        if hooks:
+            hook()
+        results.append(make("combine", i, x=received, topk_idx=b.ids, topk_weights=b.weights, handle=handle))
+    for *_, hook in results if hooks else ():
+        hook()
+
+
+def out_of_step(rank):
+    buffer, b = serry.ep.Buffer(num_experts=E), ref.batch(rank, tokens=9)
+    experts = ref.experts_of(buffer.local_experts())
+
+    @contextlib.contextmanager
+    def fails(text):
+        with pytest.raises(serry.ep.StepFailed, match=text):
+            yield
+        dist.barrier()  # nobody is still waiting in the step
+        check(b, *buffer.run(b.x, b.ids, b.weights, experts))
+
+    for hooks, odd in itertools.product((True, False), (0, 1)):
+        for i, (call, wrong, text) in itertools.product(
+            (0, 1),
+            [
+                ("dispatch", {"x": b.x.double()}, "x must have the dtype"),
+                ("dispatch", {"topk_idx": b.ids + E}, "invalid expert"),
+                ("combine", {"x": None}, "x must be a tensor"),
+                ("combine", {"handle": (1, 2)}, "handle must come from a dispatch, but is a tuple$"),
+            ],
+        ):
+            with fails(f"rank {odd} .*{text}"):
+                two_batches(buffer, b, {(call, i): wrong} if rank == odd else {}, hooks=hooks)
+        with fails(f"rank {odd} .*in the same order"):
+            two_batches(buffer, b, {}, (1, 0) if rank == odd else (0, 1), hooks)
+        two_batches(buffer, b, {}, (1, 0), hooks)  # any order works if all ranks have it
+
+    handles = []
+    for ids in [[0], [E - 1]], [[E - 1], [0]]:  # each rank gets equally many rows from both
+        rows, *_, handle, _ = buffer.dispatch(b.x[:2], topk_idx=torch.tensor(ids))
+        buffer.combine(rows, handle)
+        handles.append(handle)
+    with fails("rank 1 has a stale routing.*check handle"):
+        buffer.dispatch(b.x[:2], handle=handles[rank == 1])
+    with fails("rank 1 starts a new dispatch.*check handle"):
+        buffer.dispatch(b.x[:2], **{"topk_idx": torch.tensor(ids)} if rank == 1 else {"handle": handles[0]})
+
+    scale = torch.ones(1, dtype=b.x.dtype, requires_grad=True)
+    with fails("rank 1 .*requires_grad"):  # the others' backward pass meets the next step of rank 1
+        buffer.run(b.x.clone().requires_grad_(rank != 1), b.ids, b.weights, lambda rows, _: rows * scale)[0].sum().backward()
+        buffer.run(b.x, b.ids, b.weights, experts)
+    with fails("zero_copy has no gradient"):
+        received, _, handle, *_ = buffer.low_latency_dispatch(b.x.clone().requires_grad_(), b.ids, N, use_fp8=False)
+        buffer.low_latency_combine(buffer.get_next_low_latency_combine_buffer(handle), b.ids, b.weights, handle, zero_copy=True)
+    buffer.destroy()
+
+
+def test_out_of_step():
+    ranks.run(out_of_step, 3)

@@ -7,15 +7,16 @@ unmasked ranks has a group of its own. Experts keep Mooncake's numbering: rank r
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any
 
 import serry
 import torch
 import torch.distributed as dist
-from serry.ep import _checks, _world
+from serry.ep import _checks, _hooks, _world
 
 Hook = Callable[[], None]
 OnLoss = Callable[[list[int]], None]
@@ -63,12 +64,23 @@ class Session:
     def _absent(self, active: tuple[int, ...]) -> list[int]:
         return [rank for i, rank in enumerate(self.members) if i not in active]
 
-    def refuse(self, error: ValueError) -> NoReturn:
-        """Fails the dispatch that the other ranks are making."""
-        self.buffer._channel.refuse(str(error))
+    def refuse(self, error: ValueError, later: bool, fp8: bool) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook]:
+        """Fails the dispatch that the other ranks are making. It raises, or if later, returns a hook that does."""
+        if not later:
+            self.buffer._channel.refuse(str(error))
+        received, counts, step, event, hook = _hooks.refused_dispatch(self.buffer._channel, error, fp8)
+        handle = Handle()
+        handle.session, handle.step, handle.topk_idx, handle.table = self, step, step.topk_idx, None
+        return received, counts, handle, event, hook
 
-    def refuse_combine(self, error: ValueError) -> NoReturn:
-        self.buffer._channel.refuse_combine(str(error))
+    def refuse_combine(self, error: ValueError, later: bool) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook]:
+        """Fails the combine that the other ranks are making, likewise."""
+        try:
+            self.buffer._channel.refuse_combine(str(error))
+        except serry.ep.StepFailed as failure:
+            if not later:
+                raise
+            return _hooks.failed_combine(failure)
 
     def dispatch(
         self, x: Any, topk_idx: Any, sizes: Sizes, more: tuple[int, ...], after: OnLoss, return_recv_hook: bool, **options: Any
@@ -83,10 +95,14 @@ class Session:
             table = None if len(self.members) == sizes.ranks else _table(tuple(self.members), sizes.ranks, local)
             ids = _translate(table, topk_idx)
         except ValueError as error:
-            self.refuse(error)
-        received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
-            x, ids, limit, local * len(self.members), return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
-        )
+            return self.refuse(error, return_recv_hook, options["use_fp8"])
+        try:
+            received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
+                x, ids, limit, local * len(self.members), return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
+            )
+        except dist.DistBackendError as error:
+            raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
+            raise
         src_info = torch.empty((local, sizes.ranks * limit), dtype=torch.int32, device="cpu")
         layout_range = torch.zeros((local, sizes.ranks), dtype=torch.int64, device="cpu")
         handle = Handle((src_info, layout_range, *more))
@@ -94,7 +110,11 @@ class Session:
 
         def hook() -> None:
             assert arrive is not None
-            arrive()
+            try:
+                arrive()
+            except dist.DistBackendError as error:
+                raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
+                raise
             src_info.copy_(step.source_token.view_as(src_info))
             sources = step.source_rank.view_as(src_info)[:, : int(counts.max())].long() + 1  # 0 is padding
             rows = torch.zeros((local, len(self.members) + 1), dtype=torch.int64).scatter_add_(1, sources, torch.ones_like(sources))[:, 1:]
@@ -109,7 +129,7 @@ class Session:
         try:
             ids = handle.step.topk_idx if topk_idx is handle.topk_idx else _translate(handle.table, topk_idx)
         except ValueError as error:
-            self.refuse_combine(error)
+            return self.refuse_combine(error, return_recv_hook)
         out, event, arrive = self.buffer.low_latency_combine(x, ids, topk_weights, handle.step, return_recv_hook=True, **options)
 
         def hook() -> None:
@@ -118,6 +138,16 @@ class Session:
             after(self._absent(handle.step.active_ranks))
 
         return out, event, _now_or_later(hook, return_recv_hook)
+
+
+def raise_if_masks_differ(error: Exception, rank: int, members: list[int]) -> None:
+    """Explains a deadlock: ranks with different masks wait for each other in the groups of different sessions."""
+    if cycle := re.search(r"deadlock: (.*)", str(error)):
+        waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", cycle[1])})
+        raise dist.DistBackendError(
+            f"mooncake.ep: ranks {waiting} wait for each other, most likely because their active_ranks differ; on rank {rank} it selects"
+            f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({cycle[0]})"
+        ) from error
 
 
 def _now_or_later(hook: Hook, later: bool) -> Hook | None:

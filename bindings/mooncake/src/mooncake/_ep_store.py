@@ -183,7 +183,8 @@ class StoreBuffer:
         session, local = self._session(), self.num_experts_per_rank
         experts = self.group_size * local if num_experts is None else num_experts
         if experts not in range((session.members[-1] + 1) * local, self.group_size * local + 1, local):
-            session.refuse(ValueError(f"num_experts is {experts}, but ranks {session.members} are active with {local} experts each"))
+            error = ValueError(f"num_experts is {experts}, but ranks {session.members} are active with {local} experts each")
+            return session.refuse(error, return_recv_hook, use_fp8)
         return session.dispatch(
             x,
             topk_idx,
@@ -215,7 +216,7 @@ class StoreBuffer:
         try:
             session = checked_handle(handle).session
         except ValueError as error:
-            self._session().refuse_combine(error)
+            return self._session().refuse_combine(error, return_recv_hook)
         options = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
         return session.combine(x, topk_idx, topk_weights, handle, lambda lost: self._record(session, lost), return_recv_hook, **options)
 

@@ -10,9 +10,10 @@ import time
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from serry.ep import EventOverlap, _checks, _world
 
-from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, size_hint
+from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, raise_if_masks_differ, size_hint
 from ._ep_store import StoreBuffer
 from ._group import Group, bits, ranks
 
@@ -76,12 +77,16 @@ class Buffer:
             self._current = everybody & (unmasked | ~self._alive())
         if self._current not in self._sessions:
             members = ranks(self._current)
-            if self._world is not None and self._current == everybody:
-                session = Session(self._world, members)
-            elif members == [self.rank]:
-                session = Session.alone(self.rank)
-            else:
-                session = Session(_world.subgroup(self._world, members, f"{self._name} of {self._current:x}"), members)
+            try:
+                if self._world is not None and self._current == everybody:
+                    session = Session(self._world, members)
+                elif members == [self.rank]:
+                    session = Session.alone(self.rank)
+                else:
+                    session = Session(_world.subgroup(self._world, members, f"{self._name} of {self._current:x}"), members)
+            except dist.DistBackendError as error:
+                raise_if_masks_differ(error, self.rank, members)
+                raise
             self._sessions[self._current] = session
         return self._sessions[self._current]
 
@@ -127,7 +132,7 @@ class Buffer:
         try:
             mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
-            self._session(self._current or -1).refuse(error)
+            return self._session(self._current or -1).refuse(error, return_recv_hook, use_fp8 is not False)
         session = self._session(bits(rank for rank, active in enumerate(mask.tolist()) if active))
         session.buffer.set_timeout(timeout)
         sizes = Sizes(self.group_size, num_experts, num_max_dispatch_tokens_per_rank)
@@ -151,7 +156,7 @@ class Buffer:
         try:
             session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
-            self._session(self._current or -1).refuse_combine(error)
+            return self._session(self._current or -1).refuse_combine(error, return_recv_hook)
         session.buffer.set_timeout(timeout)
         return session.combine(
             x, topk_idx, topk_weights, handle, self._recorder(active_ranks), return_recv_hook, zero_copy=zero_copy, out=out

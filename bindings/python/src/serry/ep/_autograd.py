@@ -5,11 +5,13 @@ The exchanges have run, or started, before these functions put their results int
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
+from ._errors import StepFailed
 from ._handle import Handle
 
 _Gradients = tuple[torch.Tensor | None, ...]
@@ -28,7 +30,13 @@ class _Attach(torch.autograd.Function):  # type: ignore[misc]
     def backward(ctx: Any, *gradients: torch.Tensor) -> _Gradients:
         if torch.is_grad_enabled():
             raise RuntimeError("serry.ep: dispatch and combine can be differentiated only once; do not pass create_graph=True")
-        return None, None, None, *ctx.gradients(*ctx.saved_tensors, *gradients)
+        try:
+            return None, None, None, *ctx.gradients(*ctx.saved_tensors, *gradients)
+        except StepFailed as error:
+            if not re.search("(the lowest|a lower) rank", text := str(error)):  # the ranks have not made different calls
+                raise
+            cause = "the ranks run different backward passes, probably because requires_grad of x or topk_weights differs between them"
+            raise StepFailed(f"{text.partition(' (check ')[0]}: {cause}", error.rank) from None
 
 
 def wanted(*tensors: torch.Tensor | None) -> bool:

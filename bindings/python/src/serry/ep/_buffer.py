@@ -11,11 +11,11 @@ import torch
 from torch.distributed import DistBackendError
 
 from ..errors import ranks_of
-from . import _abi, _autograd, _checks, _rows, _world
+from . import _abi, _autograd, _checks, _hooks, _rows, _world
 from ._abi import pointer
-from ._channel import Channel, Settings, Shape, State, Step
-from ._errors import Rerun
-from ._handle import Handle
+from ._channel import Channel, Settings, Shape, State
+from ._errors import Rerun, StepFailed, reason
+from ._handle import Handle, before_combine, owned
 from ._kernels import Config, EventOverlap, KernelSettings
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
@@ -148,7 +148,7 @@ class Buffer(KernelSettings):
         try:
             self._channel.layer(Shape(experts=self.num_experts or 1))
         except ValueError as error:
-            raise ValueError(f"placement is not valid: {_reason(error)}") from None
+            raise ValueError(f"placement is not valid: {reason(error)}") from None
 
     def _agree(self) -> None:
         self._channel.agree(Shape(experts=self.num_experts or 1, renormalise=self._renormalise))
@@ -174,7 +174,7 @@ class Buffer(KernelSettings):
         return experts
 
     def _refuse(self, error: ValueError) -> Any:
-        self._channel.refuse(_reason(error))
+        self._channel.refuse(reason(error))
 
     # One row for each token and rank, or for each token and expert.
 
@@ -202,7 +202,7 @@ class Buffer(KernelSettings):
                     self._channel.library.serry_ep_count, layer, len(ids), *map(pointer, (ids, per_rank, per_expert, in_rank))
                 )
             except ValueError as error:
-                raise ValueError(f"topk_idx is out of range: {_reason(error)}") from None
+                raise ValueError(f"topk_idx is out of range: {reason(error)}") from None
         except ValueError as error:
             self._refuse(error)
         return per_rank, None, per_expert, in_rank, EventOverlap()
@@ -306,7 +306,7 @@ class Buffer(KernelSettings):
         try:
             if topk_idx is not None or topk_weights is not None:
                 raise ValueError("topk_idx and topk_weights must be None if handle is given")
-            old = self._own(handle, padded=False)._step.shape
+            old = owned(self._channel, handle, padded=False)._step.shape
             if handle._routing is None:
                 raise ValueError("handle is stale: its dispatch has failed")
             rows, scales = _checks.tokens(x, handle._step.tokens)
@@ -321,31 +321,6 @@ class Buffer(KernelSettings):
         if scales is None and _autograd.wanted(rows):
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         return _rows.pair(_rows.pad(received, handle._worst_rows), _rows.pad(received_scales, handle._worst_rows))
-
-    def _own(self, handle: Any, padded: bool) -> Handle:
-        if not isinstance(handle, Handle) or handle._channel is not self._channel:
-            raise ValueError(f"handle must come from a dispatch of this buffer, but is a {type(handle).__name__} that does not")
-        if (handle._step.shape.layout == _abi.PADDED) != padded:
-            raise ValueError(f"handle must come from {'low_latency_dispatch' if padded else 'dispatch'}")
-        return handle
-
-    def _before_combine(self, handle: Any, padded: bool) -> Handle:
-        """Checks a handle, and waits for its rows if their hook was not called."""
-        try:
-            step = self._own(handle, padded)._step
-            if (step.combined or step.error is not None) and self._channel.uncombined():
-                raise ValueError("handle is stale: its step is over, and a later dispatch is waiting for its combine")
-        except ValueError as error:
-            self._channel.refuse_combine(_reason(error))
-        step.complete()
-        checked: Handle = handle
-        return checked
-
-    def _refuse_combine(self, step: Step, error: BaseException | str) -> Any:
-        if step.state != State.RECEIVED:
-            self._channel.refuse(_reason(error))
-        self._channel.retire(before=step)
-        step.fail(_reason(error))
 
     def combine(
         self,
@@ -368,7 +343,7 @@ class Buffer(KernelSettings):
         Returns:
             [tokens, hidden], the summed topk_weights or None, and an event.
         """
-        step = self._before_combine(handle, padded=False)._step
+        step = before_combine(self._channel, handle, padded=False)._step
         shape, count = step.shape, handle._rows[0]
         try:
             rows = _checks.tensor("x", x, (shape.dtype,), handle._worst_rows or count, shape.hidden)
@@ -377,7 +352,7 @@ class Buffer(KernelSettings):
             given = bias if isinstance(bias, tuple | list) else (bias,)
             biases = [_checks.tensor("bias", b, (shape.dtype,), step.tokens, shape.hidden) for b in given if b is not None]
         except ValueError as error:
-            self._refuse_combine(step, error)
+            step.refuse(error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
         out = self._channel.sums.empty(step.tokens, shape.hidden, shape.dtype)
         step.combine(rows, handle._ones())
@@ -415,7 +390,8 @@ class Buffer(KernelSettings):
             cumulative_local_expert_recv_stats: int32 [local experts], to which the counts are added.
             use_fp8: cast the rows to float8_e4m3fn, with one float32 scale for every 128 channels.
             round_scale: round the scales up to powers of two. use_ue8m0 then packs their exponents, four to an int32.
-            return_recv_hook: return without waiting for the other ranks. The outputs are valid once the hook has been called.
+            return_recv_hook: return without waiting for the other ranks. The outputs are valid once the hook has been called,
+                and it is the hook that raises for bad input.
             rows_per_expert: the size of each block, if not ranks * num_max_dispatch_tokens_per_rank.
 
         Returns:
@@ -446,7 +422,9 @@ class Buffer(KernelSettings):
             shape = Shape(_abi.PADDED, rows.dtype, experts, ids.shape[1], hidden, limit, block, fp8=fp8, renormalise=self._renormalise)
             self._channel.layer(shape)
         except ValueError as error:
-            self._refuse(error)
+            if not return_recv_hook:
+                self._refuse(error)
+            return _hooks.refused_dispatch(self._channel, error, use_fp8)
         handle = self._start(shape, rows, None, ids)
         step, handle._rows = handle._step, (local, block)
         step.reserve()
@@ -471,11 +449,11 @@ class Buffer(KernelSettings):
         if differentiable:
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         result = _rows.pair(received, scales if exponents is None else exponents.view(torch.int32))
-        return result, counts, handle, EventOverlap(), step.complete if return_recv_hook else None
+        return result, counts, handle, EventOverlap(), step.arrive if return_recv_hook else None
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
-        step = self._before_combine(handle, padded=True)._combining_step()
+        step = before_combine(self._channel, handle, padded=True)._combining_step()
         return step.results((*handle._rows, step.shape.hidden))
 
     def low_latency_combine(
@@ -503,7 +481,22 @@ class Buffer(KernelSettings):
         Returns:
             [tokens, hidden], an event, and the hook or None.
         """
-        step = self._before_combine(handle, padded=True)._step
+        try:
+            rows, weights = self._results(x, topk_idx, topk_weights, handle, zero_copy, out, combine_wait_recv_cost_stats)
+            out = self._combine_weighted(handle, rows, weights, out)
+        except StepFailed as error:
+            if not return_recv_hook:
+                raise
+            return _hooks.failed_combine(error)
+        if not return_recv_hook:
+            handle._step.complete()
+        return out, EventOverlap(), handle._step.complete if return_recv_hook else None
+
+    def _results(
+        self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, zero_copy: bool, out: Any, stats: Any
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Checks the arguments of low_latency_combine, and returns its rows and weights."""
+        step = before_combine(self._channel, handle, padded=True)._step
         shape = step.shape
         try:
             rows = _checks.tensor("x", x, (shape.dtype,), *handle._rows, shape.hidden)
@@ -515,16 +508,15 @@ class Buffer(KernelSettings):
                 weights = weights.where(ids != -1, 0)
             if out is not None:
                 _checks.target("out", out, (shape.dtype,), step.tokens, shape.hidden)
-            if combine_wait_recv_cost_stats is not None:
+            if stats is not None:
                 raise ValueError("combine_wait_recv_cost_stats is not supported")
-            if zero_copy and (step.state != State.RECEIVED or _autograd.wanted(rows, weights, handle._link)):
-                raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle, and has no gradient")
+            if zero_copy and _autograd.wanted(rows, weights, handle._link):
+                raise ValueError("zero_copy has no gradient, but an input of this step has requires_grad: pass zero_copy=False")
+            if zero_copy and step.state != State.RECEIVED:
+                raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
         except ValueError as error:
-            self._refuse_combine(step, error)
-        out = self._combine_weighted(handle, step.results(rows.shape) if zero_copy else rows, weights, out)
-        if not return_recv_hook:
-            handle._step.complete()
-        return out, EventOverlap(), handle._step.complete if return_recv_hook else None
+            step.refuse(error)
+        return step.results(rows.shape) if zero_copy else rows, weights
 
     def _combine_weighted(self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
         """Starts a combine. The result is valid when the handle's step is complete."""
@@ -589,11 +581,7 @@ class Buffer(KernelSettings):
         try:
             results = _checks.tensor("the result of experts", results, (rows.dtype,), *received.shape)
         except ValueError as error:
-            self._refuse_combine(step, error)
+            step.refuse(error)
         out = self._combine_weighted(handle, results, weights, None)
         handle._step.complete()
         return out, handle
-
-
-def _reason(error: BaseException | str) -> str:
-    return str(error).removeprefix("serry.ep: ")

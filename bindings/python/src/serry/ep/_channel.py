@@ -11,15 +11,18 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from torch.distributed import DistBackendError
 
 from ..errors import RankLost
 from . import _abi
 from ._abi import Owned, pointer
-from ._errors import StepFailed, exception
+from ._errors import StepFailed, exception, reason
 from ._sums import SumMemory
 
 #: How many steps the library has in flight.
 _DEPTH = 4
+
+_SKIPPED = b"it skipped this combine and went on to a later step: all ranks must combine their handles in the same order"
 
 
 class Shape(NamedTuple):
@@ -80,6 +83,7 @@ class Channel:
         self.settings = Settings()
         self.steps: list[Step] = []
         """Those that are not over, oldest first."""
+        self.started = 0
         self.sums = SumMemory()
         self._error = _abi.Error()
         self._layers: dict[Shape, int] = {}
@@ -136,11 +140,12 @@ class Channel:
         """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
         if not self._base:
             raise RuntimeError("serry.ep: the buffer was destroyed")
-        if len(self.steps) == _DEPTH:
+        while self.steps and self.started - self.steps[0].number >= _DEPTH:  # a failed step keeps its place until earlier ones are over
             self.steps[0].retire()
         layer = self._base if batch.invalid else self.layer(shape)
         step = Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
         self.steps.append(step)
+        self.started += 1
         return step
 
     def agree(self, shape: Shape) -> None:
@@ -155,30 +160,41 @@ class Channel:
             self.start(Shape(), _abi.Batch(invalid=_text(why))).receive()
         raise self.failure(why)
 
+    def refuse_later(self, why: str) -> Step:
+        """Takes the place of a dispatch with a hook. The hook raises, as on the other ranks, so that all start the same steps."""
+        step = self.start(Shape(_abi.PADDED), _abi.Batch(invalid=_text(why)))
+        step.pending = step.receive
+        return step
+
     def refuse_combine(self, why: str) -> NoReturn:
-        """Takes the place of a combine whose step is not known: every step that the other ranks could be combining fails."""
+        """Takes the place of a combine whose step is not known: the oldest step fails, whether the others combine or skip it."""
         steps = self.uncombined()
         if not steps:
             self.refuse(why)
-        error = self.failure(why)
-        for step in steps:
-            step.error = error
-            step.abandon(why)
-        raise error
+        steps[0].fail(why)
 
     def failure(self, why: str) -> StepFailed:
         """Returns the exception for a step that this rank has given up."""
-        return StepFailed(f"serry.ep: group rank {self.backend.rank()} gave the step up: {why}", self.backend.rank())
+        return StepFailed(f"serry.ep: group rank {self.backend.rank()} failed the step: {why}", self.backend.rank())
 
     def uncombined(self) -> list[Step]:
         return [step for step in self.steps if step.state < State.COMBINING]
 
     def retire(self, before: Step | None = None) -> None:
-        """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined."""
+        """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined.
+
+        It raises if another rank has combined one of them: that rank's call fails, and it may never combine the later one.
+        """
         for step in self.uncombined():
             if step is before:
                 return
-            step.retire()
+            if (error := step.retire()) is not None:
+                self.orphan()
+                raise error
+
+    def orphan(self) -> None:
+        for step in self.steps:
+            step.orphaned = True
 
     def drain(self) -> None:
         """Ends all steps."""
@@ -201,8 +217,10 @@ class Step:
 
     def __init__(self, channel: Channel, handle: int, shape: Shape, tokens: int) -> None:
         self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
-        self.state = State.SENT
-        self.combined = False
+        self.number, self.state = channel.started, State.SENT
+        self.arrived = self.combined = False
+        self.orphaned = False
+        """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
         self.rows = _abi.Rows()
         """Its pointers are valid until the step is over."""
         self.error: BaseException | None = None
@@ -237,10 +255,21 @@ class Step:
         self._call(self.channel.library.serry_ep_reserve, self.rows)
 
     def receive(self) -> None:
-        self._call(self.channel.library.serry_ep_receive, self.rows)
-        self.state = State.RECEIVED
-        if not self.rows.rows:
-            self._call(self.channel.library.serry_ep_check)
+        try:
+            self._call(self.channel.library.serry_ep_receive, self.rows)
+            self.state = State.RECEIVED
+            if not self.rows.rows:
+                self._call(self.channel.library.serry_ep_check)
+        except StepFailed as error:
+            if error.rank == self.channel.backend.rank():
+                self.channel.orphan()
+            raise
+        self.arrived = True
+
+    def arrive(self) -> None:
+        """Is the hook of the dispatch. It leaves an error of the combine to that one's hook, where the other ranks get it."""
+        if not self.arrived:
+            self.complete()
 
     def results(self, shape: tuple[int, ...]) -> torch.Tensor:
         """Returns memory for the experts' results that combine does not copy."""
@@ -263,18 +292,36 @@ class Step:
         return outcome
 
     def complete(self) -> None:
-        """Waits for the half that has been started. This is the receive hook, which may be called more than once."""
+        """Waits for the half that has been started. It may be called more than once."""
         pending, self.pending = self.pending, None
         if pending is not None:
             pending()
         if self.error is not None:
             raise self.error
 
-    def retire(self) -> None:
-        """Ends the step, and keeps its error for the caller of its hook or handle."""
+    def retire(self) -> StepFailed | None:
+        """Ends the step, and keeps its error for the caller of its hook or handle. Returns an error if not all ranks skip its combine."""
         with contextlib.suppress(StepFailed, RankLost):
             self.complete()
-        self.abandon("it has not combined this step, but gone on to a later one")
+        try:
+            if self.state < State.COMBINING:
+                self.channel.call(self.channel.library.serry_ep_fail, self.handle, _SKIPPED)
+        except StepFailed as error:
+            if not self.orphaned and not str(error).endswith("(on all ranks)"):
+                self.error = error
+                return error
+        except (DistBackendError, ValueError):
+            pass  # a failure of the group shows in the next call
+        finally:
+            self._release()
+        return None
+
+    def refuse(self, error: ValueError) -> NoReturn:
+        """Takes the place of a combine with this step's handle, which may have had one before."""
+        if self.state != State.RECEIVED:
+            self.channel.refuse(reason(error))
+        self.channel.retire(before=self)
+        self.fail(reason(error))
 
     def fail(self, why: str) -> NoReturn:
         """Takes the place of a combine: the step fails on all ranks."""

@@ -33,12 +33,20 @@ _ARGUMENTS = {
     "has FP8": "x, use_fp8 or round_scale",
     "has (Policy|Renormalise)": "on_failure",
     "has Uncovered": "strict",
-    "has Placement": "placement or replicas",
+    "different Placement": "placement or replicas",
     "has Align": "expert_alignment or topk_weights",
     "has Layout": "do_expand or expert_alignment, or the ranks have called different methods",
-    "has CombineOnly|stale routing": "handle",
+    "reuses the routing|has CombineOnly": "handle, and that requires_grad is the same on all ranks: a backward pass also dispatches",
+    "stale routing": "handle",
     "(invalid|uncovered) expert|: overflow": "topk_idx",
 }
+
+_POLICIES = {"Fail": '"fail"', "Rerun": '"rerun"', "Continue": '"drop" or "renormalise"'}
+
+
+def reason(error: BaseException | str) -> str:
+    """Returns the text of an error, to be quoted in another."""
+    return str(error).removeprefix("serry.ep: ")
 
 
 def exception(error: _abi.Error, rerun: bool) -> Exception:
@@ -47,6 +55,9 @@ def exception(error: _abi.Error, rerun: bool) -> Exception:
     if code in (Code.STEP, Code.MISMATCH):
         if argument := next((name for pattern, name in _ARGUMENTS.items() if re.search(pattern, text)), None):
             text += f" (check {argument})"
+        if policies := re.search(r"has Policy (\w+), the lowest rank has (\w+)", text):
+            theirs, lowest = (_POLICIES.get(name, name) for name in policies.groups())
+            text = f"{text[: policies.start()]}has on_failure={theirs}, but the lowest rank has {lowest}"
         return StepFailed(text, error.peer if error.peer >= 0 else None)
     if code in (Code.RANK_LOST, Code.EVICTED):
         facts = {"code": code, "text": text, "lost": _abi.mask(error.lost), "epoch": error.epoch, "rank": error.rank, "peer": error.peer}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
 
@@ -10,6 +11,7 @@ from ..errors import ranks_of
 from . import _abi
 from ._abi import Owned, pointer
 from ._channel import Channel, Outcome, Shape, State, Step
+from ._errors import reason
 
 
 class Handle:
@@ -138,3 +140,27 @@ class Handle:
         if step.state != State.RECEIVED:
             self._step = self._restart(step.shape._replace(fp8=0, extra_bytes=0, combine_only=True))
         return self._step
+
+
+def owned(channel: Channel, handle: Any, padded: bool) -> Handle:
+    """Checks that a handle comes from the right kind of dispatch on this channel."""
+    if not isinstance(handle, Handle):
+        raise ValueError(f"handle must come from a dispatch, but is {'None' if handle is None else 'a ' + type(handle).__name__}")
+    if handle._channel is not channel:
+        raise ValueError("handle must come from a dispatch of this buffer, but belongs to another buffer")
+    if (handle._step.shape.layout == _abi.PADDED) != padded:
+        raise ValueError(f"handle must come from {'low_latency_dispatch' if padded else 'dispatch'}")
+    return handle
+
+
+def before_combine(channel: Channel, handle: Any, padded: bool) -> Handle:
+    """Checks a handle, and waits for its rows if their hook was not called."""
+    try:
+        checked = owned(channel, handle, padded)
+        step = checked._step
+        if (step.combined or step.error is not None) and channel.uncombined():
+            raise ValueError("handle is stale: its step is over, and a later dispatch is waiting for its combine")
+    except ValueError as error:
+        channel.refuse_combine(reason(error))
+    step.complete()
+    return checked
