@@ -56,6 +56,7 @@ func TestStreamsRefused(t *testing.T) {
 
 func TestStreamNeedsTheKey(t *testing.T) {
 	a, b, ab, ba := pair(t, newRec(), newRec(), far())
+	require.Eventually(t, func() bool { return !b.expects(ba) }, 10*time.Second, time.Millisecond, "the first handshake has not ended")
 	c, err := a.dialTCP(short(t), ab.a)
 	require.NoError(t, err)
 	defer c.Close()

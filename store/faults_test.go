@@ -3,6 +3,7 @@
 package store_test
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -114,7 +115,7 @@ func (c *cluster) fill(i int) {
 		return
 	}
 	c.owners[i].kill()
-	require.NoError(c.t, os.RemoveAll(largestFile(c.t, c.dirs[i])))
+	require.NoError(c.t, os.Remove(filepath.Join(c.dirs[i], "serry.data")))
 	c.startOwner(i)
 	filler := filepath.Join(c.dirs[i], "filler")
 	require.ErrorIs(c.t, os.WriteFile(filler, make([]byte, 17*mib), 0o600), syscall.ENOSPC)
@@ -123,27 +124,14 @@ func (c *cluster) fill(i int) {
 	require.NoError(c.t, os.Remove(filler))
 }
 
-func largestFile(t *testing.T, dir string) (path string) {
-	entries, err := os.ReadDir(dir)
-	require.NoError(t, err)
-	size := int64(-1)
-	for _, e := range entries {
-		if x, err := e.Info(); err == nil && x.Size() > size {
-			path, size = filepath.Join(dir, e.Name()), x.Size()
-		}
-	}
-	return path
-}
-
 func (c *cluster) corrupt(i int) {
-	f, err := os.OpenFile(largestFile(c.t, c.dirs[i]), os.O_WRONLY|os.O_SYNC, 0)
-	require.NoError(c.t, err)
-	defer f.Close()
-	x, err := f.Stat()
-	require.NoError(c.t, err)
-	for range 8 {
-		_, err = f.WriteAt(value(fmt.Sprint(rand.Int()), 512), rand.Int64N(min(x.Size(), 4*mib)/512+1)*512)
+	for _, file := range slices.Repeat([]string{"serry.data", "serry.index"}, 4) {
+		f, err := os.OpenFile(filepath.Join(c.dirs[i], file), os.O_WRONLY|os.O_SYNC, 0)
 		require.NoError(c.t, err)
+		x, err := f.Stat()
+		require.NoError(c.t, err)
+		_, err = f.WriteAt(value(fmt.Sprint(rand.Int()), 512), rand.Int64N(min(x.Size(), 4*mib)/512+1)*512)
+		require.NoError(c.t, errors.Join(err, f.Close()))
 	}
 }
 

@@ -108,6 +108,9 @@ func settled(segments int) func(info.Pool) bool {
 	}
 }
 
+// replicated says that no put has left out an owner that was slow.
+func replicated(s info.Pool) bool { return s.UnderReplicated == 0 }
+
 func used(s info.Pool) (bytes int64) {
 	for _, x := range s.Segments {
 		bytes += x.Used

@@ -199,6 +199,7 @@ func TestOwnerStopsOrDiesDuringARead(t *testing.T) {
 			items[i].Key = name(i)
 			put(t, c, name(i), 100*kib, store.PutOptions{Replicas: 2})
 		}
+		p.await("all have both replicas", replicated)
 		require.NoError(t, c.Lease(ctx, items)) // so the reader still believes in both replicas
 		if signal == syscall.SIGSTOP {
 			victim.stop()

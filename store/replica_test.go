@@ -40,6 +40,7 @@ func TestCorruptMemory(t *testing.T) {
 	put(t, c, "single", 1000, hard)
 	p.client(store.Config{Memory: mib})
 	put(t, c, "double", 1000, store.PutOptions{Replicas: 2})
+	p.await("it has both replicas", replicated)
 	for _, key := range []string{"single", "double"} {
 		x, err := c.Stat(ctx, key)
 		require.NoError(t, err)
@@ -50,7 +51,7 @@ func TestCorruptMemory(t *testing.T) {
 	_, err = c.Get(ctx, "single")
 	require.ErrorIs(t, err, store.ErrCorrupt)
 	p.await("both are dropped, and one is restored", func(s info.Pool) bool {
-		return s.Counters.CorruptCopies == 2 && s.Objects == 1 && s.Counters.Restores == 1
+		return s.Counters.CorruptCopies == 2 && s.Objects == 1 && replicated(s)
 	})
 	lacks(t, c, "single")
 }
