@@ -22,7 +22,7 @@ func TestHistoriesUnderManyFaults(t *testing.T) { checkUnderFaults(t, 20) }
 
 // Nothing is evicted ahead of need here, so whatever is not filled with values is lost to fragmentation.
 func TestSoak(t *testing.T) {
-	const capacity, turnovers = 128 * mib, 100
+	const capacity, turnovers = 128 * mib, 200
 	p := newPool(t, master.Config{HighWatermark: 1, EvictionRatio: 0.001})
 	p.client(store.Config{Memory: capacity / 2})
 	c, buffer := p.client(store.Config{Memory: capacity / 2}), value("soak", mib)
@@ -47,7 +47,8 @@ func TestSoak(t *testing.T) {
 		}
 	}
 	require.Less(t, worst, 0.10)
-	require.Less(t, float64(memory[turnovers-1]), 1.1*float64(memory[turnovers/5]))
+	// The owners' maps double once, when enough of their entries have been replaced.
+	require.Less(t, float64(memory[turnovers-1]), 1.02*float64(memory[turnovers/2-1]))
 }
 
 // The object crosses stripes, and the segments into which more than 4 GiB of memory are split.
