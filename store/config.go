@@ -51,7 +51,7 @@ func (c Config) resolve() (Config, error) {
 	}
 	c.Master, c.Timeout = strings.TrimSpace(c.Master), cmp.Or(c.Timeout, 30*time.Second)
 	c.Tenant, c.Cluster = cmp.Or(c.Tenant, protocol.DefaultTenant), cmp.Or(c.Cluster, protocol.DefaultCluster)
-	c.Secret, c.Links, c.Log = cmp.Or(c.Secret, setting.Get(knob.Secret)), cmp.Or(c.Links, setting.Get(knob.Links)), setting.Logger(c.Log)
+	c.Secret, c.Links, c.Log = cmp.Or(c.Secret, knob.Secret.Value()), cmp.Or(c.Links, knob.Links.Value()), knob.Logger(c.Log)
 	switch {
 	case c.Memory < 0 || c.DiskBytes < 0 || c.Timeout < 0:
 		return c, fmt.Errorf("%w: Config.Memory, DiskBytes and Timeout must not be negative", ErrInvalid)

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"strings"
 	"sync"
 	"time"
@@ -61,35 +60,33 @@ func (c Config) resolve() (s settings, err error) {
 	if err := errors.Join(knob.Check()...); err != nil {
 		return s, classified{err, ErrInvalid}
 	}
-	if s.Log == nil {
-		s.Log = defaultLogger()
-	}
+	s.Log = knob.Logger(s.Log)
 	if err := s.check(); err != nil {
 		return s, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	s.Metadata, s.Timeout = strings.TrimSpace(s.Metadata), cmp.Or(s.Timeout, 30*time.Second)
-	s.Secret, s.Links = cmp.Or(s.Secret, get(knob.Secret)), cmp.Or(s.Links, get(knob.Links))
-	s.NoChecksum, s.socketDir, s.noCMA = s.NoChecksum || !get(knob.CRC), get(knob.SocketDir), get(knob.CMA) == "off"
+	s.Secret, s.Links = cmp.Or(s.Secret, knob.Secret.Value()), cmp.Or(s.Links, knob.Links.Value())
+	s.NoChecksum, s.socketDir, s.noCMA = s.NoChecksum || !knob.CRC.Value(), knob.SocketDir.Value(), knob.CMA.Value() == "off"
 	if strings.EqualFold(s.Metadata, "P2PHANDSHAKE") { // Mooncake's name for no server
 		s.Metadata = ""
 	}
 	warnOfUnknownVariables(s.Log)
 	if s.Endpoint == nil {
-		if err := cmp.Or(checkListen("Config.Listen", s.Listen), checkListen(knob.TransferInterfaces.Name(), get(knob.TransferInterfaces))); err != nil {
+		if err := cmp.Or(checkListen("Config.Listen", s.Listen), checkListen(knob.TransferInterfaces.Name(), knob.TransferInterfaces.Value())); err != nil {
 			return s, err
 		}
 	}
 	if len(s.Listen) == 0 {
-		s.Listen = []string{get(knob.SocketIfname)}
+		s.Listen = []string{knob.SocketIfname.Value()}
 	}
-	s.Listen = append(s.Listen[:len(s.Listen):len(s.Listen)], get(knob.TransferInterfaces)...)
-	if get(knob.CMA) == "any" {
+	s.Listen = append(s.Listen[:len(s.Listen):len(s.Listen)], knob.TransferInterfaces.Value()...)
+	if knob.CMA.Value() == "any" {
 		if err := cma.AllowAny(); err != nil {
 			s.Log.Warn("transfers within this host may take two copies", "error", err)
 		}
 	}
-	if addr := get(knob.TransferMetrics); s.MetricsAddr == "" && addr != "" {
-		s.MetricsAddr, err = metrics.Addr(addr, get(knob.LocalRank))
+	if addr := knob.TransferMetrics.Value(); s.MetricsAddr == "" && addr != "" {
+		s.MetricsAddr, err = metrics.Addr(addr, knob.LocalRank.Value())
 	}
 	return s, err
 }
@@ -137,18 +134,4 @@ func warnOfUnknownVariables(log *slog.Logger) {
 			log.Warn(line)
 		}
 	})
-}
-
-// get returns the value of a variable that knob.Check has accepted.
-func get[T any](k interface{ Get() (T, error) }) T {
-	v, _ := k.Get()
-	return v
-}
-
-func defaultLogger() *slog.Logger {
-	var level slog.Level
-	if level.UnmarshalText([]byte(get(knob.Log))) != nil { // off
-		return slog.New(slog.DiscardHandler)
-	}
-	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level}))
 }

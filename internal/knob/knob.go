@@ -57,6 +57,12 @@ func (k *Knob[T]) Get() (T, error) {
 }
 
 // text is the value and the variable that it comes from, "" if none is set.
+// Value returns the value of a variable that Check has accepted.
+func (k *Knob[T]) Value() T {
+	v, _ := k.Get()
+	return v
+}
+
 func (k *Knob[T]) text() (value, from string) { return k.Text(getenv) }
 
 // Text returns the unparsed value in the given environment and the variable that holds it, or "" if none is set. It drops

@@ -59,7 +59,7 @@ func (c Config) resolve() (Config, error) {
 	if err := cmp.Or(errors.Join(knob.Check()...), c.check()); err != nil {
 		return c, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}
-	c.Secret, c.Log = cmp.Or(c.Secret, setting.Get(knob.Secret)), setting.Logger(c.Log)
+	c.Secret, c.Log = cmp.Or(c.Secret, knob.Secret.Value()), knob.Logger(c.Log)
 	for tenant, quota := range c.Quotas {
 		if err := checkQuota(tenant, quota); err != nil {
 			return c, err

@@ -20,7 +20,6 @@ import (
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/protocol"
-	"github.com/serry-project/serry/store/internal/setting"
 )
 
 // Master is a running master. It is safe for concurrent use.
@@ -51,7 +50,7 @@ func Start(ctx context.Context, cfg Config) (*Master, error) {
 
 func (m *Master) start(ctx context.Context) (err error) {
 	cfg := &m.cfg
-	listen := endpoint.Config{Listen: []string{cfg.Listen}, SocketDir: setting.Get(knob.SocketDir), Log: cfg.Log}
+	listen := endpoint.Config{Listen: []string{cfg.Listen}, SocketDir: knob.SocketDir.Value(), Log: cfg.Log}
 	if cfg.Etcd != "" {
 		if listen.Via, err = m.openElection(ctx); err != nil {
 			return fmt.Errorf("etcd %s: %w", redact.URL(cfg.Etcd), err)

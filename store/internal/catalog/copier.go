@@ -330,7 +330,7 @@ func (x *copier) failed(h handle, s *segment, piece protocol.PieceID, status pro
 				c.Suspect(r.segment, piece)
 			}
 		}
-	case s.Disk && status == protocol.NoSpace: // its file system is full, so it makes do with less
+	case s.Disk && status == protocol.NoSpace: // its file system is full, so its capacity is lowered
 		s.diskLimit, s.limitedUntil = min(s.diskLimit, s.diskUsed-s.diskUsed/32), c.now+diskLimitTime
 	case s.Disk:
 		s.pausedUntil = c.now + diskPause

@@ -58,7 +58,7 @@ func (l *Locator) find(ctx context.Context) (string, error) {
 // can reach it. It waits for the master until the deadline.
 func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []string, secret string) ([]string, error) {
 	switch {
-	case len(listen) == 0 && setting.Get(knob.SocketIfname) != "":
+	case len(listen) == 0 && knob.SocketIfname.Value() != "":
 		return nil, nil
 	case len(listen) == 0:
 		listen = []string{":0"}

@@ -1,36 +1,15 @@
-// Package setting reads and checks the settings that the store's clients and masters have in common.
+// Package setting checks the settings that the store's clients and masters have in common.
 package setting
 
 import (
 	"fmt"
-	"log/slog"
 	"net"
-	"os"
 	"strings"
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
-
-// Get returns the value of a variable that knob.Check has accepted.
-func Get[T any](k interface{ Get() (T, error) }) T {
-	v, _ := k.Get()
-	return v
-}
-
-// Logger returns log, or else one that writes to stderr at the level of SERRY_LOG.
-func Logger(log *slog.Logger) *slog.Logger {
-	var level slog.Level
-	switch {
-	case log != nil:
-		return log
-	case level.UnmarshalText([]byte(Get(knob.Log))) != nil: // off
-		return slog.New(slog.DiscardHandler)
-	}
-	return slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level}))
-}
 
 // CheckName refuses a name of a tenant, a segment or a cluster that is too long or not printable.
 func CheckName(what, name string) error {
