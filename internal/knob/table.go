@@ -120,6 +120,14 @@ var (
 			does("A libfabric provider to use instead of verbs, such as tcp for tests. EFA devices use the efa provider without this.")
 )
 
+// The settings of GPUs.
+var (
+	CUDA = add(boolean("SERRY_CUDA", "on")).
+		does("If off, the CUDA driver is never loaded or asked, and every buffer must be host memory.")
+	CUDADriver = add(text("SERRY_CUDA_DRIVER", "libcuda.so.1")).
+			does("Name or path of the CUDA driver library. It must be the one that the program itself uses.")
+)
+
 // AdminToken protects the HTTP routes of serry master.
 var AdminToken = add(text("SERRY_ADMIN_TOKEN", "")).hidden().
 	does("Token that the HTTP routes of serry master require for every change. If unset, changes are allowed only if they listen on loopback.")

@@ -45,10 +45,10 @@ const policy = `
 
 	# Memory and links.
 	internal/wire < device;
-	NONE < device/cuda;
+	internal/knob, internal/fork < internal/gpu < device/cuda, internal/region;
 	device/topo < device/host;
 	device/host < internal/harness;
-	device, device/host, device/cuda, device/topo, internal/faultpoint < device/stream;
+	device, device/host, device/topo, internal/faultpoint < device/stream;
 	device/stream
 	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
 	< LINKS;

@@ -1,0 +1,61 @@
+//go:build linux && cgo
+
+package gpu
+
+/*
+#cgo LDFLAGS: -ldl
+#cgo noescape gpu_call
+#cgo nocallback gpu_call
+#include "driver.h"
+*/
+import "C"
+
+import (
+	"errors"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/internal/fork"
+)
+
+// These fail to compile if op.go and driver.h have lists of different lengths.
+var (
+	_ = [1]int{}[opLaunch-C.OP_LAUNCH]
+	_ = [1]int{}[canFlush-C.GPU_FLUSHES]
+	_ = [1]int{}[kindUnmapped-C.GPU_UNMAPPED]
+)
+
+func chars(b []byte) *C.char { return (*C.char)(unsafe.Pointer(unsafe.SliceData(b))) }
+
+func openLibrary(name string, onlyMapped bool) error {
+	if reason := C.gpu_open(chars([]byte(name+"\x00")), C.int(bit(onlyMapped))); reason != nil {
+		return errors.New(C.GoString(reason))
+	}
+	return nil
+}
+
+func libraries() uint64 { return uint64(C.gpu_libraries()) }
+
+func errorName(c code) string { return C.GoString(C.gpu_error_name(C.int(c))) }
+
+func invoke(o op, context uint64, data []byte, args ...uint64) result {
+	var a [4]C.uint64_t
+	for i, v := range args {
+		a[i] = C.uint64_t(v)
+	}
+	got := C.gpu_call(C.int(o), C.uint64_t(context), a[0], a[1], a[2], a[3], chars(data), C.uint64_t(len(data)))
+	r := result{code: code(got.code), v: *(*[6]uint64)(unsafe.Pointer(&got.v))}
+	if r.code != 0 && r.code != codeNotReady {
+		r.call = C.GoString(got.call)
+	}
+	return r
+}
+
+// keepFromChildren makes sure that no child process keeps GPU memory alive through fd.
+func keepFromChildren(fd int) {
+	unix.CloseOnExec(fd)
+	fork.Mark(fd)
+}
+
+func closeFD(fd int) { _ = unix.Close(fd) }

@@ -1,0 +1,141 @@
+package gpu
+
+import (
+	"fmt"
+	"sync"
+)
+
+// granule is the smallest unit in which GPUs map memory into a reserved address range.
+const granule = 2 << 20
+
+// pointer is what the driver knows about an address.
+type pointer struct {
+	kind        uint64
+	context     uint64 // 0 for memory from cuMemMap or from a memory pool
+	ordinal     int
+	start, size uint64 // of the allocation, or of the reserved address range
+	id          uint64
+}
+
+func (p pointer) onDevice() bool { return p.kind == kindDevice || p.kind == kindManaged }
+
+func lookUp(address uint64) (pointer, error) {
+	r := invoke(opPointer, 0, nil, address)
+	if r.code != 0 {
+		return pointer{}, r.err(nil)
+	}
+	return pointer{r.v[0], r.v[1], int(int32(r.v[2])), r.v[3], r.v[4], r.v[5]}, nil
+}
+
+// Locate returns the context of device memory, or nil for host memory (pinned or not), for an empty slice, and if no driver is
+// loaded. It fails if b is not wholly mapped on one GPU, if the driver is too old, and if the context has a sticky error.
+func Locate(b []byte) (*Device, error) {
+	if !Loaded() || len(b) == 0 {
+		return nil, nil
+	}
+	return locate(b)
+}
+
+func locate(b []byte) (*Device, error) {
+	if m, _ := mapped.find(b); m != nil {
+		return m.Device.usable()
+	}
+	first, end := Address(b), Address(b)+uint64(len(b))
+	p, err := lookUp(first)
+	switch {
+	case err != nil || p.kind == kindHost || p.kind == kindPinned:
+		return nil, err
+	case driver.err != nil:
+		return nil, driver.err
+	case p.kind == kindUnmapped:
+		return nil, fmt.Errorf("no GPU memory is mapped at %#x: was it freed?", first)
+	}
+	d, err := deviceOf(p)
+	if err != nil {
+		return nil, err
+	}
+	reached := p.start + p.size
+	if p.context == 0 {
+		reached = d.mappedUpTo(first, end)
+	}
+	if reached < end {
+		return nil, fmt.Errorf("the %d bytes at %#x exceed their allocation on %v by %d bytes", len(b), first, d, end-reached)
+	}
+	return d.usable()
+}
+
+func (d *Device) usable() (*Device, error) {
+	if err := d.Err(); err != nil {
+		return nil, err
+	}
+	return d, nil
+}
+
+// mappedUpTo follows adjacent mappings on d from an address that is mapped, and returns where they stop, or at least end. torch's
+// expandable segments map many allocations into one reserved range, and leave holes.
+func (d *Device) mappedUpTo(at, end uint64) uint64 {
+	for {
+		if r, err := d.call(opMapping, nil, at); err == nil && r.v[0]+r.v[1] > at {
+			at = r.v[0] + r.v[1]
+		} else { // the call is only documented for cuMemAlloc
+			at = at&^(granule-1) + granule
+		}
+		if at >= end {
+			return at
+		}
+		if p, err := lookUp(at); err != nil || !p.onDevice() || p.ordinal != d.Ordinal {
+			return at
+		}
+	}
+}
+
+// others are the contexts that the program created itself.
+var others struct {
+	sync.Mutex
+	byHandle map[uint64]*Device
+}
+
+func deviceOf(p pointer) (*Device, error) {
+	if p.ordinal < 0 || p.ordinal >= len(driver.devices) {
+		return nil, fmt.Errorf("the memory at %#x is on a GPU that this process does not see; check CUDA_VISIBLE_DEVICES", p.start)
+	}
+	primary := driver.devices[p.ordinal]
+	if p.context == 0 || primary.context.Load() == 0 && invoke(opPrimaryActive, 0, nil, primary.handle).v[0] != 0 {
+		if _, err := primary.enter(); err != nil {
+			return nil, err
+		}
+	}
+	if p.context == 0 || p.context == primary.context.Load() {
+		return primary, nil
+	}
+	others.Lock()
+	defer others.Unlock()
+	if d := others.byHandle[p.context]; d != nil {
+		return d, nil
+	}
+	d, err := describe(p.ordinal)
+	if err != nil {
+		return nil, err
+	}
+	d.use(p.context)
+	if others.byHandle == nil {
+		others.byHandle = map[uint64]*Device{}
+	}
+	others.byHandle[p.context] = d
+	return d, nil
+}
+
+// BufferID returns a number for the allocation at b's first byte that is never reused in this process, although its address may be.
+func BufferID(b []byte) (uint64, error) {
+	p, err := lookUp(Address(b))
+	return p.id, err
+}
+
+// IsPinned reports whether b lies in host memory that copies reach without staging.
+func IsPinned(b []byte) bool {
+	if !Loaded() || len(b) == 0 {
+		return false
+	}
+	p, err := lookUp(Address(b))
+	return err == nil && p.kind == kindPinned && Address(b)+uint64(len(b)) <= p.start+p.size
+}

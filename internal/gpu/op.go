@@ -1,0 +1,77 @@
+package gpu
+
+// op is one or a few calls of the driver. driver.c has their arguments and results, and driver.h lists them in the same order.
+type op int
+
+const (
+	opInit op = iota
+	opVersion
+	opCount
+	opDescribe
+	opName
+	opPCI
+	opUUID
+	opCanAccess
+	opPrimary
+	opPrimaryActive
+	opPointer
+	opMapping
+	opSyncMemops
+	opAlloc
+	opFree
+	opAllocHost
+	opFreeHost
+	opPin
+	opUnpin
+	opGranularity
+	opCreate
+	opImport
+	opRelease
+	opMap
+	opUnmap
+	opExport
+	opDMABUF
+	opIPCExport
+	opIPCOpen
+	opIPCClose
+	opFlush
+	opNewStream
+	opCloseStream
+	opCapturing
+	opNewEvent
+	opCloseEvent
+	opRecord
+	opWaitEvent
+	opQuery
+	opCopy
+	opZero
+	opModule
+	opFunction
+	opLaunch
+)
+
+// The bits that opDescribe returns.
+const (
+	canShare = 1 << iota
+	canShareRDMA
+	canRDMA
+	canDMABUF
+	unorderedWrites
+	canFlush
+)
+
+// The kinds of memory that opPointer returns.
+const (
+	kindHost = iota
+	kindPinned
+	kindDevice
+	kindManaged
+	kindUnmapped
+)
+
+// result is what an op returns.
+type result struct {
+	code code
+	call string // the function that failed
+	v    [6]uint64
+}

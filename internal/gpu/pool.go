@@ -1,0 +1,138 @@
+package gpu
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"sync"
+)
+
+const (
+	blockAlign = 256
+	maxGrowth  = 256 << 20 // a chunk is larger than this only if one block is
+)
+
+// Pool carves blocks from a few chunks of Memory. Chunks stay until Close, so that each is registered and imported once. It is
+// safe for concurrent use.
+type Pool struct {
+	d *Device
+
+	mu     sync.Mutex
+	chunks []chunk
+	size   int
+	closed bool
+}
+
+type chunk struct {
+	memory *Memory
+	free   []span // sorted, and never adjacent
+}
+
+type span struct{ start, end int }
+
+// NewPool returns an empty pool.
+func (d *Device) NewPool() *Pool { return &Pool{d: d} }
+
+// Get returns a block of n bytes with any content, aligned to 256 bytes, and the chunk that it is in. For 0 bytes both are nil.
+func (p *Pool) Get(n int) (b []byte, in *Memory, err error) {
+	if n == 0 {
+		return nil, nil, nil
+	}
+	if err := checkSize(n); err != nil {
+		return nil, nil, err
+	}
+	size := (n + blockAlign - 1) &^ (blockAlign - 1)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.closed {
+		return nil, nil, errors.New("the pool of GPU memory is closed")
+	}
+	for i := 0; ; i++ {
+		if i == len(p.chunks) {
+			if err := p.grow(size); err != nil {
+				return nil, nil, err
+			}
+		}
+		if b := p.chunks[i].take(size); b != nil {
+			return b[:n], p.chunks[i].memory, nil
+		}
+	}
+}
+
+// grow adds a chunk that doubles the pool, or if the GPU is nearly full, one that just holds size bytes.
+func (p *Pool) grow(size int) error {
+	want := max(size, min(p.size, maxGrowth), granule)
+	m, err := p.d.Create(want)
+	if errors.Is(err, ErrOutOfMemory) && want > max(size, granule) {
+		m, err = p.d.Create(size)
+	}
+	if err != nil {
+		return err
+	}
+	p.chunks = append(p.chunks, chunk{m, []span{{0, len(m.Bytes)}}})
+	p.size += len(m.Bytes)
+	return nil
+}
+
+// Put returns a block that no pending work uses. b must have the start and the capacity that Get gave it, or be nil.
+func (p *Pool) Put(b []byte) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if cap(b) == 0 || p.closed {
+		return
+	}
+	for i := range p.chunks {
+		c := &p.chunks[i]
+		if offset := Address(b) - Address(c.memory.Bytes); offset < uint64(len(c.memory.Bytes)) {
+			c.give(span{int(offset), int(offset) + cap(b)})
+			return
+		}
+	}
+	panic("a block of GPU memory was returned to the wrong pool")
+}
+
+// Size returns the bytes of all chunks.
+func (p *Pool) Size() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.size
+}
+
+// Close frees the chunks, which no pending work may use.
+func (p *Pool) Close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, c := range p.chunks {
+		c.memory.Close()
+	}
+	p.chunks, p.size, p.closed = nil, 0, true
+}
+
+func (c *chunk) take(size int) []byte {
+	for i, s := range c.free {
+		if s.end-s.start < size {
+			continue
+		}
+		if c.free[i].start += size; s.start+size == s.end {
+			c.free = slices.Delete(c.free, i, i+1)
+		}
+		return c.memory.Bytes[s.start : s.start+size : s.start+size]
+	}
+	return nil
+}
+
+func (c *chunk) give(s span) {
+	i, _ := slices.BinarySearchFunc(c.free, s.start, func(f span, start int) int { return cmp.Compare(f.start, start) })
+	if i > 0 && c.free[i-1].end > s.start || i < len(c.free) && c.free[i].start < s.end {
+		panic("a block of GPU memory was returned twice")
+	}
+	if i < len(c.free) && c.free[i].start == s.end {
+		s.end = c.free[i].end
+		c.free = slices.Delete(c.free, i, i+1)
+	}
+	if i > 0 && c.free[i-1].end == s.start {
+		c.free[i-1].end = s.end
+	} else {
+		c.free = slices.Insert(c.free, i, s)
+	}
+}
