@@ -61,7 +61,8 @@ class Hook(BuildHookInterface):
         if shutil.which("go") is None:
             sys.exit("serry: Go is missing: install version 1.26 or later (https://go.dev/doc/install)")
         self.say("compiling libserry.so.0 (this takes a minute or more the first time)")
-        done = subprocess.run([str(bindings / "c" / "build.sh"), str(out)], env=_cgo_environment(policy), stdin=subprocess.DEVNULL)
+        build = [str(bindings / "c" / "build.sh"), str(out), *_go_tags(policy)]
+        done = subprocess.run(build, env=_cgo_environment(policy), stdin=subprocess.DEVNULL)
         if done.returncode != 0:
             sys.exit("serry: compiling libserry.so.0 failed: see the errors above")
         return out / "libserry.so.0"
@@ -69,8 +70,7 @@ class Hook(BuildHookInterface):
     def command(self, bindings: Path, out: Path, policy: str) -> Path:
         """Builds the serry command into the folder out, with cgo, so that topo and doctor see the RDMA devices that the library uses."""
         self.say("compiling the serry command")
-        tags = ["-tags", "nonvml"] if policy else []  # zig does not take go-nvml's linker flags
-        go = ["go", "build", "-trimpath", *tags, "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
+        go = ["go", "build", "-trimpath", *_go_tags(policy), "-ldflags", "-s -w", "-o", str(out / "serry"), "./cmd/serry"]
         if subprocess.run(go, cwd=bindings.parent, env=_cgo_environment(policy), stdin=subprocess.DEVNULL).returncode != 0:
             sys.exit("serry: compiling the serry command failed: see the errors above")
         return out / "serry"
@@ -109,6 +109,10 @@ def _torch_outside_isolation() -> Path | None:
     done = subprocess.run([sys.executable, "-P", "-c", find], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
     origin = Path(done.stdout.rstrip("\n").rpartition("\n")[2])
     return origin.parent if done.returncode == 0 and origin.is_file() else None
+
+
+def _go_tags(policy: str) -> list[str]:
+    return ["-tags", "nonvml"] if policy else []  # zig does not take go-nvml's linker flags
 
 
 def _cgo_environment(policy: str) -> dict[str, str]:

@@ -16,13 +16,17 @@ import (
 // TestDeclarations has the C compiler compare our declarations with the libraries' own headers.
 func TestDeclarations(t *testing.T) {
 	for file, headers := range map[string][]string{
-		"verbs_abi.h":  {"infiniband/verbs.h"},
-		"fabric_abi.h": {"rdma/fabric.h", "rdma/fi_cm.h", "rdma/fi_errno.h", "rdma/fi_rma.h"},
+		"verbs_abi.h":         {"infiniband/verbs.h"},
+		"fabric_abi.h":        {"rdma/fabric.h", "rdma/fi_cm.h", "rdma/fi_errno.h", "rdma/fi_rma.h"},
+		"fabric_dmabuf_abi.h": {"rdma/fi_domain.h"},
 	} {
 		t.Run(file, func(t *testing.T) {
 			var includes string
 			for _, h := range headers {
 				includes += "#include <" + h + ">\n"
+			}
+			if file == "fabric_dmabuf_abi.h" {
+				includes += `_Static_assert(FI_MAJOR_VERSION > 1 || FI_MINOR_VERSION >= 20, "libfabric is older than 1.20");` + "\n"
 			}
 			if out, err := compile(includes); err != nil {
 				t.Skipf("needs a C compiler and the headers: %v\n%s", err, out)
@@ -32,7 +36,7 @@ func TestDeclarations(t *testing.T) {
 			out, err := compile(includes + assertions(t, string(text)))
 			require.NoError(t, err, "%s", out)
 			// The check notices a wrong layout.
-			_, err = compile(includes + assertions(t, strings.Replace(string(text), "unused1[2]", "unused1[3]", 1)))
+			_, err = compile(includes + assertions(t, strings.NewReplacer("unused1[2]", "unused1[3]", "int fd;", "char fd;").Replace(string(text))))
 			require.Error(t, err)
 		})
 	}

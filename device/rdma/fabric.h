@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "fabric_abi.h"
+#include "fabric_dmabuf_abi.h"
 
 extern struct fabric_library fabric;
 
@@ -19,7 +20,7 @@ static inline int fabric_close(void* object) { return object ? ((struct fid*)obj
 static inline int fabric_list(const char* provider, uint32_t version, int mr_mode, struct fi_info** list) {
   struct fi_info* hints = fabric.fi_dupinfo(NULL);
   if (!hints) return -ENOMEM;
-  hints->caps = FI_RMA | FI_READ | FI_WRITE | FI_REMOTE_READ | FI_REMOTE_WRITE;
+  hints->caps = FI_RMA | FI_READ | FI_WRITE | FI_REMOTE_READ | FI_REMOTE_WRITE | (mr_mode & FI_MR_HMEM ? FI_HMEM : 0);
   hints->mode = FI_CONTEXT | FI_CONTEXT2;
   hints->tx_attr->op_flags = FI_DELIVERY_COMPLETE;
   hints->ep_attr->type = FI_EP_RDM;
@@ -41,6 +42,18 @@ static inline int fabric_open(struct fi_info* info, struct fid_fabric** f, struc
 static inline int fabric_register(struct fid_domain* domain, uintptr_t start, size_t length, uint64_t access, uint64_t key,
                                   struct fid_mr** mr) {
   return domain->mr->reg(&domain->fid, (const void*)start, length, access, 0, key, 0, mr, NULL);
+}
+
+// fabric_register_gpu registers by address if fd is negative.
+static inline int fabric_register_gpu(struct fid_domain* domain, uintptr_t start, size_t length, int ordinal, int fd, uint64_t offset,
+                                      uint64_t access, uint64_t key, struct fid_mr** mr) {
+  const struct iovec range = {(void*)start, length};
+  const struct fi_mr_dmabuf dmabuf = {fd, offset, length, (void*)(start - offset)};
+  struct fi_mr_attr room[4]; // the real structure is longer
+  memset(room, 0, sizeof room);
+  room->memory = fd < 0 ? (const void*)&range : &dmabuf;
+  room->iov_count = 1, room->access = access, room->requested_key = key, room->iface = FI_HMEM_CUDA, room->cuda = ordinal;
+  return domain->mr->regattr(&domain->fid, room, fd < 0 ? 0 : FI_MR_DMABUF, mr);
 }
 
 // An endpoint that serves one peer. Closing it is the only way to end the requests of both ends.

@@ -16,6 +16,7 @@
 #define FI_REMOTE_WRITE (1ULL << 13)
 #define FI_COMPLETION (1ULL << 24)
 #define FI_DELIVERY_COMPLETE (1ULL << 28)
+#define FI_HMEM (1ULL << 47)
 #define FI_CONTEXT2 (1ULL << 52)
 #define FI_CONTEXT (1ULL << 59)
 
@@ -25,6 +26,8 @@ enum {
   FI_MR_VIRT_ADDR = 1 << 4,
   FI_MR_ALLOCATED = 1 << 5,
   FI_MR_PROV_KEY = 1 << 6,
+  FI_MR_HMEM = 1 << 10,
+  FI_HMEM_CUDA = 1,
   FI_EP_RDM = 3,
   FI_THREAD_SAFE = 1,
   FI_PROGRESS_MANUAL = 2,
@@ -166,9 +169,23 @@ struct fi_ops_domain { // prefix
   int (*endpoint)(struct fid_domain*, struct fi_info*, struct fid_ep**, void*);
 };
 
+struct fi_mr_attr { // prefix
+  const void* memory; // mr_iov
+  size_t iov_count;
+  uint64_t access;
+  uint64_t offset;
+  uint64_t requested_key;
+  uint64_t unused1[3];
+  unsigned iface;
+  uint32_t unused2[1];
+  int cuda; // device.cuda
+};
+
 struct fi_ops_mr { // prefix
   size_t size;
   int (*reg)(struct fid*, const void*, size_t, uint64_t, uint64_t, uint64_t, uint64_t, struct fid_mr**, void*);
+  void* unused1;
+  int (*regattr)(struct fid*, const struct fi_mr_attr*, uint64_t, struct fid_mr**);
 };
 
 struct fid_domain { // prefix

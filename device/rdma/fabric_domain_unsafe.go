@@ -5,6 +5,8 @@ package rdma
 /*
 #cgo noescape fabric_register
 #cgo nocallback fabric_register
+#cgo noescape fabric_register_gpu
+#cgo nocallback fabric_register_gpu
 #include "fabric.h"
 
 struct fabric_library fabric;
@@ -54,6 +56,9 @@ type fabricAdapter struct {
 // efaMemoryRules are those that EFA imposes. Other providers drop some.
 const efaMemoryRules = C.FI_MR_LOCAL | C.FI_MR_VIRT_ADDR | C.FI_MR_ALLOCATED | C.FI_MR_PROV_KEY
 
+// dmabufVersion is the first version of libfabric that registers a DMA-BUF.
+const dmabufVersion = 1<<16 | 20
+
 // probeFabric lists the domains of a provider.
 func probeFabric(cfg Config, provider string) (found []candidate, absent error) {
 	if err := loadFabric(); err != nil {
@@ -77,6 +82,9 @@ func listFabric(provider string, mrMode C.int, list **C.struct_fi_info) error {
 	text := C.CString(provider)
 	defer C.free(unsafe.Pointer(text))
 	version := min(fabricVersion(), 1<<16|18) // from 1.18 on, EFA uses the device's RDMA by default
+	if mrMode&C.FI_MR_HMEM != 0 {
+		version = min(fabricVersion(), dmabufVersion)
+	}
 	if code := C.fabric_list(text, C.uint32_t(version), mrMode, list); code != 0 {
 		return fmt.Errorf("libfabric has no provider %q with reliable reads and writes (%w); see fi_info -l, and give a container /dev/infiniband",
 			provider, fabricError(-code))
@@ -121,8 +129,17 @@ func (m fabricMemory) grant() grant { return grant{uint64(m.mr.key), m.addr, uin
 var fabricKeys atomic.Uint64
 
 func (a *fabricAdapter) Open() (Domain, error) {
+	if a.provider == "efa" { // it offers GPU memory if it was built with CUDA, and the host has a GPU
+		if d, err := a.open(a.mrMode | C.FI_MR_HMEM); err == nil {
+			return d, nil
+		}
+	}
+	return a.open(a.mrMode)
+}
+
+func (a *fabricAdapter) open(mrMode C.int) (Domain, error) {
 	var list *C.struct_fi_info
-	if err := listFabric(a.provider, a.mrMode, &list); err != nil {
+	if err := listFabric(a.provider, mrMode, &list); err != nil {
 		return nil, err
 	}
 	info := list
@@ -152,6 +169,23 @@ func (a *fabricAdapter) Open() (Domain, error) {
 func (d *fabricDomain) Limits() Limits { return d.limits }
 
 func (d *fabricDomain) Register(b []byte, remote device.Access, writable bool) (Memory, error) {
+	return d.register(b, nil, remote, writable)
+}
+
+func (d *fabricDomain) RegisterGPU(m GPUMemory, remote device.Access, writable bool) (Memory, error) {
+	switch {
+	case d.info.caps&C.FI_HMEM == 0:
+		return Memory{}, errors.New("this libfabric provider does not offer GPU memory (FI_HMEM)")
+	case m.DMABuf && fabricVersion() < dmabufVersion:
+		return Memory{}, errors.New("it needs libfabric 1.20 or later")
+	case !m.DMABuf:
+		m.FD = -1
+	}
+	return d.register(m.Bytes, &m, remote, writable)
+}
+
+// register takes host memory if gpu is nil.
+func (d *fabricDomain) register(b []byte, gpu *GPUMemory, remote device.Access, writable bool) (Memory, error) {
 	if len(b) == 0 || len(b) > d.limits.MemoryBytes {
 		return Memory{}, fmt.Errorf("cannot register %d bytes: want 1 to %d", len(b), d.limits.MemoryBytes)
 	}
@@ -168,7 +202,12 @@ func (d *fabricDomain) Register(b []byte, remote device.Access, writable bool) (
 	id := fabricKeys.Add(1)
 	register := func() (fabricMemory, error) {
 		var mr *C.struct_fid_mr
-		if code := C.fabric_register(d.domain, C.uintptr_t(virtualAddress(b)), C.size_t(len(b)), access, C.uint64_t(id), &mr); code != 0 {
+		start, size := C.uintptr_t(virtualAddress(b)), C.size_t(len(b))
+		if gpu != nil {
+			if code := C.fabric_register_gpu(d.domain, start, size, C.int(gpu.Ordinal), C.int(gpu.FD), C.uint64_t(gpu.Offset), access, C.uint64_t(id), &mr); code != 0 {
+				return fabricMemory{}, fabricError(-code)
+			}
+		} else if code := C.fabric_register(d.domain, start, size, access, C.uint64_t(id), &mr); code != 0 {
 			return fabricMemory{}, fmt.Errorf("cannot register %d bytes: %w", len(b), explainPinning(syscall.Errno(-code)))
 		}
 		m := fabricMemory{mr: mr, bytes: b}

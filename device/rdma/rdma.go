@@ -65,6 +65,22 @@ type Domain interface {
 	Close()
 }
 
+// GPUDomain is a Domain that can register GPU memory for GPUDirect RDMA. That has never run on a real adapter or GPU.
+type GPUDomain interface {
+	Domain
+	// RegisterGPU is Register for GPU memory. It does not keep m.FD.
+	RegisterGPU(m GPUMemory, remote device.Access, writable bool) (Memory, error)
+}
+
+// GPUMemory is memory of a CUDA device, and the way to register it.
+type GPUMemory struct {
+	Bytes   []byte // at the device address
+	Ordinal int
+	// DMABuf says that the memory is at Offset of the DMA-BUF FD. Otherwise it is registered by address, through nvidia-peermem.
+	DMABuf     bool
+	FD, Offset int
+}
+
 // Limits are those of a Domain.
 type Limits struct {
 	MemoryBytes int // of one registration; at least 1 MiB

@@ -40,6 +40,12 @@ static inline struct ibv_mr* verbs_register(struct ibv_pd* pd, uintptr_t start, 
   return verbs.ibv_reg_mr_iova2(pd, (void*)start, length, iova, access);
 }
 
+static inline struct ibv_mr* verbs_register_dmabuf(struct ibv_pd* pd, int fd, uint64_t offset, size_t length, uint64_t iova, int access) {
+  if (verbs.ibv_reg_dmabuf_mr) return verbs.ibv_reg_dmabuf_mr(pd, offset, length, iova, fd, access);
+  errno = EOPNOTSUPP; // before rdma-core 34
+  return NULL;
+}
+
 // A queue pair with its own completion queue and channel.
 struct verbs_queue {
   struct ibv_context* context;

@@ -68,6 +68,18 @@ func (d *verbsDomain) inlineBytes() int {
 func (d *verbsDomain) Limits() Limits { return d.limits }
 
 func (d *verbsDomain) Register(b []byte, remote device.Access, writable bool) (Memory, error) {
+	return d.register(b, nil, remote, writable)
+}
+
+func (d *verbsDomain) RegisterGPU(m GPUMemory, remote device.Access, writable bool) (Memory, error) {
+	return d.register(m.Bytes, &m, remote, writable)
+}
+
+// gpuPage is the unit in which nvidia-peermem pins memory.
+const gpuPage = 64 << 10
+
+// register takes host memory if gpu is nil.
+func (d *verbsDomain) register(b []byte, gpu *GPUMemory, remote device.Access, writable bool) (Memory, error) {
 	if len(b) == 0 || len(b) > d.limits.MemoryBytes {
 		return Memory{}, fmt.Errorf("cannot register %d bytes: want 1 to %d", len(b), d.limits.MemoryBytes)
 	}
@@ -82,11 +94,19 @@ func (d *verbsDomain) Register(b []byte, remote device.Access, writable bool) (M
 		access |= C.IBV_ACCESS_REMOTE_WRITE | C.IBV_ACCESS_LOCAL_WRITE
 	}
 	start := virtualAddress(b)
-	addr, ok := addresses.reserve(start, uint64(len(b)))
+	extent := uint64(len(b))
+	if gpu != nil {
+		extent = max(extent, gpuPage) // so that the two addresses agree within such a page
+	}
+	addr, ok := addresses.reserve(start, extent)
 	if !ok {
 		return Memory{}, errors.New("this process has registered 8 EiB in all, and has no addresses left; restart it")
 	}
 	register := func(access C.uint) (*C.struct_ibv_mr, error) {
+		if gpu != nil && gpu.DMABuf {
+			mr, err := C.verbs_register_dmabuf(d.pd, C.int(gpu.FD), C.uint64_t(gpu.Offset), C.size_t(len(b)), C.uint64_t(addr), C.int(access))
+			return mr, err
+		}
 		mr, err := C.verbs_register(d.pd, C.uintptr_t(start), C.size_t(len(b)), C.uint64_t(addr), access)
 		return mr, err
 	}
@@ -97,6 +117,9 @@ func (d *verbsDomain) Register(b []byte, remote device.Access, writable bool) (M
 	}
 	if mr == nil && (d.cfg.StrictOrder || err == syscall.EINVAL || err == syscall.EOPNOTSUPP) {
 		mr, err = register(access)
+	}
+	if mr == nil && gpu != nil {
+		return Memory{}, errnoOf(err)
 	}
 	if mr == nil {
 		return Memory{}, fmt.Errorf("cannot register %d bytes: %w", len(b), explainPinning(errnoOf(err)))

@@ -36,7 +36,7 @@ var loadVerbs = sync.OnceValue(func() error {
 		"ibv_create_cq": &v.ibv_create_cq, "ibv_destroy_cq": &v.ibv_destroy_cq, "ibv_get_cq_event": &v.ibv_get_cq_event,
 		"ibv_ack_cq_events": &v.ibv_ack_cq_events, "ibv_create_qp": &v.ibv_create_qp, "ibv_modify_qp": &v.ibv_modify_qp,
 		"ibv_destroy_qp": &v.ibv_destroy_qp, "ibv_wc_status_str": &v.ibv_wc_status_str,
-	}, symbols{"ibv_is_fork_initialized": &v.ibv_is_fork_initialized})
+	}, symbols{"ibv_is_fork_initialized": &v.ibv_is_fork_initialized, "ibv_reg_dmabuf_mr": &v.ibv_reg_dmabuf_mr})
 	if err != nil {
 		return fmt.Errorf("%w; install rdma-core 32 or later (Debian: libibverbs1 and ibverbs-providers)", err)
 	}

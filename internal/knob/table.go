@@ -126,6 +126,12 @@ var (
 		does("If off, the CUDA driver is never loaded or asked, and every buffer must be host memory.")
 	CUDADriver = add(text("SERRY_CUDA_DRIVER", "libcuda.so.1")).
 			does("Name or path of the CUDA driver library. It must be the one that the program itself uses.")
+	CUDAPeerAccess = add(oneOf("SERRY_CUDA_PEER_ACCESS", "auto", "auto", "on", "off")).
+			does("Whether GPUs of one host copy from each other directly. auto does not between NUMA nodes without NVLink; on asks only the driver.")
+	CUDALegacyIPC = add(boolean("SERRY_CUDA_LEGACY_IPC", "off")).
+			does("If on in both processes, a peer on this host reads cudaMalloc memory in place. The owner's death may then end the reader's CUDA context.")
+	NvidiaPeermem = add(boolean("SERRY_RDMA_PEERMEM", "on")).or("WITH_NVIDIA_PEERMEM").
+			does("Registers GPU memory through nvidia-peermem first. If off, DMA-BUF is tried first.")
 )
 
 // AdminToken protects the HTTP routes of serry master.

@@ -141,7 +141,7 @@ func unsafeFiles(t *tree) (bad []string) {
 }
 
 func cgo(t *tree) (bad []string) {
-	allowed := []string{"bindings/c", "device/rdma", "cmd/serry/internal/topology", "internal/gpu", "internal/gpu/gputest"}
+	allowed := []string{"bindings/c", "device/rdma", "device/nvlink", "internal/gpu", "internal/gpu/gputest"}
 	t.goFiles(func(f *file) {
 		if slices.Contains(f.imports(), "C") && !slices.Contains(allowed, f.dir()) {
 			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in %s`, f.path, strings.Join(allowed, ", ")))

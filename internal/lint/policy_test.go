@@ -50,11 +50,13 @@ const policy = `
 	device/host < internal/harness;
 	device, device/host, device/topo, internal/faultpoint < device/stream;
 	device/stream
-	< device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty
+	< device/shm, device/tcp, device/rdma, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
+	device/host, internal/gpu < internal/gpucopy < internal/rails, internal/mooncake/protocol;
+	internal/gpu, internal/hardware/discover < device/nvlink < internal/rma, cmd/serry/internal/topology;
 	device/rdma, internal/knob, internal/region < internal/rails;
 	internal/region, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;
 
@@ -117,7 +119,7 @@ const policy = `
 	NONE < scripts, internal/lint, internal/broken, cmd/serry/internal/mutate;
 
 	# A concrete link is chosen in device, mesh, examples and tests, nowhere else.
-	device/shm, device/tcp, device/rdma, device/nvlink, device/sim, device/faulty, device/stream
+	device/shm, device/tcp, device/rdma, device/sim, device/faulty, device/stream
 	!< fault/agent, collectives, internal/p2p, internal/bootstrap, internal/telemetry, pg, ep, transfer, store, store/master, bindings, cmd/serry/internal/bench, cmd;
 
 	# Tools for tests.
@@ -127,7 +129,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"device/nvlink", "device/cuda"}
+var rooms = []string{"device/cuda"}
 
 // forbidden is what the design forbids by name: the policy must not come to
 // allow it. "from -> to": from imports to.

@@ -8,6 +8,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/region"
 )
 
@@ -26,6 +27,7 @@ type pinned struct {
 	mu     sync.Mutex // held while pieces are registered; taken after memory.mu
 	key    device.Key // zero once it is revoked
 	bytes  []byte
+	gpu    *gpu.Device
 	access device.Access
 	pieces []piece
 
@@ -43,9 +45,10 @@ type piece struct {
 }
 
 // Attach makes the Set serve the regions of a table. It is called once, before any other use of either.
-func (m *memory) Attach(t *region.Table) {
-	m.table = t
-	t.OnRevoke(m.revoke)
+func (s *Set) Attach(t *region.Table) {
+	s.table = t
+	t.OnRevoke(s.revoke)
+	t.OnOwnGPUMemory(func(k device.Key) { _ = s.Pin(k, true) }) // if that fails, it is staged
 }
 
 // find returns the locked entry of a valid key.
@@ -53,7 +56,9 @@ func (m *memory) find(k device.Key) (*pinned, error) {
 	m.table.RLock()
 	b, access, err := m.table.Lookup(k)
 	var p *pinned
+	var d *gpu.Device
 	if err == nil {
+		d = m.table.GPU(k)
 		m.mu.Lock()
 		for uint64(len(m.bySlot)) <= k.ID {
 			m.bySlot = append(m.bySlot, nil)
@@ -76,7 +81,7 @@ func (m *memory) find(k device.Key) (*pinned, error) {
 			p.mu.Unlock()
 			return nil, device.ErrKey
 		}
-		p.key, p.bytes, p.access = k, b, access
+		p.key, p.bytes, p.gpu, p.access = k, b, d, access
 	}
 	return p, nil
 }
@@ -89,7 +94,7 @@ func (p *pinned) piece(r *Rail, index uint64) (rdma.Memory, error) {
 		}
 	}
 	b := p.bytes[index<<r.limits.PieceShift:]
-	m, err := r.register(r.domain, b[:min(len(b), 1<<r.limits.PieceShift)], p.access, p.writable)
+	m, err := r.pin(b[:min(len(b), 1<<r.limits.PieceShift)], p.gpu, p.access, p.writable)
 	if err == nil {
 		p.pieces = append(p.pieces, piece{r, index, m})
 	}
@@ -101,22 +106,24 @@ type Grant struct {
 	Size      uint64 // of the region
 	Access    device.Access
 	Addr, Key uint64 // of the piece; zero if the region has no such piece
+	Flush     bool   // writes to it must be followed by a flush of its GPU
 }
 
-// Grant pins a piece of a region on a rail that has made an End. The error is device.ErrKey or a PinError.
-func (m *memory) Grant(r *Rail, k device.Key, index uint64) (Grant, error) {
+// Grant pins a piece of a region on a rail that has made an End. The error is device.ErrKey or a PinError. d is the
+// region's GPU, if it has one.
+func (m *memory) Grant(r *Rail, k device.Key, index uint64) (_ Grant, d *gpu.Device, _ error) {
 	p, err := m.find(k)
 	if err != nil {
-		return Grant{}, err
+		return Grant{}, nil, err
 	}
 	defer p.mu.Unlock()
-	g := Grant{Size: uint64(len(p.bytes)), Access: p.access}
+	g := Grant{Size: uint64(len(p.bytes)), Access: p.access, Flush: p.gpu != nil && p.gpu.NeedsFlush()}
 	if index > (g.Size-1)>>r.limits.PieceShift {
-		return g, nil
+		return g, p.gpu, nil
 	}
 	x, err := p.piece(r, index)
 	g.Addr, g.Key = x.Addr, x.RemoteKey
-	return g, err
+	return g, p.gpu, err
 }
 
 // Pin pins a whole region on the rails that suit it, so that no peer waits for that, and so that local requests use it without a
@@ -126,6 +133,11 @@ func (s *Set) Pin(k device.Key, writable bool) error {
 	if err != nil {
 		return err
 	}
+	if p.local != nil {
+		p.mu.Unlock()
+		return nil
+	}
+	writable = writable && (p.gpu == nil || p.gpu.CanFlush())
 	p.addr, p.writable, p.preferred = cma.Addr(p.bytes), writable, s.prefer(p.bytes)
 	p.local = make([][]rdma.Memory, len(s.rails))
 	for i, r := range s.rails {
@@ -227,11 +239,14 @@ func (m *memory) close() {
 }
 
 // Preferred returns the rails that suit local memory, as a bit mask.
-func (s *Set) Preferred(b []byte) uint64 {
+func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 	l := s.Locals()
 	defer l.Done()
 	if p := l.region(b); p != nil {
 		return p.preferred
+	}
+	if onGPU {
+		return s.prefer(b)
 	}
 	return s.usual
 }

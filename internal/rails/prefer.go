@@ -3,8 +3,11 @@ package rails
 import (
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/hardware"
 	"github.com/serry-project/serry/internal/hardware/discover"
 )
@@ -12,10 +15,15 @@ import (
 // maxDevices is the number of bits in the result of Preference.For.
 const maxDevices = 64
 
-// Preference tells which RDMA devices are closest to a buffer in host memory. It is safe for concurrent use.
+// Preference tells which RDMA devices are closest to a buffer. It is safe for concurrent use.
 type Preference struct {
 	all    uint64
 	byNode map[int]uint64
+
+	rank  func(gpus ...hardware.GPU) hardware.Matrix
+	mask  func(names []string) uint64
+	mu    sync.Mutex
+	byGPU map[*gpu.Device]uint64
 }
 
 // NewPreference ranks the devices, such as "mlx5_0", for each NUMA node. A device is named once for each of its ports in use.
@@ -35,21 +43,43 @@ func NewPreference(devices []string) (*Preference, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &Preference{all: ^uint64(0) >> (maxDevices - len(devices)), byNode: map[int]uint64{}}
-	matrix := hardware.MatrixOf(h.Rank(devices, override))
-	for _, node := range h.Nodes {
+	p := &Preference{all: ^uint64(0) >> (maxDevices - len(devices)), byNode: map[int]uint64{}, byGPU: map[*gpu.Device]uint64{}}
+	p.rank = func(gpus ...hardware.GPU) hardware.Matrix {
+		h.GPUs = gpus
+		return hardware.MatrixOf(h.Rank(devices, override))
+	}
+	p.mask = func(names []string) (mask uint64) {
 		for i, name := range devices {
-			if slices.Contains(matrix[hardware.CPULocation(node.ID)][0], name) {
-				p.byNode[node.ID] |= 1 << i
+			if slices.Contains(names, name) {
+				mask |= 1 << i
 			}
 		}
+		return mask
+	}
+	matrix := p.rank()
+	for _, node := range h.Nodes {
+		p.byNode[node.ID] = p.mask(matrix[hardware.CPULocation(node.ID)][0])
 	}
 	return p, nil
+}
+
+// forGPU finds a GPU by its PCI address, so the order of CUDA's ordinals does not matter.
+func (p *Preference) forGPU(d *gpu.Device) uint64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.byGPU[d] == 0 {
+		matrix := p.rank(hardware.GPU{CUDA: d.Ordinal, PCI: discover.Position(strings.ToLower(d.PCI))})
+		p.byGPU[d] = p.mask(matrix[hardware.CUDALocation(d.Ordinal)][0])
+	}
+	return p.byGPU[d]
 }
 
 // For returns a mask in which bit i is set if devices[i] is preferred for b. It is never 0. If b is nil or its pages cannot be
 // located, the NUMA nodes on which the calling thread may run decide.
 func (p *Preference) For(b []byte) uint64 {
+	if d, _ := gpu.Locate(b); d != nil {
+		return p.forGPU(d)
+	}
 	if len(p.byNode) == 1 {
 		for _, mask := range p.byNode {
 			return mask

@@ -155,7 +155,7 @@ func (r *Rail) close() {
 	defer r.mu.Unlock()
 	if r.domain != nil && !r.closed {
 		for _, b := range append(r.spare, r.probe) {
-			r.domain.Deregister(b.Memory)
+			r.free(b)
 		}
 		r.domain.Close()
 	}

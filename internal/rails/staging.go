@@ -3,14 +3,17 @@ package rails
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 )
 
 const (
 	// StagingBytes is the size of a staging buffer.
-	StagingBytes = 1 << 20
+	StagingBytes = gpucopy.BufferBytes
 	// maxSpare is how many unused staging buffers a rail keeps.
 	maxSpare = 16
 )
@@ -19,7 +22,10 @@ const (
 // transfer would cost about as much as the copy, and the pin could not be kept: nothing tells serry when the memory is freed.
 type Buffer struct {
 	Bytes []byte
+	For   *gpu.Device // whose memory it stages; Bytes may then be on that GPU
 	rdma.Memory
+
+	onGPU *gpu.Memory
 }
 
 // PinError says that memory could not be registered with an adapter.
@@ -53,31 +59,60 @@ func (r *Rail) newBuffer(d rdma.Domain, size int, public bool) (b *Buffer, err e
 	return b, nil
 }
 
-// Spare returns an unused staging buffer, or nil.
-func (r *Rail) Spare() *Buffer {
+// Spare returns an unused staging buffer for memory of a GPU, or for host memory if that is nil. It returns nil if there is none.
+func (r *Rail) Spare(d *gpu.Device) *Buffer {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	n := len(r.spare)
-	if n == 0 {
-		return nil
+	for i, b := range slices.Backward(r.spare) {
+		if b.For == d {
+			r.spare = slices.Delete(r.spare, i, i+1)
+			return b
+		}
 	}
-	b := r.spare[n-1]
-	r.spare = r.spare[:n-1]
-	return b
+	return nil
 }
 
-// NewBuffer pins a new staging buffer. The rail must have made an End.
-func (r *Rail) NewBuffer() (*Buffer, error) { return r.newBuffer(r.domain, StagingBytes, false) }
+// NewBuffer pins a new staging buffer. One for a GPU is on that GPU if the adapter can register it. The rail must have made an End.
+func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
+	if d == nil {
+		return r.newBuffer(r.domain, StagingBytes, false)
+	}
+	b = &Buffer{For: d}
+	if b.onGPU, err = d.Create(StagingBytes); err == nil {
+		b.Bytes = b.onGPU.Bytes[:StagingBytes]
+		if b.Memory, err = r.pin(b.Bytes, d, 0, true); err == nil {
+			return b, nil
+		}
+		b.onGPU.Close()
+	}
+	b = &Buffer{For: d}
+	if b.Bytes, err = gpucopy.Buffer(d); err != nil {
+		return nil, err
+	}
+	if b.Memory, err = r.pin(b.Bytes, nil, 0, true); err != nil {
+		gpucopy.Release(&b.Bytes)
+		return nil, err
+	}
+	return b, nil
+}
 
-// Put takes back a staging buffer that no request names any more.
+// Put takes back a staging buffer that no request names any more. Those for GPUs are all kept, because allocating there is slow.
 func (r *Rail) Put(b *Buffer) {
 	r.mu.Lock()
-	keep := len(r.spare) < maxSpare
+	keep := len(r.spare) < maxSpare || b.For != nil
 	if keep {
 		r.spare = append(r.spare, b)
 	}
 	r.mu.Unlock()
 	if !keep {
-		r.domain.Deregister(b.Memory)
+		r.free(b)
+	}
+}
+
+func (r *Rail) free(b *Buffer) {
+	if r.domain.Deregister(b.Memory); b.onGPU != nil {
+		b.onGPU.Close()
+	} else if b.For != nil {
+		gpucopy.Release(&b.Bytes)
 	}
 }

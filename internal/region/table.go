@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 const (
@@ -30,10 +31,14 @@ type slot struct {
 
 const slotBytes = 32
 
+// onGPU is set in slot.access, above the bits of a device.Access.
+const onGPU = 1 << 8
+
 // page starts with its slots, so its address is that of the first slot.
 type page struct {
 	slots [pageSlots]slot
 	spans [pageSlots]device.Span
+	gpus  [pageSlots]*gpu.Device
 }
 
 // Table is a device.Registry. A key's ID is the index of its slot, and its secret is random.
@@ -42,7 +47,8 @@ type Table struct {
 	pages *[maxPages]*page // neither the directory nor a page ever moves
 	used  atomic.Uint64    // slots that have been handed out
 
-	onRevoke func(device.Key)
+	onRevoke []func(device.Key)
+	onOwnGPU func(device.Key)
 
 	alloc  sync.Mutex // guards what follows
 	free   []uint64
@@ -56,11 +62,25 @@ func NewTable() *Table {
 	return &Table{pages: new([maxPages]*page), random: rand.NewChaCha8(seed)}
 }
 
-// Register implements device.Registry.
+// Register implements device.Registry. It recognises GPU memory once the driver is loaded.
 func (t *Table) Register(s device.Span, access device.Access) (device.Key, error) {
 	if len(s.Bytes) == 0 {
 		return device.Key{}, errors.New("cannot register an empty region")
 	}
+	d, err := gpu.Locate(s.Bytes)
+	if err != nil {
+		return device.Key{}, err
+	}
+	key, err := t.add(s, d, access)
+	if d != nil && err == nil && t.onOwnGPU != nil {
+		if m, _ := gpu.Owner(s.Bytes); m != nil && len(m.Bytes) == len(s.Bytes) {
+			t.onOwnGPU(key)
+		}
+	}
+	return key, err
+}
+
+func (t *Table) add(s device.Span, d *gpu.Device, access device.Access) (device.Key, error) {
 	t.alloc.Lock()
 	defer t.alloc.Unlock()
 	id := t.used.Load()
@@ -80,9 +100,12 @@ func (t *Table) Register(s device.Span, access device.Access) (device.Key, error
 		key.Secret = t.random.Uint64()
 	}
 	p := t.pages[id/pageSlots]
-	p.spans[id%pageSlots] = s
+	p.spans[id%pageSlots], p.gpus[id%pageSlots] = s, d
 	e := &p.slots[id%pageSlots]
 	e.addr, e.size, e.access = cma.Addr(s.Bytes), uint64(len(s.Bytes)), uint64(access)
+	if d != nil {
+		e.access |= onGPU
+	}
 	e.secret.Store(key.Secret)
 	return key, nil
 }
@@ -99,8 +122,8 @@ func (t *Table) Revoke(k device.Key) {
 	if e == nil {
 		return
 	}
-	if t.onRevoke != nil {
-		t.onRevoke(k)
+	for _, fn := range t.onRevoke {
+		fn(k)
 	}
 	t.alloc.Lock()
 	t.free = append(t.free, k.ID)
@@ -109,7 +132,11 @@ func (t *Table) Revoke(k device.Key) {
 
 // OnRevoke has Revoke call fn when a key has become invalid, and before its ID is reused. It is for a transport that reaches memory
 // without the table. It is called before the table is used.
-func (t *Table) OnRevoke(fn func(device.Key)) { t.onRevoke = fn }
+func (t *Table) OnRevoke(fn func(device.Key)) { t.onRevoke = append(t.onRevoke, fn) }
+
+// OnOwnGPUMemory has Register call fn for a region that is a whole gpu.Memory, which serry also uses as local memory. It is called
+// before the table is used.
+func (t *Table) OnOwnGPUMemory(fn func(device.Key)) { t.onOwnGPU = fn }
 
 // Valid reports whether a key is valid now. It needs no lock.
 func (t *Table) Valid(k device.Key) bool {
@@ -125,6 +152,9 @@ func (t *Table) Lookup(k device.Key) ([]byte, device.Access, error) {
 	}
 	return span.Bytes, device.Access(e.access), nil
 }
+
+// GPU returns the GPU that holds the region of a valid key, or nil for host memory. The caller holds RLock.
+func (t *Table) GPU(k device.Key) *gpu.Device { return t.pages[k.ID/pageSlots].gpus[k.ID%pageSlots] }
 
 func (t *Table) find(k device.Key) (*slot, *device.Span) {
 	if k.ID >= t.used.Load() || k.Secret == 0 {
@@ -144,7 +174,7 @@ func (t *Table) RLock() { t.mu.RLock() }
 func (t *Table) RUnlock() { t.mu.RUnlock() }
 
 // Resolve returns n bytes of a region from offset on, or device.ErrKey, ErrAccess or ErrRange. The caller holds RLock for as long
-// as it uses them.
+// as it uses them, and does not touch them if GPU returns a device.
 func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]byte, error) {
 	e, span := t.find(k)
 	if e == nil {

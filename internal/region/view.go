@@ -15,6 +15,9 @@ type Range struct {
 	Extent uint64 // the bytes from Offset on that must be inside the region: at least as many as are read
 }
 
+// ErrOnGPU says that a View cannot read a region, because it is in GPU memory.
+var ErrOnGPU = errors.New("the region is in GPU memory")
+
 // View reads the regions of another process on this host in one copy. It is for one goroutine at a time.
 type View struct {
 	process   *cma.Process
@@ -36,7 +39,8 @@ func NewView(p *cma.Process, directory uint64) *View {
 }
 
 // Read fills each dst[i] from ranges[i], for at most cma.MaxRanges ranges. It checks the keys before and after the copy, and clears
-// dst if one was revoked meanwhile. The error is one of package device, about the range with the returned index, or one of package cma.
+// dst if one was revoked meanwhile. The error is one of package device, about the range with the returned index, ErrOnGPU, or one
+// of package cma.
 func (v *View) Read(dst [][]byte, ranges []Range) (index int, err error) {
 	v.slotBufs, v.slotAddrs, v.slotOf = v.slotBufs[:0], v.slotAddrs[:0], v.slotOf[:0]
 	for i, r := range ranges {
@@ -94,6 +98,9 @@ func (v *View) resolve(ranges []Range) (int, error) {
 		}
 		if err := Check(le.Uint64(b[16:]), device.Access(le.Uint64(b[24:])), r.Offset, r.Extent, device.RemoteRead); err != nil {
 			return i, err
+		}
+		if le.Uint64(b[24:])&onGPU != 0 {
+			return i, ErrOnGPU
 		}
 		v.addrs = append(v.addrs, le.Uint64(b[8:])+r.Offset)
 	}

@@ -7,6 +7,8 @@ import (
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/region"
 )
@@ -35,6 +37,10 @@ type chainBuilder struct {
 	stage       *rails.Buffer // stays for the next chain if this one does not use it
 	stagedBytes int
 	copies      [][]byte
+	flush       bool // it writes to a GPU that the target must flush
+
+	gpu    *gpu.Device // of the slice
+	copier gpucopy.Copier
 }
 
 type wantedGrant struct {
@@ -46,10 +52,14 @@ func (b *chainBuilder) init(set *rails.Set, rail *rails.Rail, c *railConnection)
 	*b = chainBuilder{set: set, rail: rail, pieceShift: c.pieceShift, inlineBytes: c.Limits.InlineBytes, grants: map[pieceID]grant{}}
 }
 
-// build makes the chain of a slice, under the guard of its queue. It may lack something, or return why the target would refuse it.
+// build makes the chain of a slice, under the guard of its queue. It may lack something, or return why the slice fails.
 func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 	clear(b.copies)
 	b.requests, b.copies, b.wanted, b.direct, b.stagedBytes = b.requests[:0], b.copies[:0], b.wanted[:0], false, 0
+	if b.gpu, b.flush = s.gpu, false; b.stage != nil && b.stage.For != s.gpu {
+		b.rail.Put(b.stage)
+		b.stage = nil
+	}
 	need, locals := device.RemoteRead<<s.op, b.set.Locals()
 	s.each(func(request, offset int, local []byte) {
 		r := &s.work.requests[request]
@@ -58,6 +68,7 @@ func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 			within := at & (size - 1)
 			n := int(min(uint64(len(local)), size-within))
 			if g := b.grant(wantedGrant{r.Key, at >> b.pieceShift}); g != nil {
+				b.flush = b.flush || g.Flush && s.op == device.Write
 				if err := checkGrant(g, r, need); err != nil {
 					refusal = refused(s.work.requests, request, err)
 				} else if !b.add(&locals, s.op, local[:n], g.Addr+within, g.Key) {
@@ -75,7 +86,7 @@ func (b *chainBuilder) build(s *slice) (missing lack, refusal error) {
 	case len(b.wanted) > 0:
 		return lacksGrants, nil
 	case missing == lacksNothing && s.op == device.Write:
-		b.fillStage()
+		return lacksNothing, b.fillStage()
 	}
 	return missing, nil
 }
@@ -112,13 +123,13 @@ func (b *chainBuilder) grant(w wantedGrant) *rails.Grant {
 func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, remote, key uint64) bool {
 	for len(local) > 0 {
 		r, n := rdma.Request{Remote: remote, RemoteKey: key}, len(local)
-		if op == device.Write && n <= b.inlineBytes {
+		if op == device.Write && n <= b.inlineBytes && b.gpu == nil {
 			r.Local, r.Inline = cma.Addr(local), true
 		} else if r.Local, r.LocalKey, n = locals.Find(b.rail, local, op == device.Read); n > 0 {
 			b.direct = true
 		} else {
 			if b.stage == nil {
-				if b.stage = b.rail.Spare(); b.stage == nil {
+				if b.stage = b.rail.Spare(b.gpu); b.stage == nil {
 					return false
 				}
 			}
@@ -131,11 +142,13 @@ func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, rem
 	return true
 }
 
-func (b *chainBuilder) fillStage() {
+func (b *chainBuilder) fillStage() error {
 	at := 0
 	for _, from := range b.copies {
-		at += copy(b.stage.Bytes[at:], from)
+		b.copier.Copy(b.gpu, b.stage.Bytes[at:], from)
+		at += len(from)
 	}
+	return b.copier.Wait()
 }
 
 func (b *chainBuilder) appendGrantRequest(e *codec.Encoder) {

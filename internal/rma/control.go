@@ -21,11 +21,13 @@ import (
 //	connect  a port, the initiator's address  the target's address, the size of its pieces, its probe
 //	grant    keys and pieces                  a grant for each
 //	fence    a lane                           nothing
+//	flush    nothing                          whether the completed writes are now visible on the GPUs that it has granted
 const (
 	controlPorts uint8 = iota + 1
 	controlConnect
 	controlGrant
 	controlFence
+	controlFlush
 
 	controlHeader = 8
 	maxControl    = 32 << 10
@@ -140,13 +142,21 @@ type grant struct {
 	rails.Grant
 }
 
+// grantFlush is Grant.Flush, in the byte of the access rights.
+const grantFlush = 1 << 7
+
 func appendGrant(e *codec.Encoder, g rails.Grant) {
 	e.U64(g.Size)
+	if g.Flush {
+		g.Access |= grantFlush
+	}
 	e.U8(uint8(g.Access))
 	e.U64(g.Addr)
 	e.U64(g.Key)
 }
 
 func parseGrant(d *codec.Decoder) rails.Grant {
-	return rails.Grant{Size: d.U64(), Access: device.Access(d.U8()), Addr: d.U64(), Key: d.U64()}
+	g := rails.Grant{Size: d.U64(), Access: device.Access(d.U8()), Addr: d.U64(), Key: d.U64()}
+	g.Access, g.Flush = g.Access&^grantFlush, g.Access&grantFlush != 0
+	return g
 }

@@ -38,6 +38,7 @@ type attempt struct {
 
 	stream *connection
 	rail   *railConnection
+	peer   *peerConnection
 	ports  []rdma.Port
 	err    error
 }
@@ -76,6 +77,8 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 		a.ports, err = askPorts(c)
 	case a.path.kind == rail:
 		a.rail, err = openRail(pool, c, a.path.rail, a.path.port)
+	case a.path.kind == peerGPU:
+		a.peer, err = openPeer(c)
 	default:
 		a.stream, err = openLane(c, o)
 	}
@@ -114,6 +117,9 @@ func (p *pool) dialed(a *attempt) {
 
 func (p *pool) newLane(a *attempt) *lane {
 	r, x := p.remote, a.path
+	if a.peer != nil {
+		return newPeerLane(r, x, a.peer)
+	}
 	if a.rail != nil {
 		var patience time.Duration
 		if len(r.route.Network) > 1 {

@@ -18,11 +18,11 @@ func sendFile(c *net.UnixConn, fd int) error {
 	return err
 }
 
-// receiveSegment maps, read-only, the descriptor that sendFile passed.
-func receiveSegment(c *net.UnixConn, size int) (*host.Segment, error) {
+// receiveFile returns the descriptor that sendFile passed.
+func receiveFile(c *net.UnixConn) (int, error) {
 	raw, err := c.SyscallConn()
 	if err != nil {
-		return nil, err
+		return -1, err
 	}
 	var fds []int
 	var recvErr error
@@ -30,19 +30,37 @@ func receiveSegment(c *net.UnixConn, size int) (*host.Segment, error) {
 		_, fds, recvErr = host.RecvFds(int(fd), make([]byte, 1))
 		return !errors.Is(recvErr, unix.EAGAIN)
 	}); err != nil || recvErr != nil {
-		return nil, errors.Join(err, recvErr)
+		return -1, errors.Join(err, recvErr)
 	}
 	if len(fds) != 1 {
 		for _, fd := range fds {
 			_ = unix.Close(fd)
 		}
-		return nil, fmt.Errorf("%w: %d descriptors instead of one", errCorrupt, len(fds))
+		return -1, fmt.Errorf("%w: %d descriptors instead of one", errCorrupt, len(fds))
 	}
-	s, err := host.OpenSegment(fds[0], size, false)
+	return fds[0], nil
+}
+
+// receiveSegment maps, read-only, the descriptor that sendFile passed.
+func receiveSegment(c *net.UnixConn, size int) (*host.Segment, error) {
+	fd, err := receiveFile(c)
+	if err != nil {
+		return nil, err
+	}
+	s, err := host.OpenSegment(fd, size, false)
 	if err == nil {
 		s.Keep()
 	}
 	return s, err
+}
+
+// duplicate returns a new descriptor of the same file, or noFile.
+func duplicate(fd int) int {
+	copied, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+	if err != nil {
+		return noFile
+	}
+	return copied
 }
 
 // reopenReadOnly returns a new descriptor of a file that cannot be mapped writable, and the file's size.

@@ -1,11 +1,14 @@
 package rma
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/region"
 )
 
@@ -45,52 +48,68 @@ func (l *local) Map(_ context.Context, key device.Key) ([]byte, func(), error) {
 	return segment.Bytes()[:len(span.Bytes):len(span.Bytes)], func() { _ = segment.Close() }, nil
 }
 
-func (l *local) perform(requests []device.Request) error {
-	if l.closed.Load() {
+func (q *localQueue) perform(requests []device.Request) (err error) {
+	if q.local.closed.Load() {
 		return device.ErrClosed
 	}
 	if err := check(requests); err != nil {
 		return err
 	}
-	for i := range requests {
-		r := &requests[i]
-		for at := 0; at < len(r.Local); at += maxSliceBytes {
-			if err := l.copyPart(r, at); err != nil {
-				return refused(requests, i, err)
-			}
-		}
-	}
-	return nil
-}
-
-// copyPart moves at most maxSliceBytes of a request, so that Revoke does not wait for all of it.
-func (l *local) copyPart(r *device.Request, at int) error {
-	need := device.RemoteRead
-	if r.Op == device.Write {
-		need = device.RemoteWrite
-	}
-	l.table.RLock()
-	defer l.table.RUnlock()
-	b, err := l.table.Resolve(r.Key, r.Offset, uint64(len(r.Local)), need)
-	if err != nil {
+	if q.gpus, err = locate(q.gpus[:0], requests); err != nil {
 		return err
 	}
-	if end := min(at+maxSliceBytes, len(b)); r.Op == device.Write {
-		copy(b[at:end], r.Local[at:end])
-	} else {
-		copy(r.Local[at:end], b[at:end])
+	w := &q.work
+	*w = work{requests: requests, gpus: q.gpus}
+	defer func() { w.requests = nil }()
+	for s := &q.slice; err == nil && !w.exhausted(); {
+		limit := maxSliceBytes
+		if w.nextGPU() != nil {
+			limit = maxPeerSliceBytes
+		}
+		w.cut(s, limit)
+		err = q.copySlice(s)
 	}
-	return nil
+	return err
+}
+
+// copySlice holds the table's lock for one slice, so that Revoke does not wait for all of a Post.
+func (q *localQueue) copySlice(s *slice) (err error) {
+	table := q.local.table
+	table.RLock()
+	defer table.RUnlock()
+	s.each(func(request, offset int, local []byte) {
+		if err != nil {
+			return
+		}
+		r := &s.work.requests[request]
+		b, refusal := table.Resolve(r.Key, r.Offset, uint64(len(r.Local)), device.RemoteRead<<s.op)
+		if refusal != nil {
+			err = refused(s.work.requests, request, refusal)
+			return
+		}
+		dst, src := local, b[offset:][:len(local)]
+		if s.op == device.Write {
+			dst, src = src, dst
+		}
+		q.copier.Copy(cmp.Or(s.gpu, table.GPU(r.Key)), dst, src)
+	})
+	return cmp.Or(err, q.copier.Wait())
 }
 
 type localQueue struct {
 	local *local
 	done  []device.Completion
 	wake  func()
+
+	// Of the Post that is running:
+	gpus   []*gpu.Device
+	work   work
+	slice  slice
+	copier gpucopy.Copier
 }
 
 func (q *localQueue) Post(id uint64, requests []device.Request) {
-	q.done = append(q.done, device.Completion{ID: id, Err: q.local.perform(requests)})
+	q.done = append(q.done, device.Completion{ID: id, Err: q.perform(requests)})
 	q.Arm(q.wake)
 }
 

@@ -26,6 +26,8 @@ type pacer struct {
 	local bool
 	// rail says that an adapter moves the data. Each slice then costs an interrupt and nothing per byte, so they are larger.
 	rail bool
+	// peer says that GPUs move the data, which needs large copies.
+	peer bool
 }
 
 // observe records a slice that was given to the lane at start and has completed now. A batched one extends the last sample,
@@ -51,6 +53,9 @@ func (p *pacer) rate() float64 {
 }
 
 func (p *pacer) sliceBytes() int {
+	if p.peer {
+		return maxPeerSliceBytes
+	}
 	if p.local {
 		return maxSliceBytes
 	}

@@ -19,6 +19,7 @@ const (
 	sameHost pathKind = iota
 	rail
 	network
+	peerGPU // only for work that asks for it: pool.usesPeer
 )
 
 // path is one way to the peer, and its state.

@@ -33,6 +33,7 @@ type pool struct {
 	remote *Remote
 	paths
 	lanes   []*lane // that are alive
+	peer    *path   // between the GPUs of one host; nil until local memory is on one
 	perPath int
 	wanted  uint64 // the rails that any work has preferred
 	warned  bool   // of the fallback to TCP, since a rail last carried data
@@ -72,6 +73,30 @@ func (p *pool) best(c choice) (best *lane) {
 		}
 	}
 	return best
+}
+
+// usesPeer reports whether slices of GPU memory go to the peer lane, and dials that if there is none.
+func (p *pool) usesPeer() bool {
+	if p.inUse() != sameHost {
+		return false
+	}
+	if p.peer == nil {
+		p.peer = &path{Path: Path{Name: "GPU peer access", Dial: p.all[0].Dial}, kind: peerGPU}
+	}
+	if p.peer.lanes == 0 {
+		p.startDial(p.peer)
+	}
+	return !p.peer.down() || isTimeout(p.peer.err)
+}
+
+// peerLane returns the peer lane if it has room, or nil.
+func (p *pool) peerLane() *lane {
+	for _, l := range p.lanes {
+		if l.path == p.peer && l.held < l.pacer.window() {
+			return l
+		}
+	}
+	return nil
 }
 
 // idle returns a chosen lane that holds nothing and whose calls never block, or nil.
@@ -126,7 +151,7 @@ func (p *pool) remove(l *lane, why error) {
 		p.remote.failHeld(l, p.forcedError(why))
 		return
 	}
-	if l.pacer.lastDone > 0 { // it has worked, so this is a first failure
+	if l.pacer.lastDone > 0 || l.path == p.peer && l.steps.Load() > 0 { // it has worked, so this is a first failure
 		l.path.failures = 0
 	}
 	p.failed(l.path, why)

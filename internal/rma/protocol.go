@@ -112,15 +112,17 @@ const (
 	statusAccess
 	statusChecksum
 	statusFault
+	statusGPU
 	statuses
 )
 
 var (
 	errChecksum = errors.New("the data failed its checksum repeatedly: it changes during the transfer, or the network corrupts it")
-	errFault    = errors.New("the memory cannot be read from another process: it is unmapped, or is device memory")
+	errFault    = errors.New("the memory cannot be read from another process: it is unmapped, or is device memory that serry does not recognise")
+	errPeerGPU  = errors.New("the peer cannot copy its GPU memory; its log says why")
 )
 
-var statusErrors = [statuses]error{nil, device.ErrKey, device.ErrRange, device.ErrAccess, errChecksum, errFault}
+var statusErrors = [statuses]error{nil, device.ErrKey, device.ErrRange, device.ErrAccess, errChecksum, errFault, errPeerGPU}
 
 // statusOf is the inverse of statusErrors.
 func statusOf(err error) status {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 // inlineBytes is the largest Post that the caller sends itself and whose reply Poll reads, which saves two thread wake-ups.
@@ -19,7 +20,8 @@ const pullGrace = 100 * time.Millisecond
 // queue implements device.Queue.
 type queue struct {
 	remote *Remote
-	inline *lane // whose replies Poll reads; it belongs to the caller
+	inline *lane         // whose replies Poll reads; it belongs to the caller
+	gpus   []*gpu.Device // of the Post that is running
 
 	// guard is held for reading while a lane touches the requests or the local memory of a work. It is taken before Remote.mu.
 	guard sync.RWMutex
@@ -48,6 +50,9 @@ func (q *queue) leave() { q.guard.RUnlock() }
 // Post implements device.Queue.
 func (q *queue) Post(id uint64, requests []device.Request) {
 	err := check(requests)
+	if q.gpus = q.gpus[:0]; err == nil {
+		q.gpus, err = locate(q.gpus, requests)
+	}
 	q.handOver()
 	if l := q.remote.post(q, id, requests, err); l != nil {
 		l.sendInline()

@@ -9,6 +9,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/rails"
 )
 
@@ -29,7 +30,13 @@ type railLane struct {
 
 	// Guarded by lane.sending:
 	chain chainBuilder
-	timer *time.Timer
+
+	// Guarded by lane.receiving:
+	polled int // chains that are complete, and whose slices are not finished
+	copier gpucopy.Copier
+
+	calling sync.Mutex // held from the beginning of a control message until its answer has been read
+	timer   *time.Timer
 
 	mu       sync.Mutex // guards what follows
 	posted   []postedChain
@@ -43,6 +50,7 @@ type railLane struct {
 // postedChain is what a sent slice holds until it completes.
 type postedChain struct {
 	requests int
+	flush    bool
 	stage    *rails.Buffer
 	copies   [][]byte // the destinations of a read's staged bytes, in order
 }
@@ -144,6 +152,10 @@ const (
 )
 
 func (l *railLane) obtain(what lack, s *slice) (err error) {
+	if what == lacksFence || what == lacksGrants {
+		l.calling.Lock()
+		defer l.calling.Unlock()
+	}
 	switch what {
 	case lacksFence: // later slices do not pass through the target's process, so they wait for its answer here
 		e := l.conn.control.begin()
@@ -159,7 +171,7 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 			err = l.chain.takeGrants(&d)
 		}
 	case lacksStage:
-		l.chain.stage, err = l.rail.NewBuffer()
+		l.chain.stage, err = l.rail.NewBuffer(s.gpu)
 	case lacksRoom:
 		select {
 		case <-l.room:
@@ -209,7 +221,7 @@ func (l *railLane) push() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	c, b := &l.posted[(l.first+l.count)%len(l.posted)], &l.chain
-	c.requests, c.copies, b.copies = len(b.requests), b.copies, c.copies
+	c.requests, c.flush, c.copies, b.copies = len(b.requests), b.flush, b.copies, c.copies
 	if b.stagedBytes > 0 {
 		c.stage, b.stage = b.stage, nil
 		l.staged++
@@ -243,13 +255,26 @@ func (l *railLane) pop() {
 func (l *railLane) receive(wait bool) (done bool, err error) {
 	for l.remote.oldestSent(l.lane) != nil {
 		chains, err := l.conn.Poll()
+		chains, l.polled = chains+l.polled, 0
+		var unflushed error
+		if err == nil && l.needsFlush(chains) {
+			if !wait {
+				l.polled = chains
+				signal(l.replies)
+				return false, nil
+			}
+			unflushed, err = l.flush()
+		}
+		if err != nil && l.needsFlush(chains) { // they will be repeated
+			return false, err
+		}
 		for i := range chains {
 			s := l.remote.oldestSent(l.lane)
 			if s == nil { // the lane is dead, and its slices will be repeated
 				return true, nil
 			}
 			s.batched = i > 0
-			l.complete(s)
+			l.complete(s, unflushed)
 		}
 		switch {
 		case err != nil, chains > 0:
@@ -265,15 +290,52 @@ func (l *railLane) receive(wait bool) (done bool, err error) {
 	return true, nil
 }
 
-func (l *railLane) complete(s *slice) {
-	if c, w := l.oldest(), s.work; s.op == device.Read && c.stage != nil && w.queue.enter(w.epoch) {
+// needsFlush reports whether one of the oldest chains has written to a GPU that the target must flush.
+func (l *railLane) needsFlush(chains int) bool {
+	if chains == 0 {
+		return false
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for i := range chains {
+		if l.posted[(l.first+i)%len(l.posted)].flush {
+			return true
+		}
+	}
+	return false
+}
+
+// flush has the target make the completed writes visible to its GPUs. outcome is that of those writes.
+func (l *railLane) flush() (outcome, err error) {
+	l.calling.Lock()
+	defer l.calling.Unlock()
+	l.conn.control.begin().U8(controlFlush)
+	d, err := l.call()
+	if err == nil && !d.Bool() {
+		outcome = errPeerGPU
+	}
+	return outcome, err
+}
+
+func (l *railLane) complete(s *slice, unflushed error) {
+	var err error
+	c, w := l.oldest(), s.work
+	if c.flush {
+		err = unflushed
+	}
+	if s.op == device.Read && s.gpu != nil && s.gpu.CanFlush() {
+		err = s.gpu.FlushWrites()
+	}
+	if s.op == device.Read && c.stage != nil && err == nil && w.queue.enter(w.epoch) {
 		from := c.stage.Bytes
 		for _, to := range c.copies {
-			from = from[copy(to, from):]
+			l.copier.Copy(s.gpu, to, from[:len(to)])
+			from = from[len(to):]
 		}
+		err = l.copier.Wait()
 		w.queue.leave()
 	}
 	l.pop()
 	l.steps.Add(1)
-	l.remote.finish(l.lane, &l.sent, nil)
+	l.remote.finish(l.lane, &l.sent, err)
 }

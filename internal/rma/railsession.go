@@ -4,11 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/rails"
 )
 
@@ -19,6 +21,7 @@ type railSession struct {
 	control control
 	rail    *rails.Rail // once it is connected
 	grants  []rails.Grant
+	gpus    []*gpu.Device // of the regions that it has granted
 
 	mu     sync.Mutex
 	end    rails.End
@@ -62,6 +65,15 @@ func (x *railSession) answer(d *codec.Decoder, e *codec.Encoder) error {
 		return x.connect(d, e)
 	case kind == controlGrant && x.rail != nil:
 		return x.grant(d, e)
+	case kind == controlFlush && d.Complete():
+		var err error
+		for _, g := range x.gpus {
+			if g.CanFlush() {
+				err = errors.Join(err, g.FlushWrites())
+			}
+		}
+		appendOutcome(e, nil)
+		e.Bool(x.server.gpuStatus(err) == statusOK)
 	case kind == controlFence:
 		lane := d.U64()
 		if !d.Complete() {
@@ -118,12 +130,14 @@ func (x *railSession) grant(d *codec.Decoder, e *codec.Encoder) error {
 		if d.Bad || len(x.grants) == maxGrants {
 			return errControl
 		}
-		g, err := x.server.options.Rails.Grant(x.rail, key, index)
+		g, holder, err := x.server.options.Rails.Grant(x.rail, key, index)
 		if err != nil && !errors.Is(err, device.ErrKey) {
 			appendOutcome(e, err)
 			return nil
 		}
-		x.grants = append(x.grants, g)
+		if x.grants = append(x.grants, g); g.Flush && !slices.Contains(x.gpus, holder) {
+			x.gpus = append(x.gpus, holder)
+		}
 	}
 	appendOutcome(e, nil)
 	for _, g := range x.grants {

@@ -63,7 +63,7 @@ func (r *Remote) Close() error {
 func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error) *lane {
 	preferred := anyRail
 	if set := r.options.Rails; set != nil && len(requests) > 0 {
-		preferred = set.Preferred(requests[0].Local)
+		preferred = set.Preferred(requests[0].Local, len(q.gpus) > 0 && q.gpus[0] != nil)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -73,7 +73,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	} else {
 		w = new(work)
 	}
-	*w = work{queue: q, epoch: q.epoch, id: id, requests: requests, index: len(q.works), preferred: preferred, err: err}
+	*w, q.gpus = work{queue: q, epoch: q.epoch, id: id, requests: requests, gpus: q.gpus, index: len(q.works), preferred: preferred, err: err}, w.gpus
 	q.works = append(q.works, w)
 	if w.err == nil {
 		w.err = r.err
@@ -84,7 +84,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	}
 	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
 	r.waiting = append(r.waiting, w)
-	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && small(requests) {
+	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && len(w.gpus) == 0 && small(requests) {
 		s := r.nextSlice(inlineBytes)
 		if r.assign(l, s); !w.waiting {
 			s.inline = true
@@ -132,12 +132,19 @@ const maxSkipped = 16
 // nextLane returns the lane for nextSlice, or nil. It passes the turn on if the rails of a work are full and others are not.
 func (r *Remote) nextLane() *lane {
 	if s := r.repeat.head; s != nil {
+		if s.gpu != nil && !s.noPeer && r.pool.usesPeer() {
+			return r.pool.peerLane()
+		}
 		return r.pool.best(r.pool.choose(s.work.preferred))
 	}
 	var full uint64
 	for range min(len(r.waiting), maxSkipped) {
 		r.turn %= len(r.waiting)
-		if preferred := r.waiting[r.turn].preferred; preferred&^full != 0 {
+		if w := r.waiting[r.turn]; w.nextGPU() != nil && r.pool.usesPeer() {
+			if l := r.pool.peerLane(); l != nil {
+				return l
+			}
+		} else if preferred := w.preferred; preferred&^full != 0 {
 			if l := r.pool.best(r.pool.choose(preferred)); l != nil {
 				return l
 			}
@@ -172,6 +179,12 @@ func (r *Remote) newSlice() *slice {
 
 // nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
 func (r *Remote) nextSlice(limit int) *slice {
+	if s := r.repeat.head; s != nil && s.bytes > max(limit, maxSliceBytes) { // it was cut for the peer lane
+		front := r.newSlice()
+		s.split(front, limit)
+		s.work.slices++
+		return front
+	}
 	if s := r.repeat.pop(); s != nil {
 		s.inline, s.direct, s.batched = false, false, false
 		return s
@@ -251,6 +264,12 @@ func (r *Remote) finish(l *lane, list *sliceList, err error) {
 		s.failures++
 		r.stats.ChecksumErrors++
 		r.repeat.push(s)
+	case err == errNoPeerAccess && w.err == nil && r.err == nil:
+		s.noPeer = true
+		r.repeat.push(s)
+	case err == errNoPeerAccess:
+		r.fail(w, r.err)
+		r.release(s)
 	case err != nil || w.err != nil:
 		r.fail(w, err)
 		r.release(s)
@@ -306,7 +325,7 @@ func (r *Remote) settle(w *work) {
 		q.unfenced = true
 	}
 	q.complete(w.id, w.err)
-	*w = work{}
+	*w = work{gpus: w.gpus[:0]}
 	r.spareWorks = append(r.spareWorks, w)
 }
 

@@ -1,13 +1,16 @@
 // Package rma implements one-sided access (device.Remote) over RDMA, TCP, TLS and same-host memory.
 //
 // A Remote cuts posted work into slices and spreads them over lanes. A lane is one connection on one path to the peer, whose Server
-// answers its slices in order. The payload of a slice moves in one of four ways:
+// answers its slices in order. The payload of a slice moves in one of five ways:
 //
 //   - By RDMA, as one chain of work requests. The connection then only sets the lane up, and grants access to regions.
 //   - Through the connection, with a CRC32C unless TLS protects it.
 //   - In one copy, on a host whose kernel allows cross-process reads. The initiator performs a read by itself. The target performs
 //     a write by reading the initiator's memory, so no process ever stores into another.
 //   - In two copies through a ring in shared memory, where the kernel refuses those reads.
+//   - From GPU to GPU on one host, by peer copies from imported memory (peerlane.go).
+//
+// Other GPU memory goes through a pinned buffer on its own side, unless an RDMA adapter can register it.
 //
 // When a lane breaks, its slices are repeated on another. The target is first told to fence the broken lane, so that bytes which
 // are still under way on it cannot land after the repetition has completed.

@@ -14,8 +14,10 @@ import (
 
 // Server gives peers access to the regions of a table.
 type Server struct {
-	table   *region.Table
-	options Options
+	table     *region.Table
+	options   Options
+	exports   exports
+	gpuFailed atomic.Bool // and the log has said so
 
 	mu       sync.Mutex
 	sessions map[uint64]fencer // by lane id
@@ -33,7 +35,9 @@ func NewServer(t *region.Table, o Options) *Server {
 	if o.Rails != nil {
 		o.Rails.Attach(t)
 	}
-	return &Server{table: t, options: o.withDefaults(), sessions: map[uint64]fencer{}}
+	s := &Server{table: t, options: o.withDefaults(), sessions: map[uint64]fencer{}}
+	t.OnRevoke(s.exports.revoke)
+	return s
 }
 
 // Counters are the payload bytes that a peer has read from and written into this process. RDMA, and reads in one copy, are not seen here.
@@ -65,6 +69,15 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	// The session is listed before its id is sent, so that a fence cannot overtake it.
 	var id [8]byte
 	_, _ = rand.Read(id[:])
+	if socket, ok := c.(*net.UnixConn); ok && theirs.flags&flagPeer != 0 {
+		x := newPeerSession(s, socket, counters)
+		if !s.add(le.Uint64(id[:]), x) {
+			return device.ErrClosed
+		}
+		defer x.free()
+		defer s.fence(le.Uint64(id[:]))
+		return x.run(le.Uint64(id[:]))
+	}
 	if theirs.flags&flagRails != 0 {
 		x := &railSession{server: s, control: control{conn: c}}
 		if !s.add(le.Uint64(id[:]), x) {
@@ -85,6 +98,17 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	defer conn.pipe.free()
 	defer conn.pipe.close()
 	return x.run(conn)
+}
+
+// gpuStatus returns the status for the outcome of a copy by a GPU of this process, and logs the first failure.
+func (s *Server) gpuStatus(err error) status {
+	if err == nil {
+		return statusOK
+	}
+	if !s.gpuFailed.Swap(true) {
+		s.options.Log.Error("cannot serve GPU memory to peers", "error", err)
+	}
+	return statusGPU
 }
 
 func (s *Server) add(id uint64, x fencer) bool {

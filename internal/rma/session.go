@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 // requestSpin is how long a session polls for the next request while small ones come back to back. Waking a thread takes longer
@@ -34,6 +35,7 @@ type session struct {
 	entries []entry
 	bytes   int // of the entries
 	sources []uint64
+	stage   regionStage
 	reply   [replyBytes]byte
 	spin    time.Duration
 }
@@ -50,6 +52,7 @@ func (x *session) fence() {
 
 func (x *session) run(conn *connection) error {
 	x.conn = conn
+	defer x.stage.release()
 	x.in.pipe, x.in.checksum, x.out.pipe, x.out.checksum = conn.pipe, conn.checksum, conn.pipe, conn.checksum
 	for {
 		r, err := x.readRequest()
@@ -114,8 +117,9 @@ func (x *session) await(n int) ([]byte, error) {
 	}
 }
 
-// resolve adds the memory of the entries to list, or returns why one is refused.
+// resolve adds the memory of the entries to list, or returns why one is refused. If any is on a GPU, it adds x.stage instead.
 func (x *session) resolve(list *buffers, need device.Access) (status, int) {
+	x.stage.release()
 	x.server.table.RLock()
 	defer x.server.table.RUnlock()
 	for i := range x.entries {
@@ -126,6 +130,9 @@ func (x *session) resolve(list *buffers, need device.Access) (status, int) {
 			return statusOf(err), i
 		}
 		list.add(b[:e.length])
+	}
+	if gpu.Loaded() {
+		return x.server.gpuStatus(x.stage.replace(list, x.entries, x.server.table)), 0
 	}
 	return statusOK, 0
 }
@@ -154,8 +161,37 @@ func (x *session) read() error {
 	if s, index := x.resolve(&x.out.payload, device.RemoteRead); s != statusOK {
 		return x.answer(s, index)
 	}
+	switch s, err := x.moveStage(device.Read); {
+	case err != nil:
+		return err
+	case s != statusOK:
+		return x.answer(s, 0)
+	}
 	x.counters.Read.Add(uint64(x.bytes))
 	return x.send()
+}
+
+// moveStage fills x.stage from the regions or empties it into them, if the request uses it.
+func (x *session) moveStage(op device.Op) (s status, err error) {
+	if x.stage.buffer != nil {
+		_, err = x.guarded(func() (bool, error) {
+			s = x.server.gpuStatus(x.stage.move(op))
+			return true, nil
+		})
+	}
+	return s, err
+}
+
+// landed ends a write whose payload has arrived.
+func (x *session) landed() error {
+	s, err := x.moveStage(device.Write)
+	if err != nil {
+		return err
+	}
+	if s == statusOK {
+		x.counters.Written.Add(uint64(x.bytes))
+	}
+	return x.answer(s, 0)
 }
 
 func (x *session) write() error {
@@ -183,7 +219,7 @@ func (x *session) write() error {
 		s = statusChecksum
 	}
 	if s == statusOK {
-		x.counters.Written.Add(uint64(x.bytes))
+		return x.landed()
 	}
 	return x.answer(s, index)
 }
@@ -207,8 +243,7 @@ func (x *session) pull() error {
 	case err != nil:
 		return err
 	}
-	x.counters.Written.Add(uint64(x.bytes))
-	return x.answer(statusOK, 0)
+	return x.landed()
 }
 
 // answer sends a reply that has no payload.
@@ -229,5 +264,6 @@ func (x *session) send() error {
 		}
 	}
 	x.out.start(nil)
+	x.stage.release()
 	return x.conn.pipe.flush()
 }

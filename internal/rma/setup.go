@@ -20,6 +20,7 @@ import (
 //	a lane, target      its token (2 words), the lane's id, the address of its region table
 //	a mapping           the key (2 words); the target answers with the sizes of the region and of its file, and passes the file
 //	RDMA control        nothing; the target answers with the lane's id as the third word (control.go)
+//	GPU peer access     the same (peerprotocol.go)
 //
 // On a Unix socket the initiator then sends one byte: 1 if each side can read the other's memory, or 0, and the two exchange rings.
 const (
@@ -29,6 +30,7 @@ const (
 	flagChecksum = 1 << 0
 	flagMap      = 1 << 1
 	flagRails    = 1 << 2
+	flagPeer     = 1 << 3
 
 	setupTimeout = 5 * time.Second
 )

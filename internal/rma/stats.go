@@ -1,6 +1,10 @@
 package rma
 
-import "github.com/serry-project/serry/device"
+import (
+	"slices"
+
+	"github.com/serry-project/serry/device"
+)
 
 // Stats is a snapshot of a Remote.
 type Stats struct {
@@ -12,7 +16,7 @@ type Stats struct {
 // PathStats describes one path.
 type PathStats struct {
 	Name          string
-	Transport     string // "cma", "shm", "rdma", "tcp" or "tls"; empty if it was never used
+	Transport     string // "cma", "shm", "cuda", "rdma", "tcp" or "tls"; empty if it was never used
 	Connections   int
 	Read, Written uint64 // payload bytes
 	Err           error  // why it has no connection, if it has failed
@@ -23,7 +27,11 @@ func (r *Remote) Stats() Stats {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := r.stats
-	for _, x := range r.pool.all {
+	all := r.pool.all
+	if r.pool.peer != nil {
+		all = append(slices.Clip(all), r.pool.peer)
+	}
+	for _, x := range all {
 		p := PathStats{Name: x.Name, Transport: x.transport, Connections: x.lanes, Read: x.bytes[device.Read], Written: x.bytes[device.Write]}
 		if x.lanes == 0 {
 			p.Err = x.err

@@ -1,9 +1,11 @@
 package rma
 
 import (
+	"cmp"
 	"errors"
 
 	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/region"
 )
 
@@ -21,9 +23,11 @@ type streamLane struct {
 	entries  []entry
 	ranges   []region.Range
 	direct   buffers
+	outStage localStage
 
 	// Guarded by lane.receiving:
 	in        receiver
+	inStage   localStage
 	inPayload bool // the reply to the oldest sent slice has been read, and its payload follows
 }
 
@@ -35,7 +39,12 @@ func newStreamLane(r *Remote, p *path, c *connection) *lane {
 }
 
 func (l *streamLane) close() { l.pipe.close() }
-func (l *streamLane) free()  { l.pipe.free() }
+
+func (l *streamLane) free() {
+	l.pipe.free()
+	gpucopy.Release(&l.outStage.buffer)
+	gpucopy.Release(&l.inStage.buffer)
+}
 
 func (l *streamLane) send(wait bool) (done bool, err error) {
 	for more := true; more; {
@@ -53,6 +62,7 @@ func (l *streamLane) send(wait bool) (done bool, err error) {
 				err = l.pipe.waitSend()
 			case l.out.done():
 				l.out.start(nil)
+				gpucopy.Release(&l.outStage.buffer)
 				err = l.pipe.flush()
 			}
 			if err != nil {
@@ -97,12 +107,17 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 	case !q.enter(epoch):
 		l.remote.finish(l.lane, &l.unsent, nil)
 		return true, nil
-	case l.view != nil && !s.writes():
-		defer q.leave()
-		return true, l.readDirectly(s)
 	default:
 		defer q.leave()
-		l.encode(s)
+		if l.view != nil && !s.writes() {
+			if err := l.readDirectly(s); err != region.ErrOnGPU {
+				return true, err
+			}
+		}
+		if err := l.encode(s); err != nil {
+			l.remote.finish(l.lane, &l.unsent, err)
+			return true, nil
+		}
 	}
 	wakeReader := own || !s.inline
 	if l.remote.markSent(l.lane); wakeReader {
@@ -111,10 +126,11 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 	return true, nil
 }
 
-func (l *streamLane) encode(s *slice) {
+// encode starts the message of a slice. Its error is that of the slice.
+func (l *streamLane) encode(s *slice) error {
 	k := kindRead
 	if s.writes() {
-		if k = kindWrite; l.view != nil {
+		if k = kindWrite; l.view != nil && s.gpu == nil {
 			k = kindPull
 		}
 	}
@@ -122,25 +138,35 @@ func (l *streamLane) encode(s *slice) {
 	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, 0, l.entries)
 	if l.out.start(l.head); k == kindWrite {
 		l.outQueue, l.outEpoch = s.work.queue, s.work.epoch
-		s.addLocal(&l.out.payload)
+		if err := cmp.Or(l.outStage.add(s, &l.out.payload), l.outStage.move(s)); err != nil {
+			l.out.start(nil)
+			return err
+		}
 	}
+	return nil
 }
 
-// readDirectly performs a read from a process on this host.
+// readDirectly performs a read from a process on this host, unless it returns region.ErrOnGPU.
 func (l *streamLane) readDirectly(s *slice) error {
 	l.entries, l.ranges = s.appendEntries(l.entries[:0], false), l.ranges[:0]
 	for i := range l.entries {
 		e := &l.entries[i]
 		l.ranges = append(l.ranges, region.Range{Key: e.key, Offset: e.offset, Extent: e.extent})
 	}
-	s.addLocal(&l.direct)
+	defer gpucopy.Release(&l.outStage.buffer)
+	if err := l.outStage.add(s, &l.direct); err != nil {
+		l.remote.finish(l.lane, &l.unsent, err)
+		return nil
+	}
 	part, err := l.view.Read(l.direct.rest(), l.ranges)
 	l.direct.reset()
 	l.steps.Add(1)
 	switch {
-	case errors.Is(err, cma.ErrGone), errors.Is(err, cma.ErrRefused):
+	case err == nil:
+		err = l.outStage.move(s)
+	case errors.Is(err, cma.ErrGone), errors.Is(err, cma.ErrRefused), err == region.ErrOnGPU:
 		return err
-	case err != nil:
+	default:
 		err = s.refused(part, statusErrors[statusOf(err)])
 	}
 	l.remote.finish(l.lane, &l.unsent, err)
@@ -190,9 +216,9 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 		}
 		if l.inPayload = st == statusOK && s.work != nil && !s.writes(); l.inPayload {
 			if l.in.expect(s.bytes); wanted {
-				s.addLocal(&l.in.payload)
+				err = l.inStage.add(s, &l.in.payload)
 			}
-			return true, false, nil
+			return true, false, err
 		}
 	case l.in.missing > 0 && wanted:
 		moved, err = l.in.step()
@@ -207,7 +233,10 @@ func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
 		}
 		if l.inPayload = false; !intact {
 			outcome = errChecksum
+		} else if wanted {
+			outcome = l.inStage.move(s)
 		}
+		gpucopy.Release(&l.inStage.buffer)
 	}
 	l.remote.finish(l.lane, &l.sent, outcome)
 	return true, true, nil

@@ -7,6 +7,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 // work is one Post. Its fields are guarded by Remote.mu.
@@ -15,8 +16,9 @@ type work struct {
 	epoch     uint64 // of the queue: the work is drained once they differ
 	id        uint64
 	requests  []device.Request
-	index     int    // in queue.works
-	preferred uint64 // the rails that suit its local memory
+	gpus      []*gpu.Device // of each request's local memory; empty if all is host memory
+	index     int           // in queue.works
+	preferred uint64        // the rails that suit its local memory
 
 	next    position // the first byte that is in no slice yet
 	slices  int      // that are not finished
@@ -28,14 +30,16 @@ type work struct {
 // position is a byte in a list of requests.
 type position struct{ request, offset int }
 
-// slice is up to maxEntries consecutive parts of a work's requests, all in one direction; or a fence.
+// slice is up to maxEntries consecutive parts of a work's requests, all in one direction and one kind of local memory; or a fence.
 type slice struct {
-	work  *work // nil for a fence
-	fence uint64
-	op    device.Op
-	start position
-	bytes int
-	parts int
+	work   *work // nil for a fence
+	fence  uint64
+	op     device.Op
+	start  position
+	bytes  int
+	parts  int
+	gpu    *gpu.Device // that holds its local memory
+	noPeer bool        // the peer lane has given it back
 
 	since    time.Duration // when it was given to its lane
 	failures int           // of its checksum
@@ -69,6 +73,36 @@ func refused(requests []device.Request, i int, err error) error {
 	return fmt.Errorf("request %d (%s of %d bytes at offset %d): %w", i, [...]string{"read", "write"}[r.Op], len(r.Local), r.Offset, err)
 }
 
+// locate appends the GPU of each request's local memory to gpus, or nothing if all is host memory.
+func locate(gpus []*gpu.Device, requests []device.Request) ([]*gpu.Device, error) {
+	if !gpu.Loaded() {
+		return gpus, nil
+	}
+	found := false
+	for i := range requests {
+		var d *gpu.Device
+		if b := requests[i].Local; len(b) > 0 {
+			var err error
+			if d, err = gpu.Locate(b); err != nil {
+				return gpus[:0], refused(requests, i, err)
+			}
+		}
+		gpus, found = append(gpus, d), found || d != nil
+	}
+	if !found {
+		return gpus[:0], nil
+	}
+	return gpus, nil
+}
+
+// nextGPU returns where the next byte to cut lies.
+func (w *work) nextGPU() *gpu.Device {
+	if len(w.gpus) == 0 {
+		return nil
+	}
+	return w.gpus[w.next.request]
+}
+
 // exhausted skips empty requests, and reports whether nothing is left to cut.
 func (w *work) exhausted() bool {
 	for w.next.request < len(w.requests) && w.next.offset == len(w.requests[w.next.request].Local) {
@@ -79,12 +113,29 @@ func (w *work) exhausted() bool {
 
 // cut fills s with the next bytes, at most limit. The work must not be exhausted.
 func (w *work) cut(s *slice, limit int) {
-	*s = slice{work: w, op: w.requests[w.next.request].Op, start: w.next}
-	for s.bytes < limit && s.parts < maxEntries && !w.exhausted() && w.requests[w.next.request].Op == s.op {
+	*s = slice{work: w, op: w.requests[w.next.request].Op, start: w.next, gpu: w.nextGPU()}
+	for s.bytes < limit && s.parts < maxEntries && !w.exhausted() && w.requests[w.next.request].Op == s.op && w.nextGPU() == s.gpu {
 		n := min(len(w.requests[w.next.request].Local)-w.next.offset, limit-s.bytes)
 		w.next.offset, s.bytes, s.parts = w.next.offset+n, s.bytes+n, s.parts+1
 	}
 	w.slices++
+}
+
+// clone returns a slice of the same bytes that is in no list.
+func (s *slice) clone() slice {
+	return slice{work: s.work, op: s.op, start: s.start, bytes: s.bytes, parts: s.parts, gpu: s.gpu, noPeer: s.noPeer}
+}
+
+// split moves the first bytes of s to front.
+func (s *slice) split(front *slice, bytes int) {
+	*front = s.clone()
+	front.bytes, front.parts = bytes, 0
+	front.each(func(request, offset int, local []byte) {
+		front.parts++
+		s.start = position{request, offset + len(local)}
+	})
+	s.bytes, s.parts = s.bytes-bytes, 0
+	s.each(func(int, int, []byte) { s.parts++ })
 }
 
 // each calls fn for the parts of a slice: the index of the request, the offset in it, and the local memory.

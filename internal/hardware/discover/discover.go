@@ -1,5 +1,5 @@
 // Package discover reads the hardware of this host from sysfs: NUMA nodes, the PCIe tree, RDMA devices and their counters, and
-// GPUs. It does not load NVML, which only the serry command does.
+// GPUs. It does not load NVML, which device/nvlink does.
 package discover
 
 import (

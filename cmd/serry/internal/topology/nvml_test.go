@@ -12,6 +12,7 @@ import (
 	"github.com/NVIDIA/go-nvml/pkg/nvml/mock/dgxa100"
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/device/nvlink"
 	"github.com/serry-project/serry/internal/hardware/discover"
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
 )
@@ -50,7 +51,7 @@ func TestNVLinks(t *testing.T) {
 	} {
 		r := &Report{Host: discover.Host()}
 		var err error
-		r.GPUs, err = queryGPUs(mockHost(t, remote))
+		r.GPUs, err = nvlink.Query(mockHost(t, remote))
 		require.NoError(t, err)
 		r.Usable = r.NICNames()
 		r.NumberGPUs("")
@@ -61,7 +62,7 @@ func TestNVLinks(t *testing.T) {
 }
 
 func TestNVMLFailures(t *testing.T) {
-	_, err := queryGPUs(nvml.New(nvml.WithLibraryPath(t.TempDir() + "/missing.so")))
+	_, err := nvlink.Query(nvml.New(nvml.WithLibraryPath(t.TempDir() + "/missing.so")))
 	require.ErrorIs(t, err, nvml.ERROR_LIBRARY_NOT_FOUND)
 
 	server := mockHost(t, nvml.NVLINK_DEVICE_TYPE_SWITCH)
@@ -72,11 +73,11 @@ func TestNVMLFailures(t *testing.T) {
 		}
 		return handle(i)
 	}
-	gpus, err := queryGPUs(server)
+	gpus, err := nvlink.Query(server)
 	require.NoError(t, err)
 	require.Len(t, gpus, 7)
 	failure = nvml.ERROR_GPU_IS_LOST
-	_, err = queryGPUs(server)
+	_, err = nvlink.Query(server)
 	require.ErrorContains(t, err, "GPU 2")
 }
 
@@ -89,7 +90,7 @@ func TestNoUndefinedNVMLSymbols(t *testing.T) {
 	require.NoError(t, err)
 	for _, s := range symbols {
 		if strings.HasPrefix(s.Name, "nvml") && s.Section == elf.SHN_UNDEF {
-			t.Errorf("add to nvml_functions.h: FORWARD(%s)", s.Name)
+			t.Errorf("add to device/nvlink/nvml_functions.h: FORWARD(%s)", s.Name)
 		}
 	}
 }

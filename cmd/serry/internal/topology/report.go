@@ -1,5 +1,4 @@
-// Package topology gathers what `serry topo` shows, and draws it as text and as SVG. It is the only user of NVML, so that neither
-// ranks nor libserry.so.0 link go-nvml.
+// Package topology gathers what `serry topo` shows, and draws it as text and as SVG.
 package topology
 
 import (
@@ -9,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/serry-project/serry/device/nvlink"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/hardware"
 	"github.com/serry-project/serry/internal/hardware/discover"
@@ -42,7 +42,7 @@ func Gather(devices string) (*Report, error) {
 			r.Notes = append(r.Notes, err.Error())
 		}
 	}
-	if r.GPUs, err = queryNVML(); err != nil {
+	if r.GPUs, err = nvlink.GPUs(); err != nil {
 		r.useGPUsOfSysfs(err.Error())
 	}
 	visible, _ := knob.CUDAVisibleDevices.Get()

@@ -1,6 +1,6 @@
 //go:build linux && cgo && !nonvml
 
-package topology
+package nvlink
 
 /*
 #cgo CFLAGS: -D_GNU_SOURCE
@@ -9,16 +9,16 @@ package topology
 #include <stdint.h>
 
 // go-nvml loads the library with dlopen, but leaves its functions undefined for lazy binding to resolve. Under LD_BIND_NOW, -z now
-// or musl, the command would not start. These hidden definitions look a function up when it is called. They pass on six integers
-// or pointers, which is enough for every function that this package calls.
+// or musl, a program would not start. These hidden definitions look a function up when it is called. They pass on ten integers
+// or pointers, which is enough for a program that uses go-nvml itself, too.
 typedef intptr_t word;
-typedef word function(word, word, word, word, word, word);
+typedef word function(word, word, word, word, word, word, word, word, word, word);
 enum { function_not_found = 13 }; // NVML_ERROR_FUNCTION_NOT_FOUND
 
 #define FORWARD(name) \
-	__attribute__((visibility("hidden"))) word name(word a, word b, word c, word d, word e, word f) { \
+	__attribute__((visibility("hidden"))) word name(word a, word b, word c, word d, word e, word f, word g, word h, word i, word j) { \
 		function *real = (function *)dlsym(RTLD_DEFAULT, #name); \
-		return real ? real(a, b, c, d, e, f) : function_not_found; \
+		return real ? real(a, b, c, d, e, f, g, h, i, j) : function_not_found; \
 	}
 #include "nvml_functions.h"
 */
@@ -33,10 +33,11 @@ import (
 	"github.com/serry-project/serry/internal/hardware/discover"
 )
 
-func queryNVML() ([]hardware.GPU, error) { return queryGPUs(nvml.New()) }
+// GPUs returns the GPUs of this host, with their NVLinks. CUDA_VISIBLE_DEVICES hides none.
+func GPUs() ([]hardware.GPU, error) { return Query(nvml.New()) }
 
-// queryGPUs returns the GPUs that this process may use, with their NVLinks.
-func queryGPUs(lib nvml.Interface) ([]hardware.GPU, error) {
+// Query is GPUs with a given library.
+func Query(lib nvml.Interface) ([]hardware.GPU, error) {
 	if ret := lib.Init(); ret != nvml.SUCCESS {
 		return nil, fmt.Errorf("NVML does not start (%w)", ret)
 	}

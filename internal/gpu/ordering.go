@@ -1,0 +1,4 @@
+package gpu
+
+// NeedsFlush reports whether FlushWrites does anything.
+func (d *Device) NeedsFlush() bool { return d.features&unorderedWrites != 0 }
