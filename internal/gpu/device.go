@@ -86,6 +86,9 @@ func ByUUID(uuid [16]byte) *Device {
 
 func (d *Device) String() string { return fmt.Sprintf("GPU %d (%s)", d.Ordinal, d.PCI) }
 
+// Context returns the CUcontext, or 0 if it has not been needed yet.
+func (d *Device) Context() uintptr { return uintptr(d.context.Load()) }
+
 // Err returns the context's sticky error, once a call has seen one.
 func (d *Device) Err() error {
 	if err := d.sticky.Load(); err != nil {

@@ -1,0 +1,50 @@
+// What running kernels share with the rest of the test driver: the page table of device memory, and the current thread.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#pragma GCC visibility push(hidden)
+namespace sim {
+
+// Device addresses lie in an arena that the host cannot access. Their bytes are kArena further up.
+constexpr uint64_t kArena = 1ull << 37, kPage = 2 << 20;
+
+struct Page {
+  uint64_t start, end; // the valid bytes of the mapping that this page is in
+  uint32_t readers, writers; // one bit for each physical GPU
+};
+
+struct Index {
+  unsigned x, y, z;
+};
+
+struct Kernel {
+  Kernel(const char* name, size_t size, void (*run)(const void*), bool warps);
+  const char* name;
+  size_t size; // of its parameter
+  void (*run)(const void*);
+  bool warps; // its threads run as fibers, 32 at a time
+};
+
+inline uint64_t arena;
+inline Page pages[kArena / kPage];
+inline uint32_t running_gpu; // the bit of the GPU that runs the current kernel
+
+// outside handles an access that the page table does not allow: it is to pinned host memory, or the kernel faults.
+void* outside(uint64_t address, size_t size, size_t alignment, bool write);
+unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask);
+
+template <class T, bool write> inline T* translate(uint64_t address) {
+  if (uint64_t offset = address - arena; offset < kArena && address % alignof(T) == 0) [[likely]] {
+    const Page& p = pages[offset / kPage];
+    if (address >= p.start && address + sizeof(T) <= p.end && (write ? p.writers : p.readers) & running_gpu) [[likely]]
+      return reinterpret_cast<T*>(address + kArena);
+  }
+  return static_cast<T*>(outside(address, sizeof(T), alignof(T), write));
+}
+
+} // namespace sim
+
+inline sim::Index threadIdx, blockIdx, blockDim, gridDim;
+#pragma GCC visibility pop

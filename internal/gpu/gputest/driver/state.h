@@ -1,0 +1,120 @@
+// The state of the test driver. One mutex guards all of it, and there are no threads: work runs when somebody asks for its result.
+#pragma once
+
+#include <condition_variable>
+#include <cstdio>
+#include <cstdlib>
+#include <cstring>
+#include <deque>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "../../cuda_types.h"
+#include "device.h"
+
+#define EXPORT extern "C" __attribute__((visibility("default")))
+
+// The definitions must match what the production code declares.
+#define F(name, parameters) EXPORT CUresult name parameters;
+#include "../../cuda_functions.h"
+#undef F
+
+namespace sim {
+
+struct Stream;
+
+// Mark is the first count operations of a stream.
+struct Mark {
+  std::shared_ptr<Stream> stream;
+  uint64_t count = 0;
+};
+
+struct Operation {
+  std::vector<Mark> after;
+  std::function<CUresult()> run; // may be empty; a failure is sticky
+  std::shared_ptr<bool> gate; // if set, the stream stops here until it is true
+};
+
+struct Stream {
+  CUcontext context;
+  bool blocking; // it synchronises with the legacy default stream
+  CUstreamCaptureStatus capture = CU_STREAM_CAPTURE_STATUS_NONE;
+  bool capture_broken = false;
+  uint64_t done = 0;
+  std::deque<Operation> pending;
+};
+
+struct Failure {
+  CUresult code;
+  int64_t after, times;
+};
+
+struct Counts {
+  uint64_t launches, host_bytes, device_bytes, peer_bytes, allocations, syncs, flushes, live;
+};
+
+// State is never destroyed, since other threads may call the driver while the process exits.
+struct State {
+  std::mutex mutex;
+  std::condition_variable_any gates;
+  bool initialised = false;
+  std::vector<int> visible; // physical GPUs by ordinal
+  std::map<CUstream, std::shared_ptr<Stream>> streams;
+  std::map<std::string, Failure, std::less<>> failures;
+  int captures = 0;
+  Counts counts = {};
+};
+
+inline State& state = *new State;
+
+// Thread is what CUDA keeps for each host thread.
+struct Thread {
+  CUcontext stack[64];
+  int depth;
+  CUstreamCaptureMode mode;
+};
+
+inline thread_local Thread thread;
+
+inline CUcontext current() { return thread.depth ? thread.stack[thread.depth - 1] : nullptr; }
+
+// setting returns the variable SERRY_TEST_CUDA_<name>. It is read at each use.
+int64_t setting(const char* name, int64_t otherwise);
+
+// ordinal_of returns -1 for a physical GPU that CUDA_VISIBLE_DEVICES hides.
+int ordinal_of(int gpu);
+inline bool valid_device(CUdevice d) { return d >= 0 && d < static_cast<int>(state.visible.size()); }
+inline bool peers(int gpu, int other) { return gpu == other || setting("PEER", 1); }
+
+// What a call needs. A call that is unsafe breaks the graph captures of other threads, unless this thread is in relaxed mode.
+enum Needs { kNothing, kInit, kContext, kContextUnsafe };
+CUresult admit(const char* call, Needs needs);
+
+#define ENTER(needs)                 \
+  std::lock_guard lock(state.mutex); \
+  if (CUresult refused = admit(__func__, needs)) return refused
+
+// synchronise runs all work of a context, and counts as a device-wide synchronisation.
+CUresult synchronise(CUcontext context);
+
+// find_stream returns null for a stream that does not exist, and for one of another context.
+std::shared_ptr<Stream> find_stream(CUstream handle);
+CUresult enqueue(CUstream handle, Operation operation);
+
+void* pinned_address(uint64_t address, size_t size);
+
+// revoke_dead_exports takes away the legacy IPC mappings whose exporter has died or freed them.
+void revoke_dead_exports();
+
+} // namespace sim
+
+struct CUctx_st {
+  int gpu;
+  CUresult sticky = CUDA_SUCCESS;
+  std::shared_ptr<sim::Stream> legacy;
+};
