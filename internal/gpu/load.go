@@ -101,7 +101,7 @@ func load(passive bool) error {
 
 func describeAll(count int) ([]*Device, error) {
 	if driver.version < MinVersion {
-		return nil, fmt.Errorf("%w: it supports CUDA %s, and serry needs %s: install NVIDIA's driver 525 or later",
+		return nil, fmt.Errorf("%w: it supports CUDA %s, and serry needs %s; install NVIDIA's driver 525 or later",
 			ErrNoDriver, versionText(driver.version), versionText(MinVersion))
 	}
 	devices := make([]*Device, count)

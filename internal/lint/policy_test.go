@@ -129,7 +129,7 @@ const policy = `
 `
 
 // rooms are the folders that the design and the policy have a place for, and that are not built yet.
-var rooms = []string{"device/cuda"}
+var rooms = []string{}
 
 // forbidden is what the design forbids by name: the policy must not come to
 // allow it. "from -> to": from imports to.

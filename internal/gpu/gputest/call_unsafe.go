@@ -9,9 +9,9 @@ package gputest
 
 typedef uint64_t word;
 
-// call returns -1 if the library is not loaded or lacks the function.
+// call returns -1 if the library is missing or lacks the function.
 static word call(const char* library, const char* name, word a, word b, word c, word d, word e) {
-  void* handle = dlopen(library, RTLD_NOW | RTLD_NOLOAD);
+  void* handle = dlopen(library, RTLD_NOW);
   word (*f)(word, word, word, word, word) = handle ? dlsym(handle, name) : NULL;
   return f ? f(a, b, c, d, e) : -1;
 }

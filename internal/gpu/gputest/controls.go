@@ -66,6 +66,9 @@ type Counters struct {
 
 // Counts returns the counters.
 func Counts() (c Counters) {
+	if !gpu.Loaded() {
+		return c
+	}
 	b := make([]byte, binary.Size(c))
 	Call(nil, "serry_test_counts", b)
 	_, _ = binary.Decode(b, binary.NativeEndian, &c)
@@ -106,17 +109,23 @@ func Fail(t testing.TB, function string, code, after int) (stop func()) {
 func Fresh(t testing.TB, i int) *gpu.Device {
 	t.Helper()
 	Use(t)
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	out := words(0)
-	must(t, nil, "cuCtxCreate_v2", out, 0, i%len(gpu.Devices()))
-	defer call("cuCtxPopCurrent_v2", 0)
-	must(t, nil, "cuMemAlloc_v2", out, 1)
-	b := gpu.Bytes(binary.NativeEndian.Uint64(out), 1)
+	b := AllocInNewContext(t, i%len(gpu.Devices()), 1)
 	d, err := gpu.Locate(b)
 	require.NoError(t, err)
 	d.Free(b)
 	return d
+}
+
+// AllocInNewContext allocates device memory as a program with its own context does, without package gpu.
+func AllocInNewContext(t testing.TB, ordinal, n int) []byte {
+	t.Helper()
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	out := words(0)
+	must(t, nil, "cuCtxCreate_v2", out, 0, ordinal)
+	defer call("cuCtxPopCurrent_v2", 0)
+	must(t, nil, "cuMemAlloc_v2", out, n)
+	return gpu.Bytes(binary.NativeEndian.Uint64(out), n)
 }
 
 // Poison gives a context of the test driver a sticky error, as a user's faulty kernel would. It lasts as long as the process.

@@ -45,6 +45,7 @@ func Examine(devices string, badVariables []error) *Host {
 	f.Cores, f.CPUs = host.Cores(), len(host.Allowed())
 	h.examineAddress()
 	h.examineRDMA(devices)
+	f.CUDA = examineCUDA()
 	return h
 }
 

@@ -5,11 +5,12 @@ namespace sim {
 
 // reachable reports whether a GPU can copy from or to a range of device memory. Like CUDA, it stages a copy through the host if
 // cuMemAlloc memory belongs to another GPU.
-static bool reachable(uint64_t address, uint64_t size, int gpu, bool write) {
+static bool reachable(uint64_t address, uint64_t size, int gpu, bool write, bool running = true) {
   if (size > kArena) return false;
   for (uint64_t at = address; at < address + size;) {
     Mapping* m = mapping_at(at);
-    if (!m || (m->kind != kAllocated && !((write ? page_of(at).writers : page_of(at).readers) >> gpu & 1))) return false;
+    bool checked = m && (m->kind == kMapped || (m->kind == kLegacy && running)); // nothing warns of an exporter's death
+    if (!m || (checked && !((write ? page_of(at).writers : page_of(at).readers) >> gpu & 1))) return false;
     at = m->end;
   }
   return true;
@@ -33,14 +34,14 @@ CUresult cuMemcpyAsync(CUdeviceptr dst, CUdeviceptr src, size_t size, CUstream s
   ENTER(kContext);
   int gpu = current()->gpu;
   bool pinned_dst = pinned_address(dst, 1), pinned_src = pinned_address(src, 1);
-  auto valid = [=] {
-    return (in_arena(dst) ? reachable(dst, size, gpu, true) : !pinned_dst || pinned_address(dst, size)) &&
-           (in_arena(src) ? reachable(src, size, gpu, false) : !pinned_src || pinned_address(src, size));
+  auto valid = [=](bool running) {
+    return (in_arena(dst) ? reachable(dst, size, gpu, true, running) : !pinned_dst || pinned_address(dst, size)) &&
+           (in_arena(src) ? reachable(src, size, gpu, false, running) : !pinned_src || pinned_address(src, size));
   };
-  if (!dst || !src || !valid() || (dst < src + size && src < dst + size)) return CUDA_ERROR_INVALID_VALUE;
+  if (!dst || !src || !valid(false) || (dst < src + size && src < dst + size)) return CUDA_ERROR_INVALID_VALUE;
   count_copy(dst, src, size, gpu);
   return enqueue(stream, {{}, [=] {
-                            if (!valid()) return CUDA_ERROR_ILLEGAL_ADDRESS;
+                            if (!valid(true)) return CUDA_ERROR_ILLEGAL_ADDRESS;
                             memcpy(bytes_at(dst), bytes_at(src), size);
                             return CUDA_SUCCESS;
                           }});

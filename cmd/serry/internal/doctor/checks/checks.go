@@ -49,6 +49,7 @@ type Facts struct {
 	LoopbackHostname      string // the host's name, if it resolves to loopback
 
 	RDMA RDMA
+	CUDA CUDA
 }
 
 // RDMA are the facts about RDMA.
@@ -85,7 +86,7 @@ type Interface struct {
 
 // Run returns the findings of all checks.
 func Run(f Facts) []Finding {
-	return slices.Concat(variables(f), []Finding{sharedMemory(f), singleCopy(f)}, limits(f), address(f), rdma(f))
+	return slices.Concat(variables(f), []Finding{sharedMemory(f), singleCopy(f)}, limits(f), address(f), rdma(f), cuda(f))
 }
 
 // Count returns the number of findings with a level.

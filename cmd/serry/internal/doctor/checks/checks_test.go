@@ -15,6 +15,7 @@ func healthy() Facts {
 	f := Facts{CMA: "auto", OpenFiles: 65536, AddressSpace: Unlimited, FileSize: Unlimited, Memlock: Unlimited, FreeMemory: 64 << 30,
 		Cores: 8, CPUs: 8, Address: "10.9.0.1", RDMA: RDMA{GPUs: 8, PeerMemory: true}}
 	for i := range 2 {
+		f.CUDA.GPUs = append(f.CUDA.GPUs, GPU{Name: "H100", Capability: 90, Shares: true, Peers: 1})
 		name := fmt.Sprint("mlx5_", i)
 		f.RDMA.Devices = append(f.RDMA.Devices, hardware.NIC{Name: name, Ports: []hardware.Port{{Number: 1, State: "ACTIVE"}}})
 		f.RDMA.Ports = append(f.RDMA.Ports, Port{Name: PortName(name, 1), Fabric: "RoCE", Gbps: 400, Address: fmt.Sprintf("10.0.%d.1", i),
@@ -43,6 +44,12 @@ func TestFindings(t *testing.T) {
 		"healthy":          {func(*Facts) {}, ""},
 		"bad variable":     {func(f *Facts) { f.BadVariables = []string{"SERRY_DEPTH=x"} }, "failure variables: SERRY_DEPTH=x"},
 		"unknown variable": {func(f *Facts) { f.UnknownVariables = []string{"SERRY_X"} }, "warning variables: SERRY_X"},
+		"old driver":       {func(f *Facts) { f.CUDA = CUDA{Error: "too old; update it"} }, "warning cuda: too old -> update it"},
+		"no GPU":           {func(f *Facts) { f.CUDA, f.RDMA.GPUs = CUDA{Error: "no driver"}, 0 }, ""},
+		"cuda off":         {func(f *Facts) { f.CUDA = CUDA{Off: true} }, "note cuda: SERRY_CUDA is off"},
+		"old GPU":          {func(f *Facts) { f.CUDA.GPUs[1].Capability = 75 }, "warning gpu kernels: GPU 1: .*8.0"},
+		"no sharing":       {func(f *Facts) { f.CUDA.GPUs[0].Shares = false }, "warning gpu sharing: GPU 0: "},
+		"no peer access":   {func(f *Facts) { f.CUDA.GPUs[0].Peers = 0 }, "note gpu peer access: GPU 0: .* -> see serry topo"},
 		"no memfd":         {func(f *Facts) { f.SharedMemoryError = "EPERM" }, "failure shared memory: EPERM -> .*seccomp"},
 		"yama":             {func(f *Facts) { f.PtraceScope = 1 }, "note ptrace scope: .* -> set SERRY_CMA=any"},
 		"yama allowed":     {func(f *Facts) { f.PtraceScope, f.CMA = 1, "any" }, ""},

@@ -1,0 +1,53 @@
+package checks
+
+import (
+	"fmt"
+	"strings"
+)
+
+// CUDA are the facts about the CUDA driver.
+type CUDA struct {
+	Error   string // why no GPU can be used
+	Off     bool
+	Version string
+	GPUs    []GPU // those that this process sees
+}
+
+// GPU is a GPU as the driver describes it.
+type GPU struct {
+	Name       string
+	Capability int  // 90 for 9.0
+	Shares     bool // it can export memory by descriptor
+	Peers      int  // how many of the others it can access
+}
+
+func cuda(f Facts) []Finding {
+	c := f.CUDA
+	switch {
+	case c.Off:
+		return []Finding{{"cuda", Note, "SERRY_CUDA is off, so every buffer must be host memory", ""}}
+	case len(c.GPUs) == 0 && f.RDMA.GPUs == 0:
+		return []Finding{{"cuda", OK, "not needed: this host has no NVIDIA GPU", ""}}
+	case len(c.GPUs) == 0:
+		return []Finding{problem("cuda", Warning, c.Error)}
+	}
+	all := []Finding{{"cuda", OK, fmt.Sprintf("the driver supports CUDA %s; visible GPUs: %d (%s)", c.Version, len(c.GPUs), c.GPUs[0].Name), ""}}
+	report := func(check string, level Level, affected func(GPU) bool, detail, fix string) {
+		var ordinals []string
+		for i, g := range c.GPUs {
+			if affected(g) {
+				ordinals = append(ordinals, fmt.Sprint(i))
+			}
+		}
+		if len(ordinals) > 0 {
+			all = append(all, Finding{check, level, "GPU " + strings.Join(ordinals, ", ") + ": " + detail, fix})
+		}
+	}
+	report("gpu kernels", Warning, func(g GPU) bool { return g.Capability < 80 },
+		"reductions and expert parallelism need compute capability 8.0", "use these GPUs for transfers only, or hide them with CUDA_VISIBLE_DEVICES")
+	report("gpu sharing", Warning, func(g GPU) bool { return !g.Shares },
+		"memory cannot be exported by descriptor, so data between processes goes through host memory", "")
+	report("gpu peer access", Note, func(g GPU) bool { return g.Peers < len(c.GPUs)-1 },
+		"some other GPUs are out of reach, so data from them goes through host memory", "see serry topo")
+	return all
+}

@@ -1,0 +1,26 @@
+package doctor
+
+import (
+	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/knob"
+)
+
+// examineCUDA creates no context, so it takes no memory from running programs.
+func examineCUDA() checks.CUDA {
+	if err := gpu.Load(); err != nil {
+		on, invalid := knob.CUDA.Get()
+		return checks.CUDA{Error: err.Error(), Off: !on && invalid == nil}
+	}
+	c := checks.CUDA{Version: gpu.Version()}
+	for _, d := range gpu.Devices() {
+		g := checks.GPU{Name: d.Name, Capability: d.Capability, Shares: d.CanShare()}
+		for _, peer := range gpu.Devices() {
+			if peer != d && d.CanAccess(peer) {
+				g.Peers++
+			}
+		}
+		c.GPUs = append(c.GPUs, g)
+	}
+	return c
+}
