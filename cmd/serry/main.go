@@ -27,7 +27,7 @@ Exit codes
   1              failure
   2              wrong command line; nothing was done
   3              serry status found a stuck or lost rank; serry store did not find a key, or a put found one
-  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (servers exit with 0: rendezvous, metadata, master, store serve)
+  130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (servers exit with 0: rendezvous, metadata, master, store serve, proxy)
 
 serry run exits with the code of the first rank that failed.`
 
@@ -56,6 +56,7 @@ func root() *cobra.Command {
 		metadataCommand(),
 		masterCommand(),
 		storeCommand(),
+		proxyCommand(),
 		planCommand(),
 		eplbCommand(),
 		envCommand(),

@@ -27,6 +27,9 @@ import (
 
 // With "--as serry" the test binary is the command, with "--as rank" one of its ranks.
 func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && os.Args[1] == "proxy" { // as serry bench proxy starts it
+		main()
+	}
 	if len(os.Args) > 2 && os.Args[1] == "--as" {
 		if os.Args[2] == "serry" {
 			os.Exit(run(os.Args[3:], os.Stdout, os.Stderr))

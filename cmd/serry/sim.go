@@ -100,7 +100,7 @@ Exit status: 1 if a guarantee was violated.`,
 	f.BoolVar(&o.Trace, "trace", false, "print every event")
 	f.StringVar(&jsonFile, "json", "", jsonUsage)
 	f.BoolVarP(&quiet, "quiet", "q", false, "do not print progress on stderr")
-	cmd.AddCommand(viewsCommand(), scaleCommand())
+	cmd.AddCommand(viewsCommand(), scaleCommand(), simReplayCommand())
 	return cmd
 }
 

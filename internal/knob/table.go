@@ -136,7 +136,14 @@ var (
 
 // AdminToken protects the HTTP routes of serry master.
 var AdminToken = add(text("SERRY_ADMIN_TOKEN", "")).hidden().
-	does("Token that the HTTP routes of serry master require for every change. If unset, changes are allowed only if they listen on loopback.")
+	does("Token that the HTTP routes of serry master require for every change, and serry proxy for its admin routes. If unset, those work only on loopback.")
+
+// The variables of other programs that serry proxy reads. They are not in the table, because no rank reads them.
+var (
+	OpenAIKey      = text("OPENAI_API_KEY", "").hidden()
+	KubernetesHost = text("KUBERNETES_SERVICE_HOST", "")
+	KubernetesPort = text("KUBERNETES_SERVICE_PORT", "443")
+)
 
 // XDGStateHome is where serry master keeps its state by default. It is not in the table, because no rank reads it.
 var XDGStateHome = text("XDG_STATE_HOME", "")

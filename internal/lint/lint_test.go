@@ -23,7 +23,8 @@ const maxLines = 600
 // pure lists the packages without clock, lock, goroutine or I/O.
 var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/topo", "store/internal/place", "internal/ops", "internal/wire",
 	"internal/dtype", "internal/slots", "internal/history", "internal/waitfor", "internal/status", "examples/moe/internal/sched",
-	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks"}
+	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
+	"cmd/serry/internal/conductor/prefix", "cmd/serry/internal/conductor/cost", "cmd/serry/internal/conductor/policy"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}

@@ -103,6 +103,12 @@ const policy = `
 	transfer, store/info, store/internal/place < store/internal < store/master < store;
 	store < cmd/serry/internal/admin < cmd;
 
+	# The conductor: its pure parts, and the proxy and the simulator that use them.
+	NONE < internal/tokenizer;
+	internal/knob, internal/progress < internal/hub < examples;
+	internal/tokenizer, internal/knob, cmd/serry/internal/sim < cmd/serry/internal/conductor < cmd/serry/internal/bench;
+	internal/tokenizer < examples;
+
 	# The ways in.
 	rendezvous < internal/launch;
 	pg, ep, transfer, store < bindings, cmd/serry/internal/bench;

@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer/tokenizertest"
 	"github.com/serry-project/serry/examples/moe/model"
 	"github.com/serry-project/serry/examples/moe/serve"
+	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
 
 	"github.com/stretchr/testify/require"
 )

@@ -17,9 +17,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer/tokenizertest"
 	"github.com/serry-project/serry/examples/moe/model"
 	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
 
 	"github.com/stretchr/testify/require"
 )

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+	"github.com/serry-project/serry/internal/tokenizer"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+	"github.com/serry-project/serry/internal/tokenizer"
 )
 
 func decodeTokens(name string, raw json.RawMessage) ([]int32, error) {

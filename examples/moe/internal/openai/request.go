@@ -12,7 +12,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+	"github.com/serry-project/serry/internal/tokenizer"
 )
 
 // Limits of one request.

@@ -8,9 +8,9 @@ import (
 	"os"
 	"strings"
 
-	"github.com/serry-project/serry/examples/moe/internal/hub"
 	"github.com/serry-project/serry/examples/moe/internal/llm"
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer"
+	"github.com/serry-project/serry/internal/hub"
+	"github.com/serry-project/serry/internal/tokenizer"
 )
 
 // Embedded is the path of the byte model that is part of the repository, from the repository's root.

@@ -54,14 +54,24 @@ func Draw(rows [][]Panel, file string) error {
 			plots[i] = append(plots[i], p)
 		}
 	}
-	c, err := draw.NewFormattedCanvas(380*vg.Length(len(rows[0])), 330*vg.Length(len(rows)), strings.TrimPrefix(filepath.Ext(file), "."))
+	return Save(plots, file)
+}
+
+// Color returns the colour of a plot's line number i.
+func Color(i int) color.Color { return colors[i%len(colors)] }
+
+// Save writes rows of plots of any kind into a file whose name has passed Check. The rows have equal lengths; nil leaves a gap.
+func Save(plots [][]*plot.Plot, file string) error {
+	c, err := draw.NewFormattedCanvas(380*vg.Length(len(plots[0])), 330*vg.Length(len(plots)), strings.TrimPrefix(filepath.Ext(file), "."))
 	if err != nil {
 		return err
 	}
-	tiles := draw.Tiles{Rows: len(rows), Cols: len(rows[0]), PadX: 16, PadY: 12, PadTop: 6, PadBottom: 4, PadLeft: 4, PadRight: 12}
+	tiles := draw.Tiles{Rows: len(plots), Cols: len(plots[0]), PadX: 16, PadY: 12, PadTop: 6, PadBottom: 4, PadLeft: 4, PadRight: 12}
 	for i, row := range plot.Align(plots, tiles, draw.New(c)) {
 		for j, tile := range row {
-			plots[i][j].Draw(tile)
+			if plots[i][j] != nil {
+				plots[i][j].Draw(tile)
+			}
 		}
 	}
 	f, err := os.Create(file)
@@ -94,7 +104,7 @@ func (x *Panel) plot(legend bool) (*plot.Plot, error) {
 		if err != nil {
 			return nil, err
 		}
-		line.Color, line.Width = colors[i%len(colors)], 1.4
+		line.Color, line.Width = Color(i), 1.4
 		dots.Color, dots.Shape, dots.Radius = line.Color, draw.CircleGlyph{}, 2
 		if p.Add(line, dots); legend {
 			p.Legend.Add(l.Name, line)

@@ -17,12 +17,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/examples/moe/internal/hub"
+	"github.com/serry-project/serry/internal/hub"
 )
 
 const (
 	granite = "ibm-granite/granite-3.1-1b-a400m-instruct"
-	root    = "../../../.."
+	root    = "../.."
 )
 
 var samples = []string{

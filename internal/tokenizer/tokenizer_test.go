@@ -11,7 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/examples/moe/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
 )
 
 func fixture(t testing.TB) string {

@@ -1,0 +1,142 @@
+// Package cost predicts the time of prefills and decode steps. A model starts from the figures that the Mooncake paper (FAST'25)
+// gives for LLaMA3-70B on 8 A800 GPUs, and is fitted to what an instance does. All times are in seconds.
+package cost
+
+import (
+	"math"
+
+	"gonum.org/v1/gonum/mat"
+)
+
+// The published values. Those of prefill, loading, decoding and the handover are fits to the paper's Figure 14.
+const (
+	prefillFixed     = 0.0441
+	prefillPerToken  = 1.10623e-4
+	prefillPerSquare = 7.57688e-10
+	loadPerToken     = 2.48e-6       // a cached token, from host memory to the GPU
+	FetchPerToken    = 327680 / 87e9 // a token's KV bytes from another node, at 4 x 200 Gbit/s
+	handoverPerToken = 7.1e-6        // from the prefiller into the decoder's GPU
+	stepFixed        = 26.29e-3
+	stepPerToken     = 3.453e-8
+)
+
+// batchCost is what a decode step takes more with a larger batch, from Vidur's profile of the same model on A100s.
+var batchCost = []struct{ size, seconds float64 }{
+	{1, 0}, {16, 0.5e-3}, {64, 1.4e-3}, {128, 4.8e-3}, {256, 16.7e-3}, {512, 38.6e-3}, {1024, 82.2e-3},
+}
+
+const terms = 5
+
+// Terms are the parts of a time, each as the published values predict it. A Model weighs them.
+type Terms [terms]float64
+
+// Prefill returns the terms of a prompt of n tokens, of which cached are reused, and fetched of those come from elsewhere.
+func Prefill(n, cached, fetched int) Terms {
+	all, reused := float64(n), float64(cached)
+	return Terms{prefillFixed, prefillPerToken * (all - reused), prefillPerSquare * (all*all - reused*reused),
+		loadPerToken * reused, FetchPerToken * float64(fetched)}
+}
+
+// Handover returns the terms of the time from the end of a prefill to the decoder's first token.
+func Handover(n int) Terms { return Terms{stepFixed, handoverPerToken * float64(n)} }
+
+// Step returns the terms of one decode step for a batch of requests with so many tokens of context in all.
+func Step(batch, tokens int) Terms {
+	size, i := float64(max(batch, 1)), 1
+	for i < len(batchCost)-1 && batchCost[i].size < size {
+		i++
+	}
+	a, b := batchCost[i-1], batchCost[i]
+	return Terms{stepFixed, stepPerToken * float64(tokens), a.seconds + (b.seconds-a.seconds)*(size-a.size)/(b.size-a.size)}
+}
+
+// Sum returns the time that the published values predict.
+func (t Terms) Sum() float64 { return t[0] + t[1] + t[2] + t[3] + t[4] }
+
+// Plus returns t + factor*u.
+func (t Terms) Plus(factor float64, u Terms) Terms {
+	for i := range t {
+		t[i] += factor * u[i]
+	}
+	return t
+}
+
+const (
+	forgetting = 0.98 // the weight that earlier observations keep with each new one
+	ridge      = 0.05 // keeps the shape near the published one where observations say nothing
+	smoothing  = 0.1  // the weight of the newest observation in the scale and the error
+	outlier    = 3    // an observation counts as at most this many times longer or shorter than its prediction
+)
+
+// Model is a weighted sum of Terms. The weights are a scale, which follows the engine's speed within a few observations, times
+// a shape, which is fitted by ridge regression on relative errors with exponential forgetting.
+type Model struct {
+	scale   float64
+	shape   Terms
+	floor   float64
+	err     float64
+	samples int
+
+	gram            *mat.SymDense // of the regression's normal equations
+	right, solution *mat.VecDense
+	cholesky        mat.Cholesky
+}
+
+// NewModel returns the published model. Errors are relative to the time, or to floor if that is longer, so that noise in
+// times too short to matter does not discredit the model.
+func NewModel(floor float64) *Model {
+	m := &Model{scale: 1, floor: floor, gram: mat.NewSymDense(terms, nil), right: mat.NewVecDense(terms, nil), solution: mat.NewVecDense(terms, nil)}
+	for i := range terms {
+		m.shape[i] = 1
+		m.gram.SetSym(i, i, ridge)
+		m.right.SetVec(i, ridge)
+	}
+	return m
+}
+
+// Predict returns the time for some terms.
+func (m *Model) Predict(t Terms) float64 {
+	w := &m.shape
+	return m.scale * (w[0]*t[0] + w[1]*t[1] + w[2]*t[2] + w[3]*t[3] + w[4]*t[4])
+}
+
+// Error returns the moving average of |predicted - observed| / max(predicted, observed). 0.5 means wrong by a factor of 2.
+func (m *Model) Error() float64 { return m.err }
+
+// Samples returns the number of observations.
+func (m *Model) Samples() int { return m.samples }
+
+// Observe fits the model to one more measurement. It ignores times that are not positive and finite.
+func (m *Model) Observe(t Terms, seconds float64) {
+	predicted := m.Predict(t)
+	if !(seconds > 0 && predicted > 0) || math.IsInf(seconds+predicted, 0) {
+		return
+	}
+	m.err += smoothing * (math.Abs(predicted-seconds)/max(predicted, seconds, m.floor) - m.err)
+	m.samples++
+	by, ratio, step := predicted/m.scale, seconds/predicted, 1/float64(m.samples)
+	clamp := func(ratio float64) float64 { return min(max(ratio, 1.0/outlier), outlier) }
+	if step < smoothing { // until then the scale is the geometric mean, so the first observation sets it
+		ratio, step = clamp(ratio), smoothing
+	}
+	m.scale *= math.Pow(ratio, step)
+	m.fitShape(Terms{}.Plus(1/by, t), clamp(math.Pow(ratio, 1-step)))
+}
+
+// fitShape adds the equation shape . x = y, and solves the normal equations.
+func (m *Model) fitShape(x Terms, y float64) {
+	const renewal = (1 - forgetting) * ridge // the ridge itself is not forgotten
+	for i := range terms {
+		m.right.SetVec(i, forgetting*m.right.AtVec(i)+x[i]*y+renewal)
+		for j := i; j < terms; j++ {
+			m.gram.SetSym(i, j, forgetting*m.gram.At(i, j)+x[i]*x[j])
+		}
+		m.gram.SetSym(i, i, m.gram.At(i, i)+renewal)
+	}
+	if !m.cholesky.Factorize(m.gram) || m.cholesky.SolveVecTo(m.solution, m.right) != nil {
+		return
+	}
+	for i := range terms {
+		m.shape[i] = max(m.solution.AtVec(i), 0.01) // more work never takes less time
+	}
+}

@@ -1,0 +1,93 @@
+package discover
+
+import (
+	"context"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestParse(t *testing.T) {
+	for text, want := range map[string]Target{
+		" http://a:1/ ":                    {URL: "http://a:1", Host: "a"},
+		"a:1":                              {URL: "http://a:1", Host: "a"},
+		"HTTPS://a/x/v1/":                  {URL: "https://a/x", Host: "a"},
+		"http://[::1]:1?events=2&replay=3": {URL: "http://[::1]:1", Host: "::1", Events: 2, Replay: 3},
+	} {
+		got, err := Parse(text, 0)
+		require.NoError(t, err, text)
+		require.Equal(t, want, got)
+	}
+	for _, text := range []string{"", "tcp://a:1", "http://a:99999", "http://u:secret@a", "http://u:secret@a:x", "a:1?event=2", "a:1?events=x", "a:1?replay=2", "dns+http://a"} {
+		_, err := Parse(text, 0)
+		require.Error(t, err, text)
+		require.NotContains(t, err.Error(), "secret")
+	}
+}
+
+func TestDNS(t *testing.T) {
+	source, err := Parse("dns+http://prefill:80?events=5", 9)
+	require.NoError(t, err)
+	var failure error
+	addresses := []string{"10.0.0.1", "fd00::1"}
+	source.(*DNS).Lookup = func(_ context.Context, host string) ([]string, error) {
+		require.Equal(t, "prefill", host)
+		return addresses, failure
+	}
+	targets, err := source.Targets(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []Target{{"http://10.0.0.1:80", "10.0.0.1", 9, 5, 0}, {"http://[fd00::1]:80", "fd00::1", 9, 5, 0}}, targets)
+	for _, notFound := range []bool{true, false} {
+		addresses, failure = nil, &net.DNSError{IsNotFound: notFound}
+		_, err = source.Targets(t.Context())
+		require.Equal(t, notFound, err == nil, "only a name that does not exist removes the engines")
+	}
+}
+
+func TestPods(t *testing.T) {
+	const ready = `"conditions":[{"type":"Ready","status":"True"}]`
+	api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Authorization") != "Bearer new" || r.URL.Path != "/api/v1/namespaces/team/pods" || r.FormValue("labelSelector") != "a=b,c in (d)" {
+			w.WriteHeader(http.StatusForbidden)
+			fmt.Fprint(w, `{"kind":"Status","message":"pods is forbidden"}`)
+			return
+		}
+		fmt.Fprint(w, `{"kind":"PodList","items":[
+			{"spec":{"containers":[{"ports":[{"name":"bootstrap","containerPort":2},{"name":"http","containerPort":1},{"name":"kv-events","containerPort":3},
+				{"name":"kv-replay","containerPort":4}]}]},"status":{"podIP":"10.0.0.1",`+ready+`}},
+			{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"},"status":{"podIP":"10.0.0.2",`+ready+`}},
+			{"status":{"podIP":"10.0.0.3","conditions":[{"type":"Ready","status":"False"}]}},
+			{"status":{"podIP":"10.0.0.4",`+ready+`}}]}`)
+	}))
+	defer api.Close()
+	account := t.TempDir()
+	write := func(name, text string) {
+		require.NoError(t, os.WriteFile(filepath.Join(account, name), []byte(text), 0o600))
+	}
+	write("ca.crt", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw})))
+	write("namespace", "team\n")
+	write("token", "old")
+	t.Setenv("KUBERNETES_SERVICE_HOST", "")
+	_, err := NewCluster("", "", account)
+	require.ErrorContains(t, err, "--kube-api")
+
+	host, port, _ := net.SplitHostPort(api.Listener.Addr().String())
+	t.Setenv("KUBERNETES_SERVICE_HOST", host)
+	t.Setenv("KUBERNETES_SERVICE_PORT", port)
+	cluster, err := NewCluster("", "", account)
+	require.NoError(t, err)
+	pods := cluster.Pods("a=b,c in (d)")
+	_, err = pods.Targets(t.Context())
+	require.ErrorContains(t, err, "pods is forbidden")
+	write("token", "new\n")
+	targets, err := pods.Targets(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
+}

@@ -1,0 +1,157 @@
+// Package kvevents receives the KV cache events that vLLM and SGLang publish over ZeroMQ, and recovers from gaps in them.
+package kvevents
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/tinylib/msgp/msgp"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
+)
+
+// Older engines encode an event as an array of these fields, after its type.
+var positional = map[string][]string{
+	"BlockStored":  {"block_hashes", "parent_block_hash", "token_ids", "block_size", "lora_id", "medium", "lora_name", "extra_keys", "group_idx"},
+	"BlockRemoved": {"block_hashes", "medium", "group_idx"},
+}
+
+var kinds = map[string]prefix.EventKind{"BlockStored": prefix.Stored, "BlockRemoved": prefix.Removed, "AllBlocksCleared": prefix.Cleared}
+
+// Decode returns the events of one msgpack batch. It leaves out those of unknown types, and those of a hybrid model's cache groups
+// other than the first.
+func Decode(payload []byte) ([]prefix.Event, error) {
+	r := reader{rest: payload}
+	if r.array() < 2 && r.err == nil {
+		r.err = errors.New("want an array of a time and events")
+	}
+	r.skip()
+	var events []prefix.Event
+	for n := r.array(); n > 0 && r.err == nil; n-- {
+		if e := r.event(); e.Kind != 0 && e.group == 0 {
+			events = append(events, e.Event)
+		}
+	}
+	if r.err != nil {
+		return nil, fmt.Errorf("not a batch of KV events: %w", r.err)
+	}
+	return events, nil
+}
+
+type event struct {
+	prefix.Event
+	group uint64
+}
+
+// reader reads msgpack values. After an error it returns zero values.
+type reader struct {
+	rest []byte
+	err  error
+}
+
+func read[T any](r *reader, next func([]byte) (T, []byte, error)) (value T) {
+	if r.err == nil {
+		value, r.rest, r.err = next(r.rest)
+	}
+	return value
+}
+
+func (r *reader) is(t msgp.Type) bool { return r.err == nil && msgp.NextType(r.rest) == t }
+
+func (r *reader) skip() {
+	if r.err == nil {
+		r.rest, r.err = msgp.Skip(r.rest)
+	}
+}
+
+// array returns the length of an array, which is at most the number of bytes that follow.
+func (r *reader) array() int {
+	n := read(r, msgp.ReadArrayHeaderBytes)
+	if r.err == nil && uint64(n) > uint64(len(r.rest)) {
+		r.err = msgp.ErrShortBytes
+	}
+	if r.err != nil {
+		return 0
+	}
+	return int(n)
+}
+
+// number reads an integer, signed or not, or the last 8 bytes of a hash.
+func (r *reader) number() uint64 {
+	switch {
+	case r.is(msgp.UintType):
+		return read(r, msgp.ReadUint64Bytes)
+	case r.is(msgp.BinType):
+		var low [8]byte
+		b := read(r, msgp.ReadBytesZC)
+		copy(low[max(0, 8-len(b)):], b[max(0, len(b)-8):])
+		return binary.BigEndian.Uint64(low[:])
+	}
+	return uint64(read(r, msgp.ReadInt64Bytes))
+}
+
+func (r *reader) event() event {
+	e := event{Event: prefix.Event{Medium: prefix.Device}}
+	if r.is(msgp.MapType) {
+		for n := read(r, msgp.ReadMapHeaderBytes); n > 0 && r.err == nil; n-- {
+			r.field(&e, read(r, msgp.ReadStringBytes))
+		}
+		return e
+	}
+	n, kind := r.array(), read(r, msgp.ReadStringBytes)
+	e.Kind = kinds[kind]
+	for i, names := 0, positional[kind]; i < n-1 && r.err == nil; i++ {
+		if i < len(names) {
+			r.field(&e, names[i])
+		} else {
+			r.skip()
+		}
+	}
+	return e
+}
+
+func (r *reader) field(e *event, name string) {
+	if r.is(msgp.NilType) {
+		r.skip()
+		return
+	}
+	switch name {
+	case "type":
+		e.Kind = kinds[read(r, msgp.ReadStringBytes)]
+	case "block_hashes":
+		e.Hashes = make([]uint64, r.array())
+		for i := range e.Hashes {
+			e.Hashes[i] = r.number()
+		}
+	case "parent_block_hash":
+		e.Parent, e.HasParent = r.number(), true
+	case "token_ids":
+		e.Tokens = make([]int32, r.array())
+		for i := range e.Tokens {
+			e.Tokens[i] = int32(r.number())
+		}
+	case "block_size":
+		e.BlockSize = int(int32(r.number()))
+	case "group_idx":
+		e.group = r.number()
+	case "medium":
+		switch medium := strings.ToUpper(read(r, msgp.ReadStringBytes)); {
+		case strings.HasPrefix(medium, "CPU"):
+			e.Medium = prefix.Host
+		case medium != "GPU":
+			e.Medium = prefix.Disk
+		}
+	case "extra_keys": // one for each block; a salt is in the first
+		for i, n := 0, r.array(); i < n; i++ {
+			e.Scoped = e.Scoped || i == 0 && !r.is(msgp.NilType)
+			r.skip()
+		}
+	case "lora_id", "lora_name", "cache_salt":
+		e.Scoped = true
+		r.skip()
+	default:
+		r.skip()
+	}
+}

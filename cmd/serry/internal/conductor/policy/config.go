@@ -1,0 +1,87 @@
+// Package policy chooses a prefill and a decode instance for each request, and rejects requests that would miss their latency
+// objective. It has no clock, lock or I/O: the proxy and the simulator pass it the time, in seconds.
+package policy
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Routing is a way to choose instances.
+type Routing string
+
+// The routings.
+const (
+	Conductor  Routing = "conductor"   // least predicted cost; fetches a prefix when that is faster than computing it
+	Paper      Routing = "paper"       // Algorithm 1 of the Mooncake paper
+	Local      Routing = "local"       // least predicted TTFT, without fetching
+	LeastLoad  Routing = "least-load"  // fewest prompt tokens in the queue
+	RoundRobin Routing = "round-robin" // in turn
+	Random     Routing = "random"
+)
+
+// Routings lists all routings.
+var Routings = []Routing{Conductor, Paper, Local, LeastLoad, RoundRobin, Random}
+
+// Rejection says when the decoders' load is checked. All but Never also check the predicted TTFT on arrival.
+type Rejection string
+
+// The rejections.
+const (
+	Predictive Rejection = "predictive" // on arrival, by the load that is predicted for the end of the prefill
+	Early      Rejection = "early"      // on arrival, by the load at that time
+	Late       Rejection = "late"       // after the prefill, which is then wasted
+	Never      Rejection = "never"
+)
+
+// Rejections lists all rejections.
+var Rejections = []Rejection{Predictive, Early, Late, Never}
+
+// Parse returns the member of all that has a name.
+func Parse[T ~string](name string, all []T) (T, error) {
+	if t := T(strings.ReplaceAll(strings.ToLower(strings.TrimSpace(name)), "_", "-")); slices.Contains(all, t) {
+		return t, nil
+	}
+	names := make([]string, len(all))
+	for i, t := range all {
+		names[i] = string(t)
+	}
+	return "", fmt.Errorf("want one of %s", strings.Join(names, ", "))
+}
+
+// Config configures a Scheduler. Start from Defaults.
+type Config struct {
+	Routing   Routing
+	Rejection Rejection
+	TTFT, TBT float64 // objectives for the time to the first token and between tokens; 0 for none
+
+	Block       int // tokens per key of a prompt
+	CacheTokens int // assumed capacity of an instance that sends no events
+
+	Fetch       bool    // instances can load prefixes that others have computed
+	StoreTokens int     // capacity of a store that keeps every computed prefix; 0 if instances fetch from each other
+	Budget      float64 // tokens per second that may be fetched, and so replicated
+
+	MaxError float64 // the model error above which routing falls back to least load
+	Seed     uint64
+}
+
+// Defaults returns the default configuration, which has no objectives and does not fetch.
+func Defaults() Config {
+	return Config{Routing: Conductor, Rejection: Predictive, Block: 16, CacheTokens: 1_000_000, Budget: 200_000, MaxError: 0.5, Seed: 1}
+}
+
+const (
+	// paperThreshold is Algorithm 1's kvcache_balancing_threshold, whose value was not published.
+	paperThreshold = 1.5
+
+	// budgetBurst is the number of seconds for which unused budget accumulates.
+	budgetBurst = 5
+
+	// Model errors are relative to at least these times.
+	prefillFloor, stepFloor = 0.25, 0.02
+
+	// initialOutput is the expected number of output tokens until some requests have finished.
+	initialOutput = 256
+)

@@ -1,0 +1,235 @@
+package prefix
+
+import "slices"
+
+const (
+	// maxRecent is the number of routed prompts that an index remembers whole.
+	maxRecent = 32
+
+	// eventDelay is the time, in seconds, for which a computed prompt counts as cached although no event has confirmed it.
+	eventDelay = 2
+
+	// maxBlocks bounds the memory that an engine's events can take. An index that exceeds it starts again.
+	maxBlocks = 1 << 23
+)
+
+// EventKind is the type of a KV event.
+type EventKind uint8
+
+// The kinds of events.
+const (
+	Stored EventKind = iota + 1
+	Removed
+	Cleared
+)
+
+// Medium is a cache tier. A block is cached while any tier has it.
+type Medium uint8
+
+// The tiers.
+const (
+	Device Medium = 1 << iota
+	Host
+	Disk
+)
+
+// Event is a change of an engine's cache. Hashes are the engine's own, and opaque.
+type Event struct {
+	Kind      EventKind
+	Hashes    []uint64
+	Medium    Medium
+	Parent    uint64
+	HasParent bool
+	Tokens    []int32 // of all blocks; none if known blocks were copied to another tier
+	BlockSize int
+	Scoped    bool // the blocks belong to an adapter or a cache salt
+}
+
+// block is one of the engine's blocks.
+type block struct {
+	end   position
+	keys  []Key // those that end inside it
+	media Medium
+}
+
+// Routed is a prompt that was sent to the engine.
+type Routed struct {
+	Prompt
+	computed bool
+	until    float64 // once computed, when it stops counting as cached
+}
+
+// Index is what one engine has cached. It follows the engine's events if there are any, and otherwise assumes an LRU cache of
+// the prompts that the engine has computed.
+type Index struct {
+	assumed *LRU
+	recent  []*Routed // oldest first
+
+	fed      bool
+	blocks   map[uint64]block
+	reported map[Key]int32 // the number of blocks with each key
+}
+
+// NewIndex returns an empty index that assumes room for capacity keys.
+func NewIndex(capacity int) *Index { return &Index{assumed: NewLRU(capacity)} }
+
+// Reset forgets the cache's contents. fed says whether events describe it from now on.
+func (x *Index) Reset(fed bool) {
+	x.assumed, x.fed, x.blocks, x.reported = NewLRU(x.assumed.capacity), fed, nil, nil
+	x.recent = slices.DeleteFunc(x.recent, func(r *Routed) bool { return r.computed })
+	if fed {
+		x.blocks, x.reported = map[uint64]block{}, map[Key]int32{}
+	}
+}
+
+// Fed reports whether the index follows events.
+func (x *Index) Fed() bool { return x.fed }
+
+// Len returns the number of keys.
+func (x *Index) Len() int { return x.assumed.Len() + len(x.reported) }
+
+// Match returns how many leading keys the engine has now, and how many it will have after the prompts that it was sent.
+func (x *Index) Match(now float64, keys []Key) (held, expected int) {
+	held = longest(len(keys), func(i int) bool { return x.reported[keys[i]] > 0 || x.assumed.has(keys[i]) })
+	expected = held
+	for _, r := range x.recent {
+		n := min(len(keys), len(r.Keys))
+		if n > expected && (!r.computed || now < r.until) && r.Keys[expected] == keys[expected] {
+			expected = longest(n, func(i int) bool { return r.Keys[i] == keys[i] })
+		}
+	}
+	return held, expected
+}
+
+// Route records that a prompt was sent to the engine. The index keeps p.Keys. The caller reports the outcome with Computed or
+// Abandoned.
+func (x *Index) Route(p Prompt) *Routed {
+	if len(x.recent) == maxRecent {
+		x.recent = slices.Delete(x.recent, 0, 1)
+	}
+	r := &Routed{Prompt: p}
+	x.recent = append(x.recent, r)
+	return r
+}
+
+// Computed records that the engine has finished a prompt.
+func (x *Index) Computed(now float64, r *Routed) {
+	r.computed, r.until = true, now+eventDelay
+	if !x.fed {
+		x.assumed.Use(r.Keys)
+		x.Abandoned(r)
+	}
+}
+
+// Abandoned records that the engine will not finish a prompt.
+func (x *Index) Abandoned(r *Routed) {
+	if i := slices.Index(x.recent, r); i >= 0 {
+		x.recent = slices.Delete(x.recent, i, i+1)
+	}
+}
+
+// Apply updates the index, which must be fed. Applying an event twice has no further effect. It returns false for blocks that it
+// cannot place in any prompt.
+func (x *Index) Apply(e *Event) bool {
+	if !x.fed {
+		return false
+	}
+	switch e.Kind {
+	case Cleared:
+		x.Reset(true)
+	case Removed:
+		for _, h := range e.Hashes {
+			x.remove(h, e.Medium)
+		}
+	case Stored:
+		if len(x.blocks) > maxBlocks || len(x.reported) > maxBlocks {
+			x.Reset(true)
+		}
+		return x.store(e)
+	}
+	return true
+}
+
+func (x *Index) remove(hash uint64, medium Medium) {
+	b, ok := x.blocks[hash]
+	if !ok {
+		return
+	}
+	if b.media &^= medium; b.media != 0 {
+		x.blocks[hash] = b
+		return
+	}
+	delete(x.blocks, hash)
+	for _, k := range b.keys {
+		if x.reported[k]--; x.reported[k] == 0 {
+			delete(x.reported, k)
+		}
+	}
+}
+
+func (x *Index) store(e *Event) bool {
+	known := 0
+	for _, h := range e.Hashes {
+		if b, ok := x.blocks[h]; ok {
+			b.media |= e.Medium
+			x.blocks[h] = b
+			known++
+		}
+	}
+	if known == len(e.Hashes) {
+		return true
+	}
+	if e.BlockSize < 1 || e.BlockSize > len(e.Tokens) || len(e.Tokens) != len(e.Hashes)*e.BlockSize {
+		return false
+	}
+	at, ok := x.start(e)
+	if !ok {
+		return false
+	}
+	keys := make([]Key, 0, len(e.Tokens)/Block+1)
+	for i, h := range e.Hashes {
+		first := len(keys)
+		for tokens := e.Tokens[i*e.BlockSize:][:e.BlockSize]; len(tokens) > 0; {
+			n := min(len(tokens), Block-at.tokens%Block)
+			at, tokens = at.after(tokens[:n]), tokens[n:]
+			if at.tokens%Block == 0 {
+				keys = append(keys, at.key)
+			}
+		}
+		if _, ok := x.blocks[h]; !ok {
+			x.blocks[h] = block{at, keys[first:], e.Medium}
+			for _, k := range keys[first:] {
+				x.reported[k]++
+			}
+		}
+	}
+	return true
+}
+
+// start returns where an event's blocks begin. If their parent was stored before the index began, or their scope is not
+// spelled out, it looks for them in the prompts that were routed. The engine then evidently has the blocks before them too.
+func (x *Index) start(e *Event) (position, bool) {
+	if parent, ok := x.blocks[e.Parent]; ok && e.HasParent {
+		return parent.end, true
+	}
+	if !e.HasParent && !e.Scoped {
+		return position{key: Root("", "")}, true
+	}
+	if len(e.Tokens) < Block {
+		return position{}, false
+	}
+	// The hash is linear, so the key after the first block is before*shift + sum.
+	sum := position{}.after(e.Tokens[:Block]).key
+	shift := position{key: 1}.after(e.Tokens[:Block]).key - sum
+	for _, r := range slices.Backward(x.recent) {
+		before := r.Root
+		for i, k := range r.Keys {
+			if before*shift+sum == k && e.HasParent == (i > 0) {
+				x.assumed.Use(r.Keys[:i])
+				return position{before, i * Block}, true
+			}
+			before = k
+		}
+	}
+	return position{}, false
+}

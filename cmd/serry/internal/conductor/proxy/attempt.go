@@ -1,0 +1,285 @@
+package proxy
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+)
+
+// prefillGrace is how long a finished request waits for its prefiller's answer. Cancelling that would close the connection.
+const prefillGrace = 100 * time.Millisecond
+
+// attempt is one try of a call on one placement. Its context covers both legs, and the first failure ends it.
+type attempt struct {
+	*call
+	*placement
+	ctx       context.Context
+	cancel    context.CancelCauseFunc
+	engineID  string // the request id that the engines see
+	predicted float64
+	memory    allowance // of the decode leg
+	stall     *time.Timer
+
+	mu          sync.Mutex
+	prefillDone bool
+	committed   bool // the decoder has answered, so the prefiller no longer matters
+}
+
+func (c *call) attempt(ctx context.Context, try int, placed *placement, d *policy.Decision) (f *failure) {
+	p := c.proxy
+	a := &attempt{call: c, placement: placed, engineID: c.id, predicted: d.Prefill.TTFT, memory: allowance{pool: p.buffered}, prefillDone: placed.prefiller == nil}
+	if try > 0 { // an engine may still know the id of the earlier attempt
+		a.engineID += "-retry" + strconv.Itoa(try)
+	}
+	a.ctx, a.cancel = context.WithCancelCause(ctx)
+	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
+	output := 0
+	var legs sync.WaitGroup
+	defer func() {
+		a.cancel(nil)
+		legs.Wait()
+		a.stall.Stop()
+		a.memory.release()
+		p.fleet.finish(placed, output, f)
+	}()
+	// Before its first byte a request can move on. After it, an engine that fails its health checks may still finish it.
+	for _, r := range []*rank{a.prefiller, a.decoder} {
+		if r != nil {
+			defer context.AfterFunc(r.life, func() { a.abort(blame(r.engine, http.StatusBadGateway, "instance_lost", "died or restarted", nil)) })()
+		}
+	}
+
+	var body []byte
+	switch {
+	case a.prefiller == nil:
+		body = c.request.encode(nil, "")
+		if !c.request.stream { // nothing shows when the prefill ends
+			a.stall.Stop()
+			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
+		}
+	case p.cfg.Protocol == NIXL:
+		body, _ = NIXL.bodies(c.request, a.prefiller)
+		answer, f := a.prefill(body, &a.memory)
+		if f != nil {
+			return a.cause(f)
+		}
+		body = nixlDecode(c.request, answer)
+	default:
+		var prefillBody []byte
+		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
+		legs.Go(func() {
+			memory := allowance{pool: p.buffered}
+			defer memory.release()
+			if _, f := a.prefill(prefillBody, &memory); f != nil {
+				a.abort(f)
+			}
+		})
+	}
+	if output, f = a.decode(body); f != nil {
+		output = 0
+		return a.cause(f)
+	}
+	a.stall.Reset(prefillGrace)
+	legs.Wait()
+	return nil
+}
+
+// cause returns why the attempt has ended: what cancelled it, or else f.
+func (a *attempt) cause(f *failure) *failure {
+	cause := context.Cause(a.ctx)
+	if first, ok := cause.(*failure); ok {
+		return first
+	}
+	switch cause {
+	case nil:
+		return f
+	case context.DeadlineExceeded:
+		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", a.proxy.cfg.Timeout)
+	}
+	return fail(statusClientGone, "client_gone", "the client has disconnected")
+}
+
+// abort ends both legs, unless the decoder has answered.
+func (a *attempt) abort(f *failure) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if !a.committed {
+		a.cancel(f)
+	}
+}
+
+func (a *attempt) stalled() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	late := either(a.prefillDone || a.committed, a.decoder, a.prefiller)
+	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", "sent nothing for "+a.proxy.cfg.StallTimeout.String(), nil))
+}
+
+// commit decides that the client gets the decoder's answer. It returns false if the attempt has ended.
+func (a *attempt) commit(response *http.Response) bool {
+	a.mu.Lock()
+	a.committed = a.ctx.Err() == nil
+	a.mu.Unlock()
+	if a.committed {
+		a.answered = true
+		copyResponseHeader(a.writer.Header(), response.Header)
+	}
+	return a.committed
+}
+
+// post sends one leg. It returns a response only if its status is 200.
+func (a *attempt) post(to *rank, body []byte, memory *allowance) (*http.Response, *failure) {
+	header := a.proxy.engineHeader(a.http.Header, a.engineID)
+	if to.number != "" {
+		header[rankHeader] = []string{to.number}
+	}
+	url := to.engine.URL + a.http.URL.Path
+	if query := a.http.URL.RawQuery; query != "" {
+		url += "?" + query
+	}
+	response, err := a.proxy.send(a.ctx, http.MethodPost, url, header, body)
+	if err != nil {
+		return nil, readFailure(to.engine, err)
+	}
+	if response.StatusCode != http.StatusOK {
+		defer response.Body.Close()
+		return nil, engineError(to.engine, response, memory)
+	}
+	return response, nil
+}
+
+// engineError passes an engine's error on. A 4xx is the client's fault, so it is not retried.
+func engineError(e *engine, response *http.Response, memory *allowance) *failure {
+	status := response.StatusCode
+	if status < 400 || status > 599 {
+		return rubbish(e, "status %d", status)
+	}
+	f := blame(e, status, "instance_error", "answered with status "+strconv.Itoa(status), nil)
+	f.header = response.Header
+	if body, _ := memory.readAll(response.Body, maxProbeBody); isObject(body) {
+		f.body = body
+	}
+	if status < 500 {
+		f.culprit = nil
+	}
+	return f
+}
+
+func readFailure(e *engine, err error) *failure {
+	switch {
+	case errors.Is(err, errNoMemory):
+		return overloaded("buffered bytes")
+	case errors.Is(err, errTooLarge):
+		f := blame(e, http.StatusBadGateway, "response_too_large", "returned more than the proxy's limit for a body", nil)
+		f.culprit = nil // another one would return the same
+		return f
+	}
+	return blame(e, http.StatusBadGateway, "connection_failed", "could not be reached, or closed the connection", err)
+}
+
+func isObject(body []byte) bool {
+	return bytes.HasPrefix(bytes.TrimSpace(body), []byte("{")) && json.Valid(body)
+}
+
+func isEventStream(response *http.Response) bool {
+	return strings.HasPrefix(response.Header.Get("Content-Type"), "text/event-stream")
+}
+
+// readObject reads an answer that is not streamed.
+func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]byte, *failure) {
+	answer, err := memory.readAll(body, a.proxy.cfg.MaxBody)
+	if err != nil {
+		return nil, readFailure(from.engine, err)
+	}
+	if !isObject(answer) {
+		return nil, rubbish(from.engine, "the body is not a JSON object")
+	}
+	return answer, nil
+}
+
+// prefill runs the prefill leg to its end. It returns the answer, unless that was streamed, as SGLang's is.
+func (a *attempt) prefill(body []byte, memory *allowance) (answer []byte, f *failure) {
+	response, f := a.post(a.prefiller, body, memory)
+	if f != nil {
+		return nil, f
+	}
+	defer response.Body.Close()
+	if a.proxy.cfg.Protocol == SGLang && isEventStream(response) {
+		for events := a.newEventReader(a.prefiller, response.Body, memory); f == nil && !events.done; {
+			if _, f = events.next(); f == nil {
+				f = events.reported
+			}
+		}
+	} else {
+		answer, f = a.readObject(a.prefiller, response.Body, memory)
+	}
+	if f != nil {
+		return nil, f
+	}
+	a.mu.Lock()
+	if a.prefillDone = true; !a.committed && a.request.stream {
+		a.stall.Reset(a.proxy.cfg.StallTimeout)
+	} else if !a.committed {
+		a.stall.Stop()
+	}
+	a.mu.Unlock()
+	if refusal, wait := a.proxy.fleet.prefilled(a.placement, true, !a.request.stream); refusal != "" {
+		return nil, a.proxy.refuse(refusal, wait)
+	}
+	return answer, nil
+}
+
+// decode runs the decode leg and answers the client. It returns the number of tokens of one choice, if that is known.
+func (a *attempt) decode(body []byte) (int, *failure) {
+	response, f := a.post(a.decoder, body, &a.memory)
+	if f != nil {
+		return 0, f
+	}
+	defer response.Body.Close()
+	var tokens int
+	if a.request.stream {
+		tokens, f = a.relay(response)
+	} else {
+		tokens, f = a.forward(response)
+	}
+	return tokens / a.request.choices / max(a.request.batch, 1), f
+}
+
+// forward passes on an answer that is not streamed.
+func (a *attempt) forward(response *http.Response) (int, *failure) {
+	answer, f := a.readObject(a.decoder, response.Body, &a.memory)
+	if f != nil {
+		return 0, f
+	}
+	if !a.commit(response) {
+		return 0, a.cause(nil)
+	}
+	a.stall.Stop()
+	a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
+	return int(gjson.GetBytes(answer, "usage.completion_tokens").Int()), a.write(answer)
+}
+
+func (a *attempt) write(b []byte) *failure {
+	a.proxy.allowWrite(a.writer)
+	_, err := a.writer.Write(b)
+	if err == nil {
+		err = http.NewResponseController(a.writer).Flush()
+	}
+	if err != nil {
+		f := fail(statusClientGone, "client_gone", "the client has disconnected, or has read nothing for %v", a.proxy.cfg.ClientTimeout)
+		a.cancel(f)
+		return f
+	}
+	return nil
+}

@@ -1,0 +1,152 @@
+package proxy
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/internal/knob"
+)
+
+// call is one completion request of a client.
+type call struct {
+	proxy   *Proxy
+	writer  http.ResponseWriter
+	http    *http.Request
+	id      string
+	began   time.Time
+	request *request
+	record  *explanation
+
+	answered bool // the client has been sent a status, so no other attempt can follow
+}
+
+// requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
+func requestID(r *http.Request) string {
+	id := r.Header.Get(requestIDHeader)
+	if id == "" || len(id) > 128 || strings.ContainsFunc(id, func(c rune) bool { return c <= ' ' || c > '~' }) {
+		return rand.Text()
+	}
+	return id
+}
+
+func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
+	c := &call{proxy: p, writer: w, http: r, id: requestID(r), began: time.Now()}
+	w.Header().Set(requestIDHeader, c.id)
+	c.record = p.decisions.open(c.id, c.began)
+	status, f := http.StatusOK, c.serve()
+	if f != nil {
+		status = f.status
+		if !c.answered {
+			p.writeFailure(w, f)
+		} else if c.request.stream && status != statusClientGone {
+			p.allowWrite(w)
+			_, _ = w.Write(append(append([]byte("data: "), f.json()...), "\n\n"...))
+		}
+	}
+	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
+	p.decisions.edit(func() { c.record.end(status, f) })
+}
+
+func (c *call) serve() *failure {
+	p := c.proxy
+	if !p.requests.TryAcquire(1) {
+		return overloaded("requests")
+	}
+	defer p.requests.Release(1)
+	memory := allowance{pool: p.buffered}
+	defer memory.release()
+	if f := c.read(&memory); f != nil {
+		return f
+	}
+	ctx, cancel := context.WithTimeout(c.http.Context(), p.cfg.Timeout)
+	defer cancel()
+	description, method := c.describe(ctx)
+	p.decisions.edit(func() { c.record.Tokens, c.record.Tokenized = description.Tokens, method })
+
+	var failed []*engine
+	var last *failure
+	for try := 0; try <= p.cfg.Retries; try++ {
+		decision, placed := p.fleet.route(description, p.cfg.Protocol.splits(c.request), failed)
+		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
+		if placed == nil {
+			if last != nil && decision.Refusal == policy.NoInstance {
+				return last
+			}
+			return p.refuse(decision.Refusal, decision.RetryAfter)
+		}
+		p.metrics.routed(description.Tokens, &decision)
+		if last = c.attempt(ctx, try, placed, &decision); last == nil || last.culprit == nil {
+			return last
+		}
+		failed = append(failed, last.culprit)
+		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
+		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
+		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
+		if c.answered {
+			break
+		}
+	}
+	return last
+}
+
+func (c *call) read(memory *allowance) (f *failure) {
+	cfg := &c.proxy.cfg
+	body, err := []byte(nil), errTooLarge
+	if c.http.ContentLength <= cfg.MaxBody {
+		body, err = memory.readAll(c.http.Body, cfg.MaxBody)
+	}
+	switch {
+	case err == nil:
+		_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
+		c.request, f = parseRequest(body, c.http.URL.Path == chatPath)
+		return f
+	case err == errTooLarge:
+		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", knob.Bytes(cfg.MaxBody))
+	case err == errNoMemory:
+		f = overloaded("buffered bytes")
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		f = fail(http.StatusRequestTimeout, "request_timeout", "the body did not arrive within %v", cfg.ClientTimeout)
+	default:
+		f = fail(http.StatusBadRequest, "invalid_body", "the body is incomplete")
+	}
+	c.writer.Header().Set("Connection", "close")
+	return f
+}
+
+func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
+	p.metrics.rejections.WithLabelValues(string(why)).Inc()
+	if why == policy.NoInstance {
+		return p.noInstance()
+	}
+	what, objective := "time to the first token", p.cfg.Policy.TTFT
+	if why == policy.MissesTBT {
+		what, objective = "time between tokens", p.cfg.Policy.TBT
+	}
+	f := fail(http.StatusTooManyRequests, string(why)+"_objective", "the service is too busy to keep the %s within %g s; try again in %.1f s", what, objective, wait)
+	f.retryAfter = max(wait, 0.001)
+	return f
+}
+
+func (p *Proxy) noInstance() *failure {
+	f := fail(http.StatusServiceUnavailable, "no_instance", "no healthy instance is available")
+	f.retryAfter = p.cfg.ProbeInterval.Seconds()
+	return f
+}
+
+// send makes one request. It follows no redirect, and uses no HTTP proxy.
+func (p *Proxy) send(ctx context.Context, method, url string, header http.Header, body []byte) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header = header
+	return p.transport.RoundTrip(request)
+}

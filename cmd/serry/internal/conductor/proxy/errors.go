@@ -1,0 +1,85 @@
+package proxy
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"net/http"
+	"strconv"
+)
+
+// statusClientGone is the status, for metrics and explanations only, of a request whose client has left.
+const statusClientGone = 499
+
+// failure is why a request or an attempt has ended without an answer.
+type failure struct {
+	status     int
+	code       string
+	message    string // for the client; it has no addresses
+	detail     string // for the operator
+	retryAfter float64
+
+	header http.Header // an engine's own answer, if it is passed on
+	body   []byte
+
+	culprit *engine // if set, another attempt may succeed
+}
+
+func (f *failure) Error() string {
+	if f.detail != "" {
+		return f.message + ": " + f.detail
+	}
+	return f.message
+}
+
+func fail(status int, code, format string, a ...any) *failure {
+	return &failure{status: status, code: code, message: fmt.Sprintf(format, a...)}
+}
+
+func overloaded(what string) *failure {
+	f := fail(http.StatusServiceUnavailable, "overloaded", "the proxy has reached its limit of %s; try again later", what)
+	f.retryAfter = 1
+	return f
+}
+
+// blame returns the failure of an engine. err may be nil.
+func blame(e *engine, status int, code, what string, err error) *failure {
+	f := fail(status, code, "the %s instance %s", e.role, what)
+	f.culprit, f.detail = e, e.URL
+	if err != nil {
+		f.detail += ": " + err.Error()
+	}
+	return f
+}
+
+func rubbish(e *engine, format string, a ...any) *failure {
+	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response", fmt.Errorf(format, a...))
+}
+
+// json returns the error as OpenAI's API words it.
+func (f *failure) json() []byte {
+	kind := "server_error"
+	if f.status == http.StatusTooManyRequests {
+		kind = "rate_limit_error"
+	} else if f.status < 500 {
+		kind = "invalid_request_error"
+	}
+	b, _ := json.Marshal(map[string]any{"error": map[string]any{"message": f.message, "type": kind, "param": nil, "code": f.code}})
+	return b
+}
+
+func (p *Proxy) writeFailure(w http.ResponseWriter, f *failure) {
+	copyResponseHeader(w.Header(), f.header)
+	w.Header().Set("Content-Type", "application/json")
+	if f.retryAfter > 0 {
+		w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(f.retryAfter))))
+		w.Header().Set("Retry-After-Ms", strconv.Itoa(int(math.Ceil(f.retryAfter*1000)))) // OpenAI's clients prefer it
+	}
+	body := f.body
+	if body == nil {
+		body = f.json()
+	}
+	p.allowWrite(w)
+	w.WriteHeader(f.status)
+	_, _ = w.Write(body)
+}

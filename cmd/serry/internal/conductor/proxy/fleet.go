@@ -1,0 +1,305 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+)
+
+const (
+	// After so many failed requests in a row, an engine that passes its health checks is avoided for a while.
+	maxStrikes  = 3
+	suspectTime = 10 * time.Second
+)
+
+// fleet is the engines and their scheduler. Its lock guards both.
+type fleet struct {
+	cfg       *Config
+	transport http.RoundTripper
+	metrics   *metrics
+	start     time.Time
+	tasks     sync.WaitGroup
+
+	mu        sync.Mutex
+	scheduler *policy.Scheduler
+	engines   []*engine
+	ranks     map[*policy.Instance]*rank
+	turn      int
+}
+
+// engine is a server that a source has listed.
+type engine struct {
+	discover.Target
+	role policy.Role
+	wake chan struct{} // asks for a health check now
+
+	listed   int // by so many sources; once 0, it is removed when its requests have ended
+	draining bool
+	problem  error // why it is not healthy
+	ranks    []*rank
+	identity []string // of the ranks
+	adapters []string
+	kill     context.CancelFunc // ends the life of the ranks
+
+	requests     int
+	strikes      int
+	suspectUntil time.Time
+}
+
+// rank is one data-parallel rank of one run of an engine. It is immutable.
+type rank struct {
+	engine   *engine
+	instance *policy.Instance
+	life     context.Context // ends when the engine has died or restarted
+	number   string          // for the header that selects it; empty for none
+	remote   string          // Mooncake's transfer parameters that name it
+}
+
+func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
+	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}}
+}
+
+// now is the scheduler's time. It is read under the lock, so that it never runs backwards.
+func (f *fleet) now() float64 { return time.Since(f.start).Seconds() }
+
+// follow keeps the engines of a source up to date. While the source fails, they stay as they are.
+func (f *fleet) follow(ctx context.Context, source Source) {
+	known, reported := map[discover.Target]*engine{}, ""
+	for {
+		lookup, cancel := context.WithTimeout(ctx, probeTimeout)
+		targets, err := source.Targets(lookup)
+		cancel()
+		if ctx.Err() != nil {
+			return
+		}
+		if err == nil {
+			f.update(ctx, source.Role, known, targets)
+			if len(targets) == 0 {
+				err = errors.New("there are none")
+			}
+		}
+		if err == nil {
+			reported = ""
+		} else if reported != err.Error() {
+			reported = err.Error()
+			f.cfg.Log.Warn("cannot find instances", "source", source.String(), "error", err)
+		}
+		select {
+		case <-time.After(2 * f.cfg.ProbeInterval):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover.Target]*engine, targets []discover.Target) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	maps.DeleteFunc(known, func(t discover.Target, e *engine) bool {
+		gone := !slices.Contains(targets, t)
+		if gone {
+			e.listed--
+			e.publish()
+		}
+		return gone
+	})
+	for _, t := range targets {
+		if known[t] != nil {
+			continue
+		}
+		i := slices.IndexFunc(f.engines, func(e *engine) bool { return e.Target == t && e.role == role })
+		if i < 0 {
+			e := &engine{Target: t, role: role, wake: make(chan struct{}, 1), problem: errUnchecked}
+			i, f.engines = len(f.engines), append(f.engines, e)
+			f.tasks.Go(func() { f.watch(ctx, e) })
+		}
+		known[t] = f.engines[i]
+		known[t].listed++
+		known[t].publish()
+	}
+}
+
+func (e *engine) ready() bool { return e.problem == nil && e.listed > 0 && !e.draining }
+
+// publish tells the scheduler the engine's state.
+func (e *engine) publish() {
+	for _, r := range e.ranks {
+		r.instance.Ready, r.instance.Suspect = e.ready(), time.Now().Before(e.suspectUntil)
+	}
+}
+
+// drain stops or resumes sending new requests to the engines at a URL. It returns false if there are none.
+func (f *fleet) drain(url string, draining bool) (found bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, e := range f.engines {
+		if e.URL == url {
+			e.draining, found = draining, true
+			e.publish()
+		}
+	}
+	return found
+}
+
+func (f *fleet) ready() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.scheduler.Ready()
+}
+
+// healthy returns the engines that take requests.
+func (f *fleet) healthy() []*engine {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool { return !e.ready() })
+}
+
+// tokenizer returns the next instance to ask for tokens, if any; whether some instance sends events; and model if it is a LoRA
+// adapter.
+func (f *fleet) tokenizer(model string) (next *rank, fed bool, adapter string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.turn++
+	for i := range f.engines {
+		e := f.engines[(f.turn+i)%len(f.engines)]
+		if !e.ready() {
+			continue
+		}
+		if next == nil || next.instance.Suspect {
+			next = e.ranks[0]
+		}
+		fed = fed || e.Events != 0 && e.role != policy.Decode
+		if slices.Contains(e.adapters, model) {
+			adapter = model
+		}
+	}
+	return next, fed, adapter
+}
+
+// placement is an admitted attempt. prefiller is nil if the decoder does both phases.
+type placement struct {
+	ticket             *policy.Ticket
+	prefiller, decoder *rank
+}
+
+// route asks the scheduler for instances other than those of the failed engines. Unless the placement is nil, the caller must
+// finish it.
+func (f *fleet) route(r policy.Request, splits bool, failed []*engine) (policy.Decision, *placement) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, e := range failed {
+		for _, rank := range e.ranks {
+			r.Avoid = append(r.Avoid, rank.instance)
+		}
+	}
+	r.DecodeOnly = !splits && f.cfg.Sources[0].Role != policy.Plain
+	d, t := f.scheduler.Route(f.now(), &r)
+	if t == nil {
+		return d, nil
+	}
+	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
+	p.decoder.engine.requests++
+	if t.Prefiller != nil && t.Prefiller != t.Decoder {
+		p.prefiller = f.ranks[t.Prefiller]
+		p.prefiller.engine.requests++
+	}
+	return d, p
+}
+
+// prefilled reports the end of a prefill, and of the handover too if decoding is set.
+func (f *fleet) prefilled(p *placement, measured, decoding bool) (policy.Refusal, float64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	now := f.now()
+	refusal, wait := f.scheduler.Prefilled(now, p.ticket, measured)
+	if decoding {
+		f.scheduler.Decoding(now, p.ticket)
+	}
+	return refusal, wait
+}
+
+// finish ends a placement, which has generated so many tokens or has failed.
+func (f *fleet) finish(p *placement, output int, failed *failure) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if failed == nil {
+		f.scheduler.Prefilled(f.now(), p.ticket, false)
+	}
+	f.scheduler.Finish(f.now(), p.ticket, output)
+	for _, r := range []*rank{p.prefiller, p.decoder} {
+		if r == nil {
+			continue
+		}
+		e := r.engine
+		e.requests--
+		if failed == nil {
+			e.strikes = 0
+		} else if failed.culprit == e {
+			e.strike()
+		}
+	}
+}
+
+func (e *engine) strike() {
+	if e.strikes++; e.strikes >= maxStrikes {
+		e.suspectUntil = time.Now().Add(suspectTime)
+		e.publish()
+	}
+	select {
+	case e.wake <- struct{}{}:
+	default:
+	}
+}
+
+// instanceStatus is a row of /instances, and the source of the gauges.
+type instanceStatus struct {
+	Instance     string      `json:"instance"`
+	URL          string      `json:"url"`
+	Role         policy.Role `json:"role"`
+	Ready        bool        `json:"ready"`
+	Draining     bool        `json:"draining"`
+	Suspect      bool        `json:"suspect"`
+	Problem      string      `json:"problem,omitempty"`
+	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
+	Queued       int         `json:"queued"`
+	Decoding     int         `json:"decoding"`
+	Backlog      float64     `json:"backlog_s"`
+	CachedTokens int         `json:"cached_tokens"`
+	Events       bool        `json:"events"`
+	PrefillError float64     `json:"prefill_model_error"`
+	StepError    float64     `json:"decode_model_error"`
+}
+
+func (f *fleet) status() []instanceStatus {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	all := []instanceStatus{}
+	for _, e := range f.engines {
+		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.draining || e.listed == 0, Requests: e.requests}
+		if e.problem != nil {
+			s.Problem = e.problem.Error()
+		}
+		if len(e.ranks) == 0 {
+			all = append(all, s)
+		}
+		for _, r := range e.ranks {
+			in := r.instance
+			s.Instance, s.Suspect, s.Queued, s.Decoding, s.Backlog = in.Name, in.Suspect, in.Queued(), in.Decoding(), in.Backlog(f.now())
+			s.CachedTokens, s.Events = in.Index.Len()*f.cfg.Policy.Block, in.Index.Fed()
+			s.PrefillError, s.StepError = in.PrefillModel.Error(), in.StepModel.Error()
+			all = append(all, s)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b instanceStatus) int {
+		return cmp.Or(cmp.Compare(b.Role, a.Role), cmp.Compare(a.Instance, b.Instance))
+	})
+	return all
+}

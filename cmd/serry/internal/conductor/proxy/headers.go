@@ -1,0 +1,58 @@
+package proxy
+
+import (
+	"net/http"
+	"strings"
+)
+
+const (
+	requestIDHeader = "X-Request-Id"
+	rankHeader      = "X-Data-Parallel-Rank"
+)
+
+// hopHeaders describe one connection or one encoding of the body.
+var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-Connection": true, "Proxy-Authenticate": true,
+	"Proxy-Authorization": true, "Te": true, "Trailer": true, "Transfer-Encoding": true, "Upgrade": true, "Expect": true,
+	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true}
+
+// steers reports whether engines or their sidecars take addresses or ranks from a header.
+func steers(name string) bool {
+	name = strings.ToLower(strings.ReplaceAll(name, "_", "-"))
+	for _, prefix := range []string{"x-data-parallel-", "x-prefiller-", "x-encoder-", "x-kv-", "x-override-"} {
+		if strings.HasPrefix(name, prefix) {
+			return true
+		}
+	}
+	return false
+}
+
+func copyResponseHeader(to, from http.Header) {
+	for name, values := range from {
+		if !hopHeaders[name] {
+			to[name] = values
+		}
+	}
+	for _, list := range from["Connection"] {
+		for name := range strings.SplitSeq(list, ",") {
+			if name = http.CanonicalHeaderKey(strings.TrimSpace(name)); !hopHeaders[name] {
+				delete(to, name)
+			}
+		}
+	}
+}
+
+// engineHeader returns the headers with which a client's request is sent on.
+func (p *Proxy) engineHeader(from http.Header, id string) http.Header {
+	h := make(http.Header, len(from)+3)
+	copyResponseHeader(h, from)
+	for name := range h {
+		if steers(name) {
+			delete(h, name)
+		}
+	}
+	h["Content-Type"], h[requestIDHeader] = []string{"application/json"}, []string{id}
+	if p.cfg.APIKey != "" && len(h["Authorization"]) == 0 {
+		h.Set("Authorization", "Bearer "+p.cfg.APIKey)
+	}
+	return h
+}

@@ -1,0 +1,177 @@
+package proxy
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"strings"
+
+	"github.com/tidwall/gjson"
+	"golang.org/x/sync/semaphore"
+)
+
+// maxBatch bounds the prompts of one request, each of which may need transfer parameters.
+const maxBatch = 4096
+
+var (
+	errTooLarge = errors.New("too large")
+	errNoMemory = errors.New("the proxy's buffers are full")
+)
+
+// allowance is one request's share of the memory for bodies. One goroutine at a time may use it.
+type allowance struct {
+	pool *semaphore.Weighted
+	held int64
+}
+
+// grow returns b with more room, up to one byte beyond limit so that a reader can tell when that is exceeded.
+func (a *allowance) grow(b []byte, limit int64) ([]byte, error) {
+	if int64(cap(b)) > limit {
+		return b, errTooLarge
+	}
+	size := min(max(2048, 2*int64(cap(b))), limit+1)
+	if !a.pool.TryAcquire(size - int64(cap(b))) {
+		return b, errNoMemory
+	}
+	a.held += size - int64(cap(b))
+	return append(make([]byte, 0, size), b...), nil
+}
+
+// readAll reads at most limit bytes. Memory is taken as they arrive, not as a header promises them.
+func (a *allowance) readAll(r io.Reader, limit int64) (b []byte, err error) {
+	for err == nil {
+		if len(b) == cap(b) {
+			if b, err = a.grow(b, limit); err != nil {
+				return nil, err
+			}
+		}
+		var n int
+		n, err = r.Read(b[len(b):cap(b)])
+		b = b[:len(b)+n]
+	}
+	if int64(len(b)) > limit {
+		return nil, errTooLarge
+	}
+	if err != io.EOF {
+		return nil, err
+	}
+	return b, nil
+}
+
+func (a *allowance) release() {
+	a.pool.Release(a.held)
+	a.held = 0
+}
+
+// transferField reports whether a field of a request tells an engine where to connect, or which rank to use.
+func transferField(name string) bool {
+	switch name {
+	case "kv_transfer_params", "ec_transfer_params", "data_parallel_rank", "routed_dp_rank", "disagg_prefill_dp_rank":
+		return true
+	}
+	return strings.HasPrefix(name, "bootstrap_")
+}
+
+// field is a member of a JSON object. key and value are JSON text.
+type field struct{ name, key, value string }
+
+// request is a client's JSON body without its transfer parameters. All other values are passed on byte for byte.
+type request struct {
+	fields []field
+	chat   bool
+
+	stream    bool
+	maxTokens int
+	choices   int          // per prompt
+	batch     int          // prompts, if they are given as a list; otherwise 0
+	prompt    gjson.Result // the first prompt, or the messages
+}
+
+func parseRequest(body []byte, chat bool) (*request, *failure) {
+	body = bytes.TrimPrefix(body, []byte("\ufeff"))
+	if !json.Valid(body) { // it also bounds the depth
+		return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
+	}
+	object := gjson.ParseBytes(body)
+	if !object.IsObject() {
+		return nil, fail(http.StatusBadRequest, "invalid_json", "the body must be a JSON object")
+	}
+	const maxFields = 1024
+	r := &request{chat: chat, fields: make([]field, 0, 8)}
+	for key, value := range object.ForEach {
+		if len(r.fields) == maxFields {
+			return nil, fail(http.StatusBadRequest, "invalid_json", "the body has more than %d fields", maxFields)
+		}
+		if key.Str == "vllm_xargs" && value.IsObject() { // vLLM merges these with the transfer parameters
+			value.Raw = withoutTransferFields(value)
+		}
+		if !transferField(key.Str) {
+			r.fields = append(r.fields, field{key.Str, key.Raw, value.Raw})
+		}
+	}
+	r.stream, r.choices = r.get("stream").Bool(), int(max(r.get("n").Int(), 1))
+	if r.maxTokens = int(r.get("max_completion_tokens").Int()); r.maxTokens <= 0 {
+		r.maxTokens = int(max(r.get("max_tokens").Int(), 0))
+	}
+	if chat {
+		r.prompt = r.get("messages")
+		return r, nil
+	}
+	r.prompt = r.get("prompt")
+	if first := r.prompt.Get("0"); r.prompt.IsArray() && first.Exists() && first.Type != gjson.Number {
+		if r.batch, r.prompt = int(r.prompt.Get("#").Int()), first; r.batch > maxBatch {
+			return nil, fail(http.StatusBadRequest, "too_many_prompts", "a request may have at most %d prompts", maxBatch)
+		}
+	}
+	return r, nil
+}
+
+func withoutTransferFields(object gjson.Result) string {
+	b := []byte{'{'}
+	for key, value := range object.ForEach {
+		if !transferField(key.Str) {
+			b = appendMember(b, key.Raw, value.Raw)
+		}
+	}
+	return string(append(b, '}'))
+}
+
+func appendMember(b []byte, key, value string) []byte {
+	if len(b) > 1 {
+		b = append(b, ',')
+	}
+	return append(append(append(b, key...), ':'), value...)
+}
+
+// get returns the last field of a name, which is the one that engines use.
+func (r *request) get(name string) gjson.Result {
+	for i := len(r.fields) - 1; i >= 0; i-- {
+		if r.fields[i].name == name {
+			return gjson.Parse(r.fields[i].value)
+		}
+	}
+	return gjson.Result{}
+}
+
+// has reports whether a field is present and not null.
+func (r *request) has(name string) bool { return r.get(name).Type != gjson.Null }
+
+// encode returns a body with the fields that keep accepts, or all if it is nil, followed by more members.
+func (r *request) encode(keep func(name string) bool, more string) []byte {
+	size := len(more) + 3
+	for _, f := range r.fields {
+		size += len(f.key) + len(f.value) + 2
+	}
+	b := append(make([]byte, 0, size), '{')
+	for _, f := range r.fields {
+		if keep == nil || keep(f.name) {
+			b = appendMember(b, f.key, f.value)
+		}
+	}
+	if len(b) > 1 && more != "" {
+		b = append(b, ',')
+	}
+	return append(append(b, more...), '}')
+}

@@ -1,0 +1,167 @@
+package proxy
+
+import (
+	"bytes"
+	"encoding/json"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/tidwall/gjson"
+)
+
+// eventReader cuts a stream of server-sent events at their ends, and checks them. An error can then follow any part that was
+// passed on.
+type eventReader struct {
+	from   *engine
+	body   io.Reader
+	memory *allowance
+	limit  int64
+
+	buffer   []byte
+	whole    int // bytes of complete events
+	checked  int // bytes of complete lines
+	searched int // bytes without a further line end
+	err      error
+
+	events   int      // with data, other than [DONE]
+	usage    int      // the output tokens, if the engine has counted them
+	done     bool     // [DONE] has come
+	reported *failure // the error that the engine has put into the stream
+}
+
+func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
+	return &eventReader{from: from.engine, body: body, memory: memory, limit: a.proxy.cfg.MaxBody}
+}
+
+// next returns one or more complete events, which are valid until the next call.
+func (r *eventReader) next() ([]byte, *failure) {
+	r.buffer = r.buffer[:copy(r.buffer, r.buffer[r.whole:])]
+	r.whole, r.checked, r.searched = 0, r.checked-r.whole, r.searched-r.whole
+	for r.whole == 0 {
+		if r.err == io.EOF {
+			return nil, rubbish(r.from, "the stream has ended without [DONE]")
+		}
+		if r.err == nil && len(r.buffer) == cap(r.buffer) {
+			r.buffer, r.err = r.memory.grow(r.buffer, r.limit)
+		}
+		if r.err != nil {
+			return nil, readFailure(r.from, r.err)
+		}
+		var n int
+		n, r.err = r.body.Read(r.buffer[len(r.buffer):cap(r.buffer)])
+		r.buffer = r.buffer[:len(r.buffer)+n]
+		if f := r.scan(); f != nil {
+			return nil, f
+		}
+	}
+	return r.buffer[:r.whole], nil
+}
+
+func (r *eventReader) scan() *failure {
+	for {
+		n := bytes.IndexByte(r.buffer[r.searched:], '\n')
+		if n < 0 {
+			r.searched = len(r.buffer)
+			return nil
+		}
+		line := bytes.TrimSuffix(r.buffer[r.checked:r.searched+n], []byte("\r"))
+		r.searched += n + 1
+		r.checked = r.searched
+		name, value, _ := bytes.Cut(line, []byte(":"))
+		switch string(name) {
+		case "data":
+			if f := r.data(bytes.TrimSpace(value)); f != nil {
+				return f
+			}
+		case "", "event", "id", "retry":
+		default:
+			return rubbish(r.from, "a line of the stream is not a server-sent event")
+		}
+		if len(line) == 0 || r.done && r.checked == len(r.buffer) && r.err == io.EOF {
+			r.whole = r.checked
+		}
+	}
+}
+
+func (r *eventReader) data(value []byte) *failure {
+	switch {
+	case string(value) == "[DONE]":
+		r.done = true
+	case !isObject(value):
+		return rubbish(r.from, "an event is not a JSON object")
+	case r.events == 0 && gjson.GetBytes(value, "error").IsObject():
+		r.reported = streamedError(r.from, value)
+	default:
+		r.events++
+		if bytes.Contains(value, []byte(`"completion_tokens"`)) {
+			r.usage = int(gjson.GetBytes(value, "usage.completion_tokens").Int())
+		}
+	}
+	return nil
+}
+
+// streamedError treats an error that opens a stream as if it had come with its status.
+func streamedError(e *engine, event json.RawMessage) *failure {
+	status := int(gjson.GetBytes(event, "error.code").Int())
+	if status < 400 || status > 599 {
+		status = http.StatusBadGateway
+	}
+	f := blame(e, status, "instance_error", "began its stream with an error", nil)
+	if f.body = bytes.Clone(event); status < 500 {
+		f.culprit = nil
+	}
+	return f
+}
+
+// relay passes a stream on, and returns its number of tokens. It reads only as fast as the client does.
+func (a *attempt) relay(response *http.Response) (int, *failure) {
+	if !isEventStream(response) {
+		return 0, rubbish(a.decoder.engine, "the content type is not text/event-stream")
+	}
+	p := a.proxy
+	events := a.newEventReader(a.decoder, response.Body, &a.memory)
+	var first time.Time
+	for seen := 0; !events.done; seen = events.events {
+		chunk, f := events.next()
+		if f != nil {
+			return 0, f
+		}
+		if !a.answered {
+			if events.reported != nil {
+				return 0, events.reported
+			}
+			if events.events == 0 && !events.done { // only comments so far
+				continue
+			}
+			if !a.commit(response) {
+				return 0, a.cause(nil)
+			}
+			first = time.Now()
+		}
+		a.stall.Stop()
+		if f := a.write(chunk); f != nil {
+			return 0, f
+		}
+		a.stall.Reset(p.cfg.StallTimeout)
+		if seen == 0 {
+			a.firstToken(first)
+		}
+	}
+	tokens := max(events.events, events.usage)
+	if tokens > 1 {
+		p.metrics.tbt.Observe(time.Since(first).Seconds() / float64(tokens-1))
+	}
+	if events.err == nil { // reading the end of the body lets the connection be used again
+		a.stall.Reset(prefillGrace)
+		_, _ = io.CopyN(io.Discard, response.Body, 64)
+	}
+	return tokens, nil
+}
+
+func (a *attempt) firstToken(at time.Time) {
+	p, ttft := a.proxy, at.Sub(a.began).Seconds()
+	p.fleet.prefilled(a.placement, true, true)
+	p.metrics.ttft.Observe(ttft)
+	p.decisions.edit(func() { a.record.TTFT = ttft })
+}

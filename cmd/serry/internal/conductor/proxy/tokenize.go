@@ -1,0 +1,158 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
+	"github.com/serry-project/serry/internal/tokenizer"
+)
+
+// Tokenize says where the tokens of a prompt come from.
+type Tokenize string
+
+// The sources of tokens.
+const (
+	Auto   Tokenize = "auto"   // Engine if any instance sends events, otherwise Text
+	Engine Tokenize = "engine" // an instance's /tokenize
+	Text   Tokenize = "text"   // every four bytes of the text count as a token; these never match events
+)
+
+const (
+	tokenizeTimeout = 5 * time.Second
+	maxTokens       = 1 << 21 // of a prompt that are looked at
+	bytesPerToken   = 4
+)
+
+// describe returns what the scheduler needs to know about a request, and how its tokens were found. A prompt that cannot be
+// tokenized is still routed, by its text; the engine then reports what is wrong with it.
+func (c *call) describe(ctx context.Context) (policy.Request, string) {
+	p, r := c.proxy, c.request
+	engine, fed, adapter := p.fleet.tokenizer(r.get("model").Str)
+	var tokens []int32
+	method := "text"
+	if !r.chat && r.prompt.IsArray() {
+		tokens, method = tokenIDs(r.prompt), "ids"
+	} else if tokens = p.tokenizeHere(ctx, r); tokens != nil {
+		method = "tokenizer"
+	} else if mode := p.cfg.Tokenize; engine != nil && (mode == Engine || mode == Auto && (fed || p.cfg.Tokenizer != nil)) {
+		var err error
+		if tokens, err = c.tokenizeAt(ctx, engine); err == nil {
+			method = "engine"
+		} else {
+			method = "text, because /tokenize failed: " + err.Error()
+		}
+	}
+	if tokens == nil {
+		tokens = textTokens(r)
+	}
+	short, _, _ := strings.Cut(method, ",")
+	p.metrics.tokenized.WithLabelValues(short).Inc()
+	return policy.Request{Prompt: prefix.Hash(prefix.Root(adapter, r.get("cache_salt").Str), tokens, nil),
+		Tokens: len(tokens) * max(r.batch, 1), MaxOutput: r.maxTokens}, method
+}
+
+func tokenIDs(list gjson.Result) []int32 {
+	ids := make([]int32, 0, min(strings.Count(list.Raw, ",")+1, maxTokens))
+	for _, id := range list.ForEach {
+		if len(ids) == maxTokens {
+			break
+		}
+		ids = append(ids, int32(id.Num))
+	}
+	return ids
+}
+
+func textTokens(r *request) []int32 {
+	text := r.prompt.Str
+	if r.chat {
+		text = r.get("tools").Raw + r.prompt.Raw
+	}
+	ids := make([]int32, min(len(text)/bytesPerToken, maxTokens))
+	for i := range ids {
+		t := text[i*bytesPerToken:][:bytesPerToken]
+		ids[i] = int32(t[0]) | int32(t[1])<<8 | int32(t[2])<<16 | int32(t[3])<<24
+	}
+	return ids
+}
+
+// templateField reports whether a field of a chat changes its prompt.
+func templateField(name string) bool {
+	switch name {
+	case "tools", "documents", "chat_template", "chat_template_kwargs", "add_generation_prompt", "continue_final_message",
+		"add_special_tokens", "reasoning_effort":
+		return true
+	}
+	return false
+}
+
+// tokenizeHere returns nil if there is no tokenizer, or if a chat has more than roles and texts.
+func (p *Proxy) tokenizeHere(ctx context.Context, r *request) []int32 {
+	t := p.cfg.Tokenizer
+	if t == nil || p.tokenizing.Acquire(ctx, 1) != nil {
+		return nil
+	}
+	defer p.tokenizing.Release(1)
+	text := r.prompt.Str
+	if r.chat {
+		var err error
+		if text, err = t.Chat(plainMessages(r)); err != nil {
+			return nil
+		}
+	}
+	tokens, _ := t.EncodeAtMost(text, maxTokens)
+	return tokens
+}
+
+func plainMessages(r *request) (messages []tokenizer.Message) {
+	for _, f := range r.fields {
+		if templateField(f.name) && f.value != "null" {
+			return nil
+		}
+	}
+	for _, m := range r.prompt.ForEach {
+		role, content := m.Get("role"), m.Get("content")
+		if role.Type != gjson.String || content.Type != gjson.String || m.Get("tool_calls.0").Exists() {
+			return nil
+		}
+		messages = append(messages, tokenizer.Message{Role: role.Str, Content: content.Str})
+	}
+	return messages
+}
+
+func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
+	r, more := c.request, ""
+	if !r.chat {
+		if r.prompt.Type != gjson.String {
+			return nil, errors.New("the prompt is not a text")
+		}
+		more = `"prompt":` + r.prompt.Raw
+	}
+	ctx, cancel := context.WithTimeout(ctx, tokenizeTimeout)
+	defer cancel()
+	defer context.AfterFunc(at.life, cancel)()
+	body := r.encode(func(name string) bool { return name == "model" || r.chat && name == "messages" || templateField(name) }, more)
+	response, err := c.proxy.send(ctx, http.MethodPost, at.engine.URL+"/tokenize", c.proxy.engineHeader(c.http.Header, c.id), body)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	memory := allowance{pool: c.proxy.buffered}
+	defer memory.release()
+	answer, err := memory.readAll(response.Body, c.proxy.cfg.MaxBody)
+	if err != nil {
+		return nil, err
+	}
+	tokens := gjson.GetBytes(answer, "tokens")
+	if response.StatusCode != http.StatusOK || !tokens.IsArray() {
+		return nil, fmt.Errorf("status %d without tokens", response.StatusCode)
+	}
+	return tokenIDs(tokens), nil
+}

@@ -1,0 +1,130 @@
+package replay
+
+import (
+	"bytes"
+	"compress/gzip"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/text/encoding/unicode"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/cost"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
+)
+
+const (
+	early = `{"timestamp": 1000, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1, 2]}`
+	late  = `{"timestamp": 3500.0, "input_length": 512, "output_length": 0, "hash_ids": [18446744073709551615], "other": "x"}`
+)
+
+func TestReadAsPeopleSaveIt(t *testing.T) {
+	plain := early + "\n" + late
+	wide, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(plain)
+	require.NoError(t, err)
+	var zipped bytes.Buffer
+	w := gzip.NewWriter(&zipped)
+	_, _ = w.Write([]byte(plain))
+	require.NoError(t, w.Close())
+	for _, text := range []string{plain, "\ufeff" + early + "\r\n\r\n  \n\ufeff" + late + "\r\n", late + "\n" + early, wide, zipped.String()} {
+		trace, err := Read(strings.NewReader(text), 512)
+		require.NoError(t, err, text)
+		require.Equal(t, []Request{{0, 1100, 5, []prefix.Key{0, 1}}, {2.5, 512, 0, []prefix.Key{1<<64 - 1}}}, trace.Requests)
+	}
+}
+
+func TestBadLines(t *testing.T) {
+	for line, want := range map[string]string{
+		early[:30]: "not a JSON object", "[" + early + "]": "not a JSON object", "{}": "timestamp", strings.Repeat("x", maxLine+1): "longer than",
+		strings.Replace(early, "1100", "-1", 1): "input_length", strings.Replace(early, " 5,", ` "5",`, 1): "output_length",
+		strings.Replace(early, "2]", "null]", 1): "hash_ids", strings.Replace(early, "1100", "5000", 1): "3 hash_ids do not fit 5000 tokens",
+	} {
+		_, err := Read(strings.NewReader(early+"\r\n\r\n"+line+"\n"), 512)
+		require.ErrorContains(t, err, "line 3: "+want)
+	}
+	_, err := Read(strings.NewReader("\n"), 512)
+	require.ErrorContains(t, err, "no requests")
+}
+
+func FuzzRead(f *testing.F) {
+	f.Add(early + "\n" + late)
+	f.Fuzz(func(t *testing.T, text string) {
+		if trace, err := Read(strings.NewReader(text), 512); err == nil {
+			r := run(t, trace, nil)
+			require.Equal(t, r.Requests, len(r.TTFT.sorted)+r.RejectedTTFT+r.RejectedTBT)
+		}
+	})
+}
+
+func run(t *testing.T, trace *Trace, change func(*Config)) Result {
+	cfg := Defaults()
+	if change != nil {
+		change(&cfg)
+	}
+	r, err := Run(t.Context(), trace, cfg)
+	require.NoError(t, err)
+	return r
+}
+
+// sessions returns n requests, 4 a second, which grow 60 conversations at a time.
+func sessions(n int) *Trace {
+	t, random, open, next := &Trace{Block: 512}, rand.New(rand.NewPCG(1, 1)), make([][]prefix.Key, 60), prefix.Key(0)
+	for i := range n {
+		keys := &open[random.IntN(len(open))]
+		if len(*keys) > 50 {
+			*keys = nil
+		}
+		for range 1 + random.IntN(20) {
+			*keys, next = append(slices.Clip(*keys), next), next+1
+		}
+		t.Requests = append(t.Requests, Request{float64(i) / 4, len(*keys)*512 + 10, 1 + random.IntN(600), *keys})
+	}
+	return t
+}
+
+func TestTimesOfTwoRequests(t *testing.T) {
+	keys := []prefix.Key{1, 2}
+	r := run(t, &Trace{512, []Request{{0, 1030, 100, keys}, {100, 1030, 100, keys}}}, nil)
+	handover := cost.Handover(1030).Sum()
+	require.InDeltaSlice(t, []float64{cost.Prefill(1030, 1024, 0).Sum() + handover, cost.Prefill(1030, 0, 0).Sum() + handover}, r.TTFT.sorted, 1e-9)
+	require.InDelta(t, cost.Step(1, 1080).Sum(), r.TBT.Mean, 1e-9)
+	require.Equal(t, []float64{0.5, 1}, []float64{r.HitRate, r.Effective})
+}
+
+func TestStudy(t *testing.T) {
+	trace, cfg := sessions(600), Defaults()
+	routings := []policy.Routing{policy.Conductor, policy.Local, policy.LeastLoad, policy.Random}
+	s, err := Examine(t.Context(), trace, cfg, routings, Parts, func(int, int) {})
+	require.NoError(t, err)
+	for i := 1; i < len(routings); i++ {
+		require.Less(t, s.Policies[i-1].TTFT.Mean, s.Policies[i].TTFT.Mean, routings[i])
+	}
+	require.Equal(t, s.Policies[0], run(t, trace, nil), "runs are deterministic")
+	require.Greater(t, s.Speeds[0].Speed, 1.3*s.Speeds[2].Speed)
+	require.GreaterOrEqual(t, s.Speeds[0].Effective, Attainment)
+	require.Less(t, run(t, trace, func(c *Config) { c.Speed = 1.1 * s.Speeds[0].Speed }).Effective, Attainment)
+	require.Len(t, s.Splits, 15)
+	require.Greater(t, s.BestSplit.Effective, s.Splits[0].Effective)
+	require.Equal(t, s.Cache[len(s.Cache)-1].Rate, hitRate(trace, 1e9))
+	require.Less(t, s.Cache[1].Rate, s.Cache[3].Rate)
+}
+
+func TestOverloadedDecoders(t *testing.T) {
+	trace, results := sessions(1500), map[policy.Rejection]Result{}
+	for _, rejection := range policy.Rejections {
+		results[rejection] = run(t, trace, func(c *Config) { c.Decoders, c.Policy.TBT, c.Policy.Rejection = 1, 0.04, rejection })
+	}
+	require.Zero(t, results[policy.Never].RejectedTBT)
+	require.Positive(t, results[policy.Late].Wasted)
+	require.Zero(t, results[policy.Early].Wasted+results[policy.Predictive].Wasted)
+	require.Greater(t, results[policy.Predictive].Effective, results[policy.Never].Effective)
+}
+
+func TestSlowerEnginesAreLearned(t *testing.T) {
+	r := run(t, sessions(1500), func(c *Config) { c.PrefillScale = 4 })
+	require.Positive(t, r.RejectedTTFT)
+	require.Less(t, r.TTFT.P90, 31.0, "by the published times, four times as many would be admitted")
+}

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
+	"github.com/serry-project/serry/internal/knob"
+)
+
+const proxyHelp = `Serve OpenAI's completions API in front of vLLM or SGLang, until Ctrl-C or SIGTERM (exit code 0). Each request goes to the
+prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
+instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
+status 429. A request whose instance fails before the first byte is tried elsewhere.
+
+An instance is http://HOST:PORT, or dns+http://NAME:PORT for every address of a name. Add ?events=PORT&replay=PORT if it
+publishes KV events. Selectors find instances among Kubernetes pods.
+
+GET /instances shows the instances, POST /instances/drain?url=URL drains one, and GET /decisions/ID explains the routing of
+a request by its X-Request-Id. Unless the proxy listens on loopback, these need the token in SERRY_ADMIN_TOKEN.
+Clients' API keys are passed on. For a client without one, the proxy sends OPENAI_API_KEY if that is set.`
+
+func proxyCommand() *cobra.Command {
+	o := proxyFlags{cfg: proxy.Defaults()}
+	cmd := &cobra.Command{
+		Use:   "proxy --prefill URL [BOOTSTRAP_PORT] --decode URL",
+		Short: "Route requests over prefill and decode instances by their KV caches",
+		Long:  proxyHelp,
+		Example: `  serry proxy --prefill http://p1:8010 8998 --prefill http://p2:8010 8998 --decode http://d1:8020
+  serry proxy --protocol sglang --prefill dns+http://prefill:30000 --decode dns+http://decode:30000 --ttft 30s --tbt 100ms
+  serry proxy --instance 'http://a:8000?events=5557' --instance 'http://b:8000?events=5557' --tokenizer ./model`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := o.resolve(args); err != nil {
+				return &exitCode{exitUsage, err}
+			}
+			return runProxy(cmd, &o)
+		},
+	}
+	o.add(cmd.Flags())
+	return cmd
+}
+
+func runProxy(cmd *cobra.Command, o *proxyFlags) error {
+	s := catch()
+	defer s.release()
+	l, err := listenFlag("--host and --port", net.JoinHostPort(strings.Trim(o.host, "[]"), strconv.Itoa(o.port)))
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	cfg := o.cfg
+	if cfg.AdminToken, err = knob.AdminToken.Get(); err != nil {
+		return err
+	}
+	if cfg.APIKey, err = knob.OpenAIKey.Get(); err != nil {
+		return err
+	}
+	cfg.AdminToken, cfg.APIKey = strings.TrimSpace(cfg.AdminToken), strings.TrimSpace(cfg.APIKey)
+	cfg.AdminOpen, cfg.Log = l.Addr().(*net.TCPAddr).IP.IsLoopback(), slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+	if o.json {
+		cfg.Log = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), nil))
+		fmt.Fprintf(cmd.OutOrStdout(), "{\"url\": %q}\n", httpURL(l, ""))
+	} else {
+		fmt.Fprintln(cmd.OutOrStdout(), httpURL(l, ""))
+	}
+	if cfg.APIKey != "" && !cfg.AdminOpen {
+		cfg.Log.Warn("OPENAI_API_KEY is set: whoever reaches this port can use the instances without a key")
+	}
+	p := proxy.New(cfg)
+	defer p.Close()
+	server, failed := p.Server(), make(chan error, 1)
+	defer server.Close()
+	go func() { failed <- server.Serve(l) }()
+	select {
+	case err := <-failed:
+		return err
+	case <-s.ctx.Done():
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), o.grace)
+	defer cancel()
+	go func() {
+		select {
+		case <-s.again:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	cfg.Log.Info("finishing the requests in flight; a second signal stops at once", "grace", o.grace.Round(time.Millisecond).String())
+	if err := server.Shutdown(ctx); errors.Is(err, ctx.Err()) && err != nil {
+		cfg.Log.Warn("closing the connections of unfinished requests")
+	}
+	return nil
+}

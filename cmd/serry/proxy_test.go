@@ -1,0 +1,113 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/mockengine"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/replay"
+)
+
+func TestProxyTakesMooncakesFlags(t *testing.T) {
+	o, f := proxyFlags{cfg: proxy.Defaults()}, pflag.NewFlagSet("", pflag.ContinueOnError)
+	o.add(f)
+	require.NoError(t, f.Parse(args("--prefill http://a:1 9001 --prefill http://b:1 --host 0.0.0.0 --prefill=http://c:1 None --decode http://d:1",
+		"--prefill e:1 9002 --port 1 --store-tokens 1.5M --tbt 100ms --ttft 30")))
+	require.NoError(t, o.resolve(f.Args()))
+	var got []string
+	for _, s := range o.cfg.Sources {
+		got = append(got, fmt.Sprint(s.Role, " ", s.Source, " ", s.Source.(discover.Target).Bootstrap))
+	}
+	require.Equal(t, []string{"prefill http://a:1 9001", "prefill http://b:1 0", "prefill http://c:1 0", "decode http://d:1 0", "prefill http://e:1 9002"}, got)
+	p := o.cfg.Policy
+	require.Equal(t, []any{true, 1_500_000, 30.0, 0.1}, []any{p.Fetch, p.StoreTokens, p.TTFT, p.TBT})
+}
+
+func TestConductorUsage(t *testing.T) {
+	t.Setenv("KUBERNETES_SERVICE_HOST", "")
+	const plain = "proxy --port 0 --instance 127.0.0.1:1 "
+	for line, want := range map[string]string{
+		"proxy":                                         "give both",
+		"proxy --prefill 127.0.0.1:1":                   "give both",
+		plain + "--decode 127.0.0.1:1":                  "give both",
+		"proxy --prefill 127.0.0.1:1 x":                 `"x" is not a port`,
+		plain + "8998":                                  `unexpected argument "8998"`,
+		"proxy --instance ftp://a":                      "--instance: want a URL",
+		"proxy --instance-selector a=b":                 "--kube-api",
+		plain + "--policy best":                         "want one of conductor",
+		plain + "--max-body 1GB":                        "half of --max-buffered",
+		plain + "--tokenizer nowhere":                   "want a folder",
+		plain + "--tokenizer .":                         "tokenizer.json is missing",
+		plain + "--cache-tokens NaN":                    "want a number of tokens",
+		"sim replay":                                    "accepts 1 arg",
+		"sim replay x --speed 0":                        "--speed 0",
+		"sim replay x --parts all":                      "want one of policies",
+		"sim replay x --plot x.pdf":                     ".svg or .png",
+		"sim replay proxy_test.go --json proxy_test.go": "is the trace",
+	} {
+		var out bytes.Buffer
+		require.Equal(t, exitUsage, run(args(line), &out, &out), line)
+		require.Contains(t, out.String(), want, line)
+	}
+}
+
+func TestProxyFinishesStreamsAfterASignal(t *testing.T) {
+	t.Parallel()
+	engine := httptest.NewServer(&mockengine.Engine{Role: policy.Plain, Interval: 20 * time.Millisecond})
+	defer engine.Close()
+	cmd, out := process(t, args("proxy --port 0 --instance", engine.URL))
+	out.await(t, "instance is ready", 1)
+	url, _, _ := strings.Cut(out.String(), "\n")
+	response, err := http.Post(url+"/v1/completions", "", strings.NewReader(`{"prompt":"a","stream":true,"max_tokens":25}`))
+	require.NoError(t, err)
+	defer response.Body.Close()
+	require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+	text, err := io.ReadAll(response.Body)
+	require.NoError(t, err)
+	require.Equal(t, 26, strings.Count(string(text), "data: "))
+	require.Zero(t, exitCodeOf(t, cmd, out), out)
+}
+
+func TestSimReplay(t *testing.T) {
+	dir := t.TempDir()
+	trace, plot, result := filepath.Join(dir, "trace.jsonl"), filepath.Join(dir, "plot.svg"), filepath.Join(dir, "result.json")
+	const line = `{"timestamp": %d, "input_length": 1024, "output_length": 9, "hash_ids": [0, 1]}` + "\r\n"
+	require.NoError(t, os.WriteFile(trace, fmt.Appendf(nil, line+line, 0, 9000), 0o666))
+	var out bytes.Buffer
+	require.Zero(t, run(args("sim replay -q --parts policies,split,speed,cache", []string{trace, "--plot", plot, "--json", result}), &out, &out), &out)
+	require.Regexp(t, `(?s)^Simulated: 2 requests.*conductor +100.00%.* 50.0%.*Best split`, out.String())
+	text, err := os.ReadFile(result)
+	require.NoError(t, err)
+	var study replay.Study
+	require.NoError(t, json.Unmarshal(text, &study))
+	require.Equal(t, 0.5, study.Policies[0].HitRate)
+	text, err = os.ReadFile(plot)
+	require.NoError(t, err)
+	require.Contains(t, string(text), "Rejections (simulated)")
+
+	require.NoError(t, os.WriteFile(trace, fmt.Appendf(nil, line+"oops", 0), 0o666))
+	require.Equal(t, exitFailed, run([]string{"sim", "replay", trace}, &out, &out))
+	require.Contains(t, out.String(), "trace.jsonl: line 2: not a JSON object")
+}
+
+func TestBenchProxy(t *testing.T) {
+	cmd, out := process(t, args("bench proxy --parts replay,http --requests 100 --streams 4 --rounds 1 --turn 64ms --router missing"))
+	require.Zero(t, exitCodeOf(t, cmd, out), out)
+	require.Regexp(t, `(?s)replay: 1000 requests.*later tokens: serry proxy.*skipped --router missing.*serry proxy: \d+ requests per second`, out.String())
+}

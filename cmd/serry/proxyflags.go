@@ -1,0 +1,246 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
+	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/tokenizer"
+)
+
+// choiceValue is a flag with a fixed set of values.
+type choiceValue[T ~string] struct {
+	value *T
+	all   []T
+}
+
+func (v choiceValue[T]) String() string { return string(*v.value) }
+func (v choiceValue[T]) Type() string   { return "name" }
+
+func (v choiceValue[T]) Set(text string) (err error) {
+	*v.value, err = policy.Parse(text, v.all)
+	return err
+}
+
+// secondsValue is a flag for a duration that is kept in seconds.
+type secondsValue struct{ seconds *float64 }
+
+func (v secondsValue) Type() string { return "duration" }
+
+func (v secondsValue) String() string {
+	if *v.seconds == 0 {
+		return "0"
+	}
+	return time.Duration(*v.seconds * float64(time.Second)).String()
+}
+
+func (v secondsValue) Set(text string) error {
+	d, err := knob.ParseDuration(text)
+	if err != nil || d < 0 {
+		return errors.New("want a duration such as 30s or 100ms")
+	}
+	*v.seconds = d.Seconds()
+	return nil
+}
+
+// tokensValue is a flag for a number of tokens.
+type tokensValue struct{ n *int }
+
+func (v tokensValue) String() string { return strconv.Itoa(*v.n) }
+func (v tokensValue) Type() string   { return "tokens" }
+
+func (v tokensValue) Set(text string) error {
+	text = strings.NewReplacer(",", "", "_", "", " ", "", "k", "e3", "m", "e6", "g", "e9").Replace(strings.ToLower(text))
+	n, err := strconv.ParseFloat(text, 64)
+	if err != nil || !(0 <= n && n <= 1e10) {
+		return errors.New("want a number of tokens up to 10G, such as 500000, 500k or 3M")
+	}
+	*v.n = int(math.Round(n))
+	return nil
+}
+
+// givenInstance is one use of --prefill, --decode or --instance.
+type givenInstance struct {
+	flag, url string
+	role      policy.Role
+	arguments int // the number of plain arguments before it
+}
+
+// instancesValue records where such a flag stands among the plain arguments, because a bootstrap port may follow --prefill.
+type instancesValue struct {
+	givenInstance
+	flags *pflag.FlagSet
+	all   *[]givenInstance
+}
+
+func (v instancesValue) String() string { return "" }
+func (v instancesValue) Type() string   { return "URL" }
+
+func (v instancesValue) Set(text string) error {
+	v.url, v.arguments = text, v.flags.NArg()
+	*v.all = append(*v.all, v.givenInstance)
+	return nil
+}
+
+// proxyFlags is the command line of serry proxy.
+type proxyFlags struct {
+	cfg                proxy.Config
+	host               string
+	port               int
+	instances          []givenInstance
+	selectors          [3]string
+	kubeAPI, namespace string
+	tokenizer          string
+	budget             int
+	grace              time.Duration
+	json               bool
+}
+
+var proxyRoles = [3]struct {
+	flag, about string
+	role        policy.Role
+}{
+	{"prefill", "a prefill instance, optionally followed by its bootstrap port (8998) or none", policy.Prefill},
+	{"decode", "a decode instance", policy.Decode},
+	{"instance", "a plain instance, which does both phases", policy.Plain},
+}
+
+func (o *proxyFlags) add(f *pflag.FlagSet) {
+	c := &o.cfg
+	f.SortFlags = false
+	f.StringVar(&o.host, "host", "127.0.0.1", "address to listen on; 0.0.0.0 for all")
+	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 for a free port")
+	for _, r := range proxyRoles {
+		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")
+	}
+	for i, r := range proxyRoles {
+		f.StringVar(&o.selectors[i], r.flag+"-selector", "", "`labels` of the pods that are "+string(r.role)+" instances")
+	}
+	f.StringVar(&o.namespace, "namespace", "", "namespace of those pods (default: that of this pod)")
+	f.StringVar(&o.kubeAPI, "kube-api", "", "`URL` of kubectl proxy, for selectors outside a cluster")
+	f.Var(choiceValue[proxy.Protocol]{&c.Protocol, proxy.Protocols}, "protocol", "mooncake or nixl for vLLM's connectors, or sglang")
+	f.Var(choiceValue[policy.Routing]{&c.Policy.Routing, policy.Routings}, "policy", "conductor, paper, local, least-load, round-robin or random")
+	f.Var(secondsValue{&c.Policy.TTFT}, "ttft", "objective for the time to the first token (default: none)")
+	f.Var(secondsValue{&c.Policy.TBT}, "tbt", "objective for the time between tokens (default: none)")
+	f.Var(choiceValue[policy.Rejection]{&c.Policy.Rejection, policy.Rejections}, "reject", rejectUsage)
+	f.Float64Var(&c.Policy.MaxError, "max-model-error", c.Policy.MaxError, "error of the cost models, from 0 to 1, above which requests go by least load")
+	f.StringVar(&o.tokenizer, "tokenizer", "auto", "the model's folder; engine for its /tokenize; text for none; auto is engine with KV events, else text")
+	f.Var(tokensValue{&c.Policy.CacheTokens}, "cache-tokens", "size of the prefix cache of an instance that publishes no events")
+	f.Var(tokensValue{&c.Policy.StoreTokens}, "store-tokens", "size of the KV store that the instances share; turns on fetching and replication")
+	o.budget = int(c.Policy.Budget)
+	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
+	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed")
+	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
+	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, and for a pause in a stream")
+	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")
+	f.DurationVar(&c.ProbeInterval, "health-interval", c.ProbeInterval, "time between health checks")
+	f.DurationVar(&o.grace, "grace", 25*time.Second, "time for requests to finish after a signal")
+	f.Var(sizeValue{&c.MaxBody}, "max-body", "limit for a request, an answer that is not streamed, or one event")
+	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together")
+	f.Int64Var(&c.MaxRequests, "max-requests", c.MaxRequests, "limit for the requests in flight")
+	f.BoolVar(&o.json, "json", false, "print the URL and the log as JSON")
+}
+
+const (
+	rejectUsage = "when the decoders' load is checked: predictive, early or late; or never reject"
+	budgetUsage = "tokens per second that instances may fetch"
+)
+
+// resolve checks the flags and completes the configuration.
+func (o *proxyFlags) resolve(args []string) error {
+	c := &o.cfg
+	switch {
+	case o.port < 0 || o.port > 65535:
+		return fmt.Errorf("--port %d: want 0 to 65535", o.port)
+	case c.Retries < 0 || c.Retries > 10:
+		return fmt.Errorf("--retries %d: want 0 to 10", c.Retries)
+	case min(c.Timeout, c.StallTimeout, c.ClientTimeout) <= 0 || o.grace < 0:
+		return errors.New("--timeout, --stall-timeout and --client-timeout must be positive, and --grace must not be negative")
+	case c.ProbeInterval < 10*time.Millisecond || c.ProbeInterval > time.Hour:
+		return fmt.Errorf("--health-interval %v: want 10ms to 1h", c.ProbeInterval)
+	case c.MaxBody < 1024 || c.MaxBody > c.MaxBuffered/2:
+		return errors.New("--max-body must be from 1KiB to half of --max-buffered")
+	case c.MaxRequests < 1 || c.MaxRequests > 1<<20:
+		return fmt.Errorf("--max-requests %d: want 1 to %d", c.MaxRequests, 1<<20)
+	case !(0 <= c.Policy.MaxError && c.Policy.MaxError <= 1):
+		return fmt.Errorf("--max-model-error %g: want 0 to 1", c.Policy.MaxError)
+	}
+	c.Policy.Fetch, c.Policy.Budget = c.Policy.StoreTokens > 0, float64(o.budget)
+	if err := errors.Join(o.resolveURLs(args), o.resolveSelectors()); err != nil {
+		return err
+	}
+	has := func(role policy.Role) bool {
+		return slices.ContainsFunc(c.Sources, func(s proxy.Source) bool { return s.Role == role })
+	}
+	if has(policy.Prefill) != has(policy.Decode) || has(policy.Prefill) == has(policy.Plain) {
+		return errors.New("give both --prefill and --decode instances, or only plain ones with --instance")
+	}
+	return o.resolveTokenizer()
+}
+
+func (o *proxyFlags) resolveURLs(args []string) error {
+	used := 0
+	for i, in := range o.instances {
+		end, port := len(args), 0
+		if i+1 < len(o.instances) {
+			end = o.instances[i+1].arguments
+		}
+		if in.role == policy.Prefill && in.arguments == used && used < end {
+			var err error
+			if port, err = discover.ParsePort(args[used]); err != nil && !strings.EqualFold(args[used], "none") {
+				return fmt.Errorf("the bootstrap port after --prefill: %w", err)
+			}
+			used++
+		}
+		source, err := discover.Parse(in.url, port)
+		if err != nil {
+			return fmt.Errorf("--%s: %w", in.flag, err)
+		}
+		o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: in.role, Source: source})
+	}
+	if used < len(args) {
+		return fmt.Errorf("unexpected argument %q: repeat --prefill or --decode for each instance", args[used])
+	}
+	return nil
+}
+
+func (o *proxyFlags) resolveSelectors() error {
+	if o.selectors == [3]string{} {
+		return nil
+	}
+	cluster, err := discover.NewCluster(o.kubeAPI, o.namespace, discover.ServiceAccount)
+	if err != nil {
+		return err
+	}
+	for i, selector := range o.selectors {
+		if selector != "" {
+			o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: proxyRoles[i].role, Source: cluster.Pods(selector)})
+		}
+	}
+	return nil
+}
+
+func (o *proxyFlags) resolveTokenizer() (err error) {
+	if mode, err := policy.Parse(o.tokenizer, []proxy.Tokenize{proxy.Auto, proxy.Engine, proxy.Text}); err == nil {
+		o.cfg.Tokenize = mode
+		return nil
+	}
+	if info, err := os.Stat(o.tokenizer); err != nil || !info.IsDir() {
+		return fmt.Errorf("--tokenizer %q: want a folder with tokenizer.json, or auto, engine or text", o.tokenizer)
+	}
+	if o.cfg.Tokenizer, err = tokenizer.Load(o.tokenizer); err != nil {
+		return fmt.Errorf("--tokenizer: %w\n--tokenizer engine works with any model", err)
+	}
+	return nil
+}
