@@ -17,6 +17,9 @@ type BatchOptions struct {
 	Notification []byte
 	// UnregisteredLocal allows local memory that is not registered. Each such request costs system calls that check it.
 	UnregisteredLocal bool
+	// Stream, unless it is 0, is a CUDA stream of the GPU that holds the local memory, or DefaultStream. The batch starts when the work
+	// that is now in it has run. Transfer also takes the stream of cuda.WithStream. Without one, GPU memory must be ready.
+	Stream uintptr
 }
 
 // Transfer runs a batch and waits for it. The requests are not ordered, so their destinations should not overlap. The end of ctx
@@ -25,7 +28,7 @@ func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions)
 	if ctx.Err() != nil {
 		return p.batchError(len(requests), contextError(ctx))
 	}
-	j, err := p.start(requests, o)
+	j, err := p.start(ctx, requests, o)
 	if err != nil {
 		return err
 	}
@@ -36,7 +39,7 @@ func (p *Peer) Transfer(ctx context.Context, requests []Request, o BatchOptions)
 // Submit starts a batch and returns at once. The requests, their local memory and the notification belong to the engine until the
 // batch is done.
 func (p *Peer) Submit(requests []Request, o BatchOptions) (*Batch, error) {
-	j, err := p.start(requests, o)
+	j, err := p.start(context.Background(), requests, o)
 	if err != nil {
 		return nil, err
 	}

@@ -10,6 +10,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 )
 
 const (
@@ -39,6 +41,8 @@ type job struct {
 	started      time.Time
 	timeout      time.Duration
 	outcome      [1]device.Completion
+	before       gpucopy.Mark // work in a CUDA stream
+	posted       bool
 	complete     bool
 
 	index  int // in running.jobs
@@ -65,7 +69,7 @@ func (p *Peer) newJob() *job {
 }
 
 func (j *job) free() {
-	j.requests, j.notification, j.outcome[0], j.complete = nil, nil, device.Completion{}, false
+	j.requests, j.notification, j.outcome[0], j.posted, j.complete = nil, nil, device.Completion{}, false, false
 	p := j.peer
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -93,8 +97,8 @@ func checkBatch(requests []Request, o *BatchOptions) (bytes int, err error) {
 	return bytes, checkNotification(o.Notification)
 }
 
-// start checks a batch and posts it.
-func (p *Peer) start(requests []Request, o BatchOptions) (*job, error) {
+// start checks a batch and posts it unless it must wait for a CUDA stream.
+func (p *Peer) start(ctx context.Context, requests []Request, o BatchOptions) (*job, error) {
 	e := p.engine
 	bytes, err := checkBatch(requests, &o)
 	if err == nil && p.ctx.Err() != nil {
@@ -108,7 +112,11 @@ func (p *Peer) start(requests []Request, o BatchOptions) (*job, error) {
 	j.timeout = cmp.Or(o.Timeout, max(e.settings.Timeout, e.settings.Timeout+time.Duration(bytes)*timePerByte))
 	// The job is listed before its memory is checked, so that Unregister either stops it or fails the check.
 	if err = e.running.add(j); err == nil {
-		if err = e.regions.checkLocal(requests, o.UnregisteredLocal); err != nil {
+		var d *gpu.Device
+		if d, err = e.regions.checkLocal(requests, o.UnregisteredLocal); err == nil {
+			err = j.mark(ctx, d, o.Stream)
+		}
+		if err != nil {
 			e.running.remove(j)
 		}
 	}
@@ -116,8 +124,15 @@ func (p *Peer) start(requests []Request, o BatchOptions) (*job, error) {
 		j.free()
 		return nil, p.batchError(len(requests), err)
 	}
-	j.queue.Post(0, requests)
+	if j.before == (gpucopy.Mark{}) {
+		j.post()
+	}
 	return j, nil
+}
+
+func (j *job) post() {
+	j.posted = true
+	j.queue.Post(0, j.requests)
 }
 
 func (j *job) poll() bool {
@@ -126,7 +141,7 @@ func (j *job) poll() bool {
 }
 
 func (j *job) spin() {
-	for j.bytes <= spinBytes && !j.poll() && time.Since(j.started) < spinTime {
+	for j.posted && j.bytes <= spinBytes && !j.poll() && time.Since(j.started) < spinTime {
 		host.SchedYield()
 	}
 }
@@ -147,6 +162,11 @@ func (j *job) finish(ctx context.Context) error {
 }
 
 func (j *job) await(ctx context.Context) error {
+	if !j.posted {
+		if err := j.awaitStream(ctx); err != nil {
+			return err
+		}
+	}
 	if !j.poll() {
 		j.timer.Reset(j.timeout - time.Since(j.started))
 		defer j.timer.Stop()

@@ -47,7 +47,7 @@ func (p *Peer) Transport() string { return p.remote.Caps().Name }
 // PathStatus describes one way to a peer.
 type PathStatus struct {
 	Name          string // a socket's address, or a pair of RDMA ports such as "mlx5_0 -> mlx5_0"
-	Transport     string // as Peer.Transport; empty if the path was never used
+	Transport     string // as Peer.Transport, or "cuda" for GPU peer copies; empty if the path was never used
 	Connections   int
 	Read, Written uint64 // payload bytes
 	Err           error  // why it has no connection, if it has failed

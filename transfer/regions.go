@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/region"
 )
@@ -18,6 +20,9 @@ type RegionOptions struct {
 	Name     string // optional; unique in the engine
 	ReadOnly bool   // peers may not write it; implied by a read-only mapping
 	Listed   bool   // every peer that can connect learns its key from Peer.Regions
+	// Location, such as "cpu:0" or "cuda:1", makes Register fail if the memory is not on the host or on that GPU. It is optional,
+	// because the address tells where memory is.
+	Location string
 }
 
 // RegionInfo describes a listed region of a peer.
@@ -29,7 +34,7 @@ type RegionInfo struct {
 }
 
 // Register makes b accessible to peers that have the returned key, and usable as the local memory of requests. b must stay mapped
-// until Unregister or Close has returned. Regions must not overlap. On a host with RDMA it is pinned.
+// until Unregister or Close has returned. Regions must not overlap. On a host with RDMA it is pinned. It may be GPU memory.
 func (e *Engine) Register(b []byte, o RegionOptions) (Key, error) {
 	key, err := e.regions.add(b, o)
 	if err == nil {
@@ -83,6 +88,7 @@ type registered struct {
 	listed   bool
 	writable bool // by this process
 	serial   uint64
+	gpu      *gpu.Device
 }
 
 func (r *registered) overlaps(q Request) bool {
@@ -125,13 +131,18 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	if err := checkName(o.Name); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
-	if !region.Accessible(b, false) {
-		return key, fmt.Errorf("%w: it is not mapped host memory", ErrInvalid)
+	gpu.Probe() // managed memory would pass for host memory
+	d, err := region.Find(b, false)
+	if err == region.ErrNotMapped {
+		return key, fmt.Errorf("%w: it is not mapped host memory or GPU memory", ErrInvalid)
 	}
-	writable := region.Accessible(b, true)
+	if err = cmp.Or(err, checkLocation(o.Location, d)); err != nil {
+		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
+	writable := d != nil || region.Accessible(b, true)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, writable, x.serial}
+	r := &registered{RegionInfo{Name: o.Name, Addr: cma.Addr(b), Size: uint64(len(b))}, o.Listed, writable, x.serial, d}
 	i := x.after(r.Addr)
 	switch {
 	case x.closed:
@@ -160,6 +171,19 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	x.serial++
 	x.listedBytes += r.listingBytes()
 	return r.Key, nil
+}
+
+func checkLocation(location string, d *gpu.Device) error {
+	switch kind, _, _ := strings.Cut(location, ":"); {
+	case location == "" || location == "*":
+	case kind != "cpu" && kind != "cuda":
+		return fmt.Errorf("the location is %q; want cpu:N, cuda:N or none", location)
+	case d == nil && kind == "cuda":
+		return fmt.Errorf("the location is %s, but it is host memory", location)
+	case d != nil && location != "cuda" && location != fmt.Sprint("cuda:", d.Ordinal):
+		return fmt.Errorf("the location is %s, but the memory is on %v", location, d)
+	}
+	return nil
 }
 
 func (x *regions) remove(k Key) (*registered, error) {
@@ -191,8 +215,8 @@ func (x *regions) close() {
 }
 
 // checkLocal returns an error unless the local memory of each request is inside one region or, if that is allowed, is other mapped
-// memory.
-func (x *regions) checkLocal(requests []Request, unregistered bool) error {
+// memory. first is the first GPU that holds any of it.
+func (x *regions) checkLocal(requests []Request, unregistered bool) (first *gpu.Device, _ error) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	last := &registered{}
@@ -206,20 +230,28 @@ func (x *regions) checkLocal(requests []Request, unregistered bool) error {
 				last = x.byAddr[i]
 			}
 		}
-		problem := ""
+		problem, d := "", last.gpu
 		switch inside, stores := last.contains(b), requests[n].Op == Read; {
 		case inside && stores && !last.writable:
 			problem = "are mapped read-only"
 		case !inside && !unregistered:
 			problem = "are not inside one registered region; register them first"
-		case !inside && !region.Accessible(b, stores):
-			problem = "are not mapped host memory that allows this access"
+		case !inside:
+			var err error
+			if d, err = region.Find(b, stores); err == region.ErrNotMapped {
+				problem = "are not mapped host memory that allows this access, or GPU memory"
+			} else if err != nil {
+				return nil, classified{fmt.Errorf("request %d: %w", n, err), ErrRange}
+			}
+		}
+		if first == nil {
+			first = d
 		}
 		if problem != "" {
-			return classified{fmt.Errorf("request %d: its %d bytes of local memory at %#x %s", n, len(b), cma.Addr(b), problem), ErrRange}
+			return nil, classified{fmt.Errorf("request %d: its %d bytes of local memory at %#x %s", n, len(b), cma.Addr(b), problem), ErrRange}
 		}
 	}
-	return nil
+	return first, nil
 }
 
 // listing encodes the listed regions, in the order of their registration.

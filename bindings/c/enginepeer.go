@@ -112,7 +112,7 @@ func requestsOf(function string, in C.transfer_in, requests []transfer.Request) 
 	if t.count == 0 || t.count > transfer.MaxBatch {
 		return requests, o, refuse(C.SERRY_ERR_ARGUMENT, "%s: a batch has 1 to %d requests, not %d", function, transfer.MaxBatch, t.count)
 	}
-	o = transfer.BatchOptions{Timeout: time.Duration(t.timeout), UnregisteredLocal: t.unregistered_local != 0}
+	o = transfer.BatchOptions{Timeout: time.Duration(t.timeout), UnregisteredLocal: t.unregistered_local != 0, Stream: uintptr(t.stream)}
 	o.Notification, err = notificationAt(t.notification, C.uint64_t(t.notification_bytes))
 	if err = first(err, given(function, "requests", t.requests)); err != nil {
 		return requests, o, err

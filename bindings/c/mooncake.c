@@ -32,8 +32,8 @@ int serry_mooncake_unregister(uint64_t engine, const uint64_t *addresses, size_t
 }
 
 int serry_mooncake_transfer(uint64_t engine, const char *peer, int op, const uint64_t *entries, size_t count, const char *notification,
-                            uint64_t *batch) {
-  return refused() ? -1 : goMooncakeTransfer(engine, peer, op, entries, count, notification, batch);
+                            uint64_t *batch, uintptr_t stream) {
+  return refused() ? -1 : goMooncakeTransfer(engine, peer, op, entries, count, notification, batch, stream);
 }
 
 int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait) { return refused() ? -1 : goMooncakeStatus(engine, batch, wait); }

@@ -150,11 +150,11 @@ func ofPeer(name string, err error) error {
 }
 
 //export goMooncakeTransfer
-func goMooncakeTransfer(id C.uint64_t, name C.text_in, op C.int, entries C.words_in, count C.size_t, notification C.text_in, to *C.uint64_t) C.int {
+func goMooncakeTransfer(id C.uint64_t, name C.text_in, op C.int, entries C.words_in, count C.size_t, notification C.text_in, to *C.uint64_t, stream C.uintptr_t) C.int {
 	return failedIf(withMooncake(id, "a transfer", func(x *mooncakeEngine) error {
 		n := int(count)
 		words := array[uint64](entries, 3*n)
-		b := mooncake.Batch{Peer: C.GoString(name), Op: transfer.Read, Local: words[:n], Remote: words[n : 2*n], Sizes: words[2*n:]}
+		b := mooncake.Batch{Peer: C.GoString(name), Op: transfer.Read, Local: words[:n], Remote: words[n : 2*n], Sizes: words[2*n:], Stream: uintptr(stream)}
 		if op == C.SERRY_WRITE {
 			b.Op = transfer.Write
 		}

@@ -16,9 +16,10 @@ SERRY_API int serry_mooncake_register(uint64_t engine, const uint64_t *addresses
 SERRY_API int serry_mooncake_unregister(uint64_t engine, const uint64_t *addresses, size_t count);
 
 /* entries holds count local addresses, then count remote addresses, then count sizes. notification may be NULL. With batch NULL the
- * call waits for the end of the transfer; otherwise it stores a handle for serry_mooncake_status. */
+ * call waits for the end of the transfer; otherwise it stores a handle for serry_mooncake_status. stream is as in
+ * serry_transfer. */
 SERRY_API int serry_mooncake_transfer(uint64_t engine, const char *peer, int op, const uint64_t *entries, size_t count,
-                                      const char *notification, uint64_t *batch);
+                                      const char *notification, uint64_t *batch, uintptr_t stream);
 
 /* serry_mooncake_status returns 0 (running), 1 (done), -1 (failed) or -2 (timed out). All but 0 end the handle. */
 SERRY_API int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait);

@@ -16,7 +16,8 @@ extern "C" {
  *     serry_engine_transfer(peer, &transfer, &error);
  *
  * Success means that all bytes are in their destination. Once a batch has ended, in whatever way, its local memory is not touched
- * again; if it failed, serry_error.may_land says whether its writes may still arrive. The requests of a batch are not ordered. */
+ * again; if it failed, serry_error.may_land says whether its writes may still arrive. The requests of a batch are not ordered.
+ * Regions and local memory may be on a GPU; that has not run on a real one. */
 typedef uint64_t serry_engine;
 typedef uint64_t serry_peer; /* one process; after it has restarted, connect again */
 typedef uint64_t serry_batch; /* a transfer that was submitted */
@@ -108,6 +109,9 @@ typedef struct serry_transfer {
   const void *notification; /* not NULL: delivered to the peer after all data */
   uint32_t notification_bytes; /* at most SERRY_MAX_NOTIFICATION */
   uint32_t unregistered_local; /* 1: local memory need not be registered */
+  /* 0, or a CUstream of the GPU that holds the local memory (CU_STREAM_LEGACY for the default one): the batch starts when the work
+   * that is now in it has run. Without one, GPU memory must be ready. */
+  uintptr_t stream;
 } serry_transfer;
 
 /* serry_engine_transfer runs a batch to its end. SERRY_ERR_TIMEOUT and SERRY_ERR_INTERRUPTED also end it. */

@@ -15,7 +15,8 @@ extern "C" {
  *     serry_kv_get(kv, "key", 3, buffer, capacity, &bytes, &error);
  *
  * A key is 1 to SERRY_KV_MAX_KEY arbitrary bytes, and a value has at least one byte. Buffers may be any memory, and are not touched
- * after their call has returned. Only serry_kv_open asks the interrupt check; serry_kv_close ends the other calls. */
+ * after their call has returned. They may be on a GPU (which has not run on a real one): synchronise their stream before the call.
+ * Only serry_kv_open asks the interrupt check; serry_kv_close ends the other calls. */
 typedef uint64_t serry_kv;
 
 #define SERRY_KV_MAX_KEY 4096

@@ -42,15 +42,6 @@ func (c *Copier) Zero(d *gpu.Device, b []byte) {
 	}
 }
 
-// After makes the next Wait also wait for the work that is now in a stream of the caller.
-func (c *Copier) After(d *gpu.Device, handle uintptr) {
-	if s := c.streamOf(d); s != nil {
-		if c.err = d.Stream(handle).Record(s.event); c.err == nil {
-			c.err = s.Stream.Wait(s.event)
-		}
-	}
-}
-
 // Wait returns when all copies have ended, with the first error. Every stream may then use their destinations.
 func (c *Copier) Wait() error {
 	err := c.err

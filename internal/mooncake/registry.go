@@ -54,7 +54,7 @@ func (r *registry) add(addrs, sizes []uint64) error {
 		memory, _ := memoryAt(addr, b.size)
 		if b.key, err = r.native.Register(memory, transfer.RegionOptions{Listed: true}); err == nil {
 			access := device.RemoteRead
-			if region.Accessible(memory, true) {
+			if _, err := region.Find(memory, true); err == nil {
 				access |= device.RemoteWrite
 			}
 			b.served, err = r.served.Register(device.Span{Bytes: memory}, access)

@@ -1,6 +1,7 @@
 package mooncake
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/mooncake/protocol"
 	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/transfer"
@@ -25,6 +28,7 @@ type Batch struct {
 	Op                   device.Op
 	Local, Remote, Sizes []uint64
 	Notification         *protocol.Notification // delivered after the data
+	Stream               uintptr                // as in transfer.BatchOptions
 }
 
 // deadline checks the local side of a batch, and returns when it times out: after MC_TRANSFER_TIMEOUT plus 1 ns for each byte.
@@ -91,7 +95,7 @@ func (e *Engine) Submit(b *Batch) (*Pending, error) {
 	if err != nil {
 		return nil, err
 	}
-	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification}
+	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification, b.Stream}
 	p := e.active.begin(e.ctx, own)
 	go func() {
 		defer bug.Caught()
@@ -174,7 +178,7 @@ func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.T
 }
 
 func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
-	o := transfer.BatchOptions{Timeout: max(time.Until(deadline), 1), UnregisteredLocal: true}
+	o := transfer.BatchOptions{Timeout: max(time.Until(deadline), 1), UnregisteredLocal: true, Stream: b.Stream}
 	if b.Notification != nil {
 		o.Notification = encodeNotification(b.Notification)
 	}
@@ -186,16 +190,35 @@ func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []t
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	ranges := make([]protocol.Request, len(requests))
+	var first *gpu.Device
 	for i, r := range requests {
-		if !region.Accessible(r.Local, b.Op == device.Read) {
-			return fmt.Errorf("%w: the %d bytes of local memory of a request are not mapped host memory that allows this access", ErrInvalid, len(r.Local))
+		d, err := region.Find(r.Local, b.Op == device.Read)
+		if err != nil {
+			return fmt.Errorf("%w: the %d bytes of local memory of a request: %w", ErrInvalid, len(r.Local), err)
 		}
-		ranges[i] = protocol.Request{Addr: r.Offset, Local: r.Local}
+		ranges[i], first = protocol.Request{Addr: r.Offset, Local: r.Local, GPU: d}, cmp.Or(first, d)
+	}
+	if err := awaitStream(ctx, first, b.Stream); err != nil {
+		return err
 	}
 	if err := p.foreign.Transfer(ctx, b.Op, ranges); err != nil || b.Notification == nil {
 		return err
 	}
 	return protocol.Notify(ctx, p.addr, *b.Notification)
+}
+
+func awaitStream(ctx context.Context, d *gpu.Device, stream uintptr) error {
+	if stream == 0 {
+		return nil
+	}
+	if d == nil {
+		return fmt.Errorf("%w: the batch has a CUDA stream, and no local memory on a GPU", ErrInvalid)
+	}
+	var before gpucopy.Mark
+	if err := before.Set(d, stream); err != nil {
+		return err
+	}
+	return before.Wait(ctx)
 }
 
 // FirstBuffer returns the address of the buffer that a peer has registered first, or 0 if it has none.

@@ -9,7 +9,7 @@ import (
 )
 
 // Accessible reports whether b, which may come from a raw address, is mapped, and whether its first and last page can be read or
-// written. It catches wild and device pointers without touching every page.
+// written. It catches wild pointers without touching every page. Find is for memory that may be on a GPU.
 func Accessible(b []byte, write bool) bool {
 	if len(b) == 0 {
 		return true

@@ -9,6 +9,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 // window is the number of requests sent before their answers are read. The headers and statuses of a window fit in the
@@ -19,6 +20,7 @@ const window = 128
 type Request struct {
 	Addr  uint64
 	Local []byte
+	GPU   *gpu.Device // that holds Local, or nil
 }
 
 // Initiator reads and writes through one peer's data port. A batch is pipelined on one connection, which is kept for the next
@@ -73,7 +75,7 @@ func (i *Initiator) Transfer(ctx context.Context, op device.Op, requests []Reque
 	}
 	if err == nil && op == device.Write && !i.version2 && len(requests) > 0 {
 		// Version 1 does not confirm writes, but it answers a read only after it has applied them.
-		err = exchange(c, device.Read, false, []Request{{requests[len(requests)-1].Addr, make([]byte, 1)}})
+		err = exchange(c, device.Read, false, []Request{{Addr: requests[len(requests)-1].Addr, Local: make([]byte, 1)}})
 	}
 	if stop() && err == nil {
 		i.keep(c)
@@ -117,8 +119,15 @@ func exchange(c io.ReadWriter, op device.Op, version2 bool, requests []Request) 
 	for _, r := range requests {
 		headers = header{uint64(len(r.Local)), r.Addr, op, version2}.append(headers)
 		out = append(out, headers[len(headers)-headerBytes:])
-		if op == device.Write {
+		if op == device.Write && r.GPU == nil {
 			out = append(out, r.Local)
+		} else if op == device.Write {
+			if _, err := out.WriteTo(c); err != nil {
+				return err
+			}
+			if err := r.moveGPU(c, false); err != nil {
+				return err
+			}
 		}
 	}
 	if _, err := out.WriteTo(c); err != nil {
@@ -132,7 +141,9 @@ func exchange(c io.ReadWriter, op device.Op, version2 bool, requests []Request) 
 				err = decodeStatus(&status)
 			}
 		}
-		if err == nil && op == device.Read {
+		if err == nil && op == device.Read && r.GPU != nil {
+			err = r.moveGPU(c, true)
+		} else if err == nil && op == device.Read {
 			_, err = io.ReadFull(c, r.Local)
 		}
 		if err != nil {

@@ -33,7 +33,7 @@ type Owner interface {
 	Notified(Notification) error
 }
 
-// Target serves the handshake and data ports. It touches memory only in non-blocking system calls under the table's lock, so
+// Target serves the handshake and data ports. It touches memory only in non-blocking system calls and GPU copies under the table's lock, so
 // nothing lands after a key is revoked, and a stalled peer cannot delay the revocation.
 type Target struct {
 	owner   Owner
@@ -172,6 +172,9 @@ func (t *Target) requests(c net.Conn) error {
 // move copies between the socket and a region. wait is the Read or Write of the socket's RawConn, and call the system call.
 func (t *Target) move(c net.Conn, wait func(func(uintptr) bool) error, call func(int, []byte) (int, error),
 	key device.Key, offset, size uint64, need device.Access) error {
+	if d := t.gpuOf(key); d != nil {
+		return t.moveGPU(c, d, key, offset, size, need)
+	}
 	var n int
 	var failure error
 	try := func(fd uintptr) bool {

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -23,7 +25,7 @@ const (
 )
 
 // ErrLocalMemory says that a buffer cannot be accessed.
-var ErrLocalMemory = errors.New("a buffer is not mapped host memory that allows this access")
+var ErrLocalMemory = errors.New("a buffer is not mapped host memory that allows this access, or GPU memory")
 
 // Span is a range of one replica of a stripe, and the local memory for it.
 type Span struct {
@@ -39,6 +41,9 @@ type Span struct {
 	// The exclusive or of the checksums of spans that cover a stripe once is the stripe's CRC32C.
 	Checksum uint32
 	Err      error
+
+	gpu      *gpu.Device // that holds Local
+	unusable error       // why Local is neither host memory nor that of one GPU
 }
 
 // Batch is a list of spans. Its zero value is empty, and it can be reused.
@@ -49,6 +54,8 @@ type Batch struct {
 	order    []*Span // by target
 	requests []transfer.Request
 	chunks   []chunk
+	gpu      *gpu.Device // of the first span on one
+	staged   bool        // a span is on a GPU, or is unusable
 
 	ctx     context.Context
 	timeout time.Duration
@@ -74,12 +81,19 @@ func (b *Batch) Reset() {
 	}
 	clear(b.Spans)
 	clear(b.requests)
-	b.Spans, b.requests, b.ctx = b.Spans[:0], b.requests[:0], nil
+	b.Spans, b.requests, b.ctx, b.gpu, b.staged = b.Spans[:0], b.requests[:0], nil, nil, false
 }
 
 // Add appends a span, in several parts if it is large.
 func (b *Batch) Add(s Span) {
-	for limit := s.Target.chunkBytes; len(s.Local) > limit; s.Local, s.Offset = s.Local[limit:], s.Offset+uint64(limit) {
+	if len(b.Spans) == 0 {
+		gpu.Probe()
+	}
+	limit := s.Target.chunkBytes
+	if s.gpu, s.unusable = gpu.Locate(s.Local); s.gpu != nil || s.unusable != nil {
+		limit, b.gpu, b.staged = min(limit, gpucopy.BufferBytes), cmp.Or(b.gpu, s.gpu), true
+	}
+	for ; len(s.Local) > limit; s.Local, s.Offset = s.Local[limit:], s.Offset+uint64(limit) {
 		part := s
 		part.Local, part.After = s.Local[:limit], s.After+uint64(len(s.Local)-limit)
 		b.Spans = append(b.Spans, part)
@@ -90,6 +104,14 @@ func (b *Batch) Add(s Span) {
 // Run moves all spans, and gives each its outcome. A chunk fails if it takes longer than timeout.
 func (b *Batch) Run(ctx context.Context, op transfer.Op, timeout time.Duration) {
 	b.ctx, b.timeout = ctx, timeout
+	if b.gpu != nil {
+		if err := b.awaitStream(); err != nil {
+			for i := range b.Spans {
+				b.Spans[i].Err = localError(err)
+			}
+			return
+		}
+	}
 	b.sortByTarget()
 	workers := b.cut(op)
 	b.next.Store(0)
@@ -132,10 +154,13 @@ func (b *Batch) sortByTarget() {
 func (b *Batch) cut(op transfer.Op) (workers int) {
 	b.requests, b.chunks = b.requests[:0], b.chunks[:0]
 	for n, l := range b.lanes {
-		c, bytes := chunk{lane: n, start: l.start}, 0
+		c, bytes, limit := chunk{lane: n, start: l.start}, 0, l.target.chunkBytes
+		if b.staged {
+			limit = min(limit, gpucopy.BufferBytes)
+		}
 		for i := l.start; i < l.end; i++ {
 			s := b.order[i]
-			if i > c.start && (bytes+len(s.Local) > l.target.chunkBytes || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
+			if i > c.start && (bytes+len(s.Local) > limit || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
 				c.end = i
 				b.chunks, c, bytes = append(b.chunks, c), chunk{lane: n, rank: c.rank + 1, start: i}, 0
 			}
@@ -172,19 +197,30 @@ func (b *Batch) move(c chunk) {
 	b.mu.Lock()
 	err := cmp.Or(l.err, b.ctx.Err())
 	b.mu.Unlock()
+	var staging stage
+	defer gpucopy.Release(&staging.buffer)
+	requests, badBuffer := b.requests[c.start:c.end], false
+	if err == nil && b.staged {
+		err = staging.enter(spans, requests)
+		badBuffer = err != nil
+	}
 	if err == nil {
-		err = l.target.move(b.ctx, spans[0].Piece, b.requests[c.start:c.end], b.timeout)
+		err = l.target.move(b.ctx, spans[0].Piece, requests, b.timeout)
+		badBuffer = errors.Is(err, transfer.ErrRange) && !l.target.Disk
+	}
+	if err == nil && b.staged {
+		err = staging.leave(spans, requests)
 	}
 	switch {
 	case err == nil:
-		sum(spans)
+		sum(spans, requests)
 		return
-	case errors.Is(err, transfer.ErrRange) && len(spans) > 1 && !l.target.Disk: // one bad buffer must not fail the others
+	case badBuffer && len(spans) > 1: // one bad buffer must not fail the others
 		for i := c.start; i < c.end; i++ {
 			b.move(chunk{lane: c.lane, start: i, end: i + 1})
 		}
 		return
-	case errors.Is(err, transfer.ErrRange) && !accessible(b.requests[c.start:c.end]):
+	case errors.Is(err, transfer.ErrRange) && !accessible(requests):
 		err = ErrLocalMemory
 	case Unreachable(err), errors.Is(err, transfer.ErrTimeout):
 		b.mu.Lock()
@@ -201,13 +237,13 @@ func accessible(requests []transfer.Request) bool {
 }
 
 // sum computes one CRC for each run of spans that follow each other.
-func sum(spans []*Span) {
+func sum(spans []*Span, requests []transfer.Request) {
 	crc := uint32(0)
 	for i, s := range spans {
 		if !s.Sum {
 			continue
 		}
-		if crc = wire.Checksum(crc, s.Local); i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
+		if crc = wire.Checksum(crc, requests[i].Local); i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
 			s.Checksum, crc = shift(crc, s.After), 0
 		}
 	}

@@ -46,7 +46,8 @@ __all__ = [
 
 _library.serry_file("libserry.so.0")  # programs test for Mooncake by importing this module
 
-SUPPORT_CUDA = SUPPORT_EFA = SUPPORT_HIP = SUPPORT_INTRA_NVLINK = SUPPORT_MNNVL = SUPPORT_MUSA = False
+SUPPORT_CUDA = True
+SUPPORT_EFA = SUPPORT_HIP = SUPPORT_INTRA_NVLINK = SUPPORT_MNNVL = SUPPORT_MUSA = False
 
 _log = logging.getLogger(__name__)
 
@@ -100,6 +101,11 @@ def _text(value: str | bytes) -> bytes:
     if 0 in value:
         raise TypeError(f"{value!r} contains a null character")
     return value
+
+
+def _stream(handle: int) -> int:
+    """Returns a CUDA stream as the library takes it: 0 means none there, and 1 is CUDA's other name for the default stream."""
+    return _words([handle])[0] or 1
 
 
 def _json(notify: TransferNotify) -> bytes:
@@ -188,7 +194,7 @@ class TransferEngine:
     # ---- memory ----
 
     def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
-        """Lets all peers read and write host memory. Returns 0, -7 if it overlaps a registered buffer, or -1."""
+        """Lets all peers read and write host or CUDA memory. Returns 0, -7 if it overlaps a registered buffer, or -1."""
         return self.batch_register_memory([buffer_addr], [capacity], location)
 
     def batch_register_memory(self, buffer_addresses: Sequence[int], capacities: Sequence[int], location: str = "*") -> int:
@@ -198,8 +204,8 @@ class TransferEngine:
             return _failed(_NOT_INITIALIZED)
         if len(addresses) != len(sizes):
             return _failed(f"batch_register_memory got {len(addresses)} addresses and {len(sizes)} capacities")
-        if location.startswith(("cuda", "hip", "musa", "npu")):
-            return _failed(f"cannot register memory of {location}: only host memory is supported")
+        if location.startswith(("hip", "musa", "npu")):
+            return _failed(f"cannot register memory of {location}: only host and CUDA memory are supported")
         return int(inner.library.serry_mooncake_register(inner.handle, addresses.buffer_info()[0], sizes.buffer_info()[0], len(sizes)))
 
     def unregister_memory(self, buffer_addr: int) -> int:
@@ -236,7 +242,7 @@ class TransferEngine:
             return self.unregister_memory(buffer_addr)
 
     def write_bytes_to_buffer(self, dest_address: int, data: bytes | str, length: int) -> int:
-        """Copies into local memory."""
+        """Copies into local host memory."""
         data = data.encode() if isinstance(data, str) else bytes(data)
         if not dest_address or not 0 <= length <= len(data):
             return _failed(f"cannot write {length} of {len(data)} bytes to {dest_address:#x}")
@@ -244,7 +250,7 @@ class TransferEngine:
         return 0
 
     def read_bytes_from_buffer(self, source_address: int, length: int) -> bytes:
-        """Copies out of local memory."""
+        """Copies out of local host memory."""
         return bytes((ctypes.c_char * length).from_address(source_address))
 
     # ---- peers ----
@@ -275,18 +281,31 @@ class TransferEngine:
     # ---- transfers that return 0 once all bytes have arrived, or -1 ----
 
     def _run(
-        self, peer: str, opcode: int, entries: bytes | int, count: int, notify: TransferNotify | None = None, batch: Any = None
+        self,
+        peer: str,
+        opcode: int,
+        entries: bytes | int,
+        count: int,
+        notify: TransferNotify | None = None,
+        batch: Any = None,
+        stream: int = 0,
     ) -> int:
         if (inner := self._inner) is None:
             return _failed(_NOT_INITIALIZED)
         if opcode not in (0, 1):
             raise TypeError(f"opcode must be TransferOpcode.Read or TransferOpcode.Write, not {opcode!r}")
         message = None if notify is None else _json(notify)
-        code: int = inner.library.serry_mooncake_transfer(inner.handle, _text(peer), opcode, entries, count, message, batch)
+        code: int = inner.library.serry_mooncake_transfer(inner.handle, _text(peer), opcode, entries, count, message, batch, stream)
         return code
 
     def _run_batch(
-        self, peer: str, opcode: int, columns: tuple[Sequence[int], ...], notify: TransferNotify | None = None, batch: Any = None
+        self,
+        peer: str,
+        opcode: int,
+        columns: tuple[Sequence[int], ...],
+        notify: TransferNotify | None = None,
+        batch: Any = None,
+        stream: int = 0,
     ) -> int:
         local, remote, lengths = map(len, columns)
         if not local == remote == lengths:
@@ -294,7 +313,7 @@ class TransferEngine:
         entries = _words(*columns)
         if len(entries) != 3 * lengths:
             return _failed(f"the lists of a batch for {peer} changed during the call")
-        return self._run(peer, opcode, entries.buffer_info()[0], lengths, notify, batch)
+        return self._run(peer, opcode, entries.buffer_info()[0], lengths, notify, batch, stream)
 
     def transfer_sync(
         self,
@@ -347,6 +366,40 @@ class TransferEngine:
         transport_hint: str = "",
     ) -> int:
         return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths))
+
+    # ---- transfers of GPU memory that wait for the work in a CUDA stream, and return as the ones above ----
+
+    def transfer_write_on_cuda(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = ""
+    ) -> int:
+        return self.batch_transfer_write_on_cuda(target_hostname, [buffer], [peer_buffer_address], [length], stream_ptr)
+
+    def batch_transfer_write_on_cuda(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        stream_ptr: int = 0,
+        transport_hint: str = "",
+    ) -> int:
+        return self._run_batch(target_hostname, 1, (buffers, peer_buffer_addresses, lengths), stream=_stream(stream_ptr))
+
+    def transfer_read_on_cuda(
+        self, target_hostname: str, buffer: int, peer_buffer_address: int, length: int, stream_ptr: int = 0, transport_hint: str = ""
+    ) -> int:
+        return self.batch_transfer_read_on_cuda(target_hostname, [buffer], [peer_buffer_address], [length], stream_ptr)
+
+    def batch_transfer_read_on_cuda(
+        self,
+        target_hostname: str,
+        buffers: Sequence[int],
+        peer_buffer_addresses: Sequence[int],
+        lengths: Sequence[int],
+        stream_ptr: int = 0,
+        transport_hint: str = "",
+    ) -> int:
+        return self._run_batch(target_hostname, 0, (buffers, peer_buffer_addresses, lengths), stream=_stream(stream_ptr))
 
     # ---- transfers that return a batch id at once, or 0 ----
 

@@ -19,7 +19,7 @@ _NUMBERS = {f"torch.{name}": number for number, (name, _) in enumerate(DTYPES)}
 
 
 class Piece(NamedTuple):
-    """One object: head, followed by the elements of a contiguous host tensor."""
+    """One object: head, followed by the elements of a contiguous tensor on the host or on a CUDA device."""
 
     key: str
     head: bytes
@@ -51,7 +51,22 @@ def header_of(tensor: Tensor) -> Header:
 def piece(key: str, tensor: Tensor, axes: Sequence[Axis] = (), full_shape: layout.Shape | None = None) -> Piece:
     header = header_of(tensor)
     header = header._replace(axes=axes, full_shape=full_shape or header.shape)
-    return Piece(key, header.encode(), tensor.detach().cpu().resolve_neg().contiguous())
+    tensor = tensor.detach() if tensor.is_cuda else tensor.detach().cpu()
+    return Piece(key, header.encode(), tensor.resolve_neg().contiguous())
+
+
+def await_streams(tensors: Sequence[Tensor]) -> None:
+    """Waits for the current stream of each device that holds one of the tensors, which may be None."""
+    for device in {t.device for t in tensors if t is not None and t.is_cuda}:
+        import torch
+
+        torch.cuda.current_stream(device).synchronize()
+
+
+def check_target(stored: Header, tensor: Tensor) -> None:
+    own = header_of(tensor)
+    if (stored.dtype, tuple(stored.shape)) != (own.dtype, own.shape):
+        raise ValueError(f"it is {_dtype(stored)} {list(stored.shape)}, and its target {tensor.dtype} {list(tensor.shape)}")
 
 
 def _part(key: str, tensor: Tensor, axes: Sequence[Axis], tp: Axis) -> Piece:
@@ -132,7 +147,7 @@ def memory_at(address: int, size: int) -> Any:
         for at in address, address + size - 1:  # the kernel reports a wild pointer, where a read here would crash
             os.write(writer, (ctypes.c_char * 1).from_address(at))
     except OSError:
-        raise ValueError(f"{size} bytes at {address:#x} is not a range of memory") from None
+        raise ValueError(f"{size} bytes at {address:#x} is not a range of memory of the host") from None
     finally:
         os.close(reader)
         os.close(writer)

@@ -9,6 +9,7 @@ from typing import Any
 from . import codes, layout, replicate, shards
 from .client import address_of_bytes
 from .codes import INVALID_PARAMS
+from .memory import new_handle
 from .objects import Config, ObjectCalls, Row
 from .shards import Piece, Stored, Tensor
 
@@ -65,6 +66,7 @@ class TensorCalls(ObjectCalls):
                 owners += [i] * len(own)
         addresses = [[address_of_bytes(p.head), 0 if p.tensor is None else p.tensor.data_ptr()] for p in pieces]
         lengths = [[len(p.head), 0 if p.tensor is None else p.tensor.nbytes] for p in pieces]
+        shards.await_streams([p.tensor for p in pieces])
         outcomes = self._put_buffers([p.key for p in pieces], addresses, lengths, replicate.for_keys(config, owners), replace)
         for i, code in zip(owners, outcomes, strict=True):
             results[i] = results[i] or code
@@ -130,14 +132,25 @@ class TensorCalls(ObjectCalls):
         return [stored and stored.tensor for stored in self._get_stored(keys, list(zip(buffer_ptrs, sizes, strict=True)))]
 
     def get_tensor_into_cuda(self, key: str, tensor: Tensor) -> int:
-        """Copies a stored tensor into a CUDA tensor of its type and shape, through host memory. It has not run on a GPU."""
+        """Reads a stored tensor into a CUDA tensor of its type and shape. It has not run on a GPU."""
         if not getattr(tensor, "is_cuda", False):
             return codes.failed(f"the target for {key!r} is not a CUDA tensor")
-        if (stored := self.get_tensor(key)) is None:
-            return codes.OBJECT_NOT_FOUND
-        if (stored.dtype, stored.shape) != (tensor.dtype, tensor.shape):
-            return codes.failed(f"{key!r} is {stored.dtype} {list(stored.shape)}, and its target {tensor.dtype} {list(tensor.shape)}")
-        tensor.detach().copy_(stored)
+        head = new_handle(layout.HEADER_SIZE)
+        if (size := self.get_size(key)) < 0:
+            return size
+        try:
+            if size >= len(head) and (code := self._get_ranges([key], [head.ptr()], [0], [len(head)])[0]) < 0:
+                return code
+            shards.check_target(layout.Header.decode(head, size), tensor)
+            dense = tensor.detach().contiguous()
+            shards.await_streams([dense])
+            if (size := self.batch_get_into_multi_buffers([key], [[head.ptr(), dense.data_ptr()]], [[len(head), dense.nbytes]])[0]) < 0:
+                return size
+            shards.check_target(layout.Header.decode(head, size), tensor)  # it may have been replaced
+        except ValueError as err:
+            return codes.failed(f"cannot read {key!r}: {err}")
+        if not tensor.is_contiguous():
+            tensor.detach().copy_(dense)
         return 0
 
     def batch_get_tensor_into_cuda(self, keys: Names, tensors_list: Sequence[Tensor]) -> list[int]:

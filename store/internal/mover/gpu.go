@@ -1,0 +1,80 @@
+package mover
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpucopy"
+	"github.com/serry-project/serry/transfer"
+)
+
+// streamTime is how long a batch waits for earlier work in the caller's CUDA stream.
+const streamTime = time.Minute
+
+// awaitStream waits for the stream of the batch's context, if it has one.
+func (b *Batch) awaitStream() error {
+	handle, ok := gpu.StreamOf(b.ctx)
+	if !ok {
+		return nil
+	}
+	var before gpucopy.Mark
+	if err := before.Set(b.gpu, handle); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(b.ctx, streamTime)
+	defer cancel()
+	return before.Wait(ctx)
+}
+
+// stage stands in for the GPU memory of a chunk. The checksums need its bytes on the host, where the segments are too.
+type stage struct {
+	buffer []byte
+	copier gpucopy.Copier
+}
+
+// enter points the requests of spans on a GPU at a pinned buffer, and fills that for a write.
+func (x *stage) enter(spans []*Span, requests []transfer.Request) (err error) {
+	used := 0
+	for i, s := range spans {
+		if err = s.unusable; err == nil && s.gpu != nil && x.buffer == nil {
+			x.buffer, err = gpucopy.Buffer(s.gpu)
+		}
+		if err != nil {
+			break
+		}
+		if r := &requests[i]; s.gpu != nil {
+			r.Local, used = x.buffer[used:][:len(s.Local)], used+len(s.Local)
+			if r.Op == transfer.Write {
+				x.copier.Copy(s.gpu, r.Local, s.Local)
+			}
+		}
+	}
+	if failure := x.copier.Wait(); err == nil {
+		err = failure
+	}
+	return localError(err)
+}
+
+// leave empties the buffer after a read.
+func (x *stage) leave(spans []*Span, requests []transfer.Request) error {
+	for i, s := range spans {
+		if s.gpu != nil && requests[i].Op == transfer.Read {
+			x.copier.Copy(s.gpu, s.Local, requests[i].Local)
+		}
+	}
+	return localError(x.copier.Wait())
+}
+
+// gpuError is an ErrLocalMemory that the CUDA driver has reported.
+type gpuError struct{ error }
+
+func (e gpuError) Unwrap() []error { return []error{e.error, ErrLocalMemory} }
+
+func localError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return gpuError{fmt.Errorf("a buffer on a GPU: %w", err)}
+}

@@ -1,0 +1,55 @@
+package transfer
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/gpu"
+)
+
+// DefaultStream names CUDA's legacy default stream in BatchOptions.Stream, as CU_STREAM_LEGACY does.
+const DefaultStream uintptr = 1
+
+// mark notes the work that a batch must wait for: that in o.Stream, or else in the stream of ctx. d holds its local memory.
+func (j *job) mark(ctx context.Context, d *gpu.Device, stream uintptr) error {
+	if stream != 0 && d == nil {
+		return fmt.Errorf("%w: the batch has a CUDA stream, and no local memory on a GPU; synchronise the stream first instead", ErrInvalid)
+	}
+	named := stream != 0
+	if !named && d != nil {
+		stream, named = gpu.StreamOf(ctx)
+	}
+	if !named {
+		return nil
+	}
+	return j.before.Set(d, stream)
+}
+
+// awaitStream posts a batch once the work before it has run.
+func (j *job) awaitStream(ctx context.Context) error {
+	defer j.before.Clear()
+	defer j.timer.Stop()
+	for {
+		pending, err := j.before.Pending()
+		if err != nil {
+			return err
+		}
+		if !pending {
+			j.post()
+			return nil
+		}
+		waited := time.Since(j.started)
+		if waited > j.timeout {
+			return withLanding(fmt.Errorf("%w after %v, waiting for earlier work in its CUDA stream", ErrTimeout, j.timeout), nil)
+		}
+		j.timer.Reset(min(waited/8, time.Millisecond))
+		select {
+		case <-j.timer.C:
+		case <-ctx.Done():
+			return withLanding(contextError(ctx), nil)
+		case why := <-j.stop:
+			return withLanding(why, nil)
+		}
+	}
+}
