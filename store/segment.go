@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/owner"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -83,6 +84,10 @@ func (c *Client) mountMemory(ctx context.Context, memory, allocated []byte) (*Se
 	s := &Segment{client: c, size: int64(len(memory)), allocated: allocated}
 	if len(memory) == 0 {
 		return nil, fmt.Errorf("%w: there is no memory to contribute", ErrInvalid)
+	}
+	gpu.Probe()
+	if d, _ := gpu.Locate(memory); d != nil {
+		return nil, fmt.Errorf("%w: a segment must be host memory, and this is on %v", ErrInvalid, d)
 	}
 	for part := range slices.Chunk(memory, protocol.MaxSegment) {
 		added, err := c.owner.AddMemory(part)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/transfer"
 )
@@ -30,7 +31,7 @@ func random(seed byte, n int) []byte {
 	return b
 }
 
-func digest(b []byte) string { return fmt.Sprintf("%x", sha256.Sum256(b)) }
+func digest(b []byte) string { return fmt.Sprintf("%x", sha256.Sum256(onHost(b))) }
 
 // spec describes an engine in a process of its own, with one listed region of random bytes.
 type spec struct {
@@ -40,6 +41,8 @@ type spec struct {
 	Size                  int
 	Seed                  byte
 	ForbidCMA             bool
+	GPU                   bool // the region is on GPU 0
+	Env                   map[string]string
 }
 
 // engineProgram answers each line "TAG COMMAND [ARGUMENT]" of its input with a line "TAG ANSWER".
@@ -47,6 +50,9 @@ func engineProgram(args []string, out io.Writer) error {
 	var s spec
 	if err := json.Unmarshal([]byte(args[0]), &s); err != nil {
 		return err
+	}
+	for name, value := range s.Env {
+		os.Setenv(name, value)
 	}
 	if s.ForbidCMA {
 		if err := harness.ForbidCMA(); err != nil {
@@ -60,6 +66,11 @@ func engineProgram(args []string, out io.Writer) error {
 	}
 	defer e.Close()
 	memory := random(s.Seed, s.Size)
+	if s.GPU {
+		if memory, err = toGPU(memory); err != nil {
+			return err
+		}
+	}
 	key, err := e.Register(memory, transfer.RegionOptions{Name: "kv", Listed: true})
 	if err != nil {
 		return err
@@ -72,6 +83,7 @@ func engineProgram(args []string, out io.Writer) error {
 			n, err := e.Notification(ctx)
 			return fmt.Sprint(n.From, " ", string(n.Message), " ", digest(memory), " ", err)
 		},
+		"counts":     func(string) any { return fmt.Sprintf("%+v", gputest.Counts()) },
 		"clear":      func(string) any { clear(memory); return "ok" },
 		"unregister": func(string) any { return e.Unregister(key) },
 		"write":      func(peer string) any { return move(e, peer, transfer.Write, memory) },

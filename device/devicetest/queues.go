@@ -27,6 +27,11 @@ type Target struct {
 	Gone  func()                     // ends the target's process, or what stands for it; nil: not possible
 	Share func(size int) device.Span // returns memory that Remote.Map can map; nil: it maps nothing
 
+	// For memory that the host cannot touch. Region and Local return memory of the target and of the initiator that holds
+	// content, and Copy copies between any two kinds. If one is nil, that memory is on the host.
+	Region, Local func(content []byte) []byte
+	Copy          func(dst, src []byte)
+
 	Allocates bool // the transport is no hot path
 }
 
@@ -56,6 +61,11 @@ func RunQueues(t *testing.T, open func(t *testing.T) Target) {
 			a := &access{T: t, Target: open(t)}
 			if a.Step == nil {
 				a.Step = func() { time.Sleep(100 * time.Microsecond) }
+			}
+			for _, place := range []*func([]byte) []byte{&a.Region, &a.Local} {
+				if *place == nil {
+					*place = func(b []byte) []byte { return b }
+				}
 			}
 			defer a.Remote.Close()
 			a.queue = a.Remote.NewQueue()
@@ -114,9 +124,28 @@ func (a *access) pass(steps int) {
 	}
 }
 
+// content returns what memory of either side holds.
+func (a *access) content(memory []byte) []byte {
+	if a.Copy == nil {
+		return memory
+	}
+	b := make([]byte, len(memory))
+	a.Copy(b, memory)
+	return b
+}
+
+// fill sets every byte of memory of either side.
+func (a *access) fill(memory []byte, value byte) {
+	if b := bytes.Repeat([]byte{value}, len(memory)); a.Copy == nil {
+		copy(memory, b)
+	} else {
+		a.Copy(memory, b)
+	}
+}
+
 func (a *access) same(want, got []byte, what string) {
 	a.Helper()
-	require.True(a, bytes.Equal(want, got), "%s: the %d bytes differ", what, len(want))
+	require.True(a, bytes.Equal(a.content(want), a.content(got)), "%s: the %d bytes differ", what, len(want))
 }
 
 func read(key device.Key, offset uint64, b []byte) device.Request {
@@ -137,11 +166,11 @@ func (a *access) drainNow() error {
 func (a *access) sizes() {
 	require.NoError(a, a.do())
 	for _, n := range []int{0, 1, 4096, 12 << 10, 64 << 10, 64<<10 + 1, 256 << 10, 1<<20 + 1, bulkBytes} {
-		memory, data, back := make([]byte, n+2), a.random(n), make([]byte, n)
+		memory, data, back := a.Region(make([]byte, n+2)), a.Local(a.random(n)), a.Local(make([]byte, n))
 		key := a.register(memory)
 		require.NoError(a, a.do(write(key, 1, data)), n)
 		a.Registry.Revoke(key)
-		a.same(append(append([]byte{0}, data...), 0), memory, "written")
+		a.same(append(append([]byte{0}, a.content(data)...), 0), memory, "written")
 		require.NoError(a, a.do(read(a.register(memory), 1, back)), n)
 		a.same(data, back, "read")
 	}
@@ -152,7 +181,9 @@ func (a *access) scatter() {
 	const pieces, stride = 3000, 700
 	source, sink, local := a.random(pieces*stride), make([]byte, pieces*stride), a.random(pieces*stride)
 	wantSink, wantLocal := bytes.Clone(sink), bytes.Clone(local)
-	sourceKey, sinkKey := a.register(source), a.register(sink)
+	out := bytes.Clone(local)
+	sink, local = a.Region(sink), a.Local(local)
+	sourceKey, sinkKey := a.register(a.Region(source)), a.register(sink)
 	var requests []device.Request
 	for i, rng := 0, rand.New(rand.NewPCG(1, 2)); i < pieces; i++ {
 		at, far, n := i*stride, (pieces-1-i)*stride, rng.IntN(stride+1)*min(i%7, 1)
@@ -161,7 +192,7 @@ func (a *access) scatter() {
 			copy(wantLocal[at:at+n], source[far:])
 		} else {
 			requests = append(requests, write(sinkKey, uint64(far), local[at:at+n]))
-			copy(wantSink[far:far+n], local[at:])
+			copy(wantSink[far:far+n], out[at:])
 		}
 	}
 	require.NoError(a, a.do(requests...))
@@ -172,7 +203,7 @@ func (a *access) scatter() {
 
 func (a *access) manyPosts() {
 	const posts, size = 200, 40_000
-	memory, got := a.random(posts*size), make([]byte, posts*size)
+	memory, got := a.Region(a.random(posts*size)), a.Local(make([]byte, posts*size))
 	key := a.register(memory)
 	for i := range uint64(posts) {
 		a.queue.Post(i, []device.Request{read(key, i*size, got[i*size:][:size])})
@@ -189,8 +220,8 @@ func (a *access) manyPosts() {
 }
 
 func (a *access) refusals() {
-	memory := a.random(3 << 20)
-	before, size := bytes.Clone(memory), uint64(len(memory))
+	memory := a.Region(a.random(3 << 20))
+	before, size := bytes.Clone(a.content(memory)), uint64(len(memory))
 	revoked := a.register(memory)
 	a.Registry.Revoke(revoked)
 	key := a.register(memory)
@@ -199,7 +230,7 @@ func (a *access) refusals() {
 	writeOnly, err := a.Registry.Register(device.Span{Bytes: memory}, device.RemoteWrite)
 	require.NoError(a, err)
 	for _, op := range []func(device.Key, uint64, []byte) device.Request{read, write} {
-		b := make([]byte, 2<<20)
+		b := a.Local(make([]byte, 2<<20))
 		require.ErrorIs(a, a.do(op(revoked, 0, b)), device.ErrKey)
 		require.ErrorIs(a, a.do(op(device.Key{}, 0, b[:1])), device.ErrKey)
 		require.ErrorIs(a, a.do(op(device.Key{ID: key.ID, Secret: key.Secret + 1}, 0, b[:1])), device.ErrKey)
@@ -208,19 +239,19 @@ func (a *access) refusals() {
 		require.ErrorIs(a, a.do(op(key, math.MaxUint64-100, b)), device.ErrRange)
 		a.same(make([]byte, len(b)), b, "local memory after refusals")
 	}
-	require.ErrorIs(a, a.do(write(readOnly, 0, []byte{1})), device.ErrAccess)
-	require.ErrorIs(a, a.do(read(writeOnly, 0, []byte{1})), device.ErrAccess)
-	got := make([]byte, size)
+	require.ErrorIs(a, a.do(write(readOnly, 0, a.Local([]byte{1}))), device.ErrAccess)
+	require.ErrorIs(a, a.do(read(writeOnly, 0, a.Local([]byte{1}))), device.ErrAccess)
+	got := a.Local(make([]byte, size))
 	require.NoError(a, a.do(read(key, 0, got)))
 	a.same(before, got, "the region after refusals")
 }
 
 func (a *access) arm() {
-	key := a.register(a.random(1 << 20))
+	key := a.register(a.Region(a.random(1 << 20)))
 	var woken atomic.Int32
 	wake := func() { woken.Add(1) }
 	for i, n := range []int{8, 1 << 20, 8, 8} {
-		a.queue.Post(1, []device.Request{read(key, 0, make([]byte, n))})
+		a.queue.Post(1, []device.Request{read(key, 0, a.Local(make([]byte, n)))})
 		a.queue.Arm(wake)
 		a.until("a wake-up", func() bool { return int(woken.Load()) == 2*i+1 })
 		a.queue.Arm(wake)
@@ -232,14 +263,14 @@ func (a *access) arm() {
 }
 
 func (a *access) revokeDuringWrite() {
-	memory, data := make([]byte, bulkBytes), a.random(bulkBytes)
+	memory, data := a.Region(make([]byte, bulkBytes)), a.Local(a.random(bulkBytes))
 	for steps := range 6 {
 		key := a.register(memory)
 		a.queue.Post(1, []device.Request{write(key, 0, data)})
 		a.pass(steps * steps)
 		a.Registry.Revoke(key)
-		complete := bytes.Equal(memory, data)
-		clear(memory)
+		complete := bytes.Equal(a.content(memory), a.content(data))
+		a.fill(memory, 0)
 		if err := a.next().Err; !complete || err != nil {
 			require.ErrorIs(a, err, device.ErrKey)
 		}
@@ -248,34 +279,43 @@ func (a *access) revokeDuringWrite() {
 	}
 }
 
+// scribble quickly puts the value 2 all over memory.
+func (a *access) scribble(memory []byte) {
+	if a.Copy != nil {
+		a.fill(memory, 2)
+		return
+	}
+	for i := 0; i < len(memory); i += 512 {
+		memory[i] = 2
+	}
+}
+
 func (a *access) revokeDuringRead() {
-	memory, mine := make([]byte, bulkBytes), bytes.Repeat([]byte{1}, bulkBytes)
+	memory, mine := a.Region(make([]byte, bulkBytes)), bytes.Repeat([]byte{1}, bulkBytes)
 	for steps := range 6 {
-		copy(memory, mine)
-		key, got := a.register(memory), make([]byte, bulkBytes)
+		a.fill(memory, 1)
+		key, got := a.register(memory), a.Local(make([]byte, bulkBytes))
 		a.queue.Post(1, []device.Request{read(key, 0, got)})
 		a.pass(steps * steps)
 		a.Registry.Revoke(key)
-		for i := 0; i < len(memory); i += 512 {
-			memory[i] = 2
-		}
+		a.scribble(memory)
 		a.register(memory)
 		if err := a.next().Err; err != nil {
 			require.ErrorIs(a, err, device.ErrKey)
 		} else {
 			a.same(mine, got, "a successful read")
 		}
-		require.Equal(a, -1, bytes.IndexByte(got, 2))
+		require.Equal(a, -1, bytes.IndexByte(a.content(got), 2))
 	}
 }
 
 func (a *access) drain() {
-	source, sink := a.random(bulkBytes), make([]byte, bulkBytes)
+	source, sink := a.Region(a.random(bulkBytes)), a.Region(make([]byte, bulkBytes))
 	sourceKey := a.register(source)
 	for steps := range 6 {
 		sinkKey := a.register(sink)
-		in, out := make([]byte, bulkBytes), bytes.Repeat([]byte{1}, bulkBytes)
-		other, otherIn := a.Remote.NewQueue(), make([]byte, bulkBytes)
+		in, out := a.Local(make([]byte, bulkBytes)), a.Local(bytes.Repeat([]byte{1}, bulkBytes))
+		other, otherIn := a.Remote.NewQueue(), a.Local(make([]byte, bulkBytes))
 		other.Post(3, []device.Request{read(sourceKey, 0, otherIn)})
 		a.queue.Post(1, []device.Request{read(sourceKey, 0, in)})
 		a.queue.Post(2, []device.Request{write(sinkKey, 0, out)})
@@ -283,18 +323,16 @@ func (a *access) drain() {
 		if err := a.drainNow(); err != nil {
 			require.ErrorIs(a, err, device.ErrMayLand)
 		}
-		clear(in)
-		for i := 0; i < len(out); i += 512 {
-			out[i] = 2
-		}
+		a.fill(in, 0)
+		a.scribble(out)
 		var done [1]device.Completion
 		a.until("another queue's work", func() bool { return other.Poll(done[:]) == 1 })
 		require.NoError(a, done[0].Err)
 		a.same(source, otherIn, "another queue's read")
-		require.NoError(a, a.do(read(sourceKey, 0, make([]byte, 8))), "the queue works after Drain")
+		require.NoError(a, a.do(read(sourceKey, 0, a.Local(make([]byte, 8)))), "the queue works after Drain")
 		a.Registry.Revoke(sinkKey)
 		a.same(make([]byte, bulkBytes), in, "local memory after Drain")
-		require.Equal(a, -1, bytes.IndexByte(sink, 2), "the source of a write was read after Drain")
+		require.Equal(a, -1, bytes.IndexByte(a.content(sink), 2), "the source of a write was read after Drain")
 	}
 }
 
@@ -302,7 +340,7 @@ func (a *access) stalled() {
 	if a.Stall == nil {
 		a.Skip("the target cannot be stalled")
 	}
-	memory, old, final := make([]byte, bulkBytes), bytes.Repeat([]byte{1}, bulkBytes), a.random(bulkBytes)
+	memory, old, final := a.Region(make([]byte, bulkBytes)), a.Local(bytes.Repeat([]byte{1}, bulkBytes)), a.Local(a.random(bulkBytes))
 	key := a.register(memory)
 	require.NoError(a, a.do(write(key, 0, old)))
 	resume := a.Stall()
@@ -323,10 +361,10 @@ func (a *access) cut() {
 	if a.Cut == nil {
 		a.Skip("there is no connection to cut")
 	}
-	memory := make([]byte, bulkBytes)
+	memory := a.Region(make([]byte, bulkBytes))
 	key := a.register(memory)
 	for steps := range 4 {
-		data, back := a.random(bulkBytes), make([]byte, bulkBytes)
+		data, back := a.Local(a.random(bulkBytes)), a.Local(make([]byte, bulkBytes))
 		for _, r := range []device.Request{write(key, 0, data), read(key, 0, back)} {
 			a.queue.Post(1, []device.Request{r})
 			a.pass(steps * steps)
@@ -341,7 +379,7 @@ func (a *access) gone() {
 	if a.Gone == nil {
 		a.Skip("the target cannot be ended")
 	}
-	key, b := a.register(a.random(100)), make([]byte, 100)
+	key, b := a.register(a.Region(a.random(100))), a.Local(make([]byte, 100))
 	require.NoError(a, a.do(read(key, 0, b)))
 	a.Gone()
 	require.ErrorIs(a, a.do(write(key, 0, b)), device.ErrLost)
@@ -349,7 +387,7 @@ func (a *access) gone() {
 }
 
 func (a *access) close() {
-	memory, got := a.random(bulkBytes), make([]byte, bulkBytes)
+	memory, got := a.Region(a.random(bulkBytes)), a.Local(make([]byte, bulkBytes))
 	key := a.register(memory)
 	a.queue.Post(1, []device.Request{read(key, 0, got)})
 	require.NoError(a, a.Remote.Close())
@@ -363,7 +401,7 @@ func (a *access) close() {
 }
 
 func (a *access) mapping() {
-	_, _, err := a.Remote.Map(a.Context(), a.register(a.random(100)))
+	_, _, err := a.Remote.Map(a.Context(), a.register(a.Region(a.random(100))))
 	require.ErrorIs(a, err, errors.ErrUnsupported)
 	if a.Share == nil {
 		return
@@ -385,9 +423,10 @@ func (a *access) noAllocation() {
 	if a.Allocates || race.Enabled {
 		a.Skip("allocations are not counted")
 	}
-	memory, woken := make([]byte, 2<<20), make(chan struct{}, 1)
+	memory, woken := a.Region(make([]byte, 2<<20)), make(chan struct{}, 1)
 	wake, done := func() { woken <- struct{}{} }, make([]device.Completion, 1)
 	for _, r := range []device.Request{{Local: make([]byte, 8)}, {Local: make([]byte, 2<<20)}, {Op: device.Write, Local: make([]byte, 2<<20)}} {
+		r.Local = a.Local(r.Local)
 		requests := []device.Request{r}
 		step := func() {
 			requests[0].Key, _ = a.Registry.Register(device.Span{Bytes: memory}, device.RemoteRead|device.RemoteWrite)

@@ -47,9 +47,9 @@ func roundTrip(t *testing.T, a, b *Engine, name string) {
 	copy(local, "hello")
 	require.NoError(t, b.Register([]uint64{to}, []uint64{4096}))
 	note := protocol.Notification{Name: "n", Message: "m"}
-	require.NoError(t, a.Transfer(&Batch{name, device.Write, []uint64{from}, []uint64{to + 100}, []uint64{5}, &note}))
+	require.NoError(t, a.Transfer(&Batch{name, device.Write, []uint64{from}, []uint64{to + 100}, []uint64{5}, &note, 0}))
 	require.Equal(t, []protocol.Notification{note}, b.Notifications())
-	read := &Batch{name, device.Read, []uint64{from + 5}, []uint64{to + 101}, []uint64{4}, nil}
+	read := &Batch{name, device.Read, []uint64{from + 5}, []uint64{to + 101}, []uint64{4}, nil, 0}
 	require.NoError(t, a.Transfer(read))
 	require.Equal(t, "helloello", string(local[:9]))
 	require.NoError(t, b.Unregister([]uint64{to}))
@@ -121,7 +121,7 @@ func TestUnregisterCancelsOwnReads(t *testing.T) {
 		local, to := memory(t)
 		for range 50 {
 			require.NoError(t, a.Register([]uint64{to}, []uint64{4096}))
-			pending, err := a.Submit(&Batch{b.Name(), device.Read, []uint64{to}, []uint64{from}, []uint64{5}, nil})
+			pending, err := a.Submit(&Batch{b.Name(), device.Read, []uint64{to}, []uint64{from}, []uint64{5}, nil, 0})
 			require.NoError(t, err)
 			require.NoError(t, a.Unregister([]uint64{to}))
 			clear(local)

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/region"
 )
 
@@ -38,7 +39,7 @@ func newTarget(t testing.TB, o Options) *target {
 	x.server = NewServer(x.table, o)
 	t.Cleanup(func() {
 		x.end()
-		if o.Rails != nil { // they are closed next
+		if o.Rails != nil || gpu.Loaded() { // they are closed next, and GPU memory is freed
 			x.goroutines.Wait()
 		}
 	})
@@ -94,16 +95,21 @@ func (x *target) end() {
 // stall stops the server as SIGSTOP would: between two system calls.
 func (x *target) stall() func() {
 	x.server.mu.Lock()
-	var held []*session
+	var held []*sync.Mutex
 	for _, s := range x.server.sessions {
-		if s, ok := s.(*session); ok {
-			s.mu.Lock()
-			held = append(held, s)
+		switch s := s.(type) {
+		case *session:
+			held = append(held, &s.mu)
+		case *peerSession:
+			held = append(held, &s.mu)
 		}
 	}
+	for _, mu := range held {
+		mu.Lock()
+	}
 	return func() {
-		for _, s := range held {
-			s.mu.Unlock()
+		for _, mu := range held {
+			mu.Unlock()
 		}
 		x.server.mu.Unlock()
 	}

@@ -52,11 +52,14 @@ func (x *peerRegions) add(k device.Key, local *gpu.Device, about description) *p
 	if x.known == nil {
 		x.known, x.barred = map[regionOnGPU]*peerRegion{}, map[gpuPair]time.Duration{}
 	}
-	if old := x.known[regionOnGPU{k.ID, local}]; old != nil && old.unmap != nil {
-		old.unmap()
+	r := x.known[regionOnGPU{k.ID, local}]
+	if r == nil {
+		r = new(peerRegion)
+		x.known[regionOnGPU{k.ID, local}] = r
+	} else if r.unmap != nil {
+		r.unmap()
 	}
-	r := &peerRegion{description: about, secret: k.Secret}
-	x.known[regionOnGPU{k.ID, local}] = r
+	*r = peerRegion{description: about, secret: k.Secret}
 	return r
 }
 

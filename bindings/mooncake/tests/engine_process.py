@@ -2,9 +2,12 @@
 
 import ast
 import ctypes
+import functools
 import hashlib
 import os
+import pathlib
 import random
+import runpy
 import sys
 
 from mooncake import engine as module
@@ -21,6 +24,20 @@ def alloc(size, seed=None):
 
 def digest(address, size):
     return hashlib.sha256(ctypes.string_at(address, size)).hexdigest()
+
+
+@functools.cache
+def gpu():
+    return runpy.run_path(str(pathlib.Path(__file__).parents[2] / "python/tests/gpu_driver.py"))["GPU"](0)
+
+
+def gpu_alloc(size, seed=None, stream=None):
+    """Like alloc. With a stream, filling the memory is only enqueued."""
+    return gpu().upload(bytes(size) if seed is None else random.Random(seed).randbytes(size), stream)
+
+
+def gpu_digest(address, size):
+    return hashlib.sha256(gpu().download(address, size)).hexdigest()
 
 
 def notified_write(peer, local, remote, size, name, msg):

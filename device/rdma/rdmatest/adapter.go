@@ -25,6 +25,8 @@ type Network struct {
 	Latency time.Duration // from a chain's last byte until Poll returns it
 	NoData  bool          // requests are checked and take their time, and move no bytes
 	Instant bool          // chains complete during Post, unchecked: for measuring what their caller costs
+	// GPU returns the bytes that an adapter reaches for GPU memory, or why it cannot register that. If it is nil, none can.
+	GPU func(rdma.GPUMemory) ([]byte, error)
 
 	mu      sync.Mutex // guards everything in the package
 	conns   map[uint64]*conn
@@ -136,6 +138,17 @@ func (d *domain) Register(b []byte, remote device.Access, writable bool) (rdma.M
 	d.memory[key] = registration{n.address, b, remote, writable || remote&device.RemoteWrite != 0}
 	d.usage.Registrations, d.usage.Pinned = d.usage.Registrations+1, d.usage.Pinned+len(b)
 	return rdma.Memory{Addr: n.address, LocalKey: uint64(key), RemoteKey: uint64(key)}, nil
+}
+
+func (d *domain) RegisterGPU(m rdma.GPUMemory, remote device.Access, writable bool) (rdma.Memory, error) {
+	if d.network.GPU == nil {
+		return rdma.Memory{}, errors.ErrUnsupported
+	}
+	b, err := d.network.GPU(m)
+	if err != nil {
+		return rdma.Memory{}, err
+	}
+	return d.Register(b, remote, writable)
 }
 
 func (d *domain) Deregister(m rdma.Memory) {

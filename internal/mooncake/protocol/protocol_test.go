@@ -64,6 +64,11 @@ func newFixture(t testing.TB, size int) *fixture {
 	memory, err := syscall.Mmap(-1, 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = syscall.Munmap(memory) })
+	return fixtureOver(t, memory)
+}
+
+func fixtureOver(t testing.TB, memory []byte) *fixture {
+	var err error
 	f, table := &fixture{memory: memory, notifications: make(chan Notification, 1)}, region.NewTable()
 	f.key, err = table.Register(device.Span{Bytes: f.memory}, device.RemoteRead|device.RemoteWrite)
 	require.NoError(t, err)
@@ -90,20 +95,20 @@ func TestTransfer(t *testing.T) {
 			defer i.Close()
 			var requests []Request
 			for at := 0; at < size; at += piece {
-				requests = append(requests, Request{base + uint64(at), source[at : at+piece]})
+				requests = append(requests, Request{Addr: base + uint64(at), Local: source[at : at+piece]})
 			}
 			require.NoError(t, i.Transfer(t.Context(), device.Write, requests))
 			require.True(t, bytes.Equal(source, f.memory))
 			for _, addr := range []uint64{0, base - 1, base + size - 1, 1<<64 - 1} {
 				for _, op := range []device.Op{device.Read, device.Write} {
-					err := i.Transfer(t.Context(), op, []Request{{addr, make([]byte, 2)}})
+					err := i.Transfer(t.Context(), op, []Request{{Addr: addr, Local: make([]byte, 2)}})
 					require.Error(t, err)
 					if version == 2 {
 						require.ErrorIs(t, err, ErrRejected)
 					}
 				}
 			}
-			require.NoError(t, i.Transfer(t.Context(), device.Read, []Request{{base, back}}))
+			require.NoError(t, i.Transfer(t.Context(), device.Read, []Request{{Addr: base, Local: back}}))
 			require.True(t, bytes.Equal(source, back))
 		})
 	}
@@ -134,7 +139,7 @@ func TestNothingLandsAfterRevoke(t *testing.T) {
 	require.NoError(t, err)
 	require.Eventually(t, func() bool {
 		b := make([]byte, 2)
-		return exchange(f.dial(t), device.Read, true, []Request{{base, b}}) == nil && string(b) == "ab"
+		return exchange(f.dial(t), device.Read, true, []Request{{Addr: base, Local: b}}) == nil && string(b) == "ab"
 	}, 30*time.Second, 10*time.Millisecond)
 	f.table.Revoke(f.key) // while the writer stalls
 	_, _ = io.WriteString(c, "cd")
@@ -160,7 +165,7 @@ func TestStalledPeers(t *testing.T) {
 	silent := listen(t, nil).Addr().String()
 	ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 	defer cancel()
-	err = NewInitiator(silent, 2, 1).Transfer(ctx, device.Write, []Request{{base, make([]byte, 32<<20)}})
+	err = NewInitiator(silent, 2, 1).Transfer(ctx, device.Write, []Request{{Addr: base, Local: make([]byte, 32<<20)}})
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 	require.ErrorIs(t, err, device.ErrMayLand)
 }
@@ -240,7 +245,7 @@ func FuzzDataPort(f *testing.F) {
 		if exchange(struct {
 			io.Reader
 			io.Writer
-		}{bytes.NewReader(b), io.Discard}, device.Read, true, []Request{{base, got}}) == nil {
+		}{bytes.NewReader(b), io.Discard}, device.Read, true, []Request{{Addr: base, Local: got}}) == nil {
 			require.Equal(t, "\x00\x00\x00\x00VTCM"+string(got), string(b[:10]))
 		}
 	})

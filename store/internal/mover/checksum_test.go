@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/transfer"
 )
 
 func TestRangesSumToTheChecksumInAnyOrder(t *testing.T) {
@@ -17,7 +19,11 @@ func TestRangesSumToTheChecksumInAnyOrder(t *testing.T) {
 		spans, rest = append(spans, &Span{Local: rest[:n], After: uint64(len(rest) - n), Sum: true}), rest[n:]
 	}
 	rand.Shuffle(len(spans)/2, func(i, j int) { spans[i], spans[j] = spans[j], spans[i] })
-	sum(spans)
+	var requests []transfer.Request
+	for _, s := range spans {
+		requests = append(requests, transfer.Request{Local: s.Local})
+	}
+	sum(spans, requests)
 	var total uint32
 	for _, s := range spans {
 		total ^= s.Checksum

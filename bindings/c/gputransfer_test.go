@@ -1,0 +1,14 @@
+//go:build linux && cgo
+
+package main
+
+import (
+	"testing"
+
+	"github.com/serry-project/serry/internal/gpu/gputest"
+)
+
+func TestGPUEngineAndStore(t *testing.T) {
+	gputest.Use(t)
+	well(t, run(t, 1, nil, program(t, "testdata/gpu_transfer.c", "-ldl")))
+}

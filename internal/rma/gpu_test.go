@@ -1,0 +1,288 @@
+package rma
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/devicetest"
+	"github.com/serry-project/serry/device/rdma/rdmatest"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/region"
+)
+
+// Each case is a transport, the initiator's memory and the target's.
+func TestGPUConformance(t *testing.T) {
+	for _, name := range []string{
+		"cma tensor shared", "cma tensor tensor", "cma tensor host", "cma host tensor", "shm tensor shared",
+		"tcp tensor tensor", "tls tensor tensor", "local tensor tensor", "rdma tensor tensor", "pinned tensor tensor",
+	} {
+		t.Run(name, func(t *testing.T) {
+			words := strings.Fields(name)
+			devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
+				memory := newGPUMemory(t)
+				target := memory.place(gpuTarget(t, words[0]), words[1], words[2])
+				target.Allocates = target.Allocates || words[2] == "shared" // each revocation costs a connection
+				return target
+			})
+		})
+	}
+}
+
+func gpuTarget(t *testing.T, transport string) devicetest.Target {
+	switch transport {
+	case "local":
+		table := region.NewTable()
+		return devicetest.Target{Registry: table, Remote: NewLocal(table)}
+	case "rdma", "pinned":
+		gputest.Simulated(t)
+		c := newCluster(t, railOptions{})
+		c.network.GPU = new(gpuDirect).register
+		for _, a := range c.here {
+			a.Set(rdmatest.State{Rate: 2e9})
+		}
+		target := c.conformance(transport == "pinned")
+		target.Stall, target.Allocates = c.network.Hold, true // registering GPU memory allocates
+		return target
+	case "shm":
+		t.Setenv("SERRY_CUDA_PEER_ACCESS", "off")
+	}
+	x := newTarget(t, Options{NoCMA: transport == "shm"})
+	return devicetest.Target{Registry: x.table, Remote: NewRemote(x.route(transport), Options{}), Stall: x.stall, Cut: x.cut, Gone: x.end,
+		Allocates: transport == "tls"}
+}
+
+func TestGPUPeerCopies(t *testing.T) {
+	gputest.Simulated(t)
+	const n = 10 << 20
+	p, here, there := newOneHost(t, "cma"), gputest.Open(t, 0), gputest.Open(t, 1)
+	local := p.memory.tensor(here, make([]byte, n))
+	for kind, memory := range map[string][]byte{
+		"shared": p.memory.shared(there, make([]byte, n)), "tensor": p.memory.tensor(there, make([]byte, n)),
+		"expandable": gputest.Expandable(t, there, 6)[100:][:n],
+	} {
+		key := p.register(memory)
+		exchangeGPU(p.memory, p.remote, key, local, memory)
+		read, write := exchangeGPU(p.memory, p.remote, key, local, memory)
+		require.Equal(t, gputest.Counters{DeviceBytes: n, PeerBytes: n}, write, kind)
+		if kind == "shared" {
+			require.Equal(t, gputest.Counters{PeerBytes: n}, read)
+			resume := p.stall()
+			require.NoError(t, do(t, p.remote, device.Read, key, local), "a read in place needs nothing of the target")
+			resume()
+		} else {
+			require.Equal(t, write, read, kind)
+		}
+		q, done := p.remote.NewQueue(), make([]device.Completion, 1)
+		requests := []device.Request{{Key: key, Local: local[:100]}, {Op: device.Write, Key: key, Offset: 100, Local: local[100:200]}}
+		allocations := testing.AllocsPerRun(20, func() {
+			for q.Post(1, requests); q.Poll(done) == 0; {
+				time.Sleep(10 * time.Microsecond)
+			}
+		})
+		require.NoError(t, done[0].Err)
+		require.True(t, allocations == 0 || race.Enabled, "%v allocations with %s memory", allocations, kind)
+	}
+}
+
+func TestGPUSmallBlocksShareRoundTrips(t *testing.T) {
+	const blocks, size = 2048, 512
+	p := newOneHost(t, "cma")
+	content := random(2 * blocks * size)
+	local, memory := p.memory.tensor(gputest.Open(t, 0), content), p.memory.tensor(gputest.Open(t, 1), make([]byte, len(content)))
+	key, want := p.register(memory), make([]byte, len(content))
+	var requests []device.Request
+	for i := range blocks {
+		from, to := 2*i*size, 2*(blocks-1-i)*size
+		requests = append(requests, device.Request{Op: device.Write, Key: key, Offset: uint64(to), Local: local[from:][:size]})
+		copy(want[to:], content[from:][:size])
+	}
+	q := p.remote.NewQueue()
+	q.Post(1, requests)
+	require.NoError(t, await(t, q))
+	require.True(t, bytes.Equal(want, gputest.Download(t, memory)))
+	p.remote.mu.Lock()
+	defer p.remote.mu.Unlock()
+	require.LessOrEqual(t, int(p.remote.pool.peerLane().steps.Load()), blocks/maxEntries+2)
+}
+
+func TestGPUMixedPost(t *testing.T) {
+	p, content := newOneHost(t, "cma"), random(3<<20)
+	var requests []device.Request
+	for _, memory := range [][]byte{content, p.memory.shared(gputest.Open(t, 1), content), p.memory.tensor(gputest.Open(t, 2), content)} {
+		for _, d := range []*gpu.Device{nil, gputest.Open(t, 0), gputest.Open(t, 3)} {
+			for _, n := range []int{7, len(content)} {
+				local := make([]byte, n)
+				if d != nil {
+					local = p.memory.tensor(d, local)
+				}
+				requests = append(requests, device.Request{Key: p.register(memory), Local: local})
+			}
+		}
+	}
+	q := p.remote.NewQueue()
+	q.Post(1, requests)
+	require.NoError(t, await(t, q))
+	for i, r := range requests {
+		got := make([]byte, len(r.Local))
+		p.memory.copy(got, r.Local)
+		require.True(t, bytes.Equal(content[:len(got)], got), "request %d", i)
+	}
+}
+
+func TestGPURevocationFreesTheMapping(t *testing.T) {
+	gputest.Simulated(t)
+	p := newOneHost(t, "cma")
+	local, memory := p.memory.tensor(gputest.Open(t, 0), make([]byte, 100)), p.memory.shared(gputest.Open(t, 1), random(100))
+	key := p.register(memory)
+	require.NoError(t, do(t, p.remote, device.Read, key, local))
+	p.remote.mu.Lock()
+	l := p.remote.pool.peerLane().carrier.(*peerLane)
+	p.remote.mu.Unlock()
+	l.sending.Lock()
+	mapping := l.regions.find(key, gputest.Open(t, 0)).bytes
+	l.sending.Unlock()
+	require.NotNil(t, gputest.Backing(mapping))
+	p.table.Revoke(key)
+	require.Eventually(t, func() bool { return gputest.Backing(mapping) == nil }, time.Minute, time.Millisecond)
+	require.ErrorIs(t, do(t, p.remote, device.Read, key, local), device.ErrKey)
+}
+
+func TestGPUFallsBackToTheHost(t *testing.T) {
+	gputest.Simulated(t)
+	for name, prepare := range map[string]func(t *testing.T){
+		"no peer access": func(t *testing.T) { t.Setenv("SERRY_TEST_CUDA_PEER", "0") },
+		"no sharing":     func(t *testing.T) { t.Setenv("SERRY_TEST_CUDA_VMM", "0") },
+		"out of memory":  func(t *testing.T) { gputest.Fail(t, "cuMemCreate", gputest.OutOfMemory, 0) },
+		"import fails":   func(t *testing.T) { gputest.Fail(t, "cuMemImportFromShareableHandle", gputest.InvalidValue, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			const n = 3<<20 + 5
+			prepare(t)
+			here, there := gputest.Fresh(t, 0), gputest.Fresh(t, 1)
+			p := newOneHost(t, "cma")
+			local, memory := p.memory.tensor(here, make([]byte, n)), p.memory.tensor(there, make([]byte, n))
+			read, write := exchangeGPU(p.memory, p.remote, p.register(memory), local, memory)
+			require.Equal(t, [4]int64{2 * n, 2 * n, 0, 0}, [4]int64{read.HostBytes, write.HostBytes, read.PeerBytes, write.PeerBytes})
+		})
+	}
+}
+
+func TestGPUStickyErrorStaysOnItsSide(t *testing.T) {
+	gputest.Simulated(t)
+	for _, transport := range []string{"cma", "tcp"} {
+		here, there := gputest.Fresh(t, 0), gputest.Fresh(t, 1)
+		p := newOneHost(t, transport)
+		local, memory := p.memory.tensor(here, make([]byte, 100)), p.memory.tensor(there, make([]byte, 100))
+		key, healthy := p.register(memory), p.register(p.memory.tensor(gputest.Open(t, 2), random(100)))
+		exchangeGPU(p.memory, p.remote, key, local, memory)
+		gputest.Poison(there)
+		for _, op := range []device.Op{device.Read, device.Write} {
+			err := do(t, p.remote, op, key, local)
+			require.ErrorIs(t, err, errPeerGPU, transport)
+			require.NotErrorIs(t, err, gpu.ErrSticky)
+			require.NoError(t, do(t, p.remote, op, healthy, local))
+		}
+		gputest.Poison(here)
+		for _, op := range []device.Op{device.Read, device.Write} {
+			require.ErrorIs(t, do(t, p.remote, op, healthy, local), gpu.ErrSticky, transport)
+			require.NoError(t, do(t, p.remote, op, healthy, make([]byte, 100)))
+		}
+	}
+}
+
+func TestGPUDirect(t *testing.T) {
+	gputest.Simulated(t)
+	const n = 3<<20 + 5
+	for _, c := range []struct {
+		name, variable      string
+		noPeermem, noDMABuf bool
+		want                string
+	}{
+		{"by default", "", false, false, "peermem"}, {"asked for DMA-BUF", "0", false, false, "dmabuf"},
+		{"without peermem", "1", true, false, "dmabuf"}, {"without DMA-BUF", "0", false, true, "peermem"},
+		{"without either", "", true, true, "tcp"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Setenv("WITH_NVIDIA_PEERMEM", c.variable)
+			m, kernel := newGPUMemory(t), &gpuDirect{noPeermem: c.noPeermem, noDMABuf: c.noDMABuf}
+			x := newCluster(t, railOptions{})
+			x.network.GPU = kernel.register
+			local, memory := m.tensor(gputest.Open(t, 0), make([]byte, n)), m.tensor(gputest.Open(t, 1), make([]byte, n))
+			key := x.register(memory)
+			read, write := exchangeGPU(m, x.remote, key, local, memory)
+			_, tcp := x.carried()
+			require.Equal(t, [3]bool{c.want == "peermem", c.want == "dmabuf", c.want == "tcp"},
+				[3]bool{kernel.byPeermem.Load() > 0, kernel.byDMABuf.Load() > 0, tcp > 0})
+			if c.want == "tcp" {
+				require.Regexp(t, "through nvidia-peermem: bad address; through DMA-BUF: operation not supported", x.log.String())
+				return
+			}
+			require.Equal(t, [4]int64{0, 0, n, n}, [4]int64{read.HostBytes, write.HostBytes, read.DeviceBytes, write.DeviceBytes})
+			x.pin(local)
+			read, write = exchangeGPU(m, x.remote, key, local, memory)
+			require.NotZero(t, read.Flushes, "a read completes after a flush here")
+			require.NotZero(t, write.Flushes, "a write completes after a flush there")
+			require.Equal(t, gputest.Counters{Flushes: read.Flushes}, read)
+			require.Equal(t, gputest.Counters{Flushes: write.Flushes}, write)
+		})
+	}
+}
+
+func TestGPUDirectNeedsAFlush(t *testing.T) {
+	gputest.Simulated(t)
+	t.Setenv("SERRY_TEST_CUDA_FLUSH", "0")
+	const n = 1 << 20
+	d := gputest.Fresh(t, 0)
+	m := newGPUMemory(t)
+	x := newCluster(t, railOptions{})
+	x.network.GPU = new(gpuDirect).register
+	local, memory := m.tensor(d, make([]byte, n)), make([]byte, n)
+	x.pin(local)
+	read, write := exchangeGPU(m, x.remote, x.register(memory), local, memory)
+	_, tcp := x.carried()
+	require.Equal(t, [3]int64{n, 0, 0}, [3]int64{read.HostBytes, write.HostBytes, int64(tcp)}, "only what enters the GPU is staged")
+}
+
+func TestGPUPoolMemoryIsPinned(t *testing.T) {
+	gputest.Simulated(t)
+	block, err := gputest.Open(t, 0).Create(1)
+	require.NoError(t, err)
+	t.Cleanup(block.Close)
+	m := newGPUMemory(t)
+	x := newCluster(t, railOptions{})
+	x.network.GPU = new(gpuDirect).register
+	_, err = x.local.Register(device.Span{Bytes: block.Bytes}, device.RemoteRead)
+	require.NoError(t, err)
+	memory := make([]byte, 1<<20)
+	read, _ := exchangeGPU(m, x.remote, x.register(memory), block.Bytes[:len(memory)], memory)
+	require.Equal(t, gputest.Counters{Flushes: read.Flushes}, read)
+}
+
+func FuzzPeerMessages(f *testing.F) {
+	var about, entries codec.Encoder
+	(&description{placement: shared, size: 5, offset: 1, total: 6}).append(&about)
+	appendPeerEntries(&entries, []entry{{key: device.Key{ID: 1, Secret: 2}, extent: 9, length: 4}})
+	f.Add([]byte(about))
+	f.Add([]byte(entries))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		var again codec.Encoder
+		if x, err := parseDescription(&codec.Decoder{Rest: b}); err == nil {
+			x.append(&again)
+			require.True(t, x.placement < shared || x.offset+x.size <= x.total)
+		} else if list, n, err := parsePeerEntries(&codec.Decoder{Rest: b}, nil); err == nil {
+			appendPeerEntries(&again, list)
+			require.True(t, len(list) > 0 && len(list) <= maxEntries && n <= outboxBytes)
+		} else {
+			return
+		}
+		require.Equal(t, b, []byte(again))
+	})
+}
