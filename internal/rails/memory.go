@@ -251,6 +251,21 @@ func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
 	return s.usual
 }
 
+// NearGPUs returns the rails that suit the pinned GPU memory, as a bit mask. A nil Set has none.
+func (s *Set) NearGPUs() (mask uint64) {
+	if s == nil {
+		return 0
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, p := range s.byAddr {
+		if p.gpu != nil {
+			mask |= p.preferred
+		}
+	}
+	return mask
+}
+
 // Locals looks up local memory among the pinned regions. They stay pinned until Done.
 type Locals struct {
 	m    *memory

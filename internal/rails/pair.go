@@ -27,16 +27,39 @@ func nearness(a, b rdma.Port) int {
 	return routed
 }
 
+// PairsWith is Pairs for the remote ports in a bit mask. If ports share subnets, it pairs only those.
+func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
+	var chosen []rdma.Port
+	var index []int
+	for i, p := range remote {
+		if mask>>i&1 != 0 {
+			chosen, index = append(chosen, p), append(index, i)
+		}
+	}
+	for _, p := range Pairs(local, chosen) {
+		if nearness(local[p.Local], chosen[p.Remote]) == bestNearness(local, remote) {
+			pairs = append(pairs, Pair{p.Local, index[p.Remote]})
+		}
+	}
+	return pairs
+}
+
+// bestNearness returns the nearness of the nearest two ports, and at least routed.
+func bestNearness(local, remote []rdma.Port) int {
+	n := routed
+	for _, a := range local {
+		for _, b := range remote {
+			n = max(n, nearness(a, b))
+		}
+	}
+	return n
+}
+
 // Pairs chooses the ports to connect. It pairs ports of one subnet, and relies on routing only if no two ports share a subnet. Each
 // port that has such a partner is used, and as few as possible twice. Among equal partners a port takes that of its own name, or
 // else the next in order, which keeps traffic on its rail in a rail-optimised network.
 func Pairs(local, remote []rdma.Port) (pairs []Pair) {
-	least := routed
-	for _, a := range local {
-		for _, b := range remote {
-			least = max(least, nearness(a, b))
-		}
-	}
+	least := bestNearness(local, remote)
 	localUses, remoteUses := make([]int, len(local)), make([]int, len(remote))
 	add := func(l, r int) {
 		if l >= 0 && r >= 0 {

@@ -17,7 +17,7 @@ import (
 // answers each. A message is its length (4), its checksum (4) and its fields. A request begins with its kind, and an answer with
 // the text of an error, after which nothing follows unless it is empty.
 //
-//	ports    nothing                          the target's ports
+//	ports    nothing                          those near the target's GPU memory (with flagNear), the target's ports
 //	connect  a port, the initiator's address  the target's address, the size of its pieces, its probe
 //	grant    keys and pieces                  a grant for each
 //	fence    a lane                           nothing
@@ -37,6 +37,7 @@ const (
 // control reads and writes the messages of such a connection. Each direction is for one goroutine.
 type control struct {
 	conn   net.Conn
+	near   bool // both hellos have flagNear
 	header [controlHeader]byte
 	in     []byte
 	out    codec.Encoder

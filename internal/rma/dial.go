@@ -40,6 +40,7 @@ type attempt struct {
 	rail   *railConnection
 	peer   *peerConnection
 	ports  []rdma.Port
+	near   uint64
 	err    error
 }
 
@@ -74,7 +75,7 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 	defer stop()
 	switch {
 	case a.ask:
-		a.ports, err = askPorts(c)
+		a.ports, a.near, err = askPorts(c)
 	case a.path.kind == rail:
 		a.rail, err = openRail(pool, c, a.path.rail, a.path.port)
 	case a.path.kind == peerGPU:
@@ -99,7 +100,7 @@ func (p *pool) dialed(a *attempt) {
 		return
 	case a.ask:
 		if x.err, x.failures = nil, 0; !p.asked {
-			p.addRails(a.ports)
+			p.addRails(a.ports, a.near)
 		}
 		return
 	}

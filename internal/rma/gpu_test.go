@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/devicetest"
+	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/gpu"
@@ -264,6 +265,36 @@ func TestGPUPoolMemoryIsPinned(t *testing.T) {
 	memory := make([]byte, 1<<20)
 	read, _ := exchangeGPU(m, x.remote, x.register(memory), block.Bytes[:len(memory)], memory)
 	require.Equal(t, gputest.Counters{Flushes: read.Flushes}, read)
+}
+
+func TestGPUDirectUsesTheNearestPortsOfBothSides(t *testing.T) {
+	gputest.Simulated(t)
+	const n = 2 << 20
+	m, network := newGPUMemory(t), &rdmatest.Network{Timeout: 20 * time.Millisecond, GPU: new(gpuDirect).register}
+	var here, there []*rdmatest.Adapter
+	for _, name := range []string{"mlx5_0", "mlx5_1", "mlx5_2"} {
+		port := rdma.Port{Device: name, Number: 1, Fabric: rdma.InfiniBand}
+		here, there = append(here, network.NewAdapter(port)), append(there, network.NewAdapter(port))
+	}
+	p := newRailPair(t, asAdapters(here), asAdapters(there), railOptions{
+		prefer: func([]byte) uint64 { return 0b001 }, preferThere: func([]byte) uint64 { return 0b100 },
+	})
+	local, memory := m.tensor(gputest.Open(t, 0), make([]byte, n)), m.tensor(gputest.Open(t, 1), make([]byte, n))
+	key := p.register(memory)
+	require.NoError(t, p.server.options.Rails.Pin(key, true))
+	used := func() (names []string) {
+		before := p.remote.Stats().Paths
+		exchangeGPU(m, p.remote, key, local, memory)
+		for i, x := range p.remote.Stats().Paths {
+			if x.Read > 0 && (i >= len(before) || x.Read > before[i].Read) {
+				names = append(names, x.Name)
+			}
+		}
+		return names
+	}
+	require.Equal(t, []string{"mlx5_0 -> mlx5_2"}, used())
+	there[2].Set(rdmatest.State{Cut: true})
+	require.Equal(t, []string{"mlx5_0 -> mlx5_0"}, used())
 }
 
 func FuzzPeerMessages(f *testing.F) {

@@ -24,11 +24,12 @@ const (
 
 // path is one way to the peer, and its state.
 type path struct {
-	Path // a rail has no Dial: its control connection takes a network path
-	kind pathKind
-	rail *rails.Rail
-	port int // of a rail: the index of the peer's
-	via  int // of a rail: paths.control at its last dial
+	Path  // a rail has no Dial: its control connection takes a network path
+	kind  pathKind
+	rail  *rails.Rail
+	port  int  // of a rail: the index of the peer's
+	via   int  // of a rail: paths.control at its last dial
+	spare bool // of a rail: it ends far from the peer's GPU memory, and is used only while all other rails are down
 
 	lanes     int
 	dialing   bool
@@ -64,14 +65,20 @@ func (p *paths) init(route Route, set *rails.Set) {
 	p.set, p.asked = set, set == nil
 }
 
-// addRails pairs the peer's ports with the local ones.
-func (p *paths) addRails(theirs []rdma.Port) {
+// addRails pairs the peer's ports with the local ones. If the peer has GPU memory, the ports near that are preferred.
+func (p *paths) addRails(theirs []rdma.Port, near uint64) {
 	p.asked = true
-	pairs := rails.Pairs(p.set.Ports(), theirs)
-	for _, pair := range pairs {
+	pairs := rails.PairsWith(p.set.Ports(), theirs, near)
+	preferred := len(pairs)
+	for _, pair := range rails.Pairs(p.set.Ports(), theirs) {
+		if !slices.Contains(pairs, pair) {
+			pairs = append(pairs, pair)
+		}
+	}
+	for i, pair := range pairs {
 		local := p.set.Rails()[pair.Local]
 		name := rails.Name(local.Port) + " -> " + rails.Name(theirs[pair.Remote])
-		p.all = append(p.all, &path{Path: Path{Name: name}, kind: rail, rail: local, port: pair.Remote})
+		p.all = append(p.all, &path{Path: Path{Name: name}, kind: rail, rail: local, port: pair.Remote, spare: preferred > 0 && i >= preferred})
 	}
 	switch {
 	case len(theirs) == 0:
@@ -94,10 +101,18 @@ func describe(ports []rdma.Port) string {
 	return strings.Join(names, ", ")
 }
 
-// railsUp returns the local rails with a path that is not down.
-func (p *paths) railsUp() (mask uint64) {
+// railsUp returns the local rails with a path that is not down. Spare paths count only if there is no other.
+func (p *paths) railsUp() uint64 {
+	if mask := p.up(false); mask != 0 {
+		return mask
+	}
+	return p.up(true)
+}
+
+// up is railsUp for the spare paths, or for the others.
+func (p *paths) up(spare bool) (mask uint64) {
 	for _, x := range p.all {
-		if x.kind == rail && !x.down() {
+		if x.kind == rail && x.spare == spare && !x.down() {
 			mask |= x.rail.Mask()
 		}
 	}
@@ -124,14 +139,22 @@ func (p *paths) inUse() pathKind {
 type choice struct {
 	kind  pathKind
 	rails uint64
+	spare bool
 }
 
 const anyRail = ^uint64(0)
 
 // choose returns the paths for memory that prefers some rails. It takes the others if none of those is up.
 func (p *paths) choose(preferred uint64) choice {
-	c := choice{p.inUse(), preferred}
-	if c.kind == rail && preferred != anyRail && p.railsUp()&preferred == 0 {
+	c := choice{kind: p.inUse(), rails: preferred, spare: true}
+	if c.kind != rail {
+		return c
+	}
+	up := p.up(false)
+	if c.spare = up == 0; c.spare {
+		up = p.up(true)
+	}
+	if up&preferred == 0 {
 		c.rails = anyRail
 	}
 	return c
@@ -139,7 +162,7 @@ func (p *paths) choose(preferred uint64) choice {
 
 // has reports whether a path is chosen. Paths of an earlier kind are, since they have a lane only if they are up again.
 func (c choice) has(x *path) bool {
-	return x.kind <= c.kind && (x.kind != rail || x.rail.Mask()&c.rails != 0)
+	return x.kind <= c.kind && (x.kind != rail || x.rail.Mask()&c.rails != 0 && (c.spare || !x.spare))
 }
 
 // railFailure returns why no rail works, or nil if one may.

@@ -52,16 +52,16 @@ type railPair struct {
 }
 
 type railOptions struct {
-	forced bool
-	prefer func([]byte) uint64
-	route  func(*target) Route
+	forced              bool
+	prefer, preferThere func([]byte) uint64
+	route               func(*target) Route
 }
 
 func newRailPair(t testing.TB, here, there []rdma.Adapter, o railOptions) *railPair {
 	p := &railPair{set: rails.New(here, o.forced, o.prefer), local: region.NewTable()}
 	var far *rails.Set
 	if len(there) > 0 {
-		far = rails.New(there, false, nil)
+		far = rails.New(there, false, o.preferThere)
 	}
 	t.Cleanup(far.Close)
 	p.target = newTarget(t, Options{Rails: far})

@@ -38,7 +38,7 @@ func (x *railSession) fence() {
 }
 
 func (x *railSession) run(id uint64) error {
-	if _, err := x.control.conn.Write(hello{flags: flagRails, words: [4]uint64{2: id}}.encode()); err != nil {
+	if _, err := x.control.conn.Write(hello{flags: flagRails | flagNear, words: [4]uint64{2: id}}.encode()); err != nil {
 		return err
 	}
 	for {
@@ -60,6 +60,9 @@ func (x *railSession) answer(d *codec.Decoder, e *codec.Encoder) error {
 	switch kind := d.U8(); {
 	case kind == controlPorts && d.Complete():
 		appendOutcome(e, nil)
+		if x.control.near {
+			e.U64(x.server.options.Rails.NearGPUs())
+		}
 		appendPorts(e, x.server.options.Rails.Ports())
 	case kind == controlConnect && x.rail == nil:
 		return x.connect(d, e)

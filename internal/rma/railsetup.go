@@ -19,14 +19,14 @@ func (e controlError) Unwrap() error { return e.error }
 
 // openControl exchanges the hellos of a control connection, and returns the id of its lane.
 func openControl(c net.Conn) (*control, uint64, error) {
-	theirs, err := exchange(c, hello{flags: flagRails})
+	theirs, err := exchange(c, hello{flags: flagRails | flagNear})
 	if err == nil && theirs.flags&flagRails == 0 {
 		err = errControl
 	}
 	if err != nil {
 		return nil, 0, controlError{err}
 	}
-	return &control{conn: c}, theirs.words[2], nil
+	return &control{conn: c, near: theirs.flags&flagNear != 0}, theirs.words[2], nil
 }
 
 // call sends the message that was begun and reads the answer, during the setup.
@@ -41,19 +41,23 @@ func (c *control) call() (d codec.Decoder, err error) {
 	return parseAnswer(b)
 }
 
-// askPorts returns the RDMA ports of the target, and closes c.
-func askPorts(c net.Conn) ([]rdma.Port, error) {
+// askPorts returns the RDMA ports of the target and the mask of those near its GPU memory, and closes c.
+func askPorts(c net.Conn) (ports []rdma.Port, near uint64, err error) {
 	defer c.Close()
 	x, _, err := openControl(c)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	x.begin().U8(controlPorts)
 	d, err := x.call()
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
-	return parsePorts(&d)
+	if x.near {
+		near = d.U64()
+	}
+	ports, err = parsePorts(&d)
+	return ports, near, err
 }
 
 // railConnection is an RDMA lane's transport after the setup.

@@ -79,7 +79,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 		return x.run(le.Uint64(id[:]))
 	}
 	if theirs.flags&flagRails != 0 {
-		x := &railSession{server: s, control: control{conn: c}}
+		x := &railSession{server: s, control: control{conn: c, near: theirs.flags&flagNear != 0}}
 		if !s.add(le.Uint64(id[:]), x) {
 			return device.ErrClosed
 		}

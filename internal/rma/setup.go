@@ -31,6 +31,7 @@ const (
 	flagMap      = 1 << 1
 	flagRails    = 1 << 2
 	flagPeer     = 1 << 3
+	flagNear     = 1 << 4 // with flagRails: the answer about ports begins with those near GPUs
 
 	setupTimeout = 5 * time.Second
 )
