@@ -47,7 +47,7 @@ lanes:
 	+@$(submake) -j2 lane-tests lane-static
 
 lane-tests:
-	+@$(submake) $(addprefix check-,python pylint pytest test tags race-quick)
+	+@$(submake) $(addprefix check-,python pylint ptx pytest test tags race-quick)
 
 lane-static:
 	+@$(idle) $(submake) $(addprefix check-,build precompile fmt style vet staticcheck nocgo cross-quick)
@@ -111,6 +111,9 @@ check-python:
 
 check-pylint:
 	$(step) 5m scripts/pylint.sh
+
+check-ptx:
+	$(step) 10m --needs build/venv/bin/python build/venv/bin/python scripts/ptx.py --check
 
 check-pytest:
 	$(call pytest,12m,not long,bindings/python/tests)

@@ -316,7 +316,7 @@ func TestNoLeaks(t *testing.T) {
 const maxBytes = 64 << 10
 
 var (
-	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20}
+	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/gpu/kernels/kernels.ptx": 256 << 10}
 	data  = []string{"examples/moe/weights/reference.safetensors"}
 )
 

@@ -1,0 +1,347 @@
+// The GPU kernels. They give the same bits as package vec, so all floating-point arithmetic uses explicit rounding intrinsics, and
+// conversions are written out in integer arithmetic. No kernel waits for anything.
+//
+// The source is freestanding: scripts/ptx.py compiles it with NVRTC into kernels.ptx, and the test driver compiles it for the host.
+// The parameter structs and enumerations mirror those in the Go files of this package.
+
+#ifdef __CUDACC__
+#define SERRY_KERNEL(name, Params) extern "C" __global__ void name(const __grid_constant__ Params p)
+#define SERRY_WARP_KERNEL SERRY_KERNEL
+#define UNROLL _Pragma("unroll")
+#define NO_UNROLL _Pragma("unroll 1")
+template <class T> __device__ __forceinline__ T* global(unsigned long long address) {
+  return static_cast<T*>(__cvta_global_to_generic(address));
+}
+template <class T> __device__ __forceinline__ const T* global_const(unsigned long long address) { return global<const T>(address); }
+#else
+#define UNROLL
+#define NO_UNROLL
+#endif
+
+#define INLINE __device__ __forceinline__
+
+namespace serry_kernels {
+
+typedef unsigned char u8;
+typedef unsigned short u16;
+typedef unsigned int u32;
+typedef unsigned long long u64;
+
+// ---- Conversions, as in package dtype ----
+
+enum Format : u32 { kUnsigned, kSigned, kTruth, kTopAligned, kFloat, kBF16, kF16, kE4M3, kE5M2 };
+
+constexpr u32 kMagnitude = 0x7fffffff, kInfinity = 0x7f800000, kNaN = 0x7fc00000;
+
+INLINE bool is_nan(u32 f) { return (f & kMagnitude) > kInfinity; }
+INLINE u32 add(u32 a, u32 b) { return __float_as_uint(__fadd_rn(__uint_as_float(a), __uint_as_float(b))); }
+INLINE u32 mul(u32 a, u32 b) { return __float_as_uint(__fmul_rn(__uint_as_float(a), __uint_as_float(b))); }
+INLINE u32 divide(u32 a, u32 b) { return __float_as_uint(__fdiv_rn(__uint_as_float(a), __uint_as_float(b))); }
+INLINE u64 add(u64 a, u64 b) { return __double_as_longlong(__dadd_rn(__longlong_as_double(a), __longlong_as_double(b))); }
+INLINE u64 mul(u64 a, u64 b) { return __double_as_longlong(__dmul_rn(__longlong_as_double(a), __longlong_as_double(b))); }
+INLINE u64 divide(u64 a, u64 b) { return __double_as_longlong(__ddiv_rn(__longlong_as_double(a), __longlong_as_double(b))); }
+
+INLINE u32 from_f16(u32 v) {
+  u32 sign = (v & 0x8000) << 16, rest = (v & 0x7fff) << 13;
+  return sign | (rest >= 0x0f800000 ? rest | kInfinity : mul(rest, 0x77800000u)); // 2^112 is the difference of the biases
+}
+
+INLINE u32 from_e4m3(u32 v) {
+  u32 sign = (v & 0x80) << 24, rest = (v & 0x7f) << 20;
+  return sign | (rest == 0x07f00000 ? kNaN : mul(rest, 0x7b800000u)); // 2^120
+}
+
+// round_small rounds the magnitude of f to nearest even, for a format with so many bits of fraction. lowest is the format's
+// least normal number. Adding a power of two whose last place is the result's makes the hardware round.
+INLINE u32 round_small(u32 f, u32 fraction, u32 lowest, u32 largest) {
+  u32 a = f & kMagnitude, cut = 23 - fraction;
+  a = a < largest ? a : largest;
+  u32 e = (a & kInfinity) > lowest ? a & kInfinity : lowest, unit = e + (cut << 23);
+  return ((e - lowest) >> cut) + add(a, unit) - unit;
+}
+
+INLINE u32 to_bf16(u32 f) { return is_nan(f) ? 0x7fc0 : (f + 0x7fff + (f >> 16 & 1)) >> 16; }
+INLINE u32 to_f16(u32 f) { return is_nan(f) ? 0x7e00 : (f >> 16 & 0x8000) | round_small(f, 10, 113 << 23, 143 << 23); }
+INLINE u32 to_e5m2(u32 f) { return is_nan(f) ? 0x7e : (f >> 24 & 0x80) | round_small(f, 2, 113 << 23, 143 << 23); }
+INLINE u32 to_e4m3(u32 f) { return is_nan(f) ? 0x7f : (f >> 24 & 0x80) | round_small(f, 3, 121 << 23, 0x43e00000); }
+
+// decode turns the bits of an element of so many bytes into the word that is computed with.
+template <class W> INLINE W decode(W v, u32 format, u32 size) {
+  const u32 spare = 8 * (u32)sizeof(W) - 8 * size;
+  switch (format) {
+    case kSigned: {
+      W sign = (W)1 << (8 * size - 1);
+      return (v ^ sign) - sign;
+    }
+    case kTruth: return v != 0;
+    case kTopAligned: return v << spare;
+  }
+  if (sizeof(W) == 4) {
+    switch (format) {
+      case kBF16: return v << 16;
+      case kF16: return from_f16((u32)v);
+      case kE4M3: return from_e4m3((u32)v);
+      case kE5M2: return from_f16((u32)v << 8);
+    }
+  }
+  return v;
+}
+
+// encode is the way back. Only the element's bytes of the result count.
+INLINE u32 encode(u32 v, u32 format, u32 size) {
+  switch (format) {
+    case kTopAligned: return v >> (32 - 8 * size);
+    case kFloat: return is_nan(v) ? kNaN : v;
+    case kBF16: return to_bf16(v);
+    case kF16: return to_f16(v);
+    case kE4M3: return to_e4m3(v);
+    case kE5M2: return to_e5m2(v);
+  }
+  return v;
+}
+
+INLINE u64 encode(u64 v, u32 format, u32) { return format == kFloat && v << 1 > 0x7ffull << 53 ? 0x7ff8ull << 48 : v; }
+
+// ---- Loads and stores of N consecutive elements ----
+
+template <class T, int N> struct alignas(sizeof(T) * N < 16 ? sizeof(T) * N : 16) Vector { T v[N]; };
+
+template <class T, class W, int N> INLINE void load_as(W (&out)[N], u64 address, u32 count) {
+  if (count == N && address % alignof(Vector<T, N>) == 0) {
+    Vector<T, N> x = *global_const<Vector<T, N>>(address);
+    UNROLL for (int i = 0; i < N; i++) out[i] = (W)x.v[i];
+  } else {
+    UNROLL for (int i = 0; i < N; i++) out[i] = (u32)i < count ? (W)*global_const<T>(address + i * sizeof(T)) : 0;
+  }
+}
+
+template <class T, class W, int N> INLINE void store_as(u64 address, const W (&in)[N], u32 count) {
+  if (count == N && address % alignof(Vector<T, N>) == 0) {
+    Vector<T, N> x;
+    UNROLL for (int i = 0; i < N; i++) x.v[i] = (T)in[i];
+    *global<Vector<T, N>>(address) = x;
+  } else {
+    UNROLL for (int i = 0; i < N; i++) {
+      if ((u32)i < count) *global<T>(address + i * sizeof(T)) = (T)in[i];
+    }
+  }
+}
+
+// load reads and decodes count elements, at most N. The other words are zero.
+template <class W, int N> INLINE void load(W (&out)[N], u64 address, u32 count, u32 format, u32 size) {
+  if (size == sizeof(W)) {
+    load_as<W>(out, address, count);
+  } else if (size == 1) {
+    load_as<u8>(out, address, count);
+  } else if (size == 2 || sizeof(W) == 4) {
+    load_as<u16>(out, address, count);
+  } else {
+    load_as<u32>(out, address, count);
+  }
+  UNROLL for (int i = 0; i < N; i++) out[i] = decode(out[i], format, size);
+}
+
+template <class W, int N> INLINE void store(u64 address, W (&in)[N], u32 count, u32 format, u32 size) {
+  UNROLL for (int i = 0; i < N; i++) in[i] = encode(in[i], format, size);
+  if (size == sizeof(W)) {
+    store_as<W>(address, in, count);
+  } else if (size == 1) {
+    store_as<u8>(address, in, count);
+  } else if (size == 2 || sizeof(W) == 4) {
+    store_as<u16>(address, in, count);
+  } else {
+    store_as<u32>(address, in, count);
+  }
+}
+
+// ---- Reduction in the fixed tree order ----
+
+enum Operator : u32 { kAddFloat, kMulFloat, kMaxFloat, kMinFloat, kAdd, kMul, kMax, kMin, kAnd, kOr, kXor };
+enum Final : u32 { kNothing, kMulByFloat, kDivByFloat, kDivBySigned, kDivByUnsigned };
+
+constexpr int kMaxSources = 256;
+constexpr int kStackDepth = 10; // log2 of the most ranks
+
+struct ReduceParams {
+  u64 dst, elements;
+  u64 limit; // kMaxFloat, kMinFloat: larger magnitudes are NaN. kMax, kMin: the sign bit of a signed type, else 0
+  u64 operand; // of the final step
+  u32 in_format, in_size, out_format, out_size, op, final, count, padding;
+  u64 sources[kMaxSources];
+  u8 depths[kMaxSources]; // the place on the stack of each source, once it has absorbed those above that place
+};
+
+template <class W> INLINE W apply(W a, W b, u32 op, W limit) {
+  const W sign = (W)1 << (8 * sizeof(W) - 1);
+  switch (op) {
+    case kAddFloat: return add(a, b);
+    case kMulFloat: return mul(a, b);
+    case kMaxFloat:
+    case kMinFloat:
+      if ((a & ~sign) > limit) return a;
+      if ((b & ~sign) > limit) return b;
+      return ((a & sign ? ~a : a | sign) > (b & sign ? ~b : b | sign)) == (op == kMaxFloat) ? a : b;
+    case kAdd: return a + b;
+    case kMul: return a * b;
+    case kMax:
+    case kMin: return ((a ^ limit) > (b ^ limit)) == (op == kMax) ? a : b;
+    case kAnd: return a & b;
+    case kOr: return a | b;
+  }
+  return a ^ b;
+}
+
+template <class W> INLINE W conclude(W v, u32 final, W operand) {
+  if (final == kMulByFloat) return mul(v, operand);
+  if (final == kDivByFloat) return divide(v, operand);
+  if (sizeof(W) == 8 && final != kNothing) {
+    bool negative = final == kDivBySigned && (long long)v < 0;
+    W quotient = (negative ? 0 - v : v) / operand;
+    return negative ? 0 - quotient : quotient;
+  }
+  return v;
+}
+
+// The stack is indexed by constants only, so that it stays in registers.
+template <class W, int N> INLINE void reduce(const ReduceParams& p) {
+  const u64 step = (u64)gridDim.x * blockDim.x * N;
+  NO_UNROLL for (u64 at = ((u64)blockIdx.x * blockDim.x + threadIdx.x) * N; at < p.elements; at += step) {
+    const u32 count = p.elements - at < N ? (u32)(p.elements - at) : N;
+    W stack[kStackDepth][N] = {}, v[N] = {};
+    int top = 0;
+    NO_UNROLL for (u32 s = 0; s < p.count; s++) {
+      load(v, p.sources[s] + at * p.in_size, count, p.in_format, p.in_size);
+      const int depth = p.depths[s];
+      NO_UNROLL for (; top > depth; top--) {
+        W left[N] = {};
+        UNROLL for (int d = 0; d < kStackDepth; d++) {
+          const W mask = 0 - (W)(d == top - 1);
+          UNROLL for (int i = 0; i < N; i++) left[i] |= stack[d][i] & mask;
+        }
+        UNROLL for (int i = 0; i < N; i++) v[i] = apply(left[i], v[i], p.op, (W)p.limit);
+      }
+      UNROLL for (int d = 0; d < kStackDepth; d++) { UNROLL for (int i = 0; i < N; i++) stack[d][i] = d == depth ? v[i] : stack[d][i]; }
+      top++;
+    }
+    UNROLL for (int i = 0; i < N; i++) v[i] = conclude(v[i], p.final, (W)p.operand);
+    store(p.dst + at * p.out_size, v, count, p.out_format, p.out_size);
+  }
+}
+
+// ---- Rows of expert parallelism ----
+
+constexpr int kMaxColumns = 10;
+
+// Column is one tensor of the rows that move. Row i of a side starts at address + i * stride.
+struct Column {
+  u64 src, src_stride, dst, dst_stride, bytes;
+};
+
+// Move m takes row from[m] to the rows to[ends[m-1]] ... to[ends[m] - 1].
+struct RowsParams {
+  u64 from, to, ends; // addresses of u64, u64 and u32 arrays
+  u32 moves, columns;
+  u32 hidden, format, size, power_of_two; // of the cast, whose columns are the first two: values and scales
+  Column column[kMaxColumns];
+};
+
+struct Move {
+  u64 from;
+  u32 first, end;
+};
+
+INLINE Move move_of(const RowsParams& p, u32 m) {
+  return {*global_const<u64>(p.from + 8ull * m), m ? *global_const<u32>(p.ends + 4ull * (m - 1)) : 0,
+          *global_const<u32>(p.ends + 4ull * m)};
+}
+
+INLINE u64 destination(const RowsParams& p, const Column& c, u32 i) { return c.dst + *global_const<u64>(p.to + 8ull * i) * c.dst_stride; }
+
+// copy_columns has the threads of a block copy one row, 16 bytes each at a time.
+INLINE void copy_columns(const RowsParams& p, const Move& m, u32 first_column) {
+  typedef Vector<u32, 4> Chunk;
+  NO_UNROLL for (u32 k = first_column; k < p.columns; k++) {
+    const Column& c = p.column[k];
+    NO_UNROLL for (u64 at = 16ull * threadIdx.x; at < c.bytes; at += 16ull * blockDim.x) {
+      const u64 src = c.src + m.from * c.src_stride + at;
+      const u32 n = c.bytes - at < 16 ? (u32)(c.bytes - at) : 16;
+      const bool whole = n == 16 && src % 16 == 0;
+      Chunk chunk = {};
+      if (whole) chunk = *global_const<Chunk>(src);
+      NO_UNROLL for (u32 i = m.first; i < m.end; i++) {
+        const u64 dst = destination(p, c, i) + at;
+        if (whole && dst % 16 == 0) {
+          *global<Chunk>(dst) = chunk;
+        } else {
+          NO_UNROLL for (u32 b = 0; b < n; b++) * global<u8>(dst + b) = *global_const<u8>(src + b);
+        }
+      }
+    }
+  }
+}
+
+// cast_row is vec.QuantizeFP8. A thread has 8 elements, so half a warp has the 128 that share a scale.
+INLINE void cast_row(const RowsParams& p, const Move& m) {
+  const Column &values = p.column[0], &scales = p.column[1];
+  NO_UNROLL for (u32 at = 8 * threadIdx.x; (at & ~255u) < p.hidden; at += 8 * blockDim.x) {
+    const u32 count = at >= p.hidden ? 0 : p.hidden - at < 8 ? p.hidden - at : 8;
+    u32 v[8], amax = 0x38d1b717; // 1e-4
+    load(v, values.src + m.from * values.src_stride + (u64)at * p.size, count, p.format, p.size);
+    UNROLL for (int i = 0; i < 8; i++) amax = (v[i] & kMagnitude) > amax ? v[i] & kMagnitude : amax;
+    UNROLL for (int lanes = 8; lanes > 0; lanes /= 2) {
+      u32 other = __shfl_xor_sync(0xffffffff, amax, lanes);
+      amax = other > amax ? other : amax;
+    }
+    const u32 largest = 0x43e00000, one = 0x3f800000; // 448 and 1
+    u32 scale = divide(amax, largest);
+    if (p.power_of_two) scale = (scale + 0x7fffff) & ~0x7fffffu;
+    u32 factor = p.power_of_two ? divide(one, scale) : divide(largest, amax);
+    if (is_nan(amax)) factor = scale = kNaN;
+    UNROLL for (int i = 0; i < 8; i++) v[i] = to_e4m3(mul(v[i], factor));
+    NO_UNROLL for (u32 i = m.first; count > 0 && i < m.end; i++) {
+      store_as<u8>(destination(p, values, i) + at, v, count);
+      if (at % 128 == 0) *global<u32>(destination(p, scales, i) + at / 32) = scale;
+    }
+  }
+}
+
+// Token t is the sum of the terms ends[t-1] ... ends[t] - 1.
+struct SumParams {
+  u64 dst, rows, weights, ends; // the last three: addresses of u64, f32 and u32 arrays
+  u32 tokens, hidden, format, size;
+};
+
+// sum_token is vec.WeightedSum.
+INLINE void sum_token(const SumParams& p, u32 t) {
+  const u32 first = t ? *global_const<u32>(p.ends + 4ull * (t - 1)) : 0, end = *global_const<u32>(p.ends + 4ull * t);
+  NO_UNROLL for (u32 at = 8 * threadIdx.x; at < p.hidden; at += 8 * blockDim.x) {
+    const u32 count = p.hidden - at < 8 ? p.hidden - at : 8;
+    u32 sum[8] = {}, v[8];
+    NO_UNROLL for (u32 k = first; k < end; k++) {
+      const u32 weight = *global_const<u32>(p.weights + 4ull * k);
+      load(v, *global_const<u64>(p.rows + 8ull * k) + (u64)at * p.size, count, p.format, p.size);
+      UNROLL for (int i = 0; i < 8; i++) sum[i] = add(sum[i], mul(v[i], weight));
+    }
+    store(p.dst + ((u64)t * p.hidden + at) * p.size, sum, count, p.format, p.size);
+  }
+}
+
+SERRY_KERNEL(serry_reduce32, ReduceParams) { reduce<u32, 4>(p); }
+
+SERRY_KERNEL(serry_reduce64, ReduceParams) { reduce<u64, 2>(p); }
+
+SERRY_KERNEL(serry_move_rows, RowsParams) {
+  NO_UNROLL for (u32 m = blockIdx.x; m < p.moves; m += gridDim.x) copy_columns(p, move_of(p, m), 0);
+}
+
+SERRY_WARP_KERNEL(serry_cast_rows, RowsParams) {
+  NO_UNROLL for (u32 m = blockIdx.x; m < p.moves; m += gridDim.x) {
+    const Move move = move_of(p, m);
+    cast_row(p, move);
+    copy_columns(p, move, 2);
+  }
+}
+
+SERRY_KERNEL(serry_weighted_sum, SumParams) { NO_UNROLL for (u32 t = blockIdx.x; t < p.tokens; t += gridDim.x) sum_token(p, t); }
+
+} // namespace serry_kernels
