@@ -191,4 +191,7 @@ func (c *Comm) fillExchange(o *Op, s *slotMem) {
 			o.Fill(r, data[o.offs[r]:o.offs[r]+o.InParts[r]:o.offs[r]+o.InParts[r]])
 		}
 	}
+	if o.remote.pulls {
+		s.call[pullsAt] = 1
+	}
 }

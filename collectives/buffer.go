@@ -1,5 +1,7 @@
 package collectives
 
+import "github.com/serry-project/serry/internal/gpu/executor"
+
 // buffer is memory of the caller: one piece, or several that follow each other.
 type buffer struct {
 	one  []byte
@@ -7,6 +9,8 @@ type buffer struct {
 	i    int      // where the last look at many ended:
 	from int      // many[i] begins at this byte
 	far  bool     // it is written past the caches
+
+	gpu *executor.Executor // not nil: it is GPU memory, and copies are only queued
 }
 
 // at returns the n bytes from off on, or as many of them as lie together: at least one of n > 0.
@@ -44,8 +48,13 @@ func (b *buffer) locate(off, n int) (part, piece []byte) {
 // read copies the bytes from off on.
 func (b *buffer) read(dst []byte, off int) {
 	for len(dst) > 0 {
-		n := copy(dst, b.at(off, len(dst)))
-		dst, off = dst[n:], off+n
+		src := b.at(off, len(dst))
+		if b.gpu != nil {
+			b.gpu.Copy(dst, src)
+		} else {
+			copy(dst, src)
+		}
+		dst, off = dst[len(src):], off+len(src)
 	}
 }
 
@@ -144,7 +153,11 @@ func (c *Comm) keep(b *buffer, off int, own *buffer, from, n int) {
 func (b *buffer) zero(off, n int) {
 	for n > 0 {
 		p := b.at(off, n)
-		clear(p)
+		if b.gpu != nil {
+			b.gpu.Zero(p)
+		} else {
+			clear(p)
+		}
 		off, n = off+len(p), n-len(p)
 	}
 }

@@ -29,6 +29,9 @@ func (r *run) describe(l *lane, s *plan.Step, f *device.Frame) (err error) {
 	for _, v := range s.Values {
 		switch val := &l.values[v]; {
 		case len(val.b) == 0:
+		case r.exec != nil:
+			f.Flags |= flagRelease
+			f.Payload, err = c.gpus.describe(c, o, f.Payload, val.b)
 		case val.whole != nil:
 			f.Payload, err = o.remote.exports.describe(c, f.Payload, val.b, val.whole)
 		default:

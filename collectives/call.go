@@ -87,6 +87,12 @@ type Call struct {
 	Deadline time.Duration // the largest of those of the ranks that have arrived counts; 0: the group's
 	Digest   uint64        // Exchange: the caller's own digest
 
+	// Buffers may be GPU memory, on all ranks or on none. The operation starts when Stream has finished what was queued on it
+	// before the call, and when it has ended, any stream may use the output.
+	Stream uintptr // a CUstream; 0: that of cuda.WithStream, else the legacy default stream
+	GPU    bool    // the buffers of the other ranks are GPU memory; needed only where this rank's are empty
+	Host   bool    // the buffers are known to be host memory, so the CUDA driver need not be asked
+
 	// Exchange only. See pg.Exchange.
 	Fill func(r int, dst []byte)
 	Take func(parts [][]byte) error
@@ -270,8 +276,11 @@ func (c *Call) balanceOf(rank int, ranks *slots.Set) (b uint64) {
 	return b
 }
 
-func (c *Call) header(h *header, rank int, phase uint8) {
+func (c *Call) header(h *header, rank int, phase uint8, onGPU bool) {
 	*h = header{kind: uint8(c.Kind), phase: phase, deadline: int64(c.Deadline), length: uint64(c.length(rank))}
+	if onGPU {
+		h.caller = gpuCaller
+	}
 	switch c.Kind {
 	case AllReduce:
 		h.dt, h.red, h.bytes = uint8(c.DType), uint8(c.Reduce), uint64(c.in)
@@ -332,6 +341,9 @@ func (h *header) differs(o *header, mine, theirs int) string {
 		return f("root", h.root, o.root)
 	case h.bytes != o.bytes:
 		return f("length", fmt.Sprint(h.bytes, " bytes"), fmt.Sprint(o.bytes, " bytes"))
+	case h.caller != o.caller && Kind(h.kind) != Exchange:
+		memory := map[bool]string{false: "host memory", true: "GPU memory"}
+		return f("device", memory[h.caller == gpuCaller], memory[o.caller == gpuCaller])
 	case h.caller != o.caller:
 		return f("digest", fmt.Sprintf("%x", h.caller), fmt.Sprintf("%x", o.caller))
 	case h.parts != o.parts:

@@ -61,8 +61,9 @@ type Version struct {
 	locals  []*peer
 	digest  uint64
 	hosts   bool // the members are on several
-	planner *plan.Planner
 	next    atomic.Pointer[Version]
+
+	planner, gpuPlanner *plan.Planner
 }
 
 // Next is the version after this one, nil if this is the last: operations after its From have moved there.
@@ -153,6 +154,7 @@ type Comm struct {
 	warned       time.Duration
 	stall        stall
 	parking      parking
+	gpus         gpus
 	framed       *framed // nil if the caller has supplied Config.Regions
 
 	mu       sync.Mutex // guards what follows
@@ -198,6 +200,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		c.framed = newFramed(c)
 		c.cfg.Regions = c.framed.table
 	}
+	c.gpus.pools = &cfg.Arena.pools
 	c.onCompletion, c.parking.wakes = c.notify, make(chan struct{}, 1)
 	c.blocks = Blocks{Pool: blocks.NewPool(space{cfg.Arena}, readers{c}), c: c}
 	v := c.version(nil, epoch, done, members)
@@ -488,6 +491,7 @@ func (c *Comm) Finished() bool {
 // group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
 // host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
 func (c *Comm) Release(over bool) {
+	c.ReleaseGPUs()
 	c.blocks.Close()
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
 	if !over {

@@ -15,7 +15,7 @@ import (
 // when every member has said that it holds all.
 func (c *Comm) heldByAll(o *Op) bool {
 	v := o.Ver
-	if len(v.remotes) == 0 || c.retains(o) {
+	if len(v.remotes) == 0 && !o.holds || c.retains(o) {
 		return true
 	}
 	if !o.pulled && !c.allSingle(o) && o.consumed < o.rounds {
@@ -95,7 +95,8 @@ func (c *Comm) still(o *Op) bool {
 
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
-	o.remote.end() // before the slot and the blocks may be used again
+	o.remote.lender = nil // all have read it
+	o.remote.end()        // before the slot and the blocks may be used again
 	if o.lending.size != nil {
 		c.noteWay(o)
 	}

@@ -3,6 +3,7 @@ package collectives
 import (
 	"encoding/binary"
 	"fmt"
+	"github.com/serry-project/serry/internal/gpu/executor"
 	"slices"
 	"strings"
 	"sync"
@@ -176,6 +177,7 @@ type Arena struct {
 	mem     []byte
 	reserve func(n int) error
 	spans   []span // taken, ascending
+	pools   executor.Pools
 }
 
 // span is an area, or the place that is kept for one, with its entry in the directory; or a piece of the Heap.

@@ -136,7 +136,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		l.values[s.Values[0]] = operand{b: r.place(l, slot, s.Values[0])[:n], rest: total - n}
 		return nil, nil
 	}
-	if n > c.cfg.InlineBytes {
+	if n > c.cfg.InlineBytes || r.exec != nil {
 		r.readAhead(l)
 	}
 	k := r.key(l, s)

@@ -9,13 +9,14 @@ import (
 	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/slots"
 )
 
 // Status is what a Step came to.
 type Status uint8
 
-// The statuses. After Moved the caller restarts the operation in the next version or fails it; Mismatch and Failed are
+// The statuses. After Moved the caller restarts the operation in the next version or fails it; Mismatch, Failed and Broken are
 // explained by Op.Err.
 const (
 	Blocked  Status = iota // nothing to do until something changes
@@ -24,6 +25,7 @@ const (
 	Moved                  // its version has ended before it
 	Mismatch               // a peer does not run the same program: the group must be failed, alike on all
 	Failed                 // this operation fails, alike on all (its only source is gone)
+	Broken                 // this rank's GPU has failed: the rank must leave, so that the others can go on
 )
 
 // ErrSourceLost is an operation whose only source died before it had given its data to all.
@@ -82,12 +84,15 @@ type Op struct {
 	pool    *blocks.Pool  // which it goes back to
 
 	plan      plan.ID
+	planner   *plan.Planner // that chose it
 	widen     int           // a partial sum is so many times as large as its elements
 	run       *run          // while it is in its schedule
 	stuck     time.Duration // since when it has not moved there
 	announced slots.Set     // ranks that were sent the call
 
 	remote remote
+	holds  bool // an exchange has a completion hop although all ranks share memory
+	gpu    gpuOp
 }
 
 // Start begins operation seq of version v, the last that the caller has taken notice of: if it is over, the operation
@@ -96,13 +101,20 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if err := o.check(c.size, c.cfg.Rank); err != nil {
 		return err
 	}
-	if o.Kind >= Exchange || o.length(c.cfg.Rank) > c.cfg.Shape.eager() {
+	if !o.Host && (o.GPU || gpu.Loaded()) {
+		if err := c.startOnGPU(o); err != nil {
+			return err
+		}
+	}
+	if !o.gpu.on && (o.Kind >= Exchange || o.length(c.cfg.Rank) > c.cfg.Shape.eager()) {
 		if err := c.fits(o, v); err != nil {
 			return err
 		}
 	}
 	o.Seq, o.slot = seq, c.slotOf(seq, o.Phase)
-	o.enter(c, v)
+	if o.enter(c, v); o.gpu.on {
+		return c.reserveOnGPU(o)
+	}
 	return nil
 }
 
@@ -150,7 +162,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	o.remote.end()
 	o.lending.takeBack()
 	o.lending = lending{open: o.copies() >= c.cfg.Shape.leastLent()}
-	o.header(&o.h, c.cfg.Rank, o.Phase)
+	o.header(&o.h, c.cfg.Rank, o.Phase, o.gpu.on)
 	o.offs = o.offs[:0]
 	if o.InParts != nil {
 		at := 0
@@ -169,7 +181,7 @@ func (o *Op) enter(c *Comm, v *Version) {
 	}
 	o.published, o.consumed, o.rounds, o.arrived, o.sentTo = 0, 0, 0, 0, 0
 	o.held, o.asked, o.balanced, o.decided, o.pulled, o.two, o.direct, o.sealed = 0, 0, false, false, false, false, false, false
-	if o.run != nil {
+	if o.holds = false; o.run != nil {
 		o.run.end()
 	}
 	if c.choose(o); o.plan.Scheduled() {
@@ -181,6 +193,10 @@ func (o *Op) enter(c *Comm, v *Version) {
 			o.parts = make([]*part, c.size)
 		}
 		clear(o.parts)
+	}
+	if o.gpu.on {
+		o.enterOnGPU(c)
+		return
 	}
 	if o.in.one, o.out.one = o.In, o.Out; o.Ins != nil || o.Outs != nil || o.staged != nil || o.Reduce == dtype.PremulSum {
 		o.in, o.out = buffer{one: o.In, many: o.Ins}, buffer{one: o.Out, many: o.Outs}
@@ -247,8 +263,11 @@ func (o *Op) End() {
 	if o.run != nil {
 		o.run.end()
 	}
-	if o.Kind.parted() || o.Ins != nil || o.Outs != nil {
+	if o.Kind.parted() || o.Ins != nil || o.Outs != nil || o.gpu.on {
 		o.in, o.out, o.own, o.kept = buffer{}, buffer{}, buffer{}, nil
+	}
+	if o.gpu.on {
+		o.gpu.end()
 	}
 	switch {
 	case o.lent != nil:
@@ -277,7 +296,7 @@ func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.V
 
 // Brief says that members of other hosts take part, and that no step of it takes long.
 func (o *Op) Brief() bool {
-	return len(o.Ver.remotes) > 0 && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
+	return (len(o.Ver.remotes) > 0 || o.gpu.on) && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
 }
 
 // Quiet says that nobody waits for this rank any more in the operation, until the next one.
@@ -318,7 +337,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	if !head {
 		return blockedOr(moved)
 	}
-	if len(v.remotes) > 0 && c.readParts(o) {
+	if (len(v.remotes) > 0 || o.remote.pulls) && c.readParts(o) {
 		moved = true
 	}
 	st := c.arrive(o)
@@ -355,6 +374,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		}
 	}
 	if len(o.remote.reads) > 0 {
+		if c.gpus.failure != nil {
+			return broken(o, c.gpus.failure)
+		}
 		return blockedOr(moved)
 	}
 	if o.Provisional && c.framed != nil && !o.pulled && !agreed && !c.framed.mayLeave(o) {
@@ -468,6 +490,7 @@ func (c *Comm) arrive(o *Op) Status {
 			}
 			if le.Uint64(s.call[8:]) == o.h.digest && w&sealedBit != 0 {
 				o.arrived++
+				o.holds = o.holds || o.Kind == Exchange && s.call[pullsAt] != 0
 				continue
 			}
 			h.get(s.call)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu"
 )
 
 // read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
@@ -65,6 +66,8 @@ func (r *read) done() bool {
 			if r.state = readRefused; c.cfg.Log != nil {
 				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
 			}
+		case errors.Is(err, gpu.ErrSticky):
+			r.state, c.gpus.failure = readRefused, err
 		default:
 			c.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter

@@ -25,12 +25,16 @@ type remote struct {
 
 	attached []byte               // Exchange: the block that this rank's parts refer to
 	fetch    func(parts [][]byte) // Exchange: reads from the blocks of others; nil once it has run
+	pulls    bool                 // Exchange: fetch reads GPU memory, also within this host
+
+	lender *gpus  // has exported GPU memory for it, and must fence the readers unless it completes
+	lentIn uint64 // in this epoch
 }
 
 // partRead is the read of a part, or of rows in the block that is attached to it.
 type partRead struct {
 	*read
-	part *part
+	part *part // nil: it reads GPU memory
 }
 
 // maxPieces is the number of pieces up to which an input is read where it lies.
@@ -48,16 +52,22 @@ func (x *remote) release() {
 		r.free()
 	}
 	x.exports.revoke()
+	if x.lender != nil {
+		x.lender.fence(x.lentIn)
+	}
 	clear(x.reads)
 	*x = remote{exports: x.exports, reads: x.reads[:0]}
 }
 
 // Bulk reports whether the operation moves data by one-sided reads. Its caller should sleep rather than spin, because the
 // transport may need the core.
-func (o *Op) Bulk() bool { return o.remote.bulk }
+func (o *Op) Bulk() bool { return o.remote.bulk && !o.gpu.on }
 
 // inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop.
 func (c *Comm) inline(o *Op, n int) bool {
+	if o.gpu.on {
+		return n == 0
+	}
 	return n <= c.cfg.InlineBytes || c.retains(o)
 }
 
@@ -166,13 +176,18 @@ func (c *Comm) readParts(o *Op) (moved bool) {
 			return false
 		}
 		r.free()
-		c.mu.Lock()
-		r.part.reading = false
-		c.mu.Unlock()
+		if r.part != nil {
+			c.mu.Lock()
+			r.part.reading = false
+			c.mu.Unlock()
+		}
 		faultpoint.Hit(faultpoint.PullMid)
 		moved = true
 		return true
 	})
+	if x.pulls {
+		c.showPulls(o)
+	}
 	return moved
 }
 
@@ -231,7 +246,7 @@ func (c *Comm) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
 func (c *Comm) fetch(o *Op) error {
 	fetch := o.remote.fetch
 	o.remote.fetch = nil
-	if !slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 }) {
+	if !o.remote.pulls && !slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 }) {
 		return nil
 	}
 	for r := range c.srcs {

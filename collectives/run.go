@@ -7,6 +7,8 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/gpu/kernels"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/vec"
 )
@@ -23,6 +25,9 @@ type run struct {
 	first  int // the oldest wave that is not over
 	lanes  [plan.MostLanes]lane
 	srcs   [][]byte
+
+	exec  *executor.Executor // not nil: the values are GPU memory (gpurun.go)
+	block []byte             // the scratch memory of all lanes there
 }
 
 // block is where one lies in the caller's memory, as far as it does.
@@ -43,6 +48,8 @@ type lane struct {
 	reads       []stepRead
 	seen        uint64 // Comm.described at the last readAhead
 	lookAgain   int    // the step from which its window needs to move
+
+	gpu gpuLane
 }
 
 // operand is the bytes of a plan.Value.
@@ -59,11 +66,21 @@ func (r *run) begin(c *Comm, o *Op) error {
 	if o.Kind == AllToAll && o.InParts[me] != o.OutParts[me] {
 		return c.wrongLength(o, me, o.InParts[me], o.OutParts[me])
 	}
-	r.c, r.o, o.run = c, o, r
-	r.start(o.Ver.planner.Schedule(o.plan, ops.Op(o.Kind), me, o.Root), uint8(o.plan))
-	if !r.worksInPlace() {
+	o.run = r
+	if r.prepare(c, o); !o.gpu.on && !r.worksInPlace() {
 		c.stage(o)
 	}
+	return nil
+}
+
+// prepare finds the schedule, the blocks and the waves of an operation. It touches no buffer.
+func (r *run) prepare(c *Comm, o *Op) {
+	r.c, r.o, r.blocks = c, o, r.blocks[:0]
+	if o.rootless() {
+		r.start(o.planner.Schedule(o.plan, ops.Barrier, c.cfg.Rank, 0), uint8(o.plan))
+		return
+	}
+	r.start(o.planner.Schedule(o.plan, ops.Op(o.Kind), c.cfg.Rank, o.Root), uint8(o.plan))
 	r.cut()
 	if r.piece = r.s.Piece(o.widen); !c.inline(o, math.MaxInt) {
 		r.piece = r.s.ReadPiece(o.widen)
@@ -71,7 +88,6 @@ func (r *run) begin(c *Comm, o *Op) error {
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
 	}
-	return nil
 }
 
 // worksInPlace says that an input which lies in the output needs no copy. (For parted operations enterParts has seen to it.)
@@ -88,7 +104,7 @@ func (r *run) worksInPlace() bool {
 
 // disseminate goes on with the completion hop.
 func (r *run) disseminate() {
-	r.start(r.o.Ver.planner.Schedule(plan.Bruck, ops.Barrier, r.c.cfg.Rank, 0), 0)
+	r.start(r.o.planner.Schedule(plan.Bruck, ops.Barrier, r.c.cfg.Rank, 0), 0)
 }
 
 func (r *run) start(s *plan.Schedule, phase uint8) {
@@ -98,10 +114,9 @@ func (r *run) start(s *plan.Schedule, phase uint8) {
 	}
 }
 
-// cut finds the blocks, and zeroes the parts of ranks that are not active.
+// cut finds the blocks.
 func (r *run) cut() {
 	o, me := r.o, r.c.cfg.Rank
-	r.blocks = r.blocks[:0]
 	switch o.Kind {
 	case Barrier:
 		return
@@ -130,13 +145,24 @@ func (r *run) cut() {
 			if at += b.len; o.Kind == AllToAll {
 				b.inAt, b.inLen = o.offs[rank], o.InParts[rank]
 			}
-			if p == nil && o.takes(me) {
-				o.out.zero(b.at, b.len)
-			}
 		}
 		if p != nil {
 			r.blocks = append(r.blocks, b)
 		}
+	}
+}
+
+// zeroAbsent clears the places of ranks that are not active in the output.
+func (r *run) zeroAbsent() {
+	o, at := r.o, 0
+	if o.Ver.N == r.c.size || o.Kind != AllGather && o.Kind != AllToAll && o.Kind != Gather || !o.takes(r.c.cfg.Rank) {
+		return
+	}
+	for rank, p := range o.Ver.peers {
+		if p == nil {
+			o.out.zero(at, o.OutParts[rank])
+		}
+		at += o.OutParts[rank]
 	}
 }
 
@@ -150,10 +176,17 @@ func (r *run) abandon() {
 
 // end lets go of the operation.
 func (r *run) end() {
-	r.abandon()
+	if r.abandon(); r.o.gpu.exec != nil {
+		r.endOnGPU()
+	}
+	r.c.outgoing.Payload, r.o.run = nil, nil
+	r.forget()
+}
+
+// forget undoes prepare.
+func (r *run) forget() {
 	clear(r.blocks)
-	r.c.outgoing.Payload = nil
-	r.o.run, r.o, r.s = nil, nil, nil
+	r.o, r.s = nil, nil
 }
 
 func (l *lane) clear() {
@@ -169,10 +202,14 @@ func (l *lane) clear() {
 	clear(l.buffers)
 	clear(l.values)
 	l.buffers, l.values, l.step = l.buffers[:0], l.values[:0], 0
+	l.gpu = gpuLane{scratch: l.gpu.scratch}
 }
 
 // scratch is memory until the wave is over.
 func (l *lane) scratch(n int) []byte {
+	if l.gpu.scratch != nil {
+		return l.gpu.take(n)
+	}
 	b := device.NewBuffer(n)
 	l.buffers = append(l.buffers, b)
 	return b.Bytes
@@ -202,14 +239,22 @@ func (r *run) steps(l *lane) (err error) {
 	if len(l.values) == 0 {
 		l.values = slices.Grow(l.values, len(r.s.Values))[:len(r.s.Values)]
 	}
+	if r.exec != nil && !r.startWave(l) {
+		return nil
+	}
 	for ; l.step < len(r.s.Steps); l.step++ {
 		var awaited *peer
 		switch s := &r.s.Steps[l.step]; s.Do {
 		case plan.Load:
-			r.load(l, s.Values[0])
+			if r.exec == nil {
+				r.load(l, s.Values[0])
+			}
 		case plan.Store:
 			err = r.store(l, s)
 		case plan.Send:
+			if r.exec != nil && !r.mayRead(l, s) {
+				return nil
+			}
 			awaited = r.send(l, s)
 		case plan.Recv:
 			awaited, err = r.recv(l, s)
@@ -224,6 +269,9 @@ func (r *run) steps(l *lane) (err error) {
 		if awaited != nil || err != nil {
 			return err
 		}
+	}
+	if r.exec != nil && !r.settled(l) {
+		return nil
 	}
 	if p := r.awaitReaders(l); p != nil {
 		r.await(l, p)
@@ -293,7 +341,7 @@ func (r *run) store(l *lane, s *plan.Step) error {
 		switch dst, whole := out.locate(at, len(val.b)); {
 		case x.Input: // in place, nothing is written
 			r.c.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
-		case x.Read && len(dst) == len(val.b): // it stays in the cache, and is passed on from there without a copy
+		case x.Read && len(dst) == len(val.b) && r.exec == nil: // it stays in the cache, and is passed on from there without a copy
 			vec.Copy(dst, val.b)
 			val.b, val.whole = dst, whole
 		default:
@@ -308,7 +356,7 @@ func (r *run) sum(l *lane, s *plan.Step) {
 	o, x, terms := r.o, r.s.Values[s.Values[0]], s.Values[1:]
 	b, val := &r.blocks[x.Block], &l.values[s.Values[0]]
 	at, n, rest := r.span(l, x.Form, b.len)
-	if n == 0 || len(terms) == 1 && o.widen == 1 {
+	if n == 0 || len(terms) == 1 && o.widen == 1 && s.Do == plan.Sum {
 		*val = l.values[terms[0]]
 		val.stored = false
 		return
@@ -329,6 +377,10 @@ func (r *run) sum(l *lane, s *plan.Step) {
 		srcs[leaf] = l.values[v].b
 	}
 	switch from := r.s.Values[terms[0]].Form; {
+	case r.exec != nil:
+		r.exec.Reduce(val.b, srcs, kernels.Reduction{
+			DType: o.DType, Op: o.Reduce, FromPartials: from == plan.Partial, ToPartial: x.Form == plan.Partial, Contributors: o.Ver.N,
+		})
 	case from == plan.Plain && x.Form == plan.Plain:
 		vec.Reduce(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
 	case from == plan.Plain:

@@ -30,34 +30,46 @@ const (
 	resultPhase = 2
 )
 
-// planner is that of a version. It is the driver's.
-func (c *Comm) planner(v *Version) *plan.Planner {
-	if v.planner == nil {
+// planner is that of a version, for host or GPU memory. It is the driver's.
+func (c *Comm) planner(v *Version, onGPU bool) *plan.Planner {
+	planner := &v.planner
+	if onGPU {
+		planner = &v.gpuPlanner
+	}
+	if *planner == nil {
 		ms := make([]plan.Member, 0, v.N)
 		for _, p := range v.peers {
 			if p != nil {
 				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs})
 			}
 		}
-		v.planner = plan.New(ms, plan.Options{Force: c.cfg.Plan, AnyOrder: c.cfg.AnyOrder, SlotBytes: c.cfg.Shape.SlotBytes})
+		*planner = plan.New(ms, plan.Options{Force: c.cfg.Plan, AnyOrder: c.cfg.AnyOrder, SlotBytes: c.cfg.Shape.SlotBytes, GPU: onGPU})
 	}
-	return v.planner
+	return *planner
 }
+
+// rootless says that the root of the operation is not in its version, so that no data moves.
+func (o *Op) rootless() bool { return o.Kind.rooted() && o.Ver.peers[o.Root] == nil }
 
 // choose picks the algorithm, by what is equal on all members.
 func (c *Comm) choose(o *Op) {
 	o.plan, o.widen = plan.OneShot, 1
-	if !o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.Kind.rooted() && o.Ver.peers[o.Root] == nil {
+	if !o.gpu.on && (!o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.rootless()) {
 		return
 	}
-	if o.Ver.hosts && o.Kind.reduces() {
+	if o.planner = c.planner(o.Ver, o.gpu.on); o.rootless() {
+		o.plan = plan.Bruck // a barrier takes its place
+		return
+	}
+	if (o.Ver.hosts || o.gpu.on) && o.Kind.reduces() {
 		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
 	}
 	r := o.Kind.Request(int(o.h.bytes), o.widen, c.cfg.Retain)
+	r.Retained = r.Retained && !o.gpu.on
 	var first bool
-	if o.plan, first = c.planner(o.Ver).Choose(r); first && c.cfg.Log != nil && c.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
+	if o.plan, first = o.planner.Choose(r); first && c.cfg.Log != nil && c.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
 		c.cfg.Log.Info("plan", "group", fmt.Sprintf("%x", c.cfg.Group), "epoch", o.Ver.Epoch, "op", o.Kind, "bytes", r.Bytes, "plan", o.plan,
-			"why", o.Ver.planner.Explain(r).Why)
+			"why", o.planner.Explain(r).Why)
 	}
 }
 
@@ -80,7 +92,7 @@ func (o *Op) Plan() (id plan.ID, reordered bool) {
 	case o.two:
 		return plan.TwoShot, false
 	case o.plan.Scheduled():
-		return o.plan, o.Ver.planner.Reorders(o.plan, ops.Op(o.Kind))
+		return o.plan, o.planner.Reorders(o.plan, ops.Op(o.Kind))
 	}
 	return plan.OneShot, false
 }
@@ -88,12 +100,22 @@ func (o *Op) Plan() (id plan.ID, reordered bool) {
 // retains says that who completes the operation keeps what others may lack, instead of the completion hop. Not where what was read
 // in a slot is passed on: the hop tells that the reader has looked at the slot's stamp again.
 func (c *Comm) retains(o *Op) bool {
-	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel
+	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel && !o.gpu.on
 }
 
 // stepScheduled is Step for such an operation. agreed: a cut has decided it.
 func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 	moved := o.published == 0
+	if moved && o.gpu.on {
+		if !head {
+			return Blocked
+		}
+		if ready, err := c.inputReady(o); err != nil {
+			return broken(o, err)
+		} else if !ready {
+			return Blocked
+		}
+	}
 	if moved {
 		c.show(o)
 	}
@@ -108,10 +130,19 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 		if err := r.begin(c, o); err != nil {
 			return c.misfit(o, err)
 		}
+		if o.gpu.exec != nil {
+			if err := r.beginOnGPU(); err != nil {
+				return broken(o, err)
+			}
+		}
+		r.zeroAbsent()
 	}
 	m, err := r.advance() // the operation's steps, and after them those of the completion hop
 	if err != nil {
 		return c.misfit(o, err)
+	}
+	if r.exec != nil && !o.pulled && r.exec.Err() != nil {
+		return broken(o, r.exec.Err())
 	}
 	moved = moved || m
 	if !o.pulled {
@@ -124,12 +155,12 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 		}
 		if o.pulled = true; c.retains(o) {
 			c.retain(o)
-		} else if o.Ver.planner.Disseminates() {
+		} else if o.planner.Disseminates() {
 			r.disseminate()
 			return Progress
 		}
 	}
-	if !agreed && !(r.over() && (o.Ver.planner.Disseminates() || c.heldByAll(o))) {
+	if !agreed && !(r.over() && (o.planner.Disseminates() || c.heldByAll(o))) {
 		return c.waits(o, moved)
 	}
 	if !c.decide(o) {
@@ -140,6 +171,10 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 		p.completed(o.Seq - 1)
 	}
 	c.finish(o)
+	if o.rootless() && (o.Kind == Broadcast || o.Kind == Scatter) {
+		o.Err = &ErrSourceLost{o.Kind, o.Root, o.Ver.Epoch}
+		return Failed
+	}
 	return Done
 }
 

@@ -80,9 +80,12 @@ func (c *Comm) put(dst, src []byte) {
 
 // deliver copies into a buffer of the caller's.
 func (c *Comm) deliver(b *buffer, dst, src []byte) {
-	if b.far {
+	switch {
+	case b.far:
 		vec.Stream(dst, src)
-	} else {
+	case b.gpu != nil:
+		b.gpu.Copy(dst, src)
+	default:
 		c.mem.Copy(dst, src)
 	}
 }

@@ -105,7 +105,7 @@ func (c *Comm) Arrived() (seq uint64) {
 			}
 		}
 	}
-	return seq
+	return c.Reached(seq)
 }
 
 // Members lists the members of a version.

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -51,6 +52,14 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {
 	return p.g.startPair(ctx, x, true)
 }
+
+// Timeout returns the timeout of the next exchange.
+func (p epPort) Timeout() time.Duration {
+	return cmp.Or(time.Duration(p.g.exchangeTimeout.Load()), p.g.opts.Timeout)
+}
+
+// GPUFailed makes this process leave the world because of err, and returns the error for the caller.
+func (p epPort) GPUFailed(err error) error { return p.g.w.gpuFailed(err) }
 
 // Uncombined adds to the number of steps between dispatch and combine. No newcomer can enter while there is one.
 func (p epPort) Uncombined(delta int) { p.g.uncombined.Add(int32(delta)) }

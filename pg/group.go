@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/p2p"
 	"github.com/serry-project/serry/internal/telemetry"
 )
@@ -155,6 +156,7 @@ type Group struct {
 }
 
 func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
+	gpu.Probe()
 	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done, quit: make(chan struct{})}
 	for i, s := range slots {
 		if s == w.slot {
@@ -241,6 +243,10 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 		return Result{}, nil, err
 	}
 	defer g.release()
+	if gpu.Loaded() {
+		streamed := withStream(ctx, *call)
+		call = &streamed
+	}
 	w, err := g.issue(call, s)
 	if err != nil {
 		return Result{}, nil, err
@@ -305,7 +311,7 @@ func (g *Group) begin(w *Work) error {
 	}
 	w.op.Keep = g.opts.Mode == Continue || g.w.hold.on.Load() // a growth redoes what follows a Boundary that was given up
 	if err := g.comm.Start(&w.op, g.seq+1, g.last); err != nil {
-		return err
+		return g.leaveIfSticky(err)
 	}
 	g.seq++
 	g.issued.Store(g.seq)
@@ -369,6 +375,9 @@ func (g *Group) advance() (moved bool) {
 				g.comm.Restart(&w.op)
 			}
 			return true
+		case collectives.Broken:
+			g.breakDown(w.op.Err)
+			return true
 		case collectives.Mismatch:
 			if g.ended != nil { // it was decided, and fits only others
 				w.finish(g.ended)
@@ -396,7 +405,12 @@ func (g *Group) mismatch(err error) {
 	}
 }
 
-func (g *Group) post(reason string) { g.w.agent.Post(fault.Abort{Group: g.id, Reason: reason}) }
+// post asks for the group to be failed on all members. A process that has left the world does not: they go on without it.
+func (g *Group) post(reason string) {
+	if g.w.overErr() == nil {
+		g.w.agent.Post(fault.Abort{Group: g.id, Reason: reason})
+	}
+}
 
 // abort fails the group for good on all members, which takes an agreement; here nothing is issued any more from now on.
 func (g *Group) abort(reason string) {

@@ -359,6 +359,7 @@ func (w *World) Close() error {
 			w.log.Warn("closing", "error", err)
 		}
 	}
+	w.releaseGPUs()
 	defer w.endWitness(nil)
 	return w.mesh.Close()
 }

@@ -22,6 +22,7 @@ func (g *Group) openMailbox() {
 	cfg := p2p.Config{
 		ID: g.id, Rank: g.rank, Slots: g.slots, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
 		Group: &g.cursor, Process: g.w.ground, Observer: messageObserver{g}, Guard: g.w.guard, Congested: g.w.congested,
+		Regions: g.w.regions(), Pools: g.comm.Blocks().Pools(), GPUFailed: g.w.gpuFailed,
 	}
 	if g.w.mesh != nil {
 		cfg.Links = g.w.mesh

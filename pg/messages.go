@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/p2p"
 )
@@ -20,12 +21,16 @@ type MessageOptions struct {
 	// TimeoutFromWait makes Timeout count from the first Work.StartTimeout, or Work.Wait whose context has no deadline.
 	TimeoutFromWait bool
 	// Confirm makes a send end only when the peer's process holds the data, whether or not a receive is posted. The message then
-	// arrives even if the sender exits at once. After a timeout the message may still arrive.
+	// arrives even if the sender exits at once, unless it is from GPU memory (see Send). After a timeout the message may still arrive.
 	Confirm bool
 	// Shorter lets a receive take a message that is shorter than its buffer. Work.Bytes returns the length.
 	Shorter bool
 	// FailOnLoss makes the call fail while the group has not resumed from a loss, even with Options.KeepMessages.
 	FailOnLoss bool
+
+	// Stream and Host are those of collectives.Call.
+	Stream uintptr
+	Host   bool
 }
 
 func limited(limit []time.Duration) (o MessageOptions) {
@@ -43,6 +48,9 @@ func limited(limit []time.Duration) (o MessageOptions) {
 // sends more than Window before it receives needs a peer that receives; what that never receives keeps its room, in a Raise
 // group until the next loss. Send waits at most Options.Timeout in all, for its turn (one message to a rank at a time), for
 // the receiver, and for room in the link.
+//
+// The buffer of either side may be GPU memory. A message from GPU memory stays on the sender's GPU until it is received. If the
+// sender is lost before that, the receive reports the loss. World.Leave waits up to Options.Timeout for such messages.
 //
 // Errors: ctx's, or context.DeadlineExceeded after Options.Timeout: the message was not sent, and nothing happens to the
 // group. *RankLost: rank to is not active, or (Raise) one that did not just leave was lost, and no operation has returned
@@ -120,15 +128,23 @@ func (w *Work) StartTimeout() {
 	}
 }
 
-func (g *Group) newMessage(op ops.Op, buf Buffer, rank int, tag uint32) (*p2p.Call, error) {
+func (g *Group) newMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts *MessageOptions) (*p2p.Call, error) {
 	if err := g.w.goesOn(); err != nil {
 		return nil, err
 	}
-	return g.p2p.NewCall(op, buf.Data, rank, tag)
+	c, err := g.p2p.NewCall(op, buf.Data, rank, tag)
+	if err == nil && gpu.Loaded() && !opts.Host {
+		err = c.FindGPU(opts.Stream)
+	}
+	return c, err
 }
 
 func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int, tag uint32) (from int, err error) {
-	c, err := g.newMessage(op, buf, rank, tag)
+	var opts MessageOptions
+	if gpu.Loaded() {
+		opts.Stream, _ = gpu.StreamOf(ctx)
+	}
+	c, err := g.newMessage(op, buf, rank, tag, &opts)
 	if err != nil {
 		return p2p.Anybody, err
 	}
@@ -139,7 +155,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 }
 
 func (g *Group) startMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts MessageOptions) (*Work, error) {
-	c, err := g.newMessage(op, buf, rank, tag)
+	c, err := g.newMessage(op, buf, rank, tag, &opts)
 	if err != nil {
 		return nil, err
 	}

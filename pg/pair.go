@@ -1,12 +1,10 @@
 package pg
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/serry-project/serry/collectives"
 )
@@ -123,7 +121,7 @@ func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
 		sizes = p.w.parts[half]
 		clear(sizes[copy(sizes, x.Sizes):])
 	}
-	timeout := cmp.Or(time.Duration(p.g.exchangeTimeout.Load()), p.g.opts.Timeout)
+	timeout := epPort{p.g}.Timeout()
 	return collectives.Call{Kind: collectives.Exchange, InParts: sizes, Fill: x.Fill, Take: x.Take, Digest: x.Digest, Deadline: timeout}
 }
 
@@ -180,6 +178,9 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		return true
 	case collectives.Moved:
 		_ = g.notice()
+		return true
+	case collectives.Broken:
+		g.breakDown(o.Err)
 		return true
 	case collectives.Mismatch:
 		if g.ended != nil {

@@ -30,6 +30,10 @@ type opWait struct {
 // enterWait publishes that the driver is held in w.
 func (g *Group) enterWait(w *Work, now time.Duration) {
 	x := &g.waiting
+	if len(g.queue) > 0 && g.queue[0].op.AwaitsStream() { // to its peers the rank is still in its program
+		g.leaveWait()
+		return
+	}
 	if x.seq.Load() == 0 {
 		x.since = now
 		x.number.Store(g.w.waits.begin())
@@ -106,7 +110,7 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
 		h = w
 	}
-	if h.started == 0 {
+	if h.started == 0 || g.queue[0].op.AwaitsStream() {
 		h.started = now
 	}
 	if now-h.started < h.op.Deadline || now-g.blamed < askAgain {

@@ -243,6 +243,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	if err := g.begin(w); err != nil {
+		w.op.End()
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it

@@ -27,6 +27,7 @@ type Options struct {
 	Force     ID   // is taken for every operation that it can do
 	AnyOrder  bool // sums may be made in another order than the fixed tree
 	SlotBytes int  // shared memory of a rank for one operation; if it is less than a frame, no message of a Schedule is larger
+	GPU       bool // the buffers are GPU memory: no two ranks share any, and all data is read by its receiver
 }
 
 // Request is an operation, as far as it is equal on all ranks.
@@ -58,6 +59,9 @@ func New(members []Member, o Options) *Planner {
 	p := &Planner{opts: o, fewest: int64(len(members))}
 	hosts := map[uint64]int{}
 	for i, m := range members {
+		if o.GPU {
+			m.Host = uint64(i)
+		}
 		h, ok := hosts[m.Host]
 		if !ok {
 			h, hosts[m.Host], p.hosts = len(p.hosts), len(p.hosts), append(p.hosts, nil)
@@ -74,7 +78,7 @@ func New(members []Member, o Options) *Planner {
 	p.prices.latency = latencyOf(members)
 	p.levels, p.fan = tree(p.ranks).shape()
 	direct, disseminated := p.completions()
-	p.disseminates = disseminated < direct
+	p.disseminates = disseminated < direct || o.GPU
 	return p
 }
 
@@ -130,6 +134,8 @@ func (p *Planner) refuses(a *Algorithm, r Request) string {
 	switch {
 	case a.Reorders && !p.opts.AnyOrder:
 		return "it changes the order of summation, which needs AnyOrder"
+	case p.opts.GPU:
+		return p.refusesOnGPU(a.ID, r.Op)
 	case a.ID == TwoShot && len(p.hosts) > 1:
 		return "not all ranks share memory"
 	case a.ID.Scheduled() && len(p.hosts) == 1:
@@ -140,6 +146,22 @@ func (p *Planner) refuses(a *Algorithm, r Request) string {
 		return "the group's slots are too small for so many ranks"
 	case a.ID.Scheduled() && r.Op == ops.AllToAll && p.most > 1 && a.ID != p.opts.Force:
 		return "parts for ranks of the same host would go through sockets"
+	}
+	return ""
+}
+
+// mostTermsOnGPU is the number of sources that a reduction kernel takes.
+const mostTermsOnGPU = 256
+
+func (p *Planner) refusesOnGPU(id ID, op ops.Op) string {
+	alone := id == Pairwise || id == Slices && op != ops.Broadcast || id == Binomial && op == ops.Broadcast
+	switch {
+	case !id.Scheduled() || id == TwoLevel || id == Bruck && op == ops.AllToAll:
+		return "it would copy GPU memory through the host"
+	case len(p.ranks) == 1 && !alone:
+		return "there is only one rank"
+	case len(p.ranks) > mostTermsOnGPU && reduces(op) && (id == Slices || id == Bruck):
+		return fmt.Sprintf("a GPU sums at most %d contributions at once", mostTermsOnGPU)
 	}
 	return ""
 }

@@ -72,6 +72,7 @@ type Value struct {
 	Input  bool // a Load makes it
 	Stored bool // a Store takes it
 	Read   bool // a step after its Store reads it
+	Sent   bool // a Send takes it
 }
 
 // Form is what the bytes of a Value are.
@@ -141,6 +142,9 @@ func parted(op ops.Op) bool {
 	return op != ops.Barrier && op != ops.AllReduce && op != ops.Reduce && op != ops.Broadcast
 }
 
+// gpuWaveBytes is about how much of a buffer one wave covers on a GPU, where each wave costs several waits for the device.
+const gpuWaveBytes = 16 << 20
+
 func (p *Planner) place() int { return p.opts.SlotBytes / sharedLanes / len(p.ranks) &^ 63 }
 
 func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
@@ -150,6 +154,9 @@ func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 		l.read = readBytes
 		if id == Pairwise || id == Slices && (op == ops.AllGather || op == ops.Broadcast && n == 2) {
 			l.read = directBytes
+		}
+		if p.opts.GPU {
+			l.read = max(wire.MaxPayload, gpuWaveBytes/n)
 		}
 	}
 	switch id {
@@ -205,7 +212,7 @@ func (b *builder) step(s Step, vs ...int32) {
 	s.Values = slices.Clone(vs)
 	for _, v := range vs {
 		x := &b.s.Values[v]
-		x.Read, x.Stored = s.Do != Store, x.Stored || s.Do == Store
+		x.Read, x.Stored, x.Sent = s.Do != Store, x.Stored || s.Do == Store, x.Sent || s.Do == Send
 	}
 	b.s.Steps = append(b.s.Steps, s)
 }

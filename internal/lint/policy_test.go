@@ -56,6 +56,7 @@ const policy = `
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
 	device/host, internal/gpu < internal/gpucopy < internal/rails, internal/mooncake/protocol;
+	internal/gpu, internal/vec < internal/gpu/kernels < internal/gpu/executor < collectives;
 	internal/gpu, internal/hardware/discover < device/nvlink < internal/rma, cmd/serry/internal/topology;
 	device/rdma, internal/knob, internal/region < internal/rails;
 	internal/region, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;

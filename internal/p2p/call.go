@@ -11,6 +11,8 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/flight"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/telemetry"
 )
@@ -38,6 +40,9 @@ type Call struct {
 	from int
 	err  error
 
+	device *gpu.Device   // of data; nil: it is host memory
+	mark   executor.Mark // in the caller's stream on that device
+
 	// Of a send.
 	dst   collectives.Member
 	known uint64       // Mailbox.known when it was issued
@@ -47,10 +52,14 @@ type Call struct {
 	frame device.Frame // the next part
 	loan  device.Loan  // of data, during its turn
 
+	reference [referenceBytes]byte // goes in place of GPU memory
+
 	// Of a receive.
 	order   uint64
 	msg     *message // what it takes
 	copying bool     // its caller does that
+
+	fetching bool // a goroutine brings the message into data, and then ends the call
 }
 
 // NewCall prepares a send or a receive, which the caller must then Run or Start. The error is of one that makes no sense, or for
@@ -153,6 +162,7 @@ func (c *Call) Cancel(why error) {
 // close ends a call for which its caller has waited.
 func (p *Mailbox) close(c *Call, err error) error {
 	p.watch.Ended(c.trace, err)
+	c.mark.Release()
 	p.mu.Lock()
 	p.returned(c, err)
 	select {
@@ -202,7 +212,7 @@ func (c *Call) admit() error {
 // end ends a call. The caller holds p.mu.
 func (p *Mailbox) end(c *Call, from int, err error) {
 	c.over, c.from, c.err = true, from, err
-	if c.timer != nil {
+	if c.mark.Release(); c.timer != nil {
 		c.timer.Stop()
 	}
 	if c.owner != nil {
@@ -224,6 +234,8 @@ func (c *Call) await(ctx context.Context) {
 	for !c.over && !c.turn {
 		left := c.left()
 		switch {
+		case c.fetching:
+			ctx, left = context.Background(), 0
 		case ctx.Err() != nil:
 			p.quit(c, errs.During(c.String(), ctx.Err()))
 			continue
@@ -270,7 +282,7 @@ func (c *Call) Wait(ctx context.Context) error {
 
 // quit gives up a call that waits. The caller holds p.mu.
 func (p *Mailbox) quit(c *Call, err error) {
-	if c.over || c.turn {
+	if c.over || c.turn || c.fetching {
 		return
 	}
 	if c.op == ops.Send {

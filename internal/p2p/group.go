@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/flight"
+	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/internal/telemetry"
 )
 
@@ -25,6 +27,11 @@ type Config struct {
 	Guard    func() // deferred by every goroutine
 	// Congested asks for Mailbox.Retry soon, because a link had no room. It must not block.
 	Congested func()
+
+	Regions device.Registry // nil: GPU memory is refused
+	Pools   *executor.Pools
+	// GPUFailed takes the process out of the world, and returns the error for the caller.
+	GPUFailed func(error) error
 }
 
 // Group is the membership of a group, as its messages see it.

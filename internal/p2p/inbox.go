@@ -12,7 +12,9 @@ import (
 type message struct {
 	key            // who has sent it, and under which tag
 	data    []byte // as far as it has come: memory of its own, or the buffer of to
-	total   int
+	total   int    // bytes in its frames
+	length  int    // bytes that its receive gets
+	id      uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
 	inc     uint32
 	version uint64
 	order   uint64
@@ -29,6 +31,13 @@ func (m *message) whole() bool { return len(m.data) == m.total }
 // apart: the caller has issued it, and copies what is there without p.mu.
 func (p *Mailbox) take(c *Call, apart bool) {
 	for m := p.seek(c); m != nil; m = p.seek(c) {
+		if !c.takesInPlace(m) {
+			if m.to, c.msg = c, m; m.whole() {
+				p.received(c)
+			}
+			p.tell(m.rank)
+			return
+		}
 		had := m.data
 		m.to, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
 		if c.copying = apart; apart {
@@ -80,7 +89,7 @@ func misfit(c *Call, m *message) error {
 	if c.rank == Anybody {
 		who = fmt.Sprintf("rank %d", c.p.cfg.Slots[m.rank])
 	}
-	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.total, len(c.data)))
+	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.length, len(c.data)))
 }
 
 // now is Group.Epoch for those who receive: in a Continue group they do not care in which version something was sent.
@@ -179,11 +188,16 @@ func (p *Mailbox) wanted(rank int) (tags []uint32) {
 func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
 	m := in.open
 	if f.Offset == 0 {
-		if f.Version < p.min || f.Total > maxMessage {
+		m = &message{key: k, total: int(f.Total), length: int(f.Total), inc: f.Inc, version: f.Version}
+		if f.Phase == phaseReference {
+			m.id, m.length = f.Seq, int(f.CallDigest)
+		}
+		if f.Version < p.min || f.Total > maxMessage || m.id != 0 && (f.Total != referenceBytes || f.CallDigest > maxMessage) {
+			in.doneWith(m)
 			return
 		}
 		p.count++
-		m = &message{key: k, total: int(f.Total), inc: f.Inc, version: f.Version, order: p.count}
+		m.order = p.count
 		in.open = m
 		p.deliver(in, m)
 	}
@@ -191,7 +205,7 @@ func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
 		return
 	}
 	m.data = append(m.data, m.landing.Take(f)...) // copies nothing that is in its place
-	if m.to != nil && !m.whole() {
+	if m.to != nil && !m.whole() && m.to.takesInPlace(m) {
 		if m.landing == nil {
 			m.landing = new(device.Landing)
 		}
@@ -201,7 +215,7 @@ func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
 		m.landing.End()
 		in.open = nil
 		if c := m.to; c != nil && !c.copying {
-			p.end(c, m.rank, nil)
+			p.received(c)
 		}
 	}
 }
@@ -221,7 +235,9 @@ func (p *Mailbox) deliver(in *inflow, m *message) {
 			}
 			p.unpost(c)
 			if c.fits(m) {
-				m.to, c.msg, m.free, m.data = c, m, true, c.data[:0:m.total]
+				if m.to, c.msg, m.free = c, m, true; c.takesInPlace(m) {
+					m.data = c.data[:0:m.total]
+				}
 				return
 			}
 			p.end(c, m.rank, misfit(c, m))
@@ -275,6 +291,7 @@ func (p *Mailbox) forget(gone func(*message) bool) {
 				return false
 			}
 			in.release(m)
+			in.doneWith(m)
 			if in.open == m {
 				in.open = nil
 			}
@@ -366,6 +383,7 @@ func (p *Mailbox) review() {
 			return err != nil
 		})
 		p.reviewUnconfirmed(out)
+		p.reviewLent(r)
 		p.next(r)
 		p.tell(r)
 	}

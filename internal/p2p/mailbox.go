@@ -28,6 +28,7 @@ type Mailbox struct {
 	group Group
 	proc  Process
 	watch Observer
+	gpus  gpus
 
 	mu     sync.Mutex         // may be held while the Group takes the world's lock
 	flows  []flow             // by rank

@@ -13,6 +13,9 @@ import (
 type Options struct {
 	Timeout                                       time.Duration
 	TimeoutFromWait, Confirm, Shorter, FailOnLoss bool
+
+	Stream uintptr
+	Host   bool
 }
 
 func (c *Call) apply(o Options) {
@@ -26,7 +29,7 @@ func (c *Call) apply(o Options) {
 
 // fits reports whether a receive can take a message.
 func (c *Call) fits(m *message) bool {
-	return m.total == len(c.data) || c.opts.Shorter && m.total < len(c.data)
+	return m.length == len(c.data) || c.opts.Shorter && m.length < len(c.data)
 }
 
 // Bytes returns the length of the message that a finished receive has taken, and 0 for a send.
@@ -34,7 +37,7 @@ func (c *Call) Bytes() int {
 	if c.msg == nil {
 		return 0
 	}
-	return c.msg.total
+	return c.msg.length
 }
 
 // StartTimeout starts the timeout of a call with Options.TimeoutFromWait.

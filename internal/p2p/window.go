@@ -36,12 +36,15 @@ const (
 	FlagCancel = 3 // Seq: what was sent; the rest of the last message does not come
 	FlagWants  = 4 // Seq: what was sent, as we know it; the payload: tags (4 each) under which receives wait
 	FlagLast   = 5 // Seq 1: the sender leaves, and asks whether all has come, Completed bytes; 0: these have
+	FlagRead   = 6 // Completed: Seq of a reference to GPU memory, which its sender may free
 )
 
 // flow is what a rank keeps of another one, in both directions.
 type flow struct {
 	out outflow
 	in  inflow
+
+	lent lent
 }
 
 type outflow struct {
@@ -70,9 +73,10 @@ type inflow struct {
 	last  uint64   // it leaves, and waits for our word that so much has come; 0: it does not
 	due   bool     // a link had no room to tell it
 	open  *message // what has begun to come, and is not whole
+	read  []uint64 // references that it has to hear are done with
 }
 
-func cost(m *message) uint64 { return uint64(m.total) + MessageCost }
+func cost(m *message) uint64 { return uint64(m.length) + MessageCost }
 
 func (c *Call) cost() uint64 { return uint64(len(c.data)) + MessageCost }
 
@@ -181,6 +185,9 @@ var errLater = errors.New("later")
 // transmit sends a message that has its turn to the end, or gives it up; if it is not patient it returns errLater where it
 // would wait.
 func (c *Call) transmit(ctx context.Context, patient bool) error {
+	if c.device != nil {
+		return c.transmitReference(ctx, patient)
+	}
 	for {
 		if patient && c.off > 0 && c.p.cfg.Links != nil && c.dst.Arena == nil && !c.loan.Pending() {
 			if c.pace(); c.off == len(c.data) {
@@ -289,6 +296,11 @@ func (p *Mailbox) frame(rank int, f *device.Frame) {
 			p.next(rank)
 		}
 		return
+	case FlagRead:
+		if l := &p.flows[rank].lent; f.Inc == l.inc {
+			l.end(f.Completed)
+		}
+		return
 	case FlagWants:
 		if f.Inc != out.inc {
 			return
@@ -346,7 +358,7 @@ func (p *Mailbox) Sending() (more bool) {
 	defer p.mu.Unlock()
 	for r := range p.flows {
 		out := &p.flows[r].out
-		if out.busy || len(out.line) > 0 {
+		if out.busy || len(out.line) > 0 || p.unread(r) {
 			for _, c := range out.line {
 				c.startTimeout()
 			}
@@ -394,6 +406,7 @@ func (p *Mailbox) tell(rank int) {
 		}
 	}
 	p.confirm(rank)
+	p.tellRead(rank)
 	if !in.asked || !in.wants {
 		return
 	}

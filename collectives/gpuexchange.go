@@ -1,0 +1,65 @@
+package collectives
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/gpu/executor"
+)
+
+// The parts of an exchange may refer to GPU memory, which the receivers read before the exchange is decided. That memory vanishes
+// with its owner, so the exchange then has a completion hop also within one host. A rank that pulls says so in its slot, and all
+// ranks take part in the hop if any one does.
+
+// PullBytes is the size of a reference to GPU memory in a part.
+const PullBytes = extentBytes
+
+// pullsAt is where in the call of its slot a rank says that it pulls: header.balance, which an exchange does not use.
+const pullsAt = 56
+
+// Pools returns the GPU memory of the group's world.
+func (x *Blocks) Pools() *executor.Pools { return x.c.gpus.pools }
+
+// WillPull has fetch called before Take, with the parts that Take will get. It may be called only from Fill, in an exchange
+// that is an operation by itself.
+func (x *Blocks) WillPull(fetch func(parts [][]byte)) {
+	o := x.op
+	o.remote.used, o.remote.pulls, o.remote.fetch, o.holds = true, true, fetch, true
+}
+
+// Offer writes a reference to b, which lies in pool and is complete, into dst. It may be called only from Fill, and b must stay
+// unchanged until the exchange has ended.
+func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
+	if clear(dst[:PullBytes]); len(b) == 0 {
+		return nil
+	}
+	g := &x.c.gpus
+	if !slices.Contains(g.offered, pool) {
+		pool.Retain()
+		g.offered = append(g.offered, pool)
+	}
+	_, err := g.describe(x.c, x.op, dst[:0:PullBytes], b)
+	return err
+}
+
+// Offered returns the number of bytes that a reference stands for.
+func Offered(reference []byte) uint64 { return parseExtent(reference).length }
+
+// Pull fills dst, which has the length of a rank's reference, by the time Take is called. It may be called only from fetch, and
+// dst must stay valid until the exchange has ended.
+func (x *Blocks) Pull(rank int, reference, dst []byte) {
+	if e := parseExtent(reference); len(dst) > 0 {
+		r := x.c.newRead(x.op.Ver.peers[rank])
+		r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
+		x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
+	}
+}
+
+// showPulls records a rank whose memory the exchange still reads, for Missing.
+func (c *Comm) showPulls(o *Op) {
+	var awaited uint64
+	if i := slices.IndexFunc(o.remote.reads, func(r partRead) bool { return r.part == nil }); i >= 0 {
+		awaited = stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.remote.reads[i].from.Slot)
+	}
+	c.awaits[0].Store(awaited)
+}

@@ -1,0 +1,216 @@
+package collectives
+
+import (
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
+)
+
+// An operation on GPU memory follows a plan.Schedule in which every rank counts as a host of its own (scheduled.go): frames name
+// memory, the receivers read it, and a completion hop follows. A rank arrives at the operation only when it is the head and the
+// caller's stream has produced the input. This file covers the time until then, and gpurun.go the schedule.
+
+// gpuOp is the state of an operation on GPU memory.
+type gpuOp struct {
+	on     bool
+	exec   *executor.Executor // nil if this rank's buffers are empty
+	ready  executor.Mark      // in the caller's stream
+	since  time.Duration      // when the head began to wait for that; 0: it does not
+	staged []byte             // a copy of the input, for all attempts
+
+	unready *atomic.Uint64 // gpus.unready, while since is set
+}
+
+// pollEvery is how often a sleeping caller looks at a CUDA event.
+const pollEvery = 50 * time.Microsecond
+
+// gpuCaller is header.caller of an operation on GPU memory.
+const gpuCaller = 1
+
+// startOnGPU finds out whether the buffers are GPU memory, and if so, marks the caller's stream.
+func (c *Comm) startOnGPU(o *Op) error {
+	if o.Kind == Barrier || o.Kind == Exchange {
+		return nil
+	}
+	d, empty, err := o.locate(c.cfg.Rank)
+	switch {
+	case err != nil:
+		return err
+	case empty:
+		o.gpu.on = o.GPU && (o.Kind == AllToAll || o.all > 0)
+		return nil
+	case d == nil:
+		return nil
+	case c.framed != nil:
+		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
+	}
+	if o.gpu.exec, err = c.gpus.executor(d); err == nil {
+		o.gpu.ready, err = o.gpu.exec.Mark(o.Stream)
+	}
+	if err != nil {
+		return fmt.Errorf("serry: %v: %w", o.Kind, err)
+	}
+	o.gpu.on = true
+	return nil
+}
+
+// locate returns the GPU of the buffers that count on this rank, or nil for host memory.
+func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
+	bad := func(f string, a ...any) error { return &ErrBadCall{c.Kind, fmt.Sprintf(f, a...)} }
+	sides := [...]buffer{{one: c.In, many: c.Ins}, {one: c.Out, many: c.Outs}}
+	if !c.gives(rank) || c.Kind == Broadcast && c.Root != rank {
+		sides[0] = buffer{}
+	}
+	if !c.takes(rank) {
+		sides[1] = buffer{}
+	}
+	align := uint64(c.DType.Size())
+	if c.DType.Complex() {
+		align /= 2
+	}
+	empty = true
+	for s := range sides {
+		for i := range sides[s].pieces() {
+			if sides[s].many != nil && len(sides[s].many) == 0 || len(sides[s].piece(i)) == 0 {
+				continue
+			}
+			b := sides[s].piece(i)
+			at, err := gpu.Locate(b)
+			switch {
+			case errors.Is(err, gpu.ErrSticky), errors.Is(err, gpu.ErrNoDriver):
+				return nil, false, fmt.Errorf("serry: %v: %w", c.Kind, err)
+			case err != nil:
+				return nil, false, bad("%v", err)
+			case !empty && at != d:
+				return nil, false, bad("one buffer is %s and another %s: move them to the same device", gpu.Place(d), gpu.Place(at))
+			case at != nil && c.Kind.reduces() && gpu.Address(b)%align != 0:
+				return nil, false, bad("the GPU buffer at %#x is not aligned to its elements of %v", gpu.Address(b), c.DType)
+			}
+			d, empty = at, false
+		}
+	}
+	return d, empty, nil
+}
+
+// enterOnGPU is the end of Op.enter. It touches no buffer.
+func (o *Op) enterOnGPU(c *Comm) {
+	o.lending.open, o.single, o.chunks = false, false, 1
+	o.in = buffer{one: o.In, many: o.Ins, gpu: o.gpu.exec}
+	o.out = buffer{one: o.Out, many: o.Outs, gpu: o.gpu.exec}
+	if !o.takes(c.cfg.Rank) {
+		o.out.one, o.out.many = nil, nil
+	}
+	if o.gpu.staged != nil {
+		o.in.one, o.in.many = o.gpu.staged, nil
+	}
+	if o.own, o.ownAt = o.in, 0; o.Kind == ReduceScatter || o.Kind == Scatter {
+		o.ownAt = o.offs[c.cfg.Rank]
+	}
+}
+
+// reserveOnGPU grows the pool to what the operation will need, while a lack of memory can still be reported with nothing issued.
+func (c *Comm) reserveOnGPU(o *Op) error {
+	x, r := o.gpu.exec, &c.gpus.sizing
+	if x == nil {
+		return nil
+	}
+	r.prepare(c, o)
+	defer r.forget()
+	staged, err := x.Alloc(r.stagedBytes())
+	if err == nil {
+		var scratch []byte
+		scratch, err = x.Alloc(r.laneBytes() * r.lanesInUse())
+		x.Free(scratch)
+	}
+	if x.Free(staged); err != nil {
+		return fmt.Errorf("serry: %v: nothing was issued: %w", o.Kind, err)
+	}
+	return nil
+}
+
+// stagedBytes is the size of the copy that must be made of the input before the schedule starts, or 0.
+func (r *run) stagedBytes() int {
+	o, me := r.o, r.c.cfg.Rank
+	switch {
+	case o.gpu.staged != nil || o.rootless():
+		return 0
+	case o.Reduce == dtype.PremulSum && o.Kind.reduces():
+	case !o.gives(me) || !o.in.overlaps(&o.out):
+		return 0
+	case !o.Kind.parted():
+		if r.worksInPlace() {
+			return 0
+		}
+	case !o.Keep || !o.Kind.reduces():
+		at := 0
+		for i := 0; o.Kind == Gather && i < me; i++ {
+			at += o.OutParts[i]
+		}
+		if n := o.part(me, me); n > 0 && o.in.same(o.ownAt, &o.out, at, n) {
+			return 0
+		}
+	}
+	return o.Call.in
+}
+
+// inputReady reports whether the rank may arrive at the head operation. The error is one of the GPU.
+func (c *Comm) inputReady(o *Op) (bool, error) {
+	g := &o.gpu
+	if g.exec == nil {
+		return true, nil
+	}
+	now := c.mem.Now()
+	if ready, err := g.ready.Reached(); ready || err != nil {
+		g.stopWaiting()
+		return ready, err
+	}
+	if g.since == 0 {
+		g.since, g.unready = now, &c.gpus.unready
+		g.unready.Store(o.Seq)
+	}
+	if limit := executor.Limit(o.Deadline); now-g.since > limit {
+		return false, g.ready.Late(limit)
+	}
+	c.again(max(pollEvery, (now-g.since)/16))
+	return false, nil
+}
+
+// AwaitsStream reports whether the operation waits for the caller's CUDA stream. The rank has not arrived then, and waits for no peer.
+func (o *Op) AwaitsStream() bool { return o.gpu.since != 0 }
+
+// Reached lowers the sequence up to which this rank has issued operations, if the head waits for the caller's CUDA stream.
+// Any goroutine may call it.
+func (c *Comm) Reached(issued uint64) uint64 {
+	if seq := c.gpus.unready.Load(); seq != 0 {
+		return min(issued, seq-1)
+	}
+	return issued
+}
+
+func (g *gpuOp) stopWaiting() {
+	if g.since != 0 {
+		g.unready.Store(0)
+		g.since = 0
+	}
+}
+
+// end frees what the operation holds. Its schedule has ended.
+func (g *gpuOp) end() {
+	if g.exec != nil && g.exec.Err() == nil { // else queued work may still use it
+		g.exec.Free(g.staged)
+	}
+	g.stopWaiting()
+	g.ready.Release()
+	*g = gpuOp{}
+}
+
+// broken ends a step because this rank's GPU has failed.
+func broken(o *Op, err error) Status {
+	o.Err = err
+	return Broken
+}

@@ -1,0 +1,147 @@
+package collectives
+
+import (
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/gpu/executor"
+)
+
+// On a GPU the steps of a schedule only queue their copies and sums. The host waits for them at three points of a wave: before its
+// first step, before it tells a peer where a value is, and at its end. Peers read nothing but the pool, so a value that lies in
+// the caller's memory is copied there before it is sent.
+
+// gpuLane is the state of a wave on a GPU.
+type gpuLane struct {
+	scratch []byte // its share of the operation's block
+	used    int
+	loaded  bool
+	running bool
+	waiting bool // for ticket
+	ticket  executor.Ticket
+}
+
+const scratchAlign = 256
+
+func alignScratch(n int) int { return (n + scratchAlign - 1) &^ (scratchAlign - 1) }
+
+func (l *gpuLane) take(n int) []byte {
+	b := l.scratch[l.used:][:n:n]
+	l.used += alignScratch(n)
+	return b
+}
+
+func (r *run) lanesInUse() int { return min(r.waves, r.s.Lanes) }
+
+// laneBytes is the most scratch memory that a wave takes.
+func (r *run) laneBytes() (n int) {
+	o := r.o
+	inPlace := o.in.many == nil && o.out.many == nil
+	for i := range r.s.Steps {
+		s := &r.s.Steps[i]
+		made := s.Values
+		switch s.Do {
+		case plan.Load, plan.Recv:
+		case plan.Sum, plan.SumStore:
+			made = made[:1]
+		default:
+			continue
+		}
+		for _, v := range made {
+			x := r.s.Values[v]
+			if inPlace && !x.Sent && (s.Do == plan.Load || s.Do == plan.Recv && x.Stored) {
+				continue
+			}
+			size := min(r.piece, max(r.blocks[x.Block].len, r.blocks[x.Block].inLen))
+			if x.Form == plan.Partial {
+				size *= o.widen
+			}
+			n += alignScratch(size)
+		}
+	}
+	return n
+}
+
+// beginOnGPU takes the memory of the operation, and queues the copy of its input if it needs one.
+func (r *run) beginOnGPU() (err error) {
+	o, x := r.o, r.o.gpu.exec
+	if n := r.stagedBytes(); n > 0 {
+		if o.gpu.staged, err = x.Alloc(n); err != nil {
+			return err
+		}
+		if o.in.read(o.gpu.staged, 0); o.Reduce == dtype.PremulSum && o.Kind.reduces() {
+			x.Scale(o.gpu.staged, o.DType, o.Factor)
+		}
+		o.in.one, o.in.many = o.gpu.staged, nil
+		o.own = o.in
+	}
+	size := r.laneBytes()
+	if r.block, err = x.Alloc(size * r.lanesInUse()); err != nil {
+		return err
+	}
+	for i := range r.lanesInUse() {
+		r.lanes[i].gpu.scratch = r.block[i*size:][:size:size]
+	}
+	r.exec = x
+	return nil
+}
+
+// endOnGPU waits until nothing that was queued can touch the caller's memory. The reads have been drained.
+func (r *run) endOnGPU() {
+	if x := r.o.gpu.exec; x.Finish(executor.Limit(r.o.Deadline)) == nil {
+		x.Free(r.block)
+	}
+	for i := range r.lanes {
+		r.lanes[i].gpu = gpuLane{}
+	}
+	r.block, r.exec = nil, nil
+}
+
+// startWave queues all loads of a wave at once, so that its first sends need only one wait, and reports whether they have run.
+func (r *run) startWave(l *lane) bool {
+	if !l.gpu.loaded {
+		l.gpu.loaded = true
+		for i := range r.s.Steps {
+			if s := &r.s.Steps[i]; s.Do == plan.Load {
+				if r.load(l, s.Values[0]); r.s.Values[s.Values[0]].Sent {
+					r.expose(l, s.Values[0])
+				}
+			}
+		}
+	}
+	l.gpu.running = l.gpu.running || r.settled(l)
+	return l.gpu.running
+}
+
+// expose copies a value to the pool, unless it is there.
+func (r *run) expose(l *lane, v int32) {
+	val := &l.values[v]
+	if val.whole == nil || offsetIn(r.o.gpu.staged, val.b) >= 0 {
+		return
+	}
+	b := l.gpu.take(len(val.b))
+	r.exec.Copy(b, val.b)
+	val.b, val.whole = b, nil
+}
+
+// mayRead reports whether the values of a Send step are ready for the peer to read.
+func (r *run) mayRead(l *lane, s *plan.Step) bool {
+	loaded := true
+	for _, v := range s.Values {
+		r.expose(l, v)
+		loaded = loaded && r.s.Values[v].Input
+	}
+	return loaded || r.settled(l)
+}
+
+// settled reports whether all work has run that was queued when the wave began to wait.
+func (r *run) settled(l *lane) bool {
+	g := &l.gpu
+	if !g.waiting {
+		g.ticket = r.exec.Ticket()
+	}
+	if g.waiting = !r.exec.Reached(g.ticket, executor.Limit(r.o.Deadline)); g.waiting {
+		r.c.awaits[l.wave%r.s.Lanes].Store(0)
+		r.c.again(pollEvery)
+	}
+	return !g.waiting
+}

@@ -1,0 +1,71 @@
+package collectives
+
+import (
+	"errors"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
+)
+
+// gpus is what a group holds on the GPUs that it has used. It is the driver's.
+type gpus struct {
+	pools     *executor.Pools
+	executors []*executor.Executor
+	offered   []*executor.Pool // retained for as long as their chunks are registered
+	sizing    run
+	failure   error         // a sticky error that a read has met
+	unready   atomic.Uint64 // the sequence of the head, while that waits for the caller's stream
+
+	// To register or import GPU memory is slow, so the chunks of the pool stay registered from one operation to the next. Their keys
+	// are revoked when the version changes or an operation is cut off, which fences a reader that was evicted.
+	chunks exports
+	epoch  uint64
+}
+
+func (g *gpus) executor(d *gpu.Device) (*executor.Executor, error) {
+	for _, x := range g.executors {
+		if x.Device == d {
+			return x, x.Err()
+		}
+	}
+	x, err := executor.New(g.pools, d)
+	if err == nil {
+		g.executors = append(g.executors, x)
+	}
+	return x, err
+}
+
+// describe appends the extent of b, which lies in the pool, to list.
+func (g *gpus) describe(c *Comm, o *Op, list, b []byte) ([]byte, error) {
+	if g.epoch != o.Ver.Epoch {
+		g.chunks.revoke()
+		g.epoch = o.Ver.Epoch
+	}
+	o.remote.lender, o.remote.lentIn = g, g.epoch
+	chunk, _ := gpu.Owner(b)
+	if chunk == nil {
+		return list, errors.New("the GPU memory of the group has been freed")
+	}
+	return g.chunks.describe(c, list, b, chunk.Bytes)
+}
+
+// fence revokes the keys of a version.
+func (g *gpus) fence(epoch uint64) {
+	if g.epoch == epoch {
+		g.chunks.revoke()
+	}
+}
+
+// ReleaseGPUs frees what the group holds on GPUs. The caller drives the group, and no operation is under way.
+func (c *Comm) ReleaseGPUs() {
+	g := &c.gpus
+	g.chunks.revoke()
+	for _, x := range g.executors {
+		x.Close()
+	}
+	for _, p := range g.offered {
+		p.Release()
+	}
+	g.executors, g.offered = nil, nil
+}

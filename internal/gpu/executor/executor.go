@@ -1,0 +1,153 @@
+// Package executor runs the copies and kernels of collectives, messages and expert parallelism on a GPU, and provides the memory
+// that peers read.
+package executor
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/kernels"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// Executor queues work on a stream of its own. That stream never waits for a peer or for a caller's stream, so its work always ends.
+//
+// The methods that queue work return no error. The first failure is kept, later work is skipped, and Reached, Finish and Err
+// report it. An Executor is for one goroutine at a time.
+type Executor struct {
+	*Pool
+	stream  gpu.Stream
+	event   *gpu.Event
+	kernels *kernels.Launcher
+
+	queued, recorded, completed Ticket
+	recordedAt                  time.Time
+	err                         error
+}
+
+// Ticket stands for the work that was queued before some moment.
+type Ticket uint64
+
+// New returns an Executor for d that takes its memory from pools.
+func New(pools *Pools, d *gpu.Device) (_ *Executor, err error) {
+	x := &Executor{Pool: pools.acquire(d)}
+	if x.stream, err = d.NewStream(); err == nil {
+		x.event, err = d.NewEvent()
+	}
+	if err == nil {
+		x.kernels, err = kernels.New(d, x.stream, x.blocks)
+	}
+	if err != nil {
+		x.Close()
+		return nil, err
+	}
+	return x, nil
+}
+
+// Close frees the stream, which must be idle, and gives up the share in the pool.
+func (x *Executor) Close() {
+	if x.kernels != nil {
+		x.kernels.Close()
+	}
+	x.event.Close()
+	x.stream.Close()
+	x.Pool.Release()
+}
+
+// Err returns the first failure, or the context's sticky error.
+func (x *Executor) Err() error {
+	if x.err == nil {
+		x.err = x.Device.Err()
+	}
+	return x.err
+}
+
+func (x *Executor) note(err error) {
+	x.queued++
+	x.err = err
+}
+
+// Copy queues a copy of len(src) bytes.
+func (x *Executor) Copy(dst, src []byte) {
+	if x.err == nil && len(src) > 0 && gpu.Address(dst) != gpu.Address(src) {
+		x.note(x.stream.Copy(dst[:len(src)], src))
+	}
+}
+
+// Zero queues the clearing of b.
+func (x *Executor) Zero(b []byte) {
+	if x.err == nil && len(b) > 0 {
+		x.note(x.stream.Zero(b))
+	}
+}
+
+// Reduce queues kernels.Launcher.Reduce.
+func (x *Executor) Reduce(dst []byte, srcs [][]byte, r kernels.Reduction) {
+	if x.err == nil {
+		x.note(x.kernels.Reduce(dst, srcs, r))
+	}
+}
+
+// Scale queues kernels.Launcher.Scale on b, in place.
+func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
+	if x.err == nil {
+		x.note(x.kernels.Scale(b, b, dt, factor))
+	}
+}
+
+// Reserve is kernels.Launcher.Reserve. Its failure is not kept.
+func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
+
+// MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
+func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves, cast kernels.Cast) {
+	if x.err == nil {
+		x.note(x.kernels.MoveRows(columns, moves, cast))
+	}
+}
+
+// WeightedSum queues kernels.Launcher.WeightedSum. Finish must follow.
+func (x *Executor) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dtype.DType) {
+	if x.err == nil {
+		x.note(x.kernels.WeightedSum(dst, terms, ends, dt))
+	}
+}
+
+// Ticket returns a ticket for all work so far.
+func (x *Executor) Ticket() Ticket { return x.queued }
+
+// Reached reports without waiting whether the work of a ticket has run. If the stream stands still for longer than limit, the
+// Executor fails.
+func (x *Executor) Reached(t Ticket, limit time.Duration) bool {
+	for x.completed < t && x.err == nil {
+		if x.recorded == x.completed {
+			x.recorded, x.recordedAt = x.queued, time.Now()
+			if x.err = x.stream.Record(x.event); x.err != nil {
+				break
+			}
+		}
+		waited := time.Since(x.recordedAt) // before the query: the process may be stopped in between
+		var done bool
+		if done, x.err = x.event.Done(); !done {
+			if x.err == nil && waited > limit {
+				x.err = fmt.Errorf("%v has not finished a copy or a kernel within %v: %w", x.Device, limit, context.DeadlineExceeded)
+			}
+			break
+		}
+		x.completed = x.recorded
+	}
+	return x.completed >= t && x.err == nil
+}
+
+// Finish waits for all queued work, for at most limit, and returns Err.
+func (x *Executor) Finish(limit time.Duration) error {
+	for wait := (backoff{}); !x.Reached(x.queued, limit) && x.Err() == nil; {
+		wait.pause()
+	}
+	return x.Err()
+}
+
+// Limit is how long a rank waits for its own GPU in a group with this timeout. Peers that wait for the rank evict it earlier.
+func Limit(timeout time.Duration) time.Duration { return 2*min(timeout, 1<<60) + 10*time.Second }

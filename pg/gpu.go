@@ -1,0 +1,63 @@
+package pg
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/gpu"
+)
+
+// withStream gives a call the stream that its context names, unless it has one.
+func withStream(ctx context.Context, call collectives.Call) collectives.Call {
+	if call.Stream == 0 && !call.Host {
+		var named bool
+		call.Stream, named = gpu.StreamOf(ctx)
+		call.GPU = call.GPU || named
+	}
+	return call
+}
+
+// gpuFailed takes this process out of the world, so that the other ranks go on without waiting for a timeout. It returns the
+// error that all calls give from now on.
+func (w *World) gpuFailed(cause error) error {
+	w.agent.Post(fault.Abort{Group: worldID, Reason: "its GPU has failed: " + cause.Error()})
+	w.end(fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.slot, cause))
+	return w.overErr()
+}
+
+// leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
+func (g *Group) leaveIfSticky(err error) error {
+	if errors.Is(err, gpu.ErrSticky) {
+		return g.w.gpuFailed(err)
+	}
+	return err
+}
+
+// breakDown ends all operations of the group after gpuFailed. The caller has the turn.
+func (g *Group) breakDown(cause error) {
+	g.failed = g.w.gpuFailed(cause)
+	g.drop(g.failed)
+}
+
+// releaseGPUs frees the GPU memory of a world that is over, except that of a group in which a caller is stuck.
+func (w *World) releaseGPUs() {
+	if !gpu.Loaded() {
+		return
+	}
+	for _, g := range w.all() {
+		g.p2p.ReleaseGPUs()
+		ctx, cancel := context.WithTimeout(context.Background(), letGoWithin)
+		for ctx.Err() == nil && !g.try() {
+			w.ground.Await(ctx, abortPoll)
+		}
+		if ctx.Err() == nil {
+			g.drop(w.overErr())
+			g.comm.ReleaseGPUs()
+			g.release()
+		}
+		cancel()
+	}
+}
