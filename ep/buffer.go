@@ -57,6 +57,7 @@ type channel struct {
 	readers   route.Ranks // that are known to read rows in place if they are on this host
 	rank      int
 	slotBytes int
+	onGPUs    *gpus
 
 	slots   []*slot
 	live    []*slot // from StartDispatch to Release, oldest first
@@ -96,6 +97,9 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 func (b *Buffer) configure(cfg Config) error {
 	b.cfg, b.cfgDigest, b.format = cfg, cfg.digest(), cfg.format()
 	b.tokenBytes = b.format.rowBytes()
+	if err := b.checkGPU(&cfg); err != nil {
+		return err
+	}
 	return b.place(cfg.Placement)
 }
 
@@ -326,6 +330,9 @@ func (b *Buffer) Close(ctx context.Context) error {
 		_ = g.fail(err)
 		for len(b.live) > 0 {
 			b.release(b.live[0])
+		}
+		if b.onGPUs != nil {
+			defer b.onGPUs.close()
 		}
 		return errors.Join(err, g.close(ctx))
 	case *pgGroup:

@@ -42,6 +42,8 @@ func (s *slot) planCombine(active route.Ranks) {
 			s.comb.Sizes[r] = 0
 		case s.bad():
 			s.comb.Sizes[r] = s.poisonBytes()
+		case s.b.cfg.GPU:
+			s.comb.Sizes[r] = gpuCombinePart
 		default:
 			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.b.cfg.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
 		}
@@ -52,9 +54,7 @@ func (s *slot) planCombine(active route.Ranks) {
 // fillCombine tells rank r where the results for its rows are, or sends them in the order in which it sent the rows.
 func (s *slot) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
-	if s.b.mem.combine != nil {
-		s.b.mem.combine.OnAttached(s.comb.fetch)
-	}
+	s.b.fetchWith(s.b.mem.combine, s.comb.fetch)
 	if len(dst) == 0 { // a rank that was lost before dispatch; this half will be redone without it
 		return
 	}
@@ -65,7 +65,9 @@ func (s *slot) fillCombine(r int, dst []byte) {
 	}
 	src, rest := &s.in.sources[r], dst[headerBytes:]
 	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
-	if s.inPlace.Has(r) {
+	if s.b.cfg.GPU {
+		s.offerPack(s.b.mem.combine, r, rest)
+	} else if s.inPlace.Has(r) {
 		spans := s.in.spans[src.spans.from:src.spans.to]
 		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
 		rest = rest[lend(s.b.mem.combine, r, s.in.results, rest):]
@@ -79,7 +81,7 @@ func (s *slot) fillCombine(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchCombine runs before takeCombine if rows have to be read from other hosts. It leaves all complaints to takeCombine, which
+// fetchCombine runs before takeCombine if rows have to be read from other hosts or GPUs. It leaves all complaints to takeCombine, which
 // finds the same parts and runs only once the half is decided.
 func (s *slot) fetchCombine(parts [][]byte) {
 	if s.known || s.own != nil && !s.taken || s.loss() != nil {
@@ -88,7 +90,7 @@ func (s *slot) fetchCombine(parts [][]byte) {
 	s.sums.begin(true)
 	defer s.sums.end()
 	for r, part := range s.ours(parts) {
-		if !s.survivors.Has(r) || !onAnotherHost(s.b.mem.combine, r) {
+		if !s.survivors.Has(r) || !s.b.cfg.GPU && !onAnotherHost(s.b.mem.combine, r) {
 			continue
 		}
 		var h header

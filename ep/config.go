@@ -102,6 +102,17 @@ type Config struct {
 	// CombineOnly dispatches the routing without the rows: Batch.X is empty, and so are the received rows. With Batch.Routing
 	// it repeats the combine of an earlier step, as a backward pass may need.
 	CombineOnly bool
+
+	// GPU says that rows are memory of the CUDA device with the ordinal Device, which may differ between ranks. It needs a Buffer
+	// from New, and has not run on a real GPU (docs/gpu.md).
+	//
+	// The rows are Batch.X, Scales and Extra, what a Handle returns of these, the results, and the sums. Expert ids and weights
+	// may be in either memory. All that describes rows is host memory: Blocks, Counts, RowSource and its like, TopKExperts,
+	// TopKWeights, and the other fields of Output. A call waits for the stream that cuda.WithStream has named last in the step, or
+	// else the legacy default stream, and its output is complete when it returns. Released memory is used again once that stream
+	// has finished with it.
+	GPU    bool
+	Device int
 }
 
 const (
@@ -212,10 +223,10 @@ type field struct {
 	value uint64
 }
 
-const nFields = 15
+const nFields = 16
 
 func (c *Config) fields() [nFields]field {
-	var renorm, combineOnly, fp8, extra, placement uint64
+	var renorm, combineOnly, onGPU, fp8, extra, placement uint64
 	if c.FP8 {
 		fp8 = 1
 	}
@@ -230,6 +241,9 @@ func (c *Config) fields() [nFields]field {
 	}
 	if c.CombineOnly {
 		combineOnly = 1
+	}
+	if c.GPU {
+		onGPU = 1
 	}
 	if c.Placement != nil {
 		placement = c.Placement.Digest()
@@ -249,6 +263,7 @@ func (c *Config) fields() [nFields]field {
 		{"FP8", fp8},
 		{"Extra", extra},
 		{"CombineOnly", combineOnly},
+		{"GPU", onGPU},
 		{"Placement", placement},
 	}
 }
@@ -257,7 +272,7 @@ func (c *Config) fields() [nFields]field {
 var digestLayout = [...]struct {
 	name string
 	bits int
-}{{"CombineOnly", 1}, {"Layout", 2}, {"FP8", 2}, {"MaxTokens", 31}, {"Policy", 2}, {"Uncovered", 1}, {"Renormalise", 1}}
+}{{"GPU", 1}, {"CombineOnly", 1}, {"Layout", 2}, {"FP8", 2}, {"MaxTokens", 31}, {"Policy", 2}, {"Uncovered", 1}, {"Renormalise", 1}}
 
 // digest stands for all fields but the placement, which has its own and may change. The bits above digestLayout are a hash.
 func (c *Config) digest() uint64 {

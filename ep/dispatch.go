@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -84,6 +86,12 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		return Handle{}, ErrNoBuffer
 	}
 	s.bind(b)
+	if gpu.Loaded() {
+		if err := s.placeBatch(ctx, &in); err != nil {
+			s.reset()
+			return Handle{}, err
+		}
+	}
 	b.started++
 	s.origin = b.started
 	s.accept(&in, needWeights, out)
@@ -125,7 +133,7 @@ func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 	}
 	var unfit error
 	if out != nil {
-		_, unfit = out.check(c, tokens)
+		_, unfit = s.checkOutput(out)
 	}
 	if shape != nil {
 		s.refuse(shape)
@@ -179,7 +187,12 @@ func (s *slot) planDispatch(active route.Ranks, version uint64) {
 			s.complain(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.slotBytes},
 				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
-		s.unroutable = s.own != nil
+		if s.unroutable = s.own != nil; b.cfg.GPU {
+			if err := s.packTokens(); err != nil {
+				s.complain(err, ReasonMemory, 0, 0)
+				s.unroutable = false
+			}
+		}
 	}
 	s.inPlace = route.Ranks{}
 	for r := range s.disp.Sizes {
@@ -188,6 +201,8 @@ func (s *slot) planDispatch(active route.Ranks, version uint64) {
 			s.disp.Sizes[r] = 0
 		case s.own != nil:
 			s.disp.Sizes[r] = s.poisonBytes()
+		case b.cfg.GPU:
+			s.disp.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
 		default:
 			entries := s.out.plan.Count(r)
 			s.disp.Sizes[r] = s.choose(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
@@ -206,9 +221,7 @@ func (s *slot) inlineDispatchBytes() (n int) {
 // fillDispatch writes the part for rank r.
 func (s *slot) fillDispatch(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPDispatchEncode)
-	if s.b.mem.dispatch != nil {
-		s.b.mem.dispatch.OnAttached(s.disp.fetch)
-	}
+	s.b.fetchWith(s.b.mem.dispatch, s.disp.fetch)
 	h := s.header(halfDispatch)
 	if s.own != nil {
 		s.putPoison(&h, dst)
@@ -220,6 +233,10 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 	}
 	s.out.putEntries(dst[headerBytes:], r)
 	rest := dst[headerBytes+int(h.entries)*entryBytes:]
+	if s.b.cfg.GPU {
+		s.offerPack(s.b.mem.dispatch, r, rest)
+		rest = rest[collectives.PullBytes:]
+	}
 	if s.inPlace.Has(r) {
 		h.flags |= flagShared
 		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
@@ -229,11 +246,13 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchDispatch runs before takeDispatch if rows have to be read from other hosts. They are read straight into their places.
+// fetchDispatch runs before takeDispatch if rows have to be read from other hosts or GPUs. Those in host memory are read straight
+// into their places.
 func (s *slot) fetchDispatch(parts [][]byte) {
 	s.fetched = true
-	s.layOut(parts)
-	s.in.fetch()
+	if s.layOut(parts); !s.b.cfg.GPU {
+		s.in.fetch()
+	}
 }
 
 // takeDispatch completes the received rows.
@@ -241,7 +260,9 @@ func (s *slot) takeDispatch(parts [][]byte) {
 	if !s.fetched {
 		s.layOut(parts)
 	}
-	s.in.gather()
+	if !s.b.cfg.GPU {
+		s.in.gather()
+	}
 }
 
 // layOut reads the headers and indexes of all ranks, and gives every row its memory.
@@ -256,7 +277,11 @@ func (s *slot) layOut(parts [][]byte) {
 	}
 	if !s.bad() {
 		s.in.place()
-		if err := s.in.allocate(); err != nil {
+		err := s.in.allocate()
+		if err == nil && s.b.cfg.GPU {
+			err = s.pullTokens()
+		}
+		if err != nil {
 			s.mistrust(err, ReasonMemory, 0, 0)
 		}
 	}
@@ -339,13 +364,25 @@ func (s *slot) readSource(r int, h *header, part []byte) (err error) {
 	if int(h.topK) != b.cfg.TopK {
 		return fmt.Errorf("top %d, want %d", h.topK, b.cfg.TopK)
 	}
-	if err := h.fits(part, b.tokenBytes); err != nil {
+	inPart := b.tokenBytes
+	if b.cfg.GPU {
+		inPart = b.format[tensorWeights]
+	}
+	if h.onGPU() != b.cfg.GPU || h.onGPU() && h.shared() {
+		return errMemoryKind
+	}
+	if err := h.fits(part, inPart); err != nil {
 		return err
 	}
 	from, n := len(in.entries), int(h.entries)
 	src := source{mem: part[headerBytes+n*entryBytes:], held: int(h.rows), shared: h.shared(), rows: n, entries: interval{from, from + n}}
 	if b.cfg.Layout == PerRank {
 		src.rows = int(h.rows)
+	}
+	if h.onGPU() {
+		if err := checkReference(src.mem, src.held*b.format.packed()); err != nil {
+			return err
+		}
 	}
 	if src.shared {
 		src.held = int(h.tokens)

@@ -128,7 +128,7 @@ func (e *ErrMismatch) Error() string {
 func fieldValue(field string, v uint64) any {
 	names := map[string][]string{
 		"Policy": {"Fail", "Rerun", "Continue"}, "Uncovered": {"Drop", "Error"}, "Layout": {"Flat", "ExpertMajor", "Padded", "PerRank"},
-		"CombineOnly": {"false", "true"}, "Renormalise": {"false", "true"},
+		"CombineOnly": {"false", "true"}, "Renormalise": {"false", "true"}, "GPU": {"false", "true"},
 		"FP8": {"false", "true", "false with RoundScales", "true with RoundScales"},
 	}[field]
 	switch {
@@ -156,7 +156,7 @@ const (
 	ReasonReleased             // Handle.Release before Result
 	ReasonConfig               // its configuration is invalid
 	ReasonMismatch             // *ErrMismatch there
-	ReasonMemory               // the host, or the cap on shared memory, had no room for its rows
+	ReasonMemory               // the host, its GPU, or the cap on shared memory, had no room for its rows
 	ReasonStaleRouting         // ErrStaleRouting there
 	ReasonDType                // ErrDType there
 	ReasonInput                // Batch.Invalid

@@ -7,6 +7,8 @@ import (
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -50,6 +52,7 @@ type slot struct {
 	out  outbound
 	in   inbound
 	sums sums
+	gpu  gpuStep
 
 	disp, comb Exchange
 	raw        [headerBytes]byte // of the header that is being parsed
@@ -71,6 +74,7 @@ func (s *slot) bind(b *Buffer) {
 	if len(s.in.sources) == b.size {
 		return
 	}
+	s.out.gpu, s.in.gpu, s.sums.gpu = &s.gpu, &s.gpu, &s.gpu
 	s.in.sources, s.sums.out, s.sums.byRank = make([]source, b.size), &s.out, make([][]byte, b.size)
 	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
 	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
@@ -86,6 +90,7 @@ func (s *slot) reset() {
 	s.in.release()
 	s.sums.staged.put()
 	s.sums.fetched.put()
+	s.gpu.reset()
 }
 
 func (s *slot) undecided() bool {
@@ -108,13 +113,15 @@ func (s *slot) complain(err error, reason Reason, a, b uint32) {
 	}
 }
 
-// refuse is complain about an argument of the wrong shape or type.
+// refuse is complain about an argument of the wrong shape or type, or in the wrong memory.
 func (s *slot) refuse(err error) {
 	switch e := err.(type) {
 	case *ErrShape:
 		s.complain(err, ReasonShape, uint32(e.Len), uint32(e.Want))
 	case *errDType:
 		s.complain(err, ReasonDType, uint32(e.has), uint32(e.want))
+	case *errPlace:
+		s.complain(err, ReasonInput, 0, 0)
 	}
 }
 
@@ -242,7 +249,12 @@ func (s *slot) receive(ctx context.Context) error {
 	if err := s.pair.Dispatched(ctx); err != nil {
 		return s.b.failed(ctx, s, err)
 	}
-	s.state = stateReceived
+	if s.state = stateReceived; s.gpu.exec != nil && !s.bad() {
+		s.useStream(ctx)
+		if err := s.unpackTokens(); err != nil {
+			return s.b.failed(ctx, s, err)
+		}
+	}
 	return nil
 }
 
@@ -265,7 +277,12 @@ func (s *slot) owe(ctx context.Context) error {
 // combine goes from stateReceived to stateCombining.
 func (s *slot) combine(ctx context.Context, y []byte) error {
 	if !s.bad() {
-		err := s.in.keep(y)
+		var err error
+		if s.b.cfg.GPU {
+			err = s.packResults(y)
+		} else {
+			err = s.in.keep(y)
+		}
 		if err == nil {
 			err = s.sums.reserve(s.active)
 		}
@@ -321,6 +338,11 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 	if err != nil {
 		return err
 	}
+	if gpu.Loaded() && s.state == stateReceived && !s.bad() {
+		if weights, s.refused = s.placeResults(ctx, y, weights); s.refused != nil {
+			return s.refused
+		}
+	}
 	if s.refused = s.acceptResults(y, weights); s.refused != nil {
 		return s.refused
 	}
@@ -368,9 +390,16 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	}
 	var y []byte
 	if !s.bad() { // else nothing will be written
-		if y, err = out.check(&s.b.cfg, s.out.tokens); err != nil {
+		if y, err = s.checkOutput(out); err != nil {
 			return Report{}, err
 		}
+	}
+	var mark executor.Mark // what the caller's stream still does with y comes before the sums
+	if s.gpu.exec != nil && !s.bad() {
+		if mark, err = s.markStream(ctx); err != nil {
+			return Report{}, s.b.leaveIfSticky(err)
+		}
+		defer mark.Release()
 	}
 	if s.b.owner != nil {
 		s.sums.target = y
@@ -379,8 +408,13 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	if s.sums.target = nil; err != nil {
 		return Report{}, err
 	}
-	s.used = true
-	if err := s.outcome(); err != nil {
+	if err = s.outcome(); err == nil && s.gpu.exec != nil {
+		if err := s.awaitStream(ctx, &mark); err != nil {
+			return Report{}, err
+		}
+		err = s.sumOnGPU(y)
+	}
+	if s.used = true; err != nil {
 		return Report{}, err
 	}
 	return Report{Epoch: s.result.Epoch, Seq: s.result.Seq, Active: s.result.Active, Tokens: s.out.tokens, Rows: s.in.count,

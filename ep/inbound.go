@@ -11,6 +11,7 @@ import (
 // inbound is what this rank's experts receive and produce in one step.
 type inbound struct {
 	b       *Buffer
+	gpu     *gpuStep
 	sources []source // [ranks]
 	entries []entry  // by source
 	pos     []int32  // the row of each entry
@@ -44,6 +45,7 @@ type inbound struct {
 // source is what one rank has sent.
 type source struct {
 	mem    []byte // its rows; valid during Take only
+	pack   []byte // on a GPU: its rows there; mem has the reference to them
 	held   int    // how many there are
 	shared bool   // they are all of its tokens, in its shared memory; otherwise those for this rank, in its part
 	remote bool   // shared, but on another host: they are fetched, and mem is nil
@@ -174,6 +176,9 @@ func (in *inbound) reserve(rows int) error {
 	if n == len(in.x.data) {
 		return nil
 	}
+	if in.gpu.exec != nil {
+		return in.x.getOnGPU(in.gpu.exec.Pool, n, true)
+	}
 	return in.x.get(in.b.mem.own, blocks.Received, n)
 }
 
@@ -246,6 +251,10 @@ func (in *inbound) output() ([]byte, error) {
 		return in.y.data, nil
 	}
 	size := in.b.cfg.rowBytes()
+	if in.gpu.exec != nil {
+		err := in.y.getOnGPU(in.gpu.exec.Pool, in.rows*size, true)
+		return in.y.data, err
+	}
 	err := in.y.get(in.b.mem.combine, blocks.Results, in.rows*size)
 	if err == nil {
 		err = in.commit(&in.y, 0, size)

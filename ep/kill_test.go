@@ -16,6 +16,8 @@ import (
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -51,6 +53,12 @@ func newProgram(args []string, out io.Writer) error {
 	st, err := rendezvous.Open(ctx, "file://"+a.Dir)
 	if err != nil {
 		return err
+	}
+	if a.Config.GPU {
+		if err := gputest.Load(); err != nil {
+			return err
+		}
+		a.Config.Device = a.Rank % len(gpu.Devices())
 	}
 	faultpoint.InlineBytes = 256 // other hosts read the rows
 	w, err := pg.Join(ctx, pg.Config{Rank: a.Rank, Size: a.Size, Store: st, Links: a.Links, Listen: a.Listen, Rejoin: a.Rejoin})
@@ -145,30 +153,44 @@ func killAndReplace(t *testing.T, a newArgs, namespaces int) {
 	require.NotEmpty(t, ps[0].Lines(), "the replacement has made no step")
 }
 
-func TestNewThroughKillAndReplacement(t *testing.T) {
+func TestNewThroughKillAndReplacement(t *testing.T) { throughKillAndReplacement(t, false) }
+
+func TestGPUThroughKillAndReplacement(t *testing.T) {
+	gputest.Use(t)
+	throughKillAndReplacement(t, true)
+}
+
+func throughKillAndReplacement(t *testing.T, onGPU bool) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
 	for policy, layout := range []Layout{Fail: Flat, Rerun: Padded, Continue: PerRank} {
 		for namespaces := 1; namespaces <= 2; namespaces++ {
 			t.Run(fmt.Sprintf("policy %d/%d namespaces", policy, namespaces), func(t *testing.T) {
-				cfg := Config{Experts: 16, TopK: 4, Hidden: 256, MaxTokens: 40, DType: BF16, FP8: true, Policy: Policy(policy), Layout: layout}
+				cfg := Config{Experts: 16, TopK: 4, Hidden: 256, MaxTokens: 40, DType: BF16, FP8: true, Policy: Policy(policy), Layout: layout, GPU: onGPU}
 				killAndReplace(t, newArgs{Config: cfg, Tokens: 40}, namespaces)
 			})
 		}
 	}
 }
 
-func TestNewWithKillsAtFaultPoints(t *testing.T) {
+func TestNewWithKillsAtFaultPoints(t *testing.T) { withKillsAtFaultPoints(t, false) }
+
+func TestGPUWithKillsAtFaultPoints(t *testing.T) { withKillsAtFaultPoints(t, true) }
+
+func withKillsAtFaultPoints(t *testing.T, onGPU bool) {
 	if !faultpoint.Enabled {
 		t.Skip("needs -tags faultpoint")
+	}
+	if onGPU {
+		gputest.Use(t)
 	}
 	points := []string{faultpoint.EPDispatchEncode, faultpoint.EPDispatchWait, faultpoint.EPCombineEncode, faultpoint.EPCombineWait,
 		faultpoint.SealBefore, faultpoint.SealAfter, faultpoint.DecideBefore, faultpoint.DecideAfter, faultpoint.PullAfter, faultpoint.ReturnBefore}
 	for l, links := range []string{"auto", "tcp"} {
 		for i, point := range points {
 			t.Run(links+"/"+point, func(t *testing.T) {
-				cfg := Config{Experts: 9, TopK: 3, Hidden: 64, Policy: Policy((i + l) % 3)}
+				cfg := Config{Experts: 9, TopK: 3, Hidden: 64, Policy: Policy((i + l) % 3), GPU: onGPU}
 				a := newArgs{Size: 3, Dir: t.TempDir(), Links: links, Config: spread(t, cfg, 3), Tokens: 6, Steps: 8, Epoch: 2}
 				var ps []*harness.Proc
 				for a.Rank = range a.Size {

@@ -7,6 +7,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/gpu/executor"
 )
 
 // sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.
@@ -22,6 +23,10 @@ type rowMemory struct {
 	pool    *blocks.Pool
 	private []uint64
 	owners  *atomic.Int32 // of the block, if it was shared: the last one gives it back
+
+	onGPU  *executor.Pool // not nil: data is a block of it, with its whole capacity
+	stream uintptr        // on which the caller uses it
+	shown  bool           // the caller has it
 }
 
 // get makes data n bytes with undefined contents, in private memory if from is nil. Shared memory must be committed.
@@ -36,6 +41,16 @@ func (m *rowMemory) get(from *collectives.Blocks, use blocks.Use, n int) (err er
 		if m.block, err = from.Get(use, n); err == nil {
 			m.pool, m.data = from.Pool, m.block.Data[:n:n]
 		}
+	}
+	return err
+}
+
+// getOnGPU makes data n bytes of GPU memory with undefined contents.
+func (m *rowMemory) getOnGPU(pool *executor.Pool, n int, shown bool) (err error) {
+	m.put()
+	if m.data, err = pool.Alloc(n); m.data != nil {
+		pool.Retain()
+		m.onGPU, m.shown = pool, shown
 	}
 	return err
 }
@@ -57,10 +72,18 @@ func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error
 }
 
 func (m *rowMemory) put() {
-	if m.block != nil && (m.owners == nil || m.owners.Add(-1) == 0) {
+	switch {
+	case m.block == nil && m.onGPU == nil, m.owners != nil && m.owners.Add(-1) > 0:
+	case m.block != nil:
 		m.pool.Put(m.block)
+	case m.shown:
+		m.onGPU.FreeAfter(m.data, m.stream)
+		m.onGPU.Release()
+	default:
+		m.onGPU.Free(m.data)
+		m.onGPU.Release()
 	}
-	m.data, m.block, m.owners = nil, nil, nil
+	m.data, m.block, m.owners, m.onGPU = nil, nil, nil, nil
 }
 
 // share adds an owner to the block, and returns its put.

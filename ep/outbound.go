@@ -9,6 +9,7 @@ import (
 // outbound is this rank's own batch in one step: a copy of its tokens, and where they go.
 type outbound struct {
 	b        *Buffer
+	gpu      *gpuStep
 	tokens   int
 	experts  []int32
 	weights  []float32 // as the caller gave them
@@ -34,6 +35,12 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 			o.weights = append(o.weights, 1)
 		}
 		o.weighted = true
+	}
+	if b.cfg.GPU {
+		o.gpu.hold(in, &b.cfg)
+		err := o.mem.alloc(nil, blocks.Tokens, tokens*b.format[tensorWeights])
+		o.rows = table{tensorWeights: o.mem.data}
+		return err
 	}
 	if err := o.mem.alloc(b.mem.dispatch, blocks.Tokens, b.format.offset(nTensors, tokens, tensorAlign)); err != nil {
 		return err
@@ -131,10 +138,11 @@ func (o *outbound) putEntries(dst []byte, rank int) {
 	}
 }
 
-// putRows writes each token that goes to a rank once, tensor by tensor, and returns the number of bytes.
+// putRows writes each token that goes to a rank once, tensor by tensor, and returns the number of bytes. It leaves out the
+// tensors that are on a GPU.
 func (o *outbound) putRows(dst []byte, rank int) (at int) {
 	for i, size := range o.b.format {
-		if size == 0 {
+		if size == 0 || o.b.cfg.GPU && i != tensorWeights {
 			continue
 		}
 		last := -1

@@ -2,6 +2,7 @@ package ep
 
 import (
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/vec"
 )
 
@@ -56,6 +57,15 @@ func (out *Output) check(c *Config, tokens int) ([]byte, error) {
 		return nil, &ErrShape{Arg: "out.MissingExperts", Len: len(out.MissingExperts), Want: tokens * c.TopK}
 	}
 	return y, nil
+}
+
+// checkOutput is Output.check for the step, and also checks in which memory out is.
+func (s *slot) checkOutput(out *Output) ([]byte, error) {
+	y, err := out.check(&s.b.cfg, s.out.tokens)
+	if err == nil && gpu.Loaded() {
+		err = s.placeOutput(out, y)
+	}
+	return y, err
 }
 
 // write fills out after the outcome is known; y is its memory for the sums. It returns how many tokens miss an expert.

@@ -16,8 +16,11 @@ func (s *slot) header(h half) header {
 
 // flags are those of every header that this rank sends.
 func (b *Buffer) flags() uint8 {
-	if b.mem.dispatch == nil {
+	switch {
+	case b.mem.dispatch == nil:
 		return 0
+	case b.cfg.GPU:
+		return flagReads | flagOnGPU
 	}
 	return flagReads
 }
@@ -39,6 +42,18 @@ func (s *slot) choose(r int, mem *collectives.Blocks, inline, shared int) int {
 	s.inPlace.Add(r)
 	return shared
 }
+
+// fetchWith has an exchange call fetch where rows have to be read. It is called from Fill.
+func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) {
+	if b.cfg.GPU {
+		mem.WillPull(fetch)
+	} else if mem != nil {
+		mem.OnAttached(fetch)
+	}
+}
+
+// errMemoryKind is a part whose rows are not where the configuration of all ranks says.
+var errMemoryKind = errors.New("its rows are in the wrong kind of memory")
 
 // lend lets rank r read rows in place, and writes where they are. It returns the number of bytes written.
 func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {

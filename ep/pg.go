@@ -51,6 +51,8 @@ type port interface {
 	Start(ctx context.Context, x *pg.Exchange) (*pg.Pair, error)
 	Uncombined(delta int)
 	SetTimeout(d time.Duration)
+	Timeout() time.Duration
+	GPUFailed(err error) error
 	Drain(ctx context.Context)
 }
 

@@ -94,6 +94,9 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 	if b.cfg.Layout != Padded || s.state > stateReceived {
 		return nil, nil, fmt.Errorf("%w: Reserve needs the layout Padded, and must come before combine", ErrOutOfStep)
 	}
+	if b.cfg.GPU && s.gpu.exec == nil {
+		return nil, nil, h.Err()
+	}
 	rows := len(b.residents) * b.cfg.blockRows(b.size)
 	if rows > maxEntries {
 		return nil, nil, &ErrOverflow{Rows: rows, Max: maxEntries}
@@ -107,7 +110,7 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 }
 
 // Keep makes memory of the step outlast Release, until free is called, which any goroutine may do once. rows is the Data of
-// XTensor (the scales, weights and extra tensors stay with it), of Reserve or of YTensor. It needs a Buffer from New.
+// XTensor (the scales, extra tensors and, in host memory, weights stay with it), of Reserve or of YTensor. It needs a Buffer from New.
 func (h Handle) Keep(rows []byte) (free func(), err error) {
 	s := h.peek()
 	if s == nil {

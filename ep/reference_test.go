@@ -91,15 +91,20 @@ func tagged(rank, tokens int) (b []byte) {
 func runExperts(buf *Buffer, h Handle, y Tensor) error {
 	c := &buf.cfg
 	counts := make([]int32, len(buf.residents))
+	rows, scales, extra, results := h.XTensor(), h.Scales(), h.Extra(1), y.Data
+	if c.GPU {
+		rows.Data, scales, extra, y.Data = download(rows.Data), As[float32](download(bytesOf(scales))), download(extra), make([]byte, len(y.Data))
+		defer gpuOf(buf).write(results, y.Data)
+	}
 	for row := range h.Rows() {
 		src, token := int(h.RowSource()[row]), int(h.RowToken()[row])
 		if src < 0 {
 			continue
 		}
-		if c.Extra[1] > 0 && !slices.Equal(h.Extra(1)[3*row:][:3], tagged(src, token+1)[3*token:]) {
-			return fmt.Errorf("row %d, token %d of rank %d, has the extra bytes %v", row, token, src, h.Extra(1)[3*row:][:3])
+		if c.Extra[1] > 0 && !slices.Equal(extra[3*row:][:3], tagged(src, token+1)[3*token:]) {
+			return fmt.Errorf("row %d, token %d of rank %d, has the extra bytes %v", row, token, src, extra[3*row:][:3])
 		}
-		x, out := rowOf(h.XTensor(), h.Scales(), c.Hidden, row), make([]float32, c.Hidden)
+		x, out := rowOf(rows, scales, c.Hidden, row), make([]float32, c.Hidden)
 		if c.Layout != PerRank {
 			expert(int(h.RowExpert()[row]), x, out)
 			counts[buf.local[h.RowExpert()[row]]]++
@@ -217,7 +222,11 @@ func outputOf(c *Config, b batch) *Output {
 // checkOutput compares with the reference.
 func checkOutput(buf *Buffer, b batch, out *Output, routed, returned route.Ranks) error {
 	y, missing := reference(&buf.cfg, buf.rank, b, routed, returned)
-	if !slices.Equal(y.Data, out.YTensor.Data) {
+	got := out.YTensor.Data
+	if buf.cfg.GPU {
+		got = download(got)
+	}
+	if !slices.Equal(y.Data, got) {
 		return fmt.Errorf("the output differs from the reference for ranks %v, then %v", routed, returned)
 	}
 	if !slices.Equal(missing, out.MissingExperts) {
@@ -229,8 +238,11 @@ func checkOutput(buf *Buffer, b batch, out *Output, routed, returned route.Ranks
 // checkedStep runs a step of any layout and type, and compares it with the reference.
 func checkedStep(ctx context.Context, buf *Buffer, b batch) (Report, error) {
 	var routed route.Ranks
-	out := outputOf(&buf.cfg, b)
-	rep, err := StepBatch(ctx, buf, batchOf(buf, b), func(h Handle, y Tensor) error {
+	in, out := batchOf(buf, b), outputOf(&buf.cfg, b)
+	if buf.cfg.GPU {
+		ctx = gpuOf(buf).move(ctx, &in, out)
+	}
+	rep, err := StepBatch(ctx, buf, in, func(h Handle, y Tensor) error {
 		routed, _ = h.Active()
 		return runExperts(buf, h, y)
 	}, out)

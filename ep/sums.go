@@ -16,6 +16,7 @@ import (
 type sums struct {
 	b   *Buffer
 	out *outbound
+	gpu *gpuStep
 
 	byRank   [][]byte    // [ranks] the rows not taken yet
 	byExpert [][]byte    // [Experts] likewise, for the ranks in spanned
@@ -39,9 +40,12 @@ type sums struct {
 func (m *sums) reserve(active route.Ranks) error {
 	rows, mem := 0, &m.b.mem
 	for r := active.Next(0); r >= 0 && mem.combine != nil; r = active.Next(r + 1) {
-		if !mem.combine.Local(r) {
+		if !mem.combine.Local(r) || m.b.cfg.GPU && r != m.b.rank {
 			rows += m.out.expected(r)
 		}
+	}
+	if m.b.cfg.GPU {
+		return m.fetched.getOnGPU(m.gpu.exec.Pool, rows*m.b.cfg.rowBytes(), false)
 	}
 	from := mem.own
 	if from != nil && from.Capped() { // no peer reads them, so they need not count against the cap
@@ -63,16 +67,25 @@ func (m *sums) begin(fetching bool) {
 // end forgets the memory of peers.
 func (m *sums) end() {
 	clear(m.byRank)
-	clear(m.terms)
+	if !m.b.cfg.GPU { // there the rows are this rank's, and Result sums them
+		clear(m.terms)
+	}
 	if m.given != 0 {
 		clear(m.byExpert)
 	}
 }
 
 // read notes where the rows of one rank's part are.
-func (m *sums) read(r int, h *header, part []byte) error {
+func (m *sums) read(r int, h *header, part []byte) (err error) {
 	size, rows := m.b.cfg.rowBytes(), m.out.expected(r)
 	if err := h.parseCombine(part, size, rows); err != nil {
+		return err
+	}
+	if h.onGPU() != m.b.cfg.GPU {
+		return errMemoryKind
+	}
+	if h.onGPU() {
+		m.byRank[r], err = m.pullResults(r, part[headerBytes:], rows*size)
 		return err
 	}
 	if !h.shared() {
@@ -132,6 +145,9 @@ func (m *sums) sum() error {
 			return err
 		}
 		m.ends[t] = int32(len(m.terms))
+	}
+	if m.direct = c.GPU; c.GPU {
+		return nil
 	}
 	dst, size, from := m.staged.data, c.rowBytes(), int32(0)
 	if m.direct = m.target != nil; m.direct {

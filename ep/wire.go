@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"hash/crc32"
 	"strings"
+
+	"github.com/serry-project/serry/collectives"
 )
 
 // A part, what one rank gives another in one half, is a header and, unless it is poisoned, what the half carries.
@@ -47,6 +49,9 @@ import (
 //	| expert u32 | first row u32 | rows u32  |
 //	+------------+---------------+-----------+
 //
+// With flag 16 the rows are in the sender's GPU memory. A reference to them (collectives.PullBytes) takes their place in both
+// halves. In a dispatch of the layout PerRank, the weights of each distinct token follow it.
+//
 // Open: the values of Config.fields, 8 bytes each.
 const (
 	headerBytes = 64
@@ -59,6 +64,7 @@ const (
 	flagShared  = 2
 	flagReads   = 4
 	flagReuses  = 8
+	flagOnGPU   = 16
 )
 
 type half uint8
@@ -88,6 +94,7 @@ type header struct {
 
 func (h *header) poisoned() bool { return h.flags&flagPoison != 0 }
 func (h *header) shared() bool   { return h.flags&flagShared != 0 }
+func (h *header) onGPU() bool    { return h.flags&flagOnGPU != 0 }
 func (h *header) reuses() bool   { return h.flags&flagReuses != 0 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -204,13 +211,22 @@ func sharedCombinePart(spans int) int {
 	return roundUp(headerBytes+offsetBytes+spans*spanBytes, partAlign)
 }
 
+// gpuDispatchPart and gpuCombinePart are the sizes of parts whose rows are in GPU memory.
+func gpuDispatchPart(entries, rows, weightBytes int) int {
+	return dispatchPart(entries, rows, weightBytes) + collectives.PullBytes
+}
+
+const gpuCombinePart = headerBytes + collectives.PullBytes
+
 // openBytes is the size of all parts that Open sends.
 func openBytes(ranks int) int { return ranks * roundUp(headerBytes+8*nFields, partAlign) }
 
-// fits checks the size of a dispatch part with a well-formed header.
+// fits checks the size of a dispatch part with a well-formed header. rowBytes counts what a token has in the part.
 func (h *header) fits(part []byte, rowBytes int) error {
 	want := dispatchPart(int(h.entries), int(h.rows), rowBytes)
-	if h.shared() {
+	if h.onGPU() {
+		want = gpuDispatchPart(int(h.entries), int(h.rows), rowBytes)
+	} else if h.shared() {
 		want = sharedDispatchPart(int(h.entries))
 	}
 	if len(part) != want {
@@ -256,7 +272,9 @@ func (h *header) parseCombine(part []byte, rowBytes, rows int) error {
 		return fmt.Errorf("%d rows came back, %d went there", h.rows, rows)
 	}
 	want := combinePart(rows, rowBytes)
-	if h.shared() {
+	if h.onGPU() {
+		want = gpuCombinePart
+	} else if h.shared() {
 		want = sharedCombinePart(int(h.entries))
 	}
 	if len(part) != want {

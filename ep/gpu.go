@@ -1,0 +1,299 @@
+package ep
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
+)
+
+// With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
+// stream. gpurows.go moves the rows.
+
+// gpus is what a channel holds on the GPUs that it has used.
+type gpus struct {
+	executors []*executor.Executor
+	device    *gpu.Device // of pinned
+	pinned    []byte      // receives expert ids and weights that the caller has on a GPU
+}
+
+// gpus returns the channel's. They are freed by Close, or when the channel is garbage, since a rank may leave without Close.
+func (c *channel) gpus() *gpus {
+	if c.onGPUs == nil {
+		c.onGPUs = new(gpus)
+		runtime.AddCleanup(c, (*gpus).close, c.onGPUs)
+	}
+	return c.onGPUs
+}
+
+// executor returns one for the context d. Without d any context on the GPU with that ordinal will do.
+func (g *gpus) executor(pools *executor.Pools, d *gpu.Device, ordinal int) (_ *executor.Executor, err error) {
+	for _, x := range g.executors {
+		if x.Device == d || d == nil && x.Device.Ordinal == ordinal {
+			return x, x.Err()
+		}
+	}
+	if d == nil {
+		if d, err = gpu.Open(ordinal); err != nil {
+			return nil, err
+		}
+	}
+	x, err := executor.New(pools, d)
+	if err == nil {
+		g.executors = append(g.executors, x)
+	}
+	return x, err
+}
+
+// landing returns n bytes of pinned memory, which are valid until the next call.
+func (g *gpus) landing(d *gpu.Device, n int) (_ []byte, err error) {
+	if n > len(g.pinned) || g.device != d {
+		g.freePinned()
+		if g.pinned, err = d.Pinned(max(2*n, 64<<10)); err != nil {
+			return nil, err
+		}
+		g.device = d
+	}
+	return g.pinned[:n], nil
+}
+
+func (g *gpus) freePinned() {
+	if g.pinned != nil {
+		g.device.FreePinned(g.pinned)
+	}
+	g.pinned = nil
+}
+
+func (g *gpus) close() {
+	g.freePinned()
+	for _, x := range g.executors {
+		x.Close()
+	}
+	g.executors = nil
+}
+
+// errPlace is an argument that is in the wrong kind of memory, or on the wrong GPU.
+type errPlace struct{ text string }
+
+func (e *errPlace) Error() string { return e.text }
+
+// checkGPU returns an error if Config.GPU names no usable GPU.
+func (b *Buffer) checkGPU(c *Config) error {
+	if !c.GPU {
+		return nil
+	}
+	if b.owner == nil {
+		return errors.New("ep: Config.GPU needs a Buffer from New")
+	}
+	if err := gpu.Load(); err != nil {
+		return fmt.Errorf("ep: Config.GPU is set: %w", err)
+	}
+	if n := len(gpu.Devices()); c.Device < 0 || c.Device >= n {
+		return fmt.Errorf("ep: Config.Device is %d, but this process sees %d GPUs: check CUDA_VISIBLE_DEVICES", c.Device, n)
+	}
+	return nil
+}
+
+// placer checks where the arguments of one call are, and keeps the first complaint.
+type placer struct {
+	cfg    *Config
+	device *gpu.Device // of the arguments so far
+	err    error
+}
+
+func (p *placer) complain(format string, a ...any) {
+	if p.err == nil {
+		p.err = &errPlace{fmt.Sprintf("ep: "+format, a...)}
+	}
+}
+
+// routing checks memory that may be on the host, or on the Buffer's GPU, and reports which.
+func (p *placer) routing(name string, b []byte, align int) (onGPU bool) {
+	d, err := gpu.Locate(b)
+	switch {
+	case errors.Is(err, gpu.ErrSticky):
+		p.err = err
+	case err != nil:
+		p.complain("%s: %v", name, err)
+	case d == nil:
+	case !p.cfg.GPU:
+		p.complain("%s is on %v, but the Buffer is for host memory: set Config.GPU", name, d)
+	case d.Ordinal != p.cfg.Device:
+		p.complain("%s is on %v, but the Buffer is for GPU %d", name, d, p.cfg.Device)
+	case p.device != nil && d != p.device:
+		p.complain("%s belongs to another CUDA context than the other tensors of the step", name)
+	case gpu.Address(b)%uint64(max(align, 1)) != 0:
+		p.complain("%s at %#x is not aligned to its elements of %d bytes", name, gpu.Address(b), align)
+	default:
+		p.device = d
+		return true
+	}
+	return false
+}
+
+// rows checks memory that must be where Config.GPU says.
+func (p *placer) rows(name string, b []byte, align int) {
+	if !p.routing(name, b, align) && p.cfg.GPU && len(b) > 0 {
+		p.complain("%s is in host memory, but the Buffer is for GPU %d", name, p.cfg.Device)
+	}
+}
+
+// host checks memory that must be on the host.
+func (p *placer) host(name string, b []byte) {
+	if d, err := gpu.Locate(b); d != nil || err != nil {
+		p.complain("%s must be host memory", name)
+	}
+}
+
+// gpuFailed makes this process leave the world, so that the others go on, and returns the error for the caller.
+func (b *Buffer) gpuFailed(err error) error { return b.owner.dispatch.port.GPUFailed(err) }
+
+// leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
+func (b *Buffer) leaveIfSticky(err error) error {
+	if b.cfg.GPU && errors.Is(err, gpu.ErrSticky) {
+		return b.gpuFailed(err)
+	}
+	return err
+}
+
+// placeBatch checks the memory of a batch. On a GPU it waits for the caller's stream, and brings the routing to the host. What is
+// wrong with the batch goes to its Invalid. After an error nothing was sent.
+func (s *slot) placeBatch(ctx context.Context, in *Batch) error {
+	b := s.b
+	if in.Invalid != nil {
+		return nil
+	}
+	p := placer{cfg: &b.cfg}
+	p.rows("x", in.X.Data, in.X.DType.Size())
+	p.rows("scales", bytesOf(in.Scales), 1)
+	for _, extra := range in.Extra {
+		p.rows("an extra tensor", extra, 1)
+	}
+	experts, weights := p.routing("experts", bytesOf(in.Experts), 1), p.routing("weights", bytesOf(in.Weights), 1)
+	err := p.err
+	if err == nil && b.cfg.GPU {
+		s.gpu.stream = 0
+		s.gpu.exec, err = b.gpus().executor(b.mem.dispatch.Pools(), p.device, b.cfg.Device)
+	}
+	if err == nil && b.cfg.GPU {
+		var mark executor.Mark
+		if mark, err = s.markStream(ctx); errors.Is(err, gpu.ErrCapture) {
+			return err
+		} else if err == nil {
+			if err := s.awaitStream(ctx, &mark); err != nil {
+				return err
+			}
+			err = s.download(when(experts, &in.Experts), when(weights, &in.Weights))
+		}
+	}
+	if in.Invalid = err; b.cfg.GPU && errors.Is(err, gpu.ErrSticky) {
+		return b.gpuFailed(err)
+	}
+	return nil
+}
+
+// placeResults is placeBatch for the arguments of a combine. It returns the weights in host memory.
+func (s *slot) placeResults(ctx context.Context, y Tensor, weights []float32) ([]float32, error) {
+	p := s.placer()
+	p.rows("y", y.Data, 1)
+	onGPU := p.routing("weights", bytesOf(weights), 1)
+	if p.err != nil || s.gpu.exec == nil {
+		return weights, s.b.leaveIfSticky(p.err)
+	}
+	mark, err := s.markStream(ctx)
+	if err == nil {
+		err = s.awaitStream(ctx, &mark)
+	}
+	if err == nil {
+		err = s.download(nil, when(onGPU, &weights))
+	}
+	return weights, s.b.leaveIfSticky(err)
+}
+
+// placeOutput checks the memory of an Output, whose sums go to y.
+func (s *slot) placeOutput(out *Output, y []byte) error {
+	p := s.placer()
+	p.rows("the output", y, s.b.cfg.DType.Size())
+	p.host("out.Missing", out.Missing)
+	p.host("out.LostMass", bytesOf(out.LostMass))
+	p.host("out.MissingExperts", bytesOf(out.MissingExperts))
+	return s.b.leaveIfSticky(p.err)
+}
+
+func (s *slot) placer() placer {
+	if s.gpu.exec != nil {
+		return placer{cfg: &s.b.cfg, device: s.gpu.exec.Device}
+	}
+	return placer{cfg: &s.b.cfg}
+}
+
+func when[T any](yes bool, p *T) *T {
+	if yes {
+		return p
+	}
+	return nil
+}
+
+// useStream makes the stream that ctx names, if any, the one on which the caller uses the memory of the step.
+func (s *slot) useStream(ctx context.Context) {
+	if stream, ok := gpu.StreamOf(ctx); ok {
+		s.gpu.stream = stream
+	}
+	s.in.x.stream, s.in.y.stream = s.gpu.stream, s.gpu.stream
+}
+
+func (s *slot) markStream(ctx context.Context) (executor.Mark, error) {
+	s.useStream(ctx)
+	mark, err := s.gpu.exec.Mark(s.gpu.stream)
+	if err != nil {
+		return mark, fmt.Errorf("ep: %w", err)
+	}
+	return mark, nil
+}
+
+// awaitStream waits for a mark and releases it. The error is that of ctx, or this process has left the world.
+func (s *slot) awaitStream(ctx context.Context, mark *executor.Mark) error {
+	defer mark.Release()
+	err := mark.Wait(ctx, executor.Limit(s.b.owner.dispatch.port.Timeout()))
+	if err != nil && err != ctx.Err() {
+		return s.b.gpuFailed(err)
+	}
+	return err
+}
+
+// finishOnGPU waits for the step's own copies and kernels. After an error this process has left the world.
+func (s *slot) finishOnGPU() error {
+	if err := s.gpu.exec.Finish(executor.Limit(s.b.owner.dispatch.port.Timeout())); err != nil {
+		return s.b.gpuFailed(err)
+	}
+	return nil
+}
+
+// download replaces those of two GPU arrays that are not nil by host copies, which are valid until the next call.
+func (s *slot) download(experts *[]int32, weights *[]float32) error {
+	var ids, factors []byte
+	if experts != nil {
+		ids = bytesOf(*experts)
+	}
+	if weights != nil {
+		factors = bytesOf(*weights)
+	}
+	if len(ids)+len(factors) == 0 {
+		return nil
+	}
+	x := s.gpu.exec
+	host, err := s.b.gpus().landing(x.Device, len(ids)+len(factors))
+	if err != nil {
+		return err
+	}
+	if x.Copy(host, ids); experts != nil {
+		*experts = As[int32](host[:len(ids)])
+	}
+	if x.Copy(host[len(ids):], factors); weights != nil {
+		*weights = As[float32](host[len(ids):])
+	}
+	return s.finishOnGPU()
+}

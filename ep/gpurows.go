@@ -1,0 +1,258 @@
+package ep
+
+import (
+	"fmt"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/ep/internal/ranges"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/gpu/kernels"
+)
+
+// On a GPU each half of a step takes two kernels and one read from each peer, whatever the transport:
+//
+//	dispatch  pack (with the FP8 cast) -> the peers read their packs -> unpack into the layout
+//	combine   pack by source           -> the peers read their packs -> weighted sum
+//
+// A row of a dispatch pack has the token's tensors one after the other, except for its weights, which travel in the part. The
+// packs follow a copy of all tokens, from which a dispatch is redone after a loss.
+
+// gpuStep is the state of a step on a GPU.
+type gpuStep struct {
+	exec   *executor.Executor // nil: the step is in host memory, or has failed before it used the GPU
+	stream uintptr            // the caller's
+
+	input  table // the caller's tensors, until they are packed
+	cast   kernels.Cast
+	staged bool // the tokens are at the start of packs
+
+	packs   rowMemory
+	starts  []int     // [ranks + 1] where the pack for each rank is in packs, in bytes
+	pulled  rowMemory // the dispatch packs of the other ranks
+	weights []float32 // of the received rows, in the layout PerRank
+
+	next    []int // [ranks] scratch: where the next row for a rank goes
+	last    []int // [ranks] scratch: the last token that went there, and one
+	moves   kernels.Moves
+	columns []kernels.Column
+}
+
+// packAlign is the alignment of each tensor in a packed row, which lets the kernels move 16 bytes at a time.
+const packAlign = 16
+
+// packed returns the size of a packed row.
+func (f *format) packed() (n int) {
+	for i, size := range f {
+		if i != tensorWeights {
+			n += roundUp(size, packAlign)
+		}
+	}
+	return n
+}
+
+func (g *gpuStep) reset() {
+	g.packs.put()
+	g.pulled.put()
+	g.exec, g.input, g.staged = nil, table{}, false
+}
+
+// hold keeps the tensors of a batch until pack.
+func (g *gpuStep) hold(in *Batch, c *Config) {
+	g.input, g.cast = table{tensorX: in.X.Data, tensorScales: bytesOf(in.Scales)}, kernels.Cast{}
+	copy(g.input[tensorExtra:], in.Extra)
+	if c.FP8 && in.X.DType != F8E4M3 {
+		g.cast = kernels.Cast{From: in.X.DType, Hidden: c.Hidden, PowerOfTwo: c.RoundScales}
+	}
+}
+
+// describeColumns lists the tensors for a kernel. A side that is nil is packed, and its rows are named by their addresses.
+func (g *gpuStep) describeColumns(f *format, src, dst *table) {
+	g.columns = g.columns[:0]
+	at := 0
+	for i, size := range f {
+		if size == 0 || i == tensorWeights {
+			continue
+		}
+		side := func(t *table) kernels.Side {
+			if t == nil {
+				return kernels.Side{Address: uint64(at), Stride: 1}
+			}
+			return kernels.Side{Address: gpu.Address(t[i]), Stride: uint64(size)}
+		}
+		g.columns = append(g.columns, kernels.Column{Src: side(src), Dst: side(dst), Bytes: uint64(size)})
+		at += roundUp(size, packAlign)
+	}
+}
+
+func (g *gpuStep) pack(rank int) []byte { return g.packs.data[g.starts[rank]:g.starts[rank+1]] }
+
+// packTokens makes the packs for the present routing, from the caller's tensors the first time and from their copy later. If the
+// step has no valid routing, it makes only the copy.
+func (s *slot) packTokens() error {
+	g, plan, tokens, size := &s.gpu, &s.out.plan, s.out.tokens, s.b.format.packed()
+	routed := s.own == nil
+	g.starts, g.next, g.last = grow(g.starts, s.b.size+1), grow(g.next, s.b.size), grow(g.last, s.b.size)
+	g.starts[0] = tokens * size
+	for r := range s.b.size {
+		if g.starts[r+1], g.next[r], g.last[r] = g.starts[r], g.starts[r], 0; routed {
+			g.starts[r+1] += plan.TokenCount(r) * size
+		}
+	}
+	if size == 0 || tokens == 0 {
+		return nil
+	}
+	old := g.packs
+	g.packs = rowMemory{}
+	defer old.put()
+	if err := g.packs.getOnGPU(g.exec.Pool, g.starts[s.b.size], false); err != nil {
+		return err
+	}
+	if err := g.exec.Reserve(len(g.packs.data) / size); err != nil {
+		return err
+	}
+	base, topK := gpu.Address(g.packs.data), s.b.cfg.TopK
+	g.moves.Reset()
+	for t := range tokens {
+		from := uint64(t)
+		if g.staged {
+			from = gpu.Address(old.data) + uint64(t*size)
+		}
+		g.moves.Add(from, base+uint64(t*size))
+		for k := 0; routed && k < topK; k++ {
+			if r := plan.Owner[t*topK+k]; r >= 0 && g.last[r] != t+1 {
+				g.moves.Add(from, base+uint64(g.next[r]))
+				g.next[r], g.last[r] = g.next[r]+size, t+1
+			}
+		}
+	}
+	if g.describeColumns(&s.b.format, when(!g.staged, &g.input), nil); g.cast.From != 0 {
+		g.columns[0].Src.Stride = uint64(g.cast.Hidden * g.cast.From.Size())
+	}
+	g.exec.MoveRows(g.columns, &g.moves, g.cast)
+	g.input, g.cast, g.staged = table{}, kernels.Cast{}, true
+	return s.finishOnGPU()
+}
+
+// offerPack writes the reference to the pack for a rank.
+func (s *slot) offerPack(mem *collectives.Blocks, rank int, dst []byte) {
+	if err := mem.Offer(dst, s.gpu.pack(rank), s.gpu.exec.Pool); err != nil {
+		_ = s.b.gpuFailed(err) // the part cannot be taken back, and the next call reports it
+	}
+}
+
+// pullTokens has the packs of the other ranks read, and takes the weights from the parts. The rows have their places.
+func (s *slot) pullTokens() error {
+	g, in, f := &s.gpu, &s.in, &s.b.format
+	size, rows := f.packed(), 0
+	for r := range in.sources {
+		if r != s.b.rank {
+			rows += in.sources[r].held
+		}
+	}
+	if err := g.pulled.getOnGPU(g.exec.Pool, rows*size, false); err != nil {
+		return err
+	}
+	if err := g.exec.Reserve(in.count); err != nil {
+		return err
+	}
+	g.weights = grow(g.weights, in.rows*f[tensorWeights]/4)
+	in.table[tensorWeights] = bytesOf(g.weights)
+	room := g.pulled.data
+	for r := range in.sources {
+		src := &in.sources[r]
+		if src.mem == nil {
+			continue
+		}
+		if f[tensorWeights] > 0 {
+			ranges.Copy(in.table[tensorWeights], src.mem[collectives.PullBytes:], f[tensorWeights], in.moves[src.moves.from:src.moves.to], in.count)
+		}
+		if r == s.b.rank {
+			src.pack = g.pack(r)
+		} else {
+			src.pack, room = room[:src.held*size], room[src.held*size:]
+			s.b.mem.dispatch.Pull(r, src.mem, src.pack)
+		}
+		src.mem = nil
+	}
+	return nil
+}
+
+// checkReference returns an error unless a part refers to so many bytes.
+func checkReference(reference []byte, want int) error {
+	if n := collectives.Offered(reference); n != uint64(want) {
+		return fmt.Errorf("it offers %d bytes of GPU memory, want %d", n, want)
+	}
+	return nil
+}
+
+// unpackTokens puts the received rows into their places.
+func (s *slot) unpackTokens() error {
+	g, in, size := &s.gpu, &s.in, s.b.format.packed()
+	g.moves.Reset()
+	for r := range in.sources {
+		src := &in.sources[r]
+		for _, m := range in.moves[src.moves.from:src.moves.to] {
+			for i := range m.Count {
+				g.moves.Add(gpu.Address(src.pack)+uint64(int(m.From+i)*size), uint64(m.To+i))
+			}
+		}
+	}
+	g.describeColumns(&s.b.format, nil, &in.table)
+	g.exec.MoveRows(g.columns, &g.moves, kernels.Cast{})
+	defer g.pulled.put()
+	defer g.packs.put()
+	return s.finishOnGPU()
+}
+
+// packResults makes the packs of a combine: for each source, its rows in the order in which it sent them.
+func (s *slot) packResults(y []byte) error {
+	g, in, size := &s.gpu, &s.in, s.b.cfg.rowBytes()
+	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
+		return err
+	}
+	if err := g.exec.Reserve(max(in.count, len(s.out.experts))); err != nil { // for the sum as well
+		return err
+	}
+	g.moves.Reset()
+	rows := 0
+	g.starts[0] = 0
+	for r := range in.sources {
+		src := &in.sources[r]
+		for _, m := range in.moves[src.moves.from:src.moves.to] {
+			for i := range m.Count {
+				g.moves.Add(uint64(m.To+i), uint64(rows))
+				rows++
+			}
+		}
+		g.starts[r+1] = rows * size
+	}
+	g.columns = append(g.columns[:0], kernels.Column{
+		Src:   kernels.Side{Address: gpu.Address(y), Stride: uint64(size)},
+		Dst:   kernels.Side{Address: gpu.Address(g.packs.data), Stride: uint64(size)},
+		Bytes: uint64(size),
+	})
+	g.exec.MoveRows(g.columns, &g.moves, kernels.Cast{})
+	return s.finishOnGPU()
+}
+
+// pullResults returns where the n bytes of results from a rank are, or will be, and has them read if the sums are fetching.
+func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
+	if err := checkReference(reference, n); err != nil {
+		return nil, err
+	}
+	if rank == m.b.rank {
+		return m.gpu.pack(rank), nil
+	}
+	rows := m.fetched.data[m.filled:][:n:n]
+	if m.filled += n; m.fetching {
+		m.b.mem.combine.Pull(rank, reference, rows)
+	}
+	return rows, nil
+}
+
+// sumOnGPU writes the sums of a step that has succeeded.
+func (s *slot) sumOnGPU(y []byte) error {
+	s.gpu.exec.WeightedSum(y, s.sums.terms, s.sums.ends, s.b.cfg.DType)
+	return s.finishOnGPU()
+}
