@@ -109,6 +109,7 @@ its results so far.`,
 	f.IntVar(&cfg.Hosts, "hosts", cfg.Hosts, "number of hosts, simulated by network namespaces (1: no namespaces)")
 	f.StringSliceVar(&cfg.Kinds, "kinds", nil, "comma-separated kinds of fault (default: all that are possible here)")
 	f.StringSliceVar(&cfg.Points, "points", nil, "comma-separated fault points (default: all)")
+	f.BoolVar(&cfg.GPU, "gpu", false, "keep the buffers of collectives, messages and ep in GPU memory (has not run on a real GPU)")
 	f.Int64Var(&resident, "resident", 64, "resident memory of each rank, in MiB")
 	f.DurationVar(&cfg.Deadline, "deadline", cfg.Deadline, "how late a rank may be before it is evicted")
 	f.IntVar(&cfg.PerWorld, "per-world", cfg.PerWorld, "faults to inject before starting a new world with a new program")

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/internal/race"
 	"github.com/serry-project/serry/pg"
@@ -95,6 +96,23 @@ func TestDrawnFaults(t *testing.T) {
 		t.Run(fmt.Sprintf("%s on %d hosts", x.links, x.hosts), func(t *testing.T) {
 			cfg := Defaults()
 			cfg.Links, cfg.Hosts, cfg.Ranks, cfg.Faults = x.links, x.hosts, x.ranks, scale(x.faults)
+			r, err := Run(t.Context(), options(t), cfg)
+			clean(t, r, err)
+		})
+	}
+}
+
+// TestGPUFaults does the same with all buffers in GPU memory. With the build tag long, the first run has 200 kills.
+func TestGPUFaults(t *testing.T) {
+	gputest.Use(t)
+	for _, x := range []struct {
+		name          string
+		kinds         []string
+		hosts, faults int
+	}{{"kills", []string{"point", "kill"}, 1, 10}, {"all kinds", nil, 1, 5}, {"two hosts", nil, 2, 5}} {
+		t.Run(x.name, func(t *testing.T) {
+			cfg := Defaults()
+			cfg.GPU, cfg.Kinds, cfg.Hosts, cfg.Faults = true, x.kinds, x.hosts, max(x.faults, scale(x.faults))
 			r, err := Run(t.Context(), options(t), cfg)
 			clean(t, r, err)
 		})

@@ -25,7 +25,7 @@ type layer struct {
 	mass []float32
 }
 
-// openEP opens the Buffer of group E: by New in half of the worlds, and by Open in the others.
+// openEP opens the Buffer of group E: by New in half of the worlds, and by Open in the others if they are in host memory.
 func (r *rank) openEP(joining bool) error {
 	g := r.groups["E"]
 	if g == nil {
@@ -38,7 +38,10 @@ func (r *rank) openEP(joining bool) error {
 	place.Spread = true // else no row would leave its rank
 	cfg := ep.Config{Experts: epExperts, TopK: epTopK, Hidden: epHidden, MaxTokens: epTokens, Placement: place, Policy: ep.Rerun, Joining: joining}
 	r.ep = &layer{mass: make([]float32, epTokens)}
-	if r.prog.Seed%2 == 0 {
+	if r.gpu != nil {
+		cfg.GPU, cfg.Device = true, r.gpu.stream.Device().Ordinal
+	}
+	if r.prog.Seed%2 == 0 || cfg.GPU {
 		r.ep.buf, err = ep.New(r.ctx, g, cfg)
 	} else {
 		r.ep.buf, err = ep.Open(r.ctx, ep.FromGroup(g), cfg)
@@ -92,8 +95,14 @@ func (r *rank) epStep(o *op) error {
 	y := make([]float32, len(x))
 	e := r.event(o)
 	r.issue(e)
-	rep, err := ep.Step(r.ctx, r.ep.buf, x, experts, w, func(h ep.Handle, y []float32) error {
+	in, out := r.gpu.upload(pg.F32(x).Data), r.gpu.upload(pg.F32(y).Data)
+	rep, err := ep.Step(r.ctx, r.ep.buf, ep.As[float32](in.device), experts, w, func(h ep.Handle, y []float32) error {
 		x := h.X()
+		if r.gpu != nil { // the experts run on the host
+			results := pg.F32(y).Data
+			x, y = ep.As[float32](r.gpu.read(h.XTensor().Data)), make([]float32, len(y))
+			defer r.gpu.copy(results, pg.F32(y).Data)
+		}
 		for _, b := range h.Blocks() {
 			f := factor(int32(b.Expert))
 			for i := b.Offset * epHidden; i < (b.Offset+b.Count)*epHidden; i++ {
@@ -101,7 +110,8 @@ func (r *rank) epStep(o *op) error {
 			}
 		}
 		return nil
-	}, &ep.Output{Y: y, LostMass: r.ep.mass[:len(x)/epHidden]})
+	}, &ep.Output{Y: ep.As[float32](out.device), LostMass: r.ep.mass[:len(x)/epHidden]})
+	r.gpu.download(in, out)
 	var b []byte
 	for _, v := range y {
 		b = binary.LittleEndian.AppendUint32(b, math.Float32bits(v))

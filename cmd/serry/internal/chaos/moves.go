@@ -132,17 +132,21 @@ func (r *rank) move(m move) error {
 			return r.end(&e, pg.Result{}, g.Close(r.ctx), 0)
 		}
 		c, guards := o.call(rank, len(members))
+		given, mirrors := r.gpu.call(c, guards.all)
 		r.issue(r.event(o))
-		res, err := g.Do(r.ctx, o.cut(c))
+		res, err := g.Do(r.ctx, o.cut(given))
+		r.gpu.download(mirrors...)
 		return r.returned(o, c, guards, res, err)
 	case "start":
 		c, guards := o.call(rank, len(members))
+		given, mirrors := r.gpu.call(c, guards.all)
 		r.issue(r.event(o))
-		w, err := g.Start(o.cut(c))
+		w, err := g.Start(o.cut(given))
 		if err != nil {
+			r.gpu.download(mirrors...)
 			return r.returned(o, c, guards, pg.Result{}, err)
 		}
-		r.works[o] = &started{work: w, call: c, guards: guards}
+		r.works[o] = &started{work: w, call: c, guards: guards, mirrors: mirrors}
 		return nil
 	case "wait":
 		s := r.works[o]
@@ -151,6 +155,7 @@ func (r *rank) move(m move) error {
 		}
 		delete(r.works, o)
 		res, err := s.work.Wait(r.ctx)
+		r.gpu.download(s.mirrors...)
 		return r.returned(o, s.call, s.guards, res, err)
 	case "p2p":
 		return r.p2pMove(o, g, rank)
@@ -177,6 +182,10 @@ func (r *rank) checkCanaries() {
 		r.say("violation %v", err)
 		r.canaries = canaries{}
 	}
+	if r.gpu != nil && r.gpu.changed != nil {
+		r.say("violation %v", r.gpu.changed)
+		r.gpu.changed = nil
+	}
 }
 
 // sub makes a group for one step.
@@ -202,11 +211,15 @@ func (r *rank) p2pMove(o *op, g *pg.Group, rank int) (err error) {
 	n := 0
 	for ; n < o.Messages && err == nil; n++ {
 		if e.Op == history.Send {
-			err = g.Send(r.ctx, pg.U8(o.message(n)), o.To, tag)
+			m := r.gpu.upload(o.message(n))
+			err = g.Send(r.ctx, pg.U8(m.device), o.To, tag)
+			r.gpu.download(m)
 			continue
 		}
 		b := dirty(o.N)
-		if err = g.Recv(r.ctx, pg.U8(b), o.Root, tag); err == nil {
+		m := r.gpu.upload(b)
+		err = g.Recv(r.ctx, pg.U8(m.device), o.Root, tag)
+		if r.gpu.download(m); err == nil {
 			all = append(all, b...)
 		}
 	}

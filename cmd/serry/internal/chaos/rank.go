@@ -39,6 +39,7 @@ type RankArgs struct {
 	Plan        plan.ID `json:",omitempty"`
 	Seed        uint64  // of the program
 	Rejoin      bool    `json:",omitempty"`
+	GPU         bool    `json:",omitempty"` // its buffers are GPU memory
 	Sync        bool    `json:",omitempty"` // of the program
 	FromEnv     bool    `json:",omitempty"` // how to join is in the environment
 	History     string  // the file to write
@@ -87,6 +88,7 @@ type rank struct {
 	w        *pg.World
 	groups   map[string]*pg.Group
 	ep       *layer
+	gpu      *rankGPU // nil: host memory
 	works    map[*op]*started
 	faults   links
 	orders   chan string // lines from who started it, to be obeyed between two steps
@@ -99,11 +101,12 @@ type rank struct {
 }
 
 type started struct {
-	work   *pg.Work
-	call   *collectives.Call
-	guards guarded
-	pair   *pg.Pair
-	got    [2][][]byte
+	work    *pg.Work
+	call    *collectives.Call
+	guards  guarded
+	mirrors []mirror
+	pair    *pg.Pair
+	got     [2][][]byte
 }
 
 // Rank is one rank: what a process runs that World.Start has started. It ends when in does. Lines on out:
@@ -139,6 +142,12 @@ func Rank(ctx context.Context, args string, in io.Reader, out io.Writer) (err er
 	var cancel context.CancelFunc
 	r.ctx, cancel = context.WithTimeout(ctx, r.Life)
 	defer cancel()
+	if r.GPU {
+		if r.gpu, err = openGPU(r.ctx, r.Rank); err != nil {
+			return err
+		}
+		r.ctx = r.gpu.ctx
+	}
 	r.prog = Program{Seed: r.Seed, Ranks: r.Ranks, Sync: r.Sync}
 	if r.rec, err = newRecorder(r.History); err != nil {
 		return err

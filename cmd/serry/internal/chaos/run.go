@@ -33,6 +33,7 @@ type Config struct {
 	Resident int64    // memory that each rank has touched
 	Deadline time.Duration
 	Frames   bool   // in every other world: frames are delayed, and links are full
+	GPU      bool   // collectives, messages and ep use GPU memory
 	PerWorld int    // faults before another program is begun
 	Command  string // for the record
 
@@ -204,7 +205,7 @@ func (r *runner) world() error {
 	r.worlds++
 	r.failed = nil
 	args := RankArgs{Ranks: r.cfg.Ranks, Mode: pg.Mode(r.worlds % 2), Seed: r.cfg.Seed<<16 + uint64(r.worlds), Late: r.cfg.Deadline,
-		Pause: time.Millisecond, Resident: r.cfg.Resident, Life: r.scaled(10 * time.Minute)}
+		Pause: time.Millisecond, Resident: r.cfg.Resident, GPU: r.cfg.GPU, Life: r.scaled(10 * time.Minute)}
 	if r.cfg.Frames && r.worlds%2 == 0 {
 		args.LinkFaults = frameFaults
 	}

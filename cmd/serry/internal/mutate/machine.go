@@ -73,8 +73,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "who has given may leave", Property: "P1", File: "collectives/decide.go",
-		Old: "	if len(v.remotes) == 0 || c.retains(o)",
-		New: `	if len(v.remotes) == 0 || broken.Is("who has given may leave") || c.retains(o)`,
+		Old: "	if len(v.remotes) == 0 && !o.holds || c.retains(o)",
+		New: `	if len(v.remotes) == 0 && !o.holds || broken.Is("who has given may leave") || c.retains(o)`,
 	},
 	{
 		Name: "a schedule without its completion hop", Property: "P1", File: "collectives/scheduled.go",

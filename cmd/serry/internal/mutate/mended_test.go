@@ -9,10 +9,20 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/gpu/gputest"
 )
 
 // TestMended: each fault that was mended has a test that passes now, and fails when the fault is back.
-func TestMended(t *testing.T) {
+func TestMended(t *testing.T) { testsNotice(t, Mended) }
+
+func TestGPUMutations(t *testing.T) {
+	gputest.Simulated(t)
+	testsNotice(t, GPU)
+}
+
+// testsNotice wants the test of each mutation to pass without it, and to fail, or to fault on GPU memory, with it.
+func testsNotice(t *testing.T, mutations []Mutation) {
 	if !all {
 		t.Skip("with the build tag long")
 	}
@@ -20,7 +30,7 @@ func TestMended(t *testing.T) {
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	tests := map[string][]string{} // by package
-	for _, m := range Mended {
+	for _, m := range mutations {
 		pkg, name, ok := strings.Cut(m.Test, " ")
 		require.True(t, ok, "%v names no test", &m)
 		if !slices.Contains(tests[pkg], name) {
@@ -47,13 +57,13 @@ func TestMended(t *testing.T) {
 			require.Contains(t, out, "--- PASS: "+name+" ", "./%s has no such test", pkg)
 		}
 	}
-	for _, m := range Mended {
+	for _, m := range mutations {
 		t.Run(m.Name, func(t *testing.T) {
 			t.Parallel()
 			pkg, name, _ := strings.Cut(m.Test, " ")
 			out, err := try(pkg, m.Name, name)
 			require.Error(t, err, "%s does not notice", m.Test)
-			require.Contains(t, out, "--- FAIL: "+name+" ", "%s", out)
+			require.Regexp(t, "--- FAIL: "+name+" |unexpected fault address", out)
 		})
 	}
 }

@@ -1,0 +1,109 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/gpu"
+)
+
+// rankGPU gives a rank's calls GPU memory in place of their host buffers. With a nil *rankGPU the calls stay in host memory.
+// A rank cannot go on without its GPU, so failures panic.
+type rankGPU struct {
+	ctx     context.Context // names stream
+	stream  gpu.Stream
+	pool    *gpu.Pool
+	retired []mirror // of the last calls; nothing may touch them any more
+	changed error    // the first of those that was touched
+}
+
+// mirror is a copy of a host buffer on the GPU.
+type mirror struct {
+	host, device []byte
+	sum          uint64
+}
+
+func openGPU(ctx context.Context, rank int) (*rankGPU, error) {
+	if err := gpu.Load(); err != nil {
+		return nil, err
+	}
+	d, err := gpu.Open(rank % len(gpu.Devices()))
+	if err != nil {
+		return nil, err
+	}
+	stream, err := d.NewStream()
+	if err != nil {
+		return nil, err
+	}
+	return &rankGPU{ctx: gpu.WithStream(ctx, stream.Handle()), stream: stream, pool: d.NewPool()}, nil
+}
+
+func mustOnGPU(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+// upload queues the copy on the rank's stream and does not wait: that is the task of the call that gets the memory.
+func (g *rankGPU) upload(host []byte) mirror {
+	if g == nil {
+		return mirror{device: host}
+	}
+	device, _, err := g.pool.Get(len(host))
+	mustOnGPU(err)
+	mustOnGPU(g.stream.Copy(device, host))
+	return mirror{host: host, device: device}
+}
+
+// copy waits for the rank's stream only.
+func (g *rankGPU) copy(dst, src []byte) {
+	mustOnGPU(g.stream.Copy(dst, src))
+	mustOnGPU(g.stream.Synchronize(context.Background()))
+	runtime.KeepAlive(dst)
+	runtime.KeepAlive(src)
+}
+
+func (g *rankGPU) read(device []byte) []byte {
+	b := make([]byte, len(device))
+	g.copy(b, device)
+	return b
+}
+
+// download brings back the memory of a call that has returned, and watches it for a while.
+func (g *rankGPU) download(mirrors ...mirror) {
+	for _, m := range mirrors {
+		if len(m.host) == 0 {
+			continue
+		}
+		g.copy(m.host, m.device)
+		m.host, m.sum = nil, sum(m.host)
+		if g.retired = append(g.retired, m); len(g.retired) > canaryCount {
+			old := g.retired[0]
+			if sum(g.read(old.device)) != old.sum && g.changed == nil {
+				g.changed = fmt.Errorf("a GPU buffer of %d bytes changed after its call returned", len(old.device))
+			}
+			g.pool.Put(old.device)
+			g.retired = g.retired[1:]
+		}
+	}
+}
+
+// call returns c with its buffers on the GPU. At least one of them lies in whole.
+func (g *rankGPU) call(c *collectives.Call, whole []byte) (*collectives.Call, []mirror) {
+	if g == nil {
+		return c, nil
+	}
+	d, mirrors := *c, []mirror{g.upload(whole)}
+	d.Stream, d.GPU = g.stream.Handle(), true
+	for _, b := range []*[]byte{&d.In, &d.Out} {
+		if at := gpu.Address(*b) - gpu.Address(whole); at < uint64(len(whole)) {
+			*b = mirrors[0].device[at:][:len(*b)]
+		} else {
+			mirrors = append(mirrors, g.upload(*b))
+			*b = mirrors[len(mirrors)-1].device
+		}
+	}
+	return &d, mirrors
+}

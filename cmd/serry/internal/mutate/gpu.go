@@ -1,0 +1,67 @@
+package mutate
+
+// GPU leaves out waits for CUDA events, and lets the host touch GPU memory. Test notices each on the test driver (TestGPUMutations).
+var GPU = []Mutation{
+	{
+		Name: "a rank arrives before its input is ready", Property: "P2", File: "collectives/gpuop.go",
+		Test: "pg TestGPUCollectivesHaveTheBitsOfTheHost",
+		Old:  "err := g.ready.Reached(); ready || err != nil {\n",
+		New:  `err := g.ready.Reached(); ready || err != nil || broken.Is("a rank arrives before its input is ready") { ready = err == nil` + "\n",
+	},
+	{
+		Name: "a sum is sent before its kernel has run", Property: "P2", File: "collectives/gpurun.go",
+		Test: "pg TestGPUCollectivesHaveTheBitsOfTheHost",
+		Old:  "return loaded || r.settled(l)",
+		New:  `return loaded || broken.Is("a sum is sent before its kernel has run") || r.settled(l)`,
+	},
+	{
+		Name: "an input is sent before it is staged", Property: "P2", File: "collectives/gpurun.go",
+		Test: "pg TestGPUCollectivesHaveTheBitsOfTheHost",
+		Old:  "l.gpu.running || r.settled(l)",
+		New:  `l.gpu.running || broken.Is("an input is sent before it is staged") || r.settled(l)`,
+	},
+	{
+		Name: "the host clears GPU memory", Property: "P5", File: "collectives/buffer.go",
+		Test: "pg TestGPUOperationsAfterALoss",
+		Old:  "if b.gpu != nil {\n\t\t\tb.gpu.Zero(p)",
+		New:  `if b.gpu != nil && !broken.Is("the host clears GPU memory") { b.gpu.Zero(p)`,
+	},
+	{
+		Name: "a message is copied before it is ready", Property: "P2", File: "internal/p2p/lend.go",
+		Test: "pg TestGPUMessages",
+		Old:  "if reached, err := c.mark.ReachedWithin(lookEvery); err != nil {",
+		New: `if broken.Is("a message is copied before it is ready") {
+			return nil
+		} else if reached, err := c.mark.ReachedWithin(lookEvery); err != nil {`,
+	},
+	{
+		Name: "a message is received under the caller's work", Property: "P2", File: "internal/p2p/fetch.go",
+		Test: "pg TestGPUMessages",
+		Old:  "if c.device != nil {",
+		New:  `if c.device != nil && !broken.Is("a message is received under the caller's work") {`,
+	},
+	{
+		Name: "tokens are offered before they are packed", Property: "P2", File: "ep/gpurows.go",
+		Test: "ep TestGPULayoutsAndTypes",
+		Old:  "kernels.Cast{}, true\n",
+		New:  `kernels.Cast{}, true; if broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
+	},
+	{
+		Name: "ep does not wait for the caller's stream", Property: "P2", File: "ep/gpu.go",
+		Test: "ep TestGPULayoutsAndTypes",
+		Old:  "\terr := mark.Wait(",
+		New:  `if broken.Is("ep does not wait for the caller's stream") { return nil }; err := mark.Wait(`,
+	},
+	{
+		Name: "released rows are reused at once", Property: "P4", File: "ep/memory.go",
+		Test: "ep TestGPUReleasedRowsWaitForTheirStream",
+		Old:  "case m.shown:",
+		New:  `case m.shown && !broken.Is("released rows are reused at once"):`,
+	},
+	{
+		Name: "the host reads expert ids on the GPU", Property: "P5", File: "ep/gpu.go",
+		Test: "ep TestGPULayoutsAndTypes",
+		Old:  "when(experts, &in.Experts)",
+		New:  `when(experts && !broken.Is("the host reads expert ids on the GPU"), &in.Experts)`,
+	},
+}
