@@ -209,8 +209,8 @@ func (g *gpuOp) end() {
 	*g = gpuOp{}
 }
 
-// broken ends a step because this rank's GPU has failed.
-func broken(o *Op, err error) Status {
+// gpuFailed ends a step because this rank's GPU has failed.
+func gpuFailed(o *Op, err error) Status {
 	o.Err = err
 	return Broken
 }

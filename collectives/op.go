@@ -375,7 +375,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	}
 	if len(o.remote.reads) > 0 {
 		if c.gpus.failure != nil {
-			return broken(o, c.gpus.failure)
+			return gpuFailed(o, c.gpus.failure)
 		}
 		return blockedOr(moved)
 	}

@@ -111,7 +111,7 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 			return Blocked
 		}
 		if ready, err := c.inputReady(o); err != nil {
-			return broken(o, err)
+			return gpuFailed(o, err)
 		} else if !ready {
 			return Blocked
 		}
@@ -132,7 +132,7 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 		}
 		if o.gpu.exec != nil {
 			if err := r.beginOnGPU(); err != nil {
-				return broken(o, err)
+				return gpuFailed(o, err)
 			}
 		}
 		r.zeroAbsent()
@@ -142,7 +142,7 @@ func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
 		return c.misfit(o, err)
 	}
 	if r.exec != nil && !o.pulled && r.exec.Err() != nil {
-		return broken(o, r.exec.Err())
+		return gpuFailed(o, r.exec.Err())
 	}
 	moved = moved || m
 	if !o.pulled {
