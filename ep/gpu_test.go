@@ -343,3 +343,20 @@ func TestGPUSteadyState(t *testing.T) {
 		return nil
 	})
 }
+
+func TestGPUStepsDoNotAllocate(t *testing.T) {
+	cfg := small(t, 1, 1, Fail)
+	onGPUs(t, 1, pg.Config{}, cfg, func(ctx context.Context, _ *pg.World, buf *Buffer) error {
+		b := randomBatch(8, 0, 0, &cfg, 4)
+		in, out := batchOf(buf, b), outputOf(&cfg, b)
+		ctx = gpuOf(buf).move(ctx, &in, out)
+		step := func() { must(StepBatch(ctx, buf, in, func(Handle, Tensor) error { return nil }, out)) }
+		for range 10 {
+			step()
+		}
+		if n := testing.AllocsPerRun(100, step); n != 0 {
+			return fmt.Errorf("%v allocations a step", n)
+		}
+		return nil
+	})
+}

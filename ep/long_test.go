@@ -6,8 +6,21 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/internal/race"
 )
+
+func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
+	if gputest.Use(t); race.Enabled {
+		t.Skip("the reference is too slow under the race detector")
+	}
+	for namespaces := 1; namespaces <= 2; namespaces++ {
+		t.Run(fmt.Sprintf("%d namespaces", namespaces), func(t *testing.T) {
+			cfg := Config{Experts: 256, TopK: 8, Hidden: 7168, DType: BF16, FP8: namespaces == 1, Policy: Rerun, GPU: true}
+			killAndReplace(t, newArgs{Config: cfg, Tokens: 4096}, namespaces)
+		})
+	}
+}
 
 // At DeepSeek-V3's shape, with default settings.
 func TestRealSizeThroughKillAndReplacement(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -260,7 +261,10 @@ func TestGPUSteadyState(t *testing.T) {
 					}
 				}
 			}
-			if w.Rank()%2 == 0 {
+			switch w.Rank() {
+			case 2:
+				return nil
+			case 0:
 				if err := w.Send(r.ctx, U8(r.memory[:size/2]), w.Rank()+1, 0); err != nil {
 					return err
 				}
@@ -481,4 +485,25 @@ func TestGPUMessageOutlastsAWrongLengthAndALeave(t *testing.T) {
 	require.NoError(t, ws[2].Close())
 	var lost *RankLost
 	require.ErrorAs(t, ws[1].Recv(rs[1].ctx, U8(x), 2, 0), &lost)
+}
+
+func TestGPUOperationsDoNotAllocate(t *testing.T) {
+	ws, rs := gpuWorlds(t, 2, 1<<20, Config{}, gputest.Open)
+	loop := func(rounds int) {
+		all(t, ws, func(w *World) (err error) {
+			r := rs[w.Rank()]
+			x := Buffer{dtype.BF16, r.memory[:4096]}
+			for i := 0; i < rounds && err == nil; i++ {
+				_, err = w.AllReduce(r.ctx, x, x, Sum)
+			}
+			return err
+		})
+	}
+	loop(100)
+	const rounds = 300
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	loop(rounds)
+	runtime.ReadMemStats(&after)
+	require.Less(t, float64(after.Mallocs-before.Mallocs)/(2*rounds), 1.0, "allocations an operation")
 }

@@ -29,7 +29,7 @@ func TestExports(t *testing.T) {
 	require.NoError(t, err)
 	info, err := os.Stat(path)
 	require.NoError(t, err)
-	require.Less(t, info.Size(), int64(30_500_000)) // 8 MB of it are the etcd client, and 2 MB the KV store
+	require.Less(t, info.Size(), int64(32_500_000)) // 8 MB of it are the etcd client, 2 MB the KV store, and 1.5 MB go-nvml
 	lib, err := elf.Open(path)
 	require.NoError(t, err)
 	defer lib.Close()

@@ -63,7 +63,7 @@ func testsNotice(t *testing.T, mutations []Mutation) {
 			pkg, name, _ := strings.Cut(m.Test, " ")
 			out, err := try(pkg, m.Name, name)
 			require.Error(t, err, "%s does not notice", m.Test)
-			require.Regexp(t, "--- FAIL: "+name+" |unexpected fault address", out)
+			require.Regexp(t, "--- FAIL: "+name+" |unexpected fault address|CUDA_ERROR_ILLEGAL_ADDRESS", out)
 		})
 	}
 }
