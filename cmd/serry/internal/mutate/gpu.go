@@ -64,4 +64,22 @@ var GPU = []Mutation{
 		Old:  "when(experts, &in.Experts)",
 		New:  `when(experts && !broken.Is("the host reads expert ids on the GPU"), &in.Experts)`,
 	},
+	{
+		Name: "a transfer completes before its copies", Property: "P2", File: "internal/gpucopy/copier.go",
+		Test: "internal/rma TestGPUSmallBlocksShareRoundTrips",
+		Old:  "done || err != nil {",
+		New:  `done || err != nil || broken.Is("a transfer completes before its copies") {`,
+	},
+	{
+		Name: "the host serves a region on a GPU", Property: "P5", File: "internal/rma/stage.go",
+		Test: "internal/rma TestGPUMixedPost",
+		Old:  "if op == device.Read {\n",
+		New:  `if broken.Is("the host serves a region on a GPU") { p.gpu = nil }; if op == device.Read {` + "\n",
+	},
+	{
+		Name: "a GPUDirect write is not flushed", Property: "P2", File: "internal/rma/chain.go",
+		Test: "internal/rma TestGPUDirect",
+		Old:  "g.Flush && s.op == device.Write",
+		New:  `g.Flush && s.op == device.Write && !broken.Is("a GPUDirect write is not flushed")`,
+	},
 }
