@@ -40,6 +40,7 @@ help: ## list the targets and variables
 		EPARGS 'flags for bench-ep, such as "--ranks 2 --tokens 128"' \
 		TRANSFERARGS 'flags for bench-transfer, such as "--parts tcp --rounds 9"' \
 		STOREARGS 'flags for bench-store, such as "--parts scale --objects 1000000,10000000"' \
+		PROXYARGS 'flags for bench-proxy, such as "--parts replay --trace conversation_trace.jsonl"' \
 		PEERARGS 'flags for bench-peers, such as "--ranks 2 --links shm --ops all_reduce --bytes 8,1MiB --rounds 3 --turn 5ms"' \
 		TORCH 'a Python with torch and serry, for bench-peers (default: build/venv)' \
 		MODEL 'a Hugging Face model or directory, for demo, serve and bench-serving' \
@@ -137,6 +138,13 @@ bench-store: ## compare the KV store with Mooncake's, and its SSD tier with fio 
 	-@scripts/python.sh
 	-@scripts/mooncake.sh
 	build/serry bench store --disk-dir build --json build/bench-store.json $(STOREARGS)
+
+.PHONY: bench-proxy
+bench-proxy: ## time the proxy beside sglang-router, its prefix index and its simulator (3 minutes)
+	$(call compiling,serry)
+	@go build -o build/serry ./cmd/serry
+	-@scripts/sglang-router.sh
+	build/serry bench proxy --json build/bench-proxy.json $(PROXYARGS)
 
 bench-c: ## measure operations called from C through libserry.so.0
 	$(call compiling,the library)

@@ -118,14 +118,19 @@ check-ptx:
 check-pytest:
 	$(call pytest,12m,not long,bindings/python/tests)
 	$(call pytest,5m,not long,bindings/mooncake/tests)
+	$(step) 20m scripts/helm.sh
+	$(call pytest,5m,not long,deploy/tests)
 
 check-pylong:
 	$(call pytest,90m,long,bindings/python/tests)
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
 	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
-	$(call pytest,50m,long,bindings/mooncake/tests)
+	$(call pytest,60m,long,bindings/mooncake/tests)
 	$(call pytest,60m,long,bindings/vllm/tests)
+	$(step) 20m scripts/helm.sh
+	$(step) 10m scripts/sglang-router.sh
+	$(call pytest,20m,long,deploy/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh

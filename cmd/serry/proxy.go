@@ -2,10 +2,10 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"runtime"
 	"strconv"
 	"strings"
 	"time"
@@ -74,6 +74,8 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	if cfg.APIKey != "" && !cfg.AdminOpen {
 		cfg.Log.Warn("OPENAI_API_KEY is set: whoever reaches this port can use the instances without a key")
 	}
+	// With a small heap the collector would run every few hundred requests, and delay all streams. This is never touched.
+	defer runtime.KeepAlive(make([]byte, 64<<20))
 	p := proxy.New(cfg)
 	defer p.Close()
 	server, failed := p.Server(), make(chan error, 1)
@@ -94,7 +96,7 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 		}
 	}()
 	cfg.Log.Info("finishing the requests in flight; a second signal stops at once", "grace", o.grace.Round(time.Millisecond).String())
-	if err := server.Shutdown(ctx); errors.Is(err, ctx.Err()) && err != nil {
+	if server.Shutdown(ctx) != nil {
 		cfg.Log.Warn("closing the connections of unfinished requests")
 	}
 	return nil

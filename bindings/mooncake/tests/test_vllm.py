@@ -40,16 +40,20 @@ class Server:
         self.url, self.log = f"http://127.0.0.1:{self.port}", cluster.folder / f"{role or 'single'}.log"
         cluster.callback(self.kill)
 
-    def start(self, **env):
+    def start(self, *more, **env):
         flags = "--dtype float32 --enforce-eager --max-model-len 512 --block-size 32 --kv-cache-memory-bytes 268435456 --max-num-seqs 8"
         command = [self.cluster.venv / "bin/vllm", "serve", "model", *flags.split(), "--host", "127.0.0.1", "--port", str(self.port)]
         if self.role:  # with vLLM's default protocol, rdma
-            command += ["--kv-transfer-config", json.dumps({"kv_connector": self.connector, "kv_role": self.role})]
+            command += ["--kv-transfer-config", json.dumps(self.transfer_config())]
+        command += more
         cores = sorted(os.sched_getaffinity(0))
         env = self.cluster.env | env | {"VLLM_CPU_OMP_THREADS_BIND": str(cores[-1 if self.role == "kv_consumer" else 0])}
         with self.log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=self.cluster.folder, env=env, stdout=log, stderr=log, start_new_session=True)
         return self
+
+    def transfer_config(self):
+        return {"kv_connector": self.connector, "kv_role": self.role}
 
     def wait(self):
         def healthy():

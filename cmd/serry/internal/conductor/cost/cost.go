@@ -5,7 +5,9 @@ package cost
 import (
 	"math"
 
-	"gonum.org/v1/gonum/mat"
+	"gonum.org/v1/gonum/blas"
+	"gonum.org/v1/gonum/blas/blas64"
+	"gonum.org/v1/gonum/lapack/lapack64"
 )
 
 // The published values. Those of prefill, loading, decoding and the handover are fits to the paper's Figure 14.
@@ -77,19 +79,16 @@ type Model struct {
 	err     float64
 	samples int
 
-	gram            *mat.SymDense // of the regression's normal equations
-	right, solution *mat.VecDense
-	cholesky        mat.Cholesky
+	gram, factor    [terms * terms]float64 // the regression's normal equations, and room to solve them
+	right, solution Terms
 }
 
 // NewModel returns the published model. Errors are relative to the time, or to floor if that is longer, so that noise in
 // times too short to matter does not discredit the model.
 func NewModel(floor float64) *Model {
-	m := &Model{scale: 1, floor: floor, gram: mat.NewSymDense(terms, nil), right: mat.NewVecDense(terms, nil), solution: mat.NewVecDense(terms, nil)}
+	m := &Model{scale: 1, floor: floor}
 	for i := range terms {
-		m.shape[i] = 1
-		m.gram.SetSym(i, i, ridge)
-		m.right.SetVec(i, ridge)
+		m.shape[i], m.gram[i*terms+i], m.right[i] = 1, ridge, ridge
 	}
 	return m
 }
@@ -123,20 +122,24 @@ func (m *Model) Observe(t Terms, seconds float64) {
 	m.fitShape(Terms{}.Plus(1/by, t), clamp(math.Pow(ratio, 1-step)))
 }
 
-// fitShape adds the equation shape . x = y, and solves the normal equations.
+// fitShape adds the equation shape . x = y, and solves the normal equations. It calls LAPACK directly, because mat.Cholesky
+// also estimates the condition number, which takes longer than the rest.
 func (m *Model) fitShape(x Terms, y float64) {
 	const renewal = (1 - forgetting) * ridge // the ridge itself is not forgotten
 	for i := range terms {
-		m.right.SetVec(i, forgetting*m.right.AtVec(i)+x[i]*y+renewal)
+		m.right[i] = forgetting*m.right[i] + x[i]*y + renewal
 		for j := i; j < terms; j++ {
-			m.gram.SetSym(i, j, forgetting*m.gram.At(i, j)+x[i]*x[j])
+			m.gram[i*terms+j] = forgetting*m.gram[i*terms+j] + x[i]*x[j]
 		}
-		m.gram.SetSym(i, i, m.gram.At(i, i)+renewal)
+		m.gram[i*terms+i] += renewal
 	}
-	if !m.cholesky.Factorize(m.gram) || m.cholesky.SolveVecTo(m.solution, m.right) != nil {
+	m.factor, m.solution = m.gram, m.right
+	cholesky, ok := lapack64.Potrf(blas64.Symmetric{N: terms, Stride: terms, Uplo: blas.Upper, Data: m.factor[:]})
+	if !ok {
 		return
 	}
-	for i := range terms {
-		m.shape[i] = max(m.solution.AtVec(i), 0.01) // more work never takes less time
+	lapack64.Potrs(cholesky, blas64.General{Rows: terms, Cols: 1, Stride: 1, Data: m.solution[:]})
+	for i, weight := range m.solution {
+		m.shape[i] = max(weight, 0.01) // more work never takes less time
 	}
 }

@@ -29,7 +29,7 @@ type Rejection string
 
 // The rejections.
 const (
-	Predictive Rejection = "predictive" // on arrival, by the load that is predicted for the end of the prefill
+	Predictive Rejection = "predictive" // on arrival, by the load that is predicted for after the prefill
 	Early      Rejection = "early"      // on arrival, by the load at that time
 	Late       Rejection = "late"       // after the prefill, which is then wasted
 	Never      Rejection = "never"
@@ -81,6 +81,9 @@ const (
 
 	// Model errors are relative to at least these times.
 	prefillFloor, stepFloor = 0.25, 0.02
+
+	// An instance has a model of its own after so many observations, and until it has had none for so many seconds.
+	minObservations, modelLifetime = 16, 60
 
 	// initialOutput is the expected number of output tokens until some requests have finished.
 	initialOutput = 256

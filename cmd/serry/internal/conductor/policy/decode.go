@@ -32,30 +32,31 @@ func (s *Scheduler) decodeOptions(now, begin float64, pool []*Instance, tokens i
 	return options
 }
 
-// checkTBT refuses a request if a decoder's steps would be too slow with it at a time, and returns how long it takes until
-// enough requests have ended. An idle decoder admits any request.
-func (s *Scheduler) checkTBT(now, at float64, in *Instance, tokens int, runningOnly bool) (Refusal, float64) {
+func running(s *stay) bool { return s.running }
+
+// checkTBT refuses a request that would begin to decode at some time, if the steps would be too slow with it and with the
+// requests that count. It returns how much later enough of those will have ended. An idle decoder admits any request.
+func (s *Scheduler) checkTBT(now float64, in *Instance, tokens int, at float64, counts func(*stay) bool) (Refusal, float64) {
 	if s.cfg.TBT == 0 {
 		return "", 0
 	}
-	size, context := in.batch.size, in.batch.tokens
-	if !runningOnly {
-		size, context = in.batch.during(now, at, at)
+	stays := s.stays[:0]
+	for i := range in.batch.stays {
+		if x := &in.batch.stays[i]; counts(x) {
+			stays, tokens = append(stays, stay{end: x.ends(now), tokens: x.tokens}), tokens+x.tokens
+		}
 	}
-	fits := func() bool { return size == 0 || in.StepModel.Predict(cost.Step(size+1, context+tokens)) <= s.cfg.TBT }
+	s.stays = stays
+	fits := func() bool {
+		return len(stays) == 0 || in.StepModel.Predict(cost.Step(len(stays)+1, tokens)) <= s.cfg.TBT
+	}
 	if fits() {
 		return "", 0
 	}
-	stays := slices.DeleteFunc(slices.Clone(in.batch.stays), func(x stay) bool {
-		if runningOnly {
-			return !x.running
-		}
-		return x.begin > at || x.ends(now) < at
-	})
-	slices.SortFunc(stays, func(a, b stay) int { return cmp.Compare(a.ends(now), b.ends(now)) })
+	slices.SortFunc(stays, func(a, b stay) int { return cmp.Compare(a.end, b.end) })
 	wait := 0.0
-	for i := 0; !fits(); i++ {
-		size, context, wait = size-1, context-stays[i].tokens, stays[i].ends(now)-at
+	for !fits() {
+		wait, tokens, stays = stays[0].end-at, tokens-stays[0].tokens, stays[1:]
 	}
 	return MissesTBT, wait
 }

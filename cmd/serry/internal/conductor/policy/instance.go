@@ -17,6 +17,30 @@ const (
 	Plain   Role = "plain" // both phases
 )
 
+// Model is one instance's cost model. While the instance has too few observations, or only old ones, it is a copy of the model
+// of all instances. So a new instance starts from its peers' speed, and one that was slow once is tried again.
+type Model struct {
+	cost.Model
+	pool     *cost.Model
+	own      int     // observations
+	observed float64 // the time of the last one
+}
+
+func (m *Model) refresh(now float64) {
+	if now-m.observed > modelLifetime {
+		m.own = 0
+	}
+	if m.own < minObservations {
+		m.Model = *m.pool
+	}
+}
+
+func (m *Model) observe(now float64, t cost.Terms, seconds float64) {
+	m.pool.Observe(t, seconds)
+	m.Observe(t, seconds)
+	m.own, m.observed = m.own+1, now
+}
+
 // Instance is an engine, or one data-parallel rank of it. The caller sets Ready and Suspect, and feeds Index.
 type Instance struct {
 	Name    string
@@ -25,7 +49,7 @@ type Instance struct {
 	Suspect bool // it is used only if no other one is ready
 	Index   *prefix.Index
 
-	PrefillModel, StepModel *cost.Model
+	PrefillModel, StepModel Model
 
 	queue        prefillQueue
 	batch        decodeBatch
@@ -127,10 +151,12 @@ func (s *stay) ends(now float64) float64 {
 	return now + (now-s.begin)/2
 }
 
+func (s *stay) overlaps(now, begin, end float64) bool { return s.begin <= end && s.ends(now) >= begin }
+
 // during returns the requests, and their tokens, that are predicted to run at some time from begin to end.
 func (b *decodeBatch) during(now, begin, end float64) (size, tokens int) {
 	for i := range b.stays {
-		if s := &b.stays[i]; s.begin <= end && s.ends(now) >= begin {
+		if s := &b.stays[i]; s.overlaps(now, begin, end) {
 			size, tokens = size+1, tokens+s.tokens
 		}
 	}

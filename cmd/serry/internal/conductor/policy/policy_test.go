@@ -176,6 +176,23 @@ func TestFallbackToLeastLoad(t *testing.T) {
 	require.False(t, fellBack)
 }
 
+func TestSlowInstanceIsAvoidedAndTriedAgain(t *testing.T) {
+	s, now, used := cluster(2, 1, nil), 0.0, [3]int{}
+	for i := range 300 {
+		d, ticket := s.Route(now, prompt(i, 1))
+		if now += 0.3; d.Prefill.Instance == "p0" {
+			now += 0.3
+			used[i/100]++
+		}
+		s.Prefilled(now, ticket, true)
+		s.Finish(now, ticket, 0)
+	}
+	require.Less(t, used[0], 25)
+	require.Zero(t, used[1])
+	require.Positive(t, used[2], "its model has expired")
+	require.Equal(t, *s.prefill, s.Add("new", Prefill).PrefillModel.Model)
+}
+
 func TestDoubtfulInstancesComeLast(t *testing.T) {
 	s := cluster(3, 1, nil)
 	r := prompt(1, 0)

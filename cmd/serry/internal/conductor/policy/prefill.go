@@ -1,6 +1,10 @@
 package policy
 
-import "github.com/serry-project/serry/cmd/serry/internal/conductor/cost"
+import (
+	"slices"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/cost"
+)
 
 // PrefillOption is what a request would cost on one instance.
 type PrefillOption struct {
@@ -77,7 +81,7 @@ func (s *Scheduler) considerFetch(now float64, r *Request, o *PrefillOption, sou
 	if missing <= 0 {
 		return
 	}
-	model := o.instance.PrefillModel
+	model := &o.instance.PrefillModel
 	compute := model.Predict(cost.Prefill(r.Tokens, best, 0))
 	transfer := model.Predict(cost.Prefill(r.Tokens, best, missing)) - compute + max(0, source.sendingUntil-now-o.Queue)
 	switch s.cfg.Routing {
@@ -95,10 +99,17 @@ func (s *Scheduler) considerFetch(now float64, r *Request, o *PrefillOption, sou
 	o.Fetched, o.From, o.source, o.Transfer, o.Compute = missing, source.Name, source, transfer, compute
 }
 
-// checkTTFT refuses a request that would miss the objective because of the queue. One that would miss it even on an idle
-// instance is admitted there, since waiting longer cannot help it.
+// checkTTFT refuses a request that would miss the objective because of others: those in the prefiller's queue, or those that
+// wait for the decoder to take them. One that would miss it even alone is admitted, since waiting longer cannot help it.
 func (s *Scheduler) checkTTFT(d *Decision) {
-	if p := &d.Prefill; s.cfg.TTFT > 0 && p.TTFT > s.cfg.TTFT && p.instance.Queued() > 0 {
-		d.Refusal, d.RetryAfter = MissesTTFT, min(p.TTFT-s.cfg.TTFT, p.Queue)
+	p := &d.Prefill
+	if s.cfg.TTFT == 0 || p.TTFT <= s.cfg.TTFT {
+		return
+	}
+	excess := p.TTFT - s.cfg.TTFT
+	if slices.ContainsFunc(d.Decode.instance.batch.stays, func(x stay) bool { return x.ticket.phase == handingOver }) {
+		d.Refusal, d.RetryAfter = MissesTTFT, min(excess, p.Queue+p.Handover)
+	} else if p.instance.Queued() > 0 {
+		d.Refusal, d.RetryAfter = MissesTTFT, min(excess, p.Queue)
 	}
 }

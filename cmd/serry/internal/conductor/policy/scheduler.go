@@ -15,25 +15,28 @@ type Scheduler struct {
 	decoders   []*Instance // with the plain ones
 	store      Instance    // the source of fetches from a store
 	stored     *prefix.LRU
-	handover   *cost.Model
+
+	prefill, handover, step *cost.Model // of all instances
 
 	budget, refilled float64
 	output           float64 // moving average of output tokens
 	turn             int
 	random           *rand.Rand
 	pool, decodePool []*Instance // scratch
+	stays            []stay      // scratch
 }
 
 // New returns a scheduler without instances.
 func New(cfg Config) *Scheduler {
 	return &Scheduler{cfg: cfg, store: Instance{Name: "store"}, stored: prefix.NewLRU(cfg.StoreTokens / cfg.Block),
-		handover: cost.NewModel(prefillFloor), budget: cfg.Budget * budgetBurst, output: initialOutput, random: rand.New(rand.NewPCG(cfg.Seed, 0))}
+		prefill: cost.NewModel(prefillFloor), handover: cost.NewModel(prefillFloor), step: cost.NewModel(stepFloor),
+		budget: cfg.Budget * budgetBurst, output: initialOutput, random: rand.New(rand.NewPCG(cfg.Seed, 0))}
 }
 
 // Add adds an instance, which is not ready yet.
 func (s *Scheduler) Add(name string, role Role) *Instance {
 	in := &Instance{Name: name, Role: role, Index: prefix.NewIndex(s.cfg.CacheTokens / s.cfg.Block),
-		PrefillModel: cost.NewModel(prefillFloor), StepModel: cost.NewModel(stepFloor)}
+		PrefillModel: Model{Model: *s.prefill, pool: s.prefill}, StepModel: Model{Model: *s.step, pool: s.step}}
 	if role != Decode {
 		s.prefillers = append(s.prefillers, in)
 	}
@@ -132,19 +135,19 @@ func eligible(into, all, avoid []*Instance) []*Instance {
 	return into
 }
 
-// trusted reports whether the mean error of a pool's models is small enough.
-func (s *Scheduler) trusted(pool []*Instance, model func(*Instance) *cost.Model) bool {
-	sum, n := 0.0, 0.0
+// refresh brings a pool's models up to date, and reports whether their mean error is small enough to trust them.
+func (s *Scheduler) refresh(now float64, pool []*Instance, model func(*Instance) *Model) bool {
+	sum := 0.0
 	for _, in := range pool {
-		if m := model(in); m.Samples() > 0 {
-			sum, n = sum+m.Error(), n+1
-		}
+		m := model(in)
+		m.refresh(now)
+		sum += m.Error()
 	}
-	return sum <= s.cfg.MaxError*n
+	return sum <= s.cfg.MaxError*float64(len(pool))
 }
 
-func prefillModel(in *Instance) *cost.Model { return in.PrefillModel }
-func stepModel(in *Instance) *cost.Model    { return in.StepModel }
+func prefillModel(in *Instance) *Model { return &in.PrefillModel }
+func stepModel(in *Instance) *Model    { return &in.StepModel }
 
 // Route chooses the instances for a request. The ticket is nil if the decision is a refusal.
 func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
@@ -160,7 +163,7 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	if r.MaxOutput > 0 {
 		output = min(output, float64(r.MaxOutput))
 	}
-	trustPrefill, trustStep := s.trusted(s.pool, prefillModel), s.trusted(s.decodePool, stepModel)
+	trustPrefill, trustStep := s.refresh(now, s.pool, prefillModel), s.refresh(now, s.decodePool, stepModel)
 	d.Fallback = !trustPrefill || !trustStep
 
 	decoders := s.decodePool
@@ -181,9 +184,9 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	if d.Refusal == "" && trustStep {
 		switch in := d.Decode.instance; s.cfg.Rejection {
 		case Early:
-			d.Refusal, d.RetryAfter = s.checkTBT(now, now, in, r.Tokens, true)
+			d.Refusal, d.RetryAfter = s.checkTBT(now, in, r.Tokens, now, running)
 		case Predictive:
-			d.Refusal, d.RetryAfter = s.checkTBT(now, begin, in, r.Tokens, false)
+			d.Refusal, d.RetryAfter = s.checkTBT(now, in, r.Tokens, begin, func(x *stay) bool { return x.overlaps(now, begin, begin+output*d.Decode.TBT) })
 		}
 	}
 	if d.Refusal != "" {
@@ -239,11 +242,11 @@ func (s *Scheduler) Prefilled(now float64, t *Ticket, measured bool) (Refusal, f
 		s.stored.Use(t.routed.Keys)
 	}
 	if measured {
-		in.PrefillModel.Observe(t.path, now-t.since)
+		in.PrefillModel.observe(now, t.path, now-t.since)
 	}
 	t.phase, t.routed, t.since = handingOver, nil, now
 	if s.cfg.Rejection == Late && in.Role != Plain && t.Decoder.StepModel.Error() <= s.cfg.MaxError {
-		return s.checkTBT(now, now, t.Decoder, t.Tokens, true)
+		return s.checkTBT(now, t.Decoder, t.Tokens, now, running)
 	}
 	return "", 0
 }
@@ -274,7 +277,7 @@ func (s *Scheduler) Finish(now float64, t *Ticket, output int) {
 		s.output += 0.02 * (float64(output) - s.output)
 	}
 	if took := now - t.since; t.phase == decoding && t.Prefiller != nil && output > 1 && took > 0 {
-		t.Decoder.StepModel.Observe(cost.Terms{}.Plus(1/took, b.integral.Plus(-1, t.integral)), took/float64(output-1))
+		t.Decoder.StepModel.observe(now, cost.Terms{}.Plus(1/took, b.integral.Plus(-1, t.integral)), took/float64(output-1))
 	}
 	t.phase, t.routed = finished, nil
 }

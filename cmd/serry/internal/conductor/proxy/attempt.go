@@ -227,6 +227,9 @@ func (a *attempt) prefill(body []byte, memory *allowance) (answer []byte, f *fai
 	if f != nil {
 		return nil, f
 	}
+	if reused := gjson.GetBytes(answer, "usage.prompt_tokens_details.cached_tokens"); reused.Type == gjson.Number {
+		a.proxy.decisions.edit(func() { a.record.Attempts[len(a.record.Attempts)-1].Reused = new(reused.Int()) })
+	}
 	a.mu.Lock()
 	if a.prefillDone = true; !a.committed && a.request.stream {
 		a.stall.Reset(a.proxy.cfg.StallTimeout)

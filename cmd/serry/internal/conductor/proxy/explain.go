@@ -26,7 +26,8 @@ type explanation struct {
 
 type attemptRecord struct {
 	policy.Decision
-	Error string `json:"error,omitempty"`
+	Reused *int64 `json:"observed_cached_tokens,omitempty"` // if the prefiller reports them
+	Error  string `json:"error,omitempty"`
 }
 
 func (e *explanation) end(status int, f *failure) {

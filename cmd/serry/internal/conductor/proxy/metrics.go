@@ -52,6 +52,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 			c.WithLabelValues(value)
 		}
 	}
+	m.failures.WithLabelValues(string(policy.Prefill), "connection_failed")
 	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }

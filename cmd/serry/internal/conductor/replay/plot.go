@@ -55,7 +55,7 @@ func (s *Study) Plot(file string) error {
 func panel(title, x, y string) *plot.Plot {
 	p := plot.New()
 	p.Title.Text, p.X.Label.Text, p.Y.Label.Text = title+" (simulated)", x, y
-	p.Legend.TextStyle.Font.Size = 9
+	p.Legend.Top, p.Legend.Left, p.Legend.TextStyle.Font.Size = true, true, 9
 	return p
 }
 

@@ -123,6 +123,12 @@ func TestOverloadedDecoders(t *testing.T) {
 	require.Greater(t, results[policy.Predictive].Effective, results[policy.Never].Effective)
 }
 
+func TestFullDecoderCausesRejections(t *testing.T) {
+	r := run(t, sessions(1500), func(c *Config) { c.Prefillers, c.Decoders, c.DecodeTokens = 30, 1, 300_000 })
+	require.Positive(t, r.RejectedTTFT)
+	require.Less(t, r.TTFT.Mean, 45.0, "requests wait for the decoder's memory, although the prefillers are idle")
+}
+
 func TestSlowerEnginesAreLearned(t *testing.T) {
 	r := run(t, sessions(1500), func(c *Config) { c.PrefillScale = 4 })
 	require.Positive(t, r.RejectedTTFT)

@@ -1,0 +1,34 @@
+# From the root of the repository:
+#
+#   docker build -f deploy/Dockerfile -t serry .
+#   docker build -f deploy/Dockerfile --target engine --build-arg ENGINE=vllm/vllm-openai:v0.32.0 -t serry-vllm .
+#
+# The first image runs the proxy, the master and the store. The second is an engine's image with serry in place of Mooncake.
+
+ARG ENGINE=vllm/vllm-openai:v0.32.0
+
+FROM golang:1.26-bookworm AS source
+WORKDIR /src
+COPY go.mod go.sum ./
+RUN go mod download
+COPY . .
+
+# With cgo, so that it can load libibverbs.
+FROM source AS command
+RUN CGO_ENABLED=1 go build -trimpath -o /out/serry ./cmd/serry
+
+FROM source AS wheels
+RUN apt-get update && apt-get install -y --no-install-recommends python3-venv && python3 -m venv /venv
+RUN /venv/bin/pip wheel --no-deps --wheel-dir /out ./bindings/python ./bindings/mooncake
+
+FROM ${ENGINE} AS engine
+COPY --from=wheels /out /tmp/wheels
+RUN python3 -m pip list --format freeze | sed -n 's/^\(mooncake[-_]transfer[-_]engine[^=]*\)==.*/\1/p' | xargs -r python3 -m pip uninstall -y \
+    && python3 -m pip install --no-cache-dir /tmp/wheels/*.whl
+
+FROM debian:bookworm-slim AS serry
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates libibverbs1 ibverbs-providers && rm -rf /var/lib/apt/lists/*
+COPY --from=command /out/serry /usr/local/bin/serry
+USER 65532:65532
+ENTRYPOINT ["serry"]
+CMD ["--help"]

@@ -1,0 +1,77 @@
+{{- $self := list . "proxy" }}
+{{- $name := printf "%s-proxy" (include "serry.name" .) }}
+{{- $store := .Values.store -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+spec:
+  replicas: {{ .Values.proxy.replicas }}
+  {{- include "serry.pod" $self | nindent 2 }}
+      serviceAccountName: {{ $name }}
+      containers:
+        - name: proxy
+          image: {{ .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          command: [serry, proxy]
+          args:
+            - --host=0.0.0.0
+            - --port=8000
+            - --json
+            - --grace=50s
+            {{- range list "prefill" "decode" }}
+            - --{{ . }}-selector=app.kubernetes.io/name=serry,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component={{ . }}
+            {{- end }}
+            {{- if $store.enabled }}
+            - --store-tokens={{ div (mul $store.replicas $store.memoryGiB 1073741824) $store.bytesPerToken }}
+            {{- end }}
+            {{- with .Values.proxy.ttft }}
+            - --ttft={{ . }}
+            {{- end }}
+            {{- with .Values.proxy.tbt }}
+            - --tbt={{ . }}
+            {{- end }}
+            {{- range .Values.proxy.args }}
+            - {{ include "serry.argument" . }}
+            {{- end }}
+          env:
+            {{- include "serry.secret" (list . "SERRY_ADMIN_TOKEN" "admin-token") | nindent 12 }}
+          ports:
+            - {name: http, containerPort: 8000}
+          {{- include "serry.probes" (list "/health" "/readyz" 60) | nindent 10 }}
+          # The Service goes on sending connections for a moment.
+          lifecycle: {preStop: {sleep: {seconds: 5}}}
+          resources: {{ toJson .Values.proxy.resources }}
+          securityContext:
+            {{- include "serry.security" $self | nindent 12 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+spec:
+  type: {{ .Values.proxy.serviceType }}
+  selector:
+    {{- include "serry.labels" $self | nindent 4 }}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}

@@ -1,0 +1,250 @@
+# SGLang behind SMG, the SGLang Model Gateway. docs/deploy.md describes the images and the Secret serry-keys.
+# Without RDMA, remove the resource rdma/hca_shared_devices_a and the capability IPC_LOCK.
+apiVersion: workloads.x-k8s.io/v1alpha2
+kind: RoleBasedGroup
+metadata:
+  name: serry-sglang
+spec:
+  roles:
+    - name: master
+      replicas: 1
+      servicePorts:
+        - {name: rpc, port: 50051}
+        - {name: http, port: 9003}
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: master}
+          spec:
+            terminationGracePeriodSeconds: 60
+            automountServiceAccountToken: false
+            securityContext: {fsGroup: 65532}
+            volumes:
+              - {name: state, emptyDir: {}} # a new pod begins an empty pool; a persistentVolumeClaim keeps it
+            containers:
+              - name: master
+                image: serry:latest
+                command: [serry, master]
+                args:
+                  - --listen=0.0.0.0:50051
+                  - --http=0.0.0.0:9003
+                  - --dir=/var/lib/serry/master
+                env:
+                  - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: SERRY_ADMIN_TOKEN, valueFrom: {secretKeyRef: {name: serry-keys, key: admin-token}}}
+                ports:
+                  - {name: rpc, containerPort: 50051}
+                  - {name: http, containerPort: 9003}
+                startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 24}
+                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5}
+                resources: {requests: {cpu: 500m, memory: 1Gi}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL]}
+                  readOnlyRootFilesystem: true
+                  runAsNonRoot: true
+                  runAsUser: 65532
+                volumeMounts:
+                  - {name: state, mountPath: /var/lib/serry}
+
+    - name: store
+      replicas: 2
+      dependencies: [master]
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: store}
+          spec:
+            terminationGracePeriodSeconds: 60
+            automountServiceAccountToken: false
+            containers:
+              - name: store
+                image: serry:latest
+                command: [serry, store, serve]
+                args:
+                  - --master=s-serry-sglang-master:50051
+                  - --listen=$(POD_IP)
+                  - --memory=16GiB
+                  - --metrics=0.0.0.0:9300
+                  - --timeout=60s
+                env:
+                  - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+                  - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                ports:
+                  - {name: http, containerPort: 9300}
+                startupProbe: {httpGet: {path: /metrics, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 24}
+                livenessProbe: {httpGet: {path: /metrics, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /healthz, port: http}, timeoutSeconds: 5}
+                resources: {limits: {memory: 17Gi, rdma/hca_shared_devices_a: 1}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL], add: [IPC_LOCK]}
+                  runAsUser: 0
+                  readOnlyRootFilesystem: true
+
+    - name: prefill
+      replicas: 2
+      dependencies: [store]
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: prefill}
+            annotations: {sglang.ai/bootstrap-port: "8998"}
+          spec:
+            terminationGracePeriodSeconds: 60
+            automountServiceAccountToken: false
+            volumes:
+              - {name: shm, emptyDir: {medium: Memory}}
+            containers:
+              - name: prefill
+                image: serry-sglang:latest
+                command: [python3, -m, sglang.launch_server]
+                args:
+                  - --model-path=ibm-granite/granite-3.1-1b-a400m-instruct
+                  - --host=0.0.0.0
+                  - --port=30000
+                  - --enable-metrics
+                  - --page-size=64
+                  - --disaggregation-transfer-backend=mooncake
+                  - --disaggregation-mode=prefill
+                  - --disaggregation-bootstrap-port=8998
+                  - --enable-hierarchical-cache
+                  - --hicache-storage-backend=mooncake
+                env:
+                  - {name: SGLANG_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+                  - {name: MOONCAKE_LOCAL_HOSTNAME, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+                  - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: MOONCAKE_MASTER, value: "s-serry-sglang-master:50051"}
+                  - {name: MOONCAKE_TE_META_DATA_SERVER, value: P2PHANDSHAKE}
+                  - {name: MOONCAKE_GLOBAL_SEGMENT_SIZE, value: "0"}
+                  - {name: MOONCAKE_PROTOCOL, value: rdma}
+                ports:
+                  - {name: http, containerPort: 30000}
+                  - {name: bootstrap, containerPort: 8998}
+                startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
+                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5}
+                resources: {limits: {nvidia.com/gpu: 1, rdma/hca_shared_devices_a: 1}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL], add: [IPC_LOCK]}
+                  runAsUser: 0
+                lifecycle: {preStop: {sleep: {seconds: 30}}}
+                volumeMounts:
+                  - {name: shm, mountPath: /dev/shm}
+
+    - name: decode
+      replicas: 1
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: decode}
+          spec:
+            terminationGracePeriodSeconds: 60
+            automountServiceAccountToken: false
+            volumes:
+              - {name: shm, emptyDir: {medium: Memory}}
+            containers:
+              - name: decode
+                image: serry-sglang:latest
+                command: [python3, -m, sglang.launch_server]
+                args:
+                  - --model-path=ibm-granite/granite-3.1-1b-a400m-instruct
+                  - --host=0.0.0.0
+                  - --port=30000
+                  - --enable-metrics
+                  - --page-size=64
+                  - --disaggregation-transfer-backend=mooncake
+                  - --disaggregation-mode=decode
+                env:
+                  - {name: SGLANG_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+                  - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                ports:
+                  - {name: http, containerPort: 30000}
+                startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
+                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5}
+                resources: {limits: {nvidia.com/gpu: 1, rdma/hca_shared_devices_a: 1}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL], add: [IPC_LOCK]}
+                  runAsUser: 0
+                lifecycle: {preStop: {sleep: {seconds: 30}}}
+                volumeMounts:
+                  - {name: shm, mountPath: /dev/shm}
+
+    - name: proxy
+      replicas: 1
+      standalonePattern:
+        template:
+          metadata:
+            labels: {app: serry-sglang, role: proxy}
+          spec:
+            terminationGracePeriodSeconds: 60
+            serviceAccountName: serry-sglang-proxy
+            containers:
+              - name: proxy
+                image: lmsysorg/sglang-router:v0.3.2
+                command: [python3, -m, sglang_router.launch_router]
+                args:
+                  - --host=0.0.0.0
+                  - --port=8000
+                  - --pd-disaggregation
+                  - --policy=cache_aware
+                  - --service-discovery
+                  - --service-discovery-namespace=$(NAMESPACE)
+                  - --service-discovery-port=30000
+                  - --prefill-selector
+                  - app=serry-sglang
+                  - role=prefill
+                  - --decode-selector
+                  - app=serry-sglang
+                  - role=decode
+                  - --prometheus-port=29000
+                env:
+                  - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+                ports:
+                  - {name: http, containerPort: 8000}
+                  - {name: metrics, containerPort: 29000}
+                startupProbe: {httpGet: {path: /liveness, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 24}
+                livenessProbe: {httpGet: {path: /liveness, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                readinessProbe: {httpGet: {path: /readiness, port: http}, timeoutSeconds: 5}
+                resources: {requests: {cpu: "1", memory: 1Gi}}
+                securityContext:
+                  allowPrivilegeEscalation: false
+                  seccompProfile: {type: RuntimeDefault}
+                  capabilities: {drop: [ALL]}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: serry-sglang-proxy
+spec:
+  selector: {app: serry-sglang, role: proxy}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: serry-sglang-proxy
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: serry-sglang-proxy
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [get, list, watch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: serry-sglang-proxy
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: serry-sglang-proxy}
+subjects:
+  - {kind: ServiceAccount, name: serry-sglang-proxy}

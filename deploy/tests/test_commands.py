@@ -1,0 +1,166 @@
+"""The containers' command lines work on this host. Only addresses, ports and mounted paths are replaced."""
+
+import contextlib
+import http.server
+import importlib.util
+import json
+import os
+import pathlib
+import re
+import socket
+import subprocess
+import threading
+import time
+import urllib.parse
+import urllib.request
+
+import pytest
+from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports
+
+SERRY = pathlib.Path(importlib.util.find_spec("serry").origin).with_name("serry")
+
+
+def fetch(url, body=None):
+    """Returns the body of a successful answer, or None."""
+    with contextlib.suppress(OSError), urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body, timeout=30) as answer:
+        return answer.read().decode()
+    return None
+
+
+def free_port():
+    with socket.socket() as s:
+        s.bind(("127.0.0.1", 0))
+        return s.getsockname()[1]
+
+
+class Cluster(http.server.ThreadingHTTPServer):
+    """The Kubernetes API with a deployment's pods, and the engines of those pods."""
+
+    def __init__(self, templates):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.templates, self.transfers = templates, []
+
+    def listing(self, selector):
+        wanted = dict(term.split("=") for term in selector.split(","))
+        status = {"podIP": "127.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]}
+        served = [[name for name in ports(pod) if not name.startswith("kv-")] for pod in self.templates if matches(wanted, pod)]
+        specs = [{"containers": [{"ports": [{"name": name, "containerPort": self.server_port} for name in names]}]} for names in served]
+        return {"kind": "PodList", "items": [{"spec": spec, "status": status} for spec in specs]}
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        selector = urllib.parse.parse_qs(urllib.parse.urlparse(self.path).query).get("labelSelector")
+        self.answer(self.server.listing(selector[0]) if selector else {"0": {"engine_id": "e"}})
+
+    def do_POST(self):
+        self.server.transfers.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["kv_transfer_params"])
+        self.answer({"choices": []})
+
+    def answer(self, value):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(value).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+class Host(contextlib.ExitStack):
+    """Runs the containers of one deployment that have serry's image."""
+
+    def __init__(self, name, folder):
+        super().__init__()
+        self.folder, self.processes = folder, {}
+        self.pods = {role: pod for role, pod in pods(name).items() if container(pod)["command"][0] == "serry"}
+        self.ports = {str(port): free_port() for pod in self.pods.values() for port in ports(pod).values()}
+        self.services = [o["metadata"]["name"] for o in of_kind(name, "Service")]
+        self.services += [f"s-{o['metadata']['name']}-{role['name']}" for o in of_kind(name, "RoleBasedGroup") for role in o["spec"]["roles"]]
+        self.cluster = self.enter_context(Cluster(list(pods(name).values())))
+        threading.Thread(target=self.cluster.serve_forever, daemon=True).start()
+        self.callback(self.cluster.shutdown)
+
+    def local(self, argument, spec):
+        for host in ["0.0.0.0", "$(POD_IP)", *self.services]:
+            argument = re.sub(rf"={re.escape(host)}(?=:|$)", "=127.0.0.1", argument)
+        assert not re.search(r"^--master=(?!127)|0\.0\.0\.0", argument), "the master is not one of the Services"
+        for mount in spec.get("volumeMounts", []):
+            argument = argument.replace(mount["mountPath"], str(self.folder))
+        return re.sub(r"(?:(?<=:)|(?<=port=))\d+$", lambda port: str(self.ports[port[0]]), argument)
+
+    def start(self, role):
+        spec = container(self.pods[role])
+        command = [SERRY, *spec["command"][1:], *(self.local(argument, spec) for argument in spec["args"])]
+        if role == "proxy":
+            command.append(f"--kube-api=http://127.0.0.1:{self.cluster.server_port}")
+        env = {e["name"]: e["valueFrom"].get("secretKeyRef", {"key": "127.0.0.1"})["key"] for e in spec["env"]}
+        process = self.processes[role] = self.enter_context(subprocess.Popen(command, env=env, cwd=self.folder))
+        self.callback(process.kill)
+        deadline = time.monotonic() + 60
+        for kind in ("startup", "liveness", "readiness"):
+            while fetch(self.url(role, spec[f"{kind}Probe"]["httpGet"]["path"])) is None:
+                assert process.poll() is None and time.monotonic() < deadline, command
+                time.sleep(0.05)
+
+    def url(self, role, path):
+        return f"http://127.0.0.1:{self.ports[str(ports(self.pods[role])['http'])]}{path}"
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_our_containers(name, tmp_path):
+    with Host(name, tmp_path) as host:
+        roles = [role for role in ("master", "store", "proxy") if role in host.pods]
+        for role in roles:
+            host.start(role)
+        if "proxy" in roles:
+            assert fetch(host.url("proxy", "/v1/completions"), b'{"prompt": "a"}')
+            assert any(transfer["do_remote_prefill"] for transfer in host.cluster.transfers)
+        metrics = "".join(fetch(host.url(role, "/metrics")) for role in roles)
+        if "store" in roles:
+            assert re.search(r"^serry_store_capacity_bytes\S* 1.7179869184e\+10$", metrics, re.M)
+        if len(roles) == 3:
+            check_dashboard(metrics)
+        for role in reversed(roles):
+            host.processes[role].terminate()
+            assert host.processes[role].wait(60) == 0
+
+
+def check_dashboard(metrics):
+    """Every metric that a panel shows exists, with the labels that it groups by."""
+    for panel in json.loads((CHART / "dashboards/serving.json").read_text())["panels"]:
+        for query in (target["expr"] for target in panel["targets"]):
+            for metric in re.findall(r"serry_\w+", query):
+                sample = re.search(rf"^{metric}\b.*", metrics, re.M)
+                labels = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", query)))
+                assert sample and all(f'{label}="' in sample[0] for label in labels), query
+
+
+PARSERS = {
+    "vllm": """
+from vllm.entrypoints.cli.serve import make_arg_parser
+from vllm.utils.argparse_utils import FlexibleArgumentParser
+args = make_arg_parser(FlexibleArgumentParser()).parse_args(arguments)
+assert args.kv_transfer_config.kv_role""",
+    "sglang.launch_server": """
+import argparse
+from sglang.srt.server_args import ServerArgs
+ServerArgs.add_cli_args(parser := argparse.ArgumentParser())
+assert parser.parse_args(arguments).disaggregation_mode in ("prefill", "decode")""",
+    "sglang_router.launch_router": """
+from sglang_router.launch_router import parse_router_args
+assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", "role": "prefill"}""",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "role"),
+    [(name, role) for name in ("default", "vllm.yaml", "sglang.yaml") for role in ("prefill", "decode")] + [("sglang.yaml", "proxy")],
+)
+def test_the_engines_accept_their_arguments(name, role):
+    spec, env = container(pods(name)[role]), os.environ | {"HF_HUB_OFFLINE": "1"}
+    (program,) = PARSERS.keys() & set(spec["command"])
+    python = built("sglang-router/bin/python", "sglang-router.sh") if role == "proxy" else built("vllm/bin/python", "vllm.sh")
+    if program == "sglang.launch_server":
+        env["PYTHONPATH"] = str(built("kv-consumers", "kv-consumers.sh"))
+    subprocess.run([python, "-c", f"arguments = {spec['args']!r}{PARSERS[program]}"], env=env, check=True, timeout=600)
