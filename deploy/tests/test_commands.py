@@ -75,7 +75,8 @@ class Host(contextlib.ExitStack):
         self.pods = {role: pod for role, pod in pods(name).items() if container(pod)["command"][0] == "serry"}
         self.ports = {str(port): free_port() for pod in self.pods.values() for port in ports(pod).values()}
         self.services = [o["metadata"]["name"] for o in of_kind(name, "Service")]
-        self.services += [f"s-{o['metadata']['name']}-{role['name']}" for o in of_kind(name, "RoleBasedGroup") for role in o["spec"]["roles"]]
+        for group in of_kind(name, "RoleBasedGroup"):
+            self.services += [f"s-{group['metadata']['name']}-{role['name']}" for role in group["spec"]["roles"]]
         self.cluster = self.enter_context(Cluster(list(pods(name).values())))
         threading.Thread(target=self.cluster.serve_forever, daemon=True).start()
         self.callback(self.cluster.shutdown)

@@ -97,5 +97,5 @@ def test_dockerfile_refers_to_what_exists():
     text = (ROOT / "deploy/Dockerfile").read_text()
     stages = re.findall(r"^FROM \S+ AS (\w+)", text, re.M)
     assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command"} <= set(stages) and stages[-1] == "serry"
-    assert [path for path in re.findall(r" \./(\S+)", text) if (ROOT / path).is_dir()] == ["cmd/serry", "bindings/python", "bindings/mooncake"]
+    assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 3
     assert re.search(r"^go (\d+\.\d+)", (ROOT / "go.mod").read_text(), re.M)[1] == re.search(r"golang:([\d.]+)", text)[1]

@@ -216,8 +216,10 @@ def test_salts_and_evictions(proxy):
 
     def cleared():
         assert request(proxy.prefillers[url].port, "POST", "/reset_prefix_cache")[0] == 200
+        proxy.ask("a")  # vLLM publishes events only with a step
         return proxy.instance(url)["cached_tokens"] == 0
 
+    proxy.drain(next(other for other in proxy.prefillers if other != url))
     until(cleared)
 
 
