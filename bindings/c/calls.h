@@ -4,6 +4,7 @@
 
 #include "serry.h"
 #include "serry_eplb.h"
+#include "serry_gpu.h"
 #include "serry_kv.h"
 
 /* The structs of the header that a function only reads. */

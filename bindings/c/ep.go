@@ -20,13 +20,22 @@ import (
 
 // layer is an ep.Buffer that C has a handle of. An ep.Buffer is for one goroutine at a time: mu.
 type layer struct {
-	g   *group
-	mu  *sync.Mutex // shared with the layers that are derived from it
+	g *group
+	*family
 	buf *ep.Buffer
 
 	derived bool
 	ids     []int32 // scratch for 64-bit expert ids
 }
+
+// family is what a layer shares with those that are derived from it.
+type family struct {
+	mu     sync.Mutex
+	stream context.Context // names the stream of serry_ep_set_stream, or is nil
+}
+
+// context returns the context for a call of a step.
+func (f *family) context() *patience { return &patience{values: f.stream} }
 
 var errLayer = refuse(C.SERRY_ERR_HANDLE, "no such serry_ep: it was closed, or never existed")
 
@@ -44,6 +53,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 		Experts: int(c.experts), TopK: int(c.top_k), Hidden: int(c.hidden), DType: dtype.DType(c.dtype), MaxTokens: int(c.max_tokens),
 		MaxRows: int(c.max_rows), Handles: int(c.steps), Renormalise: c.renormalise != 0, Joining: c.joining != 0,
 		FP8: c.fp8 != 0, RoundScales: c.fp8 == C.SERRY_EP_FP8_ROUND_SCALES, BlockRows: int(c.block_rows), CombineOnly: c.combine_only != 0,
+		GPU: c.gpu != 0, Device: max(int(c.gpu)-1, 0),
 	}
 	policies, layouts := []ep.Policy{ep.Rerun, ep.Fail, ep.Continue}, []ep.Layout{ep.Flat, ep.Padded, ep.PerRank}
 	if int(c.policy) >= len(policies) || int(c.layout) >= len(layouts) || c.fp8 > C.SERRY_EP_FP8_ROUND_SCALES {
@@ -126,7 +136,7 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
-	if *handle = C.serry_ep(handles.add(&layer{g: g, mu: new(sync.Mutex), buf: buf})); *handle == 0 {
+	if *handle = C.serry_ep(handles.add(&layer{g: g, family: new(family), buf: buf})); *handle == 0 {
 		return fail(e, errHandles, g, 0)
 	}
 	return C.SERRY_OK
@@ -171,7 +181,7 @@ func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e
 		if err != nil {
 			return asArgument(err)
 		}
-		if *derived = C.serry_ep(handles.add(&layer{g: l.g, mu: l.mu, buf: buf, derived: true})); *derived == 0 {
+		if *derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true})); *derived == 0 {
 			return errHandles
 		}
 		return nil
@@ -216,6 +226,9 @@ func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, 
 	return withLayer(handle, e, func(l *layer) error {
 		if perRank == nil || perExpert == nil || tokens > 0 && (experts == nil || inRank == nil) {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_count: experts, per_rank, per_expert and in_rank must not be NULL")
+		}
+		if err := first(onHost("experts", experts), onHost("per_rank", perRank), onHost("per_expert", perExpert), onHost("in_rank", inRank)); err != nil {
+			return err
 		}
 		cfg, n := l.buf.Config(), int(tokens)
 		ids, ranks := l.narrow(optional[int64](experts, n*cfg.TopK)), cfg.Placement.Ranks

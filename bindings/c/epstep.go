@@ -62,6 +62,9 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	}
 	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
 	if b.experts64 != nil {
+		if onHost("experts64", b.experts64) != nil {
+			return ep.Batch{Invalid: errors.New("experts64 must be host memory")}, nil
+		}
 		in.Experts = l.narrow(array[int64](b.experts64, tokens*cfg.TopK))
 	}
 	for i, p := range b.extra {
@@ -91,7 +94,7 @@ func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e
 	if err != nil {
 		return fail(e, err, l.g, 0)
 	}
-	h, err := l.buf.StartDispatchBatch(&patience{}, in)
+	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	l.g.reflect()
 	if err != nil {
 		return fail(e, err, l.g, 0)
@@ -124,7 +127,7 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	err := s.h.Recv(&patience{})
+	err := s.h.Recv(s.context())
 	s.g.reflect()
 	if err != nil {
 		return fail(e, err, s.g, 0)
@@ -161,7 +164,7 @@ func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, e *C.ser
 	if n > 0 && y == nil {
 		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine: y of %d rows is NULL", s.h.Rows()), s.g, 0)
 	}
-	err := s.h.StartCombineTensor(&patience{}, tensor(unsafe.Pointer(y), n, cfg.DType), optional[float32](weights, s.h.Tokens()*cfg.TopK))
+	err := s.h.StartCombineTensor(s.context(), tensor(unsafe.Pointer(y), n, cfg.DType), optional[float32](weights, s.h.Tokens()*cfg.TopK))
 	if err != nil {
 		return fail(e, err, s.g, 0)
 	}
@@ -187,7 +190,7 @@ func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_resul
 	}
 	out := ep.Output{YTensor: tensor(o.y, tokens*cfg.Hidden, cfg.DType), Missing: optional[uint8](o.missing, tokens),
 		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*cfg.TopK)}
-	r, err := s.h.Result(&patience{}, &out)
+	r, err := s.h.Result(s.context(), &out)
 	s.g.reflect()
 	if err != nil {
 		return fail(e, err, s.g, 0)
@@ -303,7 +306,7 @@ func goEPFail(id C.serry_ep_step, why C.text_in, e *C.serry_error) (code C.int) 
 	defer caught(&code, e)
 	return withStep(id, e, func(s *step) error {
 		defer s.g.reflect()
-		return s.h.Fail(&patience{}, errors.New(C.GoString(why)))
+		return s.h.Fail(s.context(), errors.New(C.GoString(why)))
 	})
 }
 

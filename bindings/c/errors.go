@@ -21,6 +21,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -93,6 +94,10 @@ func codeOf(err error) C.int {
 		return ofEngine.code
 	case has[*ep.ErrPoisoned](err):
 		return C.SERRY_ERR_STEP
+	case errors.Is(err, gpu.ErrCapture), errors.Is(err, gpu.ErrNoDriver):
+		return C.SERRY_ERR_UNSUPPORTED
+	case errors.Is(err, gpu.ErrOutOfMemory):
+		return C.SERRY_ERR_MEMORY
 	case has[*ep.ErrMismatch](err):
 		return C.SERRY_ERR_MISMATCH
 	case has[*pg.RankLost](err):

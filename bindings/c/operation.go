@@ -76,6 +76,10 @@ func (o *operation) read(g *group, c *C.serry_call) (err error) {
 	if c.timeout < 0 {
 		return refuse(C.SERRY_ERR_ARGUMENT, "timeout is %v: it cannot be negative", x.Deadline)
 	}
+	if err := prepareMemory(c.memory, c.stream); err != nil {
+		return err
+	}
+	x.Stream, x.Host, x.GPU = uintptr(c.stream), c.memory == C.SERRY_HOST_MEMORY, c.memory == C.SERRY_GPU_MEMORY
 	if x.In, x.Ins, err = memory("in", c.in, c.in_count, &o.ins); err != nil {
 		return err
 	}
@@ -167,7 +171,7 @@ func (g *group) message(c *C.serry_call) (b pg.Buffer, err error) {
 		return b, refuse(C.SERRY_ERR_ARGUMENT, "%s has %d pieces: a message takes one buffer", what, count)
 	}
 	b.Data, _, err = memory(what, from, count, new([][]byte))
-	return b, err
+	return b, first(err, prepareMemory(c.memory, c.stream))
 }
 
 // startMessage is serry_start for a message.
@@ -179,6 +183,7 @@ func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 	o := pg.MessageOptions{
 		Timeout: time.Duration(c.timeout), TimeoutFromWait: c.flags&C.SERRY_TIMEOUT_FROM_WAIT != 0,
 		Confirm: c.flags&C.SERRY_SEND_CONFIRM != 0, Shorter: c.flags&C.SERRY_RECV_SHORTER != 0, FailOnLoss: c.flags&C.SERRY_FAIL_ON_LOSS != 0,
+		Stream: uintptr(c.stream), Host: c.memory == C.SERRY_HOST_MEMORY,
 	}
 	if c.op == C.SERRY_OP_SEND {
 		return g.StartSendWith(b, int(c.root), uint32(c.tag), o)
@@ -189,7 +194,7 @@ func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 // runMessage is serry_run for a message.
 func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
 	defer g.reflect()
-	if c.timeout != 0 || c.flags != 0 {
+	if c.timeout != 0 || c.flags != 0 || c.stream != 0 {
 		w, err := g.startMessage(c)
 		if err == nil {
 			if _, err = w.Wait(&patience{}); !w.Done() {

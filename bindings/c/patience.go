@@ -21,6 +21,7 @@ type patience struct {
 	err    error
 	done   chan struct{}
 	closer *time.Timer
+	values context.Context // or nil
 }
 
 // askEvery is how often a waiting call asks.
@@ -76,7 +77,12 @@ func (p *patience) Err() error {
 }
 
 // Value implements context.Context.
-func (p *patience) Value(any) any { return nil }
+func (p *patience) Value(key any) any {
+	if p.values == nil {
+		return nil
+	}
+	return p.values.Value(key)
+}
 
 // AfterFunc is how package context learns of the end without a goroutine.
 func (p *patience) AfterFunc(f func()) (stop func() bool) {

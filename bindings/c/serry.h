@@ -159,12 +159,12 @@ typedef struct serry_call {
   const serry_buffer *in;    /* [in_count]; the array is borrowed for the call, what it names until the operation has ended */
   const serry_buffer *out;   /* [out_count], likewise */
   uint32_t in_count, out_count;
-  /* Bytes of each rank's part, [size of the group], in rank order; NULL: equal parts.
-   * in_parts: all_to_all, reduce_scatter, scatter. out_parts: all_gather, all_to_all, gather. But for all_to_all they are equal on
-   * all ranks. */
+  /* Bytes of each rank's part, [size of the group], in rank order; NULL: equal parts. in_parts: all_to_all, reduce_scatter,
+   * scatter. out_parts: all_gather, all_to_all, gather. But for all_to_all they are equal on all ranks. */
   const uint64_t *in_parts, *out_parts;
   int64_t timeout;           /* how late a rank may be; 0: the group's. The largest among the ranks that have arrived counts */
   double factor;             /* premul_sum: this rank's */
+  uint64_t stream, memory;   /* for buffers in GPU memory: see serry_gpu.h */
 } serry_call;
 
 typedef struct serry_result {
@@ -432,7 +432,7 @@ typedef struct serry_ep_config {
   uint32_t policy;          /* SERRY_EP_RERUN, _FAIL or _CONTINUE */
   uint32_t layout;          /* SERRY_EP_BY_EXPERT, _PADDED or _PER_RANK */
   uint32_t fp8;             /* 0, SERRY_EP_FP8 or SERRY_EP_FP8_ROUND_SCALES: rows are dispatched in FP8, and combined in dtype */
-  uint32_t reserved;
+  uint32_t gpu;             /* 0: the rows are host memory. Otherwise one more than the ordinal of their GPU: see serry_gpu.h */
   uint32_t extra_bytes[SERRY_EP_MAX_EXTRA]; /* for each token, of further tensors that are dispatched with the rows */
   uint32_t block_rows;      /* of each expert with SERRY_EP_PADDED; 0: ranks * max_tokens. It may differ between ranks */
   uint32_t combine_only;    /* 1: dispatch moves the routing without the rows, and x is NULL on both sides */

@@ -1,0 +1,47 @@
+/* serry_gpu.h: operations on GPU memory. This path has been tested on a simulated CUDA driver only, and has not run on a GPU.
+ *
+ * A buffer may be a CUDA device pointer: from cudaMalloc, cudaMallocAsync, cudaMallocManaged or cuMemMap, or a part of such memory. The
+ * library loads the driver at run time and uses the context that the memory belongs to, so the calling thread needs none. All buffers
+ * of a call are on one GPU, and a collective is on GPUs on all ranks or on none.
+ *
+ * An operation starts after the work that is on serry_call.stream when it is issued. That is a cudaStream_t or CUstream of the same
+ * GPU, and 0 is the legacy default stream. The operation runs on a stream of the library's. When it has ended, any stream may use its
+ * buffers: unlike NCCL's calls, serry_run and serry_wait block the host until the ranks agree on the outcome.
+ *
+ *     serry_call call = SERRY_INIT(serry_call);
+ *     call.memory = SERRY_GPU_MEMORY, call.stream = (uintptr_t)stream;
+ *
+ * On a stream that is capturing a graph, nothing is issued and the error is SERRY_ERR_UNSUPPORTED. So it is without a usable driver.
+ * Exhausted GPU memory is SERRY_ERR_MEMORY. After a sticky CUDA error this rank leaves the world (SERRY_ERR_CLOSED), and the others
+ * go on without it. */
+#ifndef SERRY_GPU_H
+#define SERRY_GPU_H
+
+#include "serry.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* The values of serry_call.memory. */
+typedef enum serry_memory_kind {
+  /* The library asks the driver about each buffer, if a stream is given or the program had initialised CUDA when it made a group. */
+  SERRY_ANY_MEMORY = 0,
+  SERRY_HOST_MEMORY = 1, /* it does not ask, which is faster */
+  SERRY_GPU_MEMORY = 2 /* it always asks. A rank whose buffers are empty needs this if those of the others are on GPUs */
+} serry_memory_kind;
+
+/* Expert parallelism. With serry_ep_config.gpu, which needs serry_ep_new, these are device pointers: x, scales and extra of a batch and
+ * of the received rows, the experts' results, and the sums. experts and weights may be in either memory. All else is host memory:
+ * experts64, the arguments of serry_ep_count, what describes the received rows, and the other fields of serry_ep_output.
+ *
+ * serry_ep_set_stream names the stream on which the program produces and consumes the rows, for the calls that follow, on this layer
+ * and all that share its steps. At first it is the legacy default stream. Dispatch, combine and result wait for the work on it, and
+ * the output of a call is complete when it returns. Released rows are reused only after the work that is on that stream by then. */
+SERRY_API int serry_ep_set_stream(serry_ep ep, uint64_t stream, serry_error *error);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif
