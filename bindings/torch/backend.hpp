@@ -157,6 +157,7 @@ class Backend final : public c10d::Backend {
   bool is_subgroup() const;
   serry_group release(); // the handle, which nobody else gets any more; 0 if somebody has it
   void recount();
+  void check_device(c10::Device device) const;
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
   WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
   WorkPtr sparse(at::Tensor& t, const c10d::AllreduceOptions& o);

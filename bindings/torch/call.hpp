@@ -1,6 +1,6 @@
 // A Call describes one operation to the library, and knows the tensors that it reads and writes.
 //
-// A dense tensor in host memory is used where it lies. Any other goes through a staging buffer (staging.hpp).
+// A dense tensor is used where it lies, in host or GPU memory. Any other goes through a staging buffer (staging.hpp).
 #pragma once
 
 #include "staging.hpp"
@@ -41,13 +41,15 @@ inline serry_dtype element(at::ScalarType t) {
 
 class Call {
  public:
-  explicit Call(serry_op op) { call.op = static_cast<uint8_t>(op); }
+  explicit Call(serry_op op) { call.op = static_cast<uint8_t>(op), call.memory = SERRY_HOST_MEMORY; }
 
-  // memory is t's in host memory, dense. t must outlive the call.
+  // memory is t's, dense. t must outlive the call.
   serry_buffer memory(const at::Tensor& t, Use use) {
     used_.push_back({&t, use});
-    if (C10_LIKELY(t.device().is_cpu() && t.is_contiguous() && !t.is_conj() && !t.is_neg()))
+    if (C10_UNLIKELY(!t.is_cpu() || stream_)) on_device(t);
+    if (C10_LIKELY(t.layout() == at::kStrided && t.is_contiguous() && !t.is_conj() && !t.is_neg()))
       return {use == Read ? const_cast<void*>(t.const_data_ptr()) : t.mutable_data_ptr(), t.nbytes()};
+    check_layout(t);
     return staging.add(t, use & Read, use & Write && use != Echo);
   }
 
@@ -101,6 +103,18 @@ class Call {
     if (is(SERRY_OP_ALL_TO_ALL, SERRY_OP_ALL_GATHER, SERRY_OP_GATHER)) reorder(out_, out_parts_, numbering);
   }
 
+  // stream is the one after whose present work the operation starts, if its tensors are on a GPU.
+  const std::optional<c10::Stream>& stream() const { return stream_; }
+
+  // use_side_stream is for an operation that goes on after the caller's return. What the caller enqueues later does not delay it.
+  void use_side_stream() {
+    if (!stream_) return;
+    stream_ = side_stream(*stream_);
+    call.stream = stream_handle(*stream_);
+    staging.copy_on(*stream_);
+    for (const auto& u : used_) record_stream(*u.tensor, *stream_);
+  }
+
   // ready has the struct point to what was collected.
   const serry_call& ready() {
     call.in = in_.data(), call.in_count = static_cast<uint32_t>(in_.size());
@@ -137,6 +151,19 @@ class Call {
   using Pieces = c10::SmallVector<serry_buffer, 4>;
   using Parts = c10::SmallVector<uint64_t, 8>;
 
+  static void check_layout(const at::Tensor& t) {
+    TORCH_CHECK(t.layout() == at::kStrided, "serry: tensors with layout ", t.layout(), " are supported only by all_reduce");
+  }
+
+  void on_device(const at::Tensor& t) {
+    check_layout(t);
+    const auto first = used_.front().tensor->device();
+    TORCH_CHECK(t.device() == first, "serry: all tensors of an operation must be on the same device, but got ", first, " and ", t.device());
+    if (stream_) return;
+    stream_ = issuing_stream(first);
+    call.stream = stream_handle(*stream_), call.memory = SERRY_GPU_MEMORY;
+  }
+
   // reorder cuts the pieces at the borders between the ranks' parts, and lists the parts in the library's order. No data moves.
   static void reorder(Pieces& pieces, Parts& parts, const Numbering& numbering) {
     const auto ranks = numbering.size();
@@ -168,6 +195,7 @@ class Call {
   Pieces in_, out_;
   Parts in_parts_, out_parts_;
   c10::SmallVector<Used, 4> used_;
+  std::optional<c10::Stream> stream_;
 };
 
 } // namespace serry

@@ -3,6 +3,7 @@
 #pragma once
 
 #include "serry.h"
+#include "serry_gpu.h"
 
 #include <string>
 

@@ -188,6 +188,16 @@ void mirror(Backend& b, const at::Tensor& ranks) {
   b.keep(ranks);
 }
 
+// device_view returns a tensor over bytes of the library's GPU memory, which keeps owner alive.
+at::Tensor device_view(uintptr_t address, int64_t bytes, c10::Device device, py::object owner) {
+  const auto release = [kept = owner.release()](void*) {
+    if (!Py_IsInitialized()) return;
+    const py::gil_scoped_acquire gil;
+    kept.dec_ref();
+  };
+  return at::from_blob(reinterpret_cast<void*>(address), {bytes}, release, at::TensorOptions(at::kByte).device(device), device);
+}
+
 } // namespace
 
 // They run on the main thread only, so others need not ask for the GIL.
@@ -206,6 +216,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   py::module_::import("torch.distributed");
   py::register_exception_translator(translate);
   m.def("start", start);
+  m.def("stream_of", [](c10::Device device) { return stream_handle(issuing_stream(device)); });
+  m.def("device_view", device_view);
   m.def("abort_all", &World::abort_all, NoGil());
   m.def("leave_all", [](double seconds) {
     World::leave_all(static_cast<int64_t>(seconds * 1e9));

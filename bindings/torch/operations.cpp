@@ -55,10 +55,18 @@ void Backend::recount() {
   if (since_ != entry) since_ = entry, issued_ = 0, monitored_ = 0;
 }
 
+void Backend::check_device(c10::Device device) const {
+  const auto bound = getBoundDeviceId();
+  TORCH_CHECK(!bound || *bound == device, "serry: the tensor is on ", device, ", but this group was created with device_id=", *bound,
+              ". Move the tensor, or call torch.cuda.set_device before creating it");
+}
+
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   const auto group = handle();
   may_wait();
   const auto [type, title] = name(c.call);
+  const bool on_gpu = C10_UNLIKELY(c.stream());
+  if (on_gpu) check_device(c.stream()->device());
   c.call.timeout = timeout.count() > 0 ? nanoseconds(timeout) : timeout_.load(std::memory_order_relaxed);
   if (c.call.op < SERRY_OP_SEND) recount(), ++issued_;
   serry_error e; // filled by the library if there is something to say
@@ -67,12 +75,14 @@ WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   const bool renumbered = C10_UNLIKELY(numbering().differs()), staged = C10_UNLIKELY(!c.staging.empty());
   if (renumbered) c.renumber(numbering());
   const bool collective = c.call.op < SERRY_OP_SEND;
-  if (C10_UNLIKELY(staged || (collective && Order::busy()))) {
+  if (C10_UNLIKELY(staged || on_gpu || (collective && Order::busy()))) {
     const auto own = about(group).timeout; // throws in a forked child, where Order must not be used
     const std::chrono::nanoseconds limit(std::max(c.call.timeout, own));
     const bool turn = !collective || Order::admit(key());
-    if (!turn || (staged && (later || (c.staging.reads() && !lib.done(state_->newest))))) return enqueue(c, later, limit, profiled);
-    c.staging.load(limit);
+    const bool held = !turn || (staged && later) || (collective && state_->must_follow(c));
+    if (held || later) c.use_side_stream();
+    if (held) return enqueue(c, later, limit, profiled);
+    c.staging.load();
   }
   if (!later) {
     auto w = c10::make_intrusive<Ended>(getRank(), ranks_, type, profiled, c.results());
@@ -158,7 +168,7 @@ WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
   auto done = c10::make_intrusive<Ended>(getRank(), n, c10d::OpType::_ALLREDUCE_SPARSE, profiled, Tensors{t});
   Order::drain(key()); // an earlier collective may be writing to the values
   const auto mine = t.coalesce();
-  const auto indices = mine.indices().cpu().contiguous(), values = mine.values().cpu().contiguous();
+  const auto indices = mine.indices().contiguous(), values = mine.values().contiguous();
   auto about = at::zeros({12}, at::kLong), all = at::zeros({n, 12}, at::kLong);
   auto* a = about.mutable_data_ptr<int64_t>();
   a[0] = indices.size(1), a[1] = t.sparse_dim(), a[2] = t.dense_dim(), a[3] = static_cast<int64_t>(t.scalar_type());
@@ -182,14 +192,14 @@ WorkPtr Backend::sparse(at::Tensor& t, const c10d::AllreduceOptions& o) {
     SERRY_EXPECT(std::equal(a + 1, a + 12, b + 1), "the tensor of group rank ", r, " differs in shape or dtype from this rank's, ", shape(t));
     rows.push_back(b[0]), sum += b[0];
   }
-  auto where = at::empty({sum, t.sparse_dim()}, at::kLong);
+  auto where = at::empty({sum, t.sparse_dim()}, indices.options());
   auto sizes = values.sizes().vec();
   sizes[0] = sum;
   auto what = at::empty(sizes, values.options());
   exchange(indices.t().contiguous(), where, rows);
   auto w = exchange(values, what, rows);
   const at::NoGradGuard plain;
-  t.copy_(at::sparse_coo_tensor(where.t(), what, t.sizes()).coalesce().to(t.device()));
+  t.copy_(at::sparse_coo_tensor(where.t(), what, t.sizes()).coalesce());
   *done->ending() = static_cast<Outcome&>(*w).outcome();
   done->end();
   return done;

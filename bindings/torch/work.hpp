@@ -61,6 +61,9 @@ struct Profiled {
 // GroupState is the part of a group that its operations share. They may outlive the Backend.
 struct GroupState : Failures {
   std::atomic<serry_work> newest = 0; // the last asynchronous collective that was handed to the library
+
+  // must_follow reports whether a collective has to wait for the earlier ones, which may be writing to an input that is to be staged.
+  bool must_follow(const Call& c) const { return c.staging.reads() && !lib.done(newest); }
 };
 
 // Outcome is what an operation that ended well says of itself.
@@ -114,7 +117,8 @@ class Pending final : public Outcome {
  public:
   // group is that of a collective, and zero for a message. Either started or enqueue must follow.
   Pending(int rank, int ranks, c10d::OpType type, const Profiled& p, const Call& c, GroupKey group, std::shared_ptr<GroupState> state)
-      : Outcome(rank, ranks, type, p), group(group), state_(std::move(state)), results_(c.results()), held_(c.held()) {}
+      : Outcome(rank, ranks, type, p), group(group), state_(std::move(state)), results_(c.results()), held_(c.held()),
+        stream_(c.stream()) {}
 
   // The memory belongs to the operation until its end, also if nobody wants its outcome.
   ~Pending() override {
@@ -135,9 +139,8 @@ class Pending final : public Outcome {
 
   // enqueue is for an operation that has staging buffers or has to wait for its turn. A failure to start is the Work's outcome.
   void enqueue(serry_group on, Call&& c, std::chrono::nanoseconds timeout) {
-    c.staging.use_side_stream();
-    const bool instant = !c.staging.stream() && (!c.staging.reads() || lib.done(state_->newest));
-    stream_ = c.staging.stream(), timeout_ = timeout, enqueued_ = true;
+    const bool instant = !state_->must_follow(c);
+    timeout_ = timeout, enqueued_ = true;
     staged_ = std::make_unique<Call>(std::move(c));
     if (!group.second) return submit(on, std::nullopt); // messages keep the order of the calls
     auto* self = c10::intrusive_ptr<Pending>::reclaim_copy(this).release();
@@ -225,9 +228,8 @@ class Pending final : public Outcome {
     const bool copies_back = staged_->staging.writes();
     serry_work handle = 0;
     try {
-      if (at && staged_->staging.reads()) // an earlier collective may be writing to the input; the library bounds that wait
-        poll_until([&] { return lib.done(state_->newest); }, Longest, "an earlier collective");
-      staged_->staging.load(timeout_);
+      if (at) poll_until([&] { return !state_->must_follow(*staged_); }, Longest, "an earlier collective"); // the library bounds that
+      staged_->staging.load();
       auto e = SERRY_INIT(serry_error);
       if (lib.start(on, &staged_->ready(), &handle, &e) != SERRY_OK) std::rethrow_exception(serry::exception(e, state_.get()));
     } catch (...) {
@@ -333,18 +335,26 @@ class Pending final : public Outcome {
       const std::lock_guard lock(mutex_);
       if (!future_ || std::exchange(told_, true)) return;
     }
-    const c10::OptionalStreamGuard guard(stream_);
-    if (exception_) future_->setError(exception_);
-    else future_->markCompleted(c10::IValue(results_));
+    try {
+      const c10::OptionalStreamGuard guard(stream_);
+      if (exception_) future_->setError(exception_);
+      else future_->markCompleted(c10::IValue(results_));
+    } catch (...) { // after a sticky error every call of CUDA throws, and this may be a thread of the library's
+      if (!stream_) throw;
+      try {
+        future_->setErrorIfNeeded(std::current_exception());
+      } catch (...) { // the error is set, but callbacks could not get a stream
+      }
+    }
   }
 
   std::atomic<serry_work> handle_ = 0; // 0 until the library has the operation
   const std::shared_ptr<GroupState> state_;
   const std::vector<at::Tensor> results_;
   std::vector<at::Tensor> held_;
+  const std::optional<c10::Stream> stream_; // the side stream, for tensors on a GPU
   // Of an enqueued operation.
   std::unique_ptr<Call> staged_;
-  std::optional<c10::Stream> stream_;
   std::optional<Order::Position> position_;
   std::chrono::nanoseconds timeout_{0};
   bool enqueued_ = false;

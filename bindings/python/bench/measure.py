@@ -90,6 +90,34 @@ def turn(call, group, calls):
     return entered, left
 
 
+def on_gpus(rank, ranks, folder, sizes, calls, other="nccl"):
+    """serry beside another backend, with a GPU for each rank. A call ends when its stream is idle, since NCCL only enqueues."""
+    torch.accelerator.set_device_index(rank)
+    device = torch.device(torch.accelerator.current_accelerator().type, rank)
+    backend = f"cpu:serry,{device.type}:serry"
+    dist.init_process_group(backend, init_method=f"file://{folder}/store{ranks}", rank=rank, world_size=ranks, timeout=timedelta(seconds=120))
+    groups = {"serry": dist.group.WORLD, "nccl": dist.new_group(backend=other)}
+    notes, stream = [], torch.accelerator.current_stream()
+    for bytes_ in sizes:
+        with device:
+            cases = operations(bytes_, ranks)
+        for name in OPS:
+            def finished(group, call=cases[name][0]):
+                call(group)
+                stream.synchronize()
+
+            for group in groups.values():
+                turn(finished, group, 3)
+            for round_ in range(ROUNDS):
+                for who, group in random.Random(round_).sample(list(groups.items()), len(groups)):
+                    dist.barrier()
+                    notes.append([name, bytes_, who, *turn(finished, group, calls)])
+    with open(f"{folder}/{ranks}.{rank}.json", "w") as f:
+        json.dump(notes, f)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
 def main(rank, ranks, folder, sizes, calls):
     torch.set_num_threads(1)
     dist.init_process_group("serry", init_method=f"file://{folder}/store{ranks}", rank=rank, world_size=ranks, timeout=timedelta(seconds=120))

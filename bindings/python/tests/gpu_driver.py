@@ -23,7 +23,9 @@ def path() -> str:
     if REAL:
         return "libcuda.so.1"
     build = Path(__file__).parents[3] / "internal/gpu/gputest/build.sh"
-    return os.environ.get("SERRY_TEST_CUDA_LIBRARY") or subprocess.run([build], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+    return (
+        os.environ.get("SERRY_TEST_CUDA_LIBRARY") or subprocess.run([build], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+    )
 
 
 def environment() -> dict[str, str]:

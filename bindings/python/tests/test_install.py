@@ -95,6 +95,12 @@ def test_missing_binary_is_reported(tmp_path):
     assert done.returncode == 127 and "reinstall the serry package" in done.stderr
 
 
+def test_simulated_cuda_driver_is_not_shipped():
+    files = [f.locate() for d in importlib.metadata.distributions() if d.name.startswith("serry") for f in d.files]
+    assert files
+    assert [f for f in files if "libcuda" in f.name or b"serry_test_" in f.read_bytes()] == []
+
+
 def test_tag_names_the_python_of_the_adapter():
     installed = importlib.metadata.distribution("serry")
     if json.loads(installed.read_text("direct_url.json") or "{}").get("dir_info", {}).get("editable"):

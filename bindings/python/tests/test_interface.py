@@ -212,22 +212,6 @@ def test_beside_nccl(tmp_path):
     ranks.run(beside_nccl, 2, str(tmp_path), group=False)
 
 
-def staged(rank):
-    with torch.cuda.stream(torch.cuda.Stream()):
-        for later in False, True:
-            t = torch.zeros(1_000_003, device="cuda")
-            torch.cuda._sleep(50_000_000)  # a copy that is not in the stream's order finds zeros
-            work = dist.all_reduce(t.add_(rank + 1), async_op=later)
-            if later:
-                work.wait()
-            assert t.eq(3).all()
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no GPU")
-def test_cuda_tensors_are_staged():
-    ranks.run(staged, 2)
-
-
 def test_entry_point():
     import serry
 

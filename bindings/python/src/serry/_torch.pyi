@@ -16,6 +16,12 @@ def alias_future(alias: torch._C.Future[Any], future: torch._C.Future[Any]) -> N
 def future_like(future: torch._C.Future[Any]) -> torch._C.Future[Any]:
     """Returns a new future for the same devices."""
 
+def stream_of(device: torch.device) -> int:
+    """The CUstream of a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
+
+def device_view(address: int, size: int, device: torch.device, owner: object) -> torch.Tensor:
+    """A uint8 tensor over the library's GPU memory, which keeps owner alive."""
+
 def abort_all(reason: str) -> None: ...
 def leave_all(seconds: float) -> None: ...
 

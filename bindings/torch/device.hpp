@@ -1,0 +1,57 @@
+// What the adapter needs of a GPU's streams. It uses torch's generic device interface, so it is compiled without CUDA's headers and
+// also loads into a torch without CUDA. It has run on a simulated device only.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+#include <c10/core/Event.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+
+#include <dlfcn.h>
+
+namespace serry {
+
+// stream_handle returns the CUstream of a stream.
+template <class Stream> uint64_t stream_handle(const Stream& stream) {
+  if constexpr (requires { stream.native_handle(); }) {
+    return reinterpret_cast<uint64_t>(stream.native_handle());
+  } else { // older versions of torch have only c10::cuda::CUDAStream::stream, and that class is just a c10::Stream
+    static const auto of_cuda = [] {
+      void* library = dlopen("libc10_cuda.so", RTLD_NOW | RTLD_NOLOAD);
+      return reinterpret_cast<void* (*)(const Stream*)>(library ? dlsym(library, "_ZNK3c104cuda10CUDAStream6streamEv") : nullptr);
+    }();
+    TORCH_CHECK(of_cuda && stream.device().is_cuda(), "serry: cannot use the streams of ", stream.device(), " with this version of torch");
+    return reinterpret_cast<uint64_t>(of_cuda(&stream));
+  }
+}
+
+// Older versions of torch cannot tell. There the library refuses the operation.
+template <class Stream> bool capturing(const Stream& stream) {
+  if constexpr (requires { stream.is_capturing(); }) return stream.is_capturing();
+  return false;
+}
+
+// issuing_stream returns the calling thread's current stream, and throws if that is capturing a graph.
+inline c10::Stream issuing_stream(c10::Device device) {
+  TORCH_CHECK(!device.is_meta(), "serry: cannot communicate a tensor on the meta device: it has no data");
+  const auto stream = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
+  TORCH_CHECK(!capturing(stream), "serry: collectives and expert parallelism cannot be captured in a CUDA graph: ",
+              "start vLLM with --enforce-eager, or SGLang with --disable-cuda-graph");
+  return stream;
+}
+
+// side_stream returns another stream that waits for the work which is on the given one now. It is of high priority, because programs
+// take their own streams from the other pool.
+inline c10::Stream side_stream(c10::Stream after) {
+  const auto side = c10::impl::VirtualGuardImpl(after.device_type()).getStreamFromGlobalPool(after.device(), /*isHighPriority=*/true);
+  c10::Event issued(after.device_type());
+  issued.record(after);
+  issued.block(side);
+  return side;
+}
+
+// record_stream keeps torch's allocator from reusing t's memory before the work that is on the stream when t is freed has run.
+inline void record_stream(const at::Tensor& t, c10::Stream stream) {
+  c10::impl::VirtualGuardImpl(stream.device_type()).recordDataPtrOnStream(t.storage().data_ptr(), stream);
+}
+
+} // namespace serry
