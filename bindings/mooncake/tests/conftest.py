@@ -14,6 +14,7 @@ ranks.PRELOAD = ["mooncake.pg"]
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: a slow repetition; runs only when asked for (-m long)")
+    config.addinivalue_line("markers", "gpu: uses the simulated CUDA driver, or real GPUs with SERRY_TEST_GPU=1")
     config.option.markexpr = config.option.markexpr or "not long"
 
 

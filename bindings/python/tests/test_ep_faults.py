@@ -255,7 +255,7 @@ def bad_input(rank):
     for wrong, text in [
         ({"on_failure": "drop"}, 'on_failure="drop" or "renormalise", but the lowest rank has "fail"'),
         ({"on_failure": "ignore"}, "on_failure must be"),
-        ({"device": "cuda"}, "device must be cpu"),
+        ({"device": "cuda:99"}, "device must be cpu"),
         ({"replicas": 2}, "placement"),
         ({"placement": [0, 1, 2]}, "placement is not valid.*expert 3"),
     ]:

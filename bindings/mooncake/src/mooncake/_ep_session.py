@@ -103,8 +103,8 @@ class Session:
         except dist.DistBackendError as error:
             raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
             raise
-        src_info = torch.empty((local, sizes.ranks * limit), dtype=torch.int32, device="cpu")
-        layout_range = torch.zeros((local, sizes.ranks), dtype=torch.int64, device="cpu")
+        src_info = torch.empty((local, sizes.ranks * limit), dtype=torch.int32, device=counts.device)
+        layout_range = torch.zeros((local, sizes.ranks), dtype=torch.int64, device=counts.device)
         handle = Handle((src_info, layout_range, *more))
         handle.session, handle.step, handle.topk_idx, handle.table = self, step, topk_idx, table
 
@@ -115,10 +115,11 @@ class Session:
             except dist.DistBackendError as error:
                 raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
                 raise
-            src_info.copy_(step.source_token.view_as(src_info))
-            sources = step.source_rank.view_as(src_info)[:, : int(counts.max())].long() + 1  # 0 is padding
-            rows = torch.zeros((local, len(self.members) + 1), dtype=torch.int64).scatter_add_(1, sources, torch.ones_like(sources))[:, 1:]
-            layout_range[:, self.members] = (rows.cumsum(1) - rows) << 32 | rows
+            source_rank, source_token, _ = step._describe(step._step).view(3, *src_info.shape)  # on the host
+            src_info.copy_(source_token)
+            sources = source_rank[:, : int(counts.max())].long() + 1  # 0 is padding
+            rows = sources.new_zeros((local, len(self.members) + 1)).scatter_add_(1, sources, torch.ones_like(sources))[:, 1:]
+            layout_range[:, self.members] = ((rows.cumsum(1) - rows) << 32 | rows).to(layout_range.device)
             after(self.lost())
 
         return received, counts, handle, event, _now_or_later(hook, return_recv_hook)
@@ -170,7 +171,7 @@ def _translate(table: torch.Tensor | None, topk_idx: Any) -> Any:
     ids = _checks.topk_idx(topk_idx, "tokens")
     for bound in ids.aminmax() if len(ids) else ():
         _checks.number("each expert in topk_idx", int(bound), -1, len(table) - 2)
-    return table[ids]
+    return table.to(ids.device)[ids]
 
 
 def checked_handle(handle: Any) -> Handle:

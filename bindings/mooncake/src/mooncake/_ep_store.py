@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from serry.ep import EventOverlap, _checks, _world
+from serry.ep import EventOverlap, _checks, _kernels, _world
 
 from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, size_hint
 
@@ -32,7 +32,7 @@ class StoreBuffer:
     """
 
     get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
-    capture = staticmethod(EventOverlap)
+    capture = staticmethod(_kernels.KernelSettings.capture)
 
     def __init__(
         self,
@@ -180,6 +180,7 @@ class StoreBuffer:
         return_recv_hook: bool = False,
     ) -> tuple[Any, torch.Tensor, Handle, EventOverlap, Hook | None]:
         """Returns (recv_x, recv_count, handle, event, hook). num_experts covers at least the active ranks; None is all that can be."""
+        _checks.not_capturing(x)
         session, local = self._session(), self.num_experts_per_rank
         experts = self.group_size * local if num_experts is None else num_experts
         if experts not in range((session.members[-1] + 1) * local, self.group_size * local + 1, local):
@@ -225,8 +226,8 @@ class StoreBuffer:
         return checked_handle(handle).session.buffer.get_next_low_latency_combine_buffer(handle.step)
 
     def get_comm_stream(self) -> Any:
-        """Returns the CPU's stream."""
-        return torch.cpu.current_stream()
+        """Returns the current stream, which steps follow."""
+        return _kernels.current_stream()
 
     def get_local_buffer_tensor(self, dtype: torch.dtype, size: Any = None, offset: int = 0, use_rdma_buffer: bool = True) -> torch.Tensor:
         """Returns scratch memory that no step uses. vLLM clears it after a fault, which serry does not need."""

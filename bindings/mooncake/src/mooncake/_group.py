@@ -161,8 +161,6 @@ class Group(dist.ProcessGroup):
     # ---- operations ----
 
     def _issue(self, call, *args, source=None, local=False, room=None):
-        if self.device.type == "cuda" and torch.cuda.is_current_stream_capturing():
-            raise RuntimeError("mooncake.pg: an operation cannot be captured in a CUDA graph, because its data goes through host memory")
         try:
             return Work(self, call(*args), source, local, room)
         except _LOST:

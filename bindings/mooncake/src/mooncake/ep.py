@@ -12,7 +12,7 @@ MAX_QP_COUNT = 256
 
 
 class EventHandle:
-    """An event of a stream. Work on CPU tensors has ended when its call or hook returns, so there is nothing to wait for."""
+    """An event of a stream. The exchange of a step has ended when its call or hook returns, so there is nothing to wait for."""
 
     def __init__(self, stream: int = 0) -> None:
         self.stream = stream

@@ -1,4 +1,4 @@
-"""Mooncake's ElasticBuffer, which has the shapes of DeepEP V2, for CPU tensors.
+"""Mooncake's ElasticBuffer, which has the shapes of DeepEP V2.
 
 As in Mooncake, it has no mask. The loss of a rank raises serry.RankLost in one combine on all survivors, and later steps go
 without its experts.
@@ -11,7 +11,7 @@ from typing import Any
 
 import serry
 import torch
-from serry.ep import EventOverlap, _checks
+from serry.ep import EventOverlap, _checks, _kernels
 
 from ._group import Group
 
@@ -42,7 +42,7 @@ class EPHandle:
 class ElasticBuffer:
     """Dispatch and combine with one row for each token and rank, or for each token and expert. Tuning arguments have no effect."""
 
-    capture = staticmethod(EventOverlap)
+    capture = staticmethod(_kernels.KernelSettings.capture)
 
     def __init__(
         self,
@@ -125,14 +125,14 @@ class ElasticBuffer:
         )
         assert counts is not None and num_experts is not None
         origins = (step.source_rank * limit + step.source_token).clamp(min=-1)
-        metadata = torch.full((len(origins), step.topk_idx.shape[1] + 2), -1, dtype=torch.int32)
+        metadata = torch.full((len(origins), step.topk_idx.shape[1] + 2), -1, dtype=torch.int32, device=origins.device)
         metadata[:, 0] = origins
         by_rank = (origins[origins >= 0].unique() // limit).bincount(minlength=self.num_ranks).cumsum(0).int()
-        by_expert = torch.tensor(counts).cumsum(0).int()
+        by_expert = torch.tensor(counts, device=origins.device).cumsum(0).int()
         made = EPHandle(
             do_expand, num_experts, align, limit, 0, step.topk_idx, counts, by_rank, by_expert, metadata, step, int(by_rank[-1])
         )
-        return received, ids, weights, made, event
+        return received, ids, weights, made, _kernels.event_after(metadata)
 
     def combine(
         self,
@@ -154,7 +154,7 @@ class ElasticBuffer:
     get_logical_domain_size = get_physical_domain_size
 
     def get_theoretical_num_sms(self, num_experts: int, num_topk: int) -> int:
-        """Returns 0: no GPU kernel runs."""
+        """Returns 0: no kernel stays on the GPU."""
         return 0
 
     @staticmethod

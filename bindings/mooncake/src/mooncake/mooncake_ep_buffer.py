@@ -1,4 +1,4 @@
-"""Mooncake's expert-parallel buffer, for CPU tensors: low-latency dispatch and combine that go on without lost ranks.
+"""Mooncake's expert-parallel buffer: low-latency dispatch and combine that go on without lost ranks.
 
 All survivors see a loss in the same step, and a death is noticed at once, whatever the timeout.
 """
@@ -129,6 +129,7 @@ class Buffer:
             timeout_us: how late a living rank may be before it is evicted; -1 is the timeout of the group.
             use_fp8: None is True.
         """
+        _checks.not_capturing(x)
         try:
             mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:

@@ -11,6 +11,9 @@ from typing import Any
 
 import torch
 
+from .. import _native
+
+CPU = torch.device("cpu")
 RERUN, FAIL, CONTINUE = range(3)
 BY_EXPERT, PADDED, PER_RANK = range(3)
 FP8, FP8_ROUND_SCALES = 1, 2
@@ -54,7 +57,7 @@ class Config(_Sized):
     _fields_ = [
         *_fields(c_uint32, "dtype experts top_k hidden max_tokens max_rows align steps replicas"),
         ("placement", c_void_p),
-        *_fields(c_uint32, "places strict renormalise joining policy layout fp8 reserved extra_bytes"),
+        *_fields(c_uint32, "places strict renormalise joining policy layout fp8 gpu extra_bytes"),
         ("further_extra_bytes", c_uint32 * (_MAX_EXTRA - 1)),
         *_fields(c_uint32, "block_rows combine_only"),
     ]
@@ -95,6 +98,7 @@ _FUNCTIONS: dict[str, list[Any]] = {
     "new": [POINTER(Config), _handle],
     "derive": [POINTER(Config), _handle],
     "set_timeout": [c_int64],
+    "set_stream": [c_uint64],
     "describe": [POINTER(Info), c_void_p, c_uint32],
     "count": [c_uint32, c_void_p, c_void_p, c_void_p, c_void_p],
     "close": [],
@@ -153,17 +157,24 @@ class _Memory(ctypes.Array[c_char]):
     owner: Owned
 
 
-def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None) -> torch.Tensor:
+def view(address: int | None, dtype: torch.dtype, shape: tuple[int, ...], owner: Owned | None, device: torch.device = CPU) -> torch.Tensor:
     """Returns a tensor over the library's memory. The owner lives as long as the tensor's storage."""
     if not address or owner is None or 0 in shape:
-        return torch.empty(shape, dtype=dtype, device="cpu")
+        return torch.empty(shape, dtype=dtype, device=device)
+    if device != CPU:
+        return _native.load().device_view(address, math.prod(shape) * dtype.itemsize, device, owner).view(dtype).view(shape).detach()
     memory = _Memory.from_address(address)
     memory.owner = owner
     return torch.frombuffer(memory, dtype=dtype, count=math.prod(shape)).resize_(shape)
 
 
+def stream_of(device: torch.device) -> int:
+    """Returns the CUstream of a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
+    return int(_native.load().stream_of(device))
+
+
 def copy(tensor: torch.Tensor, address: int | None) -> torch.Tensor:
-    """Fills a contiguous tensor from the library's memory, and returns it."""
+    """Fills a contiguous CPU tensor from the library's memory, and returns it."""
     if address:
         ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
     return tensor

@@ -61,7 +61,9 @@ def dispatched(
         to_weights, outcome = handle._sum(_by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
         return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
 
-    rows, row_weights, handle._link = _Attach.apply(backward, (rows, row_weights, torch.empty(0)), (weights,), x, weights)
+    rows, row_weights, handle._link = _Attach.apply(
+        backward, (rows, row_weights, torch.empty(0, device=rows.device)), (weights,), x, weights
+    )
     return rows, row_weights
 
 
@@ -90,7 +92,9 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
         to_rows[valid] = (to_sums * all_weights[valid, handle._choice[valid], None]).to(rows.dtype)
         to_weights = None
         if weights_wanted:
-            products = torch.zeros(len(flat), dtype=torch.float32).index_put_((valid,), (to_sums * flat[valid].float()).sum(1))
+            products = torch.zeros(len(flat), dtype=torch.float32, device=flat.device).index_put_(
+                (valid,), (to_sums * flat[valid].float()).sum(1)
+            )
             to_weights = handle._sum(_by_choice(handle, products))[0]
             if renormalise:
                 to_weights = _through_renormalisation(handle, weights, missing, to_weights)
@@ -103,7 +107,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
 def _by_choice(handle: Handle, values: torch.Tensor) -> torch.Tensor:
     """Puts one value for each row into the column of its choice, so that a combine gives [tokens, top_k]."""
     assert handle._choice is not None
-    return values[:, None].where(handle._choice[:, None] == torch.arange(handle.topk_idx.shape[1]), 0)
+    return values[:, None].where(handle._choice[:, None] == torch.arange(handle.topk_idx.shape[1], device=values.device), 0)
 
 
 def _renormalised(handle: Handle, weights: torch.Tensor, missing_experts: torch.Tensor) -> torch.Tensor:

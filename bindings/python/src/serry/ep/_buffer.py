@@ -16,7 +16,7 @@ from ._abi import pointer
 from ._channel import Channel, Settings, Shape, State
 from ._errors import Rerun, StepFailed, reason
 from ._handle import Handle, before_combine, owned
-from ._kernels import Config, EventOverlap, KernelSettings
+from ._kernels import Config, EventOverlap, KernelSettings, event_after, wait_for
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
@@ -41,8 +41,8 @@ class Buffer(KernelSettings):
         num_experts: for the calls that do not get it.
         replicas: on how many ranks each expert is, if there is no placement.
         placement: the expert in each slot of each rank, [ranks, slots] or flat as EPLB gives it; -1 is an empty slot.
-        device: where the tensors are. Only the CPU is supported.
-        stream: the stream on which to communicate; None is the current one.
+        device: the only device on which x is accepted. By default each step runs where its x is. The GPU path has not run on a GPU.
+        stream: what get_comm_stream returns. Steps follow the current stream.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Buffer(KernelSettings):
         num_experts: int | None = None,
         replicas: int = 1,
         placement: Any = None,
-        device: torch.device | str = "cpu",
+        device: torch.device | str | None = None,
         stream: Any = None,
     ) -> None:
         backend, self._own_world = _world.backend_of(group)
@@ -70,7 +70,7 @@ class Buffer(KernelSettings):
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
-        self.device, self.stream = torch.device("cpu"), stream
+        self.device, self.stream = _abi.CPU, stream
         self.num_experts: int | None = None
         self._renormalise = self.on_failure in ("renormalise", "renormalize")
         self._local: dict[int, list[int]] = {}
@@ -81,8 +81,8 @@ class Buffer(KernelSettings):
                     raise ValueError(f'on_failure must be "fail", "rerun", "drop" or "renormalise", but is {on_failure!r}')
                 if strict and _POLICIES[self.on_failure] == _abi.CONTINUE:
                     raise ValueError(f'strict needs on_failure "fail" or "rerun", but that is "{self.on_failure}"')
-                if str(device).partition(":")[0] != "cpu":
-                    raise ValueError(f"device must be cpu, but is {device}: serry moves host memory only")
+                self._only_on = _checks.device(device)
+                self.device = self._only_on or _abi.CPU
                 self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict)))
                 self._place(placement, replicas, num_experts)
             except ValueError as error:
@@ -192,8 +192,10 @@ class Buffer(KernelSettings):
             num_tokens_per_rank (int32 [ranks]), None, num_tokens_per_expert (int32 [experts]), is_token_in_rank (bool [tokens, ranks])
             and an event.
         """
+        _checks.not_capturing(topk_idx)
+        wait_for(previous_event)
         try:
-            ids, experts = _checks.topk_idx(topk_idx, "tokens"), self._experts(num_experts)
+            ids, experts = _checks.topk_idx(topk_idx, "tokens", self._only_on).cpu(), self._experts(num_experts)
             per_rank, per_expert = (torch.empty(n, dtype=torch.int32, device="cpu") for n in (self.group_size, experts))
             in_rank = torch.empty((len(ids), self.group_size), dtype=torch.bool, device="cpu")
             layer = self._channel.layer(Shape(experts=experts, top_k=ids.shape[1]))
@@ -205,7 +207,8 @@ class Buffer(KernelSettings):
                 raise ValueError(f"topk_idx is out of range: {reason(error)}") from None
         except ValueError as error:
             self._refuse(error)
-        return per_rank, None, per_expert, in_rank, EventOverlap()
+        per_rank, per_expert, in_rank = (t.to(topk_idx.device) for t in (per_rank, per_expert, in_rank))
+        return per_rank, None, per_expert, in_rank, event_after(in_rank)
 
     def dispatch(
         self,
@@ -241,16 +244,18 @@ class Buffer(KernelSettings):
             their weights ([rows] with do_expand); the number of rows for each local expert, rounded up to expert_alignment; the
             handle; and an event. With a handle, the second to fourth are None.
         """
+        wait_for(previous_event)
         if handle is not None:
-            return self._dispatch_again(x, handle, topk_idx, topk_weights), None, None, None, handle, EventOverlap()
+            return self._dispatch_again(x, handle, topk_idx, topk_weights), None, None, None, handle, event_after(handle.topk_idx)
         try:
-            rows, scales = _checks.tokens(x)
+            rows, scales = _checks.tokens(x, on=self._only_on)
+            on = rows.device
             if num_experts is None and num_tokens_per_expert is not None:
                 num_experts = len(_checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, "experts"))
             experts = self._experts(num_experts)
             by_rank = topk_idx is None and is_token_in_rank is not None and not do_expand
-            ids = self._one_expert_per_rank(is_token_in_rank, len(rows), experts) if by_rank else _checks.topk_idx(topk_idx, len(rows))
-            weights = None if topk_weights is None else _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape)
+            ids = self._one_expert_per_rank(is_token_in_rank, rows, experts) if by_rank else _checks.topk_idx(topk_idx, len(rows), on)
+            weights = None if topk_weights is None else _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape, on=on)
             align, worst = (
                 _checks.number("expert_alignment", expert_alignment, 1, 1 << 20),
                 _checks.number("num_worst_tokens", num_worst_tokens, 0),
@@ -277,27 +282,25 @@ class Buffer(KernelSettings):
         handle._worst_rows = worst
         counts = [] if worst else [-(-n // align) * align for n in counts]
         local_ids, row_weights = None if by_rank else _rows.pad(local_ids, worst, -1), _rows.pad(row_weights, worst)
-        return (
-            _rows.pair(_rows.pad(received, worst), _rows.pad(received_scales, worst)),
-            local_ids,
-            row_weights,
-            counts,
-            handle,
-            EventOverlap(),
-        )
+        padded = _rows.pair(_rows.pad(received, worst), _rows.pad(received_scales, worst))
+        return padded, local_ids, row_weights, counts, handle, event_after(received)
 
-    def _one_expert_per_rank(self, is_token_in_rank: Any, tokens: int, experts: int) -> torch.Tensor:
+    def _one_expert_per_rank(self, is_token_in_rank: Any, rows: torch.Tensor, experts: int) -> torch.Tensor:
         """Returns expert ids that send each token to the given ranks."""
-        wanted = _checks.tensor("is_token_in_rank", is_token_in_rank, (torch.bool,), tokens, self.group_size)
+        wanted = _checks.tensor("is_token_in_rank", is_token_in_rank, (torch.bool,), len(rows), self.group_size, on=rows.device)
         settings = self._channel.settings
         if settings.placement is not None or settings.replicas > 1 or experts < self.group_size:
             raise ValueError("topk_idx is needed: is_token_in_rank alone works only if every rank has experts and none is replicated")
-        return torch.where(wanted, (torch.arange(self.group_size) * experts + self.group_size - 1) // self.group_size, -1)
+        return torch.where(
+            wanted, (torch.arange(self.group_size, device=rows.device) * experts + self.group_size - 1) // self.group_size, -1
+        )
 
     def _start(
         self, shape: Shape, rows: torch.Tensor, scales: torch.Tensor | None, ids: torch.Tensor, weights: torch.Tensor | None = None
     ) -> Handle:
-        batch = _abi.Batch(tokens=rows.shape[0], x=pointer(rows), scales=pointer(scales), experts64=pointer(ids))
+        _checks.not_capturing(ids)
+        on_host = ids if ids.is_cpu else ids.cpu()
+        batch = _abi.Batch(tokens=rows.shape[0], x=pointer(rows), scales=pointer(scales), experts64=pointer(on_host))
         if weights is not None:
             batch.weights, batch.extra = (None, pointer(weights)) if shape.extra_bytes else (pointer(weights), None)
         return Handle(self._channel, self._channel.start(shape, batch), ids)
@@ -309,7 +312,7 @@ class Buffer(KernelSettings):
             old = owned(self._channel, handle, padded=False)._step.shape
             if handle._routing is None:
                 raise ValueError("handle is stale: its dispatch has failed")
-            rows, scales = _checks.tokens(x, handle._step.tokens)
+            rows, scales = _checks.tokens(x, handle._step.tokens, old.device)
             shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)._replace(
                 align=old.align
             )
@@ -343,18 +346,20 @@ class Buffer(KernelSettings):
         Returns:
             [tokens, hidden], the summed topk_weights or None, and an event.
         """
+        _checks.not_capturing(x)
+        wait_for(previous_event)
         step = before_combine(self._channel, handle, padded=False)._step
-        shape, count = step.shape, handle._rows[0]
+        shape, count, on = step.shape, handle._rows[0], step.shape.device
         try:
-            rows = _checks.tensor("x", x, (shape.dtype,), handle._worst_rows or count, shape.hidden)
+            rows = _checks.tensor("x", x, (shape.dtype,), handle._worst_rows or count, shape.hidden, on=on)
             if topk_weights is not None:
-                topk_weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, len(rows), shape.top_k)[:count]
+                topk_weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, len(rows), shape.top_k, on=on)[:count]
             given = bias if isinstance(bias, tuple | list) else (bias,)
-            biases = [_checks.tensor("bias", b, (shape.dtype,), step.tokens, shape.hidden) for b in given if b is not None]
+            biases = [_checks.tensor("bias", b, (shape.dtype,), step.tokens, shape.hidden, on=on) for b in given if b is not None]
         except ValueError as error:
             step.refuse(error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
-        out = self._channel.sums.empty(step.tokens, shape.hidden, shape.dtype)
+        out = self._channel.sums.empty(step.tokens, shape.hidden, shape.dtype, on)
         step.combine(rows, handle._ones())
         handle._outcome = step.result(out)
         if _autograd.wanted(rows, handle._link):
@@ -364,7 +369,7 @@ class Buffer(KernelSettings):
             weights = _autograd.summed(handle, topk_weights, weights)
         if biases:
             out = sum(biases, out.float()).to(shape.dtype)
-        return out, weights, EventOverlap()
+        return out, weights, event_after(out)
 
     # A block of fixed size for each expert.
 
@@ -401,9 +406,9 @@ class Buffer(KernelSettings):
         """
         stats = cumulative_local_expert_recv_stats
         try:
-            rows = _checks.rows(x)
-            (count, hidden), experts = rows.shape, self._experts(num_experts)
-            ids, local = _checks.topk_idx(topk_idx, count), len(self._local.get(experts) or self.local_experts(experts))
+            rows = _checks.rows(x, on=self._only_on)
+            (count, hidden), experts, on = rows.shape, self._experts(num_experts), rows.device
+            ids, local = _checks.topk_idx(topk_idx, count, on), len(self._local.get(experts) or self.local_experts(experts))
             limit = _checks.number("num_max_dispatch_tokens_per_rank", num_max_dispatch_tokens_per_rank, 1)
             block = limit * self.group_size if rows_per_expert is None else _checks.number("rows_per_expert", rows_per_expert, 1)
             _checks.number("local experts * ranks * num_max_dispatch_tokens_per_rank", local * block, 0)
@@ -411,7 +416,7 @@ class Buffer(KernelSettings):
             if count > limit:
                 raise ValueError(f"x has too many tokens: {count}, but num_max_dispatch_tokens_per_rank is {limit}")
             if stats is not None:
-                _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, local)
+                _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, local, on=on)
             if dispatch_wait_recv_cost_stats is not None:
                 raise ValueError("dispatch_wait_recv_cost_stats is not supported")
             if use_fp8 and differentiable:
@@ -419,7 +424,8 @@ class Buffer(KernelSettings):
             if use_ue8m0 and not (use_fp8 and round_scale and groups % 4 == 0):
                 raise ValueError("use_ue8m0 needs use_fp8, round_scale and a hidden size that is a multiple of 512")
             fp8 = 0 if not use_fp8 else _abi.FP8_ROUND_SCALES if round_scale else _abi.FP8
-            shape = Shape(_abi.PADDED, rows.dtype, experts, ids.shape[1], hidden, limit, block, fp8=fp8, renormalise=self._renormalise)
+            top_k, renormalise = ids.shape[1], self._renormalise
+            shape = Shape(_abi.PADDED, rows.dtype, experts, top_k, hidden, limit, block, fp8=fp8, renormalise=renormalise, device=on)
             self._channel.layer(shape)
         except ValueError as error:
             if not return_recv_hook:
@@ -430,11 +436,11 @@ class Buffer(KernelSettings):
         step.reserve()
         in_place, scales = _rows.received(handle, zero_padding=False)
         received = torch.zeros_like(in_place) if differentiable else in_place
-        exponents = torch.empty((local, block, groups), dtype=torch.uint8, device="cpu") if use_ue8m0 else None
-        counts = torch.empty(local, dtype=torch.int32, device="cpu")
+        exponents = torch.empty((local, block, groups), dtype=torch.uint8, device=on) if use_ue8m0 else None
+        counts = torch.empty(local, dtype=torch.int32, device=on)
 
         def receive(received: torch.Tensor = received) -> None:
-            _abi.copy(counts, handle._receive().counts)
+            _rows.fill(counts, handle._receive().counts)
             if stats is not None:
                 stats.add_(counts)
             for i, n in enumerate(counts.tolist() if differentiable or use_ue8m0 else ()):
@@ -449,7 +455,7 @@ class Buffer(KernelSettings):
         if differentiable:
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         result = _rows.pair(received, scales if exponents is None else exponents.view(torch.int32))
-        return result, counts, handle, EventOverlap(), step.arrive if return_recv_hook else None
+        return result, counts, handle, event_after(counts), step.arrive if return_recv_hook else None
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
@@ -481,6 +487,7 @@ class Buffer(KernelSettings):
         Returns:
             [tokens, hidden], an event, and the hook or None.
         """
+        _checks.not_capturing(x)
         try:
             rows, weights = self._results(x, topk_idx, topk_weights, handle, zero_copy, out, combine_wait_recv_cost_stats)
             out = self._combine_weighted(handle, rows, weights, out)
@@ -490,24 +497,24 @@ class Buffer(KernelSettings):
             return _hooks.failed_combine(error)
         if not return_recv_hook:
             handle._step.complete()
-        return out, EventOverlap(), handle._step.complete if return_recv_hook else None
+        return out, event_after(out), handle._step.complete if return_recv_hook else None
 
     def _results(
         self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, zero_copy: bool, out: Any, stats: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Checks the arguments of low_latency_combine, and returns its rows and weights."""
         step = before_combine(self._channel, handle, padded=True)._step
-        shape = step.shape
+        shape, on = step.shape, step.shape.device
         try:
-            rows = _checks.tensor("x", x, (shape.dtype,), *handle._rows, shape.hidden)
-            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, step.tokens, shape.top_k)
+            rows = _checks.tensor("x", x, (shape.dtype,), *handle._rows, shape.hidden, on=on)
+            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, step.tokens, shape.top_k, on=on)
             if topk_idx is not handle.topk_idx:
-                ids = _checks.tensor("topk_idx", topk_idx, _checks.IDS, step.tokens, shape.top_k)
+                ids = _checks.tensor("topk_idx", topk_idx, _checks.IDS, step.tokens, shape.top_k, on=on)
                 if ((ids != handle.topk_idx) & (ids != -1)).any():
                     raise ValueError("topk_idx differs from that of the dispatch which has returned handle")
                 weights = weights.where(ids != -1, 0)
             if out is not None:
-                _checks.target("out", out, (shape.dtype,), step.tokens, shape.hidden)
+                _checks.target("out", out, (shape.dtype,), step.tokens, shape.hidden, on=on)
             if stats is not None:
                 raise ValueError("combine_wait_recv_cost_stats is not supported")
             if zero_copy and _autograd.wanted(rows, weights, handle._link):
@@ -521,7 +528,7 @@ class Buffer(KernelSettings):
     def _combine_weighted(self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
         """Starts a combine. The result is valid when the handle's step is complete."""
         step = handle._combining_step()
-        sums = self._channel.sums.empty(step.tokens, step.shape.hidden, step.shape.dtype) if out is None else out
+        sums = self._channel.sums.empty(step.tokens, step.shape.hidden, step.shape.dtype, step.shape.device) if out is None else out
         step.combine(rows, weights)
         step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
         return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums
@@ -554,9 +561,9 @@ class Buffer(KernelSettings):
             [tokens, hidden], and the handle, which reports the missing experts.
         """
         try:
-            rows = _checks.rows(x)
-            ids = _checks.topk_idx(topk_idx, rows.shape[0])
-            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape)
+            rows = _checks.rows(x, on=self._only_on)
+            ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
+            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape, on=rows.device)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
             self._channel.layer(shape)
         except ValueError as error:
@@ -579,7 +586,7 @@ class Buffer(KernelSettings):
             step.abandon(f"experts raised {type(error).__name__}: {error}")
             raise
         try:
-            results = _checks.tensor("the result of experts", results, (rows.dtype,), *received.shape)
+            results = _checks.tensor("the result of experts", results, (rows.dtype,), *received.shape, on=rows.device)
         except ValueError as error:
             step.refuse(error)
         out = self._combine_weighted(handle, results, weights, None)

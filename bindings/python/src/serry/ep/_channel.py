@@ -40,6 +40,7 @@ class Shape(NamedTuple):
     extra_bytes: int = 0
     renormalise: bool = False
     combine_only: bool = False
+    device: torch.device = _abi.CPU
 
 
 class Settings(NamedTuple):
@@ -54,18 +55,18 @@ class Settings(NamedTuple):
 class Outcome:
     """What a combine reports beside its sums. Few callers look, so its tensors are made on demand."""
 
-    def __init__(self, tokens: int, top_k: int) -> None:
-        self._shape = tokens, top_k
+    def __init__(self, tokens: int, top_k: int, device: torch.device) -> None:
+        self._shape, self._device = (tokens, top_k), device
         self.result = _abi.Result()
         self.missing, self.lost = array.array("i", [0]) * (tokens * top_k), array.array("f", [0]) * tokens
 
     @functools.cached_property
     def missing_experts(self) -> torch.Tensor:
-        return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0])
+        return _abi.copy(torch.empty(self._shape, dtype=torch.int32, device="cpu"), self.missing.buffer_info()[0]).to(self._device)
 
     @functools.cached_property
     def lost_weight(self) -> torch.Tensor:
-        return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0])
+        return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
 
 
 class State(enum.IntEnum):
@@ -87,7 +88,7 @@ class Channel:
         self.sums = SumMemory()
         self._error = _abi.Error()
         self._layers: dict[Shape, int] = {}
-        self._timeout = 0
+        self._timeout = self._stream = 0
         self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
 
     def call(self, function: Any, *arguments: Any) -> None:
@@ -107,6 +108,7 @@ class Channel:
     def _config(self, shape: Shape) -> _abi.Config:
         s = self.settings
         fields = shape._asdict() | {"dtype": _abi.DTYPES[shape.dtype], "places": 0 if s.placement is None else s.placement.numel()}
+        fields["gpu"] = 0 if fields.pop("device") == _abi.CPU else shape.device.index + 1
         return _abi.Config(policy=s.policy, strict=s.strict, replicas=s.replicas, placement=pointer(s.placement), **fields)
 
     def layer(self, shape: Shape) -> int:
@@ -126,6 +128,12 @@ class Channel:
             self.call(self.library.serry_ep_set_timeout, self._base, nanoseconds)
             self._timeout = nanoseconds
 
+    def follow(self, device: torch.device) -> None:
+        """Makes the library use a GPU's current stream. It raises RuntimeError if that is capturing a graph."""
+        if (stream := _abi.stream_of(device)) != self._stream and self._base:
+            self.call(self.library.serry_ep_set_stream, self._base, stream)
+            self._stream = stream
+
     def info(self) -> _abi.Info:
         info = _abi.Info()
         self.call(self.library.serry_ep_describe, self._base, info, None, 0)
@@ -142,6 +150,8 @@ class Channel:
             raise RuntimeError("serry.ep: the buffer was destroyed")
         while self.steps and self.started - self.steps[0].number >= _DEPTH:  # a failed step keeps its place until earlier ones are over
             self.steps[0].retire()
+        if shape.device != _abi.CPU:
+            self.follow(shape.device)
         layer = self._base if batch.invalid else self.layer(shape)
         step = Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
         self.steps.append(step)
@@ -219,6 +229,7 @@ class Step:
         self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
         self.number, self.state = channel.started, State.SENT
         self.arrived = self.combined = False
+        self.on_gpu = shape.device != _abi.CPU
         self.orphaned = False
         """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
         self.rows = _abi.Rows()
@@ -231,6 +242,8 @@ class Step:
         if self.error is not None:
             raise self.error
         try:
+            if self.on_gpu:
+                self.channel.follow(self.shape.device)
             self.channel.call(function, self.handle, *arguments)
         except BaseException as error:
             self.error = error
@@ -275,7 +288,7 @@ class Step:
         """Returns memory for the experts' results that combine does not copy."""
         address = ctypes.c_void_p()
         self._call(self.channel.library.serry_ep_output_rows, address)
-        return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value))
+        return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value), self.shape.device)
 
     def combine(self, y: torch.Tensor, weights: torch.Tensor | None) -> None:
         """Publishes the results. The earlier steps that have no combine yet are ended without one."""
@@ -285,7 +298,7 @@ class Step:
         self.state, self.combined = State.COMBINING, True
 
     def result(self, out: torch.Tensor) -> Outcome:
-        outcome = Outcome(self.tokens, self.shape.top_k)
+        outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
         output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
         self._call(self.channel.library.serry_ep_result, output, outcome.result)
         self._release()

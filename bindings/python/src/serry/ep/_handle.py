@@ -35,17 +35,20 @@ class Handle:
     @property
     def source_rank(self) -> torch.Tensor:
         """int32 [rows], between the arrival of the rows and the combine: the rank that sent each row; -1 for padding."""
-        return self._describe(self._step)[0]
+        return self._origin(0)
 
     @property
     def source_token(self) -> torch.Tensor:
         """int32 [rows], likewise: the index of each row's token on that rank."""
-        return self._describe(self._step)[1]
+        return self._origin(1)
 
     @property
     def _choice(self) -> torch.Tensor | None:
         """int32 [rows], if there is one for each token and expert: which of its token's choices a row is; -1 for padding."""
-        return None if self._step.shape.layout == _abi.PER_RANK else self._describe(self._step)[2]
+        return None if self._step.shape.layout == _abi.PER_RANK else self._origin(2)
+
+    def _origin(self, which: int) -> torch.Tensor:
+        return self._describe(self._step)[which].to(self._step.shape.device)
 
     def _describe(self, step: Step) -> torch.Tensor:
         if self._origins is None:
@@ -88,7 +91,7 @@ class Handle:
     def _padding(self) -> torch.Tensor | None:
         """Returns bool [rows], true for padding, if the layout has any."""
         shape = self._step.shape
-        return self._describe(self._step)[2] < 0 if shape.align > 1 or shape.layout == _abi.PADDED else None
+        return self._origin(2) < 0 if shape.align > 1 or shape.layout == _abi.PADDED else None
 
     def _restart(self, shape: Shape, **pointers: int | None) -> Step:
         """Runs another dispatch with this routing."""
@@ -114,8 +117,8 @@ class Handle:
         self._describe(step)
         rows = step.rows
         owner = step.keep(rows.x)
-        received = _abi.view(rows.x, x.dtype, (rows.rows, shape.hidden), owner)
-        extras = _abi.view(rows.extra, torch.float32, (rows.rows, shape.extra_bytes // 4), owner)
+        received = _abi.view(rows.x, x.dtype, (rows.rows, shape.hidden), owner, shape.device)
+        extras = _abi.view(rows.extra, torch.float32, (rows.rows, shape.extra_bytes // 4), owner, shape.device)
         self._channel.retire()
         return received, extras
 
@@ -124,7 +127,7 @@ class Handle:
         y, shape = y.contiguous(), self._shape_of(y)._replace(combine_only=True)
         step = self._restart(shape)
         step.combine(y, self._ones())
-        out = self._channel.sums.empty(step.tokens, shape.hidden, y.dtype)
+        out = self._channel.sums.empty(step.tokens, shape.hidden, y.dtype, shape.device)
         return out, step.result(out)
 
     def _ones(self) -> torch.Tensor | None:

@@ -1,4 +1,7 @@
-"""The parts of DeepEP's interface that concern streams and kernels. Work on CPU tensors has ended when its call or hook returns."""
+"""The parts of DeepEP's interface that concern streams and kernels.
+
+Work on CPU tensors has ended when its call or hook returns. On a GPU the exchange has, and small outputs are ordered on the current stream.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,32 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+
+
+class StreamEvent:
+    """The work that was on a GPU's current stream when this was made."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = torch.accelerator.current_stream(device)
+        self._event = self._stream.record_event()
+
+    def current_stream_wait(self) -> None:
+        torch.accelerator.current_stream(self._stream.device).wait_event(self._event)
+
+
+def event_after(tensor: torch.Tensor) -> EventOverlap:
+    """Returns the event of a call that has this output."""
+    return EventOverlap() if tensor.is_cpu else EventOverlap(StreamEvent(tensor.device))
+
+
+def wait_for(event: EventOverlap | None) -> None:
+    if isinstance(event, EventOverlap):
+        event.current_stream_wait()
+
+
+def current_stream() -> Any:
+    """Returns the current CUDA stream if the program uses CUDA, and otherwise the CPU's."""
+    return torch.cuda.current_stream() if torch.cuda.is_initialized() else torch.cpu.current_stream()
 
 
 @dataclass
@@ -48,7 +77,7 @@ class KernelSettings:
 
     def get_comm_stream(self) -> Any:
         """Returns the stream on which the buffer communicates."""
-        return self.stream or torch.cpu.current_stream()
+        return self.stream or current_stream()
 
     def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:
         """Does nothing: no step depends on what an earlier one has left."""
@@ -56,11 +85,11 @@ class KernelSettings:
     @staticmethod
     def capture() -> EventOverlap:
         """Returns an event for the work on the current stream."""
-        return EventOverlap()
+        return EventOverlap(StreamEvent(torch.cuda.current_stream().device) if torch.cuda.is_initialized() else None)
 
     @staticmethod
     def set_num_sms(new_num_sms: int) -> None:
-        """Has no effect on CPU tensors."""
+        """Has no effect."""
         KernelSettings.num_sms = new_num_sms
 
     @staticmethod

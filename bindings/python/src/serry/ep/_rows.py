@@ -14,7 +14,7 @@ from ._handle import Handle
 def shape_of(layout: int, rows: torch.Tensor, scales: torch.Tensor | None, experts: int, top_k: int, renormalise: bool) -> Shape:
     """Returns the shape of a step that dispatches these rows. Rows in FP8 are combined in bfloat16."""
     dtype, fp8 = (rows.dtype, 0) if scales is None else (torch.bfloat16, _abi.FP8)
-    return Shape(layout, dtype, experts, top_k, rows.shape[1], fp8=fp8, renormalise=renormalise)
+    return Shape(layout, dtype, experts, top_k, rows.shape[1], fp8=fp8, renormalise=renormalise, device=rows.device)
 
 
 def received(handle: Handle, zero_padding: bool) -> tuple[torch.Tensor, torch.Tensor | None]:
@@ -22,8 +22,9 @@ def received(handle: Handle, zero_padding: bool) -> tuple[torch.Tensor, torch.Te
     step = handle._step
     shape, got = step.shape, step.rows
     owner = step.keep(got.x)
-    rows = _abi.view(got.x, torch.float8_e4m3fn if shape.fp8 else shape.dtype, (*handle._rows, shape.hidden), owner)
-    scales = _abi.view(got.scales, torch.float32, (*handle._rows, _checks.scales_of(shape.hidden)), owner) if shape.fp8 else None
+    rows = _abi.view(got.x, torch.float8_e4m3fn if shape.fp8 else shape.dtype, (*handle._rows, shape.hidden), owner, shape.device)
+    groups = _checks.scales_of(shape.hidden)
+    scales = _abi.view(got.scales, torch.float32, (*handle._rows, groups), owner, shape.device) if shape.fp8 else None
     if zero_padding and (padding := handle._padding()) is not None:
         rows.view(torch.uint8)[padding] = 0
         if scales is not None:
@@ -33,23 +34,33 @@ def received(handle: Handle, zero_padding: bool) -> tuple[torch.Tensor, torch.Te
 
 def choices(handle: Handle, weighted: bool) -> tuple[torch.Tensor | None, torch.Tensor | None]:
     """Returns the local expert ids and the weights of the received rows, as dispatch does."""
-    got, top_k = handle._step.rows, handle._step.shape.top_k
+    step = handle._step
+    got, top_k, device = step.rows, step.shape.top_k, step.shape.device
 
     def copy(address: int | None, dtype: torch.dtype) -> torch.Tensor:
-        return _abi.copy(torch.empty((got.rows, top_k), dtype=dtype, device="cpu"), address)
+        return _abi.copy(torch.empty((got.rows, top_k), dtype=dtype, device="cpu"), address).to(device)
 
     if (choice := handle._choice) is None:
         return copy(got.top_k_experts, torch.int32).long(), copy(got.top_k_weights, torch.float32) if weighted else None
     if not weighted:
         return None, None
-    return None, copy(got.extra, torch.float32).gather(1, choice.clamp(min=0).long()[:, None])[:, 0].where(choice >= 0, 0)
+    all_weights = _abi.view(got.extra, torch.float32, (got.rows, top_k), step.keep(got.x), device)
+    return None, all_weights.gather(1, choice.clamp(min=0).long()[:, None])[:, 0].where(choice >= 0, 0)
+
+
+def fill(tensor: torch.Tensor, address: int | None) -> None:
+    """Fills a contiguous tensor on any device from the library's host memory."""
+    if tensor.is_cpu:
+        _abi.copy(tensor, address)
+    else:
+        tensor.copy_(_abi.copy(torch.empty_like(tensor, device="cpu"), address))
 
 
 def pad(rows: Any, count: int, value: int = 0) -> Any:
     """Extends a tensor to so many rows. None, and any tensor if count is 0, stay as they are."""
     if rows is None or not count:
         return rows
-    return torch.cat([rows, torch.full((count - len(rows), *rows.shape[1:]), value, dtype=rows.dtype, device="cpu")])
+    return torch.cat([rows, torch.full((count - len(rows), *rows.shape[1:]), value, dtype=rows.dtype, device=rows.device)])
 
 
 def pair(rows: torch.Tensor, scales: torch.Tensor | None) -> Any:

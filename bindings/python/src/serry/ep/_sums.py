@@ -21,11 +21,11 @@ class SumMemory:
     def __init__(self) -> None:
         self._spare: collections.deque[tuple[int, int, torch.Tensor]] = collections.deque(maxlen=2)  # size, address, owner
 
-    def empty(self, tokens: int, hidden: int, dtype: torch.dtype) -> torch.Tensor:
+    def empty(self, tokens: int, hidden: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Returns [tokens, hidden], not initialised."""
         need = tokens * hidden * dtype.itemsize
-        if not _LEAST_BYTES <= need <= _MOST_BYTES:
-            return torch.empty((tokens, hidden), dtype=dtype, device="cpu")
+        if not _LEAST_BYTES <= need <= _MOST_BYTES or device != _abi.CPU:
+            return torch.empty((tokens, hidden), dtype=dtype, device=device)
         block = self._spare.pop() if self._spare else None
         if block is None or not need <= block[0] <= 2 * need:
             memory = torch.empty(need, dtype=torch.uint8, device="cpu")

@@ -1,0 +1,161 @@
+"""serry.ep with tensors on GPUs: see gpu_torch.py."""
+
+import os
+import signal
+
+import gpu_torch
+import pytest
+import serry
+import torch
+from test_gpu import late, run  # noqa: F401
+
+pytestmark = [pytest.mark.serry, pytest.mark.gpu]
+
+EXPERTS, HIDDEN, TOP_K, LIMIT = 6, 512, 2, 8
+
+
+def batch(rank, put, tokens=None):
+    torch.manual_seed(rank)
+    tokens = (5, 0, 8)[rank] if tokens is None else tokens
+    ids = torch.rand(tokens, EXPERTS).topk(TOP_K).indices
+    ids[:1, 0] = -1
+    return put(torch.randn(tokens, HIDDEN).bfloat16()), put(ids), put(torch.rand(tokens, TOP_K))
+
+
+def double(rows, counts=None):
+    return rows * 2
+
+
+def every_form(rank, put):
+    """Returns the outputs of each kind of step, on tensors that put makes."""
+    buffer, results = serry.ep.Buffer(num_experts=EXPERTS), {}
+    x, ids, weights = batch(rank, put)
+
+    def note(name, *tensors):
+        assert all(t.device == x.device for t in tensors), name
+        results[name] = [
+            t.detach().cpu().view(torch.uint8).clone() if t.dtype == torch.float8_e4m3fn else t.detach().cpu().clone() for t in tensors
+        ]
+
+    out, handle = buffer.run(x, ids, weights, double)
+    note("run", out, handle.missing_experts, handle.lost_weight)
+
+    per_rank, _, per_expert, in_rank, event = buffer.get_dispatch_layout(ids)
+    rows, local, row_weights, _, handle, event = buffer.dispatch(x, topk_idx=ids, topk_weights=weights, previous_event=event)
+    note("dispatch", per_rank, per_expert, in_rank, rows, local, row_weights, handle.source_rank, handle.source_token)
+    note("combine", *buffer.combine(put(double(rows.cpu())), handle, row_weights, bias=x)[:2])
+    note("again", buffer.dispatch(put(x.cpu() + 1), handle)[0])
+    buffer.synchronize()
+
+    rows, _, row_weights, _, handle, _ = buffer.dispatch(x, topk_idx=ids, topk_weights=weights, do_expand=True, expert_alignment=4)
+    note("expanded", rows, row_weights, buffer.combine(rows, handle)[0])
+    rows, *_, handle, _ = buffer.dispatch(x, is_token_in_rank=in_rank, num_worst_tokens=20)
+    note("by rank", rows, buffer.combine(rows, handle)[0])
+
+    for name, options in {"bf16": {"use_fp8": False}, "fp8": {}, "ue8m0": {"round_scale": True, "use_ue8m0": True}}.items():
+        stats = put(torch.ones(2, dtype=torch.int32))
+        received, counts, handle, _, hook = buffer.low_latency_dispatch(x, ids, LIMIT, None, stats, return_recv_hook=True, **options)
+        hook()
+        parts = received if isinstance(received, tuple) else (received,)
+        note(name, counts, stats, *(part[i, :n] for i, n in enumerate(counts.tolist()) for part in parts))
+        y = buffer.get_next_low_latency_combine_buffer(handle)
+        y.copy_(put(torch.randn(y.shape).bfloat16()))
+        note(f"{name} sums", buffer.low_latency_combine(y, ids, weights, handle, zero_copy=True)[0])
+
+    x.requires_grad_(), weights.requires_grad_()
+    out = buffer.run(x, ids, weights, double)[0]
+    note("gradients", *torch.autograd.grad(out, (x, weights), put(torch.ones(out.shape).bfloat16())))
+    rows, _, row_weights, _, handle, _ = buffer.dispatch(x, topk_idx=ids, topk_weights=weights)
+    out, summed, _ = buffer.combine(double(rows), handle, row_weights)
+    note("plain gradients", *torch.autograd.grad((out, summed), (x, weights), (x.detach(), weights.detach())))
+    buffer.destroy()
+    return results
+
+
+def same_bits(rank, device):
+    want, got = every_form(rank, lambda t: t), every_form(rank, lambda t: late(t, device))
+    # torch's own reduction gives the gradient of the weights, in an order that depends on the device.
+    torch.testing.assert_close(got["gradients"].pop(), want["gradients"].pop(), rtol=1e-4, atol=1e-3)
+    torch.testing.assert_close(got, want, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("links", ["auto", "tcp"])
+def test_same_bits_as_on_the_cpu(run, links):  # noqa: F811
+    run(same_bits, 3, env={"SERRY_LINKS": links})
+
+
+def steady_state(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS, device=device)
+    x, ids, weights = batch(rank, lambda t: t.to(device), tokens=LIMIT)
+
+    def cost(x):
+        for _ in range(6):
+            before = gpu_torch.driver(rank).counts()
+            buffer.run(x, ids, weights, lambda rows, _: rows)
+        return {name: n - before[name] for name, n in gpu_torch.driver(rank).counts().items()}
+
+    narrow, wide = cost(x), cost(x.cpu().repeat(1, 2).to(device))
+    assert wide["launches"] == 4 and wide["allocations"] == wide["syncs"] == 0, wide
+    assert wide["peer_bytes"] == 2 * narrow["peer_bytes"] > 0 and wide["host_bytes"] == narrow["host_bytes"], (
+        "only the routing crosses the host"
+    )
+
+
+@gpu_torch.simulated
+def test_a_step_takes_four_launches(run):  # noqa: F811
+    run(steady_state, 2)
+
+
+def kept(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS)
+    x, ids, _ = batch(rank, lambda t: late(t, device), tokens=LIMIT)
+    rows, *_, event = buffer.dispatch(x, topk_idx=ids, num_worst_tokens=2 * LIMIT)
+    with torch.Stream(device):  # the padded copy is still on the first stream
+        event.current_stream_wait()
+        want = rows.cpu()
+    first = buffer.dispatch(x, topk_idx=ids)[0]
+    for _ in range(6):
+        buffer.dispatch(double(x), topk_idx=ids)
+    buffer.destroy()
+    assert len(first) and first.cpu().equal(want[: len(first)])
+
+
+def test_received_rows_outlast_later_steps_and_the_buffer(run):  # noqa: F811
+    run(kept, 2)
+
+
+def refusals(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS)
+    x, ids, weights = batch(rank, lambda t: late(t, device), tokens=LIMIT)
+    want = buffer.run(x, ids, weights, double)[0].cpu()
+    with gpu_torch.driver(rank).capture(torch.accelerator.current_stream().native_handle):
+        for call in (
+            lambda: buffer.run(x, ids, weights, double),
+            lambda: buffer.low_latency_dispatch(x, ids, LIMIT),
+            lambda: buffer.get_dispatch_layout(ids),
+        ):
+            with pytest.raises(RuntimeError, match="--enforce-eager.*--disable-cuda-graph"):
+                call()
+    with pytest.raises(serry.ep.StepFailed, match="topk_weights must be a dense tensor on the device .*, but is on cpu"):
+        buffer.run(x, ids, weights if rank else weights.cpu(), double)
+    with pytest.raises(serry.ep.StepFailed, match="the result of experts must be .* but is on cpu"):
+        buffer.run(x, ids, weights, lambda rows, _: rows if rank else rows.cpu())
+    with pytest.raises(serry.ep.StepFailed, match="GPU"):
+        buffer.run(*(t if rank else t.cpu() for t in (x, ids, weights)), double)
+    assert buffer.run(x, ids, weights, double)[0].cpu().equal(want)
+
+
+def test_bad_input_fails_one_step(run):  # noqa: F811
+    run(refusals, 2)
+
+
+def killed(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun")
+    x, ids, weights = batch(rank, lambda t: late(t, device), tokens=LIMIT)
+    want = buffer.run(x, ids, weights, double)[0].cpu()
+    out, handle = buffer.run(x, ids, weights, double if rank != 1 else lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    assert out.cpu().equal(want) and handle.active_ranks == (0, 2)
+
+
+def test_replicas_give_the_same_bits_after_a_kill(run):  # noqa: F811
+    run(killed, 3, dead=[1])
