@@ -20,7 +20,7 @@ include scripts/checks.mk
 
 .DEFAULT_GOAL = build
 
-.PHONY: help deps build python wheel test test-long test-rdma race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
+.PHONY: help deps build python wheel test test-long test-rdma test-gpu race nocgo lint fuzz sim chaos bench bench-go bench-c bench-torch bench-ep bench-peers demo serve clean binaries reliability
 
 help: ## list the targets and variables
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' Makefile
@@ -69,6 +69,10 @@ test-long: deps binaries ## run the full test matrices, soak tests, race detecto
 
 test-rdma: ## test RDMA on this host's devices, or else in an emulated guest with Soft-RoCE (installs QEMU)
 	$(call checks,$(addprefix check-,$(if $(filter python,$(RDMAPARTS)),python) rdma))
+
+test-gpu: ## run the GPU tests on this host's GPUs instead of the simulated driver, and a benchmark beside NCCL; fails without a GPU
+	@go run ./scripts/gpus.go
+	$(call checks,$(addprefix check-,python gpu) STRICT=1)
 
 race: ## run the short tests of all packages with goroutines under the race detector (needs gcc)
 	$(call checks,check-race)

@@ -141,6 +141,14 @@ check-torches:
 check-rdma:
 	$(step) 120m scripts/rdma-test.sh $(RDMAPARTS)
 
+# The tests that make test runs on the simulated CUDA driver. Those that need its counters or injected failures skip.
+check-gpu: export SERRY_TEST_GPU = 1
+check-gpu:
+	$(call gotest,60m,-timeout 30m -count 1 -tags faultpoint,$(call having,gpu/gputest"))
+	$(call pytest,30m,gpu,bindings/python/tests)
+	$(call pytest,30m,gpu,bindings/mooncake/tests)
+	$(step) 30m build/venv/bin/python bindings/python/bench/run.py --gpu --json build/bench-gpu.json
+
 # Go tests.
 
 # The slowest packages start first, so that none of them runs alone at the end.

@@ -122,6 +122,7 @@ const policy = `
 	internal/progress < examples;
 	bindings, cmd/serry/internal/bench, internal/launch, cmd/serry/internal/chaos, cmd/serry/internal/sim < cmd;
 	internal/rails < cmd/serry/internal/topology < cmd;
+	internal/gpu < scripts;
 	internal/rails, transfer < cmd/serry/internal/doctor < cmd;
 	NONE < scripts, internal/lint, internal/broken, cmd/serry/internal/mutate;
 
