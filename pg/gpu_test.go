@@ -241,7 +241,7 @@ func TestGPUOperationsAfterALoss(t *testing.T) {
 
 func TestGPUSteadyState(t *testing.T) {
 	gputest.Simulated(t)
-	const n, size = 3, 18 << 20
+	const n, size = 3, 6 << 20
 	ws, rs := gpuWorlds(t, n, 2*size, Config{}, gputest.Open)
 	round := func() {
 		all(t, ws, func(w *World) error {

@@ -1,0 +1,23 @@
+//go:build long
+
+package pg
+
+import (
+	"testing"
+
+	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/race"
+)
+
+// With default settings, and buffers of many waves.
+func TestGPULargeCollectives(t *testing.T) {
+	if race.Enabled {
+		t.Skip("too slow under the race detector")
+	}
+	for i, l := range []string{"auto", "tcp"} {
+		t.Run(l, func(t *testing.T) {
+			ws, rs := gpuWorlds(t, 3, 2<<30, Config{Links: l, Options: Options{Mode: Mode(i)}}, gputest.Open)
+			everyOperation(t, ws, rs, 1, 8<<20)
+		})
+	}
+}
