@@ -88,7 +88,9 @@ func TestProbeNeverInitialises(t *testing.T) {
 		require.NotContains(t, string(maps), "libcuda")
 		const notInitialised = 3
 		require.Equal(t, notInitialised, gputest.Call(nil, "cuDeviceGetCount", make([]byte, 4)))
-		require.False(t, gpu.Probe() || gpu.Probe())
+		for range 2 { // the second finds the library open
+			require.False(t, gpu.Probe())
+		}
 		require.Equal(t, notInitialised, gputest.Call(nil, "cuDeviceGetCount", make([]byte, 4)))
 		b := programAllocates(t)
 		require.True(t, gpu.Probe())
