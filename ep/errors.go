@@ -20,6 +20,8 @@ var (
 	ErrNoBuffer = errors.New("ep: too many live handles")
 	// ErrDType: the rows do not have the type Config.DType.
 	ErrDType = errors.New("ep: the row type of the call differs from Config.DType")
+	// ErrDevice: an argument is not in the memory that Config.GPU and Config.Device say.
+	ErrDevice = errors.New("ep: an argument is on the wrong device")
 	// ErrClosed: the Buffer was closed.
 	ErrClosed = errors.New("ep: closed")
 	// ErrGrown: the group has more ranks than the placement: SetPlacement first.

@@ -79,6 +79,7 @@ func (g *gpus) close() {
 type errPlace struct{ text string }
 
 func (e *errPlace) Error() string { return e.text }
+func (e *errPlace) Unwrap() error { return ErrDevice }
 
 // checkGPU returns an error if Config.GPU names no usable GPU.
 func (b *Buffer) checkGPU(c *Config) error {

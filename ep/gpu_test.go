@@ -265,6 +265,7 @@ func TestGPUCaptureAndExhaustedMemory(t *testing.T) {
 		refused(func() (err error) { h, err = buf.DispatchBatch(ctx, in); return err })
 		y := must(h.YTensor())
 		require.NoError(t, runExperts(buf, h, y))
+		require.ErrorIs(t, h.StartCombine(ctx, make([]float32, len(y.Data)/4)), ErrDevice)
 		refused(func() error { return h.StartCombineTensor(ctx, y, nil) })
 		refused(func() error {
 			rep, err := h.Result(ctx, out)

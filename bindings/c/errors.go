@@ -106,7 +106,8 @@ func codeOf(err error) C.int {
 		return C.SERRY_ERR_SOURCE_LOST
 	case has[*collectives.ErrNoRoom](err):
 		return C.SERRY_ERR_MEMORY
-	case has[*knob.Error](err), has[*rendezvous.EnvError](err), has[*collectives.ErrBadCall](err), has[*ep.ErrShape](err):
+	case has[*knob.Error](err), has[*rendezvous.EnvError](err), has[*collectives.ErrBadCall](err), has[*ep.ErrShape](err),
+		errors.Is(err, ep.ErrDevice):
 		return C.SERRY_ERR_ARGUMENT
 	}
 	for _, c := range codes {

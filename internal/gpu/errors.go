@@ -25,6 +25,7 @@ const (
 	codeOutOfMemory     code = 2   // CUDA_ERROR_OUT_OF_MEMORY
 	codeNotInitialized  code = 3   // CUDA_ERROR_NOT_INITIALIZED
 	codeNoDevice        code = 100 // CUDA_ERROR_NO_DEVICE
+	codeInvalidContext  code = 201 // CUDA_ERROR_INVALID_CONTEXT
 	codeNoBinary        code = 209 // CUDA_ERROR_NO_BINARY_FOR_GPU
 	codeInvalidPTX      code = 218 // CUDA_ERROR_INVALID_PTX
 	codeNoCompiler      code = 221 // CUDA_ERROR_JIT_COMPILER_NOT_FOUND

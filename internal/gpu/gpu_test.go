@@ -70,6 +70,14 @@ func TestLocateWithoutAddressRanges(t *testing.T) {
 	require.ErrorContains(t, err, "by 1 bytes")
 }
 
+func TestMemoryOfNoContextIsHostMemory(t *testing.T) {
+	const invalidContext = 201
+	gputest.Fail(t, "cuPointerGetAttributes", invalidContext, 0)
+	d, err := gpu.Locate(make([]byte, 8))
+	require.NoError(t, err)
+	require.Nil(t, d)
+}
+
 func TestOwner(t *testing.T) {
 	d := gputest.Open(t, 0)
 	a, b := create(t, d, 1), create(t, d, 3*mib)

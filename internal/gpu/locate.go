@@ -21,6 +21,9 @@ func (p pointer) onDevice() bool { return p.kind == kindDevice || p.kind == kind
 
 func lookUp(address uint64) (pointer, error) {
 	r := invoke(opPointer, 0, nil, address)
+	if r.code == codeInvalidContext { // cuda.h allows this answer for memory that no context knows
+		return pointer{kind: kindHost}, nil
+	}
 	if r.code != 0 {
 		return pointer{}, r.err(nil)
 	}
