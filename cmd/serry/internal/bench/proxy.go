@@ -37,9 +37,10 @@ func (c *command) proxy() *cobra.Command {
   replay  serry sim replay with the default policy, without reading the file. Targets: 0.5 s, and at most 12 times as long
           for ten times the requests.
   http    streams from mock engines, 2 prefillers and 2 decoders with SGLang's protocol: directly, through serry proxy and
-          through sglang-router. First each stream has 64 tokens, 30 ms apart; the latency of the first runs from the
-          request, and that of the others from their sending. Target: the proxy adds under 2 ms to either p99. Then the
-          streams have 8 tokens without pauses, for requests per second. The clients and engines share this host.
+          through sglang-router. First the streams start at random times and have 64 tokens, 30 ms apart; the latency of
+          the first runs from the request, and that of the others from their sending. Target: the proxy adds under 2 ms to
+          either p99. Then the streams have 8 tokens without pauses, for requests per second. The clients and engines
+          share this host.
 
 "make bench-proxy" installs sglang-router. If it is missing, that is reported and skipped.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Proxy(ctx, c.o, cfg)) })

@@ -113,14 +113,14 @@ func (s *streamer) stream(ctx context.Context, tokens int, latencies []int64) ([
 
 var promptFiller = strings.Repeat("word ", promptBytes/5)
 
-// turn runs the streams, whose starts are spread over the time warmup. It counts the requests that begin after that.
+// turn runs the streams, which start at random within the time warmup. It counts the requests that begin after that.
 func (s *streamer) turn(ctx context.Context, cfg ProxyConfig, tokens int, warmup time.Duration) error {
 	group, ctx := errgroup.WithContext(ctx)
 	var requests atomic.Int64
 	from := time.Now().Add(warmup)
-	for i := range cfg.Streams {
+	for range cfg.Streams {
 		group.Go(func() (err error) {
-			time.Sleep(warmup * time.Duration(i) / time.Duration(cfg.Streams))
+			time.Sleep(rand.N(warmup)) // even steps would line up with the interval between tokens
 			var latencies []int64
 			for begin, counted := time.Now(), false; !counted || begin.Sub(from) < cfg.Turn; begin = time.Now() {
 				if latencies, err = s.stream(ctx, tokens, latencies); err != nil {
