@@ -90,7 +90,7 @@ type Call struct {
 	// Buffers may be GPU memory, on all ranks or on none. The operation starts when Stream has finished what was queued on it
 	// before the call, and when it has ended, any stream may use the output.
 	Stream uintptr // a CUstream; 0: that of cuda.WithStream, else the legacy default stream
-	GPU    bool    // the buffers of the other ranks are GPU memory; needed only where this rank's are empty
+	GPU    bool    // the buffers must be GPU memory; a rank needs it only if its own are all nil
 	Host   bool    // the buffers are known to be host memory, so the CUDA driver need not be asked
 
 	// Exchange only. See pg.Exchange.
@@ -343,7 +343,8 @@ func (h *header) differs(o *header, mine, theirs int) string {
 		return f("length", fmt.Sprint(h.bytes, " bytes"), fmt.Sprint(o.bytes, " bytes"))
 	case h.caller != o.caller && Kind(h.kind) != Exchange:
 		memory := map[bool]string{false: "host memory", true: "GPU memory"}
-		return f("device", memory[h.caller == gpuCaller], memory[o.caller == gpuCaller])
+		return f("device", memory[h.caller == gpuCaller], memory[o.caller == gpuCaller]) +
+			" (a rank with no data passes an empty slice of GPU memory, or sets Call.GPU or SERRY_GPU_MEMORY)"
 	case h.caller != o.caller:
 		return f("digest", fmt.Sprintf("%x", h.caller), fmt.Sprintf("%x", o.caller))
 	case h.parts != o.parts:

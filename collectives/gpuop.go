@@ -3,12 +3,14 @@ package collectives
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/region"
 )
 
 // An operation on GPU memory follows a plan.Schedule in which every rank counts as a host of its own (scheduled.go): frames name
@@ -42,8 +44,10 @@ func (c *Comm) startOnGPU(o *Op) error {
 	case err != nil:
 		return err
 	case empty:
-		o.gpu.on = o.GPU && (o.Kind == AllToAll || o.all > 0)
+		o.gpu.on = (o.Kind == AllToAll || o.all > 0) && (o.GPU || o.pointsToGPU())
 		return nil
+	case d == nil && o.GPU:
+		return &ErrBadCall{o.Kind, "the call is for GPU memory, but its buffers are host memory, or were freed"}
 	case d == nil:
 		return nil
 	case c.framed != nil:
@@ -81,6 +85,9 @@ func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
 			}
 			b := sides[s].piece(i)
 			at, err := gpu.Locate(b)
+			if at == nil && err == nil && c.Stream != 0 && !region.Accessible(b, false) {
+				err = fmt.Errorf("the buffer at %#x is %w", gpu.Address(b), region.ErrNotMapped)
+			}
 			switch {
 			case errors.Is(err, gpu.ErrSticky), errors.Is(err, gpu.ErrNoDriver):
 				return nil, false, fmt.Errorf("serry: %v: %w", c.Kind, err)
@@ -95,6 +102,15 @@ func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
 		}
 	}
 	return d, empty, nil
+}
+
+// pointsToGPU reports whether one of the buffers, though empty or unused, is a slice of GPU memory.
+func (c *Call) pointsToGPU() bool {
+	onGPU := func(b []byte) bool {
+		d, _ := gpu.Locate(gpu.Bytes(gpu.Address(b), 1))
+		return d != nil
+	}
+	return onGPU(c.In) || onGPU(c.Out) || slices.ContainsFunc(c.Ins, onGPU) || slices.ContainsFunc(c.Outs, onGPU)
 }
 
 // enterOnGPU is the end of Op.enter. It touches no buffer.

@@ -138,7 +138,7 @@ func (p *placer) routing(name string, b []byte, align int) (onGPU bool) {
 // rows checks memory that must be where Config.GPU says.
 func (p *placer) rows(name string, b []byte, align int) {
 	if !p.routing(name, b, align) && p.cfg.GPU && len(b) > 0 {
-		p.complain("%s is in host memory, but the Buffer is for GPU %d", name, p.cfg.Device)
+		p.complain("%s is in host memory or was freed, but the Buffer is for GPU %d", name, p.cfg.Device)
 	}
 }
 

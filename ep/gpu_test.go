@@ -197,7 +197,7 @@ func TestGPUMistakesFailTheStepOnAll(t *testing.T) {
 	cfg := small(t, 2, 1, Rerun)
 	onGPUs(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		b, onHost := randomBatch(2, uint64(w.Rank()), 0, &cfg, 3), must(buf.Derive(cfg))
-		for i, want := range []string{"x is in host memory, but the Buffer is for GPU 1", "x is on GPU 2", "not aligned",
+		for i, want := range []string{"x is in host memory or was freed, but the Buffer is for GPU 1", "x is on GPU 2", "not aligned",
 			"the output is in host memory", "out.Missing must be host memory", "a stream of another GPU", "has GPU false, the lowest rank has true",
 			"set Config.GPU", "invalid expert"} {
 			use, in, out := buf, batchOf(buf, b), outputOf(&cfg, b)

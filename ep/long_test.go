@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/race"
 )
 
+// With a quarter of the tokens of the test below, because the simulated GPUs take host memory.
 func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
 	if gputest.Use(t); race.Enabled {
 		t.Skip("the reference is too slow under the race detector")
@@ -17,7 +18,7 @@ func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
 	for namespaces := 1; namespaces <= 2; namespaces++ {
 		t.Run(fmt.Sprintf("%d namespaces", namespaces), func(t *testing.T) {
 			cfg := Config{Experts: 256, TopK: 8, Hidden: 7168, DType: BF16, FP8: namespaces == 1, Policy: Rerun, GPU: true}
-			killAndReplace(t, newArgs{Config: cfg, Tokens: 4096}, namespaces)
+			killAndReplace(t, newArgs{Config: cfg, Tokens: 1024}, namespaces)
 		})
 	}
 }

@@ -13,9 +13,7 @@ import (
 // withStream gives a call the stream that its context names, unless it has one.
 func withStream(ctx context.Context, call collectives.Call) collectives.Call {
 	if call.Stream == 0 && !call.Host {
-		var named bool
-		call.Stream, named = gpu.StreamOf(ctx)
-		call.GPU = call.GPU || named
+		call.Stream, _ = gpu.StreamOf(ctx)
 	}
 	return call
 }

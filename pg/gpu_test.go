@@ -153,7 +153,9 @@ func (r *gpuRank) agreesWithHost(g *Group, kind collectives.Kind, seed uint64, e
 	there, host := r.produce(c.memory), c.on(c.memory)
 	host.Host = true
 	_, want := g.Do(r.ctx, host)
-	res, err := g.Do(r.ctx, c.on(there))
+	call := c.on(there)
+	call.GPU = len(there) == 0
+	res, err := g.Do(r.ctx, call)
 	if fmt.Sprint(err) != fmt.Sprint(want) {
 		return fmt.Errorf("%v, seed %d: the error is %v on the GPU, and %v on the host", kind, seed, err, want)
 	} else if err != nil && !g.IsActive(c.Root) {
@@ -339,6 +341,13 @@ func TestGPUBadCallsIssueNothing(t *testing.T) {
 	require.ErrorContains(t, refused(rs[1].ctx, x, x), "a stream of another GPU")
 	beyond := gpu.Bytes(gpu.Address(r.memory), len(r.memory)+4)
 	require.ErrorContains(t, refused(r.ctx, beyond, beyond), "exceed their allocation")
+	freed, err := r.device.Alloc(64)
+	require.NoError(t, err)
+	r.device.Free(freed)
+	require.ErrorContains(t, refused(r.ctx, freed, freed), "was it freed")
+	require.ErrorContains(t, r.Send(r.ctx, U8(freed), 1, 0), "was it freed")
+	_, err = r.Start(&collectives.Call{Kind: collectives.Broadcast, DType: dtype.U8, In: freed, Out: freed, GPU: true})
+	require.ErrorContains(t, err, "were freed")
 	gputest.Capture(t, r.stream, func() {
 		for _, err := range []error{refused(r.ctx, x, x), r.Send(r.ctx, U8(x), 1, 0), r.Recv(r.ctx, U8(x), 1, 0)} {
 			require.ErrorIs(t, err, gpu.ErrCapture)
@@ -351,6 +360,24 @@ func TestGPUBadCallsIssueNothing(t *testing.T) {
 	require.ErrorIs(t, r.Send(r.ctx, U8(r.memory), 1, 0), gpu.ErrOutOfMemory)
 	stop()
 	all(t, ws, func(w *World) error { return sumOfOnes(rs[w.Rank()], 2) })
+}
+
+// One context serves all calls of a rank, whether they are for host or GPU memory.
+func TestGPURankWithoutDataMatchesItsPeers(t *testing.T) {
+	ws, rs := gpuWorlds(t, 2, 1<<20, Config{}, gputest.Open)
+	all(t, ws, func(w *World) error {
+		r, n := rs[w.Rank()], 8*(1-w.Rank())
+		for _, memory := range [][]byte{make([]byte, 16), r.memory[:16]} {
+			counts := []int{n, 0}
+			if _, err := w.AllToAll(r.ctx, U8(memory[8:][:n]), U8(memory[:n]), counts, counts); err != nil {
+				return err
+			}
+			if _, err := w.Gather(r.ctx, U8(memory[8:][:n]), U8(memory[:n]), []int{8, 0}, 0); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 func TestGPUAndHostRanksDoNotMix(t *testing.T) {

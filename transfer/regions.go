@@ -134,7 +134,7 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	gpu.Probe() // managed memory would pass for host memory
 	d, err := region.Find(b, false)
 	if err == region.ErrNotMapped {
-		return key, fmt.Errorf("%w: it is not mapped host memory or GPU memory", ErrInvalid)
+		return key, fmt.Errorf("%w: it is %w", ErrInvalid, err)
 	}
 	if err = cmp.Or(err, checkLocation(o.Location, d)); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
@@ -239,7 +239,7 @@ func (x *regions) checkLocal(requests []Request, unregistered bool) (first *gpu.
 		case !inside:
 			var err error
 			if d, err = region.Find(b, stores); err == region.ErrNotMapped {
-				problem = "are not mapped host memory that allows this access, or GPU memory"
+				problem = "are " + err.Error()
 			} else if err != nil {
 				return nil, classified{fmt.Errorf("request %d: %w", n, err), ErrRange}
 			}

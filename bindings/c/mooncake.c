@@ -38,6 +38,10 @@ int serry_mooncake_transfer(uint64_t engine, const char *peer, int op, const uin
 
 int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait) { return refused() ? -1 : goMooncakeStatus(engine, batch, wait); }
 
+int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from, size_t bytes) {
+  return refused() ? -1 : goMooncakeCopy(engine, to, from, bytes);
+}
+
 uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer) { return refused() ? 0 : goMooncakeFirstBuffer(engine, peer); }
 
 int serry_mooncake_probe(uint64_t engine, const char *peer) { return refused() ? -1 : goMooncakeProbe(engine, peer); }

@@ -28,6 +28,9 @@ SERRY_API int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait);
 SERRY_API uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer);
 SERRY_API int serry_mooncake_probe(uint64_t engine, const char *peer);
 
+/* serry_mooncake_copy copies within this process. Either side may be GPU memory. */
+SERRY_API int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from, size_t bytes);
+
 /* serry_mooncake_notifications returns a JSON array, for serry_free, or NULL if none has arrived. */
 SERRY_API char *serry_mooncake_notifications(uint64_t engine);
 

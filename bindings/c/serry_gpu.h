@@ -5,7 +5,8 @@
  * of a call are on one GPU, and a collective is on GPUs on all ranks or on none.
  *
  * An operation starts after the work that is on serry_call.stream when it is issued. That is a cudaStream_t or CUstream of the same
- * GPU, and 0 is the legacy default stream. The operation runs on a stream of the library's. When it has ended, any stream may use its
+ * GPU, and 0 is the legacy default stream; do not pass cudaStreamPerThread.
+ * The operation runs on a stream of the library's. When it has ended, any stream may use its
  * buffers: unlike NCCL's calls, serry_run and serry_wait block the host until the ranks agree on the outcome.
  *
  *     serry_call call = SERRY_INIT(serry_call);
@@ -28,7 +29,7 @@ typedef enum serry_memory_kind {
   /* The library asks the driver about each buffer, if a stream is given or the program had initialised CUDA when it made a group. */
   SERRY_ANY_MEMORY = 0,
   SERRY_HOST_MEMORY = 1, /* it does not ask, which is faster */
-  SERRY_GPU_MEMORY = 2 /* it always asks. A rank whose buffers are empty needs this if those of the others are on GPUs */
+  SERRY_GPU_MEMORY = 2 /* it refuses other memory. A rank whose buffers are empty needs this if those of the others are on GPUs */
 } serry_memory_kind;
 
 /* Expert parallelism. With serry_ep_config.gpu, which needs serry_ep_new, these are device pointers: x, scales and extra of a batch and

@@ -258,6 +258,18 @@ func TestPoolBlocksNeverOverlap(t *testing.T) {
 	require.Equal(t, size, pool.Size(), "free blocks were not merged")
 }
 
+func TestPoolReusesAChunkForSlightlyLargerBlocks(t *testing.T) {
+	gputest.Simulated(t)
+	p := gputest.Open(t, 0).NewPool()
+	defer p.Close()
+	for n := 40 << 20; n < 48<<20; n += 1 << 20 {
+		b, _, err := p.Get(n)
+		require.NoError(t, err)
+		p.Put(b)
+	}
+	require.LessOrEqual(t, p.Size(), 50<<20)
+}
+
 func TestPoolUsesTheLastMemory(t *testing.T) {
 	gputest.Simulated(t)
 	t.Setenv("SERRY_TEST_CUDA_MEMORY", "10485760")

@@ -16,6 +16,9 @@ import (
 // MinVersion is the oldest driver that works, in the form of cuDriverGetVersion: CUDA 12.0, which is Linux driver 525.
 const MinVersion = 12000
 
+// DefaultDriver is the library that is loaded unless SERRY_CUDA_DRIVER names another.
+const DefaultDriver = "libcuda.so.1"
+
 var driver struct {
 	sync.Mutex
 	opened  atomic.Bool   // the library's functions are known
@@ -80,6 +83,9 @@ func load(passive bool) error {
 			return fmt.Errorf("%s is off", knob.CUDA.Name())
 		}
 		if err := openLibrary(knob.CUDADriver.Value(), passive); err != nil {
+			if knob.CUDADriver.Value() != DefaultDriver {
+				return fmt.Errorf("%w; check %s", err, knob.CUDADriver.Name())
+			}
 			return fmt.Errorf("%w; install NVIDIA's driver, or start the container with --gpus", err)
 		}
 		driver.opened.Store(true)

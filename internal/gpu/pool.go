@@ -59,9 +59,10 @@ func (p *Pool) Get(n int) (b []byte, in *Memory, err error) {
 	}
 }
 
-// grow adds a chunk that doubles the pool, or if the GPU is nearly full, one that just holds size bytes.
+// grow adds a chunk that doubles the pool, or if the GPU is nearly full, one that just holds size bytes. The chunk of a large block
+// has a quarter to spare, because the sizes of successive steps differ a little, and each new largest would need another.
 func (p *Pool) grow(size int) error {
-	want := max(size, min(p.size, maxGrowth), granule)
+	want := max(size+size/4, min(p.size, maxGrowth), granule)
 	m, err := p.d.Create(want)
 	if errors.Is(err, ErrOutOfMemory) && want > max(size, granule) {
 		m, err = p.d.Create(size)

@@ -3,12 +3,14 @@ package p2p
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
 	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/region"
 )
 
 // gpus has the mailbox's executor for each GPU that it has used. Calls take turns with them.
@@ -45,6 +47,8 @@ func (c *Call) FindGPU(stream uintptr) error {
 	p := c.p
 	d, err := gpu.Locate(c.data)
 	switch {
+	case d == nil && err == nil && stream != 0 && !region.Accessible(c.data, false):
+		err = fmt.Errorf("the buffer at %#x is %w", gpu.Address(c.data), region.ErrNotMapped)
 	case d != nil && p.cfg.Regions == nil:
 		err = errors.New("this group has no transport for GPU memory")
 	case d != nil:

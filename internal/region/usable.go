@@ -7,7 +7,7 @@ import (
 )
 
 // ErrNotMapped says that a raw address leads to no memory that allows an access.
-var ErrNotMapped = errors.New("not mapped host or GPU memory that allows this access")
+var ErrNotMapped = errors.New("neither GPU memory nor host memory that allows this access: was it freed, or is SERRY_CUDA off?")
 
 // Find checks memory that may come from a raw address, and returns its GPU, or nil for host memory. It looks for a CUDA driver
 // only if b is not host memory.

@@ -1,8 +1,10 @@
 package rma
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
 	"net"
 	"sync"
@@ -210,7 +212,14 @@ func (l *peerLane) describe(key device.Key, local *gpu.Device) (*peerRegion, err
 // bar sends the slices between two GPUs through host memory until a time.
 func (l *peerLane) bar(pair gpuPair, until time.Duration, why error) {
 	if _, again := l.regions.barred[pair]; !again {
-		l.remote.options.Log.Info("staging GPU memory through the host", "peer", l.remote.route.Peer, "gpu", pair.local.String(), "reason", why)
+		level := slog.LevelInfo
+		if until != math.MaxInt64 { // neither the hardware nor a setting forbids it
+			if level = slog.LevelWarn; gpu.ByUUID(pair.remote) == nil {
+				why = fmt.Errorf("CUDA_VISIBLE_DEVICES hides the peer's GPU; show each process all GPUs of the host: %w", why)
+			}
+		}
+		l.remote.options.Log.Log(context.Background(), level, "staging GPU memory through the host", "peer", l.remote.route.Peer,
+			"gpu", pair.local.String(), "reason", why)
 	}
 	l.regions.barred[pair] = until
 }

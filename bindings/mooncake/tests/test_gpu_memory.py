@@ -39,6 +39,15 @@ def test_gpu_blocks_between_engines(pool):
     assert a.register_memory(a.alloc(8), 8, "hip:0") == -1
 
 
+def test_bytes_of_a_gpu_buffer(pool):
+    a = pool.engine(**gpu_driver.environment())
+    address = on_gpu(a)
+    assert a.write_bytes_to_buffer(address + 1, b"on the GPU", 10) == 0, a.log()
+    assert a.read_bytes_from_buffer(address + 4, 7) == b"the GPU"
+    assert a.write_bytes_to_buffer(4096, b"x", 1) == -1
+    assert "was it freed" in a.log()
+
+
 def test_gpu_transfers_wait_for_their_stream(pool):
     a, b = (pool.engine(**gpu_driver.environment()) for _ in range(2))
     remote = on_gpu(b)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -25,7 +26,7 @@ const (
 )
 
 // ErrLocalMemory says that a buffer cannot be accessed.
-var ErrLocalMemory = errors.New("a buffer is not mapped host memory that allows this access, or GPU memory")
+var ErrLocalMemory = fmt.Errorf("a buffer is %w", region.ErrNotMapped)
 
 // Span is a range of one replica of a stripe, and the local memory for it.
 type Span struct {

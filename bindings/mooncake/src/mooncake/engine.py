@@ -242,16 +242,24 @@ class TransferEngine:
             return self.unregister_memory(buffer_addr)
 
     def write_bytes_to_buffer(self, dest_address: int, data: bytes | str, length: int) -> int:
-        """Copies into local host memory."""
+        """Copies into local host or GPU memory."""
         data = data.encode() if isinstance(data, str) else bytes(data)
         if not dest_address or not 0 <= length <= len(data):
             return _failed(f"cannot write {length} of {len(data)} bytes to {dest_address:#x}")
-        ctypes.memmove(dest_address, data, length)
-        return 0
+        return self._copy(dest_address, ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0, length)
 
     def read_bytes_from_buffer(self, source_address: int, length: int) -> bytes:
-        """Copies out of local host memory."""
-        return bytes((ctypes.c_char * length).from_address(source_address))
+        """Copies out of local host or GPU memory. Raises ValueError if there is none at that address."""
+        data = ctypes.create_string_buffer(length)
+        if self._copy(ctypes.addressof(data), source_address, length) != 0:
+            raise ValueError(f"cannot read {length} bytes at {source_address:#x}; the log has the reason")
+        return data.raw
+
+    def _copy(self, to: int, source: int, length: int) -> int:
+        if (inner := self._inner) is None:  # the library is not loaded yet, so only host memory works
+            ctypes.memmove(to, source, length)
+            return 0
+        return int(inner.library.serry_mooncake_copy(inner.handle, to, source, length))
 
     # ---- peers ----
 

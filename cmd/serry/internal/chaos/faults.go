@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/history"
 )
 
@@ -82,6 +83,10 @@ func (c *Config) check() error {
 	that(c.Links != "rdma" || c.Hosts == 1, "--links rdma: want --hosts 1, because network namespaces do not separate RDMA devices")
 	that(100*time.Millisecond <= c.Deadline && c.Deadline <= time.Minute, "--deadline %v: want a time from 100ms to 1m", c.Deadline)
 	that(0 <= c.Resident && c.Resident <= 64<<30, "--resident: want at most 64 GiB")
+	if c.GPU {
+		err := gpu.Load()
+		that(err == nil, "--gpu: %w", err)
+	}
 	that(1 <= c.PerWorld, "--per-world %d: want 1 or more", c.PerWorld)
 	for _, k := range c.Kinds {
 		that(slices.Contains(names, k), "--kinds %s: want some of %s", k, strings.Join(names, ","))

@@ -10,7 +10,7 @@ import (
 func examineCUDA() checks.CUDA {
 	if err := gpu.Load(); err != nil {
 		on, invalid := knob.CUDA.Get()
-		return checks.CUDA{Error: err.Error(), Off: !on && invalid == nil}
+		return checks.CUDA{Error: err.Error(), Off: !on && invalid == nil, Named: knob.CUDADriver.Value() != gpu.DefaultDriver}
 	}
 	c := checks.CUDA{Version: gpu.Version()}
 	for _, d := range gpu.Devices() {

@@ -9,6 +9,7 @@ import (
 type CUDA struct {
 	Error   string // why no GPU can be used
 	Off     bool
+	Named   bool // the user has named a driver
 	Version string
 	GPUs    []GPU // those that this process sees
 }
@@ -26,7 +27,7 @@ func cuda(f Facts) []Finding {
 	switch {
 	case c.Off:
 		return []Finding{{"cuda", Note, "SERRY_CUDA is off, so every buffer must be host memory", ""}}
-	case len(c.GPUs) == 0 && f.RDMA.GPUs == 0:
+	case len(c.GPUs) == 0 && f.RDMA.GPUs == 0 && !c.Named:
 		return []Finding{{"cuda", OK, "not needed: this host has no NVIDIA GPU", ""}}
 	case len(c.GPUs) == 0:
 		return []Finding{problem("cuda", Warning, c.Error)}
