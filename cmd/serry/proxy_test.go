@@ -28,7 +28,7 @@ func TestProxyTakesMooncakesFlags(t *testing.T) {
 	o, f := proxyFlags{cfg: proxy.Defaults()}, pflag.NewFlagSet("", pflag.ContinueOnError)
 	o.add(f)
 	require.NoError(t, f.Parse(args("--prefill http://a:1 9001 --prefill http://b:1 --host 0.0.0.0 --prefill=http://c:1 None --decode http://d:1",
-		"--prefill e:1 9002 --port 1 --store-tokens 1.5M --tbt 100ms --ttft 30")))
+		"--prefill e:1 9002 --port 1 --store-tokens 1.5M --tbt 100ms --ttft 30s")))
 	require.NoError(t, o.resolve(f.Args()))
 	var got []string
 	for _, s := range o.cfg.Sources {
@@ -55,7 +55,13 @@ func TestConductorUsage(t *testing.T) {
 		plain + "--tokenizer nowhere":                   "want a folder",
 		plain + "--tokenizer .":                         "tokenizer.json is missing",
 		plain + "--cache-tokens NaN":                    "want a number of tokens",
-		"sim replay":                                    "accepts 1 arg",
+		"sim replay":                                    "want one TRACE",
+		"sim replay --json x":                           "use --json - for stdout",
+		"sim replay x --tbt 50":                         "with its unit",
+		"sim replay x --speed 0x":                       "--speed 0:",
+		plain + "--ttft 500":                            "with its unit",
+		plain + "--host 127.0.0.1:9":                    "goes in --port",
+		"proxy --instance a:1,b:1":                      "repeat the flag",
 		"sim replay x --speed 0":                        "--speed 0",
 		"sim replay x --parts all":                      "want one of policies",
 		"sim replay x --plot x.pdf":                     ".svg or .png",

@@ -47,8 +47,9 @@ func (v secondsValue) String() string {
 
 func (v secondsValue) Set(text string) error {
 	d, err := knob.ParseDuration(text)
-	if err != nil || d < 0 {
-		return errors.New("want a duration such as 30s or 100ms")
+	_, notNumber := strconv.ParseFloat(strings.TrimSpace(text), 64) // people give TBT in milliseconds, and TTFT in either unit
+	if err != nil || d < 0 || d > 0 && notNumber == nil {
+		return errors.New("want a duration with its unit, such as 30s or 100ms")
 	}
 	*v.seconds = d.Seconds()
 	return nil
@@ -111,7 +112,7 @@ var proxyRoles = [3]struct {
 	flag, about string
 	role        policy.Role
 }{
-	{"prefill", "a prefill instance, optionally followed by its bootstrap port (8998) or none", policy.Prefill},
+	{"prefill", "a prefill instance, optionally followed by its bootstrap port (default and none: 8998)", policy.Prefill},
 	{"decode", "a decode instance", policy.Decode},
 	{"instance", "a plain instance, which does both phases", policy.Plain},
 }
@@ -163,6 +164,8 @@ func (o *proxyFlags) resolve(args []string) error {
 	switch {
 	case o.port < 0 || o.port > 65535:
 		return fmt.Errorf("--port %d: want 0 to 65535", o.port)
+	case strings.Count(o.host, ":") == 1 || strings.Contains(o.host, "]:"):
+		return fmt.Errorf("--host %s: want only the address; the port goes in --port", o.host)
 	case c.Retries < 0 || c.Retries > 10:
 		return fmt.Errorf("--retries %d: want 0 to 10", c.Retries)
 	case min(c.Timeout, c.StallTimeout, c.ClientTimeout) <= 0 || o.grace < 0:
@@ -202,6 +205,9 @@ func (o *proxyFlags) resolveURLs(args []string) error {
 				return fmt.Errorf("the bootstrap port after --prefill: %w", err)
 			}
 			used++
+		}
+		if strings.Contains(in.url, ",") {
+			return fmt.Errorf("--%s takes one URL: repeat the flag for each instance", in.flag)
 		}
 		source, err := discover.Parse(in.url, port)
 		if err != nil {

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -23,9 +25,12 @@ TRACE is a file, or - for stdin, with one JSON object per line. Equal hash_ids m
 
 Parts:
   policies  TTFT, TBT, hit rate and rejections of each policy
-  split     the first policy on each division of the instances into prefill and decode, and the best one
+  split     the first policy on each division of the instances into prefill and decode. The best one has the most
+            requests within the objectives, and among equals the 99th percentiles furthest below them
   speed     the highest speed at which 99% of the requests meet both objectives; a rejection is a miss
-  cache     the hit rate of one LRU cache, by its capacity`
+  cache     the hit rate of one LRU cache, by its capacity
+
+In the tables, "prefill s" is the mean time of a prefill, and "wasted s" the total time of those that a rejection has wasted.`
 
 // simReplayFlags is the command line of serry sim replay.
 type simReplayFlags struct {
@@ -36,6 +41,19 @@ type simReplayFlags struct {
 	quiet              bool
 }
 
+// factorValue is a flag for a factor, which may end in x.
+type factorValue struct{ factor *float64 }
+
+func (v factorValue) String() string { return strconv.FormatFloat(*v.factor, 'g', -1, 64) }
+func (v factorValue) Type() string   { return "factor" }
+
+func (v factorValue) Set(text string) (err error) {
+	if *v.factor, err = strconv.ParseFloat(strings.TrimRight(strings.TrimSpace(text), "xX×"), 64); err != nil {
+		return errors.New("want a number such as 2 or 0.5")
+	}
+	return nil
+}
+
 func simReplayCommand() *cobra.Command {
 	o := simReplayFlags{cfg: replay.Defaults()}
 	cmd := &cobra.Command{
@@ -44,7 +62,15 @@ func simReplayCommand() *cobra.Command {
 		Long:  simReplayHelp,
 		Example: `  serry sim replay conversation_trace.jsonl --speed 2 --plot replay.svg
   serry sim replay conversation_trace.jsonl --parts speed --policy conductor,least-load`,
-		Args: cobra.ExactArgs(1),
+		Args: func(_ *cobra.Command, args []string) error {
+			switch {
+			case len(args) == 0 && o.jsonFile != "":
+				return usagef("TRACE is missing: --json took %q as the file for the results; use --json - for stdout", o.jsonFile)
+			case len(args) != 1:
+				return usagef("want one TRACE, which is a file or - for stdin")
+			}
+			return nil
+		},
 		RunE: func(cmd *cobra.Command, args []string) error { return o.run(cmd, args[0]) },
 	}
 	c, f := &o.cfg, cmd.Flags()
@@ -53,7 +79,7 @@ func simReplayCommand() *cobra.Command {
 	f.StringSliceVar(&o.policies, "policy", []string{"conductor", "paper", "local", "least-load", "round-robin", "random"}, "comma-separated policies")
 	f.IntVar(&c.Prefillers, "prefill", c.Prefillers, "number of prefill instances")
 	f.IntVar(&c.Decoders, "decode", c.Decoders, "number of decode instances")
-	f.Float64Var(&c.Speed, "speed", c.Speed, "how many times faster than recorded the requests arrive")
+	f.Var(factorValue{&c.Speed}, "speed", "how many times faster than recorded the requests arrive")
 	f.Var(secondsValue{&c.Policy.TTFT}, "ttft", "objective for the time to the first token; 0 for none")
 	f.Var(secondsValue{&c.Policy.TBT}, "tbt", "objective for the time between tokens; 0 for none")
 	f.Var(choiceValue[policy.Rejection]{&c.Policy.Rejection, policy.Rejections}, "reject", rejectUsage)
@@ -61,8 +87,8 @@ func simReplayCommand() *cobra.Command {
 	f.Var(tokensValue{&c.DecodeTokens}, "decode-tokens", "size of each decode instance's KV memory")
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
-	f.Float64Var(&c.PrefillScale, "prefill-scale", c.PrefillScale, "time of a prefill, relative to the paper's")
-	f.Float64Var(&c.DecodeScale, "decode-scale", c.DecodeScale, "time of a decode step, relative to the paper's")
+	f.Var(factorValue{&c.PrefillScale}, "prefill-scale", "time of a prefill, relative to the paper's")
+	f.Var(factorValue{&c.DecodeScale}, "decode-scale", "time of a decode step, relative to the paper's")
 	f.IntVar(&o.block, "block", 512, "tokens for each of the trace's hash_ids")
 	f.Uint64Var(&c.Policy.Seed, "seed", c.Policy.Seed, "seed of the policy random")
 	f.StringVar(&o.jsonFile, "json", "", jsonUsage)

@@ -18,7 +18,7 @@ VALUES = {
         "existingSecret": "mine",
         "rdma": {"enabled": True, "hostNetwork": True},
         "monitoring": {"serviceMonitor": True, "dashboard": True, "labels": {"release": "prometheus"}},
-        "proxy": {"ttft": 30, "tbt": "100ms", "args": ["--cache-tokens", 3000000]},
+        "proxy": {"ttft": "30s", "tbt": "100ms", "args": ["--cache-tokens", 3000000]},
         "engine": {"model": "a: b # 'c'", "args": ["--max-model-len", 4096], "env": [{"name": "A", "value": "{{ b }}"}]},
         "master": {"storageClassName": "fast"},
     },

@@ -83,7 +83,16 @@ def test_least_privilege(name):
 
 def test_values():
     assert helm("lint", "--strict").returncode == 0
-    for values, word in [({"prefil": {}}, "prefil"), ({"store": {"memoryGiB": "16Gi"}}, "memoryGiB"), ({"proxy": {"tbt": "fast"}}, "tbt")]:
+    for values, word in [
+        ({"prefil": {}}, "prefil"),
+        ({"store": {"memoryGiB": "16Gi"}}, "memoryGiB"),
+        ({"proxy": {"tbt": "fast"}}, "tbt"),
+        ({"proxy": {"tbt": 100}}, "tbt"),
+        ({"prefill": {"resources": {"limts": {"cpu": 1}}}}, "limts"),
+        ({"engine": {"env": [{"nme": "A"}]}}, "name"),
+        ({"master": {"storage": "1GB"}}, "storage"),
+        ({"rdma": {"hostNetwork": True}}, "enabled"),
+    ]:
         done = helm("template", "demo", values=values)
         assert done.returncode != 0 and word in done.stderr
     prefill = container(pods("everything")["prefill"])

@@ -46,7 +46,7 @@ func inNewProcess(t *testing.T, f func(), env ...string) string {
 
 func TestUnusableDriver(t *testing.T) {
 	for name, c := range map[string]struct{ env, want string }{
-		"missing":    {"SERRY_CUDA_DRIVER=libnone.so", "libnone.so: cannot open shared object file.*install NVIDIA's driver"},
+		"missing":    {"SERRY_CUDA_DRIVER=libnone.so", "libnone.so: cannot open shared object file.*check SERRY_CUDA_DRIVER"},
 		"other":      {"SERRY_CUDA_DRIVER=libc.so.6", "libc.so.6 is not a CUDA driver"},
 		"off":        {"SERRY_CUDA=off", "SERRY_CUDA is off"},
 		"misspelt":   {"SERRY_CUDA=maybe", `SERRY_CUDA="maybe"`},

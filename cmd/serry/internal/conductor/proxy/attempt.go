@@ -202,8 +202,8 @@ func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]b
 	if err != nil {
 		return nil, readFailure(from.engine, err)
 	}
-	if !isObject(answer) {
-		return nil, rubbish(from.engine, "the body is not a JSON object")
+	if !isObject(answer) || !gjson.GetBytes(answer, "choices").IsArray() {
+		return nil, rubbish(from.engine, "the body is not a JSON object with choices")
 	}
 	return answer, nil
 }

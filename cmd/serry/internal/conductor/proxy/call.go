@@ -136,7 +136,7 @@ func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
 }
 
 func (p *Proxy) noInstance() *failure {
-	f := fail(http.StatusServiceUnavailable, "no_instance", "no healthy instance is available")
+	f := fail(http.StatusServiceUnavailable, "no_instance", "%s; GET /instances says why", p.fleet.lack())
 	f.retryAfter = p.cfg.ProbeInterval.Seconds()
 	return f
 }

@@ -53,7 +53,7 @@ func blame(e *engine, status int, code, what string, err error) *failure {
 }
 
 func rubbish(e *engine, format string, a ...any) *failure {
-	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response", fmt.Errorf(format, a...))
+	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response: "+fmt.Sprintf(format, a...), nil)
 }
 
 // json returns the error as OpenAI's API words it.

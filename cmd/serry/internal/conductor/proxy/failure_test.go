@@ -35,6 +35,7 @@ func failOnce(engines []*server, fault http.HandlerFunc) {
 func TestFailuresAreRetriedElsewhere(t *testing.T) {
 	each(t, func(t *testing.T, protocol func(*Config), body string) {
 		for _, fault := range []http.HandlerFunc{crash, answer(500, "text/plain", "oops"), answer(200, "text/html", "<html>"), answer(302, "", ""),
+			answer(200, "application/json", "{}"),
 			answer(200, eventStream, `data: {"error":{"code":500}}`+"\n\n")} {
 			for i, leg := range []string{"prefill", "decode"} {
 				r := start(t, protocol, P, P, D, D)
@@ -87,7 +88,7 @@ func TestRestartedPrefiller(t *testing.T) {
 	r.served(r.post(document("a")))
 	failOnce(r.engines[:1], func(w http.ResponseWriter, request *http.Request) {
 		p.change(func() { p.engine.ID = "second" })
-		answer(200, "application/json", "{}")(w, request)
+		answer(200, "application/json", `{"choices":[]}`)(w, request)
 	})
 	require.Zero(t, r.served(r.post(document("a"))).Get("prefill.cached_tokens").Int(), "its cache is gone")
 	got := r.engines[1].requests()
@@ -104,6 +105,7 @@ func TestDeadInstances(t *testing.T) {
 	r.until(func() bool { return len(r.proxy.fleet.healthy()) == 1 })
 	a := r.post(streamed)
 	r.refused(a, http.StatusServiceUnavailable, "no_instance")
+	require.Contains(t, a.text, "instance is down or drained")
 	require.Equal(t, "1", a.Header.Get("Retry-After"))
 }
 

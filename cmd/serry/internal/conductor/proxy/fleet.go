@@ -155,6 +155,17 @@ func (f *fleet) ready() bool {
 	return f.scheduler.Ready()
 }
 
+// lack says for which role no instance is ready.
+func (f *fleet) lack() string {
+	ready := f.healthy()
+	for _, s := range f.cfg.Sources {
+		if !slices.ContainsFunc(ready, func(e *engine) bool { return e.role == s.Role }) {
+			return "every " + string(s.Role) + " instance is down or drained"
+		}
+	}
+	return "no instance is ready"
+}
+
 // healthy returns the engines that take requests.
 func (f *fleet) healthy() []*engine {
 	f.mu.Lock()

@@ -27,11 +27,16 @@ func (s *Study) Plot(file string) error {
 	}
 	if b := s.BestSplit; b != nil {
 		var points plotter.XYs
-		for _, r := range s.Splits {
+		var ticks plot.ConstantTicks
+		for i, r := range s.Splits {
 			points = append(points, plotter.XY{X: float64(r.Prefillers), Y: 100 * r.Effective})
+			if i%(1+len(s.Splits)/16) == 0 {
+				ticks = append(ticks, plot.Tick{Value: float64(r.Prefillers), Label: fmt.Sprint(r.Prefillers)})
+			}
 		}
 		panels = append(panels, curve(fmt.Sprintf("Split: best at %d + %d", b.Prefillers, b.Decoders),
 			fmt.Sprintf("prefill instances, of %d", b.Prefillers+b.Decoders), "% of requests within objectives", points))
+		panels[len(panels)-1].X.Tick.Marker = ticks
 	}
 	if len(s.Cache) > 0 {
 		var points plotter.XYs
@@ -88,8 +93,20 @@ func bars(title, y string, results []Result, value func(*Result) float64) *plot.
 		p.Add(&plotter.BarChart{Values: plotter.Values{value(&results[i])}, Width: 28, Color: chart.Color(i), XMin: float64(i)})
 	}
 	p.NominalX(names...)
+	p.Y.Tick.Marker = plot.TickerFunc(shortTicks)
 	p.X.Min, p.X.Max, p.Y.Min, p.Y.Max = -0.5, float64(len(results))-0.5, 0, math.Max(1, 1.05*p.Y.Max)
 	return p
+}
+
+// shortTicks are the default ticks without trailing zeros.
+func shortTicks(low, high float64) []plot.Tick {
+	ticks := plot.DefaultTicks{}.Ticks(low, high)
+	for i, t := range ticks {
+		if !t.IsMinor() {
+			ticks[i].Label = fmt.Sprintf("%.6g", t.Value)
+		}
+	}
+	return ticks
 }
 
 func curve(title, x, y string, points plotter.XYs) *plot.Plot {

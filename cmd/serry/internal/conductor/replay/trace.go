@@ -90,6 +90,11 @@ func parseLine(line []byte, block int) (r Request, err error) {
 		return r, errors.New("not a JSON object; want one on each line, with timestamp, input_length, output_length and hash_ids")
 	}
 	object := gjson.ParseBytes(line)
+	for _, name := range [...]string{"timestamp", "input_length", "output_length", "hash_ids"} {
+		if !object.Get(name).Exists() {
+			return r, fmt.Errorf("the key %s is missing", name)
+		}
+	}
 	count := func(name string, least float64) int {
 		v := object.Get(name)
 		if err == nil && (v.Type != gjson.Number || v.Num < least || v.Num > maxLength || v.Num != math.Trunc(v.Num)) {
