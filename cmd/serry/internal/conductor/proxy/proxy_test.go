@@ -87,7 +87,7 @@ func TestHeadersPassThrough(t *testing.T) {
 		require.Equal(t, []string{"Bearer theirs", "t", "a/b", ""}, []string{h.Get("Authorization"), h.Get("Traceparent"), h.Get(requestIDHeader), h.Get("X-Hop")})
 		require.Equal(t, "Bearer ours", e.requests()[1].header.Get("Authorization"))
 	}
-	r.engines[1].fail(answer(200, "application/json", "{}"))
+	r.engines[1].fail(answer(200, "application/json", `{"choices":[]}`))
 	require.Equal(t, "yes", r.post(whole).Header.Get("X-Engine"))
 	require.Equal(t, "mock", gjson.Get(r.do("GET", "/v1/models", "").text, "data.0.id").Str)
 }
@@ -248,13 +248,13 @@ func TestUnlistedInstanceFinishesItsRequests(t *testing.T) {
 	r.engines[0].fail(func(w http.ResponseWriter, request *http.Request) {
 		source.off.Store(true)
 		<-release
-		answer(200, "application/json", "{}")(w, request)
+		answer(200, "application/json", `{"choices":[]}`)(w, request)
 	})
 	go func() {
 		defer close(release)
 		assert.Eventually(t, func() bool { return r.get("/instances").Get("0.draining").Bool() }, patience, patience/10000)
 	}()
-	require.Equal(t, "{}", r.post(whole).text)
+	require.Equal(t, `{"choices":[]}`, r.post(whole).text)
 	r.until(func() bool { return len(r.get("/instances").Array()) == 0 })
 	source.off.Store(false)
 	r.until(r.proxy.fleet.ready)

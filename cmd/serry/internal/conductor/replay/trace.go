@@ -92,7 +92,7 @@ func parseLine(line []byte, block int) (r Request, err error) {
 	object := gjson.ParseBytes(line)
 	for _, name := range [...]string{"timestamp", "input_length", "output_length", "hash_ids"} {
 		if !object.Get(name).Exists() {
-			return r, fmt.Errorf("the key %s is missing", name)
+			return r, fmt.Errorf("%s is missing", name)
 		}
 	}
 	count := func(name string, least float64) int {
