@@ -21,7 +21,7 @@ import (
 type gpuOp struct {
 	on     bool
 	exec   *executor.Executor // nil if this rank's buffers are empty
-	ready  executor.Mark      // in the caller's stream
+	ready  gpu.Mark           // in the caller's stream
 	since  time.Duration      // when the head began to wait for that; 0: it does not
 	staged []byte             // a copy of the input, for all attempts
 
@@ -54,7 +54,7 @@ func (c *Comm) startOnGPU(o *Op) error {
 		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
 	}
 	if o.gpu.exec, err = c.gpus.executor(d); err == nil {
-		o.gpu.ready, err = o.gpu.exec.Mark(o.Stream)
+		o.gpu.ready, err = d.Mark(o.Stream)
 	}
 	if err != nil {
 		return fmt.Errorf("serry: %v: %w", o.Kind, err)

@@ -180,7 +180,7 @@ func (s *slot) placeBatch(ctx context.Context, in *Batch) error {
 		s.gpu.exec, err = b.gpus().executor(b.mem.dispatch.Pools(), p.device, b.cfg.Device)
 	}
 	if err == nil && b.cfg.GPU {
-		var mark executor.Mark
+		var mark gpu.Mark
 		if mark, err = s.markStream(ctx); errors.Is(err, gpu.ErrCapture) {
 			return err
 		} else if err == nil {
@@ -246,9 +246,9 @@ func (s *slot) useStream(ctx context.Context) {
 	s.in.x.stream, s.in.y.stream = s.gpu.stream, s.gpu.stream
 }
 
-func (s *slot) markStream(ctx context.Context) (executor.Mark, error) {
+func (s *slot) markStream(ctx context.Context) (gpu.Mark, error) {
 	s.useStream(ctx)
-	mark, err := s.gpu.exec.Mark(s.gpu.stream)
+	mark, err := s.gpu.exec.Device.Mark(s.gpu.stream)
 	if err != nil {
 		return mark, fmt.Errorf("ep: %w", err)
 	}
@@ -256,7 +256,7 @@ func (s *slot) markStream(ctx context.Context) (executor.Mark, error) {
 }
 
 // awaitStream waits for a mark and releases it. The error is that of ctx, or this process has left the world.
-func (s *slot) awaitStream(ctx context.Context, mark *executor.Mark) error {
+func (s *slot) awaitStream(ctx context.Context, mark *gpu.Mark) error {
 	defer mark.Release()
 	err := mark.Wait(ctx, executor.Limit(s.b.owner.dispatch.port.Timeout()))
 	if err != nil && err != ctx.Err() {

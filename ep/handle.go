@@ -8,7 +8,6 @@ import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -394,7 +393,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 			return Report{}, err
 		}
 	}
-	var mark executor.Mark // what the caller's stream still does with y comes before the sums
+	var mark gpu.Mark // what the caller's stream still does with y comes before the sums
 	if s.gpu.exec != nil && !s.bad() {
 		if mark, err = s.markStream(ctx); err != nil {
 			return Report{}, s.b.leaveIfSticky(err)

@@ -11,7 +11,6 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpucopy"
 )
 
 const (
@@ -41,7 +40,7 @@ type job struct {
 	started      time.Time
 	timeout      time.Duration
 	outcome      [1]device.Completion
-	before       gpucopy.Mark // work in a CUDA stream
+	before       gpu.Mark // work in a CUDA stream
 	posted       bool
 	complete     bool
 
@@ -124,7 +123,7 @@ func (p *Peer) start(ctx context.Context, requests []Request, o BatchOptions) (*
 		j.free()
 		return nil, p.batchError(len(requests), err)
 	}
-	if j.before == (gpucopy.Mark{}) {
+	if j.before == (gpu.Mark{}) {
 		j.post()
 	}
 	return j, nil

@@ -23,19 +23,21 @@ func (j *job) mark(ctx context.Context, d *gpu.Device, stream uintptr) error {
 	if !named {
 		return nil
 	}
-	return j.before.Set(d, stream)
+	var err error
+	j.before, err = d.Mark(stream)
+	return err
 }
 
 // awaitStream posts a batch once the work before it has run.
 func (j *job) awaitStream(ctx context.Context) error {
-	defer j.before.Clear()
+	defer j.before.Release()
 	defer j.timer.Stop()
 	for {
-		pending, err := j.before.Pending()
+		reached, err := j.before.Reached()
 		if err != nil {
 			return err
 		}
-		if !pending {
+		if reached {
 			j.post()
 			return nil
 		}

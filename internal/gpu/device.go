@@ -28,6 +28,11 @@ type Device struct {
 
 	mu      sync.Mutex
 	modules map[*string]uint64
+
+	idle struct { // the events of released marks
+		sync.Mutex
+		events []*Event
+	}
 }
 
 func describe(ordinal int) (*Device, error) {

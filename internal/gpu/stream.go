@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"runtime"
-	"time"
 )
 
 // MaxParams is the largest parameter of a kernel, in bytes.
@@ -133,18 +132,12 @@ func (e *Event) Done() (bool, error) {
 
 // Wait polls until the recorded work has run or ctx ends. A blocking call of the driver could not be cancelled.
 func (e *Event) Wait(ctx context.Context) error {
-	const spin, longestSleep = 200 * time.Microsecond, time.Millisecond
-	start := time.Now()
-	for {
+	for wait := (Backoff{}); ; wait.Pause() {
 		if done, err := e.Done(); done || err != nil {
 			return err
 		}
-		if waited := time.Since(start); waited < spin {
-			runtime.Gosched()
-		} else if ctx.Err() != nil {
+		if ctx.Err() != nil {
 			return fmt.Errorf("waiting for %v: %w", e.d, context.Cause(ctx))
-		} else {
-			time.Sleep(min(waited/8, longestSleep))
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -12,7 +13,6 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/mooncake/protocol"
 	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/transfer"
@@ -214,11 +214,12 @@ func awaitStream(ctx context.Context, d *gpu.Device, stream uintptr) error {
 	if d == nil {
 		return fmt.Errorf("%w: the batch has a CUDA stream, and no local memory on a GPU", ErrInvalid)
 	}
-	var before gpucopy.Mark
-	if err := before.Set(d, stream); err != nil {
+	before, err := d.Mark(stream)
+	if err != nil {
 		return err
 	}
-	return before.Wait(ctx)
+	defer before.Release()
+	return before.Wait(ctx, math.MaxInt64) // ctx has the batch's deadline
 }
 
 // FirstBuffer returns the address of the buffer that a peer has registered first, or 0 if it has none.

@@ -12,7 +12,6 @@ import (
 	"github.com/serry-project/serry/internal/errs"
 	"github.com/serry-project/serry/internal/flight"
 	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/telemetry"
 )
@@ -40,8 +39,8 @@ type Call struct {
 	from int
 	err  error
 
-	device *gpu.Device   // of data; nil: it is host memory
-	mark   executor.Mark // in the caller's stream on that device
+	device *gpu.Device // of data; nil: it is host memory
+	mark   gpu.Mark    // in the caller's stream on that device
 
 	// Of a send.
 	dst   collectives.Member

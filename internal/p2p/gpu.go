@@ -53,10 +53,9 @@ func (c *Call) FindGPU(stream uintptr) error {
 		err = errors.New("this group has no transport for GPU memory")
 	case d != nil:
 		c.device = d
-		err = p.gpus.with(p.cfg.Pools, d, func(x *executor.Executor) (err error) {
-			c.mark, err = x.Mark(stream)
-			return err
-		})
+		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil { // while a failure loses no message
+			c.mark, err = d.Mark(stream)
+		}
 	}
 	if err != nil {
 		return p.close(c, c.gpuError(err))

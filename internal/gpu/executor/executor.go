@@ -143,8 +143,8 @@ func (x *Executor) Reached(t Ticket, limit time.Duration) bool {
 
 // Finish waits for all queued work, for at most limit, and returns Err.
 func (x *Executor) Finish(limit time.Duration) error {
-	for wait := (backoff{}); !x.Reached(x.queued, limit) && x.Err() == nil; {
-		wait.pause()
+	for wait := (gpu.Backoff{}); !x.Reached(x.queued, limit) && x.Err() == nil; {
+		wait.Pause()
 	}
 	return x.Err()
 }

@@ -2,7 +2,6 @@ package executor
 
 import (
 	"errors"
-	"slices"
 	"sync"
 
 	"github.com/serry-project/serry/internal/gpu"
@@ -14,7 +13,7 @@ type Pools struct {
 	byDevice map[*gpu.Device]*Pool
 }
 
-// Pool is memory that peers can read, and idle events, on one GPU. It grows with use, and is freed when its last user has released
+// Pool is memory that peers can read, on one GPU. It grows with use, and is freed when its last user has released
 // it. It is safe for concurrent use.
 type Pool struct {
 	Device *gpu.Device
@@ -23,7 +22,6 @@ type Pool struct {
 	users  int // guarded by pools.mu
 
 	mu      sync.Mutex
-	events  []*gpu.Event
 	waiting []waitingBlock
 }
 
@@ -31,7 +29,7 @@ type Pool struct {
 type waitingBlock struct {
 	b      []byte
 	stream uintptr
-	mark   Mark // zero: the stream was capturing
+	mark   gpu.Mark // zero: the stream was capturing
 }
 
 func (ps *Pools) acquire(d *gpu.Device) *Pool {
@@ -73,14 +71,11 @@ func (p *Pool) Release() {
 
 // close frees everything. Memory must not be unmapped under a kernel, so the chunks stay if a stream does not finish with its block.
 func (p *Pool) close() {
-	wait := backoff{}
+	wait := gpu.Backoff{}
 	for p.collect() && p.Device.Err() == nil {
-		if wait.pause(); wait.elapsed() > Limit(0) {
+		if wait.Pause(); wait.Elapsed() > Limit(0) {
 			return
 		}
-	}
-	for _, e := range p.events {
-		e.Close()
 	}
 	p.blocks.Close()
 }
@@ -100,7 +95,7 @@ func (p *Pool) FreeAfter(b []byte, stream uintptr) {
 	if cap(b) == 0 {
 		return
 	}
-	mark, err := p.Mark(stream)
+	mark, err := p.Device.Mark(stream)
 	if err != nil && !errors.Is(err, gpu.ErrCapture) {
 		return // nothing tells when it is free
 	}
@@ -113,58 +108,17 @@ func (p *Pool) FreeAfter(b []byte, stream uintptr) {
 func (p *Pool) collect() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.waiting = slices.DeleteFunc(p.waiting, p.reclaim)
-	for i := range p.waiting {
-		if w := &p.waiting[i]; w.mark.event == nil {
-			p.markLocked(w)
+	left := p.waiting[:0]
+	for _, w := range p.waiting {
+		if w.mark == (gpu.Mark{}) {
+			w.mark, _ = p.Device.Mark(w.stream) // the capture may have ended
+		} else if reached, _ := w.mark.Reached(); reached {
+			w.mark.Release()
+			p.blocks.Put(w.b)
+			continue
 		}
+		left = append(left, w)
 	}
-	return len(p.waiting) > 0
-}
-
-func (p *Pool) reclaim(w waitingBlock) bool {
-	if w.mark.event == nil {
-		return false
-	}
-	reached, _ := w.mark.Reached()
-	if reached {
-		p.events = append(p.events, w.mark.event)
-		p.blocks.Put(w.b)
-	}
-	return reached
-}
-
-// markLocked marks the stream of a block that was freed during a capture, if that has ended.
-func (p *Pool) markLocked(w *waitingBlock) {
-	s := p.Device.Stream(w.stream)
-	if capturing, err := s.Capturing(); capturing || err != nil {
-		return
-	}
-	e, err := p.Device.NewEvent()
-	if err != nil {
-		return
-	}
-	if s.Record(e) != nil {
-		e.Close()
-		return
-	}
-	w.mark = Mark{pool: p, event: e}
-}
-
-func (p *Pool) event() (*gpu.Event, error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	n := len(p.events)
-	if n == 0 {
-		return p.Device.NewEvent()
-	}
-	e := p.events[n-1]
-	p.events = p.events[:n-1]
-	return e, nil
-}
-
-func (p *Pool) recycle(e *gpu.Event) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.events = append(p.events, e)
+	p.waiting = left
+	return len(left) > 0
 }

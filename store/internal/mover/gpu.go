@@ -1,7 +1,6 @@
 package mover
 
 import (
-	"context"
 	"fmt"
 	"time"
 
@@ -19,13 +18,12 @@ func (b *Batch) awaitStream() error {
 	if !ok {
 		return nil
 	}
-	var before gpucopy.Mark
-	if err := before.Set(b.gpu, handle); err != nil {
+	before, err := b.gpu.Mark(handle)
+	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(b.ctx, streamTime)
-	defer cancel()
-	return before.Wait(ctx)
+	defer before.Release()
+	return before.Wait(b.ctx, streamTime)
 }
 
 // stage stands in for the GPU memory of a chunk. The checksums need its bytes on the host, where the segments are too.
