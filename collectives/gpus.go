@@ -2,6 +2,7 @@ package collectives
 
 import (
 	"errors"
+	"sync"
 	"sync/atomic"
 
 	"github.com/serry-project/serry/internal/gpu"
@@ -21,6 +22,8 @@ type gpus struct {
 	// are revoked when the version changes or an operation is cut off, which fences a reader that was evicted.
 	chunks exports
 	epoch  uint64
+
+	releasing sync.Mutex
 }
 
 func (g *gpus) executor(d *gpu.Device) (*executor.Executor, error) {
@@ -57,9 +60,12 @@ func (g *gpus) fence(epoch uint64) {
 	}
 }
 
-// ReleaseGPUs frees what the group holds on GPUs. The caller drives the group, and no operation is under way.
+// ReleaseGPUs frees what the group holds on GPUs, and may wait for their work. No operation may run any more. Several goroutines
+// may call it.
 func (c *Comm) ReleaseGPUs() {
 	g := &c.gpus
+	g.releasing.Lock()
+	defer g.releasing.Unlock()
 	g.chunks.revoke()
 	for _, x := range g.executors {
 		x.Close()

@@ -40,6 +40,17 @@ func (g *Group) breakDown(cause error) {
 	g.drop(g.failed)
 }
 
+// releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
+func (g *Group) releaseGPUsLater() {
+	if gpu.Loaded() {
+		g.w.ground.Go(func() {
+			defer g.w.guard()
+			g.p2p.ReleaseGPUs()
+			g.comm.ReleaseGPUs()
+		})
+	}
+}
+
 // releaseGPUs frees the GPU memory of a world that is over, except that of a group in which a caller is stuck.
 func (w *World) releaseGPUs() {
 	if !gpu.Loaded() {

@@ -92,7 +92,7 @@ func (w *World) tidy() (more bool) {
 			w.order = slices.DeleteFunc(w.order, func(id uint64) bool { return id == g.id })
 			w.mu.Unlock()
 			w.routes.Remove(g.id)
-			g.p2p.ReleaseGPUs()
+			g.releaseGPUsLater()
 			g.comm.Release(true)
 			g.track.Close()
 			w.agent.Step(fault.Dropped{Group: g.id})

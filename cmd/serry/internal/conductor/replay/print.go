@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"io"
 	"text/tabwriter"
-
-	"github.com/serry-project/serry/internal/progress"
 )
 
 func objective(seconds, scale float64, unit string) string {
@@ -17,9 +15,12 @@ func objective(seconds, scale float64, unit string) string {
 
 // Print writes the study as tables.
 func (s *Study) Print(w io.Writer) error {
-	c := &s.cfg
+	c, requests := &s.cfg, fmt.Sprint(s.Requests, " requests")
+	if s.Requests == 1 {
+		requests = "1 request"
+	}
 	fmt.Fprintf(w, "Simulated: %s at speed %g on %d prefill and %d decode instances. Objectives: TTFT %s, TBT %s. Rejection: %s.\n",
-		progress.Count(s.Requests, "request"), c.Speed, c.Prefillers, c.Decoders, objective(c.Policy.TTFT, 1, "s"), objective(c.Policy.TBT, 1000, "ms"), c.Policy.Rejection)
+		requests, c.Speed, c.Prefillers, c.Decoders, objective(c.Policy.TTFT, 1, "s"), objective(c.Policy.TBT, 1000, "ms"), c.Policy.Rejection)
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
 	table := func(first string, results []Result, name func(*Result) string) {
 		if len(results) > 0 {
