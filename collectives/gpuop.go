@@ -106,10 +106,7 @@ func (c *Call) locate(rank int) (d *gpu.Device, empty bool, err error) {
 
 // pointsToGPU reports whether one of the buffers, though empty or unused, is a slice of GPU memory.
 func (c *Call) pointsToGPU() bool {
-	onGPU := func(b []byte) bool {
-		d, _ := gpu.Locate(gpu.Bytes(gpu.Address(b), 1))
-		return d != nil
-	}
+	onGPU := gpu.StartsOnDevice
 	return onGPU(c.In) || onGPU(c.Out) || slices.ContainsFunc(c.Ins, onGPU) || slices.ContainsFunc(c.Outs, onGPU)
 }
 

@@ -39,6 +39,15 @@ func Locate(b []byte) (*Device, error) {
 	return locate(b)
 }
 
+// StartsOnDevice reports whether b, which may be empty, is a slice of device memory.
+func StartsOnDevice(b []byte) bool {
+	if !Loaded() || Address(b) == 0 {
+		return false
+	}
+	p, err := lookUp(Address(b))
+	return err == nil && p.onDevice()
+}
+
 func locate(b []byte) (*Device, error) {
 	if m, _ := mapped.find(b); m != nil {
 		return m.Device.usable()
