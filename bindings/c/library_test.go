@@ -169,9 +169,10 @@ func TestThreads(t *testing.T) {
 	}
 }
 
-// TestNoAllocation: in half a million calls the Go runtime has nothing to collect.
+// TestNoAllocation: in a million calls the Go runtime has nothing to collect. GOGC puts the first collection at 6 MB, which joining
+// does not reach, and which 8 bytes in each call would pass.
 func TestNoAllocation(t *testing.T) {
-	rs := run(t, 1, []string{"GODEBUG=gctrace=1"}, program(t, "testdata/rank.c"), "loop")
+	rs := run(t, 1, []string{"GODEBUG=gctrace=1", "GOGC=150"}, program(t, "testdata/rank.c"), "loop")
 	well(t, rs)
 	_, out, begun := strings.Cut(rs[0].out, "begin\n")
 	out, _, ended := strings.Cut(out, "end\n")

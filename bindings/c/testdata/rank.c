@@ -372,7 +372,7 @@ static void loop(void) {
   serry_buffer one = {&x, sizeof x};
   const serry_call call = sum(&one);
   serry_result result = SERRY_INIT(serry_result);
-  for (int i = 0; i < 500000; i++) OK(serry_run(world, &call, &result, &error));
+  for (int i = 0; i < 1000000; i++) OK(serry_run(world, &call, &result, &error));
   fprintf(stderr, "end\n");
   OK(serry_leave(world, 0, &error));
 }
