@@ -484,7 +484,7 @@ func TestGPUMessages(t *testing.T) {
 			}
 			for i, b := range got {
 				if want := message(sizes[i], i+w.Rank()); i%4 < 2 && gpuHolds(b, want) != nil || i%4 >= 2 && !bytes.Equal(b, want) {
-					return fmt.Errorf("message %d is wrong", i)
+					return fmt.Errorf("message %d is wrong: %v", i, gpuHolds(b, want))
 				}
 			}
 			return nil

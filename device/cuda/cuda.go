@@ -68,11 +68,7 @@ func (d *Device) Free(b []byte) { d.d.Free(b) }
 
 // Copy copies between host and device memory on the stream of ctx, and waits for that. If ctx ends first, the copy may still run.
 func (d *Device) Copy(ctx context.Context, dst, src []byte) error {
-	s := d.stream(ctx)
-	if err := s.Copy(dst, src); err != nil {
-		return err
-	}
-	return s.Synchronize(ctx)
+	return d.stream(ctx).CopyAndWait(ctx, dst, src)
 }
 
 // Synchronize waits for the work on the stream of ctx.
@@ -98,7 +94,8 @@ func (d *Device) NewStream() (*Stream, error) {
 // Handle returns the CUstream, for WithStream.
 func (s *Stream) Handle() uintptr { return s.s.Handle() }
 
-// Copy enqueues a copy between buffers of one length. Both must stay valid and unchanged until it has run.
+// Copy enqueues a copy between buffers of one length. Both must stay valid and unchanged until it has run, so keep Go
+// memory reachable until then, as with runtime.KeepAlive.
 func (s *Stream) Copy(dst, src []byte) error { return s.s.Copy(dst, src) }
 
 // Synchronize waits for the work enqueued so far.

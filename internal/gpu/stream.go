@@ -55,6 +55,17 @@ func (s Stream) Copy(dst, src []byte) error {
 	return err
 }
 
+// CopyAndWait is Copy and Synchronize. It keeps Go memory from being collected while the stream uses it.
+func (s Stream) CopyAndWait(ctx context.Context, dst, src []byte) error {
+	err := s.Copy(dst, src)
+	if err == nil {
+		err = s.Synchronize(ctx)
+	}
+	runtime.KeepAlive(dst)
+	runtime.KeepAlive(src)
+	return err
+}
+
 // Zero clears device memory.
 func (s Stream) Zero(b []byte) error {
 	if len(b) == 0 {

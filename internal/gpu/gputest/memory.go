@@ -63,12 +63,9 @@ func Copy(dst, src []byte) error {
 		return err
 	}
 	defer s.Close()
-	if err := s.Copy(dst, src); err != nil {
-		return err
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	return s.Synchronize(ctx)
+	return s.CopyAndWait(ctx, dst, src)
 }
 
 // Expandable returns an address range like one of torch's expandable segments: so many allocations of 2 MiB that cannot be

@@ -3,7 +3,6 @@ package chaos
 import (
 	"context"
 	"fmt"
-	"runtime"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/gpu"
@@ -59,10 +58,7 @@ func (g *rankGPU) upload(host []byte) mirror {
 
 // copy waits for the rank's stream only.
 func (g *rankGPU) copy(dst, src []byte) {
-	mustOnGPU(g.stream.Copy(dst, src))
-	mustOnGPU(g.stream.Synchronize(context.Background()))
-	runtime.KeepAlive(dst)
-	runtime.KeepAlive(src)
+	mustOnGPU(g.stream.CopyAndWait(context.Background(), dst, src))
 }
 
 func (g *rankGPU) read(device []byte) []byte {
