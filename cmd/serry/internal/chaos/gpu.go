@@ -3,6 +3,7 @@ package chaos
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/gpu"
@@ -58,7 +59,9 @@ func (g *rankGPU) upload(host []byte) mirror {
 
 // copy waits for the rank's stream only.
 func (g *rankGPU) copy(dst, src []byte) {
-	mustOnGPU(g.stream.CopyAndWait(context.Background(), dst, src))
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
+	defer cancel()
+	mustOnGPU(g.stream.CopyAndWait(ctx, dst, src))
 }
 
 func (g *rankGPU) read(device []byte) []byte {
