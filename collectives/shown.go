@@ -174,6 +174,29 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 		x.Messages.For.Add(int(slot))
 	}
 	x.Done = le.Uint64(b[shownBytes:])
+	// A running rank completes operations while its slots are read, so the count is read again afterwards.
+	for try, done := 0, make([]byte, 8); ; try++ {
+		if err := x.lookAtSlots(arena, off, s); err != nil {
+			return err
+		}
+		if _, err := arena.ReadAt(done, off); err != nil {
+			return err
+		}
+		now := le.Uint64(done)
+		if x.Kind != 0 || now == x.Done || try == 100 {
+			x.Done = min(now, x.Entered)
+			break
+		}
+		x.Done = now
+	}
+	if owes := le.Uint64(b[shownOwes:]); owes > x.Done && owes <= x.Entered {
+		x.Owes = owes
+	}
+	return nil
+}
+
+// lookAtSlots sets Entered, Kind and Bytes from the newest slot that is not being written.
+func (x *Seen) lookAtSlots(arena io.ReaderAt, off int64, s *Shape) error {
 	x.Entered = max(x.Done, x.Waits.Seq)
 	h, w := make([]byte, slotCall+callBytes), make([]byte, 8)
 	for i := range s.Depth * s.Lanes {
@@ -199,9 +222,6 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 			c.get(h[slotCall:])
 			x.Entered, x.Kind, x.Bytes = seq, Kind(c.kind), c.length
 		}
-	}
-	if owes := le.Uint64(b[shownOwes:]); owes > x.Done && owes <= x.Entered {
-		x.Owes = owes
 	}
 	return nil
 }

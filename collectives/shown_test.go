@@ -3,6 +3,7 @@ package collectives
 import (
 	"bytes"
 	"encoding/binary"
+	"fmt"
 	"testing"
 	"time"
 
@@ -61,6 +62,51 @@ func TestLook(t *testing.T) {
 		got := look()
 		got.Waits, got.Messages = Wait{}, Wait{}
 		require.Equal(t, want, got)
+	}
+}
+
+// running is an arena whose rank runs step before each read.
+type running struct {
+	mem  []byte
+	step func()
+}
+
+func (r running) ReadAt(b []byte, off int64) (int, error) {
+	r.step()
+	return bytes.NewReader(r.mem).ReadAt(b, off)
+}
+
+// A rank that completes operations between any two reads of Look is still shown in a state that it has been in.
+func TestLookAtRunningRank(t *testing.T) {
+	for burst := 1; burst <= 5; burst++ {
+		for first := range 16 {
+			for _, reads := range []int{1, 2, 12} {
+				c, mem := alone(t, 2, 0)
+				c.Install(4, 0, []Member{{Rank: 1, Slot: 5, Inc: 1, Arena: mem}}, "")
+				var seq uint64
+				reduce := func() {
+					seq++
+					o := Op{Call: Call{Kind: AllReduce, DType: dtype.I64, Reduce: dtype.Sum, In: make([]byte, 8), Out: make([]byte, 8)}}
+					require.NoError(t, c.Start(&o, seq, c.Current()))
+					c.Step(&o, true)
+					require.Equal(t, seq, c.Done())
+				}
+				reduce()
+				read := 0
+				xs, err := Look(running{mem, func() {
+					for i := 0; i < burst && read >= first && read < first+reads; i++ {
+						reduce()
+					}
+					read++
+				}}, int64(len(mem)))
+				require.NoError(t, err)
+				what := fmt.Sprintf("%d operations before each of %d reads from read %d", burst, reads, first)
+				require.Equal(t, xs[0].Entered, xs[0].Done, what)
+				require.Positive(t, xs[0].Done, what)
+				require.LessOrEqual(t, xs[0].Done, seq, what)
+				require.Equal(t, AllReduce, xs[0].Kind, what)
+			}
+		}
 	}
 }
 
