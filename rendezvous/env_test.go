@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -52,10 +53,7 @@ func TestFromEnvAgentStore(t *testing.T) {
 
 // Without an agent rank 0 serves the store, and the others find it.
 func TestFromEnvRankZeroHosts(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr := l.Addr().String()
-	require.NoError(t, l.Close())
+	addr := "127.0.0.1:" + harness.FreePort(t)
 	var g errgroup.Group
 	for rank := range 2 {
 		g.Go(func() error {
@@ -114,20 +112,12 @@ func TestFromEnvStoreOfRanks(t *testing.T) {
 // An address that others use for this host, and which it does not have itself.
 func TestFromEnvForeignAddress(t *testing.T) {
 	s, env, err := rendezvous.FromEnv(soon(t), vars{
-		"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "192.0.2.1", "MASTER_PORT": freePort(t),
+		"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "192.0.2.1", "MASTER_PORT": harness.FreePort(t),
 	}.get)
 	require.NoError(t, err)
 	require.True(t, env.Hosts)
 	require.Equal(t, -1, env.LocalRank)
 	require.NoError(t, s.Close())
-}
-
-func freePort(t *testing.T) string {
-	l, err := net.Listen("tcp", ":0")
-	require.NoError(t, err)
-	defer func() { _ = l.Close() }()
-	_, port, _ := net.SplitHostPort(l.Addr().String())
-	return port
 }
 
 func TestFromEnvSerry(t *testing.T) {

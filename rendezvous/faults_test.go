@@ -19,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -206,10 +207,7 @@ func TestServerGone(t *testing.T) {
 }
 
 func TestNobodyListens(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr := l.Addr().String()
-	require.NoError(t, l.Close())
+	addr := "127.0.0.1:" + harness.FreePort(t)
 	for _, scheme := range []string{"tcp://", "torch://"} {
 		ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 		defer cancel()
@@ -227,10 +225,7 @@ func TestNobodyListens(t *testing.T) {
 
 // A server that comes up late is found.
 func TestOpenBeforeServer(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	addr := l.Addr().String()
-	require.NoError(t, l.Close())
+	addr := "127.0.0.1:" + harness.FreePort(t)
 	var g errgroup.Group
 	for _, scheme := range []string{"tcp://", "torch://"} {
 		g.Go(func() error {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -84,7 +85,7 @@ func TestWithLog(t *testing.T) {
 	var out bytes.Buffer
 	ctx, cancel := context.WithTimeout(t.Context(), 7*time.Second)
 	defer cancel()
-	_, err := rendezvous.Open(rendezvous.WithLog(ctx, slog.New(slog.NewTextHandler(&out, nil))), "tcp://"+net.JoinHostPort("127.0.0.1", freePort(t)))
+	_, err := rendezvous.Open(rendezvous.WithLog(ctx, slog.New(slog.NewTextHandler(&out, nil))), "tcp://"+net.JoinHostPort("127.0.0.1", harness.FreePort(t)))
 	require.Error(t, err)
 	require.Contains(t, out.String(), "the rendezvous does not answer yet")
 	require.Contains(t, out.String(), "connection refused")

@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/version"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -426,12 +427,7 @@ func TestOutputClosed(t *testing.T) {
 	require.Equal(t, 1, strings.Count(stderr.String(), "cannot print"))
 }
 
-func freePort(t *testing.T) string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer func() { _ = l.Close() }()
-	return l.Addr().String()
-}
+func freePort(t *testing.T) string { return "127.0.0.1:" + harness.FreePort(t) }
 
 func TestSeveralNodes(t *testing.T) {
 	addr := freePort(t)

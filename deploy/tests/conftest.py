@@ -1,3 +1,9 @@
+import pathlib
+import sys
+
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "bindings" / "python" / "tests"))  # loopback.py
+
+
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: needs the engines; runs only when asked for (-m long)")
     config.option.markexpr = config.option.markexpr or "not long"

@@ -7,7 +7,6 @@ import json
 import os
 import pathlib
 import re
-import socket
 import subprocess
 import threading
 import time
@@ -15,6 +14,7 @@ import urllib.parse
 import urllib.request
 
 import pytest
+from loopback import free_port
 from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports
 
 SERRY = pathlib.Path(importlib.util.find_spec("serry").origin).with_name("serry")
@@ -25,12 +25,6 @@ def fetch(url, body=None):
     with contextlib.suppress(OSError), urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body, timeout=30) as answer:
         return answer.read().decode()
     return None
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 class Cluster(http.server.ThreadingHTTPServer):

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"regexp"
@@ -115,10 +114,7 @@ func TestNoRendezvous(t *testing.T) {
 
 // TestRankZeroHasTheStore: with torch's variables alone the ranks serve it themselves, and each of them may die.
 func TestRankZeroHasTheStore(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	require.NoError(t, l.Close())
-	_, port, _ := net.SplitHostPort(l.Addr().String())
+	port := harness.FreePort(t)
 	rs := begin(t, "MASTER_ADDR=127.0.0.1", "MASTER_PORT="+port)
 	for i, rank := range []int{0, 1, 2, 0} {
 		rs.kill(rank)

@@ -2,13 +2,13 @@ package launch_test
 
 import (
 	"context"
-	"net"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/launch"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -66,14 +66,11 @@ func TestFailFastEndsOneRun(t *testing.T) {
 
 // The nodes may write the address of the rendezvous in different ways.
 func TestRunIsThatOfNodeZero(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	_, port, _ := net.SplitHostPort(l.Addr().String())
-	require.NoError(t, l.Close())
+	port := harness.FreePort(t)
 	cfg, _ := node(t, 0, "127.0.0.1:"+port, "", "meet")
 	zero := start(t, cfg)
 	cfg, _ = node(t, 1, "localhost:"+port, "other", "meet")
-	_, err = launch.New(context.Background(), cfg)
+	_, err := launch.New(context.Background(), cfg)
 	require.ErrorContains(t, err, "this launcher has run id other, but node 0 has 127.0.0.1:"+port)
 	cfg.RunID = ""
 	one := start(t, cfg)

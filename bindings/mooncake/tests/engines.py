@@ -12,6 +12,7 @@ import sys
 import time
 
 import pytest
+from loopback import free_port
 
 ROOT = pathlib.Path(__file__).parents[3]
 PATIENCE = 60
@@ -35,12 +36,6 @@ def until(condition, seconds=PATIENCE):
         assert time.monotonic() < deadline, "timed out"
         time.sleep(0.01)
     return result
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 def listens(port):

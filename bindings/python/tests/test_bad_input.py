@@ -183,7 +183,7 @@ def dying_store(rank, backend, port):
 
 
 def test_store_that_dies():
-    from test_groups import free_port
+    from loopback import free_port
 
     for kinds, text, waited in ranks.run(dying_store, 3, ranks.BACKEND, free_port(), group=False)[:2]:
         assert "RuntimeError" in kinds and waited < 12, text

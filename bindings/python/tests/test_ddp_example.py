@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import ranks
-from test_groups import free_port
+from loopback import free_port
 
 ROOT = pathlib.Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "torch" / "ddp_survives.py"

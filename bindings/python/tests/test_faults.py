@@ -261,7 +261,7 @@ def member(rank, folder, port, peers):
 
 def test_rank_0_is_replaced(tmp_path):
     """It had the store of env://. Who comes for it needs only to know one of the others."""
-    from test_groups import free_port
+    from loopback import free_port
 
     with ranks.Ranks(member, 3, str(tmp_path), str(free_port()), "", group=False) as r:
         r.until(lambda: len(list(tmp_path.glob("rank*with7"))) == 3)  # they need the store no more

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import socket
 import threading
 import time
 from datetime import timedelta
@@ -12,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 import ranks
+from loopback import free_port
 
 
 def total(group=None):
@@ -19,12 +19,6 @@ def total(group=None):
     t = torch.tensor([2 ** dist.get_rank()])
     dist.all_reduce(t, group=group)
     return t.item()
-
-
-def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 def meet(rank, size, backend, how, place):

@@ -11,7 +11,7 @@ import ranks
 import test_collectives
 import torch
 import torch.distributed as dist
-from test_groups import free_port
+from loopback import free_port
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import monitored_barrier
 

@@ -119,7 +119,7 @@ def meets(rank, port, folder, new):
 
 
 def test_new_groups_with_a_newcomer(tmp_path):
-    from test_groups import free_port
+    from loopback import free_port
 
     with ranks.Ranks(meets, 3, port := str(free_port()), str(tmp_path), False, group=False) as r:
         r.processes[1].join(30)
@@ -156,7 +156,7 @@ def shrinks(rank, port, folder):
 
 
 def test_new_groups_without_the_store(tmp_path):
-    from test_groups import free_port
+    from loopback import free_port
 
     assert ranks.run(shrinks, 4, str(free_port()), str(tmp_path), group=False, dead=[0]) == [None] + 3 * [[14, 14, 14, 7, 7]]
 
@@ -180,7 +180,7 @@ def regains(rank, port, folder, new):
 
 
 def test_new_groups_with_a_new_rank_0(tmp_path):
-    from test_groups import free_port
+    from loopback import free_port
 
     with ranks.Ranks(regains, 3, port := str(free_port()), str(tmp_path), False, group=False) as r:
         r.processes[0].join(30)

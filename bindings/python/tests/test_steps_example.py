@@ -3,14 +3,13 @@
 import os
 import pathlib
 import runpy
-import socket
 import subprocess
 import sys
 
 import pytest
 
 import ranks
-from test_groups import free_port
+from loopback import free_port
 
 EXAMPLE = pathlib.Path(__file__).parents[3] / "examples/torch/steps.py"
 
@@ -30,10 +29,7 @@ def test_steps_in_warm_processes():
 @pytest.mark.long
 @pytest.mark.serry
 def test_steps():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        port = s.getsockname()[1]
-    about = dict(os.environ, STEPS="20", WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    about = dict(os.environ, STEPS="20", WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free_port()))
     ranks = [
         subprocess.Popen([sys.executable, EXAMPLE], env=dict(about, RANK=str(r)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         for r in range(2)
