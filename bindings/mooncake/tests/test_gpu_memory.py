@@ -93,6 +93,9 @@ def test_gpu_buffers_in_the_store(pool):
     assert call("get_into", "parts", first, SIZE) == SIZE, p.log()
     assert call("batch_get_into_multi_buffers", ["whole"], [[second, second + 99]], [[99, SIZE - 99]]) == [SIZE], p.log()
     assert p.gpu_digest(first, SIZE) == p.gpu_digest(second, SIZE) == p.gpu_digest(source, SIZE)
+    assert call("get_tensor_into", "whole", first, SIZE) is None
+    assert call("put_tensor_from", "tensor", source, SIZE) == -600
+    assert p.log().count("for GPU memory use put_tensor and get_tensor_into_cuda") == 2
     assert call("unregister_buffer", source) == 0
 
 

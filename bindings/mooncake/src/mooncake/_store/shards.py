@@ -147,7 +147,9 @@ def memory_at(address: int, size: int) -> Any:
         for at in address, address + size - 1:  # the kernel reports a wild pointer, where a read here would crash
             os.write(writer, (ctypes.c_char * 1).from_address(at))
     except OSError:
-        raise ValueError(f"{size} bytes at {address:#x} is not a range of memory of the host") from None
+        raise ValueError(
+            f"{size} bytes at {address:#x} is not a range of memory of the host; for GPU memory use put_tensor and get_tensor_into_cuda"
+        ) from None
     finally:
         os.close(reader)
         os.close(writer)

@@ -34,9 +34,10 @@ def _or_each(values: Sequence[Any] | None, keys: Names) -> Sequence[Any]:
     return [None] * len(keys) if values is None else values
 
 
-def _parsed(key: str, value: Any) -> Stored | None:
+def _parsed(key: str, value: Any, size: int | None = None) -> Stored | None:
+    """value is a buffer, or with size its address."""
     try:
-        return None if value is None else shards.parse(value)
+        return None if value is None else shards.parse(value if size is None else shards.memory_at(value, size))
     except ValueError as err:
         codes.failed(f"cannot read {key!r} as a tensor: {err}")
         return None
@@ -83,13 +84,10 @@ class TensorCalls(ObjectCalls):
         return self._put_tensors(keys, values, splits, config, replace, sizes)
 
     def _get_stored(self, keys: Names, buffers: Sequence[Buffer] | None = None) -> list[Stored | None]:
-        values: Sequence[Any]
         if buffers is None:
-            values = self.batch_get_buffer(keys)
-        else:
-            sizes = self.batch_get_into(keys, [address for address, _ in buffers], [size for _, size in buffers])
-            values = [shards.memory_at(address, n) if n > 0 else None for (address, _), n in zip(buffers, sizes, strict=True)]
-        return [_parsed(key, value) for key, value in zip(keys, values, strict=True)]
+            return list(map(_parsed, keys, self.batch_get_buffer(keys)))
+        sizes = self.batch_get_into(keys, [address for address, _ in buffers], [size for _, size in buffers])
+        return [_parsed(key, address, n) if n > 0 else None for key, (address, _), n in zip(keys, buffers, sizes, strict=True)]
 
     def _get_parallel(self, key: str, target: Any, buffer: Buffer | None) -> Tensor | None:
         """Returns the object that is stored for the target if there is one, and otherwise assembles the target from shards."""
