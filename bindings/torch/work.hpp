@@ -233,8 +233,8 @@ class Pending final : public Outcome {
       auto e = SERRY_INIT(serry_error);
       if (lib.start(on, &staged_->ready(), &handle, &e) != SERRY_OK) std::rethrow_exception(serry::exception(e, state_.get()));
     } catch (...) {
-      if (at) Order::release(*at);
       finish(std::current_exception());
+      if (at) Order::release(*at);
       return complete();
     }
     if (at) state_->newest = handle;
@@ -308,10 +308,10 @@ class Pending final : public Outcome {
     {
       std::unique_lock lock(mutex_);
       if (settling_) {
-        if (timeout != Look) cv_.wait(lock, [&] { return completed_; });
+        if (timeout != Look || stored_) cv_.wait(lock, [&] { return completed_; });
         return;
       }
-      settling_ = true;
+      settling_ = true, stored_ = !staged_ || staged_->staging.empty();
       held.swap(held_), staged.swap(staged_), position.swap(position_);
     }
     std::exception_ptr failed;
@@ -324,7 +324,13 @@ class Pending final : public Outcome {
     } catch (...) {
       failed = std::current_exception();
     }
-    if (position) Order::release(*position);
+    if (position) {
+      {
+        const std::lock_guard lock(mutex_);
+        stored_ = true;
+      }
+      Order::release(*position);
+    }
     finish(failed);
     complete();
   }
@@ -362,6 +368,9 @@ class Pending final : public Outcome {
   bool watch_wanted_ = false, watched_ = false;
   c10::intrusive_ptr<c10::ivalue::Future> future_;
   bool settling_ = false, told_ = false;
+  // stored_ is set once the thread that settles has nothing left to copy. A later collective may complete from then on, so isCompleted
+  // waits for that thread instead of answering false.
+  bool stored_ = false;
 };
 
 // Several is the Work of operations that were issued together.
