@@ -38,12 +38,14 @@ func TestFailuresAreRetriedElsewhere(t *testing.T) {
 			answer(200, "application/json", "{}"),
 			answer(200, eventStream, `data: {"error":{"code":500}}`+"\n\n")} {
 			for i, leg := range []string{"prefill", "decode"} {
-				r := start(t, protocol, P, P, D, D)
-				failOnce(r.engines[2*i:][:2], fault)
-				r.served(r.post(body, requestIDHeader, "id"))
-				used := r.get("/decisions/id").Get("attempts.#." + leg + ".instance").Array()
-				require.Len(t, used, 2)
-				require.NotEqual(t, used[0].Str, used[1].Str)
+				t.Run(leg, func(t *testing.T) { // a rig runs its health checks until its test ends
+					r := start(t, protocol, P, P, D, D)
+					failOnce(r.engines[2*i:][:2], fault)
+					r.served(r.post(body, requestIDHeader, "id"))
+					used := r.get("/decisions/id").Get("attempts.#." + leg + ".instance").Array()
+					require.Len(t, used, 2)
+					require.NotEqual(t, used[0].Str, used[1].Str)
+				})
 			}
 		}
 	})
@@ -53,11 +55,13 @@ func TestEngineErrorsPassThrough(t *testing.T) {
 	each(t, func(t *testing.T, protocol func(*Config), body string) {
 		for status, attempts := range map[int]int{401: 1, 429: 1, 503: 3} {
 			for leg := range 2 {
-				r := start(t, protocol, P, D)
-				r.engines[leg].fail(answer(status, "application/json", `{"error":"theirs"}`))
-				a := r.post(body)
-				require.Equal(t, []any{status, `{"error":"theirs"}`, "yes"}, []any{a.StatusCode, a.text, a.Header.Get("X-Engine")})
-				require.Len(t, r.engines[leg].requests(), attempts)
+				t.Run(fmt.Sprint(status, "/", leg), func(t *testing.T) {
+					r := start(t, protocol, P, D)
+					r.engines[leg].fail(answer(status, "application/json", `{"error":"theirs"}`))
+					a := r.post(body)
+					require.Equal(t, []any{status, `{"error":"theirs"}`, "yes"}, []any{a.StatusCode, a.text, a.Header.Get("X-Engine")})
+					require.Len(t, r.engines[leg].requests(), attempts)
+				})
 			}
 		}
 	})
@@ -90,9 +94,12 @@ func TestRestartedPrefiller(t *testing.T) {
 		p.change(func() { p.engine.ID = "second" })
 		answer(200, "application/json", `{"choices":[]}`)(w, request)
 	})
-	require.Zero(t, r.served(r.post(document("a"))).Get("prefill.cached_tokens").Int(), "its cache is gone")
-	got := r.engines[1].requests()
-	require.Equal(t, "second_dp0", got[len(got)-1].body.Get("kv_transfer_params.remote_engine_id").Str)
+	require.Zero(t, r.served(r.post(document("a"), requestIDHeader, "id")).Get("prefill.cached_tokens").Int(), "its cache is gone")
+	named := map[string]string{} // by request id, because the cancelled attempt may reach the decoder after the retry
+	for _, s := range r.engines[1].requests() {
+		named[s.header.Get(requestIDHeader)] = s.body.Get("kv_transfer_params.remote_engine_id").Str
+	}
+	require.Equal(t, "second_dp0", named["id-retry1"])
 }
 
 func TestDeadInstances(t *testing.T) {

@@ -114,6 +114,7 @@ func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
 	r.proxy = New(cfg)
 	front := httptest.NewUnstartedServer(nil)
 	front.Config = r.proxy.Server()
+	front.Config.ReadHeaderTimeout = patience // a test's short ClientTimeout is for bodies and answers
 	front.Start()
 	r.url, r.client = front.URL, front.Client()
 	r.client.Timeout = patience
