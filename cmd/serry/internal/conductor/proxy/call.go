@@ -86,7 +86,7 @@ func (c *call) serve() *failure {
 		if last = c.attempt(ctx, try, placed, &decision); last == nil || last.culprit == nil {
 			return last
 		}
-		failed = append(failed, last.culprit)
+		failed = append(failed, p.cfg.Protocol.suspects(last, placed)...)
 		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
 		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
 		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })

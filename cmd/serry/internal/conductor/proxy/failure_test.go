@@ -51,6 +51,33 @@ func TestFailuresAreRetriedElsewhere(t *testing.T) {
 	})
 }
 
+// The prefiller that holds the prefix computes it but cannot send it, which only the decoder reports.
+func TestFailedTransferMovesToAnotherPrefiller(t *testing.T) {
+	r := start(t, nil, P, P, D)
+	r.served(r.post(document("a")))
+	decoder := r.engines[2]
+	broken, working := decoder.requests()[0].body.Get("kv_transfer_params.remote_bootstrap_addr").Str, decoder.engine
+	decoder.fail(func(w http.ResponseWriter, request *http.Request) {
+		if all := decoder.requests(); all[len(all)-1].body.Get("kv_transfer_params.remote_bootstrap_addr").Str != broken {
+			working.ServeHTTP(w, request)
+			return
+		}
+		r.until(func() bool { return !r.get("/instances").Get("#(queued>0)").Exists() })
+		answer(500, "application/json", `{"error":"the transfer failed"}`)(w, request)
+	})
+	require.NotEqual(t, broken, r.served(r.post(document("a"))).Get("prefill.instance").Str)
+}
+
+// SGLang's prefiller waits for its decoder, so a decoder that hangs looks like a stalled prefiller.
+func TestStalledPairMovesToAnotherDecoder(t *testing.T) {
+	r := start(t, func(c *Config) { c.Protocol, c.StallTimeout = SGLang, 30*time.Millisecond }, P, D, D)
+	r.engines[0].fail(hang)
+	r.refused(r.post(whole, requestIDHeader, "id"), http.StatusGatewayTimeout, "instance_stalled")
+	options := r.get("/decisions/id").Get("attempts.1.decode_options.#.instance").Array()
+	require.Len(t, options, 1)
+	require.NotEqual(t, r.get("/decisions/id").Get("attempts.0.decode.instance").Str, options[0].Str)
+}
+
 func TestEngineErrorsPassThrough(t *testing.T) {
 	each(t, func(t *testing.T, protocol func(*Config), body string) {
 		for status, attempts := range map[int]int{401: 1, 429: 1, 503: 3} {

@@ -39,6 +39,16 @@ func (p Protocol) splits(r *request) bool {
 	return p == SGLang || r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
 }
 
+// suspects returns the engines that the retry of a failed attempt avoids. An engine that waits for the other one of its pair also
+// stalls or reports an error if that one is at fault. A decoder always waits, and SGLang's prefiller does too.
+func (p Protocol) suspects(f *failure, placed *placement) []*engine {
+	waited := placed.prefiller != nil && (p == SGLang || f.culprit == placed.decoder.engine)
+	if waited && (f.code == "instance_stalled" || f.code == "instance_error") {
+		return []*engine{placed.prefiller.engine, placed.decoder.engine}
+	}
+	return []*engine{f.culprit}
+}
+
 // bodies returns what the prefiller and the decoder are sent. With NIXL the latter is nil until the prefiller has answered.
 func (p Protocol) bodies(r *request, prefiller *rank) (prefill, decode []byte) {
 	switch p {
