@@ -46,7 +46,7 @@ func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
 		status = f.status
 		if !c.answered {
 			p.writeFailure(w, f)
-		} else if c.request.stream && status != statusClientGone {
+		} else if c.request.stream && status != statusClientGone && f.body == nil { // an engine's own error is already in the stream
 			p.allowWrite(w)
 			_, _ = w.Write(append(append([]byte("data: "), f.json()...), "\n\n"...))
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
 )
@@ -195,6 +196,48 @@ func TestBrokenStreamsEndWithAnError(t *testing.T) {
 		last, ok := strings.CutPrefix(string(text), first+"data: ")
 		require.True(t, ok, string(text))
 		require.Equal(t, code, gjson.Get(last, "error.code").Str)
+	}
+}
+
+// vLLM opens a chat with an event for the role even if the request has failed, and ends it with [DONE].
+func TestErrorWithinAStream(t *testing.T) {
+	const role, rest = `data: {"choices":[{"delta":{"role":"assistant"}}]}` + "\n\n", `data: {"error":{"code":500}}` + "\n\ndata: [DONE]\n\n"
+	r, received := start(t, nil, policy.Plain), make(chan struct{})
+	r.engines[0].fail(func(w http.ResponseWriter, request *http.Request) {
+		answer(200, eventStream, role)(w, request)
+		_ = http.NewResponseController(w).Flush()
+		select {
+		case <-received:
+		case <-request.Context().Done():
+		}
+		_, _ = io.WriteString(w, rest)
+	})
+	response, err := r.open(t.Context(), "POST", "/v1/completions", streamed, requestIDHeader, "id")
+	require.NoError(t, err)
+	defer response.Body.Close()
+	close(received)
+	text, err := io.ReadAll(response.Body)
+	require.NoError(t, err)
+	require.Equal(t, role+rest, string(text))
+	require.EqualValues(t, 500, r.get("/decisions/id").Get("status").Int())
+	require.Contains(t, r.get("/decisions/id").Get("error").Str, r.engines[0].URL)
+
+	failOnce(r.engines, answer(200, eventStream, role+rest)) // at once, so the client has got nothing yet
+	r.served(r.post(streamed))
+}
+
+func TestStreamIsWholeWhereverItIsCut(t *testing.T) {
+	for _, text := range []string{"data: {}\n\ndata: [DONE]\n\n", "data: {}\r\n\r\ndata: [DONE]\r\n\r\n", "data: {}\n\ndata: [DONE]\n"} {
+		for cut := range len(text) {
+			body := io.MultiReader(strings.NewReader(text[:cut]), strings.NewReader(text[cut:]))
+			events, passed := &eventReader{from: &engine{}, body: body, memory: &allowance{pool: semaphore.NewWeighted(4096)}, limit: 4096}, ""
+			for !events.done {
+				chunk, failed := events.next()
+				require.Nil(t, failed, "%q cut at %d", text, cut)
+				passed += string(chunk)
+			}
+			require.Equal(t, text, passed, "cut at %d", cut)
+		}
 	}
 }
 

@@ -26,7 +26,8 @@ type eventReader struct {
 
 	events   int      // with data, other than [DONE]
 	usage    int      // the output tokens, if the engine has counted them
-	done     bool     // [DONE] has come
+	ending   bool     // the line with [DONE] has come
+	done     bool     // and so has the end of its event
 	reported *failure // the error that the engine has put into the stream
 }
 
@@ -39,6 +40,10 @@ func (r *eventReader) next() ([]byte, *failure) {
 	r.buffer = r.buffer[:copy(r.buffer, r.buffer[r.whole:])]
 	r.whole, r.checked, r.searched = 0, r.checked-r.whole, r.searched-r.whole
 	for r.whole == 0 {
+		if r.err == io.EOF && r.ending { // without the final empty line
+			r.whole, r.done = r.checked, true
+			break
+		}
 		if r.err == io.EOF {
 			return nil, rubbish(r.from, "the stream has ended without [DONE]")
 		}
@@ -78,8 +83,8 @@ func (r *eventReader) scan() *failure {
 		default:
 			return rubbish(r.from, "a line of the stream is not a server-sent event")
 		}
-		if len(line) == 0 || r.done && r.checked == len(r.buffer) && r.err == io.EOF {
-			r.whole = r.checked
+		if len(line) == 0 {
+			r.whole, r.done = r.checked, r.ending
 		}
 	}
 }
@@ -87,10 +92,10 @@ func (r *eventReader) scan() *failure {
 func (r *eventReader) data(value []byte) *failure {
 	switch {
 	case string(value) == "[DONE]":
-		r.done = true
+		r.ending = true
 	case !isObject(value):
 		return rubbish(r.from, "an event is not a JSON object")
-	case r.events == 0 && gjson.GetBytes(value, "error").IsObject():
+	case bytes.Contains(value, []byte(`"error"`)) && gjson.GetBytes(value, "error").IsObject():
 		r.reported = streamedError(r.from, value)
 	default:
 		r.events++
@@ -101,13 +106,13 @@ func (r *eventReader) data(value []byte) *failure {
 	return nil
 }
 
-// streamedError treats an error that opens a stream as if it had come with its status.
+// streamedError treats an error in a stream as if it had come with its status.
 func streamedError(e *engine, event json.RawMessage) *failure {
 	status := int(gjson.GetBytes(event, "error.code").Int())
 	if status < 400 || status > 599 {
 		status = http.StatusBadGateway
 	}
-	f := blame(e, status, "instance_error", "began its stream with an error", nil)
+	f := blame(e, status, "instance_error", "reported an error in its stream", nil)
 	if f.body = bytes.Clone(event); status < 500 {
 		f.culprit = nil
 	}
@@ -147,6 +152,9 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 		if seen == 0 {
 			a.firstToken(first)
 		}
+	}
+	if events.reported != nil {
+		return 0, events.reported
 	}
 	tokens := max(events.events, events.usage)
 	if tokens > 1 {
