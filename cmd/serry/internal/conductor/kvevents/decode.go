@@ -2,6 +2,7 @@
 package kvevents
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -31,6 +32,7 @@ func Decode(payload []byte) ([]prefix.Event, error) {
 	var events []prefix.Event
 	for n := r.array(); n > 0 && r.err == nil; n-- {
 		if e := r.event(); e.Kind != 0 && e.group == 0 {
+			e.Salt = cmp.Or(e.Salt, e.extraSalt())
 			events = append(events, e.Event)
 		}
 	}
@@ -43,6 +45,15 @@ func Decode(payload []byte) ([]prefix.Event, error) {
 type event struct {
 	prefix.Event
 	group uint64
+	extra []string // the strings among the first block's extra keys
+}
+
+// extraSalt returns vLLM's cache salt, which follows the adapter's name in the extra keys.
+func (e *event) extraSalt() string {
+	if n := len(e.extra); n > 1 || n == 1 && e.Adapter == "" {
+		return e.extra[n-1]
+	}
+	return ""
 }
 
 // reader reads msgpack values. After an error it returns zero values.
@@ -90,6 +101,18 @@ func (r *reader) number() uint64 {
 		return binary.BigEndian.Uint64(low[:])
 	}
 	return uint64(read(r, msgp.ReadInt64Bytes))
+}
+
+// strings reads an array, and returns its first two strings.
+func (r *reader) strings() (found []string) {
+	for n := r.array(); n > 0 && r.err == nil; n-- {
+		if len(found) < 2 && r.is(msgp.StrType) {
+			found = append(found, read(r, msgp.ReadStringBytes))
+		} else {
+			r.skip()
+		}
+	}
+	return found
 }
 
 func (r *reader) event() event {
@@ -146,9 +169,17 @@ func (r *reader) field(e *event, name string) {
 	case "extra_keys": // one for each block; a salt is in the first
 		for i, n := 0, r.array(); i < n; i++ {
 			e.Scoped = e.Scoped || i == 0 && !r.is(msgp.NilType)
-			r.skip()
+			if i == 0 && r.is(msgp.ArrayType) {
+				e.extra = r.strings()
+			} else {
+				r.skip()
+			}
 		}
-	case "lora_id", "lora_name", "cache_salt":
+	case "lora_name":
+		e.Adapter, e.Scoped = read(r, msgp.ReadStringBytes), true
+	case "cache_salt":
+		e.Salt, e.Scoped = read(r, msgp.ReadStringBytes), true
+	case "lora_id":
 		e.Scoped = true
 		r.skip()
 	default:

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
+	"maps"
 	"net"
 	"testing"
 	"time"
@@ -50,7 +51,40 @@ func TestDecode(t *testing.T) {
 		map[string]any{"type": "SomethingNew", "x": []any{1}}))
 	require.NoError(t, err)
 	require.Equal(t, []prefix.Event{{Kind: prefix.Stored, Hashes: []uint64{7}, Parent: 6, HasParent: true, Medium: prefix.Device, Tokens: []int32{70000}, BlockSize: 1},
-		{Kind: prefix.Stored, Hashes: []uint64{1<<64 - 1}, Medium: prefix.Host, Scoped: true}}, events)
+		{Kind: prefix.Stored, Hashes: []uint64{1<<64 - 1}, Medium: prefix.Host, Scoped: true, Salt: "s"}}, events)
+}
+
+// Tenants with one system prompt differ only in the names that their events carry.
+func TestScopesWithTheSameTokens(t *testing.T) {
+	tokens := make([]int32, prefix.Block)
+	prompt := func(adapter, salt string) prefix.Prompt { return prefix.Hash(prefix.Root(adapter, salt), tokens, nil) }
+	for _, c := range []struct {
+		adapter, salt string
+		fields        map[string]any
+	}{
+		{"sql", "", map[string]any{"lora_id": 1, "lora_name": "sql", "extra_keys": []any{[]any{"sql"}}}},
+		{"", "a", map[string]any{"extra_keys": []any{[]any{[]any{"image", 0}, "a"}}}},
+		{"sql", "sql", map[string]any{"lora_name": "sql", "extra_keys": []any{[]any{"sql", "sql"}}}},
+		{"", "a", map[string]any{"cache_salt": "a"}}, // SGLang
+	} {
+		maps.Copy(c.fields, map[string]any{"type": "BlockStored", "block_hashes": []any{1}, "token_ids": tokens, "block_size": len(tokens)})
+		events, err := Decode(batch(c.fields))
+		require.NoError(t, err)
+		held := func(routed ...prefix.Prompt) (got [2]int) {
+			x := prefix.NewIndex(10)
+			x.Reset(true)
+			for _, p := range routed {
+				x.Route(p)
+			}
+			x.Apply(&events[0])
+			got[0], _ = x.Match(0, prompt(c.adapter, c.salt).Keys)
+			got[1], _ = x.Match(0, prompt("", "").Keys)
+			return got
+		}
+		require.Equal(t, [2]int{1, 0}, held(prompt(c.adapter, c.salt), prompt("", "")), c.fields)
+		require.Equal(t, [2]int{1, 0}, held(), "from a replay: %v", c.fields)
+		require.Equal(t, [2]int{0, 1}, held(prompt("", "")), "the proxy does not know the scope: %v", c.fields)
+	}
 }
 
 func FuzzDecode(f *testing.F) {

@@ -59,6 +59,7 @@ type Engine struct {
 	Port     int           // at which it serves
 	ID       string        // Mooncake's engine id
 	Ranks    int           // data-parallel ranks; 0 means 1
+	Adapters []string      // the LoRA adapters that it lists
 	Interval time.Duration // between tokens
 	Text     func() string // of the next token, without characters that JSON escapes; "x" if nil
 }
@@ -78,7 +79,11 @@ func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 		answer = ranks
 	case "/v1/models":
-		answer = object{"object": "list", "data": []object{{"id": Model, "object": "model", "parent": nil}}}
+		models := []object{{"id": Model, "object": "model", "parent": nil}}
+		for _, name := range e.Adapters {
+			models = append(models, object{"id": name, "object": "model", "parent": Model})
+		}
+		answer = object{"object": "list", "data": models}
 	case "/server_info", "/get_server_info", "/model_info", "/get_model_info":
 		answer = object{"model_path": Model, "served_model_name": Model, "is_generation": true, "dp_size": 1}
 	case "/tokenize": // a token is a byte

@@ -42,7 +42,9 @@ type Event struct {
 	HasParent bool
 	Tokens    []int32 // of all blocks; none if known blocks were copied to another tier
 	BlockSize int
-	Scoped    bool // the blocks belong to an adapter or a cache salt
+	Scoped    bool   // the blocks belong to an adapter or a cache salt
+	Adapter   string // if the event names it
+	Salt      string // likewise
 }
 
 // block is one of the engine's blocks.
@@ -206,8 +208,7 @@ func (x *Index) store(e *Event) bool {
 	return true
 }
 
-// start returns where an event's blocks begin. If their parent was stored before the index began, or their scope is not
-// spelled out, it looks for them in the prompts that were routed. The engine then evidently has the blocks before them too.
+// start returns where an event's blocks begin.
 func (x *Index) start(e *Event) (position, bool) {
 	if parent, ok := x.blocks[e.Parent]; ok && e.HasParent {
 		return parent.end, true
@@ -215,6 +216,18 @@ func (x *Index) start(e *Event) (position, bool) {
 	if !e.HasParent && !e.Scoped {
 		return position{key: Root("", "")}, true
 	}
+	// The proxy may have routed the prompt without knowing its scope. So the names count at once only if it has used them too.
+	root, named := Root(e.Adapter, e.Salt), !e.HasParent && (e.Adapter != "" || e.Salt != "")
+	if !named || !slices.ContainsFunc(x.recent, func(r *Routed) bool { return r.Root == root }) {
+		if at, ok := x.search(e); ok {
+			return at, true
+		}
+	}
+	return position{key: root}, named
+}
+
+// search looks for an event's first block in the prompts that were routed. The engine evidently has the blocks before it too.
+func (x *Index) search(e *Event) (position, bool) {
 	if len(e.Tokens) < Block {
 		return position{}, false
 	}

@@ -127,6 +127,20 @@ func TestRepeatedPrefixesFindTheirInstance(t *testing.T) {
 	}
 }
 
+func TestAdaptersKeepPrefixesApart(t *testing.T) {
+	r := start(t, nil, P, D)
+	r.engines[0].change(func() { r.engines[0].engine.Adapters = []string{"sql", "chat"} })
+	r.until(func() bool {
+		_, _, adapter := r.proxy.fleet.tokenizer("sql")
+		return adapter != ""
+	})
+	cached := func(model string) bool {
+		return r.served(r.post(`{"model":"`+model+`",`+document("a")[1:])).Get("prefill.cached_tokens").Int() > 0
+	}
+	require.Equal(t, []bool{false, false, false}, []bool{cached("mock"), cached("sql"), cached("chat")})
+	require.Equal(t, []bool{true, true, true}, []bool{cached("mock"), cached("sql"), cached("another name of the base model")})
+}
+
 // publisher gives the first engine a port for KV events, and returns a function that announces a cached prompt there.
 func publisher(t *testing.T) (configure func(*Config), announce func(*rig, []int32)) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
