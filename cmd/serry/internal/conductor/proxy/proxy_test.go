@@ -173,6 +173,13 @@ func TestEventsWithTheEnginesTokens(t *testing.T) {
 	require.Contains(t, r.get("/metrics").Raw, `serry_proxy_tokenized_total{method="engine"} 1`)
 }
 
+func TestFailedTokenizeNamesItsInstance(t *testing.T) {
+	r := start(t, func(c *Config) { c.Tokenize, c.MaxBody = Engine, 8000 }, policy.Plain) // the prompt fits, but its tokens do not
+	r.served(r.post(document("a"), requestIDHeader, "id"))
+	require.Contains(t, r.get("/decisions/id").Get("tokenized_by").Str, "text, because "+r.engines[0].URL+"/tokenize failed")
+	require.Contains(t, r.get("/metrics").Raw, `serry_proxy_tokenized_total{method="text"} 1`)
+}
+
 // chatHits checks that a conversation finds the instance that has announced its first turn, whose tokens are given.
 func chatHits(t *testing.T, words *tokenizer.Tokenizer, system string, firstTurn []int32) {
 	configure, announce := publisher(t)

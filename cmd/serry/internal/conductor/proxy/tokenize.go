@@ -47,7 +47,7 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 		if tokens, err = c.tokenizeAt(ctx, engine); err == nil {
 			method = "engine"
 		} else {
-			method = "text, because /tokenize failed: " + err.Error()
+			method = "text, because " + engine.engine.URL + "/tokenize failed: " + err.Error()
 		}
 	}
 	if tokens == nil {
