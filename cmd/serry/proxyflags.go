@@ -155,7 +155,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 
 const (
 	rejectUsage = "when the decoders' load is checked: predictive, early or late; or never reject"
-	budgetUsage = "tokens per second that instances may fetch"
+	budgetUsage = "tokens per second of fetches that the policy conductor may plan"
 )
 
 // resolve checks the flags and completes the configuration.
