@@ -53,13 +53,14 @@ func (c *Comm) startOnGPU(o *Op) error {
 	case c.framed != nil:
 		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
 	}
-	if o.gpu.exec, err = c.gpus.executor(d); err == nil {
+	x, err := c.gpus.executor(d)
+	if err == nil {
 		o.gpu.ready, err = d.Mark(o.Stream)
 	}
 	if err != nil {
 		return fmt.Errorf("serry: %v: %w", o.Kind, err)
 	}
-	o.gpu.on = true
+	o.gpu.on, o.gpu.exec = true, x
 	return nil
 }
 

@@ -534,3 +534,21 @@ func TestGPUOperationsDoNotAllocate(t *testing.T) {
 	runtime.ReadMemStats(&after)
 	require.Less(t, float64(after.Mallocs-before.Mallocs)/(2*rounds), 1.0, "allocations an operation")
 }
+
+// A group uses the state of a refused operation again for its next one.
+func TestGPURefusalLeavesNothingToAHostOperation(t *testing.T) {
+	ws, rs := gpuWorlds(t, 2, 1<<20, Config{Links: "tcp", Options: Options{Plan: plan.Slices}}, gputest.Open)
+	r, x := rs[0], rs[0].memory[:64]
+	gputest.Capture(t, r.stream, func() {
+		_, err := r.AllReduce(r.ctx, U8(x), U8(x), Sum)
+		require.ErrorIs(t, err, gpu.ErrCapture)
+	})
+	all(t, ws, func(w *World) error {
+		b := bytes.Repeat([]byte{1}, 100_000)
+		res, err := w.AllReduce(rs[w.Rank()].ctx, U8(b), U8(b), Sum)
+		if err == nil && (res.Plan != plan.Slices || bytes.Count(b, []byte{2}) != len(b)) {
+			err = fmt.Errorf("%v gives %v ...", res.Plan, b[:8])
+		}
+		return err
+	})
+}
