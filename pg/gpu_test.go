@@ -552,3 +552,14 @@ func TestGPURefusalLeavesNothingToAHostOperation(t *testing.T) {
 		return err
 	})
 }
+
+// Without peer access the sender's process copies the message out of its GPU.
+func TestGPUReceiveFailsWithTheSendersGPU(t *testing.T) {
+	gputest.Simulated(t)
+	ws, rs := gpuWorlds(t, 2, 1<<20, Config{Links: "tcp", Options: Options{Timeout: 2 * time.Minute}}, gputest.Fresh)
+	require.NoError(t, ws[0].Send(rs[0].ctx, U8(rs[0].produce(message(1000, 0))), 1, 0))
+	gputest.Poison(rs[0].device)
+	err := ws[1].Recv(rs[1].ctx, U8(rs[1].memory[:1000]), 0, 0)
+	require.ErrorContains(t, err, "cannot read the message from the GPU of rank 0: ")
+	require.ErrorContains(t, err, "the peer cannot copy its GPU memory")
+}

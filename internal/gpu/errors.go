@@ -16,6 +16,8 @@ var (
 		"start vLLM with --enforce-eager, or SGLang with --disable-cuda-graph")
 	// ErrSticky means that a context has had an error after which all its calls fail.
 	ErrSticky = errors.New("the CUDA context is unusable")
+	// ErrPeerCopy means that a CUDA call has failed in the process whose GPU memory was to be read or written.
+	ErrPeerCopy = errors.New("the peer cannot copy its GPU memory; its log says why")
 )
 
 // code is a CUresult. TestDeclarations checks the constants against the names in their comments.

@@ -53,7 +53,7 @@ func (c *Call) fetch(m *message) error {
 	return c.read(m, []device.Request{{Op: device.Read, Key: key, Offset: le.Uint64(m.data[16:]), Local: dst}})
 }
 
-// read repeats a read until it succeeds, its sender is dropped, or the time is over. A failed read alone blames nobody.
+// read repeats a read until it succeeds, a GPU fails, its sender is dropped, or the time is over. A failed read alone blames nobody.
 func (c *Call) read(m *message, requests []device.Request) error {
 	const retryAfter = 10 * time.Millisecond
 	p, limit := c.p, max(c.limit, c.p.cfg.Timeout)
@@ -84,6 +84,8 @@ func (c *Call) read(m *message, requests []device.Request) error {
 			return nil
 		} else if errors.Is(failure, gpu.ErrSticky) {
 			return c.gpuError(failure)
+		} else if errors.Is(failure, gpu.ErrPeerCopy) {
+			return errs.During(c.String(), fmt.Errorf("cannot read the message from the GPU of rank %d: %w", p.cfg.Slots[m.rank], failure))
 		}
 	}
 	return errs.During(c.String(), fmt.Errorf("cannot read the message from the GPU of rank %d within %v: %w", p.cfg.Slots[m.rank], limit, failure))

@@ -178,7 +178,7 @@ func TestGPUFallsBackToTheHost(t *testing.T) {
 
 func TestGPUStickyErrorStaysOnItsSide(t *testing.T) {
 	gputest.Simulated(t)
-	for _, transport := range []string{"cma", "tcp"} {
+	for _, transport := range []string{"cma", "tcp", "tls"} {
 		here, there := gputest.Fresh(t, 0), gputest.Fresh(t, 1)
 		p := newOneHost(t, transport)
 		local, memory := p.memory.tensor(here, make([]byte, 100)), p.memory.tensor(there, make([]byte, 100))
@@ -187,7 +187,7 @@ func TestGPUStickyErrorStaysOnItsSide(t *testing.T) {
 		gputest.Poison(there)
 		for _, op := range []device.Op{device.Read, device.Write} {
 			err := do(t, p.remote, op, key, local)
-			require.ErrorIs(t, err, errPeerGPU, transport)
+			require.ErrorIs(t, err, gpu.ErrPeerCopy, transport)
 			require.NotErrorIs(t, err, gpu.ErrSticky)
 			require.NoError(t, do(t, p.remote, op, healthy, local))
 		}

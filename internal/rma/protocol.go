@@ -7,6 +7,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -118,11 +119,10 @@ const (
 
 var (
 	errChecksum = errors.New("the data failed its checksum repeatedly: it changes during the transfer, or the network corrupts it")
-	errFault    = errors.New("the memory cannot be read from another process: it is unmapped, or is device memory that serry does not recognise")
-	errPeerGPU  = errors.New("the peer cannot copy its GPU memory; its log says why")
+	errFault    = errors.New("the memory cannot be accessed from another process: it is unmapped, or is device memory that serry does not recognise")
 )
 
-var statusErrors = [statuses]error{nil, device.ErrKey, device.ErrRange, device.ErrAccess, errChecksum, errFault, errPeerGPU}
+var statusErrors = [statuses]error{nil, device.ErrKey, device.ErrRange, device.ErrAccess, errChecksum, errFault, gpu.ErrPeerCopy}
 
 // statusOf is the inverse of statusErrors.
 func statusOf(err error) status {

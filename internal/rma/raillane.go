@@ -9,6 +9,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/rails"
 )
@@ -312,7 +313,7 @@ func (l *railLane) flush() (outcome, err error) {
 	l.conn.control.begin().U8(controlFlush)
 	d, err := l.call()
 	if err == nil && !d.Bool() {
-		outcome = errPeerGPU
+		outcome = gpu.ErrPeerCopy
 	}
 	return outcome, err
 }
