@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/devicetest"
@@ -282,3 +283,15 @@ func FuzzHelloAndReply(f *testing.F) {
 
 // sealed puts the right checksum in front of a message, so that the fuzzer gets past it.
 func sealed(rest []byte) []byte { return append(le.AppendUint32(nil, wire.Checksum(0, rest)), rest...) }
+
+// Without checksums the kernel is the first to touch a region that is sent, and reports a fault instead of raising it.
+func TestReadOfAnInaccessibleRegionFails(t *testing.T) {
+	memory, err := unix.Mmap(-1, 0, 1<<20, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = unix.Munmap(memory) })
+	x := newTarget(t, Options{NoChecksum: true})
+	r := NewRemote(x.route("tcp"), Options{})
+	defer r.Close()
+	require.ErrorIs(t, do(t, r, device.Read, x.register(memory), make([]byte, len(memory))), errFault)
+	require.NoError(t, do(t, r, device.Read, x.register(make([]byte, 100)), make([]byte, 100)))
+}

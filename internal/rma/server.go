@@ -6,6 +6,7 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/device"
@@ -18,6 +19,7 @@ type Server struct {
 	options   Options
 	exports   exports
 	gpuFailed atomic.Bool // and the log has said so
+	faulted   atomic.Bool // the kernel could not access a region, so sessions now check the memory of each request
 
 	mu       sync.Mutex
 	sessions map[uint64]fencer // by lane id
@@ -97,7 +99,10 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 	}
 	defer conn.pipe.free()
 	defer conn.pipe.close()
-	return x.run(conn)
+	if err = x.run(conn); errors.Is(err, syscall.EFAULT) && !s.faulted.Swap(true) { // the initiator repeats the slice, and is then told why
+		s.options.Log.Error("a registered region is not accessible; unregister memory before freeing it", "error", err)
+	}
+	return err
 }
 
 // gpuStatus returns the status for the outcome of a copy by a GPU of this process, and logs the first failure.

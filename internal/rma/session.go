@@ -11,6 +11,7 @@ import (
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/region"
 )
 
 // requestSpin is how long a session polls for the next request while small ones come back to back. Waking a thread takes longer
@@ -125,6 +126,9 @@ func (x *session) resolve(list *buffers, need device.Access) (status, int) {
 	for i := range x.entries {
 		e := &x.entries[i]
 		b, err := x.server.table.Resolve(e.key, e.offset, e.extent, need)
+		if err == nil && x.server.faulted.Load() && x.server.table.GPU(e.key) == nil && !region.Accessible(b[:e.length], need == device.RemoteWrite) {
+			err = errFault
+		}
 		if err != nil {
 			list.reset()
 			return statusOf(err), i
