@@ -93,6 +93,7 @@ func onGPUs(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Co
 		if err != nil {
 			return err
 		}
+		t.Cleanup(buf.gpus().close) // or the garbage collector would, and a later test would count that
 		return f(ctx, w, buf)
 	})
 }
@@ -291,18 +292,26 @@ func TestGPUCaptureAndExhaustedMemory(t *testing.T) {
 func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 	gputest.Simulated(t)
 	cfg, doomed := small(t, 3, 2, Rerun), gputest.Fresh(t, 2)
+	var received sync.WaitGroup // a loss before that would have the dispatch redone, which is no rerun
+	received.Add(2)
 	onGPUs(t, 3, pg.Config{Options: pg.Options{Timeout: time.Hour}}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		b := randomBatch(6, uint64(w.Rank()), 0, &cfg, 7)
+		in, out := batchOf(buf, b), outputOf(&cfg, b)
 		if w.Rank() < 2 {
-			rep, err := checkedStep(ctx, buf, b)
+			done := sync.OnceFunc(received.Done)
+			defer done()
+			ctx = gpuOf(buf).move(ctx, &in, out)
+			rep, err := StepBatch(ctx, buf, in, func(h Handle, y Tensor) error { done(); return runExperts(buf, h, y) }, out)
 			if err == nil && (rep.Tainted > 0 || rep.Reruns != 1) {
 				err = fmt.Errorf("the report is %+v", rep)
 			}
-			return err
+			if err != nil {
+				return err
+			}
+			return checkOutput(buf, b, out, rep.Active, rep.Active)
 		}
-		in, out := batchOf(buf, b), outputOf(&cfg, b)
 		in.X.Data, out.YTensor.Data = gputest.Upload(t, doomed, in.X.Data), gputest.Upload(t, doomed, out.YTensor.Data)
-		_, err := StepBatch(ctx, buf, in, func(Handle, Tensor) error { gputest.Poison(doomed); return nil }, out)
+		_, err := StepBatch(ctx, buf, in, func(Handle, Tensor) error { received.Wait(); gputest.Poison(doomed); return nil }, out)
 		require.ErrorIs(t, err, gpu.ErrSticky)
 		return nil
 	})
