@@ -42,6 +42,17 @@ func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
 	return err
 }
 
+// offerFailure returns the sticky error of a GPU whose memory the group has offered. Without peer access, this process meets such an
+// error when it serves a peer's read.
+func (g *gpus) offerFailure() error {
+	for _, pool := range g.offered {
+		if err := pool.Device.Err(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // Offered returns the number of bytes that a reference stands for.
 func Offered(reference []byte) uint64 { return parseExtent(reference).length }
 

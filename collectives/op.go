@@ -384,6 +384,9 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	}
 	if !o.decided && !o.Provisional {
 		if !agreed && !c.heldByAll(o) || !c.decide(o) {
+			if err := c.gpus.offerFailure(); err != nil {
+				return gpuFailed(o, err)
+			}
 			return blockedOr(moved)
 		}
 		o.decided = true

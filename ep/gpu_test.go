@@ -370,3 +370,33 @@ func TestGPUStepsDoNotAllocate(t *testing.T) {
 		return nil
 	})
 }
+
+// Rank 1 receives no rows, so only the reads of rank 0 meet its error.
+func TestGPUStickyErrorOfARankThatOnlySends(t *testing.T) {
+	gputest.Simulated(t)
+	cfg, doomed := Config{Experts: 2, TopK: 1, Hidden: 64, Placement: mustPlace(t, 2, 2, 1), Policy: Continue}, gputest.Fresh(t, 1)
+	onGPUs(t, 2, pg.Config{Links: "tcp", Options: pg.Options{Timeout: time.Hour}}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		b := randomBatch(9, uint64(w.Rank()), 0, &cfg, 3)
+		for i := range b.experts {
+			b.experts[i], b.weights[i] = 0, 1
+		}
+		if w.Rank() == 0 {
+			must(w.Barrier(ctx))
+			rep, err := checkedStep(ctx, buf, b)
+			if err == nil && rep.Active.Has(1) {
+				err = fmt.Errorf("the report is %+v", rep)
+			}
+			return err
+		}
+		in := batchOf(buf, b)
+		in.X.Data = gputest.Upload(t, doomed, in.X.Data)
+		h := must(buf.StartDispatchBatch(ctx, in))
+		defer h.Release()
+		gputest.Poison(doomed)
+		must(w.Barrier(ctx))
+		if err := h.Recv(ctx); !errors.Is(err, gpu.ErrSticky) {
+			return fmt.Errorf("the error is %v", err)
+		}
+		return nil
+	})
+}
