@@ -26,6 +26,7 @@ type Executor struct {
 	queued, recorded, completed Ticket
 	recordedAt                  time.Time
 	err                         error
+	hung                        bool // queued work may still run, and is not waited for any more
 }
 
 // Ticket stands for the work that was queued before some moment.
@@ -47,8 +48,12 @@ func New(pools *Pools, d *gpu.Device) (_ *Executor, err error) {
 	return x, nil
 }
 
-// Close frees the stream, which must be idle, and gives up the share in the pool.
+// Close frees the stream, on which Finish has followed all work, and gives up the share in the pool. If the stream hangs, all stays:
+// freeing pinned memory would wait for it, and unmapping the pool under its work would end the context, which is the program's too.
 func (x *Executor) Close() {
+	if x.hung {
+		return
+	}
 	if x.kernels != nil {
 		x.kernels.Close()
 	}
@@ -133,6 +138,7 @@ func (x *Executor) Reached(t Ticket, limit time.Duration) bool {
 		if done, x.err = x.event.Done(); !done {
 			if x.err == nil && waited > limit {
 				x.err = fmt.Errorf("%v has not finished a copy or a kernel within %v: %w", x.Device, limit, context.DeadlineExceeded)
+				x.hung = true
 			}
 			break
 		}
@@ -145,6 +151,11 @@ func (x *Executor) Reached(t Ticket, limit time.Duration) bool {
 func (x *Executor) Finish(limit time.Duration) error {
 	for wait := (gpu.Backoff{}); !x.Reached(x.queued, limit) && x.Err() == nil; {
 		wait.Pause()
+	}
+	if x.Err() != nil && !x.hung && x.Device.Err() == nil { // what was queued before the failure still runs
+		ctx, cancel := context.WithTimeout(context.Background(), limit)
+		defer cancel()
+		x.hung = x.stream.Synchronize(ctx) != nil && x.Device.Err() == nil
 	}
 	return x.Err()
 }
