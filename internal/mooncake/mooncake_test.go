@@ -194,3 +194,10 @@ func FuzzNotification(f *testing.F) {
 		require.LessOrEqual(t, len(plain.Name)+len(plain.Message), len(name)+len(message))
 	})
 }
+
+func TestCopyRefusesAddressZero(t *testing.T) {
+	_, addr := memory(t)
+	require.ErrorIs(t, Copy(addr, 0, 8), ErrInvalid)
+	require.ErrorIs(t, Copy(0, addr, 8), ErrInvalid)
+	require.NoError(t, Copy(addr, addr+8, 8))
+}
