@@ -81,7 +81,7 @@ static void describe(gpu_result* r, int ordinal) {
     r->v[3] |= GPU_FLUSHES;
 }
 
-// pointer returns the kind, context, ordinal, start and size of the address range, and buffer ID of an address. Unlike
+// pointer returns the kind, context, ordinal, and start and size of the address range of an address. Unlike
 // cuPointerGetAttribute, this call succeeds for memory that the driver does not know.
 static void pointer(gpu_result* r, CUdeviceptr address) {
   CUcontext context = NULL;
@@ -89,18 +89,17 @@ static void pointer(gpu_result* r, CUdeviceptr address) {
   int ordinal = 0;
   CUdeviceptr start = 0;
   size_t size = 0;
-  unsigned long long id = 0;
   CUpointer_attribute which[] = {CU_POINTER_ATTRIBUTE_CONTEXT,        CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
                                  CU_POINTER_ATTRIBUTE_IS_MANAGED,     CU_POINTER_ATTRIBUTE_MAPPED,
                                  CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
-                                 CU_POINTER_ATTRIBUTE_RANGE_SIZE,     CU_POINTER_ATTRIBUTE_BUFFER_ID};
-  void* values[] = {&context, &type, &managed, &mapped, &ordinal, &start, &size, &id};
+                                 CU_POINTER_ATTRIBUTE_RANGE_SIZE};
+  void* values[] = {&context, &type, &managed, &mapped, &ordinal, &start, &size};
   if (!TRY(cuPointerGetAttributes, sizeof which / sizeof *which, which, values, address)) return;
   if (managed) r->v[0] = GPU_MANAGED;
   else if (type == CU_MEMORYTYPE_HOST) r->v[0] = GPU_PINNED;
   else if (type == CU_MEMORYTYPE_DEVICE) r->v[0] = mapped || context ? GPU_DEVICE : GPU_UNMAPPED;
   else r->v[0] = address - start < size ? GPU_UNMAPPED : GPU_HOST;
-  r->v[1] = (uintptr_t)context, r->v[2] = ordinal, r->v[3] = start, r->v[4] = size, r->v[5] = id;
+  r->v[1] = (uintptr_t)context, r->v[2] = ordinal, r->v[3] = start, r->v[4] = size;
 }
 
 static CUmemAllocationProp shareable(CUdevice device, int rdma) {

@@ -37,8 +37,6 @@ func TestLocate(t *testing.T) {
 	require.NoError(t, err)
 	defer d.FreePinned(pinned)
 	requireOn(t, nil, pinned)
-	require.True(t, gpu.IsPinned(pinned[7:]))
-	require.False(t, gpu.IsPinned(make([]byte, 10)))
 
 	block := gputest.Alloc(t, d, 4*mib)
 	requireOn(t, d, block)

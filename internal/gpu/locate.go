@@ -14,7 +14,6 @@ type pointer struct {
 	context     uint64 // 0 for memory from cuMemMap or from a memory pool
 	ordinal     int
 	start, size uint64 // of the allocation, or of the reserved address range
-	id          uint64
 }
 
 func (p pointer) onDevice() bool { return p.kind == kindDevice || p.kind == kindManaged }
@@ -27,7 +26,7 @@ func lookUp(address uint64) (pointer, error) {
 	if r.code != 0 {
 		return pointer{}, r.err(nil)
 	}
-	return pointer{r.v[0], r.v[1], int(int32(r.v[2])), r.v[3], r.v[4], r.v[5]}, nil
+	return pointer{r.v[0], r.v[1], int(int32(r.v[2])), r.v[3], r.v[4]}, nil
 }
 
 // Locate returns the context of device memory, or nil for host memory (pinned or not), for an empty slice, and if no driver is
@@ -135,19 +134,4 @@ func deviceOf(p pointer) (*Device, error) {
 	}
 	others.byHandle[p.context] = d
 	return d, nil
-}
-
-// BufferID returns a number for the allocation at b's first byte that is never reused in this process, although its address may be.
-func BufferID(b []byte) (uint64, error) {
-	p, err := lookUp(Address(b))
-	return p.id, err
-}
-
-// IsPinned reports whether b lies in host memory that copies reach without staging.
-func IsPinned(b []byte) bool {
-	if !Loaded() || len(b) == 0 {
-		return false
-	}
-	p, err := lookUp(Address(b))
-	return err == nil && p.kind == kindPinned && Address(b)+uint64(len(b)) <= p.start+p.size
 }

@@ -8,15 +8,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu"
 )
 
-const (
-	spinTime = 100 * time.Microsecond
-	// hangTime is when a GPU that has not finished a copy counts as hung.
-	hangTime = time.Minute
-)
+// hangTime is when a GPU that has not finished a copy counts as hung.
+const hangTime = time.Minute
 
 // Copier is a list of copies that are under way. The zero value is ready. It is for one goroutine at a time, and holds nothing
 // after Wait.
@@ -86,16 +82,12 @@ func (s *stream) finish() error {
 	if err := s.Record(s.event); err != nil {
 		return err
 	}
-	for start := host.Nanotime(); ; {
+	for wait := (gpu.Backoff{}); ; wait.Pause() {
+		waited := wait.Elapsed() // before the query: the process may be stopped in between
 		if done, err := s.event.Done(); done || err != nil {
 			return err
 		}
-		switch waited := time.Duration(host.Nanotime() - start); {
-		case waited < spinTime:
-			host.SchedYield()
-		case waited < hangTime:
-			time.Sleep(min(waited/8, time.Millisecond))
-		default:
+		if waited > hangTime {
 			return fmt.Errorf("%v has not finished a copy in %v, and may still perform it; restart this process", s.device, hangTime)
 		}
 	}
