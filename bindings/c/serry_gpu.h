@@ -38,7 +38,8 @@ typedef enum serry_memory_kind {
  *
  * serry_ep_set_stream names the stream on which the program produces and consumes the rows, for the calls that follow, on this layer
  * and all that share its steps. At first it is the legacy default stream. Dispatch, combine and result wait for the work on it, and
- * the output of a call is complete when it returns. Released rows are reused only after the work that is on that stream by then. */
+ * the output of a call is complete when it returns. Released rows are reused only after the work that is on that stream by then,
+ * so do not destroy it before the layer is closed and all kept rows are freed. */
 SERRY_API int serry_ep_set_stream(serry_ep ep, uint64_t stream, serry_error *error);
 
 #ifdef __cplusplus
