@@ -208,7 +208,10 @@ def loss(rank, device, fail):
     import serry
 
     dist.all_reduce(t := late(torch.ones(1000), device))
+    store = dist.distributed_c10d._get_default_store()
+    store.set(f"summed {rank}", "yes")
     if rank == 1:
+        store.wait(["summed 0", "summed 2"])  # a loss fails what no survivor has completed
         return fail(t)
     with pytest.raises(serry.RankLost):
         dist.all_reduce(t, async_op=True).wait()
