@@ -51,6 +51,10 @@ func pollWritable(fd uintptr) bool { return isReady(fd, unix.POLLOUT) }
 
 func isReady(fd uintptr, events int16) bool {
 	p, now := unix.PollFd{Fd: int32(fd), Events: events}, unix.Timespec{}
-	n, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&p)), 1, uintptr(unsafe.Pointer(&now)), 0, 0, 0)
-	return n > 0 || errno != 0
+	for {
+		n, _, errno := unix.RawSyscall6(unix.SYS_PPOLL, uintptr(unsafe.Pointer(&p)), 1, uintptr(unsafe.Pointer(&now)), 0, 0, 0)
+		if errno != unix.EINTR { // a signal interrupts even a poll that does not wait
+			return n > 0 || errno != 0
+		}
+	}
 }
