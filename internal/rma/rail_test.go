@@ -234,3 +234,18 @@ func FuzzControl(f *testing.F) {
 		}
 	})
 }
+
+// A chain can find no spare staging buffer for one part, and one for the next, which a completion has just returned.
+func TestRailLaneKeepsTheStageThatItHasFound(t *testing.T) {
+	c := newCluster(t, railOptions{})
+	c.untilAllRailsCarry(c.register(make([]byte, 4<<20)), 4<<20)
+	c.remote.mu.Lock()
+	l := c.remote.pool.best(c.remote.pool.choose(anyRail)).carrier.(*railLane)
+	c.remote.mu.Unlock()
+	l.sending.Lock()
+	defer l.sending.Unlock()
+	require.NoError(t, l.obtain(lacksStage, new(slice)))
+	found := l.chain.stage
+	require.NoError(t, l.obtain(lacksStage, new(slice)))
+	require.True(t, found == l.chain.stage, "the first buffer stays registered for good")
+}

@@ -172,7 +172,9 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 			err = l.chain.takeGrants(&d)
 		}
 	case lacksStage:
-		l.chain.stage, err = l.rail.NewBuffer(s.gpu)
+		if l.chain.stage == nil { // a later part of the slice may have found a spare one
+			l.chain.stage, err = l.rail.NewBuffer(s.gpu)
+		}
 	case lacksRoom:
 		select {
 		case <-l.room:
