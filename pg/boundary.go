@@ -375,8 +375,7 @@ func (w *World) acknowledged(ctx context.Context) error {
 // this process's loss. From its return on this process issues nothing in the group.
 func (g *Group) Abort(reason string) {
 	if g.id == worldID {
-		g.w.agent.Post(fault.Abort{Group: worldID, Reason: reason})
-		g.w.end(fmt.Errorf("%w: aborted: %s", ErrClosed, reason))
+		g.w.abort(reason, fmt.Errorf("%w: aborted: %s", ErrClosed, reason))
 		return
 	}
 	g.abort(reason)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/gpu"
 )
 
@@ -21,9 +20,7 @@ func withStream(ctx context.Context, call collectives.Call) collectives.Call {
 // gpuFailed takes this process out of the world, so that the other ranks go on without waiting for a timeout. It returns the
 // error that all calls give from now on.
 func (w *World) gpuFailed(cause error) error {
-	// The end comes first, or the eviction that answers the abort could become this process's error in place of the cause.
-	w.end(fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.slot, cause))
-	w.agent.Post(fault.Abort{Group: worldID, Reason: "its GPU has failed: " + cause.Error()})
+	w.abort("its GPU has failed: "+cause.Error(), fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.slot, cause))
 	return w.overErr()
 }
 

@@ -190,6 +190,13 @@ func (w *World) end(err error) {
 	}
 }
 
+// abort ends the world here with err, and asks the other ranks to go on without this one. The end comes first, or the eviction that
+// answers the request could become this process's error.
+func (w *World) abort(reason string, err error) {
+	w.end(err)
+	w.agent.Post(fault.Abort{Group: worldID, Reason: reason})
+}
+
 // all are the groups, also those that are closed here and not everywhere.
 func (w *World) all() []*Group {
 	w.mu.Lock()
