@@ -89,9 +89,8 @@ static void pointer(gpu_result* r, CUdeviceptr address) {
   int ordinal = 0;
   CUdeviceptr start = 0;
   size_t size = 0;
-  CUpointer_attribute which[] = {CU_POINTER_ATTRIBUTE_CONTEXT,        CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
-                                 CU_POINTER_ATTRIBUTE_IS_MANAGED,     CU_POINTER_ATTRIBUTE_MAPPED,
-                                 CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
+  CUpointer_attribute which[] = {CU_POINTER_ATTRIBUTE_CONTEXT,   CU_POINTER_ATTRIBUTE_MEMORY_TYPE,    CU_POINTER_ATTRIBUTE_IS_MANAGED,
+                                 CU_POINTER_ATTRIBUTE_MAPPED,    CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
                                  CU_POINTER_ATTRIBUTE_RANGE_SIZE};
   void* values[] = {&context, &type, &managed, &mapped, &ordinal, &start, &size};
   if (!TRY(cuPointerGetAttributes, sizeof which / sizeof *which, which, values, address)) return;
