@@ -3,6 +3,7 @@ package mesh
 import (
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -64,7 +65,10 @@ func TestAttendWritesTheBacklog(t *testing.T) {
 	var deaf sync.Mutex
 	ra, rb := newRec(), newRec()
 	rb.frame = func(*Peer, *device.Frame) { deaf.Lock(); came.Add(1); deaf.Unlock() }
-	a, _, ab, _ := pair(t, ra, rb, func(c *Config) { c.Links = "tcp" })
+	a, _, ab, ba := pair(t, ra, rb, func(c *Config) { c.Links = "tcp" })
+	// An autotuned buffer can grow past what a link leaves unacknowledged, and then no backlog ever forms.
+	fd, _ := ba.base.Fd()
+	require.NoError(t, syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_RCVBUF, 1<<20))
 	f, sent := frame(1, make([]byte, wire.MaxPayload)), int64(0)
 	f.Loan = new(device.Loan)
 	fill := func() {
