@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"sync"
 
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpu/executor"
@@ -18,6 +19,7 @@ type gpus struct {
 	executors []*executor.Executor
 	device    *gpu.Device // of pinned
 	pinned    []byte      // receives expert ids and weights that the caller has on a GPU
+	closing   sync.Mutex  // the channel can become garbage while Close frees them
 }
 
 // gpus returns the channel's. They are freed by Close, or when the channel is garbage, since a rank may leave without Close.
@@ -68,6 +70,8 @@ func (g *gpus) freePinned() {
 }
 
 func (g *gpus) close() {
+	g.closing.Lock()
+	defer g.closing.Unlock()
 	g.freePinned()
 	for _, x := range g.executors {
 		x.Close()

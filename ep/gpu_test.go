@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/gpu/executor"
 	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/pg"
 )
@@ -120,6 +121,22 @@ func TestGPULayoutsAndTypes(t *testing.T) {
 	})
 }
 
+// Close and the garbage collector may both free what a Buffer has on GPUs, at the same time.
+func TestGPUResourcesAreFreedOnce(t *testing.T) {
+	d := gputest.Open(t, 0)
+	for range 50 {
+		var g gpus
+		must(g.landing(d, 1))
+		must(g.executor(new(executor.Pools), d, 0))
+		var both sync.WaitGroup
+		both.Go(g.close)
+		both.Go(g.close)
+		both.Wait()
+		require.Empty(t, g.executors)
+		require.NoError(t, d.Err())
+	}
+}
+
 // Two steps are in flight. One has tokens that are FP8 already, and the other gives its weights at combine.
 func TestGPUOverlappingSteps(t *testing.T) {
 	cfg := small(t, 3, 2, Fail)
@@ -190,6 +207,22 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 			return errors.New("the rows were overwritten")
 		}
 		return nil
+	})
+}
+
+// Freeing pinned memory waits for every stream of the GPU, and so for a kernel of the program that never ends.
+func TestGPUCloseDoesNotWaitForAStuckStream(t *testing.T) {
+	gputest.Simulated(t)
+	cfg := small(t, 1, 1, Fail)
+	onGPUs(t, 1, pg.Config{}, cfg, func(ctx context.Context, _ *pg.World, buf *Buffer) error {
+		must(checkedStep(ctx, buf, randomBatch(4, 0, 0, &cfg, 8)))
+		release := gputest.Hold(t, gputest.NewStream(t, gpuOf(buf).stream.Device()))
+		err := buf.Close(ctx)
+		before := gputest.Counts()
+		release()
+		const pinned = 2 // the routing and the kernels' lists
+		require.Eventually(t, func() bool { return gputest.Since(before).Live <= -pinned }, time.Minute, time.Millisecond)
+		return err
 	})
 }
 

@@ -1,6 +1,11 @@
 package gpu
 
-import "fmt"
+import (
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/bug"
+)
 
 // maxBytes bounds an allocation, so that rounding its size cannot overflow.
 const maxBytes = 1 << 46
@@ -36,10 +41,27 @@ func (d *Device) Free(b []byte) {
 // Pinned allocates page-locked host memory. Copies and kernels of every GPU reach it at its host address.
 func (d *Device) Pinned(n int) ([]byte, error) { return d.allocate(opAllocHost, n) }
 
-// FreePinned frees memory from Pinned. It may wait for all work on the GPU.
+// FreePinned frees memory from Pinned, as freeWhenIdle does.
 func (d *Device) FreePinned(b []byte) {
 	if cap(b) > 0 {
-		_ = d.do(opFreeHost, Address(b))
+		d.freeWhenIdle(opFreeHost, b)
+	}
+}
+
+const freeTimeout = 2 * time.Second
+
+// freeWhenIdle makes a driver call that frees b once all work on the GPU has ended. The program's own kernels may never end, so
+// after freeTimeout the call continues in the background.
+func (d *Device) freeWhenIdle(o op, b []byte) {
+	done := make(chan struct{})
+	go func() {
+		defer bug.Caught()
+		defer close(done)
+		_ = d.do(o, Address(b))
+	}()
+	select {
+	case <-done:
+	case <-time.After(freeTimeout):
 	}
 }
 

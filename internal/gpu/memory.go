@@ -142,9 +142,9 @@ func (m *Memory) Close() {
 	}
 	switch d := m.Device; m.origin {
 	case allocated:
-		d.Free(m.Bytes)
+		d.freeWhenIdle(opFree, m.Bytes)
 	case legacyIPC:
-		_ = d.do(opIPCClose, Address(m.Bytes))
+		d.freeWhenIdle(opIPCClose, m.Bytes)
 	default:
 		_ = d.do(opUnmap, Address(m.Bytes), uint64(len(m.Bytes)))
 		_ = d.do(opRelease, m.handle)
