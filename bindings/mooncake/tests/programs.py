@@ -387,7 +387,7 @@ def late(rank, size, asks):
     """Rank 1 stays away for longer than the group's timeout, is left out, and comes back. It learns of it by an operation, or as it asks."""
     import serry
 
-    pg, world = begin(rank, size, timeout=1)
+    pg, world = begin(rank, size, timeout=3600)
     rows = [total(rank + 1)[0]]
     if rank == 1:
         signal().wait(["went on"])
@@ -398,7 +398,9 @@ def late(rank, size, asks):
         except serry.Evicted:
             pg.join_group(world)
     else:
+        world.set_timeout(timedelta(seconds=1))
         rows.append(total(rank + 1))
+        world.set_timeout(timedelta(seconds=30))
         signal().set("went on", "")
         recover(pg, world, [1])
     return [*rows, total(rank + 1)]

@@ -293,6 +293,11 @@ class Group(dist.ProcessGroup):
     def getGroupDesc(self):
         return self._desc
 
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.opts.timeout = timeout  # for the next join
+        if self.joined:
+            self.backend.set_timeout(timeout)
+
     def shutdown(self):
         self.backend.shutdown()
 
