@@ -45,7 +45,7 @@ const policy = `
 
 	# Memory and links.
 	internal/wire < device;
-	internal/knob, internal/fork < internal/gpu < device/cuda, internal/region;
+	internal/bug, internal/knob, internal/fork < internal/gpu < device/cuda, internal/region;
 	device/topo < device/host;
 	device/host < internal/harness;
 	device, device/host, device/topo, internal/faultpoint < device/stream;
