@@ -32,14 +32,14 @@ func step(t *testing.T, dir string, args ...string) {
 func TestSummaryNamesFailuresAndCounts(t *testing.T) {
 	dir := t.TempDir()
 	step(t, dir, "broken", "1m", "sh", "-c", "exit 3")
-	step(t, dir, "go", "1m", "sh", "-c", `echo "=== FAIL: pg TestA (0.01s)"; echo "DONE 10 tests, 2 skipped, 1 failure in 1.0s"; exit 1`)
+	step(t, dir, "go", "1m", "sh", "-c", `echo "=== FAIL: pg TestA (0.01s)"; echo "a_test.go:9: wrong sum"; echo "DONE 10 tests, 2 skipped, 1 failure in 1.0s"; exit 1`)
 	step(t, dir, "go", "1m", "echo", "DONE 1 tests in 0.1s")
 	step(t, dir, "py", "1m", "sh", "-c", `echo "FAILED a.py::test_b - no"; echo "=== 1 failed, 5 passed, 9 deselected in 2.00s ==="; exit 1`)
 	step(t, dir, "py", "1m", "--accept", "5", "sh", "-c", "exit 5")
 	step(t, dir, "last", "1m", "true")
 	out, code := run(t, dir, "", "./summary.sh")
 	require.Equal(t, 1, code)
-	for _, want := range []string{"FAILED broken: exit status 3", "FAILED go: pg TestA", "FAILED py: a.py::test_b"} {
+	for _, want := range []string{"FAILED broken: exit status 3", "FAILED go: pg TestA", "wrong sum", "FAILED py: a.py::test_b"} {
 		require.Contains(t, out, want)
 	}
 	require.True(t, strings.HasSuffix(out, "\n14 passed, 3 failed, 2 skipped\n"), out)

@@ -10,6 +10,10 @@ count() {
 		awk -v words="^($2),?\$" '{ for (i = 2; i <= NF; i++) if ($i ~ words) n += $(i - 1) } END { print n + 0 }'
 }
 
+# The end of the output may be all that a CI service shows, so it repeats how the first failed Go tests begin.
+awk '/^(=== |DONE )/ { left = /^=== FAIL:/ ? 16 : 0 } left > 0 && !/level=(DEBUG|INFO)/ && shown++ < 48 { print substr($0, 1, 240); left-- }' \
+	/dev/null "$results"/*.log 2>/dev/null || true
+
 echo "=== summary (logs are in $results)"
 problems=() all_passed=0 all_failed=0 all_skipped=0
 while read -r step; do
