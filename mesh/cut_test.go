@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -128,13 +129,13 @@ func TestSilence(t *testing.T) {
 // TestSilenceIsSeenInTime: when the limit is over, not with the heartbeat after that.
 func TestSilenceIsSeenInTime(t *testing.T) {
 	ra, rb := newRec(), newRec()
-	start := time.Now()
+	start, running := time.Now(), harness.Stopwatch(t)
 	pair(t, ra, rb, func(c *Config) {
 		far()(c)
 		c.HeartbeatEvery, c.HeartbeatLimit = 700*time.Millisecond, 1500*time.Millisecond
 		c.Wrap = func(l device.Link) device.Link { return &holey{Link: l, hole: func() bool { return true }} }
 	})
-	if d := ra.wait(t, "silent b").Sub(start); d < 1500*time.Millisecond || d > 2*time.Second {
+	if d := ra.wait(t, "silent b").Sub(start); d < 1500*time.Millisecond || running() > 2*time.Second {
 		t.Errorf("silent after %v", d)
 	}
 }
@@ -143,7 +144,8 @@ func TestSilenceIsSeenInTime(t *testing.T) {
 func TestStarvedObserver(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	var hole atomic.Bool
-	ra.frame = func(*Peer, *device.Frame) { time.Sleep(700 * time.Millisecond) }
+	starved, resume := make(chan struct{}), make(chan struct{})
+	ra.frame = func(*Peer, *device.Frame) { close(starved); <-resume }
 	_, _, _, ba := pair(t, ra, rb, func(c *Config) {
 		far()(c)
 		c.HeartbeatEvery, c.HeartbeatLimit = 20*time.Millisecond, 250*time.Millisecond
@@ -155,14 +157,24 @@ func TestStarvedObserver(t *testing.T) {
 		t.Fatal(err)
 	}
 	hole.Store(true)
-	time.Sleep(750 * time.Millisecond)
+	func() {
+		defer close(resume)
+		select {
+		case <-starved:
+		case <-short(t).Done():
+			t.Fatal("the frame did not arrive")
+		}
+		time.Sleep(700 * time.Millisecond)
+		rb.wait(t, "silent a")
+	}()
+	time.Sleep(50 * time.Millisecond)
 	hole.Store(false)
 	time.Sleep(100 * time.Millisecond)
 	if n := ra.count("silent b"); n > 0 {
 		t.Error("b is silent for a starved a")
 	}
 	if n := rb.count("silent a"); n != 1 {
-		t.Error("a was not silent for b")
+		t.Errorf("a was silent for b %d times", n)
 	}
 }
 

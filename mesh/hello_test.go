@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -36,7 +37,7 @@ func TestRefused(t *testing.T) {
 				ra := newRec()
 				a, b := open(t, ca, ra), open(t, cb, newRec())
 				for _, d := range [][2]*Mesh{{a, b}, {b, a}} {
-					start := time.Now()
+					running := harness.Stopwatch(t)
 					_, err := d[0].Connect(short(t), d[1].Addr())
 					var r *RefusedError
 					if !errors.As(err, &r) {
@@ -47,7 +48,7 @@ func TestRefused(t *testing.T) {
 							t.Errorf("%q is missing in %q", w, err)
 						}
 					}
-					if d := time.Since(start); d > 2*time.Second {
+					if d := running(); d > 2*time.Second {
 						t.Error("took", d)
 					}
 				}
@@ -87,9 +88,9 @@ func TestNoSerry(t *testing.T) {
 	// Nobody listens there any more.
 	gone, _ := net.Listen("tcp", "127.0.0.1:0")
 	gone.Close()
-	start := time.Now()
-	if _, err := a.Connect(short(t), fakeAddr(gone.Addr().String())); err == nil || time.Since(start) > time.Second {
-		t.Error(err, time.Since(start))
+	running := harness.Stopwatch(t)
+	if _, err := a.Connect(short(t), fakeAddr(gone.Addr().String())); err == nil || running() > time.Second {
+		t.Error(err, running())
 	}
 	// Another process of the group has got the port.
 	b := open(t, testConfig(t, "rank 1"), newRec())

@@ -14,6 +14,8 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
+
+	"github.com/serry-project/serry/internal/harness"
 )
 
 // TestTwoHosts puts two processes into network namespaces with a cable between them, pulls it and plugs it in again.
@@ -83,18 +85,18 @@ func TestTwoHosts(t *testing.T) {
 		t.Error(s)
 	}
 	for round := range 2 {
-		start := time.Now()
+		start, running := time.Now(), harness.Stopwatch(t)
 		if err := in[round].LinkSetDown(ends[round]); err != nil {
 			t.Fatal(err)
 		}
 		kids[0].expect("silent host1")
 		kids[1].expect("silent host0")
-		d := time.Since(start)
+		d, ran := time.Since(start), running()
 		for i := range 20 {
 			kids[0].tell("say host1 %d", i)
 			kids[1].tell("say host0 %d", i)
 		}
-		if d > 3*time.Second || d < 900*time.Millisecond {
+		if ran > 3*time.Second || d < 900*time.Millisecond {
 			t.Error("silent after", d)
 		}
 		time.Sleep(500 * time.Millisecond)

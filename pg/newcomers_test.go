@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -109,7 +110,7 @@ func TestAdmitInSteps(t *testing.T) {
 		t.Parallel()
 		ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 		defer cancel()
-		ws := worlds(t, 4, cfg)
+		ws, running := worlds(t, 4, cfg), harness.Stopwatch(t)
 		for i := range 10 {
 			late := 50 * time.Millisecond
 			if i == 0 {
@@ -134,12 +135,12 @@ func TestAdmitInSteps(t *testing.T) {
 				wanted := fault.SetOf(1, 3)
 				for step := 0; ; step++ {
 					time.Sleep(rand.N(2 * time.Millisecond))
-					begin := time.Now()
+					begin := running()
 					ready, err := w.Admit(ctx, wanted)
 					if err != nil {
 						return err
 					}
-					if d := time.Since(begin); d > 500*time.Millisecond {
+					if d := running() - begin; d > 500*time.Millisecond {
 						return fmt.Errorf("step %d waited for %v", step, d)
 					}
 					if active, _ := w.Active(); active.And(wanted) == wanted {
@@ -185,7 +186,7 @@ func TestAdmitInALoop(t *testing.T) {
 		}
 		return err
 	})
-	begin := time.Now()
+	running := harness.Stopwatch(t)
 	all(t, survivors, func(w *World) error {
 		for ctx.Err() == nil {
 			if ready, err := w.Admit(ctx, fault.SetOf(1)); err != nil || !ready.Empty() {
@@ -195,7 +196,7 @@ func TestAdmitInALoop(t *testing.T) {
 		}
 		return ctx.Err()
 	})
-	require.Less(t, time.Since(begin), time.Second)
+	require.Less(t, running(), time.Second)
 	require.NoError(t, newcomer.Wait())
 }
 

@@ -151,20 +151,18 @@ def aborted(rank):
     if rank == 0:
         threading.Timer(0.3, group.abort).start()
     if rank == 2:
-        time.sleep(1)
-    began = time.monotonic()
-    try:
+        dist.barrier()  # so only the abort can end the others' wait
+    with pytest.raises(dist.DistBackendError, match="abort"):
         dist.all_reduce(torch.ones(1), group=group)
-    except dist.DistBackendError as e:
-        took, said = time.monotonic() - began, str(e)
+    if rank != 2:
+        dist.barrier()
     t = torch.ones(1)
     dist.all_reduce(t)  # the default group is another one
-    return took, said, t.item()
+    return t.item()
 
 
 def test_abort_from_another_thread():
-    for took, said, total in ranks.run(aborted, 3):
-        assert took < 0.9 and "abort" in said and total == 3, said
+    assert ranks.run(aborted, 3, group_timeout=3600) == [3, 3, 3]
 
 
 def waits(rank, folder):
