@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/race"
 	"github.com/serry-project/serry/internal/vec/naive"
 
 	"github.com/stretchr/testify/require"
@@ -515,6 +516,9 @@ func TestGPUMessageOutlastsAWrongLengthAndALeave(t *testing.T) {
 }
 
 func TestGPUOperationsDoNotAllocate(t *testing.T) {
+	if race.Enabled {
+		t.Skip("the race detector makes sync.Pool drop buffers")
+	}
 	ws, rs := gpuWorlds(t, 2, 1<<20, Config{}, gputest.Open)
 	loop := func(rounds int) {
 		all(t, ws, func(w *World) (err error) {
