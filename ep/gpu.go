@@ -19,7 +19,7 @@ type gpus struct {
 	executors []*executor.Executor
 	device    *gpu.Device // of pinned
 	pinned    []byte      // receives expert ids and weights that the caller has on a GPU
-	closing   sync.Mutex  // the channel can become garbage while Close frees them
+	closing   sync.Mutex  // Buffer.Close and the garbage collector may call close at the same time
 }
 
 // gpus returns the channel's. They are freed by Close, or when the channel is garbage, since a rank may leave without Close.

@@ -41,7 +41,7 @@ func (d *Device) Free(b []byte) {
 // Pinned allocates page-locked host memory. Copies and kernels of every GPU reach it at its host address.
 func (d *Device) Pinned(n int) ([]byte, error) { return d.allocate(opAllocHost, n) }
 
-// FreePinned frees memory from Pinned, as freeWhenIdle does.
+// FreePinned frees memory from Pinned. It waits for all work on the GPU, for at most freeTimeout.
 func (d *Device) FreePinned(b []byte) {
 	if cap(b) > 0 {
 		d.freeWhenIdle(opFreeHost, b)

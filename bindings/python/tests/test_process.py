@@ -148,21 +148,27 @@ def aborted(rank):
     """Another thread gives a group up while this one waits in it."""
     group = dist.new_group()
     dist.barrier(group)
+    aborted_at = []
     if rank == 0:
-        threading.Timer(0.3, group.abort).start()
+        threading.Timer(0.3, lambda: (aborted_at.append(time.monotonic()), group.abort())).start()
     if rank == 2:
         dist.barrier()  # so only the abort can end the others' wait
+    began = time.monotonic()
     with pytest.raises(dist.DistBackendError, match="abort"):
         dist.all_reduce(torch.ones(1), group=group)
+    ended = time.monotonic()
     if rank != 2:
         dist.barrier()
     t = torch.ones(1)
     dist.all_reduce(t)  # the default group is another one
-    return t.item()
+    return max([began, *aborted_at]), ended, t.item()
 
 
 def test_abort_from_another_thread():
-    assert ranks.run(aborted, 3, group_timeout=3600) == [3, 3, 3]
+    results = ranks.run(aborted, 3, group_timeout=3600)
+    aborted_at = results[0][0]  # the processes of a host share this clock
+    for began, ended, total in results:
+        assert ended - max(began, aborted_at) < 0.6 and total == 3
 
 
 def waits(rank, folder):
