@@ -5,10 +5,11 @@
     buffer = serry.ep.Buffer(group, num_experts=64, replicas=2, on_failure="rerun")
     out, handle = buffer.run(x, topk_idx, topk_weights, experts)
 
-Tensors must be in host memory. docs/ep-torch.md is the manual.
+Tensors may be in host or GPU memory. docs/ep-torch.md is the manual.
 """
 
-from ._buffer import Buffer, Policy
+from ._base import Policy
+from ._buffer import Buffer
 from ._errors import Rerun, StepFailed
 from ._handle import Handle
 from ._kernels import Config, EventOverlap
