@@ -109,12 +109,18 @@ def move(rank, size, dtype):
     if rank == 1:
         same(torch.cat(into), torch.cat(ours))
 
+    if hasattr(dist, "gather_single"):
+        dist.gather_single(mine[0], whole.zero_() if rank == 1 else None, dst=1)
+        if rank == 1:
+            same(whole, torch.cat(ours))
+
     t = torch.empty_like(t)
     dist.scatter(t, mine if rank == 1 else None, src=1)
     same(t, given(1, rank, dtype))
 
     left, right = (rank - 1) % size, (rank + 1) % size
     works = dist.batch_isend_irecv([dist.P2POp(dist.isend, mine[right], right), dist.P2POp(dist.irecv, t, left)])
+    assert len(works) == 2, "programs ask each message's work whether its peer was lost"
     for work in works:
         work.wait()
     same(t, given(left, rank, dtype))

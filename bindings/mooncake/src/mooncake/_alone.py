@@ -21,7 +21,7 @@ def _copy(outputs, inputs):
 class Alone:
     """Rank of size ranks, and the only one that is active."""
 
-    supports_coalescing = supports_splitting = False
+    supports_splitting = False
 
     def __init__(self, rank, size):
         self._rank, self.ranks = rank, size

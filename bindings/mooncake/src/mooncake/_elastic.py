@@ -13,6 +13,7 @@ import weakref
 import serry
 import torch.distributed as dist
 from serry._backend import create
+from serry._private import world_state
 
 from ._alone import Alone
 from ._group import Group, bits, ranks
@@ -201,7 +202,8 @@ class Elastic(Group):
         self._retired, self.departed, self.unreported = self._retired & ~wanted, self.departed & ~wanted, self.unreported & ~wanted
         self._adopt(lambda event: event.joined)
         self.show(self.active | wanted)
-        if not self._members and (known := dist.distributed_c10d._world.pg_group_ranks.get(self)) is not None:
+        numbering = world_state("pg_group_ranks", dict, "torch may refuse the ranks that a mooncake.pg group has gained")
+        if not self._members and (known := numbering.get(self)) is not None:
             known.update({r: r for r in range(self.size())})  # torch refuses ranks that it does not know
 
     def deactivate(self, unwanted: int):

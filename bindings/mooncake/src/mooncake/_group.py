@@ -82,6 +82,26 @@ class Work(dist.Work):
         return future
 
 
+class Backend:
+    """What a group gives torch as its backend: the present one, except that it does not coalesce.
+
+    torch coalesces through the C++ part of a group, which has no backend here. Without coalescing, batch_isend_irecv returns a Work for
+    each message, as it does with Mooncake.
+    """
+
+    supports_coalescing = False
+
+    def __init__(self, group):
+        self.group = group
+
+    @property
+    def wrapped_pg(self):
+        return self.group.backend
+
+    def __getattr__(self, name):
+        return getattr(self.wrapped_pg, name)
+
+
 class Group(dist.ProcessGroup):
     """A process group with slots for capacity ranks. Its size is that of the highest active one, plus 1.
 
@@ -211,6 +231,10 @@ class Group(dist.ProcessGroup):
             outputs = [parts]
         return self._issue(self.backend.gather, outputs, inputs, opts, source=opts.rootRank, room=room)
 
+    def gather_single(self, output, input, opts):
+        is_root = opts.rootRank == self.opts.group_rank
+        return self.gather([list(output.view(-1).split(input.numel()))] if is_root else [], [input.reshape(-1)], opts)
+
     @_overloads.also(_overloads.scatter)
     def scatter(self, outputs, inputs, opts):
         room = None
@@ -260,6 +284,7 @@ class Group(dist.ProcessGroup):
     # The names that other versions of torch call them by.
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single
+    gather_into_tensor = gather_single
     alltoall_base = all_to_all_single
     all_gather_single_coalesced = allgather_into_tensor_coalesced
     reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
@@ -276,10 +301,19 @@ class Group(dist.ProcessGroup):
 
     @property
     def _device_types(self):
+        # Between naming a new group and registering it, torch 2.15 and later attach the flight recorder if the group has a device.
+        # That fails without a backend in the group's C++ part.
+        if self._name:
+            try:
+                dist.get_backend(self)
+            except ValueError:
+                return []
         return [self.device]
 
     def _get_backend(self, device):
-        return self.backend
+        return Backend(self)
+
+    get_backend = _get_backend
 
     def setGroupName(self, name):
         self._name = name

@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 
 from ._elastic import Elastic, Rejected
-from ._group import Work, bits
+from ._group import Backend, Work, bits
 from ._options import MooncakeBackendOptions
 
 __all__ = [
@@ -79,6 +79,8 @@ dist.Backend.register_backend("mooncake", createMooncakeBackend, extended_api=Tr
 
 def _group(backend) -> Elastic:
     """The group that a program means: some give what _get_backend says."""
+    if isinstance(backend, Backend):
+        return backend.group
     for group in Elastic.all:
         if backend is group or backend is group.backend:
             return group

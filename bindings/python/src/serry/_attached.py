@@ -6,7 +6,7 @@ nobody will come to these.
 
 from __future__ import annotations
 
-from torch.distributed import distributed_c10d
+from . import _private
 
 _MARK = b"\0serry1\0"
 _HEAD = len(_MARK) + 8
@@ -15,7 +15,8 @@ _HEAD = len(_MARK) + 8
 def pack(given: bytes) -> bytes:
     if not isinstance(given, bytes):
         raise TypeError(f"serry.boundary: attach must return bytes, not {type(given).__name__}")
-    return _MARK + distributed_c10d._world.group_count.to_bytes(8, "little") + given
+    count: int = _private.world_state("group_count", int, "a replacement times out in new_group for a group that the others have destroyed")
+    return _MARK + count.to_bytes(8, "little") + given
 
 
 def unpack(attached: bytes) -> tuple[int, bytes]:

@@ -10,9 +10,11 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _attached, _native, _patches, _rendezvous
+from . import _attached, _native, _patches, _private, _rendezvous
 
 __all__ = ["Options", "create", "register"]
+
+_registered = False
 
 
 @dataclass
@@ -44,8 +46,10 @@ class Options:
 def register() -> None:
     """Makes torch.distributed know the backend ``serry``, for cpu and cuda, and the scheme ``serry://``. ``import serry`` does it;
     from torch 2.14 on torch calls it itself where the name is used."""
-    if "SERRY" not in dist.Backend._plugins:
+    global _registered
+    if not _registered:
         dist.Backend.register_backend("serry", create, extended_api=True, devices=["cpu", "cuda"])
+        _registered = True
         _patches.install(native_group)
     _rendezvous.register()
 
@@ -107,14 +111,9 @@ def _default(native: Any) -> Any:
 
 def native_group(group: Any, native: Any) -> Any:
     """serry's part of a process group, or None."""
-    if isinstance(group, native.Backend):
-        return group
-    for device in getattr(group, "_device_types", ()):
-        backend = group._get_backend(device)
-        backend = getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL
-        if isinstance(backend, native.Backend):
-            return backend
-    return None
+    if isinstance(backend := _private.unwrap(group), native.Backend):
+        return backend
+    return next((backend for backend in _private.backends(group) if isinstance(backend, native.Backend)), None)
 
 
 def timeout_of(seconds: float | timedelta | None) -> timedelta:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _native
+from . import _native, _private
 
 _Plain = torch._C.Future
 Callback = Callable[[Any], Any]
@@ -29,24 +29,41 @@ class OrderedFuture(_Plain):  # type: ignore[misc, valid-type]
         _native.load().alias_future(self, future)
         self._groups = groups
 
-    def then(self, callback: Callback) -> OrderedFuture:
-        return OrderedFuture(_attach(_Plain.then, self, callback), self._groups)
+    def then(self, callback: Callback, *args: Any, **kwargs: Any) -> OrderedFuture:
+        return OrderedFuture(_attach(lambda future, run: _Plain.then(future, run, *args, **kwargs), self, callback), self._groups)
 
-    def add_done_callback(self, callback: Callback) -> None:
-        _attach(_Plain.add_done_callback, self, callback)
+    def add_done_callback(self, callback: Callback, *args: Any, **kwargs: Any) -> None:
+        _attach(lambda future, run: _Plain.add_done_callback(future, run, *args, **kwargs), self, callback)
 
 
 def install(native: Any) -> None:
     """Makes the adapter's works, and torch.futures.collect_all of their futures, return ordered futures."""
 
-    def get_future(work: Any) -> Any:
-        return _ordered(dist.Work.get_future(work), work._groups)
-
-    def collect_all(futures: list[Any]) -> Any:
-        return _ordered(plain_collect_all(futures), [g for f in futures if isinstance(f, OrderedFuture) for g in f._groups])
+    def get_future(work: Any, *args: Any, **kwargs: Any) -> Any:
+        return _ordered(dist.Work.get_future(work, *args, **kwargs), work._groups)
 
     native.PendingWork.get_future = native.CoalescedWork.get_future = get_future
-    plain_collect_all, torch._C._collect_all = torch._C._collect_all, collect_all
+    _order_collect_all()
+
+
+def _order_collect_all() -> None:
+    """Replaces the function behind torch.futures.collect_all. Its result is unchanged unless one of the futures is serry's."""
+    plain: Any = getattr(torch._C, "_collect_all", None)
+    changed = "torch._C._collect_all", "callbacks on the result of torch.futures.collect_all must not issue collectives"
+    if not callable(plain):
+        _private.step_aside(*changed)
+        return
+
+    def collect_all(*args: Any, **kwargs: Any) -> Any:
+        result = plain(*args, **kwargs)
+        lists = [a for a in (*args, *kwargs.values()) if isinstance(a, list | tuple)]
+        groups = [g for futures in lists for f in futures if isinstance(f, OrderedFuture) for g in f._groups]
+        if groups and not isinstance(result, _Plain):
+            _private.step_aside(*changed)
+            return result
+        return _ordered(result, groups)
+
+    torch._C._collect_all = collect_all
 
 
 def then_unordered(future: Any, callback: Callback) -> Any:

@@ -1,7 +1,12 @@
-"""Changes to functions of torch and accelerate that have no hook for other backends. Each applies only to serry's groups."""
+"""Changes to functions of torch and accelerate that have no hook for other backends.
+
+Each patch applies only to serry's groups and passes on the arguments that it does not know. If its target has changed shape, it
+leaves the target alone and warns once.
+"""
 
 from __future__ import annotations
 
+import dis
 import functools
 import importlib.machinery
 import importlib.util
@@ -15,6 +20,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from . import _native
+from ._private import step_aside
 
 
 def install(native_group: Callable[[Any, Any], Any]) -> None:
@@ -33,49 +39,79 @@ def install(native_group: Callable[[Any, Any], Any]) -> None:
 
 
 def _allow_monitored_barrier(is_ours: Callable[[Any], bool]) -> None:
-    """dist.monitored_barrier refuses every backend that is not called "gloo".
+    """In older versions of torch, dist.monitored_barrier refuses every backend that is not called "gloo".
 
     The function is changed in place to look the name up through another global, so references that were imported earlier work too.
     """
+    function: Any = inspect.unwrap(distributed_c10d.monitored_barrier)
+    code = getattr(function, "__code__", None)
+    if code is not None and "GLOO" not in code.co_names:
+        return  # it accepts every backend for CPUs
+    # Attributes and globals share co_names, so only a name that is used as a global alone can be replaced.
+    uses = {i.opname for i in dis.get_instructions(code) if i.opcode in dis.hasname and i.argval == "get_backend"} if code else set()
+    if code is None or uses != {"LOAD_GLOBAL"} or "get_backend" not in function.__globals__:
+        step_aside("torch.distributed.monitored_barrier", "it may refuse serry's groups")
+        return
+    scope = function.__globals__
 
-    def name_for_barrier(group: Any = None) -> Any:
+    def name_for_barrier(*args: Any, **kwargs: Any) -> Any:
+        group = args[0] if args else kwargs.get("group")
         ours = type(group or dist.group.WORLD) is dist.ProcessGroup and is_ours(group)
-        return dist.Backend.GLOO if ours else distributed_c10d.get_backend(group)
+        return dist.Backend.GLOO if ours else scope["get_backend"](*args, **kwargs)
 
     alias = "_serry_get_backend"
-    setattr(distributed_c10d, alias, name_for_barrier)
-    function = inspect.unwrap(distributed_c10d.monitored_barrier)
-    code = function.__code__
+    scope[alias] = name_for_barrier
     function.__code__ = code.replace(co_names=tuple(alias if name == "get_backend" else name for name in code.co_names))
 
 
 def _skip_objects_of_lost_ranks(is_ours: Callable[[Any], bool]) -> None:
     """Object collectives unpickle the part of every rank. The part of a lost rank is empty or zero, and becomes None."""
-    unpickle = distributed_c10d._tensor_to_object
+    unpickle: Any = getattr(distributed_c10d, "_tensor_to_object", None)
+    signature = _signature(unpickle, "tensor", "tensor_size", "group")
+    if signature is None:
+        step_aside("torch.distributed.distributed_c10d._tensor_to_object", "object collectives will raise an error after the loss of a rank")
+        return
 
     @functools.wraps(unpickle)
-    def tensor_to_object(tensor: Any, tensor_size: Any, group: Any) -> Any:
-        if is_ours(group) and (tensor_size == 0 or tensor[0] == 0):  # no pickle begins with a zero byte
+    def tensor_to_object(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs).arguments
+        # Neither a pickle nor the archive of weights_only=True begins with a zero byte.
+        if is_ours(given.get("group")) and (given["tensor_size"] == 0 or given["tensor"][0] == 0):
             return None
-        return unpickle(tensor, tensor_size, group)
+        return unpickle(*args, **kwargs)
 
     distributed_c10d._tensor_to_object = tensor_to_object
 
 
 def _allow_in_accelerate(state: ModuleType) -> None:
     """On CPUs, accelerate replaces the requested backend with gloo and then reports that the requested one is not available."""
-    prepare = getattr(getattr(state, "PartialState", None), "_prepare_backend", None)
-    if prepare is None:
+    changed = "accelerate.state.PartialState._prepare_backend", "accelerate may refuse the backend serry on CPUs"
+    prepare = inspect.getattr_static(getattr(state, "PartialState", None), "_prepare_backend", None)
+    signature = _signature(prepare, "backend")
+    if signature is None:
+        step_aside(*changed)
         return
 
     @functools.wraps(prepare)
     def prepare_backend(*args: Any, **kwargs: Any) -> Any:
-        chosen, kind = prepare(*args, **kwargs)
-        requested = inspect.signature(prepare).bind(*args, **kwargs).arguments.get("backend")
-        ours = requested is not None and any(part.strip().lower() in ("serry", "cpu:serry") for part in str(requested).split(","))
-        return (requested if ours and chosen == "gloo" else chosen), kind
+        result = prepare(*args, **kwargs)
+        requested = signature.bind(*args, **kwargs).arguments.get("backend")
+        if not any(part.strip().lower() in ("serry", "cpu:serry") for part in str(requested).split(",")):
+            return result
+        if type(result) is not tuple or not result:
+            step_aside(*changed)
+            return result
+        return (requested, *result[1:]) if result[0] == "gloo" else result
 
     state.PartialState._prepare_backend = prepare_backend
+
+
+def _signature(function: object, *names: str) -> inspect.Signature | None:
+    """Returns the signature of a plain function that has parameters of these names, and None for anything else."""
+    if not inspect.isfunction(function):
+        return None
+    signature = inspect.signature(function)
+    return signature if signature.parameters.keys() >= set(names) else None
 
 
 class _AfterImport:

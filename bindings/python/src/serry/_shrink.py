@@ -10,7 +10,10 @@ from typing import Any
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend
-from torch.distributed import distributed_c10d
+
+from . import _private
+
+_EFFECT = "shrink_group needs the process that serves the store to be alive"
 
 
 class _Shared(dist.PrefixStore):
@@ -21,8 +24,13 @@ class _Shared(dist.PrefixStore):
 def shrink(backend: Any, *args: Any, **kwargs: Any) -> Any:
     """The method of the native Backend that shrink_group calls."""
     smaller = Backend.shrink(backend, *args, **kwargs)  # type: ignore[attr-defined]
-    groups = distributed_c10d._world.pg_map
-    for group, (name, store) in list(groups.items()):
-        if not isinstance(store, _Shared) and any(group._get_backend(d) is backend for d in group._device_types):
-            groups[group] = name, _Shared("shrunk", store)
+    groups = _private.world_state("pg_map", dict, _EFFECT)
+    for group in [g for g in groups if any(b is backend for b in _private.backends(g))]:
+        match groups[group]:
+            case (_, _Shared()):
+                pass
+            case (name, dist.Store() as store):
+                groups[group] = name, _Shared("shrunk", store)
+            case _:
+                _private.step_aside("torch.distributed.distributed_c10d._world.pg_map", _EFFECT)
     return smaller

@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
-from .. import _backend, _native
+from .. import _backend, _native, _private
 
 
 def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta) -> Any:
@@ -32,20 +32,21 @@ def backend_of(group: Any) -> tuple[Any, bool]:
         if group is None:
             raise RuntimeError("serry.ep: the default process group is not initialized; call init_process_group first")
     native = _native.load()
-    if isinstance(group, native.Backend):
-        return group, False
+    if isinstance(_private.unwrap(group), native.Backend):
+        return _private.unwrap(group), False
     if not isinstance(group, dist.ProcessGroup):
         raise TypeError(f"serry.ep: group must be a process group that this rank is a member of, but is {group!r}")
     backend = _backend.native_group(group, native)
     members = dist.get_process_group_ranks(group)
     if backend is not None and members == sorted(members):  # the library numbers ranks in ascending order
         return backend, False
-    store = dist.distributed_c10d._get_process_group_store(group)
+    # The private function also knows the store of a group that is written in Python.
+    store = getattr(dist.distributed_c10d, "_get_process_group_store", dist.ProcessGroup.get_group_store)(group)
     return join(store, f"ep/{group.group_name}", group.rank(), group.size(), _timeout(group)), True
 
 
 def _timeout(group: Any) -> timedelta:
-    for device in group._device_types:
-        if timeout := getattr(getattr(group._get_backend(device), "options", None), "_timeout", None):
+    for backend in _private.backends(group):
+        if timeout := getattr(getattr(backend, "options", None), "_timeout", None):
             return timedelta(seconds=timeout.total_seconds())
     return timedelta(seconds=default_pg_timeout.total_seconds())
