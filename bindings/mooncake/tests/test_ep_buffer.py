@@ -49,11 +49,20 @@ def sglang_buffer(group):
     return Buffer(group, Buffer.get_ep_buffer_size_hint(N, 256, group.size(), L * group.size()))
 
 
+def ids_masked_in_place(buffer, mask):
+    rank, b = buffer.rank, ref.batch(buffer.rank)
+    received, counts, handle, *_ = buffer.dispatch(b.x, b.ids, mask, N, 3 * L, -1, use_fp8=False)
+    b.ids[:, 0] = -1
+    y = ref.padded_experts(range(rank * L, rank * L + L), received, counts)
+    equal(buffer.combine(y, b.ids, b.weights, mask, -1, handle)[0], without(b, [r for r in range(3) if not mask[r]]))
+
+
 def admit(pg, group, buffer, mask, rank):
     while not all(pg.get_peer_state(group, [rank])):
         time.sleep(0.01)
     pg.recover_ranks(group, [rank])
     buffer.update_ep_member()
+    dist.barrier()  # SGLang runs collectives here, before the new rank has a Buffer
     mask[rank] = 1
 
 
@@ -68,11 +77,13 @@ def founder(rank, size):
     ref.padded_experts(range(rank * L, rank * L + L), (rows, scales), counts, buffer.get_next_combine_buffer(handle))
     out = buffer.combine(buffer.get_next_combine_buffer(handle), b.ids, b.weights, mask, 60_000_000, handle, zero_copy=True)[0]
     equal(out, ref.combined(ref.Batch(ref.uncast_fp8(*ref.cast_fp8(b.x)), b.ids, b.weights))[0])
-    for wrong in mask[:2], mask.long(), torch.ones(5, dtype=torch.int32):
+    sglang_step(buffer, torch.ones(128, dtype=torch.int32), 1, [0, 1, 2])
+    for wrong in mask[:2], mask.long():
         with pytest.raises(serry.ep.StepFailed, match="rank 2 .*active_ranks"):
             buffer.dispatch(b.x, b.ids, wrong if rank == 2 else mask, N, 3 * L, -1)
     if rank != 1:  # it lives, but is masked and makes no call
         sglang_step(buffer, torch.tensor([1, 0, 1], dtype=torch.int32), 2, [0, 2])
+        ids_masked_in_place(buffer, torch.tensor([1, 0, 1], dtype=torch.int32))
     sglang_step(buffer, mask, 3, [0, 1, 2], lambda: (dist.barrier(), rank == 1 and die()), absent=[1])
     assert mask.tolist() == [1, 0, 1, 0]
     sglang_step(buffer, mask, 4, [0, 2])
@@ -89,12 +100,18 @@ def grow(pg, group, buffer, mask):
 
 
 @program
-def newcomer(rank, size):
+def newcomer(rank, size, early):
     pg, group = begin(rank, size, torch.zeros(4, dtype=torch.int32), True, 4)
-    buffer, mask = sglang_buffer(group), torch.tensor([1, 1, 1, rank == 3], dtype=torch.int32)
-    sglang_step(buffer, mask, 0, [rank])  # it warms up alone
+    mask = torch.tensor([1, 1, 1, rank == 3], dtype=torch.int32)
+    if early:
+        buffer = sglang_buffer(group)
+        sglang_step(buffer, mask, 0, [rank])  # it warms up alone
     pg.join_group(group)
-    buffer.update_ep_member()
+    if early:
+        buffer.update_ep_member()
+    dist.barrier()
+    if not early:
+        buffer = sglang_buffer(group)
     if rank == 1:
         sglang_step(buffer, mask, 5, [0, 1, 2])
         grow(pg, group, buffer, mask)
@@ -102,13 +119,47 @@ def newcomer(rank, size):
         sglang_step(buffer, mask, 6, [0, 1, 2, 3])
 
 
-def test_loss_recovery_and_growth(meeting):
+@pytest.mark.parametrize("early", [True, False], ids=["buffer before the join", "buffer at the first step"])
+def test_loss_recovery_and_growth(meeting, early):
     with meeting.start(founder, 3) as ranks:
         ranks.until(lambda: meeting.store.check(["lost"]), dead=[1])
-        ranks.add(newcomer, 1, 3)
+        ranks.add(newcomer, 1, 3, early)
         ranks.until(lambda: meeting.store.check(["recovered"]), dead=[1])
-        ranks.add(newcomer, 3, 4)
+        ranks.add(newcomer, 3, 4, early)
         ranks.results(dead=[1])
+
+
+@program
+def new_buffers(rank, size):
+    from mooncake.ep import ElasticBuffer
+
+    _, world = begin(rank, size)
+    mask, b = torch.ones(size, dtype=torch.int32), ref.batch(rank, experts=size * L)
+    for group in world, dist.new_group(backend="gloo"):
+        first, elastic = sglang_buffer(group), ElasticBuffer(group)
+        for step in range(2):  # before any step, and after one
+            if rank == 1:
+                first, elastic = sglang_buffer(group), ElasticBuffer(group)
+            else:
+                first.update_ep_member()
+                elastic.update_ep_member()
+            sglang_step(first, mask, step, [0, 1])
+            elastic.barrier()
+        # Two buffers are independent, so the ranks may start their steps in different orders.
+        buffers = [first, sglang_buffer(group)]
+        sglang_step(first, mask, 0, [0, 1])
+        steps = {i: buffers[i].dispatch(b.x * (i + 1), b.ids, mask, N, size * L, -1, False, False, True) for i in (rank, 1 - rank)}
+        for i, buffer in enumerate(buffers):
+            received, _, handle, _, hook = steps[i]
+            hook()
+            out = buffer.combine(received, b.ids, (b.ids >= 0).float(), mask, -1, handle)[0]
+            equal(out, b.x * (i + 1) * (b.ids >= 0).sum(1, keepdim=True))
+        elastic.destroy()
+
+
+def test_new_buffer_on_one_rank(meeting):
+    with meeting.start(new_buffers, 2, env={"GLOO_SOCKET_IFNAME": "lo"}) as ranks:
+        ranks.results()
 
 
 def one_is_late(rank, size):
@@ -215,6 +266,35 @@ def test_create_elastic(meeting):
         ranks.results(dead=[2])
 
 
+def retries(rank, size):
+    """Rank 1 is late, and all ranks then follow vLLM's instruction "retry". The second time it resets its mask before it gets an error."""
+    from mooncake.ep import Buffer
+
+    store = signal()
+    buffer = Buffer.create_elastic(rank=rank, tcp_store_group=store, timeout_ms=50_000)
+    buffer.update_memory_buffers(4, L)
+    buffer.connect_ranks(range(3))
+    for turn in range(2):
+        vllm_step(buffer, 0, [0, 1, 2])
+        if rank == 1:
+            store.wait([f"masked {turn} {r}" for r in (0, 2)])
+            if turn == 0:
+                with pytest.raises(serry.Evicted):
+                    vllm_step(buffer, 1, [1])
+        else:
+            buffer._session().buffer.set_timeout(1)  # only here, so that a slow start cannot exceed it
+            vllm_step(buffer, 1, [0, 2])
+            store.set(f"masked {turn} {rank}", "")
+        buffer.clean_mask_buffer()
+    vllm_step(buffer, 2, [0, 1, 2])
+    buffer.destroy()
+
+
+def test_an_evicted_rank_retries(meeting):
+    with meeting.start(retries, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
+        ranks.results()
+
+
 @program
 def elastic_buffer(rank, size):
     from mooncake.mooncake_elastic_buffer import ElasticBuffer
@@ -228,9 +308,20 @@ def elastic_buffer(rank, size):
     equal(handle.recv_src_metadata[:, 0], torch.cat([r * N + t for r, t in enumerate(tokens)]).int())
     equal(handle.psum_num_recv_tokens_per_scaleup_rank, torch.tensor([len(t) for t in tokens]).cumsum(0).int())
     equal(buffer.combine(ref.rank_experts(local, x, ids, weights), handle)[0], ref.combined_by_rank(b, placement))
-    equal(buffer.dispatch(b.x, handle=handle)[0], x)
+    again, ids_again, *_ = buffer.dispatch(b.x, handle=handle)
+    equal(again, x)
+    equal(ids_again, ids)
+    assert (buffer.num_scaleout_ranks, buffer.num_scaleup_ranks, buffer.scaleout_rank_idx, buffer.scaleup_rank_idx) == (1, size, 0, rank)
+    unsynced = buffer.dispatch(b.x[:1], torch.tensor([[0, 11]]), do_cpu_sync=False)[3]
+    assert (unsynced.num_experts, unsynced.num_recv_tokens_per_expert_list, unsynced.num_recv_tokens) == (12, [], size)
+    with pytest.raises(serry.ep.StepFailed, match="num_experts"):
+        buffer.dispatch(b.x[:1], torch.tensor([[11 - 2 * rank]]))
     buffer.barrier()
-    x, _, _, handle, _ = buffer.dispatch(b.x, b.ids, num_experts=12, expert_alignment=4, do_expand=True)
+    by_token, origins = x.clone(), handle.recv_src_metadata[:, 0]
+    x, expanded_ids, _, handle, _ = buffer.dispatch(b.x, b.ids, num_experts=12, expert_alignment=4, do_expand=True)
+    equal(expanded_ids, ids)
+    equal(handle.recv_src_metadata[:, 0], origins)
+    equal(x[handle.recv_src_metadata[:, 2:][ids >= 0].long()], by_token[(ids >= 0).nonzero()[:, 0]])
     y = ref.experts_of(local)(x, handle.num_recv_tokens_per_expert_list)
     equal(buffer.combine(y, handle)[0], ref.combined(ref.Batch(b.x, b.ids, torch.ones_like(b.weights)))[0])
     with pytest.raises(serry.ep.StepFailed, match="rank 1 .*too many tokens"):

@@ -6,21 +6,27 @@ unmasked ranks has a group of its own. Experts keep Mooncake's numbering: rank r
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import serry
 import torch
 import torch.distributed as dist
 from serry.ep import _checks, _hooks, _world
 
+Policy = Literal["drop", "fail"]
 Hook = Callable[[], None]
 OnLoss = Callable[[list[int]], None]
 """Gets the members that are lost, which may be none, when a dispatch or combine has ended."""
+
+
+class MasksDiffer(dist.DistBackendError):  # type: ignore[misc]
+    """Ranks have waited for each other in different sessions, which cannot run another step."""
 
 
 class Handle(tuple[Any, ...]):
@@ -28,7 +34,6 @@ class Handle(tuple[Any, ...]):
 
     session: Session
     step: serry.ep.Handle
-    topk_idx: torch.Tensor
     table: torch.Tensor | None
 
 
@@ -49,13 +54,26 @@ def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int
 class Session:
     """The buffer of a set of ranks."""
 
-    def __init__(self, backend: Any, members: list[int]) -> None:
+    def __init__(self, backend: Any, members: list[int], policy: Policy = "drop") -> None:
         self.backend, self.members = backend, members
-        self.buffer = serry.ep.Buffer(backend, on_failure="drop")
+        self.buffer = serry.ep.Buffer(backend, on_failure=policy)
+        self.broken = False
+        """A step has ended with MasksDiffer."""
 
-    @classmethod
-    def alone(cls, rank: int) -> Session:
-        return cls(_world.join(dist.HashStore(), "ep", 0, 1, timedelta(minutes=1)), [rank])
+    def grow(self) -> None:
+        """Takes in the ranks that the world has gained. It waits for nobody, since they may not have a buffer yet."""
+        if len(self.members) < self.backend.ranks:
+            self.buffer._place(None, 1, None)  # each step compares the placements
+            self.members = list(range(self.backend.ranks))
+
+    @contextlib.contextmanager
+    def _watched(self) -> Iterator[None]:
+        try:
+            with explained(self.members[self.buffer.rank], self.members):
+                yield
+        except MasksDiffer:
+            self.broken = True
+            raise
 
     def lost(self) -> list[int]:
         """Returns the members that the next step will start without."""
@@ -70,7 +88,7 @@ class Session:
             self.buffer._channel.refuse(str(error))
         received, counts, step, event, hook = _hooks.refused_dispatch(self.buffer._channel, error, fp8)
         handle = Handle()
-        handle.session, handle.step, handle.topk_idx, handle.table = self, step, step.topk_idx, None
+        handle.session, handle.step, handle.table = self, step, None
         return received, counts, handle, event, hook
 
     def refuse_combine(self, error: ValueError, later: bool) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook]:
@@ -96,25 +114,19 @@ class Session:
             ids = _translate(table, topk_idx)
         except ValueError as error:
             return self.refuse(error, return_recv_hook, options["use_fp8"])
-        try:
+        with self._watched():
             received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
                 x, ids, limit, local * len(self.members), return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
             )
-        except dist.DistBackendError as error:
-            raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
-            raise
         src_info = torch.empty((local, sizes.ranks * limit), dtype=torch.int32, device=counts.device)
         layout_range = torch.zeros((local, sizes.ranks), dtype=torch.int64, device=counts.device)
         handle = Handle((src_info, layout_range, *more))
-        handle.session, handle.step, handle.topk_idx, handle.table = self, step, topk_idx, table
+        handle.session, handle.step, handle.table = self, step, table
 
         def hook() -> None:
             assert arrive is not None
-            try:
+            with self._watched():
                 arrive()
-            except dist.DistBackendError as error:
-                raise_if_masks_differ(error, self.members[self.buffer.rank], self.members)
-                raise
             source_rank, source_token, _ = step._describe(step._step).view(3, *src_info.shape)  # on the host
             src_info.copy_(source_token)
             sources = source_rank[:, : int(counts.max())].long() + 1  # 0 is padding
@@ -128,7 +140,7 @@ class Session:
         self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, after: OnLoss, return_recv_hook: bool, **options: Any
     ) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook | None]:
         try:
-            ids = handle.step.topk_idx if topk_idx is handle.topk_idx else _translate(handle.table, topk_idx)
+            ids = _translate(handle.table, topk_idx)  # again: the caller may have masked ids in place
         except ValueError as error:
             return self.refuse_combine(error, return_recv_hook)
         out, event, arrive = self.buffer.low_latency_combine(x, ids, topk_weights, handle.step, return_recv_hook=True, **options)
@@ -141,11 +153,30 @@ class Session:
         return out, event, _now_or_later(hook, return_recv_hook)
 
 
-def raise_if_masks_differ(error: Exception, rank: int, members: list[int]) -> None:
+def world_of_one() -> Any:
+    """Returns the backend for the steps of a rank that is alone."""
+    return _world.join(dist.HashStore(), "ep", 0, 1, timedelta(minutes=1))
+
+
+def is_over(world: Any) -> bool:
+    """Reports whether the other ranks have gone on without this one."""
+    try:
+        world.resume()  # there is nothing to resume in the mode "continue"
+    except dist.DistBackendError:
+        return True
+    return False
+
+
+@contextlib.contextmanager
+def explained(rank: int, members: list[int]) -> Iterator[None]:
     """Explains a deadlock: ranks with different masks wait for each other in the groups of different sessions."""
-    if cycle := re.search(r"deadlock: (.*)", str(error)):
+    try:
+        yield
+    except dist.DistBackendError as error:
+        if not (cycle := re.search(r"deadlock: (.*)", str(error))):
+            raise
         waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", cycle[1])})
-        raise dist.DistBackendError(
+        raise MasksDiffer(
             f"mooncake.ep: ranks {waiting} wait for each other, most likely because their active_ranks differ; on rank {rank} it selects"
             f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({cycle[0]})"
         ) from error

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from serry.ep import EventOverlap, _checks, _kernels, _world
 
-from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, size_hint
+from ._ep_session import Handle, Hook, Session, Sizes, checked_handle, is_over, size_hint, world_of_one
 
 _MAX_RANKS = 1024
 
@@ -28,7 +28,7 @@ class StoreBuffer:
     """A buffer whose ranks are those that are connected and not masked.
 
     The first dispatch or barrier of a set of ranks connects them through the store. A rank that is lost, or later than timeout_ms, is
-    masked on all others in the same step.
+    masked on all others in the same step. The late rank gets serry.Evicted, and connects again when they unmask it.
     """
 
     get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
@@ -116,6 +116,7 @@ class StoreBuffer:
         if not mask and peers - self._connected:
             raise ValueError(f"mooncake.ep: rank {self.rank} cannot unmask rank {rank_to_mask}, which is not connected")
         self._masked = self._masked | peers if mask else self._masked - peers
+        self._forget_evictions()
 
     def query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 0 for each active rank, and 1 for one that is masked or not connected, into int32 [num_ranks]."""
@@ -125,6 +126,12 @@ class StoreBuffer:
     def clean_mask_buffer(self) -> None:
         """Unmasks all connected ranks."""
         self._masked.clear()
+        self._forget_evictions()
+
+    def _forget_evictions(self) -> None:
+        """Drops the sessions that have gone on without this rank. A caller that resets its mask needs no further error."""
+        for session in [session for session in self._sessions if is_over(session.backend)]:
+            self._leave(session)
 
     def _session(self) -> Session:
         self._peers("", ())
@@ -135,12 +142,17 @@ class StoreBuffer:
             session.buffer.set_timeout(self._timeout)
             self._sessions[session] = set(session.members)
             self._masked |= wanted.difference(session.members)
+        try:
+            session.backend.resume()  # raises if this rank was evicted
+        except dist.DistBackendError:
+            self._leave(session)
+            raise
         return session
 
     def _meet(self, wanted: list[int]) -> Session:
         """Makes a world of those ranks that arrive in time. The first to stop waiting decides who they are."""
         if wanted == [self.rank]:
-            return Session.alone(self.rank)
+            return Session(world_of_one(), wanted)
         store, name, count = self._meeting_place(), f"{sum(1 << rank for rank in wanted):x}", 0
         while store.check([f"{name}/{count}/members"]):
             count += 1

@@ -5,24 +5,21 @@ All survivors see a loss in the same step, and a death is noticed at once, whate
 
 from __future__ import annotations
 
-import collections
 import time
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from serry.ep import EventOverlap, _checks, _world
+from serry.ep import EventOverlap, _checks
 
-from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, raise_if_masks_differ, size_hint
+from ._ep_pool import Pool
+from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, checked_handle, size_hint
 from ._ep_store import StoreBuffer
-from ._group import Group, bits, ranks
+from ._group import Group, bits
 
 __all__ = ["Buffer", "EventOverlap"]
 
 #: Seconds for which a rank that the caller has masked may still look alive here, although it has died.
 _CATCH_UP = 0.2
-
-_buffers: collections.Counter[str] = collections.Counter()  # by the name of their group
 
 
 class Buffer:
@@ -35,70 +32,43 @@ class Buffer:
     def __init__(self, group: Any, num_ep_buffer_bytes: int = 0, disable_p2p: bool = False) -> None:
         self.group, self.backend, self.num_ep_buffer_bytes = group, group, num_ep_buffer_bytes
         self.rank, self.group_size = int(group.rank()), int(group.size())
-        _buffers[group.group_name] += 1
-        self._name = f"mooncake.ep {_buffers[group.group_name]}"
-        self._foreign = None if isinstance(group, Group) else _world.backend_of(group)[0]
-        self._world: Any = None
-        self._sessions: dict[int, Session] = {}  # by their members, as bits
-        self._current = 0
+        self._pool = Pool.for_new_buffer(group, "drop")
         self.connect()
 
     def connect(self, is_update: bool = False) -> None:
-        """Takes new and returned ranks into the buffer. All active ranks call it; for a newcomer the constructor does."""
-        if self._follow_group():
-            everybody = (1 << self.group_size) - 1
-            self.group_size = self._world.ranks
-            session = self._sessions.pop(everybody, None) or Session(self._world, [])
-            session.members = list(range(self.group_size))
-            session.buffer.set_placement()
-            self._sessions[bits(session.members)], self._current = session, 0
+        """Takes new and returned ranks into the buffer. It does not wait for them, so they may make theirs at their first step."""
+        self._connection = self._pool.connect(self.group)
+        self._start_over()
 
     def update_ep_member(self) -> None:
         """Is :meth:`connect`."""
         self.connect(is_update=True)
 
-    def _follow_group(self) -> bool:
-        """Reports whether this process is in the group's world. A newcomer is alone until join_group."""
-        world = self._foreign or (self.group.backend if self.group.joined else None)
-        if world is not self._world:
-            self._world, self._sessions, self._current = world, {}, 0
-            self.group_size = self.group_size if world is None else world.ranks
-        return world is not None
+    def _start_over(self) -> None:
+        self._world, self._current = self._pool.world, 0
+        if self._world is not None:
+            self.group_size = self._world.ranks
 
     def _session(self, unmasked: int) -> Session:
         """Returns the session for a mask. Lost ranks stay members, so that ranks which learn of a loss at different times agree."""
-        everybody = (1 << self.group_size) - 1
-        if not self._follow_group() or not unmasked >> self.rank & 1:
+        if self._pool.follow(self.group) is not self._world:
+            self._start_over()
+        everybody, alive = (1 << self.group_size) - 1, self._pool.alive
+        if self._world is None or not unmasked >> self.rank & 1:
             self._current = 1 << self.rank
-        elif unmasked & everybody != self._current and (not self._current or (unmasked ^ self._current) & everybody & self._alive()):
+        elif unmasked & everybody != self._current and (not self._current or (unmasked ^ self._current) & everybody & alive()):
             end = time.monotonic() + _CATCH_UP
-            while everybody & ~unmasked & self._alive() and time.monotonic() < end:
+            while everybody & ~unmasked & alive() and time.monotonic() < end:
                 time.sleep(0.002)
-            self._current = everybody & (unmasked | ~self._alive())
-        if self._current not in self._sessions:
-            members = ranks(self._current)
-            try:
-                if self._world is not None and self._current == everybody:
-                    session = Session(self._world, members)
-                elif members == [self.rank]:
-                    session = Session.alone(self.rank)
-                else:
-                    session = Session(_world.subgroup(self._world, members, f"{self._name} of {self._current:x}"), members)
-            except dist.DistBackendError as error:
-                raise_if_masks_differ(error, self.rank, members)
-                raise
-            self._sessions[self._current] = session
-        return self._sessions[self._current]
-
-    def _alive(self) -> int:
-        return int(self._world.info()["active"])
+            self._current = everybody & (unmasked | ~alive())
+        return self._pool.session(self._pool.connections - self._connection, self._current)
 
     def _mask(self, active_ranks: Any) -> torch.Tensor:
-        """Checks the caller's mask, which may have room for ranks that the group can grow by."""
+        """Checks the caller's mask. Elements beyond the group's size are ignored."""
         if active_ranks is None:
             return self.group.mirror if isinstance(self.group, Group) else torch.ones(self.group_size, dtype=torch.int32)
         mask = _checks.target("active_ranks", active_ranks, (torch.int32,), "ranks")
-        if not self.group_size <= len(mask) <= max(self.group_size, getattr(self.group, "capacity", 0)):
+        if len(mask) < self.group_size:
             raise ValueError(f"active_ranks has {len(mask)} elements, but the group has {self.group_size} ranks")
         return mask
 

@@ -1,0 +1,98 @@
+"""The sessions of a process group, which outlive the buffers that use them.
+
+Mooncake's constructors and update_ep_member are the same collective, so one rank may make a new buffer while the others keep theirs. A
+serry.ep.Buffer cannot be replaced on one rank. The sessions therefore belong to the group, and a new buffer takes them over.
+
+A program may also use several buffers side by side. Each then has a lane: the number of constructor and update_ep_member calls on the
+group since its own last one. That is equal on all ranks without a message, and it is always 0 in a program with one buffer.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from serry.ep import _world
+
+from ._ep_session import MasksDiffer, Policy, Session, explained, is_over, world_of_one
+from ._group import Group, ranks
+
+_pools: weakref.WeakKeyDictionary[Any, dict[Policy, Pool]] = weakref.WeakKeyDictionary()
+
+
+class Pool:
+    """The sessions of one group and failure policy. It must not refer to the group, whose end frees it."""
+
+    def __init__(self, rank: int, policy: Policy) -> None:
+        self.rank, self._policy = rank, policy
+        self.world: Any = None
+        """The backend of all ranks. None for a newcomer, which is alone until join_group."""
+        self.connections = 0
+        """How many constructor and update_ep_member calls there have been."""
+        self._own_world = self._broken = False
+        self._renewals = 0
+        self._sessions: dict[tuple[int, int], Session] = {}  # by their lane, and their members as bits; 0 stands for all ranks
+
+    @staticmethod
+    def for_new_buffer(group: Any, policy: Policy) -> Pool:
+        """Returns the group's pool, without what cannot run another step. In that case all ranks must be making a new buffer."""
+        pool = _pools.setdefault(group, {}).setdefault(policy, Pool(int(group.rank()), policy))
+        if pool._own_world and (is_over(pool.world) or pool.alive().bit_count() < pool.world.ranks):  # such a world admits nobody
+            pool._forget_world()
+        if pool._broken or any(session.broken for session in pool._sessions.values()):
+            pool._sessions, pool._broken, pool._renewals = {}, False, pool._renewals + 1
+        return pool
+
+    def _forget_world(self) -> None:
+        self.world, self._own_world, self._sessions = None, False, {}
+
+    def follow(self, group: Any) -> Any:
+        """Brings the world up to date, and returns it. A rank gets another one each time it joins the group."""
+        if not isinstance(group, Group):
+            if self.world is None:
+                self.world, self._own_world = _world.backend_of(group)
+        elif (world := group.backend if group.joined else None) is not self.world:
+            self.world, self._sessions = world, {}
+        return self.world
+
+    def connect(self, group: Any) -> int:
+        """Counts a constructor or update_ep_member call, and returns its number. It waits only the first time on a founding rank."""
+        if self.follow(group) is not None:
+            self.session(0).grow()
+        self.connections += 1
+        return self.connections
+
+    def alive(self) -> int:
+        return int(self.world.info()["active"])
+
+    def session(self, lane: int, members: int = 0) -> Session:
+        """Returns the session of some ranks, or of all. They connect when they first ask for it."""
+        everybody = -1 if self.world is None else (1 << self.world.ranks) - 1
+        members = members or everybody
+        key = (0, 0) if (lane, members) == (0, everybody) else (lane, members)
+        if key not in self._sessions:
+            try:
+                with explained(self.rank, ranks(members)):
+                    backend = self.world if key == (0, 0) else self._subgroup(lane, members)  # only the world itself can grow
+                    self._sessions[key] = Session(backend, ranks(members), self._policy)
+            except MasksDiffer:
+                self._broken = True
+                raise
+        return self._sessions[key]
+
+    def _subgroup(self, lane: int, members: int) -> Any:
+        if members == 1 << self.rank:
+            return world_of_one()
+        name = f"mooncake.ep {self._policy} {self._renewals} {lane} of {members:x} in {self.world.info()['id']}"
+        return _world.subgroup(self.world, ranks(members), name)
+
+    def close(self, lane: int) -> None:
+        """Returns the memory of a lane."""
+        for key in [key for key in self._sessions if key[0] == lane]:
+            session = self._sessions.pop(key)
+            session.buffer.destroy()
+            if session.backend is not self.world:
+                session.backend.shutdown()
+        if self._own_world and not self._sessions:
+            self.world.shutdown()
+            self._forget_world()
