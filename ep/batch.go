@@ -15,7 +15,8 @@ type Tensor = pg.Buffer
 
 // Batch is what one rank dispatches: T tokens, where T may differ between ranks and may be 0.
 type Batch struct {
-	// X is [T, Hidden] of Config.DType. With Config.FP8 it is cast on the way, unless it is F8E4M3 already.
+	// X is [T, Hidden] of Config.DType. With Config.FP8 it is cast on the way, unless it is F8E4M3 already. With
+	// Config.Encoding it is bytes (pg.U8).
 	X Tensor
 	// Scales is [T, Hidden/128], rounded up, if X is F8E4M3, and nil otherwise.
 	Scales []float32
@@ -35,14 +36,29 @@ type Batch struct {
 
 // Routing is where the tokens of an earlier step went. If all ranks dispatch with their Routing of one step, every rank
 // receives its rows in the same order as in that step, as a backward pass needs. If the active ranks or the placement have
-// changed since, that is not possible: the step fails on all ranks with ReasonStaleRouting. If the ranks give Routings of
-// different steps, or one with tokens gives none, it fails with *ErrMismatch. A Routing never changes, and outlives its handle.
+// changed since, the step fails on all ranks with ReasonStaleRouting. The policy Continue tolerates lost ranks: their rows keep their
+// places as padding, which Blocks and Counts include, and the experts that they computed are missing. If the ranks give
+// Routings of different steps, or one with tokens gives none, it fails with *ErrMismatch. A Routing never changes, and
+// outlives its handle.
 type Routing struct {
 	experts   []int32
 	weights   []float32
 	active    route.Ranks
 	placement uint64
 	origin    uint32
+	policy    Policy
+
+	// For the policy Continue: what this rank has received, and from whom.
+	received []entry
+	senders  []interval
+}
+
+// sentBy returns the entries that a rank has sent to this one.
+func (r *Routing) sentBy(rank int) []entry {
+	if rank >= len(r.senders) {
+		return nil
+	}
+	return r.received[r.senders[rank].from:r.senders[rank].to]
 }
 
 // Routing returns the routing of this step, for Batch.Routing. It is nil before Recv, and if the step has failed.
@@ -51,7 +67,16 @@ func (h Handle) Routing() *Routing {
 	if s == nil || s.state < stateReceived || s.bad() || s.err != nil {
 		return nil
 	}
-	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin}
+	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin, policy: s.b.cfg.Policy}
+	if s.out.reused != nil {
+		r.active = s.out.reused.active
+	}
+	if s.b.cfg.Policy == Continue {
+		r.received, r.senders = slices.Clone(s.in.entries), make([]interval, len(s.in.sources))
+		for rank := range r.senders {
+			r.senders[rank] = s.in.sources[rank].entries
+		}
+	}
 	if s.out.weighted {
 		r.weights = append([]float32{}, s.out.weights...)
 	}

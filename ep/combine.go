@@ -45,7 +45,7 @@ func (s *slot) planCombine(active route.Ranks) {
 		case s.b.cfg.GPU:
 			s.comb.Sizes[r] = gpuCombinePart
 		default:
-			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.b.cfg.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
+			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
 		}
 	}
 	s.comb.Version = s.version
@@ -76,7 +76,7 @@ func (s *slot) fillCombine(r int, dst []byte) {
 		}
 		clear(rest[len(spans)*spanBytes:])
 	} else {
-		clear(rest[ranges.Pack(rest, s.in.results.data, s.b.cfg.rowBytes(), s.in.moves[src.moves.from:src.moves.to]):])
+		clear(rest[ranges.Pack(rest, s.in.results.data, s.form.rowBytes(), s.in.moves[src.moves.from:src.moves.to]):])
 	}
 	h.put(dst)
 }
@@ -94,7 +94,7 @@ func (s *slot) fetchCombine(parts [][]byte) {
 			continue
 		}
 		var h header
-		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.poisoned() || s.sums.read(r, &h, part) != nil {
+		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.poisoned() || !s.form.describes(&h) || s.sums.read(r, &h, part) != nil {
 			return
 		}
 	}
@@ -108,6 +108,7 @@ func (s *slot) takeCombine(parts [][]byte) {
 	s.retake()
 	s.sums.begin(false)
 	defer s.sums.end()
+	var lowest header
 	for r, part := range s.ours(parts) {
 		if !s.survivors.Has(r) {
 			continue
@@ -122,7 +123,16 @@ func (s *slot) takeCombine(parts [][]byte) {
 			p := h.poisonOf(int(h.rows), part)
 			p.everywhere, s.verdict = p.Reason == ReasonFailed && s.failedAlike(parts, p.text), p
 			return
+		case lowest.half != 0 && h.hidden != lowest.hidden:
+			s.verdict = &ErrMismatch{Rank: r, Field: "Hidden", Theirs: uint64(h.hidden), Want: uint64(lowest.hidden)}
+			return
+		case lowest.half != 0 && h.dtype != lowest.dtype:
+			s.verdict = &ErrMismatch{Rank: r, Field: "DType", Theirs: uint64(h.dtype), Want: uint64(lowest.dtype)}
+			return
+		case !s.form.describes(&h): // this rank's own part will show the mismatch
+			lowest = h
 		case s.own == nil:
+			lowest = h
 			err = s.sums.read(r, &h, part)
 		}
 		if err != nil {
@@ -135,6 +145,7 @@ func (s *slot) takeCombine(parts [][]byte) {
 	if s.survivors != s.active {
 		s.out.lose(s.active.Minus(s.survivors))
 	}
+	s.out.applySkip()
 	if err := s.sums.sum(); err != nil {
 		s.mistrust(err, ReasonCorrupt, 0, 0)
 	}

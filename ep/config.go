@@ -94,6 +94,9 @@ type Config struct {
 	FP8 bool
 	// RoundScales rounds those scales up to powers of two.
 	RoundScales bool
+	// Encoding, if not 0, dispatches rows of one byte for each channel, which are not interpreted. It is the caller's number for their
+	// format, so that ranks with different formats fail the step. Their scales can travel in Extra. Combine stays in DType.
+	Encoding uint32
 	// Extra is the bytes for each token of further tensors that are dispatched with the rows (Batch.Extra, Handle.Extra).
 	Extra [MaxExtra]int
 
@@ -130,8 +133,16 @@ func (c *Config) align() int {
 
 func (c *Config) dtype() DType { return cmp.Or(c.DType, F32) }
 
+// tokenType is the type of the tokens that a caller gives, unless it has cast them to FP8.
+func (c *Config) tokenType() DType {
+	if c.Encoding != 0 {
+		return dtype.U8
+	}
+	return c.DType
+}
+
 // dispatches reports whether tokens of this type can be dispatched.
-func (c *Config) dispatches(dt DType) bool { return dt == c.DType || c.FP8 && dt == F8E4M3 }
+func (c *Config) dispatches(dt DType) bool { return dt == c.tokenType() || c.FP8 && dt == F8E4M3 }
 
 // blockRows is the size of an expert's block in the layout Padded.
 func (c *Config) blockRows(ranks int) int { return cmp.Or(c.BlockRows, ranks*c.MaxTokens) }
@@ -172,6 +183,9 @@ func (c *Config) Validate(ranks int) error {
 	}
 	if c.CombineOnly && c.FP8 {
 		errs = append(errs, errors.New("ep: CombineOnly dispatches no rows, so FP8 must not be set"))
+	}
+	if c.Encoding != 0 && (c.FP8 || c.CombineOnly) {
+		errs = append(errs, errors.New("ep: Encoding is set, so FP8 and CombineOnly must not be"))
 	}
 	if c.Policy == Continue && c.Uncovered == Error {
 		errs = append(errs, errors.New("ep: the policy Continue drops lost experts, so Uncovered must be Drop"))
@@ -233,6 +247,7 @@ func (c *Config) fields() [nFields]field {
 	if c.RoundScales {
 		fp8 += 2
 	}
+	extra = uint64(c.Encoding)
 	for _, n := range slices.Backward(c.Extra[:]) { // the size itself if there is one tensor
 		extra = extra*1099511628211 + uint64(n)
 	}
@@ -299,5 +314,5 @@ func digestDifference(a, b uint64) (name string, _, _ uint64) {
 		}
 		a, b = a>>l.bits, b>>l.bits
 	}
-	return "Align, MaxRows or Extra with the hash", a, b
+	return "Align, MaxRows, Encoding or Extra with the hash", a, b
 }

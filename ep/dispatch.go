@@ -66,7 +66,7 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 // start begins a step. If out is not nil, it is checked with the batch.
 func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
-		in.X.DType = b.cfg.DType
+		in.X.DType = b.cfg.tokenType()
 	}
 	switch {
 	case b.closed:
@@ -86,6 +86,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 		return Handle{}, ErrNoBuffer
 	}
 	s.bind(b)
+	s.form = resultForm{hidden: b.cfg.Hidden, dtype: b.cfg.DType}
 	if gpu.Loaded() {
 		if err := s.placeBatch(ctx, &in); err != nil {
 			s.reset()
@@ -114,7 +115,7 @@ func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 	}
 	if !c.dispatches(in.X.DType) {
 		s.out.tokens = 0
-		s.refuse(&errDType{arg: "x", has: in.X.DType, want: c.DType})
+		s.refuse(&errDType{arg: "x", has: in.X.DType, want: c.tokenType()})
 		return
 	}
 	if r := in.Routing; r != nil {
@@ -299,6 +300,9 @@ func (s *slot) readDispatch(parts [][]byte) {
 	first := true
 	for r, part := range parts {
 		if !s.active.Has(r) {
+			if s.own == nil && s.out.reused != nil {
+				s.in.keepPlaces(r, s.out.reused.sentBy(r))
+			}
 			continue
 		}
 		var h header

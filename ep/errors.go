@@ -45,11 +45,11 @@ func (e *errDType) Error() string {
 func (e *errDType) Unwrap() error { return ErrDType }
 
 // wrongType is the error for rows of another type. Callers of Open may compare it with ==.
-func (b *Buffer) wrongType(arg string, has DType) error {
+func (b *Buffer) wrongType(arg string, has, want DType) error {
 	if b.owner == nil {
 		return ErrDType
 	}
-	return &errDType{arg: arg, has: has, want: b.cfg.DType}
+	return &errDType{arg: arg, has: has, want: want}
 }
 
 // ErrInvalidExpert names the entry of experts that is no expert.

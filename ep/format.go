@@ -18,6 +18,9 @@ func (c *Config) format() (f format) {
 	if !c.CombineOnly {
 		f[tensorX] = c.rowBytes()
 	}
+	if c.Encoding != 0 {
+		f[tensorX] = c.Hidden
+	}
 	if c.FP8 {
 		f[tensorX], f[tensorScales] = c.Hidden, 4*c.scales()
 	}

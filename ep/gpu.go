@@ -221,7 +221,7 @@ func (s *slot) placeResults(ctx context.Context, y Tensor, weights []float32) ([
 // placeOutput checks the memory of an Output, whose sums go to y.
 func (s *slot) placeOutput(out *Output, y []byte) error {
 	p := s.placer()
-	p.rows("the output", y, s.b.cfg.DType.Size())
+	p.rows("the output", y, s.form.dtype.Size())
 	p.host("out.Missing", out.Missing)
 	p.host("out.LostMass", bytesOf(out.LostMass))
 	p.host("out.MissingExperts", bytesOf(out.MissingExperts))

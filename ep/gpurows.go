@@ -207,11 +207,11 @@ func (s *slot) unpackTokens() error {
 
 // packResults makes the packs of a combine: for each source, its rows in the order in which it sent them.
 func (s *slot) packResults(y []byte) error {
-	g, in, size := &s.gpu, &s.in, s.b.cfg.rowBytes()
+	g, in, size := &s.gpu, &s.in, s.form.rowBytes()
 	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
 		return err
 	}
-	if err := g.exec.Reserve(max(in.count, len(s.out.experts))); err != nil { // for the sum as well
+	if err := g.exec.Reserve(max(in.count, len(s.out.experts)+len(s.form.bias)*s.out.tokens)); err != nil { // for the sum as well
 		return err
 	}
 	g.moves.Reset()
@@ -253,6 +253,6 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 
 // sumOnGPU writes the sums of a step that has succeeded.
 func (s *slot) sumOnGPU(y []byte) error {
-	s.gpu.exec.WeightedSum(y, s.sums.terms, s.sums.ends, s.b.cfg.DType)
+	s.gpu.exec.WeightedSum(y, s.sums.terms, s.sums.ends, s.form.dtype)
 	return s.finishOnGPU()
 }

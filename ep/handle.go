@@ -48,6 +48,7 @@ type slot struct {
 	inPlace   route.Ranks // that read this rank's rows of the half under way where they lie
 	fetched   bool        // fetchDispatch has laid out the received rows
 
+	form resultForm
 	out  outbound
 	in   inbound
 	sums sums
@@ -74,6 +75,7 @@ func (s *slot) bind(b *Buffer) {
 		return
 	}
 	s.out.gpu, s.in.gpu, s.sums.gpu = &s.gpu, &s.gpu, &s.gpu
+	s.in.form, s.sums.form = &s.form, &s.form
 	s.in.sources, s.sums.out, s.sums.byRank = make([]source, b.size), &s.out, make([][]byte, b.size)
 	s.disp = Exchange{Sizes: make([]int, b.size), Fill: s.fillDispatch, Take: s.takeDispatch, Digest: digestDispatch, fetch: s.fetchDispatch, step: s}
 	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
@@ -85,6 +87,7 @@ func (s *slot) reset() {
 	s.state, s.zombie, s.used, s.known, s.taken, s.fetched = stateFree, false, false, false, false, false
 	s.pair, s.err, s.verdict, s.own, s.reason, s.a, s.d = nil, nil, nil, nil, 0, 0, 0
 	s.unroutable, s.refused, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
+	s.form, s.out.skip = resultForm{}, s.out.skip[:0]
 	s.out.mem.put()
 	s.in.release()
 	s.sums.staged.put()
@@ -352,13 +355,13 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 func (s *slot) acceptResults(y Tensor, weights []float32) error {
 	c, entries := &s.b.cfg, len(s.out.experts)
 	switch {
-	case y.DType != c.DType && (y.DType != 0 || len(y.Data) > 0):
-		return s.b.wrongType("y", y.DType)
+	case y.DType != s.form.dtype && (y.DType != 0 || len(y.Data) > 0):
+		return s.b.wrongType("y", y.DType, s.form.dtype)
 	case s.state != stateReceived:
 		return ErrOutOfStep
 	case s.bad():
-	case len(y.Data) != s.in.rows*c.rowBytes():
-		return &ErrShape{Arg: "y", Len: len(y.Data) / c.DType.Size(), Want: s.in.rows * c.Hidden}
+	case len(y.Data) != s.in.rows*s.form.rowBytes():
+		return &ErrShape{Arg: "y", Len: len(y.Data) / s.form.dtype.Size(), Want: s.in.rows * s.form.hidden}
 	case c.Layout == PerRank && len(weights) > 0:
 		return fmt.Errorf("%w: the layout PerRank takes weights at dispatch only, and its combine is a plain sum", &ErrShape{Arg: "weights", Len: len(weights)})
 	case c.Layout == PerRank || weights == nil && s.out.weighted:
@@ -480,6 +483,14 @@ func (h Handle) Err() error {
 		return &ErrPoisoned{Rank: s.b.rank, Reason: s.reason, A: s.a, B: s.d, Err: s.own}
 	}
 	return s.outcome()
+}
+
+// ResultRow returns the number and the type of the elements in a row of this step's results.
+func (h Handle) ResultRow() (hidden int, dt DType) {
+	if s := h.peek(); s != nil {
+		return s.form.hidden, s.form.dtype
+	}
+	return 0, 0
 }
 
 // Tokens is the length of the batch that was dispatched.

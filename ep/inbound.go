@@ -12,6 +12,7 @@ import (
 type inbound struct {
 	b       *Buffer
 	gpu     *gpuStep
+	form    *resultForm
 	sources []source // [ranks]
 	entries []entry  // by source
 	pos     []int32  // the row of each entry
@@ -50,6 +51,7 @@ type source struct {
 	shared bool   // they are all of its tokens, in its shared memory; otherwise those for this rank, in its part
 	remote bool   // shared, but on another host: they are fetched, and mem is nil
 	rows   int    // that it adds to the received rows
+	lost   bool   // since the Routing was made: its entries only keep their places, as padding
 
 	entries, moves, spans interval
 	repeats               interval // remote: copies of the tokens that go to several experts here
@@ -69,6 +71,18 @@ func (in *inbound) release() {
 	in.x.put()
 	in.y.put()
 	in.results = nil
+}
+
+// keepPlaces stands in for the part of a lost rank, so that the rows of the others lie where they did when it sent these entries.
+func (in *inbound) keepPlaces(rank int, sent []entry) {
+	from := len(in.entries)
+	in.entries = append(in.entries, sent...)
+	in.sources[rank] = source{lost: true, entries: interval{from, len(in.entries)}}
+	for i, e := range sent {
+		if in.b.cfg.Layout != PerRank || i == 0 || e.token != sent[i-1].token {
+			in.count++
+		}
+	}
 }
 
 // arrange counts the rows of each local expert and gives every one its block.
@@ -138,7 +152,9 @@ func (in *inbound) place() {
 				in.pos[i] = next
 				next++
 			}
-			in.moves = ranges.Append(in.moves, src.moves.from, from, in.pos[i])
+			if !src.lost {
+				in.moves = ranges.Append(in.moves, src.moves.from, from, in.pos[i])
+			}
 		}
 		src.moves.to, src.spans.to = len(in.moves), len(in.spans)
 	}
@@ -250,7 +266,7 @@ func (in *inbound) output() ([]byte, error) {
 	if in.y.data != nil || in.rows == 0 {
 		return in.y.data, nil
 	}
-	size := in.b.cfg.rowBytes()
+	size := in.form.rowBytes()
 	if in.gpu.exec != nil {
 		err := in.y.getOnGPU(in.gpu.exec.Pool, in.rows*size, true)
 		return in.y.data, err
@@ -279,7 +295,7 @@ func (in *inbound) keep(y []byte) error {
 	if err != nil {
 		return err
 	}
-	size := in.b.cfg.rowBytes()
+	size := in.form.rowBytes()
 	if in.rows == in.count {
 		vec.Move(dst, y, len(y))
 		return nil
@@ -306,7 +322,7 @@ func (in *inbound) describe() {
 		in.blank()
 	}
 	for r, src := range in.sources {
-		for i := src.entries.from; i < src.entries.to; i++ {
+		for i := src.entries.from; i < src.entries.to && !src.lost; i++ {
 			e, row := in.entries[i], int(in.pos[i])
 			if in.rowSrc[row], in.rowTok[row] = int32(r), int32(e.token); perRank {
 				in.topK[row*topK+int(e.k)] = in.b.local[e.exp]

@@ -225,7 +225,7 @@ func TestRowsThatAreFP8Already(t *testing.T) {
 }
 
 func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
-	cfg := small(t, 3, 2, Continue)
+	cfg := small(t, 3, 2, Rerun)
 	cfg.Layout = PerRank
 	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		b := randomBatch(3, uint64(w.Rank()), 0, &cfg, 6)

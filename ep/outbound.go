@@ -15,7 +15,9 @@ type outbound struct {
 	weights  []float32 // as the caller gave them
 	weighted bool      // they were given
 	reused   *Routing
+	earlier  route.Table // for the ranks of reused, if some of them are lost
 	plan     route.Plan
+	skip     []uint8 // CombineOptions.Skip
 
 	mem  rowMemory
 	rows table
@@ -62,10 +64,19 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 // route plans the batch over the Buffer's table. With an error comes its reason, and two details for the other ranks.
 func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 	c := &o.b.cfg
-	if r := o.reused; r != nil && (r.active != o.b.active || r.placement != o.b.plDigest) {
-		return ReasonStaleRouting, 0, 0, ErrStaleRouting
+	table, lost := &o.b.table, route.Ranks{}
+	if r := o.reused; r != nil {
+		lost = r.active.Minus(o.b.active)
+		joined := o.b.active.Minus(r.active)
+		if r.placement != o.b.plDigest || !joined.Empty() || !lost.Empty() && (c.Policy != Continue || r.policy != Continue) {
+			return ReasonStaleRouting, 0, 0, ErrStaleRouting
+		}
+		if !lost.Empty() { // other replicas do not expect the rows of the lost ranks
+			table = &o.earlier
+			table.Reset(c.Placement, r.active, o.b.rank)
+		}
 	}
-	if err := o.plan.Build(&o.b.table, o.tokens, c.TopK, o.experts); err != nil {
+	if err := o.plan.Build(table, o.tokens, c.TopK, o.experts); err != nil {
 		var id uint32
 		if ie, ok := err.(*ErrInvalidExpert); ok {
 			id = uint32(ie.ID)
@@ -88,6 +99,9 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 				o.dispatched[t] = o.liveWeight(t)
 			}
 		}
+	}
+	if !lost.Empty() {
+		o.lose(lost)
 	}
 	return ReasonNone, 0, 0, nil
 }

@@ -29,20 +29,20 @@ type Report struct {
 }
 
 // check returns the memory for the sums of so many tokens, or says what does not fit them.
-func (out *Output) check(c *Config, tokens int) ([]byte, error) {
-	n := tokens * c.Hidden
+func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
+	n := tokens * f.hidden
 	f32, bf16, tensor, y := 0, 0, 0, out.YTensor.Data
 	switch {
-	case len(y) > 0 && out.YTensor.DType != c.DType:
-		return nil, &errDType{arg: "out.YTensor", has: out.YTensor.DType, want: c.DType}
-	case len(y) > 0 || c.DType == F16:
+	case len(y) > 0 && out.YTensor.DType != f.dtype:
+		return nil, &errDType{arg: "out.YTensor", has: out.YTensor.DType, want: f.dtype}
+	case len(y) > 0 || f.dtype == F16:
 		tensor = n
-	case c.DType == BF16:
+	case f.dtype == BF16:
 		bf16, y = n, bytesOf(out.YBF16)
 	default:
 		f32, y = n, bytesOf(out.Y)
 	}
-	switch size := c.DType.Size(); {
+	switch size := f.dtype.Size(); {
 	case len(out.Y) != f32:
 		return nil, &ErrShape{Arg: "out.Y", Len: len(out.Y), Want: f32}
 	case len(out.YBF16) != bf16:
@@ -53,15 +53,15 @@ func (out *Output) check(c *Config, tokens int) ([]byte, error) {
 		return nil, &ErrShape{Arg: "out.Missing", Len: len(out.Missing), Want: tokens}
 	case out.LostMass != nil && len(out.LostMass) != tokens:
 		return nil, &ErrShape{Arg: "out.LostMass", Len: len(out.LostMass), Want: tokens}
-	case out.MissingExperts != nil && len(out.MissingExperts) != tokens*c.TopK:
-		return nil, &ErrShape{Arg: "out.MissingExperts", Len: len(out.MissingExperts), Want: tokens * c.TopK}
+	case out.MissingExperts != nil && len(out.MissingExperts) != tokens*topK:
+		return nil, &ErrShape{Arg: "out.MissingExperts", Len: len(out.MissingExperts), Want: tokens * topK}
 	}
 	return y, nil
 }
 
 // checkOutput is Output.check for the step, and also checks in which memory out is.
 func (s *slot) checkOutput(out *Output) ([]byte, error) {
-	y, err := out.check(&s.b.cfg, s.out.tokens)
+	y, err := out.check(&s.form, s.out.tokens, s.b.cfg.TopK)
 	if err == nil && gpu.Loaded() {
 		err = s.placeOutput(out, y)
 	}

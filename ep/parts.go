@@ -10,7 +10,7 @@ import (
 // header is that of this rank's parts.
 func (s *slot) header(h half) header {
 	b := s.b
-	return header{half: h, flags: b.flags(), dtype: b.cfg.DType, tokens: uint32(s.out.tokens), hidden: uint32(b.cfg.Hidden),
+	return header{half: h, flags: b.flags(), dtype: s.form.dtype, tokens: uint32(s.out.tokens), hidden: uint32(s.form.hidden),
 		topK: uint32(b.cfg.TopK), experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
 }
 

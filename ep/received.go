@@ -25,7 +25,7 @@ func (h Handle) received() *inbound {
 // Rows is the number of received rows, padding included.
 func (h Handle) Rows() int { return h.received().rows }
 
-// XTensor is [Rows, Hidden], of F8E4M3 with Config.FP8 and of Config.DType otherwise. Padding is not initialised.
+// XTensor is [Rows, Hidden], of F8E4M3 with Config.FP8, of bytes with Config.Encoding, and of Config.DType otherwise. Padding is not initialised.
 func (h Handle) XTensor() Tensor {
 	s := h.peek()
 	switch {
@@ -34,7 +34,7 @@ func (h Handle) XTensor() Tensor {
 	case s.b.cfg.FP8:
 		return Tensor{DType: F8E4M3, Data: s.in.table[tensorX]}
 	}
-	return Tensor{DType: s.b.cfg.DType, Data: s.in.table[tensorX]}
+	return Tensor{DType: s.b.cfg.tokenType(), Data: s.in.table[tensorX]}
 }
 
 // X is [Rows, Hidden], for F32 without Config.FP8; otherwise nil. Padding is not initialised.
@@ -80,7 +80,7 @@ func (h Handle) YTensor() (Tensor, error) {
 	if err != nil {
 		s.complain(err, ReasonMemory, 0, 0)
 	}
-	return Tensor{DType: s.b.cfg.DType, Data: y}, err
+	return Tensor{DType: s.form.dtype, Data: y}, err
 }
 
 // Reserve returns the memory in which Recv will put the rows and their scales, for callers that must hand it out earlier. It

@@ -14,9 +14,10 @@ import (
 // The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by
 // taking the next row from the right queue.
 type sums struct {
-	b   *Buffer
-	out *outbound
-	gpu *gpuStep
+	b    *Buffer
+	out  *outbound
+	form *resultForm
+	gpu  *gpuStep
 
 	byRank   [][]byte    // [ranks] the rows not taken yet
 	byExpert [][]byte    // [Experts] likewise, for the ranks in spanned
@@ -45,19 +46,19 @@ func (m *sums) reserve(active route.Ranks) error {
 		}
 	}
 	if m.b.cfg.GPU {
-		return m.fetched.getOnGPU(m.gpu.exec.Pool, rows*m.b.cfg.rowBytes(), false)
+		return m.fetched.getOnGPU(m.gpu.exec.Pool, rows*m.form.rowBytes(), false)
 	}
 	from := mem.own
 	if from != nil && from.Capped() { // no peer reads them, so they need not count against the cap
 		from = nil
 	}
-	if err := m.fetched.alloc(from, blocks.Returned, rows*m.b.cfg.rowBytes()); err != nil {
+	if err := m.fetched.alloc(from, blocks.Returned, rows*m.form.rowBytes()); err != nil {
 		return err
 	}
 	if m.b.owner != nil {
 		return nil
 	}
-	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.b.cfg.rowBytes())
+	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.form.rowBytes())
 }
 
 func (m *sums) begin(fetching bool) {
@@ -77,7 +78,7 @@ func (m *sums) end() {
 
 // read notes where the rows of one rank's part are.
 func (m *sums) read(r int, h *header, part []byte) (err error) {
-	size, rows := m.b.cfg.rowBytes(), m.out.expected(r)
+	size, rows := m.form.rowBytes(), m.out.expected(r)
 	if err := h.parseCombine(part, size, rows); err != nil {
 		return err
 	}
@@ -135,6 +136,11 @@ func (m *sums) sum() error {
 	m.terms, m.ends = m.terms[:0], grow(m.ends, o.tokens)
 	weights := o.effectiveWeights()
 	for t := range o.tokens {
+		for _, bias := range m.form.bias {
+			if size := m.form.rowBytes(); len(bias) > 0 {
+				m.terms = append(m.terms, vec.Term{Row: bias[t*size:][:size], Weight: 1})
+			}
+		}
 		var err error
 		if c.Layout == PerRank {
 			err = m.partialSums(t)
@@ -149,7 +155,7 @@ func (m *sums) sum() error {
 	if m.direct = c.GPU; c.GPU {
 		return nil
 	}
-	dst, size, from := m.staged.data, c.rowBytes(), int32(0)
+	dst, size, from := m.staged.data, m.form.rowBytes(), int32(0)
 	if m.direct = m.target != nil; m.direct {
 		dst = m.target
 	} else if len(dst) != o.tokens*size { // a later step's call has completed this one
@@ -157,7 +163,7 @@ func (m *sums) sum() error {
 		dst = m.staged.data
 	}
 	for t, to := range m.ends {
-		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], c.DType, vec.ShouldStream(len(dst)))
+		vec.WeightedSum(dst[t*size:][:size], m.terms[from:to], m.form.dtype, vec.ShouldStream(len(dst)))
 		from = to
 	}
 	return nil
@@ -178,6 +184,9 @@ func (m *sums) expertRows(token int, weights []float32) error {
 		}
 		if err := m.take(queue, owner, weights[i]); err != nil {
 			return err
+		}
+		if o.skipped(i) { // even with the weight 0, a NaN would reach the sum
+			m.terms = m.terms[:len(m.terms)-1]
 		}
 	}
 	return nil
@@ -206,7 +215,7 @@ func (m *sums) partialSums(token int) error {
 }
 
 func (m *sums) take(queue *[]byte, owner int, weight float32) error {
-	size := m.b.cfg.rowBytes()
+	size := m.form.rowBytes()
 	if len(*queue) < size {
 		m.given = -1
 		return &ErrCorrupt{Rank: owner, Why: "its spans lack a row that was sent to it"}

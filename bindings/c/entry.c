@@ -143,6 +143,9 @@ int serry_ep_combine_weighted(serry_ep_step step, const void *y, const float *we
   GO(goEPCombine(step, y, weights, error));
 }
 
+int serry_ep_prepare_combine(serry_ep_step step, const serry_ep_combine_options *options, serry_error *error) {
+  GO(goEPPrepareCombine(step, options, error));
+}
 int serry_ep_output_rows(serry_ep_step step, void **y, serry_error *error) { GO(goEPOutputRows(step, y, error)); }
 
 int serry_ep_keep_routing(serry_ep_step step, serry_ep_routing *routing, serry_error *error) {

@@ -6,11 +6,13 @@ package main
 import "C"
 
 import (
+	"cmp"
 	"errors"
 	"runtime"
 	"unsafe"
 
 	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -59,6 +61,9 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	}
 	if in.X = tensor(b.x, tokens*cfg.Hidden, cfg.DType); b.scales != nil {
 		in.X, in.Scales = tensor(b.x, tokens*cfg.Hidden, ep.F8E4M3), array[float32](b.scales, tokens*((cfg.Hidden+127)/128))
+	}
+	if cfg.Encoding != 0 {
+		in.X = tensor(b.x, tokens*cfg.Hidden, dtype.U8)
 	}
 	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
 	if b.experts64 != nil {
@@ -143,12 +148,35 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
 	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
 	r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
+	active, _ := s.h.Active()
+	r.active = bits(pg.Set(active))
 	write(rows, &r)
 	return C.SERRY_OK
 }
 
 // An ep.Block is a serry_ep_block.
 var _ = [1]struct{}{}[unsafe.Sizeof(ep.Block{})-unsafe.Sizeof(C.serry_ep_block{})]
+
+//export goEPPrepareCombine
+func goEPPrepareCombine(id C.serry_ep_step, options C.ep_combine_options_in, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withStep(id, e, func(s *step) error {
+		o, err := read(options)
+		if err = first(err, given("serry_ep_prepare_combine", "options", options)); err != nil {
+			return err
+		}
+		cfg, tokens := s.buf.Config(), s.h.Tokens()
+		prepared := ep.CombineOptions{Hidden: cmp.Or(int(o.hidden), cfg.Hidden), DType: cmp.Or(ep.DType(o.dtype), cfg.DType)}
+		if uint32(ep.DType(o.dtype)) != uint32(o.dtype) || prepared.Hidden > 1<<24 {
+			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_prepare_combine: dtype %d or hidden %d is out of range", o.dtype, o.hidden)
+		}
+		prepared.Skip = optional[uint8](o.skip, tokens*cfg.TopK)
+		for i, p := range o.bias {
+			prepared.Bias[i] = tensor(p, tokens*prepared.Hidden, prepared.DType).Data
+		}
+		return s.h.PrepareCombine(prepared)
+	})
+}
 
 //export goEPCombine
 func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, e *C.serry_error) (code C.int) {
@@ -160,11 +188,12 @@ func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, e *C.ser
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	cfg := s.buf.Config()
-	n := s.h.Rows() * cfg.Hidden
+	hidden, dt := s.h.ResultRow()
+	n := s.h.Rows() * hidden
 	if n > 0 && y == nil {
 		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine: y of %d rows is NULL", s.h.Rows()), s.g, 0)
 	}
-	err := s.h.StartCombineTensor(s.context(), tensor(unsafe.Pointer(y), n, cfg.DType), optional[float32](weights, s.h.Tokens()*cfg.TopK))
+	err := s.h.StartCombineTensor(s.context(), tensor(unsafe.Pointer(y), n, dt), optional[float32](weights, s.h.Tokens()*cfg.TopK))
 	if err != nil {
 		return fail(e, err, s.g, 0)
 	}
@@ -188,7 +217,8 @@ func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_resul
 	if tokens > 0 && o.y == nil {
 		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_result: y of %d tokens is NULL", tokens), s.g, 0)
 	}
-	out := ep.Output{YTensor: tensor(o.y, tokens*cfg.Hidden, cfg.DType), Missing: optional[uint8](o.missing, tokens),
+	hidden, dt := s.h.ResultRow()
+	out := ep.Output{YTensor: tensor(o.y, tokens*hidden, dt), Missing: optional[uint8](o.missing, tokens),
 		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*cfg.TopK)}
 	r, err := s.h.Result(s.context(), &out)
 	s.g.reflect()

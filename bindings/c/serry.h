@@ -416,8 +416,7 @@ enum { SERRY_EP_FP8 = 1, SERRY_EP_FP8_ROUND_SCALES = 2 }; /* e4m3 with one scale
 typedef struct serry_ep_config {
   uint32_t size;
   uint32_t dtype;           /* of the rows: SERRY_F32 (0 too), SERRY_BF16 or SERRY_F16 */
-  uint32_t experts;
-  uint32_t top_k;           /* experts of a token */
+  uint32_t experts, top_k;  /* in all, and of a token */
   uint32_t hidden;          /* elements of a row */
   uint32_t max_tokens;      /* of a rank in a step; 0: any, except for SERRY_EP_PADDED */
   uint32_t max_rows;        /* that a rank receives in a step; 0: any (serry_ep_open: what the group's slots carry back) */
@@ -436,6 +435,7 @@ typedef struct serry_ep_config {
   uint32_t extra_bytes[SERRY_EP_MAX_EXTRA]; /* for each token, of further tensors that are dispatched with the rows */
   uint32_t block_rows;      /* of each expert with SERRY_EP_PADDED; 0: ranks * max_tokens. It may differ between ranks */
   uint32_t combine_only;    /* 1: dispatch moves the routing without the rows, and x is NULL on both sides */
+  uint32_t encoding, reserved; /* not 0: the caller's number for a format of one byte an element, in which x is dispatched as it is */
 } serry_ep_config;
 
 /* serry_ep_new makes a layer on any group. All of its active ranks call it with equal configs, and a replacement gets the layer that the
@@ -503,8 +503,7 @@ typedef struct serry_ep_rows {
   uint32_t rows;                /* with those that only fill up (align) */
   const void *x;                /* [rows][hidden]; e4m3 with fp8 */
   const serry_ep_block *blocks; /* one for each expert of this rank, ascending; none with SERRY_EP_PER_RANK */
-  uint32_t block_count;
-  uint32_t reserved;
+  uint32_t block_count, reserved;
   const int32_t *expert, *source, *token; /* [rows]: its expert, the rank that sent it, the token there; -1: only fills up */
   const float *scales;                   /* with fp8: [rows][hidden / 128, rounded up] */
   const void *extra[SERRY_EP_MAX_EXTRA]; /* [rows][extra_bytes[i]] */
@@ -514,11 +513,11 @@ typedef struct serry_ep_rows {
   const int32_t *top_k_experts; /* [rows][top_k]: the index among this rank's experts; -1: another rank computes it */
   const float *top_k_weights;   /* [rows][top_k]; 0 where that is -1 */
   const int32_t *choice;        /* [rows]: which of its token's choices a row is; NULL with SERRY_EP_PER_RANK */
+  uint64_t active[SERRY_MAX_RANKS / 64]; /* the ranks that took part in the dispatch */
 } serry_ep_rows;
 
 typedef struct serry_ep_output {
-  uint32_t size;
-  uint32_t reserved;
+  uint32_t size, reserved;
   void *y;           /* [tokens][hidden] */
   uint8_t *missing;  /* [tokens] or NULL: of how many experts the token had to do without */
   float *lost_mass;  /* [tokens] or NULL: the sum of their weights */
@@ -538,7 +537,8 @@ SERRY_API int serry_ep_output_rows(serry_ep_step step, void **y, serry_error *er
 SERRY_API int serry_ep_combine_weighted(serry_ep_step step, const void *y, const float *weights, serry_error *error);
 
 /* serry_ep_keep_routing keeps the routing of a received step until serry_ep_free_routing. If all ranks dispatch with theirs, the rows
- * arrive in the same order again. After a change of the active ranks or the placement such a step fails with SERRY_ERR_STEP. */
+ * arrive in the same order again. After a change of the active ranks or the placement such a step fails with SERRY_ERR_STEP,
+ * but SERRY_EP_CONTINUE tolerates lost ranks: their rows keep their places, with the source -1, and their experts are missing. */
 SERRY_API int serry_ep_keep_routing(serry_ep_step step, serry_ep_routing *routing, serry_error *error);
 SERRY_API void serry_ep_free_routing(serry_ep_routing routing);
 

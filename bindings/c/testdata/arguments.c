@@ -1,5 +1,6 @@
 /* arguments.c: what makes no sense is refused with a sentence, by every function, and structs of other versions are understood. */
 #include "rank.h"
+#include "serry_ep_combine.h"
 
 #include <stddef.h>
 
@@ -48,6 +49,7 @@ static void handles(serry_group bad) {
   NO_HANDLE(serry_alloc(bad, 8, &memory, &error));
   NO_HANDLE(serry_ep_open(bad, &config, &group, &error));
   NO_HANDLE(serry_ep_new(bad, &config, &group, &error));
+  NO_HANDLE(serry_ep_prepare_combine(bad, NULL, &error));
   NO_HANDLE(serry_ep_output_rows(bad, NULL, &error));
   NO_HANDLE(serry_ep_combine_weighted(bad, NULL, NULL, &error));
   NO_HANDLE(serry_ep_keep_routing(bad, &group, &error));

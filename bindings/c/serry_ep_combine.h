@@ -1,0 +1,26 @@
+/* serry_ep_combine.h: a combine with its own width, type, mask and bias. The conventions of serry.h apply. */
+#ifndef SERRY_EP_COMBINE_H
+#define SERRY_EP_COMBINE_H
+
+#include "serry.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+typedef struct serry_ep_combine_options {
+  uint32_t size;
+  uint32_t dtype, hidden; /* of the results and their sums, equal on all ranks; 0: as in the config */
+  uint32_t reserved;
+  const uint8_t *skip; /* [tokens][top_k] in host memory, or NULL: not 0 for a choice to leave out. Not with SERRY_EP_PER_RANK */
+  const void *bias[2]; /* [tokens][hidden] or NULL: rows with which the sums start. They are read until serry_ep_result returns */
+} serry_ep_combine_options;
+
+/* serry_ep_prepare_combine sets the options of one combine, after serry_ep_receive and before serry_ep_output_rows. It needs serry_ep_new. */
+SERRY_API int serry_ep_prepare_combine(serry_ep_step step, const serry_ep_combine_options *options, serry_error *error);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif

@@ -1,0 +1,106 @@
+package ep
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/gpu"
+)
+
+// CombineOptions is what the combine of one step does otherwise than its Config and its dispatch say.
+type CombineOptions struct {
+	// Hidden and DType describe the experts' results and their sums; 0 is that of the Config. They must be equal on all ranks,
+	// or the step fails with *ErrMismatch.
+	Hidden int
+	DType  DType
+	// Skip is [T, TopK] or nil, in host memory. A choice that is not 0 there counts as one without an expert: its result is not read.
+	// The layout PerRank cannot skip choices.
+	Skip []uint8
+	// Bias holds up to two tensors like the sums, [T, Hidden]. Each sum starts with their rows, so it is rounded only once. They
+	// must not change until Result has returned.
+	Bias [2][]byte
+}
+
+// resultForm is the form of a step's results and sums.
+type resultForm struct {
+	hidden int
+	dtype  DType
+	bias   [2][]byte
+}
+
+func (f *resultForm) rowBytes() int { return f.hidden * f.dtype.Size() }
+
+func (f *resultForm) describes(h *header) bool {
+	return int(h.hidden) == f.hidden && h.dtype == f.dtype
+}
+
+// PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the
+// memory of an earlier YTensor is given back. It needs a Buffer from New. After an error nothing has changed.
+func (h Handle) PrepareCombine(o CombineOptions) error {
+	s, err := h.slot()
+	switch {
+	case err != nil:
+		return err
+	case s.b.owner == nil:
+		return errors.New("ep: PrepareCombine needs a Buffer from New")
+	case s.state != stateReceived:
+		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
+	}
+	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias}
+	if s.bad() { // nothing will be summed
+		o.Skip, form.bias = nil, [2][]byte{}
+	}
+	if err := s.checkOptions(&form, o.Skip); err != nil {
+		return err
+	}
+	if form.rowBytes() != s.form.rowBytes() {
+		s.in.y.put()
+	}
+	s.form, s.out.skip = form, append(s.out.skip[:0], o.Skip...)
+	return nil
+}
+
+// checkOptions returns what does not fit the step.
+func (s *slot) checkOptions(form *resultForm, skip []uint8) error {
+	switch {
+	case form.hidden < 1 || form.hidden > maxHidden || !isRowType(form.dtype):
+		return fmt.Errorf("ep: the results have %d elements of %v, want 1 to %d of f32, bf16 or f16", form.hidden, form.dtype, maxHidden)
+	case len(skip) > 0 && s.b.cfg.Layout == PerRank:
+		return errors.New("ep: the layout PerRank cannot skip choices, because the experts' ranks have added them")
+	case len(skip) > 0 && len(skip) != len(s.out.experts):
+		return &ErrShape{Arg: "skip", Len: len(skip), Want: len(s.out.experts)}
+	}
+	p, size := s.placer(), form.dtype.Size()
+	for _, bias := range form.bias {
+		if len(bias) > 0 && len(bias) != s.out.tokens*form.rowBytes() {
+			return &ErrShape{Arg: "bias", Len: len(bias) / size, Want: s.out.tokens * form.hidden}
+		}
+		if gpu.Loaded() {
+			p.rows("bias", bias, size)
+		}
+	}
+	if gpu.Loaded() {
+		p.host("skip", skip)
+	}
+	return s.b.leaveIfSticky(p.err)
+}
+
+// skipped reports whether the combine leaves out an entry.
+func (o *outbound) skipped(entry int) bool { return len(o.skip) > 0 && o.skip[entry] != 0 }
+
+// applySkip takes the skipped entries out of the weights, and out of what is reported as missing. Those with a live expert keep
+// their owner, because their rows still come back.
+func (o *outbound) applySkip() {
+	for i, skip := range o.skip {
+		if skip == 0 {
+			continue
+		}
+		o.weights[i] = 0
+		if o.plan.Owner[i] == route.Lost {
+			o.plan.Owner[i] = route.None
+			o.plan.Missing--
+		}
+	}
+}
