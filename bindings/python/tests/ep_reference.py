@@ -111,6 +111,6 @@ def equal(got, want):
     """Asserts torch.equal, and the same dtype."""
     __tracebackhide__ = True
     assert (got.dtype, got.shape) == (want.dtype, want.shape)
-    if got.dtype == torch.float8_e4m3fn:
+    if got.dtype.itemsize == 1:
         got, want = got.view(torch.uint8), want.view(torch.uint8)
     assert torch.equal(got, want), f"{(got != want).sum()} of {got.numel()} elements differ"

@@ -1,6 +1,7 @@
 """serry.ep without failures, bit for bit against ep_reference."""
 
 import gc
+import itertools
 import json
 import subprocess
 import sys
@@ -57,11 +58,83 @@ def cached(buffer, rank, size):
     equal(x, ref.cast_fp8(rows)[0])
     equal(scales, ref.cast_fp8(rows)[1])
     for _ in range(2):
-        equal(buffer.combine(rows, handle, bias=mine.x)[0], ((mine.x.float() * copies).bfloat16().float() + mine.x).bfloat16())
+        equal(buffer.combine(rows, handle, bias=mine.x)[0], (mine.x.float() * (copies + 1)).bfloat16())
     x, ids, weights, counts, handle, _ = buffer.dispatch(mine.x, num_worst_tokens=N * size, **layout)
     equal(x[: len(rows)], rows)
     assert (len(x), ids, weights, counts) == (N * size, None, None, [])
     equal(buffer.combine(x, handle)[0], (mine.x.float() * copies).bfloat16())
+
+
+def without_ids(buffer, rank, size):
+    """The layout alone sends the rows, and gives the counts."""
+    batches, local = everyone(size, 3), ref.contiguous(E, size)[rank]
+    _, _, per_expert, in_rank, _ = buffer.get_dispatch_layout(batches[rank].ids, E)
+    x, ids = (torch.cat([getattr(b, name) for b in batches.values()]) for name in ("x", "ids"))
+    rows, _, _, counts, handle, _ = buffer.dispatch(
+        batches[rank].x, is_token_in_rank=in_rank, num_tokens_per_expert=per_expert, expert_alignment=2
+    )
+    equal(rows, x[ref.among(ids, local).any(1)])
+    assert counts == [-(-int((ids == e).sum()) // 2) * 2 for e in local]
+    equal(handle[0][:, rank], torch.tensor([ref.among(b.ids, local).any(1).sum() for b in batches.values()]).cumsum(0).int())
+    assert buffer.dispatch(batches[rank].x, is_token_in_rank=in_rank, num_experts=E)[3] is None
+
+
+def quantised(buffer, rank, size):
+    """Rows of one byte arrive bit for bit with any scales, in both layouts and with a handle."""
+    batches, local = everyone(size, hidden=37), ref.contiguous(E, size)[rank]
+    x, ids = (torch.cat([getattr(b, name) for b in batches.values()]) for name in ("x", "ids"))
+    formats = [
+        lambda x: x.to(torch.float8_e5m2),
+        lambda x: (x.to(torch.float8_e4m3fn), x[:, :1].float()),
+        lambda x: (x.to(torch.int8), (x[:, :3] * 100).int().t().contiguous().t()),
+        lambda x: (x.abs().to(torch.uint8), (x[:, :5] * 9).abs().to(torch.uint8)),
+        lambda x: (x.to(torch.int8), x[:, 0]),
+    ]
+    padded = torch.cat([torch.cat([r, r.new_zeros(-len(r) % 4, 37)]) for r in (ref.rows_of_expert(batches, e)[0] for e in local)])
+    for cast, (want, options) in itertools.product(formats, [(x[ref.among(ids, local).any(1)], {}), (padded, {"do_expand": True})]):
+        mine = batches[rank]
+        first, *_, handle, _ = buffer.dispatch(cast(mine.x), topk_idx=mine.ids, num_experts=E, expert_alignment=4, **options)
+        for got in first, buffer.dispatch(cast(mine.x), handle)[0]:
+            for a, b in zip(*((t if isinstance(t, tuple) else (t,)) for t in (got, cast(want))), strict=True):
+                equal(a, b)
+    buffer.synchronize()
+
+
+def own_results(buffer, rank, size):
+    """Each combine has the width and the type of its own x, and weights may have 16 bits."""
+    mine, placement = ref.batch(rank, 2), ref.contiguous(E, size)
+    local = placement[rank]
+    for dtype, width, weight_type in (torch.float32, 300, torch.bfloat16), (torch.float16, 5, torch.float16):
+
+        def other(x):
+            return torch.cat([x, x], -1)[..., :width].to(dtype)  # noqa: B023
+
+        weights = mine.weights.to(weight_type)
+        b = ref.Batch(other(mine.x), mine.ids, weights.float())
+        rows, ids, row_weights, _, handle, _ = buffer.dispatch(mine.x, topk_idx=b.ids, topk_weights=weights, num_experts=E)
+        out, summed, _ = buffer.combine(ref.rank_experts(local, other(rows), ids, row_weights), handle, row_weights[:, :2].to(weight_type))
+        equal(out, ref.combined_by_rank(b, placement))
+        equal(summed, b.weights.where(b.ids >= 0, 0)[:, :2])
+        rows, counts, handle, *_ = buffer.low_latency_dispatch(mine.x, b.ids, N, E, use_fp8=False)
+        buffer.get_next_low_latency_combine_buffer(handle)  # which has the old width
+        equal(buffer.low_latency_combine(ref.padded_experts(local, other(rows), counts), b.ids, weights, handle)[0], ref.combined(b)[0])
+        out, _ = buffer.run(mine.x, b.ids, weights, lambda rows, counts: ref.experts_of(local)(other(rows), counts), E)
+        equal(out, ref.combined(b)[0])
+
+
+def ids_of_the_combine(buffer, rank, size):
+    """The ids of a combine count, whether they were changed in place or reordered. A masked result is not read."""
+    b, local = ref.batch(rank, 1), buffer.local_experts(E)
+    sent = b.ids.clone()
+    rows, counts, handle, *_ = buffer.low_latency_dispatch(b.x, b.ids, N, E, use_fp8=False)
+    y = ref.padded_experts(local, rows, counts)
+    y[torch.tensor(local) % 3 == 0] = float("nan")
+    b.ids[b.ids % 3 == 0] = -1
+    equal(handle.topk_idx, sent)
+    equal(buffer.low_latency_combine(y, b.ids, b.weights, handle)[0], ref.combined(b)[0])
+    buffer.low_latency_dispatch(b.x, b.ids, N, E)  # which never gets a combine
+    b.ids[:, 1] = -1
+    equal(buffer.low_latency_combine(y, b.ids[:, [2, 0]], b.weights[:, [2, 0]], handle)[0], ref.combined(b)[0])
 
 
 def expanded(buffer, rank, size):
@@ -74,8 +147,11 @@ def expanded(buffer, rank, size):
         rows = ref.rows_of_expert(batches, e)[0]
         equal(block, torch.cat([rows, rows.new_zeros(-len(rows) % 4, rows.shape[1])]))
         equal(block_weights[: len(rows)], torch.cat([b.weights[b.ids == e] for b in batches.values()]))
+    equal(buffer.dispatch(mine.x, handle, topk_weights=mine.weights * 2)[2], weights * 2)
+    out, summed, _ = buffer.combine(ref.experts_of(local)(x, counts), handle, weights)
+    equal(summed, mine.weights.where(mine.ids >= 0, 0))
     mine.weights.fill_(1)
-    equal(buffer.combine(ref.experts_of(local)(x, counts), handle)[0], ref.combined(mine)[0])
+    equal(out, ref.combined(mine)[0])
 
 
 def low_latency(buffer, rank, size, step=0, use_fp8=False, round_scale=False, zero_copy=False, experts=E, limit=N, **shape):
@@ -91,6 +167,8 @@ def low_latency(buffer, rank, size, step=0, use_fp8=False, round_scale=False, ze
             equal(got[i, : len(rows)], want)
         equal(handle.source_rank.view(len(local), -1)[i, : len(rows)], sources)
         equal(handle.source_token.view(len(local), -1)[i, : len(rows)], tokens)
+        equal(handle[0][i, : len(rows)], tokens)
+        assert handle[1][i].tolist() == [int((sources < r).sum()) << 32 | int((sources == r).sum()) for r in range(size)]
     y = ref.padded_experts(local, received, counts, buffer.get_next_low_latency_combine_buffer(handle) if zero_copy else None)
     out = torch.empty_like(mine.x)
     assert buffer.low_latency_combine(y, mine.ids.clone(), mine.weights, handle, zero_copy=zero_copy, out=out)[0] is out
@@ -152,7 +230,7 @@ def all_calls(rank, size):
     low_latency(buffer, rank, size, tokens=0)
     low_latency(buffer, rank, size, use_fp8=True)
     low_latency(buffer, rank, size, use_fp8=True, round_scale=True, zero_copy=True)
-    for check in exponents, cached, expanded:
+    for check in exponents, cached, expanded, without_ids, quantised, own_results, ids_of_the_combine:
         check(buffer, rank, size)
     overlapped(buffer, rank, size, 2)
     overlapped(buffer, rank, size, 6)
@@ -244,6 +322,9 @@ def differentiate(rank):
         want = gradients_of(ref.combined(ref.Batch(ref.combined(b)[0], b.ids, b.weights))[0], b, gradient)
         for got, expected in zip(gradients_of(layer(layer(b.x, b), b), b, gradient), want, strict=True):
             equal(got, expected)
+    b, gradient = small_integers(rank, 1)
+    rows, *_, handle, _ = buffer.dispatch(b.x.detach(), topk_idx=b.ids, num_experts=E)
+    equal(torch.autograd.grad(buffer.combine(rows, handle, bias=(b.x, b.x))[0], b.x, gradient)[0], 2 * gradient)
     serry.boundary()
     buffer.destroy()
 

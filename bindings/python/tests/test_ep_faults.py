@@ -130,13 +130,15 @@ def test_run_changes_no_bit(delay):
 
 
 def after_a_loss(rank):
-    """Handles become stale, gradients respect the renormalisation, and a strict buffer fails."""
+    """Gradients respect the renormalisation, a strict buffer fails, and under "rerun" a handle becomes stale."""
     buffer, strict = (
         serry.ep.Buffer(num_experts=E, on_failure="renormalise"),
         serry.ep.Buffer(num_experts=E, on_failure="rerun", strict=True),
     )
     b, gradient = test_ep.small_integers(rank, 1)
     with torch.no_grad():
+        rows, *_, old, _ = strict.dispatch(b.x, topk_idx=b.ids)
+        strict.combine(rows, old)
         rows, ids, weights, _, handle, _ = buffer.dispatch(b.x, topk_idx=b.ids, topk_weights=b.weights)
         with contextlib.suppress(serry.RankLost):  # rank 2 may leave the barrier and die before a survivor has left it
             dist.barrier()
@@ -148,7 +150,7 @@ def after_a_loss(rank):
         torch.testing.assert_close(out, want)
         equal(handle.missing_experts, missing)
         with pytest.raises(serry.ep.StepFailed, match="stale.*handle"):
-            buffer.dispatch(b.x, handle=handle)
+            strict.dispatch(b.x, handle=old)
         with pytest.raises(serry.ep.StepFailed, match="rank 0.*uncovered expert"):
             strict.run(b.x, torch.full_like(b.ids, lost[0]), b.weights, ref.experts_of(strict.local_experts()))
     want = test_ep.gradients_of(ref.combined(b, lost, renormalise=True)[0], b, gradient)
@@ -158,6 +160,42 @@ def after_a_loss(rank):
 
 def test_after_a_loss():
     ranks.run(after_a_loss, 3, dead=[2], env={"SERRY_FR_DIR": "off"})
+
+
+def handles_outlive_a_loss(rank, policy, victim):
+    """Nothing that reuses a handle raises. The lost rank's rows keep their places, and its experts are missing."""
+    buffer, (b, gradient) = serry.ep.Buffer(num_experts=E, on_failure=policy), test_ep.small_integers(rank, 1)
+    local, lost, renormalise = buffer.local_experts(), ref.contiguous(E, 3)[victim], policy == "renormalise"
+    want, missing, _ = (t.detach() for t in ref.combined(b, lost, renormalise))
+    forward = [layer(b.x, b) for layer in test_ep.layers(buffer)[: 3 if renormalise else 4]]
+    with torch.no_grad():
+        padded, counts, padded_handle, *_ = buffer.low_latency_dispatch(b.x, b.ids, 2 * N, use_fp8=False)
+        y = ref.padded_experts(local, padded, counts)
+        buffer.low_latency_combine(y, b.ids, b.weights, padded_handle)
+        rows, ids, weights, _, handle, _ = buffer.dispatch(b.x, topk_idx=b.ids, topk_weights=b.weights)
+        kept = (handle.source_rank != victim)[:, None]
+        with contextlib.suppress(serry.RankLost):
+            dist.barrier()
+        if rank == victim:
+            die()
+        for _ in range(2):
+            out, summed, _ = buffer.combine(ref.rank_experts(local, rows, ids, weights), handle, weights)
+            torch.testing.assert_close(out, want)
+            equal(summed, b.weights.where((b.ids >= 0) & (missing < 0), 0))
+            equal(handle.missing_experts, missing)
+            torch.testing.assert_close(buffer.low_latency_combine(y, b.ids, b.weights, padded_handle)[0], want)
+        again, _, weights_again, *_ = buffer.dispatch(b.x + 1, handle, topk_weights=b.weights)
+        equal(again, (rows + 1).where(kept, 0))
+        equal(weights_again, weights.where(kept, 0))
+        equal(handle.source_rank >= 0, kept[:, 0])
+    want = test_ep.gradients_of(ref.combined(b, lost)[0], b, gradient)[1]  # the forward pass had nothing to renormalise
+    for out in forward:
+        equal(test_ep.gradients_of(out, b, gradient)[1], want)
+
+
+@pytest.mark.parametrize(("policy", "victim", "links"), [("drop", 0, "auto"), ("renormalise", 1, "tcp")])
+def test_handles_outlive_a_loss(policy, victim, links):
+    ranks.run(handles_outlive_a_loss, 3, policy, victim, dead=[victim], env={"SERRY_FR_DIR": "off", "SERRY_LINKS": links})
 
 
 def with_newcomers(rank, folder):
@@ -217,7 +255,14 @@ def mistakes(b, old):
         *((call, *case) for call in ("dispatch", "low_latency_dispatch") for case in dispatches),
         *((call, *case) for call in ("combine", "low_latency_combine") for case in combines),
         ("get_dispatch_layout", {"topk_idx": wide}, "topk_idx is out of range"),
-        ("dispatch", {"topk_weights": b.weights.half()}, "topk_weights must have the dtype"),
+        ("dispatch", {"topk_weights": b.weights.double()}, "topk_weights must have the dtype"),
+        ("dispatch", {"x": (b.x, b.weights)}, r"x\[0\] must have the dtype"),
+        ("dispatch", {"x": (b.x.to(torch.int8), b.weights[1:])}, r"x\[1\] must have the shape"),
+        ("dispatch", {"x": b.x.to(torch.int8)}, "the type and the scales of x"),
+        ("combine", {"bias": b.x.float()}, "bias must have the dtype"),
+        ("low_latency_combine", {"x": torch.zeros(4, 3 * N, 8).bfloat16()}, "Hidden 8.*check x"),
+        ("low_latency_combine", {"x": torch.zeros(4, 3 * N, 256).half()}, "DType f16.*check x"),
+        ("low_latency_combine", {"zero_copy": True}, "zero_copy needs a call"),
         ("dispatch", {"handle": old["dispatch"]}, "must be None if handle"),
         ("low_latency_dispatch", {"x": b.x.repeat(2, 1), "topk_idx": b.ids.repeat(2, 1)}, "x has too many tokens: 18"),
         ("low_latency_dispatch", {"num_max_dispatch_tokens_per_rank": N + 1}, "MaxTokens 17.*num_max_dispatch_tokens_per_rank"),

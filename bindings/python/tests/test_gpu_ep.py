@@ -51,6 +51,11 @@ def every_form(rank, put):
     note("expanded", rows, row_weights, buffer.combine(rows, handle)[0])
     rows, *_, handle, _ = buffer.dispatch(x, is_token_in_rank=in_rank, num_worst_tokens=20)
     note("by rank", rows, buffer.combine(rows, handle)[0])
+    pair = put(x.cpu().to(torch.int8)), put(x.cpu()[:, :3].contiguous())
+    (rows, scales), _, _, counts, handle, _ = buffer.dispatch(pair, is_token_in_rank=in_rank, num_tokens_per_expert=per_expert)
+    note("one byte", rows, scales, put(torch.tensor(counts)), buffer.combine(put(rows.cpu()[:, :7].float()), handle)[0])
+    rows, _, handle, *_ = buffer.low_latency_dispatch(x, ids, LIMIT, use_fp8=False)
+    note("masked", handle[1], buffer.low_latency_combine(rows, put(ids.cpu().where(ids.cpu() > 2, -1)), weights, handle)[0])
 
     for name, options in {"bf16": {"use_fp8": False}, "fp8": {}, "ue8m0": {"round_scale": True, "use_ue8m0": True}}.items():
         stats = put(torch.ones(2, dtype=torch.int32))

@@ -59,7 +59,7 @@ class Config(_Sized):
         ("placement", c_void_p),
         *_fields(c_uint32, "places strict renormalise joining policy layout fp8 gpu extra_bytes"),
         ("further_extra_bytes", c_uint32 * (_MAX_EXTRA - 1)),
-        *_fields(c_uint32, "block_rows combine_only"),
+        *_fields(c_uint32, "block_rows combine_only encoding reserved"),
     ]
 
 
@@ -84,7 +84,12 @@ class Rows(_Sized):
         ("counts", c_void_p),
         ("local_experts", c_uint64),
         *_fields(c_void_p, "top_k_experts top_k_weights choice"),
+        ("active", _Ranks),
     ]
+
+
+class CombineOptions(_Sized):
+    _fields_ = [*_fields(c_uint32, "dtype hidden reserved"), ("skip", c_void_p), ("bias", c_void_p * 2)]
 
 
 class Output(_Sized):
@@ -109,6 +114,7 @@ _FUNCTIONS: dict[str, list[Any]] = {
     "keep_rows": [c_void_p, _handle],
     "keep_routing": [_handle],
     "output_rows": [POINTER(c_void_p)],
+    "prepare_combine": [POINTER(CombineOptions)],
     "combine_weighted": [c_void_p, c_void_p],
     "result": [POINTER(Output), POINTER(Result)],
     "fail": [c_char_p],

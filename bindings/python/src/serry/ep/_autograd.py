@@ -58,7 +58,7 @@ def dispatched(
         to_x = handle._sum(to_rows)[0] if x_wanted else None
         if not weights_wanted:
             return to_x, None
-        to_weights, outcome = handle._sum(_by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
+        to_weights, outcome = handle._sum(by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
         return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
 
     rows, row_weights, handle._link = _Attach.apply(
@@ -78,6 +78,11 @@ def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tenso
     return _Attach.apply(backward, (out,), (), rows, link)[0]
 
 
+def biased(out: torch.Tensor, biases: list[torch.Tensor]) -> torch.Tensor:
+    """Returns a sum that already contains the biases as a function of them."""
+    return _Attach.apply(lambda to_out: (to_out,) * (1 + len(biases)), (out,), (), out, *biases)[0]
+
+
 def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Returns the result of a weighted combine as a function of the rows and the weights."""
     weights_wanted, renormalise = wanted(weights), handle._step.shape.renormalise
@@ -95,7 +100,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
             products = torch.zeros(len(flat), dtype=torch.float32, device=flat.device).index_put_(
                 (valid,), (to_sums * flat[valid].float()).sum(1)
             )
-            to_weights = handle._sum(_by_choice(handle, products))[0]
+            to_weights = handle._sum(by_choice(handle, products))[0]
             if renormalise:
                 to_weights = _through_renormalisation(handle, weights, missing, to_weights)
         return to_rows.view(rows.shape), to_weights, None
@@ -104,7 +109,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
     return _Attach.apply(backward, (out,), (rows, weights), rows, weights, link)[0]
 
 
-def _by_choice(handle: Handle, values: torch.Tensor) -> torch.Tensor:
+def by_choice(handle: Handle, values: torch.Tensor) -> torch.Tensor:
     """Puts one value for each row into the column of its choice, so that a combine gives [tokens, top_k]."""
     assert handle._choice is not None
     return values[:, None].where(handle._choice[:, None] == torch.arange(handle.topk_idx.shape[1], device=values.device), 0)

@@ -17,7 +17,7 @@ from ._handle import Handle, before_combine, owned
 from ._kernels import Config, EventOverlap, event_after, wait_for
 
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
-"""Rows, or rows in FP8 with one scale for every 128 channels."""
+"""Rows, or rows of a one-byte type with their scales."""
 Hook = Callable[[], None]
 
 
@@ -97,29 +97,30 @@ class Buffer(BufferBase):
         """Sends each token once to each rank that computes any of its experts. Rows arrive in the order (source rank, token).
 
         Args:
-            x: [tokens, hidden], or a pair of float8_e4m3fn rows and their scales, whose combine takes bfloat16.
+            x: [tokens, hidden]. Rows of a one-byte type may come in a pair with scales, [tokens, ...] of any type.
             handle: of an earlier dispatch, in place of topk_idx: the rows arrive in the same order as then.
-            topk_idx: [tokens, top_k]; -1 is no expert. Without it, is_token_in_rank says where the tokens go.
+            topk_idx: [tokens, top_k]; -1 is no expert. Without it, is_token_in_rank says where the tokens go, and the
+                counts are the sums of the ranks' num_tokens_per_expert, or None without that.
             num_worst_tokens: if not 0, the outputs are padded to so many rows.
             do_expand: give one row for each token and expert, grouped by expert and padded with zeros to expert_alignment.
 
         Returns:
             The rows; their experts as indexes into :meth:`local_experts`, with -1 for those of other ranks (None with do_expand);
             their weights ([rows] with do_expand); the number of rows for each local expert, rounded up to expert_alignment; the
-            handle; and an event. With a handle, the second to fourth are None.
+            handle; and an event. With a handle, the experts and the counts are None.
         """
         wait_for(previous_event)
         if handle is not None:
-            return self._dispatch_again(x, handle, topk_idx, topk_weights), None, None, None, handle, event_after(handle.topk_idx)
+            return self._dispatch_again(x, handle, topk_idx, topk_weights)
         try:
             rows, scales = _checks.tokens(x, on=self._only_on)
             on = rows.device
             if num_experts is None and num_tokens_per_expert is not None:
                 num_experts = len(_checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, "experts"))
-            experts = self._experts(num_experts)
+            experts, announced = self._experts(num_experts), None
             by_rank = topk_idx is None and is_token_in_rank is not None and not do_expand
             ids = self._one_expert_per_rank(is_token_in_rank, rows, experts) if by_rank else _checks.topk_idx(topk_idx, len(rows), on)
-            weights = None if topk_weights is None else _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape, on=on)
+            weights = None if topk_weights is None else _checks.weights(topk_weights, *ids.shape, on=on)
             align, worst = (
                 _checks.number("expert_alignment", expert_alignment, 1, 1 << 20),
                 _checks.number("num_worst_tokens", num_worst_tokens, 0),
@@ -129,25 +130,36 @@ class Buffer(BufferBase):
                 raise ValueError('do_expand does not work with on_failure="renormalise": use run, which weights the rows at their source')
             if do_expand:
                 shape = shape._replace(layout=_abi.BY_EXPERT, align=align, extra_bytes=0 if weights is None else 4 * ids.shape[1])
+            if by_rank and num_tokens_per_expert is not None:  # travels with the rows, so that both come from the same ranks
+                announced = _checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, experts)
+                announced, shape = announced.int().to(on).repeat(len(rows), 1), shape._replace(extra_bytes=4 * experts)
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
-        handle = self._start(shape, rows, scales, ids, weights)
+        handle = self._start(shape, ids, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
         got = handle._receive()
         if 0 < worst < got.rows:
             self._channel.retire(before=handle._step)
             handle._step.fail(f"num_worst_tokens is {worst}, but {got.rows} rows have arrived")
-        received, received_scales = _rows.received(handle, zero_padding=True)
-        counts = _abi.integers(got.counts, got.local_experts)
+        handle._worst_rows, handle._counts = worst, _abi.integers(got.counts, got.local_experts)
+        if announced is not None:
+            handle._counts = _rows.announced_counts(handle, self.local_experts(experts))
+        counts = [] if worst else None if by_rank and announced is None else [-(-n // align) * align for n in handle._counts]
+        received, local_ids, row_weights = self._received(handle, rows, weights)
+        return received, None if by_rank else local_ids, row_weights, counts, handle, event_after(ids)
+
+    def _received(
+        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None
+    ) -> tuple[Tokens, torch.Tensor | None, torch.Tensor | None]:
+        """Returns the rows, the local expert ids and the weights that the handle's last dispatch has received."""
+        received, scales = _rows.received(handle, zero_padding=True)
         local_ids, row_weights = _rows.choices(handle, weights is not None)
-        if scales is None and _autograd.wanted(rows, weights):
+        if handle._step.shape.quantised is None and _autograd.wanted(rows, weights):
             handle._local_choices = None if local_ids is None else local_ids >= 0
             received, row_weights = _autograd.dispatched(handle, rows, weights, received, row_weights)
-        handle._worst_rows = worst
-        counts = [] if worst else [-(-n // align) * align for n in counts]
-        local_ids, row_weights = None if by_rank else _rows.pad(local_ids, worst, -1), _rows.pad(row_weights, worst)
-        padded = _rows.pair(_rows.pad(received, worst), _rows.pad(received_scales, worst))
-        return padded, local_ids, row_weights, counts, handle, event_after(received)
+        worst = handle._worst_rows
+        padded = _rows.pair(_rows.pad(received, worst), _rows.pad(scales, worst))
+        return padded, _rows.pad(local_ids, worst, -1), _rows.pad(row_weights, worst)
 
     def _one_expert_per_rank(self, is_token_in_rank: Any, rows: torch.Tensor, experts: int) -> torch.Tensor:
         """Returns expert ids that send each token to the given ranks."""
@@ -159,35 +171,31 @@ class Buffer(BufferBase):
             wanted, (torch.arange(self.group_size, device=rows.device) * experts + self.group_size - 1) // self.group_size, -1
         )
 
-    def _start(
-        self, shape: Shape, rows: torch.Tensor, scales: torch.Tensor | None, ids: torch.Tensor, weights: torch.Tensor | None = None
-    ) -> Handle:
+    def _start(self, shape: Shape, ids: torch.Tensor, **pointers: Any) -> Handle:
         _checks.not_capturing(ids)
         on_host = ids if ids.is_cpu else ids.cpu()
-        batch = _abi.Batch(tokens=rows.shape[0], x=pointer(rows), scales=pointer(scales), experts64=pointer(on_host))
-        if weights is not None:
-            batch.weights, batch.extra = (None, pointer(weights)) if shape.extra_bytes else (pointer(weights), None)
-        return Handle(self._channel, self._channel.start(shape, batch), ids)
+        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(on_host), **pointers)
+        return Handle(self._channel, self._channel.start(shape, batch), ids.clone())
 
-    def _dispatch_again(self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any) -> Tokens:
+    def _dispatch_again(
+        self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any
+    ) -> tuple[Tokens, None, torch.Tensor | None, None, Handle, EventOverlap]:
         try:
-            if topk_idx is not None or topk_weights is not None:
-                raise ValueError("topk_idx and topk_weights must be None if handle is given")
+            if topk_idx is not None:
+                raise ValueError("topk_idx must be None if handle is given")
             old = owned(self._channel, handle, padded=False)._step.shape
             if handle._routing is None:
                 raise ValueError("handle is stale: its dispatch has failed")
             rows, scales = _checks.tokens(x, handle._step.tokens, old.device)
-            shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)._replace(
-                align=old.align
-            )
+            weights = None if topk_weights is None else _checks.weights(topk_weights, len(rows), old.top_k, on=old.device)
+            shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)
+            shape = shape._replace(align=old.align, extra_bytes=0 if weights is None or old.layout == _abi.PER_RANK else 4 * old.top_k)
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
-        handle._step = handle._restart(shape, x=pointer(rows), scales=pointer(scales))
-        received, received_scales = _rows.received(handle, zero_padding=True)
-        if scales is None and _autograd.wanted(rows):
-            received = _autograd.dispatched(handle, rows, None, received, None)[0]
-        return _rows.pair(_rows.pad(received, handle._worst_rows), _rows.pad(received_scales, handle._worst_rows))
+        handle._step = handle._restart(shape, **_rows.pointers(shape, rows, scales, weights))
+        received, _, row_weights = self._received(handle, rows, weights)
+        return received, None, row_weights, None, handle, event_after(rows)
 
     def combine(
         self,
@@ -203,9 +211,10 @@ class Buffer(BufferBase):
         """Adds the rows of each token at its source, in float32 and without weights: the caller has applied them.
 
         Args:
-            x: one row for each received row. If it is the received tensor itself, it is not copied, and must not be written afterwards.
-            topk_weights: float32 [rows, top_k], to be summed in the same way.
-            bias: one or two tensors [tokens, hidden], to be added to the result.
+            x: one row for each received row, of any width and type that all ranks share. If it is the received tensor itself, it is
+                not copied, and must not be written afterwards.
+            topk_weights: [rows, n], to be summed in the same way. With do_expand also [rows], which gives [tokens, top_k].
+            bias: one or two tensors like the result, with which the sums start.
 
         Returns:
             [tokens, hidden], the summed topk_weights or None, and an event.
@@ -213,27 +222,33 @@ class Buffer(BufferBase):
         _checks.not_capturing(x)
         wait_for(previous_event)
         step = before_combine(self._channel, handle, padded=False)._step
-        shape, count, on = step.shape, handle._rows[0], step.shape.device
+        count, on, weights = handle._rows[0], step.shape.device, None
         try:
-            rows = _checks.tensor("x", x, (shape.dtype,), handle._worst_rows or count, shape.hidden, on=on)
+            rows = _checks.results("x", x, (handle._worst_rows or count,), on)
             if topk_weights is not None:
-                topk_weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, len(rows), shape.top_k, on=on)[:count]
-            given = bias if isinstance(bias, tuple | list) else (bias,)
-            biases = [_checks.tensor("bias", b, (shape.dtype,), step.tokens, shape.hidden, on=on) for b in given if b is not None]
+                weights = self._row_weights(topk_weights, handle, len(rows))
+            biases = [] if bias is None else _checks.biases(bias, step.tokens, rows)
         except ValueError as error:
             step.refuse(error)
         rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
-        out = self._channel.sums.empty(step.tokens, shape.hidden, shape.dtype, on)
-        step.combine(rows, handle._ones())
+        out = self._channel.sums.empty(step.tokens, rows.shape[1], rows.dtype, on)
+        step.combine(rows, handle._ones(), biases=biases)
         handle._outcome = step.result(out)
         if _autograd.wanted(rows, handle._link):
             out = _autograd.summed(handle, rows, out)
-        weights = None if topk_weights is None else handle._sum(topk_weights)[0]
-        if _autograd.wanted(topk_weights):
-            weights = _autograd.summed(handle, topk_weights, weights)
-        if biases:
-            out = sum(biases, out.float()).to(shape.dtype)
-        return out, weights, event_after(out)
+        if _autograd.wanted(*biases):
+            out = _autograd.biased(out, biases)
+        summed = None if weights is None else handle._sum(weights)[0]
+        if _autograd.wanted(weights):
+            summed = _autograd.summed(handle, weights, summed)
+        return out, summed, event_after(out)
+
+    def _row_weights(self, value: Any, handle: Handle, rows: int) -> torch.Tensor:
+        """Returns the topk_weights of combine as float32 [received rows, n]."""
+        shape, count = handle._step.shape, handle._rows[0]
+        if shape.layout == _abi.BY_EXPERT and isinstance(value, torch.Tensor) and value.dim() == 1:
+            return _autograd.by_choice(handle, _checks.weights(value, rows, on=shape.device)[:count])
+        return _checks.results("topk_weights", value, (rows,), shape.device)[:count].float()
 
     # A block of fixed size for each expert.
 
@@ -295,7 +310,7 @@ class Buffer(BufferBase):
             if not return_recv_hook:
                 self._refuse(error)
             return _hooks.refused_dispatch(self._channel, error, use_fp8)
-        handle = self._start(shape, rows, None, ids)
+        handle = self._start(shape, ids, x=pointer(rows))
         step, handle._rows = handle._step, (local, block)
         step.reserve()
         in_place, scales = _rows.received(handle, zero_padding=False)
@@ -342,9 +357,9 @@ class Buffer(BufferBase):
         """Sums the experts' rows at each token's source, with its weights, in float32 and in the order of its choices.
 
         Args:
-            x: the results, shaped like the received rows. If it is the received tensor itself, it is not copied, and must not be
-                written afterwards.
-            topk_idx: as in the dispatch. An id that has become -1 gets the weight 0.
+            x: the results, one for each received row, of any width and type that all ranks share. If it is the received tensor
+                itself, it is not copied, and must not be written afterwards.
+            topk_idx: for each token, any of the experts that it was dispatched to, or -1. The results of the others are not read.
             use_logfmt: has no effect: the rows are not compressed.
             zero_copy: take the results from :meth:`get_next_low_latency_combine_buffer`.
 
@@ -353,8 +368,8 @@ class Buffer(BufferBase):
         """
         _checks.not_capturing(x)
         try:
-            rows, weights = self._results(x, topk_idx, topk_weights, handle, zero_copy, out, combine_wait_recv_cost_stats)
-            out = self._combine_weighted(handle, rows, weights, out)
+            rows, weights, skip = self._results(x, topk_idx, topk_weights, handle, zero_copy, out, combine_wait_recv_cost_stats)
+            out = self._combine_weighted(handle, rows, weights, out, skip)
         except StepFailed as error:
             if not return_recv_hook:
                 raise
@@ -365,35 +380,36 @@ class Buffer(BufferBase):
 
     def _results(
         self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, zero_copy: bool, out: Any, stats: Any
-    ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Checks the arguments of low_latency_combine, and returns its rows and weights."""
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
+        """Checks the arguments of low_latency_combine, and returns its rows, its weights and the choices that it leaves out."""
         step = before_combine(self._channel, handle, padded=True)._step
         shape, on = step.shape, step.shape.device
         try:
-            rows = _checks.tensor("x", x, (shape.dtype,), *handle._rows, shape.hidden, on=on)
-            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, step.tokens, shape.top_k, on=on)
-            if topk_idx is not handle.topk_idx:
-                ids = _checks.tensor("topk_idx", topk_idx, _checks.IDS, step.tokens, shape.top_k, on=on)
-                if ((ids != handle.topk_idx) & (ids != -1)).any():
-                    raise ValueError("topk_idx differs from that of the dispatch which has returned handle")
-                weights = weights.where(ids != -1, 0)
+            rows, ids = _checks.results("x", x, handle._rows, on), _checks.topk_idx(topk_idx, step.tokens, on)
+            weights, skip = _checks.weights(topk_weights, *ids.shape, on=on), None
+            if not torch.equal(ids, handle.topk_idx):
+                weights, skip = _checks.chosen_again(ids, weights, handle.topk_idx)
+            if zero_copy:
+                _checks.tensor("with zero_copy, x", rows, (shape.dtype,), *handle._rows, shape.hidden)
             if out is not None:
-                _checks.target("out", out, (shape.dtype,), step.tokens, shape.hidden, on=on)
+                _checks.target("out", out, (rows.dtype,), step.tokens, rows.shape[-1], on=on)
             if stats is not None:
                 raise ValueError("combine_wait_recv_cost_stats is not supported")
             if zero_copy and _autograd.wanted(rows, weights, handle._link):
                 raise ValueError("zero_copy has no gradient, but an input of this step has requires_grad: pass zero_copy=False")
-            if zero_copy and step.state != State.RECEIVED:
+            if zero_copy and (step.state != State.RECEIVED or not step.has_results):
                 raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
         except ValueError as error:
             step.refuse(error)
-        return step.results(rows.shape) if zero_copy else rows, weights
+        return step.results(rows.shape) if zero_copy else rows, weights, skip
 
-    def _combine_weighted(self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
+    def _combine_weighted(
+        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor | None, skip: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """Starts a combine. The result is valid when the handle's step is complete."""
         step = handle._combining_step()
-        sums = self._channel.sums.empty(step.tokens, step.shape.hidden, step.shape.dtype, step.shape.device) if out is None else out
-        step.combine(rows, weights)
+        sums = self._channel.sums.empty(step.tokens, rows.shape[-1], rows.dtype, step.shape.device) if out is None else out
+        step.combine(rows, weights, skip)
         step.pending = lambda: setattr(handle, "_outcome", step.result(sums))
         return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums
 
@@ -402,6 +418,16 @@ class Buffer(BufferBase):
         active = self.active_ranks()
         mask = torch.tensor([rank not in active for rank in range(self.group_size)])
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
+
+    def _absent_ranks(self) -> list[int]:
+        """Returns the ranks that were missing from the last dispatch or combine to end. Unlike active_ranks, it matches that one's data."""
+        words = self._channel.took_part
+        return [] if words is None else [rank for rank in range(self.group_size) if not _abi.mask(words) >> rank & 1]
+
+    def _barrier(self) -> None:
+        """Ends the steps in flight, and waits for all active ranks."""
+        self.synchronize()
+        self._agree()
 
     # A whole step.
 
@@ -419,7 +445,7 @@ class Buffer(BufferBase):
 
         Args:
             experts: gets [rows, hidden], grouped by expert, and the number of rows for each of :meth:`local_experts`. It returns one
-                result for each row. If it raises, the step fails on all ranks.
+                result for each row, of any width and type that all ranks share. If it raises, the step fails on all ranks.
 
         Returns:
             [tokens, hidden], and the handle, which reports the missing experts.
@@ -427,14 +453,14 @@ class Buffer(BufferBase):
         try:
             rows = _checks.rows(x, on=self._only_on)
             ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
-            weights = _checks.tensor("topk_weights", topk_weights, _checks.FLOAT, *ids.shape, on=rows.device)
+            weights = _checks.weights(topk_weights, *ids.shape, on=rows.device)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
         while True:
             with contextlib.suppress(Rerun):
-                return self._run_once(self._start(shape, rows, None, ids), rows, weights, experts)
+                return self._run_once(self._start(shape, ids, x=pointer(rows)), rows, weights, experts)
 
     def _run_once(
         self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
@@ -450,7 +476,7 @@ class Buffer(BufferBase):
             step.abandon(f"experts raised {type(error).__name__}: {error}")
             raise
         try:
-            results = _checks.tensor("the result of experts", results, (rows.dtype,), *received.shape, on=rows.device)
+            results = _checks.results("the result of experts", results, handle._rows, rows.device)
         except ValueError as error:
             step.refuse(error)
         out = self._combine_weighted(handle, results, weights, None)

@@ -7,7 +7,9 @@ import contextlib
 import ctypes
 import enum
 import functools
-from collections.abc import Callable
+import math
+import zlib
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -23,6 +25,19 @@ from ._sums import SumMemory
 _DEPTH = 4
 
 _SKIPPED = b"it skipped this combine and went on to a later step: all ranks must combine their handles in the same order"
+
+
+class Quantised(NamedTuple):
+    """Rows of a one-byte type, which the library does not interpret. Their scales travel as its second extra tensor."""
+
+    dtype: torch.dtype
+    scale_dtype: torch.dtype | None = None
+    scale_shape: tuple[int, ...] = ()
+
+    def config(self) -> dict[str, Any]:
+        """Returns the fields of serry_ep_config."""
+        scale_bytes = 0 if self.scale_dtype is None else self.scale_dtype.itemsize * math.prod(self.scale_shape)
+        return {"encoding": zlib.crc32(repr(self).encode()) | 1, "further_extra_bytes": (min(scale_bytes, 1 << 30),)}
 
 
 class Shape(NamedTuple):
@@ -41,6 +56,7 @@ class Shape(NamedTuple):
     renormalise: bool = False
     combine_only: bool = False
     device: torch.device = _abi.CPU
+    quantised: Quantised | None = None
 
 
 class Settings(NamedTuple):
@@ -79,6 +95,9 @@ class State(enum.IntEnum):
 class Channel:
     """A serry_ep, with one derived layer for each shape."""
 
+    took_part: Any = None
+    """The ranks of the last dispatch or combine that has ended, as the library's words."""
+
     def __init__(self, backend: Any) -> None:
         self.backend, self.library = backend, _abi.load()
         self.settings = Settings()
@@ -108,6 +127,9 @@ class Channel:
     def _config(self, shape: Shape) -> _abi.Config:
         s = self.settings
         fields = shape._asdict() | {"dtype": _abi.DTYPES[shape.dtype], "places": 0 if s.placement is None else s.placement.numel()}
+        del fields["quantised"]
+        if shape.quantised is not None:
+            fields |= shape.quantised.config()
         fields["gpu"] = 0 if fields.pop("device") == _abi.CPU else shape.device.index + 1
         return _abi.Config(policy=s.policy, strict=s.strict, replicas=s.replicas, placement=pointer(s.placement), **fields)
 
@@ -190,7 +212,7 @@ class Channel:
     def uncombined(self) -> list[Step]:
         return [step for step in self.steps if step.state < State.COMBINING]
 
-    def retire(self, before: Step | None = None) -> None:
+    def retire(self, before: Step | None = None, why: bytes = _SKIPPED) -> None:
         """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined.
 
         It raises if another rank has combined one of them: that rank's call fails, and it may never combine the later one.
@@ -198,7 +220,7 @@ class Channel:
         for step in self.uncombined():
             if step is before:
                 return
-            if (error := step.retire()) is not None:
+            if (error := step.retire(why)) is not None:
                 self.orphan()
                 raise error
 
@@ -228,7 +250,7 @@ class Step:
     def __init__(self, channel: Channel, handle: int, shape: Shape, tokens: int) -> None:
         self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
         self.number, self.state = channel.started, State.SENT
-        self.arrived = self.combined = False
+        self.arrived = self.combined = self.has_results = False
         self.on_gpu = shape.device != _abi.CPU
         self.orphaned = False
         """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
@@ -277,7 +299,7 @@ class Step:
             if error.rank == self.channel.backend.rank():
                 self.channel.orphan()
             raise
-        self.arrived = True
+        self.arrived, self.channel.took_part = True, self.rows.active
 
     def arrive(self) -> None:
         """Is the hook of the dispatch. It leaves an error of the combine to that one's hook, where the other ranks get it."""
@@ -288,12 +310,22 @@ class Step:
         """Returns memory for the experts' results that combine does not copy."""
         address = ctypes.c_void_p()
         self._call(self.channel.library.serry_ep_output_rows, address)
+        self.has_results = True
         return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value), self.shape.device)
 
-    def combine(self, y: torch.Tensor, weights: torch.Tensor | None) -> None:
-        """Publishes the results. The earlier steps that have no combine yet are ended without one."""
+    def combine(
+        self, y: torch.Tensor, weights: torch.Tensor | None, skip: torch.Tensor | None = None, biases: Sequence[torch.Tensor] = ()
+    ) -> None:
+        """Publishes the results. The earlier steps that have no combine yet are ended without one.
+
+        skip is bool [tokens, top_k] on the host. The biases must live until the result.
+        """
         if self.channel.steps[:1] != [self]:
             self.channel.retire(before=self)
+        if biases or skip is not None or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
+            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], skip=pointer(skip))
+            options.bias = tuple(map(pointer, biases))
+            self._call(self.channel.library.serry_ep_prepare_combine, options)
         self._call(self.channel.library.serry_ep_combine_weighted, pointer(y), pointer(weights))
         self.state, self.combined = State.COMBINING, True
 
@@ -301,6 +333,7 @@ class Step:
         outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
         output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
         self._call(self.channel.library.serry_ep_result, output, outcome.result)
+        self.channel.took_part = outcome.result.active
         self._release()
         return outcome
 
@@ -312,13 +345,13 @@ class Step:
         if self.error is not None:
             raise self.error
 
-    def retire(self) -> StepFailed | None:
+    def retire(self, why: bytes = _SKIPPED) -> StepFailed | None:
         """Ends the step, and keeps its error for the caller of its hook or handle. Returns an error if not all ranks skip its combine."""
         with contextlib.suppress(StepFailed, RankLost):
             self.complete()
         try:
             if self.state < State.COMBINING:
-                self.channel.call(self.channel.library.serry_ep_fail, self.handle, _SKIPPED)
+                self.channel.call(self.channel.library.serry_ep_fail, self.handle, why)
         except StepFailed as error:
             if not self.orphaned and not str(error).endswith("(on all ranks)"):
                 self.error = error

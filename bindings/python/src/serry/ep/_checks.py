@@ -11,7 +11,6 @@ import torch
 from . import _abi
 
 IDS = (torch.int64, torch.int32)
-FLOAT = (torch.float32,)
 MAX_EXPERTS = 1 << 16
 MAX_HIDDEN = 1 << 24
 FP8_GROUP = 128
@@ -52,19 +51,70 @@ def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
 
 
 def rows(x: Any, count: int | str = "tokens", on: torch.device | None = None) -> torch.Tensor:
-    """Returns x, which is not in FP8."""
+    """Returns x, which is not quantised."""
     checked = tensor("x", x, _abi.DTYPES, count, "hidden", on=on)
     number("the hidden size of x", checked.shape[1], 1, MAX_HIDDEN)
     return checked
 
 
 def tokens(x: Any, count: int | str = "tokens", on: torch.device | None = None) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Returns the rows of x and, if it is a pair in FP8, their scales."""
-    if not isinstance(x, tuple | list) or len(x) != 2:
+    """Returns the rows of x and, if it is a pair, their scales. Rows of any one-byte type may have any scales, or none."""
+    paired = isinstance(x, tuple | list) and len(x) == 2
+    values, scales = x if paired else (x, None)
+    if not isinstance(values, torch.Tensor) or values.dtype.itemsize != 1 or values.is_quantized:
+        if paired:
+            found = values.dtype if isinstance(values, torch.Tensor) else type(values).__name__
+            raise ValueError(f"x[0] must have the dtype torch.float8_e4m3fn or another of one byte, but has {found}")
         return rows(x, count, on), None
-    cast = tensor("x[0]", x[0], (torch.float8_e4m3fn,), count, "hidden", on=on)
-    hidden = number("the hidden size of x", cast.shape[1], 1, MAX_HIDDEN)
-    return cast, tensor("x[1]", x[1], FLOAT, len(cast), scales_of(hidden), on=cast.device)
+    values = tensor("x[0]" if paired else "x", values, (values.dtype,), count, "hidden", on=on)
+    number("the hidden size of x", values.shape[1], 1, MAX_HIDDEN)
+    if paired:
+        dtype, shape = (scales.dtype, scales.shape[1:]) if isinstance(scales, torch.Tensor) else (torch.float32, ())
+        scales = tensor("x[1]", scales, (dtype,), len(values), *shape, on=values.device)
+    return values, scales
+
+
+def results(name: str, value: Any, count: tuple[int, ...], on: torch.device) -> torch.Tensor:
+    """Returns the input of a combine, which has its own width and type."""
+    checked = tensor(name, value, _abi.DTYPES, *count, "hidden", on=on)
+    if not 0 < checked.shape[-1] <= MAX_HIDDEN:
+        raise ValueError(f"the last dimension of {name} must be from 1 to {MAX_HIDDEN}, but is {checked.shape[-1]}")
+    return checked
+
+
+def weights(value: Any, *shape: int | str, on: torch.device) -> torch.Tensor:
+    """Returns topk_weights in float32."""
+    checked = tensor("topk_weights", value, _abi.DTYPES, *shape, on=on)
+    return checked if checked.dtype == torch.float32 else checked.float()
+
+
+def biases(value: Any, tokens: int, like: torch.Tensor) -> list[torch.Tensor]:
+    """Returns the tensors of the argument bias."""
+    given = [b for b in (value if isinstance(value, tuple | list) else (value,)) if b is not None]
+    checked = [tensor("bias", b, (like.dtype,), tokens, like.shape[-1], on=like.device) for b in given]
+    return checked if len(checked) <= 2 else [checked[0], sum(checked[2:], checked[1])]
+
+
+def chosen_again(ids: torch.Tensor, weights: torch.Tensor, sent: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Matches the ids and weights of a combine with the ids of its dispatch, of which each token may name any, in any order.
+
+    Returns the weight of each dispatched choice, and on the host whether the combine leaves it out.
+    """
+    if ids.shape == sent.shape and ((ids == sent) | (ids == -1)).all():
+        return weights.where(ids != -1, 0), (ids == -1).cpu()
+    match = (ids[:, :, None] == sent[:, None, :]) & (ids[:, :, None] >= 0)
+    if not (match.any(2) | (ids == -1)).all():
+        raise ValueError("topk_idx differs from that of the dispatch: a token names an expert that it was not sent to")
+    match &= match.cumsum(2) == 1
+    return weights[:, :, None].where(match, 0).sum(1), ~match.any(1).cpu()
+
+
+def token_limit(value: Any, tokens: int, ranks: int) -> int:
+    """Returns the num_max_tokens_per_rank of an ElasticBuffer, with which the tokens of all ranks are numbered in 32 bits."""
+    limit = number("num_max_tokens_per_rank", value, 1, ((1 << 31) - 1) // ranks)
+    if tokens > limit:
+        raise ValueError(f"x has too many tokens: {tokens}, but num_max_tokens_per_rank is {limit}")
+    return limit
 
 
 def scales_of(hidden: int) -> int:

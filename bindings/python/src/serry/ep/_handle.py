@@ -8,25 +8,33 @@ from typing import Any
 import torch
 
 from ..errors import ranks_of
-from . import _abi
+from . import _abi, _tables
 from ._abi import Owned, pointer
 from ._channel import Channel, Outcome, Shape, State, Step
 from ._errors import reason
+
+_STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"
 
 
 class Handle:
     """What a dispatch returns for its combine, and for dispatches with the same routing.
 
-    It stays valid until the active ranks or the placement change. The rows of the received tensor count as one dimension here.
+    It stays valid until the active ranks or the placement change, but "drop" and "renormalise" tolerate lost ranks: their rows become
+    padding. The rows of the received tensor count as one dimension here. Indexing gives the elements of DeepEP's tuple, if it is
+    first done before the combine.
     """
 
     def __init__(self, channel: Channel, step: Step, topk_idx: torch.Tensor) -> None:
         self.topk_idx = topk_idx
-        """The expert ids that were dispatched."""
+        """A copy of the expert ids that were dispatched."""
         self._channel, self._step = channel, step
         self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
         self._worst_rows = 0
         self._routing: Owned | None = None
+        self._first = step.rows  # only its set of ranks outlasts the step
+        self._has_lost_rows = False
+        self._counts: list[int] = []  # of dispatch, before they are aligned
+        self._fields: tuple[Any, ...] | None = None
         self._origins: torch.Tensor | None = None  # [3, rows]; copied on demand, because that would slow a padded step down
         self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
         self._outcome: Outcome | None = None
@@ -35,12 +43,42 @@ class Handle:
     @property
     def source_rank(self) -> torch.Tensor:
         """int32 [rows], between the arrival of the rows and the combine: the rank that sent each row; -1 for padding."""
-        return self._origin(0)
+        return self._origin(0).clone()
 
     @property
     def source_token(self) -> torch.Tensor:
         """int32 [rows], likewise: the index of each row's token on that rank."""
-        return self._origin(1)
+        return self._origin(1).clone()
+
+    def __getitem__(self, index: Any) -> Any:
+        """Returns an element of DeepEP's handle.
+
+        That is (src_info, layout_range, num_max_dispatch_tokens_per_rank, hidden, num_experts) for low_latency_dispatch, whose hook
+        fills the tensors. For dispatch it is (rank_prefix_matrix, None, None, source_token, None, None), and only this rank's
+        column of the matrix is filled.
+        """
+        if self._fields is None:
+            self._fields = self._padded_fields() if self._step.shape.layout == _abi.PADDED else self._flat_fields()
+        return self._fields[index]
+
+    def _flat_fields(self) -> tuple[Any, ...]:
+        backend, device = self._channel.backend, self._step.shape.device
+        matrix = torch.zeros((backend.ranks, backend.ranks), dtype=torch.int32, device="cpu")
+        matrix[:, backend.rank()] = _tables.rank_prefix(self._describe(self._step)[0], backend.ranks)
+        return matrix.to(device), None, None, self.source_token, None, None
+
+    def _padded_fields(self) -> tuple[Any, ...]:
+        shape, (local, block) = self._step.shape, self._rows or (0, 0)
+        src_info = torch.empty((local, block), dtype=torch.int32, device=shape.device)
+        layout_range = torch.zeros((local, self._channel.backend.ranks), dtype=torch.int64, device=shape.device)
+        if self._step.arrived:
+            self._fill(src_info, layout_range)
+        return src_info, layout_range, shape.max_tokens, shape.hidden, shape.experts
+
+    def _fill(self, src_info: torch.Tensor, layout_range: torch.Tensor) -> None:
+        origins = self._describe(self._step)
+        src_info.copy_(origins[1].view(src_info.shape))
+        layout_range.copy_(_tables.layout_range(origins, *layout_range.shape))
 
     @property
     def _choice(self) -> torch.Tensor | None:
@@ -86,14 +124,16 @@ class Handle:
         step.receive()
         rows = step.rows
         self._routing, self._rows = step.routing(), self._rows or (rows.rows,)
+        if self._fields is not None:
+            self._fill(*self._fields[:2])
         return rows
 
     def _padding(self) -> torch.Tensor | None:
         """Returns bool [rows], true for padding, if the layout has any."""
         shape = self._step.shape
-        return self._origin(2) < 0 if shape.align > 1 or shape.layout == _abi.PADDED else None
+        return self._origin(0) < 0 if shape.align > 1 or shape.layout == _abi.PADDED or self._has_lost_rows else None
 
-    def _restart(self, shape: Shape, **pointers: int | None) -> Step:
+    def _restart(self, shape: Shape, **pointers: Any) -> Step:
         """Runs another dispatch with this routing."""
         assert self._routing is not None
         step = self._channel.start(shape, _abi.Batch(tokens=self._step.tokens, routing=self._routing.value, **pointers))
@@ -102,11 +142,14 @@ class Handle:
             why = f"handle is stale: it is for {math.prod(self._rows)} rows, but the handles of the other ranks give {step.rows.rows}"
             self._channel.retire(before=step)
             step.fail(why)
+        if bytes(step.rows.active) != bytes(self._first.active):
+            self._has_lost_rows, self._origins = True, None
+            self._describe(step)
         return step
 
     def _shape_of(self, rows: torch.Tensor) -> Shape:
         return self._step.shape._replace(
-            dtype=rows.dtype, hidden=rows.shape[-1], fp8=0, extra_bytes=0, renormalise=False, combine_only=False
+            dtype=rows.dtype, hidden=rows.shape[-1], fp8=0, extra_bytes=0, renormalise=False, combine_only=False, quantised=None
         )
 
     def _send(self, x: torch.Tensor, extra: torch.Tensor | None = None) -> tuple[torch.Tensor, torch.Tensor]:
@@ -141,7 +184,7 @@ class Handle:
         """Returns the step of the last dispatch, or a new one without rows if that has had its combine or was ended without."""
         step = self._step
         if step.state != State.RECEIVED:
-            self._step = self._restart(step.shape._replace(fp8=0, extra_bytes=0, combine_only=True))
+            self._step = self._restart(step.shape._replace(fp8=0, extra_bytes=0, combine_only=True, quantised=None))
         return self._step
 
 
@@ -161,9 +204,11 @@ def before_combine(channel: Channel, handle: Any, padded: bool) -> Handle:
     try:
         checked = owned(channel, handle, padded)
         step = checked._step
-        if (step.combined or step.error is not None) and channel.uncombined():
-            raise ValueError("handle is stale: its step is over, and a later dispatch is waiting for its combine")
+        if step.error is not None and channel.uncombined():
+            raise ValueError(_STALE)
     except ValueError as error:
         channel.refuse_combine(reason(error))
     step.complete()
+    if step.combined:  # a rank that combines a later step instead would wait for this one, and this one for that rank
+        channel.retire(why=_STALE.encode())
     return checked

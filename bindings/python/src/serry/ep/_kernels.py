@@ -5,6 +5,7 @@ Work on CPU tensors has ended when its call or hook returns. On a GPU the exchan
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,13 +23,25 @@ class StreamEvent:
         torch.accelerator.current_stream(self._stream.device).wait_event(self._event)
 
 
+class EventHandle:
+    """The work on the current CUDA stream, if the program uses CUDA."""
+
+    def __init__(self) -> None:
+        self._event = StreamEvent(torch.cuda.current_stream().device) if torch.cuda.is_initialized() else None
+
+    def current_stream_wait(self) -> None:
+        """Makes the current stream wait for that work."""
+        if self._event is not None:
+            self._event.current_stream_wait()
+
+
 def event_after(tensor: torch.Tensor) -> EventOverlap:
     """Returns the event of a call that has this output."""
     return EventOverlap() if tensor.is_cpu else EventOverlap(StreamEvent(tensor.device))
 
 
-def wait_for(event: EventOverlap | None) -> None:
-    if isinstance(event, EventOverlap):
+def wait_for(event: EventOverlap | EventHandle | None) -> None:
+    if isinstance(event, (EventOverlap, EventHandle)):
         event.current_stream_wait()
 
 
@@ -43,11 +56,22 @@ class EventOverlap:
 
     event: Any = None
     extra_tensors: Any = None
+    hook_after_wait: Callable[[], None] | None = None
 
-    def current_stream_wait(self) -> None:
-        """Makes the current stream wait for the event."""
+    def current_stream_wait(self, release_handle: bool = False) -> None:
+        """Makes the current stream wait for the event. release_handle has no effect: the event holds no tensors."""
         if self.event is not None:
             self.event.current_stream_wait()
+        hook, self.hook_after_wait = self.hook_after_wait, None
+        if hook is not None:
+            hook()
+
+    def register_hook_after_wait(self, hook_after_wait: Callable[[], None]) -> None:
+        """Sets a function that the next wait calls."""
+        self.hook_after_wait = hook_after_wait
+
+    def __call__(self, release_handle: bool = False) -> EventOverlap:
+        return self
 
     def __enter__(self) -> EventOverlap:
         return self
@@ -69,6 +93,19 @@ class Config:
     get_rdma_buffer_size_hint = get_nvl_buffer_size_hint
 
 
+def buffer_size_hint(
+    group: Any,
+    num_max_tokens_per_rank: int,
+    hidden: int,
+    num_topk: int = 0,
+    use_fp8_dispatch: bool = False,
+    allow_hybrid_mode: bool = True,
+    allow_multiple_reduction: bool = True,
+) -> int:
+    """Returns the most bytes of received rows and results in a step without do_expand. Nothing is allocated in advance."""
+    return int(group.size()) * num_max_tokens_per_rank * hidden * (3 if use_fp8_dispatch else 4)
+
+
 class KernelSettings:
     """The methods of a buffer that choose streams, tune kernels and size memory."""
 
@@ -85,7 +122,7 @@ class KernelSettings:
     @staticmethod
     def capture() -> EventOverlap:
         """Returns an event for the work on the current stream."""
-        return EventOverlap(StreamEvent(torch.cuda.current_stream().device) if torch.cuda.is_initialized() else None)
+        return EventOverlap(EventHandle() if torch.cuda.is_initialized() else None)
 
     @staticmethod
     def set_num_sms(new_num_sms: int) -> None:

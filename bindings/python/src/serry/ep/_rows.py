@@ -7,28 +7,46 @@ from typing import Any
 import torch
 
 from . import _abi, _checks
-from ._channel import Shape
+from ._channel import Quantised, Shape
 from ._handle import Handle
 
 
 def shape_of(layout: int, rows: torch.Tensor, scales: torch.Tensor | None, experts: int, top_k: int, renormalise: bool) -> Shape:
-    """Returns the shape of a step that dispatches these rows. Rows in FP8 are combined in bfloat16."""
-    dtype, fp8 = (rows.dtype, 0) if scales is None else (torch.bfloat16, _abi.FP8)
-    return Shape(layout, dtype, experts, top_k, rows.shape[1], fp8=fp8, renormalise=renormalise, device=rows.device)
+    """Returns the shape of a step that dispatches these rows. The results of quantised rows are usually bfloat16."""
+    if rows.dtype.itemsize > 1:
+        return Shape(layout, rows.dtype, experts, top_k, rows.shape[1], renormalise=renormalise, device=rows.device)
+    quantised = Quantised(rows.dtype) if scales is None else Quantised(rows.dtype, scales.dtype, tuple(scales.shape[1:]))
+    return Shape(layout, torch.bfloat16, experts, top_k, rows.shape[1], renormalise=renormalise, device=rows.device, quantised=quantised)
+
+
+def pointers(shape: Shape, rows: torch.Tensor, scales: torch.Tensor | None, weights: torch.Tensor | None) -> dict[str, Any]:
+    """Returns the fields of serry_ep_batch. With one row for each token and expert, the weights travel as an extra tensor."""
+    fields: dict[str, Any] = {"x": _abi.pointer(rows)}
+    if scales is not None:
+        fields["further_extra"] = (_abi.pointer(scales),)
+    if weights is not None:
+        fields["weights" if shape.layout == _abi.PER_RANK else "extra"] = _abi.pointer(weights)
+    return fields
 
 
 def received(handle: Handle, zero_padding: bool) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Returns the rows of the handle's step and their FP8 scales. Neither is a copy."""
+    """Returns the rows of the handle's step and their scales. Neither is a copy."""
     step = handle._step
     shape, got = step.shape, step.rows
     owner = step.keep(got.x)
-    rows = _abi.view(got.x, torch.float8_e4m3fn if shape.fp8 else shape.dtype, (*handle._rows, shape.hidden), owner, shape.device)
-    groups = _checks.scales_of(shape.hidden)
-    scales = _abi.view(got.scales, torch.float32, (*handle._rows, groups), owner, shape.device) if shape.fp8 else None
+    dtype, scales = shape.dtype, None
+    if shape.fp8:
+        dtype, groups = torch.float8_e4m3fn, _checks.scales_of(shape.hidden)
+        scales = _abi.view(got.scales, torch.float32, (*handle._rows, groups), owner, shape.device)
+    elif shape.quantised is not None:
+        dtype, scale_dtype, scale_shape = shape.quantised
+        if scale_dtype is not None:
+            scales = _abi.view(got.further_extra[0], scale_dtype, (*handle._rows, *scale_shape), owner, shape.device)
+    rows = _abi.view(got.x, dtype, (*handle._rows, shape.hidden), owner, shape.device)
     if zero_padding and (padding := handle._padding()) is not None:
         rows.view(torch.uint8)[padding] = 0
         if scales is not None:
-            scales[padding] = 0
+            scales[..., None].view(torch.uint8)[padding] = 0
     return rows, scales
 
 
@@ -46,6 +64,15 @@ def choices(handle: Handle, weighted: bool) -> tuple[torch.Tensor | None, torch.
         return None, None
     all_weights = _abi.view(got.extra, torch.float32, (got.rows, top_k), step.keep(got.x), device)
     return None, all_weights.gather(1, choice.clamp(min=0).long()[:, None])[:, 0].where(choice >= 0, 0)
+
+
+def announced_counts(handle: Handle, local_experts: list[int]) -> list[int]:
+    """Adds up the sources' num_tokens_per_expert, which each row has brought along as its extra tensor."""
+    step, sources = handle._step, handle.source_rank
+    got, shape = step.rows, step.shape
+    counts = _abi.view(got.extra, torch.int32, (got.rows, shape.experts), step.keep(got.x), shape.device)
+    first_rows = sources.diff(prepend=sources.new_full((1,), -1)) != 0
+    return list(counts[first_rows][:, local_experts].sum(0).tolist())
 
 
 def fill(tensor: torch.Tensor, address: int | None) -> None:
