@@ -118,6 +118,7 @@ check-ptx:
 check-pytest:
 	$(call pytest,12m,not long,bindings/python/tests)
 	$(call pytest,5m,not long,bindings/mooncake/tests)
+	$(call pytest,3m,not long,bindings/deep_ep/tests)
 	$(step) 20m scripts/helm.sh
 	$(call pytest,5m,not long,deploy/tests)
 

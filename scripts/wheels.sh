@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Leaves the wheels of serry, serry-mooncake and serry-vllm in dist/, for every Linux of manylinux_2_28, and tries them in a new virtual
-# environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
+# Leaves the wheels of serry, serry-mooncake, serry-deep-ep and serry-vllm in dist/, for every Linux of manylinux_2_28, and tries them in a
+# new virtual environment. Wants build/venv (make python). Ends with 77 if what it needs is not here and there is no network.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -27,6 +27,7 @@ export PATH=$bin:$PATH # auditwheel looks there for patchelf
 rm -rf dist
 auditwheel repair --only-plat --plat "${policy}_$(uname -m)" --exclude 'libc10*' --exclude 'libtorch*' --wheel-dir dist "$scratch"/serry-*.whl
 (cd bindings/mooncake && python -m hatchling build -t wheel -d ../../dist)
+(cd bindings/deep_ep && python -m hatchling build -t wheel -d ../../dist)
 (cd bindings/vllm && python -m hatchling build -t wheel -d ../../dist)
 
 say "testing the wheels in a new virtual environment ..."
@@ -38,7 +39,7 @@ cd "$scratch"
 env -u PYTHONPATH "$scratch/venv/bin/python" - <<'PY'
 import tempfile
 
-import serry, serry_vllm, torch, torch.distributed as dist
+import deep_ep, serry, serry_vllm, torch, torch.distributed as dist
 from mooncake import engine, pg
 
 with tempfile.TemporaryDirectory() as d:

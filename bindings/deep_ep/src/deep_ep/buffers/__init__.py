@@ -1,0 +1,1 @@
+"""The buffers, in the modules where DeepEP has them."""

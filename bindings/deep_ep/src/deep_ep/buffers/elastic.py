@@ -1,0 +1,259 @@
+"""DeepEP's second interface, which has one dispatch and one combine. As in DeepEP it has no mask: a loss raises serry.RankLost."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import serry.ep
+import torch
+from serry.ep import _checks, _kernels, _tables
+from serry.ep._kernels import EventHandle, EventOverlap
+
+
+@dataclass(eq=False)
+class EPHandle:
+    """The routing of a dispatch.
+
+    recv_src_metadata has a row for each received token. Column 0 is source rank * num_max_tokens_per_rank + token. With do_expand,
+    column 2 + k is the received row of its k-th choice. The rest is -1.
+    """
+
+    do_expand: bool
+    num_experts: int
+    expert_alignment: int
+    num_max_tokens_per_rank: int
+    num_sms: int
+    topk_idx: torch.Tensor
+    num_recv_tokens: int
+    num_expanded_tokens: int
+    num_recv_tokens_per_expert_list: list[int]
+    psum_num_recv_tokens_per_scaleup_rank: torch.Tensor
+    psum_num_recv_tokens_per_expert: torch.Tensor
+    num_unaligned_recv_tokens_per_expert: torch.Tensor
+    recv_src_metadata: torch.Tensor
+    dst_buffer_slot_idx: torch.Tensor
+    """Empty: rows have no slots in a buffer."""
+    native: serry.ep.Handle
+    recv_topk_idx: torch.Tensor | None
+    token_metadata_at_forward: None = None
+    channel_linked_list: None = None
+
+
+def get_physical_domain_size(group: Any) -> tuple[int, int]:
+    """Returns (1, ranks): an exchange has one level, whatever the hosts."""
+    return 1, int(group.size())
+
+
+def get_logical_domain_size(group: Any, allow_hybrid_mode: bool = True) -> tuple[int, int]:
+    """Returns (1, ranks), likewise."""
+    return get_physical_domain_size(group)
+
+
+class ElasticBuffer:
+    """Dispatch and combine with one row for each token and rank, or for each token and expert.
+
+    The arguments that size memory, tune kernels or choose streams have no effect. The order of the rows is always deterministic.
+    """
+
+    def __init__(
+        self,
+        group: Any,
+        num_bytes: int | None = None,
+        num_cpu_bytes: int = 0,
+        num_max_tokens_per_rank: int = 0,
+        hidden: int = 0,
+        num_topk: int = 0,
+        use_fp8_dispatch: bool = False,
+        deterministic: bool = False,
+        allow_hybrid_mode: bool = True,
+        allow_multiple_reduction: bool = True,
+        prefer_overlap_with_compute: bool = True,
+        sl_idx: int = 3,
+        num_allocated_qps: int = 0,
+        num_cpu_timeout_secs: int = 300,
+        num_gpu_timeout_secs: int = 100,
+        explicitly_destroy: bool = False,
+    ) -> None:
+        self._buffer = serry.ep.Buffer(group, explicitly_destroy=explicitly_destroy)
+        self._buffer.set_timeout(num_gpu_timeout_secs if num_gpu_timeout_secs > 0 else None)
+        self.group, self.rank_idx, self.num_ranks = group, self._buffer.rank, self._buffer.group_size
+        self.num_bytes = num_bytes or self.get_buffer_size_hint(group, num_max_tokens_per_rank, hidden, num_topk, use_fp8_dispatch)
+        self.num_max_tokens_per_rank, self.num_allocated_qps = num_max_tokens_per_rank, num_allocated_qps
+        self.deterministic, self.explicitly_destroy = deterministic, explicitly_destroy
+        self.allow_hybrid_mode, self.allow_multiple_reduction = allow_hybrid_mode, allow_multiple_reduction
+        self.prefer_overlap_with_compute = prefer_overlap_with_compute
+        self.num_scaleout_ranks, self.num_scaleup_ranks = self.num_rdma_ranks, self.num_nvlink_ranks = 1, self.num_ranks
+        self.scaleout_rank_idx, self.scaleup_rank_idx = 0, self.rank_idx
+
+    def destroy(self) -> None:
+        """Returns the memory."""
+        self._buffer.destroy()
+
+    def barrier(self, use_comm_stream: bool = True, with_cpu_sync: bool = False, sequential: bool = True) -> None:
+        """Waits for all active ranks."""
+        self._buffer._barrier()
+
+    def dispatch(
+        self,
+        x: Any,
+        topk_idx: torch.Tensor | None = None,
+        topk_weights: torch.Tensor | None = None,
+        cumulative_local_expert_recv_stats: torch.Tensor | None = None,
+        num_experts: int | None = None,
+        num_max_tokens_per_rank: int | None = None,
+        expert_alignment: int | None = None,
+        num_sms: int = 0,
+        num_qps: int = 0,
+        previous_event: EventHandle | None = None,
+        previous_event_before_epilogue: EventHandle | None = None,
+        async_with_compute_stream: bool = False,
+        allocate_on_comm_stream: bool = False,
+        handle: EPHandle | None = None,
+        do_handle_copy: bool = True,
+        do_cpu_sync: bool | None = None,
+        do_expand: bool = False,
+        do_zero_padding: bool = False,
+        use_tma_aligned_col_major_sf: bool = False,
+    ) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, EPHandle, EventOverlap]:
+        """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event).
+
+        Whatever do_cpu_sync and do_zero_padding say, these have exactly the rows that have arrived, and padding is zero.
+        """
+        buffer, stats = self._buffer, cumulative_local_expert_recv_stats
+        _kernels.wait_for(previous_event)
+        _kernels.wait_for(previous_event_before_epilogue)
+        try:
+            if handle is None:
+                ids, experts = _checks.topk_idx(topk_idx, "tokens"), buffer._experts(num_experts)
+                limit = _checks.token_limit(num_max_tokens_per_rank or self.num_max_tokens_per_rank, len(ids), self.num_ranks)
+            else:
+                _check_reuse(handle, do_expand, num_experts, expert_alignment, num_max_tokens_per_rank)
+                ids, experts, limit = handle.topk_idx, handle.num_experts, handle.num_max_tokens_per_rank
+            if stats is not None:
+                _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, len(buffer.local_experts(experts)), on=ids.device)
+        except ValueError as error:
+            buffer._refuse(error)
+        align = 1 if expert_alignment is None else expert_alignment
+        earlier, expand = None if handle is None else handle.native, bool(do_expand)
+        received, local_ids, weights, counts, native, _ = buffer.dispatch(
+            x, earlier, topk_idx=topk_idx, topk_weights=topk_weights, expert_alignment=align, num_experts=experts, do_expand=expand
+        )
+        if handle is None:
+            assert counts is not None and topk_idx is not None
+            handle = self._describe(native, native.topk_idx if do_handle_copy else topk_idx, local_ids, counts, experts, align, limit)
+        if stats is not None:
+            stats.add_(handle.num_unaligned_recv_tokens_per_expert)
+        if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
+            received = received[0], _column_major(received[1])
+        local_ids = None if handle.recv_topk_idx is None else handle.recv_topk_idx.clone()
+        return received, local_ids, weights, handle, _kernels.event_after(native.topk_idx)
+
+    def _describe(
+        self,
+        native: serry.ep.Handle,
+        topk_idx: torch.Tensor,
+        local_ids: torch.Tensor | None,
+        counts: list[int],
+        experts: int,
+        align: int,
+        limit: int,
+    ) -> EPHandle:
+        expanded, on = local_ids is None, topk_idx.device
+        metadata = _tables.source_metadata(native._describe(native._step), limit, topk_idx.shape[1], expanded)
+        return EPHandle(
+            do_expand=expanded,
+            num_experts=experts,
+            expert_alignment=align,
+            num_max_tokens_per_rank=limit,
+            num_sms=0,
+            topk_idx=topk_idx,
+            num_recv_tokens=len(metadata),
+            num_expanded_tokens=sum(counts),
+            num_recv_tokens_per_expert_list=counts,
+            psum_num_recv_tokens_per_scaleup_rank=_tables.rank_prefix(metadata[:, 0] // limit, self.num_ranks).to(on),
+            psum_num_recv_tokens_per_expert=_tables.expert_prefix(native._counts, align, expanded).to(on),
+            num_unaligned_recv_tokens_per_expert=torch.tensor(native._counts, dtype=torch.int32, device=on),
+            recv_src_metadata=metadata.to(on),
+            dst_buffer_slot_idx=torch.empty(0, dtype=torch.int32, device=on),
+            native=native,
+            recv_topk_idx=local_ids,
+        )
+
+    def combine(
+        self,
+        x: torch.Tensor,
+        handle: EPHandle,
+        topk_weights: torch.Tensor | None = None,
+        bias: torch.Tensor | tuple[torch.Tensor, torch.Tensor] | None = None,
+        num_sms: int = 0,
+        num_qps: int = 0,
+        previous_event: EventHandle | None = None,
+        previous_event_before_epilogue: EventHandle | None = None,
+        async_with_compute_stream: bool = False,
+        allocate_on_comm_stream: bool = False,
+    ) -> tuple[torch.Tensor, torch.Tensor | None, EventOverlap]:
+        """Adds the rows of each token at its source, and returns (combined_x, combined_topk_weights, event)."""
+        _kernels.wait_for(previous_event)
+        _kernels.wait_for(previous_event_before_epilogue)
+        if not isinstance(handle, EPHandle):
+            return self._buffer.combine(x, handle)  # which refuses it on all ranks
+        if handle.do_expand and self.allow_multiple_reduction:
+            x = _reduced_on_this_rank(x, handle)
+        return self._buffer.combine(x, handle.native, topk_weights, bias)
+
+    @staticmethod
+    def capture() -> EventHandle:
+        """Returns an event for the work on the current stream."""
+        return EventHandle()
+
+    def get_comm_stream(self) -> Any:
+        """Returns the current stream, which the steps follow."""
+        return self._buffer.get_comm_stream()
+
+    def get_physical_domain_size(self) -> tuple[int, int]:
+        """Returns (1, ranks)."""
+        return 1, self.num_ranks
+
+    get_logical_domain_size = get_physical_domain_size
+
+    def get_theoretical_num_sms(self, num_experts: int, num_topk: int, *args: Any, **kwargs: Any) -> int:
+        """Returns 0: no kernel stays on the GPU."""
+        return 0
+
+    def get_theoretical_num_qps(self, num_sms: int) -> int:
+        """Returns 0: the caller does not choose the number of queue pairs."""
+        return 0
+
+    get_buffer_size_hint = staticmethod(_kernels.buffer_size_hint)
+
+
+def _check_reuse(handle: Any, do_expand: bool, num_experts: Any, expert_alignment: Any, limit: Any) -> None:
+    """Checks that the arguments of a dispatch with a handle do not contradict it."""
+    if not isinstance(handle, EPHandle):
+        raise ValueError(f"handle must come from a dispatch, but is a {type(handle).__name__}")
+    given = {"do_expand": do_expand, "num_experts": num_experts, "expert_alignment": expert_alignment, "num_max_tokens_per_rank": limit}
+    for name, value in given.items():
+        if value is not None and value != getattr(handle, name):
+            raise ValueError(f"{name} is {value}, but handle was made with {getattr(handle, name)}")
+
+
+def _column_major(scales: torch.Tensor) -> torch.Tensor:
+    """Returns a copy whose columns are contiguous, and start at multiples of 16 bytes."""
+    rows, step = len(scales), max(1, 16 // scales.dtype.itemsize)
+    return scales.new_empty((scales.shape[1], -(-rows // step) * step)).t()[:rows].copy_(scales)
+
+
+def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
+    """Rounds as DeepEP does with allow_multiple_reduction: a token's last row gets the sum of its rows here, and the others zero."""
+    try:
+        rows = _checks.results("x", x, handle.native._rows, handle.topk_idx.device)
+    except ValueError:
+        return x  # to be refused on all ranks
+    slots = handle.recv_src_metadata[:, 2:].long()
+    sums, last = rows.new_zeros((len(slots), rows.shape[1]), dtype=torch.float32), slots[:, 0]
+    for column in slots.unbind(1):
+        tokens = (column >= 0).nonzero()[:, 0]
+        sums.index_add_(0, tokens, rows[column[tokens]].float())
+        last = column.where(column >= 0, last)
+    return torch.zeros_like(rows).index_copy_(0, last, sums.to(rows.dtype))

@@ -1,0 +1,131 @@
+"""DeepEP's first interface. serry.ep.Buffer has its steps; this adds handles that are tuples, and the masks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import serry.ep
+import torch
+from serry.ep import _checks
+
+
+class Handle(tuple[Any, ...]):
+    """DeepEP's handle, with what serry.ep needs for the combine."""
+
+    native: serry.ep.Handle
+    masked: torch.Tensor | None = None
+    """bool [experts]: those that a mask kept out of a low-latency dispatch."""
+
+    @classmethod
+    def of(cls, native: serry.ep.Handle) -> Handle:
+        handle = cls(native[:])
+        handle.native = native
+        return handle
+
+
+def _native(handle: Any) -> Any:
+    """Returns the handle of serry.ep. Anything else goes on as it is, to be refused on all ranks."""
+    return handle.native if isinstance(handle, Handle) else handle
+
+
+class Buffer(serry.ep.Buffer):
+    """Dispatch and combine over a process group. With enable_shrink, a lost rank is masked, and raises nothing."""
+
+    def __init__(self, group: Any, *args: Any, use_fabric: bool | None = None, comm: Any = None, **kwargs: Any) -> None:
+        if group is None and comm is not None:
+            raise ValueError("deep_ep: comm, an MPI communicator, is not supported: pass a torch process group")
+        super().__init__(group, *args, **kwargs)
+        self._masked: set[int] = set()
+        self._lost: set[int] = set()
+        self._scratch: dict[bool, torch.Tensor] = {}
+
+    @staticmethod
+    def is_sm90_compiled() -> bool:
+        """Returns True. Programs ask this to learn whether FP8 and the low-latency calls exist."""
+        return True
+
+    def get_local_buffer_tensor(
+        self, dtype: torch.dtype, size: Sequence[int] | None = None, offset: int = 0, use_rdma_buffer: bool = False
+    ) -> torch.Tensor:
+        """Returns scratch memory of num_nvl_bytes or num_rdma_bytes, from an offset in elements. Steps do not use it."""
+        if use_rdma_buffer not in self._scratch:
+            nbytes = self.num_rdma_bytes if use_rdma_buffer else self.num_nvl_bytes
+            self._scratch[use_rdma_buffer] = torch.empty(nbytes, dtype=torch.uint8, device="cuda" if torch.cuda.is_initialized() else "cpu")
+        memory = self._scratch[use_rdma_buffer]
+        elements = memory[: len(memory) // dtype.itemsize * dtype.itemsize].view(dtype)
+        count = 0 if size is None else math.prod(size)
+        if not 0 <= offset <= len(elements) - count:
+            raise ValueError(f"deep_ep: the buffer has {len(elements)} elements of {dtype}, which is too few for {count} from {offset} on")
+        return elements[offset:] if size is None else elements[offset : offset + count].view(size)
+
+    def dispatch(self, x: Any, handle: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Is serry.ep.Buffer.dispatch."""
+        *results, native, event = super().dispatch(x, _native(handle), *args, **kwargs)
+        return *results, Handle.of(native) if handle is None else handle, event
+
+    def combine(self, x: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
+        """Is serry.ep.Buffer.combine."""
+        return super().combine(x, _native(handle), *args, **kwargs)
+
+    internode_dispatch, internode_combine = dispatch, combine
+
+    def low_latency_dispatch(
+        self, x: Any, topk_idx: Any, num_max_dispatch_tokens_per_rank: int, num_experts: int | None = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Is serry.ep.Buffer.low_latency_dispatch without the experts of masked ranks."""
+        masked = self._masked_experts(num_experts)
+        received, counts, native, event, hook = super().low_latency_dispatch(
+            x, _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
+        )
+        handle = Handle.of(native)
+        handle.masked = masked
+        return received, counts, handle, event, hook
+
+    def get_next_low_latency_combine_buffer(self, handle: Any) -> torch.Tensor:
+        """Is serry.ep.Buffer.get_next_low_latency_combine_buffer."""
+        return super().get_next_low_latency_combine_buffer(_native(handle))
+
+    def low_latency_combine(self, x: Any, topk_idx: Any, topk_weights: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
+        """Is serry.ep.Buffer.low_latency_combine without the experts of ranks that are masked now, or were in the dispatch."""
+        if isinstance(handle, Handle):
+            topk_idx = _without(_without(topk_idx, handle.masked), self._masked_experts(handle[4]))
+        return super().low_latency_combine(x, topk_idx, topk_weights, _native(handle), *args, **kwargs)
+
+    def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:
+        """Waits for all active ranks, as in DeepEP, where this call also detects a loss. Nothing needs cleaning."""
+        self._barrier()
+
+    def low_latency_update_mask_buffer(self, rank_to_mask: int, mask: bool = False) -> None:
+        """Stops or resumes this rank's use of a rank's experts. A rank that masks itself sends no tokens. A lost rank stays masked."""
+        rank = _checks.number("deep_ep: rank_to_mask", rank_to_mask, 0, self.group_size - 1)
+        self._masked = self._masked | {rank} if mask else self._masked - {rank}
+
+    def low_latency_clean_mask_buffer(self) -> None:
+        """Unmasks all ranks that are not lost."""
+        self._masked = set()
+
+    def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
+        """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from a finished call and has not been replaced."""
+        self._lost = (self._lost | set(self._absent_ranks())) - set(self.active_ranks())
+        mask = torch.tensor([rank in self._lost or rank in self._masked for rank in range(self.group_size)], device="cpu")
+        _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
+
+    def _masked_experts(self, num_experts: Any) -> torch.Tensor | None:
+        """Returns bool [experts], true for those that this rank would send to a masked one. None: no mask, or a bad num_experts."""
+        if not self._masked:
+            return None
+        try:
+            experts = self._experts(num_experts)
+        except ValueError:
+            return None
+        in_rank = self.get_dispatch_layout(torch.arange(experts, device=self.device)[:, None], experts)[3]
+        return in_rank[:, sorted(self._masked)].any(1) | (self.rank in self._masked)
+
+
+def _without(topk_idx: Any, masked: torch.Tensor | None) -> Any:
+    """Returns the ids with -1 for the masked experts. Bad input goes on as it is, to be refused on all ranks."""
+    if masked is None or not isinstance(topk_idx, torch.Tensor) or topk_idx.dtype not in _checks.IDS:
+        return topk_idx
+    return topk_idx.masked_fill(torch.isin(topk_idx, masked.nonzero()[:, 0].to(topk_idx)), -1)
