@@ -1,5 +1,6 @@
 """What deep_ep adds to serry.ep, bit for bit against ep_reference."""
 
+import contextlib
 import itertools
 import os
 import signal
@@ -82,6 +83,8 @@ def masks(rank):
     equal(low_latency(buffer, b)[0], ref.combined(b)[0])
     with pytest.raises(ValueError, match="rank_to_mask"):
         buffer.low_latency_update_mask_buffer(SIZE, True)
+    with contextlib.suppress(serry.RankLost):  # rank 2 may leave the barrier and die before the others have left it
+        dist.barrier()
     if rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
     buffer.clean_low_latency_buffer(N, 256, E)

@@ -154,6 +154,23 @@ def test_bad_input_fails_one_step(run):  # noqa: F811
     run(refusals, 2)
 
 
+def reused_after_a_kill(rank, device):
+    buffer = serry.ep.Buffer(num_experts=EXPERTS, on_failure="drop")
+    x, ids, weights = batch(rank, lambda t: t.to(device), 8)
+    rows, _, row_weights, _, handle, _ = buffer.dispatch(x, topk_idx=ids, topk_weights=weights)
+    want = rows.cpu().where(handle.source_rank.cpu()[:, None] != 1, 0)
+    buffer.combine(rows, handle)
+    if rank == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    assert torch.equal(buffer.dispatch(x, handle)[0].cpu(), want)
+    summed = buffer.combine(rows, handle, row_weights)[1]
+    assert torch.equal(summed.cpu(), weights.cpu().where((ids.cpu() >= 0) & (ids.cpu() // 2 != 1), 0))
+
+
+def test_a_handle_outlives_a_kill(run):  # noqa: F811
+    run(reused_after_a_kill, 3, dead=[1])
+
+
 def killed(rank, device):
     buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun")
     x, ids, weights = batch(rank, lambda t: late(t, device), tokens=LIMIT)

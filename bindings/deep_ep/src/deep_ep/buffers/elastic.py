@@ -147,7 +147,7 @@ class ElasticBuffer:
         if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
             received = received[0], _column_major(received[1])
         local_ids = None if handle.recv_topk_idx is None else handle.recv_topk_idx.clone()
-        return received, local_ids, weights, handle, _kernels.event_after(native.topk_idx)
+        return received, local_ids, weights, handle, _kernels.event_after(ids)
 
     def _describe(
         self,

@@ -179,11 +179,17 @@ def stream_of(device: torch.device) -> int:
     return int(_native.load().stream_of(device))
 
 
-def copy(tensor: torch.Tensor, address: int | None) -> torch.Tensor:
+def copy(tensor: torch.Tensor, address: int | bytes | None) -> torch.Tensor:
     """Fills a contiguous CPU tensor from the library's memory, and returns it."""
     if address:
         ctypes.memmove(tensor.data_ptr(), address, tensor.nbytes)
     return tensor
+
+
+def contents(tensor: torch.Tensor) -> bytes:
+    """Returns the bytes of a contiguous tensor on any device."""
+    on_host = tensor if tensor.is_cpu else tensor.cpu()
+    return ctypes.string_at(on_host.data_ptr(), on_host.nbytes)
 
 
 def integers(address: int | None, count: int) -> list[int]:

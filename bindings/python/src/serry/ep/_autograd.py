@@ -112,12 +112,12 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
 def by_choice(handle: Handle, values: torch.Tensor) -> torch.Tensor:
     """Puts one value for each row into the column of its choice, so that a combine gives [tokens, top_k]."""
     assert handle._choice is not None
-    return values[:, None].where(handle._choice[:, None] == torch.arange(handle.topk_idx.shape[1], device=values.device), 0)
+    return values[:, None].where(handle._choice[:, None] == torch.arange(handle._step.shape.top_k, device=values.device), 0)
 
 
 def _renormalised(handle: Handle, weights: torch.Tensor, missing_experts: torch.Tensor) -> torch.Tensor:
     """Returns the weights that the library applies under the policy "renormalise"."""
-    named = handle.topk_idx >= 0
+    named = handle._sent_ids() >= 0
     live = weights.where(named & (missing_experts < 0), 0)
     all_sum, live_sum = weights.where(named, 0).sum(1, keepdim=True), live.sum(1, keepdim=True)
     scaled = (missing_experts >= 0).any(1, keepdim=True) & (live_sum != 0)

@@ -175,7 +175,7 @@ class Buffer(BufferBase):
         _checks.not_capturing(ids)
         on_host = ids if ids.is_cpu else ids.cpu()
         batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(on_host), **pointers)
-        return Handle(self._channel, self._channel.start(shape, batch), ids.clone())
+        return Handle(self._channel, self._channel.start(shape, batch), on_host)
 
     def _dispatch_again(
         self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any
@@ -385,10 +385,12 @@ class Buffer(BufferBase):
         step = before_combine(self._channel, handle, padded=True)._step
         shape, on = step.shape, step.shape.device
         try:
-            rows, ids = _checks.results("x", x, handle._rows, on), _checks.topk_idx(topk_idx, step.tokens, on)
-            weights, skip = _checks.weights(topk_weights, *ids.shape, on=on), None
-            if not torch.equal(ids, handle.topk_idx):
-                weights, skip = _checks.chosen_again(ids, weights, handle.topk_idx)
+            rows, skip = _checks.results("x", x, handle._rows, on), None
+            if _checks.are_ids(topk_idx, (step.tokens, shape.top_k), on) and _abi.contents(topk_idx) == handle._ids:
+                weights = _checks.weights(topk_weights, step.tokens, shape.top_k, on=on)
+            else:
+                ids = _checks.topk_idx(topk_idx, step.tokens, on)
+                weights, skip = _checks.chosen_again(ids, _checks.weights(topk_weights, *ids.shape, on=on), handle._sent_ids())
             if zero_copy:
                 _checks.tensor("with zero_copy, x", rows, (shape.dtype,), *handle._rows, shape.hidden)
             if out is not None:

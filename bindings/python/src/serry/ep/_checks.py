@@ -76,9 +76,10 @@ def tokens(x: Any, count: int | str = "tokens", on: torch.device | None = None) 
 
 def results(name: str, value: Any, count: tuple[int, ...], on: torch.device) -> torch.Tensor:
     """Returns the input of a combine, which has its own width and type."""
-    checked = tensor(name, value, _abi.DTYPES, *count, "hidden", on=on)
-    if not 0 < checked.shape[-1] <= MAX_HIDDEN:
-        raise ValueError(f"the last dimension of {name} must be from 1 to {MAX_HIDDEN}, but is {checked.shape[-1]}")
+    has: tuple[int, ...] = value.shape if isinstance(value, torch.Tensor) else ()
+    checked = tensor(name, value, _abi.DTYPES, *count, has[-1] if len(has) == len(count) + 1 else "hidden", on=on)
+    if not 0 < has[-1] <= MAX_HIDDEN:
+        raise ValueError(f"the last dimension of {name} must be from 1 to {MAX_HIDDEN}, but is {has[-1]}")
     return checked
 
 
@@ -126,6 +127,12 @@ def topk_idx(value: Any, count: int | str, on: torch.device | None = None) -> to
     ids = tensor("topk_idx", value, IDS, count, "top_k", on=on)
     number("the second dimension of topk_idx", ids.shape[1], 1, (1 << 16) - 1)
     return ids if ids.dtype == torch.int64 else ids.long()
+
+
+def are_ids(value: Any, shape: tuple[int, int], on: torch.device) -> bool:
+    """Reports whether value is a tensor of this shape that topk_idx would return as it is."""
+    dense = isinstance(value, torch.Tensor) and value.layout == torch.strided and value.is_contiguous()
+    return bool(dense and value.dtype == torch.int64 and value.shape == shape and value.device == on)
 
 
 def device(value: Any) -> torch.device | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from typing import Any
 
@@ -24,10 +25,9 @@ class Handle:
     first done before the combine.
     """
 
-    def __init__(self, channel: Channel, step: Step, topk_idx: torch.Tensor) -> None:
-        self.topk_idx = topk_idx
-        """A copy of the expert ids that were dispatched."""
+    def __init__(self, channel: Channel, step: Step, ids: torch.Tensor) -> None:
         self._channel, self._step = channel, step
+        self._ids = _abi.contents(ids)  # the caller may change its tensor, and bytes are cheaper to copy and compare than a tensor
         self._rows: tuple[int, ...] = ()  # the shape of the received tensor without its last dimension
         self._worst_rows = 0
         self._routing: Owned | None = None
@@ -39,6 +39,16 @@ class Handle:
         self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
         self._outcome: Outcome | None = None
         self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
+
+    @functools.cached_property
+    def topk_idx(self) -> torch.Tensor:
+        """A copy of the expert ids that were dispatched."""
+        return self._sent_ids()
+
+    def _sent_ids(self) -> torch.Tensor:
+        step = self._step
+        ids = torch.empty((step.tokens, step.shape.top_k), dtype=torch.int64, device="cpu")
+        return _abi.copy(ids, self._ids).to(step.shape.device)
 
     @property
     def source_rank(self) -> torch.Tensor:
