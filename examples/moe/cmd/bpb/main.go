@@ -59,7 +59,7 @@ func run(args []string, stdin io.Reader, stdout, stderr io.Writer) error {
 	var o options
 	fs := flag.NewFlagSet("bpb", flag.ContinueOnError)
 	fs.SetOutput(stderr)
-	fs.StringVar(&o.weights, "weights", "examples/moe/weights/model.safetensors", "the weight `file`")
+	fs.StringVar(&o.weights, "weights", "embedded", "the weight `file`, or the built-in model")
 	fs.StringVar(&o.goroot, "goroot", "", "the Go tree whose held-out files are read (default: what go env GOROOT prints)")
 	fs.IntVar(&o.sample, "bytes", 8192, "sample this `number` of held-out bytes, at most 2048 of a file; 0 samples every file")
 	fs.BoolVar(&o.json, "json", false, "print one JSON object")

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/kvstore"
-	"github.com/serry-project/serry/examples/moe/internal/source"
+	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/serve"
 
 	"github.com/spf13/cobra"
@@ -117,7 +117,7 @@ func command(stdout, stderr io.Writer, args []string, usage *bool, demo func(opt
 	f.Uint64Var(&o.sampling.Seed, "seed", 1, "sampling seed")
 	f.IntVar(&o.flip, "flip", -1, "flip one bit in this rank's weights, to show that the comparison detects it; -1 means none")
 	f.StringVar(&o.out, "out", "out/demo", "folder for report.json, answers.txt, timeline.svg, timeline.png")
-	f.StringVar(&o.weights, "weights", source.Embedded, "weight file of the byte-level model")
+	f.StringVar(&o.weights, "weights", llm.Embedded, "weight file of the byte-level model")
 	f.StringVar(&o.model, "model", "", "a Hugging Face model name or folder to serve instead, with chat prompts")
 	f.StringVar(&o.links, "links", "auto", "auto (shared memory on one host) or tcp")
 	f.DurationVar(&o.patience, "patience", 20*time.Second, "give up after this long without progress; 2m for a Hugging Face model")

@@ -14,6 +14,7 @@ import (
 	"os/signal"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -32,12 +33,12 @@ const defaultModel = "ibm-granite/granite-3.1-1b-a400m-instruct"
 const shutdownTimeout = 2 * time.Second
 
 type options struct {
-	model, name, host, links                  string
-	port, workers, replicas, rows, replayRows int
-	slots, rebalanceEvery                     int
-	kvMemory, kvStoreMemory, copyRate         byteSize
-	stallTimeout                              time.Duration
-	json, noReplace, noKVStore                bool
+	model, name, host, links                   string
+	port, workers, replicas, rows, prefillRows int
+	slots, rebalanceEvery                      int
+	kvMemory, kvStoreMemory, copyRate          byteSize
+	stallTimeout, drainTimeout                 time.Duration
+	json, noReplace, noKVStore                 bool
 }
 
 // stopped is the signal that ended the server.
@@ -56,7 +57,7 @@ func run(args []string, stdout, stderr io.Writer) int {
 		Short: "Serve a MoE model over OpenAI's API, from workers that can be killed",
 		Long: `Serve a mixture-of-experts model over OpenAI's API. If a worker is killed, open streams continue with the same
 text, the others restore its replicas, and a replacement joins. The page at / has a chat and shows the
-workers; GET /health lists their process ids.
+workers; GET /health lists their process ids. After SIGTERM the server closes its port and lets open requests finish.
 
 Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 		Args: cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
@@ -75,7 +76,7 @@ Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&o.model, "model", defaultModel, `a Hugging Face model name, a model folder, or "embedded" for the repository's byte model`)
+	f.StringVar(&o.model, "model", defaultModel, `a Hugging Face model name, a model folder, or "embedded" for the built-in byte model`)
 	f.StringVar(&o.name, "served-model-name", "", "the model's name in the API (default: the value of --model)")
 	f.IntVarP(&o.workers, "workers", "n", 4, "worker processes, 1 to 16")
 	f.IntVar(&o.replicas, "replicas", 2, "workers that hold each expert; streams pause when all of them are dead")
@@ -89,9 +90,12 @@ Exit codes: 1 an error, 2 bad usage, 130 SIGINT, 143 SIGTERM.`,
 	f.Var(&o.kvStoreMemory, "kv-store-memory", "memory for copies of the KV caches, from which a dead worker's requests resume (default: enough for all caches)")
 	f.BoolVar(&o.noKVStore, "no-kv-store", false, "keep no copies of the KV caches, and prefill a dead worker's requests again")
 	f.IntVar(&o.rows, "rows", 256, "tokens that a worker computes in one step; longer prompts are prefilled in chunks")
-	f.IntVar(&o.replayRows, "replay-rows", 32, "of --rows, those that recompute lost KV caches while other streams are open")
+	f.IntVar(&o.prefillRows, "prefill-rows", 32, "of --rows, those for prompts and lost KV caches while other requests are decoding")
+	f.IntVar(&o.prefillRows, "replay-rows", 32, "another name for --prefill-rows")
+	f.Lookup("replay-rows").Hidden = true
 	f.StringVar(&o.links, "links", "auto", "auto (shared memory) or tcp")
 	f.DurationVar(&o.stallTimeout, "stall-timeout", 2*time.Minute, "fail open requests when no step completes for this long")
+	f.DurationVar(&o.drainTimeout, "drain-timeout", 25*time.Second, "after SIGTERM, how long open requests may take to finish")
 	f.BoolVar(&o.json, "json", false, "print events to stdout as JSON lines, including every step")
 	cmd.AddCommand(&cobra.Command{
 		Use: "worker JOB", Hidden: true, Args: cobra.ExactArgs(1),
@@ -153,12 +157,14 @@ func (o *options) check() error {
 		return fmt.Errorf("--port is %d, want 0 to 65535", o.port)
 	case o.rows < 1 || o.rows > 8192:
 		return fmt.Errorf("--rows is %d, want 1 to 8192", o.rows)
-	case o.replayRows < 1:
-		return fmt.Errorf("--replay-rows is %d, want at least 1", o.replayRows)
+	case o.prefillRows < 1:
+		return fmt.Errorf("--prefill-rows is %d, want at least 1", o.prefillRows)
 	case o.links != "auto" && o.links != "tcp":
 		return fmt.Errorf("--links is %q, want auto or tcp", o.links)
 	case o.noKVStore && o.kvStoreMemory > 0:
 		return errors.New("--no-kv-store and --kv-store-memory contradict each other; give one of them")
+	case o.drainTimeout < 0:
+		return fmt.Errorf("--drain-timeout is %v, want a duration, or 0", o.drainTimeout)
 	case o.stallTimeout < time.Second:
 		return fmt.Errorf("--stall-timeout is %v, want at least 1s", o.stallTimeout)
 	}
@@ -179,7 +185,19 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 	if err != nil {
 		return fmt.Errorf("%w; choose another --host or --port (0 picks a free port)", err)
 	}
-	defer listener.Close()
+	var handler atomic.Pointer[http.Handler]
+	handler.Store(new(openai.Unavailable("the server is downloading or opening the model")))
+	server := openai.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*handler.Load()).ServeHTTP(w, r) }))
+	defer server.Close()
+	defer shutDown(server, shutdownTimeout)
+	// The workers outlive ctx while the server drains.
+	working, stop := context.WithCancelCause(context.WithoutCancel(ctx))
+	defer stop(nil)
+	go func() {
+		if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+			stop(err)
+		}
+	}()
 	model, err := source.Open(ctx, o.model, stderr)
 	if err != nil {
 		return err
@@ -192,24 +210,35 @@ func serve(ctx context.Context, o options, stdout, stderr io.Writer) error {
 		history.Record(e)
 	}
 	c, err := cluster.New(cluster.Config{
-		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, ReplayRows: o.replayRows,
+		Model: model, Workers: o.workers, Replicas: o.replicas, Links: o.links, Rows: o.rows, PrefillRows: o.prefillRows,
 		KVBytes: int64(o.kvMemory), KVStoreBytes: int64(o.kvStoreMemory), StallTimeout: o.stallTimeout, OnEvent: onEvent,
 		Slots: o.slots, CopyBytesPerSecond: int64(o.copyRate), RebalanceEvery: cmp.Or(o.rebalanceEvery, -1), NoReplace: o.noReplace,
 	})
 	if err != nil {
 		return err
 	}
-	out.listening(o, c.Context(), model.Context-len(model.Start))
 	api := openai.NewHandler(c, model.Tokenizer, openai.Model{Name: o.name, Context: c.Context(), Vocab: model.Vocab})
-	server := &http.Server{Handler: page.NewHandler(o.name, c, history, api), ReadHeaderTimeout: 30 * time.Second, IdleTimeout: 5 * time.Minute}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	go func() { cancel(server.Serve(listener)) }()
-	err = c.Run(ctx)
-	deadline, stop := context.WithTimeout(context.Background(), shutdownTimeout)
-	defer stop()
-	if server.Shutdown(deadline) != nil {
-		_ = server.Close()
+	handler.Store(new(page.NewHandler(o.name, c, history, api)))
+	out.listening(o, c.Context(), model.Context-len(model.Start))
+	ended := make(chan error, 1)
+	go func() { ended <- c.Run(working) }()
+	select {
+	case err := <-ended:
+		return err
+	case <-ctx.Done():
 	}
-	return err
+	if errors.Is(context.Cause(ctx), stopped{syscall.SIGTERM}) {
+		text := fmt.Sprintf("stopping: open requests have %v to finish; a second signal ends them at once", o.drainTimeout)
+		out.event(cluster.Event{Kind: "draining", Time: time.Now(), Message: text})
+		shutDown(server, o.drainTimeout)
+	}
+	stop(context.Cause(ctx))
+	return <-ended
+}
+
+// shutDown closes the server's port, and waits for its open requests up to the timeout. It leaves the remaining ones open.
+func shutDown(server *http.Server, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	_ = server.Shutdown(ctx) // it fails when the time is over
 }

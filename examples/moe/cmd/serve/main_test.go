@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -110,7 +112,7 @@ func running(pid int) bool {
 
 func TestWorkersEndWithTheServer(t *testing.T) {
 	for sig, code := range map[syscall.Signal]int{syscall.SIGKILL: -1, syscall.SIGTERM: 143} {
-		p, url := startServer(t, "--model", tinyModel(t), "--served-model-name", "tiny", "--workers", "2", "--kv-memory", "64M")
+		p, url := startServer(t, "--model", tinyModel(t), "--served-model-name", "tiny", "--workers", "2", "--kv-memory", "64M", "--drain-timeout", "10ms")
 		resp, err := http.Post(url+"/v1/completions", "application/json",
 			strings.NewReader(`{"model": "tiny", "prompt": "a", "stream": true, "max_tokens": 30000, "ignore_eos": true}`))
 		require.NoError(t, err)
@@ -131,9 +133,72 @@ func TestWorkersEndWithTheServer(t *testing.T) {
 	}
 }
 
+func TestSIGTERMLetsOpenStreamsFinish(t *testing.T) {
+	p, url := startServer(t, "--model", tinyModel(t), "--workers", "1", "--kv-memory", "64M", "--drain-timeout", patience.String())
+	worker := events(t, p, "worker_started")[0].PID
+	require.NoError(t, syscall.Kill(worker, syscall.SIGSTOP)) // so that the stream cannot finish before the signal
+	resp, err := http.Post(url+"/v1/completions", "application/json",
+		strings.NewReader(`{"prompt": "a", "stream": true, "max_tokens": 50, "ignore_eos": true}`))
+	require.NoError(t, err)
+	defer resp.Body.Close()
+	p.Signal(syscall.SIGTERM)
+	_, err = p.Find(0, patience, func(line string) bool { return strings.Contains(line, `"event":"draining"`) })
+	require.NoError(t, syscall.Kill(worker, syscall.SIGCONT))
+	require.NoError(t, err)
+	body, err := io.ReadAll(resp.Body)
+	require.NoError(t, err)
+	require.Contains(t, string(body), `"finish_reason":"length"`)
+	code, _ := p.Wait(patience)
+	require.Equal(t, 143, code)
+}
+
+func TestUnavailableDuringTheDownload(t *testing.T) {
+	asked := make(chan struct{}, 1)
+	hub := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		select {
+		case asked <- struct{}{}:
+		default:
+		}
+		<-r.Context().Done()
+	}))
+	defer hub.Close()
+	for name, value := range map[string]string{
+		"HF_HOME": t.TempDir(), "HF_ENDPOINT": hub.URL, "HF_HUB_ETAG_TIMEOUT": "600", "HF_HUB_OFFLINE": "", "TRANSFORMERS_OFFLINE": "",
+	} {
+		t.Setenv(name, value)
+	}
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	require.NoError(t, free.Close())
+	address := free.Addr().(*net.TCPAddr)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	ended := make(chan error, 1)
+	go func() {
+		ended <- serve(ctx, options{model: "some/model", host: "127.0.0.1", port: address.Port}, io.Discard, io.Discard)
+	}()
+	select {
+	case <-asked:
+	case err := <-ended:
+		t.Fatal(err)
+	}
+	for path, method := range map[string]string{"/health": http.MethodGet, "/v1/completions": http.MethodPost} {
+		req, err := http.NewRequest(method, "http://"+address.String()+path, nil)
+		require.NoError(t, err)
+		resp, err := (&http.Client{Timeout: time.Minute}).Do(req)
+		require.NoError(t, err)
+		body, err := io.ReadAll(resp.Body)
+		require.NoError(t, errors.Join(err, resp.Body.Close()))
+		require.Equal(t, http.StatusServiceUnavailable, resp.StatusCode)
+		require.Contains(t, string(body), "downloading")
+	}
+	cancel()
+	require.Error(t, <-ended)
+}
+
 func TestEmbeddedModel(t *testing.T) {
 	const weights = "../../weights/model.safetensors"
-	_, url := startServer(t, "--model", weights, "--served-model-name", "bytes", "-n", "1", "--kv-memory", "32MiB")
+	_, url := startServer(t, "--model", "embedded", "--served-model-name", "bytes", "-n", "1", "--kv-memory", "32MiB")
 	resp, err := http.Post(url+"/v1/completions", "application/json", strings.NewReader(`{"model": "bytes", "prompt": "// A", "max_tokens": 30, "temperature": 0}`))
 	require.NoError(t, err)
 	defer resp.Body.Close()
@@ -167,6 +232,8 @@ func TestErrors(t *testing.T) {
 		{[]string{"--no-kv-store", "--kv-store-memory", "1GB"}, 2, "contradict"},
 		{[]string{"--copy-rate", "0"}, 2, "--copy-rate"},
 		{[]string{"--rebalance-every", "-1"}, 2, "--rebalance-every is -1"},
+		{[]string{"--replay-rows", "0"}, 2, "--prefill-rows is 0"},
+		{[]string{"--drain-timeout", "-1s"}, 2, "--drain-timeout is -1s"},
 		{[]string{"--port", "70000"}, 2, "--port is 70000"},
 		{[]string{"--host", ""}, 2, "--host is empty"},
 		{[]string{"--links", "pigeon"}, 2, "want auto or tcp"},

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/examples/moe/internal/cluster"
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/page"
 	"github.com/serry-project/serry/internal/browsertest"
@@ -134,11 +135,16 @@ func testPageChat(b *browser) {
 		_ = http.NewResponseController(w).Flush()
 		<-r.Context().Done()
 	})
-	server := httptest.NewServer(page.NewHandler("mock", loading{}, new(page.History), api))
+	history := new(page.History)
+	for _, rank := range []int{2, 1} {
+		history.Record(cluster.Event{Kind: "worker_exited", Time: time.Now(), Rank: &rank})
+	}
+	server := httptest.NewServer(page.NewHandler("mock", loading{}, history, api))
 	defer server.Close()
 	defer server.CloseClientConnections()
 	b.open(server.URL)
 	b.await("#state", markup)
+	b.await("#rate text", "ranks 1, 2 lost")
 	b.do(chromedp.KeyEvent(markup + kb.Enter))
 	b.await(".user", markup)
 	b.await(".assistant", markup)

@@ -38,7 +38,7 @@ type Config struct {
 	Model             *source.Model
 	Workers, Replicas int
 	Links             string
-	Rows, ReplayRows  int   // see sched.Limits
+	Rows, PrefillRows int   // see sched.Limits
 	KVBytes           int64 // limit of each worker
 	// KVStoreBytes is the memory for copies of the KV caches. 0 is enough for all of them, or less if the host's memory is short. A
 	// negative value keeps no copies.
@@ -91,7 +91,7 @@ func New(cfg Config) (*Cluster, error) {
 	c.job = job{Model: m.Path, Engine: engine.Config{
 		Replicas: cfg.Replicas, Balance: true, Cores: runtime.GOMAXPROCS(0),
 		Slots: slots, CopyBytesPerSecond: cfg.CopyBytesPerSecond, RebalanceEvery: cfg.RebalanceEvery,
-		Limits: sched.Limits{Rows: cfg.Rows, ReplayRows: cfg.ReplayRows, KVPages: int(pages), PageTokens: llm.PageTokens},
+		Limits: sched.Limits{Rows: cfg.Rows, PrefillRows: cfg.PrefillRows, KVPages: int(pages), PageTokens: llm.PageTokens},
 	}}
 	c.counts.KVLimitBytes = int64(cfg.Workers) * pages * c.pageBytes
 	what := fmt.Sprintf("the weights and KV caches of %d workers", cfg.Workers)

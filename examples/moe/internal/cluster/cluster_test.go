@@ -57,7 +57,7 @@ func tinyConfig(t *testing.T) Config {
 	tokenizertest.Write(t, dir)
 	m, err := source.Local(dir)
 	require.NoError(t, err)
-	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 16, ReplayRows: 8, KVBytes: 64 << 20, StallTimeout: patience}
+	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 16, PrefillRows: 8, KVBytes: 64 << 20, StallTimeout: patience}
 }
 
 // fixture is a running cluster, its events, and the whole model for comparison.
@@ -389,7 +389,7 @@ func TestStreamsFailWhenNoReplacementComes(t *testing.T) {
 // Requests queue, are preempted and are taken over within the KV limit, and their tokens stay the same.
 func TestKVLimit(t *testing.T) {
 	cfg := tinyConfig(t)
-	cfg.Workers, cfg.Rows, cfg.ReplayRows, cfg.KVBytes = 2, 64, 64, 640*cfg.Model.KVBytesPerToken()
+	cfg.Workers, cfg.Rows, cfg.PrefillRows, cfg.KVBytes = 2, 64, 64, 640*cfg.Model.KVBytesPerToken()
 	f := start(t, cfg)
 	_, err := f.Submit(t.Context(), request(0, 600, 42))
 	require.ErrorIs(t, err, openai.ErrTooLarge)

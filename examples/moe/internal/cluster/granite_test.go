@@ -17,7 +17,7 @@ import (
 func graniteConfig(t *testing.T) Config {
 	m, err := source.Open(t.Context(), "ibm-granite/granite-3.1-1b-a400m-instruct", os.Stderr)
 	require.NoError(t, err)
-	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, ReplayRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
+	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 256, PrefillRows: 32, KVBytes: 128 << 20, StallTimeout: patience}
 }
 
 func TestTwoKillsWithARepairBetweenOnGranite(t *testing.T) { twoKills(t, graniteConfig(t)) }

@@ -13,7 +13,7 @@ import (
 func embeddedConfig(t *testing.T) Config {
 	m, err := source.Local("../../weights/model.safetensors")
 	require.NoError(t, err)
-	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 16, ReplayRows: 8, KVBytes: 32 << 20, StallTimeout: patience}
+	return Config{Model: m, Workers: 4, Replicas: 2, Links: "auto", Rows: 16, PrefillRows: 8, KVBytes: 32 << 20, StallTimeout: patience}
 }
 
 // settled waits until the placement survives a failure and no expert is being copied.

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"rank":
 
 // testConfig has one request for each rank, which runs until the test ends.
 func testConfig() Config {
-	cfg := Config{Replicas: 2, Slots: DefaultSlots(8, ranks, 2), Balance: true, Limits: sched.Limits{Rows: 16, ReplayRows: 16, PageTokens: llm.PageTokens}}
+	cfg := Config{Replicas: 2, Slots: DefaultSlots(8, ranks, 2), Balance: true, Limits: sched.Limits{Rows: 16, PrefillRows: 16, PageTokens: llm.PageTokens}}
 	for i := range ranks {
 		cfg.Requests = append(cfg.Requests, sched.Spec{
 			ID: uint64(i), Prompt: []int32{1, 2, int32(i)}, MaxTokens: 30000, Sampling: sample.Params{Temperature: 1, Seed: uint64(i)},

@@ -24,7 +24,7 @@ type membership struct {
 }
 
 func newMembership(w *pg.World, m *llm.Model, cfg *Config) (*membership, error) {
-	if l := cfg.Limits; l.Rows < 1 || l.ReplayRows < 1 || l.PageTokens < 1 || l.KVPages < 0 {
+	if l := cfg.Limits; l.Rows < 1 || l.PrefillRows < 1 || l.PageTokens < 1 || l.KVPages < 0 {
 		return nil, fmt.Errorf("invalid limits %+v: rows and the page size must be at least 1", l)
 	}
 	for i := range cfg.Requests {

@@ -12,16 +12,29 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/kernel"
 	"github.com/serry-project/serry/examples/moe/internal/safetensors"
+	"github.com/serry-project/serry/examples/moe/weights"
 )
 
-// openByteModel opens a file written by examples/moe/train.
-func openByteModel(path string) (*source, error) {
-	t, f, err := safetensors.OpenTensors(path)
+// Embedded is the path that stands for the byte model which is built into the program.
+const Embedded = "embedded"
+
+// openByteModel opens a file written by examples/moe/train, or Embedded.
+func openByteModel(path string) (s *source, err error) {
+	var t *safetensors.Tensors
+	s = &source{close: func() {}}
+	if path == Embedded {
+		t, err = safetensors.NewTensors(path, strings.NewReader(weights.Model), int64(len(weights.Model)))
+		s.digest = func() ([sha256.Size]byte, error) { return sha256.Sum256([]byte(weights.Model)), nil }
+	} else {
+		var f io.Closer
+		t, f, err = safetensors.OpenTensors(path)
+		s.close = func() { f.Close() }
+		s.digest = func() ([sha256.Size]byte, error) { return hashFile(path) }
+	}
 	if err != nil {
 		return nil, err
 	}
-	s := &source{files: safetensors.Single(t), close: func() { f.Close() }}
-	s.digest = func() ([sha256.Size]byte, error) { return hashFile(path) }
+	s.files = safetensors.Single(t)
 	if s.config, err = parseByteConfig(t.Metadata); err != nil {
 		s.close()
 		return nil, fmt.Errorf("%s: %w", path, err)

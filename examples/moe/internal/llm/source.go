@@ -53,7 +53,7 @@ type source struct {
 
 // openSource opens a Hugging Face folder or the byte model's file.
 func openSource(path string) (*source, error) {
-	if st, err := os.Stat(path); err == nil && st.IsDir() {
+	if st, err := os.Stat(path); err == nil && st.IsDir() && path != Embedded {
 		return openGranite(path)
 	}
 	return openByteModel(path)

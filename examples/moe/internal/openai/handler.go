@@ -41,6 +41,16 @@ func NewServer(h http.Handler) *http.Server {
 	return &http.Server{Handler: h, ReadHeaderTimeout: clientTimeout, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10}
 }
 
+// Unavailable returns a handler that answers every request with 503 and the reason, for a server that has no engine yet.
+func Unavailable(reason string) http.Handler {
+	refuse := func(*conn) error { return newError(http.StatusServiceUnavailable, "unavailable", "", "%s", reason) }
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c := &conn{w: w, r: r, control: http.NewResponseController(w), timeout: clientTimeout}
+		err := route{method: r.Method, serve: refuse}.dispatch(c)
+		_ = c.writeError(asAPIError(err)) // there is nobody else to tell
+	})
+}
+
 type route struct {
 	name   string // the label in metrics
 	method string // "" for an unknown route

@@ -50,7 +50,7 @@ func owners(s *State) (ranks []int) {
 func TestScheduleUnderChurn(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := &Limits{
-			Rows: rapid.IntRange(8, 40).Draw(t, "rows"), ReplayRows: rapid.IntRange(4, 8).Draw(t, "replay"),
+			Rows: rapid.IntRange(8, 40).Draw(t, "rows"), PrefillRows: rapid.IntRange(4, 8).Draw(t, "replay"),
 			KVPages: rapid.IntRange(0, 40).Draw(t, "pages"), PageTokens: 16,
 		}
 		s := &State{Active: []int{0, 1, 2}}
@@ -115,7 +115,7 @@ func TestScheduleUnderChurn(t *testing.T) {
 }
 
 func TestReplacementGetsNewRequestsOnly(t *testing.T) {
-	l, s := &Limits{Rows: 32, ReplayRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
+	l, s := &Limits{Rows: 32, PrefillRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
 	for id := range uint64(4) {
 		s.Add(spec(id, 5, 100))
 	}
@@ -134,7 +134,7 @@ func TestReplacementGetsNewRequestsOnly(t *testing.T) {
 }
 
 func TestReplayIsBoundedWhileOthersDecode(t *testing.T) {
-	l, s := &Limits{Rows: 64, ReplayRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
+	l, s := &Limits{Rows: 64, PrefillRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
 	s.Add(spec(0, 60, 100))
 	s.Add(spec(1, 60, 3))
 	require.Equal(t, 120, step(s, l).Rows)
@@ -144,8 +144,19 @@ func TestReplayIsBoundedWhileOthersDecode(t *testing.T) {
 	require.Equal(t, 61-30-16, step(s, l).Rows, "request 1 has finished, so nobody waits for the replay")
 }
 
+func TestPrefillIsBoundedWhileOthersDecode(t *testing.T) {
+	l, s := &Limits{Rows: 64, PrefillRows: 8, PageTokens: 1}, &State{Active: []int{0, 1}}
+	s.Add(spec(0, 60, 3))
+	require.Equal(t, 60, step(s, l).Rows)
+	s.Add(spec(1, 200, 100))
+	require.Equal(t, 1+8, step(s, l).Rows, "the prompt is on another rank than the stream")
+	s.Add(spec(2, 200, 100))
+	require.Equal(t, 1+8+8, step(s, l).Rows)
+	require.Equal(t, 64+64, step(s, l).Rows, "request 0 has finished, so nobody waits for the prompts")
+}
+
 func TestOthersDecodeWhileACacheIsRestored(t *testing.T) {
-	l, s, p := &Limits{Rows: 64, ReplayRows: 8, PageTokens: 1}, &State{Active: []int{0, 1, 2}}, new(Plan)
+	l, s, p := &Limits{Rows: 64, PrefillRows: 8, PageTokens: 1}, &State{Active: []int{0, 1, 2}}, new(Plan)
 	for id := range uint64(3) {
 		s.Add(spec(id, 60, 100))
 	}
@@ -167,7 +178,7 @@ func TestOthersDecodeWhileACacheIsRestored(t *testing.T) {
 }
 
 func TestKVLimitQueuesAndPreempts(t *testing.T) {
-	l, s := &Limits{Rows: 64, ReplayRows: 64, KVPages: 60, PageTokens: 10}, &State{Active: []int{0}}
+	l, s := &Limits{Rows: 64, PrefillRows: 64, KVPages: 60, PageTokens: 10}, &State{Active: []int{0}}
 	require.True(t, l.Fits(new(spec(0, 101, 500))))
 	require.False(t, l.Fits(new(spec(0, 102, 500))))
 	for id := range uint64(3) {
@@ -204,7 +215,7 @@ func TestCheck(t *testing.T) {
 
 // Any state that Decode accepts can be scheduled.
 func FuzzDecode(f *testing.F) {
-	l, s := &Limits{Rows: 4, ReplayRows: 2, KVPages: 100, PageTokens: 4}, &State{Active: []int{0, 2}}
+	l, s := &Limits{Rows: 4, PrefillRows: 2, KVPages: 100, PageTokens: 4}, &State{Active: []int{0, 2}}
 	s.Add(spec(1, 3, 5))
 	s.Add(spec(2, 9, 5))
 	step(s, l)

@@ -4,10 +4,10 @@ import "slices"
 
 // Limits bound what one rank does and holds.
 type Limits struct {
-	Rows       int // rows in a step, and so running requests
-	ReplayRows int // of Rows, those that rebuild lost KV caches while any request is decoding
-	KVPages    int // pages in all its KV caches; 0 is no limit
-	PageTokens int // positions in a page; at least 1
+	Rows        int // rows in a step, and so running requests
+	PrefillRows int // of Rows, those for prompts and lost KV caches while any request is decoding
+	KVPages     int // pages in all its KV caches; 0 is no limit
+	PageTokens  int // positions in a page; at least 1
 }
 
 // headroom is the growth in tokens for which a request needs room when it is admitted. Requests that outgrow the KV limit
@@ -131,7 +131,8 @@ func (s *State) admit(l *Limits, p *Plan, blocked bool) {
 	}
 }
 
-// chunk gives one row to every decoding request, and the rest of each rank's rows to prefill, oldest request first.
+// chunk gives one row to every decoding request, and the rest of each rank's rows to prefill, oldest request first. All
+// ranks step together, so while any request decodes, prefill is limited on every rank.
 func (s *State) chunk(l *Limits, p *Plan) {
 	for _, r := range s.Requests {
 		if r.Running() && !r.Restoring && r.Len()-r.Cached == 1 {
@@ -140,17 +141,15 @@ func (s *State) chunk(l *Limits, p *Plan) {
 	}
 	decoding := p.Rows > 0
 	for i := range p.Ranks {
-		rp, replay := &p.Ranks[i], l.ReplayRows
+		rp, limit := &p.Ranks[i], l.Rows
+		if decoding {
+			limit = min(limit, rp.Rows+l.PrefillRows)
+		}
 		for _, r := range s.Requests {
 			if !r.Running() || r.Restoring || r.Owner != rp.Rank || r.Len()-r.Cached == 1 {
 				continue
 			}
-			n := min(r.Len()-r.Cached, l.Rows-rp.Rows)
-			if r.Lost > 0 && decoding {
-				n = min(n, replay)
-				replay -= n
-			}
-			if n > 0 {
+			if n := min(r.Len()-r.Cached, limit-rp.Rows); n > 0 {
 				p.add(rp, r, n)
 			}
 		}

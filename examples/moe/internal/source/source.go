@@ -13,9 +13,6 @@ import (
 	"github.com/serry-project/serry/internal/tokenizer"
 )
 
-// Embedded is the path of the byte model that is part of the repository, from the repository's root.
-const Embedded = "examples/moe/weights/model.safetensors"
-
 // Model is a model whose files are on this host. Its weights are not loaded.
 type Model struct {
 	llm.Config
@@ -27,10 +24,7 @@ type Model struct {
 // Open takes a Hugging Face model name, a model folder, the byte model's file, or "embedded". It downloads a named model
 // that is not in the Hugging Face cache, and shows that on progress.
 func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) {
-	if name == "embedded" {
-		return Local(Embedded)
-	}
-	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") {
+	if info, err := os.Stat(name); err == nil && info.Mode().IsRegular() || strings.HasSuffix(name, ".safetensors") || name == llm.Embedded {
 		return Local(name)
 	}
 	dir, err := hub.Resolve(ctx, name, progress, llm.CheckConfig)
@@ -40,7 +34,7 @@ func Open(ctx context.Context, name string, progress io.Writer) (*Model, error) 
 	return Local(dir)
 }
 
-// Local is Open for a folder or the byte model's file.
+// Local is Open for a folder, the byte model's file, or "embedded".
 func Local(path string) (m *Model, err error) {
 	m = &Model{Path: path}
 	if m.Config, err = llm.ReadConfig(path); err != nil {

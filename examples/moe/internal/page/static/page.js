@@ -168,16 +168,23 @@ function showRate({ tokens, until, events }) {
     parts.push(shape("line", { class: "grid", x1: left, x2: right, y1: y(rate), y2: y(rate) }), label(left - 5, y(rate) + 4, "end", rate));
   }
   parts.push(shape("polyline", { points: tokens.map((n, i) => `${x(seconds - i - 0.5)},${y(n)}`).join(" ") }));
-  let labelled = -Infinity;
+  const losses = [];
   for (const e of events) {
     const className = { worker_exited: "failure", repaired: "repair" }[e.event];
     const at = x(Math.max(0, until - Date.parse(e.time) / 1000));
     if (!className || at < left) continue;
     parts.push(shape("line", { class: className, x1: at, x2: at, y1: top, y2: bottom }));
-    if (className === "failure" && at - labelled > 70) {
-      parts.push(label(at, top - 5, "end", `rank ${e.rank} lost`));
-      labelled = at;
+    if (className === "failure") losses.push({ at, rank: e.rank });
+  }
+  // A label ends at its line, so each one absorbs the earlier failures that it would cover.
+  while (losses.length) {
+    const { at, rank: last } = losses.pop(), ranks = [last];
+    while (losses.length && at - losses.at(-1).at < 60 + 20 * ranks.length) {
+      const { rank } = losses.pop();
+      if (!ranks.includes(rank)) ranks.push(rank);
     }
+    ranks.sort((a, b) => a - b);
+    parts.push(label(at, top - 5, "end", `${ranks.length > 1 ? "ranks" : "rank"} ${ranks.join(", ")} lost`));
   }
   svg.replaceChildren(...parts);
   svg.ariaLabel = `${tokens.at(-1)} tokens in the last second`;
