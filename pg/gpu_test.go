@@ -353,7 +353,7 @@ func TestGPUBadCallsIssueNothing(t *testing.T) {
 		for _, err := range []error{refused(r.ctx, x, x), r.Send(r.ctx, U8(x), 1, 0), r.Recv(r.ctx, U8(x), 1, 0)} {
 			require.ErrorIs(t, err, gpu.ErrCapture)
 			require.ErrorContains(t, err, "--enforce-eager")
-			require.ErrorContains(t, err, "--disable-cuda-graph")
+			require.ErrorContains(t, err, "--cuda-graph-backend-decode disabled")
 		}
 	})
 	stop := gputest.Fail(t, "cuMemCreate", gputest.OutOfMemory, 0)

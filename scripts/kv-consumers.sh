@@ -11,7 +11,7 @@ esac
 build=$(dirname "${BASH_SOURCE[0]}")/../build
 folder=${1:-$build/kv-consumers}
 alone=(sglang==0.5.23 lmcache==0.5.6 torchvision==0.28.0 gguf)
-others=(aiofile aiofiles ipython nvtx orjson sortedcontainers)
+others=(aiofile aiofiles ipython 'meteorjson<4' nvtx orjson sortedcontainers)
 
 [ "$(cat "$folder/.installed" 2>/dev/null)" != "${alone[*]} ${others[*]}" ] || exit 0
 echo "kv-consumers: installing ${alone[*]} into $folder ..."

@@ -35,7 +35,8 @@ inline c10::Stream issuing_stream(c10::Device device) {
   TORCH_CHECK(!device.is_meta(), "serry: cannot communicate a tensor on the meta device: it has no data");
   const auto stream = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
   TORCH_CHECK(!capturing(stream), "serry: collectives and expert parallelism cannot be captured in a CUDA graph: ",
-              "start vLLM with --enforce-eager, or SGLang with --disable-cuda-graph");
+              "start vLLM with --enforce-eager, or SGLang with ",
+              "--cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled");
   return stream;
 }
 

@@ -299,6 +299,20 @@ WorkPtr Backend::gather(std::vector<Tensors>& outs, Tensors& ins, const c10d::Ga
   return issue(c, o.asyncOp, o.timeout);
 }
 
+WorkPtr Backend::gather_into_tensor(at::Tensor& out, at::Tensor& in, const c10d::GatherOptions& o) {
+  SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
+  Call c(SERRY_OP_GATHER);
+  c.moves(in.scalar_type());
+  c.call.root = static_cast<int32_t>(o.rootRank);
+  c.in(in);
+  if (o.rootRank == getRank()) {
+    SERRY_EXPECT(out.scalar_type() == in.scalar_type() && out.numel() == in.numel() * ranks_, "the output must have the dtype of the input and ", ranks_,
+                 " times its elements. The input is ", shape(in), ", and the output is ", shape(out));
+    c.out(out);
+  }
+  return issue(c, o.asyncOp, o.timeout);
+}
+
 WorkPtr Backend::scatter(Tensors& outs, std::vector<Tensors>& ins, const c10d::ScatterOptions& o) {
   SERRY_EXPECT(outs.size() == 1, "expected one output, but got ", outs.size());
   SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);

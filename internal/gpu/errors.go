@@ -13,7 +13,7 @@ var (
 	ErrOutOfMemory = errors.New("out of GPU memory")
 	// ErrCapture refuses an operation on a stream that is capturing a graph.
 	ErrCapture = errors.New("collectives and expert parallelism cannot be captured in a CUDA graph: " +
-		"start vLLM with --enforce-eager, or SGLang with --disable-cuda-graph")
+		"start vLLM with --enforce-eager, or SGLang with --cuda-graph-backend-decode disabled --cuda-graph-backend-prefill disabled")
 	// ErrSticky means that a context has had an error after which all its calls fail.
 	ErrSticky = errors.New("the CUDA context is unusable")
 	// ErrPeerCopy means that a CUDA call has failed in the process whose GPU memory was to be read or written.

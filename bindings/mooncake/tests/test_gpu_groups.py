@@ -28,7 +28,7 @@ def collectives(rank, size):
     device, active = join(rank, size)
     with torch.Stream(device) as stream:
         t = torch.full((1000,), rank + 1.0, device=device)
-        with gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--disable-cuda-graph"):
+        with gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
             dist.all_reduce(t)
         dist.all_reduce(t)
         assert t.cpu().eq(6).all() and active.tolist() == [1, 1, 1]
@@ -74,7 +74,7 @@ def experts(rank, size):
     buffer, active = ep.Buffer(dist.group.WORLD), torch.ones(size, dtype=torch.int32, device=device)
     x = torch.ones(4, 256, dtype=torch.bfloat16, device=device)
     stream = torch.Stream(device)
-    with stream, gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--disable-cuda-graph"):
+    with stream, gpu_torch.driver(rank).capture(stream.native_handle), pytest.raises(RuntimeError, match="--cuda-graph-backend"):
         buffer.dispatch(x, None, active, 8, 6, -1)
 
     def compare():

@@ -136,6 +136,11 @@ def gather_scatter(rank, gloo):
         finish(dist.gather(tensor(rank, dtype, shape), out, dst=root, async_op=i % 2 == 1))
         for r, got in enumerate(out or []):
             equal(got, tensor(r, dtype, shape), f"gather {dtype} {shape}")
+        if hasattr(dist, "gather_single") and not gloo:
+            whole = torch.zeros((n, *shape), dtype=dtype) if rank == root else None
+            finish(dist.gather_single(tensor(rank, dtype, shape), whole, dst=root, async_op=i % 2 == 0))
+            for r in range(n if rank == root else 0):
+                equal(whole[r], tensor(r, dtype, shape), f"gather_single {dtype} {shape}")
         got = torch.zeros(shape, dtype=dtype)
         parts = [tensor(r, dtype, shape, 7) for r in range(n)] if rank == root else None
         finish(dist.scatter(got, parts, src=root, async_op=i % 2 == 0))

@@ -186,7 +186,7 @@ def refusals(rank, device):
     stream = torch.accelerator.current_stream()
     with gpu_torch.driver(rank).capture(stream.native_handle):
         for call in lambda: dist.all_reduce(t), lambda: dist.all_reduce(t[::2], async_op=True), lambda: dist.isend(t, 1 - rank):
-            with pytest.raises(RuntimeError, match="--enforce-eager.*--disable-cuda-graph"):
+            with pytest.raises(RuntimeError, match="--enforce-eager.*--cuda-graph-backend-decode disabled"):
                 call()
     backend = dist.group.WORLD._get_backend(device)
     for args in (out, t.cpu()), (out.cpu(), t):

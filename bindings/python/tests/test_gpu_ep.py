@@ -139,7 +139,7 @@ def refusals(rank, device):
             lambda: buffer.low_latency_dispatch(x, ids, LIMIT),
             lambda: buffer.get_dispatch_layout(ids),
         ):
-            with pytest.raises(RuntimeError, match="--enforce-eager.*--disable-cuda-graph"):
+            with pytest.raises(RuntimeError, match="--enforce-eager.*--cuda-graph-backend-decode disabled"):
                 call()
     with pytest.raises(serry.ep.StepFailed, match="topk_weights must be a dense tensor on the device .*, but is on cpu"):
         buffer.run(x, ids, weights if rank else weights.cpu(), double)
