@@ -137,7 +137,7 @@ check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh
 
 check-torches:
-	$(step) 60m --needs build/venv/bin/python build/venv/bin/python scripts/torches.py
+	$(step) 180m --needs build/venv/.ours build/venv/bin/python scripts/torches.py
 
 check-rdma:
 	$(step) 120m scripts/rdma-test.sh $(RDMAPARTS)

@@ -1,15 +1,18 @@
-"""Compiles the adapter against the headers of torch 2.9 and of the last release of each version since.
+"""Tries serry with other versions of torch than that of build/venv. Run it with build/venv/bin/python, after make python.
 
-    build/venv/bin/python scripts/torches.py [2.9.1 2.14.1 ...]
-
-Each wheel is downloaded (0.5 to 0.9 GB), stripped of all but its headers, and removed. Ends with 77 if there is no network.
+Without --torch, it runs the Python tests with the oldest supported version and with those that vLLM and SGLang require, and compiles the
+adapter against the headers of the last release of every other version. Exit codes: 1 a version fails, 2 bad usage, 77 no network.
 """
 
+import argparse
+import json
+import os
 import re
 import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -20,9 +23,14 @@ import _build  # noqa: E402
 
 OLDEST = (2, 9)
 
+# docs/torch.md lists these: the oldest supported version, and those of vLLM 0.32's CPU build and SGLang 1.0.1.
+TESTED = ["2.9.1", "2.13.0", "2.15.0"]
+SUITES = ["bindings/python/tests", "bindings/mooncake/tests", "bindings/deep_ep/tests"]
+PACKAGE = ROOT / "bindings/python"
+
 
 def say(text: str) -> None:
-    print(f"torches: {text}", flush=True)
+    print(f"torches: {text}", file=sys.stderr, flush=True)
 
 
 def releases() -> list[str]:
@@ -50,24 +58,87 @@ def headers(version: str, to: Path) -> Path:
     return to / "torch"
 
 
+def compile_only(version: str) -> None:
+    """Compiles the adapter. The wheel of torch (0.5 to 0.9 GB) is removed afterwards."""
+    with tempfile.TemporaryDirectory(prefix="serry-torch-") as scratch:
+        say(f"{version}: downloading its headers ...")
+        torch = headers(version, Path(scratch))
+        say(f"{version}: compiling ...")
+        _build.compile_parts(ROOT / "bindings", torch, ROOT / "build/objects")
+
+
+def requirements() -> list[str]:
+    """What build/venv has beside serry's packages."""
+    return list(tomllib.loads((PACKAGE / "pyproject.toml").read_text())["dependency-groups"]["dev"])
+
+
+def environment(version: str) -> Path:
+    """Makes a virtual environment like build/venv with this version of torch, and returns its Python."""
+    venv = ROOT / "build/torches" / version
+    python = venv / "bin/python"
+    say(f"{version}: installing into {venv} (downloads up to 3 GB the first time) ...")
+    if not python.exists():
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+    # packages.sh points uv to pip's index, and uv reads its overrides from the package's pyproject.toml.
+    uv = f'. scripts/packages.sh && index && cd {PACKAGE.relative_to(ROOT)} && exec "$bin/uv" "$@"'
+    install = ["bash", "-c", uv, "uv", "pip", "install", "--quiet", "--python", str(python)]
+    others = [r for r in requirements() if not r.startswith("torch==")]
+    subprocess.run([*install, f"torch=={version}", "setuptools", *others], cwd=ROOT, check=True)  # torch 2.9's tests import it
+    subprocess.run([*install, "--no-deps", "--reinstall", *(ROOT / "build/wheels").glob("*.whl")], cwd=ROOT, check=True)
+    say(f"{version}: compiling ...")
+    (site,) = venv.glob("lib/python*/site-packages")
+    adapter = site / "serry" / _build.file_name(version)
+    _build.compile_adapter(ROOT / "bindings", site / "torch", adapter, objects=ROOT / "build/objects")
+    return python
+
+
+def test(version: str, tests: list[str], keyword: str) -> None:
+    """Runs those of the tests that are not marked long. Each suite has a conftest.py, and so needs a pytest of its own."""
+    python = environment(version)
+    codes = []
+    for suite in SUITES:
+        if chosen := [t for t in tests if Path(t).is_relative_to(suite)]:
+            say(f"{version}: testing {' '.join(chosen)} ...")
+            options = ["--rootdir", suite, "-m", "not long", "-k", keyword, "-p", "no:cacheprovider", "-o", "faulthandler_timeout=120", "-rfEs"]
+            codes.append(subprocess.run([python, "-m", "pytest", *options, *chosen], cwd=ROOT, stdout=sys.stderr).returncode)
+    if 0 not in codes or set(codes) - {0, 5}:  # 5: the keyword matches no test of this suite
+        raise RuntimeError("tests have failed, or none was selected")
+
+
 def main() -> None:
-    failed = []
-    for version in sys.argv[1:] or releases():
-        with tempfile.TemporaryDirectory(prefix="serry-torch-") as scratch:
-            say(f"{version}: downloading its headers ...")
-            torch = headers(version, Path(scratch))
-            say(f"{version}: compiling ...")
-            begin = time.monotonic()
-            try:
-                _build.compile_parts(ROOT / "bindings", torch, ROOT / "build/objects")
-            except _build.BuildError as err:
-                failed.append(version)
-                say(f"{version}: {err}")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tests", nargs="*", default=SUITES, help="folders, files or FILE::TEST (default: %(default)s)")
+    parser.add_argument("--torch", action="append", metavar="VERSION", help="test only with this release, such as 2.9.1; may be repeated")
+    parser.add_argument("-k", default="", metavar="EXPRESSION", help="select tests by name, as in pytest")
+    parser.add_argument("--json", action="store_true", help="print the outcome of each version on stdout")
+    args = parser.parse_args()
+    tests = [os.path.relpath(t, ROOT) for t in args.tests] if args.tests is not SUITES else SUITES
+    for t in tests:
+        if not any(Path(t).is_relative_to(suite) for suite in SUITES):
+            parser.error(f"{t} is not in {' or '.join(SUITES)}")
+    for version in args.torch or []:
+        if not re.fullmatch(r"\d+\.\d+\.\d+", version):
+            parser.error(f"--torch is {version!r}, want a release such as 2.9.1")
+    tested = args.torch or TESTED
+    compiled = [] if args.torch else [v for v in releases() if v not in tested and f"torch=={v}" not in requirements()]
+    outcomes = {}
+    for version in tested + compiled:
+        begin = time.monotonic()
+        try:
+            if version in tested:
+                test(version, tests, args.k)
+                outcomes[version] = "passed"
             else:
-                say(f"{version}: compiles ({time.monotonic() - begin:.0f} s)")
-    if failed:
-        sys.exit(f"torches: the adapter does not compile with torch {', '.join(failed)}")
-    say("the adapter compiles with every version")
+                compile_only(version)
+                outcomes[version] = "compiled"
+        except (RuntimeError, subprocess.CalledProcessError) as err:
+            outcomes[version] = "failed"
+            say(f"{version}: {err}")
+        say(f"{version}: {outcomes[version]} ({time.monotonic() - begin:.0f} s)")
+    say(", ".join(f"{version} {outcome}" for version, outcome in outcomes.items()))
+    if args.json:
+        print(json.dumps(outcomes))
+    sys.exit("failed" in outcomes.values())
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ by oldlinux.py (PyPI: auditwheel).
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import shutil
@@ -99,6 +100,9 @@ class Hook(BuildHookInterface):
 
     def say(self, text: str) -> None:
         print(f"serry: {text} ...", file=sys.stderr, flush=True)
+        if "PIP_BUILD_TRACKER" in os.environ:  # pip hides a build's output without -v, so the terminal gets it directly
+            with contextlib.suppress(OSError), open("/dev/tty", "w") as terminal:
+                terminal.write(f"\n  serry: {text} ...\n")
 
 
 def _torch_outside_isolation() -> Path | None:

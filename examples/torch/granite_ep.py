@@ -1,5 +1,6 @@
 """IBM Granite in transformers with its experts spread over several processes, one of which is killed.
 
+    pip install transformers
     python granite_ep.py
 
 Each rank answers a prompt of its own, twice. In the second run one rank dies in the middle of a layer. Every expert has a replica on a

@@ -166,6 +166,10 @@ def _main(pipe, log, f, rank, args, init, env):
     import torch
     import torch.distributed as dist
 
+    if not hasattr(dist, "all_gather_single"):
+        import torch_versions
+
+        torch_versions.add_present_names()
     torch.set_num_threads(1)  # as under torchrun: else the ranks' threads get in each other's way
     try:
         if init:

@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import select
 import shutil
 import subprocess
 import sys
@@ -113,3 +114,14 @@ def test_build_without_go_says_what_to_install(tmp_path):
     build = subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=PYTHON, env={"PATH": str(tmp_path), "HOME": str(tmp_path)}, capture_output=True, text=True, timeout=60)  # fmt: skip
     assert build.returncode != 0 and "serry: Go is missing" in build.stderr and "https://go.dev/doc/install" in build.stderr
     assert "Traceback" not in build.stderr
+
+
+def test_build_under_pip_shows_progress_on_the_terminal(tmp_path):
+    (tmp_path / "go").symlink_to(shutil.which("false"))  # so that the build ends after its first message
+    ours, theirs = os.openpty()
+    take_terminal = f"import os, sys; os.close(os.open({os.ttyname(theirs)!r}, os.O_RDWR)); os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "PIP_BUILD_TRACKER": str(tmp_path)}
+    command = [sys.executable, "-c", take_terminal, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path]
+    with open(ours, "rb", buffering=0) as terminal, open(theirs, "rb"):
+        subprocess.run(command, cwd=PYTHON, env=env, start_new_session=True, capture_output=True, timeout=60)
+        assert select.select([terminal], [], [], 10)[0] and b"serry: compiling libserry.so.0" in terminal.read(4096)

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 import ranks
+import torch_versions
 from loopback import free_port
 
 
@@ -163,6 +164,7 @@ def shrink_default(rank):
 
 
 @pytest.mark.serry
+@torch_versions.needs_shrink_group
 def test_shrink():
     assert ranks.run(shrink, 4) == [(0, 3, 13), None, (1, 3, 13), (2, 3, 13)]
     assert ranks.run(shrink_default, 3) == [None, (0, 2, 2), (1, 2, 2)]

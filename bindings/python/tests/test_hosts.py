@@ -17,6 +17,7 @@ from datetime import timedelta
 
 import pytest
 import ranks
+import torch_versions
 
 pytestmark = pytest.mark.serry
 
@@ -330,6 +331,7 @@ def registered(store):
     return sum("/rank/" in key for key in store.list_keys())
 
 
+@torch_versions.needs_list_keys
 def test_two_jobs_on_one_store_do_not_mix():
     store = serve_store()
     with ranks.Ranks(job_rank, 0, env=client_of(store), **RANKS) as jobs:
@@ -359,6 +361,7 @@ def test_each_torchrun_round_is_a_new_world(tmp_path):
         assert job.results(dead=[0, 1]) == [None, None, 3, 3]
 
 
+@torch_versions.needs_list_keys
 def test_ranks_register_with_a_restarted_store(tmp_path):
     store = serve_store()
     port = store.port

@@ -198,6 +198,8 @@ def beside_nccl(rank, folder):
                 super().__init__(store, rank, size)
 
         dist.distributed_c10d.ProcessGroupNCCL = StandIn
+        # Newer versions look it up like any other backend.
+        dist.Backend._plugins["NCCL"] = dist.Backend._BackendPlugin(lambda store, rank, size, _: StandIn(store, rank, size, None), False)
     dist.init_process_group("cpu:serry,cuda:nccl", f"file://{folder}/store", rank=rank, world_size=2)
     for group in dist.group.WORLD, dist.new_group():
         assert backend(group).name() == "serry" != group._get_backend(torch.device("cuda")).name()

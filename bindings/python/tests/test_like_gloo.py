@@ -5,12 +5,14 @@ import signal
 import subprocess
 import sys
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 import ranks
 import test_collectives
 import torch
 import torch.distributed as dist
+import torch_versions
 from loopback import free_port
 from torch._C import _distributed_c10d as c10d
 from torch.distributed import monitored_barrier
@@ -116,6 +118,7 @@ def unsorted(rank):
     assert serry.resume(group) == [1, 2] and serry.active_ranks(group).tolist() == [0, 1, 1]
 
 
+@torch_versions.needs_sort_ranks
 def test_unsorted_group():
     ranks.run(unsorted, 3, dead=[2])
 
@@ -129,10 +132,12 @@ def objects_after_a_loss(rank):
         for peer in 0, 1:
             dist.recv(torch.zeros(1), peer)
         os.kill(os.getpid(), signal.SIGKILL)
-    all_gather = dist.distributed_c10d.all_gather
-    dist.distributed_c10d.all_gather = lambda *args, **kwargs: (all_gather(*args, **kwargs), dist.isend(torch.zeros(1), 2))
-    dist.all_gather_object(out := ["old"] * 3, {"from": rank}, group=continuing)
-    dist.distributed_c10d.all_gather = all_gather
+    module = dist.distributed_c10d
+    # Depending on its version, torch calls one of these. The memory that it receives into need not be zero.
+    plain = {name: getattr(module, name) for name in ("all_gather", "all_gather_single") if hasattr(module, name)}
+    telling = {name: lambda *args, f=f, **kwargs: (f(*args, **kwargs), dist.isend(torch.zeros(1), 2)) for name, f in plain.items()}
+    with mock.patch.multiple(module, **telling), mock.patch("torch.empty", lambda n, **kwargs: torch.ones(n, **kwargs)):
+        dist.all_gather_object(out := ["old"] * 3, {"from": rank}, group=continuing)
     assert out == [{"from": 0}, {"from": 1}, None]
 
     with pytest.raises(serry.RankLost):

@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 import ranks
+import torch_versions
 
 pytestmark = pytest.mark.serry
 
@@ -155,6 +156,7 @@ def shrinks(rank, port, folder):
     return sums
 
 
+@torch_versions.needs_shrink_group
 def test_new_groups_without_the_store(tmp_path):
     from loopback import free_port
 

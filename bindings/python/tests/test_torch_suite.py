@@ -6,6 +6,7 @@ import tomllib
 from collections import Counter
 
 import pytest
+import torch
 
 import ranks
 import torch_suite
@@ -47,8 +48,9 @@ def test_4_ranks(name, tmp_path):
 
 
 def test_list_is_complete():
-    """Each test that the installed torch has is in one list, and no other."""
+    """Each test that the installed torch has is in one list. An older torch may lack some of those that are left out."""
     listed = Counter(name for part in ("run", "skip") for names in TESTS[part].values() for name in names)
     assert [name for name, n in listed.items() if n > 1] == []
     [there] = ranks.run(torch_suite.names, 1, group=False)
-    assert sorted(listed) == there
+    absent = set(listed) - set(there) if torch.__version__ < TESTS["torch"] else set()
+    assert sorted(listed.keys() - absent) == there

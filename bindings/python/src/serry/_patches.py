@@ -69,7 +69,7 @@ def _skip_objects_of_lost_ranks(is_ours: Callable[[Any], bool]) -> None:
     unpickle: Any = getattr(distributed_c10d, "_tensor_to_object", None)
     signature = _signature(unpickle, "tensor", "tensor_size", "group")
     if signature is None:
-        step_aside("torch.distributed.distributed_c10d._tensor_to_object", "object collectives will raise an error after the loss of a rank")
+        step_aside("torch.distributed.distributed_c10d._tensor_to_object", "object collectives will fail after the loss of a rank")
         return
 
     @functools.wraps(unpickle)
