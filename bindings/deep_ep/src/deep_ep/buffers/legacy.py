@@ -38,7 +38,6 @@ class Buffer(serry.ep.Buffer):
             raise ValueError("deep_ep: comm, an MPI communicator, is not supported: pass a torch process group")
         super().__init__(group, *args, **kwargs)
         self._masked: set[int] = set()
-        self._lost: set[int] = set()
         self._scratch: dict[bool, torch.Tensor] = {}
 
     @staticmethod
@@ -107,9 +106,9 @@ class Buffer(serry.ep.Buffer):
         self._masked = set()
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
-        """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from a finished call and has not been replaced."""
-        self._lost = (self._lost | set(self._absent_ranks())) - set(self.active_ranks())
-        mask = torch.tensor([rank in self._lost or rank in self._masked for rank in range(self.group_size)], device="cpu")
+        """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from the last dispatch or the last combine."""
+        masked = self._masked.union(self._absent_ranks())
+        mask = torch.tensor([rank in masked for rank in range(self.group_size)], device="cpu")
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
 
     def _masked_experts(self, num_experts: Any) -> torch.Tensor | None:

@@ -422,9 +422,9 @@ class Buffer(BufferBase):
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
 
     def _absent_ranks(self) -> list[int]:
-        """Returns the ranks that were missing from the last dispatch or combine to end. Unlike active_ranks, it matches that one's data."""
-        words = self._channel.took_part
-        return [] if words is None else [rank for rank in range(self.group_size) if not _abi.mask(words) >> rank & 1]
+        """Returns the ranks that the last dispatch or the last combine went without. Unlike active_ranks, it matches their data."""
+        sets = [_abi.mask(words) for words in (self._channel.dispatch_ranks, self._channel.combine_ranks) if words is not None]
+        return [rank for rank in range(self.group_size) if not all(ranks >> rank & 1 for ranks in sets)]
 
     def _barrier(self) -> None:
         """Ends the steps in flight, and waits for all active ranks."""

@@ -95,7 +95,8 @@ class State(enum.IntEnum):
 class Channel:
     """A serry_ep, with one derived layer for each shape."""
 
-    took_part: Any = None
+    dispatch_ranks: Any = None
+    combine_ranks: Any = None
     """The ranks of the last dispatch or combine that has ended, as the library's words."""
 
     def __init__(self, backend: Any) -> None:
@@ -299,7 +300,7 @@ class Step:
             if error.rank == self.channel.backend.rank():
                 self.channel.orphan()
             raise
-        self.arrived, self.channel.took_part = True, self.rows.active
+        self.arrived, self.channel.dispatch_ranks = True, self.rows.active
 
     def arrive(self) -> None:
         """Is the hook of the dispatch. It leaves an error of the combine to that one's hook, where the other ranks get it."""
@@ -333,7 +334,7 @@ class Step:
         outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
         output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
         self._call(self.channel.library.serry_ep_result, output, outcome.result)
-        self.channel.took_part = outcome.result.active
+        self.channel.combine_ranks = outcome.result.active
         self._release()
         return outcome
 
