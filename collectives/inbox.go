@@ -297,6 +297,18 @@ func (c *Comm) Tell() bool {
 	return true
 }
 
+// Departed is called in place of Install for a version without this rank. It reports whether the members of this host that alive
+// names (by rank) can no longer read this rank's memory: each has completed an operation of a later version, or has departed too.
+func (c *Comm) Departed(cut uint64, alive func(rank int) bool) bool {
+	c.own.done.Store(cut + 1)
+	for _, p := range c.cur.Load().locals {
+		if a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape); err == nil && a != nil && alive(p.Rank) && a.done.Load() <= cut {
+			return false
+		}
+	}
+	return true
+}
+
 // Quit tells the remote members that this rank needs nothing more of a group that has failed, however far it has come. It
 // reports whether all could be told; else it is called again.
 func (c *Comm) Quit() bool {

@@ -47,6 +47,7 @@ type Buffer struct {
 	tabled  bool
 	version uint64
 	active  route.Ranks
+	missing int // experts without a replica in active
 }
 
 // channel is the group and the ordered steps in it, which a Buffer shares with those derived from it.
@@ -58,6 +59,8 @@ type channel struct {
 	rank      int
 	slotBytes int
 	onGPUs    *gpus
+	legacy    *legacy // nil if the Buffer is from Open
+	coverage  coverage
 
 	slots   []*slot
 	live    []*slot // from StartDispatch to Release, oldest first
@@ -68,7 +71,7 @@ type channel struct {
 }
 
 func newBuffer(g Group, cfg Config) (*Buffer, error) {
-	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), slotBytes: g.SlotBytes()}}
+	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), slotBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
 	}
@@ -118,6 +121,7 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	if err := cfg.Validate(b.g.Size()); err != nil {
 		return nil, err
 	}
+	cfg.placeByDefault(b.g)
 	d := &Buffer{channel: b.channel}
 	if err := d.configure(cfg); err != nil {
 		return nil, err
@@ -183,7 +187,11 @@ func (b *Buffer) SetPlacement(p *route.Placement) error {
 		}
 		s.bind(old)
 	}
-	return b.place(p)
+	err := b.place(p)
+	if err == nil && b.legacy != nil && b.legacy.of == b {
+		b.legacy.placement.Store(p)
+	}
+	return err
 }
 
 // Config returns the configuration, with the present placement.
@@ -203,11 +211,12 @@ func (b *Buffer) Lost() []int {
 
 // retable makes the table that of the group's present version.
 func (b *Buffer) retable(active route.Ranks, version uint64) {
-	if b.tabled && b.version == version && b.active == active {
-		return
+	if !b.tabled || b.version != version || b.active != active {
+		b.table.Reset(b.cfg.Placement, active, b.rank)
+		b.version, b.active, b.tabled = version, active, true
+		b.missing = b.coverage.examine(b.cfg.Placement, active)
 	}
-	b.table.Reset(b.cfg.Placement, active, b.rank)
-	b.version, b.active, b.tabled = version, active, true
+	b.coverage.count(b.missing)
 }
 
 // free finds a slot that no handle uses.
@@ -310,12 +319,26 @@ func (b *Buffer) collect(ctx context.Context, s *slot) error {
 	return s.collect(ctx) // not reached: s is live
 }
 
-// Close ends the use of the Buffer on this rank and returns its memory; the group stays. Steps whose handle is live, or was
-// released before its end, are poisoned for the others and driven to their outcome. Its error says that this did not work in
-// ctx. All active ranks close a Buffer from New together; a rank that goes alone leaves its World without calling Close.
+// Close ends the use of the Buffer on this rank and returns its memory; the group stays.
+//
+// A Buffer from New is closed by each rank alone. Ranks that go on using it see this one as a lost rank, from the first step that
+// it has not completed. In a Buffer from Open, steps without an outcome are poisoned for the others and driven to their end, and
+// the error says that this did not work in ctx.
 func (b *Buffer) Close(ctx context.Context) error {
 	if b.closed {
 		return nil
+	}
+	b.coverage.count(0)
+	if b.owner != nil {
+		b.closed, b.slots = true, nil
+		if b.onGPUs != nil {
+			defer b.onGPUs.close()
+		}
+		return b.owner.close(ctx, func() {
+			for len(b.live) > 0 {
+				b.release(b.live[0])
+			}
+		})
 	}
 	for _, s := range slices.Clone(b.live) {
 		if !s.zombie {
@@ -325,18 +348,8 @@ func (b *Buffer) Close(ctx context.Context) error {
 	b.closed = true
 	err := b.reap(ctx, true)
 	b.slots = nil
-	switch g := b.g.(type) {
-	case *privateGroup:
-		_ = g.fail(err)
-		for len(b.live) > 0 {
-			b.release(b.live[0])
-		}
-		if b.onGPUs != nil {
-			defer b.onGPUs.close()
-		}
-		return errors.Join(err, g.close(ctx))
-	case *pgGroup:
-		portOf(g.g).Drain(ctx)
+	if port := portBehind(b.g); port != nil {
+		port.Drain(ctx)
 	}
 	return err
 }

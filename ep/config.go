@@ -73,6 +73,9 @@ type Config struct {
 	DType     DType            // of rows; 0 is F32
 	MaxTokens int              // T of a batch is at most this; 0: any (Open: what the group's slot holds). Padded needs it
 	Placement *route.Placement // over all ranks of the group; not to be changed any more
+	// Replicas, if there is no Placement, asks for the default one with so many replicas of each expert, on different hosts where
+	// there are several (route.AcrossHosts). A replacement that calls New then takes the present placement of the others.
+	Replicas int
 
 	Policy      Policy
 	Uncovered   Uncovered
@@ -189,6 +192,10 @@ func (c *Config) Validate(ranks int) error {
 	}
 	if c.Policy == Continue && c.Uncovered == Error {
 		errs = append(errs, errors.New("ep: the policy Continue drops lost experts, so Uncovered must be Drop"))
+	}
+	if c.Placement == nil && c.Replicas != 0 {
+		in("Replicas", c.Replicas, 1, ranks)
+		return errors.Join(errs...)
 	}
 	return errors.Join(append(errs, c.checkPlacement(c.Placement, ranks))...)
 }

@@ -190,6 +190,9 @@ func (s *slot) outcome() error {
 	if p, ok := s.verdict.(*ErrPoisoned); ok && p.Err == nil {
 		p.Err = s.own
 	}
+	if m, ok := s.verdict.(*ErrMismatch); ok {
+		s.b.yieldIfOutdated(m)
+	}
 	return s.verdict
 }
 

@@ -23,7 +23,10 @@ import (
 //   - The received rows may be overwritten with the results and passed to StartCombine, which then copies nothing. They
 //     must not be written after that.
 //   - Result sums straight into its Output, which is undefined if this rank is evicted during the call.
-//   - Close is collective.
+//   - A rank that closes its Buffer is a lost rank for those that go on.
+//   - A replacement whose configuration differs from that of the others fails alone, with *ErrMismatch. Its Placement is compared
+//     in its first step, because the others may set theirs until then. If it differs, that one step fails on all ranks, and the
+//     replacement is a lost rank from then on.
 //
 // Errors are those of Open.
 func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
@@ -36,17 +39,27 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 		return nil, fmt.Errorf("ep: %w", err)
 	}
 	if _, err = p.combine.open(ctx, g, "combine"); err != nil {
-		_ = p.dispatch.g.Close(ctx)
+		_, _ = p.dispatch.port.Quit(ctx)
 		return nil, fmt.Errorf("ep: %w", err)
 	}
-	b, err := Open(ctx, p, cfg)
-	if err != nil {
-		if cfg.Joining { // the others are in their steps, and cannot close the groups with this rank
-			p.fail(err)
-		}
-		_ = p.close(ctx)
+	var b *Buffer
+	var from inherited
+	if cfg.Joining {
+		from, err = inherit(p.dispatch.port.Inherited(), &cfg, g)
 	}
-	return b, err
+	if err == nil {
+		b, err = Open(ctx, p, cfg)
+	}
+	if err != nil {
+		if cfg.Joining {
+			portOf(g).Refuse()
+		}
+		_ = p.close(ctx, func() {})
+		return nil, err
+	}
+	b.legacy = newLegacy(b, from)
+	p.dispatch.port.Bequeath(b.legacy.encode)
+	return b, nil
 }
 
 // privateGroup is the Group of a Buffer from New. Dispatch and combine are operations of two process groups, each decided by
@@ -95,21 +108,20 @@ func (p *privateGroup) fail(err error) error {
 	return err
 }
 
-// close returns the memory and closes the groups. After a failure, which a call has returned already, it reports nothing.
-func (p *privateGroup) close(ctx context.Context) error {
+// close takes this rank out of both groups, calls release when they touch no memory of its steps any more, and returns that memory.
+func (p *privateGroup) close(ctx context.Context, release func()) error {
+	ctx = context.WithoutCancel(ctx) // Quit waits for no other rank
+	dispatching, first := p.dispatch.port.Quit(ctx)
+	combining, second := p.combine.port.Quit(ctx)
+	release()
+	if dispatching || combining { // peers may still read those rows, so Drain must not wait for them
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithCancel(ctx)
+		cancel()
+	}
 	p.dispatch.port.Drain(ctx)
 	p.combine.port.Drain(ctx)
-	err := p.dispatch.g.Close(ctx)
-	if err != nil {
-		p.combine.g.Abort("its expert-parallel buffer could not be closed: " + err.Error())
-	}
-	if second := p.combine.g.Close(ctx); err == nil {
-		err = second
-	}
-	if p.err != nil {
-		return nil
-	}
-	return err
+	return errors.Join(first, second)
 }
 
 // privatePair is used again when it is over, so that a step allocates nothing.

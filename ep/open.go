@@ -24,6 +24,7 @@ func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 		return nil, fmt.Errorf("ep: the group's slot has %d bytes, Open alone needs %d (Config.SlotBytes)", g.SlotBytes(), need)
 	}
 	cfg.DType = cfg.dtype()
+	cfg.placeByDefault(g)
 	b, invalid := newBuffer(g, cfg)
 	if cfg.Joining {
 		if invalid != nil {

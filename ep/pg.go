@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -54,9 +55,27 @@ type port interface {
 	Timeout() time.Duration
 	GPUFailed(err error) error
 	Drain(ctx context.Context)
+	Quit(ctx context.Context) (abandoned bool, err error)
+	Refuse()
+	Hosts() []uint64
+	Bequeath(state func() []byte)
+	Inherited() []byte
+	Log() *slog.Logger
+	CountMissingExperts(delta int)
 }
 
 func portOf(g *pg.Group) port { return epport.Of(g).(port) }
+
+// portBehind returns the port of the process group in which a Group dispatches, or nil if it is the caller's own implementation.
+func portBehind(g Group) port {
+	switch g := g.(type) {
+	case *privateGroup:
+		return g.dispatch.port
+	case *pgGroup:
+		return portOf(g.g)
+	}
+	return nil
+}
 
 // memoryOf returns the shared memory that a Group offers.
 func memoryOf(g Group) sharedMemory {

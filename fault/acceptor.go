@@ -190,7 +190,7 @@ func (m *Machine) sendPromise() {
 	for _, s := range m.states {
 		h := held{GroupDone: s}
 		if i := slices.IndexFunc(m.groups, func(g Group) bool { return g.ID == s.Group }); i >= 0 {
-			h.Slots, h.Order = m.groups[i].Slots, uint32(i)+1
+			h.Slots, h.Absent, h.Order = m.groups[i].Slots, m.groups[i].Absent, uint32(i)+1
 			// A newcomer begins where the others stood, also one that has not told its host so yet. What a loss let succeed
 			// may still fall, if those are lost who have returned from it.
 			h.Done = slices.Clone(h.Done)

@@ -35,13 +35,18 @@ type View struct {
 type Group struct {
 	ID      uint64 // equal on all members, and of no other group ever; that of the world's group is 1
 	Slots   Set    // as created: also slots without a living member
-	Active  Set    // Slots that the view has
+	Absent  Set    // Slots whose member has departed from this group; a newcomer in such a slot is a member again
+	Active  Set    // Slots that the view has, without Absent
 	Version uint64 // epoch of the last change that removed or added one of its members
 	Cut     uint64 // sequence up to which operations belong to earlier versions
 	Failed  string // not empty: failed for good, alike on all members, and why
 
-	floor uint64 // no cut falls below: newcomers have begun there
+	floor     uint64 // no cut falls below: newcomers have begun there
+	departing Set    // of Active: this process asks for a cut without them
 }
+
+// present returns the slots whose members, if they live, belong to the group.
+func (g *Group) present() Set { return g.Slots.Minus(g.Absent) }
 
 // Done is how far one living process of this host has got in a group: it has, or may already have, returned
 // successfully from every operation up to Seq. The host reads it from shared memory after it closed the group's word.
@@ -69,10 +74,11 @@ type Value struct {
 
 // Cut ends a version of a group.
 type Cut struct {
-	Group uint64
-	Seq   uint64 // operations up to here succeed with the old set, later ones belong to the new version
-	Fail  string // not empty: the group is failed for good (deadlock, mismatch, abort), and why
-	Slots Set    // of the group, for who does not know it
+	Group  uint64
+	Seq    uint64 // operations up to here succeed with the old set, later ones belong to the new version
+	Fail   string // not empty: the group is failed for good (deadlock, mismatch, abort), and why
+	Slots  Set    // of the group, for who does not know it
+	Absent Set    // Group.Absent of the new version
 }
 
 // Cause is why a member is suspected, and then dropped.
@@ -128,7 +134,7 @@ type Config struct {
 
 	HeartbeatLimit time.Duration // a silent unvouched member is dropped after this (default 1 s)
 	BallotTimeout  time.Duration // a silent coordinator is overtaken after this (default 20 ms, doubling)
-	AskTimeout     time.Duration // a rank of this host that does not answer a wait-for question in this time is a sink (default half of HeartbeatLimit, from 200 ms)
+	AskTimeout     time.Duration // a rank of this host that does not answer a wait-for question in this time is a sink (default half of HeartbeatLimit, from 200 to 500 ms)
 	WitnessLimit   time.Duration // a witness that does not answer a half this long has no vote (default 3/8 of HeartbeatLimit)
 
 	bug bug // a rule to break; tests only
@@ -188,6 +194,13 @@ type (
 	Abort struct {
 		Group  uint64
 		Reason string
+	}
+	// Depart takes members out of one group other than the world's, in which they stay. Each of them must have stopped using the
+	// group, and the other members must have completed every operation that it has returned from. A machine forgets a group from
+	// which its own process has departed.
+	Depart struct {
+		Group uint64
+		Slots Set
 	}
 	// Leave asks to be taken out of the view after everything this process issued has completed.
 	Leave struct{}

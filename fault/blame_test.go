@@ -66,7 +66,7 @@ func TestNobodyOwesAWordToABallotThatYielded(t *testing.T) {
 	step(Silent{ID{1, 1}})
 	for _, s := range []int{2, 5} { // with rank 0 they are half of six, with the lowest
 		step(Received{From: ID{s, 1}, Msg: promise{head: head{1}, Ballot: m.att.ballot,
-			Groups: []held{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), 1}}}})
+			Groups: []held{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
 	now += simHL / 2
 	step(Tick{})

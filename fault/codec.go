@@ -238,6 +238,7 @@ func (c *codec) view(p *View) {
 func codeGroup(c *codec, p *Group) {
 	c.u64(&p.ID)
 	c.set(&p.Slots)
+	c.set(&p.Absent)
 	c.set(&p.Active)
 	c.u64(&p.Version)
 	c.u64(&p.Cut)
@@ -249,6 +250,7 @@ func codeCut(c *codec, p *Cut) {
 	c.u64(&p.Seq)
 	c.text(&p.Fail)
 	c.set(&p.Slots)
+	c.set(&p.Absent)
 }
 
 func (c *codec) value(p *Value) {
@@ -278,6 +280,7 @@ func codeSuspicion(c *codec, p *suspicion) {
 func codeFailing(c *codec, p *failing) {
 	c.u64(&p.Group)
 	c.text(&p.Why)
+	c.set(&p.Departing)
 }
 
 func codeReport(c *codec, p *report) {
@@ -302,6 +305,7 @@ func codeHeld(c *codec, p *held) {
 	c.u64(&p.Issued)
 	c.u64(&p.Owes)
 	c.set(&p.Slots)
+	c.set(&p.Absent)
 	c.u32(&p.Order)
 }
 

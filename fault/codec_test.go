@@ -18,7 +18,7 @@ func sampleMembers() []Member {
 
 func sampleValue() Value {
 	return Value{Epoch: 9, Stay: SetOf(1, 2), New: sampleMembers(), Size: 5, At: 17, Why: "rank 1 died",
-		Cuts: []Cut{{1, 40, "", SetOf(0, 1, 2, 3)}, {1 << 63, 0, "deadlock", SetOf(MaxSlots - 1)}}}
+		Cuts: []Cut{{1, 40, "", SetOf(0, 1, 2, 3), SetOf(2)}, {1 << 63, 0, "deadlock", SetOf(MaxSlots - 1), Set{}}}}
 }
 
 func sampleView() View {
@@ -27,7 +27,7 @@ func sampleView() View {
 
 func sampleReports() []report {
 	return []report{{From: ID{1, 1}, N: 3, Silent: SetOf(2, 70)}, {From: ID{3, 2}, N: 1,
-		Suspects: []suspicion{{ID{2, 1}, CauseLate, 5, 6, "late"}}, Fails: []failing{{5, "no"}, {6, ""}}}}
+		Suspects: []suspicion{{ID{2, 1}, CauseLate, 5, 6, "late"}}, Fails: []failing{{5, "no", Set{}}, {6, "", SetOf(1)}}}}
 }
 
 func samples() []Msg {
@@ -36,14 +36,14 @@ func samples() []Msg {
 	return []Msg{
 		hello{h}, behind{h, 3, "too far"},
 		prepare{h, b, []suspicion{{ID{2, 1}, CauseDied, 0, 0, "died"}}, []uint64{1, 100}, 3, 17, sampleMembers()},
-		promise{h, b, c, sampleValue(), []held{{GroupDone{1, []Done{{0, 4}, {1, 5}}, 6, 5}, SetOf(0, 1), 2}}, []ID{{1, 1}}, []ID{{1, 1}, {2, 1}}, sampleReports()},
+		promise{h, b, c, sampleValue(), []held{{GroupDone{1, []Done{{0, 4}, {1, 5}}, 6, 5}, SetOf(0, 1, 7), SetOf(7), 2}}, []ID{{1, 1}}, []ID{{1, 1}, {2, 1}}, sampleReports()},
 		promise{head: h, Ballot: b},
 		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, patience{h, b}, commit{sampleValue()},
 		suspect{h, sampleReports()}, ask{h, ID{1, 2}}, vouch{h, ID{1, 2}, true},
 		askStatus{h, 1, 2, 3}, status{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7},
 		joinFwd{h, sampleMembers()[0]}, growAsk{h, 1, SetOf(3)}, growCount{h, 1, 2}, growAt{h, 1, 2}, growReady{h, 1, 2}, growNo{h, 1, []Nonce{{7}}}, growOff{h, 1}, noQuorum{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
-		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},
+		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Absent: SetOf(0), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},
 		Refused{"full"}, Stale{sampleView()},
 	}
 }

@@ -21,11 +21,13 @@ type change struct {
 
 // concerned is a group that needs a cut, with what the promises say of it.
 type concerned struct {
-	id    uint64
-	slots Set
-	fail  string
-	order uint32
-	done  map[int]uint64 // by slot
+	id        uint64
+	slots     Set
+	absent    Set // before the change
+	departing Set
+	fail      string
+	order     uint32
+	done      map[int]uint64 // by slot
 }
 
 // plan computes the next view's value. missing are members of the next view of whom there is no word: neither their own
@@ -67,7 +69,7 @@ func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
 		speaks[i] = s
 		vouched = vouched.Or(s)
 	}
-	groups := gather(votes, speaks, ch.fails, out.Or(in))
+	groups := gather(votes, speaks, ch.fails, out, in)
 	stay := v.Stay
 	for s := stay.Next(0); s >= 0; s = stay.Next(s + 1) {
 		if own.Has(s) {
@@ -77,7 +79,7 @@ func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
 			missing.Add(s)
 		}
 		for _, g := range groups {
-			if _, ok := g.done[s]; g.slots.Has(s) && !ok {
+			if _, ok := g.done[s]; g.slots.Has(s) && !g.absent.Has(s) && !ok {
 				missing.Add(s)
 			}
 		}
@@ -85,13 +87,13 @@ func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
 	// What a leaver returned from binds, so its word is needed too, or that of a living process of its host.
 	for s := left.Next(0); s >= 0; s = left.Next(s + 1) {
 		for _, g := range groups {
-			if _, ok := g.done[s]; g.slots.Has(s) && !ok && !own.Has(s) {
+			if _, ok := g.done[s]; g.slots.Has(s) && !g.absent.Has(s) && !ok && !own.Has(s) {
 				missing.Add(s)
 			}
 		}
 	}
 	for _, g := range groups {
-		c := Cut{Group: g.id, Fail: g.fail, Slots: g.slots}
+		c := Cut{Group: g.id, Fail: g.fail, Slots: g.slots, Absent: g.absent.Or(g.departing).Minus(in)}
 		// What the dropped returned from does not bind; a leaver's does, the others hold what it has.
 		for s, seq := range g.done {
 			if stay.Has(s) != (b == bugCutFromDead) || left.Has(s) && vouched.Has(s) {
@@ -103,12 +105,12 @@ func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
 	return v, missing
 }
 
-// gather lists the groups that lose or gain one of the slots, or fail, the first ones of their members first.
-func gather(votes []vote, speaks []Set, fails []failing, touched Set) (groups []*concerned) {
+// gather lists the groups that lose a member to out, gain one from in, or are named in fails, the first ones of their members first.
+func gather(votes []vote, speaks []Set, fails []failing, out, in Set) (groups []*concerned) {
 	for _, w := range votes {
 		for _, h := range w.Groups {
 			f := slices.IndexFunc(fails, func(f failing) bool { return f.Group == h.Group })
-			if none(h.Slots.And(touched)) && f < 0 {
+			if none(h.Slots.And(out.Minus(h.Absent).Or(in))) && f < 0 {
 				continue
 			}
 			i := slices.IndexFunc(groups, func(g *concerned) bool { return g.id == h.Group })
@@ -118,12 +120,12 @@ func gather(votes []vote, speaks []Set, fails []failing, touched Set) (groups []
 			}
 			g := groups[i]
 			if f >= 0 {
-				g.fail = fails[f].Why
+				g.fail, g.departing = fails[f].Why, fails[f].Departing
 			}
 			if h.Order > 0 && (g.order == 0 || h.Order < g.order) {
 				g.order = h.Order
 			}
-			g.slots = g.slots.Or(h.Slots)
+			g.slots, g.absent = g.slots.Or(h.Slots), g.absent.Or(h.Absent)
 		}
 	}
 	// How far each member is: by its own word, or that of a process of its host.
@@ -134,7 +136,7 @@ func gather(votes []vote, speaks []Set, fails []failing, touched Set) (groups []
 				continue
 			}
 			for _, d := range h.Done {
-				if speaks[i].Has(d.Slot) {
+				if speaks[i].Has(d.Slot) && !groups[k].absent.Has(d.Slot) {
 					groups[k].done[d.Slot] = max(groups[k].done[d.Slot], d.Seq)
 				}
 			}

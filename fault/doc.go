@@ -38,6 +38,9 @@
 // from does not bind, but for one who leaves. A group that no promise knew, and that lost a member, is cut by a change
 // of its own.
 //
+// A member may depart from one group and stay in the view (Depart). That is a change like any other, whose cut marks the slot
+// as absent from the group until a newcomer takes it.
+//
 // Who missed a commit is told it in answer to anything that it sends from an older epoch; messages of a newer epoch wait.
 //
 // # Two halves and a witness

@@ -136,7 +136,7 @@ func (m *Machine) onAbort(e Abort) {
 // fail asks for a group to be failed for good.
 func (m *Machine) fail(group uint64, why string) {
 	if !slices.ContainsFunc(m.fails, func(f failing) bool { return f.Group == group }) {
-		m.fails = append(m.fails, failing{group, clip(why)})
+		m.fails = append(m.fails, failing{Group: group, Why: clip(why)})
 	}
 }
 
@@ -180,6 +180,11 @@ func (m *Machine) own() report {
 	r.Fails = append(r.Fails, m.fails...)
 	for _, id := range m.orphan {
 		r.Fails = append(r.Fails, failing{Group: id})
+	}
+	for i := range m.groups {
+		if g := &m.groups[i]; g.Failed == "" && !none(g.departing) {
+			r.Fails = append(r.Fails, failing{Group: g.ID, Departing: g.departing})
+		}
 	}
 	return r
 }
@@ -331,8 +336,8 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 			i := slices.IndexFunc(fails, func(x failing) bool { return x.Group == f.Group })
 			if i < 0 {
 				fails = append(fails, f)
-			} else if fails[i].Why == "" {
-				fails[i].Why = f.Why
+			} else {
+				fails[i].Why, fails[i].Departing = cmp.Or(fails[i].Why, f.Why), fails[i].Departing.Or(f.Departing)
 			}
 		}
 	}

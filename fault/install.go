@@ -132,10 +132,12 @@ func (m *Machine) applyCuts(v Value, h installed, closed []uint64) (reopen []uin
 	for i := range m.groups {
 		g := &m.groups[i]
 		c := cut(g.ID)
-		lost := g.Slots.And(h.lost)
+		lost := g.present().And(h.lost)
 		switch {
 		case c != nil:
-			g.Active, g.Version, g.Cut = g.Slots.And(now), v.Epoch, c.Seq
+			g.Absent = c.Absent
+			g.Active, g.Version, g.Cut = g.present().And(now), v.Epoch, c.Seq
+			g.departing = g.departing.And(g.Active).Minus(h.gained)
 			if v.At != 0 {
 				g.floor = c.Seq
 			}
@@ -147,12 +149,13 @@ func (m *Machine) applyCuts(v Value, h installed, closed []uint64) (reopen []uin
 				m.fails = slices.DeleteFunc(m.fails, func(f failing) bool { return f.Group == g.ID })
 			}
 		case g.Failed != "":
-			g.Active = g.Slots.And(now)
+			g.Active = g.present().And(now)
 		case !lost.Empty() && !slices.Contains(m.orphan, g.ID):
 			// Nobody who promised knew this group: the next change cuts it.
 			m.orphan = append(m.orphan, g.ID)
 		}
 	}
+	m.groups = slices.DeleteFunc(m.groups, func(g Group) bool { return g.Absent.Has(m.self.Slot) })
 	for _, id := range closed {
 		if cut(id) == nil {
 			reopen = append(reopen, id)
@@ -237,7 +240,7 @@ func (m *Machine) welcome(p Member, h installed) {
 	now := slotsOf(h.members)
 	for _, c := range h.value.Cuts {
 		if c.Slots.Has(p.Slot) && c.Fail == "" {
-			w.Groups = append(w.Groups, Group{ID: c.Group, Slots: c.Slots, Active: c.Slots.And(now),
+			w.Groups = append(w.Groups, Group{ID: c.Group, Slots: c.Slots, Absent: c.Absent, Active: c.Slots.Minus(c.Absent).And(now),
 				Version: h.value.Epoch, Cut: c.Seq})
 		}
 	}
@@ -278,11 +281,12 @@ func (m *Machine) onCreated(e Created) {
 		if i < 0 {
 			// Others may have known the group by then, and for them it is an orphan: for us it has to be one too, or we
 			// would lose a member in another version than they.
-			orphan = orphan || !none(g.Slots.And(h.lost))
+			orphan = orphan || !none(g.present().And(h.lost))
 			continue
 		}
 		orphan = false
-		g.Version, g.Cut, g.Active = h.value.Epoch, h.value.Cuts[i].Seq, g.Slots.And(slotsOf(h.members))
+		g.Absent = h.value.Cuts[i].Absent
+		g.Version, g.Cut, g.Active = h.value.Epoch, h.value.Cuts[i].Seq, g.present().And(slotsOf(h.members))
 		if g.Failed == "" {
 			g.Failed = h.value.Cuts[i].Fail
 		}
@@ -312,6 +316,8 @@ func whyOf(drop []suspicion, fails []failing, joiners []Member) string {
 	for _, f := range fails {
 		if f.Why != "" {
 			s = append(s, fmt.Sprintf("group %x failed: %s", f.Group, f.Why))
+		} else if !none(f.Departing) {
+			s = append(s, departure(f.Group, f.Departing))
 		}
 	}
 	for _, j := range joiners {

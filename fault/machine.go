@@ -112,7 +112,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		cfg.BallotTimeout = 20 * time.Millisecond
 	}
 	if cfg.AskTimeout == 0 {
-		cfg.AskTimeout = max(200*time.Millisecond, cfg.HeartbeatLimit/2) // its thread may wait for a core
+		cfg.AskTimeout = min(max(200*time.Millisecond, cfg.HeartbeatLimit/2), 500*time.Millisecond) // its thread may wait for a core
 	}
 	if cfg.WitnessLimit == 0 {
 		cfg.WitnessLimit = cfg.HeartbeatLimit * 3 / 8
@@ -143,7 +143,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 				g.Slots.Add(s)
 			}
 		}
-		g.Active = g.Slots.And(m.slots())
+		g.Active = g.present().And(m.slots())
 	}
 	for _, x := range m.view.Members {
 		if x.ID == m.self {
@@ -211,6 +211,10 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.onWaiting(e)
 	case Abort:
 		m.onAbort(e)
+	case Depart:
+		if g := m.group(e.Group); g != nil && g.ID != 1 {
+			g.departing = g.departing.Or(e.Slots).And(g.Active)
+		}
 	case Leave:
 		m.leaving = true
 	case JoinAsk:

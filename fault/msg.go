@@ -15,11 +15,12 @@ type suspicion struct {
 	Why        string
 }
 
-// failing asks for a cut of a group that loses nobody: it fails for good, or (Why empty) it missed the cut that it
-// should have had, because no member that promised knew it.
+// failing asks for a cut of a group although the world loses nobody: it fails for good, or (Why empty) members depart from it, or
+// it missed the cut that it should have had, because no member that promised knew it.
 type failing struct {
-	Group uint64
-	Why   string
+	Group     uint64
+	Why       string
+	Departing Set
 }
 
 // report is what one member knows against others. N grows, the last one counts.
@@ -34,8 +35,9 @@ type report struct {
 // held is the state of a closed group, with its slots, for a coordinator that does not know it.
 type held struct {
 	GroupDone
-	Slots Set
-	Order uint32 // its place among the groups of who reports
+	Slots  Set
+	Absent Set
+	Order  uint32 // its place among the groups of who reports
 }
 
 type (
@@ -246,6 +248,7 @@ func (Dropped) event()   {}
 func (Overdue) event()   {}
 func (Waiting) event()   {}
 func (Abort) event()     {}
+func (Depart) event()    {}
 func (Leave) event()     {}
 func (JoinAsk) event()   {}
 func (Entered) event()   {}

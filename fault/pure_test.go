@@ -121,7 +121,7 @@ func says(slot int, gone []ID, groups ...held) vote {
 }
 
 func state(id uint64, slots Set, done ...Done) held {
-	return held{GroupDone{Group: id, Done: done}, slots, uint32(id)}
+	return held{GroupDone{Group: id, Done: done}, slots, Set{}, uint32(id)}
 }
 
 func TestPlan(t *testing.T) {
@@ -141,31 +141,31 @@ func TestPlan(t *testing.T) {
 	}{
 		"the cut is where the furthest survivor is": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 6})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 4})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 6, "", all}}, Set{}},
+			change{drop: drop(CauseDied, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
 		"what the dropped returned from does not bind": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLate, 3)}, []Cut{{1, 5, "", all}}, Set{}},
+			change{drop: drop(CauseLate, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"what a leaver returned from does": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLeft, 3)}, []Cut{{1, 6, "", all}}, Set{}},
+			change{drop: drop(CauseLeft, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
 		"no word of 4": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all}}, SetOf(4)},
+			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(4)},
 		"3 lives, and 2 does not know how far it is": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}))},
-			change{drop: drop(CauseSilent, 4)}, []Cut{{1, 5, "", all}}, SetOf(3)},
+			change{drop: drop(CauseSilent, 4)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(3)},
 		"a group that loses nobody has no cut": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}), state(7, g, Done{2, 1})), says(3, nil, state(1, all, Done{3, 5})), says(4, nil, state(7, g, Done{4, 1}))},
-			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all}}, Set{}},
+			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"a promise that does not know the group yet is at its start": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 5}), state(7, g, Done{2, 0})), says(3, nil), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all}}, Set{}},
+			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"a failed group": {
 			[]vote{says(0, nil), says(1, nil), says(2, nil, state(7, g, Done{2, 3})), says(3, nil), says(4, nil, state(7, g, Done{4, 2}))},
-			change{fails: []failing{{7, "mismatch"}}}, []Cut{{7, 3, "mismatch", g}}, Set{}},
+			change{fails: []failing{{7, "mismatch", Set{}}}}, []Cut{{7, 3, "mismatch", g, Set{}}}, Set{}},
 		"a word about another host does not count": {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5}, Done{4, 9})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all}}, Set{}},
+			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 	} {
 		val, missing := plan(v, c.votes, c.ch, bugNone)
 		if !reflect.DeepEqual(val.Cuts, c.cuts) || missing != c.missing {

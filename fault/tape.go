@@ -33,7 +33,7 @@ type Tape struct {
 // have a byte 1 before each of their items, and end with 0. Where a machine has panicked, the entry ends in the middle. A
 // process that is killed while it writes leaves an entry that is cut short, as the last.
 const (
-	tapeMagic = "serry tape 5\n"
+	tapeMagic = "serry tape 6\n"
 	tapeLimit = 64 << 20
 	entryHead = 8
 )
@@ -178,7 +178,7 @@ var (
 		shapeOf[started](), shapeOf[tapeEnd](), shapeOf[Received](), shapeOf[Died](), shapeOf[Silent](), shapeOf[Heard](),
 		shapeOf[Closed](), shapeOf[Created](), shapeOf[Dropped](), shapeOf[Overdue](), shapeOf[Waiting](), shapeOf[Abort](),
 		shapeOf[Leave](), shapeOf[JoinAsk](), shapeOf[Entered](), shapeOf[Quiet](), shapeOf[Witnessed](), shapeOf[Tick](),
-		shapeOf[Carrying](),
+		shapeOf[Carrying](), shapeOf[Depart](),
 	}
 	effects = []shape{
 		shapeOf[Send](), shapeOf[Close](), shapeOf[Reopen](), shapeOf[Install](), shapeOf[Timer](), shapeOf[AskWaiting](),
@@ -290,6 +290,11 @@ func (p *Waiting) code(c *codec) {
 func (p *Abort) code(c *codec) {
 	c.u64(&p.Group)
 	c.text(&p.Reason)
+}
+
+func (p *Depart) code(c *codec) {
+	c.u64(&p.Group)
+	c.set(&p.Slots)
 }
 
 func (p *Leave) code(*codec) {}

@@ -49,6 +49,8 @@ func words(x any) string {
 			return "this rank aborts: " + x.Reason
 		}
 		return fmt.Sprintf("group %x is aborted: %s", x.Group, x.Reason)
+	case Depart:
+		return departure(x.Group, x.Slots)
 	case Leave:
 		return "this rank wants to leave"
 	case JoinAsk:
@@ -207,6 +209,10 @@ func proposed(v *Value) string {
 		s += fmt.Sprintf("; new, from Boundary %d on: %s", v.At, ranks(slotsOf(v.New)))
 	}
 	return s + cutsOf(v.Cuts) + because(v.Why)
+}
+
+func departure(group uint64, who Set) string {
+	return fmt.Sprintf("group %x was closed by %s", group, ranks(who))
 }
 
 func cutsOf(cs []Cut) string {

@@ -9,7 +9,7 @@ import (
 // What members attach for a newcomer, before the caller's own bytes:
 //
 //	count (4), then for each group {id (8), born (8), use (8), options (26), losses (1), then for each {epoch (8), slots (2), slot (2) each,
-//	length of the reason (2), reason}}
+//	length of the reason (2), reason}, ranks (2), host (8) each, length of the state (4), state}
 //
 // The losses are those that no member has returned to its caller yet: they stand at the same place of the program, which
 // lies after the Boundary, and the newcomer returns them there too.
@@ -18,7 +18,9 @@ type groupOptions struct {
 	use    uint64 // see Group.use
 	opts   Options
 	losses []*RankLost
-	untold bool // nobody is left who knows: all members fail it
+	hosts  []uint64 // Group.hosts
+	state  []byte   // Group.state
+	untold bool     // nobody is left who knows: all members fail it
 }
 
 // unreported lists the losses that the next calls will return. The caller drives the group, and its queue is empty.
@@ -61,6 +63,15 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 			b = le.AppendUint16(b, uint16(len(e.Why)))
 			b = append(b, e.Why...)
 		}
+		hosts, state := g.firstHosts(), g.inherited
+		if f := g.state.Load(); f != nil {
+			state = (*f)()
+		}
+		b = le.AppendUint16(b, uint16(len(hosts)))
+		for _, host := range hosts {
+			b = le.AppendUint64(b, host)
+		}
+		b = append(le.AppendUint32(b, uint32(len(state))), state...)
 	}
 	return append(b, user...)
 }
@@ -92,6 +103,10 @@ func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
 			e.Why = string(take(u16()))
 			x.losses = append(x.losses, e)
 		}
+		for k := u16(); k > 0 && !short; k-- {
+			x.hosts = append(x.hosts, u64())
+		}
+		x.state = take(min(u32(), len(b)+1))
 		m[id] = x
 	}
 	if short {

@@ -355,7 +355,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 func (w *World) acknowledged(ctx context.Context) error {
 	begin := w.ground.Now()
 	for _, g := range w.all() {
-		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
+		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.quitting.told.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
 			if g.comm.Current().Fail != "" && w.ground.Now()-begin > leaveFailed {
 				break
 			}

@@ -405,7 +405,7 @@ func (g *Group) park(alarm *time.Timer) bool {
 	select {
 	case <-g.worker:
 	case <-rings:
-	case <-g.quit:
+	case <-g.stopped:
 		return false
 	}
 	return true

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"time"
 
@@ -38,6 +39,9 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	if p.g.retired.Load() {
 		return nil, false, fmt.Errorf("%w: group %x", ErrClosed, p.g.id)
 	}
+	if p.g.outOfStep.Load() {
+		return nil, false, errors.New("this replacement could not take over an earlier buffer of the group: restart the process")
+	}
 	opts := Options{Mode: Raise, Pairs: true, SlotBytes: anySlotBytes, Timeout: p.g.opts.Timeout}
 	found = w.Given(name)
 	for {
@@ -47,6 +51,29 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 		}
 	}
 }
+
+// Quit takes this rank out of a private group without waiting for the others, for whom it is a lost rank if they go on. It reports
+// whether it has abandoned operations in flight.
+func (p epPort) Quit(ctx context.Context) (abandoned bool, err error) { return p.g.quit(ctx) }
+
+// Refuse makes all later calls of Private fail. A replacement that has given up a group of its predecessor is out of step with the
+// others, and would wait for them in vain.
+func (p epPort) Refuse() { p.g.outOfStep.Store(true) }
+
+// Hosts returns an id of each rank's host. It is the same on all ranks, also after losses and replacements; 0 is unknown.
+func (p epPort) Hosts() []uint64 { return p.g.firstHosts() }
+
+// Bequeath sets the function that gives what a newcomer inherits with the group. It is called on another goroutine, in a Boundary.
+func (p epPort) Bequeath(state func() []byte) { p.g.state.Store(&state) }
+
+// Inherited returns what a member's function has given when this process entered.
+func (p epPort) Inherited() []byte { return p.g.inherited }
+
+// Log returns the world's logger.
+func (p epPort) Log() *slog.Logger { return p.g.w.log }
+
+// CountMissingExperts adds to the metric of experts without a live replica.
+func (p epPort) CountMissingExperts(delta int) { p.g.w.missingExperts.Add(int64(delta)) }
 
 // Start publishes one exchange that is an operation by itself. Pair.Combined waits for it.
 func (p epPort) Start(ctx context.Context, x *Exchange) (*Pair, error) {

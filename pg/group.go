@@ -140,6 +140,7 @@ type Group struct {
 	waiting    opWait
 	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
 	aborted    atomic.Pointer[GroupFailed] // by Abort here, agreed or not
+	outOfStep  atomic.Bool                 // see epPort.Refuse
 	uncombined atomic.Int32                // of an ep.Buffer that are between their dispatch and their combine
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
@@ -147,8 +148,14 @@ type Group struct {
 	retired         atomic.Bool // closed here
 	inOrder         atomic.Bool // and by all, as an operation
 
+	quitting quitting
+
+	hosts     atomic.Pointer[[]uint64]      // see noteHosts
+	state     atomic.Pointer[func() []byte] // gives what a newcomer inherits with the group
+	inherited []byte                        // what the members gave this process when it entered
+
 	progressOnce sync.Once
-	quit         chan struct{}
+	stopped      chan struct{}
 
 	p2p    *p2p.Mailbox
 	cursor cursor
@@ -157,7 +164,7 @@ type Group struct {
 
 func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done, quit: make(chan struct{})}
+	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done, stopped: make(chan struct{})}
 	for i, s := range slots {
 		if s == w.slot {
 			g.rank = i

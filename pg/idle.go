@@ -34,7 +34,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 		w.ackAt = 0
 		w.completed.Store(false)
 		for _, g := range w.all() {
-			if g.comm.Tell() && g.comm.Untold() { // no room
+			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // no room
 				w.ackAt = now + quietFor
 			}
 		}
@@ -45,7 +45,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	if w.tidyAt != 0 && now >= w.tidyAt {
 		w.tidyAt = 0
 		if w.tidy() {
-			w.tidyAt = now + tidyEvery
+			w.tidyAt = now + w.tidyInterval(now)
 		}
 	}
 	if w.owes.Swap(false) && w.oweAt == 0 {
@@ -80,9 +80,7 @@ func (w *World) tidy() (more bool) {
 		case !g.retired.Load():
 			g.idle()
 			more = g.comm.Tidy() || more
-		case !g.comm.Finished(), !g.inOrder.Load() && g.comm.Current().Fail == "":
-			more = true // for who was to be told, or until all know that it has failed
-		case !g.inOrder.Load() && !g.comm.Quit():
+		case !g.unused():
 			more = true
 		case !g.hide():
 			more = true // a caller is in it
@@ -93,12 +91,20 @@ func (w *World) tidy() (more bool) {
 			w.mu.Unlock()
 			w.routes.Remove(g.id)
 			g.releaseGPUsLater()
-			g.comm.Release(true)
+			g.comm.Release(!g.quitting.departed)
 			g.track.Close()
 			w.agent.Step(fault.Dropped{Group: g.id})
 		}
 	}
 	return more
+}
+
+// unused reports whether the other members need nothing more of a group that is closed here.
+func (g *Group) unused() bool {
+	if g.quitting.here.Load() && g.comm.Current().Fail == "" {
+		return g.goOnQuitting()
+	}
+	return g.comm.Finished() && (g.inOrder.Load() || g.comm.Current().Fail != "" && g.comm.Quit())
 }
 
 // hide has the calls of a closed group touch its memory no more, which is given back next.

@@ -308,11 +308,15 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 	slots := fg.Slots.Slots()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	g, err := newGroup(w, fg.ID, slots, x.opts, fg.Version, fg.Cut, w.membersOf(slots, view))
+	g, err := newGroup(w, fg.ID, slots, x.opts, fg.Version, fg.Cut, w.membersOf(slots, view, fg.Absent))
 	if err != nil {
 		return err
 	}
-	g.use = x.use
+	g.use, g.quitting.absent, g.inherited = x.use, fg.Absent, x.state
+	if x.hosts != nil {
+		g.hosts.Store(&x.hosts)
+	}
+	g.noteHosts(view)
 	g.size.Store(int64(view.Size))
 	for _, e := range x.losses {
 		for _, s := range e.Slots {

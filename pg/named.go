@@ -107,7 +107,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 	}
 	w.mu.Lock()
 	v := w.viewAt(b.epoch)
-	ms := w.membersOf(p.slots, &v)
+	ms := w.membersOf(p.slots, &v, Set{})
 	b.born = w.clock + 1
 	w.mu.Unlock()
 	g, err := w.create(ctx, b, p.slots, p.opts, ms)

@@ -241,14 +241,16 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		n.use = b.use
 		w.mu.Lock()
 		w.enlist(n, b.born)
+		born := w.viewAt(b.epoch)
+		n.noteHosts(&born)
 		for i := range w.past {
 			in := &w.past[i]
 			if in.View.Epoch <= b.epoch {
 				continue
 			}
 			for _, c := range in.Cuts {
-				if c.Group == b.id {
-					n.install(in, c, w.membersOf(slots, &in.View))
+				if c.Group == b.id && n.staysAfter(&c, in) {
+					n.install(in, c, w.membersOf(slots, &in.View, c.Absent))
 				}
 			}
 			if c, ms := n.remaining(in); ms != nil {
@@ -374,7 +376,7 @@ func (g *Group) Close(ctx context.Context) error {
 // stop ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
-		close(g.quit)
+		close(g.stopped)
 		g.comm.Wake()
 		g.p2p.Wake()
 		if g.try() {

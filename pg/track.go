@@ -118,5 +118,6 @@ func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member)
 		active.Add(m.Slot)
 	}
 	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
+	g.noteHosts(&in.View)
 	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
 }

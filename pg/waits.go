@@ -66,6 +66,7 @@ func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 		out.Arrived = w.entered.Load()
 	} else if g := w.group(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
+		out.Held = out.Held || g.quitting.here.Load() // it will depart
 		out.Concurrent = number != 0 && g.usedAfter.Load() >= number
 	}
 	return out
@@ -105,6 +106,9 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 func (g *Group) overdue(now time.Duration, w *Work) {
 	if len(g.queue) == 0 {
 		return
+	}
+	if g.quitting.news.Load() && g.quitting.news.Swap(false) {
+		g.w.agent.Do(g.dropQuitters)
 	}
 	h := g.queue[0]
 	if w.pair != nil && (h.pair != nil || !w.pair.combining) {

@@ -78,6 +78,8 @@ type World struct {
 	hold     boundaryHold
 	waits    waitLog
 
+	missingExperts atomic.Int64 // of all expert-parallel buffers
+
 	metrics  telemetry.Metrics
 	recorder telemetry.Recorder
 	card     telemetry.Card
@@ -89,6 +91,7 @@ type World struct {
 	tidyAt    time.Duration // when to look for what can be forgotten; 0: nothing is kept
 	owes      atomic.Bool   // a link had no room to say what is to be said about messages
 	oweAt     time.Duration // when to say it again; 0: nothing to say
+	quitAt    time.Duration // when this rank last quit a group; 0: never
 	collectAt time.Duration // when to unmap the memory of dead ranks; 0: none has died
 }
 
@@ -269,14 +272,14 @@ func (w *World) member(rank int, x *fault.Member) collectives.Member {
 	return m
 }
 
-// membersOf lists those of a group's slots that a view has. The caller holds w.mu.
-func (w *World) membersOf(slots []int, v *fault.View) (ms []collectives.Member) {
+// membersOf lists those of a group's slots that a view has, except the absent ones. The caller holds w.mu.
+func (w *World) membersOf(slots []int, v *fault.View, absent Set) (ms []collectives.Member) {
 	at := 0
 	for i, m := range v.Members {
 		for at < len(slots) && slots[at] < m.Slot {
 			at++
 		}
-		if at < len(slots) && slots[at] == m.Slot {
+		if at < len(slots) && slots[at] == m.Slot && !absent.Has(m.Slot) {
 			ms = append(ms, w.member(at, &v.Members[i]))
 		}
 	}
@@ -310,7 +313,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w := h.World
 	for _, id := range groups {
 		g := w.group(id)
-		if g == nil {
+		if g == nil || g.quitting.departed {
 			if _, ok := w.without[id]; ok {
 				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.slot}}})
 			}
@@ -344,7 +347,7 @@ func (w *World) peerOf(id fault.ID) Peer {
 // Reopen implements agent.Host.
 func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	for _, id := range groups {
-		if g := h.group(id); g != nil {
+		if g := h.group(id); g != nil && !g.quitting.departed {
 			g.comm.Reopen(installed)
 		}
 	}
@@ -371,8 +374,8 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	var steps []step
 	for _, c := range in.Cuts {
-		if g := w.groups[c.Group]; g != nil {
-			steps = append(steps, step{g, c, w.membersOf(g.slots, &in.View)})
+		if g := w.groups[c.Group]; g != nil && g.staysAfter(&c, &in) {
+			steps = append(steps, step{g, c, w.membersOf(g.slots, &in.View, c.Absent)})
 		}
 	}
 	for _, id := range w.order {
@@ -479,9 +482,13 @@ func (h worldHost) Data(from fault.ID, f *device.Frame) {
 func (w *World) route(g *Group) { w.routes.Add(g.id, g.slots, g.frame) }
 
 func (g *Group) frame(rank int, f *device.Frame) {
-	if f.Kind == wire.KindP2P {
+	switch {
+	case f.Kind == wire.KindQuit:
+		g.heardQuit(g.slots[rank], f.Version)
+	case g.quitting.departed || g.quitting.absent.Has(g.slots[rank]): // fenced, like the frames of a rank that the world has lost
+	case f.Kind == wire.KindP2P:
 		g.p2p.Frame(rank, f)
-	} else {
+	default:
 		g.comm.Frame(rank, f)
 	}
 }

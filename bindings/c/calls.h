@@ -3,6 +3,7 @@
 #define SERRY_CALLS_H
 
 #include "serry.h"
+#include "serry_elastic.h"
 #include "serry_ep_combine.h"
 #include "serry_eplb.h"
 #include "serry_gpu.h"
@@ -17,6 +18,7 @@ typedef const serry_ep_config *ep_config_in;
 typedef const serry_ep_batch *ep_batch_in;
 typedef const serry_ep_output *ep_output_in;
 typedef const serry_ep_combine_options *ep_combine_options_in;
+typedef const serry_elastic_config *elastic_config_in;
 typedef const serry_eplb_problem *eplb_problem_in;
 typedef const serry_engine_config *engine_config_in;
 typedef const serry_memory *memory_in;

@@ -129,6 +129,28 @@ int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry
   GO(goEPPlace(ep, placement, places, error));
 }
 
+int serry_ep_attach(serry_ep ep, const void *state, uint32_t bytes, serry_error *error) { GO(goEPAttach(ep, state, bytes, error)); }
+
+int serry_ep_attached(serry_ep ep, void *state, uint32_t *bytes, serry_error *error) { GO(goEPAttached(ep, state, bytes, error)); }
+
+int serry_elastic_new(serry_ep ep, const serry_elastic_config *config, serry_elastic *elastic, serry_error *error) {
+  GO(goElasticNew(ep, config, elastic, error));
+}
+
+int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error) {
+  GO(goElasticSync(elastic, status, error));
+}
+
+int serry_elastic_derive(serry_elastic elastic, uint32_t layer, const serry_ep_config *config, serry_ep *derived, serry_error *error) {
+  GO(goElasticDerive(elastic, layer, config, derived, error));
+}
+
+int serry_elastic_slots(serry_elastic elastic, uint32_t layer, int32_t *slots, serry_error *error) {
+  GO(goElasticSlots(elastic, layer, slots, error));
+}
+
+int serry_elastic_close(serry_elastic elastic, serry_error *error) { GO(goElasticClose(elastic, error)); }
+
 int serry_ep_close(serry_ep ep, serry_error *error) { GO(goEPClose(ep, error)); }
 
 int serry_ep_dispatch(serry_ep ep, const serry_ep_batch *batch, serry_ep_step *step, serry_error *error) {

@@ -6,11 +6,13 @@ package main
 import "C"
 
 import (
+	"cmp"
 	"context"
 	"math"
 	"slices"
 	"sync"
 	"time"
+	"unsafe"
 
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
@@ -25,7 +27,8 @@ type layer struct {
 	buf *ep.Buffer
 
 	derived bool
-	ids     []int32 // scratch for 64-bit expert ids
+	observe func(experts []int32) // counts the loads of a layer from serry_elastic_derive; else nil
+	ids     []int32               // scratch for 64-bit expert ids
 }
 
 // family is what a layer shares with those that are derived from it.
@@ -75,7 +78,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 	if c.placement != nil {
 		cfg.Placement, err = places(c.placement, c.places, cfg.Experts, ranks)
 	} else {
-		cfg.Placement, err = route.Contiguous(cfg.Experts, ranks, max(1, int(c.replicas)))
+		cfg.Replicas = max(1, int(c.replicas))
 	}
 	if err == nil {
 		err = cfg.Validate(ranks)
@@ -167,25 +170,32 @@ func asArgument(err error) error {
 //export goEPDerive
 func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
-	return withLayer(handle, e, func(l *layer) error {
-		c, err := read(config)
-		if err = first(err, given("serry_ep_derive", "config", config), given("serry_ep_derive", "derived", derived)); err != nil {
-			return err
-		}
-		*derived = 0
-		cfg, err := epConfig(&c, l.g.Size())
-		if err != nil {
-			return err
-		}
-		buf, err := l.buf.Derive(cfg)
-		if err != nil {
-			return asArgument(err)
-		}
-		if *derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true})); *derived == 0 {
-			return errHandles
-		}
-		return nil
-	})
+	return withLayer(handle, e, func(l *layer) error { return l.derive("serry_ep_derive", config, derived, nil, nil) })
+}
+
+// derive makes a derived layer. A placement that is not nil replaces that of the config.
+func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, placement *route.Placement, observe func([]int32)) error {
+	c, err := read(config)
+	if err = first(err, given(name, "config", config), given(name, "derived", derived)); err != nil {
+		return err
+	}
+	*derived = 0
+	if placement != nil {
+		c.placement, c.replicas = nil, 1
+	}
+	cfg, err := epConfig(&c, l.g.Size())
+	if err != nil {
+		return err
+	}
+	cfg.Placement = cmp.Or(placement, cfg.Placement)
+	buf, err := l.buf.Derive(cfg)
+	if err != nil {
+		return asArgument(err)
+	}
+	if *derived = C.serry_ep(handles.add(&layer{g: l.g, family: l.family, buf: buf, derived: true, observe: observe})); *derived == 0 {
+		return errHandles
+	}
+	return nil
 }
 
 //export goEPSetTimeout
@@ -273,6 +283,29 @@ func goEPPlace(handle C.serry_ep, placement C.ranks_in, n C.uint32_t, e *C.serry
 		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "%v", err), l.g, 0)
 	}
 	return C.SERRY_OK
+}
+
+//export goEPAttach
+func goEPAttach(handle C.serry_ep, state C.bytes_in, n C.uint32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		l.buf.Attach(optional[byte]((*C.char)(state), int(n)))
+		return nil
+	})
+}
+
+//export goEPAttached
+func goEPAttached(handle C.serry_ep, state unsafe.Pointer, n *C.uint32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		if err := given("serry_ep_attached", "bytes", n); err != nil {
+			return err
+		}
+		attached := l.buf.Attached()
+		copy(optional[byte]((*C.char)(state), int(*n)), attached)
+		*n = C.uint32_t(len(attached))
+		return nil
+	})
 }
 
 //export goEPClose

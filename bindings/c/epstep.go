@@ -99,6 +99,9 @@ func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e
 	if err != nil {
 		return fail(e, err, l.g, 0)
 	}
+	if l.observe != nil && onHost("experts", b.experts) == nil {
+		l.observe(in.Experts)
+	}
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	l.g.reflect()
 	if err != nil {

@@ -422,7 +422,7 @@ typedef struct serry_ep_config {
   uint32_t max_rows;        /* that a rank receives in a step; 0: any (serry_ep_open: what the group's slots carry back) */
   uint32_t align;           /* the rows of each expert begin at a multiple of so many; 0: 1 */
   uint32_t steps;           /* that may be under way at once; 0: as many as the group allows */
-  uint32_t replicas;        /* without placement: how many ranks hold each expert; 0: 1 */
+  uint32_t replicas;        /* without placement: how many ranks hold each expert, on different hosts if it can; 0: 1 */
   const int32_t *placement; /* [places], as many for each rank, in rank order: the expert that lies there, or -1 */
   uint32_t places;
   uint32_t strict;          /* 1: a token whose expert no active rank holds fails the step; 0: it goes without that expert */
@@ -477,7 +477,7 @@ SERRY_API int serry_ep_open(serry_group group, const serry_ep_config *config, se
  * grown. */
 SERRY_API int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error);
 
-/* serry_ep_close ends it here and returns its memory; the group stays. All active ranks close a layer of serry_ep_new together. */
+/* serry_ep_close ends it here and returns its memory; the group stays. Ranks that go on with a layer of serry_ep_new lose this one. */
 SERRY_API int serry_ep_close(serry_ep ep, serry_error *error);
 
 typedef struct serry_ep_batch {

@@ -152,6 +152,7 @@ var kinds = []struct {
 	{"done", wire.KindDone},
 	{"p2p", wire.KindP2P},
 	{"name", wire.KindName},
+	{"quit", wire.KindQuit},
 }
 
 // String is the script in the form that Parse reads.

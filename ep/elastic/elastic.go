@@ -41,6 +41,9 @@ const (
 	DefaultTolerance      = 0.1
 
 	MaxLayers = 1 << 12
+
+	maxArrays = 64 // of a layer
+	maxFormat = 1 << 12
 )
 
 // Config describes one rank's part. Layers, Experts, Replicas and Tolerance must be equal on all ranks.
@@ -60,6 +63,14 @@ type Config struct {
 	// Alloc returns memory for weights that are fetched (default: make). Free, if set, gets the memory from Load and Alloc back.
 	Alloc func(bytes int) ([]byte, error)
 	Free  func([]byte)
+
+	// Arrays, in place of Initial, Load, Alloc and Free, keeps the experts in the program's memory: for each layer, arrays that each have
+	// Slots slots of equal size. An expert has the same slot in all arrays of its layer (Manager.Slot), and a rank never holds more than
+	// Slots experts. Loaded lists the experts that the first slots of every layer hold already. An expert that no rank holds stays missing.
+	Arrays [][][]byte
+	Loaded []int
+	// Format describes the weights, such as their types and shapes. It must be equal on all ranks.
+	Format string
 
 	// BytesPerSecond caps what this rank fetches. The default is DefaultBytesPerSecond.
 	BytesPerSecond int64
@@ -84,12 +95,16 @@ func (c *Config) check(g *pg.Group) error {
 		return fmt.Errorf("Config.Slots is %d: want at least 1", c.Slots)
 	case c.Replicas < 0 || c.Replicas > route.MaxRanks:
 		return fmt.Errorf("Config.Replicas is %d: want 0 to %d", c.Replicas, route.MaxRanks)
-	case c.Load == nil:
+	case c.Load == nil && c.Arrays == nil:
 		return errors.New("Config.Load is nil")
+	case len(c.Format) > maxFormat:
+		return fmt.Errorf("Config.Format has %d bytes: want at most %d", len(c.Format), maxFormat)
 	case c.BytesPerSecond < 0:
 		return fmt.Errorf("Config.BytesPerSecond is %d: want a positive rate, or 0 for the default", c.BytesPerSecond)
 	case !(c.Tolerance >= 0 && c.Tolerance <= 1):
 		return fmt.Errorf("Config.Tolerance is %v: want 0 to 1", c.Tolerance)
+	case c.Arrays != nil:
+		return c.checkArrays()
 	case c.Initial == nil:
 		return nil
 	}
@@ -138,6 +153,7 @@ type Manager struct {
 	status     Status
 	unbalanced bool // the ranks have changed, and only coverage has been planned since
 	degraded   time.Time
+	refusal    error // this rank has joined with other settings or weights
 
 	worker     *worker // nil while there is no plan
 	send, recv []byte
@@ -156,7 +172,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}
-	cfg.Slots, cfg.Log = min(cfg.Slots, cfg.Experts), cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
+	cfg.Log = cmp.Or(cfg.Log, slog.New(slog.DiscardHandler))
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
 	n := cfg.Layers * cfg.Experts
@@ -169,14 +185,18 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	}
 	m.store = newStore(&m.cfg, m.engine)
 	m.self = member{
-		id: rand.Uint64() | 1, layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: cfg.Slots,
+		id: rand.Uint64() | 1, layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
+		format: cfg.Format, fixed: cfg.Arrays != nil,
 		host: endpoint.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
-	if cfg.Initial != nil {
-		if err := m.store.loadAll(ctx, cfg.Initial.Resident(g.Rank())); err != nil {
-			_ = m.Close()
-			return nil, err
-		}
+	if cfg.Arrays != nil {
+		err = m.store.adoptLoaded()
+	} else if cfg.Initial != nil {
+		err = m.store.loadAll(ctx, cfg.Initial.Resident(g.Rank()))
+	}
+	if err != nil {
+		_ = m.Close()
+		return nil, err
 	}
 	return m, nil
 }
@@ -187,7 +207,18 @@ func (m *Manager) Placement(layer int) *route.Placement { return m.placements[la
 // Expert returns the weights of an expert, or nil if this rank does not serve it. One that a new placement takes from this rank stays
 // until the next Sync, so that steps in flight can end.
 func (m *Manager) Expert(layer, expert int) []byte {
-	return m.store.serving[m.store.index(layer, expert)]
+	if w := m.store.serving[m.store.index(layer, expert)]; w.parts != nil {
+		return w.parts[0]
+	}
+	return nil
+}
+
+// Slot is Expert for Config.Arrays: it returns the slot of an expert, or -1.
+func (m *Manager) Slot(layer, expert int) int {
+	if w := m.store.serving[m.store.index(layer, expert)]; w.parts != nil {
+		return w.slot
+	}
+	return -1
 }
 
 // Observe counts the experts that this rank's tokens have chosen in a layer. Ids that name no expert are ignored.

@@ -19,6 +19,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
+	"github.com/serry-project/serry/transfer"
 )
 
 const (
@@ -269,8 +270,8 @@ func TestSourceDiesInMidCopy(t *testing.T) {
 	require.NotZero(t, c.storageReads.Load(), "an expert without a live replica comes from storage")
 	for r := range c.ranks {
 		c.on(r, func(m *Manager) {
-			for i, b := range m.store.serving {
-				if !bytes.Equal(b, weights[i/experts][i%experts]) {
+			for i := range m.store.serving {
+				if !bytes.Equal(m.Expert(i/experts, i%experts), weights[i/experts][i%experts]) {
 					t.Errorf("rank %d: %s is wrong", r, m.store.name(i))
 				}
 			}
@@ -376,7 +377,7 @@ func TestRanksThatDifferAllFail(t *testing.T) {
 }
 
 func FuzzParseMember(f *testing.F) {
-	f.Add((&member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", replicas: []replica{{index: 1, size: 9}, {index: 4, size: 1}}, target: []int{0, 4}}).encode())
+	f.Add((&member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", replicas: []replica{{index: 1, size: 9, keys: make([]transfer.Key, 2)}, {index: 4, size: 1, keys: make([]transfer.Key, 1)}}, target: []int{0, 4}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := parseMember(b); err == nil {
 			require.Equal(t, b, m.encode())

@@ -19,6 +19,7 @@ const (
 	idle progress = iota // there is no plan
 	working
 	ready  // it holds all of its target
+	full   // it has stopped short of that because its slots are taken, or nobody holds the rest
 	failed // it has stopped short of that
 )
 
@@ -29,6 +30,8 @@ type member struct {
 	minReplicas     int
 	tolerance       float64
 	slots           int
+	fixed           bool // its experts are in Config.Arrays
+	format          string
 	host            uint64
 	engine          string
 
@@ -46,6 +49,8 @@ func (m *member) encode() []byte {
 	e.U32(uint32(m.minReplicas))
 	e.U64(math.Float64bits(m.tolerance))
 	e.U32(uint32(m.slots))
+	e.Bool(m.fixed)
+	e.Text(m.format)
 	e.U64(m.host)
 	e.Text(m.engine)
 	e.U64(m.version)
@@ -53,8 +58,11 @@ func (m *member) encode() []byte {
 	e.U32(uint32(len(m.replicas)))
 	for _, r := range m.replicas {
 		e.U32(uint32(r.index))
-		e.U64(r.key.ID)
-		e.U64(r.key.Secret)
+		e.U8(uint8(len(r.keys)))
+		for _, key := range r.keys {
+			e.U64(key.ID)
+			e.U64(key.Secret)
+		}
 		e.U64(uint64(r.size))
 		e.U32(r.checksum)
 	}
@@ -69,9 +77,14 @@ var errMalformed = errors.New("its message is malformed; call Sync at the same p
 
 func parseMember(b []byte) (member, error) {
 	d := codec.Decoder{Rest: b}
+	flag := func() bool {
+		v := d.U8()
+		d.Bad = d.Bad || v > 1
+		return v == 1
+	}
 	m := member{
 		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), minReplicas: int(d.U32()), tolerance: math.Float64frombits(d.U64()),
-		slots: int(d.U32()), host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
+		slots: int(d.U32()), fixed: flag(), format: d.Text(), host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
 	}
 	d.Bad = d.Bad || m.id == 0 || m.layers > MaxLayers || m.experts > route.MaxExperts || m.slots > m.experts || m.progress > failed
 	next := func(last int) int {
@@ -81,8 +94,12 @@ func parseMember(b []byte) (member, error) {
 	}
 	for n, last := d.U32(), -1; n > 0 && !d.Bad; n-- {
 		last = next(last)
-		r := replica{last, transfer.Key{ID: d.U64(), Secret: d.U64()}, int(d.U64()), d.U32()}
-		m.replicas, d.Bad = append(m.replicas, r), d.Bad || r.size <= 0
+		r := replica{index: last, keys: make([]transfer.Key, d.U8())}
+		for i := range r.keys {
+			r.keys[i] = transfer.Key{ID: d.U64(), Secret: d.U64()}
+		}
+		r.size, r.checksum = int(d.U64()), d.U32()
+		m.replicas, d.Bad = append(m.replicas, r), d.Bad || r.size <= 0 || len(r.keys) == 0
 	}
 	for n, last := d.U32(), -1; n > 0 && !d.Bad; n-- {
 		last = next(last)
@@ -122,29 +139,45 @@ func (r roster) hosts() (hosts []uint64) {
 	return hosts
 }
 
-// check returns an error if two ranks differ in their configuration, or in the weights of an expert.
-func (r roster) check() error {
-	a := r.first()
+// check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of them has just joined a
+// running group, it also returns that rank, which is to fail alone; otherwise -1.
+func (r roster) check() (newcomer int, err error) {
+	order := make([]int, 0, len(r)) // those that have a placement first
+	for _, running := range []bool{true, false} {
+		for rank, m := range r {
+			if m.id != 0 && m.version > 0 == running {
+				order = append(order, rank)
+			}
+		}
+	}
 	type holder struct {
 		rank int
 		replica
 	}
-	seen := map[int]holder{}
-	for b, m := range r {
-		if x := &r[a]; m.id != 0 && (m.layers != x.layers || m.experts != x.experts || m.minReplicas != x.minReplicas || m.tolerance != x.tolerance) {
-			return fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
+	seen, a := map[int]holder{}, order[0]
+	for _, b := range order {
+		m, x := &r[b], &r[a]
+		if newcomer = -1; m.version == 0 && x.version > 0 {
+			newcomer = b
+		}
+		switch {
+		case m.layers != x.layers || m.experts != x.experts || m.minReplicas != x.minReplicas || m.tolerance != x.tolerance:
+			return newcomer, fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
 				b, m.layers, m.experts, m.minReplicas, m.tolerance, a, x.layers, x.experts, x.minReplicas, x.tolerance)
+		case m.format != x.format || m.fixed != x.fixed:
+			return newcomer, fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
+				b, m.format, a, x.format)
 		}
 		for _, x := range m.replicas {
 			if y, ok := seen[x.index]; !ok {
 				seen[x.index] = holder{b, x}
 			} else if x.size != y.size || x.checksum != y.checksum {
-				return fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; give all ranks the same model",
-					y.rank, b, x.index%m.experts, x.index/m.experts)
+				return newcomer, fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; give all ranks the same model",
+					min(y.rank, b), max(y.rank, b), x.index%m.experts, x.index/m.experts)
 			}
 		}
 	}
-	return nil
+	return -1, nil
 }
 
 // complete reports whether every rank holds all of its target.
@@ -216,9 +249,7 @@ const priorLoad = 64
 func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, tolerance float64) (target []int, err error) {
 	experts := r[rank].experts
 	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}
-	for _, m := range r {
-		p.Slots = append(p.Slots, m.slots)
-	}
+	p.Slots = r.plannedSlots()
 	for layer, current := range layouts {
 		for e := range p.Loads {
 			p.Loads[e] = float64(max(loads[layer*experts+e], 0) + priorLoad)

@@ -14,10 +14,30 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // replica describes the weights of an expert that some rank holds complete.
 type replica struct {
-	index    int // layer*Experts + expert
-	key      transfer.Key
+	index    int            // layer*Experts + expert
+	keys     []transfer.Key // one for each part
 	size     int
 	checksum uint32
+}
+
+// memory is where the weights of an expert are: one block from Load or Alloc, or a slot of each array of its layer.
+type memory struct {
+	parts [][]byte // nil: nowhere
+	slot  int
+}
+
+func (m memory) size() (n int) {
+	for _, part := range m.parts {
+		n += len(part)
+	}
+	return n
+}
+
+func (m memory) checksum() (sum uint32) {
+	for _, part := range m.parts {
+		sum = crc32.Update(sum, castagnoli, part)
+	}
+	return sum
 }
 
 // store holds this rank's experts, registered for peers to read. An expert enters it only when it is complete and verified.
@@ -25,7 +45,9 @@ type store struct {
 	cfg    *Config
 	engine *transfer.Engine
 
-	serving [][]byte // by index; changed only in Sync
+	arrays *arrays // nil without Config.Arrays
+
+	serving []memory // by index; changed only in Sync
 	retired []held   // no longer placed here; freed at the next Sync
 
 	mu   sync.Mutex
@@ -34,12 +56,12 @@ type store struct {
 
 type held struct {
 	replica
-	bytes []byte // nil if the expert is not here
+	memory memory
 }
 
 func newStore(cfg *Config, engine *transfer.Engine) *store {
 	n := cfg.Layers * cfg.Experts
-	return &store{cfg: cfg, engine: engine, serving: make([][]byte, n), held: make([]held, n)}
+	return &store{cfg: cfg, engine: engine, arrays: newArrays(cfg), serving: make([]memory, n), held: make([]held, n)}
 }
 
 func (s *store) index(layer, expert int) int { return layer*s.cfg.Experts + expert }
@@ -48,42 +70,53 @@ func (s *store) name(index int) string {
 	return fmt.Sprintf("expert %d of layer %d", index%s.cfg.Experts, index/s.cfg.Experts)
 }
 
-func (s *store) alloc(n int) ([]byte, error) {
-	if s.cfg.Alloc == nil {
-		return make([]byte, n), nil
+func (s *store) alloc(ctx context.Context, index, n int) (memory, error) {
+	switch {
+	case s.arrays != nil:
+		return s.arrays.take(ctx, index/s.cfg.Experts)
+	case s.cfg.Alloc == nil:
+		return memory{parts: [][]byte{make([]byte, n)}}, nil
 	}
 	b, err := s.cfg.Alloc(n)
+	m := memory{parts: [][]byte{b}}
 	if err == nil && len(b) != n {
-		s.free(b)
-		return nil, fmt.Errorf("Config.Alloc returned %d bytes, want %d", len(b), n)
+		s.free(index, m)
+		return memory{}, fmt.Errorf("Config.Alloc returned %d bytes, want %d", len(b), n)
 	}
-	return b, err
+	return m, err
 }
 
-func (s *store) free(b []byte) {
-	if s.cfg.Free != nil {
-		s.cfg.Free(b)
+func (s *store) free(index int, m memory) {
+	if s.arrays != nil {
+		s.arrays.mark(index/s.cfg.Experts, m.slot, slotFree)
+	} else if s.cfg.Free != nil {
+		s.cfg.Free(m.parts[0])
 	}
 }
 
-// load reads an expert from storage, and returns it with its checksum.
-func (s *store) load(ctx context.Context, index int) ([]byte, uint32, error) {
-	b, err := s.cfg.Load(ctx, index/s.cfg.Experts, index%s.cfg.Experts)
+var errNoStorage = errors.New("no other rank has given it, and there is no Config.Load")
+
+// load reads an expert from storage.
+func (s *store) load(ctx context.Context, index int) (memory, error) {
+	b, err := []byte(nil), errNoStorage
+	if s.cfg.Load != nil {
+		b, err = s.cfg.Load(ctx, index/s.cfg.Experts, index%s.cfg.Experts)
+	}
 	if err == nil && len(b) == 0 {
 		err = errors.New("it has no bytes")
 	}
 	if err != nil {
-		return nil, 0, fmt.Errorf("cannot load %s: %w", s.name(index), err)
+		return memory{}, fmt.Errorf("cannot load %s: %w", s.name(index), err)
 	}
-	return b, crc32.Checksum(b, castagnoli), nil
+	return memory{parts: [][]byte{b}}, nil
 }
 
 func (s *store) loadAll(ctx context.Context, experts []int) error {
 	for layer := range s.cfg.Layers {
 		for _, e := range experts {
-			b, checksum, err := s.load(ctx, s.index(layer, e))
+			m, err := s.load(ctx, s.index(layer, e))
 			if err == nil {
-				err = s.add(s.index(layer, e), b, checksum)
+				err = s.add(s.index(layer, e), m, m.checksum())
 			}
 			if err = errors.Join(err, ctx.Err()); err != nil {
 				return err
@@ -93,23 +126,48 @@ func (s *store) loadAll(ctx context.Context, experts []int) error {
 	return nil
 }
 
+// adoptLoaded adds the experts that the program has put into its arrays.
+func (s *store) adoptLoaded() error {
+	for layer := range s.cfg.Layers {
+		for slot, e := range s.cfg.Loaded {
+			s.arrays.mark(layer, slot, slotUsed)
+			m := s.arrays.at(layer, slot)
+			if err := s.add(s.index(layer, e), m, m.checksum()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
 // add takes over the memory of an expert that is not here.
-func (s *store) add(index int, b []byte, checksum uint32) error {
-	key, err := s.engine.Register(b, transfer.RegionOptions{ReadOnly: true})
-	if err != nil {
-		s.free(b)
-		return fmt.Errorf("%s: %w", s.name(index), err)
+func (s *store) add(index int, m memory, checksum uint32) error {
+	h := held{replica{index: index, size: m.size(), checksum: checksum}, m}
+	for _, part := range m.parts {
+		key, err := s.engine.Register(part, transfer.RegionOptions{ReadOnly: true})
+		if err != nil {
+			s.discard(h)
+			return fmt.Errorf("%s: %w", s.name(index), err)
+		}
+		h.keys = append(h.keys, key)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.held[index] = held{replica{index, key, len(b), checksum}, b}
+	s.held[index] = h
 	return nil
+}
+
+func (s *store) discard(h held) {
+	for _, key := range h.keys {
+		_ = s.engine.Unregister(key) // it fails only if the engine is closed, which has unregistered everything
+	}
+	s.free(h.index, h.memory)
 }
 
 func (s *store) has(index int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.held[index].bytes != nil
+	return s.held[index].memory.parts != nil
 }
 
 // replicas lists what is here, by index.
@@ -117,7 +175,7 @@ func (s *store) replicas() (list []replica) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, h := range s.held {
-		if h.bytes != nil {
+		if h.memory.parts != nil {
 			list = append(list, h.replica)
 		}
 	}
@@ -130,20 +188,22 @@ func (s *store) serve(list []replica, only bool) {
 	defer s.mu.Unlock()
 	keep := make([]bool, len(s.held))
 	for _, r := range list {
-		s.serving[r.index], keep[r.index] = s.held[r.index].bytes, true
+		s.serving[r.index], keep[r.index] = s.held[r.index].memory, true
 	}
 	for i, h := range s.held {
-		if only && h.bytes != nil && !keep[i] {
+		if only && h.memory.parts != nil && !keep[i] {
 			s.retired, s.held[i] = append(s.retired, h), held{}
+			if s.arrays != nil {
+				s.arrays.mark(i/s.cfg.Experts, h.memory.slot, slotRetired)
+			}
 		}
 	}
 }
 
 func (s *store) freeRetired() {
 	for _, h := range s.retired {
-		s.serving[h.index] = nil
-		_ = s.engine.Unregister(h.key) // it fails only if the engine is closed, which has unregistered everything
-		s.free(h.bytes)
+		s.serving[h.index] = memory{}
+		s.discard(h)
 	}
 	s.retired = nil
 }

@@ -1,7 +1,9 @@
 package elastic
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -10,12 +12,22 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
+// ErrIncompatible matches the errors of Sync about ranks whose Config or weights do not fit together.
+var ErrIncompatible = errors.New("elastic: the ranks are incompatible")
+
+type incompatible struct{ error }
+
+func (incompatible) Is(target error) bool { return target == ErrIncompatible }
+
 // Sync is a collective call between steps. It must follow each Boundary before the next step, on the ranks that have just joined too,
 // because a new rank does not hold its predecessor's experts. A step that began before one call must end before the next.
 //
 // It is usually one small AllGather, and never waits for a copy. If it returns *pg.RankLost, call it again after Resume. If ranks differ
-// in their Config or their weights, it fails on all of them.
+// in their Config or their weights, it fails on all of them, unless one has just joined: that one fails alone, and must exit.
 func (m *Manager) Sync(ctx context.Context) (Status, error) {
+	if m.refusal != nil {
+		return Status{}, m.refusal
+	}
 	m.store.freeRetired()
 	m.status.Changed = false
 	due, examine, err := m.poll(ctx)
@@ -56,7 +68,7 @@ func (m *Manager) poll(ctx context.Context) (due, examine bool, err error) {
 		m.status.FetchedBytes += int64(d.U64())
 		m.status.PlannedBytes += int64(d.U64())
 	}
-	return changed || !seen[working] && (seen[ready] || seen[failed] || examine), examine, nil
+	return changed || !seen[working] && (seen[ready] || seen[full] || seen[failed] || examine), examine, nil
 }
 
 // exchange returns the roster, and the loads of all ranks together.
@@ -78,14 +90,28 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 		return nil, nil, err
 	}
 	for rank, n := range counts {
-		if res.Active.Has(rank) {
+		if res.Active.Has(m.group.Slots()[rank]) {
 			if r[rank], err = parseMember(all[:n]); err != nil {
 				return nil, nil, fmt.Errorf("rank %d: %w", rank, err)
 			}
 		}
 		all = all[n:]
 	}
-	if err := r.check(); err != nil {
+	newcomer, err := r.check()
+	if err = cmp.Or(err, r.checkSpareSlots()); err != nil {
+		err = incompatible{err}
+	}
+	switch {
+	case newcomer == m.group.Rank():
+		m.refusal = fmt.Errorf("elastic: %w", err)
+		return nil, nil, err
+	case newcomer >= 0:
+		m.cfg.Log.Warn("refusing a rank that has joined", "rank", newcomer, "error", err)
+		if _, err := m.group.Barrier(ctx); err != nil { // which ends when that rank is lost
+			return nil, nil, err
+		}
+		return m.exchange(ctx)
+	case err != nil:
 		return nil, nil, err
 	}
 	loads := make([]int64, len(m.counts))
@@ -98,7 +124,8 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 //
 // Replicas are given up only when every rank holds its whole target, and no rank has changed since that was planned. Otherwise all
 // complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.
-// If experts are missing, they are loaded and put in service before anything is copied.
+// If experts are missing, they are loaded and put in service before anything is copied. Ranks whose Config.Arrays are full
+// give up surplus replicas earlier, and go on with the plan for as long as that makes room.
 func (m *Manager) replace(ctx context.Context, examine bool) error {
 	r, loads, err := m.exchange(ctx)
 	if err != nil {
@@ -106,16 +133,19 @@ func (m *Manager) replace(ctx context.Context, examine bool) error {
 	}
 	changed := !slices.Equal(r.ids(), m.members)
 	complete := !changed && r.complete()
-	unfinished := !complete && m.worker != nil
+	crowded := !changed && !complete && r.crowded()
+	unfinished := !complete && !crowded && m.worker != nil
 	if complete {
 		r.keepTargets()
+	} else if crowded {
+		r.dropSurplus()
 	}
 	layouts := r.layouts()
 	status, err := r.describe(layouts)
 	if err != nil {
 		return err
 	}
-	m.store.serve(r[m.group.Rank()].replicas, complete)
+	m.store.serve(r[m.group.Rank()].replicas, complete || crowded)
 	m.members, m.loads, status.Changed = r.ids(), loads, changed
 	for _, x := range r {
 		status.Version = max(status.Version, x.version)
@@ -133,13 +163,19 @@ func (m *Manager) replace(ctx context.Context, examine bool) error {
 
 	previous := m.worker
 	if m.worker = nil; previous != nil {
-		previous.stop()
+		previous.abandon(r)
+	}
+	rank := m.group.Rank()
+	plan := func(tolerance float64) func() ([]int, error) {
+		return func() ([]int, error) { return r.targetOf(rank, layouts, loads, tolerance) }
 	}
 	switch {
 	case changed || unfinished:
-		m.worker, m.unbalanced = m.start(previous, r, layouts, 1, changed && status.Missing > 0), true
+		m.worker, m.unbalanced = m.start(previous, r, plan(1), changed && status.Missing > 0 && !m.self.fixed), true
+	case crowded && status.Changed: // slots have become free, so the same plan goes on
+		m.worker = m.start(previous, r, func() ([]int, error) { return r[rank].target, nil }, false)
 	case m.unbalanced || examine:
-		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, layouts, m.cfg.Tolerance, false), false, 0
+		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, plan(m.cfg.Tolerance), false), false, 0
 		for i := range m.counts {
 			m.counts[i] /= 2
 		}

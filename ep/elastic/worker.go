@@ -13,7 +13,6 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/transfer"
 )
@@ -42,26 +41,42 @@ type worker struct {
 	progress         progress
 	target           []int
 	fetched, planned int64
+	copying          *source // nil between copies
 }
 
 // start runs a plan once the previous worker, which has been stopped, has ended. With urgent, it obtains only experts that no rank holds.
-func (m *Manager) start(previous *worker, r roster, layouts []eplb.Layout, tolerance float64, urgent bool) *worker {
+func (m *Manager) start(previous *worker, r roster, plan func() ([]int, error), urgent bool) *worker {
 	ctx, cancel := context.WithCancel(context.Background())
 	burst := max(chunkBytes, int(m.cfg.BytesPerSecond/100))
 	w := &worker{
 		store: m.store, log: m.cfg.Log, roster: r, rank: m.group.Rank(), limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst),
 		avoid: map[int]bool{}, stop: cancel, done: make(chan struct{}), progress: working,
 	}
-	loads := m.loads
 	go func() {
 		defer bug.Caught()
 		defer close(w.done)
 		if previous != nil {
 			<-previous.done
 		}
-		w.run(ctx, layouts, loads, tolerance, urgent)
+		w.run(ctx, plan, urgent)
 	}()
 	return w
+}
+
+// abandon stops the worker, and reports a copy whose source is not in the new roster.
+func (w *worker) abandon(now roster) {
+	w.update(func() {
+		if s := w.copying; s != nil && now[s.rank].id != w.roster[s.rank].id {
+			w.discarded(s, errors.New("that rank was lost"))
+		}
+	})
+	w.stop()
+}
+
+func (w *worker) discarded(s *source, cause error) error {
+	err := fmt.Errorf("cannot copy the weights of %s from rank %d: %w", w.store.name(s.index), s.rank, cause)
+	w.log.Warn("discarding an incomplete copy", "error", err)
+	return err
 }
 
 // state may be called on nil, which stands for no plan.
@@ -90,8 +105,8 @@ func (w *worker) update(change func()) {
 	change()
 }
 
-func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, tolerance float64, urgent bool) {
-	target, err := w.roster.targetOf(w.rank, layouts, loads, tolerance)
+func (w *worker) run(ctx context.Context, plan func() ([]int, error), urgent bool) {
+	target, err := plan()
 	if err != nil { // on all ranks alike, so all keep what they have
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
 		for _, r := range w.roster[w.rank].replicas {
@@ -112,9 +127,12 @@ func (w *worker) run(ctx context.Context, layouts []eplb.Layout, loads []int64, 
 	w.update(func() { w.target, w.planned = target, planned })
 	outcome := ready
 	for _, index := range missing {
-		if err := w.obtain(ctx, index); ctx.Err() != nil {
+		switch err := w.obtain(ctx, index); {
+		case ctx.Err() != nil:
 			return
-		} else if err != nil && outcome == ready {
+		case errors.Is(err, errNoSlot) || errors.Is(err, errNoStorage) && len(w.sources(index)) == 0:
+			outcome = max(outcome, full)
+		case err != nil && outcome != failed:
 			w.log.Warn("cannot fetch an expert; trying again soon", "error", err)
 			outcome = failed
 		}
@@ -162,56 +180,62 @@ func (w *worker) sources(index int) (list []source) {
 func (w *worker) obtain(ctx context.Context, index int) (err error) {
 	sources := w.sources(index)
 	for _, s := range sources {
-		b, failure := w.fetch(ctx, s)
+		w.update(func() { w.copying = &s })
+		copied, failure := w.fetch(ctx, s)
+		w.update(func() { w.copying = nil })
 		if failure == nil {
-			return w.store.add(index, b, s.checksum)
-		} else if ctx.Err() != nil {
+			return w.store.add(index, copied, s.checksum)
+		} else if ctx.Err() != nil || errors.Is(failure, errNoSlot) {
 			return failure
 		}
-		failure = fmt.Errorf("%s from rank %d: %w", w.store.name(index), s.rank, failure)
-		w.log.Info("a fetch has failed", "error", failure)
-		w.avoid[s.rank], err = true, errors.Join(err, failure)
+		w.avoid[s.rank], err = true, errors.Join(err, w.discarded(&s, failure))
 	}
-	b, checksum, failure := w.store.load(ctx, index)
+	loaded, failure := w.store.load(ctx, index)
 	if failure != nil {
 		return errors.Join(err, failure)
 	}
-	if len(sources) > 0 && (checksum != sources[0].checksum || len(b) != sources[0].size) {
-		w.store.free(b)
+	checksum := loaded.checksum()
+	if len(sources) > 0 && (checksum != sources[0].checksum || loaded.size() != sources[0].size) {
+		w.store.free(index, loaded)
 		return errors.Join(err, fmt.Errorf("%s in storage differs from that of rank %d", w.store.name(index), sources[0].rank))
 	}
-	return w.store.add(index, b, checksum)
+	return w.store.add(index, loaded, checksum)
 }
 
 // fetch copies a replica, and verifies it against the checksum that it had when it was loaded.
-func (w *worker) fetch(ctx context.Context, s source) (_ []byte, err error) {
+func (w *worker) fetch(ctx context.Context, s source) (_ memory, err error) {
 	connecting, cancel := context.WithTimeout(ctx, chunkTimeout)
 	defer cancel()
 	peer, err := w.store.engine.Connect(connecting, w.roster[s.rank].engine)
 	if err != nil {
-		return nil, err
+		return memory{}, err
 	}
-	b, err := w.store.alloc(s.size)
+	to, err := w.store.alloc(ctx, s.index, s.size)
 	if err != nil {
-		return nil, err
+		return memory{}, err
 	}
-	at, checksum := 0, uint32(0)
-	for at < len(b) && err == nil {
-		chunk := b[at:min(at+chunkBytes, len(b))]
-		if err = w.limiter.WaitN(ctx, len(chunk)); err == nil {
-			request := transfer.Request{Op: transfer.Read, Key: s.key, Offset: uint64(at), Local: chunk}
-			err = peer.Transfer(ctx, []transfer.Request{request}, transfer.BatchOptions{Timeout: chunkTimeout, UnregisteredLocal: true})
+	if len(to.parts) != len(s.keys) || to.size() != s.size {
+		err = fmt.Errorf("it has %d bytes in %d arrays there, but %d in %d here", s.size, len(s.keys), to.size(), len(to.parts))
+	}
+	fetched, checksum := 0, uint32(0)
+	for i, part := range to.parts {
+		for at := 0; at < len(part) && err == nil; at += chunkBytes {
+			chunk := part[at:min(at+chunkBytes, len(part))]
+			if err = w.limiter.WaitN(ctx, len(chunk)); err == nil {
+				request := transfer.Request{Op: transfer.Read, Key: s.keys[i], Offset: uint64(at), Local: chunk}
+				err = peer.Transfer(ctx, []transfer.Request{request}, transfer.BatchOptions{Timeout: chunkTimeout, UnregisteredLocal: true})
+			}
+			fetched, checksum = fetched+len(chunk), crc32.Update(checksum, castagnoli, chunk)
+			w.update(func() { w.fetched += int64(len(chunk)) })
 		}
-		at, checksum = at+len(chunk), crc32.Update(checksum, castagnoli, chunk)
-		w.update(func() { w.fetched += int64(len(chunk)) })
 	}
 	if err == nil && checksum != s.checksum {
 		err = errors.New("the weights fail their checksum: they have changed since that rank loaded them")
 	}
 	if err != nil {
-		w.update(func() { w.fetched -= int64(at) })
-		w.store.free(b)
-		return nil, err
+		w.update(func() { w.fetched -= int64(fetched) })
+		w.store.free(s.index, to)
+		return memory{}, err
 	}
-	return b, nil
+	return to, nil
 }

@@ -4,6 +4,7 @@
 package route
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -123,6 +124,70 @@ func (p *Placement) move(from, to int, load, shared []int) bool {
 		}
 	}
 	return false
+}
+
+// AcrossHosts is Contiguous, but puts the replicas of an expert on different hosts, as far as there are enough. hosts has an id for
+// each rank; a rank with the id 0 counts as a host of its own. If all ranks share a host, or none do, the result is that of Contiguous.
+//
+// Surviving the loss of a host comes first: if one host has more than 1/replicas of the ranks, the others hold more than their share.
+func AcrossHosts(experts int, hosts []uint64, replicas int) (*Placement, error) {
+	p, err := Contiguous(experts, len(hosts), replicas)
+	if err != nil {
+		return nil, err
+	}
+	together := func(a, b int) bool { return a == b || hosts[a] != 0 && hosts[a] == hosts[b] }
+	if distinct := countHosts(len(hosts), together); distinct == 1 || distinct == len(hosts) {
+		return p, nil
+	}
+	load, shared := make([]int, p.Ranks), make([]int, p.Ranks*p.Ranks) // as in Contiguous
+	for e, l := range p.Replicas {
+		p.Replicas[e] = l[:1]
+		load[l[0]]++
+	}
+	// The hosts take turns, so that no host is left at the end with room that only its own experts could use.
+	order := make([]int, experts)
+	turn := make([]float64, experts)
+	for e := range order {
+		order[e] = e
+		r := p.Replicas[e][0]
+		turn[e] = (float64(e-(r*experts+p.Ranks-1)/p.Ranks) + 0.5) / float64(load[r])
+	}
+	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(turn[a], turn[b]) })
+	for range replicas - 1 {
+		for _, e := range order {
+			have := p.Replicas[e]
+			home, best, least := have[0], -1, [3]int{}
+			for o := 1; o < p.Ranks; o++ {
+				r := (home + o) % p.Ranks
+				cost := [3]int{0, load[r], shared[home*p.Ranks+r]}
+				for _, h := range have {
+					if together(h, r) {
+						cost[0]++
+					}
+				}
+				if !slices.Contains(have, r) && (best < 0 || slices.Compare(cost[:], least[:]) < 0) {
+					best, least = r, cost
+				}
+			}
+			p.Replicas[e] = append(have, best)
+			load[best]++
+			shared[home*p.Ranks+best]++
+		}
+	}
+	return p, nil
+}
+
+func countHosts(ranks int, together func(a, b int) bool) (n int) {
+	for r := range ranks {
+		first := 0
+		for !together(first, r) {
+			first++
+		}
+		if first == r {
+			n++
+		}
+	}
+	return n
 }
 
 // FromPhysical makes a placement from a physical-to-logical map as EPLB gives it: slot i lies on rank

@@ -8,6 +8,7 @@ second rank, so the others repeat that layer, and their logits must equal those 
 """
 
 import argparse
+import functools
 import multiprocessing
 import os
 import signal
@@ -39,13 +40,13 @@ class ParallelExperts(torch.nn.Module):  # type: ignore[misc]
         return self.buffer.run(x, topk_idx, topk_weights.float(), self.compute)[0]
 
     def compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        """Goes row by row, because the bits of a matrix product can depend on how many rows it has, and a loss changes that."""
+        """Uses in_blocks, because the bits of a matrix product can depend on how many rows it has, and a loss changes that."""
         self.before_compute()
-        results = torch.empty_like(rows)
-        for row, expert in enumerate(torch.repeat_interleave(torch.tensor(counts)).tolist()):
-            gate, up = torch.mv(self.gate_up[expert], rows[row]).chunk(2)
-            results[row] = torch.mv(self.down[expert], self.act_fn(gate) * up)
-        return results
+        return torch.cat([serry.ep.in_blocks(functools.partial(self.expert, i), part, 16) for i, part in enumerate(rows.split(counts))])
+
+    def expert(self, i: int, rows: torch.Tensor) -> torch.Tensor:
+        gate, up = (rows @ self.gate_up[i].T).chunk(2, -1)
+        return (self.act_fn(gate) * up) @ self.down[i].T
 
 
 def generate(model: Any, prompt: torch.Tensor, tokens: int, before_token: Callable[[int], None]) -> torch.Tensor:

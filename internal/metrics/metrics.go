@@ -18,17 +18,18 @@ import (
 
 // Snapshot is a world as one scrape shows it: plain data, of one moment.
 type Snapshot struct {
-	Slot        int
-	Incarnation uint32
-	Down        string // why this process is no member any more; empty: it is one
-	Epoch       uint64
-	Active      int
-	Size        int
-	Capacity    int
-	Groups      int
-	InFlight    int    // operations issued and not ended, in all groups
-	Links       []Link // one for each kind of link; totals include links that are no more
-	Counts      *Counts
+	Slot           int
+	Incarnation    uint32
+	Down           string // why this process is no member any more; empty: it is one
+	Epoch          uint64
+	Active         int
+	Size           int
+	Capacity       int
+	Groups         int
+	InFlight       int    // operations issued and not ended, in all groups
+	MissingExperts int    // without a live replica, in all expert-parallel buffers
+	Links          []Link // one for each kind of link; totals include links that are no more
+	Counts         *Counts
 }
 
 // Link is what has gone over all links of a kind (shm, tcp).
@@ -75,7 +76,7 @@ func (e *Exporter) down() string {
 type worldCollector struct{ e *Exporter }
 
 // world are the rows that worldCollector shows.
-var world = []*Metric{Epoch, Member, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, Operations, OperationBytes,
+var world = []*Metric{Epoch, Member, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
 	OperationSeconds, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 
 func (worldCollector) Describe(ch chan<- *prometheus.Desc) {
@@ -95,7 +96,8 @@ func (c worldCollector) Collect(ch chan<- prometheus.Metric) {
 		member = 0
 	}
 	for m, v := range map[*Metric]float64{Epoch: float64(s.Epoch), Member: member, Slot: float64(s.Slot), Incarnation: float64(s.Incarnation),
-		Active: float64(s.Active), Size: float64(s.Size), Capacity: float64(s.Capacity), Groups: float64(s.Groups), InFlight: float64(s.InFlight)} {
+		Active: float64(s.Active), Size: float64(s.Size), Capacity: float64(s.Capacity), Groups: float64(s.Groups), InFlight: float64(s.InFlight),
+		MissingExperts: float64(s.MissingExperts)} {
 		ch <- m.At(v)
 	}
 	for _, l := range s.Links {

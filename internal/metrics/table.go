@@ -53,6 +53,9 @@ var (
 	OperationSeconds = histogram("serry_operation_duration_seconds",
 		"Duration of successful operations, from issue to completion.", "group", "operation")
 
+	MissingExperts = gauge("serry_ep_missing_experts",
+		"Experts without a live replica in the latest step of each expert-parallel buffer. Tokens that choose them get incomplete output or an error.")
+
 	Detections = counter("serry_detections_total",
 		"Suspected failures of other ranks, by cause. A suspicion alone evicts no rank.", "cause")
 	Evictions = counter("serry_evictions_total",

@@ -86,6 +86,7 @@ const (
 	KindP2P       Kind = 37 // send/recv, and its window: see Flags in Header
 	KindName      Kind = 38 // a proposal for a group that its members make alone
 	KindStep      Kind = 39 // a message of a schedule (collectives/plan)
+	KindQuit      Kind = 40 // the sender has stopped using the group
 )
 
 // Size of an encoded Header in bytes.

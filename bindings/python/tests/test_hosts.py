@@ -3,6 +3,7 @@
 No test names an interface. Each host resolves its own name to loopback, as Debian does.
 """
 
+import contextlib
 import ctypes
 import itertools
 import os
@@ -33,17 +34,18 @@ SERRY = shutil.which("serry", path=os.pathsep.join([os.path.dirname(sys.executab
 
 
 class Hosts:
-    """Two hosts, node0 and node1. Each lasts as long as a process that sleeps in its namespaces."""
+    """Hosts node0, node1 and so on, on a veth pair or a bridge. Each lasts as long as a process that sleeps in its namespaces."""
 
-    def __init__(self, family, folder):
-        self.ips = ["10.77.0.1", "10.77.0.2"] if family == "ipv4" else ["fd77::1", "fd77::2"]
+    def __init__(self, family, folder, count):
+        self.ips = [f"10.77.0.{i + 1}" if family == "ipv4" else f"fd77::{i + 1}" for i in range(count)]
         self.prefix = "/24" if family == "ipv4" else "/64 nodad"
         self.folder, self.processes, self.pids = folder, [], []
 
     def create(self):
-        for i in 0, 1:
+        for i in range(len(self.ips)):
             names = self.folder / f"hosts{i}"
-            names.write_text(f"127.0.0.1 localhost\n127.0.1.1 node{i}\n{self.ips[1 - i]} node{1 - i}\n")
+            others = "".join(f"{ip} node{j}\n" for j, ip in enumerate(self.ips) if j != i)
+            names.write_text(f"127.0.0.1 localhost\n127.0.1.1 node{i}\n{others}")
             script = f'hostname node{i} && mount --bind "$0" /etc/hosts && ip link set lo up && echo up && read -r _'
             holder = subprocess.Popen(
                 ["unshare", "--net", "--uts", "--mount", "sh", "-c", script, names], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -52,8 +54,13 @@ class Hosts:
             self.pids.append(holder.pid)
             if holder.stdout.readline() != b"up\n":
                 pytest.skip("cannot create network namespaces here")
-        self.ip(0, f"link add eth0 type veth peer name eth0 netns {self.pids[1]}")
-        for i in 0, 1:
+        if len(self.ips) == 2:
+            self.ip(0, f"link add eth0 type veth peer name eth0 netns {self.pids[1]}")
+        else:
+            self.ip(0, "link add eth0 type bridge")
+            for i, pid in enumerate(self.pids[1:]):
+                self.ip(0, f"link add port{i} up master eth0 type veth peer name eth0 netns {pid}")
+        for i in range(len(self.ips)):
             self.ip(i, f"address add dev eth0 {self.ips[i]}{self.prefix}")
             self.ip(i, "link set eth0 up")
 
@@ -78,16 +85,22 @@ class Hosts:
             p.communicate(timeout=60)
 
 
-@pytest.fixture
-def hosts(family, tmp_path):
+@contextlib.contextmanager
+def created(family, folder, count):
     if os.geteuid() != 0 or not all(map(shutil.which, ["ip", "unshare", "nsenter"])):
         pytest.skip("network namespaces need root, iproute2 and util-linux")
-    made = Hosts(family, tmp_path)
+    made = Hosts(family, folder, count)
     try:
         made.create()
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture
+def hosts(family, tmp_path):
+    with created(family, tmp_path, 2) as made:
+        yield made
 
 
 def enter(pid):

@@ -11,7 +11,9 @@ Tensors may be in host or GPU memory. docs/ep-torch.md is the manual.
 from ._base import Policy
 from ._buffer import Buffer
 from ._errors import Rerun, StepFailed
+from ._exact import in_blocks
 from ._handle import Handle
 from ._kernels import Config, EventOverlap
+from ._repair import Repair, RepairStatus
 
-__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "Policy", "Rerun", "StepFailed"]
+__all__ = ["Buffer", "Config", "EventOverlap", "Handle", "Policy", "Repair", "RepairStatus", "Rerun", "StepFailed", "in_blocks"]

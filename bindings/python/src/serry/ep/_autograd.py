@@ -61,6 +61,7 @@ def dispatched(
         to_weights, outcome = handle._sum(by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
         return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
 
+    handle._channel.in_graph = True
     rows, row_weights, handle._link = _Attach.apply(
         backward, (rows, row_weights, torch.empty(0, device=rows.device)), (weights,), x, weights
     )
@@ -74,7 +75,7 @@ def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tenso
         to_rows, padding = handle._send(to_out)[0], handle._padding()
         return to_rows if padding is None else to_rows.masked_fill_(padding[:, None], 0), None
 
-    link, handle._link = handle._link, None
+    link, handle._link, handle._channel.in_graph = handle._link, None, True
     return _Attach.apply(backward, (out,), (), rows, link)[0]
 
 
@@ -105,7 +106,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
                 to_weights = _through_renormalisation(handle, weights, missing, to_weights)
         return to_rows.view(rows.shape), to_weights, None
 
-    link, handle._link = handle._link, None
+    link, handle._link, handle._channel.in_graph = handle._link, None, True
     return _Attach.apply(backward, (out,), (rows, weights), rows, weights, link)[0]
 
 

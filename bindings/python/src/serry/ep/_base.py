@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import weakref
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -11,13 +13,15 @@ from torch.distributed import DistBackendError
 
 from ..errors import ranks_of
 from . import _abi, _checks, _world
-from ._channel import Channel, Settings, Shape
+from ._channel import Channel, Settings, Shape, State
 from ._errors import reason
 from ._kernels import KernelSettings
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
 
 _POLICIES = {"fail": _abi.FAIL, "rerun": _abi.RERUN, "drop": _abi.CONTINUE, "renormalise": _abi.CONTINUE, "renormalize": _abi.CONTINUE}
+
+_out_of_step: set[int] = set()  # groups in which this process, a replacement, has failed to take over a buffer
 
 
 class BufferBase(KernelSettings):
@@ -43,8 +47,10 @@ class BufferBase(KernelSettings):
         device: torch.device | str | None = None,
         stream: Any = None,
     ) -> None:
-        backend, self._own_world = _world.backend_of(group)
-        self._channel = Channel(backend)
+        backend, own_world = _world.backend_of(group)
+        if backend.handle in _out_of_step:
+            raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
+        self._channel = Channel(backend, own_world)
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
@@ -52,7 +58,9 @@ class BufferBase(KernelSettings):
         self.num_experts: int | None = None
         self._renormalise = self.on_failure in ("renormalise", "renormalize")
         self._local: dict[int, list[int]] = {}
-        alone = bool(self._channel.info().joined)  # a replacement: the others are in their steps, and compare their settings there
+        self._repair: weakref.ref[Any] | None = None
+        self._inherits_repair = False  # the others have one, which this replacement has yet to make
+        self._joined = bool(self._channel.info().joined)  # a replacement: the others are in their steps
         try:
             try:
                 if not isinstance(self.on_failure, str) or self.on_failure not in _POLICIES:
@@ -63,25 +71,91 @@ class BufferBase(KernelSettings):
                 self.device = self._only_on or _abi.CPU
                 self._channel.configure(Settings(_POLICIES[self.on_failure], bool(strict)))
                 self._place(placement, replicas, num_experts)
+                self._first_replicas = self._channel.settings.replicas
+                if self._joined:
+                    self._inherit(explicit_experts=num_experts is not None)
             except ValueError as error:
-                if alone:
-                    raise
+                if self._joined:
+                    raise ValueError(f"serry.ep: rank {self.rank} cannot take over the buffer: {reason(error)}") from None
                 self._refuse(error)
-            if not alone:
+            if not self._joined:
                 self._agree()
-        except ValueError:
-            if not alone:
-                with contextlib.suppress(DistBackendError):
-                    self.destroy()
+            self._bequeath()
+        except BaseException:
+            self._give_up()
             raise
 
-    def destroy(self) -> None:
-        """Returns the buffer's memory. All active ranks call it together. Tensors that it has returned stay valid."""
+    def _give_up(self) -> None:
+        """Leaves the buffer after a failed start. A replacement is out of step with the others from then on."""
+        if self._joined:
+            _out_of_step.add(self._channel.backend.handle)
+        self._channel.drop()
+
+    def _description(self) -> dict[str, Any]:
+        """Returns what a replacement must know of this buffer."""
+        s = self._channel.settings
+        return {
+            "on_failure": self.on_failure.replace("ize", "ise"),
+            "strict": s.strict,
+            "ranks": self.group_size,
+            "num_experts": self.num_experts,
+            "repair": self._inherits_repair or self._channel.derive is not None,
+            "first_replicas": self._first_replicas,
+            "replicas": s.replicas,
+            "placement": None if s.placement is None else s.placement.view(self.group_size, -1).tolist(),
+        }
+
+    def _bequeath(self) -> None:
+        self._channel.attach(json.dumps(self._description()).encode())
+
+    def _inherit(self, explicit_experts: bool) -> None:
+        """Compares a replacement's settings with those of the others, and takes their present placement."""
         try:
-            self._channel.close()
+            mine, theirs = self._description(), json.loads(self._channel.attached())
+        except ValueError:
+            raise ValueError("the other ranks have not made it with serry.ep.Buffer, so their placement is unknown") from None
+
+        def compare(name: str, *accepted: Any) -> None:
+            if mine[name] != theirs[name] and mine[name] not in accepted:
+                raise ValueError(f"{name} is {mine[name]!r}, but the other ranks have {theirs[name]!r}")
+
+        compare("on_failure")
+        compare("strict")
+        self._first_replicas, self._inherits_repair = theirs["first_replicas"], theirs["repair"]
+        if theirs["ranks"] != self.group_size:  # the group has grown, so all ranks call set_placement next
+            return
+        if explicit_experts and theirs["num_experts"] is not None:
+            compare("num_experts")
+        if mine["placement"] is None:
+            compare("replicas", theirs["first_replicas"])
+        self._place(theirs["placement"], theirs["replicas"], theirs["num_experts"] or self.num_experts)
+        if mine["placement"] is not None:
+            present = dict(enumerate(theirs["placement"])) if theirs["placement"] else {self.rank: self.local_experts()}
+            for rank, experts in present.items():
+                if (given := sorted(set(mine["placement"][rank]) - {-1})) != (held := sorted(set(experts) - {-1})):
+                    raise ValueError(
+                        f"placement gives rank {rank} the experts {given}, but the other ranks have {held} there:"
+                        " leave placement out, and load the experts that local_experts() then returns"
+                    )
+
+    def destroy(self) -> None:
+        """Returns the buffer's memory, as dropping the buffer does. Tensors that it has returned stay valid.
+
+        It is not collective. For ranks that go on using the buffer, this one is a lost rank.
+        """
+        if self._repair is not None and (repair := self._repair()) is not None:
+            repair.close()
+        try:
+            for step in [step for step in self._channel.steps if step.state == State.COMBINING]:  # so that their hooks still work
+                with contextlib.suppress(DistBackendError):
+                    step.complete()
         finally:
-            if self._own_world:
-                self._channel.backend.shutdown()
+            self._channel.close()
+
+    def __del__(self) -> None:
+        channel = getattr(self, "_channel", None)
+        if channel is not None and not channel.in_graph and not any(step.pending for step in channel.steps):
+            channel.drop()  # otherwise that happens when the hooks and graphs are gone too
 
     def synchronize(self) -> None:
         """Ends the steps that are in flight, as :func:`serry.boundary` needs. All ranks call it together. Handles stay valid."""
@@ -104,6 +178,8 @@ class BufferBase(KernelSettings):
         before = self._channel.settings, self.num_experts, self.group_size
         try:
             try:
+                if self._channel.derive is not None:
+                    raise ValueError("set_placement cannot be used while a Repair places the experts")
                 self._place(placement, replicas, self.num_experts if num_experts is None else num_experts)
             except ValueError as error:
                 self._refuse(error)
@@ -113,6 +189,7 @@ class BufferBase(KernelSettings):
             self._channel.configure(settings)
             self._local.clear()
             raise
+        self._bequeath()
 
     def _place(self, placement: Any, replicas: Any, num_experts: Any) -> None:
         self.group_size = self._channel.backend.ranks

@@ -8,6 +8,8 @@ import ctypes
 import enum
 import functools
 import math
+import os
+import sys
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
@@ -98,16 +100,22 @@ class Channel:
     dispatch_ranks: Any = None
     combine_ranks: Any = None
     """The ranks of the last dispatch or combine that has ended, as the library's words."""
+    _base = 0
 
-    def __init__(self, backend: Any) -> None:
-        self.backend, self.library = backend, _abi.load()
+    def __init__(self, backend: Any, own_world: bool) -> None:
+        self.backend, self.library, self._own_world = backend, _abi.load(), own_world
+        self._pid = os.getpid()
+        self.in_graph = False
+        """A backward pass may use the channel after its buffer was dropped."""
+        self.derive: Callable[[_abi.Config], int] | None = None
+        """Makes the layers in place of serry_ep_derive, with a placement of its own."""
         self.settings = Settings()
         self.steps: list[Step] = []
         """Those that are not over, oldest first."""
         self.started = 0
         self.sums = SumMemory()
         self._error = _abi.Error()
-        self._layers: dict[Shape, int] = {}
+        self.layers: dict[Shape, int] = {}
         self._timeout = self._stream = 0
         self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape()))
 
@@ -136,15 +144,37 @@ class Channel:
 
     def layer(self, shape: Shape) -> int:
         """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
-        if (layer := self._layers.get(shape)) is None:
-            layer = self._layers[shape] = self.make(self.library.serry_ep_derive, self._base, self._config(shape))
+        if (layer := self.layers.get(shape)) is None:
+            config = self._config(shape)
+            layer = self.derive(config) if self.derive else self.make(self.library.serry_ep_derive, self._base, config)
+            self.layers[shape] = layer
         return layer
 
     def configure(self, settings: Settings) -> None:
         """Changes the settings of the steps that start from now on."""
-        while self._layers:
-            self.call(self.library.serry_ep_close, self._layers.popitem()[1])
+        self.forget(self.layers)
         self.settings = settings
+
+    def forget(self, layers: dict[Shape, int]) -> None:
+        while layers:
+            self.call(self.library.serry_ep_close, layers.popitem()[1])
+
+    @property
+    def handle(self) -> int:
+        if not self._base:
+            raise RuntimeError("serry.ep: the buffer was destroyed")
+        return self._base
+
+    def attach(self, state: bytes) -> None:
+        """Sets what a replacement gets from :meth:`attached`."""
+        self.call(self.library.serry_ep_attach, self._base, state, len(state))
+
+    def attached(self) -> bytes:
+        size = ctypes.c_uint32()
+        self.call(self.library.serry_ep_attached, self._base, None, size)
+        state = ctypes.create_string_buffer(size.value)
+        self.call(self.library.serry_ep_attached, self._base, state, size)
+        return state.raw
 
     def set_timeout(self, nanoseconds: int) -> None:
         if nanoseconds != self._timeout:
@@ -235,14 +265,28 @@ class Channel:
             self.steps[0].retire()
 
     def close(self) -> None:
-        if self._base:
-            try:
-                self.drain()
-            finally:
-                self.sums.clear()
-                self.configure(Settings())
-                base, self._base = self._base, 0
-                self.call(self.library.serry_ep_close, base)
+        """Leaves the buffer without waiting for the other ranks. Steps in flight end with an error."""
+        if not self._base:
+            return
+        base, self._base = self._base, 0
+        try:
+            self.sums.clear()
+            self.configure(Settings())
+            self.call(self.library.serry_ep_close, base)
+        finally:
+            for step in list(self.steps):
+                step.error = step.error or RuntimeError("serry.ep: the buffer was destroyed")
+                step._release()
+            if self._own_world:
+                self.backend.shutdown()
+
+    def drop(self) -> None:
+        """Is close for a finalizer. The end of the process needs none, and a forked child must leave its parent's buffer alone."""
+        if self._base and not sys.is_finalizing() and os.getpid() == self._pid:
+            with contextlib.suppress(DistBackendError):
+                self.close()
+
+    __del__ = drop
 
 
 class Step:

@@ -1,0 +1,196 @@
+//go:build linux && cgo
+
+package main
+
+// #include "calls.h"
+import "C"
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"math"
+
+	"github.com/serry-project/serry/ep/elastic"
+	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/pg"
+)
+
+// repairer is an elastic.Manager that C has a handle of. It shares the lock of its layer. Its collectives run in a private group, so
+// that they are outside the order of the program's own.
+type repairer struct {
+	*layer
+	manager         *elastic.Manager
+	group           *pg.Group
+	layers, experts int
+	placed, closed  bool
+}
+
+// privatePort is what a repairer needs of a group beyond its exported methods.
+type privatePort interface {
+	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
+	Quit(ctx context.Context) (abandoned bool, err error)
+	Log() *slog.Logger
+}
+
+func privatePortOf(g *pg.Group) privatePort { return epport.Of(g).(privatePort) }
+
+var errRepairer = refuse(C.SERRY_ERR_HANDLE, "no such serry_elastic: it was closed, or never existed")
+
+func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
+	cfg = elastic.Config{
+		Layers: int(c.layers), Experts: int(c.experts), Slots: int(c.slots), Replicas: int(c.replicas), Format: C.GoString(c.format),
+		RebalanceEvery: int(c.rebalance_every), BytesPerSecond: int64(c.bytes_per_second), Arrays: [][][]byte{},
+	}
+	if c.weights == nil || c.loaded == nil && c.loaded_count > 0 || c.layers > elastic.MaxLayers || c.slots == 0 {
+		return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: want weights, loaded, at least one slot, and at most %d layers", elastic.MaxLayers)
+	}
+	all := array[C.serry_elastic_array](c.weights, cfg.Layers*int(c.arrays))
+	for layer := range cfg.Layers {
+		var arrays [][]byte
+		for i, a := range all[layer*int(c.arrays):][:c.arrays] {
+			if a.data == nil || uint64(a.slot_bytes) > math.MaxInt/uint64(c.slots) || onHost("weights", (*C.char)(a.data)) != nil {
+				return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: array %d of layer %d in weights must be host memory", i, layer)
+			}
+			arrays = append(arrays, array[byte]((*C.char)(a.data), int(a.slot_bytes)*cfg.Slots))
+		}
+		cfg.Arrays = append(cfg.Arrays, arrays)
+	}
+	for _, e := range optional[int32](c.loaded, int(c.loaded_count)) {
+		cfg.Loaded = append(cfg.Loaded, int(e))
+	}
+	return cfg, nil
+}
+
+//export goElasticNew
+func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_elastic, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withLayer(handle, e, func(l *layer) error {
+		c, err := read(config)
+		if err = first(err, given("serry_elastic_new", "config", config), given("serry_elastic_new", "elastic", id)); err != nil {
+			return err
+		}
+		*id = 0
+		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, &patience{}
+		r.group, _, err = privatePortOf(l.g.Group).Private(ctx, "repair")
+		l.g.reflect()
+		if err != nil {
+			return err
+		}
+		cfg, err := elasticConfig(&c)
+		if cfg.Log = privatePortOf(r.group).Log(); err == nil {
+			r.manager, err = elastic.New(ctx, r.group, cfg)
+			err = asArgument(err)
+		}
+		if err == nil {
+			if *id = C.serry_elastic(handles.add(r)); *id != 0 {
+				return nil
+			}
+			err = errHandles
+		}
+		_ = r.close() // so that the others do not wait for this rank
+		return err
+	})
+}
+
+func (r *repairer) close() error {
+	r.closed = true
+	_, err := privatePortOf(r.group).Quit(context.Background())
+	if r.manager != nil {
+		err = errors.Join(err, r.manager.Close())
+	}
+	return err
+}
+
+// withRepairer runs f while it has the repairer and its layers to itself, and reports its error.
+func withRepairer(id C.serry_elastic, e *C.serry_error, f func(*repairer) error) C.int {
+	r, ok := get[*repairer](uint64(id))
+	if !ok {
+		return fail(e, errRepairer, nil, 0)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.closed {
+		return fail(e, errRepairer, nil, 0)
+	}
+	if err := f(r); err != nil {
+		return fail(e, err, r.g, 0)
+	}
+	return C.SERRY_OK
+}
+
+//export goElasticSync
+func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		if err := first(given("serry_elastic_sync", "status", status), sized(status)); err != nil {
+			return err
+		}
+		defer r.g.reflect()
+		s, err := r.manager.Sync(&patience{})
+		for errors.As(err, new(*pg.RankLost)) {
+			s, err = r.manager.Sync(&patience{})
+		}
+		if errors.Is(err, elastic.ErrIncompatible) {
+			return asArgument(err)
+		} else if err != nil {
+			return err
+		}
+		r.placed = true
+		write(status, &C.serry_elastic_status{
+			changed: flag(s.Changed), missing: C.uint32_t(s.Missing), survives_rank: flag(s.SurvivesRank), survives_host: flag(s.SurvivesHost),
+			busy: flag(s.Busy), version: C.uint64_t(s.Version), fetched_bytes: C.uint64_t(s.FetchedBytes), planned_bytes: C.uint64_t(s.PlannedBytes),
+		})
+		return nil
+	})
+}
+
+func (r *repairer) checkLayer(layer C.uint32_t) error {
+	switch {
+	case int(layer) >= r.layers:
+		return refuse(C.SERRY_ERR_ARGUMENT, "the layer is %d: want 0 to %d", layer, r.layers-1)
+	case !r.placed:
+		return refuse(C.SERRY_ERR_ARGUMENT, "there is no placement before the first sync")
+	}
+	return nil
+}
+
+//export goElasticDerive
+func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		if err := r.checkLayer(layer); err != nil {
+			return err
+		}
+		p := *r.manager.Placement(int(layer))
+		p.Ranks = r.g.Size() // the private group also has the ranks that the world can still grow by
+		return r.derive("serry_elastic_derive", config, derived, &p, func(experts []int32) { r.manager.Observe(int(layer), experts) })
+	})
+}
+
+//export goElasticSlots
+func goElasticSlots(id C.serry_elastic, layer C.uint32_t, slots *C.int32_t, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		if err := first(given("serry_elastic_slots", "slots", slots), r.checkLayer(layer)); err != nil {
+			return err
+		}
+		out := array[int32](slots, r.experts)
+		for expert := range out {
+			out[expert] = -1
+		}
+		for _, expert := range r.manager.Placement(int(layer)).Resident(r.group.Rank()) {
+			out[expert] = int32(r.manager.Slot(int(layer), expert))
+		}
+		return nil
+	})
+}
+
+//export goElasticClose
+func goElasticClose(id C.serry_elastic, e *C.serry_error) (code C.int) {
+	defer caught(&code, e)
+	return withRepairer(id, e, func(r *repairer) error {
+		handles.remove(uint64(id))
+		return r.close()
+	})
+}

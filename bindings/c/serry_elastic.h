@@ -1,0 +1,74 @@
+/* serry_elastic.h: what a replacement inherits of an expert-parallel layer, and the repair and rebalancing of experts while steps run.
+ * The conventions of serry.h apply. docs/placement.md is the manual. */
+#ifndef SERRY_ELASTIC_H
+#define SERRY_ELASTIC_H
+
+#include "serry.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* serry_ep_attach sets the bytes that serry_ep_attached gives, here and on a replacement whose serry_ep_new finds this layer. All ranks
+ * attach the same bytes between the same two boundaries. serry_ep_attached copies at most *bytes, and sets *bytes to the whole length. */
+SERRY_API int serry_ep_attach(serry_ep ep, const void *state, uint32_t bytes, serry_error *error);
+SERRY_API int serry_ep_attached(serry_ep ep, void *state, uint32_t *bytes, serry_error *error);
+
+typedef uint64_t serry_elastic;
+
+/* One weight array of a layer, [slots][slot_bytes] in host memory. An expert has the same slot in all arrays of its layer. */
+typedef struct serry_elastic_array {
+  void *data;
+  uint64_t slot_bytes;
+} serry_elastic_array;
+
+typedef struct serry_elastic_config {
+  uint32_t size;
+  uint32_t layers;
+  uint32_t experts;
+  uint32_t slots;           /* of each layer on this rank; it may differ between ranks */
+  uint32_t arrays;          /* of each layer */
+  uint32_t replicas;        /* to keep of each expert; 0: 2 */
+  uint32_t loaded_count;
+  int32_t rebalance_every;  /* calls of serry_elastic_sync between examinations of the loads; 0: 1000; negative: never */
+  const serry_elastic_array *weights; /* [layers][arrays]; the memory must stay valid until serry_elastic_close */
+  const int32_t *loaded;    /* [loaded_count]: the experts that the first slots of every layer hold already */
+  const char *format;       /* describes the types and shapes of the arrays, for comparison between the ranks; or NULL */
+  int64_t bytes_per_second; /* the most that this rank fetches; 0: 128 MiB */
+} serry_elastic_config;
+
+/* The outcome of serry_elastic_sync. It is the same on all ranks, except for changed on a rank that has just joined. */
+typedef struct serry_elastic_status {
+  uint32_t size;
+  uint32_t changed;       /* 1: the placement is new, so derive the layers again */
+  uint32_t missing;       /* experts of all layers that no active rank holds */
+  uint32_t survives_rank; /* 1: none would be missing after the loss of any one more rank */
+  uint32_t survives_host; /* 1: or of any one host */
+  uint32_t busy;          /* 1: copies are under way, and take effect in a later call */
+  uint64_t version;
+  uint64_t fetched_bytes, planned_bytes; /* of all ranks together, while busy */
+} serry_elastic_status;
+
+/* serry_elastic_new takes over the experts of a layer from serry_ep_new. All active ranks call it, and a replacement makes the same call.
+ * From then on the library writes to the slots that serve no expert, and peers read the others: the program must write to none. */
+SERRY_API int serry_elastic_new(serry_ep ep, const serry_elastic_config *config, serry_elastic *elastic, serry_error *error);
+
+/* serry_elastic_sync is collective. It must come before the first step and after each serry_boundary, and never waits for a copy. A
+ * step that began before one call must end before the next. */
+SERRY_API int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error);
+
+/* serry_elastic_derive is serry_ep_derive with the present placement of a layer. Its dispatches count towards that layer's loads. */
+SERRY_API int serry_elastic_derive(serry_elastic elastic, uint32_t layer, const serry_ep_config *config, serry_ep *derived,
+                                   serry_error *error);
+
+/* serry_elastic_slots writes the slot of each expert of a layer [experts], or -1 if this rank does not serve it. */
+SERRY_API int serry_elastic_slots(serry_elastic elastic, uint32_t layer, int32_t *slots, serry_error *error);
+
+/* serry_elastic_close ends the copies and gives the weights back. For ranks that go on, this one is lost. */
+SERRY_API int serry_elastic_close(serry_elastic elastic, serry_error *error);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif

@@ -1,0 +1,268 @@
+"""Repair and rebalancing of a buffer's experts, in the program's own weight tensors. The decisions are made in Go (ep/elastic)."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import itertools
+import os
+import sys
+import weakref
+from collections.abc import Sequence
+from ctypes import POINTER, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed import DistBackendError
+
+from . import _abi, _checks
+from ._base import BufferBase
+from ._channel import Shape
+from ._errors import reason
+
+_MAX_LAYERS, _MAX_TENSORS = 1 << 12, 64
+
+
+class _Array(ctypes.Structure):
+    _fields_ = [("data", c_void_p), ("slot_bytes", c_uint64)]
+
+
+class _Config(_abi._Sized):
+    _fields_ = [
+        *_abi._fields(c_uint32, "layers experts slots arrays replicas loaded_count"),
+        ("rebalance_every", c_int32),
+        ("weights", POINTER(_Array)),
+        ("loaded", POINTER(c_int32)),
+        ("format", c_char_p),
+        ("bytes_per_second", c_int64),
+    ]
+
+
+class _Status(_abi._Sized):
+    _fields_ = [
+        *_abi._fields(c_uint32, "changed missing survives_rank survives_host busy"),
+        *_abi._fields(c_uint64, "version fetched_bytes planned_bytes"),
+    ]
+
+
+@functools.cache
+def _library() -> ctypes.CDLL:
+    library = _abi.load()
+    functions: dict[str, list[Any]] = {
+        "new": [POINTER(_Config), POINTER(c_uint64)],
+        "sync": [POINTER(_Status)],
+        "derive": [c_uint32, POINTER(_abi.Config), POINTER(c_uint64)],
+        "slots": [c_uint32, POINTER(c_int32)],
+        "close": [],
+    }
+    for name, arguments in functions.items():
+        function = getattr(library, f"serry_elastic_{name}")
+        function.restype, function.argtypes = c_int, [c_uint64, *arguments, POINTER(_abi.Error)]
+    return library
+
+
+class RepairStatus(NamedTuple):
+    """The outcome of :meth:`Repair.sync`. It is equal on all ranks, except for changed on a rank that has just joined."""
+
+    version: int
+    """Counts the placements."""
+    changed: bool
+    """This call has changed the placement."""
+    missing: int
+    """The experts of all layers that no active rank holds."""
+    survives_rank: bool
+    """No expert would be missing after the loss of any one more rank."""
+    survives_host: bool
+    """The same for any one host."""
+    busy: bool
+    """Copies are under way. They take effect in a later sync, so go on calling it, also without steps."""
+    fetched_bytes: int
+    planned_bytes: int
+
+
+@dataclass
+class _Layer:
+    """What is cached of one layer's placement."""
+
+    slots: list[int] | None = None
+    derived: dict[Shape, int] = field(default_factory=dict)
+    local: dict[int, list[int]] = field(default_factory=dict)
+
+
+class Repair:
+    """Keeps every expert on several live ranks, and the loads balanced, by copying weights between the ranks in the background.
+
+    All ranks make it together, after the buffer, and a replacement makes the same call. From then on the program must not write to the
+    weights: other ranks read them, and spare slots are filled at any time.
+
+    Args:
+        buffer: one that knows its number of experts.
+        weights: for each layer, a tensor or a sequence of tensors in host memory, each contiguous and [slots, ...]. An expert has the
+            same slot in all tensors of its layer.
+        loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
+            and none on a replacement, which fetches its experts from the other ranks.
+        replicas: how many replicas of each expert to keep, as far as the slots allow.
+        bytes_per_second: the most that this rank fetches.
+        rebalance_every: after how many calls of :meth:`sync` the loads are examined. None: only when the ranks change.
+    """
+
+    _handle = 0
+
+    def __init__(
+        self,
+        buffer: BufferBase,
+        weights: Sequence[torch.Tensor | Sequence[torch.Tensor]],
+        *,
+        loaded: Sequence[int] | None = None,
+        replicas: int = 2,
+        bytes_per_second: int = 128 << 20,
+        rebalance_every: int | None = 1000,
+    ) -> None:
+        self._buffer, self._channel, self._pid = buffer, buffer._channel, os.getpid()
+        self._status, self._layers = _Status(), list[_Layer]()
+        joining, buffer._inherits_repair = buffer._inherits_repair, False
+        self._joining = joining
+        try:
+            try:
+                if self._channel.derive is not None:
+                    raise ValueError("buffer has a Repair already")
+                if buffer.num_experts is None:
+                    raise ValueError("buffer must be made with num_experts or placement")
+                tensors = _checked(weights)
+                held = ([] if joining else buffer.local_experts()) if loaded is None else loaded
+                config = _configure(tensors, buffer.num_experts, held)
+                config.replicas = _checks.number("replicas", replicas, 2, 1024)
+                config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
+                config.rebalance_every = -1 if rebalance_every is None else _checks.number("rebalance_every", rebalance_every, 1)
+            except ValueError as error:
+                if joining:
+                    raise ValueError(f"serry.ep: rank {buffer.rank} cannot take over its experts: {reason(error)}") from None
+                buffer._refuse(error)
+            if not joining:
+                buffer._agree()
+            self._memory = [t.untyped_storage() for layer in tensors for t in layer]  # outlives a change of a parameter's data
+            self._experts, self._layers = config.experts, [_Layer() for _ in tensors]
+            self._handle = self._channel.make(_library().serry_elastic_new, self._channel.handle, config)
+            buffer._repair = weakref.ref(self)
+            self._channel.forget(self._channel.layers)
+            self._channel.derive = _unselected
+            buffer._bequeath()
+            if not joining:
+                self.sync()
+        except BaseException:
+            self._drop()
+            if joining:
+                buffer._give_up()
+            else:
+                with contextlib.suppress(DistBackendError):
+                    buffer._bequeath()
+            raise
+
+    def sync(self) -> RepairStatus:
+        """Puts finished copies into service, on all ranks at once. It is collective and small, and never waits for a copy.
+
+        Call it between steps: after each :func:`serry.boundary`, before the next step. Then call :meth:`select` again.
+        """
+        s = self._status
+        self._channel.drain()
+        try:
+            self._channel.call(_library().serry_elastic_sync, self._open(), s)
+        except ValueError as error:
+            if self._joining and not s.version:  # the others go on without this replacement
+                self._drop()
+                self._buffer._give_up()
+            raise ValueError(f"serry.ep: {reason(error).removeprefix('elastic: ')}") from None
+        if s.changed:
+            self._unselect()
+            self._buffer.group_size = self._channel.backend.ranks
+        flags = bool(s.survives_rank), bool(s.survives_host), bool(s.busy)
+        return RepairStatus(s.version, bool(s.changed), s.missing, *flags, s.fetched_bytes, s.planned_bytes)
+
+    def select(self, layer: int = 0) -> list[int]:
+        """Makes the buffer's next dispatches those of a layer, and returns the slot of each of buffer.local_experts(). It is local."""
+        layer = _checks.number("serry.ep: layer", layer, 0, len(self._layers) - 1)
+        channel, cached, handle = self._channel, self._layers[layer], self._open()
+        if cached.slots is None:
+            slots = (c_int32 * self._experts)()
+            channel.call(_library().serry_elastic_slots, handle, layer, slots)
+            cached.slots = [slot for slot in slots if slot >= 0]
+        channel.layers, self._buffer._local = cached.derived, cached.local
+        channel.derive = functools.partial(channel.make, _library().serry_elastic_derive, handle, layer)
+        return list(cached.slots)
+
+    def close(self) -> None:
+        """Ends the copies and gives the weights back, as dropping this object does. For ranks that go on, this one is a lost rank."""
+        if self._handle:
+            placed, handle, self._handle = bool(self._status.version), self._handle, 0
+            try:
+                self._unselect()
+            finally:
+                self._channel.derive = None
+                if placed:  # the slots no longer hold the experts of the buffer's own placement
+                    self._channel.close()
+                self._channel.call(_library().serry_elastic_close, handle)
+
+    def _drop(self) -> None:
+        if self._handle and not sys.is_finalizing() and os.getpid() == self._pid:
+            with contextlib.suppress(DistBackendError):
+                self.close()
+
+    __del__ = _drop
+
+    def _open(self) -> int:
+        if not self._handle:
+            raise RuntimeError("serry.ep: the Repair was closed")
+        return self._handle
+
+    def _unselect(self) -> None:
+        for layer in self._layers:
+            self._channel.forget(layer.derived)
+        self._layers = [_Layer() for _ in self._layers]
+        self._channel.layers, self._channel.derive, self._buffer._local = {}, _unselected, {}
+
+
+def _unselected(_: _abi.Config) -> int:
+    raise ValueError("no layer is selected: call Repair.select after Repair.sync")
+
+
+def _checked(weights: Any) -> list[list[torch.Tensor]]:
+    """Returns the tensors of each layer."""
+    if not isinstance(weights, Sequence) or not 1 <= len(weights) <= _MAX_LAYERS:
+        raise ValueError(f"weights must be a list of 1 to {_MAX_LAYERS} layers, each a tensor or a list of tensors")
+    layers = [list(layer) if isinstance(layer, Sequence) else [layer] for layer in weights]
+    for i, layer in enumerate(layers):
+        if not 1 <= len(layer) <= _MAX_TENSORS or len(layer) != len(layers[0]):
+            raise ValueError(f"weights[{i}] has {len(layer)} tensors, but all layers need the same number, from 1 to {_MAX_TENSORS}")
+        for j, t in enumerate(layer):
+            if not isinstance(t, torch.Tensor) or not t.is_cpu or t.layout != torch.strided:
+                found = f"on {t.device} with the layout {t.layout}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
+                raise ValueError(f"weights[{i}][{j}] must be a dense tensor in host memory, but is {found}")
+            if not t.dim() or not t.numel() or not t.is_contiguous():
+                raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has the shape {list(t.shape)} and strides {t.stride()}")
+            if len(t) != len(layers[0][0]):
+                raise ValueError(f"weights[{i}][{j}] has {len(t)} slots, but weights[0][0] has {len(layers[0][0])}")
+    spans = sorted((t.data_ptr(), t.nbytes, i, j) for i, layer in enumerate(layers) for j, t in enumerate(layer))
+    for (start, size, i, j), (following, _, k, n) in itertools.pairwise(spans):
+        if start + size > following:
+            raise ValueError(f"weights[{i}][{j}] and weights[{k}][{n}] share memory, but each layer moves its experts by itself")
+    return layers
+
+
+def _configure(layers: list[list[torch.Tensor]], experts: int, loaded: Any) -> _Config:
+    slots = len(layers[0][0])
+    try:
+        ids = [_checks.number("each expert in loaded", e, 0, experts - 1) for e in loaded]
+    except TypeError:
+        raise ValueError(f"loaded must be a list of experts, but is {loaded!r}") from None
+    if len(set(ids)) != len(ids):
+        raise ValueError(f"loaded must name each expert once, but is {ids}")
+    if len(ids) > slots:
+        raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts and needs spare slots too")
+    arrays = [_Array(t.data_ptr(), t.nbytes // slots) for layer in layers for t in layer]
+    config = _Config(layers=len(layers), experts=experts, slots=slots, arrays=len(layers[0]), loaded_count=len(ids))
+    config.weights, config.loaded = (_Array * len(arrays))(*arrays), (c_int32 * len(ids))(*ids)
+    formats = (", ".join(f"{str(t.dtype).removeprefix('torch.')} {list(t.shape[1:])}" for t in layer) for layer in layers)
+    config.format = "; ".join(f"{len(list(run))} x ({text})" for text, run in itertools.groupby(formats)).encode()[:4096]
+    return config

@@ -1,0 +1,58 @@
+package ep
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+)
+
+// placeByDefault gives a Config that has Replicas and no Placement the default one. An invalid Config stays as it is, for Validate.
+func (c *Config) placeByDefault(g Group) {
+	if c.Placement != nil || c.Replicas == 0 {
+		return
+	}
+	hosts := make([]uint64, g.Size())
+	if port := portBehind(g); port != nil {
+		copy(hosts, port.Hosts())
+	}
+	c.Placement, _ = route.AcrossHosts(c.Experts, hosts, c.Replicas)
+}
+
+// coverage reports the experts that have no live replica, in the log and in the metrics. Most policies leave such experts out
+// without an error, so an operator would not learn of them otherwise.
+type coverage struct {
+	port    port         // nil: there is nowhere to report
+	active  route.Ranks  // at the last call of examine
+	logged  map[int]bool // since a rank last joined
+	counted int          // this channel's share of the metric
+}
+
+// examine returns the number of missing experts, and logs those that are new.
+func (c *coverage) examine(p *route.Placement, active route.Ranks) int {
+	if joined := active.Minus(c.active); !joined.Empty() {
+		clear(c.logged)
+	}
+	c.active = active
+	missing := p.Lost(active)
+	count := len(missing)
+	if missing = slices.DeleteFunc(missing, func(e int) bool { return c.logged[e] }); len(missing) == 0 || c.port == nil {
+		return count
+	}
+	if c.logged == nil {
+		c.logged = map[int]bool{}
+	}
+	for _, e := range missing {
+		c.logged[e] = true
+	}
+	c.port.Log().Warn("experts have no live replica, so their tokens get incomplete output or an error: restart the lost ranks",
+		"experts", missing, "active_ranks", active.Slots())
+	return count
+}
+
+// count sets this channel's share of the metric.
+func (c *coverage) count(missing int) {
+	if missing != c.counted && c.port != nil {
+		c.port.CountMissingExperts(missing - c.counted)
+		c.counted = missing
+	}
+}

@@ -1,0 +1,98 @@
+package elastic
+
+import (
+	"fmt"
+	"slices"
+)
+
+// This file has the decisions for ranks with Config.Arrays, which cannot hold their old and their new experts at once.
+
+func (r roster) live() (ranks []int) {
+	for rank, m := range r {
+		if m.id != 0 {
+			ranks = append(ranks, rank)
+		}
+	}
+	return ranks
+}
+
+// checkSpareSlots returns an error if, at the start, the loss of one rank would leave too few slots for a repair.
+func (r roster) checkSpareSlots() error {
+	live := r.live()
+	if slices.ContainsFunc(live, func(rank int) bool { return !r[rank].fixed || r[rank].version > 0 }) {
+		return nil
+	}
+	total, largest, smallest := 0, live[0], live[0]
+	for _, rank := range live {
+		total += r[rank].slots
+		if r[rank].slots >= r[largest].slots {
+			largest = rank
+		}
+		if r[rank].slots < r[smallest].slots {
+			smallest = rank
+		}
+	}
+	m, others := &r[smallest], len(live)-1
+	replicas := min(m.minReplicas, others)
+	if left, need := total-r[largest].slots, replicas*m.experts; left < need {
+		return fmt.Errorf("too few spare slots: the weights of rank %d have %d slots, and after the loss of rank %d the others would have %d, "+
+			"but %d replicas of %d experts need %d; give each rank %d slots",
+			smallest, m.slots, largest, left, replicas, m.experts, need, (need+others-1)/others)
+	}
+	return nil
+}
+
+// plannedSlots returns how many slots of each rank a plan may fill. With Config.Arrays one stays free, so that experts can move,
+// unless that would cost coverage.
+func (r roster) plannedSlots() []int {
+	all, reduced, total, byHost := make([]int, len(r)), make([]int, len(r)), 0, map[uint64]int{}
+	live := r.live()
+	for _, rank := range live {
+		m := &r[rank]
+		all[rank], reduced[rank] = m.slots, m.slots
+		if m.fixed && m.slots > 1 && m.slots < m.experts {
+			reduced[rank]--
+		}
+		total += reduced[rank]
+		byHost[m.host] += reduced[rank]
+	}
+	m := &r[live[0]]
+	enough := total >= min(m.minReplicas, len(live))*m.experts
+	for _, n := range byHost {
+		enough = enough && (len(byHost) == 1 || total-n >= m.experts)
+	}
+	if enough {
+		return reduced
+	}
+	return all
+}
+
+// crowded reports whether all ranks have fetched what they can of their targets.
+func (r roster) crowded() bool {
+	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
+}
+
+// dropSurplus takes from each rank the replicas outside its target whose experts are covered as well without them.
+func (r roster) dropSurplus() {
+	holders := map[int][]int{}
+	for rank, m := range r {
+		for _, x := range m.replicas {
+			holders[x.index] = append(holders[x.index], rank)
+		}
+	}
+	onTwoHosts := func(ranks []int) bool {
+		return slices.ContainsFunc(ranks, func(rank int) bool { return r[rank].host != r[ranks[0]].host })
+	}
+	for rank := range r {
+		m := &r[rank]
+		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
+			before := holders[x.index]
+			after := slices.DeleteFunc(slices.Clone(before), func(holder int) bool { return holder == rank })
+			if _, wanted := slices.BinarySearch(m.target, x.index); wanted || len(after) < m.minReplicas || onTwoHosts(after) != onTwoHosts(before) {
+				return false
+			}
+			holders[x.index] = after
+			return true
+		})
+	}
+}

@@ -1,0 +1,128 @@
+package ep
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/pg"
+)
+
+// legacy is what a replacement inherits of a Buffer from New: its configuration, its present placement, and the caller's own bytes.
+// The world reads it on another goroutine while the members stand in a Boundary.
+type legacy struct {
+	of        *Buffer // the one that New has returned
+	fields    [nFields]field
+	placement atomic.Pointer[route.Placement]
+	attached  atomic.Pointer[[]byte]
+	entered   *route.Placement // on a replacement: that of the others when it entered
+}
+
+func newLegacy(b *Buffer, from inherited) *legacy {
+	l := &legacy{of: b, fields: b.cfg.fields(), entered: from.placement}
+	l.placement.Store(b.cfg.Placement)
+	l.attached.Store(&from.attached)
+	return l
+}
+
+// Attach sets the bytes that Attached returns, here and on a replacement whose New finds this Buffer. It is for what a program
+// knows of the Buffer beyond its Config, such as the placements of derived Buffers. All ranks attach the same bytes between the same
+// two Boundaries. They count towards pg.MaxAttach. On a Buffer from Open it does nothing.
+func (b *Buffer) Attach(state []byte) {
+	if b.legacy != nil {
+		state = slices.Clone(state)
+		b.legacy.attached.Store(&state)
+	}
+}
+
+// Attached returns the bytes of the last Attach. On a replacement these are at first the bytes of the other ranks.
+func (b *Buffer) Attached() []byte {
+	if b.legacy == nil {
+		return nil
+	}
+	return slices.Clone(*b.legacy.attached.Load())
+}
+
+func (l *legacy) encode() []byte {
+	var e codec.Encoder
+	for _, f := range l.fields[:nFields-1] {
+		e.U64(f.value)
+	}
+	p := l.placement.Load()
+	e.U32(uint32(p.Experts))
+	e.U32(uint32(p.Ranks))
+	e.Bool(p.Spread)
+	e.Bool(p.Partial)
+	e.U64(p.Version)
+	for _, ranks := range p.Replicas {
+		e.U32(uint32(len(ranks)))
+		for _, r := range ranks {
+			e.U32(uint32(r))
+		}
+	}
+	return append(e, *l.attached.Load()...)
+}
+
+// inherited is a decoded legacy.
+type inherited struct {
+	fields    [nFields - 1]uint64
+	placement *route.Placement
+	attached  []byte
+}
+
+func parseLegacy(b []byte) (x inherited, err error) {
+	d := codec.Decoder{Rest: b}
+	for i := range x.fields {
+		x.fields[i] = d.U64()
+	}
+	p := &route.Placement{Experts: int(d.U32()), Ranks: int(d.U32()), Spread: d.Bool(), Partial: d.Bool(), Version: d.U64()}
+	for len(p.Replicas) < p.Experts && !d.Bad {
+		var ranks []int
+		for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
+			ranks = append(ranks, int(d.U32()))
+		}
+		p.Replicas = append(p.Replicas, ranks)
+	}
+	if d.Bad {
+		return x, errors.New("it is cut short")
+	}
+	x.placement, x.attached = p, d.Rest
+	return x, p.Validate()
+}
+
+// inherit compares the configuration of a replacement with that of the others, and gives it their placement if it has none. It
+// returns what they have described.
+func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
+	x, err := parseLegacy(state)
+	if err != nil {
+		return x, fmt.Errorf("ep: cannot decode the other ranks' description of the buffer (%w): run the same serry release on all ranks", err)
+	}
+	if err := cfg.Validate(g.Size()); err != nil {
+		return x, err
+	}
+	mine := cfg.fields()
+	for i, theirs := range x.fields {
+		if mine[i].value != theirs {
+			return x, &ErrMismatch{Rank: g.Rank(), Field: mine[i].name, Theirs: mine[i].value, Want: theirs}
+		}
+	}
+	if cfg.Placement == nil && x.placement.Ranks == g.Size() { // after a growth the others set a new placement too
+		cfg.Placement = x.placement
+	}
+	return x, nil
+}
+
+// yieldIfOutdated takes a replacement out of the Buffer if its first step has failed for its own placement. Otherwise every later
+// step would fail on all ranks too.
+func (b *Buffer) yieldIfOutdated(mismatch *ErrMismatch) {
+	if l := b.legacy; l == nil || l.entered == nil || b.started != 1 || mismatch.Field != "Placement" || b.plDigest == l.entered.Digest() {
+		return
+	}
+	b.owner.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)
+	_, _ = b.owner.dispatch.port.Quit(context.Background()) // it waits for no other rank
+	_, _ = b.owner.combine.port.Quit(context.Background())
+}

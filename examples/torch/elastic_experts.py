@@ -1,0 +1,89 @@
+"""Two mixture-of-experts layers whose experts are repaired after a loss. It needs no download:
+
+    serry run -n 4 --max-restarts 3 -- python examples/torch/elastic_experts.py
+
+Kill a process with kill -9 and watch: the survivors copy the experts that have one replica left, and the restarted rank fetches its
+experts from them. Every rank compares every output with that of a single process, and stops if one bit differs.
+"""
+
+import argparse
+import functools
+import math
+import os
+import sys
+import time
+
+import serry
+import torch
+import torch.distributed as dist
+
+LAYERS, EXPERTS, TOP_K, HIDDEN, INNER = 2, 12, 2, 128, 256
+
+
+@functools.cache
+def checkpoint(layer: int, expert: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Stands for reading an expert's two matrices from a file."""
+    generator = torch.Generator().manual_seed(layer * EXPERTS + expert)
+    return torch.randn(INNER, HIDDEN, generator=generator) / 11, torch.randn(HIDDEN, INNER, generator=generator) / 16
+
+
+def ffn(up: torch.Tensor, down: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    """One expert. in_blocks keeps the bits of a row independent of the other rows, which change when a rank is lost."""
+    return serry.ep.in_blocks(lambda block: torch.nn.functional.silu(block @ up.T) @ down.T, rows)
+
+
+def compute(up: torch.Tensor, down: torch.Tensor, slots: list[int], rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+    """This rank's experts of one layer. A rank that has just joined has none."""
+    parts = [ffn(up[slot], down[slot], part) for slot, part in zip(slots, rows.split(counts) if slots else (), strict=True)]
+    return torch.cat(parts) if parts else rows
+
+
+def in_one_process(layer: int, x: torch.Tensor, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+    results = torch.empty(len(x), TOP_K, HIDDEN)
+    for expert in ids.unique().tolist():
+        token, choice = (ids == expert).nonzero(as_tuple=True)
+        results[token, choice] = ffn(*checkpoint(layer, expert), x[token])
+    return functools.reduce(torch.add, (results[:, k] * weights[:, k, None] for k in range(TOP_K)))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--steps", type=int, default=1_000_000, help="stop after so many steps")
+    steps = parser.parse_args().steps
+    torch.set_num_threads(1)
+    dist.init_process_group("serry", "serry://")
+    rank, size, joined = dist.get_rank(), dist.get_world_size(), serry.joined()
+    if size < 2:
+        sys.exit("this example needs at least 2 ranks: start it with serry run -n 4")
+
+    buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun", strict=True)
+    slots = min(EXPERTS, math.ceil(2 * EXPERTS / max(size - 2, 1)) + 1)  # room for two replicas after two losses, and one to move
+    layers = [(torch.empty(slots, INNER, HIDDEN), torch.empty(slots, HIDDEN, INNER)) for _ in range(LAYERS)]
+    if not joined.replacement:
+        for layer, (up, down) in enumerate(layers):
+            for slot, expert in enumerate(buffer.local_experts()):
+                up[slot], down[slot] = checkpoint(layer, expert)
+    repair = serry.ep.Repair(buffer, layers)
+
+    first, before = int(joined.attached or 0), ""
+    for step in range(first, steps):
+        serry.boundary(str(step).encode)  # replacements enter here
+        status = repair.sync()
+        active, x = buffer.active_ranks(), torch.randn(5 + rank + step % 30, HIDDEN)
+        for layer, (up, down) in enumerate(layers):
+            weights, ids = x[:, :EXPERTS].softmax(1).topk(TOP_K)
+            out, _ = buffer.run(x, ids, weights, functools.partial(compute, up, down, repair.select(layer)))
+            if not torch.equal(out, in_one_process(layer, x, ids, weights)):
+                sys.exit(f"rank {rank}: the output of layer {layer} in step {step} differs from that of a single process")
+            x = x + out
+        state = "copying experts" if status.busy else "can lose a rank" if status.survives_rank else "cannot lose a rank"
+        if (now := f"{len(active)} ranks, {state}, {len(buffer.local_experts())} experts here") != before or step % 500 == 0:
+            print(f"rank {rank} (pid {os.getpid()}), step {step}: {now}; all outputs are bit-identical\n", end="", flush=True)
+        before = now
+        time.sleep(0.01)
+    buffer.destroy()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,135 @@
+package pg
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// A rank quits a subgroup alone, without waiting for the others:
+//
+//  1. It stops using the group, and waits in the background until all members have completed what it has returned from.
+//  2. It tells them that it has quit. If all members quit, each frees its memory, and the view does not change.
+//  3. A member that waits in the group after that asks for a view without the quitters, and reports them as lost. So does a
+//     quitter after departAfter, which covers members that never use the group again, and frames that were not delivered.
+
+// departAfter is long enough that ranks which all quit, one after the other, cause few view changes.
+const departAfter = 5 * time.Second
+
+// quitting is what a group knows of members that quit it. The fields that are not atomic belong to the loop.
+type quitting struct {
+	here atomic.Bool // this rank has quit
+	told atomic.Bool // and has passed step 2
+	news atomic.Bool // another rank has quit, and no view without it was asked for yet
+
+	since    time.Duration // when this rank quit
+	quitters Set           // members that have passed step 2
+	epoch    uint64        // the newest version in which one of them did
+	absent   Set           // fault.Group.Absent
+	departed bool          // this rank is absent; the group keeps the last version that had it
+	cut      uint64        // of the version without this rank
+}
+
+// quit ends this rank's use of a subgroup. It abandons operations in flight, and reports whether there were any.
+func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
+	if g.quitting.here.Load() {
+		return false, nil
+	}
+	if err := g.acquire(ctx); err != nil {
+		return false, err
+	}
+	abandoned = len(g.queue) > 0
+	g.failed = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	g.drop(g.failed)
+	g.release()
+	g.stop()
+	g.quitting.here.Store(true)
+	g.retired.Store(true)
+	g.w.agent.Do(func() {
+		g.comm.Tell()
+		now := g.w.ground.Now()
+		g.quitting.since, g.w.quitAt, g.w.tidyAt = now, now, now
+	})
+	return abandoned, nil
+}
+
+// goOnQuitting takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
+func (g *Group) goOnQuitting() bool {
+	q, w := &g.quitting, g.w
+	v := g.comm.Current()
+	if q.departed {
+		var alive Set // ranks
+		for _, m := range g.comm.Members(v) {
+			if p := w.peerOf(fault.ID{Slot: m.Slot, Inc: m.Inc}); p != nil && !p.Dead() {
+				alive.Add(m.Rank)
+			}
+		}
+		return g.comm.Departed(q.cut, alive.Has)
+	}
+	g.comm.Tidy()
+	if !q.told.Load() && g.comm.Finished() {
+		for _, m := range g.comm.Members(v) {
+			if m.Slot != w.slot {
+				f := device.Frame{}
+				f.Kind, f.Group, f.Version = wire.KindQuit, g.id, v.Epoch
+				_ = m.Send(&f) // see departAfter
+			}
+		}
+		q.quitters.Add(w.slot)
+		q.told.Store(true)
+	}
+	if staying := v.Active.Minus(q.quitters); staying.Empty() && q.epoch <= v.Epoch {
+		return true
+	}
+	if q.since != 0 && w.ground.Now()-q.since >= departAfter {
+		g.dropQuitters()
+	}
+	return false
+}
+
+// heardQuit notes that a member has quit in a version. It runs on the loop.
+func (g *Group) heardQuit(slot int, epoch uint64) {
+	q := &g.quitting
+	q.quitters.Add(slot)
+	q.epoch = max(q.epoch, epoch)
+	if q.here.Load() {
+		g.w.tidyAt = g.w.ground.Now()
+	} else {
+		q.news.Store(true)
+		g.comm.Wake()
+	}
+}
+
+// dropQuitters asks for a view in which the quitters have departed from the group. It runs on the loop.
+func (g *Group) dropQuitters() {
+	if q := &g.quitting; !q.quitters.Empty() {
+		g.w.agent.Step(fault.Depart{Group: g.id, Slots: q.quitters})
+	}
+}
+
+// staysAfter takes notice of a cut, and reports whether this rank is a member after it. It runs on the loop.
+func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
+	q := &g.quitting
+	if q.departed {
+		return false
+	}
+	q.absent, q.quitters = c.Absent, q.quitters.Minus(c.Absent)
+	for _, m := range in.Lost {
+		q.quitters.Del(m.Slot)
+	}
+	q.departed, q.cut = c.Absent.Has(g.w.slot), c.Seq
+	return !q.departed
+}
+
+// tidyInterval is short just after a quit, because other ranks may be waiting to hear of it.
+func (w *World) tidyInterval(now time.Duration) time.Duration {
+	if w.quitAt == 0 {
+		return tidyEvery
+	}
+	return min(max(now-w.quitAt, time.Millisecond), tidyEvery)
+}
