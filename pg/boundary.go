@@ -337,6 +337,7 @@ func (w *World) takeLeave(ctx context.Context) error {
 	if err := w.acknowledged(ctx); err != nil {
 		return errs.During("leaving", err)
 	}
+	w.awaitQuits(ctx)
 	w.leaving.Store(true)
 	w.agent.Post(fault.Leave{})
 	for !isClosed(w.left) {

@@ -3,6 +3,7 @@ package pg
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -25,6 +26,7 @@ const departAfter = 5 * time.Second
 type quitting struct {
 	here atomic.Bool // this rank has quit
 	told atomic.Bool // and has passed step 2
+	over atomic.Bool // and has departed
 	news atomic.Bool // another rank has quit, and no view without it was asked for yet
 
 	since    time.Duration // when this rank quit
@@ -123,6 +125,7 @@ func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
 		q.quitters.Del(m.Slot)
 	}
 	q.departed, q.cut = c.Absent.Has(g.w.slot), c.Seq
+	q.over.Store(q.departed)
 	return !q.departed
 }
 
@@ -132,4 +135,17 @@ func (w *World) tidyInterval(now time.Duration) time.Duration {
 		return tidyEvery
 	}
 	return min(max(now-w.quitAt, time.Millisecond), tidyEvery)
+}
+
+// leaveAfterQuit is how long Leave waits for the other members of the groups that this rank has quit.
+const leaveAfterQuit = 3 * time.Second
+
+// awaitQuits delays a Leave until the others have quit those groups too, or have gone on without this rank. Ranks that finish
+// together then do not see each other as lost before they have closed their own buffers.
+func (w *World) awaitQuits(ctx context.Context) {
+	waits := func(g *Group) bool { return g.quitting.here.Load() && !g.quitting.over.Load() && !g.comm.Failed() }
+	end := w.ground.Now() + leaveAfterQuit
+	for slices.ContainsFunc(w.all(), waits) && ctx.Err() == nil && w.overErr() == nil && w.ground.Now() < end {
+		w.ground.Await(ctx, time.Millisecond, w.isOver)
+	}
 }

@@ -42,7 +42,10 @@ def _multiprocessing_bootstrap() -> FrameType | None:
     """Returns the frame in which multiprocessing runs this process's target. It catches the target's exception."""
     main = sys._current_frames().get(threading.main_thread().ident or 0)
     code = multiprocessing.process.BaseProcess._bootstrap.__code__  # type: ignore[attr-defined]
-    return next((frame for frame, _ in traceback.walk_stack(main) if frame.f_code is code), None)
+    try:
+        return next((frame for frame, _ in traceback.walk_stack(main) if frame.f_code is code), None)
+    finally:
+        del main  # it is this frame, and the cycle would keep the callers' variables alive
 
 
 def _failure(bootstrap: FrameType | None) -> str:
