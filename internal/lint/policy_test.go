@@ -98,7 +98,7 @@ const policy = `
 
 	# Moving and keeping.
 	endpoint, internal/knob, internal/metrics < transfer;
-	ep, transfer < ep/elastic < examples, cmd/serry/internal/bench;
+	ep, transfer < ep/elastic < bindings, examples, cmd/serry/internal/bench;
 	NONE < store/info;
 	PURE < store/internal/place;
 	transfer, store/info, store/internal/place < store/internal < store/master < store;

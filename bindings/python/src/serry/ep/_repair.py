@@ -240,7 +240,8 @@ def _checked(weights: Any) -> list[list[torch.Tensor]]:
                 found = f"on {t.device} with the layout {t.layout}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
                 raise ValueError(f"weights[{i}][{j}] must be a dense tensor in host memory, but is {found}")
             if not t.dim() or not t.numel() or not t.is_contiguous():
-                raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has the shape {list(t.shape)} and strides {t.stride()}")
+                found = f"the shape {list(t.shape)} and the strides {t.stride()}"
+                raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has {found}")
             if len(t) != len(layers[0][0]):
                 raise ValueError(f"weights[{i}][{j}] has {len(t)} slots, but weights[0][0] has {len(layers[0][0])}")
     spans = sorted((t.data_ptr(), t.nbytes, i, j) for i, layer in enumerate(layers) for j, t in enumerate(layer))
