@@ -93,6 +93,21 @@ def masks(rank):
     equal(low_latency(buffer, b)[0], ref.combined(b, PLACEMENT[2])[0])
 
 
+def shrinks(rank):
+    """Rank 1 destroys its buffer between the halves of a step, and the mask follows the data."""
+    buffer, b = deep_ep.Buffer(dist.group.WORLD, enable_shrink=True), ref.batch(rank, 1)
+    rows, counts, handle, *_ = buffer.low_latency_dispatch(b.x, b.ids, N, E, use_fp8=False)
+    if rank == 1:
+        buffer.destroy()
+    else:
+        assert mask_of(buffer) == [0, 0, 0]
+        for _ in range(2):
+            out = buffer.low_latency_combine(ref.padded_experts(PLACEMENT[rank], rows, counts), b.ids, b.weights, handle)[0]
+            equal(out, ref.combined(b, PLACEMENT[1])[0])
+            assert mask_of(buffer) == [0, 1, 0]
+    dist.barrier()
+
+
 def elastic(rank, multiple):
     buffer = deep_ep.ElasticBuffer(dist.group.WORLD, num_max_tokens_per_rank=N, hidden=256, allow_multiple_reduction=multiple)
     batches, local = everyone(), PLACEMENT[rank]
@@ -152,6 +167,10 @@ def all_calls(rank):
 @pytest.mark.parametrize("backend", ["serry", "gloo"])
 def test_all_calls(backend):
     ranks.run(all_calls, SIZE, backend=backend)
+
+
+def test_shrink():
+    ranks.run(shrinks, SIZE)
 
 
 def test_masks():
