@@ -127,7 +127,8 @@ check-pylong:
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
 	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
-	$(call pytest,60m,long,bindings/mooncake/tests)
+	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
+	$(call pytest,90m,long,bindings/mooncake/tests)
 	$(call pytest,60m,long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(step) 10m scripts/sglang-router.sh

@@ -46,6 +46,10 @@ if ! command -v chromium chromium-browser google-chrome >/dev/null; then
 		missing+=(chromium)
 	fi
 fi
+if [ "$(uname)" = Linux ] && [ ! -e /usr/include/openssl/sha.h ]; then
+	echo "deps: OpenSSL's headers are missing: without them the long test of SGLang's HiCache is skipped"
+	missing+=(libssl-dev)
+fi
 for tool in clang-format shellcheck; do
 	if ! command -v $tool >/dev/null; then
 		echo "deps: $tool is missing: without it that style check is skipped"

@@ -22,7 +22,7 @@ def request(port, method, path, body=None, **headers):
         connection.request(method, path, body if isinstance(body, bytes | None) else json.dumps(body), headers)
         response = connection.getresponse()
         data = response.read()
-        return response.status, json.loads(data) if "json" in response.headers["Content-Type"] else data
+        return response.status, json.loads(data) if "json" in response.headers.get("Content-Type", "") else data
     finally:
         connection.close()
 
