@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from ep_reference import equal
 from programs import begin, die, program, signal
+from ranks import long
 
 L, N = 4, 16
 
@@ -84,6 +85,7 @@ def founder(rank, size):
     if rank != 1:  # it lives, but is masked and makes no call
         sglang_step(buffer, torch.tensor([1, 0, 1], dtype=torch.int32), 2, [0, 2])
         ids_masked_in_place(buffer, torch.tensor([1, 0, 1], dtype=torch.int32))
+    ids_masked_in_place(buffer, mask)
     sglang_step(buffer, mask, 3, [0, 1, 2], lambda: (dist.barrier(), rank == 1 and die()), absent=[1])
     assert mask.tolist() == [1, 0, 1, 0]
     sglang_step(buffer, mask, 4, [0, 2])
@@ -162,8 +164,11 @@ def test_new_buffer_on_one_rank(meeting):
         ranks.results()
 
 
-def one_is_late(rank, size):
-    _, group = begin(rank, size, timeout=600)
+@program
+def one_is_late(rank, size, backend):
+    """Rank 2 is evicted, and comes back as the same process."""
+    pg, group = begin(rank, size, timeout=600)
+    group = dist.new_group(backend="gloo") if backend == "gloo" else group
     buffer, mask = sglang_buffer(group), torch.ones(3, dtype=torch.int32)
     if rank == 2:
         signal().wait(["done 0", "done 1"])
@@ -173,11 +178,19 @@ def one_is_late(rank, size):
         sglang_step(buffer, mask, 0, [0, 1], timeout=3_000_000)
         assert mask.tolist() == [1, 1, 0]
         signal().set(f"done {rank}", "")
-        dist.destroy_process_group()
+    if backend == "gloo":
+        buffer = sglang_buffer(group)
+    elif rank == 2:
+        pg.join_group(group)
+        dist.barrier()
+    else:
+        admit(pg, group, buffer, mask, 2)
+    sglang_step(buffer, mask.fill_(1), 1, [0, 1, 2])
 
 
-def test_timeout_masks_a_late_rank(meeting):
-    with meeting.start(one_is_late, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
+@pytest.mark.parametrize("backend", ["mooncake-cpu", long("gloo")])
+def test_timeout_masks_a_late_rank(meeting, backend):
+    with meeting.start(one_is_late, 3, backend, env={"SERRY_FR_DIR": "off", "GLOO_SOCKET_IFNAME": "lo"}) as ranks:
         ranks.results()
 
 
