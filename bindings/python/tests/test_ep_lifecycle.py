@@ -197,3 +197,20 @@ def late(rank, stopped):
 @pytest.mark.parametrize("stopped", [False, True])
 def test_timeout_on_one_host_does_not_depend_on_the_heartbeat_limit(stopped):
     assert ranks.run(late, 3, stopped, dead=[2], env={"SERRY_HEARTBEAT_LIMIT": "1h"}) == [([], (0, 1))] * 2 + [None]
+
+
+def lost_between_the_exchanges_of_a_combine(rank):
+    import serry
+    import torch
+
+    buffer, ids = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun"), torch.arange(EXPERTS)[:, None]
+    rows, _, weights, _, handle, _ = buffer.dispatch(torch.ones(EXPERTS, 1), topk_idx=ids, topk_weights=torch.ones(EXPERTS, 1))
+    if rank == 2:
+        serry.ep.Handle._sum = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+    with pytest.raises(serry.ep.Rerun) as error:
+        buffer.combine(rows, handle, weights)
+    return error.value.ranks, step(buffer)
+
+
+def test_combine_with_weights_reports_a_loss():
+    assert ranks.run(lost_between_the_exchanges_of_a_combine, 3, dead=[2]) == [((2,), [])] * 2 + [None]

@@ -238,7 +238,7 @@ class Buffer(BufferBase):
             out = _autograd.summed(handle, rows, out)
         if _autograd.wanted(*biases):
             out = _autograd.biased(out, biases)
-        summed = None if weights is None else handle._sum(weights)[0]
+        summed = None if weights is None else handle._sum_in_same_call(weights)
         if _autograd.wanted(weights):
             summed = _autograd.summed(handle, weights, summed)
         return out, summed, event_after(out)

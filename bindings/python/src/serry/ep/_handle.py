@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
-from ..errors import ranks_of
+from ..errors import Code, Failure, RankLost, ranks_of
 from . import _abi, _tables
 from ._abi import Owned, pointer
 from ._channel import Channel, Outcome, Shape, State, Step
-from ._errors import reason
+from ._errors import Rerun, StepFailed, reason
 
 _STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"
 
@@ -182,6 +182,17 @@ class Handle:
         step.combine(y, self._ones())
         out = self._channel.sums.empty(step.tokens, shape.hidden, y.dtype, shape.device)
         return out, step.result(out)
+
+    def _sum_in_same_call(self, y: torch.Tensor) -> torch.Tensor:
+        """Is _sum for the second exchange of one combine. Its routing was valid a moment ago, so only a loss can have made it stale."""
+        try:
+            return self._sum(y)[0]
+        except StepFailed as error:
+            if "stale routing" not in str(error):
+                raise
+            lost = ranks_of(_abi.mask(self._combined().result.active) & ~_abi.mask(self._channel.info().active))
+            text, kind = "serry.ep: a rank was lost during the combine", Rerun if self._channel.settings.policy == _abi.RERUN else RankLost
+            raise kind(text, Failure(Code.RANK_LOST, text, lost, int(self._channel.backend.info()["epoch"]))) from None
 
     def _ones(self) -> torch.Tensor | None:
         """Returns the weights of a plain sum."""
