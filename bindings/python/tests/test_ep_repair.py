@@ -132,6 +132,9 @@ def bad_weights(rank):
     repair = serry.ep.Repair(buffer, [good])
     with pytest.raises(serry.ep.StepFailed, match="Repair.select"):
         buffer.run(torch.ones(1, 1), torch.zeros(1, 1, dtype=torch.long), torch.ones(1, 1), lambda rows, _: rows)
+    with pytest.raises(ValueError, match="call Repair.sync before"):
+        repair.select()
+    repair.sync()
     assert not checked_step(buffer, repair, good, range(EXPERTS))
     return errors
 
@@ -150,6 +153,25 @@ def test_bad_weights_fail_on_all_ranks():
     for errors in ranks.run(bad_weights, 4):
         for pattern, error in zip(patterns, errors, strict=True):
             assert re.search(pattern, error), error
+
+
+def misused(rank):
+    import serry
+    import torch
+
+    buffer, batch = serry.ep.Buffer(num_experts=EXPERTS, replicas=2), (torch.ones(1, 1), torch.tensor([[0]]), torch.ones(1, 1))
+    repair = serry.ep.Repair(buffer, [filled(buffer, EXPERTS), filled(buffer, EXPERTS)])
+    repair.sync()
+    repair.select(rank)
+    with pytest.raises(serry.ep.StepFailed, match="rank 1 .*the layer of Repair.select"):
+        buffer.run(*batch, lambda rows, _: rows)
+    del repair
+    with pytest.raises(RuntimeError, match="its Repair was closed or dropped"):
+        buffer.run(*batch, lambda rows, _: rows)
+
+
+def test_different_layers_and_a_dropped_repair_are_errors():
+    ranks.run(misused, 2)
 
 
 def rebalance(rank):

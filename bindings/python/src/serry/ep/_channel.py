@@ -146,7 +146,7 @@ class Channel:
         """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
         if (layer := self.layers.get(shape)) is None:
             config = self._config(shape)
-            layer = self.derive(config) if self.derive else self.make(self.library.serry_ep_derive, self._base, config)
+            layer = self.derive(config) if self.derive else self.make(self.library.serry_ep_derive, self.handle, config)
             self.layers[shape] = layer
         return layer
 
@@ -162,7 +162,7 @@ class Channel:
     @property
     def handle(self) -> int:
         if not self._base:
-            raise RuntimeError("serry.ep: the buffer was destroyed")
+            raise DistBackendError("serry.ep: the buffer was destroyed, by destroy() or because its Repair was closed or dropped")
         return self._base
 
     def attach(self, state: bytes) -> None:

@@ -33,7 +33,7 @@ _ARGUMENTS = {
     "has FP8": "x, use_fp8 or round_scale",
     "has (Policy|Renormalise)": "on_failure",
     "has Uncovered": "strict",
-    "different Placement": "placement or replicas",
+    "different Placement": "placement or replicas, or the layer of Repair.select",
     "has Align": "expert_alignment, topk_weights, num_tokens_per_expert, or the type and the scales of x",
     "has Layout": "do_expand or expert_alignment, or the ranks have called different methods",
     "reuses the routing|has CombineOnly": "handle, and that requires_grad is the same on all ranks: a backward pass also dispatches",

@@ -108,7 +108,7 @@ class Repair:
         rebalance_every: after how many calls of :meth:`sync` the loads are examined. None: only when the ranks change.
     """
 
-    _handle = 0
+    _handle, _synced = 0, False
 
     def __init__(
         self,
@@ -150,7 +150,8 @@ class Repair:
             self._channel.derive = _unselected
             buffer._bequeath()
             if not joining:
-                self.sync()
+                self.sync()  # so that bad weights fail here
+            self._synced = False
         except BaseException:
             self._drop()
             if joining:
@@ -174,6 +175,11 @@ class Repair:
                 self._drop()
                 self._buffer._give_up()
             raise ValueError(f"serry.ep: {reason(error).removeprefix('elastic: ')}") from None
+        except DistBackendError as error:
+            if "deadlock" not in str(error):
+                raise
+            raise DistBackendError(f"serry.ep: all ranks must call Repair.sync between the same two steps ({reason(error)})") from None
+        self._synced = True
         if s.changed:
             self._unselect()
             self._buffer.group_size = self._channel.backend.ranks
@@ -183,6 +189,8 @@ class Repair:
     def select(self, layer: int = 0) -> list[int]:
         """Makes the buffer's next dispatches those of a layer, and returns the slot of each of buffer.local_experts(). It is local."""
         layer = _checks.number("serry.ep: layer", layer, 0, len(self._layers) - 1)
+        if not self._synced:
+            raise ValueError("serry.ep: call Repair.sync before Repair.select, and again after each serry.boundary")
         channel, cached, handle = self._channel, self._layers[layer], self._open()
         if cached.slots is None:
             slots = (c_int32 * self._experts)()
@@ -260,7 +268,7 @@ def _configure(layers: list[list[torch.Tensor]], experts: int, loaded: Any) -> _
     if len(set(ids)) != len(ids):
         raise ValueError(f"loaded must name each expert once, but is {ids}")
     if len(ids) > slots:
-        raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts and needs spare slots too")
+        raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts: give it 2 * experts / (ranks - 1) slots")
     arrays = [_Array(t.data_ptr(), t.nbytes // slots) for layer in layers for t in layer]
     config = _Config(layers=len(layers), experts=experts, slots=slots, arrays=len(layers[0]), loaded_count=len(ids))
     config.weights, config.loaded = (_Array * len(arrays))(*arrays), (c_int32 * len(ids))(*ids)
