@@ -106,7 +106,7 @@ func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
 		for k := u16(); k > 0 && !short; k-- {
 			x.hosts = append(x.hosts, u64())
 		}
-		x.state = take(min(u32(), len(b)+1))
+		x.state = append(x.state, take(min(u32(), len(b)+1))...)
 		m[id] = x
 	}
 	if short {

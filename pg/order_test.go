@@ -97,7 +97,8 @@ func TestOrderOfTies(t *testing.T) {
 func sampleAttach() *World {
 	w := &World{groups: map[uint64]*Group{}, born: map[uint64]uint64{}}
 	w.enlist(&Group{id: worldID, opts: Options{}.withDefaults(4096)}, 0)
-	w.enlist(&Group{id: 1 << 62, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096)}, 1<<40)
+	w.enlist(&Group{id: 1 << 62, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
+	w.groups[1<<62].hosts.Store(&[]uint64{7, 0, 1 << 63})
 	return w
 }
 
@@ -109,7 +110,8 @@ func TestAttach(t *testing.T) {
 	require.Equal(t, "step 5", string(user))
 	require.Equal(t, map[uint64]groupOptions{
 		worldID: {opts: Options{}.withDefaults(4096)},
-		1 << 62: {born: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62]},
+		1 << 62: {born: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62],
+			hosts: []uint64{7, 0, 1 << 63}, state: []byte("placement")},
 	}, got)
 	for i := range len(b) - len("step 5") {
 		_, _, err := decodeAttach(b[:i])

@@ -150,10 +150,10 @@ func TestLostRoot(t *testing.T) {
 					cfg.Options.Mode = mode
 					ws, ctx := worlds(t, 3, cfg), within(t, 30*time.Second)
 					x, y := [3][]float32{}, [3][]float32{}
+					for _, err := range onAll(ws, func(w *World) error { _, err := w.Barrier(ctx); return err }) {
+						require.NoError(t, err)
+					}
 					errs := onAll(ws, func(w *World) (err error) {
-						if _, err := w.Barrier(ctx); err != nil {
-							return err
-						}
 						if w.Rank() == 2 {
 							return w.Close()
 						}

@@ -25,7 +25,7 @@ type Identity struct {
 }
 
 const (
-	identityFormat = 7
+	identityFormat = 8
 	identityBytes  = 47 // without name and terms
 )
 
