@@ -79,6 +79,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 		cfg.Placement, err = places(c.placement, c.places, cfg.Experts, ranks)
 	} else {
 		cfg.Replicas = max(1, int(c.replicas))
+		_, err = route.Contiguous(cfg.Experts, ranks, cfg.Replicas) // only as a check: package ep knows the hosts
 	}
 	if err == nil {
 		err = cfg.Validate(ranks)
