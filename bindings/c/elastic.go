@@ -163,7 +163,7 @@ func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in
 			return err
 		}
 		p := *r.manager.Placement(int(layer))
-		p.Ranks = r.g.Size() // the private group also has the ranks that the world can still grow by
+		p.Ranks = r.g.Size()                                    // the private group also has the ranks that the world can still grow by
 		p.Version = p.Version*elastic.MaxLayers + uint64(layer) // so that ranks in different layers fail the step
 		return r.derive("serry_elastic_derive", config, derived, &p, func(experts []int32) { r.manager.Observe(int(layer), experts) })
 	})

@@ -26,25 +26,25 @@ typedef struct serry_elastic_config {
   uint32_t size;
   uint32_t layers;
   uint32_t experts;
-  uint32_t slots;           /* of each layer on this rank; it may differ between ranks */
-  uint32_t arrays;          /* of each layer */
-  uint32_t replicas;        /* to keep of each expert; 0: 2 */
+  uint32_t slots; /* of each layer on this rank; it may differ between ranks */
+  uint32_t arrays; /* of each layer */
+  uint32_t replicas; /* to keep of each expert; 0: 2 */
   uint32_t loaded_count;
-  int32_t rebalance_every;  /* calls of serry_elastic_sync between examinations of the loads; 0: 1000; negative: never */
+  int32_t rebalance_every; /* calls of serry_elastic_sync between examinations of the loads; 0: 1000; negative: never */
   const serry_elastic_array *weights; /* [layers][arrays]; the memory must stay valid until serry_elastic_close */
-  const int32_t *loaded;    /* [loaded_count]: the experts that the first slots of every layer hold already */
-  const char *format;       /* describes the types and shapes of the arrays, for comparison between the ranks; or NULL */
+  const int32_t *loaded; /* [loaded_count]: the experts that the first slots of every layer hold already */
+  const char *format; /* describes the types and shapes of the arrays, for comparison between the ranks; or NULL */
   int64_t bytes_per_second; /* the most that this rank fetches; 0: 128 MiB */
 } serry_elastic_config;
 
 /* The outcome of serry_elastic_sync. It is the same on all ranks, except for changed on a rank that has just joined. */
 typedef struct serry_elastic_status {
   uint32_t size;
-  uint32_t changed;       /* 1: the placement is new, so derive the layers again */
-  uint32_t missing;       /* experts of all layers that no active rank holds */
+  uint32_t changed; /* 1: the placement is new, so derive the layers again */
+  uint32_t missing; /* experts of all layers that no active rank holds */
   uint32_t survives_rank; /* 1: none would be missing after the loss of any one more rank */
   uint32_t survives_host; /* 1: or of any one host */
-  uint32_t busy;          /* 1: copies are under way, and take effect in a later call */
+  uint32_t busy; /* 1: copies are under way, and take effect in a later call */
   uint64_t version;
   uint64_t fetched_bytes, planned_bytes; /* of all ranks together, while busy */
 } serry_elastic_status;
