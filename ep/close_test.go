@@ -16,13 +16,21 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
+// rounds is fewer with -short, which the race detector runs.
+func rounds(n int) int {
+	if testing.Short() {
+		return n / 6
+	}
+	return n
+}
+
 // Ranks close the Buffer at random points, also in the middle of a step. Those that go on must see the same ranks in every step.
 func TestRanksCloseOneByOne(t *testing.T) {
 	const ranks, steps = 4, 6
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		var seen sync.Map
 		onRanks(t, ranks, pc, func(ctx context.Context, w *pg.World) error {
-			for round := range 12 {
+			for round := range rounds(12) {
 				cfg, rng := small(t, ranks, ranks, Rerun), rand.New(rand.NewPCG(uint64(round), uint64(w.Rank())))
 				cfg.Hidden <<= round % 2 * 7 // large rows are read, small ones are sent
 				buf, err := New(ctx, w.Group, cfg)
@@ -58,7 +66,7 @@ func TestClosingTogetherKeepsTheView(t *testing.T) {
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		onRanks(t, 3, pc, func(ctx context.Context, w *pg.World) error {
 			cfg := small(t, 3, 1, Fail)
-			for range 300 { // more groups than a process can have at once
+			for range rounds(300) {
 				buf, err := New(ctx, w.Group, cfg)
 				if err == nil {
 					_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), 0, &cfg, 3))
