@@ -216,6 +216,11 @@ func TestDumpNamesWhoWasLate(t *testing.T) {
 	do(t, "reduce 20", ps...)
 	do(t, "reduce 3", ps[0], ps[2])
 	has(t, scraped(t, ps[0]), map[string]float64{"epoch ": 2, "detections_total deadline": 1, "evictions_total ": 1})
+	// If rank 1 began its operation before it heard of its eviction, its dump would show that it took part.
+	require.Eventually(t, func() bool {
+		res, err := http.Get(must(ps[1].Line("metrics ", time.Minute)) + "/healthz")
+		return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusServiceUnavailable
+	}, time.Minute, 5*time.Millisecond, "rank 1 did not hear of its eviction")
 	require.NoError(t, ps[1].Tell("reduce 1"))
 	said, err := ps[1].Line("error ", time.Minute)
 	require.NoError(t, err)
