@@ -109,6 +109,8 @@ type Counters struct {
 	Promotions    uint64 `json:"promotions"` // stripes copied from a disk
 	Restores      uint64 `json:"restores"`   // stripes copied between memory segments
 	CorruptCopies uint64 `json:"corrupt_copies"`
+
+	SegmentsGivenUp uint64 `json:"segments_given_up"` // they were away for too long, or had missed too many removals
 }
 
 // Pool describes a master and what it manages.

@@ -210,13 +210,18 @@ func (l *leader) tick() {
 			return
 		}
 		period := idleTick
+		var givenUp []ledger.Expired
 		_ = l.with(func(c *catalog.Catalog) {
 			if c.Tick() || l.changed != nil {
 				period = busyTick
 			}
 			p.watch(c.Owners.Away())
+			givenUp = c.Owners.GivenUp()
 			l.broadcast()
 		})
+		for _, s := range givenUp {
+			l.cfg.Log.Warn("giving up a segment that is away; it is emptied if it returns", "name", s.Name, "id", s.ID, "disk", s.Disk, "reason", s.Reason)
+		}
 		timer.Reset(period)
 	}
 }

@@ -82,6 +82,7 @@ type Owners struct {
 
 	awaited   map[*ledger.Segment]bool // by the recovery; nil after it
 	collected time.Duration
+	givenUp   []ledger.Expired
 }
 
 func (x *Owners) init(c *Catalog) {
@@ -238,6 +239,12 @@ func (x *Owners) setSlow(w *Owner, slow bool) {
 	}
 }
 
+// GivenUp returns the absent segments that have been given up since the last call, for the log.
+func (x *Owners) GivenUp() (segments []ledger.Expired) {
+	segments, x.givenUp = x.givenUp, nil
+	return segments
+}
+
 func (x *Owners) tick() {
 	c, ttl := x.c, x.c.policy.ClientTTL
 	for w := range x.all {
@@ -253,7 +260,9 @@ func (x *Owners) tick() {
 	if x.checkRecovery(); c.now-x.collected > 200*time.Millisecond {
 		x.collected = c.now
 		for _, s := range c.ledger.Collect(c.now, x.away) {
-			x.forget(s, false)
+			x.forget(s.Segment, false)
+			x.givenUp = append(x.givenUp, s)
+			c.counters.SegmentsGivenUp++
 		}
 	}
 }

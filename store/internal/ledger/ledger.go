@@ -2,13 +2,15 @@
 // that may hold pieces, and the removals that some of them have missed. It does no I/O: its owner writes its changes to a journal.
 //
 // A removal needs no record if every segment that might hold the key confirms it. Otherwise it leaves a tombstone, which is kept until
-// all segments have caught up. A segment that the ledger does not know is emptied when it returns.
+// all segments have caught up, and so is a removal by pattern (a wipe). No record is ever widened or dropped to meet a limit: the
+// segment that needs it is given up instead. A segment that the ledger does not know is emptied when it returns.
 package ledger
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
-	"regexp"
+	"math"
 	"slices"
 	"time"
 
@@ -23,7 +25,7 @@ const (
 	MemoryRetention = 10 * time.Minute
 	DiskRetention   = 7 * 24 * time.Hour
 	MaxTombstones   = 1 << 20
-	MaxWipes        = 64
+	MaxWipeBytes    = 32 << 20
 )
 
 // versionBlock is how many versions are reserved at a time. A new master starts beyond all that were reserved.
@@ -45,15 +47,9 @@ type Segment struct {
 	since  time.Duration // when it left
 	filter Filter        // of the keys that it may hold while it is absent
 	stored int           // records of that filter
-	wipes  []Wipe        // that it has missed
 	clean  uint64        // it has applied all removals up to this stamp
-}
 
-// Wipe removes the keys of a tenant that match a pattern, in all versions below one.
-type Wipe struct {
-	Tenant  string
-	Pattern *regexp.Regexp
-	Version uint64
+	firstWipe uint64 // it has missed the stored wipes from this version on; 0 if none
 }
 
 // Ledger is the state of one pool.
@@ -65,6 +61,7 @@ type Ledger struct {
 	segments       map[protocol.ID]*Segment
 	absent         []*Segment // also those that were forgotten, until that is durable
 	tombstones     tombstones
+	wipes          wipes
 
 	changes            []journal.Change
 	forgotten, writing []*Segment
@@ -120,8 +117,8 @@ func (l *Ledger) Mounted(s *Segment) {
 
 // CaughtUp records that a mounted segment has applied all removals that came before a stamp.
 func (l *Ledger) CaughtUp(s *Segment, stamp uint64) {
-	if s.clean = stamp; len(s.wipes) > 0 {
-		s.wipes = nil
+	if s.clean = stamp; s.firstWipe != 0 {
+		s.firstWipe = 0
 		l.writeSegment(s)
 	}
 }
@@ -178,26 +175,30 @@ func (l *Ledger) AddWipe(w Wipe) {
 }
 
 func (l *Ledger) addWipe(s *Segment, w Wipe) {
-	s.wipes = append(slices.DeleteFunc(s.wipes, func(old Wipe) bool {
-		return old.Tenant == w.Tenant && old.Version <= w.Version && (w.Pattern.String() == "" || w.Pattern.String() == old.Pattern.String())
-	}), w)
-	if len(s.wipes) > MaxWipes { // dropping more of its pieces is safe
-		s.wipes = slices.DeleteFunc(s.wipes, func(old Wipe) bool { return old.Tenant == w.Tenant })
-		s.wipes = append(s.wipes, Wipe{w.Tenant, regexp.MustCompile(""), l.NextVersion()})
+	_ = l.storeWipe(wipeKey{tenant: w.Tenant, pattern: w.Pattern.String()}, w.Version, true) // the pattern has been compiled
+	if s.firstWipe == 0 || w.Version < s.firstWipe {
+		s.firstWipe = w.Version
+		l.writeSegment(s)
 	}
-	l.writeSegment(s)
 }
+
+// Lagging reports whether some segment may have to learn of a wipe from the journal.
+func (l *Ledger) Lagging() bool { return len(l.absent) > 0 || l.wipes.bytes > 0 }
 
 // Stale reports whether a piece that a mounting segment holds was removed or replaced while it was away.
 func (l *Ledger) Stale(s *Segment, hash uint64, p *protocol.Piece) bool {
-	return p.Version < l.tombstones.byHash[hash].version || slices.ContainsFunc(s.wipes, func(w Wipe) bool {
-		return p.Version < w.Version && w.Tenant == string(p.Tenant) && w.Pattern.Match(p.Key)
-	})
+	return p.Version < l.tombstones.byHash[hash].version || l.wipes.match(s, p)
 }
 
-// Collect drops the tombstones that no segment needs. It returns the absent segments that should be given up, of those for which away
-// reports true.
-func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired []*Segment) {
+// Expired is an absent segment that should be given up.
+type Expired struct {
+	*Segment
+	Reason string
+}
+
+// Collect drops the tombstones and wipes that no segment needs. It returns the absent segments that should be given up, of those for
+// which away reports true.
+func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired []Expired) {
 	var laggard *Segment
 	if l.tombstones.count > 0 {
 		floor := l.next
@@ -209,16 +210,39 @@ func (l *Ledger) Collect(now time.Duration, away func(*Segment) bool) (expired [
 			l.changes = append(l.changes, journal.Change{Name: tombstoneName(serial)})
 		}
 	}
+	firstWipe := l.collectWipes()
 	for _, s := range l.Absent() {
 		retention := MemoryRetention
 		if s.Disk {
 			retention = DiskRetention
 		}
-		if away(s) && (now-s.since > retention || s == laggard && l.tombstones.count > MaxTombstones) {
-			expired = append(expired, s)
+		switch {
+		case !away(s):
+		case now-s.since > retention:
+			expired = append(expired, Expired{s, fmt.Sprintf("it has been away for %v", retention)})
+		case s == laggard && l.tombstones.count > MaxTombstones:
+			expired = append(expired, Expired{s, fmt.Sprintf("it has missed more than %d removals", MaxTombstones)})
+		case s.firstWipe == firstWipe && l.wipes.bytes > MaxWipeBytes:
+			expired = append(expired, Expired{s, fmt.Sprintf("it has missed more than %d MiB of removals by pattern", MaxWipeBytes>>20)})
 		}
 	}
 	return expired
+}
+
+// collectWipes drops the wipes below the first that a segment has missed, and returns the version of that one.
+func (l *Ledger) collectWipes() (first uint64) {
+	if first = math.MaxUint64; l.wipes.bytes == 0 {
+		return first
+	}
+	for _, s := range l.segments {
+		if s.firstWipe != 0 {
+			first = min(first, s.firstWipe)
+		}
+	}
+	for _, w := range l.wipes.dropBelow(first) {
+		l.changes = append(l.changes, journal.Change{Name: w.name()})
+	}
+	return first
 }
 
 // Dirty reports whether there are changes to write.

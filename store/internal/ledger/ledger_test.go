@@ -2,9 +2,11 @@ package ledger
 
 import (
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -33,8 +35,20 @@ func withAbsentDisk(t testing.TB) (*Ledger, *Segment) {
 	return l, s
 }
 
+func apply(records map[string][]byte, changes []journal.Change) {
+	for _, c := range changes {
+		if records[c.Name] = c.Value; c.Value == nil {
+			delete(records, c.Name)
+		}
+	}
+}
+
+func stale(l *Ledger, s *Segment, key string, version uint64) bool {
+	return l.Stale(s, hashOf(key), &protocol.Piece{PieceID: protocol.PieceID{Version: version}, Tenant: []byte("t"), Key: []byte(key)})
+}
+
 // Every format that was released must load for good.
-func TestFormat1(t *testing.T) {
+func TestFormats(t *testing.T) {
 	if *writeFixture != "" {
 		l, _ := withAbsentDisk(t)
 		j, err := journal.OpenDir(*writeFixture)
@@ -42,31 +56,137 @@ func TestFormat1(t *testing.T) {
 		require.NoError(t, j.Apply(t.Context(), l.Changes()))
 		require.NoError(t, j.Close())
 	}
+	for format := 1; format <= Format; format++ {
+		records := fixture(t, format)
+		l, err := Load(records)
+		require.NoError(t, err)
+		checkFixture(t, l)
+		l, _ = Load(records)
+		for _, c := range l.Changes() { // a migration may be cut short after any change
+			apply(records, []journal.Change{c})
+			l, err = Load(records)
+			require.NoError(t, err)
+			checkFixture(t, l)
+		}
+		require.NotContains(t, string(records[segmentPrefix+protocol.ID{1}.String()]), `"wipes"`)
+	}
+}
+
+func fixture(t *testing.T, format int) map[string][]byte {
 	dir := t.TempDir()
-	require.NoError(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", "format1"))))
+	require.NoError(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", fmt.Sprint("format", format)))))
 	j, err := journal.OpenDir(dir)
 	require.NoError(t, err)
 	defer j.Close()
 	records, err := j.Load(t.Context())
 	require.NoError(t, err)
-	l, err := Load(records)
-	require.NoError(t, err)
+	return records
+}
 
+func checkFixture(t *testing.T, l *Ledger) {
 	require.Equal(t, map[string]int64{"t": 1000}, l.Quotas)
 	require.Greater(t, l.NextVersion(), uint64(1<<36))
 	require.True(t, l.MayHold(hashOf("kept")))
 	require.False(t, l.MayHold(hashOf("never there")))
 	s := l.Admit(protocol.ID{1}, l.Pool, protocol.MountInfo{Disk: true}, nil)
-	for key, stale := range map[string]bool{"kept": false, "removed": true, "wiped": true} {
-		p := protocol.Piece{PieceID: protocol.PieceID{Version: 99}, Tenant: []byte("t"), Key: []byte(key)}
-		require.Equal(t, stale, l.Stale(s, hashOf(key), &p), key)
-		p.Version = 100
-		require.False(t, l.Stale(s, hashOf(key), &p), key)
+	for key, want := range map[string]bool{"kept": false, "removed": true, "wiped": true} {
+		require.Equal(t, want, stale(l, s, key, 99), key)
+		require.False(t, stale(l, s, key, 100), key)
 	}
 }
 
+// Format 1 could have a wipe of all keys for one segment, in place of many.
+func TestMigratedWipesStayWithTheirSegments(t *testing.T) {
+	records := fixture(t, 1)
+	records[segmentPrefix+protocol.ID{2}.String()] = []byte(`{"wipes": [{"tenant": "t", "pattern": "", "version": 200}]}`)
+	for range 2 {
+		l, err := Load(records)
+		require.NoError(t, err)
+		require.False(t, stale(l, l.segments[protocol.ID{1}], "kept", 1))
+		require.True(t, stale(l, l.segments[protocol.ID{2}], "kept", 1))
+		apply(records, l.Changes())
+	}
+}
+
+func TestManyWipesRemoveOnlyWhatMatches(t *testing.T) {
+	l, s := withAbsentDisk(t)
+	present := l.Admit(protocol.ID{2}, protocol.ID{}, protocol.MountInfo{}, nil)
+	l.Mounted(present)
+	records, written := map[string][]byte{}, 0
+	apply(records, l.Changes())
+	l.next = 100
+	for n := range 2000 {
+		l.AddWipe(Wipe{[]string{"t", fmt.Sprint("tenant", n)}[n%2], regexp.MustCompile(fmt.Sprintf("^request-%d/", n%1500)), l.NextVersion()})
+		changes := l.Changes()
+		for _, c := range changes {
+			written += len(c.Value)
+		}
+		apply(records, changes)
+	}
+	require.Less(t, written, 2000*64)
+	l, err := Load(records)
+	require.NoError(t, err)
+	s, present = l.segments[s.ID], l.segments[present.ID]
+	for key, want := range map[string]bool{"pinned": false, "request-0/a": true, "request-1/a": false, "request-1498/": true, "a/request-0/": false} {
+		require.Equal(t, want, stale(l, s, key, 1), key)
+		require.False(t, stale(l, present, key, 1), key)
+	}
+
+	l.Mounted(s)
+	l.CaughtUp(s, l.Stamp())
+	l.Collect(0, func(*Segment) bool { return false })
+	apply(records, l.Changes())
+	for name := range records {
+		require.NotContains(t, name, wipePrefix)
+	}
+}
+
+// The index of literals must agree with the patterns themselves.
+func FuzzWipe(f *testing.F) {
+	for _, pattern := range []string{"", "^ab", "b$", "(?i)AB", "(?m)^b", "^(a)(b)", "a|c", "^a*b", "a.b", "\uFFFD", "^$", `\bb`, "a?^b", "^é"} {
+		for _, key := range []string{"ab", "b", "a\nb", "a\xffb", "éab"} {
+			f.Add(pattern, key)
+		}
+	}
+	f.Fuzz(func(t *testing.T, pattern, key string) {
+		if re, err := regexp.Compile(pattern); err == nil {
+			l, _ := Load(nil)
+			s := l.Admit(protocol.ID{1}, protocol.ID{}, protocol.MountInfo{}, nil)
+			l.AddWipe(Wipe{"t", re, 2})
+			require.Equal(t, re.MatchString(key), stale(l, s, key, 1))
+		}
+	})
+}
+
+func TestSingleTombstonesAreSmallWrites(t *testing.T) {
+	l, _ := withAbsentDisk(t)
+	l.Changes()
+	records := map[string][]byte{}
+	for hash := range uint64(1000) {
+		l.Bury(hash, 1)
+		changes := l.Changes()
+		require.Len(t, changes, 1)
+		require.LessOrEqual(t, len(changes[0].Value), 8+16*smallBatch)
+		apply(records, changes)
+	}
+	require.LessOrEqual(t, len(records), 1000/smallBatch+1)
+}
+
+func TestTooManyWipesGiveUpTheOldestAbsence(t *testing.T) {
+	away := func(*Segment) bool { return true }
+	l, s := withAbsentDisk(t)
+	l.Admit(protocol.ID{2}, protocol.ID{}, protocol.MountInfo{}, nil)
+	l.next = 100
+	pattern, tenant := regexp.MustCompile("x"), strings.Repeat("t", MaxWipeBytes/4)
+	for n := range 4 {
+		require.Empty(t, l.Collect(0, away))
+		l.AddWipe(Wipe{fmt.Sprint(tenant, n), pattern, l.NextVersion()})
+	}
+	require.Equal(t, []Expired{{s, "it has missed more than 32 MiB of removals by pattern"}}, l.Collect(0, away))
+}
+
 func TestLaterFormatIsRefused(t *testing.T) {
-	_, err := Load(map[string][]byte{poolName: []byte(`{"format": 2}`)})
+	_, err := Load(map[string][]byte{poolName: []byte(`{"format": 3}`)})
 	require.ErrorContains(t, err, "use a later release")
 }
 
@@ -74,11 +194,11 @@ func TestAbsentSegmentIsGivenUp(t *testing.T) {
 	away := func(*Segment) bool { return true }
 	l, s := withAbsentDisk(t)
 	require.Empty(t, l.Collect(DiskRetention, away))
-	require.Equal(t, []*Segment{s}, l.Collect(DiskRetention+1, away))
+	require.Equal(t, []Expired{{s, "it has been away for 168h0m0s"}}, l.Collect(DiskRetention+1, away))
 	for hash := range uint64(MaxTombstones) {
 		l.Bury(hash, 1)
 	}
-	require.Equal(t, []*Segment{s}, l.Collect(0, away))
+	require.Equal(t, []Expired{{s, "it has missed more than 1048576 removals"}}, l.Collect(0, away))
 
 	l.Forget(s, false)
 	require.Nil(t, l.Admit(s.ID, l.Pool, s.MountInfo, nil))

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,15 +18,19 @@ import (
 //
 //	pool              JSON: the format, the pool's ID, and a bound on all versions
 //	quota/TENANT      bytes, in decimal
-//	segment/ID        JSON: a segment, and the wipes that it has missed
+//	segment/ID        JSON: a segment, and the version of the first wipe that it has missed
+//	wipe/VERSION[/ID] JSON: a tenant and a pattern; with an ID, it applies to that segment alone
 //	filter/ID/I/N     part I of N of the Bloom filter of an absent disk; without all parts, it may hold any key
 //	tombstones/SERIAL a stamp, and pairs of KeyHash and version, as little-endian 64-bit numbers
-const Format = 1
+//
+// Format 1 had a list of wipes in each segment's record. Load turns those into wipes with an ID.
+const Format = 2
 
 const (
 	poolName        = "pool"
 	quotaPrefix     = "quota/"
 	segmentPrefix   = "segment/"
+	wipePrefix      = "wipe/"
 	filterPrefix    = "filter/"
 	tombstonePrefix = "tombstones/"
 )
@@ -39,18 +42,20 @@ type poolRecord struct {
 }
 
 type segmentRecord struct {
-	Name   string       `json:"name"`
-	Engine string       `json:"engine"`
-	Disk   bool         `json:"disk"`
-	Size   uint64       `json:"size"`
-	Owner  []byte       `json:"owner"`
-	Wipes  []wipeRecord `json:"wipes,omitempty"`
+	Name   string `json:"name"`
+	Engine string `json:"engine"`
+	Disk   bool   `json:"disk"`
+	Size   uint64 `json:"size"`
+	Owner  []byte `json:"owner"`
+
+	FirstWipe uint64       `json:"first_wipe,omitempty"`
+	Wipes     []wipeRecord `json:"wipes,omitempty"` // format 1
 }
 
 type wipeRecord struct {
 	Tenant  string `json:"tenant"`
 	Pattern string `json:"pattern"`
-	Version uint64 `json:"version"`
+	Version uint64 `json:"version,omitempty"` // format 1
 }
 
 func (l *Ledger) writeJSON(name string, record any) {
@@ -69,11 +74,19 @@ func (l *Ledger) writeQuota(tenant string, bytes int64) {
 }
 
 func (l *Ledger) writeSegment(s *Segment) {
-	r := segmentRecord{Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner}
-	for _, w := range s.wipes {
-		r.Wipes = append(r.Wipes, wipeRecord{w.Tenant, w.Pattern.String(), w.Version})
+	l.writeJSON(segmentPrefix+s.ID.String(), segmentRecord{Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner, FirstWipe: s.firstWipe})
+}
+
+// storeWipe adds a wipe, with its record if write is set, and deletes the record that this makes obsolete.
+func (l *Ledger) storeWipe(key wipeKey, version uint64, write bool) error {
+	added, obsolete, err := l.wipes.add(key, version)
+	if added != nil && write {
+		l.writeJSON(added.name(), wipeRecord{Tenant: key.tenant, Pattern: key.pattern})
 	}
-	l.writeJSON(segmentPrefix+s.ID.String(), r)
+	if obsolete != nil {
+		l.changes = append(l.changes, journal.Change{Name: obsolete.name()})
+	}
+	return err
 }
 
 func filterName(id protocol.ID, part, parts int) string {
@@ -104,6 +117,8 @@ func Load(records map[string][]byte) (*Ledger, error) {
 			return nil, err
 		}
 	}
+	l.reserved = l.next + versionBlock
+	l.writePool() // first, so that an earlier release refuses a state that is partly migrated
 	names := slices.Sorted(maps.Keys(records))
 	for _, name := range names {
 		if err := l.decode(name, records[name]); err != nil {
@@ -111,8 +126,6 @@ func Load(records map[string][]byte) (*Ledger, error) {
 		}
 	}
 	l.loadFilters(names, records)
-	l.reserved = l.next + versionBlock
-	l.writePool()
 	return l, nil
 }
 
@@ -145,6 +158,8 @@ func (l *Ledger) decode(name string, value []byte) (err error) {
 		l.Quotas[rest], err = strconv.ParseInt(string(value), 10, 64)
 	case segmentPrefix:
 		err = l.decodeSegment(rest, value)
+	case wipePrefix:
+		err = l.decodeWipe(rest, value)
 	case tombstonePrefix:
 		var serial uint64
 		if serial, err = strconv.ParseUint(rest, 16, 64); err == nil && !l.tombstones.decode(serial, value) {
@@ -161,15 +176,34 @@ func (l *Ledger) decodeSegment(name string, value []byte) error {
 		return err
 	}
 	s := &Segment{ID: id, MountInfo: protocol.MountInfo{Name: r.Name, Engine: r.Engine, Disk: r.Disk, Size: r.Size}, Owner: r.Owner, absent: true}
+	s.firstWipe = r.FirstWipe
+	l.segments[id], l.absent = s, append(l.absent, s)
+	if len(r.Wipes) == 0 {
+		return nil
+	}
+	s.firstWipe = r.Wipes[0].Version
 	for _, w := range r.Wipes {
-		pattern, err := regexp.Compile(w.Pattern)
-		if err != nil {
+		if err := l.storeWipe(wipeKey{w.Tenant, w.Pattern, id}, w.Version, true); err != nil {
 			return err
 		}
-		s.wipes = append(s.wipes, Wipe{w.Tenant, pattern, w.Version})
+		s.firstWipe = min(s.firstWipe, w.Version)
 	}
-	l.segments[id], l.absent = s, append(l.absent, s)
+	l.writeSegment(s)
 	return nil
+}
+
+func (l *Ledger) decodeWipe(name string, value []byte) error {
+	var r wipeRecord
+	var only protocol.ID
+	number, segment, restricted := strings.Cut(name, "/")
+	version, err := strconv.ParseUint(number, 16, 64)
+	if restricted && err == nil {
+		only, err = parseID(segment)
+	}
+	if err = errors.Join(err, json.Unmarshal(value, &r)); err != nil {
+		return err
+	}
+	return l.storeWipe(wipeKey{r.Tenant, r.Pattern, only}, version, false)
 }
 
 // loadFilters joins the parts of each complete filter, and deletes all other parts.

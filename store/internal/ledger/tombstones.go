@@ -8,8 +8,13 @@ import (
 	"github.com/serry-project/serry/store/internal/journal"
 )
 
-// batchSize is the most tombstones in a record. The newest record is rewritten until it is full.
-const batchSize = 256
+const (
+	// batchSize is the most tombstones in a record.
+	batchSize = 256
+	// A record with fewer than smallBatch tombstones is written again with the next ones. That keeps both the records few and the
+	// writes small, each of which stays in etcd's history.
+	smallBatch = 16
+)
 
 type tombstone struct {
 	version uint64 // lower ones are removed
@@ -23,6 +28,10 @@ type batch struct {
 	dirty   bool
 }
 
+func (b *batch) closed() bool {
+	return len(b.entries) >= batchSize || !b.dirty && len(b.entries) >= smallBatch
+}
+
 type tombstones struct {
 	byHash  map[uint64]tombstone
 	batches []*batch // oldest first
@@ -32,7 +41,7 @@ type tombstones struct {
 func tombstoneName(serial uint64) string { return fmt.Sprintf("%s%016x", tombstonePrefix, serial) }
 
 func (t *tombstones) add(hash, version, stamp uint64) {
-	if n := len(t.batches); n == 0 || len(t.batches[n-1].entries) >= batchSize {
+	if n := len(t.batches); n == 0 || t.batches[n-1].closed() {
 		t.batches = append(t.batches, &batch{serial: stamp})
 	}
 	b := t.batches[len(t.batches)-1]

@@ -91,6 +91,7 @@ func poolMetrics(out samples, p *info.Pool) {
 		out.counter("serry_store_stripe_copies_total", "Stripes copied to a disk, from a disk, or between memory segments.", n, "reason", reason)
 	}
 	out.counter("serry_store_corrupt_copies_total", "Copies that did not match their checksum.", c.CorruptCopies)
+	out.counter("serry_store_segments_given_up_total", "Segments that were away for too long, or had missed too many removals.", c.SegmentsGivenUp)
 	for _, t := range p.Tenants {
 		out.gauge("serry_store_tenant_quota_bytes", "Quota of a tenant; 0 without a limit.", t.Quota, "tenant", t.Name)
 		out.gauge("serry_store_tenant_used_bytes", "Memory of a tenant's objects, replicas included.", t.Used, "tenant", t.Name)

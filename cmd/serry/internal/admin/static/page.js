@@ -70,7 +70,7 @@ const events = {
   puts: "Puts", puts_waited: "Put calls that waited for space", puts_refused: "Puts refused", memory_hits: "Gets from memory",
   disk_hits: "Gets from a disk", misses: "Gets that missed", removes: "Removals", evictions: "Evictions from memory",
   disk_evictions: "Evictions from disks", offloads: "Stripes written to a disk", promotions: "Stripes promoted to memory",
-  restores: "Stripes copied between clients", corrupt_copies: "Corrupt copies",
+  restores: "Stripes copied between clients", corrupt_copies: "Corrupt copies", segments_given_up: "Absent segments given up",
 };
 let recent = []; // the statuses of the last 10 seconds
 
