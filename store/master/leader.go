@@ -38,6 +38,7 @@ type leader struct {
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 	due     chan struct{}              // a round is
+	writes  chan []journal.Change      // from settle to write; one is under way at most
 	turn    chan struct{}              // held by the put for which space is being freed
 	served  atomic.Pointer[connection] // had the last request
 
@@ -67,6 +68,7 @@ func newLeader(ctx context.Context, cfg *Config, e *endpoint.Endpoint, j journal
 	}
 	l := &leader{
 		cfg: cfg, journal: j, address: e.Address().TCP[0], due: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		writes:  make(chan []journal.Change, 1),
 		catalog: catalog.New(cfg.policy(), state, rand.Uint64()), read: host.Nanotime(),
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
@@ -78,7 +80,7 @@ func newLeader(ctx context.Context, cfg *Config, e *endpoint.Endpoint, j journal
 		l.catalog.Close()
 		return nil, err
 	}
-	for _, loop := range []func(){l.tick, l.settle} {
+	for _, loop := range []func(){l.tick, l.settle, l.write} {
 		l.running.Go(func() {
 			defer bug.Caught()
 			loop()
@@ -188,7 +190,7 @@ func (l *leader) awaitRound(ctx context.Context, deadline time.Time, round uint6
 	var problem error
 	settled, err := l.until(ctx, deadline, func(c *catalog.Catalog) bool {
 		problem = l.problem
-		return c.Rounds.Settled() >= round
+		return c.Rounds.Final(round)
 	})
 	switch {
 	case err != nil || settled:
@@ -196,7 +198,7 @@ func (l *leader) awaitRound(ctx context.Context, deadline time.Time, round uint6
 	case problem != nil:
 		return fmt.Errorf("%w: %w", protocol.ErrUnavailable, problem)
 	}
-	return fmt.Errorf("%w: it has not recorded the change in time", protocol.ErrUnavailable)
+	return fmt.Errorf("%w: it has not recorded the change in time; check its state directory or etcd", protocol.ErrUnavailable)
 }
 
 func (l *leader) tick() {
@@ -248,27 +250,43 @@ func (l *leader) settle() {
 		_, _ = l.until(l.ctx, deadline, confirmed)
 		_ = l.with(func(c *catalog.Catalog) { c.Rounds.ReleaseDoomed() })
 		_, _ = l.until(l.ctx, deadline, confirmed)
-		var changes []journal.Change
-		err := l.with(func(c *catalog.Catalog) { changes = c.Rounds.Changes() })
-		if err != nil {
-			return
-		}
-		if len(changes) > 0 {
-			err = l.journal.Apply(l.ctx, changes)
-		}
 		_ = l.with(func(c *catalog.Catalog) {
-			if err != nil && l.problem == nil {
-				l.cfg.Log.Error("the store's master cannot write its state; removals and mounts wait for it", "reason", err)
+			if changes := c.Rounds.End(); len(changes) > 0 {
+				l.writes <- changes
 			}
-			c.Rounds.End(changes, err)
-			l.problem = err
 			l.broadcast()
 		})
-		if err != nil {
+	}
+}
+
+// write writes the changes of the rounds to the journal.
+func (l *leader) write() {
+	for failing := false; ; {
+		var changes []journal.Change
+		select {
+		case changes = <-l.writes:
+		case <-l.ctx.Done():
+			return
+		}
+		err := l.journal.Apply(l.ctx, changes)
+		switch {
+		case l.ctx.Err() != nil:
+			return
+		case err != nil && !failing:
+			l.cfg.Log.Error("the store's master cannot write its state; mounts, and changes that an absent owner must learn of, wait for it", "reason", err)
+		case err == nil && failing:
+			l.cfg.Log.Warn("the store's master can write its state again")
+		}
+		if failing = err != nil; failing {
 			select {
 			case <-time.After(idleTick):
 			case <-l.ctx.Done():
 			}
 		}
+		_ = l.with(func(c *catalog.Catalog) {
+			c.Rounds.Written(changes, err)
+			l.problem = err
+			l.broadcast()
+		})
 	}
 }

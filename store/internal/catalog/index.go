@@ -21,7 +21,7 @@ type object struct {
 	version  uint64
 	size     uint64
 	group    uint64
-	round    uint64 // it is not shown before this round has settled
+	round    uint64 // it is not shown before this ticket is final
 	used     time.Duration
 	leased   time.Duration // until
 	stripe   uint32

@@ -105,7 +105,7 @@ func (c *Catalog) piece(o *object, r *replica) protocol.Piece {
 	return protocol.Piece{
 		PieceID: protocol.PieceID{Version: o.version, Index: r.index}, Shape: o.shape(), Tenant: c.tenants[o.tenant].name, Key: c.key(o),
 		Checksum: r.checksum, Offset: r.offset(), Group: o.group, Replicas: o.wanted, Pin: o.pin, PinSeconds: o.pinTime,
-		Replaces: o.flags&doubtful != 0 || o.round > c.Rounds.settled,
+		Replaces: o.flags&doubtful != 0 || !c.Rounds.Final(o.round),
 	}
 }
 

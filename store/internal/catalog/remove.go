@@ -67,7 +67,10 @@ func (w *Wipe) Step() (round uint64, done bool) {
 		}
 		c.Rounds.supersede(t.id, &k, w.record.Version, wiping)
 	}
-	return c.Rounds.Next(), w.cursor >= c.objects.End()
+	if round = c.Rounds.ticket(needOwners); c.ledger.Lagging() {
+		round = c.Rounds.Next()
+	}
+	return round, w.cursor >= c.objects.End()
 }
 
 // End ends the wipe.

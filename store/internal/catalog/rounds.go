@@ -1,21 +1,39 @@
 package catalog
 
 import (
+	"slices"
+
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/journal"
 )
 
 // Rounds makes removals and replacements final, many at a time. The caller runs one round after the other:
 //
-//	Begin; wait for Confirmed; ReleaseDoomed; wait for Confirmed; Changes; write them to the journal; End
+//	Begin; wait for Confirmed; ReleaseDoomed; wait for Confirmed; End
 //
-// It may give up either wait. The round then leaves tombstones.
+// It may give up either wait. The round then leaves tombstones. The journal is written beside the later rounds, so a journal that is
+// slow or full delays only the changes that need a record.
+//
+// A caller waits for its round with a ticket, which it gives to Final. 0 is final. Of the tickets of one turn, the highest stands for all.
 type Rounds struct {
 	c             *Catalog
-	settled       uint64
 	current, next round
 	doomed        int // replicas
+
+	ended   uint64   // the last round that has
+	written uint64   // the last round whose changes the journal has
+	writing uint64   // the last round whose changes are being written; 0 while none are
+	buried  []uint64 // the rounds after written that have left tombstones in place of confirmations, in order
 }
+
+// A ticket is the number of a round, shifted by needBits, and what it needs beyond the end of that round.
+const (
+	needOwners   = iota // the owners' confirmations, or the tombstones that stand in for them
+	needPrevious        // the same for the round before
+	needJournal         // all changes of the ledger
+
+	needBits = 2
+)
 
 type round struct {
 	id        uint64
@@ -23,6 +41,7 @@ type round struct {
 	marks     map[*Owner]uint64 // the Sync that each of those has to answer
 	doomed    []ref             // objects
 	wanted    bool
+	buried    bool
 }
 
 // mutation removes the versions of a key below one.
@@ -32,17 +51,32 @@ func (x *Rounds) init(c *Catalog) {
 	x.c, x.current.marks, x.next = c, map[*Owner]uint64{}, round{id: 1, marks: map[*Owner]uint64{}}
 }
 
-// Settled returns the last round that is final.
-func (x *Rounds) Settled() uint64 { return x.settled }
+// Final reports whether the changes that a ticket stands for survive any crash.
+func (x *Rounds) Final(ticket uint64) bool {
+	return ticket>>needBits <= x.written || x.finalUnwritten(ticket)
+}
 
-// Next returns the round that will write the ledger's present changes.
-func (x *Rounds) Next() uint64 {
+func (x *Rounds) finalUnwritten(ticket uint64) bool {
+	id, need := ticket>>needBits, ticket%(1<<needBits)
+	_, buried := slices.BinarySearch(x.buried, id)
+	if need == needPrevious && !buried {
+		_, buried = slices.BinarySearch(x.buried, id-1)
+	}
+	return id <= x.ended && need != needJournal && !buried
+}
+
+// Next returns a ticket for the ledger's present changes.
+func (x *Rounds) Next() uint64 { return x.ticket(needJournal) }
+
+func (x *Rounds) ticket(need uint64) uint64 {
 	x.next.wanted = true
-	return x.next.id
+	return x.next.id<<needBits | need
 }
 
 // Due reports whether a round should begin.
-func (x *Rounds) Due() bool { return x.next.wanted || x.c.ledger.Dirty() }
+func (x *Rounds) Due() bool {
+	return x.next.wanted || x.writing == 0 && (x.written < x.ended || x.c.ledger.Dirty())
+}
 
 // Begin starts the next round.
 func (x *Rounds) Begin() {
@@ -75,8 +109,8 @@ func (x *Rounds) ReleaseDoomed() {
 	x.current.doomed = nil
 }
 
-// Changes ends the waiting, and returns what the journal must have before End.
-func (x *Rounds) Changes() []journal.Change {
+// End ends the round. If it returns changes, the caller writes them to the journal and calls Written. Until then it returns no more.
+func (x *Rounds) End() []journal.Change {
 	for w, sync := range x.current.marks {
 		if w.synced < sync {
 			x.c.Owners.setSlow(w, true)
@@ -84,15 +118,28 @@ func (x *Rounds) Changes() []journal.Change {
 		}
 	}
 	x.current.mutations = x.current.mutations[:0]
-	return x.c.ledger.Changes()
+	if x.ended = x.current.id; x.current.buried {
+		x.buried = append(x.buried, x.ended)
+	}
+	if x.writing != 0 {
+		return nil
+	}
+	x.writing = x.ended
+	changes := x.c.ledger.Changes()
+	if len(changes) == 0 {
+		x.Written(nil, nil)
+	}
+	return changes
 }
 
-// End takes the outcome of writing the changes. After an error, the next round settles this one too.
-func (x *Rounds) End(changes []journal.Change, err error) {
+// Written takes the outcome of writing the changes. After an error, a later End returns them again.
+func (x *Rounds) Written(changes []journal.Change, err error) {
 	if x.c.ledger.Written(changes, err); err == nil {
-		x.settled = x.current.id
+		x.written = x.writing
+		x.buried = slices.DeleteFunc(x.buried, func(id uint64) bool { return id <= x.written })
 		x.c.Owners.acceptMounts()
 	}
+	x.writing = 0
 }
 
 func (r *round) await(c *Catalog, w *Owner) { r.marks[w] = c.Owners.mark(w) }
@@ -100,6 +147,7 @@ func (r *round) await(c *Catalog, w *Owner) { r.marks[w] = c.Owners.mark(w) }
 func (r *round) bury(c *Catalog) {
 	for _, m := range r.mutations {
 		c.ledger.Bury(m.hash, m.version)
+		r.buried = true
 	}
 	r.mutations = r.mutations[:0]
 }
@@ -120,7 +168,7 @@ const (
 	wiping           // absent segments get the wipe instead of a tombstone
 )
 
-// supersede removes the versions of a key below one. It returns the round that makes this final, or 0 if it is. It frees no object.
+// supersede removes the versions of a key below one. It returns the ticket that makes this final, or 0 if it is. It frees no object.
 func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) uint64 {
 	c, needed := x.c, false
 	for id := *c.bucket(k.Hash); id != 0; id = c.objects.At(id).chain {
@@ -145,22 +193,28 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how manner) ui
 	switch {
 	case how != wiping && c.ledger.MayHold(k.Hash):
 		c.ledger.Bury(k.Hash, version)
+		return x.Next()
 	case needed:
 		x.next.mutations = append(x.next.mutations, mutation{k.Hash, version})
-	default:
-		return 0
+		return x.ticket(needOwners)
 	}
-	return x.Next()
+	return 0
 }
 
-// show returns the round to wait for before a client may learn of an object, or 0.
+// show returns the ticket to wait for before a client may learn of an object, or 0.
 func (x *Rounds) show(o *object) uint64 {
 	if o.flags&doubtful != 0 {
 		o.flags &^= doubtful
 		o.round = x.supersede(o.tenant, &Key{Bytes: x.c.key(o), Hash: o.hash}, o.version, removing)
 	}
-	if o.round > x.settled {
+	// The ticket is always one of the next round, so that it can be compared with the others of this turn.
+	switch id := o.round >> needBits; {
+	case x.Final(o.round):
+		return 0
+	case id == x.next.id:
 		return o.round
+	case id > x.ended && o.round%(1<<needBits) == needOwners:
+		return x.ticket(needPrevious)
 	}
-	return 0
+	return x.Next()
 }

@@ -95,7 +95,7 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 // acceptMounts asks for the pieces of the segments that the journal has now.
 func (x *Owners) acceptMounts() {
 	for _, s := range x.mounted {
-		if s.state == recording && s.round <= x.c.Rounds.settled {
+		if s.state == recording && x.c.Rounds.Final(s.round) {
 			m := x.message(protocol.Accept, s)
 			s.state, m.Pool = reporting, x.c.ledger.Pool
 			x.send(s.owner, m)

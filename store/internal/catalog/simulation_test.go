@@ -236,34 +236,42 @@ func (s *simulation) stepOwner(o *simOwner) {
 func (s *simulation) stepRound() {
 	r, impatient := &s.c.Rounds, s.random.IntN(20) == 0
 	switch {
+	case s.changes != nil && s.random.IntN(2) == 0:
+		s.endWrite(impatient)
+		return
 	case s.phase == 0 && r.Due():
 		r.Begin()
 	case s.phase == 1 && (r.Confirmed() || impatient):
 		r.ReleaseDoomed()
 	case s.phase == 2 && (r.Confirmed() || impatient):
-		s.changes = r.Changes()
-	case s.phase == 3 && impatient:
-		s.apply(s.changes[:s.random.IntN(len(s.changes)+1)])
-		r.End(s.changes, errors.New("the disk is full"))
-		r.Next()
-		s.changes = nil
-	case s.phase == 3:
-		s.apply(s.changes)
-		r.End(s.changes, nil)
-		s.changes = nil
+		if changes := r.End(); len(changes) > 0 {
+			s.changes = changes
+		}
 	default:
 		return
 	}
-	s.phase = (s.phase + 1) % 4
+	s.phase = (s.phase + 1) % 3
+}
+
+// endWrite ends the write of the journal, which runs beside the rounds.
+func (s *simulation) endWrite(fails bool) {
+	if fails {
+		s.apply(s.changes[:s.random.IntN(len(s.changes)+1)])
+		s.c.Rounds.Written(s.changes, errors.New("the disk is full"))
+	} else {
+		s.apply(s.changes)
+		s.c.Rounds.Written(s.changes, nil)
+	}
+	s.changes = nil
 }
 
 // answer tells a client, once a round has settled, that a key has no version below one.
 func (s *simulation) answer(round uint64, key int, version uint64) {
 	s.answers = append(s.answers, func() bool {
-		if s.c.Rounds.Settled() >= round {
+		if s.c.Rounds.Final(round) {
 			s.floor[key] = max(s.floor[key], version)
 		}
-		return s.c.Rounds.Settled() >= round
+		return s.c.Rounds.Final(round)
 	})
 }
 

@@ -16,6 +16,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
+
+	"github.com/serry-project/serry/internal/bug"
 )
 
 // FileName is the journal's file in a master's directory. It is a bbolt database with one bucket. The record digestName has the sum of
@@ -24,11 +26,15 @@ const FileName = "state.db"
 
 const digestName = "digest"
 
+// closeTime is how long Close waits for a disk that does not answer.
+const closeTime = 10 * time.Second
+
 var bucket = []byte("records")
 
 type file struct {
 	exclusive
-	db *bbolt.DB
+	db   *bbolt.DB
+	path string
 }
 
 // OpenDir opens the journal in a directory, and creates both if necessary.
@@ -62,7 +68,7 @@ func OpenDir(dir string) (_ Journal, err error) {
 		_ = d.Sync()
 		_ = d.Close()
 	}
-	return &file{db: db}, nil
+	return &file{db: db, path: path}, nil
 }
 
 // create makes the file appear whole, so that an empty one is a sign of damage. Of two masters that start at once, one creates it.
@@ -126,13 +132,13 @@ func storedDigest(b *bbolt.Bucket) uint64 {
 }
 
 func (f *file) Load(context.Context) (records map[string][]byte, err error) {
-	defer contain(f.db.Path(), debug.SetPanicOnFault(true), &err)
+	defer contain(f.path, debug.SetPanicOnFault(true), &err)
 	records = map[string][]byte{}
 	return records, f.db.View(func(tx *bbolt.Tx) error {
 		b := tx.Bucket(bucket)
 		if b == nil {
 			if name, _ := tx.Cursor().First(); name != nil {
-				return damaged(f.db.Path(), "it has no records")
+				return damaged(f.path, "it has no records")
 			}
 			return nil
 		}
@@ -144,14 +150,36 @@ func (f *file) Load(context.Context) (records map[string][]byte, err error) {
 			return nil
 		})
 		if digest != storedDigest(b) || len(records) == 0 {
-			return damaged(f.db.Path(), "wrong checksum")
+			return damaged(f.path, "wrong checksum")
 		}
 		return nil
 	})
 }
 
-func (f *file) Apply(_ context.Context, changes []Change) error {
-	err := f.db.Update(func(tx *bbolt.Tx) error {
+// await runs fn, and stops waiting for it when ctx ends: a write to a disk that hangs cannot be interrupted.
+func (f *file) await(ctx context.Context, verb string, fn func() error) (err error) {
+	done := make(chan error, 1)
+	go func() {
+		defer bug.Caught()
+		done <- fn()
+	}()
+	select {
+	case err = <-done:
+	case <-ctx.Done():
+		err = fmt.Errorf("its disk does not answer: %w", ctx.Err())
+	}
+	if err != nil {
+		return fmt.Errorf("cannot %s %s: %w", verb, f.path, err)
+	}
+	return nil
+}
+
+func (f *file) Apply(ctx context.Context, changes []Change) error {
+	return f.await(ctx, "write", func() error { return f.update(changes) })
+}
+
+func (f *file) update(changes []Change) error {
+	return f.db.Update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists(bucket)
 		if err != nil {
 			return err
@@ -173,10 +201,10 @@ func (f *file) Apply(_ context.Context, changes []Change) error {
 		}
 		return b.Put([]byte(digestName), binary.LittleEndian.AppendUint64(nil, digest))
 	})
-	if err != nil {
-		return fmt.Errorf("cannot write %s: %w", f.db.Path(), err)
-	}
-	return nil
 }
 
-func (f *file) Close() error { return f.db.Close() }
+func (f *file) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), closeTime)
+	defer cancel()
+	return f.await(ctx, "close", f.db.Close)
+}
