@@ -160,7 +160,7 @@ func (o *operation) get(s *session.Session, batch []int) error {
 			o.items[x.item].Err = nil
 		case x.err == nil, !current:
 			o.retry(x.item, fmt.Errorf("%w: %w", ErrUnavailable, protocol.ErrExpired))
-		case errors.Is(x.err, ErrCorrupt), errors.Is(x.err, ErrInvalid):
+		case errors.Is(x.err, ErrCorrupt), errors.Is(x.err, ErrInvalid), errors.Is(x.err, errSilent):
 			o.items[x.item].Err = x.err
 		default:
 			o.retry(x.item, x.err)

@@ -4,12 +4,19 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/session"
 	"github.com/serry-project/serry/transfer"
 )
+
+// silentDistance puts the replicas of an owner that does not answer the master behind all others.
+const silentDistance = 100
+
+// errSilent ends a read at once. Another attempt would hold up its batch until the master gives the owner up.
+var errSilent = errors.New("its owner does not answer the master either")
 
 // read fills the buffers of o.objects. Each stripe comes from its nearest replica, and from the next one if that fails. An object
 // gets an error if one of its stripes has no replica left.
@@ -71,7 +78,7 @@ func (o *operation) addSpan(target *mover.Target, x *object, at *protocol.Locati
 // chooseSource picks the nearest replica of a stripe that has not been tried, and at random among equally near ones.
 func (o *operation) chooseSource(s *session.Session, st *stripe) error {
 	st.target, st.checksum = nil, 0
-	start := 0
+	start, nearest := 0, 0
 	if len(st.locations) > 1 {
 		start = rand.IntN(len(st.locations))
 	}
@@ -83,14 +90,22 @@ func (o *operation) chooseSource(s *session.Session, st *stripe) error {
 		t, err := s.Target(o.ctx, o.deadline, st.locations[i].Segment)
 		if err != nil {
 			st.tried, st.failed, st.err = st.tried|1<<(i%64), true, fmt.Errorf("%w: %v", ErrTransfer, err)
-		} else if st.target == nil || t.Distance() < st.target.Distance() {
-			st.target, st.source = t, i
+			continue
+		}
+		distance := t.Distance()
+		if st.locations[i].Silent {
+			distance += silentDistance
+		}
+		if st.target == nil || distance < nearest {
+			st.target, st.source, nearest = t, i, distance
 		}
 	}
 	switch {
 	case st.target != nil:
 		st.tried, st.err = st.tried|1<<(st.source%64), nil
 		return nil
+	case !errors.Is(st.err, ErrCorrupt) && !slices.ContainsFunc(st.locations, func(at protocol.Location) bool { return !at.Silent }):
+		return fmt.Errorf("%w; %w", st.err, errSilent)
 	case st.failed && errors.Is(st.err, ErrCorrupt): // a replica that could not be read may be intact
 		return fmt.Errorf("%w: %v, and another replica could not be read", ErrTransfer, st.err)
 	}

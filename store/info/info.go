@@ -110,6 +110,8 @@ type Counters struct {
 	Restores      uint64 `json:"restores"`   // stripes copied between memory segments
 	CorruptCopies uint64 `json:"corrupt_copies"`
 
+	ReplicaEvictions uint64 `json:"replica_evictions"` // objects that lost a replica to a full segment, and kept another
+
 	SegmentsGivenUp uint64 `json:"segments_given_up"` // they were away for too long, or had missed too many removals
 }
 

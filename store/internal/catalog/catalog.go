@@ -75,7 +75,8 @@ func New(policy Policy, l *ledger.Ledger, seed uint64) *Catalog {
 	c.Clients.init(c)
 	c.Owners.init(c)
 	c.Rounds.init(c)
-	c.placer.c, c.placer.draws, c.evictor.c, c.copier.c = c, seed, c, c
+	c.copier.init(c)
+	c.placer.c, c.placer.draws, c.evictor.c = c, seed, c
 	return c
 }
 
@@ -88,6 +89,7 @@ func (c *Catalog) Advance(now time.Duration) { c.now = now }
 // Tick ends what has expired, and does a bounded amount of eviction and repair. It reports whether more of that is waiting.
 func (c *Catalog) Tick() (busy bool) {
 	c.Clients.expire()
+	c.Owners.purgeSome()
 	if c.Owners.tick(); c.Owners.Recovering() {
 		return true
 	}
@@ -95,7 +97,7 @@ func (c *Catalog) Tick() (busy bool) {
 	c.evictor.background(4096)
 	c.copier.scan()
 	c.copier.pump()
-	return c.evictor.active || c.copier.busy()
+	return c.evictor.active || c.copier.busy() || len(c.Owners.leaving) > 0
 }
 
 // SetQuota changes a quota. It is durable after the round that it returns.
@@ -135,12 +137,4 @@ type Key struct {
 type handle struct {
 	id      ref
 	version uint64
-}
-
-// resolve returns the object if it is still complete, or nil.
-func (c *Catalog) resolve(h handle) *object {
-	if o := c.objects.At(h.id); o.version == h.version && o.state == complete {
-		return o
-	}
-	return nil
 }

@@ -1,8 +1,10 @@
 package catalog
 
 import (
+	"math"
 	"time"
 
+	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/place"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -15,35 +17,35 @@ const (
 	fetchPause    = 100 * time.Millisecond // after a fetch has failed
 	diskPause     = time.Second            // after a disk has failed
 	diskLimitTime = 10 * time.Second       // how long a disk that was full keeps its lower limit
-	rescanPeriod  = 30 * time.Second       // while objects lack replicas
+	retryPeriod   = 100 * time.Millisecond // of the copies that could not start
+	stallTime     = 5 * time.Second        // a tier whose fetches do not end for so long gets no more
 )
 
 // copier has owners copy stripes: to restore replicas, to offload them to a disk, and to promote them from one.
 type copier struct {
 	c                  *Catalog
-	restores, offloads queue
+	restores, offloads backlog
 	pausedUntil        time.Duration
+	retried            time.Duration
 	cursor             ref // of the scan for objects that need something; 0 without one
-	scanned            time.Duration
 }
 
-type queue []handle
-
-func (q *queue) push(h handle) { *q = append(*q, h) }
-
-// outcome is that of an attempt to start copies.
-type outcome uint8
-
-const (
-	started    outcome = iota // or there was nothing to do
-	blocked                   // try again later
-	impossible                // no segment can take it
-)
+func (x *copier) init(c *Catalog) {
+	x.c, x.restores.member, x.offloads.member = c, toRestore, toOffload
+}
 
 // load is the running fetches into one tier of an owner.
 type load struct {
 	fetches int
 	bytes   uint64
+	moved   time.Duration // when the first one began, or the latest one ended
+}
+
+func (l *load) full() bool { return l.fetches >= maxFetches || l.bytes >= maxFetchBytes }
+
+// stalled reports whether a segment should get no copies now, because they would not end.
+func (x *copier) stalled(s *segment) bool {
+	return s.owner.slow || x.c.now < s.pausedUntil || s.load().fetches > 0 && x.c.now-s.load().moved > stallTime
 }
 
 func (s *segment) load() *load {
@@ -53,12 +55,18 @@ func (s *segment) load() *load {
 	return &s.owner.memoryLoad
 }
 
-func (x *copier) busy() bool { return len(x.restores) > 0 || len(x.offloads) > 0 || x.cursor != 0 }
+func (x *copier) busy() bool {
+	return len(x.restores.ready) > 0 || len(x.offloads.ready) > 0 || x.cursor != 0
+}
 
 func (x *copier) notePut(id ref, o *object) {
-	if x.writesThrough() {
-		x.offloads.push(handle{id, o.version})
-		x.pumpOffloads()
+	x.wantOffload(id, o)
+	x.offloads.pump(&x.c.index, x.offload)
+}
+
+func (x *copier) wantOffload(id ref, o *object) {
+	if o.flags&onDisk == 0 && x.writesThrough() {
+		x.offloads.push(id, o)
 	}
 }
 
@@ -68,20 +76,27 @@ func (x *copier) noteDiskHit(id ref, o *object) {
 	o.hits = min(o.hits, 254) + 1
 	if after := x.c.policy.PromoteAfter; after > 0 && int(o.hits) >= min(after, 255) && o.flags&promoted == 0 {
 		o.flags |= promoted
-		x.restores.push(handle{id, o.version})
+		x.restores.push(id, o)
 		x.pump()
 	}
 }
 
 // rescan follows a change of the segments, after which other copies may be needed or possible.
-func (x *copier) rescan() { x.cursor = 1 }
+func (x *copier) rescan() {
+	x.cursor = 1
+	x.restores.wake()
+	x.offloads.wake()
+}
 
+// scan tries some of the copies again that could not start, and takes a step of the scan that follows rescan.
 func (x *copier) scan() {
 	c := x.c
-	if x.cursor == 0 && c.counts.degraded > 0 && c.now-x.scanned > rescanPeriod && len(c.Owners.mounted) > 1 {
-		x.rescan()
+	if c.now-x.retried >= retryPeriod {
+		x.retried = c.now
+		x.restores.retry()
+		x.offloads.retry()
 	}
-	if x.cursor == 0 || len(x.restores) > scanStep {
+	if x.cursor == 0 || len(c.Owners.leaving) > 0 {
 		return
 	}
 	for end := min(x.cursor+4*scanStep, c.objects.End()); x.cursor < end; x.cursor++ {
@@ -89,16 +104,11 @@ func (x *copier) scan() {
 		case o.state == partial && !c.ledger.MayHold(o.hash):
 			c.discard(x.cursor)
 		case o.state == complete:
-			if o.flags&degraded != 0 {
-				x.restores.push(handle{x.cursor, o.version})
-			}
-			if o.flags&onDisk == 0 && x.writesThrough() && len(x.offloads) < c.objects.Len() {
-				x.offloads.push(handle{x.cursor, o.version})
-			}
+			x.wantOffload(x.cursor, o)
 		}
 	}
 	if x.cursor >= c.objects.End() {
-		x.cursor, x.scanned = 0, c.now
+		x.cursor = 0
 	}
 }
 
@@ -107,94 +117,111 @@ func (x *copier) pump() {
 	if x.c.Owners.Recovering() {
 		return
 	}
-	for n := 0; n < scanStep && len(x.restores) > 0 && x.c.now >= x.pausedUntil; n++ {
-		if h := x.restores[0]; x.c.resolve(h) != nil && x.restore(h.id) == blocked {
-			break
-		}
-		x.restores = x.restores[1:]
+	if x.c.now >= x.pausedUntil {
+		x.restores.pump(&x.c.index, x.restore)
 	}
-	x.pumpOffloads()
+	x.offloads.pump(&x.c.index, x.offload)
 }
 
-func (x *copier) pumpOffloads() {
-	for n := 0; n < scanStep && len(x.offloads) > 0; n++ {
-		if h := x.offloads[0]; x.c.resolve(h) != nil && x.offload(h.id) == blocked {
-			break
-		}
-		x.offloads = x.offloads[1:]
-	}
-}
-
-// census is the replicas of one stripe.
-type census struct {
-	taken          []int // memory segments that have it or are getting it, and stay in the pool
-	live           int   // of those
-	onDisk, toDisk bool
-	source         *Owner // has it in memory
-}
-
-func (x *copier) census(o *object, stripe uint32) (n census) {
-	for _, r := range x.c.replicasOf(o) {
-		if r.index > stripe {
-			break
-		}
-		switch s := x.c.segmentOf(r); {
-		case r.index != stripe || r.state != live && r.state != filling:
-		case s.Disk:
-			n.onDisk, n.toDisk = n.onDisk || r.state == live, n.toDisk || r.state == filling
-		default:
-			if r.state == live {
-				n.source = s.owner
-			}
-			if s.draining > 0 {
-				continue
-			}
-			if n.taken = append(n.taken, s.view); r.state == live {
-				n.live++
-			}
-		}
-	}
-	return n
-}
-
-// restore gives every stripe of an object its replicas in memory.
-func (x *copier) restore(id ref) outcome {
+// restore gives every stripe of an object its replicas in memory. It never evicts the last replica of another object.
+func (x *copier) restore(id ref) (result outcome) {
 	c, o := x.c, x.c.objects.At(id)
 	if o.flags&(degraded|promoted) == 0 {
 		return started
 	}
-	t := c.tenants[o.tenant]
-	if quota := c.quota(t); quota > 0 && o.flags&degraded == 0 && o.readers == 0 && t.used+o.size > quota {
-		if c.evictor.fromTenant(t, t.used+o.size-quota, Demand); o.state != complete || t.used+o.size > quota {
-			o.flags &^= promoted
+	if x.withinQuota(o) {
+		for n := range c.censuses(o) {
+			attempt := started
+			for attempt == started && len(n.taken) < int(o.wanted) {
+				attempt = x.restoreStripe(id, &n)
+			}
+			if attempt == blocked {
+				return blocked
+			}
+			result = max(result, attempt)
+		}
+	} else {
+		result = impossible
+	}
+	if o.flags, o.hits = o.flags&^promoted, 0; o.flags&degraded == 0 {
+		return started // the next gets ask for the promotion again
+	}
+	return result
+}
+
+// withinQuota reports whether the tenant of an object has room for one more replica, and makes that room for a promotion.
+func (x *copier) withinQuota(o *object) bool {
+	t := x.c.tenants[o.tenant]
+	quota := x.c.quota(t)
+	if quota == 0 || o.pin == info.HardPin || o.readers > 0 && o.flags&promoted != 0 {
+		return true
+	}
+	if t.used+o.size > quota && o.flags&promoted != 0 {
+		o.readers++ // it must not make room for itself
+		x.c.evictor.fromTenant(t, t.used+o.size-quota, Demand, true)
+		o.readers--
+	}
+	return t.used+o.size <= quota
+}
+
+// restoreStripe starts one more replica of a stripe, and adds it to the census.
+//
+// An ordinary object gets only free memory that puts do not need. One that is hard-pinned, or is read from a disk, also displaces
+// replicas that are not the last of their objects.
+func (x *copier) restoreStripe(id ref, n *census) outcome {
+	c, o := x.c, x.c.objects.At(id)
+	if !n.readable {
+		return stalled
+	}
+	request := place.Request{Bytes: o.shape().Length(n.stripe), Taken: n.taken, FreeOnly: true, Now: math.MaxInt64}
+	urgent := o.pin == info.HardPin || o.flags&promoted != 0
+	if capacity, available, _ := c.placer.totals(); !urgent {
+		if request.Now = int64(c.now); float64(capacity-available+request.Bytes) > c.policy.HighWatermark*float64(capacity) {
 			return impossible
 		}
 	}
-	for stripe := range uint32(o.shape().Stripes()) {
-		for result := started; result == started && len(x.census(o, stripe).taken) < int(o.wanted); {
-			if result = x.toMemory(id, stripe, nil); result == blocked {
-				return blocked
-			}
-		}
+	s, fits := c.placer.choose(&request)
+	if urgent && (!fits || s.owner.slow) {
+		request.FreeOnly = false
+		s, fits = c.placer.choose(&request)
 	}
-	o.flags, o.hits = o.flags&^promoted, 0
-	return started
+	result := x.copyTo(id, n.stripe, shortage{segment: s, bytes: request.Bytes, spare: true}, fits)
+	if result == started {
+		n.taken = append(n.taken, s.view)
+	}
+	return result
 }
 
-// toMemory starts one more replica of a stripe, in one of the given segments if there are any.
+// toMemory starts one more replica of a stripe for an administrator, in one of the given segments if there are any. It evicts like a put.
 func (x *copier) toMemory(id ref, stripe uint32, only []int) outcome {
 	c, o := x.c, x.c.objects.At(id)
-	request := place.Request{Bytes: o.shape().Length(stripe), Taken: x.census(o, stripe).taken, Only: only}
+	n := c.census(o, stripe)
+	if !n.readable {
+		return stalled
+	}
+	request := place.Request{Bytes: o.shape().Length(stripe), Taken: n.taken, Only: only}
 	s, fits := c.placer.choose(&request)
-	if fits {
-		return x.fetch(id, stripe, s)
+	short := shortage{segment: s, bytes: request.Bytes}
+	if s != nil && s.available >= short.bytes {
+		short.hole = short.bytes
 	}
-	if s == nil {
+	return x.copyTo(id, stripe, short, fits)
+}
+
+// copyTo starts a fetch into the segment that the placer has chosen, or the eviction that must come first.
+func (x *copier) copyTo(id ref, stripe uint32, short shortage, fits bool) outcome {
+	switch {
+	case short.segment == nil:
 		return impossible
+	case x.stalled(short.segment):
+		return stalled
+	case fits:
+		return x.fetch(id, stripe, short.segment)
 	}
+	o := x.c.objects.At(id)
 	o.readers++ // it must not make room for itself
 	defer func() { o.readers-- }()
-	if c.evictor.makeRoom(s, request.Bytes, Demand) {
+	if x.c.evictor.makeRoom(short, Demand) {
 		return blocked
 	}
 	return impossible
@@ -206,20 +233,23 @@ func (x *copier) offload(id ref) outcome {
 	if o.flags&onDisk != 0 {
 		return started
 	}
-	if o.state != complete {
+	if o.state != complete || len(c.Owners.disks) == 0 {
 		return impossible
 	}
-	for stripe := range uint32(o.shape().Stripes()) {
-		n := x.census(o, stripe)
+	for n := range c.censuses(o) {
 		if n.onDisk || n.toDisk {
 			continue
 		}
-		bytes := c.diskBytes(o, stripe)
+		bytes := c.diskBytes(o, n.stripe)
 		s := x.chooseDisk(n.source, bytes)
 		switch {
 		case s == nil || o.size > s.diskLimit*uint64(len(c.Owners.disks)):
 			return impossible
-		case c.Rounds.show(o) != 0 || s.load().full(): // a disk gets only what no older version can outlive
+		case !n.readable || x.stalled(s):
+			return stalled
+		case c.Rounds.show(o) != 0: // a disk gets only what no older version can outlive
+			return unsettled
+		case s.load().full():
 			return blocked
 		case s.diskUsed+bytes > s.diskLimit:
 			o.readers++
@@ -228,21 +258,21 @@ func (x *copier) offload(id ref) outcome {
 				return impossible
 			}
 		}
-		if s.diskUsed+bytes > s.diskLimit || x.fetch(id, stripe, s) == blocked {
+		if s.diskUsed+bytes > s.diskLimit || x.fetch(id, n.stripe, s) == blocked {
 			return blocked
 		}
 	}
 	return started
 }
 
-// chooseDisk prefers a disk with room, then that of the owner who has the stripe, then the least busy one.
+// chooseDisk prefers a disk that works, then one with room, then that of the owner who has the stripe, then the least busy one.
 func (x *copier) chooseDisk(source *Owner, bytes uint64) (found *segment) {
 	best := 0
 	for _, s := range x.c.Owners.disks {
 		if x.c.now > s.limitedUntil {
 			s.diskLimit = s.Size
 		}
-		if !s.open() || s.owner.slow || x.c.now < s.pausedUntil || s.diskLimit < bytes {
+		if !s.open() || s.diskLimit < bytes {
 			continue
 		}
 		score := 1 + maxFetches - s.load().fetches
@@ -252,6 +282,9 @@ func (x *copier) chooseDisk(source *Owner, bytes uint64) (found *segment) {
 		if s.diskUsed+bytes <= s.diskLimit {
 			score += 4 * maxFetches
 		}
+		if !x.stalled(s) {
+			score += 8 * maxFetches
+		}
 		if score > best {
 			found, best = s, score
 		}
@@ -259,27 +292,27 @@ func (x *copier) chooseDisk(source *Owner, bytes uint64) (found *segment) {
 	return found
 }
 
-func (l *load) full() bool { return l.fetches >= maxFetches || l.bytes >= maxFetchBytes }
-
 // fetch has the owner of a segment with room copy a stripe into it.
 func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	c, o := x.c, x.c.objects.At(id)
 	piece := protocol.PieceID{Version: o.version, Index: stripe}
-	if _, ending := s.fetches[piece]; ending || s.load().full() || s.owner.slow {
+	if _, ending := s.fetches[piece]; ending || s.load().full() {
 		return blocked
 	}
 	rid, r := c.placer.allocate(id, stripe, s, filling)
 	m := c.Owners.message(protocol.Fetch, s)
 	m.Sources = m.Sources[:0]
 	for _, source := range c.replicasOf(o) {
-		if source.index == stripe && source.state == live {
+		if source.index == stripe && source.state == live && c.segmentOf(source).state != leaving {
 			m.Sources, r.checksum = append(m.Sources, c.location(source)), source.checksum
 		}
 	}
 	m.Piece = c.piece(o, r)
 	c.Owners.send(s.owner, m)
 	o.readers++
-	s.fetches[piece] = rid
+	if s.fetches[piece] = rid; s.load().fetches == 0 {
+		s.load().moved = c.now
+	}
 	s.load().fetches++
 	s.load().bytes += m.Piece.Bytes()
 	return started
@@ -290,6 +323,7 @@ func (x *copier) endFetch(s *segment, piece protocol.PieceID) ref {
 	id := x.c.replicas.At(s.fetches[piece]).object
 	delete(s.fetches, piece)
 	s.load().fetches--
+	s.load().moved = x.c.now
 	s.load().bytes -= x.c.objects.At(id).shape().Length(piece.Index)
 	return id
 }
@@ -305,11 +339,11 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 	case c.replicas.At(rid).state != filling:
 	case status != protocol.OK:
 		c.release(rid)
-		x.failed(handle{id, o.version}, s, piece, status)
+		x.failed(id, s, piece, status)
 	default:
 		if s.Disk {
 			c.counters.Offloads++
-		} else if x.census(o, piece.Index).source == nil {
+		} else if c.census(o, piece.Index).source == nil {
 			c.counters.Promotions++
 		} else {
 			c.counters.Restores++
@@ -321,11 +355,11 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 	x.pump()
 }
 
-func (x *copier) failed(h handle, s *segment, piece protocol.PieceID, status protocol.Status) {
-	c := x.c
+func (x *copier) failed(id ref, s *segment, piece protocol.PieceID, status protocol.Status) {
+	c, o := x.c, x.c.objects.At(id)
 	switch {
 	case status == protocol.Corrupt:
-		for _, r := range c.replicasOf(c.objects.At(h.id)) {
+		for _, r := range c.replicasOf(o) {
 			if r.index == piece.Index && r.state == live {
 				c.Suspect(r.segment, piece)
 			}
@@ -337,8 +371,8 @@ func (x *copier) failed(h handle, s *segment, piece protocol.PieceID, status pro
 	}
 	if !s.Disk {
 		x.pausedUntil = c.now + fetchPause
-		x.restores.push(h)
-	} else if x.writesThrough() {
-		x.offloads.push(h)
+		x.restores.push(id, o)
+	} else {
+		x.wantOffload(id, o)
 	}
 }

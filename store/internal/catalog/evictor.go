@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/store/info"
@@ -18,14 +19,19 @@ const (
 	Desperate                 // also those that are not on a disk yet
 )
 
-// maxSkips bounds the objects that one eviction passes over.
-const maxSkips = 128
+const (
+	// maxSkips bounds the objects that one eviction passes over.
+	maxSkips = 128
+	// neededTime is how long restores leave a segment alone after an eviction from it, so that they do not take what was freed for puts.
+	neededTime = 5 * time.Second
+)
 
 // evictor frees space, from the least recently used end of a segment's or a tenant's lists. It never scans the whole index.
 type evictor struct {
-	c      *Catalog
-	active bool // the pool has passed its high watermark, and is not back below the low one
-	cursor ref  // of findEndedPins
+	c        *Catalog
+	active   bool // the pool has passed its high watermark, and is not back below the low one
+	demanded bool // puts have filled the pool, and not copies, which must not cause evictions
+	cursor   ref  // of findEndedPins
 }
 
 // sweep is one eviction.
@@ -36,6 +42,10 @@ type sweep struct {
 	urgency Urgency
 	bytes   uint64 // to free
 	objects int    // at most
+
+	segment *segment // unless nil, only this one lacks room, so objects keep their other replicas
+	hole    uint64   // as in shortage
+	spare   bool
 
 	freed      uint64
 	offloading bool // a candidate is on its way to a disk
@@ -105,12 +115,13 @@ func (e *evictor) background(objects int) {
 	for objects > 0 {
 		capacity, available, _ := e.c.placer.totals()
 		used, low := float64(capacity-available), max(p.HighWatermark-p.EvictionRatio, 0)*float64(capacity)
-		if e.active = used > p.HighWatermark*float64(capacity) || e.active && used > low; !e.active {
+		if e.active = e.demanded && used > p.HighWatermark*float64(capacity) || e.active && used > low; !e.active {
+			e.demanded = false
 			return
 		}
 		x := sweep{bytes: uint64(used-low) + 1, objects: min(objects, 16)}
 		if s := e.oldestOf(e.c.placer.segments); s != nil {
-			x.lists = &s.lists
+			x.lists, s.neededUntil = &s.lists, e.c.now+neededTime
 			e.run(&x)
 		}
 		if objects -= 16; x.freed == 0 {
@@ -121,11 +132,13 @@ func (e *evictor) background(objects int) {
 }
 
 // makeRoom evicts from a memory segment, and reports whether space is being freed there.
-func (e *evictor) makeRoom(s *segment, bytes uint64, u Urgency) bool {
-	if s.freeing >= bytes {
+func (e *evictor) makeRoom(short shortage, u Urgency) bool {
+	s := short.segment
+	if s.freeing >= short.bytes {
 		return !s.owner.slow
 	}
-	x := sweep{lists: &s.lists, urgency: u, bytes: bytes - s.freeing, objects: scanStep}
+	s.neededUntil = e.c.now + neededTime
+	x := sweep{lists: &s.lists, urgency: u, bytes: short.bytes - s.freeing, objects: scanStep, segment: s, hole: short.hole, spare: short.spare}
 	if u >= Force { // the next puts should not wait as long
 		x.bytes = max(x.bytes, e.batchBytes())
 	}
@@ -133,8 +146,8 @@ func (e *evictor) makeRoom(s *segment, bytes uint64, u Urgency) bool {
 	return !s.owner.slow && (s.freeing > 0 || x.offloading)
 }
 
-func (e *evictor) fromTenant(t *tenant, bytes uint64, u Urgency) {
-	e.run(&sweep{lists: &t.lists, which: byTenant, urgency: u, bytes: bytes, objects: scanStep})
+func (e *evictor) fromTenant(t *tenant, bytes uint64, u Urgency, spare bool) {
+	e.run(&sweep{lists: &t.lists, which: byTenant, urgency: u, bytes: bytes, objects: scanStep, spare: spare})
 }
 
 func (e *evictor) fromDisk(s *segment, bytes uint64) {
@@ -181,19 +194,65 @@ func (e *evictor) pass(x *sweep, soft bool) {
 			return
 		}
 		id, o := c.replicas.At(rid).object, e.objectOf(rid)
-		switch {
+		switch redundant := e.redundant(x, o); {
 		case x.urgency == background && float64(o.size) > float64(c.placer.capacity)*(1-c.policy.HighWatermark+c.policy.EvictionRatio):
 			return // it would free far more than was asked for, so it waits for a put that needs the space
-		case e.awaitsDisk(x, id, o):
+		case !redundant && e.awaitsDisk(x, id, o):
 			passed[list], x.offloading = rid, true
 			skips++
 		case e.inUse(x, o):
 			c.toFront(&x.lists[list], x.which, rid)
 			skips++
-		default:
-			e.evictGroup(x, id)
+		case x.spare && !redundant && !e.onAnsweringDisks(o):
+			passed[list] = rid
+			skips++
+		case x.hole <= o.shape().Length(c.replicas.At(rid).index):
+			e.take(x, id)
+		case !e.clearHole(x, rid, soft):
+			passed[list], x.offloading = rid, true
+			skips += maxSkips / 8
 		}
 	}
+}
+
+// redundant reports whether the sweep is for one segment, and other memory has all that an object has there.
+func (e *evictor) redundant(x *sweep, o *object) bool {
+	if x.segment == nil || o.wanted == 1 {
+		return false
+	}
+	for n := range e.c.censuses(o) {
+		if n.answering < 2 && slices.Contains(n.taken, x.segment.view) {
+			return false
+		}
+	}
+	return true
+}
+
+func (e *evictor) onAnsweringDisks(o *object) bool {
+	for _, r := range e.c.replicasOf(o) {
+		if s := e.c.segmentOf(r); r.state == live && s.Disk && s.owner.slow {
+			return false
+		}
+	}
+	return o.flags&onDisk != 0
+}
+
+// take evicts an object with its group, or only its replicas in the sweep's segment if it has others.
+func (e *evictor) take(x *sweep, id ref) {
+	c, o := e.c, e.c.objects.At(id)
+	if !e.redundant(x, o) {
+		e.evictGroup(x, id)
+		return
+	}
+	for rid, r := range c.replicasOf(o) {
+		if r.state == live && r.segment == x.segment.number {
+			c.drop(rid)
+			x.freed += o.shape().Length(r.index)
+		}
+	}
+	x.objects--
+	c.counters.ReplicaEvictions++
+	c.update(id)
 }
 
 func (e *evictor) inUse(x *sweep, o *object) bool {
@@ -202,7 +261,7 @@ func (e *evictor) inUse(x *sweep, o *object) bool {
 
 // awaitsDisk starts the offload of an object that should not leave memory without it.
 func (e *evictor) awaitsDisk(x *sweep, id ref, o *object) bool {
-	return !x.disk && x.urgency < Desperate && o.flags&onDisk == 0 && e.c.copier.offload(id) != impossible
+	return !x.disk && x.urgency < Desperate && o.flags&onDisk == 0 && e.c.copier.offload(id) < stalled
 }
 
 func (e *evictor) evictGroup(x *sweep, id ref) {
@@ -212,7 +271,8 @@ func (e *evictor) evictGroup(x *sweep, id ref) {
 	}
 	e.evict(x, id)
 	for _, member := range members {
-		if o := e.c.objects.At(member); o.state == complete && o.pin != info.HardPin && o.readers == 0 && !e.awaitsDisk(x, member, o) {
+		if o := e.c.objects.At(member); o.state == complete && o.pin != info.HardPin && o.readers == 0 && !e.awaitsDisk(x, member, o) &&
+			(!x.spare || e.onAnsweringDisks(o)) {
 			e.evict(x, member)
 		}
 	}

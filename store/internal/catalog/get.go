@@ -11,8 +11,8 @@ const fullResponse = 1 << 20
 // Exist appends the results of protocol.Exist. Like the other requests, it returns the round to wait for before they are sent, or 0.
 func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) (round uint64) {
 	for i := range keys {
-		id, o := c.find(cl.tenant.id, &keys[i])
-		if o == nil {
+		id, o := c.current(cl.tenant.id, &keys[i])
+		if o == nil || c.Owners.anySilent && !c.reachable(o) {
 			c.counters.ExistsMisses++
 			out.U8(uint8(protocol.NotFound))
 			out.U64(0)
@@ -29,6 +29,17 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 	return round
 }
 
+// reachable reports whether every stripe of an object is with an owner that is not silent.
+func (c *Catalog) reachable(o *object) bool {
+	stripes := uint32(0)
+	for _, r := range c.replicasOf(o) {
+		if r.index == stripes && r.state == live && !c.segmentOf(r).owner.silent {
+			stripes++
+		}
+	}
+	return int(stripes) == o.shape().Stripes()
+}
+
 // Lookup appends the results of protocol.Lookup.
 func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder) (round uint64) {
 	h := c.Clients.newHold()
@@ -37,7 +48,7 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 			out.U8(uint8(protocol.Later))
 			continue
 		}
-		id, o := c.find(cl.tenant.id, &keys[i])
+		id, o := c.current(cl.tenant.id, &keys[i])
 		if o == nil {
 			c.counters.Misses++
 			out.U8(uint8(protocol.NotFound))
@@ -59,7 +70,8 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 }
 
 func (c *Catalog) location(r *replica) protocol.Location {
-	return protocol.Location{Segment: r.segment, Index: r.index, Checksum: r.checksum, Key: c.segmentOf(r).key, Offset: r.offset()}
+	s := c.segmentOf(r)
+	return protocol.Location{Segment: r.segment, Index: r.index, Checksum: r.checksum, Silent: s.owner.silent, Key: s.key, Offset: r.offset()}
 }
 
 func (c *Catalog) encodeLayout(o *object, state replicaState, out *codec.Encoder) {

@@ -33,8 +33,8 @@ type object struct {
 	tenant   uint16
 	wanted   uint8 // replicas in memory
 	pin      info.Pin
-	state    objectState
 	flags    flags
+	state    objectState
 	hits     uint8 // gets since it left memory
 }
 
@@ -47,16 +47,18 @@ const (
 	dead                            // kept until its owners have dropped it
 )
 
-type flags uint8
+type flags uint16
 
 const (
-	indexed  flags = 1 << iota // it is in the hash table
-	inMemory                   // every stripe is
-	onDisk                     // every stripe is
-	degraded                   // it should have more replicas in memory
-	promised                   // a client was told that it exists, and has not read it yet
-	doubtful                   // an earlier master may not have removed its predecessors
-	promoted                   // it waits to be copied from a disk
+	indexed   flags = 1 << iota // it is in the hash table
+	inMemory                    // every stripe is
+	onDisk                      // every stripe is
+	degraded                    // it should have more replicas in memory
+	promised                    // a client was told that it exists, and has not read it yet
+	doubtful                    // an earlier master may not have removed its predecessors
+	promoted                    // it waits to be copied from a disk
+	toRestore                   // it is in that backlog
+	toOffload                   // it is in that backlog
 )
 
 func (o *object) shape() protocol.Shape {
@@ -73,7 +75,7 @@ func (o *object) set(f flags, on bool) {
 type replica struct {
 	object   ref
 	next     ref
-	links    [2]links // bySegment and byTenant
+	links    [3]links // bySegment, byTenant and byAddress
 	segment  uint32
 	index    uint32
 	checksum uint32
@@ -100,6 +102,7 @@ type links struct{ prev, next ref }
 const (
 	bySegment = iota
 	byTenant
+	byAddress
 )
 
 // list has replicas, the most recently used first.

@@ -71,6 +71,7 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 		t.used, s.incoming = t.used+sign*bytes, s.incoming+int(sign)
 	case live:
 		enlist(&t.lists[o.list()], byTenant)
+		enlist(&s.granules[r.offset()/granule], byAddress)
 		if t.used += sign * bytes; o.pin == info.HardPin {
 			s.pinned += sign * space.Round(bytes)
 		}
@@ -187,7 +188,7 @@ func (c *Catalog) update(id ref) {
 }
 
 func (c *Catalog) classify(id ref, o *object) {
-	x, before := c.coverage(o, live), o.flags
+	x := c.coverage(o, live)
 	if x.stripes == 0 {
 		c.retire(id, dropping)
 		return
@@ -199,8 +200,8 @@ func (c *Catalog) classify(id ref, o *object) {
 	o.set(inMemory, x.memory > 0)
 	o.set(onDisk, x.disk)
 	o.set(degraded, o.state == complete && x.memory < int(o.wanted) && (x.anyMemory || o.pin == info.HardPin))
-	if c.count(o, 1); o.flags&^before&degraded != 0 {
-		c.copier.restores.push(handle{id, o.version})
+	if c.count(o, 1); o.flags&degraded != 0 {
+		c.copier.restores.push(id, o)
 	}
 }
 

@@ -98,7 +98,7 @@ func (d *Drain) vacate(rid ref, only []int) outcome {
 	c := d.c
 	id, stripe := c.replicas.At(rid).object, c.replicas.At(rid).index
 	o := c.objects.At(id)
-	n := c.copier.census(o, stripe)
+	n := c.census(o, stripe)
 	switch {
 	case d.DiskOnly && !n.onDisk:
 		return c.copier.offload(id)
@@ -170,5 +170,5 @@ func (c *Catalog) findByName(tenant string, key []byte) (ref, *object) {
 	if t == nil {
 		return 0, nil
 	}
-	return c.find(t.id, &Key{Bytes: key, Hash: ledger.KeyHash(t.hash, key)})
+	return c.current(t.id, &Key{Bytes: key, Hash: ledger.KeyHash(t.hash, key)})
 }

@@ -46,6 +46,7 @@ type Owner struct {
 
 	memoryLoad, diskLoad        load
 	needSync, dirty, slow, gone bool
+	silent                      bool // it is slow, and has sent nothing for slowTime either
 }
 
 type pendingSync struct {
@@ -79,6 +80,9 @@ type Owners struct {
 	byNumber       []*segment // nil for those that have left
 	byID           map[protocol.ID]*segment
 	mounted, disks []*segment
+	leaving        []*segment
+	purgeStep      int  // replicas at a time
+	anySilent      bool // an owner was, at the last tick
 
 	awaited   map[*ledger.Segment]bool // by the recovery; nil after it
 	collected time.Duration
@@ -87,6 +91,7 @@ type Owners struct {
 
 func (x *Owners) init(c *Catalog) {
 	x.c, x.all, x.byID, x.byNumber, x.awaited = c, map[*Owner]bool{}, map[protocol.ID]*segment{}, []*segment{nil}, map[*ledger.Segment]bool{}
+	x.purgeStep = scanStep
 	for _, s := range c.ledger.Absent() {
 		x.awaited[s] = true
 	}
@@ -167,7 +172,7 @@ func (c *Catalog) Flush(sinks []Sink) []Sink {
 
 // Handle takes a report. After an error the caller detaches the owner.
 func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
-	if w.heard = x.c.now; w.gone {
+	if w.heard, w.silent = x.c.now, false; w.gone {
 		return protocol.ErrExpired
 	}
 	switch s := w.segments[m.Segment]; {
@@ -247,12 +252,15 @@ func (x *Owners) GivenUp() (segments []ledger.Expired) {
 
 func (x *Owners) tick() {
 	c, ttl := x.c, x.c.policy.ClientTTL
+	x.anySilent = false
 	for w := range x.all {
 		switch {
 		case len(w.syncs) > 0 && c.now-max(w.heard, w.syncs[0].sent) > ttl:
 			x.Detach(w)
 		case x.overdue(w):
 			x.setSlow(w, true)
+			w.silent = c.now-w.heard > slowTime
+			x.anySilent = x.anySilent || w.silent
 		case len(w.syncs) == 0 && c.now-w.asked > min(ttl/5, time.Second):
 			x.mark(w)
 		}

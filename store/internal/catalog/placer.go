@@ -16,7 +16,8 @@ type placer struct {
 	views    []place.Segment // of those
 	byName   map[string][]int
 	largest  uint64
-	owners   int // that take objects
+	owners   int    // that take objects
+	others   uint64 // their memory, without that of the largest
 
 	capacity, available, unpinned uint64 // sums over the segments that take objects
 
@@ -28,7 +29,7 @@ type placer struct {
 func (p *placer) rebuild() {
 	p.segments, p.views, p.byName, p.largest = nil, nil, map[string][]int{}, 0
 	p.capacity, p.available, p.unpinned = 0, 0, 0
-	owners := map[*Owner]bool{}
+	owners, most := map[*Owner]uint64{}, uint64(0)
 	for _, s := range p.c.Owners.mounted {
 		if s.Disk {
 			continue
@@ -37,16 +38,23 @@ func (p *placer) rebuild() {
 		v := place.Segment{Owner: s.owner.number, Host: s.owner.host, Size: s.Size / space.Align * space.Align, Closed: !s.open()}
 		p.segments, p.views = append(p.segments, s), append(p.views, v)
 		if !v.Closed {
-			p.byName[s.Name], p.largest, p.capacity, owners[s.owner] = append(p.byName[s.Name], s.view), max(p.largest, v.Size), p.capacity+v.Size, true
+			p.byName[s.Name], p.largest, p.capacity = append(p.byName[s.Name], s.view), max(p.largest, v.Size), p.capacity+v.Size
+			owners[s.owner] += v.Size
+			most = max(most, owners[s.owner])
 		}
 		p.refresh(s)
 	}
-	p.owners = len(owners)
+	p.owners, p.others = len(owners), p.capacity-most
+}
+
+// need returns the bytes of an object's replicas. Those that the smaller owners could never hold are left out.
+func (p *placer) need(size uint64, replicas uint8) uint64 {
+	return size + min(size*uint64(min(int(replicas), max(p.owners, 1))-1), p.others)
 }
 
 // refresh follows every change of a segment.
 func (p *placer) refresh(s *segment) {
-	if s.Disk {
+	if s.Disk || s.state == leaving {
 		return
 	}
 	v := &p.views[s.view]
@@ -54,6 +62,7 @@ func (p *placer) refresh(s *segment) {
 	if !v.Closed {
 		p.available, p.unpinned = p.available+available-s.available, p.unpinned+unpinned-v.Unpinned
 	}
+	v.NeededUntil = int64(s.neededUntil)
 	s.available, v.Largest, v.Unpinned, v.Slow = available, s.space.Largest(), unpinned, s.owner.slow
 }
 
@@ -103,14 +112,17 @@ func (p *placer) choose(r *place.Request) (s *segment, fits bool) {
 type shortage struct {
 	segment *segment
 	bytes   uint64
+	hole    uint64 // unless 0, they should be in ranges of this size, because the free space is fragmented
+	spare   bool   // no object may lose its last replica
 }
 
-// place reserves the replicas of a new object, in the largest stripes that fit. need is the bytes of all replicas.
-func (p *placer) place(id ref, need uint64) (short shortage, placed bool) {
+// place reserves the replicas of a new object, in the largest stripes that fit. need is the bytes of all replicas. With fewer, a
+// stripe gets only those replicas that fit without an eviction, and at least one.
+func (p *placer) place(id ref, need uint64, fewer bool) (short shortage, placed bool) {
 	o := p.c.objects.At(id)
 	for stripe := range place.Stripes(o.size, protocol.MaxStripe, protocol.MaxStripes) {
 		o.stripe = uint32(stripe)
-		if short, placed = p.placeStripes(id, o); placed {
+		if short, placed = p.placeStripes(id, o, fewer); placed {
 			return short, true
 		}
 		for rid := range p.c.replicasOf(o) {
@@ -123,24 +135,28 @@ func (p *placer) place(id ref, need uint64) (short shortage, placed bool) {
 			}
 		}
 		if short.segment != nil && free < need { // smaller stripes would not fit either
-			short.bytes = min(max(short.bytes, need-free), protocol.MaxStripe)
-			break
+			short.bytes = min(max(stripe, need-free), protocol.MaxStripe)
+			return short, false
 		}
+	}
+	if short.segment != nil && short.segment.available >= uint64(o.stripe) {
+		short.hole = uint64(o.stripe)
 	}
 	return short, false
 }
 
-func (p *placer) placeStripes(id ref, o *object) (shortage, bool) {
+func (p *placer) placeStripes(id ref, o *object, fewer bool) (shortage, bool) {
 	r := &p.request
 	for stripe := o.shape().Stripes() - 1; stripe >= 0; stripe-- {
 		r.Bytes, r.Taken = o.shape().Length(uint32(stripe)), r.Taken[:0]
 		for len(r.Taken) < min(int(o.wanted), max(p.owners, 1)) {
+			r.FreeOnly, r.Now = fewer && len(r.Taken) > 0, math.MaxInt64
 			s, fits := p.choose(r)
 			if len(r.Taken) > 0 && (s == nil || s.owner.slow || slices.Contains(r.Avoid, s.view)) {
 				break // the replica is made when a segment can take it
 			}
 			if !fits {
-				return shortage{s, r.Bytes}, false
+				return shortage{segment: s, bytes: min(r.Bytes+uint64(stripe)*uint64(o.stripe), protocol.MaxStripe)}, false
 			}
 			p.allocate(id, uint32(stripe), s, reserved)
 			r.Taken = append(r.Taken, s.view)

@@ -41,7 +41,7 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 	}
 	for i := range p.Keys {
 		k, id, status := &p.Keys[i], ref(0), protocol.Later
-		if old, o := c.find(cl.tenant.id, k); o != nil && !h.replace {
+		if old, o := c.current(cl.tenant.id, k); o != nil && !h.replace {
 			c.touch(old)
 			round, status = max(round, c.Rounds.show(o)), protocol.Exists
 		} else if wait == NoWait && len(*out) <= fullResponse {
@@ -65,6 +65,7 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			c.counters.PutsRefused++
 		}
 	}
+	c.evictor.demanded = c.evictor.demanded || h.puts > 0
 	c.evictor.background(2*h.puts + 32)
 	c.Clients.keep(cl, p.Hold, h, h.puts == 0)
 	return NoWait, round
@@ -82,19 +83,26 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 		}
 	}
 	wanted = max(wanted, 1)
-	need := k.Size * uint64(min(int(wanted), max(c.placer.owners, 1)))
+	need := c.placer.need(k.Size, wanted)
 	if status, wait := c.admit(t, k, need, p.Urgency); status != protocol.OK {
 		return 0, status, wait
 	}
 	id, o := c.newObject(t.id, k)
 	o.state, o.size, o.group, o.wanted, o.pin = writing, k.Size, k.Group, wanted, cmp.Or(pin, info.NoPin)
 	o.pinTime = cmp.Or(pinTime, uint32(min((c.policy.SoftPinTime+time.Second-1)/time.Second, math.MaxUint32)))
-	short, placed := c.placer.place(id, need)
+	short, placed := c.placer.place(id, need, false)
+	evicting := false
+	if !placed && short.segment != nil {
+		short.bytes = max(short.bytes, min(ahead, c.evictor.batchBytes()))
+		evicting = c.evictor.makeRoom(short, p.Urgency)
+	}
+	if !placed && !evicting && wanted > 1 && p.Urgency >= Force { // an owner that can evict nothing gets no replica
+		_, placed = c.placer.place(id, k.Size, true)
+	}
 	if placed {
 		return id, protocol.OK, NoWait
 	}
-	c.freeObject(id)
-	if short.segment != nil && c.evictor.makeRoom(short.segment, max(short.bytes, min(ahead, c.evictor.batchBytes())), p.Urgency) {
+	if c.freeObject(id); evicting {
 		return 0, protocol.NoSpace, Evicting
 	}
 	return 0, protocol.NoSpace, Stuck
@@ -110,7 +118,7 @@ func (c *Catalog) admit(t *tenant, k *Key, need uint64, u Urgency) (protocol.Sta
 		return protocol.Quota, NoWait
 	case need > capacity && need > capacity+c.Owners.absentMemory():
 		return protocol.TooLarge, NoWait
-	case need > unpinned, c.counts.objects >= c.policy.MaxObjects && !c.evictor.dropOldest():
+	case k.Size > unpinned, c.counts.objects >= c.policy.MaxObjects && !c.evictor.dropOldest():
 		return protocol.NoSpace, Stuck
 	}
 	excess := func() uint64 {
@@ -121,7 +129,7 @@ func (c *Catalog) admit(t *tenant, k *Key, need uint64, u Urgency) (protocol.Sta
 		return used - min(used, quota)
 	}
 	if quota > 0 && excess() > 0 {
-		if c.evictor.fromTenant(t, excess(), u); excess() > 0 {
+		if c.evictor.fromTenant(t, excess(), u, false); excess() > 0 {
 			return protocol.Quota, Stuck
 		}
 	}
@@ -141,6 +149,9 @@ func (c *Catalog) Refresh(cl *Client, hold uint64, position uint32, out *codec.E
 	_, id := cl.put(hold, position)
 	if id == 0 {
 		return false
+	}
+	if len(c.Owners.leaving) > 0 {
+		c.purge(id)
 	}
 	o := c.objects.At(id)
 	c.encodeLayout(o, reserved, out)
@@ -168,9 +179,12 @@ func (c *Catalog) Commit(cl *Client, hold uint64, e *Ending) (round uint64) {
 	if h.objects[e.Position], h.puts = 0, h.puts-1; h.puts == 0 {
 		c.Clients.end(cl, hold)
 	}
+	if len(c.Owners.leaving) > 0 {
+		c.purge(id)
+	}
 	o := c.objects.At(id)
 	k := Key{Bytes: c.key(o), Hash: o.hash}
-	switch _, old := c.find(o.tenant, &k); {
+	switch _, old := c.current(o.tenant, &k); {
 	case e.Action == protocol.Abandon:
 		c.abandon(id)
 		return 0

@@ -22,7 +22,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		return nil
 	}
 	k := Key{Bytes: p.Key, Hash: ledger.KeyHash(t.hash, p.Key)}
-	_, current := c.find(t.id, &k)
+	_, current := c.current(t.id, &k)
 	stale := c.ledger.Stale(s.Segment, k.Hash, p) || current != nil && current.version > p.Version
 	id, o := c.findVersion(t, &k, p.Version)
 	if o == nil || stale || o.shape() != p.Shape {
@@ -35,7 +35,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 		c.insert(id)
 	}
 	o.wanted = max(o.wanted, p.Replicas)
-	surplus := !s.Disk && !c.Owners.Recovering() && c.copier.census(o, p.Index).live >= int(o.wanted)
+	surplus := !s.Disk && !c.Owners.Recovering() && c.census(o, p.Index).live >= int(o.wanted)
 	rid, r := c.newReplica(id, p.Index)
 	if r.segment, r.checksum = s.number, p.Checksum; !s.Disk {
 		r.unit = uint32(p.Offset / space.Align)

@@ -16,7 +16,7 @@ const scanStep = 4096
 func (c *Catalog) Remove(cl *Client, keys []Key, keepLeased bool, out *codec.Encoder) (round uint64) {
 	for i := range keys {
 		status := protocol.OK
-		switch _, o := c.find(cl.tenant.id, &keys[i]); {
+		switch _, o := c.current(cl.tenant.id, &keys[i]); {
 		case o == nil:
 			status = protocol.NotFound
 		case keepLeased && o.leased > c.now:

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// recoveryTime is how long a new master waits at most for an owner that neither reports nor is proved dead.
+// recoveryTime is how long a new master waits at most for the owners' reports. Then it serves what has been reported so far.
 const recoveryTime = 5 * time.Second
 
 // segment is memory or a disk whose owner is connected.
@@ -28,6 +28,7 @@ type segment struct {
 	lists    [pins]list // its live replicas
 	inactive list       // the others
 	fetches  map[protocol.PieceID]ref
+	keys     ledger.Filter // of its purged replicas, while it is leaving; nil if the ledger does not need them
 
 	// Of memory:
 	key                                 device.Key
@@ -36,6 +37,8 @@ type segment struct {
 	pinned, freeing, padding, available uint64
 	incoming                            int
 	quarantine                          []ref
+	granules                            []list        // its live replicas, by address
+	neededUntil                         time.Duration // puts need its free space, so restores leave it alone
 
 	// Of a disk:
 	diskUsed, diskLimit       uint64
@@ -48,12 +51,13 @@ const (
 	recording segmentState = iota
 	reporting
 	ready
+	leaving // some of its replicas are still in the index
 )
 
 func (s *segment) open() bool { return s.state == ready && s.draining == 0 }
 
 func (x *Owners) find(number uint32) *segment {
-	if int(number) < len(x.byNumber) {
+	if int(number) < len(x.byNumber) && x.byNumber[number] != nil && x.byNumber[number].state != leaving {
 		return x.byNumber[number]
 	}
 	return nil
@@ -81,11 +85,16 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 		x.send(w, &protocol.Message{Op: protocol.Reject, Segment: m.Segment, Pool: x.c.ledger.Pool})
 		return nil
 	}
+	for _, former := range x.leaving {
+		if former.Segment == record {
+			former.keys = nil
+		}
+	}
 	s := &segment{Segment: record, owner: w, number: uint32(len(x.byNumber)), round: x.c.Rounds.Next(), key: m.Key, fetches: map[protocol.PieceID]ref{}}
 	if s.Disk {
 		s.diskLimit, x.disks = s.Size, append(x.disks, s)
 	} else {
-		s.space = space.New(s.Size)
+		s.space, s.granules = space.New(s.Size), make([]list, s.Size/granule+1)
 	}
 	x.byNumber, x.byID[s.ID], x.mounted, w.segments[s.ID] = append(x.byNumber, s), s, append(x.mounted, s), s
 	x.c.placer.rebuild()
@@ -111,53 +120,6 @@ func (x *Owners) finishMount(s *segment) {
 	x.c.copier.rescan()
 	delete(x.awaited, s.Segment)
 	x.checkRecovery()
-}
-
-// leave takes the replicas of a segment out of the index. Unless it is gone for good, the ledger learns which keys it may hold.
-func (x *Owners) leave(s *segment, gone bool) {
-	c, w := x.c, s.owner
-	for i, rid := range w.drops {
-		if rid != 0 && c.replicas.At(rid).segment == s.number {
-			w.drops[i] = 0
-		}
-	}
-	var fetched []ref
-	for piece := range s.fetches {
-		fetched = append(fetched, c.copier.endFetch(s, piece))
-	}
-	// All replicas go before any object is updated, which could tell the segment to drop another.
-	objects := make([]ref, 0, s.inactive.len+s.lists[unpinned].len+s.lists[softPinned].len+s.lists[hardPinned].len)
-	filter := ledger.NewFilter(cap(objects))
-	for _, l := range []*list{&s.inactive, &s.lists[unpinned], &s.lists[softPinned], &s.lists[hardPinned]} {
-		for l.head != 0 {
-			rid := l.head
-			id := c.replicas.At(rid).object
-			filter.Add(c.objects.At(id).hash)
-			c.objects.At(id).readers++
-			objects = append(objects, id)
-			c.setState(rid, 0)
-			c.freeReplica(rid)
-		}
-	}
-	is := func(other *segment) bool { return other == s }
-	x.byNumber[s.number], x.mounted, x.disks = nil, slices.DeleteFunc(x.mounted, is), slices.DeleteFunc(x.disks, is)
-	delete(x.byID, s.ID)
-	delete(w.segments, s.ID)
-	c.placer.rebuild()
-	for _, id := range append(objects, fetched...) {
-		c.objects.At(id).readers--
-		c.update(id)
-	}
-	if gone {
-		x.forget(s.Segment, true)
-		return
-	}
-	var wipes []ledger.Wipe
-	for _, wipe := range c.wipes {
-		wipes = append(wipes, wipe.record)
-	}
-	c.ledger.Left(s.Segment, filter, wipes, c.now)
-	c.Rounds.buryAll()
 }
 
 func (x *Owners) forget(s *ledger.Segment, gone bool) {
@@ -211,12 +173,9 @@ func (x *Owners) absentMemory() (bytes uint64) {
 func (x *Owners) Recovering() bool { return x.awaited != nil }
 
 func (x *Owners) checkRecovery() {
-	for s := range x.awaited {
-		if !x.away(s) || x.c.now < min(recoveryTime, x.c.policy.ClientTTL) {
-			return
-		}
+	if len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL) {
+		x.awaited = nil
 	}
-	x.awaited = nil
 }
 
 // fence has the key of a segment replaced, after which a quarantined replica is free.

@@ -136,6 +136,13 @@ func (l *Ledger) Left(s *Segment, filter Filter, wipes []Wipe, now time.Duration
 	}
 }
 
+// Narrow sets the filter of a segment that has left without one, and has not begun to mount since.
+func (l *Ledger) Narrow(s *Segment, filter Filter) {
+	if s.filter = filter; s.Disk && l.segments[s.ID] == s {
+		l.writeFilter(s)
+	}
+}
+
 // Forget gives a segment up. If it is gone for certain, removals need not wait until that is durable.
 func (l *Ledger) Forget(s *Segment, gone bool) {
 	if l.segments[s.ID] != s {

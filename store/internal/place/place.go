@@ -28,6 +28,7 @@ type Segment struct {
 	Largest     uint64 // free range
 	Unpinned    uint64 // bytes that are free or could be evicted
 	Oldest      int64  // last use of what would be evicted next
+	NeededUntil int64  // puts have evicted from it, and need its free space until then
 	Closed      bool   // takes nothing
 	Slow        bool   // used only if no other can be
 }
@@ -39,6 +40,8 @@ type Request struct {
 	Preferred []int // in this order, while they have room
 	Avoid     []int // treated as slow
 	Only      []int // unless empty, no others
+	FreeOnly  bool  // only segments that have room, and whose room is not needed at the time Now
+	Now       int64
 	Draw      uint64
 }
 
@@ -91,6 +94,9 @@ const (
 func (r *Request) rank(segments []Segment, i int) int {
 	s, rank := &segments[i], ideal
 	if s.Closed || max(s.Largest, s.Unpinned) < r.Bytes || len(r.Only) > 0 && !slices.Contains(r.Only, i) {
+		return 0
+	}
+	if r.FreeOnly && (s.Largest < r.Bytes || r.Now < s.NeededUntil) {
 		return 0
 	}
 	for _, t := range r.Taken {

@@ -164,23 +164,25 @@ type Location struct {
 	Segment  uint32 // a number that holds for one session
 	Index    uint32 // of the stripe
 	Checksum uint32
+	Silent   bool       // its owner does not answer the master
 	Key      device.Key // of a memory segment
 	Offset   uint64
 }
 
-const locationBytes = 36
+const locationBytes = 37
 
 // Encode appends l.
 func (l *Location) Encode(e *codec.Encoder) {
 	e.U32(l.Segment)
 	e.U32(l.Index)
 	e.U32(l.Checksum)
+	e.Bool(l.Silent)
 	encodeKey(e, l.Key)
 	e.U64(l.Offset)
 }
 
 func decodeLocation(d *codec.Decoder) Location {
-	return Location{Segment: d.U32(), Index: d.U32(), Checksum: d.U32(), Key: decodeKey(d), Offset: d.U64()}
+	return Location{Segment: d.U32(), Index: d.U32(), Checksum: d.U32(), Silent: d.Bool(), Key: decodeKey(d), Offset: d.U64()}
 }
 
 func encodeKey(e *codec.Encoder, k device.Key) {

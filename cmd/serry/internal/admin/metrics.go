@@ -86,6 +86,7 @@ func poolMetrics(out samples, p *info.Pool) {
 	for tier, n := range map[string]uint64{"memory": c.Evictions, "disk": c.DiskEvictions} {
 		out.counter("serry_store_evictions_total", "Evicted objects.", n, "tier", tier)
 	}
+	out.counter("serry_store_replica_evictions_total", "Objects that lost a replica to a full segment, and kept another.", c.ReplicaEvictions)
 	out.counter("serry_store_evicted_bytes_total", "Bytes evicted from memory.", c.EvictedBytes)
 	for reason, n := range map[string]uint64{"offload": c.Offloads, "promotion": c.Promotions, "restore": c.Restores} {
 		out.counter("serry_store_stripe_copies_total", "Stripes copied to a disk, from a disk, or between memory segments.", n, "reason", reason)

@@ -1,0 +1,111 @@
+package catalog
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/store/internal/ledger"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+// A segment that leaves may have millions of replicas, so they are taken out of the index a few at a time (purged). Until then the
+// segment belongs to an owner that never answers, the ledger assumes that it may hold any key, and a request purges the objects that
+// it names first.
+
+// nowhere is the sink of such an owner.
+type nowhere struct{}
+
+func (nowhere) Send(*protocol.Message) {}
+func (nowhere) Flush()                 {}
+func (nowhere) Close()                 {}
+
+// leave begins to take a segment out of the index. Unless it is gone for good, the ledger learns which keys it may hold.
+func (x *Owners) leave(s *segment, gone bool) {
+	c, w := x.c, s.owner
+	for i, rid := range w.drops {
+		if rid != 0 && c.replicas.At(rid).segment == s.number {
+			w.drops[i] = 0
+		}
+	}
+	var fetched []ref
+	for piece := range s.fetches {
+		fetched = append(fetched, c.copier.endFetch(s, piece))
+	}
+	wasReady := s.state == ready
+	if wasReady && !gone {
+		s.keys = ledger.NewFilter(s.inactive.len + s.lists[unpinned].len + s.lists[softPinned].len + s.lists[hardPinned].len)
+	}
+	s.state, s.owner = leaving, &Owner{sink: nowhere{}, slow: true, silent: true, gone: true}
+	is := func(other *segment) bool { return other == s }
+	x.leaving, x.mounted, x.disks = append(x.leaving, s), slices.DeleteFunc(x.mounted, is), slices.DeleteFunc(x.disks, is)
+	delete(x.byID, s.ID)
+	delete(w.segments, s.ID)
+	c.placer.rebuild()
+	if gone {
+		x.forget(s.Segment, true)
+	} else {
+		var wipes []ledger.Wipe
+		for _, wipe := range c.wipes {
+			wipes = append(wipes, wipe.record)
+		}
+		c.ledger.Left(s.Segment, nil, wipes, c.now)
+		c.Rounds.buryAll()
+	}
+	for _, id := range fetched {
+		o := c.objects.At(id)
+		if o.readers--; s.Disk && o.state == complete {
+			c.copier.wantOffload(id, o)
+		}
+		c.purge(id)
+	}
+	x.purgeSome()
+}
+
+// purgeSome purges a bounded number of objects, and finishes the departures that have none left.
+func (x *Owners) purgeSome() {
+	c := x.c
+	for budget := x.purgeStep; len(x.leaving) > 0; {
+		s := x.leaving[0]
+		for _, l := range []*list{&s.inactive, &s.lists[hardPinned], &s.lists[softPinned], &s.lists[unpinned]} {
+			for l.head != 0 {
+				if budget <= 0 {
+					return
+				}
+				budget -= c.purge(c.replicas.At(l.head).object)
+			}
+		}
+		if x.byNumber[s.number], x.leaving = nil, slices.Delete(x.leaving, 0, 1); s.keys != nil {
+			c.ledger.Narrow(s.Segment, s.keys)
+		}
+	}
+}
+
+// purge frees the replicas that an object has in segments that are leaving, and returns their number. It may free the object.
+func (c *Catalog) purge(id ref) (freed int) {
+	o := c.objects.At(id)
+	for at := &o.replicas; *at != 0; {
+		rid, r := *at, c.replicas.At(*at)
+		s := c.segmentOf(r)
+		if s.state != leaving {
+			at = &r.next
+			continue
+		}
+		if s.keys != nil {
+			s.keys.Add(o.hash)
+		}
+		c.setState(rid, 0)
+		*at, freed = r.next, freed+1
+		c.replicas.Free(rid)
+	}
+	c.update(id)
+	return freed
+}
+
+// current is find for a request: the object has no replica in a segment that has left.
+func (c *Catalog) current(tenant uint16, k *Key) (ref, *object) {
+	id, o := c.find(tenant, k)
+	if o != nil && len(c.Owners.leaving) > 0 {
+		c.purge(id)
+		return c.find(tenant, k)
+	}
+	return id, o
+}
