@@ -119,7 +119,8 @@ type Counters struct {
 type Pool struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
-	// Role is "leader", "recovering" (a leader that waits for the owners' reports) or "standby", for which the rest is empty.
+	// Role is "leader", "recovering" (a leader that waits for the owners' reports), "stale" (one that serves nobody,
+	// because its state is an older copy) or "standby", for which the rest is empty.
 	Role   string        `json:"role"`
 	Uptime time.Duration `json:"uptime_ns"` // as the leader
 

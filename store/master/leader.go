@@ -1,6 +1,7 @@
 package master
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -169,9 +170,11 @@ func (l *leader) until(ctx context.Context, deadline time.Time, done func(c *cat
 
 // whenReady is with, after the recovery.
 func (l *leader) whenReady(ctx context.Context, deadline time.Time, fn func(c *catalog.Catalog)) error {
+	var stale error
 	ready, err := l.until(ctx, deadline, func(c *catalog.Catalog) bool {
 		if c.Owners.Recovering() {
-			return false
+			stale = c.Owners.Stale()
+			return stale != nil
 		}
 		fn(c)
 		return true
@@ -179,7 +182,7 @@ func (l *leader) whenReady(ctx context.Context, deadline time.Time, fn func(c *c
 	if err == nil && !ready {
 		return fmt.Errorf("%w: it has just started, and is waiting for the owners' reports", protocol.ErrUnavailable)
 	}
-	return err
+	return cmp.Or(err, stale)
 }
 
 // awaitRound waits until a round is final, or not at all for 0.
@@ -202,7 +205,7 @@ func (l *leader) awaitRound(ctx context.Context, deadline time.Time, round uint6
 }
 
 func (l *leader) tick() {
-	p := prober{leader: l}
+	p, reports := prober{leader: l}, reporter{log: l.cfg.Log}
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -219,8 +222,10 @@ func (l *leader) tick() {
 			}
 			p.watch(c.Owners.Away())
 			givenUp = c.Owners.GivenUp()
+			reports.read(c, l.now)
 			l.broadcast()
 		})
+		reports.write()
 		for _, s := range givenUp {
 			l.cfg.Log.Warn("giving up a segment that is away; it is emptied if it returns", "name", s.Name, "id", s.ID, "disk", s.Disk, "reason", s.Reason)
 		}

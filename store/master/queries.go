@@ -101,6 +101,9 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 // steps repeats a step after every change of the catalog, until it is done.
 func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bool, err error)) (problem error) {
 	done, err := l.until(ctx, deadlineOf(ctx), func(c *catalog.Catalog) (done bool) {
+		if problem = c.Owners.Stale(); problem != nil {
+			return true
+		}
 		if !c.Owners.Recovering() {
 			done, problem = step(c)
 		}

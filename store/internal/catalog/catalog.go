@@ -91,7 +91,7 @@ func (c *Catalog) Tick() (busy bool) {
 	c.Clients.expire()
 	c.Owners.purgeSome()
 	if c.Owners.tick(); c.Owners.Recovering() {
-		return true
+		return c.Owners.stale == nil
 	}
 	c.evictor.findEndedPins()
 	c.evictor.background(4096)

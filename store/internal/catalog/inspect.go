@@ -54,13 +54,18 @@ func (c *Catalog) List(tenant string, pattern *regexp.Regexp, cursor uint64) (ob
 	return objects, next
 }
 
+// Counters returns what has happened since the master began to lead.
+func (c *Catalog) Counters() info.Counters { return c.counters }
+
 // Overview describes the pool, except for the master's address.
 func (c *Catalog) Overview() info.Pool {
 	p := info.Pool{
 		ID: c.ledger.Pool.String(), Role: "leader", Uptime: c.now, Clients: c.Clients.open, Objects: c.counts.objects, SoftPinned: c.counts.soft,
 		HardPinned: c.counts.hard, UnderReplicated: c.counts.degraded, Tombstones: int64(c.ledger.Tombstones()), Counters: c.counters,
 	}
-	if c.Owners.Recovering() {
+	if c.Owners.stale != nil {
+		p.Role = "stale"
+	} else if c.Owners.Recovering() {
 		p.Role = "recovering"
 	}
 	c.eachSlab(func(s *slab.Bytes) { p.IndexBytes += s.Committed() })

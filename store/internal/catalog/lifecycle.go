@@ -95,6 +95,7 @@ func (c *Catalog) drop(rid ref) {
 	r := c.replicas.At(rid)
 	s := c.segmentOf(r)
 	c.setState(rid, dropping)
+	s.witness.changed = s.Disk
 	m := c.Owners.message(protocol.Drop, s)
 	m.Piece.PieceID = protocol.PieceID{Version: c.objects.At(r.object).version, Index: r.index}
 	c.Owners.send(s.owner, m)

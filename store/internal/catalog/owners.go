@@ -85,6 +85,7 @@ type Owners struct {
 	anySilent      bool // an owner was, at the last tick
 
 	awaited   map[*ledger.Segment]bool // by the recovery; nil after it
+	stale     error
 	collected time.Duration
 	givenUp   []ledger.Expired
 }
@@ -185,7 +186,9 @@ func (x *Owners) Handle(w *Owner, m *protocol.Message) error {
 			x.leave(s, !s.Disk)
 		}
 		x.send(w, &protocol.Message{Op: protocol.Unmounted, Segment: m.Segment})
-	case s == nil:
+	case s == nil, x.stale != nil:
+	case m.Op == protocol.Revised:
+		x.c.ledger.Confirm(s.Segment, m.Number, m.Number == s.witness.record)
 	case m.Op == protocol.Holds && s.state == reporting:
 		return x.c.adopt(s, &m.Piece)
 	case m.Op == protocol.Mounted && s.state == reporting:
@@ -265,8 +268,9 @@ func (x *Owners) tick() {
 			x.mark(w)
 		}
 	}
-	if x.checkRecovery(); c.now-x.collected > 200*time.Millisecond {
+	if x.checkRecovery(); c.now-x.collected > 200*time.Millisecond && x.stale == nil {
 		x.collected = c.now
+		x.tellRevision(len(x.mounted))
 		for _, s := range c.ledger.Collect(c.now, x.away) {
 			x.forget(s.Segment, false)
 			x.givenUp = append(x.givenUp, s)

@@ -11,6 +11,10 @@ import (
 // The owners may have two versions of a key, if a master stopped in the middle of a replacement. That one was neither answered nor
 // shown, so either may win. The higher one does once it is complete.
 func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
+	if c.ledger.LacksVersion(p.Version) {
+		c.Owners.foundStale(s.owner, s.Name)
+		return nil
+	}
 	t, err := c.tenant(p.Tenant)
 	if err != nil {
 		return err
@@ -23,7 +27,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	}
 	k := Key{Bytes: p.Key, Hash: ledger.KeyHash(t.hash, p.Key)}
 	_, current := c.current(t.id, &k)
-	stale := c.ledger.Stale(s.Segment, k.Hash, p) || current != nil && current.version > p.Version
+	stale := !s.MayHold(k.Hash) || c.ledger.Stale(s.Segment, k.Hash, p) || current != nil && current.version > p.Version
 	id, o := c.findVersion(t, &k, p.Version)
 	if o == nil || stale || o.shape() != p.Shape {
 		id, o = c.newObject(t.id, &k)

@@ -24,6 +24,7 @@ type segment struct {
 	round     uint64 // that records its mount
 	readySync uint64 // the first Sync after its report
 	draining  int
+	witness   witness
 
 	lists    [pins]list // its live replicas
 	inactive list       // the others
@@ -73,12 +74,22 @@ func (x *Owners) Describe(number uint32) (protocol.SegmentAddress, error) {
 }
 
 func (x *Owners) mount(w *Owner, m *protocol.Message) error {
+	if x.c.ledger.LacksRevision(m.Pool, m.Number) {
+		x.foundStale(w, m.Mount.Name)
+	}
+	if x.stale != nil {
+		return nil
+	}
 	if old := x.byID[m.Segment]; old != nil {
 		if old.owner == w || !bytes.Equal(old.owner.address, w.address) && !old.owner.slow {
 			x.send(w, x.message(protocol.Busy, old))
 			return nil
 		}
 		x.Detach(old.owner)
+	}
+	if x.c.ledger.Outdated(m.Segment, m.Pool, m.Number) {
+		x.send(w, &protocol.Message{Op: protocol.Outdated, Segment: m.Segment})
+		return nil
 	}
 	record := x.c.ledger.Admit(m.Segment, m.Pool, m.Mount, w.address)
 	if record == nil {
@@ -92,7 +103,7 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	}
 	s := &segment{Segment: record, owner: w, number: uint32(len(x.byNumber)), round: x.c.Rounds.Next(), key: m.Key, fetches: map[protocol.PieceID]ref{}}
 	if s.Disk {
-		s.diskLimit, x.disks = s.Size, append(x.disks, s)
+		s.witness.changed, s.diskLimit, x.disks = true, s.Size, append(x.disks, s)
 	} else {
 		s.space, s.granules = space.New(s.Size), make([]list, s.Size/granule+1)
 	}
@@ -101,8 +112,9 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	return nil
 }
 
-// acceptMounts asks for the pieces of the segments that the journal has now.
+// acceptMounts asks for the pieces of the segments that the journal has now, and passes its revision on.
 func (x *Owners) acceptMounts() {
+	x.tellRevision(promptWitnesses)
 	for _, s := range x.mounted {
 		if s.state == recording && x.c.Rounds.Final(s.round) {
 			m := x.message(protocol.Accept, s)
@@ -115,11 +127,12 @@ func (x *Owners) acceptMounts() {
 func (x *Owners) finishMount(s *segment) {
 	s.state, s.readySync = ready, x.mark(s.owner)
 	x.c.ledger.Mounted(s.Segment)
-	x.send(s.owner, x.message(protocol.Ready, s))
 	x.c.placer.rebuild()
 	x.c.copier.rescan()
 	delete(x.awaited, s.Segment)
 	x.checkRecovery()
+	x.tell(s)
+	x.send(s.owner, x.message(protocol.Ready, s))
 }
 
 func (x *Owners) forget(s *ledger.Segment, gone bool) {
@@ -169,12 +182,13 @@ func (x *Owners) absentMemory() (bytes uint64) {
 	return bytes
 }
 
-// Recovering reports whether a new master is still waiting for the owners of its predecessor.
-func (x *Owners) Recovering() bool { return x.awaited != nil }
+// Recovering reports whether a new master is still waiting for the owners of its predecessor. One that is stale waits for good.
+func (x *Owners) Recovering() bool { return x.awaited != nil || x.stale != nil }
 
 func (x *Owners) checkRecovery() {
-	if len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL) {
+	if x.awaited != nil && (len(x.awaited) == 0 || x.c.now >= min(recoveryTime, x.c.policy.ClientTTL)) {
 		x.awaited = nil
+		x.tellRevision(len(x.mounted))
 	}
 }
 

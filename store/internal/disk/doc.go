@@ -10,7 +10,7 @@
 //	0    u32       checksum of bytes 4 to 511
 //	4    [12]byte  "serry volume"
 //	16   u32       version
-//	20   u64       generation
+//	20   u64       generation; in a pool, the last revision of the master's state that the volume was told
 //	28   [16]byte  ID of the volume
 //	44   [16]byte  ID of the pool, or zeros
 //

@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"iter"
@@ -52,20 +53,28 @@ func (v *Volume) currentIdentity() identity {
 	return v.identity
 }
 
+// Revision returns the number that SetRevision has stored since SetPool, or a small one.
+func (v *Volume) Revision() uint64 { return v.currentIdentity().generation }
+
 // SetPool records the pool durably.
-func (v *Volume) SetPool(pool protocol.ID) error {
+func (v *Volume) SetPool(pool protocol.ID) error { return v.change(pool, 1) }
+
+// SetRevision records a revision of the master's state durably, as the generation of the identity.
+func (v *Volume) SetRevision(revision uint64) error { return v.change(v.Pool(), revision) }
+
+func (v *Volume) change(pool protocol.ID, generation uint64) error {
 	v.files.RLock()
 	defer v.files.RUnlock()
 	if v.unusable != nil {
 		return v.unusable
 	}
-	return v.setIdentity(v.ID(), pool)
+	return v.setIdentity(identity{generation, v.ID(), pool})
 }
 
-func (v *Volume) setIdentity(id, pool protocol.ID) error {
+// setIdentity may lower the generation. If a crash then leaves one old copy, the change has not happened.
+func (v *Volume) setIdentity(next identity) error {
 	v.identityWrite.Lock()
 	defer v.identityWrite.Unlock()
-	next := identity{v.currentIdentity().generation + 1, id, pool}
 	if err := writeIdentity(v.identityFile, next); err != nil {
 		return err
 	}
@@ -100,7 +109,7 @@ func (v *Volume) reset() error {
 	if err := v.data.cutTo(0, newSpace()); err != nil {
 		return err
 	}
-	err := v.setIdentity(protocol.NewID(), protocol.ID{})
+	err := v.setIdentity(identity{v.Revision() + 1, protocol.NewID(), protocol.ID{}})
 	v.index.volume = v.ID()
 	return err
 }
@@ -189,6 +198,8 @@ func (v *Volume) admit(r *record) (fresh bool, err error) {
 			v.changed.Wait()
 		}
 		switch {
+		case v.records[id] != nil && !samePiece(&v.records[id].piece, &r.piece):
+			return false, fmt.Errorf("%w: the disk has other bytes under version %d", protocol.ErrInvalid, id.Version)
 		case v.records[id] != nil:
 			return false, nil
 		case v.used+r.footprint() <= v.capacity:
@@ -200,6 +211,10 @@ func (v *Volume) admit(r *record) (fresh bool, err error) {
 		}
 		_ = v.commit(nil) // Deletions in progress free space.
 	}
+}
+
+func samePiece(a, b *protocol.Piece) bool {
+	return a.Checksum == b.Checksum && a.Shape == b.Shape && bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Tenant, b.Tenant)
 }
 
 func (v *Volume) writeData(r *record, data []byte) (err error) {

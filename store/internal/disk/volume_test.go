@@ -241,3 +241,15 @@ func BenchmarkMegabytes(b *testing.B) {
 		}
 	})
 }
+
+func TestOtherBytesUnderTheSameID(t *testing.T) {
+	v, err := Open(t.TempDir(), 1<<20, nil)
+	require.NoError(t, err)
+	defer v.Close()
+	p, data := sample(1, 100, 8)
+	require.NoError(t, v.Put(p, data))
+	require.NoError(t, v.Put(p, data))
+	other, data := sample(2, 100, 8)
+	other.PieceID = p.PieceID
+	require.ErrorIs(t, v.Put(other, data), protocol.ErrInvalid)
+}

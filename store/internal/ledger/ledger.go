@@ -49,6 +49,7 @@ type Segment struct {
 	stored int           // records of that filter
 	clean  uint64        // it has applied all removals up to this stamp
 
+	revision  uint64 // that a disk has confirmed
 	firstWipe uint64 // it has missed the stored wipes from this version on; 0 if none
 }
 
@@ -62,6 +63,7 @@ type Ledger struct {
 	absent         []*Segment // also those that were forgotten, until that is durable
 	tombstones     tombstones
 	wipes          wipes
+	revisions      revisions
 
 	changes            []journal.Change
 	forgotten, writing []*Segment
@@ -253,11 +255,17 @@ func (l *Ledger) collectWipes() (first uint64) {
 }
 
 // Dirty reports whether there are changes to write.
-func (l *Ledger) Dirty() bool { return len(l.changes) > 0 || l.tombstones.dirty() }
+func (l *Ledger) Dirty() bool {
+	return len(l.changes) > 0 || l.tombstones.dirty() || l.revisions.wanted
+}
 
 // Changes returns what must be written. Written must follow before the next call.
 func (l *Ledger) Changes() []journal.Change {
-	changes := l.tombstones.encodeDirty(l.changes)
+	var changes []journal.Change
+	if l.Dirty() {
+		revision := l.NextVersion()
+		changes = l.revisions.seal(l.tombstones.encodeDirty(l.changes), revision)
+	}
 	l.changes, l.writing, l.forgotten = nil, append(l.writing, l.forgotten...), nil
 	return changes
 }
@@ -265,9 +273,11 @@ func (l *Ledger) Changes() []journal.Change {
 // Written takes the outcome of writing the changes. After an error, the next Changes has them again.
 func (l *Ledger) Written(changes []journal.Change, err error) {
 	if err != nil {
-		l.changes = append(changes, l.changes...)
+		l.changes = append(slices.DeleteFunc(changes, func(c journal.Change) bool { return c.Name == revisionName }), l.changes...)
+		l.Revise()
 		return
 	}
+	l.revisions.durable = max(l.revisions.durable, l.revisions.writing)
 	for _, s := range l.writing {
 		l.Mounted(s)
 	}

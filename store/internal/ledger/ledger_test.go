@@ -3,6 +3,7 @@ package ledger
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -165,11 +166,11 @@ func TestSingleTombstonesAreSmallWrites(t *testing.T) {
 	for hash := range uint64(1000) {
 		l.Bury(hash, 1)
 		changes := l.Changes()
-		require.Len(t, changes, 1)
+		require.Len(t, changes, 2) // with the revision
 		require.LessOrEqual(t, len(changes[0].Value), 8+16*smallBatch)
 		apply(records, changes)
 	}
-	require.LessOrEqual(t, len(records), 1000/smallBatch+1)
+	require.LessOrEqual(t, len(records), 1000/smallBatch+2)
 }
 
 func TestTooManyWipesGiveUpTheOldestAbsence(t *testing.T) {
@@ -225,4 +226,41 @@ func FuzzLoad(f *testing.F) {
 			require.NotEmpty(t, l.Changes())
 		}
 	})
+}
+
+func TestRevisionsExposeAnOlderCopy(t *testing.T) {
+	records := map[string][]byte{}
+	start := func(records map[string][]byte) *Ledger {
+		l, err := Load(records)
+		require.NoError(t, err)
+		apply(records, l.Changes())
+		l.Written(nil, nil)
+		return l
+	}
+	l := start(records)
+	backup, known := maps.Clone(records), l.Revision()
+	l.Bury(1, 1)
+	apply(records, l.Changes())
+	l.Written(nil, nil)
+	later := start(records)
+	lost, version := []uint64{l.Revision(), later.Revision()}, later.NextVersion()
+	for range 3 {
+		older, newest := start(backup), start(records)
+		require.False(t, older.LacksRevision(l.Pool, known))
+		require.False(t, newest.LacksVersion(version))
+		for _, revision := range lost {
+			require.True(t, older.LacksRevision(l.Pool, revision))
+			require.False(t, older.LacksRevision(protocol.ID{1}, revision))
+			require.False(t, newest.LacksRevision(l.Pool, revision))
+		}
+	}
+}
+
+// The owners of a pool that an earlier release ran have no revisions.
+func TestVersionsExposeAnOlderCopyOfFormat1(t *testing.T) {
+	l, err := Load(fixture(t, 1))
+	require.NoError(t, err)
+	require.False(t, l.LacksRevision(l.Pool, 2))
+	require.False(t, l.LacksVersion(versionBlock))
+	require.True(t, l.LacksVersion(versionBlock+1))
 }

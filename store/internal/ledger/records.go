@@ -16,9 +16,10 @@ import (
 
 // Format is the version of the records:
 //
-//	pool              JSON: the format, the pool's ID, and a bound on all versions
+//	pool              JSON: the format, the pool's ID, a bound on all versions, and the ranges of revisions that were skipped
+//	revision          that of the last write, in decimal
 //	quota/TENANT      bytes, in decimal
-//	segment/ID        JSON: a segment, and the version of the first wipe that it has missed
+//	segment/ID        JSON: a segment, the version of the first wipe that it has missed, and the revision that a disk has confirmed
 //	wipe/VERSION[/ID] JSON: a tenant and a pattern; with an ID, it applies to that segment alone
 //	filter/ID/I/N     part I of N of the Bloom filter of an absent disk; without all parts, it may hold any key
 //	tombstones/SERIAL a stamp, and pairs of KeyHash and version, as little-endian 64-bit numbers
@@ -28,6 +29,7 @@ const Format = 2
 
 const (
 	poolName        = "pool"
+	revisionName    = "revision"
 	quotaPrefix     = "quota/"
 	segmentPrefix   = "segment/"
 	wipePrefix      = "wipe/"
@@ -39,6 +41,7 @@ type poolRecord struct {
 	Format   int    `json:"format"`
 	ID       string `json:"id"`
 	Reserved uint64 `json:"reserved"`
+	Gaps     []gap  `json:"gaps,omitempty"`
 }
 
 type segmentRecord struct {
@@ -48,6 +51,7 @@ type segmentRecord struct {
 	Size   uint64 `json:"size"`
 	Owner  []byte `json:"owner"`
 
+	Revision  uint64       `json:"revision,omitempty"`
 	FirstWipe uint64       `json:"first_wipe,omitempty"`
 	Wipes     []wipeRecord `json:"wipes,omitempty"` // format 1
 }
@@ -63,7 +67,9 @@ func (l *Ledger) writeJSON(name string, record any) {
 	l.changes = append(l.changes, journal.Change{Name: name, Value: value})
 }
 
-func (l *Ledger) writePool() { l.writeJSON(poolName, poolRecord{Format, l.Pool.String(), l.reserved}) }
+func (l *Ledger) writePool() {
+	l.writeJSON(poolName, poolRecord{Format, l.Pool.String(), l.reserved, l.revisions.gaps})
+}
 
 func (l *Ledger) writeQuota(tenant string, bytes int64) {
 	c := journal.Change{Name: quotaPrefix + tenant}
@@ -74,7 +80,9 @@ func (l *Ledger) writeQuota(tenant string, bytes int64) {
 }
 
 func (l *Ledger) writeSegment(s *Segment) {
-	l.writeJSON(segmentPrefix+s.ID.String(), segmentRecord{Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner, FirstWipe: s.firstWipe})
+	l.writeJSON(segmentPrefix+s.ID.String(), segmentRecord{
+		Name: s.Name, Engine: s.Engine, Disk: s.Disk, Size: s.Size, Owner: s.Owner, Revision: s.revision, FirstWipe: s.firstWipe,
+	})
 }
 
 // storeWipe adds a wipe, with its record if write is set, and deletes the record that this makes obsolete.
@@ -116,6 +124,10 @@ func Load(records map[string][]byte) (*Ledger, error) {
 		if err := l.decodePool(records[poolName]); err != nil {
 			return nil, err
 		}
+		var err error
+		if l.next, err = l.revisions.start(records[revisionName], l.next); err != nil {
+			return nil, fmt.Errorf("the record %q is malformed: %w", revisionName, err)
+		}
 	}
 	l.reserved = l.next + versionBlock
 	l.writePool() // first, so that an earlier release refuses a state that is partly migrated
@@ -143,7 +155,7 @@ func (l *Ledger) decodePool(value []byte) (err error) {
 		return fmt.Errorf("it has format %d, and this release reads formats up to %d; use a later release", r.Format, Format)
 	}
 	if err == nil {
-		l.next = r.Reserved
+		l.next, l.revisions.gaps = r.Reserved, r.Gaps
 		l.Pool, err = parseID(r.ID)
 	}
 	if err != nil {
@@ -176,7 +188,7 @@ func (l *Ledger) decodeSegment(name string, value []byte) error {
 		return err
 	}
 	s := &Segment{ID: id, MountInfo: protocol.MountInfo{Name: r.Name, Engine: r.Engine, Disk: r.Disk, Size: r.Size}, Owner: r.Owner, absent: true}
-	s.firstWipe = r.FirstWipe
+	s.revision, s.firstWipe = r.Revision, r.FirstWipe
 	l.segments[id], l.absent = s, append(l.absent, s)
 	if len(r.Wipes) == 0 {
 		return nil

@@ -126,6 +126,11 @@ func (a *attachment) run(m *protocol.Message) {
 		a.report(s, m.Pool)
 	case m.Op == protocol.Reject:
 		a.startAnew(s, m.Pool)
+	case m.Op == protocol.Outdated:
+		a.refuse(s, fmt.Errorf("%w: %s is an older copy of a disk of this pool, and may hold values that were removed; put the newest "+
+			"copy back, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir))
+	case m.Op == protocol.Revise:
+		a.revise(s, m.Number)
 	case m.Op == protocol.Ready:
 		s.refusals = 0
 		s.finishMount(nil)
@@ -187,7 +192,24 @@ func (a *attachment) mount(s *Segment) {
 		}
 	}
 	s.published = true
-	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key})
+	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key, Number: s.revision})
+}
+
+// revise remembers a revision of the master's state. A disk that cannot store it keeps an earlier one, which the master accepts.
+func (a *attachment) revise(s *Segment, revision uint64) {
+	if s.volume == nil {
+		s.revision = revision
+	} else if s.volume.SetRevision(revision) == nil {
+		s.revision = revision
+		a.send(protocol.Message{Op: protocol.Revised, Segment: s.ID(), Number: revision})
+	}
+}
+
+// refuse leaves a disk as it is. If it has been in use, the next master is offered it again.
+func (a *attachment) refuse(s *Segment, err error) {
+	if !s.finishMount(err) {
+		a.owner.cfg.Log.Error("the store's master has refused a disk", "reason", err)
+	}
 }
 
 func (a *attachment) mountLater(s *Segment) {
@@ -233,11 +255,8 @@ func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 	case s.volume == nil:
 		o.cfg.Log.Warn("emptying a segment, because the store's master has lost its state and started a new pool", "name", o.cfg.Name)
 	default:
-		err := fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
-			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool)
-		if !s.finishMount(err) { // the next master is offered it again
-			o.cfg.Log.Error("the store's master has refused a disk", "reason", err)
-		}
+		a.refuse(s, fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
+			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool))
 		return
 	}
 	if err := s.reset(); err != nil {

@@ -94,6 +94,9 @@ func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 func (o *Owner) AddDisk(volume *disk.Volume, dir string) (*Segment, error) {
 	s := newSegment(volume.ID())
 	s.volume, s.dir, s.pool = volume, dir, volume.Pool()
+	if s.pool != (protocol.ID{}) {
+		s.revision = volume.Revision()
+	}
 	o.disk.Store(s)
 	return s, o.add(s)
 }

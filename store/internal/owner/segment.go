@@ -14,8 +14,9 @@ import (
 
 // Segment is a range of memory under one key, or a disk. Owner.mu guards it.
 type Segment struct {
-	id   atomic.Pointer[protocol.ID]
-	pool protocol.ID // zero until a master has recorded the segment
+	id       atomic.Pointer[protocol.ID]
+	pool     protocol.ID // zero until a master has recorded the segment
+	revision uint64      // the last that a master of that pool has told it
 
 	memory    []byte
 	key       transfer.Key
@@ -99,7 +100,7 @@ func (s *Segment) reset() error {
 		id = s.volume.ID()
 	}
 	clear(s.pieces)
-	s.pool = protocol.ID{}
+	s.pool, s.revision = protocol.ID{}, 0
 	s.id.Store(&id)
 	return nil
 }

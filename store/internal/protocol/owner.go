@@ -82,11 +82,13 @@ const (
 	Fence                   // Segment: replace its key, and answer Fenced
 	Unmounted               // Segment: the master has taken its replicas out of the index
 	Sync                    // Number: answer Synced when all earlier commands have taken effect, on a disk durably
+	Revise                  // Segment, Number: remember this revision of the master's state; a disk stores it, and answers Revised
+	Outdated                // Segment: the disk is an older copy of itself, and is refused
 )
 
 // What an owner tells a master.
 const (
-	Mount   Op = 32 + iota // Segment, Pool (zero for a new segment), Mount, Key
+	Mount   Op = 32 + iota // Segment, Pool (zero for a new segment), Mount, Key, Number: its last revision
 	Holds                  // Segment, Piece
 	Mounted                // Segment: all pieces have been reported
 	Unmount                // Segment: a disk may return, memory will not
@@ -94,6 +96,7 @@ const (
 	Damaged                // Segment, Piece
 	Fenced                 // Segment, Key
 	Synced                 // Number
+	Revised                // Segment, Number
 )
 
 // MountInfo describes a segment to the master.
@@ -147,6 +150,9 @@ func (m *Message) Encode(e *codec.Encoder) {
 		e.Bool(m.Mount.Disk)
 		e.U64(m.Mount.Size)
 		encodeKey(e, m.Key)
+		e.U64(m.Number)
+	case Revise, Revised:
+		e.U64(m.Number)
 	case Fenced:
 		encodeKey(e, m.Key)
 	}
@@ -174,11 +180,13 @@ func (m *Message) Decode(d *codec.Decoder) {
 	case Fetched:
 		m.Piece, m.Status = DecodePiece(d), Status(d.U8())
 	case Mount:
-		m.Pool, m.Mount, m.Key = d.ID(), MountInfo{d.Text(), d.Text(), d.Bool(), d.U64()}, decodeKey(d)
+		m.Pool, m.Mount, m.Key, m.Number = d.ID(), MountInfo{d.Text(), d.Text(), d.Bool(), d.U64()}, decodeKey(d), d.U64()
 		d.Bad = d.Bad || len(m.Mount.Name) > MaxName || !m.Mount.Disk && m.Mount.Size > MaxSegment
 	case Fenced:
 		m.Key = decodeKey(d)
-	case Busy, Ready, Fence, Mounted, Unmount, Unmounted:
+	case Revise, Revised:
+		m.Number = d.U64()
+	case Busy, Outdated, Ready, Fence, Mounted, Unmount, Unmounted:
 	default:
 		d.Bad = true
 	}

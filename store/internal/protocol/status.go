@@ -1,6 +1,9 @@
 package protocol
 
-import "errors"
+import (
+	"errors"
+	"fmt"
+)
 
 // Errors that package store exports.
 var (
@@ -17,6 +20,9 @@ var (
 	ErrUncertain   = errors.New("the change may have been applied")
 	ErrVersion     = errors.New("the master is of another version")
 	ErrCorrupt     = errors.New("the stored bytes do not match their checksum")
+
+	// ErrStale says that the master has started from an older copy of its state. Waiting does not help.
+	ErrStale = fmt.Errorf("%w: its state is an older copy", ErrUnavailable)
 
 	// ErrExpired says that the master has ended a client's session, with all its reads and puts.
 	ErrExpired = errors.New("the master has restarted, or has not heard from this client for too long")
@@ -42,11 +48,13 @@ const (
 	Uncertain
 	Expired
 	Corrupt
+	Stale
 )
 
 var statusErrors = [...]error{
 	NotFound: ErrNotFound, Exists: ErrExists, NoSpace: ErrNoSpace, TooLarge: ErrTooLarge, Quota: ErrQuota, Tenant: ErrTenant, Leased: ErrLeased,
 	NoSegment: ErrNoSegment, Invalid: ErrInvalid, Unavailable: ErrUnavailable, Uncertain: ErrUncertain, Expired: ErrExpired, Corrupt: ErrCorrupt,
+	Stale: ErrStale,
 }
 
 // Err returns the error of a status, which is nil for OK.

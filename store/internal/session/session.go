@@ -226,5 +226,5 @@ func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol
 
 // Repeatable reports whether a call has failed for want of a master, and has changed nothing.
 func Repeatable(err error) bool {
-	return errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrUncertain)
+	return errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrUncertain) && !errors.Is(err, protocol.ErrStale)
 }

@@ -16,7 +16,7 @@ func haState(pool *info.Pool) (role, state string) {
 	switch pool.Role {
 	case "standby":
 		return "standby", "standby"
-	case "recovering":
+	case "recovering", "stale":
 		return "leader", "recovering"
 	}
 	return "leader", "serving"

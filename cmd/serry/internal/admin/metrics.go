@@ -51,7 +51,7 @@ func (poolCollector) Describe(chan<- *prometheus.Desc) {}
 
 func (c poolCollector) Collect(ch chan<- prometheus.Metric) {
 	out, pool := samples(ch), c.status()
-	for _, role := range []string{"leader", "recovering", "standby"} {
+	for _, role := range []string{"leader", "recovering", "stale", "standby"} {
 		out.gauge("serry_store_role", "1 for the present role of this master.", one(role == pool.Role), "role", role)
 	}
 	if pool.Role != "standby" {

@@ -89,6 +89,7 @@ function showCounters(pool) {
 function showState(pool, segments) {
   const troubled = segments.filter(s => s.state === "away" || s.state === "slow").length;
   if (pool.role === "standby") setText($("#state"), "Standby: another master leads this pool", "warn");
+  else if (pool.role === "stale") setText($("#state"), "Refusing all calls: its state is an older copy; see the master's log", "warn");
   else if (pool.role === "recovering") setText($("#state"), "Recovering: waiting for the owners' reports", "warn");
   else if (troubled) setText($("#state"), `Leader, with ${counted(troubled, "segment")} away or slow`, "warn");
   else setText($("#state"), "Leader", "good");
