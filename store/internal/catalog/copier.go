@@ -276,7 +276,7 @@ func (x *copier) chooseDisk(source *Owner, bytes uint64) (found *segment) {
 			continue
 		}
 		score := 1 + maxFetches - s.load().fetches
-		if s.owner == source {
+		if source != nil && string(s.owner.address) == string(source.address) { // its memory and its disk have a connection each
 			score += 2 * maxFetches
 		}
 		if s.diskUsed+bytes <= s.diskLimit {

@@ -44,6 +44,9 @@ func (v *Volume) commit(r *record) error {
 }
 
 func (v *Volume) writeBatch(b *batch, erased []*record) (err error) {
+	if len(erased)+len(b.puts) == 0 { // the batch before has erased what this one was made for
+		return nil
+	}
 	for _, r := range erased {
 		err = cmp.Or(err, v.index.erase(r.slots))
 	}

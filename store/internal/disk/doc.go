@@ -36,7 +36,7 @@
 // # Order of writes
 //
 // Put syncs the data before it writes the record, and a record counts only if all its slots are valid, so a crash leaves a piece whole or
-// absent. Delete overwrites the slots with zeros, and their pages are reused only after that is synced. No entry says that a piece is
+// absent. A deletion overwrites the slots with zeros, and their pages are reused only after that is synced. No entry says that a piece is
 // deleted, so no damage can undo a deletion. Open erases every slot that it does not accept, so a sector that becomes readable again
 // brings nothing back.
 package disk

@@ -193,7 +193,7 @@ func (v *Volume) admit(r *record) (fresh bool, err error) {
 	id := r.piece.PieceID
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	for waited := false; ; waited = true {
+	for stuck := false; ; {
 		for v.writing[id] {
 			v.changed.Wait()
 		}
@@ -206,10 +206,10 @@ func (v *Volume) admit(r *record) (fresh bool, err error) {
 			v.writing[id] = true
 			v.used += r.footprint()
 			return true, nil
-		case waited || len(v.unerased) == 0:
+		case stuck || len(v.unerased) == 0:
 			return false, fmt.Errorf("%w: the disk holds %d of %d bytes", protocol.ErrNoSpace, v.used, v.capacity)
 		}
-		_ = v.commit(nil) // Deletions in progress free space.
+		stuck = v.commit(nil) != nil // Deletions free space, which another put may take first.
 	}
 }
 
@@ -238,9 +238,19 @@ func (v *Volume) release(r *record) {
 	v.used -= r.footprint()
 }
 
-// Delete removes pieces durably, and ignores unknown IDs. It needs no free space. After an error the pieces are no longer readable, but may
-// return at the next Open; a later Delete that succeeds, with any IDs, completes their removal.
-func (v *Volume) Delete(ids []protocol.PieceID) error {
+// Forget makes a piece unreadable, and ignores an unknown ID. It does no I/O: the piece may return at the next Open until a Flush has
+// succeeded. A Put that needs its space erases it too.
+func (v *Volume) Forget(id protocol.PieceID) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if r := v.records[id]; r != nil {
+		delete(v.records, id)
+		v.unerased = append(v.unerased, r)
+	}
+}
+
+// Flush removes the forgotten pieces durably. It needs no free space, and shares its sync with the puts that are running.
+func (v *Volume) Flush() error {
 	v.files.RLock()
 	defer v.files.RUnlock()
 	if v.unusable != nil {
@@ -248,12 +258,6 @@ func (v *Volume) Delete(ids []protocol.PieceID) error {
 	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	for _, id := range ids {
-		if r := v.records[id]; r != nil {
-			delete(v.records, id)
-			v.unerased = append(v.unerased, r)
-		}
-	}
 	if len(v.unerased) == 0 {
 		return nil
 	}

@@ -73,6 +73,13 @@ func ids(versions ...uint64) (all []protocol.PieceID) {
 	return all
 }
 
+func (v *Volume) Delete(ids []protocol.PieceID) error {
+	for _, id := range ids {
+		v.Forget(id)
+	}
+	return v.Flush()
+}
+
 func mustOpen(t testing.TB, dir directory, capacity int64) *Volume {
 	t.Helper()
 	v, err := open(dir, capacity, quiet)
@@ -131,6 +138,25 @@ func TestRangesAndAlignments(t *testing.T) {
 			require.True(t, bytes.Equal(data[r[0]:][:r[1]], got), "%v", r)
 		}
 	}
+}
+
+func TestDeletionsShareTheSyncsOfPuts(t *testing.T) {
+	dir := newMemoryDirectory()
+	v := mustOpen(t, dir, 1<<20)
+	for version := range uint64(8) {
+		put(t, v, 1+version, 100<<10, 10)
+	}
+	calls := 0
+	dir.before = func() error { calls++; return nil }
+	for _, id := range ids(1, 2, 3, 4, 5, 6, 7, 8) {
+		v.Forget(id)
+	}
+	require.Zero(t, calls)
+	put(t, v, 9, 900<<10, 10) // needs their space
+	calls = 0
+	require.NoError(t, v.Flush())
+	require.Zero(t, calls)
+	require.Equal(t, []uint64{9}, versions(t, mustOpen(t, dir.afterCrash(rand.New(rand.NewPCG(1, 2))), 1<<20)))
 }
 
 func TestBadArguments(t *testing.T) {

@@ -21,13 +21,15 @@ const (
 	refusalPause = 250 * time.Millisecond
 )
 
-// attachment is an owner's connection to one master.
+// attachment is a tier's connection to one master.
 type attachment struct {
 	owner   *Owner
+	tier    *tier
 	session *session.Session
 	conn    *rpc.Conn
 	out     *rpc.Outbox
 	fetches fetches
+	syncer  syncer
 	command protocol.Message
 	scratch codec.Encoder
 
@@ -35,7 +37,8 @@ type attachment struct {
 }
 
 // attach mounts all segments, and runs the master's commands until the connection ends.
-func (o *Owner) attach(s *session.Session) error {
+func (t *tier) attach(s *session.Session) error {
+	o := t.owner
 	dialling, cancel := context.WithTimeout(o.ctx, s.TTL())
 	conn, err := s.Open(dialling, protocol.StreamOwner)
 	if cancel(); err != nil {
@@ -45,24 +48,27 @@ func (o *Owner) attach(s *session.Session) error {
 	for _, ctx := range []context.Context{o.ctx, s.Context()} {
 		defer context.AfterFunc(ctx, func() { time.AfterFunc(lingerTime, func() { _ = conn.Close() }) })()
 	}
-	a := &attachment{owner: o, session: s, conn: conn, out: rpc.NewOutbox(conn)}
+	a := &attachment{owner: o, tier: t, session: s, conn: conn, out: rpc.NewOutbox(conn)}
 	a.fetches.init(a)
-	o.mu.Lock()
-	o.attached.Store(a)
-	for _, segment := range append([]*Segment(nil), o.segments...) {
+	a.syncer.attachment = a
+	t.mu.Lock()
+	t.attached.Store(a)
+	for _, segment := range append([]*Segment(nil), t.segments...) {
 		a.mount(segment)
 	}
-	o.mu.Unlock()
+	t.mu.Unlock()
 	a.out.Flush()
 	err = a.serve()
-	o.mu.Lock()
-	defer o.mu.Unlock()
+	_ = conn.Close()
+	a.syncer.running.Wait()
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	a.fetches.stop(nil)
 	a.flushDeletes()
 	for _, answered := range a.unmounts {
 		close(answered)
 	}
-	o.attached.Store(nil)
+	t.attached.Store(nil)
 	return err
 }
 
@@ -91,8 +97,8 @@ func (a *attachment) serve() error {
 // runAll runs the commands of a frame, and reports whether they were well-formed.
 func (a *attachment) runAll(body []byte) bool {
 	defer a.out.Flush()
-	a.owner.mu.Lock()
-	defer a.owner.mu.Unlock()
+	a.tier.mu.Lock()
+	defer a.tier.mu.Unlock()
 	d := codec.Decoder{Rest: body}
 	for len(d.Rest) > 0 && !d.Bad {
 		if a.command.Decode(&d); !d.Bad {
@@ -105,8 +111,11 @@ func (a *attachment) runAll(body []byte) bool {
 func (a *attachment) run(m *protocol.Message) {
 	o := a.owner
 	if m.Op == protocol.Sync {
-		a.flushDeletes()
-		a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
+		if a.tier == &o.disk {
+			a.syncer.ask(o.volume.Load(), m.Number)
+		} else {
+			a.send(protocol.Message{Op: protocol.Synced, Number: m.Number})
+		}
 		return
 	}
 	if m.Op == protocol.Unmounted && len(a.unmounts) > 0 {
@@ -115,7 +124,7 @@ func (a *attachment) run(m *protocol.Message) {
 		return
 	}
 	var s *Segment
-	for _, candidate := range o.segments {
+	for _, candidate := range a.tier.segments {
 		if candidate.ID() == m.Segment {
 			s = candidate
 		}
@@ -139,12 +148,9 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Drop:
 		a.fetches.cancel(s, m.Piece.PieceID)
 		if delete(s.pieces, m.Piece.PieceID); s.volume != nil {
-			s.deleted = append(s.deleted, m.Piece.PieceID)
+			s.volume.Forget(m.Piece.PieceID)
 		}
 	case m.Op == protocol.Fetch:
-		if len(s.deleted) > 0 { // the master counts on that space
-			a.flushDeletes()
-		}
 		a.fetches.start(s, m)
 	case s.volume != nil: // the rest is for memory; a disk verifies every read
 	case m.Op == protocol.Add:
@@ -155,7 +161,7 @@ func (a *attachment) run(m *protocol.Message) {
 		}
 	case m.Op == protocol.Fence:
 		if err := s.register(o.cfg.Engine); err != nil {
-			o.fail(s, err)
+			a.tier.fail(s, err)
 		} else {
 			a.send(protocol.Message{Op: protocol.Fenced, Segment: m.Segment, Key: s.key})
 		}
@@ -167,15 +173,12 @@ func (a *attachment) damaged(s *Segment, p protocol.Piece) {
 	a.send(protocol.Message{Op: protocol.Damaged, Segment: s.ID(), Piece: p})
 }
 
-// flushDeletes makes the drops from the disk durable. If that fails, the disk leaves the pool, and the master records them instead.
+// flushDeletes makes the drops from a disk durable, because the next master may have no record of them.
 func (a *attachment) flushDeletes() {
-	s := a.owner.disk.Load()
-	if s == nil || len(s.deleted) == 0 {
-		return
-	}
-	err := s.use(func() error { return s.volume.Delete(s.deleted) })
-	if s.deleted = s.deleted[:0]; err != nil && !s.released {
-		a.owner.fail(s, err)
+	if s := a.owner.volume.Load(); a.tier == &a.owner.disk && !s.released {
+		if err := s.volume.Flush(); err != nil {
+			a.tier.fail(s, err)
+		}
 	}
 }
 
@@ -187,7 +190,7 @@ func (a *attachment) mount(s *Segment) {
 		info.Size = s.volume.Capacity()
 	} else if s.published {
 		if err := s.register(cfg.Engine); err != nil {
-			a.owner.fail(s, err)
+			a.tier.fail(s, err)
 			return
 		}
 	}
@@ -213,15 +216,14 @@ func (a *attachment) refuse(s *Segment, err error) {
 }
 
 func (a *attachment) mountLater(s *Segment) {
-	o := a.owner
 	if s.refusals++; s.refusals > maxRefusals {
-		o.fail(s, fmt.Errorf("%w: the disk %s is in the pool already, through another client; if it is a copy, delete it", protocol.ErrInvalid, s.dir))
+		a.tier.fail(s, fmt.Errorf("%w: the disk %s is in the pool already, through another client; if it is a copy, delete it", protocol.ErrInvalid, s.dir))
 		return
 	}
 	time.AfterFunc(refusalPause, func() {
-		o.mu.Lock()
-		defer o.mu.Unlock()
-		if o.attached.Load() == a && !s.released {
+		a.tier.mu.Lock()
+		defer a.tier.mu.Unlock()
+		if a.tier.attached.Load() == a && !s.released {
 			a.mount(s)
 			a.out.Flush()
 		}
@@ -231,14 +233,14 @@ func (a *attachment) mountLater(s *Segment) {
 func (a *attachment) report(s *Segment, pool protocol.ID) {
 	if s.volume != nil && s.pool != pool {
 		if err := s.volume.SetPool(pool); err != nil {
-			a.owner.fail(s, err)
+			a.tier.fail(s, err)
 			return
 		}
 	}
 	s.pool = pool
 	m := protocol.Message{Op: protocol.Holds, Segment: s.ID()}
 	for m.Piece = range s.all() {
-		if a.out.Send(&m); a.owner.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
+		if a.out.Send(&m); a.tier.progress.Add(1)%reportBatch == 0 && !a.out.Drain() {
 			return
 		}
 	}
@@ -260,7 +262,7 @@ func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 		return
 	}
 	if err := s.reset(); err != nil {
-		o.fail(s, err)
+		a.tier.fail(s, err)
 		return
 	}
 	a.mount(s)

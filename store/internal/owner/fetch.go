@@ -36,23 +36,17 @@ type fetch struct {
 	target  *Segment
 	piece   protocol.Piece
 	sources []protocol.Location
-	local   *Segment // has the piece, at data
-	data    []byte
+	mayLand bool // a read has failed, and may still write to its buffer
 	cancel  context.CancelFunc
 	done    chan struct{}
 }
 
 func (x *fetches) init(a *attachment) { x.attachment, x.running = a, map[fetchKey]*fetch{} }
 
-// start begins a Fetch. Owner.mu is held.
+// start begins a Fetch. The tier's lock is held.
 func (x *fetches) start(target *Segment, m *protocol.Message) {
 	f := &fetch{target: target, piece: m.Piece, sources: m.Sources, done: make(chan struct{})}
 	f.piece.Key, f.piece.Tenant = bytes.Clone(m.Piece.Key), bytes.Clone(m.Piece.Tenant)
-	for _, s := range x.attachment.owner.segments {
-		if p, ok := s.find(m.Piece.PieceID); ok && target.volume != nil {
-			f.local, f.data = s, s.bytesOf(&p)
-		}
-	}
 	ctx, cancel := context.WithCancel(x.attachment.owner.ctx)
 	f.cancel = cancel
 	key := fetchKey{target, f.piece.PieceID}
@@ -103,23 +97,31 @@ func (x *fetches) stop(s *Segment) {
 	}
 }
 
+// buffers has those from which disks are written. A disk never writes straight from a segment, because that memory could not be
+// withdrawn while the disk hangs.
+var buffers = sync.Pool{New: func() any { return new([]byte) }}
+
 func (x *fetches) copy(ctx context.Context, f *fetch) error {
-	volume := f.target.volume
-	switch {
-	case volume == nil:
+	if f.target.volume == nil {
 		into := f.target.bytesOf(&f.piece)
 		if into == nil {
 			return protocol.ErrInvalid
 		}
 		return x.read(ctx, f, into)
-	case f.data != nil:
-		return f.local.use(func() error { return volume.Put(f.piece, f.data) })
 	}
-	data := make([]byte, f.piece.Bytes())
-	if err := x.read(ctx, f, data); err != nil {
-		return err
+	buffer := buffers.Get().(*[]byte)
+	if uint64(cap(*buffer)) < f.piece.Bytes() {
+		*buffer = make([]byte, f.piece.Bytes())
 	}
-	return volume.Put(f.piece, data)
+	data := (*buffer)[:f.piece.Bytes()]
+	err := x.read(ctx, f, data)
+	if err == nil {
+		err = f.target.calls.watch(func() error { return f.target.volume.Put(f.piece, data) })
+	}
+	if !f.mayLand {
+		buffers.Put(buffer)
+	}
+	return err
 }
 
 // read gets the piece from the nearest source that has it intact.
@@ -140,6 +142,7 @@ func (x *fetches) read(ctx context.Context, f *fetch, into []byte) error {
 		problem = nil
 		for _, s := range batch.Spans {
 			checksum, problem = checksum^s.Checksum, cmp.Or(problem, s.Err)
+			f.mayLand = f.mayLand || s.Err != nil
 		}
 		if problem == nil && checksum == f.piece.Checksum {
 			return nil

@@ -20,6 +20,9 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
+// diskTime is how long the withdrawal of a disk waits for one that hangs.
+const diskTime = 20 * time.Second
+
 var errClosed = fmt.Errorf("%w: the client was closed", protocol.ErrUnavailable)
 
 // Config describes the client.
@@ -36,21 +39,17 @@ type Owner struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-	needed  chan struct{} // there has been a segment
-	once    sync.Once
 
-	staging  staging
-	disk     atomic.Pointer[Segment]
-	attached atomic.Pointer[attachment]
-	progress atomic.Uint64 // counts reported pieces
-
-	mu       sync.Mutex // guards the segments; it is held while commands run
-	segments []*Segment
+	memory, disk tier
+	staging      staging
+	volume       atomic.Pointer[Segment] // of the disk
 }
 
 // New returns an owner without segments.
 func New(cfg Config) *Owner {
-	o := &Owner{cfg: cfg, needed: make(chan struct{})}
+	o := &Owner{cfg: cfg}
+	o.memory.init(o)
+	o.disk.init(o)
 	o.ctx, o.cancel = context.WithCancel(context.Background())
 	o.staging.init(cfg.Engine)
 	cfg.Channel.Handle(protocol.MethodStage, o.serveStage)
@@ -60,23 +59,12 @@ func New(cfg Config) *Owner {
 
 // Start mounts the segments with every master that the link finds.
 func (o *Owner) Start(link *session.Link) {
-	o.running.Go(func() {
-		defer bug.Caught()
-		select {
-		case <-o.needed:
-		case <-o.ctx.Done():
-		}
-		for o.ctx.Err() == nil {
-			if s, err := link.Session(o.ctx, time.Now().Add(time.Minute)); err == nil {
-				err = o.attach(s)
-				o.cfg.Log.Debug("the connection for the store's segments has ended", "reason", err)
-			}
-			select {
-			case <-time.After(20 * time.Millisecond):
-			case <-o.ctx.Done():
-			}
-		}
-	})
+	for _, t := range []*tier{&o.memory, &o.disk} {
+		o.running.Go(func() {
+			defer bug.Caught()
+			t.run(link)
+		})
+	}
 }
 
 // AddMemory adds a segment of at most protocol.MaxSegment bytes.
@@ -87,7 +75,7 @@ func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 		return nil, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}
 	s.prefault(0)
-	return s, o.add(s)
+	return s, o.memory.add(s)
 }
 
 // AddDisk adds the owner's one disk, and closes it with the segment.
@@ -97,30 +85,14 @@ func (o *Owner) AddDisk(volume *disk.Volume, dir string) (*Segment, error) {
 	if s.pool != (protocol.ID{}) {
 		s.revision = volume.Revision()
 	}
-	o.disk.Store(s)
-	return s, o.add(s)
-}
-
-func (o *Owner) add(s *Segment) error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.ctx.Err() != nil {
-		_ = s.release(o.cfg.Engine)
-		return errClosed
-	}
-	o.segments = append(o.segments, s)
-	o.once.Do(func() { close(o.needed) })
-	if a := o.attached.Load(); a != nil {
-		a.mount(s)
-		a.out.Flush()
-	}
-	return nil
+	o.volume.Store(s)
+	return s, o.disk.add(s)
 }
 
 // AwaitMount waits until a master uses the segment. It waits beyond the deadline while pieces are being reported.
 func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) error {
 	for {
-		before := o.progress.Load()
+		before := s.tier.progress.Load()
 		select {
 		case <-s.mounted:
 			return s.problem
@@ -129,7 +101,7 @@ func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) 
 		case <-ctx.Done():
 			return fmt.Errorf("%w: it has not accepted the segment: %w", protocol.ErrUnavailable, ctx.Err())
 		case <-time.After(max(time.Until(deadline), time.Second)):
-			if o.progress.Load() == before {
+			if s.tier.progress.Load() == before {
 				return fmt.Errorf("%w: it has not accepted the segment in time; see its log", protocol.ErrUnavailable)
 			}
 		}
@@ -137,59 +109,43 @@ func (o *Owner) AwaitMount(ctx context.Context, deadline time.Time, s *Segment) 
 }
 
 // Remove withdraws segments. When it returns, nothing touches their memory, and a master that answers has forgotten their replicas.
-func (o *Owner) Remove(segments ...*Segment) (err error) {
-	var answered chan struct{}
-	o.mu.Lock()
-	for _, s := range segments {
-		err = errors.Join(err, o.remove(s))
-	}
-	if a := o.attached.Load(); a != nil && len(a.unmounts) > 0 {
-		answered = a.unmounts[len(a.unmounts)-1]
-	}
-	o.mu.Unlock()
-	if answered != nil {
-		select {
-		case <-answered:
-		case <-time.After(lingerTime):
-		}
+func (o *Owner) Remove(segments ...*Segment) error {
+	chosen := func(s *Segment) bool { return slices.Contains(segments, s) }
+	err := o.memory.withdraw(chosen)
+	if chosen(o.volume.Load()) {
+		err = errors.Join(err, o.awaitDisk(func() error { return o.disk.withdraw(chosen) }))
 	}
 	return err
-}
-
-func (o *Owner) remove(s *Segment) error {
-	i := slices.Index(o.segments, s)
-	if i < 0 {
-		return nil
-	}
-	o.segments = slices.Delete(o.segments, i, i+1)
-	if a := o.attached.Load(); a != nil {
-		a.fetches.stop(s)
-		a.send(protocol.Message{Op: protocol.Unmount, Segment: s.ID()})
-		a.unmounts = append(a.unmounts, make(chan struct{}))
-		a.out.Flush()
-	}
-	return s.release(o.cfg.Engine)
-}
-
-// fail withdraws a segment that cannot be used. o.mu is held.
-func (o *Owner) fail(s *Segment, err error) {
-	if !s.finishMount(err) {
-		o.cfg.Log.Error("withdrawing a segment from the store", "name", o.cfg.Name, "reason", err)
-	}
-	_ = o.remove(s)
 }
 
 // Close withdraws all segments.
-func (o *Owner) Close() (err error) {
-	o.cancel() // leaves the attachment a moment for what follows
-	o.mu.Lock()
-	segments := slices.Clone(o.segments)
-	o.mu.Unlock()
-	err = o.Remove(segments...)
-	if a := o.attached.Load(); a != nil {
-		_ = a.conn.Close()
+func (o *Owner) Close() error {
+	o.cancel() // leaves the attachments a moment for what follows
+	err := o.memory.close()
+	return errors.Join(err, o.awaitDisk(func() error {
+		err := o.disk.close()
+		o.running.Wait()
+		o.staging.close()
+		return err
+	}))
+}
+
+// awaitDisk runs fn, and leaves it to finish in the background if the disk hangs. A disk touches only the owner's own buffers.
+func (o *Owner) awaitDisk(fn func() error) error {
+	done := make(chan error, 1)
+	go func() {
+		defer bug.Caught()
+		done <- fn()
+	}()
+	var timeout <-chan time.Time
+	s := o.volume.Load()
+	if s != nil {
+		timeout = time.After(diskTime)
 	}
-	o.running.Wait()
-	o.staging.close()
-	return err
+	select {
+	case err := <-done:
+		return err
+	case <-timeout:
+		return fmt.Errorf("the disk %s has not answered for %v; it stays locked until it does", s.dir, diskTime)
+	}
 }

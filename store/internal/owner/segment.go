@@ -12,9 +12,10 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// Segment is a range of memory under one key, or a disk. Owner.mu guards it.
+// Segment is a range of memory under one key, or a disk. The lock of its tier guards it.
 type Segment struct {
 	id       atomic.Pointer[protocol.ID]
+	tier     *tier
 	pool     protocol.ID // zero until a master has recorded the segment
 	revision uint64      // the last that a master of that pool has told it
 
@@ -26,13 +27,13 @@ type Segment struct {
 
 	volume   *disk.Volume
 	dir      string
-	deleted  []protocol.PieceID // not yet on the disk
-	refusals int                // in a row, because the master has it mounted
+	calls    calls
+	refusals int // in a row, because the master has it mounted
 
 	mounted chan struct{} // closed with the outcome of the first mount, which is problem
 	problem error
 
-	access   sync.RWMutex // read-locked by those who touch the memory or the disk without Owner.mu
+	access   sync.RWMutex // read-locked by those who touch the memory or the disk without the tier's lock
 	released bool
 }
 

@@ -3,10 +3,12 @@ package owner
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/store/internal/disk"
@@ -116,9 +118,9 @@ func (x *staging) close() {
 	x.slots, x.closed = nil, true
 }
 
-// Stage implements mover.Stager.
+// Stage implements mover.Stager. It returns when ctx ends, even if the disk hangs.
 func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error) {
-	s := o.disk.Load()
+	s := o.volume.Load()
 	if s == nil || s.ID() != r.Segment {
 		return protocol.Staged{}, errors.New("the disk has left the pool")
 	}
@@ -126,11 +128,36 @@ func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.St
 	if err != nil {
 		return protocol.Staged{}, err
 	}
+	var staged protocol.Staged
+	done := make(chan error)
+	go func() {
+		defer bug.Caught()
+		var err error
+		staged, err = o.fill(s, slot, r)
+		select {
+		case done <- err:
+		case <-ctx.Done():
+			o.staging.release(staged.Ticket)
+		}
+	}()
+	select {
+	case err := <-done:
+		return staged, err
+	case <-ctx.Done():
+		return protocol.Staged{}, fmt.Errorf("%w: the disk does not answer: %w", transfer.ErrTimeout, ctx.Err())
+	}
+}
+
+// fill reads from the disk into a slot, which it frees after an error.
+func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.Staged, error) {
 	var start int
-	err = s.use(func() (err error) {
+	err := s.use(func() (err error) {
 		piece, _ := s.volume.Piece(r.Piece)
-		start, err = s.volume.Read(r.Piece, r.Offset, r.Length, slot.memory)
-		if a := o.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
+		err = s.calls.watch(func() (err error) {
+			start, err = s.volume.Read(r.Piece, r.Offset, r.Length, slot.memory)
+			return err
+		})
+		if a := o.disk.attached.Load(); a != nil && piece.Version != 0 && errors.Is(err, protocol.ErrCorrupt) {
 			a.damaged(s, piece)
 			a.out.Flush()
 		}

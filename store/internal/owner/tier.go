@@ -1,0 +1,117 @@
+package owner
+
+import (
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/session"
+)
+
+// tier is an owner's memory, or its disk. Each has its own lock and its own connection to the master, which judges the two apart. So a
+// disk that is slow or hangs holds up nothing that is in memory.
+type tier struct {
+	owner    *Owner
+	needed   chan struct{} // there has been a segment
+	once     sync.Once
+	attached atomic.Pointer[attachment]
+	progress atomic.Uint64 // counts reported pieces
+
+	mu       sync.Mutex // guards the segments; it is held while commands run
+	segments []*Segment
+}
+
+func (t *tier) init(o *Owner) { t.owner, t.needed = o, make(chan struct{}) }
+
+// run mounts the segments with every master that the link finds, until the owner is closed.
+func (t *tier) run(link *session.Link) {
+	o := t.owner
+	select {
+	case <-t.needed:
+	case <-o.ctx.Done():
+	}
+	for o.ctx.Err() == nil {
+		if s, err := link.Session(o.ctx, time.Now().Add(time.Minute)); err == nil {
+			err = t.attach(s)
+			o.cfg.Log.Debug("the connection for the store's segments has ended", "reason", err)
+		}
+		select {
+		case <-time.After(20 * time.Millisecond):
+		case <-o.ctx.Done():
+		}
+	}
+}
+
+func (t *tier) add(s *Segment) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.owner.ctx.Err() != nil {
+		_ = s.release(t.owner.cfg.Engine)
+		return errClosed
+	}
+	s.tier, t.segments = t, append(t.segments, s)
+	t.once.Do(func() { close(t.needed) })
+	if a := t.attached.Load(); a != nil {
+		a.mount(s)
+		a.out.Flush()
+	}
+	return nil
+}
+
+// withdraw removes the segments that chosen reports, and waits briefly for the master's answer.
+func (t *tier) withdraw(chosen func(*Segment) bool) (err error) {
+	var answered chan struct{}
+	t.mu.Lock()
+	for _, s := range slices.Clone(t.segments) {
+		if chosen(s) {
+			err = errors.Join(err, t.remove(s))
+		}
+	}
+	if a := t.attached.Load(); a != nil && len(a.unmounts) > 0 {
+		answered = a.unmounts[len(a.unmounts)-1]
+	}
+	t.mu.Unlock()
+	if answered != nil {
+		select {
+		case <-answered:
+		case <-time.After(lingerTime):
+		}
+	}
+	return err
+}
+
+// remove withdraws a segment. t.mu is held.
+func (t *tier) remove(s *Segment) error {
+	i := slices.Index(t.segments, s)
+	if i < 0 {
+		return nil
+	}
+	t.segments = slices.Delete(t.segments, i, i+1)
+	if a := t.attached.Load(); a != nil {
+		a.fetches.stop(s)
+		a.send(protocol.Message{Op: protocol.Unmount, Segment: s.ID()})
+		a.unmounts = append(a.unmounts, make(chan struct{}))
+		a.out.Flush()
+	}
+	return s.release(t.owner.cfg.Engine)
+}
+
+// fail withdraws a segment that cannot be used. t.mu is held.
+func (t *tier) fail(s *Segment, err error) {
+	if !s.finishMount(err) {
+		t.owner.cfg.Log.Error("withdrawing a segment from the store", "name", t.owner.cfg.Name, "reason", err)
+	}
+	_ = t.remove(s)
+}
+
+// close withdraws all segments and ends the connection.
+func (t *tier) close() error {
+	err := t.withdraw(func(*Segment) bool { return true })
+	if a := t.attached.Load(); a != nil {
+		_ = a.conn.Close()
+	}
+	return err
+}
