@@ -19,7 +19,8 @@ import (
 const proxyHelp = `Serve OpenAI's completions API in front of vLLM or SGLang, until Ctrl-C or SIGTERM (exit code 0). Each request goes to the
 prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
 instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
-status 429. A request whose instance fails before the first byte is tried elsewhere.
+status 429. A request whose instance fails before the first byte is tried elsewhere. If a plain vLLM instance fails
+within a stream, another one continues it from the tokens already sent.
 
 An instance is http://HOST:PORT, or dns+http://NAME:PORT for every address of a name. Add ?events=PORT&replay=PORT if it
 publishes KV events. Selectors find instances among Kubernetes pods.

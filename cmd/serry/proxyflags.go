@@ -141,7 +141,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.Var(tokensValue{&c.Policy.StoreTokens}, "store-tokens", "size of the KV store that the instances share; turns on fetching and replication")
 	o.budget = int(c.Policy.Budget)
 	f.Var(tokensValue{&o.budget}, "replication-budget", budgetUsage)
-	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed")
+	f.IntVar(&c.Retries, "retries", c.Retries, "further attempts after an instance has failed; a stream that makes progress gets them again")
 	f.DurationVar(&c.Timeout, "timeout", c.Timeout, "limit for a whole request")
 	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, and for a pause in a stream")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")

@@ -64,6 +64,7 @@ type Request struct {
 	Tokens     int           // of the prompt
 	MaxOutput  int           // 0 if unknown
 	DecodeOnly bool          // the decoder computes the prompt itself
+	Begun      bool          // the client has part of the answer, so no objective rejects it
 	Avoid      []*Instance   // used only if no other one is ready
 }
 
@@ -178,10 +179,10 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	d.Decoders = s.decodeOptions(now, begin, decoders, r.Tokens, output, trustStep)
 	d.Decode = d.Decoders[s.choose(len(d.Decoders), func(i int) float64 { return d.Decoders[i].Score })]
 
-	if s.cfg.Rejection != Never && trustPrefill && !r.DecodeOnly {
+	if s.cfg.Rejection != Never && trustPrefill && !r.DecodeOnly && !r.Begun {
 		s.checkTTFT(&d)
 	}
-	if d.Refusal == "" && trustStep {
+	if d.Refusal == "" && trustStep && !r.Begun {
 		switch in := d.Decode.instance; s.cfg.Rejection {
 		case Early:
 			d.Refusal, d.RetryAfter = s.checkTBT(now, in, r.Tokens, now, running)

@@ -10,11 +10,13 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/tidwall/gjson"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/resume"
 )
 
 // prefillGrace is how long a finished request waits for its prefiller's answer. Cancelling that would close the connection.
@@ -30,6 +32,8 @@ type attempt struct {
 	predicted float64
 	memory    allowance // of the decode leg
 	stall     *time.Timer
+	rewritten []byte      // events for the client
+	pinned    atomic.Bool // only this decoder can finish the answer
 
 	mu          sync.Mutex
 	prefillDone bool
@@ -53,7 +57,7 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		a.memory.release()
 		p.fleet.finish(placed, output, f)
 	}()
-	// Before its first byte a request can move on. After it, an engine that fails its health checks may still finish it.
+	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
 	for _, r := range []*rank{a.prefiller, a.decoder} {
 		if r != nil {
 			defer context.AfterFunc(r.life, func() { a.abort(blame(r.engine, http.StatusBadGateway, "instance_lost", "died or restarted", nil)) })()
@@ -63,7 +67,9 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 	var body []byte
 	switch {
 	case a.prefiller == nil:
-		body = c.request.encode(nil, "")
+		if body, f = a.plainBody(); f != nil {
+			return a.cause(f)
+		}
 		if !c.request.stream { // nothing shows when the prefill ends
 			a.stall.Stop()
 			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
@@ -110,11 +116,11 @@ func (a *attempt) cause(f *failure) *failure {
 	return fail(statusClientGone, "client_gone", "the client has disconnected")
 }
 
-// abort ends both legs, unless the decoder has answered.
+// abort ends both legs, unless the decoder has begun an answer that no other one can continue.
 func (a *attempt) abort(f *failure) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if !a.committed {
+	if !a.committed || a.stream != nil && !a.pinned.Load() {
 		a.cancel(f)
 	}
 }
@@ -129,9 +135,13 @@ func (a *attempt) stalled() {
 // commit decides that the client gets the decoder's answer. It returns false if the attempt has ended.
 func (a *attempt) commit(response *http.Response) bool {
 	a.mu.Lock()
-	a.committed = a.ctx.Err() == nil
+	a.committed = a.ctx.Err() == nil || a.answered // a continued stream has recorded its events already
 	a.mu.Unlock()
-	if a.committed {
+	if a.committed && a.broken {
+		a.broken = false
+		a.proxy.metrics.continued.WithLabelValues(streamContinued).Inc()
+	}
+	if a.committed && !a.answered {
 		a.answered = true
 		copyResponseHeader(a.writer.Header(), response.Header)
 	}
@@ -253,6 +263,9 @@ func (a *attempt) decode(body []byte) (int, *failure) {
 	var tokens int
 	if a.request.stream {
 		tokens, f = a.relay(response)
+		if f != nil && a.committed && a.stream != nil && a.stream.Finished() && a.cause(f).culprit != nil { // after its last token
+			return 0, a.write(a.stream.AppendEnd(nil))
+		}
 	} else {
 		tokens, f = a.forward(response)
 	}
@@ -264,6 +277,9 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	answer, f := a.readObject(a.decoder, response.Body, &a.memory)
 	if f != nil {
 		return 0, f
+	}
+	if a.vllm && gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists() { // as when vLLM shuts down
+		return 0, a.resumeFailure(resume.ErrAborted)
 	}
 	if !a.commit(response) {
 		return 0, a.cause(nil)

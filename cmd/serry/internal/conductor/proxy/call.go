@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/resume"
 	"github.com/serry-project/serry/internal/knob"
 )
 
@@ -25,7 +26,9 @@ type call struct {
 	request *request
 	record  *explanation
 
-	answered bool // the client has been sent a status, so no other attempt can follow
+	answered bool           // the client has been sent a status, so another attempt can only continue a stream
+	stream   *resume.Stream // if the answer is a plain vLLM instance's stream
+	broken   bool           // the stream's instance has failed, and no other one has sent anything yet
 }
 
 // requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
@@ -42,13 +45,16 @@ func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
 	status, f := http.StatusOK, c.serve()
+	if f != nil && c.answered && c.stream != nil {
+		f = c.interrupted(f)
+	}
 	if f != nil {
 		status = f.status
 		if !c.answered {
 			p.writeFailure(w, f)
-		} else if c.request.stream && status != statusClientGone && f.body == nil { // an engine's own error is already in the stream
+		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil) { // otherwise it was passed on
 			p.allowWrite(w)
-			_, _ = w.Write(append(append([]byte("data: "), f.json()...), "\n\n"...))
+			_, _ = w.Write(f.event())
 		}
 	}
 	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
@@ -71,9 +77,15 @@ func (c *call) serve() *failure {
 	description, method := c.describe(ctx)
 	p.decisions.edit(func() { c.record.Tokens, c.record.Tokenized = description.Tokens, method })
 
+	return c.attempts(ctx, description)
+}
+
+// attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again.
+func (c *call) attempts(ctx context.Context, description policy.Request) *failure {
+	p := c.proxy
 	var failed []*engine
 	var last *failure
-	for try := 0; try <= p.cfg.Retries; try++ {
+	for try, failures, sent := 0, 0, 0; ; try++ {
 		decision, placed := p.fleet.route(description, p.cfg.Protocol.splits(c.request), failed)
 		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
 		if placed == nil {
@@ -91,10 +103,29 @@ func (c *call) serve() *failure {
 		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
 		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
 		if c.answered {
-			break
+			if c.stream == nil {
+				return last
+			}
+			if obstacle := c.stream.Obstacle(); obstacle != "" {
+				return notContinuable(obstacle)
+			}
+			c.broken, description.Begun = true, true
+			if more := c.stream.Tokens() - sent; more > 0 {
+				failed, failures, sent = []*engine{last.culprit}, 0, sent+more
+				description.Tokens += more
+				description.MaxOutput = max(description.MaxOutput-more, 0)
+			}
+		}
+		if failures++; failures > p.cfg.Retries {
+			return last
+		}
+		if placed.vllm && !c.awaitInstance(ctx, failed) {
+			if c.http.Context().Err() != nil {
+				return fail(statusClientGone, "client_gone", "the client has disconnected")
+			}
+			return p.noInstance()
 		}
 	}
-	return last
 }
 
 func (c *call) read(memory *allowance) (f *failure) {

@@ -68,6 +68,14 @@ func (f *failure) json() []byte {
 	return b
 }
 
+// event returns the end of a stream that has failed. An engine's own error is followed by [DONE], as the engine sends it.
+func (f *failure) event() []byte {
+	if f.body != nil {
+		return fmt.Appendf(nil, "data: %s\n\ndata: [DONE]\n\n", f.body)
+	}
+	return fmt.Appendf(nil, "data: %s\n\n", f.json())
+}
+
 func (p *Proxy) writeFailure(w http.ResponseWriter, f *failure) {
 	copyResponseHeader(w.Header(), f.header)
 	w.Header().Set("Content-Type", "application/json")

@@ -47,11 +47,13 @@ type engine struct {
 	ranks    []*rank
 	identity []string // of the ranks
 	adapters []string
+	vllm     bool               // it is a plain vLLM instance, whose streams can be continued
 	kill     context.CancelFunc // ends the life of the ranks
 
-	requests     int
-	strikes      int
-	suspectUntil time.Time
+	requests       int
+	strikes        int
+	struck, passed time.Time // its last failed request, and the start of its last successful health check
+	suspectUntil   time.Time
 }
 
 // rank is one data-parallel rank of one run of an engine. It is immutable.
@@ -199,6 +201,7 @@ func (f *fleet) tokenizer(model string) (next *rank, fed bool, adapter string) {
 type placement struct {
 	ticket             *policy.Ticket
 	prefiller, decoder *rank
+	vllm               bool // the decoder is a plain vLLM instance
 }
 
 // route asks the scheduler for instances other than those of the failed engines. Unless the placement is nil, the caller must
@@ -217,12 +220,21 @@ func (f *fleet) route(r policy.Request, splits bool, failed []*engine) (policy.D
 		return d, nil
 	}
 	p := &placement{ticket: t, decoder: f.ranks[t.Decoder]}
+	p.vllm = p.decoder.engine.vllm
 	p.decoder.engine.requests++
 	if t.Prefiller != nil && t.Prefiller != t.Decoder {
 		p.prefiller = f.ranks[t.Prefiller]
 		p.prefiller.engine.requests++
 	}
 	return d, p
+}
+
+// canRetry reports whether an engine is ready that is not among the failed ones, or has passed a health check since it failed.
+// A dead engine stays ready until its checks say otherwise, and would use up a request's retries at once.
+func (f *fleet) canRetry(failed []*engine) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.ready() && (e.passed.After(e.struck) || !slices.Contains(failed, e)) })
 }
 
 // prefilled reports the end of a prefill, and of the handover too if decoding is set.
@@ -260,6 +272,7 @@ func (f *fleet) finish(p *placement, output int, failed *failure) {
 }
 
 func (e *engine) strike() {
+	e.struck = time.Now()
 	if e.strikes++; e.strikes >= maxStrikes {
 		e.suspectUntil = time.Now().Add(suspectTime)
 		e.publish()

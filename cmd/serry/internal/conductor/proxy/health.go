@@ -27,22 +27,26 @@ const (
 	// An engine that fails so many health checks in a row is dead. One that refuses the connection is dead at once.
 	maxMisses = 3
 
-	// The list of adapters is read again after so many health checks.
+	// The list of models is read again after so many health checks.
 	adapterChecks = 10
 )
 
 // watch checks an engine's health until it is removed or ctx ends.
 func (f *fleet) watch(ctx context.Context, e *engine) {
 	for checks, misses := 0, 0; ; {
+		began := time.Now()
 		identity, err := f.probe(ctx, e)
 		if ctx.Err() != nil {
 			return
 		}
 		if misses++; err == nil {
-			if misses = 0; checks%adapterChecks == 0 {
-				f.readAdapters(ctx, e)
+			if checks%adapterChecks == 0 || misses > 1 { // another server may have taken the address
+				f.readModels(ctx, e)
 			}
-			checks++
+			misses, checks = 0, checks+1
+			f.mu.Lock()
+			e.passed = began
+			f.mu.Unlock()
 		}
 		if !f.checked(ctx, e, identity, err, misses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)) {
 			return
@@ -105,10 +109,13 @@ func (f *fleet) probe(ctx context.Context, e *engine) ([]string, error) {
 	return identity, nil
 }
 
-func (f *fleet) readAdapters(ctx context.Context, e *engine) {
+// readModels learns an engine's adapters, and whether it is a plain vLLM instance.
+func (f *fleet) readModels(ctx context.Context, e *engine) {
 	body, err := f.get(ctx, e.URL+"/v1/models", true)
-	if err != nil {
-		return
+	vllm := gjson.GetBytes(body, "data.0.owned_by").Str == "vllm"
+	if err != nil && e.role == policy.Plain { // the list may need a key that only clients have; vLLM's /version does not
+		version, _ := f.get(ctx, e.URL+"/version", false)
+		vllm = gjson.GetBytes(version, "version").Type == gjson.String
 	}
 	var adapters []string
 	for _, model := range gjson.GetBytes(body, "data").ForEach {
@@ -118,7 +125,12 @@ func (f *fleet) readAdapters(ctx context.Context, e *engine) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	e.adapters = adapters
+	if err == nil {
+		e.adapters = adapters
+	}
+	if err == nil || vllm {
+		e.vllm = vllm && e.role == policy.Plain
+	}
 }
 
 // checked records the outcome of a health check. It returns false if the engine was removed.

@@ -16,8 +16,8 @@ const metricPrefix = "serry_proxy_"
 type metrics struct {
 	registry *prometheus.Registry
 
-	requests, rejections, failures, decisions, tokens, tokenized, events, gaps *prometheus.CounterVec
-	ttft, predicted, tbt                                                       prometheus.Histogram
+	requests, rejections, failures, decisions, tokens, tokenized, events, gaps, continued *prometheus.CounterVec
+	ttft, predicted, tbt                                                                  prometheus.Histogram
 }
 
 func newMetrics(status func() []instanceStatus) *metrics {
@@ -35,6 +35,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.requests = counter("requests_total", "Finished completion requests, by status; 499 if the client left.", "status")
 	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
 	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
+	m.continued = counter("interrupted_streams_total", "Times that a plain vLLM instance failed within a stream, by whether another one continued it.", "outcome")
 	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
 	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
 	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
@@ -46,7 +47,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	for c, values := range map[*prometheus.CounterVec][]string{ // so that rates exist from the start
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"},
-		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"},
+		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamRefused, streamFailed},
 	} {
 		for _, value := range values {
 			c.WithLabelValues(value)

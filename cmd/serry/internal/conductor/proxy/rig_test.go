@@ -44,19 +44,22 @@ type server struct {
 	engine mockengine.Engine
 	seen   []seen
 	fault  http.HandlerFunc
+	vllm   *mockVLLM // if set, it serves instead of the engine
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	s.mu.Lock()
-	engine, fault, completion := s.engine, s.fault, strings.HasSuffix(r.URL.Path, "completions")
+	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, strings.HasSuffix(r.URL.Path, "completions")
 	if completion {
 		s.seen = append(s.seen, seen{r.Header, gjson.ParseBytes(body)})
 	}
 	s.mu.Unlock()
 	if completion && fault != nil {
 		fault(w, r)
+	} else if vllm != nil {
+		vllm.ServeHTTP(w, r)
 	} else {
 		engine.ServeHTTP(w, r)
 	}

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"io"
 	"net/http"
@@ -96,7 +97,7 @@ func (r *eventReader) data(value []byte) *failure {
 	case !isObject(value):
 		return rubbish(r.from, "an event is not a JSON object")
 	case bytes.Contains(value, []byte(`"error"`)) && gjson.GetBytes(value, "error").IsObject():
-		r.reported = streamedError(r.from, value)
+		r.reported = cmp.Or(r.reported, streamedError(r.from, value))
 	default:
 		r.events++
 		if bytes.Contains(value, []byte(`"completion_tokens"`)) {
@@ -127,33 +128,46 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 	p := a.proxy
 	events := a.newEventReader(a.decoder, response.Body, &a.memory)
 	var first time.Time
-	for seen := 0; !events.done; seen = events.events {
+	for !events.done {
 		chunk, f := events.next()
 		if f != nil {
 			return 0, f
 		}
-		if !a.answered {
-			if events.reported != nil {
-				return 0, events.reported
-			}
-			if events.events == 0 && !events.done { // only comments so far
-				continue
-			}
-			if !a.commit(response) {
-				return 0, a.cause(nil)
-			}
-			first = time.Now()
+		if !a.answered && events.reported != nil {
+			return 0, events.reported
 		}
-		a.stall.Stop()
-		if f := a.write(chunk); f != nil {
+		if a.stream != nil {
+			chunk, f = a.rewrite(chunk, events)
+		}
+		if f != nil && !a.answered {
 			return 0, f
 		}
-		a.stall.Reset(p.cfg.StallTimeout)
-		if seen == 0 {
+		hasEvents := len(chunk) > 0 && (events.events > 0 || events.done)
+		opening := hasEvents && !a.committed
+		if !a.answered {
+			first = time.Now()
+		}
+		if opening && !a.commit(response) {
+			return 0, a.cause(nil)
+		}
+		if a.answered && len(chunk) > 0 {
+			a.stall.Stop()
+			if f := a.write(chunk); f != nil {
+				return 0, f
+			}
+		}
+		if a.committed || events.events > 0 { // comments alone do not show that a prefill runs
+			a.stall.Reset(p.cfg.StallTimeout)
+		}
+		if opening {
 			a.firstToken(first)
+			first = time.Now()
+		}
+		if f != nil {
+			return 0, f
 		}
 	}
-	if events.reported != nil {
+	if events.reported != nil && a.stream == nil {
 		return 0, events.reported
 	}
 	tokens := max(events.events, events.usage)
@@ -167,9 +181,13 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 	return tokens, nil
 }
 
+// firstToken records the end of the prefill. at is zero for a continuation, which is not the client's first token.
 func (a *attempt) firstToken(at time.Time) {
 	p, ttft := a.proxy, at.Sub(a.began).Seconds()
 	p.fleet.prefilled(a.placement, true, true)
+	if at.IsZero() {
+		return
+	}
 	p.metrics.ttft.Observe(ttft)
 	p.decisions.edit(func() { a.record.TTFT = ttft })
 }

@@ -1,0 +1,59 @@
+package resume
+
+import (
+	"strings"
+	"unicode/utf8"
+
+	"github.com/tidwall/gjson"
+)
+
+// stopMatcher applies a request's stop strings to a continued stream. The new instance cannot, because a stop string may begin
+// in text that is now part of its prompt.
+type stopMatcher struct {
+	stops   []string
+	include bool   // the stop string is part of the output, so no text is held back
+	reach   int    // characters of a stop string that can precede the text that completes it
+	window  string // the last characters of the output, at most reach; the client has them only if include is set
+}
+
+func newStopMatcher(stop gjson.Result, include bool) stopMatcher {
+	m := stopMatcher{include: include}
+	for _, s := range stop.Array() {
+		if s.Str != "" {
+			m.stops, m.reach = append(m.stops, s.Str), max(m.reach, utf8.RuneCountInString(s.Str)-1)
+		}
+	}
+	return m
+}
+
+// feed takes new text, and returns what the client gets and the stop string that ends the output, if any. As in vLLM, the one that
+// is complete first wins. Without check, no stop string counts. If last is set, nothing is held back.
+func (m *stopMatcher) feed(text string, check, last bool) (send, stop string) {
+	all, old := m.window+text, len(m.window)
+	end := len(all)
+	for _, s := range m.stops {
+		from := max(0, old-len(s)+1)
+		if i := strings.Index(all[from:], s); check && i >= 0 && (stop == "" || from+i+len(s) < end) {
+			stop, end = s, from+i+len(s)
+		}
+	}
+	before, window := cutLast(all, m.reach)
+	m.window = window
+	switch {
+	case m.include:
+		return all[old:end], stop
+	case stop != "" || last:
+		return all[:end-len(stop)], stop
+	}
+	return before, ""
+}
+
+// cutLast splits text before its last n characters.
+func cutLast(text string, n int) (before, last string) {
+	i := len(text)
+	for ; n > 0 && i > 0; n-- {
+		_, size := utf8.DecodeLastRuneInString(text[:i])
+		i -= size
+	}
+	return text[:i], text[i:]
+}
