@@ -33,7 +33,7 @@ func (c *Client) GetInto(ctx context.Context, key string, buffers ...[]byte) (in
 }
 
 // GetBatch is GetInto for many keys. An item whose Buffers is nil gets one new buffer with the value. An item with Offsets gets those
-// ranges of one version of its object. A checksum covers a stripe, so ranges that read part of one from memory are not checked against it.
+// ranges of one version of its object.
 func (c *Client) GetBatch(ctx context.Context, items []Item) error {
 	o := c.begin(ctx, items)
 	defer o.free()

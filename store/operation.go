@@ -39,6 +39,7 @@ type operation struct {
 	locations []protocol.Location
 	stripes   []stripe
 	spans     mover.Batch
+	checks    []mover.Check
 	allocated []bool // by item: GetBatch has made its buffer
 }
 
@@ -101,6 +102,7 @@ func (o *operation) free() {
 	o.put = protocol.PutOptions{Avoid: o.put.Avoid[:0]}
 	clear(o.buffers)
 	o.spans.Reset()
+	o.checks = nil
 	o.client.calls.RUnlock()
 	o.client.operations.Put(o)
 }

@@ -122,7 +122,7 @@ func (o *operation) write(s *session.Session) {
 					x.err = fmt.Errorf("%w: %v", ErrTransfer, err)
 					break
 				}
-				o.addSpan(target, x, &locations[r], f, r == 0)
+				o.spans.Add(x.span(target, &locations[r], f, r == 0))
 			}
 		}
 	}

@@ -31,8 +31,13 @@ func (o *operation) read(s *session.Session) {
 		}
 	}
 	for o.planReads(s) {
-		o.spans.Run(o.ctx, transfer.Read, o.patience())
+		if len(o.checks) == 0 {
+			o.spans.Run(o.ctx, transfer.Read, o.patience())
+		} else {
+			mover.RunChecks(o.ctx, o.checks, o.patience(), func() { o.spans.Run(o.ctx, transfer.Read, o.patience()) })
+		}
 		o.collect()
+		o.collectChecks()
 		for i := range o.stripes {
 			if st := &o.stripes[i]; st.pending && o.objects[st.object].err == nil {
 				o.finishRead(s, st)
@@ -41,14 +46,16 @@ func (o *operation) read(s *session.Session) {
 	}
 }
 
-// verifies reports whether a stripe is read whole, so that it can be compared with its checksum.
-func (o *operation) verifies(st *stripe) bool {
-	return !o.client.cfg.NoVerify && st.ordered && st.covered == o.objects[st.object].layout.Length(st.index)
+// whole reports whether a stripe is read from its start to its end, so that it can be compared with its checksum. Otherwise its owner
+// verifies the ranges, and says which checksum they have.
+func (o *operation) whole(st *stripe) bool {
+	return st.ordered && st.covered == o.objects[st.object].layout.Length(st.index)
 }
 
-// planReads fills o.spans for the pending stripes, and reports whether there are any.
+// planReads fills o.spans and o.checks for the pending stripes, and reports whether there are any.
 func (o *operation) planReads(s *session.Session) bool {
 	o.spans.Reset()
+	o.checks = o.checks[:0]
 	for i := range o.stripes {
 		if st := &o.stripes[i]; st.pending && o.objects[st.object].err == nil {
 			o.objects[st.object].err = o.chooseSource(s, st)
@@ -60,24 +67,61 @@ func (o *operation) planReads(s *session.Session) bool {
 			continue
 		}
 		for f := range fragments(&o.items[x.item], x.layout.Shape) {
-			if st := &o.stripes[x.first+f.stripe]; st.pending {
-				o.addSpan(st.target, x, &st.locations[st.source], f, o.verifies(st))
+			switch st := &o.stripes[x.first+f.stripe]; {
+			case !st.pending:
+			case o.client.cfg.NoVerify || o.whole(st):
+				o.spans.Add(x.span(st.target, &st.locations[st.source], f, !o.client.cfg.NoVerify))
+			default:
+				o.addRange(x, st, f)
 			}
 		}
 	}
 	return len(o.spans.Spans) > 0
 }
 
-func (o *operation) addSpan(target *mover.Target, x *object, at *protocol.Location, f fragment, checksum bool) {
-	o.spans.Add(mover.Span{
+func (x *object) span(target *mover.Target, at *protocol.Location, f fragment, checksum bool) mover.Span {
+	return mover.Span{
 		Target: target, Piece: protocol.PieceID{Version: x.layout.Version, Index: at.Index}, Key: at.Key, Offset: at.Offset + f.offset,
 		Local: f.bytes, Tag: x.first + f.stripe, Sum: checksum, After: x.layout.Length(at.Index) - f.offset - uint64(len(f.bytes)),
-	})
+	}
+}
+
+// addRange plans the read of a part of a stripe, and its verification.
+func (o *operation) addRange(x *object, st *stripe, f fragment) {
+	at := &st.locations[st.source]
+	span := x.span(st.target, at, f, !st.target.Disk)
+	if span.Compare = st.target.Disk; !span.Compare {
+		if st.planned == 0 {
+			st.check = len(o.checks)
+			o.checks = append(o.checks, mover.Check{Target: st.target, Tag: span.Tag, RangeCheck: protocol.RangeCheck{
+				Piece: span.Piece, Offset: at.Offset, Length: uint32(x.layout.Length(at.Index)), Checksum: at.Checksum,
+			}})
+		}
+		c := &o.checks[st.check]
+		c.Ranges = append(c.Ranges, protocol.Range{Offset: uint32(f.offset), Length: uint32(len(f.bytes))})
+		st.planned += uint64(len(f.bytes))
+		span.After = st.covered - st.planned
+	}
+	o.spans.Add(span)
+}
+
+// collectChecks gives the stripes of o.checks the checksums that their owners have computed.
+func (o *operation) collectChecks() {
+	for i := range o.checks {
+		switch c, st := &o.checks[i], &o.stripes[o.checks[i].Tag]; {
+		case c.Err == nil:
+			st.expected = c.Sum
+		case errors.Is(c.Err, ErrCorrupt):
+			st.expected = ^st.checksum
+		case st.err == nil:
+			st.err = fmt.Errorf("%w: segment %s: %w", ErrTransfer, c.Target.Name, c.Err)
+		}
+	}
 }
 
 // chooseSource picks the nearest replica of a stripe that has not been tried, and at random among equally near ones.
 func (o *operation) chooseSource(s *session.Session, st *stripe) error {
-	st.target, st.checksum = nil, 0
+	st.target, st.checksum, st.expected, st.planned = nil, 0, 0, 0
 	start, nearest := 0, 0
 	if len(st.locations) > 1 {
 		start = rand.IntN(len(st.locations))
@@ -142,7 +186,10 @@ func transferError(span *mover.Span) error {
 
 func (o *operation) finishRead(s *session.Session, st *stripe) {
 	x, at := &o.objects[st.object], &st.locations[st.source]
-	if st.err == nil && o.verifies(st) && st.checksum != at.Checksum {
+	if !o.client.cfg.NoVerify && o.whole(st) {
+		st.expected = at.Checksum
+	}
+	if st.err == nil && st.checksum != st.expected {
 		st.err = fmt.Errorf("%w, in segment %s (or the buffers were written meanwhile)", ErrCorrupt, st.target.Name)
 		// The owner checks its copy before it is dropped, because the fault may be in this process.
 		suspect := protocol.Query{Key: o.items[x.item].Key, Segment: at.Segment, Piece: protocol.PieceID{Version: x.layout.Version, Index: at.Index}}

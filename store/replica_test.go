@@ -1,6 +1,7 @@
 package store_test
 
 import (
+	"bytes"
 	"slices"
 	"testing"
 
@@ -96,4 +97,36 @@ func TestReplicateAndDrain(t *testing.T) {
 		holds(t, c, name(i), value(name(i), 4*kib))
 	}
 	require.Equal(t, []string{"c"}, places(t, c, name(0)))
+}
+
+func TestRangesAreVerified(t *testing.T) {
+	t.Parallel()
+	for _, reader := range []string{"the owner", "auto", "tcp"} {
+		p := newPool(t, master.Config{})
+		c, memory := p.client(store.Config{}), make([]byte, mib)
+		_, err := c.Mount(ctx, memory)
+		require.NoError(t, err)
+		if reader != "the owner" {
+			c = p.client(store.Config{Links: reader})
+		}
+		for key, readBefore := range map[string]bool{"damaged before the first read": false, "damaged later": true} {
+			put(t, c, key, 100*kib, hard)
+			item := store.Item{Key: key}
+			for at := 90 * kib; at > 0; at -= 5 { // more ranges than one call to the owner takes
+				item.Buffers, item.Offsets = append(item.Buffers, make([]byte, 7)), append(item.Offsets, int64(at))
+			}
+			if want := value(key, 100*kib); readBefore {
+				require.NoError(t, c.GetBatch(ctx, []store.Item{item}))
+				for i, b := range item.Buffers {
+					require.True(t, bytes.Equal(want[item.Offsets[i]:][:7], b))
+				}
+			}
+			x, err := c.Stat(ctx, key)
+			require.NoError(t, err)
+			memory[x.Copies[0].Offset+50*kib] ^= 1
+			part := []store.Item{{Key: key, Buffers: [][]byte{make([]byte, 2)}, Offsets: []int64{50*kib - 1}}}
+			require.ErrorIs(t, c.GetBatch(ctx, part), store.ErrCorrupt, "%s, read by %s", key, reader)
+			eventually(t, "it is dropped", func() bool { return !has(t, c, key) })
+		}
+	}
 }

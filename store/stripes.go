@@ -18,12 +18,15 @@ type stripe struct {
 	checksum  uint32 // of those bytes
 
 	// Of a read:
-	pending bool
-	source  int // in locations
-	target  *mover.Target
-	tried   uint64 // a bit for each location
-	failed  bool   // by something other than a wrong checksum
-	err     error
+	pending  bool
+	expected uint32 // checksum
+	planned  uint64 // bytes of covered that operation.checks has
+	check    int    // its place there, until they run
+	source   int    // in locations
+	target   *mover.Target
+	tried    uint64 // a bit for each location
+	failed   bool   // by something other than a wrong checksum
+	err      error
 }
 
 // listStripes fills o.stripes for all o.objects.

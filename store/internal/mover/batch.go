@@ -30,14 +30,15 @@ var ErrLocalMemory = fmt.Errorf("a buffer is %w", region.ErrNotMapped)
 
 // Span is a range of one replica of a stripe, and the local memory for it.
 type Span struct {
-	Target *Target
-	Piece  protocol.PieceID
-	Key    transfer.Key
-	Offset uint64 // in the memory segment, or in the piece on a disk
-	Local  []byte
-	Tag    int    // the caller's name for the stripe
-	Sum    bool   // compute Checksum
-	After  uint64 // bytes of the stripe that follow the range
+	Target  *Target
+	Piece   protocol.PieceID
+	Key     transfer.Key
+	Offset  uint64 // in the memory segment, or in the piece on a disk
+	Local   []byte
+	Tag     int    // the caller's name for the stripe
+	Sum     bool   // compute Checksum
+	Compare bool   // from a disk: compare the range with the checksum that its owner has computed
+	After   uint64 // bytes of the stripe that follow the range; with a Check, those of its later ranges
 
 	// The exclusive or of the checksums of spans that cover a stripe once is the stripe's CRC32C.
 	Checksum uint32
@@ -206,7 +207,7 @@ func (b *Batch) move(c chunk) {
 		badBuffer = err != nil
 	}
 	if err == nil {
-		err = l.target.move(b.ctx, spans[0].Piece, requests, b.timeout)
+		err = l.target.move(b.ctx, spans[0], requests, b.timeout)
 		badBuffer = errors.Is(err, transfer.ErrRange) && !l.target.Disk
 	}
 	if err == nil && b.staged {

@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
 )
@@ -26,14 +27,16 @@ const suspicion = 5 * time.Second
 type Home struct {
 	Engine  *transfer.Engine
 	Channel *endpoint.Channel
-	Stager  Stager // for its own disk
+	Stager  Stager // for its own segments
 }
 
-// Stager reads from a disk into registered memory.
+// Stager is an owner. It reads from its disk into registered memory, and verifies ranges of its memory.
 type Stager interface {
 	Stage(ctx context.Context, r protocol.StageRequest) (protocol.Staged, error)
 	// Unstage reports whether the memory was reserved until now.
 	Unstage(ctx context.Context, ticket uint64) bool
+	// Check sets the results of the checks.
+	Check(ctx context.Context, segment protocol.ID, checks []protocol.RangeCheck) error
 }
 
 // Target is a segment as seen from a Home.
@@ -105,10 +108,10 @@ func Unreachable(err error) bool {
 		errors.Is(err, transfer.ErrProtocol) || errors.Is(err, transfer.ErrClosed)
 }
 
-// move runs one batch. With a disk, the requests are contiguous reads of one piece.
-func (t *Target) move(ctx context.Context, piece protocol.PieceID, requests []transfer.Request, timeout time.Duration) (err error) {
+// move runs one batch. With a disk, the requests are contiguous reads of the piece of first.
+func (t *Target) move(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) (err error) {
 	if t.Disk {
-		err = t.readDisk(ctx, piece, requests, timeout)
+		err = t.readDisk(ctx, first, requests, timeout)
 	} else {
 		err = t.transfer(ctx, requests, timeout)
 	}
@@ -135,10 +138,10 @@ func (t *Target) transfer(ctx context.Context, requests []transfer.Request, time
 	return peer.Transfer(ctx, requests, transfer.BatchOptions{Timeout: timeout, UnregisteredLocal: true})
 }
 
-func (t *Target) readDisk(ctx context.Context, piece protocol.PieceID, requests []transfer.Request, timeout time.Duration) error {
+func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.Request, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, 4*timeout)
 	defer cancel()
-	r := protocol.StageRequest{Segment: t.id, Piece: piece, Offset: requests[0].Offset}
+	r := protocol.StageRequest{Segment: t.id, Piece: first.Piece, Offset: requests[0].Offset, Sum: first.Compare}
 	for i := range requests {
 		r.Length += uint64(len(requests[i].Local))
 	}
@@ -152,10 +155,20 @@ func (t *Target) readDisk(ctx context.Context, piece protocol.PieceID, requests 
 	if err = t.transfer(ctx, requests, timeout); !t.stager.Unstage(ctx, staged.Ticket) && err == nil {
 		return fmt.Errorf("%w: the owner has reused its read buffer", transfer.ErrTimeout)
 	}
-	return err
+	if err != nil || !r.Sum {
+		return err
+	}
+	var sum uint32
+	for i := range requests {
+		sum = wire.Checksum(sum, requests[i].Local)
+	}
+	if sum != staged.Checksum {
+		return protocol.ErrCorrupt
+	}
+	return nil
 }
 
-// remoteStager calls the owner of a disk.
+// remoteStager calls an owner in another client.
 type remoteStager struct {
 	channel *endpoint.Channel
 	address endpoint.Address
@@ -170,16 +183,22 @@ func (r *remoteStager) link() *endpoint.Peer {
 
 func (r *remoteStager) close() { _ = r.link().Close() }
 
+func (r *remoteStager) call(ctx context.Context, method uint16, request []byte) ([]byte, error) {
+	response, err := r.link().Call(ctx, method, request)
+	switch {
+	case errors.Is(err, context.DeadlineExceeded):
+		return nil, fmt.Errorf("%w: %w", transfer.ErrTimeout, err)
+	case err != nil && r.link().Err() != nil:
+		return nil, fmt.Errorf("%w: %w", transfer.ErrPeerLost, err)
+	}
+	return response, err
+}
+
 func (r *remoteStager) Stage(ctx context.Context, request protocol.StageRequest) (staged protocol.Staged, err error) {
 	var e codec.Encoder
 	request.Encode(&e)
-	response, err := r.link().Call(ctx, protocol.MethodStage, e)
-	switch {
-	case errors.Is(err, context.DeadlineExceeded):
-		return staged, fmt.Errorf("%w: %w", transfer.ErrTimeout, err)
-	case err != nil && r.link().Err() != nil:
-		return staged, fmt.Errorf("%w: %w", transfer.ErrPeerLost, err)
-	case err != nil:
+	response, err := r.call(ctx, protocol.MethodStage, e)
+	if err != nil {
 		return staged, err
 	}
 	d := codec.Decoder{Rest: response}

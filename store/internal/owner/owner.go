@@ -42,6 +42,7 @@ type Owner struct {
 
 	memory, disk tier
 	staging      staging
+	sums         blockSums
 	volume       atomic.Pointer[Segment] // of the disk
 }
 
@@ -54,6 +55,7 @@ func New(cfg Config) *Owner {
 	o.staging.init(cfg.Engine)
 	cfg.Channel.Handle(protocol.MethodStage, o.serveStage)
 	cfg.Channel.Handle(protocol.MethodUnstage, o.serveUnstage)
+	cfg.Channel.Handle(protocol.MethodCheck, o.serveCheck)
 	return o
 }
 

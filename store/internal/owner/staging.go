@@ -11,6 +11,7 @@ import (
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
@@ -151,6 +152,7 @@ func (o *Owner) Stage(ctx context.Context, r protocol.StageRequest) (protocol.St
 // fill reads from the disk into a slot, which it frees after an error.
 func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.Staged, error) {
 	var start int
+	var sum uint32
 	err := s.use(func() (err error) {
 		piece, _ := s.volume.Piece(r.Piece)
 		err = s.calls.watch(func() (err error) {
@@ -161,11 +163,14 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 			a.damaged(s, piece)
 			a.out.Flush()
 		}
+		if err == nil && r.Sum {
+			sum = wire.Checksum(0, slot.memory[start:][:r.Length])
+		}
 		return err
 	})
 	ticket := o.staging.hand(slot)
 	if err == nil {
-		return protocol.Staged{Ticket: ticket, Key: slot.key, Offset: uint64(start)}, nil
+		return protocol.Staged{Ticket: ticket, Key: slot.key, Offset: uint64(start), Checksum: sum}, nil
 	}
 	if o.staging.release(ticket); !errors.Is(err, protocol.ErrCorrupt) {
 		err = errors.New("the disk no longer has the object")

@@ -192,12 +192,14 @@ func (m *Message) Decode(d *codec.Decoder) {
 	}
 }
 
-// The calls that a client makes on the channel of a disk's owner.
+// The calls that a client makes on the channel of an owner.
 const (
 	// MethodStage reads a range of a piece into registered memory: StageRequest, and a Status that is followed by Staged if it is OK.
 	MethodStage = 1 + iota
 	// MethodUnstage frees that memory: the ticket, and a flag that says whether the memory was still reserved.
 	MethodUnstage
+	// MethodCheck has a memory segment and a list of RangeCheck. For each it returns the Status and the Sum.
+	MethodCheck
 )
 
 // MaxStaged is the most bytes that one MethodStage reads.
@@ -208,6 +210,7 @@ type StageRequest struct {
 	Segment        ID
 	Piece          PieceID
 	Offset, Length uint64
+	Sum            bool // return the checksum of the range
 }
 
 // Encode appends r.
@@ -216,19 +219,21 @@ func (r *StageRequest) Encode(e *codec.Encoder) {
 	r.Piece.Encode(e)
 	e.U64(r.Offset)
 	e.U64(r.Length)
+	e.Bool(r.Sum)
 }
 
 // Decode reads r.
 func (r *StageRequest) Decode(d *codec.Decoder) {
-	*r = StageRequest{d.ID(), DecodePieceID(d), d.U64(), d.U64()}
+	*r = StageRequest{d.ID(), DecodePieceID(d), d.U64(), d.U64(), d.Bool()}
 	d.Bad = d.Bad || r.Length > MaxStaged || r.Offset > MaxStripe
 }
 
 // Staged says where the range is.
 type Staged struct {
-	Ticket uint64
-	Key    device.Key
-	Offset uint64
+	Ticket   uint64
+	Key      device.Key
+	Offset   uint64
+	Checksum uint32
 }
 
 // Encode appends s.
@@ -236,7 +241,8 @@ func (s *Staged) Encode(e *codec.Encoder) {
 	e.U64(s.Ticket)
 	encodeKey(e, s.Key)
 	e.U64(s.Offset)
+	e.U32(s.Checksum)
 }
 
 // Decode reads s.
-func (s *Staged) Decode(d *codec.Decoder) { *s = Staged{d.U64(), decodeKey(d), d.U64()} }
+func (s *Staged) Decode(d *codec.Decoder) { *s = Staged{d.U64(), decodeKey(d), d.U64(), d.U32()} }

@@ -51,3 +51,25 @@ func TestStatusesSurviveTheirErrors(t *testing.T) {
 		require.Equal(t, s, StatusOf(&RemoteError{Status: s}))
 	}
 }
+
+func FuzzRangeChecks(f *testing.F) {
+	var e codec.Encoder
+	EncodeRangeChecks(&e, ID{1}, []RangeCheck{{Length: 10, Ranges: []Range{{0, 1}, {9, 1}}}})
+	f.Add([]byte(e))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		d := codec.Decoder{Rest: b}
+		segment, checks := DecodeRangeChecks(&d)
+		if !d.Complete() {
+			return
+		}
+		var again codec.Encoder
+		EncodeRangeChecks(&again, segment, checks)
+		require.Equal(t, b, []byte(again))
+		for _, c := range checks {
+			for _, r := range c.Ranges {
+				require.Less(t, r.Offset, r.Offset+r.Length)
+				require.LessOrEqual(t, r.Offset+r.Length, c.Length)
+			}
+		}
+	})
+}

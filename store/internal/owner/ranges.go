@@ -1,0 +1,135 @@
+package owner
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/store/internal/protocol"
+)
+
+const (
+	// sumBlock is the unit in which the ranges of a stripe in memory are verified.
+	sumBlock = 4 << 10
+	// maxSumBytes bounds the memory of blockSums, which then covers about 1,000 times as much.
+	maxSumBytes   = 32 << 20
+	sumEntryBytes = 96
+)
+
+// blockSums has, for stripes of which ranges were read, the checksum from the stripe's start to the end of each block. They are computed
+// at the first such read, so puts pay nothing. They describe a content and not a place, so no entry can become wrong.
+type blockSums struct {
+	mu    sync.Mutex
+	known map[content][]uint32
+	bytes int
+}
+
+type content struct {
+	piece            protocol.PieceID
+	length, checksum uint32
+}
+
+// of returns the sums of a stripe, or nil if it does not have the expected content.
+func (b *blockSums) of(expected content, stripe []byte) []uint32 {
+	b.mu.Lock()
+	sums := b.known[expected]
+	if b.mu.Unlock(); sums != nil {
+		return sums
+	}
+	sums = make([]uint32, 1, len(stripe)/sumBlock+2)
+	for block := range slices.Chunk(stripe, sumBlock) {
+		sums = append(sums, wire.Checksum(sums[len(sums)-1], block))
+	}
+	if sums[len(sums)-1] != expected.checksum {
+		return nil
+	}
+	b.keep(expected, sums)
+	return sums
+}
+
+// keep adds an entry, and forgets arbitrary ones beyond the bound.
+func (b *blockSums) keep(key content, sums []uint32) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.known == nil {
+		b.known = map[content][]uint32{}
+	}
+	if b.known[key] != nil {
+		return
+	}
+	b.bytes += sumEntryBytes + 4*len(sums)
+	for other, old := range b.known {
+		if b.bytes <= maxSumBytes {
+			break
+		}
+		delete(b.known, other)
+		b.bytes -= sumEntryBytes + 4*len(old)
+	}
+	b.known[key] = sums
+}
+
+func (b *blockSums) check(c *protocol.RangeCheck, stripe []byte) protocol.Status {
+	sums := b.of(content{c.Piece, c.Length, c.Checksum}, stripe)
+	if c.Sum = 0; sums == nil {
+		return protocol.Corrupt
+	}
+	for _, r := range c.Ranges {
+		first, end := r.Offset/sumBlock, (r.Offset+r.Length+sumBlock-1)/sumBlock
+		if wire.Checksum(sums[first], stripe[first*sumBlock:min(end*sumBlock, c.Length)]) != sums[end] {
+			return protocol.Corrupt
+		}
+		c.Sum = wire.Checksum(c.Sum, stripe[r.Offset:][:r.Length])
+	}
+	return protocol.OK
+}
+
+// Check implements mover.Stager. It goes by the reader's description of a stripe, because a lease keeps one readable after the master
+// has dropped it.
+func (o *Owner) Check(_ context.Context, segment protocol.ID, checks []protocol.RangeCheck) error {
+	s := o.findMemory(segment)
+	if s == nil {
+		return errors.New("the segment has left the pool")
+	}
+	return s.use(func() error {
+		for i := range checks {
+			c, size := &checks[i], uint64(len(s.memory))
+			if c.Offset > size || uint64(c.Length) > size-c.Offset {
+				return errors.New("a stripe is outside the segment")
+			}
+			c.Status = o.sums.check(c, s.memory[c.Offset:][:c.Length])
+		}
+		return nil
+	})
+}
+
+func (o *Owner) findMemory(id protocol.ID) *Segment {
+	o.memory.mu.Lock()
+	defer o.memory.mu.Unlock()
+	for _, s := range o.memory.segments {
+		if s.ID() == id {
+			return s
+		}
+	}
+	return nil
+}
+
+func (o *Owner) serveCheck(ctx context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+	d := codec.Decoder{Rest: request}
+	segment, checks := protocol.DecodeRangeChecks(&d)
+	if !d.Complete() {
+		return nil, protocol.ErrInvalid
+	}
+	if err := o.Check(ctx, segment, checks); err != nil {
+		return nil, err
+	}
+	var e codec.Encoder
+	for i := range checks {
+		e.U8(uint8(checks[i].Status))
+		e.U32(checks[i].Sum)
+	}
+	return e, nil
+}
