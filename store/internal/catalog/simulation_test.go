@@ -1,9 +1,11 @@
 package catalog
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"regexp"
 	"slices"
@@ -21,8 +23,9 @@ import (
 	"github.com/serry-project/serry/store/internal/space"
 )
 
-// The simulation runs a catalog against owners whose messages are delayed at random, with crashes and broken connections between any
-// two messages. It checks that no client sees an old version, that no space is given out twice, and that all sums and lists agree.
+// The simulation runs a catalog against owners whose messages are delayed at random, with the faults of faults_test.go between any
+// two messages. It checks that no client sees an old version, that no space or version is given out twice, that nothing is dropped
+// without a reason, that queued copies are made, and that all sums and lists agree.
 
 const (
 	simKeys   = 12
@@ -53,10 +56,13 @@ func (w *wire) next() (m protocol.Message) {
 }
 
 type simSegment struct {
-	id, pool protocol.ID
-	disk     bool
-	key      device.Key
-	pieces   map[protocol.PieceID]protocol.Piece
+	id, pool       protocol.ID
+	disk           bool
+	key            device.Key
+	size, revision uint64
+	pieces         map[protocol.PieceID]protocol.Piece
+
+	backup, newest *simSegment // of a disk; newest is set while the backup takes its place
 }
 
 type simOwner struct {
@@ -65,6 +71,7 @@ type simOwner struct {
 	owner    *Owner // nil while it is not connected
 	down, up *wire
 	fetches  []protocol.Message
+	impairments
 }
 
 type simPut struct {
@@ -93,6 +100,14 @@ type simulation struct {
 	answers []func() bool // each is called until it has been given
 	floor   [simKeys]uint64
 	shown   int
+
+	steps, journalHung int
+	gentle, calm       bool
+	purgeStep          int
+	backup             map[string][]byte // of records
+	refusals           int               // of older copies
+	superseded         [simKeys]uint64   // a removal or a put has begun that ends the lower versions
+	owed               map[uint64]uint64 // versions that should reach a disk, and the count of evictions from disks at their puts
 }
 
 func simKey(n int) Key {
@@ -106,6 +121,10 @@ func (s *simulation) newID() (id protocol.ID) {
 	return id
 }
 
+func (s *simulation) newSegment(disk bool, size uint64) *simSegment {
+	return &simSegment{id: s.newID(), disk: disk, size: size, pieces: map[protocol.PieceID]protocol.Piece{}}
+}
+
 func (s *simulation) apply(changes []journal.Change) {
 	for _, c := range changes {
 		if s.records[c.Name] = slices.Clone(c.Value); c.Value == nil {
@@ -114,20 +133,26 @@ func (s *simulation) apply(changes []journal.Change) {
 	}
 }
 
-func (s *simulation) startMaster() {
+func (s *simulation) stopMaster() {
 	if s.c != nil {
 		s.apply(s.changes[:s.random.IntN(len(s.changes)+1)])
 		for _, o := range s.owners {
 			s.disconnect(o)
 		}
 		s.c.Close()
+		s.c = nil
 	}
+}
+
+func (s *simulation) startMaster() {
+	s.stopMaster()
 	l, err := ledger.Load(maps.Clone(s.records))
 	require.NoError(s.t, err)
 	l.SetQuota("t", int64(s.random.IntN(2))*simMemory)
 	s.apply(l.Changes())
 	s.c, s.now, s.phase, s.changes = New(s.policy, l, s.random.Uint64()), 0, 0, nil
 	s.puts, s.leases, s.answers, s.wipe, s.drain = nil, nil, nil, nil, nil
+	s.owed, s.c.Owners.purgeStep = map[uint64]uint64{}, s.purgeStep
 	s.client, err = s.c.Clients.Open("t", "client")
 	require.NoError(s.t, err)
 }
@@ -147,7 +172,8 @@ func (s *simulation) disconnect(o *simOwner) {
 func (s *simulation) mount(o *simOwner, x *simSegment) {
 	x.key.Secret++
 	o.up.Send(&protocol.Message{
-		Op: protocol.Mount, Segment: x.id, Pool: x.pool, Key: x.key, Mount: protocol.MountInfo{Name: o.name, Disk: x.disk, Size: simMemory},
+		Op: protocol.Mount, Segment: x.id, Pool: x.pool, Key: x.key, Number: x.revision,
+		Mount: protocol.MountInfo{Name: o.name, Disk: x.disk, Size: x.size},
 	})
 }
 
@@ -155,7 +181,13 @@ func (s *simulation) endFetch(o *simOwner, i int) {
 	m := o.fetches[i]
 	o.fetches = slices.Delete(o.fetches, i, i+1)
 	m.Op, m.Status = protocol.Fetched, []protocol.Status{protocol.NoSpace, protocol.Corrupt, protocol.Unavailable, 20: protocol.OK}[s.random.IntN(21)]
-	if x := o.find(m.Segment); x != nil && x.disk && m.Status == protocol.OK {
+	x := o.find(m.Segment)
+	if x != nil && x.disk && s.steps < o.full {
+		m.Status = protocol.NoSpace
+	} else if s.calm {
+		m.Status = protocol.OK
+	}
+	if x != nil && x.disk && m.Status == protocol.OK {
 		require.False(s.t, m.Piece.Replaces)
 		x.pieces[m.Piece.PieceID] = m.Piece
 	}
@@ -170,7 +202,9 @@ func (o *simOwner) find(id protocol.ID) *simSegment {
 }
 
 func (x *simSegment) sorted() []protocol.Piece {
-	return slices.SortedFunc(maps.Values(x.pieces), func(a, b protocol.Piece) int { return int(a.Version-b.Version)<<16 + int(a.Index) - int(b.Index) })
+	return slices.SortedFunc(maps.Values(x.pieces), func(a, b protocol.Piece) int {
+		return cmp.Or(cmp.Compare(a.Version, b.Version), cmp.Compare(a.Index, b.Index))
+	})
 }
 
 func (s *simulation) command(o *simOwner) {
@@ -187,9 +221,18 @@ func (s *simulation) command(o *simOwner) {
 	case protocol.Busy:
 		s.mount(o, x)
 	case protocol.Reject:
-		x.id, x.pool = s.newID(), protocol.ID{}
+		x.id, x.pool, x.revision, x.newest = s.newID(), protocol.ID{}, 0, nil
 		clear(x.pieces)
 		s.mount(o, x)
+	case protocol.Outdated:
+		require.NotNil(s.t, x.newest, "the newest copy of a disk was refused")
+		x.revision, x.pieces, x.newest = x.newest.revision, x.newest.pieces, nil
+		s.refusals++
+		s.mount(o, x)
+	case protocol.Revise:
+		if x.revision = m.Number; x.disk {
+			o.up.Send(&protocol.Message{Op: protocol.Revised, Segment: x.id, Number: m.Number})
+		}
 	case protocol.Add:
 		for _, p := range x.pieces {
 			require.False(s.t, p.Offset < m.Piece.Offset+m.Piece.Bytes() && m.Piece.Offset < p.Offset+p.Bytes(), "space was given out twice")
@@ -213,22 +256,27 @@ func (s *simulation) command(o *simOwner) {
 	}
 }
 
+func (s *simulation) connect(o *simOwner) {
+	o.down, o.up = &wire{}, &wire{}
+	o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name)
+	for _, x := range o.segments {
+		s.mount(o, x)
+	}
+}
+
 func (s *simulation) stepOwner(o *simOwner) {
 	switch {
 	case o.owner == nil:
-		o.down, o.up = &wire{}, &wire{}
-		o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name)
-		for _, x := range o.segments {
-			s.mount(o, x)
-		}
+		s.connect(o)
 	case o.down.closed:
 		s.disconnect(o)
 	case len(o.fetches) > 0 && s.random.IntN(3) == 0:
-		s.endFetch(o, s.random.IntN(len(o.fetches)))
-	case len(o.up.queue) > 0 && s.random.IntN(2) == 0:
-		m := o.up.next()
-		require.NoError(s.t, s.c.Owners.Handle(o.owner, &m))
-	case len(o.down.queue) > 0:
+		if i := s.random.IntN(len(o.fetches)); s.steps >= o.hung || !o.find(o.fetches[i].Segment).disk {
+			s.endFetch(o, i)
+		}
+	case len(o.up.queue) > 0 && s.steps >= o.mute && s.random.IntN(2) == 0:
+		s.report(o)
+	case len(o.down.queue) > 0 && s.steps >= o.deaf:
 		s.command(o)
 	}
 }
@@ -236,7 +284,7 @@ func (s *simulation) stepOwner(o *simOwner) {
 func (s *simulation) stepRound() {
 	r, impatient := &s.c.Rounds, s.random.IntN(20) == 0
 	switch {
-	case s.changes != nil && s.random.IntN(2) == 0:
+	case s.changes != nil && s.steps >= s.journalHung && s.random.IntN(2) == 0:
 		s.endWrite(impatient)
 		return
 	case s.phase == 0 && r.Due():
@@ -298,6 +346,12 @@ func (s *simulation) commit() {
 	round := s.c.Commit(s.client, put.hold, &e)
 	if _, o := s.c.find(0, &k); e.Action == protocol.Publish && (e.Status == protocol.OK || e.Status == protocol.Exists) {
 		s.answer(round, put.key, o.version)
+		if e.Status == protocol.OK {
+			require.Greater(s.t, o.version, s.superseded[put.key], "a version was given out twice")
+			if s.superseded[put.key] = o.version; s.c.copier.writesThrough() {
+				s.owed[o.version] = s.c.counters.DiskEvictions
+			}
+		}
 	}
 	s.puts = s.puts[1:]
 }
@@ -311,6 +365,9 @@ func (s *simulation) lookup(n int) {
 		layout.Decode(&d, nil)
 		require.True(s.t, d.Complete())
 		require.GreaterOrEqual(s.t, layout.Version, s.floor[n], "key %d has gone back", n)
+		for _, at := range layout.Locations {
+			require.NotNil(s.t, s.c.Owners.find(at.Segment), "a replica is in a segment that has left")
+		}
 		s.answer(round, n, layout.Version)
 		s.leases, s.shown = append(s.leases, s.ids), s.shown+1
 	}
@@ -319,6 +376,9 @@ func (s *simulation) lookup(n int) {
 func (s *simulation) stepWipe() {
 	if s.wipe == nil {
 		s.wipe = s.c.NewWipe("t", regexp.MustCompile("key-1"), false)
+		for _, n := range []int{1, 10, 11} {
+			s.superseded[n] = s.wipe.record.Version
+		}
 		return
 	}
 	round, _ := s.wipe.Step()
@@ -344,6 +404,7 @@ func (s *simulation) stepClient() {
 		s.lookup(n)
 	case draw < 94:
 		before := s.c.ledger.Stamp()
+		s.superseded[n] = before + 1
 		s.answer(s.c.Remove(s.client, []Key{simKey(n)}, false, new(codec.Encoder)), n, before+1)
 	case draw < 95:
 		s.stepWipe()
@@ -359,31 +420,17 @@ func (s *simulation) stepClient() {
 	}
 }
 
-func (s *simulation) fault() {
-	switch o := s.owners[s.random.IntN(len(s.owners))]; s.random.IntN(6) {
-	case 0, 1:
-		s.startMaster()
-	case 2, 3:
-		s.disconnect(o)
-	case 4:
-		s.disconnect(o)
-		s.c.Owners.Dead([]byte(o.name))
-		o.segments[0] = &simSegment{id: s.newID(), pieces: map[protocol.PieceID]protocol.Piece{}}
-	default:
-		_, _ = s.c.Owners.Forget(o.name)
-	}
-}
-
 func (s *simulation) step(active bool) {
-	s.now += time.Millisecond
+	s.now, s.steps = s.now+time.Millisecond, s.steps+1
 	s.c.Advance(s.now)
 	s.client.heard = s.now
 	switch draw, o := s.random.IntN(1000), s.owners[s.random.IntN(len(s.owners))]; {
-	case draw < 4 && active:
+	case draw < 8 && active:
 		s.fault()
 	case draw < 200 && active:
 		s.stepClient()
 	case draw < 230:
+		s.restore()
 		s.c.Tick()
 	case draw < 330:
 		s.stepRound()
@@ -436,26 +483,42 @@ func (s *simulation) audit() {
 	require.Equal(s.t, []any{objects, degradedObjects, used}, []any{c.counts.objects, c.counts.degraded, c.tenants[0].used})
 }
 
-func simulate(t *testing.T, seed uint64) {
+// simulate returns how many older copies the masters have refused.
+func simulate(t *testing.T, seed uint64) (refusals int) {
 	s := &simulation{t: t, random: rand.New(rand.NewPCG(seed, 0)), records: map[string][]byte{}, policy: Policy{
 		ClientTTL: 300 * time.Millisecond, LeaseTime: time.Second, SoftPinTime: time.Second, HighWatermark: 0.8, EvictionRatio: 0.1,
 		MaxObjects: simKeys - int64(seed%4), PromoteAfter: 2, OffloadOnEvict: seed%3 == 0,
 	}}
+	if s.gentle = seed%2 == 1; s.gentle { // an owner is slow for a while before it is away
+		s.policy.ClientTTL = 3 * time.Second
+	}
+	s.purgeStep = []int{1, scanStep}[s.random.IntN(2)]
 	for i, name := range []string{"a", "b", "c"} {
-		o := &simOwner{name: name}
-		for _, disk := range []bool{false, true}[:min(i+1, 2)] {
-			o.segments = append(o.segments, &simSegment{id: s.newID(), disk: disk, pieces: map[protocol.PieceID]protocol.Piece{}})
+		o := &simOwner{name: name, segments: []*simSegment{s.newSegment(false, simMemory>>(i*s.random.IntN(3)))}}
+		if i > 0 {
+			o.segments = append(o.segments, s.newSegment(true, simMemory<<(3*s.random.IntN(2))))
 		}
 		s.owners = append(s.owners, o)
 	}
 	s.startMaster()
 	defer func() { s.c.Close() }()
-	for n := range 10_000 {
+	for n := 1; n <= 10_000 || s.shown == 0; n++ {
 		if s.step(true); n%10 == 0 {
 			s.audit()
 		}
+		if n%1000 == 0 {
+			s.calmDown()
+		}
+		require.Less(t, n, 100_000, "no get has succeeded")
 	}
-	require.Positive(t, s.shown)
+	s.calmDown()
+	for s.c.Owners.Recovering() {
+		require.NoError(t, s.c.Owners.Stale())
+		s.step(false)
+	}
+	for n := range s.superseded {
+		s.superseded[n] = math.MaxUint64
+	}
 
 	s.c.Clients.Heartbeat(s.client, s.ids, nil)
 	s.c.NewWipe("t", regexp.MustCompile(""), false).Step()
@@ -473,12 +536,15 @@ func simulate(t *testing.T, seed uint64) {
 		require.Less(t, n, 50_000, "something is never freed: %+v", s.c.counts)
 	}
 	s.audit()
+	return s.refusals
 }
 
 func TestSimulation(t *testing.T) {
+	refusals := 0
 	for seed := range uint64(simulations) {
-		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed) }) {
+		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { refusals += simulate(t, seed) }) {
 			break
 		}
 	}
+	t.Logf("%d older copies were refused", refusals)
 }
