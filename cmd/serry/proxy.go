@@ -22,8 +22,8 @@ instance with the shortest predicted time between tokens. With --ttft or --tbt, 
 status 429. A request whose instance fails before the first byte is tried elsewhere. If a plain vLLM instance fails
 within a stream, another one continues it from the tokens already sent.
 
-An instance is http://HOST:PORT, or dns+http://NAME:PORT for every address of a name. Add ?events=PORT&replay=PORT if it
-publishes KV events. Selectors find instances among Kubernetes pods.
+An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
+file lists. Add ?events=PORT&replay=PORT if it publishes KV events. Selectors find instances among Kubernetes pods.
 
 GET /instances shows the instances, POST /instances/drain?url=URL drains one, and GET /decisions/ID explains the routing of
 a request by its X-Request-Id. Unless the proxy listens on loopback, these need the token in SERRY_ADMIN_TOKEN.

@@ -150,6 +150,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.Var(sizeValue{&c.MaxBody}, "max-body", "limit for a request, an answer that is not streamed, or one event")
 	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together")
 	f.Int64Var(&c.MaxRequests, "max-requests", c.MaxRequests, "limit for the requests in flight")
+	f.StringVar(&c.MetricsFile, "metrics-file", "", "`file` in Prometheus' text format that is added to /metrics")
 	f.BoolVar(&o.json, "json", false, "print the URL and the log as JSON")
 }
 
@@ -178,6 +179,9 @@ func (o *proxyFlags) resolve(args []string) error {
 		return fmt.Errorf("--max-requests %d: want 1 to %d", c.MaxRequests, 1<<20)
 	case !(0 <= c.Policy.MaxError && c.Policy.MaxError <= 1):
 		return fmt.Errorf("--max-model-error %g: want 0 to 1", c.Policy.MaxError)
+	}
+	if _, err := proxy.ReadMetrics(c.MetricsFile); c.MetricsFile != "" && err != nil {
+		return fmt.Errorf("--metrics-file: %w", err)
 	}
 	c.Policy.Fetch, c.Policy.Budget = c.Policy.StoreTokens > 0, float64(o.budget)
 	if err := errors.Join(o.resolveURLs(args), o.resolveSelectors()); err != nil {

@@ -1,4 +1,4 @@
-// Package discover finds engines: at fixed URLs, behind a DNS name, or in the Kubernetes pods that have some labels.
+// Package discover finds engines: at fixed URLs, behind a DNS name, in a file, or in the Kubernetes pods that have some labels.
 package discover
 
 import (
@@ -65,9 +65,12 @@ func ParsePort(text string) (int, error) {
 	return int(port), nil
 }
 
-// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT]. bootstrap is the bootstrap port, or 0. Errors do not
-// repeat the URL, which may have a password.
+// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT], or file:///path. bootstrap is the bootstrap port, or 0.
+// Errors do not repeat the URL, which may have a password.
 func Parse(text string, bootstrap int) (Source, error) {
+	if strings.HasPrefix(strings.TrimSpace(text), "file:") {
+		return parseFile(strings.TrimSpace(text), bootstrap)
+	}
 	text, dns := strings.CutPrefix(strings.TrimSpace(text), "dns+")
 	if !strings.Contains(text, "://") {
 		text = "http://" + text

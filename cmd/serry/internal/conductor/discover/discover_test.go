@@ -91,3 +91,27 @@ func TestPods(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
 }
+
+func TestFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "my instances")
+	source, err := Parse("file://"+path, 0)
+	require.NoError(t, err)
+	read := func(text string) ([]Target, error) {
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		return source.Targets(t.Context())
+	}
+	_, err = source.Targets(t.Context())
+	require.ErrorIs(t, err, os.ErrNotExist)
+	targets, err := read("\ufeff# two\r\n http://a:1/ # first\r\n\r\nb:2?events=3")
+	require.NoError(t, err)
+	require.Equal(t, []Target{{URL: "http://a:1", Host: "a"}, {URL: "http://b:2", Host: "b", Events: 3}}, targets)
+	targets, err = read("")
+	require.NoError(t, err)
+	require.Empty(t, targets)
+	for _, line := range []string{"tcp://a:1", "dns+http://a:1", "file://" + path} {
+		_, err = read("a:1\n" + line)
+		require.ErrorContains(t, err, "line 2: want a URL")
+	}
+	_, err = Parse("file://relative/path", 0)
+	require.ErrorContains(t, err, "absolute path")
+}

@@ -44,6 +44,8 @@ type Config struct {
 	MaxBuffered int64 // bytes of all of those together
 	MaxRequests int64
 
+	MetricsFile string // if set, /metrics also has the metrics in this file
+
 	APIKey     string // sent to engines for clients that send no key
 	AdminToken string // required by the admin routes
 	AdminOpen  bool   // without a token, the admin routes are open

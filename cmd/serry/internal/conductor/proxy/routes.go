@@ -23,7 +23,7 @@ func (p *Proxy) routes() {
 		{"GET", "/v1/models", p.models},
 		{"GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) }},
 		{"GET", "/readyz", p.readyz},
-		{"GET", "/metrics", p.metrics.handler().ServeHTTP},
+		{"GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP},
 		{"GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) })},
 		{"POST", "/instances/drain", p.admin(p.drain)},
 		{"POST", "/instances/resume", p.admin(p.drain)},
