@@ -119,6 +119,7 @@ check-pytest:
 	$(call pytest,12m,not long,bindings/python/tests)
 	$(call pytest,5m,not long,bindings/mooncake/tests)
 	$(call pytest,3m,not long,bindings/deep_ep/tests)
+	$(call pytest,3m,not long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(call pytest,5m,not long,deploy/tests)
 
@@ -129,7 +130,7 @@ check-pylong:
 	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
 	$(call pytest,90m,long,bindings/mooncake/tests)
-	$(call pytest,60m,long,bindings/vllm/tests)
+	$(call pytest,150m,long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(step) 10m scripts/sglang-router.sh
 	$(call pytest,20m,long,deploy/tests)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# vllm.sh [VENV]: installs vLLM's CPU build into a virtual environment (default build/vllm), for serry bench ep --vllm. The
+# vllm.sh [VENV]: installs vLLM's CPU build into a virtual environment (default build/vllm), for serry-vllm and the tests. The
 # first call takes some minutes and 6 GB; later calls do nothing.
 set -euo pipefail
 case ${1:-} in -*)

@@ -1,4 +1,4 @@
-"""Writes a two-layer Llama with random weights and a byte-level tokenizer, so that vLLM can be tried without a download.
+"""Writes a two-layer model with random weights and a byte-level tokenizer, so that vLLM can be tried without a download.
 
 The weights are large enough that one wrong byte in the KV cache changes the output.
 """
@@ -8,13 +8,22 @@ from typing import Any
 
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
-from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
+
+EXPERTS = {"num_experts": 12, "num_experts_per_tok": 3, "moe_intermediate_size": 64}
+ARCHITECTURES: dict[str, dict[str, Any]] = {
+    "llama": {},
+    "qwen3_moe": EXPERTS,
+    "qwen2_moe": EXPERTS | {"shared_expert_intermediate_size": 128},
+}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder")
     parser.add_argument("--tokenizer", help="take the tokenizer and the chat template of this model instead")
+    parser.add_argument("--architecture", choices=ARCHITECTURES, default="llama", help="qwen2_moe has a shared expert")
+    parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
     folder = args.folder
 
@@ -27,10 +36,11 @@ def main() -> None:
         words = AutoTokenizer.from_pretrained(args.tokenizer)
     words.save_pretrained(folder)
 
-    torch.manual_seed(0)
+    torch.manual_seed(args.seed)
     vocab = max(512, len(words))
-    config = LlamaConfig(hidden_size=128, intermediate_size=256, num_hidden_layers=2, num_attention_heads=4, head_dim=32, vocab_size=vocab)
-    model = LlamaForCausalLM(config)
+    sizes = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 4}
+    config = AutoConfig.for_model(args.architecture, head_dim=32, vocab_size=vocab, **sizes, **ARCHITECTURES[args.architecture])
+    model = AutoModelForCausalLM.from_config(config)
     for parameter in model.parameters():
         if parameter.dim() > 1:
             torch.nn.init.normal_(parameter, std=0.3)

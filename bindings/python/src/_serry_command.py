@@ -22,3 +22,7 @@ def main() -> NoReturn:
     except OSError as err:
         print(f"serry: cannot run {binary}: {err.strerror}; reinstall the serry package", file=sys.stderr)
         sys.exit(127 if isinstance(err, FileNotFoundError) else 126)
+
+
+if __name__ == "__main__":
+    main()

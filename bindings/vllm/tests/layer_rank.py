@@ -28,7 +28,9 @@ def compare(buffer, dtype, exact):
         for shape in ((2 * INNER, HIDDEN), (HIDDEN, INNER))
     )
     local = buffer.local_experts()
-    layer = Layer(buffer, functools.partial(kernel, isa, w13[local], w2[local]), w2[local])
+    held = local[5:] + local[:5] if buffer.rank else local  # after a repair, the slots are in any order
+    slots = [held.index(expert) for expert in local]
+    layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), w2[held])
     assert layer.exact == exact
     torch.manual_seed(1 + buffer.rank)
     for tokens, top_k in ((1, 1), 8), ((3, 0), 8), ((67, 20), 8), ((5, 9), 2), ((1, 0), 1):
@@ -36,7 +38,7 @@ def compare(buffer, dtype, exact):
         logits, ids = torch.randn(len(x), EXPERTS).topk(top_k)
         weights, ids = logits.softmax(1), ids.int()
         torch.set_num_threads(1)
-        got = layer(x, weights, ids)
+        got = layer.step(buffer, slots, x, weights, ids)
         torch.set_num_threads(2)
         want = kernel(isa, w13, w2, x, weights, ids) if len(x) else x
         tolerance = 0 if exact else 0.01

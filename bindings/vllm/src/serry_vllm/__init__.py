@@ -1,4 +1,4 @@
-"""A vLLM plugin: with --data-parallel-size and --enable-expert-parallel on CPUs, serry.ep routes the tokens between the ranks."""
+"""A vLLM plugin for CPUs that routes tokens between ranks with serry.ep, and the command ``serry-vllm``."""
 
 
 def register() -> None:
@@ -6,4 +6,9 @@ def register() -> None:
     from vllm.platforms import current_platform
 
     if current_platform.is_cpu():
-        from . import _experts  # noqa: F401
+        from . import _experts, _state  # noqa: F401
+
+        if (settings := _state.Settings.inherited()) is not None:
+            from . import _worker
+
+            _worker.install(settings)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import functools
+import mmap
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -15,14 +18,21 @@ from vllm.model_executor.layers.fused_moe.prepare_finalize import make_moe_prepa
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.unquantized_fused_moe_method import UnquantizedFusedMoEMethod
 
+from . import _hooks
 from ._layer import Layer
+from ._plan import Refused
+from ._state import Settings
 
 if TYPE_CHECKING:
     import serry.ep
 
 logger = init_logger("vllm.serry")  # vLLM shows only the loggers below its own
 
-_layers: dict[str, SerryRoutedExperts] = {}
+layers: dict[str, SerryRoutedExperts] = {}
+"""Those that use serry, by name, in the order of the model."""
+
+Route = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]
+"""Runs a layer over all ranks: from tokens, weights and experts to the weighted sums."""
 
 
 @functools.cache
@@ -43,21 +53,50 @@ def _buffer(num_experts: int, local_experts: tuple[int, ...]) -> serry.ep.Buffer
 
 @PluggableLayer.register_oot(name="RoutedExperts")
 class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
-    """RoutedExperts. It differs only if the experts are spread over data-parallel ranks."""
+    """RoutedExperts. It differs only if the experts are spread over data-parallel ranks, or over the servers of serry-vllm serve."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        parallel = self.moe_config.moe_parallel_config
-        self.uses_serry = bool(parallel.use_ep and parallel.dp_size > 1)
+    def __init__(self, layer_name: str, params_dtype: torch.dtype, moe_config: Any, *args: Any, **kwargs: Any) -> None:
+        settings, parallel = Settings.inherited(), moe_config.moe_parallel_config
+        if settings is not None:
+            moe_config.num_local_experts = settings.shares.slots(moe_config.num_experts)
+        super().__init__(layer_name, params_dtype, moe_config, *args, **kwargs)
+        self.uses_serry = settings is not None or bool(parallel.use_ep and parallel.dp_size > 1)
+        self.serry_share = None if settings is None else settings.shares.of(settings.rank, self.global_num_experts)
+        """The experts to load into the first slots, unless vLLM places them."""
         if not self.uses_serry:
             return
         if not isinstance(self.quant_method, UnquantizedFusedMoEMethod):
-            raise NotImplementedError(f"serry-vllm: {self.layer_name} is quantized; --enable-expert-parallel needs unquantized experts")
+            raise NotImplementedError(f"serry-vllm: {self.layer_name} is quantized; expert parallelism needs unquantized experts")
+        self.serry_route: Route = lambda x, weights, ids: torch.zeros_like(x)  # a rank warms up alone, before it joins the others
+        self._serry_loaded: set[int] = set()
+        layers[self.layer_name] = self
+        if settings is None:
+            self._route_between_data_parallel_ranks()
+
+    def _route_between_data_parallel_ranks(self) -> None:
+        _hooks.check(_hooks.LAYER)
+        parallel = self.moe_config.moe_parallel_config
         if parallel.ep_size != parallel.dp_size:
             raise NotImplementedError("serry-vllm: --enable-expert-parallel with --data-parallel-size needs --tensor-parallel-size 1")
-        self._serry_buffer = _buffer(self.global_num_experts, tuple((self.expert_map >= 0).nonzero()[:, 0].tolist()))
-        self._serry_layer: Layer | None = None
-        _layers[self.layer_name] = self
+        held = tuple((self.expert_map >= 0).nonzero()[:, 0].tolist())
+        buffer = _buffer(self.global_num_experts, held)
+        self.serry_route = lambda *tokens: self.serry_layer.step(buffer, range(len(held)), *tokens)
+
+    def _map_global_expert_id_to_local_expert_id(self, expert_id: int) -> int:
+        if self.serry_share is None:
+            return int(super()._map_global_expert_id_to_local_expert_id(expert_id))
+        self._serry_loaded.add(expert_id)
+        return self.serry_share.index(expert_id) if expert_id in self.serry_share else -1
+
+    def serry_weights(self) -> list[torch.Tensor]:
+        """Returns the loaded tensors, each [slots, ...], and gives the memory of their spare slots back until a repair fills them."""
+        assert self.serry_share is not None
+        if not self._serry_loaded.issuperset(self.serry_share):
+            raise Refused(f"vLLM has not loaded {self.layer_name} expert by expert: this model or its --load-format is not supported")
+        tensors = [t.data for name in ("w13_weight", "w2_weight", "w13_bias", "w2_bias") if (t := getattr(self, name, None)) is not None]
+        for t in tensors:
+            _discard(t[len(self.serry_share) :])
+        return tensors
 
     def forward_modular(self, x: torch.Tensor, topk_weights: torch.Tensor, topk_ids: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         if not self.uses_serry:
@@ -73,11 +112,11 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
             ids = torch.full_like(ids, -1)
         elif (padding := getattr(context, "is_padding", None)) is not None:
             ids = ids.masked_fill(padding[: len(ids), None], -1)
-        if self._serry_layer is None:  # vLLM chooses its kernel after the weights are loaded
-            self._serry_layer = self._make_layer()
-        return self._serry_layer(x, weights.float(), ids)
+        return self.serry_route(x, weights.float(), ids)
 
-    def _make_layer(self) -> Layer:
+    @functools.cached_property
+    def serry_layer(self) -> Layer:
+        """Is made late, because vLLM chooses its kernel after the weights are loaded."""
         kernel = FusedMoEKernel(make_moe_prepare_and_finalize_no_dp_ep(False), self.quant_method.moe_kernel.fused_experts)
 
         def apply(x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> Any:
@@ -93,14 +132,21 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
                 apply_router_weight_on_input=False,
             )
 
-        layer = Layer(self._serry_buffer, apply, self.w2_weight)
+        layer = Layer(apply, self.w2_weight)
         if not layer.exact:
             logger.warning_once("serry-vllm does not know this vLLM's expert kernel: answers differ from a single instance's by rounding")
         return layer
 
 
+def _discard(t: torch.Tensor) -> None:
+    """Frees the whole pages of a contiguous tensor, which stays usable."""
+    start, end = -(-t.data_ptr() // mmap.PAGESIZE) * mmap.PAGESIZE, (t.data_ptr() + t.nbytes) // mmap.PAGESIZE * mmap.PAGESIZE
+    if start < end and t.is_contiguous():
+        ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), mmap.MADV_DONTNEED)
+
+
 # As an operator, the step is opaque to torch.compile, which cannot trace it.
 _library = torch.library.Library("serry", "FRAGMENT")
 _library.define("routed_experts(Tensor x, Tensor weights, Tensor ids, str layer) -> Tensor")
-_library.impl("routed_experts", lambda x, weights, ids, layer: _layers[layer]._step(x, weights, ids), "CPU")
+_library.impl("routed_experts", lambda x, weights, ids, layer: layers[layer]._step(x, weights, ids), "CPU")
 torch.library.register_fake("serry::routed_experts", lambda x, weights, ids, layer: x.new_empty(x.shape), lib=_library)

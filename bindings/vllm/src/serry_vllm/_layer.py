@@ -1,13 +1,14 @@
 """One layer of experts over serry.ep, with the bits that vLLM's CPU kernel gives when it has all experts.
 
 That kernel keeps each expert's result in float32, adds a token's weighted results in the order of its choices, and rounds once. Here
-it gets one row for each token and local expert. The results travel back in float32, where serry.ep's sum is the same as the kernel's.
+each choice of a token travels as a row of its own, and comes back in float32. The token's rank then adds them as its kernel would.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+import functools
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
@@ -17,47 +18,75 @@ if TYPE_CHECKING:
     import serry.ep
 
 Kernel = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]
-"""vLLM's kernel over this rank's experts: from tokens, float32 weights and int32 local expert ids to the weighted sums."""
+"""vLLM's kernel over this rank's experts: from tokens, float32 weights and int32 slots to the weighted sums."""
+
+
+class _Arithmetic(NamedTuple):
+    """How a build of the kernel adds."""
+
+    fused: bool = False
+    """It uses fused multiply-adds, as with AVX-512."""
+    truncates: bool = False
+    """It rounds to bfloat16 by truncation, as with AVX2."""
+
+    def sum(self, results: torch.Tensor, weights: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """From results [tokens, choices, hidden] and weights [tokens, choices] to [tokens, hidden]."""
+        (result, weight), *others = zip(results.unbind(1), weights[:, :, None].unbind(1), strict=True)
+        sums = result * weight
+        for result, weight in others:
+            if self.fused:
+                sums.addcmul_(result, weight)
+            else:
+                sums.add_(result * weight)
+        if self.truncates:
+            sums.view(torch.int32).bitwise_and_(-0x10000)
+        return sums.to(dtype)
 
 
 class Layer:
-    """This rank's share of a layer. Call it on all ranks together."""
+    """This rank's share of a layer."""
 
-    def __init__(self, buffer: serry.ep.Buffer, kernel: Kernel, w2: torch.Tensor) -> None:
-        self._buffer, self._kernel, self._w2 = buffer, kernel, w2
-        truncates = self._probe()
-        self._truncates = bool(truncates)
-        self.exact = truncates is not None
+    def __init__(self, kernel: Kernel, w2: torch.Tensor) -> None:
+        self._kernel, self._w2 = kernel, w2
+        self.no_tokens = w2.new_empty((0, w2.shape[1])), torch.empty((0, 1), dtype=torch.float32), torch.empty((0, 1), dtype=torch.int32)
+        """The last arguments of :meth:`step` for a rank that only computes for the others."""
+        arithmetic = self._probe()
+        self._arithmetic = arithmetic or _Arithmetic()
+        self.exact = arithmetic is not None
         """False if the kernel is not as described above. Each expert's result is then rounded to the model's type before the sum."""
 
-    def __call__(self, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-        return _rounded(self._buffer.run(x.float(), ids, weights, self._local_experts)[0], x.dtype, self._truncates)
+    def step(
+        self, buffer: serry.ep.Buffer, slots: Sequence[int], x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor
+    ) -> torch.Tensor:
+        """Runs the layer, on all ranks together. slots says where each of buffer.local_experts() lies in the weights."""
+        rows = x.to(self._w2.dtype).repeat_interleave(ids.shape[1], dim=0)
+        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(rows), functools.partial(self._local_experts, slots))
+        return self._arithmetic.sum(results.view(*ids.shape, x.shape[1]), weights, x.dtype)
 
-    def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+    def _local_experts(self, slots: Sequence[int], rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
-            return rows
-        rounded = self._unweighted(rows, counts)
+            return rows.float()
+        ids = torch.tensor(slots, dtype=torch.int32).repeat_interleave(torch.tensor(counts), output_size=len(rows))
+        rounded = self._kernel(rows, _ones(rows), ids[:, None])
         results = _scratchpad.last_results(len(rows), self._w2) if self.exact else None
-        return rows.copy_(rounded if results is None else results)
+        if results is None:
+            return rounded.float()
+        if list(slots) == sorted(slots):
+            return results
+        return torch.empty_like(results).index_copy_(0, ids.argsort(stable=True), results)  # the kernel has grouped them by slot
 
-    def _unweighted(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        ids = torch.repeat_interleave(torch.tensor(counts, dtype=torch.int32), output_size=len(rows))[:, None]
-        return self._kernel(rows.to(self._w2.dtype), torch.ones((len(rows), 1), dtype=torch.float32), ids)
-
-    def _probe(self) -> bool | None:
-        """Returns whether the kernel rounds by truncation, as it does with AVX2, or None if its sums cannot be reproduced."""
-        # The first two sums cancel, and leave a remainder if the kernel fuses its multiply-adds, which serry.ep does not.
+    def _probe(self) -> _Arithmetic | None:
+        """Returns how the kernel adds, or None if its sums cannot be reproduced."""
+        # The first two sums cancel, and leave a remainder only if the kernel fuses its multiply-adds.
         weights = torch.tensor([[0.3, -0.3, 0], [0.7, 0, -0.7], [0.5, 0.3, 0.2]], dtype=torch.float32)
         x = torch.randn((3, self._w2.shape[1]), generator=torch.Generator().manual_seed(0), dtype=torch.float32).to(self._w2.dtype)
         want = self._kernel(x, weights, torch.zeros((3, 3), dtype=torch.int32)).clone()
-        self._unweighted(x, [3])
+        self._kernel(x, _ones(x), torch.zeros((3, 1), dtype=torch.int32))
         if (results := _scratchpad.last_results(3, self._w2)) is None:
             return None
-        sums = results * weights[:, :1] + results * weights[:, 1:2] + results * weights[:, 2:]
-        return next((truncate for truncate in (False, True) if torch.equal(_rounded(sums, x.dtype, truncate), want)), None)
+        candidates = (_Arithmetic(fused, truncates) for fused in (False, True) for truncates in (False, True))
+        return next((a for a in candidates if torch.equal(a.sum(results[:, None].expand(-1, 3, -1), weights, x.dtype), want)), None)
 
 
-def _rounded(sums: torch.Tensor, dtype: torch.dtype, truncate: bool) -> torch.Tensor:
-    if truncate:  # to bfloat16
-        sums = (sums.view(torch.int32) & -0x10000).view(torch.float32)
-    return sums.to(dtype)
+def _ones(rows: torch.Tensor) -> torch.Tensor:
+    return torch.ones((len(rows), 1), dtype=torch.float32)

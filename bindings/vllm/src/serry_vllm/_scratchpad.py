@@ -9,7 +9,6 @@ import os
 from pathlib import Path
 
 import torch
-import vllm
 
 #: The versions whose scratch memory has the layout below. No other version's is read.
 KNOWN_VERSIONS = ("0.32.",)
@@ -29,6 +28,8 @@ class _Memory(ctypes.Array[ctypes.c_char]):
 
 @functools.cache
 def _manager() -> _Manager | None:
+    import vllm
+
     if vllm.__version__.startswith(KNOWN_VERSIONS):
         for path in Path(vllm.__file__).parent.glob("_C*.so"):  # one for each instruction set, of which one is loaded
             with contextlib.suppress(OSError, AttributeError):
@@ -39,7 +40,7 @@ def _manager() -> _Manager | None:
 
 
 def last_results(rows: int, w2: torch.Tensor) -> torch.Tensor | None:
-    """Returns float32 [rows, hidden], grouped by expert, of the kernel's last call with w2, or None if they cannot be read.
+    """Returns float32 [rows, hidden], grouped by slot, of the kernel's last call with w2, or None if they cannot be read.
 
     The tensor is valid until the next call of any of vLLM's kernels.
     """

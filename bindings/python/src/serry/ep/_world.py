@@ -12,10 +12,10 @@ from torch.distributed.constants import default_pg_timeout
 from .. import _backend, _native, _private
 
 
-def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta) -> Any:
-    """Makes a new world of the processes that call this with the same store and name, and returns its backend."""
+def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta, rejoin: bool | None = False) -> Any:
+    """Makes a world of the processes that call this with the same store and name, and returns its backend. rejoin is as in Options."""
     about = SimpleNamespace(store=store, group_id=name, group_rank=rank, group_size=size, timeout=timeout, global_ranks_in_group=[])
-    return _backend.create(about, _backend.Options(on_failure="continue", rejoin=False))
+    return _backend.create(about, _backend.Options(on_failure="continue", rejoin=rejoin))
 
 
 def subgroup(world: Any, members: list[int], name: str) -> Any:

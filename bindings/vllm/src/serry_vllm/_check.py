@@ -1,0 +1,144 @@
+"""Examines vLLM, the model and this host before any rank starts. It runs as a process of its own, because importing vLLM takes a GiB.
+
+Its arguments are a file for the result, and those of ``vllm serve``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import os
+import re
+import sys
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from . import _hooks, _plan
+from ._plan import Refused, Shares
+
+
+def main() -> None:
+    result, shares, *arguments = sys.argv[1:]
+    try:
+        outcome = _examine(Shares(**json.loads(shares)), arguments)
+    except Refused as error:
+        outcome = {"error": str(error)}
+    except (ValueError, OSError) as error:
+        outcome = {"error": f"vLLM cannot use this model or these arguments: {error}"}
+    Path(result).write_text(json.dumps(outcome))
+
+
+def command(result: Path, shares: Shares, arguments: list[str]) -> list[str]:
+    return [sys.executable, "-m", __name__, str(result), json.dumps(dataclasses.asdict(shares)), *arguments]
+
+
+def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
+    """Returns further arguments for the ranks, and their cores."""
+    try:
+        from vllm.platforms import current_platform
+    except ImportError as error:
+        raise Refused(f"cannot import vLLM ({error}): install its CPU build ({_hooks.TESTED_VERSIONS}) for {sys.executable}") from None
+    if not current_platform.is_cpu():
+        raise Refused("this needs vLLM's CPU build; on GPUs, use vllm serve with --all2all-backend mooncake_ep (see docs/gpu.md)")
+    _hooks.check(_hooks.SERVER)
+
+    from vllm.engine.arg_utils import AsyncEngineArgs
+    from vllm.entrypoints.launchers.cli_args import make_arg_parser
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    parser = FlexibleArgumentParser(prog="serry-vllm")
+    make_arg_parser(parser.add_subparsers().add_parser("serve", usage="serry-vllm serve MODEL [flags] [vLLM's arguments]"))
+    args, defaults = parser.parse_args(["serve", *arguments]), parser.parse_args(["serve"])
+    if not args.model_tag and args.model == defaults.model:
+        raise Refused("name a model: serry-vllm serve MODEL")
+    args.model = args.model_tag or args.model
+    refuse_options(vars(args))
+    config = AsyncEngineArgs.from_cli_args(args).create_engine_config()
+    model = config.model_config
+    experts = model.get_num_experts()
+    if not experts:
+        raise Refused(f"{args.model} has no experts: serve it with vllm serve, and put serry proxy before several instances")
+    if model.quantization:
+        raise Refused(f"{args.model} is quantized ({model.quantization}), but only unquantized experts can be shared")
+    if config.speculative_config is not None or config.parallel_config.distributed_executor_backend != "mp":
+        raise Refused("speculative decoding and executors other than vLLM's default are not supported")
+    if shares.ranks > experts:
+        raise Refused(f"{shares.ranks} ranks are more than the {experts} experts of {args.model}: use fewer --ranks")
+
+    weights = _weight_bytes(model, shares.slots(experts) / experts)
+    given = config.cache_config.kv_cache_memory_bytes
+    cache = _plan.cache_bytes(_available_memory(), shares.ranks_per_host, weights, given)
+    more = [] if args.max_model_len else ["--max-model-len", "auto"]
+    if args.gpu_memory_utilization != defaults.gpu_memory_utilization:
+        cache = given or 0  # vLLM sizes it
+    elif not given:  # each rank would take nearly all memory
+        more += ["--kv-cache-memory-bytes", str(cache)]
+
+    from serry import _build
+
+    _build.adapter()  # compiles it once, in place of each rank
+    return {"arguments": more, "cores": _cores(shares.ranks_per_host), "experts": experts, "cache_bytes": cache}
+
+
+_ORDER = "would break the order of the ranks' steps"
+_OWN = "cannot be combined with --ranks, whose ranks are single servers that share their experts"
+_HTTP = "cannot be used, because the proxy reaches the ranks by plain HTTP"
+
+#: vLLM's options that must be off, or 1.
+_REFUSED_OPTIONS = {
+    **dict.fromkeys(["speculative_config", "spec_method", "spec_model", "spec_tokens", "enable_dbo"], _ORDER),
+    **dict.fromkeys(["tensor_parallel_size", "pipeline_parallel_size", "data_parallel_size", "prefill_context_parallel_size"], _OWN),
+    **dict.fromkeys(["enable_expert_parallel", "enable_eplb", "enable_elastic_ep"], _OWN),
+    **dict.fromkeys(["enable_lora", "weight_transfer_config", "cpu_offload_gb"], "would change weights that other ranks use and copy"),
+    **dict.fromkeys(["headless", "grpc", "uds", "ssl_keyfile", "ssl_certfile"], _HTTP),
+}
+
+
+def refuse_options(options: dict[str, Any]) -> None:
+    for name, why in _REFUSED_OPTIONS.items():
+        if (value := options.get(name)) and not (name.endswith("_size") and value == 1):
+            raise Refused(f"--{name.replace('_', '-')} {why}: leave it out (tested with {_hooks.TESTED_VERSIONS})")
+
+
+def _weight_bytes(model: Any, share: float) -> int:
+    """Estimates a rank's weights from the headers of the checkpoint. It is 0 for a format other than safetensors."""
+    from vllm.transformers_utils.config import get_safetensors_params_metadata
+
+    elements = 0.0
+    for name, tensor in get_safetensors_params_metadata(model.model, revision=model.revision).items():
+        shape = tensor.get("shape", [0])
+        routed = re.search(r"\.experts\.\d+\.", name) or (len(shape) == 3 and shape[0] == model.get_num_experts())
+        elements += math.prod(shape) * (share if routed else 1)
+    return int(elements * model.dtype.itemsize)
+
+
+def _available_memory() -> int:
+    from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit, get_cgroup_memory_usage
+
+    available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
+    if (limit := get_cgroup_memory_limit()) is not None:
+        available = min(available, limit - (get_cgroup_memory_usage() or 0))
+    return available
+
+
+def _cores(ranks: int) -> list[str]:
+    from vllm.utils.cpu_resource_utils import get_allowed_cpu_list, parse_id_list
+
+    given = os.environ.get("VLLM_CPU_OMP_THREADS_BIND", "auto").strip()
+    if given == "nobind":
+        return [given] * ranks
+    if "|" in given:
+        if len(lists := given.split("|")) != ranks:
+            raise Refused(f"VLLM_CPU_OMP_THREADS_BIND has {len(lists)} lists of cores, but --ranks is {ranks}: give one for each rank")
+        return lists
+    cores = defaultdict(list)
+    for cpu in get_allowed_cpu_list():
+        if given in ("auto", "") or cpu.id in parse_id_list(given):
+            cores[cpu.numa_node, cpu.physical_core].append(cpu.id)
+    return _plan.divide_cores([cores[key] for key in sorted(cores)], ranks)
+
+
+if __name__ == "__main__":
+    main()

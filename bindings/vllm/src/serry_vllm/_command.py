@@ -1,0 +1,128 @@
+"""The command line of ``serry-vllm``."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from . import _plan
+from ._launcher import Launcher
+from ._plan import Refused
+from ._state import Settings
+
+_ABOUT = """\
+Serve a mixture-of-experts model with vLLM's CPU build, and keep serving when a rank dies. Each rank is a vLLM server that holds a share
+of the experts. One port serves OpenAI's API before all of them, until Ctrl-C or SIGTERM. A rank that dies or hangs is restarted, its
+experts are copied between the others, and its streams go on elsewhere.
+
+Arguments that are not listed here go to each vLLM server (see vllm serve --help). VLLM_LOGGING_LEVEL=INFO shows their logs."""
+
+_MORE = """\
+examples:
+  serry-vllm serve ibm-granite/granite-3.1-1b-a400m-instruct --ranks 3 --enforce-eager
+  serry-vllm serve MODEL --ranks 2 --nnodes 2 --node-rank 1 --rdzv node0:29500
+
+exit codes: 0 stopped by a signal, 1 could not start or go on, 2 wrong command line"""
+
+#: The flags that go to serry run unchanged.
+_RUN_FLAGS = {
+    "rdzv": ("HOST:PORT", "where node 0 serves the rendezvous; needed for several hosts"),
+    "run-id": ("NAME", "separates jobs that share a rendezvous"),
+    "witness": ("URL", "etcd://host:2379 of an etcd that breaks the tie when exactly half of the ranks are lost"),
+    "log-dir": ("DIR", "also write each rank's output to rank-N.log in this directory"),
+}
+
+_TORCHRUN_NAMES = {"--nproc-per-node": "--ranks", "--rdzv-endpoint": "--rdzv", "--rdzv-id": "--run-id"}
+
+
+def _number(least: int, most: int) -> Callable[[str], int]:
+    def parse(text: str) -> int:
+        if not re.fullmatch(r"\s*[-+]?\d{1,9}\s*", text) or not least <= int(text) <= most:
+            raise argparse.ArgumentTypeError(f"want a number from {least} to {most}, not {text!r}")
+        return int(text)
+
+    return parse
+
+
+def _seconds(text: str) -> float:
+    match = re.fullmatch(r"\s*(\d+\.?\d*)\s*(s|m|min|h|)\s*", text.lower())
+    seconds = float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1) if match else 0
+    if not 1 <= seconds <= 86400:
+        raise argparse.ArgumentTypeError(f"want a duration from 1s to 24h, such as 30s or 5m, not {text!r}")
+    return seconds
+
+
+def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Returns the launcher's flags, and the arguments for vLLM. It exits after --help or a mistake."""
+    parser = argparse.ArgumentParser(
+        "serry-vllm serve",
+        "serry-vllm serve MODEL [flags] [vLLM's arguments]",
+        _ABOUT,
+        _MORE,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    add = parser.add_argument
+    add("-n", "--ranks", type=_number(1, 1024), default=3, metavar="N", help="ranks on this host (default 3)")
+    add("--replicas", type=_number(2, 1024), default=2, metavar="N", help="ranks that hold each expert (default 2)")
+    add("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 for all (default 127.0.0.1)")
+    add("--port", type=_number(0, 65535), default=8000, help="port to listen on; 0 for a free port (default 8000)")
+    add("--rank-timeout", type=_seconds, default=30.0, metavar="TIME", help="a rank that is this late in a layer is evicted (default 30s)")
+    add("--start-timeout", type=_seconds, default=1800.0, metavar="TIME", help="limit for the start of a rank (default 30m)")
+    add("--max-restarts", type=_number(-1, 10**9), default=-1, metavar="N", help="restarts of each rank (default -1: no limit)")
+    add("--nnodes", type=_number(1, 1024), default=1, metavar="N", help="number of hosts; run the command on each (default 1)")
+    add("--node-rank", type=_number(0, 1023), default=0, metavar="N", help="index of this host, from 0")
+    for name, (metavar, about) in _RUN_FLAGS.items():
+        add(f"--{name}", metavar=metavar, help=about)
+    add("--master-addr", metavar="HOST", help="host part of --rdzv, as in torchrun")
+    add("--master-port", default="29500", metavar="PORT", help="port part of --rdzv, as in torchrun (default 29500)")
+    add("--json", action="store_true", help="print the events as JSON lines")
+
+    def spelled(word: str) -> str:
+        name, equals, value = word.partition("=")
+        name = name.replace("_", "-")
+        name = _TORCHRUN_NAMES.get(name, name)
+        return name + equals + value if name in parser._option_string_actions else word
+
+    if argv[:1] not in (["serve"], ["-h"], ["--help"]):
+        parser.error("the only command is serve")
+    flags, arguments = parser.parse_known_args([spelled(word) for word in argv[argv[0] == "serve" :] if word != "--"])
+    if flags.master_addr and not flags.rdzv:
+        flags.rdzv = f"{f'[{flags.master_addr}]' if ':' in flags.master_addr else flags.master_addr}:{flags.master_port}"
+    if not arguments:
+        parser.error("name a model")
+    if flags.ranks * flags.nnodes < flags.replicas:
+        parser.error(f"{flags.replicas} replicas of each expert need at least {flags.replicas} ranks: raise --ranks")
+    if flags.nnodes > 1 and not flags.rdzv:
+        parser.error("several hosts need --rdzv HOST:PORT, an address of node 0")
+    if flags.node_rank >= flags.nnodes:
+        parser.error(f"--node-rank {flags.node_rank} must be below --nnodes {flags.nnodes}")
+    return flags, arguments
+
+
+def main() -> NoReturn:
+    flags, arguments = parse(sys.argv[1:])
+
+    def say(event: str, text: str, **fields: Any) -> None:
+        if flags.json:
+            print(json.dumps({"event": event, "text": text, **fields}), flush=True)
+        elif event != "error":
+            print(f"serry-vllm: {text}", flush=True)
+
+    run = [f"--{name.replace('_', '-')}={getattr(flags, name)}" for name in ("ranks", "nnodes", "node_rank", "max_restarts")]
+    run += [f"--{name}={value}" for name in _RUN_FLAGS if (value := getattr(flags, name.replace("-", "_")))]
+    try:
+        _plan.cache_bytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), flags.ranks, 0, None)  # before the slow checks
+        with tempfile.TemporaryDirectory(prefix="serry-vllm-") as folder:
+            settings = Settings(folder, flags.nnodes, flags.ranks, flags.replicas, flags.rank_timeout, flags.start_timeout, [])
+            Launcher(settings, [f"--host={flags.host}", f"--port={flags.port}"], run, arguments, say).run()
+    except Refused as error:
+        say("error", str(error))
+        sys.exit(f"serry-vllm: {error}")
+    sys.exit(0)

@@ -1,0 +1,260 @@
+"""Runs serry proxy and serry run, follows the ranks, and ends all processes at the end."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import dataclasses
+import http.client
+import io
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import IO, Any
+from urllib.parse import urlsplit
+
+from . import _check, _watch
+from ._plan import GIB, Refused
+from ._state import Files, Settings, write_whole
+from ._watch import Rank, World
+
+Say = Callable[..., None]
+"""Takes the name of an event, a sentence for people, and fields for programs."""
+
+_TICK, _PROGRESS = 0.2, 15.0
+_SERRY = [sys.executable, "-m", "_serry_command"]
+_PR_SET_PDEATHSIG = 1
+
+
+class Stopped(BaseException):
+    """A signal has asked the launcher to stop."""
+
+
+class Launcher:
+    def __init__(self, settings: Settings, proxy_flags: list[str], run_flags: list[str], arguments: list[str], say: Say) -> None:
+        self._settings, self._folder, self._say = settings, Path(settings.folder), say
+        self._proxy_flags, self._run_flags, self._arguments = proxy_flags, run_flags, arguments
+        self._children: dict[str, subprocess.Popen[bytes]] = {}  # in the order in which they are stopped
+        self._ranks: dict[int, Rank] = {}  # by pid
+        self._world, self._dead = World(settings.shares.ranks), set[str]()
+        self._began = self._said = time.monotonic()
+        self._url, self._published, self._signals = "", "", 0
+        self._serving = self._stopping = False
+
+    def run(self) -> None:
+        """Serves until a signal comes. It raises Refused if the ranks cannot start, or cannot go on."""
+        for number in signal.SIGTERM, signal.SIGINT, signal.SIGHUP:
+            signal.signal(number, self._count_signal)
+        try:
+            self._publish()
+            self._start_proxy()
+            self._start_ranks(self._check())
+            events = _lines(self._folder / "events")
+            while True:
+                while (line := next(events)) is not None:
+                    self._take(json.loads(line))
+                self._follow()
+                self._pause("serry proxy", "serry run")
+        except Stopped:
+            self._say("stopping", "stopping: the requests in flight may finish; a second signal stops at once")
+        finally:
+            self._stop()
+
+    def _count_signal(self, *_: Any) -> None:
+        self._signals += 1
+
+    def _spawn(self, name: str, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+        """Starts a child that gets signals only from the launcher, and SIGTERM if the launcher is killed."""
+        prctl = ctypes.CDLL(None).prctl
+        options = {"stdin": subprocess.DEVNULL, "stdout": sys.stderr, "env": _environment(self._folder)} | options
+        self._children[name] = subprocess.Popen(command, process_group=0, preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, 15), **options)
+        return self._children[name]
+
+    def _pause(self, *running: str) -> None:
+        if self._signals:
+            raise Stopped
+        for name in running:
+            if (code := self._children[name].poll()) is not None:
+                raise Refused(f"{name} has exited with code {code}; its message is above")
+        time.sleep(_TICK)
+
+    def _start_proxy(self) -> None:
+        files = ["--instance", (self._folder / "instances").as_uri(), "--metrics-file", str(self._folder / "metrics")]
+        proxy = self._spawn("serry proxy", [*_SERRY, "proxy", *files, *self._proxy_flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        assert proxy.stdout is not None and proxy.stderr is not None
+        self._url = proxy.stdout.readline().decode().strip()  # its first act, or it exits
+        if not self._url:
+            raise Refused(f"cannot start the proxy: {proxy.stderr.read().decode().strip()}")
+        self._pass_on(proxy.stderr, "[proxy] ", lambda line: self._serving and "level=INFO" not in line)  # at first it only waits
+
+    def _pass_on(self, log: IO[bytes], tag: str, wanted: Callable[[str], bool]) -> None:
+        """Copies a child's output to stderr, but not vLLM's complaints about being stopped."""
+
+        def copy() -> None:
+            for line in io.TextIOWrapper(log, errors="replace", newline="\n"):
+                if wanted(line) and not self._stopping:
+                    with contextlib.suppress(OSError):
+                        print(tag + line, end="", file=sys.stderr, flush=True)
+
+        threading.Thread(target=copy, daemon=True).start()
+
+    def _check(self) -> dict[str, Any]:
+        self._say("checking", "checking vLLM, the model and this host")
+        result = self._folder / "check"
+        check = self._spawn("the check", _check.command(result, self._settings.shares, self._arguments))
+        while check.poll() is None:
+            if time.monotonic() - self._began > self._settings.start_timeout:
+                raise Refused(f"the check has not ended after {self._settings.start_timeout:g} s (--start-timeout)")
+            self._progress("checking vLLM, the model and this host")
+            self._pause("serry proxy")
+        if not result.exists():
+            raise Refused("vLLM has refused to start; its message is above")
+        outcome: dict[str, Any] = json.loads(result.read_text())
+        if "error" in outcome:
+            raise Refused(outcome["error"])
+        return outcome
+
+    def _start_ranks(self, checked: dict[str, Any]) -> None:
+        s, experts = dataclasses.replace(self._settings, cores=checked["cores"]), checked["experts"]
+        cores = "share the cores" if s.cores[0] == "nobind" else f"use the cores {' | '.join(s.cores)}"
+        text = f"starting {s.ranks_per_host} ranks, which {cores}; each loads {len(s.shares.of(0, experts))} of {experts} experts"
+        text += f" and has {checked['cache_bytes'] / GIB:.1f} GiB of KV cache" if checked["cache_bytes"] else ""
+        self._say("starting", text, cores=s.cores, experts=experts)
+        environment = _environment(self._folder) | s.environment()
+        environment.setdefault("VLLM_ENGINE_READY_TIMEOUT_S", str(int(s.start_timeout) + 60))
+        environment.setdefault("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", str(int(s.start_timeout)))  # a step can wait for a replacement
+        (self._folder / "events").touch()
+        arguments = [*self._arguments, *checked["arguments"], "--disable-access-log-for-endpoints", "/health"]
+        if environment["VLLM_LOGGING_LEVEL"].upper() not in ("INFO", "DEBUG"):
+            arguments += ["--uvicorn-log-level", "warning"]
+        flags = [*self._run_flags, "--quiet", "--json", str(self._folder / "events")]
+        command = [*_SERRY, "run", *flags, "--", sys.executable, "-m", f"{__package__}._rank", *arguments]
+        run = self._spawn("serry run", command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        assert run.stdout is not None
+        self._pass_on(run.stdout, "", bool)
+
+    def _take(self, event: dict[str, Any]) -> None:
+        """Takes an event of serry run."""
+        number, pid = event.get("rank", -1), event.get("pid", 0)
+        if event["event"] == "started":
+            self._ranks[pid] = Rank(number, pid, time.monotonic())
+            self._say("started", f"rank {number} {'restarted' if event['restarts'] else 'started'}: pid {pid}", rank=number, pid=pid)
+            threading.Thread(target=self._check_health, args=(self._ranks[pid],), daemon=True).start()
+        elif event["event"] == "exited":
+            files = Files(self._folder, pid)
+            report = files.read()
+            files.remove()
+            self._ranks.pop(pid, None)
+            self._dead.add(report.url)
+            how = f"was killed by {event['signal']}" if "signal" in event else f"exited with code {event['code']}"
+            text = f"rank {number} (pid {pid}) " + (f"failed: {report.error}" if report.error else how)
+            if not self._serving:
+                raise Refused(text if report.error else f"{text} while it was {report.stage}; any message of vLLM is above")
+            self._say("exited", text, rank=number, pid=pid)
+        elif event["event"] == "gave_up":
+            self._say("gave_up", f"rank {number} will not be restarted: {event.get('reason', 'see --max-restarts')}", rank=number)
+
+    def _check_health(self, rank: Rank) -> None:
+        while self._ranks.get(rank.pid) is rank:
+            if rank.report.coverage and _answers("127.0.0.1", rank.report.port, "/health"):
+                rank.answered = time.monotonic()
+            time.sleep(0.25 if rank.answered is None else 2)
+
+    def _follow(self) -> None:
+        s, ranks = self._settings, sorted(self._ranks.values(), key=lambda r: r.number)
+        for rank in ranks:
+            files = Files(self._folder, rank.pid)
+            rank.report, rank.heartbeats = files.read(), {process: files.last_beat(process) for process in ("engine", "worker")}
+        coverage = _watch.newest(ranks)
+        self._world.update(coverage, self._dead)
+        self._publish()
+        for rank in ranks:
+            if not rank.killed and (why := _watch.hang(rank, coverage, time.monotonic(), s.rank_timeout, s.start_timeout)):
+                rank.killed = True
+                self._kill(rank, why)
+            elif rank.answered is not None and not rank.ready:
+                rank.ready, url = True, rank.report.url
+                text = f"rank {rank.number} (pid {rank.pid}) is ready at {url} after {time.monotonic() - rank.started:.0f} s"
+                self._say("ready", text, rank=rank.number, pid=rank.pid, url=url)
+        if starting := [f"rank {r.number} is {r.report.stage}" for r in ranks if not r.ready]:
+            self._progress(", ".join(starting))
+        elif not self._serving and len(ranks) == s.ranks_per_host and self._proxy_is_ready():
+            self._serving = True
+            self._say("serving", f"serving at {self._url} after {time.monotonic() - self._began:.0f} s", url=self._url)
+
+    def _kill(self, rank: Rank, why: str) -> None:
+        if not rank.report.error:
+            Files(self._folder, rank.pid).write(dataclasses.replace(rank.report, error=why))
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(rank.pid, signal.SIGKILL)
+
+    def _proxy_is_ready(self) -> bool:
+        url = urlsplit(self._url)
+        return _answers(url.hostname or "", url.port or 80, "/readyz")
+
+    def _publish(self) -> None:
+        """Writes the files that the proxy reads."""
+        w, metrics = self._world, self._world.metrics()
+        if metrics + w.instances() == self._published:
+            return
+        self._published = metrics + w.instances()
+        write_whole(self._folder / "instances", w.instances())
+        write_whole(self._folder / "metrics", metrics)
+        if self._serving:
+            state = f"{w.missing_replicas} replicas are missing" if w.missing_replicas else "every expert has all its replicas"
+            state = f"{w.missing_experts} experts have no replica, so requests wait or get 503" if w.missing_experts else state
+            counts = {"active_ranks": len(w.urls), "missing_replicas": w.missing_replicas, "missing_experts": w.missing_experts}
+            self._say("coverage", f"{len(w.urls)} of {w.size} ranks are active" + f"; {state}" * bool(w.urls), **counts)
+
+    def _progress(self, text: str) -> None:
+        if (now := time.monotonic()) > self._said + _PROGRESS:
+            self._said = now
+            self._say("progress", text + ("" if self._serving else f" ({now - self._began:.0f} s elapsed)"))
+
+    def _stop(self) -> None:
+        """Lets the proxy finish its requests, and then stops the ranks. Both have time limits of their own."""
+        time.sleep(_TICK)  # for the last output of a child that has failed
+        self._stopping = True
+        for child in self._children.values():
+            sent, deadline = 0, time.monotonic() + 60
+            while child.poll() is None:
+                if time.monotonic() > deadline:
+                    child.kill()
+                elif sent < max(self._signals, 1):
+                    sent += 1
+                    child.terminate()
+                time.sleep(0.05)
+        for pid in self._ranks if (run := self._children.get("serry run")) and run.returncode < 0 else ():
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)  # serry run was killed, and has left them behind
+
+
+def _environment(folder: Path) -> dict[str, str]:
+    environment = {"VLLM_LOGGING_LEVEL": "WARNING", "VLLM_RPC_BASE_PATH": str(folder)} | dict(os.environ)
+    if "VLLM_PLUGINS" in environment:
+        environment["VLLM_PLUGINS"] += ",serry"
+    return environment
+
+
+def _lines(path: Path) -> Iterator[str | None]:
+    """Yields each complete line of a file that grows, and None while there is none."""
+    with path.open() as file:
+        line = ""
+        while True:
+            line += file.readline()
+            complete, line = (line, "") if line.endswith("\n") else (None, line)
+            yield complete
+
+
+def _answers(host: str, port: int, path: str) -> bool:
+    connection = http.client.HTTPConnection(host, port, timeout=5)
+    with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
+        connection.request("GET", path)
+        return connection.getresponse().status == http.client.OK
+    return False

@@ -1,0 +1,68 @@
+"""How the experts, the cores and the memory are divided between the ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+GIB = 1 << 30
+
+#: What a rank needs beside its weights and its KV cache: three Python processes with torch, and activations.
+RANK_OVERHEAD = 2 * GIB
+
+_LEAST_CACHE = GIB // 8
+
+
+class Refused(Exception):
+    """The server cannot start. The text says why, and what to do."""
+
+
+@dataclass(frozen=True)
+class Shares:
+    """The experts that each rank reads from the checkpoint. It needs no communication, so that a replacement can load alone."""
+
+    hosts: int
+    ranks_per_host: int
+    replicas: int
+
+    @property
+    def ranks(self) -> int:
+        return self.hosts * self.ranks_per_host
+
+    def holders(self, expert: int) -> list[int]:
+        """Returns the ranks that load an expert. They are neighbors on a ring in which the hosts take turns."""
+        positions = ((expert + replica) % self.ranks for replica in range(self.replicas))
+        return [p % self.hosts * self.ranks_per_host + p // self.hosts for p in positions]
+
+    def of(self, rank: int, experts: int) -> list[int]:
+        return [e for e in range(experts) if rank in self.holders(e)]
+
+    def slots(self, experts: int) -> int:
+        """Returns for how many experts a rank has room: enough to restore all replicas after a loss, and one more to move them."""
+        loaded = max(len(self.of(rank, experts)) for rank in range(self.ranks))
+        return min(experts, max(loaded, math.ceil(self.replicas * experts / (self.ranks - 1))) + 1)
+
+
+def divide_cores(cores: Sequence[Sequence[int]], ranks: int) -> list[str]:
+    """Returns VLLM_CPU_OMP_THREADS_BIND for each rank. cores has the CPUs of each physical core, in the order of the NUMA nodes.
+
+    All ranks get equally many, because they run in lockstep.
+    """
+    for cpus in [core[-1] for core in cores], [cpu for core in cores for cpu in core]:
+        if each := len(cpus) // ranks:
+            return [",".join(map(str, cpus[rank * each :][:each])) for rank in range(ranks)]
+    return ["nobind"] * ranks
+
+
+def cache_bytes(available: int, ranks: int, weights: int, wanted: int | None) -> int:
+    """Returns the size of each rank's KV cache: by default half of its spare memory. It raises Refused if the ranks do not fit."""
+    need = RANK_OVERHEAD + weights + (wanted or _LEAST_CACHE)
+    if need * ranks > available:
+        parts = f"{weights / GIB:.1f} GiB of weights, " if weights else ""
+        parts += f"{wanted / GIB:.1f} GiB of KV cache, " if wanted else ""
+        raise Refused(
+            f"{ranks} ranks need at least {need * ranks / GIB:.1f} GiB of memory ({parts}{RANK_OVERHEAD / GIB:.0f} GiB for vLLM itself,"
+            f" for each), but this host has {available / GIB:.1f} GiB available: use fewer --ranks{' or less KV cache' * bool(wanted)}"
+        )
+    return wanted or max(_LEAST_CACHE, (available // ranks - RANK_OVERHEAD - weights) // 2)

@@ -1,0 +1,101 @@
+"""Three forked ranks run Rounds with a plain kernel, and two of them die in the middle of a pass. Argument: a folder."""
+
+import functools
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from serry.ep import _world
+from serry_vllm import _rounds, _scratchpad
+from serry_vllm._layer import Layer
+from serry_vllm._plan import Shares
+
+LAYERS, EXPERTS, HIDDEN, RELOAD = 3, 6, 8, 7
+FORK = multiprocessing.get_context("fork")
+SCALES = torch.arange(1.0, 1 + LAYERS * EXPERTS).view(LAYERS, EXPERTS)
+done, missing_seen = FORK.Event(), FORK.Event()
+
+
+class Forgetful(Shares):
+    """Stands for experts that had moved to the dead ranks: their replacements do not bring them."""
+
+    def of(self, rank, experts):
+        return [e for e in super().of(rank, experts) if 0 in self.holders(e)]
+
+
+def kernel(w2, x, weights, slots):
+    return (w2[slots.long(), :, 0] * x[:, None] * weights[:, :, None]).sum(1)
+
+
+def one_pass(rounds, tokens, between=lambda index: None):
+    for index in range(LAYERS):
+        between(index)
+        x, ids = torch.randint(9, (tokens, HIDDEN)).float(), torch.rand(tokens, EXPERTS).argsort()
+        weights = torch.randint(9, ids.shape).float()
+        assert torch.equal(rounds.run(index, x, weights, ids), x * (SCALES[index][ids] * weights).sum(1, keepdim=True))
+
+
+def main(rank, shares, rejoin, victims):
+    store = dist.FileStore(f"{sys.argv[1]}/store")
+    world = _world.join(store, "test", rank, 3, timedelta(seconds=120), rejoin=rejoin)
+    held = shares.of(rank, EXPERTS)
+    tensors = [torch.zeros(shares.slots(EXPERTS), HIDDEN, 1) for _ in range(LAYERS)]
+    for scales, w2 in zip(SCALES, tensors, strict=True):
+        w2[: len(held)] = scales[held, None, None]
+    layers = [Layer(functools.partial(kernel, w2), w2) for w2 in tensors]
+
+    def observe(coverage):
+        if coverage and coverage.missing_experts:
+            missing_seen.set()
+
+    def kill(index):
+        for pid in victims if index == 1 else ():
+            os.kill(pid, signal.SIGKILL)
+
+    try:
+        rounds = _rounds.Rounds(world, shares, EXPERTS, layers, [[w2] for w2 in tensors], f"http://rank{rank}", observe)
+        if rank == 0:
+            for tokens in range(1, 10):
+                one_pass(rounds, tokens)
+                rounds.serve()
+            rounds.run(0, *layers[0].no_tokens)  # a pass that stops early
+            one_pass(rounds, 5, kill)
+            done.set()
+        while not done.is_set():  # rank 1 always has tokens, so its replacement asks for layer 0 while rank 0 waits for layer 1
+            one_pass(rounds, 3) if rank == 1 else rounds.serve()
+    except _rounds.MustReload:
+        os._exit(RELOAD)
+    os._exit(0)
+
+
+def start(rank, shares, rejoin=True, victims=()):
+    process = FORK.Process(target=main, args=(rank, shares, rejoin, victims), daemon=True)
+    process.start()
+    return process
+
+
+def ends(process, code):
+    process.join(120)
+    assert process.exitcode == code, process
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    _scratchpad._manager, _rounds.PAUSE = lambda: None, 0.005
+    whole, forgetful = Shares(1, 3, 2), Forgetful(1, 3, 2)
+    first = [start(rank, whole, False) for rank in (1, 2)]
+    survivor = start(0, whole, False, [p.pid for p in first])
+    for process in first:
+        ends(process, -signal.SIGKILL)
+    assert missing_seen.wait(120)
+    second = [start(rank, forgetful) for rank in (1, 2)]
+    ends(second[0], RELOAD)
+    time.sleep(0.1)
+    assert not done.is_set()
+    third = start(1, whole)
+    ends(survivor, 0)
