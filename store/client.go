@@ -64,7 +64,7 @@ func (c *Client) start(ctx context.Context) (err error) {
 		}
 		cfg.Master = c.embedded.Addr()
 	}
-	if c.locator, err = session.NewLocator(cfg.Master, cfg.Cluster); err != nil {
+	if c.locator, err = session.NewLocator(cfg.Master, cfg.Cluster, cfg.FallbackCluster); err != nil {
 		return err
 	}
 	notice := time.AfterFunc(3*time.Second, func() { cfg.Log.Warn("waiting for the store's master", "master", c.locator.String()) })
@@ -119,6 +119,9 @@ func (c *Client) Name() string { return c.cfg.Name }
 
 // MasterAddr returns Config.Master, or the "host:port" of the client's own master.
 func (c *Client) MasterAddr() string { return c.cfg.Master }
+
+// Cluster returns Config.Cluster or its default, or Config.FallbackCluster if the client has joined that.
+func (c *Client) Cluster() string { return cmp.Or(c.locator.Cluster(), c.cfg.Cluster) }
 
 // Engine returns the transfer engine, with which buffers can be registered.
 func (c *Client) Engine() *transfer.Engine { return c.engine }

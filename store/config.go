@@ -25,6 +25,10 @@ type Config struct {
 	Tenant  string // the namespace of this client's keys (default "default")
 	Name    string // of the segments that this client contributes (default: the "host:port" of its engine)
 
+	// FallbackCluster is joined instead if etcd has records of it and none of Cluster. If neither is set, it is "mooncake_cluster",
+	// the default of mooncake_master.
+	FallbackCluster string
+
 	Memory    int64  // bytes of memory to contribute; they are committed up to 256 MiB ahead of their use
 	DiskDir   string // a directory to contribute as an SSD tier; its objects are found again after a restart
 	DiskBytes int64  // the most that it may hold (default: 90% of what it holds and what its file system has free)
@@ -50,6 +54,9 @@ func (c Config) resolve() (Config, error) {
 		return c, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	c.Master, c.Timeout = strings.TrimSpace(c.Master), cmp.Or(c.Timeout, 30*time.Second)
+	if c.Cluster == "" {
+		c.FallbackCluster = cmp.Or(c.FallbackCluster, "mooncake_cluster")
+	}
 	c.Tenant, c.Cluster = cmp.Or(c.Tenant, protocol.DefaultTenant), cmp.Or(c.Cluster, protocol.DefaultCluster)
 	c.Secret, c.Links, c.Log = cmp.Or(c.Secret, knob.Secret.Value()), cmp.Or(c.Links, knob.Links.Value()), knob.Logger(c.Log)
 	switch {
@@ -58,5 +65,6 @@ func (c Config) resolve() (Config, error) {
 	case c.Engine != nil && len(c.Listen) > 0:
 		return c, fmt.Errorf("%w: Config.Engine and Config.Listen are both set; give the addresses to transfer.Open", ErrInvalid)
 	}
-	return c, cmp.Or(setting.CheckName("tenant", c.Tenant), setting.CheckName("name", c.Name), setting.CheckName("cluster", c.Cluster))
+	return c, cmp.Or(setting.CheckName("tenant", c.Tenant), setting.CheckName("name", c.Name), setting.CheckName("cluster", c.Cluster),
+		setting.CheckName("cluster", c.FallbackCluster))
 }

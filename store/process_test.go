@@ -308,6 +308,29 @@ func TestStandbyTakesOver(t *testing.T) {
 	lacks(t, c, "removed")
 }
 
+func TestClientWithoutClusterFindsEitherDefault(t *testing.T) {
+	t.Parallel()
+	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1)
+	if errors.Is(err, harness.ErrNoEtcd) {
+		t.Skip(err)
+	}
+	require.NoError(t, err)
+	t.Cleanup(members[0].Kill)
+	url := harness.EtcdURL(members)
+	for _, cluster := range []string{"mooncake_cluster", "default"} { // its own is preferred once it has records
+		m, err := master.Start(ctx, master.Config{Etcd: url, Cluster: cluster, Log: quiet})
+		require.NoError(t, err)
+		t.Cleanup(func() { _ = m.Close() })
+		eventually(t, "it leads", func() bool { return m.Status().Role == "leader" })
+		require.Equal(t, cluster, open(t, store.Config{Master: url, Timeout: patience}).Cluster())
+	}
+	eventually(t, "a client with a name has tried only that", func() bool {
+		_, err := store.Open(ctx, store.Config{Master: url, Cluster: "other", Timeout: 200 * time.Millisecond, Log: quiet})
+		require.Error(t, err)
+		return strings.Contains(err.Error(), `no master leads the cluster "other";`)
+	})
+}
+
 func TestAcrossHosts(t *testing.T) {
 	t.Parallel()
 	hosts := harness.Hosts(t, 3)

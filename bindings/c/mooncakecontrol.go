@@ -56,7 +56,7 @@ func (x *mooncakeStore) control(ctx context.Context, r *mooncakeRequest) (any, e
 			segments = append(segments, mooncakeSegment{s.ID(), s.Disk()})
 		}
 		return map[string]any{
-			"name": x.Name(), "address": x.Engine().Addr(), "master": x.MasterAddr(), "cluster": x.cluster,
+			"name": x.Name(), "address": x.Engine().Addr(), "master": x.MasterAddr(), "cluster": x.Cluster(),
 			"connected": x.Connected(), "stats": x.Stats(), "segments": segments,
 		}, nil
 	case "register":

@@ -58,7 +58,6 @@ type mooncakeStore struct {
 	kvClient
 	log       *slog.Logger
 	engine    *transfer.Engine // nil if it is shared
-	cluster   string
 	preferred []string
 
 	lostAt   atomic.Int64 // by host.Nanotime: when a call first found the master lost; 0 while it is connected
@@ -111,7 +110,9 @@ func (x *mooncakeStore) setup(c mooncakeStoreConfig, shared C.uint64_t) error {
 	}
 	cfg.Cluster, _ = knob.MCStoreCluster.Get()
 	cfg.Cluster = cmp.Or(c.Cluster, cfg.Cluster)
-	x.cluster = cfg.Cluster
+	if _, named, _ := knob.MCStoreCluster.Lookup(); c.Cluster == "" && !named {
+		cfg.FallbackCluster = "default" // that of serry master
+	}
 	if shared != 0 {
 		e, err := lookup[*mooncakeEngine](shared, fmt.Errorf("%w: the engine has been closed", store.ErrInvalid))
 		if err != nil {

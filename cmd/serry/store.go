@@ -40,7 +40,7 @@ func storeCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "store", Short: "Serve, read, write and inspect a KV store", Long: storeHelp, Example: storeExample}
 	c, f := &storeFlags{}, cmd.PersistentFlags()
 	f.StringVar(&c.Master, "master", "127.0.0.1:"+masterPort, "host:port of the master, or the etcd://host:2379 in which masters elect a leader")
-	f.StringVar(&c.Cluster, "cluster", "default", "name of the pool in that etcd")
+	f.StringVar(&c.Cluster, "cluster", "", `name of the pool in that etcd (default "default", or "mooncake_cluster" if only that has records)`)
 	f.StringVar(&c.Tenant, "tenant", "default", "namespace of the keys")
 	durationFlag(f, &c.Timeout, "timeout", 10*time.Second, "how long to wait for the master, for space or for an owner")
 	f.BoolVar(&c.json, "json", false, "print the result as JSON")

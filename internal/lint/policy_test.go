@@ -89,8 +89,8 @@ const policy = `
 	witness/etcd < bindings, examples, cmd/serry/internal/chaos, cmd;
 
 	# Where the names of transfer engines are published.
-	NONE < internal/etcdlogin < witness/etcd;
-	internal/etcdlogin, internal/bug, internal/fork, internal/redact < internal/metadata < transfer, cmd;
+	internal/bug, internal/fork, internal/redact < internal/etcdclient < witness/etcd;
+	internal/etcdclient < internal/metadata < transfer, cmd;
 
 	# Mooncake's engine interface and wire protocol.
 	internal/bug, internal/fork, internal/region < internal/mooncake/protocol;

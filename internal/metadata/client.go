@@ -15,6 +15,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/redact"
 )
 
@@ -75,7 +76,7 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 		url = "etcd://" + url
 	}
 	c := &Client{url: redact.URL(url), lease: lease, log: log, entries: map[*Entry]bool{}}
-	scheme, rest, _ := strings.Cut(url, "://")
+	scheme, _, _ := strings.Cut(url, "://")
 	var err error
 	switch scheme = strings.ToLower(scheme); {
 	case redact.Unescaped(strings.ReplaceAll(url, ";", ",")):
@@ -83,7 +84,7 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 	case scheme == "http" || scheme == "https":
 		c.backend, err = newHTTP(url, lease)
 	case scheme == "etcd" || scheme == "etcds":
-		c.backend, err = newEtcd(rest, scheme == "etcds", lease)
+		c.backend, err = newEtcd(url, lease)
 	default:
 		err = fmt.Errorf("unsupported scheme: %w", ErrURL)
 	}
@@ -92,6 +93,9 @@ func open(ctx context.Context, url string, lease time.Duration, log *slog.Logger
 	}
 	if _, err := c.Get(ctx, "serry/ping"); err != nil && !errors.Is(err, ErrNotFound) {
 		c.backend.close()
+		if errors.As(err, new(*etcdclient.Error)) { // it has its own advice
+			return nil, err
+		}
 		return nil, fmt.Errorf("%w; check that the server runs and that this host can reach it", err)
 	}
 	return c, nil

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/serry-project/serry/internal/harness"
 )
@@ -138,7 +139,13 @@ func TestEtcd(t *testing.T) {
 	testRace(t, members[0].Addr)
 	testLease(t, harness.EtcdURL(members), 2*time.Second)
 
-	admin := dial(t, members[0].Addr, leaseTime).backend.(*etcdBackend).client
+	_, err = dial(t, harness.EtcdURL(members)+"/blue", leaseTime).Publish(ctx, "k", []byte("1"), nil)
+	require.NoError(t, err)
+	require.Equal(t, "1", value(t, dial(t, members[0].Addr, leaseTime), "blue/k"))
+
+	admin, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Addr}})
+	require.NoError(t, err)
+	defer admin.Close()
 	_, err1 := admin.UserAdd(ctx, "root", "hunter/2")
 	_, err2 := admin.UserGrantRole(ctx, "root", "root")
 	_, err3 := admin.AuthEnable(ctx)
@@ -186,16 +193,16 @@ func TestBadURLs(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	for url, want := range map[string]string{
-		"":                                     "no host",
+		"":                                     "no endpoint",
 		"redis://u:hunter2@" + host:            "unsupported scheme",
 		"http://u:hunter2@":                    "malformed",
 		"http://u:hunter2/x@" + host:           "percent-encode",
 		"http://u:hunter2%@" + host:            "malformed",
 		"http://u:hunter2@" + host:             "check that the server runs",
 		"http://" + host + "/m?token=hunter2":  "check that the server runs",
-		"etcd://u:hunter2@" + host + "/prefix": "no path",
-		"etcd://" + host + "?password=hunter2": "unknown option",
-		"u:hunter2@" + host:                    "check that the server runs",
+		"etcd://u:hunter2@" + host + "/prefix": "check that etcd is running",
+		"etcd://" + host + "?password=hunter2": "there is no option",
+		"u:hunter2@" + host:                    "check that etcd is running",
 	} {
 		_, err := Open(ctx, url, nil)
 		require.ErrorContains(t, err, want, url)
@@ -203,10 +210,6 @@ func TestBadURLs(t *testing.T) {
 	}
 	_, err := dial(t, serve(t, NewServer())+"/wrong", leaseTime).Publish(t.Context(), "k", []byte("1"), nil)
 	require.ErrorContains(t, err, "usually /metadata")
-
-	c, err := etcdConfig("a,[::1]:1;::2", false)
-	require.NoError(t, err)
-	require.Equal(t, []string{"http://a:2379", "http://[::1]:1", "http://[::2]:2379"}, c.Endpoints)
 }
 
 func TestRoutes(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/transfer"
 )
@@ -57,12 +58,12 @@ func OpenForStore(ctx context.Context, cfg Config, master string) (*transfer.Eng
 
 // firstServer returns the "host:port" of a master, or of the first member of its etcd.
 func firstServer(master string) string {
-	if _, rest, ok := strings.Cut(master, "://"); ok {
-		rest, _, _ = strings.Cut(rest, "?")
-		master = rest[strings.LastIndexByte(rest, '@')+1:]
-	}
-	if end := strings.IndexAny(master, ",;/"); end >= 0 {
-		master = master[:end]
+	if strings.Contains(master, "://") {
+		etcd, err := etcdclient.Parse(master)
+		if err != nil {
+			return "127.0.0.1:2379" // the store reports the URL
+		}
+		return etcd.Members[0]
 	}
 	if _, _, err := net.SplitHostPort(master); err != nil {
 		return joinName(strings.Trim(master, "[]"), 50051)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/store/internal/journal"
@@ -26,7 +27,8 @@ import (
 type Master struct {
 	cfg      Config
 	endpoint *endpoint.Endpoint
-	election *journal.Election // nil without standbys
+	etcd     *etcdclient.Client // nil without standbys, as is election
+	election *journal.Election
 	leader   atomic.Pointer[leader]
 
 	cancel    context.CancelFunc
@@ -77,15 +79,16 @@ func (m *Master) start(ctx context.Context) (err error) {
 }
 
 func (m *Master) openElection(ctx context.Context) (server string, err error) {
-	if m.election, err = journal.NewElection(m.cfg.Etcd, m.cfg.Cluster); err != nil {
+	if m.etcd, err = etcdclient.Open(m.cfg.Etcd); err != nil {
 		return "", fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}
+	m.election = journal.NewElection(m.etcd, m.cfg.Cluster)
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	if _, err := m.election.Leader(ctx); err != nil && !errors.Is(err, journal.ErrNoLeader) {
-		return "", fmt.Errorf("%w; check that it runs and that this host can reach it", err)
+		return "", err
 	}
-	return m.election.Server(), nil
+	return m.etcd.Config().Members[0], nil
 }
 
 // lead serves the pool of a journal, which it closes if it fails.
@@ -103,7 +106,7 @@ func (m *Master) lead(ctx context.Context, j journal.Journal) error {
 func (m *Master) campaign(ctx context.Context) {
 	var last string
 	for ctx.Err() == nil {
-		j, err := m.election.Campaign(ctx, m.Addr())
+		j, err := m.election.Campaign(ctx, m.Addr(), m.cfg.Log)
 		if j != nil {
 			err = m.lead(ctx, j)
 		}
@@ -150,8 +153,8 @@ func (m *Master) Close() (err error) {
 		if m.endpoint != nil {
 			err = cmp.Or(err, m.endpoint.Close())
 		}
-		if m.election != nil {
-			m.election.Close()
+		if m.etcd != nil {
+			m.etcd.Close()
 		}
 	})
 	return err

@@ -17,8 +17,8 @@ type Change struct {
 type Journal interface {
 	// Load returns all records.
 	Load(ctx context.Context) (map[string][]byte, error)
-	// Apply makes changes durable, in order. After an error, any number of the first ones may have been made. Once ctx
-	// has ended, only Close may follow.
+	// Apply makes changes durable, in order. After an error, any number of the first ones may have been made, and the
+	// next call must begin with the same changes. Once ctx has ended, only Close may follow.
 	Apply(ctx context.Context, changes []Change) error
 	// Valid reports whether it is certain that no other master has begun to lead.
 	Valid() bool

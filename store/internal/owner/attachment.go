@@ -202,7 +202,7 @@ func (a *attachment) mount(s *Segment) {
 func (a *attachment) revise(s *Segment, revision uint64) {
 	if s.volume == nil {
 		s.revision = revision
-	} else if s.volume.SetRevision(revision) == nil {
+	} else if s.volume.Flush() == nil && s.volume.SetRevision(revision) == nil { // no copy has the revision and what was dropped before it
 		s.revision = revision
 		a.send(protocol.Message{Op: protocol.Revised, Segment: s.ID(), Number: revision})
 	}

@@ -32,7 +32,7 @@ func start(t *testing.T, m *master.Master) (o *owner.Owner, memory, ssd *owner.S
 	cfg.BySession = true
 	channel, err := endpoint.Of(engine.Endpoint()).OpenChannel(cfg)
 	require.NoError(t, err)
-	locator, err := session.NewLocator(m.Addr(), "")
+	locator, err := session.NewLocator(m.Addr(), "", "")
 	require.NoError(t, err)
 	o = owner.New(owner.Config{Engine: engine, Channel: channel, Name: "owner", Log: quiet})
 	link := session.Start(session.Config{

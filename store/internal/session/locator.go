@@ -8,9 +8,11 @@ import (
 	"net"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/internal/route"
@@ -21,18 +23,27 @@ import (
 
 // Locator finds the address of the master.
 type Locator struct {
-	name     string // without secrets
-	address  string
-	election *journal.Election // nil with a fixed address
+	name    string // without secrets
+	address string
+
+	etcd       *etcdclient.Client // nil with a fixed address
+	candidates []*journal.Election
+	election   atomic.Pointer[journal.Election] // the candidate that the client keeps to; nil until one is found in use
 }
 
-// NewLocator takes "host:port" or the URL of an etcd. It does not connect.
-func NewLocator(master, cluster string) (*Locator, error) {
+// NewLocator takes "host:port" or the URL of an etcd. With a fallback, the client joins that cluster if its own has no records.
+// It does not connect.
+func NewLocator(master, cluster, fallback string) (*Locator, error) {
 	l := &Locator{name: redact.URL(master)}
 	if strings.Contains(master, "://") {
 		var err error
-		if l.election, err = journal.NewElection(master, cluster); err != nil {
+		if l.etcd, err = etcdclient.Open(master); err != nil {
 			return nil, fmt.Errorf("%w: the master %q is neither host:port nor an etcd: %w", protocol.ErrInvalid, l.name, err)
+		}
+		if l.candidates = []*journal.Election{journal.NewElection(l.etcd, cluster)}; fallback == "" || fallback == cluster {
+			l.election.Store(l.candidates[0])
+		} else {
+			l.candidates = append(l.candidates, journal.NewElection(l.etcd, fallback))
 		}
 		return l, nil
 	}
@@ -48,10 +59,29 @@ func NewLocator(master, cluster string) (*Locator, error) {
 }
 
 func (l *Locator) find(ctx context.Context) (string, error) {
-	if l.election == nil {
+	if l.etcd == nil {
 		return l.address, nil
 	}
-	return l.election.Leader(ctx)
+	for i := 0; l.election.Load() == nil; i++ {
+		if i == len(l.candidates) {
+			return "", fmt.Errorf("%w %q or %q; start one with the same etcd, or name its cluster",
+				journal.ErrNoLeader, l.candidates[0].Cluster(), l.candidates[1].Cluster())
+		}
+		if used, err := l.candidates[i].Used(ctx); err != nil {
+			return "", err
+		} else if used {
+			l.election.CompareAndSwap(nil, l.candidates[i])
+		}
+	}
+	return l.election.Load().Leader(ctx)
+}
+
+// Cluster returns the cluster that the client has joined through etcd, or "".
+func (l *Locator) Cluster() string {
+	if e := l.election.Load(); e != nil {
+		return e.Cluster()
+	}
+	return ""
 }
 
 // Listen completes the addresses on which a client listens. Those without a host get the one at which the master's other clients
@@ -113,7 +143,7 @@ func (l *Locator) unavailable(ctx context.Context, problem error) error {
 		problem = errors.New("it does not answer")
 	case errors.Is(problem, endpoint.ErrAbsent) && errors.As(problem, new(*endpoint.Refusal)):
 		problem = errors.New("the serry process there is a standby, or no master; for masters that elect a leader, give their etcd://host:2379")
-	case errors.Is(problem, endpoint.ErrAbsent) && l.election == nil:
+	case errors.Is(problem, endpoint.ErrAbsent) && l.etcd == nil:
 		problem = fmt.Errorf("%w; start it with: serry master --listen %s", problem, l.name)
 	}
 	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, l.name, problem)
@@ -123,8 +153,8 @@ func (l *Locator) String() string { return l.name }
 
 // Close ends the connection to etcd.
 func (l *Locator) Close() {
-	if l.election != nil {
-		l.election.Close()
+	if l.etcd != nil {
+		l.etcd.Close()
 	}
 }
 

@@ -110,7 +110,7 @@ func (s *Session) heartbeat() error {
 // watch ends the session when its master has exited or another one leads, and shortly after ctx.
 func (s *Session) watch(ctx context.Context) {
 	var tick <-chan time.Time
-	if s.cfg.Locator.election != nil {
+	if s.cfg.Locator.etcd != nil {
 		ticker := time.NewTicker(leaderPeriod)
 		defer ticker.Stop()
 		tick = ticker.C

@@ -1,5 +1,4 @@
-// Package etcdlogin authenticates a connection to etcd with a user name and password.
-package etcdlogin
+package etcdclient
 
 import (
 	"context"
@@ -21,8 +20,8 @@ type login struct {
 	renewing       chan struct{}          // a lock that a context can give up on
 }
 
-// DialOptions makes one connection log in before its first call, and again whenever its token has expired.
-func DialOptions(user, password string) []grpc.DialOption {
+// loginOptions makes one connection log in before its first call, and again whenever its token has expired.
+func loginOptions(user, password string) []grpc.DialOption {
 	l := &login{user: user, password: password, renewing: make(chan struct{}, 1)}
 	return []grpc.DialOption{grpc.WithPerRPCCredentials(l), grpc.WithChainUnaryInterceptor(l.intercept)}
 }

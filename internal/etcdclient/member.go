@@ -1,4 +1,4 @@
-package etcd
+package etcdclient
 
 import (
 	"cmp"
@@ -18,84 +18,79 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/serry-project/serry/internal/etcdlogin"
+	"github.com/serry-project/serry/internal/fork"
 )
 
-// endpoint is one member of the etcd, and a client that speaks to it alone. The client is made at the first use.
-type endpoint struct {
-	addr string
-	mu   sync.Mutex
-	c    *clientv3.Client
-
+// member is one member of the etcd, and a client that talks to it alone. That client is made at its first use.
+type member struct {
+	client     *Client
+	address    string
 	maxBackoff time.Duration // between attempts to reconnect; 0 means reconnectEvery
 
-	said sync.Mutex
-	why  error // why there was no connection last; the client tries again and again, and says only that time is over
+	mu   sync.Mutex
+	etcd *clientv3.Client
+
+	problem atomic.Pointer[error] // why the last connection failed; the library retries, and reports only that the time is up
 }
 
 // reconnectEvery replaces gRPC's back-off, which grows to two minutes. A vote has a fraction of a second.
 const reconnectEvery = time.Second
 
-// client returns it; life ends it, and its making.
-func (e *endpoint) client(life context.Context, o *Options) (*clientv3.Client, error) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.c != nil {
-		if conn := e.c.ActiveConnection(); conn.GetState() == connectivity.TransientFailure {
+func (m *member) connect() (*clientv3.Client, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.etcd != nil {
+		if conn := m.etcd.ActiveConnection(); conn.GetState() == connectivity.TransientFailure {
 			conn.ResetConnectBackoff() // the caller cannot wait for the next attempt
 		}
-		return e.c, nil
+		return m.etcd, nil
 	}
-	pause := cmp.Or(e.maxBackoff, reconnectEvery)
-	creds := insecure.NewCredentials()
-	if o.tls != nil {
-		creds = credentials.NewTLS(o.tls.Clone())
+	pause := cmp.Or(m.maxBackoff, reconnectEvery)
+	c, creds, scheme := m.client, insecure.NewCredentials(), "http://"
+	if c.tls != nil {
+		creds, scheme = credentials.NewTLS(c.tls.Clone()), "https://"
 	}
 	dial := []grpc.DialOption{
-		grpc.WithContextDialer(e.dial), grpc.WithTransportCredentials(handshake{creds, e}),
+		grpc.WithContextDialer(m.dial), grpc.WithTransportCredentials(handshake{creds, m}),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff: backoff.Config{BaseDelay: pause, Multiplier: 1, Jitter: 0.2, MaxDelay: pause}, MinConnectTimeout: o.DialTimeout,
+			Backoff: backoff.Config{BaseDelay: pause, Multiplier: 1, Jitter: 0.2, MaxDelay: pause}, MinConnectTimeout: c.cfg.Timeout,
 		}),
 	}
-	if o.User != "" && o.Password != "" {
-		dial = append(dial, etcdlogin.DialOptions(o.User, o.Password)...)
+	if c.cfg.Password != "" {
+		dial = append(dial, loginOptions(c.cfg.User, c.cfg.Password)...)
 	}
-	c, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{o.scheme() + e.addr}, TLS: o.tls,
-		Context: life, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
+	etcd, err := clientv3.New(clientv3.Config{
+		Endpoints: []string{scheme + m.address}, TLS: c.tls,
+		Context: c.ctx, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
 		Logger: zap.NewNop(), MaxUnaryRetries: 1, DialOptions: dial,
 	})
 	if err == nil {
-		e.c = c
+		m.etcd = etcd
 	}
-	return c, err
+	return etcd, err
 }
 
-// close ends the client, and what is asked of it.
-func (e *endpoint) close() {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.c != nil {
-		_ = e.c.Close() // what it says is that a context is over
+func (m *member) close() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.etcd != nil {
+		_ = m.etcd.Close() // it reports only that its context has ended
 	}
 }
 
-func (e *endpoint) note(err error) {
-	e.said.Lock()
-	e.why = err
-	e.said.Unlock()
+func (m *member) note(err error) { m.problem.Store(&err) }
+
+func (m *member) reason() error {
+	if err := m.problem.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
-func (e *endpoint) reason() error {
-	e.said.Lock()
-	defer e.said.Unlock()
-	return e.why
-}
-
-func (e *endpoint) dial(ctx context.Context, addr string) (net.Conn, error) {
-	c, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+func (m *member) dial(ctx context.Context, addr string) (net.Conn, error) {
+	c, err := (&net.Dialer{Control: fork.Control}).DialContext(ctx, "tcp", addr)
 	if err != nil { // a connection alone is no answer
-		e.note(err)
+		m.note(err)
 	}
 	return c, err
 }
@@ -103,20 +98,20 @@ func (e *endpoint) dial(ctx context.Context, addr string) (net.Conn, error) {
 // handshake notes what goes wrong with TLS.
 type handshake struct {
 	credentials.TransportCredentials
-	e *endpoint
+	m *member
 }
 
 func (h handshake) ClientHandshake(ctx context.Context, name string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, info, err := h.TransportCredentials.ClientHandshake(ctx, name, raw)
 	if err != nil {
-		h.e.note(fmt.Errorf("%w: %w", errEnded, err))
+		h.m.note(fmt.Errorf("%w: %w", errEnded, err))
 		return c, info, err
 	}
-	return &refused{Conn: c, e: h.e}, info, nil
+	return &refused{Conn: c, m: h.m}, info, nil
 }
 
 func (h handshake) Clone() credentials.TransportCredentials {
-	return handshake{h.TransportCredentials.Clone(), h.e}
+	return handshake{h.TransportCredentials.Clone(), h.m}
 }
 
 // errEnded: a server that does not like who comes, or how, ends the connection; not always does it say why.
@@ -125,14 +120,14 @@ var errEnded = errors.New("the server closed the connection")
 // refused notes that a server ended the connection before it said a word, which may be read or found in a write.
 type refused struct {
 	net.Conn
-	e     *endpoint
+	m     *member
 	heard atomic.Int64
 }
 
 func (c *refused) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	if c.heard.Add(int64(n)) >= aFrame && n > 0 {
-		c.e.note(nil)
+		c.m.note(nil)
 	}
 	return n, c.ended(err)
 }
@@ -149,9 +144,9 @@ func (c *refused) ended(err error) error {
 	switch {
 	case err == nil || errors.Is(err, net.ErrClosed):
 	case c.heard.Load() < aFrame:
-		c.e.note(fmt.Errorf("%w: %w", errEnded, err))
+		c.m.note(fmt.Errorf("%w: %w", errEnded, err))
 	default:
-		c.e.note(err)
+		c.m.note(err)
 	}
 	return err
 }

@@ -1,0 +1,98 @@
+package journal
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/serry-project/serry/internal/etcdclient"
+)
+
+const (
+	// revisionBytes is about what etcd stores for a change besides its name and value.
+	revisionBytes = 100
+	// The history is compacted whenever the masters have added minHistory to it, or one part in historyShare of all that etcd holds.
+	minHistory    = 128 << 10
+	historyShare  = 8
+	compactPeriod = 100 * time.Millisecond // between looks at that
+)
+
+// compactor bounds what a master adds to etcd's history, which keeps every value that a key has had and is not compacted by default.
+//
+// A compaction covers the keys of all users of that etcd. So it goes only up to the revision of the compaction before it, and is the
+// rarer the more the etcd holds.
+type compactor struct {
+	client *etcdclient.Client
+	key    string // written at each compaction
+	log    *slog.Logger
+	added  atomic.Int64 // bytes since then
+}
+
+func (c *compactor) note(bytes int) { c.added.Add(int64(bytes)) }
+
+func (c *compactor) run(ctx context.Context) {
+	if c.client.Config().NoCompact {
+		return
+	}
+	// Earlier masters have added an unknown share of the revisions since the last compaction.
+	if r, err := c.client.Get(ctx, c.key); err == nil && len(r.Kvs) > 0 {
+		c.added.Add((r.Header.Revision - r.Kvs[0].ModRevision) * revisionBytes)
+	} else if err == nil {
+		_ = c.mark(ctx) // the first compaction does it otherwise
+	}
+	ticker := time.NewTicker(compactPeriod)
+	defer ticker.Stop()
+	for limit, warned := int64(minHistory), false; ; {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		if c.added.Load() < limit {
+			continue
+		}
+		if limit = max(minHistory, c.size(ctx)/historyShare); c.added.Load() < limit {
+			continue
+		}
+		c.added.Store(0)
+		if err := c.compact(ctx); err != nil && ctx.Err() == nil && !warned {
+			warned = true
+			c.log.Warn("the store's master cannot compact etcd's history; start etcd with --auto-compaction-retention=1h", "reason", err)
+		}
+	}
+}
+
+// size returns the bytes that etcd holds, or 0 if it does not tell.
+func (c *compactor) size(ctx context.Context) int64 {
+	r, _ := etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*etcdserverpb.StatusResponse, error) {
+		r, err := etcdserverpb.NewMaintenanceClient(etcd.ActiveConnection()).Status(ctx, &etcdserverpb.StatusRequest{})
+		return r, clientv3.ContextError(ctx, err)
+	})
+	return r.GetDbSizeInUse()
+}
+
+func (c *compactor) compact(ctx context.Context) error {
+	r, err := c.client.Get(ctx, c.key)
+	if err == nil && len(r.Kvs) > 0 {
+		_, err = etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*clientv3.CompactResponse, error) {
+			return etcd.Compact(ctx, r.Kvs[0].ModRevision)
+		})
+	}
+	if err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
+		return err
+	}
+	return c.mark(ctx)
+}
+
+func (c *compactor) mark(ctx context.Context) error {
+	_, err := etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*clientv3.PutResponse, error) {
+		return etcd.Put(ctx, c.key, "")
+	})
+	return err
+}
