@@ -14,6 +14,9 @@ import (
 func (c *Client) query(ctx context.Context, method protocol.Method, q protocol.Query) (a protocol.Answer, err error) {
 	o := c.beginOne(ctx, "query")
 	defer o.free()
+	if _, limited := ctx.Deadline(); !limited {
+		q.Patience = c.cfg.Timeout
+	}
 	o.run(func(o *operation, s *session.Session, _ []int) error {
 		a, err = s.Query(ctx, o.deadline, method, q)
 		o.items[0].Err = nil

@@ -78,7 +78,9 @@ func (o *operation) reserve(s *session.Session, hold uint64, batch []int) error 
 	defer call.Close()
 	call.Out.U64(hold)
 	call.Out.U64(uint64(o.spaceWait))
-	o.put.Encode(&call.Out)
+	options := o.put
+	options.Avoid = append(options.Avoid, s.Avoided()...)
+	options.Encode(&call.Out)
 	call.Out.U32(uint32(len(batch)))
 	for _, i := range batch {
 		protocol.EncodeText(&call.Out, o.items[i].Key)
@@ -136,6 +138,7 @@ func (o *operation) write(s *session.Session) {
 		st := &o.stripes[span.Tag]
 		x := &o.objects[st.object]
 		x.err, x.mayLand = st.err, x.mayLand || errors.Is(span.Err, transfer.ErrMayLand)
+		s.Failed(span)
 		if number := uint64(span.Target.Number); !errors.Is(span.Err, transfer.ErrKey) && !slices.Contains(o.put.Avoid, number) {
 			o.put.Avoid = append(o.put.Avoid, number)
 		}

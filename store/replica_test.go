@@ -10,6 +10,7 @@ import (
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
+	"github.com/serry-project/serry/transfer"
 )
 
 func TestLostReplicasAreRestored(t *testing.T) {
@@ -129,4 +130,24 @@ func TestRangesAreVerified(t *testing.T) {
 			eventually(t, "it is dropped", func() bool { return !has(t, c, key) })
 		}
 	}
+}
+
+func TestLaterPutsAvoidAnOwnerThatOnlyTheMasterReaches(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	engine, err := transfer.Open(ctx, transfer.Config{Listen: []string{"127.0.0.1:0"}, Secret: "refuses the transfers of others", Log: quiet})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = engine.Close() })
+	far := p.client(store.Config{Name: "far", Memory: mib, Engine: engine})
+	_, err = far.Allocate(ctx, mib)
+	require.NoError(t, err)
+	c, preferFar := p.client(store.Config{Name: "near", Memory: mib}), store.PutOptions{Preferred: []string{"far"}}
+	eventually(t, "a put gets no space there", func() bool {
+		require.NoError(t, c.Upsert(ctx, "first", []byte("x"), preferFar))
+		later := []store.Item{{Key: "later", Size: 1000}}
+		require.NoError(t, c.Begin(ctx, later, preferFar))
+		defer func() { _ = c.Abort(ctx, later) }()
+		s := p.master.Status().Segments // sorted by name
+		return s[0].Used+s[1].Used == 0
+	})
 }

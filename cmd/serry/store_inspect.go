@@ -140,8 +140,11 @@ func printPool(out io.Writer, p *info.Pool) error {
 	}
 	slices.SortStableFunc(p.Segments, func(a, b info.Segment) int { return strings.Compare(a.Name, b.Name) })
 	for _, s := range p.Segments {
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%d\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, s.Address, admin.Bytes(s.Size),
-			percent(s.Used, s.Size), s.Copies)
+		used, copies := percent(s.Used, s.Size), fmt.Sprint(s.Copies)
+		if s.State == "away" { // the master does not know them
+			used, copies = "-", "-"
+		}
+		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, s.Address, admin.Bytes(s.Size), used, copies)
 	}
 	for i, tenant := range p.Tenants {
 		if i == 0 {

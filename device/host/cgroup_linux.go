@@ -89,6 +89,18 @@ func freeMemory(root string) (free uint64, what string, err error) {
 	return free, what, nil
 }
 
+// CgroupMemory returns the lowest memory limit of the cgroups around this process, or 0 if there is none.
+func CgroupMemory() uint64 { return cgroupMemory("/") }
+
+func cgroupMemory(root string) (lowest uint64) {
+	for _, dir := range cgroupDirs(root, "memory") {
+		if limit, _, _, ok := memoryOf(dir); ok && (lowest == 0 || limit < lowest) {
+			lowest = limit
+		}
+	}
+	return lowest
+}
+
 func memoryOf(dir string) (limit, usage, cache uint64, ok bool) {
 	stat, _ := os.ReadFile(filepath.Join(dir, "memory.stat"))
 	if l, ok := readInt(filepath.Join(dir, "memory.max")); ok { // "max" does not parse: no limit

@@ -35,6 +35,9 @@ func (s *Segment) Release(off, n int) {}
 // Limits is unknown here.
 func Limits() (memory, addresses, segment uint64) { return 0, 0, 0 }
 
+// CgroupMemory is unknown here.
+func CgroupMemory() uint64 { return 0 }
+
 // FreeMemory is unsupported here.
 func FreeMemory() (free uint64, what string, err error) { return 0, "", ErrUnsupported }
 

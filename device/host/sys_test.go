@@ -221,6 +221,7 @@ func TestCores(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 448576, free)
 	require.Contains(t, what, "cgroup")
+	require.EqualValues(t, 1<<20, cgroupMemory(v2))
 
 	v1 := tree(map[string]string{
 		"proc/self/cgroup": "9:name=systemd:/\n4:memory:/box\n3:cpu,cpuacct:/docker/abc\n0::/\n",
@@ -238,6 +239,7 @@ func TestCores(t *testing.T) {
 	free, _, err = freeMemory(v1)
 	require.NoError(t, err)
 	require.Zero(t, free)
+	require.EqualValues(t, 100, cgroupMemory(v1))
 
 	bare := tree(map[string]string{"proc/meminfo": "MemAvailable: 8000 kB\n"})
 	require.Equal(t, 8, coresUnder(bare, 8))
@@ -245,6 +247,7 @@ func TestCores(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 8000<<10, free)
 	require.Equal(t, "the host", what)
+	require.Zero(t, cgroupMemory(bare))
 	_, _, err = freeMemory(tree(nil))
 	require.Error(t, err)
 }

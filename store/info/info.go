@@ -72,6 +72,7 @@ type Segment struct {
 	Host    string `json:"host"`
 	Disk    bool   `json:"disk"`
 	// State is "ok", "mounting", "draining", "slow" (its owner does not answer) or "away" (its owner has left, and may return).
+	// The master does not know what a segment holds that is away, and gives 0 for Used, Copies and Fragmented.
 	State  string `json:"state"`
 	Size   int64  `json:"size"`
 	Used   int64  `json:"used"`

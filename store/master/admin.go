@@ -22,7 +22,7 @@ func (m *Master) query(ctx context.Context, tenant string, method protocol.Metho
 	if err != nil {
 		return protocol.Answer{}, err
 	}
-	return l.query(ctx, tenant, method, &q)
+	return l.query(ctx, tenant, method, &q, func() {})
 }
 
 // Stat describes an object and its copies. Like the calls below, it returns the errors of package store: store.ErrNotFound, and

@@ -31,6 +31,7 @@ var errMalformed = fmt.Errorf("%w: malformed request", protocol.ErrInvalid)
 type connection struct {
 	leader   *leader
 	opened   *catalog.Client // the session that ends with this connection
+	task     *task           // of the last long query
 	header   protocol.Header
 	deadline time.Time
 	in       codec.Decoder
@@ -70,6 +71,9 @@ func (l *leader) serveCalls(s *endpoint.Stream) {
 }
 
 func (x *connection) close() {
+	if x.task != nil {
+		x.task.cancel()
+	}
 	if x.opened != nil {
 		_ = x.leader.with(func(c *catalog.Catalog) { c.Clients.Close(x.opened) })
 	}
@@ -318,12 +322,28 @@ func (x *connection) query(method protocol.Method) error {
 		}
 	})
 	if err = cmp.Or(err, problem); err == nil && method != protocol.Hello {
-		ctx, cancel := context.WithDeadline(l.ctx, x.deadline)
-		defer cancel()
-		a, err = l.query(ctx, tenant, method, &q)
+		a, err = x.run(tenant, method, &q)
 	}
 	protocol.EncodeValue(&x.out, &a)
 	return err
+}
+
+// run answers a query, or the part of a long one that fits into this request.
+func (x *connection) run(tenant string, method protocol.Method, q *protocol.Query) (protocol.Answer, error) {
+	switch long := method == protocol.RemoveMatching || method == protocol.Replicate || method == protocol.Drain; {
+	case !long || q.Patience == 0:
+		ctx, cancel := context.WithDeadline(x.leader.ctx, x.deadline)
+		defer cancel()
+		return x.leader.query(ctx, tenant, method, q, func() {})
+	case q.Resume && x.task == nil:
+		return protocol.Answer{}, errMalformed
+	case !q.Resume:
+		if x.task != nil {
+			x.task.cancel()
+		}
+		x.task = x.leader.startTask(tenant, method, q)
+	}
+	return x.task.await(later(x.deadline, time.Now().Add(settleTime)))
 }
 
 func (x *connection) hello(c *catalog.Catalog, q *protocol.Query) (a protocol.Answer, err error) {

@@ -2,6 +2,7 @@ package master_test
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync/atomic"
@@ -55,6 +56,39 @@ func join(t *testing.T, m *master.Master, cfg store.Config) *store.Client {
 func await(t *testing.T, m *master.Master, is func(info.Pool) bool) {
 	t.Helper()
 	require.Eventually(t, func() bool { return is(m.Status()) }, time.Minute, time.Millisecond)
+}
+
+// slowJournal takes its time for each write.
+type slowJournal struct{ journal.Journal }
+
+func (slowJournal) Apply(context.Context, []journal.Change) error {
+	time.Sleep(100 * time.Millisecond)
+	return nil
+}
+
+func TestRemoveAllOutlastsTheTimeout(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	m := start(t, slowJournal{journal.None()})
+	// With a disk away and a journal that is always busy, each of the removal's 15 steps waits for a write.
+	require.NoError(t, join(t, m, store.Config{DiskDir: t.TempDir(), DiskBytes: 16 << 20}).Close())
+	go func() {
+		for m.SetQuota(ctx, "other", 1) == nil {
+			time.Sleep(time.Millisecond)
+		}
+	}()
+	c, err := store.Open(ctx, store.Config{Master: m.Addr(), Memory: 8 << 20, Timeout: 700 * time.Millisecond, Log: quiet})
+	require.NoError(t, err)
+	defer c.Close()
+	items := make([]store.Item, 60_000)
+	for i := range items {
+		items[i] = store.Item{Key: fmt.Sprint(i), Buffers: [][]byte{{1}}}
+	}
+	for removed := 0; removed != len(items); { // again if the machine has held up a step
+		require.NoError(t, c.PutBatch(ctx, items, store.PutOptions{}))
+		removed, _ = c.RemoveAll(t.Context(), store.RemoveOptions{})
+	}
 }
 
 func TestBrokenJournalDelaysOnlyWhatItMustRecord(t *testing.T) {

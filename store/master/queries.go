@@ -29,8 +29,9 @@ func (l *leader) overview() info.Pool {
 	return p
 }
 
-// query answers the calls that have a protocol.Query, for a client or an administrator.
-func (l *leader) query(ctx context.Context, tenant string, method protocol.Method, q *protocol.Query) (a protocol.Answer, err error) {
+// query answers the calls that have a protocol.Query, for a client or an administrator. It calls advanced after each step of a
+// long one that has achieved something.
+func (l *leader) query(ctx context.Context, tenant string, method protocol.Method, q *protocol.Query, advanced func()) (a protocol.Answer, err error) {
 	tenant = cmp.Or(tenant, protocol.DefaultTenant)
 	deadline := deadlineOf(ctx)
 	var problem error
@@ -48,12 +49,12 @@ func (l *leader) query(ctx context.Context, tenant string, method protocol.Metho
 		if pattern, err = compile(q.Pattern); err == nil && method == protocol.List {
 			err = l.whenReady(ctx, deadline, func(c *catalog.Catalog) { a.Objects, a.Cursor = c.List(tenant, pattern, q.Cursor) })
 		} else if err == nil {
-			a.Count, err = l.wipe(ctx, tenant, pattern, q.KeepLeased)
+			a.Count, err = l.wipe(ctx, tenant, pattern, q.KeepLeased, advanced)
 		}
 	case protocol.Replicate:
-		err = l.steps(ctx, func(c *catalog.Catalog) (bool, error) { return c.Replicate(tenant, []byte(q.Key), q.Add, q.Drop) })
+		err = l.replicate(ctx, tenant, q, advanced)
 	case protocol.Drain:
-		err = l.drain(ctx, q)
+		err = l.drain(ctx, q, advanced)
 	default:
 		err = errMalformed
 	}
@@ -82,7 +83,7 @@ func (l *leader) stat(ctx context.Context, tenant, key string) ([]info.Object, e
 	return []info.Object{x}, cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round))
 }
 
-func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp, keepLeased bool) (int, error) {
+func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp, keepLeased bool, advanced func()) (int, error) {
 	var w *catalog.Wipe
 	if err := l.whenReady(ctx, deadlineOf(ctx), func(c *catalog.Catalog) { w = c.NewWipe(tenant, pattern, keepLeased) }); err != nil {
 		return 0, err
@@ -94,6 +95,7 @@ func (l *leader) wipe(ctx context.Context, tenant string, pattern *regexp.Regexp
 		if err = cmp.Or(err, l.awaitRound(ctx, deadlineOf(ctx), round)); err != nil {
 			return w.Removed, fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
 		}
+		advanced()
 	}
 	return w.Removed, nil
 }
@@ -115,7 +117,18 @@ func (l *leader) steps(ctx context.Context, step func(*catalog.Catalog) (done bo
 	return cmp.Or(err, problem)
 }
 
-func (l *leader) drain(ctx context.Context, q *protocol.Query) error {
+func (l *leader) replicate(ctx context.Context, tenant string, q *protocol.Query, advanced func()) error {
+	copies := 0
+	return l.steps(ctx, func(c *catalog.Catalog) (bool, error) {
+		if x, _, _ := c.Stat(tenant, []byte(q.Key)); len(x.Copies) > copies {
+			copies = len(x.Copies)
+			advanced()
+		}
+		return c.Replicate(tenant, []byte(q.Key), q.Add, q.Drop)
+	})
+}
+
+func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) error {
 	var d *catalog.Drain
 	err := l.steps(ctx, func(c *catalog.Catalog) (done bool, err error) {
 		if d == nil {
@@ -124,7 +137,11 @@ func (l *leader) drain(ctx context.Context, q *protocol.Query) error {
 			}
 			d.DiskOnly = q.DiskOnly
 		}
-		return d.Step()
+		before := d.Moved
+		if done, err = d.Step(); d.Moved > before {
+			advanced()
+		}
+		return done, err
 	})
 	if err != nil && d != nil {
 		_ = l.with(func(*catalog.Catalog) { d.Cancel() })

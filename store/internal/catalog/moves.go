@@ -14,6 +14,7 @@ const drainStep = 256
 // Drain empties memory segments.
 type Drain struct {
 	DiskOnly bool // copy nothing to other memory
+	Moved    int  // replicas that have left the segments
 
 	c        *Catalog
 	segments []*segment
@@ -110,6 +111,7 @@ func (d *Drain) vacate(rid ref, only []int) outcome {
 	}
 	c.drop(rid)
 	c.update(id)
+	d.Moved++
 	return started
 }
 

@@ -82,8 +82,12 @@ func (p *placer) prepare(cl *Client, o *protocol.PutOptions) {
 		r.Preferred = append(r.Preferred, p.byName[cl.name]...)
 	}
 	for _, number := range o.Avoid {
-		if s := p.c.Owners.find(uint32(number)); s != nil && !s.Disk {
-			r.Avoid = append(r.Avoid, s.view)
+		if s := p.c.Owners.find(uint32(number)); s != nil && !s.Disk && !slices.Contains(r.Avoid, s.view) {
+			for _, same := range s.owner.segments { // the writer cannot reach the others either
+				if !same.Disk {
+					r.Avoid = append(r.Avoid, same.view)
+				}
+			}
 		}
 	}
 }

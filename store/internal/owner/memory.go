@@ -13,13 +13,29 @@ import (
 // Allocate maps private memory, in huge pages where the kernel has them. It is committed as it is written, so a size that could
 // never be committed is refused here.
 func Allocate(size int64) ([]byte, error) {
-	if size <= 0 {
-		return nil, fmt.Errorf("%w: %d bytes of memory; want a positive size", protocol.ErrInvalid, size)
+	physical, _, _ := host.Limits()
+	if err := checkSize(size, physical, host.CgroupMemory()); err != nil {
+		return nil, err
 	}
-	if limit, _, _ := host.Limits(); limit > 0 && uint64(size) > limit {
-		return nil, fmt.Errorf("%w: cannot contribute %s of memory, because this process may use only %s",
-			protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(limit)))
+	return mapMemory(size)
+}
+
+// checkSize compares a size with the memory of the host and the limit of the cgroup. Each is 0 if it is unknown.
+func checkSize(size int64, physical, cgroup uint64) error {
+	switch {
+	case size <= 0:
+		return fmt.Errorf("%w: %d bytes of memory; want a positive size", protocol.ErrInvalid, size)
+	case physical > 0 && uint64(size) > physical:
+		return fmt.Errorf("%w: cannot contribute %s of memory, because this process may use only %s",
+			protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(physical)))
+	case cgroup > 0 && uint64(size) >= cgroup:
+		return fmt.Errorf("%w: cannot contribute %s of memory, because the cgroup of this process may use only %s; contribute less, "+
+			"or raise the container's limit", protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(cgroup)))
 	}
+	return nil
+}
+
+func mapMemory(size int64) ([]byte, error) {
 	b, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot allocate %s of memory: %w; contribute less", protocol.ErrInvalid, knob.Bytes(size), err)

@@ -65,7 +65,7 @@ func (x *staging) take() (*slot, error) {
 	}
 	i := slices.IndexFunc(x.slots, func(s *slot) bool { return s.ticket == 0 })
 	if i < 0 && len(x.slots) < maxSlots {
-		memory, err := Allocate(protocol.MaxStaged + disk.Slack)
+		memory, err := mapMemory(protocol.MaxStaged + disk.Slack)
 		if err != nil {
 			return nil, err
 		}

@@ -240,6 +240,11 @@ type Query struct {
 	KeepLeased bool     // RemoveMatching
 	Add, Drop  []string // Replicate and Drain: names or IDs of segments
 	DiskOnly   bool     // Drain: copy nothing to other memory
+
+	// With a Patience, RemoveMatching, Replicate and Drain go on for as long as they advance within that time. The master answers
+	// Running meanwhile, and the client then sends the query again on the same connection, with Resume.
+	Patience time.Duration
+	Resume   bool
 }
 
 // Answer has their results.
@@ -251,6 +256,7 @@ type Answer struct {
 	Cursor  uint64 // 0 after the last objects
 	Count   int
 	Pool    info.Pool
+	Running bool
 }
 
 // SegmentAddress says how to reach a segment.

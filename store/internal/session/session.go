@@ -36,6 +36,7 @@ type Session struct {
 	validUntil atomic.Int64 // host.Nanotime
 	holds      holds
 	calls      callPool
+	avoided    avoided
 
 	mu      sync.RWMutex
 	targets map[uint32]*mover.Target // nil after close
@@ -221,7 +222,14 @@ func (s *Session) Query(ctx context.Context, deadline time.Time, method protocol
 		return protocol.Answer{}, err
 	}
 	defer call.Close()
-	return call.query(method, &q)
+	a, err := call.query(method, &q)
+	for q.Resume = true; err == nil && a.Running; {
+		call.start(ctx, time.Now().Add(q.Patience))
+		if a, err = call.query(method, &q); method == protocol.RemoveMatching && Repeatable(err) {
+			err = fmt.Errorf("%w; %w", err, protocol.ErrUncertain)
+		}
+	}
+	return a, err
 }
 
 // Repeatable reports whether a call has failed for want of a master, and has changed nothing.

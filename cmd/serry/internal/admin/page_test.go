@@ -105,6 +105,8 @@ func TestPage(t *testing.T) {
 	b.await("#found.bad", "missing closing )")
 	require.NoError(t, ssd.Close())
 	b.await("#segments .bad", "away")
+	b.await("#segments .bad ~ td:nth-child(6)", "–")
+	b.await("#segments .bad ~ td:nth-child(7)", "–")
 	web.Close()
 	b.await("#state.bad", "does not answer")
 }

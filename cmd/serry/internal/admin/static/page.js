@@ -53,7 +53,7 @@ function showSegments(segments) {
   segments.sort((a, b) => a.name.localeCompare(b.name) || a.disk - b.disk || a.id.localeCompare(b.id));
   fill($("#segments"), segments.map(s => [
     s.name || s.id, s.disk ? "disk" : "memory", [s.state, {ok: "good", away: "bad"}[s.state] ?? "warn"], s.address, number(bytes(s.size)),
-    number(percent(s.used, s.size)), number(count(s.copies)), number(s.disk ? "–" : percent(s.fragmented, s.size)),
+    ...[percent(s.used, s.size), count(s.copies), s.disk ? "–" : percent(s.fragmented, s.size)].map(text => number(s.state === "away" ? "–" : text)),
   ]));
   setText($("#segments-note"), segments.length ? "" : "No client contributes memory yet. Start one with: serry store serve");
 }
