@@ -4,10 +4,14 @@ package store_test
 
 import (
 	"errors"
+	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"reflect"
+	"regexp"
 	"slices"
 	"syscall"
 	"testing"
@@ -21,7 +25,7 @@ import (
 	"github.com/serry-project/serry/store/master"
 )
 
-// cluster is a master, three owners of memory and a disk, and three clients that run the workload, each in its own process.
+// cluster is a master, three unequal owners of memory and a disk, and three clients that run the workload, each in its own process.
 type cluster struct {
 	t         *testing.T
 	masterCfg master.Config
@@ -29,19 +33,22 @@ type cluster struct {
 	observer  *store.Client
 	owners    [3]*process
 	dirs      [3]string
-	fillable  bool // the disks are small file systems of their own
+	fillable  bool   // the disks are small file systems of their own
+	freezable bool   // that of the last one can hang
+	relay     *relay // of the first owner
 	workers   [3]*process
 	ended     []*process // workers
 }
 
-func newCluster(t *testing.T) *cluster {
+func newCluster(t *testing.T, withLoopDevice bool) *cluster {
 	c := &cluster{t: t, masterCfg: master.Config{Dir: t.TempDir(), LeaseTime: 100 * time.Millisecond}}
 	c.master = startMaster(t, c.masterCfg)
 	c.masterCfg.Listen = c.master.address
-	c.observer = open(t, store.Config{Master: c.master.address})
+	c.observer, c.relay = open(t, store.Config{Master: c.master.address, Timeout: patience}), newRelay(t, c.master.address)
 	for i := range c.owners {
 		c.dirs[i] = t.TempDir()
-		if c.fillable = syscall.Mount("tmpfs", c.dirs[i], "tmpfs", 0, "size=16m") == nil; c.fillable {
+		c.freezable = withLoopDevice && i == len(c.owners)-1 && mountFreezable(t, c.dirs[i])
+		if c.fillable = c.freezable || syscall.Mount("tmpfs", c.dirs[i], "tmpfs", 0, "size=16m") == nil; c.fillable {
 			t.Cleanup(func() { _ = syscall.Unmount(c.dirs[i], syscall.MNT_DETACH) })
 		}
 		c.startOwner(i)
@@ -52,9 +59,17 @@ func newCluster(t *testing.T) *cluster {
 	return c
 }
 
-func (c *cluster) startOwner(i int) {
-	c.owners[i] = startClient(c.t, store.Config{Master: c.masterCfg.Listen, Memory: 3 * mib, DiskDir: c.dirs[i], DiskBytes: 4 * mib, Timeout: patience})
+func ownerName(i int) string { return fmt.Sprint("owner-", i) }
+
+func (c *cluster) ownerConfig(i int) store.Config {
+	cfg := store.Config{Master: c.masterCfg.Listen, Name: ownerName(i), Memory: int64(2+i) * mib, DiskDir: c.dirs[i], DiskBytes: 4 * mib, Timeout: patience}
+	if i == 0 {
+		cfg.Master, cfg.Links = c.relay.address, "tcp"
+	}
+	return cfg
 }
+
+func (c *cluster) startOwner(i int) { c.owners[i] = startClient(c.t, c.ownerConfig(i)) }
 
 func (c *cluster) startWorker(i int) {
 	cfg := store.Config{Master: c.masterCfg.Listen, Links: []string{"auto", "auto", "tcp"}[i], Timeout: patience}
@@ -69,20 +84,19 @@ func (c *cluster) restartMaster() {
 func dwell() { time.Sleep(100*time.Millisecond + rand.N(300*time.Millisecond)) }
 
 func (c *cluster) faults() map[string]func(i int) {
-	pause := func(p *process, meanwhile func()) {
-		p.stop()
+	stopped := func(p *process, meanwhile func()) {
+		defer pause(p)()
 		meanwhile()
-		p.Signal(syscall.SIGCONT)
 	}
-	return map[string]func(int){
+	faults := map[string]func(int){
 		"kill a client": func(i int) {
 			c.workers[i].kill()
 			c.ended = append(c.ended, c.workers[i])
 			c.startWorker(i)
 		},
-		"stop a client":   func(i int) { pause(c.workers[i], dwell) },
+		"stop a client":   func(i int) { stopped(c.workers[i], dwell) },
 		"kill the master": func(int) { c.restartMaster() },
-		"stop an owner":   func(i int) { pause(c.owners[i], func() { dwell(); dwell() }) },
+		"stop an owner":   func(i int) { stopped(c.owners[i], func() { dwell(); dwell() }) },
 		"kill an owner": func(i int) {
 			c.owners[i].kill()
 			dwell()
@@ -102,10 +116,21 @@ func (c *cluster) faults() map[string]func(i int) {
 			dwell()
 			c.startOwner(i)
 		},
-		"kill the master while an owner is stopped": func(i int) { pause(c.owners[i], func() { dwell(); c.restartMaster() }) },
+		"kill the master while an owner is stopped": func(i int) { stopped(c.owners[i], func() { dwell(); c.restartMaster() }) },
 		"fill a disk":      c.fill,
 		"corrupt a sector": c.corrupt,
+
+		"cut one direction to an owner":             c.partition,
+		"stop all owners of disks":                  c.pauseDisks,
+		"add a small owner":                         c.joinSmallOwner,
+		"remove by patterns while an owner is away": c.wipeWhileAway,
+		"restore an older state of the master":      c.restoreState,
+		"restore an older disk":                     c.restoreDisk,
 	}
+	if c.freezable {
+		faults["hang a disk"] = c.hang
+	}
+	return faults
 }
 
 // fill restarts an owner on a disk whose file system has little room, and later makes room again.
@@ -150,19 +175,25 @@ func (c *cluster) heal() {
 	}
 }
 
-// checkUnderFaults injects every kind of fault so many times, and checks the history of every key.
-func checkUnderFaults(t *testing.T, rounds int) {
-	c := newCluster(t)
+var faultFilter = flag.String("faults", "", "inject only the kinds of fault whose names match this pattern")
+
+// checkUnderFaults injects so many faults, every kind once before any is repeated, and checks the history of every key.
+func checkUnderFaults(t *testing.T, total int, withLoopDevice bool) {
+	c := newCluster(t, withLoopDevice)
+	faults := c.faults()
+	kinds := slices.DeleteFunc(slices.Collect(maps.Keys(faults)), func(what string) bool { return !regexp.MustCompile(*faultFilter).MatchString(what) })
+	require.NotEmpty(t, kinds)
 	var windows [][2]int64
-	for round := range rounds {
-		for what, inject := range c.faults() {
-			dwell()
-			began := harness.Mono()
-			inject(rand.IntN(3))
-			c.heal()
-			windows = append(windows, [2]int64{began, harness.Mono()})
-			t.Logf("round %d of %d, %d to %d: %s", round+1, rounds, began, harness.Mono(), what)
+	for n := range total {
+		if n%len(kinds) == 0 {
+			rand.Shuffle(len(kinds), reflect.Swapper(kinds))
 		}
+		dwell()
+		what, began := kinds[n%len(kinds)], harness.Mono()
+		t.Logf("fault %d of %d, at %d: %s", n+1, total, began, what)
+		faults[what](rand.IntN(3))
+		c.heal()
+		windows = append(windows, [2]int64{began, harness.Mono()})
 	}
 	dwell()
 	var events []event
@@ -192,5 +223,5 @@ func TestHistoriesUnderFaults(t *testing.T) {
 		t.Skip("starts processes")
 	}
 	t.Parallel()
-	checkUnderFaults(t, 1)
+	checkUnderFaults(t, 10, false)
 }

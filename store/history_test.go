@@ -16,7 +16,7 @@ import (
 // event is one operation on one key, as its client saw it.
 type event struct {
 	ID           int
-	Verb, Key    string // put, upsert, get, exists or remove
+	Verb, Key    string // put, upsert, get, range, exists, remove or wipe
 	Value        uint64 // written or read
 	Outcome      string // ok, exists, missing, uncertain, failed (without effect), or wrong
 	Safe         bool   // the value was hard-pinned, and seen with two replicas
@@ -43,9 +43,9 @@ var cache = porcupine.Model{
 			return true, cell{e.Value, e.Safe}
 		case "put exists", "exists ok":
 			return c.value != 0, c
-		case "get ok":
+		case "get ok", "range ok":
 			return c.value == e.Value, c
-		case "get missing", "exists missing":
+		case "get missing", "range missing", "exists missing":
 			return mayLack, c
 		case "remove ok":
 			return c.value != 0, cell{}
@@ -80,7 +80,7 @@ func parseEvents(t *testing.T, lines []string) (events []event) {
 func violations(t *testing.T, events []event, faults [][2]int64) (keys []string) {
 	byKey := map[string][]porcupine.Operation{}
 	for _, e := range events {
-		if e.Outcome == "failed" || e.Outcome == "uncertain" && (e.Verb == "get" || e.Verb == "exists") {
+		if e.Outcome == "failed" || e.Outcome == "uncertain" && (e.Verb == "get" || e.Verb == "range" || e.Verb == "exists") {
 			continue
 		}
 		if e.Outcome == "uncertain" {

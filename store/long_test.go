@@ -4,6 +4,7 @@ package store_test
 
 import (
 	"bytes"
+	"flag"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -18,7 +19,9 @@ import (
 	"github.com/serry-project/serry/store/master"
 )
 
-func TestHistoriesUnderManyFaults(t *testing.T) { checkUnderFaults(t, 20) }
+var faultCount = flag.Int("fault-count", 500, "how many faults TestHistoriesUnderManyFaults injects")
+
+func TestHistoriesUnderManyFaults(t *testing.T) { checkUnderFaults(t, *faultCount, true) }
 
 // Nothing is evicted ahead of need here, so whatever is not filled with values is lost to fragmentation.
 func TestSoak(t *testing.T) {

@@ -78,7 +78,7 @@ func runWorkload(args []string, out io.Writer) error {
 
 // drawEvents returns a batch with one verb. Its outcomes are uncertain until it has returned.
 func drawEvents(id int) (events []event) {
-	verbs := []string{"put", "put", "put", "upsert", "upsert", "get", "get", "get", "get", "exists", "remove"}
+	verbs := []string{"put", "put", "put", "upsert", "upsert", "get", "get", "get", "range", "exists", "remove"}
 	prefix, keys := "cached-", rand.Perm(cachedKeys)[:1+rand.IntN(4)]
 	if rand.IntN(4) == 0 {
 		prefix, keys, verbs = "pinned-", rand.Perm(pinnedKeys)[:1], append(verbs, slices.Repeat([]string{"get"}, 20)...)
@@ -116,6 +116,11 @@ func perform(c *store.Client, events []event) {
 		_ = c.PutBatch(ctx, items, options)
 	case "get":
 		_ = c.GetBatch(ctx, items)
+	case "range": // of the value's number
+		for i := range items {
+			items[i].Buffers, items[i].Offsets = [][]byte{make([]byte, 3), make([]byte, 5)}, []int64{5, 0}
+		}
+		_ = c.GetBatch(ctx, items)
 	case "exists":
 		_ = c.ProbeBatch(ctx, items)
 	case "remove":
@@ -130,6 +135,8 @@ func perform(c *store.Client, events []event) {
 		e, item := &events[i], items[i]
 		switch e.Outcome, e.Return = outcome(item.Err), now; {
 		case item.Err != nil:
+		case verb == "range":
+			e.Value = binary.LittleEndian.Uint64(slices.Concat(item.Buffers[1], item.Buffers[0]))
 		case verb == "get":
 			if e.Value = binary.LittleEndian.Uint64(item.Buffers[0]); !bytes.Equal(item.Buffers[0], numbered(e.Key, e.Value)) {
 				e.Outcome = "wrong"
