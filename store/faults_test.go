@@ -183,6 +183,12 @@ func checkUnderFaults(t *testing.T, total int, withLoopDevice bool) {
 	faults := c.faults()
 	kinds := slices.DeleteFunc(slices.Collect(maps.Keys(faults)), func(what string) bool { return !regexp.MustCompile(*faultFilter).MatchString(what) })
 	require.NotEmpty(t, kinds)
+	defer func() {
+		if t.Failed() {
+			s, err := c.observer.Status(ctx)
+			t.Logf("the pool: %+v, %v", s, err)
+		}
+	}()
 	var windows [][2]int64
 	for n := range total {
 		if n%len(kinds) == 0 {

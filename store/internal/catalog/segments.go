@@ -151,6 +151,11 @@ func (x *Owners) Away() []*ledger.Segment {
 
 // Dead takes the proof that the owner with an address has exited. Its memory is lost, and its disk may return with another.
 func (x *Owners) Dead(address []byte) {
+	for w := range x.all { // its memory and its disk have a connection each, and the proof comes once
+		if bytes.Equal(w.address, address) {
+			x.Detach(w)
+		}
+	}
 	for _, s := range x.Away() {
 		if bytes.Equal(s.Owner, address) {
 			if delete(x.awaited, s); !s.Disk {

@@ -87,3 +87,11 @@ func TestOwnerLeavesInBoundedSteps(t *testing.T) {
 	}
 	require.Less(t, others, objects/100)
 }
+
+func TestProofOfDeathCoversAConnectionThatHasNotEnded(t *testing.T) {
+	s, o := withFullOwner(t, 1)
+	s.deliver(o, len(o.up.queue))
+	s.c.Owners.Dead([]byte(o.name))
+	s.c.Owners.Detach(o.owner)
+	require.Empty(t, s.c.Overview().Segments)
+}
