@@ -348,7 +348,7 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 		} else {
 			c.counters.Restores++
 		}
-		c.publish(rid)
+		c.setState(rid, live)
 	}
 	o.readers--
 	c.update(id)

@@ -111,15 +111,14 @@ func (c *Catalog) piece(o *object, r *replica) protocol.Piece {
 	}
 }
 
-// publish makes a replica readable, and has the owner of its memory remember it.
+// publish makes a replica that a client has written readable, and has its owner remember it.
 func (c *Catalog) publish(rid ref) {
 	r := c.replicas.At(rid)
 	c.setState(rid, live)
-	if s := c.segmentOf(r); !s.Disk {
-		m := c.Owners.message(protocol.Add, s)
-		m.Piece = c.piece(c.objects.At(r.object), r)
-		c.Owners.send(s.owner, m)
-	}
+	s := c.segmentOf(r)
+	m := c.Owners.message(protocol.Add, s)
+	m.Piece = c.piece(c.objects.At(r.object), r)
+	c.Owners.send(s.owner, m)
 }
 
 // coverage counts the replicas of an object that are in one state.

@@ -187,11 +187,18 @@ func (s *simulation) endFetch(o *simOwner, i int) {
 	} else if s.calm {
 		m.Status = protocol.OK
 	}
-	if x != nil && x.disk && m.Status == protocol.OK {
-		require.False(s.t, m.Piece.Replaces)
-		x.pieces[m.Piece.PieceID] = m.Piece
+	if x != nil && m.Status == protocol.OK {
+		s.add(x, m.Piece)
 	}
 	o.up.Send(&m)
+}
+
+func (s *simulation) add(x *simSegment, piece protocol.Piece) {
+	require.False(s.t, x.disk && piece.Replaces)
+	for _, p := range x.pieces {
+		require.False(s.t, !x.disk && p.Offset < piece.Offset+piece.Bytes() && piece.Offset < p.Offset+p.Bytes(), "space was given out twice")
+	}
+	x.pieces[piece.PieceID] = piece
 }
 
 func (o *simOwner) find(id protocol.ID) *simSegment {
@@ -234,10 +241,7 @@ func (s *simulation) command(o *simOwner) {
 			o.up.Send(&protocol.Message{Op: protocol.Revised, Segment: x.id, Number: m.Number})
 		}
 	case protocol.Add:
-		for _, p := range x.pieces {
-			require.False(s.t, p.Offset < m.Piece.Offset+m.Piece.Bytes() && m.Piece.Offset < p.Offset+p.Bytes(), "space was given out twice")
-		}
-		x.pieces[m.Piece.PieceID] = m.Piece
+		s.add(x, m.Piece)
 	case protocol.Drop:
 		if i := slices.IndexFunc(o.fetches, func(f protocol.Message) bool { return f.Segment == x.id && f.Piece.PieceID == m.Piece.PieceID }); i >= 0 {
 			s.endFetch(o, i)

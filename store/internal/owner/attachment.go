@@ -147,9 +147,7 @@ func (a *attachment) run(m *protocol.Message) {
 		a.mountLater(s)
 	case m.Op == protocol.Drop:
 		a.fetches.cancel(s, m.Piece.PieceID)
-		if delete(s.pieces, m.Piece.PieceID); s.volume != nil {
-			s.volume.Forget(m.Piece.PieceID)
-		}
+		s.drop(m.Piece.PieceID)
 	case m.Op == protocol.Fetch:
 		a.fetches.start(s, m)
 	case s.volume != nil: // the rest is for memory; a disk verifies every read

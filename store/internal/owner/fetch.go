@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
@@ -107,7 +108,11 @@ func (x *fetches) copy(ctx context.Context, f *fetch) error {
 		if into == nil {
 			return protocol.ErrInvalid
 		}
-		return x.read(ctx, f, into)
+		err := x.read(ctx, f, into)
+		if err == nil { // once the master hears of the copy, it may drop the source and stop
+			f.target.add(&f.piece, new(codec.Encoder))
+		}
+		return err
 	}
 	buffer := buffers.Get().(*[]byte)
 	if uint64(cap(*buffer)) < f.piece.Bytes() {

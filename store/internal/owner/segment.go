@@ -22,8 +22,10 @@ type Segment struct {
 	memory    []byte
 	key       transfer.Key
 	faults    prefault
-	published bool                        // a master has had the key
-	pieces    map[protocol.PieceID][]byte // encoded
+	published bool // a master has had the key
+
+	piecesMu sync.Mutex                  // fetches add pieces without the tier's lock
+	pieces   map[protocol.PieceID][]byte // encoded
 
 	volume   *disk.Volume
 	dir      string
@@ -117,12 +119,26 @@ func (s *Segment) bytesOf(p *protocol.Piece) []byte {
 func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
 	*scratch = (*scratch)[:0]
 	p.Encode(scratch)
-	s.pieces[p.PieceID] = bytes.Clone(*scratch)
 	s.prefault(p.Offset + p.Bytes())
+	s.piecesMu.Lock()
+	defer s.piecesMu.Unlock()
+	s.pieces[p.PieceID] = bytes.Clone(*scratch)
+}
+
+func (s *Segment) drop(id protocol.PieceID) {
+	if s.volume != nil {
+		s.volume.Forget(id)
+		return
+	}
+	s.piecesMu.Lock()
+	defer s.piecesMu.Unlock()
+	delete(s.pieces, id)
 }
 
 // find returns a piece in memory.
 func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
+	s.piecesMu.Lock()
+	defer s.piecesMu.Unlock()
 	b, ok := s.pieces[id]
 	return protocol.DecodePiece(&codec.Decoder{Rest: b}), ok
 }
