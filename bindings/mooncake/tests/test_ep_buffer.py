@@ -3,6 +3,7 @@
 import time
 
 import ep_reference as ref
+import gpu_torch
 import pytest
 import serry
 import torch
@@ -217,17 +218,19 @@ def test_masks_differ(meeting):
         ranks.results()
 
 
-def vllm_step(buffer, step, sources, between=lambda: None, absent=()):
+def vllm_step(buffer, step, sources, between=lambda: None, absent=(), device="cpu"):
     rank, b = buffer.rank, ref.batch(buffer.rank, step, experts=4 * L)
-    received, counts, handle, _, hook = buffer.dispatch(b.x, b.ids, N, 4 * L, use_fp8=False, async_finish=False, return_recv_hook=True)
+    x, ids, weights = (t.to(device) for t in (b.x, b.ids, b.weights))
+    received, counts, handle, _, hook = buffer.dispatch(x, ids, N, 4 * L, use_fp8=False, async_finish=False, return_recv_hook=True)
     hook()
-    assert received.shape == (L, 4 * N, 256) and len(handle) == 4
-    check_dispatch(rank, sources, 4 * L, step, received, counts, handle)
+    assert received.shape == (L, 4 * N, 256) and len(handle) == 4 and received.device == counts.device == x.device
+    received, counts = received.cpu(), counts.cpu()
+    check_dispatch(rank, sources, 4 * L, step, received, counts, [t.cpu() for t in handle[:2]])
     between()
-    y, out = ref.padded_experts(range(rank * L, rank * L + L), received, counts), torch.empty_like(b.x)
-    buffer.combine(y, b.ids, b.weights, handle, async_finish=False, zero_copy=False, return_recv_hook=True, out=out)[2]()
-    equal(out, without(b, {0, 1, 2, 3} - {*sources} | {*absent}))
-    status = torch.empty(4, dtype=torch.int32)
+    y, out = ref.padded_experts(range(rank * L, rank * L + L), received, counts).to(device), torch.empty_like(x)
+    buffer.combine(y, ids, weights, handle, async_finish=False, zero_copy=False, return_recv_hook=True, out=out)[2]()
+    equal(out.cpu(), without(b, {0, 1, 2, 3} - {*sources} | {*absent}))
+    status = torch.zeros(4, dtype=torch.int32, device=device)
     buffer.query_mask_buffer(status)
     assert status.tolist() == [int(r not in sources or r in absent) for r in range(4)]
 
@@ -306,6 +309,80 @@ def retries(rank, size):
 def test_an_evicted_rank_retries(meeting):
     with meeting.start(retries, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
         ranks.results()
+
+
+def mooncake_ep_backend(rank, size):
+    """The calls of vLLM 0.35's backend mooncake_ep: start, warm-up, "retry" after rank 1 was late, and "scale_down" after rank 0 died."""
+    from mooncake.mooncake_ep_buffer import Buffer
+
+    device, store = gpu_torch.device(rank), signal()
+    buffer = Buffer.create_elastic(rank=rank, tcp_store_group=dist.PrefixStore("mooncake_ep", store), timeout_ms=50_000)
+    hint = Buffer.get_rdma_size_hint(num_max_dispatch_tokens_per_rank=N, hidden=256, num_ranks=4, num_experts=4 * L)
+    buffer.update_memory_buffers(num_ranks=4, num_experts_per_rank=L, num_rdma_bytes=hint)
+    buffer.connect_ranks([0, 1, 2])
+
+    def mask(ranks, masked):
+        for r in ranks:
+            buffer.update_mask_buffer(r, mask=masked)
+        torch.accelerator.current_stream().synchronize()
+
+    def clean_buffers():
+        buffer.get_local_buffer_tensor(dtype=torch.int8, use_rdma_buffer=True).zero_()
+        buffer.clean_mask_buffer()
+        torch.accelerator.current_stream().synchronize()
+
+    def fp8_step(where):
+        b = ref.batch(rank, 9, experts=4 * L)
+        ids = b.ids.to(where)
+        (rows, scales), counts, handle, _, hook = buffer.dispatch(b.x.to(where), ids, N, 4 * L, use_fp8=True, return_recv_hook=True)
+        hook()
+        buffer.combine(torch.zeros(rows.shape, dtype=torch.bfloat16).to(where), ids, b.weights.to(where), handle)
+        return [t[i, :n] for t in (rows.view(torch.uint8).cpu(), scales.cpu()) for i, n in enumerate(counts.tolist())]
+
+    mask({0, 1, 2} - {rank}, True)
+    vllm_step(buffer, 0, [rank], device=device)
+    mask({0, 1, 2} - {rank}, False)
+    torch.testing.assert_close(fp8_step(device), fp8_step("cpu"), rtol=0, atol=0)
+    vllm_step(buffer, 1, [0, 1, 2], device=device)
+
+    if rank == 1:
+        store.wait(["masked 0", "masked 2"])
+        with pytest.raises(serry.Evicted):
+            vllm_step(buffer, 2, [1], device=device)
+    else:
+        buffer._session().buffer.set_timeout(1)  # only here, so that a slow start cannot exceed it
+        vllm_step(buffer, 2, [0, 2], device=device)
+        store.set(f"masked {rank}", "")
+    clean_buffers()
+    vllm_step(buffer, 3, [0, 1, 2], device=device)
+
+    def kill():
+        store.set(f"received {rank}", "")
+        if rank == 0:
+            store.wait(["received 1", "received 2"])
+            die()
+
+    vllm_step(buffer, 4, [0, 1, 2], kill, absent=[0], device=device)
+    clean_buffers()
+    mask([0], True)
+    vllm_step(buffer, 5, [1, 2], device=device)
+    buffer.set_tcp_store_group(None)
+    vllm_step(buffer, 6, [1, 2], device=device)
+    buffer.barrier()
+
+
+@pytest.mark.gpu
+def test_vllm_retries_and_scales_down_on_gpus(meeting):
+    with meeting.start(mooncake_ep_backend, 3, env=gpu_torch.environment() | {"SERRY_FR_DIR": "off"}) as ranks:
+        ranks.results(dead=[0])
+
+
+def test_custom_memory_pools_use_torchs_allocator(caplog):
+    from mooncake.allocator import BarexAllocator, NVLinkAllocator
+
+    for kind in NVLinkAllocator, BarexAllocator:
+        assert kind.get_allocator(torch.device("cuda", 0)).allocator() is None  # the default of torch.cuda.MemPool
+        assert f"{kind.__name__} gives ordinary CUDA memory" in caplog.text
 
 
 @program
