@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import json
+import mmap
 import pathlib
 import random
 import re
@@ -17,7 +18,7 @@ import engines
 import pytest
 from engines import until
 from mooncake import store as module
-from mooncake._store import layout
+from mooncake._store import layout, mounts
 from mooncake.async_store import MooncakeDistributedStoreAsync
 from mooncake.engine import TransferEngine
 from mooncake.store import BufferPool, MooncakeDistributedStore, ReplicateConfig
@@ -221,6 +222,8 @@ def test_dummy_clients(pool):
     first, second = MooncakeDistributedStore(), MooncakeDistributedStore()
     assert first.setup_dummy(16 * MIB, 16 * MIB, owner.address) == 0
     at = first.alloc_from_mem_pool(100)
+    assert [first.register_buffer(at, 100), first.register_buffer(at + 8, 8), first.register_buffer(at, 101)] == [0, 0, -600]
+    assert first.unregister_buffer(at) == 0
     ctypes.memmove(at, b"value", 5)
     assert first.batch_put_from(list("abcdefgh"), [at] * 8, [5] * 8) == [0] * 8
     assert (first.get_hostname(), first.close()) == (owner.name, 0)
@@ -264,6 +267,70 @@ def test_ssd_survives_a_restart(pool, monkeypatch):
     assert ranks[0].get("a") == value and ranks[0].get_offload_rpc_read_count() > 0
     assert [rank.unmount_local_disk_segment() for rank in ranks] == [0, 0]
     until(lambda: not any(d.is_local_disk_replica() for d in ranks[0].get_replica_desc("a")))
+
+
+FORKS = """
+import os, sys
+from mooncake.store import MooncakeDistributedStore
+
+store = MooncakeDistributedStore()
+options = {"enable_ssd_offload": True, "ssd_offload_path": sys.argv[2], "enable_client_http_server": True, "client_http_port": int(sys.argv[3])}
+assert store.setup("127.0.0.1", "P2PHANDSHAKE", 16 << 20, 0, "tcp", "", sys.argv[1], **options) == 0
+if os.fork() == 0:
+    store.close()
+    print(flush=True)
+sys.stdin.read()
+os._exit(0)
+"""
+
+
+def test_a_forked_child_holds_neither_the_ssd_nor_the_port(pool, monkeypatch):
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES", "64MB")
+    root, port = str(pool.folder / "ssd"), engines.free_port()
+
+    def first_free():
+        directory, lock = mounts.claim_directory(root)
+        mounts.release_directory(lock)
+        return directory.name
+
+    for script in FORKS, FORKS.replace("    store.close()\n", ""):
+        with subprocess.Popen([sys.executable, "-c", script, pool.address, root, str(port)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as p:
+            assert p.stdout.readline() == b"\n"
+            assert first_free() == "serry-1" and request(port, "GET", "/health")[0] == 200
+            p.kill()
+            p.wait()
+            assert first_free() == "serry-0" and not engines.listens(port)
+
+
+def test_freed_buffers_that_are_still_registered(pool):
+    pool.owner()
+    for store in pool.store(), pool.store(16 * MIB):
+        memory, good = mmap.mmap(-1, MIB, flags=mmap.MAP_PRIVATE), bytearray(5)
+        at = address(memory)
+        assert store.put("a", b"value") == 0 and store.register_buffer(at, MIB) == 0
+        # Unlike unmapping, this keeps other mappings from taking the address.
+        assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(at), ctypes.c_size_t(MIB), 0) == 0
+        assert (store.get_into("a", at, MIB), store.put_from("b", at, MIB), store.is_exist("b")) == (-600, -600, 0)
+        assert store.batch_get_into(["a", "a"], [at, address(good)], [5, 5]) == [-600, 5] and good == b"value"
+
+
+def test_gets_into_one_scratch_buffer(pool):
+    pool.owner()
+    store, size = pool.store(), 3 * MIB
+    values = [random.Random(i).randbytes(size) for i in range(4)]
+    assert store.put_batch(list("abcd"), values) == 0
+    scratch, wanted = bytearray(size + 100), bytearray(size)
+    at = address(scratch)
+    assert store.batch_get_into(list("abcd"), [at, address(wanted), at, at + 100], [size] * 4) == [size] * 4 and wanted == values[1]
+    assert store.batch_get_into_multi_buffers(["c"], [[at, address(wanted), at]], [[MIB] * 3]) == [size]
+    assert wanted[:MIB] == values[2][MIB : 2 * MIB]
+
+
+def test_with_soft_pin():
+    pinned = config(with_soft_pin=True)
+    assert (pinned.with_soft_pin, pinned.soft_pin_action) == (True, module.SoftPinAction.ENABLE)
+    pinned.with_soft_pin = False
+    assert str(pinned) == str(ReplicateConfig()) and not pinned.with_soft_pin
 
 
 def test_http_server(pool):

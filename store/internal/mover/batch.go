@@ -45,6 +45,7 @@ type Span struct {
 	Err      error
 
 	gpu      *gpu.Device // that holds Local
+	overlaps bool        // another span of the read shares Local
 	unusable error       // why Local is neither host memory nor that of one GPU
 }
 
@@ -56,6 +57,7 @@ type Batch struct {
 	order    []*Span // by target
 	requests []transfer.Request
 	chunks   []chunk
+	extents  []extent
 	gpu      *gpu.Device // of the first span on one
 	staged   bool        // a span is on a GPU, or is unusable
 
@@ -64,6 +66,7 @@ type Batch struct {
 	next    atomic.Int64 // in chunks
 	workers sync.WaitGroup
 	mu      sync.Mutex // guards lane.err
+	overlap sync.Mutex // held while an overlapping span moves
 }
 
 // lane is the spans of one target.
@@ -79,7 +82,7 @@ type chunk struct{ lane, rank, start, end int }
 // Reset empties the batch.
 func (b *Batch) Reset() {
 	if cap(b.Spans) > keptSpans {
-		b.Spans, b.order, b.requests = nil, nil, nil
+		b.Spans, b.order, b.requests, b.extents = nil, nil, nil, nil
 	}
 	clear(b.Spans)
 	clear(b.requests)
@@ -113,6 +116,9 @@ func (b *Batch) Run(ctx context.Context, op transfer.Op, timeout time.Duration) 
 			}
 			return
 		}
+	}
+	if op == transfer.Read && len(b.Spans) > 1 {
+		b.markOverlaps()
 	}
 	b.sortByTarget()
 	workers := b.cut(op)
@@ -162,7 +168,7 @@ func (b *Batch) cut(op transfer.Op) (workers int) {
 		}
 		for i := l.start; i < l.end; i++ {
 			s := b.order[i]
-			if i > c.start && (bytes+len(s.Local) > limit || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
+			if i > c.start && (s.overlaps || b.order[i-1].overlaps || bytes+len(s.Local) > limit || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
 				c.end = i
 				b.chunks, c, bytes = append(b.chunks, c), chunk{lane: n, rank: c.rank + 1, start: i}, 0
 			}
@@ -196,6 +202,10 @@ func (b *Batch) work() {
 
 func (b *Batch) move(c chunk) {
 	l, spans := &b.lanes[c.lane], b.order[c.start:c.end]
+	if spans[0].overlaps { // it is alone in its chunk
+		b.overlap.Lock()
+		defer b.overlap.Unlock()
+	}
 	b.mu.Lock()
 	err := cmp.Or(l.err, b.ctx.Err())
 	b.mu.Unlock()
@@ -205,6 +215,9 @@ func (b *Batch) move(c chunk) {
 	if err == nil && b.staged {
 		err = staging.enter(spans, requests)
 		badBuffer = err != nil
+	}
+	if err == nil && !accessible(requests) {
+		err, badBuffer = ErrLocalMemory, true
 	}
 	if err == nil {
 		err = l.target.move(b.ctx, spans[0], requests, b.timeout)
@@ -232,10 +245,6 @@ func (b *Batch) move(c chunk) {
 	for _, s := range spans {
 		s.Err = err
 	}
-}
-
-func accessible(requests []transfer.Request) bool {
-	return !slices.ContainsFunc(requests, func(r transfer.Request) bool { return !region.Accessible(r.Local, r.Op == transfer.Read) })
 }
 
 // sum computes one CRC for each run of spans that follow each other.

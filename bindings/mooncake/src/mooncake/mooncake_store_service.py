@@ -54,6 +54,8 @@ class MooncakeStoreService:
             codes.failed(f"cannot listen on {host}, port {port}: {err.strerror}")
             return False
         self.port = self._server.port
+        if os.environ.get("SERRY_SECRET"):
+            codes.log.warning("mooncake.store: SERRY_SECRET does not cover the REST port: whoever reaches %s:%d can read every value", host, self.port)
         return True
 
     async def stop(self) -> None:

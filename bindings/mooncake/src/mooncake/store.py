@@ -178,7 +178,7 @@ class MooncakeDistributedStore(TensorCalls):
                 except (OSError, ValueError) as err:
                     return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
                 native["diskDir"] = str(directory)
-                cleanup.enter_context(lock)
+                cleanup.callback(mounts.release_directory, lock)
             handle = open_native(native, engine.handle if engine else 0)
             if handle < 0:
                 return handle
@@ -246,6 +246,17 @@ class MooncakeDistributedStore(TensorCalls):
             return 0
         pool.append(memory)
         return address
+
+    def _in_mem_pool(self, address: int, size: int) -> bool:
+        return any(0 <= word(address) - address_of_map(memory) <= len(memory) - size for memory in self._mem_pool or ())
+
+    def register_buffer(self, buffer_ptr: int, size: int) -> int:
+        """Saves system calls, and a copy over RDMA. Returns 0, or -600 if the range is not memory or overlaps a registered one.
+        Memory of alloc_from_mem_pool is registered until close, so for it this call and unregister_buffer do nothing."""
+        return 0 if word(size) and self._in_mem_pool(buffer_ptr, size) else super().register_buffer(buffer_ptr, size)
+
+    def unregister_buffer(self, buffer_ptr: int) -> int:
+        return 0 if self._in_mem_pool(buffer_ptr, 1) else super().unregister_buffer(buffer_ptr)
 
     # ---- segments. During a grace period the objects of a segment are moved to others, and the call waits for that. ----
 

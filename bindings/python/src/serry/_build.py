@@ -160,7 +160,11 @@ def _locked(path: Path) -> Iterator[None]:
                 time.sleep(0.1)
             except OSError:
                 break  # a file system without locks: whoever is last replaces an equal file
-        yield
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                fcntl.flock(f, fcntl.LOCK_UN)  # a child that was forked meanwhile would keep it
 
 
 def compile_adapter(root: Path, torch: Path, to: Path, *, objects: Path | None = None, link: Sequence[str] = ()) -> None:

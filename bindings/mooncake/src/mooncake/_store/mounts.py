@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from . import codes
+from . import codes, forks
 from .client import Client, word
 from .codes import INTERNAL_ERROR
 from .memory import address_of_map
@@ -24,7 +24,8 @@ def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
     are given one path, and each needs a directory of its own, which a restarted one finds again."""
     Path(root).mkdir(parents=True, exist_ok=True)
     for number in range(_MAX_DISK_USERS):
-        lock = open(Path(root, f"serry-{number}.lock"), "ab")
+        lock = open(Path(root, f"serry-{number}.lock"), "ab", buffering=0)
+        forks.close_in_children(lock)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -32,6 +33,13 @@ def claim_directory(root: str) -> tuple[Path, IO[bytes]]:
         else:
             return Path(root, f"serry-{number}"), lock
     raise OSError(f"{_MAX_DISK_USERS} clients use {root} already")
+
+
+def release_directory(lock: IO[bytes]) -> None:
+    """Frees a claimed directory at once, also if a child that has just been forked still has the file open."""
+    if not lock.closed:  # as it is in a child, which must leave its parent's lock alone
+        fcntl.flock(lock, fcntl.LOCK_UN)
+        lock.close()
 
 
 class Mounts:

@@ -222,7 +222,7 @@ class ObjectCalls:
     ) -> list[list[list[int]]]:
         """Reads ranges, by buffer, key and fragment; all ranges of a key are of one version. The buffers must be registered, because
         nothing else says where they end."""
-        results = [[[INVALID_PARAMS] * max(1, len(_at(_at(all_dst_offsets, b), k))) for k in range(max(1, len(_at(all_keys, b))))]
+        results = [[[INVALID_PARAMS] * _length(_at(all_dst_offsets, b), k) for k in range(_length(all_keys, b))]
                    for b in range(len(buffer_ptrs))]  # fmt: skip
         if not codes.same_lengths(buffers=buffer_ptrs, keys=all_keys, dst=all_dst_offsets, src=all_src_offsets, sizes=all_sizes):
             return results
@@ -259,7 +259,6 @@ class ObjectCalls:
             client.batch(RELEASE, distinct, handles=leases)
 
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
-        """Saves system calls, and a copy over RDMA. Returns 0, or -600 if the range is not memory or overlaps a registered one."""
         code, _ = self._client.control("register", address=word(buffer_ptr), size=word(size))
         if code == 0:
             self._registered[word(buffer_ptr)] = word(size)
@@ -271,9 +270,14 @@ class ObjectCalls:
 
     # ---- sessions: an object is read or written in several calls ----
 
-    def _in_session(self, op: int, sessions: dict[bytes, int], keys: Keys, columns: dict[str, Any] | None) -> list[int]:
-        if columns is None:
+    def _in_session(self, op: int, sessions: dict[bytes, int], keys: Keys, addresses: Rows, sizes: Rows, offsets: Rows) -> list[int]:
+        if not codes.same_lengths(keys=keys, buffers=addresses, sizes=sizes, offsets=offsets):
             return [INVALID_PARAMS] * len(keys)
+        if (columns := _columns(addresses, sizes=sizes, offsets=offsets)) is None:  # as in Mooncake, only the malformed keys fail
+            good = [i for i in range(len(keys)) if len(addresses[i]) == len(sizes[i]) == len(offsets[i])]
+            rows = ([column[i] for i in good] for column in (addresses, sizes, offsets))
+            outcomes = dict(zip(good, self._in_session(op, sessions, [keys[i] for i in good], *rows), strict=True))
+            return [outcomes.get(i, INVALID_PARAMS) for i in range(len(keys))]
         handles = [sessions.get(encode(key), 0) for key in keys]
         # An empty key fails its item before any byte moves.
         results = self._client.batch(op, [k if h else "" for k, h in zip(keys, handles, strict=True)], handles=words(handles), **columns)
@@ -300,7 +304,7 @@ class ObjectCalls:
 
     def batch_get_into_multi_buffer_ranges(self, keys: Keys, all_buffer_ptrs: Rows, all_sizes: Rows, all_src_offsets: Rows) -> list[int]:
         """Returns the bytes that were read for each key."""
-        return self._in_session(GET, self._leases, keys, _columns(all_buffer_ptrs, sizes=all_sizes, offsets=all_src_offsets))
+        return self._in_session(GET, self._leases, keys, all_buffer_ptrs, all_sizes, all_src_offsets)
 
     def batch_get_session_end(self, keys: Keys) -> int:
         self._end_sessions(RELEASE, self._leases, keys)
@@ -318,7 +322,7 @@ class ObjectCalls:
 
     def batch_put_from_multi_buffer_ranges(self, keys: Keys, all_buffer_ptrs: Rows, all_sizes: Rows, all_dst_offsets: Rows) -> list[int]:
         """Returns the bytes that were written for each key. Every byte of an object must be written exactly once."""
-        return self._in_session(WRITE, self._uploads, keys, _columns(all_buffer_ptrs, sizes=all_sizes, offsets=all_dst_offsets))
+        return self._in_session(WRITE, self._uploads, keys, all_buffer_ptrs, all_sizes, all_dst_offsets)
 
     def batch_put_session_end(self, keys: Keys) -> list[int]:
         return self._end_sessions(COMMIT, self._uploads, keys)
@@ -378,3 +382,8 @@ class ObjectCalls:
 
 def _at(rows: Sequence[Any], index: int) -> Sequence[Any]:
     return rows[index] if index < len(rows) else ()
+
+
+def _length(rows: Sequence[Any], index: int) -> int:
+    """Returns how many results a list of a request gets. One that is missing gets one, for its error."""
+    return len(rows[index]) if index < len(rows) else 1

@@ -106,6 +106,15 @@ class ReplicateConfig:
         if name != "group_ids":
             object.__setattr__(self, "_packed", None)
 
+    @property
+    def with_soft_pin(self) -> bool:
+        """The form of soft_pin_action in earlier releases of Mooncake. False is PRESERVE."""
+        return self.soft_pin_action == SoftPinAction.ENABLE
+
+    @with_soft_pin.setter
+    def with_soft_pin(self, value: bool) -> None:
+        self.soft_pin_action = SoftPinAction.ENABLE if value else SoftPinAction.PRESERVE
+
     def __str__(self) -> str:
         return "ReplicateConfig: { " + ", ".join(f"{name}: {getattr(self, name)!r}" for name in _CONVERTERS) + " }"
 

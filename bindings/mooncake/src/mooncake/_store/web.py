@@ -13,7 +13,7 @@ from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 from typing import Any, NamedTuple
 
-from . import codes
+from . import codes, forks
 from .client import Client
 
 TIMEOUT = 30  # seconds, for each read and write of a connection
@@ -80,10 +80,13 @@ class Server(socketserver.ThreadingTCPServer):
     def __init__(self, host: str, port: int, route: Callable[[Request], Response]) -> None:
         self.route, self.address_family = route, socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), Request)
+        forks.close_in_children(self.socket)
         self.port: int = self.server_address[1]
         threading.Thread(target=self.serve_forever, name="mooncake-http", daemon=True).start()
 
     def close(self) -> None:
+        if self.socket.fileno() < 0:  # a forked child has no thread to wait for
+            return
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)  # wakes the thread
         self.shutdown()
