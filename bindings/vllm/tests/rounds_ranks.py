@@ -1,4 +1,7 @@
-"""Three forked ranks run Rounds with a plain kernel, and two of them die in the middle of a pass. Argument: a folder."""
+"""Three forked ranks run Rounds with a plain kernel, and two of them die in the middle of a pass, or one hangs.
+
+Arguments: a folder, the timeout in seconds, and for a hang the call in which the others must notice it.
+"""
 
 import functools
 import multiprocessing
@@ -8,6 +11,7 @@ import sys
 import time
 from datetime import timedelta
 
+import serry.ep
 import torch
 import torch.distributed as dist
 from serry.ep import _world
@@ -18,6 +22,7 @@ from serry_vllm._plan import Shares
 LAYERS, EXPERTS, HIDDEN, RELOAD = 3, 6, 8, 7
 FORK = multiprocessing.get_context("fork")
 SCALES = torch.arange(1.0, 1 + LAYERS * EXPERTS).view(LAYERS, EXPERTS)
+HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step")}
 done, missing_seen = FORK.Event(), FORK.Event()
 
 
@@ -42,7 +47,7 @@ def one_pass(rounds, tokens, between=lambda index: None):
 
 def main(rank, shares, rejoin, victims):
     store = dist.FileStore(f"{sys.argv[1]}/store")
-    world = _world.join(store, "test", rank, 3, timedelta(seconds=120), rejoin=rejoin)
+    world = _world.join(store, "test", rank, 3, timedelta(seconds=600), rejoin=rejoin)
     held = shares.of(rank, EXPERTS)
     tensors = [torch.zeros(shares.slots(EXPERTS), HIDDEN, 1) for _ in range(LAYERS)]
     for scales, w2 in zip(SCALES, tensors, strict=True):
@@ -58,8 +63,14 @@ def main(rank, shares, rejoin, victims):
             os.kill(pid, signal.SIGKILL)
 
     try:
-        rounds = _rounds.Rounds(world, shares, EXPERTS, layers, [[w2] for w2 in tensors], f"http://rank{rank}", observe)
-        if rank == 0:
+        rounds = _rounds.Rounds(world, timedelta(seconds=float(sys.argv[2])), shares, EXPERTS, layers, [[w2] for w2 in tensors], f"http://rank{rank}", observe)
+        if hang := sys.argv[3:]:
+            one_pass(rounds, 2)
+            if rank == 2:
+                setattr(*HANGS[hang[0]], lambda *_, **__: time.sleep(600))
+            one_pass(rounds, 2)
+            done.set()
+        elif rank == 0:
             for tokens in range(1, 10):
                 one_pass(rounds, tokens)
                 rounds.serve()
@@ -88,6 +99,9 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     _scratchpad._manager, _rounds.PAUSE = lambda: None, 0.005
     whole, forgetful = Shares(1, 3, 2), Forgetful(1, 3, 2)
+    if sys.argv[3:]:
+        ends([start(rank, whole, False) for rank in range(3)][0], 0)
+        sys.exit()
     first = [start(rank, whole, False) for rank in (1, 2)]
     survivor = start(0, whole, False, [p.pid for p in first])
     for process in first:

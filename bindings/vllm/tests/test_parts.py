@@ -13,9 +13,19 @@ from serry_vllm._plan import GIB, Refused, Shares, cache_bytes, divide_cores
 from serry_vllm._state import Coverage, Files, Report
 
 
-def test_rounds_wait_for_missing_experts(tmp_path):
+def run_ranks(*arguments):
     env = os.environ | {"SERRY_FR_DIR": "off", "SERRY_SOCKET_IFNAME": "lo"}
-    subprocess.run([sys.executable, pathlib.Path(__file__).with_name("rounds_ranks.py"), tmp_path], check=True, timeout=170, env=env)
+    subprocess.run([sys.executable, pathlib.Path(__file__).with_name("rounds_ranks.py"), *arguments], check=True, timeout=170, env=env)
+
+
+def test_rounds_wait_for_missing_experts(tmp_path):
+    run_ranks(tmp_path, "120")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("call", ["boundary", "sync", "layer"])
+def test_rounds_evict_a_rank_that_hangs(tmp_path, call):
+    run_ranks(tmp_path, "10", call)
 
 
 def test_shares():

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
 import serry
 import serry.ep
 import torch
 import torch.distributed as dist
+from serry.ep import _world
 
 from ._layer import Layer
 from ._plan import Shares
@@ -35,6 +37,7 @@ class Rounds:
 
     Args:
         world: a serry backend that goes on after a loss.
+        timeout: how late a rank may be. The world's own timeout is far longer, because it also covers the start.
         weights: for each layer, tensors [slots, ...] whose first slots hold this rank's share.
         url: of this rank's server.
         observe: is called in each round, with the new coverage if that has changed.
@@ -43,6 +46,7 @@ class Rounds:
     def __init__(
         self,
         world: Any,
+        timeout: timedelta,
         shares: Shares,
         experts: int,
         layers: Sequence[Layer],
@@ -51,7 +55,8 @@ class Rounds:
         observe: Callable[[Coverage | None], None],
     ) -> None:
         self._world, self._shares, self._experts, self._layers, self._url, self._observe = world, shares, experts, layers, url, observe
-        self._buffer = serry.ep.Buffer(world, num_experts=experts, on_failure="rerun", strict=True)
+        self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
+        self._buffer = serry.ep.Buffer(self._group, num_experts=experts, on_failure="rerun", strict=True)
         loaded = shares.of(world.rank(), experts)
         self._repair = serry.ep.Repair(self._buffer, weights, loaded=loaded, replicas=shares.replicas, rebalance_every=None)
         self._version = 0
@@ -93,14 +98,14 @@ class Rounds:
 
     def _begin(self, wanted: int) -> bool:
         """Begins a round, and returns whether it has any layers."""
-        serry.boundary(group=self._world)
+        serry.boundary(group=self._world, timeout=self._timeout)
         status = self._repair.sync()
         changed, self._version = status.version != self._version, status.version
         self._observe(self._exchange() if changed else None)
         if status.missing:
             return False
         first = torch.tensor([wanted], dtype=torch.int32)
-        self._world.allreduce([first], self._lowest).wait()
+        self._group.allreduce([first], self._lowest).wait()
         self._next = int(first)
         return self._next < len(self._layers)
 
@@ -113,7 +118,7 @@ class Rounds:
             self._repair.select(index)
             row[self._buffer.local_experts()] = 1
         urls[self._buffer.rank, : len(self._url)] = torch.tensor(list(self._url.encode()))
-        self._world.allreduce([sums]).wait()
+        self._group.allreduce([sums]).wait()
         texts = [bytes(row).rstrip(b"\0").decode() for row in urls.tolist()]
         missing = (replicas == 0).nonzero().tolist()
         # A replacement brings only its own share, which lacks the experts that had moved to its predecessor.

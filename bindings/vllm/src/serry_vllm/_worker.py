@@ -124,10 +124,10 @@ class _Worker:
         limit = timedelta(seconds=s.start_timeout)
         store, rank, size = next(dist.rendezvous("serry://", timeout=limit))
         self._world = _world.join(store, "vllm", rank, size, limit, rejoin=None)
-        self._world.set_timeout(timedelta(seconds=s.rank_timeout))
         url = f"http://{self._host()}:{s.port}"
         try:
-            rounds = Rounds(self._world, s.shares, modules[0].global_num_experts, layers, weights, url, self._observe)
+            timeout, experts = timedelta(seconds=s.rank_timeout), modules[0].global_num_experts
+            rounds = Rounds(self._world, timeout, s.shares, experts, layers, weights, url, self._observe)
             self.report(stage="starting its API server", url=url)
             rounds.serve()
         except ValueError as error:

@@ -18,10 +18,10 @@ def join(store: dist.Store, name: str, rank: int, size: int, timeout: timedelta,
     return _backend.create(about, _backend.Options(on_failure="continue", rejoin=rejoin))
 
 
-def subgroup(world: Any, members: list[int], name: str) -> Any:
-    """Returns the backend of a group of some ranks of a world. Only they call this."""
+def subgroup(world: Any, members: list[int], name: str, timeout: timedelta = timedelta(0)) -> Any:
+    """Returns the backend of a group of some ranks of a world. Only they call this. A timeout of 0 is the world's."""
     settings = _native.load().Settings()
-    settings.name, settings.mode = name, _native.load().Mode.CONTINUE
+    settings.name, settings.mode, settings.timeout = name, _native.load().Mode.CONTINUE, timeout
     return world.group(members, settings)
 
 
