@@ -58,6 +58,7 @@ func (l *legacy) encode() []byte {
 	e.Bool(p.Spread)
 	e.Bool(p.Partial)
 	e.U64(p.Version)
+	e.Bool(p.PrimaryOnly)
 	for _, ranks := range p.Replicas {
 		e.U32(uint32(len(ranks)))
 		for _, r := range ranks {
@@ -79,7 +80,7 @@ func parseLegacy(b []byte) (x inherited, err error) {
 	for i := range x.fields {
 		x.fields[i] = d.U64()
 	}
-	p := &route.Placement{Experts: int(d.U32()), Ranks: int(d.U32()), Spread: d.Bool(), Partial: d.Bool(), Version: d.U64()}
+	p := &route.Placement{Experts: int(d.U32()), Ranks: int(d.U32()), Spread: d.Bool(), Partial: d.Bool(), Version: d.U64(), PrimaryOnly: d.Bool()}
 	for len(p.Replicas) < p.Experts && !d.Bad {
 		var ranks []int
 		for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {

@@ -40,7 +40,7 @@ var errRepairer = refuse(C.SERRY_ERR_HANDLE, "no such serry_elastic: it was clos
 func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 	cfg = elastic.Config{
 		Layers: int(c.layers), Experts: int(c.experts), Slots: int(c.slots), Replicas: int(c.replicas), Format: C.GoString(c.format),
-		RebalanceEvery: int(c.rebalance_every), BytesPerSecond: int64(c.bytes_per_second), Arrays: [][][]byte{},
+		RebalanceEvery: int(c.rebalance_every), BytesPerSecond: int64(c.bytes_per_second), PrimaryOnly: c.primary_only != 0, Arrays: [][][]byte{},
 	}
 	if c.weights == nil || c.loaded == nil && c.loaded_count > 0 || c.layers > elastic.MaxLayers || c.slots == 0 {
 		return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: want weights, loaded, at least one slot, and at most %d layers", elastic.MaxLayers)

@@ -35,6 +35,7 @@ typedef struct serry_elastic_config {
   const int32_t *loaded; /* [loaded_count]: the experts that the first slots of every layer hold already */
   const char *format; /* describes the types and shapes of the arrays, for comparison between the ranks; or NULL */
   int64_t bytes_per_second; /* the most that this rank fetches; 0: 128 MiB */
+  uint64_t primary_only; /* 1: one replica of each expert gets all its rows; the same on all ranks */
 } serry_elastic_config;
 
 /* The outcome of serry_elastic_sync. It is the same on all ranks, except for changed on a rank that has just joined. */

@@ -79,6 +79,8 @@ type Config struct {
 	RebalanceEvery int
 	// Tolerance is the share of the best balance that is given up to move fewer experts. The default is DefaultTolerance.
 	Tolerance float64
+	// PrimaryOnly is that of the placements (see route.Placement). It must be equal on all ranks.
+	PrimaryOnly bool
 
 	// Engine moves the weights. Without one, the Manager opens its own on the address of the group's links.
 	Engine *transfer.Engine

@@ -284,7 +284,7 @@ func TestThreeReplicasAreRestored(t *testing.T) {
 	c := newCluster(t, 5, 3, Config{Slots: 7, Replicas: 3})
 	c.kill(1)
 	for _, l := range c.untilSafe() {
-		for e, ranks := range placementOf(l, experts).Replicas {
+		for e, ranks := range placementOf(l, experts, false).Replicas {
 			require.GreaterOrEqual(t, len(ranks), 3, "expert %d", e)
 		}
 	}
@@ -384,4 +384,26 @@ func FuzzParseMember(f *testing.F) {
 			require.Len(t, roster{m}.layouts(), m.layers)
 		}
 	})
+}
+
+func TestPrimariesAreSpreadEvenly(t *testing.T) {
+	for _, l := range []eplb.Layout{
+		{{0, 1, 2, 3, 4, 5}, {0, 1, 2, 3, 4, 5}},
+		{{0, 2, 3, 5}, {0, 1, 3, 4}, {1, 2, 4, 5}},
+	} {
+		p, all := placementOf(l, 7, true), route.All(len(l))
+		require.NotEqual(t, placementOf(l, 7, false).Digest(), p.Digest())
+		require.Equal(t, -1, p.Owner(6, all, 0))
+		rows := make([]int, len(l))
+		for e := range 6 {
+			for src := range l {
+				require.Equal(t, p.Replicas[e][0], p.Owner(e, all, src))
+			}
+			rows[p.Replicas[e][0]]++
+			var lost route.Ranks
+			lost.Add(p.Replicas[e][0])
+			require.Equal(t, p.Replicas[e][1], p.Owner(e, all.Minus(lost), 0))
+		}
+		require.Equal(t, 6/len(l), slices.Max(rows))
+	}
 }

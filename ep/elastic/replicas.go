@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/ep/eplb"
+	"github.com/serry-project/serry/ep/route"
 )
 
 // addReplicas raises the experts of a layout from two replicas to n, as far as there are spare slots. A slot is spare if it is empty, or
@@ -53,6 +54,23 @@ func addReplicas(l eplb.Layout, hosts []uint64, experts, n int) {
 				holders[*slot] = without(*slot, best)
 			}
 			*slot, holders[e] = e, append(holders[e], best)
+		}
+	}
+}
+
+// balancePrimaries makes the holder with the fewest primaries the first of each expert. The second pass also knows the later experts.
+func balancePrimaries(p *route.Placement) {
+	primaries := make([]int, p.Ranks)
+	for pass := range 2 {
+		for _, holders := range p.Replicas {
+			if len(holders) == 0 {
+				continue
+			}
+			primaries[holders[0]] -= pass
+			best := slices.MinFunc(holders, func(a, b int) int { return primaries[a] - primaries[b] })
+			holders[slices.Index(holders, best)] = holders[0]
+			holders[0] = best
+			primaries[best]++
 		}
 	}
 }

@@ -216,13 +216,16 @@ func (r roster) layouts() []eplb.Layout {
 	return layouts
 }
 
-// placementOf routes to all replicas in a layout.
-func placementOf(l eplb.Layout, experts int) *route.Placement {
-	p := &route.Placement{Experts: experts, Ranks: len(l), Replicas: make([][]int, experts), Spread: true, Partial: true}
+// placementOf routes to all replicas in a layout, or only to primaries that are spread evenly over the ranks.
+func placementOf(l eplb.Layout, experts int, primaryOnly bool) *route.Placement {
+	p := &route.Placement{Experts: experts, Ranks: len(l), Replicas: make([][]int, experts), Spread: true, Partial: true, PrimaryOnly: primaryOnly}
 	for rank, held := range l {
 		for _, e := range held {
 			p.Replicas[e] = append(p.Replicas[e], rank)
 		}
+	}
+	if primaryOnly {
+		balancePrimaries(p)
 	}
 	return p
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/pg"
 )
@@ -150,14 +151,15 @@ func (m *Manager) replace(ctx context.Context, examine bool) error {
 	for _, x := range r {
 		status.Version = max(status.Version, x.version)
 	}
+	placements := make([]*route.Placement, len(layouts))
 	for layer, l := range layouts {
-		status.Changed = status.Changed || !slices.EqualFunc(placementOf(l, m.cfg.Experts).Replicas, m.placements[layer].Replicas, slices.Equal)
+		placements[layer] = placementOf(l, m.cfg.Experts, m.cfg.PrimaryOnly)
+		status.Changed = status.Changed || !slices.EqualFunc(placements[layer].Replicas, m.placements[layer].Replicas, slices.Equal)
 	}
 	if status.Changed {
 		status.Version++
-		for layer, l := range layouts {
-			m.placements[layer] = placementOf(l, m.cfg.Experts)
-			m.placements[layer].Version = status.Version
+		for layer, p := range placements {
+			m.placements[layer], p.Version = p, status.Version
 		}
 	}
 

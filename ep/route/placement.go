@@ -43,6 +43,9 @@ type Placement struct {
 	Partial bool
 	// Version numbers the placements of a layer, for a program that changes them. Ranks with different versions fail a step.
 	Version uint64
+	// PrimaryOnly sends all rows of an expert to its first active holder, so that only one rank reads its weights in a step. That is
+	// faster with few rows for each expert, but its replicas share no load. It overrides Spread.
+	PrimaryOnly bool
 }
 
 // Contiguous places every expert on replicas different ranks. The primary of expert e is rank e*ranks/experts, so that
@@ -260,13 +263,13 @@ func (p *Placement) Lost(active Ranks) (lost []int) {
 // Owner returns the rank that computes expert e for the tokens of rank src, or -1 if no active rank holds e: src itself
 // if it is active and holds e (nothing then leaves it; not with Spread); else the active holders, in the order of Replicas, take turns
 // over src+e. All tokens of src for e go to one rank (larger batches there, and a row is sent once for all experts that
-// share a rank), and the loss of a rank moves no row of an expert that it does not hold.
+// share a rank), and the loss of a rank moves no row of an expert that it does not hold. See also PrimaryOnly.
 func (p *Placement) Owner(e int, active Ranks, src int) int {
 	l := p.Replicas[e]
 	n := 0
 	for _, r := range l {
 		if active.Has(r) {
-			if r == src && !p.Spread {
+			if p.PrimaryOnly || r == src && !p.Spread {
 				return r
 			}
 			n++
@@ -309,7 +312,9 @@ func (p *Placement) Digest() uint64 {
 	}
 	put(p.Experts)
 	put(p.Ranks)
-	if p.Spread {
+	if p.PrimaryOnly {
+		put(-1)
+	} else if p.Spread {
 		put(1)
 	}
 	if p.Version != 0 {

@@ -58,7 +58,10 @@ class Rounds:
         self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
         self._buffer = serry.ep.Buffer(self._group, num_experts=experts, on_failure="rerun", strict=True)
         loaded = shares.of(world.rank(), experts)
-        self._repair = serry.ep.Repair(self._buffer, weights, loaded=loaded, replicas=shares.replicas, rebalance_every=None)
+        # Reading an expert's weights is most of its cost in a decode step, so only one rank should do that.
+        self._repair = serry.ep.Repair(
+            self._buffer, weights, loaded=loaded, replicas=shares.replicas, rebalance_every=None, primary_only=True
+        )
         self._version = 0
         self._next = len(layers)  # the layer that the ranks run next; after the last one, the round is over
         self._lowest = dist.AllreduceOptions()

@@ -37,6 +37,7 @@ class _Config(_abi._Sized):
         ("loaded", POINTER(c_int32)),
         ("format", c_char_p),
         ("bytes_per_second", c_int64),
+        ("primary_only", c_uint64),
     ]
 
 
@@ -106,6 +107,8 @@ class Repair:
         replicas: how many replicas of each expert to keep, as far as the slots allow.
         bytes_per_second: the most that this rank fetches.
         rebalance_every: after how many calls of :meth:`sync` the loads are examined. None: only when the ranks change.
+        primary_only: one replica of each expert gets all its rows, so that only one rank reads its weights. That is faster with few rows
+            for each expert, but replicas then share no load. It must be equal on all ranks.
     """
 
     _handle, _synced = 0, False
@@ -119,6 +122,7 @@ class Repair:
         replicas: int = 2,
         bytes_per_second: int = 128 << 20,
         rebalance_every: int | None = 1000,
+        primary_only: bool = False,
     ) -> None:
         self._buffer, self._channel, self._pid = buffer, buffer._channel, os.getpid()
         self._status, self._layers = _Status(), list[_Layer]()
@@ -135,6 +139,7 @@ class Repair:
                 config = _configure(tensors, buffer.num_experts, held)
                 config.replicas = _checks.number("replicas", replicas, 2, 1024)
                 config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
+                config.primary_only = bool(primary_only)
                 config.rebalance_every = -1 if rebalance_every is None else _checks.number("rebalance_every", rebalance_every, 1)
             except ValueError as error:
                 if joining:
