@@ -124,7 +124,7 @@ class Launcher:
     def _read(self):
         for line in self.process.stdout:
             self.events.append(json.loads(line))
-            if self.events[-1]["event"] != "progress":
+            if self.events[-1]["event"] not in ("progress", "stage"):
                 print(time.strftime("%T"), self.events[-1]["text"])
 
     def __enter__(self):

@@ -72,19 +72,23 @@ def pause(answers, kill):
 def kill_in_turn(launchers, ranks):
     urls = [launcher.url for launcher in launchers]
     reference, repeated = quiet_run(urls), quiet_run(urls)
-    kills = []
-    with load(urls) as (answers, wait_for_all):
-        for rank in itertools.islice(itertools.cycle(range(ranks * len(launchers))), KILLS):
-            launcher = launchers[rank // ranks]
-            wait_for_all()
-            time.sleep(1)
-            pid = launcher.rank(rank)["pid"]
-            kills.append(time.monotonic())
-            os.kill(pid, signal.SIGKILL)
+    kills, answers, pid = [], [], None
+    order = [(launchers[rank // ranks], rank) for rank in range(ranks * len(launchers))]
+    for turn in range(KILLS + 1):
+        launcher, rank = order[(turn - 1) % len(order)]
+        if pid:  # the streams pause while the replacement imports vLLM, which would take far longer beside them
+            launcher.wait(lambda at=launcher, rank=rank, pid=pid: at.last("stage", rank=rank)["pid"] != pid)
+        with load(urls) as (batch, wait_for_all):
             launcher.rank(rank, other_than=pid)
             launcher.wait(lambda launcher=launcher: not launcher.metric("serry_vllm_missing_replicas"))
-            served = len(answers)
-            launcher.wait(lambda served=served: len(answers) >= served + STREAMS or wait_for_all())  # the new rank gets streams too
+            wait_for_all()
+            if turn < KILLS:
+                time.sleep(1)
+                launcher, rank = order[turn % len(order)]
+                pid = launcher.rank(rank)["pid"]
+                kills.append(time.monotonic())
+                os.kill(pid, signal.SIGKILL)
+        answers += batch
 
     def attempts(answer):
         return len(json.loads(next(filter(None, (get(f"{url}/decisions/{answer.id}") for url in urls))))["attempts"])

@@ -115,12 +115,10 @@ def _weight_bytes(model: Any, share: float) -> int:
 
 
 def _available_memory() -> int:
-    from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit, get_cgroup_memory_usage
+    from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
 
     available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
-    if (limit := get_cgroup_memory_limit()) is not None:
-        available = min(available, limit - (get_cgroup_memory_usage() or 0))
-    return available
+    return min(available, get_cgroup_memory_limit() or available)
 
 
 def _cores(ranks: int) -> list[str]:

@@ -25,7 +25,7 @@ class Hook(NamedTuple):
 
 _EXPERTS = "vllm.model_executor.layers.fused_moe.routed_experts:RoutedExperts"
 _WORKER = "vllm.v1.executor.multiproc_executor:WorkerProc"
-_QUEUE = "vllm.distributed.device_communicators.shm_broadcast:MessageQueue"
+_QUEUES = "vllm.distributed.device_communicators.shm_broadcast"
 
 LAYER = (
     Hook(f"{_EXPERTS}.__init__", "self layer_name params_dtype moe_config", "num_local_experts num_experts"),
@@ -39,8 +39,9 @@ SERVER = (
     *LAYER,
     Hook(f"{_WORKER}.worker_busy_loop", "self", "rpc_broadcast_mq dequeue _execute_worker_rpc", replaced=True),
     Hook(f"{_WORKER}._execute_worker_rpc", "self rpc_request"),
-    Hook(f"{_QUEUE}.dequeue", "self timeout", "acquire_read recv local_socket"),
-    Hook(f"{_QUEUE}.acquire_read", "self timeout", "current_idx"),
+    Hook(f"{_QUEUES}:MessageQueue.dequeue", "self timeout", "acquire_read recv local_socket"),
+    Hook(f"{_QUEUES}:MessageQueue.acquire_read", "self timeout", "current_idx"),
+    Hook(f"{_QUEUES}:SpinCondition.__init__", "self is_reader context notify_address busy_loop_s"),
     Hook("vllm.v1.worker.cpu_worker:CPUWorker.compile_or_warm_up_model", "self"),
     Hook("vllm.v1.worker.cpu_worker:CPUWorker.execute_model", "self scheduler_output"),
     Hook("vllm.v1.worker.cpu_model_runner:CPUModelRunner._dummy_run", "self num_tokens"),

@@ -170,7 +170,11 @@ class Launcher:
         s, ranks = self._settings, sorted(self._ranks.values(), key=lambda r: r.number)
         for rank in ranks:
             files = Files(self._folder, rank.pid)
-            rank.report, rank.heartbeats = files.read(), {process: files.last_beat(process) for process in ("engine", "worker")}
+            stage, rank.report = rank.report.stage, files.read()
+            rank.heartbeats = {process: files.last_beat(process) for process in ("engine", "worker")}
+            if rank.report.stage != stage:
+                self._said = time.monotonic()
+                self._say("stage", f"rank {rank.number} is {rank.report.stage}", rank=rank.number, pid=rank.pid, stage=rank.report.stage)
         coverage = _watch.newest(ranks)
         self._world.update(coverage, self._dead)
         self._publish()
@@ -228,7 +232,7 @@ class Launcher:
                     child.kill()
                 elif sent < max(self._signals, 1):
                     sent += 1
-                    child.terminate()
+                    os.killpg(child.pid, signal.SIGTERM)
                 time.sleep(0.05)
         for pid in self._ranks if (run := self._children.get("serry run")) and run.returncode < 0 else ():
             with contextlib.suppress(ProcessLookupError):

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from vllm.distributed.device_communicators.shm_broadcast import SpinCondition
 from vllm.v1.executor.multiproc_executor import WorkerProc
 from vllm.v1.sample.sampler import Sampler
 
@@ -39,6 +40,8 @@ _BATCH_WAIT = 1.0
 
 def install(settings: Settings) -> None:
     """Prepares one of the processes of a rank."""
+    # The engine and the worker would spin while they wait for each other, on cores that all belong to the ranks' kernels.
+    SpinCondition.__init__ = functools.partialmethod(SpinCondition.__init__, busy_loop_s=0)
     name = multiprocessing.current_process().name
     if name.startswith("EngineCore"):
         threading.Thread(target=_beat_forever, args=(settings,), daemon=True).start()
