@@ -13,8 +13,6 @@ from vllm.distributed import get_ep_group
 from vllm.forward_context import get_forward_context
 from vllm.logger import init_logger
 from vllm.model_executor.custom_op import PluggableLayer
-from vllm.model_executor.layers.fused_moe.modular_kernel import FusedMoEKernel
-from vllm.model_executor.layers.fused_moe.prepare_finalize import make_moe_prepare_and_finalize_no_dp_ep
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.unquantized_fused_moe_method import UnquantizedFusedMoEMethod
 
@@ -117,20 +115,14 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
     @functools.cached_property
     def serry_layer(self) -> Layer:
         """Is made late, because vLLM chooses its kernel after the weights are loaded."""
-        kernel = FusedMoEKernel(make_moe_prepare_and_finalize_no_dp_ep(False), self.quant_method.moe_kernel.fused_experts)
+        kernel, w13, w2 = self.quant_method.moe_kernel.fused_experts.apply, self.w13_weight.data, self.w2_weight.data
+        # The CPU kernel needs no expert map, scales, workspaces or counts, and vLLM's layers around it would cost a tenth of its time.
+        rest = self.activation, len(w2), None, None, None, None, None, None, False
 
-        def apply(x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> Any:
-            return kernel.apply(
-                hidden_states=x,
-                w1=self.w13_weight,
-                w2=self.w2_weight,
-                topk_weights=weights,
-                topk_ids=ids,
-                activation=self.activation,
-                global_num_experts=len(self.w2_weight),
-                expert_map=None,
-                apply_router_weight_on_input=False,
-            )
+        def apply(x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+            out = torch.empty_like(x)
+            kernel(out, x, w13, w2, weights, ids, *rest)
+            return out
 
         layer = Layer(apply, self.w2_weight)
         if not layer.exact:

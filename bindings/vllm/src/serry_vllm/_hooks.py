@@ -32,7 +32,11 @@ LAYER = (
     Hook(f"{_EXPERTS}.forward_modular", "self x topk_weights topk_ids"),
     Hook(f"{_EXPERTS}._map_global_expert_id_to_local_expert_id", "self expert_id"),
     Hook(f"{_EXPERTS}.weight_loader", "self", "_map_global_expert_id_to_local_expert_id"),
-    Hook("vllm.model_executor.layers.fused_moe.modular_kernel:FusedMoEKernel.apply", "self hidden_states w1 w2 topk_weights topk_ids"),
+    Hook(
+        "vllm.model_executor.layers.fused_moe.experts.cpu_moe:CPUUnquantizedExperts.apply",
+        "self output hidden_states w1 w2 topk_weights topk_ids activation global_num_experts expert_map a1q_scale a2_scale workspace13"
+        " workspace2 expert_tokens_meta apply_router_weight_on_input",
+    ),
 )
 
 SERVER = (

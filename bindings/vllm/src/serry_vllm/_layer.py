@@ -10,6 +10,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
 import torch
 
 from . import _scratchpad
@@ -60,33 +61,34 @@ class Layer:
     ) -> torch.Tensor:
         """Runs the layer, on all ranks together. slots says where each of buffer.local_experts() lies in the weights."""
         rows = x.to(self._w2.dtype).repeat_interleave(ids.shape[1], dim=0)
-        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(rows), functools.partial(self._local_experts, slots))
+        results, _ = buffer.run(rows, ids.reshape(-1, 1), _ones(len(rows)), functools.partial(self._local_experts, slots))
         return self._arithmetic.sum(results.view(*ids.shape, x.shape[1]), weights, x.dtype)
 
     def _local_experts(self, slots: Sequence[int], rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
             return rows.float()
-        ids = torch.tensor(slots, dtype=torch.int32).repeat_interleave(torch.tensor(counts), output_size=len(rows))
-        rounded = self._kernel(rows, _ones(rows), ids[:, None])
+        ids = torch.from_numpy(np.array(slots, np.int32).repeat(counts)[:, None])  # torch takes several times as long
+        rounded = self._kernel(rows, _ones(len(rows)), ids)
         results = _scratchpad.last_results(len(rows), self._w2) if self.exact else None
         if results is None:
             return rounded.float()
         if list(slots) == sorted(slots):
             return results
-        return torch.empty_like(results).index_copy_(0, ids.argsort(stable=True), results)  # the kernel has grouped them by slot
+        return torch.empty_like(results).index_copy_(0, ids[:, 0].argsort(stable=True), results)  # the kernel has grouped them by slot
 
     def _probe(self) -> _Arithmetic | None:
         """Returns how the kernel adds, or None if its sums cannot be reproduced."""
         # The first two sums cancel, and leave a remainder only if the kernel fuses its multiply-adds.
         weights = torch.tensor([[0.3, -0.3, 0], [0.7, 0, -0.7], [0.5, 0.3, 0.2]], dtype=torch.float32)
         x = torch.randn((3, self._w2.shape[1]), generator=torch.Generator().manual_seed(0), dtype=torch.float32).to(self._w2.dtype)
-        want = self._kernel(x, weights, torch.zeros((3, 3), dtype=torch.int32)).clone()
-        self._kernel(x, _ones(x), torch.zeros((3, 1), dtype=torch.int32))
+        want = self._kernel(x, weights, torch.zeros((3, 3), dtype=torch.int32))
+        self._kernel(x, _ones(3), torch.zeros((3, 1), dtype=torch.int32))
         if (results := _scratchpad.last_results(3, self._w2)) is None:
             return None
         candidates = (_Arithmetic(fused, truncates) for fused in (False, True) for truncates in (False, True))
         return next((a for a in candidates if torch.equal(a.sum(results[:, None].expand(-1, 3, -1), weights, x.dtype), want)), None)
 
 
-def _ones(rows: torch.Tensor) -> torch.Tensor:
-    return torch.ones((len(rows), 1), dtype=torch.float32)
+@functools.lru_cache(maxsize=256)
+def _ones(rows: int) -> torch.Tensor:
+    return torch.ones((rows, 1), dtype=torch.float32)
