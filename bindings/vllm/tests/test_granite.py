@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import json
+import math
 import os
 import signal
 import statistics
@@ -66,7 +67,7 @@ def distance(answers, reference):
 def pause(answers, kill):
     """Returns the longest wait for a token that began before the kill, or in the step after it."""
     waits = [[gap for start, gap in a.gaps() if start + gap > kill][:2] for a in answers if a.times[0] < kill]
-    return max(itertools.chain.from_iterable(waits))
+    return max(itertools.chain.from_iterable(waits), default=math.nan)  # all streams may just have ended
 
 
 def kill_in_turn(launchers, ranks):
@@ -84,6 +85,7 @@ def kill_in_turn(launchers, ranks):
             wait_for_all()
             if turn < KILLS:
                 time.sleep(1)
+                wait_for_all()
                 launcher, rank = order[turn % len(order)]
                 pid = launcher.rank(rank)["pid"]
                 kills.append(time.monotonic())

@@ -211,8 +211,8 @@ class Launcher:
         write_whole(self._folder / "instances", w.instances())
         write_whole(self._folder / "metrics", metrics)
         if self._serving:
-            state = f"{w.missing_replicas} replicas are missing" if w.missing_replicas else "every expert has all its replicas"
-            state = f"{w.missing_experts} experts have no replica, so requests wait or get 503" if w.missing_experts else state
+            state = f"missing replicas: {w.missing_replicas}" if w.missing_replicas else "every expert has all its replicas"
+            state = f"missing experts: {w.missing_experts}, so requests wait or get 503" if w.missing_experts else state
             counts = {"active_ranks": len(w.urls), "missing_replicas": w.missing_replicas, "missing_experts": w.missing_experts}
             self._say("coverage", f"{len(w.urls)} of {w.size} ranks are active" + f"; {state}" * bool(w.urls), **counts)
 

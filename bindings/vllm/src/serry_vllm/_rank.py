@@ -6,10 +6,14 @@ import dataclasses
 import os
 import socket
 import sys
+import time
 
 from ._state import Report, Settings
 
 _HIDDEN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+
+#: For so many seconds a replacement leaves shared cores to the other ranks, which prefill the continued streams and restore replicas.
+_YIELD = 5
 
 
 def main() -> None:
@@ -26,6 +30,8 @@ def main() -> None:
         settings = dataclasses.replace(settings, rank=int(hidden["RANK"]), pid=os.getpid(), port=port, hidden=hidden)
         settings.files.write(Report(port=port))
         os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[int(hidden["LOCAL_RANK"])])
+        if "SERRY_REJOIN" in os.environ and "nobind" in settings.cores:
+            time.sleep(_YIELD)
         sys.argv = ["vllm", "serve", *sys.argv[1:], "--host", host, "--port", str(port)]
 
         from vllm.entrypoints.cli.main import main as serve
