@@ -20,6 +20,7 @@ import (
 type StoreConfig struct {
 	Parts          []string
 	Bytes          int64 // of the large object
+	Pool           int64 // bytes of memory in the parts own and other
 	Rounds         int
 	Turn           time.Duration
 	Objects        []int // of the part scale
@@ -34,8 +35,8 @@ var storeParts = []string{"own", "other", "master", "scale", "restart", "disk"}
 
 // StoreDefaults returns the default flags.
 func StoreDefaults() StoreConfig {
-	return StoreConfig{Parts: storeParts, Bytes: 16 << 20, Rounds: 5, Turn: 150 * time.Millisecond, Objects: []int{1_000_000}, RestartObjects: 100_000,
-		DiskBytes: 512 << 20, DiskDir: ".", Python: "build/venv/bin/python", Mooncake: "build/mooncake/bin/python"}
+	return StoreConfig{Parts: storeParts, Bytes: 16 << 20, Pool: 2 << 30, Rounds: 5, Turn: 150 * time.Millisecond, Objects: []int{1_000_000},
+		RestartObjects: 100_000, DiskBytes: 512 << 20, DiskDir: ".", Python: "build/venv/bin/python", Mooncake: "build/mooncake/bin/python"}
 }
 
 func (c *command) store() *cobra.Command {
@@ -43,12 +44,14 @@ func (c *command) store() *cobra.Command {
 	cmd := c.sub("store", "Compare the KV store with Mooncake's, and its SSD tier with fio", `Time the KV store with its default settings, called from Go and through mooncake.store. Each contestant has its own master
 process. They take turns in each round, and the values are checked. A ratio is the median of the rounds' ratios.
 
-  own      put, get and exists with the pool's memory in the client's process, beside Mooncake. They use registered buffers,
-           except the cases "bytes". A "first put" writes to memory that has never been used, the others to reused memory.
-           Targets: 4 times Mooncake's speed, but 1 for the large get, 3 for a batch get, and 2.5 for exists.
+  own      a cache's load on a pool whose memory is in the client's process, beside Mooncake. Each round starts a new pool, fills
+           it twice over with blocks of 2 MiB, and then times single and batched calls. Puts find the pool full, and count with
+           their mean time. The other calls go through many keys, and count with their median; some follow a pause of 20 ms.
+           Buffers are registered, except in the cases "bytes". In "parts" a value is in 4 buffers, and "miss" looks up
+           absent keys. Each row has its target, which is at least Mooncake's speed.
   other    the same with the memory in another process.
   master   keys per second of a master on one core, in batches of 128, by the clock and by its CPU time. Target: 500,000.
-  scale    the master's memory for each object (150-byte keys, 64-byte values), and a put beside one into an empty pool.
+  scale    the master's memory for each object (150-byte keys, 64-byte values), and a put beside one into a new pool.
            Targets: 400 bytes, and 1.5 times the time. Mooncake gets at most 100,000 objects.
   restart  time from kill -9 of the master until all objects have been read again. Target: 3 s.
   disk     1 MiB objects to and from the SSD tier, from Go, beside fio with direct I/O, 32 requests at a time and a sync
@@ -60,8 +63,9 @@ processes that ran last.`,
 	f := cmd.Flags()
 	f.StringSliceVar(&cfg.Parts, "parts", cfg.Parts, "comma-separated parts to run")
 	f.Var((*size)(&cfg.Bytes), "bytes", "size of the large object")
+	f.Var((*size)(&cfg.Pool), "pool", "memory of the pool in the parts own and other")
 	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
-	f.DurationVar(&cfg.Turn, "turn", cfg.Turn, "duration of each run of a case (at least 3 calls)")
+	f.DurationVar(&cfg.Turn, "turn", cfg.Turn, "least duration of each run of a case")
 	f.IntSliceVar(&cfg.Objects, "objects", cfg.Objects, "numbers of objects in the part scale; 10000000 needs several GB of memory")
 	f.IntVar(&cfg.RestartObjects, "restart-objects", cfg.RestartObjects, "number of objects in the part restart")
 	f.Var((*size)(&cfg.DiskBytes), "disk-bytes", "what the part disk writes and reads in each round")
@@ -134,6 +138,7 @@ func (cfg *StoreConfig) check() error {
 	}
 	bad.that(len(cfg.Parts) > 0, "parts", `""`, "some of %s", strings.Join(storeParts, ", "))
 	bad.that(1 <= cfg.Bytes && cfg.Bytes <= 64<<20, "bytes", cfg.Bytes, "1 byte to 64 MiB")
+	bad.that(max(128<<20, 8*cfg.Bytes) <= cfg.Pool && cfg.Pool <= 256<<30, "pool", cfg.Pool, "128 MiB to 256 GiB, and 8 times --bytes")
 	bad.number("rounds", cfg.Rounds, 1, 20)
 	bad.that(0 < cfg.Turn && cfg.Turn <= 2*time.Second, "turn", cfg.Turn, "a duration up to 2s")
 	for _, n := range cfg.Objects {
@@ -159,7 +164,7 @@ func Store(ctx context.Context, o Options, cfg StoreConfig) (*Result, error) {
 	if dir, ok := s.packageDir("--mooncake", cfg.Mooncake); ok {
 		s.kinds = append(s.kinds, storeKind{name: mooncakeName, python: cfg.Mooncake, master: dir + "/mooncake_master"})
 	}
-	for i, run := range []func() error{s.objects, s.objects, s.master, s.scale, s.restart, s.disk} {
+	for i, run := range []func() error{s.calls, s.calls, s.master, s.scale, s.restart, s.disk} {
 		if s.part = storeParts[i]; !slices.Contains(cfg.Parts, s.part) {
 			continue
 		}

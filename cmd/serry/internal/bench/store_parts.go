@@ -14,80 +14,6 @@ import (
 	"github.com/serry-project/serry/store"
 )
 
-// turns lets the pools take turns at one case, and returns the median time of each in each round.
-func (s *storeRun) turns(pools []*storePool, shape batchShape) ([][]float64, error) {
-	medians := make([][]float64, len(pools))
-	for round := range s.Rounds {
-		for turn := range pools {
-			i := (round + turn) % len(pools)
-			times, err := pools[i].order(s.result, "run %s %d %d %d", shape.Op, shape.Entries, shape.Size, s.Turn)
-			if err != nil {
-				return nil, err
-			}
-			medians[i] = append(medians[i], medianTime(times))
-		}
-	}
-	return medians, nil
-}
-
-// medianRatio returns the median of the rounds' ratios.
-func medianRatio(a, b []float64) float64 {
-	ratios := make([]float64, len(a))
-	for round := range ratios {
-		ratios[round] = a[round] / b[round]
-	}
-	return median(ratios)
-}
-
-func storeCase(s batchShape) string {
-	switch {
-	case s.Op != "exists":
-		return map[string]string{"put": "put", "get": "get", "put-first": "first put", "put-bytes": "put bytes", "get-bytes": "get bytes"}[s.Op] +
-			s.String()[len(s.Op):]
-	case s.Entries > 1:
-		return fmt.Sprintf("exists x %d", s.Entries)
-	}
-	return s.Op
-}
-
-// objects is the parts own and other.
-func (s *storeRun) objects() error {
-	const small, batch = 64 << 10, 256
-	large := int(s.Bytes)
-	var pools []*storePool
-	for _, kind := range s.kinds {
-		p := s.newPool(kind)
-		defer p.close()
-		if err := p.start(int64(256<<20+(s.Rounds*leastCalls+8)*large), s.part == "own", 2*max(large, batch*small)); err != nil {
-			return err
-		}
-		pools = append(pools, p)
-	}
-	for _, c := range []contest{
-		{batchShape{"put-first", 1, large}, 4}, {batchShape{"put", 1, large}, 4}, {batchShape{"get", 1, large}, 1},
-		{batchShape{"put", 1, small}, 4}, {batchShape{"get", 1, small}, 4}, {batchShape{"put-bytes", 1, small}, 4}, {batchShape{"get-bytes", 1, small}, 4},
-		{batchShape{"get", batch, small}, 3}, {batchShape{"exists", 1, smallValue}, 2.5}, {batchShape{"exists", 128, smallValue}, 0},
-	} {
-		medians, err := s.turns(pools, c.batchShape)
-		if err != nil {
-			return err
-		}
-		last := len(pools) - 1
-		for i, p := range pools {
-			row := StoreRow{Case: storeCase(c.batchShape), Who: p.name, Value: median(slices.Clone(medians[i])), Unit: nanoseconds}
-			if c.Op != "exists" {
-				row.Bytes = c.Entries * c.Size
-			}
-			if i != last && pools[last].name == mooncakeName {
-				row.Ratio, row.Of, row.Target = medianRatio(medians[last], medians[i]), "the speed of Mooncake", c.target
-				row.Met = c.target != 0 && row.Ratio >= c.target
-			}
-			s.add(row)
-		}
-	}
-	return nil
-}
-
 // master loads a master on one core from this process, which also holds the memory.
 func (s *storeRun) master() error {
 	const callers, batch, target = 4, 128, 500_000
@@ -192,16 +118,20 @@ func (s *storeRun) scaleTo(kind storeKind, objects int) error {
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return err
 	}
-	medians, err := s.turns([]*storePool{full, empty}, batchShape{"put", 1, smallValue})
-	if err != nil {
-		return err
+	var medians [2][]float64
+	for turn := range 2 * s.Rounds {
+		times, err := []*storePool{full, empty}[turn%2].order(s.result, "run put 1 %d 1000 0 0", smallValue)
+		if err != nil {
+			return err
+		}
+		medians[turn%2] = append(medians[turn%2], medianTime(times))
 	}
 	if _, err := full.order(s.result, "check 0 1000"); err != nil { // The oldest objects would be the first to be evicted.
 		return err
 	}
 	name := fmt.Sprintf("%d objects: ", objects)
 	each := StoreRow{Case: name + "master memory", Who: kind.name, Value: float64(after-before) / float64(objects), Unit: "B each"}
-	put := StoreRow{Case: name + "put", Who: kind.name, Ratio: medianRatio(medians[0], medians[1]), Of: "the time in an empty pool", Unit: nanoseconds}
+	put := StoreRow{Case: name + "put", Who: kind.name, Ratio: medianRatio(medians[0], medians[1]), Of: "the time in a new pool", Unit: nanoseconds}
 	if put.Value = median(medians[0]); kind.name != mooncakeName {
 		each.Target, put.Target = 400, 1.5
 		each.Met, put.Met = each.Value <= each.Target, put.Ratio <= put.Target

@@ -14,7 +14,7 @@ func TestStore(t *testing.T) {
 	}
 	cfg := StoreDefaults()
 	cfg.Bytes, cfg.Rounds, cfg.Turn, cfg.Objects, cfg.RestartObjects = 1<<20, 1, time.Millisecond, []int{2000}, 2000
-	cfg.DiskBytes, cfg.DiskDir, cfg.Python, cfg.Mooncake = 32<<20, t.TempDir(), "", "no-such-python"
+	cfg.Pool, cfg.DiskBytes, cfg.DiskDir, cfg.Python, cfg.Mooncake = 128<<20, 32<<20, t.TempDir(), "", "no-such-python"
 	if long {
 		cfg.Python = "../../../../" + StoreDefaults().Python
 	}

@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -18,12 +18,13 @@ import (
 // A worker of serry bench store contributes memory, registers one buffer, and prints "ready". It answers each order with "done right" or
 // "done wrong", by whether the values that it read were those that it put, and ends if a call fails.
 //
-//	run OP ENTRIES SIZE NANOSECONDS  also returns the times of at least 3 calls, after untimed ones that warm up
-//	fill FIRST COUNT                 puts small objects
-//	check FIRST COUNT                gets them, and asks again for up to a minute for those that it does not get
+//	run OP ENTRIES SIZE CALLS NANOSECONDS PAUSE  also returns the times of so many calls, and of more until the time is over
+//	fill FIRST COUNT                             puts small objects
+//	check FIRST COUNT                            gets them, and asks again for up to a minute for those that it does not get
 //
-// OP is put, get or exists; put-bytes or get-bytes, which use no registered memory; or put-first, which does not warm up or remove
-// its objects. peers/store.py is the same worker in Python.
+// OP is put, whose calls all have new keys; or get, exists, miss, upsert or remove, which go through CALLS batches of keys that were put
+// before, untimed. A put or get may end in -bytes, for memory that is not registered, or in -parts, for 4 buffers for each value.
+// peers/store.py is the same worker in Python.
 
 const (
 	smallKey     = 150
@@ -31,7 +32,8 @@ const (
 	smallBatch   = 1024
 	workerBuffer = 2 * smallBatch * smallValue
 	leastCalls   = 3
-	windowBytes  = 64 << 20 // Puts are removed, untimed, after so many bytes or 256 objects.
+	valueParts   = 4
+	storePause   = 20 * time.Millisecond
 )
 
 // smallItems returns objects whose value is the end of their key.
@@ -90,19 +92,14 @@ func (r *rank) store() error {
 	_, _ = rand.Read(w.source)
 	r.say("ready")
 	for line := range r.told {
-		var s batchShape
+		var c storeCase
 		var order string
 		var duration time.Duration
 		var first, count int
 		var times []time.Duration
 		w.wrong = false
-		if _, notRun := fmt.Sscanf(line, "run %s %d %d %d", &s.Op, &s.Entries, &s.Size, &duration); notRun == nil {
-			_, _ = rand.Read(w.source[:min(s.Size, 64)])
-			if strings.HasPrefix(s.Op, "put") {
-				times, err = w.puts(s, duration)
-			} else {
-				times, err = w.reads(s, duration)
-			}
+		if _, notRun := fmt.Sscanf(line, "run %s %d %d %d %d %d", &c.Op, &c.Entries, &c.Size, &c.calls, &duration, &c.pause); notRun == nil {
+			times, err = w.run(c, duration)
 		} else if _, unknown := fmt.Sscan(line, &order, &first, &count); unknown != nil {
 			return nil // Any other line ends the worker in order, which completes its profile.
 		} else {
@@ -120,72 +117,89 @@ func (r *rank) store() error {
 	return nil
 }
 
-func (w *storeWorker) newItems(count, size, stride int, buffer []byte) []store.Item {
-	items := make([]store.Item, count)
+// newItems returns a batch with new keys.
+func (w *storeWorker) newItems(c storeCase) []store.Item {
+	items := make([]store.Item, c.Entries)
 	for i := range items {
 		w.keys++
-		items[i] = store.Item{Key: fmt.Sprint("key-", w.keys), Buffers: [][]byte{buffer[i*stride:][:size]}}
+		items[i].Key = fmt.Sprintf("k%0*d", smallKey-1, w.keys)
 	}
 	return items
 }
 
-func (w *storeWorker) puts(s batchShape, duration time.Duration) (times []time.Duration, err error) {
-	first, value := s.Op == "put-first", w.source[:s.Size]
-	if s.Op == "put-bytes" {
-		value = bytes.Clone(value)
+// lay gives the items consecutive values in memory, each in so many buffers.
+func lay(items []store.Item, memory []byte, size, parts int) []store.Item {
+	for i := range items {
+		items[i].Buffers = slices.Collect(slices.Chunk(memory[i*size:][:size], max(1, size/parts)))
 	}
-	count := max(leastCalls, min(256, windowBytes/s.Size))
-	if first {
-		count = leastCalls
-	}
-	for warm, spent := first, time.Duration(0); len(times) == 0 || spent < duration && !first; warm = true {
-		items := w.newItems(count, 0, 0, nil)
-		for _, item := range items {
-			begun := time.Now()
-			if err := w.client.Put(w.ctx, item.Key, value, store.PutOptions{}); err != nil {
-				return nil, err
-			}
-			if t := time.Since(begun); warm {
-				times, spent = append(times, t), spent+t
-			}
-		}
-		if _, err = w.client.GetInto(w.ctx, items[count-1].Key, w.dest[:s.Size]); err == nil && !first {
-			err = w.client.RemoveBatch(w.ctx, items, store.RemoveOptions{})
-		}
-		if w.wrong = w.wrong || !bytes.Equal(value, w.dest[:s.Size]); err != nil {
-			return nil, err
-		}
-	}
-	return times, nil
+	return items
 }
 
-func (w *storeWorker) reads(s batchShape, duration time.Duration) (times []time.Duration, err error) {
-	items, span := w.newItems(s.Entries, s.Size, s.Size, w.source), s.Entries*s.Size
-	if err := w.client.PutBatch(w.ctx, items, store.PutOptions{}); err != nil {
-		return nil, err
+// call makes one call of a case, and returns its time.
+func (w *storeWorker) call(c storeCase, items []store.Item, source []byte) (time.Duration, error) {
+	op, form, _ := strings.Cut(c.Op, "-")
+	parts := map[bool]int{false: 1, true: valueParts}[form == "parts"]
+	if lay(items, source, c.Size, parts); op == "get" {
+		lay(items, w.dest, c.Size, parts)
 	}
-	for i := range items {
-		items[i].Buffers[0] = w.dest[i*s.Size:][:s.Size]
+	for i := 0; c.Op == "get-bytes" && i < len(items); i++ {
+		items[i].Buffers = nil
 	}
-	got := w.dest[:span]
-	clear(got)
-	call := func() error { return w.client.GetBatch(w.ctx, items) }
-	switch {
-	case s.Op == "exists":
-		got = w.source[:span]
-		call = func() error { return errors.Join(w.client.ExistsBatch(w.ctx, items), items[0].Err) }
-	case s.Op == "get-bytes":
-		call = func() (err error) { got, err = w.client.Get(w.ctx, items[0].Key); return err }
+	time.Sleep(c.pause)
+	var err error
+	begun := time.Now()
+	switch op {
+	case "put", "upsert":
+		err = w.client.PutBatch(w.ctx, items, store.PutOptions{Replace: op == "upsert"})
+	case "get":
+		err = w.client.GetBatch(w.ctx, items)
+	case "remove":
+		err = w.client.RemoveBatch(w.ctx, items, store.RemoveOptions{})
+	default:
+		err = w.client.ExistsBatch(w.ctx, items)
 	}
-	err = call()
-	for now, end := time.Now(), time.Now().Add(duration); err == nil && (now.Before(end) || len(times) < leastCalls); {
-		err = call()
-		before := now
-		now = time.Now()
-		times = append(times, now.Sub(before))
+	spent := time.Since(begun)
+	for i, item := range items {
+		if w.wrong = w.wrong || (item.Err != nil) != (op == "miss"); c.Op == "get-bytes" && item.Err == nil {
+			copy(w.dest[i*c.Size:], item.Buffers[0])
+			items[i].Buffers = nil
+		}
 	}
-	w.wrong = !bytes.Equal(got, w.source[:span])
-	return times, errors.Join(err, w.client.RemoveBatch(w.ctx, items, store.RemoveOptions{}))
+	return spent, err
+}
+
+func (w *storeWorker) run(c storeCase, duration time.Duration) (times []time.Duration, err error) {
+	source := w.source[:c.Entries*c.Size]
+	_, _ = rand.Read(source[:min(len(source), 64)])
+	if clear(w.dest[:len(source)]); c.Op == "put-bytes" {
+		source = bytes.Clone(source)
+	}
+	var batches [][]store.Item
+	for !c.puts() && len(batches) < c.calls && err == nil {
+		if batches = append(batches, w.newItems(c)); c.Op != "miss" {
+			err = w.client.PutBatch(w.ctx, lay(batches[len(batches)-1], source, c.Size, 1), store.PutOptions{})
+		}
+	}
+	var items []store.Item
+	for end := time.Now().Add(duration); err == nil && (len(times) < c.calls || c.Op != "remove" && time.Now().Before(end)); {
+		if c.puts() {
+			items = w.newItems(c)
+		} else {
+			items = batches[len(times)%c.calls]
+		}
+		times = append(times, 0)
+		times[len(times)-1], err = w.call(c, items, source)
+	}
+	if err == nil && c.moves() {
+		if !strings.HasPrefix(c.Op, "get") {
+			err = w.client.GetBatch(w.ctx, lay(items, w.dest, c.Size, 1))
+		}
+		w.wrong = w.wrong || !bytes.Equal(source, w.dest[:len(source)])
+	}
+	if err == nil && c.Op != "miss" && c.Op != "remove" {
+		err = w.client.RemoveBatch(w.ctx, slices.Concat(batches...), store.RemoveOptions{})
+	}
+	return times, err
 }
 
 func (w *storeWorker) small(put bool, first, count int) (err error) {
