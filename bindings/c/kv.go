@@ -34,7 +34,7 @@ var kvCodes = []struct {
 	code     C.int
 	mooncake int64
 }{
-	{store.ErrNotFound, C.SERRY_ERR_NOT_FOUND, -704},
+	{store.ErrNotFound, C.SERRY_ERR_NOT_FOUND, mooncakeNotFound},
 	{store.ErrExists, C.SERRY_ERR_EXISTS, -705},
 	{store.ErrLeased, C.SERRY_ERR_LEASED, -706},
 	{store.ErrUncertain, C.SERRY_ERR_UNCERTAIN, mooncakeRPCFailed},

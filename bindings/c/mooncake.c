@@ -63,6 +63,11 @@ int serry_mooncake_store_batch(uint64_t store, int op, const serry_mooncake_colu
   return refused() ? -1 : goMooncakeStoreBatch(store, op, (serry_mooncake_columns *)columns, options);
 }
 
+int serry_mooncake_store_keys(uint64_t store, int op, const void *keys, size_t key_bytes, size_t count, const void *options,
+                              int64_t *results) {
+  return refused() ? -1 : goMooncakeStoreKeys(store, op, keys, key_bytes, count, options, results);
+}
+
 char *serry_mooncake_store_control(uint64_t store, const char *request) {
   return refused() ? NULL : goMooncakeStoreControl(store, request);
 }

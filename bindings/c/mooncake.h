@@ -60,6 +60,11 @@ typedef struct serry_mooncake_columns {
 /* It returns 0, or a code that applies to all keys. */
 SERRY_API int serry_mooncake_store_batch(uint64_t store, int op, const serry_mooncake_columns *columns, const void *options);
 
+/* serry_mooncake_store_keys is a batch of keys alone, with a NUL between each two. EXISTS and PROBE give 1 or 0. It returns 0, a code that
+ * applies to all keys, or 1 without doing anything if there are not count keys. */
+SERRY_API int serry_mooncake_store_keys(uint64_t store, int op, const void *keys, size_t key_bytes, size_t count, const void *options,
+                                        int64_t *results);
+
 /* serry_mooncake_store_control runs a rare call. Request and answer are JSON; the answer is for serry_free, and NULL after a fork. */
 SERRY_API char *serry_mooncake_store_control(uint64_t store, const char *request);
 

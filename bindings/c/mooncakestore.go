@@ -30,6 +30,7 @@ import (
 // Return codes of Mooncake's store. kvCodes has the others.
 const (
 	mooncakeInvalid   = -600
+	mooncakeNotFound  = -704
 	mooncakeRPCFailed = -900
 )
 
@@ -329,6 +330,27 @@ func goMooncakeStoreBatch(id C.uint64_t, op C.int, c *C.serry_mooncake_columns, 
 		}
 		if x.apply(op, b, options, array[int64](c.results, int(c.count))); c.handles != nil {
 			copy(array[uint64](c.handles, int(c.count)), b.handles)
+		}
+		return nil
+	}))
+}
+
+//export goMooncakeStoreKeys
+func goMooncakeStoreKeys(id C.uint64_t, op C.int, keys C.bytes_in, keyBytes, count C.size_t, options C.bytes_in, to *C.int64_t) C.int {
+	b, results := newKVBatch(), array[int64](to, int(count))
+	defer b.free()
+	for key := range strings.SplitSeq(textAt(unsafe.Pointer(keys), uint64(keyBytes)), "\x00") {
+		b.add(key, 0)
+	}
+	if len(b.items) != len(results) {
+		return 1
+	}
+	return C.int(withMooncakeStore(id, func(x *mooncakeStore) error {
+		x.apply(op, b, options, results)
+		for i := 0; i < len(results) && op != C.SERRY_KV_REMOVE; i++ {
+			if results[i] = min(results[i], 1); results[i] == mooncakeNotFound {
+				results[i] = 0
+			}
 		}
 		return nil
 	}))

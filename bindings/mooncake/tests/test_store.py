@@ -326,6 +326,14 @@ def test_gets_into_one_scratch_buffer(pool):
     assert wanted[:MIB] == values[2][MIB : 2 * MIB]
 
 
+def test_batches_of_unusual_keys(pool):
+    store = pool.store(16 * MIB)
+    for key in "a\0b", "é", b"\xff":
+        assert store.put(key, b"x") == 0
+        assert store.batch_is_exist(["a", key, "", "b"]) == store.batch_probe_key(("a", key, "", "b")) == [0, 1, 0, 0]
+        assert store.batch_remove([key, "a"], True) == [0, -704]
+
+
 def test_with_soft_pin():
     pinned = config(with_soft_pin=True)
     assert (pinned.with_soft_pin, pinned.soft_pin_action) == (True, module.SoftPinAction.ENABLE)

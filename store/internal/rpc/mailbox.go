@@ -11,7 +11,7 @@ import (
 // Within a host, a frame for a side that is polling goes through shared memory, which saves the system calls and wakes no thread. Each
 // direction has one mailbox, so the two sides must take turns. The socket carries all other frames, and tells when a side has gone.
 const (
-	mailboxBytes  = sharedBytes / 2
+	mailboxBytes  = 256 << 10 // a full batch of ordinary keys fits
 	spinsPerYield = 64
 )
 
@@ -34,7 +34,7 @@ func newMailbox(memory []byte) mailbox {
 
 // OfferMailboxes is the master's part of setting them up.
 func (c *Conn) OfferMailboxes(s *endpoint.Stream) (err error) {
-	if c.shared, err = offerMemory(s); c.shared != nil {
+	if c.shared, err = offerMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.in, c.out = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
 	return err
@@ -42,7 +42,7 @@ func (c *Conn) OfferMailboxes(s *endpoint.Stream) (err error) {
 
 // AcceptMailboxes is the client's part.
 func (c *Conn) AcceptMailboxes(s *endpoint.Stream) (err error) {
-	if c.shared, err = acceptMemory(s); c.shared != nil {
+	if c.shared, err = acceptMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.out, c.in = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
 	return err

@@ -13,7 +13,7 @@ import (
 // has ended. The memory starts with one word: the position of the copy in the stream << lengthBits | its length.
 const (
 	lengthBits  = 20
-	mirrorBytes = sharedBytes - host.LineBytes
+	mirrorBytes = 128<<10 - host.LineBytes
 )
 
 type mirror struct {
@@ -42,13 +42,13 @@ func (m *mirror) sent(n int) { m.start, m.length = m.start+uint64(n), 0 }
 
 // OfferMirror lets the outbox hold messages back. It comes before the first Send.
 func (o *Outbox) OfferMirror(s *endpoint.Stream) (err error) {
-	o.mirror.shared, err = offerMemory(s)
+	o.mirror.shared, err = offerMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }
 
 // AcceptMirror is the other side's part.
 func (c *Conn) AcceptMirror(s *endpoint.Stream) (err error) {
-	c.mirror, err = acceptMemory(s)
+	c.mirror, err = acceptMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }
 

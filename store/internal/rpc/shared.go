@@ -11,16 +11,13 @@ import (
 )
 
 // Over a Unix socket, the master's first message after the handshake has memory that the two sides share, if it can create any.
-const (
-	sharedMessage = endpoint.FirstCustomMessage
-	sharedBytes   = 128 << 10
-)
+const sharedMessage = endpoint.FirstCustomMessage
 
-func offerMemory(s *endpoint.Stream) (*host.Segment, error) {
+func offerMemory(s *endpoint.Stream, size int) (*host.Segment, error) {
 	if _, ok := s.Conn.(*net.UnixConn); !ok {
 		return nil, nil
 	}
-	shared, err := host.CreateShared("serry-store", sharedBytes)
+	shared, err := host.CreateShared("serry-store", size)
 	if err != nil {
 		return nil, s.Send(sharedMessage, nil)
 	}
@@ -32,7 +29,7 @@ func offerMemory(s *endpoint.Stream) (*host.Segment, error) {
 }
 
 // acceptMemory returns an error if memory was offered and cannot be mapped, because the master may rely on it.
-func acceptMemory(s *endpoint.Stream) (*host.Segment, error) {
+func acceptMemory(s *endpoint.Stream, size int) (*host.Segment, error) {
 	if _, ok := s.Conn.(*net.UnixConn); !ok {
 		return nil, nil
 	}
@@ -44,5 +41,5 @@ func acceptMemory(s *endpoint.Stream) (*host.Segment, error) {
 	for _, fd := range fds[1:] {
 		_ = unix.Close(fd)
 	}
-	return host.OpenSegment(fds[0], sharedBytes, true)
+	return host.OpenSegment(fds[0], size, true)
 }

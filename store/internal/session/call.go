@@ -7,13 +7,17 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
 )
 
 const (
-	pollTime = 200 * time.Microsecond
+	// A call polls for its answer for pollTime, and for longer if it has many keys.
+	pollTime    = 200 * time.Microsecond
+	pollPerByte = 32 * time.Nanosecond
+	maxPollTime = time.Millisecond
 	// answerTime is how long after a call's deadline its answer may come. The master itself waits until the deadline.
 	answerTime   = time.Second
 	maxIdleCalls = 16
@@ -148,7 +152,15 @@ func (c *Call) Do(method protocol.Method) error {
 }
 
 func (c *Call) receive() (kind uint8, body []byte, err error) {
-	if (c.unhurried || !c.conn.Poll(pollTime)) && c.ctx.Done() != nil {
+	if !c.unhurried {
+		if c.conn.Poll(min(pollTime+time.Duration(len(c.Out))*pollPerByte, maxPollTime)) {
+			return c.conn.ReadFrame()
+		}
+		// The thread that wakes a caller from C stops watching the sockets. Until a new goroutine has another thread do that, this
+		// process's owner would not hear the master while the next call polls.
+		defer func() { go func() { defer bug.Caught() }() }()
+	}
+	if c.ctx.Done() != nil {
 		ctx, conn := c.ctx, c.conn
 		stop := context.AfterFunc(ctx, func() {
 			if ctx.Err() == context.Canceled {

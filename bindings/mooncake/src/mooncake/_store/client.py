@@ -22,7 +22,9 @@ PUT, GET, EXISTS, REMOVE, LEASE, RELEASE, BEGIN, WRITE, COMMIT, ABORT, PROBE = r
 Key = str | bytes
 
 _COLUMNS = struct.Struct("11L")  # serry_mooncake_columns
+_ZERO = array("l", [0])
 _BYTES_HEADER = bytes.__basicsize__ - 1
+_ASCII_HEADER = "".__sizeof__() - 1
 _NOT_A_WORD = "addresses, sizes and offsets must be integers from 0 to 2**64 - 1"
 
 
@@ -112,11 +114,13 @@ class Client:
         self.handle = handle
         self.one: Callable[..., int] = _not_set_up
         self._batch: Callable[..., int] = _not_set_up
+        self._keys: Callable[..., int] = _not_set_up
         self.close: Callable[[], object] = lambda: None
         self._default = ReplicateConfig()
         if handle:
             library = _library.load()
             self.one, self._batch = library.serry_mooncake_store_one, library.serry_mooncake_store_batch
+            self._keys = library.serry_mooncake_store_keys
             self.close = weakref.finalize(self, _close, library, handle, keep)
 
     def options(self, config: ReplicateConfig | None, replace: bool = False) -> bytes | int:
@@ -153,6 +157,23 @@ class Client:
         )
         code = self._batch(self.handle, op, columns, options) if n else 0
         return [code] * n if code else results.tolist()
+
+    def keys(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
+        """Is batch for EXISTS and PROBE, which give 1 or 0, and for REMOVE.
+
+        A scheduler looks keys up between other work, when every line here is slow to fetch. So a list of plain strings takes few.
+        """
+        if type(keys) is list:
+            try:
+                text, results = "\0".join(keys), _ZERO * len(keys)
+            except TypeError:
+                text = ""
+            if text and text.isascii():  # so its characters are its bytes
+                code = self._keys(self.handle, op, id(text) + _ASCII_HEADER, len(text), len(results), options, results.buffer_info()[0])
+                if code != 1:
+                    return [code] * len(results) if code else results.tolist()
+        found = self.batch(op, keys, options=options)
+        return found if op == REMOVE else [0 if r == codes.OBJECT_NOT_FOUND else min(r, 1) for r in found]
 
     def put(self, op: int, keys: Sequence[Key], config: ReplicateConfig | None, replace: bool, **columns: Any) -> list[int]:
         """Is batch for PUT and BEGIN."""

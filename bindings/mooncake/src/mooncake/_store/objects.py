@@ -28,7 +28,7 @@ from .client import (
     word,
     words,
 )
-from .codes import INVALID_PARAMS, OBJECT_NOT_FOUND
+from .codes import INVALID_PARAMS
 from .memory import BufferHandle, locate, new_bytes, new_handle
 from .replicate import KEEP_LEASED, ReplicateConfig
 
@@ -49,10 +49,6 @@ def _columns(addresses: Rows, **others: Rows) -> dict[str, Any] | None:
             codes.failed(f"each key of a batch needs as many {name} as buffers")
             return None
     return columns
-
-
-def _found(results: list[int]) -> list[int]:
-    return [1 if r > 0 else 0 if r == OBJECT_NOT_FOUND else r for r in results]
 
 
 class ObjectCalls:
@@ -339,7 +335,7 @@ class ObjectCalls:
 
     def batch_is_exist(self, keys: Keys) -> list[int]:
         """Returns 1, 0 or a negative code for each key."""
-        return _found(self._client.batch(EXISTS, keys))
+        return self._client.keys(EXISTS, keys)
 
     def probe_key(self, key: Key) -> int:
         return self.batch_probe_key([key])[0]
@@ -350,7 +346,7 @@ class ObjectCalls:
             raise ValueError(f"unknown policy {policy!r}: want none or LastHitOnly")
         if policy != "none" and (candidate_size < 1 or len(keys) % candidate_size):
             return [codes.failed(f"{len(keys)} keys are not candidates of {candidate_size} keys each")] * len(keys)
-        results = _found(self._client.batch(PROBE, keys))
+        results = self._client.keys(PROBE, keys)
         for start in range(len(keys) - candidate_size, -1, -candidate_size) if policy != "none" else ():
             candidate = slice(start, start + candidate_size)
             if set(results[candidate]) == {1}:
@@ -369,7 +365,7 @@ class ObjectCalls:
         return client.one(client.handle, REMOVE, key, len(key), None, 0, None if force else KEEP_LEASED, None)
 
     def batch_remove(self, keys: Keys, force: bool = False) -> list[int]:
-        return self._client.batch(REMOVE, keys, options=None if force else KEEP_LEASED)
+        return self._client.keys(REMOVE, keys, None if force else KEEP_LEASED)
 
     def remove_by_regex(self, regex_pattern: str, force: bool = False) -> int:
         """Removes the keys that contain a match of an RE2 pattern, and returns their number."""
