@@ -2,10 +2,13 @@ package store_test
 
 import (
 	"bytes"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -58,13 +61,46 @@ func TestCorruptMemory(t *testing.T) {
 	lacks(t, c, "single")
 }
 
-// The checksums differ because the reads overwrite each other. That must cost no replica.
+// A large read from the client's own memory is summed while it is copied.
+func TestCorruptOwnMemory(t *testing.T) {
+	t.Parallel()
+	c, memory := open(t, store.Config{}), make([]byte, 4*mib)
+	_, err := c.Mount(ctx, memory)
+	require.NoError(t, err)
+	const size = 3*mib + 77
+	for _, damaged := range []int64{0, mib + 1, size - 1} {
+		put(t, c, "k", size, hard)
+		unaligned := make([]byte, size+3)[3:]
+		_, err = c.GetInto(ctx, "k", unaligned[:mib+5], unaligned[mib+5:])
+		require.NoError(t, err)
+		require.True(t, bytes.Equal(value("k", size), unaligned))
+		x, err := c.Stat(ctx, "k")
+		require.NoError(t, err)
+		memory[x.Copies[0].Offset+damaged] ^= 1
+		_, err = c.GetInto(ctx, "k", unaligned)
+		require.ErrorIs(t, err, store.ErrCorrupt)
+		eventually(t, "it is dropped", func() bool { return !has(t, c, "k") })
+	}
+}
+
+// The checksums differ because the reads overwrite each other, through two mappings of one file. That must cost no replica.
 func TestReaderCannotCondemnAReplica(t *testing.T) {
 	t.Parallel()
-	c, shared := open(t, store.Config{Memory: mib}), make([]byte, 100)
-	put(t, c, "a", 100, hard)
-	put(t, c, "b", 100, hard)
-	require.ErrorIs(t, c.GetBatch(ctx, []store.Item{{Key: "a", Buffers: [][]byte{shared}}, {Key: "b", Buffers: [][]byte{shared}}}), store.ErrCorrupt)
+	p := newPool(t, master.Config{})
+	p.client(store.Config{Memory: mib})
+	c, items := p.client(store.Config{}), []store.Item{{Key: "a"}, {Key: "b"}}
+	file, err := os.Create(filepath.Join(t.TempDir(), "shared"))
+	require.NoError(t, err)
+	defer file.Close()
+	require.NoError(t, file.Truncate(100))
+	for i := range items {
+		put(t, c, items[i].Key, 100, hard)
+		view, err := unix.Mmap(int(file.Fd()), 0, 100, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+		require.NoError(t, err)
+		defer func() { require.NoError(t, unix.Munmap(view)) }()
+		items[i].Buffers = [][]byte{view}
+	}
+	require.ErrorIs(t, c.GetBatch(ctx, items), store.ErrCorrupt)
 	put(t, c, "follows the check", 1, hard)
 	holds(t, c, "a", value("a", 100))
 }

@@ -15,9 +15,6 @@ import (
 	"github.com/serry-project/serry/internal/rma"
 )
 
-// channelID is the same in all engines, so an endpoint has at most one.
-var channelID = [16]byte([]byte("serry transfer 1"))
-
 // Engine offers registered memory to peers, and accesses theirs. It is safe for concurrent use.
 type Engine struct {
 	settings  settings
@@ -78,14 +75,14 @@ func (e *Engine) start(ctx context.Context) (err error) {
 	e.name = cmp.Or(s.Name, e.Addr())
 	var key []byte
 	if s.Secret != "" {
-		sum := sha256.Sum256(append(channelID[:], s.Secret...))
+		sum := sha256.Sum256(append(endpoint.EngineChannel[:], s.Secret...))
 		key = sum[:]
 	}
 	if e.regions.rails, err = s.openRails(); err != nil {
 		return classified{err, ErrInvalid}
 	}
 	e.channel, err = endpoint.Of(e.endpoint).OpenChannel(endpoint.ChannelConfig{
-		ID: channelID, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
+		ID: endpoint.EngineChannel, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
 		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Rails: e.regions.rails, Log: s.Log}, Served: e.metrics.servedTo,
 	})
 	if err != nil {

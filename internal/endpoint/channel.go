@@ -84,6 +84,17 @@ func (c *Channel) Address() Address { return c.addr }
 // Regions holds the memory that peers of this channel can access.
 func (c *Channel) Regions() *region.Table { return c.regions }
 
+// EngineChannel is the channel ID of all transfer engines, so an endpoint has at most one.
+var EngineChannel = [16]byte([]byte("serry transfer 1"))
+
+// EngineRegions returns the memory that is registered with the endpoint's transfer engine, or nil if it has none.
+func (e *Endpoint) EngineRegions() *region.Table {
+	if c, err := e.find(EngineChannel, [16]byte{}); err == nil {
+		return c.regions
+	}
+	return nil
+}
+
 // Handle sets the handler of a method. Requests that arrive in the first second of a channel wait for their handler to be set.
 func (c *Channel) Handle(method uint16, fn Handler) { c.calls.handle(method, fn) }
 

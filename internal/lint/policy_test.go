@@ -101,7 +101,7 @@ const policy = `
 	ep, transfer < ep/elastic < bindings, examples, cmd/serry/internal/bench;
 	NONE < store/info;
 	PURE < store/internal/place;
-	transfer, store/info, store/internal/place < store/internal < store/master < store;
+	transfer, internal/vec, store/info, store/internal/place < store/internal < store/master < store;
 	store < cmd/serry/internal/admin < cmd;
 
 	# The conductor: its pure parts, and the proxy and the simulator that use them.

@@ -18,6 +18,9 @@ func Stream(dst, src []byte) {
 	Copy(dst, src)
 }
 
+// StreamsFaster reports whether stores past the caches are worth using on this machine.
+func StreamsFaster() bool { return !slowStreaming }
+
 // ShouldStream reports whether n bytes of rows are better written past the caches, because they would be evicted before
 // they are read.
 func ShouldStream(n int) bool { return n >= 4<<20 && !slowStreaming }

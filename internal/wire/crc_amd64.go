@@ -14,5 +14,15 @@ func crcBlocks128(crc uint32, p *byte, n int) uint32
 //go:noescape
 func crcBlocks256(crc uint32, p *byte, n int) uint32
 
+// crcStream128 also copies p[:n] past the caches to d, which is aligned to 64 bytes.
+//
+//go:noescape
+func crcStream128(crc uint32, d *byte, p *byte, n int) uint32
+
+// crcStream256 also copies p[:n] past the caches to d, which is aligned to 64 bytes.
+//
+//go:noescape
+func crcStream256(crc uint32, d *byte, p *byte, n int) uint32
+
 // crcVectorBytes returns the width of the widest kernel that the processor and the system can run: 0, 16 or 32.
 func crcVectorBytes() int

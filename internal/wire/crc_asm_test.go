@@ -9,5 +9,6 @@ func TestNarrowerKernelsAreCRC32C(t *testing.T) {
 	for vectorBytes > 0 {
 		vectorBytes -= 16
 		TestUpdateIsCRC32C(t)
+		TestStreamCopiesAndSums(t)
 	}
 }

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"bytes"
 	"fmt"
 	"hash/crc32"
 	"math/rand/v2"
@@ -22,6 +23,19 @@ func TestUpdateIsCRC32C(t *testing.T) {
 		got := update(crc, part)
 		if crc = library(crc, part); got != crc {
 			t.Fatalf("%d bytes: %08x, want %08x", n, got, crc)
+		}
+	}
+}
+
+func TestStreamCopiesAndSums(t *testing.T) {
+	b, crc := noise(MaxPayload+64), uint32(0)
+	for n := MaxPayload; n >= 0; n -= 1 + n/20 {
+		src, at := b[n%61:][:n], n%67
+		got, want := make([]byte, n+200), make([]byte, n+200)
+		copy(want[at:], src)
+		sum := Stream(crc, got[at:][:n], src)
+		if crc = library(crc, src); sum != crc || !bytes.Equal(got, want) {
+			t.Fatalf("%d bytes: the copy differs, or %08x is not %08x", n, sum, crc)
 		}
 	}
 }

@@ -35,17 +35,26 @@ func crcKernels() {
 	fold := GLOBL("fold", RODATA|NOPTR)
 	DATA(0, power(8*crcBlock+31))
 	DATA(8, power(8*crcBlock-33))
-	crcBlocks("crcBlocks128", fold, 16, XMM)
-	crcBlocks("crcBlocks256", fold, 32, YMM)
+	crcBlocks("crcBlocks128", fold, 16, XMM, false)
+	crcBlocks("crcBlocks256", fold, 32, YMM, false)
+	crcBlocks("crcStream128", fold, 16, XMM, true)
+	crcBlocks("crcStream256", fold, 32, YMM, true)
 	crcVectorBytes()
 }
 
-// crcBlocks writes the kernel for vectors of width bytes.
-func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual) {
+// crcBlocks writes the kernel for vectors of width bytes. With stream, it also copies.
+func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual, stream bool) {
 	perHalf := 64 / width
-	TEXT(name, NOSPLIT, "func(crc uint32, p *byte, n int) uint32")
+	var to Mem
+	if stream {
+		TEXT(name, NOSPLIT, "func(crc uint32, d, p *byte, n int) uint32")
+		Doc(name + " also copies p[:n] past the caches to d, which is aligned to 64 bytes.")
+		to.Base = Load(Param("d"), GP64())
+	} else {
+		TEXT(name, NOSPLIT, "func(crc uint32, p *byte, n int) uint32")
+		Doc(name + " is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.")
+	}
 	Pragma("noescape")
-	Doc(name + " is ^crc32.Update(^crc, castagnoli, p[:n]). n is a multiple of crcBlock and not 0.")
 	crc, by := GP64(), vector()
 	Load(Param("crc"), crc.As32())
 	p, end := Mem{Base: Load(Param("p"), GP64())}, Load(Param("n"), GP64())
@@ -83,9 +92,20 @@ func crcBlocks(name string, fold Mem, width int, vector func() VecVirtual) {
 			XORL(crc.As32(), crc.As32())
 		}
 	}
+	if stream {
+		for i := 0; i < crcBlock; i += width {
+			v := vector()
+			VMOVDQU(p.Offset(i), v)
+			VMOVNTDQ(v, to.Offset(i))
+		}
+		ADDQ(U32(crcBlock), to.Base)
+	}
 	ADDQ(U32(crcBlock), p.Base)
 	CMPQ(p.Base, end)
 	JB(LabelRef("next"))
+	if stream {
+		SFENCE()
+	}
 
 	Comment("One block is left: the vectors, and zeros between them.")
 	tmp, zero := AllocLocal(width), GP64()

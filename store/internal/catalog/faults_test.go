@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"regexp"
+	"slices"
 	"strconv"
 
 	"github.com/stretchr/testify/require"
@@ -171,7 +172,10 @@ func (s *simulation) calmDown() {
 		o.impairments = impairments{}
 	}
 	s.journalHung, s.calm = 0, true
-	for n := 0; n < 40 && len(lacking()) > 0; n++ {
+	copying := func() bool {
+		return slices.ContainsFunc(s.c.Owners.disks, func(d *segment) bool { return d.load().fetches > 0 })
+	}
+	for n := 0; len(lacking()) > 0 && (n < 40 || n < 80 && copying()); n++ {
 		for range 100 {
 			s.step(false)
 		}

@@ -58,6 +58,7 @@ type Batch struct {
 	requests []transfer.Request
 	chunks   []chunk
 	extents  []extent
+	bytes    int
 	gpu      *gpu.Device // of the first span on one
 	staged   bool        // a span is on a GPU, or is unusable
 
@@ -86,7 +87,7 @@ func (b *Batch) Reset() {
 	}
 	clear(b.Spans)
 	clear(b.requests)
-	b.Spans, b.requests, b.ctx, b.gpu, b.staged = b.Spans[:0], b.requests[:0], nil, nil, false
+	b.Spans, b.requests, b.ctx, b.bytes, b.gpu, b.staged = b.Spans[:0], b.requests[:0], nil, 0, nil, false
 }
 
 // Add appends a span, in several parts if it is large.
@@ -95,6 +96,7 @@ func (b *Batch) Add(s Span) {
 		gpu.Probe()
 	}
 	limit := s.Target.chunkBytes
+	b.bytes += len(s.Local)
 	if s.gpu, s.unusable = gpu.Locate(s.Local); s.gpu != nil || s.unusable != nil {
 		limit, b.gpu, b.staged = min(limit, gpucopy.BufferBytes), cmp.Or(b.gpu, s.gpu), true
 	}
@@ -168,7 +170,8 @@ func (b *Batch) cut(op transfer.Op) (workers int) {
 		}
 		for i := l.start; i < l.end; i++ {
 			s := b.order[i]
-			if i > c.start && (s.overlaps || b.order[i-1].overlaps || bytes+len(s.Local) > limit || i-c.start == maxChunkSpans || l.target.Disk && !follows(b.order[i-1], s)) {
+			full := bytes+len(s.Local) > limit || i-c.start == maxChunkSpans
+			if i > c.start && (full || s.overlaps || b.order[i-1].overlaps || l.target.Disk && !follows(b.order[i-1], s)) {
 				c.end = i
 				b.chunks, c, bytes = append(b.chunks, c), chunk{lane: n, rank: c.rank + 1, start: i}, 0
 			}
@@ -219,6 +222,9 @@ func (b *Batch) move(c chunk) {
 	if err == nil && !accessible(requests) {
 		err, badBuffer = ErrLocalMemory, true
 	}
+	if err == nil && l.target.own != nil && !b.staged && b.copyOwn(l.target.own, spans, requests) {
+		return
+	}
 	if err == nil {
 		err = l.target.move(b.ctx, spans[0], requests, b.timeout)
 		badBuffer = errors.Is(err, transfer.ErrRange) && !l.target.Disk
@@ -228,7 +234,12 @@ func (b *Batch) move(c chunk) {
 	}
 	switch {
 	case err == nil:
-		sum(spans, requests)
+		sum(spans, func(i int, crc uint32) uint32 {
+			if spans[i].Sum {
+				crc = wire.Checksum(crc, requests[i].Local)
+			}
+			return crc
+		})
 		return
 	case badBuffer && len(spans) > 1: // one bad buffer must not fail the others
 		for i := c.start; i < c.end; i++ {
@@ -247,14 +258,13 @@ func (b *Batch) move(c chunk) {
 	}
 }
 
-// sum computes one CRC for each run of spans that follow each other.
-func sum(spans []*Span, requests []transfer.Request) {
+// sum computes one CRC for each run of spans that follow each other. add is called for every span, and continues a CRC with it.
+func sum(spans []*Span, add func(i int, crc uint32) uint32) {
 	crc := uint32(0)
 	for i, s := range spans {
-		if !s.Sum {
-			continue
-		}
-		if crc = wire.Checksum(crc, requests[i].Local); i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
+		if crc = add(i, crc); !s.Sum {
+			crc = 0
+		} else if i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
 			s.Checksum, crc = shift(crc, s.After), 0
 		}
 	}

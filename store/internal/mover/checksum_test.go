@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/transfer"
+	"github.com/serry-project/serry/internal/wire"
 )
 
 func TestRangesSumToTheChecksumInAnyOrder(t *testing.T) {
@@ -19,11 +19,7 @@ func TestRangesSumToTheChecksumInAnyOrder(t *testing.T) {
 		spans, rest = append(spans, &Span{Local: rest[:n], After: uint64(len(rest) - n), Sum: true}), rest[n:]
 	}
 	rand.Shuffle(len(spans)/2, func(i, j int) { spans[i], spans[j] = spans[j], spans[i] })
-	var requests []transfer.Request
-	for _, s := range spans {
-		requests = append(requests, transfer.Request{Local: s.Local})
-	}
-	sum(spans, requests)
+	sum(spans, func(i int, crc uint32) uint32 { return wire.Checksum(crc, spans[i].Local) })
 	var total uint32
 	for _, s := range spans {
 		total ^= s.Checksum

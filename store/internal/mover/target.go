@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/codec"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
@@ -53,6 +54,7 @@ type Target struct {
 	chunkBytes  int
 	workers     int
 	stager      Stager
+	own         *region.Table // has its memory, if that is registered with the home's engine
 
 	peer         atomic.Pointer[transfer.Peer]
 	suspectUntil atomic.Int64
@@ -68,7 +70,9 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	own := h.Channel.Address()
 	switch {
 	case owner.Nonce == own.Nonce:
-		t.distance, t.chunkBytes = 0, 256<<10
+		if t.distance, t.chunkBytes = 0, 512<<10; !s.Disk && s.Engine == h.Engine.Addr() {
+			t.own = endpoint.Of(h.Engine.Endpoint()).EngineRegions()
+		}
 	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:
 		t.distance, t.chunkBytes, t.workers = 1, 2<<20, t.workers+1
 	default:

@@ -1,0 +1,19 @@
+//go:build amd64 && !noasm
+
+package wire
+
+import "unsafe"
+
+// streamBlocks is Stream for as many bytes as suit the kernel, and returns their number.
+func streamBlocks(crc uint32, dst, src []byte) (uint32, int) {
+	if vectorBytes == 0 || len(src) < crcLeast {
+		return crc, 0
+	}
+	head := copy(dst[:-uintptr(unsafe.Pointer(&dst[0]))%64], src)
+	crc = update(crc, src[:head])
+	n := (len(src) - head) / crcBlock * crcBlock
+	if dst, src = dst[head:][:n], src[head:]; vectorBytes == 32 {
+		return ^crcStream256(^crc, &dst[0], &src[0], n), head + n
+	}
+	return ^crcStream128(^crc, &dst[0], &src[0], n), head + n
+}

@@ -1,0 +1,39 @@
+package mover
+
+import (
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/transfer"
+)
+
+// streamedRead is the size from which a read would not stay in the core's cache anyway, so that it is written past the caches. Writes
+// always are, because a value is rarely read right after its put.
+const streamedRead = 1 << 20
+
+// copyOwn moves a chunk between host memory and a segment of this engine, and computes the checksums in the same pass. It reports
+// whether the segment's key was valid. If not, the engine says why.
+func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfer.Request) (ok bool) {
+	stream := vec.StreamsFaster() && (requests[0].Op == transfer.Write || b.bytes >= streamedRead)
+	regions.RLock() // a key cannot be revoked meanwhile
+	defer regions.RUnlock()
+	ok = true
+	sum(spans, func(i int, crc uint32) uint32 {
+		r := &requests[i]
+		src, err := regions.Resolve(r.Key, r.Offset, uint64(len(r.Local)), device.RemoteRead<<r.Op)
+		if ok = ok && err == nil; !ok {
+			return 0
+		}
+		dst := r.Local
+		if r.Op == transfer.Write {
+			dst, src = src, dst
+		}
+		if stream {
+			return wire.Stream(crc, dst, src)
+		}
+		copy(dst, src)
+		return wire.Checksum(crc, dst)
+	})
+	return ok
+}
