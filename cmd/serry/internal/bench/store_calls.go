@@ -116,8 +116,8 @@ func (s *storeRun) runAll(kind storeKind, cases []storeCase, times [][]float64) 
 	if err := p.start(s.Pool, s.part == "own", 2*half); err != nil {
 		return err
 	}
-	// A virtual machine's host may have taken back the free pages. A contestant would pay ten times its own time for them, or not, by luck.
-	pages, err := touchedMemory(int(s.Pool) * 3 / 2)
+	// A virtual machine's host takes free pages back, and their next fault costs ten times as much. This makes it less a matter of luck.
+	pages, err := touchedMemory(int(s.Pool))
 	if err != nil {
 		return err
 	}
