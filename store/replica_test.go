@@ -68,7 +68,7 @@ func TestCorruptOwnMemory(t *testing.T) {
 	_, err := c.Mount(ctx, memory)
 	require.NoError(t, err)
 	const size = 3*mib + 77
-	for _, damaged := range []int64{0, mib + 1, size - 1} {
+	for _, damaged := range []uint64{0, mib + 1, size - 1} {
 		put(t, c, "k", size, hard)
 		unaligned := make([]byte, size+3)[3:]
 		_, err = c.GetInto(ctx, "k", unaligned[:mib+5], unaligned[mib+5:])

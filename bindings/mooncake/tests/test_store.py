@@ -274,7 +274,8 @@ import os, sys
 from mooncake.store import MooncakeDistributedStore
 
 store = MooncakeDistributedStore()
-options = {"enable_ssd_offload": True, "ssd_offload_path": sys.argv[2], "enable_client_http_server": True, "client_http_port": int(sys.argv[3])}
+options = {"enable_ssd_offload": True, "ssd_offload_path": sys.argv[2]}
+options |= {"enable_client_http_server": True, "client_http_port": int(sys.argv[3])}
 assert store.setup("127.0.0.1", "P2PHANDSHAKE", 16 << 20, 0, "tcp", "", sys.argv[1], **options) == 0
 if os.fork() == 0:
     store.close()
@@ -294,7 +295,8 @@ def test_a_forked_child_holds_neither_the_ssd_nor_the_port(pool, monkeypatch):
         return directory.name
 
     for script in FORKS, FORKS.replace("    store.close()\n", ""):
-        with subprocess.Popen([sys.executable, "-c", script, pool.address, root, str(port)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as p:
+        command = [sys.executable, "-c", script, pool.address, root, str(port)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as p:
             assert p.stdout.readline() == b"\n"
             assert first_free() == "serry-1" and request(port, "GET", "/health")[0] == 200
             p.kill()

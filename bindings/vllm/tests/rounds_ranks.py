@@ -63,7 +63,8 @@ def main(rank, shares, rejoin, victims):
             os.kill(pid, signal.SIGKILL)
 
     try:
-        rounds = _rounds.Rounds(world, timedelta(seconds=float(sys.argv[2])), shares, EXPERTS, layers, [[w2] for w2 in tensors], f"http://rank{rank}", observe)
+        timeout, weights = timedelta(seconds=float(sys.argv[2])), [[w2] for w2 in tensors]
+        rounds = _rounds.Rounds(world, timeout, shares, EXPERTS, layers, weights, f"http://rank{rank}", observe)
         if hang := sys.argv[3:]:
             one_pass(rounds, 2)
             if rank == 2:

@@ -55,7 +55,8 @@ class MooncakeStoreService:
             return False
         self.port = self._server.port
         if os.environ.get("SERRY_SECRET"):
-            codes.log.warning("mooncake.store: SERRY_SECRET does not cover the REST port: whoever reaches %s:%d can read every value", host, self.port)
+            text = "mooncake.store: SERRY_SECRET does not cover the REST port: whoever reaches %s:%d can read every value"
+            codes.log.warning(text, host, self.port)
         return True
 
     async def stop(self) -> None:
