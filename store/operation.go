@@ -178,7 +178,13 @@ func (o *operation) postpone(item int) { o.deferred = append(o.deferred, item) }
 // progress extends the deadline of a call that has moved data.
 func (o *operation) progress() { o.deadline = o.client.deadline(o.ctx) }
 
-func (o *operation) patience() time.Duration { return firstPatience << min(o.attempt, 4) }
+// patience does not reach far beyond the deadline.
+func (o *operation) patience() time.Duration {
+	if o.attempt == 0 {
+		return firstPatience
+	}
+	return min(firstPatience<<min(o.attempt, 4), max(time.Until(o.deadline), firstPatience))
+}
 
 // pause waits before the next attempt, and reports whether there is time for one.
 func (o *operation) pause() bool {

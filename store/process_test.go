@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/store"
@@ -350,4 +351,25 @@ func TestAcrossHosts(t *testing.T) {
 		c.do(fmt.Sprint("get ", name(i), " 2000000"))
 	}
 	c.do("put later 2000000 2")
+}
+
+func TestWrongEtcdPasswordFailsAtOnce(t *testing.T) {
+	t.Parallel()
+	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1, "--bcrypt-cost", "4")
+	if errors.Is(err, harness.ErrNoEtcd) {
+		t.Skip(err)
+	}
+	require.NoError(t, err)
+	t.Cleanup(members[0].Kill)
+	admin, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Addr}})
+	require.NoError(t, err)
+	defer admin.Close()
+	_, err1 := admin.UserAdd(ctx, "root", "right")
+	_, err2 := admin.UserGrantRole(ctx, "root", "root")
+	_, err3 := admin.AuthEnable(ctx)
+	require.NoError(t, errors.Join(err1, err2, err3))
+	for _, listen := range [][]string{nil, {"127.0.0.1:0"}} {
+		_, err = store.Open(ctx, store.Config{Master: "etcd://root:wrong@" + members[0].Addr, Listen: listen, Timeout: time.Hour, Log: quiet})
+		require.ErrorContains(t, err, "check the user and password-file")
+	}
 }

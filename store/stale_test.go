@@ -65,6 +65,8 @@ func TestOlderStateIsRefused(t *testing.T) {
 				require.ErrorIs(t, err, store.ErrUnavailable)
 				require.ErrorContains(t, err, "Restart it with the newest copy")
 				require.ErrorIs(t, c.Put(ctx, "k", []byte{1}, plain), store.ErrUnavailable)
+				_, err = store.Open(ctx, store.Config{Master: p.cfg.Listen, Memory: mib, Timeout: time.Hour, Log: quiet})
+				require.ErrorContains(t, err, "its state is an older copy")
 			}
 
 			p.cfg.Dir = newest

@@ -129,6 +129,9 @@ func printPool(out io.Writer, p *info.Pool) error {
 	memory, disk := admin.Tiers(p.Segments)
 	gets := c.MemoryHits + c.DiskHits + c.Misses
 	fmt.Fprintf(t, "master\t%s, %s for %v, %s\n", p.Address, p.Role, p.Uptime.Round(time.Second), progress.Count(p.Clients, "client"))
+	if p.Role == "stale" {
+		fmt.Fprintln(t, "\tits state is an older copy, so it serves nobody; its log says what to do")
+	}
 	fmt.Fprintf(t, "objects\t%d (%d soft pins, %d hard pins, %d short of replicas)\n", p.Objects, p.SoftPinned, p.HardPinned, p.UnderReplicated)
 	fmt.Fprintf(t, "memory\t%s of %s\ndisk\t%s of %s\n", admin.Bytes(memory.Used), admin.Bytes(memory.Size), admin.Bytes(disk.Used), admin.Bytes(disk.Size))
 	fmt.Fprintf(t, "gets\t%d (%d from memory, %d from a disk), hit rate %s\n", gets, c.MemoryHits, c.DiskHits, percent(gets-c.Misses, gets))

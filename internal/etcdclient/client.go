@@ -246,6 +246,9 @@ func adviceFor(err error) string {
 	return ""
 }
 
+// LoginFailed reports whether etcd has refused the user or the password, so that waiting does not help.
+func LoginFailed(err error) bool { return adviceFor(err) == loginAdvice }
+
 func isFinal(err error) bool { return adviceFor(err) != "" }
 
 // Error is a request that etcd has refused, or that no member has answered.

@@ -78,6 +78,7 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 		x.foundStale(w, m.Mount.Name)
 	}
 	if x.stale != nil {
+		x.send(w, &protocol.Message{Op: protocol.Halted, Segment: m.Segment})
 		return nil
 	}
 	if old := x.byID[m.Segment]; old != nil {

@@ -136,8 +136,10 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Reject:
 		a.startAnew(s, m.Pool)
 	case m.Op == protocol.Outdated:
-		a.refuse(s, fmt.Errorf("%w: %s is an older copy of a disk of this pool, and may hold values that were removed; put the newest "+
-			"copy back, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir))
+		a.refuse(s, fmt.Errorf("%w: the directory %s is an older copy of a disk of this pool, and may hold values that were removed; put the newest "+
+			"copy back, or delete the directory to start empty", protocol.ErrInvalid, s.dir))
+	case m.Op == protocol.Halted:
+		a.refuse(s, fmt.Errorf("%w; restart it with the newest copy, as its log explains", protocol.ErrStale))
 	case m.Op == protocol.Revise:
 		a.revise(s, m.Number)
 	case m.Op == protocol.Ready:
@@ -206,10 +208,10 @@ func (a *attachment) revise(s *Segment, revision uint64) {
 	}
 }
 
-// refuse leaves a disk as it is. If it has been in use, the next master is offered it again.
+// refuse leaves a segment as it is. If it has been in use, the next master is offered it again.
 func (a *attachment) refuse(s *Segment, err error) {
 	if !s.finishMount(err) {
-		a.owner.cfg.Log.Error("the store's master has refused a disk", "reason", err)
+		a.owner.cfg.Log.Error("the store's master has refused a segment", "reason", err)
 	}
 }
 
@@ -256,7 +258,7 @@ func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 		o.cfg.Log.Warn("emptying a segment, because the store's master has lost its state and started a new pool", "name", o.cfg.Name)
 	default:
 		a.refuse(s, fmt.Errorf("%w: %s holds objects of the pool %s, but the master runs the pool %s; start the master with its former "+
-			"state directory or etcd, or delete %[2]s to start empty", protocol.ErrInvalid, s.dir, s.pool, pool))
+			"state directory or etcd, or delete the directory to start empty", protocol.ErrInvalid, s.dir, s.pool, pool))
 		return
 	}
 	if err := s.reset(); err != nil {

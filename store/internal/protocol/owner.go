@@ -84,6 +84,7 @@ const (
 	Sync                    // Number: answer Synced when all earlier commands have taken effect, on a disk durably
 	Revise                  // Segment, Number: remember this revision of the master's state; a disk stores it, and answers Revised
 	Outdated                // Segment: the disk is an older copy of itself, and is refused
+	Halted                  // Segment is refused, because the master's own state is an older copy
 )
 
 // What an owner tells a master.
@@ -186,7 +187,7 @@ func (m *Message) Decode(d *codec.Decoder) {
 		m.Key = decodeKey(d)
 	case Revise, Revised:
 		m.Number = d.U64()
-	case Busy, Outdated, Ready, Fence, Mounted, Unmount, Unmounted:
+	case Busy, Outdated, Halted, Ready, Fence, Mounted, Unmount, Unmounted:
 	default:
 		d.Bad = true
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -101,7 +102,7 @@ func (l *Link) connect() (*Session, error) {
 func permanent(err error) bool {
 	var refusal *endpoint.Refusal
 	return errors.Is(err, protocol.ErrVersion) || errors.Is(err, protocol.ErrInvalid) || errors.Is(err, endpoint.ErrProtocol) ||
-		errors.Is(err, endpoint.ErrSecret) || errors.As(err, &refusal) && refusal.Reason == endpoint.Mismatch
+		errors.Is(err, endpoint.ErrSecret) || etcdclient.LoginFailed(err) || errors.As(err, &refusal) && refusal.Reason == endpoint.Mismatch
 }
 
 // Session returns the current session, and waits for one until the deadline.

@@ -38,7 +38,7 @@ func NewLocator(master, cluster, fallback string) (*Locator, error) {
 	if strings.Contains(master, "://") {
 		var err error
 		if l.etcd, err = etcdclient.Open(master); err != nil {
-			return nil, fmt.Errorf("%w: the master %q is neither host:port nor an etcd: %w", protocol.ErrInvalid, l.name, err)
+			return nil, fmt.Errorf("%w: cannot use %q as the etcd of the masters: %w", protocol.ErrInvalid, l.name, err)
 		}
 		if l.candidates = []*journal.Election{journal.NewElection(l.etcd, cluster)}; fallback == "" || fallback == cluster {
 			l.election.Store(l.candidates[0])
@@ -106,7 +106,7 @@ func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []strin
 		if problem == nil || ctx.Err() == nil {
 			problem = err
 		}
-		if !pause(ctx, retryTime) {
+		if etcdclient.LoginFailed(err) || !pause(ctx, retryTime) {
 			return nil, l.unavailable(ctx, problem)
 		}
 	}

@@ -237,7 +237,7 @@ class MooncakeDistributedStore(TensorCalls):
     def alloc_from_mem_pool(self, size: int) -> int:
         """Returns the address of registered memory that lasts until close. As in Mooncake, only a dummy client has any; others get 0."""
         if (pool := self._mem_pool) is None:
-            return 0
+            return codes.failed("alloc_from_mem_pool needs setup_dummy; other clients pass their own memory to register_buffer", 0)
         try:
             memory = mmap.mmap(-1, word(size), flags=mmap.MAP_PRIVATE)
         except (OSError, OverflowError) as err:

@@ -110,7 +110,7 @@ class MooncakeBundleTransfer:
         parts = structured.encode({name: _pack(name, value, (field_schemas or {}).get(name)) for name, value in data.items()})
         key = f"{self.key_prefix}/{namespace}/{partition}/{stage}/{uuid.uuid4().hex}"
         if code := self.store.put_parts(key, *parts, config=config):
-            raise RuntimeError(f"cannot store {key!r}: error {code}")
+            raise RuntimeError(f"cannot store {key!r}: error {code}; the log has the reason")
         return _Ref(key)
 
     def get(self, ref: Mapping[str, Any] | _Ref, *, type: str = "dataproto") -> dict[str, Any]:
@@ -126,7 +126,7 @@ class MooncakeBundleTransfer:
         """Removes a stored dict, if it is still there."""
         key = import_ref(ref).key
         if (code := self.store.remove(key, force=True)) not in (0, codes.OBJECT_NOT_FOUND):
-            raise RuntimeError(f"cannot remove {key!r}: error {code}")
+            raise RuntimeError(f"cannot remove {key!r}: error {code}; the log has the reason")
 
     @staticmethod
     def release_result(result: object) -> None:

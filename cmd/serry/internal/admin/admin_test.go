@@ -280,3 +280,8 @@ func FuzzKeyText(f *testing.F) {
 		require.Equal(t, key, text)
 	})
 }
+
+func TestStaleMasterIsNoLeader(t *testing.T) {
+	role, state := haState(&info.Pool{Role: "stale"})
+	require.Equal(t, []string{"stale", "stale"}, []string{role, state})
+}

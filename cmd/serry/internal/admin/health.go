@@ -16,8 +16,10 @@ func haState(pool *info.Pool) (role, state string) {
 	switch pool.Role {
 	case "standby":
 		return "standby", "standby"
-	case "recovering", "stale":
+	case "recovering":
 		return "leader", "recovering"
+	case "stale": // Mooncake has no word for it
+		return "stale", "stale"
 	}
 	return "leader", "serving"
 }
@@ -33,7 +35,11 @@ func leaderAddress(pool *info.Pool) any {
 func (s *Server) health(w http.ResponseWriter, _ *http.Request) error {
 	pool := s.master.Status()
 	role, state := haState(&pool)
-	return writeJSON(w, fields{"status": "ok", "role": role, "ha_state": state, "service_ready": role == "leader",
+	status := "ok"
+	if role == "stale" { // still with 200, because a restart would not help
+		status = role
+	}
+	return writeJSON(w, fields{"status": status, "role": role, "ha_state": state, "service_ready": role == "leader",
 		"leader_address": leaderAddress(&pool), "view_version": nil})
 }
 

@@ -147,7 +147,7 @@ class Client:
         if any(c is not None and len(c) != n for c in (counts, handles, group_lengths)) or any(
             c is not None and len(c) != buffers for c in (addresses, sizes, offsets)
         ):
-            return [codes.failed(f"a batch of {n} keys needs as many buffers, sizes, offsets and group_ids, where it has any")] * n
+            return [codes.failed(f"a batch has {n} keys, but another number of buffers, sizes, offsets or group_ids")] * n
         results = array("l", bytes(8 * n))
         columns = _COLUMNS.pack(
             n,

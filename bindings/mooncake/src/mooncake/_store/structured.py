@@ -55,7 +55,7 @@ class _Encoder:
             flat = value.detach().cpu().resolve_conj().resolve_neg().reshape(-1).contiguous()
             data = flat.as_strided(flat.shape, (1,)).view(sys.modules["torch"].uint8).numpy()  # one element may have any stride
             return {"tensor": [str(value.dtype).removeprefix("torch."), list(value.shape), self._place(data)]}
-        raise TypeError(f"a {type(value).__name__} cannot be stored: use numbers, strings, bytes, arrays, tensors, lists, tuples and dicts")
+        raise TypeError(f"a {type(value).__name__} cannot be stored: use int, float, str, bytes, arrays, tensors, list, tuple and dict")
 
     def _array(self, value: Any) -> Any:
         if value.dtype == object:
