@@ -125,7 +125,7 @@ serve-vllm: ## serve Granite on 3 fault-tolerant vLLM ranks (installs vLLM, 6 GB
 	@if [ -n "$$(find * -path build -prune -o -type f -newer build/vllm/bin/serry-vllm -print 2>&1)" ]; then \
 		echo "serve-vllm: installing serry and serry-vllm into build/vllm (some minutes) ..."; \
 		build/vllm/bin/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts ./bindings/python ./bindings/vllm; fi
-	env -u PYTHONDONTWRITEBYTECODE build/vllm/bin/serry-vllm serve "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --ranks 3 --enforce-eager $(VLLMARGS)
+	exec env -u PYTHONDONTWRITEBYTECODE build/vllm/bin/serry-vllm serve "$${MODEL:-ibm-granite/granite-3.1-1b-a400m-instruct}" --ranks 3 --enforce-eager $(VLLMARGS)
 
 .PHONY: bench-serving
 bench-serving: ## compare the model server with vLLM, and measure it under kills (installs vLLM, 6 GB, the first time)

@@ -192,7 +192,7 @@ func (m *Manager) report(s Status) {
 	switch {
 	case m.status.SurvivesRank && !s.SurvivesRank:
 		m.degraded = time.Now()
-		m.cfg.Log.Warn("some experts have no second replica; repairing", "missing", s.Missing, "version", s.Version)
+		m.cfg.Log.Warn("some experts have no second replica; repairing", "without_any", s.Missing, "version", s.Version)
 	case s.SurvivesRank && !m.degraded.IsZero():
 		m.cfg.Log.Info("the group can survive another failure", "after", time.Since(m.degraded).Round(time.Millisecond), "version", s.Version)
 		m.degraded = time.Time{}

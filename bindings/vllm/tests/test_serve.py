@@ -114,10 +114,10 @@ def test_faults(tmp_path, qwen3):
         until(lambda: not launcher.left(), launcher.left, 60)
 
 
-def refused(folder, *arguments):
+def refused(folder, *arguments, want=1):
     with Launcher(folder, *arguments) as launcher:
         code, error = launcher.end()
-        assert code == 1 and error in launcher.log()
+        assert code == want and error in launcher.log()
         return error
 
 
@@ -125,6 +125,7 @@ def test_bad_input(tmp_path, qwen3):
     assert "has no experts" in refused(tmp_path / "dense", tiny_model(tmp_path, "llama"))
     assert "of memory" in refused(tmp_path / "cache", qwen3, "--kv-cache-memory-bytes", 1 << 50)
     assert "cannot use this model" in refused(tmp_path / "empty", tmp_path)
+    assert "an argument is wrong" in refused(tmp_path / "flag", qwen3, "--rnaks", 2, want=2)
     error = refused(tmp_path / "speculative", qwen3, "--speculative-config", '{"method": "ngram", "num_speculative_tokens": 2}')
     assert "--speculative-config would break the order" in error and "0.32.0" in error
     with socket.create_server(("127.0.0.1", 0)) as taken:

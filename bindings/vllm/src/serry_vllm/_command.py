@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from . import _plan
-from ._launcher import Launcher
+from ._launcher import Launcher, WrongArguments
 from ._plan import Refused
 from ._state import Settings
 
@@ -70,7 +70,7 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
     )
     add = parser.add_argument
     add("-n", "--ranks", type=_number(1, 1024), default=3, metavar="N", help="ranks on this host (default 3)")
-    add("--replicas", type=_number(2, 1024), default=2, metavar="N", help="ranks that hold each expert (default 2)")
+    add("--replicas", type=_number(2, 1024), default=2, metavar="N", help="ranks that hold each expert (default and minimum 2)")
     add("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 for all (default 127.0.0.1)")
     add("--port", type=_number(0, 65535), default=8000, help="port to listen on; 0 for a free port (default 8000)")
     add("--rank-timeout", type=_seconds, default=30.0, metavar="TIME", help="a rank that is this late in a layer is evicted (default 30s)")
@@ -97,6 +97,8 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
         flags.rdzv = f"{f'[{flags.master_addr}]' if ':' in flags.master_addr else flags.master_addr}:{flags.master_port}"
     if not arguments:
         parser.error("name a model")
+    if arguments[0].startswith(("/", "./", "../", "~")) and not os.path.exists(arguments[0]):
+        parser.error(f"the model {arguments[0]} does not exist: give its folder, or its name on Hugging Face")
     if flags.ranks * flags.nnodes < flags.replicas:
         parser.error(f"{flags.replicas} replicas of each expert need at least {flags.replicas} ranks: raise --ranks")
     if flags.nnodes > 1 and not flags.rdzv:
@@ -124,5 +126,6 @@ def main() -> NoReturn:
             Launcher(settings, [f"--host={flags.host}", f"--port={flags.port}"], run, arguments, say).run()
     except Refused as error:
         say("error", str(error))
-        sys.exit(f"serry-vllm: {error}")
+        print(f"serry-vllm: {error}", file=sys.stderr)
+        sys.exit(2 if isinstance(error, WrongArguments) else 1)
     sys.exit(0)

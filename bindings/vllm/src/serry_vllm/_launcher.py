@@ -36,6 +36,10 @@ class Stopped(BaseException):
     """A signal has asked the launcher to stop."""
 
 
+class WrongArguments(Refused):
+    """vLLM cannot parse its arguments."""
+
+
 class Launcher:
     def __init__(self, settings: Settings, proxy_flags: list[str], run_flags: list[str], arguments: list[str], say: Say) -> None:
         self._settings, self._folder, self._say = settings, Path(settings.folder), say
@@ -62,7 +66,7 @@ class Launcher:
                 self._follow()
                 self._pause("serry proxy", "serry run")
         except Stopped:
-            self._say("stopping", "stopping: the requests in flight may finish; a second signal stops at once")
+            self._say("stopping", "stopping: the requests in flight have 25 s to finish; a second signal stops at once")
         finally:
             self._stop()
 
@@ -113,6 +117,8 @@ class Launcher:
                 raise Refused(f"the check has not ended after {self._settings.start_timeout:g} s (--start-timeout)")
             self._progress("checking vLLM, the model and this host")
             self._pause("serry proxy")
+        if check.returncode == 2:  # as argparse exits
+            raise WrongArguments("an argument is wrong, as the message above says: see serry-vllm serve --help and vllm serve --help")
         if not result.exists():
             raise Refused("vLLM has refused to start; its message is above")
         outcome: dict[str, Any] = json.loads(result.read_text())
@@ -124,7 +130,7 @@ class Launcher:
         s, experts = dataclasses.replace(self._settings, cores=checked["cores"]), checked["experts"]
         cores = "share the cores" if s.cores[0] == "nobind" else f"use the cores {' | '.join(s.cores)}"
         text = f"starting {s.ranks_per_host} ranks, which {cores}; each loads {len(s.shares.of(0, experts))} of {experts} experts"
-        text += f" and has {checked['cache_bytes'] / GIB:.1f} GiB of KV cache" if checked["cache_bytes"] else ""
+        text += f" and has {checked['cache_bytes'] / GIB:.2f} GiB of KV cache" if checked["cache_bytes"] else ""
         self._say("starting", text, cores=s.cores, experts=experts)
         environment = _environment(self._folder) | s.environment()
         environment.setdefault("VLLM_ENGINE_READY_TIMEOUT_S", str(int(s.start_timeout) + 60))
@@ -211,7 +217,7 @@ class Launcher:
         write_whole(self._folder / "instances", w.instances())
         write_whole(self._folder / "metrics", metrics)
         if self._serving:
-            state = f"missing replicas: {w.missing_replicas}" if w.missing_replicas else "every expert has all its replicas"
+            state = f"replicas to restore in all layers: {w.missing_replicas}" if w.missing_replicas else "every expert has its replicas"
             state = f"missing experts: {w.missing_experts}, so requests wait or get 503" if w.missing_experts else state
             counts = {"active_ranks": len(w.urls), "missing_replicas": w.missing_replicas, "missing_experts": w.missing_experts}
             self._say("coverage", f"{len(w.urls)} of {w.size} ranks are active" + f"; {state}" * bool(w.urls), **counts)
