@@ -88,6 +88,7 @@ def test_command_line(capsys):
     assert (flags.ranks, flags.rank_timeout, flags.port, flags.rdzv) == (4, 120, 1, "[::1]:29500")
     assert rest == ["--max_model_len", "5", "m", "-tp", "1"]
     mistakes = {"": "only command", "serve": "name a model", "serve m -n 1": "at least 2 ranks", "serve m --nnodes 2": "need --rdzv"}
+    mistakes["serve ./no/such/folder"] = "does not exist"
     for line, advice in (mistakes | {"serve m --port http": "want a number", "serve m --rank-timeout 0": "want a duration"}).items():
         with pytest.raises(SystemExit, match="2"):
             _command.parse(line.split())
