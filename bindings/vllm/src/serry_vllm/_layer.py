@@ -78,8 +78,9 @@ class Layer:
 
     def _probe(self) -> _Arithmetic | None:
         """Returns how the kernel adds, or None if its sums cannot be reproduced."""
-        # The first two sums cancel, and leave a remainder only if the kernel fuses its multiply-adds.
-        weights = torch.tensor([[0.3, -0.3, 0], [0.7, 0, -0.7], [0.5, 0.3, 0.2]], dtype=torch.float32)
+        # The first two sums cancel, and leave a remainder only if the kernel fuses its multiply-adds. Large weights keep that
+        # within the range of float16.
+        weights = torch.tensor([[3e5, -3e5, 0], [7e5, 0, -7e5], [0.5, 0.3, 0.2]], dtype=torch.float32)
         x = torch.randn((3, self._w2.shape[1]), generator=torch.Generator().manual_seed(0), dtype=torch.float32).to(self._w2.dtype)
         want = self._kernel(x, weights, torch.zeros((3, 3), dtype=torch.int32))
         self._kernel(x, _ones(3), torch.zeros((3, 1), dtype=torch.int32))
