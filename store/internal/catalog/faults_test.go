@@ -172,8 +172,10 @@ func (s *simulation) calmDown() {
 		o.impairments = impairments{}
 	}
 	s.journalHung, s.calm = 0, true
-	copying := func() bool {
-		return slices.ContainsFunc(s.c.Owners.disks, func(d *segment) bool { return d.load().fetches > 0 })
+	copying := func() bool { // or about to, because a full disk has just got its capacity back
+		return slices.ContainsFunc(s.c.Owners.disks, func(d *segment) bool {
+			return d.load().fetches > 0 || s.c.copier.retried <= d.limitedUntil && d.limitedUntil < s.c.now
+		})
 	}
 	for n := 0; len(lacking()) > 0 && (n < 40 || n < 80 && copying()); n++ {
 		for range 100 {
