@@ -72,9 +72,10 @@ func (r roster) crowded() bool {
 	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
 }
 
-// dropSurplus takes from each rank the replicas outside its target whose experts are covered as well without them.
+// dropSurplus takes from each rank the replicas outside its target whose experts are covered as well without them. If that makes
+// no room at all, it breaks the deadlock.
 func (r roster) dropSurplus() {
-	holders := map[int][]int{}
+	holders, dropped := map[int][]int{}, false
 	for rank, m := range r {
 		for _, x := range m.replicas {
 			holders[x.index] = append(holders[x.index], rank)
@@ -91,7 +92,47 @@ func (r roster) dropSurplus() {
 			if _, wanted := slices.BinarySearch(m.target, x.index); wanted || len(after) < m.minReplicas || onTwoHosts(after) != onTwoHosts(before) {
 				return false
 			}
-			holders[x.index] = after
+			holders[x.index], dropped = after, true
+			return true
+		})
+	}
+	if !dropped {
+		r.breakDeadlock(holders)
+	}
+}
+
+// breakDeadlock is for full ranks that each wait for a slot of another. In each layer in which an expert lacks a replica, each of them
+// gives up one replica outside its target, of an expert that has more than that one. It then fetches one of its target,
+// so this ends.
+func (r roster) breakDeadlock(holders map[int][]int) {
+	live := r.live()
+	experts, least := r[live[0]].experts, min(r[live[0]].minReplicas, len(live))
+	fewest := slices.Repeat([]int{least}, r[live[0]].layers) // replicas of an expert that has any
+	for index, ranks := range holders {
+		fewest[index/experts] = min(fewest[index/experts], len(ranks))
+	}
+	for _, rank := range live {
+		m, used, waits, spare := &r[rank], map[int]int{}, map[int]bool{}, map[int]int{}
+		for _, index := range m.target {
+			if _, has := m.replica(index); !has && len(holders[index]) > 0 {
+				waits[index/experts] = true
+			}
+		}
+		for _, x := range m.replicas {
+			layer := x.index / experts
+			used[layer]++
+			best, found := spare[layer]
+			if _, wanted := slices.BinarySearch(m.target, x.index); !wanted && (!found || len(holders[x.index]) > len(holders[best])) {
+				spare[layer] = x.index
+			}
+		}
+		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
+			layer := x.index / experts
+			stuck := fewest[layer] < least && waits[layer] && used[layer] == m.slots
+			if best, found := spare[layer]; !stuck || !found || best != x.index || len(holders[best]) <= fewest[layer] {
+				return false
+			}
+			holders[x.index] = slices.DeleteFunc(holders[x.index], func(holder int) bool { return holder == rank })
 			return true
 		})
 	}
