@@ -97,7 +97,7 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 		}
 	}()
 	cfg.Log.Info("finishing the requests in flight; a second signal stops at once", "grace", o.grace.Round(time.Millisecond).String())
-	if server.Shutdown(ctx) != nil {
+	if server.Shutdown(ctx) != nil || p.Wait(ctx) != nil {
 		cfg.Log.Warn("closing the connections of unfinished requests")
 	}
 	return nil

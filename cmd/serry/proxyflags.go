@@ -146,6 +146,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.DurationVar(&c.StallTimeout, "stall-timeout", c.StallTimeout, "limit for a prefill with its queue, and for a pause in a stream")
 	f.DurationVar(&c.ClientTimeout, "client-timeout", c.ClientTimeout, "limit for a client to send its request, or to accept a part of the answer")
 	f.DurationVar(&c.ProbeInterval, "health-interval", c.ProbeInterval, "time between health checks")
+	f.DurationVar(&c.ProbeTimeout, "health-timeout", c.ProbeTimeout, "limit for the answer to a health check")
 	f.DurationVar(&o.grace, "grace", 25*time.Second, "time for requests to finish after a signal")
 	f.Var(sizeValue{&c.MaxBody}, "max-body", "limit for a request, an answer that is not streamed, or one event")
 	f.Var(sizeValue{&c.MaxBuffered}, "max-buffered", "limit for all of those together")
@@ -173,6 +174,8 @@ func (o *proxyFlags) resolve(args []string) error {
 		return errors.New("--timeout, --stall-timeout and --client-timeout must be positive, and --grace must not be negative")
 	case c.ProbeInterval < 10*time.Millisecond || c.ProbeInterval > time.Hour:
 		return fmt.Errorf("--health-interval %v: want 10ms to 1h", c.ProbeInterval)
+	case c.ProbeTimeout <= 0:
+		return fmt.Errorf("--health-timeout %v: want more than 0", c.ProbeTimeout)
 	case c.MaxBody < 1024 || c.MaxBody > c.MaxBuffered/2:
 		return errors.New("--max-body must be from 1KiB to half of --max-buffered")
 	case c.MaxRequests < 1 || c.MaxRequests > 1<<20:

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -25,6 +26,13 @@ const Model = "mock"
 type Fabric struct {
 	mu        sync.Mutex
 	transfers map[string]chan struct{}
+}
+
+// Unmatched returns the number of transfers to which only one side has come. As in vLLM, cancelling that side does not free them.
+func (f *Fabric) Unmatched() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.transfers)
 }
 
 // meet waits until the other side of a transfer has come too, if wait is set.
@@ -62,6 +70,47 @@ type Engine struct {
 	Adapters []string      // the LoRA adapters that it lists
 	Interval time.Duration // between tokens
 	Text     func() string // of the next token, without characters that JSON escapes; "x" if nil
+
+	SGLang   bool            // it takes any model name, and its /health waits for Busy
+	Busy     <-chan struct{} // if set, requests wait until it is closed; one that is cancelled before then transfers nothing
+	Generate <-chan struct{} // if set, a decoder that has its blocks waits until it is closed
+	Reused   int             // if not 0, usage has cached tokens: these, or a vLLM decoder's whole prompt
+}
+
+// PromptTokens is the length that usage gives for any prompt.
+const PromptTokens = 1000
+
+// await reports whether a channel is nil, or was closed before the request was cancelled.
+func await(r *http.Request, c <-chan struct{}) bool {
+	if c == nil {
+		return true
+	}
+	select {
+	case <-c:
+	case <-r.Context().Done():
+	}
+	return r.Context().Err() == nil
+}
+
+// serves answers 404, as vLLM does, unless the engine has the model that a request names.
+func (e *Engine) serves(w http.ResponseWriter, body gjson.Result) bool {
+	if model := body.Get("model").Str; e.SGLang || model == "" || model == Model || slices.Contains(e.Adapters, model) {
+		return true
+	}
+	w.WriteHeader(http.StatusNotFound)
+	fmt.Fprint(w, `{"error":{"message":"no such model","code":404}}`)
+	return false
+}
+
+func (e *Engine) usage(body gjson.Result, tokens int64) string {
+	if e.Reused == 0 {
+		return fmt.Sprintf(`"usage":{"completion_tokens":%d}`, tokens)
+	}
+	cached := e.Reused
+	if body.Get("kv_transfer_params.do_remote_prefill").Bool() {
+		cached = PromptTokens
+	}
+	return fmt.Sprintf(`"usage":{"prompt_tokens":%d,"prompt_tokens_details":{"cached_tokens":%d},"completion_tokens":%d}`, PromptTokens, cached, tokens)
 }
 
 func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -72,6 +121,9 @@ func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		e.complete(w, r)
 		return
 	case "/health", "/health_generate":
+		if e.SGLang {
+			await(r, e.Busy)
+		}
 	case "/query":
 		ranks := object{}
 		for i := range max(e.Ranks, 1) {
@@ -88,6 +140,9 @@ func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		answer = object{"model_path": Model, "served_model_name": Model, "is_generation": true, "dp_size": 1}
 	case "/tokenize": // a token is a byte
 		body, _ := io.ReadAll(r.Body)
+		if !e.serves(w, gjson.ParseBytes(body)) {
+			return
+		}
 		tokens := []int{}
 		for _, b := range []byte(gjson.GetBytes(body, "prompt").Str + gjson.GetBytes(body, "messages.#.content").Raw) {
 			tokens = append(tokens, int(b))
@@ -105,6 +160,9 @@ func (e *Engine) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (e *Engine) transfer(r *http.Request, body gjson.Result) (more string, ok bool) {
 	ctx, kv, room := r.Context(), body.Get("kv_transfer_params"), body.Get("bootstrap_room")
 	switch id := kv.Get("transfer_id").Str; {
+	case room.Exists() && body.Get("n").Int() > 1: // all samples get one room, and wait for a transfer of their own
+		<-ctx.Done()
+		return "", false
 	case room.Exists():
 		port := body.Get("bootstrap_port").Array()
 		return "", len(port) > 0 && (e.Role != policy.Prefill || port[0].Int() == int64(e.Port)) && e.Fabric.meet(ctx, room.Raw, true)
@@ -127,10 +185,16 @@ func (e *Engine) complete(w http.ResponseWriter, r *http.Request) {
 	text, _ := io.ReadAll(r.Body)
 	body := gjson.ParseBytes(text)
 	w.Header().Set("Content-Type", "application/json")
+	if !e.serves(w, body) || !await(r, e.Busy) {
+		return
+	}
 	more, ok := e.transfer(r, body)
 	if !ok {
 		w.WriteHeader(http.StatusBadRequest)
 		fmt.Fprint(w, `{"error":{"message":"wrong transfer parameters","code":400}}`)
+		return
+	}
+	if !await(r, e.Generate) {
 		return
 	}
 	tokens := body.Get("max_tokens").Int()
@@ -143,7 +207,7 @@ func (e *Engine) complete(w http.ResponseWriter, r *http.Request) {
 		for range tokens {
 			all = append(all, e.text()...)
 		}
-		fmt.Fprintf(w, `%s%s","finish_reason":"length"}],"usage":{"completion_tokens":%d}%s}`, head, all, tokens, more)
+		fmt.Fprintf(w, `%s%s","finish_reason":"length"}],%s%s}`, head, all, e.usage(body, tokens), more)
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream; charset=utf-8")
@@ -156,6 +220,9 @@ func (e *Engine) complete(w http.ResponseWriter, r *http.Request) {
 		if _, err := w.Write(event); err != nil || http.NewResponseController(w).Flush() != nil {
 			return
 		}
+	}
+	if body.Get("stream_options.include_usage").Bool() {
+		fmt.Fprintf(w, "data: {\"choices\":[],%s}\n\n", e.usage(body, tokens))
 	}
 	fmt.Fprint(w, "data: [DONE]\n\n")
 }

@@ -66,6 +66,7 @@ type Request struct {
 	DecodeOnly bool          // the decoder computes the prompt itself
 	Begun      bool          // the client has part of the answer, so no objective rejects it
 	Avoid      []*Instance   // used only if no other one is ready
+	Exclude    []*Instance   // never used
 }
 
 // Refusal is why a request was not admitted.
@@ -116,16 +117,16 @@ const (
 )
 
 // eligible returns the ready instances that are least in doubt.
-func eligible(into, all, avoid []*Instance) []*Instance {
+func eligible(into, all []*Instance, r *Request) []*Instance {
 	into, least := into[:0], 3
 	for _, in := range all {
 		doubt := 0
-		if slices.Contains(avoid, in) {
+		if slices.Contains(r.Avoid, in) {
 			doubt = 2
 		} else if in.Suspect {
 			doubt = 1
 		}
-		if !in.Ready || doubt > least {
+		if !in.Ready || doubt > least || slices.Contains(r.Exclude, in) {
 			continue
 		}
 		if doubt < least {
@@ -153,7 +154,7 @@ func stepModel(in *Instance) *Model    { return &in.StepModel }
 // Route chooses the instances for a request. The ticket is nil if the decision is a refusal.
 func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	d := Decision{Routing: s.cfg.Routing}
-	s.pool, s.decodePool = eligible(s.pool, s.prefillers, r.Avoid), eligible(s.decodePool, s.decoders, r.Avoid)
+	s.pool, s.decodePool = eligible(s.pool, s.prefillers, r), eligible(s.decodePool, s.decoders, r)
 	if len(s.decodePool) == 0 || len(s.pool) == 0 && !r.DecodeOnly {
 		d.Refusal = NoInstance
 		return d, nil

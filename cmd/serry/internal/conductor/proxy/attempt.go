@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"strconv"
 	"strings"
 	"sync"
@@ -19,15 +20,17 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/resume"
 )
 
-// prefillGrace is how long a finished request waits for its prefiller's answer. Cancelling that would close the connection.
+// prefillGrace is how long a finished request waits for the end of an engine's answer. Cancelling that would close the connection.
 const prefillGrace = 100 * time.Millisecond
 
-// attempt is one try of a call on one placement. Its context covers both legs, and the first failure ends it.
+// attempt is one try of a call on one placement. The first failure ends its context, and with it both legs, except for a Mooncake
+// prefill that a decoder may be waiting for: see startPrefill.
 type attempt struct {
 	*call
 	*placement
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
+	try       int    // its index in the call's record
 	engineID  string // the request id that the engines see
 	predicted float64
 	memory    allowance // of the decode leg
@@ -35,33 +38,37 @@ type attempt struct {
 	rewritten []byte      // events for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
+	leg *prefillLeg // nil unless both legs run at once
+
 	mu          sync.Mutex
 	prefillDone bool
-	committed   bool // the decoder has answered, so the prefiller no longer matters
+	prefilledAt time.Time // when the prefiller answered
+	details     string    // the prompt_tokens_details of its answer, as JSON
+	committed   bool      // the decoder has answered, so the prefiller no longer matters
 }
 
 func (c *call) attempt(ctx context.Context, try int, placed *placement, d *policy.Decision) (f *failure) {
 	p := c.proxy
-	a := &attempt{call: c, placement: placed, engineID: c.id, predicted: d.Prefill.TTFT, memory: allowance{pool: p.buffered}, prefillDone: placed.prefiller == nil}
+	a := &attempt{call: c, placement: placed, try: try, engineID: c.id, predicted: d.Prefill.TTFT, memory: allowance{pool: p.buffered}, prefillDone: placed.prefiller == nil}
 	if try > 0 { // an engine may still know the id of the earlier attempt
 		a.engineID += "-retry" + strconv.Itoa(try)
 	}
 	a.ctx, a.cancel = context.WithCancelCause(ctx)
 	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
 	output := 0
-	var legs sync.WaitGroup
 	defer func() {
 		a.cancel(nil)
-		legs.Wait()
-		a.stall.Stop()
 		a.memory.release()
-		p.fleet.finish(placed, output, f)
+		p.fleet.recordOutcome(placed, f)
+		a.finish(output, f)
+		a.mu.Lock() // a prefill leg that goes on must not start the timer again
+		a.stall.Stop()
+		a.mu.Unlock()
 	}()
 	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
-	for _, r := range []*rank{a.prefiller, a.decoder} {
-		if r != nil {
-			defer context.AfterFunc(r.life, func() { a.abort(blame(r.engine, http.StatusBadGateway, "instance_lost", "died or restarted", nil)) })()
-		}
+	defer context.AfterFunc(a.decoder.life, func() { a.abort(lost(a.decoder)) })()
+	if a.prefiller != nil {
+		defer context.AfterFunc(a.prefiller.life, a.prefillerLost)()
 	}
 
 	var body []byte
@@ -76,7 +83,7 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		}
 	case p.cfg.Protocol == NIXL:
 		body, _ = NIXL.bodies(c.request, a.prefiller)
-		answer, f := a.prefill(body, &a.memory)
+		answer, f := a.prefill(a.ctx, body, &a.memory)
 		if f != nil {
 			return a.cause(f)
 		}
@@ -84,21 +91,23 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 	default:
 		var prefillBody []byte
 		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
-		legs.Go(func() {
-			memory := allowance{pool: p.buffered}
-			defer memory.release()
-			if _, f := a.prefill(prefillBody, &memory); f != nil {
-				a.abort(f)
-			}
-		})
+		if a.ctx.Err() != nil {
+			return a.cause(nil)
+		}
+		a.startPrefill(prefillBody)
 	}
 	if output, f = a.decode(body); f != nil {
 		output = 0
 		return a.cause(f)
 	}
-	a.stall.Reset(prefillGrace)
-	legs.Wait()
+	if a.leg != nil {
+		a.leg.wait(a.ctx, prefillGrace)
+	}
 	return nil
+}
+
+func lost(r *rank) *failure {
+	return blame(r.engine, http.StatusBadGateway, "instance_lost", "died or restarted", nil)
 }
 
 // cause returns why the attempt has ended: what cancelled it, or else f.
@@ -149,7 +158,7 @@ func (a *attempt) commit(response *http.Response) bool {
 }
 
 // post sends one leg. It returns a response only if its status is 200.
-func (a *attempt) post(to *rank, body []byte, memory *allowance) (*http.Response, *failure) {
+func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allowance) (*http.Response, *failure) {
 	header := a.proxy.engineHeader(a.http.Header, a.engineID)
 	if to.number != "" {
 		header[rankHeader] = []string{to.number}
@@ -158,7 +167,7 @@ func (a *attempt) post(to *rank, body []byte, memory *allowance) (*http.Response
 	if query := a.http.URL.RawQuery; query != "" {
 		url += "?" + query
 	}
-	response, err := a.proxy.send(a.ctx, http.MethodPost, url, header, body)
+	response, err := a.proxy.send(ctx, http.MethodPost, url, header, body)
 	if err != nil {
 		return nil, readFailure(to.engine, err)
 	}
@@ -218,44 +227,13 @@ func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]b
 	return answer, nil
 }
 
-// prefill runs the prefill leg to its end. It returns the answer, unless that was streamed, as SGLang's is.
-func (a *attempt) prefill(body []byte, memory *allowance) (answer []byte, f *failure) {
-	response, f := a.post(a.prefiller, body, memory)
-	if f != nil {
-		return nil, f
-	}
-	defer response.Body.Close()
-	if a.proxy.cfg.Protocol == SGLang && isEventStream(response) {
-		for events := a.newEventReader(a.prefiller, response.Body, memory); f == nil && !events.done; {
-			if _, f = events.next(); f == nil {
-				f = events.reported
-			}
-		}
-	} else {
-		answer, f = a.readObject(a.prefiller, response.Body, memory)
-	}
-	if f != nil {
-		return nil, f
-	}
-	if reused := gjson.GetBytes(answer, "usage.prompt_tokens_details.cached_tokens"); reused.Type == gjson.Number {
-		a.proxy.decisions.edit(func() { a.record.Attempts[len(a.record.Attempts)-1].Reused = new(reused.Int()) })
-	}
-	a.mu.Lock()
-	if a.prefillDone = true; !a.committed && a.request.stream {
-		a.stall.Reset(a.proxy.cfg.StallTimeout)
-	} else if !a.committed {
-		a.stall.Stop()
-	}
-	a.mu.Unlock()
-	if refusal, wait := a.proxy.fleet.prefilled(a.placement, true, !a.request.stream); refusal != "" {
-		return nil, a.proxy.refuse(refusal, wait)
-	}
-	return answer, nil
-}
-
 // decode runs the decode leg and answers the client. It returns the number of tokens of one choice, if that is known.
 func (a *attempt) decode(body []byte) (int, *failure) {
-	response, f := a.post(a.decoder, body, &a.memory)
+	ctx := a.ctx
+	if a.leg != nil && a.proxy.cfg.Protocol == Mooncake {
+		ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { a.leg.awaited.Store(true) }})
+	}
+	response, f := a.post(ctx, a.decoder, body, &a.memory)
 	if f != nil {
 		return 0, f
 	}
@@ -281,6 +259,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	if a.vllm && gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists() { // as when vLLM shuts down
 		return 0, a.resumeFailure(resume.ErrAborted)
 	}
+	answer = a.correctUsage(answer)
 	if !a.commit(response) {
 		return 0, a.cause(nil)
 	}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
@@ -25,6 +26,9 @@ type call struct {
 	began   time.Time
 	request *request
 	record  *explanation
+
+	memory  allowance    // of the body
+	holders atomic.Int32 // of the call's share of the limits: the handler, and prefill legs that outlive their attempts
 
 	answered bool           // the client has been sent a status, so another attempt can only continue a stream
 	stream   *resume.Stream // if the answer is a plain vLLM instance's stream
@@ -66,11 +70,15 @@ func (c *call) serve() *failure {
 	if !p.requests.TryAcquire(1) {
 		return overloaded("requests")
 	}
-	defer p.requests.Release(1)
-	memory := allowance{pool: p.buffered}
-	defer memory.release()
-	if f := c.read(&memory); f != nil {
+	c.memory.pool = p.buffered
+	c.holders.Store(1)
+	defer c.release()
+	if f := c.read(&c.memory); f != nil {
 		return f
+	}
+	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
+		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
+		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
 	}
 	ctx, cancel := context.WithTimeout(c.http.Context(), p.cfg.Timeout)
 	defer cancel()
@@ -80,13 +88,21 @@ func (c *call) serve() *failure {
 	return c.attempts(ctx, description)
 }
 
+// release gives the call's share of the limits back if the caller is its last holder.
+func (c *call) release() {
+	if c.holders.Add(-1) == 0 {
+		c.memory.release()
+		c.proxy.requests.Release(1)
+	}
+}
+
 // attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again.
 func (c *call) attempts(ctx context.Context, description policy.Request) *failure {
 	p := c.proxy
 	var failed []*engine
 	var last *failure
 	for try, failures, sent := 0, 0, 0; ; try++ {
-		decision, placed := p.fleet.route(description, p.cfg.Protocol.splits(c.request), failed)
+		decision, placed := p.fleet.route(description, c.request.model, p.cfg.Protocol.splits(c.request), failed)
 		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
 		if placed == nil {
 			if last != nil && decision.Refusal == policy.NoInstance {

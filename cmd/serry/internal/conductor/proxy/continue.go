@@ -136,7 +136,7 @@ func (c *call) interrupted(f *failure) *failure {
 func (c *call) awaitInstance(ctx context.Context, failed []*engine) bool {
 	ctx, cancel := context.WithTimeout(ctx, c.proxy.cfg.StallTimeout)
 	defer cancel()
-	for !c.proxy.fleet.canRetry(failed) {
+	for !c.proxy.fleet.canRetry(c.request.model, failed) {
 		select {
 		case <-time.After(20 * time.Millisecond):
 		case <-ctx.Done():

@@ -96,7 +96,7 @@ func TestEngineErrorsPassThrough(t *testing.T) {
 }
 
 func TestDisconnectCancelsBothLegs(t *testing.T) {
-	r := start(t, nil, P, D)
+	r := start(t, func(c *Config) { c.Protocol = SGLang }, P, D)
 	var running atomic.Int32
 	for _, e := range r.engines {
 		e.fail(func(w http.ResponseWriter, request *http.Request) {

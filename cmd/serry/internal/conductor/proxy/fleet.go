@@ -47,8 +47,8 @@ type engine struct {
 	ranks    []*rank
 	identity []string // of the ranks
 	adapters []string
-	vllm     bool               // it is a plain vLLM instance, whose streams can be continued
-	kill     context.CancelFunc // ends the life of the ranks
+	vllm     bool                    // it is a plain vLLM instance, whose streams can be continued
+	kill     context.CancelCauseFunc // ends the life of the ranks
 
 	requests       int
 	strikes        int
@@ -64,6 +64,14 @@ type rank struct {
 	number   string          // for the header that selects it; empty for none
 	remote   string          // Mooncake's transfer parameters that name it
 }
+
+// runEnd is the cause with which a rank's life ends.
+type runEnd struct {
+	lastSeen time.Time // the start of the run's last successful health check
+	replaced bool      // another run already answers at its address
+}
+
+func (*runEnd) Error() string { return "the instance has died or restarted" }
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
 	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}}
@@ -175,6 +183,32 @@ func (f *fleet) healthy() []*engine {
 	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool { return !e.ready() })
 }
 
+// lacking returns the engines that cannot serve a model, because it is a LoRA adapter that only others of their role list. An
+// engine that is down still counts, so that its clients get 503 rather than another engine's 404. The caller holds the lock.
+func (f *fleet) lacking(model string) (engines []*engine) {
+	var roles []policy.Role
+	for _, e := range f.engines {
+		if e.listed > 0 && !e.draining && slices.Contains(e.adapters, model) && !slices.Contains(roles, e.role) {
+			roles = append(roles, e.role)
+		}
+	}
+	for _, e := range f.engines {
+		if slices.Contains(roles, e.role) && !slices.Contains(e.adapters, model) {
+			engines = append(engines, e)
+		}
+	}
+	return engines
+}
+
+func instancesOf(engines []*engine) (instances []*policy.Instance) {
+	for _, e := range engines {
+		for _, r := range e.ranks {
+			instances = append(instances, r.instance)
+		}
+	}
+	return instances
+}
+
 // tokenizer returns the next instance to ask for tokens, if any; whether some instance sends events; and model if it is a LoRA
 // adapter.
 func (f *fleet) tokenizer(model string) (next *rank, fed bool, adapter string) {
@@ -186,12 +220,13 @@ func (f *fleet) tokenizer(model string) (next *rank, fed bool, adapter string) {
 		if !e.ready() {
 			continue
 		}
-		if next == nil || next.instance.Suspect {
-			next = e.ranks[0]
-		}
 		fed = fed || e.Events != 0 && e.role != policy.Decode
-		if slices.Contains(e.adapters, model) {
-			adapter = model
+		lists := slices.Contains(e.adapters, model)
+		if lists && adapter == "" { // the others would answer 404
+			next, adapter = nil, model
+		}
+		if (lists || adapter == "") && (next == nil || next.instance.Suspect) {
+			next = e.ranks[0]
 		}
 	}
 	return next, fed, adapter
@@ -204,16 +239,12 @@ type placement struct {
 	vllm               bool // the decoder is a plain vLLM instance
 }
 
-// route asks the scheduler for instances other than those of the failed engines. Unless the placement is nil, the caller must
-// finish it.
-func (f *fleet) route(r policy.Request, splits bool, failed []*engine) (policy.Decision, *placement) {
+// route asks the scheduler for instances that can serve a model, other than those of the failed engines. Unless the placement
+// is nil, the caller must finish it.
+func (f *fleet) route(r policy.Request, model string, splits bool, failed []*engine) (policy.Decision, *placement) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, e := range failed {
-		for _, rank := range e.ranks {
-			r.Avoid = append(r.Avoid, rank.instance)
-		}
-	}
+	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(f.lacking(model))
 	r.DecodeOnly = !splits && f.cfg.Sources[0].Role != policy.Plain
 	d, t := f.scheduler.Route(f.now(), &r)
 	if t == nil {
@@ -231,10 +262,13 @@ func (f *fleet) route(r policy.Request, splits bool, failed []*engine) (policy.D
 
 // canRetry reports whether an engine is ready that is not among the failed ones, or has passed a health check since it failed.
 // A dead engine stays ready until its checks say otherwise, and would use up a request's retries at once.
-func (f *fleet) canRetry(failed []*engine) bool {
+func (f *fleet) canRetry(model string, failed []*engine) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.ContainsFunc(f.engines, func(e *engine) bool { return e.ready() && (e.passed.After(e.struck) || !slices.Contains(failed, e)) })
+	lacking := f.lacking(model)
+	return slices.ContainsFunc(f.engines, func(e *engine) bool {
+		return e.ready() && !slices.Contains(lacking, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
+	})
 }
 
 // prefilled reports the end of a prefill, and of the handover too if decoding is set.
@@ -258,11 +292,21 @@ func (f *fleet) finish(p *placement, output int, failed *failure) {
 	}
 	f.scheduler.Finish(f.now(), p.ticket, output)
 	for _, r := range []*rank{p.prefiller, p.decoder} {
+		if r != nil {
+			r.engine.requests--
+		}
+	}
+}
+
+// recordOutcome counts an attempt's failure against the engine that caused it, or clears the strikes of both if it has succeeded.
+func (f *fleet) recordOutcome(p *placement, failed *failure) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, r := range []*rank{p.prefiller, p.decoder} {
 		if r == nil {
 			continue
 		}
 		e := r.engine
-		e.requests--
 		if failed == nil {
 			e.strikes = 0
 		} else if failed.culprit == e {

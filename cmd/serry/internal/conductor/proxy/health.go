@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"slices"
 	"strconv"
 	"syscall"
@@ -24,7 +26,7 @@ const (
 	probeTimeout = 5 * time.Second
 	maxProbeBody = 1 << 20
 
-	// An engine that fails so many health checks in a row is dead. One that refuses the connection is dead at once.
+	// An engine that fails so many health checks in a row gets no new requests. One that refuses the connection is dead at once.
 	maxMisses = 3
 
 	// The list of models is read again after so many health checks.
@@ -33,22 +35,24 @@ const (
 
 // watch checks an engine's health until it is removed or ctx ends.
 func (f *fleet) watch(ctx context.Context, e *engine) {
-	for checks, misses := 0, 0; ; {
+	for checks, misses, lateMisses := 0, 0, 0; ; {
 		began := time.Now()
 		identity, err := f.probe(ctx, e)
 		if ctx.Err() != nil {
 			return
 		}
+		if errors.Is(err, errLate) {
+			lateMisses++
+		}
 		if misses++; err == nil {
 			if checks%adapterChecks == 0 || misses > 1 { // another server may have taken the address
 				f.readModels(ctx, e)
 			}
-			misses, checks = 0, checks+1
-			f.mu.Lock()
-			e.passed = began
-			f.mu.Unlock()
+			misses, lateMisses, checks = 0, 0, checks+1
 		}
-		if !f.checked(ctx, e, identity, err, misses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)) {
+		outcome := healthCheck{began: began, identity: identity, err: err, failing: misses >= maxMisses,
+			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
+		if !f.checked(ctx, e, outcome) {
 			return
 		}
 		pause := min(f.cfg.ProbeInterval, 100*time.Millisecond) // failing requests must not cause a flood of checks
@@ -62,9 +66,16 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 	}
 }
 
+// errLate is the error of an engine that accepts a connection but does not answer. It may only be busy: SGLang's /health waits for
+// the running prefill.
+var errLate = errors.New("no answer within --health-timeout")
+
 func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	late := time.AfterFunc(time.Hour, func() { cancel(errLate) }) // the transport has its own limits for connecting
+	defer late.Stop()
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { late.Reset(f.cfg.ProbeTimeout) }})
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, err
@@ -74,14 +85,17 @@ func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, erro
 	}
 	response, err := f.transport.RoundTrip(request)
 	if err != nil {
-		return nil, fmt.Errorf("GET %s: %w", url, err)
+		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxProbeBody))
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
 	}
-	return body, err
+	if err != nil {
+		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
+	}
+	return body, nil
 }
 
 // probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine.
@@ -133,27 +147,45 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	}
 }
 
+// healthCheck is the outcome of a health check, together with those before it.
+type healthCheck struct {
+	began    time.Time
+	identity []string
+	err      error
+	failing  bool // several in a row have failed
+	dead     bool // and not only by answering late
+}
+
 // checked records the outcome of a health check. It returns false if the engine was removed.
-func (f *fleet) checked(ctx context.Context, e *engine, identity []string, err error, dead bool) bool {
+func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	log := f.cfg.Log.With("role", e.role, "url", e.URL)
 	switch {
 	case e.listed == 0 && e.requests == 0:
-		f.bury(e)
+		f.bury(e, false)
 		f.engines = slices.DeleteFunc(f.engines, func(other *engine) bool { return other == e })
 		log.Info("instance removed")
 		return false
-	case err == nil && !slices.Equal(identity, e.identity):
-		f.bury(e)
-		f.revive(ctx, e, identity)
-		log.Info("instance is ready", "ranks", len(identity))
-	case err != nil && (dead || e.problem != nil):
-		if e.problem == nil || e.problem == errUnchecked {
-			log.Warn("instance is not ready", "error", err)
+	case c.err == nil:
+		if !slices.Equal(c.identity, e.identity) {
+			f.bury(e, true)
+			f.revive(ctx, e, c.identity)
+			log.Info("instance is ready", "ranks", len(c.identity))
+		} else if e.problem != nil {
+			log.Info("instance answers again")
 		}
-		f.bury(e)
-		e.problem = err
+		e.problem, e.passed = nil, c.began
+	case c.dead || c.failing || e.problem != nil:
+		if e.problem == nil || e.problem == errUnchecked {
+			log.Warn("instance is not ready", "error", c.err)
+		}
+		e.problem = c.err
+		// An engine that may be busy keeps its requests and its index. A plain vLLM instance's /health does not wait for its work,
+		// and its streams can continue elsewhere.
+		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
+			f.bury(e, false)
+		}
 	}
 	e.publish()
 	return true
@@ -162,17 +194,17 @@ func (f *fleet) checked(ctx context.Context, e *engine, identity []string, err e
 var errUnchecked = errors.New("not checked yet")
 
 // bury forgets an engine's ranks with their caches, and ends the attempts that wait for them.
-func (f *fleet) bury(e *engine) {
+func (f *fleet) bury(e *engine, replaced bool) {
 	for _, r := range e.ranks {
 		f.scheduler.Remove(r.instance)
 		delete(f.ranks, r.instance)
-		e.kill()
+		e.kill(&runEnd{e.passed, replaced})
 	}
 	e.ranks, e.identity = nil, nil
 }
 
 func (f *fleet) revive(ctx context.Context, e *engine, identity []string) {
-	life, kill := context.WithCancel(ctx)
+	life, kill := context.WithCancelCause(ctx)
 	e.kill, e.identity, e.problem, e.strikes, e.suspectUntil = kill, identity, nil, 0, time.Time{}
 	for i, id := range identity {
 		r, name := &rank{engine: e, life: life}, e.URL

@@ -105,7 +105,7 @@ func bootstrapFields(r *request, prefiller *engine) string {
 	return fmt.Sprintf(`"bootstrap_host":%s,"bootstrap_port":%s,"bootstrap_room":%s`,
 		each(func() string { return quote(prefiller.Host) }),
 		each(func() string { return strconv.Itoa(prefiller.bootstrapPort()) }),
-		each(func() string { return strconv.FormatInt(mathrand.Int64N(1<<62), 10) })) // SGLang adds to it for each choice
+		each(func() string { return strconv.FormatInt(mathrand.Int64N(1<<62), 10) }))
 }
 
 func quote(s string) string {

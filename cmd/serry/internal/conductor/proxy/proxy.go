@@ -39,6 +39,7 @@ type Config struct {
 	StallTimeout  time.Duration // for a prefill, and for each part of a stream
 	ClientTimeout time.Duration // for a client to send its request, and to accept each part of the answer
 	ProbeInterval time.Duration // between health checks, and between lookups of the sources
+	ProbeTimeout  time.Duration // for the answer to a health check, once it has a connection
 
 	MaxBody     int64 // bytes of a request, of an answer that is not streamed, and of one event
 	MaxBuffered int64 // bytes of all of those together
@@ -56,7 +57,7 @@ type Config struct {
 func Defaults() Config {
 	return Config{Protocol: Mooncake, Policy: policy.Defaults(), Tokenize: Auto, Retries: 2,
 		Timeout: 30 * time.Minute, StallTimeout: 2 * time.Minute, ClientTimeout: 30 * time.Second, ProbeInterval: time.Second,
-		MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
+		ProbeTimeout: probeTimeout, MaxBody: 32 << 20, MaxBuffered: 512 << 20, MaxRequests: 4096, Log: slog.New(slog.DiscardHandler)}
 }
 
 // Proxy is the server's handler.
@@ -120,9 +121,19 @@ func (p *Proxy) Server() *http.Server {
 	return s
 }
 
-// Close stops the health checks and subscriptions.
+// Wait returns when all requests have ended, including the prefills whose clients have left. Call it after the server has stopped.
+func (p *Proxy) Wait(ctx context.Context) error {
+	err := p.requests.Acquire(ctx, p.cfg.MaxRequests)
+	if err == nil {
+		p.requests.Release(p.cfg.MaxRequests)
+	}
+	return err
+}
+
+// Close stops the health checks, the subscriptions and the remaining prefills. Call it after the server has stopped.
 func (p *Proxy) Close() {
 	p.cancel()
+	_ = p.Wait(context.Background())
 	p.tasks.Wait()
 	p.fleet.tasks.Wait()
 	p.transport.CloseIdleConnections()

@@ -129,7 +129,8 @@ func TestRepeatedPrefixesFindTheirInstance(t *testing.T) {
 
 func TestAdaptersKeepPrefixesApart(t *testing.T) {
 	r := start(t, nil, P, D)
-	r.engines[0].change(func() { r.engines[0].engine.Adapters = []string{"sql", "chat"} })
+	r.engines[0].change(func() { r.engines[0].engine.Adapters, r.engines[0].engine.SGLang = []string{"sql", "chat"}, true })
+	r.engines[1].change(func() { r.engines[1].engine.SGLang = true })
 	r.until(func() bool {
 		_, _, adapter := r.proxy.fleet.tokenizer("sql")
 		return adapter != ""

@@ -82,6 +82,7 @@ type request struct {
 	fields []field
 	chat   bool
 
+	model     string
 	stream    bool
 	maxTokens int
 	choices   int          // per prompt
@@ -111,6 +112,7 @@ func parseRequest(body []byte, chat bool) (*request, *failure) {
 			r.fields = append(r.fields, field{key.Str, key.Raw, value.Raw})
 		}
 	}
+	r.model = r.get("model").Str
 	r.stream, r.choices = r.get("stream").Bool(), int(max(r.get("n").Int(), 1))
 	if r.maxTokens = int(r.get("max_completion_tokens").Int()); r.maxTokens <= 0 {
 		r.maxTokens = int(max(r.get("max_tokens").Int(), 0))

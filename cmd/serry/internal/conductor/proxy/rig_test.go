@@ -123,8 +123,8 @@ func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
 	r.client.Timeout = patience
 	t.Cleanup(func() {
 		front.Close()
-		require.Empty(t, r.get("/instances").Get("#(requests!=0)#").Array())
 		r.proxy.Close()
+		require.Empty(t, r.get("/instances").Get("#(requests!=0)#").Array())
 		require.True(t, r.proxy.buffered.TryAcquire(cfg.MaxBuffered) && r.proxy.requests.TryAcquire(cfg.MaxRequests), "all limits are released")
 	})
 	r.until(func() bool { return len(r.proxy.fleet.healthy()) == len(roles) })

@@ -139,6 +139,7 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 		if a.stream != nil {
 			chunk, f = a.rewrite(chunk, events)
 		}
+		chunk = a.correctStreamUsage(chunk)
 		if f != nil && !a.answered {
 			return 0, f
 		}

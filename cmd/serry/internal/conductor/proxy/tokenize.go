@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -35,7 +36,7 @@ const (
 // tokenized is still routed, by its text; the engine then reports what is wrong with it.
 func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	p, r := c.proxy, c.request
-	engine, fed, adapter := p.fleet.tokenizer(r.get("model").Str)
+	engine, fed, adapter := p.fleet.tokenizer(r.model)
 	var tokens []int32
 	method := "text"
 	if !r.chat && r.prompt.IsArray() {
@@ -70,15 +71,26 @@ func tokenIDs(list gjson.Result) []int32 {
 	return ids
 }
 
-func textTokens(r *request) []int32 {
-	text := r.prompt.Str
-	if r.chat {
-		text = r.get("tools").Raw + r.prompt.Raw
+// textTokens estimates a prompt's tokens from its bytes.
+func textTokens(r *request) (ids []int32) {
+	if !r.chat {
+		return appendText(nil, r.prompt.Str)
 	}
-	ids := make([]int32, min(len(text)/bytesPerToken, maxTokens))
-	for i := range ids {
+	ids, at := appendText(nil, r.get("tools").Raw), 0
+	for _, part := range mediaParts(r.prompt) {
+		ids = appendText(ids, r.prompt.Raw[at:part.Index])
+		ids = append(ids, slices.Repeat([]int32{mediaToken(part)}, min(mediaTokens, maxTokens-len(ids)))...)
+		at = part.Index + len(part.Raw)
+	}
+	return appendText(ids, r.prompt.Raw[at:])
+}
+
+func appendText(ids []int32, text string) []int32 {
+	n := min(len(text)/bytesPerToken, maxTokens-len(ids))
+	ids = slices.Grow(ids, n)
+	for i := range n {
 		t := text[i*bytesPerToken:][:bytesPerToken]
-		ids[i] = int32(t[0]) | int32(t[1])<<8 | int32(t[2])<<16 | int32(t[3])<<24
+		ids = append(ids, int32(t[0])|int32(t[1])<<8|int32(t[2])<<16|int32(t[3])<<24)
 	}
 	return ids
 }

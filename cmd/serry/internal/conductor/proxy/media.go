@@ -1,0 +1,41 @@
+package proxy
+
+import (
+	"strings"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/tidwall/gjson"
+)
+
+// mediaTokens is what an image, a recording or a video counts as when no tokenizer has seen it. Its size in bytes says little
+// about its tokens.
+const mediaTokens = 1024
+
+// mediaParts returns the content parts of a chat that are not text, in order. Their Index is an offset into messages.Raw.
+func mediaParts(messages gjson.Result) (parts []gjson.Result) {
+	messages.Index = 0
+	for _, message := range messages.ForEach {
+		if content := message.Get("content"); content.IsArray() {
+			for _, part := range content.ForEach {
+				if isMedia(part) {
+					parts = append(parts, part)
+				}
+			}
+		}
+	}
+	return parts
+}
+
+// isMedia goes by a part's fields, because vLLM also accepts parts without a type.
+func isMedia(part gjson.Result) bool {
+	for key := range part.ForEach {
+		switch kind, _, _ := strings.Cut(strings.TrimPrefix(key.Str, "input_"), "_"); kind {
+		case "image", "audio", "video", "file":
+			return true
+		}
+	}
+	return false
+}
+
+// mediaToken returns a token that stands for a part. It is negative, so that it is in no vocabulary.
+func mediaToken(part gjson.Result) int32 { return int32(xxhash.Sum64String(part.Raw)) | -1<<31 }
