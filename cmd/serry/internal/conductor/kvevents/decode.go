@@ -15,37 +15,60 @@ import (
 
 // Older engines encode an event as an array of these fields, after its type.
 var positional = map[string][]string{
-	"BlockStored":  {"block_hashes", "parent_block_hash", "token_ids", "block_size", "lora_id", "medium", "lora_name", "extra_keys", "group_idx"},
+	"BlockStored":  {"block_hashes", "parent_block_hash", "token_ids", "block_size", "lora_id", "medium", "lora_name", "extra_keys", "group_idx", "kv_cache_spec_kind"},
 	"BlockRemoved": {"block_hashes", "medium", "group_idx"},
 }
 
 var kinds = map[string]prefix.EventKind{"BlockStored": prefix.Stored, "BlockRemoved": prefix.Removed, "AllBlocksCleared": prefix.Cleared}
 
-// Decode returns the events of one msgpack batch. It leaves out those of unknown types, and those of a hybrid model's cache groups
-// other than the first.
-func Decode(payload []byte) ([]prefix.Event, error) {
+// Decoder decodes the batches of one run of an engine. The zero value is ready.
+//
+// A hybrid model has several cache groups, and only one with full attention keeps all blocks of a prefix. The decoder follows the
+// first such group that it sees, and group 0 until then. It has to remember the group, because removals do not name its kind.
+type Decoder struct {
+	group  uint64
+	chosen bool
+}
+
+// Decode returns the events of one msgpack batch. It leaves out those of unknown types and of other cache groups. With an error,
+// it still returns the events that it has understood.
+func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 	r := reader{rest: payload}
 	if r.array() < 2 && r.err == nil {
 		r.err = errors.New("want an array of a time and events")
 	}
 	r.skip()
-	var events []prefix.Event
+	var all []event
 	for n := r.array(); n > 0 && r.err == nil; n-- {
-		if e := r.event(); e.Kind != 0 && e.group == 0 {
+		start := r.rest
+		e := r.event()
+		if r.err != nil {
+			err, r = cmp.Or(err, r.err), reader{rest: start}
+			r.skip()
+			continue
+		}
+		if e.fullAttention && !d.chosen {
+			d.group, d.chosen = e.group, true
+		}
+		all = append(all, e)
+	}
+	for i := range all {
+		if e := &all[i]; e.Kind == prefix.Cleared || e.Kind != 0 && (!e.grouped || e.group == d.group) {
 			e.Salt = cmp.Or(e.Salt, e.extraSalt())
 			events = append(events, e.Event)
 		}
 	}
-	if r.err != nil {
-		return nil, fmt.Errorf("not a batch of KV events: %w", r.err)
+	if err = cmp.Or(err, r.err); err != nil {
+		err = fmt.Errorf("not a batch of KV events, or one with an event of an unknown form: %w", err)
 	}
-	return events, nil
+	return events, err
 }
 
 type event struct {
 	prefix.Event
-	group uint64
-	extra []string // the strings among the first block's extra keys
+	group                  uint64
+	grouped, fullAttention bool
+	extra                  []string // the strings among the first block's extra keys
 }
 
 // extraSalt returns vLLM's cache salt, which follows the adapter's name in the extra keys.
@@ -103,6 +126,22 @@ func (r *reader) number() uint64 {
 	return uint64(read(r, msgp.ReadInt64Bytes))
 }
 
+// token reads a token id. With EAGLE or MTP, SGLang sends each token in a pair with the next one.
+func (r *reader) token() int32 {
+	if !r.is(msgp.ArrayType) {
+		return int32(r.number())
+	}
+	n := r.array()
+	if n == 0 && r.err == nil {
+		r.err = errors.New("a token is an empty array")
+	}
+	id := r.number()
+	for ; n > 1; n-- {
+		r.skip()
+	}
+	return int32(id)
+}
+
 // strings reads an array, and returns its first two strings.
 func (r *reader) strings() (found []string) {
 	for n := r.array(); n > 0 && r.err == nil; n-- {
@@ -153,12 +192,15 @@ func (r *reader) field(e *event, name string) {
 	case "token_ids":
 		e.Tokens = make([]int32, r.array())
 		for i := range e.Tokens {
-			e.Tokens[i] = int32(r.number())
+			e.Tokens[i] = r.token()
 		}
 	case "block_size":
 		e.BlockSize = int(int32(r.number()))
 	case "group_idx":
-		e.group = r.number()
+		e.group, e.grouped = r.number(), true
+	case "kv_cache_spec_kind":
+		kind := read(r, msgp.ReadStringBytes)
+		e.fullAttention = kind == "full_attention" || kind == "mla_attention" || kind == "sink_full_attention"
 	case "medium":
 		switch medium := strings.ToUpper(read(r, msgp.ReadStringBytes)); {
 		case strings.HasPrefix(medium, "CPU"):

@@ -34,17 +34,17 @@ func batch(events ...any) []byte {
 }
 
 func TestDecode(t *testing.T) {
-	events, err := Decode(golden)
+	events, err := new(Decoder).Decode(golden)
 	require.NoError(t, err)
 	hash := []uint64{1<<63 + 5}
 	require.Equal(t, []prefix.Event{{Kind: prefix.Stored, Hashes: hash, Medium: prefix.Device, Tokens: []int32{1, 2, 3, 4}, BlockSize: 4},
 		{Kind: prefix.Removed, Hashes: hash, Medium: prefix.Device}, {Kind: prefix.Cleared, Medium: prefix.Device}}, events)
 	for n := range len(golden) - 1 {
-		_, err := Decode(golden[:n])
+		_, err := new(Decoder).Decode(golden[:n])
 		require.Error(t, err, n)
 	}
 
-	events, err = Decode(batch(
+	events, err = new(Decoder).Decode(batch(
 		[]any{"BlockStored", []any{append(bytes.Repeat([]byte{9}, 24), 0, 0, 0, 0, 0, 0, 0, 7)}, 6, []any{70000}, 1, nil}, // older vLLM
 		map[string]any{"type": "BlockStored", "block_hashes": []any{-1}, "medium": "CPU_PINNED", "cache_salt": "s"},       // SGLang
 		map[string]any{"type": "BlockRemoved", "block_hashes": []any{1}, "group_idx": 1},
@@ -52,6 +52,30 @@ func TestDecode(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []prefix.Event{{Kind: prefix.Stored, Hashes: []uint64{7}, Parent: 6, HasParent: true, Medium: prefix.Device, Tokens: []int32{70000}, BlockSize: 1},
 		{Kind: prefix.Stored, Hashes: []uint64{1<<64 - 1}, Medium: prefix.Host, Scoped: true, Salt: "s"}}, events)
+}
+
+func TestTokenPairsAndUnknownForms(t *testing.T) {
+	stored := func(tokens ...any) any { return map[string]any{"type": "BlockStored", "token_ids": tokens} }
+	events, err := new(Decoder).Decode(batch(stored("new"), stored([]any{1, 2}, []any{2, 3})))
+	require.Error(t, err)
+	require.Len(t, events, 1)
+	require.Equal(t, []int32{1, 2}, events[0].Tokens)
+}
+
+func TestHybridModelFollowsFullAttention(t *testing.T) {
+	event := func(name string, group int, kind any) any {
+		return map[string]any{"type": name, "block_hashes": []any{group}, "group_idx": group, "kv_cache_spec_kind": kind}
+	}
+	var d Decoder
+	for _, payload := range [][]byte{
+		batch(event("BlockStored", 0, "sliding_window"), event("BlockStored", 1, "full_attention"), event("BlockStored", 2, "full_attention")),
+		batch(event("BlockRemoved", 0, nil), event("BlockRemoved", 1, nil), event("BlockRemoved", 2, nil)),
+	} {
+		events, err := d.Decode(payload)
+		require.NoError(t, err)
+		require.Len(t, events, 1)
+		require.Equal(t, []uint64{1}, events[0].Hashes)
+	}
 }
 
 // Tenants with one system prompt differ only in the names that their events carry.
@@ -68,7 +92,7 @@ func TestScopesWithTheSameTokens(t *testing.T) {
 		{"", "a", map[string]any{"cache_salt": "a"}}, // SGLang
 	} {
 		maps.Copy(c.fields, map[string]any{"type": "BlockStored", "block_hashes": []any{1}, "token_ids": tokens, "block_size": len(tokens)})
-		events, err := Decode(batch(c.fields))
+		events, err := new(Decoder).Decode(batch(c.fields))
 		require.NoError(t, err)
 		held := func(routed ...prefix.Prompt) (got [2]int) {
 			x := prefix.NewIndex(10)
@@ -91,7 +115,7 @@ func FuzzDecode(f *testing.F) {
 	f.Add(golden)
 	f.Add(batch([]any{"BlockStored", []any{1, 2}, nil, []any{1, 2, 3, 4}, 2}))
 	f.Fuzz(func(t *testing.T, payload []byte) {
-		events, _ := Decode(payload)
+		events, _ := new(Decoder).Decode(payload)
 		x := prefix.NewIndex(10)
 		x.Reset(true)
 		for i := range events {
@@ -175,7 +199,8 @@ func TestGapsAndRestarts(t *testing.T) {
 	j.expect(t, "reset true", "8", "9", "gap false")
 
 	require.NoError(t, live.SendMsg(zmq4.NewMsgFrom(nil, binary.BigEndian.AppendUint64(nil, 10), []byte("rubbish"))))
-	j.expect(t, "failed not a batch", "reset true")
+	send(t, live, 11)
+	j.expect(t, "failed not a batch", "11")
 
 	_, err := live.Write([]byte{longFlag, 0, 0, 1, 0, 0, 0, 0, 0}) // a frame of 1 TiB
 	require.NoError(t, err)

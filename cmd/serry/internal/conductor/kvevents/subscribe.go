@@ -48,6 +48,7 @@ func Subscribe(ctx context.Context, address, replay string, sink Sink) {
 type subscription struct {
 	replayAddress string
 	sink          Sink
+	decoder       Decoder
 	next          uint64 // the sequence number that is expected
 	lost          bool   // batches were skipped
 }
@@ -79,16 +80,16 @@ func (s *subscription) run(ctx context.Context, address string) error {
 }
 
 // apply passes a batch on, unless a replay has already done so. After missing batches the sink starts again, since they may
-// have removed any block.
+// have removed any block. An event that is not understood is only left out: more like it will come, and would keep the index empty.
 func (s *subscription) apply(sequence uint64, payload []byte) {
 	if sequence < s.next {
 		return
 	}
-	events, err := Decode(payload)
+	events, err := s.decoder.Decode(payload)
 	if err != nil {
 		s.sink.Failed(err)
 	}
-	if sequence > s.next || err != nil {
+	if sequence > s.next {
 		s.lost = true
 		s.sink.Reset(true)
 	}

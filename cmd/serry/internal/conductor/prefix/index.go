@@ -6,8 +6,11 @@ const (
 	// maxRecent is the number of routed prompts that an index remembers whole.
 	maxRecent = 32
 
-	// eventDelay is the time, in seconds, for which a computed prompt counts as cached although no event has confirmed it.
+	// eventDelay is the time, in seconds, for which a computed prompt waits for an event to confirm it.
 	eventDelay = 2
+
+	// promptWeight is one prompt's weight in the moving average of unconfirmed ones.
+	promptWeight = 1.0 / 8
 
 	// maxBlocks bounds the memory that an engine's events can take. An index that exceeds it starts again.
 	maxBlocks = 1 << 23
@@ -58,11 +61,12 @@ type block struct {
 type Routed struct {
 	Prompt
 	computed bool
-	until    float64 // once computed, when it stops counting as cached
+	until    float64 // once computed, when it stops waiting for events
+	awaited  Key     // the key that confirms it
 }
 
-// Index is what one engine has cached. It follows the engine's events if there are any, and otherwise assumes an LRU cache of
-// the prompts that the engine has computed.
+// Index is what one engine has cached. It follows the engine's events if there are any. It also assumes an LRU cache of the
+// prompts that the engine has computed and no event has confirmed, so events that it cannot use are no worse than none.
 type Index struct {
 	assumed *LRU
 	recent  []*Routed // oldest first
@@ -70,17 +74,26 @@ type Index struct {
 	fed      bool
 	blocks   map[uint64]block
 	reported map[Key]int32 // the number of blocks with each key
+
+	blockSize   int             // of the engine, in its latest event
+	pending     []*Routed       // computed prompts that wait for an event, oldest first
+	awaited     map[Key]*Routed // those for which none has come yet
+	overdue     *LRU            // the keys that the latest unconfirmed prompts have waited for
+	unconfirmed float64
 }
 
 // NewIndex returns an empty index that assumes room for capacity keys.
-func NewIndex(capacity int) *Index { return &Index{assumed: NewLRU(capacity)} }
+func NewIndex(capacity int) *Index {
+	return &Index{assumed: NewLRU(capacity), overdue: NewLRU(maxRecent)}
+}
 
 // Reset forgets the cache's contents. fed says whether events describe it from now on.
 func (x *Index) Reset(fed bool) {
 	x.assumed, x.fed, x.blocks, x.reported = NewLRU(x.assumed.capacity), fed, nil, nil
 	x.recent = slices.DeleteFunc(x.recent, func(r *Routed) bool { return r.computed })
+	x.pending, x.awaited = nil, nil
 	if fed {
-		x.blocks, x.reported = map[uint64]block{}, map[Key]int32{}
+		x.blocks, x.reported, x.awaited = map[uint64]block{}, map[Key]int32{}, map[Key]*Routed{}
 	}
 }
 
@@ -92,6 +105,7 @@ func (x *Index) Len() int { return x.assumed.Len() + len(x.reported) }
 
 // Match returns how many leading keys the engine has now, and how many it will have after the prompts that it was sent.
 func (x *Index) Match(now float64, keys []Key) (held, expected int) {
+	x.settle(now)
 	held = longest(len(keys), func(i int) bool { return x.reported[keys[i]] > 0 || x.assumed.has(keys[i]) })
 	expected = held
 	for _, r := range x.recent {
@@ -117,10 +131,64 @@ func (x *Index) Route(p Prompt) *Routed {
 // Computed records that the engine has finished a prompt.
 func (x *Index) Computed(now float64, r *Routed) {
 	r.computed, r.until = true, now+eventDelay
-	if !x.fed {
+	if !x.fed || r.Opaque {
 		x.assumed.Use(r.Keys)
 		x.Abandoned(r)
+		return
 	}
+	x.settle(now)
+	switch k, ok := x.lastReportable(r); {
+	case !ok || x.awaited[k] != nil:
+	case x.reported[k] > 0:
+		x.count(true)
+	case x.assumed.has(k): // an engine need not report a hit
+		x.assumed.Use(r.Keys)
+	default:
+		r.awaited, x.awaited[k], x.pending = k, r, append(x.pending, r)
+	}
+}
+
+// lastReportable returns the last key of a prompt that the engine's events should contain. They cover only complete blocks of the
+// engine's size, and may leave out the last token.
+func (x *Index) lastReportable(r *Routed) (Key, bool) {
+	size := max(x.blockSize, 1)
+	n := (len(r.Keys)*Block - 1) / size * size / Block
+	if n < 1 {
+		return 0, false
+	}
+	return r.Keys[n-1], true
+}
+
+// settle moves the prompts that have waited in vain for an event into the assumed cache.
+func (x *Index) settle(now float64) {
+	for len(x.pending) > 0 && x.pending[0].until <= now {
+		r := x.pending[0]
+		x.pending[0], x.pending = nil, x.pending[1:]
+		missing := x.awaited[r.awaited] == r
+		if missing {
+			delete(x.awaited, r.awaited)
+			k, ok := x.lastReportable(r) // the block size may not have been known
+			if missing = ok && x.reported[k] == 0; missing {
+				x.assumed.Use(r.Keys)
+				x.overdue.Use([]Key{k})
+			}
+		}
+		x.count(!missing)
+	}
+}
+
+func (x *Index) count(confirmed bool) {
+	x.unconfirmed *= 1 - promptWeight
+	if !confirmed {
+		x.unconfirmed += promptWeight
+	}
+}
+
+// Unconfirmed returns the share of recently computed prompts that the engine's events should have confirmed, but did not. It is
+// a moving average.
+func (x *Index) Unconfirmed(now float64) float64 {
+	x.settle(now)
+	return x.unconfirmed
 }
 
 // Abandoned records that the engine will not finish a prompt.
@@ -184,6 +252,7 @@ func (x *Index) store(e *Event) bool {
 	if e.BlockSize < 1 || e.BlockSize > len(e.Tokens) || len(e.Tokens) != len(e.Hashes)*e.BlockSize {
 		return false
 	}
+	x.blockSize = e.BlockSize
 	at, ok := x.start(e)
 	if !ok {
 		return false
@@ -201,11 +270,22 @@ func (x *Index) store(e *Event) bool {
 		if _, ok := x.blocks[h]; !ok {
 			x.blocks[h] = block{at, keys[first:], e.Medium}
 			for _, k := range keys[first:] {
-				x.reported[k]++
+				x.report(k)
 			}
 		}
 	}
 	return true
+}
+
+// report records that an event has a key. From now on, events say when it is evicted.
+func (x *Index) report(k Key) {
+	x.reported[k]++
+	x.assumed.Remove(k)
+	delete(x.awaited, k)
+	if x.overdue.has(k) { // the event was only late, as when the end of a prefill had to be guessed
+		x.overdue.Remove(k)
+		x.unconfirmed = max(x.unconfirmed-promptWeight, 0)
+	}
 }
 
 // start returns where an event's blocks begin.

@@ -48,6 +48,9 @@ func (p position) after(tokens []int32) position {
 type Prompt struct {
 	Root Key
 	Keys []Key // one for each complete block
+
+	// Opaque is set if the keys depend on more than the engine's tokens, such as on images, so that no event can confirm them.
+	Opaque bool
 }
 
 // Hash returns the keys of a prompt. It reuses the memory of buffer, which may be nil.
@@ -63,7 +66,7 @@ func Hash(root Key, tokens []int32, buffer []Key) Prompt {
 		k = k*base4 + (pair(t[8], t[9])*base3 + pair(t[10], t[11])*base2 + pair(t[12], t[13])*base1 + pair(t[14], t[15]))
 		keys[i] = k
 	}
-	return Prompt{root, keys}
+	return Prompt{Root: root, Keys: keys}
 }
 
 // longest returns the first i below n for which has is false, or n. It bisects: engines evict the end of a prompt first, so

@@ -61,3 +61,19 @@ func (c *LRU) unlink(i int32) {
 	n := c.nodes[i]
 	c.nodes[n.prev].next, c.nodes[n.next].prev = n.next, n.prev
 }
+
+// Remove removes a key, if the set has it.
+func (c *LRU) Remove(k Key) {
+	i, ok := c.at[k]
+	if !ok {
+		return
+	}
+	c.unlink(i)
+	delete(c.at, k)
+	last := int32(len(c.nodes) - 1)
+	if n := c.nodes[last]; i != last { // the last node fills the gap
+		c.nodes[i], c.at[n.key] = n, i
+		c.nodes[n.prev].next, c.nodes[n.next].prev = i, i
+	}
+	c.nodes = c.nodes[:last]
+}

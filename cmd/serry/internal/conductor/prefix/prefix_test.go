@@ -108,7 +108,51 @@ func TestRoutedPrompts(t *testing.T) {
 	x = fed()
 	x.Computed(0, x.Route(p))
 	require.Equal(t, [2]int{0, 4}, match(x, 1))
-	require.Equal(t, [2]int{0, 0}, match(x, eventDelay), "no event has confirmed it")
+	require.Equal(t, [2]int{4, 4}, match(x, eventDelay), "no event has confirmed it, so it is assumed")
+	require.Positive(t, x.Unconfirmed(eventDelay))
+}
+
+func TestEventsOverruleTheRoutingHistory(t *testing.T) {
+	const size = 4 * Block
+	prompt := tokens(0, 2*size+3*Block)
+	for _, late := range []bool{false, true} {
+		x, e := fed(), stored(prompt, size, 0, 2)
+		x.Computed(0, x.Route(Hash(Root("", ""), prompt, nil)))
+		if late {
+			x.blockSize = size
+			require.Positive(t, x.Unconfirmed(eventDelay))
+		}
+		x.Apply(e)
+		require.Zero(t, x.Unconfirmed(eventDelay), "an incomplete block needs no event")
+		x.Apply(&Event{Kind: Removed, Medium: Device, Hashes: e.Hashes})
+		require.Zero(t, held(x, keys(prompt)))
+	}
+
+	x, e := fed(), stored(prompt[:2*size], size, 0, 2)
+	x.Computed(0, x.Route(Hash(Root("", ""), prompt[:2*size], nil)))
+	x.Apply(e)
+	x.Apply(&Event{Kind: Removed, Medium: Device, Hashes: e.Hashes})
+	require.Zero(t, held(x, keys(prompt)), "it was confirmed, and evicted at once")
+}
+
+func TestLRURemove(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		const capacity = 4
+		cache, list := NewLRU(capacity), []Key{}
+		for _, step := range rapid.SliceOf(rapid.IntRange(-6, 6)).Draw(t, "steps") {
+			k := Key(max(step, -step))
+			list = slices.DeleteFunc(list, func(other Key) bool { return other == k })
+			if step < 0 {
+				cache.Remove(k)
+			} else {
+				cache.Use([]Key{k})
+				list = slices.Insert(list, 0, k)[:min(len(list)+1, capacity)]
+			}
+			for k := range Key(7) {
+				require.Equal(t, slices.Contains(list, k), cache.has(k))
+			}
+		}
+	})
 }
 
 func TestLRUAgainstAList(t *testing.T) {

@@ -30,7 +30,8 @@ type call struct {
 	memory  allowance    // of the body
 	holders atomic.Int32 // of the call's share of the limits: the handler, and prefill legs that outlive their attempts
 
-	answered bool           // the client has been sent a status, so another attempt can only continue a stream
+	opened   bool           // the client has been sent status 200 with keep-alive comments, so an error can only be an event
+	answered bool           // the client has been sent part of an answer, so another attempt can only continue a stream
 	stream   *resume.Stream // if the answer is a plain vLLM instance's stream
 	broken   bool           // the stream's instance has failed, and no other one has sent anything yet
 }
@@ -54,9 +55,9 @@ func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
 	}
 	if f != nil {
 		status = f.status
-		if !c.answered {
+		if !c.answered && !c.opened {
 			p.writeFailure(w, f)
-		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil) { // otherwise it was passed on
+		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) { // otherwise it was passed on
 			p.allowWrite(w)
 			_, _ = w.Write(f.event())
 		}

@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"math"
@@ -71,7 +72,8 @@ func (f *failure) json() []byte {
 // event returns the end of a stream that has failed. An engine's own error is followed by [DONE], as the engine sends it.
 func (f *failure) event() []byte {
 	if f.body != nil {
-		return fmt.Appendf(nil, "data: %s\n\ndata: [DONE]\n\n", f.body)
+		line := bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // JSON has them only as white space
+		return fmt.Appendf(nil, "data: %s\n\ndata: [DONE]\n\n", line)
 	}
 	return fmt.Appendf(nil, "data: %s\n\n", f.json())
 }

@@ -345,3 +345,46 @@ func FuzzEvents(f *testing.F) {
 		require.True(t, strings.HasPrefix(text, passed))
 	})
 }
+
+func TestKeepAliveBeforeTheFirstToken(t *testing.T) {
+	const comment = ": keep-alive\n\n"
+	for _, next := range []http.HandlerFunc{nil, answer(400, "application/json", "{\n\"error\":1}")} {
+		r, received := start(t, nil, policy.Plain), make(chan struct{})
+		r.engines[0].fail(func(w http.ResponseWriter, request *http.Request) {
+			r.engines[0].fail(next)
+			answer(200, eventStream, comment)(w, request)
+			_ = http.NewResponseController(w).Flush()
+			select {
+			case <-received:
+			case <-request.Context().Done():
+			}
+			crash(w, request)
+		})
+		response, err := r.open(t.Context(), "POST", "/v1/completions", streamed)
+		require.NoError(t, err)
+		close(received)
+		text, err := io.ReadAll(response.Body)
+		require.NoError(t, err)
+		require.True(t, strings.HasPrefix(string(text), comment), string(text))
+		if next == nil {
+			r.served(reply{response, string(text)})
+		} else {
+			require.Equal(t, comment+"data: {\"error\":1}\n\ndata: [DONE]\n\n", string(text))
+		}
+	}
+}
+
+func TestEnginesAnswerPreflights(t *testing.T) {
+	r := start(t, nil, policy.Plain)
+	r.engines[0].fail(func(w http.ResponseWriter, request *http.Request) {
+		if request.Method != "OPTIONS" || request.Header.Get("Origin") != "http://127.0.0.1" {
+			w.WriteHeader(http.StatusBadRequest)
+			return
+		}
+		w.Header().Set("Access-Control-Allow-Origin", "http://127.0.0.1")
+	})
+	a := r.do("OPTIONS", chatPath, "", "Origin", "http://127.0.0.1")
+	require.Equal(t, []any{200, "http://127.0.0.1"}, []any{a.StatusCode, a.Header.Get("Access-Control-Allow-Origin")})
+	require.Equal(t, http.StatusBadRequest, r.do("OPTIONS", chatPath, "", "Origin", "http://127.0.0.2").StatusCode)
+	r.refused(r.do("OPTIONS", "/instances/drain", ""), http.StatusMethodNotAllowed, "method_not_allowed")
+}

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
@@ -48,6 +49,8 @@ type engine struct {
 	identity []string // of the ranks
 	adapters []string
 	vllm     bool                    // it is a plain vLLM instance, whose streams can be continued
+	sglang   atomic.Bool             // its list of models says so; read without the lock
+	warned   bool                    // that its events do not confirm its prompts
 	kill     context.CancelCauseFunc // ends the life of the ranks
 
 	requests       int
@@ -342,6 +345,7 @@ type instanceStatus struct {
 	Backlog      float64     `json:"backlog_s"`
 	CachedTokens int         `json:"cached_tokens"`
 	Events       bool        `json:"events"`
+	Unconfirmed  float64     `json:"unconfirmed_prompts_ratio"`
 	PrefillError float64     `json:"prefill_model_error"`
 	StepError    float64     `json:"decode_model_error"`
 }
@@ -362,6 +366,7 @@ func (f *fleet) status() []instanceStatus {
 			in := r.instance
 			s.Instance, s.Suspect, s.Queued, s.Decoding, s.Backlog = in.Name, in.Suspect, in.Queued(), in.Decoding(), in.Backlog(f.now())
 			s.CachedTokens, s.Events = in.Index.Len()*f.cfg.Policy.Block, in.Index.Fed()
+			s.Unconfirmed = in.Index.Unconfirmed(f.now())
 			s.PrefillError, s.StepError = in.PrefillModel.Error(), in.StepModel.Error()
 			all = append(all, s)
 		}

@@ -141,6 +141,7 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	defer f.mu.Unlock()
 	if err == nil {
 		e.adapters = adapters
+		e.sglang.Store(gjson.GetBytes(body, "data.0.owned_by").Str == "sglang")
 	}
 	if err == nil || vllm {
 		e.vllm = vllm && e.role == policy.Plain
@@ -185,6 +186,13 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		// and its streams can continue elsewhere.
 		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
 			f.bury(e, false)
+		}
+	}
+	for _, r := range e.ranks {
+		if r.instance.Index.Unconfirmed(f.now()) > 0.5 && !e.warned {
+			e.warned = true
+			log.Warn("KV events do not confirm the prompts that were routed, so the proxy uses its routing history; " +
+				"check the events port, --tokenizer, and that the engine caches prefixes")
 		}
 	}
 	e.publish()

@@ -5,6 +5,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
 )
 
 // mediaTokens is what an image, a recording or a video counts as when no tokenizer has seen it. Its size in bytes says little
@@ -39,3 +41,24 @@ func isMedia(part gjson.Result) bool {
 
 // mediaToken returns a token that stands for a part. It is negative, so that it is in no vocabulary.
 func mediaToken(part gjson.Result) int32 { return int32(xxhash.Sum64String(part.Raw)) | -1<<31 }
+
+// markMedia makes an engine's tokens depend on the media that they stand for, since the placeholders of all images of one size are
+// equal. Each part marks its own run of placeholders if the runs can be told apart. Otherwise all parts mark the prompt's start.
+func markMedia(tokens []int32, parts []gjson.Result) {
+	var runs []int
+	for start, end := 0, 0; start < len(tokens); start = end {
+		for end < len(tokens) && tokens[end] == tokens[start] {
+			end++
+		}
+		if end-start >= prefix.Block {
+			runs = append(runs, start)
+		}
+	}
+	for i, part := range parts {
+		if len(runs) == len(parts) {
+			tokens[runs[i]] = mediaToken(part)
+		} else if len(tokens) > 0 {
+			tokens[0] = tokens[0]*31 + mediaToken(part)
+		}
+	}
+}

@@ -85,6 +85,7 @@ var instanceGauges = []struct {
 	{instanceGauge("backlog_seconds", "Predicted time until the queued prefills are done."), func(s *instanceStatus) float64 { return s.Backlog }},
 	{instanceGauge("cached_tokens", "Tokens in the instance's prefix index."), func(s *instanceStatus) float64 { return float64(s.CachedTokens) }},
 	{instanceGauge("kv_events_connected", "1 if KV events feed the prefix index."), func(s *instanceStatus) float64 { return either(s.Events, 1.0, 0) }},
+	{instanceGauge("unconfirmed_prompts_ratio", "Share of recent prompts that KV events did not confirm; the index uses the routing history for them."), func(s *instanceStatus) float64 { return s.Unconfirmed }},
 	{instanceGauge("prefill_model_error", "Relative error of the prefill cost model."), func(s *instanceStatus) float64 { return s.PrefillError }},
 	{instanceGauge("decode_model_error", "Relative error of the decode cost model."), func(s *instanceStatus) float64 { return s.StepError }},
 }

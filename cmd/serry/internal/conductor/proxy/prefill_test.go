@@ -181,7 +181,7 @@ func TestMediaCountAsFixedTokens(t *testing.T) {
 	tokens := func(part string) []int32 {
 		r, f := parseRequest([]byte(`{"messages": [{"content":"Hi"}, {"content": [{"type":"text","text":"What?"}, `+part+`]}]}`), true)
 		require.Nil(t, f)
-		return textTokens(r)
+		return textTokens(r, mediaParts(r.prompt))
 	}
 	data := strings.Repeat("QUJD", 10_000)
 	for _, part := range []string{`{"type":"image_url","image_url":{"url":"%"}}`, `{"input_audio":{"data":"%"}}`, `{"video_url":"%"}`} {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/subtle"
 	"encoding/json"
+	"io"
 	"net"
 	"net/http"
 	"strings"
@@ -20,7 +21,7 @@ func (p *Proxy) routes() {
 	}{
 		{"POST", "/v1/completions", p.complete},
 		{"POST", chatPath, p.complete},
-		{"GET", "/v1/models", p.models},
+		{"GET", "/v1/models", p.fromAnyEngine(p.modelsOf)},
 		{"GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) }},
 		{"GET", "/readyz", p.readyz},
 		{"GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP},
@@ -34,6 +35,9 @@ func (p *Proxy) routes() {
 			w.Header().Set("Allow", route.method)
 			p.writeFailure(w, fail(http.StatusMethodNotAllowed, "method_not_allowed", "use %s for this path", route.method))
 		})
+	}
+	for _, path := range []string{"/v1/completions", chatPath, "/v1/models"} {
+		p.mux.Handle("OPTIONS "+path, p.fromAnyEngine(p.preflightOf))
 	}
 	p.mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
 		p.writeFailure(w, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves /v1/completions, /v1/chat/completions and /v1/models"))
@@ -55,18 +59,39 @@ func (p *Proxy) readyz(w http.ResponseWriter, _ *http.Request) {
 	writeJSON(w, map[string]string{"status": "ready"})
 }
 
-// models passes on the answer of the first engine that gives one.
-func (p *Proxy) models(w http.ResponseWriter, r *http.Request) {
-	f := p.noInstance()
-	engines := p.fleet.healthy()
-	for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
-		if f = p.modelsOf(e, w, r); f == nil || f.culprit == nil {
-			break
+// fromAnyEngine returns a handler that passes on the answer of the first engine that gives one.
+func (p *Proxy) fromAnyEngine(ask func(*engine, http.ResponseWriter, *http.Request) *failure) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		f := p.noInstance()
+		engines := p.fleet.healthy()
+		for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
+			if f = ask(e, w, r); f == nil || f.culprit == nil {
+				break
+			}
+		}
+		if f != nil {
+			p.writeFailure(w, f)
 		}
 	}
-	if f != nil {
-		p.writeFailure(w, f)
+}
+
+// preflightOf lets an engine answer a CORS preflight, so that its own list of allowed origins applies.
+func (p *Proxy) preflightOf(e *engine, w http.ResponseWriter, r *http.Request) *failure {
+	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
+	defer cancel()
+	response, err := p.send(ctx, http.MethodOptions, e.URL+r.URL.Path, p.engineHeader(r.Header, requestID(r)), nil)
+	if err != nil {
+		return readFailure(e, err)
 	}
+	defer response.Body.Close()
+	if status := response.StatusCode; status/100 != 2 && status/100 != 4 {
+		return rubbish(e, "status %d", status)
+	}
+	copyResponseHeader(w.Header(), response.Header)
+	p.allowWrite(w)
+	w.WriteHeader(response.StatusCode)
+	_, _ = io.CopyN(w, response.Body, maxProbeBody)
+	return nil
 }
 
 func (p *Proxy) modelsOf(e *engine, w http.ResponseWriter, r *http.Request) *failure {

@@ -136,6 +136,12 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 		if !a.answered && events.reported != nil {
 			return 0, events.reported
 		}
+		if !a.answered && onlyComments(chunk) {
+			if f := a.keepAlive(response, chunk); f != nil {
+				return 0, f
+			}
+			chunk = nil
+		}
 		if a.stream != nil {
 			chunk, f = a.rewrite(chunk, events)
 		}
@@ -180,6 +186,25 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 		_, _ = io.CopyN(io.Discard, response.Body, 64)
 	}
 	return tokens, nil
+}
+
+func onlyComments(chunk []byte) bool {
+	for line := range bytes.Lines(chunk) {
+		if line[0] != ':' && line[0] != '\r' && line[0] != '\n' {
+			return false
+		}
+	}
+	return bytes.IndexByte(chunk, ':') >= 0
+}
+
+// keepAlive passes on comments that come before the first token, so that a load balancer does not close the client's connection as
+// idle. The request can still be retried after them.
+func (a *attempt) keepAlive(response *http.Response, comments []byte) *failure {
+	if !a.opened {
+		a.opened = true
+		copyResponseHeader(a.writer.Header(), response.Header)
+	}
+	return a.write(comments)
 }
 
 // firstToken records the end of the prefill. at is zero for a continuation, which is not the client's first token.

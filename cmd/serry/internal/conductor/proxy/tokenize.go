@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -51,13 +52,20 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 			method = "text, because " + engine.engine.URL + "/tokenize failed: " + err.Error()
 		}
 	}
-	if tokens == nil {
-		tokens = textTokens(r)
+	var media []gjson.Result
+	if r.chat {
+		media = mediaParts(r.prompt)
 	}
+	if tokens == nil {
+		tokens = textTokens(r, media)
+	} else if media != nil {
+		markMedia(tokens, media)
+	}
+	prompt := prefix.Hash(prefix.Root(adapter, r.get("cache_salt").Str), tokens, nil)
+	prompt.Opaque = media != nil
 	short, _, _ := strings.Cut(method, ",")
 	p.metrics.tokenized.WithLabelValues(short).Inc()
-	return policy.Request{Prompt: prefix.Hash(prefix.Root(adapter, r.get("cache_salt").Str), tokens, nil),
-		Tokens: len(tokens) * max(r.batch, 1), MaxOutput: r.maxTokens}, method
+	return policy.Request{Prompt: prompt, Tokens: len(tokens) * max(r.batch, 1), MaxOutput: r.maxTokens}, method
 }
 
 func tokenIDs(list gjson.Result) []int32 {
@@ -72,12 +80,12 @@ func tokenIDs(list gjson.Result) []int32 {
 }
 
 // textTokens estimates a prompt's tokens from its bytes.
-func textTokens(r *request) (ids []int32) {
+func textTokens(r *request, media []gjson.Result) (ids []int32) {
 	if !r.chat {
 		return appendText(nil, r.prompt.Str)
 	}
 	ids, at := appendText(nil, r.get("tools").Raw), 0
-	for _, part := range mediaParts(r.prompt) {
+	for _, part := range media {
 		ids = appendText(ids, r.prompt.Raw[at:part.Index])
 		ids = append(ids, slices.Repeat([]int32{mediaToken(part)}, min(mediaTokens, maxTokens-len(ids)))...)
 		at = part.Index + len(part.Raw)
@@ -131,12 +139,37 @@ func plainMessages(r *request) (messages []tokenizer.Message) {
 	}
 	for _, m := range r.prompt.ForEach {
 		role, content := m.Get("role"), m.Get("content")
-		if role.Type != gjson.String || content.Type != gjson.String || m.Get("tool_calls.0").Exists() {
+		if role.Type != gjson.String || content.Type != gjson.String || m.Get("tool_calls.0").Exists() ||
+			m.Get("reasoning_content").Str != "" || m.Get("reasoning").Str != "" {
 			return nil
 		}
 		messages = append(messages, tokenizer.Message{Role: role.Str, Content: content.Str})
 	}
 	return messages
+}
+
+// vllmTemplateArguments returns the member chat_template_kwargs with what vLLM adds to it for a chat but not for /tokenize, or ""
+// if that is nothing.
+func vllmTemplateArguments(r *request) string {
+	if !r.has("documents") && !r.has("reasoning_effort") {
+		return ""
+	}
+	b, given := []byte{'{'}, r.get("chat_template_kwargs")
+	for key, value := range given.ForEach {
+		if overridden := (key.Str == "documents" || key.Str == "reasoning_effort") && r.has(key.Str); given.IsObject() && !overridden {
+			b = appendMember(b, key.Raw, value.Raw)
+		}
+	}
+	if r.has("documents") {
+		b = appendMember(b, `"documents"`, r.get("documents").Raw)
+	}
+	if effort := r.get("reasoning_effort"); effort.Type != gjson.Null {
+		b = appendMember(b, `"reasoning_effort"`, effort.Raw)
+		if !given.Get("enable_thinking").Exists() {
+			b = appendMember(b, `"enable_thinking"`, strconv.FormatBool(effort.Str != "none"))
+		}
+	}
+	return `"chat_template_kwargs":` + string(b) + "}"
 }
 
 func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
@@ -147,10 +180,15 @@ func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
 		}
 		more = `"prompt":` + r.prompt.Raw
 	}
+	if r.chat && c.proxy.cfg.Protocol != SGLang && !at.engine.sglang.Load() {
+		more = vllmTemplateArguments(r)
+	}
 	ctx, cancel := context.WithTimeout(ctx, tokenizeTimeout)
 	defer cancel()
 	defer context.AfterFunc(at.life, cancel)()
-	body := r.encode(func(name string) bool { return name == "model" || r.chat && name == "messages" || templateField(name) }, more)
+	body := r.encode(func(name string) bool {
+		return name == "model" || r.chat && name == "messages" || templateField(name) && (name != "chat_template_kwargs" || more == "")
+	}, more)
 	response, err := c.proxy.send(ctx, http.MethodPost, at.engine.URL+"/tokenize", c.proxy.engineHeader(c.http.Header, c.id), body)
 	if err != nil {
 		return nil, err
