@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/loads"
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/progress"
 )
 
 const eplbHelp = `Place the experts of each layer on ranks, from their loads. Print the balance (mean rank load divided by the highest), the
@@ -27,7 +28,8 @@ FILE (- for standard input) is JSON or CSV, up to 64 MiB:
   JSON  an array [expert], [layer][expert] or [step][layer][expert], alone or under "loads", "logical_count" or "weight"
   CSV   a row for each layer and a column for each expert, with an optional header and "layer" column;
         or the columns expert, load and optionally layer. Commas, semicolons, tabs or spaces separate the columns
-Layers keep the numbers of the "layer" column. Without one they count from 0.
+Layers keep the numbers of the "layer" column. Without one they count from 0. Index, step and total columns and a
+total row are left out. A list has as many experts as its highest one says, so give the last expert a row even if it has no load.
 
 Moves are counted from the layout in --current. Without it they are counted from one replica of each expert, in equal
 blocks; or with --lose, from the placement on all ranks.`
@@ -228,7 +230,7 @@ func (o *eplbFlags) place(load []float64, current eplb.Layout) (l placedLayer, e
 }
 
 func (o *eplbFlags) print(out io.Writer, experts int, layers []placedLayer) error {
-	fmt.Fprintf(out, "%s: %d experts on %d ranks with %d slots each\n\n", o.algorithm, experts, o.ranks, o.slotsPerRank(experts))
+	fmt.Fprintf(out, "%s: %s of %d experts on %d ranks with %d slots each\n\n", o.algorithm, progress.Count(len(layers), "layer"), experts, o.ranks, o.slotsPerRank(experts))
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 	fmt.Fprintln(t, "layer\tbalance before\tbalance\tlost with a rank\tlost with a host\tmoves\tfrom storage\t")
 	for _, l := range layers {

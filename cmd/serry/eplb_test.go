@@ -33,6 +33,7 @@ func TestEPLBPlacesAndRepairs(t *testing.T) {
 
 	text, err = runEPLB("--slots 32 --current " + saved)
 	require.NoError(t, err)
+	require.Contains(t, text, "2 layers of 12 experts")
 	require.Regexp(t, `\n +1 +0\.9\d\d +0\.9\d\d +0 +- +0 +0\n`, text, "a good layout stays")
 
 	text, err = runEPLB("--slots 32 --json --lose 2 --current " + saved)

@@ -97,7 +97,7 @@ func TestSimReplay(t *testing.T) {
 	require.NoError(t, os.WriteFile(trace, fmt.Appendf(nil, line+line, 0, 9000), 0o666))
 	var out bytes.Buffer
 	require.Zero(t, run(args("sim replay -q --parts policies,split,speed,cache", []string{trace, "--plot", plot, "--json", result}), &out, &out), &out)
-	require.Regexp(t, `(?s)^Simulated: 2 requests.*conductor +100.00%.* 50.0%.*Best split`, out.String())
+	require.Regexp(t, `(?s)^Simulated: 2 requests.*lasts 9 s.* 0.22 requests per second.*conductor +100.00%.* 50.0%.*Best split`, out.String())
 	text, err := os.ReadFile(result)
 	require.NoError(t, err)
 	var study replay.Study

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -23,6 +24,8 @@ TRACE is a file, or - for stdin, with one JSON object per line. Equal hash_ids m
 
   {"timestamp": 0, "input_length": 1100, "output_length": 200, "hash_ids": [0, 1, 2]}
 
+A timestamp is a number of milliseconds (see --seconds) or an ISO 8601 time. The hash_ids may also be strings.
+
 Parts:
   policies  TTFT, TBT, hit rate and rejections of each policy
   split     the first policy on each division of the instances into prefill and decode. The best one has the most
@@ -38,7 +41,7 @@ type simReplayFlags struct {
 	block, budget      int
 	policies, parts    []string
 	jsonFile, plotFile string
-	quiet              bool
+	quiet, seconds     bool
 }
 
 // factorValue is a flag for a factor, which may end in x.
@@ -90,6 +93,7 @@ func simReplayCommand() *cobra.Command {
 	f.Var(factorValue{&c.PrefillScale}, "prefill-scale", "time of a prefill, relative to the paper's")
 	f.Var(factorValue{&c.DecodeScale}, "decode-scale", "time of a decode step, relative to the paper's")
 	f.IntVar(&o.block, "block", 512, "tokens for each of the trace's hash_ids")
+	f.BoolVar(&o.seconds, "seconds", false, "the trace's timestamps are in seconds, not milliseconds")
 	f.Uint64Var(&c.Policy.Seed, "seed", c.Policy.Seed, "seed of the policy random")
 	f.StringVar(&o.jsonFile, "json", "", jsonUsage)
 	f.StringVar(&o.plotFile, "plot", "", "plot the results to this .svg or .png file")
@@ -146,9 +150,16 @@ func (o *simReplayFlags) read(cmd *cobra.Command, name string) (*replay.Trace, e
 		defer f.Close()
 		in = f
 	}
-	trace, err := replay.Read(in, o.block)
+	unit := time.Millisecond
+	if o.seconds {
+		unit = time.Second
+	}
+	trace, err := replay.ReadIn(in, o.block, unit)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
+	}
+	if trace.MayBeSeconds {
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s: the timestamps look like Unix times in seconds, but are read as milliseconds; if they are seconds, add --seconds\n", name)
 	}
 	return trace, nil
 }

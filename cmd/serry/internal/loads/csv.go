@@ -28,28 +28,51 @@ type table struct {
 	comma  rune
 }
 
-var keyColumns = []string{"layer", "layer_id", "layer_idx", "expert", "expert_id", "expert_idx"}
+// The names of columns and rows that hold no expert's load, in lower case.
+var (
+	layerName   = regexp.MustCompile(`^(moe[ _]?)?layer([ _]?(id|idx|index|no|num|number|name))?$`)
+	expertName  = regexp.MustCompile(`^expert([ _]?(id|idx|index|no|num|number))?$`)
+	loadName    = regexp.MustCompile(`^(loads?|tokens|count|weight)$`)
+	indexName   = regexp.MustCompile(`^(|index|unnamed: 0(\.\d+)?)$`) // as pandas writes them
+	sampleName  = regexp.MustCompile(`^(step|iter|iteration|batch|epoch|time|timestamp|date|rank)([ _](id|idx|index))?$`)
+	summaryName = regexp.MustCompile(`^((grand |row )?total|sum|all|mean|average|avg|median|min|max|std)$`)
+)
+
+// isLabel reports whether a column of a matrix is known not to be an expert.
+func isLabel(name string) bool {
+	name = strings.ToLower(name)
+	return layerName.MatchString(name) || indexName.MatchString(name) || sampleName.MatchString(name) || summaryName.MatchString(name)
+}
 
 func fromCSV(text []byte) ([]Layer, error) {
 	t, err := readTable(text)
 	if err != nil {
 		return nil, err
 	}
-	layer, expert := t.column(keyColumns[:3]...), t.column(keyColumns[3:]...)
+	layer, expert := t.column(layerName), t.column(expertName)
 	if expert >= 0 {
 		return t.list(layer, expert)
 	}
-	if layer < 0 && len(t.header) > 1 && t.header[0] == "" {
+	if sample := t.column(sampleName); layer < 0 && sample >= 0 && len(t.rows) > 1 {
+		return nil, fmt.Errorf("the header has the column %s but none named layer, so its rows may not be layers; add a layer column, or add the rows up", t.header[sample])
+	}
+	if layer < 0 && len(t.header) > 1 && indexName.MatchString(t.header[0]) {
 		layer = 0
 	}
 	return t.matrix(layer)
 }
+
+// formulaError matches a spreadsheet's error at the start of a line, where it would pass for a comment.
+var formulaError = regexp.MustCompile(`(?m)^#(DIV/0!|N/A|NAME\?|NULL!|NUM!|REF!|VALUE!|SPILL!|CALC!|ERROR!)`)
 
 // spaced matches a row of numbers with spaces between them, as numpy.savetxt writes it.
 var spaced = regexp.MustCompile(`^(?i) *(?:[-+]?(?:[\d.][\d.e+-]*|nan|inf)(?: +|$)){2,}$`)
 
 func readTable(text []byte) (*table, error) {
 	text = bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))
+	if at := formulaError.FindIndex(text); at != nil {
+		return nil, fmt.Errorf("line %d, column 1: %q is not a load; correct the spreadsheet's formula", 1+bytes.Count(text[:at[0]], []byte("\n")), text[at[0]:at[1]])
+	}
 	t := &table{comma: ','}
 	data := bytes.TrimSpace(text)
 	last := data[bytes.LastIndexByte(data, '\n')+1:]
@@ -81,7 +104,7 @@ func readTable(text []byte) (*table, error) {
 		switch {
 		case len(cells) == 0:
 		case len(t.rows) == 0 && isHeader(cells):
-			if t.column(keyColumns...) < 0 { // otherwise this is a row of units below it
+			if t.column(layerName) < 0 && t.column(expertName) < 0 { // otherwise this is a row of units below it
 				t.header = strings.Split(strings.ToLower(strings.Join(cells, "\x00")), "\x00")
 			}
 		default:
@@ -97,12 +120,13 @@ func isHeader(cells []string) bool {
 	if !slices.ContainsFunc(cells, numeric.MatchString) {
 		return true
 	}
-	if cells[0] == "" || strings.HasPrefix(strings.ToLower(cells[0]), "layer") && !strings.ContainsAny(cells[0], "0123456789") {
-		cells = cells[1:]
-	} else if len(cells) < 4 { // too likely to be loads
+	indices := slices.DeleteFunc(slices.Clone(cells), func(c string) bool {
+		return isLabel(c) || strings.HasPrefix(strings.ToLower(c), "layer") && !strings.ContainsAny(c, "0123456789")
+	})
+	if len(cells) < 4 && numeric.MatchString(cells[0]) { // too likely to be loads
 		return false
 	}
-	for i, c := range cells {
+	for i, c := range indices {
 		if c != strconv.Itoa(i) {
 			return false
 		}
@@ -110,9 +134,7 @@ func isHeader(cells []string) bool {
 	return true
 }
 
-func (t *table) column(names ...string) int {
-	return slices.IndexFunc(t.header, func(h string) bool { return slices.Contains(names, strings.ReplaceAll(h, " ", "_")) })
-}
+func (t *table) column(name *regexp.Regexp) int { return slices.IndexFunc(t.header, name.MatchString) }
 
 var grouped = regexp.MustCompile(`^[1-9]\d{0,2}[.,]\d{3}$`)
 
@@ -133,11 +155,17 @@ func (t *table) number(r row, column int) (float64, error) {
 
 // matrix reads a row for each layer, or a single column as one layer. layerColumn, unless it is -1, names the layer.
 func (t *table) matrix(layerColumn int) ([]Layer, error) {
+	t.rows = slices.DeleteFunc(t.rows, func(r row) bool {
+		return layerColumn >= 0 && slices.ContainsFunc(r.cells[:min(layerColumn+1, len(r.cells))], func(c string) bool { return summaryName.MatchString(strings.ToLower(c)) })
+	})
 	if len(t.rows) == 0 {
 		return nil, nil
 	}
 	var layers [][]float64
-	columns := t.expertColumns(layerColumn)
+	columns, err := t.expertColumns(layerColumn)
+	if err != nil {
+		return nil, err
+	}
 	for _, r := range t.rows {
 		if len(r.cells) != len(t.rows[0].cells) {
 			return nil, fmt.Errorf("line %d has %d columns, but line %d has %d", r.line, len(r.cells), t.rows[0].line, len(t.rows[0].cells))
@@ -181,31 +209,42 @@ func (t *table) identify(layers []Layer, layerColumn int) ([]Layer, error) {
 
 var lastNumber = regexp.MustCompile(`\d+$`)
 
-// expertColumns returns the column of each expert: by the numbers in their names if all have one, and else in order.
-func (t *table) expertColumns(layerColumn int) (columns []int) {
-	numbers := map[int]int{}
-	for i := range t.rows[0].cells {
-		if i == layerColumn {
+// expertColumns returns the column of each expert: by the numbers in their names if all have one, and else in order. It leaves out
+// indices, steps and totals, and refuses a column whose name stands out from the numbered ones.
+func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
+	numbers, odd, width := map[int]int{}, -1, len(t.rows[0].cells)
+	for i := range width {
+		only := width == 1 || width == 2 && layerColumn >= 0
+		if i == layerColumn || i < len(t.header) && len(t.header) > 1 && !only && isLabel(t.header[i]) {
 			continue
 		}
-		if columns = append(columns, i); i < len(t.header) {
-			if n, err := strconv.Atoi(lastNumber.FindString(t.header[i])); err == nil {
-				numbers[i] = n
-			}
+		if columns = append(columns, i); i >= len(t.header) {
+			continue
 		}
+		if n, err := strconv.Atoi(lastNumber.FindString(t.header[i])); err != nil {
+			odd = i
+		} else if strings.HasPrefix(t.header[i], "layer") && !strings.Contains(t.header[i], "expert") && !only {
+			return nil, fmt.Errorf("column %d is named %.40q; want a row for each layer and a column for each expert", i+1, t.header[i])
+		} else {
+			numbers[i] = n
+		}
+	}
+	if odd >= 0 && len(numbers) > 1 {
+		return nil, fmt.Errorf("column %d is named %.40q, but the experts' columns have numbers; remove it, or name it layer or like the others", odd+1, t.header[odd])
 	}
 	if len(numbers) == len(columns) {
 		slices.SortStableFunc(columns, func(a, b int) int { return numbers[a] - numbers[b] })
 	}
-	return columns
+	return columns, nil
 }
 
 // list reads a row for each expert. Rows for the same expert are added up, and an expert without a row has no load.
 func (t *table) list(layerColumn, expertColumn int) ([]Layer, error) {
-	loadColumn := t.column("load", "loads", "tokens", "count", "weight")
+	loadColumn := t.column(loadName)
 	if loadColumn < 0 {
 		return nil, fmt.Errorf("the header has the column %s, but none named load, tokens, count or weight", t.header[expertColumn])
 	}
+	unknown := slices.IndexFunc(t.header, func(h string) bool { return !isLabel(h) && !expertName.MatchString(h) && !loadName.MatchString(h) })
 	byLayer, experts := map[int]map[int]float64{}, 0
 	for _, r := range t.rows {
 		var values [3]float64
@@ -224,6 +263,9 @@ func (t *table) list(layerColumn, expertColumn int) ([]Layer, error) {
 		layer, expert := int(values[0]), int(values[1])
 		if byLayer[layer] == nil {
 			byLayer[layer] = map[int]float64{}
+		}
+		if _, again := byLayer[layer][expert]; again && layerColumn < 0 && unknown >= 0 {
+			return nil, fmt.Errorf("line %d repeats expert %d, and the column %.40q may be its layer; name that column layer, or remove it to add the rows up", r.line, expert, t.header[unknown])
 		}
 		byLayer[layer][expert] += values[2]
 		if experts = max(experts, expert+1); experts*len(byLayer) > maxCells {

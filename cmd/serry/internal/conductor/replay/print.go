@@ -21,6 +21,11 @@ func (s *Study) Print(w io.Writer) error {
 	}
 	fmt.Fprintf(w, "Simulated: %s at speed %g on %d prefill and %d decode instances. Objectives: TTFT %s, TBT %s. Rejection: %s.\n",
 		requests, c.Speed, c.Prefillers, c.Decoders, objective(c.Policy.TTFT, 1, "s"), objective(c.Policy.TBT, 1000, "ms"), c.Policy.Rejection)
+	if s.Duration > 0 {
+		fmt.Fprintf(w, "The trace lasts %.6g s as recorded, with %.2f requests per second.\n", s.Duration, float64(s.Requests)/s.Duration)
+	} else {
+		fmt.Fprintln(w, "All requests of the trace arrive at the same time.")
+	}
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
 	table := func(first string, results []Result, name func(*Result) string) {
 		if len(results) > 0 {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/text/encoding/unicode"
@@ -33,6 +34,22 @@ func TestReadAsPeopleSaveIt(t *testing.T) {
 		trace, err := Read(strings.NewReader(text), 512)
 		require.NoError(t, err, text)
 		require.Equal(t, []Request{{0, 1100, 5, []prefix.Key{0, 1}}, {2.5, 512, 0, []prefix.Key{1<<64 - 1}}}, trace.Requests)
+	}
+}
+
+func TestTimestampsAndStringIDs(t *testing.T) {
+	read := func(unit time.Duration, first, second string) *Trace {
+		const rest = `, "input_length": 512, "output_length": 1, "hash_ids": ["9f3a"]}` + "\n"
+		trace, err := ReadIn(strings.NewReader(`{"timestamp": `+first+rest+`{"timestamp": `+second+rest), 512, unit)
+		require.NoError(t, err)
+		require.Equal(t, trace.Requests[0].Keys, trace.Requests[1].Keys)
+		return trace
+	}
+	require.True(t, read(time.Millisecond, "1750000000", "1750000002.5").MayBeSeconds)
+	for _, trace := range []*Trace{read(time.Second, "1750000000", "1750000002.5"), read(time.Millisecond, "1750000000000", "1750000002500"),
+		read(time.Second, `"2025-06-15T14:00:00+02:00"`, `"2025-06-15 12:00:02.5"`)} {
+		require.Equal(t, 2.5, trace.Requests[1].At)
+		require.False(t, trace.MayBeSeconds)
 	}
 }
 
@@ -87,7 +104,7 @@ func sessions(n int) *Trace {
 
 func TestTimesOfTwoRequests(t *testing.T) {
 	keys := []prefix.Key{1, 2}
-	r := run(t, &Trace{512, []Request{{0, 1030, 100, keys}, {100, 1030, 100, keys}}}, nil)
+	r := run(t, &Trace{Block: 512, Requests: []Request{{0, 1030, 100, keys}, {100, 1030, 100, keys}}}, nil)
 	handover := cost.Handover(1030).Sum()
 	require.InDeltaSlice(t, []float64{cost.Prefill(1030, 1024, 0).Sum() + handover, cost.Prefill(1030, 0, 0).Sum() + handover}, r.TTFT.sorted, 1e-9)
 	require.InDelta(t, cost.Step(1, 1080).Sum(), r.TBT.Mean, 1e-9)

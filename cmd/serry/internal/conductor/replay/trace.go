@@ -12,7 +12,10 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strings"
+	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/tidwall/gjson"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
@@ -38,11 +41,17 @@ type Request struct {
 type Trace struct {
 	Block    int // tokens per key
 	Requests []Request
+
+	// MayBeSeconds is set if the timestamps were read as milliseconds, but would be a Unix time of this century in seconds.
+	MayBeSeconds bool
 }
 
 // Read reads a trace in Mooncake's format, which may be compressed with gzip: one JSON object per line, with timestamp in
 // milliseconds, input_length, output_length, and hash_ids with one id for each block of tokens. Errors name the line.
-func Read(r io.Reader, block int) (*Trace, error) {
+func Read(r io.Reader, block int) (*Trace, error) { return ReadIn(r, block, time.Millisecond) }
+
+// ReadIn is Read for timestamps in another unit.
+func ReadIn(r io.Reader, block int, unit time.Duration) (*Trace, error) {
 	buffered := bufio.NewReader(r)
 	r = buffered
 	if magic, _ := buffered.Peek(2); string(magic) == "\x1f\x8b" {
@@ -60,7 +69,7 @@ func Read(r io.Reader, block int) (*Trace, error) {
 		if len(line) == 0 {
 			continue
 		}
-		request, err := parseLine(line, block)
+		request, err := parseLine(line, block, unit)
 		if len(t.Requests) == maxRequests {
 			err = fmt.Errorf("a trace may have at most %d requests", maxRequests)
 		}
@@ -79,13 +88,14 @@ func Read(r io.Reader, block int) (*Trace, error) {
 	}
 	slices.SortStableFunc(t.Requests, func(a, b Request) int { return cmp.Compare(a.At, b.At) })
 	first := t.Requests[0].At
+	t.MayBeSeconds = unit == time.Millisecond && first > 1e9 && first < 4e9
 	for i := range t.Requests {
 		t.Requests[i].At = (t.Requests[i].At - first) / 1000
 	}
 	return t, nil
 }
 
-func parseLine(line []byte, block int) (r Request, err error) {
+func parseLine(line []byte, block int, unit time.Duration) (r Request, err error) {
 	if line[0] != '{' || !json.Valid(line) {
 		return r, errors.New("not a JSON object; want one on each line, with timestamp, input_length, output_length and hash_ids")
 	}
@@ -103,20 +113,25 @@ func parseLine(line []byte, block int) (r Request, err error) {
 		return int(v.Num)
 	}
 	at, ids := object.Get("timestamp"), object.Get("hash_ids")
-	if at.Type != gjson.Number || at.Num < 0 || at.Num > maxTime {
-		return r, errors.New("timestamp must be a number of milliseconds, 0 or more")
+	milliseconds, ok := parseTime(at, unit)
+	if !ok {
+		return r, errors.New("timestamp must be a number of milliseconds, 0 or more, or a time such as 2025-06-15T12:00:00.25Z")
 	}
-	if r.At, r.Input, r.Output = at.Num, count("input_length", 1), count("output_length", 0); err != nil {
+	if r.At, r.Input, r.Output = milliseconds, count("input_length", 1), count("output_length", 0); err != nil {
 		return r, err
 	}
 	if !ids.IsArray() {
-		return r, errors.New("hash_ids must be a list of whole numbers")
+		return r, errors.New("hash_ids must be a list of whole numbers or strings")
 	}
 	full := r.Input / block
 	r.Keys = make([]prefix.Key, 0, min(full+1, len(line)/2))
 	for _, id := range ids.ForEach {
+		if id.Type == gjson.String {
+			r.Keys = append(r.Keys, prefix.Key(xxhash.Sum64String(id.Str)))
+			continue
+		}
 		if id.Type != gjson.Number || id.Num != math.Trunc(id.Num) {
-			return r, errors.New("hash_ids must be a list of whole numbers")
+			return r, errors.New("hash_ids must be a list of whole numbers or strings")
 		}
 		if id.Num < 0 {
 			r.Keys = append(r.Keys, prefix.Key(id.Int()))
@@ -129,4 +144,17 @@ func parseLine(line []byte, block int) (r Request, err error) {
 	}
 	r.Keys = r.Keys[:full]
 	return r, nil
+}
+
+// parseTime returns a timestamp in milliseconds. An ISO 8601 time without a zone counts as UTC.
+func parseTime(at gjson.Result, unit time.Duration) (float64, bool) {
+	if at.Type == gjson.String {
+		for _, zone := range []string{"", "Z"} {
+			if t, err := time.Parse(time.RFC3339Nano, strings.Replace(at.Str, " ", "T", 1)+zone); err == nil {
+				return float64(t.UnixMicro()) / 1000, true
+			}
+		}
+	}
+	milliseconds := at.Num * (float64(unit) / float64(time.Millisecond))
+	return milliseconds, at.Type == gjson.Number && milliseconds >= 0 && milliseconds <= maxTime
 }
