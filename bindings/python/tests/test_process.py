@@ -1,5 +1,6 @@
 """A process that has loaded us is still a process: signals, forks, threads, tools, its end."""
 
+import contextlib
 import ctypes
 import faulthandler
 import os
@@ -216,7 +217,10 @@ def test_gdb(tmp_path):
 
 
 def crashes(rank, when):
-    dist.barrier()
+    import serry
+
+    with contextlib.suppress(serry.RankLost):  # rank 0 may leave the barrier and crash before the other has left it
+        dist.barrier()
     if rank == 0:
         if when == "after":
             faulthandler.enable(sys.__stderr__)
