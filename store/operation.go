@@ -178,7 +178,7 @@ func (o *operation) postpone(item int) { o.deferred = append(o.deferred, item) }
 // progress extends the deadline of a call that has moved data.
 func (o *operation) progress() { o.deadline = o.client.deadline(o.ctx) }
 
-// patience does not reach far beyond the deadline.
+// patience returns how long a chunk may take. It doubles with each attempt, but exceeds the deadline by at most firstPatience.
 func (o *operation) patience() time.Duration {
 	if o.attempt == 0 {
 		return firstPatience

@@ -11,13 +11,12 @@ import (
 // Accessible reports whether b, which may come from a raw address, is mapped, and whether its first and last page can be read or
 // written. It catches wild pointers without touching every page. Find is for memory that may be on a GPU.
 func Accessible(b []byte, write bool) bool {
-	return len(b) == 0 || AccessibleRange(cma.Addr(b), cma.Addr(b)+uint64(len(b)), write)
-}
-
-// AccessibleRange is Accessible for the addresses from start up to end, which must be larger.
-func AccessibleRange(start, end uint64, write bool) bool {
+	if len(b) == 0 {
+		return true
+	}
 	page := uintptr(os.Getpagesize())
-	first, last := uintptr(start)&^(page-1), uintptr(end-1)&^(page-1)
+	start := uintptr(cma.Addr(b))
+	first, last := start&^(page-1), (start+uintptr(len(b))-1)&^(page-1)
 	probe := readable
 	if write {
 		probe = writable

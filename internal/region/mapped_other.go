@@ -4,6 +4,3 @@ package region
 
 // Accessible cannot tell here whether b is mapped.
 func Accessible(b []byte, write bool) bool { return true }
-
-// AccessibleRange cannot tell either.
-func AccessibleRange(start, end uint64, write bool) bool { return true }

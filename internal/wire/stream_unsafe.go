@@ -12,7 +12,8 @@ func streamBlocks(crc uint32, dst, src []byte) (uint32, int) {
 	head := copy(dst[:-uintptr(unsafe.Pointer(&dst[0]))%64], src)
 	crc = update(crc, src[:head])
 	n := (len(src) - head) / crcBlock * crcBlock
-	if dst, src = dst[head:][:n], src[head:]; vectorBytes == 32 {
+	dst, src = dst[head:][:n], src[head:]
+	if vectorBytes == 32 {
 		return ^crcStream256(^crc, &dst[0], &src[0], n), head + n
 	}
 	return ^crcStream128(^crc, &dst[0], &src[0], n), head + n

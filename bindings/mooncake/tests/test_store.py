@@ -316,6 +316,14 @@ def test_freed_buffers_that_are_still_registered(pool):
         assert store.batch_get_into(["a", "a"], [at, address(good)], [5, 5]) == [-600, 5] and good == b"value"
 
 
+def test_a_protected_buffer_between_two_good_ones(pool):
+    store, memory = pool.store(16 * MIB), mmap.mmap(-1, 3 * mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+    pages = [address(memory) + i * mmap.PAGESIZE for i in range(3)]
+    assert store.put("a", b"value") == 0
+    assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(pages[1]), ctypes.c_size_t(mmap.PAGESIZE), mmap.PROT_READ) == 0
+    assert store.batch_get_into(["a"] * 3, pages, [5] * 3) == [5, -600, 5]
+
+
 def test_gets_into_one_scratch_buffer(pool):
     pool.owner()
     store, size = pool.store(), 3 * MIB

@@ -27,9 +27,9 @@ func (x *Owners) Stale() error { return x.stale }
 
 func (x *Owners) foundStale(w *Owner, segment string) {
 	if x.stale == nil {
-		x.stale = fmt.Errorf("%w: the client %.300q on %s has seen another one. Removed values could return, so the master serves nobody, "+
-			"and leaves all objects as they are. Restart it with the newest copy of its state directory or etcd. If this is the newest, that "+
-			"client was used under an older one: stop it, delete its disk directory, and restart the master. If the newest is lost, delete "+
+		x.stale = fmt.Errorf("%w: the client %.300q on %s has seen a revision that this state lacks. Removed values could return, so the master serves nobody, "+
+			"and leaves all objects as they are. Restart it with the newest copy of its state directory or etcd. If this state is the newest, that "+
+			"client has joined a master with an older copy: stop it, delete its disk directory, and restart the master. If the newest is lost, delete "+
 			"the state and the disk directories to start an empty pool", protocol.ErrStale, segment, w.hostname)
 		for _, s := range x.mounted {
 			x.send(s.owner, &protocol.Message{Op: protocol.Halted, Segment: s.ID})

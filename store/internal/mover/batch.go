@@ -262,7 +262,8 @@ func (b *Batch) move(c chunk) {
 func sum(spans []*Span, add func(i int, crc uint32) uint32) {
 	crc := uint32(0)
 	for i, s := range spans {
-		if crc = add(i, crc); !s.Sum {
+		crc = add(i, crc)
+		if !s.Sum {
 			crc = 0
 		} else if i+1 == len(spans) || !follows(s, spans[i+1]) || !spans[i+1].Sum {
 			s.Checksum, crc = shift(crc, s.After), 0

@@ -2,7 +2,6 @@ package mover
 
 import (
 	"cmp"
-	"math"
 	"slices"
 
 	"github.com/serry-project/serry/device/cma"
@@ -11,17 +10,8 @@ import (
 )
 
 // accessible reports whether the local memory of all requests is mapped. The engine trusts registered memory, which its caller may
-// have freed since. Buffers mostly lie in one mapping, so one check of the range around them is tried first.
+// have freed since, and copyOwn bypasses the engine.
 func accessible(requests []transfer.Request) bool {
-	start, end := uint64(math.MaxUint64), uint64(0)
-	for i := range requests {
-		if b := requests[i].Local; len(b) > 0 {
-			start, end = min(start, cma.Addr(b)), max(end, cma.Addr(b)+uint64(len(b)))
-		}
-	}
-	if end == 0 || region.AccessibleRange(start, end, requests[0].Op == transfer.Read) {
-		return true
-	}
 	return !slices.ContainsFunc(requests, func(r transfer.Request) bool { return !region.Accessible(r.Local, r.Op == transfer.Read) })
 }
 

@@ -8,12 +8,12 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// streamedRead is the size from which a read would not stay in the core's cache anyway, so that it is written past the caches. Writes
-// always are, because a value is rarely read right after its put.
+// streamedRead is the size from which a get uses non-temporal stores, because its bytes would not stay in the core's cache anyway. Puts
+// always use them, because a value is rarely read right after its put.
 const streamedRead = 1 << 20
 
 // copyOwn moves a chunk between host memory and a segment of this engine, and computes the checksums in the same pass. It reports
-// whether the segment's key was valid. If not, the engine says why.
+// whether the segment's key was valid. If it was not, the caller repeats the chunk through the engine, which returns the error.
 func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfer.Request) (ok bool) {
 	stream := vec.StreamsFaster() && (requests[0].Op == transfer.Write || b.bytes >= streamedRead)
 	regions.RLock() // a key cannot be revoked meanwhile
@@ -22,7 +22,8 @@ func (b *Batch) copyOwn(regions *region.Table, spans []*Span, requests []transfe
 	sum(spans, func(i int, crc uint32) uint32 {
 		r := &requests[i]
 		src, err := regions.Resolve(r.Key, r.Offset, uint64(len(r.Local)), device.RemoteRead<<r.Op)
-		if ok = ok && err == nil; !ok {
+		ok = ok && err == nil
+		if !ok {
 			return 0
 		}
 		dst := r.Local

@@ -70,7 +70,8 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	own := h.Channel.Address()
 	switch {
 	case owner.Nonce == own.Nonce:
-		if t.distance, t.chunkBytes = 0, 512<<10; !s.Disk && s.Engine == h.Engine.Addr() {
+		t.distance, t.chunkBytes = 0, 512<<10
+		if !s.Disk && s.Engine == h.Engine.Addr() {
 			t.own = endpoint.Of(h.Engine.Endpoint()).EngineRegions()
 		}
 	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:

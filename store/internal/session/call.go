@@ -156,8 +156,8 @@ func (c *Call) receive() (kind uint8, body []byte, err error) {
 		if c.conn.Poll(min(pollTime+time.Duration(len(c.Out))*pollPerByte, maxPollTime)) {
 			return c.conn.ReadFrame()
 		}
-		// The thread that wakes a caller from C stops watching the sockets. Until a new goroutine has another thread do that, this
-		// process's owner would not hear the master while the next call polls.
+		// After Go's network poller has woken a caller that came from C, no thread is left in the poller. An owner in this process
+		// would then not receive the master's commands while the next call spins. Starting any goroutine wakes a thread that polls.
 		defer func() { go func() { defer bug.Caught() }() }()
 	}
 	if c.ctx.Done() != nil {

@@ -161,7 +161,7 @@ class Client:
     def keys(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
         """Is batch for EXISTS and PROBE, which give 1 or 0, and for REMOVE.
 
-        A scheduler looks keys up between other work, when every line here is slow to fetch. So a list of plain strings takes few.
+        A scheduler looks keys up between other work, so this code runs with cold caches. A list of ASCII strings takes a short path.
         """
         if type(keys) is list:
             try:
