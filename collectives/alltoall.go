@@ -20,21 +20,21 @@ func (o *Op) forHost(v *Version) (n int) {
 	return n
 }
 
-func (o *Op) enterAllToAll(c *Comm) {
-	o.spread = c.roundsOf(o, o.Ver)
+func (sp *stagingPath) enterAllToAll(o *Op) {
+	o.spread = sp.roundsOf(o, o.Ver)
 	o.single, o.chunks = o.spread == 1, o.spread
-	at, me := 0, c.cfg.Rank
+	at, me := 0, sp.cfg.Rank
 	for _, n := range o.OutParts[:me] {
 		at += n
 	}
-	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || o.exported(c) || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
-		c.stage(o) // it would be overwritten with what others give
+	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || sp.exported(o) || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
+		sp.copier.stage(o) // it would be overwritten with what others give
 	}
 }
 
 // exported reports whether a member of another host reads its part in this rank's input.
-func (o *Op) exported(c *Comm) bool {
-	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !c.inlinePart(o, o.InParts[p.Rank]) })
+func (sp *stagingPath) exported(o *Op) bool {
+	return slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return !sp.inlinePart(o, o.InParts[p.Rank]) })
 }
 
 func (o *Op) putColumns(b []byte, me int) {
@@ -55,26 +55,26 @@ func (o *Op) putColumns(b []byte, me int) {
 }
 
 // fillColumns puts chunk k of what this rank gives into the slot.
-func (c *Comm) fillColumns(o *Op, dst []byte, k int) {
+func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 	for _, p := range o.Ver.locals { // in rank order
-		if p.Rank >= c.size/2 {
+		if p.Rank >= sp.size/2 {
 			faultpoint.Hit(faultpoint.PublishMid)
 		}
 		n := o.InParts[p.Rank]
 		w := o.width(n)
 		lo, hi := min(n, k*w), min(n, (k+1)*w)
-		c.give(dst[:hi-lo], &o.in, o.offs[p.Rank]+lo)
+		sp.copier.give(dst[:hi-lo], &o.in, o.offs[p.Rank]+lo)
 		dst = dst[w:]
 	}
 }
 
 // columnsOf is what the table of a rank of this host says: where in its slot that lies which it gives to this one in round k, and
 // where in the part it belongs. Its writer may be overwriting it: we look again at the end.
-func (c *Comm) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error) {
-	s := c.slot(p.area.Load(), o)
-	at, has, spread := le.Uint64(s.counts[16*c.cfg.Rank:]), le.Uint64(s.counts[16*c.cfg.Rank+8:]), spreadOf(s, p.Rank)
+func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error) {
+	s := sp.slot(p.area.Load(), o)
+	at, has, spread := le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:]), spreadOf(s, p.Rank)
 	if has != uint64(n) {
-		return nil, 0, c.wrongLength(o, p.Rank, int(has), n)
+		return nil, 0, sp.wrongLength(o, p.Rank, int(has), n)
 	}
 	w := o.widthIn(n, spread)
 	lo, hi := min(n, k*w), min(n, (k+1)*w)
@@ -82,7 +82,7 @@ func (c *Comm) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error)
 		if b := p.input(s, at+uint64(lo), hi-lo); b != nil {
 			return b, lo, nil
 		}
-		b = b[c.cfg.Shape.place(k):]
+		b = b[sp.cfg.Shape.place(k):]
 	}
 	if at > uint64(len(b)) || uint64(hi-lo) > uint64(len(b))-at {
 		return nil, 0, fmt.Errorf("operation %d: rank %d published a corrupt range, %d+%d of %d bytes", o.Seq, p.Slot, at, hi-lo, len(b))
@@ -95,35 +95,35 @@ func spreadOf(s *slotMem, rank int) int {
 }
 
 // takeColumns makes round k of the result.
-func (c *Comm) takeColumns(o *Op, k int) error {
+func (sp *stagingPath) takeColumns(o *Op, k int) error {
 	at := 0
 	for r, p := range o.Ver.peers {
-		if r == c.size/2 {
+		if r == sp.size/2 {
 			faultpoint.Hit(faultpoint.PullMid)
 		}
 		n := o.OutParts[r]
 		switch {
 		case n == 0: // what it gives nevertheless, balance finds
-		case p != nil && r != c.cfg.Rank && p.Arena != nil:
-			b, lo, err := c.columnsOf(o, p, n, k)
+		case p != nil && r != sp.cfg.Rank && p.Arena != nil:
+			b, lo, err := sp.columnsOf(o, p, n, k)
 			if err != nil {
 				return err
 			}
-			c.take(&o.out, at+lo, b)
+			sp.copier.take(&o.out, at+lo, b)
 		case k > 0:
 		case p == nil:
 			o.out.zero(at, n)
-		case r == c.cfg.Rank:
+		case r == sp.cfg.Rank:
 			if o.InParts[r] != n {
-				return c.wrongLength(o, r, o.InParts[r], n)
+				return sp.wrongLength(o, r, o.InParts[r], n)
 			}
-			c.keep(&o.out, at, &o.in, o.offs[r], n)
+			sp.copier.keep(&o.out, at, &o.in, o.offs[r], n)
 		default: // of another host: it came whole
 			q := o.parts[r]
 			if !q.has(n) {
-				return c.wrongLength(o, r, q.length, n)
+				return sp.wrongLength(o, r, q.length, n)
 			}
-			c.take(&o.out, at, q.data)
+			sp.copier.take(&o.out, at, q.data)
 		}
 		at += n
 	}
@@ -131,20 +131,20 @@ func (c *Comm) takeColumns(o *Op, k int) error {
 }
 
 // countRounds finds in how many rounds an AllToAll goes, if all of this host have come.
-func (c *Comm) countRounds(o *Op) {
+func (sp *stagingPath) countRounds(o *Op) {
 	n := o.spread
 	for _, p := range o.Ver.locals {
-		a, _ := c.bind(p)
+		a, _ := sp.bind(p)
 		if a == nil {
 			return
 		}
-		s := c.slot(a, o)
+		s := sp.slot(a, o)
 		if s.pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 			return
 		}
 		n = max(n, spreadOf(s, p.Rank))
 	}
 	if o.rounds = n; n > 1 {
-		c.stage(o)
+		sp.copier.stage(o)
 	}
 }

@@ -66,12 +66,13 @@ func (a space) Capped() bool { return !a.Uncapped }
 // Blocks gives the callbacks of an Exchange access to memory outside of the slots. Only package ep uses it.
 type Blocks struct {
 	*blocks.Pool
-	c  *Comm
-	op *Op // whose Fill, fetch or Take is running
+	c    *stagingPath
+	gpus *gpus
+	op   *Op // whose Fill, fetch or Take is running
 }
 
 // Blocks returns the group's blocks.
-func (c *Comm) Blocks() *Blocks { return &c.blocks }
+func (c *Comm) Blocks() *Blocks { return &c.paths.staging.blocks }
 
 // Lend tells the pool that peers will read b in this exchange. It may be called only from Fill.
 func (x *Blocks) Lend(b *blocks.Block) {
@@ -124,15 +125,15 @@ func (x *Blocks) Local(rank int) bool {
 	return p != nil && p.Arena != nil
 }
 
-// readers is the Comm as blocks.Readers.
-type readers struct{ c *Comm }
+// readers is the group as blocks.Readers.
+type readers struct{ c *common }
 
 // Now implements blocks.Readers.
 func (r readers) Now() time.Duration { return r.c.mem.Now() }
 
 // EndLoan implements blocks.Readers. A loan ends when every member has completed its operation, or when a cut has undone
 // the operation. Ranks that a new version has dropped are not waited for. They check the slot's stamp after they have
-// read (Comm.still), so clearing the stamp fences them.
+// read (common.still), so clearing the stamp fences them.
 func (r readers) EndLoan(l *blocks.Loan) bool {
 	c, v := r.c, l.Version.(*Version)
 	now := c.cur.Load()
@@ -157,9 +158,9 @@ func (r readers) EndLoan(l *blocks.Loan) bool {
 }
 
 // spill gives an exchange of n bytes a block if it does not fit in its slot.
-func (c *Comm) spill(o *Op, n int) (err error) {
-	if n > c.cfg.Shape.SlotBytes {
-		o.pool = c.blocks.Pool
+func (sp *stagingPath) spill(o *Op, n int) (err error) {
+	if n > sp.cfg.Shape.SlotBytes {
+		o.pool = sp.blocks.Pool
 		o.spilled, err = o.pool.Alloc(blocks.Parts, n)
 	}
 	return err
@@ -174,18 +175,18 @@ func (o *Op) ownParts(s *slotMem) []byte {
 }
 
 // fillExchange has the caller write its part for each member, and records in the slot where the parts are.
-func (c *Comm) fillExchange(o *Op, s *slotMem) {
-	c.blocks.op = o
+func (sp *stagingPath) fillExchange(o *Op, s *slotMem) {
+	sp.blocks.op = o
 	origin := 0
 	if o.spilled != nil {
 		origin = o.spilled.Offset + 1
-		c.blocks.Lend(o.spilled)
+		sp.blocks.Lend(o.spilled)
 	}
 	s.origin.Store(uint64(origin))
 	data := o.ownParts(s)
 	for r, p := range o.Ver.peers {
 		if p != nil {
-			if r == c.size/2 {
+			if r == sp.size/2 {
 				faultpoint.Hit(faultpoint.PublishMid)
 			}
 			o.Fill(r, data[o.offs[r]:o.offs[r]+o.InParts[r]:o.offs[r]+o.InParts[r]])

@@ -3,40 +3,40 @@ package collectives
 // A large Broadcast is read as soon as its root has come: who is late then holds up the decision, but not the others' copies.
 
 // rootSlot is that of the root of a Broadcast, if it is another rank of this host and has come with the same call.
-func (c *Comm) rootSlot(o *Op) *slotMem {
+func (sp *stagingPath) rootSlot(o *Op) *slotMem {
 	p := o.Ver.peers[o.Root]
-	if p == nil || p.Arena == nil || o.Root == c.cfg.Rank {
+	if p == nil || p.Arena == nil || o.Root == sp.cfg.Rank {
 		return nil
 	}
-	if h, ok := c.headOf(o, p); !ok || h.digest != o.h.digest {
+	if h, ok := sp.headOf(o, p); !ok || h.digest != o.h.digest {
 		return nil
 	}
-	return c.slot(p.area.Load(), o)
+	return sp.slot(p.area.Load(), o)
 }
 
 // readAhead takes what the root has published, in an operation at which not all have arrived. It says whether there was something.
-func (c *Comm) readAhead(o *Op) (moved bool) {
-	if o.Call.out < c.cfg.Shape.small() || o.rounds > 0 {
+func (sp *stagingPath) readAhead(o *Op) (moved bool) {
+	if o.Call.out < sp.cfg.Shape.small() || o.rounds > 0 {
 		return false
 	}
-	s := c.rootSlot(o)
+	s := sp.rootSlot(o)
 	if s == nil {
 		return false
 	}
-	for n := min(int(s.pub.Load()>>1&maxChunks), c.chunksOf(Broadcast, o.Call.out)); o.consumed < n; o.consumed++ {
-		c.takeFromRoot(o, o.consumed)
+	for n := min(int(s.pub.Load()>>1&maxChunks), sp.chunksOf(Broadcast, o.Call.out)); o.consumed < n; o.consumed++ {
+		sp.takeFromRoot(o, o.consumed)
 		moved = true
 	}
 	if moved {
-		c.slot(c.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
-		c.nudge()
+		sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
+		sp.waker.nudge()
 	}
 	return moved
 }
 
 // takeFromRoot puts chunk k into the output.
-func (c *Comm) takeFromRoot(o *Op, k int) {
-	b, at := c.chunk(o, o.Root, k)
+func (sp *stagingPath) takeFromRoot(o *Op, k int) {
+	b, at := sp.chunk(o, o.Root, k)
 	at = min(at, o.Call.out)
-	c.take(&o.out, at, b[:min(len(b), o.Call.out-at)])
+	sp.copier.take(&o.out, at, b[:min(len(b), o.Call.out-at)])
 }

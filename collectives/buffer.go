@@ -112,7 +112,7 @@ func bytesIn(one []byte, many [][]byte) int {
 }
 
 // give copies bytes of the caller's, from off on, into a slot.
-func (c *Comm) give(dst []byte, b *buffer, off int) {
+func (c *copier) give(dst []byte, b *buffer, off int) {
 	if b.many == nil {
 		c.put(dst, b.one[off:off+len(dst)])
 		return
@@ -125,7 +125,7 @@ func (c *Comm) give(dst []byte, b *buffer, off int) {
 }
 
 // take copies bytes of a slot, or of a frame, to the caller's, from off on.
-func (c *Comm) take(b *buffer, off int, src []byte) {
+func (c *copier) take(b *buffer, off int, src []byte) {
 	if b.many == nil {
 		c.deliver(b, b.one[off:off+len(src)], src)
 		return
@@ -138,7 +138,7 @@ func (c *Comm) take(b *buffer, off int, src []byte) {
 }
 
 // keep copies n bytes of the caller's to others of his, unless they are there already.
-func (c *Comm) keep(b *buffer, off int, own *buffer, from, n int) {
+func (c *copier) keep(b *buffer, off int, own *buffer, from, n int) {
 	for n > 0 {
 		src := own.at(from, n)
 		dst := b.at(off, len(src))

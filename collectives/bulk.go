@@ -23,23 +23,14 @@ type stepRead struct {
 const readWindow = 16
 
 // describe makes f carry the extents of a Send step's values. It fails if memory cannot be registered.
-func (r *run) describe(l *lane, s *plan.Step, f *device.Frame) (err error) {
+func (r *run) describe(l *lane, s *plan.Step, f *device.Frame) error {
 	c, o := r.c, r.o
-	f.Flags, f.Payload, o.remote.bulk = flagExtents, c.frame(extentBytes * len(s.Values))[:0], true
+	f.Flags, f.Payload, o.remote.bulk = flagExtents, c.outbox.frame(extentBytes * len(s.Values))[:0], true
 	for _, v := range s.Values {
-		switch val := &l.values[v]; {
-		case len(val.b) == 0:
-		case r.exec != nil:
-			f.Flags |= flagRelease
-			f.Payload, err = c.gpus.describe(c, o, f.Payload, val.b)
-		case val.whole != nil:
-			f.Payload, err = o.remote.exports.describe(c, f.Payload, val.b, val.whole)
-		default:
-			f.Flags |= flagRelease
-			f.Payload, err = l.exports.describe(c, f.Payload, val.b, val.b)
-		}
-		if err != nil {
-			return err
+		if val := &l.values[v]; len(val.b) > 0 {
+			if err := r.backend.export(r, l, val, f); err != nil {
+				return err
+			}
 		}
 	}
 	f.Total = max(f.Total, f.Offset+uint64(len(f.Payload)))
@@ -48,7 +39,7 @@ func (r *run) describe(l *lane, s *plan.Step, f *device.Frame) (err error) {
 
 // readAhead starts the reads for the next Recv steps of a wave whose extents have arrived, so that they overlap.
 func (r *run) readAhead(l *lane) {
-	n := r.c.described.Load()
+	n := r.c.inbox.described.Load()
 	if n == l.seen && l.step < l.lookAgain {
 		return
 	}
@@ -59,7 +50,7 @@ func (r *run) readAhead(l *lane) {
 			continue
 		}
 		if l.readOf(i) == nil {
-			if m, ok := r.c.message(r.key(l, s)); ok && m.flags&flagExtents != 0 {
+			if m, ok := r.c.inbox.message(r.key(l, s)); ok && m.flags&flagExtents != 0 {
 				_ = r.startRead(l, i, m) // the step reports a wrong length when its turn comes
 			}
 		}
@@ -86,7 +77,7 @@ func (r *run) startRead(l *lane, step int, m message) error {
 	if r.carries(s, plan.Cell) || from.length() != n || n == 0 || m.total != uint64(max(total, len(m.Bytes))) {
 		return c.wrongLength(o, s.Peer, int(m.total), total)
 	}
-	x := c.newRead(o.Ver.peers[s.Peer])
+	x := c.reader.newRead(o.Ver.peers[s.Peer])
 	for _, v := range s.Values {
 		size, rest := r.expected(l, v)
 		val := operand{rest: rest}
@@ -94,11 +85,11 @@ func (r *run) startRead(l *lane, step int, m message) error {
 			val.b, val.whole = o.out.locate(r.blocks[value.Block].at+l.wave*r.piece, size)
 		}
 		if val.stored = len(val.b) == size; !val.stored {
-			val.b, val.whole = l.scratch(size), nil
+			val.b, val.whole = r.backend.scratch(l, size), nil
 		}
 		l.values[v], x.requests = val, from.into(x.requests, val.b)
 	}
-	c.forget(r.key(l, s))
+	c.inbox.forget(r.key(l, s))
 	m.Free()
 	l.reads, o.remote.bulk = append(l.reads, stepRead{x, step, m.flags&flagRelease != 0}), true
 	x.done()
@@ -113,8 +104,8 @@ func (r *run) finishRead(l *lane, s *plan.Step) bool {
 	}
 	if x.release {
 		f := r.frame(l, s)
-		if f.Flags = flagReleased; errors.Is(r.c.send(x.from, f), device.ErrFull) {
-			r.c.again(fullWait)
+		if f.Flags = flagReleased; errors.Is(r.c.outbox.send(x.from, f), device.ErrFull) {
+			r.c.waker.again(fullWait)
 			return false
 		}
 	}
@@ -129,11 +120,11 @@ func (r *run) awaitReaders(l *lane) *peer {
 		s := l.unconfirmed[len(l.unconfirmed)-1]
 		k := r.key(l, s)
 		k.phase |= released
-		m, ok := r.c.message(k)
+		m, ok := r.c.inbox.message(k)
 		if !ok {
 			return r.o.Ver.peers[s.Peer]
 		}
-		r.c.forget(k)
+		r.c.inbox.forget(k)
 		m.Free()
 	}
 	return nil

@@ -2,15 +2,11 @@ package collectives
 
 import (
 	"errors"
-	"fmt"
 	"log/slog"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -41,8 +37,11 @@ type peer struct {
 }
 
 // completed notes that it has come so far.
-func (p *peer) completed(seq uint64) {
-	for d := p.done.Load(); seq > d && !p.done.CompareAndSwap(d, seq); d = p.done.Load() {
+func (p *peer) completed(seq uint64) { raise(&p.done, seq) }
+
+// raise makes a counter at least n.
+func raise(counter *atomic.Uint64, n uint64) {
+	for old := counter.Load(); n > old && !counter.CompareAndSwap(old, n); old = counter.Load() {
 	}
 }
 
@@ -113,56 +112,24 @@ type Config struct {
 	Log      *slog.Logger // is told each choice of a plan once; may be nil
 }
 
-// Comm runs the operations of one group. Step and Restart are for one goroutine at a time; Frame, Install, Close and the
-// other methods may run beside it.
+// Comm runs the operations of one group. It orders them, agrees on their outcome with the other members, and takes them across
+// failures. Their data moves on a path (path.go).
+//
+// Step and Restart are for one goroutine at a time; Frame, Install, Close and the other methods may run beside it.
 type Comm struct {
-	cfg   Config
-	mem   Memory
-	size  int
-	own   *area
-	shown shown
-	word  int // offset of the group's entry
-	use   uint64
-	dec   Word
-	gen   Word32
-	sleep Word32
+	common
+	paths  paths
+	framed *framed // nil if the caller has supplied Config.Regions
 
-	cur   atomic.Pointer[Version]
-	first atomic.Pointer[Version] // the oldest that an operation may still be in
+	use uint64
+	dec Word
 
 	failed  atomic.Bool
-	entered atomic.Uint64                 // stamp of the last operation that waits for its slot
-	awaits  [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
+	entered atomic.Uint64 // stamp of the last operation that waits for its slot
+	told    atomic.Uint64 // done that remotes have been told
 
-	srcs [][]byte     // scratch
-	cuts [][]byte     // and for what lies in several pieces
-	buf  []byte       // scratch of one frame
-	soon atomic.Int64 // see again
-
-	mates    []int // ranks that may share our core
-	ways     ways
-	borrowed slots.Set // ranks whose lent input the head has read
-	stores   stores
-	blocks   Blocks
-	run      run
-	outgoing device.Frame
-
-	described    atomic.Uint64 // counts the frames that have brought extents
-	idleReads    []*read
-	completion   [1]device.Completion
-	onCompletion func() // notify
-	warned       time.Duration
-	stall        stall
-	parking      parking
-	gpus         gpus
-	framed       *framed // nil if the caller has supplied Config.Regions
-
-	mu       sync.Mutex // guards what follows
-	inbox    map[inKey]*part
-	holds    map[inKey]struct{}
-	messages map[messageKey]message
-	spare    spare
-	told     uint64 // done that remotes have been told
+	shown shown
+	mates []int // ranks that may share our core
 }
 
 // New makes the Comm of a group whose first version is v. done is the sequence at which this rank starts.
@@ -190,19 +157,14 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		cfg.Arena.free(m, cfg.Group)
 		return nil, err
 	}
-	c := &Comm{
-		cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, shown: own.shown, word: off, use: use,
-		dec: m.Word64(cfg.Words, off), gen: m.Word32(cfg.Words, off+128), sleep: m.Word32(cfg.Words, off+256),
-		srcs: make([][]byte, cfg.Shape.Size), inbox: map[inKey]*part{}, holds: map[inKey]struct{}{}, told: done,
-		messages: map[messageKey]message{},
-	}
+	c := &Comm{common: common{cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, word: off}, use: use, dec: m.Word64(cfg.Words, off), shown: own.shown}
+	c.init()
+	c.paths.init(&c.common)
+	c.told.Store(done)
 	if cfg.Regions == nil {
-		c.framed = newFramed(c)
+		c.framed = newFramed(&c.common)
 		c.cfg.Regions = c.framed.table
 	}
-	c.gpus.pools = &cfg.Arena.pools
-	c.onCompletion, c.parking.wakes = c.notify, make(chan struct{}, 1)
-	c.blocks = Blocks{Pool: blocks.NewPool(space{cfg.Arena}, readers{c}), c: c}
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
 	c.cur.Store(v)
@@ -282,21 +244,16 @@ func (c *Comm) Remote() bool { return len(c.cur.Load().remotes) > 0 }
 
 // Untold says that remote members do not know yet how far we are.
 func (c *Comm) Untold() bool {
-	done := c.own.done.Load()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return done > c.told && len(c.cur.Load().remotes) > 0
+	return c.own.done.Load() > c.told.Load() && len(c.cur.Load().remotes) > 0
 }
 
 // Tidy forgets versions that every member has left behind, and memory that was not used since the last call. It says whether
 // anything is left.
 func (c *Comm) Tidy() bool {
 	c.trim()
-	c.collect(c.cur.Load())
-	c.mu.Lock()
-	more := c.spare.tidy()
-	c.mu.Unlock()
-	return c.blocks.Tidy() || more || c.first.Load() != c.cur.Load()
+	c.inbox.collect(c.cur.Load())
+	more := c.inbox.tidy()
+	return c.Blocks().Tidy() || more || c.first.Load() != c.cur.Load()
 }
 
 // Done is the sequence up to which this rank has returned.
@@ -313,7 +270,7 @@ func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Versio
 		c.failed.Store(true)
 	}
 	c.rearm(v)
-	c.prune(v)
+	c.inbox.prune()
 	c.Wake()
 	c.shown.version(v, c.cfg.Slots)
 	return v
@@ -454,21 +411,6 @@ func (c *Comm) Reopen(installed uint64) {
 	}
 }
 
-// bind finds a local peer's area, nil if it has not made it yet.
-func (c *Comm) bind(p *peer) (*area, error) {
-	if a := p.area.Load(); a != nil {
-		return a, nil
-	}
-	a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape)
-	if err != nil {
-		return nil, fmt.Errorf("rank %d and this rank disagree about the group's memory layout: %w", p.Slot, err)
-	}
-	if a != nil {
-		p.area.Store(a)
-	}
-	return a, nil
-}
-
 // Finished says that every member has returned from all that this rank has returned from, and has been told so of us: it
 // needs nothing any more of this rank.
 func (c *Comm) Finished() bool {
@@ -491,7 +433,7 @@ func (c *Comm) Finished() bool {
 // group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
 // host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
 func (c *Comm) Release(over bool) {
-	c.blocks.Close()
+	c.Blocks().Close()
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
 	if !over {
 		return
@@ -502,11 +444,4 @@ func (c *Comm) Release(over bool) {
 		}
 	}
 	index{c.mem, c.cfg.Words}.giveBack(c.word, c.cfg.Group)
-}
-
-func (c *Comm) slot(a *area, o *Op) *slotMem { return &a.slots[o.slot] }
-
-// slotOf is the index of the slot that an operation, or that half of one, has.
-func (c *Comm) slotOf(seq uint64, phase uint8) int {
-	return int(seq%uint64(c.cfg.Shape.Depth))*c.cfg.Shape.Lanes + min(int(phase), c.cfg.Shape.Lanes-1)
 }

@@ -2,11 +2,8 @@ package collectives
 
 import (
 	"errors"
-	"slices"
-	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -15,20 +12,17 @@ import (
 // when every member has said that it holds all.
 func (c *Comm) heldByAll(o *Op) bool {
 	v := o.Ver
-	if len(v.remotes) == 0 && !o.holds || c.retains(o) {
+	if o.hopped || !c.hasHop(o) {
 		return true
-	}
-	if !o.pulled && !c.allSingle(o) && o.consumed < o.rounds {
-		return false
 	}
 	if o.held == 0 {
 		o.held = 1
 		c.slot(c.own, o).hold.Store(stampOf(v.Epoch, o.Seq)<<stampShift | 1)
-		c.nudge()
+		c.waker.nudge()
 	}
 	for ; o.held <= len(v.remotes); o.held++ {
-		if err := c.send(v.remotes[o.held-1], c.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
-			c.again(fullWait)
+		if err := c.outbox.send(v.remotes[o.held-1], c.outbox.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
+			c.waker.again(fullWait)
 			return false
 		}
 	}
@@ -39,11 +33,18 @@ func (c *Comm) heldByAll(o *Op) bool {
 		}
 	}
 	for _, p := range v.remotes {
-		if !c.holdFrom(p.Rank, v.Epoch, o.Seq, o.Phase) {
+		if !c.inbox.holdFrom(p.Rank, v.Epoch, o.Seq, o.Phase) {
 			return false
 		}
 	}
 	return true
+}
+
+// mayLeave reports whether the first half of a pair may be done, if reads travel in frames.
+// Its caller may then end it and stop stepping, so a half that uses
+// reads waits until all members hold their parts. Any other half only says that it holds its own.
+func (c *Comm) mayLeave(o *Op) bool {
+	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }
 
 // decide makes the host's word say that the operation is decided, with all members of its version, unless a promise has
@@ -81,73 +82,12 @@ func (c *Comm) decide(o *Op) bool {
 	}
 }
 
-// still re-checks, after the bytes were read, that every peer's word says what it said: otherwise we were excluded and
-// the slots may have been used for something else.
-func (c *Comm) still(o *Op) bool {
-	stamp := stampOf(o.Ver.Epoch, o.Seq)
-	for _, p := range o.Ver.locals {
-		if a := p.area.Load(); a == nil || host.Recheck(c.slot(a, o).pub)>>stampShift != stamp {
-			return false
-		}
-	}
-	return true
-}
-
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
-	o.remote.lender = nil // all have read it
-	o.remote.end()        // before the slot and the blocks may be used again
-	if o.lending.size != nil {
-		c.noteWay(o)
-	}
+	o.path.leave(o, true) // before the slot and the blocks may be used again
 	c.own.done.Store(o.Seq)
-	c.nudge()
+	c.waker.nudge()
 	if len(o.Ver.remotes) > 0 {
-		c.collect(o.Ver)
-	}
-}
-
-// askEvery is how often we ask again: whom we ask may not know of the cut yet, and his answer may find no room.
-const askEvery = 2 * time.Millisecond
-
-// ask asks the living for what a lost member still owed us: the operation lies before the cut, so somebody has it.
-func (c *Comm) ask(o *Op) {
-	if !c.mayAsk(o) {
-		return
-	}
-	now := c.cur.Load()
-	for r := o.arrived; r < c.size; r++ {
-		p := o.Ver.peers[r]
-		if p == nil || p.Arena != nil || (now.peers[r] != nil && now.peers[r].Inc == p.Inc) || c.lookup(r, o.Ver.Epoch, o.Seq, o.Phase) != nil {
-			continue
-		}
-		c.need(o, r, o.Phase)
-	}
-}
-
-func (c *Comm) mayAsk(o *Op) bool {
-	t := c.mem.Now()
-	c.again(askEvery)
-	if o.asked != 0 && t-o.asked < askEvery {
-		return false
-	}
-	o.asked = t
-	o.asks++
-	return true
-}
-
-// askAtOnce is how many ranks are asked at a time: each that has it answers in full.
-const askAtOnce = 8
-
-// need asks the next few for the contribution of a rank.
-func (c *Comm) need(o *Op, rank int, phase uint8) {
-	v := c.cur.Load()
-	others := slices.Concat(v.locals, v.remotes)
-	for i := range min(askAtOnce, len(others)) {
-		if q := others[(c.cfg.Rank+o.asks*askAtOnce+i)%len(others)]; q.Send != nil {
-			f := c.frameOf(o, wire.KindNeed)
-			f.Tag, f.Phase = uint32(rank), phase
-			c.send(q, f)
-		}
+		c.inbox.collect(o.Ver)
 	}
 }

@@ -9,12 +9,12 @@ import "github.com/serry-project/serry/internal/faultpoint"
 // it nothing is decided, whatever the readers have found.
 
 // putOrigin chooses, and says in the slot where the input lies.
-func (c *Comm) putOrigin(o *Op, s *slotMem) {
+func (sp *stagingPath) putOrigin(o *Op, s *slotMem) {
 	off := -1
 	// Where else the output would overwrite what others still read, the input is a copy by now.
 	early := o.Kind == AllReduce && !o.two
 	if o.in.many == nil && (o.two || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
-		off = c.cfg.Arena.Heap.offset(o.in.one)
+		off = sp.cfg.Arena.Heap.offset(o.in.one)
 	}
 	o.direct = off >= 0
 	s.origin.Store(uint64(off + 1))
@@ -31,11 +31,11 @@ func (p *peer) input(s *slotMem, at uint64, n int) []byte {
 }
 
 // sealRead seals an input that the others have read where it lies, and says whether it did.
-func (c *Comm) sealRead(o *Op) bool {
-	if !o.direct || o.two || o.sealed || !c.acked(o, o.chunks) {
+func (sp *stagingPath) sealRead(o *Op) bool {
+	if !o.direct || o.two || o.sealed || !sp.acked(o, o.chunks) {
 		return false
 	}
-	o.seal(c.slot(c.own, o))
+	o.seal(sp.slot(sp.own, o))
 	return true
 }
 

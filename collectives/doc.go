@@ -6,6 +6,8 @@
 // a version has ended, the cut. A step of an operation never blocks; who waits (pg) steps, then sleeps on the group's
 // generation word.
 //
+// The Comm orders and decides. The data moves on one of four paths, which share one interface (path.go).
+//
 // An operation k of version v ends in one of two ways, alike on all members of the next version: completed in v (every
 // member had published, and k is at or below the cut), or not, and then it moves to the next version, where pg redoes it
 // or fails it.

@@ -14,7 +14,7 @@ type export struct {
 }
 
 // describe appends the extent of b to list. If b is not exported yet, it registers whole, which contains b.
-func (x *exports) describe(c *Comm, list, b, whole []byte) ([]byte, error) {
+func (x *exports) describe(c *common, list, b, whole []byte) ([]byte, error) {
 	for i := len(x.regions) - 1; i >= 0; i-- {
 		if at := offsetIn(x.regions[i].bytes, b); at >= 0 {
 			return extent{x.regions[i].key, uint64(at), uint64(len(b))}.append(list), nil
@@ -23,12 +23,12 @@ func (x *exports) describe(c *Comm, list, b, whole []byte) ([]byte, error) {
 	x.registry = c.cfg.Regions
 	key, err := x.registry.Register(device.Span{Bytes: whole}, device.RemoteRead)
 	if err != nil {
-		c.warn("cannot register memory for other hosts to read; retrying", err)
-		c.stall.note(c.mem.Now(), -1, err)
-		c.again(retryAfter)
+		c.reader.warn("cannot register memory for other hosts to read; retrying", err)
+		c.reader.stall.note(c.mem.Now(), -1, err)
+		c.waker.again(retryAfter)
 		return list, err
 	}
-	c.stall.reset()
+	c.reader.stall.reset()
 	x.regions = append(x.regions, export{key, whole})
 	return extent{key, uint64(offsetIn(whole, b)), uint64(len(b))}.append(list), nil
 }

@@ -23,7 +23,7 @@ import (
 // It sends only from Step, never from Frame, because a caller's Send may block or may belong to one goroutine. A rank therefore
 // serves reads only while it steps an operation.
 type framed struct {
-	c       *Comm
+	c       *common
 	table   *region.Table
 	payload []byte // the driver's
 
@@ -60,7 +60,7 @@ type framedSend struct {
 var refusals = []error{nil, device.ErrKey, device.ErrRange, device.ErrAccess}
 
 // newFramed starts the identifiers at random, so that a response to an earlier process of this rank matches no read.
-func newFramed(c *Comm) *framed {
+func newFramed(c *common) *framed {
 	return &framed{c: c, table: region.NewTable(), lastID: rand.Uint64(), pending: map[uint64]*framedRead{}}
 }
 
@@ -123,7 +123,7 @@ func (t *framed) flush() {
 		}
 		if errors.Is(err, device.ErrFull) {
 			left = append(left, s)
-			t.c.again(fullWait)
+			t.c.waker.again(fullWait)
 		} else if err != nil && s.flag == flagRequest {
 			t.fail(s.id, fmt.Errorf("%w: %w", device.ErrLost, err))
 		}
@@ -154,7 +154,7 @@ func (t *framed) send(s *framedSend) error {
 			f.Payload, f.Offset, f.Total = t.payload, s.sent, s.length
 		}
 		n, last := uint64(len(f.Payload)), f.Offset+uint64(len(f.Payload)) == f.Total
-		if err := t.c.send(s.to, &f); err != nil || last {
+		if err := t.c.outbox.send(s.to, &f); err != nil || last {
 			return err
 		}
 		s.sent += n
@@ -170,12 +170,6 @@ func (t *framed) load(s *framedSend) error {
 		t.payload = append(t.payload[:0], b[s.sent:min(s.sent+wire.MaxPayload, s.length)]...)
 	}
 	return err
-}
-
-// mayLeave reports whether the first half of a pair may be done. Its caller may then end it and stop stepping, so a half that uses
-// reads waits until all members hold their parts. Any other half only says that it holds its own.
-func (t *framed) mayLeave(o *Op) bool {
-	return t.c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }
 
 // framedRemote is the read-only device.Remote of a member.

@@ -18,7 +18,7 @@ const PullBytes = extentBytes
 const pullsAt = 56
 
 // Pools returns the GPU memory of the group's world.
-func (x *Blocks) Pools() *executor.Pools { return x.c.gpus.pools }
+func (x *Blocks) Pools() *executor.Pools { return x.gpus.pools }
 
 // WillPull has fetch called before Take, with the parts that Take will get. It may be called only from Fill, in an exchange
 // that is an operation by itself.
@@ -33,12 +33,12 @@ func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
 	if clear(dst[:PullBytes]); len(b) == 0 {
 		return nil
 	}
-	g := &x.c.gpus
+	g := x.gpus
 	if !slices.Contains(g.offered, pool) {
 		pool.Retain()
 		g.offered = append(g.offered, pool)
 	}
-	_, err := g.describe(x.c, x.op, dst[:0:PullBytes], b)
+	_, err := g.describe(x.c.common, x.op, dst[:0:PullBytes], b)
 	return err
 }
 
@@ -60,17 +60,17 @@ func Offered(reference []byte) uint64 { return parseExtent(reference).length }
 // dst must stay valid until the exchange has ended.
 func (x *Blocks) Pull(rank int, reference, dst []byte) {
 	if e := parseExtent(reference); len(dst) > 0 {
-		r := x.c.newRead(x.op.Ver.peers[rank])
+		r := x.c.reader.newRead(x.op.Ver.peers[rank])
 		r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
 		x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
 	}
 }
 
 // showPulls records a rank whose memory the exchange still reads, for Missing.
-func (c *Comm) showPulls(o *Op) {
+func (sp *stagingPath) showPulls(o *Op) {
 	var awaited uint64
 	if i := slices.IndexFunc(o.remote.reads, func(r partRead) bool { return r.part == nil }); i >= 0 {
 		awaited = stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.remote.reads[i].from.Slot)
 	}
-	c.awaits[0].Store(awaited)
+	sp.awaits[0].Store(awaited)
 }

@@ -17,6 +17,16 @@ import (
 // memory, the receivers read it, and a completion hop follows. A rank arrives at the operation only when it is the head and the
 // caller's stream has produced the input. This file covers the time until then, and gpurun.go the schedule.
 
+// gpuPath is the path of such an operation: the schedulePath with a backend for GPUs.
+type gpuPath struct {
+	*schedulePath
+	gpus    gpus
+	backend gpuBackend
+	framed  bool          // reads travel in frames, which cannot carry GPU memory
+	sizing  run           // of an operation that is being issued
+	unready atomic.Uint64 // the sequence of the head, while that waits for the caller's stream
+}
+
 // gpuOp is the state of an operation on GPU memory.
 type gpuOp struct {
 	on     bool
@@ -25,7 +35,7 @@ type gpuOp struct {
 	since  time.Duration      // when the head began to wait for that; 0: it does not
 	staged []byte             // a copy of the input, for all attempts
 
-	unready *atomic.Uint64 // gpus.unready, while since is set
+	unready *atomic.Uint64 // gpuPath.unready, while since is set
 }
 
 // pollEvery is how often a sleeping caller looks at a CUDA event.
@@ -34,12 +44,12 @@ const pollEvery = 50 * time.Microsecond
 // gpuCaller is header.caller of an operation on GPU memory.
 const gpuCaller = 1
 
-// startOnGPU finds out whether the buffers are GPU memory, and if so, marks the caller's stream.
-func (c *Comm) startOnGPU(o *Op) error {
+// admit finds out whether the buffers are GPU memory, and if so, marks the caller's stream.
+func (gp *gpuPath) admit(o *Op) error {
 	if o.Kind == Barrier || o.Kind == Exchange {
 		return nil
 	}
-	d, empty, err := o.locate(c.cfg.Rank)
+	d, empty, err := o.locate(gp.cfg.Rank)
 	switch {
 	case err != nil:
 		return err
@@ -50,10 +60,10 @@ func (c *Comm) startOnGPU(o *Op) error {
 		return &ErrBadCall{o.Kind, "the call is for GPU memory, but its buffers are host memory, or were freed"}
 	case d == nil:
 		return nil
-	case c.framed != nil:
+	case gp.framed:
 		return &ErrBadCall{o.Kind, "this group has no transport for GPU memory"}
 	}
-	x, err := c.gpus.executor(d)
+	x, err := gp.gpus.executor(d)
 	if err == nil {
 		o.gpu.ready, err = d.Mark(o.Stream)
 	}
@@ -111,29 +121,43 @@ func (c *Call) pointsToGPU() bool {
 	return onGPU(c.In) || onGPU(c.Out) || slices.ContainsFunc(c.Ins, onGPU) || slices.ContainsFunc(c.Outs, onGPU)
 }
 
-// enterOnGPU is the end of Op.enter. It touches no buffer.
-func (o *Op) enterOnGPU(c *Comm) {
-	o.lending.open, o.single, o.chunks = false, false, 1
+// enter touches no buffer. A rank whose buffers are empty passes data on in host memory.
+func (gp *gpuPath) enter(o *Op) {
+	o.schedule, o.remote.used = scheduleOp{backend: hostBackend{}}, true
+	if o.gpu.exec != nil {
+		o.schedule.backend = &gp.backend
+	}
 	o.in = buffer{one: o.In, many: o.Ins, gpu: o.gpu.exec}
 	o.out = buffer{one: o.Out, many: o.Outs, gpu: o.gpu.exec}
-	if !o.takes(c.cfg.Rank) {
+	if !o.takes(gp.cfg.Rank) {
 		o.out.one, o.out.many = nil, nil
 	}
 	if o.gpu.staged != nil {
 		o.in.one, o.in.many = o.gpu.staged, nil
 	}
 	if o.own, o.ownAt = o.in, 0; o.Kind == ReduceScatter || o.Kind == Scatter {
-		o.ownAt = o.offs[c.cfg.Rank]
+		o.ownAt = o.offs[gp.cfg.Rank]
 	}
 }
 
-// reserveOnGPU grows the pool to what the operation will need, while a lack of memory can still be reported with nothing issued.
-func (c *Comm) reserveOnGPU(o *Op) error {
-	x, r := o.gpu.exec, &c.gpus.sizing
-	if x == nil {
-		return nil
+func (gp *gpuPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+	if o.published == 0 {
+		if !head {
+			return Blocked, false
+		}
+		if ready, err := gp.inputReady(o); err != nil {
+			return gpuFailed(o, err), false
+		} else if !ready {
+			return Blocked, false
+		}
 	}
-	r.prepare(c, o)
+	return gp.schedulePath.advance(o, head, agreed)
+}
+
+// reserve grows the pool to what the operation will need.
+func (gp *gpuPath) reserve(o *Op) error {
+	x, r := o.gpu.exec, &gp.sizing
+	r.prepare(gp.common, o)
 	defer r.forget()
 	staged, err := x.Alloc(r.stagedBytes())
 	if err == nil {
@@ -173,24 +197,24 @@ func (r *run) stagedBytes() int {
 }
 
 // inputReady reports whether the rank may arrive at the head operation. The error is one of the GPU.
-func (c *Comm) inputReady(o *Op) (bool, error) {
+func (gp *gpuPath) inputReady(o *Op) (bool, error) {
 	g := &o.gpu
 	if g.exec == nil {
 		return true, nil
 	}
-	now := c.mem.Now()
+	now := gp.mem.Now()
 	if ready, err := g.ready.Reached(); ready || err != nil {
 		g.stopWaiting()
 		return ready, err
 	}
 	if g.since == 0 {
-		g.since, g.unready = now, &c.gpus.unready
+		g.since, g.unready = now, &gp.unready
 		g.unready.Store(o.Seq)
 	}
 	if limit := executor.Limit(o.Deadline); now-g.since > limit {
 		return false, g.ready.Late(limit)
 	}
-	c.again(max(pollEvery, (now-g.since)/16))
+	gp.waker.again(max(pollEvery, (now-g.since)/16))
 	return false, nil
 }
 
@@ -199,8 +223,10 @@ func (o *Op) AwaitsStream() bool { return o.gpu.since != 0 }
 
 // Reached lowers the sequence up to which this rank has issued operations, if the head waits for the caller's CUDA stream.
 // Any goroutine may call it.
-func (c *Comm) Reached(issued uint64) uint64 {
-	if seq := c.gpus.unready.Load(); seq != 0 {
+func (c *Comm) Reached(issued uint64) uint64 { return c.paths.gpu.reached(issued) }
+
+func (gp *gpuPath) reached(issued uint64) uint64 {
+	if seq := gp.unready.Load(); seq != 0 {
 		return min(issued, seq-1)
 	}
 	return issued

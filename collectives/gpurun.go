@@ -2,13 +2,21 @@ package collectives
 
 import (
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/dtype"
 	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/gpu/kernels"
 )
 
 // On a GPU the steps of a schedule only queue their copies and sums. The host waits for them at three points of a wave: before its
 // first step, before it tells a peer where a value is, and at its end. Peers read nothing but the pool, so a value that lies in
 // the caller's memory is copied there before it is sent.
+
+// gpuBackend is the backend of the head operation, if its values are GPU memory.
+type gpuBackend struct {
+	gpus  *gpus
+	block []byte // the scratch memory of all lanes
+}
 
 // gpuLane is the state of a wave on a GPU.
 type gpuLane struct {
@@ -24,9 +32,9 @@ const scratchAlign = 256
 
 func alignScratch(n int) int { return (n + scratchAlign - 1) &^ (scratchAlign - 1) }
 
-func (l *gpuLane) take(n int) []byte {
-	b := l.scratch[l.used:][:n:n]
-	l.used += alignScratch(n)
+func (*gpuBackend) scratch(l *lane, n int) []byte {
+	b := l.gpu.scratch[l.gpu.used:][:n:n]
+	l.gpu.used += alignScratch(n)
 	return b
 }
 
@@ -61,8 +69,8 @@ func (r *run) laneBytes() (n int) {
 	return n
 }
 
-// beginOnGPU takes the memory of the operation, and queues the copy of its input if it needs one.
-func (r *run) beginOnGPU() (err error) {
+// begin takes the memory of the operation, and queues the copy of its input if it needs one.
+func (g *gpuBackend) begin(r *run) (err error) {
 	o, x := r.o, r.o.gpu.exec
 	if n := r.stagedBytes(); n > 0 {
 		if o.gpu.staged, err = x.Alloc(n); err != nil {
@@ -75,73 +83,89 @@ func (r *run) beginOnGPU() (err error) {
 		o.own = o.in
 	}
 	size := r.laneBytes()
-	if r.block, err = x.Alloc(size * r.lanesInUse()); err != nil {
+	if g.block, err = x.Alloc(size * r.lanesInUse()); err != nil {
 		return err
 	}
 	for i := range r.lanesInUse() {
-		r.lanes[i].gpu.scratch = r.block[i*size:][:size:size]
+		r.lanes[i].gpu.scratch = g.block[i*size:][:size:size]
 	}
-	r.exec = x
 	return nil
 }
 
-// endOnGPU waits until nothing that was queued can touch the caller's memory. The reads have been drained.
-func (r *run) endOnGPU() {
+// end waits until nothing that was queued can touch the caller's memory. The reads have been drained.
+func (g *gpuBackend) end(r *run) {
 	if x := r.o.gpu.exec; x.Finish(executor.Limit(r.o.Deadline)) == nil {
-		x.Free(r.block)
+		x.Free(g.block)
 	}
 	for i := range r.lanes {
 		r.lanes[i].gpu = gpuLane{}
 	}
-	r.block, r.exec = nil, nil
+	g.block = nil
 }
 
 // startWave queues all loads of a wave at once, so that its first sends need only one wait, and reports whether they have run.
-func (r *run) startWave(l *lane) bool {
+func (g *gpuBackend) startWave(r *run, l *lane) bool {
 	if !l.gpu.loaded {
 		l.gpu.loaded = true
 		for i := range r.s.Steps {
 			if s := &r.s.Steps[i]; s.Do == plan.Load {
 				if r.load(l, s.Values[0]); r.s.Values[s.Values[0]].Sent {
-					r.expose(l, s.Values[0])
+					g.expose(r, l, s.Values[0])
 				}
 			}
 		}
 	}
-	l.gpu.running = l.gpu.running || r.settled(l)
+	l.gpu.running = l.gpu.running || g.settled(r, l)
 	return l.gpu.running
 }
 
 // expose copies a value to the pool, unless it is there.
-func (r *run) expose(l *lane, v int32) {
+func (g *gpuBackend) expose(r *run, l *lane, v int32) {
 	val := &l.values[v]
 	if val.whole == nil || offsetIn(r.o.gpu.staged, val.b) >= 0 {
 		return
 	}
-	b := l.gpu.take(len(val.b))
-	r.exec.Copy(b, val.b)
+	b := g.scratch(l, len(val.b))
+	r.o.gpu.exec.Copy(b, val.b)
 	val.b, val.whole = b, nil
 }
 
-// mayRead reports whether the values of a Send step are ready for the peer to read.
-func (r *run) mayRead(l *lane, s *plan.Step) bool {
+// maySend reports whether the values of a Send step are ready for the peer to read.
+func (g *gpuBackend) maySend(r *run, l *lane, s *plan.Step) bool {
 	loaded := true
 	for _, v := range s.Values {
-		r.expose(l, v)
+		g.expose(r, l, v)
 		loaded = loaded && r.s.Values[v].Input
 	}
-	return loaded || r.settled(l)
+	return loaded || g.settled(r, l)
 }
 
 // settled reports whether all work has run that was queued when the wave began to wait.
-func (r *run) settled(l *lane) bool {
+func (*gpuBackend) settled(r *run, l *lane) bool {
 	g := &l.gpu
 	if !g.waiting {
-		g.ticket = r.exec.Ticket()
+		g.ticket = r.o.gpu.exec.Ticket()
 	}
-	if g.waiting = !r.exec.Reached(g.ticket, executor.Limit(r.o.Deadline)); g.waiting {
+	if g.waiting = !r.o.gpu.exec.Reached(g.ticket, executor.Limit(r.o.Deadline)); g.waiting {
 		r.c.awaits[l.wave%r.s.Lanes].Store(0)
-		r.c.again(pollEvery)
+		r.c.waker.again(pollEvery)
 	}
 	return !g.waiting
+}
+
+// load has nothing left to do after startWave.
+func (*gpuBackend) load(*run, *lane, int32) {}
+
+func (*gpuBackend) failure(r *run) error { return r.o.gpu.exec.Err() }
+
+func (*gpuBackend) reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form) {
+	o.gpu.exec.Reduce(dst, srcs, kernels.Reduction{
+		DType: o.DType, Op: o.Reduce, FromPartials: from == plan.Partial, ToPartial: to == plan.Partial, Contributors: o.Ver.N,
+	})
+}
+
+func (g *gpuBackend) export(r *run, _ *lane, val *operand, f *device.Frame) (err error) {
+	f.Flags |= flagRelease
+	f.Payload, err = g.gpus.describe(r.c, r.o, f.Payload, val.b)
+	return err
 }

@@ -3,7 +3,6 @@ package collectives
 import (
 	"errors"
 	"sync"
-	"sync/atomic"
 
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpu/executor"
@@ -14,9 +13,6 @@ type gpus struct {
 	pools     *executor.Pools
 	executors []*executor.Executor
 	offered   []*executor.Pool // retained for as long as their chunks are registered
-	sizing    run
-	failure   error         // a sticky error that a read has met
-	unready   atomic.Uint64 // the sequence of the head, while that waits for the caller's stream
 
 	// To register or import GPU memory is slow, so the chunks of the pool stay registered from one operation to the next. Their keys
 	// are revoked when the version changes or an operation is cut off, which fences a reader that was evicted.
@@ -40,7 +36,7 @@ func (g *gpus) executor(d *gpu.Device) (*executor.Executor, error) {
 }
 
 // describe appends the extent of b, which lies in the pool, to list.
-func (g *gpus) describe(c *Comm, o *Op, list, b []byte) ([]byte, error) {
+func (g *gpus) describe(c *common, o *Op, list, b []byte) ([]byte, error) {
 	if g.epoch != o.Ver.Epoch {
 		g.chunks.revoke()
 		g.epoch = o.Ver.Epoch
@@ -62,8 +58,9 @@ func (g *gpus) fence(epoch uint64) {
 
 // ReleaseGPUs frees what the group holds on GPUs, and may wait for their work. No operation may run any more. Several goroutines
 // may call it.
-func (c *Comm) ReleaseGPUs() {
-	g := &c.gpus
+func (c *Comm) ReleaseGPUs() { c.paths.gpu.gpus.release() }
+
+func (g *gpus) release() {
 	g.releasing.Lock()
 	defer g.releasing.Unlock()
 	g.chunks.revoke()

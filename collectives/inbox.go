@@ -1,14 +1,26 @@
 package collectives
 
 import (
-	"errors"
 	"maps"
-	"math"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/wire"
 )
+
+// inbox holds what has come in frames until the driver takes it, and what this rank retains for others. The mesh's loop fills it.
+type inbox struct {
+	*common
+	described atomic.Uint64 // counts the frames that have brought extents
+
+	mu       sync.Mutex // guards what follows, and part.reading
+	parts    map[inKey]*part
+	holds    map[inKey]struct{}
+	messages map[messageKey]message
+	spare    spare
+}
 
 // inKey names a part: from which rank, of which operation, in which version.
 type inKey struct {
@@ -40,71 +52,38 @@ func (p *part) has(n int) bool { return p.length == n && (p.inPlace || len(p.dat
 // maxPart bounds what one rank may contribute to one operation.
 const maxPart = 1 << 40
 
-// Frame takes a frame of this group from the member with this rank. It runs on the mesh's loop.
-func (c *Comm) Frame(rank int, f *device.Frame) {
-	v := c.cur.Load()
-	p := v.peers[rank]
-	if p != nil && p.Inc == f.Inc {
-		p.completed(f.Completed)
-	}
-	switch f.Kind {
-	case wire.KindData:
-		if f.Flags&(flagRequest|flagResponse) == 0 {
-			c.deposit(rank, f)
-		} else if c.framed != nil && p != nil {
-			c.framed.receive(p, f)
-		}
-	case wire.KindStep:
-		c.file(rank, f)
-	case wire.KindForward:
-		if int(f.Tag) < c.size {
-			c.deposit(int(f.Tag), f)
-		}
-	case wire.KindHold:
-		c.mu.Lock()
-		if !c.stale(f.Version, f.Seq) {
-			c.holds[inKey{rank, f.Version, f.Seq, f.Phase}] = struct{}{}
-		}
-		c.mu.Unlock()
-	case wire.KindNeed:
-		c.answer(rank, f)
-		return
-	}
-	c.notify()
-}
-
 // stale says that nobody here needs the operation any more: it lies behind a cut of its version.
-func (c *Comm) stale(version, seq uint64) bool {
-	for v := c.first.Load(); v != nil; v = v.next.Load() {
+func (in *inbox) stale(version, seq uint64) bool {
+	for v := in.first.Load(); v != nil; v = v.next.Load() {
 		if v.Epoch == version {
 			n := v.next.Load()
 			return n != nil && seq > n.From
 		}
 	}
-	return version < c.first.Load().Epoch
+	return version < in.first.Load().Epoch
 }
 
-func (c *Comm) deposit(rank int, f *device.Frame) {
-	done := c.own.done.Load()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.stale(f.Version, f.Seq) || len(f.Payload) < callBytes {
+func (in *inbox) deposit(rank int, f *device.Frame) {
+	done := in.own.done.Load()
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if in.stale(f.Version, f.Seq) || len(f.Payload) < callBytes {
 		return
 	}
-	if f.Seq > done+uint64(c.cfg.Shape.Depth) {
+	if f.Seq > done+uint64(in.cfg.Shape.Depth) {
 		return // nobody publishes that before we have completed more: it is no peer of ours that runs this protocol
 	}
 	k := inKey{rank, f.Version, f.Seq, f.Phase}
-	if c.inbox[k] != nil {
+	if in.parts[k] != nil {
 		return // forwarded twice
 	}
-	p := c.spare.part()
-	if !p.parse(f, &c.spare) {
-		c.spare.put(p)
+	p := in.spare.part()
+	if !p.parse(f, &in.spare) {
+		in.spare.put(p)
 		return
 	}
-	if c.inbox[k] = p; p.reading {
-		c.described.Add(1)
+	if in.parts[k] = p; p.reading {
+		in.described.Add(1)
 	}
 }
 
@@ -129,48 +108,48 @@ func (p *part) parse(f *device.Frame, memory *spare) bool {
 }
 
 // announced returns the part of a rank for an operation, complete or not.
-func (c *Comm) announced(rank int, o *Op) *part {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.inbox[inKey{rank, o.Ver.Epoch, o.Seq, o.Phase}]
+func (in *inbox) announced(rank int, o *Op) *part {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return in.parts[inKey{rank, o.Ver.Epoch, o.Seq, o.Phase}]
 }
 
-func (c *Comm) lookup(rank int, v, seq uint64, phase uint8) *part {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if p := c.inbox[inKey{rank, v, seq, phase}]; p.complete() {
+func (in *inbox) lookup(rank int, v, seq uint64, phase uint8) *part {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if p := in.parts[inKey{rank, v, seq, phase}]; p.complete() {
 		return p
 	}
 	return nil
 }
 
-func (c *Comm) holdFrom(rank int, v, seq uint64, phase uint8) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	_, ok := c.holds[inKey{rank, v, seq, phase}]
+func (in *inbox) holdFrom(rank int, v, seq uint64, phase uint8) bool {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	_, ok := in.holds[inKey{rank, v, seq, phase}]
 	return ok
 }
 
-// prune drops what lies behind the cut that v begins with, and what belongs to versions that no operation is left in.
-func (c *Comm) prune(v *Version) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for k := range c.inbox {
-		if c.stale(k.version, k.seq) {
-			delete(c.inbox, k)
+// prune drops what lies behind a cut, and what belongs to versions that no operation is left in.
+func (in *inbox) prune() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for k := range in.parts {
+		if in.stale(k.version, k.seq) {
+			delete(in.parts, k)
 		}
 	}
-	maps.DeleteFunc(c.messages, func(k messageKey, _ message) bool { return c.stale(k.version, k.seq) })
-	for k := range c.holds {
-		if c.stale(k.version, k.seq) {
-			delete(c.holds, k)
+	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return in.stale(k.version, k.seq) })
+	for k := range in.holds {
+		if in.stale(k.version, k.seq) {
+			delete(in.holds, k)
 		}
 	}
 }
 
 // collect drops what every member of v has completed.
-func (c *Comm) collect(v *Version) {
-	low := c.own.done.Load()
+func (in *inbox) collect(v *Version) {
+	low := in.own.done.Load()
 	for _, p := range v.remotes {
 		low = min(low, p.done.Load())
 	}
@@ -179,158 +158,107 @@ func (c *Comm) collect(v *Version) {
 			low = min(low, a.done.Load())
 		}
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for k, p := range c.inbox {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for k, p := range in.parts {
 		if k.seq <= low && k.version <= v.Epoch {
-			delete(c.inbox, k)
-			c.spare.put(p)
+			delete(in.parts, k)
+			in.spare.put(p)
 		}
 	}
-	maps.DeleteFunc(c.messages, func(k messageKey, _ message) bool { return k.seq <= low && k.version <= v.Epoch })
-	for k := range c.holds {
+	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return k.seq <= low && k.version <= v.Epoch })
+	for k := range in.holds {
 		if k.seq <= low && k.version <= v.Epoch {
-			delete(c.holds, k)
+			delete(in.holds, k)
 		}
 	}
-}
-
-// answer forwards the contribution of the rank in f.Tag, if we hold it, to one that lacks it. Only class (a) contributions
-// are asked for: they are the same for every receiver.
-func (c *Comm) answer(to int, f *device.Frame) {
-	r := int(f.Tag)
-	if r >= c.size {
-		return
-	}
-	h, data := c.fromInbox(r, f)
-	if data == nil && f.Phase != resultPhase {
-		h, data = c.fromSlot(r, f)
-	}
-	if data == nil {
-		return
-	}
-	v := c.cur.Load()
-	dst := v.peers[to]
-	if dst == nil || dst.Send == nil || !Kind(h.kind).allHoldTheSame() || len(data) > wire.MaxPayload-callBytes {
-		return
-	}
-	b := make([]byte, callBytes+len(data))
-	h.put(b)
-	copy(b[callBytes:], data)
-	out := device.Frame{Payload: b}
-	out.Kind, out.Tag, out.Phase = wire.KindForward, uint32(r), f.Phase
-	out.Version, out.Seq, out.Total = f.Version, f.Seq, uint64(len(b))
-	out.CallDigest = h.digest
-	for w := c.first.Load(); w != nil; w = w.next.Load() {
-		if w.Epoch == f.Version {
-			out.SetDigest = w.digest
-		}
-	}
-	c.send(dst, &out)
 }
 
 // fromInbox is a copy of what is retained: its memory may be used again at any time.
-func (c *Comm) fromInbox(r int, f *device.Frame) (h header, data []byte) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if p := c.inbox[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && len(p.data) == p.length && p.length <= wire.MaxPayload {
+func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if p := in.parts[inKey{r, f.Version, f.Seq, f.Phase}]; p.complete() && len(p.data) == p.length && p.length <= wire.MaxPayload {
 		return p.h, append([]byte{}, p.data...)
 	}
 	return h, nil
 }
 
-// fromSlot reads the contribution of a rank of this host, dead or alive, from its slot.
-func (c *Comm) fromSlot(r int, f *device.Frame) (h header, data []byte) {
-	for v := c.first.Load(); v != nil; v = v.next.Load() {
-		if v.Epoch != f.Version {
-			continue
-		}
-		p := v.peers[r]
-		a := c.own
-		if r != c.cfg.Rank {
-			if p == nil || p.Arena == nil {
-				return h, nil
-			}
-			if a, _ = c.bind(p); a == nil {
-				return h, nil
-			}
-		}
-		s := &a.slots[c.slotOf(f.Seq, f.Phase)]
-		w := s.pub.Load()
-		if w>>stampShift != stampOf(f.Version, f.Seq) || w&sealedBit == 0 {
-			return h, nil
-		}
-		h.get(s.call)
-		if h.length > uint64(len(s.data)) {
-			return h, nil
-		}
-		data = make([]byte, h.length, h.length+1)
-		c.mem.Copy(data, s.data[:h.length])
-		if host.Recheck(s.pub) != w {
-			return h, nil
-		}
-		return h, data
+// file keeps a message until its step takes it.
+func (in *inbox) file(rank int, f *device.Frame) {
+	if done := in.own.done.Load(); f.Seq <= done || f.Seq > done+uint64(in.cfg.Shape.Depth) {
+		return
 	}
-	return h, nil
+	k := messageKey{uint64(rank), uint64(f.Tag), uint64(f.Phase), f.Version, f.Seq, f.SetDigest, f.CallDigest, f.Offset}
+	if f.Flags&flagReleased != 0 {
+		k.phase |= released
+	}
+	m := message{f.Keep(), f.Total - f.Offset, f.Flags}
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if !in.stale(k.version, k.seq) {
+		in.messages[k] = m
+	}
+	if m.flags&flagExtents != 0 {
+		in.described.Add(1)
+	}
 }
 
-// Tell lets the remote members know how far we are, if they do not know and nothing else has told them: they retain what
-// we have completed until then. It reports whether there was something to tell.
-func (c *Comm) Tell() bool {
-	v, done := c.cur.Load(), c.own.done.Load()
-	c.mu.Lock()
-	due := done > c.told && len(v.remotes) > 0
-	c.mu.Unlock()
-	if !due {
-		return false
-	}
-	for _, p := range v.remotes {
-		f := device.Frame{}
-		f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
-		if err := c.send(p, &f); errors.Is(err, device.ErrFull) {
-			return true // later, to all of them
-		}
-	}
-	c.mu.Lock()
-	c.told = max(c.told, done)
-	c.mu.Unlock()
-	return true
+func (in *inbox) message(k messageKey) (message, bool) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	m, ok := in.messages[k]
+	return m, ok
 }
 
-// Departed is called in place of Install for a version without this rank. It reports whether the members of this host that alive
-// names (by rank) can no longer read this rank's memory: each has completed an operation of a later version, or has departed too.
-func (c *Comm) Departed(cut uint64, alive func(rank int) bool) bool {
-	c.own.done.Store(cut + 1)
-	for _, p := range c.cur.Load().locals {
-		if a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape); err == nil && a != nil && alive(p.Rank) && a.done.Load() <= cut {
-			return false
-		}
-	}
-	return true
+// forget removes a message, whose buffer is the caller's from then on.
+func (in *inbox) forget(k messageKey) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	delete(in.messages, k)
 }
 
-// Quit tells the remote members that this rank needs nothing more of a group that has failed, however far it has come. It
-// reports whether all could be told; else it is called again.
-func (c *Comm) Quit() bool {
-	for _, p := range c.cur.Load().remotes {
-		f := device.Frame{}
-		f.Kind, f.Version = wire.KindDone, c.cur.Load().Epoch
-		if err := c.sendDone(p, &f, math.MaxUint64); errors.Is(err, device.ErrFull) {
-			return false
-		}
-	}
-	return true
+// retain keeps the result until all have completed the operation.
+func (in *inbox) retain(o *Op) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	p := in.spare.part()
+	p.h, p.length, p.data = o.h, o.Call.out, in.spare.get(o.Call.out)
+	o.out.read(p.data, 0)
+	in.parts[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
 
-// send fills in who we are and sends. An error other than ErrFull is evidence, which the mesh keeps: it is not ours.
-func (c *Comm) send(p *peer, f *device.Frame) error { return c.sendDone(p, f, c.own.done.Load()) }
-
-func (c *Comm) sendDone(p *peer, f *device.Frame, done uint64) error {
-	f.Group, f.Completed = c.cfg.Group, done
-	f.Slot, f.To, f.ToInc = uint16(c.cfg.Slots[c.cfg.Rank]), uint16(p.Slot), p.Inc
-	if me := c.cur.Load().peers[c.cfg.Rank]; me != nil {
-		f.Inc = me.Inc
+// hold records that a rank holds all that it needs of an operation.
+func (in *inbox) hold(rank int, f *device.Frame) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if !in.stale(f.Version, f.Seq) {
+		in.holds[inKey{rank, f.Version, f.Seq, f.Phase}] = struct{}{}
 	}
-	f.Length = uint32(len(f.Payload))
-	return p.Send(f)
+}
+
+// setReading records whether bytes of a part are still being read.
+func (in *inbox) setReading(p *part, reading bool) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	p.reading = reading
+}
+
+// longestDeadline returns the largest deadline in the parts that have come for an operation.
+func (in *inbox) longestDeadline(o *Op) (longest time.Duration) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for _, p := range o.Ver.remotes {
+		if q := in.parts[inKey{p.Rank, o.Ver.Epoch, o.Seq, o.Phase}]; q != nil {
+			longest = max(longest, time.Duration(q.h.deadline))
+		}
+	}
+	return longest
+}
+
+// tidy frees memory that was not used since the last call, and reports whether some is left.
+func (in *inbox) tidy() bool {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	return in.spare.tidy()
 }

@@ -25,6 +25,14 @@ type Private interface {
 	Err() error // why nothing can be read
 }
 
+// singleCopyPath is the path of such an operation. Once lending.open is false, it passes everything on to fallback.
+type singleCopyPath struct {
+	*common
+	fallback path
+	ways     ways
+	borrowed slots.Set // ranks whose lent input the head has read
+}
+
 // lending is an operation's state in that.
 type lending struct {
 	open bool   // the way is still to be chosen, or is this one
@@ -62,46 +70,66 @@ const (
 	inArena   = 1 << 62
 )
 
-// stepLent is Step in a single copy. lent false: the operation goes through the slots from now on.
-func (c *Comm) stepLent(o *Op, head bool) (st Status, lent bool) {
+func (cp *singleCopyPath) enter(o *Op) {
+	o.lending = lending{open: true}
+	cp.fallback.enter(o)
+}
+
+func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 	l, moved := &o.lending, false
-	if l.word == nil {
-		if !c.chooseWay(o) || !c.canLend(o) {
-			l.open = false
-			return Blocked, false
+	if l.open && l.word == nil {
+		if l.open = cp.chooseWay(o) && cp.canLend(o); l.open {
+			cp.lend(o)
+			moved = true
 		}
-		c.lend(o)
-		moved = true
 	}
-	if l.room = c.cfg.Shape.lentStep(); !head {
-		return blockedOr(moved), true
+	if !l.open {
+		return cp.fallback.advance(o, head, agreed)
+	}
+	if l.room = cp.cfg.Shape.lentStep(); !head {
+		return blockedOr(moved), false
 	}
 	before := o.arrived
-	all, ok := c.borrow(o)
+	all, ok := cp.borrow(o)
 	if !ok {
 		l.takeBack()
-		l.open, o.arrived = false, 0
-		return Blocked, false
+		l.open, o.arrived, o.decided = false, 0, false
+		return cp.fallback.advance(o, head, agreed)
 	}
-	if !all || !c.decide(o) {
-		return blockedOr(moved || o.arrived > before || l.room == 0), true
+	return blockedOr(moved || o.arrived > before || l.room == 0), all
+}
+
+func (cp *singleCopyPath) awaitHop(o *Op, st Status) Status { return cp.fallback.awaitHop(o, st) }
+
+func (cp *singleCopyPath) complete(o *Op, st Status) Status {
+	if !o.lending.open {
+		return cp.fallback.complete(o, st)
 	}
 	faultpoint.Hit(faultpoint.PullAfter)
-	if !c.still(o) {
-		return Blocked, true
+	if !cp.still(o) {
+		return Blocked
 	}
-	l.word = nil // nobody reads any more
-	c.finish(o)
-	return Done, true
+	return Done
+}
+
+func (cp *singleCopyPath) leave(o *Op, completed bool) {
+	cp.fallback.leave(o, completed)
+	if !completed {
+		o.lending.takeBack()
+		return
+	}
+	if o.lending.word = nil; o.lending.size != nil { // nobody reads any more
+		cp.noteWay(o)
+	}
 }
 
 // canLend says that the input lies in one piece, can be read, and stays what it is while the output is written.
-func (c *Comm) canLend(o *Op) bool {
-	me := c.cfg.Rank
+func (cp *singleCopyPath) canLend(o *Op) bool {
+	me := cp.cfg.Rank
 	switch {
-	case c.cfg.Arena.NeverLend, o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
+	case cp.cfg.Arena.NeverLend, o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
 		return false
-	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && c.cfg.Arena.Heap.offset(o.in.one) < 0:
+	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && cp.cfg.Arena.Heap.offset(o.in.one) < 0:
 		return false // whom we cannot read can hardly read us
 	case o.Kind == AllToAll:
 		return o.InParts[me] == o.OutParts[me] && !o.in.overlaps(&o.out)
@@ -134,10 +162,10 @@ func (o *Op) route(from, me int) (off, at, n int) {
 	return off, at, n
 }
 
-func (c *Comm) lend(o *Op) {
-	l, s := &o.lending, c.slot(c.own, o)
+func (cp *singleCopyPath) lend(o *Op) {
+	l, s := &o.lending, cp.slot(cp.own, o)
 	l.word, l.addr = s.lent, inPrivate|cma.Addr(o.in.one)
-	if off := c.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
+	if off := cp.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
 		l.addr = inArena | uint64(off)
 	}
 	faultpoint.Hit(faultpoint.PublishBefore)
@@ -147,11 +175,11 @@ func (c *Comm) lend(o *Op) {
 	faultpoint.Hit(faultpoint.PublishMid)
 	o.h.put(s.call)
 	if o.Kind == AllToAll {
-		o.putColumns(s.counts, c.cfg.Rank)
+		o.putColumns(s.counts, cp.cfg.Rank)
 	}
 	s.pub.Store(o.lends())
 	faultpoint.Hit(faultpoint.WakeBefore)
-	c.nudge()
+	cp.waker.nudge()
 }
 
 // lends is the pub word of a rank that lends its input to the operation.
@@ -167,40 +195,40 @@ func (l *lending) takeBack() {
 }
 
 // borrow reads of those who have come, in any order. all: every member has got all. ok false: that will never be.
-func (c *Comm) borrow(o *Op) (all, ok bool) {
+func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	v, l, lends := o.Ver, &o.lending, o.lends()
 	if o.arrived == 0 {
-		if !c.keepOwn(o) {
+		if !cp.keepOwn(o) {
 			return false, true
 		}
-		c.borrowed, o.arrived = slots.Set{}, 1
+		cp.borrowed, o.arrived = slots.Set{}, 1
 	}
 	all = true
 	for i := range v.locals {
-		p := v.locals[(i+c.cfg.Rank)%len(v.locals)] // not all at the same one: they would wait for the lock of its page table
-		a, err := c.bind(p)
+		p := v.locals[(i+cp.cfg.Rank)%len(v.locals)] // not all at the same one: they would wait for the lock of its page table
+		a, err := cp.bind(p)
 		if a == nil {
 			return false, err == nil
 		}
-		s := c.slot(a, o)
+		s := cp.slot(a, o)
 		switch w := s.pub.Load(); {
 		case w>>stampShift != lends>>stampShift:
 			all = false
 			continue
 		case w != lends:
 			return false, false
-		case !c.borrowed.Has(p.Rank):
+		case !cp.borrowed.Has(p.Rank):
 			if l.room == 0 || l.off > 0 && l.from != p.Rank {
 				all = false
 				continue
 			}
-			if !c.readLent(o, p, s) {
+			if !cp.readLent(o, p, s) {
 				return false, false
 			}
 			if l.from = p.Rank; l.off > 0 {
 				return false, true
 			}
-			c.borrowed.Add(p.Rank)
+			cp.borrowed.Add(p.Rank)
 			o.arrived++
 		}
 		all = all && s.got.Load() == lends
@@ -208,23 +236,23 @@ func (c *Comm) borrow(o *Op) (all, ok bool) {
 	if o.arrived == v.N && !o.lending.got {
 		o.lending.got = true
 		faultpoint.Hit(faultpoint.SealBefore)
-		c.slot(c.own, o).got.Store(lends)
+		cp.slot(cp.own, o).got.Store(lends)
 		faultpoint.Hit(faultpoint.SealAfter)
-		c.nudge()
+		cp.waker.nudge()
 	}
 	return all, true
 }
 
 // keepOwn goes on with the parts of the result that nobody else gives, and says whether they are made.
-func (c *Comm) keepOwn(o *Op) bool {
-	for l, me := &o.lending, c.cfg.Rank; l.kept < len(o.Ver.peers); l.kept++ {
+func (cp *singleCopyPath) keepOwn(o *Op) bool {
+	for l, me := &o.lending, cp.cfg.Rank; l.kept < len(o.Ver.peers); l.kept++ {
 		if l.kept != me && o.Ver.peers[l.kept] != nil {
 			continue
 		}
 		off, at, n := o.route(l.kept, me)
 		skip, size := l.piece(n)
 		if l.kept == me {
-			c.keep(&o.out, at+skip, &o.in, off+skip, size)
+			cp.copier.keep(&o.out, at+skip, &o.in, off+skip, size)
 		} else {
 			o.out.zero(at+skip, size)
 		}
@@ -237,8 +265,8 @@ func (c *Comm) keepOwn(o *Op) bool {
 }
 
 // readLent puts the next piece of what p gives to this rank into the output, and says whether it is that.
-func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
-	me, addr := c.cfg.Rank, s.lent.Load()
+func (cp *singleCopyPath) readLent(o *Op, p *peer, s *slotMem) bool {
+	me, addr := cp.cfg.Rank, s.lent.Load()
 	if addr == 0 || le.Uint64(s.call[8:]) != o.h.digest {
 		return false
 	}
@@ -247,7 +275,7 @@ func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
 	if o.Kind != AllToAll {
 		from += uint64(off)
 	} else {
-		if c.given(o, p.Rank) != n {
+		if le.Uint64(s.counts[16*me+8:]) != uint64(n) {
 			return false
 		}
 		for r := range me {
@@ -255,21 +283,21 @@ func (c *Comm) readLent(o *Op, p *peer, s *slotMem) bool {
 		}
 	}
 	skip, n := o.lending.piece(n)
-	if c.copyLent(o, p, addr&inPrivate != 0, from+uint64(skip), at+skip, n) && host.Recheck(s.lent) == addr && s.pub.Load() == o.lends() {
+	if cp.copyLent(o, p, addr&inPrivate != 0, from+uint64(skip), at+skip, n) && host.Recheck(s.lent) == addr && s.pub.Load() == o.lends() {
 		return true
 	}
 	o.out.zero(at+skip, n) // it may be whatever p's program has put there since
 	return false
 }
 
-func (c *Comm) copyLent(o *Op, p *peer, private bool, from uint64, at, n int) bool {
+func (cp *singleCopyPath) copyLent(o *Op, p *peer, private bool, from uint64, at, n int) bool {
 	for size := uint64(len(p.Arena)); n > 0; {
 		dst := o.out.at(at, n)
 		if !private {
 			if from > size || uint64(n) > size-from {
 				return false
 			}
-			c.deliver(&o.out, dst, p.Arena[from:][:len(dst)])
+			cp.copier.deliver(&o.out, dst, p.Arena[from:][:len(dst)])
 		} else if p.Private.Read(dst, from) != nil {
 			return false
 		}

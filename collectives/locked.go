@@ -3,11 +3,11 @@ package collectives
 // Locked says that somebody holds a lock of the Comm: in a simulation one who was stopped between two accesses to memory,
 // so that nobody else of the process can run.
 func (c *Comm) Locked() bool {
-	if !c.mu.TryLock() {
+	if !c.inbox.mu.TryLock() {
 		return true
 	}
-	c.mu.Unlock()
-	return c.blocks.Locked()
+	c.inbox.mu.Unlock()
+	return c.Blocks().Locked()
 }
 
 // Locked is Comm.Locked for the Arena.

@@ -30,40 +30,6 @@ type message struct {
 	flags uint8
 }
 
-// file keeps a message until its step takes it.
-func (c *Comm) file(rank int, f *device.Frame) {
-	if done := c.own.done.Load(); f.Seq <= done || f.Seq > done+uint64(c.cfg.Shape.Depth) {
-		return
-	}
-	k := messageKey{uint64(rank), uint64(f.Tag), uint64(f.Phase), f.Version, f.Seq, f.SetDigest, f.CallDigest, f.Offset}
-	if f.Flags&flagReleased != 0 {
-		k.phase |= released
-	}
-	m := message{f.Keep(), f.Total - f.Offset, f.Flags}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.stale(k.version, k.seq) {
-		c.messages[k] = m
-	}
-	if m.flags&flagExtents != 0 {
-		c.described.Add(1)
-	}
-}
-
-func (c *Comm) message(k messageKey) (message, bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	m, ok := c.messages[k]
-	return m, ok
-}
-
-// forget removes a message, whose buffer is the caller's from then on.
-func (c *Comm) forget(k messageKey) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	delete(c.messages, k)
-}
-
 // key names the message that the peer of a step sends.
 func (r *run) key(l *lane, s *plan.Step) messageKey {
 	o := r.o
@@ -72,7 +38,7 @@ func (r *run) key(l *lane, s *plan.Step) messageKey {
 
 // frame is an empty frame for the peer of a step.
 func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
-	f := r.c.frameOf(r.o, wire.KindStep)
+	f := r.c.outbox.frameOf(r.o, wire.KindStep)
 	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
 	f.Total = f.Offset
 	return f
@@ -105,13 +71,13 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 	case len(s.Values) == 1:
 		f.Payload = l.values[s.Values[0]].b
 	default:
-		f.Payload = c.frame(n)[:0]
+		f.Payload = c.outbox.frame(n)[:0]
 		for _, v := range s.Values {
 			f.Payload = append(f.Payload, l.values[v].b...)
 		}
 	}
-	if errors.Is(c.send(p, f), device.ErrFull) {
-		c.again(fullWait)
+	if errors.Is(c.outbox.send(p, f), device.ErrFull) {
+		c.waker.again(fullWait)
 		return p
 	}
 	if f.Flags&flagRelease != 0 {
@@ -136,11 +102,11 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		l.values[s.Values[0]] = operand{b: r.place(l, slot, s.Values[0])[:n], rest: total - n}
 		return nil, nil
 	}
-	if n > c.cfg.InlineBytes || r.exec != nil {
+	if !c.inline(o, n) {
 		r.readAhead(l)
 	}
 	k := r.key(l, s)
-	m, ok := c.message(k)
+	m, ok := c.inbox.message(k)
 	if ok && m.flags&flagExtents != 0 && l.readOf(l.step) == nil {
 		if err := r.startRead(l, l.step, m); err != nil {
 			return nil, err
@@ -169,7 +135,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		}
 		l.values[v], b = operand{b: b[:size:size], rest: rest}, b[size:]
 	}
-	c.forget(k)
+	c.inbox.forget(k)
 	l.buffers = append(l.buffers, m.Buffer)
 	return nil, nil
 }
@@ -224,7 +190,7 @@ func progress(wave int, stage uint8) uint64 { return uint64(wave)*plan.Stages + 
 
 func (r *run) reach(l *lane, stage uint8) {
 	r.c.slot(r.c.own, r.o).lanes[l.wave%r.s.Lanes].Store(progress(l.wave, stage))
-	r.c.nudge()
+	r.c.waker.nudge()
 }
 
 func (r *run) place(l *lane, s *slotMem, v int32) []byte {
@@ -243,7 +209,7 @@ func (r *run) share(l *lane, s *plan.Step) *peer {
 	}
 	for _, v := range s.Values {
 		b := l.values[v].b
-		c.put(r.place(l, c.slot(c.own, r.o), v)[:len(b)], b)
+		c.copier.put(r.place(l, c.slot(c.own, r.o), v)[:len(b)], b)
 	}
 	r.reach(l, s.Stage)
 	return nil

@@ -14,16 +14,16 @@ type parking struct {
 }
 
 // park is Sleep for a group in which no member shares memory with this rank. It reports false if the caller must use the futex.
-func (c *Comm) park(d time.Duration, check func() bool) bool {
-	p := &c.parking
-	if c.mem != (machine{}) || len(c.cur.Load().locals) > 0 || !p.taken.CompareAndSwap(false, true) {
+func (wk *waker) park(d time.Duration, check func() bool) bool {
+	p := &wk.parking
+	if wk.mem != (machine{}) || len(wk.cur.Load().locals) > 0 || !p.taken.CompareAndSwap(false, true) {
 		return false
 	}
 	defer p.taken.Store(false)
-	if c.soon.Store(0); check() {
+	if wk.soon.Store(0); check() {
 		return true
 	}
-	d = c.untilAgain(d)
+	d = wk.untilAgain(d)
 	if p.timer == nil {
 		p.timer = time.NewTimer(d)
 	}
@@ -46,7 +46,7 @@ func (p *parking) wake() {
 }
 
 // notify is nudge for what arrives from another host.
-func (c *Comm) notify() {
-	c.parking.wake()
-	c.nudge()
+func (wk *waker) notify() {
+	wk.parking.wake()
+	wk.nudge()
 }

@@ -107,12 +107,12 @@ func hashOf(parts []int) (h uint64) {
 
 // roundsOf is the number of rounds of an operation in a version, the same on all ranks; 0: the slots are too small for so many
 // columns.
-func (c *Comm) roundsOf(o *Op, v *Version) int {
+func (sp *stagingPath) roundsOf(o *Op, v *Version) int {
 	most, columns := o.all, 1 // of what one rank gives to others
 	switch {
 	case o.Kind == AllToAll:
-		most, columns = o.forHost(v), c.size
-	case most <= c.cfg.Shape.eager() || o.Kind == Reduce:
+		most, columns = o.forHost(v), sp.size
+	case most <= sp.cfg.Shape.eager() || o.Kind == Reduce:
 	case o.Kind == Gather:
 		most = slices.Max(o.OutParts)
 	default:
@@ -122,13 +122,13 @@ func (c *Comm) roundsOf(o *Op, v *Version) int {
 				own = min(own, n)
 			}
 		}
-		most, columns = most-own, c.size
+		most, columns = most-own, sp.size
 	}
-	if most <= c.cfg.Shape.eager() {
+	if most <= sp.cfg.Shape.eager() {
 		return 1
 	}
 	es := o.DType.Size()
-	room := (c.cfg.Shape.chunk()/es - (columns - 1)) * es // each column may end with an element more than its share
+	room := (sp.cfg.Shape.chunk()/es - (columns - 1)) * es // each column may end with an element more than its share
 	if room <= 0 {
 		return 0
 	}
@@ -157,24 +157,17 @@ func (o *Op) piece(n, k int) (lo, hi int) {
 }
 
 // enterParts makes the operation ready for its version.
-func (o *Op) enterParts(c *Comm) {
-	me := c.cfg.Rank
-	o.spread = c.roundsOf(o, o.Ver)
+func (sp *stagingPath) enterParts(o *Op) {
+	me := sp.cfg.Rank
+	o.spread = sp.roundsOf(o, o.Ver)
 	o.single = o.spread == 1
 	o.rounds, o.chunks, o.column = o.spread, 1, 0
 	if len(o.Ver.locals) == 0 {
 		o.rounds = 1 // what comes from other hosts is taken whole
 	}
-	own, at := 0, 0 // where in the input that lies which this rank gives to itself; where in the output it belongs
-	switch o.Kind {
-	case ReduceScatter, Scatter:
+	if o.Kind == ReduceScatter || o.Kind == Scatter {
 		for _, n := range o.InParts[:me] {
-			own += n
 			o.column += o.width(n)
-		}
-	case Gather:
-		for _, n := range o.OutParts[:me] {
-			at += n
 		}
 	}
 	for _, p := range o.Ver.locals {
@@ -182,21 +175,7 @@ func (o *Op) enterParts(c *Comm) {
 			o.chunks = o.spread
 		}
 	}
-	if !o.takes(me) {
-		o.Out, o.Outs, o.out = nil, nil, buffer{}
-	}
-	n := o.part(me, me)
-	if o.staged == nil && o.kept == nil && o.in.overlaps(&o.out) {
-		switch {
-		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: it would change what is still to be read
-			c.stage(o)
-		case o.Keep && (o.rounds > 1 || o.plan.Scheduled()) && o.Kind.reduces(): // a redo needs it again
-			o.kept = c.copyIn(o, own, n)
-		}
-	}
-	if o.own, o.ownAt = o.in, own; o.kept != nil {
-		o.own, o.ownAt = buffer{one: o.kept}, 0
-	}
+	sp.copier.bindOwnPart(o, o.rounds > 1)
 }
 
 // forRank says where in a rank's input that lies which it gives to another.
@@ -208,78 +187,78 @@ func (o *Op) forRank(me, to int) (off, n int) {
 }
 
 // fillParts puts round k of what this rank gives to others of its host into the slot, or half of it.
-func (c *Comm) fillParts(o *Op, dst []byte, k int) {
-	me := c.cfg.Rank
+func (sp *stagingPath) fillParts(o *Op, dst []byte, k int) {
+	me := sp.cfg.Rank
 	switch o.Kind {
 	case AllToAll:
-		c.fillColumns(o, dst, k)
+		sp.fillColumns(o, dst, k)
 		return
 	case Reduce, Gather:
-		c.fillPart(o, dst, o.Root, k)
+		sp.fillPart(o, dst, o.Root, k)
 		return
 	}
 	if !o.gives(me) {
 		return
 	}
 	for to, n := range o.InParts {
-		if to == c.size/2 {
+		if to == sp.size/2 {
 			faultpoint.Hit(faultpoint.PublishMid)
 		}
 		if to != me {
-			c.fillPart(o, dst, to, k)
+			sp.fillPart(o, dst, to, k)
 			dst = dst[o.width(n):]
 		}
 	}
 }
 
-func (c *Comm) fillPart(o *Op, dst []byte, to, k int) {
-	if p := o.Ver.peers[to]; p == nil || p.Arena == nil || to == c.cfg.Rank { // it reads no slot of ours
+func (sp *stagingPath) fillPart(o *Op, dst []byte, to, k int) {
+	if p := o.Ver.peers[to]; p == nil || p.Arena == nil || to == sp.cfg.Rank { // it reads no slot of ours
 		return
 	}
-	off, n := o.forRank(c.cfg.Rank, to)
+	off, n := o.forRank(sp.cfg.Rank, to)
 	lo, hi := o.piece(n, k)
-	c.give(dst[:hi-lo], &o.in, off+lo)
+	sp.copier.give(dst[:hi-lo], &o.in, off+lo)
 }
 
 // takeRounds takes the rounds that all whom this rank reads have published.
-func (c *Comm) takeRounds(o *Op) (moved bool, err error) {
+func (sp *stagingPath) takeRounds(o *Op) (moved bool, err error) {
 	for o.consumed < o.rounds {
-		ready, err := c.partsReady(o)
+		ready, err := sp.partsReady(o)
 		if err != nil || !ready {
 			return moved, err
 		}
-		if err := c.takeParts(o, o.consumed); err != nil {
+		if err := sp.takeParts(o, o.consumed); err != nil {
 			return moved, err
 		}
 		o.consumed++
 		moved = true
-		if o.takes(c.cfg.Rank) || o.consumed == o.rounds { // who reads nothing says so once
-			c.slot(c.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
+		if o.takes(sp.cfg.Rank) || o.consumed == o.rounds { // who reads nothing says so once
+			sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
 		}
 	}
 	return moved, nil
 }
 
 // partsReady says that everybody whom this rank reads has published the next round.
-func (c *Comm) partsReady(o *Op) (bool, error) {
-	v, me := o.Ver, c.cfg.Rank
+func (sp *stagingPath) partsReady(o *Op) (bool, error) {
+	v, me := o.Ver, sp.cfg.Rank
 	for r, p := range v.peers {
 		if p == nil || r == me || o.part(r, me) == 0 {
 			continue
 		}
 		if p.Arena == nil {
 			if o.parts[r] == nil {
-				if o.parts[r] = c.lookup(r, v.Epoch, o.Seq, o.Phase); o.parts[r] == nil {
+				if o.parts[r] = sp.inbox.lookup(r, v.Epoch, o.Seq, o.Phase); o.parts[r] == nil {
 					return false, nil
 				}
 			}
 			continue
 		}
-		a, err := c.bind(p)
+		a, err := sp.bind(p)
 		if a == nil {
 			return false, err
 		}
-		w := c.slot(a, o).pub.Load()
+		w := sp.slot(a, o).pub.Load()
 		if w>>stampShift != stampOf(v.Epoch, o.Seq) || w&sealedBit == 0 && int(w>>1&maxChunks) <= o.consumed {
 			return false, nil
 		}
@@ -288,79 +267,79 @@ func (c *Comm) partsReady(o *Op) (bool, error) {
 }
 
 // takeParts makes round k of the result.
-func (c *Comm) takeParts(o *Op, k int) error {
+func (sp *stagingPath) takeParts(o *Op, k int) error {
 	if o.Kind == AllToAll {
-		return c.takeColumns(o, k)
+		return sp.takeColumns(o, k)
 	}
-	v, me, at := o.Ver, c.cfg.Rank, 0
+	v, me, at := o.Ver, sp.cfg.Rank, 0
 	lo, hi := o.piece(o.Call.out, k) // of the part that each rank gives to be reduced
 	if !o.takes(me) || o.Kind.reduces() && lo == hi {
 		return nil
 	}
 	for r, p := range v.peers {
-		if r == c.size/2 {
+		if r == sp.size/2 {
 			faultpoint.Hit(faultpoint.PullMid)
 		}
 		if !o.Kind.reduces() {
 			n := o.part(r, me)
-			if err := c.collectPart(o, r, at, n, k); err != nil {
+			if err := sp.collectPart(o, r, at, n, k); err != nil {
 				return err
 			}
 			at += n
 			continue
 		}
-		if c.srcs[r] = nil; p != nil && r != me {
-			b, err := c.from(o, p, o.Call.out, lo, hi, k)
+		if sp.srcs[r] = nil; p != nil && r != me {
+			b, err := sp.from(o, p, o.Call.out, lo, hi, k)
 			if err != nil {
 				return err
 			}
-			c.srcs[r] = b
+			sp.srcs[r] = b
 		}
 	}
 	if o.Kind.reduces() {
-		c.reduce(o, lo, hi-lo, &o.own, o.ownAt+lo)
+		sp.reduce(o, lo, hi-lo, &o.own, o.ownAt+lo)
 	}
 	return nil
 }
 
 // collectPart puts round k of what rank r gives, a part of n bytes, into the output, where the part begins at the byte at.
-func (c *Comm) collectPart(o *Op, r, at, n, k int) error {
+func (sp *stagingPath) collectPart(o *Op, r, at, n, k int) error {
 	lo, hi := o.piece(n, k)
 	switch p := o.Ver.peers[r]; {
 	case lo == hi, o.inPlace(r):
 	case p == nil:
 		o.out.zero(at+lo, hi-lo)
-	case r == c.cfg.Rank:
-		c.keep(&o.out, at+lo, &o.own, o.ownAt+lo, hi-lo)
+	case r == sp.cfg.Rank:
+		sp.copier.keep(&o.out, at+lo, &o.own, o.ownAt+lo, hi-lo)
 	default:
-		b, err := c.from(o, p, n, lo, hi, k)
+		b, err := sp.from(o, p, n, lo, hi, k)
 		if err != nil {
 			return err
 		}
-		c.take(&o.out, at+lo, b)
+		sp.copier.take(&o.out, at+lo, b)
 	}
 	return nil
 }
 
 // from is what another rank gives to this one in round k: the bytes from lo to hi of a part of n.
-func (c *Comm) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
+func (sp *stagingPath) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
 	if p.Arena == nil {
 		q := o.parts[p.Rank]
 		if !q.has(n) {
-			return nil, c.wrongLength(o, p.Rank, q.length, n)
+			return nil, sp.wrongLength(o, p.Rank, q.length, n)
 		}
 		return q.data[lo:hi], nil
 	}
-	s := c.slot(p.area.Load(), o)
+	s := sp.slot(p.area.Load(), o)
 	b, at := s.data, o.column
 	if !o.single {
-		off, _ := o.forRank(p.Rank, c.cfg.Rank)
+		off, _ := o.forRank(p.Rank, sp.cfg.Rank)
 		if b := p.input(s, uint64(off+lo), hi-lo); b != nil {
 			return b, nil
 		}
-		b = b[c.cfg.Shape.place(k):]
+		b = b[sp.cfg.Shape.place(k):]
 	}
-	if p.Rank < c.cfg.Rank { // its own part is not there
+	if p.Rank < sp.cfg.Rank { // its own part is not there
 		at -= o.width(o.part(p.Rank, p.Rank))
 	}
 	return b[at : at+hi-lo], nil

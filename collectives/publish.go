@@ -1,22 +1,18 @@
 package collectives
 
-import (
-	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
-)
+import "github.com/serry-project/serry/internal/faultpoint"
 
 // publish puts chunks into the slot, and frames on the links, as far as there is room.
-func (c *Comm) publish(o *Op) (moved bool) {
-	v, s := o.Ver, c.slot(c.own, o)
+func (sp *stagingPath) publish(o *Op) (moved bool) {
+	v, s := o.Ver, sp.slot(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
-	if o.published == 0 && c.inTwoShots(o) {
-		o.enterTwoShots(c)
+	if o.published == 0 && sp.inTwoShots(o) {
+		sp.enterTwoShots(o)
 	}
 	for o.published < o.chunks {
 		k := o.published
 		if !o.single {
-			if k >= c.cfg.Shape.ring() && !o.direct && !c.acked(o, c.readBefore(o, k)) {
+			if k >= sp.cfg.Shape.ring() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
 				break
 			}
 			if len(v.locals) == 0 { // nobody reads the slot: it only says that we have arrived
@@ -32,17 +28,17 @@ func (c *Comm) publish(o *Op) (moved bool) {
 			reopen(s.pub) // what it held before is over; a reader that is late must not take the new bytes for it
 			o.h.put(s.call)
 			if !o.single {
-				c.putOrigin(o, s)
+				sp.putOrigin(o, s)
 			}
 			switch {
 			case o.Kind == AllToAll:
-				o.putColumns(s.counts, c.cfg.Rank)
+				o.putColumns(s.counts, sp.cfg.Rank)
 			case !o.Kind.parted():
 				o.putCounts(s.counts)
 			}
 			s.ack.Store(stamp)
 		}
-		c.fillChunk(o, s, k)
+		sp.fillChunk(o, s, k)
 		o.published++
 		w := stamp | uint64(o.published)<<1
 		seals := o.published == o.chunks && !o.two && !o.direct
@@ -58,9 +54,9 @@ func (c *Comm) publish(o *Op) (moved bool) {
 	}
 	if moved { // once, or each chunk would wake those who must wait for all
 		faultpoint.Hit(faultpoint.WakeBefore)
-		c.nudge()
+		sp.waker.nudge()
 	}
-	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && c.sendParts(o, s) {
+	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && sp.sendParts(o, s) {
 		moved = true
 	}
 	return moved
@@ -78,44 +74,44 @@ func (o *Op) putCounts(b []byte) {
 	}
 }
 
-func (c *Comm) fillChunk(o *Op, s *slotMem, k int) {
+func (sp *stagingPath) fillChunk(o *Op, s *slotMem, k int) {
 	if o.direct {
 		faultpoint.Hit(faultpoint.PublishMid)
 		return
 	}
 	if o.two {
-		c.fillOthers(o, s, k)
+		sp.fillOthers(o, s, k)
 		return
 	}
 	if o.Kind == Exchange {
-		c.fillExchange(o, s)
+		sp.fillExchange(o, s)
 		return
 	}
 	if o.Kind.parted() || o.Kind == AllToAll {
 		dst := s.data
 		if !o.single {
-			dst = dst[c.cfg.Shape.place(k):]
+			dst = dst[sp.cfg.Shape.place(k):]
 		}
-		c.fillParts(o, dst, k)
+		sp.fillParts(o, dst, k)
 		return
 	}
 	at, n := 0, int(o.h.length)
 	dst := s.data
 	if !o.single {
-		chunk := c.cfg.Shape.chunk()
-		at, dst = k*chunk, dst[c.cfg.Shape.place(k):]
+		chunk := sp.cfg.Shape.chunk()
+		at, dst = k*chunk, dst[sp.cfg.Shape.place(k):]
 		n = min(chunk, n-at)
 	}
 	if faultpoint.Enabled {
 		o.in.read(dst[:n/2], at)
 		faultpoint.Hit(faultpoint.PublishMid)
 	}
-	c.give(dst[:n], &o.in, at)
+	sp.copier.give(dst[:n], &o.in, at)
 }
 
 // readBefore is how far all must be before chunk k takes the place of an earlier one.
-func (c *Comm) readBefore(o *Op, k int) int {
-	n := k - c.cfg.Shape.ring() + 1
+func (sp *stagingPath) readBefore(o *Op, k int) int {
+	n := k - sp.cfg.Shape.ring() + 1
 	switch {
 	case !o.two:
 		return n
@@ -126,33 +122,17 @@ func (c *Comm) readBefore(o *Op, k int) int {
 }
 
 // acked says that every local member has consumed n rounds.
-func (c *Comm) acked(o *Op, n int) bool {
+func (sp *stagingPath) acked(o *Op, n int) bool {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	for _, p := range o.Ver.locals {
-		a, _ := c.bind(p)
+		a, _ := sp.bind(p)
 		if a == nil {
 			return false
 		}
-		w := c.slot(a, o).ack.Load()
+		w := sp.slot(a, o).ack.Load()
 		if w>>stampShift != stamp || int(w>>1&maxChunks) < n {
 			return false
 		}
 	}
 	return o.consumed >= n
-}
-
-// frameOf is a frame of an operation, until the next call: the driver has one, so that none is allocated.
-func (c *Comm) frameOf(o *Op, kind wire.Kind) *device.Frame {
-	c.outgoing = device.Frame{Header: wire.Header{
-		Kind: kind, Op: uint8(o.Kind), Phase: o.Phase, Version: o.Ver.Epoch, Seq: o.Seq, SetDigest: o.Ver.digest, CallDigest: o.h.digest,
-	}}
-	return &c.outgoing
-}
-
-// frame is scratch for a payload of n bytes.
-func (c *Comm) frame(n int) []byte {
-	if cap(c.buf) < n {
-		c.buf = make([]byte, n)
-	}
-	return c.buf[:n]
 }

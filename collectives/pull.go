@@ -10,7 +10,7 @@ import (
 
 // allSingle says that every contribution of the operation lies whole in a slot or has come whole from another host, so that it is
 // pulled at once, after the decision. Otherwise it is consumed in rounds of one chunk of each member, before it.
-func (c *Comm) allSingle(o *Op) bool {
+func (sp *stagingPath) allSingle(o *Op) bool {
 	if len(o.Ver.locals) == 0 || o.Kind == Exchange || o.Kind == Barrier {
 		return true
 	}
@@ -18,28 +18,14 @@ func (c *Comm) allSingle(o *Op) bool {
 	case ReduceScatter, Reduce, Gather, Scatter:
 		return o.rounds == 1
 	case AllReduce, Broadcast:
-		return !o.two && int(o.h.bytes) <= c.cfg.Shape.eager()
+		return !o.two && int(o.h.bytes) <= sp.cfg.Shape.eager()
 	case AllToAll:
 		if o.rounds == 0 {
-			c.countRounds(o)
+			sp.countRounds(o)
 		}
 		return o.rounds <= 1
 	}
-	return slices.Max(o.OutParts) <= c.cfg.Shape.eager() // AllGather
-}
-
-// headOf is the call of a local member that has arrived.
-func (c *Comm) headOf(o *Op, p *peer) (h header, ok bool) {
-	a, _ := c.bind(p)
-	if a == nil {
-		return h, false
-	}
-	s := c.slot(a, o)
-	if s.pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
-		return h, false
-	}
-	h.get(s.call)
-	return h, true
+	return slices.Max(o.OutParts) <= sp.cfg.Shape.eager() // AllGather
 }
 
 // inPlace reports whether the contribution of rank r was read straight into the output.
@@ -49,31 +35,31 @@ func (o *Op) inPlace(r int) bool {
 
 // whole returns the contribution of rank r, nil if r is not active, if it is ours and lies in our input alone, or if it is in
 // place. For Exchange it is the part for us.
-func (c *Comm) whole(o *Op, r int) ([]byte, error) {
+func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	p := o.Ver.peers[r]
 	if p == nil {
 		return nil, nil
 	}
 	var s *slotMem
 	switch {
-	case r == c.cfg.Rank:
+	case r == sp.cfg.Rank:
 		if !o.single {
 			return nil, nil
 		}
-		s = c.slot(c.own, o)
+		s = sp.slot(sp.own, o)
 	case p.Arena == nil:
 		q := o.parts[r]
 		if q.data == nil && !q.inPlace {
-			_, n, _ := c.destination(o, r, q.length)
-			return nil, c.wrongLength(o, r, q.length, n)
+			_, n, _ := sp.destination(o, r, q.length)
+			return nil, sp.wrongLength(o, r, q.length, n)
 		}
 		return q.data, nil
 	default:
-		s = c.slot(p.area.Load(), o)
+		s = sp.slot(p.area.Load(), o)
 	}
 	off, n := uint64(0), le.Uint64(s.call[48:])
 	if o.Kind == Exchange {
-		off, n = le.Uint64(s.counts[16*c.cfg.Rank:]), le.Uint64(s.counts[16*c.cfg.Rank+8:])
+		off, n = le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:])
 		if b := p.input(s, off, int(min(n, maxPart))); b != nil { // the parts are in a block
 			return b, nil
 		}
@@ -85,88 +71,88 @@ func (c *Comm) whole(o *Op, r int) ([]byte, error) {
 }
 
 // pull makes the result of an operation whose contributions all lie whole. Nothing of Out has been touched before, but by readAhead.
-func (c *Comm) pull(o *Op) error {
+func (sp *stagingPath) pull(o *Op) error {
 	v := o.Ver
 	switch o.Kind {
 	case Barrier:
 		return nil
 	case AllToAll, ReduceScatter, Reduce, Gather, Scatter:
-		return c.takeParts(o, 0)
+		return sp.takeParts(o, 0)
 	case AllReduce:
-		for r := range c.srcs {
-			b, err := c.whole(o, r)
+		for r := range sp.srcs {
+			b, err := sp.whole(o, r)
 			if err == nil && b != nil && len(b) != o.Call.out {
-				err = c.wrongLength(o, r, len(b), o.Call.out)
+				err = sp.wrongLength(o, r, len(b), o.Call.out)
 			}
 			if err != nil {
 				return err
 			}
-			c.srcs[r] = b
+			sp.srcs[r] = b
 		}
 		faultpoint.Hit(faultpoint.PullMid)
 		switch {
 		case !o.single:
-			c.reduce(o, 0, o.Call.out, &o.in, 0)
+			sp.reduce(o, 0, o.Call.out, &o.in, 0)
 		case o.Outs == nil: // the common case, without a detour
-			vec.Reduce(o.Out, c.srcs, o.DType, o.Reduce, v.N)
+			vec.Reduce(o.Out, sp.srcs, o.DType, o.Reduce, v.N)
 		default:
-			c.reduce(o, 0, o.Call.out, nil, 0)
+			sp.reduce(o, 0, o.Call.out, nil, 0)
 		}
 		return nil
 	case Broadcast:
-		if o.Root == c.cfg.Rank {
+		if o.Root == sp.cfg.Rank {
 			faultpoint.Hit(faultpoint.PullMid)
-			c.keep(&o.out, 0, &o.in, 0, o.Call.out)
+			sp.copier.keep(&o.out, 0, &o.in, 0, o.Call.out)
 			return nil
 		}
 		if o.inPlace(o.Root) {
 			return nil
 		}
-		b, err := c.whole(o, o.Root)
+		b, err := sp.whole(o, o.Root)
 		if err == nil && len(b) != o.Call.out {
-			err = c.wrongLength(o, o.Root, len(b), o.Call.out)
+			err = sp.wrongLength(o, o.Root, len(b), o.Call.out)
 		}
 		if err != nil {
 			return err
 		}
 		faultpoint.Hit(faultpoint.PullMid)
 		if o.consumed == 0 {
-			c.take(&o.out, 0, b)
+			sp.copier.take(&o.out, 0, b)
 		}
 		return nil
 	}
 	at := 0
-	for r := range c.size {
-		b, err := c.whole(o, r)
+	for r := range sp.size {
+		b, err := sp.whole(o, r)
 		if err != nil {
 			return err
 		}
-		if r == c.size/2 {
+		if r == sp.size/2 {
 			faultpoint.Hit(faultpoint.PullMid)
 		}
 		if o.Kind == Exchange {
-			c.srcs[r] = b
+			sp.srcs[r] = b
 			continue
 		}
 		n := o.OutParts[r]
 		switch {
 		case v.peers[r] == nil:
 			o.out.zero(at, n)
-		case r == c.cfg.Rank && (!o.single || n >= pageBytes && (o.keeps(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
-			c.keep(&o.out, at, &o.in, 0, n)
+		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.keeps(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
+			sp.copier.keep(&o.out, at, &o.in, 0, n)
 		case o.inPlace(r):
 		case len(b) != n:
-			return c.wrongLength(o, r, len(b), n)
+			return sp.wrongLength(o, r, len(b), n)
 		case o.Outs == nil:
-			c.deliver(&o.out, o.Out[at:at+n], b)
+			sp.copier.deliver(&o.out, o.Out[at:at+n], b)
 		default:
-			c.take(&o.out, at, b)
+			sp.copier.take(&o.out, at, b)
 		}
 		at += n
 	}
 	if o.Kind == Exchange {
-		c.blocks.op = o
-		if err := o.Take(c.srcs); err != nil && c.still(o) {
+		sp.blocks.op = o
+		if err := o.Take(sp.srcs); err != nil && sp.still(o) {
 			return fmt.Errorf("operation %d: %w", o.Seq, err)
 		}
 	}
@@ -175,11 +161,11 @@ func (c *Comm) pull(o *Op) error {
 
 // reduce makes n bytes of the result, from at on, out of c.srcs and, unless own is nil, of what lies there from off on: that
 // is this rank's then.
-func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) {
-	me, srcs, out := c.cfg.Rank, c.srcs, &o.out
+func (sp *stagingPath) reduce(o *Op, at, n int, own *buffer, off int) {
+	me, srcs, out := sp.cfg.Rank, sp.srcs, &o.out
 	if out.many != nil || own != nil && own.many != nil { // one piece after the other
-		c.cuts = append(c.cuts[:0], srcs...)
-		srcs = c.cuts
+		sp.cuts = append(sp.cuts[:0], srcs...)
+		srcs = sp.cuts
 	}
 	for done := 0; done < n; {
 		dst := out.at(at+done, n-done)
@@ -188,7 +174,7 @@ func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) {
 			dst = dst[:len(srcs[me])]
 		}
 		if len(dst) < n {
-			for r, b := range c.srcs {
+			for r, b := range sp.srcs {
 				if b != nil && (r != me || own == nil) {
 					srcs[r] = b[done : done+len(dst)]
 				}
@@ -202,91 +188,87 @@ func (c *Comm) reduce(o *Op, at, n int, own *buffer, off int) {
 	}
 }
 
-func (c *Comm) wrongLength(o *Op, r, has, want int) error {
-	return fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
-}
-
 // balance says whether in an AllToAll at which all have arrived each takes what the other gives; the error is about a
 // part for us or of us.
-func (c *Comm) balance(o *Op) (bool, error) {
+func (sp *stagingPath) balance(o *Op) (bool, error) {
 	total := uint64(0)
 	for r, p := range o.Ver.peers {
 		switch {
 		case p == nil:
 			continue
-		case r == c.cfg.Rank:
+		case r == sp.cfg.Rank:
 			total += o.h.balance
 		case p.Arena == nil:
 			total += o.parts[r].h.balance
 		default:
-			total += le.Uint64(c.slot(p.area.Load(), o).call[56:])
+			total += le.Uint64(sp.slot(p.area.Load(), o).call[56:])
 		}
-		if n := c.given(o, r); n != o.OutParts[r] {
-			return false, c.wrongLength(o, r, n, o.OutParts[r])
+		if n := sp.given(o, r); n != o.OutParts[r] {
+			return false, sp.wrongLength(o, r, n, o.OutParts[r])
 		}
 	}
 	return total == 0, nil
 }
 
 // given is the bytes of the part of rank r for us.
-func (c *Comm) given(o *Op, r int) int {
+func (sp *stagingPath) given(o *Op, r int) int {
 	switch p := o.Ver.peers[r]; {
-	case r == c.cfg.Rank:
+	case r == sp.cfg.Rank:
 		return o.InParts[r]
 	case p.Arena == nil:
 		return o.parts[r].length
 	default:
-		return int(le.Uint64(c.slot(p.area.Load(), o).counts[16*c.cfg.Rank+8:]))
+		return int(le.Uint64(sp.slot(p.area.Load(), o).counts[16*sp.cfg.Rank+8:]))
 	}
 }
 
 // consume takes what has come, and says so to who waits for room.
-func (c *Comm) consume(o *Op) (moved bool, err error) {
-	moved, err = c.takeAll(o)
-	if moved = err == nil && c.sealRead(o) || moved; moved {
-		c.nudge()
+func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
+	moved, err = sp.takeAll(o)
+	if moved = err == nil && sp.sealRead(o) || moved; moved {
+		sp.waker.nudge()
 	}
 	return moved, err
 }
 
 // takeAll takes rounds: chunk k of every member that has one, as soon as all of them have published it.
-func (c *Comm) takeAll(o *Op) (moved bool, err error) {
+func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 	if o.Kind.parted() || o.Kind == AllToAll {
-		return c.takeRounds(o)
+		return sp.takeRounds(o)
 	}
 	if o.two {
-		return c.twoShots(o), nil
+		return sp.twoShots(o), nil
 	}
 	v := o.Ver
 	if o.rounds == 0 { // every member's length must be known first
 		n := o.chunks
 		for _, p := range v.locals {
-			h, ok := c.headOf(o, p)
+			h, ok := sp.headOf(o, p)
 			if !ok {
 				return false, nil
 			}
-			if h.length > maxPart || c.chunksOf(o.Kind, int(h.length)) > maxChunks {
+			if h.length > maxPart || sp.chunksOf(o.Kind, int(h.length)) > maxChunks {
 				return false, fmt.Errorf("operation %d: %v: rank %d published an impossible length of %d bytes", o.Seq, o.Kind, p.Slot, h.length)
 			}
-			n = max(n, c.chunksOf(o.Kind, int(h.length)))
+			n = max(n, sp.chunksOf(o.Kind, int(h.length)))
 		}
 		for _, p := range v.remotes {
 			if o.parts[p.Rank] == nil {
-				if o.parts[p.Rank] = c.lookup(p.Rank, v.Epoch, o.Seq, o.Phase); o.parts[p.Rank] == nil {
+				if o.parts[p.Rank] = sp.inbox.lookup(p.Rank, v.Epoch, o.Seq, o.Phase); o.parts[p.Rank] == nil {
 					return false, nil
 				}
 			}
-			b, err := c.whole(o, p.Rank)
+			b, err := sp.whole(o, p.Rank)
 			if err != nil {
 				return false, err
 			}
-			n = max(n, c.chunksOf(o.Kind, len(b)))
+			n = max(n, sp.chunksOf(o.Kind, len(b)))
 		}
 		o.rounds = n
 	}
-	own := c.slot(c.own, o)
-	for o.consumed < o.rounds && o.published > min(o.consumed, o.chunks-1) && c.roundReady(o, o.consumed) {
-		if err := c.round(o, o.consumed); err != nil {
+	own := sp.slot(sp.own, o)
+	for o.consumed < o.rounds && o.published > min(o.consumed, o.chunks-1) && sp.roundReady(o, o.consumed) {
+		if err := sp.round(o, o.consumed); err != nil {
 			return moved, err
 		}
 		o.consumed++
@@ -297,9 +279,9 @@ func (c *Comm) takeAll(o *Op) (moved bool, err error) {
 }
 
 // roundReady says that each local member that has a chunk k has published it.
-func (c *Comm) roundReady(o *Op, k int) bool {
+func (sp *stagingPath) roundReady(o *Op, k int) bool {
 	for _, p := range o.Ver.locals {
-		s := c.slot(p.area.Load(), o)
+		s := sp.slot(p.area.Load(), o)
 		w := s.pub.Load()
 		if w>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 			return false
@@ -312,12 +294,12 @@ func (c *Comm) roundReady(o *Op, k int) bool {
 }
 
 // chunk is the bytes that rank r contributes in round k, and where in its contribution they begin.
-func (c *Comm) chunk(o *Op, r, k int) (b []byte, at int) {
+func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 	p := o.Ver.peers[r]
 	if p == nil {
 		return nil, 0
 	}
-	size, eager := c.cfg.Shape.chunk(), c.cfg.Shape.eager()
+	size, eager := sp.cfg.Shape.chunk(), sp.cfg.Shape.eager()
 	cut := func(b []byte) ([]byte, int) { // a whole contribution, taken chunk by chunk
 		if len(b) <= eager {
 			if k == 0 {
@@ -327,8 +309,8 @@ func (c *Comm) chunk(o *Op, r, k int) (b []byte, at int) {
 		}
 		return b[min(len(b), k*size):min(len(b), (k+1)*size)], k * size
 	}
-	a := c.own
-	if r != c.cfg.Rank {
+	a := sp.own
+	if r != sp.cfg.Rank {
 		a = p.area.Load()
 	} else if o.in.many == nil {
 		return cut(o.in.one[:o.h.length])
@@ -336,7 +318,7 @@ func (c *Comm) chunk(o *Op, r, k int) (b []byte, at int) {
 	if a == nil { // of another host
 		return cut(o.parts[r].data)
 	}
-	s := c.slot(a, o)
+	s := sp.slot(a, o)
 	n := int(min(le.Uint64(s.call[48:]), maxPart)) // its writer may be overwriting it: we look again at the end
 	if n <= eager {
 		if k == 0 {
@@ -351,48 +333,48 @@ func (c *Comm) chunk(o *Op, r, k int) (b []byte, at int) {
 	if b := p.input(s, uint64(k*size), n); b != nil {
 		return b, k * size
 	}
-	return s.data[c.cfg.Shape.place(k):][:n], k * size
+	return s.data[sp.cfg.Shape.place(k):][:n], k * size
 }
 
 // round puts chunk k of every member where it belongs.
-func (c *Comm) round(o *Op, k int) error {
+func (sp *stagingPath) round(o *Op, k int) error {
 	v := o.Ver
 	if o.Kind == AllReduce {
 		at, n := 0, 0
-		for r := range c.srcs {
-			b, off := c.chunk(o, r, k)
-			c.srcs[r] = b
+		for r := range sp.srcs {
+			b, off := sp.chunk(o, r, k)
+			sp.srcs[r] = b
 			if v.peers[r] != nil {
 				at, n = off, len(b)
 			}
 		}
-		for r, b := range c.srcs {
+		for r, b := range sp.srcs {
 			if v.peers[r] != nil && len(b) != n {
-				return c.wrongLength(o, r, len(b), n)
+				return sp.wrongLength(o, r, len(b), n)
 			}
 		}
 		if k == o.rounds/2 {
 			faultpoint.Hit(faultpoint.PullMid)
 		}
 		if at > o.Call.out || n > o.Call.out-at || n%o.DType.Size() != 0 {
-			return c.wrongLength(o, c.cfg.Rank, at+n, o.Call.out)
+			return sp.wrongLength(o, sp.cfg.Rank, at+n, o.Call.out)
 		}
-		c.reduce(o, at, n, nil, 0)
+		sp.reduce(o, at, n, nil, 0)
 		return nil
 	}
 	base := 0
-	for r := range c.size {
+	for r := range sp.size {
 		if o.Kind == Broadcast {
 			if r != o.Root {
 				continue
 			}
-			if r == c.cfg.Rank {
+			if r == sp.cfg.Rank {
 				if k == 0 {
-					c.keep(&o.out, 0, &o.in, 0, o.Call.out)
+					sp.copier.keep(&o.out, 0, &o.in, 0, o.Call.out)
 				}
 				continue
 			}
-			c.takeFromRoot(o, k)
+			sp.takeFromRoot(o, k)
 			continue
 		}
 		to, want := base, o.OutParts[r]
@@ -403,13 +385,13 @@ func (c *Comm) round(o *Op, k int) error {
 			}
 			continue
 		}
-		b, at := c.chunk(o, r, k)
+		b, at := sp.chunk(o, r, k)
 		at = min(at, want)
-		if r == c.cfg.Rank {
-			c.keep(&o.out, to+at, &o.in, at, min(len(b), want-at))
+		if r == sp.cfg.Rank {
+			sp.copier.keep(&o.out, to+at, &o.in, at, min(len(b), want-at))
 			continue
 		}
-		c.take(&o.out, to+at, b[:min(len(b), want-at)])
+		sp.copier.take(&o.out, to+at, b[:min(len(b), want-at)])
 	}
 	return nil
 }

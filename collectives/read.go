@@ -10,13 +10,24 @@ import (
 	"github.com/serry-project/serry/internal/gpu"
 )
 
+// reader makes the one-sided reads of a group, and keeps their queues and their progress. It is the driver's.
+type reader struct {
+	*common
+	idleReads    []*read
+	completion   [1]device.Completion
+	onCompletion func()
+	warned       time.Duration
+	stall        stall
+	failure      error // a sticky error of a GPU that a read has met
+}
+
 // read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
 //
 // A read that fails is no verdict on the peer. If the peer has revoked the key or is gone, the operation is being redone or
 // failed, and the read waits for the new version to say so. Any other error is local and may pass, so the read is posted again.
 // Comm.Stalled bounds both.
 type read struct {
-	c        *Comm
+	c        *reader
 	from     *peer
 	requests []device.Request
 	queue    device.Queue // while it is posted
@@ -41,13 +52,13 @@ const (
 )
 
 // newRead returns a read without requests. The first call of done posts it.
-func (c *Comm) newRead(from *peer) *read {
-	if n := len(c.idleReads); n > 0 {
-		r := c.idleReads[n-1]
-		c.idleReads, r.from = c.idleReads[:n-1], from
+func (rd *reader) newRead(from *peer) *read {
+	if n := len(rd.idleReads); n > 0 {
+		r := rd.idleReads[n-1]
+		rd.idleReads, r.from = rd.idleReads[:n-1], from
 		return r
 	}
-	return &read{c: c, from: from}
+	return &read{c: rd, from: from}
 }
 
 // done advances the read, and reports whether all bytes are in place. A caller who then sleeps is woken by the completion.
@@ -67,11 +78,11 @@ func (r *read) done() bool {
 				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
 			}
 		case errors.Is(err, gpu.ErrSticky):
-			r.state, c.gpus.failure = readRefused, err
+			r.state, c.failure = readRefused, err
 		default:
-			c.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
+			c.reader.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
-			c.again(retryAfter)
+			c.waker.again(retryAfter)
 		}
 	}
 	if r.state != readComplete {
@@ -83,7 +94,7 @@ func (r *read) done() bool {
 func (r *read) post() {
 	c, p := r.c, r.from
 	if r.retryAt != 0 && c.mem.Now() < r.retryAt {
-		c.again(retryAfter)
+		c.waker.again(retryAfter)
 		return
 	}
 	if p.Remote == nil { // it was gone before this process could link to it
@@ -121,9 +132,9 @@ func (r *read) free() {
 }
 
 // warn logs a problem that is being retried, at most once in warnEvery.
-func (c *Comm) warn(what string, err error) {
-	if now := c.mem.Now(); c.cfg.Log != nil && (c.warned == 0 || now-c.warned > warnEvery) {
-		c.warned = now
-		c.cfg.Log.Warn(what, "group", fmt.Sprintf("%x", c.cfg.Group), "error", err)
+func (rd *reader) warn(what string, err error) {
+	if now := rd.mem.Now(); rd.cfg.Log != nil && (rd.warned == 0 || now-rd.warned > warnEvery) {
+		rd.warned = now
+		rd.cfg.Log.Warn(what, "group", fmt.Sprintf("%x", rd.cfg.Group), "error", err)
 	}
 }

@@ -19,7 +19,7 @@ type remote struct {
 	used    bool // the version has members of other hosts, or a schedule that may read
 	exports exports
 	reads   []partRead
-	seen    uint64 // Comm.described when the inbox was last searched
+	seen    uint64 // inbox.described when the inbox was last searched
 	packed  []byte // a copy of an input that has too many pieces to describe
 	bulk    bool   // it has exported or read something
 
@@ -40,19 +40,20 @@ type partRead struct {
 // maxPieces is the number of pieces up to which an input is read where it lies.
 const maxPieces = 256
 
-// end cancels the reads and revokes the exports. When it returns, no other host reaches the operation's memory.
-func (x *remote) end() {
+// end cancels the reads and revokes the exports. When it returns, no other host reaches the operation's memory. completed says that
+// all have read what they need.
+func (x *remote) end(completed bool) {
 	if x.used {
-		x.release()
+		x.release(completed)
 	}
 }
 
-func (x *remote) release() {
+func (x *remote) release(completed bool) {
 	for _, r := range x.reads {
 		r.free()
 	}
 	x.exports.revoke()
-	if x.lender != nil {
+	if x.lender != nil && !completed {
 		x.lender.fence(x.lentIn)
 	}
 	clear(x.reads)
@@ -63,34 +64,26 @@ func (x *remote) release() {
 // transport may need the core.
 func (o *Op) Bulk() bool { return o.remote.bulk && !o.gpu.on }
 
-// inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop.
-func (c *Comm) inline(o *Op, n int) bool {
-	if o.gpu.on {
-		return n == 0
-	}
-	return n <= c.cfg.InlineBytes || c.retains(o)
-}
-
 // inlinePart is inline for a part, which shares its frame with the call.
-func (c *Comm) inlinePart(o *Op, n int) bool {
+func (sp *stagingPath) inlinePart(o *Op, n int) bool {
 	if n > maxInlinePart {
 		n = math.MaxInt
 	}
-	return c.inline(o, n)
+	return sp.inline(o, n)
 }
 
 const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
 
 // sendParts sends each remote member its part, as far as the links take it.
-func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
+func (sp *stagingPath) sendParts(o *Op, s *slotMem) (moved bool) {
 	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
 		p := o.Ver.remotes[o.sentTo]
-		f, err := c.partFrame(o, s, p.Rank)
+		f, err := sp.partFrame(o, s, p.Rank)
 		if err != nil {
 			return moved
 		}
-		if err := c.send(p, f); errors.Is(err, device.ErrFull) {
-			c.again(fullWait)
+		if err := sp.outbox.send(p, f); errors.Is(err, device.ErrFull) {
+			sp.waker.again(fullWait)
 			return moved
 		}
 		moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back
@@ -99,32 +92,32 @@ func (c *Comm) sendParts(o *Op, s *slotMem) (moved bool) {
 }
 
 // partFrame makes the frame for a member of another host. It fails if memory cannot be registered.
-func (c *Comm) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, err error) {
-	src, from, n := c.partFor(o, s, to)
-	x, b := &o.remote, c.frame(callBytes)
-	f = c.frameOf(o, wire.KindData)
+func (sp *stagingPath) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, err error) {
+	src, from, n := sp.partFor(o, s, to)
+	x, b := &o.remote, sp.outbox.frame(callBytes)
+	f = sp.outbox.frameOf(o, wire.KindData)
 	o.h.put(b)
 	if len(x.attached) > 0 {
 		f.Flags, x.bulk = flagAttached, true
-		if b, err = x.exports.describe(c, b, x.attached, x.attached); err != nil {
+		if b, err = x.exports.describe(sp.common, b, x.attached, x.attached); err != nil {
 			return nil, err
 		}
 	}
-	if c.inlinePart(o, n) {
+	if sp.inlinePart(o, n) {
 		b = slices.Grow(b, n)[:len(b)+n]
 		src.read(b[len(b)-n:], from)
 	} else {
 		f.Flags, x.bulk = f.Flags|flagExtents, true
-		if b, err = x.describe(c, b, &src, from, n); err != nil {
+		if b, err = x.describe(sp.common, b, &src, from, n); err != nil {
 			return nil, err
 		}
 	}
-	c.buf, f.Payload, f.Total = b, b, uint64(len(b))
+	sp.outbox.buf, f.Payload, f.Total = b, b, uint64(len(b))
 	return f, nil
 }
 
 // describe exports n bytes of src from off on, and appends their extents to list.
-func (x *remote) describe(c *Comm, list []byte, src *buffer, off, n int) (_ []byte, err error) {
+func (x *remote) describe(c *common, list []byte, src *buffer, off, n int) (_ []byte, err error) {
 	if src.pieces() > maxPieces {
 		if x.packed == nil {
 			x.packed = slices.Concat(src.many...)
@@ -140,12 +133,12 @@ func (x *remote) describe(c *Comm, list []byte, src *buffer, off, n int) (_ []by
 }
 
 // partFor returns the part for a member of another host: n bytes of src from off on.
-func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
+func (sp *stagingPath) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
 	switch {
 	case o.Kind == AllToAll:
 		return o.in, o.offs[to], o.InParts[to]
 	case o.Kind.parted():
-		off, n = o.forRank(c.cfg.Rank, to)
+		off, n = o.forRank(sp.cfg.Rank, to)
 		return o.in, off, n
 	case o.Kind == Exchange || o.single:
 		src.one = o.ownParts(s)
@@ -159,14 +152,14 @@ func (c *Comm) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
 }
 
 // readParts starts to read the parts whose extents have arrived, and marks those that are complete.
-func (c *Comm) readParts(o *Op) (moved bool) {
+func (sp *stagingPath) readParts(o *Op) (moved bool) {
 	x := &o.remote
-	if n := c.described.Load(); n != x.seen && o.arrived < c.size {
+	if n := sp.inbox.described.Load(); n != x.seen && o.arrived < sp.size {
 		x.seen = n
 		for _, p := range o.Ver.remotes {
-			q := c.announced(p.Rank, o)
+			q := sp.inbox.announced(p.Rank, o)
 			if q != nil && len(q.extents) > 0 && q.set == o.Ver.digest && q.h.digest == o.h.digest {
-				c.startPart(o, p, q)
+				sp.startPart(o, p, q)
 				moved = true
 			}
 		}
@@ -177,33 +170,31 @@ func (c *Comm) readParts(o *Op) (moved bool) {
 		}
 		r.free()
 		if r.part != nil {
-			c.mu.Lock()
-			r.part.reading = false
-			c.mu.Unlock()
+			sp.inbox.setReading(r.part, false)
 		}
 		faultpoint.Hit(faultpoint.PullMid)
 		moved = true
 		return true
 	})
 	if x.pulls {
-		c.showPulls(o)
+		sp.showPulls(o)
 	}
 	return moved
 }
 
 // startPart gives a described part its destination. One of a wrong length is left without bytes, for its consumer to report.
-func (c *Comm) startPart(o *Op, p *peer, q *part) {
-	at, n, inPlace := c.destination(o, p.Rank, q.length)
+func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
+	at, n, inPlace := sp.destination(o, p.Rank, q.length)
 	from := extents{list: q.extents}
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	sp.inbox.mu.Lock()
+	defer sp.inbox.mu.Unlock()
 	if q.extents = q.extents[:0]; n != q.length || n == 0 {
 		q.reading = false
 		return
 	}
-	r := c.newRead(p)
+	r := sp.reader.newRead(p)
 	if q.inPlace = inPlace; !inPlace {
-		q.data = c.spare.get(n)
+		q.data = sp.inbox.spare.get(n)
 		r.requests = from.into(r.requests, q.data)
 	}
 	for inPlace && n > 0 {
@@ -216,13 +207,13 @@ func (c *Comm) startPart(o *Op, p *peer, q *part) {
 
 // destination returns the length that the part of a rank must have, and whether it is read straight into the output, at which byte.
 // The output is written before the decision then, so it must not hold input that a peer or a redo needs.
-func (c *Comm) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
-	me := c.cfg.Rank
+func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
+	me := sp.cfg.Rank
 	switch o.Kind {
 	case Barrier:
 		return 0, 0, false
 	case Exchange:
-		return 0, min(offered, max(c.cfg.Shape.SlotBytes, c.cfg.MaxExchange)), false
+		return 0, min(offered, max(sp.cfg.Shape.SlotBytes, sp.cfg.MaxExchange)), false
 	case AllReduce:
 		return 0, o.Call.out, false
 	case Reduce, ReduceScatter:
@@ -243,36 +234,34 @@ func (c *Comm) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
 }
 
 // fetch lets an exchange, all of whose parts have arrived, read from the blocks that are attached to them.
-func (c *Comm) fetch(o *Op) error {
+func (sp *stagingPath) fetch(o *Op) error {
 	fetch := o.remote.fetch
 	o.remote.fetch = nil
 	if !o.remote.pulls && !slices.ContainsFunc(o.Ver.remotes, func(p *peer) bool { return o.parts[p.Rank].attached.length > 0 }) {
 		return nil
 	}
-	for r := range c.srcs {
+	for r := range sp.srcs {
 		var err error
-		if c.srcs[r], err = c.whole(o, r); err != nil {
+		if sp.srcs[r], err = sp.whole(o, r); err != nil {
 			return err
 		}
 	}
-	c.blocks.op = o
-	fetch(c.srcs)
-	c.readParts(o)
+	sp.blocks.op = o
+	fetch(sp.srcs)
+	sp.readParts(o)
 	return nil
 }
 
 // readAttached adds a read of the block that a rank has attached to its part.
-func (c *Comm) readAttached(o *Op, rank int, offset uint64, dst []byte) {
+func (sp *stagingPath) readAttached(o *Op, rank int, offset uint64, dst []byte) {
 	x, q := &o.remote, o.parts[rank]
 	i := len(x.reads) - 1
 	for i >= 0 && x.reads[i].part != q {
 		i--
 	}
 	if i < 0 {
-		i, x.reads, x.bulk = len(x.reads), append(x.reads, partRead{c.newRead(o.Ver.peers[rank]), q}), true
-		c.mu.Lock()
-		q.reading = true
-		c.mu.Unlock()
+		i, x.reads, x.bulk = len(x.reads), append(x.reads, partRead{sp.reader.newRead(o.Ver.peers[rank]), q}), true
+		sp.inbox.setReading(q, true)
 	}
 	r := x.reads[i]
 	r.requests = append(r.requests, device.Request{Op: device.Read, Key: q.attached.key, Offset: q.attached.offset + offset, Local: dst})

@@ -186,7 +186,7 @@ func TestReadsThatNeverCompleteAreReported(t *testing.T) {
 		require.ErrorContains(t, c.Stalled(10*time.Second), "could not read from rank")
 		require.NoError(t, c.Stalled(10*time.Second))
 		w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
-		require.Zero(t, c.stall.pending)
+		require.Zero(t, c.reader.stall.pending)
 	})
 }
 

@@ -7,15 +7,13 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/gpu/kernels"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/vec"
 )
 
-// run takes the head of a group through its plan.Schedule, wave by wave. A Comm has one, whose memory is used again.
+// run takes the head of a group through its plan.Schedule, wave by wave. A group has one, whose memory is used again.
 type run struct {
-	c      *Comm
+	c      *common
 	o      *Op
 	s      *plan.Schedule
 	phase  uint8 // of its frames: the algorithm, or 0 in the completion hop
@@ -26,8 +24,7 @@ type run struct {
 	lanes  [plan.MostLanes]lane
 	srcs   [][]byte
 
-	exec  *executor.Executor // not nil: the values are GPU memory (gpurun.go)
-	block []byte             // the scratch memory of all lanes there
+	backend backend
 }
 
 // block is where one lies in the caller's memory, as far as it does.
@@ -46,7 +43,7 @@ type lane struct {
 	exports     exports      // of those buffers, and of slots
 	unconfirmed []*plan.Step // the sends that refer to them
 	reads       []stepRead
-	seen        uint64 // Comm.described at the last readAhead
+	seen        uint64 // inbox.described at the last readAhead
 	lookAgain   int    // the step from which its window needs to move
 
 	gpu gpuLane
@@ -60,22 +57,19 @@ type operand struct {
 	stored bool   // it was read into its place in the output
 }
 
-// begin makes ready for an operation.
-func (r *run) begin(c *Comm, o *Op) error {
-	me := c.cfg.Rank
-	if o.Kind == AllToAll && o.InParts[me] != o.OutParts[me] {
-		return c.wrongLength(o, me, o.InParts[me], o.OutParts[me])
+// begin makes ready for an operation. The error is one of its backend.
+func (r *run) begin(c *common, o *Op) error {
+	r.prepare(c, o)
+	if err := r.backend.begin(r); err != nil {
+		return err
 	}
-	o.run = r
-	if r.prepare(c, o); !o.gpu.on && !r.worksInPlace() {
-		c.stage(o)
-	}
+	r.zeroAbsent()
 	return nil
 }
 
 // prepare finds the schedule, the blocks and the waves of an operation. It touches no buffer.
-func (r *run) prepare(c *Comm, o *Op) {
-	r.c, r.o, r.blocks = c, o, r.blocks[:0]
+func (r *run) prepare(c *common, o *Op) {
+	r.c, r.o, r.backend, r.blocks = c, o, o.schedule.backend, r.blocks[:0]
 	if o.rootless() {
 		r.start(o.planner.Schedule(o.plan, ops.Barrier, c.cfg.Rank, 0), uint8(o.plan))
 		return
@@ -90,7 +84,7 @@ func (r *run) prepare(c *Comm, o *Op) {
 	}
 }
 
-// worksInPlace says that an input which lies in the output needs no copy. (For parted operations enterParts has seen to it.)
+// worksInPlace says that an input which lies in the output needs no copy. (For parted operations bindOwnPart has seen to it.)
 func (r *run) worksInPlace() bool {
 	switch o := r.o; o.Kind {
 	case AllGather:
@@ -176,10 +170,9 @@ func (r *run) abandon() {
 
 // end lets go of the operation.
 func (r *run) end() {
-	if r.abandon(); r.o.gpu.exec != nil {
-		r.endOnGPU()
-	}
-	r.c.outgoing.Payload, r.o.run = nil, nil
+	r.abandon()
+	r.backend.end(r)
+	r.c.outbox.outgoing.Payload = nil
 	r.forget()
 }
 
@@ -203,16 +196,6 @@ func (l *lane) clear() {
 	clear(l.values)
 	l.buffers, l.values, l.step = l.buffers[:0], l.values[:0], 0
 	l.gpu = gpuLane{scratch: l.gpu.scratch}
-}
-
-// scratch is memory until the wave is over.
-func (l *lane) scratch(n int) []byte {
-	if l.gpu.scratch != nil {
-		return l.gpu.take(n)
-	}
-	b := device.NewBuffer(n)
-	l.buffers = append(l.buffers, b)
-	return b.Bytes
 }
 
 func (r *run) over() bool { return r.first >= r.waves }
@@ -239,20 +222,18 @@ func (r *run) steps(l *lane) (err error) {
 	if len(l.values) == 0 {
 		l.values = slices.Grow(l.values, len(r.s.Values))[:len(r.s.Values)]
 	}
-	if r.exec != nil && !r.startWave(l) {
+	if !r.backend.startWave(r, l) {
 		return nil
 	}
 	for ; l.step < len(r.s.Steps); l.step++ {
 		var awaited *peer
 		switch s := &r.s.Steps[l.step]; s.Do {
 		case plan.Load:
-			if r.exec == nil {
-				r.load(l, s.Values[0])
-			}
+			r.backend.load(r, l, s.Values[0])
 		case plan.Store:
 			err = r.store(l, s)
 		case plan.Send:
-			if r.exec != nil && !r.mayRead(l, s) {
+			if !r.backend.maySend(r, l, s) {
 				return nil
 			}
 			awaited = r.send(l, s)
@@ -270,7 +251,7 @@ func (r *run) steps(l *lane) (err error) {
 			return err
 		}
 	}
-	if r.exec != nil && !r.settled(l) {
+	if !r.backend.settled(r, l) {
 		return nil
 	}
 	if p := r.awaitReaders(l); p != nil {
@@ -309,14 +290,14 @@ func (r *run) load(l *lane, v int32) {
 	b := &r.blocks[x.Block]
 	if x.Form == plan.Cell {
 		if l.wave == 0 {
-			l.values[v].b = packCell(l.scratch(mostCell), b.in, b.inAt, b.inLen)
+			l.values[v].b = packCell(r.backend.scratch(l, mostCell), b.in, b.inAt, b.inLen)
 		}
 		return
 	}
 	at, n, rest := r.span(l, x.Form, b.inLen)
 	part, whole := b.in.locate(b.inAt+at, n)
 	if l.values[v] = (operand{b: part, rest: rest, whole: whole}); len(part) < n { // it lies in several pieces
-		l.values[v] = operand{b: l.scratch(n), rest: rest}
+		l.values[v] = operand{b: r.backend.scratch(l, n), rest: rest}
 		b.in.read(l.values[v].b, b.inAt+at)
 	}
 }
@@ -334,18 +315,18 @@ func (r *run) store(l *lane, s *plan.Step) error {
 			if n != uint64(b.len) {
 				return r.c.wrongLength(r.o, r.s.Ranks[x.Block], int(n), b.len)
 			}
-			r.c.take(out, b.at, part)
+			r.c.copier.take(out, b.at, part)
 			continue
 		}
 		at := b.at + l.wave*r.piece
 		switch dst, whole := out.locate(at, len(val.b)); {
 		case x.Input: // in place, nothing is written
-			r.c.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
-		case x.Read && len(dst) == len(val.b) && r.exec == nil: // it stays in the cache, and is passed on from there without a copy
+			r.c.copier.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
+		case x.Read && len(dst) == len(val.b) && out.gpu == nil: // it stays in the cache, and is passed on from there without a copy
 			vec.Copy(dst, val.b)
 			val.b, val.whole = dst, whole
 		default:
-			r.c.take(out, at, val.b)
+			r.c.copier.take(out, at, val.b)
 		}
 	}
 	faultpoint.Hit(faultpoint.PullMid)
@@ -366,7 +347,7 @@ func (r *run) sum(l *lane, s *plan.Step) {
 		val.b, val.whole = o.out.locate(b.at+at, n)
 	}
 	if len(val.b) < n {
-		*val = operand{b: l.scratch(n), rest: rest}
+		*val = operand{b: r.backend.scratch(l, n), rest: rest}
 	}
 	srcs := r.srcs[:0]
 	for _, v := range terms {
@@ -376,23 +357,10 @@ func (r *run) sum(l *lane, s *plan.Step) {
 		}
 		srcs[leaf] = l.values[v].b
 	}
-	switch from := r.s.Values[terms[0]].Form; {
-	case r.exec != nil:
-		r.exec.Reduce(val.b, srcs, kernels.Reduction{
-			DType: o.DType, Op: o.Reduce, FromPartials: from == plan.Partial, ToPartial: x.Form == plan.Partial, Contributors: o.Ver.N,
-		})
-	case from == plan.Plain && x.Form == plan.Plain:
-		vec.Reduce(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
-	case from == plan.Plain:
-		vec.Partial(val.b, srcs, o.DType, o.Reduce)
-	case x.Form == plan.Partial:
-		vec.Merge(val.b, srcs, o.DType, o.Reduce)
-	default:
-		vec.Finish(val.b, srcs, o.DType, o.Reduce, o.Ver.N)
-	}
+	r.backend.reduce(o, val.b, srcs, r.s.Values[terms[0]].Form, x.Form)
 	clear(srcs)
 	if r.srcs = srcs; s.Do == plan.SumStore && val.whole == nil {
-		r.c.take(&o.out, b.at+at, val.b)
+		r.c.copier.take(&o.out, b.at+at, val.b)
 	}
 	faultpoint.Hit(faultpoint.PullMid)
 }

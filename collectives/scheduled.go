@@ -1,17 +1,14 @@
 package collectives
 
 import (
-	"context"
 	"errors"
-	"fmt"
-	"log/slog"
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -30,48 +27,22 @@ const (
 	resultPhase = 2
 )
 
-// planner is that of a version, for host or GPU memory. It is the driver's.
-func (c *Comm) planner(v *Version, onGPU bool) *plan.Planner {
-	planner := &v.planner
-	if onGPU {
-		planner = &v.gpuPlanner
-	}
-	if *planner == nil {
-		ms := make([]plan.Member, 0, v.N)
-		for _, p := range v.peers {
-			if p != nil {
-				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs})
-			}
-		}
-		*planner = plan.New(ms, plan.Options{Force: c.cfg.Plan, AnyOrder: c.cfg.AnyOrder, SlotBytes: c.cfg.Shape.SlotBytes, GPU: onGPU})
-	}
-	return *planner
+// schedulePath is the path of such an operation.
+type schedulePath struct {
+	*common
+	run run
+}
+
+// scheduleOp is the state of one attempt at an operation on that path.
+type scheduleOp struct {
+	backend   backend
+	running   bool          // schedulePath.run is this operation's
+	stuck     time.Duration // since when it has not moved
+	announced slots.Set     // ranks that were sent the call
 }
 
 // rootless says that the root of the operation is not in its version, so that no data moves.
 func (o *Op) rootless() bool { return o.Kind.rooted() && o.Ver.peers[o.Root] == nil }
-
-// choose picks the algorithm, by what is equal on all members.
-func (c *Comm) choose(o *Op) {
-	o.plan, o.widen = plan.OneShot, 1
-	if !o.gpu.on && (!o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.rootless()) {
-		return
-	}
-	if o.planner = c.planner(o.Ver, o.gpu.on); o.rootless() {
-		o.plan = plan.Bruck // a barrier takes its place
-		return
-	}
-	if (o.Ver.hosts || o.gpu.on) && o.Kind.reduces() {
-		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
-	}
-	r := o.Kind.Request(int(o.h.bytes), o.widen, c.cfg.Retain)
-	r.Retained = r.Retained && !o.gpu.on
-	var first bool
-	if o.plan, first = o.planner.Choose(r); first && c.cfg.Log != nil && c.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
-		c.cfg.Log.Info("plan", "group", fmt.Sprintf("%x", c.cfg.Group), "epoch", o.Ver.Epoch, "op", o.Kind, "bytes", r.Bytes, "plan", o.plan,
-			"why", o.planner.Explain(r).Why)
-	}
-}
 
 // DefaultRetain is a good Config.Retain.
 const DefaultRetain = 64 << 10
@@ -97,91 +68,85 @@ func (o *Op) Plan() (id plan.ID, reordered bool) {
 	return plan.OneShot, false
 }
 
-// retains says that who completes the operation keeps what others may lack, instead of the completion hop. Not where what was read
-// in a slot is passed on: the hop tells that the reader has looked at the slot's stamp again.
-func (c *Comm) retains(o *Op) bool {
-	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel && !o.gpu.on
+func (sc *schedulePath) enter(o *Op) {
+	o.schedule, o.remote.used = scheduleOp{backend: hostBackend{}}, true
+	sc.copier.bindBuffers(o)
+	if o.Kind.parted() {
+		sc.copier.bindOwnPart(o, true)
+	}
 }
 
-// stepScheduled is Step for such an operation. agreed: a cut has decided it.
-func (c *Comm) stepScheduled(o *Op, head, agreed bool) Status {
+func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 	moved := o.published == 0
-	if moved && o.gpu.on {
-		if !head {
-			return Blocked
-		}
-		if ready, err := c.inputReady(o); err != nil {
-			return gpuFailed(o, err)
-		} else if !ready {
-			return Blocked
-		}
-	}
 	if moved {
-		c.show(o)
+		sc.show(o)
 	}
 	if !head {
-		return blockedOr(moved)
+		return blockedOr(moved), false
 	}
-	r := &c.run
-	if o.run == nil {
-		if !c.matesCame(o) {
-			return c.waits(o, moved)
+	r := &sc.run
+	if !o.schedule.running {
+		if !sc.matesCame(o) {
+			return sc.waits(o, moved), false
 		}
-		if err := r.begin(c, o); err != nil {
-			return c.misfit(o, err)
+		if me := sc.cfg.Rank; o.Kind == AllToAll && o.InParts[me] != o.OutParts[me] {
+			return sc.misfit(o, sc.wrongLength(o, me, o.InParts[me], o.OutParts[me])), false
 		}
-		if o.gpu.exec != nil {
-			if err := r.beginOnGPU(); err != nil {
-				return gpuFailed(o, err)
-			}
+		o.schedule.running = true
+		if err := r.begin(sc.common, o); err != nil {
+			return gpuFailed(o, err), false
 		}
-		r.zeroAbsent()
 	}
 	m, err := r.advance() // the operation's steps, and after them those of the completion hop
 	if err != nil {
-		return c.misfit(o, err)
-	}
-	if r.exec != nil && !o.pulled && r.exec.Err() != nil {
-		return gpuFailed(o, r.exec.Err())
+		return sc.misfit(o, err), false
 	}
 	moved = moved || m
 	if !o.pulled {
-		if !r.over() && !(agreed && c.retains(o) && c.forwarded(o)) {
-			return c.waits(o, moved)
+		if err := r.backend.failure(r); err != nil {
+			return gpuFailed(o, err), false
+		}
+		if !r.over() && !(agreed && sc.retains(o) && sc.forwarded(o)) {
+			return sc.waits(o, moved), false
 		}
 		faultpoint.Hit(faultpoint.PullAfter)
-		if !c.still(o) {
-			return Blocked
+		if !sc.still(o) {
+			return Blocked, false
 		}
-		if o.pulled = true; c.retains(o) {
-			c.retain(o)
+		if o.pulled = true; sc.retains(o) {
+			sc.inbox.retain(o)
 		} else if o.planner.Disseminates() {
 			r.disseminate()
-			return Progress
+			return Progress, false
 		}
 	}
-	if !agreed && !(r.over() && (o.planner.Disseminates() || c.heldByAll(o))) {
-		return c.waits(o, moved)
+	if !agreed && !r.over() {
+		return sc.waits(o, moved), false
 	}
-	if !c.decide(o) {
-		return blockedOr(moved)
+	o.hopped = o.planner.Disseminates()
+	return blockedOr(moved), true
+}
+
+func (sc *schedulePath) awaitHop(o *Op, st Status) Status { return sc.waits(o, st == Progress) }
+
+func (sc *schedulePath) complete(*Op, Status) Status { return Done }
+
+func (sc *schedulePath) leave(o *Op, completed bool) {
+	if o.schedule.running {
+		sc.run.end()
+		o.schedule.running = false
 	}
-	r.end()
-	for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
-		p.completed(o.Seq - 1)
+	if o.remote.end(completed); completed {
+		for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
+			p.completed(o.Seq - 1)
+		}
 	}
-	c.finish(o)
-	if o.rootless() && (o.Kind == Broadcast || o.Kind == Scatter) {
-		o.Err = &ErrSourceLost{o.Kind, o.Root, o.Ver.Epoch}
-		return Failed
-	}
-	return Done
 }
 
 // show says in the slot that this rank has arrived, and with which call.
-func (c *Comm) show(o *Op) {
+func (sc *schedulePath) show(o *Op) {
 	faultpoint.Hit(faultpoint.PublishBefore)
-	s := c.slot(c.own, o)
+	s := sc.slot(sc.own, o)
 	reopen(s.pub)
 	o.h.put(s.call)
 	if o.plan == plan.TwoLevel {
@@ -194,13 +159,13 @@ func (c *Comm) show(o *Op) {
 	faultpoint.Hit(faultpoint.SealAfter)
 	o.published = o.chunks
 	faultpoint.Hit(faultpoint.WakeBefore)
-	c.nudge()
+	sc.waker.nudge()
 }
 
 // matesCame says that all who share memory with this rank have arrived with the same call.
-func (c *Comm) matesCame(o *Op) bool {
+func (sc *schedulePath) matesCame(o *Op) bool {
 	for _, p := range o.Ver.locals {
-		if h, ok := c.headOf(o, p); !ok || h.digest != o.h.digest {
+		if h, ok := sc.headOf(o, p); !ok || h.digest != o.h.digest {
 			return false
 		}
 	}
@@ -208,60 +173,50 @@ func (c *Comm) matesCame(o *Op) bool {
 }
 
 // waits ends a step after which the operation needs more of others.
-func (c *Comm) waits(o *Op, moved bool) Status {
+func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	if moved {
-		o.stuck = 0
+		o.schedule.stuck = 0
 		return Progress
 	}
-	now := c.mem.Now()
-	if o.stuck == 0 {
-		o.stuck = now
+	now := sc.mem.Now()
+	if o.schedule.stuck == 0 {
+		o.schedule.stuck = now
 	}
-	if now-o.stuck < announceAfter {
-		c.again(announceAfter)
+	if now-o.schedule.stuck < announceAfter {
+		sc.waker.again(announceAfter)
 		return Blocked
 	}
-	c.announce(o)
-	return c.arrive(o)
+	sc.announce(o)
+	return sc.arrive(o)
 }
 
 // announce sends the call, as a contribution without bytes, to those who do not have it yet.
-func (c *Comm) announce(o *Op) {
+func (sc *schedulePath) announce(o *Op) {
 	for _, p := range o.Ver.remotes {
-		if o.announced.Has(p.Rank) {
+		if o.schedule.announced.Has(p.Rank) {
 			continue
 		}
-		f := c.frameOf(o, wire.KindData)
-		f.Total, f.Payload = callBytes, c.frame(callBytes)
+		f := sc.outbox.frameOf(o, wire.KindData)
+		f.Total, f.Payload = callBytes, sc.outbox.frame(callBytes)
 		o.h.put(f.Payload)
-		if errors.Is(c.send(p, f), device.ErrFull) {
-			c.again(announceAfter)
+		if errors.Is(sc.outbox.send(p, f), device.ErrFull) {
+			sc.waker.again(announceAfter)
 		} else {
-			o.announced.Add(p.Rank)
+			o.schedule.announced.Add(p.Rank)
 		}
 	}
-}
-
-// retain keeps the result until all have completed the operation.
-func (c *Comm) retain(o *Op) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	p := c.spare.part()
-	p.h, p.length, p.data = o.h, o.Call.out, c.spare.get(o.Call.out)
-	o.out.read(p.data, 0)
-	c.inbox[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
 
 // forwarded takes the result from one who has retained it, or asks for it.
-func (c *Comm) forwarded(o *Op) bool {
-	p := c.lookup(0, o.Ver.Epoch, o.Seq, resultPhase)
+func (sc *schedulePath) forwarded(o *Op) bool {
+	p := sc.inbox.lookup(0, o.Ver.Epoch, o.Seq, resultPhase)
 	if p == nil || len(p.data) != o.Call.out {
-		if c.mayAsk(o) {
-			c.need(o, 0, resultPhase)
+		if sc.forwarder.mayAsk(o) {
+			sc.forwarder.need(o, 0, resultPhase)
 		}
 		return false
 	}
-	c.run.abandon()
-	c.take(&o.out, 0, p.data)
+	sc.run.abandon()
+	sc.copier.take(&o.out, 0, p.data)
 	return true
 }

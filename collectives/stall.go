@@ -33,7 +33,7 @@ func (s *stall) reset() { s.waited, s.lookedAt = 0, 0 }
 // Stalled returns an error, once, if no read has completed for longer than limit and the time that the posted bytes may take.
 // The caller drives the group, and should abort it.
 func (c *Comm) Stalled(limit time.Duration) error {
-	s := &c.stall
+	s := &c.reader.stall
 	if s.waited <= limit+time.Duration(s.pending)*slowestByte {
 		return nil
 	}

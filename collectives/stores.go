@@ -59,7 +59,7 @@ func (s *stores) took(nsPerByte float64) {
 }
 
 // put copies into a slot.
-func (c *Comm) put(dst, src []byte) {
+func (c *copier) put(dst, src []byte) {
 	if len(dst) < leastStream {
 		c.mem.Copy(dst, src)
 		return
@@ -79,7 +79,7 @@ func (c *Comm) put(dst, src []byte) {
 }
 
 // deliver copies into a buffer of the caller's.
-func (c *Comm) deliver(b *buffer, dst, src []byte) {
+func (c *copier) deliver(b *buffer, dst, src []byte) {
 	switch {
 	case b.far:
 		vec.Stream(dst, src)

@@ -20,28 +20,28 @@ import (
 // the first operations of a version, which need not wait for that, go like the others.
 //
 // Where this rank reads something else because a peer has gone on to the next version, nothing is decided in this one any more.
-func (c *Comm) inTwoShots(o *Op) bool {
+func (sp *stagingPath) inTwoShots(o *Op) bool {
 	v := o.Ver
-	if o.plan != plan.TwoShot || o.h.bytes == 0 || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(c.cfg.Shape.Depth) {
+	if o.plan != plan.TwoShot || o.h.bytes == 0 || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(sp.cfg.Shape.Depth) {
 		return false
 	}
-	if o.Call.out/c.cfg.Shape.chunk() >= maxChunks/2 { // ack could not count its steps
+	if o.Call.out/sp.cfg.Shape.chunk() >= maxChunks/2 { // ack could not count its steps
 		return false
 	}
 	for _, p := range v.locals {
-		if a, _ := c.bind(p); a == nil || a.near.Load() != v.Epoch {
+		if a, _ := sp.bind(p); a == nil || a.near.Load() != v.Epoch {
 			return false
 		}
 	}
 	return true
 }
 
-func (o *Op) enterTwoShots(c *Comm) {
-	chunk := c.cfg.Shape.chunk()
+func (sp *stagingPath) enterTwoShots(o *Op) {
+	chunk := sp.cfg.Shape.chunk()
 	o.two, o.single, o.chunks = true, false, (o.Call.out+chunk-1)/chunk
 	o.rounds = 2 * o.chunks
 	if o.Keep {
-		c.stage(o)
+		sp.copier.stage(o)
 	}
 }
 
@@ -52,8 +52,8 @@ func (v *Version) share(i, n int) (lo, hi int) {
 }
 
 // givenIn is the bytes from lo to hi of what another rank gives in a chunk, which begins at the byte at and has its place in the slot.
-func (c *Comm) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
-	s := c.slot(p.area.Load(), o)
+func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
+	s := sp.slot(p.area.Load(), o)
 	if b := p.input(s, uint64(at+lo), hi-lo); b != nil {
 		return b
 	}
@@ -61,39 +61,39 @@ func (c *Comm) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 }
 
 // fillOthers puts chunk k of what this rank gives into its slot, without its own share.
-func (c *Comm) fillOthers(o *Op, s *slotMem, k int) {
-	at, n := c.chunkAt(o, k)
-	dst := s.data[c.cfg.Shape.place(k):]
-	lo, hi := o.Ver.share(o.Ver.index(c.cfg.Rank), n)
-	c.give(dst[:lo], &o.in, at)
+func (sp *stagingPath) fillOthers(o *Op, s *slotMem, k int) {
+	at, n := sp.chunkAt(o, k)
+	dst := s.data[sp.cfg.Shape.place(k):]
+	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
+	sp.copier.give(dst[:lo], &o.in, at)
 	faultpoint.Hit(faultpoint.PublishMid)
-	c.give(dst[hi:n], &o.in, at+hi)
+	sp.copier.give(dst[hi:n], &o.in, at+hi)
 }
 
 // chunkAt is where chunk k of the message begins, and its bytes.
-func (c *Comm) chunkAt(o *Op, k int) (at, n int) {
-	chunk := c.cfg.Shape.chunk()
+func (sp *stagingPath) chunkAt(o *Op, k int) (at, n int) {
+	chunk := sp.cfg.Shape.chunk()
 	return k * chunk, min(chunk, o.Call.out-k*chunk)
 }
 
 // twoShots takes all steps that need not wait.
-func (c *Comm) twoShots(o *Op) (moved bool) {
-	own, stamp := c.slot(c.own, o), stampOf(o.Ver.Epoch, o.Seq)<<stampShift
+func (sp *stagingPath) twoShots(o *Op) (moved bool) {
+	own, stamp := sp.slot(sp.own, o), stampOf(o.Ver.Epoch, o.Seq)<<stampShift
 	for o.consumed < o.rounds {
 		if k := o.consumed / 2; o.consumed%2 == 0 {
 			// What lay in the place of the share before must have been copied by all.
-			if o.published <= k || !c.roundReady(o, k) || k >= c.cfg.Shape.ring() && !c.acked(o, 2*(k-c.cfg.Shape.ring()+1)) {
+			if o.published <= k || !sp.roundReady(o, k) || k >= sp.cfg.Shape.ring() && !sp.acked(o, 2*(k-sp.cfg.Shape.ring()+1)) {
 				break
 			}
-			c.reduceShare(o, own, k)
+			sp.reduceShare(o, own, k)
 		} else {
-			if !c.acked(o, o.consumed) {
+			if !sp.acked(o, o.consumed) {
 				break
 			}
 			if o.direct && k == o.chunks-1 {
 				o.seal(own)
 			}
-			c.copyShares(o, k)
+			sp.copyShares(o, k)
 		}
 		o.consumed++
 		own.ack.Store(stamp | uint64(o.consumed)<<1)
@@ -105,31 +105,31 @@ func (c *Comm) twoShots(o *Op) (moved bool) {
 	return moved
 }
 
-func (c *Comm) reduceShare(o *Op, own *slotMem, k int) {
-	at, n := c.chunkAt(o, k)
-	lo, hi := o.Ver.share(o.Ver.index(c.cfg.Rank), n)
+func (sp *stagingPath) reduceShare(o *Op, own *slotMem, k int) {
+	at, n := sp.chunkAt(o, k)
+	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
 	if lo == hi {
 		return
 	}
-	place := c.cfg.Shape.place(k)
+	place := sp.cfg.Shape.place(k)
 	for r, p := range o.Ver.peers {
-		if c.srcs[r] = nil; p != nil && r != c.cfg.Rank {
-			c.srcs[r] = c.givenIn(o, p, at, place, lo, hi)
+		if sp.srcs[r] = nil; p != nil && r != sp.cfg.Rank {
+			sp.srcs[r] = sp.givenIn(o, p, at, place, lo, hi)
 		}
 	}
-	c.reduce(o, at+lo, hi-lo, &o.in, at+lo)
-	c.give(own.data[place+lo:place+hi], &o.out, at+lo)
+	sp.reduce(o, at+lo, hi-lo, &o.in, at+lo)
+	sp.copier.give(own.data[place+lo:place+hi], &o.out, at+lo)
 }
 
-func (c *Comm) copyShares(o *Op, k int) {
-	at, n := c.chunkAt(o, k)
-	place, i := c.cfg.Shape.place(k), 0
+func (sp *stagingPath) copyShares(o *Op, k int) {
+	at, n := sp.chunkAt(o, k)
+	place, i := sp.cfg.Shape.place(k), 0
 	for r, p := range o.Ver.peers {
 		if p == nil {
 			continue
 		}
-		if lo, hi := o.Ver.share(i, n); r != c.cfg.Rank {
-			c.take(&o.out, at+lo, c.slot(p.area.Load(), o).data[place+lo:place+hi])
+		if lo, hi := o.Ver.share(i, n); r != sp.cfg.Rank {
+			sp.copier.take(&o.out, at+lo, sp.slot(p.area.Load(), o).data[place+lo:place+hi])
 		}
 		if i++; i == o.Ver.N/2 {
 			faultpoint.Hit(faultpoint.PullMid)

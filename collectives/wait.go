@@ -2,6 +2,7 @@ package collectives
 
 import (
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/slots"
@@ -48,7 +49,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			continue
 		}
 		if p.Arena == nil {
-			if !held && p.done.Load() < seq && c.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
+			if !held && p.done.Load() < seq && c.inbox.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.inbox.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
 				s.Add(p.Slot)
 			}
 		} else if a, _ := c.bind(p); a == nil {
@@ -76,14 +77,7 @@ func (c *Comm) LongestDeadline(o *Op) time.Duration {
 			longest = max(longest, time.Duration(h.deadline))
 		}
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, p := range o.Ver.remotes {
-		if q := c.inbox[inKey{p.Rank, o.Ver.Epoch, o.Seq, o.Phase}]; q != nil {
-			longest = max(longest, time.Duration(q.h.deadline))
-		}
-	}
-	return longest
+	return max(longest, c.inbox.longestDeadline(o))
 }
 
 // Arrived is the highest sequence at which this rank has arrived, in the version that the operation is in. One that waits
@@ -163,7 +157,7 @@ func (c *Comm) LastOfCore(o *Op) bool {
 			}
 		}
 	}
-	return c.allSingle(o)
+	return c.paths.staging.allSingle(o)
 }
 
 // Who sleeps says so, looks once more, and sleeps unless the generation has changed meanwhile. Who has changed what others wait
@@ -174,33 +168,43 @@ func (c *Comm) LastOfCore(o *Op) bool {
 
 // Sleep waits until something changes in the group, for at most d. The caller has seen a Step that was Blocked; check
 // steps once more after we have said that somebody sleeps, and returns true if there is something to do after all.
-func (c *Comm) Sleep(d time.Duration, check func() bool) {
-	if c.park(d, check) {
+func (c *Comm) Sleep(d time.Duration, check func() bool) { c.waker.await(d, check) }
+
+// waker lets the driver sleep, and wakes the sleepers of the host.
+type waker struct {
+	*common
+	gen, sleep Word32
+	soon       atomic.Int64 // see again
+	parking    parking
+}
+
+func (wk *waker) await(d time.Duration, check func() bool) {
+	if wk.park(d, check) {
 		return
 	}
-	g := c.gen.Load()
-	for s := c.sleep.Load(); !c.sleep.CompareAndSwap(s, (s|1)+2); {
-		s = c.sleep.Load()
+	g := wk.gen.Load()
+	for s := wk.sleep.Load(); !wk.sleep.CompareAndSwap(s, (s|1)+2); {
+		s = wk.sleep.Load()
 	}
-	c.soon.Store(0)
+	wk.soon.Store(0)
 	if check() {
 		return
 	}
-	c.mem.Wait(c.gen, g, c.untilAgain(d))
+	wk.mem.Wait(wk.gen, g, wk.untilAgain(d))
 }
 
 // untilAgain shortens a sleep to what the last step has asked for.
-func (c *Comm) untilAgain(d time.Duration) time.Duration {
-	if soon := c.soon.Load(); soon != 0 {
+func (wk *waker) untilAgain(d time.Duration) time.Duration {
+	if soon := wk.soon.Load(); soon != 0 {
 		return min(d, time.Duration(soon))
 	}
 	return d
 }
 
 // again has a caller who is about to sleep step again within d, though nobody wakes it.
-func (c *Comm) again(d time.Duration) {
-	if soon := c.soon.Load(); soon == 0 || int64(d) < soon {
-		c.soon.Store(int64(d))
+func (wk *waker) again(d time.Duration) {
+	if soon := wk.soon.Load(); soon == 0 || int64(d) < soon {
+		wk.soon.Store(int64(d))
 	}
 }
 
@@ -208,20 +212,20 @@ func (c *Comm) again(d time.Duration) {
 const fullWait = time.Millisecond
 
 // nudge wakes everybody of this host who may sleep in the group.
-func (c *Comm) nudge() {
-	if s := c.sleep.Load(); s&1 != 0 {
-		c.wake(s)
+func (wk *waker) nudge() {
+	if s := wk.sleep.Load(); s&1 != 0 {
+		wk.wake(s)
 	}
 }
 
 // Wake is nudge for rare events: it does not rely on what others have said.
 func (c *Comm) Wake() {
-	c.parking.wake()
-	c.wake(c.sleep.Load())
+	c.waker.parking.wake()
+	c.waker.wake(c.waker.sleep.Load())
 }
 
-func (c *Comm) wake(said uint32) {
-	c.gen.Add(1)
-	c.mem.Wake(c.gen)
-	c.sleep.CompareAndSwap(said, said&^1)
+func (wk *waker) wake(said uint32) {
+	wk.gen.Add(1)
+	wk.mem.Wake(wk.gen)
+	wk.sleep.CompareAndSwap(said, said&^1)
 }

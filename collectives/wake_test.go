@@ -89,7 +89,8 @@ func (w *wakeWorld) saw(v uint64) uint64 {
 // newWakeWorld makes a thread for each program: s: sleep, n: change something and nudge, w: change something and wake.
 func newWakeWorld(programs []string) *wakeWorld {
 	w := &wakeWorld{}
-	w.c = &Comm{mem: w, gen: &wakeWord{w: w}, sleep: &wakeWord{w: w}}
+	w.c = &Comm{common: common{mem: w}}
+	w.c.waker = waker{common: &w.c.common, gen: &wakeWord{w: w}, sleep: &wakeWord{w: w}}
 	for _, p := range programs {
 		t := &wakeThread{}
 		w.threads = append(w.threads, t)
@@ -122,7 +123,7 @@ func (w *wakeWorld) do(task rune) {
 	w.news++
 	news := int(w.saw(uint64(w.news)))
 	if task == 'n' {
-		w.c.nudge()
+		w.c.waker.nudge()
 	} else {
 		w.c.Wake()
 	}
@@ -147,7 +148,7 @@ func (w *wakeWorld) key() (k uint64) {
 	for _, t := range w.threads {
 		k = mix(mix(k, t.past), uint64(t.seen)<<2|uint64(b2i(t.asleep))<<1|uint64(b2i(t.over)))
 	}
-	k = mix(k, uint64(w.c.gen.(*wakeWord).v)<<32|uint64(w.c.sleep.(*wakeWord).v))
+	k = mix(k, uint64(w.c.waker.gen.(*wakeWord).v)<<32|uint64(w.c.waker.sleep.(*wakeWord).v))
 	return mix(k, uint64(w.news)<<32|uint64(w.told))
 }
 

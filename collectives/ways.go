@@ -156,27 +156,27 @@ func (o *Op) copies() int {
 func (s Shape) leastLent() int { return max(1, s.small()) }
 
 // chooseWay says whether an operation, whose slot is free, should try a single copy.
-func (c *Comm) chooseWay(o *Op) bool {
-	v, l, s := o.Ver, &o.lending, c.slot(c.own, o)
+func (cp *singleCopyPath) chooseWay(o *Op) bool {
+	v, l, s := o.Ver, &o.lending, cp.slot(cp.own, o)
 	if len(v.remotes) > 0 || len(v.locals) == 0 || slices.ContainsFunc(v.locals, func(p *peer) bool { return p.Private == nil }) {
 		return false
 	}
-	if c.cfg.Arena.AlwaysLend {
+	if cp.cfg.Arena.AlwaysLend {
 		return true
 	}
-	l.size = c.ways.classOf(o)
+	l.size = cp.ways.classOf(o)
 	if l.way = l.size.next; l.way&wayTimed != 0 {
-		s.began.Store(uint64(c.mem.Now()))
+		s.began.Store(uint64(cp.mem.Now()))
 	}
-	if c.cfg.Rank < v.locals[0].Rank {
-		c.collectTimes(o)
+	if cp.cfg.Rank < v.locals[0].Rank {
+		cp.collectTimes(o)
 		options := wayLent
-		if !o.out.far && o.copies() > 2*c.cfg.Shape.eager() {
+		if !o.out.far && o.copies() > 2*cp.cfg.Shape.eager() {
 			options |= wayFar
 		}
 		counts, next := l.size.begin(l.way, options)
 		if counts {
-			c.ways.timed = append(c.ways.timed, timed{l.size, l.way, o.Seq})
+			cp.ways.timed = append(cp.ways.timed, timed{l.size, l.way, o.Seq})
 		}
 		s.advice.Store(o.lends() | uint64(next))
 	}
@@ -185,13 +185,13 @@ func (c *Comm) chooseWay(o *Op) bool {
 }
 
 // collectTimes scores the operations that all have completed, now that the slot of o is free.
-func (c *Comm) collectTimes(o *Op) {
-	c.ways.timed = slices.DeleteFunc(c.ways.timed, func(t timed) bool {
-		if t.seq+uint64(c.cfg.Shape.Depth) > o.Seq {
+func (cp *singleCopyPath) collectTimes(o *Op) {
+	cp.ways.timed = slices.DeleteFunc(cp.ways.timed, func(t timed) bool {
+		if t.seq+uint64(cp.cfg.Shape.Depth) > o.Seq {
 			return false
 		}
-		i := c.slotOf(t.seq, 0)
-		took := c.own.slots[i].took.Load()
+		i := cp.slotOf(t.seq, 0)
+		took := cp.own.slots[i].took.Load()
 		for _, p := range o.Ver.locals {
 			took = max(took, p.area.Load().slots[i].took.Load())
 		}
@@ -201,11 +201,11 @@ func (c *Comm) collectTimes(o *Op) {
 }
 
 // noteWay takes the first member's advice at the end of an operation, and shows what that took here.
-func (c *Comm) noteWay(o *Op) {
-	l, own := &o.lending, c.slot(c.own, o)
+func (cp *singleCopyPath) noteWay(o *Op) {
+	l, own := &o.lending, cp.slot(cp.own, o)
 	first := own
-	if p := o.Ver.locals[0]; p.Rank < c.cfg.Rank {
-		first = c.slot(p.area.Load(), o)
+	if p := o.Ver.locals[0]; p.Rank < cp.cfg.Rank {
+		first = cp.slot(p.area.Load(), o)
 	}
 	l.size.next = 0
 	if w := first.advice.Load() ^ o.lends(); w <= uint64(wayFar|wayLent|wayTimed) {
@@ -219,9 +219,9 @@ func (c *Comm) noteWay(o *Op) {
 	default:
 		began := own.began.Load()
 		for _, p := range o.Ver.locals {
-			began = max(began, c.slot(p.area.Load(), o).began.Load())
+			began = max(began, cp.slot(p.area.Load(), o).began.Load())
 		}
-		took = uint64(c.mem.Now()) - began
+		took = uint64(cp.mem.Now()) - began
 	}
 	if own.took.Load() != took {
 		own.took.Store(took)

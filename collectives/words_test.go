@@ -117,7 +117,8 @@ func TestWordOfAnother(t *testing.T) {
 			hostWords(old.cfg.Words).giveBack(off, id)
 		}
 	}
-	next := &Comm{cfg: old.cfg, mem: old.mem, own: old.own, use: old.use + 1, dec: old.dec, gen: old.gen, sleep: old.sleep}
+	next := &Comm{common: common{cfg: old.cfg, mem: old.mem, own: old.own, word: old.word}, use: old.use + 1, dec: old.dec}
+	next.init()
 	next.cur.Store(old.Current())
 	next.rearm(next.Current())
 	now := old.dec.Load()

@@ -11,14 +11,14 @@ var GPU = []Mutation{
 	{
 		Name: "a sum is sent before its kernel has run", Property: "P2", File: "collectives/gpurun.go",
 		Test: "pg TestGPUCollectivesHaveTheBitsOfTheHost",
-		Old:  "return loaded || r.settled(l)",
-		New:  `return loaded || broken.Is("a sum is sent before its kernel has run") || r.settled(l)`,
+		Old:  "return loaded || g.settled(r, l)",
+		New:  `return loaded || broken.Is("a sum is sent before its kernel has run") || g.settled(r, l)`,
 	},
 	{
 		Name: "an input is sent before it is staged", Property: "P2", File: "collectives/gpurun.go",
 		Test: "pg TestGPUCollectivesHaveTheBitsOfTheHost",
-		Old:  "l.gpu.running || r.settled(l)",
-		New:  `l.gpu.running || broken.Is("an input is sent before it is staged") || r.settled(l)`,
+		Old:  "l.gpu.running || g.settled(r, l)",
+		New:  `l.gpu.running || broken.Is("an input is sent before it is staged") || g.settled(r, l)`,
 	},
 	{
 		Name: "the host clears GPU memory", Property: "P5", File: "collectives/buffer.go",

@@ -39,47 +39,51 @@ var Machine = []Mutation{
 	{
 		Name: "set applied per chunk", Property: "P2", File: "collectives/pull.go",
 		Old: "	p := o.Ver.peers[r]\n	if p == nil {\n		return nil, 0\n",
-		New: "	p := o.Ver.peers[r]\n	if p == nil || broken.Is(\"set applied per chunk\") && c.cur.Load().peers[r] == nil {\n		return nil, 0\n",
+		New: "	p := o.Ver.peers[r]\n	if p == nil || broken.Is(\"set applied per chunk\") && sp.cur.Load().peers[r] == nil {\n		return nil, 0\n",
 	},
 	{
 		Name: "set applied per chunk", Property: "P2", File: "collectives/pull.go",
 		Old: "	v := o.Ver\n	if o.Kind == AllReduce {\n",
-		New: "	v := o.Ver\n	if broken.Is(\"set applied per chunk\") {\n		v = c.cur.Load()\n	}\n	if o.Kind == AllReduce {\n",
+		New: "	v := o.Ver\n	if broken.Is(\"set applied per chunk\") {\n		v = sp.cur.Load()\n	}\n	if o.Kind == AllReduce {\n",
 	},
 	{
 		Name: "set applied per chunk", Property: "P2", File: "collectives/twoshot.go",
-		Old: "		if lo, hi := o.Ver.share(i, n); r != c.cfg.Rank {\n",
-		New: "		if lo, hi := o.Ver.share(i, n); r != c.cfg.Rank && !(broken.Is(\"set applied per chunk\") && c.cur.Load().peers[r] == nil) {\n",
+		Old: "		if lo, hi := o.Ver.share(i, n); r != sp.cfg.Rank {\n",
+		New: "		if lo, hi := o.Ver.share(i, n); r != sp.cfg.Rank && !(broken.Is(\"set applied per chunk\") && sp.cur.Load().peers[r] == nil) {\n",
 	},
 	{
 		Name: "set applied per chunk", Property: "P2", File: "collectives/parts.go",
-		Old: "	v, me, at := o.Ver, c.cfg.Rank, 0\n",
-		New: "	v, me, at := o.Ver, c.cfg.Rank, 0\n	if broken.Is(\"set applied per chunk\") && k > 0 && c.cur.Load().N < v.N {\n		v = c.cur.Load()\n	}\n",
+		Old: "	v, me, at := o.Ver, sp.cfg.Rank, 0\n",
+		New: "	v, me, at := o.Ver, sp.cfg.Rank, 0\n	if broken.Is(\"set applied per chunk\") && k > 0 && sp.cur.Load().N < v.N {\n		v = sp.cur.Load()\n	}\n",
 	},
 	{
 		Name: "set applied per chunk", Property: "P2", File: "collectives/alltoall.go",
 		Old: "		case n == 0: //",
-		New: "		case n == 0, broken.Is(\"set applied per chunk\") && k > 0 && c.cur.Load().peers[r] == nil: //",
+		New: "		case n == 0, broken.Is(\"set applied per chunk\") && k > 0 && sp.cur.Load().peers[r] == nil: //",
 	},
 	{
 		Name: "a part is given back before it is read", Property: "P2", File: "collectives/parts.go",
-		Old: "		if err := c.takeParts(o, o.consumed); err != nil {\n",
+		Old: "		if err := sp.takeParts(o, o.consumed); err != nil {\n",
 		New: `		if broken.Is("a part is given back before it is read") {
-			c.slot(c.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed+1)<<1)
-			c.nudge()
+			sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed+1)<<1)
+			sp.waker.nudge()
 		}
-		if err := c.takeParts(o, o.consumed); err != nil {
+		if err := sp.takeParts(o, o.consumed); err != nil {
 `,
 	},
 	{
-		Name: "who has given may leave", Property: "P1", File: "collectives/decide.go",
-		Old: "	if len(v.remotes) == 0 && !o.holds || c.retains(o)",
-		New: `	if len(v.remotes) == 0 && !o.holds || broken.Is("who has given may leave") || c.retains(o)`,
+		Name: "who has given may leave", Property: "P1", File: "collectives/common.go",
+		Old: "o.holds) && !c.retains(o)",
+		New: `o.holds) && !broken.Is("who has given may leave") && !c.retains(o)`,
 	},
 	{
 		Name: "a schedule without its completion hop", Property: "P1", File: "collectives/scheduled.go",
-		Old: "	if !agreed && !(r.over()",
-		New: `	if !agreed && !broken.Is("a schedule without its completion hop") && !(r.over()`,
+		Old: "	if !agreed && !r.over() {\n",
+		New: `	if o.hopped = broken.Is("a schedule without its completion hop"); o.hopped {
+		return blockedOr(moved), true
+	}
+	if !agreed && !r.over() {
+`,
 	},
 	{
 		Name: "a wave overwrites what the one before has shared", Property: "P2", File: "collectives/messages.go",
@@ -97,7 +101,7 @@ var Machine = []Mutation{
 		New: "func (r *read) free() {\n	if r.state == readPosted && !broken.Is(\"a cancelled read is not drained\") {",
 	},
 	{
-		Name: "rows are taken before they are read", Property: "P2", File: "collectives/op.go",
+		Name: "rows are taken before they are read", Property: "P2", File: "collectives/staging.go",
 		Old: "	if len(o.remote.reads) > 0 {",
 		New: `	if len(o.remote.reads) > 0 && !broken.Is("rows are taken before they are read") {`,
 	},
@@ -123,13 +127,13 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
-		Old: "	if p := c.inbox[inKey{rank, v, seq, phase}]; p.complete() {\n",
-		New: "	if broken.Is(\"no version in headers\") {\n		v = 0\n	}\n	if p := c.inbox[inKey{rank, v, seq, phase}]; p.complete() {\n",
+		Old: "	if p := in.parts[inKey{rank, v, seq, phase}]; p.complete() {\n",
+		New: "	if broken.Is(\"no version in headers\") {\n		v = 0\n	}\n	if p := in.parts[inKey{rank, v, seq, phase}]; p.complete() {\n",
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
-		Old: "func (c *Comm) stale(version, seq uint64) bool {\n",
-		New: "func (c *Comm) stale(version, seq uint64) bool {\n	if broken.Is(\"no version in headers\") {\n		return false\n	}\n",
+		Old: "func (in *inbox) stale(version, seq uint64) bool {\n",
+		New: "func (in *inbox) stale(version, seq uint64) bool {\n	if broken.Is(\"no version in headers\") {\n		return false\n	}\n",
 	},
 	{
 		Name: "who is excluded is not told", Property: "P4", File: "fault/install.go",

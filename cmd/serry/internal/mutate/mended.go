@@ -47,9 +47,9 @@ var Mended = []Mutation{
 		New:  `	if !broken.Is("a newcomer cannot tell its view") && cfg.Change.Epoch == cfg.View.Epoch &&`,
 	},
 	{
-		Name: "who waits for a slot has not arrived", Property: "P6", File: "collectives/op.go",
+		Name: "who waits for a slot has not arrived", Property: "P6", File: "collectives/step.go",
 		Test: "collectives TestWhoWaitsForASlotHasArrived",
-		Old:  "			c.entered.Store(stampOf(v.Epoch, o.Seq))\n",
+		Old:  "		c.entered.Store(stampOf(v.Epoch, o.Seq))\n",
 		New: `			if !broken.Is("who waits for a slot has not arrived") {
 				c.entered.Store(stampOf(v.Epoch, o.Seq))
 			}
@@ -58,10 +58,10 @@ var Mended = []Mutation{
 	{
 		Name: "nobody sleeps any more before the wake", Property: "P5", File: "collectives/wait.go",
 		Test: "collectives TestWakes",
-		Old:  "func (c *Comm) wake(said uint32) {\n",
-		New: `func (c *Comm) wake(said uint32) {
+		Old:  "func (wk *waker) wake(said uint32) {\n",
+		New: `func (wk *waker) wake(said uint32) {
 	if broken.Is("nobody sleeps any more before the wake") {
-		c.sleep.CompareAndSwap(said, said&^1)
+		wk.sleep.CompareAndSwap(said, said&^1)
 	}
 `,
 	},

@@ -10,19 +10,19 @@ var Collectives = []Mutation{
 	{
 		// Arrival is the count of those who have published, not what each says in its own sealed word.
 		Name: "counter instead of seals", Property: "P2", File: "collectives/publish.go",
-		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		c.nudge()\n",
+		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		sp.waker.nudge()\n",
 		New: `		faultpoint.Hit(faultpoint.WakeBefore)
-		if n := c.mem.Word64(c.cfg.Words, c.word+448); broken.Is("counter instead of seals") {
+		if n := sp.counter(); broken.Is("counter instead of seals") {
 			for v := n.Load(); !n.CompareAndSwap(v, v+1); v = n.Load() {
 			}
 		}
-		c.nudge()
+		sp.waker.nudge()
 `,
 	},
 	{
-		Name: "counter instead of seals", Property: "P2", File: "collectives/op.go",
+		Name: "counter instead of seals", Property: "P2", File: "collectives/common.go",
 		Old: "			if w>>stampShift != stamp {\n				return Blocked\n			}\n			if le.Uint64",
-		New: `			if n := c.mem.Word64(c.cfg.Words, c.word+448); broken.Is("counter instead of seals") {
+		New: `			if n := c.counter(); broken.Is("counter instead of seals") {
 				if n.Load() < o.Seq*uint64(v.N) {
 					return Blocked
 				}
@@ -35,34 +35,34 @@ var Collectives = []Mutation{
 			if le.Uint64`,
 	},
 	{
-		Name: "counter instead of seals", Property: "P2", File: "collectives/decide.go",
-		Old: "func (c *Comm) still(o *Op) bool {\n",
-		New: "func (c *Comm) still(o *Op) bool {\n	if broken.Is(\"counter instead of seals\") {\n		return true\n	}\n",
+		Name: "counter instead of seals", Property: "P2", File: "collectives/common.go",
+		Old: "func (c *common) still(o *Op) bool {\n",
+		New: "func (c *common) counter() Word { return c.mem.Word64(c.cfg.Words, c.word+448) }\n\nfunc (c *common) still(o *Op) bool {\n	if broken.Is(\"counter instead of seals\") {\n		return true\n	}\n",
 	},
 	{
-		Name: "no re-check before return", Property: "P4", File: "collectives/op.go",
-		Old: "		if !c.still(o) {\n			return Blocked // evicted",
-		New: "		if !broken.Is(\"no re-check before return\") && !c.still(o) {\n			return Blocked // evicted",
+		Name: "no re-check before return", Property: "P4", File: "collectives/staging.go",
+		Old: "	if !sp.still(o) {\n		return Blocked // evicted",
+		New: "	if !broken.Is(\"no re-check before return\") && !sp.still(o) {\n		return Blocked // evicted",
 	},
 	{
-		Name: "slot reused too early", Property: "P2", File: "collectives/op.go",
+		Name: "slot reused too early", Property: "P2", File: "collectives/step.go",
 		Old: "if o.published == 0 && !c.reusable(o) {",
 		New: `if o.published == 0 && !broken.Is("slot reused too early") && !c.reusable(o) {`,
 	},
 	{
 		Name: "wake lost after the swap", Property: "P5", File: "collectives/wait.go",
-		Old: "	c.gen.Add(1)\n	c.mem.Wake(c.gen)\n",
-		New: "	if !broken.Is(\"wake lost after the swap\") {\n		c.gen.Add(1)\n		c.mem.Wake(c.gen)\n	}\n",
+		Old: "	wk.gen.Add(1)\n	wk.mem.Wake(wk.gen)\n",
+		New: "	if !broken.Is(\"wake lost after the swap\") {\n		wk.gen.Add(1)\n		wk.mem.Wake(wk.gen)\n	}\n",
 	},
 	{
 		Name: "late plain store", Property: "P2", File: "collectives/publish.go",
-		Old: "		c.fillChunk(o, s, k)\n		o.published++\n",
-		New: "		if !broken.Is(\"late plain store\") {\n			c.fillChunk(o, s, k)\n		}\n		o.published++\n",
+		Old: "		sp.fillChunk(o, s, k)\n		o.published++\n",
+		New: "		if !broken.Is(\"late plain store\") {\n			sp.fillChunk(o, s, k)\n		}\n		o.published++\n",
 	},
 	{
 		Name: "late plain store", Property: "P2", File: "collectives/publish.go",
 		Old: "		s.pub.Store(w)\n",
-		New: "		s.pub.Store(w)\n		if broken.Is(\"late plain store\") {\n			c.fillChunk(o, s, k)\n		}\n",
+		New: "		s.pub.Store(w)\n		if broken.Is(\"late plain store\") {\n			sp.fillChunk(o, s, k)\n		}\n",
 	},
 	{
 		Name: "nothing said before deciding", Property: "P1", File: "collectives/decide.go",
@@ -86,8 +86,8 @@ var Collectives = []Mutation{
 	},
 	{
 		Name: "a new view wakes nobody", Property: "P5", File: "collectives/comm.go",
-		Old: "	c.prune(v)\n	c.Wake()\n",
-		New: "	c.prune(v)\n	if !broken.Is(\"a new view wakes nobody\") {\n		c.Wake()\n	}\n",
+		Old: "	c.inbox.prune()\n	c.Wake()\n",
+		New: "	c.inbox.prune()\n	if !broken.Is(\"a new view wakes nobody\") {\n		c.Wake()\n	}\n",
 	},
 	{
 		Name: "no second look before sleeping", Property: "P5", File: "collectives/wait.go",

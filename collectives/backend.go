@@ -1,0 +1,74 @@
+package collectives
+
+import (
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// backend does the steps of a schedule that depend on the kind of memory in which its values lie.
+type backend interface {
+	// begin follows run.prepare, and end follows the last step, wherever the schedule stood.
+	begin(r *run) error
+	end(r *run)
+	// failure returns an error that has made the results worthless.
+	failure(r *run) error
+
+	// startWave, maySend and settled report whether a wave may take its first step, take a Send step, and end.
+	startWave(r *run, l *lane) bool
+	maySend(r *run, l *lane, s *plan.Step) bool
+	settled(r *run, l *lane) bool
+
+	// scratch returns memory that lasts until the wave is over.
+	scratch(l *lane, n int) []byte
+	load(r *run, l *lane, v int32)
+	reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form)
+	// export lets the receiver of f read a value.
+	export(r *run, l *lane, val *operand, f *device.Frame) error
+}
+
+// hostBackend is the backend for host memory, in which each step is done when it returns.
+type hostBackend struct{}
+
+func (hostBackend) begin(r *run) error {
+	if !r.worksInPlace() {
+		r.c.copier.stage(r.o)
+	}
+	return nil
+}
+
+func (hostBackend) end(*run)                             {}
+func (hostBackend) failure(*run) error                   { return nil }
+func (hostBackend) startWave(*run, *lane) bool           { return true }
+func (hostBackend) maySend(*run, *lane, *plan.Step) bool { return true }
+func (hostBackend) settled(*run, *lane) bool             { return true }
+func (hostBackend) load(r *run, l *lane, v int32)        { r.load(l, v) }
+
+func (hostBackend) scratch(l *lane, n int) []byte {
+	b := device.NewBuffer(n)
+	l.buffers = append(l.buffers, b)
+	return b.Bytes
+}
+
+func (hostBackend) reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form) {
+	switch {
+	case from == plan.Plain && to == plan.Plain:
+		vec.Reduce(dst, srcs, o.DType, o.Reduce, o.Ver.N)
+	case from == plan.Plain:
+		vec.Partial(dst, srcs, o.DType, o.Reduce)
+	case to == plan.Partial:
+		vec.Merge(dst, srcs, o.DType, o.Reduce)
+	default:
+		vec.Finish(dst, srcs, o.DType, o.Reduce, o.Ver.N)
+	}
+}
+
+func (hostBackend) export(r *run, l *lane, val *operand, f *device.Frame) (err error) {
+	if val.whole != nil {
+		f.Payload, err = r.o.remote.exports.describe(r.c, f.Payload, val.b, val.whole)
+		return err
+	}
+	f.Flags |= flagRelease
+	f.Payload, err = l.exports.describe(r.c, f.Payload, val.b, val.b)
+	return err
+}

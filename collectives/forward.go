@@ -1,0 +1,128 @@
+package collectives
+
+import (
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// forwarder gets a survivor what a lost member still owed it, in an operation that a cut has decided. Both the asking and the
+// answering side are here.
+type forwarder struct{ *common }
+
+// askEvery is how often we ask again: whom we ask may not know of the cut yet, and his answer may find no room.
+const askEvery = 2 * time.Millisecond
+
+// ask asks the living for what a lost member still owed us: the operation lies before the cut, so somebody has it.
+func (fw *forwarder) ask(o *Op) {
+	if !fw.mayAsk(o) {
+		return
+	}
+	now := fw.cur.Load()
+	for r := o.arrived; r < fw.size; r++ {
+		p := o.Ver.peers[r]
+		if p == nil || p.Arena != nil || (now.peers[r] != nil && now.peers[r].Inc == p.Inc) || fw.inbox.lookup(r, o.Ver.Epoch, o.Seq, o.Phase) != nil {
+			continue
+		}
+		fw.need(o, r, o.Phase)
+	}
+}
+
+func (fw *forwarder) mayAsk(o *Op) bool {
+	t := fw.mem.Now()
+	fw.waker.again(askEvery)
+	if o.asked != 0 && t-o.asked < askEvery {
+		return false
+	}
+	o.asked = t
+	o.asks++
+	return true
+}
+
+// askAtOnce is how many ranks are asked at a time: each that has it answers in full.
+const askAtOnce = 8
+
+// need asks the next few for the contribution of a rank.
+func (fw *forwarder) need(o *Op, rank int, phase uint8) {
+	v := fw.cur.Load()
+	others := slices.Concat(v.locals, v.remotes)
+	for i := range min(askAtOnce, len(others)) {
+		if q := others[(fw.cfg.Rank+o.asks*askAtOnce+i)%len(others)]; q.Send != nil {
+			f := fw.outbox.frameOf(o, wire.KindNeed)
+			f.Tag, f.Phase = uint32(rank), phase
+			fw.outbox.send(q, f)
+		}
+	}
+}
+
+// answer forwards the contribution of the rank in f.Tag, if we hold it, to one that lacks it. Only class (a) contributions
+// are asked for: they are the same for every receiver.
+func (fw *forwarder) answer(to int, f *device.Frame) {
+	r := int(f.Tag)
+	if r >= fw.size {
+		return
+	}
+	h, data := fw.inbox.fromInbox(r, f)
+	if data == nil && f.Phase != resultPhase {
+		h, data = fw.fromSlot(r, f)
+	}
+	if data == nil {
+		return
+	}
+	v := fw.cur.Load()
+	dst := v.peers[to]
+	if dst == nil || dst.Send == nil || !Kind(h.kind).allHoldTheSame() || len(data) > wire.MaxPayload-callBytes {
+		return
+	}
+	b := make([]byte, callBytes+len(data))
+	h.put(b)
+	copy(b[callBytes:], data)
+	out := device.Frame{Payload: b}
+	out.Kind, out.Tag, out.Phase = wire.KindForward, uint32(r), f.Phase
+	out.Version, out.Seq, out.Total = f.Version, f.Seq, uint64(len(b))
+	out.CallDigest = h.digest
+	for w := fw.first.Load(); w != nil; w = w.next.Load() {
+		if w.Epoch == f.Version {
+			out.SetDigest = w.digest
+		}
+	}
+	fw.outbox.send(dst, &out)
+}
+
+// fromSlot reads the contribution of a rank of this host, dead or alive, from its slot.
+func (fw *forwarder) fromSlot(r int, f *device.Frame) (h header, data []byte) {
+	for v := fw.first.Load(); v != nil; v = v.next.Load() {
+		if v.Epoch != f.Version {
+			continue
+		}
+		p := v.peers[r]
+		a := fw.own
+		if r != fw.cfg.Rank {
+			if p == nil || p.Arena == nil {
+				return h, nil
+			}
+			if a, _ = fw.bind(p); a == nil {
+				return h, nil
+			}
+		}
+		s := &a.slots[fw.slotOf(f.Seq, f.Phase)]
+		w := s.pub.Load()
+		if w>>stampShift != stampOf(f.Version, f.Seq) || w&sealedBit == 0 {
+			return h, nil
+		}
+		h.get(s.call)
+		if h.length > uint64(len(s.data)) {
+			return h, nil
+		}
+		data = make([]byte, h.length, h.length+1)
+		fw.mem.Copy(data, s.data[:h.length])
+		if host.Recheck(s.pub) != w {
+			return h, nil
+		}
+		return h, data
+	}
+	return h, nil
+}

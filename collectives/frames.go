@@ -1,0 +1,81 @@
+package collectives
+
+import (
+	"errors"
+	"math"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// Frame takes a frame of this group from the member with this rank. It runs on the mesh's loop.
+func (c *Comm) Frame(rank int, f *device.Frame) {
+	v := c.cur.Load()
+	p := v.peers[rank]
+	if p != nil && p.Inc == f.Inc {
+		p.completed(f.Completed)
+	}
+	switch f.Kind {
+	case wire.KindData:
+		if f.Flags&(flagRequest|flagResponse) == 0 {
+			c.inbox.deposit(rank, f)
+		} else if c.framed != nil && p != nil {
+			c.framed.receive(p, f)
+		}
+	case wire.KindStep:
+		c.inbox.file(rank, f)
+	case wire.KindForward:
+		if int(f.Tag) < c.size {
+			c.inbox.deposit(int(f.Tag), f)
+		}
+	case wire.KindHold:
+		c.inbox.hold(rank, f)
+	case wire.KindNeed:
+		c.forwarder.answer(rank, f)
+		return
+	}
+	c.waker.notify()
+}
+
+// Tell lets the remote members know how far we are, if they do not know and nothing else has told them: they retain what
+// we have completed until then. It reports whether there was something to tell.
+func (c *Comm) Tell() bool {
+	v, done := c.cur.Load(), c.own.done.Load()
+	if done <= c.told.Load() || len(v.remotes) == 0 {
+		return false
+	}
+	for _, p := range v.remotes {
+		f := device.Frame{}
+		f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
+		if err := c.outbox.send(p, &f); errors.Is(err, device.ErrFull) {
+			return true // later, to all of them
+		}
+	}
+	raise(&c.told, done)
+	return true
+}
+
+// Departed is called in place of Install for a version without this rank. It reports whether the members of this host that alive
+// names (by rank) can no longer read this rank's memory: each has completed an operation of a later version, or has departed too.
+func (c *Comm) Departed(cut uint64, alive func(rank int) bool) bool {
+	c.own.done.Store(cut + 1)
+	for _, p := range c.cur.Load().locals {
+		if a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape); err == nil && a != nil && alive(p.Rank) && a.done.Load() <= cut {
+			return false
+		}
+	}
+	return true
+}
+
+// Quit tells the remote members that this rank needs nothing more of a group that has failed, however far it has come. It
+// reports whether all could be told; else it is called again.
+func (c *Comm) Quit() bool {
+	for _, p := range c.cur.Load().remotes {
+		f := device.Frame{}
+		f.Kind, f.Version = wire.KindDone, c.cur.Load().Epoch
+		if err := c.outbox.sendDone(p, &f, math.MaxUint64); errors.Is(err, device.ErrFull) {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,119 @@
+package collectives
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/vec"
+)
+
+// path moves the data of operations in one way. Comm.Step calls it around the decision, which is the same for all paths. All
+// methods belong to the driver, and none waits for a peer.
+type path interface {
+	// enter prepares one attempt at an operation, which has its version and its plan. It publishes nothing.
+	enter(o *Op)
+	// advance moves data, once the operation's slot is free. Only the head goes beyond its publication. agreed says that a cut has
+	// decided the operation. ready says that it may be decided; st is then Blocked or Progress.
+	advance(o *Op, head, agreed bool) (st Status, ready bool)
+	// awaitHop ends a step in which the completion hop is not over. st is what advance has returned.
+	awaitHop(o *Op, st Status) Status
+	// complete follows the decision. It returns Done when the result is in place and validated.
+	complete(o *Op, st Status) Status
+	// leave ends the attempt: afterwards no peer and no device reaches the caller's buffers. It may be called again with false.
+	leave(o *Op, completed bool)
+}
+
+// paths has the paths of a group, and chooses among them by what is equal on all members.
+type paths struct {
+	*common
+	staging    stagingPath
+	singleCopy singleCopyPath
+	schedule   schedulePath
+	gpu        gpuPath
+}
+
+func (ps *paths) init(c *common) {
+	ps.common = c
+	ps.staging = stagingPath{common: c, srcs: make([][]byte, c.size)}
+	ps.staging.blocks = Blocks{Pool: blocks.NewPool(space{c.cfg.Arena}, readers{c}), c: &ps.staging, gpus: &ps.gpu.gpus}
+	ps.singleCopy = singleCopyPath{common: c, fallback: &ps.staging}
+	ps.schedule.common = c
+	ps.gpu.schedulePath, ps.gpu.framed = &ps.schedule, c.cfg.Regions == nil
+	ps.gpu.gpus.pools, ps.gpu.backend.gpus = &c.cfg.Arena.pools, &ps.gpu.gpus
+}
+
+// admit finds out in which memory the buffers of a new operation are, and refuses one that no path can run.
+func (ps *paths) admit(o *Op, v *Version) error {
+	if !o.Host && (o.GPU || gpu.Loaded()) {
+		if err := ps.gpu.admit(o); err != nil || o.gpu.on {
+			return err
+		}
+	}
+	return ps.staging.admit(o, v)
+}
+
+// reserve gets the memory that a new operation will need, while a lack of it can still be reported with nothing issued.
+func (ps *paths) reserve(o *Op) error {
+	if o.gpu.exec == nil {
+		return nil
+	}
+	return ps.gpu.reserve(o)
+}
+
+// choose sets the plan of an operation in its version, and returns its path.
+func (ps *paths) choose(o *Op) path {
+	ps.choosePlan(o)
+	switch {
+	case o.gpu.on:
+		return &ps.gpu
+	case o.plan.Scheduled():
+		return &ps.schedule
+	case o.copies() >= ps.cfg.Shape.leastLent():
+		return &ps.singleCopy
+	}
+	return &ps.staging
+}
+
+// planner is that of a version, for host or GPU memory. It is the driver's.
+func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
+	planner := &v.planner
+	if onGPU {
+		planner = &v.gpuPlanner
+	}
+	if *planner == nil {
+		ms := make([]plan.Member, 0, v.N)
+		for _, p := range v.peers {
+			if p != nil {
+				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs})
+			}
+		}
+		*planner = plan.New(ms, plan.Options{Force: ps.cfg.Plan, AnyOrder: ps.cfg.AnyOrder, SlotBytes: ps.cfg.Shape.SlotBytes, GPU: onGPU})
+	}
+	return *planner
+}
+
+// choosePlan picks the algorithm, by what is equal on all members.
+func (ps *paths) choosePlan(o *Op) {
+	o.plan, o.widen = plan.OneShot, 1
+	if !o.gpu.on && (!o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.rootless()) {
+		return
+	}
+	if o.planner = ps.planner(o.Ver, o.gpu.on); o.rootless() {
+		o.plan = plan.Bruck // a barrier takes its place
+		return
+	}
+	if (o.Ver.hosts || o.gpu.on) && o.Kind.reduces() {
+		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
+	}
+	r := o.Kind.Request(int(o.h.bytes), o.widen, ps.cfg.Retain)
+	r.Retained = r.Retained && !o.gpu.on
+	var first bool
+	if o.plan, first = o.planner.Choose(r); first && ps.cfg.Log != nil && ps.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
+		ps.cfg.Log.Info("plan", "group", fmt.Sprintf("%x", ps.cfg.Group), "epoch", o.Ver.Epoch, "op", o.Kind, "bytes", r.Bytes, "plan", o.plan,
+			"why", o.planner.Explain(r).Why)
+	}
+}

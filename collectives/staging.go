@@ -1,0 +1,187 @@
+package collectives
+
+import (
+	"fmt"
+
+	"github.com/serry-project/serry/internal/faultpoint"
+)
+
+// stagingPath runs the one-shot and two-shot algorithms. Within a host, contributions pass through the staging buffers (slots):
+// publish.go fills this rank's, and pull.go reads the others'. A member of another host gets its whole part at once (remote.go).
+type stagingPath struct {
+	*common
+	blocks Blocks
+	srcs   [][]byte // scratch: the contribution of each rank
+	cuts   [][]byte // and for what lies in several pieces
+}
+
+// stagingOp is the state of one attempt at an operation on that path.
+type stagingOp struct {
+	single   bool // it goes as one
+	inRounds bool // some contribution does not, so that all are consumed before the decision
+	two      bool // in two shots
+	direct   bool // others read its input where it lies
+	sealed   bool // of these two, which seal late
+	balanced bool // all parts of an AllToAll fit
+	consumed int  // rounds
+	rounds   int  // known when all have arrived with their lengths
+	spread   int  // parted operations: chunks of a contribution
+	column   int  // parted operations: where in a chunk of a rank after it that lies which is for this rank
+	sentTo   int  // remote members
+}
+
+// admit refuses an operation that the slots are too small for.
+func (sp *stagingPath) admit(o *Op, v *Version) error {
+	if o.Kind < Exchange && o.length(sp.cfg.Rank) <= sp.cfg.Shape.eager() {
+		return nil
+	}
+	return sp.fits(o, v)
+}
+
+// fits finds what the group's slots are too small for.
+func (sp *stagingPath) fits(o *Op, v *Version) error {
+	slot, n := sp.cfg.Shape.SlotBytes, 0
+	bad := func(f string, a ...any) error {
+		return &ErrBadCall{o.Kind, fmt.Sprintf(f+": create the group with a larger SlotBytes", a...)}
+	}
+	switch {
+	case o.Kind == Exchange:
+		for r, x := range o.InParts {
+			if v.Ranks.Has(r) {
+				n += x
+			}
+		}
+		if most := max(slot, sp.cfg.MaxExchange); n > most {
+			return bad("%d bytes to send, the group's slots hold %d", n, most)
+		}
+		return sp.spill(o, n)
+	case !o.Kind.parted() && o.Kind != AllToAll:
+		n = sp.chunksOf(o.Kind, o.length(sp.cfg.Rank))
+	default:
+		if n = sp.roundsOf(o, v); n == 0 {
+			return bad("the group's slots of %d bytes are too small for parts of %d ranks", slot, sp.size)
+		}
+	}
+	if n > maxChunks {
+		return bad("%d bytes are %d chunks of the group's slots of %d bytes, at most %d are possible", o.length(sp.cfg.Rank), n, slot, maxChunks)
+	}
+	return nil
+}
+
+// eager is up to how many bytes a contribution lies whole in the slot (an exchange: or in a block), to be taken after the decision.
+func (sp *stagingPath) eager(k Kind) int {
+	if k == Exchange {
+		return maxPart
+	}
+	return sp.cfg.Shape.eager()
+}
+
+func (sp *stagingPath) chunksOf(k Kind, n int) int {
+	if n <= sp.eager(k) {
+		return 1
+	}
+	chunk := sp.cfg.Shape.chunk()
+	return (n + chunk - 1) / chunk
+}
+
+func (sp *stagingPath) enter(o *Op) {
+	v := o.Ver
+	o.remote.used = len(v.remotes) > 0
+	sp.copier.bindBuffers(o)
+	switch {
+	case o.Kind.parted():
+		sp.enterParts(o)
+		return
+	case o.Kind == AllToAll:
+		sp.enterAllToAll(o)
+		return
+	}
+	n := int(o.h.length)
+	o.single, o.chunks = n <= sp.eager(o.Kind), sp.chunksOf(o.Kind, n)
+	switch {
+	case o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.keeps(sp.cfg.Rank): // it may lie in the place of another's part
+		sp.copier.stage(o)
+	case o.Kind != AllReduce || o.single:
+	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a redo, or a link, may need the input
+		sp.copier.stage(o)
+	case !o.in.same(0, &o.out, 0, n):
+		sp.copier.stage(o)
+	}
+}
+
+func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
+	moved := !o.Sent() && sp.publish(o)
+	if !head {
+		return blockedOr(moved), false
+	}
+	if (len(o.Ver.remotes) > 0 || o.remote.pulls) && sp.readParts(o) {
+		moved = true
+	}
+	if sp.arrive(o) == Mismatch {
+		return Mismatch, false
+	}
+	if o.inRounds = !sp.allSingle(o); o.inRounds {
+		m, err := sp.consume(o)
+		if err != nil {
+			return sp.misfit(o, err), false
+		}
+		moved = moved || m
+	}
+	if o.arrived < sp.size || !o.Sent() || (o.two || o.direct) && !o.sealed {
+		if agreed {
+			sp.forwarder.ask(o)
+		}
+		return blockedOr(o.Kind == Broadcast && sp.readAhead(o) || moved), false
+	}
+	if !o.balanced && o.Kind == AllToAll {
+		ok, err := sp.balance(o)
+		if err != nil {
+			return sp.misfit(o, err), false
+		}
+		if !ok {
+			return blockedOr(moved), false // those whose parts do not fit say so
+		}
+		o.balanced = true
+	}
+	if o.remote.fetch != nil {
+		if err := sp.fetch(o); err != nil {
+			return sp.misfit(o, err), false
+		}
+	}
+	if len(o.remote.reads) > 0 {
+		if err := sp.reader.failure; err != nil {
+			return gpuFailed(o, err), false
+		}
+		return blockedOr(moved), false
+	}
+	// In the completion hop a rank says that it holds all, so its rounds come first. Without one, the last may follow the decision.
+	return blockedOr(moved), !o.inRounds || o.consumed >= o.rounds || agreed || !sp.hasHop(o)
+}
+
+func (sp *stagingPath) awaitHop(o *Op, st Status) Status {
+	if err := sp.blocks.gpus.offerFailure(); err != nil {
+		return gpuFailed(o, err)
+	}
+	return st
+}
+
+func (sp *stagingPath) complete(o *Op, st Status) Status {
+	if o.pulled {
+		return Done
+	}
+	if o.inRounds {
+		if o.consumed < o.rounds {
+			return st
+		}
+	} else if err := sp.pull(o); err != nil {
+		return sp.misfit(o, err)
+	}
+	faultpoint.Hit(faultpoint.PullAfter)
+	if !sp.still(o) {
+		return Blocked // evicted, or about to learn of a new version
+	}
+	o.pulled = true
+	return Done
+}
+
+func (sp *stagingPath) leave(o *Op, completed bool) { o.remote.end(completed) }
