@@ -1,8 +1,11 @@
 package tokenizer
 
-// bpe is a byte-pair encoding model over bytes.
+import "unicode/utf8"
+
+// bpe is a byte-pair encoding model. A word starts as its bytes or, in SentencePiece's style, as its characters.
 type bpe struct {
-	byteID  [256]int32 // noToken for a byte that the vocabulary lacks; it is dropped, as in transformers
+	byteID  [256]int32     // noToken for a byte that the vocabulary lacks; it is dropped, as in transformers
+	charID  map[rune]int32 // nil in a byte-level model; a character that it lacks falls back to its bytes
 	merges  map[[2]int32]merge
 	whole   map[string]int32 // with ignore_merges: words that are tokens themselves
 	longest [256]int         // the length of the longest token that contains the byte
@@ -33,14 +36,28 @@ func (b *bpe) minTokens(word string) int {
 	return int(sum)
 }
 
+// firstSymbol returns the token with which a text starts before any merge, and its length in bytes.
+func (b *bpe) firstSymbol(text string) (id int32, size int) {
+	if b.charID != nil {
+		r, size := utf8.DecodeRuneInString(text)
+		inCharacter := r == utf8.RuneError && size == 1 // after a fallback to the character's first byte
+		if id, ok := b.charID[r]; ok && !inCharacter {
+			return id, size
+		}
+	}
+	return b.byteID[text[0]], 1
+}
+
 // appendWord appends the tokens of a word. The pair of lowest rank is merged first, and of equal pairs the leftmost.
 func (b *bpe) appendWord(ids []int32, word string, s *mergeScratch) []int32 {
 	if id, ok := b.whole[word]; ok {
 		return append(ids, id)
 	}
 	symbols := s.symbols[:0]
-	for i := range len(word) {
-		if id := b.byteID[word[i]]; id != noToken {
+	for i, size := 0, 0; i < len(word); i += size {
+		var id int32
+		id, size = b.firstSymbol(word[i:])
+		if id != noToken {
 			n := int32(len(symbols))
 			symbols = append(symbols, symbol{id, n - 1, n + 1})
 		}

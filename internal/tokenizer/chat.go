@@ -55,7 +55,7 @@ func readChatTemplate(dir string, config *configFile) (*chatTemplate, error) {
 	}
 	// Jinja reads every line ending as \n and drops the last one; the library does neither.
 	source = strings.TrimSuffix(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(source), "\n")
-	template, err := jinja.Compile(source)
+	template, err := jinja.Compile(resolveWhitespace(source))
 	if err != nil {
 		return nil, fmt.Errorf("%s: cannot compile the chat template: %w", path, err)
 	}

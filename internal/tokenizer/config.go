@@ -6,15 +6,17 @@ import (
 	"maps"
 	"path/filepath"
 	"slices"
+	"strings"
 )
 
 const configName = "tokenizer_config.json"
 
 // configFile is tokenizer_config.json.
 type configFile struct {
-	AddBOS         bool                 `json:"add_bos_token"`
-	AddEOS         bool                 `json:"add_eos_token"`
-	AddPrefixSpace bool                 `json:"add_prefix_space"`
+	Class          string               `json:"tokenizer_class"`
+	Legacy         bool                 `json:"legacy"`
+	AddBOS         *bool                `json:"add_bos_token"`
+	AddPrefixSpace *bool                `json:"add_prefix_space"`
 	SplitSpecial   bool                 `json:"split_special_tokens"`
 	AddedTokens    map[int32]addedToken `json:"added_tokens_decoder"`
 	ChatTemplate   templateSource       `json:"chat_template"`
@@ -30,14 +32,46 @@ func readConfig(dir string) (*configFile, error) {
 	if err := readOptionalJSON(path, c); err != nil {
 		return nil, err
 	}
-	for name, set := range map[string]bool{
-		"add_bos_token": c.AddBOS, "add_eos_token": c.AddEOS, "add_prefix_space": c.AddPrefixSpace, "split_special_tokens": c.SplitSpecial,
-	} {
-		if set {
-			return nil, fmt.Errorf("%s: %w", path, unsupported("%s", name))
-		}
+	if c.SplitSpecial {
+		return nil, fmt.Errorf("%s: %w", path, unsupported("split_special_tokens"))
 	}
 	return c, nil
+}
+
+// adjust changes the stages of tokenizer.json where transformers 5 does: its class LlamaTokenizer has its own treatment of
+// spaces. Models of other types, such as Mistral and Phi-3, name that class too, but are loaded as the file says.
+func (c *configFile) adjust(dir string, file *tokenizerFile) error {
+	if !file.Model.ByteFallback {
+		if c.AddPrefixSpace != nil && *c.AddPrefixSpace {
+			return fmt.Errorf("%s: %w", filepath.Join(dir, configName), unsupported("add_prefix_space"))
+		}
+		return nil
+	}
+	var model struct {
+		Type string `json:"model_type"`
+	}
+	if err := readOptionalJSON(filepath.Join(dir, "config.json"), &model); err != nil {
+		return err
+	}
+	if strings.HasPrefix(c.Class, "LlamaTokenizer") && (model.Type == "" || model.Type == "llama") {
+		file.Normalizer = nil
+		file.PreTokenizer = &stage{Type: "Metaspace", Replacement: metaspace, PrependScheme: "first", AddPrefixSpace: c.AddPrefixSpace, Split: new(false)}
+		if c.Legacy {
+			file.PreTokenizer.PrependScheme = "always"
+		}
+	}
+	return nil
+}
+
+// addedBOS returns the token that add_bos_token asks for. Only some classes have that option, and for them it is on by default.
+func (c *configFile) addedBOS(file *tokenizerFile) []int32 {
+	switch strings.TrimSuffix(c.Class, "Fast") {
+	case "LlamaTokenizer", "CodeLlamaTokenizer", "GemmaTokenizer", "CohereTokenizer":
+		if id, ok := file.id(string(c.BOS)); ok && (c.AddBOS == nil || *c.AddBOS) {
+			return []int32{id}
+		}
+	}
+	return nil
 }
 
 // withAddedTokens appends the added tokens that only the config lists.

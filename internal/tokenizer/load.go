@@ -9,8 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-
-	"github.com/dlclark/regexp2/v2"
+	"unicode/utf8"
 )
 
 // maxVocab bounds token ids, so that a damaged file cannot ask for gigabytes.
@@ -30,11 +29,15 @@ func Load(dir string) (*Tokenizer, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := config.adjust(dir, &file); err != nil {
+		return nil, err
+	}
 	file.AddedTokens = config.withAddedTokens(file.AddedTokens)
 	t, err := file.build()
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
+	t.configuredBOS = config.addedBOS(&file)
 	if t.eos, err = readEOS(dir, config, &file); err != nil {
 		return nil, err
 	}
@@ -70,7 +73,7 @@ func readOptionalJSON(path string, v any) error {
 }
 
 func unsupported(format string, args ...any) error {
-	return fmt.Errorf("%s is not supported: only byte-level BPE tokenizers like Granite's are", fmt.Sprintf(format, args...))
+	return fmt.Errorf("%s is not supported: only byte-level BPE and SentencePiece's BPE with byte_fallback are", fmt.Sprintf(format, args...))
 }
 
 // tokenizerFile is tokenizer.json. Its truncation and padding are ignored, as transformers ignores them by default.
@@ -95,37 +98,6 @@ type tokenizerFile struct {
 	vocab map[string]int32 // Model.Vocab, decoded by build
 }
 
-// stage is a normalizer, pre-tokenizer, post-processor or decoder.
-type stage struct {
-	Type             string                         `json:"type"`
-	Normalizers      []*stage                       `json:"normalizers"`
-	PreTokenizers    []*stage                       `json:"pretokenizers"`
-	Processors       []*stage                       `json:"processors"`
-	Decoders         []*stage                       `json:"decoders"`
-	AddPrefixSpace   bool                           `json:"add_prefix_space"`
-	UseRegex         *bool                          `json:"use_regex"`
-	IndividualDigits bool                           `json:"individual_digits"`
-	Pattern          struct{ Regex, String string } `json:"pattern"`
-	Behavior         string                         `json:"behavior"`
-	Single           []map[string]any               `json:"single"`
-}
-
-// flatten returns the stages in order, with each Sequence replaced by its members.
-func (s *stage) flatten() (all []*stage) {
-	if s == nil {
-		return nil
-	}
-	if s.Type != "Sequence" {
-		return []*stage{s}
-	}
-	for _, members := range [][]*stage{s.Normalizers, s.PreTokenizers, s.Processors, s.Decoders} {
-		for _, m := range members {
-			all = append(all, m.flatten()...)
-		}
-	}
-	return all
-}
-
 // mergeRule is a pair of tokens, written as ["a", "b"] or, in older files, as "a b".
 type mergeRule [2]string
 
@@ -141,7 +113,9 @@ func (m *mergeRule) UnmarshalJSON(data []byte) error {
 
 func (f *tokenizerFile) build() (*Tokenizer, error) {
 	t := new(Tokenizer)
-	for _, build := range []func(*Tokenizer) error{f.checkModel, f.buildStages, f.buildVocab, f.buildMerges, f.buildAddedTokens} {
+	for _, build := range []func(*Tokenizer) error{
+		f.checkModel, f.buildNormalizers, f.buildPreTokenizers, f.checkDecoders, f.buildVocab, f.buildMerges, f.buildAddedTokens, f.buildPostProcessors,
+	} {
 		if err := build(t); err != nil {
 			return nil, err
 		}
@@ -155,74 +129,10 @@ func (f *tokenizerFile) checkModel(*Tokenizer) error {
 		return unsupported("model type %q", m.Type)
 	case m.Dropout != 0:
 		return unsupported("BPE dropout")
-	case m.ByteFallback:
-		return unsupported("byte_fallback")
 	case m.Prefix != "" || m.Suffix != "":
 		return unsupported("a subword prefix or suffix")
 	}
 	return nil
-}
-
-func (f *tokenizerFile) buildStages(t *Tokenizer) error {
-	for _, s := range f.Normalizer.flatten() {
-		if s.Type != "NFC" {
-			return unsupported("normalizer %q", s.Type)
-		}
-		t.nfc = true
-	}
-	pre := f.PreTokenizer.flatten()
-	for i, s := range pre {
-		pattern, err := s.splitPattern()
-		if err != nil {
-			return err
-		}
-		if s.Type == "ByteLevel" && i != len(pre)-1 {
-			return unsupported("a pre-tokenizer after ByteLevel")
-		}
-		if pattern != "" {
-			sp, err := newSplitter(pattern)
-			if err != nil {
-				return err
-			}
-			t.splitters = append(t.splitters, sp)
-		}
-	}
-	if len(pre) == 0 || pre[len(pre)-1].Type != "ByteLevel" {
-		return unsupported("a pre-tokenizer without ByteLevel")
-	}
-	for _, s := range f.PostProcessor.flatten() {
-		addsNothing := s.Type == "ByteLevel" || s.Type == "TemplateProcessing" && len(s.Single) == 1 && s.Single[0]["Sequence"] != nil
-		if !addsNothing {
-			return unsupported("post-processor %q, which adds tokens,", s.Type)
-		}
-	}
-	if d := f.Decoder.flatten(); len(d) != 1 || d[0].Type != "ByteLevel" {
-		return unsupported("a decoder other than ByteLevel")
-	}
-	return nil
-}
-
-// splitPattern returns the expression by which a pre-tokenizer splits, or "" if it does not split.
-func (s *stage) splitPattern() (string, error) {
-	switch {
-	case s.Type == "ByteLevel" && s.AddPrefixSpace:
-		return "", unsupported("add_prefix_space")
-	case s.Type == "ByteLevel" && s.UseRegex != nil && !*s.UseRegex:
-		return "", nil
-	case s.Type == "ByteLevel":
-		return gpt2Pattern, nil
-	case s.Type == "Digits" && s.IndividualDigits:
-		return `\p{N}`, nil
-	case s.Type == "Digits":
-		return `\p{N}+`, nil
-	case s.Type != "Split":
-		return "", unsupported("pre-tokenizer %q", s.Type)
-	case s.Behavior != "Isolated":
-		return "", unsupported("a Split pre-tokenizer with behavior %q", s.Behavior)
-	case s.Pattern.Regex != "": // Isolated keeps matches and gaps alike, so "invert" changes nothing
-		return s.Pattern.Regex, nil
-	}
-	return regexp2.Escape(s.Pattern.String), nil
 }
 
 func (t *Tokenizer) setText(id int32, text []byte) error {
@@ -247,6 +157,10 @@ func (f *tokenizerFile) buildVocab(t *Tokenizer) error {
 	if f.Model.IgnoreMerges {
 		b.whole = make(map[string]int32, len(f.vocab))
 	}
+	t.bpe = b
+	if f.Model.ByteFallback {
+		return f.buildCharacterVocab(t)
+	}
 	for name, id := range f.vocab {
 		text, inAlphabet := decodeAlphabet(name)
 		if err := t.setText(id, text); err != nil {
@@ -270,7 +184,35 @@ func (f *tokenizerFile) buildVocab(t *Tokenizer) error {
 			return unsupported("unk_token in place of byte %#02x", c)
 		}
 	}
-	t.bpe = b
+	return nil
+}
+
+// buildCharacterVocab reads a vocabulary in SentencePiece's style: names are text, apart from the bytes <0x00> to <0xFF>.
+func (f *tokenizerFile) buildCharacterVocab(t *Tokenizer) error {
+	b := t.bpe
+	b.charID = map[rune]int32{}
+	for name, id := range f.vocab {
+		if err := t.setText(id, []byte(strings.ReplaceAll(name, metaspace, " "))); err != nil {
+			return err
+		}
+		if r, size := utf8.DecodeRuneInString(name); size > 0 && size == len(name) {
+			b.charID[r] = id
+		}
+		if b.whole != nil {
+			b.whole[name] = id
+		}
+		for i := range len(name) {
+			b.longest[name[i]] = max(b.longest[name[i]], len(name))
+		}
+	}
+	for c := range b.byteID {
+		name := fmt.Sprintf("<0x%02X>", c)
+		if id, ok := f.vocab[name]; ok {
+			b.byteID[c], b.longest[c], t.text[id] = id, max(b.longest[c], 1), []byte{byte(c)}
+		} else if _, ok := b.charID[rune(c)]; !ok || c >= utf8.RuneSelf { // an ASCII character needs no fallback
+			return unsupported("byte_fallback without the token %s", name)
+		}
+	}
 	return nil
 }
 
@@ -296,12 +238,15 @@ func (f *tokenizerFile) buildAddedTokens(t *Tokenizer) error {
 		case a.SingleWord:
 			return unsupported("single_word on added token %q", a.Content)
 		case a.Normalized:
+			a.Content = t.normalize(a.Content)
 			t.normalized.add(a)
 		default:
 			t.raw.add(a)
 		}
 		var text []byte
-		if !a.Special {
+		if !a.Special && f.Model.ByteFallback {
+			text = []byte(strings.ReplaceAll(a.Content, metaspace, " "))
+		} else if !a.Special {
 			text, _ = decodeAlphabet(a.Content)
 		}
 		if err := t.setText(a.ID, text); err != nil {

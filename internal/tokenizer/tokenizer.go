@@ -1,8 +1,10 @@
 // Package tokenizer converts between text and token ids with a model's own tokenizer.json, and renders its chat
 // template.
 //
-// It implements the byte-level BPE pipeline of Hugging Face's tokenizers library. A file that needs any other feature is
-// refused by Load. The pipeline is written here because github.com/sugarme/tokenizer splits whitespace differently from
+// It implements the BPE pipelines of Hugging Face's tokenizers library: byte-level, and SentencePiece's with byte fallback.
+// A file that needs any other feature is refused by Load.
+//
+// The pipeline is written here because github.com/sugarme/tokenizer splits whitespace differently from
 // transformers, and the bindings to the Rust library need cgo. Regular expressions and Jinja come from libraries.
 package tokenizer
 
@@ -10,9 +12,8 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"strings"
 	"unicode/utf8"
-
-	"golang.org/x/text/unicode/norm"
 )
 
 // ErrTooLong is returned by EncodeAtMost for a text with more tokens than the limit.
@@ -22,11 +23,15 @@ var ErrTooLong = errors.New("the text has too many tokens")
 type Tokenizer struct {
 	bytesOnly bool // a token is a byte, and none of the pipeline applies
 
-	raw        addedTokens // matched before normalization
-	nfc        bool
-	normalized addedTokens // matched after normalization
-	splitters  []splitter
-	bpe        *bpe
+	raw           addedTokens // matched before normalization
+	normalizers   []func(string) string
+	normalized    addedTokens // matched after normalization
+	prependScheme string      // of the Metaspace pre-tokenizer: always, first or never; empty if there is none
+	splitters     []splitter
+	bpe           *bpe
+
+	before, after []int32 // what the post-processor puts around a prompt
+	configuredBOS []int32 // what add_bos_token puts before it; nil if nothing
 
 	text [][]byte // by id; nil for special tokens
 	eos  []int32
@@ -59,7 +64,7 @@ func (t *Tokenizer) TokenBytes(id int32) []byte {
 }
 
 // Encode returns the token ids of a text. As in transformers, special tokens that are spelled out in the text become
-// their ids. It takes O(n log n) time.
+// their ids. It adds no BOS token, so it suits the result of Chat, whose template writes its own. It takes O(n log n) time.
 func (t *Tokenizer) Encode(text string) ([]int32, error) { return t.EncodeAtMost(text, math.MaxInt) }
 
 // EncodeAtMost is Encode, but stops with ErrTooLong as soon as the text is known to have more than limit tokens.
@@ -84,6 +89,30 @@ func (t *Tokenizer) EncodeAtMost(text string, limit int) ([]int32, error) {
 	return e.ids, nil
 }
 
+// EncodePrompt is EncodeAtMost for the prompt of a completion: it adds the model's special tokens, such as BOS. The engines
+// differ in these: vLLM follows the post-processor in tokenizer.json, and SGLang prefers add_bos_token in tokenizer_config.json.
+func (t *Tokenizer) EncodePrompt(text string, limit int, asSGLang bool) ([]int32, error) {
+	before, after := t.before, t.after
+	if asSGLang && t.configuredBOS != nil {
+		before, after = t.configuredBOS, nil
+	}
+	ids, err := t.EncodeAtMost(text, limit-len(before)-len(after))
+	if err != nil {
+		return nil, err
+	}
+	if ids = append(slices.Insert(ids, 0, before...), after...); len(ids) > limit {
+		return nil, ErrTooLong
+	}
+	return ids, nil
+}
+
+func (t *Tokenizer) normalize(text string) string {
+	for _, normalize := range t.normalizers {
+		text = normalize(text)
+	}
+	return text
+}
+
 // encoder is the state of one call of Encode. Its methods are the stages of the pipeline.
 type encoder struct {
 	t       *Tokenizer
@@ -98,10 +127,18 @@ func (e *encoder) token(id int32) error {
 }
 
 func (e *encoder) normalize(text string) error {
-	if e.t.nfc {
-		text = norm.NFC.String(text)
+	return e.t.normalized.split(e.t.normalize(text), e.token, e.markSpaces)
+}
+
+// markSpaces applies the Metaspace pre-tokenizer, if there is one, to a text between added tokens.
+func (e *encoder) markSpaces(text string) error {
+	if scheme := e.t.prependScheme; scheme != "" {
+		text = replaceSpaces(text)
+		if (scheme == "always" || scheme == "first" && len(e.ids) == 0) && !strings.HasPrefix(text, metaspace) {
+			text = metaspace + text
+		}
 	}
-	return e.t.normalized.split(text, e.token, func(piece string) error { return e.preTokenize(piece, e.t.splitters) })
+	return e.preTokenize(text, e.t.splitters)
 }
 
 func (e *encoder) preTokenize(text string, splitters []splitter) error {

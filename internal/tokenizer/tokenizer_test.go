@@ -99,7 +99,7 @@ func TestPipelineOptions(t *testing.T) {
 func TestLoadRefuses(t *testing.T) {
 	for _, c := range []struct{ file, fields, want string }{
 		{"tokenizer.json", `{"model": {"type": "Unigram", "vocab": [["a", 0]]}}`, `model type "Unigram" is not supported`},
-		{"tokenizer.json", `{"model": {"byte_fallback": true}}`, "byte_fallback is not supported"},
+		{"tokenizer.json", `{"model": {"byte_fallback": true}}`, "byte_fallback together with ByteLevel is not supported"},
 		{"tokenizer.json", `{"model": {"dropout": 0.1}}`, "dropout is not supported"},
 		{"tokenizer.json", `{"model": {"end_of_word_suffix": "</w>"}}`, "suffix is not supported"},
 		{"tokenizer.json", `{"model": {"merges": [["q", "z"]]}}`, "not in the vocabulary"},
@@ -107,10 +107,12 @@ func TestLoadRefuses(t *testing.T) {
 		{"tokenizer.json", `{"normalizer": {"type": "Lowercase"}}`, `normalizer "Lowercase" is not supported`},
 		{"tokenizer.json", `{"pre_tokenizer": {"type": "Metaspace"}}`, `pre-tokenizer "Metaspace" is not supported`},
 		{"tokenizer.json", `{"pre_tokenizer": null}`, "without ByteLevel is not supported"},
-		{"tokenizer.json", `{"post_processor": {"type": "TemplateProcessing", "single": [{"SpecialToken": {}}, {"Sequence": {}}]}}`, "adds tokens"},
+		{"tokenizer.json", `{"post_processor": {"type": "TemplateProcessing", "single": [{"SpecialToken": {}}, {"Sequence": {}}]}}`, "not in the vocabulary"},
+		{"tokenizer.json", `{"post_processor": {"type": "BertProcessing"}}`, `post-processor "BertProcessing" is not supported`},
+		{"tokenizer.json", `{"pre_tokenizer": null, "decoder": null, "model": {"byte_fallback": true}}`, "without the token <0x00>"},
 		{"tokenizer.json", `{"decoder": {"type": "WordPiece"}}`, "decoder other than ByteLevel"},
 		{"tokenizer.json", `{"added_tokens": [{"id": 1, "content": "a", "single_word": true}]}`, "single_word"},
-		{configName, `{"add_bos_token": true}`, "add_bos_token is not supported"},
+		{configName, `{"add_prefix_space": true}`, "add_prefix_space is not supported"},
 		{configName, `{"eos_token": "</s>"}`, `eos_token "</s>" is not in tokenizer.json`},
 		{configName, `{"chat_template": "{% if %}"}`, "cannot compile the chat template"},
 	} {
@@ -255,6 +257,12 @@ func FuzzEncode(f *testing.F) {
 func FuzzTokenizerFile(f *testing.F) {
 	f.Add(`{"added_tokens": [{"id": 3, "content": "b", "lstrip": true}], "pre_tokenizer": {"type": "ByteLevel"}, "decoder": {"type": "ByteLevel"},
 		"model": {"type": "BPE", "vocab": {"a": 0, "Ġ": 1, "aa": 2}, "merges": ["a a"]}}`)
+	for _, stages := range []string{prependStages, metaspaceStages("first", true), gemmaStages} {
+		dir := sentencePiece(f, stages)
+		text, err := os.ReadFile(filepath.Join(dir, "tokenizer.json"))
+		require.NoError(f, err)
+		f.Add(string(text))
+	}
 	f.Fuzz(func(t *testing.T, text string) {
 		var file tokenizerFile
 		if json.Unmarshal([]byte(text), &file) != nil {
@@ -264,7 +272,7 @@ func FuzzTokenizerFile(f *testing.F) {
 		if err != nil {
 			return
 		}
-		ids, _ := tok.Encode("aaa b c")
+		ids, _ := tok.EncodePrompt("aaa b c語", 100, false)
 		for _, id := range ids {
 			require.True(t, id >= 0 && int(id) < tok.Vocab())
 		}

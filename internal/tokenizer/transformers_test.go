@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"math"
 	"math/rand/v2"
 	"os"
 	"os/exec"
@@ -33,6 +34,7 @@ var samples = []string{
 	"a\u00a0b\u2003\u2003c\u3000d\u2028e\u0085f\u200bg\ufeffh\u180ei\v\f\x1c\x1d\x1e\x1f \x00\x7f\ufffd",
 	"1 22 333 4444 1234567890123 3.14159 1,000,000 -7e-10 0xDEADBEEF ٣٤٥ ½ ² Ⅷ ① 2024-04-01T12:00",
 	"<|start_of_role|>user<|end_of_role|> hi <|end_of_text|>\n<|end_of_text|><|end_of_text|> <fim_prefix> a <|tool_call|",
+	"<s>[INST] a [/INST]b</s> <s> c<s>▁d ▁ <0x41>", "</s>x",
 	"https://example.com/a?b=c&d=%20#e <b>x</b> {{ jinja }} {% raw %} \\n \"q\"",
 	strings.Repeat(" ", 20001) + "x", strings.Repeat("a", 20001), strings.Repeat("\n", 5001), strings.Repeat("-=", 5001), strings.Repeat("語", 5001),
 }
@@ -52,7 +54,7 @@ func variedTexts(t *testing.T) []string {
 		}
 	}
 	rng := rand.New(rand.NewPCG(1, 2))
-	pool := []rune(strings.Join(samples[:15], " "))
+	pool := []rune(strings.Join(samples[:17], " "))
 	for range 3000 {
 		var text []rune
 		for range 1 + rng.IntN(12) {
@@ -132,7 +134,7 @@ func compare(t *testing.T, dir string, texts []string, chats [][]Message) {
 
 	total := 0
 	for i, text := range texts {
-		ids, err := tok.Encode(text)
+		ids, err := tok.EncodePrompt(text, math.MaxInt, false)
 		require.NoError(t, err)
 		require.Equal(t, want.IDs[i], append([]int32{}, ids...), "%.200q", text)
 		total += len(ids)

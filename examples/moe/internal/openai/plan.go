@@ -63,7 +63,12 @@ func (p prompt) tokens(param string, tok *tokenizer.Tokenizer, m Model) ([]int32
 	ids := p.ids
 	if ids == nil {
 		var err error
-		if ids, err = tok.EncodeAtMost(p.text, m.Context); errors.Is(err, tokenizer.ErrTooLong) {
+		if param == "messages" { // the chat template has written the BOS token, if there is one
+			ids, err = tok.EncodeAtMost(p.text, m.Context)
+		} else {
+			ids, err = tok.EncodePrompt(p.text, m.Context, false)
+		}
+		if errors.Is(err, tokenizer.ErrTooLong) {
 			return nil, contextExceeded(param, m, "the prompt has more than that; shorten it")
 		} else if err != nil {
 			return nil, invalid(param, "cannot be tokenized: %v", err)

@@ -42,7 +42,7 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	method := "text"
 	if !r.chat && r.prompt.IsArray() {
 		tokens, method = tokenIDs(r.prompt), "ids"
-	} else if tokens = p.tokenizeHere(ctx, r); tokens != nil {
+	} else if tokens = p.tokenizeHere(ctx, r, engine); tokens != nil {
 		method = "tokenizer"
 	} else if mode := p.cfg.Tokenize; engine != nil && (mode == Engine || mode == Auto && (fed || p.cfg.Tokenizer != nil)) {
 		var err error
@@ -114,18 +114,19 @@ func templateField(name string) bool {
 }
 
 // tokenizeHere returns nil if there is no tokenizer, or if a chat has more than roles and texts.
-func (p *Proxy) tokenizeHere(ctx context.Context, r *request) []int32 {
+func (p *Proxy) tokenizeHere(ctx context.Context, r *request, at *rank) []int32 {
 	t := p.cfg.Tokenizer
 	if t == nil || p.tokenizing.Acquire(ctx, 1) != nil {
 		return nil
 	}
 	defer p.tokenizing.Release(1)
-	text := r.prompt.Str
-	if r.chat {
-		var err error
-		if text, err = t.Chat(plainMessages(r)); err != nil {
-			return nil
-		}
+	if !r.chat {
+		tokens, _ := t.EncodePrompt(r.prompt.Str, maxTokens, p.cfg.Protocol == SGLang || at != nil && at.engine.sglang.Load())
+		return tokens
+	}
+	text, err := t.Chat(plainMessages(r))
+	if err != nil {
+		return nil
 	}
 	tokens, _ := t.EncodeAtMost(text, maxTokens)
 	return tokens
