@@ -101,6 +101,7 @@ type proxyFlags struct {
 	port               int
 	instances          []givenInstance
 	selectors          [3]string
+	selectorPort       string
 	kubeAPI, namespace string
 	tokenizer          string
 	budget             int
@@ -129,6 +130,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 		f.StringVar(&o.selectors[i], r.flag+"-selector", "", "`labels` of the pods that are "+string(r.role)+" instances")
 	}
 	f.StringVar(&o.namespace, "namespace", "", "namespace of those pods (default: that of this pod)")
+	f.StringVar(&o.selectorPort, "selector-port", "", "name or number of the pods' API `port` (default: http, or the first that is not a sidecar's)")
 	f.StringVar(&o.kubeAPI, "kube-api", "", "`URL` of kubectl proxy, for selectors outside a cluster")
 	f.Var(choiceValue[proxy.Protocol]{&c.Protocol, proxy.Protocols}, "protocol", "mooncake or nixl for vLLM's connectors, or sglang")
 	f.Var(choiceValue[policy.Routing]{&c.Policy.Routing, policy.Routings}, "policy", "conductor, paper, local, least-load, round-robin or random")
@@ -238,7 +240,7 @@ func (o *proxyFlags) resolveSelectors() error {
 	}
 	for i, selector := range o.selectors {
 		if selector != "" {
-			o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: proxyRoles[i].role, Source: cluster.Pods(selector)})
+			o.cfg.Sources = append(o.cfg.Sources, proxy.Source{Role: proxyRoles[i].role, Source: cluster.Pods(selector, o.selectorPort)})
 		}
 	}
 	return nil

@@ -2,6 +2,7 @@ package discover
 
 import (
 	"context"
+	"encoding/json"
 	"encoding/pem"
 	"fmt"
 	"net"
@@ -9,6 +10,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -64,7 +66,7 @@ func TestPods(t *testing.T) {
 				{"name":"kv-replay","containerPort":4}]}]},"status":{"podIP":"10.0.0.1",`+ready+`}},
 			{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"},"status":{"podIP":"10.0.0.2",`+ready+`}},
 			{"status":{"podIP":"10.0.0.3","conditions":[{"type":"Ready","status":"False"}]}},
-			{"status":{"podIP":"10.0.0.4",`+ready+`}}]}`)
+			{"metadata":{"name":"b"},"status":{"podIP":"10.0.0.4",`+ready+`}}]}`)
 	}))
 	defer api.Close()
 	account := t.TempDir()
@@ -83,13 +85,33 @@ func TestPods(t *testing.T) {
 	t.Setenv("KUBERNETES_SERVICE_PORT", port)
 	cluster, err := NewCluster("", "", account)
 	require.NoError(t, err)
-	pods := cluster.Pods("a=b,c in (d)")
+	pods := cluster.Pods("a=b,c in (d)", "")
 	_, err = pods.Targets(t.Context())
 	require.ErrorContains(t, err, "pods is forbidden")
 	write("token", "new\n")
 	targets, err := pods.Targets(t.Context())
 	require.NoError(t, err)
 	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
+	_, err = cluster.Pods("a=b,c in (d)", "api").Targets(t.Context())
+	require.ErrorContains(t, err, `pod b has no port named "api"`)
+}
+
+func TestAPIPort(t *testing.T) {
+	for _, c := range []struct {
+		names, given string // the ports are 1, 2 and so on, each in a container of its own
+		want         int
+	}{
+		{"web http", "", 2}, {"http-envoy-prom container-port", "", 2}, {"linkerd-proxy bootstrap metrics api", "", 4},
+		{"kv-events metrics", "", 2}, {"http-envoy-prom", "", 8000}, {"http api", "api", 2}, {"http", "8020", 8020}, {"http", "api", 0},
+	} {
+		var containers []string
+		for i, name := range strings.Fields(c.names) {
+			containers = append(containers, fmt.Sprintf(`{"ports": [{"name": %q, "containerPort": %d}]}`, name, i+1))
+		}
+		var p pod
+		require.NoError(t, json.Unmarshal([]byte(`{"spec": {"containers": [`+strings.Join(containers, ",")+`]}}`), &p))
+		require.Equal(t, c.want, p.apiPort(c.given), c)
+	}
 }
 
 func TestFile(t *testing.T) {

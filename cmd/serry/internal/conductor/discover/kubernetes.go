@@ -14,6 +14,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -60,13 +61,13 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 	return c, nil
 }
 
-// Pods returns the source of the ready pods that match a label selector. Their containers' ports are found by name: http (or else
-// the first), bootstrap, kv-events and kv-replay.
-func (c *Cluster) Pods(selector string) Source { return &podSource{c, selector} }
+// Pods returns the source of the ready pods that match a label selector. port is the name or number of their API's port, or
+// empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay.
+func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
 
 type podSource struct {
 	*Cluster
-	selector string
+	selector, port string
 }
 
 func (s *podSource) String() string { return "pods with " + s.selector }
@@ -74,7 +75,7 @@ func (s *podSource) String() string { return "pods with " + s.selector }
 type condition struct{ Type, Status string }
 
 type pod struct {
-	Metadata struct{ DeletionTimestamp string }
+	Metadata struct{ Name, DeletionTimestamp string }
 	Spec     struct {
 		Containers []struct {
 			Ports []struct {
@@ -119,23 +120,60 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 		return nil, fmt.Errorf("%s did not return a list of pods", s.pods)
 	}
 	var targets []Target
+	var lacking string // a ready pod without the port that the user has named
 	for i := range list.Items {
-		if t, ok := list.Items[i].target(); ok {
-			targets = append(targets, t)
+		p := &list.Items[i]
+		if !p.ready() {
+			continue
 		}
+		port, ip := p.apiPort(s.port), p.Status.PodIP
+		if port == 0 {
+			lacking = p.Metadata.Name
+			continue
+		}
+		targets = append(targets, Target{URL: "http://" + net.JoinHostPort(ip, strconv.Itoa(port)), Host: ip,
+			Bootstrap: p.port("bootstrap"), Events: p.port("kv-events"), Replay: p.port("kv-replay")})
+	}
+	if len(targets) == 0 && lacking != "" {
+		return nil, fmt.Errorf("pod %s has no port named %q; correct --selector-port", lacking, s.port)
 	}
 	return targets, nil
 }
 
-func (p *pod) target() (Target, bool) {
-	ports, first := map[string]int{}, 0
+func (p *pod) ready() bool {
+	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && slices.Contains(p.Status.Conditions, condition{"Ready", "True"})
+}
+
+// firstPort returns the first port whose name matches, or 0.
+func (p *pod) firstPort(matches func(name string) bool) int {
 	for _, c := range p.Spec.Containers {
 		for _, port := range c.Ports {
-			ports[port.Name], first = port.ContainerPort, cmp.Or(first, port.ContainerPort)
+			if matches(port.Name) {
+				return port.ContainerPort
+			}
 		}
 	}
-	ip := p.Status.PodIP
-	t := Target{URL: "http://" + net.JoinHostPort(ip, strconv.Itoa(cmp.Or(ports["http"], first, 8000))), Host: ip,
-		Bootstrap: ports["bootstrap"], Events: ports["kv-events"], Replay: ports["kv-replay"]}
-	return t, ip != "" && p.Metadata.DeletionTimestamp == "" && slices.Contains(p.Status.Conditions, condition{"Ready", "True"})
+	return 0
+}
+
+func (p *pod) port(name string) int { return p.firstPort(func(n string) bool { return n == name }) }
+
+var (
+	// neverAPI matches the ports of service meshes, and the engine's ports for other protocols.
+	neverAPI = regexp.MustCompile(`envoy|istio|linkerd|mesh|bootstrap|^kv-|zmq|nixl|grpc`)
+	// rarelyAPI matches ports that are the API only if there is no other: an engine serves its metrics there too.
+	rarelyAPI = regexp.MustCompile(`metric|prom|admin|health|status|debug`)
+)
+
+// apiPort returns the port of the engine's API, or 0 if the pod has no port with the given name.
+func (p *pod) apiPort(given string) int {
+	if number, err := strconv.ParseUint(given, 10, 16); err == nil {
+		return int(number)
+	}
+	if given != "" {
+		return p.port(given)
+	}
+	return cmp.Or(p.port("http"),
+		p.firstPort(func(name string) bool { return !neverAPI.MatchString(name) && !rarelyAPI.MatchString(name) }),
+		p.firstPort(func(name string) bool { return !neverAPI.MatchString(name) }), 8000)
 }
