@@ -128,6 +128,7 @@ check-pylong:
 	$(step) 10m --needs build/venv/.ours scripts/mooncake.sh
 	$(step) 30m --needs build/venv/.ours scripts/vllm.sh
 	$(step) 10m --needs build/vllm/.vllm scripts/kv-consumers.sh
+	$(step) 10m --needs build/vllm/.vllm scripts/nixl.sh
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
 	$(call pytest,90m,long,bindings/mooncake/tests)
 	$(call pytest,150m,long,bindings/vllm/tests)

@@ -16,7 +16,8 @@ import (
 	"github.com/serry-project/serry/internal/knob"
 )
 
-const proxyHelp = `Serve OpenAI's completions API in front of vLLM or SGLang, until Ctrl-C or SIGTERM (exit code 0). Each request goes to the
+const proxyHelp = `Serve the APIs of vLLM or SGLang in front of several instances, until Ctrl-C or SIGTERM (exit code 0): completions,
+chats, responses, messages, embeddings, /tokenize and /generate. Each request goes to the instances that list its model: to the
 prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
 instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
 status 429. A request whose instance fails before the first byte is tried elsewhere. If a plain vLLM instance fails
@@ -27,7 +28,10 @@ file lists. Add ?events=PORT&replay=PORT if it publishes KV events. Selectors fi
 
 GET /instances shows the instances, POST /instances/drain?url=URL drains one, and GET /decisions/ID explains the routing of
 a request by its X-Request-Id. Unless the proxy listens on loopback, these need the token in SERRY_ADMIN_TOKEN.
-Clients' API keys are passed on. For a client without one, the proxy sends OPENAI_API_KEY if that is set.`
+
+With --api-key-file the proxy checks clients' keys, and sends the instances its own. Otherwise it passes a client's key
+on, and sends its own for a client without one. Keys and certificates are read again when their files change.
+Spans are exported with OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT is set.`
 
 func proxyCommand() *cobra.Command {
 	o := proxyFlags{cfg: proxy.Defaults()}
@@ -66,14 +70,23 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	}
 	cfg.AdminToken, cfg.APIKey = strings.TrimSpace(cfg.AdminToken), strings.TrimSpace(cfg.APIKey)
 	cfg.AdminOpen, cfg.Log = l.Addr().(*net.TCPAddr).IP.IsLoopback(), slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+	url := httpURL(l, "")
+	if cfg.Certificate != nil {
+		url = "https" + strings.TrimPrefix(url, "http")
+	}
 	if o.json {
 		cfg.Log = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), nil))
-		fmt.Fprintf(cmd.OutOrStdout(), "{\"url\": %q}\n", httpURL(l, ""))
-	} else {
-		fmt.Fprintln(cmd.OutOrStdout(), httpURL(l, ""))
+		url = fmt.Sprintf("{\"url\": %q}", url)
 	}
-	if cfg.APIKey != "" && !cfg.AdminOpen {
-		cfg.Log.Warn("OPENAI_API_KEY is set: whoever reaches this port can use the instances without a key")
+	tracer, stopTracing, err := startTracing(cfg.Log)
+	if err != nil {
+		return &exitCode{exitUsage, err}
+	}
+	defer stopTracing()
+	cfg.Tracer = tracer
+	fmt.Fprintln(cmd.OutOrStdout(), url)
+	if (cfg.APIKey != "" || cfg.EngineKey != nil) && cfg.ClientKeys == nil && !cfg.AdminOpen {
+		cfg.Log.Warn("the proxy has the instances' key (OPENAI_API_KEY or --engine-key-file): whoever reaches this port can use them; add --api-key-file")
 	}
 	// With a small heap the collector would run every few hundred requests, and delay all streams. This is never touched.
 	defer runtime.KeepAlive(make([]byte, 64<<20))
@@ -81,7 +94,13 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	defer p.Close()
 	server, failed := p.Server(), make(chan error, 1)
 	defer server.Close()
-	go func() { failed <- server.Serve(l) }()
+	go func() {
+		if cfg.Certificate != nil {
+			failed <- server.ServeTLS(l, "", "")
+		} else {
+			failed <- server.Serve(l)
+		}
+	}()
 	select {
 	case err := <-failed:
 		return err

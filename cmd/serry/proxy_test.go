@@ -9,6 +9,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -59,6 +60,9 @@ func TestConductorUsage(t *testing.T) {
 		"sim replay --json x":                           "use --json - for stdout",
 		"sim replay x --tbt 50":                         "with its unit",
 		"sim replay x --speed 0x":                       "--speed 0:",
+		plain + "--tls-cert a":                          "both --tls-cert and --tls-key",
+		plain + "--api-key-file=":                       "no such file",
+		plain + "--engine-key-file .":                   "regular file",
 		plain + "--ttft 500":                            "with its unit",
 		plain + "--host 127.0.0.1:9":                    "goes in --port",
 		"proxy --instance a:1,b:1":                      "repeat the flag",
@@ -113,7 +117,36 @@ func TestSimReplay(t *testing.T) {
 }
 
 func TestBenchProxy(t *testing.T) {
-	cmd, out := process(t, args("bench proxy --parts replay,http --requests 100 --streams 4 --rounds 1 --turn 64ms --router missing"))
+	cmd, out := process(t, args("bench proxy --parts replay,http,replicas --requests 100 --streams 4 --rounds 1 --turn 64ms --router missing"))
 	require.Zero(t, exitCodeOf(t, cmd, out), out)
-	require.Regexp(t, `(?s)replay: 1000 requests.*later tokens: serry proxy.*skipped --router missing.*serry proxy: \d+ requests per second`, out.String())
+	require.Regexp(t, `(?s)replay: 1000 requests.*later tokens: serry proxy.*skipped --router missing.*serry proxy: \d+ requests per second.*two proxies: a hit rate of [1-9]`, out.String())
+}
+
+func TestProxyExportsSpans(t *testing.T) {
+	spans := make(chan string, 16)
+	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		spans <- r.URL.Path + string(body)
+	}))
+	defer collector.Close()
+	engine := httptest.NewServer(&mockengine.Engine{Role: policy.Plain})
+	defer engine.Close()
+	t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.URL)
+	t.Setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: secret")
+	t.Setenv("OTEL_BSP_SCHEDULE_DELAY", "10")
+	cmd, out := process(t, args("proxy --port 0 --instance", engine.URL))
+	out.await(t, "instance is ready", 1)
+	response, err := http.Post(regexp.MustCompile(`(?m)^http://.*`).FindString(out.String())+"/v1/completions", "", strings.NewReader(`{"prompt":"a"}`))
+	require.NoError(t, err)
+	require.NoError(t, response.Body.Close())
+	select {
+	case got := <-spans:
+		require.Regexp(t, `(?s)^/v1/traces.*serry-proxy`, strings.ToValidUTF8(got, ""))
+	case <-time.After(time.Minute):
+		t.Fatal("no span was exported")
+	}
+	require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+	require.Zero(t, exitCodeOf(t, cmd, out), out)
+	require.Contains(t, out.String(), "check OpenTelemetry's variables")
+	require.NotContains(t, out.String(), "secret")
 }

@@ -96,17 +96,20 @@ func (v instancesValue) Set(text string) error {
 
 // proxyFlags is the command line of serry proxy.
 type proxyFlags struct {
-	cfg                proxy.Config
-	host               string
-	port               int
-	instances          []givenInstance
-	selectors          [3]string
-	selectorPort       string
-	kubeAPI, namespace string
-	tokenizer          string
-	budget             int
-	grace              time.Duration
-	json               bool
+	cfg                   proxy.Config
+	flags                 *pflag.FlagSet
+	host                  string
+	port                  int
+	instances             []givenInstance
+	selectors             [3]string
+	selectorPort          string
+	kubeAPI, namespace    string
+	tokenizer             string
+	tlsCert, tlsKey       string
+	clientKeys, engineKey string
+	budget                int
+	grace                 time.Duration
+	json                  bool
 }
 
 var proxyRoles = [3]struct {
@@ -120,9 +123,13 @@ var proxyRoles = [3]struct {
 
 func (o *proxyFlags) add(f *pflag.FlagSet) {
 	c := &o.cfg
-	f.SortFlags = false
+	o.flags, f.SortFlags = f, false
 	f.StringVar(&o.host, "host", "127.0.0.1", "address to listen on; 0.0.0.0 for all")
 	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 for a free port")
+	f.StringVar(&o.tlsCert, "tls-cert", "", "serve HTTPS with the certificate chain in this PEM `file`")
+	f.StringVar(&o.tlsKey, "tls-key", "", "PEM `file` with the certificate's private key")
+	f.StringVar(&o.clientKeys, "api-key-file", "", "`file` with the keys of which clients need one, each on a line")
+	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key (default: OPENAI_API_KEY)")
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")
 	}
@@ -198,7 +205,41 @@ func (o *proxyFlags) resolve(args []string) error {
 	if has(policy.Prefill) != has(policy.Decode) || has(policy.Prefill) == has(policy.Plain) {
 		return errors.New("give both --prefill and --decode instances, or only plain ones with --instance")
 	}
+	if err := o.resolveSecrets(); err != nil {
+		return err
+	}
 	return o.resolveTokenizer()
+}
+
+func (o *proxyFlags) resolveSecrets() (err error) {
+	if (o.tlsCert == "") != (o.tlsKey == "") {
+		return errors.New("give both --tls-cert and --tls-key")
+	}
+	if o.tlsCert != "" {
+		if o.cfg.Certificate, err = proxy.Certificate(o.tlsCert, o.tlsKey); err != nil {
+			return fmt.Errorf("--tls-cert and --tls-key: %w", err)
+		}
+	}
+	if o.cfg.ClientKeys, err = o.keyFile("api-key-file", o.clientKeys); err != nil {
+		return err
+	}
+	o.cfg.EngineKey, err = o.keyFile("engine-key-file", o.engineKey)
+	return err
+}
+
+// keyFile reads the file of a flag, if that was given. An empty name, as from an unset variable, must not leave the proxy open.
+func (o *proxyFlags) keyFile(flag, path string) (*proxy.Secret[proxy.Keys], error) {
+	if !o.flags.Changed(flag) {
+		return nil, nil
+	}
+	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) { // the name may be the key itself, so it is not repeated
+		return nil, fmt.Errorf("--%s: there is no such file; give the path of a file that has the key", flag)
+	}
+	keys, err := proxy.KeyFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("--%s: %w", flag, err)
+	}
+	return keys, nil
 }
 
 func (o *proxyFlags) resolveURLs(args []string) error {

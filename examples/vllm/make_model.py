@@ -13,6 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTra
 EXPERTS = {"num_experts": 12, "num_experts_per_tok": 3, "moe_intermediate_size": 64}
 ARCHITECTURES: dict[str, dict[str, Any]] = {
     "llama": {},
+    "gemma3_text": {"layer_types": ["sliding_attention", "full_attention"], "sliding_window": 128},
     "qwen3_moe": EXPERTS,
     "qwen2_moe": EXPERTS | {"shared_expert_intermediate_size": 128},
 }
@@ -22,7 +23,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder")
     parser.add_argument("--tokenizer", help="take the tokenizer and the chat template of this model instead")
-    parser.add_argument("--architecture", choices=ARCHITECTURES, default="llama", help="qwen2_moe has a shared expert")
+    parser.add_argument("--architecture", choices=ARCHITECTURES, default="llama", help="gemma3_text is hybrid; qwen2_moe has a shared expert")
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
     folder = args.folder
@@ -39,6 +40,7 @@ def main() -> None:
     torch.manual_seed(args.seed)
     vocab = max(512, len(words))
     sizes = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 4}
+    sizes |= {"max_position_embeddings": 8192}
     config = AutoConfig.for_model(args.architecture, head_dim=32, vocab_size=vocab, **sizes, **ARCHITECTURES[args.architecture])
     model = AutoModelForCausalLM.from_config(config)
     for parameter in model.parameters():

@@ -143,6 +143,13 @@ var (
 	OpenAIKey      = text("OPENAI_API_KEY", "").hidden()
 	KubernetesHost = text("KUBERNETES_SERVICE_HOST", "")
 	KubernetesPort = text("KUBERNETES_SERVICE_PORT", "443")
+
+	OTelDisabled       = text("OTEL_SDK_DISABLED", "")
+	OTelExporter       = text("OTEL_TRACES_EXPORTER", "")
+	OTelEndpoint       = text("OTEL_EXPORTER_OTLP_ENDPOINT", "").hidden()
+	OTelTracesEndpoint = text("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "").hidden()
+	OTelProtocol       = text("OTEL_EXPORTER_OTLP_PROTOCOL", "")
+	OTelTracesProtocol = text("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "")
 )
 
 // XDGStateHome is where serry master keeps its state by default. It is not in the table, because no rank reads it.

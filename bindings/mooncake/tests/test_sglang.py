@@ -102,16 +102,59 @@ def compare(port, bodies, wanted):
     return answers
 
 
-def test_prefill_and_decode_behind_the_proxy(cluster, reference):
-    wanted, bootstrap, port = reference("llama"), next(PORTS), next(PORTS)
+def start_pair(cluster, prefill_flags="", query=""):
+    """Returns a prefiller, and the port of a proxy for it and a decoder."""
+    bootstrap, port = next(PORTS), next(PORTS)
     flags = f"--disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
-    prefiller, decoder = (cluster.serve(role, "llama", f"{flags} {role}") for role in ("prefill", "decode"))
+    prefiller, decoder = cluster.serve("prefill", "llama", f"{flags} prefill {prefill_flags}"), cluster.serve("decode", "llama", f"{flags} decode")
     cluster.wait(prefiller, decoder)
-    command = f"proxy --protocol sglang --port {port} --prefill {prefiller.url} {bootstrap} --decode {decoder.url}"
+    command = f"proxy --protocol sglang --port {port} --prefill {prefiller.url}{query} {bootstrap} --decode {decoder.url}"
     proxy = cluster.enter_context(subprocess.Popen([serry_file("serry"), *command.split()]))
     cluster.callback(proxy.kill)
     cluster.until(lambda: engines.listens(port) and request(port, "GET", "/readyz")[0] == 200)
+    return prefiller, port
+
+
+def test_prefill_and_decode_behind_the_proxy(cluster, reference):
+    wanted, (prefiller, port) = reference("llama"), start_pair(cluster)
     compare(port, TEXTS, wanted)
+    assert generate(port, TEXTS[0]["prompt"]).texts == wanted[0].texts
+    common, said = {"model": "tiny", "temperature": 0}, wanted[2].texts[0]
+    for path, body, read in (
+        ("/v1/messages", TEXTS[2] | {"max_tokens": 12}, lambda answer: answer["content"][0]["text"]),
+        ("/v1/responses", {"input": text(2), "max_output_tokens": 12}, lambda answer: answer["output"][0]["content"][0]["text"]),
+    ):
+        assert read(post(port, path, common | body)) == said
+        stream = post(port, path, common | body | {"stream": True})
+        assert b"delta" in stream and b"event: error" not in stream
+    assert post(port, "/generate", {"text": "a", "sampling_params": {"max_new_tokens": 3}, "stream": True}).endswith(b"[DONE]\n\n")
+    assert post(port, "/tokenize", {"model": "tiny", "prompt": "Hello"})["tokens"]
+    assert request(port, "POST", "/v1/completions", {"model": "tiny", "prompt": "a", "n": 2})[1]["error"]["code"] == "unsupported_n"
+
+    # A prefill that outlasts three health checks, which wait for it.
+    post(prefiller.port, "/slow_down", {"forward_sleep_time": 30})
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(ask, port, LONG_TEXTS[0])
+        cluster.until(lambda: request(port, "GET", "/readyz")[0] == 503)
+        post(prefiller.port, "/slow_down", {"forward_sleep_time": None})
+        answer.result().check(wanted[len(TEXTS)])
+    cluster.until(lambda: request(port, "GET", "/readyz")[0] == 200)
+
+
+def test_data_parallel_prefiller_behind_the_proxy(cluster, reference):
+    wanted, events = reference("llama")[len(TEXTS) :], next(PORTS)
+    config = f'{{"publisher":"zmq","endpoint":"tcp://*:{events}"}}'
+    _, port = start_pair(cluster, f"--dp-size 2 --kv-events-config {config}", f"?events={events}")
+
+    def ranks():
+        return [i for i in request(port, "GET", "/instances")[1] if i["role"] == "prefill"]
+
+    cluster.until(lambda: [(i["events"], i["reports_load"]) for i in ranks()] == [(True, True)] * 2)
+    compare(port, LONG_TEXTS, wanted)
+    time.sleep(3)  # until only the events count
+    again = compare(port, LONG_TEXTS[::-1], wanted[::-1])[::-1]
+    assert all(answer.cached_tokens >= len(body["prompt"]) - 32 for answer, body in zip(again[2:], LONG_TEXTS[2:], strict=True))
+    assert all(i["cached_tokens"] and not i["unconfirmed_prompts_ratio"] for i in ranks())
 
 
 def test_hierarchical_cache(cluster, reference):

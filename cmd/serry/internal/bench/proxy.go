@@ -27,10 +27,10 @@ type ProxyConfig struct {
 	Router   string // a Python with sglang-router
 }
 
-var proxyParts = []string{"index", "replay", "http"}
+var proxyParts = []string{"index", "replay", "http", "replicas"}
 
 func (c *command) proxy() *cobra.Command {
-	cfg := ProxyConfig{Parts: proxyParts, Requests: 12000, Streams: 256, Rounds: 3, Turn: 5 * time.Second, Router: "build/sglang-router/bin/python"}
+	cfg := ProxyConfig{Parts: proxyParts[:3], Requests: 12000, Streams: 256, Rounds: 3, Turn: 5 * time.Second, Router: "build/sglang-router/bin/python"}
 	cmd := c.sub("proxy", "Time serry proxy beside sglang-router, its prefix index and its simulator", `Time the parts of the conductor.
 
   index   hashing a prompt of 128k tokens and matching it against 8 full caches of 3M tokens. Target: 100 µs.
@@ -41,12 +41,15 @@ func (c *command) proxy() *cobra.Command {
           the first runs from the request, and that of the others from their sending. Target: the proxy adds under 2 ms to
           either p99. Then the streams have 8 tokens without pauses, for requests per second. The clients and engines
           share this host.
+  replicas  the hit rate of 8 mock engines with KV events and load metrics, behind one proxy and then behind two, of which
+          each request takes a random one. The engines have the simulator's caches and prefill times. The trace's blocks
+          shrink to 16 tokens, and it runs 50 times faster, as do the health checks. It is not a default part.
 
 "make bench-proxy" installs sglang-router. If it is missing, that is reported and skipped.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Proxy(ctx, c.o, cfg)) })
 	f := cmd.Flags()
 	f.StringSliceVar(&cfg.Parts, "parts", cfg.Parts, "comma-separated parts to run")
-	f.StringVar(&cfg.Trace, "trace", "", "trace for the part replay (default: generated conversations)")
+	f.StringVar(&cfg.Trace, "trace", "", "trace for the parts replay and replicas (default: generated conversations)")
 	f.IntVar(&cfg.Requests, "requests", cfg.Requests, "requests in the generated trace")
 	f.IntVar(&cfg.Streams, "streams", cfg.Streams, "concurrent streams")
 	f.IntVar(&cfg.Rounds, "rounds", cfg.Rounds, "number of times to run each case")
@@ -68,7 +71,7 @@ func Proxy(ctx context.Context, o Options, cfg ProxyConfig) (*Result, error) {
 		return nil, err
 	}
 	r := newResult("proxy", cfg, "%d streams, %d rounds", cfg.Streams, cfg.Rounds)
-	for i, run := range []func(context.Context, Options, ProxyConfig, *Result) error{proxyIndex, proxyReplay, proxyHTTP} {
+	for i, run := range []func(context.Context, Options, ProxyConfig, *Result) error{proxyIndex, proxyReplay, proxyHTTP, proxyReplicas} {
 		if !slices.Contains(cfg.Parts, proxyParts[i]) {
 			continue
 		}
@@ -164,17 +167,26 @@ func repeated(t *replay.Trace, times int) *replay.Trace {
 	return all
 }
 
+func (cfg ProxyConfig) trace() (*replay.Trace, error) {
+	if cfg.Trace == "" {
+		return conversations(cfg.Requests), nil
+	}
+	f, err := os.Open(cfg.Trace)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	trace, err := replay.Read(f, 512)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", cfg.Trace, err)
+	}
+	return trace, nil
+}
+
 func proxyReplay(ctx context.Context, _ Options, cfg ProxyConfig, r *Result) error {
-	trace := conversations(cfg.Requests)
-	if cfg.Trace != "" {
-		f, err := os.Open(cfg.Trace)
-		if err != nil {
-			return err
-		}
-		defer f.Close()
-		if trace, err = replay.Read(f, 512); err != nil {
-			return fmt.Errorf("%s: %w", cfg.Trace, err)
-		}
+	trace, err := cfg.trace()
+	if err != nil {
+		return err
 	}
 	for _, t := range []*replay.Trace{trace, repeated(trace, 10)} {
 		took := newTimes()

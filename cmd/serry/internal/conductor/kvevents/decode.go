@@ -28,13 +28,17 @@ var kinds = map[string]prefix.EventKind{"BlockStored": prefix.Stored, "BlockRemo
 type Decoder struct {
 	group  uint64
 	chosen bool
+
+	rank    uint64 // the data-parallel rank that has published the batches
+	hasRank bool
 }
 
 // Decode returns the events of one msgpack batch. It leaves out those of unknown types and of other cache groups. With an error,
 // it still returns the events that it has understood.
 func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 	r := reader{rest: payload}
-	if r.array() < 2 && r.err == nil {
+	fields := r.array()
+	if fields < 2 && r.err == nil {
 		r.err = errors.New("want an array of a time and events")
 	}
 	r.skip()
@@ -51,6 +55,9 @@ func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 			d.group, d.chosen = e.group, true
 		}
 		all = append(all, e)
+	}
+	if fields > 2 && (r.is(msgp.IntType) || r.is(msgp.UintType)) {
+		d.rank, d.hasRank = r.number(), true
 	}
 	for i := range all {
 		if e := &all[i]; e.Kind == prefix.Cleared || e.Kind != 0 && (!e.grouped || e.group == d.group) {

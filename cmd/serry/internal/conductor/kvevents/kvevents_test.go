@@ -180,7 +180,10 @@ func send(t *testing.T, c *zmq4.Conn, sequences ...uint64) {
 func TestGapsAndRestarts(t *testing.T) {
 	publisher, replayer, j, done := listen(t), listen(t), make(journal, 100), make(chan struct{})
 	ctx, cancel := context.WithCancel(t.Context())
-	go func() { Subscribe(ctx, publisher.Addr().String(), replayer.Addr().String(), j); close(done) }()
+	go func() {
+		Subscribe(ctx, []Publisher{{publisher.Addr().String(), replayer.Addr().String(), AnyRank}}, j)
+		close(done)
+	}()
 	defer func() { cancel(); <-done }()
 	replay := func(from uint64, sequences ...uint64) {
 		c, request := accept(t, replayer, zmq4.Router)
@@ -210,4 +213,24 @@ func TestGapsAndRestarts(t *testing.T) {
 	replay(0)
 	send(t, live, 0)
 	j.expect(t, "reset true", "0")
+}
+
+func TestAnotherRanksPublisherIsLeft(t *testing.T) {
+	wrong, right, j, done := listen(t), listen(t), make(journal, 100), make(chan struct{})
+	ctx, cancel := context.WithCancel(t.Context())
+	go func() {
+		Subscribe(ctx, []Publisher{{Address: wrong.Addr().String(), Rank: 1}, {Address: right.Addr().String(), Rank: 1}}, j)
+		close(done)
+	}()
+	defer func() { cancel(); <-done }()
+	for rank, l := range []net.Listener{wrong, right} {
+		live, _ := accept(t, l, zmq4.Pub)
+		payload, err := msgp.AppendIntf(nil, []any{0.0, []any{}, rank})
+		require.NoError(t, err)
+		require.NoError(t, live.SendMsg(zmq4.NewMsgFrom(nil, make([]byte, 8), payload)))
+		if l == right {
+			send(t, live, 1)
+		}
+	}
+	j.expect(t, "reset true", "reset false", "reset true", "1")
 }

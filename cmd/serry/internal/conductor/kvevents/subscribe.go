@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math"
 	"time"
 
@@ -28,15 +29,27 @@ type Sink interface {
 	Failed(err error)
 }
 
-// Subscribe follows the publisher at address until ctx ends, and reconnects as needed. If replay is not empty, it is the address
-// at which the engine repeats recent batches: they rebuild the cache's state after a connection, and fill gaps.
-func Subscribe(ctx context.Context, address, replay string, sink Sink) {
+// AnyRank is the Rank of a Publisher that need not be checked.
+const AnyRank = -1
+
+// Publisher is an engine's sockets.
+type Publisher struct {
+	Address string
+	Replay  string // if set, the engine repeats recent batches there: they rebuild the cache's state after a connection, and fill gaps
+	Rank    int    // the data-parallel rank whose batches are expected
+}
+
+// Subscribe follows the first of some publishers that answers for the right rank. It reconnects as needed until ctx ends.
+func Subscribe(ctx context.Context, candidates []Publisher, sink Sink) {
 	for {
-		err := (&subscription{replayAddress: replay, sink: sink}).run(ctx, address)
-		if ctx.Err() != nil {
-			return
+		var failures []error
+		for _, p := range candidates {
+			failures = append(failures, (&subscription{Publisher: p, sink: sink}).run(ctx))
+			if ctx.Err() != nil {
+				return
+			}
 		}
-		sink.Failed(err)
+		sink.Failed(errors.Join(failures...))
 		select {
 		case <-time.After(redialDelay):
 		case <-ctx.Done():
@@ -46,15 +59,19 @@ func Subscribe(ctx context.Context, address, replay string, sink Sink) {
 }
 
 type subscription struct {
-	replayAddress string
-	sink          Sink
-	decoder       Decoder
-	next          uint64 // the sequence number that is expected
-	lost          bool   // batches were skipped
+	Publisher
+	sink    Sink
+	decoder Decoder
+	next    uint64 // the sequence number that is expected
+	lost    bool   // batches were skipped
 }
 
-func (s *subscription) run(ctx context.Context, address string) error {
-	live, err := dial(ctx, address, zmq4.Sub)
+func (s *subscription) foreign() bool {
+	return s.Rank != AnyRank && s.decoder.hasRank && s.decoder.rank != uint64(s.Rank)
+}
+
+func (s *subscription) run(ctx context.Context) error {
+	live, err := dial(ctx, s.Address, zmq4.Sub)
 	if err != nil {
 		return err
 	}
@@ -65,7 +82,7 @@ func (s *subscription) run(ctx context.Context, address string) error {
 	s.sink.Reset(true) // the engine may be a new one
 	defer s.sink.Reset(false)
 	s.replay(ctx)
-	for {
+	for !s.foreign() {
 		sequence, payload, err := receive(live)
 		if err != nil {
 			return err
@@ -77,6 +94,7 @@ func (s *subscription) run(ctx context.Context, address string) error {
 		}
 		s.apply(sequence, payload)
 	}
+	return fmt.Errorf("%s has the events of data-parallel rank %d, not of rank %d", s.Address, s.decoder.rank, s.Rank)
 }
 
 // apply passes a batch on, unless a replay has already done so. After missing batches the sink starts again, since they may
@@ -98,7 +116,7 @@ func (s *subscription) apply(sequence uint64, payload []byte) {
 }
 
 func (s *subscription) replay(ctx context.Context) {
-	if s.replayAddress == "" {
+	if s.Replay == "" {
 		return
 	}
 	if err := s.request(ctx); err != nil && ctx.Err() == nil {
@@ -107,7 +125,7 @@ func (s *subscription) replay(ctx context.Context) {
 }
 
 func (s *subscription) request(ctx context.Context) error {
-	c, err := dial(ctx, s.replayAddress, zmq4.Dealer)
+	c, err := dial(ctx, s.Replay, zmq4.Dealer)
 	if err != nil {
 		return err
 	}

@@ -3,8 +3,6 @@ package policy
 import (
 	"cmp"
 	"slices"
-
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/cost"
 )
 
 // DecodeOption is what a request would find on one decoder.
@@ -21,11 +19,11 @@ func (s *Scheduler) decodeOptions(now, begin float64, pool []*Instance, tokens i
 	options := make([]DecodeOption, len(pool))
 	for i, in := range pool {
 		size, context := in.batch.during(now, begin, begin)
-		o := DecodeOption{Instance: in.Name, instance: in, Assigned: len(in.batch.stays), TBT: in.StepModel.Predict(cost.Step(size+1, context+tokens))}
+		o := DecodeOption{Instance: in.Name, instance: in, Assigned: len(in.batch.stays) + in.Others(), TBT: in.StepModel.Predict(in.batch.step(size+1, context+tokens))}
 		o.Score = float64(o.Assigned)
 		if s.cfg.Routing == Conductor && trusted { // by all the requests that it would meet, not only those at its start
 			size, context = in.batch.during(now, begin, begin+output*o.TBT)
-			o.Score = in.StepModel.Predict(cost.Step(size+1, context+tokens))
+			o.Score = in.StepModel.Predict(in.batch.step(size+1, context+tokens))
 		}
 		options[i] = o
 	}
@@ -47,16 +45,17 @@ func (s *Scheduler) checkTBT(now float64, in *Instance, tokens int, at float64, 
 		}
 	}
 	s.stays = stays
-	fits := func() bool {
-		return len(stays) == 0 || in.StepModel.Predict(cost.Step(len(stays)+1, tokens)) <= s.cfg.TBT
-	}
-	if fits() {
+	fits := func() bool { return in.StepModel.Predict(in.batch.step(len(stays)+1, tokens)) <= s.cfg.TBT }
+	if len(stays)+in.batch.others.requests == 0 || fits() {
 		return "", 0
 	}
 	slices.SortFunc(stays, func(a, b stay) int { return cmp.Compare(a.end, b.end) })
 	wait := 0.0
-	for !fits() {
+	for len(stays) > 0 && !fits() {
 		wait, tokens, stays = stays[0].end-at, tokens-stays[0].tokens, stays[1:]
+	}
+	if in.batch.others.requests > 0 && !fits() { // when those end is unknown; they are taken to be half done
+		wait = max(wait, s.output/2*s.cfg.TBT)
 	}
 	return MissesTBT, wait
 }

@@ -69,10 +69,10 @@ func (in *Instance) Backlog(now float64) float64 { return in.PrefillModel.Predic
 func (in *Instance) ahead(now float64) cost.Terms {
 	q := &in.queue
 	if len(q.tickets) == 0 {
-		return cost.Terms{}
+		return q.othersWork
 	}
 	head := q.tickets[0].work
-	return q.work.Plus(-min(1, (now-q.since)/in.PrefillModel.Predict(head)), head)
+	return q.work.Plus(-min(1, (now-q.since)/in.PrefillModel.Predict(head)), head).Plus(1, q.othersWork)
 }
 
 // prefillQueue is the requests whose prefill has not finished, in the order of their arrival.
@@ -81,6 +81,9 @@ type prefillQueue struct {
 	work    cost.Terms
 	tokens  int
 	since   float64 // when the first one began
+
+	others     others
+	othersWork cost.Terms
 }
 
 func (q *prefillQueue) add(now float64, t *Ticket) {
@@ -114,6 +117,12 @@ type decodeBatch struct {
 	size, tokens int        // of the running ones
 	integral     cost.Terms // of the step's terms over time
 	updated      float64
+	others       others
+}
+
+// step returns the terms of a step with some of the scheduler's requests, beside those of others.
+func (b *decodeBatch) step(size, tokens int) cost.Terms {
+	return cost.Step(size+b.others.requests, tokens+b.others.tokens)
 }
 
 func (b *decodeBatch) add(s stay) {
@@ -122,7 +131,7 @@ func (b *decodeBatch) add(s stay) {
 }
 
 func (b *decodeBatch) advance(now float64) {
-	b.integral, b.updated = b.integral.Plus(now-b.updated, cost.Step(b.size, b.tokens)), now
+	b.integral, b.updated = b.integral.Plus(now-b.updated, b.step(b.size, b.tokens)), now
 }
 
 func (b *decodeBatch) start(now float64, t *Ticket) {

@@ -243,3 +243,37 @@ func TestTicketsLeaveNothing(t *testing.T) {
 		}
 	})
 }
+
+func TestUnfit(t *testing.T) {
+	offer := func(role Role, model string, adapters ...string) *Offer {
+		return &Offer{Role: role, Models: []string{model}, Adapters: adapters}
+	}
+	pairs := []*Offer{offer(Prefill, "a"), offer(Decode, "a", "sql"), offer(Prefill, "b"), offer(Decode, "b"), offer(Decode, "c")}
+	require.Equal(t, []int{2, 3, 4}, Unfit(pairs, "a"))
+	require.Equal(t, []int{2, 3, 4}, Unfit(pairs, "sql"))
+	require.Equal(t, []int{0, 1, 2, 3}, Unfit(pairs, "c"), "no prefiller has that model")
+	require.Equal(t, []int{2, 3}, Unfit(pairs, "unlisted"))
+	require.Empty(t, Unfit([]*Offer{offer(Prefill, "/models/a"), offer(Decode, "a")}, "a"))
+	require.Empty(t, Unfit([]*Offer{offer(Plain, "a"), offer(Plain, "b")}, "unlisted"))
+	require.Equal(t, []int{1}, Unfit([]*Offer{offer(Plain, "a"), offer(Plain, "b"), {Role: Plain}}, "a"), "an unknown list may have the model")
+}
+
+func TestOthersCountTowardsObjectives(t *testing.T) {
+	for role, want := range map[Role]Refusal{Prefill: MissesTTFT, Decode: MissesTBT} {
+		cfg := Defaults()
+		cfg.TTFT, cfg.TBT = 30, 0.05
+		s := New(cfg)
+		instances := map[Role]*Instance{Prefill: s.Add("p", Prefill), Decode: s.Add("d", Decode)}
+		instances[Prefill].Ready, instances[Decode].Ready = true, true
+		refusal := func(reported, own int) Refusal {
+			s.Report(0, instances[role], 1, reported-1, own)
+			d, ticket := s.Route(0, &Request{Tokens: 10_000})
+			if ticket != nil {
+				s.Finish(0, ticket, 0)
+			}
+			require.Equal(t, ticket == nil, d.RetryAfter > 0)
+			return d.Refusal
+		}
+		require.Equal(t, []Refusal{"", want, ""}, []Refusal{refusal(1, 1), refusal(500, 0), refusal(500, 500)})
+	}
+}

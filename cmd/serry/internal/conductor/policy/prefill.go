@@ -52,14 +52,14 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 		}
 		o.TTFT = o.Queue + o.Transfer + o.Compute + o.Handover
 		if !trusted || s.cfg.Routing == LeastLoad {
-			o.Score = float64(in.queue.tokens + in.batch.tokens)
+			o.Score = float64(in.queue.tokens + in.queue.others.tokens + in.batch.tokens + in.batch.others.tokens)
 			continue
 		}
 		if o.Score = o.TTFT; s.cfg.Routing == Conductor {
 			o.Score = s.score(o)
 		}
 		if in.Role == Plain { // the prefill stalls the running requests, and they slow this one down
-			o.Score += o.Compute*float64(in.batch.size) + output*in.StepModel.Predict(cost.Step(in.batch.size+1, in.batch.tokens+r.Tokens))
+			o.Score += o.Compute*float64(in.batch.size+in.batch.others.requests) + output*in.StepModel.Predict(in.batch.step(in.batch.size+1, in.batch.tokens+r.Tokens))
 		}
 	}
 	return options
@@ -109,7 +109,7 @@ func (s *Scheduler) checkTTFT(d *Decision) {
 	excess := p.TTFT - s.cfg.TTFT
 	if slices.ContainsFunc(d.Decode.instance.batch.stays, func(x stay) bool { return x.ticket.phase == handingOver }) {
 		d.Refusal, d.RetryAfter = MissesTTFT, min(excess, p.Queue+p.Handover)
-	} else if p.instance.Queued() > 0 {
+	} else if p.instance.Queued()+p.instance.queue.others.requests > 0 {
 		d.Refusal, d.RetryAfter = MissesTTFT, min(excess, p.Queue)
 	}
 }

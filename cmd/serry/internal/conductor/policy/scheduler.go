@@ -20,6 +20,7 @@ type Scheduler struct {
 
 	budget, refilled float64
 	output           float64 // moving average of output tokens
+	typical          typical
 	turn             int
 	random           *rand.Rand
 	pool, decodePool []*Instance // scratch
@@ -118,13 +119,14 @@ const (
 
 // eligible returns the ready instances that are least in doubt.
 func eligible(into, all []*Instance, r *Request) []*Instance {
-	into, least := into[:0], 3
+	into, least := into[:0], 4
 	for _, in := range all {
 		doubt := 0
 		if slices.Contains(r.Avoid, in) {
 			doubt = 2
-		} else if in.Suspect {
-			doubt = 1
+		}
+		if in.Suspect {
+			doubt++
 		}
 		if !in.Ready || doubt > least || slices.Contains(r.Exclude, in) {
 			continue
@@ -221,6 +223,7 @@ func (s *Scheduler) admit(now float64, r *Request, d *Decision, output float64) 
 		t.phase, t.work, t.routed = prefilling, cost.Prefill(r.Tokens, p.Cached+p.Fetched, p.Fetched), in.Index.Route(r.Prompt)
 		t.path = in.ahead(now).Plus(1, t.work)
 		in.queue.add(now, t)
+		s.typical.observe(t)
 	}
 	if t.Source != nil {
 		s.budget -= float64(p.Fetched)

@@ -42,9 +42,9 @@ type attempt struct {
 
 	mu          sync.Mutex
 	prefillDone bool
-	prefilledAt time.Time // when the prefiller answered
-	details     string    // the prompt_tokens_details of its answer, as JSON
-	committed   bool      // the decoder has answered, so the prefiller no longer matters
+	prefilledAt time.Time    // when the prefiller answered
+	usage       gjson.Result // of its answer
+	committed   bool         // the decoder has answered, so the prefiller no longer matters
 }
 
 func (c *call) attempt(ctx context.Context, try int, placed *placement, d *policy.Decision) (f *failure) {
@@ -77,17 +77,18 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		if body, f = a.plainBody(); f != nil {
 			return a.cause(f)
 		}
-		if !c.request.stream { // nothing shows when the prefill ends
+		if !c.request.stream && c.api.generates() { // nothing shows when the prefill ends
 			a.stall.Stop()
 			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
 		}
-	case p.cfg.Protocol == NIXL:
-		body, _ = NIXL.bodies(c.request, a.prefiller)
-		answer, f := a.prefill(a.ctx, body, &a.memory)
+	case p.cfg.Protocol.sequential(c.request):
+		var prefillBody []byte
+		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
+		answer, f := a.prefill(a.ctx, prefillBody, &a.memory)
 		if f != nil {
 			return a.cause(f)
 		}
-		body = nixlDecode(c.request, answer)
+		body = p.cfg.Protocol.decodeAfter(c.request, answer, body)
 	default:
 		var prefillBody []byte
 		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
@@ -149,6 +150,7 @@ func (a *attempt) commit(response *http.Response) bool {
 	if a.committed && a.broken {
 		a.broken = false
 		a.proxy.metrics.continued.WithLabelValues(streamContinued).Inc()
+		a.proxy.cfg.Log.Info("stream continued", "request", a.id, "instance", a.decoder.instance.Name)
 	}
 	if a.committed && !a.answered {
 		a.answered = true
@@ -160,14 +162,14 @@ func (a *attempt) commit(response *http.Response) bool {
 // post sends one leg. It returns a response only if its status is 200.
 func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allowance) (*http.Response, *failure) {
 	header := a.proxy.engineHeader(a.http.Header, a.engineID)
-	if to.number != "" {
-		header[rankHeader] = []string{to.number}
+	if to.header != "" {
+		header[rankHeader] = []string{to.header}
 	}
 	url := to.engine.URL + a.http.URL.Path
 	if query := a.http.URL.RawQuery; query != "" {
 		url += "?" + query
 	}
-	response, err := a.proxy.send(ctx, http.MethodPost, url, header, body)
+	response, err := a.proxy.send(ctx, either(to.engine.role == policy.Plain, "inference", string(to.engine.role)), http.MethodPost, url, header, body)
 	if err != nil {
 		return nil, readFailure(to.engine, err)
 	}
@@ -221,8 +223,12 @@ func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]b
 	if err != nil {
 		return nil, readFailure(from.engine, err)
 	}
-	if !isObject(answer) || !gjson.GetBytes(answer, "choices").IsArray() {
-		return nil, rubbish(from.engine, "the body is not a JSON object with choices")
+	switch {
+	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // an object for each prompt or choice
+	case !isObject(answer):
+		return nil, rubbish(from.engine, "the body is not a JSON object")
+	case a.api.completion && !gjson.GetBytes(answer, "choices").IsArray():
+		return nil, rubbish(from.engine, "the body has no choices")
 	}
 	return answer, nil
 }
@@ -265,7 +271,7 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	}
 	a.stall.Stop()
 	a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
-	return int(gjson.GetBytes(answer, "usage.completion_tokens").Int()), a.write(answer)
+	return a.api.outputTokens(answer), a.write(answer)
 }
 
 func (a *attempt) write(b []byte) *failure {

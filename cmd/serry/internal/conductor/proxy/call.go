@@ -17,15 +17,17 @@ import (
 	"github.com/serry-project/serry/internal/knob"
 )
 
-// call is one completion request of a client.
+// call is one POST request of a client.
 type call struct {
 	proxy   *Proxy
+	api     *api
 	writer  http.ResponseWriter
 	http    *http.Request
 	id      string
 	began   time.Time
 	request *request
 	record  *explanation
+	holder  *engine // of the stored response that the request continues
 
 	memory  allowance    // of the body
 	holders atomic.Int32 // of the call's share of the limits: the handler, and prefill legs that outlive their attempts
@@ -45,10 +47,11 @@ func requestID(r *http.Request) string {
 	return id
 }
 
-func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
-	c := &call{proxy: p, writer: w, http: r, id: requestID(r), began: time.Now()}
+func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
+	c := &call{proxy: p, api: a, writer: w, http: r, id: requestID(r), began: time.Now()}
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
+	endSpan := p.traceCall(c)
 	status, f := http.StatusOK, c.serve()
 	if f != nil && c.answered && c.stream != nil {
 		f = c.interrupted(f)
@@ -56,14 +59,15 @@ func (p *Proxy) complete(w http.ResponseWriter, r *http.Request) {
 	if f != nil {
 		status = f.status
 		if !c.answered && !c.opened {
-			p.writeFailure(w, f)
+			p.writeFailure(w, r, f)
 		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) { // otherwise it was passed on
 			p.allowWrite(w)
-			_, _ = w.Write(f.event())
+			_, _ = w.Write(f.event(a))
 		}
 	}
 	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
 	p.decisions.edit(func() { c.record.end(status, f) })
+	endSpan(status, f)
 }
 
 func (c *call) serve() *failure {
@@ -80,6 +84,12 @@ func (c *call) serve() *failure {
 	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
 		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
 		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
+	}
+	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI {
+		var f *failure
+		if c.holder, _, f = p.findResponse(c.http, previous); f != nil {
+			return f
+		}
 	}
 	ctx, cancel := context.WithTimeout(c.http.Context(), p.cfg.Timeout)
 	defer cancel()
@@ -103,7 +113,7 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 	var failed []*engine
 	var last *failure
 	for try, failures, sent := 0, 0, 0; ; try++ {
-		decision, placed := p.fleet.route(description, c.request.model, p.cfg.Protocol.splits(c.request), failed)
+		decision, placed := p.fleet.route(description, c, failed)
 		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
 		if placed == nil {
 			if last != nil && decision.Refusal == policy.NoInstance {
@@ -111,7 +121,9 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 			}
 			return p.refuse(decision.Refusal, decision.RetryAfter)
 		}
-		p.metrics.routed(description.Tokens, &decision)
+		if c.api.prompt != nil {
+			p.metrics.routed(description.Tokens, &decision)
+		}
 		if last = c.attempt(ctx, try, placed, &decision); last == nil || last.culprit == nil {
 			return last
 		}
@@ -154,7 +166,7 @@ func (c *call) read(memory *allowance) (f *failure) {
 	switch {
 	case err == nil:
 		_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
-		c.request, f = parseRequest(body, c.http.URL.Path == chatPath)
+		c.request, f = parseRequest(body, c.api)
 		return f
 	case err == errTooLarge:
 		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", knob.Bytes(cfg.MaxBody))
@@ -189,12 +201,15 @@ func (p *Proxy) noInstance() *failure {
 	return f
 }
 
-// send makes one request. It follows no redirect, and uses no HTTP proxy.
-func (p *Proxy) send(ctx context.Context, method, url string, header http.Header, body []byte) (*http.Response, error) {
+// send makes one request, whose span has some name. It follows no redirect, and uses no HTTP proxy.
+func (p *Proxy) send(ctx context.Context, name, method, url string, header http.Header, body []byte) (*http.Response, error) {
 	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 	request.Header = header
+	if p.cfg.Tracer != nil {
+		return p.tracedRoundTrip(name, request)
+	}
 	return p.transport.RoundTrip(request)
 }

@@ -28,13 +28,16 @@ func (a *attempt) plainBody() ([]byte, *failure) {
 	switch {
 	case a.answered:
 		change, err = a.stream.Continue(a.detokenize)
-	case a.request.stream && a.vllm && a.proxy.cfg.Retries > 0:
+	case a.request.stream && a.api.completion && a.vllm && a.proxy.cfg.Retries > 0:
 		a.stream, change = resume.New(a.request.get, a.request.chat)
 	default:
 		a.stream = nil
 	}
 	if err != nil {
 		return nil, a.resumeFailure(err)
+	}
+	if a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) { // not all its routes read the header
+		change.Add = `"routed_dp_rank":` + a.decoder.header
 	}
 	return a.request.encode(func(name string) bool { return !slices.Contains(change.Drop, name) }, change.Add), nil
 }
@@ -43,7 +46,7 @@ func (a *attempt) detokenize(ids []int32) (string, error) {
 	list, _ := json.Marshal(ids)
 	body := a.request.encode(func(name string) bool { return name == "model" }, `"tokens":`+string(list))
 	from := a.decoder.engine
-	response, err := a.proxy.send(a.ctx, http.MethodPost, from.URL+"/detokenize", a.proxy.engineHeader(a.http.Header, a.engineID), body)
+	response, err := a.proxy.send(a.ctx, "detokenize", http.MethodPost, from.URL+"/detokenize", a.proxy.engineHeader(a.http.Header, a.engineID), body)
 	if err != nil {
 		return "", readFailure(from, err)
 	}
@@ -136,7 +139,7 @@ func (c *call) interrupted(f *failure) *failure {
 func (c *call) awaitInstance(ctx context.Context, failed []*engine) bool {
 	ctx, cancel := context.WithTimeout(ctx, c.proxy.cfg.StallTimeout)
 	defer cancel()
-	for !c.proxy.fleet.canRetry(c.request.model, failed) {
+	for !c.proxy.fleet.canRetry(c, failed) {
 		select {
 		case <-time.After(20 * time.Millisecond):
 		case <-ctx.Done():

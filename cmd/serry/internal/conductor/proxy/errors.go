@@ -7,6 +7,7 @@ import (
 	"math"
 	"net/http"
 	"strconv"
+	"strings"
 )
 
 // statusClientGone is the status, for metrics and explanations only, of a request whose client has left.
@@ -57,37 +58,53 @@ func rubbish(e *engine, format string, a ...any) *failure {
 	return blame(e, http.StatusBadGateway, "invalid_response", "returned an invalid response: "+fmt.Sprintf(format, a...), nil)
 }
 
-// json returns the error as OpenAI's API words it.
-func (f *failure) json() []byte {
-	kind := "server_error"
-	if f.status == http.StatusTooManyRequests {
+// json returns the error as the API at a path words it: Anthropic's, or else OpenAI's.
+func (f *failure) json(path string) []byte {
+	anthropic := strings.HasPrefix(path, messagesPath)
+	kind := either(anthropic, "api_error", "server_error")
+	switch {
+	case f.status == http.StatusTooManyRequests:
 		kind = "rate_limit_error"
-	} else if f.status < 500 {
+	case f.status == http.StatusUnauthorized && anthropic:
+		kind = "authentication_error"
+	case f.status < 500:
 		kind = "invalid_request_error"
 	}
-	b, _ := json.Marshal(map[string]any{"error": map[string]any{"message": f.message, "type": kind, "param": nil, "code": f.code}})
+	object := map[string]any{"error": map[string]any{"message": f.message, "type": kind, "param": nil, "code": f.code}}
+	if anthropic || path == responsesAPI.path {
+		object["type"] = "error"
+	}
+	b, _ := json.Marshal(object)
 	return b
 }
 
-// event returns the end of a stream that has failed. An engine's own error is followed by [DONE], as the engine sends it.
-func (f *failure) event() []byte {
+// event returns the end of a stream that has failed. An engine's own error is followed by [DONE], where the engine sends that.
+func (f *failure) event(a *api) []byte {
+	data, end := f.json(a.path), ""
 	if f.body != nil {
-		line := bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // JSON has them only as white space
-		return fmt.Appendf(nil, "data: %s\n\ndata: [DONE]\n\n", line)
+		data = bytes.ReplaceAll(bytes.ReplaceAll(f.body, []byte("\r"), nil), []byte("\n"), nil) // JSON has them only as white space
+		end = "data: [DONE]\n\n"
 	}
-	return fmt.Appendf(nil, "data: %s\n\n", f.json())
+	if a.last != nil {
+		return fmt.Appendf(nil, "event: error\ndata: %s\n\n", data)
+	}
+	return fmt.Appendf(nil, "data: %s\n\n%s", data, end)
 }
 
-func (p *Proxy) writeFailure(w http.ResponseWriter, f *failure) {
+func (p *Proxy) writeFailure(w http.ResponseWriter, r *http.Request, f *failure) {
 	copyResponseHeader(w.Header(), f.header)
 	w.Header().Set("Content-Type", "application/json")
+	if f.header == nil && r.Header.Get("Origin") != "" { // a web page could not read the status otherwise, and the text has no secret
+		w.Header().Set("Access-Control-Allow-Origin", "*")
+		w.Header().Set("Access-Control-Expose-Headers", "Retry-After, Retry-After-Ms, "+requestIDHeader)
+	}
 	if f.retryAfter > 0 {
 		w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(f.retryAfter))))
 		w.Header().Set("Retry-After-Ms", strconv.Itoa(int(math.Ceil(f.retryAfter*1000)))) // OpenAI's clients prefer it
 	}
 	body := f.body
 	if body == nil {
-		body = f.json()
+		body = f.json(r.URL.Path)
 	}
 	p.allowWrite(w)
 	w.WriteHeader(f.status)

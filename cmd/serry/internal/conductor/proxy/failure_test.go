@@ -230,7 +230,7 @@ func TestStreamIsWholeWhereverItIsCut(t *testing.T) {
 	for _, text := range []string{"data: {}\n\ndata: [DONE]\n\n", "data: {}\r\n\r\ndata: [DONE]\r\n\r\n", "data: {}\n\ndata: [DONE]\n"} {
 		for cut := range len(text) {
 			body := io.MultiReader(strings.NewReader(text[:cut]), strings.NewReader(text[cut:]))
-			events, passed := &eventReader{from: &engine{}, body: body, memory: &allowance{pool: semaphore.NewWeighted(4096)}, limit: 4096}, ""
+			events, passed := &eventReader{api: completionsAPI, from: &engine{}, body: body, memory: &allowance{pool: semaphore.NewWeighted(4096)}, limit: 4096}, ""
 			for !events.done {
 				chunk, failed := events.next()
 				require.Nil(t, failed, "%q cut at %d", text, cut)
@@ -311,7 +311,7 @@ func FuzzRequest(f *testing.F) {
 	f.Add(streamed)
 	f.Add(`{"prompt":[[1],[2]],"kv_transfer_params":{},"vllm_xargs":{"bootstrap_host":1,"a":2}}`)
 	f.Fuzz(func(t *testing.T, text string) {
-		r, failed := parseRequest([]byte(text), false)
+		r, failed := parseRequest([]byte(text), completionsAPI)
 		if failed != nil {
 			return
 		}
@@ -336,7 +336,7 @@ func FuzzEvents(f *testing.F) {
 		}
 		p := New(Defaults())
 		defer p.Close()
-		events, passed := &eventReader{from: &engine{}, body: io.MultiReader(parts...), memory: &allowance{pool: p.buffered}, limit: 4096}, ""
+		events, passed := &eventReader{api: completionsAPI, from: &engine{}, body: io.MultiReader(parts...), memory: &allowance{pool: p.buffered}, limit: 4096}, ""
 		for failed := (*failure)(nil); failed == nil && !events.done; {
 			var chunk []byte
 			chunk, failed = events.next()

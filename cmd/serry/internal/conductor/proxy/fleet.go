@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -34,6 +33,7 @@ type fleet struct {
 	engines   []*engine
 	ranks     map[*policy.Instance]*rank
 	turn      int
+	offers    []*policy.Offer // scratch
 }
 
 // engine is a server that a source has listed.
@@ -46,35 +46,22 @@ type engine struct {
 	draining bool
 	problem  error // why it is not healthy
 	ranks    []*rank
-	identity []string // of the ranks
-	adapters []string
-	vllm     bool                    // it is a plain vLLM instance, whose streams can be continued
-	sglang   atomic.Bool             // its list of models says so; read without the lock
-	warned   bool                    // that its events do not confirm its prompts
-	kill     context.CancelCauseFunc // ends the life of the ranks
+	identity []string // of its run: Mooncake's engine ids, or one empty id
+	offer    policy.Offer
+	vllm     bool        // it is a plain vLLM instance, whose streams can be continued
+	sglang   atomic.Bool // its list of models says so; read without the lock
+	reports  bool        // its load
+	warned   bool        // that its events do not confirm its prompts
+
+	life        context.Context // of its current run
+	kill        context.CancelCauseFunc
+	unsubscribe context.CancelFunc // from the events of its ranks
 
 	requests       int
 	strikes        int
 	struck, passed time.Time // its last failed request, and the start of its last successful health check
 	suspectUntil   time.Time
 }
-
-// rank is one data-parallel rank of one run of an engine. It is immutable.
-type rank struct {
-	engine   *engine
-	instance *policy.Instance
-	life     context.Context // ends when the engine has died or restarted
-	number   string          // for the header that selects it; empty for none
-	remote   string          // Mooncake's transfer parameters that name it
-}
-
-// runEnd is the cause with which a rank's life ends.
-type runEnd struct {
-	lastSeen time.Time // the start of the run's last successful health check
-	replaced bool      // another run already answers at its address
-}
-
-func (*runEnd) Error() string { return "the instance has died or restarted" }
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
 	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}}
@@ -130,7 +117,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		}
 		i := slices.IndexFunc(f.engines, func(e *engine) bool { return e.Target == t && e.role == role })
 		if i < 0 {
-			e := &engine{Target: t, role: role, wake: make(chan struct{}, 1), problem: errUnchecked}
+			e := &engine{Target: t, role: role, offer: policy.Offer{Role: role}, wake: make(chan struct{}, 1), problem: errUnchecked}
 			i, f.engines = len(f.engines), append(f.engines, e)
 			f.tasks.Go(func() { f.watch(ctx, e) })
 		}
@@ -144,8 +131,10 @@ func (e *engine) ready() bool { return e.problem == nil && e.listed > 0 && !e.dr
 
 // publish tells the scheduler the engine's state.
 func (e *engine) publish() {
+	now := time.Now()
+	e.offer.Leaving = e.listed == 0 || e.draining
 	for _, r := range e.ranks {
-		r.instance.Ready, r.instance.Suspect = e.ready(), time.Now().Before(e.suspectUntil)
+		r.instance.Ready, r.instance.Suspect = e.ready(), now.Before(e.suspectUntil) || now.Before(r.suspectUntil)
 	}
 }
 
@@ -186,17 +175,50 @@ func (f *fleet) healthy() []*engine {
 	return slices.DeleteFunc(slices.Clone(f.engines), func(e *engine) bool { return !e.ready() })
 }
 
-// lacking returns the engines that cannot serve a model, because it is a LoRA adapter that only others of their role list. An
-// engine that is down still counts, so that its clients get 503 rather than another engine's 404. The caller holds the lock.
-func (f *fleet) lacking(model string) (engines []*engine) {
-	var roles []policy.Role
+// byOffer returns the engines that take requests, grouped by their lists of models and adapters.
+func (f *fleet) byOffer() (groups [][]*engine) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	for _, e := range f.engines {
-		if e.listed > 0 && !e.draining && slices.Contains(e.adapters, model) && !slices.Contains(roles, e.role) {
-			roles = append(roles, e.role)
+		i := slices.IndexFunc(groups, func(g []*engine) bool {
+			return slices.Equal(g[0].offer.Models, e.offer.Models) && slices.Equal(g[0].offer.Adapters, e.offer.Adapters)
+		})
+		if e.ready() && i < 0 {
+			groups = append(groups, []*engine{e})
+		} else if e.ready() {
+			groups[i] = append(groups[i], e)
 		}
 	}
+	return groups
+}
+
+// listedName returns the first of some names that an engine lists, or "". The caller holds the lock.
+func (f *fleet) listedName(names modelNames) string {
+	for _, name := range names {
+		if name != "" && slices.ContainsFunc(f.engines, func(e *engine) bool { return e.offer.Lists(name) }) {
+			return name
+		}
+	}
+	return ""
+}
+
+// unfit returns the engines that must not get a request for a listed name. The caller holds the lock.
+func (f *fleet) unfit(name string) (engines []*engine) {
+	f.offers = f.offers[:0]
 	for _, e := range f.engines {
-		if slices.Contains(roles, e.role) && !slices.Contains(e.adapters, model) {
+		f.offers = append(f.offers, &e.offer)
+	}
+	for _, i := range policy.Unfit(f.offers, name) {
+		engines = append(engines, f.engines[i])
+	}
+	return engines
+}
+
+// excluded returns the engines that must not get a call. The caller holds the lock.
+func (f *fleet) excluded(c *call) []*engine {
+	engines := f.unfit(f.listedName(c.request.names))
+	for _, e := range f.engines {
+		if c.holder != nil && e != c.holder && e.role == c.holder.role {
 			engines = append(engines, e)
 		}
 	}
@@ -212,27 +234,35 @@ func instancesOf(engines []*engine) (instances []*policy.Instance) {
 	return instances
 }
 
-// tokenizer returns the next instance to ask for tokens, if any; whether some instance sends events; and model if it is a LoRA
-// adapter.
-func (f *fleet) tokenizer(model string) (next *rank, fed bool, adapter string) {
+// tokenSource is what decides how a prompt is tokenized and hashed.
+type tokenSource struct {
+	rank    *rank  // the next instance to ask, if any is ready
+	model   string // which that lists
+	adapter string // if the request is for one
+	fed     bool   // some instance sends events
+}
+
+func (f *fleet) tokenSource(names modelNames) (s tokenSource) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.turn++
+	name := f.listedName(names)
+	unfit, listed := f.unfit(name), false
 	for i := range f.engines {
 		e := f.engines[(f.turn+i)%len(f.engines)]
-		if !e.ready() {
+		if !e.ready() || slices.Contains(unfit, e) {
 			continue
 		}
-		fed = fed || e.Events != 0 && e.role != policy.Decode
-		lists := slices.Contains(e.adapters, model)
-		if lists && adapter == "" { // the others would answer 404
-			next, adapter = nil, model
+		s.fed = s.fed || e.Events != 0 && e.role != policy.Decode
+		lists := e.offer.Lists(name) // the others may answer 404
+		if s.rank == nil || lists && !listed || lists == listed && s.rank.instance.Suspect {
+			s.rank, s.model, listed = e.ranks[0], e.offer.Model(), lists
 		}
-		if (lists || adapter == "") && (next == nil || next.instance.Suspect) {
-			next = e.ranks[0]
+		if slices.Contains(e.offer.Adapters, name) {
+			s.adapter = name
 		}
 	}
-	return next, fed, adapter
+	return s
 }
 
 // placement is an admitted attempt. prefiller is nil if the decoder does both phases.
@@ -242,13 +272,20 @@ type placement struct {
 	vllm               bool // the decoder is a plain vLLM instance
 }
 
-// route asks the scheduler for instances that can serve a model, other than those of the failed engines. Unless the placement
+// route asks the scheduler for instances that can serve a call, other than those of the failed engines. Unless the placement
 // is nil, the caller must finish it.
-func (f *fleet) route(r policy.Request, model string, splits bool, failed []*engine) (policy.Decision, *placement) {
+func (f *fleet) route(r policy.Request, c *call, failed []*engine) (policy.Decision, *placement) {
+	splits := f.cfg.Protocol.splits(c.request)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(f.lacking(model))
+	r.Avoid, r.Exclude = instancesOf(failed), instancesOf(f.excluded(c))
+	if c.api == responsesAPI && f.cfg.Protocol == Mooncake { // vLLM ignores rankHeader there, so a decoder could wait for the wrong rank
+		splits = splits && !slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role == policy.Prefill && len(e.ranks) > 1 })
+	}
 	r.DecodeOnly = !splits && f.cfg.Sources[0].Role != policy.Plain
+	if c.api.prompt == nil { // it costs next to nothing, so no objective rejects it
+		r.DecodeOnly, r.Begun = true, true
+	}
 	d, t := f.scheduler.Route(f.now(), &r)
 	if t == nil {
 		return d, nil
@@ -265,12 +302,12 @@ func (f *fleet) route(r policy.Request, model string, splits bool, failed []*eng
 
 // canRetry reports whether an engine is ready that is not among the failed ones, or has passed a health check since it failed.
 // A dead engine stays ready until its checks say otherwise, and would use up a request's retries at once.
-func (f *fleet) canRetry(model string, failed []*engine) bool {
+func (f *fleet) canRetry(c *call, failed []*engine) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	lacking := f.lacking(model)
+	excluded := f.excluded(c)
 	return slices.ContainsFunc(f.engines, func(e *engine) bool {
-		return e.ready() && !slices.Contains(lacking, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
+		return e.ready() && !slices.Contains(excluded, e) && (e.passed.After(e.struck) || !slices.Contains(failed, e))
 	})
 }
 
@@ -313,6 +350,9 @@ func (f *fleet) recordOutcome(p *placement, failed *failure) {
 		if failed == nil {
 			e.strikes = 0
 		} else if failed.culprit == e {
+			if r.siblings > 1 { // an engine can stay healthy while one of its ranks is dead
+				r.suspectUntil = time.Now().Add(suspectTime)
+			}
 			e.strike()
 		}
 	}
@@ -322,57 +362,10 @@ func (e *engine) strike() {
 	e.struck = time.Now()
 	if e.strikes++; e.strikes >= maxStrikes {
 		e.suspectUntil = time.Now().Add(suspectTime)
-		e.publish()
 	}
+	e.publish()
 	select {
 	case e.wake <- struct{}{}:
 	default:
 	}
-}
-
-// instanceStatus is a row of /instances, and the source of the gauges.
-type instanceStatus struct {
-	Instance     string      `json:"instance"`
-	URL          string      `json:"url"`
-	Role         policy.Role `json:"role"`
-	Ready        bool        `json:"ready"`
-	Draining     bool        `json:"draining"`
-	Suspect      bool        `json:"suspect"`
-	Problem      string      `json:"problem,omitempty"`
-	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
-	Queued       int         `json:"queued"`
-	Decoding     int         `json:"decoding"`
-	Backlog      float64     `json:"backlog_s"`
-	CachedTokens int         `json:"cached_tokens"`
-	Events       bool        `json:"events"`
-	Unconfirmed  float64     `json:"unconfirmed_prompts_ratio"`
-	PrefillError float64     `json:"prefill_model_error"`
-	StepError    float64     `json:"decode_model_error"`
-}
-
-func (f *fleet) status() []instanceStatus {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	all := []instanceStatus{}
-	for _, e := range f.engines {
-		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.draining || e.listed == 0, Requests: e.requests}
-		if e.problem != nil {
-			s.Problem = e.problem.Error()
-		}
-		if len(e.ranks) == 0 {
-			all = append(all, s)
-		}
-		for _, r := range e.ranks {
-			in := r.instance
-			s.Instance, s.Suspect, s.Queued, s.Decoding, s.Backlog = in.Name, in.Suspect, in.Queued(), in.Decoding(), in.Backlog(f.now())
-			s.CachedTokens, s.Events = in.Index.Len()*f.cfg.Policy.Block, in.Index.Fed()
-			s.Unconfirmed = in.Index.Unconfirmed(f.now())
-			s.PrefillError, s.StepError = in.PrefillModel.Error(), in.StepModel.Error()
-			all = append(all, s)
-		}
-	}
-	slices.SortStableFunc(all, func(a, b instanceStatus) int {
-		return cmp.Or(cmp.Compare(b.Role, a.Role), cmp.Compare(a.Instance, b.Instance))
-	})
-	return all
 }

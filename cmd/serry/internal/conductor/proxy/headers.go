@@ -51,8 +51,12 @@ func (p *Proxy) engineHeader(from http.Header, id string) http.Header {
 		}
 	}
 	h["Content-Type"], h[requestIDHeader] = []string{"application/json"}, []string{id}
-	if p.cfg.APIKey != "" && len(h["Authorization"]) == 0 {
-		h.Set("Authorization", "Bearer "+p.cfg.APIKey)
+	if p.cfg.ClientKeys != nil {
+		delete(h, "Authorization")
+		delete(h, anthropicKeyHeader)
+	}
+	if key := p.cfg.engineKey(); key != "" && len(h["Authorization"]) == 0 {
+		h.Set("Authorization", "Bearer "+key)
 	}
 	return h
 }

@@ -7,35 +7,28 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptrace"
 	"slices"
-	"strconv"
 	"syscall"
 	"time"
 
-	"github.com/tidwall/gjson"
-
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/kvevents"
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
 )
 
 const (
 	probeTimeout = 5 * time.Second
 	maxProbeBody = 1 << 20
+	maxReport    = 32 << 20 // of an engine's metrics or models
 
 	// An engine that fails so many health checks in a row gets no new requests. One that refuses the connection is dead at once.
 	maxMisses = 3
-
-	// The list of models is read again after so many health checks.
-	adapterChecks = 10
 )
 
 // watch checks an engine's health until it is removed or ctx ends.
 func (f *fleet) watch(ctx context.Context, e *engine) {
-	for checks, misses, lateMisses := 0, 0, 0; ; {
+	var s survey
+	for misses, lateMisses, known := 0, 0, []string(nil); ; {
 		began := time.Now()
 		identity, err := f.probe(ctx, e)
 		if ctx.Err() != nil {
@@ -44,13 +37,14 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 		if errors.Is(err, errLate) {
 			lateMisses++
 		}
-		if misses++; err == nil {
-			if checks%adapterChecks == 0 || misses > 1 { // another server may have taken the address
-				f.readModels(ctx, e)
-			}
-			misses, lateMisses, checks = 0, 0, checks+1
+		misses++
+		if err == nil {
+			s.update(ctx, f, e, misses-lateMisses > 1 || !slices.Equal(identity, known))
+			misses, lateMisses, known = 0, 0, identity
+		} else {
+			s.load = nil
 		}
-		outcome := healthCheck{began: began, identity: identity, err: err, failing: misses >= maxMisses,
+		outcome := healthCheck{began: began, survey: &s, identity: identity, err: err, failing: misses >= maxMisses,
 			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
 		if !f.checked(ctx, e, outcome) {
 			return
@@ -80,15 +74,15 @@ func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, erro
 	if err != nil {
 		return nil, err
 	}
-	if withKey && f.cfg.APIKey != "" {
-		request.Header.Set("Authorization", "Bearer "+f.cfg.APIKey)
+	if key := f.cfg.engineKey(); withKey && key != "" {
+		request.Header.Set("Authorization", "Bearer "+key)
 	}
 	response, err := f.transport.RoundTrip(request)
 	if err != nil {
 		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
 	}
 	defer response.Body.Close()
-	body, err := io.ReadAll(io.LimitReader(response.Body, maxProbeBody))
+	body, err := io.ReadAll(io.LimitReader(response.Body, maxReport))
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
 	}
@@ -123,35 +117,11 @@ func (f *fleet) probe(ctx context.Context, e *engine) ([]string, error) {
 	return identity, nil
 }
 
-// readModels learns an engine's adapters, and whether it is a plain vLLM instance.
-func (f *fleet) readModels(ctx context.Context, e *engine) {
-	body, err := f.get(ctx, e.URL+"/v1/models", true)
-	vllm := gjson.GetBytes(body, "data.0.owned_by").Str == "vllm"
-	if err != nil && e.role == policy.Plain { // the list may need a key that only clients have; vLLM's /version does not
-		version, _ := f.get(ctx, e.URL+"/version", false)
-		vllm = gjson.GetBytes(version, "version").Type == gjson.String
-	}
-	var adapters []string
-	for _, model := range gjson.GetBytes(body, "data").ForEach {
-		if model.Get("parent").Type == gjson.String {
-			adapters = append(adapters, model.Get("id").Str)
-		}
-	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if err == nil {
-		e.adapters = adapters
-		e.sglang.Store(gjson.GetBytes(body, "data.0.owned_by").Str == "sglang")
-	}
-	if err == nil || vllm {
-		e.vllm = vllm && e.role == policy.Plain
-	}
-}
-
 // healthCheck is the outcome of a health check, together with those before it.
 type healthCheck struct {
 	began    time.Time
 	identity []string
+	survey   *survey
 	err      error
 	failing  bool // several in a row have failed
 	dead     bool // and not only by answering late
@@ -164,15 +134,19 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 	log := f.cfg.Log.With("role", e.role, "url", e.URL)
 	switch {
 	case e.listed == 0 && e.requests == 0:
-		f.bury(e, false)
+		f.endRun(e, false)
 		f.engines = slices.DeleteFunc(f.engines, func(other *engine) bool { return other == e })
 		log.Info("instance removed")
 		return false
 	case c.err == nil:
-		if !slices.Equal(c.identity, e.identity) {
-			f.bury(e, true)
-			f.revive(ctx, e, c.identity)
-			log.Info("instance is ready", "ranks", len(c.identity))
+		begins := !slices.Equal(c.identity, e.identity)
+		if begins {
+			f.endRun(e, true)
+			f.beginRun(ctx, e, c.identity)
+		}
+		f.setRanks(e, e.rankNumbers(c.survey.numbers))
+		if begins {
+			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil)
 		} else if e.problem != nil {
 			log.Info("instance answers again")
 		}
@@ -185,7 +159,7 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 		// An engine that may be busy keeps its requests and its index. A plain vLLM instance's /health does not wait for its work,
 		// and its streams can continue elsewhere.
 		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
-			f.bury(e, false)
+			f.endRun(e, false)
 		}
 	}
 	for _, r := range e.ranks {
@@ -195,85 +169,9 @@ func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
 				"check the events port, --tokenizer, and that the engine caches prefixes")
 		}
 	}
+	f.reportLoad(e, c.survey)
 	e.publish()
 	return true
 }
 
 var errUnchecked = errors.New("not checked yet")
-
-// bury forgets an engine's ranks with their caches, and ends the attempts that wait for them.
-func (f *fleet) bury(e *engine, replaced bool) {
-	for _, r := range e.ranks {
-		f.scheduler.Remove(r.instance)
-		delete(f.ranks, r.instance)
-		e.kill(&runEnd{e.passed, replaced})
-	}
-	e.ranks, e.identity = nil, nil
-}
-
-func (f *fleet) revive(ctx context.Context, e *engine, identity []string) {
-	life, kill := context.WithCancelCause(ctx)
-	e.kill, e.identity, e.problem, e.strikes, e.suspectUntil = kill, identity, nil, 0, time.Time{}
-	for i, id := range identity {
-		r, name := &rank{engine: e, life: life}, e.URL
-		if len(identity) > 1 {
-			name += "#" + strconv.Itoa(i)
-		}
-		if id != "" {
-			r.number, r.remote = strconv.Itoa(i), remoteFields(e, id)
-		}
-		r.instance = f.scheduler.Add(name, e.role)
-		e.ranks, f.ranks[r.instance] = append(e.ranks, r), r
-		address := func(port int) string {
-			if port == 0 {
-				return ""
-			}
-			return net.JoinHostPort(e.Host, strconv.Itoa(port+i))
-		}
-		if e.Events != 0 && e.role != policy.Decode {
-			f.tasks.Go(func() {
-				kvevents.Subscribe(life, address(e.Events), address(e.Replay), &eventSink{fleet: f, instance: r.instance})
-			})
-		}
-	}
-}
-
-// eventSink feeds an instance's index.
-type eventSink struct {
-	fleet    *fleet
-	instance *policy.Instance
-	warned   time.Time
-}
-
-func (s *eventSink) Reset(connected bool) {
-	s.fleet.mu.Lock()
-	defer s.fleet.mu.Unlock()
-	s.instance.Index.Reset(connected)
-}
-
-func (s *eventSink) Apply(events []prefix.Event) {
-	for i := range events {
-		s.fleet.mu.Lock()
-		applied := s.instance.Index.Apply(&events[i])
-		s.fleet.mu.Unlock()
-		s.fleet.metrics.events.WithLabelValues(either(applied, "applied", "ignored")).Inc()
-	}
-}
-
-func (s *eventSink) Gap(recovered bool) {
-	s.fleet.metrics.gaps.WithLabelValues(either(recovered, "replayed", "reset")).Inc()
-}
-
-func (s *eventSink) Failed(err error) {
-	if time.Since(s.warned) > time.Minute {
-		s.warned = time.Now()
-		s.fleet.cfg.Log.Warn("cannot follow KV events", "instance", s.instance.Name, "error", err)
-	}
-}
-
-func either[T any](condition bool, yes, no T) T {
-	if condition {
-		return yes
-	}
-	return no
-}

@@ -68,7 +68,7 @@ func TestTemplateArgumentsForVLLM(t *testing.T) {
 		`{"documents":[{}],"chat_template_kwargs":{"documents":1,"a":2}}`:             `{"a":2,"documents":[{}]}`,
 		`{"reasoning_effort":"low","chat_template_kwargs":{"enable_thinking":false}}`: `{"enable_thinking":false,"reasoning_effort":"low"}`,
 	} {
-		r, f := parseRequest([]byte(body), true)
+		r, f := parseRequest([]byte(body), chatAPI)
 		require.Nil(t, f)
 		require.Equal(t, want, strings.TrimPrefix(vllmTemplateArguments(r), `"chat_template_kwargs":`))
 	}

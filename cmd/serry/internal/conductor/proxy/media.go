@@ -14,25 +14,31 @@ import (
 const mediaTokens = 1024
 
 // mediaParts returns the content parts of a chat that are not text, in order. Their Index is an offset into messages.Raw.
-func mediaParts(messages gjson.Result) (parts []gjson.Result) {
+func mediaParts(messages gjson.Result) []gjson.Result {
 	messages.Index = 0
-	for _, message := range messages.ForEach {
-		if content := message.Get("content"); content.IsArray() {
-			for _, part := range content.ForEach {
-				if isMedia(part) {
-					parts = append(parts, part)
-				}
-			}
+	return appendMedia(nil, messages, 0)
+}
+
+// appendMedia searches a list of messages or parts. The result of a tool is a part with parts of its own.
+func appendMedia(found []gjson.Result, list gjson.Result, depth int) []gjson.Result {
+	if !list.IsArray() || depth > 2 {
+		return found
+	}
+	for _, item := range list.ForEach {
+		if depth > 0 && isMedia(item) {
+			found = append(found, item)
+		} else {
+			found = appendMedia(appendMedia(found, item.Get("content"), depth+1), item.Get("output"), depth+1)
 		}
 	}
-	return parts
+	return found
 }
 
 // isMedia goes by a part's fields, because vLLM also accepts parts without a type.
 func isMedia(part gjson.Result) bool {
 	for key := range part.ForEach {
 		switch kind, _, _ := strings.Cut(strings.TrimPrefix(key.Str, "input_"), "_"); kind {
-		case "image", "audio", "video", "file":
+		case "image", "audio", "video", "file", "source":
 			return true
 		}
 	}

@@ -16,8 +16,8 @@ const metricPrefix = "serry_proxy_"
 type metrics struct {
 	registry *prometheus.Registry
 
-	requests, rejections, failures, decisions, tokens, tokenized, events, gaps, continued *prometheus.CounterVec
-	ttft, predicted, tbt                                                                  prometheus.Histogram
+	requests, rejections, failures, decisions, tokens, tokenized, tokenChecks, events, gaps, continued *prometheus.CounterVec
+	ttft, predicted, tbt                                                                               prometheus.Histogram
 }
 
 func newMetrics(status func() []instanceStatus) *metrics {
@@ -32,13 +32,14 @@ func newMetrics(status func() []instanceStatus) *metrics {
 		m.registry.MustRegister(h)
 		return h
 	}
-	m.requests = counter("requests_total", "Finished completion requests, by status; 499 if the client left.", "status")
+	m.requests = counter("requests_total", "Finished POST requests, by status; 499 if the client left.", "status")
 	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
 	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
 	m.continued = counter("interrupted_streams_total", "Times that a plain vLLM instance failed within a stream, by whether another one continued it.", "outcome")
 	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
 	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
 	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
+	m.tokenChecks = counter("tokenizer_checks_total", "Comparisons of the local tokenizer with an engine's. After a difference, the engine's is used.", "outcome")
 	m.events = counter("kv_events_total", "KV events received.", "outcome")
 	m.gaps = counter("kv_event_gaps_total", "Gaps in the sequence of KV events.", "outcome")
 	m.ttft = histogram("ttft_seconds", "Time to the first token of streamed requests.", 0.005, 26)
@@ -46,7 +47,7 @@ func newMetrics(status func() []instanceStatus) *metrics {
 	m.tbt = histogram("tbt_seconds", "Mean time between the tokens of each streamed request.", 0.001, 20)
 	for c, values := range map[*prometheus.CounterVec][]string{ // so that rates exist from the start
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
-		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"},
+		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
 		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamRefused, streamFailed},
 	} {
 		for _, value := range values {
@@ -82,6 +83,7 @@ var instanceGauges = []struct {
 	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
 	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
 	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
+	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},
 	{instanceGauge("backlog_seconds", "Predicted time until the queued prefills are done."), func(s *instanceStatus) float64 { return s.Backlog }},
 	{instanceGauge("cached_tokens", "Tokens in the instance's prefix index."), func(s *instanceStatus) float64 { return float64(s.CachedTokens) }},
 	{instanceGauge("kv_events_connected", "1 if KV events feed the prefix index."), func(s *instanceStatus) float64 { return either(s.Events, 1.0, 0) }},

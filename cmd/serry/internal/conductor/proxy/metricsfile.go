@@ -1,10 +1,9 @@
 package proxy
 
 import (
+	"bytes"
 	"fmt"
-	"io"
 	"maps"
-	"os"
 	"slices"
 
 	dto "github.com/prometheus/client_model/go"
@@ -29,16 +28,12 @@ func (m metricsFile) Gather() ([]*dto.MetricFamily, error) {
 
 // ReadMetrics reads a Config.MetricsFile.
 func ReadMetrics(path string) ([]*dto.MetricFamily, error) {
-	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Size() > maxProbeBody) {
-		return nil, fmt.Errorf("%s must be a regular file of at most 1 MiB", path)
-	}
-	file, err := os.Open(path)
+	text, err := readSmallFile(path)
 	if err != nil {
 		return nil, err
 	}
-	defer file.Close()
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(io.LimitReader(file, maxProbeBody))
+	families, err := parser.TextToMetricFamilies(bytes.NewReader(text))
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}

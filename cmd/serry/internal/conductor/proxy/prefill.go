@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -109,15 +108,12 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	if f != nil {
 		return nil, f
 	}
-	details := gjson.GetBytes(answer, detailsPath)
-	if reused := details.Get("cached_tokens"); reused.Type == gjson.Number {
+	usage := a.api.usageOf(answer)
+	if reused := a.api.cachedTokens(usage); reused.Type == gjson.Number {
 		a.proxy.decisions.edit(func() { a.record.Attempts[a.try].Reused = new(reused.Int()) })
 	}
 	a.mu.Lock()
-	a.prefillDone, a.prefilledAt = true, time.Now()
-	if details.IsObject() {
-		a.details = details.Raw
-	}
+	a.prefillDone, a.prefilledAt, a.usage = true, time.Now(), usage
 	running := a.ctx.Err() == nil
 	if running && !a.committed && a.request.stream {
 		a.stall.Reset(a.proxy.cfg.StallTimeout)
@@ -152,42 +148,31 @@ func (a *attempt) prefillerLost() {
 	}
 }
 
-const detailsPath = "usage.prompt_tokens_details"
-
-var cachedTokensKey = []byte(`"cached_tokens"`)
+// cacheKey begins the name of every count of cached tokens.
+var cacheKey = []byte(`"cache`)
 
 // correctUsage returns a decoder's answer or event with the prefiller's count of cached tokens. A vLLM decoder counts the
 // transferred tokens as cached, while SGLang's is told the prefiller's count.
 func (a *attempt) correctUsage(object []byte) []byte {
 	protocol := a.proxy.cfg.Protocol
-	if a.prefiller == nil || protocol == SGLang || !bytes.Contains(object, cachedTokensKey) {
-		return object
-	}
-	old := gjson.GetBytes(object, detailsPath)
-	if !old.IsObject() {
+	if a.prefiller == nil || protocol == SGLang || !bytes.Contains(object, cacheKey) || !a.api.cachedTokens(a.api.usageOf(object)).Exists() {
 		return object
 	}
 	if a.leg != nil {
 		a.leg.wait(a.ctx, usageWait)
 	}
 	a.mu.Lock()
-	details := a.details
+	usage := a.usage
 	a.mu.Unlock()
-	if details == "" && protocol == NIXL { // its transfer parameters may have carried the count
+	if protocol == NIXL && a.api.cachedTokens(usage).Type != gjson.Number { // its transfer parameters may have carried the count
 		return object
 	}
-	if details == "" {
-		old, details = gjson.GetBytes(object, detailsPath+".cached_tokens"), "0"
-	}
-	if old.Index == 0 {
-		return object
-	}
-	return slices.Concat(object[:old.Index], []byte(details), object[old.Index+len(old.Raw):])
+	return a.api.withCacheOf(object, usage)
 }
 
 // correctStreamUsage applies correctUsage to some complete events.
 func (a *attempt) correctStreamUsage(chunk []byte) (out []byte) {
-	if a.prefiller == nil || !bytes.Contains(chunk, cachedTokensKey) {
+	if a.prefiller == nil || !bytes.Contains(chunk, cacheKey) {
 		return chunk
 	}
 	for line := range bytes.Lines(chunk) {

@@ -99,7 +99,7 @@ func TestCachedTokensAreThePrefillers(t *testing.T) {
 		events := strings.Split(b.text, "data: ")
 		for _, text := range []string{a.text, events[len(events)-2]} {
 			require.True(t, gjson.Valid(text), text)
-			require.Equal(t, float64(c.reused), gjson.Get(text, detailsPath+".cached_tokens").Value(), text)
+			require.Equal(t, float64(c.reused), gjson.Get(text, "usage.prompt_tokens_details.cached_tokens").Value(), text)
 		}
 	}
 }
@@ -163,7 +163,7 @@ func TestAdaptersGoToInstancesThatListThem(t *testing.T) {
 	r.until(func() bool {
 		r.proxy.fleet.mu.Lock()
 		defer r.proxy.fleet.mu.Unlock()
-		return len(r.proxy.fleet.lacking("sql")) == 2
+		return len(r.proxy.fleet.unfit("sql")) == 2
 	})
 	body := strings.Replace(whole, "mock", "sql", 1)
 	for range 4 {
@@ -179,7 +179,7 @@ func TestAdaptersGoToInstancesThatListThem(t *testing.T) {
 
 func TestMediaCountAsFixedTokens(t *testing.T) {
 	tokens := func(part string) []int32 {
-		r, f := parseRequest([]byte(`{"messages": [{"content":"Hi"}, {"content": [{"type":"text","text":"What?"}, `+part+`]}]}`), true)
+		r, f := parseRequest([]byte(`{"messages": [{"content":"Hi"}, {"content": [{"type":"text","text":"What?"}, `+part+`]}]}`), chatAPI)
 		require.Nil(t, f)
 		return textTokens(r, mediaParts(r.prompt))
 	}

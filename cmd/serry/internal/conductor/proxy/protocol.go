@@ -34,9 +34,20 @@ func (e *engine) bootstrapURL() string {
 	return "http://" + net.JoinHostPort(e.Host, strconv.Itoa(e.bootstrapPort()))
 }
 
-// splits reports whether a request can be split into a prefill and a decode. vLLM's transfer parameters describe one sequence.
+// splits reports whether a request can be split into a prefill and a decode. vLLM's transfer parameters describe one sequence, and
+// only a decoder has the earlier turns of a stored response.
 func (p Protocol) splits(r *request) bool {
-	return p == SGLang || r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
+	if p == SGLang || !r.api.generates() {
+		return r.api.generates()
+	}
+	stored := r.api == responsesAPI && (r.has("previous_response_id") || r.get("background").Bool())
+	return r.api != generateAPI && !stored && r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
+}
+
+// sequential reports whether the decode leg needs the prefiller's answer. The Messages API cannot keep a prefill from ending with a
+// stop token, after which a Mooncake prefiller frees the blocks, and a decoder would wait for them in vain.
+func (p Protocol) sequential(r *request) bool {
+	return p == NIXL || p == Mooncake && r.api == messagesAPI
 }
 
 // suspects returns the engines that the retry of a failed attempt avoids. An engine that waits for the other one of its pair also
@@ -53,8 +64,12 @@ func (p Protocol) suspects(f *failure, placed *placement) []*engine {
 func (p Protocol) bodies(r *request, prefiller *rank) (prefill, decode []byte) {
 	switch p {
 	case SGLang:
-		both := r.encode(nil, bootstrapFields(r, prefiller.engine))
-		return both, both
+		fields := bootstrapFields(r, prefiller)
+		if prefiller.siblings <= 1 {
+			both := r.encode(nil, fields)
+			return both, both
+		}
+		return r.encode(nil, fields+`,"routed_dp_rank":`+prefiller.header), r.encode(nil, fields+`,"disagg_prefill_dp_rank":`+prefiller.header)
 	case NIXL:
 		return vllmPrefill(r, `"remote_engine_id":null,"remote_block_ids":null,"remote_host":null,"remote_port":null`), nil
 	}
@@ -71,27 +86,38 @@ func remoteFields(e *engine, engineID string) string {
 // stop it earlier.
 func vllmPrefill(r *request, parameters string) []byte {
 	more := `"stream":false,"max_tokens":1,"ignore_eos":true,`
-	if r.has("max_completion_tokens") {
+	switch {
+	case r.api == responsesAPI:
+		more = `"stream":false,"max_output_tokens":1,"ignore_eos":true,"store":false,`
+	case r.api == messagesAPI:
+		more = `"stream":false,"max_tokens":1,`
+	case r.has("max_completion_tokens"):
 		more += `"max_completion_tokens":1,`
 	}
 	return r.encode(func(name string) bool {
 		switch name {
-		case "stream", "stream_options", "max_tokens", "max_completion_tokens", "min_tokens", "ignore_eos", "stop", "stop_token_ids":
+		case "stream", "stream_options", "max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens", "ignore_eos", "stop",
+			"stop_token_ids", "stop_sequences", "store":
 			return false
 		}
 		return true
 	}, more+`"kv_transfer_params":{"do_remote_decode":true,"do_remote_prefill":false,`+parameters+`}`)
 }
 
-// nixlDecode passes the prefiller's transfer parameters on. If it has returned none, the decoder computes the prompt itself.
-func nixlDecode(r *request, prefillAnswer []byte) []byte {
-	if parameters := gjson.GetBytes(prefillAnswer, "kv_transfer_params"); parameters.IsObject() {
+// decodeAfter returns what the decoder is sent after a prefiller's answer: NIXL's parameters from that, or the planned body. If the
+// prefiller has kept no blocks, the decoder computes the prompt itself.
+func (p Protocol) decodeAfter(r *request, answer, planned []byte) []byte {
+	if parameters := gjson.GetBytes(answer, "kv_transfer_params"); p == NIXL && parameters.IsObject() {
 		return r.encode(nil, `"kv_transfer_params":`+parameters.Raw)
+	}
+	if p == Mooncake && gjson.GetBytes(answer, "stop_reason").Str == "max_tokens" {
+		return planned
 	}
 	return r.encode(nil, "")
 }
 
-func bootstrapFields(r *request, prefiller *engine) string {
+// bootstrapFields names an SGLang prefiller. By default SGLang expects a room's remainder to be the prefiller's rank.
+func bootstrapFields(r *request, prefiller *rank) string {
 	each := func(value func() string) string {
 		if r.batch == 0 {
 			return value()
@@ -103,9 +129,11 @@ func bootstrapFields(r *request, prefiller *engine) string {
 		return "[" + strings.Join(list, ",") + "]"
 	}
 	return fmt.Sprintf(`"bootstrap_host":%s,"bootstrap_port":%s,"bootstrap_room":%s`,
-		each(func() string { return quote(prefiller.Host) }),
-		each(func() string { return strconv.Itoa(prefiller.bootstrapPort()) }),
-		each(func() string { return strconv.FormatInt(mathrand.Int64N(1<<62), 10) }))
+		each(func() string { return quote(prefiller.engine.Host) }),
+		each(func() string { return strconv.Itoa(prefiller.engine.bootstrapPort()) }),
+		each(func() string {
+			return strconv.FormatInt(mathrand.Int64N(1<<52)*int64(prefiller.siblings)+int64(prefiller.index), 10)
+		}))
 }
 
 func quote(s string) string {

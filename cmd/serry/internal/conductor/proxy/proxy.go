@@ -4,6 +4,7 @@ package proxy
 
 import (
 	"context"
+	"crypto/tls"
 	"log/slog"
 	"net"
 	"net/http"
@@ -12,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
@@ -47,7 +49,12 @@ type Config struct {
 
 	MetricsFile string // if set, /metrics also has the metrics in this file
 
-	APIKey     string // sent to engines for clients that send no key
+	Certificate *Secret[*tls.Certificate] // if set, the server speaks TLS
+	ClientKeys  *Secret[Keys]             // if set, clients need one of them, which the engines do not see
+	EngineKey   *Secret[Keys]             // if set, it replaces APIKey
+	Tracer      trace.Tracer              // if set, requests have spans
+
+	APIKey     string // sent to engines, unless a client's key is passed on
 	AdminToken string // required by the admin routes
 	AdminOpen  bool   // without a token, the admin routes are open
 	Log        *slog.Logger
@@ -69,6 +76,8 @@ type Proxy struct {
 	metrics   *metrics
 	decisions decisionLog
 
+	tokenChecks *tokenChecks
+
 	requests, buffered, tokenizing *semaphore.Weighted
 	stopping                       atomic.Bool
 
@@ -78,7 +87,7 @@ type Proxy struct {
 
 // New returns a proxy, which begins to look for its engines. The caller must close it.
 func New(cfg Config) *Proxy {
-	p := &Proxy{cfg: cfg, mux: http.NewServeMux(), requests: semaphore.NewWeighted(cfg.MaxRequests),
+	p := &Proxy{cfg: cfg, mux: http.NewServeMux(), tokenChecks: newTokenChecks(), requests: semaphore.NewWeighted(cfg.MaxRequests),
 		buffered: semaphore.NewWeighted(cfg.MaxBuffered), tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	p.transport = &http.Transport{
 		DialContext:            (&net.Dialer{Timeout: probeTimeout}).DialContext,
@@ -117,6 +126,9 @@ func (p *Proxy) allowWrite(w http.ResponseWriter) {
 func (p *Proxy) Server() *http.Server {
 	s := &http.Server{Handler: p, ReadHeaderTimeout: p.cfg.ClientTimeout, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
 		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelWarn)}
+	if certificate := p.cfg.Certificate; certificate != nil {
+		s.TLSConfig = &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return certificate.get(p.cfg.Log), nil }}
+	}
 	s.RegisterOnShutdown(func() { p.stopping.Store(true) })
 	return s
 }
@@ -137,4 +149,11 @@ func (p *Proxy) Close() {
 	p.tasks.Wait()
 	p.fleet.tasks.Wait()
 	p.transport.CloseIdleConnections()
+}
+
+func either[T any](condition bool, yes, no T) T {
+	if condition {
+		return yes
+	}
+	return no
 }

@@ -132,8 +132,7 @@ func TestAdaptersKeepPrefixesApart(t *testing.T) {
 	r.engines[0].change(func() { r.engines[0].engine.Adapters, r.engines[0].engine.SGLang = []string{"sql", "chat"}, true })
 	r.engines[1].change(func() { r.engines[1].engine.SGLang = true })
 	r.until(func() bool {
-		_, _, adapter := r.proxy.fleet.tokenizer("sql")
-		return adapter != ""
+		return r.proxy.fleet.tokenSource(modelNames{"sql"}).adapter != ""
 	})
 	cached := func(model string) bool {
 		return r.served(r.post(`{"model":"`+model+`",`+document("a")[1:])).Get("prefill.cached_tokens").Int() > 0
@@ -186,6 +185,9 @@ func chatHits(t *testing.T, words *tokenizer.Tokenizer, system string, firstTurn
 	configure, announce := publisher(t)
 	r := start(t, func(c *Config) { configure(c); c.Tokenizer = words }, P, P, D)
 	announce(r, firstTurn)
+	for _, e := range r.engines {
+		e.serve("/tokenize", `{"tokens":[1]}`)
+	}
 	chat := `{"max_tokens":3,"messages":[{"role":"system","content":` + quote(system) +
 		`},{"role":"user","content":"Why?"},{"role":"assistant","content":"Because."},{"role":"user","content":"And then?"}]`
 	got := r.served(r.do("POST", chatPath, chat+"}")).Get("prefill")
@@ -195,6 +197,14 @@ func chatHits(t *testing.T, words *tokenizer.Tokenizer, system string, firstTurn
 	for _, method := range []string{"tokenizer", "engine"} {
 		require.Contains(t, r.get("/metrics").Raw, `serry_proxy_tokenized_total{method="`+method+`"} 1`)
 	}
+
+	// The engine has given other tokens for the first chat, which says nothing about completions.
+	r.until(func() bool { return !r.proxy.tokenChecks.trusts(promptKind{"mock", true}) })
+	require.Contains(t, r.get("/metrics").Raw, `serry_proxy_tokenizer_checks_total{outcome="different"} 1`)
+	r.served(r.do("POST", chatPath, chat+"}", requestIDHeader, "chat"))
+	r.served(r.post(whole, requestIDHeader, "completion"))
+	require.Equal(t, "engine", r.get("/decisions/chat").Get("tokenized_by").Str)
+	require.Equal(t, "tokenizer", r.get("/decisions/completion").Get("tokenized_by").Str)
 }
 
 func TestChatHits(t *testing.T) {

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"io"
@@ -14,6 +15,8 @@ import (
 
 // maxBatch bounds the prompts of one request, each of which may need transfer parameters.
 const maxBatch = 4096
+
+const byteOrderMark = "\ufeff"
 
 var (
 	errTooLarge = errors.New("too large")
@@ -74,15 +77,20 @@ func transferField(name string) bool {
 	return strings.HasPrefix(name, "bootstrap_")
 }
 
+// modelNames are the names under which an engine may list a request's model or adapter, the most specific first. SGLang also takes
+// an adapter from lora_path, or from a model of the form BASE:ADAPTER.
+type modelNames [4]string
+
 // field is a member of a JSON object. key and value are JSON text.
 type field struct{ name, key, value string }
 
 // request is a client's JSON body without its transfer parameters. All other values are passed on byte for byte.
 type request struct {
 	fields []field
-	chat   bool
+	api    *api
+	chat   bool // the prompt is a conversation
 
-	model     string
+	names     modelNames
 	stream    bool
 	maxTokens int
 	choices   int          // per prompt
@@ -90,8 +98,8 @@ type request struct {
 	prompt    gjson.Result // the first prompt, or the messages
 }
 
-func parseRequest(body []byte, chat bool) (*request, *failure) {
-	body = bytes.TrimPrefix(body, []byte("\ufeff"))
+func parseRequest(body []byte, a *api) (*request, *failure) {
+	body = bytes.TrimPrefix(body, []byte(byteOrderMark))
 	if !json.Valid(body) { // it also bounds the depth
 		return nil, fail(http.StatusBadRequest, "invalid_json", "the body is not valid JSON: %v", json.Unmarshal(body, new(struct{})))
 	}
@@ -100,7 +108,7 @@ func parseRequest(body []byte, chat bool) (*request, *failure) {
 		return nil, fail(http.StatusBadRequest, "invalid_json", "the body must be a JSON object")
 	}
 	const maxFields = 1024
-	r := &request{chat: chat, fields: make([]field, 0, 8)}
+	r := &request{api: a, fields: make([]field, 0, 8)}
 	for key, value := range object.ForEach {
 		if len(r.fields) == maxFields {
 			return nil, fail(http.StatusBadRequest, "invalid_json", "the body has more than %d fields", maxFields)
@@ -112,16 +120,22 @@ func parseRequest(body []byte, chat bool) (*request, *failure) {
 			r.fields = append(r.fields, field{key.Str, key.Raw, value.Raw})
 		}
 	}
-	r.model = r.get("model").Str
-	r.stream, r.choices = r.get("stream").Bool(), int(max(r.get("n").Int(), 1))
-	if r.maxTokens = int(r.get("max_completion_tokens").Int()); r.maxTokens <= 0 {
-		r.maxTokens = int(max(r.get("max_tokens").Int(), 0))
+	model := r.get("model").Str
+	base, adapter, _ := strings.Cut(model, ":")
+	r.names = modelNames{r.get("lora_path").Str, model, adapter, base}
+	r.stream, r.choices = a.generates() && r.get("stream").Bool(), int(max(r.at(a.samples).Int(), 1))
+	for _, path := range a.limit {
+		r.maxTokens = cmp.Or(r.maxTokens, int(max(r.at(path).Int(), 0)))
 	}
-	if chat {
-		r.prompt = r.get("messages")
+	for _, name := range a.prompt {
+		if r.prompt = r.get(name); r.prompt.Type != gjson.Null {
+			r.chat = name == "messages" || !a.batches
+			break
+		}
+	}
+	if r.chat = r.chat || a == chatAPI; r.chat {
 		return r, nil
 	}
-	r.prompt = r.get("prompt")
 	if first := r.prompt.Get("0"); r.prompt.IsArray() && first.Exists() && first.Type != gjson.Number {
 		if r.batch, r.prompt = int(r.prompt.Get("#").Int()), first; r.batch > maxBatch {
 			return nil, fail(http.StatusBadRequest, "too_many_prompts", "a request may have at most %d prompts", maxBatch)
@@ -155,6 +169,19 @@ func (r *request) get(name string) gjson.Result {
 		}
 	}
 	return gjson.Result{}
+}
+
+// at returns the value at a path. Of a list with an object for each prompt, it takes the first.
+func (r *request) at(path string) gjson.Result {
+	name, rest, nested := strings.Cut(path, ".")
+	switch value := r.get(name); {
+	case !nested:
+		return value
+	case value.IsArray():
+		return value.Get("0." + rest)
+	default:
+		return value.Get(rest)
+	}
 }
 
 // has reports whether a field is present and not null.

@@ -44,19 +44,23 @@ type server struct {
 	engine mockengine.Engine
 	seen   []seen
 	fault  http.HandlerFunc
-	vllm   *mockVLLM // if set, it serves instead of the engine
+	pages  map[string]string // answers that replace the engine's, by path
+	vllm   *mockVLLM         // if set, it serves instead of the engine
 }
 
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	s.mu.Lock()
-	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, strings.HasSuffix(r.URL.Path, "completions")
+	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, r.Method != "GET" && !strings.HasSuffix(r.URL.Path, "tokenize")
+	page, replaced := s.pages[r.URL.Path]
 	if completion {
 		s.seen = append(s.seen, seen{r.Header, gjson.ParseBytes(body)})
 	}
 	s.mu.Unlock()
-	if completion && fault != nil {
+	if replaced {
+		_, _ = io.WriteString(w, page)
+	} else if completion && fault != nil {
 		fault(w, r)
 	} else if vllm != nil {
 		vllm.ServeHTTP(w, r)
@@ -72,6 +76,8 @@ func (s *server) change(f func()) {
 }
 
 func (s *server) fail(h http.HandlerFunc) { s.change(func() { s.fault = h }) }
+
+func (s *server) serve(path, page string) { s.change(func() { s.pages[path] = page }) }
 
 func (s *server) requests() (all []seen) {
 	s.change(func() { all = s.seen })
@@ -103,7 +109,7 @@ func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
 	r, cfg, fabric := &rig{t: t}, Defaults(), new(mockengine.Fabric)
 	cfg.ProbeInterval, cfg.AdminOpen, cfg.Policy.MaxError = 20*time.Millisecond, true, 1 // a busy host must not cause a fallback
 	for _, role := range roles {
-		s := &server{}
+		s := &server{pages: map[string]string{}}
 		s.Server = httptest.NewUnstartedServer(s)
 		s.engine = mockengine.Engine{Fabric: fabric, Role: role, ID: "first", Port: s.Listener.Addr().(*net.TCPAddr).Port}
 		s.Start()

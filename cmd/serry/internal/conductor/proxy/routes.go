@@ -1,10 +1,8 @@
 package proxy
 
 import (
-	"context"
 	"crypto/subtle"
 	"encoding/json"
-	"io"
 	"net"
 	"net/http"
 	"strings"
@@ -12,36 +10,53 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
 )
 
-const chatPath = "/v1/chat/completions"
-
 func (p *Proxy) routes() {
-	for _, route := range []struct {
-		method, path string
-		handler      http.HandlerFunc
-	}{
-		{"POST", "/v1/completions", p.complete},
-		{"POST", chatPath, p.complete},
-		{"GET", "/v1/models", p.fromAnyEngine(p.modelsOf)},
-		{"GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) }},
-		{"GET", "/readyz", p.readyz},
-		{"GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP},
-		{"GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) })},
-		{"POST", "/instances/drain", p.admin(p.drain)},
-		{"POST", "/instances/resume", p.admin(p.drain)},
-		{"GET", "/decisions/{id...}", p.admin(p.explain)},
-	} {
-		p.mux.Handle(route.method+" "+route.path, route.handler)
-		p.mux.HandleFunc(route.path, func(w http.ResponseWriter, _ *http.Request) {
-			w.Header().Set("Allow", route.method)
-			p.writeFailure(w, fail(http.StatusMethodNotAllowed, "method_not_allowed", "use %s for this path", route.method))
+	handle := func(method, path string, handler http.HandlerFunc) {
+		p.mux.Handle(method+" "+path, handler)
+		p.mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Allow", method)
+			p.writeFailure(w, r, fail(http.StatusMethodNotAllowed, "method_not_allowed", "use %s for this path", method))
 		})
 	}
-	for _, path := range []string{"/v1/completions", chatPath, "/v1/models"} {
-		p.mux.Handle("OPTIONS "+path, p.fromAnyEngine(p.preflightOf))
+	var served []string
+	forClients := func(method, path string, handler http.HandlerFunc) {
+		handle(method, path, p.withKey(handler))
+		p.mux.Handle("OPTIONS "+path, p.limited(p.preflight))
+		if !strings.Contains(path, "{") {
+			served = append(served, path)
+		}
 	}
-	p.mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
-		p.writeFailure(w, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves /v1/completions, /v1/chat/completions and /v1/models"))
+	for _, a := range apis {
+		forClients("POST", a.path, func(w http.ResponseWriter, r *http.Request) { p.serve(a, w, r) })
+	}
+	forClients("GET", "/v1/models", p.limited(p.models))
+	forClients("GET", "/v1/models/{name...}", p.limited(p.models))
+	forClients("GET", "/v1/responses/{id}", p.limited(p.storedResponse))
+	forClients("POST", "/v1/responses/{id}/cancel", p.limited(p.storedResponse))
+	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) })
+	handle("GET", "/readyz", p.readyz)
+	handle("GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP)
+	handle("GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) }))
+	handle("POST", "/instances/drain", p.admin(p.drain))
+	handle("POST", "/instances/resume", p.admin(p.drain))
+	handle("GET", "/decisions/{id...}", p.admin(p.explain))
+	p.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		p.writeFailure(w, r, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves %s", strings.Join(served, ", ")))
 	})
+}
+
+// limited returns a handler whose requests count towards MaxRequests.
+func (p *Proxy) limited(answer func(http.ResponseWriter, *http.Request) *failure) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if !p.requests.TryAcquire(1) {
+			p.writeFailure(w, r, overloaded("requests"))
+			return
+		}
+		defer p.requests.Release(1)
+		if f := answer(w, r); f != nil {
+			p.writeFailure(w, r, f)
+		}
+	}
 }
 
 func writeJSON(w http.ResponseWriter, value any) {
@@ -51,70 +66,12 @@ func writeJSON(w http.ResponseWriter, value any) {
 	_ = encoder.Encode(value)
 }
 
-func (p *Proxy) readyz(w http.ResponseWriter, _ *http.Request) {
+func (p *Proxy) readyz(w http.ResponseWriter, r *http.Request) {
 	if p.stopping.Load() || !p.fleet.ready() {
-		p.writeFailure(w, p.noInstance())
+		p.writeFailure(w, r, p.noInstance())
 		return
 	}
 	writeJSON(w, map[string]string{"status": "ready"})
-}
-
-// fromAnyEngine returns a handler that passes on the answer of the first engine that gives one.
-func (p *Proxy) fromAnyEngine(ask func(*engine, http.ResponseWriter, *http.Request) *failure) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		f := p.noInstance()
-		engines := p.fleet.healthy()
-		for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
-			if f = ask(e, w, r); f == nil || f.culprit == nil {
-				break
-			}
-		}
-		if f != nil {
-			p.writeFailure(w, f)
-		}
-	}
-}
-
-// preflightOf lets an engine answer a CORS preflight, so that its own list of allowed origins applies.
-func (p *Proxy) preflightOf(e *engine, w http.ResponseWriter, r *http.Request) *failure {
-	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
-	defer cancel()
-	response, err := p.send(ctx, http.MethodOptions, e.URL+r.URL.Path, p.engineHeader(r.Header, requestID(r)), nil)
-	if err != nil {
-		return readFailure(e, err)
-	}
-	defer response.Body.Close()
-	if status := response.StatusCode; status/100 != 2 && status/100 != 4 {
-		return rubbish(e, "status %d", status)
-	}
-	copyResponseHeader(w.Header(), response.Header)
-	p.allowWrite(w)
-	w.WriteHeader(response.StatusCode)
-	_, _ = io.CopyN(w, response.Body, maxProbeBody)
-	return nil
-}
-
-func (p *Proxy) modelsOf(e *engine, w http.ResponseWriter, r *http.Request) *failure {
-	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
-	defer cancel()
-	memory := allowance{pool: p.buffered}
-	defer memory.release()
-	response, err := p.send(ctx, http.MethodGet, e.URL+"/v1/models", p.engineHeader(r.Header, requestID(r)), nil)
-	if err != nil {
-		return readFailure(e, err)
-	}
-	defer response.Body.Close()
-	if response.StatusCode != http.StatusOK {
-		return engineError(e, response, &memory)
-	}
-	body, err := memory.readAll(response.Body, maxProbeBody)
-	if err != nil || !isObject(body) {
-		return rubbish(e, "the list of models is not a JSON object")
-	}
-	copyResponseHeader(w.Header(), response.Header)
-	p.allowWrite(w)
-	_, _ = w.Write(body)
-	return nil
 }
 
 // admin guards the routes that show the engines' addresses or change the routing. Without a token, a web page must not reach
@@ -126,9 +83,9 @@ func (p *Proxy) admin(next http.HandlerFunc) http.HandlerFunc {
 		switch token := p.cfg.AdminToken; {
 		case token != "" && subtle.ConstantTimeCompare([]byte(given), []byte(token)) != 1:
 			w.Header().Set("WWW-Authenticate", "Bearer")
-			p.writeFailure(w, fail(http.StatusUnauthorized, "admin_token", "send the proxy's SERRY_ADMIN_TOKEN as a bearer token"))
+			p.writeFailure(w, r, fail(http.StatusUnauthorized, "admin_token", "send the proxy's SERRY_ADMIN_TOKEN as a bearer token"))
 		case token == "" && (!p.cfg.AdminOpen || !localName(r.Host) || origins.Check(r) != nil):
-			p.writeFailure(w, fail(http.StatusForbidden, "admin_token", "without SERRY_ADMIN_TOKEN, the admin routes work only if the proxy listens on loopback"))
+			p.writeFailure(w, r, fail(http.StatusForbidden, "admin_token", "without SERRY_ADMIN_TOKEN, the admin routes work only if the proxy listens on loopback"))
 		default:
 			next(w, r)
 		}
@@ -146,7 +103,7 @@ func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
 	r.Body = http.MaxBytesReader(w, r.Body, 4096)
 	source, err := discover.Parse(r.FormValue("url"), 0)
 	if err != nil || !p.fleet.drain(source.String(), strings.HasSuffix(r.URL.Path, "/drain")) {
-		p.writeFailure(w, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
+		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
 		return
 	}
 	writeJSON(w, p.fleet.status())
@@ -157,5 +114,5 @@ func (p *Proxy) explain(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, text)
 		return
 	}
-	p.writeFailure(w, fail(http.StatusNotFound, "unknown_request", "none of the last %d requests has this id", keptDecisions))
+	p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_request", "none of the last %d requests has this id", keptDecisions))
 }

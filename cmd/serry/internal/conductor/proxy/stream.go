@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"io"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/tidwall/gjson"
@@ -14,6 +15,7 @@ import (
 // eventReader cuts a stream of server-sent events at their ends, and checks them. An error can then follow any part that was
 // passed on.
 type eventReader struct {
+	api    *api
 	from   *engine
 	body   io.Reader
 	memory *allowance
@@ -25,15 +27,15 @@ type eventReader struct {
 	searched int // bytes without a further line end
 	err      error
 
-	events   int      // with data, other than [DONE]
+	events   int      // with data, other than [DONE] and a preamble
 	usage    int      // the output tokens, if the engine has counted them
-	ending   bool     // the line with [DONE] has come
+	ending   bool     // the line with [DONE], or with the last event, has come
 	done     bool     // and so has the end of its event
 	reported *failure // the error that the engine has put into the stream
 }
 
 func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
-	return &eventReader{from: from.engine, body: body, memory: memory, limit: a.proxy.cfg.MaxBody}
+	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: a.proxy.cfg.MaxBody}
 }
 
 // next returns one or more complete events, which are valid until the next call.
@@ -46,7 +48,7 @@ func (r *eventReader) next() ([]byte, *failure) {
 			break
 		}
 		if r.err == io.EOF {
-			return nil, rubbish(r.from, "the stream has ended without [DONE]")
+			return nil, rubbish(r.from, "the stream has ended without %s", either(r.api.last == nil, "[DONE]", "its last event"))
 		}
 		if r.err == nil && len(r.buffer) == cap(r.buffer) {
 			r.buffer, r.err = r.memory.grow(r.buffer, r.limit)
@@ -91,18 +93,26 @@ func (r *eventReader) scan() *failure {
 }
 
 func (r *eventReader) data(value []byte) *failure {
-	switch {
-	case string(value) == "[DONE]":
+	if string(value) == "[DONE]" {
 		r.ending = true
-	case !isObject(value):
+		return nil
+	}
+	if !isObject(value) {
 		return rubbish(r.from, "an event is not a JSON object")
-	case bytes.Contains(value, []byte(`"error"`)) && gjson.GetBytes(value, "error").IsObject():
-		r.reported = cmp.Or(r.reported, streamedError(r.from, value))
-	default:
+	}
+	kind := ""
+	if r.api.last != nil {
+		kind = gjson.GetBytes(value, "type").Str
+		r.ending = r.ending || kind == "error" || slices.Contains(r.api.last, kind)
+	}
+	switch {
+	case kind == "error" || bytes.Contains(value, []byte(`"error"`)) && gjson.GetBytes(value, "error").IsObject():
+		r.reported, r.ending = cmp.Or(r.reported, streamedError(r.from, value)), r.ending || r.api.last != nil
+	case kind == "response.failed":
+		r.reported = cmp.Or(r.reported, streamedError(r.from, []byte(`{"error":`+cmp.Or(gjson.GetBytes(value, "response.error").Raw, "null")+"}")))
+	case !preamble(kind):
 		r.events++
-		if bytes.Contains(value, []byte(`"completion_tokens"`)) {
-			r.usage = int(gjson.GetBytes(value, "usage.completion_tokens").Int())
-		}
+		r.usage = cmp.Or(r.api.outputTokens(value), r.usage)
 	}
 	return nil
 }
@@ -111,7 +121,8 @@ func (r *eventReader) data(value []byte) *failure {
 func streamedError(e *engine, event json.RawMessage) *failure {
 	status := int(gjson.GetBytes(event, "error.code").Int())
 	if status < 400 || status > 599 {
-		status = http.StatusBadGateway
+		kind := gjson.GetBytes(event, "error.type").Str
+		status = either(kind == "invalid_request_error" || kind == "BadRequestError", http.StatusBadRequest, http.StatusBadGateway)
 	}
 	f := blame(e, status, "instance_error", "reported an error in its stream", nil)
 	if f.body = bytes.Clone(event); status < 500 {
@@ -128,6 +139,7 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 	p := a.proxy
 	events := a.newEventReader(a.decoder, response.Body, &a.memory)
 	var first time.Time
+	var held []byte // a preamble waits for the first token, so that the request can still move to another instance
 	for !events.done {
 		chunk, f := events.next()
 		if f != nil {
@@ -141,6 +153,12 @@ func (a *attempt) relay(response *http.Response) (int, *failure) {
 				return 0, f
 			}
 			chunk = nil
+		}
+		if !a.answered && a.api.last != nil {
+			if held = append(held, chunk...); int64(len(held)) > p.cfg.MaxBody {
+				return 0, readFailure(a.decoder.engine, errTooLarge)
+			}
+			chunk = held
 		}
 		if a.stream != nil {
 			chunk, f = a.rewrite(chunk, events)

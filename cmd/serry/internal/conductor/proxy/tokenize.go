@@ -37,16 +37,25 @@ const (
 // tokenized is still routed, by its text; the engine then reports what is wrong with it.
 func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	p, r := c.proxy, c.request
-	engine, fed, adapter := p.fleet.tokenizer(r.model)
+	if c.api.prompt == nil {
+		return policy.Request{}, ""
+	}
+	source := p.fleet.tokenSource(r.names)
+	engine, kind, mode := source.rank, promptKind{source.model, r.chat}, p.cfg.Tokenize
+	tokenizable := c.api.completion || c.api == generateAPI
 	var tokens []int32
 	method := "text"
 	if !r.chat && r.prompt.IsArray() {
 		tokens, method = tokenIDs(r.prompt), "ids"
-	} else if tokens = p.tokenizeHere(ctx, r, engine); tokens != nil {
-		method = "tokenizer"
-	} else if mode := p.cfg.Tokenize; engine != nil && (mode == Engine || mode == Auto && (fed || p.cfg.Tokenizer != nil)) {
+	} else if tokenizable && p.cfg.Tokenizer != nil && p.tokenChecks.trusts(kind) {
+		if tokens = p.tokenizeHere(ctx, r, engine); tokens != nil {
+			method = "tokenizer"
+			c.checkTokens(kind, engine, tokens)
+		}
+	}
+	if tokens == nil && tokenizable && engine != nil && (mode == Engine || mode == Auto && (source.fed || p.cfg.Tokenizer != nil)) {
 		var err error
-		if tokens, err = c.tokenizeAt(ctx, engine); err == nil {
+		if tokens, err = c.tokenizeAt(ctx, engine, p.engineHeader(c.http.Header, c.id)); err == nil {
 			method = "engine"
 		} else {
 			method = "text, because " + engine.engine.URL + "/tokenize failed: " + err.Error()
@@ -61,8 +70,14 @@ func (c *call) describe(ctx context.Context) (policy.Request, string) {
 	} else if media != nil {
 		markMedia(tokens, media)
 	}
-	prompt := prefix.Hash(prefix.Root(adapter, r.get("cache_salt").Str), tokens, nil)
-	prompt.Opaque = media != nil
+	salt, opaque := r.get("cache_salt").Str, media != nil || !tokenizable
+	for _, name := range [...]string{"image_data", "video_data", "audio_data"} { // of /generate
+		if r.has(name) {
+			salt, opaque = salt+strconv.Itoa(int(mediaToken(r.get(name)))), true
+		}
+	}
+	prompt := prefix.Hash(prefix.Root(source.adapter, salt), tokens, nil)
+	prompt.Opaque = opaque
 	short, _, _ := strings.Cut(method, ",")
 	p.metrics.tokenized.WithLabelValues(short).Inc()
 	return policy.Request{Prompt: prompt, Tokens: len(tokens) * max(r.batch, 1), MaxOutput: r.maxTokens}, method
@@ -84,7 +99,7 @@ func textTokens(r *request, media []gjson.Result) (ids []int32) {
 	if !r.chat {
 		return appendText(nil, r.prompt.Str)
 	}
-	ids, at := appendText(nil, r.get("tools").Raw), 0
+	ids, at := appendText(appendText(nil, r.get("tools").Raw), r.at(r.api.system).Raw), 0
 	for _, part := range media {
 		ids = appendText(ids, r.prompt.Raw[at:part.Index])
 		ids = append(ids, slices.Repeat([]int32{mediaToken(part)}, min(mediaTokens, maxTokens-len(ids)))...)
@@ -113,10 +128,10 @@ func templateField(name string) bool {
 	return false
 }
 
-// tokenizeHere returns nil if there is no tokenizer, or if a chat has more than roles and texts.
+// tokenizeHere returns nil if a request has options for its tokens, or if a chat has more than roles and texts.
 func (p *Proxy) tokenizeHere(ctx context.Context, r *request, at *rank) []int32 {
 	t := p.cfg.Tokenizer
-	if t == nil || p.tokenizing.Acquire(ctx, 1) != nil {
+	if slices.ContainsFunc(r.fields, func(f field) bool { return templateField(f.name) && f.value != "null" }) || p.tokenizing.Acquire(ctx, 1) != nil {
 		return nil
 	}
 	defer p.tokenizing.Release(1)
@@ -133,11 +148,6 @@ func (p *Proxy) tokenizeHere(ctx context.Context, r *request, at *rank) []int32 
 }
 
 func plainMessages(r *request) (messages []tokenizer.Message) {
-	for _, f := range r.fields {
-		if templateField(f.name) && f.value != "null" {
-			return nil
-		}
-	}
 	for _, m := range r.prompt.ForEach {
 		role, content := m.Get("role"), m.Get("content")
 		if role.Type != gjson.String || content.Type != gjson.String || m.Get("tool_calls.0").Exists() ||
@@ -173,7 +183,7 @@ func vllmTemplateArguments(r *request) string {
 	return `"chat_template_kwargs":` + string(b) + "}"
 }
 
-func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
+func (c *call) tokenizeAt(ctx context.Context, at *rank, header http.Header) ([]int32, error) {
 	r, more := c.request, ""
 	if !r.chat {
 		if r.prompt.Type != gjson.String {
@@ -181,7 +191,7 @@ func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
 		}
 		more = `"prompt":` + r.prompt.Raw
 	}
-	if r.chat && c.proxy.cfg.Protocol != SGLang && !at.engine.sglang.Load() {
+	if r.chat && !c.proxy.fleet.isSGLang(at.engine) {
 		more = vllmTemplateArguments(r)
 	}
 	ctx, cancel := context.WithTimeout(ctx, tokenizeTimeout)
@@ -190,7 +200,7 @@ func (c *call) tokenizeAt(ctx context.Context, at *rank) ([]int32, error) {
 	body := r.encode(func(name string) bool {
 		return name == "model" || r.chat && name == "messages" || templateField(name) && (name != "chat_template_kwargs" || more == "")
 	}, more)
-	response, err := c.proxy.send(ctx, http.MethodPost, at.engine.URL+"/tokenize", c.proxy.engineHeader(c.http.Header, c.id), body)
+	response, err := c.proxy.send(ctx, "tokenize", http.MethodPost, at.engine.URL+"/tokenize", header, body)
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,101 @@
+// Package load reads what vLLM and SGLang report about their data-parallel ranks and the requests on each. It has no I/O.
+package load
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	"github.com/tidwall/gjson"
+)
+
+// Larger numbers are not believed.
+const (
+	MaxRanks    = 1024
+	maxRequests = 1 << 20
+)
+
+// Rank is the load of one data-parallel rank, from all its clients.
+type Rank struct {
+	Number           int // among all ranks of the deployment, of which a server may have only some
+	Running, Waiting int
+}
+
+// ranks sums reports by rank.
+type ranks []Rank
+
+func (all *ranks) add(number int, running, waiting float64) {
+	if number < 0 || number >= MaxRanks {
+		return
+	}
+	i, found := slices.BinarySearchFunc(*all, number, func(r Rank, n int) int { return cmp.Compare(r.Number, n) })
+	if !found {
+		*all = slices.Insert(*all, i, Rank{Number: number})
+	}
+	r := &(*all)[i]
+	r.Running, r.Waiting = plus(r.Running, running), plus(r.Waiting, waiting)
+}
+
+func plus(sum int, requests float64) int {
+	if requests > 0 {
+		return int(min(float64(sum)+requests, maxRequests))
+	}
+	return sum
+}
+
+const (
+	vllmRunning = "vllm:num_requests_running"
+	vllmWaiting = "vllm:num_requests_waiting"
+)
+
+// VLLM returns the ranks in vLLM's /metrics, in order. There are none with --disable-log-stats.
+func VLLM(metrics []byte) []Rank {
+	var wanted []byte // the rest is mostly histograms, and a thousand times as long
+	for line := range bytes.Lines(metrics) {
+		if name, _, ok := bytes.Cut(line, []byte("{")); ok && (string(name) == vllmRunning || string(name) == vllmWaiting) {
+			wanted = append(wanted, line...)
+		}
+	}
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(bytes.NewReader(wanted))
+	if err != nil {
+		return nil
+	}
+	var all ranks
+	for name, family := range families {
+		for _, m := range family.Metric {
+			number := 0
+			for _, label := range m.Label {
+				if label.GetName() == "engine" {
+					number, _ = strconv.Atoi(label.GetValue())
+				}
+			}
+			if value := m.GetUntyped().GetValue(); name == vllmRunning {
+				all.add(number, value, 0)
+			} else {
+				all.add(number, 0, value)
+			}
+		}
+	}
+	return all
+}
+
+// SGLang returns the ranks in SGLang's /v1/loads, in order. A rank that has not reported yet is missing.
+func SGLang(loads []byte) []Rank {
+	var all ranks
+	if list := gjson.GetBytes(loads, "loads"); list.IsArray() {
+		for _, r := range list.ForEach {
+			all.add(int(r.Get("dp_rank").Int()), r.Get("num_running_reqs").Num, r.Get("num_waiting_reqs").Num)
+		}
+	}
+	return all
+}
+
+// SGLangRanks returns the number of ranks in SGLang's /server_info.
+func SGLangRanks(info []byte) int {
+	sizes := gjson.GetManyBytes(info, "dp_size", "attn_dp_size", "kv_events.dp_size")
+	return int(min(max(sizes[0].Int(), sizes[1].Int(), sizes[2].Int(), 1), MaxRanks))
+}

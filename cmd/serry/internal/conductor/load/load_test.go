@@ -1,0 +1,43 @@
+package load
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+const metrics = `# HELP vllm:num_requests_running Number of requests in model execution batches.
+# TYPE vllm:num_requests_running gauge
+vllm:num_requests_running{engine="5",model_name="a {b} \"c\""} 3.0
+vllm:num_requests_running{engine="4",model_name="a {b} \"c\""} 0.0
+vllm:num_requests_waiting{engine="4",model_name="a {b} \"c\""} 1e+01
+vllm:num_requests_waiting{engine="5",model_name="a {b} \"c\""} NaN
+vllm:num_requests_waiting_by_reason{engine="4",model_name="a",reason="capacity"} 10.0
+`
+
+const loads = `{"loads": [{"dp_rank": 1, "num_running_reqs": 2, "num_waiting_reqs": 7}, {"num_running_reqs": -1}, {"dp_rank": 1e9}]}`
+
+func TestReports(t *testing.T) {
+	require.Equal(t, []Rank{{4, 0, 10}, {5, 3, 0}}, VLLM([]byte(metrics)))
+	require.Equal(t, []Rank{{0, 0, 0}, {1, 2, 7}}, SGLang([]byte(loads)))
+	for _, other := range []string{"", "{}", "<html>", "python_info{a=\"b\"} 1\n", "vllm:num_requests_running{\n"} {
+		require.Empty(t, VLLM([]byte(other)))
+		require.Empty(t, SGLang([]byte(other)))
+		require.Equal(t, 1, SGLangRanks([]byte(other)))
+	}
+	require.Equal(t, 4, SGLangRanks([]byte(`{"dp_size": 4}`)))
+}
+
+func FuzzReports(f *testing.F) {
+	f.Add([]byte(metrics))
+	f.Add([]byte(loads))
+	f.Fuzz(func(t *testing.T, text []byte) {
+		for _, all := range [][]Rank{VLLM(text), SGLang(text)} {
+			require.True(t, slices.IsSortedFunc(all, func(a, b Rank) int { return a.Number - b.Number }))
+			for _, r := range all {
+				require.True(t, 0 <= r.Number && r.Number < MaxRanks && min(r.Running, r.Waiting) >= 0 && max(r.Running, r.Waiting) <= maxRequests)
+			}
+		}
+	})
+}

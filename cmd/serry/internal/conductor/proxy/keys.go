@@ -1,0 +1,169 @@
+package proxy
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"crypto/subtle"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"os"
+	"strings"
+	"sync"
+	"time"
+)
+
+// reloadInterval is how long the contents of a key's or a certificate's file are used before it is read again.
+const reloadInterval = time.Second
+
+// Secret is a value in files that may be replaced while the proxy runs, as Kubernetes does with those of a Secret. While they
+// cannot be read, the last value stays in use.
+type Secret[T any] struct {
+	read func() (T, error)
+
+	mu       sync.Mutex
+	value    T
+	readAt   time.Time
+	reported string
+}
+
+func newSecret[T any](read func() (T, error)) (*Secret[T], error) {
+	value, err := read()
+	if err != nil {
+		return nil, err
+	}
+	return &Secret[T]{read: read, value: value, readAt: time.Now()}, nil
+}
+
+func (s *Secret[T]) get(log *slog.Logger) T {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.readAt) < reloadInterval {
+		return s.value
+	}
+	value, err := s.read()
+	s.readAt = time.Now()
+	if err == nil {
+		s.value, s.reported = value, ""
+	} else if s.reported != err.Error() {
+		s.reported = err.Error()
+		log.Warn("keeping the earlier contents of a file", "error", err)
+	}
+	return s.value
+}
+
+// readSmallFile refuses what could block or has no end, such as a pipe or a device.
+func readSmallFile(path string) ([]byte, error) {
+	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Size() > maxProbeBody) {
+		return nil, fmt.Errorf("%s must be a regular file of at most 1 MiB", path)
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	return io.ReadAll(io.LimitReader(file, maxProbeBody))
+}
+
+// Certificate returns the certificate in two PEM files.
+func Certificate(certFile, keyFile string) (*Secret[*tls.Certificate], error) {
+	return newSecret(func() (*tls.Certificate, error) {
+		chain, err := readSmallFile(certFile)
+		if err != nil {
+			return nil, err
+		}
+		key, err := readSmallFile(keyFile)
+		if err != nil {
+			return nil, err
+		}
+		pair, err := tls.X509KeyPair(bytes.TrimPrefix(chain, []byte(byteOrderMark)), bytes.TrimPrefix(key, []byte(byteOrderMark)))
+		if err != nil {
+			return nil, fmt.Errorf("%s and %s must be a certificate and its key in PEM format: %w", certFile, keyFile, err)
+		}
+		return &pair, nil
+	})
+}
+
+// Keys is the API keys of one file.
+type Keys struct {
+	first  string
+	hashes [][sha256.Size]byte // comparing these takes the same time for any length
+}
+
+// KeyFile returns the keys in a file, which has one on each line. It may have empty lines, and comments that begin with #.
+func KeyFile(path string) (*Secret[Keys], error) {
+	return newSecret(func() (Keys, error) {
+		text, err := readSmallFile(path)
+		if err != nil {
+			return Keys{}, err
+		}
+		keys, err := parseKeys(string(text))
+		if err != nil {
+			return Keys{}, fmt.Errorf("%s: %w", path, err)
+		}
+		return keys, nil
+	})
+}
+
+// parseKeys never puts a line's text into its error.
+func parseKeys(text string) (keys Keys, err error) {
+	text = strings.NewReplacer("\r\n", "\n", "\r", "\n", byteOrderMark, "").Replace(text)
+	for i, line := range strings.Split(text, "\n") {
+		words := strings.Fields(line)
+		if len(words) == 0 || words[0][0] == '#' {
+			continue
+		}
+		key := words[0]
+		if len(words) > 1 && words[1][0] != '#' || strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' || c == '"' || c == '\'' }) {
+			return Keys{}, fmt.Errorf("line %d is not a key: want one on each line, in ASCII, without spaces or quotes", i+1)
+		}
+		if keys.first == "" {
+			keys.first = key
+		}
+		keys.hashes = append(keys.hashes, sha256.Sum256([]byte(key)))
+	}
+	if keys.first == "" {
+		return Keys{}, errors.New("there is no key: want one on each line")
+	}
+	return keys, nil
+}
+
+func (k Keys) has(key string) bool {
+	given, found := sha256.Sum256([]byte(key)), 0
+	for i := range k.hashes {
+		found |= subtle.ConstantTimeCompare(given[:], k.hashes[i][:])
+	}
+	return found == 1
+}
+
+// anthropicKeyHeader is where Anthropic's clients send their key.
+const anthropicKeyHeader = "X-Api-Key"
+
+// withKey guards a route with the clients' keys, if there are any. It reads nothing of a request without a right one.
+func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
+	if p.cfg.ClientKeys == nil {
+		return next
+	}
+	return func(w http.ResponseWriter, r *http.Request) {
+		keys := p.cfg.ClientKeys.get(p.cfg.Log)
+		scheme, bearer, _ := strings.Cut(r.Header.Get("Authorization"), " ")
+		if strings.EqualFold(scheme, "Bearer") && keys.has(strings.TrimSpace(bearer)) || keys.has(r.Header.Get(anthropicKeyHeader)) {
+			next(w, r)
+			return
+		}
+		p.metrics.requests.WithLabelValues("401").Inc()
+		w.Header().Set("WWW-Authenticate", "Bearer")
+		p.writeFailure(w, r, fail(http.StatusUnauthorized, "invalid_api_key", "the API key is missing or wrong; send it as a bearer token, or in the header x-api-key"))
+	}
+}
+
+// engineKey returns the key that the proxy itself has for the engines, or "".
+func (c *Config) engineKey() string {
+	if c.EngineKey != nil {
+		return c.EngineKey.get(c.Log).first
+	}
+	return c.APIKey
+}
