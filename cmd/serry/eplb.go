@@ -25,22 +25,23 @@ The default algorithm, cover, first gives every expert a replica on a second ran
 balances, and moves few experts. deepseek is DeepSeek's EPLB, which only balances.
 
 FILE (- for standard input) is JSON or CSV, up to 64 MiB:
-  JSON  an array [expert], [layer][expert] or [step][layer][expert], alone or under "loads", "logical_count" or "weight"
+  JSON  an array [expert], [layer][expert] or [step][layer][expert], alone or under "loads", "logical_count" or "weight";
+        or one of the tables below, as pandas' to_json writes it by columns or records
   CSV   a row for each layer and a column for each expert, with an optional header and "layer" column;
         or the columns expert, load and optionally layer. Commas, semicolons, tabs or spaces separate the columns
 Layers keep the numbers of the "layer" column. Without one they count from 0. Index, step and total columns and a
-total row are left out. A list has as many experts as its highest one says, so give the last expert a row even if it has no load.
+total row are left out. A list has as many experts as its highest one says, so give --experts if the last ones may have no row.
 
 Moves are counted from the layout in --current. Without it they are counted from one replica of each expert, in equal
 blocks; or with --lose, from the placement on all ranks.`
 
 // eplbFlags are the flags of serry eplb.
 type eplbFlags struct {
-	ranks, hosts, slots, groups int
-	algorithm, current          string
-	lose                        []int
-	tolerance                   float64
-	json                        bool
+	experts, ranks, hosts, slots, groups int
+	algorithm, current                   string
+	lose                                 []int
+	tolerance                            float64
+	json                                 bool
 }
 
 // placedLayer is one layer in its output.
@@ -53,7 +54,8 @@ type placedLayer struct {
 }
 
 type placedLayers struct {
-	Layers []placedLayer `json:"layers"`
+	Experts int           `json:"experts"`
+	Layers  []placedLayer `json:"layers"`
 }
 
 // layoutOf returns the layout of a layer: by its position if the layers have no numbers, and nil if there are no layers.
@@ -90,6 +92,9 @@ func eplbCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if err := o.padToExperts(args[0], layers); err != nil {
+				return err
+			}
 			var current placedLayers
 			if o.current != "" {
 				if current, err = readInput(cmd, o.current, readLayouts); err != nil {
@@ -98,7 +103,7 @@ func eplbCommand() *cobra.Command {
 					return fmt.Errorf("%s has %d layers, but %s has %d", o.current, len(current.Layers), args[0], len(layers))
 				}
 			}
-			out := placedLayers{make([]placedLayer, len(layers))}
+			out := placedLayers{len(layers[0].Loads), make([]placedLayer, len(layers))}
 			for i, l := range layers {
 				layout, ok := current.layoutOf(l.ID, i)
 				if !ok {
@@ -116,6 +121,7 @@ func eplbCommand() *cobra.Command {
 		},
 	}
 	f := cmd.Flags()
+	f.IntVar(&o.experts, "experts", 0, "experts in each layer; those after the file's last have no load (default: as many as the file has)")
 	f.IntVar(&o.ranks, "ranks", 8, "number of ranks")
 	f.IntVar(&o.hosts, "hosts", 1, "number of hosts, each with consecutive ranks")
 	f.IntVar(&o.slots, "slots", 0, "experts that all ranks together can hold, a multiple of --ranks (default: 2.25 for each expert)")
@@ -132,6 +138,8 @@ func (o *eplbFlags) check() error {
 	switch {
 	case o.ranks < 1 || o.ranks > route.MaxRanks:
 		return usagef("--ranks %d: want 1 to %d", o.ranks, route.MaxRanks)
+	case o.experts < 0 || o.experts > maxExpertsFlag:
+		return usagef("--experts %d: want 1 to %d", o.experts, maxExpertsFlag)
 	case o.hosts < 1 || o.hosts > o.ranks:
 		return usagef("--hosts %d: want 1 to %d, the number of ranks", o.hosts, o.ranks)
 	case o.slots < 0 || o.slots%o.ranks != 0:
@@ -144,6 +152,23 @@ func (o *eplbFlags) check() error {
 		return usagef("--tolerance %v: want more than 0, and at most 1", o.tolerance)
 	case slices.ContainsFunc(o.lose, func(r int) bool { return r < 0 || r >= o.ranks }):
 		return usagef("--lose %v: want ranks from 0 to %d", o.lose, o.ranks-1)
+	}
+	return nil
+}
+
+const maxExpertsFlag = 1 << 16
+
+// padToExperts gives each layer as many experts as --experts says. A list of loads cannot show unused experts after its last.
+func (o *eplbFlags) padToExperts(file string, layers []loads.Layer) error {
+	has := len(layers[0].Loads)
+	if o.experts == 0 {
+		return nil
+	}
+	if has > o.experts {
+		return fmt.Errorf("%s has the experts 0 to %d, which are more than --experts %d", file, has-1, o.experts)
+	}
+	for i := range layers {
+		layers[i].Loads = append(layers[i].Loads, make([]float64, o.experts-has)...)
 	}
 	return nil
 }

@@ -57,6 +57,15 @@ func TestEPLBPlacesAndRepairs(t *testing.T) {
 	}
 }
 
+func TestEPLBExpertsWithoutARow(t *testing.T) {
+	const list = "expert,load\n0,5\n2,7\n"
+	text, err := runEPLBOn(list, "--experts 4 --json")
+	require.NoError(t, err)
+	require.Regexp(t, `"experts": ?4,`, text)
+	_, err = runEPLBOn(list, "--experts 2")
+	require.ErrorContains(t, err, "experts 0 to 2")
+}
+
 func TestEPLBKeepsLayerNumbers(t *testing.T) {
 	const header, third, fourth = "layer,a,b,c,d\n", "3,90,1,2,3\n", "4,1,2,3,90\n"
 	text, err := runEPLBOn(header+third+fourth, "--json")

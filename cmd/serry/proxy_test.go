@@ -109,7 +109,7 @@ func TestSimReplay(t *testing.T) {
 	require.Equal(t, 0.5, study.Policies[0].HitRate)
 	text, err = os.ReadFile(plot)
 	require.NoError(t, err)
-	require.Contains(t, string(text), "Rejections (simulated)")
+	require.Contains(t, string(text), "Simulated replay of")
 
 	require.NoError(t, os.WriteFile(trace, fmt.Appendf(nil, line+"oops", 0), 0o666))
 	require.Equal(t, exitFailed, run([]string{"sim", "replay", trace}, &out, &out))

@@ -20,11 +20,18 @@ import (
 const simReplayHelp = `Replay a trace of requests through the policy of serry proxy, with simulated engines and a virtual clock. The engines take
 the times that the Mooncake paper measured for LLaMA3-70B on 8 A800 GPUs. The same flags always give the same result.
 
-TRACE is a file, or - for stdin, with one JSON object per line. Equal hash_ids mean equal prompts up to the end of that block:
+TRACE is a file, or - for stdin, with JSON lines, one JSON array, or CSV with a header. It may be compressed with gzip.
 
   {"timestamp": 0, "input_length": 1100, "output_length": 200, "hash_ids": [0, 1, 2]}
 
-A timestamp is a number of milliseconds (see --seconds) or an ISO 8601 time. The hash_ids may also be strings.
+  timestamp      milliseconds (see --seconds), Unix micro- or nanoseconds, or an ISO 8601 time.
+                 Also named time, ts, start_time, arrival_time, created or created_at
+  input_length   also named input_tokens, prompt_tokens, context_tokens or request_tokens
+  output_length  also named output_tokens, completion_tokens, generated_tokens or response_tokens
+  hash_ids       numbers or strings; equal ids mean equal prompts up to the end of that block. Also named block_hashes.
+                 Without them, no two prompts share a prefix
+
+Case and punctuation in the names do not matter, and the lengths may be inside "usage".
 
 Parts:
   policies  TTFT, TBT, hit rate and rejections of each policy
@@ -159,7 +166,7 @@ func (o *simReplayFlags) read(cmd *cobra.Command, name string) (*replay.Trace, e
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
 	if trace.MayBeSeconds {
-		fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s: the timestamps look like Unix times in seconds, but are read as milliseconds; if they are seconds, add --seconds\n", name)
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: %s: the timestamps look like seconds, but are read as milliseconds; if they are seconds, add --seconds\n", name)
 	}
 	return trace, nil
 }
@@ -201,7 +208,7 @@ func (o *simReplayFlags) run(cmd *cobra.Command, name string) error {
 		err = file.JSON(cmd.OutOrStdout(), study)
 	}
 	if err == nil && o.plotFile != "" {
-		err = study.Plot(o.plotFile)
+		err = study.Plot(o.plotFile, name)
 	}
 	return err
 }

@@ -49,6 +49,10 @@ func fromCSV(text []byte) ([]Layer, error) {
 	if err != nil {
 		return nil, err
 	}
+	return t.layers()
+}
+
+func (t *table) layers() ([]Layer, error) {
 	layer, expert := t.column(layerName), t.column(expertName)
 	if expert >= 0 {
 		return t.list(layer, expert)
@@ -229,11 +233,19 @@ func (t *table) expertColumns(layerColumn int) (columns []int, err error) {
 			numbers[i] = n
 		}
 	}
+	if width < len(t.header) && lastNumber.MatchString(t.header[width]) && len(numbers) > 0 {
+		return nil, fmt.Errorf("line %d: column %d (%.40s) is empty; write 0 for an expert without load", t.rows[0].line, width+1, t.header[width])
+	}
 	if odd >= 0 && len(numbers) > 1 {
 		return nil, fmt.Errorf("column %d is named %.40q, but the experts' columns have numbers; remove it, or name it layer or like the others", odd+1, t.header[odd])
 	}
 	if len(numbers) == len(columns) {
 		slices.SortStableFunc(columns, func(a, b int) int { return numbers[a] - numbers[b] })
+		for i := 1; i < len(columns); i++ {
+			if a, b := columns[i-1], columns[i]; numbers[b] != numbers[a]+1 { // as in a pivot table, which omits unused experts
+				return nil, fmt.Errorf("the column %.40q follows %.40q; want one column for each expert, also if it has no load", t.header[b], t.header[a])
+			}
+		}
 	}
 	return columns, nil
 }

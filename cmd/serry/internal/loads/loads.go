@@ -45,6 +45,8 @@ func Read(r io.Reader) (layers []Layer, err error) {
 	text, err := ReadText(r)
 	switch start := bytes.TrimSpace(text); {
 	case err != nil:
+	case isDataFrame(start):
+		layers, err = fromDataFrame(start)
 	case len(start) > 0 && (start[0] == '[' || start[0] == '{'):
 		var loads [][]float64
 		loads, err = fromJSON(text)

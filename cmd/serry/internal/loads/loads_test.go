@@ -15,12 +15,14 @@ var forms = []string{
 	"layer e0 e1 e2 e3\n 0  10 2.5 0 7 \n 1   1   2 3 4 \n",
 	`{"note": "NaN \" NaN", "loads": [[10, 2.5, 0, 7], [1, 2, 3, 4]], "mean": NaN}`,
 	"\ufeffExpert loads\r\n\r\nLayer;e0;e1;e2;e3;\r\nmlp 1;10;2,5;0;7;\r\nmlp 2;1;2;3;4;\r\n;;;;;\r\n",
-	"e10,e9,layer,e1,e0\ntokens,tokens,,tokens,tokens\n7,0,0,2.5,10\n4,3,1,2,1",
+	"e3,e02,layer,e1,e0\ntokens,tokens,,tokens,tokens\n7,0,0,2.5,10\n4,3,1,2,1",
 	",0,1,2,3\n0,10,2.5,0,7\n1,1,2,3,4",
 	"0\t1\t2\t3\n# a comment\n1e1\t2.5\t0\t7\r1\t2\t3\t4",
 	"tokens, Expert ID, layer\n4,3,4\n3,2,4\n2,1,4\n1,0,4\n7,3,3\n\"2.5\",1,3\n6,0,3\n4,0,3\n",
 	",layer,0,1,2,3\n0,3,10,2.5,0,7\n1,4,1,2,3,4",
 	"Unnamed: 0,step,Layer,e0,e1,e2,e3,Total\n0,50,3,10,2.5,0,7,19.5\n1,50,4,1,2,3,4,10\n,,Total,11,4.5,3,11,29.5",
+	`{"e0": {"3": 10, "4": 1}, "e1": {"3": 2.5, "4": 2}, "e2": {"3": 0, "4": 3}, "e3": {"3": 7, "4": 4}}`,
+	`[{"layer": 3, "e0": 10, "e1": 2.5, "e2": 0, "e3": 7}, {"e3": 4, "e2": 3, "e1": 2, "e0": 1, "layer": 4}]`,
 	"layer_index,expert_id,count\n3,0,10\n3,1,2.5\n3,3,7\n4,0,1\n4,1,2\n4,2,3\n4,3,4",
 	"\xff\xfe" + strings.Join(strings.Split("10,2.5,0,7\n1,2,3,4", ""), "\x00") + "\x00",
 }
@@ -32,7 +34,7 @@ func TestForms(t *testing.T) {
 		require.Equal(t, [][]float64{{10, 2.5, 0, 7}, {1, 2, 3, 4}}, [][]float64{layers[0].Loads, layers[1].Loads}, text)
 		require.Len(t, layers, 2, text)
 	}
-	for _, text := range []string{"[3, 4]", "load\n3\n4\n", "3,4", "3 4", "expert,load\n1,4\n0,3"} {
+	for _, text := range []string{"[3, 4]", "load\n3\n4\n", "3,4", "3 4", "expert,load\n1,4\n0,3", `[{"expert": 1, "load": 4}, {"expert": 0, "load": 3}]`} {
 		layers, err := Read(strings.NewReader(text))
 		require.NoError(t, err, text)
 		require.Equal(t, []Layer{{0, []float64{3, 4}}}, layers, text)
@@ -75,6 +77,10 @@ func TestErrors(t *testing.T) {
 		"step,e0,e1\n1,2,3\n2,3,4":        "none named layer",
 		",layer_0,layer_1\n0,1,2":         "want a row for each layer",
 		"block,expert,load\n0,0,1\n1,0,2": `the column "block" may be its layer`,
+		"e0,e1,e3\n1,2,3":                 `the column "e3" follows "e1"`,
+		"e0,e1,e2\n1,2,":                  "column 3 (e2) is empty",
+		`[{"e0": 1, "e1": null}]`:         `line 1, column 2: "" is not a load`,
+		`{"0": {"0": 1, "1": 2}}`:         "may be layers or experts",
 		"expert,n\n1,2":                   "none named load",
 		"expert,load\n1.5,2":              "expert 1.5 is not an index",
 		"expert,load\n99999999999,2":      "is not an index",

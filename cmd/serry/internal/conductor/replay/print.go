@@ -13,18 +13,24 @@ func objective(seconds, scale float64, unit string) string {
 	return fmt.Sprintf("%g %s", seconds*scale, unit)
 }
 
-// Print writes the study as tables.
-func (s *Study) Print(w io.Writer) error {
+// setting describes what was simulated.
+func (s *Study) setting() string {
 	c, requests := &s.cfg, fmt.Sprint(s.Requests, " requests")
 	if s.Requests == 1 {
 		requests = "1 request"
 	}
-	fmt.Fprintf(w, "Simulated: %s at speed %g on %d prefill and %d decode instances. Objectives: TTFT %s, TBT %s. Rejection: %s.\n",
-		requests, c.Speed, c.Prefillers, c.Decoders, objective(c.Policy.TTFT, 1, "s"), objective(c.Policy.TBT, 1000, "ms"), c.Policy.Rejection)
+	return fmt.Sprintf("%s at speed %g on %d prefill and %d decode instances. Objectives: TTFT %s, TBT %s. Rejection: %s.", requests,
+		c.Speed, c.Prefillers, c.Decoders, objective(c.Policy.TTFT, 1, "s"), objective(c.Policy.TBT, 1000, "ms"), c.Policy.Rejection)
+}
+
+// Print writes the study as tables.
+func (s *Study) Print(w io.Writer) error {
+	fmt.Fprintln(w, "Simulated:", s.setting())
+	fmt.Fprintf(w, "The trace was read as %s.\n", s.ReadAs)
 	if s.Duration > 0 {
-		fmt.Fprintf(w, "The trace lasts %.6g s as recorded, with %.2f requests per second.\n", s.Duration, float64(s.Requests)/s.Duration)
+		fmt.Fprintf(w, "It lasts %.6g s as recorded, with %.2f requests per second.\n", s.Duration, float64(s.Requests)/s.Duration)
 	} else {
-		fmt.Fprintln(w, "All requests of the trace arrive at the same time.")
+		fmt.Fprintln(w, "All its requests arrive at the same time.")
 	}
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
 	table := func(first string, results []Result, name func(*Result) string) {

@@ -52,6 +52,7 @@ type Study struct {
 	Simulated bool      `json:"simulated"` // always true
 	Requests  int       `json:"requests"`
 	Duration  float64   `json:"trace_duration_s"` // from the first request to the last, as recorded
+	ReadAs    string    `json:"trace_read_as,omitempty"`
 	Policies  []Result  `json:"policies,omitempty"`
 	Splits    []Result  `json:"splits,omitempty"`
 	BestSplit *Result   `json:"best_split,omitempty"`
@@ -63,7 +64,7 @@ type Study struct {
 
 // Examine runs parts of a study on all cores. It calls progress, from one goroutine at a time, after each experiment.
 func Examine(ctx context.Context, trace *Trace, cfg Config, routings []policy.Routing, parts []Part, progress func(done, of int)) (*Study, error) {
-	s := &Study{Simulated: true, Requests: len(trace.Requests), cfg: cfg}
+	s := &Study{Simulated: true, Requests: len(trace.Requests), ReadAs: trace.Understood, cfg: cfg}
 	if s.Requests > 0 {
 		s.Duration = trace.Requests[s.Requests-1].At
 	}

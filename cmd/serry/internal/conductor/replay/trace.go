@@ -3,10 +3,8 @@ package replay
 
 import (
 	"bufio"
-	"bytes"
 	"cmp"
 	"compress/gzip"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -15,8 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
-	"github.com/tidwall/gjson"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 
@@ -34,7 +30,7 @@ const (
 type Request struct {
 	At            float64 // seconds after the first request
 	Input, Output int
-	Keys          []prefix.Key // of the complete blocks
+	Keys          []prefix.Key // of the complete blocks; empty if the trace has no hash_ids
 }
 
 // Trace is requests in the order of their arrival.
@@ -42,12 +38,14 @@ type Trace struct {
 	Block    int // tokens per key
 	Requests []Request
 
-	// MayBeSeconds is set if the timestamps were read as milliseconds, but would be a Unix time of this century in seconds.
+	// Understood tells the user how the file was read: its format, the fields that were used, and the unit of its times.
+	Understood string
+	// MayBeSeconds is set if the timestamps were read as milliseconds, but are more plausible in seconds.
 	MayBeSeconds bool
 }
 
-// Read reads a trace in Mooncake's format, which may be compressed with gzip: one JSON object per line, with timestamp in
-// milliseconds, input_length, output_length, and hash_ids with one id for each block of tokens. Errors name the line.
+// Read reads a trace as JSON lines, a JSON array or CSV, which may be compressed with gzip. A request has a timestamp in
+// milliseconds, input_length, output_length, and optionally hash_ids with one id for each block of tokens. Errors name the line.
 func Read(r io.Reader, block int) (*Trace, error) { return ReadIn(r, block, time.Millisecond) }
 
 // ReadIn is Read for timestamps in another unit.
@@ -60,101 +58,105 @@ func ReadIn(r io.Reader, block int, unit time.Duration) (*Trace, error) {
 			return nil, err
 		}
 	}
-	lines := bufio.NewScanner(transform.NewReader(r, unicode.BOMOverride(transform.Nop)))
-	lines.Buffer(nil, maxLine)
-	t, number := &Trace{Block: block}, 0
-	for lines.Scan() {
-		number++
-		line := bytes.TrimSpace(bytes.TrimPrefix(lines.Bytes(), []byte("\ufeff"))) // concatenated files have several marks
-		if len(line) == 0 {
-			continue
-		}
-		request, err := parseLine(line, block, unit)
-		if len(t.Requests) == maxRequests {
-			err = fmt.Errorf("a trace may have at most %d requests", maxRequests)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", number, err)
-		}
-		t.Requests = append(t.Requests, request)
-	}
-	if err := lines.Err(); errors.Is(err, bufio.ErrTooLong) {
-		return nil, fmt.Errorf("line %d: longer than %d MiB; want one request per line", number+1, maxLine>>20)
-	} else if err != nil {
+	b := &traceBuilder{trace: Trace{Block: block}, unit: unit}
+	format, err := readRecords(transform.NewReader(r, unicode.BOMOverride(transform.Nop)), b.add)
+	if err != nil {
 		return nil, err
 	}
+	return b.finish(format)
+}
+
+// traceBuilder turns records into requests, and checks that they all mean the same by their fields.
+type traceBuilder struct {
+	trace Trace
+	unit  time.Duration
+
+	names          [fieldCount]string // as the file spells them
+	clock          string             // the kind of the timestamps
+	fractions      bool               // some timestamp is not a whole number
+	hasIDs, hasNot bool               // some request with a complete block has hash_ids, or has none
+}
+
+func (b *traceBuilder) add(rec *record) (err error) {
+	if len(b.trace.Requests) == maxRequests {
+		return fmt.Errorf("a trace may have at most %d requests", maxRequests)
+	}
+	for i, v := range rec {
+		if v.name == "" && i != idsField {
+			return fmt.Errorf("%s is missing; it may also be named %s", fieldNames[i][0], strings.Join(fieldNames[i][1:], ", "))
+		}
+		if b.names[i] == "" {
+			b.names[i] = strings.Clone(v.name)
+		}
+	}
+	var r Request
+	var clock string
+	if r.At, clock, err = rec[timeField].milliseconds(b.unit); err != nil {
+		return err
+	}
+	if b.clock = cmp.Or(b.clock, clock); clock != b.clock {
+		return fmt.Errorf("%s is in %s, but the earlier ones are in %s", rec[timeField].name, clock, b.clock)
+	}
+	b.fractions = b.fractions || r.At != math.Trunc(r.At)
+	if r.Input, err = rec[inputField].count(1); err != nil {
+		return err
+	}
+	if r.Output, err = rec[outputField].count(0); err != nil {
+		return err
+	}
+	if r.Keys, err = b.keys(rec[idsField], r.Input); err != nil {
+		return err
+	}
+	b.trace.Requests = append(b.trace.Requests, r)
+	return nil
+}
+
+// keys returns the keys of a prompt's complete blocks.
+func (b *traceBuilder) keys(ids value, tokens int) ([]prefix.Key, error) {
+	block := b.trace.Block
+	full, given := tokens/block, ids.text != ""
+	if full > 0 {
+		b.hasIDs, b.hasNot = b.hasIDs || given, b.hasNot || !given
+	}
+	if b.hasIDs && b.hasNot {
+		return nil, errors.New("hash_ids must be given for all requests or for none")
+	}
+	if !given {
+		return nil, nil
+	}
+	keys, err := ids.keys()
+	if err != nil {
+		return nil, err
+	}
+	if n := len(keys); n < full || n > (tokens+block-1)/block {
+		return nil, fmt.Errorf("%d hash_ids do not fit %d tokens in blocks of %d; is --block right?", n, tokens, block)
+	}
+	return keys[:full], nil
+}
+
+func (b *traceBuilder) finish(format string) (*Trace, error) {
+	t := &b.trace
 	if len(t.Requests) == 0 {
 		return nil, errors.New("the trace has no requests")
 	}
 	slices.SortStableFunc(t.Requests, func(a, b Request) int { return cmp.Compare(a.At, b.At) })
 	first := t.Requests[0].At
-	t.MayBeSeconds = unit == time.Millisecond && first > 1e9 && first < 4e9
 	for i := range t.Requests {
 		t.Requests[i].At = (t.Requests[i].At - first) / 1000
 	}
+	// A clock that counts seconds gives a Unix time of this century, or fractions and a rate that is 1,000 times too high.
+	duration := t.Requests[len(t.Requests)-1].At
+	tooFast := b.fractions && duration > 0 && float64(len(t.Requests)-1) > 100*duration
+	if b.clock == inMilliseconds && tooFast && first > 40000 && first < 60000 && duration < 0.031 {
+		return nil, fmt.Errorf("%s looks like a spreadsheet's days since 1900; format the column as yyyy-mm-dd hh:mm:ss.000", b.names[timeField])
+	}
+	t.MayBeSeconds = b.clock == inMilliseconds && (first > 1e9 && first < 4e9 || tooFast)
+
+	prefixes := "no hash_ids, so no two prompts share a prefix"
+	if b.hasIDs || b.names[idsField] != "" && !b.hasNot {
+		prefixes = fmt.Sprintf("%q for blocks of %d tokens", b.names[idsField], t.Block)
+	}
+	t.Understood = fmt.Sprintf("%s with %q in %s, %q tokens in, %q tokens out, and %s",
+		format, b.names[timeField], b.clock, b.names[inputField], b.names[outputField], prefixes)
 	return t, nil
-}
-
-func parseLine(line []byte, block int, unit time.Duration) (r Request, err error) {
-	if line[0] != '{' || !json.Valid(line) {
-		return r, errors.New("not a JSON object; want one on each line, with timestamp, input_length, output_length and hash_ids")
-	}
-	object := gjson.ParseBytes(line)
-	for _, name := range [...]string{"timestamp", "input_length", "output_length", "hash_ids"} {
-		if !object.Get(name).Exists() {
-			return r, fmt.Errorf("%s is missing", name)
-		}
-	}
-	count := func(name string, least float64) int {
-		v := object.Get(name)
-		if err == nil && (v.Type != gjson.Number || v.Num < least || v.Num > maxLength || v.Num != math.Trunc(v.Num)) {
-			err = fmt.Errorf("%s must be a whole number from %.0f to %d", name, least, maxLength)
-		}
-		return int(v.Num)
-	}
-	at, ids := object.Get("timestamp"), object.Get("hash_ids")
-	milliseconds, ok := parseTime(at, unit)
-	if !ok {
-		return r, errors.New("timestamp must be a number of milliseconds, 0 or more, or a time such as 2025-06-15T12:00:00.25Z")
-	}
-	if r.At, r.Input, r.Output = milliseconds, count("input_length", 1), count("output_length", 0); err != nil {
-		return r, err
-	}
-	if !ids.IsArray() {
-		return r, errors.New("hash_ids must be a list of whole numbers or strings")
-	}
-	full := r.Input / block
-	r.Keys = make([]prefix.Key, 0, min(full+1, len(line)/2))
-	for _, id := range ids.ForEach {
-		if id.Type == gjson.String {
-			r.Keys = append(r.Keys, prefix.Key(xxhash.Sum64String(id.Str)))
-			continue
-		}
-		if id.Type != gjson.Number || id.Num != math.Trunc(id.Num) {
-			return r, errors.New("hash_ids must be a list of whole numbers or strings")
-		}
-		if id.Num < 0 {
-			r.Keys = append(r.Keys, prefix.Key(id.Int()))
-		} else {
-			r.Keys = append(r.Keys, prefix.Key(id.Uint()))
-		}
-	}
-	if n := len(r.Keys); n < full || n > (r.Input+block-1)/block {
-		return r, fmt.Errorf("%d hash_ids do not fit %d tokens in blocks of %d; is --block right?", n, r.Input, block)
-	}
-	r.Keys = r.Keys[:full]
-	return r, nil
-}
-
-// parseTime returns a timestamp in milliseconds. An ISO 8601 time without a zone counts as UTC.
-func parseTime(at gjson.Result, unit time.Duration) (float64, bool) {
-	if at.Type == gjson.String {
-		for _, zone := range []string{"", "Z"} {
-			if t, err := time.Parse(time.RFC3339Nano, strings.Replace(at.Str, " ", "T", 1)+zone); err == nil {
-				return float64(t.UnixMicro()) / 1000, true
-			}
-		}
-	}
-	milliseconds := at.Num * (float64(unit) / float64(time.Millisecond))
-	return milliseconds, at.Type == gjson.Number && milliseconds >= 0 && milliseconds <= maxTime
 }

@@ -61,13 +61,22 @@ func Draw(rows [][]Panel, file string) error {
 func Color(i int) color.Color { return colors[i%len(colors)] }
 
 // Save writes rows of plots of any kind into a file whose name has passed Check. The rows have equal lengths; nil leaves a gap.
-func Save(plots [][]*plot.Plot, file string) error {
-	c, err := draw.NewFormattedCanvas(380*vg.Length(len(plots[0])), 330*vg.Length(len(plots)), strings.TrimPrefix(filepath.Ext(file), "."))
+func Save(plots [][]*plot.Plot, file string) error { return SaveWithHeading(plots, "", file) }
+
+// SaveWithHeading is Save with some lines of text above the plots.
+func SaveWithHeading(plots [][]*plot.Plot, heading, file string) error {
+	style, above := plot.New().Title.TextStyle, vg.Length(0)
+	if heading != "" {
+		above = style.Height(heading) + 14
+	}
+	c, err := draw.NewFormattedCanvas(380*vg.Length(len(plots[0])), 330*vg.Length(len(plots))+above, strings.TrimPrefix(filepath.Ext(file), "."))
 	if err != nil {
 		return err
 	}
-	tiles := draw.Tiles{Rows: len(plots), Cols: len(plots[0]), PadX: 16, PadY: 12, PadTop: 6, PadBottom: 4, PadLeft: 4, PadRight: 12}
-	for i, row := range plot.Align(plots, tiles, draw.New(c)) {
+	tiles := draw.Tiles{Rows: len(plots), Cols: len(plots[0]), PadX: 16, PadY: 12, PadTop: 6 + above, PadBottom: 4, PadLeft: 4, PadRight: 12}
+	page := draw.New(c)
+	page.FillText(style, vg.Point{X: page.Center().X, Y: page.Max.Y - 6}, heading)
+	for i, row := range plot.Align(plots, tiles, page) {
 		for j, tile := range row {
 			if plots[i][j] != nil {
 				plots[i][j].Draw(tile)
