@@ -3,7 +3,8 @@
 #   docker build -f deploy/Dockerfile -t serry .
 #   docker build -f deploy/Dockerfile --target engine --build-arg ENGINE=vllm/vllm-openai:v0.32.0 -t serry-vllm .
 #
-# The first image runs the proxy, the master and the store. The second is an engine's image with serry in place of Mooncake.
+# The first image runs the proxy, the master and the store. The second is an engine's image with serry in place of Mooncake, and
+# with serry-vllm.
 
 ARG ENGINE=vllm/vllm-openai:v0.32.0
 
@@ -17,9 +18,11 @@ COPY . .
 FROM source AS command
 RUN CGO_ENABLED=1 go build -trimpath -o /out/serry ./cmd/serry
 
+# For glibc 2.28 and later, because an engine's image may be older than this one.
 FROM source AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv && python3 -m venv /venv
-RUN /venv/bin/pip wheel --no-deps --wheel-dir /out ./bindings/python ./bindings/mooncake
+RUN /venv/bin/pip install hatchling ziglang && SERRY_POLICY=manylinux_2_28 /venv/bin/pip wheel --no-build-isolation --no-deps \
+    --wheel-dir /out ./bindings/python ./bindings/mooncake ./bindings/vllm
 
 FROM ${ENGINE} AS engine
 COPY --from=wheels /out /tmp/wheels

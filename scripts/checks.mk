@@ -133,8 +133,9 @@ check-pylong:
 	$(call pytest,90m,long,bindings/mooncake/tests)
 	$(call pytest,150m,long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
+	$(step) 10m scripts/kubernetes.sh
 	$(step) 10m scripts/sglang-router.sh
-	$(call pytest,20m,long,deploy/tests)
+	$(call pytest,30m,long,deploy/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh

@@ -10,7 +10,7 @@ rm -rf "$prefix"
 if installed=$(command -v helm); then
 	mkdir -p "$prefix/bin"
 	ln -s "$installed" "$prefix/bin/helm"
-elif ! command -v micromamba >/dev/null || ! micromamba create -q -y -p "$prefix" -c conda-forge kubernetes-helm; then
+elif ! command -v micromamba >/dev/null || ! micromamba create -q -y -p "$prefix" --override-channels -c conda-forge kubernetes-helm; then
 	echo "helm: compiling it (some minutes) ..."
 	GOBIN=$prefix/bin go install helm.sh/helm/v4/cmd/helm@v4.3.2
 fi

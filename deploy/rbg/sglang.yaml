@@ -94,7 +94,7 @@ spec:
             labels: {app: serry-sglang, role: prefill}
             annotations: {sglang.ai/bootstrap-port: "8998"}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
@@ -144,7 +144,7 @@ spec:
           metadata:
             labels: {app: serry-sglang, role: decode}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
@@ -185,7 +185,7 @@ spec:
           metadata:
             labels: {app: serry-sglang, role: proxy}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             serviceAccountName: serry-sglang-proxy
             containers:
               - name: proxy

@@ -93,7 +93,7 @@ spec:
           metadata:
             labels: {app: serry-vllm, role: prefill}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
@@ -106,6 +106,7 @@ spec:
                   - ibm-granite/granite-3.1-1b-a400m-instruct
                   - --host=0.0.0.0
                   - --port=8010
+                  - --shutdown-timeout=300
                   - --disable-log-stats # with statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector
                   - >-
                     --kv-transfer-config={"kv_connector": "MultiConnector", "kv_role": "kv_producer", "kv_connector_extra_config": {"connectors": [
@@ -143,7 +144,7 @@ spec:
           metadata:
             labels: {app: serry-vllm, role: decode}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
@@ -155,6 +156,7 @@ spec:
                   - ibm-granite/granite-3.1-1b-a400m-instruct
                   - --host=0.0.0.0
                   - --port=8020
+                  - --shutdown-timeout=300
                   - '--kv-transfer-config={"kv_connector": "MooncakeConnector", "kv_role": "kv_consumer"}'
                 env:
                   - {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
@@ -181,7 +183,7 @@ spec:
           metadata:
             labels: {app: serry-vllm, role: proxy}
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 360
             serviceAccountName: serry-vllm-proxy
             containers:
               - name: proxy
@@ -192,6 +194,7 @@ spec:
                   - --port=8000
                   - --prefill-selector=app=serry-vllm,role=prefill
                   - --decode-selector=app=serry-vllm,role=decode
+                  - --grace=300s
                   - --store-tokens=700k # 32 GiB at this model's 48 KiB per token
                   - --ttft=30s
                   - --tbt=100ms

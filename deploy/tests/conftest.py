@@ -5,5 +5,5 @@ sys.path.append(str(pathlib.Path(__file__).parents[2] / "bindings" / "python" / 
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "long: needs the engines; runs only when asked for (-m long)")
+    config.addinivalue_line("markers", "long: needs the engines or Kubernetes; runs only when asked for (-m long)")
     config.option.markexpr = config.option.markexpr or "not long"

@@ -23,6 +23,25 @@ VALUES = {
         "master": {"storageClassName": "fast"},
     },
     "no-store": {"store": {"enabled": False}, "monitoring": {"serviceMonitor": True}},
+    "secure": {
+        "proxy": {
+            "replicas": 2,
+            "tlsSecret": "certificate",
+            "apiKeysSecret": "clients",
+            "env": [{"name": "OTEL_SERVICE_NAME", "value": "llm"}],
+            "podAnnotations": {"sidecar.istio.io/inject": False},
+            "serviceAnnotations": {"idle-timeout": 3600},
+        },
+        "engine": {
+            "keySecret": "engines",
+            "volumes": [{"name": "models", "persistentVolumeClaim": {"claimName": "models"}}],
+            "volumeMounts": [{"name": "models", "mountPath": "/models"}],
+        },
+        "decode": {"maxSurge": 1, "affinity": {"podAffinity": {}}},
+        "monitoring": {"serviceMonitor": True},
+    },
+    "multi-node": {"prefill": {"nodes": 2}, "decode": {"nodes": 2}, "rdma": {"enabled": True}, "monitoring": {"serviceMonitor": True}},
+    "fault-tolerant": {"faultTolerant": {"enabled": True, "nodes": 3, "ranks": 2}, "monitoring": {"serviceMonitor": True}},
 }
 NAMES = [*VALUES, "vllm.yaml", "sglang.yaml"]
 
@@ -59,6 +78,8 @@ def pods(name):
     """Returns the pod templates by role. Each has one container, which is named after the role."""
     templates = [o["spec"]["template"] for o in of_kind(name, "Deployment", "StatefulSet")]
     templates += [role["standalonePattern"]["template"] for o in of_kind(name, "RoleBasedGroup") for role in o["spec"]["roles"]]
+    for group in (o["spec"]["leaderWorkerTemplate"] for o in of_kind(name, "LeaderWorkerSet")):
+        templates += [group["leaderTemplate"], group["workerTemplate"]]
     return {container(t)["name"]: t for t in templates}
 
 
@@ -68,7 +89,7 @@ def container(pod):
 
 
 def ports(pod):
-    return {port["name"]: port["containerPort"] for port in container(pod)["ports"]}
+    return {port["name"]: port["containerPort"] for port in container(pod).get("ports", [])}
 
 
 def matches(selector, labelled):

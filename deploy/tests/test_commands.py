@@ -8,6 +8,7 @@ import os
 import pathlib
 import re
 import subprocess
+import sys
 import threading
 import time
 import urllib.parse
@@ -48,7 +49,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.answer(self.server.listing(selector[0]) if selector else {"0": {"engine_id": "e"}})
 
     def do_POST(self):
-        self.server.transfers.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["kv_transfer_params"])
+        self.server.transfers.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))).get("kv_transfer_params"))
         self.answer({"choices": []})
 
     def answer(self, value):
@@ -101,7 +102,8 @@ class Host(contextlib.ExitStack):
         return f"http://127.0.0.1:{self.ports[str(ports(self.pods[role])['http'])]}{path}"
 
 
-@pytest.mark.parametrize("name", NAMES)
+# test_cluster.py runs the proxy of "secure", which needs Secrets. The containers of "multi-node" are those of "default".
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ("secure", "multi-node")])
 def test_our_containers(name, tmp_path):
     with Host(name, tmp_path) as host:
         roles = [role for role in ("master", "store", "proxy") if role in host.pods]
@@ -109,7 +111,7 @@ def test_our_containers(name, tmp_path):
             host.start(role)
         if "proxy" in roles:
             assert fetch(host.url("proxy", "/v1/completions"), b'{"prompt": "a"}')
-            assert any(transfer["do_remote_prefill"] for transfer in host.cluster.transfers)
+            assert any(transfer and transfer["do_remote_prefill"] for transfer in host.cluster.transfers) == (name != "fault-tolerant")
         metrics = "".join(fetch(host.url(role, "/metrics")) for role in roles)
         if "store" in roles:
             assert re.search(r"^serry_store_capacity_bytes\S* 1.7179869184e\+10$", metrics, re.M)
@@ -135,7 +137,11 @@ PARSERS = {
 from vllm.entrypoints.cli.serve import make_arg_parser
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 args = make_arg_parser(FlexibleArgumentParser()).parse_args(arguments)
-assert args.kv_transfer_config.kv_role""",
+assert args.kv_transfer_config.kv_role and args.shutdown_timeout""",
+    "serry-vllm": """
+from serry_vllm._command import parse
+flags, rest = parse(["serve", *arguments])
+assert (flags.nnodes, flags.node_rank, flags.ranks, len(rest)) == (3, 1, 2, 1)""",
     "sglang.launch_server": """
 import argparse
 from sglang.srt.server_args import ServerArgs
@@ -150,7 +156,8 @@ assert parse_router_args(arguments).prefill_selector == {"app": "serry-sglang", 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "role"),
-    [(name, role) for name in ("default", "vllm.yaml", "sglang.yaml") for role in ("prefill", "decode")] + [("sglang.yaml", "proxy")],
+    [(name, role) for name in ("default", "vllm.yaml", "sglang.yaml") for role in ("prefill", "decode")]
+    + [("sglang.yaml", "proxy"), ("multi-node", "prefill-worker"), ("fault-tolerant", "moe")],
 )
 def test_the_engines_accept_their_arguments(name, role):
     spec, env = container(pods(name)[role]), os.environ | {"HF_HUB_OFFLINE": "1"}
@@ -158,4 +165,7 @@ def test_the_engines_accept_their_arguments(name, role):
     python = built("sglang-router/bin/python", "sglang-router.sh") if role == "proxy" else built("vllm/bin/python", "vllm.sh")
     if program == "sglang.launch_server":
         env["PYTHONPATH"] = str(built("kv-consumers", "kv-consumers.sh"))
-    subprocess.run([python, "-c", f"arguments = {spec['args']!r}{PARSERS[program]}"], env=env, check=True, timeout=600)
+    if program == "serry-vllm":
+        python = sys.executable
+    arguments = [re.sub(r"\$\(\w+_INDEX\)", "1", argument) for argument in spec["args"]]
+    subprocess.run([python, "-c", f"arguments = {arguments!r}{PARSERS[program]}"], env=env, check=True, timeout=600)

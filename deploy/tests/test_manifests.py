@@ -15,7 +15,13 @@ ROLE_FIELDS = {"name", "replicas", "labels", "annotations", "dependencies", "rol
 ROLE_FIELDS |= {"customComponentsPattern", "servicePorts", "engineRuntimes", "scalingAdapter", "minReadySeconds", "podManagementPolicy"}
 PATTERN_FIELDS = {"template", "templateRef"}
 MONITOR_FIELDS = {"selector", "endpoints", "namespaceSelector", "jobLabel", "targetLabels"}
-ENDPOINT_FIELDS = {"port", "path", "interval", "scheme", "scrapeTimeout"}
+ENDPOINT_FIELDS = {"port", "path", "interval", "scheme", "scrapeTimeout", "tlsConfig"}
+
+ROLES = {
+    "no-store": {"prefill", "decode", "proxy"},
+    "multi-node": {"prefill", "prefill-worker", "decode", "decode-worker", "proxy", "master", "store"},
+    "fault-tolerant": {"moe", "proxy"},
+}
 
 each = pytest.mark.parametrize("name", NAMES)
 
@@ -39,6 +45,10 @@ def test_fields(name):
         if o["kind"] == "RoleBasedGroup":
             assert o["apiVersion"] == "workloads.x-k8s.io/v1alpha2"
             validate_group(o["spec"])
+        elif o["kind"] == "LeaderWorkerSet":
+            for template in ("leaderTemplate", "workerTemplate"):
+                validate("Pod", **o["spec"]["leaderWorkerTemplate"][template])
+            assert o["metadata"]["name"] not in [service["metadata"]["name"] for service in of_kind(name, "Service")]
         elif o["kind"] == "ServiceMonitor":
             assert o["spec"].keys() <= MONITOR_FIELDS and all(e.keys() <= ENDPOINT_FIELDS for e in o["spec"]["endpoints"])
         else:
@@ -53,32 +63,59 @@ def test_a_wrong_field_is_noticed():
 @each
 def test_references(name):
     roles = pods(name)
-    assert roles.keys() == {"prefill", "decode", "proxy"} | (set() if name == "no-store" else {"master", "store"})
+    assert roles.keys() == ROLES.get(name, {"prefill", "decode", "proxy", "master", "store"})
+    servers = [pod for role, pod in roles.items() if not role.endswith("-worker")]
     named = {(o["kind"], o["metadata"]["name"]) for o in objects(name)}
     for service in of_kind(name, "Service"):
         (pod,) = (pod for pod in roles.values() if matches(service["spec"]["selector"], pod))
         assert {port["targetPort"] for port in service["spec"]["ports"]} <= ports(pod).keys()
     for monitor in of_kind(name, "ServiceMonitor"):
-        assert sum(matches(monitor["spec"]["selector"]["matchLabels"], service) for service in of_kind(name, "Service")) == len(roles)
-    for pod in roles.values():
+        assert sum(matches(monitor["spec"]["selector"]["matchLabels"], service) for service in of_kind(name, "Service")) == len(servers)
+        scraped = {endpoint["port"] for endpoint in monitor["spec"]["endpoints"]}
+        assert all(scraped & {port["name"] for port in service["spec"]["ports"]} for service in of_kind(name, "Service"))
+    for budget in of_kind(name, "PodDisruptionBudget"):
+        assert sum(matches(budget["spec"]["selector"]["matchLabels"], pod) for pod in roles.values()) == 1
+    for pod in servers:
         assert all(container(pod)[f"{kind}Probe"]["httpGet"]["port"] in ports(pod) for kind in ("startup", "liveness", "readiness"))
+    for pod in roles.values():
         assert all(("ConfigMap", v["configMap"]["name"]) in named for v in pod["spec"].get("volumes", []) if "configMap" in v)
     assert ("ServiceAccount", roles["proxy"]["spec"]["serviceAccountName"]) in named
     for secret in of_kind(name, "Secret"):
         used = [e["valueFrom"].get("secretKeyRef") for pod in roles.values() for e in container(pod)["env"] if "valueFrom" in e]
-        assert all(ref["name"] == secret["metadata"]["name"] and ref["key"] in secret["data"] for ref in used if ref)
+        used = [ref for ref in used if ref and ref != {"name": "engines", "key": "api-key"}]
+        assert all(ref["name"] == secret["metadata"]["name"] and ref["key"] in secret["data"] for ref in used)
 
 
 @each
 def test_least_privilege(name):
     for role, pod in pods(name).items():
         security, limits = container(pod)["securityContext"], container(pod)["resources"].get("limits", {})
-        rdma = name not in ("default", "no-store") and role in ("prefill", "decode", "store")
+        rdma = name not in ("default", "no-store", "secure") and role.removesuffix("-worker") in ("prefill", "decode", "store")
         assert security["capabilities"] == {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if rdma else {})
         assert any(resource.startswith("rdma/") for resource in limits) == rdma
         assert not security["allowPrivilegeEscalation"] and "privileged" not in security and "hostPath" not in json.dumps(pod)
         assert pod["spec"].get("hostNetwork", False) == (rdma and name == "everything")
         assert pod["spec"].get("automountServiceAccountToken", True) == (role == "proxy")
+
+
+@each
+def test_requests_get_their_time_before_a_pod_is_killed(name):
+    for role, pod in pods(name).items():
+        spec = container(pod)
+        draining = [int(seconds) for seconds in re.findall(r"--(?:shutdown-timeout|grace)=(\d+)", " ".join(spec["args"]))]
+        if spec["command"][:2] in (["vllm", "serve"], ["serry", "proxy"]) and not role.endswith("-worker"):
+            assert draining == [300]
+            assert spec["lifecycle"]["preStop"]["sleep"]["seconds"] + 300 < pod["spec"]["terminationGracePeriodSeconds"]
+
+
+def test_budgets():
+    def budgets(found):
+        return {o["metadata"]["name"].removeprefix("serry-demo-") for o in found if o["kind"] == "PodDisruptionBudget"}
+
+    assert budgets(objects("default")) == {"prefill", "store"}
+    assert budgets(objects("secure")) == {"prefill", "store", "proxy"}
+    assert budgets(objects("fault-tolerant")) == {"moe"}
+    assert not budgets(render({"disruptionBudgets": False}))
 
 
 def test_values():
@@ -92,6 +129,8 @@ def test_values():
         ({"engine": {"env": [{"nme": "A"}]}}, "name"),
         ({"master": {"storage": "1GB"}}, "storage"),
         ({"rdma": {"hostNetwork": True}}, "enabled"),
+        ({"faultTolerant": {"enabled": True, "ranks": 1}}, "expertReplicas"),
+        ({"engine": {"volumeMounts": [{"name": "a"}]}}, "mountPath"),
     ]:
         done = helm("template", "demo", values=values)
         assert done.returncode != 0 and word in done.stderr
@@ -106,5 +145,5 @@ def test_dockerfile_refers_to_what_exists():
     text = (ROOT / "deploy/Dockerfile").read_text()
     stages = re.findall(r"^FROM \S+ AS (\w+)", text, re.M)
     assert set(re.findall(r"--(?:from=|target )(\w+)", text)) == {"engine", "wheels", "command"} <= set(stages) and stages[-1] == "serry"
-    assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 3
+    assert [(ROOT / path).is_dir() for path in re.findall(r" \./(\S+)", text)] == [True] * 4
     assert re.search(r"^go (\d+\.\d+)", (ROOT / "go.mod").read_text(), re.M)[1] == re.search(r"golang:([\d.]+)", text)[1]

@@ -6,41 +6,94 @@ imagePullSecrets: []
 # A Secret with the keys secret (SERRY_SECRET) and admin-token (SERRY_ADMIN_TOKEN). If empty, the chart generates one.
 existingSecret: ""
 
+# How long the requests of a deleted proxy, prefiller or decoder may go on. A pod ends earlier when it has none left.
+drainSeconds: 300
+# Gives each role with several replicas a PodDisruptionBudget, so that a node drain stops one of them at a time.
+disruptionBudgets: true
+
 engine:
   # vLLM with serry in place of Mooncake: the target engine of deploy/Dockerfile.
   image: serry-vllm:latest
   model: ibm-granite/granite-3.1-1b-a400m-instruct
   args: []
   env: []
+  # For example a claim with the model, or one that is mounted at HF_HOME, so that the model is downloaded once.
+  volumes: []
+  volumeMounts: []
+  # A Secret with the key api-key. The engines then demand that key, and the proxy sends it.
+  keySecret: ""
   # Time to download and load the model.
   startupSeconds: 1800
 
 prefill:
   replicas: 2
+  # Pods of each replica. More than 1 needs the LeaderWorkerSet operator, and vLLM's parallel sizes in args.
+  nodes: 1
+  # Replicas that an upgrade starts before it stops old ones. More than 0 needs spare GPUs.
+  maxSurge: 0
   args: []
   resources:
     limits:
       nvidia.com/gpu: 1
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 decode:
   replicas: 1
+  nodes: 1
+  maxSurge: 0
   args: []
   resources:
     limits:
       nvidia.com/gpu: 1
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
+
+# Serves a mixture-of-experts model on CPUs with serry-vllm, which survives the loss of a rank. It replaces prefill, decode, store
+# and master, and uses all values of engine but the image.
+faultTolerant:
+  enabled: false
+  # The target engine of deploy/Dockerfile, on an image of vLLM's CPU build.
+  image: serry-vllm-cpu:latest
+  # Pods. Surviving the loss of one needs three, or --witness in args. With several, give --max-model-len too.
+  nodes: 1
+  # Ranks in each pod, and the ranks that hold each expert.
+  ranks: 3
+  expertReplicas: 2
+  args: []
+  # The KV caches take half of the memory that the ranks leave of the limit.
+  resources:
+    requests:
+      cpu: "6"
+    limits:
+      memory: 24Gi
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 proxy:
-  # Each replica knows only the load that it has sent itself.
+  # Replicas share no state: each follows the engines' events and reads their load.
   replicas: 1
+  # A Secret of the type kubernetes.io/tls. The proxy then serves HTTPS.
+  tlsSecret: ""
+  # A Secret with the key api-keys: the clients' keys, one on each line.
+  apiKeysSecret: ""
   # Objectives, such as 30s and 100ms. If empty, nothing is rejected.
   ttft: ""
   tbt: ""
   args: []
+  # For example OTEL_EXPORTER_OTLP_ENDPOINT, to export spans.
+  env: []
+  # For example a model's folder for --tokenizer.
+  volumes: []
+  volumeMounts: []
   serviceType: ClusterIP
+  serviceAnnotations: {}
   resources:
     requests:
       cpu: "1"
@@ -49,6 +102,8 @@ proxy:
       memory: 4Gi
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 store:
   # Without the store and its master, prefixes are neither fetched nor replicated.
@@ -61,6 +116,8 @@ store:
   args: []
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 master:
   storage: 1Gi
@@ -72,6 +129,8 @@ master:
       memory: 1Gi
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 rdma:
   # Gives the engines and the store an RDMA device and the capability IPC_LOCK.
@@ -86,4 +145,6 @@ monitoring:
   serviceMonitor: false
   # A ConfigMap that Grafana's sidecar loads.
   dashboard: false
+  # How Prometheus verifies a proxy with TLS. If empty, it trusts the proxy's certificate, which must name the Service.
+  tlsConfig: {}
   labels: {}

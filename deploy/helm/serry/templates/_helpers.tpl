@@ -3,6 +3,30 @@
 {{- printf "serry-%s" (trimPrefix "serry-" .Release.Name) | replace "." "-" | trimSuffix "-serry" | trunc 42 | trimSuffix "-" -}}
 {{- end }}
 
+{{/* The following take the root context. With helm upgrade --reuse-values, values that are newer than the release are missing. */}}
+{{- define "serry.drain" -}}
+{{- .Values.drainSeconds | default 300 | int -}}
+{{- end }}
+
+{{/* Not empty if there is a store. */}}
+{{- define "serry.store" -}}
+{{- if and .Values.store.enabled (not (.Values.faultTolerant).enabled) }}yes{{ end }}
+{{- end }}
+
+{{/* The roles of the engines, separated by spaces. */}}
+{{- define "serry.engines" -}}
+{{- if (.Values.faultTolerant).enabled }}moe{{ else }}prefill decode{{ end }}
+{{- end }}
+
+{{/* The variables that all engines have. */}}
+{{- define "serry.engineEnv" -}}
+- {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+{{ include "serry.secret" (list . "SERRY_SECRET" "secret") }}
+{{- with .Values.engine.keySecret }}
+- {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: api-key}}}
+{{- end }}
+{{- end }}
+
 {{/* The following take a list of the root context and a role. */}}
 {{- define "serry.labels" -}}
 app.kubernetes.io/name: serry
@@ -19,36 +43,77 @@ labels:
 
 {{/* Not empty if the role uses RDMA. */}}
 {{- define "serry.rdma" -}}
-{{- if and (first .).Values.rdma.enabled (has (last .) (list "prefill" "decode" "store")) }}yes{{ end }}
+{{- if and (first .).Values.rdma.enabled (has (include "serry.key" .) (list "prefill" "decode" "store")) }}yes{{ end }}
+{{- end }}
+
+{{/* The key of a role's values. The workers of an engine that spans nodes have those of their leader. */}}
+{{- define "serry.key" -}}
+{{- last . | trimSuffix "-worker" | replace "moe" "faultTolerant" -}}
 {{- end }}
 
 {{/* A workload's selector, and its pod up to the containers. */}}
 {{- define "serry.pod" -}}
-{{- $values := (first .).Values }}
-{{- $role := get $values (last .) -}}
 selector:
   matchLabels:
     {{- include "serry.labels" . | nindent 4 }}
 template:
-  metadata:
-    labels:
-      {{- include "serry.labels" . | nindent 6 }}
-  spec:
-    automountServiceAccountToken: {{ eq (last .) "proxy" }}
-    enableServiceLinks: false
-    terminationGracePeriodSeconds: 60
-    imagePullSecrets: {{ toJson $values.imagePullSecrets }}
-    nodeSelector: {{ toJson $role.nodeSelector }}
-    tolerations: {{ toJson $role.tolerations }}
-    {{- if and (include "serry.rdma" .) $values.rdma.hostNetwork }}
-    hostNetwork: true
-    dnsPolicy: ClusterFirstWithHostNet
+  {{- include "serry.template" . | nindent 2 }}
+{{- end }}
+
+{{- define "serry.template" -}}
+{{- $values := (first .).Values }}
+{{- $role := get $values (include "serry.key" .) -}}
+metadata:
+  labels:
+    {{- include "serry.labels" . | nindent 4 }}
+  {{- with $role.podAnnotations }}
+  annotations:
+    {{- range $key, $value := . }}
+    {{ quote $key }}: {{ include "serry.argument" $value }}
     {{- end }}
+  {{- end }}
+spec:
+  automountServiceAccountToken: {{ eq (last .) "proxy" }}
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: {{ has (include "serry.key" .) (list "prefill" "decode" "proxy") | ternary (include "serry.drain" (first .)) 30 | add 60 }}
+  imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+  nodeSelector: {{ toJson $role.nodeSelector }}
+  tolerations: {{ toJson $role.tolerations }}
+  {{- if $role.affinity }}
+  affinity: {{ toJson $role.affinity }}
+  {{- else if has (last .) (list "proxy" "store" "moe") }}
+  # These pods stand in for each other, so they should not fail with the same node.
+  affinity:
+    podAntiAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+        - weight: 100
+          podAffinityTerm:
+            topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels:
+                {{- include "serry.labels" . | nindent 16 }}
+  {{- end }}
+  {{- if and (include "serry.rdma" .) $values.rdma.hostNetwork }}
+  hostNetwork: true
+  dnsPolicy: ClusterFirstWithHostNet
+  {{- end }}
+{{- end }}
+
+{{/* How many pods a rolling update adds and stops. It takes maxSurge. Without spare GPUs or memory, an old pod must stop first. */}}
+{{- define "serry.rolling" -}}
+{maxSurge: {{ int . }}, maxUnavailable: {{ eq (int .) 0 | ternary 1 0 }}}
+{{- end }}
+
+{{/* The items of a list, one on each line. */}}
+{{- define "serry.items" -}}
+{{- range . }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* Kubernetes makes an added capability effective only for user 0. The engines' images choose their own user. */}}
 {{- define "serry.security" -}}
-{{- $ours := not (has (last .) (list "prefill" "decode")) -}}
+{{- $ours := has (last .) (list "proxy" "master" "store") -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: {{ $ours }}
 seccompProfile: {type: RuntimeDefault}
@@ -73,11 +138,12 @@ runAsUser: 65532
       key: {{ last . }}
 {{- end }}
 
-{{/* The probes of a path on the port http. It takes the paths for liveness and readiness, and the seconds for the start. */}}
+{{/* The probes on the port http. It takes the paths for liveness and readiness, the seconds for the start, and the scheme. */}}
 {{- define "serry.probes" -}}
-startupProbe: {httpGet: {path: {{ first . }}, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: {{ div (last .) 5 }}}
-livenessProbe: {httpGet: {path: {{ first . }}, port: http}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
-readinessProbe: {httpGet: {path: {{ index . 1 }}, port: http}, periodSeconds: 5, timeoutSeconds: 5}
+{{- $at := printf "port: http, scheme: %s" (last .) -}}
+startupProbe: {httpGet: {path: {{ first . }}, {{ $at }}}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: {{ div (index . 2) 5 }}}
+livenessProbe: {httpGet: {path: {{ first . }}, {{ $at }}}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {httpGet: {path: {{ index . 1 }}, {{ $at }}}, periodSeconds: 5, timeoutSeconds: 5}
 {{- end }}
 
 {{/* A user's argument as a string. YAML's numbers arrive as floats, which quote would print as 1e+06. */}}

@@ -1,76 +1,123 @@
-{{- range $role, $port := dict "prefill" 8010 "decode" 8020 }}
-{{- $self := list $ $role }}
-{{- $values := get $.Values $role }}
+{{/* An engine's pod from its containers on. It takes the root context and prefill, decode, prefill-worker or decode-worker. */}}
+{{- define "serry.engine" -}}
+{{- $root := first . }}
+{{- $engine := $root.Values.engine }}
+{{- $role := include "serry.key" . }}
+{{- $values := get $root.Values $role }}
+{{- $worker := ne $role (last .) }}
 {{- $prefill := eq $role "prefill" }}
-{{- $stores := and $prefill $.Values.store.enabled }}
+{{- $port := ternary 8010 8020 $prefill }}
+{{- $stores := and $prefill (include "serry.store" $root) }}
 {{- $connector := dict "kv_connector" "MooncakeConnector" "kv_role" (ternary "kv_producer" "kv_consumer" $prefill) }}
 {{- if $stores }}
 {{- $both := list $connector (dict "kv_connector" "MooncakeStoreConnector" "kv_role" "kv_both") }}
 {{- $connector = dict "kv_connector" "MultiConnector" "kv_role" "kv_producer" "kv_connector_extra_config" (dict "connectors" $both) }}
 {{- end }}
 {{- $resources := deepCopy $values.resources }}
-{{- if $.Values.rdma.enabled }}
-{{- $resources = merge $resources (dict "limits" (dict $.Values.rdma.resource 1)) }}
+{{- if $root.Values.rdma.enabled }}
+{{- $resources = merge $resources (dict "limits" (dict $root.Values.rdma.resource 1)) }}
+{{- end -}}
+containers:
+  - name: {{ last . }}
+    image: {{ $engine.image | quote }}
+    imagePullPolicy: {{ $root.Values.imagePullPolicy }}
+    command: [vllm, serve]
+    args:
+      - {{ $engine.model | quote }}
+      - --host=0.0.0.0
+      - --port={{ $port }}
+      - --shutdown-timeout={{ include "serry.drain" $root }}
+      - {{ printf "--kv-transfer-config=%s" (toJson $connector) | quote }}
+      {{- if $stores }}
+      # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector.
+      - --disable-log-stats
+      {{- end }}
+      {{- if $prefill }}
+      - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'
+      {{- end }}
+      {{- if gt (int $values.nodes) 1 }}
+      - --nnodes={{ int $values.nodes }}
+      - --node-rank=$(LWS_WORKER_INDEX)
+      - --master-addr=$(LWS_LEADER_ADDRESS)
+      {{- end }}
+      {{- if $worker }}
+      - --headless
+      {{- end }}
+      {{- range concat $engine.args $values.args }}
+      - {{ include "serry.argument" . }}
+      {{- end }}
+    env:
+      {{- include "serry.engineEnv" $root | nindent 6 }}
+      {{- if $stores }}
+      - {name: MOONCAKE_CONFIG_PATH, value: /etc/serry/mooncake.json}
+      - {name: PYTHONHASHSEED, value: "0"}
+      {{- end }}
+      {{- include "serry.items" $engine.env | indent 6 }}
+    {{- if $worker }}
+    # The leader needs its workers while it finishes its requests.
+    lifecycle: {preStop: {sleep: {seconds: {{ add 30 (include "serry.drain" $root) }}}}}
+    {{- else }}
+    ports:
+      - {name: http, containerPort: {{ $port }}}
+      {{- if $prefill }}
+      - {name: bootstrap, containerPort: 8998}
+      - {name: kv-events, containerPort: 5557}
+      - {name: kv-replay, containerPort: 5657}
+      {{- end }}
+    {{- include "serry.probes" (list "/health" "/health" $engine.startupSeconds "HTTP") | nindent 4 }}
+    # The proxy stops routing to a pod that is being deleted. This lets the requests that it has routed reach the engine.
+    lifecycle: {preStop: {sleep: {seconds: 30}}}
+    {{- end }}
+    resources: {{ toJson $resources }}
+    securityContext:
+      {{- include "serry.security" . | nindent 6 }}
+    volumeMounts:
+      - {name: shm, mountPath: /dev/shm}
+      {{- if $stores }}
+      - {name: store, mountPath: /etc/serry, readOnly: true}
+      {{- end }}
+      {{- include "serry.items" $engine.volumeMounts | indent 6 }}
+volumes:
+  - {name: shm, emptyDir: {medium: Memory}}
+  {{- if $stores }}
+  - {name: store, configMap: {name: {{ include "serry.name" $root }}-store}}
+  {{- end }}
+  {{- include "serry.items" $engine.volumes | indent 2 }}
 {{- end }}
+
+{{- range without (include "serry.engines" . | splitList " ") "moe" }}
+{{- $self := list $ . }}
+{{- $values := get $.Values . }}
 ---
+{{- if gt (int $values.nodes) 1 }}
+{{- $worker := list $ (printf "%s-worker" .) }}
+apiVersion: leaderworkerset.x-k8s.io/v1
+kind: LeaderWorkerSet
+metadata:
+  {{- include "serry.metadata" $self | nindent 2 }}
+spec:
+  replicas: {{ $values.replicas }}
+  rolloutStrategy: {type: RollingUpdate, rollingUpdateConfiguration: {{ include "serry.rolling" $values.maxSurge }}}
+  leaderWorkerTemplate:
+    size: {{ int $values.nodes }}
+    restartPolicy: RecreateGroupOnPodRestart
+    leaderTemplate:
+      {{- include "serry.template" $self | nindent 6 }}
+        {{- include "serry.engine" $self | nindent 8 }}
+    workerTemplate:
+      {{- include "serry.template" $worker | nindent 6 }}
+        {{- include "serry.engine" $worker | nindent 8 }}
+{{- else }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
 spec:
   replicas: {{ $values.replicas }}
+  strategy: {type: RollingUpdate, rollingUpdate: {{ include "serry.rolling" $values.maxSurge }}}
+  # An old pod drains, the image is pulled, and the new pod starts.
+  progressDeadlineSeconds: {{ add (include "serry.drain" $) 600 $.Values.engine.startupSeconds }}
   {{- include "serry.pod" $self | nindent 2 }}
-      containers:
-        - name: {{ $role }}
-          image: {{ $.Values.engine.image | quote }}
-          imagePullPolicy: {{ $.Values.imagePullPolicy }}
-          command: [vllm, serve]
-          args:
-            - {{ $.Values.engine.model | quote }}
-            - --host=0.0.0.0
-            - --port={{ $port }}
-            - {{ printf "--kv-transfer-config=%s" (toJson $connector) | quote }}
-            {{- if $stores }}
-            # With statistics, vLLM 0.32 crashes when MultiConnector has a MooncakeConnector.
-            - --disable-log-stats
-            {{- end }}
-            {{- if $prefill }}
-            - '--kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}'
-            {{- end }}
-            {{- range concat $.Values.engine.args $values.args }}
-            - {{ include "serry.argument" . }}
-            {{- end }}
-          env:
-            - {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            {{- include "serry.secret" (list $ "SERRY_SECRET" "secret") | nindent 12 }}
-            {{- if $stores }}
-            - {name: MOONCAKE_CONFIG_PATH, value: /etc/serry/mooncake.json}
-            - {name: PYTHONHASHSEED, value: "0"}
-            {{- end }}
-            {{- range $.Values.engine.env }}
-            - {{ toJson . }}
-            {{- end }}
-          ports:
-            - {name: http, containerPort: {{ $port }}}
-            {{- if $prefill }}
-            - {name: bootstrap, containerPort: 8998}
-            - {name: kv-events, containerPort: 5557}
-            - {name: kv-replay, containerPort: 5657}
-            {{- end }}
-          {{- include "serry.probes" (list "/health" "/health" $.Values.engine.startupSeconds) | nindent 10 }}
-          # The proxy stops routing to a pod that is being deleted. This gives its requests time to finish.
-          lifecycle: {preStop: {sleep: {seconds: 30}}}
-          resources: {{ toJson $resources }}
-          securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
-          volumeMounts:
-            - {name: shm, mountPath: /dev/shm}
-            {{- if $stores }}
-            - {name: store, mountPath: /etc/serry, readOnly: true}
-            {{- end }}
-      volumes:
-        - {name: shm, emptyDir: {medium: Memory}}
-        {{- if $stores }}
-        - {name: store, configMap: {name: {{ include "serry.name" $ }}-store}}
-        {{- end }}
+      {{- include "serry.engine" $self | nindent 6 }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.store.enabled }}
+{{- if include "serry.store" . }}
 {{- $self := list . "master" -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -27,7 +27,7 @@ spec:
           ports:
             - {name: rpc, containerPort: 50051}
             - {name: http, containerPort: 9003}
-          {{- include "serry.probes" (list "/health" "/health" 120) | nindent 10 }}
+          {{- include "serry.probes" (list "/health" "/health" 120 "HTTP") | nindent 10 }}
           resources: {{ toJson .Values.master.resources }}
           securityContext:
             {{- include "serry.security" $self | nindent 12 }}

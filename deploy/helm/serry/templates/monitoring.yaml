@@ -1,11 +1,15 @@
 {{- if .Values.monitoring.serviceMonitor }}
-{{- range concat (list "prefill" "decode") (ternary (list "store") list .Values.store.enabled) }}
+{{- range concat (without (include "serry.engines" . | splitList " ") "moe") (empty (include "serry.store" .) | ternary list (list "store")) }}
 ---
 # This Service only lets Prometheus find the pods.
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "serry.metadata" (list $ .) | nindent 2 }}
+  {{- /* A LeaderWorkerSet makes a Service with its own name. */}}
+  name: {{ include "serry.name" $ }}-{{ . }}{{ if gt (int (get $.Values .).nodes) 1 }}-metrics{{ end }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "serry.labels" (list $ .) | nindent 4 }}
 spec:
   clusterIP: None
   selector:
@@ -28,6 +32,11 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
   endpoints:
     - {port: http, path: /metrics, interval: 15s}
+    {{- with .Values.proxy.tlsSecret }}
+    {{- $name := printf "%s-proxy.%s.svc" (include "serry.name" $) $.Release.Namespace }}
+    {{- $tls := $.Values.monitoring.tlsConfig | default (dict "serverName" $name "ca" (dict "secret" (dict "name" . "key" "tls.crt"))) }}
+    - {port: https, path: /metrics, interval: 15s, scheme: https, tlsConfig: {{ toJson $tls }}}
+    {{- end }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---

@@ -1,6 +1,7 @@
 {{- $self := list . "proxy" }}
 {{- $name := printf "%s-proxy" (include "serry.name" .) }}
-{{- $store := .Values.store -}}
+{{- $store := .Values.store }}
+{{- $secrets := dict "tls" .Values.proxy.tlsSecret "clients" .Values.proxy.apiKeysSecret "engines" .Values.engine.keySecret -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -18,11 +19,21 @@ spec:
             - --host=0.0.0.0
             - --port=8000
             - --json
-            - --grace=50s
-            {{- range list "prefill" "decode" }}
-            - --{{ . }}-selector=app.kubernetes.io/name=serry,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component={{ . }}
+            - --grace={{ include "serry.drain" . }}s
+            {{- range include "serry.engines" . | splitList " " }}
+            - --{{ replace "moe" "instance" . }}-selector=app.kubernetes.io/name=serry,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component={{ . }}
             {{- end }}
-            {{- if $store.enabled }}
+            {{- if $secrets.tls }}
+            - --tls-cert=/run/secrets/serry/tls/tls.crt
+            - --tls-key=/run/secrets/serry/tls/tls.key
+            {{- end }}
+            {{- if $secrets.clients }}
+            - --api-key-file=/run/secrets/serry/clients/api-keys
+            {{- end }}
+            {{- if $secrets.engines }}
+            - --engine-key-file=/run/secrets/serry/engines/api-key
+            {{- end }}
+            {{- if include "serry.store" . }}
             - --store-tokens={{ div (mul $store.replicas $store.memoryGiB 1073741824) $store.bytesPerToken }}
             {{- end }}
             {{- with .Values.proxy.ttft }}
@@ -36,25 +47,43 @@ spec:
             {{- end }}
           env:
             {{- include "serry.secret" (list . "SERRY_ADMIN_TOKEN" "admin-token") | nindent 12 }}
+            {{- include "serry.items" .Values.proxy.env | indent 12 }}
           ports:
             - {name: http, containerPort: 8000}
-          {{- include "serry.probes" (list "/health" "/readyz" 60) | nindent 10 }}
+          {{- include "serry.probes" (list "/health" "/readyz" 60 (empty $secrets.tls | ternary "HTTP" "HTTPS")) | nindent 10 }}
           # The Service goes on sending connections for a moment.
           lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {{ toJson .Values.proxy.resources }}
           securityContext:
             {{- include "serry.security" $self | nindent 12 }}
+          {{- /* Whole Secrets are mounted, because Kubernetes does not update a subPath. */}}
+          {{- $mounts := .Values.proxy.volumeMounts | default list }}
+          {{- $volumes := .Values.proxy.volumes | default list }}
+          {{- range $use, $secret := $secrets }}
+          {{- if $secret }}
+          {{- $mounts = append $mounts (dict "name" $use "mountPath" (printf "/run/secrets/serry/%s" $use) "readOnly" true) }}
+          {{- $volumes = append $volumes (dict "name" $use "secret" (dict "secretName" $secret)) }}
+          {{- end }}
+          {{- end }}
+          volumeMounts: {{ toJson $mounts }}
+      volumes: {{ toJson $volumes }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
+  {{- with .Values.proxy.serviceAnnotations }}
+  annotations:
+    {{- range $key, $value := . }}
+    {{ quote $key }}: {{ include "serry.argument" $value }}
+    {{- end }}
+  {{- end }}
 spec:
   type: {{ .Values.proxy.serviceType }}
   selector:
     {{- include "serry.labels" $self | nindent 4 }}
   ports:
-    - {name: http, port: 8000, targetPort: http}
+    - {name: {{ empty $secrets.tls | ternary "http" "https" }}, port: 8000, targetPort: http}
 ---
 apiVersion: v1
 kind: ServiceAccount

@@ -1,4 +1,4 @@
-{{- if .Values.store.enabled }}
+{{- if include "serry.store" . }}
 {{- $self := list . "store" }}
 {{- $master := printf "%s-master:50051" (include "serry.name" .) -}}
 apiVersion: apps/v1
@@ -7,6 +7,7 @@ metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
 spec:
   replicas: {{ .Values.store.replicas }}
+  strategy: {type: RollingUpdate, rollingUpdate: {{ include "serry.rolling" 0 }}}
   {{- include "serry.pod" $self | nindent 2 }}
       containers:
         - name: store
@@ -28,7 +29,7 @@ spec:
           ports:
             - {name: http, containerPort: 9300}
           # /healthz fails while the master is away. A restart would then lose the objects, so it decides only readiness.
-          {{- include "serry.probes" (list "/metrics" "/healthz" 120) | nindent 10 }}
+          {{- include "serry.probes" (list "/metrics" "/healthz" 120 "HTTP") | nindent 10 }}
           resources:
             limits:
               memory: {{ add1 .Values.store.memoryGiB }}Gi
