@@ -45,7 +45,8 @@ func barsOf(c Case) []bar {
 		case c.Ranks == 2 && c.Op == opAllReduce && c.Bytes == 8:
 			return []bar{{1.3, []string{peerOpenMPI}, ""}}
 		case (c.Ranks == 2 || c.Ranks == mostOverTCP) && c.Bytes == 16<<20:
-			return []bar{{1, []string{peerOpenMPI}, ""}, {0.6, []string{peerGloo}, ""}}
+			mpi := []string{peerOpenMPI}
+			return []bar{{1, mpi, teamGo}, {1, mpi, peerC}, {0.85, mpi, peerNoCRC}, {0.6, []string{peerGloo}, ""}}
 		}
 		return nil
 	}
@@ -91,19 +92,18 @@ type Ratio struct {
 	P50    float64 `json:"p50"` // of the medians
 	Low    float64 `json:"low"`
 	High   float64 `json:"high"`
-	Mean   float64 `json:"mean"`              // of the means, by the peer with the best of those
-	Free   float64 `json:"free_us,omitempty"` // what was taken off our time, in place
-	InARow float64 `json:"in_a_row"`          // of calls without barriers, by the best peer at that; nothing is asked of it
-	Most   float64 `json:"most"`              // what is asked
-	Met    bool    `json:"met"`               // by P50 and by Mean
+	Mean   float64 `json:"mean"`     // of the means, by the peer with the best of those
+	InARow float64 `json:"in_a_row"` // of calls without barriers, by the best peer at that; nothing is asked of it
+	Most   float64 `json:"most"`     // what is asked
+	Met    bool    `json:"met"`      // by P50 and by Mean
 }
 
-// ratio compares two, round by round. free is what of our time does not count.
-func ratio(a, b []round, free time.Duration) (r Ratio) {
+// ratio compares two, round by round.
+func ratio(a, b []round) (r Ratio) {
 	var p50, means []float64
 	for i := range min(len(a), len(b)) {
 		by := func(f func([]time.Duration) time.Duration) float64 {
-			return float64(max(0, f(a[i].apart)-free)) / float64(f(b[i].apart))
+			return float64(f(a[i].apart)) / float64(f(b[i].apart))
 		}
 		p50 = append(p50, by(func(ds []time.Duration) time.Duration { return quantile(ds, 0.5) }))
 		means = append(means, by(mean))
@@ -156,32 +156,12 @@ func (rows speeds) memcpy(c Case) (least time.Duration) {
 	return least
 }
 
-// free is what an operation may take more in place, where the result overwrites what has to be kept: one memcpy of that. It is the
-// lowest median of any round, so that no disturbance meets a bar.
-func (x *comparison) free(c Case) (least time.Duration) {
-	if !c.InPlace || !c.reduces() {
-		return 0
-	}
-	parts := 1
-	if c.Op == opReduceScatter {
-		parts = c.Ranks
-	}
-	c.Op, c.InPlace = opMemcpy, false
-	for _, r := range slices.Concat(x.find(teamGo, c), x.find(peerC, c)) {
-		if d := quantile(r.apart, 0.5); least == 0 || d < least {
-			least = d
-		}
-	}
-	return least / time.Duration(parts)
-}
-
 // ratios holds serry against every bar.
 func (x *comparison) ratios() (rs []Ratio) {
 	for _, m := range x.all {
 		if !slices.Contains(ours, m.who) {
 			continue
 		}
-		free := x.free(m.c)
 		for _, b := range barsOf(m.c) {
 			if b.who != "" && b.who != m.who {
 				continue
@@ -198,7 +178,7 @@ func (x *comparison) ratios() (rs []Ratio) {
 					theirs = x.find(of, inPlace)
 				}
 				if theirs != nil {
-					r := ratio(m.rounds, theirs, free)
+					r := ratio(m.rounds, theirs)
 					if worstMean, worstInARow = max(worstMean, r.Mean), max(worstInARow, r.InARow); worst.Of == "" || r.P50 > worst.P50 {
 						worst, worst.Of = r, of
 					}
@@ -206,7 +186,7 @@ func (x *comparison) ratios() (rs []Ratio) {
 			}
 			if worst.Of != "" {
 				worst.Case, worst.Who, worst.Most = m.c, m.who, b.most
-				worst.Mean, worst.InARow, worst.Free = worstMean, worstInARow, micros(free)
+				worst.Mean, worst.InARow = worstMean, worstInARow
 				worst.Met = worst.P50 <= b.most && worst.Mean <= b.most
 				rs = append(rs, worst)
 			}

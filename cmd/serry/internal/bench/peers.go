@@ -168,11 +168,18 @@ func (g *gathering) messages() bool {
 	return g.ranks == 2 && g.link == "tcp" && slices.Contains(g.cfg.Ops, opSend)
 }
 
+// uncheckedBytes is the size from which serry is also timed without checksums over TCP.
+const uncheckedBytes = 16 << 20
+
+func (g *gathering) unchecked() bool {
+	return g.messages() || g.link == "tcp" && slices.ContainsFunc(g.cfg.Bytes, func(n int64) bool { return n >= uncheckedBytes })
+}
+
 // gather starts all teams. Who cannot come is out, and says why.
 func (g *gathering) gather(arena int64) error {
 	g.arena = fmt.Sprint(arena)
 	wanted := func(name string) bool {
-		return slices.Contains(g.cfg.Who, name) && (g.messages() || name != peerNoCRC && !slices.Contains(sockets, name))
+		return slices.Contains(g.cfg.Who, name) && (g.messages() || !slices.Contains(sockets, name)) && (name != peerNoCRC || g.unchecked())
 	}
 	for _, p := range peers {
 		if !wanted(p.name) || !slices.Contains(p.links, g.link) || p.start == nil {

@@ -72,10 +72,8 @@ func TestRatios(t *testing.T) {
 		}
 		return rs
 	}
-	r := ratio(ms(10, 20, 90), ms(10, 10, 10), 0)
+	r := ratio(ms(10, 20, 90), ms(10, 10, 10))
 	require.Equal(t, []float64{2, 1, 9}, []float64{r.P50, r.Low, r.High}, "the median of the rounds")
-	r = ratio(ms(10), ms(10), 5)
-	require.InDelta(t, 0.5, r.P50, 1e-9, "a memcpy that does not count")
 }
 
 // A bar is met only if the mean meets it too.
@@ -96,7 +94,7 @@ func TestMeansCount(t *testing.T) {
 	require.False(t, r.Met, "the best mean is another peer's than the best median")
 }
 
-func TestOneMemcpyIsFreeInPlace(t *testing.T) {
+func TestRatiosAreOfRawTimes(t *testing.T) {
 	x := &comparison{}
 	c := Case{Op: opMemcpy, Bytes: 1 << 20, DType: "f32", Ranks: 2, Link: "shm"}
 	x.add(teamGo, c, []round{{apart: []time.Duration{900}, inARow: 900}, {apart: []time.Duration{20}, inARow: 900}})
@@ -111,7 +109,7 @@ func TestOneMemcpyIsFreeInPlace(t *testing.T) {
 		got = append(got, r.P50)
 		require.Equal(t, 0.5, r.InARow)
 	}
-	require.Equal(t, []float64{1, 0.8, 1, 0.9, 1, 1}, got)
+	require.Equal(t, []float64{1, 1, 1, 1, 1, 1}, got)
 }
 
 func TestGlooReducesInPlaceOnly(t *testing.T) {

@@ -39,8 +39,7 @@ type sheet struct {
 }
 
 const sheetKey = "Times are medians; those in brackets reuse the same buffers in every call. Ratios are serry's time divided by the " +
-	"named peer's in the same round: the median of the rounds, then their range. For in-place reductions, one memcpy is first " +
-	"subtracted from serry's time."
+	"named peer's in the same round: the median of the rounds, then their range."
 
 func (s sheet) title() string { return fmt.Sprintf("%s, %d ranks, %s", s.op, s.ranks, s.link) }
 

@@ -112,8 +112,10 @@ func (c Case) suits(t *team) bool {
 		return t.name == teamGo
 	case c.Op == opMemcpy: // Go's and the C library's
 		return t.name == teamGo || t.name == peerC
-	case slices.Contains(sockets, t.name) || t.name == peerNoCRC:
+	case slices.Contains(sockets, t.name):
 		return c.Op == opSend
+	case t.name == peerNoCRC:
+		return c.Bytes >= uncheckedBytes
 	case t.name == peerAlloc:
 		return c.Bytes >= large
 	}
