@@ -31,8 +31,12 @@ type backend interface {
 type hostBackend struct{}
 
 func (hostBackend) begin(r *run) error {
-	if !r.worksInPlace() {
-		r.c.copier.stage(r.o)
+	switch o := r.o; {
+	case r.worksInPlace():
+	case o.Kind == AllReduce && o.Call.in > r.c.cfg.Shape.small() && !r.c.retains(o) && o.in.same(0, &o.out, 0, o.Call.in):
+		r.c.copier.beginUndo(o) // not where a forwarded result may overwrite all of the input at once
+	default:
+		r.c.copier.stage(o)
 	}
 	return nil
 }

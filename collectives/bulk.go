@@ -1,14 +1,13 @@
 package collectives
 
 import (
-	"errors"
 	"slices"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 )
 
-// A large message of a schedule carries the extents of its values, and the receiver reads each into the output if it is stored there,
+// Over RDMA and between GPUs, a large message of a schedule carries the extents of its values, and the receiver reads each into the output if it is stored there,
 // or else into scratch memory. The caller's memory stays exported until the operation ends, which is after the completion hop. Scratch
 // memory and slots are needed again when the wave is over, so the receiver confirms that it has read such a message.
 
@@ -79,12 +78,8 @@ func (r *run) startRead(l *lane, step int, m message) error {
 	}
 	x := c.reader.newRead(o.Ver.peers[s.Peer])
 	for _, v := range s.Values {
-		size, rest := r.expected(l, v)
-		val := operand{rest: rest}
-		if value := r.s.Values[v]; value.Stored && size > 0 {
-			val.b, val.whole = o.out.locate(r.blocks[value.Block].at+l.wave*r.piece, size)
-		}
-		if val.stored = len(val.b) == size; !val.stored {
+		val := r.inOutput(l, v)
+		if size, _ := r.expected(l, v); !val.stored {
 			val.b, val.whole = r.backend.scratch(l, size), nil
 		}
 		l.values[v], x.requests = val, from.into(x.requests, val.b)
@@ -102,30 +97,10 @@ func (r *run) finishRead(l *lane, s *plan.Step) bool {
 	if !x.done() {
 		return false
 	}
-	if x.release {
-		f := r.frame(l, s)
-		if f.Flags = flagReleased; errors.Is(r.c.outbox.send(x.from, f), device.ErrFull) {
-			r.c.waker.again(fullWait)
-			return false
-		}
+	if x.release && !r.confirm(l, s) {
+		return false
 	}
 	x.free()
 	l.reads = slices.DeleteFunc(l.reads, func(x stepRead) bool { return x.step == l.step })
 	return true
-}
-
-// awaitReaders returns a rank that may still read the wave's scratch memory, or nil.
-func (r *run) awaitReaders(l *lane) *peer {
-	for ; len(l.unconfirmed) > 0; l.unconfirmed = l.unconfirmed[:len(l.unconfirmed)-1] {
-		s := l.unconfirmed[len(l.unconfirmed)-1]
-		k := r.key(l, s)
-		k.phase |= released
-		m, ok := r.c.inbox.message(k)
-		if !ok {
-			return r.o.Ver.peers[s.Peer]
-		}
-		r.c.inbox.forget(k)
-		m.Free()
-	}
-	return nil
 }

@@ -26,6 +26,7 @@ type Member struct {
 	Host  uint64
 	Cores int
 	Costs plan.Costs
+	RDMA  plan.RDMACosts
 }
 
 type peer struct {
@@ -34,6 +35,7 @@ type peer struct {
 	done atomic.Uint64 // remote: completed-through, as it last said
 
 	idleQueues []device.Queue // of Remote; the driver's
+	landing    device.Landing // the receives that a schedule has posted for its frames
 }
 
 // completed notes that it has come so far.
@@ -106,6 +108,8 @@ type Config struct {
 	Regions device.Registry
 	// InlineBytes is the size up to which data for another host travels in a frame instead (default and most: plan.InlineBytes).
 	InlineBytes int
+	// PushBytes, if it is not 0, makes the pieces smaller in which a schedule pushes large data. It must be equal on all members.
+	PushBytes int
 
 	Plan     plan.ID // forced
 	AnyOrder bool

@@ -166,12 +166,13 @@ func (c *common) retains(o *Op) bool {
 	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel && !o.gpu.on
 }
 
-// inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop.
+// inline reports whether n bytes of an operation travel in a frame. Those of a retained one always do, as it has no completion hop, and
+// so do those of a schedule that pushes.
 func (c *common) inline(o *Op, n int) bool {
 	if o.gpu.on {
 		return n == 0
 	}
-	return n <= c.cfg.InlineBytes || c.retains(o)
+	return n <= c.cfg.InlineBytes || c.retains(o) || o.plan.Scheduled() && o.planner.Pushes()
 }
 
 // hasHop reports whether the operation ends with a completion hop.

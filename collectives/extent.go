@@ -17,8 +17,8 @@ const extentBytes = 32
 const (
 	flagExtents  = 1 << iota // the bytes are replaced by their extents
 	flagAttached             // data: the call is followed by the extent of a block that the part refers to
-	flagRelease              // step: the sender needs its memory back, and waits for a frame with flagReleased
-	flagReleased             // step: that answer; the receiver has read the message
+	flagRelease              // step: the sender waits for a frame with flagReleased
+	flagReleased             // step: that answer; the receiver has taken the message
 	flagRequest              // data: a read that travels in frames (framed.go)
 	flagResponse             // data: its answer
 )

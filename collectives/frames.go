@@ -23,7 +23,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 			c.framed.receive(p, f)
 		}
 	case wire.KindStep:
-		c.inbox.file(rank, f)
+		c.inbox.file(rank, p, f)
 	case wire.KindForward:
 		if int(f.Tag) < c.size {
 			c.inbox.deposit(int(f.Tag), f)

@@ -184,8 +184,13 @@ func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 	return h, nil
 }
 
-// file keeps a message until its step takes it.
-func (in *inbox) file(rank int, f *device.Frame) {
+// file keeps a message until its step takes it. from is nil if the rank is not in the last version.
+func (in *inbox) file(rank int, from *peer, f *device.Frame) {
+	m := message{total: f.Total - f.Offset, flags: f.Flags, landed: f.Landing != nil && f.Payload == nil}
+	if from != nil {
+		from.landing.Take(f)
+		f.Landing = &from.landing // for the frames that follow
+	}
 	if done := in.own.done.Load(); f.Seq <= done || f.Seq > done+uint64(in.cfg.Shape.Depth) {
 		return
 	}
@@ -193,7 +198,9 @@ func (in *inbox) file(rank int, f *device.Frame) {
 	if f.Flags&flagReleased != 0 {
 		k.phase |= released
 	}
-	m := message{f.Keep(), f.Total - f.Offset, f.Flags}
+	if !m.landed {
+		m.Buffer = f.Keep()
+	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if !in.stale(k.version, k.seq) {

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
@@ -11,9 +12,8 @@ import (
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, by a read (bulk.go), or
-// through the slot.
-// A step that has to wait returns for whom.
+// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot. Large
+// data is pushed in many such frames (push.go), or read (bulk.go). A step that has to wait returns for whom.
 
 // messageKey names a message. It has all that sender and receiver must agree on, so that one of another call is never taken.
 type messageKey struct {
@@ -25,22 +25,34 @@ type messageKey struct {
 const released = 1 << 8
 
 type message struct {
-	*device.Buffer
-	total uint64
-	flags uint8
+	*device.Buffer // nil if it has landed
+	total          uint64
+	flags          uint8
+	landed         bool // in the output, where its receive was posted (push.go)
 }
 
 // key names the message that the peer of a step sends.
 func (r *run) key(l *lane, s *plan.Step) messageKey {
 	o := r.o
-	return messageKey{uint64(s.Peer), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, o.h.digest, uint64(l.wave * r.piece)}
+	return messageKey{uint64(s.Peer), uint64(s.Tag), uint64(r.phase), o.Ver.Epoch, o.Seq, o.Ver.digest, r.digest(l, s), uint64(l.wave * r.piece)}
+}
+
+// digest is the CallDigest of a step's frame. It covers the call and all else that names the message, so that it identifies a
+// posted receive alone.
+func (r *run) digest(l *lane, s *plan.Step) (d uint64) {
+	o := r.o
+	for _, x := range [...]uint64{o.h.digest, r.c.cfg.Group, o.Ver.Epoch, o.Seq, uint64(r.phase)<<32 | uint64(s.Tag), uint64(l.wave)} {
+		d = (d ^ x) * 0x9e3779b97f4a7c15
+		d ^= d >> 29
+	}
+	return d
 }
 
 // frame is an empty frame for the peer of a step.
 func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
 	f := r.c.outbox.frameOf(r.o, wire.KindStep)
 	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
-	f.Total = f.Offset
+	f.Total, f.CallDigest = f.Offset, r.digest(l, s)
 	return f
 }
 
@@ -69,19 +81,28 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 			return p
 		}
 	case len(s.Values) == 1:
-		f.Payload = l.values[s.Values[0]].b
+		val := &l.values[s.Values[0]]
+		if f.Payload = val.b; r.push.on && val.whole != nil {
+			f.Loan = &r.push.loan
+		}
 	default:
 		f.Payload = c.outbox.frame(n)[:0]
 		for _, v := range s.Values {
 			f.Payload = append(f.Payload, l.values[v].b...)
 		}
 	}
+	paced := r.paces(l, s)
+	if paced {
+		f.Flags |= flagRelease
+	}
 	if errors.Is(c.outbox.send(p, f), device.ErrFull) {
 		c.waker.again(fullWait)
 		return p
 	}
-	if f.Flags&flagRelease != 0 {
-		l.unconfirmed = append(l.unconfirmed, s)
+	if paced {
+		r.unconfirmed = append(r.unconfirmed, confirmation{r.key(l, s), l.wave + paceWaves})
+	} else if f.Flags&flagRelease != 0 {
+		r.unconfirmed = append(r.unconfirmed, confirmation{r.key(l, s), l.wave})
 	}
 	faultpoint.Hit(faultpoint.PublishMid)
 	return nil
@@ -121,10 +142,21 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 	if !ok {
 		return p, nil
 	}
-	b := m.Bytes
-	if !cells && (m.total != uint64(total) || len(b) != n) {
+	if !cells && (m.total != uint64(total) || !m.landed && len(m.Bytes) != n) {
 		return nil, c.wrongLength(o, p.Rank, int(m.total), total)
 	}
+	if m.flags&flagRelease != 0 && !r.confirm(l, s) {
+		return p, nil
+	}
+	if r.push.posted.Has(p.Rank) {
+		p.landing.Withdraw(k.call)
+	}
+	c.inbox.forget(k)
+	if m.landed {
+		l.values[s.Values[0]] = r.inOutput(l, s.Values[0])
+		return nil, nil
+	}
+	b := m.Bytes
 	for _, v := range s.Values {
 		size, rest := r.expected(l, v)
 		if cells {
@@ -135,9 +167,55 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		}
 		l.values[v], b = operand{b: b[:size:size], rest: rest}, b[size:]
 	}
-	c.inbox.forget(k)
 	l.buffers = append(l.buffers, m.Buffer)
 	return nil, nil
+}
+
+// inOutput returns a value that another rank gives, in its place in the output. stored is false if it cannot be received there.
+func (r *run) inOutput(l *lane, v int32) operand {
+	size, rest := r.expected(l, v)
+	val := operand{rest: rest}
+	if x := r.s.Values[v]; x.Stored && size > 0 {
+		val.b, val.whole = r.o.out.locate(r.blocks[x.Block].at+l.wave*r.piece, size)
+	}
+	val.stored = len(val.b) == size
+	return val
+}
+
+// confirmation is the answer that a sender has asked for with flagRelease.
+type confirmation struct {
+	messageKey
+	due int // the wave that cannot end without it
+}
+
+// confirm tells the sender that the message of a Recv step has been taken. It reports false if the link is full.
+func (r *run) confirm(l *lane, s *plan.Step) bool {
+	f := r.frame(l, s)
+	f.Flags = flagReleased
+	if errors.Is(r.c.outbox.send(r.o.Ver.peers[s.Peer], f), device.ErrFull) {
+		r.c.waker.again(fullWait)
+		return false
+	}
+	return true
+}
+
+// awaitConfirmations returns a rank whose confirmation the wave still needs, or nil.
+func (r *run) awaitConfirmations(l *lane) *peer {
+	for i := len(r.unconfirmed) - 1; i >= 0; i-- {
+		if r.unconfirmed[i].due != l.wave {
+			continue
+		}
+		k := r.unconfirmed[i].messageKey
+		k.phase |= released
+		m, ok := r.c.inbox.message(k)
+		if !ok {
+			return r.o.Ver.peers[k.rank]
+		}
+		r.c.inbox.forget(k)
+		m.Free()
+		r.unconfirmed = slices.Delete(r.unconfirmed, i, i+1)
+	}
+	return nil
 }
 
 // expected is the bytes of a value that another rank gives, in this wave and in the later ones.

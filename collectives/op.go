@@ -40,7 +40,7 @@ type Op struct {
 	Seq         uint64
 	Phase       uint8
 	Provisional bool // first half of a pair: it is not decided by itself
-	Keep        bool // a redo may come: the input must survive (in place, it is staged)
+	Keep        bool // a redo may come: the input must survive (in place, it is saved)
 	Ver         *Version
 	Err         error
 
@@ -54,7 +54,7 @@ type Op struct {
 	lent    *Heap  // if it lies there
 	own     buffer // parted operations: what this rank gives to itself, from ownAt on
 	ownAt   int
-	kept    []byte // a copy of that
+	undo    undoLog
 
 	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
 	pool    *blocks.Pool  // which it goes back to
@@ -137,8 +137,9 @@ func (o *Op) keeps(rank int) bool {
 func (o *Op) End() {
 	o.leavePath(false)
 	o.path = nil
+	o.undo.reset()
 	if o.Kind.parted() || o.Ins != nil || o.Outs != nil || o.gpu.on {
-		o.in, o.out, o.own, o.kept = buffer{}, buffer{}, buffer{}, nil
+		o.in, o.out, o.own = buffer{}, buffer{}, buffer{}
 	}
 	if o.gpu.on {
 		o.gpu.end()

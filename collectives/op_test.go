@@ -187,7 +187,7 @@ func schedule(t testing.TB, seed uint64) {
 	if r.IntN(2) == 0 {
 		w.plan, w.aloof = plan.ID(r.IntN(int(plan.Rabenseifner))), r.IntN(4) == 0
 	}
-	w.inline = []int{0, 1, 500}[r.IntN(3)]
+	w.inline, w.pushes = []int{0, 1, 500}[r.IntN(3)], r.IntN(2) == 0
 	w.build(t, min(size, []int{1, 2, 3, size}[r.IntN(4)]), size, Shape{SlotBytes: testSlot, Depth: 1 + r.IntN(4), Lanes: 1}, func(int) Memory { return nil })
 	w.rnd = r
 	w.mayLend(seed%3 == 0, failsOneIn(r, 30))

@@ -296,6 +296,9 @@ func (sp *stagingPath) takeParts(o *Op, k int) error {
 			sp.srcs[r] = b
 		}
 	}
+	if o.undo.bytes != nil {
+		o.undo.save(&o.out, lo, hi-lo, false)
+	}
 	if o.Kind.reduces() {
 		sp.reduce(o, lo, hi-lo, &o.own, o.ownAt+lo)
 	}

@@ -88,7 +88,7 @@ func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
 		ms := make([]plan.Member, 0, v.N)
 		for _, p := range v.peers {
 			if p != nil {
-				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs})
+				ms = append(ms, plan.Member{Rank: p.Rank, Host: p.Host, Cores: p.Cores, Costs: p.Costs, RDMA: p.RDMA})
 			}
 		}
 		*planner = plan.New(ms, plan.Options{Force: ps.cfg.Plan, AnyOrder: ps.cfg.AnyOrder, SlotBytes: ps.cfg.Shape.SlotBytes, GPU: onGPU})

@@ -58,7 +58,7 @@ func TestEveryPlanGivesTheSameBits(t *testing.T) {
 				for name, place := range placements {
 					r := rand.New(rand.NewPCG(uint64(size)<<8|uint64(a.ID), uint64(name[0])))
 					slot := 1024 << r.IntN(3)
-					w := setup{place: place, plan: a.ID, anyOrder: a.Reorders || r.IntN(4) == 0, aloof: r.IntN(4) == 0, inline: []int{0, 1, 100}[r.IntN(3)]}.sim(t, size, slot, 2)
+					w := setup{place: place, plan: a.ID, anyOrder: a.Reorders || r.IntN(4) == 0, aloof: r.IntN(4) == 0, inline: []int{0, 1, 100}[r.IntN(3)], pushes: r.IntN(2) == 0}.sim(t, size, slot, 2)
 					w.rnd = r
 					for _, n := range []int{0, 16 * r.IntN(20), slot + 16, -1, 16 * r.IntN(20), 16 * r.IntN(slot)} {
 						if n < 0 {

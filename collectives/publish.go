@@ -6,8 +6,8 @@ import "github.com/serry-project/serry/internal/faultpoint"
 func (sp *stagingPath) publish(o *Op) (moved bool) {
 	v, s := o.Ver, sp.slot(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
-	if o.published == 0 && sp.inTwoShots(o) {
-		sp.enterTwoShots(o)
+	if o.published == 0 && o.Kind == AllReduce {
+		sp.beginAllReduce(o)
 	}
 	for o.published < o.chunks {
 		k := o.published

@@ -8,6 +8,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/internal/vec"
 )
 
@@ -24,7 +25,9 @@ type run struct {
 	lanes  [plan.MostLanes]lane
 	srcs   [][]byte
 
-	backend backend
+	backend     backend
+	push        push
+	unconfirmed []confirmation
 }
 
 // block is where one lies in the caller's memory, as far as it does.
@@ -40,11 +43,12 @@ type lane struct {
 	values     []operand
 	buffers    []*device.Buffer // in which they lie
 
-	exports     exports      // of those buffers, and of slots
-	unconfirmed []*plan.Step // the sends that refer to them
-	reads       []stepRead
-	seen        uint64 // inbox.described at the last readAhead
-	lookAgain   int    // the step from which its window needs to move
+	exports   exports // of those buffers, and of slots
+	reads     []stepRead
+	seen      uint64 // inbox.described at the last readAhead
+	lookAgain int    // the step from which its window needs to move
+
+	hears slots.Set // push: the ranks from which the wave receives
 
 	gpu gpuLane
 }
@@ -54,7 +58,7 @@ type operand struct {
 	b      []byte
 	rest   int    // bytes of it in later waves
 	whole  []byte // the piece of the caller's memory in which it lies, or nil
-	stored bool   // it was read into its place in the output
+	stored bool   // it was received into its place in the output
 }
 
 // begin makes ready for an operation. The error is one of its backend.
@@ -70,6 +74,7 @@ func (r *run) begin(c *common, o *Op) error {
 // prepare finds the schedule, the blocks and the waves of an operation. It touches no buffer.
 func (r *run) prepare(c *common, o *Op) {
 	r.c, r.o, r.backend, r.blocks = c, o, o.schedule.backend, r.blocks[:0]
+	r.push.on = false
 	if o.rootless() {
 		r.start(o.planner.Schedule(o.plan, ops.Barrier, c.cfg.Rank, 0), uint8(o.plan))
 		return
@@ -78,6 +83,8 @@ func (r *run) prepare(c *common, o *Op) {
 	r.cut()
 	if r.piece = r.s.Piece(o.widen); !c.inline(o, math.MaxInt) {
 		r.piece = r.s.ReadPiece(o.widen)
+	} else if r.push.on = !c.retains(o); r.push.on && c.cfg.PushBytes > 0 {
+		r.piece = min(r.piece, max(c.cfg.PushBytes&^(plan.Align-1), leastPush))
 	}
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
@@ -160,12 +167,13 @@ func (r *run) zeroAbsent() {
 	}
 }
 
-// abandon makes the schedule over, wherever it stands: from here on no read writes the caller's memory.
+// abandon makes the schedule over, wherever it stands: from here on no read and no link touches the caller's memory.
 func (r *run) abandon() {
 	for i := range r.lanes[:min(r.waves, r.s.Lanes)] {
 		r.lanes[i].clear()
 	}
-	r.first = r.waves
+	r.first, r.unconfirmed = r.waves, r.unconfirmed[:0]
+	r.push.end(r.o.Ver)
 }
 
 // end lets go of the operation.
@@ -188,7 +196,7 @@ func (l *lane) clear() {
 	}
 	clear(l.reads)
 	l.exports.revoke()
-	l.reads, l.unconfirmed, l.seen, l.lookAgain = l.reads[:0], l.unconfirmed[:0], 0, 0
+	l.reads, l.seen, l.lookAgain = l.reads[:0], 0, 0
 	for _, b := range l.buffers {
 		b.Free()
 	}
@@ -221,6 +229,9 @@ func (r *run) advance() (moved bool, err error) {
 func (r *run) steps(l *lane) (err error) {
 	if len(l.values) == 0 {
 		l.values = slices.Grow(l.values, len(r.s.Values))[:len(r.s.Values)]
+		if r.push.on && r.phase != 0 {
+			r.postReceives(l)
+		}
 	}
 	if !r.backend.startWave(r, l) {
 		return nil
@@ -254,7 +265,7 @@ func (r *run) steps(l *lane) (err error) {
 	if !r.backend.settled(r, l) {
 		return nil
 	}
-	if p := r.awaitReaders(l); p != nil {
+	if p := r.awaitConfirmations(l); p != nil {
 		r.await(l, p)
 		return nil
 	}
@@ -295,6 +306,14 @@ func (r *run) load(l *lane, v int32) {
 		return
 	}
 	at, n, rest := r.span(l, x.Form, b.inLen)
+	if o := r.o; o.undo.bytes != nil && n > 0 && (o.Kind == AllReduce || b.in == &o.own) {
+		// Where all sum everything, our result may come before a peer has our part. Then that is sent from the copy.
+		fromCopy := r.s.Blocks == 1
+		if saved := o.undo.save(&o.out, b.at+at, n, fromCopy); fromCopy {
+			l.values[v] = operand{b: saved, rest: rest, whole: o.undo.bytes}
+			return
+		}
+	}
 	part, whole := b.in.locate(b.inAt+at, n)
 	if l.values[v] = (operand{b: part, rest: rest, whole: whole}); len(part) < n { // it lies in several pieces
 		l.values[v] = operand{b: r.backend.scratch(l, n), rest: rest}

@@ -38,6 +38,7 @@ type setup struct {
 	plan     plan.ID
 	anyOrder bool
 	inline   int  // Config.InlineBytes
+	pushes   bool // the members have no RDMA
 	framed   bool // no Config.Regions
 }
 
@@ -105,7 +106,7 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 		}
 		x.comm, err = New(Config{
 			Group: 5, Rank: r, Slots: all, Arena: a, Words: words[x.host], Shape: shape, Retain: 64 << 10, Plan: w.plan, AnyOrder: w.anyOrder,
-			Regions: regions, InlineBytes: w.inline,
+			Regions: regions, InlineBytes: w.inline, PushBytes: w.inline,
 		}, 1, 0, w.members(r, all))
 		require.NoError(t, err)
 	}
@@ -115,6 +116,9 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 func (w *sim) members(r int, who []int) (ms []Member) {
 	for _, q := range who {
 		m := Member{Rank: q, Slot: q, Inc: 1, Host: uint64(w.place(q)), Costs: testCosts}
+		if !w.pushes {
+			m.RDMA.Wire = testCosts.Wire
+		}
 		if x := w.ranks[q]; q == r || x.host == w.ranks[r].host {
 			m.Arena = x.mem
 		}

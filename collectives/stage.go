@@ -42,37 +42,42 @@ func (c *copier) bindOwnPart(o *Op, early bool) {
 		o.Out, o.Outs, o.out = nil, nil, buffer{}
 	}
 	n := o.part(me, me)
-	if o.staged == nil && o.kept == nil && o.in.overlaps(&o.out) {
+	if o.staged == nil && o.in.overlaps(&o.out) {
 		switch {
 		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: it would change what is still to be read
 			c.stage(o)
 		case o.Keep && early && o.Kind.reduces(): // a redo needs it again
-			o.kept = c.copyIn(o, own, n)
+			c.beginUndo(o)
 		}
 	}
-	if o.own, o.ownAt = o.in, own; o.kept != nil {
-		o.own, o.ownAt = buffer{one: o.kept}, 0
-	}
+	o.own, o.ownAt = o.in, own
 }
 
 // stage copies an input that lies in the output, before the output changes.
 func (c *copier) stage(o *Op) {
 	if o.staged == nil && o.in.overlaps(&o.out) {
-		o.staged = c.copyIn(o, 0, o.Call.in)
+		o.staged = c.copyIn(o)
 		o.in = buffer{one: o.staged}
 	}
 }
 
 // scale makes the input what this rank gives to a PremulSum.
 func (c *copier) scale(o *Op) {
-	o.staged = c.copyIn(o, 0, o.Call.in)
+	o.staged = c.copyIn(o)
 	vec.Scale(o.staged, o.staged, o.DType, o.Factor)
 }
 
-// copyIn is a copy of n bytes of the input, from off on; an operation makes at most one. A large one lies in the Heap if there is
-// room: its pages exist already, and others can read it there.
-func (c *copier) copyIn(o *Op, off, n int) []byte {
-	if h := c.cfg.Arena.Heap; h != nil && n > c.cfg.Shape.small() {
+// copyIn returns a copy of the input.
+func (c *copier) copyIn(o *Op) []byte {
+	b := c.spareBytes(o, o.Call.in)
+	o.in.read(b, 0)
+	return b
+}
+
+// spareBytes returns an operation's one piece of spare memory, which has the same size in all attempts. A large one lies in the Heap
+// if there is room: its pages exist already, and others can read it there.
+func (c *copier) spareBytes(o *Op, n int) []byte {
+	if h := c.cfg.Arena.Heap; h != nil && o.lent == nil && n > c.cfg.Shape.small() {
 		if b, err := h.alloc(n, h.kept); err == nil {
 			o.copied, o.lent = b, h
 		}
@@ -80,7 +85,6 @@ func (c *copier) copyIn(o *Op, off, n int) []byte {
 	if cap(o.copied) < n {
 		o.copied = make([]byte, n)
 	}
-	o.in.read(o.copied[:n], off)
 	return o.copied[:n]
 }
 

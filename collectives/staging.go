@@ -98,13 +98,24 @@ func (sp *stagingPath) enter(o *Op) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= sp.eager(o.Kind), sp.chunksOf(o.Kind, n)
+	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.keeps(sp.cfg.Rank) { // it may lie in the place of another's part
+		sp.copier.stage(o)
+	}
+}
+
+// beginAllReduce chooses between one shot and two, and protects an input that lies in the output. The operation's slot is free.
+func (sp *stagingPath) beginAllReduce(o *Op) {
+	v := o.Ver
+	if sp.inTwoShots(o) {
+		sp.enterTwoShots(o)
+	}
 	switch {
-	case o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.keeps(sp.cfg.Rank): // it may lie in the place of another's part
+	case o.single:
+	case !o.in.same(0, &o.out, 0, o.Call.in):
 		sp.copier.stage(o)
-	case o.Kind != AllReduce || o.single:
+	case o.two && o.Keep && o.chunks > sp.cfg.Shape.ring(): // a smaller input stays in the cache, and peers read its copy directly
+		sp.copier.beginUndo(o)
 	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a redo, or a link, may need the input
-		sp.copier.stage(o)
-	case !o.in.same(0, &o.out, 0, n):
 		sp.copier.stage(o)
 	}
 }

@@ -24,6 +24,7 @@ func (c *Comm) attempt(o *Op, v *Version) {
 		c.own.completing.Store(n)
 	}
 	o.leavePath(false)
+	c.copier.rollBack(o)
 	o.reset(v, c.cfg.Rank)
 	o.path = c.paths.choose(o)
 	o.path.enter(o)

@@ -40,9 +40,6 @@ func (sp *stagingPath) enterTwoShots(o *Op) {
 	chunk := sp.cfg.Shape.chunk()
 	o.two, o.single, o.chunks = true, false, (o.Call.out+chunk-1)/chunk
 	o.rounds = 2 * o.chunks
-	if o.Keep {
-		sp.copier.stage(o)
-	}
 }
 
 // share is where in a chunk of n bytes that lies which the i-th member reduces: a whole number of cache lines.
@@ -108,6 +105,9 @@ func (sp *stagingPath) twoShots(o *Op) (moved bool) {
 func (sp *stagingPath) reduceShare(o *Op, own *slotMem, k int) {
 	at, n := sp.chunkAt(o, k)
 	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
+	if o.undo.bytes != nil {
+		o.undo.save(&o.out, at, n, false)
+	}
 	if lo == hi {
 		return
 	}

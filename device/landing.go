@@ -2,18 +2,44 @@ package device
 
 import (
 	"bytes"
+	"slices"
 	"sync"
 
 	"github.com/serry-project/serry/internal/wire"
 )
 
-// Landing lets a link receive the parts of a message where its receiver wants them. A link need not. The zero value is ready.
-// The receiver calls Offer, Take and End, one at a time, the last two also on nil; the rest is for the link.
+// Landing lets a link receive payloads where their receiver wants them: the parts of one message (Offer), or single frames that are
+// expected (Post). A link need not. The zero value is ready. Take and End may be called on nil. Claim, Hold and Release are for the link.
 type Landing struct {
 	mu    sync.Mutex
 	whole []byte      // nil: it is not offered
 	next  wire.Header // of the part that may land, as place leaves it
 	part  []byte      // the payload that is on its way
+	posts []post
+}
+
+// post is a posted receive.
+type post struct {
+	digest uint64
+	dst    []byte
+}
+
+// Post says that the payload of the frame with that CallDigest and the length of dst belongs into dst. Until Withdraw or End, dst may
+// be written at any time, also with bytes that then fail their checksum. The header has not passed its checksum either when it is
+// matched, so a digest must be a hash of all that identifies the frame.
+//
+// A link looks at the Landing that was last set in a frame which it delivered.
+func (l *Landing) Post(digest uint64, dst []byte) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.posts = append(l.posts, post{digest, dst})
+}
+
+// Withdraw removes a posted receive whose frame has been delivered, in its place or not.
+func (l *Landing) Withdraw(digest uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.posts = slices.DeleteFunc(l.posts, func(p post) bool { return p.digest == digest })
 }
 
 // place is h without what differs between the parts of a message, but for the offset, or is set on the way.
@@ -50,13 +76,20 @@ func (l *Landing) End() {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.whole, l.part = nil, bytes.Clone(l.part)
+	clear(l.posts)
+	l.whole, l.part, l.posts = nil, bytes.Clone(l.part), l.posts[:0]
 }
 
 // Claim says whether the payload of h, which need not have passed its checksum, lands here.
 func (l *Landing) Claim(h *wire.Header) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	for _, p := range l.posts {
+		if p.digest == h.CallDigest && len(p.dst) == int(h.Length) {
+			l.part = p.dst
+			return true
+		}
+	}
 	end := h.Offset + uint64(h.Length)
 	if place(*h) != l.next || end > uint64(len(l.whole)) {
 		return false

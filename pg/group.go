@@ -174,7 +174,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
 		Shape:       opts.shape(len(slots)),
 		MaxExchange: opts.SlotBytes,
-		Regions:     w.regions(), InlineBytes: w.inlineBytes(),
+		Regions:     w.regions(), InlineBytes: w.inlineBytes(), PushBytes: w.inlineBytes(),
 		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
 	}, epoch, done, members)
 	if err != nil {

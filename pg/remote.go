@@ -41,7 +41,7 @@ func checkRDMA(ms []fault.Member) error {
 		forces.Name, lacks.Name, lacks.Hostname)
 }
 
-// inlineBytes returns collectives.Config.InlineBytes. Only simulations and fault injection lower it.
+// inlineBytes returns collectives.Config.InlineBytes and PushBytes. Only simulations and fault injection lower it.
 func (w *World) inlineBytes() int {
 	if g, ok := w.ground.(interface{ InlineBytes() int }); ok {
 		return g.InlineBytes()

@@ -256,7 +256,7 @@ func (w *World) group(id uint64) *Group {
 // member is how collectives reaches a member of a view.
 func (w *World) member(rank int, x *fault.Member) collectives.Member {
 	id, d := x.ID, w.ground.Describe(x)
-	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs}
+	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
 	if id.Slot == w.slot && id.Inc == w.inc {
 		m.Arena = w.ground.Arena()
 		return m

@@ -126,7 +126,7 @@ func (p *Planner) terms(id ID, r Request) terms {
 	if id.Scheduled() {
 		l := p.layout(id, r.Op, 0)
 		piece := l.ReadPiece(r.Widen)
-		if r.Retained {
+		if r.Retained || p.Pushes() {
 			piece = l.Piece(r.Widen)
 		}
 		t.waves = max(1, ceil(t.n/int64(l.Blocks), int64(piece)))
@@ -160,6 +160,9 @@ func oneShotWork(t terms) work {
 	w.hostBytes, w.copied = w.bytes*t.most, 3*w.bytes+t.n // a frame is assembled, kept for replay, and copied to the inbox
 	if part > InlineBytes {
 		w.copied = t.up*w.bytes + t.n // only what is summed passes through scratch memory
+		if t.Pushes() {
+			w.rounds, w.messages = 3*w.rounds, 3*w.messages // over TCP, each read is announced, requested and answered
+		}
 	}
 	if t.op == ops.Broadcast || t.op == ops.Reduce || t.op == ops.Gather || t.op == ops.Scatter {
 		w.hostBytes = w.bytes

@@ -187,6 +187,10 @@ func (p *Planner) completions() (direct, disseminated time.Duration) {
 // Disseminates says that the completion hop after a Schedule is that of Bruck's barrier; else each member tells all others.
 func (p *Planner) Disseminates() bool { return p.disseminates }
 
+// Pushes says that the messages of a Schedule travel in frames, whatever their size, because some member has no RDMA. Otherwise the
+// receivers read the large ones.
+func (p *Planner) Pushes() bool { return p.prices.onlyTCP && !p.opts.GPU }
+
 // Choice is an algorithm with the reason for it.
 type Choice struct {
 	ID         ID          `json:"plan"`

@@ -40,8 +40,8 @@ const (
 	Align = 16
 	// CellBytes is the largest part that a Cell has in it.
 	CellBytes = 256
-	// InlineBytes is the size up to which data for another host travels in a frame. The receiver reads larger data itself, which
-	// saves two copies and costs a round trip.
+	// InlineBytes is the size up to which data for another host travels in a frame. Larger data is cut into frames
+	// (Planner.Pushes), or its receiver reads it.
 	InlineBytes = wire.MaxPayload
 	// readBytes bounds a message that is read, and directBytes one that is neither summed nor passed on, and so needs no pipeline.
 	readBytes   = 1 << 20

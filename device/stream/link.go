@@ -26,6 +26,7 @@ type Options struct {
 	Backlog int    // bytes that may wait for the connection (default 8 MiB); twice that may wait for acknowledgement
 	Wake    func() // called, without a lock, when Send left bytes for Poll to write, or Return no connection; nil: nobody asks
 	Buffer  []byte // for receiving; it holds two of the largest frames that come (default: made when it is needed)
+	Inline  int    // a larger payload lies apart from its header, where it is lent or lands (default and most: 16 KiB)
 
 	ZeroCopy ZeroCopy
 	Log      *slog.Logger // nil: none
@@ -73,6 +74,10 @@ func New(o Options) *Link {
 		o.Backlog = defaultBacklog
 	}
 	l := &Link{o: o, down: errors.New("not connected yet")}
+	if l.q.inline = maxInline; o.Inline > 0 {
+		l.q.inline = min(o.Inline, maxInline)
+	}
+	l.rd.inline = l.q.inline
 	l.rd.sum, l.rd.buf, l.rd.size = o.Sum, o.Buffer, len(o.Buffer)
 	if l.rd.size == 0 {
 		l.rd.buf, l.rd.size = nil, bufSize

@@ -358,7 +358,7 @@ func FuzzReader(f *testing.F) {
 
 // read returns a digest of the frames of in, which comes in pieces of the given sizes.
 func read(in []byte, sum bool, piece func() int) (out []byte, err error) {
-	d := reader{sum: sum, size: bufSize}
+	d := reader{sum: sum, size: bufSize, inline: maxInline}
 	var f device.Frame
 	for len(in) > 0 {
 		n, _, _ := d.fill(func(v [][]byte) (int, error) { return each(v, bytes.NewReader(in[:min(piece(), len(in))]).Read) })

@@ -123,3 +123,60 @@ func TestLanding(t *testing.T) {
 		})
 	}
 }
+
+// A frame whose receive is posted, and that is on its way when something happens.
+func TestPostedReceive(t *testing.T) {
+	const size, digest = 2 * maxInline, 77
+	for event, lands := range map[string]bool{"nothing": true, "end": false, "withdrawn": false, "another digest": false, "another length": false} {
+		t.Run(event, func(t *testing.T) {
+			_, l := two(t, true)
+			_, gen := l.Reset()
+			near, far := sockets(t)
+			t.Cleanup(func() { unix.Close(far) })
+			require.NoError(t, l.Attach(near, 0, gen))
+			var landing device.Landing
+			var got []byte
+			feed := func(b []byte) {
+				_, err := send(far, b)
+				require.NoError(t, err)
+				_, err = l.Poll(func(f *device.Frame) {
+					got = bytes.Clone(landing.Take(f))
+					f.Landing = &landing
+				})
+				require.NoError(t, err)
+			}
+			frame := func(seq uint64, payload []byte) []byte {
+				h := wire.Header{Kind: wire.KindStep, Length: uint32(len(payload)), Total: uint64(len(payload)), CallDigest: digest, LinkSeq: seq}
+				b := append(make([]byte, wire.Size), payload...)
+				h.Put(b, payload, true)
+				return b
+			}
+			feed(frame(1, nil))
+			payload, dst := make([]byte, size), make([]byte, size)
+			_, _ = rand.Read(payload)
+			switch event {
+			case "another digest":
+				landing.Post(digest+1, dst)
+			case "another length":
+				landing.Post(digest, dst[1:])
+			default:
+				landing.Post(digest, dst)
+			}
+			if event == "withdrawn" {
+				landing.Withdraw(digest)
+			}
+			b := frame(2, payload)
+			feed(b[:size/2])
+			if event == "end" {
+				landing.End()
+				clear(dst)
+			}
+			feed(b[size/2:])
+			require.True(t, bytes.Equal(payload, got))
+			if !lands {
+				clear(payload)
+			}
+			require.True(t, bytes.Equal(payload, dst))
+		})
+	}
+}

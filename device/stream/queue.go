@@ -55,6 +55,7 @@ func (c *chunk) free() {
 // queue holds the frames that the peer has not acknowledged, in order: those before (at, off) were written to the
 // current connection, the rest waits.
 type queue struct {
+	inline   int // Options.Inline
 	chunks   []*chunk
 	at, off  int
 	seq      uint64 // of the last frame put in
@@ -67,7 +68,7 @@ type queue struct {
 // add encodes a frame behind the others and gives it the next sequence. A large payload is not copied: it is the chunk's tail.
 func (q *queue) add(h *wire.Header, payload []byte, sum bool) *chunk {
 	inline, tail, pool := payload, []byte(nil), &smallChunks
-	if len(payload) > maxInline {
+	if len(payload) > q.inline {
 		inline, tail, pool = nil, payload, &headerChunks
 	}
 	n := wire.Size + len(inline)

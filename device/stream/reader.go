@@ -17,10 +17,11 @@ const (
 
 // reader cuts a stream of bytes into frames.
 type reader struct {
-	buf  []byte
-	r, w int  // unread bytes are buf[r:w]
-	sum  bool // a frame without a checksum is refused
-	size int  // of buf
+	buf    []byte
+	r, w   int  // unread bytes are buf[r:w]
+	sum    bool // a frame without a checksum is refused
+	size   int  // of buf
+	inline int  // Options.Inline
 
 	// If the header at r is of a large payload, that goes into one of these.
 	large   *device.Buffer
@@ -87,7 +88,7 @@ func (d *reader) next(f *device.Frame) (bool, error) {
 	if err := f.Header.Parse(b); err != nil {
 		return false, err
 	}
-	if f.Length > maxInline {
+	if int(f.Length) > d.inline {
 		return d.nextLarge(f, b)
 	}
 	end := wire.Size + int(f.Length)

@@ -43,7 +43,7 @@ import (
 // Name (pg): group and sequence name a register, the payload is offered to it (flags 0) or is what it holds (flags 1).
 //
 // Step is like data, but phase is the algorithm (plan.ID; 0: the completion hop), tag that of the step, offset where the wave
-// begins in each block, and the whole ends with the step's last wave. In data and step, flags say that the payload has extents
+// begins in each block, and the whole ends with the step's last wave. Its digest also covers tag and offset. In data and step, flags say that the payload has extents
 // of registered memory in place of the bytes (collectives/extent.go), or that a data frame carries a read
 // (collectives/framed.go). Flags are 0 in all other kinds.
 type Header struct {
@@ -95,7 +95,7 @@ const Size = 128
 // The version that this code speaks. The same major and minor interoperate.
 const (
 	Major = 1
-	Minor = 3
+	Minor = 4
 )
 
 // MaxPayload bounds the payload of one frame.

@@ -106,6 +106,16 @@ var Machine = []Mutation{
 		New: `	if len(o.remote.reads) > 0 && !broken.Is("rows are taken before they are read") {`,
 	},
 	{
+		Name: "a redo sums what the first attempt has left", Property: "P2", File: "collectives/undo.go",
+		Old: "		c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])\n",
+		New: "		if !broken.Is(\"a redo sums what the first attempt has left\") {\n			c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])\n		}\n",
+	},
+	{
+		Name: "a receive stays posted after its operation", Property: "P4", File: "collectives/push.go",
+		Old: "		v.peers[rank].landing.End()\n",
+		New: "		if !broken.Is(\"a receive stays posted after its operation\") {\n			v.peers[rank].landing.End()\n		}\n",
+	},
+	{
 		Name: "a retained result is forgotten", Property: "P2", File: "collectives/inbox.go",
 		Old: "	for _, p := range v.remotes {\n		low = min(low, p.done.Load())\n	}\n",
 		New: "	for _, p := range v.remotes {\n		if !broken.Is(\"a retained result is forgotten\") {\n			low = min(low, p.done.Load())\n		}\n	}\n",

@@ -32,6 +32,14 @@ func fill(b []byte, slot int, inc uint32, call uint64, salt int) {
 // sum is of what came out: the sum of a mix of each element and its place; zeros count nothing.
 func sum(b []byte) uint64 { return sumAt(b, 0) }
 
+// consume returns the sum of a call's output, and overwrites both buffers as a program would. So it shows if a link still uses them.
+func consume(in, out []byte) uint64 {
+	s := sum(out)
+	clear(in)
+	clear(out)
+	return s
+}
+
 func sumAt(b []byte, at int) (s uint64) {
 	for j := 0; 8*j+8 <= len(b); j++ {
 		s += place(le.Uint64(b[8*j:]), at+j)

@@ -301,6 +301,7 @@ func (w *World) newPeer(p, q *proc) *peer {
 	x.link = stream.New(stream.Options{
 		Caps: device.Caps{Name: "sim", SharesMemory: p.host == q.host}, Peer: "peer", Sum: p.host != q.host, Backlog: 1 << 20,
 		Buffer: w.pool.take(w.frameBytes, true), Wake: func() { x.touch() },
+		Inline: w.oneSided.inlineBytes, // so that small payloads are lent and land too
 	})
 	x.takes = x.take
 	return x

@@ -379,5 +379,8 @@ func (p *proc) Describe(m *fault.Member) plan.Member {
 	if d.Costs.Message = float64(m.Host * 20 << (p.w.Seed % 6)); p.w.onlyTCP {
 		d.Host = binary.LittleEndian.Uint64(m.Nonce[:])
 	}
+	if p.w.oneSided.hardware {
+		d.RDMA = plan.RDMACosts{Wire: 0.02, Register: 100, Pin: 0.01}
+	}
 	return d
 }

@@ -388,9 +388,9 @@ func (p *proc) do1(ctx context.Context, st *step) bool {
 		p.prog.works = append(p.prog.works, issued{work, st, call, out, in, g})
 		return true
 	}
-	_, out, c := p.buffers(st, g, call)
+	in, out, c := p.buffers(st, g, call)
 	res, err := g.Do(ctx, c)
-	return p.returned(st, g, call, res, sum(out), err)
+	return p.returned(st, g, call, res, consume(in, out), err)
 }
 
 // reap waits for what was issued.
@@ -400,7 +400,7 @@ func (p *proc) reap(ctx context.Context) bool {
 	for _, x := range ws {
 		res, err := x.w.Wait(ctx)
 		p.pending--
-		if !p.returned(x.st, x.g, x.call, res, sum(x.out), err) {
+		if !p.returned(x.st, x.g, x.call, res, consume(x.in, x.out), err) {
 			return false
 		}
 	}

@@ -1,0 +1,42 @@
+package collectives
+
+import "github.com/serry-project/serry/internal/vec"
+
+// undoLog saves the input of a reduction in place piece by piece, just before the result overwrites it. The piece is read for the
+// sum anyway, so it is fetched from memory once, and the first bytes leave before the rest is saved. A redo puts the pieces back.
+type undoLog struct {
+	bytes []byte // laid out like the output; nil: nothing needs saving in this attempt
+	saved []span
+}
+
+// beginUndo makes the attempt save what it overwrites.
+func (c *copier) beginUndo(o *Op) { o.undo.bytes = c.spareBytes(o, o.Call.out) }
+
+// save saves n bytes of the output from at on, and returns their copy. cached says that the caller will read the copy.
+func (u *undoLog) save(out *buffer, at, n int, cached bool) []byte {
+	if last := len(u.saved) - 1; last >= 0 && u.saved[last].end == at {
+		u.saved[last].end += n
+	} else {
+		u.saved = append(u.saved, span{off: at, end: at + n})
+	}
+	for done := 0; done < n; {
+		src := out.at(at+done, n-done)
+		if dst := u.bytes[at+done:][:len(src)]; cached {
+			vec.Copy(dst, src)
+		} else {
+			vec.Move(dst, src, len(u.bytes))
+		}
+		done += len(src)
+	}
+	return u.bytes[at : at+n]
+}
+
+// rollBack restores the input after an attempt that has ended.
+func (c *copier) rollBack(o *Op) {
+	for _, s := range o.undo.saved {
+		c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])
+	}
+	o.undo.reset()
+}
+
+func (u *undoLog) reset() { u.bytes, u.saved = nil, u.saved[:0] }
