@@ -109,12 +109,14 @@ func (m *Machine) onOverdue(e Overdue) {
 }
 
 // answerLimit is how long a member may take to answer. From another host the answer, and what shows that it has arrived,
-// may only be under way: that a link moves nothing says something after HeartbeatLimit, not before.
+// may only be under way: that a link moves nothing says something after HeartbeatLimit, not before. The same holds within a host
+// for a link on which an earlier question has just been queued behind data.
 func (m *Machine) answerLimit(p *Member) Time {
-	if p.Host == m.me.Host {
+	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
+	if at := m.carried[p.Slot]; p.Host == m.me.Host && (at == 0 || m.t-at > limit) {
 		return m.cfg.AskTimeout
 	}
-	return max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
+	return limit
 }
 
 // Asking says that ranks are being asked what they wait for.

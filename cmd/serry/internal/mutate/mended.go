@@ -145,9 +145,8 @@ var Mended = []Mutation{
 	{
 		Name: "a link that is down is late", Property: "P6", File: "fault/blame.go",
 		Test: "fault TestALinkThatIsDownIsNotLate",
-		Old:  "	if p.Host == m.me.Host {\n		return m.cfg.AskTimeout",
-		New: `	if p.Host == m.me.Host || broken.Is("a link that is down is late") {
-		return m.cfg.AskTimeout`,
+		Old:  "; p.Host == m.me.Host && (at == 0",
+		New:  `; broken.Is("a link that is down is late") || p.Host == m.me.Host && (at == 0`,
 	},
 	{
 		Name: "who answers through others is not there", Property: "P6", File: "fault/reach.go",
