@@ -22,7 +22,7 @@ type Config struct {
 	Key    []byte   // secret of the world: every link proves it (HMAC-SHA256 challenge)
 	Nonce  Nonce    // of this process; zero: drawn
 	Name   string   // "rank 2", for logs and errors
-	Links  string   // "auto" (default): shared memory on the same host, else RDMA for large data or TCP; "tcp": TCP for all data; "rdma": as between hosts, and RDMA is required
+	Links  string   // "auto" (default): shared memory on the same host, else RDMA or TCP; "tcp": TCP for all data; "rdma": as between hosts, and RDMA is required
 	Arena  int64    // bytes of shared memory for slots (default 64 MiB)
 	Listen string   // host or interface to listen on; default: the address of the route to Via, never 0.0.0.0
 	Via    string   // "host:port" of the rendezvous, to find that route; empty: loopback

@@ -93,6 +93,9 @@ func (l *loop) wakeFor(want host.Ready) {
 	if err := l.ep.Mod(l.data.FD(), want, tokenData); err != nil {
 		l.m.log.Error("mesh: epoll", "error", err)
 	}
+	if want != 0 && l.hubs.arm() {
+		l.wake()
+	}
 }
 
 // Poll gives the Handler what has come over the links that carry data, on the calling thread, unless another is at it. It does not
@@ -103,18 +106,23 @@ func (m *Mesh) Poll() bool {
 	l.epolls.RLock()
 	evs := l.data.Peek(&room)
 	l.epolls.RUnlock()
-	if len(evs) == 0 && !l.backlogged.Load() || !l.turning.TryLock() {
+	if !l.hubs.poll() && len(evs) == 0 && !l.backlogged.Load() || !l.turning.TryLock() {
 		return false
 	}
 	defer l.turning.Unlock()
 	l.stirred, l.brief, l.beat.now = false, true, m.Now()
 	l.pollReady(evs)
+	l.pollRails()
 	l.pollBacklogs()
 	if l.brief = false; l.stirred {
 		l.wake()
 	}
 	return true
 }
+
+// PollRDMA is Poll for the links on rails alone, and needs no Attend. It is for a caller who waits, and may run code of the program
+// between two calls: it gets the frames without waiting for the interrupt that wakes the loop.
+func (m *Mesh) PollRDMA() bool { return m.lp.hubs.poll() && m.Poll() }
 
 func (l *loop) pollData() {
 	evs, err := l.data.Wait(0)
@@ -129,7 +137,11 @@ func (l *loop) pollData() {
 
 func (l *loop) pollReady(evs []host.Event) {
 	for _, e := range evs {
-		if p := l.byID[e.Token>>tokenBits]; p != nil {
+		id, kind := e.Token>>tokenBits, e.Token&(1<<tokenBits-1)
+		if kind == tokenHub {
+			l.hubs.acknowledge(id)
+		} else if p := l.byID[id]; p != nil {
+			l.listen(p)
 			l.poll(p)
 		}
 	}

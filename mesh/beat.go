@@ -80,7 +80,7 @@ func (b *beat) run(l *loop) {
 	if now < b.next {
 		return
 	}
-	if len(l.far) == 0 {
+	if len(l.far) == 0 && l.onRails() == 0 {
 		b.mute.tell(l.m.log, now, l.m.cfg.HeartbeatLimit, true)
 		b.next = 0
 		return
@@ -89,6 +89,7 @@ func (b *beat) run(l *loop) {
 	if round {
 		b.n++
 		b.send = now + l.m.cfg.HeartbeatEvery
+		l.checkRails()
 	}
 	b.next = b.send
 	for i := 0; i < len(l.far); i++ {

@@ -230,15 +230,16 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 		m.settled(p)
 		return err
 	}
+	pipe := t.pipe
 	if !m.lp.do(func() {
 		p.route = route
-		m.lp.attach(p, fds, peerHas, gen, dialler)
+		m.lp.attach(p, fds, pipe, peerHas, gen, dialler)
 		m.settled(p)
 	}) {
 		closeAll(fds)
 		return errClosed
 	}
-	if !p.share { // only now: to describe a route takes netlink dumps
+	if t.pipe = nil; !p.share && pipe == nil { // only now: to describe a route takes netlink dumps
 		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
 	}
 	return nil
@@ -280,6 +281,8 @@ func (m *Mesh) accepted(s *endpoint.Stream) (err error) {
 		err = m.park(t)
 		handed = err == nil
 		return err
+	case p == forRail && !unix:
+		return m.acceptRail(t)
 	case p == forWords && unix:
 		return m.acceptWords(t)
 	case p == forMemory && unix, p == forLink && unix:

@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/stream"
 	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/rdmapipe"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -43,6 +44,10 @@ type loop struct {
 	brief    bool // a caller has the turn
 	stirred  bool // the Handler was given more than data of operations, and needs a Tick
 
+	hubs         hubs
+	ready        []uint64 // the peers whose pipes have had events
+	warnedOfRail bool
+
 	byID  map[uint64]*Peer
 	left  map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
 	far   []*Peer          // peers that need heartbeats
@@ -53,13 +58,14 @@ type loop struct {
 	idle  []func() // todo's other slice
 }
 
-// What an epoll token means: the peer's id and, below, one of these.
+// What an epoll token means: the id of a peer or a hub and, below, one of these.
 const (
 	tokenEvent = 0
 	tokenLink  = 1
 	tokenPidfd = 2
 	tokenData  = 3
-	tokenBits  = 2
+	tokenHub   = 4
+	tokenBits  = 3
 )
 
 func newLoop(m *Mesh) (*loop, error) {
@@ -73,6 +79,7 @@ func newLoop(m *Mesh) (*loop, error) {
 	}
 	if err == nil {
 		if l.data, err = host.EpollCreate(128); err == nil {
+			l.hubs.epoll = l.data
 			err = l.ep.Add(l.data.FD(), host.ReadyIn, tokenData)
 		}
 	}
@@ -210,6 +217,9 @@ func (l *loop) turn() {
 	if data {
 		l.pollData()
 	}
+	if l.hubs.arm() {
+		l.pollRails()
+	}
 	for _, e := range evs {
 		p := l.byID[e.Token>>tokenBits]
 		if p == nil {
@@ -263,9 +273,17 @@ func (l *loop) timeout() time.Duration {
 	return d
 }
 
-// attach takes a connection that a handshake has made.
-func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
-	if err := p.base.Attach(fds[0], peerHas, gen, fds[1:]...); err != nil {
+// attach takes a connection that a handshake has made. If there is a pipe, that carries the frames.
+func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint64, dialler bool) {
+	var rail *railConn
+	var err error
+	if pipe != nil {
+		rail = &railConn{Pipe: pipe, sock: fds[0], closing: &l.hubs.closing}
+		err = p.base.AttachPipe(rail, peerHas, gen)
+	} else {
+		err = p.base.Attach(fds[0], peerHas, gen, fds[1:]...)
+	}
+	if err != nil {
 		if err != stream.ErrStale {
 			l.m.log.Warn("mesh: cannot resume a link", "peer", p.name, "error", err)
 		}
@@ -278,6 +296,7 @@ func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 	}
 	p.cancelRestripe()
 	p.dialer.Store(dialler)
+	l.setRail(p, rail)
 	p.since = l.m.Now()
 	if p.over.Load() {
 		p.base.Close()
@@ -300,7 +319,7 @@ func (l *loop) attach(p *Peer, fds []int, peerHas, gen uint64, dialler bool) {
 		l.h.Linked(p)
 		close(p.linked)
 	} else {
-		l.m.log.Info("mesh: reconnected", "peer", p.name, "link", p.link.Caps().Name)
+		l.m.log.Info("mesh: reconnected", "peer", p.name, "link", p.link.Caps().Name, "rdma", rail != nil)
 	}
 	l.poll(p)
 }
@@ -321,6 +340,8 @@ func (l *loop) startWatch(p *Peer) {
 // register tells the epoll of a new connection, or of a change in what is waited for. False: the connection is gone.
 func (l *loop) register(p *Peer) bool {
 	n, write := p.base.Attached(), p.base.Pending()
+	rail := p.rail.conn.Load()
+	write = write && rail == nil // its hub tells when there is room
 	if n == p.epoch && write == p.epWrite {
 		return true
 	}
@@ -333,13 +354,14 @@ func (l *loop) register(p *Peer) bool {
 		ep = l.ep
 	}
 	var err error
-	ok := p.base.WithFd(func(fd int) {
+	watch := func(fd int) {
 		if n == p.epoch {
 			err = ep.Mod(fd, want, p.id<<tokenBits|tokenLink)
 		} else {
 			err = ep.Add(fd, want, p.id<<tokenBits|tokenLink)
 		}
-	})
+	}
+	ok := rail == nil && p.base.WithFd(watch) || rail != nil && rail.withSocket(watch)
 	if err != nil {
 		l.m.log.Error("mesh: epoll", "peer", p.name, "error", err)
 	}
@@ -372,6 +394,9 @@ func (l *loop) poll(p *Peer) {
 	default:
 		l.register(p)
 		l.review(p)
+		if c := p.rail.conn.Load(); c != nil && c.Unread() { // no descriptor says so
+			p.wake()
+		}
 	}
 }
 
@@ -380,7 +405,10 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 	if p.bye || p.gone.Load() {
 		return
 	}
-	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep
+	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
+	if f.Kind >= wire.KindData {
+		p.rail.want()
+	}
 	if p.mem == nil {
 		l.beat.heard(l, p)
 	}
@@ -390,6 +418,8 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 		l.m.cfg.Data(p, f)
 	case f.Kind >= wire.KindControl:
 		l.h.Frame(p, f)
+	case f.Kind == wire.KindGrant:
+		p.grantFrame(f)
 	case f.Kind == wire.KindHello && f.Op == opBye:
 		p.bye = true
 	}
@@ -406,6 +436,9 @@ func (l *loop) lost(p *Peer) {
 	if p.mem != nil && p.mem.gone() {
 		l.died(p, DeathUnplugged)
 		return
+	}
+	if p.base.Down() != nil {
+		l.setRail(p, nil)
 	}
 	if p.cancelRestripe(); p.busy {
 		return
@@ -454,6 +487,9 @@ func (l *loop) died(p *Peer, why Death) {
 	if p.over.Load() || !p.started {
 		return
 	}
+	if l.hubs.poll() {
+		l.wake() // for the other links
+	}
 	for range 8 {
 		if n, err := p.link.Poll(p.onFrame); n == 0 || err != nil || p.over.Load() {
 			break
@@ -481,6 +517,7 @@ func (l *loop) unwatch(p *Peer) {
 
 func (l *loop) unlink(p *Peer) {
 	delete(l.byID, p.id)
+	p.rail.conn.Store(nil)
 	for i, q := range l.far {
 		if q == p {
 			l.far = append(l.far[:i], l.far[i+1:]...)
@@ -527,49 +564,4 @@ func (l *loop) parted(p *Peer) {
 	delete(l.left, p.id)
 	l.unguard(p)
 	p.release.Do(func() { l.m.seg.release(p.given) })
-}
-
-// stop says goodbye and ends the loop.
-func (l *loop) stop() {
-	l.do(func() {
-		for _, p := range l.byID {
-			h := wire.Header{Kind: wire.KindHello, Op: opBye, World: l.m.cfg.World}
-			_ = p.base.SendHeader(h, nil, nil)
-		}
-		// Peers get a moment to read it all and close in turn: what we have not read would reset the connection.
-		for until := time.Now().Add(farewell); l.waiting() && time.Now().Before(until); {
-			time.Sleep(time.Millisecond)
-		}
-		for _, p := range l.byID {
-			p.over.Store(true)
-			p.base.Close()
-			l.unwatch(p)
-		}
-		for _, p := range l.left {
-			l.parted(p)
-		}
-		l.ended = true
-	})
-	<-l.done
-	l.watch.Close()
-	l.mu.Lock()
-	l.ending, l.todo = true, nil
-	l.mu.Unlock()
-}
-
-// farewell is how long Close waits for peers to close in turn.
-const farewell = 100 * time.Millisecond
-
-// waiting says whether a peer has not closed yet.
-func (l *loop) waiting() bool {
-	some := false
-	for _, p := range l.byID {
-		_, _ = p.base.Poll(func(*device.Frame) {})
-		if p.base.Pending() {
-			some = true
-		} else if p.base.CloseWrite() {
-			some = true
-		}
-	}
-	return some
 }

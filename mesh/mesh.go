@@ -185,7 +185,7 @@ func privateEndpoint(ctx context.Context, cfg *Config) (*endpoint.Endpoint, erro
 
 func (m *Mesh) channelConfig() endpoint.ChannelConfig {
 	streams := map[purpose]func(*endpoint.Stream){}
-	for why := forLink; why <= forStream; why++ {
+	for why := forLink; why <= forRail; why++ {
 		streams[why] = m.serve
 	}
 	return endpoint.ChannelConfig{
@@ -333,6 +333,7 @@ func (m *Mesh) Close() error {
 	if started {
 		m.lp.stop()
 	}
+	m.lp.hubs.closing.Wait()
 	m.mu.Lock()
 	for n, p := range m.pending {
 		p.mem.close()

@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/device/shm"
 	"github.com/serry-project/serry/device/stream"
 	"github.com/serry-project/serry/device/tcp"
+	"github.com/serry-project/serry/internal/wire"
 )
 
 // Peer is another process of the world, in one incarnation. Its methods may be called from any goroutine.
@@ -30,6 +31,7 @@ type Peer struct {
 	why   string   // the link is what it is
 
 	remote remote
+	rail   railState
 
 	base *stream.Link
 	link device.Link // base, or what Config.Wrap made of it
@@ -43,7 +45,7 @@ type Peer struct {
 	dirty  atomic.Bool   // it is among loop.backlogs
 	dialer atomic.Bool   // we dialled the connection
 
-	restriping atomic.Pointer[context.CancelFunc] // while we dial another number of streams
+	restriping atomic.Pointer[context.CancelFunc] // while we dial another number of streams, or a rail
 
 	// of the loop
 	started bool
@@ -103,6 +105,9 @@ func (p *Peer) Board() []byte {
 // Send sends a frame; World is filled in here, in a copy. Errors are those of device.Link.
 func (p *Peer) Send(f *device.Frame) error {
 	p.m.Expect() // an answer
+	if f.Kind >= wire.KindData {
+		p.rail.want()
+	}
 	if p.link == p.base {
 		h := f.Header
 		h.World = p.m.cfg.World
@@ -115,7 +120,7 @@ func (p *Peer) Send(f *device.Frame) error {
 	return err
 }
 
-// Bytes is what came from and went to it over sockets.
+// Bytes is what came from and went to it in frames.
 func (p *Peer) Bytes() (in, out int64) { return p.base.Bytes() }
 
 // Dead says whether Handler.Died was called, or is about to be.
@@ -222,13 +227,14 @@ type PeerStatus struct {
 	PID        int
 	Link       string // "shm", "tcp"
 	Why        string // this link
+	Frames     string // what carries the frames now: Link, or "rdma"
 	Bulk       string // the transport of large data: Link, or "rdma"
 	SameHost   bool
 	SingleCopy string // of the same host: "yes", or "no: " and why its private memory cannot be read
 	State      string // "up", "connecting", "silent", "dead"
 	Error      string // why there is no connection
-	In, Out    int64  // bytes over sockets
-	Reconnects int    // a change in the number of streams is one
+	In, Out    int64  // bytes in frames
+	Reconnects int    // a change in the number of streams is one, and so is a move to RDMA
 }
 
 // Status describes every peer.
@@ -253,7 +259,9 @@ func (p *Peer) Status() PeerStatus {
 		Name: p.name, Nonce: p.nonce, Hostname: p.a.Hostname, PID: p.a.PID, Link: p.link.Caps().Name, Why: p.why,
 		SameHost: p.mem != nil, State: "up", Reconnects: max(p.base.Attached()-1, 0),
 	}
-	s.Bulk = p.Bulk()
+	if s.Frames, s.Bulk = s.Link, p.Bulk(); p.rail.conn.Load() != nil {
+		s.Frames = "rdma"
+	}
 	s.SingleCopy = p.mem.singleCopy()
 	s.In, s.Out = p.Bytes()
 	if err := p.base.Down(); err != nil {

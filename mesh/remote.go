@@ -6,6 +6,7 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/rma"
 )
 
 // remote is the endpoint's side of a Peer, made when it is first needed.
@@ -26,6 +27,9 @@ func (p *Peer) Remote() device.Remote {
 	if r.peer == nil {
 		if r.peer = p.m.channel.Peer(r.at); r.closed {
 			_ = r.peer.Close()
+		}
+		if remote, ok := r.peer.Remote().(*rma.Remote); ok {
+			remote.SetRelay(grantRelay{p})
 		}
 	}
 	return r.peer.Remote()

@@ -18,9 +18,12 @@ import (
 // manyPeers on other hosts are flows enough.
 const manyPeers = 16
 
-// review looks whether a link should have another number of streams.
+// review looks whether a link should move to a rail, or have another number of streams.
 func (l *loop) review(p *Peer) {
-	if p.share || p.busy || p.restriping.Load() != nil || l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
+	if p.share || p.busy || p.restriping.Load() != nil || p.rail.conn.Load() != nil || l.seekRail(p) {
+		return
+	}
+	if l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
 		return
 	}
 	have := p.base.Streams()
@@ -41,10 +44,7 @@ const restripeDelay = 100 * time.Millisecond
 
 // restripe begins the change to n streams.
 func (l *loop) restripe(p *Peer, n int) {
-	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first is still parked when the last names it
-	p.restriping.Store(&cancel)
-	l.m.spawn(func() {
-		defer cancel()
+	l.replace(p, func(ctx context.Context) {
 		if bytes.Compare(l.m.nonce[:], p.nonce[:]) > 0 {
 			select {
 			case <-time.After(restripeDelay):
@@ -56,6 +56,16 @@ func (l *loop) restripe(p *Peer, n int) {
 				l.m.log.Info("mesh: keeping the number of TCP streams", "peer", p.name, "why", err)
 			}
 		}
+	})
+}
+
+// replace has another goroutine dial a better connection for a link that has one. ctx ends if that one is lost.
+func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
+	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first stream is still parked when the last names it
+	p.restriping.Store(&cancel)
+	l.m.spawn(func() {
+		defer cancel()
+		dial(ctx)
 		l.do(func() {
 			if p.restriping.Store(nil); p.base.Down() != nil {
 				l.lost(p)

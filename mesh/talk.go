@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/rdmapipe"
 )
 
 // After the endpoint's handshake, in which each side gives its Address, the dialler D and the acceptor A go on:
@@ -23,6 +24,7 @@ import (
 const (
 	msgMemory = endpoint.FirstCustomMessage + iota
 	msgReady
+	msgRail
 )
 
 // What a connection is for.
@@ -36,6 +38,7 @@ const (
 	forData   purpose = 5 // a link by TCP, after forMemory
 	forStatus purpose = 6 // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
 	forStream purpose = 7 // a further stream for the forAgain that follows
+	forRail   purpose = 8 // the next connection of a link that exists, over RDMA (rail.go)
 )
 
 const handshakeTime = endpoint.HandshakeTime
@@ -136,8 +139,9 @@ func fromEndpoint(err error) error {
 // talk is the part of a handshake that follows the proofs.
 type talk struct {
 	*endpoint.Stream
-	addr    *Address   // of the other side
-	streams [][32]byte // what the dialler's ready names
+	addr    *Address       // of the other side
+	streams [][32]byte     // what the dialler's ready names
+	pipe    *rdmapipe.Pipe // of purpose forRail, until the link has it
 }
 
 // newTalk reads the other side's address.

@@ -532,7 +532,9 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			continue // to yield would only have the core in the middle of a switch when the last rank comes
 		}
 		if now-since < yieldFor && !w.bulk() {
-			g.w.ground.Yield()
+			if g.w.mesh == nil || !g.w.mesh.PollRDMA() {
+				g.w.ground.Yield()
+			}
 			continue
 		}
 		g.wakeOn(ctx)

@@ -67,7 +67,7 @@ func TestLargeDataTakesRDMABetweenHosts(t *testing.T) {
 
 	require.NoError(t, ws[2].Close())
 	all(t, ws[:2], sum(3))
-	require.Eventually(t, func() bool { return adapter.Usage().Conns == 4 }, time.Minute, time.Millisecond, "both ends of one connection in each direction")
+	require.Eventually(t, func() bool { return adapter.Usage().Conns == 6 }, time.Minute, time.Millisecond, "both ends of the link, and of one connection for reads in each direction")
 }
 
 func TestForcedRDMANeedsItOnAllRanks(t *testing.T) {

@@ -207,8 +207,8 @@ func concurrentSend(s *state) {
 		s.poll(s.a)
 		s.poll(s.b)
 		s.Pair.Step()
-		if time.Since(s.since) > limit {
-			s.Fatalf("waited %v for %d frames of each of %d senders; A has %v, B %v", limit, each, senders, counts(s.a.in), counts(s.b.in))
+		if time.Since(s.since) > s.Limit {
+			s.Fatalf("waited %v for %d frames of each of %d senders; A has %v, B %v", s.Limit, each, senders, counts(s.a.in), counts(s.b.in))
 		}
 	}
 	stop.Store(true)
@@ -435,7 +435,7 @@ func noAllocation(s *state) {
 		for before := got; got < before+2 && bad == nil; {
 			_, errA := s.A.Poll(fn)
 			_, errB := s.B.Poll(fn)
-			if bad = errors.Join(errA, errB); bad == nil && time.Since(s.since) > limit {
+			if bad = errors.Join(errA, errB); bad == nil && time.Since(s.since) > s.Limit {
 				bad = errors.New("a frame does not arrive")
 			}
 			s.Pair.Step()

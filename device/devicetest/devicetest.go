@@ -11,6 +11,7 @@
 package devicetest
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"runtime"
@@ -25,12 +26,13 @@ import (
 // Pair is two ends of one link, connected, and what a test can do to it. The suite closes both ends, twice.
 type Pair struct {
 	A, B         device.Link
-	NameA, NameB string      // how an error of the other end names this one
-	Caps         device.Caps // what both ends say
-	World        [16]byte    // goes into every header
-	Step         func()      // lets a little time pass; nil: Nap
-	Cut          func()      // breaks the connection between the living ends at any time; nil: there is none to break
-	Gone         func()      // ends A's process, or what stands for it; nil: A.Close
+	NameA, NameB string        // how an error of the other end names this one
+	Caps         device.Caps   // what both ends say
+	World        [16]byte      // goes into every header
+	Step         func()        // lets a little time pass; nil: Nap
+	Cut          func()        // breaks the connection between the living ends at any time; nil: there is none to break
+	Gone         func()        // ends A's process, or what stands for it; nil: A.Close
+	Limit        time.Duration // how long a test may take; 0: 20 s
 }
 
 // limit is how long a test waits for what must come.
@@ -89,6 +91,7 @@ type end struct {
 func start(t *testing.T, open func(t *testing.T) Pair) *state {
 	t.Helper()
 	s := &state{T: t, Pair: open(t), since: time.Now()}
+	s.Limit = cmp.Or(s.Limit, limit)
 	if s.Step == nil {
 		s.Step = Nap()
 	}
@@ -206,9 +209,9 @@ func (s *state) move(what string) {
 
 func (s *state) patience(what string) {
 	s.Helper()
-	if time.Since(s.since) > limit {
+	if time.Since(s.since) > s.Limit {
 		s.Fatalf("waited %v for %s; A has sent %v, B received %v; B has sent %v, A received %v",
-			limit, what, counts(s.a.out), counts(s.b.in), counts(s.b.out), counts(s.a.in))
+			s.Limit, what, counts(s.a.out), counts(s.b.in), counts(s.b.out), counts(s.a.in))
 	}
 }
 

@@ -1,8 +1,8 @@
 // Package rdma drives RDMA adapters: InfiniBand and RoCE through libibverbs, and AWS EFA through libfabric. Both libraries are
 // loaded at run time. It has run on Soft-RoCE and on libfabric's tcp provider only, never on a real adapter.
 //
-// The package offers what the hardware does: registered memory, and reliable connections that read and write it. Package
-// internal/rma builds device.Remote on that, with keys, slicing and failover.
+// The package offers what the hardware does: registered memory, and reliable connections that read and write it or carry messages.
+// Package internal/rma builds device.Remote on the former, with keys, slicing and failover, and internal/rdmapipe a byte stream on the latter.
 package rdma
 
 import (

@@ -40,6 +40,7 @@ enum {
   IBV_QP_MAX_DEST_RD_ATOMIC = 1 << 17,
   IBV_QP_DEST_QPN = 1 << 20,
   IBV_WR_RDMA_WRITE = 0,
+  IBV_WR_SEND = 2,
   IBV_WR_RDMA_READ = 4,
   IBV_SEND_SIGNALED = 1 << 1,
   IBV_SEND_INLINE = 1 << 3,
@@ -117,12 +118,20 @@ struct ibv_send_wr {
   uint64_t unused1[9];
 };
 
+struct ibv_recv_wr {
+  uint64_t wr_id;
+  struct ibv_recv_wr* next;
+  struct ibv_sge* sg_list;
+  int num_sge;
+};
+
 struct ibv_wc {
   uint64_t wr_id;
   unsigned status;
   unsigned opcode;
   uint32_t vendor_err;
-  uint32_t unused1[7];
+  uint32_t byte_len;
+  uint32_t unused1[6];
 };
 
 struct ibv_context { // prefix
@@ -131,7 +140,8 @@ struct ibv_context { // prefix
   int (*req_notify_cq)(struct ibv_cq*, int); // ops.req_notify_cq
   void* unused2[12];
   int (*post_send)(struct ibv_qp*, struct ibv_send_wr*, struct ibv_send_wr**); // ops.post_send
-  void* unused3[6];
+  int (*post_recv)(struct ibv_qp*, struct ibv_recv_wr*, struct ibv_recv_wr**); // ops.post_recv
+  void* unused3[5];
   int cmd_fd;
   int async_fd;
   int num_comp_vectors;

@@ -10,10 +10,7 @@ package rdma
 import "C"
 
 import (
-	"cmp"
-	"errors"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -28,16 +25,9 @@ import (
 // A chain is passed to C as it is.
 var _ [unsafe.Sizeof(Request{})]byte = [C.sizeof_struct_verbs_request]byte{}
 
-const (
-	defaultTimeout = 14
-	retries        = 6 // with 7, Soft-RoCE retries for ever
-)
-
 // verbsConn is a reliable-connected queue pair.
 type verbsConn struct {
-	domain   *verbsDomain
-	local    queueAddress
-	gidIndex int
+	verbsEnd          // under postMu
 	events   *os.File // the completion channel, which it owns
 	raw      syscall.RawConn
 	armFunc  func(uintptr) bool    // arm, bound once
@@ -46,32 +36,21 @@ type verbsConn struct {
 	// Either lock keeps q as it is. postMu is taken first.
 	postMu, pollMu sync.Mutex
 	q              *C.struct_verbs_queue // nil after Close
-	connected      bool                  // under postMu
 	done           int                   // chains that Wait has seen and Poll has not returned; under pollMu
 	closing        sync.Once
 }
 
 func (d *verbsDomain) NewConn() (Conn, error) {
-	port, table, err := d.dev.activePort(d.port.Number)
+	end, err := d.newEnd()
 	if err != nil {
 		return nil, err
 	}
-	g, err := findGID(table, d.gid, d.cfg.GIDIndex, localNetworks)
-	if err != nil {
-		return nil, err
-	}
-	vector := rand.N(max(d.dev.context.num_comp_vectors, 1)) // spreads the interrupts
-	q, err := C.verbs_create(d.dev.context, d.pd, maxRequests, C.int(d.limits.InlineBytes), vector)
+	q, err := C.verbs_create(d.dev.context, d.pd, maxRequests, C.int(d.limits.InlineBytes), d.vector())
 	if q == nil {
 		return nil, fmt.Errorf("cannot create a queue pair: %w", explainPinning(errnoOf(err)))
 	}
 	live.conns.Add(1)
-	c := &verbsConn{domain: d, q: q, gidIndex: g.index, local: queueAddress{
-		Fabric: d.port.Fabric, V2: g.v2, NeedsGRH: port.flags&C.IBV_QPF_GRH_REQUIRED != 0, MTU: min(uint8(port.active_mtu), mtuCode(d.cfg.MTU)),
-		ReadsOut: uint8(min(d.dev.attr.max_qp_init_rd_atom, 128)), ReadsIn: uint8(min(d.dev.attr.max_qp_rd_atom, 128)),
-		LID: uint16(port.lid), QPN: uint32(q.qp.qp_num), GID: g.value,
-		PSN: rand.Uint32N(1 << 24), // so that packets for an earlier queue pair with this number are dropped
-	}}
+	c := &verbsConn{verbsEnd: end, q: q}
 	c.armFunc = c.arm
 	fd := int(q.channel.fd)
 	fork.Mark(fd)
@@ -81,10 +60,7 @@ func (d *verbsDomain) NewConn() (Conn, error) {
 		c.raw, err = c.events.SyscallConn()
 	}
 	if err == nil {
-		err = c.modify(&C.struct_ibv_qp_attr{
-			qp_state: C.IBV_QPS_INIT, pkey_index: C.uint16_t(d.cfg.PKeyIndex), port_num: C.uint8_t(d.port.Number),
-			qp_access_flags: C.IBV_ACCESS_REMOTE_READ | C.IBV_ACCESS_REMOTE_WRITE,
-		}, C.IBV_QP_PKEY_INDEX|C.IBV_QP_PORT|C.IBV_QP_ACCESS_FLAGS)
+		err = c.init(q, C.IBV_ACCESS_REMOTE_READ|C.IBV_ACCESS_REMOTE_WRITE)
 	}
 	if err != nil {
 		c.Close()
@@ -93,56 +69,10 @@ func (d *verbsDomain) NewConn() (Conn, error) {
 	return c, nil
 }
 
-// modify moves the queue pair to the state in attr.
-func (c *verbsConn) modify(attr *C.struct_ibv_qp_attr, mask C.int) error {
-	if code := C.verbs_modify(c.q, attr, C.IBV_QP_STATE|mask); code != 0 {
-		return syscall.Errno(code)
-	}
-	return nil
-}
-
-func (c *verbsConn) Address() []byte { return c.local.encode() }
-
 func (c *verbsConn) Connect(address []byte) error {
-	d := c.domain
-	remote, err := decodeQueueAddress(address)
-	if err != nil {
-		return err
-	}
-	p, err := agree(c.local, remote)
-	if err != nil {
-		return err
-	}
 	c.postMu.Lock()
 	defer c.postMu.Unlock()
-	switch {
-	case c.q == nil:
-		return device.ErrClosed
-	case c.connected:
-		return errConnected
-	}
-	route := C.struct_ibv_ah_attr{dlid: C.uint16_t(remote.LID), sl: C.uint8_t(d.cfg.ServiceLevel), port_num: C.uint8_t(d.port.Number)}
-	if p.global {
-		route.is_global, route.hop_limit = 1, 255
-		route.sgid_index, route.traffic_class = C.uint8_t(c.gidIndex), C.uint8_t(d.cfg.TrafficClass)
-		*(*[16]byte)(unsafe.Pointer(&route.dgid)) = remote.GID
-	}
-	// On RoCE the kernel resolves the next hop here, and gives up after a second.
-	err = c.modify(&C.struct_ibv_qp_attr{
-		qp_state: C.IBV_QPS_RTR, ah_attr: route, path_mtu: C.uint(p.mtu), dest_qp_num: C.uint32_t(remote.QPN),
-		rq_psn: C.uint32_t(remote.PSN), max_dest_rd_atomic: C.uint8_t(p.readsIn), min_rnr_timer: 12,
-	}, C.IBV_QP_AV|C.IBV_QP_PATH_MTU|C.IBV_QP_DEST_QPN|C.IBV_QP_RQ_PSN|C.IBV_QP_MAX_DEST_RD_ATOMIC|C.IBV_QP_MIN_RNR_TIMER)
-	if err == nil {
-		err = c.modify(&C.struct_ibv_qp_attr{
-			qp_state: C.IBV_QPS_RTS, sq_psn: C.uint32_t(c.local.PSN), timeout: C.uint8_t(cmp.Or(d.cfg.Timeout, defaultTimeout)),
-			retry_cnt: retries, rnr_retry: retries, max_rd_atomic: C.uint8_t(p.readsOut),
-		}, C.IBV_QP_SQ_PSN|C.IBV_QP_TIMEOUT|C.IBV_QP_RETRY_CNT|C.IBV_QP_RNR_RETRY|C.IBV_QP_MAX_QP_RD_ATOMIC)
-	}
-	if err != nil {
-		return fmt.Errorf("cannot connect %v to %v: %w; check the route between them, and the GID index", c.local, remote, err)
-	}
-	c.connected = true
-	return nil
+	return c.connect(c.q, address)
 }
 
 func (c *verbsConn) Post(op device.Op, chain []Request) error {
@@ -183,15 +113,8 @@ func (c *verbsConn) collect(chains C.int) {
 	switch q := c.q; {
 	case q.poll_error != 0:
 		c.fail(fmt.Errorf("the completion queue has failed: %w", syscall.Errno(q.poll_error)))
-	case q.status == C.IBV_WC_SUCCESS:
-	case q.status == C.IBV_WC_REM_ACCESS_ERR:
-		c.fail(ErrRefused)
-	case q.status == C.IBV_WC_RETRY_EXC_ERR:
-		c.fail(errors.New("transport retry counter exceeded: the path is down, or the peer has closed its end"))
-	case q.status == C.IBV_WC_WR_FLUSH_ERR:
-		c.fail(errors.New("work request flushed: the port is down, or this end has refused a request"))
-	default:
-		c.fail(fmt.Errorf("%s (vendor error %#x)", C.GoString(C.verbs_status(q.status)), uint32(q.vendor_error)))
+	case q.status != C.IBV_WC_SUCCESS:
+		c.fail(statusError(q.status, uint32(q.vendor_error)))
 	}
 }
 

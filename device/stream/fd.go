@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Pipe is a connection that is no socket: a simulation's. No method blocks.
+// Pipe is a connection that is no socket: an RDMA connection, or a simulation's. No method blocks.
 type Pipe interface {
 	Send(b []byte) (int, error) // unix.EAGAIN: no room now
 	Recv(b []byte) (int, error) // unix.EAGAIN: nothing has come; 0, nil: the end

@@ -84,6 +84,9 @@ func (c *Channel) Address() Address { return c.addr }
 // Regions holds the memory that peers of this channel can access.
 func (c *Channel) Regions() *region.Table { return c.regions }
 
+// Server serves the Regions.
+func (c *Channel) Server() *rma.Server { return c.rma }
+
 // EngineChannel is the channel ID of all transfer engines, so an endpoint has at most one.
 var EngineChannel = [16]byte([]byte("serry transfer 1"))
 

@@ -53,6 +53,7 @@ const policy = `
 	< device/shm, device/tcp, device/rdma, device/sim, device/faulty
 	< LINKS;
 	device < internal/region;
+	device/rdma < internal/rdmapipe < mesh;
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
 	device/host, internal/gpu < internal/gpucopy < internal/rails, internal/mooncake/protocol;

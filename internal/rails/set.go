@@ -99,6 +99,12 @@ func Name(p rdma.Port) string {
 	return p.Device
 }
 
+// Messenger returns the rail's adapter if it can carry messages, and otherwise nil.
+func (r *Rail) Messenger() rdma.Messenger {
+	m, _ := r.adapter.(rdma.Messenger)
+	return m
+}
+
 // Mask returns the rail's bit in a subset.
 func (r *Rail) Mask() uint64 { return 1 << r.index }
 

@@ -106,7 +106,8 @@ func appendOutcome(e *codec.Encoder, err error) {
 	e.Bool(rails.IsPinError(err))
 }
 
-func appendPorts(e *codec.Encoder, ports []rdma.Port) {
+// AppendPorts describes ports to a peer.
+func AppendPorts(e *codec.Encoder, ports []rdma.Port) {
 	e.U8(uint8(len(ports)))
 	for _, p := range ports {
 		ip, _ := p.IP.MarshalBinary()
@@ -119,7 +120,8 @@ func appendPorts(e *codec.Encoder, ports []rdma.Port) {
 	}
 }
 
-func parsePorts(d *codec.Decoder) (ports []rdma.Port, err error) {
+// ParsePorts reads the result of AppendPorts, which ends the message.
+func ParsePorts(d *codec.Decoder) (ports []rdma.Port, err error) {
 	for n := d.U8(); n > 0 && !d.Bad; n-- {
 		p := rdma.Port{Device: d.Text(), Number: int(d.U8()), Fabric: rdma.Fabric(d.U8()), Subnet: d.U64()}
 		if p.IP.UnmarshalBinary(d.Bytes()) != nil {

@@ -208,7 +208,7 @@ func TestRailProblemsFallBackOrFail(t *testing.T) {
 // FuzzControl feeds a session messages after a valid connect, and the initiator's decoders the same bytes.
 func FuzzControl(f *testing.F) {
 	var ports codec.Encoder
-	appendPorts(&ports, []rdma.Port{simulated(f, new(rdmatest.Network), 1, 1)[0].Port()})
+	AppendPorts(&ports, []rdma.Port{simulated(f, new(rdmatest.Network), 1, 1)[0].Port()})
 	f.Add([]byte(ports))
 	f.Add([]byte{controlPorts})
 	f.Add(append([]byte{controlGrant}, make([]byte, 24)...))
@@ -216,7 +216,7 @@ func FuzzControl(f *testing.F) {
 	connect := []byte{controlConnect, 0, 8, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8}
 	f.Add(connect)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if ports, err := parsePorts(&codec.Decoder{Rest: b}); err == nil {
+		if ports, err := ParsePorts(&codec.Decoder{Rest: b}); err == nil {
 			rails.Pairs(ports, ports)
 		}
 		_, _ = parseAnswer(b)

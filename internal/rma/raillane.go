@@ -4,6 +4,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/device"
@@ -28,6 +29,10 @@ type railLane struct {
 
 	answers chan []byte
 	reader  sync.WaitGroup
+
+	asked   atomic.Bool // through the Relay; whoever resets it owns answer, and sends it to relayed
+	answer  []byte
+	relayed chan []byte
 
 	// Guarded by lane.sending:
 	chain chainBuilder
@@ -61,6 +66,7 @@ func newRailLane(r *Remote, p *path, c *railConnection, patience time.Duration) 
 		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: p.rail, patience: patience,
 		answers: make(chan []byte), room: make(chan struct{}, 1), posted: make([]postedChain, 128), timer: time.NewTimer(time.Hour),
 	}
+	l.relayed = make(chan []byte, 1)
 	l.timer.Stop()
 	l.chain.init(r.options.Rails, p.rail, c)
 	l.carrier, l.pacer = l, pacer{rtt: c.rtt, rail: true}
@@ -105,12 +111,16 @@ func (l *railLane) call() (d codec.Decoder, err error) {
 	if err := l.conn.control.write(); err != nil {
 		return d, controlError{err}
 	}
+	return l.await(l.answers)
+}
+
+func (l *railLane) await(answers <-chan []byte) (d codec.Decoder, err error) {
 	if l.patience > 0 {
 		l.timer.Reset(l.patience)
 		defer l.timer.Stop()
 	}
 	select {
-	case b := <-l.answers:
+	case b := <-answers:
 		l.steps.Add(1)
 		return parseAnswer(b)
 	case <-l.timer.C:
@@ -168,7 +178,7 @@ func (l *railLane) obtain(what lack, s *slice) (err error) {
 	case lacksGrants:
 		var d codec.Decoder
 		l.chain.appendGrantRequest(l.conn.control.begin())
-		if d, err = l.call(); err == nil {
+		if d, err = l.askGrants(); err == nil {
 			err = l.chain.takeGrants(&d)
 		}
 	case lacksStage:

@@ -19,9 +19,12 @@ import (
 type railSession struct {
 	server  *Server
 	control control
-	rail    *rails.Rail // once it is connected
-	grants  []rails.Grant
-	gpus    []*gpu.Device // of the regions that it has granted
+	relayed relayedGrants
+
+	answering sync.Mutex  // guards what follows; it is taken before mu
+	rail      *rails.Rail // once it is connected
+	grants    []rails.Grant
+	gpus      []*gpu.Device // of the regions that it has granted
 
 	mu     sync.Mutex
 	end    rails.End
@@ -38,6 +41,8 @@ func (x *railSession) fence() {
 }
 
 func (x *railSession) run(id uint64) error {
+	defer x.relayed.end()
+	defer x.fence() // does not wait for a registration
 	if _, err := x.control.conn.Write(hello{flags: flagRails | flagNear, words: [4]uint64{2: id}}.encode()); err != nil {
 		return err
 	}
@@ -57,13 +62,15 @@ func (x *railSession) run(id uint64) error {
 
 // answer performs a request. Its error ends the session.
 func (x *railSession) answer(d *codec.Decoder, e *codec.Encoder) error {
+	x.answering.Lock()
+	defer x.answering.Unlock()
 	switch kind := d.U8(); {
 	case kind == controlPorts && d.Complete():
 		appendOutcome(e, nil)
 		if x.control.near {
 			e.U64(x.server.options.Rails.NearGPUs())
 		}
-		appendPorts(e, x.server.options.Rails.Ports())
+		AppendPorts(e, x.server.options.Rails.Ports())
 	case kind == controlConnect && x.rail == nil:
 		return x.connect(d, e)
 	case kind == controlGrant && x.rail != nil:

@@ -56,7 +56,7 @@ func askPorts(c net.Conn) (ports []rdma.Port, near uint64, err error) {
 	if x.near {
 		near = d.U64()
 	}
-	ports, err = parsePorts(&d)
+	ports, err = ParsePorts(&d)
 	return ports, near, err
 }
 

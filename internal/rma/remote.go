@@ -18,6 +18,7 @@ const maxChecksumFailures = 8
 type Remote struct {
 	route   Route
 	options Options
+	relay   Relay // may be nil
 
 	mu      sync.Mutex
 	pool    pool

@@ -76,6 +76,7 @@ const (
 	KindHello     Kind = 1  // the handshake of a link
 	KindAck       Kind = 2  // nothing but the link acknowledgement
 	KindHeartbeat Kind = 3  // liveness, with a counter in Seq
+	KindGrant     Kind = 4  // a request for the address and remote key of registered memory, or its answer
 	KindControl   Kind = 16 // payload: a message of package fault
 	KindAgent     Kind = 17 // reserved: nobody sends it, and who gets it drops it
 	KindData      Kind = 32 // a contribution to an operation

@@ -30,6 +30,7 @@ type Network struct {
 
 	mu      sync.Mutex // guards everything in the package
 	conns   map[uint64]*conn
+	ends    map[uint64]*messageConn
 	serial  uint64
 	address uint64
 	held    chan struct{} // closed when requests may go on

@@ -46,12 +46,15 @@ const (
 	Replay
 	WitnessAsked // for the vote that decides between two halves
 	WitnessAway  // from some hosts
+	OnRail       // a link moves to RDMA
+	RailFails    // a Reset of such a link
 	kinds
 )
 
 var kindNames = [kinds]string{"crash", "crash_at_access", "crash_two", "crash_three", "crash_host", "crash_all_but_one", "coordinator_prepare",
 	"coordinator_accept", "coordinator_commit", "coordinator_growth", "voter_promise", "voter_accepted", "restart", "pause_short", "pause_long",
-	"cut", "cut_one_way", "cut_host", "reset", "corrupt", "delay", "full_pipe", "clock_skew", "clock_jump", "leave", "join", "duplicate_replay", "witness_asked", "witness_away"}
+	"cut", "cut_one_way", "cut_host", "reset", "corrupt", "delay", "full_pipe", "clock_skew", "clock_jump", "leave", "join", "duplicate_replay", "witness_asked", "witness_away",
+	"link_on_rail", "rail_fails"}
 
 func (k Kind) String() string { return kindNames[k] }
 
@@ -76,13 +79,13 @@ type Coverage struct {
 
 	Operations int // of the program, that somebody returned from
 	Groups     int // in which they were
-	Faults     int // after the group had formed; what comes with them (Restart, Replay, Skew, Join) is none
+	Faults     int // after the group had formed; what comes with them (Restart, Replay, Skew, Join, the rails) is none
 }
 
 func (w *World) count(k Kind) {
 	w.Coverage.Kinds[k]++
 	switch k {
-	case Restart, Replay, Skew, Join:
+	case Restart, Replay, Skew, Join, OnRail, RailFails:
 	default:
 		w.Coverage.Faults++
 	}
@@ -287,7 +290,7 @@ func (w *World) strike(f *strike) {
 		w.count(f.kind)
 		for _, x := range p.linked {
 			if x.conn != nil && !x.gone && w.chance(0.5) {
-				x.conn.reset()
+				x.conn.fail()
 			}
 		}
 	case Corrupt:

@@ -77,6 +77,9 @@ type conn struct {
 	ends [2]*peer
 	dirs [2]direction // by the side that sends
 	over bool
+
+	rails   [2]*railEnd // nil: it is TCP
+	railCut bool
 }
 
 // direction is one way of a connection. buf has what is not read yet: to here it has arrived, the rest is under way.
@@ -123,7 +126,7 @@ func (w *World) newConn(a, b *peer) *conn {
 	}
 	c := pl.conns[pl.conn]
 	pl.conn++
-	c.w, c.ends, c.over = w, [2]*peer{a, b}, false
+	c.w, c.ends, c.over, c.railCut = w, [2]*peer{a, b}, false, false
 	for side := range c.dirs {
 		d := &c.dirs[side]
 		*d = direction{buf: d.buf[:0], fly: d.fly[:0], arrive: d.arrive}
@@ -240,13 +243,19 @@ func (c *conn) reset() {
 }
 
 // connect gives two links a connection, as a handshake does: each says what it has received.
-func (w *World) connect(a, b *peer) {
+func (w *World) connect(a, b *peer, onRail bool) {
 	c := w.newConn(a, b)
 	hasA, genA := a.link.Reset()
 	hasB, genB := b.link.Reset()
 	a.conn, b.conn, a.side, b.side = c, c, 0, 1
-	_ = a.link.AttachPipe(pipe{c, 0}, hasB, genA)
-	_ = b.link.AttachPipe(pipe{c, 1}, hasA, genB)
+	ends := [2]stream.Pipe{pipe{c, 0}, pipe{c, 1}}
+	if onRail {
+		ends = [2]stream.Pipe{w.newRailPipe(pipe{c, 0}), w.newRailPipe(pipe{c, 1})}
+	} else {
+		w.seekRail(c)
+	}
+	_ = a.link.AttachPipe(ends[0], hasB, genA)
+	_ = b.link.AttachPipe(ends[1], hasA, genB)
 	a.touch()
 	b.touch()
 }
@@ -277,7 +286,7 @@ func (w *World) reconnect(a, b *peer) {
 			return
 		}
 		w.count(Replay)
-		w.connect(a, b)
+		w.connect(a, b, false)
 	})
 }
 
@@ -291,7 +300,7 @@ func (w *World) meet(p, q *proc) {
 	a, b := w.newPeer(p, q), w.newPeer(q, p)
 	p.peers[q.pid], q.peers[p.pid] = a, b
 	p.linked, q.linked = append(p.linked, a), append(q.linked, b)
-	w.connect(a, b)
+	w.connect(a, b, false)
 	p.do(func() { p.seat.Agent.Linked(a) })
 	q.do(func() { q.seat.Agent.Linked(b) })
 }

@@ -155,7 +155,7 @@ func (pl *pool) giveBack(w *World) {
 	}
 	clear(pl.used)
 	for _, c := range pl.conns[:pl.conn] { // nothing may hold a world that is over: a large one has a GB of buffers
-		c.w, c.ends = nil, [2]*peer{}
+		c.w, c.ends, c.rails = nil, [2]*peer{}, [2]*railEnd{}
 		for side := range c.dirs {
 			if d := &c.dirs[side]; cap(d.buf) > frameBytes {
 				d.buf = nil

@@ -1,0 +1,39 @@
+package mesh
+
+import (
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/rma"
+	"github.com/serry-project/serry/internal/wire"
+)
+
+// While a link is on a rail, it carries the requests for grants of the peer's Remote, which would otherwise take TCP. Seq names the
+// lane, and Op is one of these.
+const (
+	opGrantRequest = iota
+	opGrantAnswer
+)
+
+// grantRelay is a Peer as an rma.Relay.
+type grantRelay struct{ *Peer }
+
+func (p grantRelay) Ask(lane uint64, request []byte) bool {
+	return p.rail.conn.Load() != nil && p.sendGrant(opGrantRequest, lane, request) == nil
+}
+
+func (p grantRelay) Reply(lane uint64, answer []byte) {
+	_ = p.sendGrant(opGrantAnswer, lane, answer) // the lane ends with the link
+}
+
+func (p *Peer) sendGrant(op uint8, lane uint64, payload []byte) error {
+	p.m.Expect()
+	return p.base.SendHeader(wire.Header{Kind: wire.KindGrant, Op: op, Seq: lane, Length: uint32(len(payload))}, payload, nil)
+}
+
+// grantFrame passes a frame of kind wire.KindGrant on. It does not wait for memory to be pinned.
+func (p *Peer) grantFrame(f *device.Frame) {
+	if f.Op == opGrantRequest {
+		p.m.channel.Server().Ask(f.Seq, f.Payload, grantRelay{p})
+	} else if r, ok := p.Remote().(*rma.Remote); ok {
+		r.Answer(f.Seq, f.Payload)
+	}
+}

@@ -1,0 +1,265 @@
+package mesh
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/rdmapipe"
+	"github.com/serry-project/serry/internal/rma"
+)
+
+// A link between hosts starts on TCP. Once it has carried data, it moves to a rail as it replaces a lost connection, so the sequence
+// numbers of its frames go on. The side with the lower nonce dials (forRail) while the old connection still works:
+//
+//	rail A->D   A's ports
+//	rail D->A   the index of one of them (1), and the address of D's queue pair
+//	rail A->D   the address of A's
+//
+// D then sends a probe, and only if that arrives the ready message, which gives the old connection up. When the rail fails, the link
+// has lost its connection, and comes back over TCP like any other. It then tries the pairs of ports in turn.
+
+// railState is a Peer's use of a rail for its frames.
+type railState struct {
+	conn   atomic.Pointer[railConn] // nil: the link is not on a rail
+	wanted atomic.Bool              // the link has carried data
+
+	// Of the loop:
+	unfit    bool // no pair of ports can carry frames
+	worked   bool
+	pair     int // the next to try, counted round the pairs
+	pairs    int
+	failures int
+	retryAt  time.Duration
+}
+
+const (
+	firstRailRetry = 100 * time.Millisecond
+	// The longest pause between two attempts, for a link that has been on a rail and for one that has not.
+	healedRailRetry = 5 * time.Second
+	unseenRailRetry = 2 * time.Minute
+	// steadyRail is how long a connection must have lasted for its end to count as a first failure.
+	steadyRail = 10 * time.Second
+	// probeTime bounds the wait for a probe, whatever the adapter's timeout is.
+	probeTime = 2 * time.Second
+)
+
+var errNoPair = errors.New("no pair of RDMA ports can carry frames")
+
+func (r *railState) want() {
+	if !r.wanted.Load() {
+		r.wanted.Store(true)
+	}
+}
+
+// backOff sets the time of the next attempt. The pause doubles each time that all pairs have failed.
+func (r *railState) backOff(now time.Duration) {
+	limit := unseenRailRetry
+	if r.worked {
+		limit = healedRailRetry
+	}
+	r.retryAt = now + min(firstRailRetry<<min(r.failures/max(r.pairs, 1), 16), limit)
+	r.failures++
+}
+
+// seekRail starts to move a link to a rail if that is due, and reports whether it has.
+func (l *loop) seekRail(p *Peer) bool {
+	m, r := l.m, &p.rail
+	if m.rails == nil || !r.wanted.Load() || r.unfit || l.beat.now < r.retryAt || p.a.RDMA == (plan.RDMACosts{}) || bytes.Compare(m.nonce[:], p.nonce[:]) > 0 {
+		return false
+	}
+	pair := r.pair
+	l.replace(p, func(ctx context.Context) {
+		pairs, err := m.dialRail(ctx, p, pair)
+		if err != nil {
+			l.do(func() { l.railFailed(p, pairs, err) })
+		}
+	})
+	return true
+}
+
+// railFailed notes an attempt that has failed. pairs is their number, or 0 if it has not got as far as knowing that.
+func (l *loop) railFailed(p *Peer, pairs int, err error) {
+	r := &p.rail
+	if r.unfit = err == errNoPair; pairs > 0 {
+		r.pairs, r.pair = pairs, r.pair+1
+	}
+	r.backOff(l.m.Now())
+	log := l.m.log.Info
+	if pairs > 0 && r.failures > pairs && !p.over.Load() && !l.warnedOfRail {
+		log, l.warnedOfRail = l.m.log.Warn, true
+	}
+	log("mesh: cannot move a link to RDMA; its frames stay on TCP", "peer", p.name, "reason", err)
+}
+
+// setRail records the connection that a link has got: a rail, or with nil none.
+func (l *loop) setRail(p *Peer, c *railConn) {
+	r, now := &p.rail, l.m.Now()
+	if old := r.conn.Swap(c); old != nil {
+		if now-p.since > steadyRail {
+			r.failures = 0
+		}
+		r.backOff(now)
+		if err := old.Failure(); err != nil {
+			l.m.log.Warn("the RDMA link to a rank has failed; its frames take TCP until a rail works", "peer", p.name, "reason", err)
+		}
+	}
+	if c != nil {
+		r.worked = true
+		l.beat.start(l) // which checks it, also within a host
+	}
+}
+
+// railPairs returns the pairs of ports that can carry frames, in the order in which they are tried. Those near this process come
+// first, and the ranks of a host start at different ones.
+func (m *Mesh) railPairs(t *talk) ([]rails.Pair, error) {
+	b, err := t.receive(msgRail)
+	if err != nil {
+		return nil, err
+	}
+	theirs, err := rma.ParsePorts(&codec.Decoder{Rest: b})
+	if err != nil {
+		return nil, err
+	}
+	var near, far []rails.Pair
+	preferred := m.rails.Preferred(nil, false)
+	for _, pair := range rails.Pairs(m.rails.Ports(), theirs) {
+		switch r := m.rails.Rails()[pair.Local]; {
+		case r.Messenger() == nil:
+		case r.Mask()&preferred != 0:
+			near = append(near, pair)
+		default:
+			far = append(far, pair)
+		}
+	}
+	if len(near)+len(far) == 0 {
+		return nil, errNoPair
+	}
+	first := int(m.nonce[len(m.nonce)-1]) % max(len(near), 1)
+	return slices.Concat(near[first:], near[:first], far), nil
+}
+
+// dialRail replaces the connection of a link by one on the nth pair of ports. Until the ready message it is in no redial's way, and
+// ends with ctx. It returns the number of pairs, once that is known.
+func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err error) {
+	c, err := m.dialTCP(ctx, p.a)
+	if err != nil {
+		return 0, err
+	}
+	defer c.Close()
+	defer m.guard(c)()
+	stop := context.AfterFunc(ctx, func() { c.Close() })
+	defer stop()
+	t, err := m.greet(m.ctx, c, forRail, p.nonce)
+	if err != nil {
+		return 0, err
+	}
+	all, err := m.railPairs(t)
+	if err != nil {
+		return 0, err
+	}
+	pairs, pair := len(all), all[nth%len(all)]
+	defer t.closePipe()
+	if err := m.connectRail(ctx, t, p, pair); err != nil {
+		return pairs, fmt.Errorf("%s: %w", rails.Name(m.rails.Rails()[pair.Local].Port), err)
+	}
+	if !stop() || !m.reserve(p.nonce) {
+		return 0, cmp.Or(ctx.Err(), errBusy)
+	}
+	defer m.lp.do(func() { m.end(p.nonce) }) // when it is attached, or a redial would replace it
+	t.Within(redialTime)
+	return 0, m.resume(t, p, true)
+}
+
+// connectRail is the dialler's part up to the probe.
+func (m *Mesh) connectRail(ctx context.Context, t *talk, p *Peer, pair rails.Pair) (err error) {
+	if t.pipe, err = m.lp.hubs.newPipe(m.rails.Rails()[pair.Local], p.id); err != nil {
+		return err
+	}
+	if err := t.send(msgRail, append([]byte{byte(pair.Remote)}, t.pipe.Address()...)); err != nil {
+		return err
+	}
+	address, err := t.receive(msgRail)
+	if err != nil {
+		return err
+	}
+	if err := t.pipe.Connect(address); err != nil {
+		return err
+	}
+	return probe(ctx, t.pipe)
+}
+
+// probe tests a new pipe, whose hub the loop polls. A connection can be set up on a rail that is cut.
+func probe(ctx context.Context, pipe *rdmapipe.Pipe) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, probeTime, fmt.Errorf("a test message was not acknowledged in %v", probeTime))
+	defer cancel()
+	pipe.Probe()
+	for pause := 50 * time.Microsecond; ; pause = min(2*pause, 20*time.Millisecond) {
+		if done, err := pipe.Flushed(); done || err != nil {
+			return err
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// acceptRail is the other side of dialRail.
+func (m *Mesh) acceptRail(t *talk) error {
+	p := m.Peer(t.addr.Nonce)
+	if p == nil || p.share {
+		return t.refuse(errUnknown)
+	}
+	var ports codec.Encoder
+	rma.AppendPorts(&ports, m.rails.Ports())
+	if err := t.send(msgRail, ports); err != nil {
+		return err
+	}
+	b, err := t.receive(msgRail)
+	if err != nil {
+		return err
+	}
+	all := m.rails.Rails()
+	if len(b) == 0 || int(b[0]) >= len(all) || all[b[0]].Messenger() == nil {
+		return t.refuse(refused("it has no such RDMA port for frames"))
+	}
+	defer t.closePipe()
+	if t.pipe, err = m.lp.hubs.newPipe(all[b[0]], p.id); err == nil {
+		err = t.pipe.Connect(b[1:])
+	}
+	if err != nil {
+		return t.refuse(refused("at %s, %s: %v", m.cfg.Name, rails.Name(all[b[0]].Port), err))
+	}
+	if err := t.send(msgRail, t.pipe.Address()); err != nil {
+		return err
+	}
+	return m.resume(t, p, false)
+}
+
+// resume ends the handshake of a rail, and gives its pipe and its socket to the link.
+func (m *Mesh) resume(t *talk, p *Peer, dialler bool) error {
+	m.again(p)
+	peerHas, gen, err := t.ready(dialler, p.base.Reset)
+	if err != nil {
+		m.settled(p)
+		return err
+	}
+	return m.hand(p, t, nil, peerHas, gen, dialler)
+}
+
+// closePipe closes the pipe of a handshake, unless a link has got it.
+func (t *talk) closePipe() {
+	if t.pipe != nil {
+		t.pipe.Close()
+	}
+}

@@ -1,0 +1,119 @@
+package mesh
+
+import (
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/rdmapipe"
+)
+
+// railConn is the connection of a link that is on a rail: a pipe for the frames, and the socket of its handshake. The socket carries a
+// byte with each heartbeat, so that a rail which fails silences no rank. Its end is the end of the connection, of which the adapter
+// would learn only by a timeout.
+type railConn struct {
+	*rdmapipe.Pipe
+	closing *sync.WaitGroup
+
+	mu   sync.Mutex
+	sock int // -1 after Close
+}
+
+// withSocket calls fn unless the connection is closed, and reports whether it has.
+func (c *railConn) withSocket(fn func(sock int)) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.sock >= 0 {
+		fn(c.sock)
+	}
+	return c.sock >= 0
+}
+
+var heartbeatByte = []byte{0}
+
+func (c *railConn) beat() {
+	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) }) // listen notices an error
+}
+
+// listen reads the socket. It reports whether heartbeats have come, or the end.
+func (c *railConn) listen() (heard, ended bool) {
+	c.withSocket(func(sock int) {
+		var b [256]byte
+		n, err := unix.Read(sock, b[:])
+		heard, ended = n > 0, n <= 0 && err != unix.EAGAIN && err != unix.EINTR
+	})
+	return heard, ended
+}
+
+// CloseWrite implements stream.Pipe. It does nothing while messages are under way, which the end of the socket would overtake, so
+// its caller repeats it.
+func (c *railConn) CloseWrite() {
+	if done, err := c.Flushed(); done || err != nil {
+		c.withSocket(func(sock int) { _ = unix.Shutdown(sock, unix.SHUT_WR) })
+	}
+}
+
+// Close implements stream.Pipe. It is called on the loop, so another goroutine destroys the queue pair.
+func (c *railConn) Close() {
+	c.withSocket(func(sock int) {
+		closeFd(sock)
+		c.sock = -1
+		c.closing.Go(func() {
+			defer bug.Caught()
+			c.Pipe.Close()
+		})
+	})
+}
+
+// listen takes what has come on the socket of a link's rail.
+func (l *loop) listen(p *Peer) {
+	c := p.rail.conn.Load()
+	if c == nil {
+		return
+	}
+	heard, ended := c.listen()
+	if heard && p.mem == nil && !p.over.Load() {
+		l.stirred = l.stirred || p.silent.Load()
+		l.beat.heard(l, p)
+	}
+	if ended {
+		l.hubs.poll()
+		c.End()
+	}
+}
+
+// onRails returns the number of links that are on a rail.
+func (l *loop) onRails() (n int) {
+	for _, p := range l.byID {
+		if p.rail.conn.Load() != nil {
+			n++
+		}
+	}
+	return n
+}
+
+const leastRailPatience = 500 * time.Millisecond
+
+// checkRails runs with each round of heartbeats. A send may stand still for half of the heartbeat limit, and at least for the
+// adapter's default timeout, before the link leaves its rail.
+func (l *loop) checkRails() {
+	if len(l.hubs.all()) == 0 {
+		return
+	}
+	cfg := &l.m.cfg
+	patience := int(max(cfg.HeartbeatLimit/2, leastRailPatience) / cfg.HeartbeatEvery)
+	for _, p := range l.byID {
+		c := p.rail.conn.Load()
+		if c == nil {
+			continue
+		}
+		if p.link == p.base { // a wrapped link decides which heartbeats arrive
+			c.beat()
+		}
+		if c.Check(patience) {
+			p.wake()
+		}
+	}
+}
