@@ -3,6 +3,7 @@ package collectives
 import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/vec"
 )
 
@@ -49,6 +50,12 @@ func (hostBackend) settled(*run, *lane) bool             { return true }
 func (hostBackend) load(r *run, l *lane, v int32)        { r.load(l, v) }
 
 func (hostBackend) scratch(l *lane, n int) []byte {
+	if l.pool != nil && n > pageBytes {
+		if b, err := l.pool.Alloc(blocks.Scratch, n); err == nil {
+			l.blocks = append(l.blocks, b)
+			return b.Data[:n:n]
+		}
+	}
 	b := device.NewBuffer(n)
 	l.buffers = append(l.buffers, b)
 	return b.Bytes
@@ -69,10 +76,10 @@ func (hostBackend) reduce(o *Op, dst []byte, srcs [][]byte, from, to plan.Form) 
 
 func (hostBackend) export(r *run, l *lane, val *operand, f *device.Frame) (err error) {
 	if val.whole != nil {
-		f.Payload, err = r.o.remote.exports.describe(r.c, f.Payload, val.b, val.whole)
+		f.Payload, err = r.o.remote.exports.describe(r.c, r.o, f.Payload, val.b, val.whole)
 		return err
 	}
 	f.Flags |= flagRelease
-	f.Payload, err = l.exports.describe(r.c, f.Payload, val.b, val.b)
+	f.Payload, err = l.exports.describe(r.c, r.o, f.Payload, val.b, val.b)
 	return err
 }

@@ -94,7 +94,11 @@ func (x *Blocks) OnAttached(fetch func(parts [][]byte)) {
 // Attached reports whether a rank of another host has attached n bytes from offset on. It may be called only from fetch and Take.
 func (x *Blocks) Attached(rank int, offset, n uint64) bool {
 	q := x.op.parts[rank]
-	return q != nil && offset <= q.attached.length && n <= q.attached.length-offset
+	if q == nil {
+		return false
+	}
+	_, ok := q.locate(offset, n)
+	return ok
 }
 
 // Read fills dst from the attachment of a rank, which has that range, by the time Take is called. It may be called only from fetch,

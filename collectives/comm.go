@@ -437,6 +437,7 @@ func (c *Comm) Finished() bool {
 // group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
 // host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
 func (c *Comm) Release(over bool) {
+	c.cfg.Arena.Registered.DropGroup(c.cfg.Group)
 	c.Blocks().Close()
 	c.cfg.Arena.free(c.mem, c.cfg.Group)
 	if !over {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/blocks"
 )
 
 // common is what a Comm and its data paths all work with: this rank's place in the group, and the means to copy, send, read and
@@ -21,6 +22,8 @@ type common struct {
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
 
 	awaits [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
+
+	scratch *blocks.Pool // for the scratch memory of schedules, which then stays registered; nil without RDMA
 
 	copier    copier
 	inbox     inbox

@@ -1,11 +1,17 @@
 package collectives
 
-import "github.com/serry-project/serry/device"
+import (
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/regcache"
+)
 
 // exports is the memory that ranks of other hosts may read, from the first description of it until revoke. The zero value is empty.
 type exports struct {
 	registry device.Registry
 	regions  []export
+
+	cache *regcache.Cache
+	held  []*regcache.Region // of the arena, whose keys outlast a use that ends well
 }
 
 type export struct {
@@ -14,11 +20,14 @@ type export struct {
 }
 
 // describe appends the extent of b to list. If b is not exported yet, it registers whole, which contains b.
-func (x *exports) describe(c *common, list, b, whole []byte) ([]byte, error) {
+func (x *exports) describe(c *common, o *Op, list, b, whole []byte) ([]byte, error) {
 	for i := len(x.regions) - 1; i >= 0; i-- {
 		if at := offsetIn(x.regions[i].bytes, b); at >= 0 {
 			return extent{x.regions[i].key, uint64(at), uint64(len(b))}.append(list), nil
 		}
+	}
+	if r := x.hold(c, o, b); r != nil {
+		return extent{r.Key, uint64(offsetIn(r.Bytes, b)), uint64(len(b))}.append(list), nil
 	}
 	x.registry = c.cfg.Regions
 	key, err := x.registry.Register(device.Span{Bytes: whole}, device.RemoteRead)
@@ -33,8 +42,33 @@ func (x *exports) describe(c *common, list, b, whole []byte) ([]byte, error) {
 	return extent{key, uint64(offsetIn(whole, b)), uint64(len(b))}.append(list), nil
 }
 
+// hold returns the lasting region of b, or nil if it has none.
+func (x *exports) hold(c *common, o *Op, b []byte) *regcache.Region {
+	for _, r := range x.held {
+		if offsetIn(r.Bytes, b) >= 0 {
+			return r
+		}
+	}
+	x.cache = c.cfg.Arena.Registered
+	r := x.cache.Hold(b, regcache.Readers{Remote: true, Group: c.cfg.Group, Epoch: o.Ver.Epoch})
+	if r != nil {
+		x.held = append(x.held, r)
+	}
+	return r
+}
+
+// letGo ends the use of the lasting regions. Their keys stay valid unless fence is set, so without it no peer may be reading.
+func (x *exports) letGo(fence bool) {
+	for _, r := range x.held {
+		x.cache.Release(r, fence)
+	}
+	clear(x.held)
+	x.held = x.held[:0]
+}
+
 // revoke ends all access. It waits for no peer: a read that is still under way fails.
 func (x *exports) revoke() {
+	x.letGo(true)
 	for _, r := range x.regions {
 		x.registry.Revoke(r.key)
 	}

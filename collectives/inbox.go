@@ -40,6 +40,8 @@ type part struct {
 
 	extents  []byte // where its bytes are, until the driver starts to read them
 	attached extent // a block of the sender that it refers to
+	sparse   bool   // that block has gaps,
+	runs     []byte // and these are its runs (attachment.go)
 	reading  bool   // the bytes, or those needed of the block, have not arrived yet
 	inPlace  bool   // the bytes were read into the output
 }
@@ -93,10 +95,10 @@ func (p *part) parse(f *device.Frame, memory *spare) bool {
 	p.h.get(f.Payload)
 	b := f.Payload[callBytes:]
 	if f.Flags&flagAttached != 0 {
-		if len(b) < extentBytes {
+		var ok bool
+		if b, ok = p.parseAttached(f.Flags, b); !ok {
 			return false
 		}
-		p.attached, b = parseExtent(b), b[extentBytes:]
 	}
 	if f.Flags&flagExtents != 0 {
 		p.extents, p.length, p.reading = append(p.extents, b...), extents{list: b}.length(), true

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/regcache"
 	"slices"
 	"strings"
 	"sync"
@@ -158,6 +159,9 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 
 // Arena hands out the areas of this process. It is safe for concurrent use.
 type Arena struct {
+	// Registered keeps the arena registered with RDMA adapters between operations. It is nil without them.
+	Registered *regcache.Cache
+
 	// Locals is the arenas of the other living processes of this host; nil if there are none. To be set before New.
 	Locals func() [][]byte
 	// Memory is what the words of all its groups are made of; nil: the machine's. To be set before New.

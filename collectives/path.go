@@ -40,6 +40,9 @@ func (ps *paths) init(c *common) {
 	ps.common = c
 	ps.staging = stagingPath{common: c, srcs: make([][]byte, c.size)}
 	ps.staging.blocks = Blocks{Pool: blocks.NewPool(space{c.cfg.Arena}, readers{c}), c: &ps.staging, gpus: &ps.gpu.gpus}
+	if c.cfg.Arena.Registered != nil && c.cfg.Arena.Uncapped { // under a cap, scratch memory would take the room of groups
+		c.scratch = ps.staging.blocks.Pool
+	}
 	ps.singleCopy = singleCopyPath{common: c, fallback: &ps.staging}
 	ps.schedule.common = c
 	ps.gpu.schedulePath, ps.gpu.framed = &ps.schedule, c.cfg.Regions == nil

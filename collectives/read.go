@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/regcache"
 )
 
 // reader makes the one-sided reads of a group, and keeps their queues and their progress. It is the driver's.
@@ -30,7 +31,8 @@ type read struct {
 	c        *reader
 	from     *peer
 	requests []device.Request
-	queue    device.Queue // while it is posted
+	queue    device.Queue       // while it is posted
+	held     []*regcache.Region // the destinations that lie in the arena, while it is posted
 	state    readState
 	retryAt  time.Duration
 	bytes    int   // while it is posted
@@ -108,13 +110,29 @@ func (r *read) post() {
 	}
 	for i := range r.requests {
 		r.bytes += len(r.requests[i].Local)
+		r.hold(r.requests[i].Local)
 	}
 	r.state, c.stall.pending = readPosted, c.stall.pending+r.bytes
 	r.queue.Post(0, r.requests)
 	r.queue.Arm(c.onCompletion)
 }
 
+// hold lets an adapter store straight into a destination that lies in the arena.
+func (r *read) hold(dst []byte) {
+	if n := len(r.held); n > 0 && offsetIn(r.held[n-1].Bytes, dst) >= 0 {
+		return
+	}
+	if region := r.c.cfg.Arena.Registered.Hold(dst, regcache.Readers{}); region != nil {
+		r.held = append(r.held, region)
+	}
+}
+
 func (r *read) releaseQueue() {
+	for _, region := range r.held {
+		r.c.cfg.Arena.Registered.Release(region, false)
+	}
+	clear(r.held)
+	r.held = r.held[:0]
 	r.c.stall.pending, r.bytes = r.c.stall.pending-r.bytes, 0
 	r.from.idleQueues, r.queue = append(r.from.idleQueues, r.queue), nil
 }
@@ -127,7 +145,7 @@ func (r *read) free() {
 	}
 	r.c.stall.reset()
 	clear(r.requests)
-	*r = read{c: r.c, requests: r.requests[:0]}
+	*r = read{c: r.c, requests: r.requests[:0], held: r.held}
 	r.c.idleReads = append(r.c.idleReads, r)
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/regcache"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -24,6 +25,7 @@ type remote struct {
 	bulk    bool   // it has exported or read something
 
 	attached []byte               // Exchange: the block that this rank's parts refer to
+	runs     []regcache.Range     // its committed ranges
 	fetch    func(parts [][]byte) // Exchange: reads from the blocks of others; nil once it has run
 	pulls    bool                 // Exchange: fetch reads GPU memory, also within this host
 
@@ -52,12 +54,13 @@ func (x *remote) release(completed bool) {
 	for _, r := range x.reads {
 		r.free()
 	}
+	x.exports.letGo(!completed)
 	x.exports.revoke()
 	if x.lender != nil && !completed {
 		x.lender.fence(x.lentIn)
 	}
 	clear(x.reads)
-	*x = remote{exports: x.exports, reads: x.reads[:0]}
+	*x = remote{exports: x.exports, reads: x.reads[:0], runs: x.runs}
 }
 
 // Bulk reports whether the operation moves data by one-sided reads. Its caller should sleep rather than spin, because the
@@ -99,16 +102,16 @@ func (sp *stagingPath) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, er
 	o.h.put(b)
 	if len(x.attached) > 0 {
 		f.Flags, x.bulk = flagAttached, true
-		if b, err = x.exports.describe(sp.common, b, x.attached, x.attached); err != nil {
+		if b, err = x.describeAttached(sp.common, o, f, b); err != nil {
 			return nil, err
 		}
 	}
-	if sp.inlinePart(o, n) {
+	if sp.inlinePart(o, n) && len(b)+n <= wire.MaxPayload {
 		b = slices.Grow(b, n)[:len(b)+n]
 		src.read(b[len(b)-n:], from)
 	} else {
 		f.Flags, x.bulk = f.Flags|flagExtents, true
-		if b, err = x.describe(sp.common, b, &src, from, n); err != nil {
+		if b, err = x.describe(sp.common, o, b, &src, from, n); err != nil {
 			return nil, err
 		}
 	}
@@ -117,7 +120,7 @@ func (sp *stagingPath) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, er
 }
 
 // describe exports n bytes of src from off on, and appends their extents to list.
-func (x *remote) describe(c *common, list []byte, src *buffer, off, n int) (_ []byte, err error) {
+func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int) (_ []byte, err error) {
 	if src.pieces() > maxPieces {
 		if x.packed == nil {
 			x.packed = slices.Concat(src.many...)
@@ -126,7 +129,7 @@ func (x *remote) describe(c *common, list []byte, src *buffer, off, n int) (_ []
 	}
 	for n > 0 && err == nil {
 		b, piece := src.locate(off, n)
-		list, err = x.exports.describe(c, list, b, piece)
+		list, err = x.exports.describe(c, o, list, b, piece)
 		off, n = off+len(b), n-len(b)
 	}
 	return list, err
@@ -264,5 +267,6 @@ func (sp *stagingPath) readAttached(o *Op, rank int, offset uint64, dst []byte) 
 		sp.inbox.setReading(q, true)
 	}
 	r := x.reads[i]
-	r.requests = append(r.requests, device.Request{Op: device.Read, Key: q.attached.key, Offset: q.attached.offset + offset, Local: dst})
+	from, _ := q.locate(offset, uint64(len(dst)))
+	r.requests = append(r.requests, device.Request{Op: device.Read, Key: from.key, Offset: from.offset, Local: dst})
 }

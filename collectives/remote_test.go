@@ -246,3 +246,23 @@ func FuzzExtents(f *testing.F) {
 		}
 	})
 }
+
+// An attachment is refused, or yields only extents of the length that was asked for.
+func FuzzAttachment(f *testing.F) {
+	sparse := extent{offset: 1, length: 1000}.append(nil)
+	f.Add(extent{offset: 5, length: 100}.append(le.AppendUint64(sparse, 200)), uint64(250), uint64(50))
+	f.Add(sparse, uint64(0), uint64(1))
+	f.Fuzz(func(t *testing.T, b []byte, offset, n uint64) {
+		var p part
+		rest, ok := p.parseAttached(flagSparse, b)
+		if !ok {
+			return
+		}
+		if extentBytes+len(p.runs)+len(rest) != len(b) {
+			t.Fatalf("%d bytes of runs and %d more, of %d", len(p.runs), len(rest), len(b))
+		}
+		if e, ok := p.locate(offset, n); ok && e.length != n {
+			t.Fatalf("an extent of %d bytes, want %d", e.length, n)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/blocks"
 	"github.com/serry-project/serry/internal/faultpoint"
 	"github.com/serry-project/serry/internal/ops"
 	"github.com/serry-project/serry/internal/slots"
@@ -42,6 +43,8 @@ type lane struct {
 	wave, step int
 	values     []operand
 	buffers    []*device.Buffer // in which they lie
+	blocks     []*blocks.Block  // or, with RDMA, these of pool
+	pool       *blocks.Pool
 
 	exports   exports // of those buffers, and of slots
 	reads     []stepRead
@@ -111,7 +114,7 @@ func (r *run) disseminate() {
 func (r *run) start(s *plan.Schedule, phase uint8) {
 	r.s, r.phase, r.first, r.waves = s, phase, 0, 1
 	for i := range r.lanes {
-		r.lanes[i].wave = i
+		r.lanes[i].wave, r.lanes[i].pool = i, r.c.scratch
 	}
 }
 
@@ -201,6 +204,11 @@ func (l *lane) clear() {
 		b.Free()
 	}
 	clear(l.buffers)
+	for _, b := range l.blocks {
+		l.pool.Put(b)
+	}
+	clear(l.blocks)
+	l.blocks = l.blocks[:0]
 	clear(l.values)
 	l.buffers, l.values, l.step = l.buffers[:0], l.values[:0], 0
 	l.gpu = gpuLane{scratch: l.gpu.scratch}
@@ -273,6 +281,7 @@ func (r *run) steps(l *lane) (err error) {
 		r.reach(l, plan.Stages)
 	}
 	r.c.awaits[l.wave%r.s.Lanes].Store(0)
+	l.exports.letGo(false)
 	l.clear()
 	l.wave += r.s.Lanes
 	return nil

@@ -42,7 +42,7 @@ func (s *spare) get(n int) []byte {
 // put takes back a part that nobody reads any more.
 func (s *spare) put(p *part) {
 	b := p.data
-	*p = part{extents: p.extents[:0]}
+	*p = part{extents: p.extents[:0], runs: p.runs[:0]}
 	if s.parts = append(s.parts, p); cap(b) == 0 || s.held+cap(b) > mostSpare {
 		return
 	}

@@ -195,4 +195,9 @@ func (sp *stagingPath) complete(o *Op, st Status) Status {
 	return Done
 }
 
-func (sp *stagingPath) leave(o *Op, completed bool) { o.remote.end(completed) }
+func (sp *stagingPath) leave(o *Op, completed bool) {
+	if o.Provisional && sp.own.done.Load() >= o.Seq { // its pair has completed, so all have read it
+		o.remote.exports.letGo(false)
+	}
+	o.remote.end(completed)
+}

@@ -204,21 +204,28 @@ func (h *hosts) step(tokens int, layout Layout) func(context.Context, *pg.World)
 	}
 }
 
-// checkSteadyState checks that healthy operations send nothing over TCP.
+// checkSteadyState checks that healthy operations send nothing over TCP, and register nothing of serry's own memory.
 func (h *hosts) checkSteadyState() {
 	for _, c := range []struct {
 		name    string
+		own     bool
 		prepare func(context.Context, *pg.World) func(context.Context) error
 	}{
-		{"all_reduce of 8 B", h.allReduce(8, false, false)},
-		{"all_reduce of 1 MiB", h.allReduce(1<<20, false, false)},
-		{"all_reduce of 1 MiB from Alloc", h.allReduce(1<<20, true, false)},
-		{"ep step of 2 tokens", h.step(2, 0)},
-		{"ep step of 96 tokens", h.step(96, 0)},
-		{"padded ep step of 96 tokens", h.step(96, Padded)},
+		{"all_reduce of 8 B", true, h.allReduce(8, false, false)},
+		{"all_reduce of 1 MiB from Alloc", true, h.allReduce(1<<20, true, false)},
+		{"all_reduce of 1 MiB from Alloc, in place", true, h.allReduce(1<<20, true, true)},
+		{"ep step of 2 tokens", true, h.step(2, 0)},
+		{"ep step of 96 tokens", true, h.step(96, 0)},
+		{"padded ep step of 96 tokens", true, h.step(96, Padded)},
+		{"all_reduce of 1 MiB", false, h.allReduce(1<<20, false, false)},
 	} {
-		segments, _ := h.steady(c.name, c.prepare)
+		before := h.pinned.Load()
+		segments, registrations := h.steady(c.name, c.prepare)
 		require.Zero(h.t, segments, "TCP segments in %s", c.name)
+		if c.own {
+			require.Zero(h.t, registrations, "registrations in %s", c.name)
+			require.Less(h.t, h.pinned.Load()-before, int64(64<<20), "bytes pinned for %s; a padded block has 96 MiB of addresses", c.name)
+		}
 	}
 }
 

@@ -22,6 +22,7 @@ import (
 	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/regcache"
 	"github.com/serry-project/serry/internal/rma"
 	"github.com/serry-project/serry/internal/wire"
 )
@@ -40,9 +41,10 @@ type Mesh struct {
 	base    time.Time
 	noShare string // why no memory is shared with anybody; empty: it is
 
-	rails   *rails.Set // nil without RDMA; the channel closes it
-	channel *endpoint.Channel
-	running chan struct{} // closed by Start
+	rails      *rails.Set      // nil without RDMA; the channel closes it
+	registered *regcache.Cache // nil without RDMA
+	channel    *endpoint.Channel
+	running    chan struct{} // closed by Start
 
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
@@ -168,6 +170,9 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if m.channel, err = e.OpenChannel(m.channelConfig()); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
+	if m.rails != nil {
+		m.registered = regcache.New(m.Arena(), m.Regions(), m.rails)
+	}
 	runtime.AddCleanup(m, func(s *host.Segment) { _ = s.Close() }, m.seg.Segment)
 	return m, nil
 }
@@ -257,14 +262,30 @@ func (m *Mesh) Reserve(n int) error {
 	if n < 0 || int64(n) > m.cfg.Arena {
 		return fmt.Errorf("mesh: reserve %d bytes of an arena of %d", n, m.cfg.Arena)
 	}
-	return m.seg.Reserve(offArena + n)
+	err := m.seg.Reserve(offArena + n)
+	if err == nil {
+		m.registered.Commit(0, n)
+	}
+	return err
 }
 
 // ReserveAt is Reserve for n bytes from off on.
-func (m *Mesh) ReserveAt(off, n int) error { return m.seg.ReserveAt(offArena+off, n) }
+func (m *Mesh) ReserveAt(off, n int) error {
+	err := m.seg.ReserveAt(offArena+off, n)
+	if err == nil {
+		m.registered.Commit(off, n)
+	}
+	return err
+}
 
 // ReleaseAt returns the pages of n bytes of Arena, from off on, to the system.
-func (m *Mesh) ReleaseAt(off, n int) { m.seg.Release(offArena+off, n) }
+func (m *Mesh) ReleaseAt(off, n int) {
+	m.registered.Decommit(off, n)
+	m.seg.Release(offArena+off, n)
+}
+
+// Registered keeps the reserved pages of Arena registered with the RDMA adapters. It is nil without them.
+func (m *Mesh) Registered() *regcache.Cache { return m.registered }
 
 // Board is the own board, 64 KiB. It stays mapped as long as Arena.
 func (m *Mesh) Board() []byte { return m.seg.Bytes()[offBoard:offShown:offShown] }

@@ -57,6 +57,7 @@ func (p *Peer) closeRemote() {
 	r.mu.Unlock()
 	p.m.spawn(func() {
 		p.m.channel.Disconnect(r.at.Session) // a stopped process would keep its queue pairs here for ever
+		p.m.registered.DropAll()             // and with them go the keys that it knows
 		if peer != nil {
 			_ = peer.Close()
 		}

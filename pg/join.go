@@ -143,6 +143,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	w.arena.Pages, w.arena.Uncapped = meshPages{w.mesh}, cfg.ArenaBytes == 0
 	w.arena.Heap.Keep(int(sizes.kept), meshPages{w.mesh})
 	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
+	w.arena.Registered = w.mesh.Registered()
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.card = telemetry.NewCard(w.mesh, t.World, t.Key, w.Invite())

@@ -29,6 +29,7 @@ const (
 	Results             // rows that its experts produce
 	Returned            // results that are read from other hosts
 	Sums                // combined rows that wait for their caller
+	Scratch             // values of a schedule
 )
 
 // Loan names the operation in which peers were told to read a block.

@@ -54,6 +54,7 @@ const policy = `
 	< LINKS;
 	device < internal/region;
 	device/rdma < internal/rdmapipe < mesh;
+	device < internal/regcache < mesh;
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
 	device/host, internal/gpu < internal/gpucopy < internal/rails, internal/mooncake/protocol;

@@ -5,6 +5,7 @@ package rails
 import (
 	"fmt"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/device/rdma"
 )
@@ -71,12 +72,13 @@ type Rail struct {
 	index   int
 	adapter rdma.Adapter
 
-	mu     sync.Mutex
-	domain rdma.Domain
-	limits Limits
-	probe  *Buffer
-	spare  []*Buffer
-	closed bool
+	mu      sync.Mutex
+	domain  rdma.Domain
+	limits  Limits
+	probe   *Buffer
+	spare   []*Buffer
+	trimmer *time.Timer // nil while there is nothing to trim
+	closed  bool
 }
 
 // Limits are those of an open rail.
@@ -164,6 +166,9 @@ func (r *Rail) close() {
 			r.free(b)
 		}
 		r.domain.Close()
+	}
+	if r.trimmer != nil {
+		r.trimmer.Stop()
 	}
 	r.spare, r.closed = nil, true
 }

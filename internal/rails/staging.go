@@ -4,9 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpucopy"
 )
@@ -14,8 +16,8 @@ import (
 const (
 	// StagingBytes is the size of a staging buffer.
 	StagingBytes = gpucopy.BufferBytes
-	// maxSpare is how many unused staging buffers a rail keeps.
-	maxSpare = 16
+	// trimEvery is the least time for which a staging buffer is unused before it is freed.
+	trimEvery = 10 * time.Second
 )
 
 // Buffer is pinned memory of a rail, through which data is copied if the user's own memory is not pinned. Pinning that for one
@@ -26,6 +28,7 @@ type Buffer struct {
 	rdma.Memory
 
 	onGPU *gpu.Memory
+	idle  bool // it has not been used since the last trim
 }
 
 // PinError says that memory could not be registered with an adapter.
@@ -96,17 +99,32 @@ func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
 	return b, nil
 }
 
-// Put takes back a staging buffer that no request names any more. Those for GPUs are all kept, because allocating there is slow.
+// Put takes back a staging buffer that no request names any more.
 func (r *Rail) Put(b *Buffer) {
 	r.mu.Lock()
-	keep := len(r.spare) < maxSpare || b.For != nil
-	if keep {
-		r.spare = append(r.spare, b)
+	defer r.mu.Unlock()
+	b.idle, r.spare = false, append(r.spare, b)
+	if r.trimmer == nil && b.For == nil {
+		r.trimmer = time.AfterFunc(trimEvery, r.trim)
 	}
-	r.mu.Unlock()
-	if !keep {
-		r.free(b)
-	}
+}
+
+// trim frees the buffers that were not used since its last call. Those for GPUs are all kept, because allocating there is slow.
+func (r *Rail) trim() {
+	defer bug.Caught()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.trimmer = nil
+	r.spare = slices.DeleteFunc(r.spare, func(b *Buffer) bool {
+		if b.idle {
+			r.free(b)
+			return true
+		}
+		if b.idle = b.For == nil; b.idle && r.trimmer == nil {
+			r.trimmer = time.AfterFunc(trimEvery, r.trim)
+		}
+		return false
+	})
 }
 
 func (r *Rail) free(b *Buffer) {

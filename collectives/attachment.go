@@ -1,0 +1,66 @@
+package collectives
+
+import (
+	"sort"
+
+	"github.com/serry-project/serry/device"
+)
+
+// A block that is attached to a part may have gaps that are not committed, as ep's padded layout has. Registering would commit them,
+// so over RDMA such a block is described by its runs. The frame then has flagSparse, and the attachment's extent has no key, and the
+// number of runs for an offset. They follow it, in ascending order:
+//
+//	0 offset in the block   8 extent
+const (
+	flagSparse = 1 << 7
+	runBytes   = 8 + extentBytes
+	maxRuns    = 4096
+)
+
+// describeAttached appends the description of the attached block to a frame's payload.
+func (x *remote) describeAttached(c *common, o *Op, f *device.Frame, b []byte) (_ []byte, err error) {
+	runs, sparse := c.cfg.Arena.Registered.Committed(x.runs[:0], x.attached)
+	if x.runs = runs; !sparse || len(runs) > maxRuns {
+		return x.exports.describe(c, o, b, x.attached, x.attached)
+	}
+	f.Flags |= flagSparse
+	b = extent{offset: uint64(len(runs)), length: uint64(len(x.attached))}.append(b)
+	for _, r := range runs {
+		run := x.attached[r.From:r.To]
+		if b, err = x.exports.describe(c, o, le.AppendUint64(b, uint64(r.From)), run, run); err != nil {
+			return nil, err
+		}
+	}
+	return b, nil
+}
+
+// parseAttached reads what describeAttached has written, and returns the rest of b.
+func (p *part) parseAttached(flags uint8, b []byte) (_ []byte, ok bool) {
+	if len(b) < extentBytes {
+		return nil, false
+	}
+	p.attached, b = parseExtent(b), b[extentBytes:]
+	if flags&flagSparse == 0 {
+		return b, true
+	}
+	if p.attached.offset > uint64(len(b)/runBytes) {
+		return nil, false
+	}
+	n := int(p.attached.offset) * runBytes
+	p.sparse, p.runs = true, append(p.runs, b[:n]...)
+	return b[n:], true
+}
+
+// locate returns where n bytes from an offset of the attached block are, and reports whether it has them.
+func (p *part) locate(offset, n uint64) (_ extent, ok bool) {
+	e := p.attached
+	if p.sparse && n > 0 {
+		i := sort.Search(len(p.runs)/runBytes, func(i int) bool { return le.Uint64(p.runs[i*runBytes:]) > offset })
+		if i == 0 {
+			return extent{}, false
+		}
+		run := p.runs[(i-1)*runBytes:]
+		e, offset = parseExtent(run[8:]), offset-le.Uint64(run)
+	}
+	return extent{e.key, e.offset + offset, n}, offset <= e.length && n <= e.length-offset
+}
