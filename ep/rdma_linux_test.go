@@ -91,7 +91,8 @@ func (h *hosts) each(f func(ctx context.Context, rank int) error) {
 	require.NoError(h.t, all.Wait())
 }
 
-// tcpSegments returns the data segments that each TCP socket of this process has sent, by its inode.
+// tcpSegments returns the data segments that each TCP socket of this process has sent, by its inode. Retransmissions do not count:
+// on a slow machine, those of a handshake come after its end.
 func tcpSegments(t *testing.T) map[uint64]uint32 {
 	entries, err := os.ReadDir("/proc/self/fd")
 	require.NoError(t, err)
@@ -100,7 +101,7 @@ func tcpSegments(t *testing.T) map[uint64]uint32 {
 		fd, _ := strconv.Atoi(e.Name())
 		var stat unix.Stat_t
 		if info, err := unix.GetsockoptTCPInfo(fd, unix.IPPROTO_TCP, unix.TCP_INFO); err == nil && unix.Fstat(fd, &stat) == nil {
-			sent[stat.Ino] = info.Data_segs_out
+			sent[stat.Ino] = info.Data_segs_out - info.Total_retrans
 		}
 	}
 	return sent
