@@ -116,13 +116,6 @@ func (o *Op) reset(v *Version, rank int) {
 	}
 }
 
-// leavePath ends the current attempt, if there is one.
-func (o *Op) leavePath(completed bool) {
-	if o.path != nil {
-		o.path.leave(o, completed)
-	}
-}
-
 // keeps says that the input of an AllGather is this rank's part of the output.
 func (o *Op) keeps(rank int) bool {
 	at := 0
@@ -135,9 +128,13 @@ func (o *Op) keeps(rank int) bool {
 // End forgets the buffers of an operation that is over. Its reads are cancelled, and other hosts cannot read it any more; so with
 // Config.Regions the first half of a pair must not end before the second.
 func (o *Op) End() {
-	o.leavePath(false)
-	o.path = nil
-	o.undo.reset()
+	if o.path != nil {
+		o.path.leave(o, false)
+		o.path = nil
+	}
+	if o.undo.bytes != nil {
+		o.undo.reset()
+	}
 	if o.Kind.parted() || o.Ins != nil || o.Outs != nil || o.gpu.on {
 		o.in, o.out, o.own = buffer{}, buffer{}, buffer{}
 	}

@@ -1,12 +1,15 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/faultpoint"
+import (
+	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/faultpoint"
+)
 
 // publish puts chunks into the slot, and frames on the links, as far as there is room.
 func (sp *stagingPath) publish(o *Op) (moved bool) {
 	v, s := o.Ver, sp.slot(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
-	if o.published == 0 && o.Kind == AllReduce {
+	if o.published == 0 && o.Kind == AllReduce && (o.plan == plan.TwoShot || !o.single) {
 		sp.beginAllReduce(o)
 	}
 	for o.published < o.chunks {

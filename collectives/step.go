@@ -23,8 +23,10 @@ func (c *Comm) attempt(o *Op, v *Version) {
 	if n := max(v.From, c.own.done.Load()); o.Ver != v && c.own.completing.Load() > n && o.Seq > n {
 		c.own.completing.Store(n)
 	}
-	o.leavePath(false)
-	c.copier.rollBack(o)
+	if o.path != nil { // a redo
+		o.path.leave(o, false)
+		c.copier.rollBack(o)
+	}
 	o.reset(v, c.cfg.Rank)
 	o.path = c.paths.choose(o)
 	o.path.enter(o)
