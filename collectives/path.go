@@ -34,6 +34,14 @@ type paths struct {
 	singleCopy singleCopyPath
 	schedule   schedulePath
 	gpu        gpuPath
+
+	lastSum chosen // on one host; most all_reduces are like the one before
+}
+
+// chosen is the plan for an all_reduce of some size in a version.
+type chosen struct {
+	epoch, bytes uint64
+	plan         plan.ID // Auto: none
 }
 
 func (ps *paths) init(c *common) {
@@ -69,7 +77,17 @@ func (ps *paths) reserve(o *Op) error {
 
 // choose sets the plan of an operation in its version, and returns its path.
 func (ps *paths) choose(o *Op) path {
-	ps.choosePlan(o)
+	switch last := &ps.lastSum; {
+	case o.Ver.hosts || o.gpu.on:
+		ps.choosePlan(o)
+	case o.Kind != AllReduce:
+		o.plan = plan.OneShot
+	case last.epoch == o.Ver.Epoch && last.bytes == o.h.bytes && last.plan != plan.Auto:
+		o.plan = last.plan
+	default:
+		ps.choosePlan(o)
+		*last = chosen{o.Ver.Epoch, o.h.bytes, o.plan}
+	}
 	switch {
 	case o.gpu.on:
 		return &ps.gpu
@@ -102,7 +120,7 @@ func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
 // choosePlan picks the algorithm, by what is equal on all members.
 func (ps *paths) choosePlan(o *Op) {
 	o.plan, o.widen = plan.OneShot, 1
-	if !o.gpu.on && (!o.Ver.hosts && o.Kind != AllReduce || o.Kind == Exchange || o.rootless()) {
+	if !o.gpu.on && (o.Kind == Exchange || o.rootless()) {
 		return
 	}
 	if o.planner = ps.planner(o.Ver, o.gpu.on); o.rootless() {

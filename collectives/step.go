@@ -9,23 +9,28 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if err := c.paths.admit(o, v); err != nil {
 		return err
 	}
+	if o.path != nil { // it is used again without End
+		o.path.leave(o, false)
+	}
 	o.Seq, o.slot = seq, c.slotOf(seq, o.Phase)
 	c.attempt(o, v)
 	return c.paths.reserve(o)
 }
 
 // Restart moves an operation to the version after its own, from the beginning.
-func (c *Comm) Restart(o *Op) { c.attempt(o, o.Ver.next.Load()) }
+func (c *Comm) Restart(o *Op) {
+	if o.path != nil {
+		o.path.leave(o, false)
+		c.copier.rollBack(o)
+	}
+	c.attempt(o, o.Ver.next.Load())
+}
 
 // attempt puts an operation at its beginning in a version.
 func (c *Comm) attempt(o *Op, v *Version) {
 	// What we were about to complete in a version that ended before it, we shall not.
 	if n := max(v.From, c.own.done.Load()); o.Ver != v && c.own.completing.Load() > n && o.Seq > n {
 		c.own.completing.Store(n)
-	}
-	if o.path != nil { // a redo
-		o.path.leave(o, false)
-		c.copier.rollBack(o)
 	}
 	o.reset(v, c.cfg.Rank)
 	o.path = c.paths.choose(o)
