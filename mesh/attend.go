@@ -106,11 +106,16 @@ func (m *Mesh) Poll() bool {
 	l.epolls.RLock()
 	evs := l.data.Peek(&room)
 	l.epolls.RUnlock()
-	if !l.hubs.poll() && len(evs) == 0 && !l.backlogged.Load() || !l.turning.TryLock() {
+	return (l.hubs.poll() || len(evs) > 0 || l.backlogged.Load()) && l.turnBriefly(evs)
+}
+
+// turnBriefly takes the loop's turn for the links that carry data, unless somebody has it.
+func (l *loop) turnBriefly(evs []host.Event) bool {
+	if !l.turning.TryLock() {
 		return false
 	}
 	defer l.turning.Unlock()
-	l.stirred, l.brief, l.beat.now = false, true, m.Now()
+	l.stirred, l.brief, l.beat.now = false, true, l.m.Now()
 	l.pollReady(evs)
 	l.pollRails()
 	l.pollBacklogs()
@@ -121,8 +126,9 @@ func (m *Mesh) Poll() bool {
 }
 
 // PollRDMA is Poll for the links on rails alone, and needs no Attend. It is for a caller who waits, and may run code of the program
-// between two calls: it gets the frames without waiting for the interrupt that wakes the loop.
-func (m *Mesh) PollRDMA() bool { return m.lp.hubs.poll() && m.Poll() }
+// between two calls: it gets the frames without waiting for the interrupt that wakes the loop. It leaves that interrupt to the
+// loop, because only the loop and the end of an Attend arm a hub again.
+func (m *Mesh) PollRDMA() bool { return m.lp.hubs.poll() && m.lp.turnBriefly(nil) }
 
 func (l *loop) pollData() {
 	evs, err := l.data.Wait(0)

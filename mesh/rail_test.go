@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/rails"
@@ -212,4 +213,19 @@ func TestForgetDestroysTheQueuePair(t *testing.T) {
 	x.settle("rdma")
 	x.peers[0].Forget()
 	x.await("both ends to close", func() bool { return a.Usage().Conns == 0 })
+}
+
+// A caller who does not attend takes a frame before the loop has noticed it. The next frame must still wake the loop.
+func TestPollRDMALeavesTheRailArmed(t *testing.T) {
+	simulateRails(t, 1, time.Hour)
+	x := newTraffic(t, func(c *Config) { c.HeartbeatEvery, c.HeartbeatLimit = time.Hour, 2*time.Hour })
+	x.send(5)
+	x.settle("rdma")
+	m := x.meshes[0]
+	require.NoError(t, m.lp.ep.Mod(m.lp.data.FD(), 0, tokenData))
+	x.send(1)
+	x.await("the caller's frame", func() bool { m.PollRDMA(); return x.received[0].Load() == x.sent })
+	require.NoError(t, m.lp.ep.Mod(m.lp.data.FD(), host.ReadyIn, tokenData))
+	x.send(1)
+	x.settle("rdma")
 }
