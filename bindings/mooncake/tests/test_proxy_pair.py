@@ -22,7 +22,7 @@ from test_vllm import EXAMPLE, Server
 pytestmark = pytest.mark.long
 
 JSON = {"Content-Type": "application/json"}
-LONG = 6000  # tokens, which take some seconds to generate
+LONG = 2000  # tokens, which take some seconds to generate
 
 
 class Engine(Server):
@@ -62,12 +62,14 @@ class Deployment(contextlib.ExitStack):
         return port
 
 
-@pytest.fixture(scope="module", params=["mooncake", "nixl"])
+@pytest.fixture(scope="module", params=["mooncake", "mooncake --enable-scale-out", "nixl"], ids=["default", "aborts", "nixl"])
 def pair(request, tmp_path_factory):
-    with Deployment(tmp_path_factory.mktemp(request.param), "--tokenizer", GRANITE, protocol=request.param) as d:
+    protocol, *flags = request.param.split()
+    with Deployment(tmp_path_factory.mktemp(protocol), "--tokenizer", GRANITE, protocol=protocol) as d:
+        d.aborts = request.param != "mooncake"
         bootstrap = str(next(PORTS))
         d.env |= {"VLLM_MOONCAKE_BOOTSTRAP_PORT": bootstrap, "VLLM_ENABLE_RESPONSES_API_STORE": "1", "UCX_NET_DEVICES": "lo"}
-        flags = ["--max-model-len", "8192"]
+        flags += ["--max-model-len", "8192"]
         d.prefiller, d.decoder = (d.engine(role, *flags, VLLM_NIXL_SIDE_CHANNEL_PORT=str(next(PORTS))) for role in ("kv_producer", "kv_consumer"))
         d.prefiller.wait()
         d.decoder.wait()
@@ -141,6 +143,22 @@ def test_the_load_of_other_clients(pair):
     until(lambda: others() == 0)
 
 
+def test_requests_that_the_engines_refuse(pair):
+    for stream in [False, True] * 3:
+        assert request(pair.port, "POST", "/v1/completions", {"prompt": [5] * 9000, "stream": stream}, **JSON)[0] == 400
+    assert completion(pair.port, story(3), False)[0]
+
+
+def test_a_decode_ends_with_its_client(pair):
+    for stream in (False, True) if pair.aborts else (True,):
+        before = pair.decoder.metric("generation_tokens_total")
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", pair.port)) as client:
+            client.request("POST", "/v1/completions", json.dumps({"prompt": "a", "max_tokens": LONG, "ignore_eos": True, "stream": stream}))
+            until(lambda before=before: pair.decoder.metric("generation_tokens_total") > before)
+        until(lambda: not pair.decoder.metric("num_requests_running"))
+        assert pair.decoder.metric("generation_tokens_total") - before < LONG / 2
+
+
 def test_clients_that_disconnect(pair):
     """A third of the clients leave, at moments from the first milliseconds to the time that an answer takes."""
     durations = [1.0]
@@ -172,8 +190,9 @@ def test_clients_that_disconnect(pair):
         assert time.monotonic() < deadline, f"KV usage of the prefiller and the decoder: {used}"
 
 
-def test_the_prefiller_exits_after_the_handover(pair):
+def test_the_prefiller_exits_after_the_handover(pair, monkeypatch):
     """This ends the prefiller, so it comes last."""
+    monkeypatch.setattr(engines, "PATIENCE", 600)
     before = pair.decoder.metric("generation_tokens_total")
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(post, pair.port, "/v1/completions", {"prompt": story(2), "max_tokens": LONG, "ignore_eos": True})

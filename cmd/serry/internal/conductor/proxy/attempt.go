@@ -7,7 +7,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"net/http/httptrace"
 	"strconv"
 	"strings"
 	"sync"
@@ -23,8 +22,8 @@ import (
 // prefillGrace is how long a finished request waits for the end of an engine's answer. Cancelling that would close the connection.
 const prefillGrace = 100 * time.Millisecond
 
-// attempt is one try of a call on one placement. The first failure ends its context, and with it both legs, except for a Mooncake
-// prefill that a decoder may be waiting for: see startPrefill.
+// attempt is one try of a call on one placement. The first failure ends its context, and with it both legs. So does a client that
+// leaves, except with Mooncake's protocol (handover.go).
 type attempt struct {
 	*call
 	*placement
@@ -38,7 +37,8 @@ type attempt struct {
 	rewritten []byte      // events for the client
 	pinned    atomic.Bool // only this decoder can finish the answer
 
-	leg *prefillLeg // nil unless both legs run at once
+	outlives bool          // its client
+	leg      chan struct{} // closed when a prefill that runs beside the decode has ended
 
 	mu          sync.Mutex
 	prefillDone bool
@@ -53,6 +53,11 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 	if try > 0 { // an engine may still know the id of the earlier attempt
 		a.engineID += "-retry" + strconv.Itoa(try)
 	}
+	if a.outlives = a.prefiller != nil && p.cfg.Protocol == Mooncake && ctx.Err() == nil; a.outlives {
+		var cancel context.CancelFunc
+		ctx, cancel = outlivingClient(ctx)
+		defer cancel()
+	}
 	a.ctx, a.cancel = context.WithCancelCause(ctx)
 	a.stall = time.AfterFunc(p.cfg.StallTimeout, a.stalled)
 	output := 0
@@ -60,10 +65,11 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		a.cancel(nil)
 		a.memory.release()
 		p.fleet.recordOutcome(placed, f)
-		a.finish(output, f)
-		a.mu.Lock() // a prefill leg that goes on must not start the timer again
+		if a.leg != nil {
+			<-a.leg
+		}
+		p.fleet.finish(placed, output, f)
 		a.stall.Stop()
-		a.mu.Unlock()
 	}()
 	// A request moves on if it can. If not, an engine that fails its health checks may still finish it.
 	defer context.AfterFunc(a.decoder.life, func() { a.abort(lost(a.decoder)) })()
@@ -81,14 +87,13 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 			a.stall.Stop()
 			defer time.AfterFunc(time.Duration(a.predicted*float64(time.Second)), func() { p.fleet.prefilled(placed, false, true) }).Stop()
 		}
-	case p.cfg.Protocol.sequential(c.request):
-		var prefillBody []byte
-		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
-		answer, f := a.prefill(a.ctx, prefillBody, &a.memory)
-		if f != nil {
+	case p.cfg.Protocol != SGLang:
+		if body, f = a.prefillFirst(); f != nil {
 			return a.cause(f)
 		}
-		body = p.cfg.Protocol.decodeAfter(c.request, answer, body)
+		if a.outlives && !c.request.stream {
+			defer context.AfterFunc(c.http.Context(), a.abortDecode)()
+		}
 	default:
 		var prefillBody []byte
 		prefillBody, body = p.cfg.Protocol.bodies(c.request, a.prefiller)
@@ -102,7 +107,7 @@ func (c *call) attempt(ctx context.Context, try int, placed *placement, d *polic
 		return a.cause(f)
 	}
 	if a.leg != nil {
-		a.leg.wait(a.ctx, prefillGrace)
+		a.awaitPrefill()
 	}
 	return nil
 }
@@ -123,7 +128,7 @@ func (a *attempt) cause(f *failure) *failure {
 	case context.DeadlineExceeded:
 		return fail(http.StatusGatewayTimeout, "timeout", "the request did not finish within %v", a.proxy.cfg.Timeout)
 	}
-	return fail(statusClientGone, "client_gone", "the client has disconnected")
+	return clientGone()
 }
 
 // abort ends both legs, unless the decoder has begun an answer that no other one can continue.
@@ -151,6 +156,9 @@ func (a *attempt) commit(response *http.Response) bool {
 		a.broken = false
 		a.proxy.metrics.continued.WithLabelValues(streamContinued).Inc()
 		a.proxy.cfg.Log.Info("stream continued", "request", a.id, "instance", a.decoder.instance.Name)
+	}
+	if a.committed && a.outlives && a.request.stream { // the decoder has pulled the blocks
+		context.AfterFunc(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
 	if a.committed && !a.answered {
 		a.answered = true
@@ -235,11 +243,7 @@ func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]b
 
 // decode runs the decode leg and answers the client. It returns the number of tokens of one choice, if that is known.
 func (a *attempt) decode(body []byte) (int, *failure) {
-	ctx := a.ctx
-	if a.leg != nil && a.proxy.cfg.Protocol == Mooncake {
-		ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { a.leg.awaited.Store(true) }})
-	}
-	response, f := a.post(ctx, a.decoder, body, &a.memory)
+	response, f := a.post(a.ctx, a.decoder, body, &a.memory)
 	if f != nil {
 		return 0, f
 	}
@@ -261,6 +265,9 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 	answer, f := a.readObject(a.decoder, response.Body, &a.memory)
 	if f != nil {
 		return 0, f
+	}
+	if a.outlives && a.http.Context().Err() != nil {
+		return 0, clientGone()
 	}
 	if a.vllm && gjson.GetBytes(answer, `choices.#(finish_reason=="abort")`).Exists() { // as when vLLM shuts down
 		return 0, a.resumeFailure(resume.ErrAborted)

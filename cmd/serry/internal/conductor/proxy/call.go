@@ -30,7 +30,7 @@ type call struct {
 	holder  *engine // of the stored response that the request continues
 
 	memory  allowance    // of the body
-	holders atomic.Int32 // of the call's share of the limits: the handler, and prefill legs that outlive their attempts
+	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
 
 	opened   bool           // the client has been sent status 200 with keep-alive comments, so an error can only be an event
 	answered bool           // the client has been sent part of an answer, so another attempt can only continue a stream
@@ -150,7 +150,7 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 		}
 		if placed.vllm && !c.awaitInstance(ctx, failed) {
 			if c.http.Context().Err() != nil {
-				return fail(statusClientGone, "client_gone", "the client has disconnected")
+				return clientGone()
 			}
 			return p.noInstance()
 		}

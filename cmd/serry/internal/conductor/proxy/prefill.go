@@ -4,92 +4,35 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"sync/atomic"
 	"time"
 
 	"github.com/tidwall/gjson"
 )
 
-const (
-	// pullTimeout is how long a vLLM decoder waits for a Mooncake prefill, by default. Cancelling the prefill later does no harm.
-	pullTimeout = 480 * time.Second
-
-	// usageWait is how long an answer's usage waits for the prefiller's. The prefill has ended by then, so that is on its way.
-	usageWait = 5 * time.Second
-)
-
-// prefillLeg is a prefill that runs beside its decode leg.
-type prefillLeg struct {
-	cancel  context.CancelFunc
-	done    chan struct{}
-	awaited atomic.Bool // a Mooncake decoder may have been told to pull its blocks
-}
-
-// wait returns when the leg or ctx has ended, or after limit.
-func (l *prefillLeg) wait(ctx context.Context, limit time.Duration) {
-	if !l.ended() {
-		select {
-		case <-l.done:
-		case <-ctx.Done():
-		case <-time.After(limit):
-		}
-	}
-}
-
-func (l *prefillLeg) ended() bool {
-	select {
-	case <-l.done:
-		return true
-	default:
-		return false
-	}
-}
-
-// startPrefill sends the prefill leg in the background. The leg does not end with the attempt's context; finish decides that. In
-// vLLM, a Mooncake decoder's pull holds one of the prefiller's few sender tasks until the prefill has finished. An aborted prefill
-// never finishes, so the task and the decoder's blocks would be held for pullTimeout.
+// startPrefill sends SGLang's prefill leg in the background.
 func (a *attempt) startPrefill(body []byte) {
-	ctx, cancel := context.WithCancel(a.prefiller.life)
-	a.leg = &prefillLeg{cancel: cancel, done: make(chan struct{})}
+	a.leg = make(chan struct{})
 	go func() {
-		defer close(a.leg.done)
+		defer close(a.leg)
 		memory := allowance{pool: a.proxy.buffered}
 		defer memory.release()
-		_, f := a.prefill(ctx, body, &memory)
-		if f != nil && ctx.Err() == nil {
+		if _, f := a.prefill(a.ctx, body, &memory); f != nil {
 			a.abort(f)
 		}
 	}()
 }
 
-// finish ends the prefill leg and the placement of an attempt that has ended. A leg that a decoder waits for runs on, and keeps its
-// place in the prefiller's queue and its request's share of the proxy's limits.
-func (a *attempt) finish(output int, f *failure) {
-	fleet, leg := a.proxy.fleet, a.leg
-	if leg == nil || leg.ended() || !leg.awaited.Load() {
-		if leg != nil {
-			leg.cancel()
-			<-leg.done
-		}
-		fleet.finish(a.placement, output, f)
-		return
+// awaitPrefill gives the prefiller of a finished request time to end its answer.
+func (a *attempt) awaitPrefill() {
+	select {
+	case <-a.leg:
+	case <-a.ctx.Done():
+	case <-time.After(prefillGrace):
 	}
-	if f == nil { // the prefill is over, and only its answer is late
-		fleet.finish(a.placement, output, f)
-	}
-	a.holders.Add(1)
-	go func() {
-		defer a.call.release()
-		leg.wait(context.Background(), pullTimeout)
-		leg.cancel()
-		<-leg.done
-		if f != nil {
-			fleet.finish(a.placement, output, f)
-		}
-	}()
 }
 
-// prefill runs the prefill leg to its end. It returns the answer, unless that was streamed, as SGLang's is.
+// prefill runs the prefill leg to its end. It returns the answer, unless that was streamed, as SGLang's is. It also does so if
+// the request is rejected now.
 func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (answer []byte, f *failure) {
 	response, f := a.post(ctx, a.prefiller, body, memory)
 	if f != nil {
@@ -123,7 +66,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	a.mu.Unlock()
 	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
 	if refusal != "" && running {
-		return nil, a.proxy.refuse(refusal, wait)
+		return answer, a.proxy.refuse(refusal, wait)
 	}
 	return answer, nil
 }
@@ -158,16 +101,10 @@ func (a *attempt) correctUsage(object []byte) []byte {
 	if a.prefiller == nil || protocol == SGLang || !bytes.Contains(object, cacheKey) || !a.api.cachedTokens(a.api.usageOf(object)).Exists() {
 		return object
 	}
-	if a.leg != nil {
-		a.leg.wait(a.ctx, usageWait)
-	}
-	a.mu.Lock()
-	usage := a.usage
-	a.mu.Unlock()
-	if protocol == NIXL && a.api.cachedTokens(usage).Type != gjson.Number { // its transfer parameters may have carried the count
+	if protocol == NIXL && a.api.cachedTokens(a.usage).Type != gjson.Number { // its transfer parameters may have carried the count
 		return object
 	}
-	return a.api.withCacheOf(object, usage)
+	return a.api.withCacheOf(object, a.usage)
 }
 
 // correctStreamUsage applies correctUsage to some complete events.

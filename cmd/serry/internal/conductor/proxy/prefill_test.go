@@ -1,9 +1,12 @@
 package proxy
 
 import (
+	"context"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -31,42 +34,61 @@ func (r *rig) instance(e *server) gjson.Result {
 	return r.get("/instances").Get(`#(url=="` + e.URL + `")`)
 }
 
+// leaving is background without the network, so the proxy knows at once that the client has left.
+func (r *rig) leaving(body string) (leave func()) {
+	ctx, cancel := context.WithCancel(r.t.Context())
+	request := httptest.NewRequestWithContext(ctx, "POST", "/v1/completions", strings.NewReader(body))
+	request.Header.Set(requestIDHeader, "id")
+	go r.proxy.ServeHTTP(httptest.NewRecorder(), request)
+	return cancel
+}
+
 func TestMooncakePrefillOutlivesItsClient(t *testing.T) {
 	r, busy := start(t, func(c *Config) { c.MaxRequests = 1 }, P, D), make(chan struct{})
-	p, fabric := r.engines[0], r.engines[0].engine.Fabric
+	p, d, fabric := r.engines[0], r.engines[1], r.engines[0].engine.Fabric
 	p.change(func() { p.engine.Busy = busy })
-	leave := r.background(streamed)
-	r.until(func() bool { return len(p.requests()) == 1 && fabric.Unmatched() == 1 })
+	leave := r.leaving(streamed)
+	r.until(func() bool { return len(p.requests()) == 1 })
 	leave()
-	r.until(func() bool { return strings.Contains(r.get("/metrics").Raw, `requests_total{status="499"} 1`) })
 	require.EqualValues(t, 1, r.instance(p).Get("queued").Int(), "it still loads the prefiller")
 	r.refused(r.post(whole), http.StatusServiceUnavailable, "overloaded")
 	close(busy)
 	require.NoError(t, r.proxy.Wait(t.Context()))
-	require.Zero(t, fabric.Unmatched(), "the decoder's pull has been served")
+	require.EqualValues(t, 1, d.requests()[0].body.Get("max_tokens").Int())
+	require.Zero(t, fabric.Unmatched(), "the decoder has pulled the blocks")
 	r.served(r.post(whole))
 }
 
-func TestRetryDoesNotWaitForTheEarlierPrefill(t *testing.T) {
-	r, busy := start(t, nil, P, D), make(chan struct{})
-	p := r.engines[0]
-	p.change(func() { p.engine.Busy = busy })
-	failOnce(r.engines[1:], crash)
-	status := r.later(whole)
-	r.until(func() bool { return len(p.requests()) == 2 })
-	require.EqualValues(t, 2, r.instance(p).Get("queued").Int())
-	close(busy)
-	require.Equal(t, http.StatusOK, status())
+// The decoder would pull blocks that never come, even if it refused the request too.
+func TestNoDecoderIsAskedAfterAFailedPrefill(t *testing.T) {
+	r := start(t, nil, P, D)
+	r.engines[0].fail(answer(http.StatusBadRequest, jsonType, `{"error":{"message":"too long","code":"long"}}`))
+	r.refused(r.post(whole), http.StatusBadRequest, "long")
+	require.Empty(t, r.engines[1].requests())
 }
 
-// Nobody would pull the blocks, so the prefiller would keep them.
-func TestPrefillIsCancelledIfNoDecoderWasReached(t *testing.T) {
-	r := start(t, func(c *Config) { c.ProbeInterval, c.Retries = time.Hour, 0 }, P, D)
-	r.engines[0].fail(hang)
-	r.engines[1].Close()
-	r.proxy.transport.CloseIdleConnections()
-	r.refused(r.post(whole), http.StatusBadGateway, "connection_failed")
-	require.Zero(t, r.instance(r.engines[0]).Get("requests").Int())
+// The decoder would pull a second time if its connection were closed.
+func TestMooncakeDecodeIsAbortedByItsID(t *testing.T) {
+	r, aborted, closed := start(t, nil, P, D), make(chan struct{}), make(chan error, 1)
+	d, abort := r.engines[1], sync.OnceFunc(func() { close(aborted) })
+	d.fail(func(w http.ResponseWriter, request *http.Request) {
+		if request.URL.Path == "/inference/v1/abort_requests" {
+			abort()
+			return
+		}
+		select {
+		case <-aborted:
+		case <-request.Context().Done():
+		}
+		closed <- request.Context().Err()
+		answer(http.StatusOK, jsonType, `{"choices":[{"finish_reason":"abort"}]}`)(w, request)
+	})
+	leave := r.leaving(whole)
+	r.until(func() bool { return len(d.requests()) == 1 })
+	leave()
+	require.NoError(t, <-closed)
+	require.Equal(t, "cmpl-id-0", d.requests()[1].body.Get("request_ids.0").Str)
+	r.until(func() bool { return r.get("/decisions/id").Get("status").Int() == statusClientGone })
 }
 
 func TestDecodeOutlivesItsPrefiller(t *testing.T) {

@@ -18,7 +18,7 @@ type Protocol string
 
 // The protocols.
 const (
-	Mooncake Protocol = "mooncake" // vLLM's MooncakeConnector: both at once, with one transfer id
+	Mooncake Protocol = "mooncake" // vLLM's MooncakeConnector: one after the other, with one transfer id
 	NIXL     Protocol = "nixl"     // vLLM's NixlConnector: the prefiller's answer tells the decoder where the blocks are
 	SGLang   Protocol = "sglang"   // both at once, with one bootstrap room
 )
@@ -42,12 +42,6 @@ func (p Protocol) splits(r *request) bool {
 	}
 	stored := r.api == responsesAPI && (r.has("previous_response_id") || r.get("background").Bool())
 	return r.api != generateAPI && !stored && r.choices == 1 && r.batch <= 1 && !r.get("use_beam_search").Bool()
-}
-
-// sequential reports whether the decode leg needs the prefiller's answer. The Messages API cannot keep a prefill from ending with a
-// stop token, after which a Mooncake prefiller frees the blocks, and a decoder would wait for them in vain.
-func (p Protocol) sequential(r *request) bool {
-	return p == NIXL || p == Mooncake && r.api == messagesAPI
 }
 
 // suspects returns the engines that the retry of a failed attempt avoids. An engine that waits for the other one of its pair also
@@ -82,9 +76,13 @@ func remoteFields(e *engine, engineID string) string {
 	return `"remote_bootstrap_addr":` + quote(e.bootstrapURL()) + `,"remote_engine_id":` + quote(engineID)
 }
 
-// vllmPrefill asks for exactly one token. vLLM keeps the blocks only of a request that has ended by its length, so nothing may
-// stop it earlier.
 func vllmPrefill(r *request, parameters string) []byte {
+	return oneToken(r, `{"do_remote_decode":true,"do_remote_prefill":false,`+parameters+`}`)
+}
+
+// oneToken asks for exactly one token. vLLM keeps the blocks only of a request that has ended by its length, so nothing may
+// stop it earlier.
+func oneToken(r *request, parameters string) []byte {
 	more := `"stream":false,"max_tokens":1,"ignore_eos":true,`
 	switch {
 	case r.api == responsesAPI:
@@ -101,16 +99,17 @@ func vllmPrefill(r *request, parameters string) []byte {
 			return false
 		}
 		return true
-	}, more+`"kv_transfer_params":{"do_remote_decode":true,"do_remote_prefill":false,`+parameters+`}`)
+	}, more+`"kv_transfer_params":`+parameters)
 }
 
 // decodeAfter returns what the decoder is sent after a prefiller's answer: NIXL's parameters from that, or the planned body. If the
-// prefiller has kept no blocks, the decoder computes the prompt itself.
+// prefiller has kept no blocks, the decoder computes the prompt itself. That happens when a message's first token is a stop token,
+// which that API cannot prevent.
 func (p Protocol) decodeAfter(r *request, answer, planned []byte) []byte {
 	if parameters := gjson.GetBytes(answer, "kv_transfer_params"); p == NIXL && parameters.IsObject() {
 		return r.encode(nil, `"kv_transfer_params":`+parameters.Raw)
 	}
-	if p == Mooncake && gjson.GetBytes(answer, "stop_reason").Str == "max_tokens" {
+	if p == Mooncake && (r.api != messagesAPI || gjson.GetBytes(answer, "stop_reason").Str == "max_tokens") {
 		return planned
 	}
 	return r.encode(nil, "")

@@ -220,6 +220,7 @@ func TestChatHits(t *testing.T) {
 func TestRejection(t *testing.T) {
 	r := start(t, func(c *Config) { c.Policy.TTFT = 30 }, P, D)
 	r.engines[0].fail(hang)
+	defer r.proxy.cancel()                                                       // the prefill outlives its client
 	defer r.background(`{"prompt":"` + strings.Repeat("long", 500_000) + `"}`)() // about 245 s by the published model
 	r.until(func() bool { return len(r.engines[0].requests()) == 1 })
 	a := r.post(whole)
@@ -231,14 +232,16 @@ func TestRejection(t *testing.T) {
 	require.Equal(t, "ttft", r.get("/decisions/"+a.Header.Get(requestIDHeader)).Get("attempts.0.rejected").Str)
 }
 
-func TestLateRejectionCancelsTheDecoder(t *testing.T) {
+func TestLateRejectionFreesTheBlocks(t *testing.T) {
 	r := start(t, func(c *Config) { c.Policy.TBT, c.Policy.Rejection, c.Protocol = 0.001, policy.Late, NIXL }, P, D)
 	r.engines[1].fail(hang)
 	defer r.background(whole)()
 	r.until(func() bool { return len(r.engines[1].requests()) == 1 })
 	r.refused(r.post(whole), http.StatusTooManyRequests, "tbt_objective")
 	require.Len(t, r.engines[0].requests(), 2)
-	require.Len(t, r.engines[1].requests(), 1)
+	r.until(func() bool { return len(r.engines[1].requests()) == 2 })
+	require.Equal(t, "[1,true]", r.engines[1].requests()[1].body.Get("[max_tokens,kv_transfer_params.do_remote_prefill]").Raw)
+	r.proxy.cancel() // the decoder hangs
 }
 
 func TestDrain(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"net"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/conductor/kvevents"
@@ -23,7 +24,9 @@ type rank struct {
 	header          string // the value of rankHeader that selects it; empty for none
 	remote          string // Mooncake's transfer parameters that name it
 
-	suspectUntil time.Time // under the fleet's lock; all other fields are constant
+	// Only these change.
+	suspectUntil  time.Time // under the fleet's lock
+	refusesAborts atomic.Bool
 }
 
 // runEnd is the cause with which a rank's life ends.

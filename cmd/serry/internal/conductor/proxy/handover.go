@@ -1,0 +1,93 @@
+package proxy
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/tidwall/gjson"
+)
+
+// With vLLM's protocols the legs run one after the other. A Mooncake prefiller needs exactly one pull for each finished prefill.
+// Without one it keeps the blocks for eight minutes. A pull for which it has no blocks holds one of its few sender tasks for as long,
+// and some of those stop it. A decoder sends a pull for each request that it gets, even one that it refuses, and a second one if the
+// connection closes during a request that is not streamed. So the decoder is asked only after the prefill has succeeded, and a
+// client that leaves does not simply close the connections.
+
+// abortInterval is the time between requests to abort a decode. One that overtakes the decode has no effect.
+const abortInterval = time.Second
+
+func clientGone() *failure {
+	return fail(statusClientGone, "client_gone", "the client has disconnected")
+}
+
+// outlivingClient returns a context with only the deadline of ctx.
+func outlivingClient(ctx context.Context) (context.Context, context.CancelFunc) {
+	deadline, _ := ctx.Deadline()
+	return context.WithDeadline(context.WithoutCancel(ctx), deadline)
+}
+
+// prefillFirst runs a vLLM prefill leg, and returns what the decoder is sent.
+func (a *attempt) prefillFirst() ([]byte, *failure) {
+	protocol := a.proxy.cfg.Protocol
+	prefill, decode := protocol.bodies(a.request, a.prefiller)
+	answer, f := a.prefill(a.ctx, prefill, &a.memory)
+	if answer == nil {
+		return nil, f
+	}
+	decode = protocol.decodeAfter(a.request, answer, decode)
+	if f == nil && a.http.Context().Err() != nil {
+		f = clientGone()
+	}
+	if f != nil {
+		a.discardBlocks(gjson.GetBytes(decode, "kv_transfer_params"))
+	}
+	return decode, f
+}
+
+// discardBlocks has the decoder pull the blocks of a prefill that is not needed after all, and generate one token.
+func (a *attempt) discardBlocks(parameters gjson.Result) {
+	if !parameters.IsObject() {
+		return
+	}
+	p, header := a.proxy, a.proxy.engineHeader(a.http.Header, a.engineID)
+	a.holders.Add(1)
+	go func() {
+		defer a.call.release()
+		ctx, cancel := context.WithTimeout(a.decoder.life, p.cfg.StallTimeout)
+		defer cancel()
+		p.tell(ctx, "discard", a.decoder.engine.URL+a.api.path, header, oneToken(a.request, parameters.Raw))
+	}()
+}
+
+// abortDecode asks the decoder to end a request that is not streamed and whose client has left, until it has. The request runs to its
+// end if the decoder's operator has not enabled that route, if it is one of the Responses API, or if others have its id too.
+func (a *attempt) abortDecode() {
+	p, e := a.proxy, a.decoder.engine
+	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID+"-0") + "," + quote("chatcmpl-"+a.engineID) + "]}")
+	for a.ctx.Err() == nil && !a.decoder.refusesAborts.Load() {
+		if p.decisions.running(a.id) == 1 {
+			status := p.tell(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", p.engineHeader(a.http.Header, a.engineID), body)
+			if (status == http.StatusForbidden || status == http.StatusNotFound) && !a.decoder.refusesAborts.Swap(true) {
+				p.cfg.Log.Warn("requests that are not streamed run to their end after their client has left; start vLLM with --enable-scale-out to abort them",
+					"role", e.role, "url", e.URL)
+			}
+		}
+		select {
+		case <-time.After(abortInterval):
+		case <-a.ctx.Done():
+		}
+	}
+}
+
+// tell sends a request of whose answer only the status matters. It returns 0 without one.
+func (p *Proxy) tell(ctx context.Context, name, url string, header http.Header, body []byte) int {
+	response, err := p.send(ctx, name, http.MethodPost, url, header, body)
+	if err != nil {
+		return 0
+	}
+	defer response.Body.Close()
+	_, _ = io.CopyN(io.Discard, response.Body, maxProbeBody)
+	return response.StatusCode
+}
