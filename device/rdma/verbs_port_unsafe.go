@@ -112,7 +112,8 @@ type verbsDevice struct {
 
 func openDevice(d *C.struct_ibv_device) (*verbsDevice, error) {
 	if d.transport_type != C.IBV_TRANSPORT_IB {
-		return nil, errors.New("only InfiniBand and RoCE devices are supported, not iWARP; exclude it with SERRY_RDMA_DEVICES")
+		return nil, errors.New("only InfiniBand and RoCE devices are supported, not iWARP; exclude it with SERRY_RDMA_DEVICES, " +
+			"or for eRDMA load the driver with compat_mode=1")
 	}
 	context, err := C.verbs_open(d)
 	if context == nil {
@@ -134,6 +135,9 @@ func openDevice(d *C.struct_ibv_device) (*verbsDevice, error) {
 
 func (d *verbsDevice) close() { C.verbs_close(d.context) }
 
+// maxGIDs is the most entries for which libibverbs can be asked: it refuses a buffer above 65,535 bytes.
+const maxGIDs = 65535 / C.sizeof_struct_ibv_gid_entry
+
 // activePort returns the present attributes and GIDs of a port, or an error if it is not active.
 func (d *verbsDevice) activePort(number int) (attr C.struct_ibv_port_attr, table []gid, err error) {
 	if code := C.verbs_query_port(d.context, C.uint8_t(number), &attr); code != 0 {
@@ -147,7 +151,7 @@ func (d *verbsDevice) activePort(number int) (attr C.struct_ibv_port_attr, table
 		return attr, nil, fmt.Errorf("%w; check its cable, and that a subnet manager runs", ErrPortDown)
 	}
 	// The library returns the valid entries of all ports at once.
-	entries := make([]C.struct_ibv_gid_entry, max(int(attr.gid_tbl_len), 256)*int(d.attr.phys_port_cnt))
+	entries := make([]C.struct_ibv_gid_entry, min(max(int(attr.gid_tbl_len), 256)*int(d.attr.phys_port_cnt), maxGIDs))
 	n := C.verbs_query_gids(d.context, &entries[0], C.size_t(len(entries)))
 	if n < 0 {
 		return attr, nil, fmt.Errorf("cannot read the GID table: %w", syscall.Errno(-n))

@@ -24,6 +24,7 @@ func Config(devices string) (rdma.Config, error) {
 		StrictOrder:  get(&errs, knob.RDMARelaxedOrdering) == 0,
 		Provider:     get(&errs, knob.RDMAProvider),
 	}
+	get(&errs, knob.RDMAConnections) // only checked here: see Connections
 	if index := get(&errs, knob.RDMAGIDIndex); index >= 0 {
 		cfg.GIDIndex = &index
 	}
@@ -57,4 +58,22 @@ func get[T any](errs *[]error, k *knob.Knob[T]) T {
 		v, _, _ = k.LookupIn(func(string) string { return "" })
 	}
 	return v
+}
+
+// maxConnections bounds Connections.
+const maxConnections = 4
+
+// Connections returns how many connections a busy pair of ports gets. A queue pair uses one member of a bond and one ECMP path,
+// and has few reads outstanding. EFA spreads the packets of one endpoint over all paths.
+func Connections(a, b rdma.Port) int {
+	n := get(new([]error), knob.RDMAConnections)
+	switch {
+	case a.Fabric == rdma.EFA:
+		return 1
+	case n > 0:
+		return min(n, maxConnections)
+	case strings.Contains(a.Device, "bond"), strings.Contains(b.Device, "bond"), min(a.Gbps, b.Gbps) >= 400:
+		return 2
+	}
+	return 1
 }

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/hardware/discover"
 )
 
 // Discover is replaced by tests that use simulated adapters.
@@ -42,8 +43,13 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	if none {
 		return nil, nil
 	}
+	host := discover.Host()
+	adapters := inPCIOrder(survey.Adapters, func(device string) string {
+		nic, _ := host.NIC(device)
+		return nic.PCI.Address
+	})
 	var names, all []string
-	for _, a := range survey.Adapters[:min(len(survey.Adapters), Max)] {
+	for _, a := range adapters[:min(len(adapters), Max)] {
 		names, all = append(names, a.Port().Device), append(all, Name(a.Port()))
 	}
 	preference, err := NewPreference(names)
@@ -51,7 +57,7 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 		return nil, err
 	}
 	log.Info("using RDMA, which has been tested on Soft-RoCE only", "ports", all)
-	return New(survey.Adapters, forced, preference.For), nil
+	return New(adapters, forced, preference.For), nil
 }
 
 // isMistake is false for a port that is down. The other ports are used then, so that a process can restart after a link has failed.

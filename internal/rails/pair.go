@@ -1,13 +1,19 @@
 package rails
 
-import "github.com/serry-project/serry/device/rdma"
+import (
+	"cmp"
+	"slices"
+
+	"github.com/serry-project/serry/device/rdma"
+)
 
 // Pair is a local and a remote port, by their indices.
 type Pair struct{ Local, Remote int }
 
-// How well two ports can be expected to reach each other.
+// How well two ports can be expected to reach each other. Only a test read tells whether they do.
 const (
 	apart      = iota
+	linkLocal  // unused ports and virtual functions have such addresses too
 	routed     // RoCE ports of one IP family
 	sameSubnet // or two EFA ports
 )
@@ -21,13 +27,18 @@ func nearness(a, b rdma.Port) int {
 		return sameSubnet
 	case x.Is4() != y.Is4() || x.IsLinkLocalUnicast() != y.IsLinkLocalUnicast():
 		return apart
+	case x.IsLinkLocalUnicast():
+		return linkLocal
 	case x == y || a.IP.Contains(y) || b.IP.Contains(x):
 		return sameSubnet
 	}
 	return routed
 }
 
-// PairsWith is Pairs for the remote ports in a bit mask. If ports share subnets, it pairs only those.
+// Reachable reports whether two ports are worth a test read.
+func Reachable(a, b rdma.Port) bool { return nearness(a, b) != apart }
+
+// PairsWith is Pairs for the remote ports in a bit mask.
 func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
 	var chosen []rdma.Port
 	var index []int
@@ -37,62 +48,91 @@ func PairsWith(local, remote []rdma.Port, mask uint64) (pairs []Pair) {
 		}
 	}
 	for _, p := range Pairs(local, chosen) {
-		if nearness(local[p.Local], chosen[p.Remote]) == bestNearness(local, remote) {
-			pairs = append(pairs, Pair{p.Local, index[p.Remote]})
-		}
+		pairs = append(pairs, Pair{p.Local, index[p.Remote]})
 	}
 	return pairs
 }
 
-// bestNearness returns the nearness of the nearest two ports, and at least routed.
-func bestNearness(local, remote []rdma.Port) int {
-	n := routed
-	for _, a := range local {
-		for _, b := range remote {
-			n = max(n, nearness(a, b))
-		}
+// Pairs chooses the ports to connect first. Each port takes a partner in its own subnet if there is one, and otherwise a routed one.
+// Link-local addresses are paired only if nothing else is. As few ports as possible are used twice.
+//
+// Both lists are in PCI order, and equal partners are taken in that order, which keeps traffic on its rail in a rail-optimised
+// network. Lists of different lengths do not line up, so there equal names come first.
+func Pairs(local, remote []rdma.Port) []Pair {
+	p := pairing{local: local, remote: remote, localUses: make([]int, len(local)), remoteUses: make([]int, len(remote))}
+	p.pairAt(sameSubnet)
+	p.pairAt(routed)
+	if len(p.pairs) == 0 {
+		p.pairAt(linkLocal)
 	}
-	return n
+	return p.pairs
 }
 
-// Pairs chooses the ports to connect. It pairs ports of one subnet, and relies on routing only if no two ports share a subnet. Each
-// port that has such a partner is used, and as few as possible twice. Among equal partners a port takes that of its own name, or
-// else the next in order, which keeps traffic on its rail in a rail-optimised network.
-func Pairs(local, remote []rdma.Port) (pairs []Pair) {
-	least := bestNearness(local, remote)
-	localUses, remoteUses := make([]int, len(local)), make([]int, len(remote))
-	add := func(l, r int) {
-		if l >= 0 && r >= 0 {
-			pairs = append(pairs, Pair{l, r})
-			localUses[l]++
-			remoteUses[r]++
-		}
+// pairing is the state of Pairs.
+type pairing struct {
+	local, remote         []rdma.Port
+	localUses, remoteUses []int
+	pairs                 []Pair
+}
+
+func (p *pairing) add(l, r int) {
+	if l >= 0 && r >= 0 {
+		p.pairs = append(p.pairs, Pair{l, r})
+		p.localUses[l]++
+		p.remoteUses[r]++
 	}
-	for l, a := range local {
-		for r, b := range remote {
-			if localUses[l]+remoteUses[r] == 0 && Name(a) == Name(b) && nearness(a, b) == least {
-				add(l, r)
+}
+
+// pairAt gives each port that has no partner yet one of the given nearness.
+func (p *pairing) pairAt(near int) {
+	for l, a := range p.local {
+		for r, b := range p.remote {
+			if len(p.local) != len(p.remote) && p.localUses[l]+p.remoteUses[r] == 0 && Name(a) == Name(b) && a.Gbps == b.Gbps && nearness(a, b) == near {
+				p.add(l, r)
 			}
 		}
 	}
-	partner := func(a rdma.Port, others []rdma.Port, uses []int) int {
-		best := -1
-		for i, b := range others {
-			if nearness(a, b) == least && (best < 0 || uses[i] < uses[best]) {
-				best = i
-			}
-		}
-		return best
-	}
-	for l, a := range local {
-		if localUses[l] == 0 {
-			add(l, partner(a, remote, remoteUses))
+	for l, a := range p.local {
+		if p.localUses[l] == 0 {
+			p.add(l, partner(a, near, p.remote, p.remoteUses))
 		}
 	}
-	for r, b := range remote {
-		if remoteUses[r] == 0 {
-			add(partner(b, local, localUses), r)
+	for r, b := range p.remote {
+		if p.remoteUses[r] > 0 {
+			continue
+		}
+		// A port that only the peer has takes no data from a much faster port here, nor from one with a nearer partner.
+		l := partner(b, near, p.local, p.localUses)
+		nearer := func(other rdma.Port) bool { return nearness(p.local[l], other) > near }
+		if l >= 0 && !slower(b, p.local[l]) && !slices.ContainsFunc(p.remote, nearer) {
+			p.add(l, r)
 		}
 	}
-	return pairs
+}
+
+// slower reports whether a is known to have less than half of b's speed.
+func slower(a, b rdma.Port) bool { return a.Gbps > 0 && a.Gbps < b.Gbps/2 }
+
+// partner returns the index of the least used of the others that have the given nearness to a, or -1. Much slower ones come last.
+func partner(a rdma.Port, near int, others []rdma.Port, uses []int) int {
+	cost := func(i int) int {
+		if slower(others[i], a) {
+			return uses[i] + 2*Max
+		}
+		return uses[i]
+	}
+	best := -1
+	for i, b := range others {
+		if nearness(a, b) == near && (best < 0 || cost(i) < cost(best)) {
+			best = i
+		}
+	}
+	return best
+}
+
+// inPCIOrder sorts adapters by the address of their device. Those without one keep their order, in front.
+func inPCIOrder(adapters []rdma.Adapter, address func(device string) string) []rdma.Adapter {
+	return slices.SortedStableFunc(slices.Values(adapters), func(a, b rdma.Adapter) int {
+		return cmp.Compare(address(a.Port().Device), address(b.Port().Device))
+	})
 }

@@ -29,12 +29,16 @@ func ports(text string) (list []rdma.Port) {
 
 func TestPairs(t *testing.T) {
 	for _, c := range []struct{ why, local, remote, want string }{
-		{"by name within a subnet", "a=ib b=ib", "b=ib a=ib", "a-a b-b"},
+		{"in PCI order, whatever the names", "a=ib b=ib", "b=ib c=ib", "a-b b-c"},
+		{"by name if a port is missing", "a=ib c=ib", "a=ib b=ib c=ib", "a-a c-c a-b"},
+		{"link-local addresses last", "a=fe80::1/64 b=10.0.0.0/31", "a=fe80::2/64 b=10.0.0.2/31", "b-b"},
+		{"but before nothing", "a=fe80::1/64", "a=fe80::2/64", "a-a"},
 		{"in order without equal names", "a=ib b=ib", "x=ib y=ib", "a-x b-y"},
 		{"never InfiniBand with RoCE", "a=ib", "a=10.0.0.2/24", ""},
 		{"not across InfiniBand subnets", "a=ib b=ib2", "a=ib2", "b-a"},
 		{"the subnet before the name", "a=10.0.0.1/24 b=10.0.1.1/24", "a=10.0.1.2/24 b=10.0.0.2/24", "a-b b-a"},
-		{"no routing beside a shared subnet", "a=10.0.0.1/24 b=10.0.1.1/24", "a=10.0.0.2/24 b=10.0.2.2/24", "a-a"},
+		{"routing beside a shared subnet", "a=10.0.0.1/24 b=10.0.1.1/24", "a=10.0.0.2/24 b=10.0.2.2/24", "a-a b-b"},
+		{"no second partner by routing", "a=10.0.0.1/24", "a=10.0.0.2/24 b=10.0.2.2/24", "a-a"},
 		{"routed rails", "a=10.0.0.0/31 b=10.1.0.0/31", "a=10.0.0.2/31 b=10.1.0.2/31", "a-a b-b"},
 		{"not across IP families", "a=10.0.0.1/24", "a=fd00::1/64", ""},
 		{"every port of the larger side", "a=ib", "a=ib b=ib c=ib", "a-a a-b a-c"},
@@ -94,4 +98,14 @@ func TestForcedOpenToleratesWhatOnlyCostsARail(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, set.Rails(), 1)
 	require.Regexp(t, "WARN.*ignoring an invalid variable.*MC_GID_INDEX.*\n.*WARN.*the port is down", text.String())
+}
+
+func TestAdaptersAreInPCIOrder(t *testing.T) {
+	var adapters []rdma.Adapter
+	for _, p := range ports("a=ib b=ib c=ib") {
+		adapters = append(adapters, new(rdmatest.Network).NewAdapter(p))
+	}
+	address := map[string]string{"a": "0000:9a:00.0", "b": "0000:1b:00.0", "c": "0000:4f:00.0"}
+	sorted := inPCIOrder(adapters, func(device string) string { return address[device] })
+	require.Equal(t, ports("b=ib c=ib a=ib"), New(sorted, false, nil).Ports())
 }

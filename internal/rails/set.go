@@ -30,7 +30,7 @@ func New(adapters []rdma.Adapter, forced bool, prefer func(b []byte) uint64) *Se
 	}
 	s := &Set{forced: forced, prefer: prefer, usual: prefer(nil)}
 	for i, a := range adapters[:min(len(adapters), Max)] {
-		s.rails = append(s.rails, &Rail{Port: a.Port(), index: i, adapter: a})
+		s.rails = append(s.rails, &Rail{Port: a.Port(), index: i, adapter: a, prefer: prefer})
 	}
 	return s
 }
@@ -71,6 +71,7 @@ type Rail struct {
 	Port    rdma.Port
 	index   int
 	adapter rdma.Adapter
+	prefer  func(b []byte) uint64
 
 	mu      sync.Mutex
 	domain  rdma.Domain

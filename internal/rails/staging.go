@@ -75,7 +75,8 @@ func (r *Rail) Spare(d *gpu.Device) *Buffer {
 	return nil
 }
 
-// NewBuffer pins a new staging buffer. One for a GPU is on that GPU if the adapter can register it. The rail must have made an End.
+// NewBuffer pins a new staging buffer. One for a GPU is on that GPU if the rail is among its nearest and can register it, since
+// PCIe transfers between distant devices are slow or fail. The rail must have made an End.
 func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
 	if d == nil {
 		return r.newBuffer(r.domain, StagingBytes, false)
@@ -83,8 +84,10 @@ func (r *Rail) NewBuffer(d *gpu.Device) (b *Buffer, err error) {
 	b = &Buffer{For: d}
 	if b.onGPU, err = d.Create(StagingBytes); err == nil {
 		b.Bytes = b.onGPU.Bytes[:StagingBytes]
-		if b.Memory, err = r.pin(b.Bytes, d, 0, true); err == nil {
-			return b, nil
+		if r.prefer(b.Bytes)&r.Mask() != 0 {
+			if b.Memory, err = r.pin(b.Bytes, d, 0, true); err == nil {
+				return b, nil
+			}
 		}
 		b.onGPU.Close()
 	}

@@ -137,9 +137,23 @@ func (b *chainBuilder) add(locals *rails.Locals, op device.Op, local []byte, rem
 			b.copies, b.stagedBytes = append(b.copies, local), b.stagedBytes+n
 		}
 		r.Length = uint32(n)
-		b.requests, remote, local = append(b.requests, r), remote+uint64(n), local[n:]
+		b.push(r)
+		remote, local = remote+uint64(n), local[n:]
 	}
 	return true
+}
+
+// push appends a request, or extends the last one if both of its sides continue that. A queue pair has few reads outstanding.
+func (b *chainBuilder) push(r rdma.Request) {
+	if n := len(b.requests); n > 0 && !r.Inline {
+		last := &b.requests[n-1]
+		if size := uint64(last.Length); last.Remote+size == r.Remote && last.Local+size == r.Local && !last.Inline &&
+			last.RemoteKey == r.RemoteKey && last.LocalKey == r.LocalKey && last.Length+r.Length <= maxSliceBytes {
+			last.Length += r.Length
+			return
+		}
+	}
+	b.requests = append(b.requests, r)
 }
 
 func (b *chainBuilder) fillStage() error {

@@ -1,11 +1,13 @@
 package rma
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 
@@ -20,6 +22,10 @@ const (
 	maxBackoff   = 500 * time.Millisecond
 	// pinBackoff is how long a rail is left alone after memory could not be pinned for it.
 	pinBackoff = 30 * time.Second
+	// unprovenBackoff is the longest pause between the tests of a rail that has never passed one. Most such rails never will.
+	unprovenBackoff = 2 * time.Minute
+	// testTimeout bounds a test read, whatever the adapter's timeout is.
+	testTimeout = 2 * time.Second
 	// dialTimeout doubles with each failure, up to setupTimeout. It starts short, because TCP repeats a lost SYN only after a second.
 	dialTimeout = time.Second
 )
@@ -46,7 +52,7 @@ type attempt struct {
 
 // startDial dials a path, unless it has enough lanes or must wait.
 func (p *pool) startDial(x *path) {
-	if x.dialing || x.lanes >= p.perPath || x.kind == rail && x.lanes > 0 || now() < x.retryAt || p.ctx.Err() != nil {
+	if x.dialing || x.lanes >= cmp.Or(x.most, p.perPath) || now() < x.retryAt || p.ctx.Err() != nil {
 		return
 	}
 	a := &attempt{path: x, dial: x.Dial, timeout: min(dialTimeout<<min(x.failures/4, 3), setupTimeout), ask: x.kind == network && !p.asked}
@@ -77,7 +83,11 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 	case a.ask:
 		a.ports, a.near, err = askPorts(c)
 	case a.path.kind == rail:
-		a.rail, err = openRail(pool, c, a.path.rail, a.path.port)
+		limit := testTimeout
+		if o.Rails.Forced() { // a failure is an error then
+			limit = setupTimeout
+		}
+		a.rail, err = openRail(pool, c, a.path.rail, a.path.port, limit)
 	case a.path.kind == peerGPU:
 		a.peer, err = openPeer(c)
 	default:
@@ -93,6 +103,12 @@ func (p *pool) dialed(a *attempt) {
 	r, x := p.remote, a.path
 	x.dialing = false
 	switch {
+	case x.trial && !slices.Contains(p.all, x): // another partner has answered first
+		if a.err == nil {
+			a.rail.Close()
+			abort(a.rail.control.conn)
+		}
+		return
 	case a.err != nil:
 		x.via = a.via
 		p.failed(x, a.err)
@@ -127,6 +143,8 @@ func (p *pool) newLane(a *attempt) *lane {
 			patience = dialTimeout << min(x.failures, 3)
 		}
 		x.via, p.worked = a.via, true
+		p.narrow(x)
+		p.watchIdle()
 		return newRailLane(r, x, a.rail, patience)
 	}
 	for _, other := range p.lanes {
@@ -149,6 +167,12 @@ func (p *pool) failed(x *path, err error) {
 		p.control = (p.control + 1) % len(p.remote.route.Network)
 	case rails.IsPinError(err) && !p.set.Forced():
 		x.failures, x.retryAt = max(x.failures, 2), now()+pinBackoff
+	case errors.As(err, new(unreachableError)) && !x.worked:
+		x.failures = max(x.failures, 2) // the adapter has tried several times
+		if !p.refusesTCP() {            // otherwise work waits for the next attempt
+			x.retryAt = now() + min(maxBackoff<<min(2*(x.failures-2), 8), unprovenBackoff)
+		}
+		p.widen(x.rail)
 	}
 }
 

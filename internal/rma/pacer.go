@@ -13,6 +13,10 @@ const (
 	sampleBytes = 32 << 10
 	// decay is the weight of earlier samples against a new one.
 	decay = 0.85
+
+	// firstExpiry is how long a slow estimate lasts without a new sample. That doubles while the estimates stay slow.
+	firstExpiry    = 20 * time.Millisecond
+	maxExpiryShift = 8
 )
 
 // pacer measures the speed of a lane, and derives how much work it should hold: enough to keep its path busy, and so little that
@@ -21,6 +25,9 @@ type pacer struct {
 	bytes, seconds float64 // decayed sums of the samples
 	rtt            time.Duration
 	lastDone       time.Duration
+	lastSample     time.Duration
+	expiries       int     // in a row
+	portRate       float64 // of a rail, in bytes per second; 0 if it is not known
 
 	// local says that the path is loopback. Its rate then only tells how many lanes share the cores, and small slices would lower it.
 	local bool
@@ -40,8 +47,21 @@ func (p *pacer) observe(bytes int, start, now time.Duration, batched bool) {
 	case bytes >= sampleBytes:
 		p.bytes = decay*p.bytes + float64(bytes)
 		p.seconds = decay*p.seconds + max(now-max(start, p.lastDone), time.Microsecond).Seconds()
+		p.lastSample = now
 	}
 	p.lastDone = now
+}
+
+// expire forgets an old estimate that is far below the fastest lane's. Only a slice corrects it, and it keeps slices away.
+func (p *pacer) expire(now time.Duration, fastest float64) {
+	switch {
+	case p.seconds == 0:
+	case p.rate() >= fastest/2:
+		p.expiries = 0
+	case now-p.lastSample > firstExpiry<<min(p.expiries, maxExpiryShift):
+		p.bytes, p.seconds = 0, 0
+		p.expiries++
+	}
 }
 
 // rate is in bytes per second.
@@ -76,4 +96,10 @@ func (p *pacer) window() int {
 }
 
 // finish estimates the seconds until a lane that holds so many bytes would complete one more small slice.
-func (p *pacer) finish(held int) float64 { return float64(held+minSliceBytes) / p.rate() }
+// A rail without an estimate counts as fast, so that it gets one. Its window is small until then.
+func (p *pacer) finish(held int) float64 {
+	if p.rail && p.seconds == 0 {
+		return float64(held) / max(initialRate, p.portRate)
+	}
+	return float64(held+minSliceBytes) / p.rate()
+}

@@ -24,12 +24,16 @@ const (
 
 // path is one way to the peer, and its state.
 type path struct {
-	Path  // a rail has no Dial: its control connection takes a network path
-	kind  pathKind
-	rail  *rails.Rail
-	port  int  // of a rail: the index of the peer's
-	via   int  // of a rail: paths.control at its last dial
-	spare bool // of a rail: it ends far from the peer's GPU memory, and is used only while all other rails are down
+	Path   // a rail has no Dial: its control connection takes a network path
+	kind   pathKind
+	rail   *rails.Rail
+	port   int     // of a rail: the index of the peer's
+	via    int     // of a rail: paths.control at its last dial
+	spare  bool    // of a rail: it ends far from the peer's GPU memory, and is used only while all other rails are down
+	trial  bool    // of a rail: it is one of the partners that are tried after the first has failed its test read
+	worked bool    // of a rail: it has passed a test read
+	most   int     // of a rail: how many lanes it may have
+	rate   float64 // of a rail: bytes per second of its slower port; 0 if that is not known
 
 	lanes     int
 	dialing   bool
@@ -50,9 +54,12 @@ type paths struct {
 
 	set     *rails.Set // nil without local RDMA
 	asked   bool       // the peer's ports are known
-	unfit   error      // why no rail leads to the peer
-	worked  bool       // a rail has been connected
-	control int        // index in Route.Network of the path for control connections
+	theirs  []rdma.Port
+	near    uint64 // those of theirs that are near the peer's GPU memory; 0 if all count alike
+	widened uint64 // the local rails whose other partners have been added
+	unfit   error  // why no rail leads to the peer
+	worked  bool   // a rail has been connected
+	control int    // index in Route.Network of the path for control connections
 }
 
 func (p *paths) init(route Route, set *rails.Set) {
@@ -67,18 +74,14 @@ func (p *paths) init(route Route, set *rails.Set) {
 
 // addRails pairs the peer's ports with the local ones. If the peer has GPU memory, the ports near that are preferred.
 func (p *paths) addRails(theirs []rdma.Port, near uint64) {
-	p.asked = true
+	p.asked, p.theirs = true, theirs
 	pairs := rails.PairsWith(p.set.Ports(), theirs, near)
-	preferred := len(pairs)
-	for _, pair := range rails.Pairs(p.set.Ports(), theirs) {
-		if !slices.Contains(pairs, pair) {
-			pairs = append(pairs, pair)
-		}
+	if len(pairs) > 0 {
+		p.near = near
 	}
-	for i, pair := range pairs {
-		local := p.set.Rails()[pair.Local]
-		name := rails.Name(local.Port) + " -> " + rails.Name(theirs[pair.Remote])
-		p.all = append(p.all, &path{Path: Path{Name: name}, kind: rail, rail: local, port: pair.Remote, spare: preferred > 0 && i >= preferred})
+	pairs = append(pairs, rails.Pairs(p.set.Ports(), theirs)...)
+	for _, pair := range pairs {
+		p.addRail(p.set.Rails()[pair.Local], pair.Remote, false)
 	}
 	switch {
 	case len(theirs) == 0:
@@ -87,6 +90,40 @@ func (p *paths) addRails(theirs []rdma.Port, near uint64) {
 		p.unfit = fmt.Errorf("no port here (%s) is on the network of one of the peer's (%s); check SERRY_RDMA_DEVICES and SERRY_RDMA_GID_INDEX on both sides",
 			describe(p.set.Ports()), describe(theirs))
 	}
+}
+
+// addRail adds the path between two ports, unless it exists.
+func (p *paths) addRail(local *rails.Rail, port int, trial bool) {
+	if slices.ContainsFunc(p.all, func(x *path) bool { return x.rail == local && x.port == port }) {
+		return
+	}
+	remote := p.theirs[port]
+	p.all = append(p.all, &path{
+		Path: Path{Name: rails.Name(local.Port) + " -> " + rails.Name(remote)}, kind: rail, rail: local, port: port, trial: trial,
+		spare: p.near != 0 && p.near>>port&1 == 0, most: rails.Connections(local.Port, remote), rate: min(local.Port.Gbps, remote.Gbps) * 1e9 / 8,
+	})
+}
+
+// widen adds the other partners of a local port whose first one does not answer. If no rail is left, it does that for all ports.
+func (p *paths) widen(failed *rails.Rail) {
+	mask := failed.Mask()
+	if p.railsUp() == 0 {
+		mask = anyRail
+	}
+	for _, local := range p.set.Rails() {
+		for port, remote := range p.theirs {
+			if local.Mask()&mask&^p.widened != 0 && rails.Reachable(local.Port, remote) {
+				p.addRail(local, port, true)
+			}
+		}
+	}
+	p.widened |= mask
+}
+
+// narrow ends the other trials of a local port, once the path x from it has passed its test read.
+func (p *paths) narrow(x *path) {
+	x.trial, x.worked = false, true
+	p.all = slices.DeleteFunc(p.all, func(other *path) bool { return other.trial && other.rail == x.rail && (other.spare || !x.spare) })
 }
 
 func describe(ports []rdma.Port) string {
@@ -172,7 +209,7 @@ func (p *paths) railFailure() error {
 	}
 	var failures []error
 	for _, x := range p.all {
-		if x.kind == rail {
+		if x.kind == rail && !x.trial {
 			failures = append(failures, fmt.Errorf("%s: %w", x.Name, x.err))
 		}
 	}

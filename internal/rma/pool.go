@@ -20,6 +20,8 @@ const (
 	failoverAfter = 400 * time.Millisecond
 	// reconnectAfter is the same without another path. The peer may be stopped, but a firewall may also have dropped the connection.
 	reconnectAfter = 10 * time.Second
+	// idleAfter is the least time for which a lane on a rail is unused before it is closed. It pins memory at both ends.
+	idleAfter = 2 * time.Minute
 
 	// maxRefusals is how often in a row a rail may break because of a revoked key before that counts as its own failure.
 	maxRefusals = 3
@@ -28,19 +30,21 @@ const (
 var errStalled = errors.New("no progress")
 
 // pool keeps the lanes of a Remote: it opens them on demand, notices those that stall, and retries failed paths while there is work.
-// An idle pool has no timer. It is guarded by Remote.mu.
+// An idle pool has no timer but that which closes its lanes on rails. It is guarded by Remote.mu.
 type pool struct {
 	remote *Remote
 	paths
-	lanes   []*lane // that are alive
-	peer    *path   // between the GPUs of one host; nil until local memory is on one
-	perPath int
-	wanted  uint64 // the rails that any work has preferred
-	warned  bool   // of the fallback to TCP, since a rail last carried data
+	lanes     []*lane // that are alive
+	peer      *path   // between the GPUs of one host; nil until local memory is on one
+	perPath   int
+	wanted    uint64 // the rails that any work has preferred
+	warned    bool   // of the fallback to TCP, since a rail last carried data
+	warnedFar bool   // of a rail that its memory does not prefer
 
-	timer    *time.Timer
-	watching bool
-	lastTick time.Duration
+	idleTimer *time.Timer // nil without a lane on a rail
+	timer     *time.Timer
+	watching  bool
+	lastTick  time.Duration
 
 	ctx        context.Context // ends with close
 	cancel     context.CancelFunc
@@ -62,6 +66,9 @@ func (p *pool) close() {
 	}
 	if p.timer != nil {
 		p.timer.Stop()
+	}
+	if p.idleTimer != nil {
+		p.idleTimer.Stop()
 	}
 }
 
@@ -129,9 +136,15 @@ func (p *pool) grow(needed bool) {
 	p.watch()
 }
 
-// noteUse warns once when work goes over TCP although this process has RDMA.
-func (p *pool) noteUse(x *path) {
-	if r := p.remote; x.kind == network && p.set != nil && !p.warned {
+// noteUse warns once when work goes over TCP although this process has RDMA, and once when it takes a distant port.
+func (p *pool) noteUse(x *path, preferred uint64) {
+	r := p.remote
+	if x.kind == rail && (x.spare || x.rail.Mask()&preferred == 0) && !p.warnedFar {
+		p.warnedFar = true
+		r.options.Log.Warn("the RDMA ports nearest to the memory do not reach each other; using others, which may be slower (run serry doctor with the peer's address)",
+			"peer", r.route.Peer, "path", x.Name)
+	}
+	if x.kind == network && p.set != nil && !p.warned {
 		p.warned = true
 		r.options.Log.Warn("RDMA is not available; using TCP", "peer", r.route.Peer, "reason", p.railFailure())
 	}
@@ -143,7 +156,7 @@ func (p *pool) remove(l *lane, why error) {
 	if l.path.lanes--; why == errDrained || why == device.ErrClosed {
 		return
 	}
-	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals {
+	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals*l.path.most {
 		l.path.refusals++
 		return
 	}
@@ -157,6 +170,54 @@ func (p *pool) remove(l *lane, why error) {
 	p.failed(l.path, why)
 	r := p.remote
 	r.options.Log.Info("transfer connection lost", "peer", r.route.Peer, "path", l.path.Name, "error", why)
+	if l.path.kind == rail && why != errStalled { // its other lanes would each wait for the adapter's timeout
+		for _, other := range slices.Clone(p.lanes) {
+			if other.path == l.path {
+				r.kill(other, errDrained)
+			}
+		}
+	}
+}
+
+// watchIdle starts the timer for closeIdle.
+func (p *pool) watchIdle() {
+	if p.idleTimer == nil && p.ctx.Err() == nil {
+		p.idleTimer = time.AfterFunc(idleAfter, p.closeIdle)
+	}
+}
+
+// closeIdle closes the lanes on rails that have had no work for idleAfter. The next work dials them again.
+func (p *pool) closeIdle() {
+	defer bug.Caught()
+	r := p.remote
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	p.idleTimer = nil
+	for _, l := range slices.Clone(p.lanes) {
+		switch {
+		case l.path.kind != rail:
+		case l.held == 0 && now()-l.lastProgress >= idleAfter:
+			l.path.failures, l.path.err = 0, nil
+			r.kill(l, errDrained)
+		default:
+			p.watchIdle()
+		}
+	}
+}
+
+// retryStarved lets rails that look slow, and therefore get no work, be measured again.
+func (p *pool) retryStarved(t time.Duration) {
+	fastest := 0.0
+	for _, l := range p.lanes {
+		if l.pacer.rail {
+			fastest = max(fastest, l.pacer.rate())
+		}
+	}
+	for _, l := range p.lanes {
+		if l.pacer.rail && l.held == 0 {
+			l.pacer.expire(t, fastest)
+		}
+	}
 }
 
 // watch starts the timer.
@@ -189,6 +250,7 @@ func (p *pool) tick() {
 			p.watch()
 		}
 	}
+	p.retryStarved(t)
 	for _, x := range p.all {
 		if p.stalled(x, t) {
 			p.abandon(x)

@@ -69,7 +69,7 @@ func newRailLane(r *Remote, p *path, c *railConnection, patience time.Duration) 
 	l.relayed = make(chan []byte, 1)
 	l.timer.Stop()
 	l.chain.init(r.options.Rails, p.rail, c)
-	l.carrier, l.pacer = l, pacer{rtt: c.rtt, rail: true}
+	l.carrier, l.pacer = l, pacer{rtt: c.rtt, rail: true, portRate: p.rate}
 	l.reader.Go(l.readAnswers)
 	return l.lane
 }

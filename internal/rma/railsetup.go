@@ -2,6 +2,7 @@ package rma
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"time"
@@ -16,6 +17,11 @@ import (
 type controlError struct{ error }
 
 func (e controlError) Unwrap() error { return e.error }
+
+// unreachableError says that two ports could not be connected or have failed their test read.
+type unreachableError struct{ error }
+
+func (e unreachableError) Unwrap() error { return e.error }
 
 // openControl exchanges the hellos of a control connection, and returns the id of its lane.
 func openControl(c net.Conn) (*control, uint64, error) {
@@ -69,8 +75,8 @@ type railConnection struct {
 	rtt        time.Duration
 }
 
-// openRail connects a local rail to the target's port with the given index, over the control connection c.
-func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int) (_ *railConnection, err error) {
+// openRail connects a local rail to the target's port with the given index, over the control connection c. limit bounds the test read.
+func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, limit time.Duration) (_ *railConnection, err error) {
 	conn := new(railConnection)
 	if conn.control, conn.id, err = openControl(c); err != nil {
 		return nil, err
@@ -88,6 +94,9 @@ func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int) (_ *r
 	e.U8(uint8(port))
 	e.Bytes(conn.Address())
 	d, err := conn.control.call()
+	if err != nil && !rails.IsPinError(err) && !errors.As(err, new(controlError)) { // on RoCE, the target has found no route
+		err = unreachableError{err}
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -97,18 +106,18 @@ func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int) (_ *r
 		return nil, errControl
 	}
 	if err = conn.Connect(address); err != nil {
-		return nil, err
+		return nil, unreachableError{err}
 	}
 	conn.pieceShift, probe.Local, probe.LocalKey = shift, conn.Probe.Addr+rails.ProbeBytes, conn.Probe.LocalKey
-	if err = conn.test(ctx, probe); err != nil {
-		return nil, fmt.Errorf("a test read has failed: %w; check the link, and both ends with serry doctor", err)
+	if err = conn.test(ctx, probe, limit); err != nil {
+		return nil, unreachableError{fmt.Errorf("a test read has failed: %w; check the link, and both ends with serry doctor", err)}
 	}
 	return conn, c.SetDeadline(time.Time{})
 }
 
 // test performs one read. A connection can be set up on a rail that is cut, and would hold up the first slices until they time out.
-func (c *railConnection) test(ctx context.Context, probe rdma.Request) error {
-	ctx, cancel := context.WithTimeout(ctx, setupTimeout)
+func (c *railConnection) test(ctx context.Context, probe rdma.Request, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	stop := context.AfterFunc(ctx, c.Close)
 	start := now()

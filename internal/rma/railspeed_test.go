@@ -5,7 +5,6 @@ import (
 	"net"
 	"syscall"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -40,10 +39,7 @@ func (p *railPair) blocks(n int) (requests []device.Request) {
 func TestSlicingFillsUnequalRails(t *testing.T) {
 	const rate, count, bytes = 50e9, 100_000, 100_000 * 64 << 10
 	for _, dropAfter := range []time.Duration{0, 4 * time.Millisecond, 12 * time.Millisecond} {
-		synctest.Test(t, func(t *testing.T) {
-			born, real := time.Now(), now
-			now = func() time.Duration { return time.Since(born) + time.Second }
-			t.Cleanup(func() { now = real })
+		onVirtualClock(t, func(t *testing.T) {
 			n := &rdmatest.Network{NoData: true, Latency: 100 * time.Microsecond}
 			here := simulated(t, n, 1, 8)
 			for _, a := range here {

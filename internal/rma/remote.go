@@ -215,7 +215,7 @@ func (r *Remote) assign(l *lane, s *slice) {
 	l.held += s.cost()
 	l.unsent.push(s)
 	if s.work != nil {
-		r.pool.noteUse(l.path)
+		r.pool.noteUse(l.path, s.work.preferred)
 	}
 	r.pool.watch()
 }
@@ -237,6 +237,9 @@ func (r *Remote) markSent(l *lane) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := l.unsent.pop()
+	if l.pacer.rail { // the wait for a grant says nothing about the rail's speed
+		s.since = now()
+	}
 	if l.sent.push(s); l.dead && s.writes() {
 		r.orphan(l, s)
 	}

@@ -63,6 +63,7 @@ type Adapter struct {
 // State is what a test can change while an adapter is in use.
 type State struct {
 	Cut     bool    // nothing passes
+	Plane   int     // reads and writes pass only between adapters of one plane
 	Rate    float64 // bytes per second; 0: no limit
 	Memlock int     // the most bytes that can be registered; 0: no limit
 }
