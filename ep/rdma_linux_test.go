@@ -231,6 +231,7 @@ func (h *hosts) checkSteadyState() {
 }
 
 func TestSteadyStateOverSimulatedRDMA(t *testing.T) {
+	t.Setenv("SERRY_RDMA_QPS", "1") // a second connection could be set up at any step
 	a := (&rdmatest.Network{Timeout: time.Minute}).NewAdapter(rdma.Port{Device: "sim0", Number: 1, Fabric: rdma.InfiniBand, Gbps: 400})
 	t.Cleanup(func() { require.Equal(t, rdmatest.Usage{Bytes: a.Usage().Bytes}, a.Usage()) })
 	newHosts(t, a, a).checkSteadyState()

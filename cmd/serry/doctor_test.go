@@ -83,7 +83,9 @@ func TestDoctorBetweenHosts(t *testing.T) {
 	visit := func(secret, timeout string, code int) string {
 		return doctorOutput(t, startDoctor(t, env(1, secret), "--timeout "+timeout+" "+address, hosts[1].In()), code)
 	}
-	require.Contains(t, visit("one", "60s", 0), "tcp "+address+": wrote 4096 KiB and read 4096 KiB, verified")
+	text := visit("one", "60s", 0)
+	require.Regexp(t, `ok +default path +reads of host memory at [\d.]+ Gb/s over \w+`, text)
+	require.Contains(t, text, "tcp "+address+": wrote 4096 KiB and read 4096 KiB, verified")
 	sent, err := hosts[1].Sent()
 	require.NoError(t, err)
 	require.Greater(t, sent, uint64(4<<20))

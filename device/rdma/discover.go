@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -28,6 +29,8 @@ type Config struct {
 	StrictOrder  bool // do not ask for PCIe relaxed ordering
 	// Provider, if not empty, names the libfabric provider to use instead of verbs. EFA devices get "efa" without it.
 	Provider string
+	// AddressRange, if it is valid, is the network whose GIDs are preferred, for ports with several VLANs.
+	AddressRange netip.Prefix
 }
 
 // Survey is what Discover has found.

@@ -22,6 +22,8 @@ const (
 	fabricSilence = 5000
 	// fabricSpins is how often Wait polls before it leaves that to the domain.
 	fabricSpins = 1000
+	// fabricDrain is how many polls in a row, counted as for fabricSilence, Close waits for a read to complete.
+	fabricDrain = 100
 	// fabricTag begins an address.
 	fabricTag = "fi1"
 )
@@ -141,6 +143,9 @@ func (c *fabricConn) fail(code C.int) {
 func (c *fabricConn) advance() {
 	for n := C.int(C.fabric_batch); n == C.fabric_batch; {
 		if n = C.fabric_reap(c.e, &c.reaped[0]); n < 0 {
+			if n == -C.EINVAL { // how EFA completes a request with a revoked key
+				n = -C.EACCES
+			}
 			c.fail(n)
 			return
 		}
@@ -211,12 +216,24 @@ func (c *fabricConn) Wait() error {
 	return nil
 }
 
+// drain waits for the reads that the provider has begun, unless they stand still or the connection has failed. libfabric cannot
+// cancel them, and does not say when a read that was discarded with its endpoint stops writing to its buffer.
+func (c *fabricConn) drain() {
+	c.posted, c.silent = c.issued, 0 // the others are never issued
+	for i := c.oldest; i < c.issued; i++ {
+		for s := &c.ring[i%len(c.ring)]; !s.write && !s.complete && c.err == nil && c.silent < fabricDrain; c.advance() {
+			time.Sleep(progressInterval / 10)
+		}
+	}
+}
+
 func (c *fabricConn) Close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.e == nil {
 		return
 	}
+	c.drain()
 	if C.fabric_destroy(c.e) == 0 {
 		live.conns.Add(-1)
 	}

@@ -94,7 +94,8 @@ func listFabric(provider string, mrMode C.int, list **C.struct_fi_info) error {
 
 // deviceOf returns the name of an entry's device, or "" if the entry is of no use.
 func deviceOf(info *C.struct_fi_info) string {
-	if info.ep_attr.max_msg_size < 1<<20 {
+	// The efa provider has two fabrics, whose protocols differ. Only some devices offer efa-direct, so all use efa.
+	if info.ep_attr.max_msg_size < 1<<20 || C.GoString(info.fabric_attr.name) == "efa-direct" {
 		return ""
 	}
 	return strings.TrimSuffix(C.GoString(info.domain_attr.name), "-rdm") // as in "rdmap16s27-rdm"

@@ -46,6 +46,15 @@ func chooseGID(table []gid, index *int, networks []netip.Prefix) (gid, error) {
 	return slices.MinFunc(table, func(a, b gid) int { return cmp.Or(rank(b)-rank(a), a.index-b.index) }), nil
 }
 
+// inRange returns the entries in cfg.AddressRange, or all if the port has none there or an index is given.
+func inRange(table []gid, cfg Config) []gid {
+	inside := slices.DeleteFunc(slices.Clone(table), func(g gid) bool { return !cfg.AddressRange.Contains(g.addr()) })
+	if len(inside) == 0 || cfg.GIDIndex != nil {
+		return table
+	}
+	return inside
+}
+
 // findGID returns the entry to use now in the place of one that was chosen earlier. Entries go and come with the link, and may
 // come back at another index.
 func findGID(table []gid, earlier gid, index *int, networks func() []netip.Prefix) (gid, error) {

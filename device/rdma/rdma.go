@@ -72,6 +72,20 @@ type GPUDomain interface {
 	RegisterGPU(m GPUMemory, remote device.Access, writable bool) (Memory, error)
 }
 
+// PassiveDomain is a Domain that has a smaller kind of connection for an end that never posts.
+type PassiveDomain interface {
+	Domain
+	// NewPassiveConn is NewConn for such an end.
+	NewPassiveConn() (Conn, error)
+}
+
+// MonitoredDomain is a Domain that learns when its device is reset or removed. That has never run on a real adapter.
+type MonitoredDomain interface {
+	Domain
+	// Lost reports whether that has happened. The domain then stays useless, and Adapter.Open gives a new one once the device is back.
+	Lost() bool
+}
+
 // GPUMemory is memory of a CUDA device, and the way to register it.
 type GPUMemory struct {
 	Bytes   []byte // at the device address

@@ -44,6 +44,7 @@ func runSuite(t *testing.T, p pair) {
 		{"Chains", testChains}, {"FullQueue", testFullQueue}, {"Inline", testInline}, {"Refusals", testRefusals},
 		{"ReusedKey", testReusedKey}, {"ClosedPeer", testClosedPeer}, {"CloseEndsAccess", testCloseEndsAccess},
 		{"CloseAtAnyTime", testCloseAtAnyTime}, {"Misuse", testMisuse}, {"NoAllocation", testNoAllocation},
+		{"Passive", testPassive},
 	} {
 		t.Run(test.name, func(t *testing.T) { test.run(newBench(t, p)) })
 	}
@@ -396,4 +397,23 @@ func testNoAllocation(b *bench) {
 			b.Fatal(err)
 		}
 	}))
+}
+
+func testPassive(b *bench) {
+	d, ok := b.far.(rdma.PassiveDomain)
+	if !ok {
+		b.Skip("the adapter has one kind of connection")
+	}
+	far, err := d.NewPassiveConn()
+	require.NoError(b, err)
+	defer far.Close()
+	near := b.newConn(b.near)
+	require.NoError(b, near.Connect(far.Address()))
+	require.NoError(b, far.Connect(near.Address()))
+	local, remote := b.register(b.near, random(100), 0), b.register(b.far, random(100), both)
+	require.NoError(b, b.do(near, device.Read, request(local, remote, 0, 50), request(local, remote, 50, 50)))
+	b.same(remote.bytes, local.bytes)
+	remote.deregister()
+	b.refused(b.do(near, device.Read, request(local, remote, 0, 100)))
+	require.False(b, b.far.(rdma.MonitoredDomain).Lost(), "the event of one queue pair was taken for the loss of the device")
 }

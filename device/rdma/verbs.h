@@ -32,6 +32,15 @@ static inline int verbs_query_port(struct ibv_context* context, uint8_t port, st
   return err;
 }
 
+// verbs_lost reads all asynchronous events, and reports whether the device has failed or is gone. The descriptor must not block.
+// The other events need no action: a connection fails by itself, and a new one reads the port's state and addresses again.
+static inline bool verbs_lost(struct ibv_context* context) {
+  bool fatal = false;
+  for (struct ibv_async_event event; verbs.ibv_get_async_event(context, &event) == 0; verbs.ibv_ack_async_event(&event))
+    fatal |= event.event_type == IBV_EVENT_DEVICE_FATAL;
+  return fatal || errno == EIO;
+}
+
 static inline ssize_t verbs_query_gids(struct ibv_context* context, struct ibv_gid_entry* entries, size_t n) {
   return verbs._ibv_query_gid_table(context, entries, n, 0, sizeof *entries);
 }

@@ -11,6 +11,7 @@ enum {
   IBV_TRANSPORT_IB = 0,
   IBV_FORK_UNNEEDED = 2,
   IBV_PORT_ACTIVE = 4,
+  IBV_EVENT_DEVICE_FATAL = 8,
   IBV_LINK_LAYER_ETHERNET = 2,
   IBV_QPF_GRH_REQUIRED = 1,
   IBV_GID_TYPE_ROCE_V2 = 2,
@@ -147,6 +148,11 @@ struct ibv_context { // prefix
   int num_comp_vectors;
 };
 
+struct ibv_async_event {
+  void* element;
+  unsigned event_type;
+};
+
 struct ibv_comp_channel { // prefix
   struct ibv_context* context;
   int fd;
@@ -224,6 +230,8 @@ struct verbs_library { // functions
   void (*ibv_free_device_list)(struct ibv_device**);
   struct ibv_context* (*ibv_open_device)(struct ibv_device*);
   int (*ibv_close_device)(struct ibv_context*);
+  int (*ibv_get_async_event)(struct ibv_context*, struct ibv_async_event*);
+  void (*ibv_ack_async_event)(struct ibv_async_event*);
   int (*ibv_query_device)(struct ibv_context*, struct ibv_device_attr*);
   int (*ibv_query_port)(struct ibv_context*, uint8_t, struct _compat_ibv_port_attr*);
   ssize_t (*_ibv_query_gid_table)(struct ibv_context*, struct ibv_gid_entry*, size_t, uint32_t, size_t);

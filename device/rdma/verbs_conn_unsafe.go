@@ -40,12 +40,16 @@ type verbsConn struct {
 	closing        sync.Once
 }
 
-func (d *verbsDomain) NewConn() (Conn, error) {
+func (d *verbsDomain) NewConn() (Conn, error) { return d.newConn(maxRequests, d.limits.InlineBytes) }
+
+func (d *verbsDomain) NewPassiveConn() (Conn, error) { return d.newConn(1, 0) }
+
+func (d *verbsDomain) newConn(requests, inlineBytes int) (Conn, error) {
 	end, err := d.newEnd()
 	if err != nil {
 		return nil, err
 	}
-	q, err := C.verbs_create(d.dev.context, d.pd, maxRequests, C.int(d.limits.InlineBytes), d.vector())
+	q, err := C.verbs_create(d.dev.context, d.pd, C.int(requests), C.int(inlineBytes), d.vector())
 	if q == nil {
 		return nil, fmt.Errorf("cannot create a queue pair: %w", explainPinning(errnoOf(err)))
 	}

@@ -27,6 +27,7 @@ type verbsDomain struct {
 
 	mu     sync.Mutex
 	memory map[uint64]verbsMemory // by Memory.Addr
+	lost   bool
 }
 
 type verbsMemory struct {
@@ -63,6 +64,13 @@ func (d *verbsDomain) inlineBytes() int {
 		}
 	}
 	return 0
+}
+
+func (d *verbsDomain) Lost() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.lost = d.lost || d.pd != nil && bool(C.verbs_lost(d.dev.context))
+	return d.lost
 }
 
 func (d *verbsDomain) Limits() Limits { return d.limits }

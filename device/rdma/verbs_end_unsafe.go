@@ -35,7 +35,7 @@ func (d *verbsDomain) newEnd() (verbsEnd, error) {
 	if err != nil {
 		return verbsEnd{}, err
 	}
-	g, err := findGID(table, d.gid, d.cfg.GIDIndex, localNetworks)
+	g, err := findGID(inRange(table, d.cfg), d.gid, d.cfg.GIDIndex, localNetworks)
 	if err != nil {
 		return verbsEnd{}, err
 	}

@@ -35,6 +35,7 @@ var loadVerbs = sync.OnceValue(func() error {
 		"ibv_create_comp_channel": &v.ibv_create_comp_channel, "ibv_destroy_comp_channel": &v.ibv_destroy_comp_channel,
 		"ibv_create_cq": &v.ibv_create_cq, "ibv_destroy_cq": &v.ibv_destroy_cq, "ibv_get_cq_event": &v.ibv_get_cq_event,
 		"ibv_ack_cq_events": &v.ibv_ack_cq_events, "ibv_create_qp": &v.ibv_create_qp, "ibv_modify_qp": &v.ibv_modify_qp,
+		"ibv_get_async_event": &v.ibv_get_async_event, "ibv_ack_async_event": &v.ibv_ack_async_event,
 		"ibv_destroy_qp": &v.ibv_destroy_qp, "ibv_wc_status_str": &v.ibv_wc_status_str,
 	}, symbols{"ibv_is_fork_initialized": &v.ibv_is_fork_initialized, "ibv_reg_dmabuf_mr": &v.ibv_reg_dmabuf_mr})
 	if err != nil {
@@ -122,6 +123,10 @@ func openDevice(d *C.struct_ibv_device) (*verbsDevice, error) {
 	fork.Mark(int(context.cmd_fd))
 	fork.Mark(int(context.async_fd))
 	dev := &verbsDevice{context: context}
+	if err := syscall.SetNonblock(int(context.async_fd), true); err != nil {
+		dev.close()
+		return nil, fmt.Errorf("cannot watch the device's events: %w", err)
+	}
 	if code := C.verbs_query_device(context, &dev.attr); code != 0 {
 		dev.close()
 		return nil, fmt.Errorf("cannot query the device: %w", syscall.Errno(code))
@@ -187,7 +192,7 @@ func newVerbsAdapter(dev *verbsDevice, name string, number int, cfg Config, netw
 			a.cfg.GIDIndex = nil
 		}
 	}
-	if a.gid, err = chooseGID(table, a.cfg.GIDIndex, networks()); err != nil {
+	if a.gid, err = chooseGID(inRange(table, a.cfg), a.cfg.GIDIndex, networks()); err != nil {
 		return nil, err
 	}
 	if a.port.Fabric == InfiniBand {

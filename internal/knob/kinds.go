@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strconv"
@@ -28,6 +29,17 @@ func address(name string) *Knob[string] {
 				return "", errBad
 			}
 			return s, nil
+		}}
+}
+
+func network(name string) *Knob[netip.Prefix] {
+	return &Knob[netip.Prefix]{name: name, kind: "network", allowed: "a network such as 10.2.0.0/16",
+		parse: func(s string) (netip.Prefix, error) {
+			p, err := netip.ParsePrefix(s)
+			if err != nil {
+				return p, errBad
+			}
+			return p, nil
 		}}
 }
 

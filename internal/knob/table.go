@@ -101,6 +101,8 @@ var (
 			does("The only port number to use on each RDMA device. 0 uses all ports.")
 	RDMAGIDIndex = add(integer("SERRY_RDMA_GID_INDEX", "-1", -1, 255)).or("MC_GID_INDEX", "NCCL_IB_GID_INDEX").
 			does("Index of the GID that RDMA connections use. -1 prefers RoCE v2 and a routable IPv4 address.")
+	RDMAAddressRange = add(network("SERRY_RDMA_ADDR_RANGE")).or("NCCL_IB_ADDR_RANGE").
+				does("The network whose GIDs are preferred on a RoCE port with several addresses. Ignored if a GID index is set.")
 	RDMAMTU = add(integer("SERRY_RDMA_MTU", "4096", 256, 65536)).or("MC_MTU").
 		does("Upper bound on the path MTU of RDMA connections. They use the smaller active MTU of their two ports.")
 	RDMATrafficClass = add(integer("SERRY_RDMA_TC", "0", -1, 255)).or("MC_IB_TC", "NCCL_IB_TC").

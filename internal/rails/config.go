@@ -22,6 +22,7 @@ func Config(devices string) (rdma.Config, error) {
 		Timeout:      get(&errs, knob.RDMATimeout),
 		MemoryBytes:  int(get(&errs, knob.RDMAMemoryBytes)),
 		StrictOrder:  get(&errs, knob.RDMARelaxedOrdering) == 0,
+		AddressRange: get(&errs, knob.RDMAAddressRange),
 		Provider:     get(&errs, knob.RDMAProvider),
 	}
 	get(&errs, knob.RDMAConnections) // only checked here: see Connections

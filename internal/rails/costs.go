@@ -1,6 +1,9 @@
 package rails
 
-import "time"
+import (
+	"errors"
+	"time"
+)
 
 // Costs is what RDMA costs on this host, in nanoseconds. It converts to plan.RDMACosts.
 type Costs struct {
@@ -9,7 +12,7 @@ type Costs struct {
 	Pin      float64 // and each byte more
 }
 
-// Measure times registrations on the first rail.
+// Measure times registrations on the first rail that works. It fails only if none does.
 func (s *Set) Measure() (c Costs, err error) {
 	gbps := 0.0
 	for _, r := range s.rails {
@@ -18,20 +21,31 @@ func (s *Set) Measure() (c Costs, err error) {
 	if gbps > 0 {
 		c.Wire = 8 / gbps
 	}
-	r, b := s.rails[0], make([]byte, StagingBytes)
-	if err := r.open(); err != nil {
-		return c, err
+	var failures []error
+	for _, r := range s.rails {
+		if c.Register, c.Pin, err = r.timeRegistration(); err == nil {
+			return c, nil
+		}
+		failures = append(failures, err)
 	}
+	return c, errors.Join(failures...)
+}
+
+// timeRegistration returns Costs.Register and Costs.Pin.
+func (r *Rail) timeRegistration() (page, perByte float64, err error) {
+	if err := r.open(); err != nil {
+		return 0, 0, err
+	}
+	b := make([]byte, StagingBytes)
 	fastest := [2]time.Duration{time.Hour, time.Hour}
 	for round := range 6 {
 		start := time.Now()
 		m, err := r.register(r.domain, b[:[2]int{ProbeBytes, len(b)}[round%2]], 0, true)
 		if err != nil {
-			return c, err
+			return 0, 0, err
 		}
 		r.domain.Deregister(m)
 		fastest[round%2] = min(fastest[round%2], time.Since(start))
 	}
-	c.Register, c.Pin = float64(max(fastest[0], 1)), float64(max(fastest[1]-fastest[0], 0))/float64(len(b)-ProbeBytes)
-	return c, nil
+	return float64(max(fastest[0], 1)), float64(max(fastest[1]-fastest[0], 0)) / float64(len(b)-ProbeBytes), nil
 }

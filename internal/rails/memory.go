@@ -36,6 +36,7 @@ type pinned struct {
 	writable  bool
 	preferred uint64
 	local     [][]rdma.Memory // by rail and piece; nil for a rail on which Pin has not pinned it
+	localOn   []*Rail         // by rail: whose domain local belongs to
 }
 
 type piece struct {
@@ -139,11 +140,12 @@ func (s *Set) Pin(k device.Key, writable bool) error {
 	}
 	writable = writable && (p.gpu == nil || p.gpu.CanFlush())
 	p.addr, p.writable, p.preferred = cma.Addr(p.bytes), writable, s.prefer(p.bytes)
-	p.local = make([][]rdma.Memory, len(s.rails))
+	p.local, p.localOn = make([][]rdma.Memory, len(s.rails)), make([]*Rail, len(s.rails))
 	for i, r := range s.rails {
 		if p.preferred&r.Mask() != 0 {
 			var failure error
-			p.local[i], failure = p.all(r)
+			p.localOn[i] = r.current()
+			p.local[i], failure = p.all(p.localOn[i])
 			err = cmp.Or(err, failure)
 		}
 	}
@@ -301,7 +303,7 @@ func (l *Locals) region(b []byte) *pinned {
 // it is to be stored into and is read-only.
 func (l *Locals) Find(r *Rail, b []byte, store bool) (addr, key uint64, n int) {
 	p := l.region(b)
-	if p == nil || p.local[r.index] == nil || store && !p.writable {
+	if p == nil || p.local[r.index] == nil || p.localOn[r.index] != r || store && !p.writable {
 		return 0, 0, 0
 	}
 	offset, size := cma.Addr(b)-p.addr, uint64(1)<<r.limits.PieceShift

@@ -109,3 +109,16 @@ func TestAdaptersAreInPCIOrder(t *testing.T) {
 	sorted := inPCIOrder(adapters, func(device string) string { return address[device] })
 	require.Equal(t, ports("b=ib c=ib a=ib"), New(sorted, false, nil).Ports())
 }
+
+func TestMeasureSkipsAPortThatCannotBeOpened(t *testing.T) {
+	n := new(rdmatest.Network)
+	broken, good := n.NewAdapter(ports("a=ib")[0]), n.NewAdapter(ports("b=ib")[0])
+	broken.Set(rdmatest.State{Memlock: 1})
+	set := New([]rdma.Adapter{broken, good}, false, nil)
+	defer set.Close()
+	c, err := set.Measure()
+	require.NoError(t, err)
+	require.Positive(t, c.Register)
+	_, err = New([]rdma.Adapter{broken}, false, nil).Measure()
+	require.ErrorIs(t, err, rdma.ErrMemlock)
+}

@@ -75,6 +75,7 @@ type Rail struct {
 
 	mu      sync.Mutex
 	domain  rdma.Domain
+	next    *Rail // takes its place after the device has been reset
 	limits  Limits
 	probe   *Buffer
 	spare   []*Buffer
@@ -111,6 +112,20 @@ func (r *Rail) Messenger() rdma.Messenger {
 // Mask returns the rail's bit in a subset.
 func (r *Rail) Mask() uint64 { return 1 << r.index }
 
+// current returns the Rail that serves the port now. After a reset of the device that is a new one, with a domain of its own. The old
+// one stays until the Set is closed, so that its connections, buffers and registrations end in the usual way.
+func (r *Rail) current() *Rail {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if d, ok := r.domain.(rdma.MonitoredDomain); ok && r.next == nil && !r.closed && d.Lost() {
+		r.next = &Rail{Port: r.Port, index: r.index, adapter: r.adapter, prefer: r.prefer}
+	}
+	if r.next != nil {
+		return r.next.current()
+	}
+	return r
+}
+
 // open opens the rail if necessary. After it has succeeded, domain, limits and probe do not change.
 func (r *Rail) open() error {
 	r.mu.Lock()
@@ -142,21 +157,27 @@ const ProbeBytes = 4096
 // End is a new connection of a rail.
 type End struct {
 	rdma.Conn
+	Rail   *Rail // whose memory and buffers it can use
 	Limits Limits
 	// Probe is 2*ProbeBytes of memory without meaning. Peers read its first half into the second half of theirs.
 	Probe rdma.Memory
 }
 
-// NewEnd returns a connection that is not connected yet.
-func (r *Rail) NewEnd() (End, error) {
+// NewEnd returns a connection that is not connected yet. A passive one cannot post.
+func (r *Rail) NewEnd(passive bool) (End, error) {
+	r = r.current()
 	if err := r.open(); err != nil {
 		return End{}, err
 	}
-	c, err := r.domain.NewConn()
+	create := r.domain.NewConn
+	if d, ok := r.domain.(rdma.PassiveDomain); ok && passive {
+		create = d.NewPassiveConn
+	}
+	c, err := create()
 	if err != nil {
 		return End{}, fmt.Errorf("%s: %w", Name(r.Port), err)
 	}
-	return End{c, r.limits, r.probe.Memory}, nil
+	return End{c, r, r.limits, r.probe.Memory}, nil
 }
 
 func (r *Rail) close() {
@@ -170,6 +191,9 @@ func (r *Rail) close() {
 	}
 	if r.trimmer != nil {
 		r.trimmer.Stop()
+	}
+	if r.next != nil {
+		r.next.close()
 	}
 	r.spare, r.closed = nil, true
 }

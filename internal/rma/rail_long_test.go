@@ -32,7 +32,7 @@ func TestRDMAConformance(t *testing.T) {
 
 // interrupting lists the cases that end a request in mid-flight. The tcp provider lets a write go on after its memory is deregistered,
 // and crashes if an endpoint closes during a read.
-var interrupting = []string{"NothingLandsAfterRevoke", "NoBytesOfTheNextOwner", "NothingTouchedAfterDrain", "Cut", "Close"}
+var interrupting = []string{"NothingLandsAfterRevoke", "NoBytesOfTheNextOwner", "Cut", "Close"}
 
 func TestConformanceOnLibfabric(t *testing.T) {
 	found := rdma.Discover(rdma.Config{Provider: "tcp", Devices: "=lo", MemoryBytes: 2 << 20})

@@ -249,3 +249,25 @@ func TestRailLaneKeepsTheStageThatItHasFound(t *testing.T) {
 	require.NoError(t, l.obtain(lacksStage, new(slice)))
 	require.True(t, found == l.chain.stage, "the first buffer stays registered for good")
 }
+
+func TestRailReturnsAfterItsDeviceIsReset(t *testing.T) {
+	c := newCluster(t, railOptions{prefer: func([]byte) uint64 { return 1 }})
+	memory, early := random(1<<20), make([]byte, 1<<20)
+	key := c.register(memory)
+	c.pin(early)
+	require.NoError(t, do(t, c.remote, device.Read, key, early))
+	for _, a := range []*rdmatest.Adapter{c.here[0], c.there[0], c.here[0]} {
+		a.Reset()
+		late := make([]byte, len(memory))
+		c.pin(late)
+		for _, local := range [][]byte{early, late} {
+			before, _ := c.carried()
+			for after, deadline := before, time.Now().Add(time.Minute); after[0] == before[0]; after, _ = c.carried() {
+				require.True(t, time.Now().Before(deadline), "the rail is not used: %+v", c.remote.Stats().Paths)
+				clear(local)
+				require.NoError(t, do(t, c.remote, device.Read, key, local))
+				require.True(t, bytes.Equal(memory, local))
+			}
+		}
+	}
+}

@@ -63,12 +63,12 @@ type postedChain struct {
 
 func newRailLane(r *Remote, p *path, c *railConnection, patience time.Duration) *lane {
 	l := &railLane{
-		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: p.rail, patience: patience,
+		lane: newLane(r, p, c.id, "rdma"), conn: c, rail: c.Rail, patience: patience,
 		answers: make(chan []byte), room: make(chan struct{}, 1), posted: make([]postedChain, 128), timer: time.NewTimer(time.Hour),
 	}
 	l.relayed = make(chan []byte, 1)
 	l.timer.Stop()
-	l.chain.init(r.options.Rails, p.rail, c)
+	l.chain.init(r.options.Rails, c.Rail, c)
 	l.carrier, l.pacer = l, pacer{rtt: c.rtt, rail: true, portRate: p.rate}
 	l.reader.Go(l.readAnswers)
 	return l.lane

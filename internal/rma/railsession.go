@@ -103,9 +103,9 @@ func (x *railSession) connect(d *codec.Decoder, e *codec.Encoder) error {
 	if !d.Complete() || index >= len(all) {
 		return errControl
 	}
-	end, err := all[index].NewEnd()
+	end, err := all[index].NewEnd(true)
 	if err == nil {
-		err = x.adopt(end, all[index], address)
+		err = x.adopt(end, end.Rail, address)
 	}
 	if appendOutcome(e, err); err != nil {
 		return nil

@@ -81,7 +81,7 @@ func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, limit
 	if conn.control, conn.id, err = openControl(c); err != nil {
 		return nil, err
 	}
-	if conn.End, err = rail.NewEnd(); err != nil {
+	if conn.End, err = rail.NewEnd(false); err != nil {
 		return nil, err
 	}
 	defer func() {

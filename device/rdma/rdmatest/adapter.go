@@ -58,6 +58,7 @@ type Adapter struct {
 	state     State
 	usage     Usage
 	busyUntil time.Time
+	resets    int
 }
 
 // State is what a test can change while an adapter is in use.
@@ -84,6 +85,13 @@ func (a *Adapter) Set(s State) {
 	a.state = s
 }
 
+// Reset makes the open domains useless, as a reset of the firmware does.
+func (a *Adapter) Reset() {
+	a.network.mu.Lock()
+	defer a.network.mu.Unlock()
+	a.resets++
+}
+
 // Usage returns the adapter's counters.
 func (a *Adapter) Usage() Usage {
 	a.network.mu.Lock()
@@ -99,7 +107,7 @@ func (a *Adapter) Open() (rdma.Domain, error) {
 	a.network.mu.Lock()
 	defer a.network.mu.Unlock()
 	a.usage.Domains++
-	return &domain{Adapter: a}, nil
+	return &domain{Adapter: a, opened: a.resets}, nil
 }
 
 // The limits are the least that the interface allows, so that tests cross them.
@@ -109,6 +117,7 @@ type domain struct {
 	*Adapter
 	memory []registration // by key; free if bytes is nil
 	conns  int
+	opened int // Adapter.resets then
 }
 
 type registration struct {
@@ -119,6 +128,14 @@ type registration struct {
 }
 
 func (r registration) free() bool { return r.bytes == nil }
+
+func (d *domain) lost() bool { return d.opened != d.resets }
+
+func (d *domain) Lost() bool {
+	d.network.mu.Lock()
+	defer d.network.mu.Unlock()
+	return d.lost()
+}
 
 func (d *domain) Limits() rdma.Limits { return limits }
 

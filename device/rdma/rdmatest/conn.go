@@ -155,7 +155,8 @@ func (c *conn) run() {
 
 // target returns the other end if requests reach it.
 func (c *conn) target() *conn {
-	if to := c.network.conns[c.peer]; to != nil && to.peer == c.id && to.err == nil && !to.state.Cut && !c.state.Cut && to.state.Plane == c.state.Plane {
+	if to := c.network.conns[c.peer]; to != nil && to.peer == c.id && to.err == nil && !to.state.Cut && !c.state.Cut && to.state.Plane == c.state.Plane &&
+		!c.lost() && !to.lost() {
 		return to
 	}
 	return nil

@@ -19,14 +19,15 @@ import (
 
 // Host is what the doctor has found out about this host.
 type Host struct {
-	Facts checks.Facts
-	ports []rdma.Port // that serry uses
+	Facts   checks.Facts
+	ports   []rdma.Port // that serry uses
+	devices string      // as given to Examine
 }
 
 // Examine gathers the facts. devices, if not empty, selects RDMA devices in place of the environment. badVariables are the
 // errors in the environment that the caller has found.
 func Examine(devices string, badVariables []error) *Host {
-	h := &Host{}
+	h := &Host{devices: devices}
 	f := &h.Facts
 	for _, err := range badVariables {
 		h.badVariable(err)

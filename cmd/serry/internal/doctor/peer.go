@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
+	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -33,31 +34,26 @@ func Listen(ctx context.Context, address, devices string) (*transfer.Engine, err
 	return e, nil
 }
 
-// TestPaths moves data to a listening doctor and back, over TCP and then over each RDMA port alone. It reports each finding as
-// soon as it has it. timeout applies to each of these tests.
+// TestPaths moves data to a listening doctor and back: over TCP, over each RDMA port alone, and with the settings that a program
+// would have. It reports each finding as soon as it has it. timeout applies to each of these tests.
 func (h *Host) TestPaths(ctx context.Context, address string, timeout time.Duration, report func(checks.Finding)) {
 	test := func(name string, cfg transfer.Config, fix string) bool {
 		cfg.Timeout, cfg.Log = timeout, slog.New(slog.DiscardHandler)
-		paths, err := exchange(ctx, cfg, address)
+		r, err := exchange(ctx, cfg, address)
 		if ctx.Err() != nil {
 			return false
 		}
 		if errors.Is(err, transfer.ErrSecret) {
 			fix = "set the same SERRY_SECRET on both sides"
 		}
-		for _, p := range paths {
-			switch {
-			case (p.Transport == "rdma") != (cfg.Links == "rdma"):
-			case p.Err != nil && err == nil:
-				report(checks.Finding{Check: "path", Level: checks.Failure, Detail: fmt.Sprintf("%s %s: %v", cfg.Links, p.Name, p.Err), Fix: fix})
-			case p.Written > 0 && err == nil:
-				report(checks.Finding{Check: "path", Level: checks.OK,
-					Detail: fmt.Sprintf("%s %s: wrote %d KiB and read %d KiB, verified", cfg.Links, p.Name, p.Written>>10, p.Read>>10)})
-			}
-		}
-		if err != nil {
+		switch {
+		case err != nil:
 			detail, _, _ := strings.Cut(err.Error(), " (RDMA is forced") // by this test, not by the user
 			report(checks.Finding{Check: "path", Level: checks.Failure, Detail: name + ": " + detail, Fix: fix})
+		case cfg.Links == "":
+			report(r.ofDefaults(h.ports, fix))
+		default:
+			r.reportEach(cfg.Links, fix, report)
 		}
 		return err == nil
 	}
@@ -70,44 +66,114 @@ func (h *Host) TestPaths(ctx context.Context, address string, timeout time.Durat
 			"check the findings on both hosts, and that this port has a route to one of the peer's (RoCE: ping -I, the MTU, UDP port 4791); "+
 				"or leave it out with SERRY_RDMA_DEVICES")
 	}
+	test("default settings", transfer.Config{Devices: h.devices}, "check the findings above on both hosts, SERRY_LINKS and SERRY_TOPOLOGY")
 }
 
-// exchange writes random bytes to the scratch region, reads them back and compares them. It returns the paths that it used.
-func exchange(ctx context.Context, cfg transfer.Config, address string) ([]transfer.PathStatus, error) {
-	ctx, cancel := context.WithTimeout(ctx, cfg.Timeout+time.Second) // the engine's own timeouts say more
+// outcome is the result of a test that has passed.
+type outcome struct {
+	verified []transfer.PathStatus // after the bytes that were compared
+	timed    []transfer.PathStatus // after the reads that were timed
+	gbps     float64
+}
+
+// reportEach reports the paths of one transport. The data has arrived, so one that has failed is only a warning.
+func (o outcome) reportEach(links, fix string, report func(checks.Finding)) {
+	var names []string
+	for _, p := range o.verified {
+		if p.Written > 0 {
+			report(checks.Finding{Check: "path", Level: checks.OK,
+				Detail: fmt.Sprintf("%s %s: wrote %d KiB and read %d KiB, verified", links, p.Name, p.Written>>10, p.Read>>10)})
+		}
+	}
+	for _, p := range o.timed {
+		if p.Err != nil {
+			report(checks.Finding{Check: "path", Level: checks.Warning, Detail: fmt.Sprintf("%s %s: %v", links, p.Name, p.Err), Fix: fix})
+		} else if p.Read > 0 {
+			names = append(names, p.Name)
+		}
+	}
+	report(checks.Finding{Check: "speed", Level: checks.OK, Detail: fmt.Sprintf("%s %s: reads at %.2f Gb/s", links, strings.Join(names, ", "), o.gbps)})
+}
+
+// ofDefaults says which paths the default settings have taken, and warns if that is TCP although the host has RDMA ports.
+func (o outcome) ofDefaults(ports []rdma.Port, fix string) checks.Finding {
+	f := checks.Finding{Check: "default path", Level: checks.OK}
+	var total uint64
+	for _, p := range o.timed {
+		total += p.Read
+	}
+	var shares []string
+	for _, p := range o.timed {
+		if p.Read == 0 {
+			continue
+		}
+		shares = append(shares, fmt.Sprintf("%s %s (%.0f%%)", p.Transport, p.Name, 100*float64(p.Read)/float64(total)))
+		if p.Transport == "tcp" && len(ports) > 0 {
+			f.Level, f.Fix = checks.Warning, fix
+		}
+	}
+	f.Detail = fmt.Sprintf("reads of host memory at %.2f Gb/s over %s", o.gbps, strings.Join(shares, ", "))
+	if f.Level == checks.Warning {
+		f.Detail += ", although this host has RDMA ports"
+	}
+	return f
+}
+
+// measure repeats a read in ever larger batches, until one is long enough to time. It returns the best speed in Gb/s.
+func measure(ctx context.Context, peer *transfer.Peer, read transfer.Request, enough time.Duration) (gbps float64, err error) {
+	for n, took := 1, time.Duration(0); took < enough && n <= 1024; n *= 2 {
+		start := time.Now()
+		if err := peer.Transfer(ctx, slices.Repeat([]transfer.Request{read}, n), transfer.BatchOptions{}); err != nil {
+			return 0, err
+		}
+		took = time.Since(start)
+		gbps = max(gbps, float64(8*n*len(read.Local))/float64(took))
+	}
+	return gbps, nil
+}
+
+// exchange writes random bytes to the scratch region, reads them back and compares them. It then times reads.
+func exchange(ctx context.Context, cfg transfer.Config, address string) (o outcome, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 2*cfg.Timeout+time.Second) // the engine's own timeouts say more
 	defer cancel()
 	e, err := transfer.Open(ctx, cfg)
 	if err != nil {
-		return nil, err
+		return o, err
 	}
 	defer e.Close()
 	peer, err := e.Connect(ctx, address)
 	if err != nil {
-		return nil, err
+		return o, err
 	}
 	regions, err := peer.Regions(ctx)
 	if err != nil {
-		return nil, err
+		return o, err
 	}
 	at := slices.IndexFunc(regions, func(r transfer.RegionInfo) bool { return r.Name == scratchName })
 	if at < 0 {
-		return nil, errors.New("the peer is a transfer engine, but not serry doctor --listen")
+		return o, errors.New("the peer is a transfer engine, but not serry doctor --listen")
 	}
 	local := make([]byte, 2*scratchBytes)
 	if _, err := e.Register(local, transfer.RegionOptions{}); err != nil {
-		return nil, err
+		return o, err
 	}
 	sent, received := local[:scratchBytes], local[scratchBytes:]
 	rand.Read(sent)
 	for _, r := range []transfer.Request{{Op: transfer.Write, Key: regions[at].Key, Local: sent}, {Op: transfer.Read, Key: regions[at].Key, Local: received}} {
 		if err := peer.Transfer(ctx, []transfer.Request{r}, transfer.BatchOptions{}); err != nil {
-			return nil, err
+			return o, err
 		}
 	}
 	if !bytes.Equal(sent, received) {
-		return nil, errors.New("the data came back changed: the path corrupts it, or another doctor uses the same listener")
+		return o, errors.New("the data came back changed: the path corrupts it, or another doctor uses the same listener")
+	}
+	o.verified = peer.Paths()
+	o.gbps, err = measure(ctx, peer, transfer.Request{Op: transfer.Read, Key: regions[at].Key, Local: received}, min(100*time.Millisecond, cfg.Timeout/8))
+	if err != nil {
+		return o, err
 	}
 	paths := peer.Paths()
+	o.timed = paths
 	for _, p := range paths {
 		if cfg.Links == "rdma" && p.Transport != "rdma" && p.Read+p.Written > 0 {
 			err = errors.New("the data fell back to TCP")
@@ -116,8 +182,8 @@ func exchange(ctx context.Context, cfg transfer.Config, address string) ([]trans
 					err = fmt.Errorf("%w: %s: %w", err, p.Name, p.Err)
 				}
 			}
-			return nil, err
+			return o, err
 		}
 	}
-	return paths, nil
+	return o, nil
 }
