@@ -36,6 +36,9 @@ type RegionInfo struct {
 // Register makes b accessible to peers that have the returned key, and usable as the local memory of requests. b must stay mapped
 // until Unregister or Close has returned. Regions must not overlap. On a host with RDMA it is pinned. It may be GPU memory.
 func (e *Engine) Register(b []byte, o RegionOptions) (Key, error) {
+	if e.regions.rails != nil {
+		region.Commit(b)
+	}
 	key, err := e.regions.add(b, o)
 	if err == nil {
 		err = e.pin(key)
@@ -158,7 +161,7 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	if o.ReadOnly || !writable {
 		access = device.RemoteRead
 	}
-	if r.Key, err = x.table.Register(device.Span{Bytes: b}, access); err != nil {
+	if r.Key, err = x.table.Register(region.SpanOf(b), access); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	if x.byKey == nil {

@@ -38,6 +38,10 @@ int serry_mooncake_transfer(uint64_t engine, const char *peer, int op, const uin
 
 int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait) { return refused() ? -1 : goMooncakeStatus(engine, batch, wait); }
 
+uintptr_t serry_mooncake_alloc(uint64_t engine, size_t bytes) { return refused() ? 0 : goMooncakeAlloc(engine, bytes); }
+
+int serry_mooncake_free(uint64_t engine, uintptr_t address) { return refused() ? -1 : goMooncakeFree(engine, address); }
+
 int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from, size_t bytes) {
   return refused() ? -1 : goMooncakeCopy(engine, to, from, bytes);
 }

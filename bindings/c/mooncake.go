@@ -213,6 +213,21 @@ func goMooncakeFirstBuffer(id C.uint64_t, name C.text_in) C.uint64_t {
 	return C.uint64_t(address)
 }
 
+//export goMooncakeAlloc
+func goMooncakeAlloc(id C.uint64_t, n C.size_t) (address C.uintptr_t) {
+	_ = withMooncake(id, "allocate_managed_buffer", func(x *mooncakeEngine) error {
+		at, err := x.Allocate(uint64(n))
+		address = C.uintptr_t(at)
+		return err
+	})
+	return address
+}
+
+//export goMooncakeFree
+func goMooncakeFree(id C.uint64_t, address C.uintptr_t) C.int {
+	return failedIf(withMooncake(id, "free_managed_buffer", func(x *mooncakeEngine) error { return x.Free(uint64(address)) }))
+}
+
 //export goMooncakeCopy
 func goMooncakeCopy(id C.uint64_t, to, from C.uintptr_t, n C.size_t) C.int {
 	return failedIf(withMooncake(id, "copying bytes", func(*mooncakeEngine) error { return mooncake.Copy(uint64(to), uint64(from), int(n)) }))

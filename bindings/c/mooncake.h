@@ -28,6 +28,10 @@ SERRY_API int serry_mooncake_status(uint64_t engine, uint64_t batch, int wait);
 SERRY_API uint64_t serry_mooncake_first_buffer(uint64_t engine, const char *peer);
 SERRY_API int serry_mooncake_probe(uint64_t engine, const char *peer);
 
+/* serry_mooncake_alloc returns registered memory that peers on this host can map, or 0. It lasts until the engine is closed. */
+SERRY_API uintptr_t serry_mooncake_alloc(uint64_t engine, size_t bytes);
+SERRY_API int serry_mooncake_free(uint64_t engine, uintptr_t address);
+
 /* serry_mooncake_copy copies within this process. Either side may be GPU memory. */
 SERRY_API int serry_mooncake_copy(uint64_t engine, uintptr_t to, uintptr_t from, size_t bytes);
 

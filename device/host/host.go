@@ -30,3 +30,6 @@ var clockBase = time.Now()
 // Nanotime is a monotonic clock in nanoseconds. Its zero is near the start of
 // the process, so values of different processes cannot be compared.
 func Nanotime() int64 { return int64(time.Since(clockBase)) }
+
+// HugePage is the size of a transparent huge page.
+const HugePage = 2 << 20

@@ -29,7 +29,6 @@ type Segment struct {
 
 const (
 	sizeSeals   = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW
-	hugePage    = 2 << 20
 	undumped    = 1 << 30 // a core dump would make all pages of such a sparse segment exist
 	maxNameByte = 200     // the kernel's limit is 249
 )
@@ -93,7 +92,7 @@ func create(name string, size, reserve, seals int) (_ *Segment, err error) {
 		return nil, fmt.Errorf("host: segment %q: %w", name, noRoom("mmap", size, err))
 	}
 	if err := addSeals(fd, seals&^sizeSeals, unix.F_SEAL_FUTURE_WRITE); err != nil {
-		_ = unix.Munmap(mem)
+		_ = unmap(mem)
 		return nil, fmt.Errorf("host: segment %q: fcntl F_ADD_SEALS %#x: %w", name, seals&^sizeSeals, err)
 	}
 	keepNear(mem)
@@ -224,7 +223,7 @@ func (s *Segment) Close() error {
 	defer s.mu.Unlock()
 	var errs []error
 	if s.mem != nil {
-		if err := unix.Munmap(s.mem); err != nil {
+		if err := unmap(s.mem); err != nil {
 			errs = append(errs, fmt.Errorf("host: close segment: munmap: %w", err))
 		}
 		s.mem = nil
@@ -255,12 +254,12 @@ func mapShared(fd, size int, writable bool) ([]byte, error) {
 	if writable {
 		prot |= unix.PROT_WRITE
 	}
-	mem, err := unix.Mmap(fd, 0, size, prot, unix.MAP_SHARED)
+	mem, err := mapAligned(fd, size, prot)
 	if err != nil {
 		return nil, err
 	}
 	_ = unix.Madvise(mem, unix.MADV_DONTFORK)
-	if size >= hugePage {
+	if size >= HugePage {
 		_ = unix.Madvise(mem, unix.MADV_HUGEPAGE)
 	}
 	if size >= undumped {

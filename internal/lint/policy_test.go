@@ -52,16 +52,16 @@ const policy = `
 	device/stream
 	< device/shm, device/tcp, device/rdma, device/sim, device/faulty
 	< LINKS;
-	device < internal/region;
 	device/rdma < internal/rdmapipe < mesh;
 	device < internal/regcache < mesh;
+	device, device/host < internal/region;
 	PURE < internal/hardware;
 	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
 	device/host, internal/gpu < internal/gpucopy < internal/rails, internal/mooncake/protocol;
 	internal/gpu, internal/vec < internal/gpu/kernels < internal/gpu/executor < collectives;
 	internal/gpu, internal/hardware/discover < device/nvlink < internal/rma, cmd/serry/internal/topology;
 	device/rdma, internal/knob, internal/region < internal/rails;
-	internal/region, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;
+	internal/region, internal/vec, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;
 
 	# What a process has once, and one world's session on it.
 	internal/knob < rendezvous;

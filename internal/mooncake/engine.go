@@ -47,11 +47,12 @@ type Config struct {
 // Engine is safe for concurrent use.
 type Engine struct {
 	settings
-	log    *slog.Logger
-	ctx    context.Context // ends with Close
-	stop   context.CancelFunc
-	active activeBatches
-	closed sync.Once
+	log     *slog.Logger
+	ctx     context.Context // ends with Close
+	stop    context.CancelFunc
+	active  activeBatches
+	closed  sync.Once
+	managed managed
 
 	endpoint *endpoint.Endpoint
 	native   *transfer.Engine
@@ -272,6 +273,7 @@ func (e *Engine) Close() {
 		if e.endpoint != nil {
 			_ = e.endpoint.Close()
 		}
+		e.managed.close()
 		if e.names != nil {
 			if err := e.names.Close(); err != nil {
 				e.log.Warn("cannot remove the engine's name from the metadata server", "err", err)

@@ -34,6 +34,12 @@ const slotBytes = 32
 // onGPU is set in slot.access, above the bits of a device.Access.
 const onGPU = 1 << 8
 
+// mappable is set in the secret of a Shared region, so that peers know without asking.
+const mappable = 1
+
+// Mappable reports whether a key is that of a region that peers on its host can map.
+func Mappable(k device.Key) bool { return k.Secret&mappable != 0 }
+
 // page starts with its slots, so its address is that of the first slot.
 type page struct {
 	slots [pageSlots]slot
@@ -97,7 +103,10 @@ func (t *Table) add(s device.Span, d *gpu.Device, access device.Access) (device.
 	}
 	key := device.Key{ID: id}
 	for key.Secret == 0 {
-		key.Secret = t.random.Uint64()
+		key.Secret = t.random.Uint64() &^ mappable
+	}
+	if s.Shared {
+		key.Secret |= mappable
 	}
 	p := t.pages[id/pageSlots]
 	p.spans[id%pageSlots], p.gpus[id%pageSlots] = s, d
@@ -183,7 +192,11 @@ func (t *Table) Resolve(k device.Key, offset, n uint64, need device.Access) ([]b
 	if err := Check(e.size, device.Access(e.access), offset, n, need); err != nil {
 		return nil, err
 	}
-	return span.Bytes[offset : offset+n : offset+n], nil
+	b := span.Bytes[offset : offset+n : offset+n]
+	if span.Shared && need == device.RemoteWrite {
+		Commit(b)
+	}
+	return b, nil
 }
 
 // Span returns what was registered under a key that allows reading. The caller holds RLock.

@@ -36,11 +36,12 @@ func isTimeout(err error) bool {
 
 // attempt is one dial of a path. It gives a lane's connection, or else the peer's RDMA ports, which the first dial asks for.
 type attempt struct {
-	path    *path
-	via     int // of a rail: paths.control
-	dial    func(ctx context.Context) (net.Conn, error)
-	timeout time.Duration
-	ask     bool
+	path      *path
+	via       int // of a rail: paths.control
+	dial      func(ctx context.Context) (net.Conn, error)
+	timeout   time.Duration
+	ask       bool
+	initiator uint64
 
 	stream *connection
 	rail   *railConnection
@@ -59,7 +60,7 @@ func (p *pool) startDial(x *path) {
 	if x.kind == rail {
 		a.via, a.dial = p.control, p.remote.route.Network[p.control].Dial
 	}
-	x.dialing = true
+	x.dialing, a.initiator = true, p.remote.id
 	p.goroutines.Go(func() {
 		defer bug.Caught()
 		a.err = a.run(p.ctx, p.remote.options)
@@ -91,7 +92,7 @@ func (a *attempt) run(pool context.Context, o Options) (err error) {
 	case a.path.kind == peerGPU:
 		a.peer, err = openPeer(c)
 	default:
-		a.stream, err = openLane(c, o)
+		a.stream, err = openLane(c, o, a.initiator)
 	}
 	if err != nil {
 		abort(c)

@@ -3,6 +3,7 @@ package rma
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -20,6 +21,9 @@ type Remote struct {
 	options Options
 	relay   Relay // may be nil
 
+	id       uint64   // by which the target knows the memory that it was offered; not 0
+	mappings mappings // of the target's regions
+
 	mu      sync.Mutex
 	pool    pool
 	fences  fences
@@ -28,6 +32,7 @@ type Remote struct {
 	repeat  sliceList // from broken lanes, or damaged
 	err     error     // why it is closed
 	stats   Stats
+	sharing map[leased]bool
 
 	spareSlices sliceList
 	spareWorks  []*work
@@ -35,7 +40,7 @@ type Remote struct {
 
 // NewRemote returns a Remote that connects when it is first used.
 func NewRemote(route Route, o Options) *Remote {
-	r := &Remote{route: route, options: o.withDefaults()}
+	r := &Remote{route: route, options: o.withDefaults(), id: rand.Uint64() | 1, sharing: map[leased]bool{}}
 	r.pool.init(r)
 	return r
 }

@@ -6,7 +6,8 @@
 //   - By RDMA, as one chain of work requests. The connection then only sets the lane up, and grants access to regions.
 //   - Through the connection, with a CRC32C unless TLS protects it.
 //   - In one copy, on a host whose kernel allows cross-process reads. The initiator performs a read by itself. The target performs
-//     a write by reading the initiator's memory, so no process ever stores into another.
+//     a write by reading the initiator's memory, so no process ever stores into another. Memory of region.Allocate is mapped
+//     read-only for that, and any other is read by the kernel.
 //   - In two copies through a ring in shared memory, where the kernel refuses those reads.
 //   - From GPU to GPU on one host, by peer copies from imported memory (peerlane.go).
 //

@@ -18,6 +18,8 @@ type Server struct {
 	table     *region.Table
 	options   Options
 	exports   exports
+	lent      lent
+	offered   mappings    // the local memory of initiators
 	gpuFailed atomic.Bool // and the log has said so
 	faulted   atomic.Bool // the kernel could not access a region, so sessions now check the memory of each request
 
@@ -39,6 +41,7 @@ func NewServer(t *region.Table, o Options) *Server {
 	}
 	s := &Server{table: t, options: o.withDefaults(), sessions: map[uint64]fencer{}}
 	t.OnRevoke(s.exports.revoke)
+	t.OnRevoke(s.lent.revoke)
 	return s
 }
 
@@ -65,12 +68,13 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 		return err
 	case err != nil:
 		return err
-	case theirs.flags&flagMap != 0:
-		return serveMapping(c, device.Key{ID: theirs.words[0], Secret: theirs.words[1]}, s.table)
 	}
 	// The session is listed before its id is sent, so that a fence cannot overtake it.
 	var id [8]byte
 	_, _ = rand.Read(id[:])
+	if theirs.flags&(flagMap|flagOffer) != 0 {
+		return s.serveMapping(c, theirs, le.Uint64(id[:]))
+	}
 	if socket, ok := c.(*net.UnixConn); ok && theirs.flags&flagPeer != 0 {
 		x := newPeerSession(s, socket, counters)
 		if !s.add(le.Uint64(id[:]), x) {
@@ -88,7 +92,7 @@ func (s *Server) serve(c net.Conn, counters *Counters) error {
 		defer s.fence(le.Uint64(id[:]))
 		return x.run(le.Uint64(id[:]))
 	}
-	x := &session{server: s, socket: c, counters: counters}
+	x := &session{server: s, socket: c, counters: counters, initiator: theirs.words[2]}
 	if !s.add(le.Uint64(id[:]), x) {
 		return device.ErrClosed
 	}

@@ -23,9 +23,10 @@ const spinBytes = 64 << 10
 
 // session is the target's end of a lane.
 type session struct {
-	server   *Server
-	socket   net.Conn
-	counters *Counters
+	server    *Server
+	socket    net.Conn
+	counters  *Counters
+	initiator uint64 // its id, or 0
 
 	mu     sync.Mutex // held while region memory is touched; taken before the table's lock
 	fenced bool
@@ -36,6 +37,7 @@ type session struct {
 	entries []entry
 	bytes   int // of the entries
 	sources []uint64
+	probe   leaseProbe
 	stage   regionStage
 	reply   [replyBytes]byte
 	spin    time.Duration
@@ -236,11 +238,7 @@ func (x *session) pull() error {
 	if s, index := x.resolve(&x.in.payload, device.RemoteWrite); s != statusOK {
 		return x.answer(s, index)
 	}
-	x.sources = x.sources[:0]
-	for i := range x.entries {
-		x.sources = append(x.sources, x.entries[i].source)
-	}
-	_, err := x.guarded(func() (bool, error) { return true, x.conn.source.Gather(x.in.payload.rest(), x.sources) })
+	_, err := x.guarded(func() (bool, error) { return true, x.gather() })
 	switch x.in.payload.reset(); {
 	case errors.Is(err, cma.ErrFault):
 		return x.answer(statusFault, 0)
@@ -248,6 +246,24 @@ func (x *session) pull() error {
 		return err
 	}
 	return x.landed()
+}
+
+// gather copies the entries of a pull from the initiator, through a mapping if it has offered one.
+func (x *session) gather() error {
+	dst, offered := x.in.payload.rest(), &x.server.offered
+	if x.initiator != 0 && offered.has(x.entries, x.initiator) {
+		if err := x.conn.source.Gather(nil, nil); err != nil { // the initiator has withdrawn its permit
+			return err
+		}
+		if offered.gather(dst, x.entries, x.initiator, &x.probe) {
+			return nil
+		}
+	}
+	x.sources = x.sources[:0]
+	for i := range x.entries {
+		x.sources = append(x.sources, x.entries[i].source)
+	}
+	return x.conn.source.Gather(dst, x.sources)
 }
 
 // answer sends a reply that has no payload.

@@ -16,9 +16,11 @@ import (
 //
 //	0 checksum of the rest (4)  4 version  5 flags  6 status  7 zero  8 four words
 //
-//	a lane, initiator   its token (2 words)
+//	a lane, initiator   its token (2 words), its id
 //	a lane, target      its token (2 words), the lane's id, the address of its region table
 //	a mapping           the key (2 words); the target answers with the sizes of the region and of its file, and passes the file
+//	an offer            the sizes of local memory and of its file, the initiator's id, the address. After the target's hello the
+//	                    initiator passes the file, and the target confirms that with another hello
 //	RDMA control        nothing; the target answers with the lane's id as the third word (control.go)
 //	GPU peer access     the same (peerprotocol.go)
 //
@@ -32,6 +34,7 @@ const (
 	flagRails    = 1 << 2
 	flagPeer     = 1 << 3
 	flagNear     = 1 << 4 // with flagRails: the answer about ports begins with those near GPUs
+	flagOffer    = 1 << 7
 
 	setupTimeout = 5 * time.Second
 )
@@ -119,9 +122,9 @@ func checksumFlag(c net.Conn, o Options) uint8 {
 }
 
 // openLane runs the initiator's side of the setup.
-func openLane(c net.Conn, o Options) (_ *connection, err error) {
+func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error) {
 	conn := &connection{transport: transportOf(c), loopback: isLoopback(c) || transportOf(c) == "cma"}
-	mine := hello{flags: checksumFlag(c, o)}
+	mine := hello{flags: checksumFlag(c, o), words: [4]uint64{2: initiator}}
 	unix, sameHost := c.(*net.UnixConn)
 	if sameHost && !o.NoCMA {
 		if permit, permitErr := cma.NewPermit(); permitErr == nil {

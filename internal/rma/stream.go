@@ -24,6 +24,7 @@ type streamLane struct {
 	ranges   []region.Range
 	direct   buffers
 	outStage localStage
+	probe    leaseProbe
 
 	// Guarded by lane.receiving:
 	in        receiver
@@ -109,6 +110,9 @@ func (l *streamLane) begin(own bool) (taken bool, err error) {
 		return true, nil
 	default:
 		defer q.leave()
+		if !s.writes() && l.readMapped(s) {
+			return true, nil
+		}
 		if l.view != nil && !s.writes() {
 			if err := l.readDirectly(s); err != region.ErrOnGPU {
 				return true, err
@@ -132,6 +136,9 @@ func (l *streamLane) encode(s *slice) error {
 	if s.writes() {
 		if k = kindWrite; l.view != nil && s.gpu == nil {
 			k = kindPull
+			if memory := region.Owner(s.work.requests[s.start.request].Local); memory != nil && s.bytes > inlineBytes {
+				l.remote.share(leased{local: memory})
+			}
 		}
 	}
 	l.entries = s.appendEntries(l.entries[:0], k == kindPull)
@@ -144,6 +151,25 @@ func (l *streamLane) encode(s *slice) error {
 		}
 	}
 	return nil
+}
+
+// readMapped performs a read into host memory from regions that are mapped here, and otherwise returns false.
+func (l *streamLane) readMapped(s *slice) bool {
+	key, mapped := s.work.requests[s.start.request].Key, &l.remote.mappings
+	if !region.Mappable(key) || s.gpu != nil || l.transport != "cma" && l.transport != "shm" {
+		return false
+	}
+	l.entries = s.appendEntries(l.entries[:0], false)
+	s.addLocal(&l.direct)
+	done := mapped.gather(l.direct.rest(), l.entries, 0, &l.probe)
+	l.direct.reset()
+	if !done {
+		l.remote.share(leased{key: key})
+		return false
+	}
+	l.steps.Add(1)
+	l.remote.finish(l.lane, &l.unsent, nil)
+	return true
 }
 
 // readDirectly performs a read from a process on this host, unless it returns region.ErrOnGPU.

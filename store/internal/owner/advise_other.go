@@ -4,6 +4,4 @@ package owner
 
 import "errors"
 
-func advise([]byte) {}
-
 func populate([]byte) error { return errors.ErrUnsupported }

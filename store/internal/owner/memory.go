@@ -3,14 +3,13 @@ package owner
 import (
 	"fmt"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// Allocate maps private memory, in huge pages where the kernel has them. It is committed as it is written, so a size that could
+// Allocate maps memory, in huge pages where the kernel has them. It is committed as it is written, so a size that could
 // never be committed is refused here.
 func Allocate(size int64) ([]byte, error) {
 	physical, _, _ := host.Limits()
@@ -36,17 +35,16 @@ func checkSize(size int64, physical, cgroup uint64) error {
 }
 
 func mapMemory(size int64) ([]byte, error) {
-	b, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	b, err := region.Allocate(int(size), true)
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot allocate %s of memory: %w; contribute less", protocol.ErrInvalid, knob.Bytes(size), err)
 	}
-	advise(b)
 	return b, nil
 }
 
 // Free unmaps a result of Allocate, or nil.
 func Free(b []byte) {
 	if b != nil {
-		_ = unix.Munmap(b)
+		_ = region.Free(b)
 	}
 }

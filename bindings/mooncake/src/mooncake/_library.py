@@ -20,6 +20,8 @@ _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
     "serry_mooncake_transfer": (c_int, [c_uint64, c_char_p, c_int, c_void_p, c_size_t, c_char_p, c_void_p, c_size_t]),
     "serry_mooncake_status": (c_int, [c_uint64, c_uint64, c_int]),
     "serry_mooncake_first_buffer": (c_uint64, [c_uint64, c_char_p]),
+    "serry_mooncake_alloc": (c_size_t, [c_uint64, c_size_t]),
+    "serry_mooncake_free": (c_int, [c_uint64, c_size_t]),
     "serry_mooncake_copy": (c_int, [c_uint64, c_size_t, c_size_t, c_size_t]),
     "serry_mooncake_probe": (c_int, [c_uint64, c_char_p]),
     "serry_mooncake_notifications": (c_void_p, [c_uint64]),

@@ -17,7 +17,6 @@ import ctypes
 import enum
 import json
 import logging
-import mmap
 import struct
 import threading
 import weakref
@@ -123,13 +122,7 @@ class InnerTransferEngine:
 
     def __init__(self, library: ctypes.CDLL, handle: int, port: int) -> None:
         self.library, self.handle, self.port = library, handle, port
-        self.managed: dict[int, mmap.mmap] = {}
-        weakref.finalize(self, _close, library, handle, self.managed)
-
-
-def _close(library: ctypes.CDLL, handle: int, _managed: object) -> None:
-    """The last argument keeps the managed buffers mapped for as long as peers can write into them."""
-    library.serry_mooncake_close(handle)
+        weakref.finalize(self, library.serry_mooncake_close, handle)
 
 
 _NOT_INITIALIZED = "the engine is not initialized: call initialize first, and check that it returns 0"
@@ -220,26 +213,18 @@ class TransferEngine:
         return int(inner.library.serry_mooncake_unregister(inner.handle, addresses.buffer_info()[0], len(addresses)))
 
     def allocate_managed_buffer(self, length: int) -> int:
-        """Returns the address of new, registered memory, or 0."""
+        """Returns the address of new, registered memory, or 0. Peers on this host copy faster from it than from other memory."""
         (length,) = _words([length])
-        try:
-            memory = mmap.mmap(-1, max(1, -(-length // 8192)) * 8192, flags=mmap.MAP_PRIVATE)  # Mooncake's smallest size class
-        except (OSError, OverflowError) as err:
-            _failed(f"cannot allocate {length} bytes: {err}")
+        if (inner := self._inner) is None:
+            _failed(_NOT_INITIALIZED)
             return 0
-        address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-        if self.register_memory(address, len(memory)) != 0 or self._inner is None:
-            return 0
-        self._inner.managed[address] = memory
-        return address
+        return int(inner.library.serry_mooncake_alloc(inner.handle, length))
 
     def free_managed_buffer(self, buffer_addr: int, length: int) -> int:
         """Unregisters and frees the memory of allocate_managed_buffer."""
-        memory = self._inner.managed.pop(buffer_addr, None) if self._inner else None
-        if memory is None:
-            return _failed(f"{buffer_addr:#x} is not the address of a managed buffer")
-        with memory:
-            return self.unregister_memory(buffer_addr)
+        if (inner := self._inner) is None:
+            return _failed(_NOT_INITIALIZED)
+        return int(inner.library.serry_mooncake_free(inner.handle, buffer_addr))
 
     def write_bytes_to_buffer(self, dest_address: int, data: bytes | str, length: int) -> int:
         """Copies into local host or GPU memory."""

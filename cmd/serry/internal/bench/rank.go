@@ -28,6 +28,7 @@ type rankArgs struct {
 	Rejoin     bool          `json:",omitempty"`
 	N          int           `json:",omitempty"` // calls to time
 	Bytes      int           `json:",omitempty"`
+	Allocated  bool          `json:",omitempty"` // by the transfer engine
 	Shape      shape         `json:",omitzero"`  // of an ep step
 	Variant    string        `json:",omitempty"` // of the program rows
 	Resident   int64         `json:",omitempty"` // bytes to touch before a kill

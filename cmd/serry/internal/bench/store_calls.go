@@ -117,7 +117,7 @@ func (s *storeRun) runAll(kind storeKind, cases []storeCase, times [][]float64) 
 		return err
 	}
 	// A virtual machine's host takes free pages back, and their next fault costs ten times as much. This makes it less a matter of luck.
-	pages, err := touchedMemory(int(s.Pool))
+	pages, err := touchedMemory(int(s.Pool), false)
 	if err != nil {
 		return err
 	}

@@ -49,7 +49,7 @@ func (s *storeRun) disk() error {
 		return err
 	}
 	d := &diskBench{ctx: s.ctx, objects: int(s.DiskBytes/diskObject) / diskBatch * diskBatch}
-	buffer, err := touchedMemory(2 * diskBatch * diskObject)
+	buffer, err := touchedMemory(2*diskBatch*diskObject, false)
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func (s *storeRun) disk() error {
 	if _, err := d.client.Engine().Register(buffer, transfer.RegionOptions{}); err != nil {
 		return err
 	}
-	memory, err := touchedMemory(d.objects * diskObject * 5 / 4)
+	memory, err := touchedMemory(d.objects*diskObject*5/4, false)
 	if err != nil {
 		return err
 	}

@@ -77,7 +77,7 @@ type storeWorker struct {
 }
 
 func (r *rank) store() error {
-	buffer, err := touchedMemory(r.Bytes)
+	buffer, err := touchedMemory(r.Bytes, false)
 	if err != nil {
 		return err
 	}

@@ -41,7 +41,8 @@ func (c *command) transfer() *cobra.Command {
 	cmd := c.sub("transfer", "Compare the transfer engine with memcpy and with Mooncake's", `Time the transfer engine between two processes, called from Go and through mooncake.engine. The contestants take turns in
 each round, and the bytes of every turn are checked. A ratio is the median of the rounds' ratios of median times.
 
-  host   a large write and read within a host, beside memcpy. Target: 0.9 of its speed.
+  host   a large write and read within a host, beside memcpy: in the user's memory, and in the engine's. Target: 0.9 of
+         its speed in the latter.
   tcp    the same over TCP on loopback, one write of 4 KiB, and 256 writes of 64 KiB, beside Mooncake. Targets: 1.5, 2 and 3
          times its speed.
   batch  time and peak memory of 100,000 entries beside 10,000, each in new processes. Target: at most 12 times as much.
@@ -151,9 +152,9 @@ func (t *transferRun) usable(flag, python string) string {
 
 // ours returns serry's contestants on one transport.
 func (t *transferRun) ours(links string) []engineKind {
-	kinds := []engineKind{{"serry, Go", "", links}}
+	kinds := []engineKind{{name: "serry, Go", links: links}}
 	if t.Python != "" {
-		kinds = append(kinds, engineKind{"serry, Python", t.Python, links})
+		kinds = append(kinds, engineKind{name: "serry, Python", python: t.Python, links: links})
 	}
 	return kinds
 }
@@ -218,14 +219,19 @@ func medianTime(times []time.Duration) float64 {
 func (t *transferRun) large(op string) batchShape { return batchShape{op, 1, int(t.Bytes)} }
 
 func (t *transferRun) host() error {
-	kinds := append(t.ours("auto"), engineKind{opMemcpy, "", "auto"})
+	kinds := t.ours("auto")
+	for _, kind := range t.ours("auto") {
+		kind.name, kind.allocated = kind.name+", engine's memory", true
+		kinds = append(kinds, kind)
+	}
+	kinds = append(kinds, engineKind{name: opMemcpy, links: "auto"})
 	return t.compare("host", kinds, opMemcpy, contest{t.large("write"), 0.9}, contest{t.large("read"), 0.9})
 }
 
 func (t *transferRun) tcp() error {
 	kinds := t.ours("tcp")
 	if t.Mooncake != "" {
-		kinds = append(kinds, engineKind{"Mooncake", t.Mooncake, "tcp"})
+		kinds = append(kinds, engineKind{name: "Mooncake", python: t.Mooncake, links: "tcp"})
 	}
 	return t.compare("tcp", kinds, "Mooncake", contest{t.large("write"), 1.5}, contest{t.large("read"), 1.5},
 		contest{batchShape{"write", 1, 4 << 10}, 2}, contest{batchShape{"write", 256, 64 << 10}, 3})
@@ -289,7 +295,7 @@ func (t *transferRun) paths() error {
 		for side := range places {
 			places[side] = placement{host: first.Hosts[side], listen: append(places[side].listen, rail.Hosts[side].IP)}
 		}
-		if p, err = startPair(t.ctx, t.o, engineKind{"serry, Go", "", "tcp"}, s.Size, places); err != nil {
+		if p, err = startPair(t.ctx, t.o, engineKind{name: "serry, Go", links: "tcp"}, s.Size, places); err != nil {
 			return err
 		}
 		defer p.close()

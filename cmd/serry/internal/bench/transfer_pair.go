@@ -51,9 +51,10 @@ func (w *worker) checksum(order string, s batchShape) (string, error) {
 
 // engineKind says how to start the workers of one contestant.
 type engineKind struct {
-	name   string
-	python string // empty: Go
-	links  string
+	name      string
+	python    string // empty: Go
+	links     string
+	allocated bool // the engine allocates the memory
 }
 
 // enginePair is an initiator and a target.
@@ -79,9 +80,9 @@ func startPair(ctx context.Context, o Options, kind engineKind, bytes int, place
 		}
 	}()
 	for i, w := range []**worker{&p.initiator, &p.target} {
-		argv := []string{kind.python, "-c", pythonWorker, strconv.Itoa(bytes)}
+		argv := []string{kind.python, "-c", pythonWorker, strconv.Itoa(bytes), strconv.FormatBool(kind.allocated)}
 		if kind.python == "" {
-			a := rankArgs{Program: "transfer", Rank: i, Links: kind.links, Bytes: bytes, Listen: "127.0.0.1", Profile: o.Profile}
+			a := rankArgs{Program: "transfer", Rank: i, Links: kind.links, Bytes: bytes, Listen: "127.0.0.1", Profile: o.Profile, Allocated: kind.allocated}
 			if places[i].host != nil {
 				a.Listen = strings.Join(places[i].listen, ",")
 			}

@@ -55,7 +55,7 @@ func (t *transferRun) rdma() error {
 		places[side].devices = "=" + ports[side].String()
 	}
 	s := batchShape{"read", 16, 1 << 20}
-	p, err := startPair(t.ctx, t.o, engineKind{"serry, Go", "", "rdma"}, s.span(), places)
+	p, err := startPair(t.ctx, t.o, engineKind{name: "serry, Go", links: "rdma"}, s.span(), places)
 	if err != nil {
 		return err
 	}

@@ -38,8 +38,12 @@ func (s batchShape) String() string {
 func (s batchShape) span() int { return (2*s.Entries - 1) * s.Size }
 
 // touchedMemory returns memory like the Python worker's: outside the Go heap, and without page faults to come.
-func touchedMemory(size int) ([]byte, error) {
-	b, err := syscall.Mmap(-1, 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
+func touchedMemory(size int, allocated bool) (b []byte, err error) {
+	if allocated {
+		b, err = transfer.Alloc(size)
+	} else {
+		b, err = syscall.Mmap(-1, 0, size, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
+	}
 	for i := 0; i < len(b); i += 4096 {
 		b[i] = 1
 	}
@@ -48,7 +52,7 @@ func touchedMemory(size int) ([]byte, error) {
 
 // transfer is the Go worker.
 func (r *rank) transfer() error {
-	memory, err := touchedMemory(r.Bytes)
+	memory, err := touchedMemory(r.Bytes, r.Allocated)
 	if err != nil {
 		return err
 	}
@@ -92,7 +96,7 @@ func (r *rank) transfer() error {
 func (r *rank) runBatches(e *transfer.Engine, memory []byte, name string, s batchShape, duration time.Duration) error {
 	var call func() error
 	if s.Op == opMemcpy {
-		other, err := touchedMemory(s.Size)
+		other, err := touchedMemory(s.Size, false)
 		if err != nil {
 			return err
 		}

@@ -43,12 +43,19 @@ def timed(call: Callable[[], int], nanoseconds: int) -> list[int]:
 
 
 def main() -> None:
-    memory = mmap.mmap(-1, int(sys.argv[1]), flags=mmap.MAP_PRIVATE)
-    view, base = memoryview(memory), ctypes.addressof(ctypes.c_char.from_buffer(memory))
-    ctypes.memset(base, 1, len(memory))
-    engine = TransferEngine()
-    if engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") != 0 or engine.register_memory(base, len(memory)) != 0:
+    engine, length = TransferEngine(), int(sys.argv[1])
+    if engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") != 0:
         sys.exit("the engine did not start")
+    if sys.argv[2] == "true":
+        base = engine.allocate_managed_buffer(length)
+    else:
+        memory = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE)
+        base = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        base = 0 if engine.register_memory(base, length) else base
+    if not base:
+        sys.exit("the engine has no memory")
+    view = memoryview((ctypes.c_char * length).from_address(base)).cast("B")
+    ctypes.memset(base, 1, length)
 
     def run(peer: str, op: str, entries: int, size: int, nanoseconds: int) -> list[int]:
         remote = engine.get_first_buffer_address(peer)
