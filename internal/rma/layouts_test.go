@@ -171,7 +171,7 @@ func TestUnreachableRailIsSeldomDialled(t *testing.T) {
 	})
 }
 
-func TestRailRecoversFromOneSlowSlice(t *testing.T) {
+func TestRailRecoversFromOneSlowBatch(t *testing.T) {
 	onVirtualClock(t, func(t *testing.T) {
 		n := &rdmatest.Network{NoData: true, Latency: 10 * time.Microsecond}
 		here := simulated(t, n, 1, 4)
@@ -183,8 +183,10 @@ func TestRailRecoversFromOneSlowSlice(t *testing.T) {
 		here[0].Set(rdmatest.State{Rate: 50e9})
 		p := newRailPair(t, asAdapters(here), asAdapters(simulated(t, n, 2, 4)), railOptions{route: inMemory})
 		requests := p.blocks(512)
-		set(5e6)
+		set(50e9)
 		p.repeat(requests, 2, 0)
+		set(5e6)
+		p.repeat(requests, 1, 0)
 		set(50e9)
 		p.repeat(requests, 20, 10*time.Millisecond)
 		before, _ := p.carried()
