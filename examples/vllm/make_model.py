@@ -23,7 +23,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder")
     parser.add_argument("--tokenizer", help="take the tokenizer and the chat template of this model instead")
-    parser.add_argument("--architecture", choices=ARCHITECTURES, default="llama", help="gemma3_text is hybrid; qwen2_moe has a shared expert")
+    parser.add_argument(
+        "--architecture", choices=ARCHITECTURES, default="llama", help="gemma3_text is hybrid; qwen2_moe has a shared expert"
+    )
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
     folder = args.folder

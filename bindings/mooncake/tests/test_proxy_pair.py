@@ -70,7 +70,9 @@ def pair(request, tmp_path_factory):
         bootstrap = str(next(PORTS))
         d.env |= {"VLLM_MOONCAKE_BOOTSTRAP_PORT": bootstrap, "VLLM_ENABLE_RESPONSES_API_STORE": "1", "UCX_NET_DEVICES": "lo"}
         flags += ["--max-model-len", "8192"]
-        d.prefiller, d.decoder = (d.engine(role, *flags, VLLM_NIXL_SIDE_CHANNEL_PORT=str(next(PORTS))) for role in ("kv_producer", "kv_consumer"))
+        d.prefiller, d.decoder = (
+            d.engine(role, *flags, VLLM_NIXL_SIDE_CHANNEL_PORT=str(next(PORTS))) for role in ("kv_producer", "kv_consumer")
+        )
         d.prefiller.wait()
         d.decoder.wait()
         d.port = d.proxy("--protocol", d.protocol, "--prefill", d.prefiller.url, bootstrap, "--decode", d.decoder.url)
@@ -89,7 +91,11 @@ def completion(port, text, stream):
     parts = post(port, "/v1/completions", {"prompt": text, "max_tokens": 8} | options)
     parts = parts if stream else [parts]
     usage = parts[-1]["usage"]
-    return "".join(c["text"] for part in parts for c in part["choices"]), usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"]
+    return (
+        "".join(c["text"] for part in parts for c in part["choices"]),
+        usage["prompt_tokens"],
+        usage["prompt_tokens_details"]["cached_tokens"],
+    )
 
 
 def response(port, text, stream):
@@ -97,7 +103,11 @@ def response(port, text, stream):
     if stream:
         assert answer[0]["type"] == "response.created"
         answer = answer[-1]["response"]
-    return answer["output"][0]["content"][0]["text"], answer["usage"]["input_tokens"], answer["usage"]["input_tokens_details"]["cached_tokens"]
+    return (
+        answer["output"][0]["content"][0]["text"],
+        answer["usage"]["input_tokens"],
+        answer["usage"]["input_tokens_details"]["cached_tokens"],
+    )
 
 
 def message(port, text, stream):
@@ -211,7 +221,7 @@ def test_predicted_cached_tokens(tmp_path, architecture, ranks):
         events, chance = next(PORTS), random.Random(1)
         flags = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{events}"})]
         flags += ["--max-model-len", "2048", "--kv-cache-memory-bytes", str(24 << 20), "--data-parallel-size", str(ranks)]
-        engine = d.engine(None, *flags)
+        engine = d.engine(None, *flags, "--api-server-count", "1", VLLM_CPU_OMP_THREADS_BIND="nobind", OMP_NUM_THREADS="1")
         engine.wait()
         port = d.proxy("--instance", f"{engine.url}?events={events}")
         until(lambda: [i["events"] for i in request(port, "GET", "/instances")[1]] == [True] * ranks)

@@ -106,7 +106,10 @@ def start_pair(cluster, prefill_flags="", query=""):
     """Returns a prefiller, and the port of a proxy for it and a decoder."""
     bootstrap, port = next(PORTS), next(PORTS)
     flags = f"--disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
-    prefiller, decoder = cluster.serve("prefill", "llama", f"{flags} prefill {prefill_flags}"), cluster.serve("decode", "llama", f"{flags} decode")
+    prefiller, decoder = (
+        cluster.serve("prefill", "llama", f"{flags} prefill {prefill_flags}"),
+        cluster.serve("decode", "llama", f"{flags} decode"),
+    )
     cluster.wait(prefiller, decoder)
     command = f"proxy --protocol sglang --port {port} --prefill {prefiller.url}{query} {bootstrap} --decode {decoder.url}"
     proxy = cluster.enter_context(subprocess.Popen([serry_file("serry"), *command.split()]))

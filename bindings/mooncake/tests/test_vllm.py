@@ -47,7 +47,7 @@ class Server:
             command += ["--kv-transfer-config", json.dumps(self.transfer_config())]
         command += more
         cores = sorted(os.sched_getaffinity(0))
-        env = self.cluster.env | env | {"VLLM_CPU_OMP_THREADS_BIND": str(cores[-1 if self.role == "kv_consumer" else 0])}
+        env = self.cluster.env | {"VLLM_CPU_OMP_THREADS_BIND": str(cores[-1 if self.role == "kv_consumer" else 0])} | env
         with self.log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=self.cluster.folder, env=env, stdout=log, stderr=log, start_new_session=True)
         return self
