@@ -36,7 +36,7 @@ Spans are exported with OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT is set.`
 func proxyCommand() *cobra.Command {
 	o := proxyFlags{cfg: proxy.Defaults()}
 	cmd := &cobra.Command{
-		Use:   "proxy --prefill URL [BOOTSTRAP_PORT] --decode URL",
+		Use:   "proxy (--prefill URL [BOOTSTRAP_PORT] --decode URL | --instance URL)",
 		Short: "Route requests over prefill and decode instances by their KV caches",
 		Long:  proxyHelp,
 		Example: `  serry proxy --prefill http://p1:8010 8998 --prefill http://p2:8010 8998 --decode http://d1:8020

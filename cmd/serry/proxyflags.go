@@ -128,7 +128,7 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.IntVar(&o.port, "port", 8000, "port to listen on; 0 for a free port")
 	f.StringVar(&o.tlsCert, "tls-cert", "", "serve HTTPS with the certificate chain in this PEM `file`")
 	f.StringVar(&o.tlsKey, "tls-key", "", "PEM `file` with the certificate's private key")
-	f.StringVar(&o.clientKeys, "api-key-file", "", "`file` with the keys of which clients need one, each on a line")
+	f.StringVar(&o.clientKeys, "api-key-file", "", "`file` of accepted client API keys, one per line")
 	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key (default: OPENAI_API_KEY)")
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")

@@ -173,3 +173,10 @@ func TestRequestsGoToTheirModel(t *testing.T) {
 	r.proxy.fleet.drain(r.engines[2].URL, true)
 	r.refused(r.post(strings.Replace(whole, "mock", "b", 1)), http.StatusServiceUnavailable, "no_instance")
 }
+
+func TestBinaryEmbeddings(t *testing.T) {
+	r := start(t, nil, policy.Plain)
+	r.engines[0].fail(answer(200, "application/octet-stream", "\x00\xff"))
+	got := r.do("POST", "/v1/embeddings", `{"input":"a","encoding_format":"bytes"}`)
+	require.Equal(t, []string{"\x00\xff", "yes"}, []string{got.text, got.Header.Get("X-Engine")})
+}

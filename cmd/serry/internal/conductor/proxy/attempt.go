@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -226,13 +225,14 @@ func isEventStream(response *http.Response) bool {
 }
 
 // readObject reads an answer that is not streamed.
-func (a *attempt) readObject(from *rank, body io.Reader, memory *allowance) ([]byte, *failure) {
-	answer, err := memory.readAll(body, a.proxy.cfg.MaxBody)
+func (a *attempt) readObject(from *rank, response *http.Response, memory *allowance) ([]byte, *failure) {
+	answer, err := memory.readAll(response.Body, a.proxy.cfg.MaxBody)
 	if err != nil {
 		return nil, readFailure(from.engine, err)
 	}
 	switch {
 	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // an object for each prompt or choice
+	case !a.api.generates() && response.Header.Get("Content-Type") == "application/octet-stream": // embeddings as bytes
 	case !isObject(answer):
 		return nil, rubbish(from.engine, "the body is not a JSON object")
 	case a.api.completion && !gjson.GetBytes(answer, "choices").IsArray():
@@ -262,7 +262,7 @@ func (a *attempt) decode(body []byte) (int, *failure) {
 
 // forward passes on an answer that is not streamed.
 func (a *attempt) forward(response *http.Response) (int, *failure) {
-	answer, f := a.readObject(a.decoder, response.Body, &a.memory)
+	answer, f := a.readObject(a.decoder, response, &a.memory)
 	if f != nil {
 		return 0, f
 	}

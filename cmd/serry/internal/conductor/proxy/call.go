@@ -52,7 +52,7 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(requestIDHeader, c.id)
 	c.record = p.decisions.open(c.id, c.began)
 	endSpan := p.traceCall(c)
-	status, f := http.StatusOK, c.serve()
+	status, f := http.StatusOK, p.blameOwnKey(c.serve())
 	if f != nil && c.answered && c.stream != nil {
 		f = c.interrupted(f)
 	}
@@ -119,7 +119,11 @@ func (c *call) attempts(ctx context.Context, description policy.Request) *failur
 			if last != nil && decision.Refusal == policy.NoInstance {
 				return last
 			}
-			return p.refuse(decision.Refusal, decision.RetryAfter)
+			f := p.refuse(decision.Refusal, decision.RetryAfter)
+			if decision.Refusal == policy.NoInstance && p.fleet.ready() {
+				f.message = "every instance of this model or adapter is down or drained; GET /instances says why"
+			}
+			return f
 		}
 		if c.api.prompt != nil {
 			p.metrics.routed(description.Tokens, &decision)

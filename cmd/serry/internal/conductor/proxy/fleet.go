@@ -42,16 +42,17 @@ type engine struct {
 	role policy.Role
 	wake chan struct{} // asks for a health check now
 
-	listed   int // by so many sources; once 0, it is removed when its requests have ended
-	draining bool
-	problem  error // why it is not healthy
-	ranks    []*rank
-	identity []string // of its run: Mooncake's engine ids, or one empty id
-	offer    policy.Offer
-	vllm     bool        // it is a plain vLLM instance, whose streams can be continued
-	sglang   atomic.Bool // its list of models says so; read without the lock
-	reports  bool        // its load
-	warned   bool        // that its events do not confirm its prompts
+	listed     int // by so many sources; once 0, it is removed when its requests have ended
+	draining   bool
+	problem    error // why it is not healthy
+	ranks      []*rank
+	identity   []string // of its run: Mooncake's engine ids, or one empty id
+	offer      policy.Offer
+	vllm       bool        // it is a plain vLLM instance, whose streams can be continued
+	sglang     atomic.Bool // its list of models says so; read without the lock
+	refusesKey bool        // of the proxy
+	reports    bool        // its load
+	warned     bool        // that its events do not confirm its prompts
 
 	life        context.Context // of its current run
 	kill        context.CancelCauseFunc

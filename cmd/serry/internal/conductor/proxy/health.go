@@ -64,6 +64,8 @@ func (f *fleet) watch(ctx context.Context, e *engine) {
 // the running prefill.
 var errLate = errors.New("no answer within --health-timeout")
 
+var errKey = errors.New("status 401: give the instance's API key with --engine-key-file")
+
 func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -83,6 +85,9 @@ func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, erro
 	}
 	defer response.Body.Close()
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxReport))
+	if response.StatusCode == http.StatusUnauthorized {
+		return nil, fmt.Errorf("GET %s: %w", url, errKey)
+	}
 	if response.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
 	}

@@ -11,9 +11,11 @@ import (
 	"log/slog"
 	"net/http"
 	"os"
+	"reflect"
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 )
 
 // reloadInterval is how long the contents of a key's or a certificate's file are used before it is read again.
@@ -22,6 +24,7 @@ const reloadInterval = time.Second
 // Secret is a value in files that may be replaced while the proxy runs, as Kubernetes does with those of a Secret. While they
 // cannot be read, the last value stays in use.
 type Secret[T any] struct {
+	path string
 	read func() (T, error)
 
 	mu       sync.Mutex
@@ -30,12 +33,12 @@ type Secret[T any] struct {
 	reported string
 }
 
-func newSecret[T any](read func() (T, error)) (*Secret[T], error) {
+func newSecret[T any](path string, read func() (T, error)) (*Secret[T], error) {
 	value, err := read()
 	if err != nil {
 		return nil, err
 	}
-	return &Secret[T]{read: read, value: value, readAt: time.Now()}, nil
+	return &Secret[T]{path: path, read: read, value: value, readAt: time.Now()}, nil
 }
 
 func (s *Secret[T]) get(log *slog.Logger) T {
@@ -47,6 +50,9 @@ func (s *Secret[T]) get(log *slog.Logger) T {
 	value, err := s.read()
 	s.readAt = time.Now()
 	if err == nil {
+		if s.reported != "" || !reflect.DeepEqual(value, s.value) {
+			log.Info("using the new contents of a file", "file", s.path)
+		}
 		s.value, s.reported = value, ""
 	} else if s.reported != err.Error() {
 		s.reported = err.Error()
@@ -70,7 +76,7 @@ func readSmallFile(path string) ([]byte, error) {
 
 // Certificate returns the certificate in two PEM files.
 func Certificate(certFile, keyFile string) (*Secret[*tls.Certificate], error) {
-	return newSecret(func() (*tls.Certificate, error) {
+	return newSecret(certFile, func() (*tls.Certificate, error) {
 		chain, err := readSmallFile(certFile)
 		if err != nil {
 			return nil, err
@@ -81,7 +87,7 @@ func Certificate(certFile, keyFile string) (*Secret[*tls.Certificate], error) {
 		}
 		pair, err := tls.X509KeyPair(bytes.TrimPrefix(chain, []byte(byteOrderMark)), bytes.TrimPrefix(key, []byte(byteOrderMark)))
 		if err != nil {
-			return nil, fmt.Errorf("%s and %s must be a certificate and its key in PEM format: %w", certFile, keyFile, err)
+			return nil, fmt.Errorf("%s and %s must be a certificate and its key in PEM format, without a passphrase: %w", certFile, keyFile, err)
 		}
 		return &pair, nil
 	})
@@ -95,7 +101,7 @@ type Keys struct {
 
 // KeyFile returns the keys in a file, which has one on each line. It may have empty lines, and comments that begin with #.
 func KeyFile(path string) (*Secret[Keys], error) {
-	return newSecret(func() (Keys, error) {
+	return newSecret(path, func() (Keys, error) {
 		text, err := readSmallFile(path)
 		if err != nil {
 			return Keys{}, err
@@ -110,6 +116,9 @@ func KeyFile(path string) (*Secret[Keys], error) {
 
 // parseKeys never puts a line's text into its error.
 func parseKeys(text string) (keys Keys, err error) {
+	if strings.Contains(text, "\x00") {
+		return Keys{}, errors.New("the file is UTF-16 or binary: save it as UTF-8")
+	}
 	text = strings.NewReplacer("\r\n", "\n", "\r", "\n", byteOrderMark, "").Replace(text)
 	for i, line := range strings.Split(text, "\n") {
 		words := strings.Fields(line)
@@ -117,8 +126,8 @@ func parseKeys(text string) (keys Keys, err error) {
 			continue
 		}
 		key := words[0]
-		if len(words) > 1 && words[1][0] != '#' || strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' || c == '"' || c == '\'' }) {
-			return Keys{}, fmt.Errorf("line %d is not a key: want one on each line, in ASCII, without spaces or quotes", i+1)
+		if len(words) > 1 && words[1][0] != '#' || !plausibleKey(key) {
+			return Keys{}, fmt.Errorf("line %d is not a key: write one key per line, without a name, spaces, quotes or any of , : = #", i+1)
 		}
 		if keys.first == "" {
 			keys.first = key
@@ -126,9 +135,17 @@ func parseKeys(text string) (keys Keys, err error) {
 		keys.hashes = append(keys.hashes, sha256.Sum256([]byte(key)))
 	}
 	if keys.first == "" {
-		return Keys{}, errors.New("there is no key: want one on each line")
+		return Keys{}, errors.New("the file contains no keys: write one per line")
 	}
 	return keys, nil
+}
+
+// plausibleKey refuses the syntax of lists, YAML and environment files, whose lines would otherwise become keys that anybody can
+// guess. Base64 ends with =.
+func plausibleKey(key string) bool {
+	key = strings.TrimRight(key, "=")
+	return strings.ContainsFunc(key, func(c rune) bool { return unicode.IsLetter(c) || unicode.IsDigit(c) }) &&
+		!strings.ContainsAny(key, `,:=#"'[]{}`) && !strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' })
 }
 
 func (k Keys) has(key string) bool {
@@ -158,6 +175,14 @@ func (p *Proxy) withKey(next http.HandlerFunc) http.HandlerFunc {
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		p.writeFailure(w, r, fail(http.StatusUnauthorized, "invalid_api_key", "the API key is missing or wrong; send it as a bearer token, or in the header x-api-key"))
 	}
+}
+
+// blameOwnKey replaces an engine's 401 if the client's key was not passed on, and so cannot be the cause.
+func (p *Proxy) blameOwnKey(f *failure) *failure {
+	if f == nil || f.header == nil || f.status != http.StatusUnauthorized || p.cfg.ClientKeys == nil {
+		return f
+	}
+	return fail(http.StatusBadGateway, "engine_key", "the instance has refused the proxy's own API key; its operator must check --engine-key-file")
 }
 
 // engineKey returns the key that the proxy itself has for the engines, or "".

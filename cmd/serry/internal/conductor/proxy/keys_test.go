@@ -62,9 +62,22 @@ func TestKeys(t *testing.T) {
 	r.refused(r.post(whole, "X-Api-Key", "secret-b"), http.StatusUnauthorized, "invalid_api_key")
 	replace("secret-d secret-f\n")
 	r.served(r.post(whole, "X-Api-Key", "secret-c"))
+	r.engines[0].fail(answer(http.StatusUnauthorized, jsonType, `{"error":"Unauthorized"}`))
+	r.refused(r.post(whole, "X-Api-Key", "secret-c"), http.StatusBadGateway, "engine_key")
 	r.proxy.Close()
+	require.Contains(t, log.String(), "using the new contents")
 	require.Contains(t, log.String(), "line 1 is not a key")
 	require.NotContains(t, log.String(), "secret-")
+}
+
+func TestSyntaxIsNotAKey(t *testing.T) {
+	for _, text := range []string{"keys:\nsecret", "---\nsecret", "a,b", "alice=secret", "bob:secret", "secret#bob", "[keys]", `"secret"`, "\xff\xfea\x00"} {
+		_, err := parseKeys(text)
+		require.Error(t, err, text)
+	}
+	keys, err := parseKeys("sk-a_b.c+/d==\n")
+	require.NoError(t, err)
+	require.True(t, keys.has("sk-a_b.c+/d=="))
 }
 
 func FuzzKeys(f *testing.F) {

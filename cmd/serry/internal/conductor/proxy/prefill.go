@@ -46,7 +46,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 			}
 		}
 	} else {
-		answer, f = a.readObject(a.prefiller, response.Body, memory)
+		answer, f = a.readObject(a.prefiller, response, memory)
 	}
 	if f != nil {
 		return nil, f

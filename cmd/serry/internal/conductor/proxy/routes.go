@@ -53,7 +53,7 @@ func (p *Proxy) limited(answer func(http.ResponseWriter, *http.Request) *failure
 			return
 		}
 		defer p.requests.Release(1)
-		if f := answer(w, r); f != nil {
+		if f := p.blameOwnKey(answer(w, r)); f != nil {
 			p.writeFailure(w, r, f)
 		}
 	}

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"errors"
 
 	"github.com/tidwall/gjson"
 
@@ -108,6 +109,11 @@ func (f *fleet) readModels(ctx context.Context, e *engine) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	refused := errors.Is(err, errKey)
+	if refused && !e.refusesKey {
+		f.cfg.Log.Warn("cannot read an instance's models, so it may get requests for any model", "role", e.role, "error", err)
+	}
+	e.refusesKey = refused
 	if err == nil {
 		e.offer.Models, e.offer.Adapters = models, adapters
 		e.sglang.Store(owner == "sglang")
