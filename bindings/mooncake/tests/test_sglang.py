@@ -119,7 +119,7 @@ def start_pair(cluster, prefill_flags="", query=""):
 
 
 def test_prefill_and_decode_behind_the_proxy(cluster, reference):
-    wanted, (prefiller, port) = reference("llama"), start_pair(cluster)
+    wanted, (prefiller, port) = reference("llama"), start_pair(cluster, "--admin-api-key admin")
     compare(port, TEXTS, wanted)
     assert generate(port, TEXTS[0]["prompt"]).texts == wanted[0].texts
     common, said = {"model": "tiny", "temperature": 0}, wanted[2].texts[0]
@@ -135,11 +135,11 @@ def test_prefill_and_decode_behind_the_proxy(cluster, reference):
     assert request(port, "POST", "/v1/completions", {"model": "tiny", "prompt": "a", "n": 2})[1]["error"]["code"] == "unsupported_n"
 
     # A prefill that outlasts three health checks, which wait for it.
-    post(prefiller.port, "/slow_down", {"forward_sleep_time": 30})
+    post(prefiller.port, "/slow_down", {"forward_sleep_time": 30}, Authorization="Bearer admin")
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(ask, port, LONG_TEXTS[0])
         cluster.until(lambda: request(port, "GET", "/readyz")[0] == 503)
-        post(prefiller.port, "/slow_down", {"forward_sleep_time": None})
+        post(prefiller.port, "/slow_down", {"forward_sleep_time": None}, Authorization="Bearer admin")
         answer.result().check(wanted[len(TEXTS)])
     cluster.until(lambda: request(port, "GET", "/readyz")[0] == 200)
 
