@@ -59,7 +59,8 @@ static inline struct ibv_sge verbs_ring_take(struct verbs_ring* r, uint32_t leng
 }
 
 // verbs_send sends the next n buffers, of which only the last is signalled. It returns an errno.
-static inline int verbs_send(struct verbs_queue* q, uint32_t id, struct verbs_ring* r, const uint32_t* lengths, int n, uint32_t inline_bytes) {
+static inline int verbs_send(struct verbs_queue* q, uint32_t id, struct verbs_ring* r, const uint32_t* lengths, int n,
+                             uint32_t inline_bytes) {
   struct ibv_send_wr wrs[verbs_ring_buffers], *bad;
   struct ibv_sge sges[verbs_ring_buffers];
   for (int i = 0; i < n; i++) {
