@@ -9,11 +9,11 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-// With vLLM's protocols the legs run one after the other. A Mooncake prefiller needs exactly one pull for each finished prefill.
-// Without one it keeps the blocks for eight minutes. A pull for which it has no blocks holds one of its few sender tasks for as long,
-// and some of those stop it. A decoder sends a pull for each request that it gets, even one that it refuses, and a second one if the
-// connection closes during a request that is not streamed. So the decoder is asked only after the prefill has succeeded, and a
-// client that leaves does not simply close the connections.
+// With vLLM's protocols the legs run one after the other, because a Mooncake prefiller needs exactly one pull for each finished
+// prefill. If no pull comes, it keeps the blocks for eight minutes. An extra pull occupies one of its few sender tasks for as long,
+// and when all are occupied it transfers nothing. A decoder sends a pull for each request, even one that it refuses, and a second
+// pull if the connection closes during a request that is not streamed. So the proxy calls the decoder only after the prefill has
+// succeeded, and keeps both connections open when the client disconnects.
 
 // abortInterval is the time between requests to abort a decode. One that overtakes the decode has no effect.
 const abortInterval = time.Second

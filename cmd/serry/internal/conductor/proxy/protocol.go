@@ -45,7 +45,7 @@ func (p Protocol) splits(r *request) bool {
 }
 
 // suspects returns the engines that the retry of a failed attempt avoids. An engine that waits for the other one of its pair also
-// stalls or reports an error if that one is at fault. A decoder always waits, and SGLang's prefiller does too.
+// stalls or reports an error if that one is at fault. A decoder waits for the transfer, and SGLang's prefiller does too.
 func (p Protocol) suspects(f *failure, placed *placement) []*engine {
 	waited := placed.prefiller != nil && (p == SGLang || f.culprit == placed.decoder.engine)
 	if waited && (f.code == "instance_stalled" || f.code == "instance_error") {

@@ -133,7 +133,7 @@ func (p *Proxy) Server() *http.Server {
 	return s
 }
 
-// Wait returns when all requests have ended, including the prefills whose clients have left. Call it after the server has stopped.
+// Wait returns when all requests have ended, including those whose clients have left. Call it after the server has stopped.
 func (p *Proxy) Wait(ctx context.Context) error {
 	err := p.requests.Acquire(ctx, p.cfg.MaxRequests)
 	if err == nil {
@@ -142,7 +142,7 @@ func (p *Proxy) Wait(ctx context.Context) error {
 	return err
 }
 
-// Close stops the health checks, the subscriptions and the remaining prefills. Call it after the server has stopped.
+// Close stops the health checks, the subscriptions and the remaining requests. Call it after the server has stopped.
 func (p *Proxy) Close() {
 	p.cancel()
 	_ = p.Wait(context.Background())

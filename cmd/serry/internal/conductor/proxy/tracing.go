@@ -11,7 +11,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// The current span travels in the header traceparent, not in a context, because a prefill can outlive its request's context.
+// The current span travels in the header traceparent, not in a context, because some calls to engines outlive the request's context.
 // Without a tracer that header is passed on like any other. No span has a prompt, a key or a query.
 
 // startSpan starts a child of the span that a header names, and makes the header name the child.
