@@ -48,8 +48,8 @@ Exit status: 1 if a guarantee was violated.`,
 			if o.Trace && jsonFile == "-" {
 				return &exitCode{exitUsage, fmt.Errorf("--trace and --json - both write to stdout: give --json a file name")}
 			}
-			if o.Ranks == 1 || o.Ranks < 0 || o.Ranks > 64 || o.Hosts < 0 || o.Hosts > 16 {
-				return &exitCode{exitUsage, fmt.Errorf("--ranks must be 2 to 64 and --hosts 1 to 16, or 0 for random")}
+			if o.Ranks == 1 || o.Ranks < 0 || o.Ranks > 256 || o.Hosts < 0 || o.Hosts > 16 {
+				return &exitCode{exitUsage, fmt.Errorf("--ranks must be 2 to 256 and --hosts 1 to 16, or 0 for random")}
 			}
 			if o.Faults != 0 && (o.Faults < sim.LeastFaults || o.Faults > 100) {
 				return &exitCode{exitUsage, fmt.Errorf("--faults must be %d to 100, or 0 for random", sim.LeastFaults)}
@@ -94,7 +94,7 @@ Exit status: 1 if a guarantee was violated.`,
 	f.IntVar(&n, "schedules", 20_000, "number of schedules to run")
 	f.Uint64Var(&seed, "seed", 1, "seed of the first schedule; each later one adds 1")
 	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel")
-	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule (0: random, 2 to 64)")
+	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule, up to 256 (0: random, 2 to 64)")
 	f.IntVar(&o.Hosts, "hosts", 0, "hosts in each schedule (0: random, 1 to 16)")
 	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults in each schedule (0: random, at least %d)", sim.LeastFaults))
 	f.BoolVar(&o.Trace, "trace", false, "print every event")
