@@ -106,7 +106,7 @@ func (t *Table) add(s device.Span, d *gpu.Device, access device.Access) (device.
 	for key.Secret == 0 {
 		key.Secret = t.random.Uint64() &^ mappable
 	}
-	if s.Shared {
+	if s.Shared && d == nil {
 		key.Secret |= mappable
 	}
 	p := t.pages[id/pageSlots]

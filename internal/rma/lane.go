@@ -19,6 +19,7 @@ type lane struct {
 	id        uint64 // by which the target fences it
 	transport string
 	permit    *cma.Permit // lets the target read this process; nil without single-copy access
+	longPulls bool        // the target accepts pulls of up to maxLongPullBytes
 
 	requests, replies chan struct{} // wake the two goroutines
 	ended             chan struct{} // closed by Remote.kill

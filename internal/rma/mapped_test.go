@@ -118,6 +118,42 @@ func TestWritesUseAMapping(t *testing.T) {
 	x.server.offered.await(t, 0)
 }
 
+func TestLongPulls(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has shared regions")
+	}
+	const size = 20<<20 + 100
+	memory, err := region.Allocate(size, false)
+	require.NoError(t, err)
+	defer func() { _ = region.Free(memory) }()
+	local := make([]byte, size)
+	for _, o := range []Options{{}, {NoCMA: true}} {
+		x := newTarget(t, o)
+		key, err := x.table.Register(region.SpanOf(memory), device.RemoteWrite)
+		require.NoError(t, err)
+		r := NewRemote(x.route("unix"), o)
+		defer r.Close()
+		_, _ = rand.Read(local)
+		q, requests := r.NewQueue(), []device.Request{{Op: device.Write, Key: key, Offset: 1, Local: local[1:]}}
+		q.Post(1, requests)
+		require.NoError(t, await(t, q))
+		require.True(t, bytes.Equal(memory[1:], local[1:]))
+		require.Equal(t, (size-1)/8, (&work{requests: requests}).longPull())
+		x.table.Revoke(key)
+	}
+
+	// A target may have to stage any other request, in a buffer of maxSliceBytes.
+	mappable, private := entry{key: device.Key{Secret: 1}, extent: size, length: maxLongPullBytes}, entry{extent: size, length: maxSliceBytes + 1}
+	parse := func(k kind, entries ...entry) error {
+		_, _, err := parseRequest(appendRequest(nil, k, 0, entries), nil)
+		return err
+	}
+	require.NoError(t, parse(kindPull, mappable))
+	require.ErrorIs(t, parse(kindWrite, mappable), errCorrupt)
+	require.ErrorIs(t, parse(kindPull, mappable, mappable), errCorrupt)
+	require.ErrorIs(t, parse(kindPull, private), errCorrupt)
+}
+
 func TestAnUnmappedDestinationIsAnError(t *testing.T) {
 	x, memory, local := newTarget(t, Options{}), sharedMemory(t), sharedMemory(t)
 	defer func() { _, _ = region.Free(memory), region.Free(local) }()

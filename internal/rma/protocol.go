@@ -8,6 +8,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -26,6 +27,10 @@ const (
 
 	maxEntries    = cma.MaxRanges
 	maxSliceBytes = 1 << 20
+
+	// maxLongPullBytes limits a pull of one entry into a mappable region, which needs no staging buffer. Each reply wakes both
+	// processes, and at the speed of a plain copy that costs a fifth of the time of a slice of maxSliceBytes.
+	maxLongPullBytes = 8 << 20
 )
 
 var le = binary.LittleEndian
@@ -96,7 +101,11 @@ func parseRequest(b []byte, entries []entry) (request, []entry, error) {
 	total := uint64(0)
 	for b = b[requestBytes:]; len(b) > 0; b = b[entryBytes:] {
 		e := entry{device.Key{ID: le.Uint64(b), Secret: le.Uint64(b[8:])}, le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:]), le.Uint32(b[40:])}
-		if total += uint64(e.length); e.length == 0 || uint64(e.length) > e.extent || total > maxSliceBytes {
+		limit := uint64(maxSliceBytes)
+		if r.kind == kindPull && r.entries == 1 && region.Mappable(e.key) {
+			limit = maxLongPullBytes
+		}
+		if total += uint64(e.length); e.length == 0 || uint64(e.length) > e.extent || total > limit {
 			return r, entries, fmt.Errorf("%w: an entry of %d bytes", errCorrupt, e.length)
 		}
 		entries = append(entries, e)

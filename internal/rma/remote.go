@@ -92,7 +92,7 @@ func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error)
 	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
 	r.waiting = append(r.waiting, w)
 	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && len(w.gpus) == 0 && small(requests) {
-		s := r.nextSlice(inlineBytes)
+		s := r.nextSlice(inlineBytes, false)
 		if r.assign(l, s); !w.waiting {
 			s.inline = true
 			return l
@@ -121,7 +121,7 @@ func (r *Remote) dispatch() {
 			break
 		}
 		r.sendFences(l)
-		r.assign(l, r.nextSlice(l.pacer.sliceBytes()))
+		r.assign(l, r.nextSlice(l.pacer.sliceBytes(), l.longPulls))
 		signal(l.requests)
 	}
 	if r.fences.awaited > 0 && !r.fences.none() {
@@ -188,8 +188,8 @@ func (r *Remote) newSlice() *slice {
 }
 
 // nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
-func (r *Remote) nextSlice(limit int) *slice {
-	if s := r.repeat.head; s != nil && (s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries) { // it was cut for the peer lane
+func (r *Remote) nextSlice(limit int, longPulls bool) *slice {
+	if s := r.repeat.head; s != nil && (s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries) { // it was cut for another kind of lane
 		front := r.newSlice()
 		s.split(front, limit)
 		s.work.slices++
@@ -201,7 +201,11 @@ func (r *Remote) nextSlice(limit int) *slice {
 	}
 	r.turn %= len(r.waiting)
 	w, s := r.waiting[r.turn], r.newSlice()
-	if w.cut(s, limit); w.exhausted() {
+	if longPulls {
+		limit = max(limit, w.longPull())
+	}
+	w.cut(s, limit)
+	if w.exhausted() {
 		r.stopCutting(w)
 	} else {
 		r.turn++

@@ -37,6 +37,9 @@ const (
 	flagPeer     = 1 << 6 // 1 << 3 was that of an earlier protocol between GPUs; such a peer copies through the host
 	flagOffer    = 1 << 7
 
+	// flagLongPulls, in the target's hello for a lane, says that it accepts pulls of up to maxLongPullBytes.
+	flagLongPulls = flagOffer
+
 	setupTimeout = 5 * time.Second
 )
 
@@ -94,9 +97,10 @@ type connection struct {
 	rtt       time.Duration
 
 	// With single-copy access:
-	view   *region.View // initiator: the target's regions
-	permit *cma.Permit  // initiator: lets the target read this process
-	source *cma.Process // target: the initiator
+	view      *region.View // initiator: the target's regions
+	longPulls bool         // initiator: the target has sent flagLongPulls
+	permit    *cma.Permit  // initiator: lets the target read this process
+	source    *cma.Process // target: the initiator
 }
 
 func transportOf(c net.Conn) string {
@@ -149,6 +153,7 @@ func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error
 		direct := byte(0)
 		if target := cma.Probe(peerProcess(unix), theirs.token()); conn.permit != nil && target.Err() == nil {
 			direct, conn.view = 1, region.NewView(target, theirs.words[3])
+			conn.longPulls = theirs.flags&flagLongPulls != 0
 		}
 		if _, err := c.Write([]byte{direct}); err != nil {
 			return nil, err
@@ -159,7 +164,7 @@ func openLane(c net.Conn, o Options, initiator uint64) (_ *connection, err error
 
 // acceptLane runs the target's side of the setup, after the initiator's hello.
 func acceptLane(c net.Conn, theirs hello, id uint64, table *region.Table, o Options) (*connection, error) {
-	mine := hello{flags: checksumFlag(c, o)}
+	mine := hello{flags: checksumFlag(c, o) | flagLongPulls}
 	mine.words[2] = id
 	conn := &connection{id: id, transport: transportOf(c), checksum: mine.flags&theirs.flags&flagChecksum != 0}
 	unix, sameHost := c.(*net.UnixConn)

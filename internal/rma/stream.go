@@ -35,6 +35,7 @@ type streamLane struct {
 func newStreamLane(r *Remote, p *path, c *connection) *lane {
 	l := &streamLane{lane: newLane(r, p, c.id, c.transport), pipe: c.pipe, view: c.view}
 	l.carrier, l.permit, l.pacer = l, c.permit, pacer{rtt: c.rtt, local: c.loopback}
+	l.longPulls = c.longPulls
 	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum
 	return l.lane
 }

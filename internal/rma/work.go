@@ -8,6 +8,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/region"
 )
 
 // work is one Post. Its fields are guarded by Remote.mu.
@@ -54,7 +55,14 @@ type slice struct {
 }
 
 // cost is what a slice takes of a lane's window, which also limits the number of small ones.
-func (s *slice) cost() int { return s.bytes + 4096 + 256*s.parts }
+// A long pull counts as an ordinary slice, so that the next one waits behind it.
+func (s *slice) cost() int {
+	bytes := s.bytes
+	if s.gpu == nil {
+		bytes = min(bytes, maxSliceBytes)
+	}
+	return bytes + 4096 + 256*s.parts
+}
 
 func (s *slice) writes() bool { return s.work != nil && s.op == device.Write }
 
@@ -114,6 +122,17 @@ func (w *work) exhausted() bool {
 		w.next = position{w.next.request + 1, 0}
 	}
 	return w.next.request == len(w.requests)
+}
+
+// longPull returns the size of the next slice if it can be a long pull, or 0. The work must not be exhausted. A request is still cut
+// into at least 8 slices, so that all lanes share it.
+func (w *work) longPull() int {
+	r := &w.requests[w.next.request]
+	n := min(len(r.Local)/8, len(r.Local)-w.next.offset, maxLongPullBytes)
+	if n <= maxSliceBytes || r.Op != device.Write || w.nextGPU() != nil || !region.Mappable(r.Key) {
+		return 0
+	}
+	return n
 }
 
 // cut fills s with the next bytes, at most limit. The work must not be exhausted.
