@@ -6,7 +6,7 @@ import (
 	"context"
 	"log/slog"
 
-	impl "github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Config says where an endpoint listens. The zero value of a field means its default.
@@ -24,20 +24,20 @@ type Config struct {
 }
 
 // Endpoint is a set of listeners. It is safe for concurrent use.
-type Endpoint impl.Handle
+type Endpoint peernet.Handle
 
 // Open starts to listen. ctx bounds only the call.
 func Open(ctx context.Context, cfg Config) (*Endpoint, error) {
-	e, err := impl.Open(ctx, impl.Config{Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log})
+	e, err := peernet.Open(ctx, peernet.Config{Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log})
 	if err != nil {
 		return nil, err
 	}
-	return (*Endpoint)(impl.NewHandle(e)), nil
+	return (*Endpoint)(peernet.NewHandle(e)), nil
 }
 
 // Addr returns the "host:port" of the main listener.
-func (e *Endpoint) Addr() string { return impl.Of(e).Address().TCP[0] }
+func (e *Endpoint) Addr() string { return peernet.Of(e).Address().TCP[0] }
 
 // Close refuses new users. Worlds and engines that are open go on working, and the listeners close with the last of them. It is
 // idempotent.
-func (e *Endpoint) Close() error { return impl.Of(e).Close() }
+func (e *Endpoint) Close() error { return peernet.Of(e).Close() }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/rails"
 )
@@ -29,9 +29,9 @@ func TestRDMAEvictionLeavesTheOtherUsers(t *testing.T) {
 		t.Skip(err)
 	}
 	t.Setenv("SERRY_LINKS", "rdma")
-	before, _ := discover.ReceivedPackets()
+	before, _ := sysfs.ReceivedPackets()
 	scene{othersIP: "127.0.0.1", link: "tcp", stopped: true}.run(t)
-	if after, counted := discover.ReceivedPackets(); counted {
+	if after, counted := sysfs.ReceivedPackets(); counted {
 		require.Greater(t, after-before, uint64(30*len(pattern)/4096))
 	}
 }

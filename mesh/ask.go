@@ -10,7 +10,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Question is for a process that need not be linked to whom asks: how it and those of its host are (`serry status`). Who
@@ -29,7 +29,7 @@ const maxAnswer = 64 << 20
 func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
-	c, err := endpoint.Dial(ctx, "tcp", q.TCP)
+	c, err := peernet.Dial(ctx, "tcp", q.TCP)
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 			err = fmt.Errorf("no answer: %w", cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
 	}()
-	s, err := endpoint.OpenGuestStream(ctx, c, endpoint.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}, forStatus, q.Nonce)
+	s, err := peernet.OpenGuestStream(ctx, c, peernet.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}, forStatus, q.Nonce)
 	if err != nil {
 		return nil, fromEndpoint(err)
 	}
@@ -58,7 +58,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 }
 
 // answer is the other side of it, after the proofs.
-func (m *Mesh) answer(s *endpoint.Stream) error {
+func (m *Mesh) answer(s *peernet.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")
 	}

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // showToken puts into the segment's header what others need to read this process's private memory.
@@ -35,7 +35,7 @@ func (m *Mesh) probe(t *talk, f *foreign) {
 	if b := f.seg.Bytes()[offToken:]; m.cfg.CMA != "off" {
 		token = cma.Token{Addr: binary.LittleEndian.Uint64(b), Value: binary.LittleEndian.Uint64(b[8:])}
 	}
-	pid, _ := endpoint.PeerPID(t.Conn) // in our namespace, unlike the one that it tells
+	pid, _ := peernet.PeerPID(t.Conn) // in our namespace, unlike the one that it tells
 	f.private = cma.Probe(pid, token)
 	m.log.Info("mesh: single copy", "peer", t.addr.Name, "possible", f.singleCopy())
 }

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // dial makes one connection, and the peer if again is nil.
@@ -114,7 +114,7 @@ func (m *Mesh) dropMemory(f *foreign, given uint32) {
 func (m *Mesh) dialTCP(ctx context.Context, a *Address) (net.Conn, error) {
 	var errs []error
 	for _, t := range a.TCP {
-		c, err := endpoint.Dial(ctx, "tcp", t)
+		c, err := peernet.Dial(ctx, "tcp", t)
 		if err == nil {
 			return c, nil
 		}
@@ -246,7 +246,7 @@ func (m *Mesh) hand(p *Peer, t *talk, more []*talk, peerHas, gen uint64, dialler
 }
 
 // serve takes a stream that a peer has opened.
-func (m *Mesh) serve(s *endpoint.Stream) {
+func (m *Mesh) serve(s *peernet.Stream) {
 	// The dialling side retries or reports a failure, and gives up handshakes in normal operation.
 	if err := m.accepted(s); err != nil && err != errBusy && m.ctx.Err() == nil {
 		m.log.Debug("mesh: an incoming handshake did not complete", "from", s.String(), "error", err)
@@ -254,7 +254,7 @@ func (m *Mesh) serve(s *endpoint.Stream) {
 }
 
 // accepted runs the rest of the acceptor's handshake on s, which it owns.
-func (m *Mesh) accepted(s *endpoint.Stream) (err error) {
+func (m *Mesh) accepted(s *peernet.Stream) (err error) {
 	c, handed := s.Conn, false
 	defer m.guard(c)()
 	defer func() {

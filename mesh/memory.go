@@ -9,7 +9,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // The memory message, on a unix socket:
@@ -102,7 +102,7 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 	rest := fds[1:]
 	if flags&withPidfd != 0 {
 		pidfd, rest = rest[0], rest[1:]
-	} else if pid, err := endpoint.PeerPID(t.Conn); err == nil && pid > 0 {
+	} else if pid, err := peernet.PeerPID(t.Conn); err == nil && pid > 0 {
 		// Its kernel has no pidfds to pass, or forbids them: then the number, right after we talked to it, must do.
 		if fd, err := host.PidfdOpen(pid); err == nil {
 			pidfd = fd

@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/device/tcp"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/regcache"
 	"github.com/serry-project/serry/internal/rma"
@@ -43,7 +43,7 @@ type Mesh struct {
 
 	rails      *rails.Set      // nil without RDMA; the channel closes it
 	registered *regcache.Cache // nil without RDMA
-	channel    *endpoint.Channel
+	channel    *peernet.Channel
 	running    chan struct{} // closed by Start
 
 	ctx    context.Context // ends with Close
@@ -120,7 +120,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 			}
 		}
 	}()
-	e := endpoint.Of(cfg.Endpoint)
+	e := peernet.Of(cfg.Endpoint)
 	if e == nil {
 		if e, err = privateEndpoint(ctx, &cfg); err != nil {
 			return nil, fmt.Errorf("mesh: %w", err)
@@ -177,7 +177,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	return m, nil
 }
 
-func privateEndpoint(ctx context.Context, cfg *Config) (*endpoint.Endpoint, error) {
+func privateEndpoint(ctx context.Context, cfg *Config) (*peernet.Endpoint, error) {
 	name := cfg.Listen
 	if h, _, err := net.SplitHostPort(name); err == nil {
 		name = h
@@ -185,15 +185,15 @@ func privateEndpoint(ctx context.Context, cfg *Config) (*endpoint.Endpoint, erro
 	if net.ParseIP(strings.Trim(name, "[]")).IsUnspecified() {
 		return nil, fmt.Errorf("cannot listen on the wildcard address %s: set SERRY_SOCKET_IFNAME to one address or interface", name)
 	}
-	return endpoint.Open(ctx, endpoint.Config{Listen: []string{cfg.Listen}, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log, TestHost: cfg.testHost})
+	return peernet.Open(ctx, peernet.Config{Listen: []string{cfg.Listen}, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log, TestHost: cfg.testHost})
 }
 
-func (m *Mesh) channelConfig() endpoint.ChannelConfig {
-	streams := map[purpose]func(*endpoint.Stream){}
+func (m *Mesh) channelConfig() peernet.ChannelConfig {
+	streams := map[purpose]func(*peernet.Stream){}
 	for why := forLink; why <= forRail; why++ {
 		streams[why] = m.serve
 	}
-	return endpoint.ChannelConfig{
+	return peernet.ChannelConfig{
 		ID: m.cfg.World, Key: m.cfg.Key, Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
 		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Rails: m.rails, Log: m.log},
 		Session: m.nonce, BySession: true, Info: m.addr, Streams: streams, Admit: m.admit,

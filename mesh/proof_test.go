@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // TestTwoSetsOfWords: processes of one host with different words share no memory, but data still goes.
@@ -144,11 +144,11 @@ func TestForgottenIsProved(t *testing.T) {
 		}
 	}
 
-	e, err := endpoint.Open(t.Context(), endpoint.Config{})
+	e, err := peernet.Open(t.Context(), peernet.Config{})
 	require.NoError(t, err)
 	defer e.Close()
-	keyless, err := e.OpenChannel(endpoint.ChannelConfig{
-		ID: testWorld, Session: Nonce{9}, Streams: map[purpose]func(*endpoint.Stream){forLink: func(*endpoint.Stream) {}},
+	keyless, err := e.OpenChannel(peernet.ChannelConfig{
+		ID: testWorld, Session: Nonce{9}, Streams: map[purpose]func(*peernet.Stream){forLink: func(*peernet.Stream) {}},
 		Admit: func(purpose, Nonce) error { return toEndpoint(forgotten("gone")) },
 	})
 	require.NoError(t, err)

@@ -5,16 +5,16 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rma"
 )
 
 // remote is the endpoint's side of a Peer, made when it is first needed.
 type remote struct {
-	at endpoint.Address
+	at peernet.Address
 
 	mu     sync.Mutex
-	peer   *endpoint.Peer
+	peer   *peernet.Peer
 	closed bool
 }
 

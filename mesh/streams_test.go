@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/wire"
 )
 
@@ -60,7 +60,7 @@ func TestStreamNeedsTheKey(t *testing.T) {
 	c, err := a.dialTCP(short(t), ab.a)
 	require.NoError(t, err)
 	defer c.Close()
-	_, err = endpoint.OpenGuestStream(short(t), c, endpoint.ChannelConfig{ID: testWorld, Key: []byte("another")}, forStream, ab.nonce)
+	_, err = peernet.OpenGuestStream(short(t), c, peernet.ChannelConfig{ID: testWorld, Key: []byte("another")}, forStream, ab.nonce)
 	require.ErrorContains(t, err, "another key")
 	require.False(t, b.expects(ba), "a stream was parked")
 	_, err = b.unpark(ba, [][32]byte{{1}})

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/tcp"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rdmapipe"
 )
 
@@ -22,13 +22,13 @@ import (
 //
 // Behind the last ready come frames.
 const (
-	msgMemory = endpoint.FirstCustomMessage + iota
+	msgMemory = peernet.FirstCustomMessage + iota
 	msgReady
 	msgRail
 )
 
 // What a connection is for.
-type purpose = endpoint.Kind
+type purpose = peernet.Kind
 
 const (
 	forLink   purpose = 1 // a link, and on a unix socket the memory before it
@@ -41,7 +41,7 @@ const (
 	forRail   purpose = 8 // the next connection of a link that exists, over RDMA (rail.go)
 )
 
-const handshakeTime = endpoint.HandshakeTime
+const handshakeTime = peernet.HandshakeTime
 
 // RefusedError says that the two sides will not talk, now or later: another world, key, or version.
 type RefusedError struct {
@@ -59,7 +59,7 @@ type RefusedError struct {
 func (e *RefusedError) Error() string { return e.Text }
 
 // Is makes a refusal by another process at the same port count as the absence of the one that was wanted.
-func (e *RefusedError) Is(target error) bool { return e.absent && target == endpoint.ErrAbsent }
+func (e *RefusedError) Is(target error) bool { return e.absent && target == peernet.ErrAbsent }
 
 func refused(format string, a ...any) error {
 	return &RefusedError{Text: "mesh: " + fmt.Sprintf(format, a...)}
@@ -88,17 +88,17 @@ func noMemory(format string, a ...any) error {
 
 // The refusals of a mesh. The last two count only after both proofs.
 const (
-	reasonBusy = endpoint.FirstCustomReason + iota
+	reasonBusy = peernet.FirstCustomReason + iota
 	reasonNoMemory
 	reasonForgotten
 	reasonUnknown
 )
 
-var errShutDown = &endpoint.Refusal{Reason: endpoint.Ended, Text: "it has shut down"}
+var errShutDown = &peernet.Refusal{Reason: peernet.Ended, Text: "it has shut down"}
 
 // toEndpoint turns an error of this package into the refusal that tells the other side of it.
 func toEndpoint(err error) error {
-	r := &endpoint.Refusal{Text: strings.TrimPrefix(err.Error(), "mesh: ")}
+	r := &peernet.Refusal{Text: strings.TrimPrefix(err.Error(), "mesh: ")}
 	_, memory := errors.AsType[*noMemoryError](err)
 	switch {
 	case err == errBusy:
@@ -117,20 +117,20 @@ func toEndpoint(err error) error {
 
 // fromEndpoint is the reverse. Errors other than refusals stay as they are.
 func fromEndpoint(err error) error {
-	r, ok := errors.AsType[*endpoint.Refusal](err)
+	r, ok := errors.AsType[*peernet.Refusal](err)
 	if !ok {
 		return err
 	}
 	switch r.Reason {
 	case reasonBusy:
 		return errBusy
-	case reasonNoMemory, endpoint.OtherUser:
+	case reasonNoMemory, peernet.OtherUser:
 		return noMemory("cannot share memory: %s", r.Text)
 	case reasonForgotten, reasonUnknown:
 		return &RefusedError{Text: "mesh: " + r.Text, forgot: r.Proved, unsure: r.Reason == reasonUnknown}
-	case endpoint.NotHere:
+	case peernet.NotHere:
 		return &RefusedError{Text: "mesh: " + r.Text, absent: true}
-	case endpoint.Ended: // a private endpoint would have closed its listeners
+	case peernet.Ended: // a private endpoint would have closed its listeners
 		return fmt.Errorf("mesh: %s: %w", r.Text, syscall.ECONNREFUSED)
 	}
 	return refused("%s", r.Text)
@@ -138,14 +138,14 @@ func fromEndpoint(err error) error {
 
 // talk is the part of a handshake that follows the proofs.
 type talk struct {
-	*endpoint.Stream
+	*peernet.Stream
 	addr    *Address       // of the other side
 	streams [][32]byte     // what the dialler's ready names
 	pipe    *rdmapipe.Pipe // of purpose forRail, until the link has it
 }
 
 // newTalk reads the other side's address.
-func newTalk(s *endpoint.Stream) (t *talk, err error) {
+func newTalk(s *peernet.Stream) (t *talk, err error) {
 	t = &talk{Stream: s}
 	if t.addr, err = ParseAddr(s.Info); err != nil {
 		return nil, t.refuse(refused("%s", strings.TrimPrefix(err.Error(), "mesh: ")))

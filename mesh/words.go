@@ -11,7 +11,7 @@ import (
 	"runtime"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // MakeWords makes the shared words of this host: WordsBytes of zeroed memory that every process of the world on this
@@ -146,7 +146,7 @@ func (m *Mesh) acceptWords(t *talk) error {
 func noLink() (recv, gen uint64) { return 0, 0 }
 
 func (m *Mesh) dialUnix(ctx context.Context, a *Address) (net.Conn, error) {
-	c, err := endpoint.Dial(ctx, "unix", a.Unix)
+	c, err := peernet.Dial(ctx, "unix", a.Unix)
 	return c, fromEndpoint(err)
 }
 

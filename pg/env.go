@@ -16,8 +16,8 @@ import (
 
 	"github.com/serry-project/serry/internal/flight"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/localaddr"
 	"github.com/serry-project/serry/internal/metrics"
-	"github.com/serry-project/serry/internal/route"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -124,7 +124,7 @@ func Settings(rank int) (Config, error) {
 
 // routable returns addr, or "" if there is no route to it. The environment may name a host that this process does not need.
 func routable(addr string) string {
-	if _, err := route.To(addr); err != nil {
+	if _, err := localaddr.To(addr); err != nil {
 		return ""
 	}
 	return addr

@@ -15,8 +15,8 @@ import (
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/bootstrap"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/errs"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/status/probe"
 	"github.com/serry-project/serry/internal/telemetry"
 	"github.com/serry-project/serry/mesh"
@@ -71,7 +71,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		w.endWitness(nil)
 		if m, ok := errors.AsType[*bootstrap.Mismatch](err); ok {
 			decline(finder, &cfg, m)
-		} else if _, ok := errors.AsType[endpoint.InterfaceError](err); ok {
+		} else if _, ok := errors.AsType[peernet.InterfaceError](err); ok {
 			decline(finder, &cfg, &JoinError{cfg.Rank, "", err})
 		}
 		return nil, &JoinError{cfg.Rank, what, err}

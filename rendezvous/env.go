@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/localaddr"
 	"github.com/serry-project/serry/internal/redact"
-	"github.com/serry-project/serry/internal/route"
 )
 
 // Env is what the environment says about this process and its group.
@@ -277,7 +277,7 @@ func listenBehindProxy(ctx context.Context, addr string, log *slog.Logger) (*Ser
 
 // reachable replaces a host name that resolves to loopback by the wildcard address.
 func reachable(addr string) string {
-	if host, port, err := net.SplitHostPort(addr); err == nil && route.LoopbackAlias(host) {
+	if host, port, err := net.SplitHostPort(addr); err == nil && localaddr.LoopbackAlias(host) {
 		return ":" + port
 	}
 	return addr

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/owner"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -25,7 +25,7 @@ type Client struct {
 	embedded *master.Master
 	locator  *session.Locator
 	engine   *transfer.Engine
-	channel  *endpoint.Channel
+	channel  *peernet.Channel
 	link     *session.Link
 	owner    *owner.Owner
 	segments segments
@@ -75,7 +75,7 @@ func (c *Client) start(ctx context.Context) (err error) {
 	cfg.Name = cmp.Or(cfg.Name, c.engine.Addr())
 	channel := protocol.Channel(cfg.Secret)
 	channel.Name, channel.TLS, channel.BySession, channel.OnlyTCP = cfg.Name, cfg.TLS, true, cfg.Links == "tcp"
-	if c.channel, err = endpoint.Of(c.engine.Endpoint()).OpenChannel(channel); err != nil {
+	if c.channel, err = peernet.Of(c.engine.Endpoint()).OpenChannel(channel); err != nil {
 		return err
 	}
 	c.owner = owner.New(owner.Config{Engine: c.engine, Channel: c.channel, Name: cfg.Name, Log: cfg.Log})

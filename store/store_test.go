@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/race"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -252,11 +252,11 @@ func TestOpenSaysWhatIsWrong(t *testing.T) {
 	require.ErrorIs(t, err, store.ErrUnavailable)
 	require.ErrorContains(t, err, p.cfg.Listen)
 
-	e, err := endpoint.Open(ctx, endpoint.Config{})
+	e, err := peernet.Open(ctx, peernet.Config{})
 	require.NoError(t, err)
 	defer e.Close()
 	later := protocol.Channel("")
-	later.Info, later.Streams = []byte{protocol.Version + 1}, map[endpoint.Kind]func(*endpoint.Stream){protocol.StreamCalls: func(s *endpoint.Stream) { _ = s.Conn.Close() }}
+	later.Info, later.Streams = []byte{protocol.Version + 1}, map[peernet.Kind]func(*peernet.Stream){protocol.StreamCalls: func(s *peernet.Stream) { _ = s.Conn.Close() }}
 	channel, err := e.OpenChannel(later)
 	require.NoError(t, err)
 	defer channel.Close()

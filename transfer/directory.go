@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 const (
@@ -34,12 +34,12 @@ type record struct {
 	Address []byte   `json:"address"`
 }
 
-func parseRecord(b []byte) (endpoint.Address, error) {
+func parseRecord(b []byte) (peernet.Address, error) {
 	var r record
 	if err := json.Unmarshal(b, &r); err != nil {
-		return endpoint.Address{}, err
+		return peernet.Address{}, err
 	}
-	return endpoint.ParseAddress(r.Address)
+	return peernet.ParseAddress(r.Address)
 }
 
 func openDirectory(ctx context.Context, url string, log *slog.Logger) (*directory, error) {
@@ -70,12 +70,12 @@ func serverOf(url string) string {
 }
 
 // publish claims a name for a channel. An earlier owner keeps it only if it still answers.
-func (d *directory) publish(ctx context.Context, name string, c *endpoint.Channel) error {
+func (d *directory) publish(ctx context.Context, name string, c *peernet.Channel) error {
 	value, err := json.Marshal(record{TCP: c.Address().TCP, Address: c.Address().Encode()})
 	if err != nil {
 		return err
 	}
-	owners := make(chan endpoint.Address, 1)
+	owners := make(chan peernet.Address, 1)
 	_, err = d.client.Publish(ctx, keyPrefix+name, value, func(ctx context.Context, old []byte) bool {
 		owner, err := parseRecord(old)
 		if err != nil {
@@ -101,7 +101,7 @@ func (d *directory) publish(ctx context.Context, name string, c *endpoint.Channe
 }
 
 // mayRun reports whether the owner of a name answers, or cannot be asked because it listens on the loopback of another host.
-func mayRun(ctx context.Context, c *endpoint.Channel, owner endpoint.Address) bool {
+func mayRun(ctx context.Context, c *peernet.Channel, owner peernet.Address) bool {
 	routable := func(hostport string) bool {
 		a, err := netip.ParseAddrPort(hostport)
 		return err != nil || !a.Addr().IsLoopback()
@@ -114,14 +114,14 @@ func mayRun(ctx context.Context, c *endpoint.Channel, owner endpoint.Address) bo
 	p := c.Peer(owner)
 	defer p.Close()
 	_, err := p.Call(ctx, methodPing, nil)
-	return err == nil || errors.Is(err, endpoint.ErrSecret)
+	return err == nil || errors.Is(err, peernet.ErrSecret)
 }
 
 // lookup returns the address under a name. The error wraps metadata.ErrNotFound if there is none.
-func (d *directory) lookup(ctx context.Context, name string) (endpoint.Address, error) {
+func (d *directory) lookup(ctx context.Context, name string) (peernet.Address, error) {
 	b, err := d.client.Get(ctx, keyPrefix+name)
 	if err != nil {
-		return endpoint.Address{}, err
+		return peernet.Address{}, err
 	}
 	a, err := parseRecord(b)
 	if err != nil {

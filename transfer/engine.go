@@ -9,8 +9,8 @@ import (
 	"sync"
 	"syscall"
 
-	public "github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/rma"
 )
@@ -19,8 +19,8 @@ import (
 type Engine struct {
 	settings  settings
 	name      string
-	endpoint  *public.Endpoint
-	channel   *endpoint.Channel
+	endpoint  *endpoint.Endpoint
+	channel   *peernet.Channel
 	directory *directory // nil without a metadata service
 
 	regions regions
@@ -64,8 +64,8 @@ func (e *Engine) start(ctx context.Context) (err error) {
 		}
 	}
 	if e.endpoint = s.Endpoint; e.endpoint == nil {
-		e.endpoint, err = public.Open(ctx, public.Config{Listen: s.Listen, Via: serverOf(s.Metadata), SocketDir: s.socketDir, Log: s.Log})
-		if errors.As(err, new(endpoint.InterfaceError)) || errors.Is(err, syscall.EADDRNOTAVAIL) {
+		e.endpoint, err = endpoint.Open(ctx, endpoint.Config{Listen: s.Listen, Via: serverOf(s.Metadata), SocketDir: s.socketDir, Log: s.Log})
+		if errors.As(err, new(peernet.InterfaceError)) || errors.Is(err, syscall.EADDRNOTAVAIL) {
 			err = classified{err, ErrInvalid}
 		}
 		if err != nil {
@@ -75,23 +75,23 @@ func (e *Engine) start(ctx context.Context) (err error) {
 	e.name = cmp.Or(s.Name, e.Addr())
 	var key []byte
 	if s.Secret != "" {
-		sum := sha256.Sum256(append(endpoint.EngineChannel[:], s.Secret...))
+		sum := sha256.Sum256(append(peernet.EngineChannel[:], s.Secret...))
 		key = sum[:]
 	}
 	if e.regions.rails, err = s.openRails(); err != nil {
 		return classified{err, ErrInvalid}
 	}
-	e.channel, err = endpoint.Of(e.endpoint).OpenChannel(endpoint.ChannelConfig{
-		ID: endpoint.EngineChannel, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
+	e.channel, err = peernet.Of(e.endpoint).OpenChannel(peernet.ChannelConfig{
+		ID: peernet.EngineChannel, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
 		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Rails: e.regions.rails, Log: s.Log}, Served: e.metrics.servedTo,
 	})
 	if err != nil {
 		return fmt.Errorf("an endpoint can have one transfer engine: %w", err)
 	}
 	e.regions.table = e.channel.Regions()
-	e.channel.Handle(methodPing, func(context.Context, endpoint.Address, []byte) ([]byte, error) { return nil, nil })
-	e.channel.Handle(methodRegions, func(context.Context, endpoint.Address, []byte) ([]byte, error) { return e.regions.listing(), nil })
-	e.channel.Handle(methodNotify, func(_ context.Context, from endpoint.Address, message []byte) ([]byte, error) {
+	e.channel.Handle(methodPing, func(context.Context, peernet.Address, []byte) ([]byte, error) { return nil, nil })
+	e.channel.Handle(methodRegions, func(context.Context, peernet.Address, []byte) ([]byte, error) { return e.regions.listing(), nil })
+	e.channel.Handle(methodNotify, func(_ context.Context, from peernet.Address, message []byte) ([]byte, error) {
 		return nil, e.inbox.add(Notification{From: from.Name, Message: message})
 	})
 	if err := e.metrics.serve(s.MetricsAddr); err != nil || e.directory == nil {
@@ -115,7 +115,7 @@ func (e *Engine) Devices() (names []string) {
 }
 
 // Endpoint returns the engine's listeners, for pg.Config.Endpoint.
-func (e *Engine) Endpoint() *public.Endpoint { return e.endpoint }
+func (e *Engine) Endpoint() *endpoint.Endpoint { return e.endpoint }
 
 // Close fails the running batches with ErrClosed, unregisters all memory and withdraws the name. When it returns, no registered
 // memory is touched any more. It is idempotent.

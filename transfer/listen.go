@@ -5,7 +5,7 @@ import (
 	"net"
 	"strconv"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // checkListen refuses the entries of a setting on which this host cannot listen.
@@ -16,7 +16,7 @@ func checkListen(setting string, entries []string) error {
 				return fmt.Errorf("%w: %s has %q, whose port is not a number up to 65535", ErrInvalid, setting, entry)
 			}
 		}
-		if endpoint.CheckListen(entry) != nil {
+		if peernet.CheckListen(entry) != nil {
 			return fmt.Errorf(`%w: %s has %q, which is no interface, address or name of this host; write one entry for each, `+
 				`such as "eth1", "10.0.0.2" or "10.0.0.2:7000"`, ErrInvalid, setting, entry)
 		}

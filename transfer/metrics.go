@@ -14,8 +14,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/metrics"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rma"
 )
 
@@ -109,7 +109,7 @@ type exporter struct {
 
 func (x *exporter) init(e *Engine) { x.engine, x.served = e, map[string]*rma.Counters{} }
 
-func (x *exporter) servedTo(from endpoint.Address) *rma.Counters {
+func (x *exporter) servedTo(from peernet.Address) *rma.Counters {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	name := label(from.Name)

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Peer is the engine of one other process, or this engine itself. It is safe for concurrent use. Once the process has ended, every
@@ -17,7 +17,7 @@ import (
 type Peer struct {
 	engine *Engine
 	key    string // as given to Connect
-	link   *endpoint.Peer
+	link   *peernet.Peer
 	remote device.Remote
 
 	ctx      context.Context // its cause says why the peer has ended
@@ -31,7 +31,7 @@ type Peer struct {
 	spare []*job
 }
 
-func newPeer(e *Engine, key string, link *endpoint.Peer) *Peer {
+func newPeer(e *Engine, key string, link *peernet.Peer) *Peer {
 	p := &Peer{engine: e, key: key, link: link, remote: link.Remote()}
 	p.ctx, p.end = context.WithCancelCause(e.ctx)
 	return p
@@ -107,9 +107,9 @@ func (p *Peer) note(err error) error {
 // classify gives an error of a lower layer its kind.
 func classify(ctx context.Context, err error) error {
 	switch {
-	case errors.Is(err, ErrProtocol), errors.Is(err, endpoint.ErrSecret):
+	case errors.Is(err, ErrProtocol), errors.Is(err, peernet.ErrSecret):
 		return err
-	case errors.Is(err, device.ErrLost), errors.Is(err, endpoint.ErrAbsent):
+	case errors.Is(err, device.ErrLost), errors.Is(err, peernet.ErrAbsent):
 		return classified{err, ErrPeerLost}
 	case errors.Is(err, device.ErrClosed), context.Cause(ctx) == ErrClosed:
 		return classified{err, ErrClosed}

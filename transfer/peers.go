@@ -15,8 +15,8 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Connect returns the engine that has published name, or else the one that listens at name as "host:port". A Peer is one process,
@@ -126,7 +126,7 @@ func (x *peers) connect(name string) (_ *Peer, err error) {
 	return p, nil
 }
 
-func (x *peers) resolve(ctx context.Context, name string) (*endpoint.Peer, error) {
+func (x *peers) resolve(ctx context.Context, name string) (*peernet.Peer, error) {
 	e := x.engine
 	if err := checkName(name); err != nil || name == "" {
 		return nil, fmt.Errorf("%w: want the name of an engine, or host:port", ErrInvalid)

@@ -3,13 +3,13 @@ package transfer
 import (
 	"context"
 
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/engineport"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 func init() {
 	engineport.Handle = func(engine any, handler func(context.Context, []byte) ([]byte, error)) {
-		engine.(*Engine).channel.Handle(methodPort, func(ctx context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+		engine.(*Engine).channel.Handle(methodPort, func(ctx context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 			return handler(ctx, request)
 		})
 	}

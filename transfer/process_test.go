@@ -17,9 +17,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -296,7 +296,7 @@ func TestNameOnAnotherLoopbackIsNotTakenOver(t *testing.T) {
 	client, err := metadata.Open(t.Context(), url, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	defer client.Close()
-	record, err := json.Marshal(map[string][]byte{"address": endpoint.Address{Host: 1, Network: 1, TCP: []string{"127.0.0.1:1"}}.Encode()})
+	record, err := json.Marshal(map[string][]byte{"address": peernet.Address{Host: 1, Network: 1, TCP: []string{"127.0.0.1:1"}}.Encode()})
 	require.NoError(t, err)
 	_, err = client.Publish(t.Context(), "serry/engines/decode", record, nil)
 	require.NoError(t, err)

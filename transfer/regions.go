@@ -9,8 +9,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/internal/region"
 )
@@ -164,8 +164,8 @@ func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 		return key, fmt.Errorf("%w: it overlaps the region of %d bytes at %#x", ErrInvalid, x.byAddr[i].Size, x.byAddr[i].Addr)
 	case x.names[o.Name]:
 		return key, fmt.Errorf("%q: %w by another region", o.Name, ErrNameTaken)
-	case x.listedBytes+r.listingBytes() > endpoint.MaxMessage:
-		return key, fmt.Errorf("%w: the list of regions would exceed %d MiB; register fewer and larger ones", ErrInvalid, endpoint.MaxMessage>>20)
+	case x.listedBytes+r.listingBytes() > peernet.MaxMessage:
+		return key, fmt.Errorf("%w: the list of regions would exceed %d MiB; register fewer and larger ones", ErrInvalid, peernet.MaxMessage>>20)
 	}
 	access := device.RemoteRead | device.RemoteWrite
 	if o.ReadOnly || !writable {

@@ -20,7 +20,7 @@ import (
 	"errors"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Key names a registered region and grants access to it. Send its two numbers to peers by any means, or list the region
@@ -66,11 +66,11 @@ var (
 
 	ErrPeerLost    = errors.New("the peer is not running")
 	ErrUnreachable = errors.New("the peer or the metadata service cannot be reached")
-	ErrSecret      = endpoint.ErrSecret // the peer has another secret, or only one side has one
+	ErrSecret      = peernet.ErrSecret // the peer has another secret, or only one side has one
 	ErrTimeout     = errors.New("timed out")
 	ErrCanceled    = errors.New("canceled")
 	ErrClosed      = errors.New("the transfer engine or the peer was closed")
-	ErrProtocol    = endpoint.ErrProtocol // something other than serry listens at the address
+	ErrProtocol    = peernet.ErrProtocol // something other than serry listens at the address
 	ErrNameTaken   = errors.New("the name is in use")
 	ErrInvalid     = errors.New("invalid argument")
 )

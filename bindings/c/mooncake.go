@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/mooncake"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -159,7 +159,7 @@ func goMooncakeTransfer(id C.uint64_t, name C.text_in, op C.int, entries C.words
 			b.Op = transfer.Write
 		}
 		if notification != nil {
-			b.Notification = new(protocol.Notification)
+			b.Notification = new(tcpproto.Notification)
 			if err := json.Unmarshal([]byte(C.GoString(notification)), b.Notification); err != nil {
 				return err
 			}

@@ -14,7 +14,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/internal/mooncake"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -38,11 +38,11 @@ func withTasks(id, batch C.uint64_t, call string, f func(*mooncakeTasks) error) 
 	}))
 }
 
-func notificationOf(n *C.struct_notify_msg) *protocol.Notification {
+func notificationOf(n *C.struct_notify_msg) *tcpproto.Notification {
 	if n == nil {
 		return nil
 	}
-	return &protocol.Notification{Name: C.GoString(n.name), Message: C.GoString(n.msg)}
+	return &tcpproto.Notification{Name: C.GoString(n.name), Message: C.GoString(n.msg)}
 }
 
 //export goMooncakeAddress

@@ -15,7 +15,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/internal/weights"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 )
 
 const weightsTimeout = 10 * time.Minute
@@ -23,7 +23,7 @@ const weightsTimeout = 10 * time.Minute
 var errWeights = refuse(C.SERRY_ERR_HANDLE, "no such serry_weights: it was closed, never existed, or has the other role")
 
 // The header repeats this limit.
-var _ [C.SERRY_WEIGHTS_MAX_DIMS]struct{} = [plan.MaxDims]struct{}{}
+var _ [C.SERRY_WEIGHTS_MAX_DIMS]struct{} = [rollout.MaxDims]struct{}{}
 
 // weightsNode is a *weights.Publisher or a *weights.Receiver.
 type weightsNode interface {
@@ -52,20 +52,20 @@ func addresses(list *C.char) []string {
 	return strings.FieldsFunc(C.GoString(list), func(r rune) bool { return r == ',' || r == ' ' })
 }
 
-func slicesOf(slices *C.serry_weights_slice, count C.uint32_t) (list []plan.Slice, data [][]byte, err error) {
+func slicesOf(slices *C.serry_weights_slice, count C.uint32_t) (list []rollout.Slice, data [][]byte, err error) {
 	if count > 0 {
 		err = given("serry_weights", "slices", slices)
 	}
 	for _, s := range optional[C.serry_weights_slice](slices, int(count)) {
 		name := C.GoString(s.name)
-		if s.dims > plan.MaxDims {
-			return nil, nil, refuse(C.SERRY_ERR_ARGUMENT, "tensor %q has %d dimensions: want at most %d", name, s.dims, plan.MaxDims)
+		if s.dims > rollout.MaxDims {
+			return nil, nil, refuse(C.SERRY_ERR_ARGUMENT, "tensor %q has %d dimensions: want at most %d", name, s.dims, rollout.MaxDims)
 		}
 		var shape, start, extent []int
 		for d := range s.dims {
 			shape, start, extent = append(shape, int(s.shape[d])), append(start, int(s.start[d])), append(extent, int(s.extent[d]))
 		}
-		slice := plan.Slice{Name: name, Type: C.GoString(s._type), ElementBytes: int(s.element_bytes), Shape: shape, Box: plan.NewBox(start, extent)}
+		slice := rollout.Slice{Name: name, Type: C.GoString(s._type), ElementBytes: int(s.element_bytes), Shape: shape, Box: rollout.NewBox(start, extent)}
 		if err := slice.Check(); err != nil {
 			return nil, nil, refuse(C.SERRY_ERR_ARGUMENT, "%v", err)
 		}

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/internal/slots"
 	"github.com/serry-project/serry/rendezvous"
@@ -160,7 +160,7 @@ func checkEnv() []error {
 		}
 	}
 	if name, _ := knob.SocketIfname.Get(); name != "" {
-		if err := endpoint.CheckListen(name); err != nil {
+		if err := peernet.CheckListen(name); err != nil {
 			wrong(knob.SocketIfname.Name(), name, fmt.Sprintf("an interface or address of this host (%v)", err))
 		}
 	}

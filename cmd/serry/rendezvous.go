@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/route"
+	"github.com/serry-project/serry/internal/localaddr"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -34,7 +34,7 @@ func rendezvousCommand() *cobra.Command {
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			named, _, _ := net.SplitHostPort(listen)
-			serve, alias := rendezvous.Listen, route.LoopbackAlias(named)
+			serve, alias := rendezvous.Listen, localaddr.LoopbackAlias(named)
 			if alias {
 				serve = rendezvous.ListenForHosts
 			}

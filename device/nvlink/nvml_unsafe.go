@@ -30,7 +30,7 @@ import (
 	"github.com/NVIDIA/go-nvml/pkg/nvml"
 
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // GPUs returns the GPUs of this host, with their NVLinks. CUDA_VISIBLE_DEVICES hides none.
@@ -59,7 +59,7 @@ func Query(lib nvml.Interface) ([]hardware.GPU, error) {
 		if ret != nvml.SUCCESS {
 			return nil, fmt.Errorf("NVML cannot query GPU %d (%w)", i, ret)
 		}
-		g := hardware.GPU{Index: i, PCI: discover.Position(address(pci)), NVLinks: map[string]int{}}
+		g := hardware.GPU{Index: i, PCI: sysfs.Position(address(pci)), NVLinks: map[string]int{}}
 		g.Name, _ = device.GetName()
 		g.UUID, _ = device.GetUUID()
 		countLinks(&g, device)

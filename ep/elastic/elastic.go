@@ -29,8 +29,8 @@ import (
 
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/transfer"
 )
@@ -192,7 +192,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
 		format: cfg.Format, weights: cfg.WeightsVersion, fixed: cfg.Arrays != nil,
-		host: endpoint.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
+		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Arrays != nil {
 		err = m.store.adoptLoaded()

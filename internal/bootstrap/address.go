@@ -11,7 +11,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/route"
+	"github.com/serry-project/serry/internal/localaddr"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -29,7 +29,7 @@ func (t *Target) ListenAddress(ctx context.Context, listen, via string) string {
 		return listen
 	}
 	if via != "" {
-		if ip, err := route.To(via); err != nil || !ip.IsLoopback() {
+		if ip, err := localaddr.To(via); err != nil || !ip.IsLoopback() {
 			return "" // mesh.Open reports the error
 		}
 	}
@@ -56,13 +56,13 @@ func externalAddress(ranks []*mesh.Address) (netip.Addr, error) {
 			if remote(a) != wantRemote || onLoopback(a) {
 				continue
 			}
-			if ip, err := route.To(a.TCP[0]); err == nil && !ip.IsLoopback() {
+			if ip, err := localaddr.To(a.TCP[0]); err == nil && !ip.IsLoopback() {
 				return ip, nil
 			}
 		}
 	}
 	if slices.ContainsFunc(ranks, remote) {
-		return route.External()
+		return localaddr.External()
 	}
 	return netip.Addr{}, nil
 }

@@ -12,8 +12,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/errs"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -116,7 +116,7 @@ const goneFor = 3 * time.Second
 
 // notListening says that nobody listens at the address of a process, or another process does.
 func notListening(err error) bool {
-	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, endpoint.ErrAbsent)
+	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, peernet.ErrAbsent)
 }
 
 // isGone says that a process has ended.

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/text/encoding/unicode"
 
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // ranking returns "preferred / others: reason" for each location, without the prefix of the names.
@@ -26,8 +26,8 @@ func ranking(h *hardware.Host, override hardware.Matrix) map[string]string {
 }
 
 func read() *hardware.Host {
-	h := discover.Host()
-	h.GPUs = discover.GPUs()
+	h := sysfs.Host()
+	h.GPUs = sysfs.GPUs()
 	return h
 }
 
@@ -37,13 +37,13 @@ func TestEightGPUs(t *testing.T) {
 	require.Equal(t, hardware.Node{ID: 1, CPUs: "56-111,168-223", MemoryBytes: 512 << 30, Distances: map[int]int{0: 21, 1: 10}}, h.Nodes[1])
 	require.Equal(t, []hardware.Port{{Number: 1, State: "ACTIVE", LinkLayer: "Ethernet", Gbps: 400, Interface: "eth3"}}, h.NICs[3].Ports)
 	require.Len(t, h.GPUs, 8)
-	require.Len(t, discover.Interfaces(), 8)
+	require.Len(t, sysfs.Interfaces(), 8)
 	var row []hardware.Distance
 	for _, nic := range h.NICs {
 		row = append(row, hardware.Between(h.GPUs[5].PCI, nic.PCI))
 	}
 	require.Equal(t, "[SYS SYS SYS SYS PXB PIX NODE NODE]", fmt.Sprint(row))
-	require.Equal(t, hardware.PHB, hardware.Between(h.GPUs[0].PCI, discover.Position("0000:30:00.0")))
+	require.Equal(t, hardware.PHB, hardware.Between(h.GPUs[0].PCI, sysfs.Position("0000:30:00.0")))
 
 	got := ranking(h, nil)
 	require.Len(t, got, 10)
@@ -95,12 +95,12 @@ func TestPagesAreLocated(t *testing.T) {
 	for i := range b {
 		b[i] = 1
 	}
-	nodes := discover.NodesOf(b)
+	nodes := sysfs.NodesOf(b)
 	runtime.KeepAlive(b)
 	if len(nodes) == 0 {
 		t.Skip("move_pages is not available")
 	}
-	require.Contains(t, discover.Host().Nodes[0].Distances, nodes[0])
+	require.Contains(t, sysfs.Host().Nodes[0].Distances, nodes[0])
 }
 
 const plain = `{"cpu:0": [["a", "b"], ["c"]], "cuda:1": [["c"], []]}`

@@ -25,7 +25,7 @@ var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/
 	"internal/dtype", "internal/slots", "internal/history", "internal/waitfor", "internal/status", "examples/moe/internal/sched",
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
 	"cmd/serry/internal/conductor/prefix", "cmd/serry/internal/conductor/cost", "cmd/serry/internal/conductor/policy",
-	"cmd/serry/internal/conductor/resume", "internal/codec", "internal/weights/plan"}
+	"cmd/serry/internal/conductor/resume", "internal/codec", "internal/weights/rollout"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}

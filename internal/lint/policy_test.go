@@ -27,8 +27,8 @@ const policy = `
 	NONE
 	< internal/dtype, internal/slots, internal/wire, internal/faultpoint, internal/knob, internal/ops, internal/bug, internal/fork;
 
-	NONE < internal/route, internal/redact;
-	internal/route < rendezvous;
+	NONE < internal/localaddr, internal/redact;
+	internal/localaddr < rendezvous;
 	internal/redact < internal/knob, witness;
 	internal/dtype < internal/vec;
 	internal/bug < internal/blocks < collectives;
@@ -56,17 +56,17 @@ const policy = `
 	device < internal/regcache < mesh;
 	device, device/host < internal/region;
 	PURE < internal/hardware;
-	internal/hardware, internal/knob < internal/hardware/discover < internal/rails, internal/metrics;
-	device/host, internal/gpu, internal/gpu/kernels < internal/gpucopy < internal/rails, internal/mooncake/protocol;
+	internal/hardware, internal/knob < internal/hardware/sysfs < internal/rails, internal/metrics;
+	device/host, internal/gpu, internal/gpu/kernels < internal/gpucopy < internal/rails, internal/mooncake/tcpproto;
 	internal/gpu, internal/vec < internal/gpu/kernels < internal/gpu/executor < collectives;
-	internal/gpu, internal/hardware/discover < device/nvlink < internal/rma, cmd/serry/internal/topology;
+	internal/gpu, internal/hardware/sysfs < device/nvlink < internal/rma, cmd/serry/internal/topology;
 	device/rdma, internal/knob, internal/region < internal/rails;
 	internal/region, internal/vec, device/tcp, internal/race, internal/rails, internal/codec < internal/rma;
 
 	# What a process has once, and one world's session on it.
 	internal/knob < rendezvous;
 	NONE < internal/codec;
-	device/host, internal/codec, internal/route, internal/rma < internal/endpoint < endpoint;
+	device/host, internal/codec, internal/localaddr, internal/rma < internal/peernet < endpoint;
 	LINKS, rendezvous, endpoint < mesh;
 
 	# Who is alive, and the operations of those who are. Neither knows the other;
@@ -95,14 +95,14 @@ const policy = `
 	internal/etcdclient < internal/metadata < transfer, cmd;
 
 	# Mooncake's engine interface and wire protocol.
-	internal/bug, internal/fork, internal/region < internal/mooncake/protocol;
-	transfer, internal/mooncake/protocol < internal/mooncake < bindings;
+	internal/bug, internal/fork, internal/region < internal/mooncake/tcpproto;
+	transfer, internal/mooncake/tcpproto < internal/mooncake < bindings;
 
 	# Moving and keeping.
 	endpoint, internal/knob, internal/metrics < transfer;
 	NONE < internal/engineport < transfer < internal/verified;
-	internal/codec < internal/weights/plan;
-	internal/verified, internal/progress, internal/weights/plan < internal/weights < bindings, cmd/serry/internal/bench;
+	internal/codec < internal/weights/rollout;
+	internal/verified, internal/progress, internal/weights/rollout < internal/weights < bindings, cmd/serry/internal/bench;
 	ep, internal/verified < ep/elastic < bindings, examples, cmd/serry/internal/bench;
 	NONE < store/info;
 	PURE < store/internal/place;

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 var (
@@ -31,8 +31,8 @@ func (RDMA) Collect(ch chan<- prometheus.Metric) {
 			ch <- m
 		}
 	}
-	for _, name := range discover.Devices() {
-		for _, port := range discover.Ports(name) {
+	for _, name := range sysfs.Devices() {
+		for _, port := range sysfs.Ports(name) {
 			active := 0.0
 			if port.Active() {
 				active = 1
@@ -40,7 +40,7 @@ func (RDMA) Collect(ch chan<- prometheus.Metric) {
 			send(prometheus.NewConstMetric(rdmaActive, prometheus.GaugeValue, active, name, strconv.Itoa(port.Number)))
 		}
 	}
-	for _, c := range discover.Counters() {
+	for _, c := range sysfs.Counters() {
 		send(prometheus.NewConstMetric(rdmaCounter, prometheus.CounterValue, float64(c.Value), c.Device, c.Port, c.Name))
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -19,7 +19,7 @@ var errPrivate = errors.New("SERRY_SECRET is set, so only serry engines with the
 type peer struct {
 	addr    string              // of its handshake port
 	native  *transfer.Peer      // for a serry engine
-	foreign *protocol.Initiator // for a Mooncake engine
+	foreign *tcpproto.Initiator // for a Mooncake engine
 	buffers layout
 	first   uint64 // the address of the buffer that it has registered first, or 0
 }
@@ -91,13 +91,13 @@ func (d *directory) byAddress(ctx context.Context, name string) (*peer, error) {
 		return d.connect(ctx, addr)
 	}
 	// Mooncake's handshake comes first, because both kinds of engine understand it.
-	s, err := protocol.ExchangeSegments(ctx, addr, d.self.summary(d.self.address))
+	s, err := tcpproto.ExchangeSegments(ctx, addr, d.self.summary(d.self.address))
 	switch {
 	case err == nil && s.Serry:
 		return d.connect(ctx, addr)
 	case err == nil:
 		return d.foreign(addr, address, s), nil
-	case errors.Is(err, protocol.ErrUnreachable), errors.Is(err, context.DeadlineExceeded):
+	case errors.Is(err, tcpproto.ErrUnreachable), errors.Is(err, context.DeadlineExceeded):
 		return nil, err
 	}
 	p, nativeErr := d.connect(ctx, addr) // an engine with a secret, or one of package transfer
@@ -112,7 +112,7 @@ func (d *directory) byName(ctx context.Context, name string) (*peer, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, err := protocol.DecodeLocation(text)
+	l, err := tcpproto.DecodeLocation(text)
 	switch {
 	case err != nil:
 		return nil, err
@@ -128,7 +128,7 @@ func (d *directory) byName(ctx context.Context, name string) (*peer, error) {
 	if text, err = d.names.Get(ctx, d.keys.Segment(name)); err != nil {
 		return nil, err
 	}
-	s, err := protocol.DecodeSegment(text)
+	s, err := tcpproto.DecodeSegment(text)
 	if err != nil {
 		return nil, err
 	}
@@ -158,8 +158,8 @@ func listRegions(ctx context.Context, addr string, native *transfer.Peer) (*peer
 	return p, nil
 }
 
-func (d *directory) foreign(addr, dataHost string, s protocol.Segment) *peer {
-	p := &peer{addr: addr, foreign: protocol.NewInitiator(joinName(dataHost, int(s.DataPort)), min(s.Version, d.version), d.lanes)}
+func (d *directory) foreign(addr, dataHost string, s tcpproto.Segment) *peer {
+	p := &peer{addr: addr, foreign: tcpproto.NewInitiator(joinName(dataHost, int(s.DataPort)), min(s.Version, d.version), d.lanes)}
 	for _, b := range s.Buffers {
 		p.first, p.buffers = cmp.Or(p.first, b.Addr), append(p.buffers, buffer{addr: b.Addr, size: b.Length})
 	}
@@ -168,17 +168,17 @@ func (d *directory) foreign(addr, dataHost string, s protocol.Segment) *peer {
 }
 
 // lives reports whether the engine that published a location under name may still run. One that does not answer may only be stopped.
-func (d *directory) lives(ctx context.Context, name string, l protocol.Location) bool {
+func (d *directory) lives(ctx context.Context, name string, l tcpproto.Location) bool {
 	ctx, cancel := context.WithTimeout(ctx, d.timeout/2)
 	defer cancel()
-	s, err := protocol.ExchangeSegments(ctx, l.Addr(), d.self.summary(d.self.address))
+	s, err := tcpproto.ExchangeSegments(ctx, l.Addr(), d.self.summary(d.self.address))
 	switch {
 	case err == nil:
 		return s.Name == name
-	case errors.Is(err, protocol.ErrUnreachable):
+	case errors.Is(err, tcpproto.ErrUnreachable):
 		return false
 	case l.Serry == "": // with a metadata server, Mooncake answers only a probe, which does not tell its name
-		err := protocol.Probe(ctx, l.Addr())
+		err := tcpproto.Probe(ctx, l.Addr())
 		return err == nil || errors.Is(err, context.DeadlineExceeded)
 	}
 	native, err := d.native.Connect(ctx, l.Addr()) // an engine with a secret answers only this

@@ -16,11 +16,11 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/endpoint"
-	impl "github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/fork"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/transfer"
 )
@@ -59,7 +59,7 @@ type Engine struct {
 	endpoint *endpoint.Endpoint
 	native   *transfer.Engine
 	host     *host
-	target   *protocol.Target // nil if Mooncake's protocol is off
+	target   *tcpproto.Target // nil if Mooncake's protocol is off
 	peers    directory
 
 	publishing sync.Mutex
@@ -194,16 +194,16 @@ func (e *Engine) serveMooncake(ctx context.Context, bind string) error {
 	if err != nil {
 		return err
 	}
-	e.target = protocol.NewTarget(e.host, e.host.memory.served, data, e.log)
-	impl.Of(e.endpoint).HandleForeign(e.target.ServeHandshake)
+	e.target = tcpproto.NewTarget(e.host, e.host.memory.served, data, e.log)
+	peernet.Of(e.endpoint).HandleForeign(e.target.ServeHandshake)
 	return nil
 }
 
 // publish puts the engine's name into the metadata server.
 func (e *Engine) publish(ctx context.Context) error {
-	self := protocol.Location{Host: e.host.address, Port: uint16(e.host.port), Serry: rand.Text()}
+	self := tcpproto.Location{Host: e.host.address, Port: uint16(e.host.port), Serry: rand.Text()}
 	_, err := e.names.Publish(ctx, e.keys.Location(e.host.name), encode(self), func(ctx context.Context, old []byte) bool {
-		l, err := protocol.DecodeLocation(old)
+		l, err := tcpproto.DecodeLocation(old)
 		return err != nil || l.Addr() == self.Addr() || !e.peers.lives(ctx, e.host.name, l)
 	})
 	if errors.Is(err, metadata.ErrTaken) {
@@ -276,7 +276,7 @@ func (e *Engine) Close() {
 		e.stop()
 		e.active.stop(func(*Batch) bool { return true })
 		if e.target != nil {
-			impl.Of(e.endpoint).HandleForeign(nil)
+			peernet.Of(e.endpoint).HandleForeign(nil)
 			e.target.Close()
 		}
 		e.peers.close()

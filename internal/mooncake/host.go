@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 )
 
 // Limits on the notifications of Mooncake peers that the program has not fetched yet.
@@ -18,7 +18,7 @@ const (
 	maxQueuedBytes = 64 << 20
 )
 
-// host is an engine as Mooncake peers see it. It implements protocol.Owner.
+// host is an engine as Mooncake peers see it. It implements tcpproto.Owner.
 type host struct {
 	name           string // empty without a metadata server: then it is the address
 	address        string
@@ -26,11 +26,11 @@ type host struct {
 	memory         *registry
 
 	mu     sync.Mutex
-	queued []protocol.Notification
+	queued []tcpproto.Notification
 	bytes  int
 }
 
-func (h *host) Segment(local net.Addr) protocol.Segment {
+func (h *host) Segment(local net.Addr) tcpproto.Segment {
 	address := h.address
 	if local != nil && isWildcard(address) {
 		address, _ = splitName(local.String(), true)
@@ -38,16 +38,16 @@ func (h *host) Segment(local net.Addr) protocol.Segment {
 	s := h.summary(address)
 	all := slices.SortedFunc(slices.Values(h.memory.layout()), func(a, b buffer) int { return cmp.Compare(a.serial, b.serial) })
 	for _, b := range all {
-		s.Buffers = append(s.Buffers, protocol.Buffer{Name: "cpu:0", Addr: b.addr, Length: b.size})
+		s.Buffers = append(s.Buffers, tcpproto.Buffer{Name: "cpu:0", Addr: b.addr, Length: b.size})
 	}
 	return s
 }
 
 // summary returns the segment without its buffers.
-func (h *host) summary(address string) protocol.Segment {
-	return protocol.Segment{
+func (h *host) summary(address string) tcpproto.Segment {
+	return tcpproto.Segment{
 		Name: cmp.Or(h.name, joinName(address, h.port)), Protocol: "tcp", DataHost: address, DataPort: uint16(h.dataPort), Version: 2,
-		Timestamp: time.Now().Format("2006-01-02 15:04:05.000000"), Buffers: []protocol.Buffer{}, Serry: true,
+		Timestamp: time.Now().Format("2006-01-02 15:04:05.000000"), Buffers: []tcpproto.Buffer{}, Serry: true,
 	}
 }
 
@@ -59,7 +59,7 @@ func (h *host) Locate(addr, size uint64) (device.Key, uint64, bool) {
 	return b.served, addr - b.addr, true
 }
 
-func (h *host) Notified(n protocol.Notification) error {
+func (h *host) Notified(n tcpproto.Notification) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	size := len(n.Name) + len(n.Message)
@@ -70,7 +70,7 @@ func (h *host) Notified(n protocol.Notification) error {
 	return nil
 }
 
-func (h *host) takeNotifications() []protocol.Notification {
+func (h *host) takeNotifications() []tcpproto.Notification {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	all := h.queued

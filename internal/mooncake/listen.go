@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/fork"
-	"github.com/serry-project/serry/internal/route"
+	"github.com/serry-project/serry/internal/localaddr"
 )
 
 // everywhere stands for all addresses of this host, IPv4 and IPv6.
@@ -79,7 +79,7 @@ func localAddress(ctx context.Context, host string) (netip.Addr, error) {
 // bindFor returns where an engine listens whose peers know it as host. If that is no address of this machine, as behind NAT, it
 // listens everywhere.
 func bindFor(ctx context.Context, host string) (string, error) {
-	if isWildcard(host) || route.LoopbackAlias(host) {
+	if isWildcard(host) || localaddr.LoopbackAlias(host) {
 		return everywhere, nil
 	}
 	a, err := localAddress(ctx, host)
@@ -101,8 +101,8 @@ func bindForPublished(ctx context.Context, host, server string) (string, error) 
 	if named.IsValid() && !named.IsLoopback() && !named.IsUnspecified() {
 		return named.String(), nil
 	}
-	routed, err := route.To(server)
-	if routed.IsLoopback() && (!named.IsLoopback() || route.LoopbackAlias(host)) {
+	routed, err := localaddr.To(server)
+	if routed.IsLoopback() && (!named.IsLoopback() || localaddr.LoopbackAlias(host)) {
 		return everywhere, err
 	}
 	return routed.String(), err

@@ -15,10 +15,10 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
-	impl "github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/harness"
 	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -46,9 +46,9 @@ func roundTrip(t *testing.T, a, b *Engine, name string) {
 	_, to := memory(t)
 	copy(local, "hello")
 	require.NoError(t, b.Register([]uint64{to}, []uint64{4096}))
-	note := protocol.Notification{Name: "n", Message: "m"}
+	note := tcpproto.Notification{Name: "n", Message: "m"}
 	require.NoError(t, a.Transfer(&Batch{name, device.Write, []uint64{from}, []uint64{to + 100}, []uint64{5}, &note, 0}))
-	require.Equal(t, []protocol.Notification{note}, b.Notifications())
+	require.Equal(t, []tcpproto.Notification{note}, b.Notifications())
 	read := &Batch{name, device.Read, []uint64{from + 5}, []uint64{to + 101}, []uint64{4}, nil, 0}
 	require.NoError(t, a.Transfer(read))
 	require.Equal(t, "helloello", string(local[:9]))
@@ -81,7 +81,7 @@ func TestHostNames(t *testing.T) {
 // disguised describes an engine as one of Mooncake's, so that peers use that protocol.
 type disguised struct{ *host }
 
-func (d disguised) Segment(local net.Addr) protocol.Segment {
+func (d disguised) Segment(local net.Addr) tcpproto.Segment {
 	s := d.host.Segment(local)
 	s.Serry = false
 	return s
@@ -91,9 +91,9 @@ func TestMooncakeProtocol(t *testing.T) {
 	a, b := open(t, "127.0.0.1", PeerToPeer), open(t, "127.0.0.1", PeerToPeer)
 	unused, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	front := protocol.NewTarget(disguised{b.host}, nil, unused, b.log)
+	front := tcpproto.NewTarget(disguised{b.host}, nil, unused, b.log)
 	defer front.Close()
-	impl.Of(b.endpoint).HandleForeign(front.ServeHandshake)
+	peernet.Of(b.endpoint).HandleForeign(front.ServeHandshake)
 	require.NoError(t, a.Probe(b.Name()))
 	require.NotNil(t, a.peers.cached(b.Name()).foreign)
 	roundTrip(t, a, b, b.Name())
@@ -101,8 +101,8 @@ func TestMooncakeProtocol(t *testing.T) {
 	private, at := memory(t)
 	_, err = b.native.Register(private, transfer.RegionOptions{Listed: true})
 	require.NoError(t, err)
-	err = protocol.NewInitiator(joinName("127.0.0.1", b.host.dataPort), 2, 1).Transfer(t.Context(), device.Read, []protocol.Request{{Addr: at, Local: make([]byte, 1)}})
-	require.ErrorIs(t, err, protocol.ErrRejected, "only what was registered by address is served")
+	err = tcpproto.NewInitiator(joinName("127.0.0.1", b.host.dataPort), 2, 1).Transfer(t.Context(), device.Read, []tcpproto.Request{{Addr: at, Local: make([]byte, 1)}})
+	require.ErrorIs(t, err, tcpproto.ErrRejected, "only what was registered by address is served")
 }
 
 func TestUnregisterCancelsOwnReads(t *testing.T) {
@@ -111,9 +111,9 @@ func TestUnregisterCancelsOwnReads(t *testing.T) {
 		if foreign {
 			unused, err := net.Listen("tcp", "127.0.0.1:0")
 			require.NoError(t, err)
-			front := protocol.NewTarget(disguised{b.host}, nil, unused, b.log)
+			front := tcpproto.NewTarget(disguised{b.host}, nil, unused, b.log)
 			defer front.Close()
-			impl.Of(b.endpoint).HandleForeign(front.ServeHandshake)
+			peernet.Of(b.endpoint).HandleForeign(front.ServeHandshake)
 		}
 		source, from := memory(t)
 		copy(source, "hello")
@@ -139,7 +139,7 @@ func TestPeerOfPackageTransfer(t *testing.T) {
 	p, err := b.Connect(t.Context(), a.Name())
 	require.NoError(t, err)
 	require.NoError(t, p.Notify(t.Context(), []byte("hi")))
-	require.Equal(t, []protocol.Notification{{Name: "go", Message: "hi"}}, a.Notifications())
+	require.Equal(t, []tcpproto.Notification{{Name: "go", Message: "hi"}}, a.Notifications())
 	require.NoError(t, a.Probe(b.Addr()))
 }
 
@@ -188,7 +188,7 @@ func FuzzNotification(f *testing.F) {
 	f.Add("name", "message")
 	f.Add(notificationTag, "\xff\xff\xff\xff")
 	f.Fuzz(func(t *testing.T, name, message string) {
-		n := protocol.Notification{Name: name, Message: message}
+		n := tcpproto.Notification{Name: name, Message: message}
 		require.Equal(t, n, decodeNotification(transfer.Notification{Message: encodeNotification(&n)}))
 		plain := decodeNotification(transfer.Notification{Message: []byte(name + message)})
 		require.LessOrEqual(t, len(plain.Name)+len(plain.Message), len(name)+len(message))

@@ -5,7 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -13,24 +13,24 @@ import (
 const notificationTag = "\x00mooncake"
 
 // MaxNotification is the most bytes in the name and the message of a notification together.
-const MaxNotification = min(protocol.MaxNotification, transfer.MaxNotification-len(notificationTag)-4)
+const MaxNotification = min(tcpproto.MaxNotification, transfer.MaxNotification-len(notificationTag)-4)
 
-func encodeNotification(n *protocol.Notification) []byte {
+func encodeNotification(n *tcpproto.Notification) []byte {
 	return append(append(binary.LittleEndian.AppendUint32([]byte(notificationTag), uint32(len(n.Name))), n.Name...), n.Message...)
 }
 
 // decodeNotification also accepts the plain notifications of package transfer, and names them after their sender.
-func decodeNotification(n transfer.Notification) protocol.Notification {
+func decodeNotification(n transfer.Notification) tcpproto.Notification {
 	if b, ok := bytes.CutPrefix(n.Message, []byte(notificationTag)); ok && len(b) >= 4 {
 		if size, b := uint64(binary.LittleEndian.Uint32(b)), b[4:]; size <= uint64(len(b)) {
-			return protocol.Notification{Name: string(b[:size]), Message: string(b[size:])}
+			return tcpproto.Notification{Name: string(b[:size]), Message: string(b[size:])}
 		}
 	}
-	return protocol.Notification{Name: n.From, Message: string(n.Message)}
+	return tcpproto.Notification{Name: n.From, Message: string(n.Message)}
 }
 
 // Notifications returns those that have arrived since the last call. It does not wait.
-func (e *Engine) Notifications() []protocol.Notification {
+func (e *Engine) Notifications() []tcpproto.Notification {
 	all := e.host.takeNotifications()
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()

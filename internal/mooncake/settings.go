@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 )
 
 // minTimeout is the least that MC_TRANSFER_TIMEOUT can be.
@@ -19,7 +19,7 @@ type settings struct {
 	minPort, maxPort int
 	legacyPort       bool // the port in the engine's name is the handshake port
 	handshakePort    int  // of a name without a port
-	keys             protocol.Keys
+	keys             tcpproto.Keys
 	forceTCP         bool
 	version, lanes   int  // towards Mooncake peers
 	private          bool // SERRY_SECRET is set, so Mooncake's protocol is off
@@ -45,7 +45,7 @@ func readSettings(log *slog.Logger) settings {
 		maxPort:       setting(knob.MCMaxPort, log),
 		legacyPort:    setting(knob.MCLegacyPort, log) != "",
 		handshakePort: setting(knob.MCHandshakePort, log),
-		keys:          protocol.Keys{Cluster: setting(knob.MCCluster, log)},
+		keys:          tcpproto.Keys{Cluster: setting(knob.MCCluster, log)},
 		forceTCP:      setting(knob.MCForceTCP, log) != "",
 		version:       setting(knob.MCProtocolVersion, log),
 		lanes:         setting(knob.MCLanes, log),

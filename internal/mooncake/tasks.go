@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -85,7 +85,7 @@ func (e *Engine) NewTasks() *Tasks { return &Tasks{engine: e} }
 
 // Submit starts n tasks, which at returns. A notification goes to the peer of the first one, after all tasks so far have succeeded.
 // If a task is invalid, none is started and all count as Failed: callers poll them even after an error.
-func (t *Tasks) Submit(n int, at func(i int) Task, notification *protocol.Notification) error {
+func (t *Tasks) Submit(n int, at func(i int) Task, notification *tcpproto.Notification) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n > transfer.MaxBatch-len(t.tasks) {
@@ -121,7 +121,7 @@ type checkedBatch struct {
 }
 
 // group sorts tasks into one Batch for each peer and direction, and returns the number of each task's Batch.
-func (e *Engine) group(n int, at func(int) Task, notification *protocol.Notification) (batches []checkedBatch, of []int32, err error) {
+func (e *Engine) group(n int, at func(int) Task, notification *tcpproto.Notification) (batches []checkedBatch, of []int32, err error) {
 	if n == 0 && notification != nil {
 		return nil, nil, fmt.Errorf("%w: a notification needs a request that names its peer; use genNotifyInEngine", ErrInvalid)
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/mooncake/protocol"
+	"github.com/serry-project/serry/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/transfer"
 )
@@ -27,7 +27,7 @@ type Batch struct {
 	Peer                 string
 	Op                   device.Op
 	Local, Remote, Sizes []uint64
-	Notification         *protocol.Notification // delivered after the data
+	Notification         *tcpproto.Notification // delivered after the data
 	Stream               uintptr                // as in transfer.BatchOptions
 }
 
@@ -215,14 +215,14 @@ func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfe
 func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	ranges := make([]protocol.Request, len(requests))
+	ranges := make([]tcpproto.Request, len(requests))
 	var first *gpu.Device
 	for i, r := range requests {
 		d, err := region.Find(r.Local, b.Op == device.Read)
 		if err != nil {
 			return fmt.Errorf("%w: the %d bytes of local memory of a request: %w", ErrInvalid, len(r.Local), err)
 		}
-		ranges[i], first = protocol.Request{Addr: r.Offset, Local: r.Local, GPU: d}, cmp.Or(first, d)
+		ranges[i], first = tcpproto.Request{Addr: r.Offset, Local: r.Local, GPU: d}, cmp.Or(first, d)
 	}
 	if err := awaitStream(ctx, first, b.Stream); err != nil {
 		return err
@@ -230,7 +230,7 @@ func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []t
 	if err := p.foreign.Transfer(ctx, b.Op, ranges); err != nil || b.Notification == nil {
 		return err
 	}
-	return protocol.Notify(ctx, p.addr, *b.Notification)
+	return tcpproto.Notify(ctx, p.addr, *b.Notification)
 }
 
 func awaitStream(ctx context.Context, d *gpu.Device, stream uintptr) error {
@@ -266,5 +266,5 @@ func (e *Engine) Probe(name string) error {
 	}
 	ctx, cancel := context.WithDeadline(e.ctx, deadline)
 	defer cancel()
-	return protocol.Probe(ctx, p.addr)
+	return tcpproto.Probe(ctx, p.addr)
 }

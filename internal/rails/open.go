@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/rdma"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // Discover is replaced by tests that use simulated adapters.
@@ -43,7 +43,7 @@ func Open(links, devices string, log *slog.Logger) (*Set, error) {
 	if none {
 		return nil, nil
 	}
-	host := discover.Host()
+	host := sysfs.Host()
 	adapters := inPCIOrder(survey.Adapters, func(device string) string {
 		nic, _ := host.NIC(device)
 		return nic.PCI.Address

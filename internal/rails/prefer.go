@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // maxDevices is the number of bits in the result of Preference.For.
@@ -36,14 +36,14 @@ func NewPreference(devices []string) (*Preference, error) {
 	if len(devices) == 0 || len(devices) > maxDevices {
 		return nil, fmt.Errorf("found %d RDMA ports, want 1 to %d; select some with SERRY_RDMA_DEVICES", len(devices), maxDevices)
 	}
-	h := discover.Host()
+	h := sysfs.Host()
 	present := h.NICNames()
 	for _, name := range devices {
 		if !slices.Contains(present, name) { // a libfabric provider need not be in sysfs
 			present = append(present, name)
 		}
 	}
-	override, _, err := discover.Override(present)
+	override, _, err := sysfs.Override(present)
 	if err != nil {
 		return nil, err
 	}
@@ -73,7 +73,7 @@ func (p *Preference) forGPU(d *gpu.Device) gpuPorts {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.byGPU[d].preferred == 0 {
-		position := discover.Position(strings.ToLower(d.PCI))
+		position := sysfs.Position(strings.ToLower(d.PCI))
 		matrix := p.rank(hardware.GPU{CUDA: d.Ordinal, PCI: position})
 		p.byGPU[d] = gpuPorts{p.mask(matrix[hardware.CUDALocation(d.Ordinal)][0]), p.mask(p.within(position))}
 	}
@@ -94,7 +94,7 @@ func (p *Preference) For(b []byte) uint64 {
 			return mask
 		}
 	}
-	nodes := discover.NodesOf(b)
+	nodes := sysfs.NodesOf(b)
 	if len(nodes) == 0 {
 		for _, cpu := range host.Allowed() {
 			nodes = append(nodes, host.Topology().CPU(cpu).Node)

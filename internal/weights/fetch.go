@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/progress"
 	"github.com/serry-project/serry/internal/verified"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -42,7 +42,7 @@ type fetch struct {
 	surveying          singleflight.Group
 
 	choice  sync.Mutex
-	sources []plan.Holder    // best first; replaced, and never changed
+	sources []rollout.Holder // best first; replaced, and never changed
 	failed  map[string]error // by address
 }
 
@@ -76,7 +76,7 @@ func (f *fetch) start(deadline time.Time) {
 			f.err = fmt.Errorf("cannot fetch version %d: %w", f.to.Version.Number, err)
 			f.withdraw(f.to)
 		} else {
-			f.setState(f.to, plan.Staged)
+			f.setState(f.to, rollout.Staged)
 		}
 		close(f.done)
 	}
@@ -119,8 +119,8 @@ func (f *fetch) run(ctx context.Context) error {
 }
 
 func (f *fetch) refresh(ctx context.Context) {
-	self := plan.Holder{Holding: plan.Holding{Ticket: f.to.Ticket, Base: f.to.Base}, Addr: f.Engine.Addr()}
-	sources := plan.Sources(self, f.holdersOf(ctx, f.to.Version))
+	self := rollout.Holder{Holding: rollout.Holding{Ticket: f.to.Ticket, Base: f.to.Base}, Addr: f.Engine.Addr()}
+	sources := rollout.Sources(self, f.holdersOf(ctx, f.to.Version))
 	f.choose(func() { f.sources = sources })
 }
 
@@ -132,25 +132,25 @@ func (f *fetch) choose(change func()) {
 
 // assign divides a box among the best holders, but for those that have failed for this piece. One that has failed for another piece is
 // used only in a later round.
-func (f *fetch) assign(s *plan.Slice, b plan.Box, avoid map[string]error, round int) (fragments []plan.Fragment, missing []plan.Box) {
+func (f *fetch) assign(s *rollout.Slice, b rollout.Box, avoid map[string]error, round int) (fragments []rollout.Fragment, missing []rollout.Box) {
 	f.choice.Lock()
 	defer f.choice.Unlock()
 	usable := f.sources
 	if len(f.failed)+len(avoid) > 0 {
-		usable = slices.DeleteFunc(slices.Clone(usable), func(h plan.Holder) bool { return avoid[h.Addr] != nil || round == 0 && f.failed[h.Addr] != nil })
+		usable = slices.DeleteFunc(slices.Clone(usable), func(h rollout.Holder) bool { return avoid[h.Addr] != nil || round == 0 && f.failed[h.Addr] != nil })
 	}
-	return plan.Assign(s.Name, b, usable)
+	return rollout.Assign(s.Name, b, usable)
 }
 
 // piece fetches and verifies one piece, from as many holders as that takes, and then offers it.
 func (f *fetch) piece(ctx context.Context, i int) error {
 	p := &f.to.pieces.All[i]
 	s, data := &f.to.pieces.Slices[p.Slice], f.staging.piece(p)
-	var changes plan.Changes
+	var changes rollout.Changes
 	if f.base != nil {
-		changes = plan.NewChanges(p.Box.Len())
+		changes = rollout.NewChanges(p.Box.Len())
 	}
-	todo, avoid, round, checksum, whole := []plan.Box{p.Box}, map[string]error{}, 0, uint32(0), false
+	todo, avoid, round, checksum, whole := []rollout.Box{p.Box}, map[string]error{}, 0, uint32(0), false
 	var cause error
 	for len(todo) > 0 {
 		if err := ctx.Err(); err != nil {
@@ -173,9 +173,9 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 		for _, x := range fragments {
 			o, err := f.fragment(ctx, p, x, changes, f.Stall<<round)
 			switch {
-			case err != nil || o.Kind == plan.NotYet:
+			case err != nil || o.Kind == rollout.NotYet:
 				todo = append(todo, x.Box)
-			case o.Kind == plan.InMemory:
+			case o.Kind == rollout.InMemory:
 				changes = nil
 			}
 			checksum, whole = o.Checksum, x.Box == p.Box
@@ -198,23 +198,23 @@ func (f *fetch) piece(ctx context.Context, i int) error {
 }
 
 // fragment brings a part of a piece from one holder, as a delta if there are changes to fill in and the holder offers one.
-func (f *fetch) fragment(ctx context.Context, p *plan.Piece, x plan.Fragment, changes plan.Changes, timeout time.Duration) (plan.Offer, error) {
-	r := plan.Request{Vote: x.Holder.Version.Vote(), LayoutID: x.Holder.LayoutID, Slice: x.Slice, Box: x.Box}
+func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragment, changes rollout.Changes, timeout time.Duration) (rollout.Offer, error) {
+	r := rollout.Request{Vote: x.Holder.Version.Vote(), LayoutID: x.Holder.LayoutID, Slice: x.Slice, Box: x.Box}
 	if changes != nil {
 		r.Base = f.to.Base
 	}
-	peer, answer, err := f.call(ctx, x.Holder.Addr, timeout, r.Append([]byte{plan.AskBox}))
+	peer, answer, err := f.call(ctx, x.Holder.Addr, timeout, r.Append([]byte{rollout.AskBox}))
 	if err != nil {
-		return plan.Offer{}, err
+		return rollout.Offer{}, err
 	}
-	o, err := plan.ParseOffer(answer)
-	if err != nil || o.Kind == plan.NotYet {
+	o, err := rollout.ParseOffer(answer)
+	if err != nil || o.Kind == rollout.NotYet {
 		return o, err
 	}
 	size, data := f.to.pieces.Slices[p.Slice].ElementBytes, f.staging.piece(p)
-	if o.Kind == plan.AsDelta {
+	if o.Kind == rollout.AsDelta {
 		if changes == nil {
-			return o, plan.ErrMalformed
+			return o, rollout.ErrMalformed
 		}
 		f.received.Add(int64(len(o.Delta)))
 		if ok, err := f.patch(p, x.Box, o, changes); ok || err != nil {
@@ -232,7 +232,7 @@ func (f *fetch) fragment(ctx context.Context, p *plan.Piece, x plan.Fragment, ch
 }
 
 // patch makes a box of a piece from the base version and a delta, and reports whether the result has the offer's checksum.
-func (f *fetch) patch(p *plan.Piece, b plan.Box, o plan.Offer, changes plan.Changes) (bool, error) {
+func (f *fetch) patch(p *rollout.Piece, b rollout.Box, o rollout.Offer, changes rollout.Changes) (bool, error) {
 	size, data, old := f.to.pieces.Slices[p.Slice].ElementBytes, f.staging.piece(p), f.base.piece(p)
 	if b != p.Box { // one copy from a GPU, in place of one for each run
 		buffer := scratch.Get().(*[verified.ChunkBytes]byte)
@@ -247,7 +247,7 @@ func (f *fetch) patch(p *plan.Piece, b plan.Box, o plan.Offer, changes plan.Chan
 		return false, err
 	}
 	runs, sum := b.Runs(b, p.Box), uint32(0)
-	if err := plan.Apply(o.Delta, data, changes, size, runs); err != nil {
+	if err := rollout.Apply(o.Delta, data, changes, size, runs); err != nil {
 		return false, err
 	}
 	for run := range runs {

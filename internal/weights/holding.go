@@ -7,28 +7,28 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/verified"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 )
 
 // holding is one version of a node's slices, complete or arriving.
 type holding struct {
-	plan.Holding // the node's lock guards State
-	vote         uint64
-	pieces       *plan.Pieces
+	rollout.Holding // the node's lock guards State
+	vote            uint64
+	pieces          *rollout.Pieces
 
 	// By piece. The checksum and the changes are set before ready is closed.
 	ready     []chan struct{}
 	checksums []uint32
-	changes   []plan.Changes
+	changes   []rollout.Changes
 	gone      chan struct{} // closed when the holding is withdrawn
 
 	mu     sync.RWMutex // answers hold it for reading
 	memory *memory      // nil once it is withdrawn
 }
 
-func newHolding(pieces *plan.Pieces, m *memory) *holding {
+func newHolding(pieces *rollout.Pieces, m *memory) *holding {
 	n := len(pieces.All)
-	h := &holding{pieces: pieces, memory: m, checksums: make([]uint32, n), changes: make([]plan.Changes, n), gone: make(chan struct{})}
+	h := &holding{pieces: pieces, memory: m, checksums: make([]uint32, n), changes: make([]rollout.Changes, n), gone: make(chan struct{})}
 	h.LayoutID = pieces.ID
 	for range n {
 		h.ready = append(h.ready, make(chan struct{}))
@@ -45,9 +45,9 @@ func (h *holding) change(f func()) {
 var scratch = sync.Pool{New: func() any { return new([verified.ChunkBytes]byte) }}
 
 // answer makes an offer for a box. If that is still arriving, it waits for a part of the caller's time.
-func (h *holding) answer(ctx context.Context, r plan.Request) ([]byte, error) {
+func (h *holding) answer(ctx context.Context, r rollout.Request) ([]byte, error) {
 	if r.Slice < 0 || r.Slice >= len(h.pieces.Slices) || !h.pieces.Slices[r.Slice].Box.Contains(r.Box) || r.Box.Len() == 0 {
-		return nil, plan.ErrMalformed
+		return nil, rollout.ErrMalformed
 	}
 	deadline, _ := ctx.Deadline()
 	patience := time.NewTimer(time.Until(deadline) / 8)
@@ -59,7 +59,7 @@ func (h *holding) answer(ctx context.Context, r plan.Request) ([]byte, error) {
 		case <-h.gone:
 			return nil, errGone
 		case <-patience.C:
-			return (&plan.Offer{Kind: plan.NotYet}).Encode(), nil
+			return (&rollout.Offer{Kind: rollout.NotYet}).Encode(), nil
 		}
 	}
 
@@ -69,16 +69,16 @@ func (h *holding) answer(ctx context.Context, r plan.Request) ([]byte, error) {
 		return nil, errGone
 	}
 	at := h.memory.regions[r.Slice]
-	o := plan.Offer{Kind: plan.InMemory, Key: at.key, Offset: at.offset}
+	o := rollout.Offer{Kind: rollout.InMemory, Key: at.key, Offset: at.offset}
 	if r.Base != 0 && r.Base == h.Base && h.changes[pieces[0]] != nil {
-		o.Kind = plan.AsDelta
+		o.Kind = rollout.AsDelta
 	}
 	// The checksum of a whole piece is passed on as it came.
 	whole := h.pieces.All[pieces[0]].Box == r.Box
 	if whole {
 		o.Checksum = h.checksums[pieces[0]]
 	}
-	if !whole || o.Kind == plan.AsDelta {
+	if !whole || o.Kind == rollout.AsDelta {
 		if err := h.scan(&o, r, pieces, !whole); err != nil {
 			return nil, err
 		}
@@ -87,11 +87,11 @@ func (h *holding) answer(ctx context.Context, r plan.Request) ([]byte, error) {
 }
 
 // scan goes through a box for its checksum, and for its delta if the offer is to be one and that is smaller than the box.
-func (h *holding) scan(o *plan.Offer, r plan.Request, pieces []int, checksum bool) error {
+func (h *holding) scan(o *rollout.Offer, r rollout.Request, pieces []int, checksum bool) error {
 	buffer := scratch.Get().(*[verified.ChunkBytes]byte)
 	defer scratch.Put(buffer)
 	s := &h.pieces.Slices[r.Slice]
-	var delta plan.Delta
+	var delta rollout.Delta
 	for _, i := range pieces {
 		p := &h.pieces.All[i]
 		data := h.memory.piece(p)
@@ -107,8 +107,8 @@ func (h *holding) scan(o *plan.Offer, r plan.Request, pieces []int, checksum boo
 			if checksum {
 				o.Checksum = verified.Sum(o.Checksum, data[run.From*s.ElementBytes:][:run.N*s.ElementBytes])
 			}
-			if o.Kind == plan.AsDelta && !delta.Add(data, h.changes[i], s.ElementBytes, run, r.Box.Len()*s.ElementBytes) {
-				o.Kind, delta.Bytes = plan.InMemory, nil
+			if o.Kind == rollout.AsDelta && !delta.Add(data, h.changes[i], s.ElementBytes, run, r.Box.Len()*s.ElementBytes) {
+				o.Kind, delta.Bytes = rollout.InMemory, nil
 			}
 		}
 	}

@@ -18,7 +18,7 @@ import (
 
 	"github.com/serry-project/serry/internal/engineport"
 	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -32,18 +32,18 @@ var ctx = context.Background()
 func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"holder": failingHolder}) }
 
 // part returns a slice of the matrix, and the tensors that every node has.
-func part(row, column, height, width int) []plan.Slice {
-	return []plan.Slice{
-		{Name: "matrix", Type: "bfloat16", ElementBytes: 2, Shape: []int{rows, columns}, Box: plan.NewBox([]int{row, column}, []int{height, width})},
-		{Name: "scale", Type: "float32", ElementBytes: 4, Box: plan.NewBox(nil, nil)},
-		{Name: "empty", Type: "int8", ElementBytes: 1, Shape: []int{0, 3}, Box: plan.NewBox(nil, []int{0, 3})},
+func part(row, column, height, width int) []rollout.Slice {
+	return []rollout.Slice{
+		{Name: "matrix", Type: "bfloat16", ElementBytes: 2, Shape: []int{rows, columns}, Box: rollout.NewBox([]int{row, column}, []int{height, width})},
+		{Name: "scale", Type: "float32", ElementBytes: 4, Box: rollout.NewBox(nil, nil)},
+		{Name: "empty", Type: "int8", ElementBytes: 1, Shape: []int{0, 3}, Box: rollout.NewBox(nil, []int{0, 3})},
 	}
 }
 
 var all = part(0, 0, rows, columns)
 
 // contents returns the slices of a version. Each changes 1 % of the elements, and those from 100 on are another model.
-func contents(list []plan.Slice, version uint64) [][]byte {
+func contents(list []rollout.Slice, version uint64) [][]byte {
 	matrix := make([]byte, 2*rows*columns)
 	source := rand.NewChaCha8([32]byte{byte(version / 100)})
 	_, _ = source.Read(matrix)
@@ -70,7 +70,7 @@ func (n *node) addr() string { return n.Engine.Addr() }
 func (n *node) intercept(f func(count int64)) *atomic.Int64 {
 	count := new(atomic.Int64)
 	engineport.Handle(n.Engine, func(ctx context.Context, request []byte) ([]byte, error) {
-		if request[0] == plan.AskBox {
+		if request[0] == rollout.AskBox {
 			f(count.Add(1))
 		}
 		return n.answer(ctx, request)
@@ -78,7 +78,7 @@ func (n *node) intercept(f func(count int64)) *atomic.Int64 {
 	return count
 }
 
-func trainer(t *testing.T, list []plan.Slice, rank, ranks int, peers ...string) *Publisher {
+func trainer(t *testing.T, list []rollout.Slice, rank, ranks int, peers ...string) *Publisher {
 	p, err := NewPublisher(config(t, peers...), list, rank, ranks)
 	require.NoError(t, err)
 	t.Cleanup(p.Close)
@@ -97,11 +97,11 @@ func publish(p *Publisher, number, version uint64) error {
 type worker struct {
 	*Receiver
 	t    *testing.T
-	list []plan.Slice
+	list []rollout.Slice
 	data [][]byte
 }
 
-func start(t *testing.T, cfg Config, list []plan.Slice) *worker {
+func start(t *testing.T, cfg Config, list []rollout.Slice) *worker {
 	w := &worker{t: t, list: all}
 	var err error
 	if list != nil {

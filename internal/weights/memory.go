@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpucopy"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -25,7 +25,7 @@ type region struct {
 }
 
 // allocate returns host memory for a layout.
-func allocate(e *transfer.Engine, l *plan.Layout) (*memory, error) {
+func allocate(e *transfer.Engine, l *rollout.Layout) (*memory, error) {
 	total := 0
 	for i := range l.Slices {
 		total += l.Slices[i].Bytes()
@@ -50,7 +50,7 @@ func allocate(e *transfer.Engine, l *plan.Layout) (*memory, error) {
 }
 
 // adopt registers the program's tensors. Two slices may have the same memory, as tied weights do.
-func adopt(e *transfer.Engine, l *plan.Layout, data [][]byte) (*memory, error) {
+func adopt(e *transfer.Engine, l *rollout.Layout, data [][]byte) (*memory, error) {
 	m, known := &memory{engine: e, regions: make([]region, len(data))}, map[[2]uint64]region{}
 	for i, b := range data {
 		span := [2]uint64{gpu.Address(b), uint64(len(b))}
@@ -68,7 +68,7 @@ func adopt(e *transfer.Engine, l *plan.Layout, data [][]byte) (*memory, error) {
 	return m, nil
 }
 
-func checkSize(s *plan.Slice, b []byte) error {
+func checkSize(s *rollout.Slice, b []byte) error {
 	if len(b) != s.Bytes() {
 		return invalid("%s has %d bytes, but its memory has %d", s.Describe(s.Box), s.Bytes(), len(b))
 	}
@@ -97,7 +97,7 @@ func (m *memory) free() {
 	*m = memory{}
 }
 
-func (m *memory) piece(p *plan.Piece) []byte { return m.regions[p.Slice].data[p.Offset:][:p.Bytes] }
+func (m *memory) piece(p *rollout.Piece) []byte { return m.regions[p.Slice].data[p.Offset:][:p.Bytes] }
 
 // move copies src to dst, of which one may be on a GPU.
 func move(dst, src []byte) error {

@@ -21,10 +21,10 @@ import (
 
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/engineport"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/verified"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -33,9 +33,9 @@ const DefaultStall = 2 * time.Second
 
 // Errors, for errors.Is. Wrong arguments give transfer.ErrInvalid.
 var (
-	ErrNoHolder = plan.ErrNoHolder
-	ErrMismatch = plan.ErrMismatch
-	ErrDisagree = plan.ErrDisagree
+	ErrNoHolder = rollout.ErrNoHolder
+	ErrMismatch = rollout.ErrMismatch
+	ErrDisagree = rollout.ErrDisagree
 	ErrCorrupt  = verified.ErrCorrupt
 )
 
@@ -80,18 +80,18 @@ func newNode(cfg Config) (*node, error) {
 	return n, nil
 }
 
-func newLayout(list []plan.Slice) (*plan.Layout, error) {
-	l, err := plan.NewLayout(slices.Clone(list))
+func newLayout(list []rollout.Slice) (*rollout.Layout, error) {
+	l, err := rollout.NewLayout(slices.Clone(list))
 	switch {
 	case err != nil:
 		return nil, invalid("%w", err)
-	case len(l.Encoded) > endpoint.MaxMessage:
-		return nil, invalid("the names and shapes of %d tensors take more than %d bytes", len(list), endpoint.MaxMessage)
+	case len(l.Encoded) > peernet.MaxMessage:
+		return nil, invalid("the names and shapes of %d tensors take more than %d bytes", len(list), peernet.MaxMessage)
 	}
 	return l, nil
 }
 
-func cut(l *plan.Layout) *plan.Pieces { return plan.Cut(l, verified.ChunkBytes) }
+func cut(l *rollout.Layout) *rollout.Pieces { return rollout.Cut(l, verified.ChunkBytes) }
 
 // close ends the node's tasks and its holdings.
 func (n *node) close() {
@@ -129,7 +129,7 @@ func (n *node) offer(h *holding) {
 	n.holdings = append(n.holdings, h)
 }
 
-func (n *node) setState(h *holding, state plan.State) {
+func (n *node) setState(h *holding, state rollout.State) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	h.State = state
@@ -149,11 +149,11 @@ func (n *node) withdraw(h *holding) {
 	}
 }
 
-func (n *node) status(withPeers bool) *plan.Status {
+func (n *node) status(withPeers bool) *rollout.Status {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.serial++
-	s := &plan.Status{Addr: n.Engine.Addr(), Session: n.session, Serial: n.serial}
+	s := &rollout.Status{Addr: n.Engine.Addr(), Session: n.session, Serial: n.serial}
 	for _, h := range n.holdings {
 		s.Holdings = append(s.Holdings, h.Holding)
 	}
@@ -178,22 +178,22 @@ func (n *node) call(ctx context.Context, addr string, timeout time.Duration, req
 func (n *node) answer(ctx context.Context, request []byte) ([]byte, error) {
 	d := codec.Decoder{Rest: request}
 	switch d.U8() {
-	case plan.AskStatus:
-		s, err := plan.ParseStatus(d.Rest)
+	case rollout.AskStatus:
+		s, err := rollout.ParseStatus(d.Rest)
 		if err != nil {
 			return nil, err
 		}
 		n.learn(s)
 		return n.status(true).Append(nil), nil
-	case plan.AskLayout:
+	case rollout.AskLayout:
 		id := d.U64()
 		for _, h := range n.held() {
 			if h.LayoutID == id {
 				return h.pieces.Encoded, nil
 			}
 		}
-	case plan.AskBox:
-		r, err := plan.ParseRequest(d.Rest)
+	case rollout.AskBox:
+		r, err := rollout.ParseRequest(d.Rest)
 		if err != nil {
 			return nil, err
 		}
@@ -203,7 +203,7 @@ func (n *node) answer(ctx context.Context, request []byte) ([]byte, error) {
 			}
 		}
 	default:
-		return nil, plan.ErrMalformed
+		return nil, rollout.ErrMalformed
 	}
 	return nil, errGone
 }

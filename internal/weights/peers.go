@@ -10,20 +10,20 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
 // peers is what a node knows of the others. The node's lock guards it.
 type peers struct {
-	statuses map[string]plan.Status // of those that answer, by their own address
-	silent   map[string]error       // why the last call to an address has failed
-	layouts  map[uint64]*plan.Layout
+	statuses map[string]rollout.Status // of those that answer, by their own address
+	silent   map[string]error          // why the last call to an address has failed
+	layouts  map[uint64]*rollout.Layout
 	news     chan struct{} // has an element if a status has arrived
 }
 
 func newPeers() peers {
-	return peers{map[string]plan.Status{}, map[string]error{}, map[uint64]*plan.Layout{}, make(chan struct{}, 1)}
+	return peers{map[string]rollout.Status{}, map[string]error{}, map[uint64]*rollout.Layout{}, make(chan struct{}, 1)}
 }
 
 func (p *peers) addresses() []string { return slices.Sorted(maps.Keys(p.statuses)) }
@@ -38,7 +38,7 @@ func (n *node) AddPeers(addresses []string) {
 	n.Config.Peers = slices.Compact(slices.Sorted(slices.Values(append(n.Config.Peers, addresses...))))
 }
 
-func (n *node) learn(s plan.Status) {
+func (n *node) learn(s rollout.Status) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if old := n.peers.statuses[s.Addr]; s.Session != n.session && (old.Session != s.Session || old.Serial < s.Serial) {
@@ -54,10 +54,10 @@ func (n *node) learn(s plan.Status) {
 
 // meet exchanges statuses with one node, and returns the peers that it knows.
 func (n *node) meet(addr string, timeout time.Duration) []string {
-	_, answer, err := n.call(n.ctx, addr, timeout, n.status(false).Append([]byte{plan.AskStatus}))
-	var s plan.Status
+	_, answer, err := n.call(n.ctx, addr, timeout, n.status(false).Append([]byte{rollout.AskStatus}))
+	var s rollout.Status
 	if err == nil {
-		s, err = plan.ParseStatus(answer)
+		s, err = rollout.ParseStatus(answer)
 	}
 	if err != nil {
 		n.lose(addr, err)
@@ -122,19 +122,19 @@ func (n *node) survey(ctx context.Context, round int) {
 }
 
 // holders returns the holdings of all peers, in the order of their addresses, and without their layouts.
-func (n *node) holders() (list []plan.Holder) {
+func (n *node) holders() (list []rollout.Holder) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, addr := range n.peers.addresses() {
 		for _, h := range n.peers.statuses[addr].Holdings {
-			list = append(list, plan.Holder{Holding: h, Addr: addr})
+			list = append(list, rollout.Holder{Holding: h, Addr: addr})
 		}
 	}
 	return list
 }
 
 // holdersOf returns the holders of a version. It asks for the layouts that it does not know, and leaves out a holder that gives none.
-func (n *node) holdersOf(ctx context.Context, v plan.Version) (list []plan.Holder) {
+func (n *node) holdersOf(ctx context.Context, v rollout.Version) (list []rollout.Holder) {
 	for _, h := range n.holders() {
 		if !h.Version.Within(v) {
 			continue
@@ -143,11 +143,11 @@ func (n *node) holdersOf(ctx context.Context, v plan.Version) (list []plan.Holde
 		h.Layout = n.peers.layouts[h.LayoutID]
 		n.mu.Unlock()
 		if h.Layout == nil {
-			request := codec.Encoder{plan.AskLayout}
+			request := codec.Encoder{rollout.AskLayout}
 			request.U64(h.LayoutID)
 			_, answer, err := n.call(ctx, h.Addr, 2*n.Stall, request)
 			if err == nil {
-				h.Layout, err = plan.ParseLayout(answer)
+				h.Layout, err = rollout.ParseLayout(answer)
 			}
 			if err != nil {
 				n.lose(h.Addr, err)

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/progress"
 	"github.com/serry-project/serry/internal/verified"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -31,7 +31,7 @@ type Publisher struct {
 	rank, ranks int
 
 	calls     sync.Mutex
-	pieces    *plan.Pieces
+	pieces    *rollout.Pieces
 	staging   *memory
 	published *holding // the last one, also after it was withdrawn
 	next      *holding // nil until a slice is written
@@ -39,7 +39,7 @@ type Publisher struct {
 }
 
 // NewPublisher returns one of the ranks that together have all tensors of each version.
-func NewPublisher(cfg Config, list []plan.Slice, rank, ranks int) (p *Publisher, err error) {
+func NewPublisher(cfg Config, list []rollout.Slice, rank, ranks int) (p *Publisher, err error) {
 	if rank < 0 || rank >= ranks || ranks > maxRanks {
 		return nil, invalid("the trainer's rank is %d of %d: want 0 <= rank < ranks <= %d", rank, ranks, maxRanks)
 	}
@@ -102,7 +102,7 @@ func (p *Publisher) writePiece(i int, data []byte, hasBase bool) error {
 	}
 	p.next.changes[i] = nil
 	if hasBase {
-		if changes := plan.Diff(old, now, size); !changes.Dense(size, piece.Bytes) {
+		if changes := rollout.Diff(old, now, size); !changes.Dense(size, piece.Bytes) {
 			p.next.changes[i] = changes
 		}
 	}
@@ -140,8 +140,8 @@ func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 		return invalid("version %d lacks the tensor %q: every version has all tensors", number, p.pieces.Slices[i].Name)
 	}
 	h := p.next
-	h.Version, h.State = plan.Version{Number: number, Parts: make([]uint64, p.ranks)}, plan.Current
-	h.Version.Parts[p.rank] = plan.Digest(p.pieces.Layout, h.checksums)
+	h.Version, h.State = rollout.Version{Number: number, Parts: make([]uint64, p.ranks)}, rollout.Current
+	h.Version.Parts[p.rank] = rollout.Digest(p.pieces.Layout, h.checksums)
 	h.vote = h.Version.Vote()
 	for _, ready := range h.ready {
 		close(ready)
@@ -150,7 +150,7 @@ func (p *Publisher) Publish(ctx context.Context, number uint64) error {
 	p.offer(h)
 	p.survey(ctx, 0) // so that workers find a trainer that has restarted, and its other ranks
 	holders := p.holders()
-	if i := slices.IndexFunc(holders, func(h plan.Holder) bool { return h.State == plan.Current && h.Version.Number > number }); last == 0 && i >= 0 {
+	if i := slices.IndexFunc(holders, func(h rollout.Holder) bool { return h.State == rollout.Current && h.Version.Number > number }); last == 0 && i >= 0 {
 		slog.Warn("a peer has a later version of the weights, so workers fetch this one only if they name its number", "version", number,
 			"peer", holders[i].Addr, "later", holders[i].Version.Number)
 	}
@@ -163,7 +163,7 @@ func (p *Publisher) Wait(ctx context.Context) error {
 	defer line.Clear()
 	for {
 		p.survey(ctx, 0)
-		busy := slices.DeleteFunc(p.holders(), func(h plan.Holder) bool { return h.State != plan.Fetching })
+		busy := slices.DeleteFunc(p.holders(), func(h rollout.Holder) bool { return h.State != rollout.Fetching })
 		if len(busy) == 0 {
 			return nil
 		} else if time.Since(began) > quiet {

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -18,9 +18,9 @@ type Receiver struct {
 	*node
 
 	calls   sync.Mutex
-	layout  *plan.Layout // nil until a receiver without tensors selects slices or has a version
-	found   *plan.Layout // what the last search was for
-	tensors *memory      // has the current version
+	layout  *rollout.Layout // nil until a receiver without tensors selects slices or has a version
+	found   *rollout.Layout // what the last search was for
+	tensors *memory         // has the current version
 	staging *memory
 	inPlace bool // tensors are the program's
 	current *holding
@@ -31,7 +31,7 @@ type Receiver struct {
 //
 // With no slices, the worker keeps the tensors of its first version, or those of Select, in memory of its own. That is for a program that
 // repacks them, with Read.
-func NewReceiver(cfg Config, list []plan.Slice, data [][]byte) (r *Receiver, err error) {
+func NewReceiver(cfg Config, list []rollout.Slice, data [][]byte) (r *Receiver, err error) {
 	r = &Receiver{inPlace: len(list) > 0}
 	if r.node, err = newNode(cfg); err != nil || !r.inPlace {
 		return r, err
@@ -93,7 +93,7 @@ func (r *Receiver) Find(ctx context.Context, number uint64) (uint64, error) {
 }
 
 // Select says which slices a receiver that was made without any is to keep, before its first version. An empty list means all.
-func (r *Receiver) Select(list []plan.Slice) (err error) {
+func (r *Receiver) Select(list []rollout.Slice) (err error) {
 	r.calls.Lock()
 	defer r.calls.Unlock()
 	if r.inPlace || r.current != nil {
@@ -106,7 +106,7 @@ func (r *Receiver) Select(list []plan.Slice) (err error) {
 	return err
 }
 
-func (r *Receiver) find(ctx context.Context, number uint64) (plan.Version, *plan.Layout, error) {
+func (r *Receiver) find(ctx context.Context, number uint64) (rollout.Version, *rollout.Layout, error) {
 	r.survey(ctx, 0)
 	v, layout, err := r.choose(ctx, number)
 	if errors.Is(err, ErrNoHolder) {
@@ -127,27 +127,27 @@ func (r *Receiver) find(ctx context.Context, number uint64) (plan.Version, *plan
 }
 
 // choose returns the best version of which the peers have all that this worker needs.
-func (r *Receiver) choose(ctx context.Context, number uint64) (v plan.Version, layout *plan.Layout, err error) {
+func (r *Receiver) choose(ctx context.Context, number uint64) (v rollout.Version, layout *rollout.Layout, err error) {
 	all, own := r.holders(), r.status(false).Holdings
 	for _, h := range own {
-		all = append(all, plan.Holder{Holding: h})
+		all = append(all, rollout.Holder{Holding: h})
 	}
 	if err = fmt.Errorf("%w version %d", ErrNoHolder, number); number == 0 {
 		err = fmt.Errorf("%w a whole version", ErrNoHolder)
 	}
-	for _, v := range plan.Candidates(number, all) {
-		if slices.ContainsFunc(own, func(h plan.Holding) bool { return h.State != plan.Fetching && h.Version.Within(v) }) {
+	for _, v := range rollout.Candidates(number, all) {
+		if slices.ContainsFunc(own, func(h rollout.Holding) bool { return h.State != rollout.Fetching && h.Version.Within(v) }) {
 			return v, cmp.Or(r.layout, r.found), nil
 		}
-		holders := slices.DeleteFunc(r.holdersOf(ctx, v), func(h plan.Holder) bool { return h.State == plan.Fetching })
+		holders := slices.DeleteFunc(r.holdersOf(ctx, v), func(h rollout.Holder) bool { return h.State == rollout.Fetching })
 		if len(holders) == 0 {
 			continue
 		}
 		if layout, err = r.layout, nil; layout == nil {
-			layout, err = plan.Whole(holders)
+			layout, err = rollout.Whole(holders)
 		}
 		if err == nil {
-			err = plan.Check(layout, v, holders)
+			err = rollout.Check(layout, v, holders)
 		}
 		if !errors.Is(err, ErrNoHolder) {
 			return v, layout, err
@@ -210,7 +210,7 @@ func (r *Receiver) Status() Status {
 
 func (r *Receiver) currentVote() uint64 {
 	if r.current == nil {
-		return plan.Version{}.Vote()
+		return rollout.Version{}.Vote()
 	}
 	return r.current.vote
 }
@@ -237,7 +237,7 @@ func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 	defer r.calls.Unlock()
 	if r.ctx.Err() != nil {
 		return transfer.ErrClosed
-	} else if err := plan.Agree(mine, votes); err != nil {
+	} else if err := rollout.Agree(mine, votes); err != nil {
 		return err
 	}
 	if mine == r.currentVote() { // a fetch may have ended since this rank voted
@@ -260,15 +260,15 @@ func (r *Receiver) Switch(mine uint64, votes []uint64) error {
 		r.tensors, r.staging = r.staging, nil
 	}
 	r.current, r.layout, r.fetch = h, h.pieces.Layout, nil
-	r.setState(h, plan.Current)
+	r.setState(h, rollout.Current)
 	return nil
 }
 
 // Slices returns those of this worker, which must not be changed.
-func (r *Receiver) Slices() []plan.Slice {
+func (r *Receiver) Slices() []rollout.Slice {
 	r.calls.Lock()
 	defer r.calls.Unlock()
-	return cmp.Or(r.layout, r.found, new(plan.Layout)).Slices
+	return cmp.Or(r.layout, r.found, new(rollout.Layout)).Slices
 }
 
 // Read copies a slice of the current version to host or GPU memory.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -49,7 +49,7 @@ func TestSlicesAndDeltasFromSeveralRanks(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, all[0], choosy.Slices()[1])
 	choosy.list = part(5, 290, 10, 20)
-	require.NoError(t, choosy.Select([]plan.Slice{choosy.list[2], choosy.list[0], choosy.list[1]}))
+	require.NoError(t, choosy.Select([]rollout.Slice{choosy.list[2], choosy.list[0], choosy.list[1]}))
 	choosy.update(0, 104)
 	require.Len(t, choosy.tensors.own, 2*10*20+4)
 }
@@ -139,7 +139,7 @@ func TestCorruptPieces(t *testing.T) {
 	a := start(t, config(t, p.addr()), all)
 	a.update(1, 1)
 	a.data[0][5]++
-	for _, list := range [][]plan.Slice{all, part(0, 0, 3, 3)} {
+	for _, list := range [][]rollout.Slice{all, part(0, 0, 3, 3)} {
 		w := start(t, config(t, p.addr()), list)
 		w.update(1, 1) // from the trainer, after a has failed
 		w.Close()
@@ -163,10 +163,10 @@ func TestBadInput(t *testing.T) {
 	require.NoError(t, publish(p, 1, 1))
 	require.ErrorContains(t, p.Publish(ctx, 1), "want more than 1")
 	require.ErrorIs(t, p.Write(1, nil), transfer.ErrInvalid)
-	for want, change := range map[string]func(*plan.Slice){
-		`version 1 has no tensor "other"`:                   func(s *plan.Slice) { s.Name = "other" },
-		"is float16 [1200 1024] here, but bfloat16":         func(s *plan.Slice) { s.Type = "float16" },
-		"[1201 1024] here, but bfloat16 [1200 1024] in ver": func(s *plan.Slice) { s.Shape = []int{rows + 1, columns} },
+	for want, change := range map[string]func(*rollout.Slice){
+		`version 1 has no tensor "other"`:                   func(s *rollout.Slice) { s.Name = "other" },
+		"is float16 [1200 1024] here, but bfloat16":         func(s *rollout.Slice) { s.Type = "float16" },
+		"[1201 1024] here, but bfloat16 [1200 1024] in ver": func(s *rollout.Slice) { s.Shape = []int{rows + 1, columns} },
 	} {
 		list := slices.Clone(all)
 		change(&list[0])
@@ -180,7 +180,7 @@ func TestBadInput(t *testing.T) {
 	require.ErrorContains(t, err, "outside the tensor's shape")
 
 	huge := []int{1 << 40}
-	_, err = NewPublisher(config(t), []plan.Slice{{Name: "w", ElementBytes: 16, Shape: huge, Box: plan.NewBox(nil, huge)}}, 0, 1)
+	_, err = NewPublisher(config(t), []rollout.Slice{{Name: "w", ElementBytes: 16, Shape: huge, Box: rollout.NewBox(nil, huge)}}, 0, 1)
 	require.ErrorIs(t, err, host.ErrNoMemory)
 
 	stranger, err := transfer.Open(ctx, transfer.Config{Secret: "another"})

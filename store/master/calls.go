@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -43,7 +43,7 @@ type connection struct {
 	numbers []uint64
 }
 
-func (l *leader) serveCalls(s *endpoint.Stream) {
+func (l *leader) serveCalls(s *peernet.Stream) {
 	conn := rpc.NewConn(s.Conn)
 	defer conn.Free()
 	if protocol.CheckVersion(s) != nil || conn.OfferMailboxes(s) != nil {

@@ -10,8 +10,8 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/ledger"
@@ -33,7 +33,7 @@ var errStopped = fmt.Errorf("%w: it no longer leads", protocol.ErrUnavailable)
 type leader struct {
 	cfg     *Config
 	journal journal.Journal
-	channel *endpoint.Channel
+	channel *peernet.Channel
 	address string
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -52,7 +52,7 @@ type leader struct {
 	problem  error         // of the journal
 }
 
-func newLeader(ctx context.Context, cfg *Config, e *endpoint.Endpoint, j journal.Journal) (*leader, error) {
+func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.Journal) (*leader, error) {
 	records, err := j.Load(ctx)
 	if err != nil {
 		return nil, err
@@ -75,7 +75,7 @@ func newLeader(ctx context.Context, cfg *Config, e *endpoint.Endpoint, j journal
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	channel := protocol.Channel(cfg.Secret)
 	channel.Name, channel.TLS = "the store's master", cfg.TLS
-	channel.Streams = map[endpoint.Kind]func(*endpoint.Stream){protocol.StreamCalls: l.serveCalls, protocol.StreamOwner: l.serveOwner}
+	channel.Streams = map[peernet.Kind]func(*peernet.Stream){protocol.StreamCalls: l.serveCalls, protocol.StreamOwner: l.serveOwner}
 	if l.channel, err = e.OpenChannel(channel); err != nil {
 		l.cancel()
 		l.catalog.Close()

@@ -15,9 +15,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/redact"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -26,7 +26,7 @@ import (
 // Master is a running master. It is safe for concurrent use.
 type Master struct {
 	cfg      Config
-	endpoint *endpoint.Endpoint
+	endpoint *peernet.Endpoint
 	etcd     *etcdclient.Client // nil without standbys, as is election
 	election *journal.Election
 	leader   atomic.Pointer[leader]
@@ -52,13 +52,13 @@ func Start(ctx context.Context, cfg Config) (*Master, error) {
 
 func (m *Master) start(ctx context.Context) (err error) {
 	cfg := &m.cfg
-	listen := endpoint.Config{Listen: []string{cfg.Listen}, SocketDir: knob.SocketDir.Value(), Log: cfg.Log}
+	listen := peernet.Config{Listen: []string{cfg.Listen}, SocketDir: knob.SocketDir.Value(), Log: cfg.Log}
 	if cfg.Etcd != "" {
 		if listen.Via, err = m.openElection(ctx); err != nil {
 			return fmt.Errorf("etcd %s: %w", redact.URL(cfg.Etcd), err)
 		}
 	}
-	if m.endpoint, err = endpoint.Open(ctx, listen); err != nil {
+	if m.endpoint, err = peernet.Open(ctx, listen); err != nil {
 		return err
 	}
 	if m.election != nil {

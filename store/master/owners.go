@@ -9,7 +9,7 @@ import (
 
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -17,7 +17,7 @@ import (
 )
 
 // serveOwner passes the reports of an owner to the catalog.
-func (l *leader) serveOwner(s *endpoint.Stream) {
+func (l *leader) serveOwner(s *peernet.Stream) {
 	conn := rpc.NewConn(s.Conn)
 	out := rpc.NewOutbox(conn)
 	defer out.Close()
@@ -88,7 +88,7 @@ func (p *prober) watch(away []*ledger.Segment) {
 func (p *prober) start(owner []byte) context.CancelFunc {
 	l := p.leader
 	ctx, cancel := context.WithCancel(l.ctx)
-	address, err := endpoint.ParseAddress(owner)
+	address, err := peernet.ParseAddress(owner)
 	if err != nil || !l.canReach(address) {
 		return cancel
 	}
@@ -109,7 +109,7 @@ func (p *prober) start(owner []byte) context.CancelFunc {
 }
 
 // canReach is false for an owner that listens only on the loopback of another host, whose absence here proves nothing.
-func (l *leader) canReach(a endpoint.Address) bool {
+func (l *leader) canReach(a peernet.Address) bool {
 	return a.Network == l.channel.Address().Network || slices.ContainsFunc(a.TCP, func(address string) bool {
 		at, err := netip.ParseAddrPort(address)
 		return err == nil && !at.Addr().IsLoopback()

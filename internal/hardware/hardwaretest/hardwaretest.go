@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // Tree is a directory with a sys in it.
@@ -21,7 +21,7 @@ type Tree struct {
 // New returns an empty tree, which package discover reads until the test ends.
 func New(t testing.TB) *Tree {
 	tree := &Tree{t.TempDir(), t}
-	t.Cleanup(discover.UseRoot(tree.Dir))
+	t.Cleanup(sysfs.UseRoot(tree.Dir))
 	return tree
 }
 

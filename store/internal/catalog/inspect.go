@@ -5,7 +5,7 @@ import (
 	"regexp"
 	"slices"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/slab"
@@ -73,7 +73,7 @@ func (c *Catalog) Overview() info.Pool {
 		p.Segments = append(p.Segments, s.describe())
 	}
 	for _, s := range c.Owners.Away() {
-		owner, _ := endpoint.ParseAddress(s.Owner)
+		owner, _ := peernet.ParseAddress(s.Owner)
 		p.Segments = append(p.Segments, describeSegment(s, owner.Hostname, "away"))
 	}
 	slices.SortStableFunc(p.Segments, func(a, b info.Segment) int { return cmp.Compare(a.Name, b.Name) })

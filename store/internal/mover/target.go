@@ -14,7 +14,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/region"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -27,7 +27,7 @@ const suspicion = 5 * time.Second
 // Home is the process that moves the bytes.
 type Home struct {
 	Engine  *transfer.Engine
-	Channel *endpoint.Channel
+	Channel *peernet.Channel
 	Stager  Stager // for its own segments
 }
 
@@ -62,7 +62,7 @@ type Target struct {
 
 // NewTarget prepares the access to a segment. It does not connect.
 func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, error) {
-	owner, err := endpoint.ParseAddress(s.Owner)
+	owner, err := peernet.ParseAddress(s.Owner)
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (h *Home) NewTarget(number uint32, s protocol.SegmentAddress) (*Target, err
 	case owner.Nonce == own.Nonce:
 		t.distance, t.chunkBytes = 0, 512<<10
 		if !s.Disk && s.Engine == h.Engine.Addr() {
-			t.own = endpoint.Of(h.Engine.Endpoint()).EngineRegions()
+			t.own = peernet.Of(h.Engine.Endpoint()).EngineRegions()
 		}
 	case owner.Host == own.Host && !own.OnlyTCP && !owner.OnlyTCP:
 		t.distance, t.chunkBytes, t.workers = 1, 2<<20, t.workers+1
@@ -175,13 +175,13 @@ func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.
 
 // remoteStager calls an owner in another client.
 type remoteStager struct {
-	channel *endpoint.Channel
-	address endpoint.Address
+	channel *peernet.Channel
+	address peernet.Address
 	once    sync.Once
-	peer    *endpoint.Peer
+	peer    *peernet.Peer
 }
 
-func (r *remoteStager) link() *endpoint.Peer {
+func (r *remoteStager) link() *peernet.Peer {
 	r.once.Do(func() { r.peer = r.channel.Peer(r.address) })
 	return r.peer
 }

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/session"
@@ -28,7 +28,7 @@ var errClosed = fmt.Errorf("%w: the client was closed", protocol.ErrUnavailable)
 // Config describes the client.
 type Config struct {
 	Engine  *transfer.Engine
-	Channel *endpoint.Channel
+	Channel *peernet.Channel
 	Name    string
 	Log     *slog.Logger
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/disk"
@@ -30,7 +30,7 @@ func start(t *testing.T, m *master.Master) (o *owner.Owner, memory, ssd *owner.S
 	require.NoError(t, err)
 	cfg := protocol.Channel("")
 	cfg.BySession = true
-	channel, err := endpoint.Of(engine.Endpoint()).OpenChannel(cfg)
+	channel, err := peernet.Of(engine.Endpoint()).OpenChannel(cfg)
 	require.NoError(t, err)
 	locator, err := session.NewLocator(m.Addr(), "", "")
 	require.NoError(t, err)

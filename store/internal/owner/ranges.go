@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -117,7 +117,7 @@ func (o *Owner) findMemory(id protocol.ID) *Segment {
 	return nil
 }
 
-func (o *Owner) serveCheck(ctx context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+func (o *Owner) serveCheck(ctx context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	d := codec.Decoder{Rest: request}
 	segment, checks := protocol.DecodeRangeChecks(&d)
 	if !d.Complete() {

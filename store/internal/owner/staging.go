@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/internal/bug"
 	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/wire"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -181,7 +181,7 @@ func (o *Owner) fill(s *Segment, slot *slot, r protocol.StageRequest) (protocol.
 // Unstage implements mover.Stager.
 func (o *Owner) Unstage(_ context.Context, ticket uint64) bool { return o.staging.release(ticket) }
 
-func (o *Owner) serveStage(ctx context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+func (o *Owner) serveStage(ctx context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	var r protocol.StageRequest
 	d := codec.Decoder{Rest: request}
 	if r.Decode(&d); !d.Complete() {
@@ -195,7 +195,7 @@ func (o *Owner) serveStage(ctx context.Context, _ endpoint.Address, request []by
 	return e, nil
 }
 
-func (o *Owner) serveUnstage(_ context.Context, _ endpoint.Address, request []byte) ([]byte, error) {
+func (o *Owner) serveUnstage(_ context.Context, _ peernet.Address, request []byte) ([]byte, error) {
 	var e codec.Encoder
 	e.Bool(o.staging.release((&codec.Decoder{Rest: request}).U64()))
 	return e, nil

@@ -11,7 +11,7 @@ import (
 	"encoding/hex"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Version changes with every change of the messages. The two sides of a connection must have the same one.
@@ -40,13 +40,13 @@ const (
 
 // The streams that a client opens to the master.
 const (
-	StreamCalls endpoint.Kind = 1 + iota
+	StreamCalls peernet.Kind = 1 + iota
 	StreamOwner
 )
 
 // Channel returns what the channels of all clients and masters have in common.
-func Channel(secret string) endpoint.ChannelConfig {
-	cfg := endpoint.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version}}
+func Channel(secret string) peernet.ChannelConfig {
+	cfg := peernet.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version}}
 	if secret != "" {
 		sum := sha256.Sum256(append(cfg.ID[:], secret...))
 		cfg.Key = sum[:]
@@ -55,7 +55,7 @@ func Channel(secret string) endpoint.ChannelConfig {
 }
 
 // CheckVersion returns an error unless the other side of a stream speaks this version.
-func CheckVersion(s *endpoint.Stream) error {
+func CheckVersion(s *peernet.Stream) error {
 	if len(s.Info) == 0 || s.Info[0] != Version {
 		return fmt.Errorf("%w: it speaks version %v of the store's protocol and this process [%d]; use one serry release in the whole pool",
 			ErrVersion, s.Info[:min(1, len(s.Info))], Version)

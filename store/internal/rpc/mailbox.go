@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Within a host, a frame for a side that is polling goes through shared memory, which saves the system calls and wakes no thread. Each
@@ -33,7 +33,7 @@ func newMailbox(memory []byte) mailbox {
 }
 
 // OfferMailboxes is the master's part of setting them up.
-func (c *Conn) OfferMailboxes(s *endpoint.Stream) (err error) {
+func (c *Conn) OfferMailboxes(s *peernet.Stream) (err error) {
 	if c.shared, err = offerMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.in, c.out = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}
@@ -41,7 +41,7 @@ func (c *Conn) OfferMailboxes(s *endpoint.Stream) (err error) {
 }
 
 // AcceptMailboxes is the client's part.
-func (c *Conn) AcceptMailboxes(s *endpoint.Stream) (err error) {
+func (c *Conn) AcceptMailboxes(s *peernet.Stream) (err error) {
 	if c.shared, err = acceptMemory(s, 2*mailboxBytes); c.shared != nil {
 		c.out, c.in = newMailbox(c.shared.Bytes()), newMailbox(c.shared.Bytes()[mailboxBytes:])
 	}

@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // An owner needs the description of a small piece only if the master stops, and waking it for each would take longer than the put. So an
@@ -41,13 +41,13 @@ func (m *mirror) hold(frames []byte) bool {
 func (m *mirror) sent(n int) { m.start, m.length = m.start+uint64(n), 0 }
 
 // OfferMirror lets the outbox hold messages back. It comes before the first Send.
-func (o *Outbox) OfferMirror(s *endpoint.Stream) (err error) {
+func (o *Outbox) OfferMirror(s *peernet.Stream) (err error) {
 	o.mirror.shared, err = offerMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }
 
 // AcceptMirror is the other side's part.
-func (c *Conn) AcceptMirror(s *endpoint.Stream) (err error) {
+func (c *Conn) AcceptMirror(s *peernet.Stream) (err error) {
 	c.mirror, err = acceptMemory(s, host.LineBytes+mirrorBytes)
 	return err
 }

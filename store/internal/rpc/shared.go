@@ -7,13 +7,13 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 )
 
 // Over a Unix socket, the master's first message after the handshake has memory that the two sides share, if it can create any.
-const sharedMessage = endpoint.FirstCustomMessage
+const sharedMessage = peernet.FirstCustomMessage
 
-func offerMemory(s *endpoint.Stream, size int) (*host.Segment, error) {
+func offerMemory(s *peernet.Stream, size int) (*host.Segment, error) {
 	if _, ok := s.Conn.(*net.UnixConn); !ok {
 		return nil, nil
 	}
@@ -29,11 +29,11 @@ func offerMemory(s *endpoint.Stream, size int) (*host.Segment, error) {
 }
 
 // acceptMemory returns an error if memory was offered and cannot be mapped, because the master may rely on it.
-func acceptMemory(s *endpoint.Stream, size int) (*host.Segment, error) {
+func acceptMemory(s *peernet.Stream, size int) (*host.Segment, error) {
 	if _, ok := s.Conn.(*net.UnixConn); !ok {
 		return nil, nil
 	}
-	s.Within(endpoint.HandshakeTime)
+	s.Within(peernet.HandshakeTime)
 	_, fds, err := s.ReceiveFiles(sharedMessage)
 	if _ = s.Conn.SetDeadline(time.Time{}); len(fds) == 0 {
 		return nil, err

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/etcdclient"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -27,7 +27,7 @@ var errClosed = fmt.Errorf("%w: the client was closed", protocol.ErrUnavailable)
 // Config describes a client.
 type Config struct {
 	Locator      *Locator
-	Channel      *endpoint.Channel
+	Channel      *peernet.Channel
 	Home         *mover.Home
 	Tenant, Name string
 	Log          *slog.Logger
@@ -100,9 +100,9 @@ func (l *Link) connect() (*Session, error) {
 
 // permanent reports whether waiting would not help.
 func permanent(err error) bool {
-	var refusal *endpoint.Refusal
-	return errors.Is(err, protocol.ErrVersion) || errors.Is(err, protocol.ErrInvalid) || errors.Is(err, endpoint.ErrProtocol) ||
-		errors.Is(err, endpoint.ErrSecret) || etcdclient.LoginFailed(err) || errors.As(err, &refusal) && refusal.Reason == endpoint.Mismatch
+	var refusal *peernet.Refusal
+	return errors.Is(err, protocol.ErrVersion) || errors.Is(err, protocol.ErrInvalid) || errors.Is(err, peernet.ErrProtocol) ||
+		errors.Is(err, peernet.ErrSecret) || etcdclient.LoginFailed(err) || errors.As(err, &refusal) && refusal.Reason == peernet.Mismatch
 }
 
 // Session returns the current session, and waits for one until the deadline.
@@ -121,7 +121,7 @@ func (l *Link) Session(ctx context.Context, deadline time.Time) (*Session, error
 			return nil, errClosed
 		case s != nil && s.ctx.Err() == nil:
 			return s, nil
-		case waited && errors.Is(problem, endpoint.ErrProtocol):
+		case waited && errors.Is(problem, peernet.ErrProtocol):
 			return nil, fmt.Errorf("%w: %w; a master of Mooncake itself cannot serve serry's clients", protocol.ErrVersion, problem)
 		case waited && permanent(problem), ctx.Err() != nil:
 			return nil, l.cfg.Locator.unavailable(ctx, problem)

@@ -11,11 +11,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/endpoint"
 	"github.com/serry-project/serry/internal/etcdclient"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/localaddr"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/internal/redact"
-	"github.com/serry-project/serry/internal/route"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/setting"
@@ -117,18 +117,18 @@ func (l *Locator) localHost(ctx context.Context, secret string) (string, error) 
 	if err != nil {
 		return "", err
 	}
-	local, err := route.To(address)
+	local, err := localaddr.To(address)
 	if err != nil || !local.IsLoopback() {
 		return local.String(), err
 	}
 	// A master on this host may have clients on others, if it listens beyond loopback.
-	conn, err := endpoint.Dial(ctx, "tcp", address)
+	conn, err := peernet.Dial(ctx, "tcp", address)
 	if err != nil {
 		return "", err
 	}
 	defer conn.Close()
-	if s, err := endpoint.OpenGuestStream(ctx, conn, protocol.Channel(secret), protocol.StreamCalls, [16]byte{}); err == nil && len(s.Peer.TCP) > 0 {
-		if public, err := route.To(s.Peer.TCP[0]); err == nil {
+	if s, err := peernet.OpenGuestStream(ctx, conn, protocol.Channel(secret), protocol.StreamCalls, [16]byte{}); err == nil && len(s.Peer.TCP) > 0 {
+		if public, err := localaddr.To(s.Peer.TCP[0]); err == nil {
 			local = public
 		}
 	}
@@ -141,9 +141,9 @@ func (l *Locator) unavailable(ctx context.Context, problem error) error {
 		return fmt.Errorf("%w while waiting for the master at %s", ctx.Err(), l.name)
 	case problem == nil:
 		problem = errors.New("it does not answer")
-	case errors.Is(problem, endpoint.ErrAbsent) && errors.As(problem, new(*endpoint.Refusal)):
+	case errors.Is(problem, peernet.ErrAbsent) && errors.As(problem, new(*peernet.Refusal)):
 		problem = errors.New("the serry process there is a standby, or no master; for masters that elect a leader, give their etcd://host:2379")
-	case errors.Is(problem, endpoint.ErrAbsent) && l.etcd == nil:
+	case errors.Is(problem, peernet.ErrAbsent) && l.etcd == nil:
 		problem = fmt.Errorf("%w; start it with: serry master --listen %s", problem, l.name)
 	}
 	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, l.name, problem)

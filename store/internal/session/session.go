@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/endpoint"
+	"github.com/serry-project/serry/internal/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
@@ -26,7 +26,7 @@ const (
 type Session struct {
 	cfg     *Config
 	address string
-	peer    *endpoint.Peer
+	peer    *peernet.Peer
 	id      uint64
 	ttl     time.Duration
 	ctx     context.Context
@@ -42,7 +42,7 @@ type Session struct {
 	targets map[uint32]*mover.Target // nil after close
 }
 
-func newSession(cfg *Config, address string, peer *endpoint.Peer) *Session {
+func newSession(cfg *Config, address string, peer *peernet.Peer) *Session {
 	s := &Session{cfg: cfg, address: address, peer: peer, targets: map[uint32]*mover.Target{}}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	s.holds.init()
@@ -169,7 +169,7 @@ func (s *Session) TTL() time.Duration { return s.ttl }
 func (s *Session) Valid() bool { return host.Nanotime() < s.validUntil.Load() }
 
 // Open opens one more connection to the master.
-func (s *Session) Open(ctx context.Context, kind endpoint.Kind) (*rpc.Conn, error) {
+func (s *Session) Open(ctx context.Context, kind peernet.Kind) (*rpc.Conn, error) {
 	stream, err := s.peer.OpenStream(ctx, kind)
 	if err != nil {
 		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)

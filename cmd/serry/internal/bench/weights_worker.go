@@ -8,7 +8,7 @@ import (
 
 	"github.com/serry-project/serry/internal/verified"
 	"github.com/serry-project/serry/internal/weights"
-	"github.com/serry-project/serry/internal/weights/plan"
+	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -30,7 +30,7 @@ func (r *rank) weights() error {
 	}
 	defer e.Close()
 	shape := []int{r.Bytes / 2}
-	cfg, list := weights.Config{Engine: e}, []plan.Slice{{Name: "w", Type: "bfloat16", ElementBytes: 2, Shape: shape, Box: plan.NewBox(nil, shape)}}
+	cfg, list := weights.Config{Engine: e}, []rollout.Slice{{Name: "w", Type: "bfloat16", ElementBytes: 2, Shape: shape, Box: rollout.NewBox(nil, shape)}}
 	var trainer *weights.Publisher
 	var worker *weights.Receiver
 	if r.Rank == 0 {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/internal/rails"
 )
@@ -21,13 +21,13 @@ type rdmaRun struct {
 func startRDMA() (*rdmaRun, error) {
 	set, err := rails.Open("rdma", "", slog.New(slog.DiscardHandler))
 	set.Close()
-	packets, _ := discover.ReceivedPackets()
+	packets, _ := sysfs.ReceivedPackets()
 	return &rdmaRun{packets: packets}, err
 }
 
 func (x *rdmaRun) report(res *Result) {
 	res.note("worlds whose last rank was checked for leaked queue pairs and registrations: %d", x.worlds)
-	if packets, counted := discover.ReceivedPackets(); counted {
+	if packets, counted := sysfs.ReceivedPackets(); counted {
 		res.atLeast("packets that the RDMA devices received", 1, float64(packets-x.packets), "")
 	}
 }

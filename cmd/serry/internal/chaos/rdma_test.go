@@ -22,7 +22,7 @@ import (
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/rails"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -92,9 +92,9 @@ func TestRDMASameBits(t *testing.T) {
 	shm, remote := joinAll(t, "auto", ranks), joinAll(t, "rdma", ranks)
 	compare := func(name string, f func(ctx context.Context, w *pg.World) ([]byte, error)) {
 		want := eachRank(t, shm, f)
-		before, _ := discover.ReceivedPackets()
+		before, _ := sysfs.ReceivedPackets()
 		got := eachRank(t, remote, f)
-		after, counted := discover.ReceivedPackets()
+		after, counted := sysfs.ReceivedPackets()
 		require.Equal(t, want, got, name)
 		t.Logf("%s: same bits, %d packets", name, after-before)
 		if counted && name != "barrier" {

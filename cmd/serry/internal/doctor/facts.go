@@ -11,10 +11,10 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/localaddr"
 	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/route"
 )
 
 // Host is what the doctor has found out about this host.
@@ -67,13 +67,13 @@ func (h *Host) examineAddress() {
 		h.Facts.Address = "the address that " + from + "=" + value + " selects"
 		return
 	}
-	address, err := route.External()
+	address, err := localaddr.External()
 	if err != nil {
 		h.Facts.AddressError = err.Error()
 		return
 	}
 	h.Facts.Address = address.String()
-	if name, err := os.Hostname(); err == nil && route.LoopbackAlias(name) {
+	if name, err := os.Hostname(); err == nil && localaddr.LoopbackAlias(name) {
 		h.Facts.LoopbackHostname = name
 	}
 }
@@ -97,7 +97,7 @@ func (h *Host) examineRDMA(devices string) {
 			r.Problems = append(r.Problems, err.Error())
 		}
 	}
-	hardware := discover.Host()
+	hardware := sysfs.Host()
 	present := hardware.NICNames()
 	var used []string
 	for _, a := range survey.Adapters {
@@ -108,9 +108,9 @@ func (h *Host) examineRDMA(devices string) {
 			present = append(present, p.Device)
 		}
 	}
-	_, _, err = discover.Override(present)
+	_, _, err = sysfs.Override(present)
 	h.badVariable(err)
-	gpus := discover.GPUs()
+	gpus := sysfs.GPUs()
 	r.Devices, r.GPUs, r.PCIe, r.OldKernel = hardware.NICs, len(gpus), examinePCIe(hardware, gpus, used), kernelIsOld()
 	r.PeerMemory = exists("/sys/module/nvidia_peermem") || exists("/sys/kernel/mm/memory_peers/nv_mem")
 	driver, _ := os.ReadFile("/proc/driver/nvidia/version")

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/gpu"
 	"github.com/serry-project/serry/internal/gpucopy"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/rails"
 )
 
@@ -30,9 +30,9 @@ func examinePCIe(h *hardware.Host, gpus []hardware.GPU, devices []string) checks
 		}
 	}
 	for _, end := range ends {
-		p.Translated = p.Translated || discover.Translated(end.Address)
+		p.Translated = p.Translated || sysfs.Translated(end.Address)
 		for _, port := range end.Bridges[min(1, len(end.Bridges)):] { // what reaches the root port has left the switches anyway
-			redirects, known := discover.Redirects(port)
+			redirects, known := sysfs.Redirects(port)
 			if p.ACSUnknown = p.ACSUnknown || !known; redirects && !slices.Contains(p.Redirecting, port) {
 				p.Redirecting = append(p.Redirecting, port)
 			}

@@ -12,15 +12,15 @@ import (
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/gpu/gputest"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/rails"
 )
 
 func TestExaminePCIe(t *testing.T) {
 	tree := hardwaretest.EightGPUs(t)
-	gpus := []hardware.GPU{{PCI: discover.Position(hardwaretest.GPUAddress(0))}, {Index: 4, PCI: discover.Position(hardwaretest.GPUAddress(4))}}
-	examine := func() checks.PCIe { return examinePCIe(discover.Host(), gpus, []string{"mlx5_1"}) }
+	gpus := []hardware.GPU{{PCI: sysfs.Position(hardwaretest.GPUAddress(0))}, {Index: 4, PCI: sysfs.Position(hardwaretest.GPUAddress(4))}}
+	examine := func() checks.PCIe { return examinePCIe(sysfs.Host(), gpus, []string{"mlx5_1"}) }
 	require.Equal(t, checks.PCIe{Level: "pxb", FarGPUs: []string{"4"}, ACSUnknown: true}, examine())
 
 	// Each port has the capability AER, and then ACS.
@@ -30,7 +30,7 @@ func TestExaminePCIe(t *testing.T) {
 		copy(config[0x148:], []byte{0x0d, 0, 0x01, 0, 0x7f, 0, control, 0})
 		tree.Write("sys/bus/pci/devices/"+port+"/config", string(config))
 	}
-	nic, _ := discover.Host().NIC("mlx5_1")
+	nic, _ := sysfs.Host().NIC("mlx5_1")
 	for _, end := range []hardware.PCI{gpus[0].PCI, gpus[1].PCI, nic.PCI} {
 		for _, port := range end.Bridges {
 			configure(port, 0)

@@ -13,8 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/nvlink"
-	"github.com/serry-project/serry/internal/hardware/discover"
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 )
 
 // mockHost returns eight GPUs at the addresses of hardwaretest.EightGPUs. Each has 12 NVLinks, of which the last one of GPU 3 is down.
@@ -49,7 +49,7 @@ func TestNVLinks(t *testing.T) {
 		nvml.NVLINK_DEVICE_TYPE_SWITCH: "\nGPU0 X NV12 NV12 NV11 NV12 NV12 NV12 NV12 PIX* PXB NODE NODE SYS SYS SYS SYS 0\n",
 		nvml.NVLINK_DEVICE_TYPE_GPU:    "\nGPU0 X NV12 NODE NODE SYS SYS SYS SYS PIX* PXB NODE NODE SYS SYS SYS SYS 0\n",
 	} {
-		r := &Report{Host: discover.Host()}
+		r := &Report{Host: sysfs.Host()}
 		var err error
 		r.GPUs, err = nvlink.Query(mockHost(t, remote))
 		require.NoError(t, err)

@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/device/nvlink"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/hardware/discover"
+	"github.com/serry-project/serry/internal/hardware/sysfs"
 	"github.com/serry-project/serry/internal/knob"
 	"github.com/serry-project/serry/internal/rails"
 )
@@ -28,7 +28,7 @@ type Report struct {
 // Gather examines this host. devices, if not empty, selects RDMA devices in place of the environment.
 func Gather(devices string) (*Report, error) {
 	cfg, err := rails.Config(devices)
-	r := &Report{Host: discover.Host(), Usable: []string{}, Notes: []string{}}
+	r := &Report{Host: sysfs.Host(), Usable: []string{}, Notes: []string{}}
 	if err != nil {
 		r.Notes = append(r.Notes, "ignoring "+err.Error())
 	}
@@ -55,8 +55,8 @@ func GatherCopy(dir string) (*Report, error) {
 	if _, err := os.Stat(filepath.Join(dir, "sys/devices")); err != nil {
 		return nil, fmt.Errorf("want a directory that holds a copy of /sys: %w", err)
 	}
-	defer discover.UseRoot(dir)()
-	r := &Report{Host: discover.Host(), Usable: []string{}, Notes: []string{}}
+	defer sysfs.UseRoot(dir)()
+	r := &Report{Host: sysfs.Host(), Usable: []string{}, Notes: []string{}}
 	for _, nic := range r.NICs {
 		if !nic.Down() {
 			r.Usable = append(r.Usable, nic.Name)
@@ -67,20 +67,20 @@ func GatherCopy(dir string) (*Report, error) {
 }
 
 func (r *Report) useGPUsOfSysfs(why string) {
-	if r.GPUs = discover.GPUs(); len(r.GPUs) > 0 {
+	if r.GPUs = sysfs.GPUs(); len(r.GPUs) > 0 {
 		r.Notes = append(r.Notes, "NVLinks are not shown, and GPUs are numbered by PCI address: "+why)
 	}
 }
 
 func (r *Report) rank() error {
-	override, missing, err := discover.Override(slices.Compact(slices.Sorted(slices.Values(append(r.NICNames(), r.Usable...)))))
+	override, missing, err := sysfs.Override(slices.Compact(slices.Sorted(slices.Values(append(r.NICNames(), r.Usable...)))))
 	if err != nil {
 		return err
 	}
 	if len(missing) > 0 {
 		r.Notes = append(r.Notes, fmt.Sprintf("the topology file names %q, which this host does not have", strings.Join(missing, ", ")))
 	}
-	r.Interfaces, r.Choices, r.Matrix = discover.Interfaces(), r.Rank(r.Usable, override), matrixOf(r.Host)
+	r.Interfaces, r.Choices, r.Matrix = sysfs.Interfaces(), r.Rank(r.Usable, override), matrixOf(r.Host)
 	return nil
 }
 
