@@ -86,7 +86,7 @@ race: ## run the short tests of all packages with goroutines under the race dete
 nocgo: ## compile everything with CGO_ENABLED=0
 	$(call checks,check-nocgo)
 
-lint: ## run gofmt, go vet, staticcheck, internal/lint, clang-format, shellcheck, and ruff and mypy after make python
+lint: ## run gofmt, go vet, staticcheck, internal/testing/lint, clang-format, shellcheck, and ruff and mypy after make python
 	$(call checks,$(addprefix check-,fmt style vet staticcheck lint pylint))
 
 fuzz: ## run each fuzz target for FUZZTIME

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // In AllToAll only the sender knows how much it gives to whom. So its slot has a table (slotMem.counts): for each rank of this

@@ -3,8 +3,8 @@ package collectives
 import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // backend does the steps of a schedule that depend on the kind of memory in which its values lie.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // BenchmarkAllReduce is what an operation costs all ranks of a host together, in one goroutine: nobody waits.

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
 // Pages commits and returns ranges of a process's arena.

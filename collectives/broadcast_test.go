@@ -3,7 +3,7 @@ package collectives
 import (
 	"testing"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
 )

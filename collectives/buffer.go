@@ -1,6 +1,6 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/gpu/executor"
+import "github.com/serry-project/serry/internal/compute/gpu/executor"
 
 // buffer is memory of the caller: one piece, or several that follow each other.
 type buffer struct {

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // Kind is an operation.

@@ -7,8 +7,8 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Member is a connected process that a version of the group has.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
 // common is what a Comm and its data paths all work with: this rank's place in the group, and the means to copy, send, read and

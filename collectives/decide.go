@@ -4,8 +4,8 @@ import (
 	"errors"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // heldByAll is the completion hop: in a group over several hosts a rank of class (b), or with much to hold, returns only

@@ -1,6 +1,6 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/faultpoint"
+import "github.com/serry-project/serry/internal/base/faultpoint"
 
 // A large input that lies in this rank's Heap is not copied into the slot: the slot says where it is, all its chunks are published
 // at once, and the others read it there. Each rank chooses for its own input.

@@ -4,7 +4,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
 )

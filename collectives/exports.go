@@ -2,7 +2,7 @@ package collectives
 
 import (
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/regcache"
+	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
 // exports is the memory that ranks of other hosts may read, from the first description of it until revoke. The zero value is empty.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // forwarder gets a survivor what a lost member still owed it, in an operation that a cut has decided. Both the asking and the

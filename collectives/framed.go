@@ -9,9 +9,9 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/fork"
-	"github.com/serry-project/serry/internal/region"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // framed is the one-sided transport of a Comm that was given no Config.Regions. It carries reads over Member.Send and Comm.Frame,

@@ -7,8 +7,8 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/wire"
 
 	"github.com/stretchr/testify/require"
 )

@@ -5,7 +5,7 @@ import (
 	"math"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Frame takes a frame of this group from the member with this rank. It runs on the mesh's loop.

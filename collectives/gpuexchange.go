@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // The parts of an exchange may refer to GPU memory, which the receivers read before the exchange is decided. That memory vanishes

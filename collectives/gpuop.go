@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // An operation on GPU memory follows a plan.Schedule in which no ranks share memory (scheduled.go): frames name

@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // Where a peer's GPU memory is mapped already, a read is not posted to a queue. Its copies join the work of an executor, so the reads

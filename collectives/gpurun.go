@@ -3,9 +3,9 @@ package collectives
 import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/gpu/kernels"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
 // On a GPU the steps of a schedule only queue their reads, copies and sums. The host waits for them at three points of a wave: before its

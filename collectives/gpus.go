@@ -4,8 +4,8 @@ import (
 	"errors"
 	"sync"
 
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // gpus is what a group holds on the GPUs that it has used. It is the driver's.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // inbox holds what has come in frames until the driver takes it, and what this rank retains for others. The mesh's loop fills it.

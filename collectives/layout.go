@@ -3,8 +3,8 @@ package collectives
 import (
 	"encoding/binary"
 	"fmt"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/regcache"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/transport/regcache"
 	"slices"
 	"strings"
 	"sync"

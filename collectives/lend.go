@@ -5,8 +5,8 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // An operation that only copies, in a group of one host, may go in a single copy. Each rank lends its input: it publishes its

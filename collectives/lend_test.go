@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
 )

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/fork"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // Word is a 64-bit word that processes share; *atomic.Uint64 is one.

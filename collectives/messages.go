@@ -8,8 +8,8 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot. Large

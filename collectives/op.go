@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/blocks"
+	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
 // Status is what a Step came to.

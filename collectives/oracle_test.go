@@ -4,8 +4,8 @@ import (
 	"math/rand/v2"
 	"slices"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/vec/naive"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec/naive"
 )
 
 // task is an operation of a test: what each rank gives, and a dumb oracle for what it gets.

@@ -2,7 +2,7 @@ package collectives
 
 import (
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // outbox sends the group's frames. Any goroutine may call send, but frameOf and frame are the driver's.

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // In ReduceScatter, Reduce, Gather and Scatter each rank can tell from its own call what every rank gives to every other:

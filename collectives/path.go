@@ -6,9 +6,9 @@ import (
 	"log/slog"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // path moves the data of operations in one way. Comm.Step calls it around the decision, which is the same for all paths. All

@@ -2,7 +2,7 @@ package collectives
 
 import (
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // publish puts chunks into the slot, and frames on the links, as far as there is room.

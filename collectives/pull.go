@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // allSingle says that every contribution of the operation lies whole in a slot or has come whole from another host, so that it is

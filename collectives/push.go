@@ -3,7 +3,7 @@ package collectives
 import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // Without RDMA a schedule pushes large data: each piece is a frame, sent as soon as its step is reached, and the caller drives the

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/regcache"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
 // reader makes the one-sided reads of a group, and keeps their queues and their progress. It is the driver's.

@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/regcache"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
 // In the one-shot algorithm a rank sends each member of another host one frame: its call, and its part for that member. A large part is

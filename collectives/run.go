@@ -6,11 +6,11 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // run takes the head of a group through its plan.Schedule, wave by wave. A group has one, whose memory is used again.

@@ -6,10 +6,10 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // An operation between hosts that does not go in one shot follows a plan.Schedule (run.go), once it is the head. This file keeps

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // An area begins near the end of a page (see alloc). In the part before it a rank shows people, who look from outside

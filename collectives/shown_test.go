@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // alone is a rank of a group with slots 2, 5 and 9 whose others have not arrived.

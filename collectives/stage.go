@@ -1,8 +1,8 @@
 package collectives
 
 import (
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // copier copies between the caller's buffers and the group's memory. It is the driver's.

@@ -3,7 +3,7 @@ package collectives
 import (
 	"fmt"
 
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // stagingPath runs the one-shot and two-shot algorithms. Within a host, contributions pass through the staging buffers (slots):

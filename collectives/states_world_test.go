@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // stConfig is one exploration.

@@ -4,7 +4,7 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // stores chooses how slots are filled. Readers that share our last-level cache find the bytes there. From the cache of others

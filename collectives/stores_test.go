@@ -3,8 +3,8 @@ package collectives
 import (
 	"testing"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
 )

@@ -2,7 +2,7 @@ package collectives
 
 import (
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // A large AllReduce whose members all share memory goes in two shots: each rank reduces its share of a chunk, then copies those of

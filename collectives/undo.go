@@ -1,6 +1,6 @@
 package collectives
 
-import "github.com/serry-project/serry/internal/vec"
+import "github.com/serry-project/serry/internal/compute/vec"
 
 // undoLog saves the input of a reduction in place piece by piece, just before the result overwrites it. The piece is read for the
 // sum anyway, so it is fetched from memory once, and the first bytes leave before the rest is saved. A redo puts the pieces back.

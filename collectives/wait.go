@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // Missing is the slots of whom operation seq of the version of that epoch still needs something: those that have not

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // The host's shared words, version 3: an index, then an entry for each of its words.

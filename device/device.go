@@ -5,7 +5,7 @@ package device
 import (
 	"errors"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Frame is a header and its payload (len(Payload) == Header.Length, at most wire.MaxPayload).

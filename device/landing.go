@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Landing lets a link receive payloads where their receiver wants them: the parts of one message (Offer), or single frames that are

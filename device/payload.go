@@ -4,7 +4,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Loan lets links use payloads where they lie instead of copying them (Frame.Loan). The sender does not change such a payload

@@ -6,7 +6,7 @@ import (
 	"context"
 	"log/slog"
 
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Config says where an endpoint listens. The zero value of a field means its default.

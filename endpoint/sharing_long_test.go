@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // The same between two hosts, where the subject misses the default timeout.

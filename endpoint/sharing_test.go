@@ -24,7 +24,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 	"github.com/serry-project/serry/transfer"

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/vec"
 	"github.com/serry-project/serry/pg"
 )
 

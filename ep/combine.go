@@ -6,7 +6,7 @@ import (
 
 	"github.com/serry-project/serry/ep/internal/ranges"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // Combine is StartCombine and Result.

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // DType is the type of a row's elements: F32, BF16 or F16. Sums are made in f32 for all.

@@ -1,6 +1,6 @@
 package ep
 
-import "github.com/serry-project/serry/internal/vec"
+import "github.com/serry-project/serry/internal/compute/vec"
 
 // The tensors that travel with a token. Those that a Config does not use have 0 bytes a row.
 const (

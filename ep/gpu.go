@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/pg"
 )
 

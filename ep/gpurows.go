@@ -7,9 +7,9 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/internal/ranges"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/gpu/kernels"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
 // On a GPU each half of a step takes two kernels and one read from each peer, whatever the transport:

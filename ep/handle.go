@@ -6,8 +6,8 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -4,8 +4,8 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/ep/internal/ranges"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // inbound is what this rank's experts receive and produce in one step.

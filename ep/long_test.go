@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
 // With a quarter of the tokens of the test below, because the simulated GPUs take host memory.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
 // sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.

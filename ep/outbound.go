@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // outbound is this rank's own batch in one step: a copy of its tokens, and where they go.

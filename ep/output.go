@@ -2,8 +2,8 @@ package ep
 
 import (
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // Output is where Result writes. Only on success; what is nil is not written. The sums go to one of Y, YBF16 and YTensor.

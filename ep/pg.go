@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
 

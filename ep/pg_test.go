@@ -16,8 +16,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

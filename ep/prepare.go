@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // CombineOptions is what the combine of one step does otherwise than its Config and its dispatch say.

@@ -20,7 +20,7 @@ import (
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/blocks"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // sums adds up the rows that come back for this rank's tokens.

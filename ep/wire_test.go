@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 )
 

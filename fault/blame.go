@@ -3,7 +3,7 @@ package fault
 import (
 	"slices"
 
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
 // The wait-for graph. A chase starts at an operation whose deadline is over here, and asks along: each rank that an

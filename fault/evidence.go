@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
 func (m *Machine) onDied(id ID) {

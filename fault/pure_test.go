@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
 const time100 = 100 * ms

@@ -1,6 +1,6 @@
 package fault
 
-import "github.com/serry-project/serry/internal/slots"
+import "github.com/serry-project/serry/internal/base/slots"
 
 // MaxSlots is the largest Capacity of a world.
 const MaxSlots = slots.Max

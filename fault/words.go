@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
 // A tape in plain words: a sentence for each event, effect, message and call of the Board, with who and why. What they leave

@@ -6,8 +6,8 @@ import (
 	"math"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Address is what an encoded address (Mesh.Addr) says.

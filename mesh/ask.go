@@ -10,7 +10,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Question is for a process that need not be linked to whom asks: how it and those of its host are (`serry status`). Who

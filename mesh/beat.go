@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // beat is the liveness of peers of other hosts: a counter goes to each every HeartbeatEvery, any frame counts as heard,

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 func benchLinks(b *testing.B, f func(b *testing.B, change func(*Config))) {

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // showToken puts into the segment's header what others need to read this process's private memory.

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // cut breaks the connection under a peer's link.

@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // dial makes one connection, and the peer if again is nil.

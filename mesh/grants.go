@@ -2,8 +2,8 @@ package mesh
 
 import (
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/rma"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // While a link is on a rail, it carries the requests for grants of the peer's Remote, which would otherwise take TCP. Seq names the

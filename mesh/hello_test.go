@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // TestRefused: who is not of the group is refused, by both sides, with the reason.

@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/rdmapipe"
+	"github.com/serry-project/serry/internal/transport/rails"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
 // hubs is the completion queues of the links that are on rails. A caller who attends polls them, and causes no interrupts. Otherwise

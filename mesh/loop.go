@@ -12,9 +12,9 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/stream"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/rdmapipe"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
 // loop is the one thread that waits for everything. Its fields without a lock belong to who holds turning: to it, but while it

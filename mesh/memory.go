@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // The memory message, on a unix socket:

@@ -17,14 +17,14 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/tcp"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/regcache"
-	"github.com/serry-project/serry/internal/rma"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/costs"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rails"
+	"github.com/serry-project/serry/internal/transport/regcache"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // Mesh is this process among the others of its world. Its methods may be called from any goroutine.

@@ -17,7 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 func TestMain(m *testing.M) {

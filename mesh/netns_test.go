@@ -15,7 +15,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netns"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // TestTwoHosts puts two processes into network namespaces with a cable between them, pulls it and plugs it in again.

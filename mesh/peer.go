@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/device/shm"
 	"github.com/serry-project/serry/device/stream"
 	"github.com/serry-project/serry/device/tcp"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Peer is another process of the world, in one incarnation. Its methods may be called from any goroutine.

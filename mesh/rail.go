@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/rdmapipe"
-	"github.com/serry-project/serry/internal/rma"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/transport/rails"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // A link between hosts starts on TCP. Once it has carried data, it moves to a rail as it replaces a lost connection, so the sequence

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device/rdma"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 func TestRDMAFramesGoOnOverTCPWhenTheRailIsCut(t *testing.T) {

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 func simulateRails(t *testing.T, n int, timeout time.Duration) (adapters []*rdmatest.Adapter) {

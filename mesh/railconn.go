@@ -6,8 +6,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/rdmapipe"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
 // railConn is the connection of a link that is on a rail: a pipe for the frames, and the socket of its handshake. The socket carries a

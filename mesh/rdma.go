@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // openRails finds the RDMA ports for large data, and returns what they cost. Without any it returns the zero value.

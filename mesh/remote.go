@@ -5,8 +5,8 @@ import (
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rma"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // remote is the endpoint's side of a Peer, made when it is first needed.

@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Both sides send, so both want more streams at once; and again after the connection was lost.

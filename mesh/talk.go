@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/tcp"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rdmapipe"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
 // After the endpoint's handshake, in which each side gives its Address, the dialler D and the acceptor A go on:

@@ -11,7 +11,7 @@ import (
 	"runtime"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // MakeWords makes the shared words of this host: WordsBytes of zeroed memory that every process of the world on this

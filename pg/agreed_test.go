@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
 )

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/errs"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/errs"
+	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/witness"
 )
 

@@ -5,7 +5,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // Buffer is memory with the type of its elements. F32, I64 and their like make one of a slice, without a copy.

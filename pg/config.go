@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/flight"
+	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
 )
 

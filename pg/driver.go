@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/errs"
+	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // turns hands a group from one driver to the next. Who drives steps the operations of all callers, and tells each whose

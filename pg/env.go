@@ -14,10 +14,10 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/localaddr"
-	"github.com/serry-project/serry/internal/metrics"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/localaddr"
+	"github.com/serry-project/serry/internal/observe/metrics"
+	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
 )
 

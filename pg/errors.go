@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/errs"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/rendezvous"
 )
 

@@ -12,8 +12,8 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // TestFailedGroupIsReleased: a member of a failed group that never returned from what the others have keeps their memory

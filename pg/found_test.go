@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/rendezvous"
 )
 

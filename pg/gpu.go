@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // withStream gives a call the stream that its context names, unless it has one.

@@ -5,8 +5,8 @@ package pg
 import (
 	"testing"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
 // With default settings, and buffers of many waves.

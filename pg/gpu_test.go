@@ -12,11 +12,11 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/race"
-	"github.com/serry-project/serry/internal/vec/naive"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/vec/naive"
 
 	"github.com/stretchr/testify/require"
 )

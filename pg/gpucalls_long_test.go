@@ -8,8 +8,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
 // The simulated GPUs take about 4 GiB of memory. They sum wide elements fastest, and the pieces do not depend on the type.

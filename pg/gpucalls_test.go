@@ -12,9 +12,9 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/rendezvous"
 )
 

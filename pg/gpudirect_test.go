@@ -10,10 +10,10 @@ import (
 
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // With real GPUs the ranks use this host's own adapters, and may not fall back to TCP.

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/mesh"
 )
 

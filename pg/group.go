@@ -10,9 +10,9 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/pg/internal/p2p"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // Set is a set of slots of the world.

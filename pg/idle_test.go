@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

@@ -15,7 +15,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // waits waits for all works.

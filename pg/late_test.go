@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 
 	"github.com/stretchr/testify/require"
 )

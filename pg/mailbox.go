@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/pg/internal/flight"
+	"github.com/serry-project/serry/pg/internal/p2p"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // This file connects a group to its p2p.Mailbox.

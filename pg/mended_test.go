@@ -15,9 +15,9 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
 // quiet is a Ground whose only other process is silent. Who waits there lets time pass.

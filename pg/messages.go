@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // Window is how many bytes of messages a rank holds at most, of one process and group, before it receives them (see

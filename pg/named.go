@@ -11,9 +11,9 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/errs"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // proposal is what the first member that makes a named group says of it, for all:

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/p2p"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 func keeping(t *testing.T, f func(t *testing.T, ctx context.Context, ws []*World)) {

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

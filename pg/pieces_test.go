@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // TestPieces: lists of buffers, as torch has them, are one operation each, with the result that one buffer gives.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
 )

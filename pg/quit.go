@@ -9,7 +9,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // A rank quits a subgroup alone, without waiting for the others:

@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/rendezvous"
 )
 

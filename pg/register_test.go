@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

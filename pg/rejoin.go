@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
 // rejoin asks a living member to be let in, until it is. differs, if not nil, is why that cannot be if one lives.

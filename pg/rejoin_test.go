@@ -11,9 +11,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
 // TestReplaceTheLiving starts a replacement of a rank that lives: it is never refused, and the old one is out.

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/mesh"
 )
 

@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
 // A process that is restarted alone inside a torchrun worker must not take the running world for that of an earlier round.

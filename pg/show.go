@@ -3,9 +3,9 @@ package pg
 import (
 	"time"
 
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/status/probe"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/internal/observe/status/probe"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // What people see of this process (`serry status`) lies in its shared memory: who it is and the view in its card, what it

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
 // Seat is a process of a simulated world: the World whose callers the simulation runs, and the agent whose loop it is.

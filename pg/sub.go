@@ -12,10 +12,10 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/errs"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // proposalBytes is what each rank says of a group that is to be made: {digest of slots and options (8), its clock (8), its timeout (8)}.

@@ -5,9 +5,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/metrics"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/internal/observe/metrics"
+	"github.com/serry-project/serry/pg/internal/flight"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // Metrics is what this process tells Prometheus, for who serves it together with metrics of his own (Config.Metrics). It is

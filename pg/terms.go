@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/witness"
 )
 

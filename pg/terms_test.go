@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/rendezvous"
 )
 

@@ -7,9 +7,9 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/pg/internal/flight"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // This file describes the operations of a group to its telemetry.Group.

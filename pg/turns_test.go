@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"

@@ -1,6 +1,6 @@
 package pg
 
-import "github.com/serry-project/serry/internal/dtype"
+import "github.com/serry-project/serry/internal/base/dtype"
 
 // DType is the type of a buffer's elements; Size() is an element's bytes. Buffers get it from F32, I64 and their like.
 type DType = dtype.DType

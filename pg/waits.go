@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // waitLog sums up the waits of a process's callers for other ranks. Peers use it to tell a late rank from one that is held up.

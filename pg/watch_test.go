@@ -24,9 +24,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/flight"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
 )
 

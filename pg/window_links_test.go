@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // choosy is a link that has no room for some frames.

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

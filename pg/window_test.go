@@ -11,8 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/waitfor"
+	"github.com/serry-project/serry/internal/base/waitfor"
+	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // holds is what a group holds of a rank's messages, and asserts that its books say the same.

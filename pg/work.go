@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/errs"
-	"github.com/serry-project/serry/internal/p2p"
-	"github.com/serry-project/serry/internal/telemetry"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/pg/internal/errs"
+	"github.com/serry-project/serry/pg/internal/p2p"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
 // Work is an operation that Start has issued. Wait for it, or ask whether it is Done; its buffers belong to it until then.

@@ -15,12 +15,12 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/bootstrap"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/demux"
-	"github.com/serry-project/serry/internal/telemetry"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
+	"github.com/serry-project/serry/pg/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/telemetry"
 	"github.com/serry-project/serry/witness"
 )
 

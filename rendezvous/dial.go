@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

@@ -11,9 +11,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/localaddr"
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/localaddr"
+	"github.com/serry-project/serry/internal/base/redact"
 )
 
 // Env is what the environment says about this process and its group.

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/redact"
 )
 
 // What the cause of an [*Error] may be, for errors.Is; besides these the context's error, or that of the system.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 // How a member comes back to a server that was lost.

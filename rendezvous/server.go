@@ -13,8 +13,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/redact"
 )
 
 // Limits of every store, in bytes. Torch's default server allows them too, so that a program that works on one store

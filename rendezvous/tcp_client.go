@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // tcpStore is a client of our protocol. All calls share one connection, which is made again when it is lost.

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // serveTorch answers a client of torch until it leaves. Like torch's server it goes on reading while a wait is open.

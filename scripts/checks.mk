@@ -81,7 +81,7 @@ check-staticcheck:
 	$(step) 20m go tool staticcheck $(PKG)
 
 check-lint:
-	$(call gotest,5m,,./internal/lint/...)
+	$(call gotest,5m,,./internal/testing/lint/...)
 
 # The wheel's command is built with the same settings, so the two share the build cache.
 check-nocgo:
@@ -100,7 +100,7 @@ check-cross:
 	$(step) 10m env CGO_ENABLED=0 GOOS=linux GOARCH=arm64 go vet $(PKG)
 	$(step) 10m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build $(PKG)
 	$(step) 10m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go vet $(PKG)
-	$(emulated) -tags long ./internal/vec ./internal/dtype ./device/devicetest ./examples/moe/internal/kernel
+	$(emulated) -tags long ./internal/compute/vec ./internal/base/dtype ./device/devicetest ./examples/moe/internal/kernel
 	$(emulated) ./device/host -skip '$(not_emulated)' -emulator "$$(command -v qemu-aarch64)"
 	$(emulated) ./pg -run '^Test(Operations|PartedOperations|Pieces|Mismatch)$$/^auto$$'
 
@@ -189,8 +189,8 @@ check-long:
 
 # With fault points, only the tests that need them. check-tags-long runs the whole packages.
 check-tags:
-	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/faultpoint,$(call tagged,faultpoint)))
-	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint,$(filter ./internal/faultpoint,$(dirs)))
+	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint -run 'FaultPoints|^TestFailover',$(filter-out ./internal/base/faultpoint,$(call tagged,faultpoint)))
+	$(call gotest,5m,-timeout 3m -vet off -tags faultpoint,$(filter ./internal/base/faultpoint,$(dirs)))
 	$(call gotest,5m,-timeout 3m -vet off -tags noasm,$(call tagged,noasm))
 
 check-tags-long:
@@ -199,7 +199,7 @@ check-tags-long:
 
 # make test runs the race detector on the packages whose goroutines share state, and on the tests of pg that call one group
 # from several goroutines.
-RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/blocks ./internal/metrics ./mesh ./store
+RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh ./store
 RACE_PG = TwoCallersTakeTurns|ManyCallers|StartWaitsForItsTurn|StartBehindAnother|GivenUpInLine|LossInLine|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
 race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
 

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"os"
 
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 func main() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generate internal/gpu/kernels/kernels.ptx from kernels.cu with NVRTC, or check it.
+"""Generate internal/compute/gpu/kernels/kernels.ptx from kernels.cu with NVRTC, or check it.
 
 The check generates the PTX again and compares it, and assembles it with ptxas for each supported architecture, where no kernel may
 use local memory. The first run installs NVIDIA's compiler wheels (64 MB) in build/cuda. No GPU is needed.
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCE = ROOT / "internal/gpu/kernels/kernels.cu"
+SOURCE = ROOT / "internal/compute/gpu/kernels/kernels.cu"
 PTX = SOURCE.with_suffix(".ptx")
 TOOLS = ROOT / "build/cuda"
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/raw"
 	"github.com/serry-project/serry/store/internal/setting"

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store/internal/raw"
 )
 

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/session"

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/store/internal/disk"
 	"github.com/serry-project/serry/store/internal/owner"
 	"github.com/serry-project/serry/store/internal/protocol"

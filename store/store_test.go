@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/protocol"

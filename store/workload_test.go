@@ -12,7 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )

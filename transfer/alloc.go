@@ -3,7 +3,7 @@ package transfer
 import (
 	"fmt"
 
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // Alloc returns zeroed host memory outside Go's heap. Peers on the same host map it read-only, and copy from it faster than from

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // BatchOptions modify one batch.

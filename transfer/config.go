@@ -14,9 +14,9 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/metrics"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/observe/metrics"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // Config configures an Engine. The zero value listens on a free port of 127.0.0.1 and needs no server. A field that is not set takes

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/cluster/metadata"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 const (

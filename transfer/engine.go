@@ -10,9 +10,9 @@ import (
 	"syscall"
 
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/rma"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rails"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // Engine offers registered memory to peers, and accesses theirs. It is safe for concurrent use.

@@ -20,8 +20,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/transfer"
 )
 

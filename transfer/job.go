@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 const (

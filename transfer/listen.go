@@ -5,7 +5,7 @@ import (
 	"net"
 	"strconv"
 
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // checkListen refuses the entries of a setting on which this host cannot listen.

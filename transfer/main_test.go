@@ -16,8 +16,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -14,9 +14,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/serry-project/serry/internal/metrics"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rma"
+	"github.com/serry-project/serry/internal/observe/metrics"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // Metrics returns a handler that serves the engine's metrics in Prometheus's format.

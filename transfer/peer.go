@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Peer is the engine of one other process, or this engine itself. It is safe for concurrent use. Once the process has ended, every

@@ -14,9 +14,9 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/cluster/metadata"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Connect returns the engine that has published name, or else the one that listens at name as "host:port". A Peer is one process,

@@ -3,8 +3,8 @@ package transfer
 import (
 	"context"
 
-	"github.com/serry-project/serry/internal/engineport"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 func init() {

@@ -17,9 +17,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/cluster/metadata"
+	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/transfer"
 )
 

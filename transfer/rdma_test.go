@@ -9,7 +9,7 @@ import (
 
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
-	ports "github.com/serry-project/serry/internal/rails"
+	ports "github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/transfer"
 )
 

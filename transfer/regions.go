@@ -9,10 +9,10 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/rails"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // RegionOptions describe memory to register.

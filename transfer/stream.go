@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // DefaultStream names CUDA's legacy default stream in BatchOptions.Stream, as CU_STREAM_LEGACY does.

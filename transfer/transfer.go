@@ -20,7 +20,7 @@ import (
 	"errors"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Key names a registered region and grants access to it. Send its two numbers to peers by any means, or list the region

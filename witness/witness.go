@@ -17,7 +17,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/redact"
 )
 
 // MaxVote is the most bytes that a register is sure to hold: the members of the largest world and their cuts are far less.

@@ -13,7 +13,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/ep/elastic"
-	"github.com/serry-project/serry/internal/epport"
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -18,8 +18,8 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/endpoint"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -12,7 +12,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/ep"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 )
 

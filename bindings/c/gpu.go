@@ -12,10 +12,10 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/serry-project/serry/internal/epport"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpu/executor"
-	"github.com/serry-project/serry/internal/gpucopy"
+	"github.com/serry-project/serry/internal/base/epport"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpucopy"
 )
 
 // prepareMemory checks a serry_memory_kind, and loads the CUDA driver if the call may need it.

@@ -5,7 +5,7 @@ package main
 import (
 	"testing"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
 func TestGPUEngineAndStore(t *testing.T) {

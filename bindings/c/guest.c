@@ -20,7 +20,7 @@
 static volatile int loaded = 1; /* for kernels that cannot wipe a page */
 const volatile int *own = &loaded;
 
-#define MARK 64 /* that of internal/fork */
+#define MARK 64 /* that of internal/base/fork */
 
 /* Entries of /proc/self/fd as the kernel gives them. */
 struct entry {

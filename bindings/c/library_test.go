@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"

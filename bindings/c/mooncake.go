@@ -13,10 +13,10 @@ import (
 	"log/slog"
 	"os"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/mooncake"
-	"github.com/serry-project/serry/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/bindings/internal/mooncake"
+	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -18,10 +18,10 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/serry-project/serry/bindings/internal/mooncake"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/mooncake"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/transfer"

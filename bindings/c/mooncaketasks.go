@@ -13,8 +13,8 @@ import (
 	"math"
 	"unsafe"
 
-	"github.com/serry-project/serry/internal/mooncake"
-	"github.com/serry-project/serry/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/bindings/internal/mooncake"
+	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -15,7 +15,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -17,11 +17,11 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/status"
-	"github.com/serry-project/serry/internal/status/probe"
-	"github.com/serry-project/serry/internal/version"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/version"
+	"github.com/serry-project/serry/internal/observe/status"
+	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

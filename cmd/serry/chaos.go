@@ -15,7 +15,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/chaos"
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 func chaosCommand() *cobra.Command {

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/transfer"
 )
 

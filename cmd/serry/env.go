@@ -11,10 +11,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/redact"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/redact"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/rendezvous"
 )
 

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/loads"
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 const eplbHelp = `Place the experts of each layer on ranks, from their loads. Print the balance (mean rank load divided by the highest), the

@@ -21,8 +21,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/version"
+	"github.com/serry-project/serry/internal/base/version"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/rendezvous"
 )
 

@@ -18,9 +18,9 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/metadata"
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/redact"
+	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/store/master"
 )
 

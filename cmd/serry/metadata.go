@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/metadata"
+	"github.com/serry-project/serry/internal/cluster/metadata"
 )
 
 const metadataHelp = `Serve the names of transfer engines over HTTP, until Ctrl-C or SIGTERM (exit code 0). The command prints the URL to

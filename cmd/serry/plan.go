@@ -14,13 +14,13 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/rails"
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/compute/vec"
+	"github.com/serry-project/serry/internal/transport/costs"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // question is the flags of serry plan.

@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/proxy"
 )
 
 const proxyHelp = `Serve the APIs of vLLM or SGLang in front of several instances, until Ctrl-C or SIGTERM (exit code 0): completions,

@@ -18,11 +18,11 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/mockengine"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/replay"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/replay"
+	"github.com/serry-project/serry/internal/proxy"
+	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/mockengine"
+	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
 func TestProxyTakesMooncakesFlags(t *testing.T) {

@@ -12,11 +12,11 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/discover"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/proxy"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/model/tokenizer"
+	"github.com/serry-project/serry/internal/proxy"
+	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
 // choiceValue is a flag with a fixed set of values.

@@ -20,7 +20,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"golang.org/x/time/rate"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // startTracing returns a tracer that exports with OTLP, or nil if OpenTelemetry's variables do not ask for one. The library reads

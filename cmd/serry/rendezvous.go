@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/localaddr"
+	"github.com/serry-project/serry/internal/base/localaddr"
 	"github.com/serry-project/serry/rendezvous"
 )
 

@@ -15,10 +15,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/launch"
-	"github.com/serry-project/serry/internal/slots"
-	"github.com/serry-project/serry/internal/status/probe"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/cluster/launch"
+	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/witness/etcd"
 )
 

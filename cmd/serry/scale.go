@@ -9,9 +9,9 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 	"github.com/serry-project/serry/cmd/serry/internal/sim/scale"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/transport/costs"
 )
 
 func scaleCommand() *cobra.Command {

@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/launch"
+	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
 // signals are those that this process gets, from before the ranks are there.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 	"github.com/serry-project/serry/cmd/serry/internal/sim"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 func simCommand() *cobra.Command {

@@ -11,10 +11,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/replay"
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/replay"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
 const simReplayHelp = `Replay a trace of requests through the policy of serry proxy, with simulated engines and a virtual clock. The engines take

@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/status"
-	"github.com/serry-project/serry/internal/status/probe"
+	"github.com/serry-project/serry/internal/observe/status"
+	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -17,8 +17,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/status"
+	"github.com/serry-project/serry/internal/observe/status"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // flagAliases maps the names that torchrun and mpirun use to ours.

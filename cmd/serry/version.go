@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/version"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/version"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 func versionLine() string {

@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
 	"github.com/serry-project/serry/cmd/serry/internal/sim/views"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 func viewsCommand() *cobra.Command {

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
 )
 
 // ID names an algorithm. The numbers are on the wire.

@@ -3,7 +3,7 @@ package plan
 import (
 	"slices"
 
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
 )
 
 // The algorithms whose members stand in a circle.

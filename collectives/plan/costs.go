@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Costs is what a host has measured of itself. All are nanoseconds.

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // On GPUs the host's calls and waits cost more than the bytes of all but large operations, so the costs that hosts measure do not

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/serry-project/serry/internal/gpu/kernels"
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 
 	"github.com/stretchr/testify/require"
 )

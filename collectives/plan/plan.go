@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
 )
 
 // Member is an active rank.

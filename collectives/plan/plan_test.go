@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/wire"
 
 	"github.com/stretchr/testify/require"
 )

@@ -5,8 +5,8 @@ import (
 	"math/bits"
 	"slices"
 
-	"github.com/serry-project/serry/internal/ops"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Schedule is what one rank does in an operation, of whatever size and type.

@@ -3,7 +3,7 @@ package plan
 import (
 	"slices"
 
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
 )
 
 // slicer builds Slices and TwoLevel. Each block has an owner, who sums it and from whom it spreads, and on each host a leader, who

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"slices"
 
-	"github.com/serry-project/serry/internal/ops"
+	"github.com/serry-project/serry/internal/base/ops"
 )
 
 // tree is the leaf of each member, ascending, in a binary tree whose other leaves are absent. With ranks as leaves it is the fixed

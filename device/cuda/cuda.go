@@ -8,7 +8,7 @@ package cuda
 import (
 	"context"
 
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 var (

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/device/cuda"
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 

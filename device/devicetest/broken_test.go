@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/devicetest"
 	"github.com/serry-project/serry/device/sim"
-	"github.com/serry-project/serry/internal/race"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 var brokenMode = flag.String("broken", "", "for TestSuiteFindsFaults: run the suite on a link with this fault")

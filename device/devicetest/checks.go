@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/race"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 func caps(s *state) {

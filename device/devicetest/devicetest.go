@@ -20,7 +20,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Pair is two ends of one link, connected, and what a test can do to it. The suite closes both ends, twice.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // stream is a sequence of frames that follows from its seed: the sender makes frame n, the receiver makes it too and

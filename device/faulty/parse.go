@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Parse reads a script. Its errors say where and what was expected.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Script is a list of rules. The zero value has none.

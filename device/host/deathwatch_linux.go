@@ -5,7 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // DeathWatch waits for the death words of many peers and reports each that the

@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 // NewEventfd returns a non-blocking, close-on-exec eventfd whose count is 0.

@@ -3,7 +3,7 @@ package host
 import (
 	"fmt"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 
 	"golang.org/x/sys/unix"
 )

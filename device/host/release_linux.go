@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 // CreateReleasable is CreateSparse for a segment whose pages can be returned with Release. The kernel refuses that for a

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/knob"
 )
 
 var topology = sync.OnceValue(func() []hardware.GPU {

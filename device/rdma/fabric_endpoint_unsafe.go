@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

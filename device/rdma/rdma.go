@@ -2,7 +2,7 @@
 // loaded at run time. It has run on Soft-RoCE and on libfabric's tcp provider only, never on a real adapter.
 //
 // The package offers what the hardware does: registered memory, and reliable connections that read and write it or carry messages.
-// Package internal/rma builds device.Remote on the former, with keys, slicing and failover, and internal/rdmapipe a byte stream on the latter.
+// Package internal/transport/rma builds device.Remote on the former, with keys, slicing and failover, and internal/transport/rdmapipe a byte stream on the latter.
 package rdma
 
 import (

@@ -11,8 +11,8 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 // The sizes of a domain's completion queues double from the first to the last. mlx5 adds one entry and rounds up to a power of two.

@@ -13,7 +13,7 @@ import (
 	"unsafe"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"unsafe"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 func inVM() bool { return os.Getenv("SERRY_TEST_RDMA_VM") != "" }

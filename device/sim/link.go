@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Link is one end of a simulated connection. Misuse that a real link would only suffer from (a header that does not

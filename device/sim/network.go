@@ -18,7 +18,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Params is what a connection is like. The zero value is an ideal one.

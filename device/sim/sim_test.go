@@ -13,7 +13,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/devicetest"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 const ms = time.Millisecond

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/race"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 func TestLargeFramesAreNotCopied(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // What is read before its header is known has to be copied if it turns out to be of a large payload, so it is not much.

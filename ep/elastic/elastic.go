@@ -29,8 +29,8 @@ import (
 
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/epport"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/epport"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/transfer"
 )

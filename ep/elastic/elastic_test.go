@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/verified"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 	"github.com/serry-project/serry/transfer"

@@ -8,7 +8,7 @@ import (
 
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/transfer"
 )
 

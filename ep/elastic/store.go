@@ -7,7 +7,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/serry-project/serry/internal/verified"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/pg"
 )
 

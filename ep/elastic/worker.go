@@ -12,8 +12,8 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/verified"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // Ranks is a set of ranks of a group (not of slots of the world): those that are active. It has Has(rank), Add(rank),

@@ -12,9 +12,9 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/demux"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
 )
 

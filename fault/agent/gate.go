@@ -5,7 +5,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/demux"
+	"github.com/serry-project/serry/internal/transport/demux"
 )
 
 // Gate is where a mesh can deliver data frames (mesh.Config.Data). It passes those of members to Host.Data. The agent only tells

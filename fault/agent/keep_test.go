@@ -11,7 +11,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/mesh"
 
 	"github.com/stretchr/testify/require"

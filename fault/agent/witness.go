@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/witness"
 )
 

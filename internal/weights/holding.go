@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/verified"
 	"github.com/serry-project/serry/internal/weights/rollout"
+	"github.com/serry-project/serry/internal/weights/verified"
 )
 
 // holding is one version of a node's slices, complete or arriving.

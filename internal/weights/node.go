@@ -19,12 +19,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/engineport"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/verified"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/internal/weights/rollout"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 

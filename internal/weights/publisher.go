@@ -12,10 +12,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/progress"
-	"github.com/serry-project/serry/internal/verified"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/weights/rollout"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/setting"

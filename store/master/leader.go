@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/fork"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/ledger"

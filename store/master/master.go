@@ -14,11 +14,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/etcdclient"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/redact"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

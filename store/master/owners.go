@@ -7,9 +7,9 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/catalog"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/protocol"

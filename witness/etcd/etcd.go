@@ -29,8 +29,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/etcdclient"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
 	"github.com/serry-project/serry/witness"
 )
 

@@ -25,8 +25,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/goleak"
 
-	"github.com/serry-project/serry/internal/etcdclient"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/witness"
 	"github.com/serry-project/serry/witness/witnesstest"
 )

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // half runs the machine of one of two ranks, on hosts of their own, that have lost each other, until it has a view without

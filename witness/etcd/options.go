@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/etcdclient"
-	"github.com/serry-project/serry/internal/redact"
+	"github.com/serry-project/serry/internal/base/redact"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
 )
 
 // Options say which etcd, and how to speak to it.

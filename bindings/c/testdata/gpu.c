@@ -6,9 +6,9 @@
 #include <signal.h>
 #include <stddef.h>
 
-#include "../../../internal/gpu/cuda_types.h"
+#include "../../../internal/compute/gpu/cuda_types.h"
 #define F(name, parameters) CUresult name parameters;
-#include "../../../internal/gpu/cuda_functions.h"
+#include "../../../internal/compute/gpu/cuda_functions.h"
 CUresult cuCtxCreate_v2(CUcontext *, unsigned, CUdevice);
 CUresult cuStreamSynchronize(CUstream);
 CUresult cuStreamBeginCapture_v2(CUstream, CUstreamCaptureMode);

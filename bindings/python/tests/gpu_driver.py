@@ -23,7 +23,7 @@ def path() -> str:
     """Builds the simulated driver if necessary."""
     if REAL:
         return "libcuda.so.1"
-    build = Path(__file__).parents[3] / "internal/gpu/gputest/build.sh"
+    build = Path(__file__).parents[3] / "internal/compute/gpu/gputest/build.sh"
     return (
         os.environ.get("SERRY_TEST_CUDA_LIBRARY") or subprocess.run([build], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
     )

@@ -1,7 +1,7 @@
 // Package ranges describes the movement of rows between two arrays as lists of row ranges, and carries it out on the CPU.
 package ranges
 
-import "github.com/serry-project/serry/internal/vec"
+import "github.com/serry-project/serry/internal/compute/vec"
 
 // Range moves Count consecutive rows from row From of one array to row To of another.
 type Range struct{ From, To, Count int32 }

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 

@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/hardware"
-	"github.com/serry-project/serry/internal/knob"
 )
 
 // Override returns the topology file that the environment names, or nil if it names none. missing lists the devices in the file

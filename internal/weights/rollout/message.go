@@ -3,7 +3,7 @@ package rollout
 import (
 	"errors"
 
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 )
 
 // The first byte of a request.

@@ -1,7 +1,7 @@
 package catalog
 
 import (
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

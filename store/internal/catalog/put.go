@@ -5,7 +5,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

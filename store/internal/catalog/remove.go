@@ -4,7 +4,7 @@ import (
 	"regexp"
 	"slices"
 
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/ledger"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/ledger"

@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

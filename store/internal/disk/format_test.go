@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

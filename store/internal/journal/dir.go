@@ -17,7 +17,7 @@ import (
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // FileName is the journal's file in a master's directory. It is a bbolt database with one bucket. The record digestName has the sum of

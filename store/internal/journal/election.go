@@ -12,7 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/etcdclient"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
 )
 
 const (

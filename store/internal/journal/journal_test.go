@@ -17,8 +17,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/serry-project/serry/internal/etcdclient"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // fill returns what a journal should hold afterwards.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/serry-project/serry/internal/fork"
+	"github.com/serry-project/serry/internal/base/fork"
 	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

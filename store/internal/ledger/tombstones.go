@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/journal"
 )
 

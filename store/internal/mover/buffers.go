@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/device/cma"
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpucopy"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpucopy"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -2,9 +2,9 @@ package mover
 
 import (
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/region"
-	"github.com/serry-project/serry/internal/vec"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/compute/vec"
+	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/transfer"
 )
 

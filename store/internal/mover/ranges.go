@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

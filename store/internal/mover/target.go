@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/region"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"
 )

@@ -3,7 +3,7 @@ package owner
 import (
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/transport/region"
 )
 
 // populate commits pages without changing them.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
 	"github.com/serry-project/serry/store/internal/session"

@@ -4,8 +4,8 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/region"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

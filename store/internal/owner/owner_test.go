@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/disk"

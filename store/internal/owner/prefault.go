@@ -3,7 +3,7 @@ package owner
 import (
 	"sync/atomic"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // The first write to a page takes several times as long as the copy itself. Space is handed out from the start of a segment, so its

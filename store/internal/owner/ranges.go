@@ -6,9 +6,9 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/peernet"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

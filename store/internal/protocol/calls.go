@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/info"
 )
 

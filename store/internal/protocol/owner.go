@@ -2,7 +2,7 @@ package protocol
 
 import (
 	"github.com/serry-project/serry/device"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/info"
 )
 

@@ -11,7 +11,7 @@ import (
 	"encoding/hex"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Version changes with every change of the messages. The two sides of a connection must have the same one.

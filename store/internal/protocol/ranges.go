@@ -1,6 +1,6 @@
 package protocol
 
-import "github.com/serry-project/serry/internal/codec"
+import "github.com/serry-project/serry/internal/base/codec"
 
 // Range is a part of a stripe.
 type Range struct{ Offset, Length uint32 }

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // openTime is how long Open waits for a device that does not answer.

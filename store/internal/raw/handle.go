@@ -13,8 +13,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/internal/fork"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // memoryAt is where the objects in a memory device begin. It keeps them aligned to huge pages.

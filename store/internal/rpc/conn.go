@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/codec"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

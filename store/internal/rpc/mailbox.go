@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Within a host, a frame for a side that is polling goes through shared memory, which saves the system calls and wakes no thread. Each

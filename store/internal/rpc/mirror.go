@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // An owner needs the description of a small piece only if the master stops, and waking it for each would take longer than the put. So an

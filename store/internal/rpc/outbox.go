@@ -3,8 +3,8 @@ package rpc
 import (
 	"sync"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

@@ -7,7 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
 // Over a Unix socket, the master's first message after the handshake has memory that the two sides share, if it can create any.

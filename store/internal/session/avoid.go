@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/transfer"

@@ -3,7 +3,7 @@ package session
 import (
 	"sync"
 
-	"github.com/serry-project/serry/internal/codec"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 

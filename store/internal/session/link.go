@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/etcdclient"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/cluster/etcdclient"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 )

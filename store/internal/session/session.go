@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/bug"
-	"github.com/serry-project/serry/internal/peernet"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"

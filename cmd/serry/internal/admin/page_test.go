@@ -13,7 +13,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/browsertest"
+	"github.com/serry-project/serry/internal/testing/browsertest"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 )
 
 // UsageError is a measurement that cannot be meant: values of flags that do not go together, or not at all.

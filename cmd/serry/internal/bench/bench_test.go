@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 
 	"github.com/stretchr/testify/require"
 )

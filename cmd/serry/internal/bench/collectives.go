@@ -11,8 +11,8 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // CollectivesConfig is what to time.

@@ -12,7 +12,7 @@ import (
 	"syscall"
 
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 
 	"github.com/spf13/cobra"
 )

@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // Options are what all measurements share.

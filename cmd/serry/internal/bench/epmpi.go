@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/ep"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // epMPIConfig is what `serry bench ep --mpi` compares.

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // FailoverConfig is whom to kill, where, and how often.

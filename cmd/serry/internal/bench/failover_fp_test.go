@@ -5,7 +5,7 @@ package bench
 import (
 	"testing"
 
-	"github.com/serry-project/serry/internal/faultpoint"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 
 	"github.com/stretchr/testify/require"
 )

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // IdleConfig is what to watch.

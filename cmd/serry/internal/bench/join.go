@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // JoinConfig is how many replacements to time.

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 
 	"golang.org/x/sys/unix"

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/costs"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/transport/costs"
 )
 
 // PeersConfig is what to time with every library.

@@ -11,9 +11,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/replay"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/replay"
+	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
 // ProxyConfig holds the flags of serry bench proxy.

@@ -19,8 +19,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/mockengine"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/policy"
+	"github.com/serry-project/serry/internal/proxy/mockengine"
+	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
 const (

@@ -16,10 +16,10 @@ import (
 	"github.com/go-zeromq/zmq4"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/cost"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/mockengine"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/prefix"
-	"github.com/serry-project/serry/cmd/serry/internal/conductor/replay"
+	"github.com/serry-project/serry/cmd/serry/internal/sim/replay"
+	"github.com/serry-project/serry/internal/proxy/cost"
+	"github.com/serry-project/serry/internal/proxy/mockengine"
+	"github.com/serry-project/serry/internal/proxy/prefix"
 )
 
 // The part replicas shrinks a trace: each of its blocks becomes one of prefix.Block tokens, and everything runs faster, including

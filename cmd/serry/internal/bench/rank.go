@@ -13,7 +13,7 @@ import (
 	"runtime/pprof"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // shortPromptWords is the length of the prompts that are answered at length.

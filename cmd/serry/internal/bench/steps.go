@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 
 	"golang.org/x/sys/unix"

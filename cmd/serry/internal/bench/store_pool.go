@@ -13,7 +13,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 //go:embed peers/store.py

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 //go:embed peers/transfer.py

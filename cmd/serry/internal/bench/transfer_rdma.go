@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 const perftest = "ib_read_bw"

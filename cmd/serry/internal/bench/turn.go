@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // Operations that are timed, in the order of tables.

@@ -16,8 +16,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 //go:embed peers/broadcast.py

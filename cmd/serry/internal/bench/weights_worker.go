@@ -6,9 +6,9 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/serry-project/serry/internal/verified"
 	"github.com/serry-project/serry/internal/weights"
 	"github.com/serry-project/serry/internal/weights/rollout"
+	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // kind is a sort of fault.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // rankGPU gives a rank's calls GPU memory in place of their host buffers. With a nil *rankGPU the calls stay in host memory.

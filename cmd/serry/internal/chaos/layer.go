@@ -6,7 +6,7 @@ import (
 
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/faulty"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // links are the links of a rank: with faults by a script, or watched.

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/pg"
 )
 

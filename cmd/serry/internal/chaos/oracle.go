@@ -4,9 +4,9 @@ import (
 	"hash/crc64"
 	"slices"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/vec/naive"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec/naive"
 )
 
 // The oracle computes results in the simplest way, from the contributors alone.

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
 // tries is in how many steps a point has to be passed, or the order to die there is given up.

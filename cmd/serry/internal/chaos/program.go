@@ -5,10 +5,10 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Program is what the ranks run, alike on all: steps of moves, each the start, the end or the whole of an operation of one

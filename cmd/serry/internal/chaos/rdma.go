@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // rdmaRun is what a run with --links rdma checks besides the histories.

@@ -21,9 +21,9 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )

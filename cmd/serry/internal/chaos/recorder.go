@@ -8,9 +8,9 @@ import (
 	"os"
 	"sync"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // TestMachineThatDiffers has a tape whose machine has dropped rank 1, and from which the reason is gone.

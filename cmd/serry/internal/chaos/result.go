@@ -12,8 +12,8 @@ import (
 	"text/tabwriter"
 	"time"
 
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/progress"
 )
 
 // Millis are times in milliseconds.

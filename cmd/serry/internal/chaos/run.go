@@ -15,9 +15,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/progress"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/harness"
 
 	_ "github.com/serry-project/serry/witness/etcd" // for the ranks
 )

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 )
 
 // reached are times from a deed to what it led to.

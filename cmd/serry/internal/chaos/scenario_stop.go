@@ -6,9 +6,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // lostAt is the earliest view that is without a slot after a time, and why it says so; epoch 0: there is none.

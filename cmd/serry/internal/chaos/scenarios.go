@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 )
 
 // Scenario is a row of what the project asks for: faults of one sort, with bars.

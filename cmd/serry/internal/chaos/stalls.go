@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 // stalls are the times in which a core did not even wake a thread that only sleeps: a hypervisor or another program had it.

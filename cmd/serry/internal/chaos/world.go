@@ -10,9 +10,9 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -2,8 +2,8 @@ package doctor
 
 import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // examineCUDA creates no context, so it takes no memory from running programs.

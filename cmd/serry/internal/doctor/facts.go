@@ -11,10 +11,10 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/localaddr"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/localaddr"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // Host is what the doctor has found out about this host.

@@ -5,11 +5,11 @@ import (
 	"slices"
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
-	"github.com/serry-project/serry/internal/gpu"
-	"github.com/serry-project/serry/internal/gpucopy"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpucopy"
 	"github.com/serry-project/serry/internal/hardware"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // examinePCIe looks at the PCIe paths between the GPUs and the named RDMA devices.

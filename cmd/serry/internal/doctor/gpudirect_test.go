@@ -10,11 +10,11 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/hardware"
 	"github.com/serry-project/serry/internal/hardware/hardwaretest"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 func TestExaminePCIe(t *testing.T) {

@@ -27,7 +27,7 @@ var GPU = []Mutation{
 		New:  `if b.gpu != nil && !broken.Is("the host clears GPU memory") { b.gpu.Zero(p)`,
 	},
 	{
-		Name: "a message is copied before it is ready", Property: "P2", File: "internal/p2p/lend.go",
+		Name: "a message is copied before it is ready", Property: "P2", File: "pg/internal/p2p/lend.go",
 		Test: "pg TestGPUMessages",
 		Old:  "if reached, err := c.mark.ReachedWithin(lookEvery); err != nil {",
 		New: `if broken.Is("a message is copied before it is ready") {
@@ -35,7 +35,7 @@ var GPU = []Mutation{
 		} else if reached, err := c.mark.ReachedWithin(lookEvery); err != nil {`,
 	},
 	{
-		Name: "a message is received under the caller's work", Property: "P2", File: "internal/p2p/fetch.go",
+		Name: "a message is received under the caller's work", Property: "P2", File: "pg/internal/p2p/fetch.go",
 		Test: "pg TestGPUMessages",
 		Old:  "if c.device != nil {",
 		New:  `if c.device != nil && !broken.Is("a message is received under the caller's work") {`,
@@ -65,20 +65,20 @@ var GPU = []Mutation{
 		New:  `when(experts && !broken.Is("the host reads expert ids on the GPU"), &in.Experts)`,
 	},
 	{
-		Name: "a transfer completes before its copies", Property: "P2", File: "internal/gpucopy/copier.go",
-		Test: "internal/rma TestGPUSmallBlocksShareRoundTrips",
+		Name: "a transfer completes before its copies", Property: "P2", File: "internal/compute/gpucopy/copier.go",
+		Test: "internal/transport/rma TestGPUSmallBlocksShareRoundTrips",
 		Old:  "\tl.Record(l.event)\n",
 		New:  `if broken.Is("a transfer completes before its copies") { return l.Submit() }; l.Record(l.event)` + "\n",
 	},
 	{
-		Name: "the host serves a region on a GPU", Property: "P5", File: "internal/rma/stage.go",
-		Test: "internal/rma TestGPUMixedPost",
+		Name: "the host serves a region on a GPU", Property: "P5", File: "internal/transport/rma/stage.go",
+		Test: "internal/transport/rma TestGPUMixedPost",
 		Old:  "if op == device.Read {\n",
 		New:  `if broken.Is("the host serves a region on a GPU") { p.gpu = nil }; if op == device.Read {` + "\n",
 	},
 	{
-		Name: "a GPUDirect write is not flushed", Property: "P2", File: "internal/rma/chain.go",
-		Test: "internal/rma TestGPUDirect",
+		Name: "a GPUDirect write is not flushed", Property: "P2", File: "internal/transport/rma/chain.go",
+		Test: "internal/transport/rma TestGPUDirect",
 		Old:  "g.Flush && s.op == device.Write",
 		New:  `g.Flush && s.op == device.Write && !broken.Is("a GPUDirect write is not flushed")`,
 	},

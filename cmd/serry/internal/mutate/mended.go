@@ -89,8 +89,8 @@ var Mended = []Mutation{
 		New:  `	if !broken.Is("who is refused early hears nothing") && a.machine == nil && a.onJoin != nil { // it was let in`,
 	},
 	{
-		Name: "a length is believed", Property: "P5", File: "internal/wire/header.go",
-		Test: "internal/wire TestLengthIsChecked",
+		Name: "a length is believed", Property: "P5", File: "internal/base/wire/header.go",
+		Test: "internal/base/wire TestLengthIsChecked",
 		Old:  "x>>lengthBits != checkOf(h.Length) {",
 		New:  `x>>lengthBits != checkOf(h.Length) && !broken.Is("a length is believed") {`,
 	},
@@ -244,8 +244,8 @@ var Mended = []Mutation{
 		New:  `	if g.hold.knows || broken.Is("Boundaries are counted before the hold") { // else`,
 	},
 	{
-		Name: "a closed link is no loss", Property: "P6", File: "internal/p2p/window.go",
-		Test: "internal/p2p TestASendToWhoIsDroppedIsALoss",
+		Name: "a closed link is no loss", Property: "P6", File: "pg/internal/p2p/window.go",
+		Test: "pg/internal/p2p TestASendToWhoIsDroppedIsALoss",
 		Old:  "&& !errors.Is(err, device.ErrClosed) {",
 		New:  `&& (broken.Is("a closed link is no loss") || !errors.Is(err, device.ErrClosed)) {`,
 	},

@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/gpu/gputest"
+	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 )
 
 // TestMended: each fault that was mended has a test that passes now, and fails when the fault is back.

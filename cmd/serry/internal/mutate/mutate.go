@@ -38,7 +38,7 @@ func Names(ms []Mutation) (names []string) {
 	return names
 }
 
-const brokenDir = "internal/broken"
+const brokenDir = "internal/testing/broken"
 
 // Write writes the files of the module at root with all these mutations in them to dir, and the overlay that puts them in
 // the place of the originals. An entry that does not fit the code any more is an error that names it.

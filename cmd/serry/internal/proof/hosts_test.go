@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 
 	"github.com/stretchr/testify/require"

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/chaos"
-	"github.com/serry-project/serry/internal/faultpoint"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 
 	"github.com/stretchr/testify/require"

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/cmd/serry/internal/chaos"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 
 	"github.com/stretchr/testify/require"

@@ -3,10 +3,10 @@ package sim
 import (
 	"encoding/binary"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/vec/naive"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec/naive"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -12,7 +12,7 @@
 //
 // In half of the worlds one-sided reads follow RDMA's rules: a stopped process can be read, reads of a dead one fail only after a
 // timeout, a refused read breaks its connection and holds up the others, and completions come late. Their links between
-// hosts move to internal/rdmapipe under traffic, and back to TCP when a rail fails.
+// hosts move to internal/transport/rdmapipe under traffic, and back to TCP when a rail fails.
 //
 // What is not: how processes find each other (mesh's dialling, rendezvous, pg.Join up to the first question to a member),
 // and goroutines that wait for each other inside of a process. Real processes prove that (serry chaos).

@@ -6,10 +6,10 @@ import (
 	"math"
 	"slices"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/pg"
 )
 

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Kind is a kind of fault, or of what comes with one.

@@ -5,7 +5,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/history"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 )
 
 // TestTheLastGoesOn kills all ranks of one host but one, at once or nearly: it goes on alone, and lets others in.

@@ -9,12 +9,12 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
 	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg"
 )

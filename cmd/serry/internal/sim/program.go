@@ -8,12 +8,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/ep"
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/slots"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/pg"
 )
 

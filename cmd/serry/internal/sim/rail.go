@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/rdma"
-	"github.com/serry-project/serry/internal/rdmapipe"
+	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
 // In a world with RDMA, a link between hosts moves to a rail soon after it has got a TCP connection. It then runs on an rdmapipe.Pipe

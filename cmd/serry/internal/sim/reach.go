@@ -3,8 +3,8 @@ package sim
 import (
 	"slices"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/history"
 )
 
 // minorities notes who may now find out that too few are in its reach.

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/history"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // Options of a run; the zero value draws everything from the seed.

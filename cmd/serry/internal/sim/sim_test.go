@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
 )

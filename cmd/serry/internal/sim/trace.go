@@ -8,7 +8,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // tell writes a line of the trace, if one is wanted.

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/cmd/serry/internal/history"
 	devsim "github.com/serry-project/serry/device/sim"
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/history"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg"
 )

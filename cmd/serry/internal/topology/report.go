@@ -10,10 +10,10 @@ import (
 
 	"github.com/serry-project/serry/device/nvlink"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/hardware"
 	"github.com/serry-project/serry/internal/hardware/sysfs"
-	"github.com/serry-project/serry/internal/knob"
-	"github.com/serry-project/serry/internal/rails"
+	"github.com/serry-project/serry/internal/transport/rails"
 )
 
 // Report is the hardware of a host and the NICs that serry chooses on it. Its JSON is what `serry topo --json` prints.

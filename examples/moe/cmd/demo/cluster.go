@@ -10,7 +10,7 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/pool"
 	"github.com/serry-project/serry/examples/moe/serve"
-	"github.com/serry-project/serry/internal/launch"
+	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
 // cluster is the worker processes. A process that ends before it should is replaced, whoever ended it.

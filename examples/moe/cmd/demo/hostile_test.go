@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
 
 	"github.com/stretchr/testify/require"
 )

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/llm"
 	"github.com/serry-project/serry/examples/moe/internal/source"
 	"github.com/serry-project/serry/examples/moe/serve"
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 // Defaults for a Hugging Face model, whose steps take far longer than those of the byte model.

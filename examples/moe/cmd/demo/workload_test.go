@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
 	"github.com/serry-project/serry/examples/moe/model"
 	"github.com/serry-project/serry/examples/moe/serve"
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
 
 	"github.com/stretchr/testify/require"
 )

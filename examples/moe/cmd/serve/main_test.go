@@ -20,8 +20,8 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
 	"github.com/serry-project/serry/examples/moe/model"
-	"github.com/serry-project/serry/internal/harness"
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/testing/harness"
 
 	"github.com/stretchr/testify/require"
 )

@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/cluster"
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/page"
-	"github.com/serry-project/serry/internal/browsertest"
+	"github.com/serry-project/serry/internal/testing/browsertest"
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"

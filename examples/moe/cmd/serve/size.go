@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // byteSize is a flag for an amount of memory. kB, MB, GB and TB are powers of 1000. K, Ki and KiB, and so on, are powers

@@ -23,7 +23,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sample"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/examples/moe/internal/source"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // Limits on open requests, running or queued. They keep a step's message within one line of a worker's output, and the

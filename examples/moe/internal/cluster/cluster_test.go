@@ -20,7 +20,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sample"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/examples/moe/internal/source"
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
 
 	"github.com/stretchr/testify/require"
 )

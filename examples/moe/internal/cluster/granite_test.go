@@ -9,7 +9,7 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/source"
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 
 	"github.com/stretchr/testify/require"
 )

@@ -12,7 +12,7 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/kvstore"
 	"github.com/serry-project/serry/examples/moe/internal/pool"
-	"github.com/serry-project/serry/internal/launch"
+	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
 	"github.com/serry-project/serry/examples/moe/internal/sample"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
-	"github.com/serry-project/serry/internal/harness"
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 

@@ -3,8 +3,8 @@ package kernel
 import (
 	"math"
 
-	"github.com/serry-project/serry/internal/dtype"
-	"github.com/serry-project/serry/internal/vec"
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // AddScaled adds float32(x[i]*factor) to acc[i].

@@ -14,7 +14,7 @@ import (
 	"crypto/rand"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/store"
 )
 

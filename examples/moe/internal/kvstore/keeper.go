@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm"
-	"github.com/serry-project/serry/internal/bug"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store"
 )
 

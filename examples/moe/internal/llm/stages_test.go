@@ -12,7 +12,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
-	"github.com/serry-project/serry/internal/race"
+	"github.com/serry-project/serry/internal/base/race"
 )
 
 func writeTiny(t testing.TB, o llmtest.Options) (dir string) {

@@ -18,8 +18,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/hub"
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/hub"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 const repository = "../../../.."

@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/serry-project/serry/internal/tokenizer"
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 // delta is one token of one choice with the text that it releases, or the error that ends the choice.

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
 )
 
 const (

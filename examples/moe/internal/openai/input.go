@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 func decodeTokens(name string, raw json.RawMessage) ([]int32, error) {

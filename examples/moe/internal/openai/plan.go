@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"slices"
 
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 // defaultCompletionTokens is OpenAI's default for max_tokens in /v1/completions.

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 // Limits of one request.

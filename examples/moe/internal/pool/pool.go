@@ -1,4 +1,4 @@
-// Package pool supervises the worker processes of the demo and the server. It starts them through internal/launch, sends
+// Package pool supervises the worker processes of the demo and the server. It starts them through internal/cluster/launch, sends
 // all of them the same ordered log of commands, hands on what they print, and decides what the end of a process means.
 //
 // A worker is this program, run as `PROGRAM worker JOB`. It ends when its connection to the pool closes, so no worker
@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/serry-project/serry/internal/launch"
+	"github.com/serry-project/serry/internal/cluster/launch"
 )
 
 // Config says what to run. The callbacks are called from the pool's goroutines; OnExit follows the process's last line.

@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/pg"
 )
 

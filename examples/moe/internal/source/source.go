@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm"
-	"github.com/serry-project/serry/internal/hub"
-	"github.com/serry-project/serry/internal/tokenizer"
+	"github.com/serry-project/serry/internal/model/hub"
+	"github.com/serry-project/serry/internal/model/tokenizer"
 )
 
 // Model is a model whose files are on this host. Its weights are not loaded.

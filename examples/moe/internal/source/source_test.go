@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm/llmtest"
-	"github.com/serry-project/serry/internal/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
 )
 
 // serveAsHub serves a folder as every model of a hub, and points the environment at it and at an empty cache.

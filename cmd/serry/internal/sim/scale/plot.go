@@ -6,7 +6,7 @@ import (
 	"gonum.org/v1/plot/plotter"
 
 	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
-	"github.com/serry-project/serry/internal/knob"
+	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // Plot draws, for each size, time and messages against ranks as multiples of their lower bounds.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/dtype"
+	"github.com/serry-project/serry/internal/base/dtype"
 )
 
 // Row is one operation, from when all enter it until the last returns: with the completion hop, where it has one.

@@ -15,7 +15,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
-	"github.com/serry-project/serry/internal/wire"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/mesh"
 )
 

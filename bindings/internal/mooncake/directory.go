@@ -1,0 +1,189 @@
+package mooncake
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+
+	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/internal/cluster/metadata"
+	"github.com/serry-project/serry/transfer"
+)
+
+var errPrivate = errors.New("SERRY_SECRET is set, so only serry engines with the same secret can be peers")
+
+// peer is what was known of another engine at one moment. It does not change.
+type peer struct {
+	addr    string              // of its handshake port
+	native  *transfer.Peer      // for a serry engine
+	foreign *tcpproto.Initiator // for a Mooncake engine
+	buffers layout
+	first   uint64 // the address of the buffer that it has registered first, or 0
+}
+
+// directory finds peers by name, and remembers them.
+type directory struct {
+	settings
+	native *transfer.Engine
+	names  *metadata.Client // nil: names are addresses
+	self   *host
+
+	mu    sync.RWMutex
+	known map[string]*peer
+}
+
+func (d *directory) cached(name string) *peer {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.known[name]
+}
+
+// replace remembers p under name; nil forgets the name.
+func (d *directory) replace(name string, p *peer) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if old := d.known[name]; old != nil && old.foreign != nil {
+		old.foreign.Close()
+	}
+	if delete(d.known, name); p != nil {
+		d.known[strings.Clone(name)] = p
+	}
+}
+
+func (d *directory) close() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, p := range d.known {
+		if p.foreign != nil {
+			p.foreign.Close()
+		}
+	}
+	clear(d.known)
+}
+
+// refresh asks the engine that has the name now for its buffers.
+func (d *directory) refresh(ctx context.Context, name string) (p *peer, err error) {
+	if old := d.cached(name); old != nil && old.native != nil {
+		if p, err = listRegions(ctx, old.addr, old.native); err != nil && ctx.Err() != nil { // no time is left to look it up
+			d.replace(name, nil)
+			return nil, fmt.Errorf("the peer does not answer: %w", err)
+		}
+	}
+	if p == nil && d.names == nil {
+		p, err = d.byAddress(ctx, name)
+	} else if p == nil {
+		p, err = d.byName(ctx, name)
+	}
+	d.replace(name, p)
+	return p, err
+}
+
+func (d *directory) byAddress(ctx context.Context, name string) (*peer, error) {
+	address, port := splitName(name, true)
+	if address == "" || strings.ContainsAny(address, "/ ") || badPort(address) {
+		return nil, fmt.Errorf("%w: without a metadata server, a peer's name is its host:port, with a port up to 65535", ErrInvalid)
+	}
+	addr := joinName(address, cmp.Or(port, d.handshakePort))
+	if d.private {
+		return d.connect(ctx, addr)
+	}
+	// Mooncake's handshake comes first, because both kinds of engine understand it.
+	s, err := tcpproto.ExchangeSegments(ctx, addr, d.self.summary(d.self.address))
+	switch {
+	case err == nil && s.Serry:
+		return d.connect(ctx, addr)
+	case err == nil:
+		return d.foreign(addr, address, s), nil
+	case errors.Is(err, tcpproto.ErrUnreachable), errors.Is(err, context.DeadlineExceeded):
+		return nil, err
+	}
+	p, nativeErr := d.connect(ctx, addr) // an engine with a secret, or one of package transfer
+	if errors.Is(nativeErr, transfer.ErrProtocol) {
+		return nil, err
+	}
+	return p, nativeErr
+}
+
+func (d *directory) byName(ctx context.Context, name string) (*peer, error) {
+	text, err := d.names.Get(ctx, d.keys.Location(name))
+	if err != nil {
+		return nil, err
+	}
+	l, err := tcpproto.DecodeLocation(text)
+	switch {
+	case err != nil:
+		return nil, err
+	case l.Serry != "":
+		p, err := d.connect(ctx, l.Addr())
+		if err == nil && p.native.Name() != name {
+			return nil, fmt.Errorf("the engine has exited, and %q now has its address %s", p.native.Name(), l.Addr())
+		}
+		return p, err
+	case d.private:
+		return nil, errPrivate
+	}
+	if text, err = d.names.Get(ctx, d.keys.Segment(name)); err != nil {
+		return nil, err
+	}
+	s, err := tcpproto.DecodeSegment(text)
+	if err != nil {
+		return nil, err
+	}
+	return d.foreign(l.Addr(), strings.Trim(cmp.Or(s.DataHost, l.Host), "[]"), s), nil
+}
+
+func (d *directory) connect(ctx context.Context, addr string) (*peer, error) {
+	native, err := d.native.Connect(ctx, addr)
+	if d.private && errors.Is(err, transfer.ErrProtocol) {
+		return nil, fmt.Errorf("%w; %w", err, errPrivate)
+	} else if err != nil {
+		return nil, err
+	}
+	return listRegions(ctx, addr, native)
+}
+
+func listRegions(ctx context.Context, addr string, native *transfer.Peer) (*peer, error) {
+	regions, err := native.Regions(ctx)
+	if err != nil {
+		return nil, err
+	}
+	p := &peer{addr: addr, native: native}
+	for _, r := range regions {
+		p.first, p.buffers = cmp.Or(p.first, r.Addr), append(p.buffers, buffer{addr: r.Addr, size: r.Size, key: r.Key})
+	}
+	p.buffers.sort()
+	return p, nil
+}
+
+func (d *directory) foreign(addr, dataHost string, s tcpproto.Segment) *peer {
+	p := &peer{addr: addr, foreign: tcpproto.NewInitiator(joinName(dataHost, int(s.DataPort)), min(s.Version, d.version), d.lanes)}
+	for _, b := range s.Buffers {
+		p.first, p.buffers = cmp.Or(p.first, b.Addr), append(p.buffers, buffer{addr: b.Addr, size: b.Length})
+	}
+	p.buffers.sort()
+	return p
+}
+
+// lives reports whether the engine that published a location under name may still run. One that does not answer may only be stopped.
+func (d *directory) lives(ctx context.Context, name string, l tcpproto.Location) bool {
+	ctx, cancel := context.WithTimeout(ctx, d.timeout/2)
+	defer cancel()
+	s, err := tcpproto.ExchangeSegments(ctx, l.Addr(), d.self.summary(d.self.address))
+	switch {
+	case err == nil:
+		return s.Name == name
+	case errors.Is(err, tcpproto.ErrUnreachable):
+		return false
+	case l.Serry == "": // with a metadata server, Mooncake answers only a probe, which does not tell its name
+		err := tcpproto.Probe(ctx, l.Addr())
+		return err == nil || errors.Is(err, context.DeadlineExceeded)
+	}
+	native, err := d.native.Connect(ctx, l.Addr()) // an engine with a secret answers only this
+	if err != nil {
+		return !errors.Is(err, transfer.ErrProtocol) && !errors.Is(err, transfer.ErrPeerLost)
+	}
+	return native.Name() == name
+}

@@ -1,0 +1,270 @@
+package mooncake
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/region"
+	"github.com/serry-project/serry/transfer"
+)
+
+// maxPayload caps the bytes that extend a timeout.
+const maxPayload = 1 << 50
+
+// Batch moves Sizes[i] bytes between the addresses Local[i] and Remote[i]. The slices have equal lengths. Local memory need not
+// be registered, and entries of size 0 are skipped.
+type Batch struct {
+	Peer                 string
+	Op                   device.Op
+	Local, Remote, Sizes []uint64
+	Notification         *tcpproto.Notification // delivered after the data
+	Stream               uintptr                // as in transfer.BatchOptions
+}
+
+// deadline checks the local side of a batch, and returns when it times out: after MC_TRANSFER_TIMEOUT plus 1 ns for each byte.
+func (e *Engine) deadline(b *Batch) (time.Time, error) {
+	if len(b.Sizes) > transfer.MaxBatch {
+		return time.Time{}, fmt.Errorf("%w: a batch has at most %d entries, not %d", ErrInvalid, transfer.MaxBatch, len(b.Sizes))
+	}
+	if n := b.Notification; n != nil && len(n.Name)+len(n.Message) > MaxNotification {
+		return time.Time{}, fmt.Errorf("%w: a notification has at most %d bytes, not %d", ErrInvalid, MaxNotification, len(n.Name)+len(n.Message))
+	}
+	var total uint64
+	for i, size := range b.Sizes {
+		if _, err := memoryAt(b.Local[i], size); err != nil && size != 0 {
+			return time.Time{}, fmt.Errorf("entry %d: %w", i, err)
+		}
+		total = min(total+size, maxPayload)
+	}
+	return time.Now().Add(e.timeout + time.Duration(total)), nil
+}
+
+// Transfer returns nil when all bytes are in their destination. Local memory is never touched after it has returned.
+func (e *Engine) Transfer(b *Batch) error {
+	deadline, err := e.deadline(b)
+	if err != nil {
+		return err
+	}
+	p := e.active.beginSync(e.ctx, b)
+	defer e.active.endSync(p)
+	return e.run(p.ctx, p.batch, deadline)
+}
+
+// Pending is a batch that runs in the background.
+type Pending struct {
+	batch  *Batch // until it ends
+	ctx    context.Context
+	cancel context.CancelFunc
+	done   chan struct{}
+	err    error
+}
+
+// Done reports whether the batch has ended.
+func (p *Pending) Done() bool {
+	select {
+	case <-p.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// Wait returns the outcome of the batch, at the latest after its timeout.
+func (p *Pending) Wait() error {
+	<-p.done
+	return p.err
+}
+
+// Submit starts a batch, and copies what it needs of b. It waits only for the handshake with a new peer, so that it can fail if
+// there is no such peer.
+func (e *Engine) Submit(b *Batch) (*Pending, error) {
+	deadline, err := e.deadline(b)
+	if err == nil && e.peers.cached(b.Peer) == nil {
+		_, err = e.refresh(e.ctx, b.Peer, deadline)
+	}
+	if err != nil {
+		return nil, err
+	}
+	own := &Batch{b.Peer, b.Op, slices.Clone(b.Local), slices.Clone(b.Remote), slices.Clone(b.Sizes), b.Notification, b.Stream}
+	return e.start(own, deadline, nil, false), nil
+}
+
+// start runs a checked batch in the background, once the batches in after have succeeded. It logs a failure if the caller will learn
+// only that there was one.
+func (e *Engine) start(b *Batch, deadline time.Time, after []*Pending, logged bool) *Pending {
+	p := e.active.begin(e.ctx, b)
+	allowed := time.Until(deadline)
+	go func() {
+		defer bug.Caught()
+		defer e.active.end(p)
+		defer bug.Returned(&p.err)
+		if p.err = awaitAll(p.ctx, after); p.err == nil {
+			p.err = e.run(p.ctx, b, time.Now().Add(allowed))
+		}
+		if p.err != nil && logged {
+			e.log.Error("mooncake.engine: a transfer failed", "engine", e.Name(), "peer", b.Peer, "err", p.err)
+		}
+	}()
+	return p
+}
+
+func awaitAll(ctx context.Context, batches []*Pending) error {
+	for _, p := range batches {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-p.done:
+		}
+		if p.err != nil {
+			return errors.New("another request of the batch has failed, so the notification is not sent")
+		}
+	}
+	return nil
+}
+
+func (e *Engine) refresh(ctx context.Context, name string, deadline time.Time) (*peer, error) {
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	return e.peers.refresh(ctx, name)
+}
+
+// run tries what it knows of the peer. If that is out of date, it asks the peer and tries once more.
+func (e *Engine) run(ctx context.Context, b *Batch, deadline time.Time) (err error) {
+	if e.ctx.Err() != nil {
+		return transfer.ErrClosed
+	}
+	var first error
+	p := e.peers.cached(b.Peer)
+	if p != nil {
+		if first = e.attempt(ctx, p, b, deadline); first == nil {
+			return nil
+		} else if !p.outdated(first) {
+			e.peers.replace(b.Peer, nil)
+			return first
+		}
+	}
+	if p, err = e.refresh(ctx, b.Peer, deadline); err == nil {
+		err = e.attempt(ctx, p, b, deadline)
+	}
+	if err != nil && errors.Is(first, device.ErrMayLand) && !errors.Is(err, device.ErrMayLand) {
+		err = fmt.Errorf("%w; a second attempt failed too: %w", first, err)
+	}
+	return err
+}
+
+// outdated reports whether an error may mean only that the peer has restarted or has registered other buffers.
+func (p *peer) outdated(err error) bool {
+	switch {
+	case errors.Is(err, ErrNotRegistered):
+		return true
+	case p.native != nil:
+		return errors.Is(err, transfer.ErrPeerLost) || errors.Is(err, transfer.ErrKey) && !errors.Is(err, transfer.ErrMayLand)
+	}
+	return !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled)
+}
+
+var requestPool = sync.Pool{New: func() any { return new([]transfer.Request) }}
+
+func (e *Engine) attempt(ctx context.Context, p *peer, b *Batch, deadline time.Time) error {
+	pooled := requestPool.Get().(*[]transfer.Request)
+	requests := slices.Grow((*pooled)[:0], len(b.Sizes))
+	defer func() {
+		clear(requests)
+		*pooled = requests
+		requestPool.Put(pooled)
+	}()
+	for i, size := range b.Sizes {
+		if size == 0 {
+			continue
+		}
+		remote, err := p.buffers.find(b.Remote[i], size)
+		if err != nil {
+			return fmt.Errorf("entry %d, at the peer: %w", i, err)
+		}
+		r := transfer.Request{Op: b.Op, Key: remote.key, Offset: b.Remote[i] - remote.addr}
+		if r.Local, _ = memoryAt(b.Local[i], size); p.foreign != nil {
+			r.Offset = b.Remote[i]
+		}
+		requests = append(requests, r)
+	}
+	if p.foreign != nil {
+		return e.toMooncake(ctx, p, b, requests, deadline)
+	}
+	return toSerry(ctx, p.native, b, requests, deadline)
+}
+
+func toSerry(ctx context.Context, p *transfer.Peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
+	o := transfer.BatchOptions{Timeout: max(time.Until(deadline), 1), UnregisteredLocal: true, Stream: b.Stream}
+	if b.Notification != nil {
+		o.Notification = encodeNotification(b.Notification)
+	}
+	return p.Transfer(ctx, requests, o)
+}
+
+// toMooncake takes requests whose offsets are addresses.
+func (e *Engine) toMooncake(ctx context.Context, p *peer, b *Batch, requests []transfer.Request, deadline time.Time) error {
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	ranges := make([]tcpproto.Request, len(requests))
+	var first *gpu.Device
+	for i, r := range requests {
+		d, err := region.Find(r.Local, b.Op == device.Read)
+		if err != nil {
+			return fmt.Errorf("%w: the %d bytes of local memory of a request: %w", ErrInvalid, len(r.Local), err)
+		}
+		ranges[i], first = tcpproto.Request{Addr: r.Offset, Local: r.Local, GPU: d}, cmp.Or(first, d)
+	}
+	if err := awaitStream(ctx, first, b.Stream); err != nil {
+		return err
+	}
+	if err := p.foreign.Transfer(ctx, b.Op, ranges); err != nil || b.Notification == nil {
+		return err
+	}
+	return tcpproto.Notify(ctx, p.addr, *b.Notification)
+}
+
+func awaitStream(ctx context.Context, d *gpu.Device, stream uintptr) error {
+	if stream == 0 {
+		return nil
+	}
+	if d == nil {
+		return fmt.Errorf("%w: the batch has a CUDA stream, and no local memory on a GPU", ErrInvalid)
+	}
+	before, err := d.Mark(stream)
+	if err != nil {
+		return err
+	}
+	defer before.Release()
+	return before.Wait(ctx, math.MaxInt64) // ctx has the batch's deadline
+}
+
+// FirstBuffer returns the address of the buffer that a peer has registered first, or 0 if it has none.
+func (e *Engine) FirstBuffer(name string) (uint64, error) {
+	p, err := e.refresh(e.ctx, name, time.Now().Add(e.timeout))
+	if err != nil {
+		return 0, err
+	}
+	return p.first, nil
+}
+
+// Probe checks that a peer answers.
+func (e *Engine) Probe(name string) error {
+	deadline := time.Now().Add(minTimeout)
+	p, err := e.refresh(e.ctx, name, deadline)
+	if err != nil || p.foreign == nil {
+		return err
+	}
+	ctx, cancel := context.WithDeadline(e.ctx, deadline)
+	defer cancel()
+	return tcpproto.Probe(ctx, p.addr)
+}

@@ -1,0 +1,176 @@
+package etcdclient
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/redact"
+)
+
+// Config names an etcd and says how to use it.
+type Config struct {
+	Members        []string // host:port
+	Prefix         string   // of the keys, without slashes at its ends; each user of etcd has its own default
+	User, Password string
+	Secure         bool          // use TLS, which any of the next three implies too
+	CACert         string        // file with the CA of etcd's certificate (default: the system's)
+	Cert, Key      string        // files of the client's certificate
+	Timeout        time.Duration // of connecting, and of a request without a deadline (default 5 s)
+
+	TTL       time.Duration // of the witness's register
+	NoCompact bool          // the store's master leaves etcd's history alone
+}
+
+const separators = ",; "
+
+// Parse reads a URL, and the files that it names. Its errors contain no password.
+//
+//	[etcd[s]://][USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][/PREFIX][?OPTION=VALUE&...]
+//
+// As in Mooncake, the members may also be separated by semicolons or spaces, and each may have the scheme.
+func Parse(s string) (Config, error) {
+	c, err := parse(strings.TrimSpace(s))
+	if err == nil {
+		_, err = c.check()
+	}
+	if err != nil {
+		return Config{}, fmt.Errorf("%w; want etcd://host:2379,host2:2379/prefix?option=value", err)
+	}
+	return c, nil
+}
+
+func parse(s string) (c Config, err error) {
+	scheme, rest, found := strings.Cut(s, "://")
+	if !found {
+		scheme, rest = "etcd", s
+	}
+	if scheme = strings.ToLower(scheme); scheme != "etcd" && scheme != "etcds" {
+		return c, errors.New("the scheme is etcd or etcds")
+	}
+	if redact.Unescaped("etcd://" + strings.ReplaceAll(rest, ";", ",")) {
+		return c, errors.New("percent-encode / and ? in the password (%2F, %3F), or use password-file")
+	}
+	c.Secure = scheme == "etcds"
+	rest, query, _ := strings.Cut(rest, "?")
+	authority, _, _ := strings.Cut(rest, "/")
+	if at := strings.LastIndexByte(authority, '@'); at >= 0 {
+		user, password, _ := strings.Cut(rest[:at], ":")
+		var err1, err2 error
+		c.User, err1 = url.PathUnescape(user)
+		c.Password, err2 = url.PathUnescape(password)
+		if err1 != nil || err2 != nil {
+			return c, errors.New("percent-encode % in the user name and the password (%25)")
+		}
+		rest = rest[at+1:]
+	}
+	c.Members, c.Prefix = parseMembers(rest, scheme)
+	options, err := url.ParseQuery(query)
+	if err != nil {
+		return c, errors.New("the options are malformed")
+	}
+	for name, values := range options {
+		if err := c.setOption(name, values[len(values)-1]); err != nil {
+			return c, err
+		}
+	}
+	return c, nil
+}
+
+func parseMembers(s, scheme string) (members []string, prefix string) {
+	for s != "" {
+		s = strings.TrimPrefix(strings.TrimPrefix(strings.TrimLeft(s, separators), scheme+"://"), "etcd://")
+		end := strings.IndexAny(s+"/", separators+"/")
+		if member := s[:end]; member != "" {
+			if _, _, err := net.SplitHostPort(member); err != nil {
+				member = net.JoinHostPort(strings.Trim(member, "[]"), "2379")
+			}
+			members = append(members, member)
+		}
+		// A slash that a separator follows only ends its member.
+		if s = strings.TrimPrefix(s[end:], "/"); s != "" && !strings.Contains(separators, s[:1]) {
+			break
+		}
+	}
+	return members, strings.Trim(s, "/")
+}
+
+func (c *Config) setOption(name, value string) (err error) {
+	switch name {
+	case "user":
+		c.User = value
+	case "password-file":
+		password, err := os.ReadFile(value)
+		if err != nil {
+			return fmt.Errorf("cannot read the password: %w", err)
+		}
+		c.Password = strings.TrimRight(string(password), "\r\n")
+	case "cacert":
+		c.CACert = value
+	case "cert":
+		c.Cert = value
+	case "key":
+		c.Key = value
+	case "ttl":
+		if c.TTL, err = time.ParseDuration(value); err != nil {
+			return fmt.Errorf("ttl=%s is not a duration such as 24h", value)
+		}
+	case "compact":
+		compact, err := strconv.ParseBool(value)
+		if err != nil {
+			return fmt.Errorf("compact=%s is neither true nor false", value)
+		}
+		c.NoCompact = !compact
+	default:
+		return fmt.Errorf("there is no option %q (the options are user, password-file, cacert, cert, key, ttl and compact)", name)
+	}
+	return nil
+}
+
+// check refuses settings that make no sense, and returns those of TLS, or nil without it.
+func (c *Config) check() (*tls.Config, error) {
+	switch {
+	case len(c.Members) == 0:
+		return nil, errors.New("no endpoint is given")
+	case c.TTL != 0 && c.TTL < 4*time.Second:
+		return nil, fmt.Errorf("ttl=%v is too short: use at least 4s, preferably hours; it bounds how long etcd may be unreachable", c.TTL)
+	case (c.Cert == "") != (c.Key == ""):
+		return nil, errors.New("cert and key must be given together")
+	case c.Password != "" && c.User == "":
+		return nil, errors.New("there is a password without a user")
+	case !c.Secure && cmp.Or(c.CACert, c.Cert) == "":
+		return nil, nil
+	}
+	secure := &tls.Config{MinVersion: tls.VersionTLS12}
+	if c.CACert != "" {
+		pem, err := os.ReadFile(c.CACert)
+		if err != nil {
+			return nil, fmt.Errorf("cacert: %w", err)
+		}
+		if secure.RootCAs = x509.NewCertPool(); !secure.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("cacert: %s has no certificate in PEM", c.CACert)
+		}
+	}
+	if c.Cert != "" {
+		first, err := tls.LoadX509KeyPair(c.Cert, c.Key)
+		if err != nil {
+			return nil, fmt.Errorf("cert and key: %w", err)
+		}
+		// The files are read for each connection, so that a certificate can be renewed.
+		secure.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			if current, err := tls.LoadX509KeyPair(c.Cert, c.Key); err == nil {
+				return &current, nil
+			}
+			return &first, nil
+		}
+	}
+	return secure, nil
+}

@@ -1,0 +1,217 @@
+// Package executor runs the copies and kernels of collectives, messages and expert parallelism on a GPU, and provides the memory
+// that peers read.
+package executor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/compute/vec"
+)
+
+// Executor queues work on the stream that serry's groups share. That stream never waits for a peer or for a caller's stream, so its
+// work always ends.
+//
+// The methods that queue work only collect it, and the next Submit, Reached or Finish gives all of it to the driver in one call. They
+// return no error. The first failure is kept, later work is skipped, and Reached, Finish and Err report it.
+// An Executor is for one goroutine at a time.
+type Executor struct {
+	*Pool
+	stream  gpu.Stream
+	batch   *gpu.Batch
+	event   *gpu.Event
+	kernels *kernels.Launcher
+
+	queued, recorded, completed Ticket
+	recordedAt                  time.Time
+	freedBefore                 uint64 // Pool.freed at the last Follow
+	err                         error
+	hung                        bool // queued work may still run, and is not waited for any more
+}
+
+// Ticket stands for the work that was queued before some moment.
+type Ticket uint64
+
+// New returns an Executor for d that takes its memory from pools.
+func New(pools *Pools, d *gpu.Device) (_ *Executor, err error) {
+	x := &Executor{Pool: pools.acquire(d)}
+	if x.stream, err = d.SharedStream(gpu.ForGroups); err == nil {
+		x.batch = x.stream.NewBatch()
+		x.event, err = d.NewEvent()
+	}
+	if err == nil {
+		x.kernels, err = kernels.New(x.batch, x.blocks)
+	}
+	if err != nil {
+		x.Close()
+		return nil, err
+	}
+	return x, nil
+}
+
+// Close gives up the share in the pool. Finish has followed all work. If the stream hangs, all stays:
+// freeing pinned memory would wait for it, and unmapping the pool under its work would end the context, which is the program's too.
+func (x *Executor) Close() {
+	if x.hung {
+		return
+	}
+	if x.kernels != nil {
+		x.kernels.Close()
+	}
+	x.event.Close()
+	x.Pool.Release()
+}
+
+// Err returns the first failure, or the context's sticky error.
+func (x *Executor) Err() error {
+	if x.err == nil {
+		x.err = x.Device.Err()
+	}
+	return x.err
+}
+
+// Hung reports whether queued work may still run, although nobody waits for it any more.
+func (x *Executor) Hung() bool { return x.hung }
+
+func (x *Executor) note(err error) {
+	x.queued++
+	x.err = err
+}
+
+// Copy queues a copy of len(src) bytes.
+func (x *Executor) Copy(dst, src []byte) {
+	if x.err == nil && len(src) > 0 && gpu.Address(dst) != gpu.Address(src) {
+		x.batch.Copy(dst, src)
+		x.queued++
+	}
+}
+
+// Zero queues the clearing of b.
+func (x *Executor) Zero(b []byte) {
+	if x.err == nil && len(b) > 0 {
+		x.batch.Zero(b)
+		x.queued++
+	}
+}
+
+// Reduce queues kernels.Launcher.Reduce.
+func (x *Executor) Reduce(dst []byte, srcs [][]byte, r kernels.Reduction) {
+	if x.err == nil {
+		x.note(x.kernels.Reduce(dst, srcs, r))
+	}
+}
+
+// Scale queues kernels.Launcher.Scale on b, in place.
+func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
+	if x.err == nil {
+		x.note(x.kernels.Scale(b, b, dt, factor))
+	}
+}
+
+// Reserve is kernels.Launcher.Reserve. Its failure is not kept.
+func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
+
+// MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
+func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves, cast kernels.Cast) {
+	if x.err == nil {
+		x.note(x.kernels.MoveRows(columns, moves, cast))
+	}
+}
+
+// WeightedSum queues kernels.Launcher.WeightedSum. Finish must follow.
+func (x *Executor) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dtype.DType, w kernels.Weights) {
+	if x.err == nil {
+		x.note(x.kernels.WeightedSum(dst, terms, ends, dt, w))
+	}
+}
+
+// Ticket returns a ticket for all work so far.
+func (x *Executor) Ticket() Ticket { return x.queued }
+
+// Follow puts the work up to the next Finish on a caller's stream, behind what that holds, so that one wait covers both. No earlier
+// work may be unfinished.
+func (x *Executor) Follow(stream uintptr) {
+	if x.err == nil {
+		x.batch.Use(x.Device.Stream(stream))
+		x.batch.Mark(x.event)
+		x.freedBefore = x.freed.Load()
+		x.queued++
+	}
+}
+
+// record has the event stand for all work so far, unless it still stands for unfinished work.
+func (x *Executor) record() {
+	if x.recorded == x.completed {
+		x.recorded, x.recordedAt = x.queued, time.Now()
+		x.batch.Record(x.event)
+	}
+}
+
+// Submit starts the work so far, and does not wait for it.
+func (x *Executor) Submit() {
+	if x.err == nil && x.recorded < x.queued {
+		x.record()
+		x.err = x.batch.Submit()
+	}
+}
+
+// briefly is how long Reached waits. A small copy or kernel ends sooner than its caller could sleep and wake.
+const briefly = 100 * time.Microsecond
+
+// Reached reports whether the work of a ticket has run, and waits only briefly for that. If the stream stands still for longer than
+// limit, the Executor fails.
+func (x *Executor) Reached(t Ticket, limit time.Duration) bool { return x.await(t, briefly, limit) }
+
+func (x *Executor) await(t Ticket, slice, limit time.Duration) bool {
+	for x.completed < t && x.err == nil {
+		x.record()
+		waited := time.Since(x.recordedAt) // before the query: the process may be stopped in between
+		var done bool
+		if done, x.err = x.batch.Await(x.event, x.recordedAt, slice); !done {
+			if x.err == nil && waited > limit {
+				what := "a copy or a kernel"
+				if x.batch.Stream() != x.stream {
+					what = "the work that was queued before the call"
+				}
+				x.err = fmt.Errorf("%v has not finished %s within %v: %w", x.Device, what, limit, context.DeadlineExceeded)
+				x.hung = true
+			}
+			break
+		}
+		x.completed = x.recorded
+	}
+	return x.completed >= t && x.err == nil
+}
+
+// Finish waits for all queued work, for at most limit, and returns Err. If it returns a *gpu.StreamError for the stream of Follow,
+// none of the work was queued, and the Executor has not failed.
+func (x *Executor) Finish(limit time.Duration) error {
+	defer x.batch.Use(x.stream)
+	for !x.await(x.queued, gpu.PollSlice, limit) && x.Err() == nil {
+	}
+	if x.Err() == nil {
+		if s := x.batch.Stream(); s != x.stream {
+			x.passed(s.Handle(), x.freedBefore)
+		}
+		return nil
+	}
+	x.batch.Discard()
+	if refusal, ok := errors.AsType[*gpu.StreamError](x.err); ok {
+		x.err, x.completed = nil, x.recorded
+		return refusal
+	}
+	if !x.hung && x.Device.Err() == nil { // what was queued before the failure still runs
+		ctx, cancel := context.WithTimeout(context.Background(), limit)
+		defer cancel()
+		x.hung = x.batch.Stream().Synchronize(ctx) != nil && x.Device.Err() == nil
+	}
+	return x.err
+}
+
+// Limit is how long a rank waits for its own GPU in a group with this timeout. Peers that wait for the rank evict it earlier.
+func Limit(timeout time.Duration) time.Duration { return 2*min(timeout, 1<<60) + 10*time.Second }

@@ -1,0 +1,117 @@
+// Package gputest runs tests on a simulated CUDA driver, or with SERRY_TEST_GPU=1 on the real one.
+//
+// The test driver is a C++ library that package gpu loads in place of libcuda. It is stricter than a GPU:
+//
+//   - The host faults when it touches device memory, and new device memory is full of NaNs.
+//   - Work runs only when the host asks for an event that depends on it, so a consumer that lacks a wait always runs before its
+//     producer. The first query of pending work finds it not ready.
+//   - Kernels are the production source, compiled for the host. Each access is checked, and a fault is a sticky error.
+//   - Memory exported by descriptor outlives its exporter. A legacy IPC mapping faults once its exporter has died.
+//   - A missing context, or a stream, event or kernel of another context, is an error.
+//
+// It honours CUDA_VISIBLE_DEVICES, and reads these variables at each use, with the prefix SERRY_TEST_CUDA_: GPUS (8), VERSION (12000),
+// CAPABILITY (90), MEMORY (bytes of each GPU, for each process), PEER, VMM, RDMA, DMABUF, FLUSH and READ_ONLY (1; 0 takes the
+// feature away), and POINTER_NEEDS_CONTEXT (0).
+// Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
+//
+// Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.
+package gputest
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/compute/gpu"
+)
+
+// builtVariable tells child processes where the test driver is.
+const builtVariable = "SERRY_TEST_CUDA_LIBRARY"
+
+// Real reports whether tests run on real GPUs.
+func Real() bool { return os.Getenv("SERRY_TEST_GPU") == "1" }
+
+func library() string { return knob.CUDADriver.Value() }
+
+// Path builds the test driver if necessary, and returns its path.
+var Path = sync.OnceValues(func() (string, error) {
+	if path := os.Getenv(builtVariable); path != "" {
+		return path, nil
+	}
+	_, file, _, _ := runtime.Caller(0)
+	dir := filepath.Dir(file)
+	for _, pattern := range []string{"build.sh", "driver/*", "../kernels/*.cu"} {
+		sources, _ := filepath.Glob(filepath.Join(dir, pattern))
+		for _, source := range sources {
+			_, _ = os.Stat(source) // makes go test run again when it changes
+		}
+	}
+	var stderr bytes.Buffer
+	build := exec.Command(filepath.Join(dir, "build.sh"))
+	build.Stderr = &stderr
+	out, err := build.Output()
+	if err != nil {
+		return "", fmt.Errorf("building the test driver (needs g++): %w\n%s", err, &stderr)
+	}
+	return strings.TrimSpace(string(out)), nil
+})
+
+// Load is Use for a TestMain or a child process.
+var Load = sync.OnceValue(func() error {
+	if !Real() {
+		path, err := Path()
+		if err != nil {
+			return err
+		}
+		os.Setenv(builtVariable, path)
+		os.Setenv(knob.CUDADriver.Name(), path)
+	}
+	return gpu.Load()
+})
+
+// Use loads the driver into this process, for good, and names it in the environment for child processes. It skips the test in a
+// build without cgo.
+func Use(t testing.TB) {
+	t.Helper()
+	if !supported {
+		t.Skip("GPUs need Linux and cgo")
+	}
+	require.NoError(t, Load())
+}
+
+// Need is Use for a test that needs so many different GPUs. It skips on a host with fewer.
+func Need(t testing.TB, gpus int) {
+	t.Helper()
+	Use(t)
+	if n := len(gpu.Devices()); n < gpus {
+		t.Skipf("needs %d GPUs, and this host has %d", gpus, n)
+	}
+}
+
+// Simulated is Use for a test that real GPUs cannot run: it needs the test driver's counters, injected failures or variables, or a
+// sticky error, which would end the other tests of its process too.
+func Simulated(t testing.TB) {
+	t.Helper()
+	if Real() {
+		t.Skip("needs the test driver: it counts calls, injects failures or simulates other hardware")
+	}
+	Use(t)
+}
+
+// Open is Use, and returns the primary context of GPU i modulo the number of GPUs.
+func Open(t testing.TB, i int) *gpu.Device {
+	t.Helper()
+	Use(t)
+	d, err := gpu.Open(i % len(gpu.Devices()))
+	require.NoError(t, err)
+	return d
+}

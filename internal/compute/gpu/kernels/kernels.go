@@ -1,0 +1,76 @@
+// Package kernels launches the GPU counterparts of package vec: reduction in the fixed tree order, the movement of rows with the
+// FP8 cast, and the weighted sum. They give the same bits as vec. kernels.ptx is generated from kernels.cu by scripts/ptx.py.
+package kernels
+
+import (
+	_ "embed"
+
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/compute/gpu"
+)
+
+//go:embed kernels.ptx
+var ptx string
+
+const (
+	blockThreads = 256
+	// blocksPerProcessor bounds a grid. The kernels loop over the rest.
+	blocksPerProcessor = 8
+)
+
+// format says how a kernel reads or writes an element. It is Format in kernels.cu.
+type format uint32
+
+const (
+	unsigned   format = iota
+	signed            // sign-extended
+	truth             // 0 or 1
+	topAligned        // in the highest bits of a word, where every floating-point type orders alike
+	float             // f32 or f64; NaN is made canonical
+	bf16
+	f16
+	e4m3
+	e5m2
+)
+
+// floatFormats is indexed by the floating-point types.
+var floatFormats = [...]format{dtype.F32: float, dtype.F64: float, dtype.BF16: bf16, dtype.F16: f16, dtype.F8E4M3: e4m3, dtype.F8E5M2: e5m2}
+
+// Launcher adds kernels to a batch. It is for one goroutine at a time, and allocates nothing in a steady state.
+type Launcher struct {
+	batch  *gpu.Batch
+	blocks int
+
+	reduce32, reduce64, sumBF16, sumF32, moveRows, castRows, weightedSum gpu.Function
+
+	reduce reduceParams
+	rows   rowsParams
+	sum    sumParams
+	lists  lists
+}
+
+// New loads the kernels into the batch's context, unless they are there already. pool provides the memory for index lists.
+func New(batch *gpu.Batch, pool *gpu.Pool) (*Launcher, error) {
+	d := batch.Stream().Device()
+	l := &Launcher{batch: batch, blocks: blocksPerProcessor * max(d.Processors, 1), lists: lists{device: d, pool: pool}}
+	for name, f := range map[string]*gpu.Function{
+		"serry_reduce32": &l.reduce32, "serry_reduce64": &l.reduce64, "serry_move_rows": &l.moveRows, "serry_cast_rows": &l.castRows,
+		"serry_weighted_sum": &l.weightedSum, "serry_sum_bf16": &l.sumBF16, "serry_sum_f32": &l.sumF32,
+	} {
+		var err error
+		if *f, err = d.Function(&ptx, name); err != nil {
+			return nil, err
+		}
+	}
+	return l, nil
+}
+
+// Close frees the memory of the lists. The stream must be idle.
+func (l *Launcher) Close() { l.lists.free() }
+
+func (l *Launcher) launch(f gpu.Function, blocks int, params []byte) error {
+	if blocks == 0 {
+		return nil
+	}
+	return l.batch.Launch(f, min(blocks, l.blocks), 1, blockThreads, params)
+}

@@ -1,0 +1,60 @@
+package kernels
+
+import (
+	"encoding/binary"
+
+	"github.com/serry-project/serry/internal/compute/gpu"
+)
+
+var le = binary.LittleEndian
+
+// lists carries the index lists of one launch to the GPU, through pinned memory. It holds one launch's at a time.
+type lists struct {
+	device       *gpu.Device
+	pool         *gpu.Pool
+	host, onCard []byte
+	used         int
+}
+
+const leastListBytes = 256 << 10
+
+// reserve empties the lists, and makes room for n bytes.
+func (x *lists) reserve(n int) (err error) {
+	if x.used = 0; n <= len(x.host) {
+		return nil
+	}
+	x.free()
+	n = max(2*n, leastListBytes)
+	if x.onCard, _, err = x.pool.Get(n); err == nil {
+		x.host, err = x.device.Pinned(n)
+	}
+	if err != nil {
+		x.free()
+	}
+	return err
+}
+
+// take returns the device address of a list of n bytes, and the memory to write it into. Lists with wider elements come first.
+func (x *lists) take(n int) (address uint64, b []byte) {
+	at := x.used
+	x.used += n
+	return gpu.Address(x.onCard) + uint64(at), x.host[at:x.used]
+}
+
+func (x *lists) add(list []byte) uint64 {
+	address, b := x.take(len(list))
+	copy(b, list)
+	return address
+}
+
+func (x *lists) upload(b *gpu.Batch) { b.Copy(x.onCard[:x.used], x.host[:x.used]) }
+
+func (x *lists) free() {
+	if x.host != nil {
+		x.device.FreePinned(x.host)
+	}
+	if x.onCard != nil {
+		x.pool.Put(x.onCard)
+	}
+	x.host, x.onCard = nil, nil
+}

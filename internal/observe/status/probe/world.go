@@ -1,0 +1,353 @@
+package probe
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/observe/status"
+	"github.com/serry-project/serry/mesh"
+)
+
+// view is the newest view that somebody shows, and what is known of processes. It travels as JSON from host to host.
+type view struct {
+	Epoch    uint64                `json:"epoch"`
+	Size     int                   `json:"size"`
+	Capacity int                   `json:"capacity"`
+	Change   string                `json:"change"`
+	Members  []Member              `json:"members"`
+	Gone     []Gone                `json:"gone,omitempty"` // as far as any process knows; some may be back
+	Ranks    map[nonce]status.Rank `json:"ranks"`
+}
+
+type nonce [16]byte
+
+// MarshalText implements encoding.TextMarshaler.
+func (n nonce) MarshalText() ([]byte, error) { return hex.AppendEncode(nil, n[:]), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (n *nonce) UnmarshalText(b []byte) error {
+	if len(b) != 32 {
+		return fmt.Errorf("a nonce of %d letters", len(b))
+	}
+	_, err := hex.Decode(n[:], b)
+	return err
+}
+
+// merge takes over what another one has seen.
+func (v *view) merge(o *view) {
+	known := slices.Concat(v.Gone, o.Gone)
+	if o.Epoch > v.Epoch {
+		ranks := v.Ranks
+		*v = *o
+		v.Ranks = ranks
+	}
+	v.Gone = latest(known)
+	if v.Ranks == nil {
+		v.Ranks = map[nonce]status.Rank{}
+	}
+	for n, m := range o.Ranks {
+		if _, ok := v.Ranks[n]; !ok {
+			v.Ranks[n] = m
+		}
+	}
+}
+
+// latest keeps what is known last of each rank, and best: a newcomer knows only that it is gone, and who has not promised the
+// change not why.
+func latest(gs []Gone) []Gone {
+	slices.SortStableFunc(gs, func(a, b Gone) int {
+		return cmp.Or(cmp.Compare(a.Slot, b.Slot), cmp.Compare(b.Epoch, a.Epoch), cmp.Compare(len(b.Why), len(a.Why)))
+	})
+	return slices.CompactFunc(gs, func(a, b Gone) bool { return a.Slot == b.Slot })
+}
+
+// here is what processes of a world show, and those whose memory they have: the dead too.
+func here(living []*seen) *view {
+	name, _ := os.Hostname()
+	v := &view{Ranks: map[nonce]status.Rank{}}
+	add := func(s *seen) {
+		c := &s.Card
+		v.merge(&view{Epoch: c.Epoch, Size: c.Size, Capacity: c.Capacity, Change: c.Change, Members: c.Members, Gone: c.Gone, Ranks: map[nonce]status.Rank{s.nonce: s.rank(name)}})
+	}
+	for _, s := range living {
+		add(s)
+	}
+	gone := remains(living, func(n [16]byte) bool {
+		_, known := v.Ranks[n]
+		return !known && slices.ContainsFunc(v.Members, func(m Member) bool { return m.Nonce == n })
+	})
+	defer closeAll(gone)
+	for _, s := range gone {
+		add(s)
+	}
+	return v
+}
+
+// Answer is what mesh.Config.Status says for a process of a world: what it shows itself, and all of its host whose memory it
+// has. So one that hangs or is stopped needs not answer itself.
+func Answer(world [16]byte) []byte {
+	ss, _ := process(os.Getpid())
+	defer closeAll(ss)
+	b, err := json.Marshal(here(slices.DeleteFunc(slices.Clone(ss), func(s *seen) bool { return s.World != world })))
+	if err != nil {
+		return nil
+	}
+	return b
+}
+
+// Source is where a picture begins: a world and its key. Ask: by the network only, with these first; else what this host
+// shows comes first.
+type Source struct {
+	World, Key [16]byte
+	Ask        []Member
+}
+
+// askNext is how long one process of a host is waited for before the next one is asked too.
+const askNext = 200 * time.Millisecond
+
+// World takes the picture. Whoever has not answered when ctx ends is silent.
+func World(ctx context.Context, from Source) (*status.World, error) {
+	v := &view{Ranks: map[nonce]status.Rank{}}
+	if len(from.Ask) == 0 {
+		ss, _ := everybody(func(s *seen) bool { return s.World == from.World })
+		v = here(ss)
+		closeAll(ss)
+	}
+	asked := map[uint64]error{} // by host: why nobody answered
+	// Also of this host somebody is asked if we do not see all: he may look into his own memory, where that of the dead is.
+	// Who answers may know a newer view, with hosts that we have not heard of.
+	for more := true; more; {
+		more = false
+		known := append(slices.Clone(from.Ask), v.Members...)
+		hosts := map[uint64][]Member{}
+		for _, m := range known {
+			_, seen := v.Ranks[m.Nonce]
+			if _, ok := asked[m.Host]; !ok && !seen {
+				hosts[m.Host] = nil
+			}
+		}
+		for _, m := range known {
+			if ms, ok := hosts[m.Host]; ok && !slices.Contains(ms, m) {
+				hosts[m.Host] = append(ms, m)
+			}
+		}
+		type reply struct {
+			host uint64
+			v    *view
+			err  error
+		}
+		replies := make(chan reply)
+		for h, ms := range hosts {
+			go func() {
+				defer bug.Caught()
+				v, err := ask(ctx, &from, ms)
+				replies <- reply{h, v, err}
+			}()
+		}
+		for range hosts {
+			r := <-replies
+			asked[r.host] = r.err
+			if r.v != nil {
+				v.merge(r.v)
+				more = true
+			}
+		}
+	}
+	if len(v.Members) == 0 {
+		if len(from.Ask) == 0 {
+			return nil, fmt.Errorf("world %x has ended: no process on this host belongs to it", from.World[:4])
+		}
+		var errs []error
+		for _, m := range from.Ask {
+			errs = append(errs, asked[m.Host])
+		}
+		return nil, errors.Join(errs...)
+	}
+	return v.picture(from.World, asked), nil
+}
+
+// Look takes the picture of a world and judges it: who has waited for longer than after is stuck. A host that has not answered in
+// timeout is silent. The ranks are read one after the other, so one may seem to wait for those who have let it go on meanwhile: who
+// waits, and for nobody's fault, is looked at again.
+func Look(ctx context.Context, from Source, after, timeout time.Duration) (w *status.World, err error) {
+	for try := 0; try < 3; try++ {
+		if try > 0 {
+			time.Sleep(lookAgain)
+		}
+		c, cancel := context.WithTimeout(ctx, timeout)
+		w, err = World(c, from)
+		cancel()
+		if err != nil {
+			return nil, err
+		}
+		if w.Judge(after); !w.Stuck || len(w.Culprits) > 0 {
+			break
+		}
+	}
+	return w, nil
+}
+
+const lookAgain = 200 * time.Millisecond
+
+// ask asks the processes of one host, until one answers: it speaks for all.
+func ask(ctx context.Context, from *Source, ms []Member) (*view, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	type reply struct {
+		v   *view
+		err error
+	}
+	replies := make(chan reply, len(ms))
+	var last error
+	next := time.NewTicker(askNext)
+	defer next.Stop()
+	for asked, came := 0, 0; came < len(ms); {
+		if asked < len(ms) {
+			m := ms[asked]
+			asked++
+			go func() {
+				defer bug.Caught()
+				v, err := askOne(ctx, from, &m)
+				replies <- reply{v, err}
+			}()
+		}
+		select {
+		case r := <-replies:
+			if came++; r.err == nil {
+				return r.v, nil
+			}
+			if last == nil || ctx.Err() == nil {
+				last = r.err
+			}
+		case <-next.C:
+		}
+	}
+	return nil, last
+}
+
+func askOne(ctx context.Context, from *Source, m *Member) (*view, error) {
+	b, err := mesh.Ask(ctx, mesh.Question{World: from.World, Key: from.Key[:], Nonce: m.Nonce, TCP: m.TCP})
+	if err != nil {
+		return nil, err
+	}
+	v := &view{}
+	if err := json.Unmarshal(b, v); err != nil {
+		return nil, fmt.Errorf("the answer of %s cannot be read: use the same serry version as the ranks: %w", m.TCP, err)
+	}
+	return v, nil
+}
+
+// picture draws the world: the members of the newest view, and who is there still and no member any more.
+func (v *view) picture(world [16]byte, asked map[uint64]error) *status.World {
+	w := &status.World{ID: hex.EncodeToString(world[:]), Epoch: v.Epoch, Size: v.Size, Capacity: v.Capacity, Change: v.Change}
+	for _, m := range v.Members {
+		w.Active = append(w.Active, m.Slot)
+		r, ok := v.Ranks[m.Nonce]
+		if !ok {
+			r = status.Rank{Rank: m.Slot, Incarnation: m.Inc, Address: m.TCP, State: status.Silent, Why: "it does not answer"}
+			if err := asked[m.Host]; err != nil {
+				r.Why = err.Error()
+			}
+		}
+		delete(v.Ranks, m.Nonce)
+		w.Ranks = append(w.Ranks, r)
+	}
+	for _, r := range v.Ranks {
+		if r.State == status.Dead {
+			continue
+		}
+		if r.State != status.Out {
+			r.Why = fmt.Sprintf("%s, and not a member in epoch %d", r.State, v.Epoch)
+			r.State, r.Groups = status.Out, nil
+		}
+		w.Ranks = append(w.Ranks, r)
+	}
+	for _, g := range v.Gone {
+		if !slices.Contains(w.Active, g.Slot) {
+			v.lost(w, g)
+		}
+	}
+	slices.SortFunc(w.Ranks, func(a, b status.Rank) int {
+		return cmp.Or(cmp.Compare(a.Rank, b.Rank), cmp.Compare(a.Incarnation, b.Incarnation))
+	})
+	return w
+}
+
+// lost says of a rank that has no process in the view what became of it. A process of it that is there still tells that itself.
+func (v *view) lost(w *status.World, g Gone) {
+	there := false
+	for i := range w.Ranks {
+		if r := &w.Ranks[i]; r.Rank == g.Slot {
+			r.Lost, there = !g.Left, true
+		}
+	}
+	if there {
+		return
+	}
+	r := status.Rank{Rank: g.Slot, State: status.Out, Lost: !g.Left, Why: cmp.Or(g.Why, "it was evicted")}
+	if r.Lost {
+		r.Why += "; not replaced"
+	}
+	if g.Epoch > 0 {
+		r.Why += fmt.Sprintf(" since epoch %d", g.Epoch)
+	}
+	w.Ranks = append(w.Ranks, r)
+}
+
+// Worlds are those of the processes of this host; denied is how many processes may not be looked at.
+func Worlds() (from []Source, denied int) {
+	all, denied := everybody(func(s *seen) bool { return s.Over == "" && s.Epoch > 0 })
+	defer closeAll(all)
+	for _, s := range all {
+		if !slices.ContainsFunc(from, func(f Source) bool { return f.World == s.World }) {
+			from = append(from, Source{World: s.World, Key: s.Key})
+		}
+	}
+	return from, denied
+}
+
+// Process finds the worlds of a process of this host. If it is in none, as a launcher is, it finds those of its descendants.
+func Process(pid int) (from []Source, err error) {
+	ss, err := process(pid)
+	if err == nil && len(ss) == 0 {
+		ss, _ = everybody(func(s *seen) bool { return descends(s.pid, pid) })
+	}
+	defer closeAll(ss)
+	for _, s := range ss {
+		if s.Epoch > 0 && !slices.ContainsFunc(from, func(f Source) bool { return f.World == s.World }) {
+			from = append(from, Source{World: s.World, Key: s.Key})
+		}
+	}
+	switch {
+	case len(from) > 0:
+		return from, nil
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, fmt.Errorf("there is no process %d on this host: run `serry status` without arguments to list all ranks", pid)
+	case errors.Is(err, fs.ErrPermission):
+		return nil, fmt.Errorf("no permission to inspect process %d: run as its user or as root (%w)", pid, err)
+	case err != nil:
+		return nil, fmt.Errorf("process %d: %w", pid, err)
+	}
+	return nil, fmt.Errorf("process %d is not a serry rank or launcher, or has not joined yet: give the pid of a rank (`serry status` without arguments finds them)", pid)
+}
+
+// Listens finds the world that has a member which listens there ("host:port"), if a process of this host is in it.
+func Listens(addr string) (from []Source, err error) {
+	all, _ := everybody(func(s *seen) bool {
+		return slices.ContainsFunc(s.Members, func(m Member) bool { return m.TCP == addr })
+	})
+	defer closeAll(all)
+	if len(all) == 0 {
+		return nil, fmt.Errorf("no process on this host knows a rank at %s: run serry status on that host, or give an invitation (World.Invite), which holds the world's key", addr)
+	}
+	return []Source{{World: all[0].World, Key: all[0].Key}}, nil
+}

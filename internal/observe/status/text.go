@@ -1,0 +1,96 @@
+package status
+
+import (
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/base/waitfor"
+)
+
+// Print writes the picture for people: a line for each rank, then the verdict.
+func (w *World) Print(out io.Writer) error {
+	fmt.Fprintf(out, "world %.8s, epoch %d, active ranks %s of %d", w.ID, w.Epoch, slots.List(w.Active), w.Size)
+	if w.Change != "" {
+		fmt.Fprintf(out, " (%s)", w.Change)
+	}
+	fmt.Fprintln(out)
+	var table strings.Builder
+	t := tabwriter.NewWriter(&table, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(t, "rank\tpid\tat\tstate\tgroup\tentered\tcompleted\toperation\tbytes\twaits for\tsince")
+	for i := range w.Ranks {
+		r := &w.Ranks[i]
+		state := string(r.State)
+		if r.Lost {
+			state = "lost"
+		}
+		fmt.Fprintf(t, "%d\t%s\t%s\t%s\t", r.Rank, known(r.PID != 0, strconv.Itoa(r.PID)), r.Address, state)
+		if g, x := r.main(); g != nil {
+			what, who, since := g.Operation, "", ""
+			if what == "" && g.Entered == 0 {
+				what = "none yet"
+			}
+			if x != nil {
+				who, since = slots.List(x.For), brief(x.Seconds)
+				if waitfor.IsMessage(x.Seq) {
+					what = x.What
+				}
+			} else if r.Boundary != 0 {
+				who = fmt.Sprintf("a newcomer, in Boundary %d", r.Boundary)
+			}
+			fmt.Fprintf(t, "%v\t%d\t%d\t%s\t%d\t%s\t%s\n", g.ID, g.Entered, g.Completed, known(what != "", what), g.Bytes, who, since)
+		} else {
+			fmt.Fprintln(t, strings.Repeat("\t", 6)) // so that the columns go on below it
+		}
+	}
+	if err := t.Flush(); err != nil {
+		return err
+	}
+	lines := strings.Split(strings.TrimSuffix(table.String(), "\n"), "\n")
+	group := strings.Index(lines[0], "group")
+	for i := range w.Ranks {
+		if g, _ := w.Ranks[i].main(); g == nil {
+			lines[i+1] = lines[i+1][:group] + w.Ranks[i].Why
+		}
+	}
+	for _, line := range append(lines, w.linkLines()...) {
+		fmt.Fprintln(out, strings.TrimRight(line, " "))
+	}
+	_, err := fmt.Fprintln(out, strings.Join(append([]string{w.Sentence}, w.Advice...), "\n"))
+	return err
+}
+
+func known(ok bool, s string) string {
+	if ok {
+		return s
+	}
+	return "?"
+}
+
+func brief(seconds float64) string {
+	d := time.Duration(seconds * float64(time.Second))
+	if d < time.Second {
+		return d.Round(time.Millisecond).String()
+	}
+	return d.Round(100 * time.Millisecond).String()
+}
+
+// main is the group of which the one line of a rank tells: where it waits longest, else its first one, the world's.
+func (r *Rank) main() (*Group, *Wait) {
+	if len(r.Groups) == 0 {
+		return nil, nil
+	}
+	g, w := &r.Groups[0], (*Wait)(nil)
+	for i := range r.Groups {
+		for j := range r.Groups[i].Waits {
+			if x := &r.Groups[i].Waits[j]; w == nil || x.Seconds > w.Seconds {
+				g, w = &r.Groups[i], x
+			}
+		}
+	}
+	return g, w
+}

@@ -1,0 +1,219 @@
+package proxy
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/resume"
+)
+
+// call is one POST request of a client.
+type call struct {
+	proxy   *Proxy
+	api     *api
+	writer  http.ResponseWriter
+	http    *http.Request
+	id      string
+	began   time.Time
+	request *request
+	record  *explanation
+	holder  *engine // of the stored response that the request continues
+
+	memory  allowance    // of the body
+	holders atomic.Int32 // of the call's share of the limits: the handler, and what it has started in the background
+
+	opened   bool           // the client has been sent status 200 with keep-alive comments, so an error can only be an event
+	answered bool           // the client has been sent part of an answer, so another attempt can only continue a stream
+	stream   *resume.Stream // if the answer is a plain vLLM instance's stream
+	broken   bool           // the stream's instance has failed, and no other one has sent anything yet
+}
+
+// requestID returns the client's id for a request if it is fit for logs and URLs, and otherwise a new one.
+func requestID(r *http.Request) string {
+	id := r.Header.Get(requestIDHeader)
+	if id == "" || len(id) > 128 || strings.ContainsFunc(id, func(c rune) bool { return c <= ' ' || c > '~' }) {
+		return rand.Text()
+	}
+	return id
+}
+
+func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request) {
+	c := &call{proxy: p, api: a, writer: w, http: r, id: requestID(r), began: time.Now()}
+	w.Header().Set(requestIDHeader, c.id)
+	c.record = p.decisions.open(c.id, c.began)
+	endSpan := p.traceCall(c)
+	status, f := http.StatusOK, p.blameOwnKey(c.serve())
+	if f != nil && c.answered && c.stream != nil {
+		f = c.interrupted(f)
+	}
+	if f != nil {
+		status = f.status
+		if !c.answered && !c.opened {
+			p.writeFailure(w, r, f)
+		} else if c.request.stream && status != statusClientGone && (f.body == nil || c.stream != nil || !c.answered) { // otherwise it was passed on
+			p.allowWrite(w)
+			_, _ = w.Write(f.event(a))
+		}
+	}
+	p.metrics.requests.WithLabelValues(strconv.Itoa(status)).Inc()
+	p.decisions.edit(func() { c.record.end(status, f) })
+	endSpan(status, f)
+}
+
+func (c *call) serve() *failure {
+	p := c.proxy
+	if !p.requests.TryAcquire(1) {
+		return overloaded("requests")
+	}
+	c.memory.pool = p.buffered
+	c.holders.Store(1)
+	defer c.release()
+	if f := c.read(&c.memory); f != nil {
+		return f
+	}
+	if p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain && c.request.choices > 1 {
+		// SGLang gives every sample the first one's bootstrap room, so all but one would wait forever.
+		return fail(http.StatusBadRequest, "unsupported_n", "SGLang cannot serve n above 1 with separate prefill and decode instances; send one request for each choice")
+	}
+	if previous := c.request.get("previous_response_id").Str; previous != "" && c.api == responsesAPI {
+		var f *failure
+		if c.holder, _, f = p.findResponse(c.http, previous); f != nil {
+			return f
+		}
+	}
+	ctx, cancel := context.WithTimeout(c.http.Context(), p.cfg.Timeout)
+	defer cancel()
+	description, method := c.describe(ctx)
+	p.decisions.edit(func() { c.record.Tokens, c.record.Tokenized = description.Tokens, method })
+
+	return c.attempts(ctx, description)
+}
+
+// release gives the call's share of the limits back if the caller is its last holder.
+func (c *call) release() {
+	if c.holders.Add(-1) == 0 {
+		c.memory.release()
+		c.proxy.requests.Release(1)
+	}
+}
+
+// attempts tries instances until one has finished the answer. A stream that has made progress starts with all its retries again.
+func (c *call) attempts(ctx context.Context, description policy.Request) *failure {
+	p := c.proxy
+	var failed []*engine
+	var last *failure
+	for try, failures, sent := 0, 0, 0; ; try++ {
+		decision, placed := p.fleet.route(description, c, failed)
+		p.decisions.edit(func() { c.record.Attempts = append(c.record.Attempts, attemptRecord{Decision: decision}) })
+		if placed == nil {
+			if last != nil && decision.Refusal == policy.NoInstance {
+				return last
+			}
+			f := p.refuse(decision.Refusal, decision.RetryAfter)
+			if decision.Refusal == policy.NoInstance && p.fleet.ready() {
+				f.message = "every instance of this model or adapter is down or drained; GET /instances says why"
+			}
+			return f
+		}
+		if c.api.prompt != nil {
+			p.metrics.routed(description.Tokens, &decision)
+		}
+		if last = c.attempt(ctx, try, placed, &decision); last == nil || last.culprit == nil {
+			return last
+		}
+		failed = append(failed, p.cfg.Protocol.suspects(last, placed)...)
+		p.metrics.failures.WithLabelValues(string(last.culprit.role), last.code).Inc()
+		p.cfg.Log.Warn("attempt failed", "request", c.id, "error", last.Error())
+		p.decisions.edit(func() { c.record.Attempts[try].Error = last.Error() })
+		if c.answered {
+			if c.stream == nil {
+				return last
+			}
+			if obstacle := c.stream.Obstacle(); obstacle != "" {
+				return notContinuable(obstacle)
+			}
+			c.broken, description.Begun = true, true
+			if more := c.stream.Tokens() - sent; more > 0 {
+				failed, failures, sent = []*engine{last.culprit}, 0, sent+more
+				description.Tokens += more
+				description.MaxOutput = max(description.MaxOutput-more, 0)
+			}
+		}
+		if failures++; failures > p.cfg.Retries {
+			return last
+		}
+		if placed.vllm && !c.awaitInstance(ctx, failed) {
+			if c.http.Context().Err() != nil {
+				return clientGone()
+			}
+			return p.noInstance()
+		}
+	}
+}
+
+func (c *call) read(memory *allowance) (f *failure) {
+	cfg := &c.proxy.cfg
+	body, err := []byte(nil), errTooLarge
+	if c.http.ContentLength <= cfg.MaxBody {
+		body, err = memory.readAll(c.http.Body, cfg.MaxBody)
+	}
+	switch {
+	case err == nil:
+		_ = http.NewResponseController(c.writer).SetReadDeadline(time.Time{})
+		c.request, f = parseRequest(body, c.api)
+		return f
+	case err == errTooLarge:
+		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", knob.Bytes(cfg.MaxBody))
+	case err == errNoMemory:
+		f = overloaded("buffered bytes")
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		f = fail(http.StatusRequestTimeout, "request_timeout", "the body did not arrive within %v", cfg.ClientTimeout)
+	default:
+		f = fail(http.StatusBadRequest, "invalid_body", "the body is incomplete")
+	}
+	c.writer.Header().Set("Connection", "close")
+	return f
+}
+
+func (p *Proxy) refuse(why policy.Refusal, wait float64) *failure {
+	p.metrics.rejections.WithLabelValues(string(why)).Inc()
+	if why == policy.NoInstance {
+		return p.noInstance()
+	}
+	what, objective := "time to the first token", p.cfg.Policy.TTFT
+	if why == policy.MissesTBT {
+		what, objective = "time between tokens", p.cfg.Policy.TBT
+	}
+	f := fail(http.StatusTooManyRequests, string(why)+"_objective", "the service is too busy to keep the %s within %g s; try again in %.1f s", what, objective, wait)
+	f.retryAfter = max(wait, 0.001)
+	return f
+}
+
+func (p *Proxy) noInstance() *failure {
+	f := fail(http.StatusServiceUnavailable, "no_instance", "%s; GET /instances says why", p.fleet.lack())
+	f.retryAfter = p.cfg.ProbeInterval.Seconds()
+	return f
+}
+
+// send makes one request, whose span has some name. It follows no redirect, and uses no HTTP proxy.
+func (p *Proxy) send(ctx context.Context, name, method, url string, header http.Header, body []byte) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	request.Header = header
+	if p.cfg.Tracer != nil {
+		return p.tracedRoundTrip(name, request)
+	}
+	return p.transport.RoundTrip(request)
+}

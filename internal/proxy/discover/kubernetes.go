@@ -1,0 +1,179 @@
+package discover
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/serry-project/serry/internal/base/knob"
+)
+
+// ServiceAccount is where Kubernetes mounts a pod's credentials.
+const ServiceAccount = "/var/run/secrets/kubernetes.io/serviceaccount"
+
+const maxPodList = 256 << 20
+
+// Cluster lists the pods of one namespace. That is one GET, for which client-go would double the size of the program.
+type Cluster struct {
+	pods   string // the URL
+	token  string // the file, which Kubernetes renews; empty for none
+	client *http.Client
+}
+
+// NewCluster returns the API at a URL that needs no credentials, such as that of kubectl proxy. If api is empty, it returns the
+// API of this pod's cluster, with the credentials in the folder account. The default namespace is the pod's.
+func NewCluster(api, namespace, account string) (*Cluster, error) {
+	transport := &http.Transport{}
+	c := &Cluster{client: &http.Client{Transport: transport}}
+	if api == "" {
+		host, _ := knob.KubernetesHost.Get()
+		port, _ := knob.KubernetesPort.Get()
+		if host == "" {
+			return nil, errors.New("this is not a Kubernetes pod: run kubectl proxy, and give its URL to --kube-api")
+		}
+		authority, err := os.ReadFile(filepath.Join(account, "ca.crt"))
+		if err != nil {
+			return nil, fmt.Errorf("the pod has no service account; set automountServiceAccountToken: %w", err)
+		}
+		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
+		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(authority)
+		own, _ := os.ReadFile(filepath.Join(account, "namespace"))
+		api, namespace = "https://"+net.JoinHostPort(host, port), cmp.Or(namespace, strings.TrimSpace(string(own)))
+		c.token = filepath.Join(account, "token")
+	} else if u, err := url.Parse(api); err != nil || u.Host == "" || u.User != nil || u.Scheme != "http" && u.Scheme != "https" {
+		return nil, errors.New("--kube-api: want a URL without a password, such as http://127.0.0.1:8001")
+	}
+	c.pods = strings.TrimRight(api, "/") + "/api/v1/namespaces/" + url.PathEscape(cmp.Or(namespace, "default")) + "/pods"
+	return c, nil
+}
+
+// Pods returns the source of the ready pods that match a label selector. port is the name or number of their API's port, or
+// empty to look for it. Their other ports are found by name: bootstrap, kv-events and kv-replay.
+func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
+
+type podSource struct {
+	*Cluster
+	selector, port string
+}
+
+func (s *podSource) String() string { return "pods with " + s.selector }
+
+type condition struct{ Type, Status string }
+
+type pod struct {
+	Metadata struct{ Name, DeletionTimestamp string }
+	Spec     struct {
+		Containers []struct {
+			Ports []struct {
+				Name          string
+				ContainerPort int
+			}
+		}
+	}
+	Status struct {
+		PodIP      string
+		Conditions []condition
+	}
+}
+
+func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
+	query := url.Values{"labelSelector": {s.selector}, "resourceVersion": {"0"}} // from the API server's cache
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.pods+"?"+query.Encode(), nil)
+	if err != nil {
+		return nil, err
+	}
+	if s.token != "" {
+		token, err := os.ReadFile(s.token)
+		if err != nil {
+			return nil, err
+		}
+		request.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
+	}
+	response, err := s.client.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	var list struct {
+		Kind, Message string
+		Items         []pod
+	}
+	err = json.NewDecoder(io.LimitReader(response.Body, maxPodList)).Decode(&list)
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("the Kubernetes API answers %s: %s", response.Status, list.Message)
+	}
+	if err != nil || list.Kind != "PodList" {
+		return nil, fmt.Errorf("%s did not return a list of pods", s.pods)
+	}
+	var targets []Target
+	var lacking string // a ready pod without the port that the user has named
+	for i := range list.Items {
+		p := &list.Items[i]
+		if !p.ready() {
+			continue
+		}
+		port, ip := p.apiPort(s.port), p.Status.PodIP
+		if port == 0 {
+			lacking = p.Metadata.Name
+			continue
+		}
+		targets = append(targets, Target{URL: "http://" + net.JoinHostPort(ip, strconv.Itoa(port)), Host: ip,
+			Bootstrap: p.port("bootstrap"), Events: p.port("kv-events"), Replay: p.port("kv-replay")})
+	}
+	if len(targets) == 0 && lacking != "" {
+		return nil, fmt.Errorf("pod %s has no port named %q; correct --selector-port", lacking, s.port)
+	}
+	return targets, nil
+}
+
+func (p *pod) ready() bool {
+	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && slices.Contains(p.Status.Conditions, condition{"Ready", "True"})
+}
+
+// firstPort returns the first port whose name matches, or 0.
+func (p *pod) firstPort(matches func(name string) bool) int {
+	for _, c := range p.Spec.Containers {
+		for _, port := range c.Ports {
+			if matches(port.Name) {
+				return port.ContainerPort
+			}
+		}
+	}
+	return 0
+}
+
+func (p *pod) port(name string) int { return p.firstPort(func(n string) bool { return n == name }) }
+
+var (
+	// neverAPI matches the ports of service meshes, and the engine's ports for other protocols.
+	neverAPI = regexp.MustCompile(`envoy|istio|linkerd|mesh|bootstrap|^kv-|zmq|nixl|grpc`)
+	// rarelyAPI matches ports that are the API only if there is no other: an engine serves its metrics there too.
+	rarelyAPI = regexp.MustCompile(`metric|prom|admin|health|status|debug`)
+)
+
+// apiPort returns the port of the engine's API, or 0 if the pod has no port with the given name.
+func (p *pod) apiPort(given string) int {
+	if number, err := strconv.ParseUint(given, 10, 16); err == nil {
+		return int(number)
+	}
+	if given != "" {
+		return p.port(given)
+	}
+	return cmp.Or(p.port("http"),
+		p.firstPort(func(name string) bool { return !neverAPI.MatchString(name) && !rarelyAPI.MatchString(name) }),
+		p.firstPort(func(name string) bool { return !neverAPI.MatchString(name) }), 8000)
+}

@@ -1,0 +1,182 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptrace"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+const (
+	probeTimeout = 5 * time.Second
+	maxProbeBody = 1 << 20
+	maxReport    = 32 << 20 // of an engine's metrics or models
+
+	// An engine that fails so many health checks in a row gets no new requests. One that refuses the connection is dead at once.
+	maxMisses = 3
+)
+
+// watch checks an engine's health until it is removed or ctx ends.
+func (f *fleet) watch(ctx context.Context, e *engine) {
+	var s survey
+	for misses, lateMisses, known := 0, 0, []string(nil); ; {
+		began := time.Now()
+		identity, err := f.probe(ctx, e)
+		if ctx.Err() != nil {
+			return
+		}
+		if errors.Is(err, errLate) {
+			lateMisses++
+		}
+		misses++
+		if err == nil {
+			s.update(ctx, f, e, misses-lateMisses > 1 || !slices.Equal(identity, known))
+			misses, lateMisses, known = 0, 0, identity
+		} else {
+			s.load = nil
+		}
+		outcome := healthCheck{began: began, survey: &s, identity: identity, err: err, failing: misses >= maxMisses,
+			dead: misses-lateMisses >= maxMisses || errors.Is(err, syscall.ECONNREFUSED)}
+		if !f.checked(ctx, e, outcome) {
+			return
+		}
+		pause := min(f.cfg.ProbeInterval, 100*time.Millisecond) // failing requests must not cause a flood of checks
+		time.Sleep(pause)
+		select {
+		case <-time.After(f.cfg.ProbeInterval - pause):
+		case <-e.wake:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// errLate is the error of an engine that accepts a connection but does not answer. It may only be busy: SGLang's /health waits for
+// the running prefill.
+var errLate = errors.New("no answer within --health-timeout")
+
+var errKey = errors.New("status 401: give the instance's API key with --engine-key-file")
+
+func (f *fleet) get(ctx context.Context, url string, withKey bool) ([]byte, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	late := time.AfterFunc(time.Hour, func() { cancel(errLate) }) // the transport has its own limits for connecting
+	defer late.Stop()
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { late.Reset(f.cfg.ProbeTimeout) }})
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	if key := f.cfg.engineKey(); withKey && key != "" {
+		request.Header.Set("Authorization", "Bearer "+key)
+	}
+	response, err := f.transport.RoundTrip(request)
+	if err != nil {
+		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(response.Body, maxReport))
+	if response.StatusCode == http.StatusUnauthorized {
+		return nil, fmt.Errorf("GET %s: %w", url, errKey)
+	}
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("GET %s: status %d", url, response.StatusCode)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("GET %s: %w", url, cmp.Or(context.Cause(ctx), err))
+	}
+	return body, nil
+}
+
+// probe returns the engine id of each rank of a Mooncake prefiller, and one empty id for any other healthy engine.
+func (f *fleet) probe(ctx context.Context, e *engine) ([]string, error) {
+	if _, err := f.get(ctx, e.URL+"/health", true); err != nil {
+		return nil, err
+	}
+	if e.role != policy.Prefill || f.cfg.Protocol != Mooncake {
+		return []string{""}, nil
+	}
+	body, err := f.get(ctx, e.bootstrapURL()+"/query", false)
+	if err != nil {
+		return nil, fmt.Errorf("no Mooncake bootstrap server (check the bootstrap port and --protocol): %w", err)
+	}
+	var ranks map[int]struct {
+		ID string `json:"engine_id"`
+	}
+	_ = json.Unmarshal(body, &ranks)
+	identity := make([]string, max(len(ranks), 1))
+	for i := range identity {
+		if identity[i] = ranks[i].ID; identity[i] == "" {
+			return nil, fmt.Errorf("%s/query has no engine id for rank %d", e.bootstrapURL(), i)
+		}
+	}
+	return identity, nil
+}
+
+// healthCheck is the outcome of a health check, together with those before it.
+type healthCheck struct {
+	began    time.Time
+	identity []string
+	survey   *survey
+	err      error
+	failing  bool // several in a row have failed
+	dead     bool // and not only by answering late
+}
+
+// checked records the outcome of a health check. It returns false if the engine was removed.
+func (f *fleet) checked(ctx context.Context, e *engine, c healthCheck) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	log := f.cfg.Log.With("role", e.role, "url", e.URL)
+	switch {
+	case e.listed == 0 && e.requests == 0:
+		f.endRun(e, false)
+		f.engines = slices.DeleteFunc(f.engines, func(other *engine) bool { return other == e })
+		log.Info("instance removed")
+		return false
+	case c.err == nil:
+		begins := !slices.Equal(c.identity, e.identity)
+		if begins {
+			f.endRun(e, true)
+			f.beginRun(ctx, e, c.identity)
+		}
+		f.setRanks(e, e.rankNumbers(c.survey.numbers))
+		if begins {
+			log.Info("instance is ready", "ranks", len(e.ranks), "model", e.offer.Model(), "reports_load", c.survey.load != nil)
+		} else if e.problem != nil {
+			log.Info("instance answers again")
+		}
+		e.problem, e.passed = nil, c.began
+	case c.dead || c.failing || e.problem != nil:
+		if e.problem == nil || e.problem == errUnchecked {
+			log.Warn("instance is not ready", "error", c.err)
+		}
+		e.problem = c.err
+		// An engine that may be busy keeps its requests and its index. A plain vLLM instance's /health does not wait for its work,
+		// and its streams can continue elsewhere.
+		if c.dead || e.vllm || time.Since(e.passed) > f.cfg.StallTimeout {
+			f.endRun(e, false)
+		}
+	}
+	for _, r := range e.ranks {
+		if r.instance.Index.Unconfirmed(f.now()) > 0.5 && !e.warned {
+			e.warned = true
+			log.Warn("KV events do not confirm the prompts that were routed, so the proxy uses its routing history; " +
+				"check the events port, --tokenizer, and that the engine caches prefixes")
+		}
+	}
+	f.reportLoad(e, c.survey)
+	e.publish()
+	return true
+}
+
+var errUnchecked = errors.New("not checked yet")

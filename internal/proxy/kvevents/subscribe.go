@@ -1,0 +1,160 @@
+package kvevents
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/go-zeromq/zmq4"
+
+	"github.com/serry-project/serry/internal/proxy/prefix"
+)
+
+const (
+	redialDelay = 500 * time.Millisecond
+	endOfReplay = math.MaxUint64
+)
+
+// Sink gets what a subscription learns, from one goroutine.
+type Sink interface {
+	// Reset says that the events so far no longer describe the cache. Further events follow only if connected is set.
+	Reset(connected bool)
+	Apply(events []prefix.Event)
+	// Gap reports missing batches, and whether a replay supplied all of them.
+	Gap(recovered bool)
+	// Failed reports why a connection or a batch was given up.
+	Failed(err error)
+}
+
+// AnyRank is the Rank of a Publisher that need not be checked.
+const AnyRank = -1
+
+// Publisher is an engine's sockets.
+type Publisher struct {
+	Address string
+	Replay  string // if set, the engine repeats recent batches there: they rebuild the cache's state after a connection, and fill gaps
+	Rank    int    // the data-parallel rank whose batches are expected
+}
+
+// Subscribe follows the first of some publishers that answers for the right rank. It reconnects as needed until ctx ends.
+func Subscribe(ctx context.Context, candidates []Publisher, sink Sink) {
+	for {
+		var failures []error
+		for _, p := range candidates {
+			failures = append(failures, (&subscription{Publisher: p, sink: sink}).run(ctx))
+			if ctx.Err() != nil {
+				return
+			}
+		}
+		sink.Failed(errors.Join(failures...))
+		select {
+		case <-time.After(redialDelay):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+type subscription struct {
+	Publisher
+	sink    Sink
+	decoder Decoder
+	next    uint64 // the sequence number that is expected
+	lost    bool   // batches were skipped
+}
+
+func (s *subscription) foreign() bool {
+	return s.Rank != AnyRank && s.decoder.hasRank && s.decoder.rank != uint64(s.Rank)
+}
+
+func (s *subscription) run(ctx context.Context) error {
+	live, err := dial(ctx, s.Address, zmq4.Sub)
+	if err != nil {
+		return err
+	}
+	defer live.close()
+	if err := live.SendMsg(zmq4.NewMsg([]byte{1})); err != nil { // subscribes to all topics
+		return err
+	}
+	s.sink.Reset(true) // the engine may be a new one
+	defer s.sink.Reset(false)
+	s.replay(ctx)
+	for !s.foreign() {
+		sequence, payload, err := receive(live)
+		if err != nil {
+			return err
+		}
+		if sequence > s.next {
+			s.lost = false
+			s.replay(ctx)
+			s.sink.Gap(!s.lost && s.next >= sequence)
+		}
+		s.apply(sequence, payload)
+	}
+	return fmt.Errorf("%s has the events of data-parallel rank %d, not of rank %d", s.Address, s.decoder.rank, s.Rank)
+}
+
+// apply passes a batch on, unless a replay has already done so. After missing batches the sink starts again, since they may
+// have removed any block. An event that is not understood is only left out: more like it will come, and would keep the index empty.
+func (s *subscription) apply(sequence uint64, payload []byte) {
+	if sequence < s.next {
+		return
+	}
+	events, err := s.decoder.Decode(payload)
+	if err != nil {
+		s.sink.Failed(err)
+	}
+	if sequence > s.next {
+		s.lost = true
+		s.sink.Reset(true)
+	}
+	s.next = sequence + 1
+	s.sink.Apply(events)
+}
+
+func (s *subscription) replay(ctx context.Context) {
+	if s.Replay == "" {
+		return
+	}
+	if err := s.request(ctx); err != nil && ctx.Err() == nil {
+		s.sink.Failed(err)
+	}
+}
+
+func (s *subscription) request(ctx context.Context) error {
+	c, err := dial(ctx, s.Replay, zmq4.Dealer)
+	if err != nil {
+		return err
+	}
+	defer c.close()
+	if err := c.SendMsg(zmq4.NewMsgFrom(nil, binary.BigEndian.AppendUint64(nil, s.next))); err != nil {
+		return err
+	}
+	for {
+		_ = c.tcp.SetDeadline(time.Now().Add(timeout))
+		sequence, payload, err := receive(c)
+		if err != nil || sequence == endOfReplay {
+			return err
+		}
+		s.apply(sequence, payload)
+	}
+}
+
+// receive returns the last two frames of the next message. Those before them are a delimiter or a topic.
+func receive(s *socket) (sequence uint64, payload []byte, err error) {
+	m, err := s.RecvMsg()
+	for err == nil && m.Type == zmq4.CmdMsg {
+		m, err = s.RecvMsg()
+	}
+	if err != nil {
+		return 0, nil, err
+	}
+	n := len(m.Frames)
+	if n < 2 || len(m.Frames[n-2]) != 8 {
+		return 0, nil, errors.New("a message has no sequence number: is this the port of the KV events?")
+	}
+	return binary.BigEndian.Uint64(m.Frames[n-2]), m.Frames[n-1], nil
+}

@@ -1,0 +1,181 @@
+package proxy
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+// This file has the routes that generate nothing and need no scheduling: preflights, lists of models, and stored responses.
+
+// firstAnswer asks some engines in turn, until one answers or refuses the request itself.
+func (p *Proxy) firstAnswer(engines []*engine, ask func(*engine) *failure) *failure {
+	if len(engines) == 0 {
+		return p.noInstance()
+	}
+	var f *failure
+	for _, e := range engines[:min(len(engines), p.cfg.Retries+1)] {
+		if f = ask(e); f == nil || f.culprit == nil {
+			break
+		}
+	}
+	return f
+}
+
+// preflight lets an engine answer a CORS preflight, so that its own list of allowed origins applies.
+func (p *Proxy) preflight(w http.ResponseWriter, r *http.Request) *failure {
+	return p.firstAnswer(p.fleet.healthy(), func(e *engine) *failure {
+		ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
+		defer cancel()
+		response, err := p.send(ctx, "preflight", http.MethodOptions, e.URL+r.URL.EscapedPath(), p.engineHeader(r.Header, requestID(r)), nil)
+		if err != nil {
+			return readFailure(e, err)
+		}
+		defer response.Body.Close()
+		if status := response.StatusCode; status/100 != 2 && status/100 != 4 {
+			return rubbish(e, "status %d", status)
+		}
+		copyResponseHeader(w.Header(), response.Header)
+		p.allowWrite(w)
+		w.WriteHeader(response.StatusCode)
+		_, _ = io.CopyN(w, response.Body, maxProbeBody)
+		return nil
+	})
+}
+
+// lookedUp is an engine's answer in JSON.
+type lookedUp struct {
+	header http.Header
+	body   []byte
+}
+
+// fetch makes a request without a body for a client.
+func (p *Proxy) fetch(r *http.Request, e *engine, method, path string, memory *allowance) (lookedUp, *failure) {
+	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
+	defer cancel()
+	response, err := p.send(ctx, "lookup", method, e.URL+path, p.engineHeader(r.Header, requestID(r)), nil)
+	if err != nil {
+		return lookedUp{}, readFailure(e, err)
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return lookedUp{}, engineError(e, response, memory)
+	}
+	body, err := memory.readAll(response.Body, max(p.cfg.MaxBody, maxProbeBody))
+	if err != nil {
+		return lookedUp{}, readFailure(e, err)
+	}
+	if !isObject(body) {
+		return lookedUp{}, rubbish(e, "the body is not a JSON object")
+	}
+	return lookedUp{response.Header, body}, nil
+}
+
+func (p *Proxy) writeObject(w http.ResponseWriter, d lookedUp) {
+	copyResponseHeader(w.Header(), d.header)
+	p.allowWrite(w)
+	_, _ = w.Write(d.body)
+}
+
+// models lists the models and adapters of all engines, or describes one. It asks with the client's key, and of the engines with
+// equal lists only one.
+func (p *Proxy) models(w http.ResponseWriter, r *http.Request) *failure {
+	memory := allowance{pool: p.buffered}
+	defer memory.release()
+	var answer lookedUp
+	var ids, entries []string
+	failed := p.noInstance()
+	for _, engines := range p.fleet.byOffer() {
+		failed = p.firstAnswer(engines, func(e *engine) *failure {
+			list, f := p.fetch(r, e, http.MethodGet, "/v1/models", &memory)
+			if f != nil {
+				return f
+			}
+			answer = list
+			for _, entry := range gjson.GetBytes(list.body, "data").ForEach {
+				if id := entry.Get("id").Str; entry.IsObject() && !slices.Contains(ids, id) {
+					ids, entries = append(ids, id), append(entries, entry.Raw)
+				}
+			}
+			return nil
+		})
+	}
+	if answer.body == nil {
+		return failed
+	}
+	answer.body = []byte(`{"object":"list","data":[` + strings.Join(entries, ",") + "]}")
+	if name := r.PathValue("name"); name != "" {
+		i := slices.Index(ids, name)
+		if i < 0 {
+			return fail(http.StatusNotFound, "model_not_found", "no instance lists this model; GET /v1/models has the names")
+		}
+		answer.body = []byte(entries[i])
+	}
+	p.writeObject(w, answer)
+	return nil
+}
+
+// findResponse returns the engine that has stored a response of the Responses API. The proxy keeps no record of that, so that
+// any of several proxies can find it. If an engine has not answered, the failure is that engine's, and not the others' 404.
+func (p *Proxy) findResponse(r *http.Request, id string) (holder *engine, found lookedUp, failed *failure) {
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	var mu sync.Mutex
+	var asking sync.WaitGroup
+	for _, e := range p.fleet.healthy() {
+		if e.role == policy.Prefill {
+			continue
+		}
+		asking.Go(func() {
+			memory := allowance{pool: p.buffered}
+			defer memory.release()
+			d, f := p.fetch(r.WithContext(ctx), e, http.MethodGet, responsePath(id), &memory)
+			mu.Lock()
+			defer mu.Unlock()
+			if f == nil {
+				holder, found = e, d
+				cancel()
+			} else if failed == nil || f.culprit != nil {
+				failed = f
+			}
+		})
+	}
+	asking.Wait()
+	switch {
+	case holder != nil:
+		return holder, found, nil
+	case failed == nil:
+		failed = p.noInstance()
+	}
+	return nil, found, failed
+}
+
+func responsePath(id string) string {
+	return responsesAPI.path + "/" + strings.ReplaceAll(url.PathEscape(id), ".", "%2E")
+}
+
+// storedResponse returns or cancels a response that an engine has stored.
+func (p *Proxy) storedResponse(w http.ResponseWriter, r *http.Request) *failure {
+	if stream := r.URL.Query().Get("stream"); strings.EqualFold(stream, "true") {
+		return fail(http.StatusBadRequest, "unsupported_stream", "the proxy cannot stream a stored response; ask without stream")
+	}
+	id := r.PathValue("id")
+	holder, d, f := p.findResponse(r, id)
+	if f == nil && r.Method == http.MethodPost {
+		memory := allowance{pool: p.buffered}
+		defer memory.release()
+		d, f = p.fetch(r, holder, http.MethodPost, responsePath(id)+"/cancel", &memory)
+	}
+	if f == nil {
+		p.writeObject(w, d)
+	}
+	return f
+}

@@ -1,0 +1,70 @@
+package proxy
+
+import (
+	"strings"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/prefix"
+)
+
+// mediaTokens is what an image, a recording or a video counts as when no tokenizer has seen it. Its size in bytes says little
+// about its tokens.
+const mediaTokens = 1024
+
+// mediaParts returns the content parts of a chat that are not text, in order. Their Index is an offset into messages.Raw.
+func mediaParts(messages gjson.Result) []gjson.Result {
+	messages.Index = 0
+	return appendMedia(nil, messages, 0)
+}
+
+// appendMedia searches a list of messages or parts. The result of a tool is a part with parts of its own.
+func appendMedia(found []gjson.Result, list gjson.Result, depth int) []gjson.Result {
+	if !list.IsArray() || depth > 2 {
+		return found
+	}
+	for _, item := range list.ForEach {
+		if depth > 0 && isMedia(item) {
+			found = append(found, item)
+		} else {
+			found = appendMedia(appendMedia(found, item.Get("content"), depth+1), item.Get("output"), depth+1)
+		}
+	}
+	return found
+}
+
+// isMedia goes by a part's fields, because vLLM also accepts parts without a type.
+func isMedia(part gjson.Result) bool {
+	for key := range part.ForEach {
+		switch kind, _, _ := strings.Cut(strings.TrimPrefix(key.Str, "input_"), "_"); kind {
+		case "image", "audio", "video", "file", "source":
+			return true
+		}
+	}
+	return false
+}
+
+// mediaToken returns a token that stands for a part. It is negative, so that it is in no vocabulary.
+func mediaToken(part gjson.Result) int32 { return int32(xxhash.Sum64String(part.Raw)) | -1<<31 }
+
+// markMedia makes an engine's tokens depend on the media that they stand for, since the placeholders of all images of one size are
+// equal. Each part marks its own run of placeholders if the runs can be told apart. Otherwise all parts mark the prompt's start.
+func markMedia(tokens []int32, parts []gjson.Result) {
+	var runs []int
+	for start, end := 0, 0; start < len(tokens); start = end {
+		for end < len(tokens) && tokens[end] == tokens[start] {
+			end++
+		}
+		if end-start >= prefix.Block {
+			runs = append(runs, start)
+		}
+	}
+	for i, part := range parts {
+		if len(runs) == len(parts) {
+			tokens[runs[i]] = mediaToken(part)
+		} else if len(tokens) > 0 {
+			tokens[0] = tokens[0]*31 + mediaToken(part)
+		}
+	}
+}

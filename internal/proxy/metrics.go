@@ -1,0 +1,111 @@
+package proxy
+
+import (
+	"net/http"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+const metricPrefix = "serry_proxy_"
+
+// metrics are the proxy's counters. No label value comes from a client.
+type metrics struct {
+	registry *prometheus.Registry
+
+	requests, rejections, failures, decisions, tokens, tokenized, tokenChecks, events, gaps, continued *prometheus.CounterVec
+	ttft, predicted, tbt                                                                               prometheus.Histogram
+}
+
+func newMetrics(status func() []instanceStatus) *metrics {
+	m := &metrics{registry: prometheus.NewRegistry()}
+	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
+		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: metricPrefix + name, Help: help}, labels)
+		m.registry.MustRegister(c)
+		return c
+	}
+	histogram := func(name, help string, least float64, count int) prometheus.Histogram {
+		h := prometheus.NewHistogram(prometheus.HistogramOpts{Name: metricPrefix + name, Help: help, Buckets: prometheus.ExponentialBuckets(least, 1.5, count)})
+		m.registry.MustRegister(h)
+		return h
+	}
+	m.requests = counter("requests_total", "Finished POST requests, by status; 499 if the client left.", "status")
+	m.rejections = counter("rejections_total", "Requests that were not admitted.", "reason")
+	m.failures = counter("failed_attempts_total", "Attempts that an instance failed.", "role", "reason")
+	m.continued = counter("interrupted_streams_total", "Times that a plain vLLM instance failed within a stream, by whether another one continued it.", "outcome")
+	m.decisions = counter("decisions_total", "Routed attempts, by whether the cost models were trusted.", "mode")
+	m.tokens = counter("prompt_tokens_total", "Prompt tokens, by where the proxy expected their KV cache to come from.", "source")
+	m.tokenized = counter("tokenized_total", "Requests, by how their tokens were found.", "method")
+	m.tokenChecks = counter("tokenizer_checks_total", "Comparisons of the local tokenizer with an engine's. After a difference, the engine's is used.", "outcome")
+	m.events = counter("kv_events_total", "KV events received.", "outcome")
+	m.gaps = counter("kv_event_gaps_total", "Gaps in the sequence of KV events.", "outcome")
+	m.ttft = histogram("ttft_seconds", "Time to the first token of streamed requests.", 0.005, 26)
+	m.predicted = histogram("predicted_ttft_seconds", "Predicted time to the first token.", 0.005, 26)
+	m.tbt = histogram("tbt_seconds", "Mean time between the tokens of each streamed request.", 0.001, 20)
+	for c, values := range map[*prometheus.CounterVec][]string{ // so that rates exist from the start
+		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT)},
+		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
+		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamRefused, streamFailed},
+	} {
+		for _, value := range values {
+			c.WithLabelValues(value)
+		}
+	}
+	m.failures.WithLabelValues(string(policy.Prefill), "connection_failed")
+	m.registry.MustRegister(instanceCollector(status), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	return m
+}
+
+func (m *metrics) handler(more prometheus.Gatherer) http.Handler {
+	return promhttp.HandlerFor(prometheus.Gatherers{m.registry, more}, promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError})
+}
+
+func (m *metrics) routed(tokens int, d *policy.Decision) {
+	p := &d.Prefill
+	m.decisions.WithLabelValues(either(d.Fallback, "fallback", "model")).Inc()
+	m.tokens.WithLabelValues("cached").Add(float64(p.Cached))
+	m.tokens.WithLabelValues("fetched").Add(float64(p.Fetched))
+	m.tokens.WithLabelValues("computed").Add(float64(tokens - p.Cached - p.Fetched))
+	m.predicted.Observe(p.TTFT)
+}
+
+func instanceGauge(name, help string) *prometheus.Desc {
+	return prometheus.NewDesc(metricPrefix+name, help, []string{"engine", "role"}, nil) // Prometheus itself sets "instance"
+}
+
+var instanceGauges = []struct {
+	desc  *prometheus.Desc
+	value func(*instanceStatus) float64
+}{
+	{instanceGauge("instance_ready", "1 if the instance takes new requests."), func(s *instanceStatus) float64 { return either(s.Ready, 1.0, 0) }},
+	{instanceGauge("queued_requests", "Requests whose prefill has not finished."), func(s *instanceStatus) float64 { return float64(s.Queued) }},
+	{instanceGauge("decoding_requests", "Requests that generate tokens."), func(s *instanceStatus) float64 { return float64(s.Decoding) }},
+	{instanceGauge("other_requests", "Requests that the instance reports beyond this proxy's."), func(s *instanceStatus) float64 { return float64(s.Others) }},
+	{instanceGauge("backlog_seconds", "Predicted time until the queued prefills are done."), func(s *instanceStatus) float64 { return s.Backlog }},
+	{instanceGauge("cached_tokens", "Tokens in the instance's prefix index."), func(s *instanceStatus) float64 { return float64(s.CachedTokens) }},
+	{instanceGauge("kv_events_connected", "1 if KV events feed the prefix index."), func(s *instanceStatus) float64 { return either(s.Events, 1.0, 0) }},
+	{instanceGauge("unconfirmed_prompts_ratio", "Share of recent prompts that KV events did not confirm; the index uses the routing history for them."), func(s *instanceStatus) float64 { return s.Unconfirmed }},
+	{instanceGauge("prefill_model_error", "Relative error of the prefill cost model."), func(s *instanceStatus) float64 { return s.PrefillError }},
+	{instanceGauge("decode_model_error", "Relative error of the decode cost model."), func(s *instanceStatus) float64 { return s.StepError }},
+}
+
+type instanceCollector func() []instanceStatus
+
+func (instanceCollector) Describe(out chan<- *prometheus.Desc) {
+	for _, g := range instanceGauges {
+		out <- g.desc
+	}
+}
+
+func (c instanceCollector) Collect(out chan<- prometheus.Metric) {
+	for _, s := range c() {
+		for _, g := range instanceGauges {
+			if m, err := prometheus.NewConstMetric(g.desc, prometheus.GaugeValue, g.value(&s), s.Instance, string(s.Role)); err == nil {
+				out <- m
+			}
+		}
+	}
+}

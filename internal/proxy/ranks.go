@@ -1,0 +1,154 @@
+package proxy
+
+import (
+	"context"
+	"net"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/internal/proxy/kvevents"
+	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/proxy/prefix"
+)
+
+// rank is one data-parallel rank of one run of an engine, or all ranks of a decoder, which balances them itself.
+type rank struct {
+	engine   *engine
+	instance *policy.Instance
+	life     context.Context // ends when the engine has died or restarted
+
+	index, siblings int    // its place among the engine's ranks, and their number
+	number          int    // its place among the ranks of the engine's deployment, which names it in reports and events
+	header          string // the value of rankHeader that selects it; empty for none
+	remote          string // Mooncake's transfer parameters that name it
+
+	// Only these change.
+	suspectUntil  time.Time // under the fleet's lock
+	refusesAborts atomic.Bool
+}
+
+// runEnd is the cause with which a rank's life ends.
+type runEnd struct {
+	lastSeen time.Time // the start of the run's last successful health check
+	replaced bool      // another run already answers at its address
+}
+
+func (*runEnd) Error() string { return "the instance has died or restarted" }
+
+// beginRun records that an engine has started, with the engine ids of its ranks.
+func (f *fleet) beginRun(ctx context.Context, e *engine, identity []string) {
+	e.life, e.kill = context.WithCancelCause(ctx)
+	e.identity, e.strikes, e.suspectUntil = identity, 0, time.Time{}
+}
+
+// endRun forgets an engine's ranks with their caches, and ends the attempts that wait for them.
+func (f *fleet) endRun(e *engine, replaced bool) {
+	if e.identity != nil {
+		f.setRanks(e, nil)
+		e.kill(&runEnd{e.passed, replaced})
+		e.identity = nil
+	}
+}
+
+// rankNumbers returns the numbers of the ranks among which the proxy chooses, given those that the engine has reported.
+func (e *engine) rankNumbers(reported []int) []int {
+	mooncake := e.identity[0] != ""
+	switch {
+	case e.role == policy.Decode || len(reported) == 0 && !mooncake:
+		return []int{0}
+	case mooncake && len(reported) != len(e.identity):
+		return upTo(len(e.identity))
+	}
+	return reported
+}
+
+func upTo(n int) []int {
+	numbers := make([]int, n)
+	for i := range numbers {
+		numbers[i] = i
+	}
+	return numbers
+}
+
+// setRanks gives an engine the ranks of some numbers, unless it has them. Requests on the earlier ones go on.
+func (f *fleet) setRanks(e *engine, numbers []int) {
+	if slices.EqualFunc(e.ranks, numbers, func(r *rank, number int) bool { return r.number == number }) {
+		return
+	}
+	for _, r := range e.ranks {
+		f.scheduler.Remove(r.instance)
+		delete(f.ranks, r.instance)
+		e.unsubscribe()
+	}
+	var subscribed context.Context
+	subscribed, e.unsubscribe = context.WithCancel(e.life)
+	e.ranks = nil
+	for i, number := range numbers {
+		r, name := &rank{engine: e, life: e.life, index: i, siblings: len(numbers), number: number}, e.URL
+		if r.siblings > 1 {
+			r.header = strconv.Itoa(i)
+			name += "#" + r.header
+		}
+		if e.identity[0] != "" {
+			r.header, r.remote = strconv.Itoa(i), remoteFields(e, e.identity[i])
+		}
+		r.instance = f.scheduler.Add(name, e.role)
+		e.ranks, f.ranks[r.instance] = append(e.ranks, r), r
+		if e.Events != 0 && e.role != policy.Decode {
+			f.tasks.Go(func() { kvevents.Subscribe(subscribed, r.publishers(), &eventSink{fleet: f, instance: r.instance}) })
+		}
+	}
+}
+
+// publishers returns where a rank's events may be. An engine adds the rank's number to the ports that it was given. If a server's
+// ranks do not begin at 0, the instance's URL may have either those ports or the first rank's.
+func (r *rank) publishers() []kvevents.Publisher {
+	at := func(offset, only int) kvevents.Publisher {
+		address := func(port int) string {
+			if port == 0 {
+				return ""
+			}
+			return net.JoinHostPort(r.engine.Host, strconv.Itoa(port+offset))
+		}
+		return kvevents.Publisher{Address: address(r.engine.Events), Replay: address(r.engine.Replay), Rank: only}
+	}
+	if r.index == r.number {
+		return []kvevents.Publisher{at(r.index, kvevents.AnyRank)}
+	}
+	return []kvevents.Publisher{at(r.index, r.number), at(r.number, r.number)}
+}
+
+// eventSink feeds an instance's index.
+type eventSink struct {
+	fleet    *fleet
+	instance *policy.Instance
+	warned   time.Time
+}
+
+func (s *eventSink) Reset(connected bool) {
+	s.fleet.mu.Lock()
+	defer s.fleet.mu.Unlock()
+	s.instance.Index.Reset(connected)
+}
+
+func (s *eventSink) Apply(events []prefix.Event) {
+	for i := range events {
+		s.fleet.mu.Lock()
+		applied := s.instance.Index.Apply(&events[i])
+		s.fleet.mu.Unlock()
+		s.fleet.metrics.events.WithLabelValues(either(applied, "applied", "ignored")).Inc()
+	}
+}
+
+func (s *eventSink) Gap(recovered bool) {
+	s.fleet.metrics.gaps.WithLabelValues(either(recovered, "replayed", "reset")).Inc()
+}
+
+func (s *eventSink) Failed(err error) {
+	if time.Since(s.warned) > time.Minute {
+		s.warned = time.Now()
+		s.fleet.cfg.Log.Warn("cannot follow KV events", "instance", s.instance.Name, "error", err)
+	}
+}

@@ -1,0 +1,225 @@
+package proxy
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/tidwall/gjson"
+	"go.uber.org/goleak"
+
+	"github.com/serry-project/serry/internal/proxy/discover"
+	"github.com/serry-project/serry/internal/proxy/mockengine"
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const (
+	P, D     = policy.Prefill, policy.Decode
+	patience = time.Minute
+
+	whole    = `{"model":"mock","prompt":"hello","max_tokens":3}`
+	streamed = `{"model":"mock","prompt":"hello","max_tokens":3,"stream":true}`
+)
+
+// seen is a request that an engine has got.
+type seen struct {
+	header http.Header
+	body   gjson.Result
+}
+
+// server is a mock engine whose completions can be watched and replaced.
+type server struct {
+	*httptest.Server
+	mu     sync.Mutex
+	engine mockengine.Engine
+	seen   []seen
+	fault  http.HandlerFunc
+	pages  map[string]string // answers that replace the engine's, by path
+	vllm   *mockVLLM         // if set, it serves instead of the engine
+}
+
+func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	body, _ := io.ReadAll(r.Body)
+	r.Body = io.NopCloser(bytes.NewReader(body))
+	s.mu.Lock()
+	vllm, engine, fault, completion := s.vllm, s.engine, s.fault, r.Method != "GET" && !strings.HasSuffix(r.URL.Path, "tokenize")
+	page, replaced := s.pages[r.URL.Path]
+	if completion {
+		s.seen = append(s.seen, seen{r.Header, gjson.ParseBytes(body)})
+	}
+	s.mu.Unlock()
+	if replaced {
+		_, _ = io.WriteString(w, page)
+	} else if completion && fault != nil {
+		fault(w, r)
+	} else if vllm != nil {
+		vllm.ServeHTTP(w, r)
+	} else {
+		engine.ServeHTTP(w, r)
+	}
+}
+
+func (s *server) change(f func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f()
+}
+
+func (s *server) fail(h http.HandlerFunc) { s.change(func() { s.fault = h }) }
+
+func (s *server) serve(path, page string) { s.change(func() { s.pages[path] = page }) }
+
+func (s *server) requests() (all []seen) {
+	s.change(func() { all = s.seen })
+	return all
+}
+
+func hang(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }
+func crash(http.ResponseWriter, *http.Request)    { panic(http.ErrAbortHandler) }
+
+func answer(status int, kind, body string) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", kind)
+		w.Header().Set("X-Engine", "yes")
+		w.WriteHeader(status)
+		_, _ = io.WriteString(w, body)
+	}
+}
+
+// rig is a proxy in front of mock engines.
+type rig struct {
+	t       *testing.T
+	proxy   *Proxy
+	url     string
+	client  *http.Client
+	engines []*server
+}
+
+func start(t *testing.T, change func(*Config), roles ...policy.Role) *rig {
+	r, cfg, fabric := &rig{t: t}, Defaults(), new(mockengine.Fabric)
+	cfg.ProbeInterval, cfg.AdminOpen, cfg.Policy.MaxError = 20*time.Millisecond, true, 1 // a busy host must not cause a fallback
+	for _, role := range roles {
+		s := &server{pages: map[string]string{}}
+		s.Server = httptest.NewUnstartedServer(s)
+		s.engine = mockengine.Engine{Fabric: fabric, Role: role, ID: "first", Port: s.Listener.Addr().(*net.TCPAddr).Port}
+		s.Start()
+		t.Cleanup(s.Close)
+		r.engines = append(r.engines, s)
+		cfg.Sources = append(cfg.Sources, Source{role, discover.Target{URL: s.URL, Host: "127.0.0.1", Bootstrap: s.engine.Port}})
+	}
+	if change != nil {
+		change(&cfg)
+	}
+	r.proxy = New(cfg)
+	front := httptest.NewUnstartedServer(nil)
+	front.Config = r.proxy.Server()
+	front.Config.ReadHeaderTimeout = patience // a test's short ClientTimeout is for bodies and answers
+	front.Start()
+	r.url, r.client = front.URL, front.Client()
+	r.client.Timeout = patience
+	t.Cleanup(func() {
+		front.Close()
+		r.proxy.Close()
+		require.Empty(t, r.get("/instances").Get("#(requests!=0)#").Array())
+		require.True(t, r.proxy.buffered.TryAcquire(cfg.MaxBuffered) && r.proxy.requests.TryAcquire(cfg.MaxRequests), "all limits are released")
+	})
+	r.until(func() bool { return len(r.proxy.fleet.healthy()) == len(roles) })
+	return r
+}
+
+func (r *rig) until(condition func() bool) {
+	r.t.Helper()
+	require.Eventually(r.t, condition, patience, 5*time.Millisecond)
+}
+
+// get calls a route without the network.
+func (r *rig) get(path string) gjson.Result {
+	w := httptest.NewRecorder()
+	request := httptest.NewRequest("GET", r.url+path, nil)
+	request.Header.Set("Authorization", "Bearer "+r.proxy.cfg.AdminToken)
+	r.proxy.ServeHTTP(w, request)
+	return gjson.Result{Type: gjson.JSON, Raw: w.Body.String()}
+}
+
+type reply struct {
+	*http.Response
+	text string
+}
+
+func (r *rig) open(ctx context.Context, method, path, body string, header ...string) (*http.Response, error) {
+	request, err := http.NewRequestWithContext(ctx, method, r.url+path, strings.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	for i := 0; i < len(header); i += 2 {
+		request.Header.Set(header[i], header[i+1])
+	}
+	return r.client.Do(request)
+}
+
+func (r *rig) do(method, path, body string, header ...string) reply {
+	r.t.Helper()
+	response, err := r.open(r.t.Context(), method, path, body, header...)
+	require.NoError(r.t, err)
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	require.NoError(r.t, err)
+	return reply{response, string(text)}
+}
+
+func (r *rig) post(body string, header ...string) reply {
+	r.t.Helper()
+	return r.do("POST", "/v1/completions", body, header...)
+}
+
+// background sends a request, whose answer nobody reads, until the result is called.
+func (r *rig) background(body string) (leave func()) {
+	ctx, cancel := context.WithCancel(r.t.Context())
+	go func() { _, _ = r.open(ctx, "POST", "/v1/completions", body) }()
+	return cancel
+}
+
+// served checks that a reply has three tokens, and returns the explanation of its last attempt.
+func (r *rig) served(a reply) gjson.Result {
+	r.t.Helper()
+	require.Equal(r.t, http.StatusOK, a.StatusCode, a.text)
+	if strings.HasPrefix(a.Header.Get("Content-Type"), "text/event-stream") {
+		require.Equal(r.t, 3, strings.Count(a.text, `"text":"x"`), a.text)
+		require.True(r.t, strings.HasSuffix(a.text, "\n\ndata: [DONE]\n\n"), a.text)
+	} else {
+		require.Equal(r.t, "xxx", gjson.Get(a.text, "choices.0.text").Str, a.text)
+	}
+	path := "/decisions/" + a.Header.Get(requestIDHeader)
+	r.until(func() bool { return r.get(path).Get("status").Exists() })
+	return r.get(path).Get("attempts|@reverse|0")
+}
+
+func (r *rig) refused(a reply, status int, code string) {
+	r.t.Helper()
+	require.Equal(r.t, status, a.StatusCode, a.text)
+	require.Equal(r.t, code, gjson.Get(a.text, "error.code").Str, a.text)
+	require.NotEmpty(r.t, gjson.Get(a.text, "error.message").Str)
+	require.NotContains(r.t, a.text, "127.0.0.1", "clients do not learn the engines' addresses")
+}
+
+// each runs a test for each protocol, with and without streaming.
+func each(t *testing.T, test func(t *testing.T, protocol func(*Config), body string)) {
+	for _, p := range Protocols {
+		for name, body := range map[string]string{"whole": whole, "streamed": streamed} {
+			t.Run(string(p)+"/"+name, func(t *testing.T) {
+				t.Parallel()
+				test(t, func(c *Config) { c.Protocol = p }, body)
+			})
+		}
+	}
+}

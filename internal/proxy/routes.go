@@ -1,0 +1,118 @@
+package proxy
+
+import (
+	"crypto/subtle"
+	"encoding/json"
+	"net"
+	"net/http"
+	"strings"
+
+	"github.com/serry-project/serry/internal/proxy/discover"
+)
+
+func (p *Proxy) routes() {
+	handle := func(method, path string, handler http.HandlerFunc) {
+		p.mux.Handle(method+" "+path, handler)
+		p.mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Allow", method)
+			p.writeFailure(w, r, fail(http.StatusMethodNotAllowed, "method_not_allowed", "use %s for this path", method))
+		})
+	}
+	var served []string
+	forClients := func(method, path string, handler http.HandlerFunc) {
+		handle(method, path, p.withKey(handler))
+		p.mux.Handle("OPTIONS "+path, p.limited(p.preflight))
+		if !strings.Contains(path, "{") {
+			served = append(served, path)
+		}
+	}
+	for _, a := range apis {
+		forClients("POST", a.path, func(w http.ResponseWriter, r *http.Request) { p.serve(a, w, r) })
+	}
+	forClients("GET", "/v1/models", p.limited(p.models))
+	forClients("GET", "/v1/models/{name...}", p.limited(p.models))
+	forClients("GET", "/v1/responses/{id}", p.limited(p.storedResponse))
+	forClients("POST", "/v1/responses/{id}/cancel", p.limited(p.storedResponse))
+	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"status": "ok"}) })
+	handle("GET", "/readyz", p.readyz)
+	handle("GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP)
+	handle("GET", "/instances", p.admin(func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, p.fleet.status()) }))
+	handle("POST", "/instances/drain", p.admin(p.drain))
+	handle("POST", "/instances/resume", p.admin(p.drain))
+	handle("GET", "/decisions/{id...}", p.admin(p.explain))
+	p.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		p.writeFailure(w, r, fail(http.StatusNotFound, "not_found", "unknown path: this proxy serves %s", strings.Join(served, ", ")))
+	})
+}
+
+// limited returns a handler whose requests count towards MaxRequests.
+func (p *Proxy) limited(answer func(http.ResponseWriter, *http.Request) *failure) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if !p.requests.TryAcquire(1) {
+			p.writeFailure(w, r, overloaded("requests"))
+			return
+		}
+		defer p.requests.Release(1)
+		if f := p.blameOwnKey(answer(w, r)); f != nil {
+			p.writeFailure(w, r, f)
+		}
+	}
+}
+
+func writeJSON(w http.ResponseWriter, value any) {
+	w.Header().Set("Content-Type", "application/json")
+	encoder := json.NewEncoder(w)
+	encoder.SetIndent("", "  ")
+	_ = encoder.Encode(value)
+}
+
+func (p *Proxy) readyz(w http.ResponseWriter, r *http.Request) {
+	if p.stopping.Load() || !p.fleet.ready() {
+		p.writeFailure(w, r, p.noInstance())
+		return
+	}
+	writeJSON(w, map[string]string{"status": "ready"})
+}
+
+// admin guards the routes that show the engines' addresses or change the routing. Without a token, a web page must not reach
+// them through a browser on this host.
+func (p *Proxy) admin(next http.HandlerFunc) http.HandlerFunc {
+	origins := http.NewCrossOriginProtection()
+	return func(w http.ResponseWriter, r *http.Request) {
+		given, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
+		switch token := p.cfg.AdminToken; {
+		case token != "" && subtle.ConstantTimeCompare([]byte(given), []byte(token)) != 1:
+			w.Header().Set("WWW-Authenticate", "Bearer")
+			p.writeFailure(w, r, fail(http.StatusUnauthorized, "admin_token", "send the proxy's SERRY_ADMIN_TOKEN as a bearer token"))
+		case token == "" && (!p.cfg.AdminOpen || !localName(r.Host) || origins.Check(r) != nil):
+			p.writeFailure(w, r, fail(http.StatusForbidden, "admin_token", "without SERRY_ADMIN_TOKEN, the admin routes work only if the proxy listens on loopback"))
+		default:
+			next(w, r)
+		}
+	}
+}
+
+func localName(host string) bool {
+	if name, _, err := net.SplitHostPort(host); err == nil {
+		host = name
+	}
+	return host == "localhost" || net.ParseIP(strings.Trim(host, "[]")).IsLoopback()
+}
+
+func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {
+	r.Body = http.MaxBytesReader(w, r.Body, 4096)
+	source, err := discover.Parse(r.FormValue("url"), 0)
+	if err != nil || !p.fleet.drain(source.String(), strings.HasSuffix(r.URL.Path, "/drain")) {
+		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
+		return
+	}
+	writeJSON(w, p.fleet.status())
+}
+
+func (p *Proxy) explain(w http.ResponseWriter, r *http.Request) {
+	if text := p.decisions.find(r.PathValue("id")); text != nil {
+		writeJSON(w, text)
+		return
+	}
+	p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_request", "none of the last %d requests has this id", keptDecisions))
+}

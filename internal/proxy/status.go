@@ -1,0 +1,59 @@
+package proxy
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+// instanceStatus is a row of /instances, and the source of the gauges.
+type instanceStatus struct {
+	Instance     string      `json:"instance"`
+	URL          string      `json:"url"`
+	Role         policy.Role `json:"role"`
+	Models       []string    `json:"models,omitempty"` // with its adapters
+	Ready        bool        `json:"ready"`
+	Draining     bool        `json:"draining"`
+	Suspect      bool        `json:"suspect"`
+	Problem      string      `json:"problem,omitempty"`
+	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
+	Queued       int         `json:"queued"`
+	Decoding     int         `json:"decoding"`
+	ReportsLoad  bool        `json:"reports_load"`
+	Others       int         `json:"other_requests"`
+	Backlog      float64     `json:"backlog_s"`
+	CachedTokens int         `json:"cached_tokens"`
+	Events       bool        `json:"events"`
+	Unconfirmed  float64     `json:"unconfirmed_prompts_ratio"`
+	PrefillError float64     `json:"prefill_model_error"`
+	StepError    float64     `json:"decode_model_error"`
+}
+
+func (f *fleet) status() []instanceStatus {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	all := []instanceStatus{}
+	for _, e := range f.engines {
+		s := instanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.draining || e.listed == 0, Requests: e.requests}
+		s.Models, s.ReportsLoad = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports
+		if e.problem != nil {
+			s.Problem = e.problem.Error()
+		}
+		if len(e.ranks) == 0 {
+			all = append(all, s)
+		}
+		for _, r := range e.ranks {
+			in := r.instance
+			s.Instance, s.Suspect, s.Queued, s.Decoding, s.Backlog = in.Name, in.Suspect, in.Queued(), in.Decoding(), in.Backlog(f.now())
+			s.CachedTokens, s.Events = in.Index.Len()*f.cfg.Policy.Block, in.Index.Fed()
+			s.Unconfirmed, s.Others = in.Index.Unconfirmed(f.now()), in.Others()
+			s.PrefillError, s.StepError = in.PrefillModel.Error(), in.StepModel.Error()
+			all = append(all, s)
+		}
+	}
+	slices.SortStableFunc(all, func(a, b instanceStatus) int {
+		return cmp.Or(cmp.Compare(b.Role, a.Role), cmp.Compare(a.Instance, b.Instance))
+	})
+	return all
+}

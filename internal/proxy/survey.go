@@ -1,0 +1,124 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/load"
+	"github.com/serry-project/serry/internal/proxy/policy"
+)
+
+// surveyChecks is the number of health checks after which an engine is asked again for its models, and for a load that it has not
+// reported.
+const surveyChecks = 10
+
+// survey is what the health checks of one engine learn besides its health. Only their goroutine uses it.
+type survey struct {
+	checks  int
+	silent  bool        // the engine gave no load when it was last asked
+	numbers []int       // of the engine's data-parallel ranks; nil while they are unknown
+	load    []load.Rank // from the latest check; nil if the engine has reported none
+	own     []int       // the proxy's requests on each rank just before that report
+}
+
+// update asks a healthy engine. fresh says that another server may have taken its address.
+func (s *survey) update(ctx context.Context, f *fleet, e *engine, fresh bool) {
+	if fresh {
+		*s = survey{}
+	}
+	due := s.checks%surveyChecks == 0
+	s.checks++
+	if due {
+		f.readModels(ctx, e)
+	}
+	sglang := f.isSGLang(e)
+	if sglang && (fresh || due && s.numbers == nil) { // this waits for the scheduler, so it is not repeated
+		if info, err := f.get(ctx, e.URL+"/server_info", true); err == nil {
+			s.numbers = upTo(load.SGLangRanks(info))
+		}
+	}
+	if !due && s.silent {
+		return
+	}
+	defer func() { s.silent = s.load == nil }()
+	s.own = f.ownRequests(e)
+	if sglang {
+		body, _ := f.get(ctx, e.URL+"/v1/loads?include=core", true)
+		s.load = load.SGLang(body)
+		if n := len(s.load); n > 0 && s.load[n-1].Number >= len(s.numbers) {
+			s.numbers = upTo(s.load[n-1].Number + 1)
+		}
+		return
+	}
+	body, _ := f.get(ctx, e.URL+"/metrics", true)
+	if s.load = load.VLLM(body); s.load != nil {
+		s.numbers = make([]int, len(s.load))
+		for i, r := range s.load {
+			s.numbers[i] = r.Number
+		}
+	}
+}
+
+func (f *fleet) isSGLang(e *engine) bool { return f.cfg.Protocol == SGLang || e.sglang.Load() }
+
+func (f *fleet) ownRequests(e *engine) []int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	own := make([]int, len(e.ranks))
+	for i, r := range e.ranks {
+		own[i] = r.instance.Own()
+	}
+	return own
+}
+
+// reportLoad tells the scheduler an engine's load. Without a report, only the proxy's own requests count. The caller holds the lock.
+func (f *fleet) reportLoad(e *engine, s *survey) {
+	e.reports = s.load != nil
+	for i, r := range e.ranks {
+		running, waiting, own := 0, 0, r.instance.Own()
+		for _, l := range s.load {
+			if l.Number == r.number || r.siblings == 1 {
+				running, waiting = running+l.Running, waiting+l.Waiting
+			}
+		}
+		if i < len(s.own) {
+			own = max(own, s.own[i])
+		}
+		f.scheduler.Report(f.now(), r.instance, running, waiting, own)
+	}
+}
+
+// readModels learns an engine's models and adapters, and whether it is SGLang or a plain vLLM instance.
+func (f *fleet) readModels(ctx context.Context, e *engine) {
+	body, err := f.get(ctx, e.URL+"/v1/models", true)
+	owner := gjson.GetBytes(body, "data.0.owned_by").Str
+	vllm := owner == "vllm"
+	if err != nil && e.role == policy.Plain { // the list may need a key that only clients have; vLLM's /version does not
+		version, _ := f.get(ctx, e.URL+"/version", false)
+		vllm = gjson.GetBytes(version, "version").Type == gjson.String
+	}
+	var models, adapters []string
+	for _, model := range gjson.GetBytes(body, "data").ForEach {
+		if id := model.Get("id").Str; model.Get("parent").Type == gjson.String {
+			adapters = append(adapters, id)
+		} else {
+			models = append(models, id)
+		}
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	refused := errors.Is(err, errKey)
+	if refused && !e.refusesKey {
+		f.cfg.Log.Warn("cannot read an instance's models, so it may get requests for any model", "role", e.role, "error", err)
+	}
+	e.refusesKey = refused
+	if err == nil {
+		e.offer.Models, e.offer.Adapters = models, adapters
+		e.sglang.Store(owner == "sglang")
+	}
+	if err == nil || vllm {
+		e.vllm = vllm && e.role == policy.Plain
+	}
+}

@@ -1,0 +1,207 @@
+package peernet
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"sync"
+
+	"github.com/serry-project/serry/internal/transport/region"
+	"github.com/serry-project/serry/internal/transport/rma"
+)
+
+// ChannelConfig describes one user of an endpoint.
+type ChannelConfig struct {
+	ID      [16]byte    // equal in all processes that talk to each other
+	Key     []byte      // every connection proves it
+	Name    string      // of this side, for errors and logs
+	TLS     *tls.Config // if set, TCP connections must use it, in both directions
+	OnlyTCP bool        // calls and one-sided access use TCP also within a host
+	RMA     rma.Options // the channel closes RMA.Rails
+	// Served, if set, returns the counters for what a peer moves over one connection to this channel's regions, or nil.
+	Served func(from Address) *rma.Counters
+
+	// The rest is for an owner with streams of its own.
+
+	Session [16]byte // Address.Session (default: random)
+	// BySession refuses diallers that do not know the session. Several such channels of an endpoint may have one ID.
+	BySession bool
+	// Info reaches the other side of every stream, at most 4 KiB.
+	Info []byte
+	// Streams has a handler for each kind of stream that peers may open. A handler owns the connection, and may block. Close
+	// closes the connections of handlers that still run.
+	Streams map[Kind]func(*Stream)
+	// Admit may refuse such a stream before the key is proved. session is what the dialler claims to be.
+	Admit func(kind Kind, session [16]byte) error
+}
+
+const maxInfo = 4 << 10
+
+// Channel is one user's share of an endpoint: its credentials, handlers, regions and connections. It is safe for concurrent use.
+type Channel struct {
+	credentials
+	e       *Endpoint
+	cfg     ChannelConfig
+	tasks   *tasks
+	calls   *server
+	regions *region.Table
+	rma     *rma.Server
+	closing sync.Once
+
+	mu         sync.Mutex
+	peers      map[*Peer]struct{}   // nil after Close
+	initiators map[*Stream]struct{} // the connections of one-sided access to this channel
+}
+
+// OpenChannel adds a channel, which accepts connections at once.
+func (e *Endpoint) OpenChannel(cfg ChannelConfig) (*Channel, error) {
+	if len(cfg.Name) > maxName {
+		return nil, fmt.Errorf("a name of %d bytes: the limit is %d", len(cfg.Name), maxName)
+	}
+	if len(cfg.Info) > maxInfo {
+		return nil, fmt.Errorf("a description of %d bytes: the limit is %d", len(cfg.Info), maxInfo)
+	}
+	cfg.TLS, cfg.RMA.Log = channelTLS(cfg.TLS, cfg.ID), cmp.Or(cfg.RMA.Log, e.log)
+	addr := e.addr
+	addr.Session, addr.Name, addr.OnlyTCP = cmp.Or(cfg.Session, random()), cfg.Name, cfg.OnlyTCP
+	c := &Channel{
+		credentials: newCredentials(cfg.ID, cfg.Key, addr, cfg.Info),
+		e:           e, cfg: cfg, tasks: newTasks(), regions: region.NewTable(), peers: map[*Peer]struct{}{}, initiators: map[*Stream]struct{}{},
+	}
+	c.calls, c.rma = newServer(c.tasks), rma.NewServer(c.regions, cfg.RMA)
+	if err := e.add(c); err != nil {
+		c.rma.Close()
+		return nil, err
+	}
+	return c, nil
+}
+
+// Address is the endpoint's address with this channel's session, name and options.
+func (c *Channel) Address() Address { return c.addr }
+
+// Regions holds the memory that peers of this channel can access.
+func (c *Channel) Regions() *region.Table { return c.regions }
+
+// Server serves the Regions.
+func (c *Channel) Server() *rma.Server { return c.rma }
+
+// EngineChannel is the channel ID of all transfer engines, so an endpoint has at most one.
+var EngineChannel = [16]byte([]byte("serry transfer 1"))
+
+// EngineRegions returns the memory that is registered with the endpoint's transfer engine, or nil if it has none.
+func (e *Endpoint) EngineRegions() *region.Table {
+	if c, err := e.find(EngineChannel, [16]byte{}); err == nil {
+		return c.regions
+	}
+	return nil
+}
+
+// Handle sets the handler of a method. Requests that arrive in the first second of a channel wait for their handler to be set.
+func (c *Channel) Handle(method uint16, fn Handler) { c.calls.handle(method, fn) }
+
+// Close ends this channel's peers and connections, and waits for its handlers, so a handler must not call it. It is idempotent.
+func (c *Channel) Close() error {
+	c.closing.Do(func() {
+		last := c.e.remove(c)
+		c.mu.Lock()
+		peers := c.peers
+		c.peers = nil
+		c.mu.Unlock()
+		for p := range peers {
+			_ = p.Close()
+		}
+		c.rma.Close()
+		c.tasks.stop(errChannelClosed)
+		c.cfg.RMA.Rails.Close()
+		c.calls.forgetAll()
+		if last {
+			c.e.shutDown()
+		}
+	})
+	return nil
+}
+
+var errChannelClosed = closedError("the connection to the peer was closed by this process")
+
+// OpenStream authenticates a connection from Dial to a session of this channel's ID. It ends with ctx, and closes the connection
+// if it fails.
+func (c *Channel) OpenStream(ctx context.Context, conn net.Conn, kind Kind, session [16]byte) (*Stream, error) {
+	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
+	return c.openStream(ctx, conn, kind, session, host)
+}
+
+func (c *Channel) openStream(ctx context.Context, conn net.Conn, kind Kind, want [16]byte, serverName string) (*Stream, error) {
+	if _, tcp := conn.(*net.TCPConn); tcp && c.cfg.TLS != nil {
+		secure, err := dialTLS(ctx, conn, c.cfg.TLS, serverName)
+		if err != nil {
+			_ = conn.Close()
+			return nil, err
+		}
+		conn = secure
+	}
+	s := newStream(c.tasks.ctx, conn)
+	s.Kind = kind
+	if err := s.open(ctx, &c.credentials, want); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// admit decides on a stream whose hello has named this channel.
+func (c *Channel) admit(s *Stream, session [16]byte, usedTLS *tls.Config) error {
+	_, unix := s.Conn.(*net.UnixConn)
+	switch builtIn := s.Kind == kindCalls || s.Kind == kindRMA; {
+	case !unix && usedTLS != c.cfg.TLS:
+		return refusal(Mismatch, "only one side is set to use TLS")
+	case builtIn && unix && c.cfg.OnlyTCP:
+		return refusal(Declined, "it is set to use only TCP")
+	case builtIn:
+		return nil
+	case c.cfg.Streams[s.Kind] == nil:
+		return refusal(Declined, "it has no streams of kind %d", s.Kind)
+	case c.cfg.Admit != nil:
+		return c.cfg.Admit(s.Kind, session)
+	}
+	return nil
+}
+
+// serve passes an authenticated stream to its handler.
+func (c *Channel) serve(s *Stream) {
+	c.tasks.serve(s.Conn, func() {
+		switch s.Kind {
+		case kindCalls:
+			c.calls.serve(s)
+		case kindRMA:
+			c.serveRMA(s)
+		default:
+			c.cfg.Streams[s.Kind](s)
+		}
+	})
+}
+
+func (c *Channel) serveRMA(s *Stream) {
+	var counters *rma.Counters
+	if c.cfg.Served != nil {
+		counters = c.cfg.Served(s.Peer)
+	}
+	c.mu.Lock()
+	c.initiators[s] = struct{}{}
+	c.mu.Unlock()
+	c.rma.ServeCounted(s.Conn, cmp.Or(counters, new(rma.Counters)))
+	c.mu.Lock()
+	delete(c.initiators, s)
+	c.mu.Unlock()
+}
+
+// Disconnect ends the connections over which a session of another process accesses this channel's regions.
+func (c *Channel) Disconnect(session [16]byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for s := range c.initiators {
+		if s.Peer.Session == session {
+			abort(s.Conn)
+		}
+	}
+}

@@ -1,0 +1,226 @@
+package peernet
+
+import (
+	"cmp"
+	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/tls"
+	"errors"
+	"net"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/codec"
+)
+
+// The handshake between a dialler D and an acceptor A:
+//
+//	hello  D->A   kind, channel id, own session, the session or endpoint that is wanted, whether there is a key, name, challenge
+//	hello  A->D   the same from the other side
+//	proof  D->A   HMAC-SHA256(key, "dialler" + both hellos + claim), claim: own Address and ChannelConfig.Info
+//	proof  A->D   the same for "acceptor"
+
+// HandshakeTime is how long a handshake may take, from the first byte to the last.
+const HandshakeTime = 5 * time.Second
+
+// firstWord is how long an accepted connection may stay silent.
+const firstWord = 2 * time.Second
+
+type hello struct {
+	kind                   Kind
+	channel, session, want [16]byte
+	keyed                  bool
+	name                   string
+	challenge              [32]byte
+}
+
+func (h *hello) encode() []byte {
+	var e codec.Encoder
+	e.U8(uint8(h.kind))
+	e.ID(h.channel)
+	e.ID(h.session)
+	e.ID(h.want)
+	e.Bool(h.keyed)
+	e.Text(h.name)
+	return append(e, h.challenge[:]...)
+}
+
+func (h *hello) decode(b []byte) error {
+	d := codec.Decoder{Rest: b}
+	h.kind, h.channel, h.session, h.want, h.keyed, h.name = Kind(d.U8()), d.ID(), d.ID(), d.ID(), d.Bool(), d.Text()
+	copy(h.challenge[:], d.Take(32))
+	if !d.Complete() || len(h.name) > maxName {
+		return errors.New("malformed hello")
+	}
+	return nil
+}
+
+// credentials is what one side brings to its handshakes.
+type credentials struct {
+	id    [16]byte
+	key   []byte
+	addr  Address
+	claim []byte
+}
+
+func newCredentials(id [16]byte, key []byte, addr Address, info []byte) credentials {
+	var claim codec.Encoder
+	claim.Bytes(addr.Encode())
+	claim.Bytes(info)
+	return credentials{id: id, key: key, addr: addr, claim: claim}
+}
+
+// handshake is one side's state until both have proved the key.
+type handshake struct {
+	*Stream
+	own         *credentials
+	mine, other hello
+	hellos      []byte // the dialler's, then the acceptor's
+}
+
+func (h *handshake) sendHello(want [16]byte) error {
+	h.mine = hello{kind: h.Kind, channel: h.own.id, session: h.own.addr.Session, want: want, keyed: len(h.own.key) > 0, name: h.own.addr.Name}
+	_, _ = rand.Read(h.mine.challenge[:])
+	b := h.mine.encode()
+	h.hellos = append(h.hellos, b...)
+	return h.Send(msgHello, b)
+}
+
+func (h *handshake) receiveHello() error {
+	b, err := h.Receive(msgHello)
+	if err != nil {
+		return err
+	}
+	if err := h.other.decode(b); err != nil {
+		return refusal(Declined, "%s sent a %v", h.Stream, err)
+	}
+	h.hellos, h.name = append(h.hellos, b...), h.other.name
+	return nil
+}
+
+func (h *handshake) mac(role string, claim []byte) []byte {
+	m := hmac.New(sha256.New, h.own.key)
+	m.Write([]byte(role))
+	m.Write(h.hellos)
+	m.Write(claim)
+	return m.Sum(nil)
+}
+
+func (h *handshake) sendProof(role string) error {
+	return h.Send(msgProof, append(h.mac(role, h.own.claim), h.own.claim...))
+}
+
+func (h *handshake) receiveProof(role string) error {
+	b, err := h.Receive(msgProof)
+	if err != nil {
+		return err
+	}
+	if len(b) < sha256.Size || !hmac.Equal(b[:sha256.Size], h.mac(role, b[sha256.Size:])) {
+		return h.Refuse(h.wrongKey())
+	}
+	d := codec.Decoder{Rest: b[sha256.Size:]}
+	if h.Peer, err = ParseAddress(d.Bytes()); err != nil {
+		return h.Refuse(err)
+	}
+	if h.Info = d.Bytes(); !d.Complete() || h.Peer.Session != h.other.session {
+		return h.Refuse(refusal(Declined, "the address of %s belongs to another process", h.Stream))
+	}
+	return nil
+}
+
+func (h *handshake) wrongKey() error {
+	const advice = "set the same SERRY_SECRET on all ranks and engines"
+	mine, other := cmp.Or(h.mine.name, h.Conn.LocalAddr().String()), cmp.Or(h.other.name, h.Conn.RemoteAddr().String())
+	if h.mine.keyed == h.other.keyed {
+		return refusal(WrongKey, "authentication failed: %s has another key than %s; %s", other, mine, advice)
+	}
+	if h.other.keyed {
+		mine, other = other, mine
+	}
+	return refusal(WrongKey, "authentication failed: %s has no key, but %s has one; %s", other, mine, advice)
+}
+
+// open runs the dialler's side. It ends with ctx, and closes the connection if it fails.
+func (s *Stream) open(ctx context.Context, own *credentials, want [16]byte) error {
+	limit := HandshakeTime
+	if d, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(d))
+	}
+	s.Within(limit)
+	stop := context.AfterFunc(ctx, func() { expire(s.Conn) })
+	err := (&handshake{Stream: s, own: own}).dial(want)
+	if !stop() && err == nil {
+		err = context.Cause(ctx)
+	}
+	if err != nil {
+		abort(s.Conn)
+	}
+	return err
+}
+
+func (h *handshake) dial(want [16]byte) error {
+	if err := h.sendHello(want); err != nil {
+		return err
+	}
+	if err := h.receiveHello(); err != nil {
+		return err
+	}
+	if h.other.channel != h.mine.channel {
+		return refusal(NotHere, "%s belongs to another job", h.Stream)
+	}
+	if err := h.sendProof("dialler"); err != nil {
+		return err
+	}
+	if err := h.receiveProof("acceptor"); err != nil {
+		return err
+	}
+	if want != [16]byte{} && want != h.Peer.Session && want != h.Peer.Nonce {
+		return refusal(NotHere, "%s is process %x; process %x no longer listens there", h.Stream, h.Peer.Session, want)
+	}
+	h.ID, h.proved = h.mine.challenge, true
+	return nil
+}
+
+// accept runs the acceptor's side. usedTLS is the configuration under which the connection was made, if any. greeted is called
+// once the hello has named a channel.
+func (s *Stream) accept(e *Endpoint, usedTLS *tls.Config, greeted func()) (*Channel, error) {
+	h := &handshake{Stream: s}
+	if err := h.receiveHello(); final(err) {
+		return nil, s.Refuse(err) // its head names our version
+	} else if err != nil {
+		return nil, err
+	}
+	s.Within(HandshakeTime)
+	if _, err := PeerPID(s.Conn); err != nil {
+		return nil, s.Refuse(err)
+	}
+	c, err := e.find(h.other.channel, h.other.want)
+	if err != nil {
+		return nil, s.Refuse(err)
+	}
+	greeted()
+	s.ctx, s.Kind, s.ID, h.own = c.tasks.ctx, h.other.kind, h.other.challenge, &c.credentials
+	if err := c.admit(s, h.other.session, usedTLS); err != nil {
+		return nil, s.Refuse(err)
+	}
+	if err := h.sendHello(h.other.session); err != nil {
+		return nil, err
+	}
+	if err := h.receiveProof("dialler"); err != nil {
+		return nil, err
+	}
+	s.proved = true
+	return c, h.sendProof("acceptor")
+}
+
+// OpenGuestStream is Channel.OpenStream for a process without an endpoint. Only ID, Key and Name of cfg are used.
+func OpenGuestStream(ctx context.Context, conn net.Conn, cfg ChannelConfig, kind Kind, session [16]byte) (*Stream, error) {
+	own := newCredentials(cfg.ID, cfg.Key, Address{Session: random(), Name: cfg.Name}, nil)
+	s := newStream(ctx, conn)
+	s.Kind = kind
+	if err := s.open(ctx, &own, session); err != nil {
+		return nil, err
+	}
+	return s, nil
+}

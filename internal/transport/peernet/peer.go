@@ -1,0 +1,217 @@
+package peernet
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/transport/rma"
+)
+
+// connectTimeout bounds Connect if its context has no deadline.
+const connectTimeout = 10 * time.Second
+
+// Peer is the same channel in another process, or in this one. Every Peer has its own connections and must be closed, also after
+// Done. It is safe for concurrent use.
+type Peer struct {
+	c      *Channel
+	tasks  *tasks // its context ends with the peer
+	route  *router
+	client *client
+	start  sync.Once
+
+	mu     sync.Mutex
+	remote device.Remote
+	closed bool
+}
+
+// Peer returns the process with the given address, and never a later one at the same port. It connects at the first Call or Done.
+func (c *Channel) Peer(a Address) *Peer { return c.newPeer(newRouter(c, a, "")) }
+
+func (c *Channel) newPeer(r *router) *Peer {
+	p := &Peer{c: c, tasks: newTasks(), route: r}
+	p.client = newClient(p.tasks, r)
+	c.mu.Lock()
+	open := c.peers != nil
+	if open {
+		c.peers[p] = struct{}{}
+	}
+	c.mu.Unlock()
+	if !open {
+		_ = p.Close()
+	}
+	return p
+}
+
+// Connect returns whichever process listens at hostport now, which may be this one. The error wraps ErrAbsent, ErrProtocol,
+// ErrSecret, or the error of ctx if the process does not answer.
+func (c *Channel) Connect(ctx context.Context, hostport string) (*Peer, error) {
+	hostport = strings.TrimSpace(hostport)
+	host, _, err := net.SplitHostPort(hostport)
+	if err != nil {
+		return nil, fmt.Errorf("cannot connect to %q: want host:port, or [address]:port for IPv6", hostport)
+	}
+	if _, ok := ctx.Deadline(); !ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, connectTimeout)
+		defer cancel()
+	}
+	ctx, cancel := endWith(ctx, c.tasks.ctx)
+	defer cancel()
+	s, err := c.connect(ctx, hostport, host)
+	if err != nil {
+		return nil, fmt.Errorf("cannot connect to %s: %w", hostport, err)
+	}
+	_ = s.Conn.SetDeadline(time.Time{})
+	dialled := s.Conn.RemoteAddr().String()
+	r := newRouter(c, s.Peer, dialled)
+	r.serverName = host
+	first := attempt{path: r.paths[slices.IndexFunc(r.paths, func(p *path) bool { return p.address == dialled })], stream: s}
+	p := c.newPeer(r)
+	p.start.Do(func() { p.run(first) })
+	return p, nil
+}
+
+// connect repeats the handshake if it is cut short. A serry process does that when it is exiting or crowded, but a server that
+// hangs up every time speaks another protocol.
+func (c *Channel) connect(ctx context.Context, hostport, host string) (*Stream, error) {
+	for hangUps := 0; ; {
+		conn, err := Dial(ctx, "tcp", hostport)
+		if err == nil {
+			var s *Stream
+			if s, err = c.openStream(ctx, conn, kindCalls, [16]byte{}, host); err == nil {
+				return s, nil
+			}
+		}
+		switch {
+		case ctx.Err() != nil, errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, context.DeadlineExceeded):
+		case err != errHungUp && !hungUp(err):
+			return nil, err
+		case hangUps == 2:
+			return nil, refusal(Foreign, "it is not a serry process: it closes the connection instead of answering")
+		default:
+			hangUps++
+		}
+		if !pause(ctx, 10*time.Millisecond) {
+			return nil, fmt.Errorf("no answer: %w", context.Cause(ctx))
+		}
+	}
+}
+
+// endWith returns a context that also ends with other.
+func endWith(ctx, other context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	if other.Err() != nil {
+		cancel(context.Cause(other))
+	}
+	stop := context.AfterFunc(other, func() { cancel(context.Cause(other)) })
+	return ctx, func() { stop(); cancel(nil) }
+}
+
+// Address returns the peer's address, as its channel reports it once there has been a connection.
+func (p *Peer) Address() Address { return p.route.address() }
+
+// Call runs the peer's handler of a method at most once, and returns its response. The error is a *HandlerError, or wraps Err or
+// the error of ctx. Without a deadline in ctx, the call ends after 30 seconds. The request is copied.
+func (p *Peer) Call(ctx context.Context, method uint16, request []byte) ([]byte, error) {
+	p.watch()
+	return p.client.call(ctx, method, request)
+}
+
+// OpenStream opens a stream of a kind that the peer's channel handles, over the first path that answers. Its connection has no
+// deadline, and belongs to the caller.
+func (p *Peer) OpenStream(ctx context.Context, kind Kind) (*Stream, error) {
+	ctx, cancel := endWith(ctx, p.tasks.ctx)
+	defer cancel()
+	a := p.route.race(ctx, kind, nil)
+	return a.stream, a.err
+}
+
+func (p *Peer) watch() { p.start.Do(func() { p.run(attempt{}) }) }
+
+// run keeps a connection until the peer ends, beginning with that of first if it has one.
+func (p *Peer) run(first attempt) {
+	if !p.tasks.start(func() { p.client.run(first); p.closeRemote() }) && first.stream != nil {
+		abort(first.stream.Conn)
+	}
+}
+
+// Done is closed when the process has exited, restarted or closed the channel, and by Close. Silence never closes it.
+func (p *Peer) Done() <-chan struct{} {
+	p.watch()
+	return p.tasks.ctx.Done()
+}
+
+// Err is nil until Done is closed. Then it wraps device.ErrLost, or device.ErrClosed if this side ended it.
+func (p *Peer) Err() error { return context.Cause(p.tasks.ctx) }
+
+// Remote gives one-sided access to the regions of the peer's channel. It is the same on every call, and is closed when Done is.
+func (p *Peer) Remote() device.Remote {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.remote == nil {
+		if p.remote = p.newRemote(); p.closed {
+			_ = p.remote.Close()
+		}
+	}
+	return p.remote
+}
+
+func (p *Peer) newRemote() device.Remote {
+	a, own := p.Address(), &p.c.addr
+	if a.Session == own.Session || a.Session == [16]byte{} && a.Nonce == own.Nonce {
+		return rma.NewLocal(p.c.regions)
+	}
+	to := rma.Route{Peer: a.String()}
+	for _, path := range p.route.paths {
+		way := rma.Path{Name: path.address, Dial: func(ctx context.Context) (net.Conn, error) { return p.dialRMA(ctx, path) }}
+		if path.network == "unix" {
+			to.SameHost = &way
+		} else {
+			to.Network = append(to.Network, way)
+		}
+	}
+	return rma.NewRemote(to, p.c.cfg.RMA)
+}
+
+func (p *Peer) dialRMA(ctx context.Context, path *path) (net.Conn, error) {
+	ctx, cancel := endWith(ctx, p.tasks.ctx)
+	defer cancel()
+	s, err := p.route.open(ctx, path, kindRMA)
+	switch {
+	case err == nil:
+		return s.Conn, nil
+	case p.Err() != nil:
+		return nil, p.Err()
+	case final(err):
+		return nil, lostError{err}
+	}
+	return nil, err
+}
+
+func (p *Peer) closeRemote() {
+	p.mu.Lock()
+	remote := p.remote
+	p.closed = true
+	p.mu.Unlock()
+	if remote != nil {
+		_ = remote.Close()
+	}
+}
+
+// Close ends the peer's calls and connections. It is idempotent.
+func (p *Peer) Close() error {
+	p.tasks.stop(errChannelClosed)
+	p.closeRemote()
+	p.c.mu.Lock()
+	defer p.c.mu.Unlock()
+	delete(p.c.peers, p)
+	return nil
+}

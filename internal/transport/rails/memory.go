@@ -1,0 +1,364 @@
+package rails
+
+import (
+	"cmp"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/region"
+)
+
+// memory is the registrations of a table's regions. A piece of a region is pinned on a rail by Pin, or when a peer first asks for
+// it, and stays so exactly until its key is revoked. No registration outlives its memory, because none outlives a key.
+type memory struct {
+	table      *region.Table
+	hasWriters atomic.Bool // a piece has had one
+
+	mu     sync.RWMutex
+	bySlot []*pinned // by Key.ID; an entry is reused for the next key of its slot
+	byAddr []*pinned // those that Pin has made usable as local memory
+}
+
+// pinned is the registrations of one region.
+type pinned struct {
+	mu     sync.Mutex // held while pieces are registered; taken after memory.mu
+	key    device.Key // zero once it is revoked
+	bytes  []byte
+	gpu    *gpu.Device
+	access device.Access
+	pieces []piece
+
+	// Set by Pin, and constant while the region is in byAddr:
+	addr      uint64
+	writable  bool
+	preferred uint64
+	local     [][]rdma.Memory // by rail and piece; nil for a rail on which Pin has not pinned it
+	localOn   []*Rail         // by rail: whose domain local belongs to
+}
+
+type piece struct {
+	rail  *Rail
+	index uint64
+	rdma.Memory
+	writers lanes // on a shared endpoint: the lanes to which it has been granted, if it is writable
+}
+
+// Attach makes the Set serve the regions of a table. It is called once, before any other use of either.
+func (s *Set) Attach(t *region.Table) {
+	s.table = t
+	t.OnRevoke(s.revoke)
+	t.OnRekey(s.rekey)
+	t.OnOwnGPUMemory(func(k device.Key) { _ = s.Pin(k, true) }) // if that fails, it is staged
+}
+
+// find returns the locked entry of a valid key.
+func (m *memory) find(k device.Key) (*pinned, error) {
+	m.table.RLock()
+	b, access, err := m.table.Lookup(k)
+	var p *pinned
+	var d *gpu.Device
+	if err == nil {
+		d = m.table.GPU(k)
+		m.mu.Lock()
+		for uint64(len(m.bySlot)) <= k.ID {
+			m.bySlot = append(m.bySlot, nil)
+		}
+		if m.bySlot[k.ID] == nil {
+			m.bySlot[k.ID] = new(pinned)
+		}
+		p = m.bySlot[k.ID]
+		m.mu.Unlock()
+	}
+	m.table.RUnlock()
+	if err != nil {
+		return nil, err
+	}
+	// The key is checked again under the entry's lock, which a later revoke must take. The table's lock is not held while waiting
+	// for that, because registering takes long and would hold up all other regions.
+	p.mu.Lock()
+	if p.key != k {
+		if !m.table.Valid(k) {
+			p.mu.Unlock()
+			return nil, device.ErrKey
+		}
+		p.key, p.bytes, p.gpu, p.access = k, b, d, access
+	}
+	return p, nil
+}
+
+// piece returns the registration of a piece on an open rail, and makes it if there is none.
+func (p *pinned) piece(r *Rail, index uint64) (*piece, error) {
+	for i := range p.pieces {
+		if x := &p.pieces[i]; x.rail == r && x.index == index {
+			return x, nil
+		}
+	}
+	b := p.bytes[index<<r.limits.PieceShift:]
+	m, err := r.pin(b[:min(len(b), 1<<r.limits.PieceShift)], p.gpu, p.access, p.writable)
+	if err != nil {
+		return nil, err
+	}
+	p.pieces = append(p.pieces, piece{rail: r, index: index, Memory: m})
+	return &p.pieces[len(p.pieces)-1], nil
+}
+
+// Grant is what a peer needs to access one piece of a region.
+type Grant struct {
+	Size      uint64 // of the region
+	Access    device.Access
+	Addr, Key uint64 // of the piece; zero if the region has no such piece
+	Flush     bool   // writes to it must be followed by a flush of its GPU
+	Bounce    bool   // the rail does not reach its GPU, so it has no Addr and Key
+}
+
+// Grantee is the lane that asks for a grant.
+type Grantee struct {
+	Lane    uint64
+	Bounces bool // it knows Grant.Bounce, which earlier releases do not
+}
+
+// Grant pins a piece of a region on a rail that has made an End. The error is device.ErrKey or a PinError. d is the
+// region's GPU, if it has one.
+func (m *memory) Grant(r *Rail, to Grantee, k device.Key, index uint64) (_ Grant, d *gpu.Device, _ error) {
+	p, err := m.find(k)
+	if err != nil {
+		return Grant{}, nil, err
+	}
+	defer p.mu.Unlock()
+	g := Grant{Size: uint64(len(p.bytes)), Access: p.access, Flush: p.gpu != nil && p.gpu.NeedsFlush()}
+	if index > (g.Size-1)>>r.limits.PieceShift {
+		return g, p.gpu, nil
+	}
+	if to.Bounces && !r.reaches(p.gpu) {
+		r.warnOfDistance(p.gpu)
+		g.Flush, g.Bounce = false, true
+		return g, p.gpu, nil
+	}
+	if r.limits.shared {
+		p.unpinIf(func(x piece) bool { return x.writers.count >= maxWriters })
+	}
+	x, err := p.piece(r, index)
+	if err != nil {
+		return Grant{}, nil, err
+	}
+	if r.limits.shared && p.access&device.RemoteWrite != 0 {
+		m.hasWriters.Store(true)
+		x.writers.add(to.Lane)
+	}
+	g.Addr, g.Key = x.Addr, x.RemoteKey
+	return g, p.gpu, nil
+}
+
+// Pin pins a whole region on the rails that suit it, so that no peer waits for that, and so that local requests use it without a
+// copy. It must overlap no other such region. After an error the region is still pinned on the other rails.
+func (s *Set) Pin(k device.Key, writable bool) error {
+	p, err := s.find(k)
+	if err != nil {
+		return err
+	}
+	if p.local != nil {
+		p.mu.Unlock()
+		return nil
+	}
+	writable = writable && (p.gpu == nil || p.gpu.CanFlush())
+	p.addr, p.writable, p.preferred = cma.Addr(p.bytes), writable, s.prefer(p.bytes)
+	p.local, p.localOn = make([][]rdma.Memory, len(s.rails)), make([]*Rail, len(s.rails))
+	for i, r := range s.rails {
+		if p.preferred&r.Mask() != 0 && r.reaches(p.gpu) {
+			var failure error
+			p.localOn[i] = r.current()
+			p.local[i], failure = p.all(p.localOn[i])
+			err = cmp.Or(err, failure)
+		}
+	}
+	p.mu.Unlock()
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.table.Valid(k) { // otherwise revoke has run, or will not find it
+		s.byAddr = slices.Insert(s.byAddr, s.after(p.addr), p)
+	}
+	return err
+}
+
+// all pins every piece on a rail. If one fails, it unpins those that it has pinned, which no peer knows yet.
+func (p *pinned) all(r *Rail) (list []rdma.Memory, err error) {
+	if err := r.open(); err != nil {
+		return nil, err
+	}
+	before := len(p.pieces)
+	for index := range uint64(len(p.bytes)-1)>>r.limits.PieceShift + 1 {
+		x, err := p.piece(r, index)
+		if err != nil {
+			p.unpin(before)
+			return nil, err
+		}
+		list = append(list, x.Memory)
+	}
+	return list, nil
+}
+
+// unpin ends the registrations from pieces[first] on.
+func (p *pinned) unpin(first int) {
+	for _, x := range p.pieces[first:] {
+		x.rail.domain.Deregister(x.Memory)
+	}
+	p.pieces = p.pieces[:first]
+}
+
+// after returns the index of the first region in byAddr that ends after addr.
+func (m *memory) after(addr uint64) int {
+	low, high := 0, len(m.byAddr)
+	for low < high {
+		if mid := (low + high) / 2; m.byAddr[mid].addr+uint64(len(m.byAddr[mid].bytes)) <= addr {
+			low = mid + 1
+		} else {
+			high = mid
+		}
+	}
+	return low
+}
+
+// Unlist ends the use of a region as local memory by requests that are posted from now on. Its owner then drains the others, and
+// revokes the key.
+func (m *memory) Unlist(k device.Key) { m.unlist(k) }
+
+func (m *memory) unlist(k device.Key) *pinned {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if k.ID >= uint64(len(m.bySlot)) {
+		return nil
+	}
+	p := m.bySlot[k.ID]
+	if i := slices.Index(m.byAddr, p); i >= 0 && p.key == k {
+		m.byAddr = slices.Delete(m.byAddr, i, i+1)
+	}
+	return p
+}
+
+// revoke is called when the key is not valid any more, and before its slot is reused.
+func (m *memory) revoke(k device.Key) {
+	if p := m.unlist(k); p != nil {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if p.key == k { // otherwise rekey has kept it
+			p.reset()
+		}
+	}
+}
+
+// rekey keeps the registrations of a region under its new key. The server closes the connections that hold grants for the old one.
+// On a shared endpoint that would not stop their requests, so what may have been granted there is unpinned.
+func (m *memory) rekey(old, next device.Key) {
+	m.mu.Lock()
+	if old.ID >= uint64(len(m.bySlot)) || m.bySlot[old.ID] == nil {
+		m.mu.Unlock()
+		return
+	}
+	p := m.bySlot[old.ID]
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.key == old {
+		p.key = next
+	}
+	m.mu.Unlock()
+	p.unpinIf(func(x piece) bool {
+		return x.rail.limits.shared && (x.writers.count > 0 || p.access&device.RemoteWrite == 0)
+	})
+}
+
+// reset is called with p.mu held.
+func (p *pinned) reset() {
+	p.unpin(0)
+	p.key, p.bytes, p.writable, p.local = device.Key{}, nil, false, nil
+}
+
+func (m *memory) close() {
+	m.mu.Lock()
+	all := m.bySlot
+	m.bySlot, m.byAddr = nil, nil
+	m.mu.Unlock()
+	for _, p := range all {
+		if p != nil {
+			p.mu.Lock()
+			p.reset()
+			p.mu.Unlock()
+		}
+	}
+}
+
+// Preferred returns the rails that suit local memory, as a bit mask.
+func (s *Set) Preferred(b []byte, onGPU bool) uint64 {
+	l := s.Locals()
+	defer l.Done()
+	if p := l.region(b); p != nil {
+		return p.preferred
+	}
+	if onGPU {
+		return s.prefer(b)
+	}
+	return s.usual
+}
+
+// NearGPUs returns the rails that suit the pinned GPU memory, as a bit mask. A nil Set has none.
+func (s *Set) NearGPUs() (mask uint64) {
+	if s == nil {
+		return 0
+	}
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, p := range s.byAddr {
+		if p.gpu != nil {
+			mask |= p.preferred
+		}
+	}
+	return mask
+}
+
+// Locals looks up local memory among the pinned regions. They stay pinned until Done.
+type Locals struct {
+	m    *memory
+	last *pinned
+}
+
+// Locals begins a lookup.
+func (m *memory) Locals() Locals {
+	m.mu.RLock()
+	return Locals{m: m}
+}
+
+// Done ends the lookup.
+func (l *Locals) Done() { l.m.mu.RUnlock() }
+
+func (p *pinned) contains(b []byte) bool {
+	offset, size := cma.Addr(b)-p.addr, uint64(len(p.bytes))
+	return offset < size && uint64(len(b)) <= size-offset
+}
+
+func (l *Locals) region(b []byte) *pinned {
+	if l.last != nil && l.last.contains(b) {
+		return l.last
+	}
+	if i := l.m.after(cma.Addr(b)); i < len(l.m.byAddr) && l.m.byAddr[i].contains(b) {
+		l.last = l.m.byAddr[i]
+		return l.last
+	}
+	return nil
+}
+
+// Find returns how a request on a rail names the first n bytes of b, which lie in one piece. n is 0 if b is not pinned there, if
+// it is to be stored into and is read-only, or if the rail could not cancel the request.
+func (l *Locals) Find(r *Rail, b []byte, store bool) (addr, key uint64, n int) {
+	p := l.region(b)
+	if p == nil || r.limits.shared || p.local[r.index] == nil || p.localOn[r.index] != r || store && !p.writable {
+		return 0, 0, 0
+	}
+	offset, size := cma.Addr(b)-p.addr, uint64(1)<<r.limits.PieceShift
+	m, within := &p.local[r.index][offset>>r.limits.PieceShift], offset&(size-1)
+	return m.Addr + within, m.LocalKey, int(min(uint64(len(b)), size-within))
+}

@@ -1,0 +1,202 @@
+package rma
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/rails"
+)
+
+const (
+	firstBackoff = 10 * time.Millisecond
+	maxBackoff   = 500 * time.Millisecond
+	// pinBackoff is how long a rail is left alone after memory could not be pinned for it.
+	pinBackoff = 30 * time.Second
+	// unprovenBackoff is the longest pause between the tests of a rail that has never passed one. Most such rails never will.
+	unprovenBackoff = 2 * time.Minute
+	// testTimeout bounds a test read, whatever the adapter's timeout is.
+	testTimeout = 2 * time.Second
+	// dialTimeout doubles with each failure, up to setupTimeout. It starts short, because TCP repeats a lost SYN only after a second.
+	dialTimeout = time.Second
+)
+
+func isTimeout(err error) bool {
+	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, errStalled)
+}
+
+// attempt is one dial of a path. It gives a lane's connection, or else the peer's RDMA ports, which the first dial asks for.
+type attempt struct {
+	path      *path
+	via       int // of a rail: paths.control
+	dial      func(ctx context.Context) (net.Conn, error)
+	timeout   time.Duration
+	ask       bool
+	initiator uint64
+
+	stream *connection
+	rail   *railConnection
+	peer   *peerConnection
+	ports  []rdma.Port
+	near   uint64
+	err    error
+}
+
+// startDial dials a path, unless it has enough lanes or must wait.
+func (p *pool) startDial(x *path) {
+	if x.dialing || x.lanes >= cmp.Or(x.most, p.perPath) || now() < x.retryAt || p.ctx.Err() != nil {
+		return
+	}
+	a := &attempt{path: x, dial: x.Dial, timeout: min(dialTimeout<<min(x.failures/4, 3), setupTimeout), ask: x.kind == network && !p.asked}
+	if x.kind == rail {
+		a.via, a.dial = p.control, p.remote.route.Network[p.control].Dial
+	}
+	x.dialing, a.initiator = true, p.remote.id
+	p.goroutines.Go(func() {
+		defer bug.Caught()
+		a.err = a.run(p.ctx, p.remote.options)
+		p.remote.mu.Lock()
+		defer p.remote.mu.Unlock()
+		p.dialed(a)
+		p.remote.dispatch()
+	})
+}
+
+func (a *attempt) run(pool context.Context, o Options) (err error) {
+	ctx, cancel := context.WithTimeout(pool, a.timeout)
+	defer cancel()
+	c, err := a.dial(ctx)
+	if err != nil {
+		return controlError{err}
+	}
+	stop := context.AfterFunc(pool, func() { abort(c) })
+	defer stop()
+	switch {
+	case a.ask:
+		a.ports, a.near, err = askPorts(c)
+	case a.path.kind == rail:
+		limit := testTimeout
+		if o.Rails.Forced() { // a failure is an error then
+			limit = setupTimeout
+		}
+		a.rail, err = openRail(pool, c, a.path.rail, a.path.port, limit)
+	case a.path.kind == peerGPU:
+		a.peer, err = openPeer(c)
+	default:
+		a.stream, err = openLane(c, o, a.initiator)
+	}
+	if err != nil {
+		abort(c)
+	}
+	return err
+}
+
+func (p *pool) dialed(a *attempt) {
+	r, x := p.remote, a.path
+	x.dialing = false
+	switch {
+	case x.trial && !slices.Contains(p.all, x): // another partner has answered first
+		if a.err == nil {
+			a.rail.Close()
+			abort(a.rail.control.conn)
+		}
+		return
+	case a.err != nil:
+		x.via = a.via
+		p.failed(x, a.err)
+		p.giveUp(a.err)
+		return
+	case a.ask:
+		if x.err, x.failures = nil, 0; !p.asked {
+			p.addRails(a.ports, a.near)
+		}
+		return
+	}
+	if x.err != nil && x.lanes == 0 {
+		r.options.Log.Info("transfer path is up again", "peer", r.route.Peer, "path", x.Name)
+	}
+	l := p.newLane(a)
+	p.opened++
+	l.opened = p.opened
+	x.lanes, x.err, x.transport = x.lanes+1, nil, l.transport
+	p.lanes = append(p.lanes, l)
+	p.goroutines.Go(l.run)
+	if r.err != nil {
+		r.kill(l, device.ErrClosed)
+	}
+}
+
+func (p *pool) newLane(a *attempt) *lane {
+	r, x := p.remote, a.path
+	if a.peer != nil {
+		return newPeerLane(r, x, a.peer)
+	}
+	if a.rail != nil {
+		var patience time.Duration
+		if len(r.route.Network) > 1 {
+			patience = dialTimeout << min(x.failures, 3)
+		}
+		x.via, p.worked = a.via, true
+		p.narrow(x)
+		p.watchIdle()
+		return newRailLane(r, x, a.rail, patience)
+	}
+	for _, other := range p.lanes {
+		if other.path == x { // this setup has queued behind its data
+			a.stream.rtt = min(a.stream.rtt, other.pacer.rtt)
+		}
+	}
+	return newStreamLane(r, x, a.stream)
+}
+
+// failed notes an error on a path, and delays the next attempt from the second error on.
+func (p *pool) failed(x *path, err error) {
+	x.err, x.retryAt = err, now()
+	if x.failures++; x.failures > 1 {
+		x.retryAt += min(firstBackoff<<min(x.failures, 8), maxBackoff)
+	}
+	switch {
+	case x.kind != rail:
+	case errors.As(err, new(controlError)) && x.via == p.control:
+		p.control = (p.control + 1) % len(p.remote.route.Network)
+	case rails.IsPinError(err) && !p.set.Forced():
+		x.failures, x.retryAt = max(x.failures, 2), now()+pinBackoff
+	case errors.As(err, new(unreachableError)) && !x.worked:
+		x.failures = max(x.failures, 2) // the adapter has tried several times
+		if !p.refusesTCP() {            // otherwise work waits for the next attempt
+			x.retryAt = now() + min(maxBackoff<<min(2*(x.failures-2), 8), unprovenBackoff)
+		}
+		p.widen(x.rail)
+	}
+}
+
+// giveUp fails the waiting work if there is no hope for it, after a dial has failed with err.
+func (p *pool) giveUp(err error) {
+	r := p.remote
+	if len(p.lanes) == 0 && (errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)) {
+		err = fmt.Errorf("cannot connect to %s: %w; raise the limit on open files (ulimit -n)", r.route.Peer, err)
+	} else if err = p.lost(r.route.Peer); err == nil && p.refusesTCP() {
+		if err = p.railFailure(); isTimeout(err) { // the peer may only be stopped
+			err = nil
+		} else if err != nil {
+			err = p.forcedError(err)
+		}
+	}
+	if err != nil {
+		r.failWaiting(err)
+		r.fences.changed()
+	}
+}
+
+func (p *pool) forcedError(why error) error {
+	return fmt.Errorf("cannot use RDMA with %s: %w (RDMA is forced; set SERRY_LINKS=auto to allow TCP)", p.remote.route.Peer, why)
+}

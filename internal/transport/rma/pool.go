@@ -1,0 +1,319 @@
+package rma
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/transport/rails"
+)
+
+const (
+	watchEvery = 50 * time.Millisecond
+	// failoverAfter is how long a lane may stand still while another path works.
+	failoverAfter = 400 * time.Millisecond
+	// reconnectAfter is the same without another path. The peer may be stopped, but a firewall may also have dropped the connection.
+	reconnectAfter = 10 * time.Second
+	// idleAfter is the least time for which a lane on a rail is unused before it is closed. It pins memory at both ends.
+	idleAfter = 2 * time.Minute
+
+	// maxRefusals is how often in a row a rail may break because of a revoked key before that counts as its own failure.
+	maxRefusals = 3
+	// maxBreaks is how many new connections a slice may break before that is an error, if RDMA is forced.
+	maxBreaks = 3
+)
+
+var errStalled = errors.New("no progress")
+
+// pool keeps the lanes of a Remote: it opens them on demand, notices those that stall, and retries failed paths while there is work.
+// An idle pool has no timer but that which closes its lanes on rails. It is guarded by Remote.mu.
+type pool struct {
+	remote *Remote
+	paths
+	lanes     []*lane // that are alive
+	peer      *path   // between the GPUs of one host; nil until local memory is on one
+	perPath   int
+	opened    uint64 // counts lanes
+	wanted    uint64 // the rails that any work has preferred
+	warned    bool   // of the fallback to TCP, since a rail last carried data
+	warnedFar bool   // of a rail that its memory does not prefer
+
+	idleTimer *time.Timer // nil without a lane on a rail
+	timer     *time.Timer
+	watching  bool
+	lastTick  time.Duration
+
+	ctx        context.Context // ends with close
+	cancel     context.CancelFunc
+	goroutines sync.WaitGroup
+}
+
+var lanesPerPath = sync.OnceValue(func() int { return min(max(host.Cores()/2, 2), 4) })
+
+func (p *pool) init(r *Remote) {
+	p.remote, p.perPath = r, lanesPerPath()
+	p.ctx, p.cancel = context.WithCancel(context.Background())
+	p.paths.init(r.route, r.options.Rails)
+}
+
+func (p *pool) close() {
+	p.cancel()
+	for len(p.lanes) > 0 {
+		p.remote.kill(p.lanes[0], device.ErrClosed)
+	}
+	if p.timer != nil {
+		p.timer.Stop()
+	}
+	if p.idleTimer != nil {
+		p.idleTimer.Stop()
+	}
+}
+
+// best returns the chosen lane with room that would complete another slice first, or nil.
+func (p *pool) best(c choice) (best *lane) {
+	for _, l := range p.lanes {
+		if l.held < l.pacer.window() && c.has(l.path) && (best == nil || l.pacer.finish(l.held) < best.pacer.finish(best.held)) {
+			best = l
+		}
+	}
+	return best
+}
+
+// usesPeer reports whether slices of GPU memory go to the peer lane, and dials that if there is none.
+func (p *pool) usesPeer() bool {
+	if p.inUse() != sameHost {
+		return false
+	}
+	if p.peer == nil {
+		p.peer = &path{Path: Path{Name: "GPU peer access", Dial: p.all[0].Dial}, kind: peerGPU}
+	}
+	if p.peer.lanes == 0 {
+		p.startDial(p.peer)
+	}
+	return !p.peer.down() || isTimeout(p.peer.err)
+}
+
+// peerLane returns the peer lane if it has room, or nil.
+func (p *pool) peerLane() *lane {
+	for _, l := range p.lanes {
+		if l.path == p.peer && l.held < l.pacer.window() {
+			return l
+		}
+	}
+	return nil
+}
+
+// idle returns a chosen lane that holds nothing and whose calls never block, or nil.
+func (p *pool) idle(c choice) *lane {
+	for _, l := range p.lanes {
+		if l.held == 0 && l.transport != "tls" && c.has(l.path) {
+			return l
+		}
+	}
+	return nil
+}
+
+// grow opens one more lane on each path that may have one, if they are needed.
+func (p *pool) grow(needed bool) {
+	if !needed || p.ctx.Err() != nil {
+		return
+	}
+	switch {
+	case len(p.all) == 0:
+		p.remote.failWaiting(p.lost(p.remote.route.Peer))
+	case p.unfit != nil && p.refusesTCP():
+		p.remote.failWaiting(p.forcedError(p.unfit))
+	}
+	c := p.choose(p.wanted)
+	for _, x := range p.all {
+		if c.has(x) {
+			p.startDial(x)
+		}
+	}
+	p.watch()
+}
+
+// noteUse warns once when work goes over TCP although this process has RDMA, and once when it takes a distant port.
+func (p *pool) noteUse(x *path, preferred uint64) {
+	r := p.remote
+	if x.kind == rail && (x.spare || x.rail.Mask()&preferred == 0) && !p.warnedFar {
+		p.warnedFar = true
+		r.options.Log.Warn("the RDMA ports nearest to the memory do not reach each other; using others, which may be slower (run serry doctor with the peer's address)",
+			"peer", r.route.Peer, "path", x.Name)
+	}
+	if x.kind == network && p.set != nil && !p.warned {
+		p.warned = true
+		r.options.Log.Warn("RDMA is not available; using TCP", "peer", r.route.Peer, "reason", p.railFailure())
+	}
+}
+
+// remove forgets a lane that was killed.
+func (p *pool) remove(l *lane, why error) {
+	p.lanes = slices.DeleteFunc(p.lanes, func(x *lane) bool { return x == l })
+	if l.path.lanes--; why == errDrained || why == device.ErrClosed {
+		return
+	}
+	if errors.Is(why, rdma.ErrRefused) && l.path.refusals < maxRefusals*l.path.most {
+		l.path.refusals++
+		return
+	}
+	if rails.IsPinError(why) && p.set.Forced() {
+		p.remote.failHeld(l, p.forcedError(why))
+		return
+	}
+	if l.pacer.lastDone > 0 || l.path == p.peer && l.steps.Load() > 0 { // it has worked, so this is a first failure
+		l.path.failures = 0
+	}
+	if l.path.kind == rail && p.set.Forced() && why != errStalled && !errors.As(why, new(controlError)) {
+		p.blameSlice(l, why)
+	}
+	p.failed(l.path, why)
+	r := p.remote
+	r.options.Log.Info("transfer connection lost", "peer", r.route.Peer, "path", l.path.Name, "error", why)
+	if l.path.kind == rail && why != errStalled { // its other lanes would each wait for the adapter's timeout
+		for _, other := range slices.Clone(p.lanes) {
+			if other.path == l.path {
+				r.kill(other, errDrained)
+			}
+		}
+	}
+}
+
+// blameSlice handles the failure of a request while RDMA is forced. Only a test read may then take the rail out of use, since TCP would
+// otherwise hide a rail that passes those and fails all else.
+func (p *pool) blameSlice(l *lane, why error) {
+	s := cmp.Or(l.sent.head, l.unsent.head)
+	if s == nil || s.work == nil {
+		return
+	}
+	if l.path.failures = 0; l.opened > s.brokeAt {
+		s.breaks, s.brokeAt = s.breaks+1, p.opened
+	}
+	if s.breaks >= maxBreaks {
+		p.remote.fail(s.work, p.forcedError(fmt.Errorf("%s connects, but fails its requests: %w", l.path.Name, why)))
+	}
+}
+
+// watchIdle starts the timer for closeIdle.
+func (p *pool) watchIdle() {
+	if p.idleTimer == nil && p.ctx.Err() == nil {
+		p.idleTimer = time.AfterFunc(idleAfter, p.closeIdle)
+	}
+}
+
+// closeIdle closes the lanes on rails that have had no work for idleAfter. The next work dials them again.
+func (p *pool) closeIdle() {
+	defer bug.Caught()
+	r := p.remote
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	p.idleTimer = nil
+	for _, l := range slices.Clone(p.lanes) {
+		switch {
+		case l.path.kind != rail:
+		case l.held == 0 && now()-l.lastProgress >= idleAfter:
+			l.path.failures, l.path.err = 0, nil
+			r.kill(l, errDrained)
+		default:
+			p.watchIdle()
+		}
+	}
+}
+
+// retryStarved lets rails that look slow, and therefore get no work, be measured again.
+func (p *pool) retryStarved(t time.Duration) {
+	fastest := 0.0
+	for _, l := range p.lanes {
+		if l.pacer.rail {
+			fastest = max(fastest, l.pacer.rate())
+		}
+	}
+	for _, l := range p.lanes {
+		if l.pacer.rail && l.held == 0 {
+			l.pacer.expire(t, fastest)
+		}
+	}
+}
+
+// watch starts the timer.
+func (p *pool) watch() {
+	switch {
+	case p.watching:
+		return
+	case p.timer == nil:
+		p.timer = time.AfterFunc(watchEvery, p.tick)
+	default:
+		p.timer.Reset(watchEvery)
+	}
+	p.watching, p.lastTick = true, now()
+}
+
+func (p *pool) tick() {
+	defer bug.Caught()
+	r := p.remote
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	t := now()
+	late := t-p.lastTick > 3*watchEvery // this process did not run, which says nothing about the paths
+	p.watching = false
+	for _, l := range p.lanes {
+		if steps := l.steps.Load(); steps != l.lastSteps || late {
+			l.lastSteps, l.lastProgress = steps, t
+		}
+		if l.held > 0 {
+			signal(l.replies) // its caller may neither poll nor arm
+			p.watch()
+		}
+	}
+	p.retryStarved(t)
+	for _, x := range p.all {
+		if p.stalled(x, t) {
+			p.abandon(x)
+		}
+		if x.kind == rail && x.err != nil { // other paths may take all work, so that grow is not called
+			p.startDial(x)
+		}
+	}
+	r.dispatch()
+}
+
+func (l *lane) stalledFor(t, limit time.Duration) bool {
+	return l.held > 0 && t-l.lastProgress > limit+4*l.pacer.rtt
+}
+
+// stalled reports whether a path's work should be taken away.
+func (p *pool) stalled(x *path, t time.Duration) bool {
+	limit, c := reconnectAfter, p.choose(anyRail)
+	for _, other := range p.all {
+		if other == x || !c.has(other) || x.kind == rail { // the adapter notices a rail that is cut
+			continue
+		}
+		suspect := func(l *lane) bool { return l.path == other && l.stalledFor(t, failoverAfter/2) }
+		if other.lanes > 0 && !slices.ContainsFunc(p.lanes, suspect) {
+			limit = failoverAfter
+		}
+	}
+	if slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.stalledFor(t, failoverAfter/2) }) && len(p.remote.route.Network) > 1 {
+		p.grow(true) // small transfers may have used only one path so far
+	}
+	return x.kind != sameHost && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, limit) })
+}
+
+// abandon kills all lanes of a path, since the idle ones would stall next.
+func (p *pool) abandon(x *path) {
+	r := p.remote
+	r.options.Log.Warn("transfer path has stalled; reconnecting", "peer", r.route.Peer, "path", x.Name)
+	for _, l := range slices.Clone(p.lanes) {
+		if l.path == x {
+			r.kill(l, errStalled)
+		}
+	}
+}

@@ -1,0 +1,158 @@
+package rma
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/region"
+)
+
+// After the setup (setup.go), the initiator sends requests and the target answers each in order. Integers are little endian.
+//
+//	request  0 checksum of the rest and the entries (4)  4 kind  5 zero  6 entries (2)  8 the lane to fence (8)
+//	entry    0 key (16)  16 offset (8)  24 extent (8)  32 address in the initiator, for a pull (8)  40 length (4)
+//	reply    0 checksum of the rest (4)  4 status  5 zero  6 index of the refused entry (2)
+//
+// A payload follows a write request, and the reply to a read if that is statusOK. It is the entries' bytes and their checksum (4).
+const (
+	requestBytes = 16
+	entryBytes   = 44
+	replyBytes   = 8
+	trailerBytes = 4
+
+	maxEntries    = cma.MaxRanges
+	maxSliceBytes = 1 << 20
+
+	// maxLongPullBytes limits a pull of one entry into a mappable region, which needs no staging buffer. Each reply wakes both
+	// processes, and at the speed of a plain copy that costs a fifth of the time of a slice of maxSliceBytes.
+	maxLongPullBytes = 8 << 20
+)
+
+var le = binary.LittleEndian
+
+type kind uint8
+
+const (
+	kindRead  kind = 1
+	kindWrite kind = 2
+	kindPull  kind = 3 // a write whose bytes the target reads from the initiator's memory
+	kindFence kind = 4 // nothing may land from the named lane any more
+)
+
+// entry is one contiguous part of a slice.
+type entry struct {
+	key    device.Key
+	offset uint64
+	extent uint64 // to the end of the request that it was cut from, so that a request that does not fit is refused whole
+	source uint64
+	length uint32
+}
+
+type request struct {
+	kind    kind
+	entries int
+	lane    uint64
+}
+
+// appendRequest appends an encoded request to b.
+func appendRequest(b []byte, k kind, lane uint64, entries []entry) []byte {
+	start := len(b)
+	b = append(b, 0, 0, 0, 0, byte(k), 0)
+	b = le.AppendUint16(b, uint16(len(entries)))
+	b = le.AppendUint64(b, lane)
+	for i := range entries {
+		e := &entries[i]
+		b = le.AppendUint64(b, e.key.ID)
+		b = le.AppendUint64(b, e.key.Secret)
+		b = le.AppendUint64(b, e.offset)
+		b = le.AppendUint64(b, e.extent)
+		b = le.AppendUint64(b, e.source)
+		b = le.AppendUint32(b, e.length)
+	}
+	le.PutUint32(b[start:], wire.Checksum(0, b[start+4:]))
+	return b
+}
+
+// requestSize returns the size of the request that starts with b, which has requestBytes.
+func requestSize(b []byte) (int, error) {
+	n := int(le.Uint16(b[6:]))
+	if n > maxEntries {
+		return 0, fmt.Errorf("%w: a request with %d entries", errCorrupt, n)
+	}
+	return requestBytes + n*entryBytes, nil
+}
+
+var errCorrupt = errors.New("the stream is corrupt")
+
+// parseRequest decodes a whole request, appending its entries to the given slice.
+func parseRequest(b []byte, entries []entry) (request, []entry, error) {
+	r := request{kind: kind(b[4]), entries: int(le.Uint16(b[6:])), lane: le.Uint64(b[8:])}
+	switch {
+	case le.Uint32(b) != wire.Checksum(0, b[4:]):
+		return r, entries, fmt.Errorf("%w: a request fails its checksum", errCorrupt)
+	case r.kind < kindRead || r.kind > kindFence || (r.kind == kindFence) != (r.entries == 0):
+		return r, entries, fmt.Errorf("%w: a request of kind %d with %d entries", errCorrupt, r.kind, r.entries)
+	}
+	total := uint64(0)
+	for b = b[requestBytes:]; len(b) > 0; b = b[entryBytes:] {
+		e := entry{device.Key{ID: le.Uint64(b), Secret: le.Uint64(b[8:])}, le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:]), le.Uint32(b[40:])}
+		limit := uint64(maxSliceBytes)
+		if r.kind == kindPull && r.entries == 1 && region.Mappable(e.key) {
+			limit = maxLongPullBytes
+		}
+		if total += uint64(e.length); e.length == 0 || uint64(e.length) > e.extent || total > limit {
+			return r, entries, fmt.Errorf("%w: an entry of %d bytes", errCorrupt, e.length)
+		}
+		entries = append(entries, e)
+	}
+	return r, entries, nil
+}
+
+type status uint8
+
+const (
+	statusOK status = iota
+	statusKey
+	statusRange
+	statusAccess
+	statusChecksum
+	statusFault
+	statusGPU
+	statuses
+)
+
+var (
+	errChecksum = errors.New("the data failed its checksum repeatedly: it changes during the transfer, or the network corrupts it")
+	errFault    = errors.New("the memory cannot be accessed from another process: it is unmapped, or is device memory that serry does not recognise")
+)
+
+var statusErrors = [statuses]error{nil, device.ErrKey, device.ErrRange, device.ErrAccess, errChecksum, errFault, gpu.ErrPeerCopy}
+
+// statusOf is the inverse of statusErrors.
+func statusOf(err error) status {
+	for s, e := range statusErrors {
+		if err == e {
+			return status(s)
+		}
+	}
+	return statusFault
+}
+
+func putReply(b *[replyBytes]byte, s status, index int) []byte {
+	b[4], b[5] = byte(s), 0
+	le.PutUint16(b[6:], uint16(index))
+	le.PutUint32(b[:], wire.Checksum(0, b[4:]))
+	return b[:]
+}
+
+func parseReply(b []byte) (s status, index int, err error) {
+	if le.Uint32(b) != wire.Checksum(0, b[4:replyBytes]) || status(b[4]) >= statuses {
+		return 0, 0, fmt.Errorf("%w: a malformed reply", errCorrupt)
+	}
+	return status(b[4]), int(le.Uint16(b[6:])), nil
+}

@@ -1,0 +1,134 @@
+package rma
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/compute/gpu"
+)
+
+// inlineBytes is the largest Post that the caller sends itself and whose reply Poll reads, which saves two thread wake-ups.
+const inlineBytes = 64 << 10
+
+// pullGrace is the least time that Drain gives a same-host target to end a read of this process's memory that it has begun.
+const pullGrace = 100 * time.Millisecond
+
+// queue implements device.Queue.
+type queue struct {
+	remote  *Remote
+	inline  *lane         // whose replies Poll reads; it belongs to the caller
+	gpus    []*gpu.Device // of the Post that is running
+	locator gpu.Locator
+
+	// guard is held for reading while a lane touches the requests or the local memory of a work. It is taken before Remote.mu.
+	guard sync.RWMutex
+	epoch uint64 // counts Drains; changed under guard and Remote.mu
+
+	// Guarded by Remote.mu:
+	works []*work
+	done  []device.Completion
+	wake  func()
+	ready atomic.Bool // done is not empty
+
+	unfenced bool // a completion in done says ErrMayLand
+}
+
+// enter takes the guard, unless the work of that epoch was drained.
+func (q *queue) enter(epoch uint64) bool {
+	if q.guard.RLock(); q.epoch != epoch {
+		q.guard.RUnlock()
+		return false
+	}
+	return true
+}
+
+func (q *queue) leave() { q.guard.RUnlock() }
+
+// Post implements device.Queue.
+func (q *queue) Post(id uint64, requests []device.Request) {
+	err := check(requests)
+	if q.gpus = q.gpus[:0]; err == nil {
+		q.gpus, err = locate(&q.locator, q.gpus, requests)
+	}
+	q.handOver()
+	if l := q.remote.post(q, id, requests, err); l != nil {
+		l.sendInline()
+		q.inline = l
+	}
+}
+
+// handOver leaves the reply of an inline slice to the lane's own goroutine.
+func (q *queue) handOver() {
+	if q.inline != nil {
+		signal(q.inline.replies)
+		q.inline = nil
+	}
+}
+
+// Poll implements device.Queue.
+func (q *queue) Poll(done []device.Completion) int {
+	if q.inline != nil && q.inline.receiveInline() {
+		q.inline = nil
+	}
+	if !q.ready.Load() {
+		return 0
+	}
+	q.remote.mu.Lock()
+	defer q.remote.mu.Unlock()
+	n := copy(done, q.done)
+	q.done = slices.Delete(q.done, 0, n)
+	q.ready.Store(len(q.done) > 0)
+	q.unfenced = q.unfenced && len(q.done) > 0
+	return n
+}
+
+// Arm implements device.Queue.
+func (q *queue) Arm(wake func()) {
+	q.handOver()
+	q.remote.mu.Lock()
+	defer q.remote.mu.Unlock()
+	if q.wake = wake; len(q.done) > 0 {
+		q.fire()
+	}
+}
+
+// fire and complete are called with Remote.mu held.
+func (q *queue) fire() {
+	if wake := q.wake; wake != nil {
+		q.wake = nil
+		wake()
+	}
+}
+
+func (q *queue) complete(id uint64, err error) {
+	q.done = append(q.done, device.Completion{ID: id, Err: err})
+	q.ready.Store(true)
+	q.fire()
+}
+
+// Drain implements device.Queue.
+func (q *queue) Drain(ctx context.Context) error {
+	q.handOver()
+	q.guard.Lock()
+	lanes, pulled := q.remote.cancel(q)
+	q.guard.Unlock()
+	if len(lanes) == 0 {
+		return nil
+	}
+	start := time.Now()
+	if q.remote.awaitFences(ctx, lanes) {
+		return nil
+	}
+	if pulled {
+		grace, cancel := context.WithDeadline(context.WithoutCancel(ctx), start.Add(pullGrace))
+		defer cancel()
+		if q.remote.awaitFences(grace, lanes) {
+			return nil
+		}
+	}
+	return device.ErrMayLand
+}

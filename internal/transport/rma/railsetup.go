@@ -1,0 +1,134 @@
+package rma
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/transport/rails"
+)
+
+// controlError is a failure of a control connection, as opposed to one of its rail.
+type controlError struct{ error }
+
+func (e controlError) Unwrap() error { return e.error }
+
+// unreachableError says that two ports could not be connected or have failed their test read.
+type unreachableError struct{ error }
+
+func (e unreachableError) Unwrap() error { return e.error }
+
+// openControl exchanges the hellos of a control connection, and returns the id of its lane.
+func openControl(c net.Conn) (*control, uint64, error) {
+	theirs, err := exchange(c, hello{flags: flagRails | flagNear | flagBounce})
+	if err == nil && theirs.flags&flagRails == 0 {
+		err = errControl
+	}
+	if err != nil {
+		return nil, 0, controlError{err}
+	}
+	return &control{conn: c, near: theirs.flags&flagNear != 0}, theirs.words[2], nil
+}
+
+// call sends the message that was begun and reads the answer, during the setup.
+func (c *control) call() (d codec.Decoder, err error) {
+	var b []byte
+	if err = c.write(); err == nil {
+		b, err = c.read()
+	}
+	if err != nil {
+		return d, controlError{err}
+	}
+	return parseAnswer(b)
+}
+
+// askPorts returns the RDMA ports of the target and the mask of those near its GPU memory, and closes c.
+func askPorts(c net.Conn) (ports []rdma.Port, near uint64, err error) {
+	defer c.Close()
+	x, _, err := openControl(c)
+	if err != nil {
+		return nil, 0, err
+	}
+	x.begin().U8(controlPorts)
+	d, err := x.call()
+	if err != nil {
+		return nil, 0, err
+	}
+	if x.near {
+		near = d.U64()
+	}
+	ports, err = ParsePorts(&d)
+	return ports, near, err
+}
+
+// railConnection is an RDMA lane's transport after the setup.
+type railConnection struct {
+	rails.End
+	control    *control
+	id         uint64
+	pieceShift uint // of the target
+	rtt        time.Duration
+}
+
+// openRail connects a local rail to the target's port with the given index, over the control connection c. limit bounds the test read.
+func openRail(ctx context.Context, c net.Conn, rail *rails.Rail, port int, limit time.Duration) (_ *railConnection, err error) {
+	conn := new(railConnection)
+	if conn.control, conn.id, err = openControl(c); err != nil {
+		return nil, err
+	}
+	if conn.End, err = rail.NewEnd(false); err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			conn.Close()
+		}
+	}()
+	e := conn.control.begin()
+	e.U8(controlConnect)
+	e.U8(uint8(port))
+	e.Bytes(conn.Address())
+	d, err := conn.control.call()
+	if err != nil && !rails.IsPinError(err) && !errors.As(err, new(controlError)) { // on RoCE, the target has found no route
+		err = unreachableError{err}
+	}
+	if err != nil {
+		return nil, err
+	}
+	address, shift := d.Bytes(), uint(d.U8())
+	probe := rdma.Request{Remote: d.U64(), RemoteKey: d.U64(), Length: rails.ProbeBytes}
+	if !d.Complete() || shift < rails.MinPieceShift || shift > rails.MaxPieceShift {
+		return nil, errControl
+	}
+	if err = conn.Connect(address); err != nil {
+		return nil, unreachableError{err}
+	}
+	conn.pieceShift, probe.Local, probe.LocalKey = shift, conn.Probe.Addr+rails.ProbeBytes, conn.Probe.LocalKey
+	if err = conn.test(ctx, probe, limit); err != nil {
+		return nil, unreachableError{fmt.Errorf("a test read has failed: %w; check the link, and both ends with serry doctor", err)}
+	}
+	return conn, c.SetDeadline(time.Time{})
+}
+
+// test performs one read. A connection can be set up on a rail that is cut, and would hold up the first slices until they time out.
+func (c *railConnection) test(ctx context.Context, probe rdma.Request, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	stop := context.AfterFunc(ctx, c.Close)
+	start := now()
+	err := c.Post(device.Read, []rdma.Request{probe})
+	for chains := 0; err == nil && chains == 0; {
+		if err = c.Wait(); err == nil {
+			chains, err = c.Poll()
+		}
+	}
+	if c.rtt = now() - start; !stop() {
+		return fmt.Errorf("no answer in %v", c.rtt.Round(time.Millisecond))
+	}
+	return err
+}

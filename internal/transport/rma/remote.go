@@ -1,0 +1,475 @@
+package rma
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/fork"
+)
+
+// maxChecksumFailures is how often a slice may arrive damaged before its work fails.
+const maxChecksumFailures = 8
+
+// Remote implements device.Remote. It schedules the work of its queues over the lanes of a pool.
+type Remote struct {
+	route   Route
+	options Options
+	relay   Relay // may be nil
+
+	id       uint64      // by which the target knows the memory that it was offered; not 0
+	mappings mappings    // of the target's regions
+	imports  peerImports // of its GPU memory
+
+	mu      sync.Mutex
+	pool    pool
+	fences  fences
+	waiting []*work   // with bytes that are in no slice; they take turns
+	turn    int       // index in waiting
+	repeat  sliceList // from broken lanes, or damaged
+	err     error     // why it is closed
+	stats   Stats
+	sharing map[leased]bool
+
+	spareSlices sliceList
+	spareWorks  []*work
+}
+
+// NewRemote returns a Remote that connects when it is first used.
+func NewRemote(route Route, o Options) *Remote {
+	r := &Remote{route: route, options: o.withDefaults(), id: fork.Rand.Uint64() | 1, sharing: map[leased]bool{}}
+	r.pool.init(r)
+	return r
+}
+
+// now is replaced in tests that run on a virtual clock.
+var now = func() time.Duration { return time.Duration(host.Nanotime()) }
+
+// NewQueue implements device.Remote.
+func (r *Remote) NewQueue() device.Queue { return &queue{remote: r} }
+
+// Close implements device.Remote. No wake function is called after it has returned.
+func (r *Remote) Close() error {
+	r.mu.Lock()
+	if r.err == nil {
+		r.err = fmt.Errorf("connection to %s: %w", r.route.Peer, device.ErrClosed)
+		r.pool.close()
+		r.failWaiting(r.err)
+		r.fences.changed()
+	}
+	r.mu.Unlock()
+	r.pool.goroutines.Wait()
+	return nil
+}
+
+// post takes new work. If it returns a lane, the work is one small slice there, and the caller sends it.
+func (r *Remote) post(q *queue, id uint64, requests []device.Request, err error) *lane {
+	preferred := anyRail
+	if set := r.options.Rails; set != nil && len(requests) > 0 {
+		preferred = set.Preferred(requests[0].Local, len(q.gpus) > 0 && q.gpus[0] != nil)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var w *work
+	if n := len(r.spareWorks); n > 0 {
+		w, r.spareWorks = r.spareWorks[n-1], r.spareWorks[:n-1]
+	} else {
+		w = new(work)
+	}
+	*w, q.gpus = work{queue: q, epoch: q.epoch, id: id, requests: requests, gpus: q.gpus, index: len(q.works), preferred: preferred, err: err}, w.gpus
+	q.works = append(q.works, w)
+	if w.err == nil {
+		w.err = r.err
+	}
+	if w.err != nil || w.exhausted() {
+		r.settle(w)
+		return nil
+	}
+	w.waiting, r.pool.wanted = true, r.pool.wanted|preferred
+	r.waiting = append(r.waiting, w)
+	if l := r.pool.idle(r.pool.choose(preferred)); l != nil && len(r.waiting) == 1 && r.repeat.head == nil && r.fences.none() && len(w.gpus) == 0 && small(requests) {
+		s := r.nextSlice(inlineBytes, false)
+		if r.assign(l, s); !w.waiting {
+			s.inline = true
+			return l
+		}
+		signal(l.requests)
+	}
+	r.dispatch()
+	return nil
+}
+
+func small(requests []device.Request) bool {
+	n := 0
+	for i := 0; i < len(requests) && n <= inlineBytes; i++ {
+		n += len(requests[i].Local) + 1
+	}
+	return n <= inlineBytes+len(requests) && len(requests) <= maxEntries
+}
+
+func (r *Remote) hasWork() bool { return len(r.waiting) > 0 || r.repeat.head != nil }
+
+// dispatch gives slices to lanes that have room, and asks for more lanes if work is left.
+func (r *Remote) dispatch() {
+	for r.hasWork() {
+		l := r.nextLane()
+		if l == nil {
+			break
+		}
+		r.sendFences(l)
+		r.assign(l, r.nextSlice(l.pacer.sliceBytes(), l.longPulls))
+		signal(l.requests)
+	}
+	if r.fences.awaited > 0 && !r.fences.none() {
+		for _, l := range r.pool.lanes {
+			r.sendFences(l)
+			signal(l.requests)
+		}
+	}
+	r.pool.grow(r.hasWork() || len(r.pool.lanes) == 0 && r.fences.awaited > 0)
+}
+
+// maxSkipped is how many waiting works are passed over because their rails are full.
+const maxSkipped = 16
+
+// nextLane returns the lane for nextSlice, or nil. It passes the turn on if the rails of a work are full and others are not.
+func (r *Remote) nextLane() *lane {
+	if s := r.repeat.head; s != nil {
+		if s.gpu != nil && !s.noPeer && r.pool.usesPeer() {
+			return r.pool.peerLane()
+		}
+		if s.barred && s.gpu.CanRDMA() && r.pool.usesRailsWithinHost(s.work.preferred) {
+			return r.pool.best(r.pool.chooseRails(s.work.preferred))
+		}
+		return r.pool.best(r.pool.choose(s.work.preferred))
+	}
+	var full uint64
+	for range min(len(r.waiting), maxSkipped) {
+		r.turn %= len(r.waiting)
+		if w := r.waiting[r.turn]; w.nextGPU() != nil && r.pool.usesPeer() {
+			if l := r.pool.peerLane(); l != nil {
+				return l
+			}
+		} else if preferred := w.preferred; preferred&^full != 0 {
+			if l := r.pool.best(r.pool.choose(preferred)); l != nil {
+				return l
+			}
+			full |= preferred
+		}
+		if r.pool.wanted&^full == 0 {
+			break
+		}
+		r.turn++
+	}
+	return nil
+}
+
+// sendFences puts the fences that are not confirmed yet in front of a lane's next slice.
+func (r *Remote) sendFences(l *lane) {
+	for i := range r.fences.open {
+		if f := &r.fences.open[i]; !slices.Contains(f.sentOn, l) {
+			f.sentOn = append(f.sentOn, l)
+			s := r.newSlice()
+			*s = slice{fence: f.lane}
+			r.assign(l, s)
+		}
+	}
+}
+
+func (r *Remote) newSlice() *slice {
+	if s := r.spareSlices.pop(); s != nil {
+		return s
+	}
+	return new(slice)
+}
+
+// nextSlice returns a slice to repeat, or cuts one from the work whose turn it is.
+func (r *Remote) nextSlice(limit int, longPulls bool) *slice {
+	if s := r.repeat.head; s != nil && (s.bytes > max(limit, maxSliceBytes) || s.parts > maxEntries) { // it was cut for another kind of lane
+		front := r.newSlice()
+		s.split(front, limit)
+		s.work.slices++
+		return front
+	}
+	if s := r.repeat.pop(); s != nil {
+		s.inline, s.direct, s.batched = false, false, false
+		return s
+	}
+	r.turn %= len(r.waiting)
+	w, s := r.waiting[r.turn], r.newSlice()
+	if longPulls {
+		limit = max(limit, w.longPull())
+	}
+	w.cut(s, limit)
+	if w.exhausted() {
+		r.stopCutting(w)
+	} else {
+		r.turn++
+	}
+	return s
+}
+
+func (r *Remote) stopCutting(w *work) {
+	if w.waiting {
+		w.waiting = false
+		i := slices.Index(r.waiting, w)
+		r.waiting = slices.Delete(r.waiting, i, i+1)
+	}
+}
+
+func (r *Remote) assign(l *lane, s *slice) {
+	if s.since = now(); l.held == 0 {
+		l.lastProgress = s.since
+	}
+	l.held += s.cost()
+	l.unsent.push(s)
+	if s.work != nil {
+		r.pool.noteUse(l.path, s.work.preferred)
+	}
+	r.pool.watch()
+}
+
+// nextUnsent returns the slice that a lane should send next, with the queue and epoch that guard its memory.
+func (r *Remote) nextUnsent(l *lane) (s *slice, q *queue, epoch uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if s = l.unsent.head; s == nil || l.dead {
+		return nil, nil, 0
+	}
+	if s.work == nil {
+		return s, nil, 0
+	}
+	return s, s.work.queue, s.work.epoch
+}
+
+func (r *Remote) markSent(l *lane) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := l.unsent.pop()
+	if l.pacer.rail { // the wait for a grant says nothing about the rail's speed
+		s.since = now()
+	}
+	if l.sent.push(s); l.dead && s.writes() {
+		r.orphan(l, s)
+	}
+}
+
+func (r *Remote) oldestSent(l *lane) *slice {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l.dead {
+		return nil
+	}
+	return l.sent.head
+}
+
+// finish ends the oldest slice of one of a lane's lists.
+func (r *Remote) finish(l *lane, list *sliceList, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := list.pop()
+	l.held, l.path.refusals = l.held-s.cost(), 0
+	switch w := s.work; {
+	case w == nil:
+		r.fences.confirm(s.fence)
+		r.spareSlices.push(s)
+	case err == errChecksum && w.err == nil && r.err == nil && s.failures < maxChecksumFailures:
+		s.failures++
+		r.stats.ChecksumErrors++
+		r.repeat.push(s)
+	case err == errNoPeerAccess && w.err == nil && r.err == nil:
+		s.noPeer = true
+		r.repeat.push(s)
+	case err == errNoPeerAccess:
+		r.fail(w, r.err)
+		r.release(s)
+	case err != nil || w.err != nil:
+		r.fail(w, err)
+		r.release(s)
+	default:
+		l.pacer.observe(s.bytes, s.since, now(), s.batched)
+		r.pool.warned = r.pool.warned && l.path.kind != rail
+		l.path.bytes[s.op] += uint64(s.bytes)
+		r.release(s)
+	}
+	r.dispatch()
+}
+
+// fail stops a work. It completes when the slices that lanes hold have ended.
+func (r *Remote) fail(w *work, err error) {
+	if w.err != nil {
+		return
+	}
+	w.err = err
+	r.stopCutting(w)
+	all := r.repeat
+	r.repeat = sliceList{}
+	for s := all.pop(); s != nil; s = all.pop() {
+		if s.work != w {
+			r.repeat.push(s)
+			continue
+		}
+		s.work = nil
+		r.spareSlices.push(s)
+		w.slices--
+	}
+}
+
+// release ends a slice of a work.
+func (r *Remote) release(s *slice) {
+	w := s.work
+	s.work = nil
+	r.spareSlices.push(s)
+	w.slices--
+	r.settle(w)
+}
+
+// settle completes a work if nothing of it is left.
+func (r *Remote) settle(w *work) {
+	q := w.queue
+	if w.slices > 0 || w.waiting || w.epoch != q.epoch {
+		return
+	}
+	last := q.works[len(q.works)-1]
+	q.works[w.index], last.index = last, w.index
+	q.works = q.works[:len(q.works)-1]
+	if w.err != nil && w.orphans && !r.fences.none() {
+		w.err = fmt.Errorf("%w; %w", w.err, device.ErrMayLand)
+		q.unfenced = true
+	}
+	q.complete(w.id, w.err)
+	*w = work{gpus: w.gpus[:0]}
+	r.spareWorks = append(r.spareWorks, w)
+}
+
+// failWaiting fails all work that waits for a lane.
+func (r *Remote) failWaiting(err error) {
+	for len(r.waiting) > 0 {
+		w := r.waiting[0]
+		r.fail(w, err)
+		r.settle(w)
+	}
+	for r.repeat.head != nil {
+		w := r.repeat.head.work
+		r.fail(w, err)
+		r.settle(w)
+	}
+}
+
+// failHeld fails the work whose slice a dead lane was about to send.
+func (r *Remote) failHeld(l *lane, err error) {
+	if s := l.unsent.head; s != nil && s.work != nil {
+		r.fail(s.work, err)
+	}
+}
+
+// broken kills a lane after an error on it.
+func (r *Remote) broken(l *lane, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.kill(l, err)
+}
+
+// kill closes a lane. Its slices are repeated once its goroutines have let go of them (retire).
+func (r *Remote) kill(l *lane, why error) {
+	if l.dead {
+		return
+	}
+	l.dead = true
+	if l.permit != nil {
+		l.permit.Withdraw()
+	}
+	l.carrier.close()
+	close(l.ended)
+	for s := l.sent.head; s != nil; s = s.next {
+		if s.writes() {
+			r.orphan(l, s)
+		}
+	}
+	r.pool.remove(l, why)
+}
+
+// orphan notes a write that may be under way on a dead lane.
+func (r *Remote) orphan(l *lane, s *slice) {
+	if x, ok := l.carrier.(*railLane); ok && x.settled() {
+		return
+	}
+	s.work.orphans = true
+	r.fences.add(l)
+}
+
+// retire takes back the slices of a dead lane.
+func (r *Remote) retire(l *lane) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l.permit != nil && !l.fenced {
+		l.permit.Free()
+	}
+	for _, list := range []*sliceList{&l.sent, &l.unsent} {
+		for s := list.pop(); s != nil; s = list.pop() {
+			switch w := s.work; {
+			case w == nil:
+				r.spareSlices.push(s)
+			case w.err != nil || r.err != nil:
+				r.fail(w, r.err)
+				r.release(s)
+			default:
+				r.stats.Retries++
+				r.repeat.push(s)
+			}
+		}
+	}
+	r.dispatch()
+}
+
+// cancel drains a queue, whose guard the caller holds. It returns the lanes that must be fenced before its writes are known to have
+// ended, and whether one of them lets the target read this process's memory.
+func (r *Remote) cancel(q *queue) (unfenced []uint64, pulled bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, l := range slices.Backward(r.pool.lanes) {
+		for s := l.sent.head; s != nil && !l.dead; s = s.next {
+			if (s.writes() || s.direct) && s.work.queue == q {
+				r.kill(l, errDrained)
+			}
+		}
+	}
+	for _, w := range q.works {
+		q.unfenced = q.unfenced || w.orphans
+		r.fail(w, errDrained)
+	}
+	if q.unfenced {
+		unfenced, pulled = r.fences.list()
+	}
+	clear(q.works)
+	clear(q.done)
+	q.epoch++
+	q.works, q.done, q.wake, q.unfenced = q.works[:0], q.done[:0], nil, false
+	q.ready.Store(false)
+	return unfenced, pulled
+}
+
+// awaitFences reports whether the target confirmed the end of the lanes before ctx was done.
+func (r *Remote) awaitFences(ctx context.Context, lanes []uint64) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.fences.awaited++
+	defer func() { r.fences.awaited-- }()
+	for slices.ContainsFunc(lanes, r.fences.has) {
+		if r.dispatch(); r.err != nil || ctx.Err() != nil || r.pool.lost(r.route.Peer) != nil {
+			return false
+		}
+		change := r.fences.next()
+		r.mu.Unlock()
+		select {
+		case <-change:
+		case <-ctx.Done():
+		}
+		r.mu.Lock()
+	}
+	return true
+}

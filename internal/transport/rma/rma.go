@@ -1,0 +1,59 @@
+// Package rma implements one-sided access (device.Remote) over RDMA, TCP, TLS and same-host memory.
+//
+// A Remote cuts posted work into slices and spreads them over lanes. A lane is one connection on one path to the peer, whose Server
+// answers its slices in order. The payload of a slice moves in one of five ways:
+//
+//   - By RDMA, as one chain of work requests. The connection then only sets the lane up, and grants access to regions.
+//   - Through the connection, with a CRC32C unless TLS protects it.
+//   - In one copy, on a host whose kernel allows cross-process reads. The initiator performs a read by itself. The target performs
+//     a write by reading the initiator's memory, so no process ever stores into another. Memory of region.Allocate is mapped
+//     read-only for that, and any other is read by the kernel.
+//   - In two copies through a ring in shared memory, where the kernel refuses those reads.
+//   - From GPU to GPU on one host, by peer copies from imported memory (peerlane.go).
+//
+// Other GPU memory goes through a pinned buffer on its own side, unless an RDMA adapter can register it.
+//
+// When a lane breaks, its slices are repeated on another. The target is first told to fence the broken lane, so that bytes which
+// are still under way on it cannot land after the repetition has completed.
+//
+// User memory is touched only inside non-blocking steps, under a lock that Revoke and Drain take. Neither waits for a peer. They
+// stop an adapter by deregistering the region, or by destroying the lane's queue pair.
+package rma
+
+import (
+	"context"
+	"log/slog"
+	"net"
+
+	"github.com/serry-project/serry/internal/transport/rails"
+)
+
+// Options configure a Server or a Remote.
+type Options struct {
+	NoChecksum bool       // leave the CRC32C out of TCP payloads; one side is enough
+	NoCMA      bool       // do not read other processes' memory, and do not offer this one's
+	Rails      *rails.Set // nil: no RDMA. A Server and its Remotes share one, which their owner closes after them.
+	Log        *slog.Logger
+}
+
+func (o Options) withDefaults() Options {
+	if o.Log == nil {
+		o.Log = slog.New(slog.DiscardHandler)
+	}
+	return o
+}
+
+// Path is one way to a peer.
+type Path struct {
+	Name string
+	// Dial returns an authenticated connection whose other end is given to Server.Serve. An error that wraps device.ErrLost says
+	// that the peer is not there any more.
+	Dial func(ctx context.Context) (net.Conn, error)
+}
+
+// Route is all paths to a peer.
+type Route struct {
+	Peer     string // for errors and logs
+	SameHost *Path  // a Unix socket; while it works, Network is not used
+	Network  []Path // one for each of the peer's addresses
+}

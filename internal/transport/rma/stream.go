@@ -1,0 +1,270 @@
+package rma
+
+import (
+	"cmp"
+	"errors"
+
+	"github.com/serry-project/serry/device/cma"
+	"github.com/serry-project/serry/internal/compute/gpucopy"
+	"github.com/serry-project/serry/internal/transport/region"
+)
+
+// streamLane is a lane whose slices are messages on a byte stream, which the target's session answers.
+type streamLane struct {
+	*lane
+	pipe pipe
+	view *region.View // the target's regions, with single-copy access
+
+	// Guarded by lane.sending:
+	out      sender
+	outQueue *queue // whose memory the message in out carries, if any
+	outEpoch uint64
+	head     []byte
+	entries  []entry
+	ranges   []region.Range
+	direct   buffers
+	outStage localStage
+	probe    leaseProbe
+
+	// Guarded by lane.receiving:
+	in        receiver
+	inStage   localStage
+	inPayload bool // the reply to the oldest sent slice has been read, and its payload follows
+}
+
+func newStreamLane(r *Remote, p *path, c *connection) *lane {
+	l := &streamLane{lane: newLane(r, p, c.id, c.transport), pipe: c.pipe, view: c.view}
+	l.carrier, l.permit, l.pacer = l, c.permit, pacer{rtt: c.rtt, local: c.loopback}
+	l.longPulls = c.longPulls
+	l.in.pipe, l.in.checksum, l.out.pipe, l.out.checksum = c.pipe, c.checksum, c.pipe, c.checksum
+	return l.lane
+}
+
+func (l *streamLane) close() { l.pipe.close() }
+
+func (l *streamLane) free() {
+	l.pipe.free()
+	gpucopy.Release(&l.outStage.buffer)
+	gpucopy.Release(&l.inStage.buffer)
+}
+
+func (l *streamLane) send(wait bool) (done bool, err error) {
+	for more := true; more; {
+		if l.out.done() {
+			if more, err = l.begin(wait); err != nil {
+				return false, err
+			}
+		}
+		for !l.out.done() {
+			moved, err := l.sendStep()
+			switch {
+			case err != nil || !moved && !wait:
+				return false, err
+			case !moved:
+				err = l.pipe.waitSend()
+			case l.out.done():
+				l.out.start(nil)
+				gpucopy.Release(&l.outStage.buffer)
+				err = l.pipe.flush()
+			}
+			if err != nil {
+				return false, err
+			}
+		}
+		if !wait {
+			break
+		}
+	}
+	return true, err
+}
+
+func (l *streamLane) sendStep() (moved bool, err error) {
+	select {
+	case <-l.ended:
+		return false, errDrained
+	default:
+	}
+	if q := l.outQueue; q != nil {
+		if !q.enter(l.outEpoch) {
+			return false, errDrained
+		}
+		defer q.leave()
+	}
+	if moved, err = l.out.step(); moved {
+		l.steps.Add(1)
+	}
+	return moved, err
+}
+
+// begin takes the next slice, if there is one, and either performs it or starts its message. own says that the caller is the
+// lane's goroutine.
+func (l *streamLane) begin(own bool) (taken bool, err error) {
+	s, q, epoch := l.remote.nextUnsent(l.lane)
+	switch {
+	case s == nil:
+		return false, nil
+	case q == nil:
+		l.outQueue, l.head = nil, appendRequest(l.head[:0], kindFence, s.fence, nil)
+		l.out.start(l.head)
+	case !q.enter(epoch):
+		l.remote.finish(l.lane, &l.unsent, nil)
+		return true, nil
+	default:
+		defer q.leave()
+		if !s.writes() && l.readMapped(s) {
+			return true, nil
+		}
+		if l.view != nil && !s.writes() {
+			if err := l.readDirectly(s); err != region.ErrOnGPU {
+				return true, err
+			}
+		}
+		if err := l.encode(s); err != nil {
+			l.remote.finish(l.lane, &l.unsent, err)
+			return true, nil
+		}
+	}
+	wakeReader := own || !s.inline
+	if l.remote.markSent(l.lane); wakeReader {
+		signal(l.replies)
+	}
+	return true, nil
+}
+
+// encode starts the message of a slice. Its error is that of the slice.
+func (l *streamLane) encode(s *slice) error {
+	k := kindRead
+	if s.writes() {
+		if k = kindWrite; l.view != nil && s.gpu == nil {
+			k = kindPull
+			if memory := region.Owner(s.work.requests[s.start.request].Local); memory != nil && s.bytes > inlineBytes {
+				l.remote.share(leased{local: memory})
+			}
+		}
+	}
+	l.entries = s.appendEntries(l.entries[:0], k == kindPull)
+	l.outQueue, l.head = nil, appendRequest(l.head[:0], k, 0, l.entries)
+	if l.out.start(l.head); k == kindWrite {
+		l.outQueue, l.outEpoch = s.work.queue, s.work.epoch
+		if err := cmp.Or(l.outStage.add(s, &l.out.payload), l.outStage.move(s)); err != nil {
+			l.out.start(nil)
+			return err
+		}
+	}
+	return nil
+}
+
+// readMapped performs a read into host memory from regions that are mapped here, and otherwise returns false.
+func (l *streamLane) readMapped(s *slice) bool {
+	key, mapped := s.work.requests[s.start.request].Key, &l.remote.mappings
+	if !region.Mappable(key) || s.gpu != nil || l.transport != "cma" && l.transport != "shm" {
+		return false
+	}
+	l.entries = s.appendEntries(l.entries[:0], false)
+	s.addLocal(&l.direct)
+	done := mapped.gather(l.direct.rest(), l.entries, 0, &l.probe)
+	l.direct.reset()
+	if !done {
+		l.remote.share(leased{key: key})
+		return false
+	}
+	l.steps.Add(1)
+	l.remote.finish(l.lane, &l.unsent, nil)
+	return true
+}
+
+// readDirectly performs a read from a process on this host, unless it returns region.ErrOnGPU.
+func (l *streamLane) readDirectly(s *slice) error {
+	l.entries, l.ranges = s.appendEntries(l.entries[:0], false), l.ranges[:0]
+	for i := range l.entries {
+		e := &l.entries[i]
+		l.ranges = append(l.ranges, region.Range{Key: e.key, Offset: e.offset, Extent: e.extent})
+	}
+	defer gpucopy.Release(&l.outStage.buffer)
+	if err := l.outStage.add(s, &l.direct); err != nil {
+		l.remote.finish(l.lane, &l.unsent, err)
+		return nil
+	}
+	part, err := l.view.Read(l.direct.rest(), l.ranges)
+	l.direct.reset()
+	l.steps.Add(1)
+	switch {
+	case err == nil:
+		err = l.outStage.move(s)
+	case errors.Is(err, cma.ErrGone), errors.Is(err, cma.ErrRefused), err == region.ErrOnGPU:
+		return err
+	default:
+		err = s.refused(part, statusErrors[statusOf(err)])
+	}
+	l.remote.finish(l.lane, &l.unsent, err)
+	return nil
+}
+
+func (l *streamLane) receive(wait bool) (done bool, err error) {
+	for {
+		s := l.remote.oldestSent(l.lane)
+		if s == nil {
+			return true, nil
+		}
+		for finished := false; !finished; {
+			var moved bool
+			if moved, finished, err = l.receiveStep(s); moved {
+				l.steps.Add(1)
+			} else if err == nil && !wait {
+				return false, nil
+			} else if err == nil {
+				err = l.pipe.waitRecv(0)
+			}
+			if err != nil {
+				return false, err
+			}
+		}
+	}
+}
+
+func (l *streamLane) receiveStep(s *slice) (moved, finished bool, err error) {
+	wanted := s.work != nil && s.work.queue.enter(s.work.epoch)
+	if wanted {
+		defer s.work.queue.leave()
+	}
+	var outcome error
+	switch {
+	case !l.inPayload:
+		b, err := l.in.peek(replyBytes)
+		if b == nil {
+			return false, false, err
+		}
+		st, part, err := parseReply(b)
+		if l.in.consume(replyBytes); err != nil {
+			return false, false, err
+		}
+		if outcome = statusErrors[st]; wanted && st != statusOK && st != statusChecksum {
+			outcome = s.refused(part, outcome)
+		}
+		if l.inPayload = st == statusOK && s.work != nil && !s.writes(); l.inPayload {
+			if l.in.expect(s.bytes); wanted {
+				err = l.inStage.add(s, &l.in.payload)
+			}
+			return true, false, err
+		}
+	case l.in.missing > 0 && wanted:
+		moved, err = l.in.step()
+		return moved, false, err
+	case l.in.missing > 0:
+		moved, err = l.in.skip()
+		return moved, false, err
+	default:
+		done, intact, err := l.in.finish()
+		if !done {
+			return false, false, err
+		}
+		if l.inPayload = false; !intact {
+			outcome = errChecksum
+		} else if wanted {
+			outcome = l.inStage.move(s)
+		}
+		gpucopy.Release(&l.inStage.buffer)
+	}
+	l.remote.finish(l.lane, &l.sent, outcome)
+	return true, true, nil
+}

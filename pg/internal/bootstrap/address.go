@@ -1,0 +1,132 @@
+package bootstrap
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/localaddr"
+	"github.com/serry-project/serry/mesh"
+)
+
+// A rank listens on its route to the rendezvous. That route is loopback on the host that serves the store if the host's name
+// resolves to loopback, and a store in a file has no route at all. Such a rank listens on loopback for as long as all ranks that
+// it knows of are on its own host. Once it sees one on another host, it starts over on an address that this rank can reach.
+
+// ListenAddress returns the address to listen on: listen, unless that is empty and would mean loopback while the ranks known so far
+// need another. via is pg.Config.Via.
+func (t *Target) ListenAddress(ctx context.Context, listen, via string) string {
+	if own, port, err := net.SplitHostPort(via); err == nil && port == "0" {
+		listen = own // port 0 names no rendezvous, but this process's own address
+	}
+	if listen != "" {
+		return listen
+	}
+	if via != "" {
+		if ip, err := localaddr.To(via); err != nil || !ip.IsLoopback() {
+			return "" // mesh.Open reports the error
+		}
+	}
+	known := t.invited
+	if len(known) == 0 {
+		known = make([][]byte, min(t.Capacity, fault.MaxSlots))
+		lookUp(ctx, t.own, known)
+	}
+	if ip, err := externalAddress(parseAddrs(known)); err == nil && ip.IsValid() {
+		return ip.String()
+	}
+	return ""
+}
+
+// externalAddress returns a local address that the given ranks can reach, or the zero Addr if loopback will do.
+func externalAddress(ranks []*mesh.Address) (netip.Addr, error) {
+	self, err := host.Identity()
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	remote := func(a *mesh.Address) bool { return a.BootID != self.BootID || a.NetNS != self.NetNS }
+	for _, wantRemote := range []bool{true, false} { // the route to another host is the better guide
+		for _, a := range ranks {
+			if remote(a) != wantRemote || onLoopback(a) {
+				continue
+			}
+			if ip, err := localaddr.To(a.TCP[0]); err == nil && !ip.IsLoopback() {
+				return ip, nil
+			}
+		}
+	}
+	if slices.ContainsFunc(ranks, remote) {
+		return localaddr.External()
+	}
+	return netip.Addr{}, nil
+}
+
+// awaitReachable replaces the loopback addresses among those of the initial ranks, if these are on several hosts. It waits for
+// the other ranks to publish better ones. If this rank's own is loopback, it returns an error that makes Join start over.
+func (f *Founder) awaitReachable(ctx context.Context, addrs [][]byte) error {
+	ranks := parseAddrs(addrs)
+	if len(ranks) != len(addrs) {
+		return nil // meet reports the unreadable address
+	}
+	self := ranks[f.Rank]
+	far := slices.IndexFunc(ranks, func(a *mesh.Address) bool {
+		return a.Host != self.Host && (a.BootID != self.BootID || a.NetNS != self.NetNS)
+	})
+	if far < 0 {
+		return nil
+	}
+	if onLoopback(self) {
+		why := f.Pinned
+		if why == "" {
+			_, err := externalAddress(ranks)
+			if err == nil {
+				return &Restart{Why: "other hosts cannot reach a loopback address"}
+			}
+			why = err.Error()
+		}
+		return &Mismatch{fmt.Sprintf("rank %d listens on loopback, which rank %d on another host (%s) cannot reach: %s; "+
+			"set SERRY_SOCKET_IFNAME to an interface that connects the hosts", f.Rank, far, ranks[far].Hostname, why)}
+	}
+	for r, a := range ranks {
+		for onLoopback(a) {
+			select {
+			case <-ctx.Done():
+				return fmt.Errorf("rank %d on %s still listens on loopback, which other hosts cannot reach: %w", r, a.Hostname, ctx.Err())
+			case <-time.After(20 * time.Millisecond):
+			}
+			now, err := f.Target.own.Get(ctx, rankKey(r))
+			if err == nil && !bytes.Equal(now, addrs[r]) {
+				addrs[r] = now
+				a, err = mesh.ParseAddr(now)
+			}
+			if err != nil {
+				return fmt.Errorf("rank %d: %w", r, err)
+			}
+		}
+	}
+	return nil
+}
+
+// parseAddrs decodes addresses and skips those that are missing or unreadable.
+func parseAddrs(addrs [][]byte) (parsed []*mesh.Address) {
+	for _, b := range addrs {
+		if a, err := mesh.ParseAddr(b); err == nil && len(a.TCP) > 0 {
+			parsed = append(parsed, a)
+		}
+	}
+	return parsed
+}
+
+func onLoopback(a *mesh.Address) bool {
+	if len(a.TCP) == 0 {
+		return false
+	}
+	at, err := netip.ParseAddrPort(a.TCP[0])
+	return err == nil && at.Addr().IsLoopback()
+}

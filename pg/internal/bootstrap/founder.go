@@ -1,0 +1,293 @@
+package bootstrap
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/mesh"
+)
+
+// How a world is founded. Each rank writes its address under its key, takes the others' addresses and links to them. Who
+// has linked to all writes their nonces under "founded" if nobody has before: that is the first view, of whom all founders
+// then start with the same one. Until then a rank that died may come back: it takes its key over, and who cannot reach the
+// old address reads the key again. Once it is founded, a rank that comes back is a replacement.
+
+// Links is the process among the others, as *mesh.Mesh provides it.
+type Links interface {
+	Addr() []byte
+	Nonce() mesh.Nonce
+	Host() uint64
+	Connect(ctx context.Context, addr []byte) (*mesh.Peer, error)
+	Await(ctx context.Context, addr []byte) (*mesh.Peer, error)
+}
+
+// Founder starts a world together with its other initial ranks.
+type Founder struct {
+	Target *Target
+	Links  Links
+	Rank   int
+	Rejoin bool // it takes its rank also from a process that lives
+	// Timeout is this rank's Options.Timeout. Gather raises it to the largest of all founders.
+	Timeout time.Duration
+	// Pinned says why this process cannot listen on another address; empty: it can.
+	Pinned string
+	Log    *slog.Logger
+}
+
+// Gather links to the other founders and returns the members of the first view. It ends early if the world is closed or forgotten.
+func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
+	fctx, cancel := context.WithCancelCause(ctx)
+	var watch sync.WaitGroup
+	defer watch.Wait()
+	defer cancel(nil)
+	watch.Go(func() {
+		defer bug.Caught()
+		if b, err := f.Target.own.Get(fctx, foundedKey); err == nil && closed(b) != nil {
+			cancel(closed(b))
+		}
+	})
+	watch.Go(func() {
+		defer bug.Caught()
+		if err := f.forgotten(fctx); err != nil {
+			cancel(err)
+		}
+	})
+	ms, err := f.others(fctx)
+	if err == nil {
+		err = f.settle(ctx, ms)
+	}
+	if no := context.Cause(fctx); err != nil && no != nil && ctx.Err() == nil {
+		return nil, no
+	}
+	return ms, err
+}
+
+// lookEvery is how often a founder looks whether the rendezvous still knows the world.
+const lookEvery = time.Second
+
+// forgotten returns when the rendezvous has another world, or none: it was started again, which not every Store notices, and the
+// others meet in the next world.
+func (f *Founder) forgotten(ctx context.Context) error {
+	for me := f.Target.encode(); ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(lookEvery):
+		}
+		if b, err := peek(ctx, f.Target.all, worldKey); err == nil && !bytes.Equal(b, me) {
+			f.Log.Info("the rendezvous store was reset during startup; starting again")
+			return &Restart{Why: "the rendezvous store no longer has this world"}
+		}
+	}
+}
+
+// others returns all founders, once this process is linked to them.
+func (f *Founder) others(ctx context.Context) ([]fault.Member, error) {
+	size := f.Target.Size
+	if err := f.agreeTimeout(ctx); err != nil {
+		return nil, err
+	}
+	if err := f.claim(ctx); err != nil {
+		return nil, err
+	}
+	addrs := make([][]byte, size)
+	for r := range addrs {
+		var err error
+		if addrs[r], err = f.Target.own.Get(ctx, rankKey(r)); err != nil {
+			if ctx.Err() == nil { // then nobody can say who has come
+				return nil, fmt.Errorf("waiting for rank %d of %d: the rendezvous store failed: %w", r, size, err)
+			}
+			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(f.Target.absent(context.Background(), f.Rank)), size, err)
+		}
+	}
+	if err := f.agreeTimeout(ctx); err != nil { // all have offered theirs by now
+		return nil, err
+	}
+	if err := f.awaitReachable(ctx, addrs); err != nil {
+		return nil, err
+	}
+	return f.meet(ctx, addrs)
+}
+
+// timeoutKey holds the largest Options.Timeout of the initial members, in decimal nanoseconds.
+const timeoutKey = "timeout"
+
+// agreeTimeout raises the stored timeout to this rank's, or this rank's to the stored one.
+func (f *Founder) agreeTimeout(ctx context.Context) error {
+	mine := &f.Timeout
+	for old := []byte(nil); ; {
+		got, err := f.Target.own.CompareAndSet(ctx, timeoutKey, old, strconv.AppendInt(nil, int64(*mine), 10))
+		if err != nil {
+			return err
+		}
+		if stored, _ := strconv.ParseInt(string(got), 10, 64); time.Duration(stored) >= *mine {
+			*mine = time.Duration(stored)
+			return nil
+		}
+		if bytes.Equal(got, old) { // the store has lost the key
+			got = nil
+		}
+		old = got
+	}
+}
+
+// claim writes this process's address under its rank's key, in the place of one that has died.
+func (f *Founder) claim(ctx context.Context) error {
+	me := f.Links.Addr()
+	var old []byte
+	for {
+		got, err := f.Target.own.CompareAndSet(ctx, rankKey(f.Rank), old, me)
+		if err != nil || bytes.Equal(got, me) {
+			return err
+		}
+		if !f.Rejoin && len(got) > 0 {
+			short, cancel := context.WithTimeout(ctx, 2*time.Second)
+			_, err := f.Links.Connect(short, got)
+			cancel()
+			if err == nil {
+				return Taken(f.Rank, got)
+			}
+		}
+		if old = got; len(old) == 0 {
+			old = nil
+		}
+	}
+}
+
+// Taken is the error of a process that was not started to replace another one, and whose rank another one has.
+func Taken(rank int, addr []byte) error {
+	who := ""
+	if a, err := mesh.ParseAddr(addr); err == nil {
+		who = fmt.Sprintf(" (pid %d on %s)", a.PID, a.Hostname)
+	}
+	return fmt.Errorf("rank %d is taken by another process%s, which is still running: start each rank once. To replace it set SERRY_REJOIN=1; "+
+		"another run at the same rendezvous needs another run id (TORCHELASTIC_RUN_ID; serry run: --run-id)", rank, who)
+}
+
+// meet links to all other founders, and returns them all. It ends with ctx, or when one of them cannot be the right one.
+func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, error) {
+	ms := make([]fault.Member, len(addrs))
+	eg, ectx := errgroup.WithContext(ctx)
+	for r, a := range addrs {
+		eg.Go(func() (err error) {
+			defer bug.Returned(&err)
+			ms[r], err = f.meetOne(ectx, r, a)
+			if err != nil {
+				return fmt.Errorf("rank %d: %w", r, err)
+			}
+			ms[r].Inc = 1
+			return nil
+		})
+	}
+	return ms, eg.Wait()
+}
+
+// How long a founder tries an address before it looks whether the rank has another by now. Who dials finishes the handshake
+// (mesh gives it 5 s): one that is cut short leaves half a link, which the other side takes for a loss.
+const (
+	patience     = time.Second
+	dialPatience = 6 * time.Second
+)
+
+func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member, error) {
+	var last error
+	late := false
+	for {
+		m, err := MemberOf(r, addr)
+		if err != nil || r == f.Rank {
+			return m, err
+		}
+		link, most := f.Links.Connect, dialPatience // of two founders the higher slot dials
+		if r > f.Rank && !late {
+			link, most = f.Links.Await, patience
+		}
+		cctx, cancel := context.WithTimeout(ctx, most)
+		_, err = link(cctx, addr)
+		cancel()
+		if err == nil {
+			return m, nil
+		}
+		if ctx.Err() == nil || last == nil {
+			last = err
+		}
+		if ctx.Err() != nil {
+			return m, last
+		}
+		now, err := f.Target.own.Get(ctx, rankKey(r))
+		if err != nil {
+			return m, withLast(last, err)
+		}
+		if !bytes.Equal(now, addr) {
+			f.Log.Info("a rank restarted during startup", "rank", r)
+			addr = now
+			continue
+		}
+		var no *mesh.RefusedError
+		if errors.As(last, &no) && !notListening(last) {
+			return m, last
+		}
+		// Nobody comes back to found a world that is founded: then who does not come is dialled, to see whether it lives.
+		nonces, err := peek(ctx, f.Target.own, foundedKey)
+		if err != nil {
+			return m, withLast(last, err)
+		}
+		if late = nonces != nil; late && notListening(last) {
+			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
+				return m, nil // it died since. The others see that; of our own host they would ask us
+			}
+			return m, &Restart{Why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(50 * time.Millisecond):
+		}
+	}
+}
+
+// settle makes the founders that this process has met the first view, or finds out that others did.
+func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
+	mine := []byte(foundersMark)
+	for _, m := range ms {
+		mine = append(mine, m.Nonce[:]...)
+	}
+	got, err := f.Target.own.CompareAndSet(ctx, foundedKey, nil, mine)
+	if err != nil || bytes.Equal(got, mine) {
+		return err
+	}
+	if no := closed(got); no != nil {
+		return no
+	}
+	for r := range ms {
+		if !founded(got, r, ms[r].Nonce) {
+			return &Restart{Why: fmt.Sprintf("the world has started with another process as rank %d", r)}
+		}
+	}
+	return nil
+}
+
+// founded says whether a process is the founder of that rank, by the value of foundedKey.
+func founded(b []byte, rank int, n fault.Nonce) bool {
+	at := len(foundersMark) + rank*len(n)
+	return bytes.HasPrefix(b, []byte(foundersMark)) && len(b) >= at+len(n) && bytes.Equal(b[at:][:len(n)], n[:])
+}
+
+// MemberOf describes the process at addr as the member of a slot.
+func MemberOf(slot int, addr []byte) (m fault.Member, err error) {
+	a, err := mesh.ParseAddr(addr)
+	if err != nil {
+		return m, err
+	}
+	h, err := mesh.HostOf(addr)
+	return fault.Member{ID: fault.ID{Slot: slot}, Nonce: fault.Nonce(a.Nonce), Host: h, Addr: addr}, err
+}

@@ -1,0 +1,124 @@
+package bootstrap
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"fmt"
+	"strings"
+
+	"github.com/serry-project/serry/internal/base/knob"
+)
+
+// Identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), seed (16), its rank
+// (4), length of the name (2), name, terms.
+type Identity struct {
+	Size, Capacity int
+	World          [16]byte
+	Key            [16]byte // authenticates links; see deriveKey
+	By             int      // the rank that proposed it
+	Terms          Terms
+
+	seed [16]byte // random; anyone who can read the store or an invitation knows it
+	name string   // Config.Name
+}
+
+const (
+	identityFormat = 8
+	identityBytes  = 47 // without name and terms
+)
+
+func (id *Identity) encode() []byte {
+	le := binary.LittleEndian
+	b := le.AppendUint32([]byte{identityFormat}, uint32(id.Size))
+	b = le.AppendUint32(b, uint32(id.Capacity))
+	b = append(append(b, id.World[:]...), id.seed[:]...)
+	b = le.AppendUint16(le.AppendUint32(b, uint32(id.By)), uint16(len(id.name)))
+	return id.Terms.encode(append(b, id.name...))
+}
+
+// decode reads an Identity, and returns what follows it.
+func (id *Identity) decode(b []byte) (rest []byte, err error) {
+	le := binary.LittleEndian
+	ok := len(b) > identityBytes && b[0] == identityFormat
+	if ok {
+		n := identityBytes + int(le.Uint16(b[identityBytes-2:]))
+		if ok = len(b) > n; ok {
+			id.name = string(b[identityBytes:n])
+			rest, ok = id.Terms.decode(b[n:])
+		}
+	}
+	if !ok {
+		return nil, fmt.Errorf("%d bytes that do not describe a world in format %d: use the same serry version on all ranks", len(b), identityFormat)
+	}
+	id.Size, id.Capacity, id.By = int(le.Uint32(b[1:])), int(le.Uint32(b[5:])), int(le.Uint32(b[41:]))
+	copy(id.World[:], b[9:])
+	copy(id.seed[:], b[25:])
+	id.deriveKey()
+	return rest, nil
+}
+
+// deriveKey sets the key that every link proves. With SERRY_SECRET it is an HMAC under that secret, so a client of the store
+// cannot compute it. Without a secret it is the seed.
+func (id *Identity) deriveKey() {
+	id.Key = id.seed
+	if secret, _ := knob.Secret.Get(); secret != "" {
+		h := hmac.New(sha256.New, []byte(secret))
+		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.World, id.seed, id.Size, id.Capacity, id.name, id.Terms.Witness)
+		copy(id.Key[:], h.Sum(nil))
+	}
+}
+
+// stored reads what the rendezvous has.
+func (id *Identity) stored(b []byte) error {
+	rest, err := id.decode(b)
+	if err == nil && len(rest) > 0 {
+		err = fmt.Errorf("%d unexpected bytes after the world's description: use the same serry version on all ranks", len(rest))
+	}
+	if err != nil {
+		return fmt.Errorf("the rendezvous holds %w", err)
+	}
+	return nil
+}
+
+const inviteHead = "serry1:"
+
+// Invite returns an invitation to the member at addr.
+func (id *Identity) Invite(addr []byte) string {
+	return inviteHead + base64.RawURLEncoding.EncodeToString(append(id.encode(), addr...))
+}
+
+// ParseInvite reads the result of Invite.
+func ParseInvite(p string) (id Identity, addr []byte, err error) {
+	text, ours := strings.CutPrefix(p, inviteHead)
+	if !ours {
+		return id, nil, fmt.Errorf("not an invitation (World.Invite): it must start with %q", inviteHead)
+	}
+	b, err := base64.RawURLEncoding.DecodeString(text)
+	if err != nil {
+		return id, nil, fmt.Errorf("the invitation is damaged: %w", err)
+	}
+	if addr, err = id.decode(b); err != nil {
+		return id, nil, fmt.Errorf("the invitation is cut off, or has %w", err)
+	}
+	return id, addr, nil
+}
+
+// invited reads Config.Peers: the world to which they lead, and where its members are. A process may be in worlds of other
+// names too.
+func (f *Finder) invited() (id Identity, addrs [][]byte, err error) {
+	for _, p := range f.cfg.Peers {
+		x, addr, err := ParseInvite(p)
+		if err != nil {
+			return id, nil, err
+		}
+		if x.name == f.cfg.Name {
+			id, addrs = x, append(addrs, addr)
+		}
+	}
+	if len(addrs) == 0 && len(f.cfg.Peers) > 0 && f.cfg.Store == nil {
+		err = fmt.Errorf("none of the %d invitations is for a world named %q", len(f.cfg.Peers), f.cfg.Name)
+	}
+	return id, addrs, err
+}

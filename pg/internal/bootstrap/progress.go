@@ -1,0 +1,59 @@
+package bootstrap
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/slots"
+)
+
+// warnEvery is how often a Join that takes long says what it waits for.
+const warnEvery = 5 * time.Second
+
+// Warn logs what a rank waits for, until done is called.
+func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	begin, gone := time.Now(), make(chan struct{})
+	go func() {
+		defer bug.Caught()
+		defer close(gone)
+		tick := time.NewTicker(warnEvery)
+		defer tick.Stop()
+		for {
+			select {
+			case <-ctx.Done():
+				return
+			case <-tick.C:
+			}
+			after := time.Since(begin).Round(time.Second)
+			if !t.Founds {
+				log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
+			} else if missing := t.absent(ctx, rank); ctx.Err() != nil {
+				return
+			} else if len(missing) > 1 || missing[0] != rank {
+				log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
+			} else {
+				log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
+			}
+		}
+	}()
+	return func() { cancel(); <-gone } // nobody uses the store after the Join
+}
+
+// absent lists the ranks that have not come, or else this one.
+func (t *Target) absent(ctx context.Context, rank int) (r []int) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	for i := range t.Size {
+		if b, err := peek(ctx, t.own, rankKey(i)); err == nil && b == nil {
+			r = append(r, i)
+		}
+	}
+	if len(r) == 0 {
+		r = []int{rank}
+	}
+	return r
+}

@@ -1,0 +1,51 @@
+package bootstrap
+
+import (
+	"encoding/binary"
+
+	"github.com/serry-project/serry/pg/internal/errs"
+)
+
+// OptionsBytes is the size of the encoded options of a group.
+const OptionsBytes = 26
+
+// Terms are what has to be equal on all ranks of a world: a rank that differed would wait for bytes that never come, or take a
+// result for complete that others still need. The first founder writes its own for all. Checksums are negotiated per link.
+type Terms struct {
+	Options [OptionsBytes]byte // of the world's group, as pg encodes them
+	Retain  int
+	Witness string // as witness.Shared has it; "": none
+}
+
+// termsBytes is the size of encoded terms without a witness: options, retain (8), length of the witness (2).
+const termsBytes = OptionsBytes + 10
+
+func (t *Terms) encode(b []byte) []byte {
+	le := binary.LittleEndian
+	b = le.AppendUint64(append(b, t.Options[:]...), uint64(t.Retain))
+	return append(le.AppendUint16(b, uint16(len(t.Witness))), t.Witness...)
+}
+
+// decode reads terms from the beginning of b, and returns what follows; ok false: they are cut off.
+func (t *Terms) decode(b []byte) (rest []byte, ok bool) {
+	if len(b) < termsBytes {
+		return nil, false
+	}
+	t.Options = [OptionsBytes]byte(b)
+	t.Retain = int(binary.LittleEndian.Uint64(b[OptionsBytes:]))
+	n := int(binary.LittleEndian.Uint16(b[OptionsBytes+8:]))
+	if b = b[termsBytes:]; len(b) < n {
+		return nil, false
+	}
+	t.Witness = string(b[:n])
+	return b[n:], true
+}
+
+// Mismatch is the error of a rank that was started differently from the others, and of those that cannot found a world because
+// of it. Starting them again does not help.
+type Mismatch struct{ Why string }
+
+func (e *Mismatch) Error() string { return e.Why }
+
+// Is matches pg.ErrMismatch.
+func (e *Mismatch) Is(target error) bool { return target == errs.ErrMismatch }

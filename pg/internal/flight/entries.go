@@ -1,0 +1,196 @@
+package flight
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+
+	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/ops"
+)
+
+// Entry is a remembered operation, as a line of JSON has it. Times are Unix time in nanoseconds, 0 if it has not come to
+// that.
+type Entry struct {
+	Rank        int    `json:"rank"` // slot of the process
+	Incarnation uint32 `json:"incarnation"`
+	Group       string `json:"group"` // its id, in hexadecimal
+	Name        string `json:"group_name,omitempty"`
+	Seq         uint64 `json:"sequence"`
+	Op          string `json:"operation"`
+	DType       string `json:"dtype,omitempty"`
+	Peer        int    `json:"peer"` // rank in the group: root, or the other end of a send or recv
+	Epoch       uint64 `json:"epoch"`
+	Set         []int  `json:"set"` // slots that are active in that epoch; null: not known any more
+	BytesIn     int    `json:"bytes_in"`
+	BytesOut    int    `json:"bytes_out"`
+	State       string `json:"state"`             // scheduled, started, ended
+	Outcome     string `json:"outcome,omitempty"` // how it ended
+	Created     int64  `json:"created_ns"`
+	Started     int64  `json:"started_ns,omitempty"`
+	Ended       int64  `json:"ended_ns,omitempty"`
+	WaitedFor   []int  `json:"waited_for,omitempty"` // slots
+
+	world  bool
+	op     ops.Op
+	out    ops.Outcome
+	size   int // element, in bytes
+	dt     dtype.DType
+	whole  bool // all ranks of the group are active
+	uneven bool
+	limit  int64 // deadline in ms
+}
+
+// The states.
+const (
+	Scheduled = "scheduled"
+	Started   = "started"
+	Ended     = "ended"
+)
+
+// kept is what a group remembers, apart from it.
+type kept struct {
+	about
+	found    [2][]found // the operations of its order; sends and receives
+	versions []version
+	waits    []wait
+}
+
+func (k *kept) len() int { return len(k.found[0]) + len(k.found[1]) }
+
+func (g *Group) keep() kept {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return kept{g.about, g.read(), slices.Clone(g.versions), slices.Clone(g.waits)}
+}
+
+// gap says that a group's operations, or those of several, are remembered from a time on only.
+type gap struct {
+	world  bool
+	n      uint64 // how many came before
+	since  int64
+	oldest uint64 // sequence of the oldest that is remembered
+}
+
+// State is what was remembered at a moment: it does not change any more, however long the writing takes.
+type State struct {
+	cfg     Config
+	groups  []kept
+	gone    uint64
+	horizon int64
+}
+
+// State returns what is remembered now. That is a copy of memory: the work is with who writes it.
+func (r *Recorder) State() *State {
+	if r == nil {
+		return nil
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := &State{cfg: r.cfg, groups: slices.Clone(r.retired), gone: r.gone, horizon: r.horizon}
+	for _, g := range r.open {
+		s.groups = append(s.groups, g.keep())
+	}
+	return s
+}
+
+// Entries returns the operations of all groups, in the order in which they were issued.
+func (s *State) Entries() []Entry {
+	all, _ := s.collect()
+	return all
+}
+
+// collect returns the entries, and what is missing before them.
+func (s *State) collect() (all []Entry, gaps []gap) {
+	if s == nil {
+		return nil, nil
+	}
+	if s.gone > 0 {
+		gaps = append(gaps, gap{n: s.gone, since: s.wall(s.horizon) + 1})
+	}
+	for i := range s.groups {
+		k := &s.groups[i]
+		if x := k.found[0]; len(x) > 0 && x[0].at > 0 {
+			gaps = append(gaps, gap{k.id == s.cfg.World, uint64(x[0].at), s.wall(int64(x[0].words[wCreated])), x[0].seq()})
+		}
+		all = s.entries(all, k)
+	}
+	slices.SortStableFunc(all, func(a, b Entry) int { return cmp.Compare(a.Created, b.Created) })
+	return all, gaps
+}
+
+// wall is a reading of the caller's clock as Unix time.
+func (s *State) wall(now int64) int64 { return s.cfg.Origin.UnixNano() + now }
+
+func (s *State) entries(all []Entry, k *kept) []Entry {
+	sets := make([][]int, len(k.versions))
+	for i := range sets {
+		sets[i] = k.versions[i].active.Slots()
+	}
+	group := strconv.FormatUint(k.id, 16)
+	for _, fs := range k.found {
+		for i := range fs {
+			w := &fs[i]
+			in, out := w.bytes()
+			e := Entry{
+				Rank: s.cfg.Rank, Incarnation: s.cfg.Incarnation, Group: group, Name: k.name,
+				Seq: w.seq(), Op: w.op().String(), Peer: w.peer(), Epoch: w.epoch(), BytesIn: in, BytesOut: out,
+				State: Scheduled, Created: s.wall(int64(w.words[wCreated])),
+				world: k.id == s.cfg.World, op: w.op(), out: w.out(), size: 1, dt: w.dt(), uneven: w.uneven(), limit: k.limit.Milliseconds(),
+			}
+			if n := e.dt.Size(); n > 0 {
+				e.size, e.DType = n, e.dt.String()
+			}
+			if w.started() {
+				e.State, e.Started = Started, s.wall(int64(w.words[wStarted]))
+			}
+			if e.out != 0 {
+				e.State, e.Outcome, e.Ended = Ended, e.out.String(), s.wall(int64(w.words[wEnded]))
+			}
+			for i := range k.versions {
+				if v := &k.versions[i]; v.epoch&halfMask == e.Epoch {
+					e.Epoch, e.Set, e.whole = v.epoch, sets[i], len(sets[i]) == v.size
+					break
+				}
+			}
+			for i := range k.waits {
+				if k.waits[i].at == w.at {
+					e.WaitedFor = k.waits[i].missing.Slots()
+				}
+			}
+			all = append(all, e)
+		}
+	}
+	return all
+}
+
+// WriteJSON writes one line for each operation, in the order in which they were issued.
+func (s *State) WriteJSON(w io.Writer) error {
+	enc := json.NewEncoder(w)
+	all := s.Entries()
+	for i := range all {
+		if err := enc.Encode(&all[i]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ReadJSON reads what WriteJSON wrote.
+func ReadJSON(r io.Reader) (all []Entry, err error) {
+	dec := json.NewDecoder(r)
+	for {
+		var e Entry
+		switch err := dec.Decode(&e); err {
+		case nil:
+			all = append(all, e)
+		case io.EOF:
+			return all, nil
+		default:
+			return all, fmt.Errorf("operation %d of the dump: %w", len(all)+1, err)
+		}
+	}
+}

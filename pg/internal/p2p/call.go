@@ -1,0 +1,301 @@
+package p2p
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/ops"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/pg/internal/errs"
+	"github.com/serry-project/serry/pg/internal/flight"
+	"github.com/serry-project/serry/pg/internal/telemetry"
+)
+
+// Call is a send or a receive under way. What changes while it waits is guarded by Mailbox.mu.
+type Call struct {
+	p       *Mailbox
+	key     // the other rank, or Anybody, and the tag
+	data    []byte
+	limit   time.Duration
+	opts    Options
+	due     atomic.Int64 // when limit expires; 0: it has not begun to count
+	op      ops.Op
+	begin   time.Duration
+	trace   telemetry.Local
+	owner   Owner         // of a call that was started; nil for a blocking one
+	waited  bool          // its caller waits for wake
+	wake    chan struct{} // it has ended, or has its turn
+	timer   *time.Timer   // ends it, if nobody waits for it
+	ended   chan struct{} // closed at the end; nil: nobody waits for that
+	edge    uint64        // of the wait-for graph; 0: it has not waited yet
+	blocked int           // callers that wait for it
+
+	over bool
+	from int
+	err  error
+
+	device *gpu.Device // of data; nil: it is host memory
+	mark   gpu.Mark    // in the caller's stream on that device
+
+	// Of a send.
+	dst   collectives.Member
+	known uint64       // Mailbox.known when it was issued
+	turn  bool         // it is the one that goes to its rank now
+	stop  error        // why it is given up in its turn
+	off   int          // what has gone
+	frame device.Frame // the next part
+	loan  device.Loan  // of data, during its turn
+
+	reference [referenceBytes]byte // goes in place of GPU memory
+
+	// Of a receive.
+	order   uint64
+	msg     *message // what it takes
+	copying bool     // its caller does that
+
+	fetching bool // a goroutine brings the message into data, and then ends the call
+}
+
+// NewCall prepares a send or a receive, which the caller must then Run or Start. The error is of one that makes no sense, or for
+// which it is too late.
+func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, error) {
+	if size := p.group.Size(); (rank < 0 || rank >= size || rank == p.cfg.Rank) && (rank != Anybody || op == ops.Send || size == 1) {
+		what := "send to"
+		if op == ops.Recv {
+			what = "receive from"
+		}
+		return nil, fmt.Errorf("serry: cannot %s group rank %d: this is rank %d of %d", what, rank, p.cfg.Rank, size)
+	}
+	if err := p.group.Closed(); err != nil {
+		return nil, err
+	}
+	p.mu.Lock()
+	var c *Call
+	if n := len(p.spare); n > 0 {
+		c, p.spare = p.spare[n-1], p.spare[:n-1]
+	} else {
+		c = &Call{wake: make(chan struct{}, 1)}
+	}
+	known := p.known
+	p.mu.Unlock()
+	*c = Call{p: p, op: op, begin: p.proc.Now(), known: known, key: key{rank, tag}, data: data, limit: p.cfg.Timeout, wake: c.wake, from: Anybody}
+	in, out, peer := len(data), 0, rank
+	if op == ops.Recv {
+		in, out = out, in
+	}
+	if rank == Anybody {
+		peer = p.cfg.Rank // so it stands in the record: from itself a rank receives nothing
+	}
+	c.trace = p.watch.Began(flight.Call{Seq: uint64(tag), Op: op, Peer: peer, In: in, Out: out}, c.begin)
+	c.countFrom(c.begin)
+	return c, nil
+}
+
+// Run performs the call on the calling goroutine, and returns the sender of what a receive got. The Call is reused afterwards.
+func (c *Call) Run(ctx context.Context) (from int, err error) {
+	p := c.p
+	if err := c.admit(); err != nil {
+		return Anybody, p.close(c, err)
+	}
+	c.waited = true
+	p.mu.Lock()
+	if c.op == ops.Send {
+		p.line(c)
+		p.mu.Unlock()
+		if c.await(ctx); c.turn {
+			p.sent(c, c.transmit(ctx, true))
+		}
+	} else {
+		p.take(c, true)
+		p.mu.Unlock()
+		c.receive(ctx)
+		c.await(ctx)
+	}
+	from = c.from
+	return from, p.close(c, c.err)
+}
+
+// Start performs the call as far as that needs no waiting. owner is told of its end, which may be at once.
+func (c *Call) Start(opts Options, owner Owner) {
+	p := c.p
+	c.apply(opts)
+	c.owner = owner
+	err := c.admit()
+	p.mu.Lock()
+	switch {
+	case err != nil:
+		p.end(c, Anybody, err)
+	case c.op == ops.Send:
+		c.waited = true // we are here, and send it as far as it goes at once
+		p.line(c)
+		c.waited = false
+	default:
+		p.take(c, true)
+	}
+	c.expire()
+	turn := c.turn
+	p.mu.Unlock()
+	if !turn {
+		return
+	}
+	if err := c.transmit(context.Background(), false); err != errLater {
+		p.sent(c, err)
+	} else {
+		go c.push()
+	}
+}
+
+// Cancel ends a started call that still waits. A send that has begun goes on as long as the link has room.
+func (c *Call) Cancel(why error) {
+	c.p.mu.Lock()
+	defer c.p.mu.Unlock()
+	c.stop = why
+	c.p.quit(c, why)
+}
+
+// close ends a call for which its caller has waited.
+func (p *Mailbox) close(c *Call, err error) error {
+	p.watch.Ended(c.trace, err)
+	c.mark.Release()
+	p.mu.Lock()
+	p.returned(c, err)
+	select {
+	case <-c.wake:
+	default:
+	}
+	*c = Call{wake: c.wake}
+	p.spare = append(p.spare, c)
+	p.mu.Unlock()
+	return err
+}
+
+func (c *Call) String() string {
+	switch {
+	case c.op == ops.Send:
+		return fmt.Sprintf("send to rank %d, tag %d", c.p.cfg.Slots[c.rank], c.tag)
+	case c.rank == Anybody:
+		return fmt.Sprintf("receive from any rank, tag %d", c.tag)
+	}
+	return fmt.Sprintf("receive from rank %d, tag %d", c.p.cfg.Slots[c.rank], c.tag)
+}
+
+// barred is why nothing is issued in a group that was aborted here.
+func (c *Call) barred() error {
+	if a := c.p.group.Aborted(); a != nil {
+		if _, err := c.p.group.Epoch(); err != nil {
+			return err
+		}
+		return a
+	}
+	return c.unresumed()
+}
+
+// admit says why the call cannot be issued, and finds the process that a send is for.
+func (c *Call) admit() error {
+	if err := c.barred(); err != nil || c.op != ops.Send {
+		return err
+	}
+	m, ok := c.p.group.Member(c.rank)
+	if !ok {
+		return c.p.lostRank(c.rank, "the receiver is no longer active")
+	}
+	c.dst = m
+	return nil
+}
+
+// end ends a call. The caller holds p.mu.
+func (p *Mailbox) end(c *Call, from int, err error) {
+	c.over, c.from, c.err = true, from, err
+	if c.mark.Release(); c.timer != nil {
+		c.timer.Stop()
+	}
+	if c.owner != nil {
+		p.watch.Ended(c.trace, err)
+		c.owner.Finish(from, err)
+	}
+	if c.ended != nil {
+		close(c.ended)
+		c.ended = nil
+	}
+	poke(c.wake)
+}
+
+// await waits until the call has ended, or a send has its turn. The deadline and the end of ctx end it.
+func (c *Call) await(ctx context.Context) {
+	p := c.p
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for !c.over && !c.turn {
+		left := c.left()
+		switch {
+		case c.fetching:
+			ctx, left = context.Background(), 0
+		case ctx.Err() != nil:
+			p.quit(c, errs.During(c.String(), ctx.Err()))
+			continue
+		case left <= 0:
+			p.quit(c, c.late())
+			continue
+		case c.edge == 0:
+			c.edge = p.wait(c)
+			p.reportLoss()
+			continue
+		}
+		p.mu.Unlock()
+		c.p.proc.Await(ctx, left, c.wake)
+		p.mu.Lock()
+	}
+	p.done(c, c.edge)
+	c.edge = 0
+}
+
+// Wait waits for the end of a started call, and returns its error. If ctx ends first, only the waiting ends.
+func (c *Call) Wait(ctx context.Context) error {
+	p := c.p
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !c.over {
+		if c.ended == nil {
+			c.ended = make(chan struct{})
+		}
+		if _, limited := ctx.Deadline(); !limited {
+			c.startTimeout()
+		}
+		ended, edge := c.ended, p.wait(c)
+		p.reportLoss()
+		p.mu.Unlock()
+		p.proc.Await(ctx, 0, ended)
+		p.mu.Lock()
+		if p.done(c, edge); !c.over {
+			return errs.During("waiting for "+c.String(), ctx.Err())
+		}
+	}
+	p.returned(c, c.err)
+	return c.err
+}
+
+// quit gives up a call that waits. The caller holds p.mu.
+func (p *Mailbox) quit(c *Call, err error) {
+	if c.over || c.turn || c.fetching {
+		return
+	}
+	if c.op == ops.Send {
+		out := &p.flows[c.rank].out
+		out.line = slices.DeleteFunc(out.line, func(x *Call) bool { return x == c })
+		out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(x *Call) bool { return x == c })
+		p.end(c, Anybody, err)
+		p.next(c.rank)
+		return
+	}
+	begun := c.msg != nil
+	p.withdraw(c)
+	p.end(c, Anybody, err)
+	if begun {
+		p.review() // another receive may wait for that message
+	}
+}

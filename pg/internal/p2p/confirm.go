@@ -1,0 +1,51 @@
+package p2p
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/pg/internal/errs"
+)
+
+// A message with Options.Confirm has Header.Completed set in each part. The receiver answers the last part with a FlagLast
+// frame, which says how many bytes of the flow have arrived. These methods are called with Mailbox.mu held.
+
+// awaitsConfirmation keeps a send open whose last part has gone, unless it needs no confirmation or has it already.
+func (p *Mailbox) awaitsConfirmation(c *Call) bool {
+	out := &p.flows[c.rank].out
+	if !c.opts.Confirm || out.inc == c.dst.Inc && out.come >= c.frame.Seq {
+		return false
+	}
+	out.unconfirmed = append(out.unconfirmed, c)
+	c.expire()
+	if c.stop != nil {
+		p.quit(c, errs.During(c.String(), c.stop))
+	}
+	p.reviewUnconfirmed(out)
+	return true
+}
+
+// reviewUnconfirmed ends the sends that were confirmed, or never will be.
+func (p *Mailbox) reviewUnconfirmed(out *outflow) {
+	out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(c *Call) bool {
+		var err error
+		if out.inc != c.dst.Inc || out.come < c.frame.Seq {
+			if err = p.hopeless(c); err == nil {
+				return false
+			}
+		}
+		p.end(c, Anybody, err)
+		return true
+	})
+}
+
+// confirm tells a rank that its messages have arrived, if it has asked.
+func (p *Mailbox) confirm(rank int) {
+	if in := &p.flows[rank].in; in.last != 0 {
+		var f device.Frame
+		f.Flags, f.Completed = FlagLast, in.last
+		if p.say(rank, in.inc, &f) {
+			in.last = 0
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package p2p
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/pg/internal/errs"
+)
+
+// takesInPlace reports whether the frames of a message can go straight into the buffer of a receive. Otherwise the message keeps
+// memory of its own until it is whole, and is fetched then.
+func (c *Call) takesInPlace(m *message) bool { return m.id == 0 && c.device == nil }
+
+// received ends a receive whose message is whole, or starts to fetch it. The caller holds p.mu.
+func (p *Mailbox) received(c *Call) {
+	if c.takesInPlace(c.msg) {
+		p.end(c, c.msg.rank, nil)
+		return
+	}
+	c.fetching = true
+	go func() {
+		defer bug.Caught()
+		defer p.cfg.Guard()
+		m := c.msg
+		err := c.fetch(m)
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.flows[m.rank].in.doneWith(m)
+		p.tell(m.rank) // before the receive ends, after which the process may exit
+		p.end(c, m.rank, err)
+	}()
+}
+
+// fetch brings the data of a message into the buffer. It cannot be cancelled, so it has deadlines of its own.
+func (c *Call) fetch(m *message) error {
+	dst := c.data[:m.length]
+	if c.device != nil {
+		if err := c.mark.Wait(context.Background(), c.gpuLimit()); err != nil {
+			return c.gpuError(err)
+		}
+	}
+	if m.id == 0 {
+		return c.copyOnGPU(dst, m.data)
+	}
+	le := binary.LittleEndian
+	key := device.Key{ID: le.Uint64(m.data), Secret: le.Uint64(m.data[8:])}
+	return c.read(m, []device.Request{{Op: device.Read, Key: key, Offset: le.Uint64(m.data[16:]), Local: dst}})
+}
+
+// read repeats a read until it succeeds, a GPU fails, its sender is dropped, or the time is over. A failed read alone blames nobody.
+func (c *Call) read(m *message, requests []device.Request) error {
+	const retryAfter = 10 * time.Millisecond
+	p, limit := c.p, max(c.limit, c.p.cfg.Timeout)
+	var (
+		queue   device.Queue
+		done    [1]device.Completion
+		posted  bool
+		failure = context.DeadlineExceeded
+		wake    = make(chan struct{}, 1)
+	)
+	for begin := p.proc.Now(); p.proc.Now()-begin < limit; p.proc.Await(context.Background(), retryAfter, wake) {
+		sender, ok := p.group.Member(m.rank)
+		if err := p.group.Closed(); err != nil {
+			return errs.During(c.String(), err)
+		} else if !ok || sender.Inc != m.inc || sender.Remote == nil {
+			return p.lostRank(m.rank, "the sender was lost, and with it the GPU memory of its message")
+		}
+		if queue == nil {
+			queue = sender.Remote.NewQueue()
+			defer queue.Drain(context.Background()) // only writes make it wait or fail
+		}
+		if !posted {
+			queue.Post(0, requests)
+		}
+		if posted = queue.Poll(done[:]) == 0; posted {
+			queue.Arm(func() { poke(wake) })
+		} else if failure = done[0].Err; failure == nil {
+			return nil
+		} else if errors.Is(failure, gpu.ErrSticky) {
+			return c.gpuError(failure)
+		} else if errors.Is(failure, gpu.ErrPeerCopy) {
+			return errs.During(c.String(), fmt.Errorf("cannot read the message from the GPU of rank %d: %w", p.cfg.Slots[m.rank], failure))
+		}
+	}
+	return errs.During(c.String(), fmt.Errorf("cannot read the message from the GPU of rank %d within %v: %w", p.cfg.Slots[m.rank], limit, failure))
+}
+
+// doneWith notes that the sender may free the data of a message, which has been read or dropped.
+func (in *inflow) doneWith(m *message) {
+	if m.id != 0 && m.inc == in.inc {
+		in.read = append(in.read, m.id)
+	}
+}
+
+// tellRead tells a rank of those messages. The caller holds p.mu.
+func (p *Mailbox) tellRead(rank int) {
+	for in := &p.flows[rank].in; len(in.read) > 0; in.read = in.read[:len(in.read)-1] {
+		var f device.Frame
+		if f.Flags, f.Completed = FlagRead, in.read[len(in.read)-1]; !p.say(rank, in.inc, &f) {
+			return
+		}
+	}
+}

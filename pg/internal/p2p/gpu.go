@@ -1,0 +1,103 @@
+package p2p
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/transport/region"
+	"github.com/serry-project/serry/pg/internal/errs"
+)
+
+// gpus has the mailbox's executor for each GPU that it has used. Calls take turns with them.
+type gpus struct {
+	mu        sync.Mutex
+	executors []*executor.Executor
+	closed    bool
+}
+
+var errGPUsClosed = errors.New("the group is closed")
+
+// with runs fn with the executor for d.
+func (g *gpus) with(pools *executor.Pools, d *gpu.Device, fn func(*executor.Executor) error) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.closed {
+		return errGPUsClosed
+	}
+	for _, x := range g.executors {
+		if x.Device == d {
+			return fn(x)
+		}
+	}
+	x, err := executor.New(pools, d)
+	if err != nil {
+		return err
+	}
+	g.executors = append(g.executors, x)
+	return fn(x)
+}
+
+// FindGPU checks whether the buffer is GPU memory, which stream then produces or last uses. After an error the call is over.
+func (c *Call) FindGPU(stream uintptr) error {
+	p := c.p
+	d, err := gpu.Locate(c.data)
+	switch {
+	case d == nil && err == nil && stream != 0 && !region.Accessible(c.data, false):
+		err = fmt.Errorf("the buffer at %#x is %w", gpu.Address(c.data), region.ErrNotMapped)
+	case d != nil && p.cfg.Regions == nil:
+		err = errors.New("this group has no transport for GPU memory")
+	case d != nil:
+		c.device = d
+		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil { // while a failure loses no message
+			c.mark, err = d.Mark(stream)
+		}
+	}
+	if err != nil {
+		return p.close(c, c.gpuError(err))
+	}
+	return nil
+}
+
+// gpuError describes a failure of the call. After a sticky one this process leaves the world. The caller does not hold Mailbox.mu.
+func (c *Call) gpuError(err error) error {
+	if errors.Is(err, gpu.ErrSticky) {
+		return c.p.cfg.GPUFailed(err)
+	}
+	return errs.During(c.String(), err)
+}
+
+// copyOnGPU copies and waits. If that fails the copy may still run, so this process leaves the world.
+func (c *Call) copyOnGPU(dst, src []byte) error {
+	p := c.p
+	err := p.gpus.with(p.cfg.Pools, c.device, func(x *executor.Executor) error {
+		x.Copy(dst, src)
+		return x.Finish(c.gpuLimit())
+	})
+	if err == nil || err == errGPUsClosed {
+		return cmp.Or(p.group.Closed(), err)
+	}
+	return p.cfg.GPUFailed(err)
+}
+
+func (c *Call) gpuLimit() time.Duration { return executor.Limit(c.limit) }
+
+// ReleaseGPUs frees what the mailbox holds on GPUs. Messages that have not been read are lost.
+func (p *Mailbox) ReleaseGPUs() {
+	p.mu.Lock()
+	for r := range p.flows {
+		p.flows[r].lent.endAll(p.cfg.Regions)
+	}
+	p.mu.Unlock()
+	g := &p.gpus
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, x := range g.executors {
+		x.Close()
+	}
+	g.executors, g.closed = nil, true
+}

@@ -1,0 +1,391 @@
+package p2p
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/pg/internal/errs"
+)
+
+// message is one that has begun to come.
+type message struct {
+	key            // who has sent it, and under which tag
+	data    []byte // as far as it has come: memory of its own, or the buffer of to
+	total   int    // bytes in its frames
+	length  int    // bytes that its receive gets
+	id      uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
+	inc     uint32
+	version uint64
+	order   uint64
+	to      *Call           // the receive that takes it
+	free    bool            // it takes no room of the window any more
+	landing *device.Landing // in the buffer of to
+}
+
+func (m *message) whole() bool { return len(m.data) == m.total }
+
+// All of these are called with p.mu held.
+
+// take gives a receive its message if one has come or begun to come, ends it if none can come any more, and else has it wait.
+// apart: the caller has issued it, and copies what is there without p.mu.
+func (p *Mailbox) take(c *Call, apart bool) {
+	for m := p.seek(c); m != nil; m = p.seek(c) {
+		if !c.takesInPlace(m) {
+			if m.to, c.msg = c, m; m.whole() {
+				p.received(c)
+			}
+			p.tell(m.rank)
+			return
+		}
+		had := m.data
+		m.to, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
+		if c.copying = apart; apart {
+			p.mu.Unlock()
+		}
+		copy(c.data, had)
+		if apart {
+			p.mu.Lock()
+			c.copying = false
+		}
+		if m.to == c { // else its rest does not come
+			if m.whole() {
+				p.end(c, m.rank, nil)
+			}
+			p.tell(m.rank)
+			return
+		}
+	}
+}
+
+// seek takes the message that is next for a receive out of those that nobody has asked for.
+func (p *Mailbox) seek(c *Call) *message {
+	epoch, over := p.now()
+	if m := p.first(c.key, epoch); m != nil {
+		if !c.fits(m) {
+			p.end(c, m.rank, misfit(c, m))
+			return nil
+		}
+		p.remove(m)
+		p.flows[m.rank].in.release(m)
+		return m
+	}
+	err := over
+	if err == nil {
+		err = p.group.Closed()
+	}
+	if err != nil {
+		p.end(c, Anybody, err)
+	} else if err = p.nobody(c.rank); err != nil {
+		p.end(c, Anybody, err)
+	} else {
+		p.post(c)
+	}
+	return nil
+}
+
+func misfit(c *Call, m *message) error {
+	who := "it"
+	if c.rank == Anybody {
+		who = fmt.Sprintf("rank %d", c.p.cfg.Slots[m.rank])
+	}
+	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.length, len(c.data)))
+}
+
+// now is Group.Epoch for those who receive: in a Continue group they do not care in which version something was sent.
+func (p *Mailbox) now() (uint64, error) {
+	epoch, over := p.group.Epoch()
+	if !p.cfg.Raise || p.cfg.KeepMessages {
+		epoch = ^uint64(0)
+	}
+	return epoch, over
+}
+
+// first is the oldest message for a receive, of a version that has begun here.
+func (p *Mailbox) first(k key, epoch uint64) (m *message) {
+	low, high := k.rank, k.rank
+	if k.rank == Anybody {
+		low, high = 0, len(p.flows)-1
+	}
+	for r := low; r <= high; r++ {
+		if q := p.in[key{r, k.tag}]; len(q) > 0 && q[0].version <= epoch && (m == nil || q[0].order < m.order) {
+			m = q[0]
+		}
+	}
+	return m
+}
+
+// nobody is the loss of those from whom a receive could get something.
+func (p *Mailbox) nobody(rank int) error {
+	v := p.group.Version()
+	if rank != Anybody {
+		if v.Ranks.Has(rank) {
+			return nil
+		}
+		return p.lostRank(rank, "the sender is no longer active")
+	}
+	var lost []int
+	for r := range p.group.Size() {
+		if r == p.cfg.Rank {
+			continue
+		}
+		if v.Ranks.Has(r) {
+			return nil
+		}
+		lost = append(lost, r)
+	}
+	return p.group.LossError(lost, v.Epoch, "no other rank is active")
+}
+
+// post has a receive wait, at its place among the others; who waits for room to send may hear that it is wanted.
+func (p *Mailbox) post(c *Call) {
+	if c.order == 0 {
+		p.count++
+		c.order = p.count
+	}
+	q := p.posted[c.key]
+	i, _ := slices.BinarySearchFunc(q, c.order, func(x *Call, n uint64) int { return int(int64(x.order - n)) })
+	p.posted[c.key] = slices.Insert(q, i, c)
+	for r := range p.flows {
+		if in := &p.flows[r].in; in.asked && (c.rank == r || c.rank == Anybody) {
+			in.wants = true
+			p.tell(r)
+		}
+	}
+}
+
+// unpost takes a receive out of those that wait.
+func (p *Mailbox) unpost(c *Call) {
+	q := slices.DeleteFunc(p.posted[c.key], func(x *Call) bool { return x == c })
+	if p.posted[c.key] = q; len(q) == 0 {
+		delete(p.posted, c.key)
+	}
+}
+
+// withdraw takes a receive back. What has come of its message is kept for the next one.
+func (p *Mailbox) withdraw(c *Call) {
+	p.unpost(c)
+	if m := c.msg; m != nil {
+		m.landing.End()
+		m.to, c.msg = nil, nil
+		m.data = append(make([]byte, 0, min(m.total, max(len(m.data), Window))), m.data...)
+		p.in[m.key] = append(p.in[m.key], m)
+	}
+}
+
+// wanted are the tags under which receives wait for a rank.
+func (p *Mailbox) wanted(rank int) (tags []uint32) {
+	for k := range p.posted {
+		if (k.rank == rank || k.rank == Anybody) && !slices.Contains(tags, k.tag) {
+			tags = append(tags, k.tag)
+		}
+	}
+	slices.Sort(tags)
+	return tags
+}
+
+// part takes a part of a message.
+func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
+	m := in.open
+	if f.Offset == 0 {
+		m = &message{key: k, total: int(f.Total), length: int(f.Total), inc: f.Inc, version: f.Version}
+		if f.Phase == phaseReference {
+			m.id, m.length = f.Seq, int(f.CallDigest)
+		}
+		if f.Version < p.min || f.Total > maxMessage || m.id != 0 && (f.Total != referenceBytes || f.CallDigest > maxMessage) {
+			in.doneWith(m)
+			return
+		}
+		p.count++
+		m.order = p.count
+		in.open = m
+		p.deliver(in, m)
+	}
+	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+int(f.Length) > m.total {
+		return
+	}
+	m.data = append(m.data, m.landing.Take(f)...) // copies nothing that is in its place
+	if m.to != nil && !m.whole() && m.to.takesInPlace(m) {
+		if m.landing == nil {
+			m.landing = new(device.Landing)
+		}
+		m.landing.Offer(f, m.to.data[:m.total])
+	}
+	if m.whole() {
+		m.landing.End()
+		in.open = nil
+		if c := m.to; c != nil && !c.copying {
+			p.received(c)
+		}
+	}
+}
+
+// deliver gives a message that begins to the receive that has waited for it longest, or keeps it.
+func (p *Mailbox) deliver(in *inflow, m *message) {
+	if epoch, _ := p.now(); len(p.in[m.key]) == 0 && m.version <= epoch {
+		for {
+			var c *Call
+			for _, r := range [...]int{m.rank, Anybody} {
+				if q := p.posted[key{r, m.tag}]; len(q) > 0 && (c == nil || q[0].order < c.order) {
+					c = q[0]
+				}
+			}
+			if c == nil {
+				break
+			}
+			p.unpost(c)
+			if c.fits(m) {
+				if m.to, c.msg, m.free = c, m, true; c.takesInPlace(m) {
+					m.data = c.data[:0:m.total]
+				}
+				return
+			}
+			p.end(c, m.rank, misfit(c, m))
+		}
+	}
+	m.data = make([]byte, 0, min(m.total, Window))
+	p.in[m.key] = append(p.in[m.key], m)
+	in.held += cost(m)
+}
+
+// remove takes a message out of those that nobody has asked for.
+func (p *Mailbox) remove(m *message) {
+	q := p.in[m.key]
+	i := slices.Index(q, m)
+	if i == 0 {
+		q[0] = nil // else the array holds its bytes
+		q = q[1:]
+	} else if i > 0 {
+		q = slices.Delete(q, i, i+1)
+	}
+	if p.in[m.key] = q; len(q) == 0 {
+		delete(p.in, m.key)
+	}
+}
+
+// drop forgets a message of which the rest does not come. The receive that was to get it takes the next one.
+func (p *Mailbox) drop(in *inflow) {
+	m := in.open
+	if m == nil {
+		return
+	}
+	in.open = nil
+	if c := m.to; c != nil {
+		m.landing.End()
+		m.to, c.msg = nil, nil
+		if !c.copying {
+			p.take(c, false)
+		}
+		return
+	}
+	p.remove(m)
+	in.release(m)
+}
+
+// forget drops all messages that nobody has asked for and for which gone is true.
+func (p *Mailbox) forget(gone func(*message) bool) {
+	for k, q := range p.in {
+		in := &p.flows[k.rank].in
+		q = slices.DeleteFunc(q, func(m *message) bool {
+			if !gone(m) {
+				return false
+			}
+			in.release(m)
+			in.doneWith(m)
+			if in.open == m {
+				in.open = nil
+			}
+			return true
+		})
+		if p.in[k] = q; len(q) == 0 {
+			delete(p.in, k)
+		}
+	}
+}
+
+// bury drops the messages of the oldest incarnations of a rank, until those of the dead are Window at most. All of one go
+// together: a receiver that misses some cannot tell that from a death that came earlier.
+func (p *Mailbox) bury(rank int) {
+	in := &p.flows[rank].in
+	in.dead = 0
+	for k, q := range p.in {
+		for _, m := range q {
+			if k.rank == rank {
+				m.free = false
+				in.dead += cost(m)
+			}
+		}
+	}
+	for in.dead > Window {
+		oldest := in.inc
+		for k, q := range p.in {
+			if k.rank == rank {
+				oldest = min(oldest, q[0].inc) // in order
+			}
+		}
+		if oldest == in.inc {
+			return
+		}
+		p.forget(func(m *message) bool { return m.rank == rank && m.inc == oldest })
+	}
+}
+
+// Resume drops what was not received of versions before min, and goes on from there. advance moves Group.Epoch past the loss.
+func (p *Mailbox) Resume(min uint64, advance func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	advance()
+	if !p.cfg.KeepMessages {
+		p.min = min
+		p.forget(func(m *message) bool { return m.version < min })
+	}
+	p.review()
+}
+
+// Wake looks at everything that waits, after a new version or an end.
+func (p *Mailbox) Wake() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.review()
+}
+
+func (p *Mailbox) review() {
+	_, over := p.group.Epoch()
+	if over == nil {
+		over = p.group.Closed()
+	}
+	for r := range p.flows {
+		in := &p.flows[r].in
+		m := in.open
+		if m == nil {
+			continue
+		}
+		if x, ok := p.group.Member(r); !ok || x.Inc != m.inc || m.to != nil && over != nil {
+			p.drop(in) // the rest does not come, and its receive finds what is over
+		}
+	}
+	var cs []*Call
+	for _, q := range p.posted {
+		cs = append(cs, q...)
+	}
+	slices.SortFunc(cs, func(a, b *Call) int { return int(int64(a.order - b.order)) })
+	clear(p.posted)
+	for _, c := range cs {
+		p.take(c, false)
+	}
+	for r := range p.flows {
+		out := &p.flows[r].out
+		out.line = slices.DeleteFunc(out.line, func(c *Call) bool {
+			err := p.hopeless(c)
+			if err != nil {
+				p.end(c, Anybody, err)
+			}
+			return err != nil
+		})
+		p.reviewUnconfirmed(out)
+		p.reviewLent(r)
+		p.next(r)
+		p.tell(r)
+	}
+	p.applyLosses()
+}

@@ -1,0 +1,118 @@
+package p2p
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/internal/base/ops"
+)
+
+// With Config.KeepMessages, a loss ends only those messages that a caller is blocked on: its peer may have gone into recovery
+// and would never answer. Each message carries the epoch of the last loss that its sender knew of, for Discard.
+// The methods of Mailbox in this file are called with Mailbox.mu held, unless they lock it.
+
+// unreportedLoss returns the oldest loss that the program has not been told of, or nil.
+func (p *Mailbox) unreportedLoss() error {
+	_, _ = p.group.Epoch()
+	for _, e := range p.group.Losses() {
+		if e.Epoch > p.known {
+			return e.Err
+		}
+	}
+	return nil
+}
+
+// unresumed returns the loss that fails a call with FailOnLoss, or nil.
+func (c *Call) unresumed() error {
+	if c.opts.FailOnLoss {
+		_, _ = c.p.group.Epoch()
+		if losses := c.p.group.Losses(); len(losses) > 0 {
+			return losses[0].Err
+		}
+	}
+	return nil
+}
+
+// returned notes that a caller gets err.
+func (p *Mailbox) returned(c *Call, err error) {
+	if err == nil || c.opts.FailOnLoss {
+		return
+	}
+	p.known = max(p.known, p.group.LossEpoch(err))
+}
+
+// pending lists the calls that have transferred nothing yet, in the order in which they are served.
+func (p *Mailbox) pending() (cs []*Call) {
+	for _, q := range p.posted {
+		cs = append(cs, q...)
+	}
+	slices.SortFunc(cs, func(a, b *Call) int { return int(int64(a.order - b.order)) })
+	for r := range p.flows {
+		cs = append(cs, p.flows[r].out.line...)
+	}
+	return cs
+}
+
+// reportLoss ends the blocked calls with a loss that was not reported yet. Calls that are queued behind them for the same
+// messages end too: otherwise a repeated call would come after them, and the messages would change places.
+func (p *Mailbox) reportLoss() {
+	loss := p.unreportedLoss()
+	if loss == nil {
+		return
+	}
+	var ended []*Call
+	for _, c := range p.pending() {
+		if c.blocked > 0 || slices.ContainsFunc(ended, c.competes) {
+			ended = append(ended, c)
+		}
+	}
+	p.quitAll(ended, loss)
+}
+
+// competes reports whether two calls may be for the same message.
+func (c *Call) competes(o *Call) bool {
+	return c.op == o.op && c.tag == o.tag && (c.rank == o.rank || c.rank == Anybody || o.rank == Anybody)
+}
+
+// quitAll ends pending calls from the last to the first, so that none gets its turn in between.
+func (p *Mailbox) quitAll(cs []*Call, err error) {
+	for _, c := range slices.Backward(cs) {
+		p.quit(c, err)
+	}
+}
+
+// applyLosses ends the calls that a new version concerns.
+func (p *Mailbox) applyLosses() {
+	if losses := p.group.Losses(); len(losses) > 0 {
+		p.quitAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return !c.opts.FailOnLoss }), losses[0].Err)
+		p.reportLoss()
+	}
+}
+
+// Resumed notes that the group has resumed from a loss, and drops what the lost processes have sent.
+func (p *Mailbox) Resumed(e Loss) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.known = max(p.known, e.Epoch)
+	p.forget(func(m *message) bool { return m.version < e.Epoch && slices.Contains(e.Ranks, m.rank) })
+}
+
+// Discard implements pg.Group.DiscardMessages.
+func (p *Mailbox) Discard() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.keepsMessages() || p.known == max(p.min, p.start) {
+		return
+	}
+	p.min = p.known
+	why := p.group.LossError(nil, p.known, "the receive was cancelled after the loss")
+	p.quitAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return c.op == ops.Send }), why)
+	for r := range p.flows {
+		if m := p.flows[r].in.open; m != nil && m.to != nil && m.version < p.min && !m.to.copying {
+			p.quit(m.to, why)
+		}
+	}
+	p.forget(func(m *message) bool { return m.version < p.min })
+	p.review()
+}
+
+func (p *Mailbox) keepsMessages() bool { return p.cfg.KeepMessages && p.cfg.Raise }

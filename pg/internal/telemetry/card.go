@@ -1,0 +1,145 @@
+package telemetry
+
+import (
+	"slices"
+	"time"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/observe/status/probe"
+	"github.com/serry-project/serry/mesh"
+)
+
+// Card is the part of a process's shared memory from which `serry status` reads who the process is and what its view is.
+type Card struct {
+	show       *probe.Show
+	mesh       *mesh.Mesh
+	world, key [16]byte
+	invite     string
+}
+
+// NewCard begins to write a card in the shared memory of a mesh.
+func NewCard(m *mesh.Mesh, world, key [16]byte, invite string) Card {
+	return Card{probe.NewShow(m.Shown(), m.Now()), m, world, key, invite}
+}
+
+// On reports whether there is a card. A simulation has none.
+func (c *Card) On() bool { return c.show != nil }
+
+// Founding lets a launcher see that the process waits for the initial ranks of a world of this size (probe.Founding).
+func (c *Card) Founding(size int) { c.show.Change(func(x *probe.Card) { x.Size = size }) }
+
+// Asking shows a process that asks the members of a world to admit it. One without a rank is not shown.
+func (c *Card) Asking(rank int) {
+	if rank >= 0 {
+		c.show.Change(func(x *probe.Card) { x.World, x.Key, x.Slot = c.world, c.key, rank })
+	}
+}
+
+// Held shows that a caller has waited at a Boundary since the given time. Boundary 0 takes that back.
+func (c *Card) Held(boundary uint64, since time.Duration) { c.show.Held(boundary, since) }
+
+// Over shows why the membership has ended.
+func (c *Card) Over(why error) { c.show.Change(func(x *probe.Card) { x.Over = why.Error() }) }
+
+// View shows a new view, why it came, and who is gone.
+func (c *Card) View(self fault.ID, in *fault.Install) {
+	v := &in.View
+	c.show.Change(func(x *probe.Card) {
+		before := x.Members
+		x.World, x.Key, x.Invite, x.Slot, x.Inc = c.world, c.key, c.invite, self.Slot, self.Inc
+		x.Epoch, x.Size, x.Capacity, x.Change = v.Epoch, v.Size, v.Capacity, in.Why
+		x.Members = make([]probe.Member, 0, len(v.Members))
+		for _, m := range v.Members {
+			for len(before) > 0 && before[0].Slot < m.Slot {
+				before = before[1:]
+			}
+			if len(before) > 0 && before[0].Nonce == m.Nonce {
+				x.Members = append(x.Members, before[0])
+				continue
+			}
+			x.Members = append(x.Members, Member(&m))
+		}
+		x.Gone = missing(v, append(lostIn(in), x.Gone...))
+	})
+	c.showLinks()
+}
+
+func (c *Card) showLinks() {
+	c.show.Links(func(nonce [16]byte) string {
+		if p := c.mesh.Peer(nonce); p != nil {
+			return p.Bulk()
+		}
+		return ""
+	})
+}
+
+// Watch wraps a handler that is also a mesh.Refuser, to keep the card's transports current. It never wakes the event loop for that.
+func (c *Card) Watch(h mesh.Handler) mesh.Handler { return &linkWatcher{Handler: h, card: c} }
+
+type linkWatcher struct {
+	mesh.Handler
+	card *Card
+	due  time.Duration
+}
+
+// Linked implements mesh.Handler.
+func (w *linkWatcher) Linked(p *mesh.Peer) {
+	w.due = 0
+	w.Handler.Linked(p)
+}
+
+// Refused implements mesh.Refuser.
+func (w *linkWatcher) Refused(p *mesh.Peer, why error) { w.Handler.(mesh.Refuser).Refused(p, why) }
+
+// Tick implements mesh.Handler.
+func (w *linkWatcher) Tick(now time.Duration) time.Duration {
+	if now >= w.due {
+		w.due = now + time.Second
+		w.card.showLinks()
+	}
+	return w.Handler.Tick(now)
+}
+
+// missing is who has no process in a view and had one, with what is known of it.
+func missing(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
+	var here fault.Set
+	for _, m := range v.Members {
+		here.Add(m.Slot)
+	}
+	for slot, inc := range v.Incs {
+		if inc == 0 || here.Has(slot) {
+			continue
+		}
+		g := probe.Gone{Slot: slot}
+		if i := slices.IndexFunc(known, func(k probe.Gone) bool { return k.Slot == slot }); i >= 0 {
+			g = known[i]
+		}
+		gone = append(gone, g)
+	}
+	return gone
+}
+
+// goneBy says a cause in a few words.
+var goneBy = map[fault.Cause]string{
+	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
+	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
+	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted",
+}
+
+// lostIn is who was lost in a change of the view.
+func lostIn(in *fault.Install) (gone []probe.Gone) {
+	for i, m := range in.Lost {
+		c := in.Causes[i]
+		gone = append(gone, probe.Gone{Slot: m.Slot, Epoch: in.View.Epoch, Why: goneBy[c], Left: c == fault.CauseLeft})
+	}
+	return gone
+}
+
+// Member is a member as people need it: with the address where it listens.
+func Member(m *fault.Member) probe.Member {
+	x := probe.Member{Slot: m.Slot, Inc: m.Inc, Nonce: m.Nonce, Host: m.Host}
+	if a, err := mesh.ParseAddr(m.Addr); err == nil && len(a.TCP) > 0 {
+		x.TCP = a.TCP[0]
+	}
+	return x
+}
