@@ -104,7 +104,8 @@ type Config struct {
 	MaxExchange int
 
 	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none.
-	// Without it, Member.Remote is not used: reads travel in frames, and a rank serves them when it calls Step.
+	// Without it, Member.Remote is not used: reads travel in frames, and a rank serves them when it calls Step. That
+	// slower form is deprecated, and stays only for programs that were written against it.
 	Regions device.Registry
 	// InlineBytes is the size up to which data for another host travels in a frame instead (default and most: plan.InlineBytes).
 	InlineBytes int

@@ -211,6 +211,8 @@ func (c *Config) checkPlacement(p *route.Placement, ranks int) error {
 }
 
 // DispatchBytes is what the dispatch half of a batch of MaxTokens tokens takes at most of a slot.
+//
+// Deprecated: Only [Open] needs sizes. Use [New].
 func (c *Config) DispatchBytes(ranks int) int { return c.dispatchBytes(ranks, c.MaxTokens) }
 
 func (c *Config) dispatchBytes(ranks, tokens int) int {
@@ -221,6 +223,8 @@ func (c *Config) dispatchBytes(ranks, tokens int) int {
 
 // SlotBytes is the slot size with which no step can overflow: every entry of every rank may come to one. It grows with
 // the number of ranks; a smaller slot, at least DispatchBytes, bounds the imbalance that a step can have.
+//
+// Deprecated: Only [Open] needs sizes. Use [New].
 func (c *Config) SlotBytes(ranks int) int {
 	rows := ranks * c.MaxTokens * c.TopK
 	if c.MaxRows > 0 {

@@ -18,7 +18,9 @@ const (
 // are compared, and if they differ all ranks return the same *ErrMismatch; if one is invalid, that rank says why and the
 // others return *ErrPoisoned. With Policy = Rerun, ranks that die meanwhile do not matter.
 //
-// The group's slot must hold Config.DispatchBytes, and should hold Config.SlotBytes. New needs no sizes.
+// The group's slot must hold Config.DispatchBytes, and should hold Config.SlotBytes.
+//
+// Deprecated: Use [New], which works on any group, needs no sizes and reports each loss at one call.
 func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 	if need := openBytes(g.Size()); need > g.SlotBytes() {
 		return nil, fmt.Errorf("ep: the group's slot has %d bytes, Open alone needs %d (Config.SlotBytes)", g.SlotBytes(), need)

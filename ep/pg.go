@@ -15,6 +15,8 @@ import (
 )
 
 // FromGroup makes a Group of a process group, which has Options{Mode: pg.Raise, Pairs: true}.
+//
+// Deprecated: Only [Open] takes a Group. Pass the process group to [New].
 func FromGroup(g *pg.Group) Group { return &pgGroup{g: g} }
 
 type pgGroup struct {

@@ -100,6 +100,7 @@ func goEPSlotBytes(config C.ep_config_in, ranks C.uint32_t) C.uint64_t {
 	if err != nil {
 		return 0
 	}
+	//lint:ignore SA1019 serry_ep_slot_bytes is deprecated with it.
 	return C.uint64_t(cfg.SlotBytes(int(ranks)))
 }
 
@@ -110,6 +111,7 @@ func goEPOpen(id C.serry_group, config C.ep_config_in, handle *C.serry_ep, e *C.
 		if cfg.Policy == ep.Continue {
 			return nil, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_open: SERRY_EP_CONTINUE needs serry_ep_new")
 		}
+		//lint:ignore SA1019 serry_ep_open is deprecated with it.
 		return ep.Open(ctx, ep.FromGroup(g), cfg)
 	})
 }

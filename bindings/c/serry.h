@@ -466,11 +466,11 @@ SERRY_API int serry_ep_describe(serry_ep ep, serry_ep_info *info, int32_t *exper
 SERRY_API int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t *per_rank, int32_t *per_expert, uint8_t *in_rank,
                              serry_error *error);
 
-/* serry_ep_slot_bytes is the slot_bytes with which the group is made if no step is to overflow. 0: the config makes no sense. */
+/* serry_ep_slot_bytes is the slot_bytes of a group in which no step overflows; 0: a bad config. Deprecated: serry_ep_new needs no sizes. */
 SERRY_API uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t ranks);
 
 /* serry_ep_open makes a layer whose steps are operations of a group that was made with pairs = 1, SERRY_RAISE and such slots. It is an
- * operation of the group, in which the ranks compare their configs. */
+ * operation of the group, in which the ranks compare their configs. Deprecated: use serry_ep_new. */
 SERRY_API int serry_ep_open(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error);
 
 /* serry_ep_place changes the placement, on all ranks between the same two steps: to balance the load, or when the group has

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/internal/base/slots"
@@ -151,8 +152,8 @@ func checkEnv() []error {
 	depth, _ := knob.Depth.Get()
 	shm, _ := knob.ShmBytes.Get()
 	if need := arena(size, depth); shm > 0 && need > shm {
-		wrong(knob.ShmBytes.Name(), knob.Bytes(shm), fmt.Sprintf("at least %s for %s=%d and the default staging buffers",
-			knob.Bytes((need+1<<20-1)>>20<<20), knob.Depth.Name(), depth))
+		wrong(knob.ShmBytes.Name(), bytesize.Exact(shm), fmt.Sprintf("at least %s for %s=%d and the default staging buffers",
+			bytesize.Exact((need+1<<20-1)>>20<<20), knob.Depth.Name(), depth))
 	}
 	if dir, _ := knob.SocketDir.Get(); dir != "" {
 		if st, err := os.Stat(dir); err != nil || !st.IsDir() {

@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/ops"
@@ -89,7 +90,7 @@ func usagef(f string, a ...any) error { return &exitCode{exitUsage, fmt.Errorf(f
 
 func parseSizes(texts []string) (sizes []int, err error) {
 	for _, s := range texts {
-		n, ok := knob.ParseBytes(s)
+		n, ok := bytesize.Parse(s)
 		if !ok || n < 0 || n > 1<<30 {
 			return nil, usagef("--bytes %s: want sizes such as 8 or 64KiB, up to 1GiB", s)
 		}
@@ -217,7 +218,7 @@ func (q *question) print(out io.Writer, rows []planned) error {
 	for _, r := range rows {
 		size := "-"
 		if r.Bytes > 0 {
-			size = knob.Bytes(int64(r.Bytes))
+			size = bytesize.Exact(int64(r.Bytes))
 		}
 		fmt.Fprintf(t, "%s\t%s\t%v\t%s\t%s\n", r.Op, size, r.ID, took(r.Candidates[0]), r.Why)
 		for i := 1; q.all && i < len(r.Candidates); i++ {

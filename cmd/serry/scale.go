@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
 	"github.com/serry-project/serry/cmd/serry/internal/sim/scale"
 	"github.com/serry-project/serry/collectives/plan"
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/transport/costs"
 )
@@ -66,7 +66,7 @@ more than a minute.`,
 				t := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 				fmt.Fprintln(t, "ranks\top\tbytes\tplan\tms\tbound\tratio\tmessages\tbound\t")
 				for _, r := range all {
-					fmt.Fprintf(t, "%d\t%s\t%s\t%v\t%.3f\t%.3f\t%.2f\t%d\t%d\t\n", r.Ranks, r.Op, knob.Bytes(int64(r.Bytes)), r.Plan,
+					fmt.Fprintf(t, "%d\t%s\t%s\t%v\t%.3f\t%.3f\t%.2f\t%d\t%d\t\n", r.Ranks, r.Op, bytesize.Exact(int64(r.Bytes)), r.Plan,
 						ms(r.Time), ms(r.Bound), r.Ratio(), r.Messages, r.Rounds)
 				}
 				if err := t.Flush(); err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/store"
 )
@@ -78,7 +79,7 @@ func download(ctx context.Context, client *store.Client, leased store.Item, w io
 			return err
 		}
 		if at+chunk < leased.Size {
-			line.Say("read %s of %s", admin.Bytes(at+chunk), admin.Bytes(leased.Size))
+			line.Say("read %s of %s", bytesize.Text(at+chunk), bytesize.Text(leased.Size))
 		}
 	}
 	return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -109,7 +110,7 @@ func (c *storeFlags) statCommand() *cobra.Command {
 func printObject(out io.Writer, o *info.Object) error {
 	t := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(t, "key\t%s\ntenant\t%s\nsize\t%d (%s)\nversion\t%d\npin\t%s\nreplicas\t%d\n", admin.KeyText(o.Key), o.Tenant, o.Size,
-		admin.Bytes(o.Size), o.Version, o.Pin, o.Replicas)
+		bytesize.Text(o.Size), o.Version, o.Pin, o.Replicas)
 	fmt.Fprintln(t, "\nSEGMENT\tTIER\tADDRESS\tSTART\tSIZE\tCRC32C")
 	for _, c := range o.Copies {
 		fmt.Fprintf(t, "%s\t%s\t%s\t%d\t%d\t%08x\n", c.Segment, admin.Tier(c.Disk), c.Address, c.Start, c.Size, c.Checksum)
@@ -133,7 +134,7 @@ func printPool(out io.Writer, p *info.Pool) error {
 		fmt.Fprintln(t, "\tits state is an older copy, so it serves nobody; its log says what to do")
 	}
 	fmt.Fprintf(t, "objects\t%d (%d soft pins, %d hard pins, %d short of replicas)\n", p.Objects, p.SoftPinned, p.HardPinned, p.UnderReplicated)
-	fmt.Fprintf(t, "memory\t%s of %s\ndisk\t%s of %s\n", admin.Bytes(memory.Used), admin.Bytes(memory.Size), admin.Bytes(disk.Used), admin.Bytes(disk.Size))
+	fmt.Fprintf(t, "memory\t%s of %s\ndisk\t%s of %s\n", bytesize.Text(memory.Used), bytesize.Text(memory.Size), bytesize.Text(disk.Used), bytesize.Text(disk.Size))
 	fmt.Fprintf(t, "gets\t%d (%d from memory, %d from a disk), hit rate %s\n", gets, c.MemoryHits, c.DiskHits, percent(gets-c.Misses, gets))
 	fmt.Fprintf(t, "puts\t%d (%d refused)\nevictions\t%d from memory, %d from disks\n", c.Puts, c.PutsRefused, c.Evictions, c.DiskEvictions)
 	if len(p.Segments) == 0 {
@@ -147,7 +148,7 @@ func printPool(out io.Writer, p *info.Pool) error {
 		if s.State == "away" { // the master does not know them
 			used, copies = "-", "-"
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, s.Address, admin.Bytes(s.Size), used, copies)
+		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(s.Name, s.ID), admin.Tier(s.Disk), s.State, s.Address, bytesize.Text(s.Size), used, copies)
 	}
 	for i, tenant := range p.Tenants {
 		if i == 0 {
@@ -155,9 +156,9 @@ func printPool(out io.Writer, p *info.Pool) error {
 		}
 		quota := "none"
 		if tenant.Quota > 0 {
-			quota = admin.Bytes(tenant.Quota)
+			quota = bytesize.Text(tenant.Quota)
 		}
-		fmt.Fprintf(t, "%s\t%d\t%s\t%s\n", tenant.Name, tenant.Objects, admin.Bytes(tenant.Used), quota)
+		fmt.Fprintf(t, "%s\t%d\t%s\t%s\n", tenant.Name, tenant.Objects, bytesize.Text(tenant.Used), quota)
 	}
 	return t.Flush()
 }

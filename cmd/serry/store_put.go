@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -91,7 +92,7 @@ func readValue(ctx context.Context, in io.Reader, pool *info.Pool) ([]byte, erro
 		case err == nil && len(value) == 0:
 			err = errors.New("the input is empty, and a value has at least one byte")
 		case err == nil && int64(len(value)) > limit:
-			err = fmt.Errorf("%w (%s)", store.ErrTooLarge, admin.Bytes(memory.Size))
+			err = fmt.Errorf("%w (%s)", store.ErrTooLarge, bytesize.Text(memory.Size))
 		}
 		return value, err
 	}
@@ -117,7 +118,7 @@ func upload(ctx context.Context, client *store.Client, item store.Item, file *os
 			_ = client.Abort(context.WithoutCancel(ctx), items)
 			return err
 		}
-		line.Say("wrote %s of %s", admin.Bytes(at+int64(len(part))), admin.Bytes(size))
+		line.Say("wrote %s of %s", bytesize.Text(at+int64(len(part))), bytesize.Text(size))
 	}
 	return client.Commit(ctx, items)
 }

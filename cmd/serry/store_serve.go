@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/store"
 )
@@ -130,7 +131,7 @@ func (v *serveFlags) announce(out io.Writer, client *store.Client, metricsURL st
 		_ = json.NewEncoder(out).Encode(map[string]any{"name": client.Name(), "memory": sizes[false], "disk": sizes[true], "metrics": metricsURL})
 		return
 	}
-	fmt.Fprintf(out, "%s serves %s of memory and %s of disk\n", client.Name(), admin.Bytes(sizes[false]), admin.Bytes(sizes[true]))
+	fmt.Fprintf(out, "%s serves %s of memory and %s of disk\n", client.Name(), bytesize.Text(sizes[false]), bytesize.Text(sizes[true]))
 	if metricsURL != "" {
 		fmt.Fprintln(out, "metrics:", metricsURL)
 	}

@@ -97,7 +97,7 @@ func TestStoreCommands(t *testing.T) {
 	require.Contains(t, p.store(exitUsage, "", "ls ("), "missing closing )")
 	require.Equal(t, "binary", p.store(0, "", `get --quoted "b\x00\xff"`))
 	require.Regexp(t, `first +memory`, p.store(0, "", "stat a"))
-	require.Regexp(t, `team +1 .* 1.0 GiB`, p.store(0, "", "stat"))
+	require.Regexp(t, `team +1 .* 1 GiB`, p.store(0, "", "stat"))
 
 	large, in, out := make([]byte, chunkBytes+12345), filepath.Join(dir, "in"), filepath.Join(dir, "out")
 	_, _ = rand.Read(large)

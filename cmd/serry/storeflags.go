@@ -10,18 +10,18 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/store"
 )
 
 // sizeValue is a flag for a number of bytes.
 type sizeValue struct{ n *int64 }
 
-func (v sizeValue) String() string { return knob.Bytes(*v.n) }
+func (v sizeValue) String() string { return bytesize.Exact(*v.n) }
 func (v sizeValue) Type() string   { return "size" }
 
 func (v sizeValue) Set(text string) error {
-	n, ok := knob.ParseBytes(text)
+	n, ok := bytesize.Parse(text)
 	if !ok {
 		return errors.New("want a size such as 4096, 512MiB or 4GB")
 	}
@@ -37,7 +37,7 @@ func (v quotasValue) Type() string   { return "tenant=size" }
 
 func (v quotasValue) Set(text string) error {
 	at := strings.LastIndex(text, "=")
-	n, ok := knob.ParseBytes(text[at+1:])
+	n, ok := bytesize.Parse(text[at+1:])
 	if at < 1 || !ok {
 		return errors.New("want a tenant and a size, such as team-a=4GB")
 	}

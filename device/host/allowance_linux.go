@@ -25,7 +25,7 @@ func hasMemory(need, next uint64) (ok bool, free uint64, what string) {
 	if ok {
 		return true, 0, ""
 	}
-	free, what, err := freeMemory("/")
+	free, what, err := FreeMemory()
 	if err != nil {
 		return true, 0, ""
 	}

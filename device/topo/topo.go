@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // Unknown stands for a number that sysfs does not tell.
@@ -178,11 +180,7 @@ func sizes(caches []Cache) string {
 	for len(caches) > 0 {
 		bytes, n := caches[0].Bytes, len(caches)
 		caches = slices.DeleteFunc(caches, func(c Cache) bool { return c.Bytes == bytes })
-		size, unit := bytes>>10, "KiB"
-		if size%1024 == 0 {
-			size, unit = size>>10, "MiB"
-		}
-		kinds = append(kinds, fmt.Sprintf("%d x %d %s", n-len(caches), size, unit))
+		kinds = append(kinds, fmt.Sprintf("%d x %s", n-len(caches), bytesize.Text(bytes)))
 	}
 	return strings.Join(kinds, " + ")
 }

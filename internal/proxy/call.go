@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
@@ -173,7 +173,7 @@ func (c *call) read(memory *allowance) (f *failure) {
 		c.request, f = parseRequest(body, c.api)
 		return f
 	case err == errTooLarge:
-		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", knob.Bytes(cfg.MaxBody))
+		f = fail(http.StatusRequestEntityTooLarge, "request_too_large", "the body is larger than the limit of %s", bytesize.Exact(cfg.MaxBody))
 	case err == errNoMemory:
 		f = overloaded("buffered bytes")
 	case errors.Is(err, os.ErrDeadlineExceeded):

@@ -1,12 +1,11 @@
 package proxy
 
 import (
-	"crypto/subtle"
 	"encoding/json"
-	"net"
 	"net/http"
 	"strings"
 
+	"github.com/serry-project/serry/internal/observe/adminguard"
 	"github.com/serry-project/serry/internal/proxy/discover"
 )
 
@@ -74,29 +73,19 @@ func (p *Proxy) readyz(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, map[string]string{"status": "ready"})
 }
 
-// admin guards the routes that show the engines' addresses or change the routing. Without a token, a web page must not reach
-// them through a browser on this host.
+// admin guards the routes that show the engines' addresses or change the routing.
 func (p *Proxy) admin(next http.HandlerFunc) http.HandlerFunc {
-	origins := http.NewCrossOriginProtection()
 	return func(w http.ResponseWriter, r *http.Request) {
-		given, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
-		switch token := p.cfg.AdminToken; {
-		case token != "" && subtle.ConstantTimeCompare([]byte(given), []byte(token)) != 1:
-			w.Header().Set("WWW-Authenticate", "Bearer")
-			p.writeFailure(w, r, fail(http.StatusUnauthorized, "admin_token", "send the proxy's SERRY_ADMIN_TOKEN as a bearer token"))
-		case token == "" && (!p.cfg.AdminOpen || !localName(r.Host) || origins.Check(r) != nil):
-			p.writeFailure(w, r, fail(http.StatusForbidden, "admin_token", "without SERRY_ADMIN_TOKEN, the admin routes work only if the proxy listens on loopback"))
-		default:
+		refusal := adminguard.Guard{Loopback: p.cfg.AdminOpen, Token: p.cfg.AdminToken}.Admin(r)
+		if refusal == nil {
 			next(w, r)
+			return
 		}
+		if refusal.Status == http.StatusUnauthorized {
+			w.Header().Set("WWW-Authenticate", "Bearer")
+		}
+		p.writeFailure(w, r, fail(refusal.Status, "admin_token", "%s", refusal.Text))
 	}
-}
-
-func localName(host string) bool {
-	if name, _, err := net.SplitHostPort(host); err == nil {
-		host = name
-	}
-	return host == "localhost" || net.ParseIP(strings.Trim(host, "[]")).IsLoopback()
 }
 
 func (p *Proxy) drain(w http.ResponseWriter, r *http.Request) {

@@ -3,14 +3,14 @@ package knob
 import (
 	"errors"
 	"fmt"
-	"math"
 	"net"
 	"net/netip"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // errBad is replaced by an Error that says what is allowed.
@@ -151,39 +151,14 @@ func duration(name, def string, low, high time.Duration) *Knob[time.Duration] {
 
 func size(name, def string, low, high int64) *Knob[int64] {
 	return &Knob[int64]{name: name, kind: "bytes", def: def,
-		allowed: fmt.Sprintf("a size such as 65536, 64KiB or 1G, from %s to %s", Bytes(low), Bytes(high)),
+		allowed: fmt.Sprintf("a size such as 65536, 64KiB or 1G, from %s to %s", bytesize.Exact(low), bytesize.Exact(high)),
 		parse: func(s string) (int64, error) {
-			v, ok := ParseBytes(s)
+			v, ok := bytesize.Parse(s)
 			if !ok || v < low || v > high {
 				return 0, errBad
 			}
 			return v, nil
 		}}
-}
-
-var units = []struct {
-	name  string
-	bytes int64
-}{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}}
-
-var sizeSyntax = regexp.MustCompile(`^\+?(\d+(?:\.\d+)?) *(?:([kmgt])i?)?b?$`)
-
-// ParseBytes reads a size such as 4096, 64k, 1Gi, 1.5 GB or 2MiB. Every unit is a power of 1024.
-func ParseBytes(s string) (int64, bool) {
-	m := sizeSyntax.FindStringSubmatch(strings.ToLower(strings.TrimSpace(s)))
-	if m == nil {
-		return 0, false
-	}
-	unit := int64(1)
-	if m[2] != "" {
-		unit <<= 10 * (1 + strings.Index("kmgt", m[2]))
-	}
-	if n, err := strconv.ParseInt(m[1], 10, 64); err == nil {
-		return n * unit, n <= math.MaxInt64/unit
-	}
-	f, err := strconv.ParseFloat(m[1], 64)
-	f *= float64(unit)
-	return int64(f), err == nil && unit > 1 && f < math.MaxInt64
 }
 
 var timeUnits = strings.NewReplacer(" ", "", "milliseconds", "ms", "msec", "ms", "seconds", "s", "second", "s", "secs", "s", "sec", "s",
@@ -200,14 +175,4 @@ func ParseDuration(s string) (time.Duration, error) {
 		return 0, errors.New("want a duration such as 100ms, 5s or 2m")
 	}
 	return d, nil
-}
-
-// Bytes spells a size as a knob takes it: 64KiB.
-func Bytes(n int64) string {
-	for _, u := range units {
-		if n >= u.bytes && n%u.bytes == 0 {
-			return strconv.FormatInt(n/u.bytes, 10) + u.name
-		}
-	}
-	return strconv.FormatInt(n, 10)
 }

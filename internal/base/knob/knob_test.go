@@ -216,29 +216,6 @@ func TestSecretsAreNotListed(t *testing.T) {
 	equal(t, "hunter2", Secret)
 }
 
-func FuzzParseBytes(f *testing.F) {
-	f.Add("1.5 GiB")
-	f.Add("9223372036854775808k")
-	f.Fuzz(func(t *testing.T, s string) {
-		if n, ok := ParseBytes(s); ok {
-			require.GreaterOrEqual(t, n, int64(0))
-			back, _ := ParseBytes(Bytes(n))
-			require.Equal(t, n, back)
-		}
-	})
-}
-
-func TestBytes(t *testing.T) {
-	for n, want := range map[int64]string{0: "0", 1000: "1000", 1024: "1KiB", 1536: "1536", 64 << 20: "64MiB", 5 << 30: "5GiB"} {
-		require.Equal(t, want, Bytes(n))
-		back, ok := ParseBytes(want)
-		require.True(t, ok)
-		require.Equal(t, n, back)
-	}
-	_, ok := ParseBytes("xB")
-	require.False(t, ok)
-}
-
 func TestSuggestionsForSwapsAndSynonyms(t *testing.T) {
 	require.Equal(t, "SERRY_LOG", nearest("SERRY_LGO"))
 	require.Equal(t, "SERRY_HEARTBEAT_LIMIT", nearest("SERRY_HEARTBEAT_TIMEOUT"))

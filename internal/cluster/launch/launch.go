@@ -152,21 +152,6 @@ func (l *Launcher) closeStore() error {
 	return err
 }
 
-// Run starts all ranks, waits until all have ended, and closes. When ctx ends, the ranks get SIGTERM as by [Launcher.Stop].
-func Run(ctx context.Context, cfg Config) error {
-	l, err := New(ctx, cfg)
-	if err != nil {
-		return err
-	}
-	defer context.AfterFunc(ctx, func() { l.Stop(syscall.SIGTERM) })()
-	err = l.StartAll()
-	if waitErr := l.Wait(); err == nil {
-		err = waitErr
-	}
-	_ = l.Linger(ctx) // ends with ctx
-	return errors.Join(err, l.Close())
-}
-
 // Store returns the rendezvous, for the launcher's own use. It ends with Close.
 func (l *Launcher) Store() rendezvous.Store { return l.store }
 

@@ -441,7 +441,7 @@ func TestRunStopsWithContext(t *testing.T) {
 	cfg, out := config(t, 2, "catch")
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error)
-	go func() { done <- launch.Run(ctx, cfg) }()
+	go func() { done <- runAll(ctx, cfg) }()
 	out.await(t, "ready", 2)
 	cancel()
 	require.Equal(t, 143, exitError(t, <-done).Code)
@@ -550,7 +550,7 @@ func TestCannotStart(t *testing.T) {
 	require.NoError(t, os.WriteFile(path, []byte("\x7fELF rubbish"), 0o755))
 	cfg, _ := config(t, 2)
 	cfg.Command = []string{path}
-	err := launch.Run(context.Background(), cfg)
+	err := runAll(context.Background(), cfg)
 	require.ErrorContains(t, err, "rank 0: cannot start")
 	var e *launch.ExitError
 	require.False(t, errors.As(err, &e))

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
@@ -92,7 +93,7 @@ func (d *download) complete(ctx context.Context) error {
 		}
 		if failures == maxAttempts {
 			return fmt.Errorf("the download of %s stopped at %s of %s: %v; run the command again to resume it",
-				d.file.name, formatBytes(d.have), formatBytes(d.file.size), err)
+				d.file.name, bytesize.Text(d.have), bytesize.Text(d.file.size), err)
 		}
 		select {
 		case <-ctx.Done():
@@ -149,19 +150,7 @@ func (d *download) bar() string {
 	filled := int(d.have * width / d.file.size)
 	rate := float64(d.received) / max(time.Since(d.started).Seconds(), 1e-3)
 	return fmt.Sprintf("%.20s [%s%s] %3d%% %s/%s %s/s", d.file.name, strings.Repeat("#", filled), strings.Repeat("-", width-filled),
-		d.have*100/d.file.size, formatBytes(d.have), formatBytes(d.file.size), formatBytes(int64(rate)))
-}
-
-func formatBytes(n int64) string {
-	switch {
-	case n >= 1e9:
-		return fmt.Sprintf("%.2f GB", float64(n)/1e9)
-	case n >= 1e6:
-		return fmt.Sprintf("%.1f MB", float64(n)/1e6)
-	case n >= 1e3:
-		return fmt.Sprintf("%.0f kB", float64(n)/1e3)
-	}
-	return fmt.Sprintf("%d B", n)
+		d.have*100/d.file.size, bytesize.Text(d.have), bytesize.Text(d.file.size), bytesize.Text(int64(rate)))
 }
 
 // hasChecksum compares a file with its ETag. A mirror's ETag that is not a known kind of hash matches any file.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/gofrs/flock"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 )
 
@@ -109,7 +110,7 @@ func (f *fetcher) fetch(ctx context.Context, files ...remoteFile) error {
 	var fs syscall.Statfs_t
 	if syscall.Statfs(f.cache.dir, &fs) == nil && fs.Blocks > 0 { // some network file systems report nothing
 		if free := int64(fs.Bavail) * int64(fs.Bsize); free < need {
-			return f.explain(fmt.Errorf("%w: the download needs %s, and %s are free", syscall.ENOSPC, formatBytes(need), formatBytes(free)))
+			return f.explain(fmt.Errorf("%w: the download needs %s, and %s are free", syscall.ENOSPC, bytesize.Text(need), bytesize.Text(free)))
 		}
 	}
 	for _, file := range missing {
@@ -156,7 +157,7 @@ func (f *fetcher) acquire(ctx context.Context, lock *flock.Flock, file remoteFil
 		} else if time.Since(changed) > patience {
 			return fmt.Errorf("another process holds %s, and its download of %s has not advanced for %v; stop that process", lock.Path(), file.name, patience)
 		}
-		f.line.Say("waiting for another process that is downloading %s (%s of %s)", file.name, formatBytes(seen), formatBytes(file.size))
+		f.line.Say("waiting for another process that is downloading %s (%s of %s)", file.name, bytesize.Text(seen), bytesize.Text(file.size))
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)

@@ -24,7 +24,7 @@ func TestDownloadAndReuse(t *testing.T) {
 	var bar bytes.Buffer
 	dir, err := Resolve(t.Context(), testName, &bar)
 	require.NoError(t, err)
-	require.Contains(t, bar.String(), "model.safetensors [################] 100% 1.0 MB/1.0 MB")
+	require.Contains(t, bar.String(), "model.safetensors [################] 100% 1 MiB/1 MiB")
 	gets, _ := m.take()
 	require.Equal(t, []string{configFile, tokenizerFile, "tokenizer_config.json", weightsFile}, gets)
 	require.Equal(t, map[string]string{"hub": "Bearer " + testToken, "cdn": ""}, m.tokens)
@@ -185,7 +185,7 @@ func TestStalledDownload(t *testing.T) {
 	m.withoutWeights()
 	m.writePartial(m.files[weightsFile][:2000])
 	t.Setenv("HF_HUB_DOWNLOAD_TIMEOUT", "0.05")
-	m.mustFail("model.safetensors stopped at 2 kB of 1.0 MB", "no data arrived for 50ms", "resume")
+	m.mustFail("model.safetensors stopped at 1.95 KiB of 1 MiB", "no data arrived for 50ms", "resume")
 	require.FileExists(t, m.cache.blob(m.etag(weightsFile))+partialSuffix)
 }
 
@@ -221,7 +221,7 @@ func TestFullDisk(t *testing.T) {
 			w.Header().Set("ETag", "abc")
 			w.Header().Set("X-Linked-Size", "1000000000000000000")
 		})
-		m.mustFail("is full", "the download needs 1000000000.00 GB", "HF_HOME")
+		m.mustFail("is full", "the download needs 888 PiB", "HF_HOME")
 	})
 	t.Run("during the download", func(t *testing.T) {
 		if !exists("/dev/full") {

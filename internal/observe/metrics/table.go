@@ -22,9 +22,6 @@ func (m *Metric) At(v float64, labels ...string) prometheus.Metric {
 	return prometheus.MustNewConstMetric(m.desc, m.Type, v, labels...)
 }
 
-// Desc is what a collector describes it by.
-func (m *Metric) Desc() *prometheus.Desc { return m.desc }
-
 // The metrics of a world.
 var (
 	Epoch = gauge("serry_epoch",

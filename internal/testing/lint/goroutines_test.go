@@ -14,15 +14,15 @@ const library = "bindings/c"
 
 // goroutines wants each goroutine of the library to begin with `defer bug.Caught()`, or bug.Returned.
 func goroutines(t *tree) (bad []string) {
-	inside := []string{library}
-	for i := 0; i < len(inside); i++ {
+	linked := []string{library}
+	for i := 0; i < len(linked); i++ {
 		t.goFiles(func(f *file) {
-			if f.dir() != inside[i] || f.testOnly() {
+			if f.dir() != linked[i] || f.testOnly() {
 				return
 			}
 			for _, p := range f.imports() {
-				if to, ok := t.within(p); ok && !slices.Contains(inside, to) {
-					inside = append(inside, to)
+				if to, ok := t.within(p); ok && !slices.Contains(linked, to) {
+					linked = append(linked, to)
 				}
 			}
 		})
@@ -36,7 +36,7 @@ func goroutines(t *tree) (bad []string) {
 		}
 	})
 	t.goFiles(func(f *file) {
-		if f.testOnly() || !slices.Contains(inside, f.dir()) {
+		if f.testOnly() || !slices.Contains(linked, f.dir()) {
 			return
 		}
 		check := func(at ast.Node, fun ast.Expr) {

@@ -25,7 +25,7 @@ var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/
 	"internal/base/dtype", "internal/base/slots", "cmd/serry/internal/history", "internal/base/waitfor", "internal/observe/status", "examples/moe/internal/sched",
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
 	"internal/proxy/prefix", "internal/proxy/cost", "internal/proxy/policy",
-	"internal/proxy/resume", "internal/base/codec", "internal/weights/rollout"}
+	"internal/proxy/resume", "internal/base/codec", "internal/base/bytesize", "internal/weights/rollout"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}
@@ -68,20 +68,16 @@ func TestRules(t *testing.T) {
 }
 
 func imports(t *tree) (bad []string) {
-	o, err := parsePolicy(policy)
-	if err != nil {
-		return []string{err.Error()}
-	}
 	t.goFiles(func(f *file) {
 		if f.testOnly() {
 			return
 		}
-		if o.place(f.dir()) == "" && f.dir() != "." {
+		if folder, _ := place(f.dir()); folder == "" {
 			bad = append(bad, fmt.Sprintf("%s: the policy has no place for folder %s: add it", f.path, f.dir()))
 			return
 		}
 		for _, p := range f.imports() {
-			if to, ok := t.within(p); ok && f.dir() != "." && !o.allows(f.dir(), to) {
+			if to, ok := t.within(p); ok && !allowed(f.dir(), to) {
 				bad = append(bad, fmt.Sprintf("%s: %s may not import %s: see policy", f.path, f.dir(), to))
 			}
 		}
@@ -144,10 +140,10 @@ func unsafeFiles(t *tree) (bad []string) {
 }
 
 func cgo(t *tree) (bad []string) {
-	allowed := []string{"bindings/c", "device/rdma", "device/nvlink", "internal/compute/gpu", "internal/compute/gpu/gputest"}
+	folders := []string{"bindings/c", "device/rdma", "device/nvlink", "internal/compute/gpu", "internal/compute/gpu/gputest"}
 	t.goFiles(func(f *file) {
-		if slices.Contains(f.imports(), "C") && !slices.Contains(allowed, f.dir()) {
-			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in %s`, f.path, strings.Join(allowed, ", ")))
+		if slices.Contains(f.imports(), "C") && !slices.Contains(folders, f.dir()) {
+			bad = append(bad, fmt.Sprintf(`%s: "C" is imported only in %s`, f.path, strings.Join(folders, ", ")))
 		}
 	})
 	return bad
@@ -171,7 +167,7 @@ func env(t *tree) (bad []string) {
 // random keeps the library off the global generator of math/rand, which forked processes share. Commands and examples do not fork.
 func random(t *tree) (bad []string) {
 	t.goFiles(func(f *file) {
-		if top, _, _ := strings.Cut(f.path, "/"); f.testOnly() || top == "cmd" || top == "examples" || f.dir() == "internal/base/fork" {
+		if f.testOnly() || inside(f.dir(), "cmd examples internal/proxy internal/base/fork") {
 			return
 		}
 		f.uses(func(n ast.Node, pkg, name string) {
@@ -191,7 +187,7 @@ var named = []string{"broken"}
 func errorNames(t *tree) (bad []string) {
 	t.goFiles(func(f *file) {
 		own := f.ast.Name.Name
-		if f.testOnly() || !strings.HasPrefix(f.dir(), "internal/") || slices.Contains(named, own) {
+		if f.testOnly() || !inside(f.dir(), "internal pg/internal bindings/internal") || slices.Contains(named, own) {
 			return
 		}
 		ast.Inspect(f.ast, func(n ast.Node) bool {
@@ -257,26 +253,45 @@ func gofmt(t *tree) (bad []string) {
 	return bad
 }
 
-// TestArchitecture wants every package in the tree of ARCHITECTURE.md: by its path, or by its name in the line of internal.
+// TestArchitecture wants every package in the tree of ARCHITECTURE.md: by its path, or by its name in the entry of a folder around it.
 func TestArchitecture(t *testing.T) {
 	text, err := os.ReadFile(filepath.Join(root, "ARCHITECTURE.md"))
 	require.NoError(t, err)
 	_, text, _ = bytes.Cut(text, []byte("## The tree"))
 	text, _, _ = bytes.Cut(text, []byte("\n## "))
+	entries := map[string]string{} // an entry goes on in indented lines
+	for _, m := range regexp.MustCompile(`(?m)^(\S+) .*(\n .*)*`).FindAllStringSubmatch(string(text), -1) {
+		entries[m[1]] = m[0]
+	}
 	seen := map[string]bool{}
 	mustTree(t).goFiles(func(f *file) {
 		dir := f.dir()
-		if seen[dir] || dir == "scripts" || strings.HasPrefix(dir, "examples/") {
+		if seen[dir] || inside(dir, "examples") {
 			return
 		}
 		seen[dir] = true
-		name := dir
-		if path.Dir(dir) == "internal" {
-			name = path.Base(dir)
+		around := dir
+		for entries[around] == "" && around != "." {
+			around = path.Dir(around)
 		}
-		if !regexp.MustCompile(`(^|[^\w/])(internal/)?` + regexp.QuoteMeta(name) + `($|[^\w/])`).Match(text) {
+		if !regexp.MustCompile(`\b` + path.Base(dir) + `\b`).MatchString(entries[around]) {
 			t.Errorf("%s: the tree of ARCHITECTURE.md does not say what it is for", dir)
 		}
+	})
+}
+
+// TestPackageNames keeps the name of each internal package unique, so that a name in code or in a document means one thing.
+func TestPackageNames(t *testing.T) {
+	dirs := map[string]string{}
+	mustTree(t).goFiles(func(f *file) {
+		name := path.Base(f.dir())
+		if !strings.Contains("/"+f.dir(), "/internal/") {
+			return
+		}
+		if other := dirs[name]; other != "" && other != f.dir() {
+			t.Errorf("%s and %s have the same name", other, f.dir())
+		}
+		dirs[name] = f.dir()
 	})
 }
 

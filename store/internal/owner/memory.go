@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -26,10 +26,10 @@ func checkSize(size int64, physical, cgroup uint64) error {
 		return fmt.Errorf("%w: %d bytes of memory; want a positive size", protocol.ErrInvalid, size)
 	case physical > 0 && uint64(size) > physical:
 		return fmt.Errorf("%w: cannot contribute %s of memory, because this process may use only %s",
-			protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(physical)))
+			protocol.ErrInvalid, bytesize.Exact(size), bytesize.Exact(int64(physical)))
 	case cgroup > 0 && uint64(size) >= cgroup:
 		return fmt.Errorf("%w: cannot contribute %s of memory, because the cgroup of this process may use only %s; contribute less, "+
-			"or raise the container's limit", protocol.ErrInvalid, knob.Bytes(size), knob.Bytes(int64(cgroup)))
+			"or raise the container's limit", protocol.ErrInvalid, bytesize.Exact(size), bytesize.Exact(int64(cgroup)))
 	}
 	return nil
 }
@@ -37,7 +37,7 @@ func checkSize(size int64, physical, cgroup uint64) error {
 func mapMemory(size int64) ([]byte, error) {
 	b, err := region.Allocate(int(size), true)
 	if err != nil {
-		return nil, fmt.Errorf("%w: cannot allocate %s of memory: %w; contribute less", protocol.ErrInvalid, knob.Bytes(size), err)
+		return nil, fmt.Errorf("%w: cannot allocate %s of memory: %w; contribute less", protocol.ErrInvalid, bytesize.Exact(size), err)
 	}
 	return b, nil
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // openTime is how long Open waits for a device that does not answer.
@@ -108,7 +108,7 @@ func (d *Device) readLabel(o Options) error {
 		case l.kind != o.Kind:
 			return fmt.Errorf("serry has formatted it as %v, not as %v; %s", l.kind, o.Kind, d.advice())
 		case l.kind == Volume && l.size > uint64(d.size):
-			return fmt.Errorf("it had %s when it was formatted, and has only %s now; restore its size", knob.Bytes(int64(l.size)), knob.Bytes(d.size))
+			return fmt.Errorf("it had %s when it was formatted, and has only %s now; restore its size", bytesize.Exact(int64(l.size)), bytesize.Exact(d.size))
 		}
 		d.label = l
 		return nil

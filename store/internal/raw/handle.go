@@ -13,8 +13,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/fork"
-	"github.com/serry-project/serry/internal/base/knob"
 )
 
 // memoryAt is where the objects in a memory device begin. It keeps them aligned to huge pages.
@@ -92,10 +92,10 @@ func openHandle(path string, o Options) (_ *handle, err error) {
 	case err != nil:
 		return nil, err
 	case o.Bytes > h.size:
-		return nil, fmt.Errorf("it has %s, and %s were asked for", knob.Bytes(h.size), knob.Bytes(o.Bytes))
+		return nil, fmt.Errorf("it has %s, and %s were asked for", bytesize.Exact(h.size), bytesize.Exact(o.Bytes))
 	}
 	if h.size = cmp.Or(o.Bytes, h.size) &^ (pageBytes - 1); h.size < MinBytes {
-		return nil, fmt.Errorf("%s is too small; want at least %s", knob.Bytes(h.size), knob.Bytes(MinBytes))
+		return nil, fmt.Errorf("%s is too small; want at least %s", bytesize.Exact(h.size), bytesize.Exact(MinBytes))
 	}
 	if o.Kind == Memory {
 		return h, h.mapMemory(path, align)
@@ -138,7 +138,7 @@ func (h *handle) mapMemory(path string, align int64) error {
 	defer f.Close()
 	if !h.volatile {
 		if err := reserve(f, h.size); err != nil { // a write to a hole in a full file system would kill the process
-			return fmt.Errorf("cannot reserve its %s: %w", knob.Bytes(h.size), err)
+			return fmt.Errorf("cannot reserve its %s: %w", bytesize.Exact(h.size), err)
 		}
 	}
 	h.mapped, err = unix.Mmap(int(f.Fd()), 0, int((h.size+align-1)/align*align), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)

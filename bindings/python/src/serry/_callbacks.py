@@ -14,11 +14,14 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import _native, _private
+from . import _private
 
 _Plain = torch._C.Future
 Callback = Callable[[Any], Any]
 Groups = list[tuple[int, int]]
+
+# The adapter. install sets it before any ordered future exists.
+_adapter: Any = None
 
 
 class OrderedFuture(_Plain):  # type: ignore[misc, valid-type]
@@ -26,7 +29,7 @@ class OrderedFuture(_Plain):  # type: ignore[misc, valid-type]
 
     def __init__(self, future: Any, groups: Groups) -> None:
         super().__init__([])
-        _native.load().alias_future(self, future)
+        _adapter.alias_future(self, future)
         self._groups = groups
 
     def then(self, callback: Callback, *args: Any, **kwargs: Any) -> OrderedFuture:
@@ -38,6 +41,8 @@ class OrderedFuture(_Plain):  # type: ignore[misc, valid-type]
 
 def install(native: Any) -> None:
     """Makes the adapter's works, and torch.futures.collect_all of their futures, return ordered futures."""
+    global _adapter
+    _adapter = native
 
     def get_future(work: Any, *args: Any, **kwargs: Any) -> Any:
         return _ordered(dist.Work.get_future(work, *args, **kwargs), work._groups)
@@ -79,8 +84,7 @@ def _attach(attach: Callable[[Any, Callback], Any], future: OrderedFuture, callb
     """Attaches a callback with torch's ``then`` or ``add_done_callback``, and returns what that returns."""
     if not callable(callback):
         raise TypeError(f"the callback of a future must be callable, not {type(callback).__name__}")
-    native = _native.load()
-    reservation = native.Reservation(future._groups)
+    reservation = _adapter.Reservation(future._groups)
 
     def run(_: Any) -> Any:
         with reservation:
@@ -98,7 +102,7 @@ def _attach(attach: Callable[[Any, Callback], Any], future: OrderedFuture, callb
         else:
             threading.Thread(target=gate.set_result, args=(None,), name="serry callback", daemon=True).start()
 
-    gate = native.future_like(future)
+    gate = _adapter.future_like(future)
     child = attach(gate, run)
     _Plain.add_done_callback(future, open_gate)
     return child

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/serry-project/serry/internal/observe/adminguard"
 	"github.com/serry-project/serry/store/master"
 )
 
@@ -21,7 +22,7 @@ const callTimeout = 5 * time.Minute
 // Server is the http.Handler.
 type Server struct {
 	master *master.Master
-	guard  guard
+	guard  adminguard.Guard
 	mux    *http.ServeMux
 	drains *drains
 }
@@ -29,7 +30,9 @@ type Server struct {
 // New returns the handler for a server that is bound to an address. Calls that change anything need the token. If it is empty, they
 // are allowed only if that address is a loopback address.
 func New(m *master.Master, bound net.Addr, token string) *Server {
-	s := &Server{master: m, guard: newGuard(bound, token), mux: http.NewServeMux(), drains: newDrains(m)}
+	tcp, ok := bound.(*net.TCPAddr)
+	guard := adminguard.Guard{Loopback: ok && tcp.IP.IsLoopback(), Token: token}
+	s := &Server{master: m, guard: guard, mux: http.NewServeMux(), drains: newDrains(m)}
 	files, _ := fs.Sub(static, "static")
 	for _, path := range []string{"/{$}", "/page.js", "/page.css"} {
 		s.mux.Handle("GET "+path, http.FileServerFS(files))
@@ -77,7 +80,7 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Content-Security-Policy", "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'; base-uri 'none'")
 	h.Set("Cache-Control", "no-store")
-	if err := s.guard.check(r); err != nil {
+	if err := s.check(r); err != nil {
 		writeError(w, err)
 		return
 	}
@@ -86,3 +89,15 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // Close cancels the drain jobs, and waits for them to end.
 func (s *Server) Close() { s.drains.close() }
+
+// check lets anybody read, and only an administrator change the pool.
+func (s *Server) check(r *http.Request) error {
+	refusal := s.guard.Public(r)
+	if refusal == nil && r.Method != http.MethodGet && r.Method != http.MethodHead {
+		refusal = s.guard.Admin(r)
+	}
+	if refusal != nil {
+		return &apiError{refusal.Status, codeIllegalClient, refusal.Text}
+	}
+	return nil
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/store/info"
 )
 
@@ -69,6 +70,6 @@ func (s *Server) summary(w http.ResponseWriter, _ *http.Request) error {
 	role, state := haState(&pool)
 	memory, disk := Tiers(pool.Segments)
 	return writeText(w, fmt.Sprintf("role=%s, state=%s, service_ready=%t, master={Mem Storage: %s / %s | SSD Storage: %s / %s | "+
-		"Keys: %d (soft-pinned: %d) | Clients: %d | Evictions: %d}", role, state, role == "leader", Bytes(memory.Used), Bytes(memory.Size),
-		Bytes(disk.Used), Bytes(disk.Size), pool.Objects, pool.SoftPinned, pool.Clients, pool.Counters.Evictions))
+		"Keys: %d (soft-pinned: %d) | Clients: %d | Evictions: %d}", role, state, role == "leader", bytesize.Text(memory.Used), bytesize.Text(memory.Size),
+		bytesize.Text(disk.Used), bytesize.Text(disk.Size), pool.Objects, pool.SoftPinned, pool.Clients, pool.Counters.Evictions))
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )
@@ -61,7 +61,7 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) error {
 	if err := readJSON(w, r, &request); err != nil {
 		return err
 	}
-	bytes, ok := knob.ParseBytes(strings.Trim(string(request.Bytes), `"`))
+	bytes, ok := bytesize.Parse(strings.Trim(string(request.Bytes), `"`))
 	if !ok || bytes < 1 {
 		return invalid(`requested_quota_bytes: want at least 1 byte, as a number or a size such as "4GB"; DELETE removes a quota`)
 	}

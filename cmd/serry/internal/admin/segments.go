@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )
@@ -68,7 +69,7 @@ func (s *Server) segmentsDetail(w http.ResponseWriter, _ *http.Request) error {
 		_, status := s.mooncakeStatus(&segment)
 		details = append(details, fields{
 			"segment_name": segment.Name, "segment_id": segment.ID, "client_id": segment.Address, "base_address": "0x0", "size_bytes": segment.Size,
-			"size_human": Bytes(segment.Size), "te_endpoint": segment.Address, "protocol": "tcp", "status": status, "allocator_used_bytes": segment.Used,
+			"size_human": bytesize.Text(segment.Size), "te_endpoint": segment.Address, "protocol": "tcp", "status": status, "allocator_used_bytes": segment.Used,
 			"allocator_capacity_bytes": segment.Size, "allocator_usage_percent": 100 * float64(segment.Used) / float64(max(1, segment.Size)),
 		})
 	}

@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"fmt"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -26,18 +25,6 @@ type Object struct {
 
 // Show adds the text of its key to an object.
 func Show(o info.Object) Object { return Object{o, KeyText(o.Key)} }
-
-// Bytes returns a size for people.
-func Bytes(n int64) string {
-	if n < 1024 {
-		return fmt.Sprintf("%d B", n)
-	}
-	value, unit := float64(n)/1024, 0
-	for ; value >= 1024; unit++ {
-		value /= 1024
-	}
-	return fmt.Sprintf("%.1f %ciB", value, "KMGTPE"[unit])
-}
 
 // Usage is the sum over some segments.
 type Usage struct{ Size, Used, Copies, Fragmented int64 }

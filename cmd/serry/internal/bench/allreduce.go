@@ -2,11 +2,11 @@ package bench
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/pg"
@@ -43,7 +43,7 @@ func AllReduce(ctx context.Context, o Options, cfg AllReduceConfig) (*Result, er
 	if err := c.err(); err != nil {
 		return nil, err
 	}
-	res := newResult("allreduce", cfg, "%d ranks, %s, links %s", cfg.Ranks, sizeText(int64(cfg.Bytes)), cfg.Links)
+	res := newResult("allreduce", cfg, "%d ranks, %s, links %s", cfg.Ranks, bytesize.Text(cfg.Bytes), cfg.Links)
 	worst, err := timed(ctx, o, res, cfg.Ranks, rankArgs{Program: "allreduce", Links: cfg.Links, N: cfg.N, Bytes: cfg.Bytes})
 	if err != nil {
 		return nil, err
@@ -171,17 +171,4 @@ func (r *rank) allreduce() error {
 	}
 	r.say("done")
 	return w.Leave(ctx)
-}
-
-// sizeText writes a number of bytes.
-func sizeText(n int64) string {
-	for _, u := range []struct {
-		n    int64
-		name string
-	}{{1 << 30, "GiB"}, {1 << 20, "MiB"}, {1 << 10, "KiB"}} {
-		if n >= u.n && n%u.n == 0 {
-			return fmt.Sprintf("%d %s", n/u.n, u.name)
-		}
-	}
-	return fmt.Sprintf("%d B", n)
 }

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 
 	"github.com/serry-project/serry/internal/base/slots"
 )
@@ -63,14 +63,17 @@ func (c checks) err() error {
 // size is a flag: a number of bytes, with KiB, MiB or GiB if wanted.
 type size int64
 
-func (s *size) String() string { return strings.ReplaceAll(sizeText(int64(*s)), " ", "") }
+func (s *size) String() string {
+	text := bytesize.Exact(int64(*s))
+	return strings.TrimSuffix(text, "B") + "B"
+}
 
 // Type is what help calls the value.
 func (s *size) Type() string { return "bytes" }
 
 // Set takes the value.
 func (s *size) Set(text string) error {
-	n, ok := knob.ParseBytes(text)
+	n, ok := bytesize.Parse(text)
 	if !ok || n > most {
 		return errors.New("want a number of bytes, such as 8, 64KiB, 256MiB or 1GiB")
 	}

@@ -11,6 +11,7 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/testing/harness"
 )
@@ -247,7 +248,7 @@ func (rows speeds) print(w io.Writer) {
 		if r.SameP50 > 0 {
 			same = microText(r.SameP50)
 		}
-		fmt.Fprintf(t, "  %-*s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t", len(opReduceScatter), r.Op, sizeText(r.Bytes), place, r.Calls,
+		fmt.Fprintf(t, "  %-*s\t%s\t%s\t%d\t%s\t%s\t%s\t%s\t%.2f\t%.2f\t%s\t", len(opReduceScatter), r.Op, bytesize.Text(r.Bytes), place, r.Calls,
 			microText(r.P50), microText(r.P99), microText(r.Mean), microText(r.InARow), r.AlgBW, r.BusBW, same)
 		if r.Sent != nil {
 			fmt.Fprint(t, strings.Trim(fmt.Sprint(r.Sent), "[]"), "\t")

@@ -12,6 +12,7 @@ import (
 	"syscall"
 
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 
 	"github.com/spf13/cobra"
@@ -406,7 +407,7 @@ func All(ctx context.Context, o Options, fraction float64) ([]*Result, error) {
 	failover := func(f FailoverConfig) func() (*Result, error) {
 		return func() (*Result, error) {
 			if !faultpoint.Enabled && o.Killable == nil {
-				r := newResult("failover", f, "%d ranks, %d kills, %s resident", f.Ranks, f.Kills, sizeText(f.Resident))
+				r := newResult("failover", f, "%d ranks, %d kills, %s resident", f.Ranks, f.Kills, bytesize.Text(f.Resident))
 				r.Skipped = ErrNoFaultpoints.Error()
 				return r, nil
 			}

@@ -38,7 +38,7 @@ type epCase struct {
 	OverMPI   float64       `json:"f32_over_mpi"`
 	BF16      float64       `json:"bf16_over_f32"`
 	Step      float64       `json:"open_and_step_over_mpi"`
-	PSS       int64         `json:"pss_bytes"`  // of all ranks, with Open and Step
+	PSS       int64         `json:"pss_bytes"`  // of all ranks, with Step
 	RowsBytes int64         `json:"rows_bytes"` // of their inputs, received rows, expert outputs and results
 }
 
@@ -51,7 +51,7 @@ type epComparison struct {
 
 func (x *epComparison) print(w io.Writer) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprint(t, "  ranks\ttokens\tOpen MPI\tserry\tserry/MPI\tbf16/f32\tOpen+Step/MPI\tPSS\tPSS/rows\t\n")
+	fmt.Fprint(t, "  ranks\ttokens\tOpen MPI\tserry\tserry/MPI\tbf16/f32\tStep/MPI\tPSS\tPSS/rows\t\n")
 	for _, c := range x.Cases {
 		fmt.Fprintf(t, "  %d\t%d\t%s\t%s\t%.2f\t%.2f\t%.2f\t%d MiB\t%.2f\t\n", c.Ranks, c.Tokens, short(c.MPI), short(c.F32), c.OverMPI, c.BF16, c.Step,
 			c.PSS>>20, float64(c.PSS)/float64(c.RowsBytes))
@@ -74,7 +74,7 @@ func (c *command) withMPI(cmd *cobra.Command) *cobra.Command {
 
 With --mpi, serry takes turns with the same exchange over MPI_Alltoallv. The defaults are then H=7168, E=256, K=8, one
 replica, uniformly random routing, 2 to 4 ranks and 1 to 4,096 tokens, which needs 10 GiB of memory. This mode also
-measures bf16 rows, a Buffer from ep.Open with ep.Step, the memory of all ranks, and the FP8 cast. With --links tcp,
+measures bf16 rows, ep.Step, the memory of all ranks, and the FP8 cast. With --links tcp,
 both libraries use TCP on loopback.`
 	plain := cmd.RunE
 	compare := c.sub("ep", "", "", func(ctx context.Context) ([]*Result, error) { return single(epBesideMPI(ctx, c.o, cfg)) }).RunE

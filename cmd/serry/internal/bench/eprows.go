@@ -17,7 +17,7 @@ import (
 const (
 	rowsF32  = "f32"  // ep.New; the received rows are combined where they lie
 	rowsBF16 = "bf16" // the same with bf16
-	rowsStep = "step" // ep.Open and ep.Step, with f32; the results have memory of their own
+	rowsStep = "step" // ep.Step, with f32; the results have memory of their own
 )
 
 // testRows is n small integers.
@@ -38,15 +38,7 @@ func (r *rank) openRows(w *pg.World, cfg ep.Config) (_ *ep.Buffer, err error) {
 	if cfg.Placement, err = route.Contiguous(cfg.Experts, r.Size, 1); err != nil {
 		return nil, err
 	}
-	if r.Variant != rowsStep {
-		return ep.New(r.ctx, w.Group, cfg)
-	}
-	cfg.MaxTokens = r.Shape.Tokens
-	g, err := w.Sub(r.ctx, nil, pg.Options{Mode: pg.Raise, Pairs: true, SlotBytes: cfg.SlotBytes(r.Size)})
-	if err != nil {
-		return nil, err
-	}
-	return ep.Open(r.ctx, ep.FromGroup(g), cfg)
+	return ep.New(r.ctx, w.Group, cfg)
 }
 
 // rows is one rank of the comparison with MPI.

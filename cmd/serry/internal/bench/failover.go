@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/internal/base/progress"
 )
@@ -82,7 +83,7 @@ func Failover(ctx context.Context, o Options, cfg FailoverConfig) (*Result, erro
 		return nil, ErrNoFaultpoints
 	}
 	res := newResult("failover", cfg, "%d ranks, %d kills, %s resident in the victim, links %s; from the kill to the last survivor's first step without it",
-		cfg.Ranks, cfg.Kills, sizeText(cfg.Resident), cfg.Links)
+		cfg.Ranks, cfg.Kills, bytesize.Text(cfg.Resident), cfg.Links)
 	c, err := newCrew(ctx, o)
 	if err != nil {
 		return nil, err
@@ -105,7 +106,7 @@ func (c *FailoverConfig) check() error {
 	var bad checks
 	bad.ranks(c.Ranks, 3)
 	bad.number("kills", c.Kills, 1, most)
-	bad.that(0 <= c.Resident && c.Resident <= 64<<30, "resident", sizeText(c.Resident), "at most 64 GiB")
+	bad.that(0 <= c.Resident && c.Resident <= 64<<30, "resident", bytesize.Text(c.Resident), "at most 64 GiB")
 	bad.that(0 <= c.Pace && c.Pace <= hang/5, "pace", c.Pace, "a time from 0 to %v; a longer pause would count as a hang", hang/5)
 	for _, p := range c.Points {
 		bad.that(slices.Contains(FailoverPoints(), p), "points", fmt.Sprintf("%q", p), "points that a step passes: %s", strings.Join(FailoverPoints(), ","))
@@ -265,6 +266,6 @@ func (f *failover) report() {
 	if d := FailoverDefaults(); f.cfg.Ranks == d.Ranks && f.cfg.Resident == d.Resident && f.cfg.Shape == d.Shape && f.cfg.Links == d.Links {
 		r.bar("longest pause", 50*time.Millisecond, f.slowest.Pause)
 	} else {
-		r.tell(fmt.Sprintf("longest pause with %s resident", sizeText(f.cfg.Resident)), f.slowest.Pause)
+		r.tell(fmt.Sprintf("longest pause with %s resident", bytesize.Text(f.cfg.Resident)), f.slowest.Pause)
 	}
 }

@@ -2,13 +2,13 @@ package bench
 
 import (
 	"os"
-	"path"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/internal/hardware/cgroup"
 )
 
 // cpu is the processor time of a process: utime + stime of /proc/pid/stat, in clock ticks, and what its own clock says,
@@ -35,7 +35,7 @@ func cpu(pid int) (ticked, exact time.Duration, err error) {
 
 // used reads the processor time that the host and we have used so far.
 func used() (u usage) {
-	u.throttled = throttled()
+	u.throttled = cgroup.Host.Throttled()
 	b, _ := os.ReadFile("/proc/stat")
 	line, _, _ := strings.Cut(string(b), "\n")
 	for i, s := range strings.Fields(line) {
@@ -56,27 +56,6 @@ func used() (u usage) {
 		}
 	}
 	return u
-}
-
-// throttled counts how often a quota of processor time has stopped this process or others of its cgroups.
-func throttled() (n int) {
-	b, _ := os.ReadFile("/proc/self/cgroup")
-	for line := range strings.Lines(string(b)) { // 0::/path, or 3:cpu,cpuacct:/path
-		f := strings.SplitN(strings.TrimSpace(line), ":", 3)
-		if len(f) != 3 || f[1] != "" && !slices.Contains(strings.Split(f[1], ","), "cpu") {
-			continue
-		}
-		root := path.Join("/sys/fs/cgroup", f[1])
-		for dir := path.Join(root, f[2]); strings.HasPrefix(dir, root); dir = path.Dir(dir) {
-			b, _ := os.ReadFile(dir + "/cpu.stat")
-			if _, rest, ok := strings.Cut(string(b), "nr_throttled "); ok {
-				text, _, _ := strings.Cut(rest, "\n")
-				k, _ := strconv.Atoi(text)
-				n += k
-			}
-		}
-	}
-	return n
 }
 
 // processor is its name.

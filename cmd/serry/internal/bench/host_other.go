@@ -13,6 +13,4 @@ func cpu(pid int) (ticked, exact time.Duration, err error) { return 0, 0, errLin
 
 func used() usage { return usage{} }
 
-func throttled() int { return 0 }
-
 func processor() string { return "unknown processor" }

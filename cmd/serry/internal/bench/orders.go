@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/pg"
 
@@ -30,7 +31,7 @@ func (r *rank) orders() error {
 		arena, err = unix.Mmap(-1, 0, int(r.Arena), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	}
 	if err != nil {
-		return fmt.Errorf("allocating %s for buffers: %w", sizeText(r.Arena), err)
+		return fmt.Errorf("allocating %s for buffers: %w", bytesize.Text(r.Arena), err)
 	}
 	for i := 0; i < len(arena); i += 4 { // pages of its own, and no odd numbers
 		binary.LittleEndian.PutUint32(arena[i:], math.Float32bits(1))

@@ -9,6 +9,8 @@ import (
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // matchup defines a table of ratios: each of ours is compared with the fastest of theirs.
@@ -74,7 +76,7 @@ func (x *record) overview(m matchup) sheet {
 		s.head = append(s.head, setupText(setup))
 	}
 	for _, c := range cases {
-		line, measured := []string{c.Op, sizeText(c.Bytes)}, false
+		line, measured := []string{c.Op, bytesize.Text(c.Bytes)}, false
 		for _, setup := range setups {
 			c.Ranks, c.Link = setup.Ranks, setup.Link
 			cell := ""

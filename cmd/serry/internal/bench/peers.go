@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/transport/costs"
 )
@@ -306,7 +307,7 @@ func (cfg PeersConfig) compare(ctx context.Context, o Options, p *progress.Line,
 		return err
 	}
 	for i, c := range cs {
-		p.Say("peers: %d ranks, %s: %d of %d: %s %s", ranks, link, i+1, len(cs), c.Op, sizeText(c.Bytes))
+		p.Say("peers: %d ranks, %s: %d of %d: %s %s", ranks, link, i+1, len(cs), c.Op, bytesize.Text(c.Bytes))
 		together := []Case{c}
 		if hasBF16(c) {
 			together = append(together, c.halved())

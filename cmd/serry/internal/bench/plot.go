@@ -13,6 +13,8 @@ import (
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
 	"gonum.org/v1/plot/vg/draw"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 var peerColors = map[string]color.Color{
@@ -158,7 +160,7 @@ func (x *record) panel(c Case) (p *plot.Plot, low, high float64, err error) {
 func markSizes(p *plot.Plot, sizes []int64) {
 	var xs plot.ConstantTicks
 	for _, n := range sizes {
-		xs = append(xs, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(sizeText(n))})
+		xs = append(xs, plot.Tick{Value: float64(n), Label: strings.NewReplacer(" ", "", "iB", "", "B", "").Replace(bytesize.Text(n))})
 	}
 	p.X.Tick.Marker, p.X.Tick.Label.Font.Size = xs, vg.Points(8)
 }

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"text/tabwriter"
+
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // speeds has a row for each library and case.
@@ -84,9 +86,9 @@ func (s *sheet) prune() {
 // label names a case among those of its operation.
 func (c Case) label() string {
 	if c.InPlace && c.Op != opBroadcast && c.Op != opSend {
-		return sizeText(c.Bytes) + ", in place"
+		return bytesize.Text(c.Bytes) + ", in place"
 	}
-	return sizeText(c.Bytes)
+	return bytesize.Text(c.Bytes)
 }
 
 func (x *record) line(c Case) []string {
@@ -151,7 +153,7 @@ func (x *comparison) print(w io.Writer) {
 func bf16Ratios(ratios []Ratio) (lines []string) {
 	for _, r := range ratios {
 		if r.Of == ofF32 {
-			lines = append(lines, fmt.Sprintf("all_reduce in bf16, %d ranks, as many elements as %s of f32: %s", r.Ranks, sizeText(r.asF32().Bytes), r.text()))
+			lines = append(lines, fmt.Sprintf("all_reduce in bf16, %d ranks, as many elements as %s of f32: %s", r.Ranks, bytesize.Text(r.asF32().Bytes), r.text()))
 		}
 	}
 	return lines

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
+	"github.com/serry-project/serry/internal/hardware/cgroup"
 )
 
 // Row is a line of a result: how long something took. Durations are nanoseconds in JSON.
@@ -85,7 +86,7 @@ func newResult(name string, args any, about string, a ...any) *Result {
 
 // noteThrottling says if a quota stopped the processes: then that is what was measured, not the machine.
 func (r *Result) noteThrottling() {
-	if n := throttled() - r.began.throttled; n > 0 {
+	if n := cgroup.Host.Throttled() - r.began.throttled; n > 0 {
 		r.note("the cgroup's CPU quota throttled the ranks %d times, so these times are too high", n)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -30,9 +31,9 @@ type batchShape struct {
 
 func (s batchShape) String() string {
 	if s.Entries == 1 {
-		return fmt.Sprintf("%s %s", s.Op, sizeText(int64(s.Size)))
+		return fmt.Sprintf("%s %s", s.Op, bytesize.Text(s.Size))
 	}
-	return fmt.Sprintf("%s %d x %s", s.Op, s.Entries, sizeText(int64(s.Size)))
+	return fmt.Sprintf("%s %d x %s", s.Op, s.Entries, bytesize.Text(s.Size))
 }
 
 func (s batchShape) span() int { return (2*s.Entries - 1) * s.Size }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
@@ -43,7 +44,7 @@ type Case struct {
 }
 
 func (c Case) String() string {
-	s := fmt.Sprintf("%s %s, %d ranks, %s", c.Op, sizeText(c.Bytes), c.Ranks, c.Link)
+	s := fmt.Sprintf("%s %s, %d ranks, %s", c.Op, bytesize.Text(c.Bytes), c.Ranks, c.Link)
 	if c.InPlace {
 		s += ", in place"
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/testing/harness"
 )
@@ -69,7 +70,7 @@ func Weights(ctx context.Context, o Options, cfg WeightsConfig) (*Result, error)
 	if err := bad.err(); err != nil {
 		return nil, err
 	}
-	r := newResult("weights", cfg, "a trainer and %d workers, %s, links of %s", cfg.Workers, sizeText(cfg.Bytes), cfg.Rate)
+	r := newResult("weights", cfg, "a trainer and %d workers, %s, links of %s", cfg.Workers, bytesize.Text(cfg.Bytes), cfg.Rate)
 	network, err := harness.NewNetwork(cfg.Workers + 1)
 	if err == nil {
 		defer network.Close()

@@ -44,6 +44,7 @@ func (r *rank) openEP(joining bool) error {
 	if r.prog.Seed%2 == 0 || cfg.GPU {
 		r.ep.buf, err = ep.New(r.ctx, g, cfg)
 	} else {
+		//lint:ignore SA1019 The guarantees must hold for programs that still call it.
 		r.ep.buf, err = ep.Open(r.ctx, ep.FromGroup(g), cfg)
 	}
 	return err

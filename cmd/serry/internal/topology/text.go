@@ -9,6 +9,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/hardware"
 )
 
@@ -71,7 +72,7 @@ func nodeText(node int) string {
 func describeNode(n hardware.Node) string {
 	text := "CPUs " + cmp.Or(n.CPUs, "none")
 	if n.MemoryBytes > 0 {
-		text += fmt.Sprintf(", %.1f GiB", float64(n.MemoryBytes)/(1<<30))
+		text += ", " + bytesize.Text(n.MemoryBytes)
 	}
 	return text
 }

@@ -59,6 +59,6 @@ func TestHostWithoutDevices(t *testing.T) {
 	tree.Node(0, "0-3", "10")
 	r, err := GatherCopy(tree.Dir)
 	require.NoError(t, err)
-	require.Equal(t, "name NUMA PCI address description\ncpu:0 0 - CPUs 0-3, 512.0 GiB\n\n"+withoutRDMA+"\n", textOf(t, r))
-	require.Subset(t, labelsOf(t, r), []string{"CPUs 0-3, 512.0 GiB", withoutRDMA})
+	require.Equal(t, "name NUMA PCI address description\ncpu:0 0 - CPUs 0-3, 512 GiB\n\n"+withoutRDMA+"\n", textOf(t, r))
+	require.Subset(t, labelsOf(t, r), []string{"CPUs 0-3, 512 GiB", withoutRDMA})
 }

@@ -23,7 +23,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sample"
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/examples/moe/internal/source"
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // Limits on open requests, running or queued. They keep a step's message within one line of a worker's output, and the
@@ -117,7 +117,7 @@ func (c *Cluster) sizeStore(other int64) error {
 			size /= 2
 		}
 	case size < least:
-		return fmt.Errorf("a KV store of %d bytes is too small; raise --kv-store-memory to at least %s, or use --no-kv-store", size, knob.Bytes(least))
+		return fmt.Errorf("a KV store of %d bytes is too small; raise --kv-store-memory to at least %s, or use --no-kv-store", size, bytesize.Exact(least))
 	}
 	if err := check(); err != nil {
 		return fmt.Errorf("%w (lower --kv-store-memory, or use --no-kv-store)", err)

@@ -1,10 +1,12 @@
 package llm
 
 import (
+	"errors"
 	"fmt"
 
+	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/examples/moe/internal/kernel"
-	"github.com/serry-project/serry/examples/moe/internal/memory"
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // The values of Config.Architecture.
@@ -80,12 +82,19 @@ func (c Config) DenseBytes() int64 {
 }
 
 // ErrNoMemory is wrapped by the errors of CheckMemory, Load and LoadExperts when memory is short.
-var ErrNoMemory = memory.ErrNotEnough
+var ErrNoMemory = errors.New("not enough memory")
 
 // CheckMemory returns an error if the host or a cgroup of this process has fewer than need bytes available; what names
 // their use, such as "4 workers". Load checks only its own weights, so a program that starts several workers should
 // check their total first.
-func CheckMemory(what string, need int64) error { return memory.Check(what, need) }
+func CheckMemory(what string, need int64) error {
+	free, limit, err := host.FreeMemory()
+	if err != nil || need <= int64(free) {
+		return nil // Linux grants an allocation either way, and kills a process later. Other systems do not tell.
+	}
+	return fmt.Errorf("%w for %s: need %s, %s has %s available; free some memory, raise the limit or run fewer workers on this host",
+		ErrNoMemory, what, bytesize.Text(need), limit, bytesize.Text(free))
+}
 
 // dimension is a size from a model's config, with its limits.
 type dimension struct {

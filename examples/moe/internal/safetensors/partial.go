@@ -14,9 +14,6 @@ var Floats = []string{"F16", "BF16", "F32"}
 // ValueBytes returns the size of one value of a dtype.
 func ValueBytes(dtype string) int { return int(dtypeSize[dtype]) }
 
-// Path returns the name that errors use for the file.
-func Path(t *Tensors) string { return t.name }
-
 // ReadAt fills dst from byte offset off of the tensor's data.
 func ReadAt(t *Tensors, info TensorInfo, dst []byte, off int64) error {
 	if size := info.end - info.begin; off < 0 || off+int64(len(dst)) > size {

@@ -2,10 +2,10 @@
 package checks
 
 import (
-	"fmt"
 	"math"
 	"slices"
 
+	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/hardware"
 )
 
@@ -102,13 +102,8 @@ func Count(findings []Finding, level Level) (n int) {
 }
 
 func size(bytes uint64) string {
-	switch {
-	case bytes == Unlimited:
+	if bytes == Unlimited {
 		return "unlimited"
-	case bytes >= 1<<30:
-		return fmt.Sprintf("%.1f GiB", float64(bytes)/(1<<30))
-	case bytes >= 1<<20:
-		return fmt.Sprintf("%d MiB", bytes>>20)
 	}
-	return fmt.Sprintf("%d KiB", bytes>>10)
+	return bytesize.Text(bytes)
 }

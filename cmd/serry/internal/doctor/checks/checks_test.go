@@ -57,7 +57,7 @@ func TestFindings(t *testing.T) {
 		"yama strict":      {func(f *Facts) { f.PtraceScope, f.CMA = 2, "any" }, "note ptrace scope: .* -> sysctl"},
 		"descriptors":      {func(f *Facts) { f.OpenFiles = 1024 }, "warning descriptors: .*1024.* -> ulimit -n"},
 		"cgroup":           {func(f *Facts) { f.FreeMemory, f.CgroupLimit = 200<<20, true }, "warning memory: 200 MiB .*cgroup.* -> raise"},
-		"address space":    {func(f *Facts) { f.AddressSpace = 4 << 30 }, "warning address space: .*4.0 GiB.* -> ulimit -v"},
+		"address space":    {func(f *Facts) { f.AddressSpace = 4 << 30 }, "warning address space: .*4 GiB.* -> ulimit -v"},
 		"quota":            {func(f *Facts) { f.Cores = 2 }, "note CPU quota: .*2 of 8"},
 		"no address":       {func(f *Facts) { f.AddressError = "none" }, "note address: none"},
 		"no device":        {func(f *Facts) { f.RDMA, f.Memlock = RDMA{Absent: "none"}, 65536 }, "note rdma: none; .*TCP"},
@@ -68,7 +68,7 @@ func TestFindings(t *testing.T) {
 		"no GID forced":    {func(f *Facts) { f.RDMA.Problems, f.RDMA.Forced = []string{noGID}, true }, "failure gid"},
 		"link-local GID":   {func(f *Facts) { f.RDMA.Ports[1].LinkLocal = true }, "warning gid: mlx5_1 port 1 uses the link-local"},
 		"memlock too low":  {func(f *Facts) { f.RDMA.MemlockError = "64 KiB; raise it" }, "warning memlock: 64 KiB -> ulimit -l"},
-		"memlock finite":   {func(f *Facts) { f.Memlock = 1 << 30 }, "note memlock: .*1.0 GiB"},
+		"memlock finite":   {func(f *Facts) { f.Memlock = 1 << 30 }, "note memlock: .*1 GiB"},
 		"spare port":       {func(f *Facts) { f.RDMA.Devices[1].Ports[0].State = "DOWN" }, "note port: mlx5_1 port 1 is DOWN"},
 		"port down once": {func(f *Facts) {
 			f.RDMA.Devices[1].Ports[0].State, f.RDMA.Problems = "DOWN", []string{"mlx5_1 port 1: the port is down; check its cable"}

@@ -6,7 +6,7 @@ import (
 	"gonum.org/v1/plot/plotter"
 
 	"github.com/serry-project/serry/cmd/serry/internal/sim/chart"
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/bytesize"
 )
 
 // Plot draws, for each size, time and messages against ranks as multiples of their lower bounds.
@@ -14,7 +14,7 @@ func Plot(rows []Row, sizes []int, file string) error {
 	var panels [][]chart.Panel
 	for _, bytes := range sizes {
 		panel := func(what string, y func(*Row) float64) chart.Panel {
-			p := chart.Panel{Title: fmt.Sprintf("size %s: %s", knob.Bytes(int64(bytes)), what), Bar: 2}
+			p := chart.Panel{Title: fmt.Sprintf("size %s: %s", bytesize.Exact(int64(bytes)), what), Bar: 2}
 			for _, kind := range kinds {
 				line := chart.Line{Name: kind.String()}
 				for _, r := range rows {
