@@ -69,6 +69,22 @@ func TestPrefixGoesToItsHolderUntilThatIsBusy(t *testing.T) {
 	require.Zero(t, p.Cached+p.Fetched, "without a store nothing is fetched")
 }
 
+func TestSlowCacheHitsDoNotRepelAPrefix(t *testing.T) {
+	s, now := cluster(3, 1, func(c *Config) { c.MaxError = 1 }), 0.0
+	holders := map[int]string{}
+	for i := range 12 {
+		d, ticket := s.Route(now, prompt(i%6, 1))
+		if now += 1e-4; i < 6 {
+			holders[i] = d.Prefill.Instance
+		} else {
+			now += 1e-3 // the host was busy
+		}
+		require.Equal(t, holders[i%6], d.Prefill.Instance, i)
+		s.Prefilled(now, ticket, true)
+		s.Finish(now, ticket, 0)
+	}
+}
+
 func TestHotPrefixIsReplicatedWithinTheBudget(t *testing.T) {
 	s := cluster(4, 1, func(c *Config) { c.Fetch, c.Budget = true, 30000/budgetBurst })
 	holder := serve(t, s, 0, prompt(1, 20)).Prefill.Instance

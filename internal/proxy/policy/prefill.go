@@ -27,6 +27,16 @@ func (s *Scheduler) reusable(r *Request, blocks int) int {
 	return min(blocks*s.cfg.Block, max(r.Tokens-1, 0))
 }
 
+// leastSaving is the share of its time that a wholly cached prompt is always taken to save. A model that was fitted to few or noisy
+// observations can predict that cached tokens cost more than new ones, which would send each prompt away from its holder.
+const leastSaving = 0.01
+
+// computeTime predicts the prefill of a prompt that fetches nothing.
+func computeTime(in *Instance, tokens, cached int) float64 {
+	uncached := in.PrefillModel.Predict(cost.Prefill(tokens, 0, 0))
+	return min(in.PrefillModel.Predict(cost.Prefill(tokens, cached, 0)), uncached*(1-leastSaving*float64(cached)/float64(max(tokens, 1))))
+}
+
 func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trusted bool) []PrefillOption {
 	options := make([]PrefillOption, len(s.pool))
 	source, best := &s.store, s.stored.Match(r.Prompt.Keys)
@@ -43,7 +53,7 @@ func (s *Scheduler) prefillOptions(now float64, r *Request, output float64, trus
 	for i := range options {
 		o := &options[i]
 		in := o.instance
-		o.Compute = in.PrefillModel.Predict(cost.Prefill(r.Tokens, o.Cached, 0))
+		o.Compute = computeTime(in, r.Tokens, o.Cached)
 		if s.cfg.Fetch && trusted {
 			s.considerFetch(now, r, o, source, s.reusable(r, best))
 		}
