@@ -1,6 +1,7 @@
 package store_test
 
 import (
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -181,4 +182,29 @@ func TestDiskTier(t *testing.T) {
 		holds(t, c, name(120), value(name(120), 200*kib))
 		require.True(t, slices.ContainsFunc(p.master.Status().Segments, func(s info.Segment) bool { return s.Disk && s.Used > 14*mib && s.Used <= s.Size }))
 	}
+}
+
+func TestPromotionEvictsLittleFromFragmentedMemory(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	for range 2 {
+		p.client(store.Config{Memory: 8 * mib, DiskDir: t.TempDir(), DiskBytes: 32 * mib})
+	}
+	c := p.client(store.Config{})
+	put(t, c, "large", mib, plain)
+	const objects = 600
+	for i := range objects {
+		put(t, c, name(i), 32*kib, plain)
+	}
+	p.await("all are on a disk", func(s info.Pool) bool { return s.Counters.Offloads > objects })
+	require.Len(t, places(t, c, "large"), 1)
+	for _, i := range rand.Perm(objects) { // the order of use no longer follows the addresses
+		holds(t, c, name(i), value(name(i), 32*kib))
+	}
+	before := p.master.Status().Counters.EvictedBytes
+	eventually(t, "it is promoted", func() bool {
+		holds(t, c, "large", value("large", mib))
+		return len(places(t, c, "large")) == 2
+	})
+	require.Less(t, int64(p.master.Status().Counters.EvictedBytes-before), int64(5*mib))
 }

@@ -135,10 +135,23 @@ func (c *cluster) pauseDisks(int) {
 	remove()
 }
 
+// awaitRest waits for the evictions and copies that earlier puts and gets have caused.
+func (c *cluster) awaitRest() {
+	var last info.Counters
+	eventually(c.t, "the pool is at rest", func() bool {
+		time.Sleep(300 * time.Millisecond)
+		s, err := c.observer.Status(ctx)
+		last, s.Counters = s.Counters, last
+		return err == nil && s.Counters == last
+	})
+}
+
 // joinSmallOwner adds an owner that has room for few of the replicas that are missing. Without puts, that must evict nothing.
 func (c *cluster) joinSmallOwner(int) {
 	resume := pause(c.workers[:]...)
+	c.awaitRest()
 	keys, remove := c.putSentinels(16, 16*kib, store.PutOptions{Replicas: len(c.owners) + 1})
+	c.awaitRest()
 	before := c.inTier(keys, false)
 	guest := c.startGuest(64 * kib)
 	defer guest.kill()

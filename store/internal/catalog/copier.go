@@ -214,11 +214,7 @@ func (x *copier) toMemory(id ref, stripe uint32, only []int) outcome {
 	}
 	request := place.Request{Bytes: o.shape().Length(stripe), Taken: n.taken, Only: only}
 	s, fits := c.placer.choose(&request)
-	short := shortage{segment: s, bytes: request.Bytes}
-	if s != nil && s.available >= short.bytes {
-		short.hole = short.bytes
-	}
-	return x.copyTo(id, stripe, short, fits)
+	return x.copyTo(id, stripe, shortage{segment: s, bytes: request.Bytes}, fits)
 }
 
 // copyTo starts a fetch into the segment that the placer has chosen, or the eviction that must come first.
@@ -234,6 +230,7 @@ func (x *copier) copyTo(id ref, stripe uint32, short shortage, fits bool) outcom
 	o := x.c.objects.At(id)
 	o.readers++ // it must not make room for itself
 	defer func() { o.readers-- }()
+	short.hole = short.bytes // unlike a put, a copy cannot take smaller stripes
 	if x.c.evictor.makeRoom(short, Demand) {
 		return blocked
 	}

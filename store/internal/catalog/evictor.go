@@ -194,16 +194,16 @@ func (e *evictor) pass(x *sweep, soft bool) {
 			return
 		}
 		id, o := c.replicas.At(rid).object, e.objectOf(rid)
-		switch redundant := e.redundant(x, o); {
+		switch {
 		case x.urgency == background && float64(o.size) > float64(c.placer.capacity)*(1-c.policy.HighWatermark+c.policy.EvictionRatio):
 			return // it would free far more than was asked for, so it waits for a put that needs the space
-		case !redundant && e.awaitsDisk(x, id, o):
+		case !e.redundant(x, o) && e.awaitsDisk(x, id, o):
 			passed[list], x.offloading = rid, true
 			skips++
 		case e.inUse(x, o):
 			c.toFront(&x.lists[list], x.which, rid)
 			skips++
-		case x.spare && !redundant && !e.onAnsweringDisks(o):
+		case e.spared(x, o):
 			passed[list] = rid
 			skips++
 		case x.hole <= o.shape().Length(c.replicas.At(rid).index):
@@ -226,6 +226,11 @@ func (e *evictor) redundant(x *sweep, o *object) bool {
 		}
 	}
 	return true
+}
+
+// spared reports whether the sweep must leave an object alone, because it would take the last replica that can be read.
+func (e *evictor) spared(x *sweep, o *object) bool {
+	return x.spare && !e.redundant(x, o) && !e.onAnsweringDisks(o)
 }
 
 func (e *evictor) onAnsweringDisks(o *object) bool {

@@ -39,7 +39,8 @@ func (e *evictor) lastUse(x *sweep, start uint64, soft bool) (latest time.Durati
 	}
 	for rid := range e.c.within(x.segment, start, x.hole) {
 		o := e.objectOf(rid)
-		if o.pin == info.HardPin || o.pin == info.SoftPin && !soft && !e.pinEnded(o) || e.inUse(x, o) || o.size > max(x.bytes, 2*x.hole) {
+		if o.pin == info.HardPin || o.pin == info.SoftPin && !soft && !e.pinEnded(o) || e.inUse(x, o) || e.spared(x, o) ||
+			o.size > max(x.bytes, 2*x.hole) {
 			return 0, false
 		}
 		latest = max(latest, o.used)
