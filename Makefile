@@ -105,17 +105,19 @@ sim: ## check the guarantees in simulated runs with faults (1 minute)
 chaos: binaries ## check the guarantees while killing, stopping and disconnecting real processes (1 minute)
 	build/serry chaos $(CHAOSARGS) --faultpoint build/serry-faultpoint --json build/chaos.json
 
-reliability: binaries ## measure the figures in docs/reliability.md again (2 to 3 hours on 2 cores; needs root)
+reliability: binaries ## measure the figures in docs/design/reliability.md again (2 to 3 hours on 2 cores; needs root)
 	mkdir -p build/reliability
-	-build/serry sim --schedules 1000000 --json build/reliability/sim.json
-	-build/serry sim --ranks 64 --schedules 2000 --json build/reliability/sim-64.json
+	-build/serry sim --schedules 100000 --json build/reliability/sim.json
+	-build/serry sim --faults 12 --schedules 300000 --json build/reliability/sim-faults.json
+	-build/serry sim --ranks 64 --schedules 200 --json build/reliability/sim-64.json
+	-build/serry sim --ranks 256 --schedules 50 --json build/reliability/sim-256.json
 	-build/serry chaos --scenario all --faultpoint build/serry-faultpoint --json build/reliability/scenarios.json
 	-build/serry chaos --faults 1000 --faultpoint build/serry-faultpoint --json build/reliability/drawn-1-shm.json
 	-build/serry chaos --faults 300 --links tcp --faultpoint build/serry-faultpoint --json build/reliability/drawn-2-tcp.json
 	-build/serry chaos --faults 300 --hosts 3 --ranks 6 --faultpoint build/serry-faultpoint --json build/reliability/drawn-3-hosts.json
 	-go test -tags long -timeout 2h -v -run 'TestStates$$' ./collectives > build/reliability/states.log
 	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestMended' ./cmd/serry/internal/mutate > build/reliability/mutations.log
-	build/serry sim views --plot docs/views.svg
+	build/serry sim views --plot docs/images/views.svg
 	go run scripts/reliability.go build/reliability
 
 bench: binaries ## measure failover, join, expert parallelism, all_reduce, idle CPU and core sharing (4 minutes)

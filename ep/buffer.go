@@ -7,7 +7,7 @@
 // computation depends on the row alone.
 //
 // A step has one outcome, which is the same on all ranks. Who is a member, and who learns of a death when, is the group's
-// business; ep routes around the dead, tells which tokens miss an expert, and applies Config.Policy. docs/ep.md explains the
+// business; ep routes around the dead, tells which tokens miss an expert, and applies Config.Policy. docs/reference/ep.md explains the
 // layouts and the policies. The layout PerRank is the exception to the paragraph above: its bits depend on the placement.
 //
 //	buf, err := ep.New(ctx, world.Group, ep.Config{Experts: 64, TopK: 4, Hidden: 1024, Placement: p, Policy: ep.Rerun})

@@ -110,7 +110,7 @@ type Config struct {
 	CombineOnly bool
 
 	// GPU says that rows are memory of the CUDA device with the ordinal Device, which may differ between ranks. It needs a Buffer
-	// from New, and has not run on a real GPU (docs/gpu.md).
+	// from New, and has not run on a real GPU (docs/reference/gpu.md).
 	//
 	// The rows are Batch.X, Scales and Extra, what a Handle returns of these, the results, and the sums. Expert ids and weights
 	// may be in either memory. All that describes rows is host memory: Blocks, Counts, RowSource and its like, TopKExperts,

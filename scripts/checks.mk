@@ -1,4 +1,4 @@
-# The steps of make test, test-long, race, nocgo, lint and fuzz. docs/testing.md describes them.
+# The steps of make test, test-long, race, nocgo, lint and fuzz. CONTRIBUTING.md describes them.
 #
 # Every command runs through step.sh, which enforces the time limit that follows $(step), prints progress and records the
 # outcome without stopping make. summary.sh then reports all outcomes and sets the exit status.
@@ -122,6 +122,7 @@ check-pytest:
 	$(call pytest,3m,not long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(call pytest,5m,not long,deploy/tests)
+	$(call pytest,10m,not long,docs/tests)
 
 check-pylong:
 	$(call pytest,90m,long,bindings/python/tests)
@@ -136,6 +137,7 @@ check-pylong:
 	$(step) 10m scripts/kubernetes.sh
 	$(step) 10m scripts/sglang-router.sh
 	$(call pytest,30m,long,deploy/tests)
+	$(call pytest,90m,long,docs/tests)
 
 check-wheels:
 	$(step) 15m --needs build/venv/.ours scripts/wheels.sh

@@ -1,17 +1,16 @@
 //go:build ignore
 
-// Reliability puts what the proofs have measured into docs/reliability.md, between the marks <!-- NAME --> and <!-- end -->:
+// Reliability puts what the proofs have measured into docs/design/reliability.md, between the marks <!-- NAME --> and <!-- end -->:
 //
 //	go run scripts/reliability.go DIR
 //
-// DIR has what make reliability leaves there: sim.json and sim-64.json (serry sim; sim-part*.json if a run was continued), scenarios.json (serry chaos --scenario all), kills.json
-// and others of serry chaos, and the output of the tests that explore states and break code (*.log). What is missing is
+// DIR has what make reliability leaves there: sim*.json (serry sim), scenarios.json (serry chaos --scenario all), drawn-*.json
+// (serry chaos), and the output of the tests that explore states and break code (*.log). What is missing is
 // named, and its part of the page stays as it was.
 package main
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -23,7 +22,7 @@ import (
 	"strings"
 )
 
-const page = "docs/reliability.md"
+const page = "docs/design/reliability.md"
 
 // batch is what is read of serry sim's result.
 type batch struct {
@@ -33,8 +32,6 @@ type batch struct {
 	Ends           int `json:"distinct_end_states"`
 	Views          int64
 	Operations     int64
-	Accesses       int64
-	Coverage       map[string]float64
 }
 
 // run is what is read of one of serry chaos.
@@ -126,43 +123,30 @@ func read(dir, name string, into any) error {
 }
 
 func simulation(dir string) (string, error) {
-	var b, large batch
-	if err := cmp.Or(read(dir, "sim.json", &b), read(dir, "sim-64.json", &large)); err != nil {
-		return "", err
-	}
-	runs := []batch{b}
-	parts, _ := filepath.Glob(filepath.Join(dir, "sim-part*.json"))
-	for _, name := range parts {
-		var part batch
-		if err := read(dir, filepath.Base(name), &part); err != nil {
+	files, err := matching(dir, "sim*.json")
+	var w strings.Builder
+	fmt.Fprintf(&w, "| command | schedules | violations | distinct end states | operations | views |\n|---|--:|--:|--:|--:|--:|\n")
+	for _, f := range files {
+		var b batch
+		if err := read(dir, filepath.Base(f), &b); err != nil {
 			return "", err
 		}
-		runs = append(runs, part)
+		fmt.Fprintf(&w, "| `%s` | %s | %d | %s | %s | %s |\n", plumbing.ReplaceAllString(b.Command, ""), thousands(int64(b.Schedules)),
+			b.Violations, thousands(int64(b.Ends)), thousands(b.Operations), thousands(b.Views))
 	}
-	var w strings.Builder
-	fmt.Fprintf(&w, "| command | schedules | violations | distinct end states | operations | views | shared-memory accesses |\n|---|--:|--:|--:|--:|--:|--:|\n")
-	for _, x := range append(runs, large) {
-		command, _, _ := strings.Cut(x.Command, " --json")
-		fmt.Fprintf(&w, "| `%s` | %s | %d | %s | %s | %s | %s |\n", command, thousands(int64(x.Schedules)), x.Violations,
-			thousands(int64(x.Ends)), thousands(x.Operations), thousands(x.Views), thousands(x.Accesses))
+	return w.String(), err
+}
+
+// plumbing matches the flags that do not change a result.
+var plumbing = regexp.MustCompile(` --(json|threads) \S+`)
+
+// matching returns the files of a pattern, or fs.ErrNotExist if there are none.
+func matching(dir, pattern string) ([]string, error) {
+	files, err := filepath.Glob(filepath.Join(dir, pattern))
+	if err == nil && len(files) == 0 {
+		err = &fs.PathError{Op: "glob", Path: filepath.Join(dir, pattern), Err: fs.ErrNotExist}
 	}
-	fmt.Fprintf(&w, "\nFaults in the first run:\n\n")
-	names := make([]string, 0, len(b.Coverage))
-	for name := range b.Coverage {
-		names = append(names, name)
-	}
-	slices.SortFunc(names, func(x, y string) int { return cmp.Or(cmp.Compare(b.Coverage[y], b.Coverage[x]), cmp.Compare(x, y)) })
-	fmt.Fprintf(&w, "| fault | %% of schedules | fault | %% of schedules |\n|---|---|---|---|\n")
-	half := (len(names) + 1) / 2
-	for i := range half {
-		fmt.Fprintf(&w, "| %s | %.1f |", names[i], 100*b.Coverage[names[i]])
-		if j := half + i; j < len(names) {
-			fmt.Fprintf(&w, " %s | %.1f |\n", names[j], 100*b.Coverage[names[j]])
-		} else {
-			fmt.Fprintf(&w, " | |\n")
-		}
-	}
-	return w.String(), nil
+	return files, err
 }
 
 func scenarios(dir string) (string, error) {
@@ -208,9 +192,9 @@ func scenarios(dir string) (string, error) {
 }
 
 func drawn(dir string) (string, error) {
-	files, err := filepath.Glob(filepath.Join(dir, "drawn-*.json"))
-	if err != nil || len(files) == 0 {
-		return "", cmp.Or(err, error(&fs.PathError{Op: "glob", Path: filepath.Join(dir, "drawn-*.json"), Err: fs.ErrNotExist}))
+	files, err := matching(dir, "drawn-*.json")
+	if err != nil {
+		return "", err
 	}
 	var w strings.Builder
 	fmt.Fprintf(&w, "| ranks | hosts | links | faults | operations checked | violations | hangs | wrong blames | recovery: p50 | p99 | max |\n|---|---|---|---|---|---|---|---|---|---|---|\n")

@@ -8,7 +8,7 @@
 //   - A value that was removed or replaced never returns, whatever restarts.
 //   - A restart of the master loses nothing.
 //
-// docs/store.md is the manual.
+// docs/reference/store.md is the manual.
 package store
 
 import (

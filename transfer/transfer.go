@@ -13,7 +13,7 @@
 //   - After [Engine.Unregister] returns, nothing lands in that memory.
 //   - A key of a restarted peer or of memory that was unregistered gives an error, never another owner's bytes.
 //
-// docs/transfer.md is the manual.
+// docs/reference/transfer.md is the manual.
 package transfer
 
 import (

@@ -377,7 +377,7 @@ SERRY_API int serry_next_event(serry_group world, int64_t timeout, serry_event *
 /* ---- expert parallelism: the rows of a mixture-of-experts layer ---- */
 
 /* A step sends the row of each token to the ranks that hold its experts, and brings back what they made of it, weighted and
- * summed at the source, in f32, in the order of the token's choices. It has one outcome on all ranks. docs/ep.md explains the layouts
+ * summed at the source, in f32, in the order of the token's choices. It has one outcome on all ranks. docs/reference/ep.md explains the layouts
  * and the failure policies.
  *
  *     serry_ep_new(group, &config, &ep, &error);       once, on any group; a replacement makes the same call

@@ -1,5 +1,5 @@
 /* serry_elastic.h: what a replacement inherits of an expert-parallel layer, and the repair and rebalancing of experts while steps run.
- * The conventions of serry.h apply. docs/placement.md is the manual. */
+ * The conventions of serry.h apply. docs/reference/placement.md is the manual. */
 #ifndef SERRY_ELASTIC_H
 #define SERRY_ELASTIC_H
 

@@ -1,4 +1,4 @@
-/* serry_weights.h: numbered versions of named tensors, from trainers to workers. The conventions of serry.h apply, and docs/weights.md
+/* serry_weights.h: numbered versions of named tensors, from trainers to workers. The conventions of serry.h apply, and docs/guides/weights.md
  * is the manual. A timeout of 0 is 10 minutes. Tensors may be on a GPU, where no work may be pending on them; that has not run on a
  * real one. Other tensors than the published ones give SERRY_ERR_MISMATCH, and a version that no holder has gives SERRY_ERR_PEER_LOST. */
 #ifndef SERRY_WEIGHTS_H

@@ -1,4 +1,4 @@
-# SGLang behind SMG, the SGLang Model Gateway. docs/deploy.md describes the images and the Secret serry-keys.
+# SGLang behind SMG, the SGLang Model Gateway. docs/guides/kubernetes.md describes the images and the Secret serry-keys.
 # Without RDMA, remove the resource rdma/hca_shared_devices_a and the capability IPC_LOCK.
 apiVersion: workloads.x-k8s.io/v1alpha2
 kind: RoleBasedGroup

@@ -4,7 +4,7 @@
 // when the trainer has gone. Every node that holds a version serves it, and a worker passes each piece on as soon as it has verified it.
 // For each piece, a worker asks a holder for an offer, which has a checksum and either the place to read from or a delta.
 //
-// Package plan makes the decisions. docs/weights.md is the manual.
+// Package rollout makes the decisions. docs/guides/weights.md is the manual.
 package weights
 
 import (

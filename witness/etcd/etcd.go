@@ -3,7 +3,7 @@
 //	etcd://host:2379,host2:2379,host3:2379/prefix?user=NAME&password-file=FILE&ttl=24h
 //	etcds://host:2379?cacert=FILE&cert=FILE&key=FILE        over TLS (etcdctl's --cacert, --cert, --key)
 //
-// docs/etcd.md has the whole grammar, which the metadata service and the store share.
+// docs/reference/etcd.md has the whole grammar, which the metadata service and the store share.
 //
 // The register of a world is one key, /prefix/witness/WORLD (prefix: serry). It holds the last vote only; nothing is kept
 // of earlier epochs. It hangs on a lease of ttl, which each member that lives refreshes: when all of them have been gone,

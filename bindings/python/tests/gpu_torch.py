@@ -37,7 +37,8 @@ def environment() -> dict[str, str]:
     if not library.exists():
         library.parent.mkdir(parents=True, exist_ok=True)
         part = library.with_suffix(f".{os.getpid()}")
-        flags = ["-std=c++20", "-shared", "-fPIC", f"-isystem{folder}/include", f"-I{source.parents[3]}/internal/compute/gpu", f"-L{folder}/lib"]
+        flags = ["-std=c++20", "-shared", "-fPIC", f"-isystem{folder}/include", f"-I{source.parents[3]}/internal/compute/gpu",
+                 f"-L{folder}/lib"]
         subprocess.run(["g++", *flags, source, driver, "-lc10", "-ltorch_cpu", "-o", part], check=True)
         part.replace(library)
     return gpu_driver.environment() | {"SERRY_TEST_TORCH_DEVICE": str(library)}

@@ -200,7 +200,7 @@ def test_ddp_after_a_death(tmp_path):
 
 
 def documented_ddp(rank):
-    """The settings of docs/torch.md, with a model that has buffers. Rank 0 dies before DDP would have reordered its buckets."""
+    """The settings of docs/guides/torch.md, with a model that has buffers. Rank 0 dies before DDP would have reordered its buckets."""
     import serry
     from torch.nn.parallel import DistributedDataParallel
 

@@ -142,7 +142,7 @@ func (d *Device) enter() (uint64, error) {
 func (d *Device) use(context uint64) {
 	d.context.Store(context)
 	firstUse.Do(func() {
-		knob.Logger(nil).Warn("serry's GPU path has been tested on a simulated driver only and has not run on a GPU; see docs/gpu.md",
+		knob.Logger(nil).Warn("serry's GPU path has been tested on a simulated driver only and has not run on a GPU; see docs/reference/gpu.md",
 			"gpu", d.String(), "cuda", Version())
 	})
 }

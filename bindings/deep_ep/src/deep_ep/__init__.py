@@ -1,4 +1,4 @@
-"""DeepEP's interface over serry.ep. serry's docs/deep-ep.md lists the differences."""
+"""DeepEP's interface over serry.ep. serry's docs/guides/deep-ep.md lists the differences."""
 
 import torch
 from serry.ep import Config

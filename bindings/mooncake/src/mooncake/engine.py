@@ -8,7 +8,7 @@
     engine.transfer_sync_write(f"10.0.0.2:{peer_port}", address, peer_address, size)
 
 Methods return Mooncake's codes, and the reason of a failure is logged on stderr. Calls release the GIL, and any thread may make
-them. The peer may be serry or Mooncake itself. See docs/mooncake.md of serry for the differences.
+them. The peer may be serry or Mooncake itself. See docs/reference/mooncake-api.md of serry for the differences.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     from mooncake import pg
     torch.distributed.init_process_group("mooncake-cpu", pg_options=pg.MooncakeBackendOptions(max_group_size=8))
 
-A rank that dies is left out by the operation in which that is noticed, on all survivors alike; nothing is raised. See docs/mooncake.md of serry
+A rank that dies is left out by the operation in which that is noticed, on all survivors alike; nothing is raised. See docs/reference/mooncake-api.md of serry
 for what is different from Mooncake's own.
 
 Where a function takes a backend, that is the process group: torch.distributed.group.WORLD, or what new_group returned. Ranks are those in it.

@@ -8,7 +8,7 @@
     store.get("key")
 
 Methods return Mooncake's codes, and the reason of a failure is logged on stderr. Calls release the GIL, and any thread may make
-them. The master and all clients must be serry's. See docs/mooncake.md of serry for the differences.
+them. The master and all clients must be serry's. See docs/reference/mooncake-api.md of serry for the differences.
 """
 
 from __future__ import annotations

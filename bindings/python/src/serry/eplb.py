@@ -1,4 +1,4 @@
-"""Placement of experts on ranks, from their loads. See docs/placement.md."""
+"""Placement of experts on ranks, from their loads. See docs/reference/placement.md."""
 
 from __future__ import annotations
 

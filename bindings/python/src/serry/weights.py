@@ -1,4 +1,4 @@
-"""Weight updates from trainers to inference workers, which survive failures. The logic is in Go (internal/weights). See docs/weights.md."""
+"""Weight updates from trainers to workers, which survive failures. The logic is in Go (internal/weights). See docs/guides/weights.md."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     except ImportError as error:
         raise Refused(f"cannot import vLLM ({error}): install its CPU build ({_hooks.TESTED_VERSIONS}) for {sys.executable}") from None
     if not current_platform.is_cpu():
-        raise Refused("this needs vLLM's CPU build; on GPUs, use vllm serve with --all2all-backend mooncake_ep (see docs/gpu.md)")
+        raise Refused("this needs vLLM's CPU build; on GPUs, use vllm serve with --all2all-backend mooncake_ep (see docs/reference/gpu.md)")
     _hooks.check(_hooks.SERVER)
 
     from vllm.engine.arg_utils import AsyncEngineArgs

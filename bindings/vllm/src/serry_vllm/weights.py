@@ -1,4 +1,4 @@
-"""The trainer side of the weight-transfer backend "serry". Importing it registers it with vLLM. See docs/weights.md."""
+"""The trainer side of the weight-transfer backend "serry". Importing it registers it with vLLM. See docs/guides/weights.md."""
 
 from __future__ import annotations
 

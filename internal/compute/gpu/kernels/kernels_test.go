@@ -360,7 +360,7 @@ func TestPTXRoundsExplicitly(t *testing.T) {
 	require.Equal(t, map[string]bool{"add.rn.f32": true, "mul.rn.f32": true, "div.rn.f32": true, "add.rn.f64": true, "mul.rn.f64": true,
 		"div.rn.f64": true}, seen)
 	require.NotRegexp(t, `\bfma\b|\.ftz|\.approx|\.local|\b(bar|atom|membar|nanosleep)\.`, ptx)
-	require.Contains(t, ptx, "\n.version 8.0\n.target sm_70\n", "the minimum driver and GPU in docs/gpu.md depend on this")
+	require.Contains(t, ptx, "\n.version 8.0\n.target sm_70\n", "the minimum driver and GPU in docs/reference/gpu.md depend on this")
 }
 
 func TestPTXLoads16Bytes(t *testing.T) {

@@ -1,0 +1,3 @@
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: installs packages or engines; runs only when asked for (-m long)")
+    config.option.markexpr = config.option.markexpr or "not long"

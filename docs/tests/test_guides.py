@@ -1,0 +1,67 @@
+"""Runs the first block of commands of each guide as it is typed, from the root of the repository."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+GUIDES = ROOT / "docs" / "guides"
+
+# What the commands print when they have worked. Some then run until they are stopped.
+QUICK = {
+    "deep-ep": r"sum: 4\.0",
+    "go": r"step \d+: 3 of ranks",
+    "kubernetes": r"(?s)name: serry-llm-proxy.*image: \"?localhost:5000/serry-vllm",
+    "mooncake": r"b'hello'",
+    "torch": r"step \d+: 3 ranks",
+    "weights": r"the restarted worker 0 has version 2",
+}
+LONG = {
+    "install": r"ok +shared memory",
+    "sglang": r'"completion_tokens": ?8',
+    "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
+}
+
+
+def stop(shell):
+    """Ends the shell and what it has left running."""
+    for number in signal.SIGTERM, signal.SIGKILL:
+        deadline = time.monotonic() + 40
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, number)
+            while time.monotonic() < deadline:
+                shell.poll()
+                os.killpg(shell.pid, 0)
+                time.sleep(0.05)
+
+
+def test_every_guide_is_listed():
+    assert {path.stem for path in GUIDES.glob("*.md")} == QUICK.keys() | LONG.keys()
+
+
+@pytest.mark.parametrize("guide", [*QUICK, *(pytest.param(name, marks=pytest.mark.long) for name in LONG)])
+def test_first_commands(guide, tmp_path):
+    language, commands = re.search(r"(?ms)^```(\w*)\n(.*?)^```", (GUIDES / f"{guide}.md").read_text()).groups()
+    assert language == "sh"
+    expected, log = (QUICK | LONG)[guide], tmp_path / "output"
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
+    with log.open("w") as output:
+        shell = subprocess.Popen(["bash", "-e", "-c", commands], cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, stdout=output,
+                                 stderr=output, start_new_session=True)
+    try:
+        deadline = time.monotonic() + (2400 if guide in LONG else 300)
+        while True:
+            ended, text = shell.poll() is not None, log.read_text(errors="replace")
+            assert not shell.returncode, text[-4000:]
+            if re.search(expected, text):
+                break
+            assert not ended and time.monotonic() < deadline, text[-4000:]
+            time.sleep(0.1)
+    finally:
+        stop(shell)

@@ -1,0 +1,12 @@
+package gpu
+
+// Design decisions of this package, with their reasons. RATIONALE.md has those of the whole system.
+//
+// The host waits for the caller's stream. If our stream waited instead, a call that is given up would leave work queued that touches
+// the caller's memory at any later time. As it is, our stream holds only work that ends.
+//
+// The pool's keys last for a version of the group. Importing or registering GPU memory is too slow to repeat for each operation.
+// Revoking the keys when an operation is cut off still fences a reader that was evicted.
+//
+// Conversions in the kernels are integer code. The hardware's differ by architecture in their NaNs and saturation, and could not be
+// compared with the CPU's without a GPU.
