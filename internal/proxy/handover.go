@@ -66,7 +66,7 @@ func (a *attempt) discardBlocks(parameters gjson.Result) {
 func (a *attempt) abortDecode() {
 	p, e := a.proxy, a.decoder.engine
 	body := []byte(`{"request_ids":[` + quote("cmpl-"+a.engineID+"-0") + "," + quote("chatcmpl-"+a.engineID) + "]}")
-	for a.ctx.Err() == nil && !a.decoder.refusesAborts.Load() {
+	for a.awaitsDecoder() && !a.decoder.refusesAborts.Load() {
 		if p.decisions.running(a.id) == 1 {
 			status := p.tell(a.ctx, "abort", e.URL+"/inference/v1/abort_requests", p.engineHeader(a.http.Header, a.engineID), body)
 			if (status == http.StatusForbidden || status == http.StatusNotFound) && !a.decoder.refusesAborts.Swap(true) {
@@ -79,6 +79,13 @@ func (a *attempt) abortDecode() {
 		case <-a.ctx.Done():
 		}
 	}
+}
+
+// awaitsDecoder reports whether the decoder has yet to answer. Many clients disconnect as soon as they have their answer.
+func (a *attempt) awaitsDecoder() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return !a.committed && a.ctx.Err() == nil
 }
 
 // tell sends a request of whose answer only the status matters. It returns 0 without one.

@@ -91,6 +91,26 @@ func TestMooncakeDecodeIsAbortedByItsID(t *testing.T) {
 	r.until(func() bool { return r.get("/decisions/id").Get("status").Int() == statusClientGone })
 }
 
+// hangingUp is a client that disconnects as soon as it has its answer, before the proxy has finished the request.
+type hangingUp struct {
+	*httptest.ResponseRecorder
+	leave func()
+}
+
+func (w hangingUp) Flush() {
+	w.leave()
+	time.Sleep(100 * time.Millisecond)
+}
+
+func TestAnsweredDecodeIsNotAborted(t *testing.T) {
+	r := start(t, nil, P, D)
+	ctx, leave := context.WithCancel(t.Context())
+	w := hangingUp{httptest.NewRecorder(), leave}
+	r.proxy.ServeHTTP(w, httptest.NewRequestWithContext(ctx, "POST", r.url+"/v1/completions", strings.NewReader(whole)))
+	require.Equal(t, http.StatusOK, w.Code, w.Body)
+	require.Len(t, r.engines[1].requests(), 1)
+}
+
 func TestDecodeOutlivesItsPrefiller(t *testing.T) {
 	for _, protocol := range Protocols {
 		r, generate := start(t, func(c *Config) { c.Protocol = protocol }, P, D), make(chan struct{})
