@@ -102,7 +102,7 @@ type Config struct {
 	// goes on, and the other never does. It is equal on all ranks; a newcomer takes it over.
 	Witness string
 
-	Links      string // "auto": shared memory on the same host, else RDMA for large data or TCP; "tcp": TCP only; "rdma": RDMA is required, also within a host
+	Links      string // "auto": shared memory on the same host, else RDMA or TCP; "tcp": TCP only; "rdma": RDMA is required, also within a host
 	NoSpread   bool   // a thread that waits never moves itself off a core that other ranks fill; no sched_setaffinity at all
 	ArenaBytes int64  // caps the shared memory of this process: so much for groups and ep, and as much for World.Alloc (default: no cap)
 	Listen     string // address or interface to listen on (default: that of the route to Via)

@@ -2,7 +2,9 @@ package transfer
 
 import (
 	"fmt"
+	"sync"
 
+	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
@@ -16,8 +18,16 @@ func Alloc(size int) ([]byte, error) {
 	return b, nil
 }
 
-// Free releases a result of Alloc, which must not be registered or be in a batch any more.
+// openRegions holds the *regions of every open engine.
+var openRegions sync.Map
+
+// Free releases a result of Alloc, which must not be in a batch any more. It fails with ErrInvalid while any part is registered.
 func Free(b []byte) error {
+	for x := range openRegions.Range {
+		if x.(*regions).holds(b) {
+			return fmt.Errorf("transfer: free: %w: the memory at %#x is registered; unregister it or close its engine first", ErrInvalid, cma.Addr(b))
+		}
+	}
 	if err := region.Free(b); err != nil {
 		return fmt.Errorf("transfer: free: %w: %w", ErrInvalid, err)
 	}

@@ -48,6 +48,7 @@ func Open(ctx context.Context, cfg Config) (*Engine, error) {
 	e.running.init()
 	e.peers.init(e)
 	e.metrics.init(e)
+	openRegions.Store(&e.regions, nil)
 	if err := e.start(ctx); err != nil {
 		_ = e.Close()
 		return nil, fmt.Errorf("transfer: %w", err)
@@ -124,6 +125,7 @@ func (e *Engine) Close() (err error) {
 		e.cancel(ErrClosed)
 		e.running.close()
 		e.regions.close()
+		openRegions.Delete(&e.regions)
 		e.peers.close()
 		if e.channel != nil {
 			err = e.channel.Close()

@@ -43,6 +43,27 @@ func servedBytes(t testing.TB, e *transfer.Engine) (sum float64) {
 	return sum
 }
 
+func TestFreeRefusesRegisteredMemory(t *testing.T) {
+	for _, size := range []int{8192, 2 << 20} { // private, and shared
+		target, e := open(t, transfer.Config{Links: "tcp"}), open(t, transfer.Config{})
+		b, err := transfer.Alloc(size)
+		require.NoError(t, err)
+		copy(b, random(1, size))
+		first, second, got := register(t, target, b[:100]), register(t, target, b[size-100:]), make([]byte, 100)
+		require.NoError(t, target.Unregister(first))
+		err = transfer.Free(b)
+		require.ErrorIs(t, err, transfer.ErrInvalid)
+		require.ErrorContains(t, err, "unregister it")
+
+		register(t, e, got)
+		p, _ := connect(t, e, target.Addr())
+		require.NoError(t, p.Transfer(t.Context(), one(transfer.Read, second, got), transfer.BatchOptions{}))
+		require.Equal(t, b[size-100:], got)
+		require.NoError(t, target.Close())
+		require.NoError(t, transfer.Free(b))
+	}
+}
+
 func TestBadRequests(t *testing.T) {
 	for _, links := range []string{"auto", "tcp", "self"} {
 		e := open(t, transfer.Config{})

@@ -140,6 +140,14 @@ func (x *regions) find(k Key) *registered {
 	return x.byKey[k]
 }
 
+// holds reports whether any part of b is registered.
+func (x *regions) holds(b []byte) bool {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	i := x.after(cma.Addr(b))
+	return i < len(x.byAddr) && x.byAddr[i].overlaps(Request{Local: b})
+}
+
 func (x *regions) add(b []byte, o RegionOptions) (key Key, err error) {
 	if err := checkName(o.Name); err != nil {
 		return key, fmt.Errorf("%w: %w", ErrInvalid, err)

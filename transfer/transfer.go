@@ -3,8 +3,8 @@
 //
 // A process opens an [Engine] and registers memory, which yields a [Key]. A peer that has the key connects by name or address and
 // submits batches of reads and writes. The owner's program takes no part in them. Within a host the bytes move in one copy, and
-// between hosts over TCP, on every interface that the owner listens on. Regions and local memory may be on a GPU (package device/cuda);
-// that path has not run on a real one.
+// between hosts over RDMA if both have it, else over TCP on every interface that the owner listens on. Regions and local memory may be
+// on a GPU (package device/cuda). Neither RDMA nor the GPU path has run on real hardware.
 //
 // Completion can be trusted:
 //

@@ -105,7 +105,7 @@ its results so far.`,
 	f.IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of ranks (3 to 64)")
 	f.IntVar(&cfg.Faults, "faults", cfg.Faults, "number of faults to inject")
 	f.Uint64Var(&cfg.Seed, "seed", cfg.Seed, "seed for the program and the faults")
-	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks use each; rdma: RDMA for large data")
+	f.StringVar(&cfg.Links, "links", cfg.Links, "shm: shared memory; tcp: sockets only; mixed: half of the ranks use each; rdma: RDMA adapters")
 	f.IntVar(&cfg.Hosts, "hosts", cfg.Hosts, "number of hosts, simulated by network namespaces (1: no namespaces)")
 	f.StringSliceVar(&cfg.Kinds, "kinds", nil, "comma-separated kinds of fault (default: all that are possible here)")
 	f.StringSliceVar(&cfg.Points, "points", nil, "comma-separated fault points (default: all)")

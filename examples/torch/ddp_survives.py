@@ -56,7 +56,7 @@ def train(args, joined):
     """Trains, and returns the state at the end, which is equal on all ranks."""
     rank, size = dist.get_rank(), dist.get_world_size()
     pixels, labels = digits()
-    torch.manual_seed(0)  # the founders begin with the same weights
+    torch.manual_seed(0)  # the initial ranks begin with the same weights
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     at = {"step": 0, "missing": [], "waited": 0, "losses": [], "lost": [], "back": []}

@@ -15,7 +15,7 @@ import serry
 
 steps = int(os.environ.get("STEPS", 1_000_000))
 dist.init_process_group("serry", "serry://")
-step = int(serry.joined().attached or 0)  # where the others are; 0 for a founder
+step = int(serry.joined().attached or 0)  # where the others are; 0 for an initial rank
 before = 0
 while step < steps:
     try:

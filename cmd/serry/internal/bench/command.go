@@ -233,7 +233,7 @@ With --hosts, the ranks are divided among network namespaces joined by a bridge,
 shows the bytes that each host sent per call.`,
 		func(ctx context.Context) ([]*Result, error) { return single(Collectives(ctx, c.o, cfg)) })
 	cmd.Flags().IntVar(&cfg.Ranks, "ranks", cfg.Ranks, "number of processes")
-	cmd.Flags().StringVar(&cfg.Link, "links", cfg.Link, "shm: shared memory; tcp: sockets only; rdma: RDMA for large data")
+	cmd.Flags().StringVar(&cfg.Link, "links", cfg.Link, "shm: shared memory; tcp: sockets only; rdma: RDMA adapters")
 	cmd.Flags().IntVar(&cfg.Hosts, "hosts", 0, "number of network namespaces to run the ranks in; --links then applies within each")
 	cmd.Flags().StringVar(&cfg.Rate, "rate", "", "link speed of each host, such as 1gbit or 500mbit (default: no limit)")
 	cmd.Flags().StringVar(&cfg.DType, "dtype", cfg.DType, "element type: f32 or bf16")
@@ -299,7 +299,7 @@ func selection(cmd *cobra.Command, ops *[]string, bytes *[]int64, turns *Turns) 
 }
 
 func links(cmd *cobra.Command, s *string) {
-	cmd.Flags().StringVar(s, "links", *s, "auto: shared memory; tcp: sockets only; rdma: RDMA for large data")
+	cmd.Flags().StringVar(s, "links", *s, "auto: shared memory; tcp: sockets only; rdma: RDMA adapters")
 }
 
 func shapeFlags(cmd *cobra.Command, s *shape) {
