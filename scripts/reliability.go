@@ -15,6 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -176,7 +177,7 @@ func scenarios(dir string) (string, error) {
 			if b.OK && slices.Contains([]string{"violations", "hangs", "wrong blames"}, b.What) {
 				continue // their sum follows
 			}
-			result := strings.TrimSpace(fmt.Sprintf("%g %s", b.Measured, b.Unit))
+			result := strings.TrimSpace(fmt.Sprintf("%g %s", math.Round(b.Measured*10)/10, b.Unit))
 			if b.Least && b.Unit == "" && b.Measured <= b.Asked { // a count of the runs that behaved correctly
 				result += fmt.Sprintf(" of %g", b.Asked)
 			}
