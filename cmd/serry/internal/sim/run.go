@@ -3,6 +3,7 @@ package sim
 import (
 	"context"
 	"fmt"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -53,9 +54,17 @@ func (r *Runner) Run(seed uint64, o Options) *Result {
 	if len(w.Bad) > 0 {
 		x.Faults = w.plotted()
 	}
-	r.pool.giveBack(w)
+	if w.size <= mostPooled {
+		r.pool.giveBack(w)
+	} else {
+		r.Close()
+		debug.FreeOSMemory()
+	}
 	return x
 }
+
+// mostPooled is the size of the largest world whose memory is kept. The buffers of larger ones add up to tens of GB in a few worlds.
+const mostPooled = 64
 
 // Shrink leaves out faults of a world that fails, as many as it can while it still does, until ctx ends.
 func (r *Runner) Shrink(ctx context.Context, seed uint64, o Options) (*Result, Options) {
