@@ -37,7 +37,7 @@ var (
 			does("Cap on the shared memory of each process: this much for groups and expert rows, and the same again for tensors. " +
 			"If unset, there is no cap and memory is committed as it is used.")
 	Links = add(oneOf("SERRY_LINKS", "auto", "auto", "shm", "tcp", "rdma")).
-		does("Transport. auto and shm use shared memory within a host and between hosts RDMA if both have it, else TCP. " +
+		does("Transport. auto and shm use shared memory within a host. Between hosts they use RDMA if both have it, else TCP. " +
 			"tcp sends all data over TCP. rdma requires RDMA, and uses it within a host too.")
 	Topology = add(text("SERRY_TOPOLOGY", "")).or("MC_CUSTOM_TOPO_JSON").
 			does("Topology file in Mooncake's format, or the JSON itself: the preferred RDMA devices for each memory location. " +

@@ -33,7 +33,7 @@ type Result struct {
 	Trace      string
 }
 
-// Runner runs worlds one after the other and keeps their memory, until Close.
+// Runner runs worlds one after the other and keeps the memory of small ones, until Close.
 type Runner struct {
 	pool    pool
 	checker history.Checker

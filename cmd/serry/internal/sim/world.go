@@ -217,7 +217,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	} else if w.chance(0.65) {
 		hosts = 1 + w.rnd.IntN(min(w.size, 16))
 	}
-	w.most = mostTurns * (1 + w.size/16) * max(1, (w.size+63)/64) // an exchange between all ranks takes turns by the square of their number
+	w.most = mostTurns * (1 + w.size/16) * max(1, (w.size+63)/64) // the turns of an all-to-all grow with the square of the ranks
 	w.capacity = w.size
 	if w.chance(0.3) {
 		w.capacity += 1 + w.rnd.IntN(2)
