@@ -42,6 +42,13 @@ func (l *Landing) Withdraw(digest uint64) {
 	l.posts = slices.DeleteFunc(l.posts, func(p post) bool { return p.digest == digest })
 }
 
+// Posted reports whether any receive is posted.
+func (l *Landing) Posted() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.posts) > 0
+}
+
 // place is h without what differs between the parts of a message, but for the offset, or is set on the way.
 func place(h wire.Header) wire.Header {
 	h.Length, h.Inc, h.LinkSeq, h.LinkAck = 0, 0, 0, 0

@@ -28,6 +28,8 @@ type peer struct {
 	watch  uint64        // of the last watch: earlier ones are void
 	takes  func(*device.Frame)
 	remote *devsim.Remote // nil until it is asked for
+
+	landings []*device.Landing // that the link has been given
 }
 
 var _ pg.Peer = (*peer)(nil)

@@ -145,6 +145,9 @@ func (x *peer) take(f *device.Frame) {
 		x.p.seat.Agent.Heard(x)
 	}
 	x.p.seat.Agent.Frame(x, f)
+	if f.Landing != nil && !slices.Contains(x.landings, f.Landing) {
+		x.landings = append(x.landings, f.Landing)
+	}
 }
 
 // look wakes the callers for whom something has come.

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/device"
@@ -101,6 +102,9 @@ func (p *proc) checkIdle() {
 	for _, x := range p.linked {
 		if x.remote != nil && x.remote.Any(all) {
 			p.w.violate("P4", "%v has no operation under way, and a read from %v is still posted", p, x.to)
+		}
+		if slices.ContainsFunc(x.landings, (*device.Landing).Posted) {
+			p.w.violate("P4", "%v has no operation under way, and a receive from %v is still posted", p, x.to)
 		}
 	}
 }

@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"fmt"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -33,7 +32,7 @@ type Result struct {
 	Trace      string
 }
 
-// Runner runs worlds one after the other and keeps the memory of small ones, until Close.
+// Runner runs worlds one after the other and keeps their memory, until Close.
 type Runner struct {
 	pool    pool
 	checker history.Checker
@@ -54,17 +53,9 @@ func (r *Runner) Run(seed uint64, o Options) *Result {
 	if len(w.Bad) > 0 {
 		x.Faults = w.plotted()
 	}
-	if w.size <= mostPooled {
-		r.pool.giveBack(w)
-	} else {
-		r.Close()
-		debug.FreeOSMemory()
-	}
+	r.pool.giveBack(w)
 	return x
 }
-
-// mostPooled is the size of the largest world whose memory is kept. The buffers of larger ones add up to tens of GB in a few worlds.
-const mostPooled = 64
 
 // Shrink leaves out faults of a world that fails, as many as it can while it still does, until ctx ends.
 func (r *Runner) Shrink(ctx context.Context, seed uint64, o Options) (*Result, Options) {

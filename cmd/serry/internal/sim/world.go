@@ -187,12 +187,16 @@ func (pl *pool) newWord() *word {
 const wordBlock = 512 // words of a pool that are made at once
 
 const (
+	slotBytes  = 8 << 10
 	arenaBytes = 1 << 20
 	heapBytes  = 128 << 10       // a few large inputs and copies: then they are private
 	wordsBytes = 16<<10 + 16*512 // for so many groups of a host at once
 	boardBytes = 16 << 10
 	frameBytes = 32 << 10
 )
+
+// scale multiplies the sizes above that must hold a part for each rank. It is 1 up to 64 ranks.
+func (w *World) scale() int { return (w.size + 63) / 64 }
 
 func newWorld(seed uint64, o *Options, pl *pool) *World {
 	w := &World{Seed: seed, cut: map[[2]int]int{}, slow: map[[2]int]time.Duration{}, slots: map[uint64][]int{}, byNonce: map[mesh.Nonce]*proc{},
@@ -217,7 +221,7 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	} else if w.chance(0.65) {
 		hosts = 1 + w.rnd.IntN(min(w.size, 16))
 	}
-	w.most = mostTurns * (1 + w.size/16) * max(1, (w.size+63)/64) // the turns of an all-to-all grow with the square of the ranks
+	w.most = mostTurns * (1 + w.size/16) * w.scale() // the turns of an all-to-all grow with the square of the ranks
 	w.capacity = w.size
 	if w.chance(0.3) {
 		w.capacity += 1 + w.rnd.IntN(2)
@@ -231,6 +235,9 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 	}
 	if w.chance(0.1) {
 		w.frameBytes, w.large, w.largely, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond // more than a slot: in chunks
+	}
+	if w.scale() > 1 {
+		w.frameBytes = 40 << 10 // two of the largest inline frames: 256 ranks have 65,000 of these buffers
 	}
 	if w.chance(0.2) {
 		w.retain = -1 // everything takes the completion hop
@@ -276,7 +283,7 @@ func (w *World) newProc(h *hostOf, slot int, rejoin bool) *proc {
 	}
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
 	p.regions = devsim.NewRegistry(uint64(p.pid) + 1)
-	arena := arenaBytes
+	arena := arenaBytes * w.scale()
 	if w.experts != nil {
 		arena *= 3
 	}
