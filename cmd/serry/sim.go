@@ -5,6 +5,7 @@ import (
 	"io"
 	"os"
 	"runtime"
+	"runtime/debug"
 	"strings"
 	"text/tabwriter"
 	"time"
@@ -54,6 +55,12 @@ Exit status: 1 if a guarantee was violated.`,
 			if o.Faults != 0 && (o.Faults < sim.LeastFaults || o.Faults > 100) {
 				return &exitCode{exitUsage, fmt.Errorf("--faults must be %d to 100, or 0 for random", sim.LeastFaults)}
 			}
+			if o.Ranks > 64 { // such a world holds up to 12 GB, and by default the heap grows to twice that
+				defer debug.SetGCPercent(debug.SetGCPercent(30))
+				if !cmd.Flags().Changed("threads") {
+					threads = 1
+				}
+			}
 			s := catch()
 			defer s.release()
 			file, err := outfile.Open("--json", jsonFile)
@@ -93,7 +100,7 @@ Exit status: 1 if a guarantee was violated.`,
 	f := cmd.Flags()
 	f.IntVar(&n, "schedules", 20_000, "number of schedules to run")
 	f.Uint64Var(&seed, "seed", 1, "seed of the first schedule; each later one adds 1")
-	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel")
+	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel; 1 by default above 64 ranks, where each needs up to 16 GB")
 	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule, up to 256 (0: random, 2 to 64)")
 	f.IntVar(&o.Hosts, "hosts", 0, "hosts in each schedule (0: random, 1 to 16)")
 	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults in each schedule (0: random, at least %d)", sim.LeastFaults))
