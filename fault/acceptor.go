@@ -200,10 +200,7 @@ func (m *Machine) sendPromise() {
 		}
 		x.Groups = append(x.Groups, h)
 	}
-	if r := m.own(); !sameReport(r, m.mine) {
-		r.N++
-		m.mine, m.sentTo = r, Set{}
-	}
+	m.updateMine()
 	x.Reports = m.reports()
 	if p := m.at(int(m.promised.Slot)); p != nil {
 		m.send(p.ID, x)

@@ -222,7 +222,7 @@ func (m *Machine) hearReports(rs []report) {
 		default:
 			continue
 		}
-		m.sentTo = Set{}
+		m.changed.Add(r.From.Slot)
 		m.heed(&r)
 	}
 }
@@ -235,13 +235,20 @@ func (m *Machine) heed(r *report) {
 	}
 }
 
-// tell sends what we have against others to the coordinator, and to the owner of the ballot that we promised.
-func (m *Machine) tell(c ID, work bool) {
-	r := m.own()
-	if !sameReport(r, m.mine) {
+// updateMine brings our own report up to date.
+func (m *Machine) updateMine() {
+	if r := m.own(); !sameReport(r, m.mine) {
 		r.N++
-		m.mine, m.sentTo = r, Set{}
+		m.mine = r
+		m.changed.Add(m.self.Slot)
 	}
+}
+
+// tell sends the reports to the coordinator, and to the owner of the ballot that we promised. A member that has them gets only those
+// that have changed: when a host dies, every member reports once for each of its ranks, and passing on all reports each time would
+// fill the link for seconds.
+func (m *Machine) tell(c ID, work bool) {
+	m.updateMine()
 	if work && m.t >= m.again {
 		m.sentTo, m.again = Set{}, m.t+5*m.cfg.BallotTimeout
 	}
@@ -252,13 +259,21 @@ func (m *Machine) tell(c ID, work bool) {
 	if m.promised != (Ballot{}) {
 		to.Add(int(m.promised.Slot))
 	}
+	had, changed := m.sentTo, m.changed
+	if !none(changed) {
+		m.sentTo, m.changed = Set{}, Set{}
+	}
 	for s := to.Next(0); s >= 0; s = to.Next(s + 1) {
 		p := m.at(s)
 		if p == nil || p.ID == m.self || m.sentTo.Has(s) || m.isDead(p.ID) {
 			continue
 		}
 		m.sentTo.Add(s)
-		m.send(p.ID, suspect{m.head(), m.reports()})
+		rs := m.reports()
+		if had.Has(s) {
+			rs = slices.DeleteFunc(rs, func(r report) bool { return !changed.Has(r.From.Slot) })
+		}
+		m.send(p.ID, suspect{m.head(), rs})
 	}
 }
 

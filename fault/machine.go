@@ -62,7 +62,8 @@ type Machine struct {
 	deafs    Set         // of told: who may not hear somebody,
 	mutes    Set         // and whom
 	mine     report      // as last sent
-	sentTo   Set         // who has it
+	sentTo   Set         // who has all reports, except those that have changed
+	changed  Set         // the members whose reports have changed since they were sent
 	again    Time        // when to send it again
 	asks     []vouching  // whom we asked about a silent member
 	vouched  []ID        // silent, and a process of their host says that they live

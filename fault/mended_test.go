@@ -273,3 +273,28 @@ func TestWhoGoesOnDoesNotLetIn(t *testing.T) {
 		}
 	}
 }
+
+// A member passes on to the coordinator only the reports that have changed, and all of them to the next one (seed 3 with 256 ranks).
+func TestReportsArePassedOnOnce(t *testing.T) {
+	m := testMachine(ID{2, 1}, 0, 1, 2, 3, 4, 5)
+	passed := func(e Event) map[int]Set {
+		to := map[int]Set{}
+		for _, effect := range m.Step(ms, e) {
+			s, _ := effect.(Send)
+			if x, ok := s.Msg.(suspect); ok {
+				for _, r := range x.Reports {
+					to[s.To.Slot] = to[s.To.Slot].Or(SetOf(r.From.Slot))
+				}
+			}
+		}
+		return to
+	}
+	from := func(slot int, n uint32) Event {
+		return Received{From: ID{slot, 1}, Msg: suspect{head{1}, []report{{From: ID{slot, 1}, N: n, Silent: SetOf(5)}}}}
+	}
+	require.Equal(t, map[int]Set{0: SetOf(2, 3)}, passed(from(3, 1)))
+	require.Equal(t, map[int]Set{0: SetOf(4)}, passed(from(4, 1)))
+	require.Equal(t, map[int]Set{0: SetOf(3)}, passed(from(3, 2)))
+	require.Empty(t, passed(from(3, 2)))
+	require.Equal(t, map[int]Set{1: SetOf(2, 3, 4)}, passed(Died{ID{0, 1}}))
+}

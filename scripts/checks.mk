@@ -91,8 +91,8 @@ check-nocgo:
 check-cross-quick:
 	$(step) 20m env CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build ./pg ./ep
 
-# These tests need what qemu-user lacks: robust futexes, memory limits, a 1 TiB mapping, MSG_CTRUNC.
-not_emulated = ^Test(DeathIsSeenEarly|DeathWatchManyPeers|RobustMarksThreadDeath|Pidfd|NoRoomIsAnError|Reserve|TruncatedDescriptors)$$
+# These tests need what qemu-user lacks: robust futexes, memory limits, a 1 TiB mapping, MSG_CTRUNC, one start time for all threads.
+not_emulated = ^Test(DeathIsSeenEarly|DeathWatchManyPeers|Identity|RobustMarksThreadDeath|Pidfd|NoRoomIsAnError|Reserve|TruncatedDescriptors)$$
 emulated = $(step) 15m --needs qemu-aarch64 env CGO_ENABLED=0 GOARCH=arm64 go test -short -exec qemu-aarch64
 
 check-cross:

@@ -72,7 +72,7 @@ func Run(ctx context.Context, seed uint64, n, threads int, o Options, progress f
 					mu.Lock()
 					many := len(b.Failed) >= shrunk
 					mu.Unlock()
-					f = r.failure(ctx, w, o, !many)
+					f = r.failure(ctx, w, o, !many && w.Ranks <= 64) // a larger world can take minutes for each try
 				}
 				mu.Lock()
 				b.add(w, &in, ends, f)
