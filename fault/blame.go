@@ -234,7 +234,8 @@ func (m *Machine) verdict(c chase) {
 	late = slices.DeleteFunc(late, func(a answer) bool { return !a.mute && !m.stillIdle(&a) })
 	for _, a := range late {
 		if p := m.at(a.slot); p != nil && !slices.ContainsFunc(m.late, func(s suspicion) bool { return s.ID == p.ID }) {
-			m.late = append(m.late, suspicion{ID: p.ID, Kind: CauseLate, Group: a.group, Seq: a.seq, Why: waitfor.Late(a.seen()) + " (timeout expired)"})
+			// Programs written for gloo look for " timeout ", with the spaces.
+			m.late = append(m.late, suspicion{ID: p.ID, Kind: CauseLate, Group: a.group, Seq: a.seq, Why: waitfor.Late(a.seen()) + " (the timeout expired)"})
 		}
 	}
 	if len(late) > 0 || len(ring) == 0 {

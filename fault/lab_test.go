@@ -244,7 +244,7 @@ func TestLate(t *testing.T) {
 	l.run(4 * simHL)
 	l.wantView(2, "0 1 2")
 	l.wantWhy(2, "rank 3 is late: it has not arrived at op ")
-	l.wantWhy(2, "and is not blocked in serry (timeout expired)")
+	l.wantWhy(2, "and is not blocked in serry (the timeout expired)")
 	l.wantEnd(p, "rank 3 is late")
 	l.goOn()
 }

@@ -242,10 +242,11 @@ def test_end_with_works_that_never_end(tmp_path):
 
 
 def same_name(rank):
-    """Torch gives a local group the name of the destroyed one before it, with which rank 1 is not through. Rank 2 dies meanwhile."""
+    """A local group gets the name of the destroyed one before it, with which rank 1 is not through. Rank 2 dies meanwhile."""
     import serry
 
     def make():
+        dist.distributed_c10d._world.group_count = 1  # older versions of torch repeat the name anyway; newer ones hash this count into it
         return dist.new_group([0, 1, 2], use_local_synchronization=True)
 
     group = make()

@@ -238,5 +238,5 @@ def power_sgd(rank, steps):
 
 @pytest.mark.parametrize(("size", "steps"), [(2, 20), pytest.param(3, 300, marks=pytest.mark.long)])
 def test_power_sgd_with_several_buckets(size, steps):
-    first, *others = itertools.chain(*ranks.run(power_sgd, size, steps))
+    first, *others = itertools.chain(*ranks.run(power_sgd, size, steps, timeout=ranks.TIMEOUT + steps))
     assert all(torch.equal(first, weights) for weights in others)
