@@ -33,7 +33,7 @@ the inputs of its contributors. Unless all of its ranks die first, a schedule ha
 ` + sim.Least() + `.
 
 The same seed always gives the same schedule. A failing schedule is reported with its seed and the faults that are not
-needed to reproduce it. To see every event in it:
+needed to reproduce it (these are looked for up to 64 ranks). To see every event in it:
 
   serry sim --seed 4711 --schedules 1 --trace
 
