@@ -105,7 +105,7 @@ sim: ## check the guarantees in simulated runs with faults (1 minute)
 chaos: binaries ## check the guarantees while killing, stopping and disconnecting real processes (1 minute)
 	build/serry chaos $(CHAOSARGS) --faultpoint build/serry-faultpoint --json build/chaos.json
 
-reliability: binaries ## measure the figures in docs/design/reliability.md again (2 to 3 hours on 2 cores; needs root)
+reliability: binaries ## measure the figures in docs/design/reliability.md again (several hours on 2 cores; needs root)
 	mkdir -p build/reliability
 	-build/serry sim --schedules 100000 --json build/reliability/sim.json
 	-build/serry sim --faults 12 --schedules 300000 --json build/reliability/sim-faults.json

@@ -32,8 +32,8 @@ What the ranks observe is checked against the guarantees P1 to P10 (see docs/des
 the inputs of its contributors. Unless all of its ranks die first, a schedule has
 ` + sim.Least() + `.
 
-The same seed always gives the same schedule. A failing schedule is reported with its seed and the faults that are not
-needed to reproduce it (these are looked for up to 64 ranks). To see every event in it:
+The same seed always gives the same schedule. A failing schedule is reported with its seed. With up to 64 ranks, the
+report also lists the faults that are not needed to reproduce it. To see every event in it:
 
   serry sim --seed 4711 --schedules 1 --trace
 
@@ -100,7 +100,7 @@ Exit status: 1 if a guarantee was violated.`,
 	f := cmd.Flags()
 	f.IntVar(&n, "schedules", 20_000, "number of schedules to run")
 	f.Uint64Var(&seed, "seed", 1, "seed of the first schedule; each later one adds 1")
-	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel; 1 by default above 64 ranks, where each needs up to 16 GB")
+	f.IntVar(&threads, "threads", runtime.NumCPU(), "number of schedules to run in parallel; 1 by default above 64 ranks, because each can need over 12 GB")
 	f.IntVar(&o.Ranks, "ranks", 0, "initial ranks in each schedule, up to 256 (0: random, 2 to 64)")
 	f.IntVar(&o.Hosts, "hosts", 0, "hosts in each schedule (0: random, 1 to 16)")
 	f.IntVar(&o.Faults, "faults", 0, fmt.Sprintf("faults in each schedule (0: random, at least %d)", sim.LeastFaults))
@@ -134,7 +134,10 @@ func simResult(out io.Writer, b *sim.Batch, file *outfile.File, text bool) error
 	}
 	fmt.Fprintf(out, "%d reached the full length (%s); in %d all ranks died first\n", b.Schedules-b.Short, sim.Least(), b.Short)
 	for _, f := range b.Failed[:min(len(b.Failed), 20)] {
-		fmt.Fprintf(out, "seed %d, %d ranks: %s\n  faults: %s\n  faults not needed to reproduce it: %v\n", f.Seed, f.Ranks, strings.Join(f.Violations, "\n  "), strings.Join(f.Faults, "; "), f.Without)
+		fmt.Fprintf(out, "seed %d, %d ranks: %s\n  faults: %s\n", f.Seed, f.Ranks, strings.Join(f.Violations, "\n  "), strings.Join(f.Faults, "; "))
+		if len(f.Without) > 0 {
+			fmt.Fprintf(out, "  faults not needed to reproduce it: %v\n", f.Without)
+		}
 	}
 	fmt.Fprintf(out, "violations: %d\n", b.Violations)
 	return nil

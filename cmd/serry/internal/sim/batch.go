@@ -35,7 +35,7 @@ type Batch struct {
 	Coverage  map[string]float64 `json:"coverage"`
 	Uncovered []string           `json:"uncovered,omitempty"`
 
-	// Failed are those that failed, the first 20 with as few faults as still make them.
+	// Failed are those that failed, the first 20 with as few faults as still make them (up to 64 ranks).
 	Failed []*Failure `json:"failed,omitempty"`
 }
 
