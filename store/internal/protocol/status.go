@@ -10,7 +10,7 @@ var (
 	ErrNotFound    = errors.New("no such key")
 	ErrExists      = errors.New("the key exists")
 	ErrNoSpace     = errors.New("the pool has no space that can be evicted")
-	ErrTooLarge    = errors.New("the object is larger than the pool's memory, or no client contributes any")
+	ErrTooLarge    = errors.New("the object is larger than the pool's memory, or no client contributes memory that has not been drained")
 	ErrQuota       = errors.New("the tenant's quota is used up")
 	ErrTenant      = errors.New("the tenant has no quota, and the master admits only tenants that have one")
 	ErrLeased      = errors.New("the object was read recently")
