@@ -50,6 +50,10 @@ if [ "$(uname)" = Linux ] && [ ! -e /usr/include/openssl/sha.h ]; then
 	echo "deps: OpenSSL's headers are missing: without them the long test of SGLang's HiCache is skipped"
 	missing+=(libssl-dev)
 fi
+if [ "$(uname)" = Linux ] && [[ $(PATH=$PATH:/sbin ldconfig -p 2>/dev/null) != *libfabric.so.1* ]]; then
+	echo "deps: libfabric is missing: without it the long test of the EFA adapter is skipped"
+	missing+=(libfabric1)
+fi
 for tool in clang-format shellcheck; do
 	if ! command -v $tool >/dev/null; then
 		echo "deps: $tool is missing: without it that style check is skipped"
