@@ -58,6 +58,8 @@ BETTER = {
     "recv: nobody is there": (lambda: dist.recv(ones(2), group_src=17), ["rank 17"]),
     "a group that is destroyed": (use_destroyed, ["destroyed"]),
 }
+if torch.__version__ < "2.13":  # 2.9's gloo aborts the process
+    BETTER["reduce_scatter_single: does not divide"] = LIKE_GLOO.pop("reduce_scatter_single: does not divide")
 
 
 def caught(call):

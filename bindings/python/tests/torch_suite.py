@@ -1,7 +1,7 @@
 """torch's own tests of a backend, from the installed wheel, run by our processes.
 
 They are the methods of torch.testing._internal.distributed.distributed_test.DistributedTest._DistTestBase. What decides there
-whether a backend gets a test compares its name with "gloo", "mpi" and "nccl". Here torch_tests.txt decides, and what is patched
+whether a backend gets a test compares its name with "gloo", "mpi" and "nccl". Here torch_tests.toml decides, and what is patched
 is only such comparisons: never what a test does or expects.
 """
 
@@ -64,7 +64,7 @@ def run(rank, name, folder):
 
     test = Suite(name)
     test.rank, test.file_name = rank, f"{folder}/file"
-    common_utils.set_rng_seed()
+    common_utils.set_rng_seed(1234)  # torch's default, which 2.9 does not supply
     test._barrier()
     try:
         getattr(test, name)()
