@@ -109,7 +109,8 @@ def test_hangs():
 
     assert not hang(100, Coverage(["", "b"], 0, 0, 40))  # from before it joined
     assert not hang(100, Coverage(["", "b"], 0, 0, 99))
-    assert "evicted" in hang(100, Coverage(["", "b"], 0, 0, 90))
+    lost = hang(100, Coverage(["", "b"], 0, 0, 90))
+    assert "evicted" in lost and "died" in lost  # both look the same while the API server lives
     assert not hang(100, heartbeats={"worker": 85, "engine": None})  # it may be waiting for one that hangs
     assert "worker" in hang(100, heartbeats={"worker": 70})
     assert "engine" in hang(100, heartbeats={"engine": 80})

@@ -31,9 +31,9 @@ def newest(ranks: Iterable[Rank]) -> Coverage | None:
 def hang(rank: Rank, coverage: Coverage | None, now: float, rank_timeout: float, start_timeout: float) -> str:
     """Returns why a rank must be killed, or an empty string. A hanging process cannot exit by itself."""
     own = rank.report.coverage
-    # The delay lets a rank that has died, or can still exit, be reported as such.
+    # The delay lets a rank that has died, or can still exit, be reported as such. vLLM may take longer to exit after its worker's death.
     if own and coverage and own.time < coverage.time < now - 2 and rank.report.url not in coverage.urls:
-        return "the other ranks have evicted it"
+        return "its worker was evicted (--rank-timeout) or has died (dmesg shows whether memory ran out)"
     if rank.answered is None:
         late = now - rank.started > start_timeout
         return f"it is still {rank.report.stage} after {start_timeout:g} s (--start-timeout)" if late else ""
