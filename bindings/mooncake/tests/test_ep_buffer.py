@@ -283,6 +283,53 @@ def test_create_elastic(meeting):
         ranks.results(dead=[2])
 
 
+@program
+def returns_after_a_death(rank, size, call):
+    """Rank 2 dies after a call. Rank 1 has returned from it by then, but rank 0 is still inside when it learns of the death."""
+    from mooncake.ep import Buffer
+    from serry.ep._channel import Step
+
+    group, store = begin(rank, size)[1], signal()
+    b, mask = ref.batch(rank), torch.ones(3, dtype=torch.int32)
+    last_wait = Step.abandon if call == "barrier" else Step.receive
+    if call == "group dispatch":
+        buffer = sglang_buffer(group)
+    else:
+        buffer = Buffer.create_elastic(rank=rank, tcp_store_group=store, timeout_ms=50_000)
+        buffer.update_memory_buffers(3, L)
+        buffer.connect_ranks(range(3))
+
+    def masked_after_call():
+        if call == "group dispatch":
+            buffer.dispatch(b.x, b.ids, mask, N, 3 * L, -1)
+            return (1 - mask).tolist()
+        buffer.barrier() if call == "barrier" else buffer.dispatch(b.x, b.ids, N)
+        buffer.query_mask_buffer(mask)
+        return mask.tolist()
+
+    def descheduled(step, *args):
+        last_wait(step, *args)
+        store.set("received", "")
+        while step.channel.info().active[0] & 0b100:
+            time.sleep(0.01)
+
+    masked_after_call()
+    if rank == 0:
+        setattr(Step, last_wait.__name__, descheduled)
+    first = masked_after_call()
+    store.set(f"returned {rank}", "")
+    if rank == 2:
+        store.wait(["received", "returned 1"])
+        die()
+    return first, masked_after_call()
+
+
+@pytest.mark.parametrize("call", ["group dispatch", "elastic dispatch", "barrier"])
+def test_survivors_mask_a_rank_in_the_same_call(meeting, call):
+    with meeting.start(returns_after_a_death, 3, call) as ranks:
+        assert ranks.results(dead=[2])[:2] == [([0, 0, 0], [0, 0, 1])] * 2
+
+
 def retries(rank, size):
     """Rank 1 is late, and all ranks then follow vLLM's instruction "retry". The second time it resets its mask before it gets an error."""
     from mooncake.ep import Buffer

@@ -17,8 +17,9 @@ from typing import Any, Literal
 import serry
 import torch
 import torch.distributed as dist
-from serry.ep import _checks, _hooks, _world
+from serry.ep import _abi, _checks, _hooks, _world
 from serry.ep._padded import PaddedHandle
+from serry.errors import ranks_of
 
 Policy = Literal["drop", "fail"]
 Hook = Callable[[], None]
@@ -90,8 +91,8 @@ class Session:
             raise
 
     def lost(self) -> list[int]:
-        """Returns the members that the next step will start without."""
-        return self._absent(self.buffer.active_ranks())
+        """Returns the members that the last dispatch or barrier went without. All survivors get the same list."""
+        return self._absent(ranks_of(_abi.mask(self.buffer._channel.dispatch_ranks)))
 
     def _absent(self, active: tuple[int, ...]) -> list[int]:
         return [rank for i, rank in enumerate(self.members) if i not in active]
