@@ -200,7 +200,8 @@ func (b *Buffer) Config() Config { return b.cfg }
 // Experts lists the experts whose rows this rank may receive, ascending: the order of Handle.Blocks.
 func (b *Buffer) Experts() []int { return slices.Clone(b.residents) }
 
-// Active returns the ranks and the version of the group that the next step will use.
+// Active returns the ranks and the version of the group that the next step will use. Ranks learn of a loss at different
+// times, so a decision that all must make alike needs Report.Active.
 func (b *Buffer) Active() (route.Ranks, uint64) { return b.g.Active() }
 
 // Lost lists the experts that no active rank holds.

@@ -209,7 +209,8 @@ func (g *Group) Slots() []int { return g.slots[:g.Size()] }
 // Options are the group's, with the defaults filled in.
 func (g *Group) Options() Options { return g.opts }
 
-// Active is the set of the last version, as slots of the world, and that version's epoch.
+// Active is the set of the last version, as slots of the world, and that version's epoch. Ranks learn of a loss at different
+// times, so a decision that all must make alike needs Result.Active.
 func (g *Group) Active() (Set, uint64) {
 	v := g.comm.Current()
 	return v.Active, v.Epoch

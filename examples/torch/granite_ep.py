@@ -35,9 +35,12 @@ class ParallelExperts(torch.nn.Module):  # type: ignore[misc]
         self.buffer, self.act_fn = buffer, experts.act_fn
         self.gate_up, self.down = experts.gate_up_proj.data[buffer.local_experts()], experts.down_proj.data[buffer.local_experts()]
         self.before_compute: Callable[[], None] = lambda: None
+        self.contributors: tuple[int, ...] = ()  # to the last step
 
     def forward(self, x: torch.Tensor, topk_idx: torch.Tensor, topk_weights: torch.Tensor) -> torch.Tensor:
-        return self.buffer.run(x, topk_idx, topk_weights.float(), self.compute)[0]
+        out, handle = self.buffer.run(x, topk_idx, topk_weights.float(), self.compute)
+        self.contributors = handle.active_ranks
+        return out
 
     def compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         """Uses in_blocks, because the bits of a matrix product can depend on how many rows it has, and a loss changes that."""
@@ -86,7 +89,7 @@ def rank_main(rank: int, folder: str, args: argparse.Namespace) -> None:
     undisturbed = generate(model, prompt, args.tokens, lambda _: None)
     say(rank, repr(text + tokenizer.decode(undisturbed.argmax(1))))
     same = torch.equal(generate(model, prompt, args.tokens, kill_halfway), undisturbed)
-    say(rank, f"finished with ranks {list(buffer.active_ranks())}; the logits {'are bit-identical' if same else 'DIFFER'}")
+    say(rank, f"finished with ranks {list(blocks[-1].experts.contributors)}; the logits {'are bit-identical' if same else 'DIFFER'}")
     buffer.destroy()
     dist.destroy_process_group()
     sys.exit(not same)

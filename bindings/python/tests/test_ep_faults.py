@@ -70,6 +70,7 @@ def killed_in_a_step(rank, size, victim, moment, policy, replicas, **shape):
         check(b, out, handle, lost, policy == "renormalise")
         outcomes.append(handle.active_ranks)
     assert outcomes[0] == tuple(range(size)) and outcomes[-1] == survivors == buffer.active_ranks()
+    step(buffer, b, at, limit=len(b.x))  # no rank leaves before all have checked that
     assert outcomes.count("lost") in {"fail": [1], "rerun": [0, 1]}.get(policy, [0])
     if moment == "between the halves":
         assert outcomes[1] == ("lost" if policy in ("fail", "rerun") else survivors)

@@ -112,7 +112,8 @@ def replaced(rank, folder, arguments, error):
         assert buffer.local_experts() == SKEWED[2]
     assert [step(buffer) for _ in range(3)] == [[]] * 3
     (folder / "served").touch()
-    return step(buffer), len(buffer.active_ranks()) if error else None
+    active = buffer.active_ranks()  # before the last step, after which the others leave
+    return step(buffer), len(active) if error else None
 
 
 @pytest.mark.parametrize(
@@ -144,9 +145,9 @@ def host_is_lost(rank, pids):
     step(buffer)
     if rank // 2 == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    while len(buffer.active_ranks()) > 4:
-        step(buffer)
-    return step(buffer)
+    missing = step(buffer)
+    assert buffer.active_ranks() == (0, 1, 4, 5)
+    return missing + step(buffer)
 
 
 def test_default_replicas_survive_a_host(tmp_path):
@@ -191,7 +192,9 @@ def late(rank, stopped):
         if stopped:
             os.kill(os.getpid(), signal.SIGSTOP)
         time.sleep(3600)
-    return step(buffer), buffer.active_ranks()
+    missing, active = step(buffer), buffer.active_ranks()
+    buffer.set_timeout(None)
+    return missing + step(buffer), active  # the second step keeps the other rank from leaving too early
 
 
 @pytest.mark.parametrize("stopped", [False, True])

@@ -112,6 +112,7 @@ def survivors(rank, folder):
             seen.append((part, work.epoch))
         if t[1]:
             assert serry.active_ranks(group).tolist() == shown.tolist() and serry.epoch(group) == work.epoch
+            dist.barrier(group)  # no rank leaves before all have checked that
             return seen
 
 

@@ -116,6 +116,7 @@ def unsorted(rank):
     work = dist.barrier(group, async_op=True)
     assert lost.value.ranks == work.lost == (0,) and lost.value.failure.rank == me
     assert serry.resume(group) == [1, 2] and serry.active_ranks(group).tolist() == [0, 1, 1]
+    dist.barrier(group)  # no rank leaves before all have checked that
 
 
 @torch_versions.needs_sort_ranks

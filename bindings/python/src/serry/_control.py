@@ -119,7 +119,10 @@ def epoch(group: Group = None) -> int:
 
 
 def active_ranks(group: Group = None) -> torch.Tensor:
-    """Who is active: int32, [ranks of the group], 1 for an active rank and 0 for another."""
+    """Who is active: int32, [ranks of the group], 1 for an active rank and 0 for another.
+
+    Ranks learn of a loss at different times. For a decision that all must make alike, use work.lost or RankLost.ranks.
+    """
     about = _of(group).info()
     return torch.tensor([about["active"] >> r & 1 for r in range(about["ranks"])], dtype=torch.int32)
 

@@ -216,7 +216,10 @@ class BufferBase(KernelSettings):
         return list(self._local[experts])
 
     def active_ranks(self) -> tuple[int, ...]:
-        """Returns the ranks that the next step starts with."""
+        """Returns the ranks that the next step starts with, as far as this rank knows.
+
+        Ranks learn of a loss at different times. For a decision that all must make alike, use :attr:`Handle.active_ranks`.
+        """
         return ranks_of(_abi.mask(self._channel.info().active))
 
     def _experts(self, num_experts: Any) -> int:

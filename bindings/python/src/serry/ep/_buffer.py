@@ -442,7 +442,7 @@ class Buffer(BufferBase):
         return _autograd.weighted(handle, rows, weights, sums) if _autograd.wanted(rows, weights, handle._link) else sums
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
-        """Writes 1 for each rank that is lost, and 0 for the others, into int32 [ranks]."""
+        """Writes 1 for each rank that :meth:`active_ranks` lacks, and 0 for the others, into int32 [ranks]."""
         active = self.active_ranks()
         mask = torch.tensor([rank not in active for rank in range(self.group_size)])
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
