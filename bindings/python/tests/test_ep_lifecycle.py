@@ -217,3 +217,36 @@ def lost_between_the_exchanges_of_a_combine(rank):
 
 def test_combine_with_weights_reports_a_loss():
     assert ranks.run(lost_between_the_exchanges_of_a_combine, 3, dead=[2]) == [((2,), [])] * 2 + [None]
+
+
+def second_loss_in_a_combine(rank, policy):
+    """Rank 2 dies between the exchanges, and rank 3 after the second has failed. Only rank 0 is slow enough to learn of both."""
+    import serry
+    import torch
+
+    buffer, ids = serry.ep.Buffer(num_experts=EXPERTS, replicas=3, on_failure=policy), torch.arange(EXPERTS)[:, None]
+    rows, _, weights, _, handle, _ = buffer.dispatch(torch.ones(EXPERTS, 1), topk_idx=ids, topk_weights=torch.ones(EXPERTS, 1))
+    exchange = serry.ep.Handle._sum
+
+    def second_exchange(*args):
+        if rank == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        try:
+            return exchange(*args)
+        finally:
+            if rank == 3:
+                time.sleep(0.3)
+                os.kill(os.getpid(), signal.SIGKILL)
+            while rank == 0 and 3 in buffer.active_ranks():
+                time.sleep(0.01)
+
+    serry.ep.Handle._sum = second_exchange
+    with pytest.raises(serry.RankLost) as error:
+        buffer.combine(rows, handle, weights)
+    return error.value.ranks, error.value.epoch
+
+
+@pytest.mark.parametrize("policy", ["rerun", "fail"])
+def test_survivors_agree_on_the_losses_in_a_combine_with_weights(policy):
+    slow, fast, _, _ = ranks.run(second_loss_in_a_combine, 4, policy, dead=[2, 3])
+    assert slow == fast and 2 in slow[0]

@@ -198,9 +198,14 @@ class Handle:
         except StepFailed as error:
             if "stale routing" not in str(error):
                 raise
-            lost = ranks_of(_abi.mask(self._combined().result.active) & ~_abi.mask(self._channel.info().active))
-            text, kind = "serry.ep: a rank was lost during the combine", Rerun if self._channel.settings.policy == _abi.RERUN else RankLost
-            raise kind(text, Failure(Code.RANK_LOST, text, lost, int(self._channel.backend.info()["epoch"]))) from None
+        # A failed step has no result, so one without tokens gives all survivors the same ranks and epoch.
+        step = self._channel.start(self._shape_of(y), _abi.Batch())
+        step.receive()
+        step.combine(y[:0], None)
+        agreed = step.result(y[:0]).result
+        lost = ranks_of(_abi.mask(self._combined().result.active) & ~_abi.mask(agreed.active))
+        text, kind = "serry.ep: a rank was lost during the combine", Rerun if self._channel.settings.policy == _abi.RERUN else RankLost
+        raise kind(text, Failure(Code.RANK_LOST, text, lost, agreed.epoch))
 
     def _ones(self) -> torch.Tensor | None:
         """Returns the weights of a plain sum."""
