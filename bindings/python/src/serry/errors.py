@@ -68,7 +68,7 @@ class _Lost(DistBackendError):
 
     @property
     def epoch(self) -> int:
-        """The version of the group in which they were lost."""
+        """The version of the group without them."""
         return self.failure.epoch if self.failure else 0
 
 
