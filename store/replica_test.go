@@ -136,6 +136,28 @@ func TestReplicateAndDrain(t *testing.T) {
 	require.Equal(t, []string{"c"}, places(t, c, name(0)))
 }
 
+func TestDrainOutlivesTheMaster(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	a := p.client(store.Config{Name: "a", Memory: 8 * mib})
+	put(t, a, "pinned", 10, hard)
+	require.ErrorIs(t, a.Segments()[0].Drain(ctx), store.ErrNoSpace)
+	p.client(store.Config{Name: "b", Memory: 8 * mib})
+	require.NoError(t, p.master.Drain(ctx, []string{"b"}, nil))
+	for i := range 2 {
+		p.restart()
+		p.await("only the segment whose drain failed is open", func(s info.Pool) bool {
+			states := map[string]string{}
+			for _, segment := range s.Segments {
+				states[segment.Name] = segment.State
+			}
+			return states["a"] == "ok" && states["b"] == "draining"
+		})
+		put(t, a, name(i), 10, store.PutOptions{Preferred: []string{"b"}})
+		require.Equal(t, []string{"a"}, places(t, a, name(i)))
+	}
+}
+
 func TestRangesAreVerified(t *testing.T) {
 	t.Parallel()
 	for _, reader := range []string{"the owner", "auto", "tcp"} {

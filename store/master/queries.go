@@ -141,6 +141,9 @@ func (l *leader) drain(ctx context.Context, q *protocol.Query, advanced func()) 
 		if done, err = d.Step(); d.Moved > before {
 			advanced()
 		}
+		if done && err == nil {
+			d.Finish()
+		}
 		return done, err
 	})
 	if err != nil && d != nil {

@@ -22,7 +22,7 @@ type Drain struct {
 	stuck    int // visits since anything could be done
 }
 
-// NewDrain closes the segments with the given names or IDs. Cancel must follow unless Step has succeeded.
+// NewDrain closes the segments with the given names or IDs. Finish must follow if Step succeeds, and Cancel otherwise.
 func (c *Catalog) NewDrain(names, targets []string) (*Drain, error) {
 	d := &Drain{c: c, targets: targets}
 	for _, name := range names {
@@ -55,6 +55,15 @@ func (d *Drain) close(n int) {
 
 // Cancel opens the segments again.
 func (d *Drain) Cancel() { d.close(-1) }
+
+// Finish tells the owners, so that the segments stay closed under a later master.
+func (d *Drain) Finish() {
+	for _, s := range d.segments {
+		if d.c.Owners.find(s.number) == s {
+			d.c.Owners.send(s.owner, d.c.Owners.message(protocol.Drained, s))
+		}
+	}
+}
 
 // named returns the memory segments with the given names that take objects.
 func (c *Catalog) named(names []string) (views []int, err error) {

@@ -109,6 +109,9 @@ func (x *Owners) mount(w *Owner, m *protocol.Message) error {
 	} else {
 		s.space, s.granules = space.New(s.Size), make([]list, s.Size/granule+1)
 	}
+	if s.Drained {
+		s.draining = 1
+	}
 	x.byNumber, x.byID[s.ID], x.mounted, w.segments[s.ID] = append(x.byNumber, s), s, append(x.mounted, s), s
 	x.c.placer.rebuild()
 	return nil

@@ -155,6 +155,8 @@ func (a *attachment) run(m *protocol.Message) {
 	case s.volume != nil: // the rest is for memory; a disk verifies every read
 	case m.Op == protocol.Add:
 		s.add(&m.Piece, &a.scratch)
+	case m.Op == protocol.Drained:
+		s.drained = true
 	case m.Op == protocol.Verify:
 		if p, ok := s.find(m.Piece.PieceID); ok && wire.Checksum(0, s.bytesOf(&p)) != p.Checksum {
 			a.damaged(s, p)
@@ -185,7 +187,7 @@ func (a *attachment) flushDeletes() {
 // mount offers a segment. Puts and leases of an earlier master are unknown to this one, so their key is replaced first.
 func (a *attachment) mount(s *Segment) {
 	cfg := &a.owner.cfg
-	info := protocol.MountInfo{Name: cfg.Name, Engine: cfg.Engine.Addr(), Disk: s.volume != nil, Size: uint64(len(s.memory))}
+	info := protocol.MountInfo{Name: cfg.Name, Engine: cfg.Engine.Addr(), Disk: s.volume != nil, Size: uint64(len(s.memory)), Drained: s.drained}
 	if info.Disk {
 		info.Size, info.Device = s.volume.Capacity(), s.volume.OnDevice()
 	} else if s.published {

@@ -23,6 +23,7 @@ type Segment struct {
 	key       transfer.Key
 	faults    prefault
 	published bool // a master has had the key
+	drained   bool
 
 	piecesMu sync.Mutex                  // fetches add pieces without the tier's lock
 	pieces   map[protocol.PieceID][]byte // encoded

@@ -87,6 +87,7 @@ const (
 	Revise                  // Segment, Number: remember this revision of the master's state; a disk stores it, and answers Revised
 	Outdated                // Segment: the disk is an older copy of itself, and is refused
 	Halted                  // Segment is refused, because the master's own state is an older copy
+	Drained                 // Segment: report that in every later Mount
 )
 
 // What an owner tells a master.
@@ -104,11 +105,12 @@ const (
 
 // MountInfo describes a segment to the master.
 type MountInfo struct {
-	Name   string
-	Engine string
-	Disk   bool
-	Size   uint64
-	Device bool // the disk is a block device; the ledger does not keep this
+	Name    string
+	Engine  string
+	Disk    bool
+	Size    uint64
+	Device  bool // the disk is a block device; the ledger does not keep this
+	Drained bool // the memory takes no new objects; the ledger does not keep this
 }
 
 // Message is a command to an owner, or its report. A frame has any number of them.
@@ -154,6 +156,7 @@ func (m *Message) Encode(e *codec.Encoder) {
 		e.Bool(m.Mount.Disk)
 		e.U64(m.Mount.Size)
 		e.Bool(m.Mount.Device)
+		e.Bool(m.Mount.Drained)
 		encodeKey(e, m.Key)
 		e.U64(m.Number)
 	case Revise, Revised:
@@ -185,13 +188,13 @@ func (m *Message) Decode(d *codec.Decoder) {
 	case Fetched:
 		m.Piece, m.Status = DecodePiece(d), Status(d.U8())
 	case Mount:
-		m.Pool, m.Mount, m.Key, m.Number = d.ID(), MountInfo{d.Text(), d.Text(), d.Bool(), d.U64(), d.Bool()}, decodeKey(d), d.U64()
+		m.Pool, m.Mount, m.Key, m.Number = d.ID(), MountInfo{d.Text(), d.Text(), d.Bool(), d.U64(), d.Bool(), d.Bool()}, decodeKey(d), d.U64()
 		d.Bad = d.Bad || len(m.Mount.Name) > MaxName || !m.Mount.Disk && m.Mount.Size > MaxSegment
 	case Fenced:
 		m.Key = decodeKey(d)
 	case Revise, Revised:
 		m.Number = d.U64()
-	case Busy, Outdated, Halted, Ready, Fence, Mounted, Unmount, Unmounted:
+	case Busy, Outdated, Halted, Drained, Ready, Fence, Mounted, Unmount, Unmounted:
 	default:
 		d.Bad = true
 	}

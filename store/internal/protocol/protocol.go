@@ -15,7 +15,7 @@ import (
 )
 
 // Version changes with every change of the messages. The two sides of a connection must have the same one.
-const Version = 3
+const Version = 4
 
 // Limits.
 const (

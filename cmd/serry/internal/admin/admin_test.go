@@ -173,6 +173,9 @@ func TestDrainJobs(t *testing.T) {
 	p.expect("GET /api/v1/drain_jobs/query"+job, 200, `"succeeded_units":3`)
 	p.await("GET /api/v1/segments/status?segment=one", "DRAINED")
 	p.expect("POST /api/v1/drain_jobs/cancel"+job, 409)
+	withoutJobs := New(p.master, loopback, "")
+	defer withoutJobs.Close()
+	require.Contains(t, call(withoutJobs, "GET /api/v1/segments/status?segment=one").Body.String(), "DRAINED")
 	require.NoError(t, first.Close())
 	for _, key := range []string{"a", "b", "c"} {
 		_, err := second.Get(t.Context(), key)

@@ -153,7 +153,7 @@ func (d *drains) start(j *job, targets []string) error {
 	return nil
 }
 
-// drained reports whether the latest job for a segment has succeeded.
+// drained reports whether the latest job for a closed segment has succeeded, or without a job whether the segment is empty.
 func (d *drains) drained(s *info.Segment) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -162,7 +162,7 @@ func (d *drains) drained(s *info.Segment) bool {
 			return j.state == succeeded
 		}
 	}
-	return false
+	return s.Copies == 0
 }
 
 // find returns a copy of the job that a request names.
