@@ -68,7 +68,7 @@ class _Lost(DistBackendError):
 
     @property
     def epoch(self) -> int:
-        """The version of the group without them."""
+        """The version of the group's membership after the lost ranks were removed."""
         return self.failure.epoch if self.failure else 0
 
 
