@@ -22,7 +22,7 @@ type Drain struct {
 	stuck    int // visits since anything could be done
 }
 
-// NewDrain closes the segments with the given names or IDs. Finish must follow if Step succeeds, and Cancel otherwise.
+// NewDrain closes the segments with the given names or IDs. Finish must follow at once if Step succeeds, and Cancel otherwise.
 func (c *Catalog) NewDrain(names, targets []string) (*Drain, error) {
 	d := &Drain{c: c, targets: targets}
 	for _, name := range names {
@@ -59,9 +59,7 @@ func (d *Drain) Cancel() { d.close(-1) }
 // Finish tells the owners, so that the segments stay closed under a later master.
 func (d *Drain) Finish() {
 	for _, s := range d.segments {
-		if d.c.Owners.find(s.number) == s {
-			d.c.Owners.send(s.owner, d.c.Owners.message(protocol.Drained, s))
-		}
+		d.c.Owners.send(s.owner, d.c.Owners.message(protocol.Drained, s))
 	}
 }
 
@@ -79,10 +77,14 @@ func (c *Catalog) named(names []string) (views []int, err error) {
 // Step starts some copies, and drops what has been copied.
 func (d *Drain) Step() (done bool, err error) {
 	only, err := d.c.named(d.targets)
+	if err != nil {
+		return true, err
+	}
 	left, incoming := 0, 0
 	for _, s := range d.segments {
-		if err != nil || d.c.Owners.find(s.number) != s {
-			continue
+		if d.c.Owners.find(s.number) != s {
+			return true, fmt.Errorf("%w: %q left the pool during the drain, so some objects may not have been moved; drain it again if it returns",
+				protocol.ErrNoSegment, s.Name)
 		}
 		for i := range s.lists {
 			l := &s.lists[i]
@@ -98,7 +100,7 @@ func (d *Drain) Step() (done bool, err error) {
 		}
 		incoming += s.incoming
 	}
-	if err == nil && left > 0 && d.stuck >= pins*left {
+	if left > 0 && d.stuck >= pins*left {
 		err = fmt.Errorf("%w for the only replica of %d stripes; add memory or a disk", protocol.ErrNoSpace, left)
 	}
 	return err != nil || left+incoming == 0, err

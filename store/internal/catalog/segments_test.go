@@ -95,3 +95,16 @@ func TestProofOfDeathCoversAConnectionThatHasNotEnded(t *testing.T) {
 	s.c.Owners.Detach(o.owner)
 	require.Empty(t, s.c.Overview().Segments)
 }
+
+func TestDrainFailsIfTheOwnerDisconnects(t *testing.T) {
+	s, o := withFullOwner(t, 10)
+	s.deliver(o, len(o.up.queue))
+	require.True(t, s.exists(0))
+	d, err := s.c.NewDrain([]string{o.name}, nil)
+	require.NoError(t, err)
+	s.disconnect(o)
+	done, err := d.Step()
+	require.True(t, done)
+	require.ErrorIs(t, err, protocol.ErrNoSegment)
+	require.ErrorContains(t, err, `"`+o.name+`"`)
+}

@@ -87,7 +87,7 @@ const (
 	Revise                  // Segment, Number: remember this revision of the master's state; a disk stores it, and answers Revised
 	Outdated                // Segment: the disk is an older copy of itself, and is refused
 	Halted                  // Segment is refused, because the master's own state is an older copy
-	Drained                 // Segment: report that in every later Mount
+	Drained                 // Segment has been drained: set MountInfo.Drained in every later Mount
 )
 
 // What an owner tells a master.
