@@ -331,21 +331,30 @@ def test_survivors_mask_a_rank_in_the_same_call(meeting, call):
 
 
 def retries(rank, size):
-    """Rank 1 is late, and all ranks then follow vLLM's instruction "retry". The second time it resets its mask before it gets an error."""
+    """Rank 1 is late, and all ranks then follow vLLM's instruction "retry". It resets its mask at a different point in each turn."""
+    from mooncake._ep_session import is_over
     from mooncake.ep import Buffer
 
     store = signal()
     buffer = Buffer.create_elastic(rank=rank, tcp_store_group=store, timeout_ms=50_000)
     buffer.update_memory_buffers(4, L)
     buffer.connect_ranks(range(3))
-    for turn in range(2):
+    for turn in "after the error", "after the eviction notice", "before the eviction notice":
         vllm_step(buffer, 0, [0, 1, 2])
         if rank == 1:
+            (session,) = buffer._sessions
+            if turn == "before the eviction notice":
+                buffer.clean_mask_buffer()
+            store.set(f"late {turn}", "")
             store.wait([f"masked {turn} {r}" for r in (0, 2)])
-            if turn == 0:
+            if turn == "after the eviction notice":
+                while not is_over(session.backend):  # the survivors do not wait for the notice to arrive
+                    time.sleep(0.01)
+            else:
                 with pytest.raises(serry.Evicted):
                     vllm_step(buffer, 1, [1])
         else:
+            store.wait([f"late {turn}"])
             buffer._session().buffer.set_timeout(1)  # only here, so that a slow start cannot exceed it
             vllm_step(buffer, 1, [0, 2])
             store.set(f"masked {turn} {rank}", "")
