@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -77,7 +78,7 @@ func TestFounderComesBack(t *testing.T) {
 // identityAt waits for a world at the rendezvous, and returns its identity and its part of the store.
 func identityAt(t *testing.T, ctx context.Context, st rendezvous.Store) (bootstrap.Identity, rendezvous.Store) {
 	t.Helper()
-	found, err := bootstrap.NewFinder(bootstrap.Config{Name: "world", Store: st, Rejoin: true}).Find(ctx, nil)
+	found, err := bootstrap.NewFinder(bootstrap.Config{Name: "world", Store: st, Rejoin: true, Log: slog.Default()}).Find(ctx, nil)
 	require.NoError(t, err)
 	return found.Identity, rendezvous.Prefix(st, fmt.Sprintf("serry/world/%x", found.World))
 }

@@ -119,6 +119,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 
 // open makes the mesh, the arena and the agent, and starts the loop. what names the step that failed.
 func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap.Target) (what string, err error) {
+	defer bootstrap.WarnOf(ctx, w.log, "still opening shared memory, listeners and RDMA ports; run serry doctor on this host")()
 	cfg, sizes := &w.cfg, arenaSizesOf(&w.cfg)
 	if cfg.Endpoint == nil {
 		cfg.Listen = t.ListenAddress(ctx, cfg.Listen, cfg.Via)

@@ -105,9 +105,26 @@ func (w *world) await(out fmt.Stringer, old []int, ranks ...int) (pids []int) {
 			return pids
 		}
 		if time.Now().After(end) {
-			w.t.Fatalf("ranks %v do not work together: %v\n%s", ranks, pids, tail(out.String()))
+			w.t.Fatalf("ranks %v do not work together: %v\n%s%s", ranks, pids, tail(out.String()), w.states(ranks))
 		}
 	}
+}
+
+// states describes the test's processes and what the ranks wrote last. A rank that prints nothing may be gone, stopped, or in
+// another world.
+func (w *world) states(ranks []int) string {
+	var b strings.Builder
+	all, _ := exec.Command("ps", "-Aww", "-o", "pid,stat,time,wchan,args").Output()
+	for line := range strings.Lines(string(all)) {
+		if strings.Contains(line, w.dir) {
+			b.WriteString(line)
+		}
+	}
+	for _, r := range ranks {
+		pid, step, active := w.rank(r)
+		fmt.Fprintf(&b, "rank %d: pid %d, step %d, active %s; ", r, pid, step, active)
+	}
+	return b.String()
 }
 
 // tail is what was printed, without the steps.

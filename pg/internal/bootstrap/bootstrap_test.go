@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -38,12 +39,31 @@ func TestFoundedOnce(t *testing.T) {
 // TestNobodyKnowsTheWorld: a replacement never begins a world, also at a rendezvous that is empty.
 func TestNobodyKnowsTheWorld(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := NewFinder(Config{Rejoin: true, Size: 3, Store: rendezvous.NewMem()})
+		f := NewFinder(Config{Rejoin: true, Size: 3, Store: rendezvous.NewMem(), Log: slog.New(slog.DiscardHandler)})
 		begin := time.Now()
 		_, err := f.Find(t.Context(), nil)
 		require.ErrorIs(t, err, errs.ErrAllGone)
 		require.ErrorContains(t, err, "start all ranks again, without SERRY_REJOIN")
 		require.Equal(t, unknownFor, time.Since(begin))
+	})
+}
+
+// stoppedStore is a rendezvous whose server has stopped after the handshake.
+type stoppedStore struct{ rendezvous.Store }
+
+func (stoppedStore) CompareAndSet(ctx context.Context, _ string, _, _ []byte) ([]byte, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func TestSlowLookupIsLogged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out strings.Builder
+		ctx, cancel := context.WithTimeout(t.Context(), 2*warnEvery+time.Second)
+		defer cancel()
+		_, err := NewFinder(Config{Size: 3, Store: stoppedStore{}, Log: slog.New(slog.NewTextHandler(&out, nil))}).Find(ctx, nil)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, 2, strings.Count(out.String(), "still looking up the world"))
 	})
 }
 

@@ -109,6 +109,7 @@ type Target struct {
 
 // Find returns the world to join. over is Restart.Over of the attempt before.
 func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
+	defer WarnOf(ctx, f.cfg.Log, "still looking up the world; check that the rendezvous, and the witness if there is one, are running")()
 	id, addrs, founds, err := f.discover(ctx, over)
 	if err != nil {
 		return nil, err

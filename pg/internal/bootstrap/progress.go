@@ -15,6 +15,27 @@ const warnEvery = 5 * time.Second
 
 // Warn logs what a rank waits for, until done is called.
 func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done func()) {
+	return repeat(ctx, func(ctx context.Context, after time.Duration) {
+		if !t.Founds {
+			log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
+		} else if missing := t.absent(ctx, rank); ctx.Err() != nil {
+			return
+		} else if len(missing) > 1 || missing[0] != rank {
+			log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
+		} else {
+			log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
+		}
+	})
+}
+
+// WarnOf logs a message about a slow step that comes before this rank registers, until done is called. The other ranks can only
+// report that it is missing.
+func WarnOf(ctx context.Context, log *slog.Logger, message string) (done func()) {
+	return repeat(ctx, func(_ context.Context, after time.Duration) { log.Warn(message, "after", after) })
+}
+
+// repeat calls warn at intervals of warnEvery, until done is called.
+func repeat(ctx context.Context, warn func(ctx context.Context, after time.Duration)) (done func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	begin, gone := time.Now(), make(chan struct{})
 	go func() {
@@ -28,16 +49,7 @@ func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done fun
 				return
 			case <-tick.C:
 			}
-			after := time.Since(begin).Round(time.Second)
-			if !t.Founds {
-				log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
-			} else if missing := t.absent(ctx, rank); ctx.Err() != nil {
-				return
-			} else if len(missing) > 1 || missing[0] != rank {
-				log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
-			} else {
-				log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
-			}
+			warn(ctx, time.Since(begin).Round(time.Second))
 		}
 	}()
 	return func() { cancel(); <-gone } // nobody uses the store after the Join
