@@ -76,7 +76,7 @@ func (c *Comm) Blocks() *Blocks { return &c.paths.staging.blocks }
 
 // Lend tells the pool that peers will read b in this exchange. It may be called only from Fill.
 func (x *Blocks) Lend(b *blocks.Block) {
-	b.Loan = blocks.Loan{Version: x.op.Ver, Seq: x.op.Seq, Slot: x.op.slot, Provisional: x.op.Provisional}
+	b.Loan = blocks.Loan{Epoch: x.op.Ver.Epoch, Seq: x.op.Seq, Slot: x.op.slot, Provisional: x.op.Provisional}
 }
 
 // Attach lets the ranks of other hosts read b, a part of a lent block, in this exchange. It may be called only from Fill, and an
@@ -139,23 +139,32 @@ func (r readers) Now() time.Duration { return r.c.mem.Now() }
 // the operation. Ranks that a new version has dropped are not waited for. They check the slot's stamp after they have
 // read (common.still), so clearing the stamp fences them.
 func (r readers) EndLoan(l *blocks.Loan) bool {
-	c, v := r.c, l.Version.(*Version)
-	now := c.cur.Load()
-	if cut, over := v.cut(); !over || l.Seq <= cut {
-		if c.own.done.Load() < l.Seq {
-			return false
-		}
-		for _, p := range v.locals {
-			if a := p.area.Load(); !l.Provisional && now.peers[p.Rank] == p && (a == nil || a.done.Load() < l.Seq) {
-				return false
-			}
-		}
+	c := r.c
+	v, now := c.versionOf(l.Epoch), c.cur.Load()
+	if v != nil && !r.finished(l, v, now) { // every survivor has left a forgotten version behind
+		return false
 	}
 	if now != v || v.next.Load() != nil {
 		pub := c.own.slots[l.Slot].pub
-		if w := pub.Load(); w>>stampShift == stampOf(v.Epoch, l.Seq) {
+		if w := pub.Load(); w>>stampShift == stampOf(l.Epoch, l.Seq) {
 			pub.CompareAndSwap(w, 0)
 			pub.Load() // orders the swap before the caller's plain stores, as in reopen
+		}
+	}
+	return true
+}
+
+// finished reports whether the operation of a loan in version v was undone, or completed by all its readers that now still has.
+func (r readers) finished(l *blocks.Loan, v, now *Version) bool {
+	if cut, over := v.cut(); over && l.Seq > cut {
+		return true
+	}
+	if r.c.own.done.Load() < l.Seq {
+		return false
+	}
+	for _, p := range v.locals {
+		if a := p.area.Load(); !l.Provisional && now.peers[p.Rank] == p && (a == nil || a.done.Load() < l.Seq) {
+			return false
 		}
 	}
 	return true

@@ -90,6 +90,15 @@ func (v *Version) Retracts(seq uint64) bool {
 	return seq > v.From || over && seq > cut
 }
 
+// versionOf returns the version of an epoch, or nil if trim has forgotten it.
+func (c *common) versionOf(epoch uint64) *Version {
+	v := c.first.Load()
+	for v != nil && v.Epoch != epoch {
+		v = v.next.Load()
+	}
+	return v
+}
+
 // Config makes a Comm.
 type Config struct {
 	Group  uint64
@@ -281,30 +290,35 @@ func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Versio
 	return v
 }
 
-// trim forgets versions that every member has left behind. With the last of them goes the memory of the dead.
+// trim forgets the versions that no survivor needs. The memory of a dead rank goes with the last version that had it.
 func (c *Comm) trim() {
-	for {
-		v := c.first.Load()
-		n := v.next.Load()
-		if n == nil || c.own.done.Load() < n.From {
-			return
-		}
-		for r, p := range n.peers {
-			if p == nil || r == c.cfg.Rank {
-				continue
-			}
-			done := p.done.Load()
-			if p.Arena != nil {
-				if a, _ := c.bind(p); a != nil {
-					done = a.done.Load()
-				}
-			}
-			if done < n.From {
-				return
-			}
-		}
-		c.first.CompareAndSwap(v, n)
+	for v := c.first.Load(); c.leftBehind(v); v = c.first.Load() {
+		c.first.CompareAndSwap(v, v.next.Load())
 	}
+}
+
+// leftBehind reports whether v is over, and all its members that are still in the group have completed its last operation. The others
+// are not waited for: their progress has stopped, and this rank no longer answers them.
+func (c *Comm) leftBehind(v *Version) bool {
+	cut, over := v.cut()
+	if !over || c.own.done.Load() < cut {
+		return false
+	}
+	for r, p := range c.cur.Load().peers {
+		if p == nil || p != v.peers[r] || r == c.cfg.Rank {
+			continue
+		}
+		done := p.done.Load()
+		if p.Arena != nil {
+			if a, _ := c.bind(p); a != nil {
+				done = a.done.Load()
+			}
+		}
+		if done < cut {
+			return false
+		}
+	}
+	return true
 }
 
 // rearm makes the host's word "nothing decided after the cut" of version v, unless it is there already or further, or is

@@ -84,10 +84,8 @@ func (fw *forwarder) answer(to int, f *device.Frame) {
 	out.Kind, out.Tag, out.Phase = wire.KindForward, uint32(r), f.Phase
 	out.Version, out.Seq, out.Total = f.Version, f.Seq, uint64(len(b))
 	out.CallDigest = h.digest
-	for w := fw.first.Load(); w != nil; w = w.next.Load() {
-		if w.Epoch == f.Version {
-			out.SetDigest = w.digest
-		}
+	if w := fw.versionOf(f.Version); w != nil {
+		out.SetDigest = w.digest
 	}
 	fw.outbox.send(dst, &out)
 }

@@ -14,12 +14,7 @@ import (
 // their call. Of an operation that a cut has decided it is those who may hold what a lost member
 // owed; an operation that a cut has undone, here or soon, misses nobody.
 func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
-	o := &Op{Seq: seq, Phase: phase, slot: c.slotOf(seq, phase)}
-	for v := c.first.Load(); v != nil; v = v.next.Load() {
-		if v.Epoch == epoch {
-			o.Ver = v
-		}
-	}
+	o := &Op{Seq: seq, Phase: phase, slot: c.slotOf(seq, phase), Ver: c.versionOf(epoch)}
 	if o.Ver == nil {
 		return s
 	}

@@ -12,10 +12,6 @@ const (
 	quietFor  = 10 * time.Millisecond  // after an operation, until those who retain it are told
 	tidyEvery = 250 * time.Millisecond // while something is kept, for others or to be used again
 	oweEvery  = time.Millisecond       // while a link has no room for a credit
-
-	// collectAfter is how long after a loss the garbage collector is run. It unmaps the dead rank's shared memory, which may
-	// be gigabytes, and a program that allocates nothing would not run it for minutes.
-	collectAfter = time.Second
 )
 
 // Idle implements agent.Host. 10 ms after an operation those who retain it are told; versions that every member has left
@@ -60,12 +56,11 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 			w.oweAt = now + oweEvery
 		}
 	}
-	if w.collectAt != 0 && now >= w.collectAt {
-		w.collectAt = 0
+	if w.unmap.due(now) {
 		w.tidy()
 		w.ground.Go(runtime.GC)
 	}
-	for _, t := range []time.Duration{w.ackAt, w.tidyAt, w.oweAt, w.collectAt} {
+	for _, t := range []time.Duration{w.ackAt, w.tidyAt, w.oweAt, w.unmap.at} {
 		if t != 0 && (next == 0 || t < next) {
 			next = t
 		}

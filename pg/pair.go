@@ -38,7 +38,8 @@ type Exchange struct {
 type Pair struct {
 	g         *Group
 	w         *Work
-	ver       *collectives.Version
+	active    Set
+	epoch     uint64
 	half      collectives.Op // the dispatch half; w.op is combine
 	taken     bool
 	combining bool
@@ -85,7 +86,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	}
 	g.seq++
 	g.issued.Store(g.seq)
-	p.ver = first.Ver
+	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
 	w := p.w
 	w.pair, w.started = p, 0
 	w.trace = g.track.Issue()
@@ -145,7 +146,7 @@ func (p *Pair) publish() bool {
 }
 
 // Active is the set (slots of the world) and version that the pair runs with, fixed when it started.
-func (p *Pair) Active() (Set, uint64) { return p.ver.Active, p.ver.Epoch }
+func (p *Pair) Active() (Set, uint64) { return p.active, p.epoch }
 
 // Dispatched waits until all active ranks have dispatched, and takes what is for us.
 func (p *Pair) Dispatched(ctx context.Context) error {
@@ -210,7 +211,7 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 		return p.end(ctx, err)
 	}
 	p.w.op.Call, p.w.op.Phase = p.exchange(1, x), 1
-	if err := g.comm.Start(&p.w.op, p.half.Seq, p.ver); err != nil {
+	if err := g.comm.Start(&p.w.op, p.half.Seq, p.half.Ver); err != nil {
 		return err
 	}
 	p.combining, p.pubbed, p.w.started = true, false, 0
@@ -250,7 +251,6 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 	err := g.until(ctx, func() bool { return p.step(&p.w.op, len(g.queue) > 0 && g.queue[0] == p.w) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	if err = p.end(ctx, err); err == nil {
-		p.ver, p.half.Ver, p.w.op.Ver = nil, nil, nil // the memory of its dead
 		g.pairs = append(g.pairs, p)
 	}
 	return res, err

@@ -119,8 +119,9 @@ func (w *Work) finish(err error) {
 	w.op.End()
 	if w.pair != nil {
 		w.pair.half.End()
+		w.pair.half.Ver = nil
 	}
-	if w.async {
+	if w.async || w.pair != nil {
 		w.op.Ver = nil // with it goes the memory of its dead
 	}
 	w.over()

@@ -92,7 +92,7 @@ type World struct {
 	owes      atomic.Bool   // a link had no room to say what is to be said about messages
 	oweAt     time.Duration // when to say it again; 0: nothing to say
 	quitAt    time.Duration // when this rank last quit a group; 0: never
-	collectAt time.Duration // when to unmap the memory of dead ranks; 0: none has died
+	unmap     unmapTimer
 }
 
 // Joined says how this process came in.
@@ -385,8 +385,8 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	for _, m := range in.Lost {
-		if p := w.members[m.ID]; w.mesh != nil && p != nil && p.Arena() != nil {
-			w.collectAt = w.ground.Now() + collectAfter
+		if p, ok := w.members[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
+			w.unmap.add(p, w.ground.Now())
 		}
 		delete(w.members, m.ID)
 	}

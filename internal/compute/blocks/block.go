@@ -34,9 +34,9 @@ const (
 
 // Loan names the operation in which peers were told to read a block.
 type Loan struct {
-	Version any // of the group; nil if the block was not lent
-	Seq     uint64
-	Slot    int
+	Epoch uint64 // of the group's version; 0 if the block was not lent
+	Seq   uint64
+	Slot  int
 	// Provisional marks the dispatch half of a pair. Every peer has read it by the time the pair completes here.
 	Provisional bool
 }

@@ -108,15 +108,14 @@ func (p *Pool) Drain() bool {
 	return len(p.idle) == 0
 }
 
-// Tidy ends the loans that are over, because a loan keeps the memory of dead ranks mapped, and continues a Drain. It does
-// not block, and reports whether it has to be called again.
+// Tidy ends the loans that are over, and continues a Drain. It does not block, and reports whether it has to be called again.
 func (p *Pool) Tidy() bool {
 	if !p.mu.TryLock() {
 		return true
 	}
 	defer p.mu.Unlock()
 	p.free(func(b *Block) bool { return p.unread(b) && p.draining }, true)
-	return slices.ContainsFunc(p.idle, func(b *Block) bool { return b.Loan.Version != nil })
+	return slices.ContainsFunc(p.idle, func(b *Block) bool { return b.Loan.Epoch != 0 })
 }
 
 // Close frees all idle blocks, and the others when they are put back. No peer may read any of them.
@@ -137,10 +136,10 @@ func (p *Pool) Locked() bool {
 }
 
 func (p *Pool) unread(b *Block) bool {
-	if b.Loan.Version != nil && (p.closed || p.readers.EndLoan(&b.Loan)) {
+	if b.Loan.Epoch != 0 && (p.closed || p.readers.EndLoan(&b.Loan)) {
 		b.Loan = Loan{}
 	}
-	return b.Loan.Version == nil
+	return b.Loan.Epoch == 0
 }
 
 // free gives the chosen idle blocks back to the space. If the caller is in a hurry, another goroutine frees the large ones.

@@ -68,7 +68,7 @@ func alloc(t *testing.T, p *Pool, n int) *Block {
 func TestABlockIsReusedOnlyAfterItsLoan(t *testing.T) {
 	f, p := newFake()
 	first := alloc(t, p, chunkBytes)
-	first.Loan = Loan{Version: 1, Seq: 7}
+	first.Loan = Loan{Epoch: 1, Seq: 7}
 	p.Put(first)
 	require.NotSame(t, first, alloc(t, p, chunkBytes))
 	require.False(t, p.Drain())
