@@ -71,10 +71,11 @@ type Refuser interface{ Refused(p *Peer, why error) }
 type Handler interface {
 	// Frame is a frame of kind >= wire.KindControl from p. The payload is valid during the call.
 	Frame(p *Peer, f *device.Frame)
-	// Died is proof that a process is gone for good: the kernel's, for one of this host (robust futex, pidfd), or its own
-	// word when it closed its Mesh. All frames that it sent to us before have been delivered, as far as they had come.
+	// Died is proof that a process is gone for good: the kernel's, for one of this host (robust futex, pidfd), its own
+	// word when it closed its Mesh, or its launcher's. All frames that it sent to us before have been delivered, as far as they had come.
 	Died(p *Peer)
-	// Silent says that a process of another host has not been heard for HeartbeatLimit; Heard takes it back.
+	// Silent says that a process of another host has not been heard for HeartbeatLimit, or that its link has stalled (Peer.Health).
+	// Heard takes it back.
 	Silent(p *Peer)
 	Heard(p *Peer)
 	// Linked tells of a new peer, dialled or accepted.

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// beat is the liveness of peers of other hosts: a counter goes to each every HeartbeatEvery, any frame counts as heard,
+// beat is the liveness of peers of other hosts: a counter goes to each every HeartbeatEvery, any byte counts as heard,
 // and silence for HeartbeatLimit is reported. Time in which the loop itself did not run counts for nobody: a starved
 // observer distrusts itself (Lifeguard's local health).
 type beat struct {
@@ -56,16 +56,23 @@ func (b *beat) late(l *loop, now time.Duration) {
 	}
 	if d := now - b.next; d > l.m.cfg.HeartbeatEvery {
 		for _, p := range l.far {
-			p.heard = min(p.heard+d, now)
+			p.excuse(d, now)
 		}
 		b.next = now
 	}
 }
 
+// heard records a whole frame.
 func (b *beat) heard(l *loop, p *Peer) {
-	p.heard = b.now
-	if p.silent.Load() {
+	p.onFrame(b.now)
+	b.revive(l, p)
+}
+
+// revive takes a Silent back, after a sign of life.
+func (b *beat) revive(l *loop, p *Peer) {
+	if p.silent.Load() && !p.stalled(b.now) {
 		p.silent.Store(false)
+		l.stirred = true
 		l.h.Heard(p)
 	}
 }
@@ -101,21 +108,31 @@ func (b *beat) run(l *loop) {
 		case p.base.Down() == nil:
 			_ = p.link.Send(&device.Frame{Header: wire.Header{Kind: wire.KindHeartbeat, Seq: b.n, World: l.m.cfg.World}})
 		}
-		if p.silent.Load() {
-			continue
+		if round {
+			l.tendLifeline(p, now)
 		}
-		if limit := p.heard + l.m.cfg.HeartbeatLimit; b.now <= limit {
-			b.next = min(b.next, limit+1) // not only with the next round
-		} else {
-			p.silent.Store(true)
-			b.mute.add(p.name, now, l.m.cfg.HeartbeatEvery)
-			l.h.Silent(p)
-			if !p.over.Load() && p.base.Err() == nil {
-				// This connection may let nothing through long after the way is open again.
-				_, _ = p.base.Reset()
-				l.lost(p)
-			}
-		}
+		b.judge(l, p)
 	}
 	b.mute.tell(l.m.log, now, l.m.cfg.HeartbeatLimit, false)
+}
+
+// judge reports a peer that has fallen silent, and replaces a connection on which nothing arrives: after an outage, TCP may wait
+// much longer for its next retransmission.
+func (b *beat) judge(l *loop, p *Peer) {
+	if p.endPeriod(b.now) && b.now-p.since > p.limit/2 {
+		defer l.reconnect(p)
+	}
+	switch {
+	case p.silent.Load():
+		return
+	case p.stalled(b.now):
+		l.m.log.Warn("the link to a rank passes heartbeats but no data; check that the MTU is the same along its path", "peer", p.name, "at", p.a.TCP)
+	case p.mute(b.now):
+		b.mute.add(p.name, b.now, l.m.cfg.HeartbeatEvery)
+	default:
+		b.next = min(b.next, p.heard+p.limit+1) // not only with the next round
+		return
+	}
+	p.silent.Store(true)
+	l.h.Silent(p)
 }

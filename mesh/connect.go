@@ -39,7 +39,7 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 			}
 		}
 		if mine {
-			p, err = m.dial(ctx, a, nil)
+			p, err = m.dial(ctx, a)
 			changed = m.end(a.Nonce)
 			m.wg.Done()
 			if err == nil {

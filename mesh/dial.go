@@ -2,36 +2,21 @@ package mesh
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
-	"slices"
-	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// dial makes one connection, and the peer if again is nil.
-func (m *Mesh) dial(ctx context.Context, a *Address, again *Peer) (*Peer, error) {
+// dial makes the first connection to a process, and its peer.
+func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
-	if again != nil {
-		if again.share {
-			c, err := m.dialUnix(ctx, a)
-			if err != nil {
-				return nil, err
-			}
-			return m.dialled(ctx, c, a, forAgain, again, nil, noWatcher, "")
-		}
-		c, err := m.dialTCP(ctx, a)
-		if err != nil {
-			return nil, err
-		}
-		return m.dialled(ctx, c, a, forAgain, again, nil, noWatcher, "")
-	}
 	why := fmt.Sprintf("another host (%s)", a.Hostname)
 	var mem *foreign
 	given := noWatcher
@@ -265,6 +250,9 @@ func (m *Mesh) accepted(s *peernet.Stream) (err error) {
 	if s.Kind == forStatus {
 		return m.answer(s)
 	}
+	if s.Kind == forExit {
+		return m.acceptExit(s)
+	}
 	t, err := newTalk(s)
 	if err != nil {
 		return err
@@ -283,6 +271,8 @@ func (m *Mesh) accepted(s *peernet.Stream) (err error) {
 		return err
 	case p == forRail && !unix:
 		return m.acceptRail(t)
+	case p == forLifeline && !unix:
+		return m.acceptLifeline(t)
 	case p == forWords && unix:
 		return m.acceptWords(t)
 	case p == forMemory && unix, p == forLink && unix:
@@ -365,13 +355,21 @@ func (m *Mesh) acceptMemory(t *talk, mem *foreign, given uint32) error {
 // as here, or that was long ago.
 var errUnknown error = &RefusedError{Text: "mesh: there is no such link", forgot: true, unsure: true}
 
+// eviction is a forgotten process, and the reason that Peer.Evict was given.
+type eviction struct {
+	nonce Nonce
+	why   string
+}
+
 // keepForgotten is how many forgotten processes are remembered.
 const keepForgotten = 1024
 
 // stranger is why a process that is no peer does not get its link back; mu is held.
 func (m *Mesh) stranger(n Nonce) error {
-	if slices.Contains(m.forgot, n) {
-		return forgotten("process %x was evicted", n)
+	for _, e := range m.forgot {
+		if e.nonce == n {
+			return forgotten("%s", cmp.Or(e.why, fmt.Sprintf("process %x was evicted", n)))
+		}
 	}
 	return errUnknown
 }
@@ -403,7 +401,7 @@ func (m *Mesh) welcome(why purpose, from Nonce) error {
 	if p != nil && p.over.Load() {
 		return forgotten("process %x is considered dead", from)
 	}
-	if p == nil && why == forAgain {
+	if p == nil && (why == forAgain || why == forLifeline) {
 		return m.stranger(from)
 	}
 	if p != nil && p.base.Err() != nil {
@@ -414,70 +412,8 @@ func (m *Mesh) welcome(why purpose, from Nonce) error {
 	}
 	since, mine := m.dialing[from]
 	mine = mine && time.Since(since) < time.Second || why == forStream && p != nil && p.restriping.Load() != nil
-	if mine && why != forWords && bytes.Compare(m.nonce[:], from[:]) < 0 {
+	if mine && why != forWords && why != forLifeline && bytes.Compare(m.nonce[:], from[:]) < 0 {
 		return errBusy
 	}
 	return nil
-}
-
-// redialTime is short: across a cut cable a fresh attempt every second is back sooner than one that backs off. A peer that
-// accepts the connection and then is slow gets twice as long each time, or it would never be reached.
-const redialTime = time.Second
-
-// refusedTime is how long a peer may refuse without our giving up, unless it says that it has forgotten us: it may have
-// missed the end of the first handshake, and be about to dial.
-const refusedTime = 3 * time.Second
-
-// redial brings a lost connection back, until it is there, from whichever side, or the peer is over.
-func (m *Mesh) redial(p *Peer, first time.Duration) {
-	var lost error
-	start, limit := time.Now(), redialTime
-	defer func() { m.lp.do(func() { m.lp.redialled(p, lost) }) }()
-	for wait := first; ; wait = min(max(2*wait, 10*time.Millisecond), 500*time.Millisecond) {
-		select {
-		case <-time.After(wait):
-		case <-m.ctx.Done():
-			return
-		}
-		if p.over.Load() || p.base.Down() == nil {
-			return
-		}
-		if !m.reserve(p.nonce) {
-			continue
-		}
-		if p.base.Down() == nil { // by who had the reservation
-			m.end(p.nonce)
-			return
-		}
-		ctx, cancel := context.WithTimeout(m.ctx, limit)
-		began := time.Now()
-		_, err := m.dial(ctx, p.a, p)
-		cancel()
-		if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
-			limit = redialTime
-		} else if time.Since(began) >= limit {
-			limit = min(2*limit, handshakeTime)
-		}
-		m.end(p.nonce)
-		if err == nil {
-			// The loop attaches it next; if it fails again, the loop dials again.
-			return
-		}
-		var r *RefusedError
-		if errors.As(err, &r) && (r.forgot && !r.unsure || time.Since(start) > refusedTime) || p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
-			lost = err
-			return
-		}
-	}
-}
-
-// reserve makes the dialling of a peer the caller's until end, unless somebody is at it.
-func (m *Mesh) reserve(n Nonce) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	_, other := m.dialing[n]
-	if !other {
-		m.dialing[n] = time.Now()
-	}
-	return !other
 }

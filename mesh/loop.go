@@ -308,7 +308,7 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 	}
 	if !p.started {
 		p.started = true
-		p.heard = l.m.Now()
+		p.liveness = liveness{limit: l.m.cfg.HeartbeatLimit, heard: p.since, data: p.since}
 		if p.mem != nil {
 			l.startWatch(p)
 		} else {
@@ -378,9 +378,14 @@ func (l *loop) poll(p *Peer) {
 	}
 	var err error
 	if l.brief && p.link == p.base {
-		_, err = p.base.PollBriefly(p.onFrame)
+		_, err = p.base.PollBriefly(p.deliver)
 	} else {
-		_, err = p.link.Poll(p.onFrame)
+		_, err = p.link.Poll(p.deliver)
+	}
+	if in, _ := p.base.Bytes(); in != p.bytesIn && p.mem == nil && p.link == p.base && !p.over.Load() {
+		p.bytesIn = in
+		p.onData(l.beat.now)
+		l.beat.revive(l, p)
 	}
 	switch {
 	case p.over.Load(): // a frame made the handler forget it
@@ -405,7 +410,7 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 	if p.bye || p.gone.Load() {
 		return
 	}
-	l.stirred = l.stirred || p.silent.Load() || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
+	l.stirred = l.stirred || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
 	if f.Kind >= wire.KindData {
 		p.rail.want()
 	}
@@ -428,6 +433,14 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 // opBye marks the last frame of a process that closes its mesh.
 const opBye = 1
 
+// reconnect gives up the connection of a link, if it has one, and dials another.
+func (l *loop) reconnect(p *Peer) {
+	if !p.over.Load() && p.base.Down() == nil {
+		_, _ = p.base.Reset()
+		l.lost(p)
+	}
+}
+
 // lost looks at a link without a connection: the process is dead, or somebody has to dial.
 func (l *loop) lost(p *Peer) {
 	if p.over.Load() {
@@ -435,6 +448,10 @@ func (l *loop) lost(p *Peer) {
 	}
 	if p.mem != nil && p.mem.gone() {
 		l.died(p, DeathUnplugged)
+		return
+	}
+	if p.exited && p.base.Down() != nil {
+		l.died(p, DeathReported)
 		return
 	}
 	if p.base.Down() != nil {
@@ -491,7 +508,7 @@ func (l *loop) died(p *Peer, why Death) {
 		l.wake() // for the other links
 	}
 	for range 8 {
-		if n, err := p.link.Poll(p.onFrame); n == 0 || err != nil || p.over.Load() {
+		if n, err := p.link.Poll(p.deliver); n == 0 || err != nil || p.over.Load() {
 			break
 		}
 	}
@@ -517,6 +534,7 @@ func (l *loop) unwatch(p *Peer) {
 
 func (l *loop) unlink(p *Peer) {
 	delete(l.byID, p.id)
+	p.lifelines.close()
 	p.rail.conn.Store(nil)
 	for i, q := range l.far {
 		if q == p {

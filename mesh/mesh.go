@@ -61,7 +61,7 @@ type Mesh struct {
 	peers   map[Nonce]*Peer
 	pending map[Nonce]pendingMemory
 	dialing map[Nonce]time.Time // since when
-	forgot  []Nonce             // the last that were forgotten: they are told so at once when they come again
+	forgot  []eviction          // the last that were forgotten: they are told so at once when they come again
 	changed chan struct{}       // closed, and made anew, when peers or dialing change
 }
 
@@ -190,7 +190,7 @@ func privateEndpoint(ctx context.Context, cfg *Config) (*peernet.Endpoint, error
 
 func (m *Mesh) channelConfig() peernet.ChannelConfig {
 	streams := map[purpose]func(*peernet.Stream){}
-	for why := forLink; why <= forRail; why++ {
+	for why := forLink; why <= forExit; why++ {
 		streams[why] = m.serve
 	}
 	return peernet.ChannelConfig{

@@ -48,17 +48,20 @@ type Peer struct {
 	restriping atomic.Pointer[context.CancelFunc] // while we dial another number of streams, or a rail
 
 	// of the loop
-	started bool
-	heard   time.Duration
-	epoch   int  // of the connection that the epoll knows
-	epWrite bool // and whether for writing
-	onFrame func(*device.Frame)
-	bye     bool
-	failed  bool          // the link gave a final error
-	busy    bool          // a redial is running
-	since   time.Duration // when it was attached last
-	route   tcp.Route
-	streams tcp.Streams
+	liveness
+	lifelines lifelines
+	bytesIn   int64 // at the last poll
+	exited    bool  // its launcher says so
+	started   bool
+	epoch     int  // of the connection that the epoll knows
+	epWrite   bool // and whether for writing
+	deliver   func(*device.Frame)
+	bye       bool
+	failed    bool          // the link gave a final error
+	busy      bool          // a redial is running
+	since     time.Duration // when it was attached last
+	route     tcp.Route
+	streams   tcp.Streams
 
 	release sync.Once
 	hands   int                // handshakes that are to give it a connection; of Mesh.mu
@@ -136,11 +139,13 @@ const (
 	DeathUnplugged                  // its connection broke, and then its pidfd said so
 	DeathClosed                     // it has closed its mesh
 	DeathUnheard                    // it does not listen any more
+	DeathReported                   // its launcher has seen it exit
 )
 
 func (d Death) String() string {
 	return [...]string{"alive", "the kernel has marked its death", "its pidfd says so",
-		"its connection broke, and the kernel says that it is dead", "it has closed its mesh", "nobody listens for it any more"}[d]
+		"its connection broke, and the kernel says that it is dead", "it has closed its mesh", "nobody listens for it any more",
+		"its launcher has seen it exit"}[d]
 }
 
 // Death is how its death was noticed; 0: it was not.
@@ -151,20 +156,23 @@ func (p *Peer) Silent() bool { return p.silent.Load() }
 
 // Forget closes the link and stops watching: a view has dropped the process, and nothing of it counts any more. Its
 // memory stays mapped as long as the Peer is reachable.
-func (p *Peer) Forget() {
+func (p *Peer) Forget() { p.Evict("") }
+
+// Evict is Forget with a reason, which the process is told if it connects again.
+func (p *Peer) Evict(why string) {
 	if p.gone.Swap(true) {
 		return
 	}
-	p.over.Store(true)
 	m := p.m
 	m.mu.Lock()
+	p.over.Store(true)
 	if m.peers[p.nonce] == p {
 		delete(m.peers, p.nonce)
 	}
 	if len(m.forgot) == keepForgotten {
 		m.forgot = slices.Delete(m.forgot, 0, 1)
 	}
-	m.forgot = append(m.forgot, p.nonce)
+	m.forgot = append(m.forgot, eviction{p.nonce, why})
 	m.mu.Unlock()
 	p.base.Fail(fmt.Errorf("%w: %s was evicted", device.ErrClosed, p.name))
 	p.closeRemote()
@@ -212,7 +220,7 @@ func (m *Mesh) newPeer(t *talk, mem *foreign, given uint32, why string) *Peer {
 	if m.cfg.Wrap != nil {
 		p.link = m.cfg.Wrap(p.base)
 	}
-	p.onFrame = func(f *device.Frame) { m.lp.frame(p, f) }
+	p.deliver = func(f *device.Frame) { m.lp.frame(p, f) }
 	if mem != nil {
 		runtime.AddCleanup(p, func(mem *foreign) { mem.close() }, mem)
 	}

@@ -75,7 +75,6 @@ func (l *loop) listen(p *Peer) {
 	}
 	heard, ended := c.listen()
 	if heard && p.mem == nil && !p.over.Load() {
-		l.stirred = l.stirred || p.silent.Load()
 		l.beat.heard(l, p)
 	}
 	if ended {

@@ -25,20 +25,23 @@ const (
 	msgMemory = peernet.FirstCustomMessage + iota
 	msgReady
 	msgRail
+	msgExit
 )
 
 // What a connection is for.
 type purpose = peernet.Kind
 
 const (
-	forLink   purpose = 1 // a link, and on a unix socket the memory before it
-	forMemory purpose = 2 // memory only: the link is another connection
-	forAgain  purpose = 3 // the next connection of a link that exists
-	forWords  purpose = 4 // the host's shared words, which the dialler has
-	forData   purpose = 5 // a link by TCP, after forMemory
-	forStatus purpose = 6 // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
-	forStream purpose = 7 // a further stream for the forAgain that follows
-	forRail   purpose = 8 // the next connection of a link that exists, over RDMA (rail.go)
+	forLink     purpose = 1  // a link, and on a unix socket the memory before it
+	forMemory   purpose = 2  // memory only: the link is another connection
+	forAgain    purpose = 3  // the next connection of a link that exists
+	forWords    purpose = 4  // the host's shared words, which the dialler has
+	forData     purpose = 5  // a link by TCP, after forMemory
+	forStatus   purpose = 6  // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
+	forStream   purpose = 7  // a further stream for the forAgain that follows
+	forRail     purpose = 8  // the next connection of a link that exists, over RDMA (rail.go)
+	forLifeline purpose = 9  // heartbeats that do not wait behind the link's data (lifeline.go)
+	forExit     purpose = 10 // no link: a launcher reports that a process has exited (exit.go)
 )
 
 const handshakeTime = peernet.HandshakeTime

@@ -24,11 +24,12 @@ const (
 	NoWord                       // it gave no answer to a change of the view
 	Replaced                     // a new incarnation asks for its slot
 	Told                         // a view came without it, and this process does not know why
+	Launcher                     // the launcher of another host has seen it exit
 	numCauses
 )
 
 var causeNames = [numCauses]string{RobustFutex: "robust_futex", Pidfd: "pidfd", EOF: "eof", Goodbye: "goodbye", Heartbeat: "heartbeat",
-	Voucher: "voucher", Deadline: "deadline", Unreachable: "unreachable", NoWord: "no_word", Replaced: "replaced", Told: "told"}
+	Voucher: "voucher", Deadline: "deadline", Unreachable: "unreachable", NoWord: "no_word", Replaced: "replaced", Told: "told", Launcher: "launcher"}
 
 func (c Cause) String() string {
 	if c > 0 && c < numCauses {

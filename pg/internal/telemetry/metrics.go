@@ -209,7 +209,7 @@ type watched struct {
 
 var deaths = map[mesh.Death]metrics.Cause{
 	mesh.DeathMarked: metrics.RobustFutex, mesh.DeathExited: metrics.Pidfd, mesh.DeathUnplugged: metrics.EOF, mesh.DeathUnheard: metrics.EOF,
-	mesh.DeathClosed: metrics.Goodbye,
+	mesh.DeathClosed: metrics.Goodbye, mesh.DeathReported: metrics.Launcher,
 }
 
 // Died implements mesh.Handler.

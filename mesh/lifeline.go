@@ -1,0 +1,150 @@
+package mesh
+
+import (
+	"bytes"
+	"context"
+	"net"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A lifeline is a second TCP connection to a peer on another host, through the same listener. It is idle while bytes arrive on the
+// link. When they stop, each heartbeat sends a ping on it, which the peer's loop answers. These bytes wait neither behind data nor
+// behind its retransmissions. A lifeline has no state, so one that is silent too is simply replaced.
+const (
+	lifelinePing    = 1 + iota
+	lifelineStalled // a ping that also says: your data does not reach me
+	lifelinePong
+)
+
+// lifelines holds the newest lifeline that each side has dialled, so the two sides need not agree on one. The loop owns it.
+type lifelines struct {
+	conns   [2]*net.TCPConn // by whether this process dialled it; nil: none
+	retryAt time.Duration   // the next dial, while the link itself is healthy
+}
+
+func (s *lifelines) none() bool { return s.conns == [2]*net.TCPConn{} }
+
+// send never blocks. The connection's reader notices an error.
+func (s *lifelines) send(b byte) {
+	for _, c := range s.conns {
+		if c == nil {
+			continue
+		}
+		raw, err := c.SyscallConn()
+		if err != nil {
+			continue
+		}
+		_ = raw.Control(func(fd uintptr) { _ = unix.Send(int(fd), []byte{b}, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) })
+	}
+}
+
+func (s *lifelines) replace(i int, c *net.TCPConn) {
+	if old := s.conns[i]; old != nil {
+		_ = old.Close()
+	}
+	s.conns[i] = c
+}
+
+func (s *lifelines) close() {
+	for i := range s.conns {
+		s.replace(i, nil)
+	}
+}
+
+// tendLifeline runs with each round of heartbeats.
+func (l *loop) tendLifeline(p *Peer, now time.Duration) {
+	cfg, s := &l.m.cfg, &p.lifelines
+	if p.link != p.base || p.base.Err() != nil || p.mute(now) { // a wrapped link decides which heartbeats arrive
+		s.close()
+		return
+	}
+	quiet := now-p.data > 2*cfg.HeartbeatEvery || p.periods > 0
+	switch {
+	case p.starved():
+		s.send(lifelineStalled)
+	case quiet:
+		s.send(lifelinePing)
+	}
+	// TCP repeats a lost SYN only after a second, so each round makes an attempt of its own while the peer is about to fall silent.
+	urgent := quiet && now-p.heard > cfg.HeartbeatLimit*2/5
+	if urgent || s.none() && (quiet || p.dialer.Load()) && now >= s.retryAt {
+		s.retryAt = now + cfg.HeartbeatLimit
+		l.m.spawn(func() { l.m.dialLifeline(p) })
+	}
+}
+
+func (m *Mesh) dialLifeline(p *Peer) {
+	ctx, cancel := context.WithTimeout(m.ctx, min(m.cfg.HeartbeatLimit, handshakeTime))
+	defer cancel()
+	c, err := m.dialTCP(ctx, p.a)
+	if err != nil {
+		return
+	}
+	defer c.Close()
+	t, err := m.greet(ctx, c, forLifeline, p.nonce)
+	if err == nil {
+		_, _, err = t.ready(true, noLink)
+	}
+	if err == nil {
+		m.readLifeline(p, c, 1)
+	} else if isForgotten(err) { // the end of the link may be stuck behind its data: a redial fetches the reason
+		m.lp.do(func() { m.lp.reconnect(p) })
+	}
+}
+
+func (m *Mesh) acceptLifeline(t *talk) error {
+	p := m.Peer(t.addr.Nonce)
+	if p == nil {
+		return t.turnAway(errUnknown)
+	}
+	_, _, err := t.ready(false, noLink)
+	if err == nil {
+		m.readLifeline(p, t.Conn, 0)
+	}
+	return err
+}
+
+// readLifeline makes conn the lifeline at index i, and passes what arrives to the loop until the connection ends.
+func (m *Mesh) readLifeline(p *Peer, conn net.Conn, i int) {
+	c, ok := conn.(*net.TCPConn)
+	if !ok {
+		return
+	}
+	defer context.AfterFunc(m.ctx, func() { _ = c.Close() })()
+	_ = c.SetDeadline(time.Time{})
+	l := m.lp
+	l.do(func() {
+		if p.over.Load() || p.mem != nil || !p.started {
+			_ = c.Close()
+			return
+		}
+		p.lifelines.replace(i, c)
+		p.lifelines.send(lifelinePing)
+	})
+	defer l.do(func() {
+		if p.lifelines.conns[i] == c {
+			p.lifelines.conns[i] = nil
+		}
+	})
+	var b [64]byte
+	for {
+		n, err := c.Read(b[:])
+		if err != nil {
+			return
+		}
+		accused := bytes.IndexByte(b[:n], lifelineStalled) >= 0
+		ping := accused || bytes.IndexByte(b[:n], lifelinePing) >= 0
+		l.do(func() {
+			if p.lifelines.conns[i] != c {
+				return
+			}
+			if ping {
+				p.lifelines.send(lifelinePong)
+			}
+			p.onLifeline(l.beat.now, accused)
+			l.beat.revive(l, p)
+		})
+	}
+}
