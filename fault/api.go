@@ -135,7 +135,8 @@ type Config struct {
 	HeartbeatLimit time.Duration // a silent unvouched member is dropped after this (default 1 s)
 	BallotTimeout  time.Duration // a silent coordinator is overtaken after this (default 20 ms, doubling)
 	AskTimeout     time.Duration // a rank of this host that does not answer a wait-for question in this time is a sink (default half of HeartbeatLimit, from 200 to 500 ms)
-	WitnessLimit   time.Duration // a witness that does not answer a half this long has no vote (default 3/8 of HeartbeatLimit)
+	WitnessLimit   time.Duration // how long the witness may take to answer one question (default 3/8 of HeartbeatLimit)
+	QuorumTimeout  time.Duration // a member without a quorum ends with NoQuorum after this, or with an Overdue (default 3/8 of HeartbeatLimit)
 
 	bug bug // a rule to break; tests only
 }
@@ -154,7 +155,11 @@ type (
 	Died struct{ ID ID }
 	// Silent says that nothing was heard of a member of another host for HeartbeatLimit (the link is down or mute).
 	Silent struct{ ID ID }
-	// Heard takes Silent back.
+	// Stalled is Silent for a member whose heartbeats arrive, while the link carries no data.
+	Stalled struct{ ID ID }
+	// Faint precedes a Silent. It names the members whose heartbeats have recently paused for half of HeartbeatLimit or more.
+	Faint struct{ Slots Set }
+	// Heard takes Silent and Stalled back.
 	Heard struct{ ID ID }
 	// Carrying says that data moves on the link to a member, behind which a question or an answer may be queued. It is of use while Machine.AwaitsAnswers.
 	Carrying struct{ ID ID }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
-	"strings"
 )
 
 // attempt is a ballot of ours.
@@ -33,16 +32,17 @@ func (m *Machine) drive() bool {
 	if m.t >= m.standDown {
 		m.unlinked = ""
 	}
+	m.watchQuorum()
+	if m.over {
+		return false
+	}
 	drop, fails := m.judge()
 	work := len(drop) > 0 || len(fails) > 0 || m.promised != (Ballot{})
 	switch {
 	case !work:
-		m.workAt, m.takeAt, m.tries, m.alone, m.starved = 0, 0, 0, 0, 0
+		m.workAt, m.takeAt, m.tries, m.quorum.starved = 0, 0, 0, 0
 	case m.workAt == 0:
 		m.workAt = m.t
-	}
-	if work && m.giveUp() {
-		return false
 	}
 	c := m.coordinator(drop)
 	m.tell(c, work)
@@ -294,6 +294,9 @@ func (m *Machine) unnamed(a *attempt, drop []suspicion, fails []failing) bool {
 
 // overdue finds members of whom we have waited long enough for a word, and takes them for lost.
 func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
+	if m.inGrace() {
+		return false
+	}
 	for s := missing.Next(0); s >= 0; s = missing.Next(s + 1) {
 		if !m.waited(s) || s == m.self.Slot || m.linkAt != 0 && m.t-m.linkAt < m.cfg.HeartbeatLimit { // links are judged first
 			continue
@@ -353,14 +356,18 @@ func (m *Machine) beat(a *attempt) {
 	a.beats++
 	if a.asking && m.wantsWitness(a) && a.beats%10 != 0 {
 		a.beat = m.t + m.cfg.BallotTimeout/2
-		m.broadcast(patience{m.head(), a.ballot}) // the witness is slower than members are
+		for _, p := range m.view.Members {
+			if p.ID != m.self && !m.isDead(p.ID) {
+				m.repeat(p.ID, patience{m.head(), a.ballot}) // the witness is slower than members are
+			}
+		}
 		return
 	}
 	if a.asking {
 		a.beat = m.t + 5*m.cfg.BallotTimeout
 		for _, p := range m.view.Members {
 			if !a.votes.Has(p.Slot) && !m.isDead(p.ID) {
-				m.send(p.ID, accept{m.head(), a.ballot, a.value})
+				m.repeat(p.ID, accept{m.head(), a.ballot, a.value})
 			}
 		}
 		return
@@ -370,97 +377,15 @@ func (m *Machine) beat(a *attempt) {
 		switch {
 		case p.ID == m.self || m.isDead(p.ID):
 		case a.own.Has(p.Slot) || a.beats%10 != 0:
-			m.send(p.ID, patience{m.head(), a.ballot}) // also to one whose answer does not reach us
+			m.repeat(p.ID, patience{m.head(), a.ballot}) // also to one whose answer does not reach us
 		default:
-			m.send(p.ID, a.prep)
+			m.repeat(p.ID, a.prep)
 		}
 	}
 }
 
 // votes are those that our ballot has: promises, or acceptances.
 func (m *Machine) votes(a *attempt) Set { return a.votes }
-
-// lonely is how long no quorum may be out of reach: less than a link needs to be noticed, as those who have a quorum do
-// not wait either, and more than the step after a pause adds to our time.
-func (m *Machine) lonely() Time { return m.cfg.HeartbeatLimit * 3 / 8 }
-
-// giveUp ends the machine when a quorum has been out of reach for too long.
-func (m *Machine) giveUp() bool {
-	can := m.reachable()
-	if can == m.all || quorum(m.view, can) || m.cfg.Witness && exactlyHalf(m.view, can) {
-		m.alone = 0
-	} else if m.alone == 0 {
-		m.alone = m.t
-	}
-	if m.alone != 0 && m.t-m.alone >= m.lonely() {
-		m.noQuorum(can, m.advice(can))
-		return true
-	}
-	a, w := m.att, &m.witness
-	if a == nil {
-		w.since = 0
-		return false
-	}
-	votes := m.votes(a)
-	if m.wantsWitness(a) {
-		if w.since != 0 && m.t-w.since >= m.cfg.WitnessLimit {
-			m.noQuorum(votes, m.unwitnessed())
-			return true
-		}
-		m.starved = 0
-		return false
-	}
-	if m.enough(votes, a.witness) {
-		m.starved, w.since = 0, 0
-	} else if m.starved == 0 {
-		m.starved = m.t
-	}
-	// Nobody is silent, but they do not answer. They may be stopped, so we wait longer.
-	if m.starved != 0 && m.t-m.starved >= 8*m.cfg.HeartbeatLimit && m.t-a.from >= m.cfg.HeartbeatLimit {
-		m.noQuorum(votes, m.advice(votes))
-		return true
-	}
-	return false
-}
-
-// noQuorum ends the machine, and says why: whom it does not reach, and what to do.
-func (m *Machine) noQuorum(can Set, what string) {
-	var gone []string
-	for _, p := range m.view.Members {
-		if !can.Has(p.Slot) {
-			gone = append(gone, fmt.Sprint(p.Slot))
-		}
-	}
-	m.unable(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
-		len(gone), len(m.view.Members), m.view.Epoch, strings.Join(gone, ", "), what))
-}
-
-// unable tells the others, who may be half of a quorum only with us, and ends the machine.
-func (m *Machine) unable(why string) {
-	if m.cfg.Witness && !m.leaving {
-		m.broadcast(noQuorum{m.head(), clip(why)})
-	}
-	m.end(why)
-}
-
-// end ends the machine without a quorum.
-func (m *Machine) end(why string) {
-	m.over = true
-	if m.leaving {
-		m.emit(Left{})
-		return
-	}
-	m.emit(NoQuorum{clip(why)})
-}
-
-// onNoQuorum ends this machine too, if there is no quorum without who sent this.
-func (m *Machine) onNoQuorum(from ID, x noQuorum) {
-	can := m.reachable()
-	can.Del(from.Slot)
-	if m.cfg.Witness && !majority(m.view, can) && !exactlyHalf(m.view, can) {
-		m.end(x.Why)
-	}
-}
 
 // due is the next time at which drive has something to do, in our time; 0: none.
 func (m *Machine) due() (at Time) {
@@ -476,9 +401,6 @@ func (m *Machine) due() (at Time) {
 		} else {
 			by(max(m.takeAt, m.standDown))
 		}
-		if m.alone != 0 {
-			by(m.alone + m.lonely())
-		}
 		by(m.witnessDue())
 	}
 	if m.linkAt != 0 && m.t < m.linkAt+m.cfg.HeartbeatLimit/4 {
@@ -489,6 +411,7 @@ func (m *Machine) due() (at Time) {
 			by(p.again)
 		}
 	}
+	by(m.quorumDue())
 	by(m.blame.due())
 	by(m.growth.due(m))
 	return at

@@ -88,6 +88,7 @@ func (b *blame) due() (at Time) {
 }
 
 func (m *Machine) onOverdue(e Overdue) {
+	m.quorum.overdue, m.quorum.grace = m.t, 0 // the caller waits no longer, whatever the network does
 	w := wait{e.Group, e.Seq}
 	b := &m.blame
 	if !slices.Contains(b.over, w) {

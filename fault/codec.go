@@ -287,6 +287,7 @@ func codeReport(c *codec, p *report) {
 	c.id(&p.From)
 	c.u32(&p.N)
 	c.set(&p.Silent)
+	c.set(&p.Stalled)
 	list(c, &p.Suspects, MaxSlots, codeSuspicion)
 	list(c, &p.Fails, maxGroups, codeFailing)
 }

@@ -27,7 +27,7 @@
 // says so (patience).
 //
 // Quorum: more than half of view e, or exactly half with its lowest slot (with a witness, below: exactly half with its
-// vote). Who reaches none for 3/8 of HeartbeatLimit ends with NoQuorum. A dead member counts only through a living process
+// vote). A member that reaches none waits (see quorumWait). A dead member counts only through a living process
 // of its host that has the kernel's word (Died). That proxy reports the highest acceptance on its host's Board, read after
 // its own promise is there; and with an acceptance it claims the dead only if no process of the host has promised a higher
 // ballot, read after its own acceptance is there. So of two proxies of one dead process at least one sees the other, and
@@ -75,7 +75,7 @@
 // that has crashed. The same goes for a register that is not there: the founder makes it, before anybody else can know
 // the world, and no member ever makes it again, so it may be removed, or expire, and at worst a half stops.
 //
-// A half that has no answer for WitnessLimit ends with NoQuorum, and tells the rest of it (noQuorum), whose machines are
+// A half that has no answer for QuorumTimeout ends with NoQuorum, and tells the rest of it (noQuorum), whose machines are
 // no half without it. One that learns at the witness that it is out, and reaches nobody who is in, ends with NoQuorum too.
 //
 // # Evidence
@@ -85,6 +85,12 @@
 // link to us, and unlink decides who goes. An operation whose deadline is over (Overdue) starts a chase
 // along the wait-for graph: its sink is late and is dropped; a ring is a deadlock, is asked a second time, and fails its
 // groups. Time that passed while this process itself was stopped counts against nobody.
+//
+// # Outages
+//
+// A member without a quorum waits, since no view can change meanwhile. It ends with NoQuorum after QuorumTimeout, when the timeout of
+// an operation expires, or when so many hosts have no running member that no quorum can return. Silence evicts nobody during the
+// wait, nor for a grace period after it, in which the other links can come back.
 //
 // # Growth
 //

@@ -31,11 +31,36 @@ func (m *Machine) onSilent(id ID) {
 	m.silent = append(m.silent, id)
 }
 
+// onStalled is onSilent for a link that passes heartbeats but no data.
+func (m *Machine) onStalled(id ID) {
+	m.onSilent(id)
+	if m.isSilent(id) && !slices.Contains(m.stalled, id) {
+		m.stalled = append(m.stalled, id)
+	}
+}
+
+// stallOf describes a stalled link of a member, for the reason of its eviction. It is empty if none was reported.
+func (m *Machine) stallOf(slot int, own *report) string {
+	for _, r := range append([]report{*own}, m.told...) {
+		other := r.From.Slot
+		if other == slot {
+			other = r.Stalled.Next(0)
+		} else if !r.Stalled.Has(slot) {
+			continue
+		}
+		if other >= 0 {
+			return fmt.Sprintf("the link between rank %d and rank %d passes heartbeats but no data: check that the MTU is the same along its path", slot, other)
+		}
+	}
+	return ""
+}
+
 func (m *Machine) onHeard(id ID) {
 	if !m.isSilent(id) {
 		return
 	}
 	m.silent = slices.DeleteFunc(m.silent, func(x ID) bool { return x == id })
+	m.stalled = slices.DeleteFunc(m.stalled, func(x ID) bool { return x == id })
 	m.asks = slices.DeleteFunc(m.asks, func(v vouching) bool { return v.about == id })
 	m.vouched = slices.DeleteFunc(m.vouched, func(x ID) bool { return x == id })
 	m.probes = slices.DeleteFunc(m.probes, func(p probe) bool { return p.of == id })
@@ -149,16 +174,24 @@ func (m *Machine) own() report {
 			continue
 		}
 		r.Silent.Add(id.Slot)
+		if slices.Contains(m.stalled, id) {
+			r.Stalled.Add(id.Slot)
+		}
 		if m.voucher(*p) == nil {
 			r.Suspects = append(r.Suspects, suspicion{ID: id, Kind: CauseSilent, Why: fmt.Sprintf(
 				"rank %d sent no heartbeat for %v to rank %d, and no rank on its host reports it alive", id.Slot, m.cfg.HeartbeatLimit, m.self.Slot)})
 		}
 	}
 	for _, id := range m.proof {
-		if m.member(id) != nil {
-			r.Suspects = append(r.Suspects, suspicion{ID: id, Kind: CauseDied,
-				Why: fmt.Sprintf("rank %d died (seen by the kernel of rank %d's host)", id.Slot, m.self.Slot)})
+		p := m.member(id)
+		if p == nil {
+			continue
 		}
+		why := fmt.Sprintf("rank %d died (seen by the kernel of rank %d's host)", id.Slot, m.self.Slot)
+		if p.Host != m.me.Host {
+			why = fmt.Sprintf("rank %d died (reported by its host)", id.Slot)
+		}
+		r.Suspects = append(r.Suspects, suspicion{ID: id, Kind: CauseDied, Why: why})
 	}
 	for _, id := range m.rumour {
 		if m.member(id) != nil && !slices.Contains(m.proof, id) {
@@ -193,7 +226,7 @@ func (m *Machine) own() report {
 func (r *report) says() bool { return len(r.Suspects)+len(r.Fails) > 0 || r.Silent != (Set{}) }
 
 func sameReport(a, b report) bool {
-	return a.Silent == b.Silent && slices.Equal(a.Suspects, b.Suspects) && slices.Equal(a.Fails, b.Fails)
+	return a.Silent == b.Silent && a.Stalled == b.Stalled && slices.Equal(a.Suspects, b.Suspects) && slices.Equal(a.Fails, b.Fails)
 }
 
 // hearReports keeps what others have against others.
@@ -250,7 +283,7 @@ func (m *Machine) updateMine() {
 func (m *Machine) tell(c ID, work bool) {
 	m.updateMine()
 	if work && m.t >= m.again {
-		m.sentTo, m.again = Set{}, m.t+5*m.cfg.BallotTimeout
+		m.sentTo, m.again = m.sentTo.And(m.quorum.missing), m.t+5*m.cfg.BallotTimeout // see repeat
 	}
 	if m.mine.N == 0 && len(m.told) == 0 {
 		return
@@ -293,7 +326,7 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 		}
 	}
 	silent := m.deaf(&own)
-	if m.linkAt == 0 && len(m.slow) == 0 && len(all) == 1 && !own.says() && silent == nil {
+	if m.linkAt == 0 && len(m.slow)+len(m.quorum.ended) == 0 && len(all) == 1 && !own.says() && silent == nil {
 		return nil, nil
 	}
 	var said [causeEnd]bool
@@ -306,6 +339,9 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 	add := func(s suspicion) {
 		if !out.Has(s.ID.Slot) && m.member(s.ID) != nil {
 			out.Add(s.ID.Slot)
+			if s.Kind == CauseSilent || s.Kind == CauseLink || s.Kind == CauseSlow {
+				s.Why = cmp.Or(m.stallOf(s.ID.Slot, &own), s.Why)
+			}
 			drop = append(drop, s)
 		}
 	}
@@ -321,13 +357,13 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 			}
 		}
 	}
-	for _, s := range m.slow {
+	for _, s := range slices.Concat(m.quorum.ended, m.slow) {
 		add(s)
 	}
 
 	// Those that are left must all reach each other.
 	lost := unlink(m.slots().Minus(out), silent)
-	if len(lost) == 0 {
+	if len(lost) == 0 || m.inGrace() {
 		m.linkAt = 0
 	} else if m.linkAt == 0 {
 		m.linkAt = m.t
@@ -399,7 +435,7 @@ func (m *Machine) counts(s suspicion, by ID, ours bool, silent map[int]Set) bool
 	case CauseLeft, CauseAbort, CauseLink:
 		return s.ID == by
 	case CauseSilent:
-		if !ours {
+		if !ours || m.inGrace() {
 			return false
 		}
 		// If it says itself that it does not hear us, or others hear it, then it lives: a broken link, on which the working

@@ -169,8 +169,9 @@ func (m *Machine) newEpoch() {
 	m.promised, m.accepted, m.value = Ballot{}, Ballot{}, Value{}
 	m.maxNum = ballotBase(m.view.Epoch)
 	m.closed, m.closing, m.states, m.joined = nil, false, nil, nil
-	m.att, m.tries, m.takeAt, m.standDown, m.workAt, m.alone = nil, 0, 0, 0, 0, 0
-	m.starved, m.unlinked, m.stood = 0, "", false
+	m.att, m.tries, m.takeAt, m.standDown, m.workAt = nil, 0, 0, 0, 0
+	m.quorum.short, m.quorum.cutOff, m.quorum.starved = 0, 0, 0
+	m.unlinked, m.stood = "", false
 	if old := m.witness; old.reg.Epoch < m.view.Epoch {
 		m.witness = witness{held: old.held, reg: old.reg}
 	} else {
@@ -188,7 +189,7 @@ func (m *Machine) newEpoch() {
 		same.Del(p.Slot)
 	}
 	for i := range m.told {
-		m.told[i].Silent = m.told[i].Silent.And(same)
+		m.told[i].Silent, m.told[i].Stalled = m.told[i].Silent.And(same), m.told[i].Stalled.And(same)
 		m.told[i].Suspects, m.told[i].Fails = nil, nil
 		m.heed(&m.told[i])
 	}
@@ -209,6 +210,8 @@ func (m *Machine) newEpoch() {
 	m.proof = slices.DeleteFunc(m.proof, gone)
 	m.rumour = slices.DeleteFunc(m.rumour, gone)
 	m.silent = slices.DeleteFunc(m.silent, gone)
+	m.stalled = slices.DeleteFunc(m.stalled, gone)
+	m.quorum.ended = slices.DeleteFunc(m.quorum.ended, func(s suspicion) bool { return gone(s.ID) })
 	m.asks = slices.DeleteFunc(m.asks, func(v vouching) bool { return gone(v.about) || gone(v.by) })
 	m.vouched = slices.DeleteFunc(m.vouched, gone)
 	m.probes = slices.DeleteFunc(m.probes, func(p probe) bool { return gone(p.of) })

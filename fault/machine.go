@@ -53,6 +53,7 @@ type Machine struct {
 	proof    []ID // members of this host that the kernel says are dead
 	rumour   []ID // dead by the proof of others
 	silent   []ID
+	stalled  []ID // silent members whose heartbeats arrive, but no data
 	leaving  bool
 	abort    string // why this rank asks to be dropped
 	fails    []failing
@@ -92,11 +93,10 @@ type Machine struct {
 	standDown  Time         // we are to be dropped: others coordinate until then
 	stood      bool         // we stood down in this epoch
 	workAt     Time         // since when this epoch has something to decide; 0: nothing
-	alone      Time         // since when no quorum can be reached; 0: it can
-	starved    Time         // since when our ballots have had no quorum of answers; 0: they had
 	unanswered map[int]Time // since when a member owes us a promise
 	carried    map[int]Time // when data last moved on the link to a member that we waited for
 
+	quorum  quorumWait
 	witness witness
 	blame   blame
 	growth  growth
@@ -117,6 +117,9 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	}
 	if cfg.WitnessLimit == 0 {
 		cfg.WitnessLimit = cfg.HeartbeatLimit * 3 / 8
+	}
+	if cfg.QuorumTimeout == 0 {
+		cfg.QuorumTimeout = cfg.HeartbeatLimit * 3 / 8
 	}
 	m := &Machine{
 		cfg: cfg, self: cfg.Self, first: cfg.View.Epoch, last: now, t: 1,
@@ -194,6 +197,10 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.onDied(e.ID)
 	case Silent:
 		m.onSilent(e.ID)
+	case Stalled:
+		m.onStalled(e.ID)
+	case Faint:
+		m.onFaint(e.Slots)
 	case Carrying:
 		m.onCarrying(e.ID)
 	case Heard:
@@ -398,6 +405,9 @@ func (m *Machine) receive(r Received) {
 	case commit:
 		m.onCommit(r, x.Value)
 		return
+	case noQuorum:
+		m.onNoQuorum(r.From, x)
+		return
 	}
 	e := r.Msg.(interface{ epoch() uint64 }).epoch()
 	if r.From.Inc == 0 { // a newcomer that our host knows only by its nonce
@@ -509,8 +519,6 @@ func (m *Machine) dispatch(from ID, x Msg) {
 		m.onGrowNo(from, x)
 	case growOff:
 		m.onGrowOff(from, x)
-	case noQuorum:
-		m.onNoQuorum(from, x)
 	}
 }
 

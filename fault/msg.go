@@ -28,6 +28,7 @@ type report struct {
 	From     ID
 	N        uint32
 	Silent   Set
+	Stalled  Set // those of Silent whose heartbeats arrive, but no data
 	Suspects []suspicion
 	Fails    []failing
 }
@@ -240,6 +241,8 @@ func (Stale) msg()     {}
 func (Received) event()  {}
 func (Died) event()      {}
 func (Silent) event()    {}
+func (Stalled) event()   {}
+func (Faint) event()     {}
 func (Carrying) event()  {}
 func (Heard) event()     {}
 func (Closed) event()    {}

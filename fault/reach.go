@@ -135,6 +135,11 @@ func (m *Machine) reachable() Set {
 			can.Del(id.Slot)
 		}
 	}
+	for _, s := range m.quorum.ended {
+		if m.member(s.ID) != nil {
+			can.Del(s.ID.Slot)
+		}
+	}
 	var dead []*Member
 	for _, ids := range [][]ID{m.proof, m.rumour} {
 		for _, id := range ids {

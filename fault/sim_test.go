@@ -133,22 +133,24 @@ type world struct {
 	create int // program index of the operation that makes group 200
 	links  map[[2]int]*link
 
-	chosen  map[uint64][]byte
-	values  map[uint64]decided
-	numbers map[ID]Nonce
-	returns map[[2]uint64][]returned
-	fails   []string
-	steps   int
-	wire    bool
-	trace   bool
-	log     strings.Builder
-	bug     bug
-	witness *simWitness                  // nil: none is configured
-	before  func(p *proc, e Effect) bool // a script: true crashes p instead
-	nested  int
-	doneSum int
-	grown   int
-	changes int
+	chosen        map[uint64][]byte
+	values        map[uint64]decided
+	numbers       map[ID]Nonce
+	returns       map[[2]uint64][]returned
+	fails         []string
+	steps         int
+	wire          bool
+	steady        bool // no message takes longer than a ballot waits for it
+	quorumTimeout Time
+	trace         bool
+	log           strings.Builder
+	bug           bug
+	witness       *simWitness                  // nil: none is configured
+	before        func(p *proc, e Effect) bool // a script: true crashes p instead
+	nested        int
+	doneSum       int
+	grown         int
+	changes       int
 }
 
 func (w *world) at(d Time, f func()) {
@@ -554,7 +556,7 @@ func (w *world) send(p *proc, s Send) {
 		q.do(func() { q.receive(p, msg) })
 	})
 	d := w.rnd(ms/20, ms)
-	if w.chance(0.05) {
+	if w.chance(0.05) && !w.steady {
 		d = w.rnd(ms, 8*ms)
 	}
 	l.last = max(l.last, w.now+d)

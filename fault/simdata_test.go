@@ -21,7 +21,8 @@ func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 		}
 	}
 	cfg := Config{Self: self, View: v, Groups: gs, Board: board{p, self},
-		HeartbeatLimit: simHL, BallotTimeout: w.bt, AskTimeout: simAsk, bug: w.bug, Witness: w.witness != nil, Change: in.Change, Gained: in.Gained}
+		HeartbeatLimit: simHL, BallotTimeout: w.bt, AskTimeout: simAsk, QuorumTimeout: w.quorumTimeout,
+		bug: w.bug, Witness: w.witness != nil, Change: in.Change, Gained: in.Gained}
 	var es []Effect
 	if taping {
 		p.tape = &Tape{Write: func(b []byte) { p.taped = append(p.taped, b...) }}

@@ -33,7 +33,7 @@ type Tape struct {
 // have a byte 1 before each of their items, and end with 0. Where a machine has panicked, the entry ends in the middle. A
 // process that is killed while it writes leaves an entry that is cut short, as the last.
 const (
-	tapeMagic = "serry tape 6\n"
+	tapeMagic = "serry tape 7\n"
 	tapeLimit = 64 << 20
 	entryHead = 8
 )
@@ -178,7 +178,7 @@ var (
 		shapeOf[started](), shapeOf[tapeEnd](), shapeOf[Received](), shapeOf[Died](), shapeOf[Silent](), shapeOf[Heard](),
 		shapeOf[Closed](), shapeOf[Created](), shapeOf[Dropped](), shapeOf[Overdue](), shapeOf[Waiting](), shapeOf[Abort](),
 		shapeOf[Leave](), shapeOf[JoinAsk](), shapeOf[Entered](), shapeOf[Quiet](), shapeOf[Witnessed](), shapeOf[Tick](),
-		shapeOf[Carrying](), shapeOf[Depart](),
+		shapeOf[Carrying](), shapeOf[Depart](), shapeOf[Stalled](), shapeOf[Faint](),
 	}
 	effects = []shape{
 		shapeOf[Send](), shapeOf[Close](), shapeOf[Reopen](), shapeOf[Install](), shapeOf[Timer](), shapeOf[AskWaiting](),
@@ -237,7 +237,7 @@ func (p *started) code(c *codec) {
 	c.bytes(&p.Attach, maxAttach)
 	c.bool(&p.HasBoard)
 	c.bool(&p.Witness)
-	for _, d := range []*Time{&p.HeartbeatLimit, &p.BallotTimeout, &p.AskTimeout, &p.WitnessLimit} {
+	for _, d := range []*Time{&p.HeartbeatLimit, &p.BallotTimeout, &p.AskTimeout, &p.WitnessLimit, &p.QuorumTimeout} {
 		if c.time(d); c.dec && *d != 0 && (*d < 100*time.Microsecond || *d > 24*time.Hour) {
 			c.fail(fmt.Errorf("fault: a limit of %v: no machine begins with less than 100 microseconds, or more than a day", *d))
 		}
@@ -254,6 +254,8 @@ func (p *Received) code(c *codec) {
 
 func (p *Died) code(c *codec)     { c.id(&p.ID) }
 func (p *Silent) code(c *codec)   { c.id(&p.ID) }
+func (p *Stalled) code(c *codec)  { c.id(&p.ID) }
+func (p *Faint) code(c *codec)    { c.set(&p.Slots) }
 func (p *Carrying) code(c *codec) { c.id(&p.ID) }
 func (p *Heard) code(c *codec)    { c.id(&p.ID) }
 

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"time"
 )
 
 // What the witness does, and why it is enough, is in the package comment.
@@ -187,6 +188,8 @@ func (m *Machine) witnessDue() Time {
 		return a.since + m.cfg.BallotTimeout
 	case w.since == 0:
 		return max(w.again, m.t)
+	case m.lasted(w.since, m.cfg.WitnessLimit):
+		return max(w.again, m.t)
 	}
 	return min(max(w.again, m.t), w.since+m.cfg.WitnessLimit)
 }
@@ -205,13 +208,17 @@ func (m *Machine) advice(can Set) string {
 }
 
 // unwitnessed says why a half cannot decide.
-func (m *Machine) unwitnessed() string {
+func (m *Machine) unwitnessed(since Time) string {
+	waited := (m.t - since).Round(time.Millisecond)
+	if m.lasted(since, m.cfg.QuorumTimeout) {
+		waited = max(m.cfg.QuorumTimeout, m.cfg.WitnessLimit)
+	}
 	why := m.witness.why
 	if why == "" {
 		why = "no answer"
 	}
 	return fmt.Sprintf("this half needs the vote of the witness, and did not get it in %v (%s): check that the witness is reachable "+
-		"from here, and join again; if the others are lost permanently, %s", m.cfg.WitnessLimit, why, anew)
+		"from here, and join again; if the others are lost permanently, %s", waited, why, anew)
 }
 
 // reachesNone says that all of these are silent or dead, and some are there.

@@ -116,7 +116,7 @@ func TestWitnessDoesNotAnswer(t *testing.T) {
 }
 
 func TestMajorityNeedsNoWitness(t *testing.T) {
-	l := newLabIn(t, []int{0, 0, 1, 1, 2, 2}, func(w *world) { w.witness = &simWitness{down: true} })
+	l := newLabIn(t, []int{0, 0, 1, 1, 2, 2}, func(w *world) { w.witness, w.steady = &simWitness{down: true}, true })
 	l.w.cut(func(p, q *proc) bool { return p.host != q.host && (p.host == 2 || q.host == 2) }, 10*time.Second)
 	l.run(bound)
 	l.wantEnd(l.rank(4), "no quorum: 4 of the 6 ranks")

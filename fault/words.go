@@ -25,6 +25,10 @@ func words(x any) string {
 		return fmt.Sprintf("the kernel says that %s is dead", who(x.ID))
 	case Silent:
 		return fmt.Sprintf("%s missed its heartbeats", who(x.ID))
+	case Stalled:
+		return fmt.Sprintf("the link to %s passes heartbeats but no data", who(x.ID))
+	case Faint:
+		return "heartbeats were recently interrupted from " + ranks(x.Slots)
 	case Carrying:
 		return fmt.Sprintf("data moves on the link to %s", who(x.ID))
 	case Heard:

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -60,6 +61,8 @@ func (c *Config) check() error {
 		return negative("Config.HeartbeatEvery", c.HeartbeatEvery)
 	case c.HeartbeatLimit < 0:
 		return negative("Config.HeartbeatLimit", c.HeartbeatLimit)
+	case c.QuorumTimeout < 0:
+		return negative("Config.QuorumTimeout", c.QuorumTimeout)
 	case c.Operations > maxOperations:
 		return fmt.Errorf("Config.Operations is %d: the limit is %d", c.Operations, maxOperations)
 	case c.Links != "" && c.Links != "auto" && c.Links != "tcp" && c.Links != "rdma":
@@ -126,6 +129,9 @@ type Config struct {
 	// HeartbeatLimit (default 1 s) is the silence after which a process of another host is suspected; HeartbeatEvery
 	// (default a tenth of it) is how often this one is heard.
 	HeartbeatEvery, HeartbeatLimit time.Duration
+	// QuorumTimeout (default 30 s) is how long this rank waits for the network to return when it cannot reach a quorum. It then
+	// fails with ErrNoQuorum. It fails sooner if the timeout of an operation expires, or if it learns that no quorum can return.
+	QuorumTimeout time.Duration
 	// NoChecksum saves that of frames between hosts. A link has none if either of its sides wants none.
 	NoChecksum bool
 	// Streams is the number of sockets of a TCP link that carries much (default: by route and measurement). ZeroCopy says whether
@@ -168,6 +174,7 @@ func (c *Config) fill() error {
 	if c.HeartbeatEvery == 0 {
 		c.HeartbeatEvery = c.HeartbeatLimit / 10
 	}
+	c.QuorumTimeout = min(max(cmp.Or(c.QuorumTimeout, 30*time.Second), time.Millisecond), 24*time.Hour)
 	if c.Operations == 0 {
 		c.Operations = flight.DefaultEntries
 	}

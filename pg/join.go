@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/mesh"
@@ -148,6 +149,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	w.arena.Locals = w.mesh.Arenas
 	w.ground = machine{w.mesh}
 	w.card = telemetry.NewCard(w.mesh, t.World, t.Key, w.Invite())
+	w.launcher = exits.NewClient(w.mesh, t.World, t.Key[:], w.log)
 	w.agent = agent.New(w.mesh, worldHost{w}, cfg.Log)
 	if cfg.Tape != nil {
 		w.agent.Record(cfg.Tape)
@@ -273,8 +275,9 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 	w.reportMember()
 	w.mu.Unlock()
 	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
+	w.launcher.SetMembers(view.Members)
 	w.agent.Start(fault.Config{
-		Self: fault.ID{Slot: w.slot, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit,
+		Self: fault.ID{Slot: w.slot, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit, QuorumTimeout: w.cfg.QuorumTimeout,
 		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach,
 	}, w.vote, func() {
 		defer close(made)

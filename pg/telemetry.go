@@ -46,6 +46,7 @@ func (w *World) reportMember() {
 func (w *World) stopTelemetry() {
 	w.recorder.Wait()
 	w.metrics.Close()
+	w.launcher.Close()
 }
 
 // snapshot is this process as a scrape shows it, between two views.

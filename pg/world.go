@@ -17,6 +17,7 @@ import (
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
@@ -83,6 +84,7 @@ type World struct {
 	metrics  telemetry.Metrics
 	recorder telemetry.Recorder
 	card     telemetry.Card
+	launcher *exits.Client // nil: no launcher reports this process's exit
 
 	events    events
 	registers registry
@@ -421,6 +423,7 @@ func (h worldHost) Install(in fault.Install) {
 		w.hold.install(in.At, e.Joined)
 	}
 	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &in)
+	w.launcher.SetMembers(in.View.Members)
 	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.events.put(e)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/cluster/launch"
+	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/witness/etcd"
 )
@@ -136,6 +137,9 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		say = io.Discard
 	}
 	f.Log = logger(f.Stderr)
+	watcher := exits.Watch(f.Log)
+	defer watcher.Close()
+	f.Env = append(f.Env, watcher.Env())
 
 	var events *os.File
 	onEvent := func(e launch.Event) { tell(say, e, &f.Config) }

@@ -74,6 +74,11 @@ type Peer interface {
 	Forget()
 }
 
+// evictable is a Peer that can be told why it was evicted when it connects again, as *mesh.Peer is.
+type evictable interface{ Evict(why string) }
+
+var _ evictable = (*mesh.Peer)(nil)
+
 // Stepper is a Mesh that wants to run others between two accesses to boards: a simulation.
 type Stepper interface{ Step() }
 
@@ -110,6 +115,7 @@ type Agent struct {
 	parts   map[mesh.Nonce][]byte // of a control message that comes in several frames
 	gone    []gone
 	drains  drainWatch
+	quorum  quorumWatch
 }
 
 // gone is a process that died before a view had it; one that comes later may have it still.
@@ -155,7 +161,7 @@ func (a *Agent) Post(ev fault.Event) { a.Do(func() { a.step(ev) }) }
 // vote asks the world's witness; nil: it has none.
 func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 	a.Do(func() {
-		a.vote, cfg.Witness = vote, vote != nil
+		a.vote, cfg.Witness, a.quorum.limit = vote, vote != nil, cfg.QuorumTimeout
 		a.learn(cfg.View.Members)
 		a.board = newBoard(a.m, cfg.Self, func(id fault.ID) []byte {
 			if p := a.peers[a.byID[id]]; p != nil {
@@ -317,7 +323,7 @@ func (a *Agent) Silent(p Peer) {
 	a.silent[p.Nonce()] = true
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
 		a.log.Info("a member on another host missed its heartbeats", "slot", id.Slot, "inc", id.Inc)
-		a.step(fault.Silent{ID: id})
+		a.reportSilence(p, id)
 	}
 }
 
@@ -407,6 +413,7 @@ func (a *Agent) run(effs []fault.Effect) {
 	for _, e := range effs {
 		a.effect(e)
 	}
+	a.watchQuorum()
 	if a.running {
 		return
 	}
@@ -435,6 +442,9 @@ func (a *Agent) effect(e fault.Effect) {
 		a.learn(e.Joined)
 		a.host.Install(e)
 		for _, m := range e.Lost {
+			if p, ok := a.peers[m.Nonce].(evictable); ok {
+				p.Evict(e.Why)
+			}
 			a.forget(m.Nonce)
 			delete(a.ids, m.Nonce)
 			delete(a.byID, m.ID)

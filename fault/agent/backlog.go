@@ -23,7 +23,8 @@ type drainWatch struct {
 	acked map[fault.ID]uint64 // at the last sample; nil while the machine waits for no answer
 }
 
-// watchBacklogs reports each member that has acknowledged more of a long send queue since the last sample.
+// watchBacklogs reports each member that has acknowledged more of a long send queue since the last sample, and each that is
+// alive behind a delayed link.
 func (a *Agent) watchBacklogs(now time.Duration) {
 	d := &a.drains
 	if a.machine == nil || !a.machine.AwaitsAnswers() {
@@ -38,6 +39,9 @@ func (a *Agent) watchBacklogs(now time.Duration) {
 	}
 	d.at = now
 	for _, m := range a.machine.View().Members {
+		if p, ok := a.peers[m.Nonce].(monitored); ok && p.Health().Delayed {
+			a.step(fault.Carrying{ID: m.ID})
+		}
 		p, ok := a.peers[m.Nonce].(backlogged)
 		if !ok {
 			continue

@@ -21,6 +21,8 @@ var (
 			"Otherwise it joins if its rank is free, or starts a new world if none is running. serry run sets it to the restart count.")
 	Launched = add(boolean("SERRY_LAUNCHED", "off")).
 			does("Set by serry run: ranks restart one at a time, so a restarted rank joins the running world. Under torchrun it starts a new one.")
+	LauncherSocket = add(text("SERRY_LAUNCHER_SOCKET", "")).
+			does("Set by serry run: a Unix socket through which the launcher notices a rank's exit, and learns which other hosts to tell.")
 	Piped = add(boolean("SERRY_PIPED", "off")).
 		does("Set by serry run: output goes through the launcher. If the launcher dies, the rank ignores SIGPIPE and keeps running.")
 	Python = add(text("SERRY_PYTHON", "python3")).or("PYTHON_EXEC").
@@ -52,6 +54,8 @@ var (
 			does("Interval between heartbeats to other hosts.")
 	HeartbeatLimit = add(duration("SERRY_HEARTBEAT_LIMIT", "1s", 5*time.Millisecond, time.Hour)).
 			does("A rank on another host is suspected to have failed after this long without a heartbeat.")
+	QuorumTimeout = add(duration("SERRY_QUORUM_TIMEOUT", "30s", time.Millisecond, 24*time.Hour)).
+			does("A rank that cannot reach a quorum waits this long for the network to return, or until its operation times out.")
 	RetainBytes = add(size("SERRY_RETAIN_BYTES", "64KiB", 0, 1<<30)).
 			does("Between hosts, operations up to this size keep a copy of their data for recovery, which saves an acknowledgement round. " +
 			"Must be the same on all ranks.")

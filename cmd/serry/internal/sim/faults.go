@@ -48,13 +48,18 @@ const (
 	WitnessAway  // from some hosts
 	OnRail       // a link moves to RDMA
 	RailFails    // a Reset of such a link
+	Outage       // of all links between hosts
+	SlowLink
+	LossyLink
+	CrashOverlap // a second crash during the recovery from the first
+	RestartHosts // ranks on several hosts, under launchers
 	kinds
 )
 
 var kindNames = [kinds]string{"crash", "crash_at_access", "crash_two", "crash_three", "crash_host", "crash_all_but_one", "coordinator_prepare",
 	"coordinator_accept", "coordinator_commit", "coordinator_growth", "voter_promise", "voter_accepted", "restart", "pause_short", "pause_long",
 	"cut", "cut_one_way", "cut_host", "reset", "corrupt", "delay", "full_pipe", "clock_skew", "clock_jump", "leave", "join", "duplicate_replay", "witness_asked", "witness_away",
-	"link_on_rail", "rail_fails"}
+	"link_on_rail", "rail_fails", "outage", "slow_link", "lossy_link", "crash_overlap", "restart_hosts"}
 
 func (k Kind) String() string { return kindNames[k] }
 
@@ -104,6 +109,12 @@ var weights = [...]weight{{Crash, 10}, {CrashAccess, 14}, {CrashTwo, 5}, {CrashT
 // threaten draws the faults (n: 0 for three to five), after the world has formed.
 func (w *World) threaten(n int, only []Kind) {
 	weights := weights[:]
+	if w.outages != nil && len(only) == 0 {
+		weights = roughWeights
+		if w.outages.calm {
+			weights = calmWeights
+		}
+	}
 	if len(only) > 0 {
 		weights = slices.DeleteFunc(slices.Clone(weights), func(x weight) bool { return !slices.Contains(only, x.k) })
 	}
@@ -267,9 +278,9 @@ func (w *World) strike(f *strike) {
 		d := w.between(time.Millisecond, 80*time.Millisecond)
 		w.pause(p, d, f.kind, false)
 	case PauseLong:
-		d := opTimeout + w.between(50*time.Millisecond, 700*time.Millisecond)
+		d := w.limits.op + w.between(50*time.Millisecond, 700*time.Millisecond)
 		if w.chance(0.05) {
-			d = 4 * (detect + opTimeout) // who waits for it, and not for its deadline, waits longer than was promised
+			d = 4 * (w.limits.detect + w.limits.op) // who waits for it, and not for its deadline, waits longer than was promised
 		}
 		w.pause(p, d, f.kind, true)
 	case Cut, CutOneWay:
@@ -323,6 +334,14 @@ func (w *World) strike(f *strike) {
 		p.prog.leaving = true
 	case Join:
 		w.another()
+	case Outage:
+		w.outage()
+	case SlowLink, LossyLink:
+		w.degrade(p.host, f.kind)
+	case CrashOverlap:
+		w.crashOverlapping(p)
+	case RestartHosts:
+		w.restartHosts()
 	}
 }
 

@@ -16,18 +16,19 @@ import (
 
 // peer is another process as one sees it: the end of a link.
 type peer struct {
-	p, to  *proc
-	link   *stream.Link
-	conn   *conn
-	side   int  // of the connection
-	gone   bool // forgotten here
-	dead   bool // Died was said
-	silent bool
-	dirty  bool          // the loop has to poll it
-	since  time.Duration // nothing can come from it since then; -1: something can
-	watch  uint64        // of the last watch: earlier ones are void
-	takes  func(*device.Frame)
-	remote *devsim.Remote // nil until it is asked for
+	p, to   *proc
+	link    *stream.Link
+	conn    *conn
+	side    int  // of the connection
+	gone    bool // forgotten here
+	dead    bool // Died was said
+	silent  bool
+	dirty   bool          // the loop has to poll it
+	since   time.Duration // nothing can come from it since then; -1: something can
+	resumed time.Duration // when such a time last ended, if it was half the heartbeat limit or more
+	watch   uint64        // of the last watch: earlier ones are void
+	takes   func(*device.Frame)
+	remote  *devsim.Remote // nil until it is asked for
 
 	landings []*device.Landing // that the link has been given
 }
@@ -80,6 +81,8 @@ type conn struct {
 	dirs [2]direction // by the side that sends
 	over bool
 
+	heldUntil time.Duration // a slow or lossy link holds up bytes until then
+
 	rails   [2]*railEnd // nil: it is TCP
 	railCut bool
 }
@@ -128,7 +131,7 @@ func (w *World) newConn(a, b *peer) *conn {
 	}
 	c := pl.conns[pl.conn]
 	pl.conn++
-	c.w, c.ends, c.over, c.railCut = w, [2]*peer{a, b}, false, false
+	c.w, c.ends, c.over, c.railCut, c.heldUntil = w, [2]*peer{a, b}, false, false, 0
 	for side := range c.dirs {
 		d := &c.dirs[side]
 		*d = direction{buf: d.buf[:0], fly: d.fly[:0], arrive: d.arrive}
@@ -158,6 +161,10 @@ func (q pipe) Send(b []byte) (int, error) {
 	from, to := c.ends[q.side].p, c.ends[1-q.side].p
 	d.buf = append(d.buf, b[:n]...)
 	at := w.now + w.latency(from, to)
+	if held := w.holdUp(from, to, n, d.last-w.now); held > 0 {
+		at += held
+		c.heldUntil = max(c.heldUntil, at)
+	}
 	if w.corrupt > 0 && from.host != to.host {
 		w.corrupt--
 		d.buf[len(d.buf)-1-w.rnd.IntN(n)] ^= 1 << w.rnd.IntN(8)
@@ -342,6 +349,9 @@ func (w *World) watchOne(x *peer) {
 		x.since = w.now
 		x.arm()
 	case !mute && x.since >= 0:
+		if w.now-x.since >= heartbeatLimit/2 {
+			x.resumed = w.now
+		}
 		x.since = -1
 		x.watch++
 		if x.silent {

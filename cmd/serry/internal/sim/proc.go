@@ -47,6 +47,7 @@ type proc struct {
 	dirty  []*peer       // to be polled
 
 	dead, stopped bool
+	reported      bool // its launcher tells the other hosts of its death
 	ended         history.Outcome
 	over          bool          // its program has come to the end
 	ran           time.Duration // when it was stopped last, or when it went on
@@ -295,7 +296,7 @@ func (w *World) crash(p *proc, ended history.Outcome) {
 		switch {
 		case q.host == p.host: // the kernel's word
 			w.after(w.between(100*time.Microsecond, 5*time.Millisecond), func() { y.died() })
-		case ended != 0: // its own
+		case ended != 0, p.reported && !w.isCut(p.host, q.host): // its own, or its launcher's
 			w.farewell(x, y)
 		}
 	}

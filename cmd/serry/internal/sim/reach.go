@@ -12,6 +12,7 @@ func (w *World) minorities() {
 	if w.formed < w.size {
 		return
 	}
+	w.judgeOutage()
 	n := w.last.Len()
 	for _, p := range w.procs {
 		if p.dead || !p.member {

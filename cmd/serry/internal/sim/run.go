@@ -121,7 +121,7 @@ func (w *World) close() {
 // check gives the histories to the checker.
 func (w *World) check(c *history.Checker) {
 	run := history.Run{
-		Deeds: w.deeds, World: 1, End: int64(w.now), Want: w.want, Detect: int64(detect), Deadline: int64(opTimeout), Live: w.Stuck == "" && w.alive() && w.settled(), Frames: w.onlyTCP || len(w.hosts) > 1, Witness: w.witness != nil,
+		Deeds: w.deeds, World: 1, End: int64(w.now), Want: w.want, Detect: int64(w.limits.detect), Deadline: int64(w.limits.op), Live: w.Stuck == "" && w.alive() && w.settled(), Frames: w.onlyTCP || len(w.hosts) > 1, Witness: w.witness != nil,
 		Continue: func(g uint64) bool {
 			for i, id := range w.ids {
 				if id == g {
@@ -141,6 +141,7 @@ func (w *World) check(c *history.Checker) {
 	for _, v := range c.Check(&run) {
 		w.Bad = append(w.Bad, history.Violation{Property: v.Property, Text: v.Text})
 	}
+	w.checkOutages()
 	if w.Coverage.short() && w.alive() {
 		w.violate("P5", "the world ends too early, and somebody is left: %+v", w.Coverage)
 	}

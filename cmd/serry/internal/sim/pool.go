@@ -1,0 +1,85 @@
+package sim
+
+import "github.com/serry-project/serry/cmd/serry/internal/history"
+
+// pool keeps memory from one world to the next.
+type pool struct {
+	free   map[int][][]byte // by size
+	used   []lent
+	queue  []event
+	conns  []*conn // the first conn of them are in use
+	conn   int
+	words  [][]word // so are the first word of these
+	word   int
+	events [][]history.Event
+	idle   []*coroutine
+
+	keepAll bool // the next world has as many ranks, and needs all of its buffers
+}
+
+type lent struct {
+	b []byte
+	n int // of which so many bytes may be used, and the next user wants zeros there
+}
+
+// keep is how much of one size a pool keeps: the few worlds of 64 ranks have thousands of buffers.
+const keep = 64 << 20
+
+// take gives n bytes to a world; dirty: whatever is in them.
+func (pl *pool) take(n int, dirty bool) []byte {
+	var b []byte
+	if s := pl.free[n]; len(s) > 0 {
+		b, pl.free[n] = s[len(s)-1], s[:len(s)-1]
+	} else {
+		b = make([]byte, n)
+	}
+	if dirty {
+		n = 0
+	}
+	pl.used = append(pl.used, lent{b, n})
+	return b
+}
+
+// giveBack takes what a world has used for the next one, which wants zeros.
+func (pl *pool) giveBack(w *World) {
+	if pl.free == nil {
+		pl.free = map[int][][]byte{}
+	}
+	for _, u := range pl.used {
+		if s := pl.free[len(u.b)]; len(s)*len(u.b) < keep || pl.keepAll {
+			clear(u.b[:u.n])
+			pl.free[len(u.b)] = append(s, u.b)
+		}
+	}
+	clear(pl.used)
+	for _, c := range pl.conns[:pl.conn] { // nothing may hold a world that is over: a large one has a GB of buffers
+		c.w, c.ends, c.rails = nil, [2]*peer{}, [2]*railEnd{}
+		for side := range c.dirs {
+			if d := &c.dirs[side]; cap(d.buf) > frameBytes {
+				d.buf = nil
+			}
+		}
+	}
+	for i := range pl.words {
+		clear(pl.words[i][:min(max(pl.word-i*wordBlock, 0), wordBlock)])
+	}
+	pl.used, pl.conn, pl.word = pl.used[:0], 0, 0
+	clear(w.q)
+	pl.queue = w.q[:0]
+	for _, p := range w.procs {
+		pl.events = append(pl.events, p.events[:0])
+		p.events = nil
+	}
+}
+
+// newWord makes a word of the memory of one that was.
+func (pl *pool) newWord() *word {
+	at := pl.word
+	pl.word++
+	if at/wordBlock == len(pl.words) {
+		pl.words = append(pl.words, make([]word, wordBlock))
+	}
+	return &pl.words[at/wordBlock][at%wordBlock]
+}
+
+const wordBlock = 512 // words of a pool that are made at once

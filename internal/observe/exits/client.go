@@ -1,0 +1,121 @@
+package exits
+
+import (
+	"context"
+	"encoding/json"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/mesh"
+)
+
+// sendTimeout bounds the connection to the launcher, and a write to one that is stopped.
+const sendTimeout = time.Second
+
+// Client is a rank's side, for one world. A nil Client does nothing.
+type Client struct {
+	socket string
+	host   uint64
+	self   contacts // without members
+	log    *slog.Logger
+
+	latest chan []fault.Member // holds the newest view that the goroutine has not taken
+	stop   func()
+	done   chan struct{}
+}
+
+// NewClient returns nil if no launcher is watching.
+func NewClient(m *mesh.Mesh, world [16]byte, key []byte, log *slog.Logger) *Client {
+	socket, _ := knob.LauncherSocket.Get()
+	if socket == "" {
+		return nil
+	}
+	stopped := make(chan struct{})
+	c := &Client{
+		socket: socket, host: m.Host(), self: contacts{World: world, Key: key, Self: m.Nonce()}, log: log,
+		latest: make(chan []fault.Member, 1), stop: sync.OnceFunc(func() { close(stopped) }), done: make(chan struct{}),
+	}
+	go c.run(stopped)
+	return c
+}
+
+// SetMembers passes on the members of a new view, which must not change afterwards. It never blocks. Calls must not overlap.
+func (c *Client) SetMembers(members []fault.Member) {
+	if c == nil {
+		return
+	}
+	select {
+	case <-c.latest:
+	default:
+	}
+	c.latest <- members
+}
+
+// Close withdraws the list: a mesh that closes says so itself.
+func (c *Client) Close() {
+	if c != nil {
+		c.stop()
+		<-c.done
+	}
+}
+
+func (c *Client) run(stopped <-chan struct{}) {
+	defer bug.Caught()
+	defer close(c.done)
+	var conn net.Conn // made when there is somebody to tell
+	var err error
+	for err == nil {
+		select {
+		case members := <-c.latest:
+			list := c.contactsOf(members)
+			if conn == nil && len(list.Members) > 0 {
+				conn, err = c.dial()
+			}
+			if conn != nil {
+				err = send(conn, list)
+			}
+		case <-stopped:
+			if conn != nil {
+				_ = send(conn, contacts{})
+				_ = conn.Close()
+			}
+			return
+		}
+	}
+	c.log.Info("cannot reach the launcher; other hosts may notice this rank's exit only by its heartbeats", "err", err)
+	<-stopped // a launcher that is merely stopped would take the end of the connection for this rank's exit
+	if conn != nil {
+		_ = conn.Close()
+	}
+}
+
+func (c *Client) dial() (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), sendTimeout)
+	defer cancel()
+	return peernet.Dial(ctx, "unix", c.socket)
+}
+
+func send(conn net.Conn, list contacts) error {
+	_ = conn.SetWriteDeadline(time.Now().Add(sendTimeout))
+	return json.NewEncoder(conn).Encode(list)
+}
+
+func (c *Client) contactsOf(members []fault.Member) contacts {
+	list := c.self
+	for _, m := range members {
+		if m.Host == c.host {
+			continue
+		}
+		a, err := mesh.ParseAddr(m.Addr)
+		if err == nil && len(a.TCP) > 0 {
+			list.Members = append(list.Members, contact{m.Nonce, a.TCP[0]})
+		}
+	}
+	return list
+}

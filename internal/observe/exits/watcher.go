@@ -1,0 +1,144 @@
+// Package exits lets a launcher tell other hosts at once that one of its ranks has exited. Without it, the death of a host's only
+// rank is noticed only after the heartbeat limit.
+//
+// A rank keeps a connection to its launcher's Unix socket, and sends the members on other hosts with each view. The kernel closes
+// that connection when the process ends, wherever it is among the launcher's descendants. The launcher then reports the exit to the
+// members of the last list. A report that is lost only costs time.
+package exits
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"runtime"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/mesh"
+)
+
+// contacts is what a rank sends, as JSON: whom to tell if it exits.
+type contacts struct {
+	World   [16]byte
+	Key     []byte
+	Self    mesh.Nonce
+	Members []contact // lowest rank first, since that one coordinates the view change
+}
+
+type contact struct {
+	Nonce mesh.Nonce
+	TCP   string
+}
+
+const (
+	reportTimeout = time.Second // by then the heartbeats have told the members
+	reportsAtOnce = 32
+)
+
+// Watcher is the launcher's side.
+type Watcher struct {
+	log      *slog.Logger
+	listener net.Listener    // nil: there is none
+	ctx      context.Context // ends with Close
+	cancel   context.CancelFunc
+	tasks    sync.WaitGroup
+}
+
+// Watch listens for the ranks. If it cannot, the Watcher does nothing.
+func Watch(log *slog.Logger) *Watcher {
+	w := &Watcher{log: log}
+	w.ctx, w.cancel = context.WithCancel(context.Background())
+	listener, err := listen("@serry-run-" + rand.Text())
+	if err != nil {
+		log.Info("other hosts will notice a rank's exit only by its heartbeats", "err", err)
+		return w
+	}
+	w.listener = listener
+	w.tasks.Go(w.accept)
+	return w
+}
+
+// listen opens an abstract socket. Other systems would create a file of that name.
+func listen(name string) (net.Listener, error) {
+	if runtime.GOOS != "linux" {
+		return nil, errors.ErrUnsupported
+	}
+	return net.Listen("unix", name)
+}
+
+// Env returns the entry of a rank's environment that leads to this Watcher.
+func (w *Watcher) Env() string {
+	if w.listener == nil {
+		return knob.LauncherSocket.Name() + "="
+	}
+	return knob.LauncherSocket.Name() + "=" + w.listener.Addr().String()
+}
+
+// Close waits for the reports on ranks that have exited. Ranks that are still running are not reported.
+func (w *Watcher) Close() {
+	w.cancel()
+	if w.listener != nil {
+		_ = w.listener.Close()
+	}
+	w.tasks.Wait()
+}
+
+func (w *Watcher) accept() {
+	for w.ctx.Err() == nil {
+		c, err := w.listener.Accept()
+		if err != nil { // closed, or out of descriptors
+			select {
+			case <-w.ctx.Done():
+			case <-time.After(100 * time.Millisecond):
+			}
+			continue
+		}
+		w.tasks.Go(func() { w.follow(c) })
+	}
+}
+
+// follow reads one rank's lists until its connection ends.
+func (w *Watcher) follow(c net.Conn) {
+	defer c.Close()
+	_, err := peernet.PeerPID(c)
+	if err != nil { // another user
+		return
+	}
+	// The launcher ends right after its last rank, so the end of this connection may be unread at Close.
+	defer context.AfterFunc(w.ctx, func() { _ = c.SetReadDeadline(time.Now().Add(100 * time.Millisecond)) })()
+	var last contacts
+	for d := json.NewDecoder(c); err == nil; {
+		var next contacts
+		err = d.Decode(&next)
+		if err == nil {
+			last = next
+		}
+	}
+	if err == io.EOF || err == io.ErrUnexpectedEOF {
+		w.report(&last)
+	}
+}
+
+func (w *Watcher) report(c *contacts) {
+	ctx, cancel := context.WithTimeout(context.Background(), reportTimeout)
+	defer cancel()
+	var reports sync.WaitGroup
+	room := make(chan struct{}, reportsAtOnce)
+	for _, m := range c.Members {
+		room <- struct{}{}
+		reports.Go(func() {
+			defer func() { <-room }()
+			err := mesh.ReportExit(ctx, mesh.Question{World: c.World, Key: c.Key, Nonce: m.Nonce, TCP: m.TCP}, c.Self)
+			if err != nil {
+				w.log.Debug("cannot report a rank's exit", "to", m.TCP, "err", err)
+			}
+		})
+	}
+	reports.Wait()
+}
