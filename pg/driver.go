@@ -383,6 +383,7 @@ func (g *Group) lastLook() bool {
 // serve takes what nobody waits for on by a step.
 func (g *Group) serve() (moved bool) {
 	moved = g.advance()
+	g.meterBackground(moved)
 	if len(g.queue) > 0 {
 		g.overdue(g.w.ground.Now(), g.queue[0])
 	}

@@ -140,6 +140,15 @@ func (o messageObserver) Ended(l telemetry.Local, err error) {
 	o.g.track.EndLocal(l, outcomeOf(err), o.g.cursor.epoch())
 }
 
-func (o messageObserver) WaitBegan() uint64            { return o.g.w.waits.begin() }
-func (o messageObserver) WaitEnded(took time.Duration) { o.g.w.waits.end(took) }
-func (o messageObserver) ShowWait(w p2p.Wait)          { o.g.comm.ShowMessage(w.Seq, w.Rank, w.Since) }
+func (o messageObserver) WaitBegan() uint64   { return o.g.w.waits.begin() }
+func (o messageObserver) ShowWait(w p2p.Wait) { o.g.comm.ShowMessage(w.Seq, w.Rank, w.Since) }
+
+// WaitEnded counts the wait for no particular rank: a receive that waits for a rare message says nothing about its sender's speed.
+func (o messageObserver) WaitEnded(took time.Duration) {
+	w := o.g.w
+	w.waits.end(took)
+	if w.card.On() {
+		now := w.ground.Now()
+		w.card.Waited(now-took, now, &Set{})
+	}
+}

@@ -18,9 +18,13 @@ const showFor = 50 * time.Millisecond
 // waitsOn shows people and the recorder that it has waited since then, and for whom. It reads the words of others, which in
 // a simulation would be steps.
 func (g *Group) waitsOn(w *Work, since, now time.Duration) {
-	if g.w.card.On() && now-since >= showFor && now-g.shownAt >= showFor {
+	if !g.w.card.On() {
+		return
+	}
+	missing := g.comm.Missing(w.op.Ver.Epoch, w.op.Seq, w.phase())
+	g.meterSample(missing, since, now)
+	if now-since >= showFor && now-g.shownAt >= showFor {
 		g.shownAt = now
-		missing := g.comm.Missing(w.op.Ver.Epoch, w.op.Seq, w.phase())
 		g.comm.ShowWait(w.op.Seq, w.phase(), since, missing)
 		g.track.Waited(w.trace, missing)
 	}
@@ -34,6 +38,9 @@ func (g *Group) waitsNot() {
 
 // moves takes back what waitsOn has shown.
 func (g *Group) moves() {
+	if g.waiting.meter.sampled {
+		g.meterMoved()
+	}
 	if g.shownAt != 0 {
 		g.shownAt = 0
 		g.comm.ShowWait(0, 0, 0, Set{})

@@ -55,6 +55,7 @@ func (w *World) snapshot() metrics.Snapshot {
 	defer w.mu.Unlock()
 	s := metrics.Snapshot{Slot: w.slot, Incarnation: w.inc, Epoch: w.view.Epoch, Active: len(w.view.Members), Size: w.view.Size, Capacity: w.view.Capacity}
 	s.MissingExperts = int(w.missingExperts.Load())
+	s.Waited, s.WaitedFor = w.card.WaitTotals()
 	if err := w.overErr(); err != nil {
 		s.Down = err.Error()
 	}

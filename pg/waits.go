@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -25,6 +26,7 @@ type opWait struct {
 	seq, epoch atomic.Uint64 // seq is a waitfor.Half; 0: none
 	number     atomic.Uint64 // in the waitLog
 	since      time.Duration // the driver's own
+	meter      waitMeter     // too
 }
 
 // enterWait publishes that the driver is held in w.
@@ -35,7 +37,7 @@ func (g *Group) enterWait(w *Work, now time.Duration) {
 		return
 	}
 	if x.seq.Load() == 0 {
-		x.since = now
+		x.since, x.meter.from = now, cmp.Or(x.meter.from, now)
 		x.number.Store(g.w.waits.begin())
 	}
 	x.epoch.Store(w.op.Ver.Epoch)
@@ -45,7 +47,10 @@ func (g *Group) enterWait(w *Work, now time.Duration) {
 // leaveWait undoes enterWait, if it was called.
 func (g *Group) leaveWait() {
 	if x := &g.waiting; x.seq.Load() != 0 {
-		g.w.waits.end(g.w.ground.Now() - x.since)
+		now := g.w.ground.Now()
+		g.w.waits.end(now - x.since)
+		g.meterUntil(now)
+		x.meter.from = 0
 		x.seq.Store(0)
 	}
 }

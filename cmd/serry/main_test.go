@@ -71,6 +71,9 @@ func rankMain(args []string) int {
 			}
 		case "steps":
 			return stepsRank(what)
+		case "slow":
+			fmt.Println("ends:", slowSteps(context.Background(), what))
+			return 1
 		case "world":
 			return worldRank(what)
 		case "meet":

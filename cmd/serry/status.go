@@ -27,7 +27,8 @@ func statusCommand() *cobra.Command {
 		Use:   "status [PID|ADDR|INVITATION]...",
 		Short: "Show what each rank is doing, and which one holds up the others",
 		Long: `Show each rank of a world: the last operation it entered and completed, which ranks it waits for, and for how long.
-If ranks are stuck, name the rank that they all end up waiting for.
+If ranks are stuck, name the rank that they all end up waiting for. Otherwise name the stragglers, if there are any:
+ranks to which others have steadily lost a fifth of their time or more in the last 15 seconds.
 
 Give the pid of a rank or of its launcher, a rank's address (host:port, as in the logs), or an invitation
 (World.Invite). Without arguments, show every world on this host that this user can read.

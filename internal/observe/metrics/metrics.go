@@ -8,7 +8,9 @@ package metrics
 
 import (
 	"net/http"
+	"strconv"
 	"sync"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
@@ -30,6 +32,9 @@ type Snapshot struct {
 	MissingExperts int    // without a live replica, in all expert-parallel buffers
 	Links          []Link // one for each kind of link; totals include links that are no more
 	Counts         *Counts
+
+	Waited    time.Duration         // in operations and messages
+	WaitedFor map[int]time.Duration // by the world rank that an operation was missing
 }
 
 // Link is what has gone over all links of a kind (shm, tcp).
@@ -77,7 +82,7 @@ type worldCollector struct{ e *Exporter }
 
 // world are the rows that worldCollector shows.
 var world = []*Metric{Epoch, Member, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
-	OperationSeconds, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
+	OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 
 func (worldCollector) Describe(ch chan<- *prometheus.Desc) {
 	for _, m := range world {
@@ -99,6 +104,10 @@ func (c worldCollector) Collect(ch chan<- prometheus.Metric) {
 		Active: float64(s.Active), Size: float64(s.Size), Capacity: float64(s.Capacity), Groups: float64(s.Groups), InFlight: float64(s.InFlight),
 		MissingExperts: float64(s.MissingExperts)} {
 		ch <- m.At(v)
+	}
+	ch <- Waited.At(s.Waited.Seconds(), strconv.Itoa(s.Slot))
+	for rank, d := range s.WaitedFor {
+		ch <- WaitedFor.At(d.Seconds(), strconv.Itoa(rank))
 	}
 	for _, l := range s.Links {
 		was := e.last[l.Kind]

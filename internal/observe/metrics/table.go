@@ -50,6 +50,11 @@ var (
 	OperationSeconds = histogram("serry_operation_duration_seconds",
 		"Duration of successful operations, from issue to completion.", "group", "operation")
 
+	Waited = counter("serry_wait_seconds_total",
+		"Time that this process has waited in operations, sends and receives. The label is its own rank.", "world_rank")
+	WaitedFor = counter("serry_wait_for_rank_seconds_total",
+		"Time that this process's operations have waited for the rank in the label. A wait for several ranks counts for each.", "world_rank")
+
 	MissingExperts = gauge("serry_ep_missing_experts",
 		"Experts without a live replica in the latest step of each expert-parallel buffer. Tokens that choose them get incomplete output or an error.")
 

@@ -60,7 +60,11 @@ func (w *World) Print(out io.Writer) error {
 	for _, line := range append(lines, w.linkLines()...) {
 		fmt.Fprintln(out, strings.TrimRight(line, " "))
 	}
-	_, err := fmt.Fprintln(out, strings.Join(append([]string{w.Sentence}, w.Advice...), "\n"))
+	verdict := append([]string{w.Sentence}, w.Advice...)
+	for _, s := range w.Stragglers {
+		verdict = append(verdict, s.String())
+	}
+	_, err := fmt.Fprintln(out, strings.Join(verdict, "\n"))
 	return err
 }
 

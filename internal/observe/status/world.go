@@ -52,6 +52,10 @@ type Rank struct {
 	Boundary    uint64  `json:"held_in_boundary,omitempty"` // it stands there until a newcomer is in
 
 	Links map[string][]int `json:"links,omitempty"` // the other ranks, by the transport of large data: shm, tcp or rdma
+
+	// The typical share of the recent time, from 0 to 1, in which it has waited: in all, and for each other rank.
+	WaitShare    float64         `json:"wait_share,omitempty"`
+	WaitShareFor map[int]float64 `json:"wait_share_for,omitempty"`
 }
 
 // Group is what a rank does in one group.
@@ -97,14 +101,17 @@ type Verdict struct {
 	Culprits []int    `json:"culprits,omitempty"` // ranks for whom the others wait, or that are lost; of a deadlock all of them
 	Sentence string   `json:"sentence"`
 	Advice   []string `json:"advice,omitempty"` // what a person can do
+
+	Stragglers []Straggler `json:"stragglers,omitempty"` // they do not make the world stuck
 }
 
 // Judge finds the culprit. Who waits for less than after is not stuck, unless for one who cannot come.
 func (w *World) Judge(after time.Duration) {
-	at := map[int]*Rank{} // the members
+	var members []*Rank
+	at := map[int]*Rank{} // the same, by rank
 	for i := range w.Ranks {
 		if r := &w.Ranks[i]; r.State != Out {
-			at[r.Rank] = r
+			members, at[r.Rank] = append(members, r), r
 		}
 	}
 	var as []waitfor.Answer
@@ -178,6 +185,7 @@ func (w *World) Judge(after time.Duration) {
 		v.Sentence = "no rank of this world is left"
 	default:
 		v.Stuck, v.Sentence = false, fmt.Sprintf("no rank is stuck: none has waited for %v or longer", after)
+		v.Stragglers = stragglers(members)
 	}
 	w.Verdict = v
 	w.judgeLost()

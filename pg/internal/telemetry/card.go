@@ -15,11 +15,14 @@ type Card struct {
 	mesh       *mesh.Mesh
 	world, key [16]byte
 	invite     string
+	waits      *waitLedger
 }
 
 // NewCard begins to write a card in the shared memory of a mesh.
 func NewCard(m *mesh.Mesh, world, key [16]byte, invite string) Card {
-	return Card{probe.NewShow(m.Shown(), m.Now()), m, world, key, invite}
+	show := probe.NewShow(m.Shown(), m.Now())
+	waits := &waitLedger{origin: time.Duration(time.Now().UnixNano()) - m.Now(), publish: show.Shares}
+	return Card{show, m, world, key, invite, waits}
 }
 
 // On reports whether there is a card. A simulation has none.
@@ -38,11 +41,32 @@ func (c *Card) Asking(rank int) {
 // Held shows that a caller has waited at a Boundary since the given time. Boundary 0 takes that back.
 func (c *Card) Held(boundary uint64, since time.Duration) { c.show.Held(boundary, since) }
 
+// Waited counts a wait between two times on the mesh's clock, during which the given ranks were missing.
+func (c *Card) Waited(from, to time.Duration, missing *fault.Set) {
+	if c.On() {
+		c.waits.add(from, to, missing)
+	}
+}
+
+// WaitTotals returns the time that Waited has counted, in all and for each rank.
+func (c *Card) WaitTotals() (all time.Duration, byRank map[int]time.Duration) {
+	if !c.On() {
+		return 0, nil
+	}
+	return c.waits.totals()
+}
+
 // Over shows why the membership has ended.
 func (c *Card) Over(why error) { c.show.Change(func(x *probe.Card) { x.Over = why.Error() }) }
 
 // View shows a new view, why it came, and who is gone.
 func (c *Card) View(self fault.ID, in *fault.Install) {
+	if !c.On() {
+		return
+	}
+	for _, m := range in.Lost {
+		c.waits.forget(m.Slot)
+	}
 	v := &in.View
 	c.show.Change(func(x *probe.Card) {
 		before := x.Members

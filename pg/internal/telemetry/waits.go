@@ -1,0 +1,109 @@
+package telemetry
+
+import (
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/observe/status/probe"
+)
+
+// `serry status` shows the median of the last waitPeriods complete periods, so that one slow step names no straggler.
+const (
+	waitPeriod  = 3 * time.Second
+	waitPeriods = 5
+)
+
+// waitLedger counts how long this process has waited, in all and for each rank. It is safe for concurrent use, and allocates nothing
+// while it counts.
+type waitLedger struct {
+	// origin is the wall-clock time at which the process's clock was 0. Periods begin at the same wall-clock times on all ranks, because
+	// the shares of different ranks are compared.
+	origin  time.Duration
+	publish func(s *probe.Shares, until time.Duration)
+
+	mu     sync.Mutex
+	period int64 // the one that is being counted
+	all    waitAccount
+	ranks  [slots.Max]waitAccount
+	shares probe.Shares // scratch memory
+}
+
+type waitAccount struct {
+	total  time.Duration
+	recent [waitPeriods + 1]time.Duration // a ring, indexed by period
+}
+
+func ringIndex(period int64) int64 { return period % (waitPeriods + 1) }
+
+// add counts a wait, and counts all of it for each of the missing ranks. The times are on the process's clock.
+func (l *waitLedger) add(from, to time.Duration, missing *slots.Set) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for from, to = from+l.origin, to+l.origin; from < to; {
+		period := int64(from / waitPeriod)
+		d := min(to, time.Duration(period+1)*waitPeriod) - from
+		from += d
+		if period > l.period {
+			l.begin(period)
+		}
+		recent := l.period-period <= waitPeriods
+		l.all.add(period, d, recent)
+		for r := missing.Next(0); r >= 0; r = missing.Next(r + 1) {
+			l.ranks[r].add(period, d, recent)
+		}
+	}
+}
+
+func (a *waitAccount) add(period int64, d time.Duration, recent bool) {
+	a.total += d
+	if recent {
+		a.recent[ringIndex(period)] += d
+	}
+}
+
+// begin starts a later period, and publishes the shares of those before it. They hold until the end of the next period: a process that
+// has not published again by then has stopped waiting.
+func (l *waitLedger) begin(period int64) {
+	l.shares.All = l.all.roll(l.period, period)
+	for r := range l.ranks {
+		if l.ranks[r].total > 0 {
+			l.shares.For[r] = l.ranks[r].roll(l.period, period)
+		}
+	}
+	l.period = period
+	l.publish(&l.shares, time.Duration(period+2)*waitPeriod-l.origin)
+}
+
+// roll clears the periods after old up to current, and returns the median of the complete ones in percent.
+func (a *waitAccount) roll(old, current int64) uint8 {
+	for p := max(old+1, current-waitPeriods); p <= current; p++ {
+		a.recent[ringIndex(p)] = 0
+	}
+	sorted := a.recent
+	slices.Sort(sorted[:]) // the current period is empty, so it comes first
+	return uint8(min(100*sorted[1+waitPeriods/2]/waitPeriod, 100))
+}
+
+// forget drops the recent waits for a lost rank, which must not be held against its replacement.
+func (l *waitLedger) forget(rank int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	clear(l.ranks[rank].recent[:])
+	l.shares.For[rank] = 0
+	l.publish(&l.shares, time.Duration(l.period+2)*waitPeriod-l.origin)
+}
+
+// totals returns the time waited since the start, in all and for each rank that was ever waited for.
+func (l *waitLedger) totals() (all time.Duration, byRank map[int]time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	byRank = map[int]time.Duration{}
+	for r := range l.ranks {
+		if d := l.ranks[r].total; d > 0 {
+			byRank[r] = d
+		}
+	}
+	return l.all.total, byRank
+}
