@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -54,6 +55,7 @@ type RankArgs struct {
 	Pause      time.Duration `json:",omitempty"` // between steps
 	Limit      time.Duration `json:",omitempty"` // heartbeats
 	Beat       time.Duration `json:",omitempty"` // how often (0: a tenth of Limit)
+	Patient    bool          `json:",omitempty"` // without a quorum it waits for pg's default time, not for 3/8 of Limit
 	LinkFaults string        `json:",omitempty"` // a script of device/faulty for each link
 	Tap        bool          `json:",omitempty"` // links can be watched, and die on order
 	Wait       time.Duration `json:",omitempty"` // instead of the program: wait, see collect
@@ -257,6 +259,9 @@ func (r *rank) join() (step int, err error) {
 		}
 	}
 	cfg.Capacity, cfg.Options, cfg.ArenaBytes, cfg.HeartbeatLimit, cfg.HeartbeatEvery, cfg.Log = r.prog.capacity(), r.options(), 16<<20, r.Limit, r.Beat, r.logger()
+	if !r.Patient {
+		cfg.QuorumTimeout = cmp.Or(r.Limit, time.Second) * 3 / 8
+	}
 	if r.Seed&2 != 0 { // else it would be rare, with buffers so small
 		cfg.CMA = "always"
 	}
