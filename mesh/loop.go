@@ -320,6 +320,9 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 		close(p.linked)
 	} else {
 		l.m.log.Info("mesh: reconnected", "peer", p.name, "link", p.link.Caps().Name, "rdma", rail != nil)
+		if p.periods > 0 || p.Health().Faint {
+			p.reconnectRemote()
+		}
 	}
 	l.poll(p)
 }

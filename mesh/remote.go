@@ -48,6 +48,21 @@ func (p *Peer) Bulk() string {
 	return link
 }
 
+// reconnectRemote passes the end of an outage on to the connections of Remote, if there are any. It does not block.
+func (p *Peer) reconnectRemote() {
+	p.remote.mu.Lock()
+	peer := p.remote.peer
+	p.remote.mu.Unlock()
+	if peer == nil {
+		return
+	}
+	p.m.spawn(func() {
+		if remote, ok := peer.Remote().(*rma.Remote); ok {
+			remote.Reconnect()
+		}
+	})
+}
+
 // closeRemote does not block, because it is called on the loop.
 func (p *Peer) closeRemote() {
 	r := &p.remote

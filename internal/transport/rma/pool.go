@@ -307,6 +307,24 @@ func (p *pool) stalled(x *path, t time.Duration) bool {
 	return x.kind != sameHost && slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, limit) })
 }
 
+// Reconnect tells the Remote that the network has returned after an outage. It replaces the connections that stand still, since TCP
+// may wait many seconds for its next retransmission, and lets failed paths be dialled again at once.
+func (r *Remote) Reconnect() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	p, t := &r.pool, now()
+	for _, x := range p.all {
+		if x.kind != network {
+			continue
+		}
+		if slices.ContainsFunc(p.lanes, func(l *lane) bool { return l.path == x && l.stalledFor(t, failoverAfter) }) {
+			p.abandon(x)
+		}
+		x.failures, x.retryAt = min(x.failures, 1), 0
+	}
+	r.dispatch()
+}
+
 // abandon kills all lanes of a path, since the idle ones would stall next.
 func (p *pool) abandon(x *path) {
 	r := p.remote
