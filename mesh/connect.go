@@ -51,9 +51,9 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 				}
 			}
 			if final(err) {
-				return nil, fmt.Errorf("mesh: connect to %s: %w", a.Name, err)
+				return nil, fmt.Errorf("mesh: connect to %s: %w", where(a), err)
 			}
-			if ctx.Err() == nil {
+			if ctx.Err() == nil || last == nil { // an earlier error says more than that time ran out
 				last = err
 			}
 		}
@@ -104,9 +104,17 @@ func (m *Mesh) bound(ctx context.Context) (context.Context, context.CancelFunc) 
 
 func (m *Mesh) gaveUp(ctx context.Context, a *Address, last error) error {
 	if last != nil {
-		return fmt.Errorf("mesh: connect to %s: %w (last: %w)", a.Name, context.Cause(ctx), last)
+		return fmt.Errorf("mesh: connect to %s: %w (last: %w)", where(a), context.Cause(ctx), last)
 	}
-	return fmt.Errorf("mesh: waiting for %s: %w", a.Name, context.Cause(ctx))
+	return fmt.Errorf("mesh: waiting for %s: %w", where(a), context.Cause(ctx))
+}
+
+// where names a process and its address, for errors.
+func where(a *Address) string {
+	if len(a.TCP) == 0 {
+		return a.Name
+	}
+	return a.Name + " at " + a.TCP[0]
 }
 
 // ErrDead is wrapped by the error of Connect for a process that was linked and is known to be dead.
