@@ -261,9 +261,19 @@ func (e Env) host(ctx context.Context) (Store, error) {
 }
 
 // ListenForHosts is [Listen] for the address by which other hosts know this one. It listens on all addresses, as torch does, if
-// that is a name that resolves to loopback only here, or an address that this host does not have (NAT, a Kubernetes Service).
+// that is a name that resolves to loopback only here, or an address that this host does not have (NAT, a Kubernetes Service), or a
+// name that does not resolve yet (that of a pod that has just started).
 func ListenForHosts(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
-	return listenBehindProxy(ctx, reachable(addr), log)
+	server, err := listenBehindProxy(ctx, reachable(addr), log)
+	lookup, failed := errors.AsType[*net.DNSError](err)
+	if !failed || ctx.Err() != nil {
+		return server, err
+	}
+	if log != nil {
+		log.Warn("the rendezvous's host name does not resolve yet; listening on all addresses", "err", lookup)
+	}
+	_, port, _ := net.SplitHostPort(addr)
+	return Listen(ctx, ":"+port, log)
 }
 
 func listenBehindProxy(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {

@@ -9,6 +9,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -89,6 +90,16 @@ func (s *Server) URL() string { return "tcp://" + s.Addr() }
 
 // Store returns a handle for the process of the server, which needs no connection.
 func (s *Server) Store() Store { return newLocal(s.URL(), s.table, torchSpace) }
+
+// DeleteFunc deletes the keys for which del returns true. A launcher uses it before it restarts all ranks, so that they do not
+// read what their predecessors wrote. del must not use the store.
+func (s *Server) DeleteFunc(del func(key string) bool) {
+	for _, key := range s.table.keys() {
+		if del(strings.TrimPrefix(key, torchSpace)) {
+			s.table.remove(key)
+		}
+	}
+}
 
 // Close ends the server and its connections, and returns when they have ended.
 func (s *Server) Close() error {

@@ -26,7 +26,7 @@ const (
 // Store is a map from keys to values that all ranks of a group share.
 //
 // Order. Each call takes effect at one instant between its start and its return, and all processes see these instants
-// in one order. A key, once set, stays set (only programs of torch can delete one).
+// in one order. A key, once set, stays set (only programs of torch and [Server.DeleteFunc] can delete one).
 //
 // Blocking. Get and Wait wait for keys that are not there yet; nothing else waits for another rank. Every call ends
 // when its context does, whatever the server or the network are doing, and its error then unwraps to
