@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -29,10 +30,12 @@ import (
 // if not it founds one with all the other ranks, for which it waits. With Config.Rejoin it does not begin a world, and takes
 // the place also from a process that lives. It ends with ctx at the latest.
 func Join(ctx context.Context, cfg Config) (*World, error) {
+	joinreport.Write(joinreport.Joining)
 	for over := []byte(nil); ; {
 		w, err := join(ctx, cfg, over)
 		e, again := errors.AsType[*bootstrap.Restart](err)
 		if !again {
+			joinreport.Write(joinOutcome(err))
 			return w, err
 		}
 		over = e.Over
@@ -40,6 +43,17 @@ func Join(ctx context.Context, cfg Config) (*World, error) {
 			cfg.Peers = nil // they led to a world that is over
 		}
 	}
+}
+
+// joinOutcome is what the launcher is told about the result of a Join.
+func joinOutcome(err error) joinreport.State {
+	switch {
+	case err == nil:
+		return joinreport.Joined
+	case errors.Is(err, ErrAllGone), errors.Is(err, ErrNoQuorum):
+		return joinreport.WorldEnded
+	}
+	return joinreport.Failed
 }
 
 // join is one attempt. over is the identity of a world of which nobody is left.

@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
+	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // rejoin asks a living member to be let in, until it is. differs, if not nil, is why that cannot be if one lives.
@@ -24,7 +25,7 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 	if err != nil {
 		return err
 	}
-	s := bootstrap.Seeker{Target: t, Links: w.mesh}
+	s := bootstrap.Seeker{Target: t, Links: w.mesh, Rank: w.cfg.Rank}
 	return s.Seek(ctx, func(p *mesh.Peer) (done bool, err error) {
 		if differs != nil {
 			return true, differs
@@ -218,8 +219,8 @@ func (w *World) reach(ctx context.Context, ms []fault.Member) error {
 				most *= 2
 			}
 			if m.Slot != w.slot && w.find(m.Nonce) == nil && w.ground.Now()-begun >= most {
-				return fmt.Errorf("%w: admitted as rank %d, but rank %d is unreachable from here: check that all hosts can reach each other, and restart this process",
-					ErrEvicted, w.slot, m.Slot)
+				return fmt.Errorf("%w: admitted as rank %d, but rank %d is unreachable from here: check that all hosts can reach each other, and restart this process (%s)",
+					ErrEvicted, w.slot, m.Slot, errs.Bare(err))
 			}
 		}
 	}

@@ -25,6 +25,11 @@ var (
 			does("Set by serry run: a Unix socket through which the launcher notices a rank's exit, and learns which other hosts to tell.")
 	Piped = add(boolean("SERRY_PIPED", "off")).
 		does("Set by serry run: output goes through the launcher. If the launcher dies, the rank ignores SIGPIPE and keeps running.")
+	Stateless = add(boolean("SERRY_STATELESS", "off")).
+			does("Set by serry run --stateless: when every rank is waiting to be admitted and reaches no member, the ranks start a new world, " +
+			"without proof that the old one has ended. Must be on for all ranks.")
+	JoinReport = add(text("SERRY_JOIN_REPORT", "")).
+			does("Set by serry run: the file in which a rank tells the launcher how its join went.")
 	Python = add(text("SERRY_PYTHON", "python3")).or("PYTHON_EXEC").
 		does("Python interpreter with which serry run starts a .py script or a module. The pip-installed command defaults to its own.")
 	Witness = add(text("SERRY_WITNESS", "")).

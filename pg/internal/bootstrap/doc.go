@@ -7,6 +7,8 @@
 //	world         the identity of the world. Who finds none makes one; one of which nobody is left is replaced by the next
 //	declined      why a founder cannot take part, if it came before there was a world to say it in
 //	ID/rank/N     the address of the process of rank N in the world ID
+//	ID/previous   the identity of the world that this one replaced, because its members seemed to be gone
+//	ID/waiting/N  in a stateless job, counts up while a process of rank N reaches no member (waiters.go)
 //	ID/founded    there once it is decided what becomes of the world: "=" and the nonces of its founders (founder.go), or
 //	              "+": it runs, and its members have told a rendezvous that did not know it;
 //	              "!" and a reason: it is not founded. Without a reason: because another one runs

@@ -21,6 +21,7 @@ const (
 	worldKey    = "world"
 	declinedKey = "declined"
 	foundedKey  = "founded"
+	previousKey = "previous"
 
 	foundersMark = "="
 	runsMark     = "+"
@@ -105,6 +106,8 @@ type Target struct {
 	invited [][]byte         // addresses of members that are known without the rendezvous
 	all     rendezvous.Store // Finder.store
 	own     rendezvous.Store // this world's part of it; nil without a Store
+
+	obstacles obstacles
 }
 
 // Find returns the world to join. over is Restart.Over of the attempt before.
@@ -124,6 +127,11 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 	t := &Target{Identity: id, Founds: founds, invited: addrs, all: f.store}
 	if f.store != nil {
 		t.own = id.in(f.store)
+	}
+	if over != nil && founds {
+		if err := t.own.Set(ctx, previousKey, over); err != nil {
+			return nil, err
+		}
 	}
 	return t, nil
 }
@@ -256,6 +264,8 @@ func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 		return gone
 	}
 	old := t.encode()
+	ctx, cancel := context.WithTimeout(ctx, unknownFor) // the rendezvous may have vanished with the members
+	defer cancel()
 	for begin := time.Now(); ; {
 		b, err := peek(ctx, st, worldKey)
 		switch {

@@ -77,7 +77,7 @@ func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 const lookEvery = time.Second
 
 // forgotten returns when the rendezvous has another world, or none: it was started again, which not every Store notices, and the
-// others meet in the next world.
+// others meet in the next world. It also returns when the previous world turns out to be alive.
 func (f *Founder) forgotten(ctx context.Context) error {
 	for me := f.Target.encode(); ; {
 		select {
@@ -89,7 +89,31 @@ func (f *Founder) forgotten(ctx context.Context) error {
 			f.Log.Info("the rendezvous store was reset during startup; starting again")
 			return &Restart{Why: "the rendezvous store no longer has this world"}
 		}
+		if f.restorePrevious(ctx) {
+			f.Log.Warn("a member of the previous world answers again; joining that world instead of starting a new one")
+			return &Restart{Why: "the previous world is still running"}
+		}
 	}
+}
+
+// restorePrevious gives the rendezvous back to the world that this one replaced, if a member of that world answers. A firewall
+// that rejects connections makes live members look dead, and they would never come to start a new world.
+func (f *Founder) restorePrevious(ctx context.Context) bool {
+	t := f.Target
+	var previous Identity
+	b, err := peek(ctx, t.own, previousKey)
+	if err != nil || previous.stored(b) != nil || !anyMemberAnswers(ctx, t.all, &previous) {
+		return false
+	}
+	// Closing this world ends the founding and cancels ctx, but the second write must still happen.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+	defer cancel()
+	state, err := t.own.CompareAndSet(ctx, foundedKey, nil, []byte(closedMark))
+	if err != nil || string(state) != closedMark {
+		return false
+	}
+	_, err = t.all.CompareAndSet(ctx, worldKey, t.encode(), b)
+	return err == nil
 }
 
 // others returns all founders, once this process is linked to them.
@@ -203,6 +227,7 @@ const (
 func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member, error) {
 	var last error
 	late := false
+	absence := absence{next: time.Now().Add(warnEvery / 2)}
 	for {
 		m, err := MemberOf(r, addr)
 		if err != nil || r == f.Rank {
@@ -216,11 +241,16 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		_, err = link(cctx, addr)
 		cancel()
 		if err == nil {
+			f.Target.obstacles.forget(r)
 			return m, nil
+		}
+		if r > f.Rank && !late {
+			err = absence.explain(ctx, addr, err)
 		}
 		if ctx.Err() == nil || last == nil {
 			last = err
 		}
+		f.Target.obstacles.note(ctx, r, last)
 		if ctx.Err() != nil {
 			return m, last
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // warnEvery is how often a Join that takes long says what it waits for.
@@ -16,14 +17,18 @@ const warnEvery = 5 * time.Second
 // Warn logs what a rank waits for, until done is called.
 func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done func()) {
 	return repeat(ctx, func(ctx context.Context, after time.Duration) {
+		details := []any{"after", after}
+		if err := t.obstacles.summary(); err != nil {
+			details = append(details, "err", errs.Bare(err))
+		}
 		if !t.Founds {
-			log.Warn("waiting to be admitted; check that the members are running and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, "after", after)
+			log.Warn("waiting to be admitted; check that all members can be reached from here and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, details...)
 		} else if missing := t.absent(ctx, rank); ctx.Err() != nil {
 			return
 		} else if len(missing) > 1 || missing[0] != rank {
 			log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
 		} else {
-			log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", "after", after)
+			log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", details...)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package bootstrap
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -71,13 +72,12 @@ func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *Identity) bo
 	var answered atomic.Bool
 	var asking sync.WaitGroup
 	for _, b := range known {
-		a, err := mesh.ParseAddr(b)
-		if err != nil || len(a.TCP) == 0 {
+		if b == nil {
 			continue
 		}
 		asking.Go(func() {
 			defer bug.Caught()
-			if _, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]}); err == nil {
+			if id.ping(ctx, b) == nil {
 				answered.Store(true)
 				cancel()
 			}
@@ -85,6 +85,21 @@ func anyMemberAnswers(ctx context.Context, st rendezvous.Store, id *Identity) bo
 	}
 	asking.Wait()
 	return answered.Load()
+}
+
+// ping sends a status request to the process at addr over a new connection, and returns nil if it answers.
+func (id *Identity) ping(ctx context.Context, addr []byte) error {
+	a, err := mesh.ParseAddr(addr)
+	if err != nil {
+		return err
+	}
+	if len(a.TCP) == 0 {
+		return fmt.Errorf("%s has no TCP address", a.Name)
+	}
+	if _, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]}); err != nil {
+		return fmt.Errorf("connect to %s at %s: %w", a.Name, a.TCP[0], err)
+	}
+	return nil
 }
 
 // Joined records that this process has joined the world of the current round.

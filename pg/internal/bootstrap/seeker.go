@@ -25,38 +25,53 @@ const LinkTime = 2 * time.Second
 type Seeker struct {
 	Target *Target
 	Links  Links
+	Rank   int
 }
 
-// Seek calls ask with one member after another, until that is done, and returns its error. The error wraps pg.ErrAllGone if all
-// known members have exited.
+// Seek calls ask with one member after another, until that is done, and returns its error. While no member can be reached, it
+// also watches the rendezvous: it returns a *Restart if that has another world, and an error if it has failed. The error wraps
+// pg.ErrAllGone if all known members have exited, or if the job is stateless and all of its ranks are waiting like this one.
 func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err error)) error {
-	var last error
-	var since time.Time // everybody that we know of is gone
+	var allGone, storeFailed streak
 	stored := make([][]byte, s.Target.Capacity)
+	waiting := newWaiters(s.Target, s.Rank)
 	for n := 0; ; n++ {
-		addrs, here := s.known(ctx, stored), 0 // here: may live
+		addrs := s.known(ctx, stored)
+		var askErr error
+		var dialErrs []error
 		for d := range s.dialAll(ctx, addrs) {
 			if d.err != nil {
-				if last = d.err; !isGone(d.err) {
-					here++
-				}
+				dialErrs = append(dialErrs, d.err)
 				continue
 			}
-			here++
 			done, err := ask(d.peer)
 			if done {
 				return err
 			}
-			last = err
+			askErr = err
+			s.Target.obstacles.note(ctx, anyMember, err)
 		}
+		var storeErr error
+		if askErr == nil { // no member was reached
+			s.Target.obstacles.note(ctx, anyMember, summarize(dialErrs))
+			storeErr = s.checkWorld(ctx)
+			if errors.As(storeErr, new(*Restart)) {
+				return storeErr
+			}
+			if waiting.all(ctx) {
+				return fmt.Errorf("%w: all %d ranks are waiting to be admitted, and the job is stateless", errs.ErrAllGone, s.Target.Size)
+			}
+		}
+		mayLive := askErr != nil || len(addrs) == 0 || slices.ContainsFunc(dialErrs, func(err error) bool { return !isGone(err) })
+		last, now := s.Target.obstacles.summary(), time.Now()
+		allGone.observe(!mayLive, now)
+		storeFailed.observe(storeErr != nil, now)
 		switch {
-		case here > 0 || len(addrs) == 0:
-			since = time.Time{}
-		case since.IsZero():
-			since = time.Now()
-		case time.Since(since) > goneFor:
+		case allGone.length > goneFor:
 			return fmt.Errorf("%w: none of the %d known members has been reachable for %v: start all ranks again, without SERRY_REJOIN (last: %w)",
 				errs.ErrAllGone, len(addrs), goneFor, last)
+		case storeFailed.length > goneFor && mayLive:
+			return fmt.Errorf("no member can be reached, and the rendezvous store has failed: restart this process: %w", withLast(last, storeErr))
 		}
 		select {
 		case <-ctx.Done():
@@ -64,6 +79,43 @@ func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err 
 		case <-time.After(min(time.Duration(n+1)*5*time.Millisecond, 100*time.Millisecond)):
 		}
 	}
+}
+
+// streak measures how long a condition has held without interruption.
+type streak struct {
+	since  time.Time
+	length time.Duration
+}
+
+func (s *streak) observe(holds bool, now time.Time) {
+	switch {
+	case !holds:
+		*s = streak{}
+	case s.since.IsZero():
+		s.since = now
+	default:
+		s.length = now.Sub(s.since)
+	}
+}
+
+// checkWorld returns a *Restart if the rendezvous has another world than the target, and the store's error if it has failed.
+// A store that is only slow or unreachable has not failed.
+func (s *Seeker) checkWorld(ctx context.Context) error {
+	if s.Target.all == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	b, err := peek(ctx, s.Target.all, worldKey)
+	switch {
+	case ctx.Err() != nil:
+		return nil
+	case b != nil && !bytes.Equal(b, s.Target.encode()):
+		return &Restart{Why: "another world was begun"}
+	case err == nil && b == nil && len(s.Target.invited) == 0:
+		return &Restart{Why: "the rendezvous store no longer has this world"}
+	}
+	return err
 }
 
 // known brings the stored addresses up to date, and returns them after those of the invitations.
@@ -100,6 +152,10 @@ func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
 			ctx, cancel := context.WithTimeout(ctx, LinkTime)
 			defer cancel()
 			p, err := s.Links.Connect(ctx, a)
+			if err == nil && !p.SameHost() && p.Status().State != "up" {
+				// A link to another host outlives its connection, so it does not show that the process has exited.
+				err = s.Target.ping(ctx, a)
+			}
 			out <- dialled{p, err}
 		})
 	}
@@ -138,12 +194,11 @@ func lookUp(ctx context.Context, st rendezvous.Store, addrs [][]byte) {
 	for r := range addrs {
 		cctx, cancel := context.WithTimeout(ctx, time.Second)
 		b, err := peek(cctx, st, rankKey(r))
-		silent := cctx.Err() != nil
 		cancel()
-		if silent {
+		if err != nil {
 			return
 		}
-		if err == nil && b != nil {
+		if b != nil {
 			addrs[r] = b
 		}
 	}

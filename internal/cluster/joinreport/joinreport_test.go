@@ -1,0 +1,33 @@
+package joinreport
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestReport(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "report")
+	t.Setenv("SERRY_JOIN_REPORT", path)
+	Write(Joining)
+	require.NoFileExists(t, path, "only the launcher creates a report")
+	require.Equal(t, None, Read(path))
+
+	require.NoError(t, os.WriteFile(path, nil, 0o600))
+	for _, s := range []State{Joining, WorldEnded, Joining, Failed, Joined} {
+		Write(s)
+		require.Equal(t, s, Read(path))
+	}
+	Write(WorldEnded)
+	require.Equal(t, Joined, Read(path), "a later join does not undo the first")
+}
+
+func FuzzParse(f *testing.F) {
+	f.Add("joining\nworld-ended\njoi")
+	f.Fuzz(func(t *testing.T, report string) {
+		require.Contains(t, []State{None, Joining, Joined, WorldEnded, Failed}, parse(report))
+		require.Equal(t, Joined, parse(report+"\njoined\n"))
+	})
+}
