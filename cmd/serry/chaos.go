@@ -124,6 +124,10 @@ its results so far.`,
 			return chaos.Rank(context.Background(), args[0], os.Stdin, os.Stdout)
 		},
 	})
+	cmd.AddCommand(&cobra.Command{
+		Use: "steps PID", Hidden: true, Args: cobra.ExactArgs(1),
+		RunE: func(_ *cobra.Command, args []string) error { return chaos.Steps(args[0], os.Stdout) },
+	})
 	return cmd
 }
 

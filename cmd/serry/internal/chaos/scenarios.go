@@ -37,6 +37,7 @@ func Scenarios() []Scenario {
 		{"reset", "reset connections in the middle of operations", 0, false, 100, func(c *Config) { c.Links = "tcp" }, resets},
 		{"one-peer", "kill a rank in all_to_all after it has sent to exactly one peer", 0, false, 20, func(c *Config) { c.Links = "tcp" }, onePeer},
 		{"env", "kill rank 0, which hosts torch's env:// store; its replacement joins through SERRY_PEERS", 0, false, 5, nil, environment},
+		{"restarts", "restarts on several hosts: under serry run, lose the quorum, the rendezvous or two hosts, and check that the job goes on", 3, false, 27, restartHosts, restarts},
 		{"cycles", "join, leave and kill repeatedly, and check for leaks", 0, false, 200, nil, cycles},
 	}
 }
