@@ -23,6 +23,7 @@ func stepsRank(dir string) int {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute) // should the test lose it
 	defer cancel()
 	cfg, err := pg.FromEnv(ctx)
+	fmt.Println("joining")
 	if err == nil {
 		err = steps(ctx, cfg, dir)
 	}
@@ -54,8 +55,10 @@ func steps(ctx context.Context, cfg pg.Config, dir string) error {
 				return err
 			}
 		}
-		if _, err := w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step + 1)) }); err != nil {
-			return err
+		if os.Getenv("TEST_NO_BOUNDARY") == "" {
+			if _, err := w.Boundary(ctx, func() []byte { return []byte(strconv.Itoa(step + 1)) }); err != nil {
+				return err
+			}
 		}
 		time.Sleep(5 * time.Millisecond)
 	}

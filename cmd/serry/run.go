@@ -27,8 +27,9 @@ const runHelp = `Start N copies of a program as the ranks of one world, and serv
 rendezvous speaks serry's protocol and that of torch's TCPStore on one port.
 
 A PROGRAM that ends in .py runs under SERRY_PYTHON, else the Python that pip installed this command for, else python3.
-torchrun's flags work too: --nproc-per-node,
---rdzv-endpoint and --rdzv-id are other names for --ranks, --rdzv and --run-id, and every flag may use underscores.
+torchrun's flags work too: --nproc-per-node, --rdzv-endpoint, --rdzv-id and --shutdown-timeout are other names for
+--ranks, --rdzv, --run-id and --grace, and every flag may use underscores. Those that are not listed below are ignored
+with a warning.
 
 Each rank gets the variables that torchrun sets (RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, OMP_NUM_THREADS
 and so on) and SERRY_RENDEZVOUS.
@@ -36,17 +37,24 @@ and so on) and SERRY_RENDEZVOUS.
 Failures
   A rank that fails is restarted up to --max-restarts times and rejoins the world while the others keep running. If all
   ranks have failed, they start a new world. A rank that exits with code 0 is done. If a rank ends for good before the
-  world has started, the others are stopped.
+  world has started, the others are stopped. A rank that could not join because the world ended, or because the
+  rendezvous was lost, is restarted without counting.
+
+  A program that never calls Boundary cannot admit a replacement. With --restart-all, a failure stops the ranks of all
+  nodes and starts them again in a new world, as torchrun does. --max-restarts then counts for the whole job.
 
 Signals
   Ctrl-C, SIGTERM and SIGHUP are forwarded to all ranks. Ranks still running after --grace, or after a second Ctrl-C,
   are killed.
 
 Several hosts
-  Run the same command on each host, with --nnodes, that host's --node-rank, and the --rdzv of node 0. The other nodes
-  wait up to a minute for node 0. To bring a host back, run its command again. While the rendezvous is down, a host can
-  replace a rank only if another of its ranks is alive. Ranks that start just as those of the other hosts exit may keep
-  waiting for them; they log which ranks are missing, and Ctrl-C ends them.
+  Run the same command on each host, with --nnodes, that host's --node-rank, the --rdzv of node 0, and a --run-id that
+  no other job has. The other nodes wait a minute for node 0, and another minute for each of --max-restarts. To bring a
+  host back, run its command again. While the rendezvous is down, a host can replace a rank only if another of its
+  ranks is alive.
+
+  A new world starts only when the processes of the old one are known to have exited. If hosts can come back at other
+  addresses, that is never known: use --stateless if the job has no state that two worlds could damage.
 
 Exit codes (with --nnodes, each launcher reports its own ranks)
   0              every rank exited with 0
@@ -58,7 +66,7 @@ Exit codes (with --nnodes, each launcher reports its own ranks)
 
 const runExample = `  serry run -n 4 -- ./worker --steps 100
   serry run --nproc-per-node 8 --max-restarts 3 train.py
-  serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 -- ./worker`
+  serry run -n 8 --nnodes 2 --node-rank 1 --rdzv node0:29500 --run-id job1 -- ./worker`
 
 type runFlags struct {
 	launch.Config
@@ -66,6 +74,7 @@ type runFlags struct {
 	witness     string
 	tag, quiet  bool
 	torchrun    torchrunFlags
+	warnings    []string // about flags that are not obeyed
 }
 
 func runCommand() *cobra.Command {
@@ -104,6 +113,9 @@ func runCommand() *cobra.Command {
 	flags.StringVar(&f.witness, "witness", "", "etcd://host:2379 of an etcd that breaks the tie when exactly half of the\n"+
 		"ranks are lost (sets SERRY_WITNESS)")
 	flags.IntVar(&f.MaxRestarts, "max-restarts", 0, "how many times each failed rank is restarted; -1 for no limit")
+	flags.BoolVar(&f.RestartAll, "restart-all", false, "when a rank fails, restart the ranks of all nodes together, as torchrun does")
+	flags.BoolVar(&f.Stateless, "stateless", false, "start a new world when every rank is waiting and reaches no member, even if\n"+
+		"members may still be running on hosts that cannot be reached")
 	durationFlag(flags, &f.Backoff, "backoff", launch.DefaultBackoff, "delay before a rank's first restart; doubles with each restart")
 	durationFlag(flags, &f.BackoffMax, "backoff-max", launch.DefaultBackoffMax, "longest delay; a rank that ran for longer resets its delay")
 	flags.BoolVar(&f.FailFast, "fail-fast", false, "stop all ranks when one has failed and will not be restarted")
@@ -114,7 +126,7 @@ func runCommand() *cobra.Command {
 		"is lost, and programs that do not use serry get SIGPIPE. With --tag=false,\nranks write directly to the launcher's output")
 	flags.StringVar(&f.color, "color", "auto", "color the rank prefixes: auto (on a terminal), always or never")
 	flags.BoolVarP(&f.quiet, "quiet", "q", false, "do not print restarts or the final summary")
-	f.torchrun.register(flags)
+	f.torchrun.register(f, flags)
 	return cmd
 }
 
@@ -140,6 +152,9 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	watcher := exits.Watch(f.Log)
 	defer watcher.Close()
 	f.Env = append(f.Env, watcher.Env())
+	for _, warning := range f.warnings {
+		f.Log.Warn(warning)
+	}
 
 	var events *os.File
 	onEvent := func(e launch.Event) { tell(say, e, &f.Config) }
@@ -226,12 +241,23 @@ func (f *runFlags) check() error {
 func tell(w io.Writer, e launch.Event, cfg *launch.Config) {
 	switch e.Kind {
 	case launch.Restarting:
-		of := ""
+		which := fmt.Sprintf("restart %d", e.Used)
 		if cfg.MaxRestarts != launch.Unlimited {
-			of = fmt.Sprintf(" of %d", cfg.MaxRestarts)
+			which += fmt.Sprintf(" of %d", cfg.MaxRestarts)
 		}
-		fmt.Fprintf(w, "serry: rank %d: %s; restart %d%s in %v\n", e.Rank, howEnded(e.Code, e.Signal), e.Restarts, of, e.Delay)
+		switch {
+		case e.Rank < 0:
+			fmt.Fprintf(w, "serry: all ranks: %s in %v\n", which, e.Delay)
+		case e.Reason != "":
+			fmt.Fprintf(w, "serry: rank %d: %s; %s, so the restart in %v is not counted\n", e.Rank, howEnded(e.Code, e.Signal), e.Reason, e.Delay)
+		default:
+			fmt.Fprintf(w, "serry: rank %d: %s; %s in %v\n", e.Rank, howEnded(e.Code, e.Signal), which, e.Delay)
+		}
 	case launch.GaveUp:
+		if cfg.RestartAll {
+			fmt.Fprintf(w, "serry: %s\n", cmp.Or(e.Reason, fmt.Sprintf("not restarting the job (--max-restarts is %d)", cfg.MaxRestarts)))
+			return
+		}
 		why := fmt.Sprintf("not restarting it (--max-restarts is %d)", cfg.MaxRestarts)
 		if !cfg.FailFast && cfg.Ranks*cfg.Nodes > 1 {
 			why += "; use --fail-fast to stop the other ranks too"

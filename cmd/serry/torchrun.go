@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -20,7 +21,7 @@ import (
 // flagAliases maps the names that torchrun and mpirun use to ours.
 var flagAliases = map[string]string{
 	"nproc-per-node": "ranks", "nprocs-per-node": "ranks", "nproc": "ranks", "nprocs": "ranks", "np": "ranks",
-	"rdzv-endpoint": "rdzv", "rdzv-id": "run-id",
+	"rdzv-endpoint": "rdzv", "rdzv-id": "run-id", "shutdown-timeout": "grace",
 }
 
 func normalizeFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
@@ -32,9 +33,30 @@ func normalizeFlag(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 type torchrunFlags struct {
 	masterAddr, masterPort, backend string
 	standalone, module, noPython    bool
+	startMethod                     string
+	output                          outputFlags
 }
 
-func (t *torchrunFlags) register(flags *pflag.FlagSet) {
+// ignoredFlags are the flags of torchrun that are accepted with a warning, and what the warning adds.
+var ignoredFlags = []struct {
+	name, instead string
+	isSwitch      bool // it takes no value
+}{
+	{name: "duplicate-stderr-filters", instead: "search the files of --log-dir"},
+	{name: "duplicate-stdout-filters", instead: "search the files of --log-dir"},
+	{name: "event-log-handler", instead: "--json writes the events"},
+	{name: "exit-barrier-timeout", instead: "node 0 serves the rendezvous until the other nodes have finished"},
+	{name: "local-addr", instead: "SERRY_SOCKET_IFNAME chooses the address"},
+	{name: "log-line-prefix-template", instead: "each line starts with its rank, unless --tag=false"},
+	{name: "logs-specs", instead: "--log-dir gets one file for each rank"},
+	{name: "numa-binding", instead: "start the program through numactl"},
+	{name: "rdzv-conf", instead: "the rendezvous has no options"},
+	{name: "run-path", instead: "the script runs in an interpreter of its own", isSwitch: true},
+	{name: "signals-to-handle", instead: "SIGINT, SIGTERM and SIGHUP are forwarded"},
+	{name: "virtual-local-rank", instead: "each rank sees all GPUs, and has its own LOCAL_RANK", isSwitch: true},
+}
+
+func (t *torchrunFlags) register(f *runFlags, flags *pflag.FlagSet) {
 	flags.SetNormalizeFunc(normalizeFlag)
 	flags.BoolVarP(&t.module, "module", "m", false, "run PROGRAM as a Python module, like python -m")
 	flags.BoolVar(&t.noPython, "no-python", false, "execute PROGRAM directly even if its name ends in .py")
@@ -42,6 +64,20 @@ func (t *torchrunFlags) register(flags *pflag.FlagSet) {
 	flags.StringVar(&t.masterPort, "master-port", "", "port part of --rdzv, as in torchrun (default 29500)")
 	flags.StringVar(&t.backend, "rdzv-backend", "", "accepted for torchrun's static and c10d; several hosts always need --node-rank")
 	flags.BoolVar(&t.standalone, "standalone", false, "one host with a private rendezvous, which is the default")
+	flags.StringVar(&f.Role, "role", "default", "what the ranks get in ROLE_NAME")
+	flags.StringVar(&t.output.filter, "local-ranks-filter", "", "show only the output of these local ranks, such as 0,1; --log-dir still gets all")
+	flags.StringVarP(&t.output.redirects, "redirects", "r", "", "send these streams only to --log-dir: 1 stdout, 2 stderr, 3 both, or by local\nrank, as in 0:1,1:2")
+	flags.StringVarP(&t.output.tee, "tee", "t", "", "send these streams to --log-dir and the console, which is the default")
+	flags.Float64("monitor-interval", 0, "accepted for torchrun; a rank's exit is always noticed at once")
+	flags.StringVar(&t.startMethod, "start-method", "spawn", "accepted for torchrun; ranks are always spawned")
+	for _, x := range ignoredFlags {
+		if x.isSwitch {
+			flags.Bool(x.name, false, "")
+		} else {
+			flags.String(x.name, "", "")
+		}
+		flags.Lookup(x.name).Hidden = true
+	}
 }
 
 // apply translates the flags into f.
@@ -58,8 +94,22 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 		return errors.New("give either --rdzv or --master-addr and --master-port")
 	case t.module && t.noPython:
 		return errors.New("give either --module or --no-python")
+	case !slices.Contains([]string{"spawn", "fork", "forkserver"}, t.startMethod):
+		return fmt.Errorf("--start-method %s: want spawn, fork or forkserver", t.startMethod)
 	case master:
 		f.Rendezvous = net.JoinHostPort(cmp.Or(strings.Trim(t.masterAddr, "[]"), "127.0.0.1"), cmp.Or(t.masterPort, "29500"))
+	}
+	var err error
+	if f.warnings, err = t.output.apply(f); err != nil {
+		return err
+	}
+	if t.startMethod != "spawn" {
+		f.warnings = append(f.warnings, "ignoring --start-method "+t.startMethod+": ranks are always spawned")
+	}
+	for _, x := range ignoredFlags {
+		if flags.Changed(x.name) { // without its value, which may hold a secret
+			f.warnings = append(f.warnings, fmt.Sprintf("ignoring --%s: %s", x.name, x.instead))
+		}
 	}
 	return nil
 }

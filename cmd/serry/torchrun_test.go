@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -53,4 +54,56 @@ func TestRestartCountStaysZero(t *testing.T) {
 	script := []string{"sh", "-c", "echo count $TORCHELASTIC_RESTART_COUNT; exit 1"}
 	require.Equal(t, 1, run(args("run -q --max-restarts 1 --backoff 0", script), &out, &out))
 	require.Equal(t, "[0] count 0\n[0] count 0\n", out.String())
+}
+
+func TestTorchrunOutputFlags(t *testing.T) {
+	for flags, shown := range map[string][]string{
+		"--tee 3":                {"[0] out", "[0] err", "[1] out", "[1] err"},
+		"--local_ranks_filter 1": {"[1] out", "[1] err"},
+		"-r 1":                   {"[0] err", "[1] err"},
+		"-r 3 -t 0:1,1:2":        {"[0] out", "[1] err"},
+	} {
+		var out, errs bytes.Buffer
+		dir := t.TempDir()
+		require.Zero(t, run(args("run -q -n 2 --log_dir", dir, flags, []string{"sh", "-c", "echo out; echo err >&2"}), &out, &errs))
+		require.ElementsMatch(t, shown, strings.Split(strings.TrimSpace(out.String()+errs.String()), "\n"), flags)
+		log, err := os.ReadFile(filepath.Join(dir, "rank-0.log"))
+		require.NoError(t, err)
+		require.ElementsMatch(t, []string{"out", "err"}, strings.Fields(string(log)), flags)
+	}
+}
+
+func TestOtherTorchrunFlags(t *testing.T) {
+	for _, c := range []struct {
+		flags string
+		code  int
+		want  string
+	}{
+		{"--role trainer --monitor_interval 0.1 --start_method spawn --shutdown_timeout 30", 0, "[0] trainer"},
+		{"--start-method fork", 0, "ignoring --start-method fork"},
+		{"--start-method clone", 2, "want spawn, fork or forkserver"},
+		{"--rdzv_conf password=hunter2", 0, "ignoring --rdzv-conf"},
+		{"--run_path", 0, "ignoring --run-path"},
+		{"-r 3", 0, "ignoring --redirects and --tee without --log-dir"},
+		{"--tag=false --local-ranks-filter 0", 0, "do not affect the ranks' output with --tag=false"},
+		{"--tee 4", 2, "--tee 4: want 0 (none)"},
+		{"--local-ranks-filter 1", 2, "want a list of local ranks below 1"},
+	} {
+		var out output
+		require.Equal(t, c.code, run(args("run -q", c.flags, "printenv ROLE_NAME"), &out, &out), c.flags)
+		require.Contains(t, out.String(), c.want, c.flags)
+		require.Equal(t, strings.HasPrefix(c.want, "ignoring"), strings.Contains(out.String(), "ignoring"), c.flags)
+		require.NotContains(t, out.String(), "hunter2")
+	}
+}
+
+func FuzzStreamChoice(f *testing.F) {
+	f.Add("3")
+	f.Add("0:1,1:2")
+	f.Fuzz(func(t *testing.T, text string) {
+		choice, _ := parseStreamChoice(text)
+		for rank, mask := range choice {
+			require.True(t, rank >= allRanks && 1 <= mask && mask <= 3)
+		}
+	})
 }

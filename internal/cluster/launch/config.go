@@ -61,6 +61,8 @@ type Config struct {
 	MaxRestarts int           // of each rank; default 0; Unlimited
 	Backoff     time.Duration // before the first restart, then twice as long each time; default DefaultBackoff
 	BackoffMax  time.Duration // and at most this; a rank that lived longer starts over; default DefaultBackoffMax
+	RestartAll  bool          // when a rank fails, restart the ranks of all nodes; MaxRestarts then counts for the whole job
+	Stateless   bool          // the ranks may start a new world without proof that the old one has ended (SERRY_STATELESS)
 	FailFast    bool          // a rank that failed for good ends all, instead of letting the others go on
 	Grace       time.Duration // from a signal that is passed on to SIGKILL; default DefaultGrace
 
@@ -71,11 +73,18 @@ type Config struct {
 	// launcher was killed. Otherwise ranks then write to a broken pipe, which pg.FromEnv has them survive (SERRY_PIPED).
 	Untagged bool
 	LogDir   string // if set, gets a file rank-N.log for each rank
+	// Hide, if set, reports whether a stream (0 stdout, 1 stderr) of a local rank is kept from Stdout and Stderr. It still goes
+	// to the rank's log file. It has no effect with Untagged.
+	Hide func(localRank, stream int) bool
+
+	Role string // what the ranks get in ROLE_NAME; default "default"
 
 	// OnEvent, if set, is told what happens, one call at a time and in order. It may call all methods of the Launcher
 	// but Wait and Close.
 	OnEvent func(Event)
 	Log     *slog.Logger // warnings; nil drops them
+
+	named bool // RunID was given, and is not the default
 }
 
 // UsageError is a Config that says nothing that can be done.
@@ -127,6 +136,10 @@ func (c *Config) fill() error {
 	if c.Nodes == 0 {
 		c.Nodes = 1
 	}
+	if c.Role == "" {
+		c.Role = "default"
+	}
+	c.named = c.RunID != ""
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
 	}
@@ -200,7 +213,7 @@ func (c *Config) fillRendezvous() error {
 	case external && c.RunID == "":
 		return fmt.Errorf("rendezvous %s: a shared rendezvous needs a run id (--run-id) to separate this job from others", c.Rendezvous)
 	}
-	if c.RunID == "" && c.Node == 0 { // the others ask it, see sameRun
+	if c.RunID == "" && c.Node == 0 { // the others ask it, see adoptRunID
 		c.RunID = addr // so a host that comes back, and is told the same, finds its run
 		if n == 0 {
 			c.RunID = randomID()

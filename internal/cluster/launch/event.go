@@ -16,8 +16,8 @@ type Kind string
 // The kinds of an Event, and which fields it has beside Time, Kind and Rank.
 const (
 	Started    Kind = "started"    // Pid, Restarts
-	Exited     Kind = "exited"     // Pid, Restarts, Code, Signal
-	Restarting Kind = "restarting" // Restarts, Delay: how long until then; Code, Signal: why
+	Exited     Kind = "exited"     // Pid, Restarts, Code, Signal; Reason: why the failure is not the rank's own, if so
+	Restarting Kind = "restarting" // Restarts, Used, Delay: how long until then; Code, Signal: why; Reason: why it is free. Rank is -1 for all
 	GaveUp     Kind = "gave_up"    // Restarts, Code, Signal: failed, and no restart is left; Reason: or none would help
 	Stopping   Kind = "stopping"   // Signal, Reason; Rank is -1: all ranks are told to end
 	Finished   Kind = "finished"   // Code: that of the launcher; Rank is -1
@@ -30,6 +30,7 @@ type Event struct {
 	Rank     int // -1 for all
 	Pid      int
 	Restarts int // how often the rank was started again by then
+	Used     int // how many of Config.MaxRestarts are spent, this one included
 	Code     int // exit code, 128 + the signal's number if it was a signal
 	Signal   syscall.Signal
 	Delay    time.Duration
@@ -55,7 +56,7 @@ func (e Event) MarshalJSON() ([]byte, error) {
 	switch e.Kind {
 	case Restarting:
 		s := e.Delay.Seconds()
-		out.Delay, out.Code = &s, &e.Code
+		out.Delay, out.Code, out.Restarts = &s, &e.Code, &e.Restarts
 	case Exited, GaveUp, Finished:
 		out.Code = &e.Code
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"slices"
 	"sync"
 	"syscall"
@@ -50,11 +51,16 @@ type Launcher struct {
 	cfg     Config
 	server  *rendezvous.Server // nil if another launcher or program serves
 	store   rendezvous.Store
-	url     string // for SERRY_RENDEZVOUS
-	nodes   *nodes // nil for one node
+	remote  *remoteStore // the store, if another launcher or program serves it
+	url     string       // for SERRY_RENDEZVOUS
+	nodes   *nodes       // nil for one node
 	events  *events
 	printer *printer
 	logs    []*logFile // by rank of this host, nil without LogDir
+	reports string     // directory of the ranks' join reports; empty without restarts
+
+	life    context.Context // ends when the launcher is stopped or closed
+	endLife context.CancelFunc
 
 	mu       sync.Mutex
 	ranks    []*rank
@@ -65,8 +71,10 @@ type Launcher struct {
 	killer   *time.Timer // kills what is left after the grace
 	failed   *ExitError  // the first failure for good
 	ended    bool        // a rank of whatever node has ended for good, as the rendezvous had it last
+	instance string      // of the rendezvous, as last seen; empty while it is down
+	round    round       // with RestartAll
+	broken   error       // why the ranks could not be started together
 	tasks    sync.WaitGroup
-	unwatch  context.CancelFunc // ends watchStartup
 }
 
 // New checks cfg, serves or finds the rendezvous, and starts nothing yet. The Launcher must be closed. What cfg cannot
@@ -95,14 +103,17 @@ func New(ctx context.Context, cfg Config) (*Launcher, error) {
 	l.printer = &printer{log: cfg.Log}
 	l.printer.to[0], l.printer.to[1] = cfg.Stdout, cfg.Stderr
 	l.events = newEvents(cfg.OnEvent)
+	l.life, l.endLife = context.WithCancel(context.Background())
 	if l.nodes != nil {
 		l.nodes.watch(&l.tasks, func() { l.stop(syscall.SIGTERM, "a rank of another node failed", false) })
 	}
-	var life context.Context
-	life, l.unwatch = context.WithCancel(context.Background())
 	if cfg.Founding != nil {
-		l.tasks.Go(func() { l.watchStartup(life.Done()) })
+		l.tasks.Go(func() { l.watchStartup(l.life.Done()) })
 	}
+	if l.remote != nil {
+		l.tasks.Go(l.watchStore)
+	}
+	l.makeReports()
 	return l, nil
 }
 
@@ -116,7 +127,7 @@ func (l *Launcher) openStore(ctx context.Context) (err error) {
 		if l.server, err = listen(ctx, addr, l.cfg.Log); err != nil {
 			return err
 		}
-		l.store, l.url = l.server.Store(), l.server.URL()
+		l.store, l.url, l.instance = l.server.Store(), l.server.URL(), ownInstance
 		if l.cfg.Nodes > 1 { // as the others write it
 			l.url = "tcp://" + addr
 		}
@@ -125,23 +136,18 @@ func (l *Launcher) openStore(ctx context.Context) (err error) {
 		if !l.cfg.outside() {
 			l.url = "tcp://" + addr
 		}
-		if l.store, err = rendezvous.Open(rendezvous.WithLog(ctx, l.cfg.Log), l.url); err != nil {
+		if l.remote, err = openRemote(ctx, l.url, &l.cfg); err != nil {
 			return err
 		}
+		l.store, l.instance = l.remote, l.remote.check(ctx)
 	}
-	if l.cfg.Nodes > 1 {
-		if !l.cfg.outside() {
-			err = sameRun(ctx, l.store, &l.cfg)
-		}
-		if err == nil {
-			l.nodes, err = meet(ctx, l.store, &l.cfg)
-		}
+	if l.cfg.Nodes == 1 {
+		return nil
 	}
-	if err != nil {
+	if l.nodes, err = meet(ctx, l.store, &l.cfg); err != nil {
 		_ = l.closeStore()
-		return err
 	}
-	return nil
+	return err
 }
 
 func (l *Launcher) closeStore() error {
@@ -161,8 +167,13 @@ func (l *Launcher) URL() string { return l.url }
 // RunID is what the ranks get in TORCHELASTIC_RUN_ID.
 func (l *Launcher) RunID() string { return l.cfg.RunID }
 
-// StartAll starts every rank of this host. If one cannot be started, a [*StartError], those that were are stopped.
+// StartAll starts every rank of this host. If one cannot be started, a [*StartError], those that were are stopped. With
+// Config.RestartAll, the ranks start in the background once all nodes are ready, and Wait returns such errors.
 func (l *Launcher) StartAll() error {
+	if l.cfg.RestartAll {
+		l.startRounds()
+		return nil
+	}
 	for _, r := range l.ranks {
 		if err := l.Start(r.index); err != nil {
 			l.stop(syscall.SIGKILL, "not all ranks could be started", false)
@@ -241,6 +252,7 @@ func (l *Launcher) stop(sig syscall.Signal, reason string, itself bool) {
 	if l.stopping > 0 && !itself {
 		return
 	}
+	l.endLife()
 	if l.stopping++; l.stopping > 1 {
 		l.killAll()
 		return
@@ -256,20 +268,30 @@ func (l *Launcher) stop(sig syscall.Signal, reason string, itself bool) {
 	if !slices.ContainsFunc(l.ranks, func(r *rank) bool { return r.state != resting }) {
 		return
 	}
+	l.signalAll(sig, reason)
+}
+
+// signalAll sends sig to every rank, and SIGKILL to what is left after the grace. l.mu is held.
+func (l *Launcher) signalAll(sig syscall.Signal, reason string) {
 	l.events.emit(Event{Kind: Stopping, Rank: -1, Signal: sig, Reason: reason})
-	if sig == syscall.SIGKILL {
-		l.killAll()
-		return
-	}
+	var signalled []*exec.Cmd
 	for _, r := range l.ranks {
 		if r.state == running {
 			r.signalGroup(sig)
+			signalled = append(signalled, r.cmd)
 		}
+	}
+	if l.killer != nil {
+		l.killer.Stop()
 	}
 	l.killer = time.AfterFunc(l.cfg.Grace, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.killAll()
+		for _, r := range l.ranks {
+			if r.state == running && slices.Contains(signalled, r.cmd) { // not a process that was started since
+				r.signalGroup(syscall.SIGKILL)
+			}
+		}
 	})
 }
 
@@ -283,24 +305,25 @@ func (l *Launcher) killAll() {
 }
 
 // Wait returns when no rank runs or waits for its restart. The error is nil if every rank has ended with exit code 0 at
-// last, and otherwise an [*ExitError].
-func (l *Launcher) Wait() error {
+// last, and otherwise an [*ExitError], or with Config.RestartAll the reason why the ranks could not be started.
+func (l *Launcher) Wait() (err error) {
 	l.mu.Lock()
 	for l.active > 0 {
 		l.idle.Wait()
 	}
-	err := l.outcome()
-	l.mu.Unlock()
 	code := 0
-	if err != nil {
-		code = err.Code
+	if l.broken != nil && l.stopped == 0 {
+		err, code = l.broken, 1
+		if e, ok := errors.AsType[*StartError](err); ok {
+			code = e.Code
+		}
+	} else if e := l.outcome(); e != nil {
+		err, code = e, e.Code
 	}
+	l.mu.Unlock()
 	l.events.emit(Event{Kind: Finished, Rank: -1, Code: code})
 	l.events.flush()
-	if err != nil {
-		return err
-	}
-	return nil
+	return err
 }
 
 // outcome is that of the whole run. l.mu is held.
@@ -345,6 +368,7 @@ func (l *Launcher) Linger(ctx context.Context) error {
 func (l *Launcher) Close() error {
 	l.mu.Lock()
 	l.stopping += 2
+	l.endLife()
 	for _, r := range l.ranks {
 		if r.state == waiting && r.timer.Stop() {
 			l.rest(r)
@@ -358,7 +382,6 @@ func (l *Launcher) Close() error {
 		l.killer.Stop()
 	}
 	l.mu.Unlock()
-	l.unwatch()
 	if l.nodes != nil {
 		l.nodes.leave()
 	}
@@ -367,5 +390,6 @@ func (l *Launcher) Close() error {
 	for _, log := range l.logs {
 		log.close()
 	}
+	l.removeReports()
 	return l.closeStore()
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/launch"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -85,6 +86,8 @@ func rankMain(args []string) int {
 				return 9
 			}
 			fmt.Println("child", cmd.Process.Pid)
+		case "report": // as pg.Join does
+			joinreport.Write(joinreport.State(what))
 		case "vain": // says that it fails for good
 			s, env, err := rendezvous.FromEnv(context.Background(), os.Getenv)
 			if err == nil {

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/rendezvous"
@@ -25,10 +26,14 @@ const (
 //	<run>/N/claims   counts the launchers that said they are node N
 //	<run>/N/beat     counts up while the launcher of node N lives
 //	<run>/N/done     1 when its ranks have ended
-//	<run>/ended      counts the ranks that have ended for good
+//	<run>/N/ended    not 0 if a rank of the latest launcher of node N has ended for good
+//	<run>/ended      counts the ranks that have ended for good, under any launcher
 //	<run>/failures   counts how often a failure has ended all (FailFast)
 //	<run>/failed/K   there when that happens to those who began when failures was K
 //	run-id           what the launcher of node 0 takes for <run>, if it serves the rendezvous
+//	instance         tells this run of the server from others (store.go)
+//
+// commands.go and rounds.go add their own keys.
 //
 // A rendezvous that runs already may have ended and failures from an earlier run of the same name: a launcher goes by what has
 // changed since it began.
@@ -39,21 +44,20 @@ type nodes struct {
 	life  context.Context
 	end   context.CancelFunc
 
-	ended, failures int64 // when this launcher began
+	commands        *commands
+	ended, failures atomic.Int64 // when this launcher began
 }
 
 const nodesPrefix = "serry-launch"
 
-// sameRun has all launchers use the run id of node 0, which serves the rendezvous: each may write that one's address in its own
-// way.
-func sameRun(ctx context.Context, store rendezvous.Store, cfg *Config) error {
-	store = rendezvous.Prefix(store, nodesPrefix)
-	if cfg.serves() {
-		return store.Set(ctx, "run-id", []byte(cfg.RunID))
-	}
+// runIDKey holds the run id of node 0, if that serves the rendezvous.
+const runIDKey = nodesPrefix + "/run-id"
+
+// adoptRunID makes this launcher use the run id of node 0: each may write that one's address in its own way.
+func adoptRunID(ctx context.Context, store rendezvous.Store, cfg *Config) error {
 	short, cancel := context.WithTimeout(ctx, rendezvous.OpenTimeout)
 	defer cancel()
-	id, err := store.Get(short, "run-id")
+	id, err := store.Get(short, runIDKey)
 	switch {
 	case err != nil && short.Err() != nil && ctx.Err() == nil:
 		return fmt.Errorf("the server at %s is not the launcher of node 0; for a standalone rendezvous, write tcp://%[1]s (%w)", cfg.Rendezvous, err)
@@ -68,6 +72,11 @@ func sameRun(ctx context.Context, store rendezvous.Store, cfg *Config) error {
 
 // meet introduces this launcher to the others.
 func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, error) {
+	if !cfg.outside() && !cfg.serves() {
+		if err := adoptRunID(ctx, store, cfg); err != nil {
+			return nil, err
+		}
+	}
 	n := &nodes{store: rendezvous.Prefix(store, nodesPrefix+"/"+cfg.RunID), cfg: cfg, log: cfg.Log}
 	mine := fmt.Sprintf("%d nodes with %d ranks each", cfg.Nodes, cfg.Ranks)
 	theirs, err := n.store.CompareAndSet(ctx, "shape", nil, []byte(mine))
@@ -85,11 +94,24 @@ func meet(ctx context.Context, store rendezvous.Store, cfg *Config) (*nodes, err
 		n.log.Warn("another launcher has used this --node-rank; if it is still running, ranks are duplicated",
 			"node", cfg.Node)
 	}
+	if err := n.store.Set(ctx, n.key("ended"), []byte("0")); err != nil { // this launcher starts those ranks again
+		return nil, err
+	}
 	if cfg.outside() {
-		if n.ended, err = n.store.Add(ctx, "ended", 0); err != nil {
-			return nil, err
+		for key, base := range map[string]*atomic.Int64{"ended": &n.ended, "failures": &n.failures} {
+			count, err := n.store.Add(ctx, key, 0)
+			if err != nil {
+				return nil, err
+			}
+			base.Store(count)
 		}
-		if n.failures, err = n.store.Add(ctx, "failures", 0); err != nil {
+	}
+	n.commands = newCommands(n.store, cfg)
+	if err := n.commands.exchange(ctx); err != nil {
+		return nil, err
+	}
+	if cfg.serves() { // last, because the other launchers wait for it
+		if err := store.Set(ctx, runIDKey, []byte(cfg.RunID)); err != nil {
 			return nil, err
 		}
 	}
@@ -110,18 +132,36 @@ func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 				told = true
 				n.log.Warn("the rendezvous does not answer; the ranks keep running", "err", err)
 			}
-			select {
-			case <-n.life.Done():
-			case <-time.After(beatTime):
-			}
+			sleep(n.life, beatTime)
 		}
 	})
+	if !n.cfg.named {
+		tasks.Go(func() { n.commands.watch(n.life) })
+	}
 	if n.cfg.FailFast {
 		tasks.Go(func() {
-			if n.store.Wait(n.life, n.failed()) == nil {
-				failed()
+			for n.life.Err() == nil {
+				if n.store.Wait(n.life, n.failed()) == nil {
+					failed()
+					return
+				}
+				sleep(n.life, beatTime) // until the launcher has connected again
 			}
 		})
+	}
+}
+
+// storeReplaced records that the rendezvous was restarted, and so counts from 0 again.
+func (n *nodes) storeReplaced() {
+	n.ended.Store(0)
+	n.failures.Store(0)
+}
+
+// sleep returns after d, or when ctx ends.
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
 	}
 }
 
@@ -131,7 +171,7 @@ func (n *nodes) add(key string, delta int64) (int64, error) {
 	return n.store.Add(ctx, key, delta)
 }
 
-func (n *nodes) failed() string { return fmt.Sprintf("failed/%d", n.failures) }
+func (n *nodes) failed() string { return fmt.Sprintf("failed/%d", n.failures.Load()) }
 
 // tellFailed ends the ranks of all nodes. Who begins after that is of the next run.
 func (n *nodes) tellFailed() {
@@ -139,7 +179,8 @@ func (n *nodes) tellFailed() {
 	defer cancel()
 	var err error
 	if n.cfg.outside() {
-		_, err = n.store.CompareAndSet(ctx, "failures", fmt.Append(nil, n.failures), fmt.Append(nil, n.failures+1))
+		failures := n.failures.Load()
+		_, err = n.store.CompareAndSet(ctx, "failures", fmt.Append(nil, failures), fmt.Append(nil, failures+1))
 	}
 	if err == nil {
 		err = n.store.Set(ctx, n.failed(), []byte("1"))
@@ -150,12 +191,24 @@ func (n *nodes) tellFailed() {
 }
 
 // tellEnded says that a rank of this node has ended for good.
-func (n *nodes) tellEnded() { _, _ = n.add("ended", 1) } // if nobody is there to know, no harm is done
+func (n *nodes) tellEnded() {
+	if _, err := n.add(n.key("ended"), 1); err == nil { // if nobody is there to know, no harm is done
+		_, _ = n.add("ended", 1)
+	}
+}
 
-// anyEnded reports whether a rank of any node has ended for good in this run, as far as the rendezvous knows.
+// anyEnded reports whether a rank of any node has ended for good in this run, as far as the rendezvous knows. A rank whose
+// launcher was started again since does not count.
 func (n *nodes) anyEnded() bool {
-	now, err := n.add("ended", 0)
-	return err == nil && now > n.ended
+	if now, err := n.add("ended", 0); err != nil || now <= n.ended.Load() {
+		return false
+	}
+	for node := range n.cfg.Nodes {
+		if count, err := n.add(n.keyOf(node, "ended"), 0); err != nil || count > 0 {
+			return err == nil
+		}
+	}
+	return false
 }
 
 func (n *nodes) leave() {

@@ -161,7 +161,7 @@ type stream struct {
 	done        chan struct{}
 }
 
-func newStream(p *printer, which int, tag string, log *logFile) (*stream, error) {
+func newStream(p *printer, which int, tag string, hidden bool, log *logFile) (*stream, error) {
 	r, wr, err := os.Pipe()
 	if err != nil {
 		return nil, err
@@ -170,6 +170,9 @@ func newStream(p *printer, which int, tag string, log *logFile) (*stream, error)
 	var tagged []byte
 	s.lines.line = func(line []byte) {
 		log.write(line)
+		if hidden {
+			return
+		}
 		tagged = append(append(tagged[:0], tag...), line...)
 		p.print(which, tagged)
 	}

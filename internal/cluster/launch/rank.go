@@ -1,7 +1,6 @@
 package launch
 
 import (
-	"context"
 	"fmt"
 	"net"
 	"os/exec"
@@ -11,8 +10,6 @@ import (
 	"strings"
 	"syscall"
 	"time"
-
-	"github.com/serry-project/serry/rendezvous"
 )
 
 type state int
@@ -30,14 +27,17 @@ type rank struct {
 	state    state
 	cmd      *exec.Cmd
 	starts   int
-	first    time.Time     // of all starts
-	began    time.Time     // of the last start
-	ended    time.Time     // of the last end
-	restarts int           // that were ours to make
-	vain     bool          // the next would end as the last did
-	delay    time.Duration // before the latest of them
-	timer    *time.Timer   // until the next
-	result   Result        // Code and Signal of the last end
+	first    time.Time // of all starts
+	began    time.Time // of the last start
+	ended    time.Time // of the last end
+	budget   budget
+	verdict  verdict     // on the last end
+	timer    *time.Timer // until the next restart
+	reportAt string      // path of its join report; empty if it has none
+	instance string      // of the rendezvous that its process uses; empty while that is unknown
+	orphaned bool        // it was joining when that instance was lost
+	aborted  bool        // the launcher has killed it for that reason
+	result   Result      // Code and Signal of the last end
 }
 
 func (r *rank) pid() int {
@@ -63,6 +63,7 @@ func (r *rank) report() Result {
 func (l *Launcher) begin(r *rank) error {
 	restart := r.starts
 	cmd := exec.Command(l.cfg.Command[0], l.cfg.Command[1:]...)
+	l.resetJoin(r)
 	cmd.Env = l.environ(r, restart)
 	cmd.SysProcAttr = ownGroup()
 	var streams []*stream
@@ -104,7 +105,7 @@ func (l *Launcher) begin(r *rank) error {
 // notStarted notes why.
 func (r *rank) notStarted(err error) error {
 	e := startError(fmt.Errorf("rank %d: cannot start: %w", r.index, err))
-	r.result.Code, r.result.Signal = e.Code, 0
+	r.result.Code, r.result.Signal, r.verdict = e.Code, 0, verdict{}
 	return e
 }
 
@@ -118,7 +119,8 @@ func (l *Launcher) streams(r *rank) ([]*stream, error) {
 	}
 	var streams []*stream
 	for which := range 2 {
-		s, err := newStream(l.printer, which, tag(r.index, l.cfg.Color), log)
+		hidden := l.cfg.Hide != nil && l.cfg.Hide(r.index-l.ranks[0].index, which)
+		s, err := newStream(l.printer, which, tag(r.index, l.cfg.Color), hidden, log)
 		if err != nil {
 			for _, s := range streams {
 				_, _ = s.read.Close(), s.write.Close()
@@ -137,25 +139,16 @@ func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 		s.end()
 	}
 	code, sig := exitOf(cmd, err)
-	vain := code != 0 && sig == 0 && l.inVain(r.index)
+	verdict := l.judge(r, code, sig)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	r.ended, r.vain = time.Now(), vain
+	r.ended, r.verdict = time.Now(), verdict
 	r.result.Code, r.result.Signal = code, sig
 	l.events.emit(Event{
 		Kind: Exited, Rank: r.index, Pid: cmd.Process.Pid, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal,
+		Reason: verdict.excuse,
 	})
 	l.next(r)
-}
-
-// inVain asks whether a rank has failed for a reason that stays: it was started with something wrong.
-func (l *Launcher) inVain(rank int) bool {
-	if l.cfg.MaxRestarts == 0 {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
-	return rendezvous.WasInVain(ctx, l.store, l.cfg.RunID, rank)
 }
 
 func exitOf(cmd *exec.Cmd, err error) (int, syscall.Signal) {
@@ -173,23 +166,23 @@ func (l *Launcher) next(r *rank) {
 	switch {
 	case l.stopping > 0:
 		l.rest(r)
+	case l.cfg.RestartAll:
+		l.endInRound(r)
 	case r.result.Code == 0:
 		l.restForGood(r)
-	case !r.vain && (l.cfg.MaxRestarts == Unlimited || r.restarts < l.cfg.MaxRestarts):
-		r.restarts++
-		if r.delay = 2 * r.delay; r.restarts == 1 || r.ended.Sub(r.began) > l.cfg.BackoffMax {
-			r.delay = l.cfg.Backoff
-		}
-		r.delay = min(r.delay, l.cfg.BackoffMax)
+	case r.budget.allows(r.verdict, &l.cfg):
+		delay, free := r.budget.spend(r.verdict, r.ended.Sub(r.began), &l.cfg)
 		r.state = waiting
-		l.events.emit(Event{
-			Kind: Restarting, Rank: r.index, Restarts: r.starts, Code: r.result.Code, Signal: r.result.Signal, Delay: r.delay,
-		})
-		r.timer = time.AfterFunc(r.delay, func() { l.restart(r) })
+		e := Event{Kind: Restarting, Rank: r.index, Restarts: r.starts, Used: r.budget.used, Code: r.result.Code, Signal: r.result.Signal, Delay: delay}
+		if free {
+			e.Reason = r.verdict.excuse
+		}
+		l.events.emit(e)
+		r.timer = time.AfterFunc(delay, func() { l.restart(r) })
 	default:
 		e := Event{Kind: GaveUp, Rank: r.index, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal}
-		if r.vain {
-			e.Reason = "not restarting it, because its configuration is wrong"
+		if r.verdict.vain {
+			e.Reason = misconfigured
 		}
 		l.events.emit(e)
 		if l.failed == nil {
@@ -262,6 +255,9 @@ func (l *Launcher) lessActive() {
 	}
 }
 
+// notInherited are the variables that a launcher sets only for some starts.
+var notInherited = []string{"SERRY_REJOIN", "SERRY_PEERS", "SERRY_PIPED", "SERRY_LAUNCHED", "SERRY_JOIN_REPORT"}
+
 // environ is the environment of one start of r.
 func (l *Launcher) environ(r *rank, restart int) []string {
 	_, addr, _ := strings.Cut(l.url, "://")
@@ -269,7 +265,7 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	var env []string
 	for _, v := range l.cfg.Env {
 		// Of a launcher that is itself a rank; here it would make founders wait for a group.
-		if name, _, _ := strings.Cut(v, "="); name != "SERRY_REJOIN" && name != "SERRY_PEERS" && name != "SERRY_PIPED" {
+		if name, _, _ := strings.Cut(v, "="); !slices.Contains(notInherited, name) {
 			env = append(env, v)
 		}
 	}
@@ -285,7 +281,7 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	number("GROUP_WORLD_SIZE", l.cfg.Nodes)
 	number("ROLE_RANK", r.index)
 	number("ROLE_WORLD_SIZE", l.cfg.world())
-	set("ROLE_NAME", "default")
+	set("ROLE_NAME", l.cfg.Role)
 	byDefault := func(name, value string) {
 		if !slices.ContainsFunc(l.cfg.Env, func(v string) bool { return strings.HasPrefix(v, name+"=") }) {
 			set(name, value)
@@ -301,16 +297,23 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	}
 	set("TORCHELASTIC_ERROR_FILE", errorFile)
 	set("TORCHELASTIC_USE_AGENT_STORE", "True")
-	// How often the whole group was restarted, which we never do: replacing one rank leaves it at 0.
-	number("TORCHELASTIC_RESTART_COUNT", 0)
+	number("TORCHELASTIC_RESTART_COUNT", l.round.restarts) // replacing one rank leaves it at 0
 	number("TORCHELASTIC_MAX_RESTARTS", max(l.cfg.MaxRestarts, 0))
 	set("TORCHELASTIC_RUN_ID", l.cfg.RunID)
 	set("SERRY_RENDEZVOUS", l.url)
-	set("SERRY_LAUNCHED", "1")
+	if !l.cfg.RestartAll { // otherwise the ranks start a new world each time, as under torchrun
+		set("SERRY_LAUNCHED", "1")
+	}
+	if l.cfg.Stateless {
+		set("SERRY_STATELESS", "1")
+	}
+	if r.reportAt != "" {
+		set("SERRY_JOIN_REPORT", r.reportAt)
+	}
 	if !l.cfg.Untagged {
 		set("SERRY_PIPED", "1")
 	}
-	if restart > 0 {
+	if restart > 0 && !l.cfg.RestartAll {
 		invites, only := l.comeback(r)
 		if only {
 			number("SERRY_REJOIN", restart)
@@ -333,10 +336,12 @@ const mostInvites = 4
 // is started as for the first time: its group may be gone, and is then founded anew.
 func (l *Launcher) comeback(r *rank) (invites []string, only bool) {
 	invites = l.invitations(r)
-	only = l.cfg.Invitations == nil || l.ended || len(invites) > 0 || slices.ContainsFunc(l.ranks, func(x *rank) bool {
-		return x != r && x.state == resting && x.starts > 0
-	})
-	return invites, only
+	return invites, l.cfg.Invitations == nil || l.ended || len(invites) > 0 || l.anyResting()
+}
+
+// anyResting reports whether a rank of this node has ended and is not started again. l.mu is held.
+func (l *Launcher) anyResting() bool {
+	return slices.ContainsFunc(l.ranks, func(r *rank) bool { return r.state == resting && r.starts > 0 })
 }
 
 // invitations are those of the members of this host, without r. l.mu is held.

@@ -1,7 +1,6 @@
 package launch
 
 import (
-	"slices"
 	"syscall"
 	"time"
 )
@@ -33,10 +32,9 @@ func (l *Launcher) watchStartup(done <-chan struct{}) {
 
 func (l *Launcher) startupIsStuck() bool {
 	l.mu.Lock()
-	ended := slices.ContainsFunc(l.ranks, func(r *rank) bool { return r.state == resting && r.starts > 0 })
-	pids := l.pids(nil)
+	ended, pids, ending := l.anyResting(), l.pids(nil), l.round.ending
 	l.mu.Unlock()
-	if len(pids) == 0 || !ended && (l.nodes == nil || !l.nodes.anyEnded()) {
+	if len(pids) == 0 || ending || !ended && (l.nodes == nil || !l.nodes.anyEnded()) {
 		return false
 	}
 	return l.cfg.Founding(pids, l.cfg.world())

@@ -1,0 +1,66 @@
+package launch
+
+import (
+	"time"
+
+	"github.com/serry-project/serry/internal/cluster/joinreport"
+)
+
+// verdict is what the launcher concludes about a failure.
+type verdict struct {
+	vain   bool   // the rank is misconfigured, so a restart would fail in the same way
+	excuse string // if not empty, why the failure is not the rank's own
+}
+
+const misconfigured = "not restarting it, because its configuration is wrong"
+
+// failure holds the facts about a failed process that decide whether it is excused.
+type failure struct {
+	join      joinreport.State
+	storeLost bool // the rendezvous that it used is down or was restarted
+	jobEnding bool // another rank has ended for good, so no new world can start
+}
+
+// excuse returns why a failure costs no restart, or "" if it does.
+func (f failure) excuse() string {
+	switch {
+	case f.join == joinreport.Joined:
+		return ""
+	case f.join == joinreport.WorldEnded && !f.jobEnding:
+		return "the world ended before it could join"
+	case f.storeLost:
+		return "the rendezvous was lost before it could join"
+	}
+	return ""
+}
+
+// maxExcused limits the free restarts in a row. A program that insists on a running world would otherwise be restarted for ever.
+const maxExcused = 3
+
+// budget counts the restarts of a rank, or with Config.RestartAll those of the job.
+type budget struct {
+	used    int           // of Config.MaxRestarts
+	excused int           // free restarts since the last one that counted
+	delay   time.Duration // before the last one that counted
+}
+
+func (b *budget) isFree(v verdict) bool { return v.excuse != "" && b.excused < maxExcused }
+
+// allows reports whether a failure is followed by a restart.
+func (b *budget) allows(v verdict, cfg *Config) bool {
+	return !v.vain && (b.isFree(v) || cfg.MaxRestarts == Unlimited || b.used < cfg.MaxRestarts)
+}
+
+// spend records a restart after a process that ran for the given time, and returns the delay before it.
+func (b *budget) spend(v verdict, ran time.Duration, cfg *Config) (delay time.Duration, free bool) {
+	if b.isFree(v) {
+		b.excused++
+		return cfg.Backoff, true
+	}
+	b.used, b.excused = b.used+1, 0
+	b.delay = min(max(2*b.delay, cfg.Backoff), cfg.BackoffMax)
+	if ran > cfg.BackoffMax {
+		b.delay = cfg.Backoff
+	}
+	return b.delay, false
+}

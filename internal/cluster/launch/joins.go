@@ -1,0 +1,134 @@
+package launch
+
+// This file follows the ranks' joins: it reads their reports, judges their failures, and ends joins whose rendezvous is gone.
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/serry-project/serry/internal/cluster/joinreport"
+	"github.com/serry-project/serry/rendezvous"
+)
+
+// makeReports creates the directory of the join reports, if single ranks are restarted.
+func (l *Launcher) makeReports() {
+	if l.cfg.MaxRestarts == 0 || l.cfg.RestartAll {
+		return
+	}
+	var err error
+	if l.reports, err = os.MkdirTemp("", "serry-run-"); err != nil {
+		l.cfg.Log.Warn("cannot create a temporary directory, so every failed join will cost a restart; set TMPDIR", "err", err)
+	}
+}
+
+func (l *Launcher) removeReports() {
+	if l.reports != "" {
+		_ = os.RemoveAll(l.reports)
+	}
+}
+
+// resetJoin prepares r for a new process, with an empty report. l.mu is held.
+func (l *Launcher) resetJoin(r *rank) {
+	r.reportAt, r.instance, r.orphaned, r.aborted = "", l.instance, false, false
+	if l.reports == "" {
+		return
+	}
+	path, err := filepath.Abs(filepath.Join(l.reports, strconv.Itoa(r.index)))
+	if err == nil {
+		err = os.MkdirAll(l.reports, 0o700) // a cleaner of old temporary files may have removed it
+	}
+	if err == nil {
+		err = os.WriteFile(path, nil, 0o600)
+	}
+	if err != nil {
+		l.cfg.Log.Warn("cannot create a join report, so a failed join will cost a restart", "rank", r.index, "err", err)
+		return
+	}
+	r.reportAt = path
+}
+
+// judge collects the facts about the end of r's process. It may ask the rendezvous, so l.mu must not be held.
+func (l *Launcher) judge(r *rank, code int, sig syscall.Signal) verdict {
+	l.mu.Lock()
+	path, instance, aborted, resting := r.reportAt, r.instance, r.aborted, l.anyResting()
+	l.mu.Unlock()
+	switch {
+	case code == 0 || l.cfg.MaxRestarts == 0:
+		return verdict{}
+	case aborted:
+		return verdict{excuse: failure{storeLost: true}.excuse()}
+	case sig != 0:
+		return verdict{}
+	case l.inVain(r.index):
+		return verdict{vain: true}
+	case path == "":
+		return verdict{}
+	}
+	f := failure{join: joinreport.Read(path)}
+	if f.join == joinreport.WorldEnded {
+		f.jobEnding = resting || l.nodes != nil && l.nodes.anyEnded()
+	} else if f.join != joinreport.Joined && l.remote != nil && instance != "" {
+		f.storeLost = l.checkStore() != instance
+	}
+	return verdict{excuse: f.excuse()}
+}
+
+// inVain asks whether a rank has failed for a reason that stays: it was started with something wrong.
+func (l *Launcher) inVain(rank int) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	return rendezvous.WasInVain(ctx, l.store, l.cfg.RunID, rank)
+}
+
+// watchStore follows a rendezvous that another process serves, until the launcher stops.
+func (l *Launcher) watchStore() {
+	for l.life.Err() == nil {
+		sleep(l.life, beatTime)
+		l.checkStore()
+	}
+}
+
+// checkStore returns the current instance of the rendezvous, or "" if it is down. When a new instance answers, it kills the ranks
+// that are still in a join that they began with the old one. Their connection may never fail by itself: a host that has vanished
+// resets nothing, and a call of torch's TCPStore cannot be interrupted.
+func (l *Launcher) checkStore() string {
+	if l.remote == nil {
+		return ownInstance
+	}
+	now := l.remote.check(l.life)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	before := l.instance
+	if now == before || l.stopping > 0 {
+		return now
+	}
+	l.instance = now
+	if l.nodes != nil && l.remote.wasReplaced() {
+		l.nodes.storeReplaced()
+	}
+	for _, r := range l.ranks {
+		if r.state != running {
+			continue
+		}
+		joining := joinreport.Read(r.reportAt) == joinreport.Joining
+		if before != "" { // the loss is noticed now. A join that begins later may use the new instance
+			r.orphaned = joining && r.instance == before
+		}
+		if now == "" {
+			continue
+		}
+		if r.orphaned && joining && r.instance != now {
+			r.aborted = true
+			r.signalGroup(syscall.SIGKILL)
+		}
+		r.orphaned = false
+		if r.instance == "" {
+			r.instance = now
+		}
+	}
+	return now
+}
