@@ -139,7 +139,7 @@ class Launcher:
         arguments = [*self._arguments, *checked["arguments"], "--disable-access-log-for-endpoints", "/health"]
         if environment["VLLM_LOGGING_LEVEL"].upper() not in ("INFO", "DEBUG"):
             arguments += ["--uvicorn-log-level", "warning"]
-        flags = [*self._run_flags, "--quiet", "--json", str(self._folder / "events")]
+        flags = [*self._run_flags, "--stateless", "--quiet", "--json", str(self._folder / "events")]
         command = [*_SERRY, "run", *flags, "--", sys.executable, "-m", f"{__package__}._rank", *arguments]
         run = self._spawn("serry run", command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert run.stdout is not None
@@ -160,7 +160,7 @@ class Launcher:
             self._dead.add(report.url)
             how = f"was killed by {event['signal']}" if "signal" in event else f"exited with code {event['code']}"
             text = f"rank {number} (pid {pid}) " + (f"failed: {report.error}" if report.error else how)
-            if not self._serving:
+            if not self._serving and "reason" not in event:  # with a reason, the world or the rendezvous failed, and not the rank
                 raise Refused(text if report.error else f"{text} while it was {report.stage}; any message of vLLM is above")
             self._say("exited", text, rank=number, pid=pid)
         elif event["event"] == "gave_up":
