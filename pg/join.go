@@ -168,7 +168,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	if cfg.Tape != nil {
 		w.agent.Record(cfg.Tape)
 	}
-	return "starting", w.mesh.Start(w.card.Watch(w.metrics.Watch(w.agent.Handler())))
+	return "starting", w.mesh.Start(w.card.Watch(w.metrics.Watch(w.agent.Handler()), w.agent.QuorumWait))
 }
 
 // found founds the world with the other initial ranks.

@@ -58,6 +58,8 @@ func (w *World) snapshot() metrics.Snapshot {
 	s.Waited, s.WaitedFor = w.card.WaitTotals()
 	if err := w.overErr(); err != nil {
 		s.Down = err.Error()
+	} else {
+		s.QuorumWait, _, _ = w.agent.QuorumWait()
 	}
 	for _, g := range w.groups {
 		if !g.retired.Load() {

@@ -74,6 +74,9 @@ func rankMain(args []string) int {
 		case "slow":
 			fmt.Println("ends:", slowSteps(context.Background(), what))
 			return 1
+		case "quorum":
+			fmt.Println("ends:", quorumSteps(context.Background()))
+			return 1
 		case "world":
 			return worldRank(what)
 		case "meet":

@@ -29,6 +29,7 @@ func statusCommand() *cobra.Command {
 		Long: `Show each rank of a world: the last operation it entered and completed, which ranks it waits for, and for how long.
 If ranks are stuck, name the rank that they all end up waiting for. Otherwise name the stragglers, if there are any:
 ranks to which others have steadily lost a fifth of their time or more in the last 15 seconds.
+If ranks cannot reach a quorum, say so, and blame no rank.
 
 Give the pid of a rank or of its launcher, a rank's address (host:port, as in the logs), or an invitation
 (World.Invite). Without arguments, show every world on this host that this user can read.
@@ -40,7 +41,7 @@ A rank is lost from the moment it dies or is evicted until a replacement joins. 
 Rank numbers are world ranks, also for subgroups. Each line shows the group in which that rank has waited longest;
 --json has all groups. The lines after the table name the transport of large data between the ranks: shm, tcp or rdma.
 
-Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.`,
+Exit codes: 0 no rank is stuck, 3 a rank is stuck, lost or without a quorum, 1 no answer, 2 wrong command line.`,
 		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if after < 0 || timeout <= 0 {

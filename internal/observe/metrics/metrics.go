@@ -33,8 +33,9 @@ type Snapshot struct {
 	Links          []Link // one for each kind of link; totals include links that are no more
 	Counts         *Counts
 
-	Waited    time.Duration         // in operations and messages
-	WaitedFor map[int]time.Duration // by the world rank that an operation was missing
+	QuorumWait time.Duration         // how long the current one has lasted; 0: there is none
+	Waited     time.Duration         // in operations and messages
+	WaitedFor  map[int]time.Duration // by the world rank that an operation was missing
 }
 
 // Link is what has gone over all links of a kind (shm, tcp).
@@ -81,7 +82,7 @@ func (e *Exporter) down() string {
 type worldCollector struct{ e *Exporter }
 
 // world are the rows that worldCollector shows.
-var world = []*Metric{Epoch, Member, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
+var world = []*Metric{Epoch, Member, QuorumWait, Slot, Incarnation, Active, Size, Capacity, Groups, InFlight, MissingExperts, Operations, OperationBytes,
 	OperationSeconds, Waited, WaitedFor, Detections, Evictions, Rejoins, Views, LinkReceived, LinkSent, LinkReconnects}
 
 func (worldCollector) Describe(ch chan<- *prometheus.Desc) {
@@ -102,7 +103,7 @@ func (c worldCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	for m, v := range map[*Metric]float64{Epoch: float64(s.Epoch), Member: member, Slot: float64(s.Slot), Incarnation: float64(s.Incarnation),
 		Active: float64(s.Active), Size: float64(s.Size), Capacity: float64(s.Capacity), Groups: float64(s.Groups), InFlight: float64(s.InFlight),
-		MissingExperts: float64(s.MissingExperts)} {
+		MissingExperts: float64(s.MissingExperts), QuorumWait: s.QuorumWait.Seconds()} {
 		ch <- m.At(v)
 	}
 	ch <- Waited.At(s.Waited.Seconds(), strconv.Itoa(s.Slot))

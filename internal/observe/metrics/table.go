@@ -28,6 +28,8 @@ var (
 		"Current membership epoch.")
 	Member = gauge("serry_member",
 		"1 while this process is a member of its world, 0 after it was evicted, lost the quorum or left.")
+	QuorumWait = gauge("serry_quorum_wait_seconds",
+		"How long this process has been waiting for a quorum, or 0 if it is not waiting.")
 	Slot = gauge("serry_slot",
 		"World rank of this process.")
 	Incarnation = gauge("serry_incarnation",

@@ -51,6 +51,8 @@ type Rank struct {
 	Groups      []Group `json:"groups,omitempty"`
 	Boundary    uint64  `json:"held_in_boundary,omitempty"` // it stands there until a newcomer is in
 
+	Quorum *QuorumWait `json:"quorum_wait,omitempty"` // nil: it has a quorum
+
 	Links map[string][]int `json:"links,omitempty"` // the other ranks, by the transport of large data: shm, tcp or rdma
 
 	// The typical share of the recent time, from 0 to 1, in which it has waited: in all, and for each other rank.
@@ -102,7 +104,8 @@ type Verdict struct {
 	Sentence string   `json:"sentence"`
 	Advice   []string `json:"advice,omitempty"` // what a person can do
 
-	Stragglers []Straggler `json:"stragglers,omitempty"` // they do not make the world stuck
+	NoQuorum   []int       `json:"waiting_for_quorum,omitempty"` // the ranks that do
+	Stragglers []Straggler `json:"stragglers,omitempty"`         // they do not make the world stuck
 }
 
 // Judge finds the culprit. Who waits for less than after is not stuck, unless for one who cannot come.
@@ -113,6 +116,10 @@ func (w *World) Judge(after time.Duration) {
 		if r := &w.Ranks[i]; r.State != Out {
 			members, at[r.Rank] = append(members, r), r
 		}
+	}
+	if v, ok := quorumVerdict(members); ok {
+		w.Verdict = v
+		return
 	}
 	var as []waitfor.Answer
 	asked := map[int]map[waitfor.Op]bool{}

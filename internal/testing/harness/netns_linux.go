@@ -224,22 +224,21 @@ func (h *Host) Sent() (n uint64, err error) {
 
 // Limit gives every cable a speed, in both directions, by token buckets. After a pause a burst passes at once.
 func (w *Network) Limit(bitsPerSecond uint64) error {
-	const burst, queue = 72 << 10, 64 << 20 // the largest packet before segmentation; so that none is dropped
+	return w.LimitAndDrop(bitsPerSecond, 64<<20) // so that none is dropped
+}
+
+// LimitAndDrop is Limit with queues of so many bytes. A packet that finds its queue full is dropped.
+func (w *Network) LimitAndDrop(bitsPerSecond uint64, queue uint32) error {
+	const burst = 72 << 10 // the largest packet before segmentation
 	rate := bitsPerSecond / 8
-	limit := func(n *netlink.Handle, l netlink.Link) error {
+	err := w.eachEnd(func(n *netlink.Handle, l netlink.Link) error {
 		return n.QdiscReplace(&netlink.Tbf{
 			QdiscAttrs: netlink.QdiscAttrs{LinkIndex: l.Attrs().Index, Parent: netlink.HANDLE_ROOT},
 			Rate:       rate, Limit: queue, Buffer: netlink.Xmittime(rate, burst),
 		})
-	}
-	for i, h := range w.Hosts {
-		port, err := w.in.LinkByName(portName(i))
-		if err == nil {
-			err = errors.Join(limit(w.in, port), h.with(limit))
-		}
-		if err != nil {
-			return fmt.Errorf("the speed of host %d (it takes the kernel's sch_tbf): %w", i, err)
-		}
+	})
+	if err != nil {
+		return fmt.Errorf("cannot limit the speed, which needs the kernel's sch_tbf: %w", err)
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ package harness
 import (
 	"errors"
 	"os/exec"
+	"time"
 )
 
 var errHosts = errors.New("there are no network namespaces on this system")
@@ -47,3 +48,27 @@ func (h *Host) Cut(down bool) error { return errHosts }
 
 // CutTo makes what this host sends to another vanish, or not any more.
 func (h *Host) CutTo(other *Host, down bool) error { return errHosts }
+
+// LimitAndDrop is Limit with queues of so many bytes.
+func (w *Network) LimitAndDrop(bitsPerSecond uint64, queue uint32) error { return errHosts }
+
+// Unlimit takes Limit back.
+func (w *Network) Unlimit() error { return errHosts }
+
+// SwitchOff stops all traffic between the hosts, or lets it pass again.
+func (w *Network) SwitchOff(off bool) error { return errHosts }
+
+// Isolate makes the switch drop all traffic of host i, or pass it again.
+func (w *Network) Isolate(i int, isolated bool) error { return errHosts }
+
+// Lose drops this share of the packets that arrive at the host.
+func (h *Host) Lose(percent int) error { return errHosts }
+
+// LoseLarge drops the arriving packets of more than so many bytes.
+func (h *Host) LoseLarge(bytes int) error { return errHosts }
+
+// Reject answers arriving TCP packets with a reset for d.
+func (h *Host) Reject(d time.Duration) error { return errHosts }
+
+// Unfilter takes Lose, LoseLarge and Reject back.
+func (h *Host) Unfilter() error { return errHosts }

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/mesh"
 )
@@ -97,31 +98,51 @@ func (c *Card) showLinks() {
 	})
 }
 
-// Watch wraps a handler that is also a mesh.Refuser, to keep the card's transports current. It never wakes the event loop for that.
-func (c *Card) Watch(h mesh.Handler) mesh.Handler { return &linkWatcher{Handler: h, card: c} }
+// QuorumWait is agent.Agent.QuorumWait.
+type QuorumWait func() (waited, limit time.Duration, unreachable []int)
 
-type linkWatcher struct {
+// Watch wraps a handler that is also a mesh.Refuser, to keep the card's transports and its wait for a quorum current. It never wakes
+// the event loop for that.
+func (c *Card) Watch(h mesh.Handler, quorum QuorumWait) mesh.Handler {
+	return &cardWatcher{Handler: h, card: c, quorum: quorum}
+}
+
+type cardWatcher struct {
 	mesh.Handler
-	card *Card
-	due  time.Duration
+	card     *Card
+	due      time.Duration // when to look at the links again
+	quorum   QuorumWait
+	noQuorum bool // the card shows a wait
 }
 
 // Linked implements mesh.Handler.
-func (w *linkWatcher) Linked(p *mesh.Peer) {
+func (w *cardWatcher) Linked(p *mesh.Peer) {
 	w.due = 0
 	w.Handler.Linked(p)
 }
 
 // Refused implements mesh.Refuser.
-func (w *linkWatcher) Refused(p *mesh.Peer, why error) { w.Handler.(mesh.Refuser).Refused(p, why) }
+func (w *cardWatcher) Refused(p *mesh.Peer, why error) { w.Handler.(mesh.Refuser).Refused(p, why) }
 
 // Tick implements mesh.Handler.
-func (w *linkWatcher) Tick(now time.Duration) time.Duration {
+func (w *cardWatcher) Tick(now time.Duration) time.Duration {
 	if now >= w.due {
 		w.due = now + time.Second
 		w.card.showLinks()
 	}
-	return w.Handler.Tick(now)
+	next := w.Handler.Tick(now)
+	w.showQuorum()
+	return next
+}
+
+func (w *cardWatcher) showQuorum() {
+	waited, limit, unreachable := w.quorum()
+	if waited > 0 {
+		w.card.show.Quorum(max(w.card.mesh.Now()-waited, 1), limit, slots.Of(unreachable...))
+	} else if w.noQuorum {
+		w.card.show.Quorum(0, 0, slots.Set{})
+	}
+	w.noQuorum = waited > 0
 }
 
 // missing is who has no process in a view and had one, with what is known of it.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/observe/status"
 )
 
 // Card is what a process shows of itself. It has the key of the world: who may read the memory of a member may ask all.
@@ -54,7 +55,7 @@ type Gone struct {
 //	8      the clock that all processes of the host share, when this process's own was 0 (8)
 //	16     the Boundary in which its caller is held (8), 0: none; 24 since when, by its own clock (8)
 //	64     the transport of the link to each rank (1 each)
-//	1088   the shares of time that it has waited (shares.go)
+//	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go)
 //	4096   record 0, and at half of it all record 1: number (8), length (4), then
 //	       version (1), world (16), key (16), slot (4), incarnation (4), epoch (8), size (4), capacity (4),
 //	       change, why it is over, invitation (length (2) and bytes, each), members (4); for each: slot (4), incarnation (4),
@@ -212,6 +213,7 @@ type look struct {
 	since    time.Duration
 	links    map[string][]int
 
+	quorum       *status.QuorumWait
 	waitShare    float64
 	waitShareFor map[int]float64
 }
@@ -247,7 +249,9 @@ func readCard(r *io.SectionReader) (l look, err error) {
 		l = look{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
 		l.Card, err = decodeCard(b[recordHead:][:size])
 		l.links = readLinks(r, l.Members)
-		l.waitShare, l.waitShareFor = readShares(r, time.Duration(host.Mono())-l.zero)
+		now := time.Duration(host.Mono()) - l.zero
+		l.waitShare, l.waitShareFor = readShares(r, now)
+		l.quorum = readQuorum(r, now)
 		return l, err
 	}
 	return l, errors.New("its status page changes too fast to be read")

@@ -260,7 +260,7 @@ func (s *seen) rank(hostname string) status.Rank {
 		r.State, r.Why = status.Out, "waiting to join at the members' next Boundary"
 		return r
 	}
-	r.Links, r.WaitShare, r.WaitShareFor = s.links, s.waitShare, s.waitShareFor
+	r.Links, r.WaitShare, r.WaitShareFor, r.Quorum = s.links, s.waitShare, s.waitShareFor, s.quorum
 	now := time.Duration(host.Mono()) - s.zero
 	groups, err := collectives.Look(s.arena, s.arena.Size())
 	if err != nil {

@@ -189,7 +189,7 @@ func Look(ctx context.Context, from Source, after, timeout time.Duration) (w *st
 		if err != nil {
 			return nil, err
 		}
-		if w.Judge(after); !w.Stuck || len(w.Culprits) > 0 {
+		if w.Judge(after); !w.Stuck || len(w.Culprits) > 0 || len(w.NoQuorum) > 0 {
 			break
 		}
 	}
