@@ -40,6 +40,10 @@ if [ "$(uname)" = Linux ] && ! command -v qemu-aarch64 >/dev/null; then
 	echo "deps: qemu-aarch64 is missing: without it the tests on arm64 are skipped"
 	missing+=(qemu-user)
 fi
+if [ "$(uname)" = Linux ] && ! PATH=$PATH:/usr/sbin command -v nft >/dev/null; then
+	echo "deps: nftables is missing: without it the tests of packet loss and firewalls are skipped"
+	missing+=(nftables)
+fi
 if ! command -v chromium chromium-browser google-chrome >/dev/null; then
 	echo "deps: chromium is missing: without it the tests of the web pages are skipped"
 	if grep -qs '^ID=debian' /etc/os-release; then # Ubuntu has it only as a snap

@@ -46,7 +46,7 @@ Killing a rank at a named point in the code needs a binary with fault points. Bu
 
 --scenario runs a fixed scenario instead of random faults, and compares its measurements with limits. Use "list" to list
 the scenarios and "all" to run them all. A scenario injects its own number of faults, or --faults if that is smaller, and
-may override the ranks, hosts, links, deadline and memory.
+may override the ranks, hosts, links, deadline and memory. Those that drop or reject packets need nftables.
 
 Exit status: 1 if a guarantee was violated. The histories, and the event logs for "serry replay", are then saved under
 --keep. A missed limit does not change the exit status, because a busy machine can cause it. An interrupted run prints

@@ -75,6 +75,16 @@ func clean(t *testing.T, r *Result, err error) {
 	}
 }
 
+// counted requires the limits of a run that are counts, and not times or memory.
+func counted(t *testing.T, r *Result) {
+	t.Helper()
+	for _, b := range r.Bars {
+		if b.Unit == "" {
+			require.True(t, b.OK, "%+v", b)
+		}
+	}
+}
+
 // scale is how much is done: by default little, with the tag long much.
 func scale(n int) int {
 	if long && !race.Enabled {
@@ -98,6 +108,7 @@ func TestDrawnFaults(t *testing.T) {
 			cfg.Links, cfg.Hosts, cfg.Ranks, cfg.Faults = x.links, x.hosts, x.ranks, scale(x.faults)
 			r, err := Run(t.Context(), options(t), cfg)
 			clean(t, r, err)
+			counted(t, r)
 		})
 	}
 }
@@ -119,8 +130,12 @@ func TestGPUFaults(t *testing.T) {
 	}
 }
 
-// quickScenarios run without the build tag long: one each for a death, a stop, a broken connection and a partition.
-var quickScenarios = []string{"kills", "stop", "reset", "cut"}
+// quickScenarios run without the build tag long: one each for a death, a stop, a broken connection and a partition, and those of
+// briefScenarios that take a few seconds.
+var quickScenarios = []string{"kills", "stop", "reset", "cut", "overlap", "outage", "slow", "lossy"}
+
+// briefScenarios take minutes at full size. These are their faults without the build tag long, and with it.
+var briefScenarios = map[string][2]int{"overlap": {4, 60}, "outage": {3, 10}, "slow": {1, 2}, "lossy": {1, 3}, "mtu": {1, 1}}
 
 // TestScenarios does each once or a few times. What it takes is not asked here.
 func TestScenarios(t *testing.T) {
@@ -141,17 +156,17 @@ func TestScenarios(t *testing.T) {
 			if few[s.Name] == 1 {
 				cfg.Faults = scale(1)
 			}
+			if faults, ok := briefScenarios[s.Name]; ok {
+				cfg.brief = !long || race.Enabled
+				cfg.Faults = faults[b2i(!cfg.brief)]
+			}
 			rs, err := RunScenarios(t.Context(), options(t), cfg, s.Name)
 			require.NoError(t, err)
 			clean(t, rs[0], nil)
 			if rs[0].Skipped == "" {
 				require.NotEmpty(t, rs[0].Bars)
 			}
-			for _, b := range rs[0].Bars {
-				if b.Unit == "" { // not a time, nor memory
-					require.True(t, b.OK, "%+v", b)
-				}
-			}
+			counted(t, rs[0])
 		})
 	}
 }

@@ -25,6 +25,7 @@ var allKinds = []kind{
 	{"point", 24, "a rank kills itself at a named point in the code", (*runner).killAtPoint, func(r *runner) bool { return r.o.Tagged }},
 	{"kill", 6, "a rank is killed at a random moment", (*runner).killAnyTime, nil},
 	{"two", 3, "two ranks are killed at once", (*runner).killTwo, func(r *runner) bool { return r.cfg.Ranks >= 4 && r.cfg.Hosts == 1 }},
+	{"overlap", 3, "a rank is killed, and then another that has not completed the last operation", (*runner).killOverlapping, nil},
 	{"pause", 3, "a rank is stopped for less than the deadline, then resumed", (*runner).pause, nil},
 	{"stop", 1, "a rank is stopped until it is evicted, then resumed", (*runner).stop, nil},
 	{"reset", 3, "one of a rank's connections is closed", func(r *runner) error { return r.hurt("reset") }, (*runner).hasTCP},

@@ -59,6 +59,7 @@ type RankArgs struct {
 	LinkFaults string        `json:",omitempty"` // a script of device/faulty for each link
 	Tap        bool          `json:",omitempty"` // links can be watched, and die on order
 	Wait       time.Duration `json:",omitempty"` // instead of the program: wait, see collect
+	Sum        int           `json:",omitempty"` // instead of the program: sum so many bytes in each step, with pg's default sizes
 
 	Resident int64         `json:",omitempty"` // memory that it touches
 	Life     time.Duration `json:",omitempty"` // after which it gives up (0: a minute)
@@ -98,6 +99,7 @@ type rank struct {
 	until    int         // the step in which it has waited long enough
 	seen     uint64      // epoch of the last operation of the world
 	canaries canaries
+	summed   []int64 // the buffer of sumStep
 	aim      aim
 	leaves   bool // between two steps
 }
@@ -116,6 +118,7 @@ type started struct {
 //	joined N            it is a member, by Boundary N (0: a founder)
 //	begins STEP
 //	step STEP           every tenth
+//	summed STEP         with RankArgs.Sum
 //	hits JSON           after CalmSteps, in a build with fault points: how often it has come to each
 //	epoch E SLOTS       the first operation of the world in an epoch
 //	lost=SLOT           a view without it
@@ -262,8 +265,13 @@ func (r *rank) join() (step int, err error) {
 	if !r.Patient {
 		cfg.QuorumTimeout = cmp.Or(r.Limit, time.Second) * 3 / 8
 	}
-	if r.Seed&2 != 0 { // else it would be rare, with buffers so small
-		cfg.CMA = "always"
+	if r.Sum > 0 {
+		cfg.Options.SlotBytes, cfg.ArenaBytes = 0, 0
+	} else {
+		faultpoint.InlineBytes = inlineBytes
+		if r.Seed&2 != 0 { // else it would be rare, with buffers so small
+			cfg.CMA = "always"
+		}
 	}
 	tape, err := create(r.Tape)
 	if err != nil {
@@ -274,7 +282,6 @@ func (r *rank) join() (step int, err error) {
 	if cfg.Wrap, err = r.faults.wrap(&r.RankArgs); err != nil {
 		return 0, err
 	}
-	faultpoint.InlineBytes = inlineBytes
 	r.w, err = pg.Join(r.ctx, cfg)
 	if err != nil {
 		return 0, err
@@ -292,6 +299,9 @@ func (r *rank) join() (step int, err error) {
 	go r.watch()
 	r.say("joined %d", j.Boundary)
 	r.adopt("W", r.w.Group)
+	if !j.Replacement && r.Sum > 0 {
+		return 0, nil
+	}
 	if !j.Replacement {
 		return 0, r.makeGroups()
 	}
@@ -402,10 +412,8 @@ func (r *rank) run(step int, fresh bool) error {
 		if r.leaves {
 			return nil
 		}
-		for _, m := range r.prog.step(step) {
-			if err := r.move(m); err != nil {
-				return err
-			}
+		if err := r.work(step); err != nil {
+			return err
 		}
 		if stop, err := r.agreeToStop(step); stop || err != nil {
 			return err
@@ -414,6 +422,19 @@ func (r *rank) run(step int, fresh bool) error {
 			time.Sleep(r.Pause)
 		}
 	}
+}
+
+// work runs the operations of a step.
+func (r *rank) work(step int) error {
+	if r.Sum > 0 {
+		return r.sumStep(step)
+	}
+	for _, m := range r.prog.step(step) {
+		if err := r.move(m); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (r *rank) boundary(step int) error {

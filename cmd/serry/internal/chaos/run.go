@@ -37,7 +37,8 @@ type Config struct {
 	PerWorld int    // faults before another program is begun
 	Command  string // for the record
 
-	spare int // hosts without ranks
+	spare int  // hosts without ranks
+	brief bool // for tests: smaller sums and shorter faults
 }
 
 // Defaults are those of serry chaos.
@@ -110,12 +111,19 @@ func Run(ctx context.Context, o Options, cfg Config) (*Result, error) {
 
 // drawn does faults of these kinds.
 func (r *runner) drawn(kinds []kind) error {
+	mapped := 0
+	defer func() { r.res.atMost(stillMapped, 0, float64(mapped), "") }()
 	for idle := 0; r.res.Faults < r.cfg.Faults; {
 		before := r.res.Faults
 		err := r.world()
 		for i := 0; err == nil && i < r.cfg.PerWorld && r.res.Faults < r.cfg.Faults; i++ {
 			err = r.one(kinds[r.pick(kinds)])
 			r.progress.Say("chaos: %d of %d faults, %d violations, world %d", r.res.Faults, r.cfg.Faults, r.res.Violations, r.worlds)
+		}
+		if err == nil {
+			var n int
+			n, err = r.deadSegments()
+			mapped += n
 		}
 		if err != nil && !errors.Is(err, errBroken) {
 			return err

@@ -97,10 +97,11 @@ func (r *runner) ask(m *Member, order string) (answer string, err error) {
 	return answer, nil
 }
 
-// cycles kills ranks and has them leave, in turn, and looks at what rank 0, which stays, holds.
+// cycles kills ranks, has them leave and kills two with an overlap, in turn, and looks at what rank 0, which stays, holds.
 func cycles(r *runner, n int) error {
 	warm := min(20, n/2)
 	var first, last Holding
+	mapped := 0
 	stats := func() (h Holding, err error) {
 		s, err := r.ask(r.w.Live[0], "stats")
 		if err != nil {
@@ -109,30 +110,13 @@ func cycles(r *runner, n int) error {
 		return h, json.Unmarshal([]byte(s), &h)
 	}
 	err := r.within(n, n, func(i int) (err error) {
-		v := 1 + i%(r.cfg.Ranks-1)
-		m, marks := r.w.Live[v], r.marks()
-		if i%2 == 0 {
-			m.counted = r.res.fault("kill", v)
-			r.w.Kill(m)
-		} else {
-			r.res.fault("leave", v)
-			r.w.Deed(m, history.Leave, true)
-			if err := m.Tell("leave"); err != nil {
-				return r.broken("", "%v", err)
-			}
-			if !r.wait(m, hang) {
-				return r.broken("P5", "%s did not leave", m.Name)
-			}
-		}
-		if err := r.survive(marks, "cycle", v); err != nil {
-			return err
-		}
-		if err := r.replace(v); err != nil {
+		if err := r.cycle(i); err != nil {
 			return err
 		}
 		if i == warm-1 {
 			first, err = stats()
 		} else if i == n-1 {
+			mapped, err = r.deadSegments()
 			// What is there for a moment only, a dial say, has time to end.
 			for try := 0; err == nil && (try == 0 || try < 40 && (last.Goroutines > first.Goroutines || last.Descriptors > first.Descriptors)); try++ {
 				if try > 0 {
@@ -148,11 +132,39 @@ func cycles(r *runner, n int) error {
 	r.res.atMost("leaked file descriptors", 0, float64(last.Descriptors-first.Descriptors), "")
 	r.res.atMost("leaked memfds", 0, float64(last.Memfds-first.Memfds), "")
 	r.res.atMost("leaked mappings", 0, float64(last.Mappings-first.Mappings), "")
+	r.res.atMost(stillMapped, 0, float64(mapped), "")
 	r.res.atMost("growth of resident memory", 8, float64(last.Resident-first.Resident)/(1<<20), "MiB")
 	r.res.note("rank 0 after %d cycles: %+v", warm, first)
 	r.res.note("rank 0 after %d cycles: %+v", n, last)
 	r.res.note("every rank checks for leaked goroutines when it leaves")
 	return err
+}
+
+// cycle is the ith fault of cycles, and the replacement of its victims.
+func (r *runner) cycle(i int) error {
+	others := r.cfg.Ranks - 1
+	v := 1 + i/3%others
+	m, marks := r.w.Live[v], r.marks()
+	switch i % 3 {
+	case 0:
+		m.counted = r.res.fault("kill", v)
+		r.w.Kill(m)
+	case 1:
+		return r.overlap(v, 1+v%others)
+	default:
+		r.res.fault("leave", v)
+		r.w.Deed(m, history.Leave, true)
+		if err := m.Tell("leave"); err != nil {
+			return r.broken("", "%v", err)
+		}
+		if !r.wait(m, hang) {
+			return r.broken("P5", "%s did not leave", m.Name)
+		}
+	}
+	if err := r.survive(marks, "cycle", v); err != nil {
+		return err
+	}
+	return r.replace(v)
 }
 
 const (

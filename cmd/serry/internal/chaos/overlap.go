@@ -1,0 +1,94 @@
+package chaos
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/serry-project/serry/mesh"
+)
+
+// killOverlapping is the drawn form of overlap. It does nothing if the others would lose their quorum.
+func (r *runner) killOverlapping() error {
+	first := r.victim()
+	second := (first + 1 + r.rng.IntN(r.cfg.Ranks-1)) % r.cfg.Ranks
+	dead := []int{first, second}
+	alone := func(x int) bool { // no survivor on its host votes for it
+		return !slices.ContainsFunc(r.onHost(r.hostOf(x)), func(y int) bool { return !slices.Contains(dead, y) })
+	}
+	if r.cfg.Ranks <= 2*len(dead) && slices.ContainsFunc(dead, alone) {
+		return nil
+	}
+	return r.overlap(first, second)
+}
+
+// overlap kills a rank, and then a second one that has not completed the last operation before the first death. To leave the second
+// behind, it holds up an operation by stopping the first, stops the second in that operation, and lets the others complete it.
+func (r *runner) overlap(first, second int) error {
+	a, b, marks := r.w.Live[first], r.w.Live[second], r.marks()
+	r.res.fault("overlap", first, second)
+	for _, act := range []func(){
+		func() { r.w.Stop(a, false) },
+		func() { r.w.Stop(b, true) },
+		func() { r.w.Cont(a) },
+		func() { r.w.Kill(a) },
+	} {
+		act()
+		if err := r.sleep(time.Duration(5+r.rng.IntN(20)) * time.Millisecond); err != nil {
+			return err
+		}
+	}
+	r.w.Kill(b)
+	r.w.Until(b.stop)
+	if err := r.survive(marks, "overlapping kills", first, second); err != nil {
+		return err
+	}
+	return r.replace(first, second)
+}
+
+// deadSegments counts the shared segments of dead processes that the ranks still map, after these have had time to give them back.
+// It reads /proc from outside, because to ask a rank would run its garbage collector for it. Every rank must be running.
+func (r *runner) deadSegments() (int, error) {
+	for until := time.Now().Add(r.scaled(hang)); ; {
+		inodes := map[string]bool{}
+		for _, m := range r.w.Live {
+			maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", m.Pid()))
+			if err != nil {
+				return 0, r.broken("", "cannot read the mappings of %s: %v", m.Name, err)
+			}
+			for line := range strings.Lines(string(maps)) { // addresses, rights, offset, device, inode, path
+				if f := strings.Fields(line); len(f) > 5 && f[5] == "/memfd:"+mesh.SegmentName {
+					inodes[f[4]] = true
+				}
+			}
+		}
+		if dead := len(inodes) - len(r.w.Live); dead <= 0 || time.Now().After(until) {
+			return max(dead, 0), nil
+		}
+		if err := r.sleep(50 * time.Millisecond); err != nil {
+			return 0, err
+		}
+	}
+}
+
+// stillMapped is the name of the limit on deadSegments.
+const stillMapped = "dead ranks' segments still mapped"
+
+// overlaps repeats overlapping kills in one world of two hosts. Each host keeps its lower rank throughout.
+func overlaps(r *runner, n int) error {
+	r.edit = func(a *RankArgs) { a.Life = time.Hour }
+	mapped := 0
+	err := r.within(n, n, func(i int) error {
+		victims := [2]int{1, 3}
+		err := r.overlap(victims[i%2], victims[1-i%2])
+		if err == nil && i == n-1 {
+			mapped, err = r.deadSegments()
+		}
+		return err
+	}, nil)
+	r.res.atLeast("cycles of two kills", float64(n), float64(r.res.Faults), "")
+	r.res.atMost(stillMapped, 0, float64(mapped), "")
+	return err
+}
