@@ -165,6 +165,9 @@ func (m *Machine) noQuorum(can Set, advice string) {
 	for _, s := range m.all.Minus(can).Slots() {
 		gone = append(gone, fmt.Sprint(s))
 	}
+	if stall := m.stallOf(m.self.Slot, &m.mine); stall != "" {
+		advice = stall + "; " + advice
+	}
 	why := clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
 		len(gone), len(m.view.Members), m.view.Epoch, strings.Join(gone, ", "), advice))
 	if !m.leaving {

@@ -77,6 +77,20 @@ func (b *beat) revive(l *loop, p *Peer) {
 	}
 }
 
+// opEcho marks a heartbeat that asks for a padded one in return.
+const opEcho = 1
+
+// padding fills several packets of any MTU.
+var padding [32 << 10]byte
+
+// sendPadded tests the path with a large heartbeat. Large data may travel by one-sided access, on other connections, while the link
+// carries only small frames. If the path drops large packets, the link now stalls too, which ends in an eviction.
+func (p *Peer) sendPadded(op uint8) {
+	if p.mem == nil {
+		_ = p.base.SendHeader(wire.Header{Kind: wire.KindHeartbeat, Op: op, Length: uint32(len(padding))}, padding[:], nil)
+	}
+}
+
 // run is the end of a turn.
 func (b *beat) run(l *loop) {
 	if b.next == 0 {

@@ -32,6 +32,18 @@ func TestHeartbeatsPassAStuckConnection(t *testing.T) {
 	require.Zero(t, ra.count("silent b")+rb.count("silent a"))
 }
 
+func TestAPaddedHeartbeatIsEchoed(t *testing.T) {
+	a, _, ab, _ := pair(t, newRec(), newRec(), func(c *Config) {
+		far()(c)
+		c.HeartbeatEvery = time.Minute
+	})
+	a.lp.do(func() { ab.sendPadded(opEcho) })
+	require.Eventually(t, func() bool {
+		in, out := ab.Bytes()
+		return min(in, out) > int64(len(padding))
+	}, 10*time.Second, time.Millisecond)
+}
+
 // A launcher's report must not overtake the last frames of a rank that has finished.
 func TestAnExitCountsWhenTheConnectionHasEnded(t *testing.T) {
 	ra, rb := newRec(), newRec()

@@ -428,6 +428,8 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 		l.h.Frame(p, f)
 	case f.Kind == wire.KindGrant:
 		p.grantFrame(f)
+	case f.Kind == wire.KindHeartbeat && f.Op == opEcho:
+		p.sendPadded(0)
 	case f.Kind == wire.KindHello && f.Op == opBye:
 		p.bye = true
 	}

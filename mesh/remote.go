@@ -30,6 +30,7 @@ func (p *Peer) Remote() device.Remote {
 		}
 		if remote, ok := r.peer.Remote().(*rma.Remote); ok {
 			remote.SetRelay(grantRelay{p})
+			remote.OnStall(func() { p.m.lp.do(func() { p.sendPadded(opEcho) }) })
 		}
 	}
 	return r.peer.Remote()

@@ -129,8 +129,10 @@ func fromEndpoint(err error) error {
 		return errBusy
 	case reasonNoMemory, peernet.OtherUser:
 		return noMemory("cannot share memory: %s", r.Text)
-	case reasonForgotten, reasonUnknown:
-		return &RefusedError{Text: "mesh: " + r.Text, forgot: r.Proved, unsure: r.Reason == reasonUnknown}
+	case reasonForgotten:
+		return &RefusedError{Text: "mesh: " + r.Said, forgot: r.Proved} // the peer that refuses may have had no part in the eviction
+	case reasonUnknown:
+		return &RefusedError{Text: "mesh: " + r.Text, forgot: r.Proved, unsure: true}
 	case peernet.NotHere:
 		return &RefusedError{Text: "mesh: " + r.Text, absent: true}
 	case peernet.Ended: // a private endpoint would have closed its listeners

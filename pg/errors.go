@@ -20,7 +20,7 @@ var (
 	// ErrEvicted: the others have gone on without this process. Its last results may have been redone without it and
 	// must not be published.
 	ErrEvicted = errors.New("serry: evicted")
-	// ErrNoQuorum: too few of the members can be reached to go on.
+	// ErrNoQuorum: too few of the members can be reached to go on, and they did not return in time (Config.QuorumTimeout).
 	ErrNoQuorum = errors.New("serry: no quorum")
 	// ErrFailed: the group is failed for good, alike on all its members. errors.As a *GroupFailed for the reason.
 	ErrFailed = errors.New("serry: group failed")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -349,7 +350,7 @@ func (a *Agent) Refused(p Peer, why error) {
 	}
 	v := a.machine.View()
 	if slices.ContainsFunc(v.Members, func(m fault.Member) bool { return m.ID == id }) {
-		a.step(fault.Disowned(id, v.Epoch, fmt.Sprintf("rank %d has evicted this process: %v", id.Slot, why)))
+		a.step(fault.Disowned(id, v.Epoch, fmt.Sprintf("%s (learned from rank %d)", strings.TrimPrefix(why.Error(), "mesh: "), id.Slot)))
 	}
 }
 

@@ -42,7 +42,8 @@ const (
 type Refusal struct {
 	Reason Reason
 	Text   string
-	Proved bool // it came from the wanted session, after that had proved the key
+	Said   string // of a received refusal: the other side's own words, which Text quotes
+	Proved bool   // it came from the wanted session, after that had proved the key
 }
 
 func (r *Refusal) Error() string { return r.Text }

@@ -189,7 +189,7 @@ func (s *Stream) receiveBody(typ uint8, head []byte, err error) ([]byte, error) 
 		return nil, err
 	}
 	if head[10] == msgRefuse && size > 0 {
-		return nil, &Refusal{Reason: Reason(body[0]), Text: fmt.Sprintf("%s refused the connection: %s", s, body[1:]), Proved: s.proved}
+		return nil, &Refusal{Reason: Reason(body[0]), Text: fmt.Sprintf("%s refused the connection: %s", s, body[1:]), Said: string(body[1:]), Proved: s.proved}
 	}
 	if head[10] != typ {
 		return nil, fmt.Errorf("%s sent handshake message %d, want %d", s, head[10], typ)

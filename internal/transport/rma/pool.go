@@ -277,6 +277,9 @@ func (p *pool) tick() {
 	for _, x := range p.all {
 		if p.stalled(x, t) {
 			p.abandon(x)
+			if r.onStall != nil {
+				r.onStall()
+			}
 		}
 		if x.kind == rail && x.err != nil { // other paths may take all work, so that grow is not called
 			p.startDial(x)

@@ -19,7 +19,8 @@ const maxChecksumFailures = 8
 type Remote struct {
 	route   Route
 	options Options
-	relay   Relay // may be nil
+	relay   Relay  // may be nil
+	onStall func() // may be nil
 
 	id       uint64      // by which the target knows the memory that it was offered; not 0
 	mappings mappings    // of the target's regions
@@ -45,6 +46,9 @@ func NewRemote(route Route, o Options) *Remote {
 	r.pool.init(r)
 	return r
 }
+
+// OnStall has f called whenever a path has made no progress for too long. f must not block. It is set before the Remote is used.
+func (r *Remote) OnStall(f func()) { r.onStall = f }
 
 // now is replaced in tests that run on a virtual clock.
 var now = func() time.Duration { return time.Duration(host.Nanotime()) }
