@@ -110,3 +110,20 @@ func (p epPort) Drain(ctx context.Context) {
 		}
 	}
 }
+
+// GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it
+// is the same on all members at the same place of their program.
+func (p epPort) GrownAt() uint64 {
+	return max(p.g.reports.grown.Load(), p.g.w.Group.reports.grown.Load())
+}
+
+// WorldAt returns the slots that are active in the world's view of an epoch.
+func (p epPort) WorldAt(epoch uint64) (active Set) {
+	w := p.g.w
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, m := range w.viewAt(epoch).Members {
+		active.Add(m.Slot)
+	}
+	return active
+}

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"math"
 	"sync"
 	"time"
 )
@@ -42,4 +43,7 @@ func (e *events) put(ev Event) {
 
 // Events delivers every new view, oldest first, and at last the end (Over); the channel stays open. Who does not read loses the
 // oldest beyond 256.
-func (w *World) Events() <-chan Event { return w.events.ch }
+func (w *World) Events() <-chan Event {
+	w.shown.raise(math.MaxUint64) // from now on the program may read any view from the channel
+	return w.events.ch
+}

@@ -135,6 +135,8 @@ type Group struct {
 	ctxStop func() bool
 
 	spreading spreading
+	previous  note // the version before seen
+	reports   lossReports
 
 	issued     atomic.Uint64
 	waiting    opWait
@@ -182,6 +184,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	}
 	g.comm, g.last = comm, comm.Current()
 	g.seen = noteOf(g.last)
+	g.reports.grown.Store(g.last.Epoch)
 	g.issued.Store(done)
 	g.turns.init()
 	g.openMailbox()
@@ -213,12 +216,14 @@ func (g *Group) Options() Options { return g.opts }
 // times, so a decision that all must make alike needs Result.Active.
 func (g *Group) Active() (Set, uint64) {
 	v := g.comm.Current()
+	g.w.shown.raise(v.Epoch)
 	return v.Active, v.Epoch
 }
 
 // IsActive says whether a rank is in the last version.
 func (g *Group) IsActive(rank int) bool {
 	v := g.comm.Current()
+	g.w.shown.raise(v.Epoch)
 	return v.Ranks.Has(rank)
 }
 
@@ -324,6 +329,7 @@ func (g *Group) begin(w *Work) error {
 	g.seq++
 	g.issued.Store(g.seq)
 	g.markUsed()
+	g.collectiveIssued()
 	w.started = 0
 	w.trace = g.track.Issue()
 	g.queue = append(g.queue, w)

@@ -128,7 +128,7 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	}
 	finder.Joined()
 	w.keep()
-	w.log.Info("joined", "rank", w.slot, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.Epoch(), "links", w.describe(), "host", host.Topology().String())
+	w.log.Info("joined", "rank", w.slot, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describe(), "host", host.Topology().String())
 	return w, nil
 }
 

@@ -149,6 +149,7 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 		return p2p.Anybody, err
 	}
 	if from, err = c.Run(ctx); err != nil {
+		g.messageFailed(err)
 		g.w.recorder.Wait()
 	}
 	return from, err
@@ -169,6 +170,9 @@ type messageWork Work
 
 func (m *messageWork) Finish(from int, err error) {
 	m.from, m.err = from, err
+	if err != nil {
+		m.g.messageFailed(err)
+	}
 	(*Work)(m).over()
 }
 

@@ -57,7 +57,7 @@ func (w *World) Named(ctx context.Context, name string, slots []int, opts Option
 	}
 	defer w.hold.letIn()
 	use := w.nextUse(name)
-	mine.epoch = w.Epoch()
+	mine.epoch = w.epoch()
 	first, err := w.walk(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
@@ -92,7 +92,7 @@ func (w *World) keepOut(ctx context.Context, timeout time.Duration) error {
 // not made yet.
 func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
-	for begin := w.ground.Now(); w.Epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.isOver) {
+	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.isOver) {
 		err := w.overErr()
 		if err == nil {
 			err = ctx.Err()

@@ -87,6 +87,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	g.seq++
 	g.issued.Store(g.seq)
 	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
+	g.collectiveIssued()
 	w := p.w
 	w.pair, w.started = p, 0
 	w.trace = g.track.Issue()

@@ -174,7 +174,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed
 		return p
 	}
 	defer g.release()
-	p.since = g.w.Epoch()
+	p.since = g.w.epoch()
 	w, err := g.issue(call, nil)
 	if err != nil {
 		p.err = err

@@ -119,5 +119,8 @@ func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member)
 	}
 	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
 	g.noteHosts(&in.View)
+	if len(in.Joined) > 0 {
+		g.rankEntered(in.View.Epoch)
+	}
 	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
 }

@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"context"
 	"fmt"
 	"slices"
 
@@ -36,6 +35,7 @@ func (g *Group) settle() error {
 		return err
 	}
 	if e := g.lost(); e != nil {
+		g.collectiveFailed(e)
 		if !g.opts.ManualResume {
 			g.resume(func(x *RankLost) bool { return x == e })
 		}
@@ -59,7 +59,8 @@ func (g *Group) lost() *RankLost {
 //
 // A version that lost members is taken notice of only once the loss before it has been returned to somebody, or if an
 // operation of the queue needs it: so every survivor returns the same losses at the same places of its program, however
-// many versions it finds at once. Where operations begin, none is left in news.
+// many versions it finds at once. Where operations begin, none is left in news. The versions before a newcomer's entry are taken
+// at once: the newcomer starts with all of their losses pending, and the members must be in the same state.
 func (g *Group) notice() error {
 	if err := g.w.overErr(); err != nil {
 		g.failed = err
@@ -72,7 +73,7 @@ func (g *Group) notice() error {
 			g.last = v
 			g.news = append(g.news, g.note(v))
 		}
-		for len(g.news) > 0 && (len(g.pending) == 0 || g.retracted()) {
+		for len(g.news) > 0 && (len(g.pending) == 0 || g.news[0].epoch <= g.reports.grown.Load() || g.retracted()) {
 			t := g.news[0]
 			g.news = slices.Delete(g.news, 0, 1)
 			g.moved(t)
@@ -99,7 +100,7 @@ func (g *Group) moved(t note) {
 	if g.ended != nil {
 		return // only members of a group that is over were lost
 	}
-	g.seen = t
+	g.previous, g.seen = g.seen, t
 	if t.fail != "" {
 		g.ended = &GroupFailed{g.id, t.epoch, t.fail}
 		g.cutOff(t.from, g.ended)
@@ -158,20 +159,6 @@ func (g *Group) report(w *Work) error {
 		g.resume(func(x *RankLost) bool { return x == e })
 	}
 	return w.err
-}
-
-// Resume lets a Raise group with ManualResume go on after a RankLost, and returns the new set and its version. Where
-// nothing was lost, or the loss was taken notice of already, it changes nothing.
-func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
-	if err := g.acquire(ctx); err != nil {
-		return Set{}, 0, err
-	}
-	defer g.release()
-	if err := g.notice(); err != nil {
-		return Set{}, 0, err
-	}
-	g.resume(func(*RankLost) bool { return true }) // what came after these is another loss
-	return g.seen.active, g.seen.epoch, g.ended
 }
 
 // idle lets go of the versions that nobody is in any more. It changes nothing that a call would not find by itself: the

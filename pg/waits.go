@@ -145,8 +145,7 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 func (w *World) boundaryOverdue(n uint64) {
 	w.agent.Do(func() {
 		if w.hold.on.Load() {
-			active, _ := w.Active()
-			w.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: active})
+			w.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: w.comm.Current().Active})
 		}
 	})
 }

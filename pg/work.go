@@ -109,9 +109,13 @@ func (w *Work) finish(err error) {
 		return
 	}
 	w.err = err
-	if v := w.op.Ver; v != nil && err == nil {
-		w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
-		w.res.Plan, w.res.Reordered = w.op.Plan()
+	w.g.collectiveFailed(err)
+	if v := w.op.Ver; v != nil {
+		w.g.w.shown.raise(v.Epoch)
+		if err == nil {
+			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
+			w.res.Plan, w.res.Reordered = w.op.Plan()
+		}
 	}
 	if w.g.track.On() && w.op.Ver != nil {
 		w.g.trackEnd(w)
@@ -166,6 +170,7 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 	}
 	err := w.wait(ctx)
 	if w.done.Load() {
+		g.collectiveFailed(w.err) // again: the program may have issued others since it failed
 		if _, ok := w.err.(*RankLost); !ok || g.opts.ManualResume {
 			if w.err != nil {
 				g.w.recorder.Wait()

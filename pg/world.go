@@ -78,6 +78,7 @@ type World struct {
 	leaving  atomic.Bool   // it has asked the others to go on without it
 	hold     boundaryHold
 	waits    waitLog
+	shown    maxEpoch // the newest view that the program may have seen; see Group.Resume
 
 	missingExperts atomic.Int64 // of all expert-parallel buffers
 
@@ -113,6 +114,13 @@ func (w *World) Incarnation() uint32 { return w.inc }
 
 // Epoch is that of the last view.
 func (w *World) Epoch() uint64 {
+	epoch := w.epoch()
+	w.shown.raise(epoch)
+	return epoch
+}
+
+// epoch is Epoch for callers that do not pass it on to the program.
+func (w *World) epoch() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.view.Epoch

@@ -75,6 +75,7 @@ func (c *Checker) Check(r *Run) []Violation {
 	}
 	c.checkOutcomes()
 	c.checkOrders()
+	c.checkResumes()
 	c.checkMessages()
 	slices.SortStableFunc(c.bad, func(a, b Violation) int {
 		return cmp.Or(cmp.Compare(len(a.Property), len(b.Property)), cmp.Compare(a.Property, b.Property))

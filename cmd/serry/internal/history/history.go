@@ -53,6 +53,7 @@ const (
 	Sub
 	Close
 	Boundary
+	Resume // after an operation of the group has returned RankLost: Epoch and Set are those with which the group goes on
 )
 
 // Alike says that all members get the same bits.

@@ -40,6 +40,9 @@ func (c *Checker) checkOutcome(rs []ret) {
 		if e.Op.Local() || e.Outcome.over() || !c.counts(rs[i].ref.Proc, rs[i].group, rs[i].epoch) || rs[i].epoch < last && !c.in(rs[i].ref.Proc, last) {
 			continue
 		}
+		if e.Op == Resume && e.Outcome != OK { // a local call: it may find the group failed before the other ranks do
+			continue
+		}
 		if first < 0 {
 			first = i
 			continue
@@ -67,7 +70,7 @@ func differ(a, b *Event) (what, property string) {
 		return "", ""
 	case a.Op == Boundary && (a.N != b.N || a.Set != b.Set):
 		return "newcomers", "P3"
-	case !a.Op.ordered():
+	case !a.Op.ordered() && a.Op != Resume:
 		return "", ""
 	case a.Set != b.Set:
 		return "sets", "P1"
@@ -164,6 +167,29 @@ func (c *Checker) checkOrders() {
 			seq = e.Seq
 		}
 		last = r
+	}
+}
+
+// checkResumes checks that Resume acknowledges no loss with which no operation of the caller has failed (P1). Another survivor would
+// still report that loss, and be one operation ahead from then on. c.rets is in the order of checkOrders.
+func (c *Checker) checkResumes() {
+	reported := uint64(0)
+	for i := range c.rets {
+		r := &c.rets[i]
+		if i > 0 && (c.rets[i-1].ref.Proc != r.ref.Proc || c.rets[i-1].group != r.group) {
+			reported = 0
+		}
+		e := c.event(r.ref)
+		if e.Outcome == RankLost {
+			reported = max(reported, e.Epoch)
+		}
+		if e.Op != Resume || e.Outcome != OK || e.Epoch <= reported {
+			continue
+		}
+		if v := c.find(e.Epoch); v != nil && !v.lost.Empty() && v.lost.And(e.Set) == (Set{}) {
+			c.violate("P1", []Ref{r.ref}, "%s: %v %s acknowledges the loss of %s in epoch %d, which no operation has reported",
+				c.who(r.ref.Proc), e.Op, place(e), text(v.lost), e.Epoch)
+		}
 	}
 }
 

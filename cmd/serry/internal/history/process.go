@@ -215,7 +215,7 @@ func (c *Checker) others(group, epoch uint64) bool {
 func (c *Checker) checkSuccess(ref Ref, o *opened) {
 	e, p := c.event(ref), ref.Proc
 	x, l := &c.run.Procs[p], &c.lives[p]
-	if l.to != 0 && !l.left && o.at > l.lostAt && !e.Op.Local() && e.Op != Boundary && !c.run.Frames && c.others(e.Group, l.to) {
+	if l.to != 0 && !l.left && o.at > l.lostAt && !e.Op.Local() && e.Op != Boundary && e.Op != Resume && !c.run.Frames && c.others(e.Group, l.to) {
 		c.violate("P4", []Ref{o.ref, ref}, "%s: %v %s succeeds, called after the rank was excluded (epoch %d)", c.who(p), e.Op, place(e), l.to)
 	}
 	if c.run.Want != nil {

@@ -12,6 +12,11 @@ var Machine = []Mutation{
 	g.comm.Install(in.View.Epoch, c.Seq,`,
 	},
 	{
+		Name: "Resume acknowledges an unreported loss", Property: "P1", File: "pg/resume.go",
+		Old: "return e.Epoch <= reported",
+		New: `return e.Epoch <= reported || broken.Is("Resume acknowledges an unreported loss")`,
+	},
+	{
 		Name: "a cut from the dead", Property: "P1", File: "fault/cut.go",
 		Old: "if stay.Has(s) != (b == bugCutFromDead)",
 		New: `if stay.Has(s) != (b == bugCutFromDead || broken.Is("a cut from the dead"))`,

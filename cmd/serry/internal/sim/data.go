@@ -194,7 +194,7 @@ func cut(b []byte, n int) (ps [][]byte) {
 // want computes from the contributors what a process must have got, without the code that is tested.
 func (w *World) want(slot int, e *history.Event) (uint64, bool) {
 	at := int(e.Call>>20) - 1
-	if at >= len(w.steps) || e.Op == history.Boundary || e.Op == history.Step {
+	if at >= len(w.steps) || e.Op == history.Boundary || e.Op == history.Step || e.Op == history.Resume {
 		return 0, false
 	}
 	st := &w.steps[at]

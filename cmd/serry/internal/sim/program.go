@@ -43,6 +43,7 @@ type program struct {
 	tail    int
 	leaving bool
 	quiet   bool
+	raised  bool // an operation has returned RankLost, and the program has not handled that yet
 }
 
 type issued struct {
@@ -204,6 +205,9 @@ func (p *proc) live(found bool) {
 		st := &w.steps[p.prog.at]
 		if !p.do1(ctx, st) {
 			return
+		}
+		if !st.async {
+			p.handleLoss(ctx, st, p.call())
 		}
 		p.prog.at++
 	}
@@ -404,6 +408,8 @@ func (p *proc) reap(ctx context.Context) bool {
 			return false
 		}
 	}
+	last := ws[len(ws)-1]
+	p.handleLoss(ctx, last.st, last.call)
 	return true
 }
 
@@ -420,6 +426,8 @@ func (p *proc) returned(st *step, g *pg.Group, call uint64, res pg.Result, sum u
 	p.note(e)
 	p.w.progress(st, call)
 	switch e.Outcome {
+	case history.RankLost:
+		p.prog.raised = true
 	case history.Evicted, history.NoQuorum, history.Other:
 		p.ends(err)
 		return false
@@ -432,6 +440,29 @@ func (p *proc) returned(st *step, g *pg.Group, call uint64, res pg.Result, sum u
 		_ = g.Close(context.Background())
 	}
 	return true
+}
+
+// resumeCall is added to the call number of an operation for the Resume that follows it.
+const resumeCall = 1 << 19
+
+// handleLoss is the program's handler of RankLost. After half of the steps it calls Resume, at a different time on each rank.
+// An error of Resume is left to the next operation.
+func (p *proc) handleLoss(ctx context.Context, st *step, call uint64) {
+	raised, g := p.prog.raised, p.prog.groups[st.group]
+	p.prog.raised = false
+	if !raised || g == nil || st.root%2 == 1 {
+		return
+	}
+	p.w.sleep(p.caller, p.w.between(1e3, 10e6))
+	e := history.Event{Kind: history.Issue, Op: history.Resume, Group: g.ID(), Call: call + resumeCall}
+	p.note(e)
+	set, epoch, err := g.Resume(ctx)
+	p.news()
+	e.Kind, e.Outcome, e.Epoch, e.Set = history.Return, outcome(err), epoch, set
+	if err != nil {
+		explain(&e, err)
+	}
+	p.note(e)
 }
 
 // explain notes what an error says.
