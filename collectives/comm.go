@@ -392,8 +392,11 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 			return 0
 		}
 		for _, p := range v.locals {
-			a := p.area.Load()
-			if a == nil || alive(p.Rank) {
+			if alive(p.Rank) {
+				continue
+			}
+			a, _ := c.bind(p) // in a group's first operation this rank may not have read the peer yet
+			if a == nil {
 				continue
 			}
 			n := a.done.Load()

@@ -250,6 +250,9 @@ static void forks(void) {
   serry_buffer one = {&x, sizeof x};
   serry_call call = sum(&one);
   OK(serry_run(world, &call, NULL, &error));
+  serry_call barrier = SERRY_INIT(serry_call); /* rank 0 may die only after rank 1 has completed the sum */
+  barrier.op = SERRY_OP_BARRIER;
+  OK(serry_run(world, &barrier, NULL, &error));
   if (about(world).rank == 0) {
     int pair[2];
     EXPECT(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0 && sockets() > 2);
@@ -274,7 +277,8 @@ static void forks(void) {
   }
   const double begin = seconds();
   OK(serry_run(world, &call, NULL, &error));
-  EXPECT(x == 2 && seconds() - begin < 5);
+  EXPECT(x == 2);
+  EXPECT(seconds() - begin < 5);
   OK(serry_leave(world, 0, &error));
 }
 
