@@ -8,6 +8,11 @@ package pg
 // round trip per member. Rejected: a store, which dies with its host; a leader, whose successor must reconstruct what it said; a view
 // change per group, which involves all ranks.
 //
+// Resume is local, so it acknowledges only what the program has been told of. Whether a later loss has arrived differs between ranks.
+// One that acknowledged it would skip the failure that the others get, and run its next step together with their step after that. A
+// loss that a query or an event has shown still counts when no collective has just failed, because programs resume after those too.
+// Rejected: an agreement in Resume, which would wait for ranks that have no reason to call it.
+//
 // The largest timeout counts. torch's timeout is per process, so ranks may pass different ones. With the smallest, an impatient rank
 // would evict one that was promised more time.
 //

@@ -75,7 +75,6 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 		*id = 0
 		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, &patience{}
 		r.group, _, err = privatePortOf(l.g.Group).Private(ctx, "repair")
-		l.g.reflect()
 		if err != nil {
 			return err
 		}
@@ -128,7 +127,6 @@ func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serr
 		if err := first(given("serry_elastic_sync", "status", status), sized(status)); err != nil {
 			return err
 		}
-		defer r.g.reflect()
 		s, err := r.manager.Sync(&patience{})
 		for errors.As(err, new(*pg.RankLost)) {
 			s, err = r.manager.Sync(&patience{})

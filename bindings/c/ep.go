@@ -35,6 +35,27 @@ type layer struct {
 type family struct {
 	mu     sync.Mutex
 	stream context.Context // names the stream of serry_ep_set_stream, or is nil
+
+	// The ranks and the epoch of the newest dispatch or combine that has ended.
+	ranks pg.Set
+	epoch uint64
+}
+
+// ended records the outcome of a dispatch or combine. Overlapping steps may end in another order than that of their epochs.
+func (l *layer) ended(ranks pg.Set, epoch uint64) {
+	if epoch >= l.epoch {
+		l.ranks, l.epoch = ranks, epoch
+	}
+	l.g.reflect(epoch, nil)
+}
+
+// agreed returns the ranks of the newest dispatch, combine or join, and its epoch. A replacement gets the same as the survivors.
+func (l *layer) agreed() (pg.Set, uint64) {
+	views := l.g.views()
+	if grown := views.GrownAt(); grown > l.epoch {
+		l.ranks, l.epoch = l.g.ranks(views.WorldAt(grown)), grown
+	}
+	return l.ranks, l.epoch
 }
 
 // context returns the context for a call of a step.
@@ -138,7 +159,6 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 		return fail(e, err, g, 0)
 	}
 	buf, err := open(&patience{}, g.Group, cfg)
-	g.reflect()
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
@@ -219,7 +239,11 @@ func goEPDescribe(handle C.serry_ep, info *C.serry_ep_info, experts *C.int32_t, 
 			ids[i] = int32(local[i])
 		}
 		active, _ := l.buf.Active()
-		write(info, &C.serry_ep_info{joined: flag(cfg.Joining), local_experts: C.uint32_t(len(local)), active: bits(pg.Set(active))})
+		agreed, epoch := l.agreed()
+		write(info, &C.serry_ep_info{
+			joined: flag(cfg.Joining), local_experts: C.uint32_t(len(local)), active: bits(pg.Set(active)),
+			agreed: bits(agreed), agreed_epoch: C.uint64_t(epoch),
+		})
 		return nil
 	})
 }

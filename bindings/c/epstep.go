@@ -103,8 +103,8 @@ func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e
 		l.observe(in.Experts)
 	}
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
-	l.g.reflect()
 	if err != nil {
+		l.g.reflectLocal(lossEpoch(err))
 		return fail(e, err, l.g, 0)
 	}
 	if *id = C.serry_ep_step(handles.add(&step{layer: l, h: h})); *id == 0 {
@@ -136,8 +136,8 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	err := s.h.Recv(s.context())
-	s.g.reflect()
 	if err != nil {
+		s.g.reflect(0, err)
 		return fail(e, err, s.g, 0)
 	}
 	s.pins.Unpin()
@@ -151,7 +151,8 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (c
 	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
 	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
 	r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
-	active, _ := s.h.Active()
+	active, epoch := s.h.Active()
+	s.ended(pg.Set(active), epoch)
 	r.active = bits(pg.Set(active))
 	write(rows, &r)
 	return C.SERRY_OK
@@ -233,10 +234,11 @@ func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_resul
 	out := ep.Output{YTensor: tensor(o.y, tokens*hidden, dt), Missing: optional[uint8](o.missing, tokens),
 		LostMass: optional[float32](o.lost_mass, tokens), MissingExperts: optional[int32](o.missing_experts, tokens*cfg.TopK)}
 	r, err := s.h.Result(s.context(), &out)
-	s.g.reflect()
 	if err != nil {
+		s.g.reflect(0, err)
 		return fail(e, err, s.g, 0)
 	}
+	s.ended(pg.Set(r.Active), r.Epoch)
 	if result != nil {
 		write(result, &C.serry_result{peer: -1, sequence: C.uint64_t(r.Seq), epoch: C.uint64_t(r.Epoch), active: bits(pg.Set(r.Active))})
 	}
@@ -347,7 +349,6 @@ func goEPCheck(id C.serry_ep_step, e *C.serry_error) (code C.int) {
 func goEPFail(id C.serry_ep_step, why C.text_in, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
 	return withStep(id, e, func(s *step) error {
-		defer s.g.reflect()
 		return s.h.Fail(s.context(), errors.New(C.GoString(why)))
 	})
 }

@@ -40,44 +40,6 @@ func (g *group) ranks(s pg.Set) (r pg.Set) {
 	return r
 }
 
-// mirror is memory of the program's that shows who is active.
-type mirror struct {
-	ranks []int32
-	epoch atomic.Uint64 // that it shows
-}
-
-// reflect brings the mirror up to date. Only calls of this group by the program do that.
-func (g *group) reflect() {
-	m := g.mirror.Load()
-	if m == nil {
-		return
-	}
-	s, epoch := g.Active()
-	if m.epoch.Swap(epoch) == epoch {
-		return
-	}
-	s = g.ranks(s)
-	for i := range m.ranks {
-		m.ranks[i] = int32(flag(s.Has(i)))
-	}
-}
-
-//export goMirror
-func goMirror(id C.serry_group, ranks *C.int32_t, count C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
-	g, err := groupOf(id)
-	if err != nil {
-		return fail(e, err, nil, 0)
-	}
-	if ranks == nil {
-		g.mirror.Store(nil)
-		return C.SERRY_OK
-	}
-	g.mirror.Store(&mirror{ranks: array[int32](ranks, int(count))})
-	g.reflect()
-	return C.SERRY_OK
-}
-
 // optionsIn is what a group is made with; what is not said is its parent's.
 func (g *group) optionsIn(c *C.serry_group_config) (pg.Options, error) {
 	o, err := optionsOf(c.mode, c.timeout, c.slot_bytes, c.manual_resume, c.pairs)
@@ -121,7 +83,7 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	} else if name := C.GoString(c.name); c.existing == 0 || g.world.Given(name) {
 		x, err = g.world.Named(&patience{}, name, slots, o)
 	}
-	g.reflect()
+	g.reflect(0, err)
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
@@ -202,7 +164,11 @@ func goResume(id C.serry_group, now *C.serry_result, e *C.serry_error) (code C.i
 		return fail(e, err, nil, 0)
 	}
 	s, epoch, err := g.Resume(&patience{})
-	g.reflect()
+	if g.Options().Mode == pg.Raise {
+		g.reflect(epoch, nil)
+	} else {
+		g.reflectLocal(epoch)
+	}
 	if err != nil {
 		return fail(e, err, g, 0)
 	}

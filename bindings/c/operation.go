@@ -136,6 +136,7 @@ func goRun(id C.serry_group, call C.call_in, result *C.serry_result, e *C.serry_
 	}
 	if isMessage(c.op) {
 		if err := g.runMessage(c, result); err != nil {
+			g.reflectLocal(lossEpoch(err))
 			return fail(e, err, g, c.op)
 		}
 		return C.SERRY_OK
@@ -144,7 +145,7 @@ func goRun(id C.serry_group, call C.call_in, result *C.serry_result, e *C.serry_
 	var r pg.Result
 	if err = o.read(g, c); err == nil {
 		r, err = g.Do(&o.ctx, &o.call)
-		g.reflect()
+		g.reflect(r.Epoch, err)
 	}
 	g.give(o)
 	if err != nil {
@@ -193,7 +194,6 @@ func (g *group) startMessage(c *C.serry_call) (*pg.Work, error) {
 
 // runMessage is serry_run for a message.
 func (g *group) runMessage(c *C.serry_call, result *C.serry_result) error {
-	defer g.reflect()
 	if c.timeout != 0 || c.flags != 0 || c.stream != 0 {
 		w, err := g.startMessage(c)
 		if err == nil {
@@ -291,7 +291,11 @@ func goWait(handle C.serry_work, timeout C.int64_t, result *C.serry_result, e *C
 			defer ctx.stop()
 		}
 		r, err = w.Wait(ctx)
-		w.g.reflect()
+		if isMessage(w.op) {
+			w.g.reflectLocal(lossEpoch(err))
+		} else {
+			w.g.reflect(r.Epoch, err)
+		}
 	case w.Done():
 		r, err = w.Outcome()
 	default:

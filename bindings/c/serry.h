@@ -264,8 +264,7 @@ typedef struct serry_joined {
   uint64_t attach_bytes;   /* what a member attached for it there: serry_attached copies it */
 } serry_joined;
 
-/* serry_join makes this process a member of a world, and waits for the others at most timeout (0: 10 minutes). joined may be
- * NULL. */
+/* serry_join makes this process a member of a world, and waits for the others at most timeout (0: 10 minutes). joined may be NULL. */
 SERRY_API int serry_join(const serry_config *config, int64_t timeout, serry_group *world, serry_joined *joined, serry_error *error);
 
 /* serry_attached copies at most capacity bytes of what a member attached for this newcomer, and returns how many there are. */
@@ -325,14 +324,14 @@ SERRY_API int serry_group_new(serry_group parent, const int32_t *ranks, uint32_t
  * them; the world is the first. *count is how many there are. A replacement finds here those that a parent made for its place. */
 SERRY_API int serry_groups(serry_group world, serry_group *groups, uint32_t capacity, uint32_t *count, serry_error *error);
 
-/* serry_close gives a group up, in order: an operation of the group. For the world: ends this process's membership without a
- * word. */
+/* serry_close gives a group up, in order: an operation of the group. For the world: ends this process's membership without a word. */
 SERRY_API int serry_close(serry_group group, serry_error *error);
 
 /* serry_abort gives up at once, from any thread. A group is failed for good on all its members; the world loses this rank. */
 SERRY_API int serry_abort(serry_group group, const char *reason, serry_error *error);
 
-/* serry_resume takes notice of a loss (manual_resume), and says with whom the group goes on. */
+/* serry_resume acknowledges a loss (manual_resume, or serry_wait with timeout -1), and says with whom the group goes on. After a failed
+ * collective it acknowledges no later loss, so all survivors get the same result. See pg.Group.Resume for a loss that was seen otherwise. */
 SERRY_API int serry_resume(serry_group group, serry_result *now, serry_error *error);
 
 /* serry_discard_messages (keep_messages) drops the messages that peers sent before they knew of the last loss, and ends the
@@ -356,8 +355,8 @@ typedef struct serry_info {
 
 SERRY_API int serry_group_info(serry_group group, serry_info *info, serry_error *error);
 
-/* serry_mirror has ranks[0..count) show who is active, 1 or 0, from now on. It changes only inside calls of this group by this
- * process; NULL ends it. The memory must outlive the group, or that. */
+/* serry_mirror has ranks[0..count) show who is active, 1 or 0, from now on. It changes only inside this process's calls of the group, and
+ * is equal on all survivors after a collective. NULL ends it. The memory must stay valid until then, or until the group is closed. */
 SERRY_API int serry_mirror(serry_group group, int32_t *ranks, uint32_t count, serry_error *error);
 
 /* What has happened to the world. */
@@ -455,7 +454,9 @@ typedef struct serry_ep_info {
   uint32_t joined;        /* 1: this process is a replacement, and has got a layer that the others had */
   uint32_t local_experts; /* how many experts this rank holds */
   uint32_t reserved;
-  uint64_t active[SERRY_MAX_RANKS / 64]; /* the ranks with which the next step starts */
+  uint64_t active[SERRY_MAX_RANKS / 64]; /* the ranks with which the next step starts, as far as this rank knows */
+  uint64_t agreed[SERRY_MAX_RANKS / 64]; /* the ranks of the newest dispatch, combine or join: equal on all survivors after the same calls */
+  uint64_t agreed_epoch;                 /* the epoch of agreed */
 } serry_ep_info;
 
 /* serry_ep_describe fills info, and copies at most capacity ids of this rank's experts, ascending. experts may be NULL. */
@@ -473,8 +474,7 @@ SERRY_API uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t r
  * operation of the group, in which the ranks compare their configs. Deprecated: use serry_ep_new. */
 SERRY_API int serry_ep_open(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error);
 
-/* serry_ep_place changes the placement, on all ranks between the same two steps: to balance the load, or when the group has
- * grown. */
+/* serry_ep_place changes the placement, on all ranks between the same two steps: to balance the load, or when the group has grown. */
 SERRY_API int serry_ep_place(serry_ep ep, const int32_t *placement, uint32_t places, serry_error *error);
 
 /* serry_ep_close ends it here and returns its memory; the group stays. Ranks that go on with a layer of serry_ep_new lose this one. */

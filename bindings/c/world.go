@@ -381,7 +381,9 @@ func goBoundary(id C.serry_group, attach C.attach_call, arg unsafe.Pointer, time
 		}
 	}
 	p, err := w.Boundary(ctx, f)
-	w.all.reflect()
+	if len(p.Joined) > 0 {
+		w.all.reflect(w.all.views().GrownAt(), err)
+	}
 	if err != nil {
 		return fail(e, err, w.all, 0)
 	}
@@ -411,7 +413,7 @@ func goAdmit(id C.serry_group, ranks *C.uint64_t, timeout C.int64_t, e *C.serry_
 	defer ctx.stop()
 	mask := (*pg.Set)(unsafe.Pointer(ranks))
 	there, err := w.Admit(ctx, *mask)
-	w.all.reflect()
+	w.all.reflectLocal(0)
 	if err != nil {
 		return fail(e, err, w.all, 0)
 	}

@@ -26,8 +26,8 @@ class Parting;
 class World {
  public:
   World(serry_group group, const serry_joined& joined)
-      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), rank(about(group).rank), ranks(about(group).ranks),
-        entry(replacement ? boundary : 0) {}
+      : group(group), replacement(joined.replacement != 0), boundary(joined.boundary), rank(about(group).rank),
+        timeout(about(group).timeout), ranks(about(group).ranks), entry(replacement ? boundary : 0) {}
   ~World(); // without a word to the others, if nobody has left it
   void leave(int64_t timeout); // throws what goes wrong; then this process is a member still, or is leaving: call it again
   void abort(serry_group g, const std::string& why);
@@ -46,6 +46,7 @@ class World {
   const bool replacement; // it came into a running world,
   const uint64_t boundary; // at this Boundary
   const int rank;          // of this process
+  const int64_t timeout;   // of its group; asking for it again would count as a look at the active ranks (serry_resume)
   std::atomic<int> ranks;  // active or not
   std::atomic<uint64_t> entry; // the last Boundary at which somebody came in
 

@@ -95,7 +95,7 @@ py::object boundary(Backend& b, const py::object& attach, Milliseconds timeout) 
   {
     const py::gil_scoped_release free;
     Order::drain({group, 0});
-    const auto limit = timeout.count() > 0 ? nanoseconds(timeout) : about(group).timeout;
+    const auto limit = timeout.count() > 0 ? nanoseconds(timeout) : world->timeout;
     code = lib.boundary(group, attach.is_none() ? nullptr : +call, &ask, limit, &count, &joined, &e);
   }
   if (ask.failed) std::rethrow_exception(ask.failed);

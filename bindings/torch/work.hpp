@@ -165,10 +165,11 @@ class Pending final : public Outcome {
 
   bool wait(Milliseconds timeout) override {
     const bool ordered = group.second && (enqueued_ || Order::busy());
+    const bool looked = ordered || settled(); // then only serry_wait below updates the group's mirror
     if (C10_UNLIKELY(ordered)) await_passively(timeout);
-    else if (!settled()) settle(nanoseconds(timeout));
+    else if (!looked) settle(nanoseconds(timeout));
     unregister();
-    if (C10_UNLIKELY(ordered || exception_) && !handling) {
+    if (C10_UNLIKELY(looked || exception_) && !handling) {
       if (ordered && exception_) Order::drain(group); // held collectives fail with this one, as they do on ranks that did not hold them
       lib.wait(handle_, 0, nullptr, nullptr); // a callback may have seen it first: from here on it has been returned
     }

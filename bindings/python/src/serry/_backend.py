@@ -28,7 +28,7 @@ class Options:
     alike. ``"continue"``: it is done over the survivors. None: as in the group that this one is a part of."""
     active_ranks: torch.Tensor | None = None
     """int32, [size of the group] or more, in host memory: shows 1 for each active rank and 0 for the others, from now on. It
-    changes only inside calls for this group."""
+    changes only inside calls for this group, and is equal on all survivors after a collective."""
     rejoin: bool | None = None
     """Whether this process takes the place of a rank in a running world. None: as SERRY_REJOIN says, for a process's first world."""
 

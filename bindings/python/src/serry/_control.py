@@ -99,8 +99,11 @@ def leave(group: Group = None, *, timeout: float | timedelta | None = None) -> N
 
 
 def resume(group: Group = None, *, discard_messages: bool = False) -> list[int]:
-    """Takes notice of a loss, where nobody has waited for the operation that failed: after an exception in the backward pass of
-    DistributedDataParallel, say.
+    """Acknowledges a loss that no wait() has raised: after an exception in the backward pass of DistributedDataParallel, say.
+
+    After a failed collective it acknowledges no later loss, so all survivors get the same ranks, and the next collective raises that
+    loss on all of them. If only a message, :func:`active_ranks` or :func:`events` has shown the loss, every survivor must have seen it
+    before it calls resume. A loss that the program has not been told of is left to the next collective.
 
     Args:
         group: the group that has lost a rank.
