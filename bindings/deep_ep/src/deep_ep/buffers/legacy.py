@@ -115,9 +115,10 @@ class Buffer(serry.ep.Buffer):
         self._masked = set()
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
-        """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from the last dispatch or the last combine."""
-        masked = self._masked.union(self._absent_ranks())
-        mask = torch.tensor([rank in masked for rank in range(self.group_size)], dtype=torch.int32, device="cpu")
+        """Writes 1 into int32 [ranks] for each rank that is masked, or was missing from the newest dispatch, combine or join."""
+        _, present = self._agreed_ranks()
+        masked = [rank in self._masked or not present >> rank & 1 for rank in range(self.group_size)]
+        mask = torch.tensor(masked, dtype=torch.int32, device="cpu")
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask, non_blocking=True)
 
     def _masked_experts(self, num_experts: Any) -> torch.Tensor | None:

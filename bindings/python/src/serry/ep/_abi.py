@@ -50,7 +50,7 @@ class Result(_Sized):
 
 
 class Info(_Sized):
-    _fields_ = [*_fields(c_uint32, "joined local_experts reserved"), ("active", _Ranks)]
+    _fields_ = [*_fields(c_uint32, "joined local_experts reserved"), *_fields(_Ranks, "active agreed"), ("agreed_epoch", c_uint64)]
 
 
 class Config(_Sized):

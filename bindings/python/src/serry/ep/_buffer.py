@@ -447,10 +447,10 @@ class Buffer(BufferBase):
         mask = torch.tensor([rank not in active for rank in range(self.group_size)])
         _checks.target("mask_status", mask_status, _checks.IDS, self.group_size).copy_(mask)
 
-    def _absent_ranks(self) -> list[int]:
-        """Returns the ranks that the last dispatch or the last combine went without. Unlike active_ranks, it matches their data."""
-        sets = [_abi.mask(words) for words in (self._channel.dispatch_ranks, self._channel.combine_ranks) if words is not None]
-        return [rank for rank in range(self.group_size) if not all(ranks >> rank & 1 for ranks in sets)]
+    def _agreed_ranks(self) -> tuple[int, int]:
+        """Returns the epoch of the newest dispatch, combine or join, and its ranks as bits. They are equal on all survivors."""
+        info = self._channel.info()
+        return info.agreed_epoch, _abi.mask(info.agreed)
 
     def _barrier(self) -> None:
         """Ends the steps in flight, and waits for all active ranks."""

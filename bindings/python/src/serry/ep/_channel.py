@@ -98,8 +98,7 @@ class Channel:
     """A serry_ep, with one derived layer for each shape."""
 
     dispatch_ranks: Any = None
-    combine_ranks: Any = None
-    """The ranks of the last dispatch or combine that has ended, as the library's words."""
+    """The ranks of the last dispatch that has ended, as the library's words."""
     _base = 0
 
     def __init__(self, backend: Any, own_world: bool) -> None:
@@ -395,7 +394,6 @@ class Step:
         outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
         output = _abi.Output(y=pointer(out), lost_mass=outcome.lost.buffer_info()[0], missing_experts=outcome.missing.buffer_info()[0])
         self._call(self.channel.library.serry_ep_result, output, outcome.result)
-        self.channel.combine_ranks = outcome.result.active
         self._release()
         return outcome
 
