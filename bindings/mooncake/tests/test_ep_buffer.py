@@ -9,7 +9,7 @@ import serry
 import torch
 import torch.distributed as dist
 from ep_reference import equal
-from programs import begin, die, program, signal
+from programs import begin, die, die_last, program, signal
 from ranks import long
 
 L, N = 4, 16
@@ -217,6 +217,51 @@ def masks_differ(rank, size):
 def test_masks_differ(meeting):
     with meeting.start(masks_differ, 3, env={"SERRY_FR_DIR": "off"}) as ranks:
         ranks.results()
+
+
+@program
+def masked_rank_exits(rank, size):
+    """Ranks 0 and 1 mask rank 2, which exits after rank 0 has chosen its session and before rank 1 does."""
+    from mooncake._ep_pool import Pool
+
+    group, store = begin(rank, size)[1], signal()
+    buffer, mask, connect = sglang_buffer(group), torch.ones(3, dtype=torch.int32), Pool._subgroup
+    sglang_step(buffer, mask, 0, [0, 1, 2])
+    dist.barrier()
+    mask[2] = 0
+    if rank == 2:
+        store.wait(["chosen"])
+        return
+    if rank == 0:
+        Pool._subgroup = lambda *args: store.set("chosen", "") or connect(*args)
+    while rank == 1 and group.live() & 0b100:
+        time.sleep(0.01)
+    sglang_step(buffer, mask, 1, [0, 1])
+
+
+def test_a_masked_rank_exits(meeting):
+    with meeting.start(masked_rank_exits, 3) as ranks:
+        ranks.results()
+
+
+@program
+def one_rank_knows(rank, size):
+    """Only rank 0 learns from a message that rank 2 is lost, so the group's mask differs between the survivors."""
+    pg, group = begin(rank, size)
+    buffer = sglang_buffer(group)
+    die_last(rank, size, 2)
+    if rank == 0:
+        dist.recv(torch.zeros(1), 2)
+    assert pg.get_active_ranks(group).tolist() == [1, 1, rank]
+    sglang_step(buffer, None, 0, [0, 1])
+    dist.barrier()
+    sglang_step(buffer, pg.get_active_ranks(group).clone(), 1, [0, 1])
+    assert len(buffer._pool._sessions) == 1, "a loss needs no new session"
+
+
+def test_the_mask_of_the_group_may_differ(meeting):
+    with meeting.start(one_rank_knows, 3) as ranks:
+        ranks.results(dead=[2])
 
 
 def vllm_step(buffer, step, sources, between=lambda: None, absent=(), device="cpu"):

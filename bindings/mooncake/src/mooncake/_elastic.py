@@ -82,6 +82,7 @@ class Elastic(Group):
     def _isolate(self):
         self.backend, self.joined = Alone(self.opts.group_rank, self.opts.group_size), False
         self._notices, self._retired, self.departed, self.unreported = None, 0, 0, 0
+        self.agreed = 0, 0
         self.show(self.me)
 
     def _events(self) -> list[serry.Event]:
@@ -129,6 +130,9 @@ class Elastic(Group):
         now = self.backend.info()
         if now["active"] == self.active:
             self.epoch = now["epoch"]
+
+    def gone(self) -> int:
+        return ~(self.active | self._let_in)
 
     def live(self) -> int:
         """Who is in the world: the next operation tells all ranks."""

@@ -37,8 +37,8 @@ class Pool:
     def for_new_buffer(group: Any, policy: Policy) -> Pool:
         """Returns the group's pool, without what cannot run another step. In that case all ranks must be making a new buffer."""
         pool = _pools.setdefault(group, {}).setdefault(policy, Pool(int(group.rank()), policy))
-        if pool._own_world and (is_over(pool.world) or pool.alive().bit_count() < pool.world.ranks):  # such a world admits nobody
-            pool._forget_world()
+        if pool._own_world and (is_over(pool.world) or pool.world.info()["active"].bit_count() < pool.world.ranks):
+            pool._forget_world()  # such a world admits nobody
         if pool._broken or any(session.broken for session in pool._sessions.values()):
             pool._sessions, pool._broken, pool._renewals = {}, False, pool._renewals + 1
         return pool
@@ -62,8 +62,22 @@ class Pool:
         self.connections += 1
         return self.connections
 
-    def alive(self) -> int:
-        return int(self.world.info()["active"])
+    def for_mask(self, group: Any, lane: int, size: int, unmasked: int) -> Session:
+        """Returns the session for the unmasked ones of size ranks. Lost ranks stay members, so that a loss needs no new session.
+
+        All unmasked ranks must choose the same one without a message. So a rank counts as lost only if a step, a collective or a join
+        has told all of them, and never because this rank has seen it die.
+        """
+        everybody = (1 << size) - 1
+        members = unmasked & everybody
+        if members != everybody:
+            newest = self.session(0).buffer._agreed_ranks()
+            _, present = max(newest, group.agreed) if isinstance(group, Group) else newest
+            members |= everybody & ~present
+            # Only the members of a smaller session know of the losses in its steps.
+            wider = [m for (n, m), s in self._sessions.items() if n == lane and m & members == members and m == members | s.missing()]
+            members = max(wider, default=members)
+        return self.session(lane, members)
 
     def session(self, lane: int, members: int = 0) -> Session:
         """Returns the session of some ranks, or of all. They connect when they first ask for it."""

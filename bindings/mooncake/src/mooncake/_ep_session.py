@@ -94,6 +94,11 @@ class Session:
         """Returns the members that the last dispatch or barrier went without. All survivors get the same list."""
         return self._absent(ranks_of(_abi.mask(self.buffer._channel.dispatch_ranks)))
 
+    def missing(self) -> int:
+        """Returns the members, as bits, that the newest dispatch, combine or join lacked. All living members get the same."""
+        _, present = self.buffer._agreed_ranks()
+        return sum(1 << rank for rank in self._absent(ranks_of(present)))
+
     def _absent(self, active: tuple[int, ...]) -> list[int]:
         return [rank for i, rank in enumerate(self.members) if i not in active]
 

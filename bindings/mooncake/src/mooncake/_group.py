@@ -125,6 +125,7 @@ class Group(dist.ProcessGroup):
         self.opts, self.device, self.me = opts, torch.device(device), 1 << opts.group_rank
         self.extension, self.manual = options._extension, not options._auto_deactivate
         self.active = self.epoch = 0
+        self.agreed = 0, 0  # the epoch of the newest collective that was waited for, and the ranks that took part
         self.departed = 0  # ranks known to be gone, which the result of an older collective must not bring back
         self.unreported = 0  # those of them that were lost, and that no collective has reported yet
         self.unsynced = False  # somebody was lost, and sync_after_failure has not been called since
@@ -148,6 +149,7 @@ class Group(dist.ProcessGroup):
     def learn(self, work) -> int:
         """Takes over what an operation says of its group, and returns who took part."""
         took_part = work.active
+        self.agreed = max(self.agreed, (work.epoch, took_part))
         if work.epoch > self.epoch:
             self.view(work.epoch, took_part)
         return took_part
@@ -174,6 +176,10 @@ class Group(dist.ProcessGroup):
     def deactivated(self) -> int:
         """Returns the ranks that have deactivated themselves, and removes them from the active ones."""
         return 0
+
+    def gone(self) -> int:
+        """Returns the ranks that the mask lacks because they are lost or have left."""
+        return ~self.active
 
     def size(self):
         return self.active.bit_length() if self.joined else self.opts.group_size

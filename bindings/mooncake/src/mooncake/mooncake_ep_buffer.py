@@ -5,7 +5,6 @@ All survivors see a loss in the same step, and a death is noticed at once, whate
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import torch
@@ -17,9 +16,6 @@ from ._ep_store import StoreBuffer
 from ._group import Group, bits
 
 __all__ = ["Buffer", "EventOverlap"]
-
-#: Seconds for which a rank that the caller has masked may still look alive here, although it has died.
-_CATCH_UP = 0.2
 
 
 class Buffer:
@@ -45,24 +41,22 @@ class Buffer:
         self.connect(is_update=True)
 
     def _start_over(self) -> None:
-        self._world, self._current = self._pool.world, 0
+        self._world, self._unmasked = self._pool.world, -1
         self._last: Session | None = None
         if self._world is not None:
             self.group_size = self._world.ranks
 
-    def _session(self, unmasked: int) -> Session:
-        """Returns the session for a mask. Lost ranks stay members, so that ranks which learn of a loss at different times agree."""
+    def _session(self, unmasked: int | None = None) -> Session:
+        """Returns the session for the unmasked ranks, as bits. None stands for those of the last dispatch."""
         if self._pool.follow(self.group) is not self._world:
             self._start_over()
-        everybody, alive = (1 << self.group_size) - 1, self._pool.alive
-        if self._world is None or not unmasked >> self.rank & 1:
-            self._current = 1 << self.rank
-        elif unmasked & everybody != self._current and (not self._current or (unmasked ^ self._current) & everybody & alive()):
-            end = time.monotonic() + _CATCH_UP
-            while everybody & ~unmasked & alive() and time.monotonic() < end:
-                time.sleep(0.002)
-            self._current = everybody & (unmasked | ~alive())
-        self._last = self._pool.session(self._pool.connections - self._connection, self._current)
+        if unmasked is not None:
+            self._unmasked = unmasked
+        lane = self._pool.connections - self._connection
+        if self._world is None or not self._unmasked >> self.rank & 1:
+            self._last = self._pool.session(lane, 1 << self.rank)
+        else:
+            self._last = self._pool.for_mask(self.group, lane, self.group_size, self._unmasked)
         return self._last
 
     def _mask(self, active_ranks: Any) -> torch.Tensor:
@@ -123,9 +117,11 @@ class Buffer:
         try:
             mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
-            return self._session(self._current or -1).refuse(error, return_recv_hook, use_fp8 is not False)
+            return self._session().refuse(error, return_recv_hook, use_fp8 is not False)
+        # The group's own mask may show a loss that only this rank knows of. Such a rank stays in the step, which reports it on all.
+        gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
         mask, ids = self._fetch(mask, topk_idx)
-        session = self._session(bits(rank for rank, active in enumerate(mask.tolist()) if active))
+        session = self._session(gone | bits(rank for rank, active in enumerate(mask.tolist()) if active))
         session.buffer.set_timeout(timeout)
         sizes = Sizes(self.group_size, num_experts, num_max_dispatch_tokens_per_rank)
         more = num_max_dispatch_tokens_per_rank, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts
@@ -148,7 +144,7 @@ class Buffer:
         try:
             session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
         except ValueError as error:
-            return self._session(self._current or -1).refuse_combine(error, return_recv_hook)
+            return self._session().refuse_combine(error, return_recv_hook)
         session.buffer.set_timeout(timeout)
         return session.combine(
             x, topk_idx, topk_weights, handle, self._recorder(active_ranks), return_recv_hook, zero_copy=zero_copy, out=out
