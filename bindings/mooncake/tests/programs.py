@@ -220,8 +220,7 @@ def sourceless(rank, size):
     pg, _ = begin(rank, size, torch.zeros(8, dtype=torch.int32))  # longer than need be: the group is as large as ever
     earlier = dist.all_reduce(torch.ones(1), async_op=True)
     dist.barrier()
-    if rank == 1:
-        die()
+    die_last(rank, size, 1)
     t = torch.tensor([float(rank)])
     work = dist.broadcast(t, src=1, async_op=True)
     work.wait()
@@ -317,8 +316,7 @@ def shrunk(rank, size):
     """The last rank dies, and sizes follow."""
     begin(rank, size)
     gathered(rank, size)
-    if rank == size - 1:
-        die()
+    die_last(rank, size, size - 1)
     signal().wait(["gone"])
     gathered(rank, size - 1)
     return state()

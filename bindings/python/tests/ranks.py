@@ -6,6 +6,7 @@ forkserver). A function that they run must lie in a module, and gives its result
 
 import contextlib
 import faulthandler
+import fcntl
 import multiprocessing
 import multiprocessing.connection
 import os
@@ -62,8 +63,12 @@ class Ranks:
                      "timeout": timedelta(seconds=group_timeout)} if group else None
         self.env = {"WORLD_SIZE": str(size), **(env or {})}
         self.processes, self.pipes, self.answers = [], [], {}
-        for rank in range(size):
-            self.add(f, rank, *args)
+        try:
+            for rank in range(size):
+                self.add(f, rank, *args)
+        except BaseException:
+            self.__exit__()
+            raise
 
     def add(self, f, rank, *args, **env):
         """Starts one more process, as a replacement, say, and returns its number here."""
@@ -155,7 +160,31 @@ def same_as_gloo(f, size, *args, rtol=0, atol=0, **how):
     return got
 
 
+def die_last(victim):
+    """Kills the victim once all ranks have called this. Otherwise its death could fail an operation that others are still in."""
+    import torch
+    import torch.distributed as dist
+
+    if dist.get_rank() != victim:
+        dist.isend(torch.zeros(1), victim, tag=99)
+        return
+    for peer in set(range(dist.get_world_size())) - {victim}:
+        dist.recv(torch.zeros(1), peer, tag=99)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _die_with_the_test():
+    """Has the kernel kill this process when the test's process ends, which closes its end of a pipe. That needs no thread."""
+    test = multiprocessing.parent_process()
+    fcntl.fcntl(test.sentinel, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(test.sentinel, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(test.sentinel, fcntl.F_SETFL, fcntl.fcntl(test.sentinel, fcntl.F_GETFL) | os.O_ASYNC)
+    if not test.is_alive():
+        os._exit(1)
+
+
 def _main(pipe, log, f, rank, args, init, env):
+    _die_with_the_test()
     with log.open("ab") as file:
         for fd in 1, 2:
             os.dup2(file.fileno(), fd)

@@ -66,9 +66,7 @@ def destroy_after_a_death(rank):
     """Nobody has been told of it when the others destroy their groups, one of them late."""
     group = dist.new_group()
     dist.barrier(group)
-    if rank == 1:
-        time.sleep(0.3)  # the others have left the barrier
-        os.kill(os.getpid(), signal.SIGKILL)
+    ranks.die_last(1)
     time.sleep(0.8 if rank == 0 else 6)
     began = time.monotonic()
     dist.destroy_process_group(group)
@@ -200,9 +198,7 @@ def monitored(rank):
     from datetime import timedelta
 
     dist.barrier()
-    if rank == 2:
-        time.sleep(0.3)  # the others have left the barrier
-        os.kill(os.getpid(), signal.SIGKILL)
+    ranks.die_last(2)
     time.sleep(0.8)
     try:
         dist.group.WORLD.monitored_barrier(timedelta(seconds=2), wait_all_ranks=True)

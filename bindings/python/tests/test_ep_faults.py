@@ -69,6 +69,9 @@ def killed_in_a_step(rank, size, victim, moment, policy, replicas, **shape):
         lost = [] if victim in handle.active_ranks or replicas > 1 else held[victim]
         check(b, out, handle, lost, policy == "renormalise")
         outcomes.append(handle.active_ranks)
+        if i == 0:  # the victim may die only after all ranks have completed the first step
+            with contextlib.suppress(serry.RankLost):
+                dist.barrier()
     assert outcomes[0] == tuple(range(size)) and outcomes[-1] == survivors == buffer.active_ranks()
     step(buffer, b, at, limit=len(b.x))  # no rank leaves before all have checked that
     assert outcomes.count("lost") in {"fail": [1], "rerun": [0, 1]}.get(policy, [0])

@@ -34,9 +34,7 @@ def member(rank, folder, new):
         assert serry.boundary() == [1]  # it stands there still
     else:
         dist.barrier()
-        if rank == 1:
-            time.sleep(0.3)  # the others have left the barrier
-            os.kill(os.getpid(), 9)
+        ranks.die_last(1)
         with pytest.raises(serry.RankLost):
             while True:
                 dist.barrier()
@@ -106,9 +104,7 @@ def meets(rank, port, folder, new):
         pathlib.Path(folder, "invitation").write_text(serry.invite())
     if not new:
         dist.barrier()
-        if rank == 1:
-            time.sleep(0.3)  # the others have left the barrier
-            os.kill(os.getpid(), 9)
+        ranks.die_last(1)
         while not serry.boundary():
             time.sleep(0.01)
     with pytest.raises(serry.RankLost):
@@ -137,9 +133,7 @@ def loses_the_store(rank, port, folder):
     if rank == 1:
         pathlib.Path(folder, "invitation").write_text(serry.invite())
     dist.barrier()
-    if rank == 0:
-        time.sleep(0.3)  # the others have left the barrier
-        os.kill(os.getpid(), 9)
+    ranks.die_last(0)
     with pytest.raises(serry.RankLost):
         total()
     with pytest.raises(dist.DistError):

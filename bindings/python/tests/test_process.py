@@ -129,11 +129,10 @@ def test_forked_child():
 def lingering(rank):
     """Rank 1 dies while a child that it has forked lives on."""
     dist.barrier()
-    if rank == 1:
-        if os.fork() == 0:
-            time.sleep(5)
-            os._exit(0)
-        os.kill(os.getpid(), signal.SIGKILL)
+    if rank == 1 and os.fork() == 0:
+        time.sleep(5)
+        os._exit(0)
+    ranks.die_last(1)
     began = time.monotonic()
     try:
         dist.barrier()

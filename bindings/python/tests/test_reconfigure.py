@@ -36,7 +36,9 @@ def chosen(rank, folder):
     seen.append(choose(4, all_[::-1]))  # all again, in another order
     with pytest.raises(RuntimeError, match="already used"):
         choose(4, all_)
+    store.set(f"chosen{rank}", "")
     if rank == 2:
+        store.wait([f"chosen{r}" for r in range(4)])  # a death could fail the barrier that they are in
         os.kill(os.getpid(), 9)
     seen.append(choose(5, [h for r, h in enumerate(all_) if r != 2]))
     if rank in (0, 3):
