@@ -132,6 +132,7 @@ check-pylong:
 	$(step) 10m --needs build/vllm/.vllm scripts/nixl.sh
 	$(step) 30m --needs build/venv/.ours scripts/sglang.sh
 	$(call pytest,90m,long,bindings/mooncake/tests)
+	$(call pytest,30m,long,bindings/deep_ep/tests)
 	$(call pytest,150m,long,bindings/vllm/tests)
 	$(step) 20m scripts/helm.sh
 	$(step) 10m scripts/kubernetes.sh

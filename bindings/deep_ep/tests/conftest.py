@@ -7,3 +7,8 @@ import ranks
 
 ranks.PRELOAD = ["deep_ep"]
 ranks.serve()
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: a slow repetition; runs only when asked for (-m long)")
+    config.option.markexpr = config.option.markexpr or "not long"
