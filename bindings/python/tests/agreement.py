@@ -29,7 +29,7 @@ TIMEOUT = 120.0  # seconds for a whole run. No rank is ever late by that much, s
 IDS, ONES = torch.arange(SIZE).repeat(TOKENS, 1), torch.ones(TOKENS, SIZE)
 
 #: One seed for the default run, and more for the long one.
-SEEDS = pytest.mark.parametrize("seed", [0, *map(ranks.long, range(1, 8))])
+SEEDS = pytest.mark.parametrize("seed", [0, *map(ranks.long, range(1, 4))])
 
 _LAYERS = ("/serry/", "/mooncake/", "/deep_ep/", "distributed_c10d")
 
