@@ -2,6 +2,7 @@ package launch
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -128,7 +129,9 @@ func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 	tasks.Go(func() {
 		told := false
 		for n.life.Err() == nil {
-			if _, err := n.add(n.key("beat"), 1); err != nil && !told && n.life.Err() == nil {
+			_, err := n.add(n.key("beat"), 1)
+			reconnecting := errors.Is(err, rendezvous.ErrRestarted) || errors.Is(err, rendezvous.ErrClosed)
+			if err != nil && !reconnecting && !told && n.life.Err() == nil {
 				told = true
 				n.log.Warn("the rendezvous does not answer; the ranks keep running", "err", err)
 			}

@@ -34,7 +34,7 @@ type Seeker struct {
 func (s *Seeker) Seek(ctx context.Context, ask func(*mesh.Peer) (done bool, err error)) error {
 	var allGone, storeFailed streak
 	stored := make([][]byte, s.Target.Capacity)
-	waiting := newWaiters(s.Target, s.Rank)
+	waiting := newWaiters(ctx, s.Target, s.Rank)
 	for n := 0; ; n++ {
 		addrs := s.known(ctx, stored)
 		var askErr error

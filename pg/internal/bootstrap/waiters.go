@@ -40,21 +40,29 @@ func (s *sighting) update(count int64, now time.Time) bool {
 }
 
 // newWaiters returns nil unless the job is stateless and rank is one of its initial ranks.
-func newWaiters(t *Target, rank int) *waiters {
+func newWaiters(ctx context.Context, t *Target, rank int) *waiters {
 	if stateless, _ := knob.Stateless.Get(); !stateless || t.own == nil || rank < 0 || rank >= t.Size {
 		return nil
 	}
-	return &waiters{store: t.own, rank: rank, seen: make([]sighting, t.Size)}
+	w := &waiters{store: t.own, rank: rank, seen: make([]sighting, t.Size)}
+	w.read(ctx, 0) // so that the first attempt can already see the counters advance
+	return w
 }
 
 // all records that this process has failed to reach a member once more, and reports whether all ranks are waiting.
-func (w *waiters) all(ctx context.Context) bool {
-	if w == nil {
-		return false
-	}
+func (w *waiters) all(ctx context.Context) bool { return w != nil && w.read(ctx, 1) }
+
+// read adds own to this rank's counter, reads all counters, and reports whether all ranks are waiting.
+func (w *waiters) read(ctx context.Context, own int64) bool {
 	all := true
 	for rank := range w.seen {
-		count, err := w.count(ctx, rank)
+		var delta int64
+		if rank == w.rank {
+			delta = own
+		}
+		short, cancel := context.WithTimeout(ctx, time.Second)
+		count, err := w.store.Add(short, fmt.Sprintf("waiting/%d", rank), delta)
+		cancel()
 		if err != nil {
 			return false
 		}
@@ -62,15 +70,4 @@ func (w *waiters) all(ctx context.Context) bool {
 		all = all && waiting
 	}
 	return all
-}
-
-// count reads the counter of a rank, and advances it if it is this process's own.
-func (w *waiters) count(ctx context.Context, rank int) (int64, error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	var delta int64
-	if rank == w.rank {
-		delta = 1
-	}
-	return w.store.Add(ctx, fmt.Sprintf("waiting/%d", rank), delta)
 }

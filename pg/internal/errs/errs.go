@@ -27,4 +27,4 @@ func (e *duringError) Unwrap() error { return e.err }
 // Bare returns the text of an error without the names of our packages, which mean nothing to its reader.
 func Bare(err error) string { return ourNames.ReplaceAllString(err.Error(), "$1") }
 
-var ourNames = regexp.MustCompile(`(^|: )(?:(?:serry|mesh|host|collectives|fault|stream): )+`)
+var ourNames = regexp.MustCompile(`(^|[:;] )(?:(?:serry|mesh|host|collectives|fault|stream): )+`)
