@@ -113,6 +113,15 @@ func TestDrawnFaults(t *testing.T) {
 	}
 }
 
+// TestScriptedLinksKeepNoDeadRank: every other world has faults on its links, which must not show up as a leak.
+func TestScriptedLinksKeepNoDeadRank(t *testing.T) {
+	cfg := Defaults()
+	cfg.Kinds, cfg.Faults, cfg.PerWorld, cfg.Resident = []string{"kill"}, 2, 1, 0
+	r, err := Run(t.Context(), options(t), cfg)
+	clean(t, r, err)
+	counted(t, r)
+}
+
 // TestGPUFaults does the same with all buffers in GPU memory. With the build tag long, the first run has 200 kills.
 func TestGPUFaults(t *testing.T) {
 	gputest.Use(t)

@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,10 +18,11 @@ import (
 type links struct {
 	die func()
 
-	mu    sync.Mutex
-	count uint64
-	hurt  []*faulty.Link
-	beats []int64 // when heartbeats were sent over the first link that was made
+	mu     sync.Mutex
+	count  uint64
+	hurt   []*scripted // that are open
+	closed uint64      // frames that the script has hurt on the others
+	beats  []int64     // when heartbeats were sent over the first link that was made
 
 	armed atomic.Bool // die in the next all_to_all, once one peer has been sent to
 	one   atomic.Pointer[sentTo]
@@ -44,7 +46,7 @@ func (l *links) wrap(a *RankArgs) (func(device.Link) device.Link, error) {
 			l.mu.Lock()
 			defer l.mu.Unlock()
 			l.count++
-			w := s.Wrap(in, faulty.Options{Seed: (a.Seed+uint64(a.Rank))<<8 + l.count})
+			w := &scripted{s.Wrap(in, faulty.Options{Seed: (a.Seed+uint64(a.Rank))<<8 + l.count}), l}
 			l.hurt = append(l.hurt, w)
 			return w
 		}, nil
@@ -64,11 +66,33 @@ func (l *links) fired() (n uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, w := range l.hurt {
-		for _, x := range w.Fired() {
-			n += x
-		}
+		n += w.fired()
+	}
+	return n + l.closed
+}
+
+// scripted is a link with faults. It is forgotten when it is closed, because a link keeps its peer's memory mapped.
+type scripted struct {
+	*faulty.Link
+	all *links
+}
+
+func (s *scripted) fired() (n uint64) {
+	for _, x := range s.Fired() {
+		n += x
 	}
 	return n
+}
+
+// Close implements device.Link.
+func (s *scripted) Close() error {
+	l := s.all
+	l.mu.Lock()
+	if i := slices.Index(l.hurt, s); i >= 0 {
+		l.hurt, l.closed = slices.Delete(l.hurt, i, i+1), l.closed+s.fired()
+	}
+	l.mu.Unlock()
+	return s.Link.Close()
 }
 
 // tap is a link that is watched.
