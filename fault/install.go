@@ -189,7 +189,8 @@ func (m *Machine) newEpoch() {
 		same.Del(p.Slot)
 	}
 	for i := range m.told {
-		m.told[i].Silent, m.told[i].Stalled = m.told[i].Silent.And(same), m.told[i].Stalled.And(same)
+		m.told[i].Silent = m.told[i].Silent.And(same)
+		m.told[i].Stalled = m.told[i].Stalled.And(same)
 		m.told[i].Suspects, m.told[i].Fails = nil, nil
 		m.heed(&m.told[i])
 	}

@@ -175,6 +175,11 @@ var Machine = []Mutation{
 		New: "func (m *Machine) stillIdle(a *answer) bool {\n	if broken.Is(\"blame the neighbour\") {\n		return true\n	}\n",
 	},
 	{
+		Name: "no grace period after an outage", Property: "P6", File: "fault/quorum.go",
+		Old: "return m.t < m.quorum.grace",
+		New: `return m.t < m.quorum.grace && !broken.Is("no grace period after an outage")`,
+	},
+	{
 		Name: "commit without a quorum", Property: "P7", File: "fault/ballot.go",
 		Old: "	switch m.cfg.bug {\n	case bugNoQuorum:\n",
 		New: "	if broken.Is(\"commit without a quorum\") {\n		return !votes.Empty()\n	}\n	switch m.cfg.bug {\n	case bugNoQuorum:\n",
