@@ -8,9 +8,9 @@ import subprocess
 import sys
 
 import pytest
-from serry_vllm import _check, _command, _hooks, _watch
+from serry_vllm import _check, _command, _hooks, _launcher, _watch
 from serry_vllm._plan import GIB, Refused, Shares, cache_bytes, divide_cores
-from serry_vllm._state import Coverage, Files, Report
+from serry_vllm._state import Coverage, Files, Report, Settings
 
 
 def run_ranks(*arguments):
@@ -134,3 +134,11 @@ def test_world(tmp_path):
     assert update(Coverage(["", "", "c"], 2, 8, 3)) == ([], 2, 8)
     assert update(Coverage(["d", "", "c"], 0, 2, 4)) == (["c", "d"], 2, 2)
     assert update(None, "d") == (["c"], 3, 2)  # this host's only rank has died, and the other hosts may go on
+
+
+def test_only_a_ranks_own_failure_ends_the_start(tmp_path):
+    launcher = _launcher.Launcher(Settings(str(tmp_path), 2, 1, 2, 30, 30, []), [], [], [], lambda *_, **__: None)
+    exited = {"event": "exited", "rank": 1, "pid": 1, "code": 137, "signal": "SIGKILL"}
+    launcher._take(exited | {"reason": "the rendezvous was lost before it could join"})
+    with pytest.raises(Refused, match="was killed by SIGKILL"):
+        launcher._take(exited)
