@@ -1,7 +1,9 @@
 package chaos
 
 import (
+	"errors"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"strings"
@@ -48,29 +50,58 @@ func (r *runner) overlap(first, second int) error {
 	return r.replace(first, second)
 }
 
-// deadSegments counts the shared segments of dead processes that the ranks still map, after these have had time to give them back.
-// It reads /proc from outside, because to ask a rank would run its garbage collector for it. Every rank must be running.
+// deadSegments counts the shared segments of dead members that the ranks still map, after these have had time to give them back. A
+// process that died before it joined does not count: the ranks keep it for a while, in case a view still admits it.
 func (r *runner) deadSegments() (int, error) {
 	for until := time.Now().Add(r.scaled(hang)); ; {
-		inodes := map[string]bool{}
+		owners := map[int]bool{}
 		for _, m := range r.w.Live {
-			maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", m.Pid()))
-			if err != nil {
+			if err := mappedOwners(m.Pid(), owners); err != nil {
 				return 0, r.broken("", "cannot read the mappings of %s: %v", m.Name, err)
 			}
-			for line := range strings.Lines(string(maps)) { // addresses, rights, offset, device, inode, path
-				if f := strings.Fields(line); len(f) > 5 && f[5] == "/memfd:"+mesh.SegmentName {
-					inodes[f[4]] = true
-				}
+		}
+		dead := 0
+		for _, m := range r.w.Ever {
+			if m.Ended() && owners[m.Pid()] && slices.ContainsFunc(m.Lines(), func(l string) bool { return strings.HasPrefix(l, "joined ") }) {
+				dead++
 			}
 		}
-		if dead := len(inodes) - len(r.w.Live); dead <= 0 || time.Now().After(until) {
-			return max(dead, 0), nil
+		if dead == 0 || time.Now().After(until) {
+			return dead, nil
 		}
 		if err := r.sleep(50 * time.Millisecond); err != nil {
 			return 0, err
 		}
 	}
+}
+
+// mappedOwners adds the pids of the processes whose segments a process maps. It reads /proc, because to ask the process would run its
+// garbage collector for it.
+func mappedOwners(pid int, owners map[int]bool) error {
+	maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
+	if err != nil {
+		return err
+	}
+	mem, err := os.Open(fmt.Sprintf("/proc/%d/mem", pid))
+	if err != nil {
+		return err
+	}
+	defer mem.Close()
+	for line := range strings.Lines(string(maps)) {
+		var from, to, offset int64
+		var rights string
+		_, err := fmt.Sscanf(line, "%x-%x %s %x", &from, &to, &rights, &offset)
+		if err != nil || offset != 0 || !strings.Contains(line, "/memfd:"+mesh.SegmentName+" ") {
+			continue
+		}
+		if s, err := mesh.ReadSegment(io.NewSectionReader(mem, from, 1<<47)); err == nil { // else it was unmapped meanwhile
+			owners[s.PID] = true
+		}
+	}
+	if !owners[pid] {
+		return errors.New("its own segment is not among them")
+	}
+	return nil
 }
 
 // stillMapped is the name of the limit on deadSegments.
