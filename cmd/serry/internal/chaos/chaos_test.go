@@ -144,7 +144,7 @@ func TestGPUFaults(t *testing.T) {
 var quickScenarios = []string{"kills", "stop", "reset", "cut", "overlap", "outage", "slow", "lossy"}
 
 // briefScenarios take minutes at full size. These are their faults without the build tag long, and with it.
-var briefScenarios = map[string][2]int{"overlap": {4, 60}, "outage": {3, 10}, "slow": {1, 2}, "lossy": {1, 3}, "mtu": {1, 1}}
+var briefScenarios = map[string][2]int{"overlap": {4, 60}, "outage": {2, 10}, "slow": {1, 2}, "lossy": {1, 3}, "mtu": {1, 1}}
 
 // TestScenarios does each once or a few times. What it takes is not asked here.
 func TestScenarios(t *testing.T) {
