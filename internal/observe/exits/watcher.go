@@ -18,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/mesh"
@@ -60,7 +61,10 @@ func Watch(log *slog.Logger) *Watcher {
 		return w
 	}
 	w.listener = listener
-	w.tasks.Go(w.accept)
+	w.tasks.Go(func() {
+		defer bug.Caught()
+		w.accept()
+	})
 	return w
 }
 
@@ -99,7 +103,10 @@ func (w *Watcher) accept() {
 			}
 			continue
 		}
-		w.tasks.Go(func() { w.follow(c) })
+		w.tasks.Go(func() {
+			defer bug.Caught()
+			w.follow(c)
+		})
 	}
 }
 
@@ -133,6 +140,7 @@ func (w *Watcher) report(c *contacts) {
 	for _, m := range c.Members {
 		room <- struct{}{}
 		reports.Go(func() {
+			defer bug.Caught()
 			defer func() { <-room }()
 			err := mesh.ReportExit(ctx, mesh.Question{World: c.World, Key: c.Key, Nonce: m.Nonce, TCP: m.TCP}, c.Self)
 			if err != nil {
