@@ -40,10 +40,6 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 		m.send(from, growNo{m.head(), x.Token, gone})
 		return
 	}
-	if m.cfg.bug == bugEarlyReopen && len(m.closed) > 0 {
-		m.emit(Reopen{m.promised, m.closed})
-		m.closed = nil
-	}
 	m.promised = x.Ballot
 	m.maxNum = max(m.maxNum, x.Ballot.Num)
 	if from != m.self {
@@ -163,9 +159,6 @@ func (m *Machine) sendPromise() {
 	x := promise{head: m.head(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.gone()}
 	x.Dead = x.Gone
 	for _, r := range m.mates() {
-		if m.cfg.bug == bugNoProxyRead {
-			break
-		}
 		if r.Epoch > m.view.Epoch {
 			if v, ok := m.missed(r); ok {
 				m.install(v) // it was chosen: he has installed it
@@ -234,9 +227,6 @@ func (m *Machine) sendAccepted() {
 	dead := m.gone()
 	var higher Ballot
 	for _, r := range m.mates() {
-		if m.cfg.bug == bugNoRecheck {
-			break
-		}
 		if r.Epoch > m.view.Epoch || m.accepted.Less(r.Promised) {
 			dead = nil
 		}

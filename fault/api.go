@@ -137,8 +137,6 @@ type Config struct {
 	AskTimeout     time.Duration // a rank of this host that does not answer a wait-for question in this time is a sink (default half of HeartbeatLimit, from 200 to 500 ms)
 	WitnessLimit   time.Duration // how long the witness may take to answer one question (default 3/8 of HeartbeatLimit)
 	QuorumTimeout  time.Duration // a member without a quorum ends with NoQuorum after this, or with an Overdue (default 3/8 of HeartbeatLimit)
-
-	bug bug // a rule to break; tests only
 }
 
 // Event is something that happened. One of the types below.

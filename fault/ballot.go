@@ -208,7 +208,7 @@ func (m *Machine) decide(drop []suspicion, fails []failing) bool {
 		m.beat(a)
 		return false
 	}
-	if a.best != (Ballot{}) && m.cfg.bug != bugIgnoreAccepted {
+	if a.best != (Ballot{}) {
 		m.propose(a.found) // it may be chosen already
 		return true
 	}
@@ -237,14 +237,11 @@ func (m *Machine) decide(drop []suspicion, fails []failing) bool {
 		m.beat(a)
 		return false
 	}
-	v, missing := plan(m.view, a.promises, change{drop, fails, a.prep.Joiners, a.prep.At}, m.cfg.bug)
+	v, missing := plan(m.view, a.promises, change{drop, fails, a.prep.Joiners, a.prep.At})
 	if m.overdue(missing, drop) {
 		drop, fails = m.judge()
 		m.begin(drop, fails, nil)
 		return true
-	}
-	if m.cfg.bug == bugNoWord {
-		missing = Set{}
 	}
 	if !missing.Empty() {
 		m.beat(a)
@@ -259,18 +256,6 @@ func (m *Machine) decide(drop []suspicion, fails []failing) bool {
 
 // enough says whether votes are a quorum, with the vote of the witness or without.
 func (m *Machine) enough(votes Set, witness bool) bool {
-	switch m.cfg.bug {
-	case bugNoQuorum:
-		return !votes.Empty()
-	case bugHalf:
-		return 2*votes.Len() >= len(m.view.Members)
-	case bugWitnessLowest:
-		if quorum(m.view, votes) {
-			return true
-		}
-	case bugWitnessUnasked:
-		witness = true
-	}
 	if m.cfg.Witness {
 		return majority(m.view, votes) || witness && exactlyHalf(m.view, votes)
 	}
@@ -339,7 +324,7 @@ func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 func (m *Machine) propose(v Value) {
 	a := m.att
 	a.asking, a.value, a.since, a.votes = true, v, m.t, Set{}
-	a.witness = a.witness && m.cfg.bug == bugWitnessOnce
+	a.witness = false
 	a.beat = m.t + 5*m.cfg.BallotTimeout
 	for _, p := range m.view.Members {
 		if !m.isDead(p.ID) {

@@ -11,7 +11,7 @@ func TestBig(t *testing.T) {
 	for i := range 128 {
 		hosts = append(hosts, i/16)
 	}
-	w := emptyWorld(1, 8, bugNone)
+	w := emptyWorld(1, 8)
 	w.found(hosts, nil, Set{})
 	l := &lab{t, w}
 	l.run(20 * ms)

@@ -95,7 +95,7 @@ func TestStormsBlameNobody(t *testing.T) {
 		if seed += *simFirst; *simSeed != 0 {
 			seed = *simSeed
 		}
-		w := emptyWorld(seed, 4, bugNone)
+		w := emptyWorld(seed, 4)
 		w.trace = *simSeed != 0
 		var at []int
 		for range 4 + w.rng.IntN(5) {

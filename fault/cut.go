@@ -32,7 +32,7 @@ type concerned struct {
 
 // plan computes the next view's value. missing are members of the next view of whom there is no word: neither their own
 // promise, nor that of a living process of their host which says, for every group concerned, how far they are.
-func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
+func plan(view View, votes []vote, ch change) (v Value, missing Set) {
 	var out, in, left Set
 	for _, d := range ch.drop {
 		out.Add(d.ID.Slot)
@@ -96,7 +96,7 @@ func plan(view View, votes []vote, ch change, b bug) (v Value, missing Set) {
 		c := Cut{Group: g.id, Fail: g.fail, Slots: g.slots, Absent: g.absent.Or(g.departing).Minus(in)}
 		// What the dropped returned from does not bind; a leaver's does, the others hold what it has.
 		for s, seq := range g.done {
-			if stay.Has(s) != (b == bugCutFromDead) || left.Has(s) && vouched.Has(s) {
+			if stay.Has(s) || left.Has(s) && vouched.Has(s) {
 				c.Seq = max(c.Seq, seq)
 			}
 		}

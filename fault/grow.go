@@ -197,7 +197,7 @@ func (m *Machine) newcomers() (in []Member) {
 		}
 		taken.Add(p.Slot)
 		p.Inc = 1
-		if p.Slot < len(m.view.Incs) && m.cfg.bug != bugReuse {
+		if p.Slot < len(m.view.Incs) {
 			p.Inc = m.view.Incs[p.Slot] + 1
 		}
 		in = append(in, p)
@@ -359,7 +359,7 @@ func (m *Machine) checkReady() {
 // standsIn says whether this member stands quiet in the Boundary of a growth, as its prepare demands.
 func (m *Machine) standsIn(by ID, token, at uint64) bool {
 	h := m.growth.hold
-	return h != nil && h.by == by && h.token == token && h.at == at && h.ready || m.cfg.bug == bugUnsure
+	return h != nil && h.by == by && h.token == token && h.at == at && h.ready
 }
 
 // onGrowReady starts the ballot when all stand.
@@ -372,7 +372,7 @@ func (m *Machine) onGrowReady(from ID, x growReady) {
 		r.stands = m.t
 	}
 	r.ready.Add(from.Slot)
-	if r.ready != m.slots() && m.cfg.bug != bugUnsure || m.promised != (Ballot{}) {
+	if r.ready != m.slots() || m.promised != (Ballot{}) {
 		return
 	}
 	// Only those who still ask.

@@ -27,7 +27,7 @@ func newLabIn(t *testing.T, hosts []int, init func(*world), subs ...Set) *lab {
 	for _, h := range hosts {
 		n = max(n, h+1)
 	}
-	w := emptyWorld(1, n+1, bugNone)
+	w := emptyWorld(1, n+1)
 	w.trace, w.wire = true, true
 	init(w)
 	w.found(hosts, subs, Set{})

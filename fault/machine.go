@@ -530,29 +530,3 @@ func (m *Machine) evicted(epoch uint64, why string) {
 	}
 	m.emit(Evicted{epoch, why})
 }
-
-// bug is a rule that a test breaks, to see that its checks see it.
-type bug uint8
-
-const (
-	bugNone           bug = iota
-	bugNoQuorum           // commit without a quorum
-	bugIgnoreAccepted     // propose without regard to what was accepted
-	bugNoRecheck          // a proxy does not read the promises after it accepted
-	bugNoProxyRead        // a proxy promises without reading what its host accepted
-	bugCutFromDead        // what the dropped have done counts for the cut, what survivors have done does not
-	bugNoWord             // a cut without word of every member
-	bugNoClose            // the host does not close its words
-	bugEarlyReopen        // a higher ballot reopens what a lower one closed
-	bugUnsure             // a growth is promised by one that does not stand in the Boundary
-	bugReuse              // an incarnation is numbered again
-	bugHalf               // any half is a quorum
-	bugWitnessBlind       // what the witness has accepted is not looked at
-	bugWitnessAny         // a vote of the witness is overwritten by one of a lower ballot
-	bugWitnessLater       // a vote of the witness in a later epoch is overwritten
-	bugWitnessLowest      // the half with the lowest slot decides without the witness, the other one with it
-	bugWitnessUnasked     // a half decides without asking the witness
-	bugWitnessOnce        // the vote of the witness for a ballot's promise is taken for its acceptance
-	bugWitnessStore       // the witness stores without comparing
-	bugLast           = bugWitnessStore
-)

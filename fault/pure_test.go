@@ -167,7 +167,7 @@ func TestPlan(t *testing.T) {
 			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5}, Done{4, 9})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5})), says(4, nil, state(1, all, Done{4, 5}))},
 			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 	} {
-		val, missing := plan(v, c.votes, c.ch, bugNone)
+		val, missing := plan(v, c.votes, c.ch)
 		if !reflect.DeepEqual(val.Cuts, c.cuts) || missing != c.missing {
 			t.Errorf("%s: cuts %+v, missing %v\nwant %+v, %v", name, val.Cuts, missing.Slots(), c.cuts, c.missing.Slots())
 		}

@@ -14,10 +14,10 @@ import (
 var taping bool
 
 // tapes are those of the processes of a world, in which everything may have happened.
-func tapes(t testing.TB, run func(seed uint64, b bug, trace bool) *world, seed uint64) (ts [][]byte) {
+func tapes(t testing.TB, run func(seed uint64, trace bool) *world, seed uint64) (ts [][]byte) {
 	taping = true
 	defer func() { taping = false }()
-	w := run(seed, bugNone, false)
+	w := run(seed, false)
 	for _, f := range w.fails {
 		t.Fatalf("seed %d: %s", seed, f)
 	}

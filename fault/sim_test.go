@@ -144,7 +144,6 @@ type world struct {
 	quorumTimeout Time
 	trace         bool
 	log           strings.Builder
-	bug           bug
 	witness       *simWitness                  // nil: none is configured
 	before        func(p *proc, e Effect) bool // a script: true crashes p instead
 	nested        int
@@ -177,8 +176,8 @@ func (w *world) chance(p float64) bool {
 }
 
 // newWorld founds a world of n processes on some hosts, with groups as the seed wants.
-func newWorld(seed uint64, n, hosts int, b bug) *world {
-	w := emptyWorld(seed, hosts, b)
+func newWorld(seed uint64, n, hosts int) *world {
+	w := emptyWorld(seed, hosts)
 	w.wire = w.chance(0.2)
 	if w.chance(0.4) {
 		w.bt = ms / 2 // impatient: ballots cross
@@ -207,11 +206,11 @@ func newWorld(seed uint64, n, hosts int, b bug) *world {
 	return w
 }
 
-func emptyWorld(seed uint64, hosts int, b bug) *world {
+func emptyWorld(seed uint64, hosts int) *world {
 	w := &world{
 		rng: rand.New(rand.NewPCG(seed, 77)), hosts: hosts, groups: map[uint64]*simGroup{}, links: map[[2]int]*link{},
 		chosen: map[uint64][]byte{}, values: map[uint64]decided{}, numbers: map[ID]Nonce{},
-		returns: map[[2]uint64][]returned{}, bug: b, bt: simBT,
+		returns: map[[2]uint64][]returned{}, bt: simBT,
 	}
 	for range hosts {
 		w.boards = append(w.boards, map[ID]Record{})

@@ -22,7 +22,7 @@ func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 	}
 	cfg := Config{Self: self, View: v, Groups: gs, Board: board{p, self},
 		HeartbeatLimit: simHL, BallotTimeout: w.bt, AskTimeout: simAsk, QuorumTimeout: w.quorumTimeout,
-		bug: w.bug, Witness: w.witness != nil, Change: in.Change, Gained: in.Gained}
+		Witness: w.witness != nil, Change: in.Change, Gained: in.Gained}
 	var es []Effect
 	if taping {
 		p.tape = &Tape{Write: func(b []byte) { p.taped = append(p.taped, b...) }}
@@ -281,7 +281,7 @@ func (p *proc) close(e Close) {
 		x := g.words[p.host]
 		if !x.closed || x.ballot.Void(p.m.view.Epoch) || x.ballot.Less(e.Ballot) {
 			if !x.closed || !e.Ballot.Void(epochOf(x.ballot)) {
-				x.closed, x.ballot = w.bug != bugNoClose, e.Ballot
+				x.closed, x.ballot = true, e.Ballot
 			}
 		}
 		d := GroupDone{Group: id, Issued: p.arrived[id].seq}
@@ -395,7 +395,7 @@ func (w *world) check(p *proc, epoch uint64) decided {
 
 // blameless checks that nobody is dropped to whom nothing was done.
 func (w *world) blameless(v decided) {
-	if w.bug != bugNone {
+	if searching {
 		return // they are to be seen by what they break
 	}
 	for _, x := range w.values[v.Epoch-1].Members {

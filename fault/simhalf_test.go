@@ -53,7 +53,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 			return
 		}
 		switch {
-		case bytes.Equal(s.held, e.Old) || w.bug == bugWitnessStore:
+		case bytes.Equal(s.held, e.Old):
 			w.ascend(s.held, e.New)
 			s.held = e.New
 			s.votes++
@@ -83,7 +83,7 @@ func registerText(b []byte) string {
 
 // ascend checks that a register only ever goes up.
 func (w *world) ascend(from, to []byte) {
-	if w.bug != bugNone {
+	if searching {
 		return // what is broken is seen by what comes of it
 	}
 	a, err := parseRegister(from)
@@ -98,14 +98,14 @@ func (w *world) ascend(from, to []byte) {
 }
 
 // simulateHalves runs one schedule of a world that is cut in the middle.
-func simulateHalves(seed uint64, b bug, trace bool) *world {
+func simulateHalves(seed uint64, trace bool) *world {
 	shape := seed * 0x9e3779b97f4a7c15 >> 40
 	n := 2 + 2*int(shape%3)
 	hosts := 2 + 2*int(shape/3%2)
 	if n == 2 {
 		hosts = 2
 	}
-	w := emptyWorld(seed, hosts, b)
+	w := emptyWorld(seed, hosts)
 	w.trace, w.wire = trace, w.chance(0.2)
 	w.witness = &simWitness{held: FirstVote(), cut: map[int]bool{}}
 	if w.chance(0.4) {
@@ -241,7 +241,7 @@ func (w *world) onStep(n int, crash bool) {
 
 func TestSimulationOfHalves(t *testing.T) {
 	if *simSeed != 0 {
-		w := simulateHalves(*simSeed, bugNone, true)
+		w := simulateHalves(*simSeed, true)
 		fmt.Fprintln(os.Stdout, w.log.String())
 		for _, f := range w.fails {
 			t.Error(f)
@@ -256,7 +256,7 @@ func TestSimulationOfHalves(t *testing.T) {
 	}
 	begin, asked, votes, races, bad, on, changes := time.Now(), 0, 0, 0, 0, 0, 0
 	for i := range uint64(runs) {
-		w := simulateHalves(*simFirst+i, bugNone, false)
+		w := simulateHalves(*simFirst+i, false)
 		asked, votes, races, changes = asked+w.witness.asked, votes+w.witness.votes, races+w.witness.races, changes+len(w.values)
 		for _, p := range w.procs {
 			if p.m != nil && !p.dead {

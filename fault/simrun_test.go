@@ -13,6 +13,7 @@ import (
 var (
 	simRuns  = flag.Int("fault.runs", 0, "schedules of the simulation (0: 500, or 5000 with -tags long)")
 	simSeed  = flag.Uint64("fault.seed", 0, "run only this schedule, and print what happens")
+	simFind  = flag.Uint64("fault.find", 0, "run at most so many schedules of each kind, until a rule is broken")
 	simFirst = flag.Uint64("fault.first", 1, "first seed")
 )
 
@@ -200,11 +201,11 @@ func (w *world) run(until Time) {
 }
 
 // simulate runs one schedule and returns its world.
-func simulate(seed uint64, b bug, trace bool) *world {
+func simulate(seed uint64, trace bool) *world {
 	shape := seed * 0x9e3779b97f4a7c15 >> 40
 	n := 2 + int(shape%6)
 	hosts := 1 + int(shape/6%3)
-	w := newWorld(seed, n, hosts, b)
+	w := newWorld(seed, n, hosts)
 	w.trace = trace
 	w.faults(n)
 	w.run(2200 * ms)
@@ -274,7 +275,7 @@ func (w *world) unsettled() (what []string) {
 
 func TestSimulation(t *testing.T) {
 	if *simSeed != 0 {
-		w := simulate(*simSeed, bugNone, true)
+		w := simulate(*simSeed, true)
 		fmt.Fprintln(os.Stdout, w.log.String())
 		for _, f := range w.fails {
 			t.Error(f)
@@ -289,7 +290,7 @@ func TestSimulation(t *testing.T) {
 	}
 	begin, steps, done, grown, changes, bad, empty, epochs := time.Now(), 0, 0, 0, 0, 0, 0, 0
 	for i := range uint64(runs) {
-		w := simulate(*simFirst+i, bugNone, false)
+		w := simulate(*simFirst+i, false)
 		steps, done, grown, changes = steps+w.steps, done+w.doneSum, grown+w.grown, changes+w.changes
 		n := 0
 		for _, v := range w.values {
@@ -315,47 +316,29 @@ func TestSimulation(t *testing.T) {
 		float64(runs)/d.Seconds(), steps, done, changes, grown, epochs, empty)
 }
 
-// TestMutants breaks one rule at a time, and wants the simulation to see it.
-func TestMutants(t *testing.T) {
-	hint := map[bug]uint64{bugNoQuorum: 18, bugIgnoreAccepted: 104, bugNoRecheck: 560, bugNoProxyRead: 208, bugNoWord: 64, bugNoClose: 10,
-		bugEarlyReopen: 239, bugUnsure: 4, bugHalf: 50,
-		bugWitnessBlind: 3, bugWitnessAny: 131, bugWitnessLater: 3724, bugWitnessLowest: 3, bugWitnessUnasked: 2, bugWitnessOnce: 22, bugWitnessStore: 3}
-	for b := bugNone + 1; b <= bugLast; b++ {
-		t.Run(b.String(), func(t *testing.T) {
-			seeds := []uint64{max(hint[b], 1)} // where it was seen last: the rest is for when the code has changed
-			for i := range uint64(10_000) {
-				seeds = append(seeds, i+1)
+// TestFind looks for the first schedule that breaks a rule. Package mutate runs it, with production code broken.
+func TestFind(t *testing.T) {
+	if *simFind == 0 {
+		t.Skip("with -fault.find")
+	}
+	searching = true
+	defer func() { searching = false }()
+	for seed := uint64(1); seed <= *simFind; seed++ {
+		for _, w := range []*world{simulate(seed, false), simulateHalves(seed, false)} {
+			if len(w.fails) > 0 {
+				t.Fatalf("schedule %d: %s", seed, w.fails[0])
 			}
-			run := simulate
-			if b >= bugWitnessBlind {
-				run = simulateHalves
-			}
-			for i, seed := range seeds {
-				if testing.Short() && i > 1500 {
-					t.Skip("not seen in few schedules")
-				}
-				if w := run(seed, b, false); len(w.fails) > 0 {
-					t.Logf("seen by schedule %d: %.150s", seed, w.fails[0])
-					return
-				}
-			}
-			t.Error("no schedule sees that this rule is broken")
-		})
+		}
 	}
 }
 
-func (b bug) String() string {
-	return [...]string{"none", "commit without a quorum", "ignore what is accepted", "proxy without a second look",
-		"proxy without a first look", "cut from the dead", "cut without word", "words stay open", "reopened early",
-		"growth without standing still", "a number twice", "any half is a quorum",
-		"witness not looked at", "witness overwritten by a lower ballot", "witness overwritten by an earlier epoch",
-		"lowest half decides alone", "half decides alone", "a promise of the witness is enough", "witness stores"}[b]
-}
+// searching turns off the checks that would stop a schedule before a broken rule has made the ranks disagree.
+var searching bool
 
 // TestReplay runs a schedule twice: the same must happen.
 func TestReplay(t *testing.T) {
 	for seed := range uint64(30) {
-		a, b := simulate(seed+1, bugNone, true), simulate(seed+1, bugNone, true)
+		a, b := simulate(seed+1, true), simulate(seed+1, true)
 		if a.log.String() != b.log.String() {
 			t.Fatalf("seed %d runs differently the second time", seed+1)
 		}

@@ -123,7 +123,7 @@ func (m *Machine) askWitness(a *attempt) {
 		w.reg = register{}
 	}
 	r := w.reg.in(m.view.Epoch)
-	if r.Epoch > m.view.Epoch && m.cfg.bug != bugWitnessLater {
+	if r.Epoch > m.view.Epoch {
 		return
 	}
 	r.Epoch, r.Promised = m.view.Epoch, a.ballot
@@ -152,7 +152,7 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	}
 	news := !bytes.Equal(w.held, e.Held)
 	w.held, w.reg = e.Held, r
-	if r.Epoch > m.view.Epoch && m.cfg.bug != bugWitnessLater {
+	if r.Epoch > m.view.Epoch {
 		w.why = fmt.Sprintf("it has voted in epoch %d: the others have continued", r.Epoch)
 		return
 	}
@@ -164,14 +164,14 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	}
 	m.maxNum = max(m.maxNum, r.Promised.Num)
 	a := m.att
-	if r.Accepted != (Ballot{}) && (a == nil || !a.asking) && m.cfg.bug != bugWitnessBlind {
+	if r.Accepted != (Ballot{}) && (a == nil || !a.asking) {
 		m.publish(r.Value) // exactly half had accepted it before the witness was asked to: it is chosen
 		m.install(r.Value)
 		return
 	}
 	switch {
 	case a == nil:
-	case a.ballot.Less(r.Promised) && m.cfg.bug != bugWitnessAny:
+	case a.ballot.Less(r.Promised):
 		m.onNack(nack{m.head(), a.ballot, r.Promised})
 	case a.asking && r.Accepted == a.ballot, !a.asking && r.Promised == a.ballot:
 		a.witness = true

@@ -18,8 +18,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a cut from the dead", Property: "P1", File: "fault/cut.go",
-		Old: "if stay.Has(s) != (b == bugCutFromDead)",
-		New: `if stay.Has(s) != (b == bugCutFromDead || broken.Is("a cut from the dead"))`,
+		Old: "if stay.Has(s) || left",
+		New: `if stay.Has(s) != broken.Is("a cut from the dead") || left`,
 	},
 	{
 		Name: "a cut without the word of all", Property: "P1", File: "fault/ballot.go",
@@ -33,8 +33,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "accepted value ignored", Property: "P1", File: "fault/ballot.go",
-		Old: "	if a.best != (Ballot{}) && m.cfg.bug != bugIgnoreAccepted {",
-		New: `	if !broken.Is("accepted value ignored") && a.best != (Ballot{}) && m.cfg.bug != bugIgnoreAccepted {`,
+		Old: "\tif a.best != (Ballot{}) {",
+		New: `	if !broken.Is("accepted value ignored") && a.best != (Ballot{}) {`,
 	},
 	{
 		Name: "a combine sums the rows of a lost rank", Property: "P2", File: "ep/combine.go",
@@ -127,13 +127,14 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/grow.go",
-		Old: "h.at == at && h.ready || m.cfg.bug == bugUnsure",
-		New: `h.at == at && h.ready || m.cfg.bug == bugUnsure || broken.Is("a growth outside of a Boundary")`,
+		Old: "h.at == at && h.ready\n",
+		New: `h.at == at && h.ready || broken.Is("a growth outside of a Boundary")
+`,
 	},
 	{
 		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/grow.go",
-		Old: "	if r.ready != m.slots() && m.cfg.bug != bugUnsure ||",
-		New: `	if r.ready != m.slots() && m.cfg.bug != bugUnsure && !broken.Is("a growth outside of a Boundary") ||`,
+		Old: "\tif r.ready != m.slots() ||",
+		New: `	if r.ready != m.slots() && !broken.Is("a growth outside of a Boundary") ||`,
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
@@ -181,8 +182,12 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "commit without a quorum", Property: "P7", File: "fault/ballot.go",
-		Old: "	switch m.cfg.bug {\n	case bugNoQuorum:\n",
-		New: "	if broken.Is(\"commit without a quorum\") {\n		return !votes.Empty()\n	}\n	switch m.cfg.bug {\n	case bugNoQuorum:\n",
+		Old: "\tif m.cfg.Witness {\n\t\treturn majority",
+		New: `	if broken.Is("commit without a quorum") {
+		return !votes.Empty()
+	}
+	if m.cfg.Witness {
+		return majority`,
 	},
 	{
 		Name: "any half is a quorum", Property: "P7", File: "fault/reach.go",
@@ -192,8 +197,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "incarnations are numbered again", Property: "P8", File: "fault/grow.go",
-		Old: "if p.Slot < len(m.view.Incs) && m.cfg.bug != bugReuse {",
-		New: `if !broken.Is("incarnations are numbered again") && p.Slot < len(m.view.Incs) && m.cfg.bug != bugReuse {`,
+		Old: "if p.Slot < len(m.view.Incs) {",
+		New: `if !broken.Is("incarnations are numbered again") && p.Slot < len(m.view.Incs) {`,
 	},
 	{
 		Name: "a replacement waits for the old one", Property: "P8", File: "fault/grow.go",
