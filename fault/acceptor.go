@@ -26,7 +26,7 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 		return
 	}
 	if x.Ballot.Less(m.promised) {
-		m.send(from, nack{m.head(), x.Ballot, m.promised})
+		m.send(from, nack{m.header(), x.Ballot, m.promised})
 		return
 	}
 	if x.Ballot == m.promised {
@@ -37,7 +37,7 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 		return
 	}
 	if gone := m.dropped(x.Joiners); len(gone) > 0 || len(x.Joiners) > 0 && !m.standsIn(from, x.Token, x.At) {
-		m.send(from, growNo{m.head(), x.Token, gone})
+		m.send(from, holdRefused{m.header(), x.Token, gone})
 		return
 	}
 	m.promised = x.Ballot
@@ -156,7 +156,7 @@ func (m *Machine) sendPromise() {
 	if m.promised == (Ballot{}) {
 		return
 	}
-	x := promise{head: m.head(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.gone()}
+	x := promise{header: m.header(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.gone()}
 	x.Dead = x.Gone
 	for _, r := range m.mates() {
 		if r.Epoch > m.view.Epoch {
@@ -181,7 +181,7 @@ func (m *Machine) sendPromise() {
 		x.Value = Value{}
 	}
 	for _, s := range m.states {
-		h := held{GroupDone: s}
+		h := groupProgress{GroupDone: s}
 		if i := slices.IndexFunc(m.groups, func(g Group) bool { return g.ID == s.Group }); i >= 0 {
 			h.Slots, h.Absent, h.Order = m.groups[i].Slots, m.groups[i].Absent, uint32(i)+1
 			// A newcomer begins where the others stood, also one that has not told its host so yet. What a loss let succeed
@@ -206,7 +206,7 @@ func (m *Machine) onAccept(from ID, x accept) {
 		return
 	}
 	if x.Ballot.Less(m.promised) {
-		m.send(from, nack{m.head(), x.Ballot, m.promised})
+		m.send(from, nack{m.header(), x.Ballot, m.promised})
 		return
 	}
 	if from != m.self {
@@ -235,9 +235,9 @@ func (m *Machine) sendAccepted() {
 		}
 	}
 	if p := m.at(int(m.accepted.Slot)); p != nil {
-		m.send(p.ID, accepted{m.head(), m.accepted, dead})
+		m.send(p.ID, accepted{m.header(), m.accepted, dead})
 		if higher != (Ballot{}) {
-			m.send(p.ID, nack{m.head(), m.accepted, higher})
+			m.send(p.ID, nack{m.header(), m.accepted, higher})
 		}
 	}
 }
@@ -258,5 +258,5 @@ func (m *Machine) resetTake() {
 			place++
 		}
 	}
-	m.takeAt = m.t + m.round()<<min(m.tries, 6) + Time(place)*m.cfg.BallotTimeout/4
+	m.takeAt = m.now + m.round()<<min(m.tries, 6) + Time(place)*m.cfg.BallotTimeout/4
 }

@@ -10,13 +10,13 @@ import (
 type attempt struct {
 	ballot   Ballot
 	prep     prepare
-	fails    []failing
+	fails    []cutRequest
 	from     Time // when it began
 	beat     Time // when to show next that we live
 	beats    int
-	promises []vote // by slot
-	own      Set    // who promised
-	best     Ballot // the highest accepted that was reported
+	promises []receivedPromise // by slot
+	own      Set               // who promised
+	best     Ballot            // the highest accepted that was reported
 	found    Value
 	asking   bool // accept has been sent
 	since    Time // when what we wait for was asked first: promises, or acceptances
@@ -29,7 +29,7 @@ type attempt struct {
 func (m *Machine) drive() bool {
 	m.askAbout()
 	m.driveBlame()
-	if m.t >= m.standDown {
+	if m.now >= m.standDown {
 		m.unlinked = ""
 	}
 	m.watchQuorum()
@@ -42,7 +42,7 @@ func (m *Machine) drive() bool {
 	case !work:
 		m.workAt, m.takeAt, m.tries, m.quorum.starved = 0, 0, 0, 0
 	case m.workAt == 0:
-		m.workAt = m.t
+		m.workAt = m.now
 	}
 	c := m.coordinator(drop)
 	m.tell(c, work)
@@ -66,7 +66,7 @@ func (m *Machine) coordinator(drop []suspicion) ID {
 			out := slices.ContainsFunc(drop, func(s suspicion) bool {
 				return s.ID == p.ID && (pass == 0 || s.Kind == CauseDied) // all leave: then one who leaves decides it
 			})
-			if !out && !m.isSilent(p.ID) && (p.ID != m.self || m.t >= m.standDown) {
+			if !out && !m.isSilent(p.ID) && (p.ID != m.self || m.now >= m.standDown) {
 				return p.ID
 			}
 		}
@@ -88,11 +88,11 @@ func (m *Machine) mayStart(c ID, drop []suspicion) bool {
 	if m.takeAt == 0 {
 		m.resetTake()
 	}
-	return m.t >= m.takeAt && m.t >= m.standDown
+	return m.now >= m.takeAt && m.now >= m.standDown
 }
 
 // begin starts a ballot: an ordinary one, or a growth.
-func (m *Machine) begin(drop []suspicion, fails []failing, grow *prepare) {
+func (m *Machine) begin(drop []suspicion, fails []cutRequest, grow *prepare) {
 	if m.att == nil {
 		clear(m.unanswered) // while others had the say, nobody owed us a word
 	}
@@ -100,11 +100,11 @@ func (m *Machine) begin(drop []suspicion, fails []failing, grow *prepare) {
 	m.takeAt = 0
 	m.maxNum++
 	b := Ballot{m.maxNum, uint16(m.self.Slot)}
-	a := &attempt{ballot: b, from: m.t, since: m.t, fails: fails}
+	a := &attempt{ballot: b, from: m.now, since: m.now, fails: fails}
 	if grow != nil {
 		a.prep = *grow
 	}
-	a.prep.head, a.prep.Ballot, a.prep.Suspects = m.head(), b, drop
+	a.prep.header, a.prep.Ballot, a.prep.Suspects = m.header(), b, drop
 	var named Set
 	for _, s := range drop {
 		named.Add(s.ID.Slot)
@@ -120,14 +120,14 @@ func (m *Machine) begin(drop []suspicion, fails []failing, grow *prepare) {
 			a.prep.Groups = append(a.prep.Groups, g.ID)
 		}
 	}
-	a.beat = m.t + m.round()/2
+	a.beat = m.now + m.round()/2
 	m.att = a
 	for _, p := range m.view.Members {
 		if m.isDead(p.ID) {
 			continue
 		}
 		if _, ok := m.unanswered[p.Slot]; !ok {
-			m.unanswered[p.Slot] = m.t
+			m.unanswered[p.Slot] = m.now
 		}
 		m.send(p.ID, a.prep)
 	}
@@ -143,7 +143,7 @@ func (m *Machine) onPromise(from ID, x promise) {
 		return
 	}
 	delete(m.unanswered, from.Slot)
-	i, ok := slices.BinarySearchFunc(a.promises, from, func(v vote, id ID) int { return cmp.Compare(v.from.Slot, id.Slot) })
+	i, ok := slices.BinarySearchFunc(a.promises, from, func(v receivedPromise, id ID) int { return cmp.Compare(v.from.Slot, id.Slot) })
 	if ok {
 		a.promises[i].promise = x
 		a.votes = a.own // it may vote for fewer now
@@ -151,7 +151,7 @@ func (m *Machine) onPromise(from ID, x promise) {
 			a.votes = a.votes.Or(m.proxied(v.from, v.Dead))
 		}
 	} else {
-		a.promises = slices.Insert(a.promises, i, vote{from, x})
+		a.promises = slices.Insert(a.promises, i, receivedPromise{from, x})
 		a.own.Add(from.Slot)
 		a.votes.Add(from.Slot)
 		a.votes = a.votes.Or(m.proxied(from, x.Dead))
@@ -190,7 +190,7 @@ func (m *Machine) proxied(by ID, dead []ID) (s Set) {
 }
 
 // decide brings our ballot on, and returns true when it did something.
-func (m *Machine) decide(drop []suspicion, fails []failing) bool {
+func (m *Machine) decide(drop []suspicion, fails []cutRequest) bool {
 	a := m.att
 	if a.asking {
 		if m.enough(a.votes, a.witness) {
@@ -218,7 +218,7 @@ func (m *Machine) decide(drop []suspicion, fails []failing) bool {
 	}
 	if len(a.prep.Joiners) > 0 {
 		switch {
-		case len(drop) > 0 || len(fails) > 0 || m.t-a.from > m.cfg.HeartbeatLimit:
+		case len(drop) > 0 || len(fails) > 0 || m.now-a.from > m.cfg.HeartbeatLimit:
 			m.begin(drop, fails, nil) // the growth is off
 			return true
 		case a.own != m.slots():
@@ -232,12 +232,12 @@ func (m *Machine) decide(drop []suspicion, fails []failing) bool {
 			return true
 		}
 	}
-	undecided := m.linkAt != 0 && m.t-m.linkAt < m.cfg.HeartbeatLimit/4 && len(drop)+len(fails) == 0
+	undecided := m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit/4 && len(drop)+len(fails) == 0
 	if undecided || m.worthWaiting(a) {
 		m.beat(a)
 		return false
 	}
-	v, missing := plan(m.view, a.promises, change{drop, fails, a.prep.Joiners, a.prep.At})
+	v, missing := planValue(m.view, a.promises, intent{drop, fails, a.prep.Joiners, a.prep.At})
 	if m.overdue(missing, drop) {
 		drop, fails = m.judge()
 		m.begin(drop, fails, nil)
@@ -263,7 +263,7 @@ func (m *Machine) enough(votes Set, witness bool) bool {
 }
 
 // unnamed says that there is somebody to drop, or a group to cut, that our prepare did not name.
-func (m *Machine) unnamed(a *attempt, drop []suspicion, fails []failing) bool {
+func (m *Machine) unnamed(a *attempt, drop []suspicion, fails []cutRequest) bool {
 	for _, s := range drop {
 		if !slices.ContainsFunc(a.prep.Suspects, func(x suspicion) bool { return x.ID == s.ID }) {
 			return true
@@ -283,7 +283,7 @@ func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
 		return false
 	}
 	for s := missing.Next(0); s >= 0; s = missing.Next(s + 1) {
-		if !m.waited(s) || s == m.self.Slot || m.linkAt != 0 && m.t-m.linkAt < m.cfg.HeartbeatLimit { // links are judged first
+		if !m.waited(s) || s == m.self.Slot || m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit { // links are judged first
 			continue
 		}
 		found = true
@@ -296,7 +296,7 @@ func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
 // worthWaiting says that one who lives may still tell us something: for a moment anybody; and for longer one that still
 // hears a member that we do not hear, as the silence of one that is dead is not noticed by all at the same time.
 func (m *Machine) worthWaiting(a *attempt) bool {
-	if m.t-a.from < m.round() || m.t < a.beat { // then only now and then: a plan takes its time in a large world
+	if m.now-a.from < m.round() || m.now < a.beat { // then only now and then: a plan takes its time in a large world
 		rest := m.slots().Minus(a.own)
 		for s := rest.Next(0); s >= 0; s = rest.Next(s + 1) {
 			if p := m.at(s); !m.isDead(p.ID) && !m.isSilent(p.ID) {
@@ -305,7 +305,7 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 		}
 	}
 	for _, s := range a.prep.Suspects {
-		if s.Kind == CauseSilent && !m.stood && m.t-a.from < m.cfg.HeartbeatLimit/4 && m.isSilent(s.ID) && m.heardBy(s.ID.Slot) {
+		if s.Kind == CauseSilent && !m.stood && m.now-a.from < m.cfg.HeartbeatLimit/4 && m.isSilent(s.ID) && m.heardBy(s.ID.Slot) {
 			return true
 		}
 	}
@@ -315,7 +315,7 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 // stepBack leaves the change to others: it drops us, and we cannot reach all of them.
 func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 	m.att = nil
-	m.standDown, m.stood = m.t+m.cfg.HeartbeatLimit, true
+	m.standDown, m.stood = m.now+m.cfg.HeartbeatLimit, true
 	m.unlinked = s.Why
 	m.tell(m.coordinator(drop), true)
 }
@@ -323,46 +323,46 @@ func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 // propose asks for the value to be accepted.
 func (m *Machine) propose(v Value) {
 	a := m.att
-	a.asking, a.value, a.since, a.votes = true, v, m.t, Set{}
+	a.asking, a.value, a.since, a.votes = true, v, m.now, Set{}
 	a.witness = false
-	a.beat = m.t + 5*m.cfg.BallotTimeout
+	a.beat = m.now + 5*m.cfg.BallotTimeout
 	for _, p := range m.view.Members {
 		if !m.isDead(p.ID) {
-			m.send(p.ID, accept{m.head(), a.ballot, v})
+			m.send(p.ID, accept{m.header(), a.ballot, v})
 		}
 	}
 }
 
 // beat shows that we live, and repeats what was not answered.
 func (m *Machine) beat(a *attempt) {
-	if m.t < a.beat {
+	if m.now < a.beat {
 		return
 	}
 	a.beats++
 	if a.asking && m.wantsWitness(a) && a.beats%10 != 0 {
-		a.beat = m.t + m.cfg.BallotTimeout/2
+		a.beat = m.now + m.cfg.BallotTimeout/2
 		for _, p := range m.view.Members {
 			if p.ID != m.self && !m.isDead(p.ID) {
-				m.repeat(p.ID, patience{m.head(), a.ballot}) // the witness is slower than members are
+				m.repeat(p.ID, keepAlive{m.header(), a.ballot}) // the witness is slower than members are
 			}
 		}
 		return
 	}
 	if a.asking {
-		a.beat = m.t + 5*m.cfg.BallotTimeout
+		a.beat = m.now + 5*m.cfg.BallotTimeout
 		for _, p := range m.view.Members {
 			if !a.votes.Has(p.Slot) && !m.isDead(p.ID) {
-				m.repeat(p.ID, accept{m.head(), a.ballot, a.value})
+				m.repeat(p.ID, accept{m.header(), a.ballot, a.value})
 			}
 		}
 		return
 	}
-	a.beat = m.t + m.round()/2
+	a.beat = m.now + m.round()/2
 	for _, p := range m.view.Members {
 		switch {
 		case p.ID == m.self || m.isDead(p.ID):
 		case a.own.Has(p.Slot) || a.beats%10 != 0:
-			m.repeat(p.ID, patience{m.head(), a.ballot}) // also to one whose answer does not reach us
+			m.repeat(p.ID, keepAlive{m.header(), a.ballot}) // also to one whose answer does not reach us
 		default:
 			m.repeat(p.ID, a.prep)
 		}
@@ -388,7 +388,7 @@ func (m *Machine) due() (at Time) {
 		}
 		by(m.witnessDue())
 	}
-	if m.linkAt != 0 && m.t < m.linkAt+m.cfg.HeartbeatLimit/4 {
+	if m.linkAt != 0 && m.now < m.linkAt+m.cfg.HeartbeatLimit/4 {
 		by(m.linkAt + m.cfg.HeartbeatLimit/4)
 	}
 	for _, p := range m.probes {

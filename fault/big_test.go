@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// TestBig kills a host of 16 in a world of 128.
-func TestBig(t *testing.T) {
+// TestLargeWorld kills a host of 16 in a world of 128.
+func TestLargeWorld(t *testing.T) {
 	var hosts []int
 	for i := range 128 {
 		hosts = append(hosts, i/16)

@@ -28,7 +28,7 @@ type answer struct {
 	until Time
 	known bool
 	mute  bool // did not answer in time
-	status
+	waitReply
 }
 
 type chase struct {
@@ -60,12 +60,12 @@ type idler struct {
 func (m *Machine) stillIdle(a *answer) bool {
 	b, q := &m.blame, a.question
 	if i := slices.IndexFunc(b.idle, func(x idler) bool { return x.question == q }); i >= 0 {
-		return m.t-b.idle[i].at-max(a.Waited-b.idle[i].waited, 0) >= m.cfg.AskTimeout
+		return m.now-b.idle[i].at-max(a.Waited-b.idle[i].waited, 0) >= m.cfg.AskTimeout
 	}
 	if len(b.idle) >= 4*MaxSlots {
 		b.idle = b.idle[1:]
 	}
-	b.idle = append(b.idle, idler{q, m.t, a.Waited})
+	b.idle = append(b.idle, idler{q, m.now, a.Waited})
 	return false
 }
 
@@ -73,7 +73,7 @@ func (m *Machine) stillIdle(a *answer) bool {
 type waiting struct {
 	token uint64
 	from  ID
-	x     askStatus
+	x     waitQuery
 }
 
 func (b *blame) due() (at Time) {
@@ -88,7 +88,7 @@ func (b *blame) due() (at Time) {
 }
 
 func (m *Machine) onOverdue(e Overdue) {
-	m.quorum.overdue, m.quorum.grace = m.t, 0 // the caller waits no longer, whatever the network does
+	m.quorum.overdue, m.quorum.grace = m.now, 0 // the caller waits no longer, whatever the network does
 	w := wait{e.Group, e.Seq}
 	b := &m.blame
 	if !slices.Contains(b.over, w) {
@@ -114,7 +114,7 @@ func (m *Machine) onOverdue(e Overdue) {
 // for a link on which an earlier question has just been queued behind data.
 func (m *Machine) answerLimit(p *Member) Time {
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
-	if at := m.carried[p.Slot]; p.Host == m.me.Host && (at == 0 || m.t-at > limit) {
+	if at := m.carried[p.Slot]; p.Host == m.me.Host && (at == 0 || m.now-at > limit) {
 		return m.cfg.AskTimeout
 	}
 	return limit
@@ -127,7 +127,7 @@ func (m *Machine) Asking() bool { return len(m.blame.chases) > 0 }
 func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.att != nil && len(m.unanswered) > 0 }
 
 // behindData is for how many of its limits an answer is waited for while data comes instead.
-const behindData = 30
+const maxExtensions = 30
 
 // onCarrying gives a member more time: moving bytes are nobody's fault (P5).
 func (m *Machine) onCarrying(id ID) {
@@ -136,11 +136,11 @@ func (m *Machine) onCarrying(id ID) {
 		return
 	}
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
-	m.carried[id.Slot] = m.t
+	m.carried[id.Slot] = m.now
 	for _, c := range m.blame.chases {
 		for i := range c.asked {
 			if a := &c.asked[i]; a.slot == id.Slot && !a.mute {
-				a.until = min(m.t+limit, a.asked+behindData*limit)
+				a.until = min(m.now+limit, a.asked+maxExtensions*limit)
 			}
 		}
 	}
@@ -152,11 +152,11 @@ func (m *Machine) question(c *chase, q question) {
 	if p == nil || slices.ContainsFunc(c.asked, func(a answer) bool { return a.question == q }) {
 		return
 	}
-	c.asked = append(c.asked, answer{question: q, asked: m.t, until: m.t + m.answerLimit(p)})
-	m.send(p.ID, askStatus{m.head(), c.token, q.group, q.seq})
+	c.asked = append(c.asked, answer{question: q, asked: m.now, until: m.now + m.answerLimit(p)})
+	m.send(p.ID, waitQuery{m.header(), c.token, q.group, q.seq})
 }
 
-func (m *Machine) onAskStatus(from ID, x askStatus) {
+func (m *Machine) onAskStatus(from ID, x waitQuery) {
 	b := &m.blame
 	b.token++
 	b.pending = append(b.pending, waiting{b.token, from, x})
@@ -174,12 +174,12 @@ func (m *Machine) onWaiting(e Waiting) {
 	}
 	w := b.pending[i]
 	b.pending = slices.Delete(b.pending, i, i+1)
-	m.send(w.from, status{head: m.head(), Token: w.x.Token, Group: w.x.Group, Seq: w.x.Seq, Arrived: e.Arrived, Owes: e.Owes,
+	m.send(w.from, waitReply{header: m.header(), Token: w.x.Token, Group: w.x.Group, Seq: w.x.Seq, Arrived: e.Arrived, Owes: e.Owes,
 		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: slices.Contains(b.over, wait{e.Group, e.Seq}), Held: e.Held,
 		Concurrent: e.Concurrent, Waited: e.Waited})
 }
 
-func (m *Machine) onStatus(from ID, x status) {
+func (m *Machine) onStatus(from ID, x waitReply) {
 	for i := range m.blame.chases {
 		c := &m.blame.chases[i]
 		if c.token != x.Token {
@@ -190,7 +190,7 @@ func (m *Machine) onStatus(from ID, x status) {
 		if j < 0 {
 			return
 		}
-		c.asked[j].known, c.asked[j].status = true, x
+		c.asked[j].known, c.asked[j].waitReply = true, x
 		if x.reached().At(x.Seq) || x.WaitGroup == 0 || c.ring != nil {
 			return
 		}
@@ -210,10 +210,10 @@ func (m *Machine) driveBlame() {
 		open := false
 		for j := range c.asked {
 			a := &c.asked[j]
-			if !a.known && m.t >= a.until && a.slot != m.self.Slot {
+			if !a.known && m.now >= a.until && a.slot != m.self.Slot {
 				a.mute = true
 			}
-			open = open || !a.known && !a.mute && m.t < a.until
+			open = open || !a.known && !a.mute && m.now < a.until
 		}
 		if open {
 			continue
@@ -287,7 +287,7 @@ func judge(root wait, asked []answer) (late, ring []answer) {
 	return pick(l), pick(r)
 }
 
-func (s *status) reached() waitfor.Reached { return waitfor.Reached{Op: s.Arrived, Owes: s.Owes} }
+func (s *waitReply) reached() waitfor.Reached { return waitfor.Reached{Op: s.Arrived, Owes: s.Owes} }
 
 func (w wait) op() waitfor.Op { return waitfor.Op{Group: w.group, Seq: w.seq} }
 

@@ -10,7 +10,7 @@ import (
 
 // Rank 3 was stopped, and has not noticed that rank 1 is: that is no proof that rank 1 lives and that only its link to
 // rank 0 is broken (serry sim, seeds 1165 and 2719 at 006afe5).
-func TestWhoWasStoppedIsNoWitness(t *testing.T) {
+func TestAStoppedRankDoesNotVouchForASilentOne(t *testing.T) {
 	l := newLab(t, []int{0, 1, 1, 2, 2})
 	l.w.pause(l.rank(1), 4*simHL-10*ms)
 	l.run(5 * ms)
@@ -46,7 +46,7 @@ func TestALinkThatIsDownIsNotLate(t *testing.T) {
 }
 
 // Rank 0 yields to a ballot of rank 1, which dies. Then it begins another, and rank 4 has a heartbeat limit to answer that.
-func TestNobodyOwesAWordToABallotThatYielded(t *testing.T) {
+func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2, 3, 4, 5)
 	now := 2 * ms
 	step := func(e Event) {
@@ -58,15 +58,15 @@ func TestNobodyOwesAWordToABallotThatYielded(t *testing.T) {
 	}
 	step(Silent{ID{3, 1}})
 	b := Ballot{m.promised.Num, 1}
-	step(Received{From: ID{1, 1}, Msg: prepare{head: head{1}, Ballot: b, Suspects: m.att.prep.Suspects}})
+	step(Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: b, Suspects: m.att.prep.Suspects}})
 	for range 15 {
 		now += 10 * ms
-		step(Received{From: ID{1, 1}, Msg: patience{head{1}, b}})
+		step(Received{From: ID{1, 1}, Msg: keepAlive{header{1}, b}})
 	}
 	step(Silent{ID{1, 1}})
 	for _, s := range []int{2, 5} { // with rank 0 they are half of six, with the lowest
-		step(Received{From: ID{s, 1}, Msg: promise{head: head{1}, Ballot: m.att.ballot,
-			Groups: []held{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
+		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.att.ballot,
+			Groups: []groupProgress{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
 	now += simHL / 2
 	step(Tick{})
@@ -83,7 +83,7 @@ func TestNobodyOwesAWordToABallotThatYielded(t *testing.T) {
 }
 
 // Several are stopped and several die at once, links are down for moments: whoever lives and ran all the while stays.
-func TestStormsBlameNobody(t *testing.T) {
+func TestOverloadEvictsNoHealthyRank(t *testing.T) {
 	runs := 60
 	if long {
 		runs = 300
@@ -143,23 +143,23 @@ func TestAnAnswerBehindData(t *testing.T) {
 	if got := lateAfter(5 * limit); got < 5*limit || got > 7*limit {
 		t.Errorf("with data for %v it is given up after %v", 5*limit, got)
 	}
-	if got := lateAfter(100 * limit); got > (behindData+1)*limit {
+	if got := lateAfter(100 * limit); got > (maxExtensions+1)*limit {
 		t.Errorf("with endless data it is given up after %v", got)
 	}
 }
 
 // answering runs a chase of rank 0 for operation 1 of the world, and has each question answered by reply.
-func answering(m *Machine, now Time, reply func(slot int, q askStatus) status) {
+func answering(m *Machine, now Time, reply func(slot int, q waitQuery) waitReply) {
 	effects := m.Step(now, Overdue{1, 1, SetOf(2)})
 	for i := 0; i < len(effects); i++ {
 		switch e := effects[i].(type) {
 		case AskWaiting: // rank 0 asks itself
-			s := reply(0, askStatus{Group: e.Group})
+			s := reply(0, waitQuery{Group: e.Group})
 			effects = append(effects, m.Step(now, Waiting{Token: e.Token, Group: s.WaitGroup, Seq: s.WaitSeq, Missing: s.Missing, Concurrent: s.Concurrent})...)
 		case Send:
-			if q, ok := e.Msg.(askStatus); ok {
+			if q, ok := e.Msg.(waitQuery); ok {
 				s := reply(e.To.Slot, q)
-				s.head, s.Token, s.Group, s.Seq = q.head, q.Token, q.Group, q.Seq
+				s.header, s.Token, s.Group, s.Seq = q.header, q.Token, q.Group, q.Seq
 				effects = append(effects, m.Step(now, Received{From: e.To, Msg: s})...)
 			}
 		}
@@ -175,7 +175,7 @@ func TestTimeSpentWaitingIsNotLateness(t *testing.T) {
 		for ; ticked < now; ticked += ms {
 			m.Step(ticked, Tick{})
 		}
-		answering(m, now, func(int, askStatus) status { return status{Waited: waited} })
+		answering(m, now, func(int, waitQuery) waitReply { return waitReply{Waited: waited} })
 	}
 	idle(ms, time.Hour)
 	idle(ms+2*ask, time.Hour+3*ask/2)
@@ -197,9 +197,9 @@ func TestAPromiseBehindData(t *testing.T) {
 		carried, now Time
 		slow         bool
 	}{{0, 2 * limit, true}, {3 * limit, 3*limit + ms, false}, {3 * limit, 4 * limit, true}, {99 * limit, 99 * limit, true}} {
-		m.t = c.carried
+		m.now = c.carried
 		m.onCarrying(ID{2, 1})
-		if m.t = c.now; m.waited(2) != c.slow {
+		if m.now = c.now; m.waited(2) != c.slow {
 			t.Errorf("%+v", c)
 		}
 	}

@@ -277,7 +277,7 @@ func codeSuspicion(c *codec, p *suspicion) {
 	c.text(&p.Why)
 }
 
-func codeFailing(c *codec, p *failing) {
+func codeCutRequest(c *codec, p *cutRequest) {
 	c.u64(&p.Group)
 	c.text(&p.Why)
 	c.set(&p.Departing)
@@ -289,7 +289,7 @@ func codeReport(c *codec, p *report) {
 	c.set(&p.Silent)
 	c.set(&p.Stalled)
 	list(c, &p.Suspects, MaxSlots, codeSuspicion)
-	list(c, &p.Fails, maxGroups, codeFailing)
+	list(c, &p.Fails, maxGroups, codeCutRequest)
 }
 
 func codeDone(c *codec, p *Done) {
@@ -300,7 +300,7 @@ func codeDone(c *codec, p *Done) {
 	c.u64(&p.Seq)
 }
 
-func codeHeld(c *codec, p *held) {
+func codeGroupProgress(c *codec, p *groupProgress) {
 	c.u64(&p.Group)
 	list(c, &p.Done, MaxSlots, codeDone)
 	c.u64(&p.Issued)
@@ -310,9 +310,9 @@ func codeHeld(c *codec, p *held) {
 	c.u32(&p.Order)
 }
 
-func (p *hello) code(c *codec) { c.u64(&p.Epoch) }
+func (p *catchUpRequest) code(c *codec) { c.u64(&p.Epoch) }
 
-func (p *behind) code(c *codec) {
+func (p *evictionNotice) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.At)
 	c.text(&p.Why)
@@ -335,7 +335,7 @@ func (p *promise) code(c *codec) {
 	if p.Accepted != (Ballot{}) {
 		c.value(&p.Value)
 	}
-	list(c, &p.Groups, maxGroups, codeHeld)
+	list(c, &p.Groups, maxGroups, codeGroupProgress)
 	list(c, &p.Dead, MaxSlots, codeID)
 	list(c, &p.Gone, MaxSlots, codeID)
 	list(c, &p.Reports, MaxSlots, codeReport)
@@ -359,37 +359,37 @@ func (p *accepted) code(c *codec) {
 	list(c, &p.Dead, MaxSlots, codeID)
 }
 
-func (p *patience) code(c *codec) {
+func (p *keepAlive) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.ballot(&p.Ballot)
 }
 
 func (p *commit) code(c *codec) { c.value(&p.Value) }
 
-func (p *suspect) code(c *codec) {
+func (p *reportBatch) code(c *codec) {
 	c.u64(&p.Epoch)
 	list(c, &p.Reports, MaxSlots, codeReport)
 }
 
-func (p *ask) code(c *codec) {
+func (p *livenessQuery) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.id(&p.ID)
 }
 
-func (p *vouch) code(c *codec) {
+func (p *livenessReply) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.id(&p.ID)
 	c.bool(&p.Dead)
 }
 
-func (p *askStatus) code(c *codec) {
+func (p *waitQuery) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.Group)
 	c.u64(&p.Seq)
 }
 
-func (p *status) code(c *codec) {
+func (p *waitReply) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.Group)
@@ -405,47 +405,47 @@ func (p *status) code(c *codec) {
 	c.time(&p.Waited)
 }
 
-func (p *joinFwd) code(c *codec) {
+func (p *forwardedJoin) code(c *codec) {
 	c.u64(&p.Epoch)
 	codeMember(c, &p.Member)
 }
 
-func (p *growAsk) code(c *codec) {
+func (p *holdRequest) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.set(&p.In)
 }
 
-func (p *growCount) code(c *codec) {
+func (p *boundaryCount) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.Count)
 }
 
-func (p *growAt) code(c *codec) {
+func (p *holdAt) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.At)
 }
 
-func (p *growReady) code(c *codec) {
+func (p *holdReady) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	c.u64(&p.At)
 }
 
-func (p *growNo) code(c *codec) {
+func (p *holdRefused) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 	list(c, &p.Gone, MaxSlots, (*codec).nonce)
 }
 
-func (p *growOff) code(c *codec) {
+func (p *holdRelease) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.u64(&p.Token)
 }
 
-func (p *noQuorum) code(c *codec) {
+func (p *gaveUp) code(c *codec) {
 	c.u64(&p.Epoch)
 	c.text(&p.Why)
 }
@@ -475,14 +475,14 @@ type coder[T any] interface {
 }
 
 // shape is one type of message (or, on a tape, of event and effect).
-type shape struct {
+type wireType struct {
 	is     func(any) bool
 	encode func(*codec, any)
 	decode func(*codec) any
 }
 
-func shapeOf[T any, P coder[T]]() shape {
-	return shape{
+func wireTypeOf[T any, P coder[T]]() wireType {
+	return wireType{
 		is:     func(m any) bool { _, ok := m.(T); return ok },
 		encode: func(c *codec, m any) { v := m.(T); P(&v).code(c) },
 		decode: func(c *codec) any { var v T; P(&v).code(c); return v },
@@ -490,25 +490,25 @@ func shapeOf[T any, P coder[T]]() shape {
 }
 
 // shapes is in the order of the type byte, from 1. New types go to the end.
-var shapes = []shape{
-	shapeOf[hello](), shapeOf[behind](), shapeOf[prepare](), shapeOf[promise](), shapeOf[nack](),
-	shapeOf[accept](), shapeOf[accepted](), shapeOf[patience](), shapeOf[commit](), shapeOf[suspect](),
-	shapeOf[ask](), shapeOf[vouch](), shapeOf[askStatus](), shapeOf[status](), shapeOf[joinFwd](),
-	shapeOf[growAsk](), shapeOf[growCount](), shapeOf[growAt](), shapeOf[growReady](), shapeOf[growNo](),
-	shapeOf[growOff](), shapeOf[Join](), shapeOf[Welcome](), shapeOf[Refused](), shapeOf[Stale](),
-	shapeOf[noQuorum](),
+var messageTypes = []wireType{
+	wireTypeOf[catchUpRequest](), wireTypeOf[evictionNotice](), wireTypeOf[prepare](), wireTypeOf[promise](), wireTypeOf[nack](),
+	wireTypeOf[accept](), wireTypeOf[accepted](), wireTypeOf[keepAlive](), wireTypeOf[commit](), wireTypeOf[reportBatch](),
+	wireTypeOf[livenessQuery](), wireTypeOf[livenessReply](), wireTypeOf[waitQuery](), wireTypeOf[waitReply](), wireTypeOf[forwardedJoin](),
+	wireTypeOf[holdRequest](), wireTypeOf[boundaryCount](), wireTypeOf[holdAt](), wireTypeOf[holdReady](), wireTypeOf[holdRefused](),
+	wireTypeOf[holdRelease](), wireTypeOf[Join](), wireTypeOf[Welcome](), wireTypeOf[Refused](), wireTypeOf[Stale](),
+	wireTypeOf[gaveUp](),
 }
 
 // AppendMsg appends the wire form of m to b.
 func AppendMsg(b []byte, m Msg) []byte {
 	c := codec{b: append(b, wireVersion)}
-	c.put(shapes, m)
+	c.put(messageTypes, m)
 	return c.b
 }
 
 // put encodes the type byte and the fields of one of these shapes.
-func (c *codec) put(of []shape, x any) {
-	i := slices.IndexFunc(of, func(s shape) bool { return s.is(x) })
+func (c *codec) put(of []wireType, x any) {
+	i := slices.IndexFunc(of, func(s wireType) bool { return s.is(x) })
 	if i < 0 {
 		panic(fmt.Sprintf("fault: no wire form of %T", x))
 	}
@@ -517,7 +517,7 @@ func (c *codec) put(of []shape, x any) {
 }
 
 // get decodes what put has encoded.
-func (c *codec) get(of []shape, what string) any {
+func (c *codec) get(of []wireType, what string) any {
 	if len(c.b) == 0 {
 		c.fail(errShort)
 		return nil
@@ -540,7 +540,7 @@ func ParseMsg(b []byte) (Msg, error) {
 		return nil, fmt.Errorf("fault: message of version %d, this is version %d", b[0], wireVersion)
 	}
 	c := codec{b: b[1:], dec: true}
-	m := c.get(shapes, "message")
+	m := c.get(messageTypes, "message")
 	if c.err == nil && len(c.b) > 0 {
 		c.fail(errTrailer)
 	}

@@ -27,21 +27,21 @@ func sampleView() View {
 
 func sampleReports() []report {
 	return []report{{From: ID{1, 1}, N: 3, Silent: SetOf(2, 70)}, {From: ID{3, 2}, N: 1,
-		Suspects: []suspicion{{ID{2, 1}, CauseLate, 5, 6, "late"}}, Fails: []failing{{5, "no", Set{}}, {6, "", SetOf(1)}}}}
+		Suspects: []suspicion{{ID{2, 1}, CauseLate, 5, 6, "late"}}, Fails: []cutRequest{{5, "no", Set{}}, {6, "", SetOf(1)}}}}
 }
 
 func samples() []Msg {
-	h := head{8}
+	h := header{8}
 	b, c := Ballot{32769, 3}, Ballot{32770, 1023}
 	return []Msg{
-		hello{h}, behind{h, 3, "too far"},
+		catchUpRequest{h}, evictionNotice{h, 3, "too far"},
 		prepare{h, b, []suspicion{{ID{2, 1}, CauseDied, 0, 0, "died"}}, []uint64{1, 100}, 3, 17, sampleMembers()},
-		promise{h, b, c, sampleValue(), []held{{GroupDone{1, []Done{{0, 4}, {1, 5}}, 6, 5}, SetOf(0, 1, 7), SetOf(7), 2}}, []ID{{1, 1}}, []ID{{1, 1}, {2, 1}}, sampleReports()},
-		promise{head: h, Ballot: b},
-		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, patience{h, b}, commit{sampleValue()},
-		suspect{h, sampleReports()}, ask{h, ID{1, 2}}, vouch{h, ID{1, 2}, true},
-		askStatus{h, 1, 2, 3}, status{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7},
-		joinFwd{h, sampleMembers()[0]}, growAsk{h, 1, SetOf(3)}, growCount{h, 1, 2}, growAt{h, 1, 2}, growReady{h, 1, 2}, growNo{h, 1, []Nonce{{7}}}, growOff{h, 1}, noQuorum{h, "alone"},
+		promise{h, b, c, sampleValue(), []groupProgress{{GroupDone{1, []Done{{0, 4}, {1, 5}}, 6, 5}, SetOf(0, 1, 7), SetOf(7), 2}}, []ID{{1, 1}}, []ID{{1, 1}, {2, 1}}, sampleReports()},
+		promise{header: h, Ballot: b},
+		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, keepAlive{h, b}, commit{sampleValue()},
+		reportBatch{h, sampleReports()}, livenessQuery{h, ID{1, 2}}, livenessReply{h, ID{1, 2}, true},
+		waitQuery{h, 1, 2, 3}, waitReply{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7},
+		forwardedJoin{h, sampleMembers()[0]}, holdRequest{h, 1, SetOf(3)}, boundaryCount{h, 1, 2}, holdAt{h, 1, 2}, holdReady{h, 1, 2}, holdRefused{h, 1, []Nonce{{7}}}, holdRelease{h, 1}, gaveUp{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
 		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Absent: SetOf(0), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},
 		Refused{"full"}, Stale{sampleView()},
@@ -70,8 +70,8 @@ func TestCodec(t *testing.T) {
 			t.Errorf("%T: a byte too many", m)
 		}
 	}
-	if len(seen) != len(shapes) {
-		t.Errorf("samples of %d types, there are %d", len(seen), len(shapes))
+	if len(seen) != len(messageTypes) {
+		t.Errorf("samples of %d types, there are %d", len(seen), len(messageTypes))
 	}
 }
 
@@ -81,7 +81,7 @@ func TestWire(t *testing.T) {
 		m    Msg
 		want string
 	}{
-		{accepted{head{300}, Ballot{5, 2}, []ID{{0, 1}, {7, 2}}}, "05 07 ac02 05 02 02 0101 0802"},
+		{accepted{header{300}, Ballot{5, 2}, []ID{{0, 1}, {7, 2}}}, "05 07 ac02 05 02 02 0101 0802"},
 		{Join{Member{ID: ID{Slot: -1}, Host: 3, Addr: []byte("a")}, 8}, "05 16 0000 00000000000000000000000000000000 03 0161 08"},
 		{Refused{"no"}, "05 18 02 6e6f"},
 	} {

@@ -6,21 +6,21 @@ import (
 )
 
 // vote is a promise, and whose.
-type vote struct {
+type receivedPromise struct {
 	from ID
 	promise
 }
 
 // change is what a coordinator wants of the next view.
-type change struct {
+type intent struct {
 	drop    []suspicion
-	fails   []failing
+	fails   []cutRequest
 	joiners []Member
 	at      uint64
 }
 
 // concerned is a group that needs a cut, with what the promises say of it.
-type concerned struct {
+type affectedGroup struct {
 	id        uint64
 	slots     Set
 	absent    Set // before the change
@@ -32,7 +32,7 @@ type concerned struct {
 
 // plan computes the next view's value. missing are members of the next view of whom there is no word: neither their own
 // promise, nor that of a living process of their host which says, for every group concerned, how far they are.
-func plan(view View, votes []vote, ch change) (v Value, missing Set) {
+func planValue(view View, votes []receivedPromise, ch intent) (v Value, missing Set) {
 	var out, in, left Set
 	for _, d := range ch.drop {
 		out.Add(d.ID.Slot)
@@ -40,7 +40,7 @@ func plan(view View, votes []vote, ch change) (v Value, missing Set) {
 			left.Add(d.ID.Slot)
 		}
 	}
-	v = Value{Epoch: view.Epoch + 1, Size: view.Size, At: ch.at, Why: whyOf(ch.drop, ch.fails, ch.joiners)}
+	v = Value{Epoch: view.Epoch + 1, Size: view.Size, At: ch.at, Why: describeChange(ch.drop, ch.fails, ch.joiners)}
 	for _, p := range view.Members {
 		if !out.Has(p.Slot) {
 			v.Stay.Add(p.Slot)
@@ -69,7 +69,7 @@ func plan(view View, votes []vote, ch change) (v Value, missing Set) {
 		speaks[i] = s
 		vouched = vouched.Or(s)
 	}
-	groups := gather(votes, speaks, ch.fails, out, in)
+	groups := affectedGroups(votes, speaks, ch.fails, out, in)
 	stay := v.Stay
 	for s := stay.Next(0); s >= 0; s = stay.Next(s + 1) {
 		if own.Has(s) {
@@ -106,16 +106,16 @@ func plan(view View, votes []vote, ch change) (v Value, missing Set) {
 }
 
 // gather lists the groups that lose a member to out, gain one from in, or are named in fails, the first ones of their members first.
-func gather(votes []vote, speaks []Set, fails []failing, out, in Set) (groups []*concerned) {
+func affectedGroups(votes []receivedPromise, speaks []Set, fails []cutRequest, out, in Set) (groups []*affectedGroup) {
 	for _, w := range votes {
 		for _, h := range w.Groups {
-			f := slices.IndexFunc(fails, func(f failing) bool { return f.Group == h.Group })
+			f := slices.IndexFunc(fails, func(f cutRequest) bool { return f.Group == h.Group })
 			if none(h.Slots.And(out.Minus(h.Absent).Or(in))) && f < 0 {
 				continue
 			}
-			i := slices.IndexFunc(groups, func(g *concerned) bool { return g.id == h.Group })
+			i := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == h.Group })
 			if i < 0 {
-				groups = append(groups, &concerned{id: h.Group, done: map[int]uint64{}})
+				groups = append(groups, &affectedGroup{id: h.Group, done: map[int]uint64{}})
 				i = len(groups) - 1
 			}
 			g := groups[i]
@@ -131,7 +131,7 @@ func gather(votes []vote, speaks []Set, fails []failing, out, in Set) (groups []
 	// How far each member is: by its own word, or that of a process of its host.
 	for i, w := range votes {
 		for _, h := range w.Groups {
-			k := slices.IndexFunc(groups, func(g *concerned) bool { return g.id == h.Group })
+			k := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == h.Group })
 			if k < 0 {
 				continue
 			}
@@ -142,8 +142,8 @@ func gather(votes []vote, speaks []Set, fails []failing, out, in Set) (groups []
 			}
 		}
 	}
-	groups = slices.DeleteFunc(groups, func(g *concerned) bool { return g.slots.Empty() })
-	slices.SortStableFunc(groups, func(a, b *concerned) int {
+	groups = slices.DeleteFunc(groups, func(g *affectedGroup) bool { return g.slots.Empty() })
+	slices.SortStableFunc(groups, func(a, b *affectedGroup) int {
 		if c := cmp.Compare(a.order, b.order); c != 0 {
 			return c
 		}

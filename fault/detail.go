@@ -9,7 +9,7 @@ import (
 // detail writes every field of an event, an effect or a message that is not zero. What words.go says is for people.
 func detail(x any) string {
 	var b strings.Builder
-	say(&b, reflect.ValueOf(x), true)
+	writeValue(&b, reflect.ValueOf(x), true)
 	return b.String()
 }
 
@@ -23,13 +23,13 @@ func details[T any](xs []T) string {
 
 const maxItems = 12 // of a list that are written
 
-func say(b *strings.Builder, v reflect.Value, named bool) {
+func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 	switch v.Kind() {
 	case reflect.Invalid:
 		b.WriteString("nothing")
 		return
 	case reflect.Interface:
-		say(b, v.Elem(), true)
+		writeValue(b, v.Elem(), true)
 		return
 	}
 	if v.CanInterface() {
@@ -69,7 +69,7 @@ func say(b *strings.Builder, v reflect.Value, named bool) {
 			b.WriteString(v.Type().Name())
 		}
 		b.WriteByte('{')
-		fields(b, v, true)
+		writeFields(b, v, true)
 		b.WriteByte('}')
 	case reflect.Slice:
 		b.WriteByte('[')
@@ -81,7 +81,7 @@ func say(b *strings.Builder, v reflect.Value, named bool) {
 				fmt.Fprintf(b, "and %d more", v.Len()-i)
 				break
 			}
-			say(b, v.Index(i), false)
+			writeValue(b, v.Index(i), false)
 		}
 		b.WriteByte(']')
 	default:
@@ -90,14 +90,14 @@ func say(b *strings.Builder, v reflect.Value, named bool) {
 }
 
 // fields writes those of a struct; one that is embedded gives its own.
-func fields(b *strings.Builder, v reflect.Value, first bool) bool {
+func writeFields(b *strings.Builder, v reflect.Value, first bool) bool {
 	for i := range v.NumField() {
 		f := v.Type().Field(i)
 		if v.Field(i).IsZero() {
 			continue
 		}
 		if f.Anonymous && f.Type.Kind() == reflect.Struct && f.Type != reflect.TypeFor[ID]() {
-			first = fields(b, v.Field(i), first)
+			first = writeFields(b, v.Field(i), first)
 			continue
 		}
 		if !first {
@@ -105,7 +105,7 @@ func fields(b *strings.Builder, v reflect.Value, first bool) bool {
 		}
 		first = false
 		b.WriteString(f.Name + " ")
-		say(b, v.Field(i), false)
+		writeValue(b, v.Field(i), false)
 	}
 	return first
 }

@@ -65,7 +65,7 @@ func (m *Machine) onHeard(id ID) {
 	m.vouched = slices.DeleteFunc(m.vouched, func(x ID) bool { return x == id })
 	m.probes = slices.DeleteFunc(m.probes, func(p probe) bool { return p.of == id })
 	m.slow = slices.DeleteFunc(m.slow, func(s suspicion) bool { return s.ID == id })
-	m.send(id, hello{m.head()}) // one of us may have missed what was decided
+	m.send(id, catchUpRequest{m.header()}) // one of us may have missed what was decided
 }
 
 // voucher returns a member of p's host that can be asked about p, or nil.
@@ -101,22 +101,22 @@ func (m *Machine) askAbout() {
 			continue
 		}
 		m.asks = append(m.asks, vouching{id, q.ID})
-		m.send(q.ID, ask{m.head(), id})
+		m.send(q.ID, livenessQuery{m.header(), id})
 	}
 }
 
-func (m *Machine) onAsk(from ID, x ask) {
+func (m *Machine) onAsk(from ID, x livenessQuery) {
 	if slices.Contains(m.proof, x.ID) {
-		m.send(from, vouch{m.head(), x.ID, true})
+		m.send(from, livenessReply{m.header(), x.ID, true})
 	} else if p := m.member(x.ID); p != nil && p.Host == m.me.Host {
-		m.send(from, vouch{m.head(), x.ID, false})
+		m.send(from, livenessReply{m.header(), x.ID, false})
 	} else if v := (vouching{x.ID, from}); p != nil && !slices.Contains(m.relays, v) {
 		m.relays = append(m.relays, v)
 		m.send(x.ID, x)
 	}
 }
 
-func (m *Machine) onVouch(from ID, x vouch) {
+func (m *Machine) onVouch(from ID, x livenessReply) {
 	p, q := m.member(x.ID), m.member(from)
 	if p == nil || q == nil {
 		return
@@ -160,8 +160,8 @@ func (m *Machine) onAbort(e Abort) {
 
 // fail asks for a group to be failed for good.
 func (m *Machine) fail(group uint64, why string) {
-	if !slices.ContainsFunc(m.fails, func(f failing) bool { return f.Group == group }) {
-		m.fails = append(m.fails, failing{Group: group, Why: clip(why)})
+	if !slices.ContainsFunc(m.fails, func(f cutRequest) bool { return f.Group == group }) {
+		m.fails = append(m.fails, cutRequest{Group: group, Why: clip(why)})
 	}
 }
 
@@ -212,11 +212,11 @@ func (m *Machine) own() report {
 	}
 	r.Fails = append(r.Fails, m.fails...)
 	for _, id := range m.orphan {
-		r.Fails = append(r.Fails, failing{Group: id})
+		r.Fails = append(r.Fails, cutRequest{Group: id})
 	}
 	for i := range m.groups {
 		if g := &m.groups[i]; g.Failed == "" && !none(g.departing) {
-			r.Fails = append(r.Fails, failing{Group: g.ID, Departing: g.departing})
+			r.Fails = append(r.Fails, cutRequest{Group: g.ID, Departing: g.departing})
 		}
 	}
 	return r
@@ -282,8 +282,8 @@ func (m *Machine) updateMine() {
 // fill the link for seconds.
 func (m *Machine) tell(c ID, work bool) {
 	m.updateMine()
-	if work && m.t >= m.again {
-		m.sentTo, m.again = m.sentTo.And(m.quorum.missing), m.t+5*m.cfg.BallotTimeout // see repeat
+	if work && m.now >= m.again {
+		m.sentTo, m.again = m.sentTo.And(m.quorum.missing), m.now+5*m.cfg.BallotTimeout // see repeat
 	}
 	if m.mine.N == 0 && len(m.told) == 0 {
 		return
@@ -306,7 +306,7 @@ func (m *Machine) tell(c ID, work bool) {
 		if had.Has(s) {
 			rs = slices.DeleteFunc(rs, func(r report) bool { return !changed.Has(r.From.Slot) })
 		}
-		m.send(p.ID, suspect{m.head(), rs})
+		m.send(p.ID, reportBatch{m.header(), rs})
 	}
 }
 
@@ -316,7 +316,7 @@ func (m *Machine) reports() []report {
 }
 
 // judge says whom the next view should be without, by slot, and which groups need a cut of their own.
-func (m *Machine) judge() (drop []suspicion, fails []failing) {
+func (m *Machine) judge() (drop []suspicion, fails []cutRequest) {
 	// Most have nothing to say, and this is done for each message that comes.
 	own := m.own()
 	all := []*report{&own}
@@ -362,13 +362,13 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 	}
 
 	// Those that are left must all reach each other.
-	lost := unlink(m.slots().Minus(out), silent)
+	lost := disconnected(m.slots().Minus(out), silent)
 	if len(lost) == 0 || m.inGrace() {
 		m.linkAt = 0
 	} else if m.linkAt == 0 {
-		m.linkAt = m.t
+		m.linkAt = m.now
 	}
-	if m.linkAt != 0 && m.t-m.linkAt >= m.cfg.HeartbeatLimit/4 {
+	if m.linkAt != 0 && m.now-m.linkAt >= m.cfg.HeartbeatLimit/4 {
 		for _, s := range lost {
 			if s == m.self.Slot && m.nobodyElse() {
 				continue
@@ -384,7 +384,7 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 			if g := m.group(f.Group); g != nil && g.Failed != "" {
 				continue
 			}
-			i := slices.IndexFunc(fails, func(x failing) bool { return x.Group == f.Group })
+			i := slices.IndexFunc(fails, func(x cutRequest) bool { return x.Group == f.Group })
 			if i < 0 {
 				fails = append(fails, f)
 			} else {
@@ -392,7 +392,7 @@ func (m *Machine) judge() (drop []suspicion, fails []failing) {
 			}
 		}
 	}
-	slices.SortFunc(fails, func(a, b failing) int { return cmp.Compare(a.Group, b.Group) })
+	slices.SortFunc(fails, func(a, b cutRequest) int { return cmp.Compare(a.Group, b.Group) })
 	return drop, fails
 }
 
@@ -463,12 +463,12 @@ func (m *Machine) counts(s suspicion, by ID, ours bool, silent map[int]Set) bool
 // waited says that a member has owed us a promise for HeartbeatLimit, counted from when data last moved on its link.
 func (m *Machine) waited(slot int) bool {
 	since, ok := m.unanswered[slot]
-	since = max(since, min(m.carried[slot], since+behindData*m.cfg.HeartbeatLimit))
-	return ok && m.t-since >= m.cfg.HeartbeatLimit
+	since = max(since, min(m.carried[slot], since+maxExtensions*m.cfg.HeartbeatLimit))
+	return ok && m.now-since >= m.cfg.HeartbeatLimit
 }
 
 // nobodyElse says that we left it to others to drop us, and nobody did: then those whom we do not hear are not there.
-func (m *Machine) nobodyElse() bool { return m.stood && m.t >= m.standDown }
+func (m *Machine) nobodyElse() bool { return m.stood && m.now >= m.standDown }
 
 // heardBy says that somebody of another host, whom we hear, has not noticed that a member is silent. That is no proof that
 // it lives: he may have been stopped himself.

@@ -58,7 +58,7 @@ func (g *growth) due(m *Machine) (at Time) {
 	if g.run != nil {
 		by(g.run.beat)
 	} else if len(g.joiners) > 0 && m.workAt == 0 {
-		by(max(g.next, m.t+m.cfg.BallotTimeout))
+		by(max(g.next, m.now+m.cfg.BallotTimeout))
 	}
 	if g.hold != nil && m.promised == (Ballot{}) {
 		by(g.hold.heard + 2*m.cfg.HeartbeatLimit)
@@ -97,7 +97,7 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 	}
 	drop, _ := m.judge()
 	if c := m.coordinator(drop); c != m.self {
-		m.send(c, joinFwd{m.head(), p})
+		m.send(c, forwardedJoin{m.header(), p})
 		return
 	}
 	if p.Slot >= m.view.Capacity {
@@ -106,12 +106,12 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 	}
 	i := slices.IndexFunc(m.growth.joiners, func(j joiner) bool { return j.Nonce == p.Nonce })
 	if i < 0 {
-		m.growth.joiners = append(m.growth.joiners, joiner{p, m.t})
+		m.growth.joiners = append(m.growth.joiners, joiner{p, m.now})
 		i = len(m.growth.joiners) - 1
 	}
-	m.growth.joiners[i].asked = m.t
+	m.growth.joiners[i].asked = m.now
 	if r := m.growth.run; r != nil && slices.ContainsFunc(r.joiners, func(x Member) bool { return x.Nonce == p.Nonce }) {
-		r.heard = m.t
+		r.heard = m.now
 	}
 	if x := m.at(p.Slot); x != nil && !slices.ContainsFunc(m.growth.replaced, func(s suspicion) bool { return s.ID == x.ID }) {
 		m.growth.replaced = append(m.growth.replaced, suspicion{ID: x.ID, Kind: CauseReplaced,
@@ -138,7 +138,7 @@ func (m *Machine) disown(p Member, when string) {
 // any more. One that was cut off may not have heard of either, and asks a newcomer, which does not know.
 func (m *Machine) dropped(ps []Member) (gone []Nonce) {
 	for _, p := range ps {
-		if slices.ContainsFunc(m.hist, func(h installed) bool { return slices.Contains(h.gone, p.Nonce) }) {
+		if slices.ContainsFunc(m.hist, func(h viewChange) bool { return slices.Contains(h.gone, p.Nonce) }) {
 			gone = append(gone, p.Nonce)
 		}
 	}
@@ -153,25 +153,25 @@ func (m *Machine) refuse(p Member, why string) {
 // driveGrowth starts, keeps alive and ends growths.
 func (m *Machine) driveGrowth(c ID, work bool) {
 	g := &m.growth
-	if h := g.hold; h != nil && m.promised == (Ballot{}) && m.t-h.heard >= 2*m.cfg.HeartbeatLimit {
+	if h := g.hold; h != nil && m.promised == (Ballot{}) && m.now-h.heard >= 2*m.cfg.HeartbeatLimit {
 		m.note("rank %d, which coordinates a join, is silent: continuing without the join", h.by.Slot)
 		g.hold = nil
 		m.emit(Release{})
 	}
 	g.joiners = slices.DeleteFunc(g.joiners, func(j joiner) bool {
-		return m.t-j.asked >= m.cfg.HeartbeatLimit ||
+		return m.now-j.asked >= m.cfg.HeartbeatLimit ||
 			slices.ContainsFunc(m.view.Members, func(p Member) bool { return p.Nonce == j.Nonce })
 	})
 	switch r := g.run; {
 	case r != nil && (c != m.self || work && (m.att == nil || len(m.att.prep.Joiners) == 0)):
 		m.endGrowth("the view is changing")
 	case r != nil && m.att != nil:
-		if m.t >= r.beat {
-			r.beat = m.t + m.cfg.HeartbeatLimit/2
+		if m.now >= r.beat {
+			r.beat = m.now + m.cfg.HeartbeatLimit/2
 		}
 	case r != nil:
 		m.keepGrowing(r)
-	case c == m.self && !work && m.att == nil && len(g.joiners) > 0 && m.t >= g.next:
+	case c == m.self && !work && m.att == nil && len(g.joiners) > 0 && m.now >= g.next:
 		m.startGrowth()
 	}
 }
@@ -214,9 +214,9 @@ func (m *Machine) startGrowth() {
 		return
 	}
 	g.token++
-	g.run = &run{token: g.token, joiners: in, counts: map[int]uint64{}, stands: m.t, heard: m.t, beat: m.t + m.cfg.HeartbeatLimit/2}
+	g.run = &run{token: g.token, joiners: in, counts: map[int]uint64{}, stands: m.now, heard: m.now, beat: m.now + m.cfg.HeartbeatLimit/2}
 	for _, p := range m.view.Members {
-		m.send(p.ID, growAsk{m.head(), g.token, slotsOf(in)})
+		m.send(p.ID, holdRequest{m.header(), g.token, ranksOf(in)})
 	}
 }
 
@@ -224,14 +224,14 @@ func (m *Machine) startGrowth() {
 func (m *Machine) keepGrowing(r *run) {
 	limit := m.cfg.HeartbeatLimit << min(m.growth.patience, 5)
 	switch {
-	case m.t-r.heard >= m.cfg.HeartbeatLimit:
+	case m.now-r.heard >= m.cfg.HeartbeatLimit:
 		m.endGrowth("the joining process stopped asking")
 		return
 	case r.at != 0 && r.stands == 0 && !slices.EqualFunc(m.newcomers(), r.joiners, func(a, b Member) bool { return a.Nonce == b.Nonce }):
 		m.endGrowth("the set of joining processes has changed")
-		m.growth.next = m.t
+		m.growth.next = m.now
 		return
-	case r.stands != 0 && m.t-r.stands >= limit:
+	case r.stands != 0 && m.now-r.stands >= limit:
 		m.growth.patience++
 		if r.at == 0 { // who is stopped does not count, and callers are held meanwhile
 			m.endGrowth(fmt.Sprintf("%d of %d members did not answer in %v", len(m.view.Members)-len(r.counts), len(m.view.Members), limit))
@@ -240,15 +240,15 @@ func (m *Machine) keepGrowing(r *run) {
 		}
 		return
 	}
-	if m.t < r.beat {
+	if m.now < r.beat {
 		return
 	}
-	r.beat = m.t + m.cfg.HeartbeatLimit/4
+	r.beat = m.now + m.cfg.HeartbeatLimit/4
 	for _, p := range m.view.Members {
 		if r.at == 0 {
-			m.send(p.ID, growAsk{m.head(), r.token, slotsOf(r.joiners)})
+			m.send(p.ID, holdRequest{m.header(), r.token, ranksOf(r.joiners)})
 		} else {
-			m.send(p.ID, growAt{m.head(), r.token, r.at})
+			m.send(p.ID, holdAt{m.header(), r.token, r.at})
 		}
 	}
 }
@@ -256,9 +256,9 @@ func (m *Machine) keepGrowing(r *run) {
 func (m *Machine) endGrowth(why string) {
 	r := m.growth.run
 	m.growth.run = nil
-	m.growth.next = m.t + m.cfg.HeartbeatLimit/4
+	m.growth.next = m.now + m.cfg.HeartbeatLimit/4
 	for _, p := range m.view.Members {
-		m.send(p.ID, growOff{m.head(), r.token})
+		m.send(p.ID, holdRelease{m.header(), r.token})
 	}
 	m.note("the join is postponed: %s", why)
 }
@@ -272,11 +272,11 @@ func (m *Machine) onEntered(count uint64) {
 	g.entered = max(g.entered, count)
 	if h != nil {
 		h.knows = true
-		m.send(h.by, growCount{m.head(), h.token, g.entered})
+		m.send(h.by, boundaryCount{m.header(), h.token, g.entered})
 	}
 }
 
-func (m *Machine) onGrowAsk(from ID, x growAsk) {
+func (m *Machine) onGrowAsk(from ID, x holdRequest) {
 	g := &m.growth
 	if m.promised != (Ballot{}) {
 		return // an ordinary change is on
@@ -285,13 +285,13 @@ func (m *Machine) onGrowAsk(from ID, x growAsk) {
 		g.hold = &hold{by: from, token: x.Token, in: x.In}
 		m.emit(Hold{0, x.In})
 	}
-	g.hold.heard = m.t
+	g.hold.heard = m.now
 	if g.hold.knows { // else it is told when the host answers
-		m.send(from, growCount{m.head(), x.Token, g.entered})
+		m.send(from, boundaryCount{m.header(), x.Token, g.entered})
 	}
 }
 
-func (m *Machine) onGrowCount(from ID, x growCount) {
+func (m *Machine) onGrowCount(from ID, x boundaryCount) {
 	r := m.growth.run
 	if r == nil || r.token != x.Token || m.att != nil {
 		return
@@ -310,21 +310,21 @@ func (m *Machine) onGrowCount(from ID, x growCount) {
 	if at != r.at {
 		r.at, r.ready, r.stands = at, Set{}, 0
 		for _, p := range m.view.Members {
-			m.send(p.ID, growAt{m.head(), r.token, at})
+			m.send(p.ID, holdAt{m.header(), r.token, at})
 		}
 	}
 }
 
-func (m *Machine) onGrowAt(from ID, x growAt) {
+func (m *Machine) onGrowAt(from ID, x holdAt) {
 	g := &m.growth
 	h := g.hold
 	if h == nil || h.by != from || h.token != x.Token {
 		if m.promised == (Ballot{}) {
-			m.send(from, growNo{m.head(), x.Token, nil})
+			m.send(from, holdRefused{m.header(), x.Token, nil})
 		}
 		return
 	}
-	h.heard = m.t
+	h.heard = m.now
 	if h.at != x.At {
 		h.at, h.ready = x.At, false
 		m.emit(Hold{x.At, h.in})
@@ -352,7 +352,7 @@ func (m *Machine) onQuiet(e Quiet) {
 func (m *Machine) checkReady() {
 	if h := m.growth.hold; h.at != 0 && h.quiet != nil && h.quiet.Count == h.at {
 		h.ready = true
-		m.send(h.by, growReady{m.head(), h.token, h.at})
+		m.send(h.by, holdReady{m.header(), h.token, h.at})
 	}
 }
 
@@ -363,13 +363,13 @@ func (m *Machine) standsIn(by ID, token, at uint64) bool {
 }
 
 // onGrowReady starts the ballot when all stand.
-func (m *Machine) onGrowReady(from ID, x growReady) {
+func (m *Machine) onGrowReady(from ID, x holdReady) {
 	r := m.growth.run
 	if r == nil || r.token != x.Token || r.at != x.At || m.att != nil {
 		return
 	}
 	if r.stands == 0 {
-		r.stands = m.t
+		r.stands = m.now
 	}
 	r.ready.Add(from.Slot)
 	if r.ready != m.slots() || m.promised != (Ballot{}) {
@@ -387,7 +387,7 @@ func (m *Machine) onGrowReady(from ID, x growReady) {
 }
 
 // onGrowNo gives the growth up: a member went on.
-func (m *Machine) onGrowNo(from ID, x growNo) {
+func (m *Machine) onGrowNo(from ID, x holdRefused) {
 	r := m.growth.run
 	if r == nil || r.token != x.Token {
 		return
@@ -408,7 +408,7 @@ func (m *Machine) onGrowNo(from ID, x growNo) {
 	}
 }
 
-func (m *Machine) onGrowOff(from ID, x growOff) {
+func (m *Machine) onGrowOff(from ID, x holdRelease) {
 	if h := m.growth.hold; h != nil && h.by == from && h.token == x.Token && m.promised == (Ballot{}) {
 		m.growth.hold = nil
 		m.emit(Release{})

@@ -14,7 +14,7 @@ func (m *Machine) onCommit(r Received, v Value) {
 		m.install(v)
 	case v.Epoch > m.view.Epoch+1 && m.member(r.From) != nil && v.Epoch > m.asked:
 		m.asked = v.Epoch
-		m.send(r.From, hello{m.head()})
+		m.send(r.From, catchUpRequest{m.header()})
 	}
 }
 
@@ -30,7 +30,7 @@ func (m *Machine) publish(v Value) {
 // install goes on to the next view.
 func (m *Machine) install(v Value) {
 	old := m.view
-	h := installed{value: v, members: v.members(old)}
+	h := viewChange{value: v, members: v.members(old)}
 	var lost, joined []Member
 	for _, p := range old.Members {
 		if findMember(h.members, p.ID) == nil {
@@ -60,7 +60,7 @@ func (m *Machine) install(v Value) {
 		if m.cfg.Witness && m.reachesNone(h.members) {
 			// It was not told, it found this at the witness, or one of its half did.
 			m.end(fmt.Sprintf("the witness gave its vote for epoch %d to ranks %v, which cannot be reached: join them again once they can (%s)",
-				v.Epoch, slotsOf(h.members).Slots(), v.Why))
+				v.Epoch, ranksOf(h.members).Slots(), v.Why))
 			return
 		}
 		m.evicted(v.Epoch, v.Why)
@@ -119,7 +119,7 @@ func (v *Value) members(old View) []Member {
 }
 
 // applyCuts brings the groups to a new view, and returns those of closed that go on where they stood.
-func (m *Machine) applyCuts(v Value, h installed, closed []uint64) (reopen []uint64) {
+func (m *Machine) applyCuts(v Value, h viewChange, closed []uint64) (reopen []uint64) {
 	now := m.slots()
 	cut := func(id uint64) *Cut {
 		for i := range v.Cuts {
@@ -146,7 +146,7 @@ func (m *Machine) applyCuts(v Value, h installed, closed []uint64) (reopen []uin
 			}
 			m.orphan = slices.DeleteFunc(m.orphan, func(id uint64) bool { return id == g.ID })
 			if g.Failed != "" {
-				m.fails = slices.DeleteFunc(m.fails, func(f failing) bool { return f.Group == g.ID })
+				m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return f.Group == g.ID })
 			}
 		case g.Failed != "":
 			g.Active = g.present().And(now)
@@ -203,7 +203,7 @@ func (m *Machine) newEpoch() {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again
 	}
-	m.fails = slices.DeleteFunc(m.fails, func(f failing) bool { return m.group(f.Group) == nil })
+	m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return m.group(f.Group) == nil })
 	gone := func(id ID) bool {
 		// One of a later view than ours may be told of before we learn that view.
 		return m.member(id) == nil && id.Slot < len(m.view.Incs) && id.Inc <= m.view.Incs[id.Slot]
@@ -236,12 +236,12 @@ func (m *Machine) welcomes(p Member, stay Set) bool {
 }
 
 // welcome tells a newcomer all that it needs to start.
-func (m *Machine) welcome(p Member, h installed) {
+func (m *Machine) welcome(p Member, h viewChange) {
 	w := Welcome{Self: p.ID, At: h.value.At, Attach: h.attach, Gained: h.gained, Change: h.value}
 	w.View = View{Epoch: h.value.Epoch, Size: h.value.Size, Capacity: m.view.Capacity, Members: h.members}
 	// Of the view in which it enters, not of a later one: it learns what came after like any other member.
 	w.View.Incs = incsAt(m.view.Incs, m.hist, h.value.Epoch)
-	now := slotsOf(h.members)
+	now := ranksOf(h.members)
 	for _, c := range h.value.Cuts {
 		if c.Slots.Has(p.Slot) && c.Fail == "" {
 			w.Groups = append(w.Groups, Group{ID: c.Group, Slots: c.Slots, Absent: c.Absent, Active: c.Slots.Minus(c.Absent).And(now),
@@ -252,7 +252,7 @@ func (m *Machine) welcome(p Member, h installed) {
 }
 
 // incsAt takes back what later growths numbered.
-func incsAt(incs []uint32, hist []installed, epoch uint64) []uint32 {
+func incsAt(incs []uint32, hist []viewChange, epoch uint64) []uint32 {
 	incs = slices.Clone(incs)
 	for i := len(hist) - 1; i >= 0 && hist[i].value.Epoch > epoch; i-- {
 		for s := hist[i].gained.Next(0); s >= 0; s = hist[i].gained.Next(s + 1) {
@@ -290,7 +290,7 @@ func (m *Machine) onCreated(e Created) {
 		}
 		orphan = false
 		g.Absent = h.value.Cuts[i].Absent
-		g.Version, g.Cut, g.Active = h.value.Epoch, h.value.Cuts[i].Seq, g.present().And(slotsOf(h.members))
+		g.Version, g.Cut, g.Active = h.value.Epoch, h.value.Cuts[i].Seq, g.present().And(ranksOf(h.members))
 		if g.Failed == "" {
 			g.Failed = h.value.Cuts[i].Fail
 		}
@@ -308,7 +308,7 @@ func (m *Machine) onCreated(e Created) {
 }
 
 // whyOf makes the sentence that goes with a change.
-func whyOf(drop []suspicion, fails []failing, joiners []Member) string {
+func describeChange(drop []suspicion, fails []cutRequest, joiners []Member) string {
 	var s []string
 	for _, d := range drop {
 		if len(s) == 8 && len(drop) > 9 {
@@ -321,7 +321,7 @@ func whyOf(drop []suspicion, fails []failing, joiners []Member) string {
 		if f.Why != "" {
 			s = append(s, fmt.Sprintf("group %x failed: %s", f.Group, f.Why))
 		} else if !none(f.Departing) {
-			s = append(s, departure(f.Group, f.Departing))
+			s = append(s, describeDeparture(f.Group, f.Departing))
 		}
 	}
 	for _, j := range joiners {

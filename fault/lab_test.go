@@ -287,7 +287,7 @@ func TestDeadlock(t *testing.T) {
 	l.goOn()
 }
 
-func TestGrowth(t *testing.T) {
+func TestAdmission(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1}, SetOf(1, 2))
 	l.kill(1)
 	l.run(30 * ms)
@@ -310,7 +310,7 @@ func TestGrowth(t *testing.T) {
 	l.goOn()
 }
 
-func TestGrowthWithALossMeanwhile(t *testing.T) {
+func TestLossDuringAdmission(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1, 1})
 	l.w.before = func(p *proc, e Effect) bool { // as it is about to stand still
 		h, ok := e.(Hold)
@@ -432,7 +432,7 @@ func TestStaleMemberIsEvicted(t *testing.T) {
 	l.goOn()
 }
 
-func TestDeaf(t *testing.T) { // a link that is broken in one direction
+func TestARankThatReceivesNothing(t *testing.T) { // a link that is broken in one direction
 	for _, c := range []struct {
 		from, to int
 		stay     string
@@ -448,7 +448,7 @@ func TestDeaf(t *testing.T) { // a link that is broken in one direction
 	}
 }
 
-func TestStepsBackForNobody(t *testing.T) { // a broken link, and then both who could decide about it are gone
+func TestStandingDownWithoutASuccessor(t *testing.T) { // a broken link, and then both who could decide about it are gone
 	l := newLab(t, []int{0, 1, 0})
 	l.w.cut(func(p, q *proc) bool { return p.id.Slot+q.id.Slot == 3 }, 10*time.Second)
 	l.run(simHL + 8*ms)

@@ -13,7 +13,7 @@ const (
 )
 
 // installed is a past change of the view.
-type installed struct {
+type viewChange struct {
 	value   Value
 	members []Member // of the view that it made
 	lost    Set
@@ -33,7 +33,7 @@ type Machine struct {
 	index  [MaxSlots]uint16 // by slot: the place in view.Members, from 1
 	over   bool             // evicted, left or without a quorum: nothing happens any more
 	first  uint64
-	hist   []installed
+	hist   []viewChange
 	waits  []Received    // of newer epochs
 	asked  uint64        // the newest epoch that we asked others about
 	caught map[ID]uint64 // up to which epoch a member was told, in this epoch
@@ -44,7 +44,7 @@ type Machine struct {
 	// Time. t counts only what passed while this process ran: a step that comes much later than the Timer asked for
 	// was late because we were stopped, and must not make others look dead.
 	last  Time
-	t     Time
+	now   Time
 	timer Time
 	out   []Effect
 	loop  []Msg // to this process itself
@@ -56,7 +56,7 @@ type Machine struct {
 	stalled  []ID // silent members whose heartbeats arrive, but no data
 	leaving  bool
 	abort    string // why this rank asks to be dropped
-	fails    []failing
+	fails    []cutRequest
 	late     []suspicion // of this epoch
 	slow     []suspicion // of this epoch
 	told     []report    // of others, by slot; of this epoch
@@ -122,7 +122,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		cfg.QuorumTimeout = cfg.HeartbeatLimit * 3 / 8
 	}
 	m := &Machine{
-		cfg: cfg, self: cfg.Self, first: cfg.View.Epoch, last: now, t: 1,
+		cfg: cfg, self: cfg.Self, first: cfg.View.Epoch, last: now, now: 1,
 		unanswered: map[int]Time{}, carried: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
 	}
 	m.view = cloneView(cfg.View)
@@ -131,7 +131,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.view.Size = max(m.view.Size, len(m.view.Incs))
 	if cfg.Change.Epoch == cfg.View.Epoch && cfg.Change.Epoch > 0 {
 		m.first--
-		m.hist = append(m.hist, installed{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
+		m.hist = append(m.hist, viewChange{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
 	}
 	m.groups = slices.Clone(cfg.Groups)
 	for i := range m.groups {
@@ -163,7 +163,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.mine.From = m.self
 	m.maxNum = ballotBase(m.view.Epoch)
 	if m.view.Epoch > 1 {
-		m.broadcast(hello{m.head()}) // whoever is ahead tells us
+		m.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us
 	}
 	return m, m.finish()
 }
@@ -187,7 +187,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		return nil
 	}
 	if now > m.last {
-		m.t += min(now-m.last, m.gap())
+		m.now += min(now-m.last, m.gap())
 		m.last = now
 	}
 	switch e := ev.(type) {
@@ -211,7 +211,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.onCreated(e)
 	case Dropped:
 		m.groups = slices.DeleteFunc(m.groups, func(g Group) bool { return g.ID == e.Group && g.ID != 1 })
-		m.fails = slices.DeleteFunc(m.fails, func(f failing) bool { return f.Group == e.Group })
+		m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return f.Group == e.Group })
 		m.orphan = slices.DeleteFunc(m.orphan, func(g uint64) bool { return g == e.Group })
 	case Overdue:
 		m.onOverdue(e)
@@ -270,7 +270,7 @@ func (m *Machine) finish() []Effect {
 	m.out = append(rest, closes...)
 	at := Time(0)
 	if due := m.due(); due != 0 {
-		at = m.last + max(min(due-m.t, m.gap()), 1)
+		at = m.last + max(min(due-m.now, m.gap()), 1)
 	}
 	if at != m.timer {
 		m.timer = at
@@ -281,7 +281,7 @@ func (m *Machine) finish() []Effect {
 
 func (m *Machine) emit(e Effect)           { m.out = append(m.out, e) }
 func (m *Machine) note(f string, a ...any) { m.emit(Note{fmt.Sprintf(f, a...)}) }
-func (m *Machine) head() head              { return head{m.view.Epoch} }
+func (m *Machine) header() header          { return header{m.view.Epoch} }
 
 // send delivers to a member; what is for this process waits until the step has done the rest.
 func (m *Machine) send(to ID, x Msg) {
@@ -319,7 +319,7 @@ func (m *Machine) at(slot int) *Member {
 
 // find is called for each new view, in which members are looked up for each message.
 func (m *Machine) find() {
-	m.all, m.hosts = slotsOf(m.view.Members), hostsOf(m.view.Members)
+	m.all, m.hosts = ranksOf(m.view.Members), hostsOf(m.view.Members)
 	clear(m.index[:])
 	for i := range m.view.Members {
 		m.index[m.view.Members[i].Slot] = uint16(i) + 1
@@ -344,21 +344,21 @@ func (m *Machine) isDead(id ID) bool {
 func (m *Machine) isSilent(id ID) bool { return slices.Contains(m.silent, id) }
 
 func findMember(ms []Member, id ID) *Member {
-	if i, ok := place(ms, id.Slot); ok && ms[i].ID == id {
+	if i, ok := searchRank(ms, id.Slot); ok && ms[i].ID == id {
 		return &ms[i]
 	}
 	return nil
 }
 
 // place finds the member of a slot: they are by slot, and mostly there are no gaps.
-func place(ms []Member, slot int) (int, bool) {
+func searchRank(ms []Member, slot int) (int, bool) {
 	if slot >= 0 && slot < len(ms) && ms[slot].Slot == slot {
 		return slot, true
 	}
 	return slices.BinarySearchFunc(ms, slot, func(p Member, s int) int { return cmp.Compare(p.Slot, s) })
 }
 
-func slotsOf(ms []Member) (s Set) {
+func ranksOf(ms []Member) (s Set) {
 	for _, x := range ms {
 		s.Add(x.Slot)
 	}
@@ -405,7 +405,7 @@ func (m *Machine) receive(r Received) {
 	case commit:
 		m.onCommit(r, x.Value)
 		return
-	case noQuorum:
+	case gaveUp:
 		m.onNoQuorum(r.From, x)
 		return
 	}
@@ -419,7 +419,7 @@ func (m *Machine) receive(r Received) {
 	}
 	switch {
 	case e < m.view.Epoch:
-		_, asks := r.Msg.(hello)
+		_, asks := r.Msg.(catchUpRequest)
 		m.catchUp(r.From, e, asks)
 	case e > m.view.Epoch:
 		m.await(r, e)
@@ -430,7 +430,7 @@ func (m *Machine) receive(r Received) {
 
 // await keeps a message of a newer epoch, and asks for the view.
 func (m *Machine) await(r Received, e uint64) {
-	if b, ok := r.Msg.(behind); ok {
+	if b, ok := r.Msg.(evictionNotice); ok {
 		if b.At >= m.view.Epoch { // or it answers what we sent long ago
 			m.evicted(b.Epoch, b.Why)
 		}
@@ -440,11 +440,11 @@ func (m *Machine) await(r Received, e uint64) {
 		m.waits = append(m.waits, r)
 	}
 	if m.member(r.From) != nil {
-		m.send(r.From, hello{m.head()})
+		m.send(r.From, catchUpRequest{m.header()})
 	} else { // one that came in with the view that we have missed: it was told what made it
-		m.emit(Send{Nonce: r.Nonce, Msg: hello{m.head()}})
+		m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})
 		if e > m.asked && e > m.view.Epoch+1 {
-			m.broadcast(hello{m.head()})
+			m.broadcast(catchUpRequest{m.header()})
 		}
 	}
 	m.asked = max(m.asked, e)
@@ -457,7 +457,7 @@ func (m *Machine) catchUp(to ID, e uint64, again bool) {
 	}
 	m.caught[to] = m.view.Epoch
 	if len(m.hist) == 0 || m.hist[0].value.Epoch > e+1 {
-		m.send(to, behind{m.head(), e, fmt.Sprintf("rank %d is %d epochs behind, and the others no longer keep those views",
+		m.send(to, evictionNotice{m.header(), e, fmt.Sprintf("rank %d is %d epochs behind, and the others no longer keep those views",
 			to.Slot, m.view.Epoch-e)})
 		return
 	}
@@ -477,7 +477,7 @@ func (m *Machine) dispatch(from ID, x Msg) {
 		return // to ourselves, before a change
 	}
 	switch x := x.(type) {
-	case hello, behind:
+	case catchUpRequest, evictionNotice:
 	case prepare:
 		m.onPrepare(from, x)
 	case promise:
@@ -488,36 +488,36 @@ func (m *Machine) dispatch(from ID, x Msg) {
 		m.onAccept(from, x)
 	case accepted:
 		m.onAccepted(from, x)
-	case patience:
+	case keepAlive:
 		if x.Ballot == m.promised {
 			m.resetTake()
 			if m.cfg.Witness && exactlyHalf(m.view, m.reachable()) {
 				m.takeAt += m.cfg.WitnessLimit / 4 // he waits for the witness, and another would wait anew
 			}
 		}
-	case suspect:
+	case reportBatch:
 		m.hearReports(x.Reports)
-	case ask:
+	case livenessQuery:
 		m.onAsk(from, x)
-	case vouch:
+	case livenessReply:
 		m.onVouch(from, x)
-	case askStatus:
+	case waitQuery:
 		m.onAskStatus(from, x)
-	case status:
+	case waitReply:
 		m.onStatus(from, x)
-	case joinFwd:
+	case forwardedJoin:
 		m.onJoin(x.Member, x.Epoch)
-	case growAsk:
+	case holdRequest:
 		m.onGrowAsk(from, x)
-	case growCount:
+	case boundaryCount:
 		m.onGrowCount(from, x)
-	case growAt:
+	case holdAt:
 		m.onGrowAt(from, x)
-	case growReady:
+	case holdReady:
 		m.onGrowReady(from, x)
-	case growNo:
+	case holdRefused:
 		m.onGrowNo(from, x)
-	case growOff:
+	case holdRelease:
 		m.onGrowOff(from, x)
 	}
 }

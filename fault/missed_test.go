@@ -10,7 +10,7 @@ import (
 
 // Rank 0 dies; ranks 1 and 2 have installed the view without it when they die too, rank 3 has heard nothing of it. The
 // votes of the dead for that view are overwritten by those for the next one, but their records tell what was decided.
-func TestTheDeadTellWhatWasDecided(t *testing.T) {
+func TestCatchUpFromADeadRanksRecord(t *testing.T) {
 	var ms []Member
 	for s := range 4 {
 		ms = append(ms, Member{ID: ID{s, 1}, Nonce: Nonce{byte(s + 1)}, Host: 7})

@@ -3,9 +3,9 @@ package fault
 // The messages between machines. Each carries the epoch of its sender's view; what is of an older epoch is answered with
 // the commits that its sender missed, what is of a newer one is held until the view is learned.
 
-type head struct{ Epoch uint64 }
+type header struct{ Epoch uint64 }
 
-func (h head) epoch() uint64 { return h.Epoch }
+func (h header) epoch() uint64 { return h.Epoch }
 
 // suspicion is evidence that a member should be dropped.
 type suspicion struct {
@@ -17,7 +17,7 @@ type suspicion struct {
 
 // failing asks for a cut of a group although the world loses nobody: it fails for good, or (Why empty) members depart from it, or
 // it missed the cut that it should have had, because no member that promised knew it.
-type failing struct {
+type cutRequest struct {
 	Group     uint64
 	Why       string
 	Departing Set
@@ -30,11 +30,11 @@ type report struct {
 	Silent   Set
 	Stalled  Set // those of Silent whose heartbeats arrive, but no data
 	Suspects []suspicion
-	Fails    []failing
+	Fails    []cutRequest
 }
 
 // held is the state of a closed group, with its slots, for a coordinator that does not know it.
-type held struct {
+type groupProgress struct {
 	GroupDone
 	Slots  Set
 	Absent Set
@@ -42,16 +42,16 @@ type held struct {
 }
 
 type (
-	hello struct{ head } // "I am in this view": answered by whoever knows a later one
+	catchUpRequest struct{ header } // "I am in this view": answered by whoever knows a later one
 
-	behind struct { // the answer to who is too far behind to be told
-		head
+	evictionNotice struct { // the answer to who is too far behind to be told
+		header
 		At  uint64 // the epoch that it was in when it sent what this answers
 		Why string
 	}
 
 	prepare struct {
-		head
+		header
 		Ballot   Ballot
 		Suspects []suspicion
 		Groups   []uint64 // to close besides those that have a suspect as member
@@ -61,64 +61,64 @@ type (
 	}
 
 	promise struct {
-		head
+		header
 		Ballot   Ballot
 		Accepted Ballot // the highest of all records on its host
 		Value    Value  // if Accepted is not zero
-		Groups   []held
+		Groups   []groupProgress
 		Dead     []ID // members of its host that it votes for
 		Gone     []ID // members of its host that are dead, voted for or not
 		Reports  []report
 	}
 
 	nack struct {
-		head
+		header
 		Ballot   Ballot // refused
 		Promised Ballot
 	}
 
 	accept struct {
-		head
+		header
 		Ballot Ballot
 		Value  Value
 	}
 
 	accepted struct {
-		head
+		header
 		Ballot Ballot
 		Dead   []ID // members of its host that it votes for
 	}
 
-	patience struct { // the coordinator works, it only waits
-		head
+	keepAlive struct { // the coordinator works, it only waits
+		header
 		Ballot Ballot
 	}
 
 	commit struct{ Value Value }
 
-	suspect struct {
-		head
+	reportBatch struct {
+		header
 		Reports []report
 	}
 
-	ask struct { // does this member live? Its host knows; others ask it, and pass its answer on
-		head
+	livenessQuery struct { // does this member live? Its host knows; others ask it, and pass its answer on
+		header
 		ID ID
 	}
 
-	vouch struct {
-		head
+	livenessReply struct {
+		header
 		ID   ID
 		Dead bool
 	}
 
-	askStatus struct {
-		head
+	waitQuery struct {
+		header
 		Token, Group, Seq uint64
 	}
 
-	status struct {
-		head
+	waitReply struct {
+		header
 		Token, Group, Seq  uint64 // as asked
 		Arrived, Owes      uint64 // in that group (see Waiting)
 		WaitGroup, WaitSeq uint64
@@ -129,45 +129,45 @@ type (
 		Waited             Time // see Waiting
 	}
 
-	joinFwd struct { // a Join, passed on to the coordinator
-		head
+	forwardedJoin struct { // a Join, passed on to the coordinator
+		header
 		Member Member
 	}
 
-	growAsk struct {
-		head
+	holdRequest struct {
+		header
 		Token uint64
 		In    Set // where the newcomers want to enter
 	}
 
-	growCount struct {
-		head
+	boundaryCount struct {
+		header
 		Token, Count uint64
 	}
 
-	growAt struct {
-		head
+	holdAt struct {
+		header
 		Token, At uint64
 	}
 
-	growReady struct {
-		head
+	holdReady struct {
+		header
 		Token, At uint64
 	}
 
-	growNo struct { // a member does not stand in that Boundary any more, or knows joiners that were dropped
-		head
+	holdRefused struct { // a member does not stand in that Boundary any more, or knows joiners that were dropped
+		header
 		Token uint64
 		Gone  []Nonce
 	}
 
-	growOff struct { // the coordinator gives up, for now
-		head
+	holdRelease struct { // the coordinator gives up, for now
+		header
 		Token uint64
 	}
 
-	noQuorum struct { // the machine of who sends this is over: it votes no more
-		head
+	gaveUp struct { // the machine of who sends this is over: it votes no more
+		header
 		Why string
 	}
 )
@@ -192,7 +192,7 @@ type Welcome struct {
 
 // Disowned is what a member says by refusing a link to a process that it has dropped since epoch: who was leaving has left.
 func Disowned(by ID, epoch uint64, why string) Received {
-	return Received{From: by, Msg: behind{head{epoch + 1}, epoch, why}}
+	return Received{From: by, Msg: evictionNotice{header{epoch + 1}, epoch, why}}
 }
 
 // Refused tells a joiner that it cannot become a member, and why.
@@ -211,32 +211,32 @@ func Accused(m Msg) (ids []ID) {
 	return ids
 }
 
-func (hello) msg()     {}
-func (behind) msg()    {}
-func (prepare) msg()   {}
-func (promise) msg()   {}
-func (nack) msg()      {}
-func (accept) msg()    {}
-func (accepted) msg()  {}
-func (patience) msg()  {}
-func (commit) msg()    {}
-func (suspect) msg()   {}
-func (ask) msg()       {}
-func (vouch) msg()     {}
-func (askStatus) msg() {}
-func (status) msg()    {}
-func (joinFwd) msg()   {}
-func (growAsk) msg()   {}
-func (growCount) msg() {}
-func (growAt) msg()    {}
-func (growReady) msg() {}
-func (growNo) msg()    {}
-func (growOff) msg()   {}
-func (noQuorum) msg()  {}
-func (Join) msg()      {}
-func (Welcome) msg()   {}
-func (Refused) msg()   {}
-func (Stale) msg()     {}
+func (catchUpRequest) msg() {}
+func (evictionNotice) msg() {}
+func (prepare) msg()        {}
+func (promise) msg()        {}
+func (nack) msg()           {}
+func (accept) msg()         {}
+func (accepted) msg()       {}
+func (keepAlive) msg()      {}
+func (commit) msg()         {}
+func (reportBatch) msg()    {}
+func (livenessQuery) msg()  {}
+func (livenessReply) msg()  {}
+func (waitQuery) msg()      {}
+func (waitReply) msg()      {}
+func (forwardedJoin) msg()  {}
+func (holdRequest) msg()    {}
+func (boundaryCount) msg()  {}
+func (holdAt) msg()         {}
+func (holdReady) msg()      {}
+func (holdRefused) msg()    {}
+func (holdRelease) msg()    {}
+func (gaveUp) msg()         {}
+func (Join) msg()           {}
+func (Welcome) msg()        {}
+func (Refused) msg()        {}
+func (Stale) msg()          {}
 
 func (Received) event()  {}
 func (Died) event()      {}

@@ -66,7 +66,7 @@ func TestQuorumsMeet(t *testing.T) {
 	}
 }
 
-func TestUnlink(t *testing.T) {
+func TestDisconnected(t *testing.T) {
 	for name, c := range map[string]struct {
 		members Set
 		silent  map[int]Set
@@ -84,7 +84,7 @@ func TestUnlink(t *testing.T) {
 			map[int]Set{1: SetOf(2, 3), 2: SetOf(1, 3), 3: SetOf(1, 2)}, []int{3, 2}},
 		"one that is out already": {SetOf(0, 2), map[int]Set{0: SetOf(1), 1: SetOf(0)}, nil},
 	} {
-		if got := unlink(c.members, c.silent); !slices.Equal(got, c.want) {
+		if got := disconnected(c.members, c.silent); !slices.Equal(got, c.want) {
 			t.Errorf("%s: %v, want %v", name, got, c.want)
 		}
 	}
@@ -102,7 +102,7 @@ func TestUnlink(t *testing.T) {
 			silent[i] = s
 		}
 		rest := all
-		for _, s := range unlink(all, silent) {
+		for _, s := range disconnected(all, silent) {
 			rest.Del(s)
 		}
 		for _, a := range rest.Slots() {
@@ -116,12 +116,12 @@ func TestUnlink(t *testing.T) {
 	}
 }
 
-func says(slot int, gone []ID, groups ...held) vote {
-	return vote{ID{slot, 1}, promise{Groups: groups, Gone: gone}}
+func says(slot int, gone []ID, groups ...groupProgress) receivedPromise {
+	return receivedPromise{ID{slot, 1}, promise{Groups: groups, Gone: gone}}
 }
 
-func state(id uint64, slots Set, done ...Done) held {
-	return held{GroupDone{Group: id, Done: done}, slots, Set{}, uint32(id)}
+func state(id uint64, slots Set, done ...Done) groupProgress {
+	return groupProgress{GroupDone{Group: id, Done: done}, slots, Set{}, uint32(id)}
 }
 
 func TestPlan(t *testing.T) {
@@ -134,40 +134,40 @@ func TestPlan(t *testing.T) {
 		return d
 	}
 	for name, c := range map[string]struct {
-		votes   []vote
-		ch      change
+		votes   []receivedPromise
+		ch      intent
 		cuts    []Cut
 		missing Set
 	}{
 		"the cut is where the furthest survivor is": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 6})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 4})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 6})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 4})), says(4, nil, state(1, all, Done{4, 5}))},
+			intent{drop: drop(CauseDied, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
 		"what the dropped returned from does not bind": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLate, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
+			intent{drop: drop(CauseLate, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"what a leaver returned from does": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLeft, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 6})), says(3, nil, state(1, all, Done{3, 6})), says(4, nil, state(1, all, Done{4, 5}))},
+			intent{drop: drop(CauseLeft, 3)}, []Cut{{1, 6, "", all, Set{}}}, Set{}},
 		"no word of 4": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(4)},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5}))},
+			intent{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(4)},
 		"3 lives, and 2 does not know how far it is": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}))},
-			change{drop: drop(CauseSilent, 4)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(3)},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}))},
+			intent{drop: drop(CauseSilent, 4)}, []Cut{{1, 5, "", all, Set{}}}, SetOf(3)},
 		"a group that loses nobody has no cut": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}), state(7, g, Done{2, 1})), says(3, nil, state(1, all, Done{3, 5})), says(4, nil, state(7, g, Done{4, 1}))},
-			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5})), says(2, nil, state(1, all, Done{2, 5}), state(7, g, Done{2, 1})), says(3, nil, state(1, all, Done{3, 5})), says(4, nil, state(7, g, Done{4, 1}))},
+			intent{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"a promise that does not know the group yet is at its start": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 5}), state(7, g, Done{2, 0})), says(3, nil), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5})), says(2, nil, state(1, all, Done{2, 5}, Done{3, 5}), state(7, g, Done{2, 0})), says(3, nil), says(4, nil, state(1, all, Done{4, 5}))},
+			intent{drop: drop(CauseLate, 1)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 		"a failed group": {
-			[]vote{says(0, nil), says(1, nil), says(2, nil, state(7, g, Done{2, 3})), says(3, nil), says(4, nil, state(7, g, Done{4, 2}))},
-			change{fails: []failing{{7, "mismatch", Set{}}}}, []Cut{{7, 3, "mismatch", g, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil), says(1, nil), says(2, nil, state(7, g, Done{2, 3})), says(3, nil), says(4, nil, state(7, g, Done{4, 2}))},
+			intent{fails: []cutRequest{{7, "mismatch", Set{}}}}, []Cut{{7, 3, "mismatch", g, Set{}}}, Set{}},
 		"a word about another host does not count": {
-			[]vote{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5}, Done{4, 9})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5})), says(4, nil, state(1, all, Done{4, 5}))},
-			change{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
+			[]receivedPromise{says(0, nil, state(1, all, Done{0, 5}, Done{1, 5}, Done{4, 9})), says(2, []ID{{3, 1}}, state(1, all, Done{2, 5})), says(4, nil, state(1, all, Done{4, 5}))},
+			intent{drop: drop(CauseDied, 3)}, []Cut{{1, 5, "", all, Set{}}}, Set{}},
 	} {
-		val, missing := plan(v, c.votes, c.ch)
+		val, missing := planValue(v, c.votes, c.ch)
 		if !reflect.DeepEqual(val.Cuts, c.cuts) || missing != c.missing {
 			t.Errorf("%s: cuts %+v, missing %v\nwant %+v, %v", name, val.Cuts, missing.Slots(), c.cuts, c.missing.Slots())
 		}
@@ -179,7 +179,7 @@ func TestPlan(t *testing.T) {
 
 func said(slot int, g, seq uint64, arrived uint64, waits, wseq uint64, missing ...int) answer {
 	return answer{question: question{slot, wait{g, seq}}, known: true,
-		status: status{Arrived: arrived, WaitGroup: waits, WaitSeq: wseq, Missing: SetOf(missing...)}}
+		waitReply: waitReply{Arrived: arrived, WaitGroup: waits, WaitSeq: wseq, Missing: SetOf(missing...)}}
 }
 
 func TestJudgeWaits(t *testing.T) {
@@ -226,7 +226,7 @@ func TestRingIsFoundFast(t *testing.T) { // 600 ranks, each waits for all others
 	all := SetOf(upTo(600)...)
 	for i := range 600 {
 		g := uint64(i / 300)
-		a := answer{question: question{i, wait{1 - g + 10, 1}}, known: true, status: status{WaitGroup: g + 10, WaitSeq: 1, Missing: all}}
+		a := answer{question: question{i, wait{1 - g + 10, 1}}, known: true, waitReply: waitReply{WaitGroup: g + 10, WaitSeq: 1, Missing: all}}
 		if g == 1 {
 			a.WaitGroup, a.Missing = 12, SetOf(999)
 		}
@@ -299,13 +299,13 @@ func TestProxy(t *testing.T) {
 		"a vote of an earlier view is none": {fakeBoard{{1, 1}: {Epoch: 0, Promised: Ballot{9999, 1}}}, true, Ballot{}, true},
 	} {
 		m, _ := New(Config{Self: ID{0, 1}, View: testView(0, 0, 0, 1), Board: c.board}, ms)
-		m.Step(2*ms, Received{From: ID{3, 1}, Msg: prepare{head: head{1}, Ballot: ballot}})
+		m.Step(2*ms, Received{From: ID{3, 1}, Msg: prepare{header: header{1}, Ballot: ballot}})
 		es := m.Step(3*ms, Died{ID{1, 1}}) // the promise is sent again, for one more
 		p := find[promise](t, es)
 		if (len(p.Dead) == 1) != c.promises || p.Accepted != c.accepted || len(p.Gone) != 1 {
 			t.Errorf("%s: promise %+v", name, p)
 		}
-		a := find[accepted](t, m.Step(4*ms, Received{From: ID{3, 1}, Msg: accept{head{1}, ballot, value}}))
+		a := find[accepted](t, m.Step(4*ms, Received{From: ID{3, 1}, Msg: accept{header{1}, ballot, value}}))
 		if (len(a.Dead) == 1) != c.accepts {
 			t.Errorf("%s: accepted %+v", name, a)
 		}
@@ -315,13 +315,13 @@ func TestProxy(t *testing.T) {
 func TestAcceptorRefuses(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	b := Ballot{4099, 2}
-	m.Step(2*ms, Received{From: ID{2, 1}, Msg: prepare{head: head{1}, Ballot: b}})
+	m.Step(2*ms, Received{From: ID{2, 1}, Msg: prepare{header: header{1}, Ballot: b}})
 	low := Ballot{4098, 1}
-	if n := find[nack](t, m.Step(3*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{1}, Ballot: low}})); n.Promised != b {
+	if n := find[nack](t, m.Step(3*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: low}})); n.Promised != b {
 		t.Errorf("%+v", n)
 	}
-	find[nack](t, m.Step(3*ms, Received{From: ID{1, 1}, Msg: accept{head{1}, low, Value{Epoch: 2}}}))
-	for _, e := range m.Step(4*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{1}, Ballot: Ballot{5000, 2}}}) {
+	find[nack](t, m.Step(3*ms, Received{From: ID{1, 1}, Msg: accept{header{1}, low, Value{Epoch: 2}}}))
+	for _, e := range m.Step(4*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: Ballot{5000, 2}}}) {
 		if s, ok := e.(Send); ok {
 			t.Errorf("a ballot in another's name is answered: %+v", s)
 		}
@@ -359,7 +359,7 @@ func TestCreated(t *testing.T) {
 
 func TestCreatedAfterThePromise(t *testing.T) { // it is closed before anything is decided in it
 	m := testMachine(ID{0, 1}, 0, 1, 2)
-	es := m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{1}, Ballot: Ballot{4097, 1}, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseLate}}}})
+	es := m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: Ballot{4097, 1}, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseLate}}}})
 	c := es[slices.IndexFunc(es, func(e Effect) bool { _, ok := e.(Close); return ok })].(Close)
 	m.Step(2*ms, Closed{Ballot: c.Ballot})
 	for _, e := range m.Step(3*ms, Created{Group{ID: 7, Slots: SetOf(0, 2)}, 1}) {
@@ -373,7 +373,7 @@ func TestCreatedAfterThePromise(t *testing.T) { // it is closed before anything 
 // TestCreatedAfterANamedPromise: the change names the group alone, to cut it late, and none of its members.
 func TestCreatedAfterANamedPromise(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
-	m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{1}, Ballot: Ballot{4097, 1}, Groups: []uint64{7}}})
+	m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: Ballot{4097, 1}, Groups: []uint64{7}}})
 	m.Step(2*ms, Closed{Ballot: Ballot{4097, 1}})
 	for _, e := range m.Step(3*ms, Created{Group{ID: 7, Slots: SetOf(0, 2)}, 1}) {
 		if c, ok := e.(Close); ok && slices.Contains(c.Groups, 7) {
@@ -395,7 +395,7 @@ func TestOrphan(t *testing.T) { // a group that nobody who promised knew is cut 
 	}
 }
 
-func TestOwnPauseAgesNobody(t *testing.T) { // a process that was stopped does not find others dead
+func TestOwnPauseDoesNotCountAgainstOthers(t *testing.T) { // a process that was stopped does not find others dead
 	m := testMachine(ID{1, 1}, 0, 1, 2)
 	m.Step(2*ms, Silent{ID{0, 1}})
 	m.Step(2*ms, Silent{ID{2, 1}}) // alone, for two heartbeat limits: no quorum
@@ -422,23 +422,23 @@ func TestOwnPauseAgesNobody(t *testing.T) { // a process that was stopped does n
 func TestVouch(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 1)
 	es := m.Step(2*ms, Silent{ID{2, 1}})
-	if a := find[ask](t, es); a.ID != (ID{2, 1}) {
+	if a := find[livenessQuery](t, es); a.ID != (ID{2, 1}) {
 		t.Errorf("%+v", a)
 	}
-	m.Step(3*ms, Received{From: ID{1, 1}, Msg: vouch{head{1}, ID{2, 1}, false}})
+	m.Step(3*ms, Received{From: ID{1, 1}, Msg: livenessReply{header{1}, ID{2, 1}, false}})
 	if m.att != nil {
 		t.Error("one that is vouched for is suspected")
 	}
-	m.Step(4*ms, Received{From: ID{1, 1}, Msg: vouch{head{1}, ID{2, 1}, true}})
+	m.Step(4*ms, Received{From: ID{1, 1}, Msg: livenessReply{header{1}, ID{2, 1}, true}})
 	if m.att == nil || m.att.prep.Suspects[0].Kind != CauseDied {
 		t.Error("one that is dead by its host's word is not suspected")
 	}
 	b := testMachine(ID{1, 1}, 0, 1, 1)
-	if v := find[vouch](t, b.Step(2*ms, Received{From: ID{0, 1}, Msg: ask{head{1}, ID{2, 1}}})); v.Dead {
+	if v := find[livenessReply](t, b.Step(2*ms, Received{From: ID{0, 1}, Msg: livenessQuery{header{1}, ID{2, 1}}})); v.Dead {
 		t.Errorf("%+v", v)
 	}
 	b.Step(3*ms, Died{ID{2, 1}})
-	if v := find[vouch](t, b.Step(4*ms, Received{From: ID{0, 1}, Msg: ask{head{1}, ID{2, 1}}})); !v.Dead {
+	if v := find[livenessReply](t, b.Step(4*ms, Received{From: ID{0, 1}, Msg: livenessQuery{header{1}, ID{2, 1}}})); !v.Dead {
 		t.Errorf("%+v", v)
 	}
 }
@@ -448,14 +448,14 @@ func TestTooFarBehind(t *testing.T) {
 	for e := uint64(2); e < keepHistory+10; e++ {
 		m.Step(Time(e)*ms, Received{From: ID{1, 1}, Msg: commit{Value{Epoch: e, Size: 3, Stay: m.slots()}}})
 	}
-	b := find[behind](t, m.Step(time.Second, Received{From: ID{2, 1}, Msg: hello{head{3}}}))
+	b := find[evictionNotice](t, m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{3}}}))
 	old := testMachine(ID{2, 1}, 0, 1, 2)
 	es := old.Step(2*ms, Received{From: ID{0, 1}, Msg: b})
 	if _, ok := es[len(es)-1].(Evicted); !ok || !old.over {
 		t.Errorf("%+v", es)
 	}
 	var n int
-	for _, e := range m.Step(time.Second, Received{From: ID{2, 1}, Msg: hello{head{keepHistory + 5}}}) {
+	for _, e := range m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{keepHistory + 5}}}) {
 		if s, ok := e.(Send); ok && s.To == (ID{2, 1}) {
 			n++
 		}
@@ -472,10 +472,10 @@ func TestNewRefusesAStranger(t *testing.T) {
 	}
 }
 
-func TestLateIsInnocentOnceItArrives(t *testing.T) {
+func TestARankThatHasArrivedIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	m.late = []suspicion{{ID: ID{2, 1}, Kind: CauseLate, Group: 1, Seq: 5}}
-	m.att = &attempt{promises: []vote{{ID{2, 1}, promise{Groups: []held{{GroupDone: GroupDone{Group: 1, Issued: 4}}}}}}}
+	m.att = &attempt{promises: []receivedPromise{{ID{2, 1}, promise{Groups: []groupProgress{{GroupDone: GroupDone{Group: 1, Issued: 4}}}}}}}
 	if drop, _ := m.judge(); len(drop) != 1 {
 		t.Error("it has not arrived and goes free")
 	}
@@ -494,11 +494,11 @@ func TestLateIsInnocentOnceItArrives(t *testing.T) {
 	}
 }
 
-func TestWordAboutOneThatHasNotStarted(t *testing.T) { // its host-mate knows what it was welcomed with
+func TestProgressOfAJoinerThatHasNotStarted(t *testing.T) { // its host-mate knows what it was welcomed with
 	v := testView(0, 0, 1)
 	m, _ := New(Config{Self: ID{0, 1}, View: v, Groups: []Group{{ID: 1, Version: 1, Cut: 16}}}, ms)
 	b := Ballot{4097, 2}
-	m.Step(2*ms, Received{From: ID{2, 1}, Msg: prepare{head: head{1}, Ballot: b, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseLeft}}}})
+	m.Step(2*ms, Received{From: ID{2, 1}, Msg: prepare{header: header{1}, Ballot: b, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseLeft}}}})
 	p := find[promise](t, m.Step(2*ms, Closed{b, []GroupDone{{1, []Done{{0, 18}, {1, 0}}, 18, 0}}}))
 	if d := p.Groups[0].Done; d[0].Seq != 18 || d[1].Seq != 16 {
 		t.Errorf("%+v", d)

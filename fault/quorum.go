@@ -33,13 +33,13 @@ func (m *Machine) AwaitedVoters() Set {
 }
 
 // inGrace reports whether silence is currently no reason for an eviction.
-func (m *Machine) inGrace() bool { return m.t < m.quorum.grace }
+func (m *Machine) inGrace() bool { return m.now < m.quorum.grace }
 
 // startGrace begins the grace period anew. It covers hosts that return one heartbeat limit apart, and the time for ARP and TCP to
 // connect them again, which does not shrink with that limit.
 func (m *Machine) startGrace() {
 	limit := m.cfg.HeartbeatLimit
-	m.quorum.grace = m.t + min(limit+max(2*limit, 2*time.Second), m.cfg.QuorumTimeout)
+	m.quorum.grace = m.now + min(limit+max(2*limit, 2*time.Second), m.cfg.QuorumTimeout)
 	m.slow = nil
 }
 
@@ -75,13 +75,13 @@ func (m *Machine) sinceWhen(holds bool, since Time) Time {
 	case !holds:
 		return 0
 	case since == 0:
-		return m.t
+		return m.now
 	}
 	return since
 }
 
 // lasted reports whether a condition that began at since (0: never) has held for d.
-func (m *Machine) lasted(since, d Time) bool { return since != 0 && m.t-since >= d }
+func (m *Machine) lasted(since, d Time) bool { return since != 0 && m.now-since >= d }
 
 // expired reports whether a wait that began at since has reached QuorumTimeout, or the timeout of an operation.
 func (m *Machine) expired(since Time) bool {
@@ -142,7 +142,7 @@ func (m *Machine) watchQuorum() {
 func (m *Machine) quorumDue() Time {
 	q := &m.quorum
 	for _, at := range []Time{q.cutOff + m.leastWait(), q.short + m.cfg.QuorumTimeout} {
-		if q.cutOff != 0 && at > m.t {
+		if q.cutOff != 0 && at > m.now {
 			return min(at, q.grace)
 		}
 	}
@@ -171,7 +171,7 @@ func (m *Machine) noQuorum(can Set, advice string) {
 	why := clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
 		len(gone), len(m.view.Members), m.view.Epoch, strings.Join(gone, ", "), advice))
 	if !m.leaving {
-		m.broadcast(noQuorum{m.head(), why})
+		m.broadcast(gaveUp{m.header(), why})
 	}
 	m.end(why)
 }
@@ -187,13 +187,13 @@ func (m *Machine) end(why string) {
 }
 
 // onNoQuorum notes that a member has given up. A half whose coordinator got no vote from the witness in time ends with it.
-func (m *Machine) onNoQuorum(from ID, x noQuorum) {
+func (m *Machine) onNoQuorum(from ID, x gaveUp) {
 	if m.member(from) == nil || from == m.self || m.hasEnded(from) {
 		return
 	}
 	q := &m.quorum
 	q.ended = append(q.ended, suspicion{ID: from, Kind: CauseLink, Why: fmt.Sprintf("rank %d gave up waiting for a quorum", from.Slot)})
-	waited := m.t - m.sinceWhen(true, q.short)
+	waited := m.now - m.sinceWhen(true, q.short)
 	if m.cfg.Witness && x.Epoch == m.view.Epoch && !m.mayDecide(m.reachable()) && waited+m.cfg.HeartbeatLimit >= m.cfg.QuorumTimeout {
 		m.end(x.Why)
 	}

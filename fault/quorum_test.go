@@ -137,7 +137,7 @@ func TestTheWaitForAQuorumEnds(t *testing.T) {
 	})
 	for name, last := range map[string]Event{
 		"when the others are dead":      Died{ID{2, 1}},
-		"when the others have given up": Received{From: ID{2, 1}, Msg: noQuorum{head{1}, "why"}},
+		"when the others have given up": Received{From: ID{2, 1}, Msg: gaveUp{header{1}, "why"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newLone(3)

@@ -22,17 +22,17 @@ func (m *Machine) probe(id ID) {
 		m.probes = slices.DeleteFunc(m.probes, func(p probe) bool { return p.of == id })
 		return
 	case i < 0:
-		m.probes = append(m.probes, probe{of: id, again: m.t + m.cfg.HeartbeatLimit/4})
+		m.probes = append(m.probes, probe{of: id, again: m.now + m.cfg.HeartbeatLimit/4})
 		return
-	case m.t < m.probes[i].again:
+	case m.now < m.probes[i].again:
 		return
 	}
-	m.probes[i].again = m.t + m.cfg.HeartbeatLimit/4
-	m.send(q.ID, ask{m.head(), id})
+	m.probes[i].again = m.now + m.cfg.HeartbeatLimit/4
+	m.send(q.ID, livenessQuery{m.header(), id})
 }
 
 // passOn gives the answer of a member to those who asked it through us.
-func (m *Machine) passOn(x vouch) {
+func (m *Machine) passOn(x livenessReply) {
 	m.relays = slices.DeleteFunc(m.relays, func(v vouching) bool {
 		if v.about == x.ID {
 			m.send(v.by, x)
@@ -48,22 +48,22 @@ func (m *Machine) answered(id ID) {
 		return
 	}
 	p := &m.probes[i]
-	if p.since == 0 || m.t-p.last > m.cfg.HeartbeatLimit {
-		p.since = m.t
+	if p.since == 0 || m.now-p.last > m.cfg.HeartbeatLimit {
+		p.since = m.now
 	}
-	p.last = m.t
+	p.last = m.now
 }
 
 // answers says that a member that we do not hear lives.
 func (m *Machine) answers(p probe) bool {
-	return p.since != 0 && p.last-p.since >= m.cfg.HeartbeatLimit/4 && m.t-p.last <= m.cfg.HeartbeatLimit
+	return p.since != 0 && p.last-p.since >= m.cfg.HeartbeatLimit/4 && m.now-p.last <= m.cfg.HeartbeatLimit
 }
 
 // unlink returns whom to drop so that the rest is mutually connected, in the order in which they are dropped. silent
 // gives, for a member that has reported, whom it does not hear. A link is broken when both of its ends say so: one that
 // merely does not answer is not judged here. Of those with a broken link the one with the fewest working links goes (the
 // highest slot on a tie); for this count one end's word is enough.
-func unlink(members Set, silent map[int]Set) (drop []int) {
+func disconnected(members Set, silent map[int]Set) (drop []int) {
 	mute := func(a, b int) bool { s, ok := silent[a]; return ok && s.Has(b) }
 	any := false
 	for a, s := range silent {

@@ -87,10 +87,10 @@ type player struct {
 func (p *player) entry(b []byte) {
 	c := &codec{b: b, dec: true}
 	c.time(&p.now)
-	ev := c.get(events, "event")
+	ev := c.get(eventTypes, "event")
 	p.ev = ev
 	_, p.full = ev.(tapeEnd)
-	first, isFirst := ev.(started)
+	first, isFirst := ev.(tapeStart)
 	if c.err == nil && !p.full && isFirst != (p.m == nil) {
 		c.fail(errors.New("fault: a machine begins once, and first"))
 	}
@@ -98,7 +98,7 @@ func (p *player) entry(b []byte) {
 		return
 	}
 	if p.say != nil {
-		p.say(fmt.Sprintf("at %v: %s", p.now.Round(time.Microsecond), words(ev)), detail(ev))
+		p.say(fmt.Sprintf("at %v: %s", p.now.Round(time.Microsecond), describe(ev)), detail(ev))
 	}
 	p.calls = nil
 	for len(c.b) > 0 && c.more() {
@@ -106,7 +106,7 @@ func (p *player) entry(b []byte) {
 		c.call(&x)
 		p.calls = append(p.calls, x)
 		if p.say != nil {
-			p.say("    "+x.words(), x.String())
+			p.say("    "+x.describe(), x.String())
 		}
 	}
 	if p.err = c.err; p.err != nil {
@@ -150,7 +150,7 @@ func (p *player) sayEffects(es []Effect) {
 			continue
 		}
 		if !ok || s.To.Inc == 0 {
-			p.say("    "+words(es[i]), detail(es[i]))
+			p.say("    "+describe(es[i]), detail(es[i]))
 			continue
 		}
 		to, what := SetOf(s.To.Slot), detail(s.Msg)
@@ -161,12 +161,12 @@ func (p *player) sayEffects(es []Effect) {
 			}
 			to.Add(next.To.Slot)
 		}
-		p.say(fmt.Sprintf("    tells %s: %s", ranks(to), message(s.Msg)), "Send{"+what+"}")
+		p.say(fmt.Sprintf("    tells %s: %s", describeRanks(to), describeMsg(s.Msg)), "Send{"+what+"}")
 	}
 }
 
 // step gives the event to the machine, or makes it.
-func (p *player) step(now Time, ev any, first started) (es []Effect, panicked any) {
+func (p *player) step(now Time, ev any, first tapeStart) (es []Effect, panicked any) {
 	defer func() { panicked = recover() }()
 	if p.m != nil {
 		return p.m.Step(now, ev.(Event)), nil
@@ -225,7 +225,7 @@ func (x *boardCall) String() string {
 func parseEffects(b []byte) (es []Effect, err error) {
 	c := &codec{b: b, dec: true}
 	for len(b) > 0 && c.more() {
-		if e, ok := c.get(effects, "effect").(Effect); ok {
+		if e, ok := c.get(effectTypes, "effect").(Effect); ok {
 			es = append(es, e)
 		}
 	}
@@ -249,8 +249,8 @@ func difference(now, then []Effect, err error) string {
 	for i := range max(len(now), len(then)) {
 		var a, b codec
 		if i < len(now) && i < len(then) {
-			a.put(effects, now[i])
-			b.put(effects, then[i])
+			a.put(effectTypes, now[i])
+			b.put(effectTypes, then[i])
 			if bytes.Equal(a.b, b.b) {
 				continue
 			}

@@ -73,7 +73,7 @@ func fill(v reflect.Value) {
 		v.SetInt(int64(time.Second))
 	case reflect.Interface:
 		if v.Type() == reflect.TypeFor[Msg]() {
-			v.Set(reflect.ValueOf(hello{head{1}}))
+			v.Set(reflect.ValueOf(catchUpRequest{header{1}}))
 		}
 	default:
 		v.Set(reflect.ValueOf(1).Convert(v.Type()))
@@ -82,7 +82,7 @@ func fill(v reflect.Value) {
 
 // TestTapeHasAll: no field of an event, an effect or a message is forgotten by its codec.
 func TestTapeHasAll(t *testing.T) {
-	for _, of := range [][]shape{events, effects, shapes} {
+	for _, of := range [][]wireType{eventTypes, effectTypes, messageTypes} {
 		for _, s := range of {
 			x := reflect.New(reflect.TypeOf(s.decode(&codec{b: make([]byte, 1<<16), dec: true}))).Elem()
 			fill(x)
@@ -96,9 +96,9 @@ func TestTapeHasAll(t *testing.T) {
 	}
 }
 
-// TestWords: everything that can be on a tape has a sentence, and no Go in it.
-func TestWords(t *testing.T) {
-	for _, of := range [][]shape{events, effects, shapes} {
+// TestDescriptions: everything that can be on a tape has a sentence, and no Go in it.
+func TestDescriptions(t *testing.T) {
+	for _, of := range [][]wireType{eventTypes, effectTypes, messageTypes} {
 		for _, s := range of {
 			x := reflect.New(reflect.TypeOf(s.decode(&codec{b: make([]byte, 1<<16), dec: true}))).Elem()
 			for _, filled := range []bool{false, true} {
@@ -107,9 +107,9 @@ func TestWords(t *testing.T) {
 				}
 				text := ""
 				if m, ok := x.Interface().(Msg); ok {
-					text = message(m)
+					text = describeMsg(m)
 				} else {
-					text = words(x.Interface())
+					text = describe(x.Interface())
 				}
 				if text == "" || strings.ContainsAny(text, "{}%") {
 					t.Errorf("%T: %q", x.Interface(), text)
@@ -121,16 +121,16 @@ func TestWords(t *testing.T) {
 		x    any
 		want string
 	}{
-		{Received{From: ID{2, 1}, Msg: promise{head{1}, Ballot{ballotBase(1) + 1, 0}, Ballot{}, Value{}, nil, []ID{{3, 1}}, nil, nil}},
+		{Received{From: ID{2, 1}, Msg: promise{header{1}, Ballot{ballotBase(1) + 1, 0}, Ballot{}, Value{}, nil, []ID{{3, 1}}, nil, nil}},
 			"rank 2 says: promise for ballot 1 of rank 0, also for the dead rank 3"},
-		{Send{To: ID{1, 3}, Msg: prepare{head{4}, Ballot{ballotBase(4) + 2, 0}, []suspicion{{ID: ID{2, 1}, Why: "rank 2 died"}}, nil, 0, 0, nil}},
+		{Send{To: ID{1, 3}, Msg: prepare{header{4}, Ballot{ballotBase(4) + 2, 0}, []suspicion{{ID: ID{2, 1}, Why: "rank 2 died"}}, nil, 0, 0, nil}},
 			"tells rank 1 (incarnation 3): prepare ballot 2 of rank 0 to end epoch 4: rank 2 died"},
 		{Install{View: testView(0, 0), Lost: []Member{{ID: ID{2, 1}}}, Cuts: []Cut{{Group: 1, Seq: 17}}, Why: "rank 2 died"},
 			"begins epoch 1, with ranks 0-1; lost: rank 2; group 1 is cut after op 17 (rank 2 died)"},
 		{Overdue{Group: 1, Seq: 7, Missing: SetOf(2)}, "op 7 of group 1 timed out, and rank 2 has not arrived"},
 		{JoinAsk{Member: Member{ID: ID{Slot: -1}, Nonce: Nonce{0xab}}}, "newcomer ab000000 asks to join"},
 	} {
-		if got := words(c.x); got != c.want {
+		if got := describe(c.x); got != c.want {
 			t.Errorf("%q\nwant %q", got, c.want)
 		}
 	}
@@ -237,7 +237,7 @@ func TestTapeOfNoMachine(t *testing.T) {
 		var b []byte
 		tape := &Tape{Limit: tapeLimit, Write: func(x []byte) { b = append(b, x...) }}
 		tape.put([]byte(tapeMagic))
-		tape.begin(0, started{Config: Config{View: View{Members: []Member{{ID: ID{0, 1}}}}, BallotTimeout: d}})
+		tape.begin(0, tapeStart{Config: Config{View: View{Members: []Member{{ID: ID{0, 1}}}}, BallotTimeout: d}})
 		tape.end()
 		if r, err := Replay(b, nil); err == nil || r.Steps > 0 || !strings.Contains(err.Error(), "a limit of "+d.String()) {
 			t.Errorf("%+v, %v", r, err)

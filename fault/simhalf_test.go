@@ -77,7 +77,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 }
 
 func registerText(b []byte) string {
-	r, err := parseRegister(b)
+	r, err := parseWitnessRecord(b)
 	return fmt.Sprintf("epoch %d, promised %v, accepted %v %q %v", r.Epoch, r.Promised, r.Accepted, r.Value.Why, err)
 }
 
@@ -86,8 +86,8 @@ func (w *world) ascend(from, to []byte) {
 	if searching {
 		return // what is broken is seen by what comes of it
 	}
-	a, err := parseRegister(from)
-	b, err2 := parseRegister(to)
+	a, err := parseWitnessRecord(from)
+	b, err2 := parseWitnessRecord(to)
 	if err != nil || err2 != nil {
 		w.bad("the witness holds what cannot be read: %v, %v", err, err2)
 	}

@@ -49,10 +49,10 @@ func (t *Tape) New(cfg Config, now Time) (m *Machine, es []Effect) {
 		t.Limit = tapeLimit
 	}
 	t.put([]byte(tapeMagic))
-	t.begin(now, started{cfg, cfg.Board != nil})
+	t.begin(now, tapeStart{cfg, cfg.Board != nil})
 	defer t.end()
 	if cfg.Board != nil {
-		cfg.Board = taped{t, cfg.Board}
+		cfg.Board = tapedBoard{t, cfg.Board}
 	}
 	m, es = New(cfg, now)
 	t.effects(es)
@@ -74,7 +74,7 @@ func (t *Tape) Step(m *Machine, now Time, ev Event) []Effect {
 func (t *Tape) begin(now Time, ev any) {
 	t.c = codec{b: append(t.c.b[:0], make([]byte, entryHead)...)}
 	t.c.time(&now)
-	t.c.put(events, ev)
+	t.c.put(eventTypes, ev)
 }
 
 func (t *Tape) effects(es []Effect) {
@@ -102,17 +102,17 @@ func (t *Tape) put(b []byte) {
 }
 
 // taped is a Board whose calls are written down.
-type taped struct {
+type tapedBoard struct {
 	t *Tape
 	Board
 }
 
-func (b taped) Publish(r Record) {
+func (b tapedBoard) Publish(r Record) {
 	b.t.c.call(&boardCall{Record: r})
 	b.Board.Publish(r)
 }
 
-func (b taped) Read(id ID) (Record, bool) {
+func (b tapedBoard) Read(id ID) (Record, bool) {
 	r, ok := b.Board.Read(id)
 	b.t.c.call(&boardCall{Read: true, ID: id, OK: ok, Record: r})
 	return r, ok
@@ -149,7 +149,7 @@ func (c *codec) effects(es []Effect) {
 	c.last = nil
 	for _, e := range es {
 		c.b = append(c.b, 1)
-		c.put(effects, e)
+		c.put(effectTypes, e)
 	}
 	c.b = append(c.b, 0)
 }
@@ -164,7 +164,7 @@ func (c *codec) more() bool {
 const maxEntry = 1 << 30
 
 // started is the first entry.
-type started struct {
+type tapeStart struct {
 	Config
 	HasBoard bool
 }
@@ -174,16 +174,16 @@ type tapeEnd struct{}
 
 // events and effects are in the order of their type bytes, from 1. New ones go to the end.
 var (
-	events = []shape{
-		shapeOf[started](), shapeOf[tapeEnd](), shapeOf[Received](), shapeOf[Died](), shapeOf[Silent](), shapeOf[Heard](),
-		shapeOf[Closed](), shapeOf[Created](), shapeOf[Dropped](), shapeOf[Overdue](), shapeOf[Waiting](), shapeOf[Abort](),
-		shapeOf[Leave](), shapeOf[JoinAsk](), shapeOf[Entered](), shapeOf[Quiet](), shapeOf[Witnessed](), shapeOf[Tick](),
-		shapeOf[Carrying](), shapeOf[Depart](), shapeOf[Stalled](), shapeOf[Faint](),
+	eventTypes = []wireType{
+		wireTypeOf[tapeStart](), wireTypeOf[tapeEnd](), wireTypeOf[Received](), wireTypeOf[Died](), wireTypeOf[Silent](), wireTypeOf[Heard](),
+		wireTypeOf[Closed](), wireTypeOf[Created](), wireTypeOf[Dropped](), wireTypeOf[Overdue](), wireTypeOf[Waiting](), wireTypeOf[Abort](),
+		wireTypeOf[Leave](), wireTypeOf[JoinAsk](), wireTypeOf[Entered](), wireTypeOf[Quiet](), wireTypeOf[Witnessed](), wireTypeOf[Tick](),
+		wireTypeOf[Carrying](), wireTypeOf[Depart](), wireTypeOf[Stalled](), wireTypeOf[Faint](),
 	}
-	effects = []shape{
-		shapeOf[Send](), shapeOf[Close](), shapeOf[Reopen](), shapeOf[Install](), shapeOf[Timer](), shapeOf[AskWaiting](),
-		shapeOf[AskWitness](), shapeOf[Hold](), shapeOf[Release](), shapeOf[Evicted](), shapeOf[NoQuorum](), shapeOf[Left](),
-		shapeOf[Note](),
+	effectTypes = []wireType{
+		wireTypeOf[Send](), wireTypeOf[Close](), wireTypeOf[Reopen](), wireTypeOf[Install](), wireTypeOf[Timer](), wireTypeOf[AskWaiting](),
+		wireTypeOf[AskWitness](), wireTypeOf[Hold](), wireTypeOf[Release](), wireTypeOf[Evicted](), wireTypeOf[NoQuorum](), wireTypeOf[Left](),
+		wireTypeOf[Note](),
 	}
 )
 
@@ -228,7 +228,7 @@ func codeGroupDone(c *codec, p *GroupDone) {
 	c.u64(&p.Owes)
 }
 
-func (p *started) code(c *codec) {
+func (p *tapeStart) code(c *codec) {
 	c.id(&p.Self)
 	c.view(&p.View)
 	list(c, &p.Groups, maxGroups, codeGroup)

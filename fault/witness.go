@@ -10,16 +10,16 @@ import (
 // What the witness does, and why it is enough, is in the package comment.
 
 // register is what the witness holds.
-type register struct {
+type witnessRecord struct {
 	Epoch    uint64
 	Promised Ballot
 	Accepted Ballot // zero: none
 	Value    Value
 }
 
-const registerVersion = 2
+const witnessVersion = 2
 
-func (r *register) code(c *codec) {
+func (r *witnessRecord) code(c *codec) {
 	c.u64(&r.Epoch)
 	c.ballot(&r.Promised)
 	c.ballot(&r.Accepted)
@@ -28,15 +28,15 @@ func (r *register) code(c *codec) {
 	}
 }
 
-func (r register) encode() []byte {
-	c := codec{b: []byte{registerVersion}}
+func (r witnessRecord) encode() []byte {
+	c := codec{b: []byte{witnessVersion}}
 	r.code(&c)
 	return c.b
 }
 
-func parseRegister(b []byte) (r register, err error) {
-	if len(b) == 0 || b[0] != registerVersion {
-		return r, fmt.Errorf("fault: %d bytes that are no vote of version %d", len(b), registerVersion)
+func parseWitnessRecord(b []byte) (r witnessRecord, err error) {
+	if len(b) == 0 || b[0] != witnessVersion {
+		return r, fmt.Errorf("fault: %d bytes that are no vote of version %d", len(b), witnessVersion)
 	}
 	c := codec{b: b[1:], dec: true}
 	r.code(&c)
@@ -50,12 +50,12 @@ func parseRegister(b []byte) (r register, err error) {
 }
 
 // FirstVote is what the register of a new world holds: no vote. The founder stores it before the others know the world.
-func FirstVote() []byte { return register{}.encode() }
+func FirstVote() []byte { return witnessRecord{}.encode() }
 
 // in returns the register as it is for an epoch that is not before its own.
-func (r register) in(epoch uint64) register {
+func (r witnessRecord) in(epoch uint64) witnessRecord {
 	if r.Epoch < epoch {
-		return register{Epoch: epoch}
+		return witnessRecord{Epoch: epoch}
 	}
 	return r
 }
@@ -63,7 +63,7 @@ func (r register) in(epoch uint64) register {
 // witness is what a coordinator knows of it.
 type witness struct {
 	held  []byte // what it held when it was last asked
-	reg   register
+	reg   witnessRecord
 	since Time   // since when its vote is what we lack, and nothing new comes of it; 0: something did
 	again Time   // when to ask (again)
 	why   string // what is wrong with it
@@ -71,13 +71,13 @@ type witness struct {
 
 // exactlyHalf says that these votes are a quorum with the vote of the witness, and are not without.
 func exactlyHalf(v View, votes Set) bool {
-	return 2*members(v, votes) == len(v.Members) && len(v.Members) > 0
+	return 2*countMembers(v, votes) == len(v.Members) && len(v.Members) > 0
 }
 
 // majority says that these votes are a quorum, whatever the witness says.
-func majority(v View, votes Set) bool { return 2*members(v, votes) > len(v.Members) }
+func majority(v View, votes Set) bool { return 2*countMembers(v, votes) > len(v.Members) }
 
-func members(v View, votes Set) (n int) {
+func countMembers(v View, votes Set) (n int) {
 	for _, p := range v.Members {
 		if votes.Has(p.Slot) {
 			n++
@@ -93,7 +93,7 @@ func (m *Machine) wantsWitness(a *attempt) bool {
 	if !m.cfg.Witness || !exactlyHalf(m.view, votes) || m.enough(votes, a.witness) {
 		return false
 	}
-	if m.t-a.since >= m.cfg.BallotTimeout {
+	if m.now-a.since >= m.cfg.BallotTimeout {
 		return true
 	}
 	for _, p := range m.view.Members {
@@ -111,16 +111,16 @@ func (m *Machine) askWitness(a *attempt) {
 	}
 	w := &m.witness
 	if w.since == 0 {
-		w.since = m.t
+		w.since = m.now
 	}
-	a.beat = min(a.beat, m.t+m.cfg.BallotTimeout/2) // it is slow, and the others must not overtake us meanwhile
-	if m.t < w.again {
+	a.beat = min(a.beat, m.now+m.cfg.BallotTimeout/2) // it is slow, and the others must not overtake us meanwhile
+	if m.now < w.again {
 		return
 	}
-	w.again = m.t + max(m.cfg.WitnessLimit/3, 1) // the answer, or our question, may be lost
+	w.again = m.now + max(m.cfg.WitnessLimit/3, 1) // the answer, or our question, may be lost
 	if len(w.held) == 0 {
 		w.held = FirstVote()
-		w.reg = register{}
+		w.reg = witnessRecord{}
 	}
 	r := w.reg.in(m.view.Epoch)
 	if r.Epoch > m.view.Epoch {
@@ -139,13 +139,13 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	switch {
 	case e.Err != "":
 		w.why = clip(e.Err)
-		w.again = max(w.again, m.t+2*m.cfg.BallotTimeout)
+		w.again = max(w.again, m.now+2*m.cfg.BallotTimeout)
 		return
 	case len(e.Held) == 0:
 		w.why = "it has no record of this world: the world was ended there, or the record was removed or has expired"
 		return
 	}
-	r, err := parseRegister(e.Held)
+	r, err := parseWitnessRecord(e.Held)
 	if err != nil {
 		w.why = fmt.Sprintf("its record cannot be decoded: %v", err)
 		return
@@ -172,7 +172,7 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	switch {
 	case a == nil:
 	case a.ballot.Less(r.Promised):
-		m.onNack(nack{m.head(), a.ballot, r.Promised})
+		m.onNack(nack{m.header(), a.ballot, r.Promised})
 	case a.asking && r.Accepted == a.ballot, !a.asking && r.Promised == a.ballot:
 		a.witness = true
 	}
@@ -187,29 +187,29 @@ func (m *Machine) witnessDue() Time {
 	case !m.wantsWitness(a):
 		return a.since + m.cfg.BallotTimeout
 	case w.since == 0:
-		return max(w.again, m.t)
+		return max(w.again, m.now)
 	case m.lasted(w.since, m.cfg.WitnessLimit):
-		return max(w.again, m.t)
+		return max(w.again, m.now)
 	}
-	return min(max(w.again, m.t), w.since+m.cfg.WitnessLimit)
+	return min(max(w.again, m.now), w.since+m.cfg.WitnessLimit)
 }
 
 // anew is what is left where nobody can go on. Under the old run id all would wait for those who may live.
-const anew = "start all ranks with a new run id, from a checkpoint"
+const restartAdvice = "start all ranks with a new run id, from a checkpoint"
 
 // advice says what a process without a quorum can do.
 func (m *Machine) advice(can Set) string {
 	switch {
 	case m.cfg.Witness || !exactlyHalf(m.view, can):
-		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + anew
+		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + restartAdvice
 	}
 	return fmt.Sprintf("in an even split only the half with the lowest rank (%d) continues, and this rank is in the other half; "+
-		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", m.view.Members[0].Slot, anew)
+		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", m.view.Members[0].Slot, restartAdvice)
 }
 
 // unwitnessed says why a half cannot decide.
 func (m *Machine) unwitnessed(since Time) string {
-	waited := (m.t - since).Round(time.Millisecond)
+	waited := (m.now - since).Round(time.Millisecond)
 	if m.lasted(since, m.cfg.QuorumTimeout) {
 		waited = max(m.cfg.QuorumTimeout, m.cfg.WitnessLimit)
 	}
@@ -218,7 +218,7 @@ func (m *Machine) unwitnessed(since Time) string {
 		why = "no answer"
 	}
 	return fmt.Sprintf("this half needs the vote of the witness, and did not get it in %v (%s): check that the witness is reachable "+
-		"from here, and join again; if the others are lost permanently, %s", waited, why, anew)
+		"from here, and join again; if the others are lost permanently, %s", waited, why, restartAdvice)
 }
 
 // reachesNone says that all of these are silent or dead, and some are there.

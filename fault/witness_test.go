@@ -93,7 +93,7 @@ func TestWitnessDoesNotAnswer(t *testing.T) {
 		"cannot be decoded":  func(w *world) { w.witness.held = []byte{99} },
 		"no way to it":       func(w *world) { w.witness.cut = map[int]bool{0: true, 1: true} },
 		"no answer":          func(w *world) { w.witness.slow = time.Second },
-		"voted in epoch 900": func(w *world) { w.witness.held = register{Epoch: 900}.encode() },
+		"voted in epoch 900": func(w *world) { w.witness.held = witnessRecord{Epoch: 900}.encode() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			forSeeds(t, 100, func(l *lab) {
@@ -188,19 +188,19 @@ func TestDiesWithTheVote(t *testing.T) {
 // chosen, and the other half must not go on with another.
 func TestHalfDiesWithTheVote(t *testing.T) {
 	for name, c := range map[string]struct {
-		is func(register) bool
+		is func(witnessRecord) bool
 		on bool
 	}{
-		"before it":          {func(register) bool { return true }, true},
-		"with a promise":     {func(r register) bool { return r.Promised.Slot == 0 && r.Promised.Num > 0 }, true},
-		"with an acceptance": {func(r register) bool { return r.Accepted.Slot == 0 && r.Accepted.Num > 0 }, false},
+		"before it":          {func(witnessRecord) bool { return true }, true},
+		"with a promise":     {func(r witnessRecord) bool { return r.Promised.Slot == 0 && r.Promised.Num > 0 }, true},
+		"with an acceptance": {func(r witnessRecord) bool { return r.Accepted.Slot == 0 && r.Accepted.Num > 0 }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newHalves(t)
 			l.w.witness.cut[1] = true
 			var wait func()
 			wait = func() {
-				if r, _ := parseRegister(l.w.witness.held); !c.is(r) {
+				if r, _ := parseWitnessRecord(l.w.witness.held); !c.is(r) {
 					l.w.at(ms/100, wait)
 					return
 				}
@@ -247,7 +247,7 @@ func TestVoteOfALaterEpochStays(t *testing.T) {
 // it asks for must not go back behind the vote that it has seen.
 func TestVoteOfALaterEpochIsSeenAgain(t *testing.T) {
 	m, es := New(Config{Self: ID{0, 1}, View: testView(0, 1), HeartbeatLimit: simHL, BallotTimeout: simBT, Witness: true}, ms)
-	held := register{Epoch: 2, Promised: Ballot{ballotBase(2) + 9, 1}}
+	held := witnessRecord{Epoch: 2, Promised: Ballot{ballotBase(2) + 9, 1}}
 	var now, asked = 2 * ms, 0
 	step := func(e Event) { es = append(es, m.Step(now, e)...) }
 	step(Witnessed{Held: held.encode()})
@@ -262,7 +262,7 @@ func TestVoteOfALaterEpochIsSeenAgain(t *testing.T) {
 				step(Closed{Ballot: e.Ballot, Groups: []GroupDone{{Group: 1, Done: []Done{{0, 3}}}}})
 			case AskWitness:
 				asked++
-				if r, _ := parseRegister(e.New); slices.Equal(e.Old, held.encode()) && r.Promised.Less(held.Promised) {
+				if r, _ := parseWitnessRecord(e.New); slices.Equal(e.Old, held.encode()) && r.Promised.Less(held.Promised) {
 					t.Fatalf("it asks for %s where it has seen %s", registerText(e.New), registerText(e.Old))
 				}
 				step(Witnessed{Held: held.encode()})
@@ -302,37 +302,37 @@ func TestQuorumsWithAWitnessMeet(t *testing.T) {
 	}
 }
 
-func TestRegister(t *testing.T) {
+func TestWitnessRecord(t *testing.T) {
 	v := sampleValue()
-	full := register{Epoch: v.Epoch - 1, Promised: Ballot{40000, 9}, Accepted: Ballot{39999, 3}, Value: v}
-	for _, r := range []register{{}, {Epoch: 7, Promised: Ballot{4, 2}}, full} {
+	full := witnessRecord{Epoch: v.Epoch - 1, Promised: Ballot{40000, 9}, Accepted: Ballot{39999, 3}, Value: v}
+	for _, r := range []witnessRecord{{}, {Epoch: 7, Promised: Ballot{4, 2}}, full} {
 		b := r.encode()
-		got, err := parseRegister(b)
+		got, err := parseWitnessRecord(b)
 		if err != nil || !reflect.DeepEqual(got, r) {
 			t.Errorf("%v: %+v, want %+v", err, got, r)
 		}
 		for i := range b {
-			if x, err := parseRegister(b[:i]); err == nil {
+			if x, err := parseWitnessRecord(b[:i]); err == nil {
 				t.Fatalf("%d of %d bytes are read as %+v", i, len(b), x)
 			}
 		}
-		if _, err := parseRegister(append(slices.Clone(b), 0)); err == nil {
+		if _, err := parseWitnessRecord(append(slices.Clone(b), 0)); err == nil {
 			t.Error("a byte too many")
 		}
 		b[0]++
-		if _, err := parseRegister(b); err == nil {
+		if _, err := parseWitnessRecord(b); err == nil {
 			t.Error("another version is read")
 		}
 	}
 	other := full
 	other.Epoch++
-	if _, err := parseRegister(other.encode()); err == nil || !strings.Contains(err.Error(), "another epoch") {
+	if _, err := parseWitnessRecord(other.encode()); err == nil || !strings.Contains(err.Error(), "another epoch") {
 		t.Errorf("a value of another epoch: %v", err)
 	}
 	if r := full.in(full.Epoch); !reflect.DeepEqual(r, full) {
 		t.Errorf("%+v", r)
 	}
-	if r := full.in(full.Epoch + 1); !reflect.DeepEqual(r, register{Epoch: full.Epoch + 1}) {
+	if r := full.in(full.Epoch + 1); !reflect.DeepEqual(r, witnessRecord{Epoch: full.Epoch + 1}) {
 		t.Errorf("what an earlier epoch voted counts in a later one: %+v", r)
 	}
 }
@@ -341,7 +341,7 @@ func TestRegister(t *testing.T) {
 // goes back.
 func FuzzWitnessed(f *testing.F) {
 	v := Value{Epoch: 2, Size: 2, Stay: SetOf(0, 1)}
-	for _, r := range []register{{}, {Epoch: 1, Promised: Ballot{4097, 1}}, {Epoch: 1, Promised: Ballot{4099, 1}, Accepted: Ballot{4097, 1}, Value: v}} {
+	for _, r := range []witnessRecord{{}, {Epoch: 1, Promised: Ballot{4097, 1}}, {Epoch: 1, Promised: Ballot{4099, 1}, Accepted: Ballot{4097, 1}, Value: v}} {
 		f.Add(r.encode())
 	}
 	f.Add([]byte{})
@@ -354,8 +354,8 @@ func FuzzWitnessed(f *testing.F) {
 				case Close:
 					es = append(es, m.Step(m.last, Closed{Ballot: e.Ballot, Groups: []GroupDone{{Group: 1, Done: []Done{{0, 3}}}}})...)
 				case AskWitness:
-					if r, err := parseRegister(b); err == nil && slices.Equal(e.Old, b) {
-						n, err := parseRegister(e.New)
+					if r, err := parseWitnessRecord(b); err == nil && slices.Equal(e.Old, b) {
+						n, err := parseWitnessRecord(e.New)
 						if err != nil || n.Epoch < r.Epoch || n.Epoch == r.Epoch && (n.Promised.Less(r.Promised) || n.Accepted.Less(r.Accepted)) {
 							t.Fatalf("%v: from %s to %s", err, registerText(e.Old), registerText(e.New))
 						}

@@ -177,8 +177,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "no grace period after an outage", Property: "P6", File: "fault/quorum.go",
-		Old: "return m.t < m.quorum.grace",
-		New: `return m.t < m.quorum.grace && !broken.Is("no grace period after an outage")`,
+		Old: "return m.now < m.quorum.grace",
+		New: `return m.now < m.quorum.grace && !broken.Is("no grace period after an outage")`,
 	},
 	{
 		Name: "commit without a quorum", Property: "P7", File: "fault/ballot.go",

@@ -11,19 +11,19 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "late after one answer", Property: "P6", File: "fault/blame.go",
-		Test: "fault TestLateOnlyWhenItSaysSoTwice",
+		Test: "fault TestLateOnlyAfterTwoIdleReplies",
 		Old:  "return !a.mute && !m.stillIdle(&a)",
 		New:  `return !broken.Is("late after one answer") && !a.mute && !m.stillIdle(&a)`,
 	},
 	{
 		Name: "who is held is late", Property: "P6", File: "fault/blame.go",
-		Test: "fault TestWhoIsHeldIsNotLate",
+		Test: "fault TestARankHeldInABoundaryIsNotLate",
 		Old:  "Missing: a.Missing, Held: a.Held,",
 		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late"),`,
 	},
 	{
 		Name: "a cut never falls", Property: "P5", File: "fault/acceptor.go",
-		Test: "fault TestACutMayFall",
+		Test: "fault TestALaterCutMayBeLower",
 		Old:  "				h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].floor)\n",
 		New: `				h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].floor)
 				if broken.Is("a cut never falls") {
@@ -33,16 +33,16 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer is not asked for a view", Property: "P6", File: "fault/machine.go",
-		Test: "fault TestOnlyANewcomerKnowsTheView",
-		Old:  "		m.emit(Send{Nonce: r.Nonce, Msg: hello{m.head()}})\n		if e > m.asked",
+		Test: "fault TestCatchUpFromAJoiner",
+		Old:  "		m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})\n		if e > m.asked",
 		New: `		if !broken.Is("a newcomer is not asked for a view") {
-			m.emit(Send{Nonce: r.Nonce, Msg: hello{m.head()}})
+			m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})
 		}
 		if e > m.asked`,
 	},
 	{
 		Name: "a newcomer cannot tell its view", Property: "P6", File: "fault/machine.go",
-		Test: "fault TestOnlyANewcomerKnowsTheView",
+		Test: "fault TestCatchUpFromAJoiner",
 		Old:  "	if cfg.Change.Epoch == cfg.View.Epoch &&",
 		New:  `	if !broken.Is("a newcomer cannot tell its view") && cfg.Change.Epoch == cfg.View.Epoch &&`,
 	},
@@ -96,13 +96,13 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who has not noticed a silence is believed", Property: "P6", File: "fault/evidence.go",
-		Test: "fault TestWhoWasStoppedIsNoWitness",
+		Test: "fault TestAStoppedRankDoesNotVouchForASilentOne",
 		Old:  "m.member(p.of) != nil && m.answers(p)",
 		New:  `m.member(p.of) != nil && (m.answers(p) || broken.Is("who has not noticed a silence is believed"))`,
 	},
 	{
 		Name: "a word is owed to a ballot that yielded", Property: "P6", File: "fault/ballot.go",
-		Test: "fault TestNobodyOwesAWordToABallotThatYielded",
+		Test: "fault TestAnOvertakenBallotExpectsNoPromise",
 		Old:  "clear(m.unanswered)",
 		New: `if !broken.Is("a word is owed to a ballot that yielded") {
 			clear(m.unanswered)
@@ -151,9 +151,9 @@ var Mended = []Mutation{
 	{
 		Name: "who answers through others is not there", Property: "P6", File: "fault/reach.go",
 		Test: "fault TestProbeThroughAnother",
-		Old:  "	p.last = m.t\n",
+		Old:  "	p.last = m.now\n",
 		New: `	if !broken.Is("who answers through others is not there") {
-		p.last = m.t
+		p.last = m.now
 	}
 `,
 	},
@@ -169,16 +169,16 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who has dispatched has combined", Property: "P6", File: "fault/evidence.go",
-		Test: "fault TestLateIsInnocentOnceItArrives",
+		Test: "fault TestARankThatHasArrivedIsNotLate",
 		Old:  "(waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq)",
 		New: `((waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq) ||
 						broken.Is("who has dispatched has combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
 	},
 	{
 		Name: "a growth waits for who is stopped", Property: "P5", File: "fault/grow.go",
-		Test: "fault TestAGrowthDoesNotWaitForWhoIsStopped",
-		Old:  "case r.stands != 0 && m.t-r.stands >= limit:",
-		New:  `case r.stands != 0 && m.t-r.stands >= limit && (r.at != 0 || !broken.Is("a growth waits for who is stopped")):`,
+		Test: "fault TestAdmissionDoesNotWaitForAStoppedRank",
+		Old:  "case r.stands != 0 && m.now-r.stands >= limit:",
+		New:  `case r.stands != 0 && m.now-r.stands >= limit && (r.at != 0 || !broken.Is("a growth waits for who is stopped")):`,
 	},
 	{
 		Name: "a newcomer waits for the dead", Property: "P5", File: "pg/rejoin.go",
@@ -194,7 +194,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer tells nobody", Property: "P6", File: "fault/grow.go",
-		Test: "fault TestANewcomerTellsWhoCameWithIt",
+		Test: "fault TestAJoinerWelcomesAnotherOfItsAdmission",
 		Old:  "				if h.gained.Has(x.Slot) &&",
 		New:  `				if !(broken.Is("a newcomer tells nobody") && h.gained.Has(m.self.Slot)) && h.gained.Has(x.Slot) &&`,
 	},
@@ -215,15 +215,15 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/grow.go",
-		Test: "fault TestWhoWasDroppedIsNotLetInUnderTheSameNonce",
+		Test: "fault TestAnEvictedNonceIsNotAdmitted",
 		Old:  "		if slices.ContainsFunc(m.hist,",
 		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && slices.ContainsFunc(m.hist,`,
 	},
 	{
 		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/ballot.go",
 		Test: "fault TestABrokenLinkIsNoReasonToWait",
-		Old:  "m.linkAt != 0 && m.t-m.linkAt < m.cfg.HeartbeatLimit { // links",
-		New:  `m.linkAt != 0 && (broken.Is("who has ended is waited for because of its links") || m.t-m.linkAt < m.cfg.HeartbeatLimit) { // links`,
+		Old:  "m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit { // links",
+		New:  `m.linkAt != 0 && (broken.Is("who has ended is waited for because of its links") || m.now-m.linkAt < m.cfg.HeartbeatLimit) { // links`,
 	},
 	{
 		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/boundary.go",
@@ -239,7 +239,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/grow.go",
-		Test: "fault TestWhatIsCountedBeforeTheHoldIsNotTold",
+		Test: "fault TestBoundariesAreCountedAfterTheHold",
 		Old:  "	if g.hold.knows { // else",
 		New:  `	if g.hold.knows || broken.Is("Boundaries are counted before the hold") { // else`,
 	},
@@ -257,7 +257,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "what was said of another stays", Property: "P6", File: "fault/install.go",
-		Test: "fault TestWhatWasSaidOfAnotherIsForgotten",
+		Test: "fault TestReportsOnAPredecessorAreForgotten",
 		Old:  "		m.told[i].Silent = m.told[i].Silent.And(same)\n",
 		New: `		if !broken.Is("what was said of another stays") {
 			m.told[i].Silent = m.told[i].Silent.And(same)

@@ -264,7 +264,7 @@ func (w *World) strike(f *strike) {
 	case CoordPrepare, CoordAccept, CoordCommit, VoterPromise, VoterAccepted, CoordGrowth:
 		w.trap.kind = f.kind
 		w.trap.msg = map[Kind]string{CoordPrepare: "fault.prepare", CoordAccept: "fault.accept", CoordCommit: "fault.commit", VoterPromise: "fault.promise",
-			VoterAccepted: "fault.accepted", CoordGrowth: []string{"fault.growAsk", "fault.growAt"}[w.rnd.IntN(2)]}[f.kind]
+			VoterAccepted: "fault.accepted", CoordGrowth: []string{"fault.holdRequest", "fault.holdAt"}[w.rnd.IntN(2)]}[f.kind]
 		w.trap.left = 1 + w.rnd.IntN(max(1, len(w.members())-1))
 		if f.kind == VoterPromise || f.kind == VoterAccepted {
 			w.trap.left = 1 + w.rnd.IntN(3)

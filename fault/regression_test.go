@@ -46,7 +46,7 @@ func asked(m *Machine, now Time, answer Waiting) {
 
 // Rank 1 was held up by another's death until a moment ago, and has not arrived: that it waits for nothing makes it late only
 // when it says so again after AskTimeout (seed 102836, mended in 80b62a8).
-func TestLateOnlyWhenItSaysSoTwice(t *testing.T) {
+func TestLateOnlyAfterTwoIdleReplies(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	asked(m, 10*ms, Waiting{Arrived: 6})
 	require.Empty(t, m.late)
@@ -59,7 +59,7 @@ func TestLateOnlyWhenItSaysSoTwice(t *testing.T) {
 
 // Rank 1 stands in a Boundary for a growth that a broken link holds up: it is not late, however often it is asked (mended in
 // 636aa81).
-func TestWhoIsHeldIsNotLate(t *testing.T) {
+func TestARankHeldInABoundaryIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	for i := range Time(5) {
 		asked(m, 10*ms+i*simAsk, Waiting{Arrived: 6, Held: true})
@@ -70,14 +70,14 @@ func TestWhoIsHeldIsNotLate(t *testing.T) {
 // Operation 7 succeeded by the cut of epoch 2, and only ranks that are lost now have returned from it: the next cut may fall
 // below it, or the living wait for its result for ever. It does not fall below the place where a newcomer began (mended in
 // 636aa81).
-func TestACutMayFall(t *testing.T) {
+func TestALaterCutMayBeLower(t *testing.T) {
 	for at, want := range map[uint64]uint64{0: 5, 3: 7} { // the Boundary of epoch 2: 0 is a loss
 		m := testMachine(ID{0, 1}, 0, 1, 2, 3)
 		v := Value{Epoch: 2, Stay: SetOf(0, 1, 2), Size: 4, At: at, Cuts: []Cut{{Group: 1, Seq: 7, Slots: SetOf(0, 1, 2, 3)}}}
 		m.Step(2*ms, Received{From: ID{1, 1}, Msg: commit{v}})
 		require.Equal(t, uint64(2), m.View().Epoch)
 		b := Ballot{ballotBase(2) + 1, 1}
-		m.Step(3*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{2}, Ballot: b, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseDied}}}})
+		m.Step(3*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{2}, Ballot: b, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseDied}}}})
 		var said []Done
 		for _, e := range m.Step(3*ms, Closed{b, []GroupDone{{Group: 1, Done: []Done{{0, 5}}}}}) {
 			if s, ok := e.(Send); ok {
@@ -93,7 +93,7 @@ func TestACutMayFall(t *testing.T) {
 // Rank 0 died as it had told the newcomer, rank 2, of the view that it came in with, and nobody else. Rank 1 does not know rank 2
 // yet, and nobody else is left to tell it of that view: it asks the newcomer, by its nonce (mended in 636aa81), and that knows
 // what made the view (seed 382, mended in be5c797).
-func TestOnlyANewcomerKnowsTheView(t *testing.T) {
+func TestCatchUpFromAJoiner(t *testing.T) {
 	old := testView(0, 1)
 	come := Member{ID: ID{2, 1}, Nonce: Nonce{3}, Host: 2}
 	change := Value{Epoch: 2, Stay: SetOf(0, 1), New: []Member{come}, Size: 3, At: 1}
@@ -119,7 +119,7 @@ func TestOnlyANewcomerKnowsTheView(t *testing.T) {
 
 // A member is stopped as a newcomer asks to be let in, and does not say how far it is: the others do not stand in their Boundary for
 // as long as that takes (seed 31000653 with 12 faults). They go on, and find out in the next operation that it is late.
-func TestAGrowthDoesNotWaitForWhoIsStopped(t *testing.T) {
+func TestAdmissionDoesNotWaitForAStoppedRank(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	held := false
 	for now := 10 * ms; now < 4*simHL; now += 10 * ms {
@@ -139,7 +139,7 @@ func TestAGrowthDoesNotWaitForWhoIsStopped(t *testing.T) {
 
 // Rank 0 let ranks 1 and 2 in, told rank 1 and died. Rank 2 asks rank 1, which tells it what it was told itself (seed 34009116 with 12
 // faults).
-func TestANewcomerTellsWhoCameWithIt(t *testing.T) {
+func TestAJoinerWelcomesAnotherOfItsAdmission(t *testing.T) {
 	view := testView(0, 1, 2)
 	view.Epoch = 2
 	change := Value{Epoch: 2, Stay: SetOf(0), New: view.Members[1:], Size: 3, At: 4}
@@ -160,7 +160,7 @@ func TestANewcomerTellsWhoCameWithIt(t *testing.T) {
 
 // Rank 2 was let in and dropped again while it was cut off, and heard of neither. It asks rank 1, which came in later and does not
 // know that: rank 0 does, and has no link to it any more (seed 82003688 with 10 faults).
-func TestWhoWasDroppedIsNotLetInUnderTheSameNonce(t *testing.T) {
+func TestAnEvictedNonceIsNotAdmitted(t *testing.T) {
 	again := Member{ID: ID{Slot: 2}, Nonce: Nonce{3}, Host: 2}
 	old := testMachine(ID{0, 1}, 0, 1, 2)
 	view := testView(0, 1)
@@ -170,9 +170,9 @@ func TestWhoWasDroppedIsNotLetInUnderTheSameNonce(t *testing.T) {
 	require.Equal(t, uint64(2), old.View().Epoch)
 
 	var no []Effect
-	for _, e := range old.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{head: head{2}, Ballot: Ballot{ballotBase(2) + 1, 1}, Token: 1, At: 1, Joiners: []Member{again}}}) {
+	for _, e := range old.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{2}, Ballot: Ballot{ballotBase(2) + 1, 1}, Token: 1, At: 1, Joiners: []Member{again}}}) {
 		if s, ok := e.(Send); ok && s.To == (ID{1, 1}) {
-			if x, ok := s.Msg.(growNo); ok {
+			if x, ok := s.Msg.(holdRefused); ok {
 				require.Equal(t, []Nonce{again.Nonce}, x.Gone)
 				come.growth.run = &run{token: 1, joiners: []Member{again}}
 				no = come.Step(2*ms, Received{From: ID{0, 1}, Msg: x})
@@ -191,7 +191,7 @@ func TestWhoWasDroppedIsNotLetInUnderTheSameNonce(t *testing.T) {
 }
 
 // Who was dropped is not told to come back where another process has its place by now: it would take that away.
-func TestWhoWasReplacedStaysOut(t *testing.T) {
+func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	old := Member{ID: ID{Slot: 1}, Nonce: Nonce{9}}
 	m.growth.gone = []Nonce{old.Nonce}
@@ -210,38 +210,38 @@ func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	m := testMachine(ID{3, 1}, 0, 1, 1, 0)
 	m.linkAt = ms
 	m.unanswered = map[int]Time{1: ms, 2: ms}
-	m.t = simHL
+	m.now = simHL
 	require.False(t, m.overdue(SetOf(1, 2), nil))
-	m.t = ms + simHL
+	m.now = ms + simHL
 	require.True(t, m.overdue(SetOf(1, 2), nil))
 	require.Len(t, m.slow, 2)
 }
 
 // The caller enters Boundary 4 while its process learns that somebody wants to come in: only what is counted after the caller can
 // pass no more says where all can stop. Before, the others stood in 4 until the growth was given up (TestChurn in cmd/serry/internal/proof).
-func TestWhatIsCountedBeforeTheHoldIsNotTold(t *testing.T) {
+func TestBoundariesAreCountedAfterTheHold(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	m.Step(2*ms, Entered{3})
 	counts := func(es []Effect) (told []uint64) {
 		for _, e := range es {
 			if s, ok := e.(Send); ok {
-				if x, ok := s.Msg.(growCount); ok {
+				if x, ok := s.Msg.(boundaryCount); ok {
 					told = append(told, x.Count)
 				}
 			}
 		}
 		return told
 	}
-	require.Empty(t, counts(m.Step(3*ms, Received{From: ID{1, 1}, Msg: growAsk{head{1}, 1, Set{}}})))
+	require.Empty(t, counts(m.Step(3*ms, Received{From: ID{1, 1}, Msg: holdRequest{header{1}, 1, Set{}}})))
 	require.Equal(t, []uint64{4}, counts(m.Step(3*ms, Entered{4})))
-	require.Equal(t, []uint64{4}, counts(m.Step(4*ms, Received{From: ID{1, 1}, Msg: growAsk{head{1}, 1, Set{}}})), "asked again")
+	require.Equal(t, []uint64{4}, counts(m.Step(4*ms, Received{From: ID{1, 1}, Msg: holdRequest{header{1}, 1, Set{}}})), "asked again")
 }
 
 // Rank 1 has not heard rank 2 and says so. That one is lost, another comes in its place, and rank 1 is stopped: what it said was not
 // about the new one, which has all its links and stays (seed 818260).
-func TestWhatWasSaidOfAnotherIsForgotten(t *testing.T) {
+func TestReportsOnAPredecessorAreForgotten(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
-	m.Step(ms, Received{From: ID{1, 1}, Msg: suspect{head{1}, []report{{From: ID{1, 1}, N: 1, Silent: SetOf(2)}}}})
+	m.Step(ms, Received{From: ID{1, 1}, Msg: reportBatch{header{1}, []report{{From: ID{1, 1}, N: 1, Silent: SetOf(2)}}}})
 	require.Equal(t, SetOf(2), m.told[0].Silent)
 	v := Value{Epoch: 2, Stay: SetOf(0, 1), Size: 3, New: []Member{{ID: ID{2, 2}, Nonce: Nonce{9}, Host: 2}}, At: 1}
 	m.Step(2*ms, Received{From: ID{1, 1}, Msg: commit{v}})
@@ -252,15 +252,15 @@ func TestWhatWasSaidOfAnotherIsForgotten(t *testing.T) {
 
 // The caller gave up waiting in its Boundary, and issues operations again: a newcomer that is let in there now would begin one
 // operation late. If this member has promised before, the newcomer gets what the caller attached.
-func TestWhoGoesOnDoesNotLetIn(t *testing.T) {
+func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 	for _, promised := range []bool{false, true} {
 		m := testMachine(ID{0, 1}, 0, 0)
 		from := ID{1, 1}
 		hear := func(x Msg) []Effect { return m.Step(m.last+ms, Received{From: from, Msg: x}) }
-		hear(growAsk{head{1}, 7, SetOf(2)})
-		hear(growAt{head{1}, 7, 3})
+		hear(holdRequest{header{1}, 7, SetOf(2)})
+		hear(holdAt{header{1}, 7, 3})
 		m.Step(m.last+ms, Quiet{Count: 3, Attach: []byte("step 3")})
-		joins := prepare{head: head{1}, Ballot: Ballot{ballotBase(1) + 1, 1}, Token: 7, At: 3, Joiners: []Member{{ID: ID{2, 1}, Nonce: Nonce{9}}}}
+		joins := prepare{header: header{1}, Ballot: Ballot{ballotBase(1) + 1, 1}, Token: 7, At: 3, Joiners: []Member{{ID: ID{2, 1}, Nonce: Nonce{9}}}}
 		if promised {
 			hear(joins)
 		}
@@ -281,7 +281,7 @@ func TestReportsArePassedOnOnce(t *testing.T) {
 		to := map[int]Set{}
 		for _, effect := range m.Step(ms, e) {
 			s, _ := effect.(Send)
-			if x, ok := s.Msg.(suspect); ok {
+			if x, ok := s.Msg.(reportBatch); ok {
 				for _, r := range x.Reports {
 					to[s.To.Slot] = to[s.To.Slot].Or(SetOf(r.From.Slot))
 				}
@@ -290,7 +290,7 @@ func TestReportsArePassedOnOnce(t *testing.T) {
 		return to
 	}
 	from := func(slot int, n uint32) Event {
-		return Received{From: ID{slot, 1}, Msg: suspect{head{1}, []report{{From: ID{slot, 1}, N: n, Silent: SetOf(5)}}}}
+		return Received{From: ID{slot, 1}, Msg: reportBatch{header{1}, []report{{From: ID{slot, 1}, N: n, Silent: SetOf(5)}}}}
 	}
 	require.Equal(t, map[int]Set{0: SetOf(2, 3)}, passed(from(3, 1)))
 	require.Equal(t, map[int]Set{0: SetOf(4)}, passed(from(4, 1)))
