@@ -131,7 +131,7 @@ func (m *Machine) mates() (rs []Record) {
 		return nil
 	}
 	for _, p := range m.view.Members {
-		if p.Host == m.me.Host && p.ID != m.self {
+		if p.Host == m.host && p.ID != m.self {
 			if r, ok := m.cfg.Board.Read(p.ID); ok && r.Epoch >= m.view.Epoch {
 				rs = append(rs, r)
 			}
@@ -143,7 +143,7 @@ func (m *Machine) mates() (rs []Record) {
 // gone are the members of our host that are dead by our kernel's word.
 func (m *Machine) gone() (ids []ID) {
 	for _, p := range m.view.Members {
-		if p.Host == m.me.Host && slices.Contains(m.proof, p.ID) {
+		if p.Host == m.host && slices.Contains(m.proof, p.ID) {
 			ids = append(ids, p.ID)
 		}
 	}

@@ -221,7 +221,7 @@ func (m *Machine) decide(drop []suspicion, fails []cutRequest) bool {
 		case len(drop) > 0 || len(fails) > 0 || m.now-a.from > m.cfg.HeartbeatLimit:
 			m.begin(drop, fails, nil) // the growth is off
 			return true
-		case a.own != m.slots():
+		case a.own != m.all:
 			m.beat(a)
 			return false
 		}
@@ -252,14 +252,6 @@ func (m *Machine) decide(drop []suspicion, fails []cutRequest) bool {
 	}
 	m.propose(v)
 	return true
-}
-
-// enough says whether votes are a quorum, with the vote of the witness or without.
-func (m *Machine) enough(votes Set, witness bool) bool {
-	if m.cfg.Witness {
-		return majority(m.view, votes) || witness && exactlyHalf(m.view, votes)
-	}
-	return quorum(m.view, votes)
 }
 
 // unnamed says that there is somebody to drop, or a group to cut, that our prepare did not name.
@@ -297,7 +289,7 @@ func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
 // hears a member that we do not hear, as the silence of one that is dead is not noticed by all at the same time.
 func (m *Machine) worthWaiting(a *attempt) bool {
 	if m.now-a.from < m.round() || m.now < a.beat { // then only now and then: a plan takes its time in a large world
-		rest := m.slots().Minus(a.own)
+		rest := m.all.Minus(a.own)
 		for s := rest.Next(0); s >= 0; s = rest.Next(s + 1) {
 			if p := m.at(s); !m.isDead(p.ID) && !m.isSilent(p.ID) {
 				return true

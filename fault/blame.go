@@ -101,7 +101,7 @@ func (m *Machine) onOverdue(e Overdue) {
 		return
 	}
 	b.token++
-	c := chase{token: b.token, root: w, missing: e.Missing.And(m.slots())}
+	c := chase{token: b.token, root: w, missing: e.Missing.And(m.all)}
 	c.missing.Del(m.self.Slot)
 	for s := c.missing.Next(0); s >= 0; s = c.missing.Next(s + 1) {
 		m.question(&c, question{s, w})
@@ -114,7 +114,7 @@ func (m *Machine) onOverdue(e Overdue) {
 // for a link on which an earlier question has just been queued behind data.
 func (m *Machine) answerLimit(p *Member) Time {
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
-	if at := m.carried[p.Slot]; p.Host == m.me.Host && (at == 0 || m.now-at > limit) {
+	if at := m.carried[p.Slot]; p.Host == m.host && (at == 0 || m.now-at > limit) {
 		return m.cfg.AskTimeout
 	}
 	return limit
@@ -194,7 +194,7 @@ func (m *Machine) onStatus(from ID, x waitReply) {
 		if x.reached().At(x.Seq) || x.WaitGroup == 0 || c.ring != nil {
 			return
 		}
-		miss := x.Missing.And(m.slots())
+		miss := x.Missing.And(m.all)
 		for s := miss.Next(0); s >= 0; s = miss.Next(s + 1) {
 			m.question(c, question{s, wait{x.WaitGroup, x.WaitSeq}})
 		}

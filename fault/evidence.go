@@ -25,7 +25,7 @@ func (m *Machine) onDied(id ID) {
 }
 
 func (m *Machine) onSilent(id ID) {
-	if p := m.member(id); id == m.self || m.isSilent(id) || p != nil && p.Host == m.me.Host {
+	if p := m.member(id); id == m.self || m.isSilent(id) || p != nil && p.Host == m.host {
 		return // of our own host the kernel tells us
 	}
 	m.silent = append(m.silent, id)
@@ -108,7 +108,7 @@ func (m *Machine) askAbout() {
 func (m *Machine) onAsk(from ID, x livenessQuery) {
 	if slices.Contains(m.proof, x.ID) {
 		m.send(from, livenessReply{m.header(), x.ID, true})
-	} else if p := m.member(x.ID); p != nil && p.Host == m.me.Host {
+	} else if p := m.member(x.ID); p != nil && p.Host == m.host {
 		m.send(from, livenessReply{m.header(), x.ID, false})
 	} else if v := (vouching{x.ID, from}); p != nil && !slices.Contains(m.relays, v) {
 		m.relays = append(m.relays, v)
@@ -188,7 +188,7 @@ func (m *Machine) own() report {
 			continue
 		}
 		why := fmt.Sprintf("rank %d died (seen by the kernel of rank %d's host)", id.Slot, m.self.Slot)
-		if p.Host != m.me.Host {
+		if p.Host != m.host {
 			why = fmt.Sprintf("rank %d died (reported by its host)", id.Slot)
 		}
 		r.Suspects = append(r.Suspects, suspicion{ID: id, Kind: CauseDied, Why: why})
@@ -362,7 +362,7 @@ func (m *Machine) judge() (drop []suspicion, fails []cutRequest) {
 	}
 
 	// Those that are left must all reach each other.
-	lost := disconnected(m.slots().Minus(out), silent)
+	lost := disconnected(m.all.Minus(out), silent)
 	if len(lost) == 0 || m.inGrace() {
 		m.linkAt = 0
 	} else if m.linkAt == 0 {

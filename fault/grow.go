@@ -178,7 +178,7 @@ func (m *Machine) driveGrowth(c ID, work bool) {
 
 // newcomers are the joiners that can come in now, numbered.
 func (m *Machine) newcomers() (in []Member) {
-	taken := m.slots()
+	taken := m.all
 	for _, j := range slices.Clone(m.growth.joiners) {
 		p := j.Member
 		if p.Slot < 0 {
@@ -236,7 +236,7 @@ func (m *Machine) keepGrowing(r *run) {
 		if r.at == 0 { // who is stopped does not count, and callers are held meanwhile
 			m.endGrowth(fmt.Sprintf("%d of %d members did not answer in %v", len(m.view.Members)-len(r.counts), len(m.view.Members), limit))
 		} else {
-			m.endGrowth(fmt.Sprintf("ranks %v did not reach Boundary %d in %v", m.slots().Minus(r.ready).Slots(), r.at, limit))
+			m.endGrowth(fmt.Sprintf("ranks %v did not reach Boundary %d in %v", m.all.Minus(r.ready).Slots(), r.at, limit))
 		}
 		return
 	}
@@ -372,7 +372,7 @@ func (m *Machine) onGrowReady(from ID, x holdReady) {
 		r.stands = m.now
 	}
 	r.ready.Add(from.Slot)
-	if r.ready != m.slots() || m.promised != (Ballot{}) {
+	if r.ready != m.all || m.promised != (Ballot{}) {
 		return
 	}
 	// Only those who still ask.

@@ -49,8 +49,7 @@ func (m *Machine) install(v Value) {
 		h.attach = g.quiet.Attach
 	}
 	closed, ballot := m.closed, m.promised
-	m.view = View{Epoch: v.Epoch, Size: v.Size, Capacity: old.Capacity, Members: h.members, Incs: incsOf(old.Incs, h.members)}
-	m.find()
+	m.setView(View{Epoch: v.Epoch, Size: v.Size, Capacity: old.Capacity, Members: h.members, Incs: incsOf(old.Incs, h.members)})
 	m.hist = append(m.hist, h)
 	if len(m.hist) > keepHistory {
 		m.hist = slices.Delete(m.hist, 0, len(m.hist)-keepHistory)
@@ -120,7 +119,7 @@ func (v *Value) members(old View) []Member {
 
 // applyCuts brings the groups to a new view, and returns those of closed that go on where they stood.
 func (m *Machine) applyCuts(v Value, h viewChange, closed []uint64) (reopen []uint64) {
-	now := m.slots()
+	now := m.all
 	cut := func(id uint64) *Cut {
 		for i := range v.Cuts {
 			if v.Cuts[i].Group == id {
@@ -184,7 +183,7 @@ func (m *Machine) newEpoch() {
 	// Who hears whom stays known; what the others want is theirs to say again.
 	m.told = slices.DeleteFunc(m.told, func(r report) bool { return m.member(r.From) == nil })
 	m.deafs, m.mutes = Set{}, Set{}
-	same := m.slots() // in which is who was there before
+	same := m.all // in which is who was there before
 	for _, p := range m.hist[len(m.hist)-1].value.New {
 		same.Del(p.Slot)
 	}
@@ -271,7 +270,7 @@ func (m *Machine) onCreated(e Created) {
 		return
 	}
 	g := e.Group
-	at := m.slots() // of the view with e.Epoch
+	at := m.all // of the view with e.Epoch
 	for i := len(m.hist) - 1; i >= 0 && m.hist[i].value.Epoch > e.Epoch; i-- {
 		at = at.Minus(m.hist[i].gained).Or(m.hist[i].lost)
 	}

@@ -1,7 +1,6 @@
 package fault
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -24,14 +23,8 @@ type viewChange struct {
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
-	cfg    Config
-	self   ID
-	me     Member
-	view   View
-	all    Set              // the slots of its members
-	hosts  map[uint64]Set   // and those of each host
-	index  [MaxSlots]uint16 // by slot: the place in view.Members, from 1
-	over   bool             // evicted, left or without a quorum: nothing happens any more
+	*env
+	over   bool // evicted, left or without a quorum: nothing happens any more
 	first  uint64
 	hist   []viewChange
 	waits  []Received    // of newer epochs
@@ -44,10 +37,7 @@ type Machine struct {
 	// Time. t counts only what passed while this process ran: a step that comes much later than the Timer asked for
 	// was late because we were stopped, and must not make others look dead.
 	last  Time
-	now   Time
 	timer Time
-	out   []Effect
-	loop  []Msg // to this process itself
 
 	// Evidence, of any epoch.
 	proof    []ID // members of this host that the kernel says are dead
@@ -121,14 +111,15 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	if cfg.QuorumTimeout == 0 {
 		cfg.QuorumTimeout = cfg.HeartbeatLimit * 3 / 8
 	}
+	view := cfg.View
+	view.Members, view.Incs = slices.Clone(view.Members), incsOf(view.Incs, view.Members)
+	view.Size = max(view.Size, len(view.Incs))
+	e := &env{cfg: cfg, self: cfg.Self, now: 1}
+	e.setView(view)
 	m := &Machine{
-		cfg: cfg, self: cfg.Self, first: cfg.View.Epoch, last: now, now: 1,
+		env: e, first: cfg.View.Epoch, last: now,
 		unanswered: map[int]Time{}, carried: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
 	}
-	m.view = cloneView(cfg.View)
-	m.find()
-	m.view.Incs = incsOf(m.view.Incs, m.view.Members)
-	m.view.Size = max(m.view.Size, len(m.view.Incs))
 	if cfg.Change.Epoch == cfg.View.Epoch && cfg.Change.Epoch > 0 {
 		m.first--
 		m.hist = append(m.hist, viewChange{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
@@ -147,19 +138,15 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 				g.Slots.Add(s)
 			}
 		}
-		g.Active = g.present().And(m.slots())
+		g.Active = g.present().And(m.all)
 	}
-	for _, x := range m.view.Members {
-		if x.ID == m.self {
-			m.me = x
-		}
-	}
-	if m.me.ID != m.self || m.self.Inc == 0 {
+	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
 			m.self.Slot, m.self.Inc)})
-		return m, m.out
+		return m, m.effects
 	}
+	m.host = m.member(m.self).Host
 	m.mine.From = m.self
 	m.maxNum = ballotBase(m.view.Epoch)
 	if m.view.Epoch > 1 {
@@ -182,7 +169,7 @@ func (m *Machine) Group(id uint64) (Group, bool) {
 // Step takes an event at a time that never goes back, and returns what the host has to do, in order. A Close is the last
 // effect but for a Timer; its Closed is the next event.
 func (m *Machine) Step(now Time, ev Event) []Effect {
-	m.out = nil
+	m.effects = nil
 	if m.over {
 		return nil
 	}
@@ -245,29 +232,29 @@ func (m *Machine) gap() Time { return m.cfg.HeartbeatLimit / 4 }
 // finish delivers what this process sent itself, does what is due, and asks for the next Tick.
 func (m *Machine) finish() []Effect {
 	for !m.over {
-		if len(m.loop) > 0 {
-			x := m.loop[0]
-			m.loop = m.loop[1:]
+		if len(m.loopback) > 0 {
+			x := m.loopback[0]
+			m.loopback = m.loopback[1:]
 			m.dispatch(m.self, x)
 			continue
 		}
-		if !m.drive() && len(m.loop) == 0 {
+		if !m.drive() && len(m.loopback) == 0 {
 			break
 		}
 	}
 	if m.over {
-		return m.out
+		return m.effects
 	}
 	// Close goes last.
 	var rest, closes []Effect
-	for _, e := range m.out {
+	for _, e := range m.effects {
 		if c, ok := e.(Close); ok {
 			closes = []Effect{c} // a later one names all groups of an earlier one
 		} else {
 			rest = append(rest, e)
 		}
 	}
-	m.out = append(rest, closes...)
+	m.effects = append(rest, closes...)
 	at := Time(0)
 	if due := m.due(); due != 0 {
 		at = m.last + max(min(due-m.now, m.gap()), 1)
@@ -276,20 +263,7 @@ func (m *Machine) finish() []Effect {
 		m.timer = at
 		m.emit(Timer{at})
 	}
-	return m.out
-}
-
-func (m *Machine) emit(e Effect)           { m.out = append(m.out, e) }
-func (m *Machine) note(f string, a ...any) { m.emit(Note{fmt.Sprintf(f, a...)}) }
-func (m *Machine) header() header          { return header{m.view.Epoch} }
-
-// send delivers to a member; what is for this process waits until the step has done the rest.
-func (m *Machine) send(to ID, x Msg) {
-	if to == m.self {
-		m.loop = append(m.loop, x)
-		return
-	}
-	m.emit(Send{To: to, Msg: x})
+	return m.effects
 }
 
 // broadcast sends to all other members that are not known to be dead.
@@ -300,33 +274,6 @@ func (m *Machine) broadcast(x Msg) {
 		}
 	}
 }
-
-// member returns the member of the view with this identity, or nil.
-func (m *Machine) member(id ID) *Member {
-	if p := m.at(id.Slot); p != nil && p.ID == id {
-		return p
-	}
-	return nil
-}
-
-// at returns the member that holds a slot, or nil.
-func (m *Machine) at(slot int) *Member {
-	if uint(slot) < MaxSlots && m.index[slot] > 0 {
-		return &m.view.Members[m.index[slot]-1]
-	}
-	return nil
-}
-
-// find is called for each new view, in which members are looked up for each message.
-func (m *Machine) find() {
-	m.all, m.hosts = ranksOf(m.view.Members), hostsOf(m.view.Members)
-	clear(m.index[:])
-	for i := range m.view.Members {
-		m.index[m.view.Members[i].Slot] = uint16(i) + 1
-	}
-}
-
-func (m *Machine) slots() Set { return m.all }
 
 func (m *Machine) group(id uint64) *Group {
 	for i := range m.groups {
@@ -342,57 +289,6 @@ func (m *Machine) isDead(id ID) bool {
 }
 
 func (m *Machine) isSilent(id ID) bool { return slices.Contains(m.silent, id) }
-
-func findMember(ms []Member, id ID) *Member {
-	if i, ok := searchRank(ms, id.Slot); ok && ms[i].ID == id {
-		return &ms[i]
-	}
-	return nil
-}
-
-// place finds the member of a slot: they are by slot, and mostly there are no gaps.
-func searchRank(ms []Member, slot int) (int, bool) {
-	if slot >= 0 && slot < len(ms) && ms[slot].Slot == slot {
-		return slot, true
-	}
-	return slices.BinarySearchFunc(ms, slot, func(p Member, s int) int { return cmp.Compare(p.Slot, s) })
-}
-
-func ranksOf(ms []Member) (s Set) {
-	for _, x := range ms {
-		s.Add(x.Slot)
-	}
-	return s
-}
-
-// hostsOf are the slots of each host.
-func hostsOf(ms []Member) map[uint64]Set {
-	hosts := map[uint64]Set{}
-	for i := range ms {
-		s := hosts[ms[i].Host]
-		s.Add(ms[i].Slot)
-		hosts[ms[i].Host] = s
-	}
-	return hosts
-}
-
-func cloneView(v View) View {
-	v.Members = slices.Clone(v.Members)
-	v.Incs = slices.Clone(v.Incs)
-	return v
-}
-
-// incsOf brings the table of the last incarnations up to date.
-func incsOf(incs []uint32, ms []Member) []uint32 {
-	incs = slices.Clone(incs)
-	for _, x := range ms {
-		for len(incs) <= x.Slot {
-			incs = append(incs, 0)
-		}
-		incs[x.Slot] = max(incs[x.Slot], x.Inc)
-	}
-	return incs
-}
 
 // receive sorts a message by its epoch.
 func (m *Machine) receive(r Received) {

@@ -446,7 +446,7 @@ func TestVouch(t *testing.T) {
 func TestTooFarBehind(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	for e := uint64(2); e < keepHistory+10; e++ {
-		m.Step(Time(e)*ms, Received{From: ID{1, 1}, Msg: commit{Value{Epoch: e, Size: 3, Stay: m.slots()}}})
+		m.Step(Time(e)*ms, Received{From: ID{1, 1}, Msg: commit{Value{Epoch: e, Size: 3, Stay: m.all}}})
 	}
 	b := find[evictionNotice](t, m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{3}}}))
 	old := testMachine(ID{2, 1}, 0, 1, 2)

@@ -50,11 +50,6 @@ func (m *Machine) onFaint(faint Set) {
 	}
 }
 
-// mayDecide reports whether these members are a quorum, or would be with the vote of the witness.
-func (m *Machine) mayDecide(voters Set) bool {
-	return quorum(m.view, voters) || m.cfg.Witness && exactlyHalf(m.view, voters)
-}
-
 // possibleVoters returns the members whose vote may still arrive: all of each host on which a member may still be running.
 func (m *Machine) possibleVoters() (voters Set) {
 	for _, p := range m.view.Members {
@@ -68,20 +63,6 @@ func (m *Machine) possibleVoters() (voters Set) {
 func (m *Machine) hasEnded(id ID) bool {
 	return slices.ContainsFunc(m.quorum.ended, func(s suspicion) bool { return s.ID == id })
 }
-
-// sinceWhen returns the time since which a condition has held, given the previous result; 0: it does not hold.
-func (m *Machine) sinceWhen(holds bool, since Time) Time {
-	switch {
-	case !holds:
-		return 0
-	case since == 0:
-		return m.now
-	}
-	return since
-}
-
-// lasted reports whether a condition that began at since (0: never) has held for d.
-func (m *Machine) lasted(since, d Time) bool { return since != 0 && m.now-since >= d }
 
 // expired reports whether a wait that began at since has reached QuorumTimeout, or the timeout of an operation.
 func (m *Machine) expired(since Time) bool {
@@ -98,15 +79,15 @@ func (m *Machine) watchQuorum() {
 	can := m.reachable()
 	whole := can == m.all
 	half := !whole && m.cfg.Witness && exactlyHalf(m.view, can)
-	q.cutOff = m.sinceWhen(!whole && !m.mayDecide(can), q.cutOff)
-	q.short = m.sinceWhen(q.cutOff != 0 || half, q.short)
+	q.cutOff = m.heldSince(!whole && !m.mayDecide(can), q.cutOff)
+	q.short = m.heldSince(q.cutOff != 0 || half, q.short)
 	needsWitness := a != nil && m.wantsWitness(a)
 	decisive := a != nil && m.enough(a.votes, a.witness)
 	if a == nil || decisive {
 		w.since = 0
 	}
 	if a != nil {
-		q.starved = m.sinceWhen(!needsWitness && !decisive, q.starved)
+		q.starved = m.heldSince(!needsWitness && !decisive, q.starved)
 	}
 
 	voters := m.all
@@ -193,7 +174,7 @@ func (m *Machine) onNoQuorum(from ID, x gaveUp) {
 	}
 	q := &m.quorum
 	q.ended = append(q.ended, suspicion{ID: from, Kind: CauseLink, Why: fmt.Sprintf("rank %d gave up waiting for a quorum", from.Slot)})
-	waited := m.now - m.sinceWhen(true, q.short)
+	waited := m.now - m.heldSince(true, q.short)
 	if m.cfg.Witness && x.Epoch == m.view.Epoch && !m.mayDecide(m.reachable()) && waited+m.cfg.HeartbeatLimit >= m.cfg.QuorumTimeout {
 		m.end(x.Why)
 	}

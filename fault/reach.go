@@ -110,26 +110,10 @@ func disconnected(members Set, silent map[int]Set) (drop []int) {
 	}
 }
 
-// quorum says whether these votes can decide what follows the view: more than half of its members, or exactly half with
-// the lowest slot among them. Two quorums of a view always have a member in common.
-func quorum(v View, votes Set) bool {
-	n := len(v.Members)
-	if n == 0 {
-		return false
-	}
-	k := 0
-	for _, p := range v.Members {
-		if votes.Has(p.Slot) {
-			k++
-		}
-	}
-	return 2*k > n || 2*k == n && votes.Has(v.Members[0].Slot)
-}
-
 // reachable is who could vote for the view as far as this process sees: those that are not silent, and the dead that
 // have a living, audible process on their host.
 func (m *Machine) reachable() Set {
-	can := m.slots()
+	can := m.all
 	for _, id := range m.silent {
 		if m.member(id) != nil && m.isOut(id) {
 			can.Del(id.Slot)
@@ -157,5 +141,3 @@ func (m *Machine) reachable() Set {
 	}
 	return can
 }
-
-func none(s Set) bool { return s == Set{} }

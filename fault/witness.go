@@ -69,23 +69,6 @@ type witness struct {
 	why   string // what is wrong with it
 }
 
-// exactlyHalf says that these votes are a quorum with the vote of the witness, and are not without.
-func exactlyHalf(v View, votes Set) bool {
-	return 2*countMembers(v, votes) == len(v.Members) && len(v.Members) > 0
-}
-
-// majority says that these votes are a quorum, whatever the witness says.
-func majority(v View, votes Set) bool { return 2*countMembers(v, votes) > len(v.Members) }
-
-func countMembers(v View, votes Set) (n int) {
-	for _, p := range v.Members {
-		if votes.Has(p.Slot) {
-			n++
-		}
-	}
-	return n
-}
-
 // wantsWitness says that the vote of the witness is what our ballot lacks: it has exactly half, and those who have not
 // answered are out of reach, or had their time.
 func (m *Machine) wantsWitness(a *attempt) bool {

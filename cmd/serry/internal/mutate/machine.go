@@ -133,8 +133,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/grow.go",
-		Old: "\tif r.ready != m.slots() ||",
-		New: `	if r.ready != m.slots() && !broken.Is("a growth outside of a Boundary") ||`,
+		Old: "\tif r.ready != m.all ||",
+		New: `	if r.ready != m.all && !broken.Is("a growth outside of a Boundary") ||`,
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
@@ -181,19 +181,18 @@ var Machine = []Mutation{
 		New: `return m.now < m.quorum.grace && !broken.Is("no grace period after an outage")`,
 	},
 	{
-		Name: "commit without a quorum", Property: "P7", File: "fault/ballot.go",
-		Old: "\tif m.cfg.Witness {\n\t\treturn majority",
+		Name: "commit without a quorum", Property: "P7", File: "fault/quorum_rule.go",
+		Old: "\tif e.cfg.Witness {\n",
 		New: `	if broken.Is("commit without a quorum") {
 		return !votes.Empty()
 	}
-	if m.cfg.Witness {
-		return majority`,
+	if e.cfg.Witness {
+`,
 	},
 	{
-		Name: "any half is a quorum", Property: "P7", File: "fault/reach.go",
-		Old: "	return 2*k > n || 2*k == n && votes.Has(v.Members[0].Slot)\n",
-		New: `	return 2*k > n || 2*k == n && (votes.Has(v.Members[0].Slot) || broken.Is("any half is a quorum"))
-`,
+		Name: "any half is a quorum", Property: "P7", File: "fault/quorum_rule.go",
+		Old: "voters.Has(v.Members[0].Slot)",
+		New: `(voters.Has(v.Members[0].Slot) || broken.Is("any half is a quorum"))`,
 	},
 	{
 		Name: "incarnations are numbered again", Property: "P8", File: "fault/grow.go",

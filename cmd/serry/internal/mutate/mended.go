@@ -145,8 +145,8 @@ var Mended = []Mutation{
 	{
 		Name: "a link that is down is late", Property: "P6", File: "fault/blame.go",
 		Test: "fault TestALinkThatIsDownIsNotLate",
-		Old:  "; p.Host == m.me.Host && (at == 0",
-		New:  `; broken.Is("a link that is down is late") || p.Host == m.me.Host && (at == 0`,
+		Old:  "; p.Host == m.host && (at == 0",
+		New:  `; broken.Is("a link that is down is late") || p.Host == m.host && (at == 0`,
 	},
 	{
 		Name: "who answers through others is not there", Property: "P6", File: "fault/reach.go",
