@@ -63,19 +63,13 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 		m.namedSlots.Add(j.Slot)
 	}
 	// A group that we do not know is closed too if we are asked: a member of it on our host may be stopped.
-	groups := slices.Clone(x.Groups)
-	for _, g := range m.groups {
-		if g.Failed == "" && !none(g.Slots.And(m.namedSlots)) {
-			groups = append(groups, g.ID)
-		}
-	}
-	m.closeGroups(groups)
+	m.closeGroups(m.groups.containing(slices.Clone(x.Groups), m.namedSlots))
 }
 
 // closeGroups closes these groups besides those that are closed already, and then sends the promise.
 func (m *Machine) closeGroups(groups []uint64) {
 	for _, id := range groups {
-		if g := m.group(id); !slices.Contains(m.closed, id) && (g == nil || g.Failed == "") {
+		if g := m.groups.get(id); !slices.Contains(m.closed, id) && (g == nil || g.Failed == "") {
 			m.closed = append(m.closed, id)
 		}
 	}
@@ -180,19 +174,7 @@ func (m *Machine) sendPromise() {
 	if x.Accepted == (Ballot{}) {
 		x.Value = Value{}
 	}
-	for _, s := range m.states {
-		h := groupProgress{GroupDone: s}
-		if i := slices.IndexFunc(m.groups, func(g Group) bool { return g.ID == s.Group }); i >= 0 {
-			h.Slots, h.Absent, h.Order = m.groups[i].Slots, m.groups[i].Absent, uint32(i)+1
-			// A newcomer begins where the others stood, also one that has not told its host so yet. What a loss let succeed
-			// may still fall, if those are lost who have returned from it.
-			h.Done = slices.Clone(h.Done)
-			for k := range h.Done {
-				h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].floor)
-			}
-		}
-		x.Groups = append(x.Groups, h)
-	}
+	x.Groups = m.groups.progress(m.states)
 	m.updateMine()
 	x.Reports = m.reports()
 	if p := m.at(int(m.promised.Slot)); p != nil {

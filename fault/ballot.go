@@ -115,11 +115,7 @@ func (m *Machine) begin(drop []suspicion, fails []cutRequest, grow *prepare) {
 	for _, j := range a.prep.Joiners {
 		named.Add(j.Slot)
 	}
-	for _, g := range m.groups {
-		if g.Failed == "" && !none(g.Slots.And(named)) && !slices.Contains(a.prep.Groups, g.ID) {
-			a.prep.Groups = append(a.prep.Groups, g.ID)
-		}
-	}
+	a.prep.Groups = m.groups.containing(a.prep.Groups, named)
 	a.beat = m.now + m.round()/2
 	m.att = a
 	for _, p := range m.view.Members {

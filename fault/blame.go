@@ -261,7 +261,7 @@ func (m *Machine) confirm(c chase) {
 	}
 	why := deadlock(c.ring)
 	for _, a := range c.ring {
-		m.fail(a.WaitGroup, why)
+		m.groups.requestFailure(a.WaitGroup, why)
 	}
 }
 

@@ -152,17 +152,10 @@ func (m *Machine) onAbort(e Abort) {
 		}
 		return
 	}
-	if g := m.group(e.Group); g != nil && g.Failed != "" {
+	if g := m.groups.get(e.Group); g != nil && g.Failed != "" {
 		return
 	}
-	m.fail(e.Group, fmt.Sprintf("aborted by rank %d: %s", m.self.Slot, e.Reason))
-}
-
-// fail asks for a group to be failed for good.
-func (m *Machine) fail(group uint64, why string) {
-	if !slices.ContainsFunc(m.fails, func(f cutRequest) bool { return f.Group == group }) {
-		m.fails = append(m.fails, cutRequest{Group: group, Why: clip(why)})
-	}
+	m.groups.requestFailure(e.Group, fmt.Sprintf("aborted by rank %d: %s", m.self.Slot, e.Reason))
 }
 
 // own is what this process has against others now.
@@ -210,15 +203,7 @@ func (m *Machine) own() report {
 	if m.unlinked != "" {
 		r.Suspects = append(r.Suspects, suspicion{ID: m.self, Kind: CauseLink, Why: m.unlinked})
 	}
-	r.Fails = append(r.Fails, m.fails...)
-	for _, id := range m.orphan {
-		r.Fails = append(r.Fails, cutRequest{Group: id})
-	}
-	for i := range m.groups {
-		if g := &m.groups[i]; g.Failed == "" && !none(g.departing) {
-			r.Fails = append(r.Fails, cutRequest{Group: g.ID, Departing: g.departing})
-		}
-	}
+	r.Fails = m.groups.requests()
 	return r
 }
 
@@ -381,7 +366,7 @@ func (m *Machine) judge() (drop []suspicion, fails []cutRequest) {
 
 	for _, r := range all {
 		for _, f := range r.Fails {
-			if g := m.group(f.Group); g != nil && g.Failed != "" {
+			if g := m.groups.get(f.Group); g != nil && g.Failed != "" {
 				continue
 			}
 			i := slices.IndexFunc(fails, func(x cutRequest) bool { return x.Group == f.Group })

@@ -65,7 +65,8 @@ func (m *Machine) install(v Value) {
 		m.evicted(v.Epoch, v.Why)
 		return
 	}
-	reopen := m.applyCuts(v, h, closed)
+	m.groups.install(&h)
+	reopen := slices.DeleteFunc(slices.Clone(closed), func(id uint64) bool { return v.cutOf(id) != nil })
 	m.emit(Install{View: m.view, Cuts: v.Cuts, Lost: lost, Causes: m.causes(lost), Joined: joined, At: v.At, Why: v.Why})
 	if len(reopen) > 0 {
 		m.emit(Reopen{ballot, reopen})
@@ -117,52 +118,6 @@ func (v *Value) members(old View) []Member {
 	return ms
 }
 
-// applyCuts brings the groups to a new view, and returns those of closed that go on where they stood.
-func (m *Machine) applyCuts(v Value, h viewChange, closed []uint64) (reopen []uint64) {
-	now := m.all
-	cut := func(id uint64) *Cut {
-		for i := range v.Cuts {
-			if v.Cuts[i].Group == id {
-				return &v.Cuts[i]
-			}
-		}
-		return nil
-	}
-	for i := range m.groups {
-		g := &m.groups[i]
-		c := cut(g.ID)
-		lost := g.present().And(h.lost)
-		switch {
-		case c != nil:
-			g.Absent = c.Absent
-			g.Active, g.Version, g.Cut = g.present().And(now), v.Epoch, c.Seq
-			g.departing = g.departing.And(g.Active).Minus(h.gained)
-			if v.At != 0 {
-				g.floor = c.Seq
-			}
-			if g.Failed == "" {
-				g.Failed = c.Fail
-			}
-			m.orphan = slices.DeleteFunc(m.orphan, func(id uint64) bool { return id == g.ID })
-			if g.Failed != "" {
-				m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return f.Group == g.ID })
-			}
-		case g.Failed != "":
-			g.Active = g.present().And(now)
-		case !lost.Empty() && !slices.Contains(m.orphan, g.ID):
-			// Nobody who promised knew this group: the next change cuts it.
-			m.orphan = append(m.orphan, g.ID)
-		}
-	}
-	m.groups = slices.DeleteFunc(m.groups, func(g Group) bool { return g.Absent.Has(m.self.Slot) })
-	for _, id := range closed {
-		if cut(id) == nil {
-			reopen = append(reopen, id)
-		}
-	}
-	return reopen
-}
-
 // newEpoch forgets what concerned only the old view.
 func (m *Machine) newEpoch() {
 	m.promised, m.accepted, m.value = Ballot{}, Ballot{}, Value{}
@@ -202,7 +157,6 @@ func (m *Machine) newEpoch() {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again
 	}
-	m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return m.group(f.Group) == nil })
 	gone := func(id ID) bool {
 		// One of a later view than ours may be told of before we learn that view.
 		return m.member(id) == nil && id.Slot < len(m.view.Incs) && id.Inc <= m.view.Incs[id.Slot]
@@ -262,48 +216,6 @@ func incsAt(incs []uint32, hist []viewChange, epoch uint64) []uint32 {
 		incs = incs[:len(incs)-1]
 	}
 	return incs
-}
-
-// onCreated adds a group, and what happened to it since the operation that made it.
-func (m *Machine) onCreated(e Created) {
-	if m.group(e.Group.ID) != nil {
-		return
-	}
-	g := e.Group
-	at := m.all // of the view with e.Epoch
-	for i := len(m.hist) - 1; i >= 0 && m.hist[i].value.Epoch > e.Epoch; i-- {
-		at = at.Minus(m.hist[i].gained).Or(m.hist[i].lost)
-	}
-	g.Active = g.Slots.And(at)
-	orphan := false
-	for _, h := range m.hist {
-		if h.value.Epoch <= e.Epoch {
-			continue
-		}
-		i := slices.IndexFunc(h.value.Cuts, func(c Cut) bool { return c.Group == g.ID })
-		if i < 0 {
-			// Others may have known the group by then, and for them it is an orphan: for us it has to be one too, or we
-			// would lose a member in another version than they.
-			orphan = orphan || !none(g.present().And(h.lost))
-			continue
-		}
-		orphan = false
-		g.Absent = h.value.Cuts[i].Absent
-		g.Version, g.Cut, g.Active = h.value.Epoch, h.value.Cuts[i].Seq, g.present().And(ranksOf(h.members))
-		if g.Failed == "" {
-			g.Failed = h.value.Cuts[i].Fail
-		}
-	}
-	if orphan && g.Failed == "" {
-		m.orphan = append(m.orphan, g.ID)
-	}
-	m.groups = append(m.groups, g)
-	// A promise that we gave before we knew the group closes it too, before anything can be decided in it: also one that
-	// named the group and nobody who is in it, to fail it or to cut it late.
-	if m.promised != (Ballot{}) && g.Failed == "" &&
-		(slices.Contains(m.closed, g.ID) || m.joined == nil && !none(g.Slots.And(m.namedSlots))) {
-		m.closeGroups([]uint64{g.ID})
-	}
 }
 
 // whyOf makes the sentence that goes with a change.

@@ -23,6 +23,7 @@ type viewChange struct {
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	groups *groupTable
 	*env
 	over   bool // evicted, left or without a quorum: nothing happens any more
 	first  uint64
@@ -30,9 +31,6 @@ type Machine struct {
 	waits  []Received    // of newer epochs
 	asked  uint64        // the newest epoch that we asked others about
 	caught map[ID]uint64 // up to which epoch a member was told, in this epoch
-
-	groups []Group // in the order in which this process came to know them
-	orphan []uint64
 
 	// Time. t counts only what passed while this process ran: a step that comes much later than the Timer asked for
 	// was late because we were stopped, and must not make others look dead.
@@ -45,8 +43,7 @@ type Machine struct {
 	silent   []ID
 	stalled  []ID // silent members whose heartbeats arrive, but no data
 	leaving  bool
-	abort    string // why this rank asks to be dropped
-	fails    []cutRequest
+	abort    string      // why this rank asks to be dropped
 	late     []suspicion // of this epoch
 	slow     []suspicion // of this epoch
 	told     []report    // of others, by slot; of this epoch
@@ -124,22 +121,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		m.first--
 		m.hist = append(m.hist, viewChange{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
 	}
-	m.groups = slices.Clone(cfg.Groups)
-	for i := range m.groups {
-		m.groups[i].floor = m.groups[i].Cut
-	}
-	if m.group(1) == nil {
-		m.groups = slices.Insert(m.groups, 0, Group{ID: 1, Version: m.view.Epoch})
-	}
-	for i := range m.groups {
-		g := &m.groups[i]
-		if g.ID == 1 {
-			for s := range m.view.Capacity {
-				g.Slots.Add(s)
-			}
-		}
-		g.Active = g.present().And(m.all)
-	}
+	m.groups = newGroupTable(e, cfg.Groups)
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -160,7 +142,7 @@ func (m *Machine) View() View { return m.view }
 
 // Group returns what is known of a group of this process.
 func (m *Machine) Group(id uint64) (Group, bool) {
-	if g := m.group(id); g != nil {
+	if g := m.groups.get(id); g != nil {
 		return *g, true
 	}
 	return Group{}, false
@@ -195,11 +177,12 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Closed:
 		m.onClosed(e)
 	case Created:
-		m.onCreated(e)
+		g := m.groups.add(e, m.hist)
+		if g != nil && m.promised != (Ballot{}) && g.Failed == "" && (slices.Contains(m.closed, g.ID) || m.joined == nil && !none(g.Slots.And(m.namedSlots))) {
+			m.closeGroups([]uint64{g.ID})
+		}
 	case Dropped:
-		m.groups = slices.DeleteFunc(m.groups, func(g Group) bool { return g.ID == e.Group && g.ID != 1 })
-		m.fails = slices.DeleteFunc(m.fails, func(f cutRequest) bool { return f.Group == e.Group })
-		m.orphan = slices.DeleteFunc(m.orphan, func(g uint64) bool { return g == e.Group })
+		m.groups.remove(e.Group)
 	case Overdue:
 		m.onOverdue(e)
 	case Waiting:
@@ -207,9 +190,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Abort:
 		m.onAbort(e)
 	case Depart:
-		if g := m.group(e.Group); g != nil && g.ID != 1 {
-			g.departing = g.departing.Or(e.Slots).And(g.Active)
-		}
+		m.groups.requestDeparture(e.Group, e.Slots)
 	case Leave:
 		m.leaving = true
 	case JoinAsk:
@@ -273,15 +254,6 @@ func (m *Machine) broadcast(x Msg) {
 			m.send(p.ID, x)
 		}
 	}
-}
-
-func (m *Machine) group(id uint64) *Group {
-	for i := range m.groups {
-		if m.groups[i].ID == id {
-			return &m.groups[i]
-		}
-	}
-	return nil
 }
 
 func (m *Machine) isDead(id ID) bool {

@@ -22,12 +22,12 @@ var Mended = []Mutation{
 		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late"),`,
 	},
 	{
-		Name: "a cut never falls", Property: "P5", File: "fault/acceptor.go",
+		Name: "a cut never falls", Property: "P5", File: "fault/groups.go",
 		Test: "fault TestALaterCutMayBeLower",
-		Old:  "				h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].floor)\n",
-		New: `				h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].floor)
+		Old:  "\t\t\t\tp.Done[k].Seq = max(p.Done[k].Seq, g.floor)\n",
+		New: `				p.Done[k].Seq = max(p.Done[k].Seq, g.floor)
 				if broken.Is("a cut never falls") {
-					h.Done[k].Seq = max(h.Done[k].Seq, m.groups[i].Cut)
+					p.Done[k].Seq = max(p.Done[k].Seq, g.Cut)
 				}
 `,
 	},
