@@ -56,7 +56,7 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 		m.namedSlots.Add(s.ID.Slot)
 		m.named[s.ID] = s.Kind
 		if s.Kind == CauseDied {
-			m.hearDead(s.ID)
+			m.detector.onReportedDead(s.ID)
 		}
 	}
 	for _, j := range x.Joiners {
@@ -134,23 +134,13 @@ func (m *Machine) mates() (rs []Record) {
 	return rs
 }
 
-// gone are the members of our host that are dead by our kernel's word.
-func (m *Machine) gone() (ids []ID) {
-	for _, p := range m.view.Members {
-		if p.Host == m.host && slices.Contains(m.proof, p.ID) {
-			ids = append(ids, p.ID)
-		}
-	}
-	return ids
-}
-
 // sendPromise says what we promised, what is accepted on our host, and how far its processes are. The promise is on the
 // Board already, and the records are read only now: a proxy that accepts something of a lower ballot after this sees it.
 func (m *Machine) sendPromise() {
 	if m.promised == (Ballot{}) {
 		return
 	}
-	x := promise{header: m.header(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.gone()}
+	x := promise{header: m.header(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.detector.deadNeighbours()}
 	x.Dead = x.Gone
 	for _, r := range m.mates() {
 		if r.Epoch > m.view.Epoch {
@@ -206,7 +196,7 @@ func (m *Machine) onAccept(from ID, x accept) {
 // same dead process, of which one promises a higher ballot, at least one sees the other. If somebody of this host, dead
 // perhaps, has promised a higher one, the dead are of no use to this ballot: who asks must hear of it, to ask with another.
 func (m *Machine) sendAccepted() {
-	dead := m.gone()
+	dead := m.detector.deadNeighbours()
 	var higher Ballot
 	for _, r := range m.mates() {
 		if r.Epoch > m.view.Epoch || m.accepted.Less(r.Promised) {
@@ -236,7 +226,7 @@ func (m *Machine) resetTake() {
 		if p.ID == m.self {
 			break
 		}
-		if !m.isDead(p.ID) && !m.isSilent(p.ID) {
+		if !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
 			place++
 		}
 	}

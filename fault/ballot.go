@@ -27,7 +27,7 @@ type attempt struct {
 
 // drive does what is due. It returns true when there may be more to do.
 func (m *Machine) drive() bool {
-	m.askAbout()
+	m.detector.investigate()
 	m.driveBlame()
 	if m.now >= m.standDown {
 		m.unlinked = ""
@@ -66,7 +66,7 @@ func (m *Machine) coordinator(drop []suspicion) ID {
 			out := slices.ContainsFunc(drop, func(s suspicion) bool {
 				return s.ID == p.ID && (pass == 0 || s.Kind == CauseDied) // all leave: then one who leaves decides it
 			})
-			if !out && !m.isSilent(p.ID) && (p.ID != m.self || m.now >= m.standDown) {
+			if !out && !m.detector.isSilent(p.ID) && (p.ID != m.self || m.now >= m.standDown) {
 				return p.ID
 			}
 		}
@@ -78,7 +78,7 @@ func (m *Machine) coordinator(drop []suspicion) ID {
 func (m *Machine) mayStart(c ID, drop []suspicion) bool {
 	if c == m.self {
 		owner := m.at(int(m.promised.Slot))
-		lost := owner == nil || m.isSilent(owner.ID) || slices.ContainsFunc(drop, func(s suspicion) bool {
+		lost := owner == nil || m.detector.isSilent(owner.ID) || slices.ContainsFunc(drop, func(s suspicion) bool {
 			return s.ID == owner.ID && s.Kind == CauseDied
 		})
 		if m.promised == (Ballot{}) || lost {
@@ -119,7 +119,7 @@ func (m *Machine) begin(drop []suspicion, fails []cutRequest, grow *prepare) {
 	a.beat = m.now + m.round()/2
 	m.att = a
 	for _, p := range m.view.Members {
-		if m.isDead(p.ID) {
+		if m.detector.isDead(p.ID) {
 			continue
 		}
 		if _, ok := m.unanswered[p.Slot]; !ok {
@@ -130,9 +130,9 @@ func (m *Machine) begin(drop []suspicion, fails []cutRequest, grow *prepare) {
 }
 
 func (m *Machine) onPromise(from ID, x promise) {
-	m.hearReports(x.Reports)
+	m.detector.onReports(x.Reports)
 	for _, id := range x.Gone {
-		m.hearDead(id)
+		m.detector.onReportedDead(id)
 	}
 	a := m.att
 	if a == nil || x.Ballot != a.ballot || a.asking {
@@ -267,7 +267,7 @@ func (m *Machine) unnamed(a *attempt, drop []suspicion, fails []cutRequest) bool
 
 // overdue finds members of whom we have waited long enough for a word, and takes them for lost.
 func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
-	if m.inGrace() {
+	if m.detector.inGrace() {
 		return false
 	}
 	for s := missing.Next(0); s >= 0; s = missing.Next(s + 1) {
@@ -287,13 +287,13 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 	if m.now-a.from < m.round() || m.now < a.beat { // then only now and then: a plan takes its time in a large world
 		rest := m.all.Minus(a.own)
 		for s := rest.Next(0); s >= 0; s = rest.Next(s + 1) {
-			if p := m.at(s); !m.isDead(p.ID) && !m.isSilent(p.ID) {
+			if p := m.at(s); !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
 				return true
 			}
 		}
 	}
 	for _, s := range a.prep.Suspects {
-		if s.Kind == CauseSilent && !m.stood && m.now-a.from < m.cfg.HeartbeatLimit/4 && m.isSilent(s.ID) && m.heardBy(s.ID.Slot) {
+		if s.Kind == CauseSilent && !m.stood && m.now-a.from < m.cfg.HeartbeatLimit/4 && m.detector.isSilent(s.ID) && m.detector.hearer(s.ID.Slot) != nil {
 			return true
 		}
 	}
@@ -315,7 +315,7 @@ func (m *Machine) propose(v Value) {
 	a.witness = false
 	a.beat = m.now + 5*m.cfg.BallotTimeout
 	for _, p := range m.view.Members {
-		if !m.isDead(p.ID) {
+		if !m.detector.isDead(p.ID) {
 			m.send(p.ID, accept{m.header(), a.ballot, v})
 		}
 	}
@@ -330,8 +330,8 @@ func (m *Machine) beat(a *attempt) {
 	if a.asking && m.wantsWitness(a) && a.beats%10 != 0 {
 		a.beat = m.now + m.cfg.BallotTimeout/2
 		for _, p := range m.view.Members {
-			if p.ID != m.self && !m.isDead(p.ID) {
-				m.repeat(p.ID, keepAlive{m.header(), a.ballot}) // the witness is slower than members are
+			if p.ID != m.self && !m.detector.isDead(p.ID) {
+				m.detector.resend(p.ID, keepAlive{m.header(), a.ballot}) // the witness is slower than members are
 			}
 		}
 		return
@@ -339,8 +339,8 @@ func (m *Machine) beat(a *attempt) {
 	if a.asking {
 		a.beat = m.now + 5*m.cfg.BallotTimeout
 		for _, p := range m.view.Members {
-			if !a.votes.Has(p.Slot) && !m.isDead(p.ID) {
-				m.repeat(p.ID, accept{m.header(), a.ballot, a.value})
+			if !a.votes.Has(p.Slot) && !m.detector.isDead(p.ID) {
+				m.detector.resend(p.ID, accept{m.header(), a.ballot, a.value})
 			}
 		}
 		return
@@ -348,11 +348,11 @@ func (m *Machine) beat(a *attempt) {
 	a.beat = m.now + m.round()/2
 	for _, p := range m.view.Members {
 		switch {
-		case p.ID == m.self || m.isDead(p.ID):
+		case p.ID == m.self || m.detector.isDead(p.ID):
 		case a.own.Has(p.Slot) || a.beats%10 != 0:
-			m.repeat(p.ID, keepAlive{m.header(), a.ballot}) // also to one whose answer does not reach us
+			m.detector.resend(p.ID, keepAlive{m.header(), a.ballot}) // also to one whose answer does not reach us
 		default:
-			m.repeat(p.ID, a.prep)
+			m.detector.resend(p.ID, a.prep)
 		}
 	}
 }
@@ -379,11 +379,7 @@ func (m *Machine) due() (at Time) {
 	if m.linkAt != 0 && m.now < m.linkAt+m.cfg.HeartbeatLimit/4 {
 		by(m.linkAt + m.cfg.HeartbeatLimit/4)
 	}
-	for _, p := range m.probes {
-		if m.member(p.of) != nil && !m.isDead(p.of) {
-			by(p.again)
-		}
-	}
+	by(m.detector.due())
 	by(m.quorumDue())
 	by(m.blame.due())
 	by(m.growth.due(m))

@@ -88,7 +88,7 @@ func (b *blame) due() (at Time) {
 }
 
 func (m *Machine) onOverdue(e Overdue) {
-	m.quorum.overdue, m.quorum.grace = m.now, 0 // the caller waits no longer, whatever the network does
+	m.quorum.overdue, m.detector.graceUntil = m.now, 0 // the caller waits no longer, whatever the network does
 	w := wait{e.Group, e.Seq}
 	b := &m.blame
 	if !slices.Contains(b.over, w) {
@@ -114,7 +114,7 @@ func (m *Machine) onOverdue(e Overdue) {
 // for a link on which an earlier question has just been queued behind data.
 func (m *Machine) answerLimit(p *Member) Time {
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
-	if at := m.carried[p.Slot]; p.Host == m.host && (at == 0 || m.now-at > limit) {
+	if at := m.detector.carried[p.Slot]; p.Host == m.host && (at == 0 || m.now-at > limit) {
 		return m.cfg.AskTimeout
 	}
 	return limit
@@ -126,9 +126,6 @@ func (m *Machine) Asking() bool { return len(m.blame.chases) > 0 }
 // AwaitsAnswers reports whether a member could be dropped for not answering a question or a prepare.
 func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.att != nil && len(m.unanswered) > 0 }
 
-// behindData is for how many of its limits an answer is waited for while data comes instead.
-const maxExtensions = 30
-
 // onCarrying gives a member more time: moving bytes are nobody's fault (P5).
 func (m *Machine) onCarrying(id ID) {
 	p := m.at(id.Slot)
@@ -136,7 +133,7 @@ func (m *Machine) onCarrying(id ID) {
 		return
 	}
 	limit := max(m.cfg.AskTimeout, m.cfg.HeartbeatLimit)
-	m.carried[id.Slot] = m.now
+	m.detector.carried[id.Slot] = m.now
 	for _, c := range m.blame.chases {
 		for i := range c.asked {
 			if a := &c.asked[i]; a.slot == id.Slot && !a.mute {

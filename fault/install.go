@@ -21,7 +21,7 @@ func (m *Machine) onCommit(r Received, v Value) {
 // publish sends a decision to everybody of the old view: to those who stay, and to those who must know that they are out.
 func (m *Machine) publish(v Value) {
 	for _, p := range m.view.Members {
-		if p.ID != m.self && !m.isDead(p.ID) {
+		if p.ID != m.self && !m.detector.isDead(p.ID) {
 			m.send(p.ID, commit{v})
 		}
 	}
@@ -135,19 +135,7 @@ func (m *Machine) newEpoch() {
 	clear(m.caught)
 	clear(m.named)
 	m.late, m.slow, m.sentTo, m.again = nil, nil, Set{}, 0
-	// Who hears whom stays known; what the others want is theirs to say again.
-	m.told = slices.DeleteFunc(m.told, func(r report) bool { return m.member(r.From) == nil })
-	m.deafs, m.mutes = Set{}, Set{}
-	same := m.all // in which is who was there before
-	for _, p := range m.hist[len(m.hist)-1].value.New {
-		same.Del(p.Slot)
-	}
-	for i := range m.told {
-		m.told[i].Silent = m.told[i].Silent.And(same)
-		m.told[i].Stalled = m.told[i].Stalled.And(same)
-		m.told[i].Suspects, m.told[i].Fails = nil, nil
-		m.heed(&m.told[i])
-	}
+	m.detector.newEpoch(ranksOf(m.hist[len(m.hist)-1].value.New))
 	if m.mine.N > 0 {
 		m.mine.N++
 	}
@@ -157,19 +145,6 @@ func (m *Machine) newEpoch() {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again
 	}
-	gone := func(id ID) bool {
-		// One of a later view than ours may be told of before we learn that view.
-		return m.member(id) == nil && id.Slot < len(m.view.Incs) && id.Inc <= m.view.Incs[id.Slot]
-	}
-	m.proof = slices.DeleteFunc(m.proof, gone)
-	m.rumour = slices.DeleteFunc(m.rumour, gone)
-	m.silent = slices.DeleteFunc(m.silent, gone)
-	m.stalled = slices.DeleteFunc(m.stalled, gone)
-	m.quorum.ended = slices.DeleteFunc(m.quorum.ended, func(s suspicion) bool { return gone(s.ID) })
-	m.asks = slices.DeleteFunc(m.asks, func(v vouching) bool { return gone(v.about) || gone(v.by) })
-	m.vouched = slices.DeleteFunc(m.vouched, gone)
-	m.probes = slices.DeleteFunc(m.probes, func(p probe) bool { return gone(p.of) })
-	m.relays = nil
 }
 
 // welcomes says that a newcomer hears of its entry from us, without asking: from a few of those who stay, as a Welcome is

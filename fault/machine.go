@@ -23,7 +23,8 @@ type viewChange struct {
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
-	groups *groupTable
+	detector *detector
+	groups   *groupTable
 	*env
 	over   bool // evicted, left or without a quorum: nothing happens any more
 	first  uint64
@@ -38,25 +39,13 @@ type Machine struct {
 	timer Time
 
 	// Evidence, of any epoch.
-	proof    []ID // members of this host that the kernel says are dead
-	rumour   []ID // dead by the proof of others
-	silent   []ID
-	stalled  []ID // silent members whose heartbeats arrive, but no data
 	leaving  bool
 	abort    string      // why this rank asks to be dropped
 	late     []suspicion // of this epoch
 	slow     []suspicion // of this epoch
-	told     []report    // of others, by slot; of this epoch
-	deafs    Set         // of told: who may not hear somebody,
-	mutes    Set         // and whom
 	mine     report      // as last sent
 	sentTo   Set         // who has all reports, except those that have changed
-	changed  Set         // the members whose reports have changed since they were sent
 	again    Time        // when to send it again
-	asks     []vouching  // whom we asked about a silent member
-	vouched  []ID        // silent, and a process of their host says that they live
-	probes   []probe     // of silent ones that others hear
-	relays   []vouching  // who asked us to ask whom
 	unlinked string      // why this rank asks to be dropped: it does not hear somebody whom others hear
 	linkAt   Time        // since when two live members are known not to reach each other; 0: none
 
@@ -81,15 +70,12 @@ type Machine struct {
 	stood      bool         // we stood down in this epoch
 	workAt     Time         // since when this epoch has something to decide; 0: nothing
 	unanswered map[int]Time // since when a member owes us a promise
-	carried    map[int]Time // when data last moved on the link to a member that we waited for
 
 	quorum  quorumWait
 	witness witness
 	blame   blame
 	growth  growth
 }
-
-type vouching struct{ about, by ID }
 
 // New makes a Machine in the given view, and returns its first effects.
 func New(cfg Config, now Time) (*Machine, []Effect) {
@@ -115,13 +101,14 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	e.setView(view)
 	m := &Machine{
 		env: e, first: cfg.View.Epoch, last: now,
-		unanswered: map[int]Time{}, carried: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
+		unanswered: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
 	}
 	if cfg.Change.Epoch == cfg.View.Epoch && cfg.Change.Epoch > 0 {
 		m.first--
 		m.hist = append(m.hist, viewChange{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
 	}
 	m.groups = newGroupTable(e, cfg.Groups)
+	m.detector = newDetector(e)
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -132,7 +119,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.mine.From = m.self
 	m.maxNum = ballotBase(m.view.Epoch)
 	if m.view.Epoch > 1 {
-		m.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us
+		m.detector.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us
 	}
 	return m, m.finish()
 }
@@ -165,15 +152,17 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Died:
 		m.onDied(e.ID)
 	case Silent:
-		m.onSilent(e.ID)
+		m.detector.onSilent(e.ID)
 	case Stalled:
-		m.onStalled(e.ID)
+		m.detector.onStalled(e.ID)
 	case Faint:
 		m.onFaint(e.Slots)
 	case Carrying:
 		m.onCarrying(e.ID)
 	case Heard:
-		m.onHeard(e.ID)
+		if m.detector.onHeard(e.ID) {
+			m.slow = slices.DeleteFunc(m.slow, func(s suspicion) bool { return s.ID == e.ID })
+		}
 	case Closed:
 		m.onClosed(e)
 	case Created:
@@ -247,21 +236,6 @@ func (m *Machine) finish() []Effect {
 	return m.effects
 }
 
-// broadcast sends to all other members that are not known to be dead.
-func (m *Machine) broadcast(x Msg) {
-	for _, p := range m.view.Members {
-		if p.ID != m.self && !m.isDead(p.ID) {
-			m.send(p.ID, x)
-		}
-	}
-}
-
-func (m *Machine) isDead(id ID) bool {
-	return slices.Contains(m.proof, id) || slices.Contains(m.rumour, id)
-}
-
-func (m *Machine) isSilent(id ID) bool { return slices.Contains(m.silent, id) }
-
 // receive sorts a message by its epoch.
 func (m *Machine) receive(r Received) {
 	switch x := r.Msg.(type) {
@@ -312,7 +286,7 @@ func (m *Machine) await(r Received, e uint64) {
 	} else { // one that came in with the view that we have missed: it was told what made it
 		m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})
 		if e > m.asked && e > m.view.Epoch+1 {
-			m.broadcast(catchUpRequest{m.header()})
+			m.detector.broadcast(catchUpRequest{m.header()})
 		}
 	}
 	m.asked = max(m.asked, e)
@@ -359,16 +333,16 @@ func (m *Machine) dispatch(from ID, x Msg) {
 	case keepAlive:
 		if x.Ballot == m.promised {
 			m.resetTake()
-			if m.cfg.Witness && exactlyHalf(m.view, m.reachable()) {
+			if m.cfg.Witness && exactlyHalf(m.view, m.detector.reachable()) {
 				m.takeAt += m.cfg.WitnessLimit / 4 // he waits for the witness, and another would wait anew
 			}
 		}
 	case reportBatch:
-		m.hearReports(x.Reports)
+		m.detector.onReports(x.Reports)
 	case livenessQuery:
-		m.onAsk(from, x)
+		m.detector.onQuery(from, x)
 	case livenessReply:
-		m.onVouch(from, x)
+		m.detector.onReply(from, x)
 	case waitQuery:
 		m.onAskStatus(from, x)
 	case waitReply:

@@ -2,9 +2,7 @@ package fault
 
 import (
 	"fmt"
-	"slices"
 	"strings"
-	"time"
 )
 
 // quorumWait is the state of a member that cannot assemble a quorum. Waiting is safe, because no view can change without one. So the
@@ -17,11 +15,8 @@ type quorumWait struct {
 	cutOff  Time // since when they are none with it either; 0: they are
 	starved Time // since when our ballots have lacked a quorum of answers; 0: they have one
 
-	missing Set  // the members that this one waits for; empty: it does not wait
-	grace   Time // silence evicts nobody until then
 	overdue Time // when the timeout of an operation was last reported as expired
 
-	ended []suspicion // members that have given up, and vote no more; of any epoch
 }
 
 // AwaitedVoters returns the members whose votes this one lacks while it waits for a quorum. It is empty at any other time.
@@ -29,39 +24,21 @@ func (m *Machine) AwaitedVoters() Set {
 	if m.over {
 		return Set{}
 	}
-	return m.quorum.missing
+	return m.detector.awaited
 }
-
-// inGrace reports whether silence is currently no reason for an eviction.
-func (m *Machine) inGrace() bool { return m.now < m.quorum.grace }
 
 // startGrace begins the grace period anew. It covers hosts that return one heartbeat limit apart, and the time for ARP and TCP to
 // connect them again, which does not shrink with that limit.
 func (m *Machine) startGrace() {
-	limit := m.cfg.HeartbeatLimit
-	m.quorum.grace = m.now + min(limit+max(2*limit, 2*time.Second), m.cfg.QuorumTimeout)
+	m.detector.startGrace()
 	m.slow = nil
 }
 
 // onFaint notices an outage that was too short for all of its links to be reported as silent.
 func (m *Machine) onFaint(faint Set) {
-	if !m.mayDecide(m.reachable().Minus(faint)) {
+	if !m.mayDecide(m.detector.reachable().Minus(faint)) {
 		m.startGrace()
 	}
-}
-
-// possibleVoters returns the members whose vote may still arrive: all of each host on which a member may still be running.
-func (m *Machine) possibleVoters() (voters Set) {
-	for _, p := range m.view.Members {
-		if !m.isDead(p.ID) && !m.hasEnded(p.ID) {
-			voters = voters.Or(m.hosts[p.Host])
-		}
-	}
-	return voters
-}
-
-func (m *Machine) hasEnded(id ID) bool {
-	return slices.ContainsFunc(m.quorum.ended, func(s suspicion) bool { return s.ID == id })
 }
 
 // expired reports whether a wait that began at since has reached QuorumTimeout, or the timeout of an operation.
@@ -76,7 +53,7 @@ func (m *Machine) leastWait() Time { return min(m.cfg.HeartbeatLimit*3/8, m.cfg.
 // watchQuorum updates the wait for a quorum, and ends the machine if it has lasted too long.
 func (m *Machine) watchQuorum() {
 	q, a, w := &m.quorum, m.att, &m.witness
-	can := m.reachable()
+	can := m.detector.reachable()
 	whole := can == m.all
 	half := !whole && m.cfg.Witness && exactlyHalf(m.view, can)
 	q.cutOff = m.heldSince(!whole && !m.mayDecide(can), q.cutOff)
@@ -94,7 +71,7 @@ func (m *Machine) watchQuorum() {
 	switch limit := m.cfg.HeartbeatLimit; {
 	case q.cutOff != 0:
 		voters = can
-		if m.lasted(q.cutOff, m.leastWait()) && (m.expired(q.short) || !m.mayDecide(m.possibleVoters())) {
+		if m.lasted(q.cutOff, m.leastWait()) && (m.expired(q.short) || !m.mayDecide(m.detector.possibleVoters())) {
 			m.noQuorum(can, m.advice(can))
 		}
 	case needsWitness && m.lasted(w.since, m.cfg.WitnessLimit):
@@ -113,8 +90,8 @@ func (m *Machine) watchQuorum() {
 			m.noQuorum(voters, m.advice(voters))
 		}
 	}
-	q.missing = m.all.Minus(voters)
-	if !none(q.missing) {
+	m.detector.awaited = m.all.Minus(voters)
+	if !none(m.detector.awaited) {
 		m.startGrace()
 	}
 }
@@ -124,20 +101,13 @@ func (m *Machine) quorumDue() Time {
 	q := &m.quorum
 	for _, at := range []Time{q.cutOff + m.leastWait(), q.short + m.cfg.QuorumTimeout} {
 		if q.cutOff != 0 && at > m.now {
-			return min(at, q.grace)
+			return min(at, m.detector.graceUntil)
 		}
 	}
-	if m.inGrace() {
-		return q.grace
+	if m.detector.inGrace() {
+		return m.detector.graceUntil
 	}
 	return 0
-}
-
-// repeat sends a message that is sent again and again. During a wait for a quorum, such messages would pile up on the silent links.
-func (m *Machine) repeat(to ID, x Msg) {
-	if none(m.quorum.missing) || !m.isSilent(to) {
-		m.send(to, x)
-	}
 }
 
 // noQuorum ends the machine. It tells the others, so that they stop counting on its vote.
@@ -146,13 +116,13 @@ func (m *Machine) noQuorum(can Set, advice string) {
 	for _, s := range m.all.Minus(can).Slots() {
 		gone = append(gone, fmt.Sprint(s))
 	}
-	if stall := m.stallOf(m.self.Slot, &m.mine); stall != "" {
+	if stall := m.detector.describeStall(m.self.Slot, &m.mine); stall != "" {
 		advice = stall + "; " + advice
 	}
 	why := clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
 		len(gone), len(m.view.Members), m.view.Epoch, strings.Join(gone, ", "), advice))
 	if !m.leaving {
-		m.broadcast(gaveUp{m.header(), why})
+		m.detector.broadcast(gaveUp{m.header(), why})
 	}
 	m.end(why)
 }
@@ -169,13 +139,12 @@ func (m *Machine) end(why string) {
 
 // onNoQuorum notes that a member has given up. A half whose coordinator got no vote from the witness in time ends with it.
 func (m *Machine) onNoQuorum(from ID, x gaveUp) {
-	if m.member(from) == nil || from == m.self || m.hasEnded(from) {
+	if !m.detector.onGaveUp(from) {
 		return
 	}
 	q := &m.quorum
-	q.ended = append(q.ended, suspicion{ID: from, Kind: CauseLink, Why: fmt.Sprintf("rank %d gave up waiting for a quorum", from.Slot)})
 	waited := m.now - m.heldSince(true, q.short)
-	if m.cfg.Witness && x.Epoch == m.view.Epoch && !m.mayDecide(m.reachable()) && waited+m.cfg.HeartbeatLimit >= m.cfg.QuorumTimeout {
+	if m.cfg.Witness && x.Epoch == m.view.Epoch && !m.mayDecide(m.detector.reachable()) && waited+m.cfg.HeartbeatLimit >= m.cfg.QuorumTimeout {
 		m.end(x.Why)
 	}
 }

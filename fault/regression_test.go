@@ -242,12 +242,12 @@ func TestBoundariesAreCountedAfterTheHold(t *testing.T) {
 func TestReportsOnAPredecessorAreForgotten(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	m.Step(ms, Received{From: ID{1, 1}, Msg: reportBatch{header{1}, []report{{From: ID{1, 1}, N: 1, Silent: SetOf(2)}}}})
-	require.Equal(t, SetOf(2), m.told[0].Silent)
+	require.Equal(t, SetOf(2), m.detector.reports.byRank[0].Silent)
 	v := Value{Epoch: 2, Stay: SetOf(0, 1), Size: 3, New: []Member{{ID: ID{2, 2}, Nonce: Nonce{9}, Host: 2}}, At: 1}
 	m.Step(2*ms, Received{From: ID{1, 1}, Msg: commit{v}})
 	require.Equal(t, uint64(2), m.View().Epoch)
-	require.Empty(t, m.told[0].Silent.Slots())
-	require.Empty(t, m.mutes.Slots())
+	require.Empty(t, m.detector.reports.byRank[0].Silent.Slots())
+	require.Empty(t, m.detector.reports.reported.Slots())
 }
 
 // The caller gave up waiting in its Boundary, and issues operations again: a newcomer that is let in there now would begin one

@@ -80,7 +80,7 @@ func (m *Machine) wantsWitness(a *attempt) bool {
 		return true
 	}
 	for _, p := range m.view.Members {
-		if !votes.Has(p.Slot) && !m.isDead(p.ID) && !m.isSilent(p.ID) {
+		if !votes.Has(p.Slot) && !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
 			return false
 		}
 	}
@@ -207,7 +207,7 @@ func (m *Machine) unwitnessed(since Time) string {
 // reachesNone says that all of these are silent or dead, and some are there.
 func (m *Machine) reachesNone(ms []Member) bool {
 	for _, p := range ms {
-		if !m.isSilent(p.ID) && !m.isDead(p.ID) {
+		if !m.detector.isSilent(p.ID) && !m.detector.isDead(p.ID) {
 			return false
 		}
 	}

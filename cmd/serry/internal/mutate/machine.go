@@ -176,9 +176,9 @@ var Machine = []Mutation{
 		New: "func (m *Machine) stillIdle(a *answer) bool {\n	if broken.Is(\"blame the neighbour\") {\n		return true\n	}\n",
 	},
 	{
-		Name: "no grace period after an outage", Property: "P6", File: "fault/quorum.go",
-		Old: "return m.now < m.quorum.grace",
-		New: `return m.now < m.quorum.grace && !broken.Is("no grace period after an outage")`,
+		Name: "no grace period after an outage", Property: "P6", File: "fault/detector.go",
+		Old: "return d.now < d.graceUntil",
+		New: `return d.now < d.graceUntil && !broken.Is("no grace period after an outage")`,
 	},
 	{
 		Name: "commit without a quorum", Property: "P7", File: "fault/quorum_rule.go",

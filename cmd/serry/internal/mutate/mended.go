@@ -4,10 +4,10 @@ package mutate
 // (TestMended). What simulation itself is to find stands in Machine.
 var Mended = []Mutation{
 	{
-		Name: "a vouched rank is out of reach", Property: "P7", File: "fault/reach.go",
+		Name: "a vouched rank is out of reach", Property: "P7", File: "fault/detector.go",
 		Test: "fault TestAVouchedRankIsNotOutOfReach",
-		Old:  "if m.member(id) != nil && m.isOut(id) {",
-		New:  `if m.member(id) != nil && (m.isOut(id) || broken.Is("a vouched rank is out of reach")) {`,
+		Old:  "(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil)",
+		New:  `(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil || broken.Is("a vouched rank is out of reach"))`,
 	},
 	{
 		Name: "late after one answer", Property: "P6", File: "fault/blame.go",
@@ -95,10 +95,10 @@ var Mended = []Mutation{
 		New:  `x>>lengthBits != checkOf(h.Length) && !broken.Is("a length is believed") {`,
 	},
 	{
-		Name: "who has not noticed a silence is believed", Property: "P6", File: "fault/evidence.go",
+		Name: "who has not noticed a silence is believed", Property: "P6", File: "fault/probe.go",
 		Test: "fault TestAStoppedRankDoesNotVouchForASilentOne",
-		Old:  "m.member(p.of) != nil && m.answers(p)",
-		New:  `m.member(p.of) != nil && (m.answers(p) || broken.Is("who has not noticed a silence is believed"))`,
+		Old:  "if steady && ",
+		New:  `if (steady || broken.Is("who has not noticed a silence is believed")) && `,
 	},
 	{
 		Name: "a word is owed to a ballot that yielded", Property: "P6", File: "fault/ballot.go",
@@ -149,11 +149,11 @@ var Mended = []Mutation{
 		New:  `; broken.Is("a link that is down is late") || p.Host == m.host && (at == 0`,
 	},
 	{
-		Name: "who answers through others is not there", Property: "P6", File: "fault/reach.go",
+		Name: "who answers through others is not there", Property: "P6", File: "fault/probe.go",
 		Test: "fault TestProbeThroughAnother",
-		Old:  "	p.last = m.now\n",
+		Old:  "\tx.last = p.now\n",
 		New: `	if !broken.Is("who answers through others is not there") {
-		p.last = m.now
+		x.last = p.now
 	}
 `,
 	},
@@ -256,11 +256,11 @@ var Mended = []Mutation{
 		New:  `(n == 0 || broken.Is("a newcomer waits for who is accused") || !answers.goes(x.ID))`,
 	},
 	{
-		Name: "what was said of another stays", Property: "P6", File: "fault/install.go",
+		Name: "what was said of another stays", Property: "P6", File: "fault/reports.go",
 		Test: "fault TestReportsOnAPredecessorAreForgotten",
-		Old:  "		m.told[i].Silent = m.told[i].Silent.And(same)\n",
+		Old:  "\t\tr.Silent = r.Silent.And(remaining)\n",
 		New: `		if !broken.Is("what was said of another stays") {
-			m.told[i].Silent = m.told[i].Silent.And(same)
+			r.Silent = r.Silent.And(remaining)
 		}
 `,
 	},

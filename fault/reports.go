@@ -1,0 +1,60 @@
+package fault
+
+import (
+	"cmp"
+	"slices"
+)
+
+// reportTable holds the latest report of each other member.
+type reportTable struct {
+	byRank  []report
+	changed Set // the members whose report has changed since the reporter last sent it, this process included
+
+	// The members that have reported a silence in this epoch, and the members that they named. Both only grow within an epoch. They
+	// let detector.silences rule out broken links without reading all reports.
+	reporters, reported Set
+}
+
+// store keeps a report, unless the table has a newer one from the same member.
+func (t *reportTable) store(r report) {
+	i, found := slices.BinarySearchFunc(t.byRank, r.From, func(x report, id ID) int { return cmp.Compare(x.From.Slot, id.Slot) })
+	switch {
+	case !found:
+		t.byRank = slices.Insert(t.byRank, i, r)
+	case r.N > t.byRank[i].N:
+		t.byRank[i] = r
+	default:
+		return
+	}
+	t.changed.Add(r.From.Slot)
+	t.summarize(&r)
+}
+
+func (t *reportTable) summarize(r *report) {
+	if !none(r.Silent) {
+		t.reporters.Add(r.From.Slot)
+		t.reported = t.reported.Or(r.Silent)
+	}
+}
+
+// newEpoch keeps the silences between members that remain. It drops all requests, which their senders repeat if they still apply.
+// A silence that was reported for one of the joined ranks was that of its predecessor.
+func (t *reportTable) newEpoch(e *env, joined Set) {
+	t.byRank = slices.DeleteFunc(t.byRank, func(r report) bool { return e.member(r.From) == nil })
+	t.reporters, t.reported = Set{}, Set{}
+	remaining := e.all.Minus(joined)
+	for i := range t.byRank {
+		r := &t.byRank[i]
+		r.Silent = r.Silent.And(remaining)
+		r.Stalled = r.Stalled.And(remaining)
+		r.Suspects, r.Fails = nil, nil
+		t.summarize(r)
+	}
+}
+
+// isEmpty reports whether the report contains no evidence and no request.
+func (r *report) isEmpty() bool { return len(r.Suspects)+len(r.Fails) == 0 && none(r.Silent) }
+
+func (r *report) sameContents(o *report) bool {
+	return r.Silent == o.Silent && r.Stalled == o.Stalled && slices.Equal(r.Suspects, o.Suspects) && slices.Equal(r.Fails, o.Fails)
+}
