@@ -91,9 +91,6 @@ func (m *Machine) onClosed(e Closed) {
 	m.sendPromise()
 }
 
-// keepPast is how many changes a record holds: more than a member can miss while all others of its host die.
-const keepPast = 4
-
 // missed is the change that follows our view, as the record of a process that has installed it tells.
 func (m *Machine) missed(r Record) (v Value, ok bool) {
 	for _, b := range r.Past {
@@ -113,9 +110,7 @@ func (m *Machine) record() {
 	if m.accepted != (Ballot{}) {
 		r.Value = appendValue(nil, m.value)
 	}
-	for _, h := range m.hist[max(0, len(m.hist)-keepPast):] {
-		r.Past = append(r.Past, appendValue(nil, h.value))
-	}
+	r.Past = m.log.recent()
 	m.cfg.Board.Publish(r)
 }
 

@@ -70,19 +70,13 @@ func (g *growth) due(m *Machine) (at Time) {
 func (m *Machine) onJoin(p Member, epoch uint64) {
 	for _, x := range m.view.Members {
 		if x.Nonce == p.Nonce {
-			for _, h := range m.hist {
-				if h.gained.Has(x.Slot) && findMember(h.members, x.ID) != nil {
-					m.welcome(x, h)
-				}
-			}
+			m.log.welcomeAgain(x)
 			return
 		}
 	}
-	for _, h := range m.hist {
-		if slices.Contains(h.gone, p.Nonce) {
-			m.disown(p, fmt.Sprintf("until epoch %d (%s)", h.value.Epoch, h.value.Why))
-			return
-		}
+	if h := m.log.evictionOf(p.Nonce); h != nil {
+		m.disown(p, fmt.Sprintf("until epoch %d (%s)", h.value.Epoch, h.value.Why))
+		return
 	}
 	if slices.Contains(m.growth.gone, p.Nonce) {
 		m.disown(p, unaware)
@@ -138,7 +132,7 @@ func (m *Machine) disown(p Member, when string) {
 // any more. One that was cut off may not have heard of either, and asks a newcomer, which does not know.
 func (m *Machine) dropped(ps []Member) (gone []Nonce) {
 	for _, p := range ps {
-		if slices.ContainsFunc(m.hist, func(h viewChange) bool { return slices.Contains(h.gone, p.Nonce) }) {
+		if m.log.evictionOf(p.Nonce) != nil {
 			gone = append(gone, p.Nonce)
 		}
 	}

@@ -1,7 +1,6 @@
 package fault
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -12,9 +11,8 @@ func (m *Machine) onCommit(r Received, v Value) {
 	switch {
 	case v.Epoch == m.view.Epoch+1:
 		m.install(v)
-	case v.Epoch > m.view.Epoch+1 && m.member(r.From) != nil && v.Epoch > m.asked:
-		m.asked = v.Epoch
-		m.send(r.From, catchUpRequest{m.header()})
+	case v.Epoch > m.view.Epoch+1:
+		m.log.onGap(r.From, v.Epoch)
 	}
 }
 
@@ -30,30 +28,13 @@ func (m *Machine) publish(v Value) {
 // install goes on to the next view.
 func (m *Machine) install(v Value) {
 	old := m.view
-	h := viewChange{value: v, members: v.members(old)}
-	var lost, joined []Member
-	for _, p := range old.Members {
-		if findMember(h.members, p.ID) == nil {
-			lost = append(lost, p)
-			h.lost.Add(p.Slot)
-			h.gone = append(h.gone, p.Nonce)
-		}
-	}
-	for _, p := range h.members {
-		if findMember(old.Members, p.ID) == nil {
-			joined = append(joined, p)
-			h.gained.Add(p.Slot)
-		}
-	}
+	h, lost, joined := newViewChange(old, v)
 	if g := m.growth.hold; g != nil && v.At != 0 && g.quiet != nil {
 		h.attach = g.quiet.Attach
 	}
 	closed, ballot := m.closed, m.promised
 	m.setView(View{Epoch: v.Epoch, Size: v.Size, Capacity: old.Capacity, Members: h.members, Incs: incsOf(old.Incs, h.members)})
-	m.hist = append(m.hist, h)
-	if len(m.hist) > keepHistory {
-		m.hist = slices.Delete(m.hist, 0, len(m.hist)-keepHistory)
-	}
+	m.log.append(h)
 
 	if m.member(m.self) == nil {
 		if m.cfg.Witness && m.reachesNone(h.members) {
@@ -75,16 +56,8 @@ func (m *Machine) install(v Value) {
 		m.emit(Release{})
 	}
 	m.newEpoch()
-	for _, p := range joined {
-		if m.welcomes(p, v.Stay) {
-			m.welcome(p, h)
-		}
-	}
-
-	// What waited for this view.
-	waits := m.waits
-	m.waits = nil
-	for _, r := range waits {
+	m.log.welcomeJoiners(joined)
+	for _, r := range m.log.takeEarly() {
 		if m.over {
 			return
 		}
@@ -104,20 +77,6 @@ func (m *Machine) causes(lost []Member) []Cause {
 	return cs
 }
 
-// members are those of the view that a value makes of the one before it. A value says only who comes and goes, so that it
-// is as small in a large world: every member gets it three times.
-func (v *Value) members(old View) []Member {
-	ms := make([]Member, 0, v.Stay.Len()+len(v.New))
-	for _, p := range old.Members {
-		if v.Stay.Has(p.Slot) {
-			ms = append(ms, p)
-		}
-	}
-	ms = append(ms, v.New...)
-	slices.SortFunc(ms, func(a, b Member) int { return cmp.Compare(a.Slot, b.Slot) })
-	return ms
-}
-
 // newEpoch forgets what concerned only the old view.
 func (m *Machine) newEpoch() {
 	m.promised, m.accepted, m.value = Ballot{}, Ballot{}, Value{}
@@ -132,65 +91,18 @@ func (m *Machine) newEpoch() {
 		m.witness = witness{} // it was ahead of us: what it has voted in this epoch must be heeded, and is asked for again
 	}
 	clear(m.unanswered)
-	clear(m.caught)
 	clear(m.named)
 	m.late, m.slow, m.sentTo, m.again = nil, nil, Set{}, 0
-	m.detector.newEpoch(ranksOf(m.hist[len(m.hist)-1].value.New))
+	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	if m.mine.N > 0 {
 		m.mine.N++
 	}
 	m.blame.chases, m.blame.pending = nil, nil
 	m.growth.hold, m.growth.run, m.growth.replaced = nil, nil, nil
-	if m.hist[len(m.hist)-1].value.At != 0 {
+	if m.log.changes[len(m.log.changes)-1].value.At != 0 {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again
 	}
-}
-
-// welcomes says that a newcomer hears of its entry from us, without asking: from a few of those who stay, as a Welcome is
-// as large as the world. If all of them die, it asks another.
-func (m *Machine) welcomes(p Member, stay Set) bool {
-	const few = 4
-	s := p.Slot
-	for range min(few, stay.Len()) {
-		if s = stay.Next(s + 1); s < 0 {
-			s = stay.Next(0)
-		}
-		if s == m.self.Slot {
-			return true
-		}
-	}
-	return false
-}
-
-// welcome tells a newcomer all that it needs to start.
-func (m *Machine) welcome(p Member, h viewChange) {
-	w := Welcome{Self: p.ID, At: h.value.At, Attach: h.attach, Gained: h.gained, Change: h.value}
-	w.View = View{Epoch: h.value.Epoch, Size: h.value.Size, Capacity: m.view.Capacity, Members: h.members}
-	// Of the view in which it enters, not of a later one: it learns what came after like any other member.
-	w.View.Incs = incsAt(m.view.Incs, m.hist, h.value.Epoch)
-	now := ranksOf(h.members)
-	for _, c := range h.value.Cuts {
-		if c.Slots.Has(p.Slot) && c.Fail == "" {
-			w.Groups = append(w.Groups, Group{ID: c.Group, Slots: c.Slots, Absent: c.Absent, Active: c.Slots.Minus(c.Absent).And(now),
-				Version: h.value.Epoch, Cut: c.Seq})
-		}
-	}
-	m.emit(Send{Nonce: p.Nonce, Msg: w})
-}
-
-// incsAt takes back what later growths numbered.
-func incsAt(incs []uint32, hist []viewChange, epoch uint64) []uint32 {
-	incs = slices.Clone(incs)
-	for i := len(hist) - 1; i >= 0 && hist[i].value.Epoch > epoch; i-- {
-		for s := hist[i].gained.Next(0); s >= 0; s = hist[i].gained.Next(s + 1) {
-			incs[s]--
-		}
-	}
-	for len(incs) > 0 && incs[len(incs)-1] == 0 {
-		incs = incs[:len(incs)-1]
-	}
-	return incs
 }
 
 // whyOf makes the sentence that goes with a change.

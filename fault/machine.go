@@ -6,32 +6,13 @@ import (
 	"time"
 )
 
-const (
-	keepHistory = 64   // installs that a member which missed them can still be told
-	keepHeld    = 1024 // messages of newer epochs that wait for the view
-)
-
-// installed is a past change of the view.
-type viewChange struct {
-	value   Value
-	members []Member // of the view that it made
-	lost    Set
-	gained  Set
-	gone    []Nonce
-	attach  []byte // growth: what this member attached, or was given
-}
-
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	log      *viewLog
 	detector *detector
 	groups   *groupTable
 	*env
-	over   bool // evicted, left or without a quorum: nothing happens any more
-	first  uint64
-	hist   []viewChange
-	waits  []Received    // of newer epochs
-	asked  uint64        // the newest epoch that we asked others about
-	caught map[ID]uint64 // up to which epoch a member was told, in this epoch
+	over bool // evicted, left or without a quorum: nothing happens any more
 
 	// Time. t counts only what passed while this process ran: a step that comes much later than the Timer asked for
 	// was late because we were stopped, and must not make others look dead.
@@ -100,15 +81,12 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	e := &env{cfg: cfg, self: cfg.Self, now: 1}
 	e.setView(view)
 	m := &Machine{
-		env: e, first: cfg.View.Epoch, last: now,
-		unanswered: map[int]Time{}, caught: map[ID]uint64{}, named: map[ID]Cause{},
-	}
-	if cfg.Change.Epoch == cfg.View.Epoch && cfg.Change.Epoch > 0 {
-		m.first--
-		m.hist = append(m.hist, viewChange{value: cfg.Change, members: m.view.Members, gained: cfg.Gained, attach: cfg.Attach})
+		env: e, last: now,
+		unanswered: map[int]Time{}, named: map[ID]Cause{},
 	}
 	m.groups = newGroupTable(e, cfg.Groups)
 	m.detector = newDetector(e)
+	m.log = newViewLog(e, m.detector)
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -166,7 +144,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Closed:
 		m.onClosed(e)
 	case Created:
-		g := m.groups.add(e, m.hist)
+		g := m.groups.add(e, m.log.changes)
 		if g != nil && m.promised != (Ballot{}) && g.Failed == "" && (slices.Contains(m.closed, g.ID) || m.joined == nil && !none(g.Slots.And(m.namedSlots))) {
 			m.closeGroups([]uint64{g.ID})
 		}
@@ -262,7 +240,7 @@ func (m *Machine) receive(r Received) {
 	switch {
 	case e < m.view.Epoch:
 		_, asks := r.Msg.(catchUpRequest)
-		m.catchUp(r.From, e, asks)
+		m.log.catchUp(r.From, e, asks)
 	case e > m.view.Epoch:
 		m.await(r, e)
 	case m.member(r.From) != nil && r.From != m.self:
@@ -278,39 +256,7 @@ func (m *Machine) await(r Received, e uint64) {
 		}
 		return
 	}
-	if len(m.waits) < keepHeld {
-		m.waits = append(m.waits, r)
-	}
-	if m.member(r.From) != nil {
-		m.send(r.From, catchUpRequest{m.header()})
-	} else { // one that came in with the view that we have missed: it was told what made it
-		m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})
-		if e > m.asked && e > m.view.Epoch+1 {
-			m.detector.broadcast(catchUpRequest{m.header()})
-		}
-	}
-	m.asked = max(m.asked, e)
-}
-
-// catchUp tells an old member, or one that missed it, what was decided since epoch e.
-func (m *Machine) catchUp(to ID, e uint64, again bool) {
-	if to.Inc == 0 || to == m.self || e < m.first || !again && m.caught[to] == m.view.Epoch {
-		return
-	}
-	m.caught[to] = m.view.Epoch
-	if len(m.hist) == 0 || m.hist[0].value.Epoch > e+1 {
-		m.send(to, evictionNotice{m.header(), e, fmt.Sprintf("rank %d is %d epochs behind, and the others no longer keep those views",
-			to.Slot, m.view.Epoch-e)})
-		return
-	}
-	for _, h := range m.hist {
-		if h.value.Epoch > e {
-			m.send(to, commit{h.value})
-			if findMember(h.members, to) == nil {
-				return // it is out, and hears no more
-			}
-		}
-	}
+	m.log.keepEarly(r, e)
 }
 
 // dispatch handles a message of this epoch.

@@ -445,7 +445,7 @@ func TestVouch(t *testing.T) {
 
 func TestTooFarBehind(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
-	for e := uint64(2); e < keepHistory+10; e++ {
+	for e := uint64(2); e < keptChanges+10; e++ {
 		m.Step(Time(e)*ms, Received{From: ID{1, 1}, Msg: commit{Value{Epoch: e, Size: 3, Stay: m.all}}})
 	}
 	b := find[evictionNotice](t, m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{3}}}))
@@ -455,7 +455,7 @@ func TestTooFarBehind(t *testing.T) {
 		t.Errorf("%+v", es)
 	}
 	var n int
-	for _, e := range m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{keepHistory + 5}}}) {
+	for _, e := range m.Step(time.Second, Received{From: ID{2, 1}, Msg: catchUpRequest{header{keptChanges + 5}}}) {
 		if s, ok := e.(Send); ok && s.To == (ID{2, 1}) {
 			n++
 		}

@@ -371,7 +371,7 @@ func (p *proc) install(e Install) {
 // check holds an installed view against what others installed.
 func (w *world) check(p *proc, epoch uint64) decided {
 	var v decided
-	for _, h := range p.m.hist { // there may be more than one in one step
+	for _, h := range p.m.log.changes { // there may be more than one in one step
 		if h.value.Epoch == epoch {
 			v = decided{h.value, h.members}
 		}

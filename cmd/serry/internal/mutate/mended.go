@@ -32,19 +32,19 @@ var Mended = []Mutation{
 `,
 	},
 	{
-		Name: "a newcomer is not asked for a view", Property: "P6", File: "fault/machine.go",
+		Name: "a newcomer is not asked for a view", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestCatchUpFromAJoiner",
-		Old:  "		m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})\n		if e > m.asked",
+		Old:  "\t\tl.emit(Send{Nonce: r.Nonce, Msg: request})\n",
 		New: `		if !broken.Is("a newcomer is not asked for a view") {
-			m.emit(Send{Nonce: r.Nonce, Msg: catchUpRequest{m.header()}})
+			l.emit(Send{Nonce: r.Nonce, Msg: request})
 		}
-		if e > m.asked`,
+`,
 	},
 	{
-		Name: "a newcomer cannot tell its view", Property: "P6", File: "fault/machine.go",
+		Name: "a newcomer cannot tell its view", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestCatchUpFromAJoiner",
-		Old:  "	if cfg.Change.Epoch == cfg.View.Epoch &&",
-		New:  `	if !broken.Is("a newcomer cannot tell its view") && cfg.Change.Epoch == cfg.View.Epoch &&`,
+		Old:  "c.Change.Epoch == e.view.Epoch &&",
+		New:  `!broken.Is("a newcomer cannot tell its view") && c.Change.Epoch == e.view.Epoch &&`,
 	},
 	{
 		Name: "who waits for a slot has not arrived", Property: "P6", File: "collectives/step.go",
@@ -193,10 +193,10 @@ var Mended = []Mutation{
 		New:  `silent > 0 && !broken.Is("a newcomer asks nobody but who let it in") && n != (mesh.Nonce{})`,
 	},
 	{
-		Name: "a newcomer tells nobody", Property: "P6", File: "fault/grow.go",
+		Name: "a newcomer tells nobody", Property: "P6", File: "fault/viewlog.go",
 		Test: "fault TestAJoinerWelcomesAnotherOfItsAdmission",
-		Old:  "				if h.gained.Has(x.Slot) &&",
-		New:  `				if !(broken.Is("a newcomer tells nobody") && h.gained.Has(m.self.Slot)) && h.gained.Has(x.Slot) &&`,
+		Old:  "\t\tif c.gained.Has(p.Slot) &&",
+		New:  `		if !(broken.Is("a newcomer tells nobody") && c.gained.Has(l.self.Slot)) && c.gained.Has(p.Slot) &&`,
 	},
 	{
 		Name: "who begins has forgotten that it was refused", Property: "P4", File: "fault/agent/agent.go",
@@ -216,8 +216,8 @@ var Mended = []Mutation{
 	{
 		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/grow.go",
 		Test: "fault TestAnEvictedNonceIsNotAdmitted",
-		Old:  "		if slices.ContainsFunc(m.hist,",
-		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && slices.ContainsFunc(m.hist,`,
+		Old:  "\t\tif m.log.evictionOf(p.Nonce) != nil {",
+		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && m.log.evictionOf(p.Nonce) != nil {`,
 	},
 	{
 		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/ballot.go",

@@ -1,0 +1,215 @@
+package fault
+
+import (
+	"fmt"
+	"slices"
+)
+
+const (
+	keptChanges     = 64   // how many view changes a member can miss and still catch up
+	maxEarly        = 1024 // how many messages of later epochs are kept
+	welcomingRanks  = 4    // how many members send a joiner its Welcome unasked
+	changesInRecord = 4    // more view changes than a member can miss while all others on its host die
+)
+
+// viewChange is a chosen Value, with what it did to the view.
+type viewChange struct {
+	value      Value
+	members    []Member // of the resulting view
+	lost       Set
+	gained     Set
+	lostNonces []Nonce
+	attach     []byte // of an admission: the state for the joiners
+}
+
+// newViewChange applies a value to a view. It also returns the members that leave the view, and those that enter it.
+func newViewChange(old View, v Value) (c viewChange, lost, joined []Member) {
+	c = viewChange{value: v, members: v.members(old)}
+	for _, p := range old.Members {
+		if findMember(c.members, p.ID) == nil {
+			lost = append(lost, p)
+			c.lostNonces = append(c.lostNonces, p.Nonce)
+		}
+	}
+	for _, p := range c.members {
+		if findMember(old.Members, p.ID) == nil {
+			joined = append(joined, p)
+		}
+	}
+	c.lost, c.gained = ranksOf(lost), ranksOf(joined)
+	return c, lost, joined
+}
+
+// members returns the members of the view that follows old.
+func (v *Value) members(old View) []Member {
+	members := make([]Member, 0, v.Stay.Len()+len(v.New))
+	for _, p := range old.Members {
+		if v.Stay.Has(p.Slot) {
+			members = append(members, p)
+		}
+	}
+	members = append(members, v.New...)
+	sortByRank(members)
+	return members
+}
+
+// viewLog is the log of recent view changes. It brings members that have missed a commit up to date, and tells joiners of their
+// admission. It also keeps the messages of later epochs until this process has caught up itself.
+type viewLog struct {
+	*env
+	detector *detector
+
+	changes    []viewChange // consecutive, oldest first; the last one made the current view
+	firstEpoch uint64       // this process never knew the change that ended an earlier epoch
+	caughtUp   map[ID]bool  // members that were sent their missing commits in this epoch
+
+	early     []Received // messages of later epochs
+	requested uint64     // the latest epoch that this process has asked for
+}
+
+func newViewLog(e *env, d *detector) *viewLog {
+	l := &viewLog{env: e, detector: d, firstEpoch: e.view.Epoch, caughtUp: map[ID]bool{}}
+	if c := &e.cfg; c.Change.Epoch == e.view.Epoch && c.Change.Epoch > 0 { // a joiner knows the change that admitted it
+		l.firstEpoch--
+		l.changes = append(l.changes, viewChange{value: c.Change, members: e.view.Members, gained: c.Gained, attach: c.Attach})
+	}
+	return l
+}
+
+// append adds the change that made the current view.
+func (l *viewLog) append(c viewChange) {
+	l.changes = append(l.changes, c)
+	l.changes = slices.Delete(l.changes, 0, max(len(l.changes)-keptChanges, 0))
+	clear(l.caughtUp)
+}
+
+// recent returns the last changes for Record.Past.
+func (l *viewLog) recent() (encoded [][]byte) {
+	for _, c := range l.changes[max(0, len(l.changes)-changesInRecord):] {
+		encoded = append(encoded, appendValue(nil, c.value))
+	}
+	return encoded
+}
+
+// evictionOf returns the change that removed a process from the view, or nil.
+func (l *viewLog) evictionOf(n Nonce) *viewChange {
+	for i := range l.changes {
+		if slices.Contains(l.changes[i].lostNonces, n) {
+			return &l.changes[i]
+		}
+	}
+	return nil
+}
+
+// keepEarly keeps a message of a later epoch, and asks its sender for the missing commits.
+func (l *viewLog) keepEarly(r Received, epoch uint64) {
+	if len(l.early) < maxEarly {
+		l.early = append(l.early, r)
+	}
+	request := catchUpRequest{l.header()}
+	if l.member(r.From) != nil {
+		l.send(r.From, request)
+	} else {
+		// The sender joined in a view that we have missed. It knows the change that admitted it, but no earlier one.
+		l.emit(Send{Nonce: r.Nonce, Msg: request})
+		if epoch > l.requested && epoch > l.view.Epoch+1 {
+			l.detector.broadcast(request)
+		}
+	}
+	l.requested = max(l.requested, epoch)
+}
+
+// takeEarly returns the messages that keepEarly has kept, and forgets them.
+func (l *viewLog) takeEarly() []Received {
+	early := l.early
+	l.early = nil
+	return early
+}
+
+// onGap handles a commit that is too far ahead to be installed: it asks the sender for those before it.
+func (l *viewLog) onGap(from ID, epoch uint64) {
+	if l.member(from) != nil && epoch > l.requested {
+		l.requested = epoch
+		l.send(from, catchUpRequest{l.header()})
+	}
+}
+
+// catchUp sends the commits after epoch to a process that is still in it. Unless the process has asked, that happens once per epoch.
+func (l *viewLog) catchUp(to ID, epoch uint64, asked bool) {
+	if to.Inc == 0 || to == l.self || epoch < l.firstEpoch || !asked && l.caughtUp[to] {
+		return
+	}
+	l.caughtUp[to] = true
+	if len(l.changes) == 0 || l.changes[0].value.Epoch > epoch+1 {
+		l.send(to, evictionNotice{l.header(), epoch, fmt.Sprintf("rank %d is %d epochs behind, and the others no longer keep those views",
+			to.Slot, l.view.Epoch-epoch)})
+		return
+	}
+	for _, c := range l.changes {
+		if c.value.Epoch <= epoch {
+			continue
+		}
+		l.send(to, commit{c.value})
+		if findMember(c.members, to) == nil {
+			return // this change evicted it
+		}
+	}
+}
+
+// welcomeJoiners sends each joiner of the last change its Welcome, if this process is one of the few members that follow it in rank
+// order. A Welcome lists all members, so it would be costly for everybody to send one. If these few die, the joiner asks another.
+func (l *viewLog) welcomeJoiners(joiners []Member) {
+	c := &l.changes[len(l.changes)-1]
+	stay := c.value.Stay
+	for _, p := range joiners {
+		rank := p.Slot
+		for range min(welcomingRanks, stay.Len()) {
+			rank = stay.Next(rank + 1)
+			if rank < 0 {
+				rank = stay.Next(0)
+			}
+			if rank == l.self.Slot {
+				l.welcome(p, c)
+			}
+		}
+	}
+}
+
+// welcomeAgain answers a member that still asks to join, because it has not received its Welcome.
+func (l *viewLog) welcomeAgain(p Member) {
+	for i := range l.changes {
+		c := &l.changes[i]
+		if c.gained.Has(p.Slot) && findMember(c.members, p.ID) != nil {
+			l.welcome(p, c)
+		}
+	}
+}
+
+// welcome describes the view that admitted a joiner. The joiner learns later views as any other member does.
+func (l *viewLog) welcome(p Member, c *viewChange) {
+	v := &c.value
+	w := Welcome{Self: p.ID, At: v.At, Attach: c.attach, Gained: c.gained, Change: *v}
+	w.View = View{Epoch: v.Epoch, Size: v.Size, Capacity: l.view.Capacity, Members: c.members, Incs: l.incsAt(v.Epoch)}
+	ranks := ranksOf(c.members)
+	for _, cut := range v.Cuts {
+		if cut.Slots.Has(p.Slot) && cut.Fail == "" {
+			w.Groups = append(w.Groups, Group{ID: cut.Group, Slots: cut.Slots, Absent: cut.Absent, Active: cut.Slots.Minus(cut.Absent).And(ranks),
+				Version: v.Epoch, Cut: cut.Seq})
+		}
+	}
+	l.emit(Send{Nonce: p.Nonce, Msg: w})
+}
+
+// incsAt returns View.Incs as it was in an earlier epoch.
+func (l *viewLog) incsAt(epoch uint64) []uint32 {
+	incs := slices.Clone(l.view.Incs)
+	for i := len(l.changes) - 1; i >= 0 && l.changes[i].value.Epoch > epoch; i-- {
+		for _, rank := range l.changes[i].gained.Slots() {
+			incs[rank]--
+		}
+	}
+	for len(incs) > 0 && incs[len(incs)-1] == 0 {
+		incs = incs[:len(incs)-1]
+	}
+	return incs
+}
