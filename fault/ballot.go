@@ -29,14 +29,12 @@ type attempt struct {
 func (m *Machine) drive() bool {
 	m.detector.investigate()
 	m.driveBlame()
-	if m.now >= m.standDown {
-		m.unlinked = ""
-	}
+	m.judge.expireStandDown()
 	m.watchQuorum()
 	if m.over {
 		return false
 	}
-	drop, fails := m.judge()
+	drop, fails := m.currentVerdict()
 	work := len(drop) > 0 || len(fails) > 0 || m.promised != (Ballot{})
 	switch {
 	case !work:
@@ -44,7 +42,7 @@ func (m *Machine) drive() bool {
 	case m.workAt == 0:
 		m.workAt = m.now
 	}
-	c := m.coordinator(drop)
+	c := m.judge.leader(verdict{evict: drop})
 	m.tell(c, work)
 	switch {
 	case m.att != nil:
@@ -57,21 +55,6 @@ func (m *Machine) drive() bool {
 	}
 	m.driveGrowth(c, work)
 	return false
-}
-
-// coordinator is the lowest member that is neither suspected nor silent.
-func (m *Machine) coordinator(drop []suspicion) ID {
-	for pass := range 2 {
-		for _, p := range m.view.Members {
-			out := slices.ContainsFunc(drop, func(s suspicion) bool {
-				return s.ID == p.ID && (pass == 0 || s.Kind == CauseDied) // all leave: then one who leaves decides it
-			})
-			if !out && !m.detector.isSilent(p.ID) && (p.ID != m.self || m.now >= m.standDown) {
-				return p.ID
-			}
-		}
-	}
-	return m.self
 }
 
 // mayStart says whether it is our turn to start a ballot.
@@ -88,7 +71,7 @@ func (m *Machine) mayStart(c ID, drop []suspicion) bool {
 	if m.takeAt == 0 {
 		m.resetTake()
 	}
-	return m.now >= m.takeAt && m.now >= m.standDown
+	return m.now >= m.takeAt && m.now >= m.judge.standDownUntil
 }
 
 // begin starts a ballot: an ordinary one, or a growth.
@@ -228,14 +211,14 @@ func (m *Machine) decide(drop []suspicion, fails []cutRequest) bool {
 			return true
 		}
 	}
-	undecided := m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit/4 && len(drop)+len(fails) == 0
+	undecided := m.judge.brokenSince != 0 && m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit/4 && len(drop)+len(fails) == 0
 	if undecided || m.worthWaiting(a) {
 		m.beat(a)
 		return false
 	}
 	v, missing := planValue(m.view, a.promises, intent{drop, fails, a.prep.Joiners, a.prep.At})
 	if m.overdue(missing, drop) {
-		drop, fails = m.judge()
+		drop, fails = m.currentVerdict()
 		m.begin(drop, fails, nil)
 		return true
 	}
@@ -271,11 +254,11 @@ func (m *Machine) overdue(missing Set, drop []suspicion) (found bool) {
 		return false
 	}
 	for s := missing.Next(0); s >= 0; s = missing.Next(s + 1) {
-		if !m.waited(s) || s == m.self.Slot || m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit { // links are judged first
+		if !m.waited(s) || s == m.self.Slot || m.judge.brokenSince != 0 && m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit { // links are judged first
 			continue
 		}
 		found = true
-		m.slow = append(m.slow, suspicion{ID: m.at(s).ID, Kind: CauseSlow, Why: fmt.Sprintf(
+		m.judge.slow = append(m.judge.slow, suspicion{ID: m.at(s).ID, Kind: CauseSlow, Why: fmt.Sprintf(
 			"rank %d did not respond to a view change for %v, and no rank on its host could answer for it", s, m.cfg.HeartbeatLimit)})
 	}
 	return found
@@ -293,7 +276,7 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 		}
 	}
 	for _, s := range a.prep.Suspects {
-		if s.Kind == CauseSilent && !m.stood && m.now-a.from < m.cfg.HeartbeatLimit/4 && m.detector.isSilent(s.ID) && m.detector.hearer(s.ID.Slot) != nil {
+		if s.Kind == CauseSilent && !m.judge.hasStoodDown() && m.now-a.from < m.cfg.HeartbeatLimit/4 && m.detector.isSilent(s.ID) && m.detector.hearer(s.ID.Slot) != nil {
 			return true
 		}
 	}
@@ -303,9 +286,8 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 // stepBack leaves the change to others: it drops us, and we cannot reach all of them.
 func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 	m.att = nil
-	m.standDown, m.stood = m.now+m.cfg.HeartbeatLimit, true
-	m.unlinked = s.Why
-	m.tell(m.coordinator(drop), true)
+	m.judge.standDown(s.Why)
+	m.tell(m.judge.leader(verdict{evict: drop}), true)
 }
 
 // propose asks for the value to be accepted.
@@ -372,16 +354,25 @@ func (m *Machine) due() (at Time) {
 		if m.att != nil {
 			by(m.att.beat)
 		} else {
-			by(max(m.takeAt, m.standDown))
+			by(max(m.takeAt, m.judge.standDownUntil))
 		}
 		by(m.witnessDue())
 	}
-	if m.linkAt != 0 && m.now < m.linkAt+m.cfg.HeartbeatLimit/4 {
-		by(m.linkAt + m.cfg.HeartbeatLimit/4)
+	if m.judge.brokenSince != 0 && m.now < m.judge.brokenSince+m.cfg.HeartbeatLimit/4 {
+		by(m.judge.brokenSince + m.cfg.HeartbeatLimit/4)
 	}
 	by(m.detector.due())
 	by(m.quorumDue())
 	by(m.blame.due())
 	by(m.growth.due(m))
 	return at
+}
+
+func (m *Machine) currentVerdict() ([]suspicion, []cutRequest) {
+	var promises []receivedPromise
+	if m.att != nil {
+		promises = m.att.promises
+	}
+	v := m.judge.decide(promises)
+	return v.evict, v.cuts
 }

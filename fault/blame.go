@@ -228,12 +228,12 @@ func (m *Machine) verdict(c chase) {
 		m.confirm(c)
 		return
 	}
-	late, ring := judge(c.root, c.asked)
+	late, ring := analyse(c.root, c.asked)
 	late = slices.DeleteFunc(late, func(a answer) bool { return !a.mute && !m.stillIdle(&a) })
 	for _, a := range late {
-		if p := m.at(a.slot); p != nil && !slices.ContainsFunc(m.late, func(s suspicion) bool { return s.ID == p.ID }) {
+		if p := m.at(a.slot); p != nil && !slices.ContainsFunc(m.judge.late, func(s suspicion) bool { return s.ID == p.ID }) {
 			// Programs written for gloo look for " timeout ", with the spaces.
-			m.late = append(m.late, suspicion{ID: p.ID, Kind: CauseLate, Group: a.group, Seq: a.seq, Why: waitfor.Late(a.seen()) + " (the timeout expired)"})
+			m.judge.late = append(m.judge.late, suspicion{ID: p.ID, Kind: CauseLate, Group: a.group, Seq: a.seq, Why: waitfor.Late(a.seen()) + " (the timeout expired)"})
 		}
 	}
 	if len(late) > 0 || len(ring) == 0 {
@@ -262,9 +262,9 @@ func (m *Machine) confirm(c chase) {
 	}
 }
 
-// judge is what waitfor.Judge says of the answers of a chase. An operation may blame if its deadline is over, here or where
+// analyse is what waitfor.Judge says of the answers of a chase. An operation may blame if its deadline is over, here or where
 // somebody waits in it.
-func judge(root wait, asked []answer) (late, ring []answer) {
+func analyse(root wait, asked []answer) (late, ring []answer) {
 	over := map[waitfor.Op]bool{root.op(): true}
 	as := make([]waitfor.Answer, len(asked))
 	for i := range asked {

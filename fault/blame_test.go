@@ -70,15 +70,15 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 	}
 	now += simHL / 2
 	step(Tick{})
-	if len(m.slow) > 0 {
-		t.Errorf("%+v", m.slow)
+	if len(m.judge.slow) > 0 {
+		t.Errorf("%+v", m.judge.slow)
 	}
 	for range 8 {
 		now += simHL / 8
 		step(Tick{})
 	}
-	if len(m.slow) != 1 || m.slow[0].ID.Slot != 4 {
-		t.Errorf("%+v", m.slow)
+	if len(m.judge.slow) != 1 || m.judge.slow[0].ID.Slot != 4 {
+		t.Errorf("%+v", m.judge.slow)
 	}
 }
 
@@ -179,12 +179,12 @@ func TestTimeSpentWaitingIsNotLateness(t *testing.T) {
 	}
 	idle(ms, time.Hour)
 	idle(ms+2*ask, time.Hour+3*ask/2)
-	if len(m.late) > 0 {
-		t.Fatalf("after half of its time: %+v", m.late)
+	if len(m.judge.late) > 0 {
+		t.Fatalf("after half of its time: %+v", m.judge.late)
 	}
 	idle(ms+5*ask/2, time.Hour+3*ask/2)
-	if len(m.late) != 1 || m.late[0].ID.Slot != 2 {
-		t.Fatalf("after all of its time: %+v", m.late)
+	if len(m.judge.late) != 1 || m.judge.late[0].ID.Slot != 2 {
+		t.Fatalf("after all of its time: %+v", m.judge.late)
 	}
 }
 

@@ -11,7 +11,6 @@ type growth struct {
 	entered  uint64
 	hold     *hold
 	joiners  []joiner
-	replaced []suspicion // members whose slot a joiner asks for
 	run      *run
 	token    uint64
 	next     Time    // not before
@@ -89,8 +88,8 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 	if epoch > m.view.Epoch {
 		return // it asks again
 	}
-	drop, _ := m.judge()
-	if c := m.coordinator(drop); c != m.self {
+	drop, _ := m.currentVerdict()
+	if c := m.judge.leader(verdict{evict: drop}); c != m.self {
 		m.send(c, forwardedJoin{m.header(), p})
 		return
 	}
@@ -107,9 +106,8 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 	if r := m.growth.run; r != nil && slices.ContainsFunc(r.joiners, func(x Member) bool { return x.Nonce == p.Nonce }) {
 		r.heard = m.now
 	}
-	if x := m.at(p.Slot); x != nil && !slices.ContainsFunc(m.growth.replaced, func(s suspicion) bool { return s.ID == x.ID }) {
-		m.growth.replaced = append(m.growth.replaced, suspicion{ID: x.ID, Kind: CauseReplaced,
-			Why: fmt.Sprintf("rank %d (incarnation %d) is replaced by a new process", x.Slot, x.Inc)})
+	if x := m.at(p.Slot); x != nil {
+		m.judge.suspectReplaced(x.ID)
 	}
 }
 
@@ -373,7 +371,7 @@ func (m *Machine) onGrowReady(from ID, x holdReady) {
 	in := slices.DeleteFunc(slices.Clone(r.joiners), func(p Member) bool {
 		return !slices.ContainsFunc(m.growth.joiners, func(j joiner) bool { return j.Nonce == p.Nonce })
 	})
-	drop, fails := m.judge()
+	drop, fails := m.currentVerdict()
 	if len(in) == 0 || len(drop) > 0 || len(fails) > 0 {
 		return // drive ends it
 	}
@@ -397,7 +395,7 @@ func (m *Machine) onGrowNo(from ID, x holdRefused) {
 		return
 	}
 	if !m.att.asking && len(m.att.prep.Joiners) > 0 { // what we closed must be reopened: an ordinary change
-		drop, fails := m.judge()
+		drop, fails := m.currentVerdict()
 		m.begin(drop, fails, nil)
 	}
 }

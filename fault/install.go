@@ -82,9 +82,9 @@ func (m *Machine) newEpoch() {
 	m.promised, m.accepted, m.value = Ballot{}, Ballot{}, Value{}
 	m.maxNum = ballotBase(m.view.Epoch)
 	m.closed, m.closing, m.states, m.joined = nil, false, nil, nil
-	m.att, m.tries, m.takeAt, m.standDown, m.workAt = nil, 0, 0, 0, 0
+	m.att, m.tries, m.takeAt, m.workAt = nil, 0, 0, 0
 	m.quorum.short, m.quorum.cutOff, m.quorum.starved = 0, 0, 0
-	m.unlinked, m.stood = "", false
+	m.judge.newEpoch()
 	if old := m.witness; old.reg.Epoch < m.view.Epoch {
 		m.witness = witness{held: old.held, reg: old.reg}
 	} else {
@@ -92,13 +92,13 @@ func (m *Machine) newEpoch() {
 	}
 	clear(m.unanswered)
 	clear(m.named)
-	m.late, m.slow, m.sentTo, m.again = nil, nil, Set{}, 0
+	m.sentTo, m.again = Set{}, 0
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	if m.mine.N > 0 {
 		m.mine.N++
 	}
 	m.blame.chases, m.blame.pending = nil, nil
-	m.growth.hold, m.growth.run, m.growth.replaced = nil, nil, nil
+	m.growth.hold, m.growth.run = nil, nil
 	if m.log.changes[len(m.log.changes)-1].value.At != 0 {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again

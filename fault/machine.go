@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	judge    *judge
 	log      *viewLog
 	detector *detector
 	groups   *groupTable
@@ -20,15 +21,9 @@ type Machine struct {
 	timer Time
 
 	// Evidence, of any epoch.
-	leaving  bool
-	abort    string      // why this rank asks to be dropped
-	late     []suspicion // of this epoch
-	slow     []suspicion // of this epoch
-	mine     report      // as last sent
-	sentTo   Set         // who has all reports, except those that have changed
-	again    Time        // when to send it again
-	unlinked string      // why this rank asks to be dropped: it does not hear somebody whom others hear
-	linkAt   Time        // since when two live members are known not to reach each other; 0: none
+	mine   report // as last sent
+	sentTo Set    // who has all reports, except those that have changed
+	again  Time   // when to send it again
 
 	// The acceptor, of this epoch.
 	promised Ballot
@@ -47,8 +42,6 @@ type Machine struct {
 	att        *attempt
 	tries      int
 	takeAt     Time         // when a ballot of ours overtakes; 0: unset
-	standDown  Time         // we are to be dropped: others coordinate until then
-	stood      bool         // we stood down in this epoch
 	workAt     Time         // since when this epoch has something to decide; 0: nothing
 	unanswered map[int]Time // since when a member owes us a promise
 
@@ -87,6 +80,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.groups = newGroupTable(e, cfg.Groups)
 	m.detector = newDetector(e)
 	m.log = newViewLog(e, m.detector)
+	m.judge = &judge{env: e, detector: m.detector, groups: m.groups}
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -139,7 +133,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.onCarrying(e.ID)
 	case Heard:
 		if m.detector.onHeard(e.ID) {
-			m.slow = slices.DeleteFunc(m.slow, func(s suspicion) bool { return s.ID == e.ID })
+			m.judge.forgiveSlow(e.ID)
 		}
 	case Closed:
 		m.onClosed(e)
@@ -155,11 +149,11 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Waiting:
 		m.onWaiting(e)
 	case Abort:
-		m.onAbort(e)
+		m.judge.onAbort(e)
 	case Depart:
 		m.groups.requestDeparture(e.Group, e.Slots)
 	case Leave:
-		m.leaving = true
+		m.judge.leaving = true
 	case JoinAsk:
 		m.onJoin(e.Member, e.Epoch)
 	case Entered:
@@ -312,7 +306,7 @@ func (m *Machine) dispatch(from ID, x Msg) {
 
 func (m *Machine) evicted(epoch uint64, why string) {
 	m.over = true
-	if m.leaving {
+	if m.judge.leaving {
 		m.emit(Left{Last: len(m.view.Members) == 0})
 		return
 	}

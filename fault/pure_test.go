@@ -204,7 +204,7 @@ func TestJudgeWaits(t *testing.T) {
 			nil, nil},
 		"a sink goes before a ring": {[]answer{said(1, 5, 7, 6, 8, 2, 0), said(0, 8, 2, 1, 5, 7, 1), mute}, []int{2}, nil},
 	} {
-		late, ring := judge(root, c.asked)
+		late, ring := analyse(root, c.asked)
 		slots := func(as []answer) (s []int) {
 			for _, a := range as {
 				s = append(s, a.slot)
@@ -215,7 +215,7 @@ func TestJudgeWaits(t *testing.T) {
 			t.Errorf("%s: late %v, ring %v", name, slots(late), slots(ring))
 		}
 	}
-	_, ring := judge(root, []answer{said(1, 5, 7, 6, 8, 2, 0), said(0, 8, 2, 1, 5, 7, 1)})
+	_, ring := analyse(root, []answer{said(1, 5, 7, 6, 8, 2, 0), said(0, 8, 2, 1, 5, 7, 1)})
 	if got, want := deadlock(ring), "deadlock: rank 0 waits in op 7 of group 5 for rank 1, rank 1 waits in op 2 of group 8 for rank 0"; got != want {
 		t.Errorf("%s", got)
 	}
@@ -233,7 +233,7 @@ func TestRingIsFoundFast(t *testing.T) { // 600 ranks, each waits for all others
 		asked = append(asked, a)
 	}
 	begin := time.Now()
-	if _, ring := judge(wait{}, asked); ring != nil {
+	if _, ring := analyse(wait{}, asked); ring != nil {
 		t.Error("there is no ring")
 	}
 	if d := time.Since(begin); d > 5*time.Second {
@@ -474,22 +474,22 @@ func TestNewRefusesAStranger(t *testing.T) {
 
 func TestARankThatHasArrivedIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
-	m.late = []suspicion{{ID: ID{2, 1}, Kind: CauseLate, Group: 1, Seq: 5}}
+	m.judge.late = []suspicion{{ID: ID{2, 1}, Kind: CauseLate, Group: 1, Seq: 5}}
 	m.att = &attempt{promises: []receivedPromise{{ID{2, 1}, promise{Groups: []groupProgress{{GroupDone: GroupDone{Group: 1, Issued: 4}}}}}}}
-	if drop, _ := m.judge(); len(drop) != 1 {
+	if drop, _ := m.currentVerdict(); len(drop) != 1 {
 		t.Error("it has not arrived and goes free")
 	}
 	m.att.promises[0].Groups[0].Issued = 5
-	if drop, _ := m.judge(); len(drop) != 0 {
+	if drop, _ := m.currentVerdict(); len(drop) != 0 {
 		t.Error("it has arrived and is dropped")
 	}
-	m.late[0].Seq = waitfor.Half(5, 1)
+	m.judge.late[0].Seq = waitfor.Half(5, 1)
 	m.att.promises[0].Groups[0].Owes = 5
-	if drop, _ := m.judge(); len(drop) != 1 {
+	if drop, _ := m.currentVerdict(); len(drop) != 1 {
 		t.Error("it has not combined and goes free")
 	}
 	m.att.promises[0].Groups[0].Owes = 6
-	if drop, _ := m.judge(); len(drop) != 0 {
+	if drop, _ := m.currentVerdict(); len(drop) != 0 {
 		t.Error("it has combined and is dropped")
 	}
 }

@@ -27,17 +27,10 @@ func (m *Machine) AwaitedVoters() Set {
 	return m.detector.awaited
 }
 
-// startGrace begins the grace period anew. It covers hosts that return one heartbeat limit apart, and the time for ARP and TCP to
-// connect them again, which does not shrink with that limit.
-func (m *Machine) startGrace() {
-	m.detector.startGrace()
-	m.slow = nil
-}
-
 // onFaint notices an outage that was too short for all of its links to be reported as silent.
 func (m *Machine) onFaint(faint Set) {
 	if !m.mayDecide(m.detector.reachable().Minus(faint)) {
-		m.startGrace()
+		m.judge.startGrace()
 	}
 }
 
@@ -92,7 +85,7 @@ func (m *Machine) watchQuorum() {
 	}
 	m.detector.awaited = m.all.Minus(voters)
 	if !none(m.detector.awaited) {
-		m.startGrace()
+		m.judge.startGrace()
 	}
 }
 
@@ -121,7 +114,7 @@ func (m *Machine) noQuorum(can Set, advice string) {
 	}
 	why := clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
 		len(gone), len(m.view.Members), m.view.Epoch, strings.Join(gone, ", "), advice))
-	if !m.leaving {
+	if !m.judge.leaving {
 		m.detector.broadcast(gaveUp{m.header(), why})
 	}
 	m.end(why)
@@ -130,7 +123,7 @@ func (m *Machine) noQuorum(can Set, advice string) {
 // end ends the machine without a quorum.
 func (m *Machine) end(why string) {
 	m.over = true
-	if m.leaving {
+	if m.judge.leaving {
 		m.emit(Left{})
 		return
 	}

@@ -49,12 +49,12 @@ func asked(m *Machine, now Time, answer Waiting) {
 func TestLateOnlyAfterTwoIdleReplies(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	asked(m, 10*ms, Waiting{Arrived: 6})
-	require.Empty(t, m.late)
+	require.Empty(t, m.judge.late)
 	asked(m, 11*ms, Waiting{Arrived: 6})
-	require.Empty(t, m.late, "that is the same moment")
+	require.Empty(t, m.judge.late, "that is the same moment")
 	asked(m, 11*ms+simAsk, Waiting{Arrived: 6})
-	require.Len(t, m.late, 1)
-	require.Equal(t, ID{1, 1}, m.late[0].ID)
+	require.Len(t, m.judge.late, 1)
+	require.Equal(t, ID{1, 1}, m.judge.late[0].ID)
 }
 
 // Rank 1 stands in a Boundary for a growth that a broken link holds up: it is not late, however often it is asked (mended in
@@ -63,7 +63,7 @@ func TestARankHeldInABoundaryIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	for i := range Time(5) {
 		asked(m, 10*ms+i*simAsk, Waiting{Arrived: 6, Held: true})
-		require.Empty(t, m.late)
+		require.Empty(t, m.judge.late)
 	}
 }
 
@@ -208,13 +208,13 @@ func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 // (seed 567109).
 func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	m := testMachine(ID{3, 1}, 0, 1, 1, 0)
-	m.linkAt = ms
+	m.judge.brokenSince = ms
 	m.unanswered = map[int]Time{1: ms, 2: ms}
 	m.now = simHL
 	require.False(t, m.overdue(SetOf(1, 2), nil))
 	m.now = ms + simHL
 	require.True(t, m.overdue(SetOf(1, 2), nil))
-	require.Len(t, m.slow, 2)
+	require.Len(t, m.judge.slow, 2)
 }
 
 // The caller enters Boundary 4 while its process learns that somebody wants to come in: only what is counted after the caller can

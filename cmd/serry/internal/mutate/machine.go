@@ -163,8 +163,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "blame the neighbour", Property: "P6", File: "fault/blame.go",
-		Old: "	late, ring := judge(c.root, c.asked)\n",
-		New: `	late, ring := judge(c.root, c.asked)
+		Old: "	late, ring := analyse(c.root, c.asked)\n",
+		New: `	late, ring := analyse(c.root, c.asked)
 	if broken.Is("blame the neighbour") {
 		late = slices.DeleteFunc(slices.Clone(c.asked), func(a answer) bool { return a.known && a.reached().At(a.seq) })
 	}
@@ -200,9 +200,13 @@ var Machine = []Mutation{
 		New: `if !broken.Is("incarnations are numbered again") && p.Slot < len(m.view.Incs) {`,
 	},
 	{
-		Name: "a replacement waits for the old one", Property: "P8", File: "fault/grow.go",
-		Old: "	if x := m.at(p.Slot); x != nil && ",
-		New: `	if x := m.at(p.Slot); x != nil && !broken.Is("a replacement waits for the old one") && `,
+		Name: "a replacement waits for the old one", Property: "P8", File: "fault/judge.go",
+		Old: "func (j *judge) suspectReplaced(id ID) {\n",
+		New: `func (j *judge) suspectReplaced(id ID) {
+	if broken.Is("a replacement waits for the old one") {
+		return
+	}
+`,
 	},
 	{
 		Name: "a newcomer takes the first slot that is free", Property: "P9", File: "fault/grow.go",

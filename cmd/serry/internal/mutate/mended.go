@@ -168,11 +168,11 @@ var Mended = []Mutation{
 		a.step(fault.Disowned(`,
 	},
 	{
-		Name: "who has dispatched has combined", Property: "P6", File: "fault/evidence.go",
+		Name: "who has dispatched has combined", Property: "P6", File: "fault/judge.go",
 		Test: "fault TestARankThatHasArrivedIsNotLate",
 		Old:  "(waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq)",
 		New: `((waitfor.Reached{Op: g.Issued, Owes: g.Owes}).At(s.Seq) ||
-						broken.Is("who has dispatched has combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
+				broken.Is("who has dispatched has combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
 	},
 	{
 		Name: "a growth waits for who is stopped", Property: "P5", File: "fault/grow.go",
@@ -222,8 +222,8 @@ var Mended = []Mutation{
 	{
 		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/ballot.go",
 		Test: "fault TestABrokenLinkIsNoReasonToWait",
-		Old:  "m.linkAt != 0 && m.now-m.linkAt < m.cfg.HeartbeatLimit { // links",
-		New:  `m.linkAt != 0 && (broken.Is("who has ended is waited for because of its links") || m.now-m.linkAt < m.cfg.HeartbeatLimit) { // links`,
+		Old:  "m.judge.brokenSince != 0 && m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit { // links",
+		New:  `m.judge.brokenSince != 0 && (broken.Is("who has ended is waited for because of its links") || m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit) { // links`,
 	},
 	{
 		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/boundary.go",
