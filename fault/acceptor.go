@@ -160,8 +160,8 @@ func (m *Machine) sendPromise() {
 		x.Value = Value{}
 	}
 	x.Groups = m.groups.progress(m.states)
-	m.updateMine()
-	x.Reports = m.reports()
+	m.reporter.refresh()
+	x.Reports = m.reporter.current()
 	if p := m.at(int(m.promised.Slot)); p != nil {
 		m.send(p.ID, x)
 	}

@@ -43,7 +43,7 @@ func (m *Machine) drive() bool {
 		m.workAt = m.now
 	}
 	c := m.judge.leader(verdict{evict: drop})
-	m.tell(c, work)
+	m.reporter.publish(c, m.promised, work)
 	switch {
 	case m.att != nil:
 		if m.decide(drop, fails) {
@@ -287,7 +287,7 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 	m.att = nil
 	m.judge.standDown(s.Why)
-	m.tell(m.judge.leader(verdict{evict: drop}), true)
+	m.reporter.publish(m.judge.leader(verdict{evict: drop}), m.promised, true)
 }
 
 // propose asks for the value to be accepted.
@@ -350,7 +350,7 @@ func (m *Machine) due() (at Time) {
 		}
 	}
 	if m.workAt != 0 {
-		by(m.again)
+		by(m.reporter.resendAt)
 		if m.att != nil {
 			by(m.att.beat)
 		} else {

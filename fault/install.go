@@ -92,11 +92,8 @@ func (m *Machine) newEpoch() {
 	}
 	clear(m.unanswered)
 	clear(m.named)
-	m.sentTo, m.again = Set{}, 0
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
-	if m.mine.N > 0 {
-		m.mine.N++
-	}
+	m.reporter.newEpoch()
 	m.blame.chases, m.blame.pending = nil, nil
 	m.growth.hold, m.growth.run = nil, nil
 	if m.log.changes[len(m.log.changes)-1].value.At != 0 {

@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	reporter *reporter
 	judge    *judge
 	log      *viewLog
 	detector *detector
@@ -21,9 +22,6 @@ type Machine struct {
 	timer Time
 
 	// Evidence, of any epoch.
-	mine   report // as last sent
-	sentTo Set    // who has all reports, except those that have changed
-	again  Time   // when to send it again
 
 	// The acceptor, of this epoch.
 	promised Ballot
@@ -81,6 +79,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.detector = newDetector(e)
 	m.log = newViewLog(e, m.detector)
 	m.judge = &judge{env: e, detector: m.detector, groups: m.groups}
+	m.reporter = newReporter(e, m.detector, m.judge)
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -88,7 +87,6 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		return m, m.effects
 	}
 	m.host = m.member(m.self).Host
-	m.mine.From = m.self
 	m.maxNum = ballotBase(m.view.Epoch)
 	if m.view.Epoch > 1 {
 		m.detector.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us

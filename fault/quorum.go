@@ -109,7 +109,7 @@ func (m *Machine) noQuorum(can Set, advice string) {
 	for _, s := range m.all.Minus(can).Slots() {
 		gone = append(gone, fmt.Sprint(s))
 	}
-	if stall := m.detector.describeStall(m.self.Slot, &m.mine); stall != "" {
+	if stall := m.detector.describeStall(m.self.Slot, &m.reporter.own); stall != "" {
 		advice = stall + "; " + advice
 	}
 	why := clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",

@@ -1,0 +1,79 @@
+package fault
+
+import "slices"
+
+// reporter sends this process's report, and those that it has received, to the members that may propose the next view. Passing the
+// others' reports on lets a proposer learn of members that it cannot reach itself.
+type reporter struct {
+	*env
+	detector *detector
+	judge    *judge
+
+	own      report // the latest version of this process's report
+	upToDate Set    // members that were sent all reports, apart from those in reportTable.changed
+	resendAt Time   // when to send all reports again
+}
+
+func newReporter(e *env, d *detector, j *judge) *reporter {
+	return &reporter{env: e, detector: d, judge: j, own: report{From: e.self}}
+}
+
+// refresh gives our report a new version if its contents have changed.
+func (r *reporter) refresh() {
+	own := r.judge.ownReport()
+	if !own.sameContents(&r.own) {
+		own.N = r.own.N + 1
+		r.own = own
+		r.detector.reports.changed.Add(r.self.Slot)
+	}
+}
+
+// current returns all reports, our own first. The caller owns the slice.
+func (r *reporter) current() []report {
+	return append([]report{r.own}, r.detector.reports.byRank...)
+}
+
+// publish sends the reports to the leader, and to the proposer of the promised ballot. While a view change is pending, it repeats
+// them regularly.
+//
+// A member that is up to date gets only the reports that have changed. When a host dies, every member reports once for each of its
+// ranks, and passing on all reports each time would fill the link for seconds.
+func (r *reporter) publish(leader ID, promised Ballot, pending bool) {
+	d := r.detector
+	r.refresh()
+	if pending && r.now >= r.resendAt {
+		r.upToDate = r.upToDate.And(d.awaited) // repeats would pile up on the links to these
+		r.resendAt = r.now + 5*r.cfg.BallotTimeout
+	}
+	if r.own.N == 0 && len(d.reports.byRank) == 0 {
+		return
+	}
+	recipients := SetOf(leader.Slot)
+	if promised != (Ballot{}) {
+		recipients.Add(int(promised.Slot))
+	}
+	wasUpToDate, changed := r.upToDate, d.reports.changed
+	if !none(changed) {
+		r.upToDate, d.reports.changed = Set{}, Set{}
+	}
+	for rank := recipients.Next(0); rank >= 0; rank = recipients.Next(rank + 1) {
+		p := r.at(rank)
+		if p == nil || p.ID == r.self || r.upToDate.Has(rank) || d.isDead(p.ID) {
+			continue
+		}
+		r.upToDate.Add(rank)
+		reports := r.current()
+		if wasUpToDate.Has(rank) {
+			reports = slices.DeleteFunc(reports, func(x report) bool { return !changed.Has(x.From.Slot) })
+		}
+		r.send(p.ID, reportBatch{r.header(), reports})
+	}
+}
+
+// newEpoch makes our report count as new, because the other members have dropped the requests in it.
+func (r *reporter) newEpoch() {
+	r.upToDate, r.resendAt = Set{}, 0
+	if r.own.N > 0 {
+		r.own.N++
+	}
+}
