@@ -1,11 +1,9 @@
 package fault
 
-import (
-	"slices"
-)
+import "slices"
 
-// Ballots of one epoch start at a number of their own, so that ballots of different epochs are never equal and a host can
-// tell, of a word that is closed for a ballot, whether that ballot is already decided.
+// ballotBits is the number of low bits of Ballot.Num that count the ballots of one epoch. The higher bits hold the epoch, so a
+// control word that was closed for a ballot also tells which view change it was closed for.
 const ballotBits = 12
 
 func ballotBase(epoch uint64) uint32 { return uint32(epoch) << ballotBits }
@@ -15,215 +13,250 @@ func (b Ballot) Less(o Ballot) bool {
 	return b.Num < o.Num || b.Num == o.Num && b.Slot < o.Slot
 }
 
-// Void says that the ballot was for a change of a view before the one with this epoch: what it closed is decided.
+// Void reports whether the ballot belongs to an epoch before the given one. Its view change is then complete.
 func (b Ballot) Void(epoch uint64) bool {
 	return int32((b.Num-1)>>ballotBits<<ballotBits-ballotBase(epoch)) < 0
 }
 
-// onPrepare is the first half of a vote: to accept nothing of a lower ballot, and to close the groups concerned.
-func (m *Machine) onPrepare(from ID, x prepare) {
-	if int(x.Ballot.Slot) != from.Slot {
-		return
+// acceptor is this member's Paxos acceptor for the view that follows the current one. It differs from the textbook in two ways.
+//
+// It closes groups. Before it sends a promise, it has the driver stop all decisions in the groups that the ballot affects, so the
+// progress in its promise is final. These groups stay closed until the next view is installed, even if a higher ballot does not need
+// them, because the lower ballot's value may still be chosen.
+//
+// It votes as the proxy of dead members of its host. Every acceptor writes its state to the Board first, and reads the records of
+// its neighbours afterwards. If two proxies vote for the same dead member, at least one therefore sees the other's vote.
+//
+// While it reads the Board, an acceptor may find that the next view has been chosen already. The methods that can do so return that
+// value, and their caller must install it.
+type acceptor struct {
+	*env
+	detector *detector
+	groups   *groupTable
+	log      *viewLog
+	reporter *reporter
+
+	promised Ballot // zero: none
+	accepted Ballot // zero: none
+	value    Value  // of accepted
+
+	named  Set          // the suspects and joiners of the promised ballot
+	admits bool         // the promised ballot has joiners
+	causes map[ID]Cause // from all promised ballots, since a later one may propose the value of an earlier one
+
+	closed   []uint64    // the groups that were closed in this epoch
+	closing  bool        // a Close effect has not been answered yet
+	progress []GroupDone // the driver's last answer
+}
+
+func (a *acceptor) hasPromised() bool { return a.promised != Ballot{} }
+
+// rejects reports whether a higher ballot is promised, and if so tells the proposer.
+func (a *acceptor) rejects(proposer ID, b Ballot) bool {
+	if !b.Less(a.promised) {
+		return false
 	}
-	if x.Ballot.Less(m.promised) {
-		m.send(from, nack{m.header(), x.Ballot, m.promised})
-		return
-	}
-	if x.Ballot == m.promised {
-		m.resetTake()
-		if !m.closing {
-			m.sendPromise()
-		}
-		return
-	}
-	if gone := m.dropped(x.Joiners); len(gone) > 0 || len(x.Joiners) > 0 && !m.standsIn(from, x.Token, x.At) {
-		m.send(from, holdRefused{m.header(), x.Token, gone})
-		return
-	}
-	m.promised = x.Ballot
-	m.maxNum = max(m.maxNum, x.Ballot.Num)
-	if from != m.self {
-		m.att = nil
-		m.resetTake()
-	}
-	m.joined = nil
-	if len(x.Joiners) > 0 {
-		m.joined = &x
-	}
-	m.record()
-	m.namedSlots = Set{}
+	a.send(proposer, nack{a.header(), b, a.promised})
+	return true
+}
+
+// promise promises a ballot that is higher than any before, and closes the groups that it affects.
+func (a *acceptor) promise(x prepare) (chosen *Value) {
+	a.promised, a.admits = x.Ballot, len(x.Joiners) > 0
+	a.writeBoard()
+	a.named = ranksOf(x.Joiners)
 	for _, s := range x.Suspects {
-		m.namedSlots.Add(s.ID.Slot)
-		m.named[s.ID] = s.Kind
+		a.named.Add(s.ID.Slot)
+		a.causes[s.ID] = s.Kind
 		if s.Kind == CauseDied {
-			m.detector.onReportedDead(s.ID)
+			a.detector.onReportedDead(s.ID)
 		}
 	}
-	for _, j := range x.Joiners {
-		m.namedSlots.Add(j.Slot)
-	}
-	// A group that we do not know is closed too if we are asked: a member of it on our host may be stopped.
-	m.closeGroups(m.groups.containing(slices.Clone(x.Groups), m.namedSlots))
+	// x.Groups may name groups that this process is not in. It closes those too, because their member on this host may be stopped.
+	return a.closeGroups(a.groups.containing(slices.Clone(x.Groups), a.named))
 }
 
-// closeGroups closes these groups besides those that are closed already, and then sends the promise.
-func (m *Machine) closeGroups(groups []uint64) {
-	for _, id := range groups {
-		if g := m.groups.get(id); !slices.Contains(m.closed, id) && (g == nil || g.Failed == "") {
-			m.closed = append(m.closed, id)
-		}
-	}
-	if len(m.closed) == 0 {
-		m.sendPromise()
-		return
-	}
-	m.closing = true
-	m.emit(Close{m.promised, slices.Clone(m.closed)})
-}
-
-// onClosed is the host's answer: now nothing more is decided in those groups on this host.
-func (m *Machine) onClosed(e Closed) {
-	if !m.closing || e.Ballot != m.promised {
-		return
-	}
-	m.closing = false
-	m.states = e.Groups
-	m.sendPromise()
-}
-
-// missed is the change that follows our view, as the record of a process that has installed it tells.
-func (m *Machine) missed(r Record) (v Value, ok bool) {
-	for _, b := range r.Past {
-		if v, err := parseValue(b); err == nil && v.Epoch == m.view.Epoch+1 {
-			return v, true
-		}
-	}
-	return v, false
-}
-
-// record publishes our vote for the others of our host.
-func (m *Machine) record() {
-	if m.cfg.Board == nil {
-		return
-	}
-	r := Record{Epoch: m.view.Epoch, Promised: m.promised, Accepted: m.accepted}
-	if m.accepted != (Ballot{}) {
-		r.Value = appendValue(nil, m.value)
-	}
-	r.Past = m.log.recent()
-	m.cfg.Board.Publish(r)
-}
-
-// mates are the records of the other members of our host, alive or dead.
-func (m *Machine) mates() (rs []Record) {
-	if m.cfg.Board == nil {
+// repeatPromise answers a prepare that was sent again.
+func (a *acceptor) repeatPromise() (chosen *Value) {
+	if a.closing {
 		return nil
 	}
-	for _, p := range m.view.Members {
-		if p.Host == m.host && p.ID != m.self {
-			if r, ok := m.cfg.Board.Read(p.ID); ok && r.Epoch >= m.view.Epoch {
-				rs = append(rs, r)
-			}
-		}
-	}
-	return rs
+	return a.sendPromise()
 }
 
-// sendPromise says what we promised, what is accepted on our host, and how far its processes are. The promise is on the
-// Board already, and the records are read only now: a proxy that accepts something of a lower ballot after this sees it.
-func (m *Machine) sendPromise() {
-	if m.promised == (Ballot{}) {
-		return
+// closeGroups adds these groups to the closed ones. The promise is sent when the driver has answered.
+func (a *acceptor) closeGroups(ids []uint64) (chosen *Value) {
+	for _, id := range ids {
+		if !slices.Contains(a.closed, id) && !a.groups.hasFailed(id) {
+			a.closed = append(a.closed, id)
+		}
 	}
-	x := promise{header: m.header(), Ballot: m.promised, Accepted: m.accepted, Value: m.value, Gone: m.detector.deadNeighbours()}
+	if len(a.closed) == 0 {
+		return a.sendPromise()
+	}
+	a.closing = true
+	a.emit(Close{a.promised, slices.Clone(a.closed)})
+	return nil
+}
+
+func (a *acceptor) onClosed(e Closed) (chosen *Value) {
+	if !a.closing || e.Ballot != a.promised {
+		return nil
+	}
+	a.closing, a.progress = false, e.Groups
+	return a.sendPromise()
+}
+
+// onNewGroup closes a group that was created after our promise, if the promised ballot affects it. This happens before the group can
+// decide any operation.
+func (a *acceptor) onNewGroup(g *Group) (chosen *Value) {
+	affected := slices.Contains(a.closed, g.ID) || !a.admits && !none(g.Slots.And(a.named))
+	if !a.hasPromised() || g.Failed != "" || !affected {
+		return nil
+	}
+	return a.closeGroups([]uint64{g.ID})
+}
+
+// onDeath repeats our vote after a member has died, since the vote may now count for that member too.
+func (a *acceptor) onDeath() (chosen *Value) {
+	if !a.hasPromised() {
+		return nil
+	}
+	if a.accepted == a.promised {
+		a.sendAccepted()
+		return nil
+	}
+	return a.repeatPromise()
+}
+
+// sendPromise sends the promise, with the highest acceptance on this host and the progress of the closed groups. Our promise is on
+// the Board already, so a neighbour that accepts a lower ballot after we have read its record will see it.
+func (a *acceptor) sendPromise() (chosen *Value) {
+	x := promise{header: a.header(), Ballot: a.promised, Accepted: a.accepted, Value: a.value, Gone: a.detector.deadNeighbours()}
 	x.Dead = x.Gone
-	for _, r := range m.mates() {
-		if r.Epoch > m.view.Epoch {
-			if v, ok := m.missed(r); ok {
-				m.install(v) // it was chosen: he has installed it
-				return
+	for _, r := range a.readBoard() {
+		if r.Epoch > a.view.Epoch {
+			if v := a.nextValueIn(r); v != nil {
+				return v
 			}
-			x.Dead = nil // it knows a later view: what the dead had voted in this one may be overwritten
+			x.Dead = nil // this neighbour is in a later epoch, so its vote in ours is overwritten
 			continue
 		}
-		if x.Accepted.Less(r.Accepted) {
-			v, err := parseValue(r.Value)
-			if err != nil {
-				x.Dead = nil
-				m.note("cannot decode the acceptor state of a process on this host: %v", err)
-				continue
-			}
-			x.Accepted, x.Value = r.Accepted, v
+		if !x.Accepted.Less(r.Accepted) {
+			continue
+		}
+		v, err := parseValue(r.Value)
+		if err != nil {
+			x.Dead = nil
+			a.note("cannot decode the acceptor state of a process on this host: %v", err)
+			continue
+		}
+		x.Accepted, x.Value = r.Accepted, v
+	}
+	x.Groups = a.groups.progress(a.progress)
+	a.reporter.refresh()
+	x.Reports = a.reporter.current()
+	if proposer := a.at(int(a.promised.Slot)); proposer != nil {
+		a.send(proposer.ID, x)
+	}
+	return nil
+}
+
+// nextValueIn returns the value that ends our epoch from the record of a neighbour that has installed it, or nil.
+func (a *acceptor) nextValueIn(r Record) *Value {
+	for _, b := range r.Past {
+		v, err := parseValue(b)
+		if err == nil && v.Epoch == a.view.Epoch+1 {
+			return &v
 		}
 	}
-	if x.Accepted == (Ballot{}) {
-		x.Value = Value{}
-	}
-	x.Groups = m.groups.progress(m.states)
-	m.reporter.refresh()
-	x.Reports = m.reporter.current()
-	if p := m.at(int(m.promised.Slot)); p != nil {
-		m.send(p.ID, x)
-	}
+	return nil
 }
 
-// onAccept is the second half of a vote.
-func (m *Machine) onAccept(from ID, x accept) {
-	if int(x.Ballot.Slot) != from.Slot || x.Value.Epoch != m.view.Epoch+1 {
-		return
-	}
-	if x.Ballot.Less(m.promised) {
-		m.send(from, nack{m.header(), x.Ballot, m.promised})
-		return
-	}
-	if from != m.self {
-		m.att = nil
-		m.resetTake()
-	}
-	m.promised, m.accepted, m.value = x.Ballot, x.Ballot, x.Value
-	m.maxNum = max(m.maxNum, x.Ballot.Num)
-	m.closing = false
-	m.record()
-	m.sendAccepted()
+// accept accepts the value of a ballot that is not below the promised one.
+func (a *acceptor) accept(x accept) {
+	a.promised, a.accepted, a.value = x.Ballot, x.Ballot, x.Value
+	a.closing = false
+	a.writeBoard()
+	a.sendAccepted()
 }
 
-// sendAccepted says that we accepted, and for whom else. The acceptance is on the Board already: of two proxies for the
-// same dead process, of which one promises a higher ballot, at least one sees the other. If somebody of this host, dead
-// perhaps, has promised a higher one, the dead are of no use to this ballot: who asks must hear of it, to ask with another.
-func (m *Machine) sendAccepted() {
-	dead := m.detector.deadNeighbours()
+// sendAccepted sends the acceptance. It also counts for the dead members of this host, unless a neighbour has promised a higher
+// ballot and may have used their votes for that. The proposer then gets a nack, so that it tries a higher ballot.
+func (a *acceptor) sendAccepted() {
+	dead := a.detector.deadNeighbours()
 	var higher Ballot
-	for _, r := range m.mates() {
-		if r.Epoch > m.view.Epoch || m.accepted.Less(r.Promised) {
+	for _, r := range a.readBoard() {
+		overtaken := a.accepted.Less(r.Promised)
+		if overtaken || r.Epoch > a.view.Epoch {
 			dead = nil
 		}
-		if r.Epoch == m.view.Epoch && m.accepted.Less(r.Promised) && higher.Less(r.Promised) {
+		if overtaken && r.Epoch == a.view.Epoch && higher.Less(r.Promised) {
 			higher = r.Promised
 		}
 	}
-	if p := m.at(int(m.accepted.Slot)); p != nil {
-		m.send(p.ID, accepted{m.header(), m.accepted, dead})
-		if higher != (Ballot{}) {
-			m.send(p.ID, nack{m.header(), m.accepted, higher})
-		}
+	proposer := a.at(int(a.accepted.Slot))
+	if proposer == nil {
+		return
+	}
+	a.send(proposer.ID, accepted{a.header(), a.accepted, dead})
+	if higher != (Ballot{}) {
+		a.send(proposer.ID, nack{a.header(), a.accepted, higher})
 	}
 }
 
-// round is how long the coordinator may need to hear all before others worry: it reads and writes a message for each member.
-func (m *Machine) round() Time {
-	return m.cfg.BallotTimeout + Time(len(m.view.Members))*m.cfg.BallotTimeout/400
+// writeBoard publishes this acceptor's state for the other members of its host.
+func (a *acceptor) writeBoard() {
+	if a.cfg.Board == nil {
+		return
+	}
+	r := Record{Epoch: a.view.Epoch, Promised: a.promised, Accepted: a.accepted, Past: a.log.recent()}
+	if a.accepted != (Ballot{}) {
+		r.Value = appendValue(nil, a.value)
+	}
+	a.cfg.Board.Publish(r)
 }
 
-// resetTake puts off the time at which we overtake a coordinator that says nothing.
-func (m *Machine) resetTake() {
-	place := 0
-	for _, p := range m.view.Members {
-		if p.ID == m.self {
-			break
+// readBoard returns the records of the other members of this host, alive or dead, apart from those of earlier epochs.
+func (a *acceptor) readBoard() (records []Record) {
+	if a.cfg.Board == nil {
+		return nil
+	}
+	for _, p := range a.view.Members {
+		if p.Host != a.host || p.ID == a.self {
+			continue
 		}
-		if !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
-			place++
+		r, ok := a.cfg.Board.Read(p.ID)
+		if ok && r.Epoch >= a.view.Epoch {
+			records = append(records, r)
 		}
 	}
-	m.takeAt = m.now + m.round()<<min(m.tries, 6) + Time(place)*m.cfg.BallotTimeout/4
+	return records
+}
+
+// causesOf returns Install.Causes for the lost members.
+func (a *acceptor) causesOf(lost []Member) (causes []Cause) {
+	for _, p := range lost {
+		causes = append(causes, a.causes[p.ID])
+	}
+	return causes
+}
+
+// reopenUncut reopens the closed groups for which the chosen value has no cut.
+func (a *acceptor) reopenUncut(v *Value) {
+	var uncut []uint64
+	for _, id := range a.closed {
+		if v.cutOf(id) == nil {
+			uncut = append(uncut, id)
+		}
+	}
+	if len(uncut) > 0 {
+		a.emit(Reopen{a.promised, uncut})
+	}
+}
+
+func (a *acceptor) newEpoch() {
+	a.promised, a.accepted, a.value, a.admits = Ballot{}, Ballot{}, Value{}, false
+	a.closed, a.closing, a.progress = nil, false, nil
+	clear(a.causes)
 }

@@ -35,7 +35,7 @@ func (m *Machine) drive() bool {
 		return false
 	}
 	drop, fails := m.currentVerdict()
-	work := len(drop) > 0 || len(fails) > 0 || m.promised != (Ballot{})
+	work := len(drop) > 0 || len(fails) > 0 || m.acceptor.promised != (Ballot{})
 	switch {
 	case !work:
 		m.workAt, m.takeAt, m.tries, m.quorum.starved = 0, 0, 0, 0
@@ -43,7 +43,7 @@ func (m *Machine) drive() bool {
 		m.workAt = m.now
 	}
 	c := m.judge.leader(verdict{evict: drop})
-	m.reporter.publish(c, m.promised, work)
+	m.reporter.publish(c, m.acceptor.promised, work)
 	switch {
 	case m.att != nil:
 		if m.decide(drop, fails) {
@@ -60,11 +60,11 @@ func (m *Machine) drive() bool {
 // mayStart says whether it is our turn to start a ballot.
 func (m *Machine) mayStart(c ID, drop []suspicion) bool {
 	if c == m.self {
-		owner := m.at(int(m.promised.Slot))
+		owner := m.at(int(m.acceptor.promised.Slot))
 		lost := owner == nil || m.detector.isSilent(owner.ID) || slices.ContainsFunc(drop, func(s suspicion) bool {
 			return s.ID == owner.ID && s.Kind == CauseDied
 		})
-		if m.promised == (Ballot{}) || lost {
+		if m.acceptor.promised == (Ballot{}) || lost {
 			return true
 		}
 	}
@@ -175,7 +175,7 @@ func (m *Machine) decide(drop []suspicion, fails []cutRequest) bool {
 		if m.enough(a.votes, a.witness) {
 			v := a.value
 			m.publish(v)
-			m.install(v)
+			m.install(&v)
 			return true
 		}
 		m.askWitness(a)
@@ -287,7 +287,7 @@ func (m *Machine) worthWaiting(a *attempt) bool {
 func (m *Machine) stepBack(s suspicion, drop []suspicion) {
 	m.att = nil
 	m.judge.standDown(s.Why)
-	m.reporter.publish(m.judge.leader(verdict{evict: drop}), m.promised, true)
+	m.reporter.publish(m.judge.leader(verdict{evict: drop}), m.acceptor.promised, true)
 }
 
 // propose asks for the value to be accepted.
@@ -375,4 +375,31 @@ func (m *Machine) currentVerdict() ([]suspicion, []cutRequest) {
 	}
 	v := m.judge.decide(promises)
 	return v.evict, v.cuts
+}
+
+// round is how long the coordinator may need to hear all before others worry: it reads and writes a message for each member.
+func (m *Machine) round() Time {
+	return m.cfg.BallotTimeout + Time(len(m.view.Members))*m.cfg.BallotTimeout/400
+}
+
+// resetTake puts off the time at which we overtake a coordinator that says nothing.
+func (m *Machine) resetTake() {
+	place := 0
+	for _, p := range m.view.Members {
+		if p.ID == m.self {
+			break
+		}
+		if !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
+			place++
+		}
+	}
+	m.takeAt = m.now + m.round()<<min(m.tries, 6) + Time(place)*m.cfg.BallotTimeout/4
+}
+
+func (m *Machine) observe(from ID, b Ballot) {
+	m.maxNum = max(m.maxNum, b.Num)
+	if from != m.self {
+		m.att = nil
+		m.resetTake()
+	}
 }

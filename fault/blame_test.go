@@ -57,7 +57,7 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 		}
 	}
 	step(Silent{ID{3, 1}})
-	b := Ballot{m.promised.Num, 1}
+	b := Ballot{m.acceptor.promised.Num, 1}
 	step(Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: b, Suspects: m.att.prep.Suspects}})
 	for range 15 {
 		now += 10 * ms

@@ -59,7 +59,7 @@ func (g *growth) due(m *Machine) (at Time) {
 	} else if len(g.joiners) > 0 && m.workAt == 0 {
 		by(max(g.next, m.now+m.cfg.BallotTimeout))
 	}
-	if g.hold != nil && m.promised == (Ballot{}) {
+	if g.hold != nil && m.acceptor.promised == (Ballot{}) {
 		by(g.hold.heard + 2*m.cfg.HeartbeatLimit)
 	}
 	return at
@@ -145,7 +145,7 @@ func (m *Machine) refuse(p Member, why string) {
 // driveGrowth starts, keeps alive and ends growths.
 func (m *Machine) driveGrowth(c ID, work bool) {
 	g := &m.growth
-	if h := g.hold; h != nil && m.promised == (Ballot{}) && m.now-h.heard >= 2*m.cfg.HeartbeatLimit {
+	if h := g.hold; h != nil && m.acceptor.promised == (Ballot{}) && m.now-h.heard >= 2*m.cfg.HeartbeatLimit {
 		m.note("rank %d, which coordinates a join, is silent: continuing without the join", h.by.Slot)
 		g.hold = nil
 		m.emit(Release{})
@@ -270,7 +270,7 @@ func (m *Machine) onEntered(count uint64) {
 
 func (m *Machine) onGrowAsk(from ID, x holdRequest) {
 	g := &m.growth
-	if m.promised != (Ballot{}) {
+	if m.acceptor.promised != (Ballot{}) {
 		return // an ordinary change is on
 	}
 	if h := g.hold; h == nil || h.by != from || h.token != x.Token {
@@ -311,7 +311,7 @@ func (m *Machine) onGrowAt(from ID, x holdAt) {
 	g := &m.growth
 	h := g.hold
 	if h == nil || h.by != from || h.token != x.Token {
-		if m.promised == (Ballot{}) {
+		if m.acceptor.promised == (Ballot{}) {
 			m.send(from, holdRefused{m.header(), x.Token, nil})
 		}
 		return
@@ -364,7 +364,7 @@ func (m *Machine) onGrowReady(from ID, x holdReady) {
 		r.stands = m.now
 	}
 	r.ready.Add(from.Slot)
-	if r.ready != m.all || m.promised != (Ballot{}) {
+	if r.ready != m.all || m.acceptor.promised != (Ballot{}) {
 		return
 	}
 	// Only those who still ask.
@@ -401,8 +401,17 @@ func (m *Machine) onGrowNo(from ID, x holdRefused) {
 }
 
 func (m *Machine) onGrowOff(from ID, x holdRelease) {
-	if h := m.growth.hold; h != nil && h.by == from && h.token == x.Token && m.promised == (Ballot{}) {
+	if h := m.growth.hold; h != nil && h.by == from && h.token == x.Token && m.acceptor.promised == (Ballot{}) {
 		m.growth.hold = nil
 		m.emit(Release{})
 	}
+}
+
+func (m *Machine) refuses(from ID, x *prepare) bool {
+	gone := m.dropped(x.Joiners)
+	if len(gone) == 0 && (len(x.Joiners) == 0 || m.standsIn(from, x.Token, x.At)) {
+		return false
+	}
+	m.send(from, holdRefused{m.header(), x.Token, gone})
+	return true
 }

@@ -2,7 +2,6 @@ package fault
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 )
 
@@ -10,7 +9,7 @@ import (
 func (m *Machine) onCommit(r Received, v Value) {
 	switch {
 	case v.Epoch == m.view.Epoch+1:
-		m.install(v)
+		m.install(&v)
 	case v.Epoch > m.view.Epoch+1:
 		m.log.onGap(r.From, v.Epoch)
 	}
@@ -26,13 +25,15 @@ func (m *Machine) publish(v Value) {
 }
 
 // install goes on to the next view.
-func (m *Machine) install(v Value) {
+func (m *Machine) install(v *Value) {
+	if v == nil {
+		return
+	}
 	old := m.view
-	h, lost, joined := newViewChange(old, v)
+	h, lost, joined := newViewChange(old, *v)
 	if g := m.growth.hold; g != nil && v.At != 0 && g.quiet != nil {
 		h.attach = g.quiet.Attach
 	}
-	closed, ballot := m.closed, m.promised
 	m.setView(View{Epoch: v.Epoch, Size: v.Size, Capacity: old.Capacity, Members: h.members, Incs: incsOf(old.Incs, h.members)})
 	m.log.append(h)
 
@@ -47,11 +48,8 @@ func (m *Machine) install(v Value) {
 		return
 	}
 	m.groups.install(&h)
-	reopen := slices.DeleteFunc(slices.Clone(closed), func(id uint64) bool { return v.cutOf(id) != nil })
-	m.emit(Install{View: m.view, Cuts: v.Cuts, Lost: lost, Causes: m.causes(lost), Joined: joined, At: v.At, Why: v.Why})
-	if len(reopen) > 0 {
-		m.emit(Reopen{ballot, reopen})
-	}
+	m.emit(Install{View: m.view, Cuts: v.Cuts, Lost: lost, Causes: m.acceptor.causesOf(lost), Joined: joined, At: v.At, Why: v.Why})
+	m.acceptor.reopenUncut(v)
 	if m.growth.hold != nil && v.At == 0 {
 		m.emit(Release{})
 	}
@@ -65,23 +63,10 @@ func (m *Machine) install(v Value) {
 	}
 }
 
-// causes says why these were dropped, as far as this process was told.
-func (m *Machine) causes(lost []Member) []Cause {
-	if len(lost) == 0 {
-		return nil
-	}
-	cs := make([]Cause, len(lost))
-	for i, p := range lost {
-		cs[i] = m.named[p.ID]
-	}
-	return cs
-}
-
 // newEpoch forgets what concerned only the old view.
 func (m *Machine) newEpoch() {
-	m.promised, m.accepted, m.value = Ballot{}, Ballot{}, Value{}
+	m.acceptor.newEpoch()
 	m.maxNum = ballotBase(m.view.Epoch)
-	m.closed, m.closing, m.states, m.joined = nil, false, nil, nil
 	m.att, m.tries, m.takeAt, m.workAt = nil, 0, 0, 0
 	m.quorum.short, m.quorum.cutOff, m.quorum.starved = 0, 0, 0
 	m.judge.newEpoch()
@@ -91,7 +76,6 @@ func (m *Machine) newEpoch() {
 		m.witness = witness{} // it was ahead of us: what it has voted in this epoch must be heeded, and is asked for again
 	}
 	clear(m.unanswered)
-	clear(m.named)
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	m.reporter.newEpoch()
 	m.blame.chases, m.blame.pending = nil, nil

@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	acceptor *acceptor
 	reporter *reporter
 	judge    *judge
 	log      *viewLog
@@ -24,17 +25,7 @@ type Machine struct {
 	// Evidence, of any epoch.
 
 	// The acceptor, of this epoch.
-	promised Ballot
-	accepted Ballot
-	value    Value
-	maxNum   uint32
-	closed   []uint64    // groups closed by us
-	closing  bool        // Closed is awaited
-	states   []GroupDone // what it said
-	joined   *prepare    // the growth that is promised
-
-	named      map[ID]Cause // in any prepare that was promised: a later one may bring the value of an earlier one
-	namedSlots Set          // of the prepare that is promised
+	maxNum uint32
 
 	// The coordinator.
 	att        *attempt
@@ -73,13 +64,14 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	e.setView(view)
 	m := &Machine{
 		env: e, last: now,
-		unanswered: map[int]Time{}, named: map[ID]Cause{},
+		unanswered: map[int]Time{},
 	}
 	m.groups = newGroupTable(e, cfg.Groups)
 	m.detector = newDetector(e)
 	m.log = newViewLog(e, m.detector)
 	m.judge = &judge{env: e, detector: m.detector, groups: m.groups}
 	m.reporter = newReporter(e, m.detector, m.judge)
+	m.acceptor = &acceptor{env: e, detector: m.detector, groups: m.groups, log: m.log, reporter: m.reporter, causes: map[ID]Cause{}}
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -120,7 +112,10 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Received:
 		m.receive(e)
 	case Died:
-		m.onDied(e.ID)
+		isNew := m.detector.onDied(e.ID)
+		if isNew && m.member(e.ID) != nil {
+			m.install(m.acceptor.onDeath())
+		}
 	case Silent:
 		m.detector.onSilent(e.ID)
 	case Stalled:
@@ -134,11 +129,11 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 			m.judge.forgiveSlow(e.ID)
 		}
 	case Closed:
-		m.onClosed(e)
+		m.install(m.acceptor.onClosed(e))
 	case Created:
 		g := m.groups.add(e, m.log.changes)
-		if g != nil && m.promised != (Ballot{}) && g.Failed == "" && (slices.Contains(m.closed, g.ID) || m.joined == nil && !none(g.Slots.And(m.namedSlots))) {
-			m.closeGroups([]uint64{g.ID})
+		if g != nil {
+			m.install(m.acceptor.onNewGroup(g))
 		}
 	case Dropped:
 		m.groups.remove(e.Group)
@@ -269,7 +264,7 @@ func (m *Machine) dispatch(from ID, x Msg) {
 	case accepted:
 		m.onAccepted(from, x)
 	case keepAlive:
-		if x.Ballot == m.promised {
+		if x.Ballot == m.acceptor.promised {
 			m.resetTake()
 			if m.cfg.Witness && exactlyHalf(m.view, m.detector.reachable()) {
 				m.takeAt += m.cfg.WitnessLimit / 4 // he waits for the witness, and another would wait anew
@@ -309,4 +304,25 @@ func (m *Machine) evicted(epoch uint64, why string) {
 		return
 	}
 	m.emit(Evicted{epoch, why})
+}
+
+func (m *Machine) onPrepare(from ID, x prepare) {
+	switch {
+	case int(x.Ballot.Slot) != from.Slot || m.acceptor.rejects(from, x.Ballot):
+	case x.Ballot == m.acceptor.promised:
+		m.resetTake()
+		m.install(m.acceptor.repeatPromise())
+	case m.refuses(from, &x):
+	default:
+		m.observe(from, x.Ballot)
+		m.install(m.acceptor.promise(x))
+	}
+}
+
+func (m *Machine) onAccept(from ID, x accept) {
+	if int(x.Ballot.Slot) != from.Slot || x.Value.Epoch != m.view.Epoch+1 || m.acceptor.rejects(from, x.Ballot) {
+		return
+	}
+	m.observe(from, x.Ballot)
+	m.acceptor.accept(x)
 }

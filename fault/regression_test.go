@@ -266,10 +266,10 @@ func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 		}
 		m.Step(m.last+ms, Quiet{})
 		if hear(joins); promised {
-			require.Equal(t, joins.Ballot, m.promised)
+			require.Equal(t, joins.Ballot, m.acceptor.promised)
 			require.Equal(t, "step 3", string(m.growth.hold.quiet.Attach))
 		} else {
-			require.Zero(t, m.promised)
+			require.Zero(t, m.acceptor.promised)
 		}
 	}
 }

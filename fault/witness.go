@@ -149,7 +149,7 @@ func (m *Machine) onWitnessed(e Witnessed) {
 	a := m.att
 	if r.Accepted != (Ballot{}) && (a == nil || !a.asking) {
 		m.publish(r.Value) // exactly half had accepted it before the witness was asked to: it is chosen
-		m.install(r.Value)
+		m.install(&r.Value)
 		return
 	}
 	switch {
