@@ -2,152 +2,172 @@ package fault
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
+	"strings"
 )
 
-// vote is a promise, and whose.
+// receivedPromise is a promise and its sender.
 type receivedPromise struct {
 	from ID
 	promise
 }
 
-// change is what a coordinator wants of the next view.
+// intent is what a proposer wants the next view change to do.
 type intent struct {
 	drop    []suspicion
 	fails   []cutRequest
 	joiners []Member
-	at      uint64
+	at      uint64 // the Boundary at which the joiners enter
 }
 
-// concerned is a group that needs a cut, with what the promises say of it.
+// affectedGroup is a group that needs a cut, with what the promises report of it.
 type affectedGroup struct {
 	id        uint64
-	slots     Set
-	absent    Set // before the change
+	ranks     Set
+	absent    Set // before the view change
 	departing Set
-	fail      string
-	order     uint32
-	done      map[int]uint64 // by slot
+	failure   string
+	order     uint32         // the lowest groupProgress.Order that was reported
+	progress  map[int]uint64 // by rank: the last operation from which the member may have returned
 }
 
-// plan computes the next view's value. missing are members of the next view of whom there is no word: neither their own
-// promise, nor that of a living process of their host which says, for every group concerned, how far they are.
-func planValue(view View, votes []receivedPromise, ch intent) (v Value, missing Set) {
-	var out, in, left Set
-	for _, d := range ch.drop {
-		out.Add(d.ID.Slot)
-		if d.Kind == CauseLeft {
-			left.Add(d.ID.Slot)
+// lacksProgress reports whether a rank belongs to the group, and no promise has told its progress.
+func (g *affectedGroup) lacksProgress(rank int) bool {
+	_, known := g.progress[rank]
+	return g.ranks.Has(rank) && !g.absent.Has(rank) && !known
+}
+
+// planValue computes the value for an intent from the promises of a ballot.
+//
+// A group's cut is the highest operation from which any surviving member may have returned. That member has used a result with the
+// old set of contributors, so all survivors must complete the operation with that set. No survivor has returned from a later
+// operation, and none can while the group is closed, so all can repeat or fail it alike.
+//
+// The progress of an evicted member does not raise the cut: its results are discarded, and the survivors may be unable to reproduce
+// them. A member that leaves voluntarily keeps its results, so its progress does count.
+//
+// The value may be proposed only if unknown is empty. unknown are the members whose progress counts, but which have not promised, and
+// for which no member of their host has reported it.
+func planValue(view View, promises []receivedPromise, want intent) (v Value, unknown Set) {
+	var evicted, leaving Set
+	for _, s := range want.drop {
+		evicted.Add(s.ID.Slot)
+		if s.Kind == CauseLeft {
+			leaving.Add(s.ID.Slot)
 		}
 	}
-	v = Value{Epoch: view.Epoch + 1, Size: view.Size, At: ch.at, Why: describeChange(ch.drop, ch.fails, ch.joiners)}
-	for _, p := range view.Members {
-		if !out.Has(p.Slot) {
-			v.Stay.Add(p.Slot)
-		}
-	}
-	for _, p := range ch.joiners {
-		in.Add(p.Slot)
+	joining := ranksOf(want.joiners)
+	v = Value{Epoch: view.Epoch + 1, Stay: ranksOf(view.Members).Minus(evicted), Size: view.Size, At: want.at, Why: describeChange(want)}
+	for _, p := range want.joiners {
 		v.Size = max(v.Size, p.Slot+1)
 		v.New = append(v.New, p)
 	}
-	slices.SortFunc(v.New, func(a, b Member) int { return cmp.Compare(a.Slot, b.Slot) })
+	sortByRank(v.New)
 
-	// Whom a promise speaks for: those of its host that live.
-	hosts, where := hostsOf(view.Members), map[int]uint64{}
+	// A promise covers its sender and the other live members of its host, whose progress the sender has read from shared memory.
+	hosts, hostOf := hostsOf(view.Members), map[int]uint64{}
 	for _, p := range view.Members {
-		where[p.Slot] = p.Host
+		hostOf[p.Slot] = p.Host
 	}
-	var own, vouched Set
-	speaks := make([]Set, len(votes))
-	for i, w := range votes {
-		own.Add(w.from.Slot)
-		s := hosts[where[w.from.Slot]]
-		for _, id := range w.Gone {
-			s.Del(id.Slot)
+	var promised, covered Set
+	covers := make([]Set, len(promises))
+	for i := range promises {
+		p := &promises[i]
+		promised.Add(p.from.Slot)
+		covers[i] = hosts[hostOf[p.from.Slot]]
+		for _, id := range p.Gone {
+			covers[i].Del(id.Slot)
 		}
-		speaks[i] = s
-		vouched = vouched.Or(s)
+		covered = covered.Or(covers[i])
 	}
-	groups := affectedGroups(votes, speaks, ch.fails, out, in)
-	stay := v.Stay
-	for s := stay.Next(0); s >= 0; s = stay.Next(s + 1) {
-		if own.Has(s) {
-			continue
-		}
-		if !vouched.Has(s) {
-			missing.Add(s)
-		}
-		for _, g := range groups {
-			if _, ok := g.done[s]; g.slots.Has(s) && !g.absent.Has(s) && !ok {
-				missing.Add(s)
-			}
-		}
-	}
-	// What a leaver returned from binds, so its word is needed too, or that of a living process of its host.
-	for s := left.Next(0); s >= 0; s = left.Next(s + 1) {
-		for _, g := range groups {
-			if _, ok := g.done[s]; g.slots.Has(s) && !g.absent.Has(s) && !ok && !own.Has(s) {
-				missing.Add(s)
-			}
+	groups := affectedGroups(promises, covers, want.fails, evicted, joining)
+
+	unknown = v.Stay.Minus(promised).Minus(covered)
+	for _, rank := range v.Stay.Or(leaving).Minus(promised).Slots() {
+		if slices.ContainsFunc(groups, func(g *affectedGroup) bool { return g.lacksProgress(rank) }) {
+			unknown.Add(rank)
 		}
 	}
 	for _, g := range groups {
-		c := Cut{Group: g.id, Fail: g.fail, Slots: g.slots, Absent: g.absent.Or(g.departing).Minus(in)}
-		// What the dropped returned from does not bind; a leaver's does, the others hold what it has.
-		for s, seq := range g.done {
-			if stay.Has(s) || left.Has(s) && vouched.Has(s) {
+		c := Cut{Group: g.id, Fail: g.failure, Slots: g.ranks, Absent: g.absent.Or(g.departing).Minus(joining)}
+		for rank, seq := range g.progress {
+			if v.Stay.Has(rank) || leaving.Has(rank) && covered.Has(rank) {
 				c.Seq = max(c.Seq, seq)
 			}
 		}
 		v.Cuts = append(v.Cuts, c)
 	}
-	return v, missing
+	return v, unknown
 }
 
-// gather lists the groups that lose a member to out, gain one from in, or are named in fails, the first ones of their members first.
-func affectedGroups(votes []receivedPromise, speaks []Set, fails []cutRequest, out, in Set) (groups []*affectedGroup) {
-	for _, w := range votes {
-		for _, h := range w.Groups {
-			f := slices.IndexFunc(fails, func(f cutRequest) bool { return f.Group == h.Group })
-			if none(h.Slots.And(out.Minus(h.Absent).Or(in))) && f < 0 {
+// affectedGroups returns the groups in the promises that lose an evicted rank, gain a joining one, or are named in a request. They are
+// sorted as their members list them. covers has, for each promise, the ranks whose progress it may report.
+func affectedGroups(promises []receivedPromise, covers []Set, requests []cutRequest, evicted, joining Set) (groups []*affectedGroup) {
+	find := func(id uint64) *affectedGroup {
+		if i := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == id }); i >= 0 {
+			return groups[i]
+		}
+		return nil
+	}
+	for i := range promises {
+		for _, reported := range promises[i].Groups {
+			request := slices.IndexFunc(requests, func(r cutRequest) bool { return r.Group == reported.Group })
+			if request < 0 && none(reported.Slots.And(evicted.Minus(reported.Absent).Or(joining))) {
 				continue
 			}
-			i := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == h.Group })
-			if i < 0 {
-				groups = append(groups, &affectedGroup{id: h.Group, done: map[int]uint64{}})
-				i = len(groups) - 1
+			g := find(reported.Group)
+			if g == nil {
+				g = &affectedGroup{id: reported.Group, progress: map[int]uint64{}}
+				groups = append(groups, g)
 			}
-			g := groups[i]
-			if f >= 0 {
-				g.fail, g.departing = fails[f].Why, fails[f].Departing
+			if request >= 0 {
+				g.failure, g.departing = requests[request].Why, requests[request].Departing
 			}
-			if h.Order > 0 && (g.order == 0 || h.Order < g.order) {
-				g.order = h.Order
+			if reported.Order > 0 && (g.order == 0 || reported.Order < g.order) {
+				g.order = reported.Order
 			}
-			g.slots, g.absent = g.slots.Or(h.Slots), g.absent.Or(h.Absent)
+			g.ranks, g.absent = g.ranks.Or(reported.Slots), g.absent.Or(reported.Absent)
 		}
 	}
-	// How far each member is: by its own word, or that of a process of its host.
-	for i, w := range votes {
-		for _, h := range w.Groups {
-			k := slices.IndexFunc(groups, func(g *affectedGroup) bool { return g.id == h.Group })
-			if k < 0 {
-				continue
-			}
-			for _, d := range h.Done {
-				if speaks[i].Has(d.Slot) && !groups[k].absent.Has(d.Slot) {
-					groups[k].done[d.Slot] = max(groups[k].done[d.Slot], d.Seq)
+	// This is a second pass, because an acceptor may report progress in a group whose ranks it does not know.
+	for i := range promises {
+		for _, reported := range promises[i].Groups {
+			g := find(reported.Group)
+			for _, done := range reported.Done {
+				if g != nil && covers[i].Has(done.Slot) && !g.absent.Has(done.Slot) {
+					g.progress[done.Slot] = max(g.progress[done.Slot], done.Seq)
 				}
 			}
 		}
 	}
-	groups = slices.DeleteFunc(groups, func(g *affectedGroup) bool { return g.slots.Empty() })
-	slices.SortStableFunc(groups, func(a, b *affectedGroup) int {
-		if c := cmp.Compare(a.order, b.order); c != 0 {
-			return c
-		}
-		return cmp.Compare(a.id, b.id)
-	})
+	groups = slices.DeleteFunc(groups, func(g *affectedGroup) bool { return g.ranks.Empty() })
+	slices.SortFunc(groups, func(a, b *affectedGroup) int { return cmp.Or(cmp.Compare(a.order, b.order), cmp.Compare(a.id, b.id)) })
 	return groups
+}
+
+// describeChange returns Value.Why for an intent.
+func describeChange(want intent) string {
+	var parts []string
+	for _, s := range want.drop {
+		if len(parts) == 8 && len(want.drop) > 9 {
+			parts = append(parts, fmt.Sprintf("and %d more ranks were evicted", len(want.drop)-8))
+			break
+		}
+		parts = append(parts, s.Why)
+	}
+	for _, r := range want.fails {
+		if r.Why != "" {
+			parts = append(parts, fmt.Sprintf("group %x failed: %s", r.Group, r.Why))
+		} else if !none(r.Departing) {
+			parts = append(parts, describeDeparture(r.Group, r.Departing))
+		}
+	}
+	for _, p := range want.joiners {
+		parts = append(parts, fmt.Sprintf("rank %d (incarnation %d) joins", p.Slot, p.Inc))
+	}
+	if len(parts) == 0 {
+		return "no member was lost: the suspicion was withdrawn"
+	}
+	return clip(strings.Join(parts, "; "))
 }

@@ -2,7 +2,6 @@ package fault
 
 import (
 	"fmt"
-	"strings"
 )
 
 // onCommit learns what was decided.
@@ -84,30 +83,4 @@ func (m *Machine) newEpoch() {
 		m.growth.patience = 0
 		m.growth.joiners = nil // they are not linked to who came in: they link, and ask again
 	}
-}
-
-// whyOf makes the sentence that goes with a change.
-func describeChange(drop []suspicion, fails []cutRequest, joiners []Member) string {
-	var s []string
-	for _, d := range drop {
-		if len(s) == 8 && len(drop) > 9 {
-			s = append(s, fmt.Sprintf("and %d more ranks were evicted", len(drop)-8))
-			break
-		}
-		s = append(s, d.Why)
-	}
-	for _, f := range fails {
-		if f.Why != "" {
-			s = append(s, fmt.Sprintf("group %x failed: %s", f.Group, f.Why))
-		} else if !none(f.Departing) {
-			s = append(s, describeDeparture(f.Group, f.Departing))
-		}
-	}
-	for _, j := range joiners {
-		s = append(s, fmt.Sprintf("rank %d (incarnation %d) joins", j.Slot, j.Inc))
-	}
-	if len(s) == 0 {
-		return "no member was lost: the suspicion was withdrawn"
-	}
-	return clip(strings.Join(s, "; "))
 }

@@ -18,8 +18,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a cut from the dead", Property: "P1", File: "fault/cut.go",
-		Old: "if stay.Has(s) || left",
-		New: `if stay.Has(s) != broken.Is("a cut from the dead") || left`,
+		Old: "if v.Stay.Has(rank) || leaving",
+		New: `if v.Stay.Has(rank) != broken.Is("a cut from the dead") || leaving`,
 	},
 	{
 		Name: "a cut without the word of all", Property: "P1", File: "fault/ballot.go",
