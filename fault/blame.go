@@ -124,7 +124,7 @@ func (m *Machine) answerLimit(p *Member) Time {
 func (m *Machine) Asking() bool { return len(m.blame.chases) > 0 }
 
 // AwaitsAnswers reports whether a member could be dropped for not answering a question or a prepare.
-func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.att != nil && len(m.unanswered) > 0 }
+func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.proposer.awaitsPromises() }
 
 // onCarrying gives a member more time: moving bytes are nobody's fault (P5).
 func (m *Machine) onCarrying(id ID) {

@@ -58,14 +58,14 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 	}
 	step(Silent{ID{3, 1}})
 	b := Ballot{m.acceptor.promised.Num, 1}
-	step(Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: b, Suspects: m.att.prep.Suspects}})
+	step(Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: b, Suspects: m.proposer.attempt.prepare.Suspects}})
 	for range 15 {
 		now += 10 * ms
 		step(Received{From: ID{1, 1}, Msg: keepAlive{header{1}, b}})
 	}
 	step(Silent{ID{1, 1}})
 	for _, s := range []int{2, 5} { // with rank 0 they are half of six, with the lowest
-		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.att.ballot,
+		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.proposer.attempt.ballot(),
 			Groups: []groupProgress{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
 	now += simHL / 2
@@ -192,14 +192,14 @@ func TestTimeSpentWaitingIsNotLateness(t *testing.T) {
 func TestAPromiseBehindData(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	limit := m.cfg.HeartbeatLimit
-	m.unanswered[2] = ms
+	m.proposer.askedAt[2] = ms
 	for _, c := range []struct {
 		carried, now Time
 		slow         bool
 	}{{0, 2 * limit, true}, {3 * limit, 3*limit + ms, false}, {3 * limit, 4 * limit, true}, {99 * limit, 99 * limit, true}} {
 		m.now = c.carried
 		m.onCarrying(ID{2, 1})
-		if m.now = c.now; m.waited(2) != c.slow {
+		if m.now = c.now; m.proposer.isOverdue(2) != c.slow {
 			t.Errorf("%+v", c)
 		}
 	}

@@ -56,7 +56,7 @@ func (g *growth) due(m *Machine) (at Time) {
 	}
 	if g.run != nil {
 		by(g.run.beat)
-	} else if len(g.joiners) > 0 && m.workAt == 0 {
+	} else if len(g.joiners) > 0 && m.proposer.pendingSince == 0 {
 		by(max(g.next, m.now+m.cfg.BallotTimeout))
 	}
 	if g.hold != nil && m.acceptor.promised == (Ballot{}) {
@@ -88,8 +88,7 @@ func (m *Machine) onJoin(p Member, epoch uint64) {
 	if epoch > m.view.Epoch {
 		return // it asks again
 	}
-	drop, _ := m.currentVerdict()
-	if c := m.judge.leader(verdict{evict: drop}); c != m.self {
+	if c := m.judge.leader(m.proposer.verdict()); c != m.self {
 		m.send(c, forwardedJoin{m.header(), p})
 		return
 	}
@@ -155,15 +154,15 @@ func (m *Machine) driveGrowth(c ID, work bool) {
 			slices.ContainsFunc(m.view.Members, func(p Member) bool { return p.Nonce == j.Nonce })
 	})
 	switch r := g.run; {
-	case r != nil && (c != m.self || work && (m.att == nil || len(m.att.prep.Joiners) == 0)):
+	case r != nil && (c != m.self || work && (m.proposer.attempt == nil || len(m.proposer.attempt.prepare.Joiners) == 0)):
 		m.endGrowth("the view is changing")
-	case r != nil && m.att != nil:
+	case r != nil && m.proposer.attempt != nil:
 		if m.now >= r.beat {
 			r.beat = m.now + m.cfg.HeartbeatLimit/2
 		}
 	case r != nil:
 		m.keepGrowing(r)
-	case c == m.self && !work && m.att == nil && len(g.joiners) > 0 && m.now >= g.next:
+	case c == m.self && !work && m.proposer.attempt == nil && len(g.joiners) > 0 && m.now >= g.next:
 		m.startGrowth()
 	}
 }
@@ -285,7 +284,7 @@ func (m *Machine) onGrowAsk(from ID, x holdRequest) {
 
 func (m *Machine) onGrowCount(from ID, x boundaryCount) {
 	r := m.growth.run
-	if r == nil || r.token != x.Token || m.att != nil {
+	if r == nil || r.token != x.Token || m.proposer.attempt != nil {
 		return
 	}
 	r.counts[from.Slot] = max(r.counts[from.Slot], x.Count)
@@ -357,7 +356,7 @@ func (m *Machine) standsIn(by ID, token, at uint64) bool {
 // onGrowReady starts the ballot when all stand.
 func (m *Machine) onGrowReady(from ID, x holdReady) {
 	r := m.growth.run
-	if r == nil || r.token != x.Token || r.at != x.At || m.att != nil {
+	if r == nil || r.token != x.Token || r.at != x.At || m.proposer.attempt != nil {
 		return
 	}
 	if r.stands == 0 {
@@ -371,11 +370,11 @@ func (m *Machine) onGrowReady(from ID, x holdReady) {
 	in := slices.DeleteFunc(slices.Clone(r.joiners), func(p Member) bool {
 		return !slices.ContainsFunc(m.growth.joiners, func(j joiner) bool { return j.Nonce == p.Nonce })
 	})
-	drop, fails := m.currentVerdict()
-	if len(in) == 0 || len(drop) > 0 || len(fails) > 0 {
+	v := m.proposer.verdict()
+	if len(in) == 0 || !v.isEmpty() {
 		return // drive ends it
 	}
-	m.begin(nil, nil, &prepare{Token: r.token, At: r.at, Joiners: in})
+	m.proposer.sendPrepare(prepare{Token: r.token, At: r.at, Joiners: in})
 }
 
 // onGrowNo gives the growth up: a member went on.
@@ -390,13 +389,12 @@ func (m *Machine) onGrowNo(from ID, x holdRefused) {
 			m.disown(p, unaware)
 		}
 	}
-	if m.att == nil {
+	if m.proposer.attempt == nil {
 		m.endGrowth(fmt.Sprintf("rank %d went on", from.Slot))
 		return
 	}
-	if !m.att.asking && len(m.att.prep.Joiners) > 0 { // what we closed must be reopened: an ordinary change
-		drop, fails := m.currentVerdict()
-		m.begin(drop, fails, nil)
+	if !m.proposer.attempt.accepting && len(m.proposer.attempt.prepare.Joiners) > 0 { // what we closed must be reopened: an ordinary change
+		m.proposer.start(m.proposer.verdict())
 	}
 }
 

@@ -14,15 +14,6 @@ func (m *Machine) onCommit(r Received, v Value) {
 	}
 }
 
-// publish sends a decision to everybody of the old view: to those who stay, and to those who must know that they are out.
-func (m *Machine) publish(v Value) {
-	for _, p := range m.view.Members {
-		if p.ID != m.self && !m.detector.isDead(p.ID) {
-			m.send(p.ID, commit{v})
-		}
-	}
-}
-
 // install goes on to the next view.
 func (m *Machine) install(v *Value) {
 	if v == nil {
@@ -65,16 +56,9 @@ func (m *Machine) install(v *Value) {
 // newEpoch forgets what concerned only the old view.
 func (m *Machine) newEpoch() {
 	m.acceptor.newEpoch()
-	m.maxNum = ballotBase(m.view.Epoch)
-	m.att, m.tries, m.takeAt, m.workAt = nil, 0, 0, 0
+	m.proposer.newEpoch()
 	m.quorum.short, m.quorum.cutOff, m.quorum.starved = 0, 0, 0
 	m.judge.newEpoch()
-	if old := m.witness; old.reg.Epoch < m.view.Epoch {
-		m.witness = witness{held: old.held, reg: old.reg}
-	} else {
-		m.witness = witness{} // it was ahead of us: what it has voted in this epoch must be heeded, and is asked for again
-	}
-	clear(m.unanswered)
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	m.reporter.newEpoch()
 	m.blame.chases, m.blame.pending = nil, nil

@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	proposer *proposer
 	acceptor *acceptor
 	reporter *reporter
 	judge    *judge
@@ -25,19 +26,12 @@ type Machine struct {
 	// Evidence, of any epoch.
 
 	// The acceptor, of this epoch.
-	maxNum uint32
 
 	// The coordinator.
-	att        *attempt
-	tries      int
-	takeAt     Time         // when a ballot of ours overtakes; 0: unset
-	workAt     Time         // since when this epoch has something to decide; 0: nothing
-	unanswered map[int]Time // since when a member owes us a promise
 
-	quorum  quorumWait
-	witness witness
-	blame   blame
-	growth  growth
+	quorum quorumWait
+	blame  blame
+	growth growth
 }
 
 // New makes a Machine in the given view, and returns its first effects.
@@ -64,7 +58,6 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	e.setView(view)
 	m := &Machine{
 		env: e, last: now,
-		unanswered: map[int]Time{},
 	}
 	m.groups = newGroupTable(e, cfg.Groups)
 	m.detector = newDetector(e)
@@ -72,6 +65,8 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.judge = &judge{env: e, detector: m.detector, groups: m.groups}
 	m.reporter = newReporter(e, m.detector, m.judge)
 	m.acceptor = &acceptor{env: e, detector: m.detector, groups: m.groups, log: m.log, reporter: m.reporter, causes: map[ID]Cause{}}
+	m.proposer = &proposer{env: e, detector: m.detector, groups: m.groups, judge: m.judge, reporter: m.reporter, acceptor: m.acceptor,
+		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -79,7 +74,6 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		return m, m.effects
 	}
 	m.host = m.member(m.self).Host
-	m.maxNum = ballotBase(m.view.Epoch)
 	if m.view.Epoch > 1 {
 		m.detector.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us
 	}
@@ -154,7 +148,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Quiet:
 		m.onQuiet(e)
 	case Witnessed:
-		m.onWitnessed(e)
+		m.install(m.proposer.onWitnessed(e))
 	case Tick:
 		m.timer = 0
 	}
@@ -173,7 +167,7 @@ func (m *Machine) finish() []Effect {
 			m.dispatch(m.self, x)
 			continue
 		}
-		if !m.drive() && len(m.loopback) == 0 {
+		if !m.advance() && len(m.loopback) == 0 {
 			break
 		}
 	}
@@ -191,7 +185,7 @@ func (m *Machine) finish() []Effect {
 	}
 	m.effects = append(rest, closes...)
 	at := Time(0)
-	if due := m.due(); due != 0 {
+	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorumDue(), m.blame.due(), m.growth.due(m)); due != 0 {
 		at = m.last + max(min(due-m.now, m.gap()), 1)
 	}
 	if at != m.timer {
@@ -256,20 +250,15 @@ func (m *Machine) dispatch(from ID, x Msg) {
 	case prepare:
 		m.onPrepare(from, x)
 	case promise:
-		m.onPromise(from, x)
+		m.proposer.onPromise(from, x)
 	case nack:
-		m.onNack(x)
+		m.proposer.onNack(x)
 	case accept:
 		m.onAccept(from, x)
 	case accepted:
-		m.onAccepted(from, x)
+		m.proposer.onAccepted(from, x)
 	case keepAlive:
-		if x.Ballot == m.acceptor.promised {
-			m.resetTake()
-			if m.cfg.Witness && exactlyHalf(m.view, m.detector.reachable()) {
-				m.takeAt += m.cfg.WitnessLimit / 4 // he waits for the witness, and another would wait anew
-			}
-		}
+		m.proposer.onKeepAlive(x)
 	case reportBatch:
 		m.detector.onReports(x.Reports)
 	case livenessQuery:
@@ -310,11 +299,11 @@ func (m *Machine) onPrepare(from ID, x prepare) {
 	switch {
 	case int(x.Ballot.Slot) != from.Slot || m.acceptor.rejects(from, x.Ballot):
 	case x.Ballot == m.acceptor.promised:
-		m.resetTake()
+		m.proposer.postponeTakeover()
 		m.install(m.acceptor.repeatPromise())
 	case m.refuses(from, &x):
 	default:
-		m.observe(from, x.Ballot)
+		m.proposer.observe(from, x.Ballot)
 		m.install(m.acceptor.promise(x))
 	}
 }
@@ -323,6 +312,38 @@ func (m *Machine) onAccept(from ID, x accept) {
 	if int(x.Ballot.Slot) != from.Slot || x.Value.Epoch != m.view.Epoch+1 || m.acceptor.rejects(from, x.Ballot) {
 		return
 	}
-	m.observe(from, x.Ballot)
+	m.proposer.observe(from, x.Ballot)
 	m.acceptor.accept(x)
+}
+
+// advance acts on the current state and time. It returns true if it should be called again.
+func (m *Machine) advance() bool {
+	m.detector.investigate()
+	m.driveBlame()
+	m.judge.expireStandDown()
+	m.watchQuorum()
+	if m.over {
+		return false
+	}
+	v := m.proposer.verdict()
+	pending := !v.isEmpty() || m.acceptor.hasPromised()
+	m.proposer.setPending(pending)
+	if !pending {
+		m.quorum.starved = 0
+	}
+	leader := m.judge.leader(v)
+	m.reporter.publish(leader, m.acceptor.promised, pending)
+	switch {
+	case m.proposer.attempt != nil:
+		advanced, chosen := m.proposer.advance(v)
+		m.install(chosen)
+		if advanced {
+			return true
+		}
+	case pending && m.proposer.mayStart(leader, v):
+		m.proposer.start(v)
+		return true
+	}
+	m.driveGrowth(leader, pending)
+	return false
 }

@@ -426,11 +426,11 @@ func TestVouch(t *testing.T) {
 		t.Errorf("%+v", a)
 	}
 	m.Step(3*ms, Received{From: ID{1, 1}, Msg: livenessReply{header{1}, ID{2, 1}, false}})
-	if m.att != nil {
+	if m.proposer.attempt != nil {
 		t.Error("one that is vouched for is suspected")
 	}
 	m.Step(4*ms, Received{From: ID{1, 1}, Msg: livenessReply{header{1}, ID{2, 1}, true}})
-	if m.att == nil || m.att.prep.Suspects[0].Kind != CauseDied {
+	if m.proposer.attempt == nil || m.proposer.attempt.prepare.Suspects[0].Kind != CauseDied {
 		t.Error("one that is dead by its host's word is not suspected")
 	}
 	b := testMachine(ID{1, 1}, 0, 1, 1)
@@ -475,21 +475,21 @@ func TestNewRefusesAStranger(t *testing.T) {
 func TestARankThatHasArrivedIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	m.judge.late = []suspicion{{ID: ID{2, 1}, Kind: CauseLate, Group: 1, Seq: 5}}
-	m.att = &attempt{promises: []receivedPromise{{ID{2, 1}, promise{Groups: []groupProgress{{GroupDone: GroupDone{Group: 1, Issued: 4}}}}}}}
-	if drop, _ := m.currentVerdict(); len(drop) != 1 {
+	m.proposer.attempt = &attempt{promises: []receivedPromise{{ID{2, 1}, promise{Groups: []groupProgress{{GroupDone: GroupDone{Group: 1, Issued: 4}}}}}}}
+	if drop := m.proposer.verdict().evict; len(drop) != 1 {
 		t.Error("it has not arrived and goes free")
 	}
-	m.att.promises[0].Groups[0].Issued = 5
-	if drop, _ := m.currentVerdict(); len(drop) != 0 {
+	m.proposer.attempt.promises[0].Groups[0].Issued = 5
+	if drop := m.proposer.verdict().evict; len(drop) != 0 {
 		t.Error("it has arrived and is dropped")
 	}
 	m.judge.late[0].Seq = waitfor.Half(5, 1)
-	m.att.promises[0].Groups[0].Owes = 5
-	if drop, _ := m.currentVerdict(); len(drop) != 1 {
+	m.proposer.attempt.promises[0].Groups[0].Owes = 5
+	if drop := m.proposer.verdict().evict; len(drop) != 1 {
 		t.Error("it has not combined and goes free")
 	}
-	m.att.promises[0].Groups[0].Owes = 6
-	if drop, _ := m.currentVerdict(); len(drop) != 0 {
+	m.proposer.attempt.promises[0].Groups[0].Owes = 6
+	if drop := m.proposer.verdict().evict; len(drop) != 0 {
 		t.Error("it has combined and is dropped")
 	}
 }

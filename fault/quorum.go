@@ -45,16 +45,16 @@ func (m *Machine) leastWait() Time { return min(m.cfg.HeartbeatLimit*3/8, m.cfg.
 
 // watchQuorum updates the wait for a quorum, and ends the machine if it has lasted too long.
 func (m *Machine) watchQuorum() {
-	q, a, w := &m.quorum, m.att, &m.witness
+	q, a, w := &m.quorum, m.proposer.attempt, m.proposer.witness
 	can := m.detector.reachable()
 	whole := can == m.all
 	half := !whole && m.cfg.Witness && exactlyHalf(m.view, can)
 	q.cutOff = m.heldSince(!whole && !m.mayDecide(can), q.cutOff)
 	q.short = m.heldSince(q.cutOff != 0 || half, q.short)
-	needsWitness := a != nil && m.wantsWitness(a)
-	decisive := a != nil && m.enough(a.votes, a.witness)
+	needsWitness := m.proposer.needsWitness()
+	decisive := m.proposer.hasQuorum()
 	if a == nil || decisive {
-		w.since = 0
+		w.waitingSince = 0
 	}
 	if a != nil {
 		q.starved = m.heldSince(!needsWitness && !decisive, q.starved)
@@ -67,19 +67,19 @@ func (m *Machine) watchQuorum() {
 		if m.lasted(q.cutOff, m.leastWait()) && (m.expired(q.short) || !m.mayDecide(m.detector.possibleVoters())) {
 			m.noQuorum(can, m.advice(can))
 		}
-	case needsWitness && m.lasted(w.since, m.cfg.WitnessLimit):
+	case needsWitness && m.lasted(w.waitingSince, m.cfg.WitnessLimit):
 		voters = a.votes
-		if m.expired(w.since) {
-			m.noQuorum(voters, m.unwitnessed(w.since))
+		if m.expired(w.waitingSince) {
+			m.noQuorum(voters, w.advice(w.waitingSince))
 		}
-	case a == nil && half && m.lasted(m.workAt, 2*m.cfg.WitnessLimit): // the coordinator asks the witness, and applies QuorumTimeout
+	case a == nil && half && m.lasted(m.proposer.pendingSince, 2*m.cfg.WitnessLimit): // the coordinator asks the witness, and applies QuorumTimeout
 		voters = can
-		if q.overdue >= q.short && m.lasted(m.workAt, 2*limit) {
-			m.noQuorum(can, m.unwitnessed(q.short))
+		if q.overdue >= q.short && m.lasted(m.proposer.pendingSince, 2*limit) {
+			m.noQuorum(can, w.advice(q.short))
 		}
 	case a != nil && m.lasted(q.starved, limit): // they are not silent, and do not answer: they may be stopped
 		voters = a.votes
-		if m.lasted(q.starved, 8*limit) && m.lasted(a.from, limit) && m.expired(q.starved) {
+		if m.lasted(q.starved, 8*limit) && m.lasted(a.startedAt, limit) && m.expired(q.starved) {
 			m.noQuorum(voters, m.advice(voters))
 		}
 	}
@@ -140,4 +140,27 @@ func (m *Machine) onNoQuorum(from ID, x gaveUp) {
 	if m.cfg.Witness && x.Epoch == m.view.Epoch && !m.mayDecide(m.detector.reachable()) && waited+m.cfg.HeartbeatLimit >= m.cfg.QuorumTimeout {
 		m.end(x.Why)
 	}
+}
+
+// anew is what is left where nobody can go on. Under the old run id all would wait for those who may live.
+const restartAdvice = "start all ranks with a new run id, from a checkpoint"
+
+// advice says what a process without a quorum can do.
+func (m *Machine) advice(can Set) string {
+	switch {
+	case m.cfg.Witness || !exactlyHalf(m.view, can):
+		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + restartAdvice
+	}
+	return fmt.Sprintf("in an even split only the half with the lowest rank (%d) continues, and this rank is in the other half; "+
+		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", m.view.Members[0].Slot, restartAdvice)
+}
+
+// reachesNone says that all of these are silent or dead, and some are there.
+func (m *Machine) reachesNone(ms []Member) bool {
+	for _, p := range ms {
+		if !m.detector.isSilent(p.ID) && !m.detector.isDead(p.ID) {
+			return false
+		}
+	}
+	return len(ms) > 0
 }

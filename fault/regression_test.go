@@ -209,11 +209,11 @@ func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	m := testMachine(ID{3, 1}, 0, 1, 1, 0)
 	m.judge.brokenSince = ms
-	m.unanswered = map[int]Time{1: ms, 2: ms}
+	m.proposer.askedAt = map[int]Time{1: ms, 2: ms}
 	m.now = simHL
-	require.False(t, m.overdue(SetOf(1, 2), nil))
+	require.False(t, m.proposer.suspectSlow(SetOf(1, 2)))
 	m.now = ms + simHL
-	require.True(t, m.overdue(SetOf(1, 2), nil))
+	require.True(t, m.proposer.suspectSlow(SetOf(1, 2)))
 	require.Len(t, m.judge.slow, 2)
 }
 

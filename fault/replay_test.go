@@ -221,7 +221,7 @@ func TestTapeOfAPanic(t *testing.T) {
 	var b []byte
 	tape := &Tape{Write: func(x []byte) { b = append(b, x...) }}
 	m, _ := tape.New(Config{Self: ID{0, 1}, View: View{Epoch: 1, Size: 2, Capacity: 2, Members: []Member{{ID: ID{0, 1}}, {ID: ID{1, 1}}}}}, 0)
-	m.unanswered = nil // a defect: to begin a ballot panics
+	m.proposer.askedAt = nil // a defect: to begin a ballot panics
 	func() {
 		defer func() { _ = recover() }()
 		tape.Step(m, ms, Died{ID{1, 1}})

@@ -27,7 +27,7 @@ type simWitness struct {
 func (w *world) askWitness(p *proc, e AskWitness) {
 	s := w.witness
 	s.asked++
-	if m := p.m; m.att == nil || !exactlyHalf(m.view, m.votes(m.att)) {
+	if m := p.m; m.proposer.attempt == nil || !exactlyHalf(m.view, m.proposer.attempt.votes) {
 		w.bad("rank %v asks the witness and has not half of epoch %d", p.id, m.view.Epoch)
 	}
 	lost := func() bool { return w.chance(s.loss) }

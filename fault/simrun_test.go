@@ -117,7 +117,7 @@ func (w *world) faults(n int) {
 		case 13: // crash of whoever coordinates now
 			w.at(t, func() {
 				for _, p := range w.procs {
-					if !p.dead && p.m != nil && p.m.att != nil {
+					if !p.dead && p.m != nil && p.m.proposer.attempt != nil {
 						w.tr("crash of a coordinator %v", p.id)
 						p.crash()
 						return

@@ -2,14 +2,13 @@ package fault
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
 )
 
-// What the witness does, and why it is enough, is in the package comment.
-
-// register is what the witness holds.
+// witnessRecord is the acceptor state that the witness stores. It only ever increases, in the order of (Epoch, Promised, Accepted).
 type witnessRecord struct {
 	Epoch    uint64
 	Promised Ballot
@@ -49,167 +48,106 @@ func parseWitnessRecord(b []byte) (r witnessRecord, err error) {
 	return r, c.err
 }
 
-// FirstVote is what the register of a new world holds: no vote. The founder stores it before the others know the world.
-func FirstVote() []byte { return witnessRecord{}.encode() }
-
-// in returns the register as it is for an epoch that is not before its own.
-func (r witnessRecord) in(epoch uint64) witnessRecord {
+// forEpoch returns the record as a proposer in that epoch sees it. The votes of earlier epochs no longer matter.
+func (r witnessRecord) forEpoch(epoch uint64) witnessRecord {
 	if r.Epoch < epoch {
 		return witnessRecord{Epoch: epoch}
 	}
 	return r
 }
 
-// witness is what a coordinator knows of it.
-type witness struct {
-	held  []byte // what it held when it was last asked
-	reg   witnessRecord
-	since Time   // since when its vote is what we lack, and nothing new comes of it; 0: something did
-	again Time   // when to ask (again)
-	why   string // what is wrong with it
+// FirstVote returns the initial contents of a new world's witness register. The founder must store them before any other process
+// learns of the world.
+func FirstVote() []byte { return witnessRecord{}.encode() }
+
+// witnessClient is a proposer's access to the witness. The witness is only a register with compare-and-set, so the client computes
+// the acceptor's next state itself, from the last contents that it has seen. The package comment explains why that is safe.
+type witnessClient struct {
+	*env
+	encoded []byte        // the contents of the register in its last answer; empty: it has not answered yet
+	record  witnessRecord // the same, decoded
+
+	waitingSince Time   // since when a ballot has waited for the witness without any change of the register; 0: none waits
+	retryAt      Time   // when to send the next request
+	problem      string // why it has not voted, if that is known
 }
 
-// wantsWitness says that the vote of the witness is what our ballot lacks: it has exactly half, and those who have not
-// answered are out of reach, or had their time.
-func (m *Machine) wantsWitness(a *attempt) bool {
-	votes := m.votes(a)
-	if !m.cfg.Witness || !exactlyHalf(m.view, votes) || m.enough(votes, a.witness) {
-		return false
+// requestVote asks the witness to promise a ballot, or, with a value, to accept it. It limits the rate of requests.
+func (w *witnessClient) requestVote(b Ballot, v *Value) {
+	w.waitingSince = cmp.Or(w.waitingSince, w.now)
+	if w.now < w.retryAt {
+		return
 	}
-	if m.now-a.since >= m.cfg.BallotTimeout {
-		return true
+	w.retryAt = w.now + max(w.cfg.WitnessLimit/3, 1) // the request or its answer may be lost
+	if len(w.encoded) == 0 {
+		w.encoded, w.record = FirstVote(), witnessRecord{}
 	}
-	for _, p := range m.view.Members {
-		if !votes.Has(p.Slot) && !m.detector.isDead(p.ID) && !m.detector.isSilent(p.ID) {
-			return false
-		}
+	next := w.record.forEpoch(w.view.Epoch)
+	if next.Epoch > w.view.Epoch {
+		return // overwriting it would erase a vote that another half relies on
 	}
-	return true
+	next.Epoch, next.Promised = w.view.Epoch, b
+	if v != nil {
+		next.Accepted, next.Value = b, *v
+	}
+	w.emit(AskWitness{Old: w.encoded, New: next.encode(), Within: w.cfg.WitnessLimit})
 }
 
-// askWitness asks for the vote that our ballot lacks, if it lacks one.
-func (m *Machine) askWitness(a *attempt) {
-	if !m.wantsWitness(a) {
-		return
+// onAnswer records an answer. It returns the witness's state if that belongs to the current epoch, and otherwise nil.
+func (w *witnessClient) onAnswer(e Witnessed) *witnessRecord {
+	if e.Err != "" {
+		w.problem = clip(e.Err)
+		w.retryAt = max(w.retryAt, w.now+2*w.cfg.BallotTimeout)
+		return nil
 	}
-	w := &m.witness
-	if w.since == 0 {
-		w.since = m.now
-	}
-	a.beat = min(a.beat, m.now+m.cfg.BallotTimeout/2) // it is slow, and the others must not overtake us meanwhile
-	if m.now < w.again {
-		return
-	}
-	w.again = m.now + max(m.cfg.WitnessLimit/3, 1) // the answer, or our question, may be lost
-	if len(w.held) == 0 {
-		w.held = FirstVote()
-		w.reg = witnessRecord{}
-	}
-	r := w.reg.in(m.view.Epoch)
-	if r.Epoch > m.view.Epoch {
-		return
-	}
-	r.Epoch, r.Promised = m.view.Epoch, a.ballot
-	if a.asking {
-		r.Accepted, r.Value = a.ballot, a.value
-	}
-	m.emit(AskWitness{Old: w.held, New: r.encode(), Within: m.cfg.WitnessLimit})
-}
-
-// onWitnessed takes the vote of the witness, or learns that a higher ballot has it.
-func (m *Machine) onWitnessed(e Witnessed) {
-	w := &m.witness
-	switch {
-	case e.Err != "":
-		w.why = clip(e.Err)
-		w.again = max(w.again, m.now+2*m.cfg.BallotTimeout)
-		return
-	case len(e.Held) == 0:
-		w.why = "it has no record of this world: the world was ended there, or the record was removed or has expired"
-		return
+	if len(e.Held) == 0 {
+		w.problem = "it has no record of this world: the world was ended there, or the record was removed or has expired"
+		return nil
 	}
 	r, err := parseWitnessRecord(e.Held)
 	if err != nil {
-		w.why = fmt.Sprintf("its record cannot be decoded: %v", err)
-		return
+		w.problem = fmt.Sprintf("its record cannot be decoded: %v", err)
+		return nil
 	}
-	news := !bytes.Equal(w.held, e.Held)
-	w.held, w.reg = e.Held, r
-	if r.Epoch > m.view.Epoch {
-		w.why = fmt.Sprintf("it has voted in epoch %d: the others have continued", r.Epoch)
-		return
+	changed := !bytes.Equal(w.encoded, e.Held)
+	w.encoded, w.record = e.Held, r
+	if r.Epoch > w.view.Epoch {
+		w.problem = fmt.Sprintf("it has voted in epoch %d: the others have continued", r.Epoch)
+		return nil
 	}
-	if news { // or it does not do what it is asked
-		w.since, w.again = 0, 0
+	if changed { // a witness that answers but never swaps must run into the time limit
+		w.waitingSince, w.retryAt = 0, 0
 	}
-	if r.Epoch != m.view.Epoch {
-		return // free: asked with that next
+	if r.Epoch < w.view.Epoch {
+		return nil
 	}
-	m.maxNum = max(m.maxNum, r.Promised.Num)
-	a := m.att
-	if r.Accepted != (Ballot{}) && (a == nil || !a.asking) {
-		m.publish(r.Value) // exactly half had accepted it before the witness was asked to: it is chosen
-		m.install(&r.Value)
-		return
-	}
-	switch {
-	case a == nil:
-	case a.ballot.Less(r.Promised):
-		m.onNack(nack{m.header(), a.ballot, r.Promised})
-	case a.asking && r.Accepted == a.ballot, !a.asking && r.Promised == a.ballot:
-		a.witness = true
-	}
+	return &r
 }
 
-// witnessDue is when the witness is to be asked, or has not answered for too long; 0: it is not needed.
-func (m *Machine) witnessDue() Time {
-	a, w := m.att, &m.witness
-	switch {
-	case a == nil || !m.cfg.Witness || !exactlyHalf(m.view, m.votes(a)) || m.enough(m.votes(a), a.witness):
-		return 0
-	case !m.wantsWitness(a):
-		return a.since + m.cfg.BallotTimeout
-	case w.since == 0:
-		return max(w.again, m.now)
-	case m.lasted(w.since, m.cfg.WitnessLimit):
-		return max(w.again, m.now)
+// due returns the next time of interest for a ballot that needs the witness: a retry, or the end of WitnessLimit.
+func (w *witnessClient) due() Time {
+	retry := max(w.retryAt, w.now)
+	if w.waitingSince == 0 || w.lasted(w.waitingSince, w.cfg.WitnessLimit) {
+		return retry
 	}
-	return min(max(w.again, m.now), w.since+m.cfg.WitnessLimit)
+	return min(retry, w.waitingSince+w.cfg.WitnessLimit)
 }
 
-// anew is what is left where nobody can go on. Under the old run id all would wait for those who may live.
-const restartAdvice = "start all ranks with a new run id, from a checkpoint"
-
-// advice says what a process without a quorum can do.
-func (m *Machine) advice(can Set) string {
-	switch {
-	case m.cfg.Witness || !exactlyHalf(m.view, can):
-		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + restartAdvice
-	}
-	return fmt.Sprintf("in an even split only the half with the lowest rank (%d) continues, and this rank is in the other half; "+
-		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", m.view.Members[0].Slot, restartAdvice)
-}
-
-// unwitnessed says why a half cannot decide.
-func (m *Machine) unwitnessed(since Time) string {
-	waited := (m.now - since).Round(time.Millisecond)
-	if m.lasted(since, m.cfg.QuorumTimeout) {
-		waited = max(m.cfg.QuorumTimeout, m.cfg.WitnessLimit)
-	}
-	why := m.witness.why
-	if why == "" {
-		why = "no answer"
+// advice explains that the witness has not voted since the given time, and what the user can do.
+func (w *witnessClient) advice(since Time) string {
+	waited := (w.now - since).Round(time.Millisecond)
+	if w.lasted(since, w.cfg.QuorumTimeout) {
+		waited = max(w.cfg.QuorumTimeout, w.cfg.WitnessLimit)
 	}
 	return fmt.Sprintf("this half needs the vote of the witness, and did not get it in %v (%s): check that the witness is reachable "+
-		"from here, and join again; if the others are lost permanently, %s", waited, why, restartAdvice)
+		"from here, and join again; if the others are lost permanently, %s", waited, cmp.Or(w.problem, "no answer"), restartAdvice)
 }
 
-// reachesNone says that all of these are silent or dead, and some are there.
-func (m *Machine) reachesNone(ms []Member) bool {
-	for _, p := range ms {
-		if !m.detector.isSilent(p.ID) && !m.detector.isDead(p.ID) {
-			return false
-		}
+// newEpoch keeps the register's last contents only if they belong to an earlier epoch. Contents of the new epoch hold a vote that no
+// ballot of ours has examined. Forgetting them makes the next compare-and-set fail, and return that vote.
+func (w *witnessClient) newEpoch() {
+	if w.record.Epoch >= w.view.Epoch {
+		w.encoded, w.record = nil, witnessRecord{}
 	}
-	return len(ms) > 0
+	w.waitingSince, w.retryAt, w.problem = 0, 0, ""
 }

@@ -329,10 +329,10 @@ func TestWitnessRecord(t *testing.T) {
 	if _, err := parseWitnessRecord(other.encode()); err == nil || !strings.Contains(err.Error(), "another epoch") {
 		t.Errorf("a value of another epoch: %v", err)
 	}
-	if r := full.in(full.Epoch); !reflect.DeepEqual(r, full) {
+	if r := full.forEpoch(full.Epoch); !reflect.DeepEqual(r, full) {
 		t.Errorf("%+v", r)
 	}
-	if r := full.in(full.Epoch + 1); !reflect.DeepEqual(r, witnessRecord{Epoch: full.Epoch + 1}) {
+	if r := full.forEpoch(full.Epoch + 1); !reflect.DeepEqual(r, witnessRecord{Epoch: full.Epoch + 1}) {
 		t.Errorf("what an earlier epoch voted counts in a later one: %+v", r)
 	}
 }

@@ -22,9 +22,9 @@ var Machine = []Mutation{
 		New: `if v.Stay.Has(rank) != broken.Is("a cut from the dead") || leaving`,
 	},
 	{
-		Name: "a cut without the word of all", Property: "P1", File: "fault/ballot.go",
-		Old: "	if !missing.Empty() {\n		m.beat(a)\n",
-		New: "	if !missing.Empty() && !broken.Is(\"a cut without the word of all\") {\n		m.beat(a)\n",
+		Name: "a cut without the word of all", Property: "P1", File: "fault/proposer.go",
+		Old: "\tif !unknown.Empty() {",
+		New: `	if !unknown.Empty() && !broken.Is("a cut without the word of all") {`,
 	},
 	{
 		Name: "ballot ignored", Property: "P1", File: "fault/acceptor.go",
@@ -32,9 +32,9 @@ var Machine = []Mutation{
 		New: "func (b Ballot) Less(o Ballot) bool {\n	if broken.Is(\"ballot ignored\") {\n		return false\n	}\n",
 	},
 	{
-		Name: "accepted value ignored", Property: "P1", File: "fault/ballot.go",
-		Old: "\tif a.best != (Ballot{}) {",
-		New: `	if !broken.Is("accepted value ignored") && a.best != (Ballot{}) {`,
+		Name: "accepted value ignored", Property: "P1", File: "fault/proposer.go",
+		Old: "\tcase a.prior != (Ballot{}):",
+		New: `	case a.prior != (Ballot{}) && !broken.Is("accepted value ignored"):`,
 	},
 	{
 		Name: "a combine sums the rows of a lost rank", Property: "P2", File: "ep/combine.go",
@@ -214,8 +214,12 @@ var Machine = []Mutation{
 		New: "		if p.Slot < 0 || broken.Is(\"a newcomer takes the first slot that is free\") {\n",
 	},
 	{
-		Name: "rank 0 is special", Property: "P10", File: "fault/ballot.go",
-		Old: "	if c == m.self {\n		owner := ",
-		New: "	if broken.Is(\"rank 0 is special\") && m.self.Slot != 0 {\n		return false\n	}\n	if c == m.self {\n		owner := ",
+		Name: "rank 0 is special", Property: "P10", File: "fault/proposer.go",
+		Old: "\tif leader == p.self {\n",
+		New: `	if broken.Is("rank 0 is special") && p.self.Slot != 0 {
+		return false
+	}
+	if leader == p.self {
+`,
 	},
 }

@@ -101,12 +101,11 @@ var Mended = []Mutation{
 		New:  `if (steady || broken.Is("who has not noticed a silence is believed")) && `,
 	},
 	{
-		Name: "a word is owed to a ballot that yielded", Property: "P6", File: "fault/ballot.go",
+		Name: "a word is owed to a ballot that yielded", Property: "P6", File: "fault/proposer.go",
 		Test: "fault TestAnOvertakenBallotExpectsNoPromise",
-		Old:  "clear(m.unanswered)",
-		New: `if !broken.Is("a word is owed to a ballot that yielded") {
-			clear(m.unanswered)
-		}`,
+		Old:  "\tif p.attempt == nil {\n\t\tclear(",
+		New: `	if p.attempt == nil && !broken.Is("a word is owed to a ballot that yielded") {
+		clear(`,
 	},
 	{
 		Name: "a large contribution has not arrived", Property: "P6", File: "collectives/publish.go",
@@ -208,10 +207,10 @@ var Mended = []Mutation{
 		for _, again := range a.refused {`,
 	},
 	{
-		Name: "a vote of a later epoch is overwritten", Property: "P7", File: "fault/install.go",
+		Name: "a vote of a later epoch is overwritten", Property: "P7", File: "fault/witness.go",
 		Test: "fault TestVoteOfALaterEpochIsSeenAgain",
-		Old:  "old.reg.Epoch < m.view.Epoch {",
-		New:  `old.reg.Epoch < m.view.Epoch || broken.Is("a vote of a later epoch is overwritten") {`,
+		Old:  "\tif w.record.Epoch >= w.view.Epoch {",
+		New:  `	if w.record.Epoch >= w.view.Epoch && !broken.Is("a vote of a later epoch is overwritten") {`,
 	},
 	{
 		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/grow.go",
@@ -220,10 +219,10 @@ var Mended = []Mutation{
 		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && m.log.evictionOf(p.Nonce) != nil {`,
 	},
 	{
-		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/ballot.go",
+		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/proposer.go",
 		Test: "fault TestABrokenLinkIsNoReasonToWait",
-		Old:  "m.judge.brokenSince != 0 && m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit { // links",
-		New:  `m.judge.brokenSince != 0 && (broken.Is("who has ended is waited for because of its links") || m.now-m.judge.brokenSince < m.cfg.HeartbeatLimit) { // links`,
+		Old:  "p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) {",
+		New:  `p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) || broken.Is("who has ended is waited for because of its links") && p.judge.brokenSince != 0 {`,
 	},
 	{
 		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/boundary.go",

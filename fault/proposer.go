@@ -1,0 +1,459 @@
+package fault
+
+import (
+	"cmp"
+	"slices"
+)
+
+// proposer runs this member's Paxos ballots for the next view. Any member may propose. The leader starts at once, and the others
+// take over, in the order of their ranks, when the running ballot shows no sign of life. Competing ballots only cost time.
+//
+// A new value evicts only members that its ballot's prepare has named, because only their groups were closed. When the verdict
+// names more, the proposer starts a new ballot. A ballot whose reason has disappeared is still completed, with a value that evicts
+// nobody, because only the next view reopens the closed groups.
+type proposer struct {
+	*env
+	detector *detector
+	groups   *groupTable
+	judge    *judge
+	reporter *reporter
+	acceptor *acceptor
+	witness  *witnessClient
+
+	attempt *attempt // our running ballot, or nil
+	highest uint32   // the highest Ballot.Num seen in this epoch
+
+	pendingSince Time         // since when this epoch has had something to decide; 0: it has nothing
+	tries        int          // ballots started since then; each doubles the time until we take over again
+	takeoverAt   Time         // when we start a ballot although we are not the leader; 0: not scheduled
+	askedAt      map[int]Time // by rank: when we first sent a prepare that this member has not answered
+}
+
+// attempt is the state of one ballot of this proposer.
+type attempt struct {
+	prepare   prepare
+	startedAt Time
+
+	// Phase 1.
+	promises []receivedPromise // sorted by rank
+	promised Set               // their senders
+	prior    Ballot            // the highest accepted ballot in them; zero: none
+	priorVal Value             // its value
+
+	// Phase 2.
+	accepting bool
+	value     Value
+
+	// The current phase.
+	phaseAt      Time // when it began
+	votes        Set  // including proxy votes
+	witnessVoted bool
+
+	keepAliveAt Time
+	keepAlives  int
+}
+
+func (a *attempt) ballot() Ballot { return a.prepare.Ballot }
+
+func (a *attempt) admits() bool { return len(a.prepare.Joiners) > 0 }
+
+// verdict returns the judge's verdict, in the light of the promises that we have received.
+func (p *proposer) verdict() verdict {
+	if p.attempt == nil {
+		return p.judge.decide(nil)
+	}
+	return p.judge.decide(p.attempt.promises)
+}
+
+// setPending records whether this epoch has something to decide.
+func (p *proposer) setPending(pending bool) {
+	p.pendingSince = p.heldSince(pending, p.pendingSince)
+	if !pending {
+		p.takeoverAt, p.tries = 0, 0
+	}
+}
+
+// roundTime is how long a proposer may need to hear from all members. It grows with their number.
+func (p *proposer) roundTime() Time {
+	return p.cfg.BallotTimeout + Time(len(p.view.Members))*p.cfg.BallotTimeout/400
+}
+
+// postponeTakeover restarts the timer after which we take over from another proposer. Higher ranks wait longer, so that they do not
+// all start at once.
+func (p *proposer) postponeTakeover() {
+	ahead := 0
+	for _, m := range p.view.Members {
+		if m.ID == p.self {
+			break
+		}
+		if p.detector.responsive(m.ID) {
+			ahead++
+		}
+	}
+	p.takeoverAt = p.now + p.roundTime()<<min(p.tries, 6) + Time(ahead)*p.cfg.BallotTimeout/4
+}
+
+// observe notes a ballot for which our acceptor votes. If another member runs it, our own attempt is overtaken.
+func (p *proposer) observe(from ID, b Ballot) {
+	p.highest = max(p.highest, b.Num)
+	if from != p.self {
+		p.attempt = nil
+		p.postponeTakeover()
+	}
+}
+
+func (p *proposer) onKeepAlive(x keepAlive) {
+	if x.Ballot != p.acceptor.promised {
+		return
+	}
+	p.postponeTakeover()
+	if p.cfg.Witness && exactlyHalf(p.view, p.detector.reachable()) {
+		p.takeoverAt += p.cfg.WitnessLimit / 4 // the proposer is waiting for the witness, and so would its successor
+	}
+}
+
+// mayStart reports whether it is our turn to start a ballot. It schedules the takeover if it is not.
+func (p *proposer) mayStart(leader ID, v verdict) bool {
+	if leader == p.self {
+		owner := p.at(int(p.acceptor.promised.Slot))
+		if !p.acceptor.hasPromised() || owner == nil || p.detector.isSilent(owner.ID) || suspectsDead(v.evict, owner.ID) {
+			return true
+		}
+	}
+	if p.takeoverAt == 0 {
+		p.postponeTakeover()
+	}
+	return p.now >= p.takeoverAt && !p.judge.standsDown()
+}
+
+// start begins a ballot for a verdict, in place of the running one.
+func (p *proposer) start(v verdict) {
+	x := prepare{Suspects: v.evict}
+	for _, request := range v.cuts {
+		x.Groups = append(x.Groups, request.Group)
+	}
+	p.sendPrepare(x)
+}
+
+// sendPrepare begins a ballot. It gives x its number, and adds the groups of the suspects and joiners.
+func (p *proposer) sendPrepare(x prepare) {
+	if p.attempt == nil {
+		clear(p.askedAt) // a member that was following another proposer was not slow to answer us
+	}
+	p.tries++
+	p.highest++
+	p.takeoverAt = 0
+	named := ranksOf(x.Joiners)
+	for _, s := range x.Suspects {
+		named.Add(s.ID.Slot)
+	}
+	x.header, x.Ballot, x.Groups = p.header(), Ballot{p.highest, uint16(p.self.Slot)}, p.groups.containing(x.Groups, named)
+	p.attempt = &attempt{prepare: x, startedAt: p.now, phaseAt: p.now, keepAliveAt: p.now + p.roundTime()/2}
+	for _, m := range p.view.Members {
+		if !p.detector.isDead(m.ID) {
+			p.askedAt[m.Slot] = cmp.Or(p.askedAt[m.Slot], p.now)
+			p.send(m.ID, x)
+		}
+	}
+}
+
+func (p *proposer) onPromise(from ID, x promise) {
+	p.detector.onReports(x.Reports)
+	for _, id := range x.Gone {
+		p.detector.onReportedDead(id)
+	}
+	a := p.attempt
+	if a == nil || x.Ballot != a.ballot() || a.accepting {
+		return
+	}
+	delete(p.askedAt, from.Slot)
+	i, repeated := slices.BinarySearchFunc(a.promises, from, func(r receivedPromise, id ID) int { return cmp.Compare(r.from.Slot, id.Slot) })
+	if repeated { // it may contain fewer proxy votes than before, so count all votes again
+		a.promises[i].promise = x
+		a.votes = Set{}
+		for _, r := range a.promises {
+			p.countVotes(r.from, r.Dead)
+		}
+	} else {
+		a.promises = slices.Insert(a.promises, i, receivedPromise{from, x})
+		a.promised.Add(from.Slot)
+		p.countVotes(from, x.Dead)
+	}
+	if a.prior.Less(x.Accepted) {
+		a.prior, a.priorVal = x.Accepted, x.Value
+	}
+}
+
+func (p *proposer) onAccepted(from ID, x accepted) {
+	if a := p.attempt; a != nil && a.accepting && x.Ballot == a.ballot() {
+		p.countVotes(from, x.Dead)
+	}
+}
+
+// countVotes adds a member's own vote, and its proxy votes for dead members of its host.
+func (p *proposer) countVotes(voter ID, dead []ID) {
+	p.attempt.votes.Add(voter.Slot)
+	for _, id := range dead {
+		if m := p.member(id); m != nil && m.Host == p.member(voter).Host {
+			p.attempt.votes.Add(id.Slot)
+		}
+	}
+}
+
+// onNack gives up our ballot, because an acceptor has promised a higher one.
+func (p *proposer) onNack(x nack) {
+	p.highest = max(p.highest, x.Promised.Num)
+	if p.attempt != nil && p.attempt.ballot() == x.Ballot {
+		p.attempt = nil
+		p.postponeTakeover()
+	}
+}
+
+// onWitnessed counts the vote of the witness. If the witness has accepted a value, it commits and returns that value: the witness is
+// asked to accept only after exactly half of the members have, so the value is chosen.
+func (p *proposer) onWitnessed(e Witnessed) (chosen *Value) {
+	r := p.witness.onAnswer(e)
+	if r == nil {
+		return nil
+	}
+	p.highest = max(p.highest, r.Promised.Num)
+	switch a := p.attempt; {
+	case r.Accepted != (Ballot{}) && (a == nil || !a.accepting):
+		p.detector.broadcast(commit{r.Value})
+		return &r.Value
+	case a == nil:
+	case a.ballot().Less(r.Promised):
+		p.onNack(nack{p.header(), a.ballot(), r.Promised})
+	case a.accepting && r.Accepted == a.ballot(), !a.accepting && r.Promised == a.ballot():
+		a.witnessVoted = true
+	}
+	return nil
+}
+
+// hasQuorum reports whether a ballot is running, and its current phase has enough votes.
+func (p *proposer) hasQuorum() bool {
+	return p.attempt != nil && p.enough(p.attempt.votes, p.attempt.witnessVoted)
+}
+
+// isTied reports whether the vote of the witness would complete the current phase.
+func (p *proposer) isTied() bool {
+	return p.cfg.Witness && p.attempt != nil && exactlyHalf(p.view, p.attempt.votes) && !p.hasQuorum()
+}
+
+// needsWitness reports whether the phase is tied, and the missing members are unresponsive or have had BallotTimeout to vote.
+func (p *proposer) needsWitness() bool {
+	if !p.isTied() {
+		return false
+	}
+	return p.now-p.attempt.phaseAt >= p.cfg.BallotTimeout || !p.anyResponsive(p.all.Minus(p.attempt.votes))
+}
+
+func (p *proposer) anyResponsive(ranks Set) bool {
+	for rank := ranks.Next(0); rank >= 0; rank = ranks.Next(rank + 1) {
+		if p.detector.responsive(p.at(rank).ID) {
+			return true
+		}
+	}
+	return false
+}
+
+// advance takes the next step of the running ballot, and reports whether there was one. If the step has chosen the next view, it
+// returns that value too, and the caller must install it.
+func (p *proposer) advance(v verdict) (advanced bool, chosen *Value) {
+	a := p.attempt
+	switch {
+	case !p.hasQuorum():
+		p.askWitness()
+	case a.accepting:
+		p.detector.broadcast(commit{a.value}) // also to the evicted members, which learn of their eviction from it
+		return true, &a.value
+	case a.prior != (Ballot{}):
+		p.sendAccept(a.priorVal) // it may have been chosen already
+		return true, nil
+	default:
+		advanced = p.proposeOwnValue(v)
+	}
+	if !advanced {
+		p.keepAlive()
+	}
+	return advanced, nil
+}
+
+func (p *proposer) askWitness() {
+	a := p.attempt
+	if !p.needsWitness() {
+		return
+	}
+	a.keepAliveAt = min(a.keepAliveAt, p.now+p.cfg.BallotTimeout/2) // the witness is slow, and no member should take over meanwhile
+	if a.accepting {
+		p.witness.requestVote(a.ballot(), &a.value)
+	} else {
+		p.witness.requestVote(a.ballot(), nil)
+	}
+}
+
+// proposeOwnValue runs when a quorum has promised and none of it has accepted a value. It proposes a value for the verdict, starts a
+// better ballot, or stands down. It returns false if it has to wait for more promises or reports.
+func (p *proposer) proposeOwnValue(v verdict) bool {
+	a, limit := p.attempt, p.cfg.HeartbeatLimit
+	if !a.prepare.covers(v) || a.admits() && (!v.isEmpty() || p.now-a.startedAt > limit) {
+		p.start(v) // evictions come before admissions
+		return true
+	}
+	if a.admits() && a.promised != p.all {
+		return false // an admission needs every member's promise that it is waiting in the Boundary
+	}
+	for _, s := range v.evict {
+		if s.ID == p.self && s.Kind == CauseLink {
+			p.attempt = nil
+			p.judge.standDown(s.Why)
+			p.reporter.publish(p.judge.leader(v), p.acceptor.promised, true)
+			return true
+		}
+	}
+	if v.isEmpty() && p.judge.linkBrokeWithin(limit/4) || p.expectsEvidence() {
+		return false
+	}
+	value, unknown := planValue(p.view, a.promises, intent{v.evict, v.cuts, a.prepare.Joiners, a.prepare.At})
+	if p.suspectSlow(unknown) {
+		p.start(p.verdict())
+		return true
+	}
+	if !unknown.Empty() {
+		return false
+	}
+	if value.Stay.Empty() && len(value.New) == 0 {
+		value.Cuts = nil // all members have left
+	}
+	p.sendAccept(value)
+	return true
+}
+
+// covers reports whether the prepare has closed all groups that a verdict needs a cut for.
+func (x *prepare) covers(v verdict) bool {
+	for _, s := range v.evict {
+		if !suspects(x.Suspects, s.ID) {
+			return false
+		}
+	}
+	for _, request := range v.cuts {
+		if !slices.Contains(x.Groups, request.Group) {
+			return false
+		}
+	}
+	return true
+}
+
+// expectsEvidence reports whether it is worth waiting although a quorum has promised.
+//
+// Responsive members get one round to promise. Later, a value is planned only at each keep-alive, because that is costly in a large
+// world. The wait is longer while another member still hears a silent suspect: members notice a dead host at different times.
+func (p *proposer) expectsEvidence() bool {
+	a, d := p.attempt, p.detector
+	elapsed := p.now - a.startedAt
+	if (elapsed < p.roundTime() || p.now < a.keepAliveAt) && p.anyResponsive(p.all.Minus(a.promised)) {
+		return true
+	}
+	if p.judge.hasStoodDown() || elapsed >= p.cfg.HeartbeatLimit/4 {
+		return false
+	}
+	return slices.ContainsFunc(a.prepare.Suspects, func(s suspicion) bool {
+		return s.Kind == CauseSilent && d.isSilent(s.ID) && d.hearer(s.ID.Slot) != nil
+	})
+}
+
+// suspectSlow suspects those of the ranks whose promise is overdue, and reports whether there are any. A broken link or an outage
+// would explain the delay, so these get their time first.
+func (p *proposer) suspectSlow(ranks Set) (found bool) {
+	if p.detector.inGrace() || p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) {
+		return false
+	}
+	for rank := ranks.Next(0); rank >= 0; rank = ranks.Next(rank + 1) {
+		if rank != p.self.Slot && p.isOverdue(rank) {
+			p.judge.suspectSlow(p.at(rank).ID)
+			found = true
+		}
+	}
+	return found
+}
+
+// isOverdue reports whether a member has not answered our prepare for HeartbeatLimit. That time restarts whenever data moves on its
+// link, since the prepare or the promise may be queued behind the data.
+func (p *proposer) isOverdue(rank int) bool {
+	asked, ok := p.askedAt[rank]
+	since := max(asked, min(p.detector.carried[rank], asked+maxExtensions*p.cfg.HeartbeatLimit))
+	return ok && p.now-since >= p.cfg.HeartbeatLimit
+}
+
+// awaitsPromises reports whether a member has not answered the running ballot's prepare.
+func (p *proposer) awaitsPromises() bool { return p.attempt != nil && len(p.askedAt) > 0 }
+
+// sendAccept begins the second phase.
+func (p *proposer) sendAccept(v Value) {
+	a := p.attempt
+	a.accepting, a.value = true, v
+	a.phaseAt, a.votes, a.witnessVoted = p.now, Set{}, false
+	a.keepAliveAt = p.now + 5*p.cfg.BallotTimeout
+	for _, m := range p.view.Members {
+		if !p.detector.isDead(m.ID) {
+			p.send(m.ID, accept{p.header(), a.ballot(), v})
+		}
+	}
+}
+
+// keepAlive regularly tells the members that our ballot is still running, so that they do not take over. It also repeats the requests
+// that have no answer.
+func (p *proposer) keepAlive() {
+	a := p.attempt
+	if p.now < a.keepAliveAt {
+		return
+	}
+	a.keepAlives++
+	tenth := a.keepAlives%10 == 0
+	repeatAccept := a.accepting && (tenth || !p.needsWitness())
+	switch {
+	case repeatAccept:
+		a.keepAliveAt = p.now + 5*p.cfg.BallotTimeout
+	case a.accepting:
+		a.keepAliveAt = p.now + p.cfg.BallotTimeout/2
+	default:
+		a.keepAliveAt = p.now + p.roundTime()/2
+	}
+	for _, m := range p.view.Members {
+		switch {
+		case p.detector.isDead(m.ID):
+		case repeatAccept:
+			if !a.votes.Has(m.Slot) {
+				p.detector.resend(m.ID, accept{p.header(), a.ballot(), a.value})
+			}
+		case m.ID == p.self:
+		case !a.accepting && tenth && !a.promised.Has(m.Slot):
+			p.detector.resend(m.ID, a.prepare)
+		default: // also without its promise: the link may be broken only towards us
+			p.detector.resend(m.ID, keepAlive{p.header(), a.ballot()})
+		}
+	}
+}
+
+// due returns the next time at which a pending view change needs a step, or 0.
+func (p *proposer) due() Time {
+	a := p.attempt
+	switch {
+	case p.pendingSince == 0:
+		return 0
+	case a == nil:
+		return earliest(p.reporter.resendAt, max(p.takeoverAt, p.judge.standDownUntil))
+	case p.needsWitness():
+		return earliest(p.reporter.resendAt, a.keepAliveAt, p.witness.due())
+	case p.isTied():
+		return earliest(p.reporter.resendAt, a.keepAliveAt, a.phaseAt+p.cfg.BallotTimeout)
+	}
+	return earliest(p.reporter.resendAt, a.keepAliveAt)
+}
+
+func (p *proposer) newEpoch() {
+	p.attempt, p.highest = nil, ballotBase(p.view.Epoch)
+	p.setPending(false)
+	clear(p.askedAt)
+	p.witness.newEpoch()
+}
