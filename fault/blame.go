@@ -88,7 +88,7 @@ func (b *blame) due() (at Time) {
 }
 
 func (m *Machine) onOverdue(e Overdue) {
-	m.quorum.overdue, m.detector.graceUntil = m.now, 0 // the caller waits no longer, whatever the network does
+	m.quorum.onOverdue()
 	w := wait{e.Group, e.Seq}
 	b := &m.blame
 	if !slices.Contains(b.over, w) {

@@ -1,9 +1,5 @@
 package fault
 
-import (
-	"fmt"
-)
-
 // onCommit learns what was decided.
 func (m *Machine) onCommit(r Received, v Value) {
 	switch {
@@ -28,13 +24,7 @@ func (m *Machine) install(v *Value) {
 	m.log.append(h)
 
 	if m.member(m.self) == nil {
-		if m.cfg.Witness && m.reachesNone(h.members) {
-			// It was not told, it found this at the witness, or one of its half did.
-			m.end(fmt.Sprintf("the witness gave its vote for epoch %d to ranks %v, which cannot be reached: join them again once they can (%s)",
-				v.Epoch, ranksOf(h.members).Slots(), v.Why))
-			return
-		}
-		m.evicted(v.Epoch, v.Why)
+		m.onOwnEviction(v)
 		return
 	}
 	m.groups.install(&h)
@@ -57,7 +47,7 @@ func (m *Machine) install(v *Value) {
 func (m *Machine) newEpoch() {
 	m.acceptor.newEpoch()
 	m.proposer.newEpoch()
-	m.quorum.short, m.quorum.cutOff, m.quorum.starved = 0, 0, 0
+	m.quorum.newEpoch()
 	m.judge.newEpoch()
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	m.reporter.newEpoch()

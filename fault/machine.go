@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	quorum   *quorumWatch
 	proposer *proposer
 	acceptor *acceptor
 	reporter *reporter
@@ -29,7 +30,6 @@ type Machine struct {
 
 	// The coordinator.
 
-	quorum quorumWait
 	blame  blame
 	growth growth
 }
@@ -67,6 +67,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.acceptor = &acceptor{env: e, detector: m.detector, groups: m.groups, log: m.log, reporter: m.reporter, causes: map[ID]Cause{}}
 	m.proposer = &proposer{env: e, detector: m.detector, groups: m.groups, judge: m.judge, reporter: m.reporter, acceptor: m.acceptor,
 		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
+	m.quorum = &quorumWatch{env: e, detector: m.detector, judge: m.judge, proposer: m.proposer}
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -115,7 +116,7 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Stalled:
 		m.detector.onStalled(e.ID)
 	case Faint:
-		m.onFaint(e.Slots)
+		m.quorum.onFaint(e.Slots)
 	case Carrying:
 		m.onCarrying(e.ID)
 	case Heard:
@@ -185,7 +186,7 @@ func (m *Machine) finish() []Effect {
 	}
 	m.effects = append(rest, closes...)
 	at := Time(0)
-	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorumDue(), m.blame.due(), m.growth.due(m)); due != 0 {
+	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.blame.due(), m.growth.due(m)); due != 0 {
 		at = m.last + max(min(due-m.now, m.gap()), 1)
 	}
 	if at != m.timer {
@@ -207,7 +208,10 @@ func (m *Machine) receive(r Received) {
 		m.onCommit(r, x.Value)
 		return
 	case gaveUp:
-		m.onNoQuorum(r.From, x)
+		isNew := m.detector.onGaveUp(r.From)
+		if isNew && x.Epoch == m.view.Epoch && m.quorum.endsWithProposer() {
+			m.endWithoutQuorum(x.Why)
+		}
 		return
 	}
 	e := r.Msg.(interface{ epoch() uint64 }).epoch()
@@ -321,15 +325,19 @@ func (m *Machine) advance() bool {
 	m.detector.investigate()
 	m.driveBlame()
 	m.judge.expireStandDown()
-	m.watchQuorum()
-	if m.over {
+	why := m.quorum.check()
+	if why != "" {
+		if !m.judge.leaving {
+			m.detector.broadcast(gaveUp{m.header(), why})
+		}
+		m.endWithoutQuorum(why)
 		return false
 	}
 	v := m.proposer.verdict()
 	pending := !v.isEmpty() || m.acceptor.hasPromised()
 	m.proposer.setPending(pending)
 	if !pending {
-		m.quorum.starved = 0
+		m.quorum.starvedSince = 0
 	}
 	leader := m.judge.leader(v)
 	m.reporter.publish(leader, m.acceptor.promised, pending)
@@ -346,4 +354,34 @@ func (m *Machine) advance() bool {
 	}
 	m.driveGrowth(leader, pending)
 	return false
+}
+
+// AwaitedVoters returns the members whose votes this one lacks while it waits for a quorum. It is empty at any other time.
+func (m *Machine) AwaitedVoters() Set {
+	if m.over {
+		return Set{}
+	}
+	return m.detector.awaited
+}
+
+func (m *Machine) endWithoutQuorum(why string) {
+	m.over = true
+	if m.judge.leaving {
+		m.emit(Left{})
+		return
+	}
+	m.emit(NoQuorum{clip(why)})
+}
+
+// onOwnEviction ends the machine in a view without this process. If it cannot reach any member of that view, its half has learned of
+// the view from the witness. It then ends with NoQuorum, because a replacement could not join either.
+func (m *Machine) onOwnEviction(v *Value) {
+	members := m.view.Members
+	reachable := slices.ContainsFunc(members, func(p Member) bool { return m.detector.responsive(p.ID) })
+	if m.cfg.Witness && len(members) > 0 && !reachable {
+		m.endWithoutQuorum(fmt.Sprintf("the witness gave its vote for epoch %d to ranks %v, which cannot be reached: join them again once they can (%s)",
+			v.Epoch, m.all.Slots(), v.Why))
+		return
+	}
+	m.evicted(v.Epoch, v.Why)
 }

@@ -1,0 +1,141 @@
+package fault
+
+import (
+	"fmt"
+	"strings"
+)
+
+// quorumWatch notices that this member cannot assemble a quorum, and decides when to give up. Waiting is safe, because no view can
+// change without a quorum. So the member waits until a deadline expires, or until it knows that no quorum can ever return.
+//
+// After an outage the links come back one by one, and the first members to form a quorum would evict all the others. Silence
+// therefore evicts nobody during the wait, nor for a grace period after it.
+type quorumWatch struct {
+	*env
+	detector *detector
+	judge    *judge
+	proposer *proposer
+
+	shortSince   Time // since when the reachable members have been no quorum without the witness; 0: they are one
+	cutOffSince  Time // since when they have been none with it either; 0: they are one
+	starvedSince Time // since when our ballots have lacked a quorum of answers; 0: they have one
+	overdueAt    Time // when the driver last reported that an operation has timed out
+}
+
+// restartAdvice is the way out if the unreachable members never return. Under the old run id, new processes would wait for them.
+const restartAdvice = "start all ranks with a new run id, from a checkpoint"
+
+// onFaint notices an outage that was too short for all of its links to be reported as silent.
+func (q *quorumWatch) onFaint(faint Set) {
+	if !q.mayDecide(q.detector.reachable().Minus(faint)) {
+		q.judge.startGrace()
+	}
+}
+
+// onOverdue ends the grace period and any wait, because the caller's timeout has expired.
+func (q *quorumWatch) onOverdue() { q.overdueAt, q.detector.graceUntil = q.now, 0 }
+
+// expired reports whether a wait that began at since has reached QuorumTimeout, or the timeout of an operation.
+func (q *quorumWatch) expired(since Time) bool {
+	return q.lasted(since, q.cfg.QuorumTimeout) || since != 0 && q.overdueAt >= since
+}
+
+// leastWait is the shortest wait for a quorum, because a commit that restores the quorum may be on its way. It is longer than the
+// time that the first step after a pause can add to our clock.
+func (q *quorumWatch) leastWait() Time { return min(q.cfg.HeartbeatLimit*3/8, q.cfg.QuorumTimeout) }
+
+// check updates the wait. If the member must give up, it returns the reason, and otherwise "".
+func (q *quorumWatch) check() (why string) {
+	p, limit := q.proposer, q.cfg.HeartbeatLimit
+	a, witness := p.attempt, p.witness
+	reachable := q.detector.reachable()
+	partial := reachable != q.all
+	half := partial && q.cfg.Witness && exactlyHalf(q.view, reachable)
+	q.cutOffSince = q.heldSince(partial && !q.mayDecide(reachable), q.cutOffSince)
+	q.shortSince = q.heldSince(q.cutOffSince != 0 || half, q.shortSince)
+	if a == nil || p.hasQuorum() {
+		witness.waitingSince = 0
+	}
+	if a != nil {
+		q.starvedSince = q.heldSince(!p.needsWitness() && !p.hasQuorum(), q.starvedSince)
+	}
+
+	voters, advice := q.all, ""
+	switch {
+	case q.cutOffSince != 0:
+		voters = reachable
+		if q.lasted(q.cutOffSince, q.leastWait()) && (q.expired(q.shortSince) || !q.mayDecide(q.detector.possibleVoters())) {
+			advice = q.advice(voters)
+		}
+	case p.needsWitness() && q.lasted(witness.waitingSince, q.cfg.WitnessLimit):
+		voters = a.votes
+		if q.expired(witness.waitingSince) {
+			advice = witness.advice(witness.waitingSince)
+		}
+	case a == nil && half && q.lasted(p.pendingSince, 2*q.cfg.WitnessLimit):
+		// Another member of our half is asking the witness. It applies QuorumTimeout, and tells us if it gives up.
+		voters = reachable
+		if q.overdueAt >= q.shortSince && q.lasted(p.pendingSince, 2*limit) {
+			advice = witness.advice(q.shortSince)
+		}
+	case a != nil && q.lasted(q.starvedSince, limit):
+		// The missing members are not silent, but do not answer. They may be stopped, so they get more time.
+		voters = a.votes
+		if q.lasted(q.starvedSince, 8*limit) && q.lasted(a.startedAt, limit) && q.expired(q.starvedSince) {
+			advice = q.advice(voters)
+		}
+	}
+	q.detector.awaited = q.all.Minus(voters)
+	if !none(q.detector.awaited) {
+		q.judge.startGrace()
+	}
+	if advice == "" {
+		return ""
+	}
+	return q.describe(advice)
+}
+
+// endsWithProposer reports whether this member should give up too, after a member of its half has given up on the witness. That is
+// so if it has waited about as long, and has no quorum without that member.
+func (q *quorumWatch) endsWithProposer() bool {
+	waited := q.now - q.heldSince(true, q.shortSince)
+	return q.cfg.Witness && !q.mayDecide(q.detector.reachable()) && waited+q.cfg.HeartbeatLimit >= q.cfg.QuorumTimeout
+}
+
+// describe returns the text of NoQuorum.
+func (q *quorumWatch) describe(advice string) string {
+	var ranks []string
+	for _, rank := range q.detector.awaited.Slots() {
+		ranks = append(ranks, fmt.Sprint(rank))
+	}
+	own := q.detector.report()
+	if stall := q.detector.describeStall(q.self.Slot, &own); stall != "" {
+		advice = stall + "; " + advice
+	}
+	return clip(fmt.Sprintf("%d of the %d ranks of epoch %d cannot be reached (%s): %s",
+		len(ranks), len(q.view.Members), q.view.Epoch, strings.Join(ranks, ", "), advice))
+}
+
+// advice tells the user what to do if only these members can be reached.
+func (q *quorumWatch) advice(voters Set) string {
+	if q.cfg.Witness || !exactlyHalf(q.view, voters) {
+		return "the others may have continued without this rank: rejoin them once they are reachable; if they are lost permanently, " + restartAdvice
+	}
+	return fmt.Sprintf("in an even split only the half with the lowest rank (%d) continues, and this rank is in the other half; "+
+		"if that half is lost permanently, %s; with a witness (SERRY_WITNESS) either half can continue", q.view.Members[0].Slot, restartAdvice)
+}
+
+// due returns the next time at which check has something to do, or 0. A running ballot has its own timers.
+func (q *quorumWatch) due() Time {
+	for _, at := range []Time{q.cutOffSince + q.leastWait(), q.shortSince + q.cfg.QuorumTimeout} {
+		if q.cutOffSince != 0 && at > q.now {
+			return min(at, q.detector.graceUntil)
+		}
+	}
+	if q.detector.inGrace() {
+		return q.detector.graceUntil
+	}
+	return 0
+}
+
+func (q *quorumWatch) newEpoch() { q.shortSince, q.cutOffSince, q.starvedSince = 0, 0, 0 }
