@@ -51,7 +51,7 @@ func (m *Machine) newEpoch() {
 	m.judge.newEpoch()
 	m.detector.newEpoch(ranksOf(m.log.changes[len(m.log.changes)-1].value.New))
 	m.reporter.newEpoch()
-	m.blame.chases, m.blame.pending = nil, nil
+	m.tracer.newEpoch()
 	m.growth.hold, m.growth.run = nil, nil
 	if m.log.changes[len(m.log.changes)-1].value.At != 0 {
 		m.growth.patience = 0

@@ -8,6 +8,7 @@ import (
 
 // Machine decides with its peers who is a member. It is not safe for concurrent use.
 type Machine struct {
+	tracer   *tracer
 	quorum   *quorumWatch
 	proposer *proposer
 	acceptor *acceptor
@@ -30,7 +31,6 @@ type Machine struct {
 
 	// The coordinator.
 
-	blame  blame
 	growth growth
 }
 
@@ -68,6 +68,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.proposer = &proposer{env: e, detector: m.detector, groups: m.groups, judge: m.judge, reporter: m.reporter, acceptor: m.acceptor,
 		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
 	m.quorum = &quorumWatch{env: e, detector: m.detector, judge: m.judge, proposer: m.proposer}
+	m.tracer = &tracer{env: e, detector: m.detector, groups: m.groups, judge: m.judge}
 	if m.member(m.self) == nil || m.self.Inc == 0 {
 		m.over = true
 		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
@@ -118,7 +119,10 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Faint:
 		m.quorum.onFaint(e.Slots)
 	case Carrying:
-		m.onCarrying(e.ID)
+		if m.member(e.ID) != nil {
+			m.detector.carried[e.ID.Slot] = m.now
+			m.tracer.extendDeadlines(e.ID.Slot)
+		}
 	case Heard:
 		if m.detector.onHeard(e.ID) {
 			m.judge.forgiveSlow(e.ID)
@@ -133,9 +137,10 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 	case Dropped:
 		m.groups.remove(e.Group)
 	case Overdue:
-		m.onOverdue(e)
+		m.quorum.onOverdue()
+		m.tracer.onOverdue(e)
 	case Waiting:
-		m.onWaiting(e)
+		m.tracer.onWaiting(e)
 	case Abort:
 		m.judge.onAbort(e)
 	case Depart:
@@ -186,7 +191,7 @@ func (m *Machine) finish() []Effect {
 	}
 	m.effects = append(rest, closes...)
 	at := Time(0)
-	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.blame.due(), m.growth.due(m)); due != 0 {
+	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.growth.due(m)); due != 0 {
 		at = m.last + max(min(due-m.now, m.gap()), 1)
 	}
 	if at != m.timer {
@@ -270,9 +275,9 @@ func (m *Machine) dispatch(from ID, x Msg) {
 	case livenessReply:
 		m.detector.onReply(from, x)
 	case waitQuery:
-		m.onAskStatus(from, x)
+		m.tracer.onQuery(from, x)
 	case waitReply:
-		m.onStatus(from, x)
+		m.tracer.onReply(from, x)
 	case forwardedJoin:
 		m.onJoin(x.Member, x.Epoch)
 	case holdRequest:
@@ -323,7 +328,7 @@ func (m *Machine) onAccept(from ID, x accept) {
 // advance acts on the current state and time. It returns true if it should be called again.
 func (m *Machine) advance() bool {
 	m.detector.investigate()
-	m.driveBlame()
+	m.tracer.finishTraces()
 	m.judge.expireStandDown()
 	why := m.quorum.check()
 	if why != "" {
@@ -385,3 +390,9 @@ func (m *Machine) onOwnEviction(v *Value) {
 	}
 	m.evicted(v.Epoch, v.Why)
 }
+
+// Asking reports whether the machine is asking members what they wait for, after an Overdue.
+func (m *Machine) Asking() bool { return len(m.tracer.traces) > 0 }
+
+// AwaitsAnswers reports whether a member could be evicted for not answering. The driver needs to report Carrying only then.
+func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.proposer.awaitsPromises() }

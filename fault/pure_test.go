@@ -178,13 +178,13 @@ func TestPlan(t *testing.T) {
 }
 
 func said(slot int, g, seq uint64, arrived uint64, waits, wseq uint64, missing ...int) answer {
-	return answer{question: question{slot, wait{g, seq}}, known: true,
+	return answer{question: question{slot, waitfor.Op{Group: g, Seq: seq}}, replied: true,
 		waitReply: waitReply{Arrived: arrived, WaitGroup: waits, WaitSeq: wseq, Missing: SetOf(missing...)}}
 }
 
 func TestJudgeWaits(t *testing.T) {
-	root := wait{5, 7}
-	mute := answer{question: question{2, root}, mute: true}
+	root := waitfor.Op{Group: 5, Seq: 7}
+	mute := answer{question: question{2, root}, timedOut: true}
 	over := said(1, 5, 7, 6, 8, 2, 3)
 	over.Over = true
 	for name, c := range map[string]struct {
@@ -207,7 +207,7 @@ func TestJudgeWaits(t *testing.T) {
 		late, ring := analyse(root, c.asked)
 		slots := func(as []answer) (s []int) {
 			for _, a := range as {
-				s = append(s, a.slot)
+				s = append(s, a.rank)
 			}
 			return s
 		}
@@ -216,7 +216,7 @@ func TestJudgeWaits(t *testing.T) {
 		}
 	}
 	_, ring := analyse(root, []answer{said(1, 5, 7, 6, 8, 2, 0), said(0, 8, 2, 1, 5, 7, 1)})
-	if got, want := deadlock(ring), "deadlock: rank 0 waits in op 7 of group 5 for rank 1, rank 1 waits in op 2 of group 8 for rank 0"; got != want {
+	if got, want := describeDeadlock(ring), "deadlock: rank 0 waits in op 7 of group 5 for rank 1, rank 1 waits in op 2 of group 8 for rank 0"; got != want {
 		t.Errorf("%s", got)
 	}
 }
@@ -226,14 +226,14 @@ func TestRingIsFoundFast(t *testing.T) { // 600 ranks, each waits for all others
 	all := SetOf(upTo(600)...)
 	for i := range 600 {
 		g := uint64(i / 300)
-		a := answer{question: question{i, wait{1 - g + 10, 1}}, known: true, waitReply: waitReply{WaitGroup: g + 10, WaitSeq: 1, Missing: all}}
+		a := answer{question: question{i, waitfor.Op{Group: 1 - g + 10, Seq: 1}}, replied: true, waitReply: waitReply{WaitGroup: g + 10, WaitSeq: 1, Missing: all}}
 		if g == 1 {
 			a.WaitGroup, a.Missing = 12, SetOf(999)
 		}
 		asked = append(asked, a)
 	}
 	begin := time.Now()
-	if _, ring := analyse(wait{}, asked); ring != nil {
+	if _, ring := analyse(waitfor.Op{}, asked); ring != nil {
 		t.Error("there is no ring")
 	}
 	if d := time.Since(begin); d > 5*time.Second {

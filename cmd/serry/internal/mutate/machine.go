@@ -162,18 +162,22 @@ var Machine = []Mutation{
 		New: `	if broken.Is("a deadline never ends") || now-h.started < h.op.Deadline || `,
 	},
 	{
-		Name: "blame the neighbour", Property: "P6", File: "fault/blame.go",
-		Old: "	late, ring := analyse(c.root, c.asked)\n",
-		New: `	late, ring := analyse(c.root, c.asked)
+		Name: "blame the neighbour", Property: "P6", File: "fault/tracer.go",
+		Old: "\tlate, cycle := analyse(x.root, x.answers)\n",
+		New: `	late, cycle := analyse(x.root, x.answers)
 	if broken.Is("blame the neighbour") {
-		late = slices.DeleteFunc(slices.Clone(c.asked), func(a answer) bool { return a.known && a.reached().At(a.seq) })
+		late = slices.DeleteFunc(slices.Clone(x.answers), func(a answer) bool { return a.replied && a.reached().At(a.op.Seq) })
 	}
 `,
 	},
 	{
-		Name: "blame the neighbour", Property: "P6", File: "fault/blame.go",
-		Old: "func (m *Machine) stillIdle(a *answer) bool {\n",
-		New: "func (m *Machine) stillIdle(a *answer) bool {\n	if broken.Is(\"blame the neighbour\") {\n		return true\n	}\n",
+		Name: "blame the neighbour", Property: "P6", File: "fault/tracer.go",
+		Old: "func (t *tracer) staysIdle(a *answer) bool {\n",
+		New: `func (t *tracer) staysIdle(a *answer) bool {
+	if broken.Is("blame the neighbour") {
+		return true
+	}
+`,
 	},
 	{
 		Name: "no grace period after an outage", Property: "P6", File: "fault/detector.go",

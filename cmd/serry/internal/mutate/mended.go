@@ -10,13 +10,13 @@ var Mended = []Mutation{
 		New:  `(!slices.Contains(d.vouched, id) || d.neighbour(p) == nil || broken.Is("a vouched rank is out of reach"))`,
 	},
 	{
-		Name: "late after one answer", Property: "P6", File: "fault/blame.go",
+		Name: "late after one answer", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestLateOnlyAfterTwoIdleReplies",
-		Old:  "return !a.mute && !m.stillIdle(&a)",
-		New:  `return !broken.Is("late after one answer") && !a.mute && !m.stillIdle(&a)`,
+		Old:  "return !a.timedOut && !t.staysIdle(&a)",
+		New:  `return !broken.Is("late after one answer") && !a.timedOut && !t.staysIdle(&a)`,
 	},
 	{
-		Name: "who is held is late", Property: "P6", File: "fault/blame.go",
+		Name: "who is held is late", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestARankHeldInABoundaryIsNotLate",
 		Old:  "Missing: a.Missing, Held: a.Held,",
 		New:  `Missing: a.Missing, Held: a.Held && !broken.Is("who is held is late"),`,
@@ -142,10 +142,10 @@ var Mended = []Mutation{
 `,
 	},
 	{
-		Name: "a link that is down is late", Property: "P6", File: "fault/blame.go",
+		Name: "a link that is down is late", Property: "P6", File: "fault/tracer.go",
 		Test: "fault TestALinkThatIsDownIsNotLate",
-		Old:  "; p.Host == m.host && (at == 0",
-		New:  `; broken.Is("a link that is down is late") || p.Host == m.host && (at == 0`,
+		Old:  "\tif p.Host == t.host && (carried == 0",
+		New:  `	if broken.Is("a link that is down is late") || p.Host == t.host && (carried == 0`,
 	},
 	{
 		Name: "who answers through others is not there", Property: "P6", File: "fault/probe.go",

@@ -1,0 +1,301 @@
+package fault
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/internal/base/waitfor"
+)
+
+// tracer finds the member that is responsible when an operation times out. It follows the wait-for graph: it asks each missing rank
+// what that rank is waiting for, and then asks the ranks in the reply. It also answers the questions of other members' tracers.
+//
+// A rank is late if it does not reply, or if it has not arrived and waits for nothing. A rank that an admission holds in a Boundary
+// is not late. A cycle of waits is a deadlock. The replies are from different moments, so a cycle is asked a second time. If each
+// rank is still in the same wait, then all of them were waiting at once.
+type tracer struct {
+	*env
+	detector *detector
+	groups   *groupTable
+	judge    *judge
+
+	lastToken uint64
+	traces    []trace
+	overdue   []waitfor.Op   // the latest operations that have timed out here
+	idle      []idleRank     // ranks that have replied that they wait for nothing
+	incoming  []pendingQuery // questions of other members, for which the driver was asked
+}
+
+const (
+	maxOverdue    = 64
+	maxRemembered = 4 * MaxSlots // entries of tracer.idle and tracer.incoming
+)
+
+// trace is one walk through the wait-for graph.
+type trace struct {
+	token   uint64
+	root    waitfor.Op // the operation that has timed out
+	answers []answer
+	cycle   []answer // not nil: the trace only confirms this cycle
+}
+
+// question asks a rank whether it has arrived at an operation.
+type question struct {
+	rank int
+	op   waitfor.Op
+}
+
+// answer is a question and its state.
+type answer struct {
+	question
+	askedAt  Time
+	deadline Time
+	replied  bool
+	timedOut bool
+	waitReply
+}
+
+// idleRank records the first reply in which a rank had not arrived and waited for nothing.
+type idleRank struct {
+	question
+	at     Time
+	waited Time // waitReply.Waited
+}
+
+type pendingQuery struct {
+	token uint64 // of the AskWaiting effect
+	from  ID
+	query waitQuery
+}
+
+// onOverdue starts a trace, unless one is running for this operation.
+func (t *tracer) onOverdue(e Overdue) {
+	op := waitfor.Op{Group: e.Group, Seq: e.Seq}
+	if !slices.Contains(t.overdue, op) {
+		t.overdue = appendBounded(t.overdue, op, maxOverdue)
+	}
+	if slices.ContainsFunc(t.traces, func(x trace) bool { return x.root == op }) {
+		return
+	}
+	t.lastToken++
+	x := trace{token: t.lastToken, root: op}
+	missing := e.Missing
+	missing.Del(t.self.Slot)
+	t.askAll(&x, missing, op)
+	t.traces = append(t.traces, x)
+}
+
+// appendBounded appends x, and drops the oldest item if the list would exceed limit.
+func appendBounded[T any](list []T, x T, limit int) []T {
+	if len(list) >= limit {
+		list = list[1:]
+	}
+	return append(list, x)
+}
+
+func (t *tracer) askAll(x *trace, ranks Set, op waitfor.Op) {
+	for rank := ranks.Next(0); rank >= 0; rank = ranks.Next(rank + 1) {
+		t.ask(x, question{rank, op})
+	}
+}
+
+// ask sends a question, unless the trace has asked it before.
+func (t *tracer) ask(x *trace, q question) {
+	p := t.at(q.rank)
+	if p == nil || slices.ContainsFunc(x.answers, func(a answer) bool { return a.question == q }) {
+		return
+	}
+	x.answers = append(x.answers, answer{question: q, askedAt: t.now, deadline: t.now + t.replyLimit(p)})
+	t.send(p.ID, waitQuery{t.header(), x.token, q.op.Group, q.op.Seq})
+}
+
+// replyLimit returns how long a member may take to reply. A member of another host gets at least HeartbeatLimit, because a quiet link
+// means nothing before then. So does a member of this host whose link has recently been full of data.
+func (t *tracer) replyLimit(p *Member) Time {
+	carried := t.detector.carried[p.Slot]
+	if p.Host == t.host && (carried == 0 || t.now-carried > t.longLimit()) {
+		return t.cfg.AskTimeout
+	}
+	return t.longLimit()
+}
+
+func (t *tracer) longLimit() Time { return max(t.cfg.AskTimeout, t.cfg.HeartbeatLimit) }
+
+// extendDeadlines gives a rank more time to reply, because the question or the reply may be queued behind data.
+func (t *tracer) extendDeadlines(rank int) {
+	for _, x := range t.traces {
+		for i := range x.answers {
+			if a := &x.answers[i]; a.rank == rank && !a.timedOut {
+				a.deadline = min(t.now+t.longLimit(), a.askedAt+maxExtensions*t.longLimit())
+			}
+		}
+	}
+}
+
+// onQuery asks the driver what this process is waiting for. onWaiting sends the reply.
+func (t *tracer) onQuery(from ID, x waitQuery) {
+	t.lastToken++
+	t.incoming = appendBounded(t.incoming, pendingQuery{t.lastToken, from, x}, maxRemembered)
+	t.emit(AskWaiting{t.lastToken, x.Group})
+}
+
+func (t *tracer) onWaiting(e Waiting) {
+	i := slices.IndexFunc(t.incoming, func(q pendingQuery) bool { return q.token == e.Token })
+	if i < 0 {
+		return
+	}
+	q := t.incoming[i]
+	t.incoming = slices.Delete(t.incoming, i, i+1)
+	t.send(q.from, waitReply{
+		header: t.header(), Token: q.query.Token, Group: q.query.Group, Seq: q.query.Seq, Arrived: e.Arrived, Owes: e.Owes,
+		WaitGroup: e.Group, WaitSeq: e.Seq, Missing: e.Missing, Over: slices.Contains(t.overdue, waitfor.Op{Group: e.Group, Seq: e.Seq}),
+		Held: e.Held, Concurrent: e.Concurrent, Waited: e.Waited,
+	})
+}
+
+// onReply records a reply. If the rank is waiting in another operation, the trace continues with the ranks that it waits for.
+func (t *tracer) onReply(from ID, reply waitReply) {
+	i := slices.IndexFunc(t.traces, func(x trace) bool { return x.token == reply.Token })
+	if i < 0 {
+		return
+	}
+	x, q := &t.traces[i], question{from.Slot, waitfor.Op{Group: reply.Group, Seq: reply.Seq}}
+	j := slices.IndexFunc(x.answers, func(a answer) bool { return a.question == q && !a.replied })
+	if j < 0 {
+		return
+	}
+	x.answers[j].replied, x.answers[j].waitReply = true, reply
+	if !reply.reached().At(reply.Seq) && reply.WaitGroup != 0 && x.cycle == nil {
+		t.askAll(x, reply.Missing, reply.waitsIn())
+	}
+}
+
+// finishTraces concludes the traces in which every question has a reply or has timed out.
+func (t *tracer) finishTraces() {
+	for i := 0; i < len(t.traces); i++ {
+		x := t.traces[i]
+		open := false
+		for j := range x.answers {
+			a := &x.answers[j]
+			if !a.replied && t.now >= a.deadline && a.rank != t.self.Slot {
+				a.timedOut = true
+			}
+			open = open || !a.replied && !a.timedOut && t.now < a.deadline
+		}
+		if open {
+			continue
+		}
+		t.traces = slices.Delete(t.traces, i, i+1)
+		i--
+		if x.cycle == nil {
+			t.conclude(&x)
+		} else {
+			t.confirmDeadlock(&x)
+		}
+	}
+}
+
+// conclude suspects the late ranks of a trace. If it has none but a cycle, a second trace is started to confirm the cycle.
+func (t *tracer) conclude(x *trace) {
+	late, cycle := analyse(x.root, x.answers)
+	late = slices.DeleteFunc(late, func(a answer) bool { return !a.timedOut && !t.staysIdle(&a) })
+	for _, a := range late {
+		if p := t.at(a.rank); p != nil {
+			// Programs written for gloo look for " timeout ", with the spaces.
+			why := waitfor.Late(a.summary()) + " (the timeout expired)"
+			t.judge.suspectLate(suspicion{ID: p.ID, Kind: CauseLate, Group: a.op.Group, Seq: a.op.Seq, Why: why})
+		}
+	}
+	if len(late) > 0 || len(cycle) == 0 {
+		return
+	}
+	t.lastToken++
+	second := trace{token: t.lastToken, root: x.root, cycle: cycle}
+	for _, a := range cycle {
+		t.ask(&second, a.question)
+	}
+	t.traces = append(t.traces, second)
+}
+
+// staysIdle reports whether a rank has had AskTimeout to arrive since it first gave this reply. Other ranks may have held it up until
+// just before that reply. Time that it has spent waiting for other ranks since then does not count either.
+func (t *tracer) staysIdle(a *answer) bool {
+	if i := slices.IndexFunc(t.idle, func(x idleRank) bool { return x.question == a.question }); i >= 0 {
+		return t.now-t.idle[i].at-max(a.Waited-t.idle[i].waited, 0) >= t.cfg.AskTimeout
+	}
+	t.idle = appendBounded(t.idle, idleRank{a.question, t.now, a.Waited}, maxRemembered)
+	return false
+}
+
+// confirmDeadlock fails the groups of a cycle if each of its ranks is still in the same wait.
+func (t *tracer) confirmDeadlock(x *trace) {
+	for _, before := range x.cycle {
+		unchanged := func(a answer) bool {
+			return a.question == before.question && a.replied && !a.reached().At(a.op.Seq) && a.waitsIn() == before.waitsIn()
+		}
+		if !slices.ContainsFunc(x.answers, unchanged) {
+			return
+		}
+	}
+	why := describeDeadlock(x.cycle)
+	for _, a := range x.cycle {
+		t.groups.requestFailure(a.WaitGroup, why)
+	}
+}
+
+// due returns the earliest deadline of a question, or 0.
+func (t *tracer) due() (at Time) {
+	for _, x := range t.traces {
+		for i := range x.answers {
+			if a := &x.answers[i]; !a.replied && !a.timedOut {
+				at = earliest(at, a.deadline)
+			}
+		}
+	}
+	return at
+}
+
+func (t *tracer) newEpoch() { t.traces, t.incoming = nil, nil }
+
+// analyse applies waitfor.Judge to the answers of a trace. Only an operation that has timed out, here or on a rank that waits in it,
+// can make a rank late.
+func analyse(root waitfor.Op, answers []answer) (late, cycle []answer) {
+	summaries := summarize(answers)
+	timedOut := map[waitfor.Op]bool{root: true}
+	for i := range answers {
+		if answers[i].replied && answers[i].Over {
+			timedOut[summaries[i].Waits] = true
+		}
+	}
+	pick := func(indexes []int) (picked []answer) {
+		for _, i := range indexes {
+			picked = append(picked, answers[i])
+		}
+		return picked
+	}
+	lateAt, cycleAt := waitfor.Judge(summaries, func(op waitfor.Op) bool { return timedOut[op] })
+	return pick(lateAt), pick(cycleAt)
+}
+
+func describeDeadlock(cycle []answer) string { return clip(waitfor.Deadlock(summarize(cycle))) }
+
+func summarize(answers []answer) []waitfor.Answer {
+	summaries := make([]waitfor.Answer, len(answers))
+	for i := range answers {
+		summaries[i] = answers[i].summary()
+	}
+	return summaries
+}
+
+// summary converts an answer for package waitfor. A question to this process never times out. If it has no reply, it counts as held,
+// which makes no rank late.
+func (a *answer) summary() waitfor.Answer {
+	if !a.replied {
+		return waitfor.Answer{Rank: a.rank, About: a.op, Mute: a.timedOut, Held: !a.timedOut}
+	}
+	return waitfor.Answer{Rank: a.rank, About: a.op, Arrived: a.reached(), Waits: a.waitsIn(), Missing: a.Missing, Held: a.Held,
+		Concurrent: a.Concurrent}
+}
+
+func (r *waitReply) reached() waitfor.Reached { return waitfor.Reached{Op: r.Arrived, Owes: r.Owes} }
+
+func (r *waitReply) waitsIn() waitfor.Op { return waitfor.Op{Group: r.WaitGroup, Seq: r.WaitSeq} }
