@@ -198,7 +198,7 @@ func TestAPromiseBehindData(t *testing.T) {
 		slow         bool
 	}{{0, 2 * limit, true}, {3 * limit, 3*limit + ms, false}, {3 * limit, 4 * limit, true}, {99 * limit, 99 * limit, true}} {
 		m.now = c.carried
-		m.Step(m.last, Carrying{ID{2, 1}})
+		m.Step(m.lastStep, Carrying{ID{2, 1}})
 		if m.now = c.now; m.proposer.isOverdue(2) != c.slow {
 			t.Errorf("%+v", c)
 		}

@@ -1,64 +1,50 @@
 package fault
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
 )
 
-// Machine decides with its peers who is a member. It is not safe for concurrent use.
+// Machine is one member's state machine for the membership protocol. It is not safe for concurrent use: its driver calls it from one
+// goroutine at a time, and that caller owns all of its state.
+//
+// Machine itself only routes events to its parts and installs views. Each part may use the parts that are listed before it, and never
+// one that is listed after it.
 type Machine struct {
-	tracer   *tracer
-	quorum   *quorumWatch
-	proposer *proposer
-	acceptor *acceptor
-	reporter *reporter
-	judge    *judge
-	log      *viewLog
-	detector *detector
-	groups   *groupTable
 	*env
-	over bool // evicted, left or without a quorum: nothing happens any more
+	groups   *groupTable
+	detector *detector
+	log      *viewLog
+	judge    *judge
+	reporter *reporter
+	acceptor *acceptor
+	proposer *proposer
+	quorum   *quorumWatch
+	tracer   *tracer
+	gate     *boundaryGate
+	admitter *admitter
 
-	// Time. t counts only what passed while this process ran: a step that comes much later than the Timer asked for
-	// was late because we were stopped, and must not make others look dead.
-	last  Time
-	timer Time
-
-	// Evidence, of any epoch.
-
-	// The acceptor, of this epoch.
-
-	// The coordinator.
-
-	growth growth
+	lastStep Time // on the driver's clock
+	timer    Time // on the driver's clock: the Tick that was requested last; 0: none
+	over     bool // after Evicted, Left or NoQuorum, all events are ignored
 }
 
-// New makes a Machine in the given view, and returns its first effects.
+// New returns a Machine that starts in cfg.View, and the effects of its start.
 func New(cfg Config, now Time) (*Machine, []Effect) {
-	if cfg.HeartbeatLimit == 0 {
-		cfg.HeartbeatLimit = time.Second
-	}
-	if cfg.BallotTimeout == 0 {
-		cfg.BallotTimeout = 20 * time.Millisecond
-	}
-	if cfg.AskTimeout == 0 {
-		cfg.AskTimeout = min(max(200*time.Millisecond, cfg.HeartbeatLimit/2), 500*time.Millisecond) // its thread may wait for a core
-	}
-	if cfg.WitnessLimit == 0 {
-		cfg.WitnessLimit = cfg.HeartbeatLimit * 3 / 8
-	}
-	if cfg.QuorumTimeout == 0 {
-		cfg.QuorumTimeout = cfg.HeartbeatLimit * 3 / 8
-	}
+	cfg.HeartbeatLimit = cmp.Or(cfg.HeartbeatLimit, time.Second)
+	cfg.BallotTimeout = cmp.Or(cfg.BallotTimeout, 20*time.Millisecond)
+	cfg.AskTimeout = cmp.Or(cfg.AskTimeout, min(max(200*time.Millisecond, cfg.HeartbeatLimit/2), 500*time.Millisecond))
+	cfg.WitnessLimit = cmp.Or(cfg.WitnessLimit, cfg.HeartbeatLimit*3/8)
+	cfg.QuorumTimeout = cmp.Or(cfg.QuorumTimeout, cfg.HeartbeatLimit*3/8)
 	view := cfg.View
 	view.Members, view.Incs = slices.Clone(view.Members), incsOf(view.Incs, view.Members)
 	view.Size = max(view.Size, len(view.Incs))
 	e := &env{cfg: cfg, self: cfg.Self, now: 1}
 	e.setView(view)
-	m := &Machine{
-		env: e, last: now,
-	}
+
+	m := &Machine{env: e, lastStep: now}
 	m.groups = newGroupTable(e, cfg.Groups)
 	m.detector = newDetector(e)
 	m.log = newViewLog(e, m.detector)
@@ -69,23 +55,25 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
 	m.quorum = &quorumWatch{env: e, detector: m.detector, judge: m.judge, proposer: m.proposer}
 	m.tracer = &tracer{env: e, detector: m.detector, groups: m.groups, judge: m.judge}
-	if m.member(m.self) == nil || m.self.Inc == 0 {
-		m.over = true
-		m.emit(Evicted{m.view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in",
-			m.self.Slot, m.self.Inc)})
+	m.gate = &boundaryGate{env: e, log: m.log, acceptor: m.acceptor}
+	m.admitter = &admitter{env: e, log: m.log, judge: m.judge, acceptor: m.acceptor, proposer: m.proposer}
+
+	self := m.member(m.self)
+	if self == nil || m.self.Inc == 0 {
+		m.evicted(view.Epoch, fmt.Sprintf("rank %d (incarnation %d) is not in the view that it starts in", m.self.Slot, m.self.Inc))
 		return m, m.effects
 	}
-	m.host = m.member(m.self).Host
-	if m.view.Epoch > 1 {
-		m.detector.broadcast(catchUpRequest{m.header()}) // whoever is ahead tells us
+	m.host = self.Host
+	if view.Epoch > 1 {
+		m.detector.broadcast(catchUpRequest{m.header()}) // the view may have changed since our admission
 	}
-	return m, m.finish()
+	return m, m.finishStep()
 }
 
-// View returns the view that is installed. The caller does not change it.
+// View returns the current view. The caller must not modify it.
 func (m *Machine) View() View { return m.view }
 
-// Group returns what is known of a group of this process.
+// Group returns the state of a group, and whether this process belongs to it.
 func (m *Machine) Group(id uint64) (Group, bool) {
 	if g := m.groups.get(id); g != nil {
 		return *g, true
@@ -93,17 +81,40 @@ func (m *Machine) Group(id uint64) (Group, bool) {
 	return Group{}, false
 }
 
-// Step takes an event at a time that never goes back, and returns what the host has to do, in order. A Close is the last
-// effect but for a Timer; its Closed is the next event.
+// Asking reports whether the machine is asking members what they wait for, after an Overdue.
+func (m *Machine) Asking() bool { return len(m.tracer.traces) > 0 }
+
+// AwaitsAnswers reports whether a member could be evicted for not answering. The driver needs to report Carrying only then.
+func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.proposer.awaitsPromises() }
+
+// AwaitedVoters returns the members whose votes this one lacks while it waits for a quorum. It is empty at any other time.
+func (m *Machine) AwaitedVoters() Set {
+	if m.over {
+		return Set{}
+	}
+	return m.detector.awaited
+}
+
+// Step handles an event, and returns the effects that the driver must carry out in order. now must never decrease. If there is a
+// Close effect, only a Timer can follow it, and the next event must be its Closed.
 func (m *Machine) Step(now Time, ev Event) []Effect {
 	m.effects = nil
 	if m.over {
 		return nil
 	}
-	if now > m.last {
-		m.now += min(now-m.last, m.gap())
-		m.last = now
+	if now > m.lastStep {
+		m.now += min(now-m.lastStep, m.longestStep())
+		m.lastStep = now
 	}
+	m.handle(ev)
+	return m.finishStep()
+}
+
+// longestStep is the most time that one step adds to env.now. The machine asks for a Tick at least this often while it has a deadline,
+// so a longer gap means that this process was not running.
+func (m *Machine) longestStep() Time { return m.cfg.HeartbeatLimit / 4 }
+
+func (m *Machine) handle(ev Event) {
 	switch e := ev.(type) {
 	case Received:
 		m.receive(e)
@@ -118,14 +129,15 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.detector.onStalled(e.ID)
 	case Faint:
 		m.quorum.onFaint(e.Slots)
+	case Heard:
+		wasSilent := m.detector.onHeard(e.ID)
+		if wasSilent {
+			m.judge.forgiveSlow(e.ID)
+		}
 	case Carrying:
 		if m.member(e.ID) != nil {
 			m.detector.carried[e.ID.Slot] = m.now
 			m.tracer.extendDeadlines(e.ID.Slot)
-		}
-	case Heard:
-		if m.detector.onHeard(e.ID) {
-			m.judge.forgiveSlow(e.ID)
 		}
 	case Closed:
 		m.install(m.acceptor.onClosed(e))
@@ -136,6 +148,8 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		}
 	case Dropped:
 		m.groups.remove(e.Group)
+	case Depart:
+		m.groups.requestDeparture(e.Group, e.Slots)
 	case Overdue:
 		m.quorum.onOverdue()
 		m.tracer.onOverdue(e)
@@ -143,186 +157,55 @@ func (m *Machine) Step(now Time, ev Event) []Effect {
 		m.tracer.onWaiting(e)
 	case Abort:
 		m.judge.onAbort(e)
-	case Depart:
-		m.groups.requestDeparture(e.Group, e.Slots)
 	case Leave:
 		m.judge.leaving = true
 	case JoinAsk:
-		m.onJoin(e.Member, e.Epoch)
+		m.admitter.onJoin(e.Member, e.Epoch)
 	case Entered:
-		m.onEntered(e.Count)
+		m.gate.onEntered(e.Count)
 	case Quiet:
-		m.onQuiet(e)
+		m.gate.onQuiet(e)
 	case Witnessed:
 		m.install(m.proposer.onWitnessed(e))
 	case Tick:
 		m.timer = 0
 	}
-	return m.finish()
 }
 
-// gap is the most that one step may add to our time.
-func (m *Machine) gap() Time { return m.cfg.HeartbeatLimit / 4 }
-
-// finish delivers what this process sent itself, does what is due, and asks for the next Tick.
-func (m *Machine) finish() []Effect {
-	for !m.over {
+// finishStep delivers the messages that this process has sent to itself, runs all that is due, and requests the next Tick.
+func (m *Machine) finishStep() []Effect {
+	for more := true; more && !m.over; {
 		if len(m.loopback) > 0 {
 			x := m.loopback[0]
 			m.loopback = m.loopback[1:]
 			m.dispatch(m.self, x)
 			continue
 		}
-		if !m.advance() && len(m.loopback) == 0 {
-			break
-		}
+		more = m.advance() || len(m.loopback) > 0
 	}
 	if m.over {
 		return m.effects
 	}
-	// Close goes last.
-	var rest, closes []Effect
+	// Only the last Close is kept, since it names all groups of the earlier ones. It moves to the end.
+	var others, lastClose []Effect
 	for _, e := range m.effects {
-		if c, ok := e.(Close); ok {
-			closes = []Effect{c} // a later one names all groups of an earlier one
+		if _, ok := e.(Close); ok {
+			lastClose = []Effect{e}
 		} else {
-			rest = append(rest, e)
+			others = append(others, e)
 		}
 	}
-	m.effects = append(rest, closes...)
+	m.effects = append(others, lastClose...)
 	at := Time(0)
-	if due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.growth.due(m)); due != 0 {
-		at = m.last + max(min(due-m.now, m.gap()), 1)
+	due := earliest(m.detector.due(), m.judge.due(), m.proposer.due(), m.quorum.due(), m.tracer.due(), m.gate.due(), m.admitter.due())
+	if due != 0 {
+		at = m.lastStep + max(min(due-m.now, m.longestStep()), 1)
 	}
 	if at != m.timer {
 		m.timer = at
 		m.emit(Timer{at})
 	}
 	return m.effects
-}
-
-// receive sorts a message by its epoch.
-func (m *Machine) receive(r Received) {
-	switch x := r.Msg.(type) {
-	case Join:
-		m.onJoin(x.Member, x.Epoch)
-		return
-	case Welcome, Refused, Stale:
-		return // not for a member
-	case commit:
-		m.onCommit(r, x.Value)
-		return
-	case gaveUp:
-		isNew := m.detector.onGaveUp(r.From)
-		if isNew && x.Epoch == m.view.Epoch && m.quorum.endsWithProposer() {
-			m.endWithoutQuorum(x.Why)
-		}
-		return
-	}
-	e := r.Msg.(interface{ epoch() uint64 }).epoch()
-	if r.From.Inc == 0 { // a newcomer that our host knows only by its nonce
-		for _, p := range m.view.Members {
-			if p.Nonce == r.Nonce {
-				r.From = p.ID
-			}
-		}
-	}
-	switch {
-	case e < m.view.Epoch:
-		_, asks := r.Msg.(catchUpRequest)
-		m.log.catchUp(r.From, e, asks)
-	case e > m.view.Epoch:
-		m.await(r, e)
-	case m.member(r.From) != nil && r.From != m.self:
-		m.dispatch(r.From, r.Msg)
-	}
-}
-
-// await keeps a message of a newer epoch, and asks for the view.
-func (m *Machine) await(r Received, e uint64) {
-	if b, ok := r.Msg.(evictionNotice); ok {
-		if b.At >= m.view.Epoch { // or it answers what we sent long ago
-			m.evicted(b.Epoch, b.Why)
-		}
-		return
-	}
-	m.log.keepEarly(r, e)
-}
-
-// dispatch handles a message of this epoch.
-func (m *Machine) dispatch(from ID, x Msg) {
-	if e, ok := x.(interface{ epoch() uint64 }); ok && e.epoch() != m.view.Epoch {
-		return // to ourselves, before a change
-	}
-	switch x := x.(type) {
-	case catchUpRequest, evictionNotice:
-	case prepare:
-		m.onPrepare(from, x)
-	case promise:
-		m.proposer.onPromise(from, x)
-	case nack:
-		m.proposer.onNack(x)
-	case accept:
-		m.onAccept(from, x)
-	case accepted:
-		m.proposer.onAccepted(from, x)
-	case keepAlive:
-		m.proposer.onKeepAlive(x)
-	case reportBatch:
-		m.detector.onReports(x.Reports)
-	case livenessQuery:
-		m.detector.onQuery(from, x)
-	case livenessReply:
-		m.detector.onReply(from, x)
-	case waitQuery:
-		m.tracer.onQuery(from, x)
-	case waitReply:
-		m.tracer.onReply(from, x)
-	case forwardedJoin:
-		m.onJoin(x.Member, x.Epoch)
-	case holdRequest:
-		m.onGrowAsk(from, x)
-	case boundaryCount:
-		m.onGrowCount(from, x)
-	case holdAt:
-		m.onGrowAt(from, x)
-	case holdReady:
-		m.onGrowReady(from, x)
-	case holdRefused:
-		m.onGrowNo(from, x)
-	case holdRelease:
-		m.onGrowOff(from, x)
-	}
-}
-
-func (m *Machine) evicted(epoch uint64, why string) {
-	m.over = true
-	if m.judge.leaving {
-		m.emit(Left{Last: len(m.view.Members) == 0})
-		return
-	}
-	m.emit(Evicted{epoch, why})
-}
-
-func (m *Machine) onPrepare(from ID, x prepare) {
-	switch {
-	case int(x.Ballot.Slot) != from.Slot || m.acceptor.rejects(from, x.Ballot):
-	case x.Ballot == m.acceptor.promised:
-		m.proposer.postponeTakeover()
-		m.install(m.acceptor.repeatPromise())
-	case m.refuses(from, &x):
-	default:
-		m.proposer.observe(from, x.Ballot)
-		m.install(m.acceptor.promise(x))
-	}
-}
-
-func (m *Machine) onAccept(from ID, x accept) {
-	if int(x.Ballot.Slot) != from.Slot || x.Value.Epoch != m.view.Epoch+1 || m.acceptor.rejects(from, x.Ballot) {
-		return
-	}
-	m.proposer.observe(from, x.Ballot)
-	m.acceptor.accept(x)
 }
 
 // advance acts on the current state and time. It returns true if it should be called again.
@@ -357,25 +240,162 @@ func (m *Machine) advance() bool {
 		m.proposer.start(v)
 		return true
 	}
-	m.driveGrowth(leader, pending)
+	m.gate.expire()
+	m.admitter.advance(leader, pending)
 	return false
 }
 
-// AwaitedVoters returns the members whose votes this one lacks while it waits for a quorum. It is empty at any other time.
-func (m *Machine) AwaitedVoters() Set {
-	if m.over {
-		return Set{}
-	}
-	return m.detector.awaited
-}
-
-func (m *Machine) endWithoutQuorum(why string) {
-	m.over = true
-	if m.judge.leaving {
-		m.emit(Left{})
+// receive handles a message from another process. Most messages are valid only in their sender's epoch: if that is not ours, the side
+// that is behind catches up.
+func (m *Machine) receive(r Received) {
+	switch x := r.Msg.(type) {
+	case Join:
+		m.admitter.onJoin(x.Member, x.Epoch)
+		return
+	case Welcome, Refused, Stale: // these are for joiners
+		return
+	case commit:
+		if x.Value.Epoch == m.view.Epoch+1 {
+			m.install(&x.Value)
+		} else if x.Value.Epoch > m.view.Epoch {
+			m.log.onGap(r.From, x.Value.Epoch)
+		}
+		return
+	case evictionNotice:
+		if x.Epoch > m.view.Epoch {
+			if x.At >= m.view.Epoch { // otherwise it answers a message that we sent before we caught up
+				m.evicted(x.Epoch, x.Why)
+			}
+			return
+		}
+	case gaveUp:
+		isNew := m.detector.onGaveUp(r.From)
+		if isNew && x.Epoch == m.view.Epoch && m.quorum.endsWithProposer() {
+			m.endWithoutQuorum(x.Why)
+		}
 		return
 	}
-	m.emit(NoQuorum{clip(why)})
+	if r.From.Inc == 0 { // the driver may know a new member only by its nonce
+		for _, p := range m.view.Members {
+			if p.Nonce == r.Nonce {
+				r.From = p.ID
+			}
+		}
+	}
+	switch epoch := r.Msg.(inEpoch).epoch(); {
+	case epoch < m.view.Epoch:
+		_, asked := r.Msg.(catchUpRequest)
+		m.log.catchUp(r.From, epoch, asked)
+	case epoch > m.view.Epoch:
+		m.log.keepEarly(r, epoch)
+	case m.member(r.From) != nil && r.From != m.self:
+		m.dispatch(r.From, r.Msg)
+	}
+}
+
+// inEpoch is a message with a header.
+type inEpoch interface{ epoch() uint64 }
+
+// dispatch routes a member's message to the part that handles it.
+func (m *Machine) dispatch(from ID, msg Msg) {
+	if x, ok := msg.(inEpoch); ok && x.epoch() != m.view.Epoch {
+		return // this process sent it to itself before a view change
+	}
+	switch x := msg.(type) {
+	case prepare:
+		m.onPrepare(from, x)
+	case promise:
+		m.proposer.onPromise(from, x)
+	case accept:
+		m.onAccept(from, x)
+	case accepted:
+		m.proposer.onAccepted(from, x)
+	case nack:
+		m.proposer.onNack(x)
+	case keepAlive:
+		m.proposer.onKeepAlive(x)
+	case reportBatch:
+		m.detector.onReports(x.Reports)
+	case livenessQuery:
+		m.detector.onQuery(from, x)
+	case livenessReply:
+		m.detector.onReply(from, x)
+	case waitQuery:
+		m.tracer.onQuery(from, x)
+	case waitReply:
+		m.tracer.onReply(from, x)
+	case forwardedJoin:
+		m.admitter.onJoin(x.Member, x.Epoch)
+	case holdRequest:
+		m.gate.onHoldRequest(from, x)
+	case boundaryCount:
+		m.admitter.onCount(from, x)
+	case holdAt:
+		m.gate.onHoldAt(from, x)
+	case holdReady:
+		m.admitter.onReady(from, x)
+	case holdRefused:
+		m.admitter.onRefused(from, x)
+	case holdRelease:
+		m.gate.onRelease(from, x)
+	}
+}
+
+func (m *Machine) onPrepare(from ID, x prepare) {
+	switch {
+	case int(x.Ballot.Slot) != from.Slot || m.acceptor.rejects(from, x.Ballot):
+	case x.Ballot == m.acceptor.promised:
+		m.proposer.postponeTakeover()
+		m.install(m.acceptor.repeatPromise())
+	case m.gate.refuses(from, &x):
+	default:
+		m.proposer.observe(from, x.Ballot)
+		m.install(m.acceptor.promise(x))
+	}
+}
+
+func (m *Machine) onAccept(from ID, x accept) {
+	if int(x.Ballot.Slot) != from.Slot || x.Value.Epoch != m.view.Epoch+1 || m.acceptor.rejects(from, x.Ballot) {
+		return
+	}
+	m.proposer.observe(from, x.Ballot)
+	m.acceptor.accept(x)
+}
+
+// install moves to the next view, whose value has been chosen. It does nothing if v is nil.
+func (m *Machine) install(v *Value) {
+	if v == nil {
+		return
+	}
+	old := m.view
+	change, lost, joined := newViewChange(old, *v)
+	change.attach = m.gate.attachedState(v)
+	m.setView(View{Epoch: v.Epoch, Size: v.Size, Capacity: old.Capacity, Members: change.members, Incs: incsOf(old.Incs, change.members)})
+	m.log.append(change)
+	if m.member(m.self) == nil {
+		m.onOwnEviction(v)
+		return
+	}
+	m.groups.install(&change)
+	m.emit(Install{View: m.view, Cuts: v.Cuts, Lost: lost, Causes: m.acceptor.causesOf(lost), Joined: joined, At: v.At, Why: v.Why})
+	m.acceptor.reopenUncut(v)
+
+	m.detector.newEpoch(ranksOf(v.New))
+	m.judge.newEpoch()
+	m.reporter.newEpoch()
+	m.acceptor.newEpoch()
+	m.proposer.newEpoch()
+	m.quorum.newEpoch()
+	m.tracer.newEpoch()
+	m.gate.newEpoch(v)
+	m.admitter.newEpoch(v)
+
+	m.log.welcomeJoiners(joined)
+	for _, r := range m.log.takeEarly() {
+		if !m.over {
+			m.receive(r)
+		}
+	}
 }
 
 // onOwnEviction ends the machine in a view without this process. If it cannot reach any member of that view, its half has learned of
@@ -391,8 +411,20 @@ func (m *Machine) onOwnEviction(v *Value) {
 	m.evicted(v.Epoch, v.Why)
 }
 
-// Asking reports whether the machine is asking members what they wait for, after an Overdue.
-func (m *Machine) Asking() bool { return len(m.tracer.traces) > 0 }
+func (m *Machine) evicted(epoch uint64, why string) {
+	m.over = true
+	if m.judge.leaving {
+		m.emit(Left{Last: len(m.view.Members) == 0})
+		return
+	}
+	m.emit(Evicted{epoch, why})
+}
 
-// AwaitsAnswers reports whether a member could be evicted for not answering. The driver needs to report Carrying only then.
-func (m *Machine) AwaitsAnswers() bool { return m.Asking() || m.proposer.awaitsPromises() }
+func (m *Machine) endWithoutQuorum(why string) {
+	m.over = true
+	if m.judge.leaving {
+		m.emit(Left{})
+		return
+	}
+	m.emit(NoQuorum{clip(why)})
+}

@@ -174,7 +174,7 @@ func TestAnEvictedNonceIsNotAdmitted(t *testing.T) {
 		if s, ok := e.(Send); ok && s.To == (ID{1, 1}) {
 			if x, ok := s.Msg.(holdRefused); ok {
 				require.Equal(t, []Nonce{again.Nonce}, x.Gone)
-				come.growth.run = &run{token: 1, joiners: []Member{again}}
+				come.admitter.admission = &admission{token: 1, joiners: []Member{again}}
 				no = come.Step(2*ms, Received{From: ID{0, 1}, Msg: x})
 			}
 		}
@@ -194,7 +194,7 @@ func TestAnEvictedNonceIsNotAdmitted(t *testing.T) {
 func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	old := Member{ID: ID{Slot: 1}, Nonce: Nonce{9}}
-	m.growth.gone = []Nonce{old.Nonce}
+	m.admitter.evicted = []Nonce{old.Nonce}
 	effs := m.Step(2*ms, Received{Nonce: old.Nonce, Msg: Join{old, 1}})
 	i := slices.IndexFunc(effs, func(e Effect) bool { s, ok := e.(Send); return ok && s.Nonce == old.Nonce })
 	require.GreaterOrEqual(t, i, 0)
@@ -256,18 +256,18 @@ func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 	for _, promised := range []bool{false, true} {
 		m := testMachine(ID{0, 1}, 0, 0)
 		from := ID{1, 1}
-		hear := func(x Msg) []Effect { return m.Step(m.last+ms, Received{From: from, Msg: x}) }
+		hear := func(x Msg) []Effect { return m.Step(m.lastStep+ms, Received{From: from, Msg: x}) }
 		hear(holdRequest{header{1}, 7, SetOf(2)})
 		hear(holdAt{header{1}, 7, 3})
-		m.Step(m.last+ms, Quiet{Count: 3, Attach: []byte("step 3")})
+		m.Step(m.lastStep+ms, Quiet{Count: 3, Attach: []byte("step 3")})
 		joins := prepare{header: header{1}, Ballot: Ballot{ballotBase(1) + 1, 1}, Token: 7, At: 3, Joiners: []Member{{ID: ID{2, 1}, Nonce: Nonce{9}}}}
 		if promised {
 			hear(joins)
 		}
-		m.Step(m.last+ms, Quiet{})
+		m.Step(m.lastStep+ms, Quiet{})
 		if hear(joins); promised {
 			require.Equal(t, joins.Ballot, m.acceptor.promised)
-			require.Equal(t, "step 3", string(m.growth.hold.quiet.Attach))
+			require.Equal(t, "step 3", string(m.gate.hold.quiet.Attach))
 		} else {
 			require.Zero(t, m.acceptor.promised)
 		}

@@ -352,7 +352,7 @@ func FuzzWitnessed(f *testing.F) {
 			for k := 0; k < len(es); k++ {
 				switch e := es[k].(type) {
 				case Close:
-					es = append(es, m.Step(m.last, Closed{Ballot: e.Ballot, Groups: []GroupDone{{Group: 1, Done: []Done{{0, 3}}}}})...)
+					es = append(es, m.Step(m.lastStep, Closed{Ballot: e.Ballot, Groups: []GroupDone{{Group: 1, Done: []Done{{0, 3}}}}})...)
 				case AskWitness:
 					if r, err := parseWitnessRecord(b); err == nil && slices.Equal(e.Old, b) {
 						n, err := parseWitnessRecord(e.New)
@@ -360,7 +360,7 @@ func FuzzWitnessed(f *testing.F) {
 							t.Fatalf("%v: from %s to %s", err, registerText(e.Old), registerText(e.New))
 						}
 					}
-					es = append(es, m.Step(m.last, Witnessed{Held: b})...)
+					es = append(es, m.Step(m.lastStep, Witnessed{Held: b})...)
 				}
 				if len(es) > 2000 {
 					t.Fatal("it does not come to rest")

@@ -126,15 +126,15 @@ var Machine = []Mutation{
 		New: "	for _, p := range v.remotes {\n		if !broken.Is(\"a retained result is forgotten\") {\n			low = min(low, p.done.Load())\n		}\n	}\n",
 	},
 	{
-		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/grow.go",
-		Old: "h.at == at && h.ready\n",
-		New: `h.at == at && h.ready || broken.Is("a growth outside of a Boundary")
+		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/hold.go",
+		Old: "g.hold.boundary == x.At && g.hold.ready\n",
+		New: `g.hold.boundary == x.At && g.hold.ready || broken.Is("a growth outside of a Boundary")
 `,
 	},
 	{
-		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/grow.go",
-		Old: "\tif r.ready != m.all ||",
-		New: `	if r.ready != m.all && !broken.Is("a growth outside of a Boundary") ||`,
+		Name: "a growth outside of a Boundary", Property: "P3", File: "fault/admitter.go",
+		Old: "\tif r.ready != a.all ||",
+		New: `	if r.ready != a.all && !broken.Is("a growth outside of a Boundary") ||`,
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
@@ -152,9 +152,10 @@ var Machine = []Mutation{
 		New: "func (in *inbox) stale(version, seq uint64) bool {\n	if broken.Is(\"no version in headers\") {\n		return false\n	}\n",
 	},
 	{
-		Name: "who is excluded is not told", Property: "P4", File: "fault/install.go",
-		Old: "	if m.member(m.self) == nil {\n",
-		New: "	if m.member(m.self) == nil && !broken.Is(\"who is excluded is not told\") {\n",
+		Name: "who is excluded is not told", Property: "P4", File: "fault/machine.go",
+		Old: "\tif m.member(m.self) == nil {\n",
+		New: `	if m.member(m.self) == nil && !broken.Is("who is excluded is not told") {
+`,
 	},
 	{
 		Name: "a deadline never ends", Property: "P5", File: "pg/waits.go",
@@ -199,9 +200,9 @@ var Machine = []Mutation{
 		New: `(voters.Has(v.Members[0].Slot) || broken.Is("any half is a quorum"))`,
 	},
 	{
-		Name: "incarnations are numbered again", Property: "P8", File: "fault/grow.go",
-		Old: "if p.Slot < len(m.view.Incs) {",
-		New: `if !broken.Is("incarnations are numbered again") && p.Slot < len(m.view.Incs) {`,
+		Name: "incarnations are numbered again", Property: "P8", File: "fault/admitter.go",
+		Old: "if p.Slot < len(a.view.Incs) {",
+		New: `if !broken.Is("incarnations are numbered again") && p.Slot < len(a.view.Incs) {`,
 	},
 	{
 		Name: "a replacement waits for the old one", Property: "P8", File: "fault/judge.go",
@@ -213,9 +214,10 @@ var Machine = []Mutation{
 `,
 	},
 	{
-		Name: "a newcomer takes the first slot that is free", Property: "P9", File: "fault/grow.go",
-		Old: "		if p.Slot < 0 {\n",
-		New: "		if p.Slot < 0 || broken.Is(\"a newcomer takes the first slot that is free\") {\n",
+		Name: "a newcomer takes the first slot that is free", Property: "P9", File: "fault/admitter.go",
+		Old: "\t\tif p.Slot < 0 {\n",
+		New: `		if p.Slot < 0 || broken.Is("a newcomer takes the first slot that is free") {
+`,
 	},
 	{
 		Name: "rank 0 is special", Property: "P10", File: "fault/proposer.go",

@@ -174,10 +174,10 @@ var Mended = []Mutation{
 				broken.Is("who has dispatched has combined") && (waitfor.Reached{Op: g.Issued}).At(s.Seq))`,
 	},
 	{
-		Name: "a growth waits for who is stopped", Property: "P5", File: "fault/grow.go",
+		Name: "a growth waits for who is stopped", Property: "P5", File: "fault/admitter.go",
 		Test: "fault TestAdmissionDoesNotWaitForAStoppedRank",
-		Old:  "case r.stands != 0 && m.now-r.stands >= limit:",
-		New:  `case r.stands != 0 && m.now-r.stands >= limit && (r.at != 0 || !broken.Is("a growth waits for who is stopped")):`,
+		Old:  "case a.lasted(r.blockedSince, limit):",
+		New:  `case a.lasted(r.blockedSince, limit) && (r.boundary != 0 || !broken.Is("a growth waits for who is stopped")):`,
 	},
 	{
 		Name: "a newcomer waits for the dead", Property: "P5", File: "pg/rejoin.go",
@@ -213,10 +213,10 @@ var Mended = []Mutation{
 		New:  `	if w.record.Epoch >= w.view.Epoch && !broken.Is("a vote of a later epoch is overwritten") {`,
 	},
 	{
-		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/grow.go",
+		Name: "who was dropped is let in under the same nonce", Property: "P8", File: "fault/hold.go",
 		Test: "fault TestAnEvictedNonceIsNotAdmitted",
-		Old:  "\t\tif m.log.evictionOf(p.Nonce) != nil {",
-		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && m.log.evictionOf(p.Nonce) != nil {`,
+		Old:  "\t\tif g.log.evictionOf(p.Nonce) != nil {",
+		New:  `		if !broken.Is("who was dropped is let in under the same nonce") && g.log.evictionOf(p.Nonce) != nil {`,
 	},
 	{
 		Name: "who has ended is waited for because of its links", Property: "P5", File: "fault/proposer.go",
@@ -237,10 +237,10 @@ var Mended = []Mutation{
 		New:  `} else if len(g.pending) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
 	},
 	{
-		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/grow.go",
+		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/hold.go",
 		Test: "fault TestBoundariesAreCountedAfterTheHold",
-		Old:  "	if g.hold.knows { // else",
-		New:  `	if g.hold.knows || broken.Is("Boundaries are counted before the hold") { // else`,
+		Old:  "\tif g.hold.counted {",
+		New:  `	if g.hold.counted || broken.Is("Boundaries are counted before the hold") {`,
 	},
 	{
 		Name: "a closed link is no loss", Property: "P6", File: "pg/internal/p2p/window.go",
