@@ -2,156 +2,154 @@ package fault
 
 import "time"
 
-// Time is a reading of the host's monotonic clock. Readings of different machines are never compared.
+// Time is a reading of the driver's monotonic clock. Readings of different processes are never compared.
 type Time = time.Duration
 
-// ID is a numbered process: the slot, and how many processes have held it (from 1).
+// ID identifies a member: its rank, and its incarnation, which counts the processes that have held that rank, from 1.
 type ID struct {
 	Slot int
 	Inc  uint32
 }
 
-// Nonce names a process that no view has numbered yet: 128 random bits.
+// Nonce is 128 random bits that identify a process, also before it has an ID.
 type Nonce [16]byte
 
-// Member is a process of a view.
+// Member is a process in a view.
 type Member struct {
 	ID
 	Nonce Nonce
-	Host  uint64 // equal for processes that see each other's deaths by the kernel and share memory for the Board
-	Addr  []byte // opaque to the machine: how mesh reaches it
+	Host  uint64 // equal for processes that share memory for the Board, and whose deaths one kernel reports
+	Addr  []byte // the address for package mesh; the machine does not interpret it
 }
 
-// View is an agreed membership. Epoch 1 is the founding.
+// View is an agreed set of members. The first view of a world has epoch 1.
 type View struct {
 	Epoch    uint64
-	Size     int      // slots in use so far; grows only at a Boundary
-	Capacity int      // slots that can ever be used
-	Members  []Member // by slot, ascending
-	Incs     []uint32 // by slot: the last incarnation ever numbered, also of a slot that is vacant now (missing: none)
+	Size     int      // the number of ranks that have been used; it grows only in an admission
+	Capacity int      // the limit of Size
+	Members  []Member // sorted by rank
+	Incs     []uint32 // by rank: the highest incarnation so far, also for vacant ranks; a missing entry means 0
 }
 
-// Group is what the machine knows of a group: a set of slots, and its history of losses.
+// Group is the membership state of a group. All ranks in it are ranks of the world.
 type Group struct {
-	ID      uint64 // equal on all members, and of no other group ever; that of the world's group is 1
-	Slots   Set    // as created: also slots without a living member
-	Absent  Set    // Slots whose member has departed from this group; a newcomer in such a slot is a member again
-	Active  Set    // Slots that the view has, without Absent
-	Version uint64 // epoch of the last change that removed or added one of its members
-	Cut     uint64 // sequence up to which operations belong to earlier versions
-	Failed  string // not empty: failed for good, alike on all members, and why
+	ID      uint64 // equal on all members, and never reused; the group of all ranks has ID 1
+	Slots   Set    // the ranks at its creation, including those that are vacant
+	Absent  Set    // ranks whose member has departed from this group; a replacement belongs to the group again
+	Active  Set    // the ranks of Slots that have a member and are not Absent
+	Version uint64 // the epoch of its last cut
+	Cut     uint64 // that cut: operations up to this sequence number belong to earlier epochs
+	Failed  string // if not empty, the group has failed permanently on all members, for this reason
 
-	floor     uint64 // no cut falls below: newcomers have begun there
-	departing Set    // of Active: this process asks for a cut without them
+	floor     uint64 // the cut of the last admission; no later cut is lower, because the joiners started there
+	departing Set    // the active ranks for whose departure this process requests a cut
 }
 
-// present returns the slots whose members, if they live, belong to the group.
+// present returns the ranks that belong to the group if they have a member.
 func (g *Group) present() Set { return g.Slots.Minus(g.Absent) }
 
-// Done is how far one living process of this host has got in a group: it has, or may already have, returned
-// successfully from every operation up to Seq. The host reads it from shared memory after it closed the group's word.
+// Done is the progress of a live member in a group. It may have returned successfully from every operation up to Seq, and from no
+// later one. The driver reads it from shared memory after it has closed the group.
 type Done struct {
 	Slot int
 	Seq  uint64
 }
 
-// Ballot orders attempts to change one view. Higher Num wins; ties go to the higher Slot.
+// Ballot numbers the attempts to choose one view. Ballots are ordered by Num, and then by Slot, the rank of the proposer.
 type Ballot struct {
 	Num  uint32
 	Slot uint16
 }
 
-// Value is what a ballot proposes, and what a commit installs.
+// Value is the change from one view to the next, as a ballot proposes it.
 type Value struct {
 	Epoch uint64
-	Stay  Set      // members of the old view that go on
-	New   []Member // who come in
+	Stay  Set      // the ranks of the old view whose members stay
+	New   []Member // the joiners
 	Size  int
-	Cuts  []Cut  // one for each group that lost or gained a member, or failed
-	At    uint64 // growth: the Boundary at which the newcomers enter; else 0
-	Why   string // for people: who is dropped or comes, and for what reason
+	Cuts  []Cut  // one for each group that loses or gains a member, or fails
+	At    uint64 // in an admission, the Boundary at which the joiners enter; otherwise 0
+	Why   string // describes for users who is evicted or admitted, and why
 }
 
-// Cut ends a version of a group.
+// Cut is the point at which a group switches to the members of the next view.
 type Cut struct {
 	Group  uint64
-	Seq    uint64 // operations up to here succeed with the old set, later ones belong to the new version
-	Fail   string // not empty: the group is failed for good (deadlock, mismatch, abort), and why
-	Slots  Set    // of the group, for who does not know it
-	Absent Set    // Group.Absent of the new version
+	Seq    uint64 // operations up to this sequence number complete with the old members, and later ones with the new
+	Fail   string // if not empty, the group fails permanently for this reason, such as a deadlock, mismatch or abort
+	Slots  Set    // Group.Slots, for joiners
+	Absent Set    // Group.Absent after the cut
 }
 
-// Cause is why a member is suspected, and then dropped.
+// Cause is the reason for which a member is suspected or evicted.
 type Cause uint8
 
-// The causes.
+// The causes. If a member is suspected for several, the first one is reported.
 const (
-	CauseDied     Cause = 1 + iota // the kernel's proof, on its host
-	CauseSilent                    // silent, and so is everybody of its host
-	CauseLink                      // alive, but not mutually connected with the rest
-	CauseSlow                      // gave no word for a cut in HeartbeatLimit, and nobody gave it in its place
-	CauseLate                      // did not arrive before an operation's deadline
-	CauseReplaced                  // a new process asks for its slot
-	CauseLeft                      // asked to leave
-	CauseAbort                     // aborted the world
+	CauseDied     Cause = 1 + iota // its host has reported its death
+	CauseSilent                    // it sends no heartbeats, and no member on its host responds either
+	CauseLink                      // it is alive, but lacks a working link to another member
+	CauseSlow                      // it did not answer a prepare within HeartbeatLimit, and no member on its host reported its progress
+	CauseLate                      // it did not arrive at an operation within the timeout
+	CauseReplaced                  // a joiner has asked for its rank
+	CauseLeft                      // it has asked to leave
+	CauseAbort                     // it has aborted the world
 	causeEnd
 )
 
-// Record is a process's vote, as others of its host read it from its memory, also after its death.
+// Record is a member's acceptor state, as the other members of its host read it from shared memory, also after its death.
 type Record struct {
-	Epoch    uint64 // of the view that the vote is about to end
+	Epoch    uint64 // the member's current epoch; the ballots are for the view after it
 	Promised Ballot
 	Accepted Ballot // zero: none
 	Value    []byte // encoded Value, if Accepted is not zero
-	// Past are the encoded Values of the last changes, oldest first, up to the one that made the view of Epoch: who has
-	// missed them, and has only the dead to ask, learns them here.
+	// Past holds the encoded Values of the last view changes, oldest first. The last one began Epoch. A member that has missed a
+	// commit can learn it here, even if all members that knew it are dead.
 	Past [][]byte
 }
 
-// Board is the votes of one host's processes in shared memory. Publish stores the record of this process so that it is
-// seen by every later Read of another, and Read(slot) returns the last published record of that member's incarnation
-// (ok false: never published). All operations are sequentially consistent. With it a living process votes for the dead
-// of its host: it publishes its own promise first and then reads, and one that accepts publishes first and then reads
-// the promises, so that of two proxies at least one sees the other.
+// Board holds the acceptor states of one host's members in shared memory, so that a live member can vote for a dead one.
+// Publish replaces the record of this process. Read returns the last record of a member, and false if it has published none.
+// All calls must be sequentially consistent, also between processes.
 type Board interface {
 	Publish(Record)
 	Read(ID) (Record, bool)
 }
 
-// Config makes a Machine.
+// Config is the initial state and the settings of a Machine.
 type Config struct {
 	Self   ID
-	View   View    // the view it starts in, with itself as a member
-	Groups []Group // the groups of the slot (the world's at least)
-	Change Value   // a newcomer's: Welcome.Change
-	Gained Set     // a newcomer's: Welcome.Gained
-	Attach []byte  // a newcomer's: Welcome.Attach, for those who came in with it and were not told
-	Board  Board   // nil: this process alone on its host
+	View   View    // the initial view, which must contain Self
+	Groups []Group // the groups of this rank; the world's group is added if it is missing
+	Change Value   // for a joiner: Welcome.Change
+	Gained Set     // for a joiner: Welcome.Gained
+	Attach []byte  // for a joiner: Welcome.Attach, which it passes on to other joiners that have missed their Welcome
+	Board  Board   // may be nil if this process is alone on its host
 
-	// Witness: of two halves the one decides that has the vote of the world's witness, not the one with the lowest slot.
-	// Alike on all members, or two halves may decide.
+	// Witness makes the world's witness break a tie between two halves, instead of the lowest rank. It must be equal on all members,
+	// or both halves may continue.
 	Witness bool
 
-	HeartbeatLimit time.Duration // a silent unvouched member is dropped after this (default 1 s)
-	BallotTimeout  time.Duration // a silent coordinator is overtaken after this (default 20 ms, doubling)
-	AskTimeout     time.Duration // a rank of this host that does not answer a wait-for question in this time is a sink (default half of HeartbeatLimit, from 200 to 500 ms)
+	HeartbeatLimit time.Duration // the time unit of failure detection, which should equal the driver's limit for Silent (default 1 s)
+	BallotTimeout  time.Duration // another member takes over from a proposer that is quiet this long; doubles with each try (default 20 ms)
+	AskTimeout     time.Duration // after an Overdue, how long a member of this host may take to reply (default half of HeartbeatLimit, from 200 to 500 ms)
 	WitnessLimit   time.Duration // how long the witness may take to answer one question (default 3/8 of HeartbeatLimit)
 	QuorumTimeout  time.Duration // a member without a quorum ends with NoQuorum after this, or with an Overdue (default 3/8 of HeartbeatLimit)
 }
 
-// Event is something that happened. One of the types below.
+// Event is an input of a Machine: one of the types below.
 type Event interface{ event() }
 
 type (
-	// Received is a message of a member, or of a joiner (From.Inc 0, Nonce set).
+	// Received is a message from another process. For a joiner, From.Inc is 0 and Nonce identifies it.
 	Received struct {
 		From  ID
 		Nonce Nonce
 		Msg   Msg
 	}
-	// Died is the kernel's proof that a member of this host is gone.
+	// Died reports that a member has exited. For a member of this host it must be the kernel's proof.
 	Died struct{ ID ID }
-	// Silent says that nothing was heard of a member of another host for HeartbeatLimit (the link is down or mute).
+	// Silent reports that nothing has arrived from a member of another host for HeartbeatLimit.
 	Silent struct{ ID ID }
 	// Stalled is Silent for a member whose heartbeats arrive, while the link carries no data.
 	Stalled struct{ ID ID }
@@ -159,153 +157,153 @@ type (
 	Faint struct{ Slots Set }
 	// Heard takes Silent and Stalled back.
 	Heard struct{ ID ID }
-	// Carrying says that data moves on the link to a member, behind which a question or an answer may be queued. It is of use while Machine.AwaitsAnswers.
+	// Carrying reports that the link to a member is busy or delayed, so that a question or its answer may be queued. It is needed
+	// only while Machine.AwaitsAnswers is true.
 	Carrying struct{ ID ID }
-	// Closed answers Close: for each group named there how far each living process of this host has got, and how far
-	// this process has issued.
+	// Closed answers Close, with the progress of this host's live members in each of the groups.
 	Closed struct {
 		Ballot Ballot
 		Groups []GroupDone
 	}
-	// Created tells of a group that an operation of its parent made, with the epoch at which that operation was decided:
-	// cuts since then are applied to it at once. One that lost a member since, without a cut, gets one with the next change.
+	// Created reports a new subgroup. Epoch is that of the operation that created it. The machine applies the cuts of all later
+	// epochs to it.
 	Created struct {
 		Group Group
 		Epoch uint64
 	}
-	// Dropped tells that this process has left a group for good (after a Fail of it, or a collective close).
+	// Dropped reports that this process no longer uses a group, which has failed or was closed.
 	Dropped struct{ Group uint64 }
-	// Overdue says that an operation's deadline is over here while Missing have not arrived at it. Dispatch and combine are
-	// the halves of one operation, and each has its deadline: Seq says which it is, as package waitfor writes it (Half).
+	// Overdue reports that an operation has timed out here, and that the ranks in Missing have not arrived at it. The driver repeats
+	// it while that is so. Dispatch and combine are the two halves of one operation, so Seq is encoded by waitfor.Half.
 	Overdue struct {
 		Group, Seq uint64
 		Missing    Set
 	}
-	// Waiting says what the caller of this process waits for now (Group 0: nothing); the host reports it when asked by
-	// the AskWaiting effect. Seq is that of a waitfor.Op.
+	// Waiting answers AskWaiting. Group, Seq and Missing describe the operation that the caller is waiting in, as in Overdue. Group is
+	// 0 if it is not waiting.
 	Waiting struct {
 		Token      uint64
 		Group, Seq uint64
 		Missing    Set
-		Arrived    uint64 // the last operation of the asked group at which this process has arrived
-		Owes       uint64 // the first of them that it has dispatched and not combined; 0: none
-		Held       bool   // the caller stands in a Boundary, until Release or Install
+		Arrived    uint64 // the last operation of AskWaiting.Group at which this process has arrived
+		Owes       uint64 // the first operation of that group that it has dispatched but not combined; 0: none
+		Held       bool   // the caller is held in a Boundary for an admission
 		Concurrent bool   // another thread has used the asked group since this wait began
 		Waited     Time   // the total time that callers have spent waiting for other ranks
 	}
-	// Abort fails a group for good on all members (mismatch, abort, collective close); Group 1 is this rank's loss.
+	// Abort fails a subgroup permanently on all members. For the world's group, it asks for the eviction of this process instead.
 	Abort struct {
 		Group  uint64
 		Reason string
 	}
-	// Depart takes members out of one group other than the world's, in which they stay. Each of them must have stopped using the
-	// group, and the other members must have completed every operation that it has returned from. A machine forgets a group from
-	// which its own process has departed.
+	// Depart takes members out of a subgroup; they stay in the world. Each of them must have stopped using the group, and the other
+	// members must have completed every operation that it has returned from. A machine forgets a group from which its own process
+	// has departed.
 	Depart struct {
 		Group uint64
 		Slots Set
 	}
-	// Leave asks to be taken out of the view after everything this process issued has completed.
+	// Leave asks for this process to be removed from the view. All operations that it has issued must be complete.
 	Leave struct{}
-	// JoinAsk is a process that wants in: it is linked to every member of the view with the given epoch.
+	// JoinAsk is a joiner's request for admission. It has the same meaning as the message Join.
 	JoinAsk struct {
-		Member Member // Slot -1: any free one; Inc is ignored
-		Epoch  uint64 // of the view whose members it is linked to
+		Member Member // Slot -1 asks for any free rank; Inc is ignored
+		Epoch  uint64 // the joiner has links to all members of the view with this epoch
 	}
-	// Entered says that the caller has entered Boundary number Count.
+	// Entered reports that the caller has entered Boundary number Count.
 	Entered struct{ Count uint64 }
-	// Quiet says that the caller stands in Boundary number Count, has completed everything it issued in every group, and
-	// what it attaches for the newcomer. Count 0 takes that back: the caller goes on, without the newcomer if it was not promised
-	// to come in yet.
+	// Quiet reports that the caller is waiting in Boundary number Count, with all of its operations complete. Attach is its state for
+	// the joiners. Count 0 reports that the caller has left the Boundary: the admission then fails, unless it is already promised.
 	Quiet struct {
 		Count  uint64
 		Attach []byte
 		Groups []GroupDone
 	}
-	// Witnessed answers AskWitness: what the witness holds now, swapped or not (nothing: it has no record of this world),
-	// or why it did not answer. An answer that comes late, twice or never does no harm.
+	// Witnessed answers AskWitness with the register's current contents, whether or not they were swapped, or with an error. Held is
+	// empty if the witness has no record of this world. An answer may be late, repeated or lost.
 	Witnessed struct {
 		Held []byte
 		Err  string
 	}
-	// Tick is the passing of time: due when a Timer effect says so, harmless at any other time.
+	// Tick reports that time has passed. It is due at the time of the last Timer effect, and harmless at any other time.
 	Tick struct{}
 )
 
-// GroupDone is the state of a group on this host.
+// GroupDone is the progress of a closed group on this host.
 type GroupDone struct {
 	Group  uint64
-	Done   []Done // of every living member of the group on this host, this process included
-	Issued uint64 // by this process
-	Owes   uint64 // the first of those that it has dispatched and not combined; 0: none
+	Done   []Done // for each live member of the group on this host, including this process
+	Issued uint64 // the last operation that this process has issued
+	Owes   uint64 // the first operation that it has dispatched but not combined; 0: none
 }
 
-// Effect is something for the host to do, in the order returned. One of the types below.
+// Effect is an output of a Machine: one of the types below. The driver carries effects out in the order in which they are returned.
 type Effect interface{ effect() }
 
 type (
-	// Send delivers a message (to a joiner: To.Inc 0, Nonce set). Messages may be lost with a process, not reordered.
+	// Send sends a message. For a joiner, To.Inc is 0 and Nonce identifies it. Messages to one process must stay in order, and may
+	// be lost only if one of the two processes ends.
 	Send struct {
 		To    ID
 		Nonce Nonce
 		Msg   Msg
 	}
-	// Close stops decisions in these groups: swap "closed, ballot" into the words, then call Step with Closed at once.
+	// Close stops these groups from deciding operations on this host. The driver closes their control words, and then calls Step with
+	// Closed at once.
 	Close struct {
 		Ballot Ballot
 		Groups []uint64
 	}
-	// Reopen takes a Close back for groups that in the end lost nobody (or whose ballot is void): same version, same
-	// place.
+	// Reopen takes a Close back for groups that the view change has not affected. They continue where they stopped.
 	Reopen struct {
 		Ballot Ballot
 		Groups []uint64
 	}
-	// Install is the next view. For each cut the host re-arms the word as (Version = View.Epoch, Seq, undecided), ends or
-	// redoes what lies after it, and completes what lies before it with the old set.
+	// Install announces the next view. For each cut, the driver completes the operations up to it with the old members, and repeats
+	// or fails the later ones. It reopens the group in the new epoch.
 	Install struct {
 		View   View
 		Cuts   []Cut
-		Lost   []Member // of the old view, not in the new one
-		Causes []Cause  // of each of Lost, as the ballots that this process promised named it; 0: none did
+		Lost   []Member // the members of the old view that are not in the new one
+		Causes []Cause  // for each of Lost; 0 if this process promised no ballot that named it
 		Joined []Member
-		At     uint64 // growth: the Boundary
-		Why    string // "rank 2 died (SIGKILL seen by rank 1's kernel)", for people
+		At     uint64 // Value.At
+		Why    string // Value.Why
 	}
-	// Timer asks for a Tick at this time (only the last one counts; 0: none).
+	// Timer requests a Tick at this time, in place of any earlier request. 0 requests none.
 	Timer struct{ At Time }
-	// AskWaiting asks the host for a Waiting event with this token about Group.
+	// AskWaiting requests a Waiting event with this token, which also reports this process's position in Group.
 	AskWaiting struct {
 		Token uint64
 		Group uint64
 	}
-	// AskWitness is a compare-and-set of what the world's witness holds: New if it is Old, byte for byte. The host does it
-	// meanwhile, and answers with Witnessed, of which no more comes after Within. One that is lost is asked again.
+	// AskWitness requests a compare-and-set of the witness's register: it becomes New if it equals Old. The driver does that in the
+	// background, and answers with Witnessed. It need not answer after Within, since the machine repeats its request.
 	AskWitness struct {
 		Old, New []byte
 		Within   Time
 	}
-	// Hold stops the caller in its next Boundary (Count 0), or in Boundary Count, until Release or Install, for newcomers to
-	// the slots In. It is answered with Entered, whose Count is read when the caller can pass no more: for a Boundary that it had
-	// passed without stopping it would be waited in vain.
+	// Hold stops the caller in Boundary number Count, or in its next one if Count is 0, until Release or Install. In has the ranks of
+	// the joiners. The driver answers with Entered. It must read that count only after the hold is in force, or the members could
+	// wait in a Boundary that this caller has already passed.
 	Hold struct {
 		Count uint64
 		In    Set
 	}
-	// Release lets the caller go on: the growth is off for now.
+	// Release ends a Hold without an admission.
 	Release struct{}
-	// Evicted says that the others have gone on without this process.
+	// Evicted announces that the other members have continued without this process. The machine has ended.
 	Evicted struct {
 		Epoch uint64
 		Why   string
 	}
-	// NoQuorum says that too few members of the view can be reached; the machine is over.
+	// NoQuorum announces that too few members could be reached for too long. The machine has ended.
 	NoQuorum struct{ Why string }
-	// Left says that this process's Leave is done. Last: nobody is a member any more.
+	// Left announces that a Leave is complete. Last is true if the world has no members left. The machine has ended.
 	Left struct{ Last bool }
-	// Note is for the log.
+	// Note is a line for the debug log.
 	Note struct{ Text string }
 )
 
-// Msg is a message between machines; AppendMsg and ParseMsg are its wire form.
+// Msg is a message between machines. AppendMsg encodes it, and ParseMsg decodes it.
 type Msg interface{ msg() }

@@ -23,7 +23,7 @@ import (
 //	list      varint n, then n items; n is at most a limit of the field, and at most the bytes that are left
 //
 // A record's Value on the Board is a Value in the same form, without version and type. What a witness holds is a version
-// (registerVersion) and the fields of register.
+// (witnessVersion) and the fields of witnessRecord.
 const (
 	wireVersion = 5
 
@@ -38,11 +38,11 @@ var (
 	errTrailer = errors.New("fault: bytes follow the message")
 )
 
-// codec encodes or decodes: one description of a message serves both.
+// codec either encodes or decodes, so that one method describes each type for both directions.
 type codec struct {
-	b    []byte // encoding: what is written; decoding: what is left
+	b    []byte // the output so far, or the remaining input
 	dec  bool
-	last []byte // the last message on a tape, for those that follow
+	last []byte // the previous message on a tape, to which the next may refer
 	err  error
 }
 
@@ -75,7 +75,7 @@ func (c *codec) limited(v, max uint64, what string) uint64 {
 	return v
 }
 
-// small codes a number that may not exceed max. What is encoded is not written to: others may read it meanwhile.
+// small codes a number that may not exceed max. When encoding, it does not write *p, which other goroutines may be reading.
 func small[T int | uint8 | uint16 | uint32 | Cause](c *codec, p *T, max uint64, what string) {
 	if v := c.limited(uint64(*p), max, what); c.dec {
 		*p = T(v)
@@ -94,7 +94,7 @@ func (c *codec) bool(p *bool) {
 	}
 }
 
-// slot codes a slot, or -1.
+// slot codes a rank, or -1.
 func (c *codec) slot(p *int) {
 	if v := c.limited(uint64(*p+1), MaxSlots, "slot"); c.dec {
 		*p = int(v) - 1
@@ -138,7 +138,7 @@ func (c *codec) text(p *string) {
 	*p = string(b)
 }
 
-// clip keeps a sentence within what a message may carry.
+// clip shortens a text to the limit of the wire format.
 func clip(s string) string {
 	if len(s) > maxText {
 		s = s[:maxText-3] + "..."
@@ -209,14 +209,14 @@ func (c *codec) ballot(p *Ballot) {
 }
 
 func codeMember(c *codec, p *Member) {
-	c.slot(&p.Slot) // a joiner may have none
+	c.slot(&p.Slot) // -1 for a joiner that takes any rank
 	c.u32(&p.Inc)
 	c.nonce(&p.Nonce)
 	c.u64(&p.Host)
 	c.bytes(&p.Addr, maxAddr)
 }
 
-// members codes the members of a view: by slot, ascending, below capacity.
+// members codes a list of members, which must be sorted by rank.
 func (c *codec) members(p *[]Member) {
 	list(c, p, MaxSlots, codeMember)
 	for i := range *p {
@@ -450,7 +450,7 @@ func (p *gaveUp) code(c *codec) {
 	c.text(&p.Why)
 }
 
-// Join is coded member first, so that a later version can still read who asks.
+// A Join starts with the member, so that a later release can still read which process is asking.
 func (p *Join) code(c *codec) {
 	codeMember(c, &p.Member)
 	c.u64(&p.Epoch)
@@ -474,7 +474,7 @@ type coder[T any] interface {
 	code(*codec)
 }
 
-// shape is one type of message (or, on a tape, of event and effect).
+// wireType describes how to code one type of message, event or effect.
 type wireType struct {
 	is     func(any) bool
 	encode func(*codec, any)
@@ -489,7 +489,7 @@ func wireTypeOf[T any, P coder[T]]() wireType {
 	}
 }
 
-// shapes is in the order of the type byte, from 1. New types go to the end.
+// messageTypes is in the order of the type byte, from 1. New types must be appended.
 var messageTypes = []wireType{
 	wireTypeOf[catchUpRequest](), wireTypeOf[evictionNotice](), wireTypeOf[prepare](), wireTypeOf[promise](), wireTypeOf[nack](),
 	wireTypeOf[accept](), wireTypeOf[accepted](), wireTypeOf[keepAlive](), wireTypeOf[commit](), wireTypeOf[reportBatch](),
@@ -506,7 +506,7 @@ func AppendMsg(b []byte, m Msg) []byte {
 	return c.b
 }
 
-// put encodes the type byte and the fields of one of these shapes.
+// put encodes the type byte and the fields of x, which must have one of these types.
 func (c *codec) put(of []wireType, x any) {
 	i := slices.IndexFunc(of, func(s wireType) bool { return s.is(x) })
 	if i < 0 {
@@ -531,7 +531,7 @@ func (c *codec) get(of []wireType, what string) any {
 	return of[t-1].decode(c)
 }
 
-// ParseMsg reads what AppendMsg wrote. The result shares no memory with b.
+// ParseMsg decodes the output of AppendMsg. The result shares no memory with b.
 func ParseMsg(b []byte) (Msg, error) {
 	if len(b) < 2 {
 		return nil, errShort

@@ -8,10 +8,9 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// A tape in plain words: a sentence for each event, effect, message and call of the Board, with who and why. What they leave
-// out is in detail.go.
+// This file describes each event, effect, message and Board call in one sentence, for serry replay. detail.go prints all of their fields.
 
-// words says what has happened to this process ("rank 2 says: ..."), or what it does ("tells rank 2: ...").
+// describe describes an event ("rank 2 says: ...") or an effect ("tells rank 2: ...").
 func describe(x any) string {
 	switch x := x.(type) {
 	case tapeStart:
@@ -111,7 +110,7 @@ func describe(x any) string {
 	return detail(x)
 }
 
-// message is what one process says to another: "I" is who says it.
+// describeMsg describes a message in the words of its sender.
 func describeMsg(m Msg) string {
 	switch m := m.(type) {
 	case catchUpRequest:
@@ -206,7 +205,7 @@ func describeInstall(x *Install) string {
 	return s + describeCuts(x.Cuts) + inParentheses(x.Why)
 }
 
-// proposed is what a ballot is for.
+// describeValue describes the view change that a ballot proposes.
 func describeValue(v *Value) string {
 	s := fmt.Sprintf("epoch %d with %s", v.Epoch, describeRanks(v.Stay))
 	if len(v.New) > 0 {
@@ -228,7 +227,7 @@ func describeCuts(cs []Cut) string {
 	}))
 }
 
-// reasons are those for which a ballot was begun.
+// describeReasons describes why a ballot was started.
 func describeReasons(m *prepare) string {
 	var s []string
 	if len(m.Suspects) > 0 {
@@ -246,7 +245,7 @@ func describeReasons(m *prepare) string {
 	return strings.Join(s, "; ")
 }
 
-// reports is what some know against others, "" for nothing. The first is that of who says it.
+// describeReports describes a list of reports, of which the first is the sender's own. It returns "" if all are empty.
 func describeReports(rs []report) string {
 	if len(rs) == 0 {
 		return ""
@@ -298,7 +297,7 @@ func describeWitnessRecord(r *witnessRecord) string {
 	return "no vote yet"
 }
 
-// words says a call of the Board: the votes of a host's processes, in shared memory.
+// describe describes a call to the Board.
 func (x *boardCall) describe() string {
 	vote := "no vote yet"
 	switch {
@@ -316,7 +315,7 @@ func (x *boardCall) describe() string {
 	return fmt.Sprintf("sees what %s has shown: in epoch %d, %s", describeID(x.ID), x.Epoch, vote)
 }
 
-// waits is what a caller does.
+// describeWait describes what a caller is waiting for.
 func describeWait(group, seq uint64, missing Set, held bool) string {
 	switch {
 	case held:
@@ -331,7 +330,7 @@ func describeProgress(ds []Done) string {
 	return joinFirst(ds, func(d Done) string { return fmt.Sprintf("rank %d has reached op %d", d.Slot, d.Seq) })
 }
 
-// attemptOf names a ballot.
+// describeBallot numbers a ballot within its epoch.
 func describeBallot(b Ballot) string {
 	if b == (Ballot{}) {
 		return "no attempt"
@@ -346,7 +345,7 @@ func describeID(id ID) string {
 	return fmt.Sprintf("rank %d", id.Slot)
 }
 
-// peer is a member, or a process that no view has numbered.
+// describeSender names a member, or a joiner by its nonce.
 func describeSender(id ID, n Nonce) string {
 	if id.Inc == 0 {
 		return describeJoiner(n)
@@ -398,7 +397,7 @@ func afterSemicolon(s string) string {
 	return "; " + s
 }
 
-// some joins what say says of the first items; "" is left out.
+// joinFirst joins the descriptions of the first few items, and leaves out empty ones.
 func joinFirst[T any](xs []T, say func(T) string) string {
 	var s []string
 	for i, x := range xs {

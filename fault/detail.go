@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// detail writes every field of an event, an effect or a message that is not zero. What words.go says is for people.
+// detail formats all fields of an event, effect or message that are not zero.
 func detail(x any) string {
 	var b strings.Builder
 	writeValue(&b, reflect.ValueOf(x), true)
@@ -21,7 +21,7 @@ func details[T any](xs []T) string {
 	return "[" + strings.Join(s, ", ") + "]"
 }
 
-const maxItems = 12 // of a list that are written
+const maxItems = 12 // how many items of a list are shown
 
 func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 	switch v.Kind() {
@@ -89,7 +89,7 @@ func writeValue(b *strings.Builder, v reflect.Value, named bool) {
 	}
 }
 
-// fields writes those of a struct; one that is embedded gives its own.
+// writeFields writes the fields of a struct, including those of embedded structs. It returns the new value of first.
 func writeFields(b *strings.Builder, v reflect.Value, first bool) bool {
 	for i := range v.NumField() {
 		f := v.Type().Field(i)

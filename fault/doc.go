@@ -1,120 +1,136 @@
-// Package fault is the pure machine that decides who is a member: evidence comes in, and agreed views, each with the cut
-// of every group that lost a member, come out. It has no clock, goroutine, lock or I/O: Step takes the time and an event
-// and returns effects, which a host (fault/agent, or the simulation in the tests) carries out in order. The same events
-// at the same times give the same effects.
+// Package fault is the membership protocol. It decides which processes are members of a world, and at which operation each group
+// switches from the old members to the new ones. Programs normally use packages pg and ep instead.
 //
-// # A change of the view
+// [Machine] is a pure state machine, without a clock, goroutine, lock or I/O. Its driver, package agent, passes it events and carries
+// out the effects that it returns. The same events at the same times give the same effects, so a run can be recorded and replayed
+// ([Tape]).
 //
-// View e+1 is chosen by the members of view e, by one instance of Paxos. A member is an acceptor as (slot, incarnation).
+// # Terms
 //
-//	suspecting member      coordinator (lowest      other members
-//	                       one not suspected)
-//	     |---- suspect --------->|                        |
-//	     |                       |---- prepare(b, who) -->|   publish the promise on the Board, Close the groups
-//	     |                       |<--- promise -----------|   that have a suspect as member, read the Board
-//	     |                       |       what is accepted on its host, how far each process of its host is in each
-//	     |                       |       closed group, for which dead it votes, whom it does not hear
-//	     |                       |---- accept(b, value) ->|   publish the acceptance, read the Board again
-//	     |                       |<--- accepted ----------|
-//	     |<----------------------|---- commit(value) ---->|   Install; Reopen what was closed and has no cut
+//   - A rank is a position in the world. The exported names call it a slot.
+//   - A member is a process that holds a rank. Its incarnation tells it from earlier holders of that rank.
+//   - A view is the agreed set of members, and its epoch is its number.
+//   - A host is a machine. Members of one host share memory, and its kernel tells them of each other's deaths.
+//   - A group is a set of ranks with one numbered sequence of operations.
+//   - A member's progress in a group is the last operation from which it may have returned.
+//   - A cut is the last operation of a group that completes with the old members.
+//   - A joiner is a process that asks to become a member. An admission is a view change that adds joiners.
+//   - The leader is the lowest rank that a member does not suspect. It is the preferred proposer, and has no other authority.
 //
-// The value is who stays and who comes, and a Cut for each group that lost or gained a member or is failed. A coordinator
-// that finds an accepted value proposes that one, whatever it wanted; what it still wants is for the next epoch. It drops
-// only whom its prepare named, for only then were their groups closed: more suspects, a new ballot. A ballot that turns out
-// to have no reason is brought to its end all the same, as a change without losses: until an epoch is decided, a lower
-// ballot's value may be chosen, so nothing that was closed is reopened earlier. A coordinator that is silent for
-// BallotTimeout (and a little for each member) is overtaken by a higher ballot, which excludes nobody; one that only waits
-// says so (patience).
+// # A view change
 //
-// Quorum: more than half of view e, or exactly half with its lowest slot (with a witness, below: exactly half with its
-// vote). A member that reaches none waits (see quorumWait). A dead member counts only through a living process
-// of its host that has the kernel's word (Died). That proxy reports the highest acceptance on its host's Board, read after
-// its own promise is there; and with an acceptance it claims the dead only if no process of the host has promised a higher
-// ballot, read after its own acceptance is there. So of two proxies of one dead process at least one sees the other, and
-// two quorums always share a vote. A proxy that sees a record of a later view claims nobody.
+// The members of view e choose view e+1 with one instance of Paxos. Every member is an acceptor, and any member may propose.
 //
-// Cut: the furthest that any member of the next view has got. It needs word of each of them, their own or that of a
-// living process of their host. Who gives none for HeartbeatLimit is dropped by a new ballot. What the dropped returned
-// from does not bind, but for one who leaves. A group that no promise knew, and that lost a member, is cut by a change
-// of its own.
+//	suspecting member        proposer                 acceptors
+//	     |---- reports -------->|                         |
+//	     |                      |---- prepare ----------->|   close the groups of the suspects
+//	     |                      |<--- promise ------------|   with any accepted value, and the progress in those groups
+//	     |                      |---- accept(value) ----->|
+//	     |                      |<--- accepted -----------|
+//	     |<---------------------|---- commit(value) ----->|   install the view, and reopen the groups
 //
-// A member may depart from one group and stay in the view (Depart). That is a change like any other, whose cut marks the slot
-// as absent from the group until a newcomer takes it.
+// The [Value] says which members stay and which join, and has a [Cut] for each affected group. It carries the difference between
+// the views rather than the member list, because each member receives it three times, and the addresses of 1,024 ranks take 200 KB.
 //
-// Who missed a commit is told it in answer to anything that it sends from an older epoch; messages of a newer epoch wait.
+// As always in Paxos, a proposer that learns of an accepted value must propose that one. Its own goal then waits for the next epoch.
+// A member that has missed a commit receives it in answer to any message that it sends from an older epoch.
 //
-// # Two halves and a witness
+// # Why the cut is safe
 //
-// With Config.Witness one more acceptor stands outside of the world, a register that changes only by compare-and-set
-// (package witness keeps it). Of n members, n even, it makes n+1 acceptors, and a quorum is more than half of those: more
-// than half of the members, whatever it says, or exactly half of them with its vote, whichever half that is. Two of these
-// share an acceptor. It is asked only by a ballot that has exactly half, and no hope of more; a world that never loses half
-// at once works as well without it.
+// When a rank dies during an operation, some survivors may have returned with its contribution, while others are still waiting. All
+// survivors must end up with the same result. Four rules ensure that:
 //
-//	coordinator of a half                               witness
-//	     |---- AskWitness: promised < b  ->  promised b --->|   after the promises of exactly half
-//	     |<--- Witnessed: what it holds --------------------|   promised == b: its promise; accepted: that is chosen
-//	     |---- AskWitness:    ->  accepted (b, value) ----->|   after the acceptances of exactly half
-//	     |<--- Witnessed: what it holds --------------------|   accepted == b: chosen
+//  1. An acceptor closes the affected groups before it promises. A closed group decides no further operation, so the progress in the
+//     promise is final. Members of one host close a group for each other, so a stopped member cannot advance either.
+//  2. A proposer needs the progress of every member that stays, not only of a quorum. It comes from the member's own promise, or from
+//     that of a live member on its host. A member whose progress stays unknown for HeartbeatLimit is evicted too, by a new ballot.
+//  3. The cut is the highest of these. No survivor has returned from a later operation, so all of them can repeat or fail those alike.
+//     Some survivor may have returned from each operation up to the cut. Package collectives keeps the data of such an operation
+//     available until all members have completed it, so the others can get the same result.
+//  4. A closed group is reopened only when a view is installed. Until then, the value of any earlier ballot may still be chosen.
 //
-// It holds (epoch, promised, accepted, value) like any acceptor, and not merely who came first: who came first may die
-// before another knows the value, and the other half, or another of the same, must find out what was chosen. As it is the
-// last to accept, after exactly half, what it has accepted is chosen: who finds a value there installs it, without another
-// round. Who finds a higher promise yields, and comes back with a higher ballot. So if a whole half is lost after the witness
-// has accepted its value, the other does not go on: that one may have acted on it.
+// The progress of an evicted member does not count, so its last results may differ from the survivors' and must be discarded.
 //
-// The others of a half give a coordinator that waits for the witness more time before they overtake it, as each that does
-// would wait anew.
+// # Quorums and proxy votes
 //
-// The contents only go up, in (epoch, promised, accepted), so they are never the same twice, and a vote is known by what
-// is held. Therefore an answer may come late, twice or never, a question whose answer is lost is asked again, and a swap
-// that arrives after its sender's death is a vote for an old ballot, or fails.
+// A quorum is more than half of view e, or exactly half including its lowest rank. Dead members still count towards that total,
+// because one of them may have been part of a quorum that chose a value.
 //
-// One register serves all epochs: who votes in epoch e has installed it, so what was held for an earlier one is decided and
-// may be overwritten. Who asks in epoch e and finds a later one gets no vote in e, ever, which is no worse than a witness
-// that has crashed. The same goes for a register that is not there: the founder makes it, before anybody else can know
-// the world, and no member ever makes it again, so it may be removed, or expire, and at worst a half stops.
+// A view change must nevertheless be possible when most processes of a host die at once. So each acceptor keeps its state in shared
+// memory that outlives it, the [Board]. When the kernel has proved a member dead, any live member of its host reads that state and
+// votes as its proxy. Each acceptor writes the Board before it reads it, so of two proxies for one dead member, at least one sees the
+// other's vote. Two quorums therefore still share a vote.
 //
-// A half that has no answer for QuorumTimeout ends with NoQuorum, and tells the rest of it (noQuorum), whose machines are
-// no half without it. One that learns at the witness that it is out, and reaches nobody who is in, ends with NoQuorum too.
+// # The witness
+//
+// With Config.Witness, one more acceptor exists outside of the world: a register with compare-and-set (package witness). A quorum is
+// then more than half of the members, or exactly half plus the witness. The lowest rank has no special role. A proposer asks the
+// witness only when a phase has exactly half of the votes and can expect no more.
+//
+//	proposer of a half                               witness
+//	     |---- set promised = b ------------------------>|   after exactly half have promised
+//	     |<--- contents ---------------------------------|
+//	     |---- set accepted = (b, value) --------------->|   after exactly half have accepted
+//	     |<--- contents ---------------------------------|   if they show b, the value is chosen
+//
+// The register holds a full acceptor state, and not just which half came first: that half's proposer may die before anyone else knows
+// the value. The witness accepts last, so a value in the register is chosen, and a proposer that finds one installs it at once. If
+// the half that chose it is lost afterwards, the other half cannot continue, because the first may have acted on the value.
+//
+// The contents only increase, so they identify a vote. An answer may therefore be late, repeated or lost. A request that arrives after
+// its sender's death either fails or is a vote for an old ballot.
+//
+// One register serves all epochs. A proposer of epoch e has installed view e, so it may overwrite the votes of earlier epochs. A
+// proposer that finds a later epoch gets no vote, as if the witness had crashed. Only the founder creates the register, so if it is
+// removed or expires, a half stops at worst.
 //
 // # Evidence
 //
-// Died is proof. Silent counts only if everybody on that host is silent, and nobody else hears it. One who has not noticed
-// the silence yet may have been stopped himself, so he is made to ask: a member that goes on answering others has a broken
-// link to us, and unlink decides who goes. An operation whose deadline is over (Overdue) starts a chase
-// along the wait-for graph: its sink is late and is dropped; a ring is a deadlock, is asked a second time, and fails its
-// groups. Time that passed while this process itself was stopped counts against nobody.
+// A death that the kernel or the member's host reports leads to an eviction at once. Silence does so only if no member on the silent
+// one's host responds, and no other member hears it. If two live members cannot reach each other, the one with fewer working links is
+// evicted. Time during which this process was stopped counts against no other member.
+//
+// The timeout of an operation evicts nobody by itself. The machine follows the wait-for graph to the rank that is late, or to a cycle,
+// which is a deadlock and fails the groups in it. If another thread has used a group since a wait began, that wait is part of a cycle
+// only once the group's own operation has timed out too. Thread IDs would not tell this, since goroutines and thread pools do not keep
+// them from call to call.
+//
+// Membership messages share their links with data. While a link drains, an answer gets more time, up to 30 heartbeat limits. A
+// priority queue would not help, because it cannot overtake the kernel's buffers.
 //
 // # Outages
 //
-// A member without a quorum waits, since no view can change meanwhile. It ends with NoQuorum after QuorumTimeout, when the timeout of
+// A member without a quorum waits, since no view can change meanwhile. It ends with [NoQuorum] after QuorumTimeout, when the timeout of
 // an operation expires, or when so many hosts have no running member that no quorum can return. Silence evicts nobody during the
 // wait, nor for a grace period after it, in which the other links can come back.
 //
-// # Growth
+// # Admission
 //
-//	joiner              coordinator                members
-//	  |---- Join ---------->|                         |      at any member, which passes it on; again every 50 ms
-//	  |                     |---- growAsk ----------->|      Hold{0}: stop in the next Boundary
-//	  |                     |<--- growCount ----------|      Boundaries entered
-//	  |                     |---- growAt(B) --------->|      Hold{B}, B = the highest count + 1
-//	  |                     |<--- growReady ----------|      Quiet{B}: it stands there, all is completed
-//	  |                     |---- prepare .. commit --|      promised only by members that stand there, by all of them
-//	  |<--- Welcome --------|-------------------------|      from a few members, or who is asked; the first counts
+// Joiners enter only while all members wait in the same Boundary, with all of their operations complete. No operation therefore has
+// two sets of contributors.
 //
-// A change meanwhile, a joiner that is gone, or a member that does not come ends a growth; the joiner still asks. A slot
-// that has a member is freed first, by an ordinary change. Incarnations are numbered by View.Incs, which outlives them.
+//	joiner                leader                      members
+//	  |---- Join ----------->|                           |   sent to any member, which forwards it; repeated until answered
+//	  |                      |---- holdRequest --------->|   stop the caller in its next Boundary
+//	  |                      |<--- boundaryCount --------|   the number of Boundaries that it has entered
+//	  |                      |---- holdAt(B) ----------->|   B is the highest count plus one
+//	  |                      |<--- holdReady ------------|   the caller waits in B
+//	  |                      |---- prepare ... commit ---|   needs the promise of every member, given only while it waits in B
+//	  |<--- Welcome ---------|---------------------------|   from a few members; the first one counts
 //
-// # What a host must hold to
+// Another view change, a joiner that stops asking, or a member that does not arrive ends the attempt, and the leader tries again later.
+// If a joiner asks for a rank that has a member, an ordinary view change evicts that member first.
 //
-//   - Died comes only when no thread of that process can publish on the Board or send any more.
-//   - Close is the last effect of a step but for a Timer, and Closed is the next event. Groups that this process does not
-//     know may be named; say of them what the host's memory tells, or leave them out.
-//   - A word that is closed for a Ballot that is Void in the installed epoch may be reopened by whoever sees it.
-//   - Created comes before anything can be decided in the group here. Its Epoch is the parent's version in which the
-//     operation completed: that is the same on all members, the epoch of the moment is not.
-//   - Who was lost in a view may live and come again, to members that have no link to it any more. It is told at once that
-//     they have dropped it, and is evicted: after HeartbeatLimit it would take them for silent, and end without a quorum.
-//   - After Evicted, Left and NoQuorum the machine is over.
+// # What a driver must guarantee
+//
+//   - For a member of this host, it reports [Died] only when no thread of that process can write the Board or send any more.
+//   - It answers [Close] with [Closed] as the very next event. Close may name groups that this process is not in. The driver reports
+//     what the host's shared memory shows of those, or leaves them out.
+//   - It reports [Created] before the group can decide an operation here. Created.Epoch is the epoch in which the creating operation
+//     completed, which is equal on all members. The current epoch may not be.
+//   - It tells an evicted process that connects again of its eviction ([Disowned]). That process would otherwise take the members for
+//     silent, and wait for a quorum.
+//   - It stops after [Evicted], [Left] or [NoQuorum].
+//
+// Any process may reopen a control word that was closed for a ballot of an earlier epoch ([Ballot.Void]).
 package fault

@@ -1,52 +1,51 @@
 package fault
 
-// The messages between machines. Each carries the epoch of its sender's view; what is of an older epoch is answered with
-// the commits that its sender missed, what is of a newer one is held until the view is learned.
-
+// header begins most messages between members. It has the epoch of the sender's view. A message of an older epoch is answered with
+// the commits that its sender has missed. A message of a later epoch is kept until the receiver has caught up.
 type header struct{ Epoch uint64 }
 
 func (h header) epoch() uint64 { return h.Epoch }
 
-// suspicion is evidence that a member should be dropped.
+// suspicion is a reason to evict a member.
 type suspicion struct {
 	ID         ID
 	Kind       Cause
-	Group, Seq uint64 // CauseLate: the operation, or the half of it, at which it has not arrived (see Overdue)
+	Group, Seq uint64 // for CauseLate: the operation at which it has not arrived, as in Overdue
 	Why        string
 }
 
-// failing asks for a cut of a group although the world loses nobody: it fails for good, or (Why empty) members depart from it, or
-// it missed the cut that it should have had, because no member that promised knew it.
+// cutRequest asks for a cut of a group although the world loses no member. With Why, the group fails permanently. With Departing,
+// those ranks leave it. With neither, the group is an orphan (see groupTable).
 type cutRequest struct {
 	Group     uint64
 	Why       string
 	Departing Set
 }
 
-// report is what one member knows against others. N grows, the last one counts.
+// report is one member's current evidence and requests. It replaces that member's reports with a lower N.
 type report struct {
 	From     ID
 	N        uint32
-	Silent   Set
+	Silent   Set // the members that it does not hear
 	Stalled  Set // those of Silent whose heartbeats arrive, but no data
 	Suspects []suspicion
 	Fails    []cutRequest
 }
 
-// held is the state of a closed group, with its slots, for a coordinator that does not know it.
+// groupProgress is the progress of a closed group in a promise. It includes the group's ranks, which the proposer may not know.
 type groupProgress struct {
 	GroupDone
 	Slots  Set
 	Absent Set
-	Order  uint32 // its place among the groups of who reports
+	Order  uint32 // the group's position in the sender's list, from 1; 0: the sender is not in the group
 }
 
 type (
-	catchUpRequest struct{ header } // "I am in this view": answered by whoever knows a later one
+	catchUpRequest struct{ header } // a receiver in a later epoch answers with the missing commits
 
-	evictionNotice struct { // the answer to who is too far behind to be told
+	evictionNotice struct { // tells a process that it is no longer a member, when the commits that it missed are not available
 		header
-		At  uint64 // the epoch that it was in when it sent what this answers
+		At  uint64 // the receiver's epoch when it sent the message that this one answers
 		Why string
 	}
 
@@ -54,26 +53,26 @@ type (
 		header
 		Ballot   Ballot
 		Suspects []suspicion
-		Groups   []uint64 // to close besides those that have a suspect as member
-		Token    uint64   // growth
-		At       uint64   // growth: the Boundary
-		Joiners  []Member // growth: numbered
+		Groups   []uint64 // the groups to close, in addition to those that contain a suspect or a joiner
+		Token    uint64   // in an admission: identifies it among those of its leader
+		At       uint64   // in an admission: the Boundary
+		Joiners  []Member // in an admission: the joiners, with their ranks and incarnations
 	}
 
 	promise struct {
 		header
 		Ballot   Ballot
-		Accepted Ballot // the highest of all records on its host
-		Value    Value  // if Accepted is not zero
+		Accepted Ballot // the highest ballot that any member of the sender's host has accepted
+		Value    Value  // the value of Accepted
 		Groups   []groupProgress
-		Dead     []ID // members of its host that it votes for
-		Gone     []ID // members of its host that are dead, voted for or not
+		Dead     []ID // the dead members of the sender's host for which it votes as a proxy
+		Gone     []ID // all dead members of the sender's host, including those that it cannot vote for
 		Reports  []report
 	}
 
 	nack struct {
 		header
-		Ballot   Ballot // refused
+		Ballot   Ballot // the rejected ballot
 		Promised Ballot
 	}
 
@@ -86,10 +85,10 @@ type (
 	accepted struct {
 		header
 		Ballot Ballot
-		Dead   []ID // members of its host that it votes for
+		Dead   []ID // the dead members of the sender's host for which it votes as a proxy
 	}
 
-	keepAlive struct { // the coordinator works, it only waits
+	keepAlive struct { // the ballot is still running, so no other member should take over
 		header
 		Ballot Ballot
 	}
@@ -101,7 +100,7 @@ type (
 		Reports []report
 	}
 
-	livenessQuery struct { // does this member live? Its host knows; others ask it, and pass its answer on
+	livenessQuery struct { // asks whether a member is alive; a receiver on another host than that member relays it
 		header
 		ID ID
 	}
@@ -119,17 +118,17 @@ type (
 
 	waitReply struct {
 		header
-		Token, Group, Seq  uint64 // as asked
-		Arrived, Owes      uint64 // in that group (see Waiting)
+		Token, Group, Seq  uint64 // from the waitQuery
+		Arrived, Owes      uint64 // as in Waiting
 		WaitGroup, WaitSeq uint64
 		Missing            Set
-		Over               bool // the deadline of what it waits for is over
-		Held               bool // stands in a Boundary, where a growth or a change keeps it
-		Concurrent         bool // see Waiting
-		Waited             Time // see Waiting
+		Over               bool // the operation that the sender waits in has timed out
+		Held               bool // as in Waiting
+		Concurrent         bool // as in Waiting
+		Waited             Time // as in Waiting
 	}
 
-	forwardedJoin struct { // a Join, passed on to the coordinator
+	forwardedJoin struct { // a Join on its way to the leader
 		header
 		Member Member
 	}
@@ -137,7 +136,7 @@ type (
 	holdRequest struct {
 		header
 		Token uint64
-		In    Set // where the newcomers want to enter
+		In    Set // the ranks of the joiners
 	}
 
 	boundaryCount struct {
@@ -155,42 +154,42 @@ type (
 		Token, At uint64
 	}
 
-	holdRefused struct { // a member does not stand in that Boundary any more, or knows joiners that were dropped
+	holdRefused struct { // the sender is not waiting in the Boundary, or knows that the joiners in Gone were evicted
 		header
 		Token uint64
 		Gone  []Nonce
 	}
 
-	holdRelease struct { // the coordinator gives up, for now
+	holdRelease struct { // the leader has abandoned the admission
 		header
 		Token uint64
 	}
 
-	gaveUp struct { // the machine of who sends this is over: it votes no more
+	gaveUp struct { // the sender has ended without a quorum, and votes no more
 		header
 		Why string
 	}
 )
 
-// Join is a joiner's request, sent to any member: it is what JoinAsk is as an event.
+// Join is a joiner's request for admission. It may be sent to any member, and must be repeated until it is answered.
 type Join struct {
-	Member Member // Slot -1: any free one; Inc is ignored
-	Epoch  uint64 // of the view whose members it is linked to
+	Member Member // Slot -1 asks for any free rank; Inc is ignored
+	Epoch  uint64 // the joiner has links to all members of the view with this epoch
 }
 
-// Welcome tells a joiner that it is a member. A few members send one, and each that is asked; the first counts. Its host
-// makes a Machine with Config.Self = Self, View and Groups.
+// Welcome tells a joiner that it is a member, and has all that its Config needs. Several members may send one, and the first counts.
 type Welcome struct {
 	Self   ID
 	View   View
-	Groups []Group // of its slot, as the view's cuts list them; Cut is the last sequence that is completed
+	Groups []Group // the groups of its rank; each one starts after its Cut
 	At     uint64  // the Boundary at which it enters
-	Attach []byte  // what the member that sends this attached for it
-	Gained Set     // slots of those who enter there, this one too
-	Change Value   // that made View: who missed it may have nobody else to hear it from
+	Attach []byte  // the state that the sender's caller has attached
+	Gained Set     // the ranks of all joiners of this admission
+	Change Value   // the value that began View; the joiner may be the only process from which a member can learn it
 }
 
-// Disowned is what a member says by refusing a link to a process that it has dropped since epoch: who was leaving has left.
+// Disowned returns the event for a member's refusal of a connection, because it has evicted this process. epoch is the current epoch
+// of this process. The machine then ends with Evicted, or with Left if it was leaving.
 func Disowned(by ID, epoch uint64, why string) Received {
 	return Received{From: by, Msg: evictionNotice{header{epoch + 1}, epoch, why}}
 }
@@ -198,10 +197,10 @@ func Disowned(by ID, epoch uint64, why string) Received {
 // Refused tells a joiner that it cannot become a member, and why.
 type Refused struct{ Reason string }
 
-// Stale tells a joiner that the members are others by now: it links to them and asks again.
+// Stale tells a joiner that the view has changed. The joiner must connect to these members and ask again.
 type Stale struct{ View View }
 
-// Accused lists whom the sender of m is about to drop, while it waits for the word of all others.
+// Accused returns the members that m proposes to evict, if it is a prepare. A joiner need not wait for links to those.
 func Accused(m Msg) (ids []ID) {
 	if p, ok := m.(prepare); ok {
 		for _, s := range p.Suspects {

@@ -9,22 +9,22 @@ import (
 	"time"
 )
 
-// Replayed is what became of a tape that was run again.
+// Replayed is the result of Replay.
 type Replayed struct {
 	Self  ID
 	Epoch uint64 // of the last view
-	Steps int    // that gave the same again
-	Cut   int    // bytes at the end that are no whole entry: the process was killed while it wrote them
+	Steps int    // the steps whose effects matched the tape
+	Cut   int    // the length of an incomplete last entry, from a process that was killed during a write
 	Full  bool   // the tape had reached its limit
-	// Differs says of the first step that gives something else what it gives now, and what it gave then. Nothing of the
-	// tape after it was run. Empty: all is equal.
+	// Differs describes the first step whose effects do not match the tape, at which the replay stopped. It is empty if all match.
 	Differs string
 }
 
-// Replay runs a tape through a new machine, until a step gives something else than it did. say (or nil) gets what happened: a
-// line in plain words for each event, each call of the Board and each effect (none for a timer, which says little), and all
-// fields of it. An error says why the tape cannot be read. Where a process has joined more than once, its machines lie one
-// after the other, and the last one is what r tells of.
+// Replay runs a tape through a new machine, and stops at the first step whose effects differ from the recorded ones. It returns an
+// error if the tape cannot be read.
+//
+// If say is not nil, it is called for each event, each call to the Board, and each effect other than Timer. It gets a sentence, and a
+// list of all fields. A process that has joined several times has several machines on its tape, and r describes the last one.
 func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) {
 	if !IsTape(tape) {
 		return r, errors.New("not a membership log, or one written by another serry release")
@@ -32,7 +32,7 @@ func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) 
 	p := player{say: say}
 	rest := tape[min(len(tape), len(tapeMagic)):]
 	for len(rest) >= entryHead {
-		if next, ok := bytes.CutPrefix(rest, []byte(tapeMagic)); ok { // no entry has a length that begins like this
+		if next, ok := bytes.CutPrefix(rest, []byte(tapeMagic)); ok { // the next machine; no entry's length looks like these bytes
 			p, rest = player{say: say}, next
 			continue
 		}
@@ -65,13 +65,13 @@ func Replay(tape []byte, say func(line, fields string)) (r Replayed, err error) 
 	return r, nil
 }
 
-// IsTape says whether bytes begin like a tape of this version, as far as they go.
+// IsTape reports whether b could be the beginning of a tape of this release.
 func IsTape(b []byte) bool {
 	n := min(len(b), len(tapeMagic))
 	return string(b[:n]) == tapeMagic[:n]
 }
 
-// player runs entries.
+// player replays the entries of one machine. It is also that machine's Board, and answers its reads from the tape.
 type player struct {
 	say     func(line, fields string) // or nil
 	m       *Machine
@@ -81,7 +81,7 @@ type player struct {
 	err     error
 	differs string
 
-	calls []boardCall // of this step, that are still to come
+	calls []boardCall // the recorded calls of this step that the machine has not made yet
 }
 
 func (p *player) entry(b []byte) {
@@ -141,7 +141,7 @@ func (p *player) entry(b []byte) {
 
 func (p *player) event() string { return fmt.Sprintf("at %v: %s", p.now, detail(p.ev)) }
 
-// sayEffects says once what is told to many.
+// sayEffects describes the effects of a step. A message with several recipients gets one line.
 func (p *player) sayEffects(es []Effect) {
 	for i := 0; i < len(es); i++ {
 		s, ok := es[i].(Send)
@@ -165,7 +165,7 @@ func (p *player) sayEffects(es []Effect) {
 	}
 }
 
-// step gives the event to the machine, or makes it.
+// step passes the event to the machine, or creates the machine for the first entry.
 func (p *player) step(now Time, ev any, first tapeStart) (es []Effect, panicked any) {
 	defer func() { panicked = recover() }()
 	if p.m != nil {
@@ -235,7 +235,7 @@ func parseEffects(b []byte) (es []Effect, err error) {
 	return es, c.err
 }
 
-// difference says where two lists of effects part.
+// difference describes the first difference between the replayed and the recorded effects.
 func difference(now, then []Effect, err error) string {
 	if err != nil {
 		return fmt.Sprintf("the recorded output cannot be decoded (%v); the replay gives: %s", err, details(now))

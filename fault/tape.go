@@ -7,11 +7,10 @@ import (
 	"time"
 )
 
-// Tape is all that a machine was given and all that it answered, so that it can be run again (Replay): to see that it
-// answers the same, and to see what it did. A host that has one makes and steps the machine through it. A nil *Tape
-// records nothing.
+// Tape records all inputs and outputs of a Machine, so that Replay can show them and check that they are reproducible. To record, a
+// driver creates and steps its machine through the Tape's methods. A nil *Tape records nothing.
 type Tape struct {
-	// Write takes the bytes of a step before its effects are carried out. It does not keep the slice.
+	// Write receives the record of each step, before the step's effects are carried out. It must not keep the slice.
 	Write func([]byte)
 	// Limit is how many bytes are written at most (0: 64 MiB). The last entry then says that the tape is full.
 	Limit int
@@ -28,10 +27,9 @@ type Tape struct {
 //	+--------+----------+------+------+--------+-------+---------+
 //	  4 bytes  CRC32C     each in the wire form of codec.go
 //
-// Length and checksum are little endian, and are those of what follows them. The first entry has the type of a Config, the
-// others those of events. The calls are those of the Board, in order: what was published, and what was read. Both lists
-// have a byte 1 before each of their items, and end with 0. Where a machine has panicked, the entry ends in the middle. A
-// process that is killed while it writes leaves an entry that is cut short, as the last.
+// Length and checksum are little endian, and cover the rest of the entry. The first entry holds a Config, and each later one an event.
+// The calls are those to the Board, in order. In both lists, a byte 1 precedes each item and a byte 0 follows the last. If the machine
+// has panicked, the entry ends early. If the process was killed during a write, the last entry is incomplete.
 const (
 	tapeMagic = "serry tape 7\n"
 	tapeLimit = 64 << 20
@@ -40,7 +38,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// New makes a Machine as the function New does.
+// New is the function New, and records its call.
 func (t *Tape) New(cfg Config, now Time) (m *Machine, es []Effect) {
 	if t == nil {
 		return New(cfg, now)
@@ -59,7 +57,7 @@ func (t *Tape) New(cfg Config, now Time) (m *Machine, es []Effect) {
 	return m, es
 }
 
-// Step is m.Step.
+// Step is m.Step, and records its call.
 func (t *Tape) Step(m *Machine, now Time, ev Event) []Effect {
 	if t == nil || t.full || m.over {
 		return m.Step(now, ev)
@@ -92,7 +90,7 @@ func (t *Tape) end() {
 	binary.LittleEndian.PutUint32(b[4:], crc32.Checksum(b[entryHead:], castagnoli))
 	t.put(b)
 	if cap(b) > 1<<20 {
-		t.c.b = nil // not for ever
+		t.c.b = nil // do not keep a large buffer
 	}
 }
 
@@ -101,7 +99,7 @@ func (t *Tape) put(b []byte) {
 	t.Write(b)
 }
 
-// taped is a Board whose calls are written down.
+// tapedBoard is a Board whose calls are recorded.
 type tapedBoard struct {
 	t *Tape
 	Board
@@ -126,7 +124,7 @@ type boardCall struct {
 	Record
 }
 
-// call codes one more call.
+// call codes one item of the list of calls.
 func (c *codec) call(p *boardCall) {
 	if !c.dec {
 		c.b = append(c.b, 1)
@@ -154,7 +152,7 @@ func (c *codec) effects(es []Effect) {
 	c.b = append(c.b, 0)
 }
 
-// more says whether another item of a list follows.
+// more decodes whether another item of a list follows.
 func (c *codec) more() bool {
 	var is bool
 	c.bool(&is)
@@ -163,16 +161,16 @@ func (c *codec) more() bool {
 
 const maxEntry = 1 << 30
 
-// started is the first entry.
+// tapeStart is the first entry of a tape.
 type tapeStart struct {
 	Config
 	HasBoard bool
 }
 
-// tapeEnd says that the tape has reached its limit.
+// tapeEnd is the last entry of a tape that has reached its limit.
 type tapeEnd struct{}
 
-// events and effects are in the order of their type bytes, from 1. New ones go to the end.
+// eventTypes and effectTypes are in the order of their type bytes, from 1. New types must be appended.
 var (
 	eventTypes = []wireType{
 		wireTypeOf[tapeStart](), wireTypeOf[tapeEnd](), wireTypeOf[Received](), wireTypeOf[Died](), wireTypeOf[Silent](), wireTypeOf[Heard](),
@@ -194,7 +192,7 @@ func (c *codec) time(p *Time) {
 	}
 }
 
-// msg codes a message as AppendMsg does, with its length; one that is sent to many is there once, and then as length 0.
+// msg codes a message as AppendMsg does, with its length. A repetition of the previous message, as in a broadcast, has length 0.
 func (c *codec) msg(p *Msg) {
 	if !c.dec {
 		b := AppendMsg(nil, *p)

@@ -1,5 +1,5 @@
-// Package agent runs the machine of package fault: it turns what the mesh sees into events, and carries the effects out.
-// Everything happens on the mesh's loop thread; other threads post.
+// Package agent drives a fault.Machine. It turns what the mesh observes into events, and carries out the machine's effects. All of
+// that runs on the mesh's event loop; other goroutines use Do and Post. Programs normally use packages pg and ep instead.
 package agent
 
 import (
@@ -19,34 +19,34 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Host is who owns the groups (pg). All methods are called on the loop thread and must not block.
+// Host is the owner of the groups, which is package pg. Its methods are called on the event loop, and must not block.
 type Host interface {
-	// Close stops decisions in these groups until the view of epoch is installed and says how far they are.
+	// Close stops these groups from deciding operations until the view with this epoch is installed. It returns their progress.
 	Close(epoch uint64, groups []uint64) []fault.GroupDone
 	// Reopen takes a Close back.
 	Reopen(installed uint64, groups []uint64)
-	// Install is the next view.
+	// Install applies the next view.
 	Install(in fault.Install)
-	// Waiting says what the caller of this process waits for, and how far it has arrived in group.
+	// Waiting reports what the caller of this process is waiting for, and its position in group.
 	Waiting(group uint64) fault.Waiting
-	// Entered is the number of the last Boundary that the caller has entered.
+	// Entered returns the number of the last Boundary that the caller has entered.
 	Entered() uint64
-	// Hold and Release: see fault.
+	// Hold and Release carry out fault.Hold and fault.Release.
 	Hold(count uint64, in fault.Set)
 	Release()
-	// Over ends everything: err is an *Over.
+	// Over reports that this process is no longer a member. err is an *Over.
 	Over(err error)
-	// Left says that our Leave is done; last: nobody is a member any more.
+	// Left reports that a Leave is complete. last is true if the world has no members left.
 	Left(last bool)
-	// Data is a frame of kind >= wire.KindData from a member (see Gate).
+	// Data delivers a member's frame of kind wire.KindData or above (see Gate).
 	Data(from fault.ID, f *device.Frame)
-	// Idle runs after each batch; it returns when it wants to run again (0: when something happens).
+	// Idle runs after each turn of the event loop. It returns the time at which it needs to run again, or 0.
 	Idle(now time.Duration) time.Duration
 }
 
-// Over is the end of this process's membership.
+// Over is the error that ends this process's membership.
 type Over struct {
-	NoQuorum bool // else: evicted
+	NoQuorum bool // if false, the process was evicted
 	Epoch    uint64
 	Why      string
 }
@@ -58,20 +58,20 @@ func (o *Over) Error() string {
 	return fmt.Sprintf("serry: evicted in epoch %d: %s", o.Epoch, o.Why)
 }
 
-// Mesh is what the agent needs of its process: the clock of all times here, a wish that the loop calls Tick soon, and the
-// own board. *mesh.Mesh is one; a simulation has its own.
+// Mesh is what the agent needs of its own process: the clock, a way to make the event loop call Tick, and its board in shared
+// memory. *mesh.Mesh implements it, and so does the simulator.
 type Mesh interface {
 	Now() time.Duration
 	Post()
 	Board() []byte
 }
 
-// Peer is another process, in one incarnation: what *mesh.Peer says of it.
+// Peer is another process. *mesh.Peer implements it.
 type Peer interface {
 	Nonce() mesh.Nonce
 	Name() string
 	Send(*device.Frame) error
-	Board() []byte // nil: not of this host
+	Board() []byte // nil if the peer is on another host
 	Forget()
 }
 
@@ -80,54 +80,56 @@ type evictable interface{ Evict(why string) }
 
 var _ evictable = (*mesh.Peer)(nil)
 
-// Stepper is a Mesh that wants to run others between two accesses to boards: a simulation.
+// Stepper is implemented by a simulated Mesh. Step lets other processes run between two accesses to a board.
 type Stepper interface{ Step() }
 
-// Agent serves the machine of a process. Make it with New, give its Handler to mesh.Start, then Start it.
+// Agent drives the machine of one process. Create it with New, pass its Handler to mesh.Start, and call Start once the process has a
+// view. Until then it keeps the evidence and the messages that arrive.
 type Agent struct {
 	m    Mesh
 	host Host
 	log  *slog.Logger
 
 	mu     sync.Mutex
-	posted []func() // run on the loop
+	posted []func() // functions that the event loop has not run yet
 
-	// The loop's own.
+	// The event loop owns the remaining fields.
 	machine *fault.Machine
 	tape    *fault.Tape // nil: nothing is recorded
 	peers   map[mesh.Nonce]Peer
 	ids     map[mesh.Nonce]fault.ID
 	byID    map[fault.ID]mesh.Nonce
 	gate    demux.Gate
-	watch   func(fault.ID, *device.Frame) // carries
-	early   []early                       // control frames that came before the machine was there
+	watch   func(fault.ID, *device.Frame) // a.carries, bound once so that setting it does not allocate
+	early   []early                       // membership frames that arrived before Start
 	refused []func()
-	kept    map[mesh.Nonce]int // bytes in early
+	kept    map[mesh.Nonce]int // the bytes in early, by sender
 	timer   time.Duration
-	onJoin  func(mesh.Nonce, fault.Msg) // a joiner's answers
+	onJoin  func(mesh.Nonce, fault.Msg) // see Asking
 	over    bool
 	died    map[mesh.Nonce]bool
 	silent  map[mesh.Nonce]bool
 	board   *board
-	next    []func() fault.Event // answers that the machine waits for
+	next    []func() fault.Event // events that answer the effects of the current step
 	running bool
 	vote    Vote
-	entered uint64                // Boundaries, as the machine was told with the last message
-	parts   map[mesh.Nonce][]byte // of a control message that comes in several frames
+	entered uint64                // the number of Boundaries in the last fault.Entered
+	parts   map[mesh.Nonce][]byte // the fragments so far of each peer's current membership message
 	gone    []gone
 	drains  drainWatch
 	quorum  quorumWatch
 }
 
-// gone is a process that died before a view had it; one that comes later may have it still.
+// gone is a process that died without being in our view. It is kept for a while, because a view that we have not learned yet may
+// contain it.
 type gone struct {
 	p  Peer
 	at time.Duration
 }
 
 const (
-	maxControl = 32 << 20        // bytes of one control message
-	keepGone   = 5 * time.Second // memory of one that no view has had
+	maxControl = 32 << 20        // the size limit of a membership message
+	keepGone   = 5 * time.Second // how long a gone process and its shared memory are kept
 )
 
 type early struct {
@@ -135,7 +137,7 @@ type early struct {
 	f device.Frame
 }
 
-// New makes an agent.
+// New returns an agent that has no machine yet.
 func New(m Mesh, host Host, log *slog.Logger) *Agent {
 	a := &Agent{
 		m: m, host: host, log: log,
@@ -147,7 +149,7 @@ func New(m Mesh, host Host, log *slog.Logger) *Agent {
 	return a
 }
 
-// Do runs f on the loop thread soon.
+// Do runs f on the event loop soon. Any goroutine may call it.
 func (a *Agent) Do(f func()) {
 	a.mu.Lock()
 	a.posted = append(a.posted, f)
@@ -155,11 +157,11 @@ func (a *Agent) Do(f func()) {
 	a.m.Post()
 }
 
-// Post gives the machine an event.
+// Post passes an event to the machine soon. Any goroutine may call it.
 func (a *Agent) Post(ev fault.Event) { a.Do(func() { a.step(ev) }) }
 
-// Start makes the machine, on the loop thread: ready is called there before the first event, with the machine in place.
-// vote asks the world's witness; nil: it has none.
+// Start creates the machine on the event loop, and calls ready there before the first event. vote asks the world's witness, and is
+// nil if there is none.
 func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 	a.Do(func() {
 		a.vote, cfg.Witness, a.quorum.limit = vote, vote != nil, cfg.QuorumTimeout
@@ -178,7 +180,7 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 		a.machine = m
 		ready()
 		if a.over {
-			return // too much came before: see maxKept
+			return // too much data arrived before Start: see maxKept
 		}
 		a.run(effs)
 		for _, m := range cfg.View.Members {
@@ -209,11 +211,11 @@ func (a *Agent) Start(cfg fault.Config, vote Vote, ready func()) {
 	})
 }
 
-// Asking makes what members say to a joiner go to f, with whom it comes from, until Start: their answers, and what they tell one
-// whom they take for a member already.
+// Asking passes the members' messages to f until Start, for a process that wants to join. f gets their answers, and also their
+// ordinary messages if they already count this process as a member.
 func (a *Agent) Asking(f func(mesh.Nonce, fault.Msg)) { a.Do(func() { a.onJoin = f }) }
 
-// Step gives the machine an event at once. On the loop thread only (inside Do).
+// Step passes an event to the machine at once. It must be called on the event loop.
 func (a *Agent) Step(ev fault.Event) { a.step(ev) }
 
 func (a *Agent) learn(ms []fault.Member) {
@@ -223,7 +225,7 @@ func (a *Agent) learn(ms []fault.Member) {
 	}
 }
 
-// Frame is mesh.Handler's, like Died, Silent, Heard, Linked, Tick and Refused. It passes data frames to the Gate.
+// Frame is mesh.Handler's method for any Peer. It passes data frames to the Gate, and membership messages to the machine.
 func (a *Agent) Frame(p Peer, f *device.Frame) {
 	if f.Kind >= wire.KindData {
 		a.gate.Frame(p, f)
@@ -273,7 +275,7 @@ func (a *Agent) Frame(p Peer, f *device.Frame) {
 	}
 }
 
-// join puts a control message of several frames together; nil: it is not whole yet.
+// join reassembles a membership message from its fragments. It returns nil until the last one has arrived.
 func (a *Agent) join(p Peer, f *device.Frame) *device.Frame {
 	b := a.parts[p.Nonce()]
 	if f.Offset == 0 {
@@ -294,10 +296,10 @@ func (a *Agent) join(p Peer, f *device.Frame) *device.Frame {
 	return &g
 }
 
-// forget drops all that is kept of a process.
+// forget drops all state of a process.
 func (a *Agent) forget(n mesh.Nonce) {
 	if p := a.peers[n]; p != nil {
-		p.Forget() // and its memory
+		p.Forget() // this also releases its shared memory
 	}
 	delete(a.peers, n)
 	delete(a.died, n)
@@ -307,7 +309,7 @@ func (a *Agent) forget(n mesh.Nonce) {
 	delete(a.parts, n)
 }
 
-// Died: see Frame.
+// Died is mesh.Handler's method for any Peer.
 func (a *Agent) Died(p Peer) {
 	a.died[p.Nonce()] = true
 	id, ok := a.ids[p.Nonce()]
@@ -319,7 +321,7 @@ func (a *Agent) Died(p Peer) {
 	}
 }
 
-// Silent: see Frame.
+// Silent is mesh.Handler's method for any Peer.
 func (a *Agent) Silent(p Peer) {
 	a.silent[p.Nonce()] = true
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
@@ -328,7 +330,7 @@ func (a *Agent) Silent(p Peer) {
 	}
 }
 
-// Heard: see Frame.
+// Heard is mesh.Handler's method for any Peer.
 func (a *Agent) Heard(p Peer) {
 	delete(a.silent, p.Nonce())
 	if id, ok := a.ids[p.Nonce()]; ok && a.machine != nil {
@@ -336,11 +338,11 @@ func (a *Agent) Heard(p Peer) {
 	}
 }
 
-// Refused: see Frame. A member that lives and does not know us any more has installed a view without us; what
-// it sent to tell us was lost with the connection, because we did not read for so long.
+// Refused is mesh.Refuser's method for any Peer. A live member that refuses our connection has evicted this process. Its commit was
+// lost with the previous connection.
 func (a *Agent) Refused(p Peer, why error) {
-	if a.machine == nil && a.onJoin != nil { // it was let in and dropped again, before it heard of either
-		a.refused = append(a.refused, func() { a.Refused(p, why) }) // it may have begun before it looks at the answer
+	if a.machine == nil && a.onJoin != nil { // this process has missed both its admission and its eviction
+		a.refused = append(a.refused, func() { a.Refused(p, why) }) // Start may be called before the joiner reads this answer
 		a.onJoin(p.Nonce(), fault.Refused{Reason: fmt.Sprintf("%v; this process was admitted, but evicted before it could start: restart it", why)})
 		return
 	}
@@ -354,10 +356,10 @@ func (a *Agent) Refused(p Peer, why error) {
 	}
 }
 
-// Linked: see Frame.
+// Linked is mesh.Handler's method for any Peer.
 func (a *Agent) Linked(p Peer) { a.peers[p.Nonce()] = p }
 
-// Tick: see Frame.
+// Tick is mesh.Handler's method. It runs the posted functions and the timers.
 func (a *Agent) Tick(now time.Duration) time.Duration {
 	for {
 		a.mu.Lock()
@@ -392,8 +394,7 @@ func (a *Agent) Tick(now time.Duration) time.Duration {
 	return next
 }
 
-// step gives the machine an event and carries out what it asks for. An answer that it wants is the next event, after all
-// effects of this one, in their order.
+// step passes an event to the machine, and carries out the effects. Events that answer an effect follow once all effects are done.
 func (a *Agent) step(ev fault.Event) {
 	if a.machine == nil || a.over {
 		return
@@ -431,7 +432,7 @@ func (a *Agent) effect(e fault.Effect) {
 	switch e := e.(type) {
 	case fault.Send:
 		a.send(e)
-	case fault.Close: // before any other answer: nothing may be decided in between
+	case fault.Close: // Closed must be the very next event
 		faultpoint.Hit(faultpoint.AgentPromise)
 		a.next = slices.Insert(a.next, 0, func() fault.Event {
 			return fault.Closed{Ballot: e.Ballot, Groups: a.host.Close(a.machine.View().Epoch+1, e.Groups)}
@@ -453,7 +454,7 @@ func (a *Agent) effect(e fault.Effect) {
 		for _, m := range e.Joined {
 			a.gate.Admit(m.Nonce, m.ID)
 		}
-		for _, m := range e.Joined { // it may have ended before it was a member
+		for _, m := range e.Joined { // a joiner may have failed before its admission
 			if a.died[m.Nonce] {
 				a.next = append(a.next, func() fault.Event { return fault.Died{ID: m.ID} })
 			} else if a.silent[m.Nonce] {
@@ -521,11 +522,11 @@ func (a *Agent) send(e fault.Send) {
 		f.Length = uint32(len(f.Payload))
 		if err := p.Send(&f); err != nil && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
 			a.log.Error("cannot send a membership message", "peer", p.Name(), "bytes", len(b), "err", err)
-		} // what a lost link costs is evidence, which the mesh reports
+		} // the mesh reports a lost link itself, as evidence
 	}
 }
 
-// SendTo sends a message to a peer that is not a member, or to a member as a joiner.
+// SendTo sends a message to the process with this nonce, which need not be a member. Any goroutine may call it.
 func (a *Agent) SendTo(n mesh.Nonce, msg fault.Msg) {
 	a.Do(func() { a.send(fault.Send{Nonce: n, Msg: msg}) })
 }

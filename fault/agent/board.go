@@ -7,14 +7,15 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// board is the vote of this process in its own shared memory, two copies deep, and the reading of others':
+// board implements fault.Board. Each process writes only its own board, which has room for two records, so that the previous one
+// stays whole if the process dies during a write:
 //
 //	0    which: sequence of the last published record; record (which & 1) is whole
 //	128  record 0, and at half of the board record 1:
 //	     {sequence (8), length (4), slot (4), inc (4), ..., from 32: epoch (8), promised (8), accepted (8),
 //	     then the value and each of the past values: length (4), bytes}
 //
-// A reader copies the record and believes it if its sequence and the word still agree.
+// A reader copies the record, and then checks that its sequence number has not changed.
 type board struct {
 	own  []byte
 	self fault.ID
@@ -67,7 +68,7 @@ func (b *board) Publish(r fault.Record) {
 		parts = append(parts[:1], parts[2:]...)
 	}
 	if recHead+24+sizeOf(parts) > len(p) {
-		parts[0] = nil // too many members for the board: who reads it sees an acceptance without its value, and then claims no dead
+		parts[0] = nil // the value does not fit; a reader that finds an acceptance without a value casts no proxy votes
 	}
 	host.Begin(host.Word64(p, 0), 0)
 	binary.LittleEndian.PutUint32(p[8:], uint32(24+sizeOf(parts)))
@@ -94,7 +95,7 @@ func (b *board) Read(id fault.ID) (r fault.Record, ok bool) {
 	if len(m) == 0 {
 		return r, false
 	}
-	for range 1000 { // a writer that keeps overtaking us is alive and will answer itself
+	for range 1000 { // a writer that keeps overtaking us is alive, and votes itself
 		seq := host.Word64(m, 0).Load()
 		if seq == 0 {
 			return r, false
@@ -133,7 +134,7 @@ func (b *board) Read(id fault.ID) (r fault.Record, ok bool) {
 	return r, false
 }
 
-// stepped is a board on which others may run between any two accesses.
+// stepped is a board that lets the simulator run other processes between any two accesses.
 type stepped struct {
 	*board
 	Stepper

@@ -8,16 +8,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/demux"
 )
 
-// Gate is where a mesh can deliver data frames (mesh.Config.Data). It passes those of members to Host.Data. The agent only tells
-// it who the members are.
+// Gate returns the destination for a mesh's data frames (mesh.Config.Data). It passes the frames of members to Host.Data.
 func (a *Agent) Gate() *demux.Gate { return &a.gate }
 
-// maxKept is how many bytes are buffered of a process that is not a member yet, or before this one is. What it sends meanwhile
-// are its contributions to the first operations and at most a window of messages. The moment is short, so the link's speed
-// bounds them.
+// maxKept limits the bytes that are buffered from a process while it, or this process, is not a member yet. They are its data for the
+// first operations, and at most one window of messages. That period is short, so the link's speed normally bounds them.
 const maxKept = 1 << 30
 
-// expects reports whether a process may be a newcomer that others have admitted, of which we hear in a moment.
+// expects reports whether a process may be a joiner whose admission this process has not learned of yet.
 func (a *Agent) expects(from demux.Sender) bool {
 	n := from.Nonce()
 	return a.machine == nil || a.peers[n] == from && !a.died[n]
@@ -33,13 +31,14 @@ func (a *Agent) overflow(from demux.Sender) {
 	}
 	a.log.Warn("a non-member exceeded the buffer limit and was disconnected", "peer", p.Name(), "MiB", limit)
 	a.forget(p.Nonce())
-	a.silent[p.Nonce()] = true // a view that has it has one that we cannot hear
+	a.silent[p.Nonce()] = true // if it becomes a member, it must be evicted again
 }
 
-// bulk is the least payload that holds up what is behind it.
+// bulk is the smallest payload that noticeably delays the frames behind it.
 const bulk = 4 << 10
 
-// carries tells the machine of data while it waits for answers. The event is posted, because a caller may have read the frame.
+// carries reports a large frame to a machine that is waiting for answers. It posts the event, because a caller may be reading the link
+// in place of the event loop.
 func (a *Agent) carries(id fault.ID, f *device.Frame) {
 	if f.Length >= bulk {
 		a.Post(fault.Carrying{ID: id})

@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Handler is the agent as a mesh takes it.
+// Handler returns the agent as a mesh.Handler, which is also a mesh.Refuser.
 func (a *Agent) Handler() mesh.Handler { return handler{a} }
 
 type handler struct{ a *Agent }

@@ -8,11 +8,11 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// Vote carries out what the machine asks of the witness. It is called on the loop thread and must not block: answer may be
-// called later, from any thread, or never.
+// Vote carries out a fault.AskWitness. It is called on the event loop, and must not block. It may call answer later, from any
+// goroutine, or never.
 type Vote func(q fault.AskWitness, answer func(fault.Witnessed))
 
-// VoteOf asks w, each question on a goroutine of its own that ends in time.
+// VoteOf returns a Vote that sends each request to w on a goroutine of its own, with the request's time limit.
 func VoteOf(w witness.Witness) Vote {
 	return func(q fault.AskWitness, answer func(fault.Witnessed)) {
 		go func() {

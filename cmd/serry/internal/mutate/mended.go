@@ -85,8 +85,8 @@ var Mended = []Mutation{
 	{
 		Name: "who is refused early hears nothing", Property: "P5", File: "fault/agent/agent.go",
 		Test: "fault/agent TestRefused",
-		Old:  "	if a.machine == nil && a.onJoin != nil { // it was let in",
-		New:  `	if !broken.Is("who is refused early hears nothing") && a.machine == nil && a.onJoin != nil { // it was let in`,
+		Old:  "	if a.machine == nil && a.onJoin != nil { // this process",
+		New:  `	if !broken.Is("who is refused early hears nothing") && a.machine == nil && a.onJoin != nil { // this process`,
 	},
 	{
 		Name: "a length is believed", Property: "P5", File: "internal/base/wire/header.go",
