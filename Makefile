@@ -116,7 +116,7 @@ reliability: binaries ## measure the figures in docs/design/reliability.md again
 	-build/serry chaos --faults 300 --links tcp --faultpoint build/serry-faultpoint --json build/reliability/drawn-2-tcp.json
 	-build/serry chaos --faults 300 --hosts 3 --ranks 6 --faultpoint build/serry-faultpoint --json build/reliability/drawn-3-hosts.json
 	-go test -tags long -timeout 2h -v -run 'TestStates$$' ./collectives > build/reliability/states.log
-	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestMended' ./cmd/serry/internal/mutate > build/reliability/mutations.log
+	-go test -tags long -timeout 2h -v -run 'TestSharedWords|TestWorlds|TestPaxos|TestMended' ./cmd/serry/internal/mutate > build/reliability/mutations.log
 	build/serry sim views --plot docs/images/views.svg
 	go run scripts/reliability.go build/reliability
 

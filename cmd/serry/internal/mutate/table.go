@@ -3,7 +3,7 @@ package mutate
 import "slices"
 
 // All is every mutation that there is.
-func All() []Mutation { return slices.Concat(Collectives, Machine, Mended, GPU) }
+func All() []Mutation { return slices.Concat(Collectives, Machine, Paxos, Mended, GPU) }
 
 // Collectives breaks the protocol on shared words.
 var Collectives = []Mutation{

@@ -15,11 +15,19 @@ import (
 // all is set by the build tag long. Without it the mutations are compiled but not run.
 var all bool
 
-var broke = regexp.MustCompile(`sim_test\.go:\d+: (schedule \d+: P\d+: .*)`)
+var broke = regexp.MustCompile(`_test\.go:\d+: (schedule \d+: .*)`)
 
 // TestWorlds: each mutation of Machine breaks a promise in one of the first 20,000 schedules of serry sim. (That nothing is
 // found without one is what cmd/serry/internal/sim tests.)
 func TestWorlds(t *testing.T) {
+	simulatorFinds(t, Machine, "cmd/serry/internal/sim", "-sim.find", "20000")
+}
+
+// TestPaxos is TestWorlds for the simulator in the tests of package fault.
+func TestPaxos(t *testing.T) { simulatorFinds(t, Paxos, "fault", "-fault.find", "10000") }
+
+// simulatorFinds requires that TestFind of a package, run with these flags, fails under each mutation.
+func simulatorFinds(t *testing.T, mutations []Mutation, pkg string, flags ...string) {
 	if !all {
 		t.Skip("with the build tag long")
 	}
@@ -27,14 +35,14 @@ func TestWorlds(t *testing.T) {
 	overlay, err := Write(root, t.TempDir(), All())
 	require.NoError(t, err)
 	bin := filepath.Join(t.TempDir(), "sim.test")
-	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./cmd/serry/internal/sim")
-	for _, name := range Names(Machine) {
+	run(t, root, "go", "test", "-overlay", overlay, "-c", "-o", bin, "./"+pkg)
+	for _, name := range Names(mutations) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			ctx, cancel := context.WithTimeout(t.Context(), 15*time.Minute)
 			defer cancel()
-			cmd := exec.CommandContext(ctx, bin, "-test.run", "^TestFind$", "-test.timeout", "0", "-sim.find", "20000", "-broken", name)
-			cmd.Dir = filepath.Join(root, "cmd", "serry", "internal", "sim")
+			cmd := exec.CommandContext(ctx, bin, append([]string{"-test.run", "^TestFind$", "-test.timeout", "0", "-broken", name}, flags...)...)
+			cmd.Dir = filepath.Join(root, pkg)
 			out, err := cmd.CombinedOutput()
 			found := broke.FindStringSubmatch(string(out))
 			require.Error(t, err, "not found: %s", out)
