@@ -53,6 +53,9 @@ func (w *World) outage() {
 		return
 	}
 	w.count(Outage)
+	if w.witness != nil {
+		w.count(WitnessAway)
+	}
 	d := w.between(heartbeatLimit*7/10, 3*heartbeatLimit/2)
 	if w.chance(0.6) {
 		d = w.between(heartbeatLimit, 8*heartbeatLimit)
