@@ -44,6 +44,9 @@ type Host interface {
 	Idle(now time.Duration) time.Duration
 }
 
+// unmapper is a Host that frees the shared memory of a process that died without becoming a member.
+type unmapper interface{ Unmap(p Peer) }
+
 // Over is the error that ends this process's membership.
 type Over struct {
 	NoQuorum bool // if false, the process was evicted
@@ -382,8 +385,11 @@ func (a *Agent) Tick(now time.Duration) time.Duration {
 	for a.machine != nil && len(a.gone) > 0 && now-a.gone[0].at >= keepGone {
 		if n := a.gone[0].p.Nonce(); a.ids[n] == (fault.ID{}) {
 			a.forget(n)
+			if h, ok := a.host.(unmapper); ok {
+				h.Unmap(a.gone[0].p)
+			}
 		}
-		a.gone = a.gone[1:]
+		a.gone = slices.Delete(a.gone, 0, 1) // this clears the entry, which would keep the peer's memory mapped
 	}
 	if a.machine != nil && len(a.gone) > 0 && (next == 0 || a.gone[0].at+keepGone < next) {
 		next = a.gone[0].at + keepGone

@@ -50,8 +50,7 @@ func (r *runner) overlap(first, second int) error {
 	return r.replace(first, second)
 }
 
-// deadSegments counts the shared segments of dead members that the ranks still map, after these have had time to give them back. A
-// process that died before it joined does not count: the ranks keep it for a while, in case a view still admits it.
+// deadSegments counts the shared segments of dead processes that the ranks still map, after these have had time to give them back.
 func (r *runner) deadSegments() (int, error) {
 	for until := time.Now().Add(r.scaled(hang)); ; {
 		owners := map[int]bool{}
@@ -62,7 +61,7 @@ func (r *runner) deadSegments() (int, error) {
 		}
 		dead := 0
 		for _, m := range r.w.Ever {
-			if m.Ended() && owners[m.Pid()] && slices.ContainsFunc(m.Lines(), func(l string) bool { return strings.HasPrefix(l, "joined ") }) {
+			if m.Ended() && owners[m.Pid()] {
 				dead++
 			}
 		}
