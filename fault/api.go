@@ -130,6 +130,10 @@ type Config struct {
 	// or both halves may continue.
 	Witness bool
 
+	// Stateless says that the job can start a new world at no cost. A member without a quorum then stops waiting for a silent member
+	// as soon as a joiner asks for that member's rank.
+	Stateless bool
+
 	HeartbeatLimit time.Duration // the time unit of failure detection, which should equal the driver's limit for Silent (default 1 s)
 	BallotTimeout  time.Duration // another member takes over from a proposer that is quiet this long; doubles with each try (default 20 ms)
 	AskTimeout     time.Duration // after an Overdue, how long a member of this host may take to reply (default half of HeartbeatLimit, from 200 to 500 ms)

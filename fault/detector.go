@@ -22,6 +22,7 @@ type detector struct {
 	silent       []ID        // members of other hosts whose heartbeats have stopped
 	stalled      []ID        // those of silent whose heartbeats arrive, but no data
 	vouched      []ID        // those of silent that a member on their host has confirmed to be alive
+	superseded   []ID        // those of silent for whose rank a joiner has asked, in a stateless job
 	queries      []query     // the questions about silent members that were sent to their hosts
 
 	carried map[int]Time // by rank: when data last moved on the link to a member whose answer was awaited
@@ -109,6 +110,15 @@ func (d *detector) onStalled(id ID) {
 	}
 }
 
+// onJoinRequest notes that a process asks for a rank. If that rank's member is silent, it has probably been replaced. That is no proof
+// of its death, so it only shortens the wait for a quorum, and only in a stateless job.
+func (d *detector) onJoinRequest(joiner *Member) {
+	p := d.at(joiner.Slot)
+	if d.cfg.Stateless && p != nil && p.Nonce != joiner.Nonce && d.isSilent(p.ID) && !slices.Contains(d.superseded, p.ID) {
+		d.superseded = append(d.superseded, p.ID)
+	}
+}
+
 // onHeard takes a member's silence back, and returns whether it was silent.
 func (d *detector) onHeard(id ID) bool {
 	if !d.isSilent(id) {
@@ -123,6 +133,7 @@ func (d *detector) forgetSilence(of func(ID) bool) {
 	d.silent = slices.DeleteFunc(d.silent, of)
 	d.stalled = slices.DeleteFunc(d.stalled, of)
 	d.vouched = slices.DeleteFunc(d.vouched, of)
+	d.superseded = slices.DeleteFunc(d.superseded, of)
 	d.queries = slices.DeleteFunc(d.queries, func(q query) bool { return of(q.about) })
 	d.probes.stop(of)
 }
@@ -266,7 +277,7 @@ func (d *detector) reachable() Set {
 // possibleVoters returns the members whose votes may ever arrive: all members of each host on which one may still be running.
 func (d *detector) possibleVoters() (voters Set) {
 	for _, p := range d.view.Members {
-		if !d.isDead(p.ID) && !d.hasGivenUp(p.ID) {
+		if !d.isDead(p.ID) && !d.hasGivenUp(p.ID) && !slices.Contains(d.superseded, p.ID) {
 			voters = voters.Or(d.hosts[p.Host])
 		}
 	}

@@ -250,6 +250,7 @@ func (m *Machine) advance() bool {
 func (m *Machine) receive(r Received) {
 	switch x := r.Msg.(type) {
 	case Join:
+		m.detector.onJoinRequest(&x.Member)
 		m.admitter.onJoin(x.Member, x.Epoch)
 		return
 	case Welcome, Refused, Stale: // these are for joiners

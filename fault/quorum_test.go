@@ -151,6 +151,22 @@ func TestTheWaitForAQuorumEnds(t *testing.T) {
 	}
 }
 
+func TestAStatelessJobDoesNotWaitForReplacedRanks(t *testing.T) {
+	join := func(rank int) Event {
+		p := Member{ID: ID{Slot: rank}, Nonce: Nonce{byte(rank)}}
+		return Received{Nonce: p.Nonce, Msg: Join{Member: p}}
+	}
+	for _, stateless := range []bool{false, true} {
+		l := newLone(3)
+		l.cfg.Stateless = stateless
+		l.step(Silent{ID{1, 1}}, Silent{ID{2, 1}}, join(1))
+		l.run(time.Second)
+		require.Empty(t, l.why, "rank 2 may still return")
+		l.step(join(2))
+		require.Equal(t, stateless, l.why != "")
+	}
+}
+
 func TestAShortOutageHasAGracePeriod(t *testing.T) {
 	l := newLone(3)
 	l.step(Faint{SetOf(1, 2)}, Silent{ID{2, 1}})

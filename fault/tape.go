@@ -235,6 +235,7 @@ func (p *tapeStart) code(c *codec) {
 	c.bytes(&p.Attach, maxAttach)
 	c.bool(&p.HasBoard)
 	c.bool(&p.Witness)
+	c.bool(&p.Stateless)
 	for _, d := range []*Time{&p.HeartbeatLimit, &p.BallotTimeout, &p.AskTimeout, &p.WitnessLimit, &p.QuorumTimeout} {
 		if c.time(d); c.dec && *d != 0 && (*d < 100*time.Microsecond || *d > 24*time.Hour) {
 			c.fail(fmt.Errorf("fault: a limit of %v: no machine begins with less than 100 microseconds, or more than a day", *d))

@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/observe/status/probe"
@@ -290,9 +291,10 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 	w.mu.Unlock()
 	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
 	w.launcher.SetMembers(view.Members)
+	stateless, _ := knob.Stateless.Get()
 	w.agent.Start(fault.Config{
 		Self: fault.ID{Slot: w.slot, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit, QuorumTimeout: w.cfg.QuorumTimeout,
-		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach,
+		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach, Stateless: stateless,
 	}, w.vote, func() {
 		defer close(made)
 		for _, fg := range groups {
