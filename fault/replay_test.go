@@ -151,7 +151,7 @@ func TestTapeThatDiffers(t *testing.T) {
 		}
 	}
 	text = strings.Join(fields, "\n")
-	for _, want := range []string{"started{Self 0.1", "\nReceived{", "\nSend{", "\npublish Record{", "\nread "} {
+	for _, want := range []string{"tapeStart{Self 0.1", "\nReceived{", "\nSend{", "\npublish Record{", "\nread "} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is no field:\n%.3000s", want, text)
 		}
