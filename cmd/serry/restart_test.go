@@ -177,19 +177,27 @@ func TestRestartAllStartsNewWorld(t *testing.T) {
 	require.Contains(t, out.String(), "serry: not restarting the job (--max-restarts is 1)\n")
 }
 
-// The scenario needs serry run, which the tests of package chaos do not have.
-func TestRestartsScenario(t *testing.T) {
+func TestRestartsScenario(t *testing.T) { launcherScenario(t, "restarts") }
+
+func TestTheLauncherReportsAnExit(t *testing.T) {
+	reported := launcherScenario(t, "only-rank").Bars[0]
+	require.True(t, reported.OK, "%+v", reported)
+}
+
+// launcherScenario runs a scenario that needs serry run, which the tests of package chaos do not have.
+func launcherScenario(t *testing.T, name string) *chaos.Result {
 	t.Parallel()
 	cfg := chaos.Defaults()
 	if !long {
 		cfg.Faults = 1
 	}
 	o := chaos.Options{Self: []string{self(t), "--as", "serry", "chaos", "rank"}, Keep: t.TempDir()}
-	results, err := chaos.RunScenarios(t.Context(), o, cfg, "restarts")
+	results, err := chaos.RunScenarios(t.Context(), o, cfg, name)
 	require.NoError(t, err)
 	if results[0].Skipped != "" {
 		t.Skip(results[0].Skipped)
 	}
 	require.Empty(t, results[0].Found)
 	require.Positive(t, results[0].Faults)
+	return results[0]
 }

@@ -45,8 +45,7 @@ var restartFaults = []restartFault{
 }
 
 func restarts(r *runner, n int) error {
-	if !slices.Equal(r.o.Self[max(len(r.o.Self)-2, 0):], []string{"chaos", "rank"}) {
-		r.res.Skipped = "this binary has no serry run"
+	if r.skipsWithoutLauncher() {
 		return nil
 	}
 	for flags := []string{"", "--stateless", "--restart-all"}; r.res.Faults < n && r.res.Violations == 0; {
@@ -59,6 +58,61 @@ func restarts(r *runner, n int) error {
 		}
 	}
 	return nil
+}
+
+// skipsWithoutLauncher marks the scenario as skipped if this binary is a test of package chaos.
+func (r *runner) skipsWithoutLauncher() bool {
+	if !slices.Equal(r.o.Self[max(len(r.o.Self)-2, 0):], []string{"chaos", "rank"}) {
+		r.res.Skipped = "this binary has no serry run"
+	}
+	return r.res.Skipped != ""
+}
+
+// onlyRanks kills the only rank of one host after another. It times the recovery, which the launcher's report of the exit starts.
+func onlyRanks(r *runner, n int) error {
+	if r.skipsWithoutLauncher() {
+		return nil
+	}
+	j := &launchedJob{r: r, hosts: [restartNodes]int{0, 1, 2}}
+	defer j.stop()
+	err := j.run(0)
+	var took []int64
+	reported := 0
+	for err == nil && r.res.Faults < n && r.res.Violations == 0 {
+		node := r.res.Faults % restartNodes
+		r.res.fault("a host's only rank", node)
+		killed := time.Now()
+		j.killRank(node)
+		var ok bool
+		ok, err = j.goesOn("the kill of a host's only rank")
+		if ok {
+			last, byLauncher := j.lastRecovery(node)
+			took = append(took, int64(last.Sub(killed)))
+			if byLauncher {
+				reported++
+			}
+		}
+	}
+	r.res.atLeast("kills that the launcher reported", float64(n), float64(reported), "")
+	r.res.atMost("time from the kill to the last survivor's next operation, p50", 50, millis(took).P50, "ms")
+	return err
+}
+
+// lastRecovery returns when the last survivor completed its first step after the latest loss, and whether a launcher reported that loss.
+func (j *launchedJob) lastRecovery(killed int) (last time.Time, byLauncher bool) {
+	for node, p := range j.launchers {
+		if node == killed {
+			continue
+		}
+		var nanos int64
+		for _, line := range p.Lines() {
+			_, _ = fmt.Sscanf(line, "["+strconv.Itoa(node)+"] "+wentOn, &nanos, &byLauncher)
+		}
+		if at := time.Unix(0, nanos); at.After(last) {
+			last = at
+		}
+	}
+	return last, byLauncher
 }
 
 // launchedJob is one job of the scenario.
@@ -252,6 +306,7 @@ func (j *launchedJob) violate(property, text string) error {
 // What Steps prints.
 const (
 	allActive = "all active: pid %d, world %s"
+	wentOn    = "went on: at %d, reported by a launcher: %t"
 	wrongSum  = "wrong sum"
 )
 
@@ -281,11 +336,16 @@ func Steps(owner string, out io.Writer) error {
 	}
 	// The sum of the ranks' random numbers tells this set of processes from any other.
 	mine, sum := []int64{1 << w.Rank(), rand.Int64N(1 << 40)}, make([]int64, 2)
+	active := cfg.Size
 	for before, reported := "", ""; ; time.Sleep(5 * time.Millisecond) {
 		res, err := w.AllReduce(ctx, pg.I64(sum), pg.I64(mine), pg.Sum)
 		if err != nil {
 			return err
 		}
+		if res.Active.Len() < active {
+			fmt.Fprintf(out, wentOn+"\n", time.Now().UnixNano(), reportedByLauncher(ctx, w, res.Epoch))
+		}
+		active = res.Active.Len()
 		var want int64
 		for _, rank := range res.Active.Slots() {
 			want += 1 << rank
@@ -301,6 +361,20 @@ func Steps(owner string, out io.Writer) error {
 		before = now
 		if _, err := w.Boundary(ctx, nil); err != nil {
 			return err
+		}
+	}
+}
+
+// reportedByLauncher reads the world's events up to an epoch, and reports whether that epoch began with the report of an exit.
+func reportedByLauncher(ctx context.Context, w *pg.World, epoch uint64) bool {
+	for {
+		select {
+		case e := <-w.Events():
+			if e.Epoch >= epoch || e.Over {
+				return strings.Contains(e.Why, " died (")
+			}
+		case <-ctx.Done():
+			return false
 		}
 	}
 }

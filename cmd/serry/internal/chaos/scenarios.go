@@ -38,6 +38,7 @@ func Scenarios() []Scenario {
 		{"one-peer", "kill a rank in all_to_all after it has sent to exactly one peer", 0, false, 20, func(c *Config) { c.Links = "tcp" }, onePeer},
 		{"env", "kill rank 0, which hosts torch's env:// store; its replacement joins through SERRY_PEERS", 0, false, 5, nil, environment},
 		{"restarts", "restarts on several hosts: under serry run, lose the quorum, the rendezvous or two hosts, and check that the job goes on", 3, false, 27, restartHosts, restarts},
+		{"only-rank", "under serry run, kill the only rank of one of 3 hosts, and time the recovery", 3, false, 30, three, onlyRanks},
 		{"cycles", "join, leave and kill repeatedly, one or two ranks at a time, and check for leaks", 0, false, 200, nil, cycles},
 		{"overlap", "kill and replace a rank on each of 2 hosts with an overlap, and count the dead ranks' segments still mapped", 2, false, 300, defaultTimeout(4), overlaps},
 		{"outage", "take all links between 3 hosts down for 1.2, 5 and 20 s, reconnect hosts up to 1 s apart, and reject TCP for 500 ms", 3, false, 50, defaultTimeout(6), outages},
