@@ -9,7 +9,7 @@ import (
 )
 
 // showToken puts into the segment's header what others need to read this process's private memory.
-func (m *Mesh) showToken() error {
+func (m *Mesh) publishCMAToken() error {
 	switch m.cfg.CMA {
 	case "off":
 		return nil
@@ -30,7 +30,7 @@ func (m *Mesh) showToken() error {
 }
 
 // probe finds out whether the private memory of f's owner can be read.
-func (m *Mesh) probe(t *talk, f *foreign) {
+func (m *Mesh) probeCMA(t *handshake, f *peerSegment) {
 	var token cma.Token
 	if b := f.seg.Bytes()[offToken:]; m.cfg.CMA != "off" {
 		token = cma.Token{Addr: binary.LittleEndian.Uint64(b), Value: binary.LittleEndian.Uint64(b[8:])}
@@ -40,7 +40,7 @@ func (m *Mesh) probe(t *talk, f *foreign) {
 	m.log.Info("mesh: single copy", "peer", t.addr.Name, "possible", f.singleCopy())
 }
 
-func (f *foreign) singleCopy() string {
+func (f *peerSegment) singleCopy() string {
 	if f == nil {
 		return ""
 	}

@@ -20,11 +20,11 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 	if a.Nonce == m.nonce {
 		return nil, errors.New("mesh: a process cannot connect to itself")
 	}
-	ctx, cancel := m.bound(ctx)
+	ctx, cancel := m.connectContext(ctx)
 	defer cancel()
 	var last error
 	for wait := 10 * time.Millisecond; ; wait = min(2*wait, 500*time.Millisecond) {
-		p, mine, changed, err := m.begin(a.Nonce)
+		p, mine, changed, err := m.beginDial(a.Nonce)
 		if err != nil {
 			return nil, err
 		}
@@ -35,23 +35,23 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 			case <-changed:
 				continue
 			case <-ctx.Done():
-				return nil, m.gaveUp(ctx, a, last)
+				return nil, m.connectError(ctx, a, last)
 			}
 		}
 		if mine {
 			p, err = m.dial(ctx, a)
-			changed = m.end(a.Nonce)
+			changed = m.endDial(a.Nonce)
 			m.wg.Done()
 			if err == nil {
 				select {
 				case <-p.linked:
 					return p, nil
 				case <-ctx.Done():
-					return nil, m.gaveUp(ctx, a, last)
+					return nil, m.connectError(ctx, a, last)
 				}
 			}
-			if final(err) {
-				return nil, fmt.Errorf("mesh: connect to %s: %w", where(a), err)
+			if isPermanent(err) {
+				return nil, fmt.Errorf("mesh: connect to %s: %w", describe(a), err)
 			}
 			if ctx.Err() == nil || last == nil { // an earlier error says more than that time ran out
 				last = err
@@ -61,7 +61,7 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 		case <-changed:
 		case <-time.After(wait):
 		case <-ctx.Done():
-			return nil, m.gaveUp(ctx, a, last)
+			return nil, m.connectError(ctx, a, last)
 		}
 	}
 }
@@ -72,7 +72,7 @@ func (m *Mesh) Await(ctx context.Context, addr []byte) (*Peer, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := m.bound(ctx)
+	ctx, cancel := m.connectContext(ctx)
 	defer cancel()
 	for {
 		m.mu.Lock()
@@ -87,12 +87,12 @@ func (m *Mesh) Await(ctx context.Context, addr []byte) (*Peer, error) {
 			return p, nil
 		case <-changed:
 		case <-ctx.Done():
-			return nil, m.gaveUp(ctx, a, nil)
+			return nil, m.connectError(ctx, a, nil)
 		}
 	}
 }
 
-func (m *Mesh) bound(ctx context.Context) (context.Context, context.CancelFunc) {
+func (m *Mesh) connectContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	cancel := context.CancelFunc(func() {})
 	if _, ok := ctx.Deadline(); !ok {
 		ctx, cancel = context.WithTimeout(ctx, 10*time.Second)
@@ -102,15 +102,15 @@ func (m *Mesh) bound(ctx context.Context) (context.Context, context.CancelFunc) 
 	return ctx, func() { stop(); cancel2(nil); cancel() }
 }
 
-func (m *Mesh) gaveUp(ctx context.Context, a *Address, last error) error {
+func (m *Mesh) connectError(ctx context.Context, a *Address, last error) error {
 	if last != nil {
-		return fmt.Errorf("mesh: connect to %s: %w (last: %w)", where(a), context.Cause(ctx), last)
+		return fmt.Errorf("mesh: connect to %s: %w (last: %w)", describe(a), context.Cause(ctx), last)
 	}
-	return fmt.Errorf("mesh: waiting for %s: %w", where(a), context.Cause(ctx))
+	return fmt.Errorf("mesh: waiting for %s: %w", describe(a), context.Cause(ctx))
 }
 
 // where names a process and its address, for errors.
-func where(a *Address) string {
+func describe(a *Address) string {
 	if len(a.TCP) == 0 {
 		return a.Name
 	}
@@ -121,13 +121,13 @@ func where(a *Address) string {
 var ErrDead = errors.New("mesh: the process is dead")
 
 // final says that another try is of no use: refused, or the process does not listen any more.
-func final(err error) bool {
+func isPermanent(err error) bool {
 	var r *RefusedError
 	return errors.As(err, &r) || errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, device.ErrLost)
 }
 
 // begin reserves the dialling of a process for the caller, unless there is a peer or somebody dials already.
-func (m *Mesh) begin(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err error) {
+func (m *Mesh) beginDial(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
@@ -137,7 +137,7 @@ func (m *Mesh) begin(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err 
 		return nil, false, nil, errors.New("mesh: connect before Start")
 	}
 	if p := m.peers[n]; p != nil {
-		if p.over.Load() {
+		if p.ended.Load() {
 			return nil, false, nil, fmt.Errorf("%w: %s", ErrDead, p.name)
 		}
 		return p, false, m.changed, nil
@@ -151,12 +151,12 @@ func (m *Mesh) begin(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err 
 }
 
 // end ends a dial. The channel is closed at the next change, which this one is not, or at once if there is a peer now.
-func (m *Mesh) end(n Nonce) (changed <-chan struct{}) {
+func (m *Mesh) endDial(n Nonce) (changed <-chan struct{}) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.dialing, n)
 	before := m.changed
-	m.bump()
+	m.notifyChanged()
 	if m.peers[n] != nil {
 		return before
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestConnectPauses: who hangs up is not called without a pause.
-func TestConnectPauses(t *testing.T) {
+// TestConnectBacksOff: who hangs up is not called without a pause.
+func TestConnectBacksOff(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer l.Close()

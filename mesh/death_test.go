@@ -111,7 +111,7 @@ func TestOtherPidNamespace(t *testing.T) {
 	k.addr, _ = hex.DecodeString(k.expect("addr"))
 	p := k.link(m)
 	pidfd := make(chan int)
-	m.lp.do(func() { pidfd <- p.mem.pidfd })
+	m.loop.do(func() { pidfd <- p.mem.pidfd })
 	if fd := <-pidfd; !p.SameHost() || fd < 0 || p.mem.watch == noWatcher {
 		t.Errorf("same host %v, pidfd %d", p.SameHost(), fd)
 	}
@@ -119,8 +119,8 @@ func TestOtherPidNamespace(t *testing.T) {
 	r.wait(t, "died kid")
 }
 
-// TestEachEvidence: each kind alone is enough.
-func TestEachEvidence(t *testing.T) {
+// TestEachDeathSignalIsSufficient: each kind alone is enough.
+func TestEachDeathSignalIsSufficient(t *testing.T) {
 	for _, only := range []string{"mark", "pidfd", "nothing but end of file"} {
 		t.Run(only, func(t *testing.T) {
 			r := newRec()
@@ -128,16 +128,16 @@ func TestEachEvidence(t *testing.T) {
 			k := spawn(t, "kid")
 			p := k.link(m)
 			blind := make(chan struct{})
-			m.lp.do(func() {
+			m.loop.do(func() {
 				if only != "mark" {
-					m.lp.watch.Remove(p.id)
+					m.loop.watch.Remove(p.id)
 				}
 				if only != "pidfd" {
-					_ = m.lp.ep.Del(p.mem.pidfd)
+					_ = m.loop.ep.Del(p.mem.pidfd)
 				}
 				if only == "pidfd" || only == "mark" {
 					p.failed = true // its socket is not looked at
-					p.base.WithFd(func(fd int) { _ = m.lp.ep.Del(fd) })
+					p.base.WithFd(func(fd int) { _ = m.loop.ep.Del(fd) })
 				}
 				close(blind)
 			})

@@ -36,10 +36,10 @@ func (m *Mesh) acceptExit(s *peernet.Stream) error {
 	if p == nil || p.mem != nil { // the kernel reports the deaths on this host
 		return nil
 	}
-	m.lp.do(func() {
+	m.loop.do(func() {
 		p.exited = true
 		if p.base.Down() != nil {
-			m.lp.lost(p)
+			m.loop.onDisconnect(p)
 		}
 	})
 	return nil

@@ -18,7 +18,7 @@ func FuzzReady(f *testing.F) {
 		f.Add(make([]byte, n))
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
-		var tk talk
+		var tk handshake
 		_, err := tk.parseReady(in, true)
 		if good := len(in)%32 == 8 && len(in)/32 < tcp.MaxStreams; good != (err == nil) || good && len(tk.streams) != len(in)/32 {
 			t.Errorf("%d bytes: %d streams, %v", len(in), len(tk.streams), err)
@@ -26,8 +26,8 @@ func FuzzReady(f *testing.F) {
 	})
 }
 
-// FuzzForeign maps segments whose header says anything.
-func FuzzForeign(f *testing.F) {
+// FuzzPeerSegment maps segments whose header says anything.
+func FuzzPeerSegment(f *testing.F) {
 	s, err := createSegment(host.Ident{}, Nonce{7}, 8192)
 	if err != nil {
 		f.Fatal(err)
@@ -45,11 +45,11 @@ func FuzzForeign(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		g, err := openForeign(&Address{Nonce: Nonce{7}}, s.size, watch, fd, -1)
+		g, err := openPeerSegment(&Address{Nonce: Nonce{7}}, s.size, watch, fd, -1)
 		if err != nil {
 			return
 		}
-		g.gone()
+		g.ownerDead()
 		sum := byte(0)
 		for _, part := range [][]byte{g.board, g.arena, g.death} {
 			for _, v := range part {

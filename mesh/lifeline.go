@@ -54,7 +54,7 @@ func (s *lifelines) close() {
 }
 
 // tendLifeline runs with each round of heartbeats.
-func (l *loop) tendLifeline(p *Peer, now time.Duration) {
+func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 	cfg, s := &l.m.cfg, &p.lifelines
 	if p.link != p.base || p.base.Err() != nil || p.mute(now) { // a wrapped link decides which heartbeats arrive
 		s.close()
@@ -78,28 +78,28 @@ func (l *loop) tendLifeline(p *Peer, now time.Duration) {
 func (m *Mesh) dialLifeline(p *Peer) {
 	ctx, cancel := context.WithTimeout(m.ctx, min(m.cfg.HeartbeatLimit, handshakeTime))
 	defer cancel()
-	c, err := m.dialTCP(ctx, p.a)
+	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
 		return
 	}
 	defer c.Close()
-	t, err := m.greet(ctx, c, forLifeline, p.nonce)
+	t, err := m.openHandshake(ctx, c, forLifeline, p.nonce)
 	if err == nil {
-		_, _, err = t.ready(true, noLink)
+		_, _, err = t.exchangeReady(true, noLink)
 	}
 	if err == nil {
 		m.readLifeline(p, c, 1)
 	} else if isForgotten(err) { // the end of the link may be stuck behind its data: a redial fetches the reason
-		m.lp.do(func() { m.lp.reconnect(p) })
+		m.loop.do(func() { m.loop.reconnect(p) })
 	}
 }
 
-func (m *Mesh) acceptLifeline(t *talk) error {
+func (m *Mesh) acceptLifeline(t *handshake) error {
 	p := m.Peer(t.addr.Nonce)
 	if p == nil {
-		return t.turnAway(errUnknown)
+		return t.drainAndRefuse(errUnknown)
 	}
-	_, _, err := t.ready(false, noLink)
+	_, _, err := t.exchangeReady(false, noLink)
 	if err == nil {
 		m.readLifeline(p, t.Conn, 0)
 	}
@@ -114,9 +114,9 @@ func (m *Mesh) readLifeline(p *Peer, conn net.Conn, i int) {
 	}
 	defer context.AfterFunc(m.ctx, func() { _ = c.Close() })()
 	_ = c.SetDeadline(time.Time{})
-	l := m.lp
+	l := m.loop
 	l.do(func() {
-		if p.over.Load() || p.mem != nil || !p.started {
+		if p.ended.Load() || p.mem != nil || !p.started {
 			_ = c.Close()
 			return
 		}
@@ -143,8 +143,8 @@ func (m *Mesh) readLifeline(p *Peer, conn net.Conn, i int) {
 			if ping {
 				p.lifelines.send(lifelinePong)
 			}
-			p.onLifeline(l.beat.now, accused)
-			l.beat.revive(l, p)
+			p.onLifeline(l.heartbeat.now, accused)
+			l.heartbeat.clearSilent(l, p)
 		})
 	}
 }

@@ -37,7 +37,7 @@ func TestAPaddedHeartbeatIsEchoed(t *testing.T) {
 		far()(c)
 		c.HeartbeatEvery = time.Minute
 	})
-	a.lp.do(func() { ab.sendPadded(opEcho) })
+	a.loop.do(func() { ab.sendPadded(opEcho) })
 	require.Eventually(t, func() bool {
 		in, out := ab.Bytes()
 		return min(in, out) > int64(len(padding))
@@ -49,13 +49,13 @@ func TestAnExitCountsWhenTheConnectionHasEnded(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	ra.frame = func(p *Peer, _ *device.Frame) { ra.note("frame", p) }
 	a, b, ab, ba := pair(t, ra, rb, far())
-	q := Question{World: testWorld, Key: []byte("another key"), Nonce: a.Nonce(), TCP: ba.a.TCP[0]}
+	q := Question{World: testWorld, Key: []byte("another key"), Nonce: a.Nonce(), TCP: ba.address.TCP[0]}
 	require.ErrorContains(t, ReportExit(short(t), q, b.Nonce()), "authentication failed")
 	q.Key = a.cfg.Key
 	require.NoError(t, ReportExit(short(t), q, b.Nonce()))
 	require.Eventually(t, func() bool {
 		exited := make(chan bool)
-		a.lp.do(func() { exited <- ab.exited })
+		a.loop.do(func() { exited <- ab.exited })
 		return <-exited
 	}, 10*time.Second, time.Millisecond)
 	require.NoError(t, ba.Send(frame(0, nil)))

@@ -93,8 +93,8 @@ func (v *liveness) health(now time.Duration) Health {
 
 // Health describes the link, if the peer is on another host. Only a Handler may call it.
 func (p *Peer) Health() Health {
-	if p.mem != nil || p.over.Load() {
+	if p.mem != nil || p.ended.Load() {
 		return Health{}
 	}
-	return p.health(p.m.lp.beat.now)
+	return p.health(p.m.loop.heartbeat.now)
 }

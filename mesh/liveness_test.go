@@ -18,7 +18,7 @@ func rounds(v *liveness, from, d time.Duration, each func(now time.Duration)) (r
 	return resets
 }
 
-func TestPartsOfAFrameAreLife(t *testing.T) {
+func TestPartialFrameProvesLiveness(t *testing.T) {
 	v := &liveness{limit: time.Second}
 	require.Empty(t, rounds(v, 0, time.Minute, v.onData))
 	require.False(t, v.mute(time.Minute))

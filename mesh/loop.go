@@ -20,14 +20,14 @@ import (
 // loop is the one thread that waits for everything. Its fields without a lock belong to who holds turning: to it, but while it
 // sleeps (attend.go).
 type loop struct {
-	m     *Mesh
-	h     Handler
-	ep    *host.Epoll
-	data  *host.Epoll // inside ep: the links to those who share no memory with us
-	event int         // eventfd
-	watch *host.DeathWatch
-	turns *atomic.Uint64
-	done  chan struct{}
+	m          *Mesh
+	h          Handler
+	ep         *host.Epoll
+	data       *host.Epoll // inside ep: the links to those who share no memory with us
+	event      int         // eventfd
+	watch      *host.DeathWatch
+	iterations *atomic.Uint64
+	done       chan struct{}
 
 	woken  atomic.Bool // event was signalled and not drained yet
 	mu     sync.Mutex
@@ -37,25 +37,25 @@ type loop struct {
 	backlogs   []*Peer     // on whose links Send has left something; of mu
 	backlogged atomic.Bool // there are some
 
-	attended atomic.Int32 // callers who read data
-	epolls   sync.RWMutex // their use of the descriptors, against free
-	linger   linger
-	turning  sync.Mutex
-	brief    bool // a caller has the turn
-	stirred  bool // the Handler was given more than data of operations, and needs a Tick
+	pollers   atomic.Int32 // callers who read data
+	epollMu   sync.RWMutex // their use of the descriptors, against free
+	linger    linger
+	runMu     sync.Mutex
+	inCaller  bool // a caller has the turn
+	needsTick bool // the Handler was given more than data of operations, and needs a Tick
 
 	hubs         hubs
 	ready        []uint64 // the peers whose pipes have had events
 	warnedOfRail bool
 
-	byID  map[uint64]*Peer
-	left  map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
-	far   []*Peer          // peers that need heartbeats
-	polls []*Peer          // backlogs' other slice
-	tick  time.Duration
-	beat  beat
-	ended bool
-	idle  []func() // todo's other slice
+	byID          map[uint64]*Peer
+	evicted       map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
+	remotePeers   []*Peer          // peers that need heartbeats
+	spareBacklogs []*Peer          // backlogs' other slice
+	tick          time.Duration
+	heartbeat     heartbeater
+	ended         bool
+	spareTodo     []func() // todo's other slice
 }
 
 // What an epoll token means: the id of a peer or a hub and, below, one of these.
@@ -69,7 +69,7 @@ const (
 )
 
 func newLoop(m *Mesh) (*loop, error) {
-	l := &loop{m: m, byID: map[uint64]*Peer{}, left: map[uint64]*Peer{}, event: -1, linger: linger{timer: -1}, done: make(chan struct{}), turns: host.Word64(m.seg.Bytes(), offTurns)}
+	l := &loop{m: m, byID: map[uint64]*Peer{}, evicted: map[uint64]*Peer{}, event: -1, linger: linger{timer: -1}, done: make(chan struct{}), iterations: host.Word64(m.seg.Bytes(), offIterations)}
 	var err error
 	if l.ep, err = host.EpollCreate(128); err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
@@ -89,7 +89,7 @@ func newLoop(m *Mesh) (*loop, error) {
 		}
 	}
 	if err == nil {
-		l.watch, err = host.NewDeathWatch(l.marked)
+		l.watch, err = host.NewDeathWatch(l.onDeathWord)
 	}
 	if err != nil {
 		l.free()
@@ -99,8 +99,8 @@ func newLoop(m *Mesh) (*loop, error) {
 }
 
 func (l *loop) free() {
-	l.epolls.Lock()
-	defer l.epolls.Unlock()
+	l.epollMu.Lock()
+	defer l.epollMu.Unlock()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.ending = true
@@ -143,12 +143,12 @@ func (l *loop) do(fn func()) bool {
 }
 
 // marked is called on a thread of the DeathWatch.
-func (l *loop) marked(id uint64) {
+func (l *loop) onDeathWord(id uint64) {
 	l.do(func() {
 		if p := l.byID[id]; p != nil {
-			l.died(p, DeathMarked)
+			l.reportDeath(p, DeathMarked)
 		}
-		l.parted(l.left[id])
+		l.releaseEvicted(l.evicted[id])
 	})
 }
 
@@ -183,28 +183,28 @@ func (l *loop) run(ready chan<- error) {
 		}
 	}()
 	ready <- nil
-	l.turning.Lock() // and kept at the end: nobody reads the links then
+	l.runMu.Lock() // and kept at the end: nobody reads the links then
 	for !l.ended {
-		l.turn()
+		l.iterate()
 	}
 }
 
 // closedWord is what the kernel leaves in a death word.
 const closedWord = 0x40000000
 
-func (l *loop) turn() {
+func (l *loop) iterate() {
 	timeout := l.timeout()
-	l.turning.Unlock()
+	l.runMu.Unlock()
 	evs, err := l.ep.Wait(timeout)
-	l.turning.Lock()
+	l.runMu.Lock()
 	if err != nil {
 		l.m.log.Error("mesh: the event loop cannot poll", "error", err)
 		time.Sleep(time.Millisecond)
 	}
-	l.turns.Add(1)
+	l.iterations.Add(1)
 	now := l.m.Now()
-	l.beat.late(l, now)
-	data := l.attended.Load() > 0 || l.linger.on.Load()
+	l.heartbeat.discountDelay(l, now)
+	data := l.pollers.Load() > 0 || l.linger.on.Load()
 	l.m.Expect()
 	for _, e := range evs {
 		data = data || e.Token == tokenData
@@ -223,14 +223,14 @@ func (l *loop) turn() {
 	for _, e := range evs {
 		p := l.byID[e.Token>>tokenBits]
 		if p == nil {
-			l.parted(l.left[e.Token>>tokenBits])
+			l.releaseEvicted(l.evicted[e.Token>>tokenBits])
 			continue
 		}
 		switch e.Token & (1<<tokenBits - 1) {
 		case tokenLink:
 			l.poll(p)
 		case tokenPidfd:
-			l.died(p, DeathExited)
+			l.reportDeath(p, DeathExited)
 		}
 	}
 	l.pollBacklogs()
@@ -239,7 +239,7 @@ func (l *loop) turn() {
 			l.poll(p)
 		}
 	}
-	l.beat.run(l)
+	l.heartbeat.run(l)
 	if !l.ended {
 		l.tick = l.h.Tick(l.m.Now())
 	}
@@ -248,19 +248,19 @@ func (l *loop) turn() {
 func (l *loop) runTodo() {
 	l.mu.Lock()
 	todo := l.todo
-	l.todo = l.idle[:0]
+	l.todo = l.spareTodo[:0]
 	l.mu.Unlock()
 	for i, fn := range todo {
 		fn()
 		todo[i] = nil
 	}
-	l.idle = todo
+	l.spareTodo = todo
 }
 
 // timeout is how long the loop may sleep.
 func (l *loop) timeout() time.Duration {
 	next := l.tick
-	if b := l.beat.next; b > 0 && (next == 0 || b < next) {
+	if b := l.heartbeat.next; b > 0 && (next == 0 || b < next) {
 		next = b
 	}
 	d := time.Duration(-1)
@@ -288,17 +288,17 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 			l.m.log.Warn("mesh: cannot resume a link", "peer", p.name, "error", err)
 		}
 		if p.started {
-			l.lost(p)
+			l.onDisconnect(p)
 		} else if err == stream.ErrStale {
-			l.lost(p) // the newer one may come to nothing
+			l.onDisconnect(p) // the newer one may come to nothing
 		}
 		return
 	}
-	p.cancelRestripe()
+	p.cancelReplacement()
 	p.dialer.Store(dialler)
 	l.setRail(p, rail)
-	p.since = l.m.Now()
-	if p.over.Load() {
+	p.attachedAt = l.m.Now()
+	if p.ended.Load() {
 		p.base.Close()
 		return
 	}
@@ -308,14 +308,14 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 	}
 	if !p.started {
 		p.started = true
-		p.liveness = liveness{limit: l.m.cfg.HeartbeatLimit, heard: p.since, data: p.since}
+		p.liveness = liveness{limit: l.m.cfg.HeartbeatLimit, heard: p.attachedAt, data: p.attachedAt}
 		if p.mem != nil {
 			l.startWatch(p)
 		} else {
-			l.far = append(l.far, p)
-			l.beat.start(l)
+			l.remotePeers = append(l.remotePeers, p)
+			l.heartbeat.start(l)
 		}
-		l.m.log.Info("mesh: linked", "peer", p.name, "link", p.link.Caps().Name, "why", p.why)
+		l.m.log.Info("mesh: linked", "peer", p.name, "link", p.link.Caps().Name, "why", p.linkReason)
 		l.h.Linked(p)
 		close(p.linked)
 	} else {
@@ -345,7 +345,7 @@ func (l *loop) register(p *Peer) bool {
 	n, write := p.base.Attached(), p.base.Pending()
 	rail := p.rail.conn.Load()
 	write = write && rail == nil // its hub tells when there is room
-	if n == p.epoch && write == p.epWrite {
+	if n == p.polledConn && write == p.polledWrite {
 		return true
 	}
 	want := host.ReadyIn | host.ReadyPeerClosed
@@ -353,12 +353,12 @@ func (l *loop) register(p *Peer) bool {
 		want |= host.ReadyOut
 	}
 	ep := l.data
-	if p.share {
+	if p.useShm {
 		ep = l.ep
 	}
 	var err error
 	watch := func(fd int) {
-		if n == p.epoch {
+		if n == p.polledConn {
 			err = ep.Mod(fd, want, p.id<<tokenBits|tokenLink)
 		} else {
 			err = ep.Add(fd, want, p.id<<tokenBits|tokenLink)
@@ -369,56 +369,56 @@ func (l *loop) register(p *Peer) bool {
 		l.m.log.Error("mesh: epoll", "peer", p.name, "error", err)
 	}
 	if ok {
-		p.epoch, p.epWrite = n, write
+		p.polledConn, p.polledWrite = n, write
 	}
 	return ok
 }
 
 // poll moves what can be moved on one link.
 func (l *loop) poll(p *Peer) {
-	if p.over.Load() || !p.started || p.failed {
+	if p.ended.Load() || !p.started || p.failed {
 		return
 	}
 	var err error
-	if l.brief && p.link == p.base {
+	if l.inCaller && p.link == p.base {
 		_, err = p.base.PollBriefly(p.deliver)
 	} else {
 		_, err = p.link.Poll(p.deliver)
 	}
-	if in, _ := p.base.Bytes(); in != p.bytesIn && p.mem == nil && p.link == p.base && !p.over.Load() {
+	if in, _ := p.base.Bytes(); in != p.bytesIn && p.mem == nil && p.link == p.base && !p.ended.Load() {
 		p.bytesIn = in
-		p.onData(l.beat.now)
-		l.beat.revive(l, p)
+		p.onData(l.heartbeat.now)
+		l.heartbeat.clearSilent(l, p)
 	}
 	switch {
-	case p.over.Load(): // a frame made the handler forget it
-	case p.bye:
-		l.died(p, DeathClosed)
+	case p.ended.Load(): // a frame made the handler forget it
+	case p.saidBye:
+		l.reportDeath(p, DeathClosed)
 	case err != nil:
 		p.failed = true
 		l.m.log.Warn("mesh: link error", "peer", p.name, "error", err)
 	case p.base.Down() != nil:
-		l.lost(p)
+		l.onDisconnect(p)
 	default:
 		l.register(p)
-		l.review(p)
+		l.tuneLink(p)
 		if c := p.rail.conn.Load(); c != nil && c.Unread() { // no descriptor says so
-			p.wake()
+			p.requestPoll()
 		}
 	}
 }
 
 // frame takes what a link delivers.
-func (l *loop) frame(p *Peer, f *device.Frame) {
-	if p.bye || p.gone.Load() {
+func (l *loop) onFrame(p *Peer, f *device.Frame) {
+	if p.saidBye || p.forgotten.Load() {
 		return
 	}
-	l.stirred = l.stirred || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
+	l.needsTick = l.needsTick || f.Kind != wire.KindData && f.Kind != wire.KindHold && f.Kind != wire.KindStep && f.Kind != wire.KindGrant
 	if f.Kind >= wire.KindData {
 		p.rail.want()
 	}
 	if p.mem == nil {
-		l.beat.heard(l, p)
+		l.heartbeat.onFrame(l, p)
 	}
 	switch {
 	case f.Kind >= wire.KindControl && f.World != l.m.cfg.World:
@@ -431,7 +431,7 @@ func (l *loop) frame(p *Peer, f *device.Frame) {
 	case f.Kind == wire.KindHeartbeat && f.Op == opEcho:
 		p.sendPadded(0)
 	case f.Kind == wire.KindHello && f.Op == opBye:
-		p.bye = true
+		p.saidBye = true
 	}
 }
 
@@ -440,52 +440,52 @@ const opBye = 1
 
 // reconnect gives up the connection of a link, if it has one, and dials another.
 func (l *loop) reconnect(p *Peer) {
-	if !p.over.Load() && p.base.Down() == nil {
+	if !p.ended.Load() && p.base.Down() == nil {
 		_, _ = p.base.Reset()
-		l.lost(p)
+		l.onDisconnect(p)
 	}
 }
 
 // lost looks at a link without a connection: the process is dead, or somebody has to dial.
-func (l *loop) lost(p *Peer) {
-	if p.over.Load() {
+func (l *loop) onDisconnect(p *Peer) {
+	if p.ended.Load() {
 		return
 	}
-	if p.mem != nil && p.mem.gone() {
-		l.died(p, DeathUnplugged)
+	if p.mem != nil && p.mem.ownerDead() {
+		l.reportDeath(p, DeathUnplugged)
 		return
 	}
 	if p.exited && p.base.Down() != nil {
-		l.died(p, DeathReported)
+		l.reportDeath(p, DeathReported)
 		return
 	}
 	if p.base.Down() != nil {
 		l.setRail(p, nil)
 	}
-	if p.cancelRestripe(); p.busy {
+	if p.cancelReplacement(); p.redialing {
 		return
 	}
-	p.busy = true
+	p.redialing = true
 	l.m.log.Info("mesh: connection lost", "peer", p.name, "error", p.base.Down())
 	first := time.Duration(0)
 	if !p.dialer.Load() {
 		first = 300 * time.Millisecond // it is the other one's turn
-	} else if l.m.Now()-p.since < time.Second || l.m.expects(p) {
+	} else if l.m.Now()-p.attachedAt < time.Second || l.m.handshakePending(p) {
 		first = 50 * time.Millisecond // whatever breaks it at once will do so again; a handshake that is under way may end
 	}
 	l.m.spawn(func() { l.m.redial(p, first) })
 }
 
 // redialled is the end of a redial. With an error, it has found out that there is nothing to come back to.
-func (l *loop) redialled(p *Peer, err error) {
-	p.busy = false
+func (l *loop) onRedialDone(p *Peer, err error) {
+	p.redialing = false
 	if err == nil {
 		if p.base.Down() != nil {
-			l.lost(p)
+			l.onDisconnect(p)
 		}
 		return
 	}
-	if p.over.Load() || p.base.Down() == nil {
+	if p.ended.Load() || p.base.Down() == nil {
 		return
 	}
 	p.base.Fail(fmt.Errorf("%w: %s: %w", device.ErrLost, p.name, err))
@@ -496,7 +496,7 @@ func (l *loop) redialled(p *Peer, err error) {
 	}
 	if p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
 		// The process lives, or its pidfd would have said so first, but nobody listens: its mesh is closed.
-		l.died(p, DeathUnheard)
+		l.reportDeath(p, DeathUnheard)
 		return
 	}
 	if h, ok := l.h.(Refuser); ok && isForgotten(err) {
@@ -505,19 +505,19 @@ func (l *loop) redialled(p *Peer, err error) {
 }
 
 // died reports a death, once, after what the process had sent.
-func (l *loop) died(p *Peer, why Death) {
-	if p.over.Load() || !p.started {
+func (l *loop) reportDeath(p *Peer, why Death) {
+	if p.ended.Load() || !p.started {
 		return
 	}
 	if l.hubs.poll() {
 		l.wake() // for the other links
 	}
 	for range 8 {
-		if n, err := p.link.Poll(p.deliver); n == 0 || err != nil || p.over.Load() {
+		if n, err := p.link.Poll(p.deliver); n == 0 || err != nil || p.ended.Load() {
 			break
 		}
 	}
-	if p.over.Swap(true) {
+	if p.ended.Swap(true) {
 		return
 	}
 	p.death.Store(uint32(why))
@@ -525,25 +525,25 @@ func (l *loop) died(p *Peer, why Death) {
 	p.base.Fail(fmt.Errorf("%w: %s is dead: %v", device.ErrLost, p.name, why))
 	p.closeRemote()
 	l.unwatch(p)
-	p.release.Do(func() { l.m.seg.release(p.given) })
+	p.release.Do(func() { l.m.seg.freeDeathWord(p.deathIndex) })
 	l.m.log.Info("mesh: peer died", "peer", p.name, "why", why.String())
-	l.stirred = true
+	l.needsTick = true
 	l.h.Died(p)
 }
 
 // unwatch ends all that the loop does for p.
 func (l *loop) unwatch(p *Peer) {
 	l.unlink(p)
-	l.unguard(p)
+	l.stopDeathWatch(p)
 }
 
 func (l *loop) unlink(p *Peer) {
 	delete(l.byID, p.id)
 	p.lifelines.close()
 	p.rail.conn.Store(nil)
-	for i, q := range l.far {
+	for i, q := range l.remotePeers {
 		if q == p {
-			l.far = append(l.far[:i], l.far[i+1:]...)
+			l.remotePeers = append(l.remotePeers[:i], l.remotePeers[i+1:]...)
 			break
 		}
 	}
@@ -553,7 +553,7 @@ func (l *loop) unlink(p *Peer) {
 }
 
 // unguard ends the watch for its death.
-func (l *loop) unguard(p *Peer) {
+func (l *loop) stopDeathWatch(p *Peer) {
 	if p.mem != nil && p.started {
 		if p.mem.pidfd >= 0 {
 			_ = l.ep.Del(p.mem.pidfd)
@@ -573,18 +573,18 @@ func (l *loop) drop(p *Peer) {
 	if p.mem == nil || !p.started {
 		return
 	}
-	l.left[p.id] = p
-	if p.mem.gone() { // its mark came after Forget and before us
-		l.parted(p)
+	l.evicted[p.id] = p
+	if p.mem.ownerDead() { // its mark came after Forget and before us
+		l.releaseEvicted(p)
 	}
 }
 
 // parted takes the death word back from a forgotten process that is no more; nil is nobody.
-func (l *loop) parted(p *Peer) {
+func (l *loop) releaseEvicted(p *Peer) {
 	if p == nil {
 		return
 	}
-	delete(l.left, p.id)
-	l.unguard(p)
-	p.release.Do(func() { l.m.seg.release(p.given) })
+	delete(l.evicted, p.id)
+	l.stopDeathWatch(p)
+	p.release.Do(func() { l.m.seg.freeDeathWord(p.deathIndex) })
 }

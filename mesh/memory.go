@@ -17,8 +17,8 @@ import (
 //	size of the sender's segment (8), index of the death word that the receiver shall watch (4), flags (1)
 //	with the descriptors: segment, pidfd (flag 1), shared words (flag 2)
 const (
-	withPidfd = 1
-	withWords = 2
+	withPidfd   = 1
+	withControl = 2
 )
 
 func closeFd(fd int) { _ = unix.Close(fd) }
@@ -30,37 +30,37 @@ func closeFds(fds []int) {
 }
 
 // swapMemory gives the other side our segment and maps its own. given is the index of our death word that it watches.
-func (m *Mesh) swapMemory(t *talk, first bool) (f *foreign, given uint32, err error) {
-	given = m.seg.watcher()
+func (m *Mesh) exchangeMemory(t *handshake, first bool) (f *peerSegment, deathIndex uint32, err error) {
+	deathIndex = m.seg.allocDeathWord()
 	defer func() {
 		if err != nil {
-			m.seg.release(given)
+			m.seg.freeDeathWord(deathIndex)
 			f.close()
-			f, given = nil, noWatcher
+			f, deathIndex = nil, noWatcher
 		}
 	}()
 	gave := false
 	if first {
-		if gave, err = m.giveMemory(t, given); err != nil {
-			return nil, given, err
+		if gave, err = m.sendMemory(t, deathIndex); err != nil {
+			return nil, deathIndex, err
 		}
 	}
-	if f, err = m.takeMemory(t); err != nil {
-		return nil, given, err
+	if f, err = m.receiveMemory(t); err != nil {
+		return nil, deathIndex, err
 	}
 	if !first {
-		if gave, err = m.giveMemory(t, given); err != nil {
-			return f, given, err
+		if gave, err = m.sendMemory(t, deathIndex); err != nil {
+			return f, deathIndex, err
 		}
 	}
-	f.hasWords = f.hasWords || gave
-	return f, given, nil
+	f.hasControl = f.hasControl || gave
+	return f, deathIndex, nil
 }
 
-func (m *Mesh) giveMemory(t *talk, given uint32) (words bool, err error) {
+func (m *Mesh) sendMemory(t *handshake, deathIndex uint32) (words bool, err error) {
 	var e codec.Encoder
 	e.U64(m.seg.size)
-	e.U32(given)
+	e.U32(deathIndex)
 	flags := uint8(0)
 	seg, err := m.seg.ReadOnlyFD()
 	if err != nil {
@@ -72,15 +72,15 @@ func (m *Mesh) giveMemory(t *talk, given uint32) (words bool, err error) {
 		flags |= withPidfd
 		fds = append(fds, m.pidfd)
 	}
-	if w := m.words.Load(); w != nil {
-		flags |= withWords
+	if w := m.control.Load(); w != nil {
+		flags |= withControl
 		fds = append(fds, w.FD())
 	}
 	e.U8(flags)
-	return flags&withWords != 0, t.send(msgMemory, e, fds...)
+	return flags&withControl != 0, t.send(msgMemory, e, fds...)
 }
 
-func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
+func (m *Mesh) receiveMemory(t *handshake) (*peerSegment, error) {
 	b, fds, err := t.receiveFiles(msgMemory)
 	if err != nil {
 		return nil, err
@@ -91,7 +91,7 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 	if flags&withPidfd != 0 {
 		want++
 	}
-	if flags&withWords != 0 {
+	if flags&withControl != 0 {
 		want++
 	}
 	if d.Bad || len(fds) != want {
@@ -108,26 +108,26 @@ func (m *Mesh) takeMemory(t *talk) (*foreign, error) {
 			pidfd = fd
 		}
 	}
-	if flags&withWords != 0 {
+	if flags&withControl != 0 {
 		words = rest[0]
 	}
-	f, err := openForeign(t.addr, size, watch, fds[0], pidfd)
+	f, err := openPeerSegment(t.addr, size, watch, fds[0], pidfd)
 	if err != nil {
 		if words >= 0 {
 			closeFd(words)
 		}
 		return nil, t.refuse(noMemory("%s", err))
 	}
-	m.probe(t, f)
+	m.probeCMA(t, f)
 	if words >= 0 {
-		f.hasWords = true
-		m.takeWords(words, t.addr.Name)
+		f.hasControl = true
+		m.mapControl(words, t.addr.Name)
 	}
 	return f, nil
 }
 
 // descriptor takes the socket out of Go's poller: what comes back is ours.
-func descriptor(c net.Conn) (int, error) {
+func detachFd(c net.Conn) (int, error) {
 	sc, ok := c.(syscall.Conn)
 	if !ok {
 		return -1, fmt.Errorf("mesh: %T has no descriptor", c)

@@ -29,17 +29,17 @@ import (
 
 // Mesh is this process among the others of its world. Its methods may be called from any goroutine.
 type Mesh struct {
-	cfg     Config
-	log     *slog.Logger
-	id      host.Ident
-	hostID  uint64
-	nonce   Nonce
-	addr    []byte
-	onlyTCP bool
-	seg     *segment
-	pidfd   int
-	base    time.Time
-	noShare string // why no memory is shared with anybody; empty: it is
+	cfg         Config
+	log         *slog.Logger
+	id          host.Ident
+	hostID      uint64
+	nonce       Nonce
+	addr        []byte
+	onlyTCP     bool
+	seg         *segment
+	pidfd       int
+	base        time.Time
+	noShmReason string // why no memory is shared with anybody; empty: it is
 
 	rails      *rails.Set      // nil without RDMA; the channel closes it
 	registered *regcache.Cache // nil without RDMA
@@ -49,10 +49,10 @@ type Mesh struct {
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
-	lp     *loop
+	loop   *loop
 
-	words     atomic.Pointer[host.Segment]
-	haveWords chan struct{}
+	control      atomic.Pointer[host.Segment]
+	controlReady chan struct{}
 
 	mu      sync.Mutex
 	started bool
@@ -61,14 +61,14 @@ type Mesh struct {
 	peers   map[Nonce]*Peer
 	pending map[Nonce]pendingMemory
 	dialing map[Nonce]time.Time // since when
-	forgot  []eviction          // the last that were forgotten: they are told so at once when they come again
+	evicted []eviction          // the last that were forgotten: they are told so at once when they come again
 	changed chan struct{}       // closed, and made anew, when peers or dialing change
 }
 
 // pendingMemory came over a unix socket for a link that will be another connection.
 type pendingMemory struct {
-	mem   *foreign
-	given uint32
+	mem        *peerSegment
+	deathIndex uint32
 }
 
 // Open makes the process's segment, and its channel on the endpoint. Others can be told Addr now; Start begins to serve them.
@@ -106,7 +106,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}
 	m := &Mesh{
 		cfg: cfg, log: cfg.Log, nonce: cfg.Nonce, onlyTCP: cfg.Links != "auto", pidfd: -1, base: time.Now(),
-		haveWords: make(chan struct{}), running: make(chan struct{}), peers: map[Nonce]*Peer{},
+		controlReady: make(chan struct{}), running: make(chan struct{}), peers: map[Nonce]*Peer{},
 		pending: map[Nonce]pendingMemory{}, dialing: map[Nonce]time.Time{}, changed: make(chan struct{}),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
@@ -129,12 +129,12 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}
 	at := e.Address()
 	if m.id, m.hostID = e.Identity(), at.Host; at.Unix == "" {
-		m.noShare = e.UnixErr().Error()
+		m.noShmReason = e.UnixErr().Error()
 	}
 	if m.seg, err = createSegment(m.id, m.nonce, cfg.Arena); err != nil {
 		return nil, err
 	}
-	if err = m.showToken(); err != nil {
+	if err = m.publishCMAToken(); err != nil {
 		return nil, err
 	}
 	if m.pidfd, err = host.SelfPidfd(); err != nil {
@@ -164,7 +164,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if len(m.addr) > maxAddr {
 		return nil, fmt.Errorf("mesh: name of %d bytes", len(cfg.Name))
 	}
-	if m.lp, err = newLoop(m); err != nil {
+	if m.loop, err = newLoop(m); err != nil {
 		return nil, err
 	}
 	if m.channel, err = e.OpenChannel(m.channelConfig()); err != nil {
@@ -219,7 +219,7 @@ func (m *Mesh) Start(h Handler) error {
 	}
 	m.started = true
 	m.mu.Unlock()
-	if err := m.lp.start(h); err != nil {
+	if err := m.loop.start(h); err != nil {
 		return err
 	}
 	close(m.running)
@@ -301,7 +301,7 @@ func (m *Mesh) Regions() device.Registry { return m.channel.Regions() }
 func (m *Mesh) Now() time.Duration { return time.Since(m.base) }
 
 // Post makes the loop call Tick soon. It does not block or allocate.
-func (m *Mesh) Post() { m.lp.wake() }
+func (m *Mesh) Post() { m.loop.wake() }
 
 // Peers returns the peers that are linked and not forgotten.
 func (m *Mesh) Peers() []*Peer {
@@ -352,15 +352,15 @@ func (m *Mesh) Close() error {
 	_ = m.channel.Close()
 	m.wg.Wait()
 	if started {
-		m.lp.stop()
+		m.loop.stop()
 	}
-	m.lp.hubs.closing.Wait()
+	m.loop.hubs.closing.Wait()
 	m.mu.Lock()
 	for n, p := range m.pending {
 		p.mem.close()
 		delete(m.pending, n)
 	}
-	m.bump()
+	m.notifyChanged()
 	m.mu.Unlock()
 	m.free()
 	return nil
@@ -368,8 +368,8 @@ func (m *Mesh) Close() error {
 
 // free gives back what Open made, but for the memory.
 func (m *Mesh) free() {
-	if m.lp != nil {
-		m.lp.free()
+	if m.loop != nil {
+		m.loop.free()
 	}
 	if m.pidfd >= 0 {
 		closeFd(m.pidfd)
@@ -378,7 +378,7 @@ func (m *Mesh) free() {
 }
 
 // bump wakes who waits for a change of peers; mu is held.
-func (m *Mesh) bump() {
+func (m *Mesh) notifyChanged() {
 	close(m.changed)
 	m.changed = make(chan struct{})
 }

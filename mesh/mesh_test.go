@@ -306,7 +306,7 @@ func TestFullMesh(t *testing.T) {
 	})
 }
 
-func TestWordsAfterLinks(t *testing.T) {
+func TestControlBlockCreatedAfterLinks(t *testing.T) {
 	a, b, _, _ := pair(t, newRec(), newRec(), nil)
 	if err := a.MakeWords(); err != nil {
 		t.Fatal(err)

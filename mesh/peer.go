@@ -19,16 +19,16 @@ import (
 
 // Peer is another process of the world, in one incarnation. Its methods may be called from any goroutine.
 type Peer struct {
-	m     *Mesh
-	id    uint64
-	nonce Nonce
-	addr  []byte
-	a     *Address
-	name  string
-	mem   *foreign // nil: not of this host, or no memory could be shared
-	given uint32   // the death word of ours that it watches
-	share bool     // data goes by shared memory
-	why   string   // the link is what it is
+	m          *Mesh
+	id         uint64
+	nonce      Nonce
+	addr       []byte
+	address    *Address
+	name       string
+	mem        *peerSegment // nil: not of this host, or no memory could be shared
+	deathIndex uint32       // the death word of ours that it watches
+	useShm     bool         // data goes by shared memory
+	linkReason string       // the link is what it is
 
 	remote remote
 	rail   railState
@@ -36,36 +36,36 @@ type Peer struct {
 	base *stream.Link
 	link device.Link // base, or what Config.Wrap made of it
 
-	linked chan struct{} // closed when the handler knows it
-	over   atomic.Bool   // dead, closed or forgotten
-	silent atomic.Bool
-	dead   atomic.Bool
-	death  atomic.Uint32 // Death
-	gone   atomic.Bool   // forgotten
-	dirty  atomic.Bool   // it is among loop.backlogs
-	dialer atomic.Bool   // we dialled the connection
+	linked     chan struct{} // closed when the handler knows it
+	ended      atomic.Bool   // dead, closed or forgotten
+	silent     atomic.Bool
+	dead       atomic.Bool
+	death      atomic.Uint32 // Death
+	forgotten  atomic.Bool   // forgotten
+	inBacklogs atomic.Bool   // it is among loop.backlogs
+	dialer     atomic.Bool   // we dialled the connection
 
-	restriping atomic.Pointer[context.CancelFunc] // while we dial another number of streams, or a rail
+	cancelDial atomic.Pointer[context.CancelFunc] // while we dial another number of streams, or a rail
 
 	// of the loop
 	liveness
-	lifelines lifelines
-	bytesIn   int64 // at the last poll
-	exited    bool  // its launcher says so
-	started   bool
-	epoch     int  // of the connection that the epoll knows
-	epWrite   bool // and whether for writing
-	deliver   func(*device.Frame)
-	bye       bool
-	failed    bool          // the link gave a final error
-	busy      bool          // a redial is running
-	since     time.Duration // when it was attached last
-	route     tcp.Route
-	streams   tcp.Streams
+	lifelines   lifelines
+	bytesIn     int64 // at the last poll
+	exited      bool  // its launcher says so
+	started     bool
+	polledConn  int  // of the connection that the epoll knows
+	polledWrite bool // and whether for writing
+	deliver     func(*device.Frame)
+	saidBye     bool
+	failed      bool          // the link gave a final error
+	redialing   bool          // a redial is running
+	attachedAt  time.Duration // when it was attached last
+	route       tcp.Route
+	streams     tcp.Streams
 
-	release sync.Once
-	hands   int                // handshakes that are to give it a connection; of Mesh.mu
-	parked  map[[32]byte]*talk // further streams for one of them, by ID; of Mesh.mu
+	release    sync.Once
+	handshakes int                     // handshakes that are to give it a connection; of Mesh.mu
+	parked     map[[32]byte]*handshake // further streams for one of them, by ID; of Mesh.mu
 }
 
 // Nonce names the process.
@@ -84,10 +84,10 @@ func (p *Peer) SameHost() bool { return p.mem != nil }
 // (see Mesh.Words). It is mapped as long as the Peer is reachable,
 // also when the process is dead or forgotten: who keeps the slice keeps the Peer.
 func (p *Peer) Arena() []byte {
-	if p.mem == nil || !p.share {
+	if p.mem == nil || !p.useShm {
 		return nil
 	}
-	if theirs, ours := p.mem.words.Load(), p.m.seg.wordsID().Load(); theirs != ours && theirs != 0 && ours != 0 {
+	if theirs, ours := p.mem.controlID.Load(), p.m.seg.controlID().Load(); theirs != ours && theirs != 0 && ours != 0 {
 		return nil
 	}
 	return p.mem.arena
@@ -95,7 +95,7 @@ func (p *Peer) Arena() []byte {
 
 // HasWords says whether the process has shared words of its host, not necessarily ours; true if it needs none. Once both
 // sides have some, Arena does not change any more.
-func (p *Peer) HasWords() bool { return p.mem == nil || !p.share || p.mem.words.Load() != 0 }
+func (p *Peer) HasWords() bool { return p.mem == nil || !p.useShm || p.mem.controlID.Load() != 0 }
 
 // Board is its board, read-only; nil unless SameHost. It is mapped as long as Arena.
 func (p *Peer) Board() []byte {
@@ -119,7 +119,7 @@ func (p *Peer) Send(f *device.Frame) error {
 	c := *f
 	c.World = p.m.cfg.World
 	err := p.link.Send(&c)
-	p.wake()
+	p.requestPoll()
 	return err
 }
 
@@ -160,38 +160,38 @@ func (p *Peer) Forget() { p.Evict("") }
 
 // Evict is Forget with a reason, which the process is told if it connects again.
 func (p *Peer) Evict(why string) {
-	if p.gone.Swap(true) {
+	if p.forgotten.Swap(true) {
 		return
 	}
 	m := p.m
 	m.mu.Lock()
-	p.over.Store(true)
+	p.ended.Store(true)
 	if m.peers[p.nonce] == p {
 		delete(m.peers, p.nonce)
 	}
-	if len(m.forgot) == keepForgotten {
-		m.forgot = slices.Delete(m.forgot, 0, 1)
+	if len(m.evicted) == maxEvictions {
+		m.evicted = slices.Delete(m.evicted, 0, 1)
 	}
-	m.forgot = append(m.forgot, eviction{p.nonce, why})
+	m.evicted = append(m.evicted, eviction{p.nonce, why})
 	m.mu.Unlock()
 	p.base.Fail(fmt.Errorf("%w: %s was evicted", device.ErrClosed, p.name))
 	p.closeRemote()
-	m.lp.do(func() { m.lp.drop(p) })
+	m.loop.do(func() { m.loop.drop(p) })
 }
 
 func (p *Peer) String() string { return p.name }
 
 // wake has what Send left looked after: by a caller who attends, else by the loop.
-func (p *Peer) wake() {
-	if p.dirty.Swap(true) {
+func (p *Peer) requestPoll() {
+	if p.inBacklogs.Swap(true) {
 		return
 	}
-	l := p.m.lp
+	l := p.m.loop
 	l.mu.Lock()
 	l.backlogs = append(l.backlogs, p)
 	l.backlogged.Store(true)
 	l.mu.Unlock()
-	if p.share || l.attended.Load() == 0 {
+	if p.useShm || l.pollers.Load() == 0 {
 		l.wake()
 	}
 }
@@ -199,30 +199,30 @@ func (p *Peer) wake() {
 var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
 
 // newPeer makes the peer at the other end of a handshake; mem is what the handshake got, nil for none.
-func (m *Mesh) newPeer(t *talk, mem *foreign, given uint32, why string) *Peer {
+func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why string) *Peer {
 	a := t.addr
 	m.lastID++
 	p := &Peer{
-		m: m, id: m.lastID, nonce: a.Nonce, addr: t.Info, a: a, name: a.Name, mem: mem, given: given, why: why,
-		share: mem != nil && !m.onlyTCP && !a.OnlyTCP, linked: make(chan struct{}), epoch: -1,
+		m: m, id: m.lastID, nonce: a.Nonce, addr: t.Info, address: a, name: a.Name, mem: mem, deathIndex: deathIndex, linkReason: why,
+		useShm: mem != nil && !m.onlyTCP && !a.OnlyTCP, linked: make(chan struct{}), polledConn: -1,
 	}
 	p.remote.at = t.Peer
 	if p.name == "" {
 		p.name = fmt.Sprintf("process %x", a.Nonce[:4])
 	}
-	if p.share {
-		p.base = shm.New(shm.Options{Peer: p.name, Wake: p.wake})
+	if p.useShm {
+		p.base = shm.New(shm.Options{Peer: p.name, Wake: p.requestPoll})
 	} else {
-		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.wake, ZeroCopy: zeroCopies[m.cfg.ZeroCopy], Log: m.log})
-		p.streams.Want, p.parked = m.cfg.Streams, map[[32]byte]*talk{}
+		p.base = tcp.New(tcp.Options{Peer: p.name, NoSum: m.cfg.NoChecksum || a.NoChecksum, Wake: p.requestPoll, ZeroCopy: zeroCopies[m.cfg.ZeroCopy], Log: m.log})
+		p.streams.Want, p.parked = m.cfg.Streams, map[[32]byte]*handshake{}
 	}
 	p.link = p.base
 	if m.cfg.Wrap != nil {
 		p.link = m.cfg.Wrap(p.base)
 	}
-	p.deliver = func(f *device.Frame) { m.lp.frame(p, f) }
+	p.deliver = func(f *device.Frame) { m.loop.onFrame(p, f) }
 	if mem != nil {
-		runtime.AddCleanup(p, func(mem *foreign) { mem.close() }, mem)
+		runtime.AddCleanup(p, func(mem *peerSegment) { mem.close() }, mem)
 	}
 	return p
 }
@@ -265,7 +265,7 @@ func (m *Mesh) Status() []PeerStatus {
 // Status is the peer's line of Mesh.Status.
 func (p *Peer) Status() PeerStatus {
 	s := PeerStatus{
-		Name: p.name, Nonce: p.nonce, Hostname: p.a.Hostname, PID: p.a.PID, Link: p.link.Caps().Name, Why: p.why,
+		Name: p.name, Nonce: p.nonce, Hostname: p.address.Hostname, PID: p.address.PID, Link: p.link.Caps().Name, Why: p.linkReason,
 		SameHost: p.mem != nil, State: "up", Reconnects: max(p.base.Attached()-1, 0),
 	}
 	if s.Frames, s.Bulk = s.Link, p.Bulk(); p.rail.conn.Load() != nil {

@@ -35,7 +35,7 @@ type railState struct {
 	bytes  railBytes
 
 	// Of the loop:
-	unfit    bool // no pair of ports can carry frames
+	noPair   bool // no pair of ports can carry frames
 	worked   bool
 	pair     int // the next to try, counted round the pairs
 	pairs    int
@@ -101,9 +101,9 @@ func (r *railState) backOff(now time.Duration) {
 }
 
 // seekRail starts to move a link to a rail if that is due, and reports whether it has.
-func (l *loop) seekRail(p *Peer) bool {
+func (l *loop) tryRail(p *Peer) bool {
 	m, r := l.m, &p.rail
-	if m.rails == nil || !r.wanted.Load() || r.unfit || l.beat.now < r.retryAt || p.a.RDMA == (plan.RDMACosts{}) || bytes.Compare(m.nonce[:], p.nonce[:]) > 0 {
+	if m.rails == nil || !r.wanted.Load() || r.noPair || l.heartbeat.now < r.retryAt || p.address.RDMA == (plan.RDMACosts{}) || bytes.Compare(m.nonce[:], p.nonce[:]) > 0 {
 		return false
 	}
 	pair := r.pair
@@ -119,12 +119,12 @@ func (l *loop) seekRail(p *Peer) bool {
 // railFailed notes an attempt that has failed. pairs is their number, or 0 if it has not got as far as knowing that.
 func (l *loop) railFailed(p *Peer, pairs int, err error) {
 	r := &p.rail
-	if r.unfit = err == errNoPair; pairs > 0 {
+	if r.noPair = err == errNoPair; pairs > 0 {
 		r.pairs, r.pair = pairs, r.pair+1
 	}
 	r.backOff(l.m.Now())
 	log := l.m.log.Info
-	if pairs > 0 && r.failures > pairs && !p.over.Load() && !l.warnedOfRail {
+	if pairs > 0 && r.failures > pairs && !p.ended.Load() && !l.warnedOfRail {
 		log, l.warnedOfRail = l.m.log.Warn, true
 	}
 	log("mesh: cannot move a link to RDMA; its frames stay on TCP", "peer", p.name, "reason", err)
@@ -135,7 +135,7 @@ func (l *loop) setRail(p *Peer, c *railConn) {
 	r, now := &p.rail, l.m.Now()
 	r.bytes.set(p, c != nil)
 	if old := r.conn.Swap(c); old != nil {
-		if now-p.since > steadyRail {
+		if now-p.attachedAt > steadyRail {
 			r.failures = 0
 		}
 		r.backOff(now)
@@ -145,13 +145,13 @@ func (l *loop) setRail(p *Peer, c *railConn) {
 	}
 	if c != nil {
 		r.worked = true
-		l.beat.start(l) // which checks it, also within a host
+		l.heartbeat.start(l) // which checks it, also within a host
 	}
 }
 
 // railPairs returns the pairs of ports that can carry frames, in the order in which they are tried. Those near this process come
 // first, and the ranks of a host start at different ones. Then come the other partners of each port, in case the cables differ.
-func (m *Mesh) railPairs(t *talk) ([]rails.Pair, error) {
+func (m *Mesh) railPairs(t *handshake) ([]rails.Pair, error) {
 	b, err := t.receive(msgRail)
 	if err != nil {
 		return nil, err
@@ -182,15 +182,15 @@ func (m *Mesh) railPairs(t *talk) ([]rails.Pair, error) {
 // dialRail replaces the connection of a link by one on the nth pair of ports. Until the ready message it is in no redial's way, and
 // ends with ctx. It returns the number of pairs, once that is known.
 func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err error) {
-	c, err := m.dialTCP(ctx, p.a)
+	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
 		return 0, err
 	}
 	defer c.Close()
-	defer m.guard(c)()
+	defer m.interruptOnClose(c)()
 	stop := context.AfterFunc(ctx, func() { c.Close() })
 	defer stop()
-	t, err := m.greet(m.ctx, c, forRail, p.nonce)
+	t, err := m.openHandshake(m.ctx, c, forRail, p.nonce)
 	if err != nil {
 		return 0, err
 	}
@@ -203,17 +203,17 @@ func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err e
 	if err := m.connectRail(ctx, t, p, pair); err != nil {
 		return pairs, fmt.Errorf("%s: %w", rails.Name(m.rails.Rails()[pair.Local].Port), err)
 	}
-	if !stop() || !m.reserve(p.nonce) {
+	if !stop() || !m.tryBeginDial(p.nonce) {
 		return 0, cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.lp.do(func() { m.end(p.nonce) }) // when it is attached, or a redial would replace it
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // when it is attached, or a redial would replace it
 	t.Within(redialTime)
-	return 0, m.resume(t, p, true)
+	return 0, m.resumeOnRail(t, p, true)
 }
 
 // connectRail is the dialler's part up to the probe.
-func (m *Mesh) connectRail(ctx context.Context, t *talk, p *Peer, pair rails.Pair) (err error) {
-	if t.pipe, err = m.lp.hubs.newPipe(m.rails.Rails()[pair.Local], p.id); err != nil {
+func (m *Mesh) connectRail(ctx context.Context, t *handshake, p *Peer, pair rails.Pair) (err error) {
+	if t.pipe, err = m.loop.hubs.newPipe(m.rails.Rails()[pair.Local], p.id); err != nil {
 		return err
 	}
 	if err := t.send(msgRail, append([]byte{byte(pair.Remote)}, t.pipe.Address()...)); err != nil {
@@ -226,11 +226,11 @@ func (m *Mesh) connectRail(ctx context.Context, t *talk, p *Peer, pair rails.Pai
 	if err := t.pipe.Connect(address); err != nil {
 		return err
 	}
-	return probe(ctx, t.pipe)
+	return probePipe(ctx, t.pipe)
 }
 
 // probe tests a new pipe, whose hub the loop polls. A connection can be set up on a rail that is cut.
-func probe(ctx context.Context, pipe *rdmapipe.Pipe) error {
+func probePipe(ctx context.Context, pipe *rdmapipe.Pipe) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, probeTime, fmt.Errorf("a test message was not acknowledged in %v", probeTime))
 	defer cancel()
 	pipe.Probe()
@@ -247,9 +247,9 @@ func probe(ctx context.Context, pipe *rdmapipe.Pipe) error {
 }
 
 // acceptRail is the other side of dialRail.
-func (m *Mesh) acceptRail(t *talk) error {
+func (m *Mesh) acceptRail(t *handshake) error {
 	p := m.Peer(t.addr.Nonce)
-	if p == nil || p.share {
+	if p == nil || p.useShm {
 		return t.refuse(errUnknown)
 	}
 	var ports codec.Encoder
@@ -266,7 +266,7 @@ func (m *Mesh) acceptRail(t *talk) error {
 		return t.refuse(refused("it has no such RDMA port for frames"))
 	}
 	defer t.closePipe()
-	if t.pipe, err = m.lp.hubs.newPipe(all[b[0]], p.id); err == nil {
+	if t.pipe, err = m.loop.hubs.newPipe(all[b[0]], p.id); err == nil {
 		err = t.pipe.Connect(b[1:])
 	}
 	if err != nil {
@@ -275,22 +275,22 @@ func (m *Mesh) acceptRail(t *talk) error {
 	if err := t.send(msgRail, t.pipe.Address()); err != nil {
 		return err
 	}
-	return m.resume(t, p, false)
+	return m.resumeOnRail(t, p, false)
 }
 
 // resume ends the handshake of a rail, and gives its pipe and its socket to the link.
-func (m *Mesh) resume(t *talk, p *Peer, dialler bool) error {
-	m.again(p)
-	peerHas, gen, err := t.ready(dialler, p.base.Reset)
+func (m *Mesh) resumeOnRail(t *handshake, p *Peer, dialler bool) error {
+	m.addHandshake(p)
+	peerHas, gen, err := t.exchangeReady(dialler, p.base.Reset)
 	if err != nil {
-		m.settled(p)
+		m.endHandshake(p)
 		return err
 	}
-	return m.hand(p, t, nil, peerHas, gen, dialler)
+	return m.passToLoop(p, t, nil, peerHas, gen, dialler)
 }
 
 // closePipe closes the pipe of a handshake, unless a link has got it.
-func (t *talk) closePipe() {
+func (t *handshake) closePipe() {
 	if t.pipe != nil {
 		t.pipe.Close()
 	}

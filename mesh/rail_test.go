@@ -133,7 +133,7 @@ func TestHeartbeatsPassARailThatStandsStill(t *testing.T) {
 	x.send(5)
 	heard, last, news := make(chan time.Duration, 1), time.Duration(0), 0
 	x.await("heartbeats on the rail's socket", func() bool {
-		x.meshes[0].lp.do(func() { heard <- x.peers[0].heard })
+		x.meshes[0].loop.do(func() { heard <- x.peers[0].heard })
 		if at := <-heard; at > last {
 			last, news = at, news+1
 		}
@@ -161,13 +161,13 @@ func TestALinkWithoutDataTakesNoRail(t *testing.T) {
 	require.Zero(t, a.Usage().Conns)
 }
 
-func TestAnIdleRailWakesNobody(t *testing.T) {
+func TestIdleRailDoesNotWakeTheLoop(t *testing.T) {
 	simulateRails(t, 1, time.Hour)
 	x := newTraffic(t, func(c *Config) { c.HeartbeatEvery, c.HeartbeatLimit = time.Hour, 2*time.Hour })
 	x.send(5)
 	x.settle("rdma")
 	x.await("the loops to sleep", func() bool {
-		turns := func() uint64 { return x.meshes[0].lp.turns.Load() + x.meshes[1].lp.turns.Load() }
+		turns := func() uint64 { return x.meshes[0].loop.iterations.Load() + x.meshes[1].loop.iterations.Load() }
 		before := turns()
 		time.Sleep(50 * time.Millisecond)
 		return turns() == before
@@ -222,10 +222,10 @@ func TestPollRDMALeavesTheRailArmed(t *testing.T) {
 	x.send(5)
 	x.settle("rdma")
 	m := x.meshes[0]
-	require.NoError(t, m.lp.ep.Mod(m.lp.data.FD(), 0, tokenData))
+	require.NoError(t, m.loop.ep.Mod(m.loop.data.FD(), 0, tokenData))
 	x.send(1)
 	x.await("the caller's frame", func() bool { m.PollRDMA(); return x.received[0].Load() == x.sent })
-	require.NoError(t, m.lp.ep.Mod(m.lp.data.FD(), host.ReadyIn, tokenData))
+	require.NoError(t, m.loop.ep.Mod(m.loop.data.FD(), host.ReadyIn, tokenData))
 	x.send(1)
 	x.settle("rdma")
 }

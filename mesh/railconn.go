@@ -33,12 +33,12 @@ func (c *railConn) withSocket(fn func(sock int)) bool {
 
 var heartbeatByte = []byte{0}
 
-func (c *railConn) beat() {
+func (c *railConn) sendHeartbeat() {
 	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) }) // listen notices an error
 }
 
 // listen reads the socket. It reports whether heartbeats have come, or the end.
-func (c *railConn) listen() (heard, ended bool) {
+func (c *railConn) readSocket() (heard, ended bool) {
 	c.withSocket(func(sock int) {
 		var b [256]byte
 		n, err := unix.Read(sock, b[:])
@@ -68,14 +68,14 @@ func (c *railConn) Close() {
 }
 
 // listen takes what has come on the socket of a link's rail.
-func (l *loop) listen(p *Peer) {
+func (l *loop) readRailSocket(p *Peer) {
 	c := p.rail.conn.Load()
 	if c == nil {
 		return
 	}
-	heard, ended := c.listen()
-	if heard && p.mem == nil && !p.over.Load() {
-		l.beat.heard(l, p)
+	heard, ended := c.readSocket()
+	if heard && p.mem == nil && !p.ended.Load() {
+		l.heartbeat.onFrame(l, p)
 	}
 	if ended {
 		l.hubs.poll()
@@ -93,7 +93,7 @@ func (l *loop) onRails() (n int) {
 	return n
 }
 
-const leastRailPatience = 500 * time.Millisecond
+const minRailStall = 500 * time.Millisecond
 
 // checkRails runs with each round of heartbeats. A send may stand still for half of the heartbeat limit, and at least for the
 // adapter's default timeout, before the link leaves its rail.
@@ -102,17 +102,17 @@ func (l *loop) checkRails() {
 		return
 	}
 	cfg := &l.m.cfg
-	patience := int(max(cfg.HeartbeatLimit/2, leastRailPatience) / cfg.HeartbeatEvery)
+	patience := int(max(cfg.HeartbeatLimit/2, minRailStall) / cfg.HeartbeatEvery)
 	for _, p := range l.byID {
 		c := p.rail.conn.Load()
 		if c == nil {
 			continue
 		}
 		if p.link == p.base { // a wrapped link decides which heartbeats arrive
-			c.beat()
+			c.sendHeartbeat()
 		}
 		if c.Check(patience) {
-			p.wake()
+			p.requestPoll()
 		}
 	}
 }

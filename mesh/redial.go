@@ -23,17 +23,17 @@ const refusedTime = 3 * time.Second
 func (m *Mesh) redial(p *Peer, first time.Duration) {
 	var lost error
 	start, limit := time.Now(), redialTime
-	defer func() { m.lp.do(func() { m.lp.redialled(p, lost) }) }()
+	defer func() { m.loop.do(func() { m.loop.onRedialDone(p, lost) }) }()
 	for wait := first; ; wait = min(max(2*wait, 10*time.Millisecond), redialEvery) {
 		select {
 		case <-time.After(wait):
 		case <-m.ctx.Done():
 			return
 		}
-		if p.over.Load() || p.base.Down() == nil {
+		if p.ended.Load() || p.base.Down() == nil {
 			return
 		}
-		c, err := m.connectAgain(p)
+		c, err := m.reopenSocket(p)
 		if err == nil {
 			began := time.Now()
 			err = m.relink(p, c, limit)
@@ -56,11 +56,11 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 }
 
 // connectAgain opens a socket to a peer. TCP repeats a lost SYN only after a second, so it starts further attempts meanwhile.
-func (m *Mesh) connectAgain(p *Peer) (net.Conn, error) {
+func (m *Mesh) reopenSocket(p *Peer) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(m.ctx, redialTime)
 	defer cancel()
-	if p.share {
-		return m.dialUnix(ctx, p.a)
+	if p.useShm {
+		return m.dialUnix(ctx, p.address)
 	}
 	type result struct {
 		conn net.Conn
@@ -69,7 +69,7 @@ func (m *Mesh) connectAgain(p *Peer) (net.Conn, error) {
 	first := make(chan result)
 	for {
 		m.spawn(func() {
-			c, err := m.dialTCP(ctx, p.a)
+			c, err := m.dialTCP(ctx, p.address)
 			select {
 			case first <- result{c, err}:
 			case <-ctx.Done():
@@ -90,23 +90,23 @@ func (m *Mesh) connectAgain(p *Peer) (net.Conn, error) {
 
 // relink runs the handshake that gives a link the connection c, which it owns. It does nothing if the link has got another meanwhile.
 func (m *Mesh) relink(p *Peer, c net.Conn, limit time.Duration) error {
-	if !m.reserve(p.nonce) {
+	if !m.tryBeginDial(p.nonce) {
 		c.Close()
 		return errBusy
 	}
-	defer m.end(p.nonce)
-	if p.over.Load() || p.base.Down() == nil {
+	defer m.endDial(p.nonce)
+	if p.ended.Load() || p.base.Down() == nil {
 		c.Close()
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(m.ctx, limit)
 	defer cancel()
-	_, err := m.dialled(ctx, c, p.a, forAgain, p, nil, noWatcher, "")
+	_, err := m.runDialler(ctx, c, p.address, forResume, p, nil, noWatcher, "")
 	return err
 }
 
 // reserve makes the dialling of a peer the caller's until end, unless somebody is at it.
-func (m *Mesh) reserve(n Nonce) bool {
+func (m *Mesh) tryBeginDial(n Nonce) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, other := m.dialing[n]

@@ -30,7 +30,7 @@ func (p *Peer) Remote() device.Remote {
 		}
 		if remote, ok := r.peer.Remote().(*rma.Remote); ok {
 			remote.SetRelay(grantRelay{p})
-			remote.OnStall(func() { p.m.lp.do(func() { p.sendPadded(opEcho) }) })
+			remote.OnStall(func() { p.m.loop.do(func() { p.sendPadded(opEcho) }) })
 		}
 	}
 	return r.peer.Remote()
@@ -43,7 +43,7 @@ func (p *Peer) Bulk() string {
 	peer := p.remote.peer
 	p.remote.mu.Unlock()
 	link := p.link.Caps().Name
-	if link == "tcp" && p.m.rails != nil && p.a.RDMA != (plan.RDMACosts{}) && (peer == nil || peer.Remote().Caps().Name == "rdma") {
+	if link == "tcp" && p.m.rails != nil && p.address.RDMA != (plan.RDMACosts{}) && (peer == nil || peer.Remote().Caps().Name == "rdma") {
 		return "rdma"
 	}
 	return link

@@ -35,21 +35,21 @@ const (
 	segMagic   = "serrySEG"
 	segVersion = 5 // also of what package collectives lays out in the arena
 
-	offToken   = 112
-	offTurns   = 128
-	offWords   = 192
-	offDeath   = 4096
-	deathWords = 1024
-	offBoard   = offDeath + deathWords*host.RobustStride
-	boardBytes = 64 << 10
-	offShown   = offBoard + boardBytes
-	shownBytes = 256 << 10
-	offArena   = offShown + shownBytes
-	noWatcher  = ^uint32(0)
+	offToken      = 112
+	offIterations = 128
+	offControlID  = 192
+	offDeath      = 4096
+	deathWords    = 1024
+	offBoard      = offDeath + deathWords*host.RobustStride
+	boardBytes    = 64 << 10
+	offShown      = offBoard + boardBytes
+	shownBytes    = 256 << 10
+	offArena      = offShown + shownBytes
+	noWatcher     = ^uint32(0)
 
 	// WordsBytes is the size of a host's shared words.
-	WordsBytes = 1 << 20
-	wordsSize  = WordsBytes + 8 // of their segment: behind them is their random id, which is never 0
+	WordsBytes  = 1 << 20
+	controlSize = WordsBytes + 8 // of their segment: behind them is their random id, which is never 0
 )
 
 // segment is this process's own.
@@ -91,7 +91,7 @@ func createSegment(id host.Ident, nonce Nonce, arena int64) (*segment, error) {
 }
 
 // watcher gives out the index of a death word; noWatcher when there are none left.
-func (s *segment) watcher() uint32 {
+func (s *segment) allocDeathWord() uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if n := len(s.free); n > 0 {
@@ -107,7 +107,7 @@ func (s *segment) watcher() uint32 {
 }
 
 // release takes an index back, once its watcher can not watch any more.
-func (s *segment) release(i uint32) {
+func (s *segment) freeDeathWord(i uint32) {
 	if i != noWatcher {
 		s.mu.Lock()
 		s.free = append(s.free, i)
@@ -116,25 +116,25 @@ func (s *segment) release(i uint32) {
 }
 
 // wordsID is the id of the shared words that this process has.
-func (s *segment) wordsID() *atomic.Uint64 { return host.Word64(s.Bytes(), offWords) }
+func (s *segment) controlID() *atomic.Uint64 { return host.Word64(s.Bytes(), offControlID) }
 
 func (s *segment) deathRegion() []byte { return s.Bytes()[offDeath:offBoard] }
 
 // foreign is the segment of a peer, mapped here.
-type foreign struct {
+type peerSegment struct {
 	seg          *host.Segment
 	private      *cma.Process
-	words        *atomic.Uint64 // id of the shared words that its owner has
+	controlID    *atomic.Uint64 // id of the shared words that its owner has
 	board, arena []byte
 	death        []byte // its death words
 	watch        uint32 // which of them is ours
 	pidfd        int    // -1: none
-	hasWords     bool   // its owner has the host's words; guarded by Mesh.mu once there is a Peer
+	hasControl   bool   // its owner has the host's words; guarded by Mesh.mu once there is a Peer
 }
 
 // openForeign maps a peer's segment; fds are the segment and the pidfd. It owns them.
-func openForeign(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *foreign, err error) {
-	f := &foreign{watch: watch, pidfd: pidfd}
+func openPeerSegment(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *peerSegment, err error) {
+	f := &peerSegment{watch: watch, pidfd: pidfd}
 	defer func() {
 		if err != nil {
 			f.close()
@@ -150,8 +150,8 @@ func openForeign(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *fo
 	f.seg.Keep()
 	b := f.seg.Bytes()
 	dontFork(b)
-	f.words = host.Word64(b, offWords)
-	h := append([]byte(nil), b[:offTurns]...) // read once
+	f.controlID = host.Word64(b, offControlID)
+	h := append([]byte(nil), b[:offIterations]...) // read once
 	le := binary.LittleEndian
 	if string(h[:8]) != segMagic {
 		return nil, fmt.Errorf("mesh: segment of %s starts with %q", a.Name, h[:8])
@@ -188,7 +188,7 @@ func openForeign(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *fo
 }
 
 // gone says whether the kernel has marked the owner's death.
-func (f *foreign) gone() bool {
+func (f *peerSegment) ownerDead() bool {
 	if f.watch != noWatcher && host.OwnerDied(host.RobustWord(f.death, int(f.watch)).Load()) {
 		return true
 	}
@@ -201,7 +201,7 @@ func (f *foreign) gone() bool {
 }
 
 // close unmaps: nothing may look at the memory any more.
-func (f *foreign) close() {
+func (f *peerSegment) close() {
 	if f == nil {
 		return
 	}
@@ -212,7 +212,7 @@ func (f *foreign) close() {
 	}
 }
 
-func (f *foreign) closePidfd() {
+func (f *peerSegment) closePidfd() {
 	if f.pidfd >= 0 {
 		closeFd(f.pidfd)
 		f.pidfd = -1

@@ -15,16 +15,16 @@ func (l *loop) stop() {
 			_ = p.base.SendHeader(h, nil, nil)
 		}
 		// Peers get a moment to read it all and close in turn: what we have not read would reset the connection.
-		for start := time.Now(); l.waiting() && time.Since(start) < l.farewell(); {
+		for start := time.Now(); l.drainLinks() && time.Since(start) < l.closeTimeout(); {
 			time.Sleep(time.Millisecond)
 		}
 		for _, p := range l.byID {
-			p.over.Store(true)
+			p.ended.Store(true)
 			p.base.Close()
 			l.unwatch(p)
 		}
-		for _, p := range l.left {
-			l.parted(p)
+		for _, p := range l.evicted {
+			l.releaseEvicted(p)
 		}
 		l.ended = true
 	})
@@ -37,7 +37,7 @@ func (l *loop) stop() {
 
 // farewell returns how long Close waits for peers to close in turn. The kernel sends the rest of a socket's bytes after its Close, but
 // an adapter drops them, so that gets more time.
-func (l *loop) farewell() time.Duration {
+func (l *loop) closeTimeout() time.Duration {
 	for _, p := range l.byID {
 		if c := p.rail.conn.Load(); c != nil {
 			if done, err := c.Flushed(); err == nil && (!done || p.base.Pending()) {
@@ -49,12 +49,12 @@ func (l *loop) farewell() time.Duration {
 }
 
 // waiting says whether a peer has not closed yet.
-func (l *loop) waiting() bool {
+func (l *loop) drainLinks() bool {
 	some := false
 	l.hubs.poll()
 	for _, p := range l.byID {
 		if c := p.rail.conn.Load(); c != nil {
-			if _, ended := c.listen(); ended {
+			if _, ended := c.readSocket(); ended {
 				c.End()
 			}
 		}

@@ -16,18 +16,18 @@ import (
 // them by their IDs. So a lost connection comes back with one stream, and as soon as ever.
 
 // manyPeers on other hosts are flows enough.
-const manyPeers = 16
+const maxStripedPeers = 16
 
 // review looks whether a link should move to a rail, or have another number of streams.
-func (l *loop) review(p *Peer) {
-	if p.share || p.busy || p.restriping.Load() != nil || p.rail.conn.Load() != nil || l.seekRail(p) {
+func (l *loop) tuneLink(p *Peer) {
+	if p.useShm || p.redialing || p.cancelDial.Load() != nil || p.rail.conn.Load() != nil || l.tryRail(p) {
 		return
 	}
-	if l.m.cfg.Streams == 0 && (p.route.Local || len(l.far) > manyPeers) {
+	if l.m.cfg.Streams == 0 && (p.route.Local || len(l.remotePeers) > maxStripedPeers) {
 		return
 	}
 	have := p.base.Streams()
-	n, why := p.streams.Observe(p.epoch, have, p.base.Delivered(), l.beat.now)
+	n, why := p.streams.Observe(p.polledConn, have, p.base.Delivered(), l.heartbeat.now)
 	if n == 0 {
 		return
 	}
@@ -62,21 +62,21 @@ func (l *loop) restripe(p *Peer, n int) {
 // replace has another goroutine dial a better connection for a link that has one. ctx ends if that one is lost.
 func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
 	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first stream is still parked when the last names it
-	p.restriping.Store(&cancel)
+	p.cancelDial.Store(&cancel)
 	l.m.spawn(func() {
 		defer cancel()
 		dial(ctx)
 		l.do(func() {
-			if p.restriping.Store(nil); p.base.Down() != nil {
-				l.lost(p)
+			if p.cancelDial.Store(nil); p.base.Down() != nil {
+				l.onDisconnect(p)
 			}
 		})
 	})
 }
 
 // cancelRestripe is for when the connection that was to be replaced is gone.
-func (p *Peer) cancelRestripe() {
-	if cancel := p.restriping.Load(); cancel != nil {
+func (p *Peer) cancelReplacement() {
+	if cancel := p.cancelDial.Load(); cancel != nil {
 		(*cancel)()
 	}
 }
@@ -90,8 +90,8 @@ func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 	if theirs { // the peer was first
 		return errBusy
 	}
-	var more []*talk
-	defer func() { hangUp(more) }()
+	var more []*handshake
+	defer func() { closeHandshakes(more) }()
 	for range n - 1 {
 		t, err := m.dialStream(ctx, p)
 		if err != nil {
@@ -99,31 +99,31 @@ func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 		}
 		more = append(more, t)
 	}
-	c, err := m.dialTCP(ctx, p.a)
+	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
 		return err
 	}
-	if ctx.Err() != nil || !m.reserve(p.nonce) {
+	if ctx.Err() != nil || !m.tryBeginDial(p.nonce) {
 		c.Close()
 		return cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.lp.do(func() { m.end(p.nonce) }) // when it is attached, or a redial would replace it
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // when it is attached, or a redial would replace it
 	last, cancel := context.WithTimeout(m.ctx, redialTime)
 	defer cancel()
-	_, err = m.dialled(last, c, p.a, forAgain, p, nil, noWatcher, "", more...)
+	_, err = m.runDialler(last, c, p.address, forResume, p, nil, noWatcher, "", more...)
 	return err
 }
 
 // dialStream makes a connection that the peer has parked.
-func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*talk, error) {
-	c, err := m.dialTCP(ctx, p.a)
+func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*handshake, error) {
+	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
 		return nil, err
 	}
 	defer context.AfterFunc(ctx, func() { c.Close() })()
-	t, err := m.greet(m.ctx, c, forStream, p.nonce)
+	t, err := m.openHandshake(m.ctx, c, forStream, p.nonce)
 	if err == nil {
-		_, _, err = t.ready(true, noLink)
+		_, _, err = t.exchangeReady(true, noLink)
 	}
 	if err != nil {
 		c.Close()
@@ -133,14 +133,14 @@ func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*talk, error) {
 }
 
 // expects says that the next connection may be on its way.
-func (m *Mesh) expects(p *Peer) bool {
+func (m *Mesh) handshakePending(p *Peer) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return len(p.parked) > 0 || p.hands > 0
+	return len(p.parked) > 0 || p.handshakes > 0
 }
 
 // hangUp closes connections, unless they were handed on.
-func hangUp(ts []*talk) {
+func closeHandshakes(ts []*handshake) {
 	for _, t := range ts {
 		t.Conn.Close()
 	}
@@ -149,11 +149,11 @@ func hangUp(ts []*talk) {
 var errOneStream = refused("it is set to one stream")
 
 // park keeps a proved connection for the forAgain that follows.
-func (m *Mesh) park(t *talk) error {
+func (m *Mesh) park(t *handshake) error {
 	id := t.ID
 	m.mu.Lock()
 	p := m.peers[t.addr.Nonce]
-	ok := p != nil && !p.share && len(p.parked) < 2*tcp.MaxStreams && p.parked[id] == nil
+	ok := p != nil && !p.useShm && len(p.parked) < 2*tcp.MaxStreams && p.parked[id] == nil
 	if ok {
 		p.parked[id] = t
 	}
@@ -167,9 +167,9 @@ func (m *Mesh) park(t *talk) error {
 		case <-m.ctx.Done():
 		}
 		left, _ := m.unpark(p, [][32]byte{id})
-		hangUp(left)
+		closeHandshakes(left)
 	})
-	_, _, err := t.ready(false, noLink)
+	_, _, err := t.exchangeReady(false, noLink)
 	if err == nil {
 		err = m.ctx.Err()
 	}
@@ -177,7 +177,7 @@ func (m *Mesh) park(t *talk) error {
 }
 
 // unpark returns those that are there also with an error.
-func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*talk, _ error) {
+func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*handshake, _ error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, id := range ids {
@@ -192,10 +192,10 @@ func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*talk, _ error) {
 }
 
 // sockets turns the streams of a connection into tuned descriptors.
-func sockets(ts []*talk) (fds []int, route tcp.Route, _ error) {
+func detachSockets(ts []*handshake) (fds []int, route tcp.Route, _ error) {
 	for _, t := range ts {
 		_, isTCP := t.Conn.(*net.TCPConn)
-		fd, err := descriptor(t.Conn)
+		fd, err := detachFd(t.Conn)
 		if err != nil {
 			closeAll(fds)
 			return nil, route, err

@@ -56,13 +56,13 @@ func TestStreamsRefused(t *testing.T) {
 
 func TestStreamNeedsTheKey(t *testing.T) {
 	a, b, ab, ba := pair(t, newRec(), newRec(), far())
-	require.Eventually(t, func() bool { return !b.expects(ba) }, 10*time.Second, time.Millisecond, "the first handshake has not ended")
-	c, err := a.dialTCP(short(t), ab.a)
+	require.Eventually(t, func() bool { return !b.handshakePending(ba) }, 10*time.Second, time.Millisecond, "the first handshake has not ended")
+	c, err := a.dialTCP(short(t), ab.address)
 	require.NoError(t, err)
 	defer c.Close()
 	_, err = peernet.OpenGuestStream(short(t), c, peernet.ChannelConfig{ID: testWorld, Key: []byte("another")}, forStream, ab.nonce)
 	require.ErrorContains(t, err, "another key")
-	require.False(t, b.expects(ba), "a stream was parked")
+	require.False(t, b.handshakePending(ba), "a stream was parked")
 	_, err = b.unpark(ba, [][32]byte{{1}})
 	require.ErrorContains(t, err, "has not dialled")
 }
@@ -72,24 +72,24 @@ func TestLostWhileRestriping(t *testing.T) {
 	mute, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	require.NoError(t, err)
 	require.NoError(t, mute.SetDeadline(time.Now().Add(10*time.Second)))
-	a.lp.do(func() {
-		ab.a.TCP = append([]string{mute.Addr().String()}, ab.a.TCP...)
-		a.lp.restripe(ab, 2)
+	a.loop.do(func() {
+		ab.address.TCP = append([]string{mute.Addr().String()}, ab.address.TCP...)
+		a.loop.restripe(ab, 2)
 	})
 	c, err := mute.Accept()
 	require.NoError(t, err)
 	defer c.Close()
 	mute.Close()
-	require.True(t, a.reserve(ab.nonce), "a redial would have to wait")
-	a.end(ab.nonce)
+	require.True(t, a.tryBeginDial(ab.nonce), "a redial would have to wait")
+	a.endDial(ab.nonce)
 
 	cancelled := make(chan bool, 1)
-	a.lp.do(func() {
-		cancel, called := *ab.restriping.Load(), false
+	a.loop.do(func() {
+		cancel, called := *ab.cancelDial.Load(), false
 		spy := context.CancelFunc(func() { called = true; cancel() })
-		ab.restriping.Store(&spy)
+		ab.cancelDial.Store(&spy)
 		ab.base.Reset()
-		a.lp.lost(ab)
+		a.loop.onDisconnect(ab)
 		cancelled <- called
 	})
 	require.True(t, <-cancelled)
@@ -97,7 +97,7 @@ func TestLostWhileRestriping(t *testing.T) {
 	require.Eventually(t, func() bool { return ab.base.Down() == nil }, 10*time.Second, time.Millisecond)
 }
 
-func TestAParkedStreamLeavesWhoRedials(t *testing.T) {
+func TestParkedStreamKeepsTheDiallerRole(t *testing.T) {
 	_, b, ab, ba := pair(t, newRec(), newRec(), far())
 	s, err := b.dialStream(short(t), ba)
 	require.NoError(t, err)

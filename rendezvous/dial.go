@@ -37,7 +37,7 @@ const (
 )
 
 // past is a deadline that ends what is in progress.
-var past = time.Unix(1, 0)
+var expiredDeadline = time.Unix(1, 0)
 
 type logKey struct{}
 
@@ -47,10 +47,10 @@ func WithLog(ctx context.Context, log *slog.Logger) context.Context {
 }
 
 // guard ends the reads and writes of conn when ctx ends. The returned function stops that; after it, no deadline is set.
-func guard(ctx context.Context, conn net.Conn) (release func()) {
+func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 	fired := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
-		_ = conn.SetDeadline(past)
+		_ = conn.SetDeadline(expiredDeadline)
 		close(fired)
 	})
 	return func() {
@@ -80,16 +80,16 @@ func dial(ctx context.Context, url, addr string, most time.Duration, greet func(
 	log, _ := ctx.Value(logKey{}).(*slog.Logger)
 	since, pause := time.Now(), dialPauseMin
 	warned := since
-	v := visit{addr: addr, answer: torchTime, tries: torchTries, asked: true, hint: hintServer}
+	v := dialState{addr: addr, timeout: torchTime, maxSilent: torchTries, triedTorch: true, hint: hintServer}
 	if strings.HasPrefix(url, "tcp://") {
-		v.answer, v.tries, v.asked = answerTime, silentTries, false
+		v.timeout, v.maxSilent, v.triedTorch = answerTime, silentTries, false
 	}
 	for {
-		conn, err := dialOnce(ctx, addr, v.answer, greet)
+		conn, err := dialOnce(ctx, addr, v.timeout, greet)
 		if err == nil {
 			return conn, nil
 		}
-		if hint, final := v.judge(ctx, err); final != nil {
+		if hint, final := v.onFailure(ctx, err); final != nil {
 			return fail(final, hint)
 		}
 		if log != nil && time.Since(warned) >= warnEvery {
@@ -106,19 +106,19 @@ func dial(ctx context.Context, url, addr string, most time.Duration, greet func(
 }
 
 // visit is what dial has found at an address so far.
-type visit struct {
-	addr   string
-	answer time.Duration // for a greeting
-	tries  int           // without one
-	silent int           // connections without one
-	asked  bool          // with torch's protocol
-	torch  bool          // and got an answer
-	last   error
-	hint   string // about last
+type dialState struct {
+	addr       string
+	timeout    time.Duration // for a greeting
+	maxSilent  int           // without one
+	silent     int           // connections without one
+	triedTorch bool          // with torch's protocol
+	isTorch    bool          // and got an answer
+	last       error
+	hint       string // about last
 }
 
 // judge takes in how an attempt has failed. If another one is of no use, it says why and what to do.
-func (v *visit) judge(ctx context.Context, err error) (hint string, final error) {
+func (v *dialState) onFailure(ctx context.Context, err error) (hint string, final error) {
 	ended := ctx.Err() != nil
 	switch {
 	case errors.Is(err, ErrNotRendezvous):
@@ -141,23 +141,23 @@ func (v *visit) judge(ctx context.Context, err error) (hint string, final error)
 	switch {
 	case ended:
 		return "", nil
-	case v.torch:
+	case v.isTorch:
 		return "write torch://" + v.addr, fmt.Errorf("%w that speaks serry's protocol: it is a torch TCPStore", ErrNotRendezvous)
-	case !v.asked:
-		v.asked = true
+	case !v.triedTorch:
+		v.triedTorch = true
 		// Our own server would answer too, if it could not before: so our protocol gets another try.
-		conn, err := dialOnce(ctx, v.addr, v.answer, torchGreet)
+		conn, err := dialOnce(ctx, v.addr, v.timeout, torchGreet)
 		if err == nil {
 			_ = conn.Close()
-			v.torch = true
+			v.isTorch = true
 			return "", nil
 		}
 		if errors.Is(err, errSilent) {
 			v.silent++
 		}
 	}
-	if v.silent >= v.tries && ctx.Err() == nil {
-		return hintSilent, fmt.Errorf("%w: %w within %v", ErrNotRendezvous, errSilent, v.answer)
+	if v.silent >= v.maxSilent && ctx.Err() == nil {
+		return hintSilent, fmt.Errorf("%w: %w within %v", ErrNotRendezvous, errSilent, v.timeout)
 	}
 	return "", nil
 }
@@ -189,7 +189,7 @@ func dialOnce(ctx context.Context, addr string, answer time.Duration, greet func
 	}
 	hurry, cancel := context.WithTimeout(ctx, answer)
 	defer cancel()
-	release := guard(hurry, conn)
+	release := interruptOnDone(hurry, conn)
 	err = greet(conn)
 	release()
 	if err == nil {
@@ -213,21 +213,21 @@ func isWeb(conn net.Conn) bool {
 	if conn.SetDeadline(time.Now().Add(webTime)) != nil {
 		return false
 	}
-	b := make([]byte, len(webBegins))
+	b := make([]byte, len(httpPrefix))
 	_, _ = io.WriteString(conn, "\r\n\r\n")
 	_, _ = io.ReadFull(conn, b)
-	return string(b) == webBegins
+	return string(b) == httpPrefix
 }
 
-const webBegins = "HTTP"
+const httpPrefix = "HTTP"
 
 var errWeb = fmt.Errorf("%w: it is a web server", ErrNotRendezvous)
 
 // foreign is about a server whose answer begins with b. A web server answers at once where our greeting, which has random
 // bytes, happens to end a line; else see isWeb.
-func foreign(b []byte) error {
+func wrongProtocolError(b []byte) error {
 	err := ErrNotRendezvous
-	if strings.HasPrefix(string(b), webBegins) {
+	if strings.HasPrefix(string(b), httpPrefix) {
 		err = errWeb
 	}
 	return fmt.Errorf("%w: it began with %q", err, b[:min(len(b), 16)])
@@ -239,7 +239,7 @@ func readGreeting(conn net.Conn, b, want []byte) error {
 		m, err := conn.Read(b[n:])
 		n += m
 		if k := min(n, len(want)); !bytes.Equal(b[:k], want[:k]) {
-			return foreign(b[:n])
+			return wrongProtocolError(b[:n])
 		}
 		if err != nil && n < len(b) {
 			return err

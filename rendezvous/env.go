@@ -222,7 +222,7 @@ func (e Env) answers(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, rejoinTries/2)
 	defer cancel()
 	_, addr, _ := strings.Cut(e.Rendezvous, "://")
-	conn, err := visitOnce(ctx, addr)
+	conn, err := probeServer(ctx, addr)
 	if err != nil {
 		return false
 	}

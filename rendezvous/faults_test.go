@@ -383,7 +383,7 @@ func TestServerThatIsSlowToGreet(t *testing.T) {
 }
 
 // Our protocol at a store of torch, which hangs up on what it does not know.
-func TestTorchByTheWrongName(t *testing.T) {
+func TestTorchServerWithTCPScheme(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	var tasks sync.WaitGroup

@@ -60,7 +60,7 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 		}
 	}()
 	for pause := keepPauseMin; ctx.Err() == nil; pause = min(2*pause, keepPauseMax) {
-		conn, err := visitOnce(ctx, addr)
+		conn, err := probeServer(ctx, addr)
 		if err != nil && serveAt != "" && server == nil {
 			if server, err = Listen(ctx, serveAt, nil); err == nil {
 				continue
@@ -68,9 +68,9 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 			server = nil // another rank was first, or the address is not ours
 		}
 		if conn != nil {
-			if tell(ctx, rawURL, view, register) == nil {
+			if registerOnce(ctx, rawURL, view, register) == nil {
 				pause = keepPauseMin
-				awaitEnd(ctx, conn)
+				awaitClose(ctx, conn)
 			}
 			_ = conn.Close()
 		}
@@ -82,7 +82,7 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 }
 
 // tell calls register with a store of its own: one that was opened before belongs to the server that is lost.
-func tell(ctx context.Context, rawURL string, view func(Store) Store, register func(context.Context, Store) error) error {
+func registerOnce(ctx context.Context, rawURL string, view func(Store) Store, register func(context.Context, Store) error) error {
 	ctx, cancel := context.WithTimeout(ctx, keepTime)
 	defer cancel()
 	s, err := Open(ctx, rawURL)
@@ -94,7 +94,7 @@ func tell(ctx context.Context, rawURL string, view func(Store) Store, register f
 }
 
 // visitOnce connects to a server, of ours or of torch, if there is one now. Both answer torch's protocol.
-func visitOnce(ctx context.Context, addr string) (net.Conn, error) {
+func probeServer(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := dialOnce(ctx, addr, torchTime, torchGreet)
 	if err != nil {
 		return nil, err
@@ -106,7 +106,7 @@ func visitOnce(ctx context.Context, addr string) (net.Conn, error) {
 }
 
 // awaitEnd returns when the other side of a connection on which nothing comes has ended, or ctx has.
-func awaitEnd(ctx context.Context, conn net.Conn) {
-	defer guard(ctx, conn)()
+func awaitClose(ctx context.Context, conn net.Conn) {
+	defer interruptOnDone(ctx, conn)()
 	_, _ = conn.Read(make([]byte, 1))
 }

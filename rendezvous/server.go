@@ -19,11 +19,11 @@ import (
 )
 
 const (
-	helloTime    = 10 * time.Second // for a client to say what it is
-	writeTime    = 30 * time.Second // for a client to take an answer
-	waitsPerConn = 4096             // gets and waits of one connection that may be open at once
-	turnsKept    = 1024             // clients without a connection whose last answer is kept
-	torchSpace   = "/"              // torch's clients put this before each key, so ours do too
+	helloTime       = 10 * time.Second // for a client to say what it is
+	writeTime       = 30 * time.Second // for a client to take an answer
+	waitsPerConn    = 4096             // gets and waits of one connection that may be open at once
+	maxDisconnected = 1024             // clients without a connection whose last answer is kept
+	torchSpace      = "/"              // torch's clients put this before each key, so ours do too
 )
 
 // Server is a store in memory that other processes reach. One port answers our clients and those of torch's TCPStore
@@ -36,17 +36,17 @@ type Server struct {
 	log      *slog.Logger
 	tasks    sync.WaitGroup
 
-	mu      sync.Mutex
-	closed  bool
-	conns   map[net.Conn]struct{}
-	turns   map[identity]*turn
-	without []identity // of turns, those whose client has no connection, oldest first; some have one again
+	mu           sync.Mutex
+	closed       bool
+	conns        map[net.Conn]struct{}
+	clients      map[identity]*clientState
+	disconnected []identity // of turns, those whose client has no connection, oldest first; some have one again
 }
 
 // turn is the last add or cas of a client, kept so that it can be asked again over a new connection.
-type turn struct {
+type clientState struct {
 	mu     sync.Mutex
-	number uint64
+	seq    uint64
 	answer frame
 	conns  int // guarded by Server.mu
 }
@@ -75,7 +75,7 @@ func Listen(ctx context.Context, addr string, log *slog.Logger) (*Server, error)
 	}
 	s := &Server{
 		listener: l, table: newTable(), log: log,
-		conns: map[net.Conn]struct{}{}, turns: map[identity]*turn{},
+		conns: map[net.Conn]struct{}{}, clients: map[identity]*clientState{},
 	}
 	_, _ = rand.Read(s.id[:]) // never fails
 	s.tasks.Go(s.accept)
@@ -196,7 +196,7 @@ func (c *serverConn) serve() error {
 	}
 	switch first[0] {
 	case wireMagic[0]:
-		return c.serveOurs()
+		return c.serveNative()
 	case torchValidate:
 		return c.serveTorch()
 	}
@@ -226,7 +226,7 @@ func (c *serverConn) answer(b []byte) {
 	}
 }
 
-func (c *serverConn) serveOurs() error {
+func (c *serverConn) serveNative() error {
 	var b [helloLen]byte
 	if _, err := io.ReadFull(c.in, b[:]); err != nil {
 		return unexpected(err)
@@ -244,8 +244,8 @@ func (c *serverConn) serveOurs() error {
 	if err := c.conn.SetReadDeadline(time.Time{}); err != nil {
 		return err
 	}
-	t := c.server.enter(h.id)
-	defer c.server.leave(h.id, t)
+	t := c.server.addClient(h.id)
+	defer c.server.removeClient(h.id, t)
 	for {
 		f, err := readFrame(c.in)
 		if err != nil {
@@ -264,7 +264,7 @@ func (c *serverConn) serveOurs() error {
 }
 
 // handle does one request, or has it wait.
-func (c *serverConn) handle(t *turn, f frame, q request) {
+func (c *serverConn) handle(t *clientState, f frame, q request) {
 	reply := func(k kind, body []byte) { c.answer(frame{f.id, k, body}.append(nil)) }
 	fail := func(err error) { reply(kindFailed, failedBody(err)) }
 	for i, k := range q.keys {
@@ -286,7 +286,7 @@ func (c *serverConn) handle(t *turn, f frame, q request) {
 		}
 		reply(kindDone, nil)
 	case kindAdd, kindCAS:
-		a := c.server.takeTurn(t, f.kind, q)
+		a := c.server.applyOnce(t, f.kind, q)
 		reply(a.kind, a.body)
 	case kindGet, kindWait:
 		done := func() bool {
@@ -364,14 +364,14 @@ func (c *serverConn) cancel(id uint32) {
 }
 
 // takeTurn does an add or cas, unless this turn was taken already: then it repeats the answer.
-func (s *Server) takeTurn(t *turn, k kind, q request) frame {
+func (s *Server) applyOnce(t *clientState, k kind, q request) frame {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if q.turn == t.number && q.turn > 0 {
+	if q.seq == t.seq && q.seq > 0 {
 		return t.answer
 	}
-	if q.turn <= t.number {
-		return frame{kind: kindFailed, body: failedBody(fmt.Errorf("%w: turn %d after %d", errBadFrame, q.turn, t.number))}
+	if q.seq <= t.seq {
+		return frame{kind: kindFailed, body: failedBody(fmt.Errorf("%w: turn %d after %d", errBadFrame, q.seq, t.seq))}
 	}
 	var a frame
 	if k == kindAdd {
@@ -391,35 +391,35 @@ func (s *Server) takeTurn(t *turn, k kind, q request) frame {
 			a = frame{kind: kindAbsent}
 		}
 	}
-	t.number, t.answer = q.turn, a
+	t.seq, t.answer = q.seq, a
 	return a
 }
 
 // enter returns the turn of a client that has connected.
-func (s *Server) enter(id identity) *turn {
+func (s *Server) addClient(id identity) *clientState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	t := s.turns[id]
+	t := s.clients[id]
 	if t == nil {
-		t = &turn{}
-		s.turns[id] = t
+		t = &clientState{}
+		s.clients[id] = t
 	}
 	t.conns++
 	return t
 }
 
-func (s *Server) leave(id identity, t *turn) {
+func (s *Server) removeClient(id identity, t *clientState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if t.conns--; t.conns > 0 {
 		return
 	}
-	s.without = append(s.without, id)
-	for len(s.without) > turnsKept {
-		oldest := s.without[0]
-		s.without = s.without[1:]
-		if t := s.turns[oldest]; t != nil && t.conns == 0 {
-			delete(s.turns, oldest)
+	s.disconnected = append(s.disconnected, id)
+	for len(s.disconnected) > maxDisconnected {
+		oldest := s.disconnected[0]
+		s.disconnected = s.disconnected[1:]
+		if t := s.clients[oldest]; t != nil && t.conns == 0 {
+			delete(s.clients, oldest)
 		}
 	}
 }

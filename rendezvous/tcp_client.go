@@ -21,25 +21,25 @@ type tcpStore struct {
 	end       context.CancelFunc
 	tasks     sync.WaitGroup
 
-	turns chan struct{} // holds one token: who has it may add or compare-and-set
-	turn  uint64        // guarded by the token
+	updateToken chan struct{} // holds one token: who has it may add or compare-and-set
+	seq         uint64        // guarded by the token
 
-	dialing chan struct{} // holds one token: who has it may connect
-	mu      sync.Mutex
-	closed  bool
-	link    *link
-	server  *identity // of the server that we first met
+	dialToken chan struct{} // holds one token: who has it may connect
+	mu        sync.Mutex
+	closed    bool
+	conn      *clientConn
+	server    *identity // of the server that we first met
 }
 
 // DialTCP connects to the [Server] at addr, "host:port", in our own protocol.
 func DialTCP(ctx context.Context, addr string) (Store, error) {
 	s := &tcpStore{
 		addr: addr, url: "tcp://" + addr,
-		turns: make(chan struct{}, 1), dialing: make(chan struct{}, 1),
+		updateToken: make(chan struct{}, 1), dialToken: make(chan struct{}, 1),
 	}
 	s.life, s.end = context.WithCancel(context.Background())
-	s.turns <- struct{}{}
-	s.dialing <- struct{}{}
+	s.updateToken <- struct{}{}
+	s.dialToken <- struct{}{}
 	_, _ = rand.Read(s.id[:])
 	if _, err := s.connected(ctx, OpenTimeout); err != nil {
 		s.end()
@@ -49,17 +49,17 @@ func DialTCP(ctx context.Context, addr string) (Store, error) {
 }
 
 // connected returns a live link, after connecting for at most the time most if there is none.
-func (s *tcpStore) connected(ctx context.Context, most time.Duration) (*link, error) {
+func (s *tcpStore) connected(ctx context.Context, most time.Duration) (*clientConn, error) {
 	select {
-	case <-s.dialing:
-		defer func() { s.dialing <- struct{}{} }()
+	case <-s.dialToken:
+		defer func() { s.dialToken <- struct{}{} }()
 	case <-ctx.Done():
 		return nil, &Error{Store: s.url, Op: "connect", Err: ctx.Err(), Hint: hintServer}
 	case <-s.life.Done():
 		return nil, ErrClosed
 	}
 	s.mu.Lock()
-	l := s.link
+	l := s.conn
 	s.mu.Unlock()
 	if l != nil && !l.isDead() {
 		return l, nil
@@ -77,15 +77,15 @@ func (s *tcpStore) connected(ctx context.Context, most time.Duration) (*link, er
 	if err != nil {
 		return nil, err
 	}
-	l = &link{conn: conn, dead: make(chan struct{}), pending: map[uint32]chan frame{}, turn: make(chan struct{}, 1)}
-	l.turn <- struct{}{}
+	l = &clientConn{conn: conn, dead: make(chan struct{}), pending: map[uint32]chan frame{}, writeToken: make(chan struct{}, 1)}
+	l.writeToken <- struct{}{}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
 		_ = conn.Close()
 		return nil, ErrClosed
 	}
-	s.link = l
+	s.conn = l
 	s.tasks.Go(l.read)
 	return l, nil
 }
@@ -115,9 +115,9 @@ func (s *tcpStore) greet(conn net.Conn) error {
 }
 
 // link is one connection.
-type link struct {
-	conn net.Conn
-	turn chan struct{} // holds one token: who has it may write
+type clientConn struct {
+	conn       net.Conn
+	writeToken chan struct{} // holds one token: who has it may write
 
 	mu      sync.Mutex
 	pending map[uint32]chan frame
@@ -126,7 +126,7 @@ type link struct {
 	dead    chan struct{}
 }
 
-func (l *link) isDead() bool {
+func (l *clientConn) isDead() bool {
 	select {
 	case <-l.dead:
 		return true
@@ -135,7 +135,7 @@ func (l *link) isDead() bool {
 	}
 }
 
-func (l *link) kill(err error) {
+func (l *clientConn) kill(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.isDead() {
@@ -146,7 +146,7 @@ func (l *link) kill(err error) {
 }
 
 // read hands out answers until the connection ends.
-func (l *link) read() {
+func (l *clientConn) read() {
 	defer bug.Caught()
 	for {
 		f, err := readFrame(l.conn)
@@ -164,10 +164,10 @@ func (l *link) read() {
 }
 
 // write sends b whole, or kills the link.
-func (l *link) write(ctx context.Context, b []byte) error {
+func (l *clientConn) write(ctx context.Context, b []byte) error {
 	select {
-	case <-l.turn:
-		defer func() { l.turn <- struct{}{} }()
+	case <-l.writeToken:
+		defer func() { l.writeToken <- struct{}{} }()
 	case <-l.dead:
 		return l.err
 	case <-ctx.Done():
@@ -175,7 +175,7 @@ func (l *link) write(ctx context.Context, b []byte) error {
 	}
 	fired := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
-		_ = l.conn.SetWriteDeadline(past)
+		_ = l.conn.SetWriteDeadline(expiredDeadline)
 		close(fired)
 	})
 	n, err := l.conn.Write(b)
@@ -190,7 +190,7 @@ func (l *link) write(ctx context.Context, b []byte) error {
 }
 
 // ask sends a request and waits for its answer. errLost is a link that died meanwhile.
-func (l *link) ask(ctx context.Context, s *tcpStore, k kind, body []byte) (frame, error) {
+func (l *clientConn) roundTrip(ctx context.Context, s *tcpStore, k kind, body []byte) (frame, error) {
 	answer := make(chan frame, 1)
 	l.mu.Lock()
 	l.nextID++
@@ -222,7 +222,7 @@ func (l *link) ask(ctx context.Context, s *tcpStore, k kind, body []byte) (frame
 		return frame{}, ErrClosed
 	case <-ctx.Done():
 		if k == kindGet || k == kindWait {
-			s.tell(l, frame{id: id, kind: kindCancel})
+			s.sendAsync(l, frame{id: id, kind: kindCancel})
 		}
 		return frame{}, ctx.Err()
 	}
@@ -231,7 +231,7 @@ func (l *link) ask(ctx context.Context, s *tcpStore, k kind, body []byte) (frame
 var errLost = errors.New("the connection was lost")
 
 // tell sends what has no answer, without waiting for it.
-func (s *tcpStore) tell(l *link, f frame) {
+func (s *tcpStore) sendAsync(l *clientConn, f frame) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -272,7 +272,7 @@ func (s *tcpStore) call(ctx context.Context, op string, k kind, q request) (fram
 		if err != nil {
 			return fail(err)
 		}
-		f, err := l.ask(ctx, s, k, body)
+		f, err := l.roundTrip(ctx, s, k, body)
 		switch {
 		case err == nil && f.kind == kindFailed:
 			return fail(parseFailed(f.body))
@@ -344,20 +344,20 @@ func (s *tcpStore) Wait(ctx context.Context, keys ...string) error {
 }
 
 // inTurn does an add or compare-and-set when no other of this client is on its way.
-func (s *tcpStore) inTurn(ctx context.Context, op string, k kind, q request) (frame, error) {
+func (s *tcpStore) callInSequence(ctx context.Context, op string, k kind, q request) (frame, error) {
 	select {
-	case <-s.turns:
-		defer func() { s.turns <- struct{}{} }()
+	case <-s.updateToken:
+		defer func() { s.updateToken <- struct{}{} }()
 	case <-ctx.Done():
 		return frame{}, &Error{Store: s.url, Op: op, Key: q.keys[0], Err: ctx.Err(), Hint: hintServer}
 	}
-	s.turn++
-	q.turn = s.turn
+	s.seq++
+	q.seq = s.seq
 	return s.call(ctx, op, k, q)
 }
 
 func (s *tcpStore) Add(ctx context.Context, key string, delta int64) (int64, error) {
-	f, err := s.inTurn(ctx, "add", kindAdd, request{keys: []string{key}, delta: delta})
+	f, err := s.callInSequence(ctx, "add", kindAdd, request{keys: []string{key}, delta: delta})
 	if err == nil {
 		err = s.want("add", key, f, kindSum)
 	}
@@ -368,7 +368,7 @@ func (s *tcpStore) Add(ctx context.Context, key string, delta int64) (int64, err
 }
 
 func (s *tcpStore) CompareAndSet(ctx context.Context, key string, expected, desired []byte) ([]byte, error) {
-	f, err := s.inTurn(ctx, "compare-and-set", kindCAS, request{keys: []string{key}, expected: expected, value: desired})
+	f, err := s.callInSequence(ctx, "compare-and-set", kindCAS, request{keys: []string{key}, expected: expected, value: desired})
 	if err == nil {
 		err = s.want("compare-and-set", key, f, kindValue, kindAbsent)
 	}
@@ -386,8 +386,8 @@ func (s *tcpStore) Close() error {
 	}
 	s.closed = true
 	s.end()
-	if s.link != nil {
-		s.link.kill(ErrClosed)
+	if s.conn != nil {
+		s.conn.kill(ErrClosed)
 	}
 	s.mu.Unlock()
 	s.tasks.Wait()

@@ -80,7 +80,7 @@ func (h hello) append(b []byte) []byte {
 func parseHello(b []byte) (hello, error) {
 	var h hello
 	if len(b) < helloLen || string(b[:len(wireMagic)]) != wireMagic {
-		return h, foreign(b)
+		return h, wrongProtocolError(b)
 	}
 	h.version = binary.BigEndian.Uint16(b[len(wireMagic):])
 	copy(h.id[:], b[helloLen-16:])
@@ -142,7 +142,7 @@ func unexpected(err error) error {
 
 // request is the decoded body of a request.
 type request struct {
-	turn     uint64 // add, cas
+	seq      uint64 // add, cas
 	delta    int64  // add
 	keys     []string
 	value    []byte // set, cas: desired
@@ -152,7 +152,7 @@ type request struct {
 func (q request) append(b []byte, k kind) []byte {
 	switch k {
 	case kindAdd, kindCAS:
-		b = binary.BigEndian.AppendUint64(b, q.turn)
+		b = binary.BigEndian.AppendUint64(b, q.seq)
 	case kindWait:
 		b = binary.BigEndian.AppendUint32(b, uint32(len(q.keys)))
 	}
@@ -193,11 +193,11 @@ func parseRequest(k kind, body []byte) (request, error) {
 			q.keys = append(q.keys, p.key())
 		}
 	case kindAdd:
-		q.turn = p.u64()
+		q.seq = p.u64()
 		q.keys = []string{p.key()}
 		q.delta = int64(p.u64())
 	case kindCAS:
-		q.turn = p.u64()
+		q.seq = p.u64()
 		q.keys = []string{p.key()}
 		q.expected = p.str()
 		q.value = p.rest()

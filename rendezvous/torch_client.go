@@ -50,7 +50,7 @@ func DialTorch(ctx context.Context, addr string) (Store, error) {
 		s.end()
 		return nil, err
 	}
-	s.keep(c)
+	s.putIdle(c)
 	return s, nil
 }
 
@@ -74,10 +74,10 @@ func torchGreet(conn net.Conn) error {
 	if _, err := conn.Write(b); err != nil {
 		return err
 	}
-	return torchProve(conn)
+	return pingTorch(conn)
 }
 
-func torchProve(conn net.Conn) error {
+func pingTorch(conn net.Conn) error {
 	ping := binary.LittleEndian.AppendUint32([]byte{torchPing}, fork.Rand.Uint32())
 	if _, err := conn.Write(ping); err != nil {
 		return err
@@ -86,7 +86,7 @@ func torchProve(conn net.Conn) error {
 }
 
 // keep puts c aside for the next call.
-func (s *torchStore) keep(c *torchConn) {
+func (s *torchStore) putIdle(c *torchConn) {
 	c.used = time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -129,7 +129,7 @@ func (s *torchStore) call(ctx context.Context, q query) error {
 		patience = reconnectTime
 		sent, err := s.exchange(ctx, c, q)
 		if err == nil {
-			s.keep(c)
+			s.putIdle(c)
 			return nil
 		}
 		_ = c.Close() // which ends a wait at the server
@@ -156,10 +156,10 @@ func (s *torchStore) exchange(ctx context.Context, c *torchConn, q query) (sent 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.life, cancel)()
-	release := guard(ctx, c)
+	release := interruptOnDone(ctx, c)
 	defer release()
 	if q.once && !c.used.IsZero() && time.Since(c.used) > torchStale {
-		if err := torchProve(c); err != nil {
+		if err := pingTorch(c); err != nil {
 			return false, err
 		}
 	}
@@ -325,7 +325,7 @@ func (s *torchStore) Set(ctx context.Context, key string, value []byte) error {
 		if err := c.send(b); err != nil {
 			return err
 		}
-		return torchProve(c) // a set has no answer of its own, and must have happened when we return
+		return pingTorch(c) // a set has no answer of its own, and must have happened when we return
 	}
 	return s.call(ctx, q)
 }

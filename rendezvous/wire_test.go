@@ -20,8 +20,8 @@ var requests = []struct {
 	{kindSet, request{keys: []string{"key"}, value: []byte{}}},
 	{kindWait, request{keys: []string{}}},
 	{kindWait, request{keys: []string{"a", "", "c"}}},
-	{kindAdd, request{turn: 7, keys: []string{"n"}, delta: -3}},
-	{kindCAS, request{turn: 1 << 40, keys: []string{"k"}, expected: []byte("old"), value: []byte("new")}},
+	{kindAdd, request{seq: 7, keys: []string{"n"}, delta: -3}},
+	{kindCAS, request{seq: 1 << 40, keys: []string{"k"}, expected: []byte("old"), value: []byte("new")}},
 	{kindCancel, request{}},
 }
 
@@ -35,7 +35,7 @@ func TestWireRoundTrip(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want.request.keys, got.keys)
 		require.True(t, bytes.Equal(want.request.value, got.value) && bytes.Equal(want.request.expected, got.expected))
-		require.Equal(t, want.request.turn, got.turn)
+		require.Equal(t, want.request.seq, got.seq)
 		require.Equal(t, want.request.delta, got.delta)
 		for n := range b { // no prefix of a frame is one
 			_, err := readFrame(bytes.NewReader(b[:n]))
@@ -121,7 +121,7 @@ func FuzzServer(f *testing.F) {
 	}
 	f.Add(torch)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		s := &Server{table: newTable(), conns: map[net.Conn]struct{}{}, turns: map[identity]*turn{}}
+		s := &Server{table: newTable(), conns: map[net.Conn]struct{}{}, clients: map[identity]*clientState{}}
 		near, far := net.Pipe()
 		c := &serverConn{server: s, conn: far, in: bufio.NewReader(far), pending: map[uint32]func(){}, gone: make(chan struct{})}
 		done := make(chan struct{})
@@ -159,13 +159,13 @@ func TestTableBounds(t *testing.T) {
 }
 
 // A client that comes and goes leaves little behind.
-func TestTurnsAreForgotten(t *testing.T) {
-	s := &Server{turns: map[identity]*turn{}}
-	stays := s.enter(identity{0xff})
-	for i := range 3 * turnsKept {
+func TestDisconnectedClientsAreForgotten(t *testing.T) {
+	s := &Server{clients: map[identity]*clientState{}}
+	stays := s.addClient(identity{0xff})
+	for i := range 3 * maxDisconnected {
 		id := identity{byte(i), byte(i >> 8)}
-		s.leave(id, s.enter(id))
+		s.removeClient(id, s.addClient(id))
 	}
-	require.LessOrEqual(t, len(s.turns), turnsKept+1)
-	require.Same(t, stays, s.turns[identity{0xff}])
+	require.LessOrEqual(t, len(s.clients), maxDisconnected+1)
+	require.Same(t, stays, s.clients[identity{0xff}])
 }

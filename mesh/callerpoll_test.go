@@ -100,14 +100,14 @@ func TestLinger(t *testing.T) {
 	rb.frame = func(*Peer, *device.Frame) { came.Add(1) }
 	_, b, ab, ba := pair(t, newRec(), rb, func(c *Config) { c.Links = "tcp" })
 	linger := func() {
-		for end := time.Now().Add(10 * time.Second); !b.lp.linger.on.Load(); b.Linger() {
+		for end := time.Now().Add(10 * time.Second); !b.loop.linger.on.Load(); b.Linger() {
 			require.True(t, time.Now().Before(end))
 			b.Attend(true)
 		}
 	}
 	b.Attend(true)
 	b.Linger()
-	require.False(t, b.lp.linger.on.Load(), "after one operation")
+	require.False(t, b.loop.linger.on.Load(), "after one operation")
 	for i := range uint64(10) {
 		linger()
 		require.NoError(t, ab.Send(frame(i, nil)))
@@ -115,5 +115,5 @@ func TestLinger(t *testing.T) {
 	}
 	linger()
 	require.NoError(t, ba.Send(frame(0, nil)))
-	require.False(t, b.lp.linger.on.Load(), "an answer would wait")
+	require.False(t, b.loop.linger.on.Load(), "an answer would wait")
 }

@@ -58,7 +58,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 }
 
 // answer is the other side of it, after the proofs.
-func (m *Mesh) answer(s *peernet.Stream) error {
+func (m *Mesh) serveStatus(s *peernet.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")
 	}

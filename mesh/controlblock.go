@@ -23,17 +23,17 @@ import (
 // in its segment, and between processes with different ones no memory is shared (Peer.Arena is nil, data goes in frames).
 // That is the relation of two hosts, so it needs no agreement: both sides compare the same two numbers.
 func (m *Mesh) MakeWords() error {
-	if m.words.Load() != nil {
+	if m.control.Load() != nil {
 		return errors.New("mesh: this host already has a control block")
 	}
-	s, err := host.CreateShared("serry-words", wordsSize)
+	s, err := host.CreateShared("serry-words", controlSize)
 	if err != nil {
 		return fmt.Errorf("mesh: %w", err)
 	}
 	var id [8]byte
 	_, _ = rand.Read(id[:])
 	host.Word64(s.Bytes(), WordsBytes).Store(binary.LittleEndian.Uint64(id[:]) | 1)
-	if !m.setWords(s) {
+	if !m.setControl(s) {
 		s.Close()
 		return errors.New("mesh: this host already has a control block")
 	}
@@ -43,8 +43,8 @@ func (m *Mesh) MakeWords() error {
 // Words waits until this process has made or received the words. They stay mapped as long as the Mesh is reachable.
 func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	select {
-	case <-m.haveWords:
-		return m.words.Load().Bytes()[:WordsBytes:WordsBytes], nil
+	case <-m.controlReady:
+		return m.control.Load().Bytes()[:WordsBytes:WordsBytes], nil
 	case <-ctx.Done():
 		return nil, fmt.Errorf("mesh: waiting for the host's shared control block: %w", context.Cause(ctx))
 	case <-m.ctx.Done():
@@ -52,82 +52,82 @@ func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	}
 }
 
-func (m *Mesh) setWords(s *host.Segment) bool {
-	id := wordsIDOf(s)
+func (m *Mesh) setControl(s *host.Segment) bool {
+	id := controlIDOf(s)
 	m.mu.Lock()
-	if m.closed || m.words.Load() != nil || id == 0 {
+	if m.closed || m.control.Load() != nil || id == 0 {
 		m.mu.Unlock()
 		return false
 	}
-	m.seg.wordsID().Store(id) // before anybody can hold them for ours
-	m.words.Store(s)
-	close(m.haveWords)
+	m.seg.controlID().Store(id) // before anybody can hold them for ours
+	m.control.Store(s)
+	close(m.controlReady)
 	dontFork(s.Bytes())
 	runtime.AddCleanup(m, func(s *host.Segment) { _ = s.Close() }, s)
 	var tell []*Peer
 	for _, p := range m.peers {
-		if p.mem != nil && !p.mem.hasWords && !p.over.Load() {
-			p.mem.hasWords = true
+		if p.mem != nil && !p.mem.hasControl && !p.ended.Load() {
+			p.mem.hasControl = true
 			tell = append(tell, p)
 		}
 	}
 	m.mu.Unlock()
 	for _, p := range tell {
-		m.passWords(p)
+		m.shareControl(p)
 	}
 	return true
 }
 
-func wordsIDOf(s *host.Segment) uint64 { return host.Word64(s.Bytes(), WordsBytes).Load() }
+func controlIDOf(s *host.Segment) uint64 { return host.Word64(s.Bytes(), WordsBytes).Load() }
 
 // passWords sends the words to a peer that was linked before they existed.
-func (m *Mesh) passWords(p *Peer) {
-	m.spawn(func() { m.passWordsNow(p) })
+func (m *Mesh) shareControl(p *Peer) {
+	m.spawn(func() { m.shareControlNow(p) })
 }
 
-func (m *Mesh) passWordsNow(p *Peer) {
-	if err := m.sendWords(p); err != nil && !p.over.Load() && m.ctx.Err() == nil {
+func (m *Mesh) shareControlNow(p *Peer) {
+	if err := m.sendControl(p); err != nil && !p.ended.Load() && m.ctx.Err() == nil {
 		m.log.Warn("mesh: cannot pass the host's control block to a peer", "to", p.name, "error", err)
 	}
 }
 
 // takeWords maps words that a peer passed, unless this process has some already. It owns fd.
-func (m *Mesh) takeWords(fd int, from string) {
-	s, err := host.OpenSegment(fd, wordsSize, true)
+func (m *Mesh) mapControl(fd int, from string) {
+	s, err := host.OpenSegment(fd, controlSize, true)
 	if err != nil {
 		m.log.Warn("mesh: cannot map the host's control block", "from", from, "error", err)
 		return
 	}
-	if !m.setWords(s) {
-		if own, id := m.seg.wordsID().Load(), wordsIDOf(s); own != 0 && id != own {
+	if !m.setControl(s) {
+		if own, id := m.seg.controlID().Load(), controlIDOf(s); own != 0 && id != own {
 			m.log.Warn("mesh: two control blocks on one host; ranks with different ones exchange data over sockets", "from", from)
 		}
 		s.Close()
 	}
 }
 
-func (m *Mesh) sendWords(p *Peer) error {
+func (m *Mesh) sendControl(p *Peer) error {
 	ctx, cancel := context.WithTimeout(m.ctx, handshakeTime)
 	defer cancel()
-	c, err := m.dialUnix(ctx, p.a)
+	c, err := m.dialUnix(ctx, p.address)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	defer m.guard(c)()
-	t, err := m.greet(m.ctx, c, forWords, p.nonce)
+	defer m.interruptOnClose(c)()
+	t, err := m.openHandshake(m.ctx, c, forControl, p.nonce)
 	if err != nil {
 		return err
 	}
-	if err := t.send(msgMemory, nil, m.words.Load().FD()); err != nil {
+	if err := t.send(msgMemory, nil, m.control.Load().FD()); err != nil {
 		return err
 	}
-	_, _, err = t.ready(false, noLink)
+	_, _, err = t.exchangeReady(false, noLink)
 	return err
 }
 
 // acceptWords is the other side of it.
-func (m *Mesh) acceptWords(t *talk) error {
+func (m *Mesh) acceptControl(t *handshake) error {
 	_, fds, err := t.receiveFiles(msgMemory)
 	if err != nil || len(fds) != 1 {
 		closeFds(fds)
@@ -135,11 +135,11 @@ func (m *Mesh) acceptWords(t *talk) error {
 	}
 	m.mu.Lock()
 	if p := m.peers[t.addr.Nonce]; p != nil && p.mem != nil {
-		p.mem.hasWords = true
+		p.mem.hasControl = true
 	}
 	m.mu.Unlock()
-	m.takeWords(fds[0], t.addr.Name)
-	_, _, err = t.ready(true, noLink)
+	m.mapControl(fds[0], t.addr.Name)
+	_, _, err = t.exchangeReady(true, noLink)
 	return err
 }
 

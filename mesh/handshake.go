@@ -34,8 +34,8 @@ type purpose = peernet.Kind
 const (
 	forLink     purpose = 1  // a link, and on a unix socket the memory before it
 	forMemory   purpose = 2  // memory only: the link is another connection
-	forAgain    purpose = 3  // the next connection of a link that exists
-	forWords    purpose = 4  // the host's shared words, which the dialler has
+	forResume   purpose = 3  // the next connection of a link that exists
+	forControl  purpose = 4  // the host's shared words, which the dialler has
 	forData     purpose = 5  // a link by TCP, after forMemory
 	forStatus   purpose = 6  // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
 	forStream   purpose = 7  // a further stream for the forAgain that follows
@@ -142,7 +142,7 @@ func fromEndpoint(err error) error {
 }
 
 // talk is the part of a handshake that follows the proofs.
-type talk struct {
+type handshake struct {
 	*peernet.Stream
 	addr    *Address       // of the other side
 	streams [][32]byte     // what the dialler's ready names
@@ -150,8 +150,8 @@ type talk struct {
 }
 
 // newTalk reads the other side's address.
-func newTalk(s *peernet.Stream) (t *talk, err error) {
-	t = &talk{Stream: s}
+func newHandshake(s *peernet.Stream) (t *handshake, err error) {
+	t = &handshake{Stream: s}
 	if t.addr, err = ParseAddr(s.Info); err != nil {
 		return nil, t.refuse(refused("%s", strings.TrimPrefix(err.Error(), "mesh: ")))
 	}
@@ -162,36 +162,36 @@ func newTalk(s *peernet.Stream) (t *talk, err error) {
 }
 
 // greet runs the dialler's side up to both proofs.
-func (m *Mesh) greet(ctx context.Context, c net.Conn, why purpose, want Nonce) (*talk, error) {
+func (m *Mesh) openHandshake(ctx context.Context, c net.Conn, why purpose, want Nonce) (*handshake, error) {
 	s, err := m.channel.OpenStream(ctx, c, why, want)
 	if err != nil {
 		return nil, fromEndpoint(err)
 	}
-	return newTalk(s)
+	return newHandshake(s)
 }
 
-func (t *talk) send(typ uint8, body []byte, fds ...int) error {
+func (t *handshake) send(typ uint8, body []byte, fds ...int) error {
 	return fromEndpoint(t.Send(typ, body, fds...))
 }
 
-func (t *talk) receive(typ uint8) ([]byte, error) {
+func (t *handshake) receive(typ uint8) ([]byte, error) {
 	b, err := t.Receive(typ)
 	return b, fromEndpoint(err)
 }
 
-func (t *talk) receiveFiles(typ uint8) ([]byte, []int, error) {
+func (t *handshake) receiveFiles(typ uint8) ([]byte, []int, error) {
 	b, fds, err := t.ReceiveFiles(typ)
 	return b, fds, fromEndpoint(err)
 }
 
 // refuse tells the other side why not, as far as that works, and returns err.
-func (t *talk) refuse(err error) error {
+func (t *handshake) refuse(err error) error {
 	_ = t.Refuse(toEndpoint(err))
 	return err
 }
 
 // turnAway refuses a dialler after the proofs. What it says next is read first, or it would reset the answer.
-func (t *talk) turnAway(err error) error {
+func (t *handshake) drainAndRefuse(err error) error {
 	if isForgotten(err) {
 		t.Within(time.Second)
 		_, _ = t.receive(msgReady)
@@ -200,7 +200,7 @@ func (t *talk) turnAway(err error) error {
 }
 
 // ready exchanges what has been received. The dialler speaks first; gen belongs to recv (stream.Link.Reset).
-func (t *talk) ready(first bool, reset func() (recv, gen uint64)) (peerHas, gen uint64, err error) {
+func (t *handshake) exchangeReady(first bool, reset func() (recv, gen uint64)) (peerHas, gen uint64, err error) {
 	var recv uint64
 	say := func() error {
 		recv, gen = reset()
@@ -231,7 +231,7 @@ func (t *talk) ready(first bool, reset func() (recv, gen uint64)) (peerHas, gen 
 }
 
 // parseReady decodes a ready message. Only the dialler's may name streams.
-func (t *talk) parseReady(b []byte, fromDialler bool) (peerHas uint64, _ error) {
+func (t *handshake) parseReady(b []byte, fromDialler bool) (peerHas uint64, _ error) {
 	n := len(b) / 32
 	if len(b)%32 != 8 || n >= tcp.MaxStreams || n > 0 && !fromDialler {
 		return 0, fmt.Errorf("mesh: ready message of %d bytes", len(b))

@@ -73,7 +73,7 @@ func TestVersion(t *testing.T) {
 	}
 }
 
-func TestNoSerry(t *testing.T) {
+func TestConnectRejectsWrongAddresses(t *testing.T) {
 	a := open(t, testConfig(t, "rank 0"), newRec())
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -111,7 +111,7 @@ func TestNoSerry(t *testing.T) {
 	}
 }
 
-func TestBothDial(t *testing.T) {
+func TestSimultaneousDial(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		for range 20 {
 			ca, cb := testConfig(t, "a"), testConfig(t, "b")
@@ -164,8 +164,8 @@ func FuzzParseAddr(f *testing.F) {
 	})
 }
 
-// TestSocketsOfTheKilled are removed by whoever comes later; those of the living, and other files, are not.
-func TestSocketsOfTheKilled(t *testing.T) {
+// TestStaleSocketFilesAreRemoved are removed by whoever comes later; those of the living, and other files, are not.
+func TestStaleSocketFilesAreRemoved(t *testing.T) {
 	dir := t.TempDir()
 	long := time.Now().Add(-time.Hour)
 	listen := func(name string) (string, *net.UnixListener) {

@@ -22,7 +22,7 @@ type Segment struct {
 
 // ReadSegment reads the head of a segment, of which the owner may be anybody: it is copied once and checked.
 func ReadSegment(r io.ReaderAt) (*Segment, error) {
-	h := make([]byte, offTurns)
+	h := make([]byte, offIterations)
 	if _, err := r.ReadAt(h, 0); err != nil {
 		return nil, fmt.Errorf("mesh: segment: %w", err)
 	}

@@ -15,70 +15,70 @@ import (
 // Attend says that the caller calls Poll again and again from now on (true), or that it does not any more (false). It must not
 // sleep, or run code of the program, in between. Several may attend at once.
 func (m *Mesh) Attend(on bool) {
-	l := m.lp
-	l.epolls.Lock()
-	defer l.epolls.Unlock()
+	l := m.loop
+	l.epollMu.Lock()
+	defer l.epollMu.Unlock()
 	if !on {
 		l.linger.streak = 0
-		l.leave()
+		l.removePoller()
 		return
 	}
-	if l.attended.Add(1) > 1 {
+	if l.pollers.Add(1) > 1 {
 		return
 	}
-	if l.linger.streak++; m.Now()-l.linger.left > backSoon {
+	if l.linger.streak++; m.Now()-l.linger.leftAt > lingerGap {
 		l.linger.streak = 0
 	}
 	if !l.linger.on.Swap(false) {
-		l.wakeFor(0)
+		l.setDataEvents(0)
 	}
 }
 
 // To take the links from the loop and give them back is a tenth of a small operation. So a caller who has come back at once, again
 // and again, keeps them. A timer gives them back if it stays away; it is put off before it rings, and so wakes nobody meanwhile.
 const (
-	backSoon     = 50 * time.Microsecond
+	lingerGap    = 50 * time.Microsecond
 	lingerStreak = 8
 	lingerFor    = 500 * time.Microsecond
 )
 
 // linger is guarded by loop.epolls.
 type linger struct {
-	on          atomic.Bool // nobody attends, and data does not wake the loop
-	timer       int         // timerfd
-	streak      int
-	left, rings time.Duration
+	on                atomic.Bool // nobody attends, and data does not wake the loop
+	timer             int         // timerfd
+	streak            int
+	leftAt, expiresAt time.Duration
 }
 
 // Linger is Attend(false) for a caller who has what it waited for. What comes next may lie unread for half a millisecond, unless
 // somebody attends, sends, or calls Expect.
 func (m *Mesh) Linger() {
-	l, g := m.lp, &m.lp.linger
-	l.epolls.Lock()
-	defer l.epolls.Unlock()
-	g.on.Store(g.streak >= lingerStreak && l.attended.Load() == 1 && l.event >= 0)
-	g.left = m.Now() // afterwards: the loop sees on if the timer rings later than this
-	if g.on.Load() && g.rings-g.left < lingerFor/4 {
-		g.rings = g.left + lingerFor
+	l, g := m.loop, &m.loop.linger
+	l.epollMu.Lock()
+	defer l.epollMu.Unlock()
+	g.on.Store(g.streak >= lingerStreak && l.pollers.Load() == 1 && l.event >= 0)
+	g.leftAt = m.Now() // afterwards: the loop sees on if the timer rings later than this
+	if g.on.Load() && g.expiresAt-g.leftAt < lingerFor/4 {
+		g.expiresAt = g.leftAt + lingerFor
 		g.on.Store(host.TimerfdSet(g.timer, lingerFor) == nil)
 	}
-	l.leave()
+	l.removePoller()
 }
 
 // Expect says that somebody waits for a frame without attending.
 func (m *Mesh) Expect() {
-	if l := m.lp; l.linger.on.Load() {
-		l.epolls.Lock()
-		defer l.epolls.Unlock()
+	if l := m.loop; l.linger.on.Load() {
+		l.epollMu.Lock()
+		defer l.epollMu.Unlock()
 		if l.linger.on.Swap(false) {
-			l.wakeFor(host.ReadyIn)
+			l.setDataEvents(host.ReadyIn)
 		}
 	}
 }
 
-func (l *loop) leave() {
-	if l.attended.Add(-1) == 0 && !l.linger.on.Load() {
-		l.wakeFor(host.ReadyIn)
+func (l *loop) removePoller() {
+	if l.pollers.Add(-1) == 0 && !l.linger.on.Load() {
+		l.setDataEvents(host.ReadyIn)
 	}
 	if l.backlogged.Load() {
 		l.wake()
@@ -86,7 +86,7 @@ func (l *loop) leave() {
 }
 
 // wakeFor sets what of the links that carry data wakes the loop; epolls is held.
-func (l *loop) wakeFor(want host.Ready) {
+func (l *loop) setDataEvents(want host.Ready) {
 	if l.event < 0 {
 		return
 	}
@@ -101,25 +101,25 @@ func (l *loop) wakeFor(want host.Ready) {
 // Poll gives the Handler what has come over the links that carry data, on the calling thread, unless another is at it. It does not
 // block, takes about one large frame of each link, writes what Send has left, and says whether a link had something.
 func (m *Mesh) Poll() bool {
-	l := m.lp
+	l := m.loop
 	var room [16]host.Event
-	l.epolls.RLock()
+	l.epollMu.RLock()
 	evs := l.data.Peek(&room)
-	l.epolls.RUnlock()
-	return (l.hubs.poll() || len(evs) > 0 || l.backlogged.Load()) && l.turnBriefly(evs)
+	l.epollMu.RUnlock()
+	return (l.hubs.poll() || len(evs) > 0 || l.backlogged.Load()) && l.pollInCaller(evs)
 }
 
 // turnBriefly takes the loop's turn for the links that carry data, unless somebody has it.
-func (l *loop) turnBriefly(evs []host.Event) bool {
-	if !l.turning.TryLock() {
+func (l *loop) pollInCaller(evs []host.Event) bool {
+	if !l.runMu.TryLock() {
 		return false
 	}
-	defer l.turning.Unlock()
-	l.stirred, l.brief, l.beat.now = false, true, l.m.Now()
+	defer l.runMu.Unlock()
+	l.needsTick, l.inCaller, l.heartbeat.now = false, true, l.m.Now()
 	l.pollReady(evs)
 	l.pollRails()
 	l.pollBacklogs()
-	if l.brief = false; l.stirred {
+	if l.inCaller = false; l.needsTick {
 		l.wake()
 	}
 	return true
@@ -128,7 +128,7 @@ func (l *loop) turnBriefly(evs []host.Event) bool {
 // PollRDMA is Poll for the links on rails alone, and needs no Attend. It is for a caller who waits, and may run code of the program
 // between two calls: it gets the frames without waiting for the interrupt that wakes the loop. It leaves that interrupt to the
 // loop, because only the loop and the end of an Attend arm a hub again.
-func (m *Mesh) PollRDMA() bool { return m.lp.hubs.poll() && m.lp.turnBriefly(nil) }
+func (m *Mesh) PollRDMA() bool { return m.loop.hubs.poll() && m.loop.pollInCaller(nil) }
 
 func (l *loop) pollData() {
 	evs, err := l.data.Wait(0)
@@ -136,7 +136,7 @@ func (l *loop) pollData() {
 		l.m.log.Error("mesh: epoll", "error", err)
 	}
 	if len(evs) > 0 {
-		l.beat.now = l.m.Now()
+		l.heartbeat.now = l.m.Now()
 	}
 	l.pollReady(evs)
 }
@@ -147,7 +147,7 @@ func (l *loop) pollReady(evs []host.Event) {
 		if kind == tokenHub {
 			l.hubs.acknowledge(id)
 		} else if p := l.byID[id]; p != nil {
-			l.listen(p)
+			l.readRailSocket(p)
 			l.poll(p)
 		}
 	}
@@ -158,12 +158,12 @@ func (l *loop) pollBacklogs() {
 		return
 	}
 	l.mu.Lock()
-	l.polls, l.backlogs = l.backlogs, l.polls[:0]
+	l.spareBacklogs, l.backlogs = l.backlogs, l.spareBacklogs[:0]
 	l.backlogged.Store(false)
 	l.mu.Unlock()
-	for _, p := range l.polls {
-		p.dirty.Store(false)
+	for _, p := range l.spareBacklogs {
+		p.inBacklogs.Store(false)
 		l.poll(p)
 	}
-	clear(l.polls)
+	clear(l.spareBacklogs)
 }

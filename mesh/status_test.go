@@ -69,7 +69,7 @@ func FuzzReadSegment(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Cleanup(func() { _ = s.Close() })
-	f.Add(bytes.Clone(s.Bytes()[:offTurns]))
+	f.Add(bytes.Clone(s.Bytes()[:offIterations]))
 	f.Add([]byte(segMagic))
 	f.Fuzz(func(t *testing.T, head []byte) {
 		b := append(bytes.Clone(head), make([]byte, offBoard)...)

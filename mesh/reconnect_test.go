@@ -22,8 +22,8 @@ func (p *Peer) cut(how int) {
 	p.base.WithFd(func(fd int) { _ = unix.Shutdown(fd, how) })
 }
 
-// TestCutUnderLoad: connections break while both sides send; nothing is lost, comes twice, or out of order.
-func TestCutUnderLoad(t *testing.T) {
+// TestReconnectUnderLoad: connections break while both sides send; nothing is lost, comes twice, or out of order.
+func TestReconnectUnderLoad(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		const cutsWanted = 12
 		var wrong, na, nb atomic.Int64
@@ -128,8 +128,8 @@ func TestSilence(t *testing.T) {
 	rb.wait(t, "heard a")
 }
 
-// TestSilenceIsSeenInTime: when the limit is over, not with the heartbeat after that.
-func TestSilenceIsSeenInTime(t *testing.T) {
+// TestSilenceIsReportedAtTheLimit: when the limit is over, not with the heartbeat after that.
+func TestSilenceIsReportedAtTheLimit(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	start, running := time.Now(), harness.Stopwatch(t)
 	pair(t, ra, rb, func(c *Config) {
@@ -142,8 +142,8 @@ func TestSilenceIsSeenInTime(t *testing.T) {
 	}
 }
 
-// TestStarvedObserver: who did not run itself accuses nobody.
-func TestStarvedObserver(t *testing.T) {
+// TestStarvedLoopReportsNoSilence: who did not run itself accuses nobody.
+func TestStarvedLoopReportsNoSilence(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	var hole atomic.Bool
 	starved, resume := make(chan struct{}), make(chan struct{})
@@ -254,8 +254,8 @@ func TestSlowHandshakeRestoresTheLink(t *testing.T) {
 	rb.frame = func(*Peer, *device.Frame) { close(got) }
 	_, _, ab, ba := pair(t, ra, rb, func(c *Config) { far()(c); c.HeartbeatLimit = time.Minute })
 	for _, p := range []*Peer{ab, ba} {
-		relay, done := slowRelay(t, p.a.TCP[0], redialTime*3/2), make(chan struct{})
-		p.m.lp.do(func() { p.a.TCP = []string{relay}; close(done) })
+		relay, done := slowRelay(t, p.address.TCP[0], redialTime*3/2), make(chan struct{})
+		p.m.loop.do(func() { p.address.TCP = []string{relay}; close(done) })
 		<-done
 	}
 	ab.cut(unix.SHUT_RDWR)

@@ -8,24 +8,24 @@ import (
 	"time"
 )
 
-// TestAHostIsOneLine: its processes fall silent one after the other, and are logged together.
-func TestAHostIsOneLine(t *testing.T) {
+// TestSilentRanksOfAHostAreLoggedTogether: its processes fall silent one after the other, and are logged together.
+func TestSilentRanksOfAHostAreLoggedTogether(t *testing.T) {
 	var out bytes.Buffer
 	log := slog.New(slog.NewTextHandler(&out, nil))
-	var m mute
+	var m silenceLog
 	const every, limit = 100 * time.Millisecond, time.Second
 	for i, name := range []string{"rank 4", "rank 5", "rank 6"} {
 		now := limit + time.Duration(i)*30*time.Millisecond
 		m.add(name, now, every)
-		m.tell(log, now, limit, false)
+		m.flush(log, now, limit, false)
 	}
 	if out.Len() > 0 {
 		t.Errorf("too early: %s", &out)
 	}
-	m.tell(log, limit+every, limit, false)
-	m.tell(log, limit+2*every, limit, false)
+	m.flush(log, limit+every, limit, false)
+	m.flush(log, limit+2*every, limit, false)
 	m.add("rank 7", 3*limit, every)
-	m.tell(log, 3*limit, limit, true)
+	m.flush(log, 3*limit, limit, true)
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
 	if len(lines) != 2 || !strings.Contains(lines[0], `silent="rank 4, rank 5, rank 6" for=1s`) || !strings.Contains(lines[1], `"rank 7"`) {
 		t.Errorf("%q", lines)

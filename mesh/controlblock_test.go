@@ -14,8 +14,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// TestTwoSetsOfWords: processes of one host with different words share no memory, but data still goes.
-func TestTwoSetsOfWords(t *testing.T) {
+// TestTwoControlBlocksOnOneHost: processes of one host with different words share no memory, but data still goes.
+func TestTwoControlBlocksOnOneHost(t *testing.T) {
 	got := make(chan string, 1)
 	rb := newRec()
 	rb.frame = func(_ *Peer, f *device.Frame) { got <- string(f.Payload) }
@@ -55,8 +55,8 @@ func TestHasWords(t *testing.T) {
 	}
 }
 
-// TestAloneOnItsHost: who cannot listen where the others of its host do is a host of its own.
-func TestAloneOnItsHost(t *testing.T) {
+// TestProcessWithoutUnixSocketIsItsOwnHost: who cannot listen where the others of its host do is a host of its own.
+func TestProcessWithoutUnixSocketIsItsOwnHost(t *testing.T) {
 	dir := t.TempDir() + "/" + strings.Repeat("d", 120)
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -70,8 +70,8 @@ func TestAloneOnItsHost(t *testing.T) {
 	}
 }
 
-// TestForgottenGivesItsWordBack: a dropped process that lives on keeps its death word until it has closed its mesh.
-func TestForgottenGivesItsWordBack(t *testing.T) {
+// TestEvictedPeerKeepsDeathWordUntilClose: a dropped process that lives on keeps its death word until it has closed its mesh.
+func TestEvictedPeerKeepsDeathWordUntilClose(t *testing.T) {
 	a, b, ab, _ := pair(t, newRec(), newRec(), nil)
 	free := func() int {
 		a.seg.mu.Lock()
@@ -102,9 +102,9 @@ type refuser struct {
 
 func (r refuser) Refused(_ *Peer, why error) { r.why <- why }
 
-// TestForgottenIsProved: a member's word that it has forgotten us comes with its proof; without one it is a refusal like
+// TestEvictionNoticeIsAuthenticated: a member's word that it has forgotten us comes with its proof; without one it is a refusal like
 // any other.
-func TestForgottenIsProved(t *testing.T) {
+func TestEvictionNoticeIsAuthenticated(t *testing.T) {
 	for _, change := range []func(*Config){nil, far()} {
 		ca, cb := testConfig(t, "a"), testConfig(t, "b")
 		if change != nil {
