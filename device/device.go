@@ -1,5 +1,7 @@
 // Package device is what memory is and which links reach it: the contract of a Link, which the packages below it
 // implement (shm and tcp for real machines, sim on a virtual clock, faulty around any other) and devicetest proves.
+//
+// Programs normally use packages pg and ep instead.
 package device
 
 import (

@@ -2,6 +2,8 @@
 //
 // The kernel names the process by a pid, which may be another's by now, or that of another program after an exec. So each
 // process keeps a random word that no child inherits, and every read fetches it along, in the same system call.
+//
+// Programs normally use packages pg and ep instead.
 package cma
 
 import (

@@ -1,6 +1,8 @@
 // Package faulty puts faults into any link: it wraps one and drops, delays, corrupts or refuses the frames that a small
 // script names, or closes the link at one of them.
 //
+// Programs normally use packages pg and ep instead.
+//
 // A script is text, so that a flag can carry it (*Script is a flag.Value):
 //
 //	script    = { rule } .

@@ -5,6 +5,8 @@
 //
 // It knows nothing of ranks, groups or messages. On systems other than Linux
 // everything compiles and what cannot work returns [ErrUnsupported].
+//
+// Programs normally use packages pg and ep instead.
 package host
 
 import (

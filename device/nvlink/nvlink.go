@@ -1,5 +1,7 @@
 // Package nvlink reads the GPUs of this host and their NVLinks from NVML, and decides which pairs copy from each other directly.
 // It has run on go-nvml's mock only, never on a GPU.
+//
+// Programs normally use packages pg and ep instead.
 package nvlink
 
 import (

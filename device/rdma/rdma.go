@@ -3,6 +3,8 @@
 //
 // The package offers what the hardware does: registered memory, and reliable connections that read and write it or carry messages.
 // Package internal/transport/rma builds device.Remote on the former, with keys, slicing and failover, and internal/transport/rdmapipe a byte stream on the latter.
+//
+// Programs normally use packages pg and ep instead.
 package rdma
 
 import (

@@ -1,5 +1,7 @@
 // Package shm is the link between two processes of one host: frames over a unix socket, and each one's segment mapped
 // read-only by the other, so that data goes as memory that its owner writes and peers pull.
+//
+// Programs normally use packages pg and ep instead.
 package shm
 
 import (

@@ -9,6 +9,8 @@
 //
 // A test steps the clock itself, from Next to Next, or lets Drive do it in a goroutine, in real time or in the bubble of
 // testing/synctest; there a waiter sleeps on Link.Ready.
+//
+// Programs normally use packages pg and ep instead.
 package sim
 
 import (

@@ -1,6 +1,8 @@
 // Package stream is the part that the links over a byte stream share: a link that outlives its connection. Frames are
 // numbered, kept until the peer has acknowledged them, and sent again over the next connection; what comes twice is
 // dropped. Packages tcp and shm say which socket, and what else the two processes share.
+//
+// Programs normally use packages pg and ep instead.
 package stream
 
 import (

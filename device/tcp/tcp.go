@@ -1,5 +1,7 @@
 // Package tcp is the link between any two hosts: frames over a TCP connection, checked by CRC32C, replayed over the next
 // connection when one is lost.
+//
+// Programs normally use packages pg and ep instead.
 package tcp
 
 import (

@@ -1,4 +1,6 @@
 // Package topo reads from sysfs which CPUs share a core, a cache and a NUMA node, and says where a thread should go.
+//
+// Programs normally use packages pg and ep instead.
 package topo
 
 import (
