@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Address is what an encoded address (Mesh.Addr) says.
+// Address is the decoded form of Mesh.Addr.
 type Address struct {
 	Major, Minor uint8 // wire version
 	Nonce        Nonce
@@ -24,9 +24,9 @@ type Address struct {
 	Unix         string         // "@" and an abstract name, or a path; empty: no shared memory
 	TCP          []string       // endpoints, best first
 	OnlyTCP      bool           // Config.Links is "tcp" or "rdma": it shares no memory
-	NoChecksum   bool           // Config.NoChecksum: one side's is enough
-	Cores        int            // that it may use
-	Costs        plan.Costs     // of its host: a view has the addresses, so all members plan with the same
+	NoChecksum   bool           // Config.NoChecksum; it applies if either side sets it
+	Cores        int            // the number of cores that it may use
+	Costs        plan.Costs     // of its host; addresses are part of the view, so all members plan with the same costs
 	RDMA         plan.RDMACosts // zero if it has no RDMA
 	ForcesRDMA   bool           // Config.Links is "rdma"
 }
@@ -104,7 +104,7 @@ func ParseAddr(b []byte) (*Address, error) {
 	return a, nil
 }
 
-// HostOf is Mesh.Host of the process with this address.
+// HostOf returns Mesh.Host of the process with this address.
 func HostOf(addr []byte) (uint64, error) {
 	a, err := ParseAddr(addr)
 	if err != nil {

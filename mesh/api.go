@@ -1,8 +1,31 @@
-// Package mesh is one world's session on an endpoint: the process's identity in that world, its shared-memory segment, one
-// link to each peer, and the evidence of their deaths.
+// Package mesh connects a process to the other processes of its world. It owns the process's shared-memory segment and one ordered link to
+// each peer, and it detects that a peer has died or fallen silent. Package fault decides what follows from that. Programs normally use
+// packages pg and ep instead.
 //
-// One thread of its own, the loop, waits for all sockets, pidfds, timers and posts in its own epoll and calls the
-// Handler; nothing else reads a link, but a caller in its place (Attend). Memory of peers is read by anybody, inline.
+// [Open] creates a [Mesh], and [Mesh.Start] lets peers in. The processes exchange their addresses ([Mesh.Addr]) by other means, and call
+// [Mesh.Connect] or [Mesh.Await] to get a [Peer].
+//
+// # Terms
+//
+//   - A peer is another process of the world. Its nonce identifies it, so a replacement for the same rank is a new peer.
+//   - A link is the ordered stream of frames to a peer. It outlives the connections that carry it.
+//   - A connection is a unix socket, one or more TCP streams, or a rail. A handshake sets it up, between a dialler and an acceptor.
+//   - A rail is an RDMA port. A link is on a rail while RDMA carries its frames.
+//   - A segment is the shared memory that one process writes and its peers on the host read. Most of it is the arena, for data.
+//   - The control block is the one piece of shared memory that all processes of a host write. The exported names call it Words.
+//   - A death word is a robust futex in a segment. The kernel marks it when the segment's owner dies.
+//
+// # The event loop
+//
+// One dedicated thread, the event loop, waits in epoll for all sockets, pidfds and timers, and calls the [Handler]. Only the event loop
+// reads the links, unless a waiting caller polls them in its place ([Mesh.Attend]). Any goroutine may read a peer's shared memory
+// directly.
+//
+// # Failure detection
+//
+// The kernel reports the death of a peer on this host, through a death word or a pidfd. A peer on another host sends heartbeats. Their
+// absence is reported as silence, which is no proof of death and may end again. A broken connection proves nothing either: the link dials
+// a new one, and resends the frames that the peer has not received.
 package mesh
 
 import (
@@ -13,74 +36,74 @@ import (
 	"github.com/serry-project/serry/endpoint"
 )
 
-// Nonce names a process for the lifetime of its Mesh.
+// Nonce identifies a process for the lifetime of its Mesh.
 type Nonce = [16]byte
 
-// Config says how a process takes part. The zero value of a field means its default.
+// Config configures a Mesh. The zero value of a field selects its default.
 type Config struct {
-	World  [16]byte // random id of the world: who has another one is refused
-	Key    []byte   // secret of the world: every link proves it (HMAC-SHA256 challenge)
-	Nonce  Nonce    // of this process; zero: drawn
+	World  [16]byte // random ID of the world; a process with a different one is refused
+	Key    []byte   // the world's secret, which each handshake proves with an HMAC-SHA256 challenge
+	Nonce  Nonce    // identifies this process; default: random
 	Name   string   // "rank 2", for logs and errors
 	Links  string   // "auto" (default): shared memory on the same host, else RDMA or TCP; "tcp": TCP for all data; "rdma": as between hosts, and RDMA is required
-	Arena  int64    // bytes of shared memory for slots (default 64 MiB)
+	Arena  int64    // size of the arena in bytes (default 64 MiB)
 	Listen string   // host or interface to listen on; default: the address of the route to Via, never 0.0.0.0
 	Via    string   // "host:port" of the rendezvous, to find that route; empty: loopback
 
 	// Endpoint, if set, provides the listeners, and Listen, Via and SocketDir are ignored. Close leaves it open.
 	Endpoint *endpoint.Endpoint
 
-	// SocketDir is where unix sockets lie, if abstract ones do not reach from one container to the next: processes with
-	// the same directory are on one host.
+	// SocketDir is a directory for unix sockets. It is needed between containers, where abstract sockets do not work. Processes that use
+	// the same directory count as one host.
 	SocketDir string
 
-	// CMA is about the private memory of processes of this host (device/cma). "off": this one neither reads nor is read; "any": it
-	// lets every process of its user read it; "auto" (default), "always": as the kernel permits.
+	// CMA controls direct reads of private memory between the processes of this host (package device/cma). With "off", this process
+	// neither reads nor is read. With "any", every process of the same user may read it. With "auto" (the default) or "always", the
+	// kernel's policy decides.
 	CMA string
 
-	// NoAffinity has the costs of the host measured without sched_setaffinity.
+	// NoAffinity avoids sched_setaffinity while the costs of the host are measured.
 	NoAffinity bool
 
 	HeartbeatEvery time.Duration                 // between processes of different hosts (default 100 ms)
-	HeartbeatLimit time.Duration                 // silence that is evidence (default 1 s)
+	HeartbeatLimit time.Duration                 // silence for this long is reported (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
-	Streams        int                           // sockets of a TCP link that carries much; default: by route and measurement
+	Streams        int                           // sockets of a busy TCP link; default: by route and measurement
 	ZeroCopy       string                        // MSG_ZEROCOPY: "auto" (default: where a probe shows that it wins), "on", "off"
-	Wrap           func(device.Link) device.Link // tests: put device/faulty around every link
+	Wrap           func(device.Link) device.Link // for tests: wraps every link, as device/faulty does
 	Log            *slog.Logger
 
-	// Data, if set, gets the frames of kind >= wire.KindData in place of Handler.Frame, under the same rules.
+	// Data, if set, receives the frames of kind >= wire.KindData instead of Handler.Frame. The rules of Handler apply to it.
 	Data func(p *Peer, f *device.Frame)
 
-	// Status is what this process tells who has the world's key and asks how it is (Ask). It may be called at any time, also
-	// several times at once, and must not wait for anybody.
+	// Status returns the answer to [Ask]. It may be called at any time and concurrently, and must not wait for other processes.
 	Status func() []byte
 
-	// Latency measures how long a message takes to another host (0: not known), which a host cannot by itself. Open calls it,
-	// unless it listens on loopback.
+	// Latency measures how long a message takes to reach another host, or returns 0 if it cannot. The mesh has no peer yet to measure that
+	// itself. Open calls it unless the mesh listens on loopback.
 	Latency func() time.Duration
 
-	testHost uint64 // tests: a Mesh.Host of its own
+	testHost uint64 // for tests: overrides Mesh.Host
 }
 
-// Refuser is a Handler that wants to know of peers that live and refuse this process for good, because they have forgotten
-// it, with proof of who says so: the link will not come back. It is called like a Handler.
+// Refuser is an optional interface of a Handler. Refused reports that a live peer has forgotten this process, so the link will not come
+// back. The refusal was authenticated with the world's key. The rules of Handler apply to it.
 type Refuser interface{ Refused(p *Peer, why error) }
 
-// Handler gets what the loop sees, on the loop's thread or in Mesh.Poll, one call at a time. It must not block.
+// Handler receives the events of a Mesh. Its methods are called one at a time, by the event loop or from Mesh.Poll, and must not block.
 type Handler interface {
-	// Frame is a frame of kind >= wire.KindControl from p. The payload is valid during the call.
+	// Frame delivers a frame of kind >= wire.KindControl from p. The payload is valid only during the call.
 	Frame(p *Peer, f *device.Frame)
-	// Died is proof that a process is gone for good: the kernel's, for one of this host (robust futex, pidfd), its own
-	// word when it closed its Mesh, or its launcher's. All frames that it sent to us before have been delivered, as far as they had come.
+	// Died reports that p is certainly gone; Peer.Death tells how that is known. All frames that have arrived from p are delivered first.
 	Died(p *Peer)
-	// Silent says that a process of another host has not been heard for HeartbeatLimit, or that its link has stalled (Peer.Health).
-	// Heard takes it back.
+	// Silent reports that nothing has arrived from a peer on another host for HeartbeatLimit, or that its link has stalled (see
+	// Peer.Health).
 	Silent(p *Peer)
+	// Heard reports that a silent peer responds again.
 	Heard(p *Peer)
-	// Linked tells of a new peer, dialled or accepted.
+	// Linked reports a new peer, whichever side has dialled.
 	Linked(p *Peer)
-	// Tick runs after every batch of the above, after Post, and when the time that it returned last is reached. It
-	// returns when it wants to be called next (0: only when something happens). Times are of Now.
+	// Tick is called after each batch of events, after Mesh.Post, and at the time that it last returned. It returns the time of its next
+	// call, or 0 if it needs no timer. Times are those of Mesh.Now.
 	Tick(now time.Duration) time.Duration
 }

@@ -7,13 +7,16 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// A frame that the loop receives for a caller who waits costs two changes of thread, which take longer than the frame's way. So a
-// caller who expects one soon may read the links that carry data itself, in the loop's place. They have an epoll of their own inside
-// the loop's, which does not wake the loop meanwhile. It still reads them at each turn that it takes for another reason, and waits
-// for a caller only while that one delivers frames, as it does for one that sends on a link.
+// When the event loop receives a frame for a waiting caller, the two thread switches take longer than the frame's transit. A caller that
+// expects a frame soon may therefore poll the data links itself. These links are in an epoll of their own, nested in the loop's, which
+// does not wake the loop while a caller polls. The loop still reads them whenever it wakes for another reason.
+//
+// The caller polls instead of the loop, not beside it. Data frames and membership messages share one ordered link, so the reader must
+// deliver both, under loop.runMu. A caller that is descheduled while it delivers therefore delays the loop, as does one that is sending on
+// a link. A second connection for data would avoid that, but its frames could overtake a view change.
 
-// Attend says that the caller calls Poll again and again from now on (true), or that it does not any more (false). It must not
-// sleep, or run code of the program, in between. Several may attend at once.
+// Attend(true) announces that the caller will call Poll continuously, so that incoming data need not wake the event loop. Attend(false)
+// ends that. In between, the caller must not sleep or run application code. Several callers may attend at once.
 func (m *Mesh) Attend(on bool) {
 	l := m.loop
 	l.epollMu.Lock()
@@ -34,30 +37,31 @@ func (m *Mesh) Attend(on bool) {
 	}
 }
 
-// To take the links from the loop and give them back is a tenth of a small operation. So a caller who has come back at once, again
-// and again, keeps them. A timer gives them back if it stays away; it is put off before it rings, and so wakes nobody meanwhile.
+// Taking the links from the loop and returning them costs two epoll_ctl calls, 12% of an 8-byte all_reduce. So a caller that has come back
+// within lingerGap, lingerStreak times in a row, keeps them between operations. A timer returns them after lingerFor at most, so they are
+// not kept while the program computes. A busy caller postpones the timer before it expires, so it wakes no thread.
 const (
 	lingerGap    = 50 * time.Microsecond
 	lingerStreak = 8
 	lingerFor    = 500 * time.Microsecond
 )
 
-// linger is guarded by loop.epolls.
+// linger is the state for keeping the data links between operations. loop.epollMu guards it.
 type linger struct {
-	on                atomic.Bool // nobody attends, and data does not wake the loop
+	on                atomic.Bool // no caller polls, yet data does not wake the loop
 	timer             int         // timerfd
 	streak            int
 	leftAt, expiresAt time.Duration
 }
 
-// Linger is Attend(false) for a caller who has what it waited for. What comes next may lie unread for half a millisecond, unless
-// somebody attends, sends, or calls Expect.
+// Linger is Attend(false) for a caller whose wait has succeeded. The next frame may stay unread for up to half a millisecond, unless a
+// caller attends, sends or calls Expect, or the event loop wakes for another reason.
 func (m *Mesh) Linger() {
 	l, g := m.loop, &m.loop.linger
 	l.epollMu.Lock()
 	defer l.epollMu.Unlock()
 	g.on.Store(g.streak >= lingerStreak && l.pollers.Load() == 1 && l.event >= 0)
-	g.leftAt = m.Now() // afterwards: the loop sees on if the timer rings later than this
+	g.leftAt = m.Now() // read after the store, so the loop sees on if the timer expires later than this
 	if g.on.Load() && g.expiresAt-g.leftAt < lingerFor/4 {
 		g.expiresAt = g.leftAt + lingerFor
 		g.on.Store(host.TimerfdSet(g.timer, lingerFor) == nil)
@@ -65,7 +69,7 @@ func (m *Mesh) Linger() {
 	l.removePoller()
 }
 
-// Expect says that somebody waits for a frame without attending.
+// Expect announces that a caller waits for a frame without polling. It ends the effect of Linger.
 func (m *Mesh) Expect() {
 	if l := m.loop; l.linger.on.Load() {
 		l.epollMu.Lock()
@@ -85,7 +89,7 @@ func (l *loop) removePoller() {
 	}
 }
 
-// wakeFor sets what of the links that carry data wakes the loop; epolls is held.
+// setDataEvents sets which events of the data links wake the loop. The caller holds epollMu.
 func (l *loop) setDataEvents(want host.Ready) {
 	if l.event < 0 {
 		return
@@ -98,8 +102,9 @@ func (l *loop) setDataEvents(want host.Ready) {
 	}
 }
 
-// Poll gives the Handler what has come over the links that carry data, on the calling thread, unless another is at it. It does not
-// block, takes about one large frame of each link, writes what Send has left, and says whether a link had something.
+// Poll delivers the frames that have arrived on the data links to the Handler, on the calling thread, and writes what Send has left
+// queued. It reads about one large frame from each link, and does not block. It returns false if there was nothing to do, or if another
+// thread is reading the links.
 func (m *Mesh) Poll() bool {
 	l := m.loop
 	var room [16]host.Event
@@ -109,7 +114,7 @@ func (m *Mesh) Poll() bool {
 	return (l.hubs.poll() || len(evs) > 0 || l.backlogged.Load()) && l.pollInCaller(evs)
 }
 
-// turnBriefly takes the loop's turn for the links that carry data, unless somebody has it.
+// pollInCaller does the loop's work for the data links on the calling thread. It returns false if another thread holds runMu.
 func (l *loop) pollInCaller(evs []host.Event) bool {
 	if !l.runMu.TryLock() {
 		return false
@@ -125,9 +130,9 @@ func (l *loop) pollInCaller(evs []host.Event) bool {
 	return true
 }
 
-// PollRDMA is Poll for the links on rails alone, and needs no Attend. It is for a caller who waits, and may run code of the program
-// between two calls: it gets the frames without waiting for the interrupt that wakes the loop. It leaves that interrupt to the
-// loop, because only the loop and the end of an Attend arm a hub again.
+// PollRDMA is like Poll, but checks only the links on rails and needs no Attend. The caller may run application code between two calls. It
+// gets its frames without waiting for the interrupt that wakes the event loop. It does not consume that interrupt, because only the event
+// loop and the end of an Attend arm a completion queue again.
 func (m *Mesh) PollRDMA() bool { return m.loop.hubs.poll() && m.loop.pollInCaller(nil) }
 
 func (l *loop) pollData() {

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// showToken puts into the segment's header what others need to read this process's private memory.
+// publishCMAToken writes the token that peers need to read this process's private memory into the segment's header.
 func (m *Mesh) publishCMAToken() error {
 	switch m.cfg.CMA {
 	case "off":
@@ -29,13 +29,13 @@ func (m *Mesh) publishCMAToken() error {
 	return nil
 }
 
-// probe finds out whether the private memory of f's owner can be read.
+// probeCMA tests whether this process can read the private memory of f's owner.
 func (m *Mesh) probeCMA(t *handshake, f *peerSegment) {
 	var token cma.Token
 	if b := f.seg.Bytes()[offToken:]; m.cfg.CMA != "off" {
 		token = cma.Token{Addr: binary.LittleEndian.Uint64(b), Value: binary.LittleEndian.Uint64(b[8:])}
 	}
-	pid, _ := peernet.PeerPID(t.Conn) // in our namespace, unlike the one that it tells
+	pid, _ := peernet.PeerPID(t.Conn) // valid in our PID namespace, unlike the PID in its address
 	f.private = cma.Probe(pid, token)
 	m.log.Info("mesh: single copy", "peer", t.addr.Name, "possible", f.singleCopy())
 }
@@ -50,7 +50,7 @@ func (f *peerSegment) singleCopy() string {
 	return "yes"
 }
 
-// Private is the peer's own memory; nil if it is of another host.
+// Private gives access to the peer's private memory. It returns nil unless SameHost.
 func (p *Peer) Private() *cma.Process {
 	if p.mem == nil {
 		return nil

@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// Connect links this process to the one with the address, or returns the link that there is. It tries until ctx ends, or
-// for 10 seconds if ctx has no end; it gives up early on a refusal, and when nobody listens there any more.
+// Connect links this process to the one at addr, or returns the existing peer. It retries until ctx ends, or for 10 seconds if ctx has no
+// deadline. It fails early if the peer refuses, or if nothing listens at the address.
 func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 	a, err := ParseAddr(addr)
 	if err != nil {
@@ -53,7 +53,7 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 			if isPermanent(err) {
 				return nil, fmt.Errorf("mesh: connect to %s: %w", describe(a), err)
 			}
-			if ctx.Err() == nil || last == nil { // an earlier error says more than that time ran out
+			if ctx.Err() == nil || last == nil { // an earlier error is more useful than the timeout
 				last = err
 			}
 		}
@@ -92,6 +92,7 @@ func (m *Mesh) Await(ctx context.Context, addr []byte) (*Peer, error) {
 	}
 }
 
+// connectContext returns a context that also ends with Close, and has a default deadline.
 func (m *Mesh) connectContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	cancel := context.CancelFunc(func() {})
 	if _, ok := ctx.Deadline(); !ok {
@@ -109,7 +110,7 @@ func (m *Mesh) connectError(ctx context.Context, a *Address, last error) error {
 	return fmt.Errorf("mesh: waiting for %s: %w", describe(a), context.Cause(ctx))
 }
 
-// where names a process and its address, for errors.
+// describe returns the name and address of a process, for error messages.
 func describe(a *Address) string {
 	if len(a.TCP) == 0 {
 		return a.Name
@@ -120,13 +121,14 @@ func describe(a *Address) string {
 // ErrDead is wrapped by the error of Connect for a process that was linked and is known to be dead.
 var ErrDead = errors.New("mesh: the process is dead")
 
-// final says that another try is of no use: refused, or the process does not listen any more.
+// isPermanent reports whether another attempt to connect would be useless: the peer has refused, or no longer listens.
 func isPermanent(err error) bool {
 	var r *RefusedError
 	return errors.As(err, &r) || errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, device.ErrLost)
 }
 
-// begin reserves the dialling of a process for the caller, unless there is a peer or somebody dials already.
+// beginDial returns the peer with nonce n if there is one. Otherwise it reserves the dial for the caller, unless another goroutine is
+// dialling. If mine is true, the caller must call endDial and wg.Done.
 func (m *Mesh) beginDial(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -150,7 +152,8 @@ func (m *Mesh) beginDial(n Nonce) (p *Peer, mine bool, changed <-chan struct{}, 
 	return nil, true, m.changed, nil
 }
 
-// end ends a dial. The channel is closed at the next change, which this one is not, or at once if there is a peer now.
+// endDial releases the reservation of a dial. The returned channel is already closed if the peer exists now, and is otherwise closed at
+// the next change.
 func (m *Mesh) endDial(n Nonce) (changed <-chan struct{}) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

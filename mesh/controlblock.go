@@ -14,14 +14,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// MakeWords makes the shared words of this host: WordsBytes of zeroed memory that every process of the world on this
-// host maps writable. One process calls it, the lowest founder; the others get the words in the handshake, or as soon as
-// they exist, from whoever has them.
+// MakeWords creates the control block of this host: WordsBytes of zeroed memory that all of the world's processes on the host map
+// writable. One process calls it, the host's lowest founding rank. The others receive the block from any peer that has it, in the
+// handshake or as soon as it exists.
 //
-// If the one who makes them dies while it passes them on, the next one may make some more before the first reach it. Then
-// two sets live on one host. Nobody who has words ever changes them, for they may be in use; each tells the id of its own
-// in its segment, and between processes with different ones no memory is shared (Peer.Arena is nil, data goes in frames).
-// That is the relation of two hosts, so it needs no agreement: both sides compare the same two numbers.
+// If the creator dies while it passes the block on, the next rank may create a second one before the first reaches it. A process never
+// replaces its block, which may be in use. Instead it publishes the block's ID in its segment, and processes with different IDs exchange
+// data in frames, as if they were on different hosts (Peer.Arena is nil). That needs no agreement, because both sides compare the same two
+// IDs.
 func (m *Mesh) MakeWords() error {
 	if m.control.Load() != nil {
 		return errors.New("mesh: this host already has a control block")
@@ -40,7 +40,7 @@ func (m *Mesh) MakeWords() error {
 	return nil
 }
 
-// Words waits until this process has made or received the words. They stay mapped as long as the Mesh is reachable.
+// Words waits until this process has created or received the control block, and returns it. It stays mapped while the Mesh is reachable.
 func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	select {
 	case <-m.controlReady:
@@ -52,6 +52,8 @@ func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	}
 }
 
+// setControl adopts s as the control block, and passes it to the peers that lack one. It returns false, and the caller keeps s, if the
+// mesh already has a block or is closed, or if s has no ID.
 func (m *Mesh) setControl(s *host.Segment) bool {
 	id := controlIDOf(s)
 	m.mu.Lock()
@@ -59,7 +61,7 @@ func (m *Mesh) setControl(s *host.Segment) bool {
 		m.mu.Unlock()
 		return false
 	}
-	m.seg.controlID().Store(id) // before anybody can hold them for ours
+	m.seg.controlID().Store(id) // publish the ID before the block can be used
 	m.control.Store(s)
 	close(m.controlReady)
 	dontFork(s.Bytes())
@@ -80,7 +82,7 @@ func (m *Mesh) setControl(s *host.Segment) bool {
 
 func controlIDOf(s *host.Segment) uint64 { return host.Word64(s.Bytes(), WordsBytes).Load() }
 
-// passWords sends the words to a peer that was linked before they existed.
+// shareControl sends the control block, in the background, to a peer that was linked before the block existed.
 func (m *Mesh) shareControl(p *Peer) {
 	m.spawn(func() { m.shareControlNow(p) })
 }
@@ -91,7 +93,7 @@ func (m *Mesh) shareControlNow(p *Peer) {
 	}
 }
 
-// takeWords maps words that a peer passed, unless this process has some already. It owns fd.
+// mapControl maps a control block that a peer has passed, and adopts it unless this process has one. It takes ownership of fd.
 func (m *Mesh) mapControl(fd int, from string) {
 	s, err := host.OpenSegment(fd, controlSize, true)
 	if err != nil {
@@ -126,7 +128,7 @@ func (m *Mesh) sendControl(p *Peer) error {
 	return err
 }
 
-// acceptWords is the other side of it.
+// acceptControl is the acceptor's side of sendControl.
 func (m *Mesh) acceptControl(t *handshake) error {
 	_, fds, err := t.receiveFiles(msgMemory)
 	if err != nil || len(fds) != 1 {
@@ -143,6 +145,7 @@ func (m *Mesh) acceptControl(t *handshake) error {
 	return err
 }
 
+// noLink is the reset function for a handshake whose connection does not become a link.
 func noLink() (recv, gen uint64) { return 0, 0 }
 
 func (m *Mesh) dialUnix(ctx context.Context, a *Address) (net.Conn, error) {

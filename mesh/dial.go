@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// dial makes the first connection to a process, and its peer.
+// dial makes the first connection to a process, and returns its Peer. It tries shared memory first if the process is on this host.
 func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
@@ -53,7 +53,7 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	return m.runDialler(ctx, c, a, forLink, nil, nil, noWatcher, why)
 }
 
-// whyApart says why two processes of one kernel share nothing.
+// whyNotShared explains why two processes on one kernel cannot share memory.
 func (m *Mesh) whyNotShared(a *Address) string {
 	switch {
 	case m.noShmReason != "":
@@ -64,7 +64,8 @@ func (m *Mesh) whyNotShared(a *Address) string {
 	return fmt.Sprintf("same kernel, but another network namespace (%d, not %d) and no common SERRY_SOCKET_DIR", a.NetNS, m.id.NetNS)
 }
 
-// dialSame goes over the unix socket: for all of the link, or only for the memory.
+// dialSameHost connects over the unix socket. It returns the linked peer, or with onlyMemory the peer's segment and the death word that we
+// assigned to it.
 func (m *Mesh) dialSameHost(ctx context.Context, a *Address, onlyMemory bool) (*Peer, *peerSegment, uint32, error) {
 	c, err := m.dialUnix(ctx, a)
 	if err != nil {
@@ -111,16 +112,17 @@ func (m *Mesh) dialTCP(ctx context.Context, a *Address) (net.Conn, error) {
 	return nil, errors.Join(errs...)
 }
 
-// guard makes Close end a handshake on c; what it returns ends the guard.
+// interruptOnClose makes Close interrupt a handshake on c, until the returned function is called.
 func (m *Mesh) interruptOnClose(c net.Conn) func() {
 	stop := context.AfterFunc(m.ctx, func() { _ = c.SetDeadline(time.Unix(1, 0)) })
 	return func() { stop() }
 }
 
-// dialled runs the dialler's handshake on c, which it owns, and hands the socket to the loop.
+// runDialler runs the dialler's handshake on c, and passes the socket to the loop. It takes ownership of c and mem. p is nil for a new
+// link, and more holds any additional streams.
 func (m *Mesh) runDialler(ctx context.Context, c net.Conn, a *Address, why purpose, p *Peer, mem *peerSegment, deathIndex uint32, reason string, more ...*handshake) (*Peer, error) {
 	defer m.interruptOnClose(c)()
-	deadline, _ := ctx.Deadline() // ctx may be cancelled earlier, but a handshake that is cut short leaves half a link
+	deadline, _ := ctx.Deadline() // ignore cancellation: an interrupted handshake would leave only one side linked
 	until, cancel := context.WithDeadline(m.ctx, deadline)
 	defer cancel()
 	t, err := m.openHandshake(until, c, why, a.Nonce)
@@ -153,7 +155,8 @@ func (m *Mesh) runDialler(ctx context.Context, c net.Conn, a *Address, why purpo
 	return p, m.passToLoop(p, t, more, peerHas, gen, true)
 }
 
-// adopt returns the peer of the process at the other end, a new one if need be. It takes the memory over.
+// peerForHandshake returns the Peer at the other end of t, and creates it if necessary. It takes ownership of mem. On success the
+// handshake is counted, as by addHandshake.
 func (m *Mesh) peerForHandshake(t *handshake, mem *peerSegment, deathIndex uint32, reason string) (*Peer, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -184,13 +187,14 @@ func (m *Mesh) peerForHandshake(t *handshake, mem *peerSegment, deathIndex uint3
 	return p, nil
 }
 
+// addHandshake counts a handshake in progress for p. The caller must end it with endHandshake or passToLoop.
 func (m *Mesh) addHandshake(p *Peer) {
 	m.mu.Lock()
 	p.handshakes++
 	m.mu.Unlock()
 }
 
-// settled ends a handshake that adopted p. If no connection came of it, nor can from another one, p is forgotten.
+// endHandshake ends a counted handshake. If p has never had a connection, and no other handshake is in progress, p is removed.
 func (m *Mesh) endHandshake(p *Peer) {
 	m.mu.Lock()
 	p.handshakes--
@@ -208,7 +212,7 @@ func (m *Mesh) endHandshake(p *Peer) {
 	}
 }
 
-// hand gives the sockets to the loop.
+// passToLoop passes the sockets of a finished handshake to the loop, and ends the handshake.
 func (m *Mesh) passToLoop(p *Peer, t *handshake, more []*handshake, peerHas, gen uint64, dialler bool) error {
 	fds, route, err := detachSockets(append([]*handshake{t}, more...))
 	if err != nil {
@@ -224,13 +228,13 @@ func (m *Mesh) passToLoop(p *Peer, t *handshake, more []*handshake, peerHas, gen
 		closeAll(fds)
 		return errClosed
 	}
-	if t.pipe = nil; !p.useShm && pipe == nil { // only now: to describe a route takes netlink dumps
+	if t.pipe = nil; !p.useShm && pipe == nil { // logged only now, because describing a route needs slow netlink dumps
 		m.log.Info("mesh: tcp", "peer", p.name, "streams", len(fds), "route", route)
 	}
 	return nil
 }
 
-// serve takes a stream that a peer has opened.
+// serve handles an authenticated connection that a peer has dialled.
 func (m *Mesh) serve(s *peernet.Stream) {
 	// The dialling side retries or reports a failure, and gives up handshakes in normal operation.
 	if err := m.runAcceptor(s); err != nil && err != errBusy && m.ctx.Err() == nil {
@@ -238,7 +242,7 @@ func (m *Mesh) serve(s *peernet.Stream) {
 	}
 }
 
-// accepted runs the rest of the acceptor's handshake on s, which it owns.
+// runAcceptor runs the acceptor's handshake on s, and takes ownership of it.
 func (m *Mesh) runAcceptor(s *peernet.Stream) (err error) {
 	c, handed := s.Conn, false
 	defer m.interruptOnClose(c)()
@@ -289,7 +293,7 @@ func (m *Mesh) runAcceptor(s *peernet.Stream) (err error) {
 		delete(m.pending, t.addr.Nonce)
 		m.mu.Unlock()
 		if !ok {
-			return t.refuse(errBusy) // from the start
+			return t.refuse(errBusy) // the dialler starts again with forMemory
 		}
 		mem, deathIndex, reason = w.mem, w.deathIndex, "links are set to tcp"
 	case p == forLink:
@@ -340,7 +344,7 @@ func (m *Mesh) acceptMemory(t *handshake, mem *peerSegment, deathIndex uint32) e
 		m.dropMemory(old.mem, old.deathIndex)
 	}
 	m.pending[t.addr.Nonce] = pendingMemory{mem, deathIndex}
-	time.AfterFunc(2*handshakeTime, func() { // the link did not follow: its owner may be dead
+	time.AfterFunc(2*handshakeTime, func() { // the link may never follow, if the dialler has died
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if w := m.pending[t.addr.Nonce]; w.mem == mem {
@@ -351,20 +355,20 @@ func (m *Mesh) acceptMemory(t *handshake, mem *peerSegment, deathIndex uint32) e
 	return nil
 }
 
-// errUnknown: somebody wants a link back that there is not, and it is not known to have been forgotten: it never got as far
-// as here, or that was long ago.
+// errUnknown refuses to resume a link that this process has no record of. Either its first handshake never finished here, or the dialler
+// was evicted too long ago to be remembered.
 var errUnknown error = &RefusedError{Text: "mesh: there is no such link", forgot: true, unsure: true}
 
-// eviction is a forgotten process, and the reason that Peer.Evict was given.
+// eviction records a forgotten process, and the reason that was passed to Peer.Evict.
 type eviction struct {
 	nonce Nonce
 	why   string
 }
 
-// keepForgotten is how many forgotten processes are remembered.
+// maxEvictions is how many forgotten processes are remembered.
 const maxEvictions = 1024
 
-// stranger is why a process that is no peer does not get its link back; mu is held.
+// unknownPeerError returns the refusal for a process that is not a peer but wants to resume a link. The caller holds mu.
 func (m *Mesh) unknownPeerError(n Nonce) error {
 	for _, e := range m.evicted {
 		if e.nonce == n {
@@ -374,8 +378,8 @@ func (m *Mesh) unknownPeerError(n Nonce) error {
 	return errUnknown
 }
 
-// admit decides on a dialler before the proofs, once the mesh has started. A process that is forgotten is told so only after
-// them, so that it can believe it.
+// admit decides whether to accept a dialler, before authentication. It waits for Start. A forgotten process is let through, and refused
+// after authentication, so that it can trust the refusal.
 func (m *Mesh) admit(why purpose, from Nonce) error {
 	select {
 	case <-m.running:
@@ -390,7 +394,8 @@ func (m *Mesh) admit(why purpose, from Nonce) error {
 	return nil
 }
 
-// welcome decides whether a dialler's connection is wanted: when both sides dial at once, that of the lower nonce stays.
+// checkDialler returns an error if a dialler's connection is not wanted. When both sides dial at once, the connection of the side with the
+// lower nonce wins.
 func (m *Mesh) checkDialler(why purpose, from Nonce) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

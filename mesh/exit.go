@@ -22,7 +22,7 @@ func ReportExit(ctx context.Context, q Question, exited Nonce) error {
 	return s.Send(msgExit, exited[:])
 }
 
-// acceptExit takes a launcher's report. The peer counts as dead only when its connection has ended too, so the report cannot overtake
+// acceptExit handles a launcher's report. The peer counts as dead only when its connection has ended too, so the report cannot overtake
 // the last frames of a rank that has finished its work.
 func (m *Mesh) acceptExit(s *peernet.Stream) error {
 	b, err := s.Receive(msgExit)

@@ -2,5 +2,5 @@ package mesh
 
 import "golang.org/x/sys/unix"
 
-// dontFork keeps a mapping out of forked children, which would keep the memory alive and can not use it.
+// dontFork excludes a mapping from forked children, which cannot use the memory but would keep it allocated.
 func dontFork(b []byte) { _ = unix.Madvise(b, unix.MADV_DONTFORK) }

@@ -6,14 +6,14 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// While a link is on a rail, it carries the requests for grants of the peer's Remote, which would otherwise take TCP. Seq names the
-// lane, and Op is one of these.
+// While a link is on a rail, it also carries the grant requests of the peer's Remote, which would otherwise travel over TCP. In such a
+// frame, Seq identifies the rma lane, and Op is one of these.
 const (
 	opGrantRequest = iota
 	opGrantAnswer
 )
 
-// grantRelay is a Peer as an rma.Relay.
+// grantRelay adapts a Peer to rma.Relay.
 type grantRelay struct{ *Peer }
 
 func (p grantRelay) Ask(lane uint64, request []byte) bool {
@@ -29,7 +29,7 @@ func (p *Peer) sendGrant(op uint8, lane uint64, payload []byte) error {
 	return p.base.SendHeader(wire.Header{Kind: wire.KindGrant, Op: op, Seq: lane, Length: uint32(len(payload))}, payload, nil)
 }
 
-// grantFrame passes a frame of kind wire.KindGrant on. It does not wait for memory to be pinned.
+// grantFrame passes a frame of kind wire.KindGrant to package rma. It does not wait for memory to be pinned.
 func (p *Peer) grantFrame(f *device.Frame) {
 	if f.Op == opGrantRequest {
 		p.m.channel.Server().Ask(f.Seq, f.Payload, grantRelay{p})

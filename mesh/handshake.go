@@ -15,12 +15,13 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// After the endpoint's handshake, in which each side gives its Address, the dialler D and the acceptor A go on:
+// In the endpoint's handshake, each side sends its Address and proves that it has the world's key. The dialler D and the acceptor A then
+// exchange these messages:
 //
-//	memory D->A, A->D   on a unix socket, for purposes link and memory: see memory.go
+//	memory D->A, A->D   on a unix socket, with forLink and forMemory: see memory.go
 //	ready  D->A, A->D   last link sequence that was received (8); from D, the IDs (32 each) of further streams (streams.go)
 //
-// Behind the last ready come frames.
+// Frames follow the last ready message.
 const (
 	msgMemory = peernet.FirstCustomMessage + iota
 	msgReady
@@ -28,17 +29,17 @@ const (
 	msgExit
 )
 
-// What a connection is for.
+// purpose tells the acceptor what a new connection is for.
 type purpose = peernet.Kind
 
 const (
-	forLink     purpose = 1  // a link, and on a unix socket the memory before it
-	forMemory   purpose = 2  // memory only: the link is another connection
+	forLink     purpose = 1  // a new link; on a unix socket, the segments are exchanged first
+	forMemory   purpose = 2  // only the segments; the link follows on another connection
 	forResume   purpose = 3  // the next connection of a link that exists
-	forControl  purpose = 4  // the host's shared words, which the dialler has
-	forData     purpose = 5  // a link by TCP, after forMemory
-	forStatus   purpose = 6  // no link: a question of who looks from outside; the answer follows the proofs (ask.go)
-	forStream   purpose = 7  // a further stream for the forAgain that follows
+	forControl  purpose = 4  // the dialler passes the host's control block
+	forData     purpose = 5  // a new link over TCP, after forMemory
+	forStatus   purpose = 6  // no link: a status request from a tool (status.go)
+	forStream   purpose = 7  // an additional stream for the forResume that follows
 	forRail     purpose = 8  // the next connection of a link that exists, over RDMA (rail.go)
 	forLifeline purpose = 9  // heartbeats that do not wait behind the link's data (lifeline.go)
 	forExit     purpose = 10 // no link: a launcher reports that a process has exited (exit.go)
@@ -46,22 +47,22 @@ const (
 
 const handshakeTime = peernet.HandshakeTime
 
-// RefusedError says that the two sides will not talk, now or later: another world, key, or version.
+// RefusedError reports a refusal that a retry will not cure, such as for a different world, key or version.
 type RefusedError struct {
 	Text string
 
-	// forgot: it was said by the very process that was wanted, with the world's key, that it knows this one no longer.
-	// Anybody else who got its address after it may refuse too, which proves nothing.
+	// forgot is set if the intended peer itself, authenticated by the world's key, said that it no longer knows this process. A refusal by
+	// another process that has taken over its address proves nothing.
 	forgot bool
-	// unsure: it may also have missed the end of the first handshake, and be about to dial.
+	// unsure is set if the peer may instead have missed the end of the first handshake, and be about to dial.
 	unsure bool
-	// absent: another process listens at the address of the one that was wanted.
+	// absent is set if another process listens at the intended peer's address.
 	absent bool
 }
 
 func (e *RefusedError) Error() string { return e.Text }
 
-// Is makes a refusal by another process at the same port count as the absence of the one that was wanted.
+// Is reports a match with peernet.ErrAbsent if the refusal came from another process at the peer's address.
 func (e *RefusedError) Is(target error) bool { return e.absent && target == peernet.ErrAbsent }
 
 func refused(format string, a ...any) error {
@@ -77,10 +78,10 @@ func isForgotten(err error) bool {
 	return errors.As(err, &r) && r.forgot
 }
 
-// errBusy: both sides dialled at once, and the other one's connection is the one that stays.
+// errBusy means that the dialler should try again, normally because both sides dialled at once and the peer's connection wins.
 var errBusy = errors.New("mesh: the peer is dialling us")
 
-// noMemoryError: the two processes are on one host, but can not share memory.
+// noMemoryError means that two processes are on one host but cannot share memory.
 type noMemoryError struct{ text string }
 
 func (e *noMemoryError) Error() string { return e.text }
@@ -89,7 +90,7 @@ func noMemory(format string, a ...any) error {
 	return &noMemoryError{"mesh: " + fmt.Sprintf(format, a...)}
 }
 
-// The refusals of a mesh. The last two count only after both proofs.
+// The reasons for which a mesh refuses a connection. The last two are trusted only after both sides have proved the key.
 const (
 	reasonBusy = peernet.FirstCustomReason + iota
 	reasonNoMemory
@@ -99,7 +100,7 @@ const (
 
 var errShutDown = &peernet.Refusal{Reason: peernet.Ended, Text: "it has shut down"}
 
-// toEndpoint turns an error of this package into the refusal that tells the other side of it.
+// toEndpoint converts an error of this package into the refusal that is sent to the other side.
 func toEndpoint(err error) error {
 	r := &peernet.Refusal{Text: strings.TrimPrefix(err.Error(), "mesh: ")}
 	_, memory := errors.AsType[*noMemoryError](err)
@@ -118,7 +119,7 @@ func toEndpoint(err error) error {
 	return r
 }
 
-// fromEndpoint is the reverse. Errors other than refusals stay as they are.
+// fromEndpoint is the inverse of toEndpoint. It returns errors other than refusals unchanged.
 func fromEndpoint(err error) error {
 	r, ok := errors.AsType[*peernet.Refusal](err)
 	if !ok {
@@ -141,15 +142,15 @@ func fromEndpoint(err error) error {
 	return refused("%s", r.Text)
 }
 
-// talk is the part of a handshake that follows the proofs.
+// handshake is the mesh's part of setting up a connection, which follows authentication. One goroutine uses it at a time.
 type handshake struct {
 	*peernet.Stream
 	addr    *Address       // of the other side
-	streams [][32]byte     // what the dialler's ready names
-	pipe    *rdmapipe.Pipe // of purpose forRail, until the link has it
+	streams [][32]byte     // the IDs in the dialler's ready message
+	pipe    *rdmapipe.Pipe // with forRail, until the link owns it
 }
 
-// newTalk reads the other side's address.
+// newHandshake parses the other side's address, and checks that it belongs to the authenticated process.
 func newHandshake(s *peernet.Stream) (t *handshake, err error) {
 	t = &handshake{Stream: s}
 	if t.addr, err = ParseAddr(s.Info); err != nil {
@@ -161,7 +162,7 @@ func newHandshake(s *peernet.Stream) (t *handshake, err error) {
 	return t, nil
 }
 
-// greet runs the dialler's side up to both proofs.
+// openHandshake authenticates c as the dialler. want is the process that must answer.
 func (m *Mesh) openHandshake(ctx context.Context, c net.Conn, why purpose, want Nonce) (*handshake, error) {
 	s, err := m.channel.OpenStream(ctx, c, why, want)
 	if err != nil {
@@ -184,13 +185,14 @@ func (t *handshake) receiveFiles(typ uint8) ([]byte, []int, error) {
 	return b, fds, fromEndpoint(err)
 }
 
-// refuse tells the other side why not, as far as that works, and returns err.
+// refuse tries to send err to the other side, and returns it.
 func (t *handshake) refuse(err error) error {
 	_ = t.Refuse(toEndpoint(err))
 	return err
 }
 
-// turnAway refuses a dialler after the proofs. What it says next is read first, or it would reset the answer.
+// drainAndRefuse refuses an authenticated dialler. If the dialler was forgotten, its next message is read first: closing a socket with
+// unread data resets the connection, and the refusal could be lost.
 func (t *handshake) drainAndRefuse(err error) error {
 	if isForgotten(err) {
 		t.Within(time.Second)
@@ -199,7 +201,8 @@ func (t *handshake) drainAndRefuse(err error) error {
 	return t.refuse(err)
 }
 
-// ready exchanges what has been received. The dialler speaks first; gen belongs to recv (stream.Link.Reset).
+// exchangeReady tells the other side the last sequence number received here, and returns the other side's. The side with first set sends
+// first. reset is the link's Reset, or noLink, and gen is the generation that it returned.
 func (t *handshake) exchangeReady(first bool, reset func() (recv, gen uint64)) (peerHas, gen uint64, err error) {
 	var recv uint64
 	say := func() error {

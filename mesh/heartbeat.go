@@ -9,19 +9,19 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// beat is the liveness of peers of other hosts: a counter goes to each every HeartbeatEvery, any byte counts as heard,
-// and silence for HeartbeatLimit is reported. Time in which the loop itself did not run counts for nobody: a starved
-// observer distrusts itself (Lifeguard's local health).
+// heartbeater sends a heartbeat to each peer on another host every HeartbeatEvery, and reports the peers from which no byte has arrived
+// for HeartbeatLimit. Time during which the loop itself did not run counts against no peer, as with local health in Lifeguard. loop.runMu
+// guards it.
 type heartbeater struct {
-	next   time.Duration // when there is something to do; 0: there is nobody on another host
+	next   time.Duration // when run next has work; 0: no peer is on another host or on a rail
 	send   time.Duration // when the next round is due
-	now    time.Duration // of this turn
+	now    time.Duration // the time of the current iteration
 	n      uint64
 	silent silenceLog
 }
 
-// mute is who has fallen silent and was not logged yet. A host that is gone takes all its processes along, within a heartbeat
-// of each other: that is one line.
+// silenceLog collects the names of silent peers for one heartbeat interval. When a host fails, all its processes fall silent within that
+// time, and are logged in one line.
 type silenceLog struct {
 	names []string
 	at    time.Duration // when to log it
@@ -34,7 +34,7 @@ func (m *silenceLog) add(name string, now, every time.Duration) {
 	m.names = append(m.names, name)
 }
 
-// tell logs them when it is time; last: now.
+// flush logs the collected names if that is due, or at once if last is set.
 func (m *silenceLog) flush(log *slog.Logger, now, limit time.Duration, last bool) {
 	if len(m.names) > 0 && (last || now >= m.at) {
 		log.Warn("no heartbeat from ranks on other hosts", "silent", strings.Join(m.names, ", "), "for", limit)
@@ -48,7 +48,7 @@ func (b *heartbeater) start(l *loop) {
 	}
 }
 
-// late notices that the loop should have been here earlier: it did not run, or its handler took long.
+// discountDelay detects that the loop is late, because it was not scheduled or the handler was slow. The delay is not counted as silence.
 func (b *heartbeater) discountDelay(l *loop, now time.Duration) {
 	b.now = now
 	if b.next == 0 {
@@ -62,13 +62,13 @@ func (b *heartbeater) discountDelay(l *loop, now time.Duration) {
 	}
 }
 
-// heard records a whole frame.
+// onFrame records a whole frame.
 func (b *heartbeater) onFrame(l *loop, p *Peer) {
 	p.onFrame(b.now)
 	b.clearSilent(l, p)
 }
 
-// revive takes a Silent back, after a sign of life.
+// clearSilent calls Handler.Heard for a silent peer from which something has arrived, unless its link is still stalled.
 func (b *heartbeater) clearSilent(l *loop, p *Peer) {
 	if p.silent.Load() && !p.stalled(b.now) {
 		p.silent.Store(false)
@@ -91,7 +91,7 @@ func (p *Peer) sendPadded(op uint8) {
 	}
 }
 
-// run is the end of a turn.
+// run sends the heartbeats that are due, and checks each peer. The loop calls it at the end of every iteration.
 func (b *heartbeater) run(l *loop) {
 	if b.next == 0 {
 		return
@@ -130,8 +130,8 @@ func (b *heartbeater) run(l *loop) {
 	b.silent.flush(l.m.log, now, l.m.cfg.HeartbeatLimit, false)
 }
 
-// judge reports a peer that has fallen silent, and replaces a connection on which nothing arrives: after an outage, TCP may wait
-// much longer for its next retransmission.
+// checkPeer reports a peer that has fallen silent. It also replaces a connection on which nothing arrives, because after an outage TCP may
+// wait much longer for its next retransmission.
 func (b *heartbeater) checkPeer(l *loop, p *Peer) {
 	if p.endPeriod(b.now) && b.now-p.attachedAt > p.limit/2 {
 		defer l.reconnect(p)
@@ -144,7 +144,7 @@ func (b *heartbeater) checkPeer(l *loop, p *Peer) {
 	case p.mute(b.now):
 		b.silent.add(p.name, b.now, l.m.cfg.HeartbeatEvery)
 	default:
-		b.next = min(b.next, p.heard+p.limit+1) // not only with the next round
+		b.next = min(b.next, p.heard+p.limit+1) // wake when the limit expires, even between two rounds
 		return
 	}
 	p.silent.Store(true)

@@ -10,8 +10,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// hubs is the completion queues of the links that are on rails. A caller who attends polls them, and causes no interrupts. Otherwise
-// they are armed, and the loop sleeps on their descriptors.
+// hubs holds the RDMA completion queues of the links that are on rails. While a caller polls them, they cause no interrupts. Otherwise
+// they are armed, and the loop sleeps on their descriptors. The list is replaced under mu and never modified, so readers need no lock.
 type hubs struct {
 	epoll   *host.Epoll
 	list    atomic.Pointer[[]*hub]
@@ -66,7 +66,7 @@ func (s *hubs) newPipe(rail *rails.Rail, peer uint64) (*rdmapipe.Pipe, error) {
 	return pipe, nil
 }
 
-// poll and arm are those of rdmapipe.Hub, for all hubs.
+// poll and arm call rdmapipe.Hub's methods of those names on all hubs.
 func (s *hubs) poll() (ready bool) {
 	for _, h := range s.all() {
 		ready = h.Poll() || ready

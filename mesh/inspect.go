@@ -8,19 +8,19 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// SegmentName is what a process's segment is called among its descriptors and mappings.
+// SegmentName is the name of a process's segment in its descriptors and mappings under /proc.
 const SegmentName = "serry"
 
-// Segment is that of another process, as one sees it from outside: without a link, and in whatever state the process is.
+// Segment is a tool's view of another process's segment. Reading it needs no link, and works even if the process is stopped.
 type Segment struct {
-	PID          int // as its owner sees it
+	PID          int // in the owner's PID namespace
 	Nonce        Nonce
 	StartTime    uint64 // of the process (host.Ident)
-	Dead         bool   // the kernel has marked it, or its mesh is closed
+	Dead         bool   // the process has died or closed its mesh
 	Shown, Arena *io.SectionReader
 }
 
-// ReadSegment reads the head of a segment, of which the owner may be anybody: it is copied once and checked.
+// ReadSegment reads the header of a segment. The owner is not trusted, so the header is copied once and then validated.
 func ReadSegment(r io.ReaderAt) (*Segment, error) {
 	h := make([]byte, offIterations)
 	if _, err := r.ReadAt(h, 0); err != nil {

@@ -53,7 +53,7 @@ func (s *lifelines) close() {
 	}
 }
 
-// tendLifeline runs with each round of heartbeats.
+// maintainLifeline pings p if its link is quiet, and dials a lifeline if one is needed. It runs with each round of heartbeats.
 func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 	cfg, s := &l.m.cfg, &p.lifelines
 	if p.link != p.base || p.base.Err() != nil || p.mute(now) { // a wrapped link decides which heartbeats arrive

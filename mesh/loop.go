@@ -17,48 +17,50 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// loop is the one thread that waits for everything. Its fields without a lock belong to who holds turning: to it, but while it
-// sleeps (attend.go).
+// loop is the event loop: the one thread that waits for all events of the mesh.
+//
+// runMu guards the fields that name no other lock and are not atomic, and serializes the calls of the Handler. The loop's thread holds it
+// except while it waits in epoll. A polling caller may take it during that wait (callerpoll.go).
 type loop struct {
 	m          *Mesh
 	h          Handler
 	ep         *host.Epoll
-	data       *host.Epoll // inside ep: the links to those who share no memory with us
+	data       *host.Epoll // nested in ep: the links whose data does not travel through shared memory
 	event      int         // eventfd
 	watch      *host.DeathWatch
 	iterations *atomic.Uint64
 	done       chan struct{}
 
-	woken  atomic.Bool // event was signalled and not drained yet
+	woken  atomic.Bool // event was signalled and has not been drained
 	mu     sync.Mutex
 	todo   []func()
 	ending bool
 
-	backlogs   []*Peer     // on whose links Send has left something; of mu
-	backlogged atomic.Bool // there are some
+	backlogs   []*Peer     // peers whose links have unwritten frames; guarded by mu
+	backlogged atomic.Bool // backlogs is not empty
 
-	pollers   atomic.Int32 // callers who read data
-	epollMu   sync.RWMutex // their use of the descriptors, against free
+	pollers   atomic.Int32 // callers that are between Attend(true) and Attend(false)
+	epollMu   sync.RWMutex // guards linger, and keeps free from closing descriptors that pollers use
 	linger    linger
 	runMu     sync.Mutex
-	inCaller  bool // a caller has the turn
-	needsTick bool // the Handler was given more than data of operations, and needs a Tick
+	inCaller  bool // a polling caller holds runMu
+	needsTick bool // the Handler has received something other than the data of an operation
 
 	hubs         hubs
 	ready        []uint64 // the peers whose pipes have had events
 	warnedOfRail bool
 
 	byID          map[uint64]*Peer
-	evicted       map[uint64]*Peer // forgotten, and perhaps still watching a death word of ours
+	evicted       map[uint64]*Peer // forgotten peers that may still watch one of our death words
 	remotePeers   []*Peer          // peers that need heartbeats
-	spareBacklogs []*Peer          // backlogs' other slice
+	spareBacklogs []*Peer          // swapped with backlogs, to avoid allocations
 	tick          time.Duration
 	heartbeat     heartbeater
 	ended         bool
-	spareTodo     []func() // todo's other slice
+	spareTodo     []func() // swapped with todo, to avoid allocations
 }
 
-// What an epoll token means: the id of a peer or a hub and, below, one of these.
+// The low tokenBits of an epoll token hold one of these kinds. The higher bits hold the ID of a peer or a hub.
 const (
 	tokenEvent = 0
 	tokenLink  = 1
@@ -118,10 +120,10 @@ func (l *loop) free() {
 	}
 }
 
-// wake makes the loop turn, from any goroutine.
+// wake makes the loop run an iteration. Any goroutine may call it.
 func (l *loop) wake() {
 	if !l.woken.Swap(true) {
-		l.mu.Lock() // against free
+		l.mu.Lock() // keeps free from closing event
 		if l.event >= 0 {
 			_ = host.EventfdSignal(l.event)
 		}
@@ -129,7 +131,7 @@ func (l *loop) wake() {
 	}
 }
 
-// do makes the loop call fn soon. False: it has ended, and never will.
+// do queues fn to run on the loop. It returns false if the loop has ended.
 func (l *loop) do(fn func()) bool {
 	l.mu.Lock()
 	if l.ending {
@@ -142,7 +144,7 @@ func (l *loop) do(fn func()) bool {
 	return true
 }
 
-// marked is called on a thread of the DeathWatch.
+// onDeathWord is called on a thread of the DeathWatch when a peer's death word has been marked.
 func (l *loop) onDeathWord(id uint64) {
 	l.do(func() {
 		if p := l.byID[id]; p != nil {
@@ -164,6 +166,8 @@ func (l *loop) run(ready chan<- error) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	defer close(l.done)
+	// The loop sleeps almost always, and other threads wait for it when it wakes. A short time slice gets it scheduled sooner without
+	// giving it more CPU. A lower nice value would need a privilege, and take time from others.
 	if err := host.SchedPrompt(); err != nil {
 		l.m.log.Info("mesh: cannot raise the scheduling priority of the event loop", "error", err)
 	}
@@ -172,7 +176,7 @@ func (l *loop) run(ready chan<- error) {
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		l.m.log.Warn("mesh: no robust futex list; peers will detect this process's death later", "error", err)
 	}
-	defer func() { // for the others of this host a closed mesh is a dead process
+	defer func() { // peers on this host must see a closed mesh as a dead process
 		if robust != nil {
 			robust.Close()
 		}
@@ -183,15 +187,16 @@ func (l *loop) run(ready chan<- error) {
 		}
 	}()
 	ready <- nil
-	l.runMu.Lock() // and kept at the end: nobody reads the links then
+	l.runMu.Lock() // stays locked after the last iteration, so that no caller reads the links
 	for !l.ended {
 		l.iterate()
 	}
 }
 
-// closedWord is what the kernel leaves in a death word.
+// closedWord is the value that the kernel writes to a death word when its owner dies (FUTEX_OWNER_DIED).
 const closedWord = 0x40000000
 
+// iterate waits for events, handles them, and calls Handler.Tick.
 func (l *loop) iterate() {
 	timeout := l.timeout()
 	l.runMu.Unlock()
@@ -257,7 +262,7 @@ func (l *loop) runTodo() {
 	l.spareTodo = todo
 }
 
-// timeout is how long the loop may sleep.
+// timeout returns how long the loop may sleep. A negative value means no limit.
 func (l *loop) timeout() time.Duration {
 	next := l.tick
 	if b := l.heartbeat.next; b > 0 && (next == 0 || b < next) {
@@ -268,12 +273,12 @@ func (l *loop) timeout() time.Duration {
 		d = max(next-l.m.Now(), 0)
 	}
 	if l.m.cfg.Wrap != nil && len(l.byID) > 0 && (d < 0 || d > 2*time.Millisecond) {
-		d = 2 * time.Millisecond // what holds frames back does not tell for how long
+		d = 2 * time.Millisecond // a wrapper may delay frames, and does not say for how long
 	}
 	return d
 }
 
-// attach takes a connection that a handshake has made. If there is a pipe, that carries the frames.
+// attach gives p's link the connection that a handshake has made. If pipe is not nil, it carries the frames.
 func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint64, dialler bool) {
 	var rail *railConn
 	var err error
@@ -290,7 +295,7 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 		if p.started {
 			l.onDisconnect(p)
 		} else if err == stream.ErrStale {
-			l.onDisconnect(p) // the newer one may come to nothing
+			l.onDisconnect(p) // the newer handshake may fail
 		}
 		return
 	}
@@ -340,11 +345,12 @@ func (l *loop) startWatch(p *Peer) {
 	}
 }
 
-// register tells the epoll of a new connection, or of a change in what is waited for. False: the connection is gone.
+// register adds a new connection to epoll, or updates whether epoll waits for it to be writable. It returns false if the link has no
+// connection.
 func (l *loop) register(p *Peer) bool {
 	n, write := p.base.Attached(), p.base.Pending()
 	rail := p.rail.conn.Load()
-	write = write && rail == nil // its hub tells when there is room
+	write = write && rail == nil // on a rail, the hub reports when there is room
 	if n == p.polledConn && write == p.polledWrite {
 		return true
 	}
@@ -374,7 +380,7 @@ func (l *loop) register(p *Peer) bool {
 	return ok
 }
 
-// poll moves what can be moved on one link.
+// poll reads and writes what it can on one link without blocking, and then acts on the link's state.
 func (l *loop) poll(p *Peer) {
 	if p.ended.Load() || !p.started || p.failed {
 		return
@@ -391,7 +397,7 @@ func (l *loop) poll(p *Peer) {
 		l.heartbeat.clearSilent(l, p)
 	}
 	switch {
-	case p.ended.Load(): // a frame made the handler forget it
+	case p.ended.Load(): // the handler has forgotten the peer while handling a frame
 	case p.saidBye:
 		l.reportDeath(p, DeathClosed)
 	case err != nil:
@@ -402,13 +408,13 @@ func (l *loop) poll(p *Peer) {
 	default:
 		l.register(p)
 		l.tuneLink(p)
-		if c := p.rail.conn.Load(); c != nil && c.Unread() { // no descriptor says so
+		if c := p.rail.conn.Load(); c != nil && c.Unread() { // epoll does not report unread data on a rail
 			p.requestPoll()
 		}
 	}
 }
 
-// frame takes what a link delivers.
+// onFrame dispatches a frame that a link has delivered.
 func (l *loop) onFrame(p *Peer, f *device.Frame) {
 	if p.saidBye || p.forgotten.Load() {
 		return
@@ -438,7 +444,7 @@ func (l *loop) onFrame(p *Peer, f *device.Frame) {
 // opBye marks the last frame of a process that closes its mesh.
 const opBye = 1
 
-// reconnect gives up the connection of a link, if it has one, and dials another.
+// reconnect drops the connection of a link, if it has one, and dials another.
 func (l *loop) reconnect(p *Peer) {
 	if !p.ended.Load() && p.base.Down() == nil {
 		_, _ = p.base.Reset()
@@ -446,7 +452,7 @@ func (l *loop) reconnect(p *Peer) {
 	}
 }
 
-// lost looks at a link without a connection: the process is dead, or somebody has to dial.
+// onDisconnect handles a link without a connection. It reports the peer's death if that is proved, and otherwise starts a redial.
 func (l *loop) onDisconnect(p *Peer) {
 	if p.ended.Load() {
 		return
@@ -469,14 +475,14 @@ func (l *loop) onDisconnect(p *Peer) {
 	l.m.log.Info("mesh: connection lost", "peer", p.name, "error", p.base.Down())
 	first := time.Duration(0)
 	if !p.dialer.Load() {
-		first = 300 * time.Millisecond // it is the other one's turn
+		first = 300 * time.Millisecond // the side that dialled the last connection goes first
 	} else if l.m.Now()-p.attachedAt < time.Second || l.m.handshakePending(p) {
-		first = 50 * time.Millisecond // whatever breaks it at once will do so again; a handshake that is under way may end
+		first = 50 * time.Millisecond // a new connection may break at once again, or a handshake may be about to finish
 	}
 	l.m.spawn(func() { l.m.redial(p, first) })
 }
 
-// redialled is the end of a redial. With an error, it has found out that there is nothing to come back to.
+// onRedialDone handles the end of a redial. An error means that the link is permanently lost.
 func (l *loop) onRedialDone(p *Peer, err error) {
 	p.redialing = false
 	if err == nil {
@@ -495,7 +501,7 @@ func (l *loop) onRedialDone(p *Peer, err error) {
 		l.m.log.Warn("mesh: link permanently lost", "peer", p.name, "error", err)
 	}
 	if p.mem != nil && errors.Is(err, syscall.ECONNREFUSED) {
-		// The process lives, or its pidfd would have said so first, but nobody listens: its mesh is closed.
+		// The process is alive, or its pidfd would have reported its exit first. It no longer listens, so its mesh is closed.
 		l.reportDeath(p, DeathUnheard)
 		return
 	}
@@ -504,7 +510,7 @@ func (l *loop) onRedialDone(p *Peer, err error) {
 	}
 }
 
-// died reports a death, once, after what the process had sent.
+// reportDeath delivers the remaining frames of p, and then calls Handler.Died. It does so at most once for a peer.
 func (l *loop) reportDeath(p *Peer, why Death) {
 	if p.ended.Load() || !p.started {
 		return
@@ -531,7 +537,7 @@ func (l *loop) reportDeath(p *Peer, why Death) {
 	l.h.Died(p)
 }
 
-// unwatch ends all that the loop does for p.
+// unwatch stops polling p's link and watching for its death.
 func (l *loop) unwatch(p *Peer) {
 	l.unlink(p)
 	l.stopDeathWatch(p)
@@ -552,7 +558,7 @@ func (l *loop) unlink(p *Peer) {
 	}
 }
 
-// unguard ends the watch for its death.
+// stopDeathWatch stops watching p's pidfd and death word.
 func (l *loop) stopDeathWatch(p *Peer) {
 	if p.mem != nil && p.started {
 		if p.mem.pidfd >= 0 {
@@ -563,8 +569,8 @@ func (l *loop) stopDeathWatch(p *Peer) {
 	}
 }
 
-// drop ends what Forget has begun. The process may live on and watch the death word that we gave it, so the word is not
-// another's before this one has ended or closed its mesh: that alone is still watched for, and keeps its memory mapped.
+// drop is the loop's part of Forget. The process may still run and watch the death word that we assigned to it, so that word cannot be
+// reused until the process has exited or closed its mesh. The loop keeps watching for that alone, which keeps the peer's segment mapped.
 func (l *loop) drop(p *Peer) {
 	if p.dead.Load() {
 		return
@@ -574,12 +580,12 @@ func (l *loop) drop(p *Peer) {
 		return
 	}
 	l.evicted[p.id] = p
-	if p.mem.ownerDead() { // its mark came after Forget and before us
+	if p.mem.ownerDead() { // it died between Forget and this call
 		l.releaseEvicted(p)
 	}
 }
 
-// parted takes the death word back from a forgotten process that is no more; nil is nobody.
+// releaseEvicted frees the death word of a forgotten peer that has exited or closed its mesh. p may be nil.
 func (l *loop) releaseEvicted(p *Peer) {
 	if p == nil {
 		return

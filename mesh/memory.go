@@ -15,7 +15,7 @@ import (
 // The memory message, on a unix socket:
 //
 //	size of the sender's segment (8), index of the death word that the receiver shall watch (4), flags (1)
-//	with the descriptors: segment, pidfd (flag 1), shared words (flag 2)
+//	with the descriptors: segment, pidfd (flag 1), control block (flag 2)
 const (
 	withPidfd   = 1
 	withControl = 2
@@ -29,7 +29,7 @@ func closeFds(fds []int) {
 	}
 }
 
-// swapMemory gives the other side our segment and maps its own. given is the index of our death word that it watches.
+// exchangeMemory sends our segment to the other side, and maps the other side's. deathIndex is the death word that we assigned to it.
 func (m *Mesh) exchangeMemory(t *handshake, first bool) (f *peerSegment, deathIndex uint32, err error) {
 	deathIndex = m.seg.allocDeathWord()
 	defer func() {
@@ -57,6 +57,10 @@ func (m *Mesh) exchangeMemory(t *handshake, first bool) (f *peerSegment, deathIn
 	return f, deathIndex, nil
 }
 
+// sendMemory sends the memory message, and reports whether it included the control block.
+//
+// The peer gets a descriptor that was reopened read-only, which cannot be mapped writable. A write seal would protect the segment too, but
+// the kernel cannot free the pages of a write-sealed memfd.
 func (m *Mesh) sendMemory(t *handshake, deathIndex uint32) (words bool, err error) {
 	var e codec.Encoder
 	e.U64(m.seg.size)
@@ -103,7 +107,7 @@ func (m *Mesh) receiveMemory(t *handshake) (*peerSegment, error) {
 	if flags&withPidfd != 0 {
 		pidfd, rest = rest[0], rest[1:]
 	} else if pid, err := peernet.PeerPID(t.Conn); err == nil && pid > 0 {
-		// Its kernel has no pidfds to pass, or forbids them: then the number, right after we talked to it, must do.
+		// The peer could not pass a pidfd. Open one by PID, which is unlikely to have been reused since the peer's message.
 		if fd, err := host.PidfdOpen(pid); err == nil {
 			pidfd = fd
 		}
@@ -126,7 +130,7 @@ func (m *Mesh) receiveMemory(t *handshake) (*peerSegment, error) {
 	return f, nil
 }
 
-// descriptor takes the socket out of Go's poller: what comes back is ours.
+// detachFd closes c and returns a duplicate of its descriptor, which Go's poller does not watch. The caller owns it.
 func detachFd(c net.Conn) (int, error) {
 	sc, ok := c.(syscall.Conn)
 	if !ok {

@@ -27,7 +27,8 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// Mesh is this process among the others of its world. Its methods may be called from any goroutine.
+// Mesh is this process's session in one world: its identity, its segment and its peers. It has at most one Peer for each nonce. Its
+// methods may be called from any goroutine.
 type Mesh struct {
 	cfg         Config
 	log         *slog.Logger
@@ -39,39 +40,42 @@ type Mesh struct {
 	seg         *segment
 	pidfd       int
 	base        time.Time
-	noShmReason string // why no memory is shared with anybody; empty: it is
+	noShmReason string // why this process cannot share memory; empty if it can
 
 	rails      *rails.Set      // nil without RDMA; the channel closes it
 	registered *regcache.Cache // nil without RDMA
 	channel    *peernet.Channel
 	running    chan struct{} // closed by Start
 
-	ctx    context.Context // ends with Close
+	ctx    context.Context // cancelled by Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 	loop   *loop
 
+	// The host's control block. It is set once, under mu, and controlReady is then closed.
 	control      atomic.Pointer[host.Segment]
 	controlReady chan struct{}
 
+	// mu guards the fields below.
 	mu      sync.Mutex
 	started bool
 	closed  bool
 	lastID  uint64
 	peers   map[Nonce]*Peer
 	pending map[Nonce]pendingMemory
-	dialing map[Nonce]time.Time // since when
-	evicted []eviction          // the last that were forgotten: they are told so at once when they come again
-	changed chan struct{}       // closed, and made anew, when peers or dialing change
+	dialing map[Nonce]time.Time // the dials in progress, and when each began
+	evicted []eviction          // the latest evictions, so that these processes can be told when they reconnect
+	changed chan struct{}       // closed and replaced when peers or dialing change
 }
 
-// pendingMemory came over a unix socket for a link that will be another connection.
+// pendingMemory is a peer's segment that arrived over a unix socket, and is kept until the peer dials the link itself over TCP.
 type pendingMemory struct {
 	mem        *peerSegment
 	deathIndex uint32
 }
 
-// Open makes the process's segment, and its channel on the endpoint. Others can be told Addr now; Start begins to serve them.
+// Open creates this process's segment, and opens its channel on the endpoint. Addr may be published at once, but handshakes wait until
+// Start is called.
 func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if cfg.Arena == 0 {
 		cfg.Arena = 64 << 20
@@ -200,7 +204,7 @@ func (m *Mesh) channelConfig() peernet.ChannelConfig {
 	}
 }
 
-// raiseProcs makes room for callers that wait on their core.
+// raiseProcs raises GOMAXPROCS, unless the user has set it, so that callers that spin leave room for other goroutines.
 func raiseProcs() {
 	if _, set, _ := knob.GoMaxProcs.Lookup(); set {
 		return
@@ -210,7 +214,7 @@ func raiseProcs() {
 	}
 }
 
-// Start starts the loop, which calls h, and lets others in. It returns when the kernel has been told to mark our death.
+// Start starts the event loop, which calls h, and begins to accept peers. When it returns, the death words are registered with the kernel.
 func (m *Mesh) Start(h Handler) error {
 	m.mu.Lock()
 	if m.started || m.closed {
@@ -238,26 +242,26 @@ func (m *Mesh) spawn(fn func()) {
 	}
 }
 
-// Addr is what another process needs to reach this one.
+// Addr returns the encoded address with which other processes connect to this one.
 func (m *Mesh) Addr() []byte { return m.addr }
 
-// Nonce names this process.
+// Nonce returns the identity of this process.
 func (m *Mesh) Nonce() Nonce { return m.nonce }
 
-// Host is equal among processes that can share memory and see each other's deaths: of one running kernel, and of one
-// network namespace, where abstract sockets end, or one Config.SocketDir. A process that cannot listen there has a number
-// of its own. Whether a handshake has then really shared memory, Peer.SameHost says.
+// Host returns the ID of this host. It is equal for processes that can share memory and detect each other's deaths: they run on one
+// kernel, and share a network namespace or a Config.SocketDir. A process that cannot listen on a unix socket has an ID of its own.
+// Peer.SameHost reports whether the handshake with a peer did share memory.
 func (m *Mesh) Host() uint64 { return m.hostID }
 
-// Arena is the own arena, of which nothing may be touched before Reserve. Only this process writes it. It stays mapped as
-// long as the Mesh is reachable, also after Close: who keeps the slice keeps the Mesh.
+// Arena returns this process's arena, which no other process writes. A page must be reserved before it is touched. The arena stays mapped
+// while the Mesh is reachable, even after Close, so a caller that keeps the slice must keep the Mesh too.
 func (m *Mesh) Arena() []byte {
 	b := m.seg.Bytes()
 	return b[offArena : offArena+m.cfg.Arena : offArena+m.cfg.Arena]
 }
 
-// Reserve makes the first n bytes of Arena exist: nobody may touch the rest, here or at a peer. An error that wraps
-// host.ErrNoMemory says how much was asked and what to do.
+// Reserve commits the first n bytes of the arena. Neither this process nor a peer may touch uncommitted bytes. If memory is short, the
+// error wraps host.ErrNoMemory and says how much was requested and what to do.
 func (m *Mesh) Reserve(n int) error {
 	if n < 0 || int64(n) > m.cfg.Arena {
 		return fmt.Errorf("mesh: reserve %d bytes of an arena of %d", n, m.cfg.Arena)
@@ -269,7 +273,7 @@ func (m *Mesh) Reserve(n int) error {
 	return err
 }
 
-// ReserveAt is Reserve for n bytes from off on.
+// ReserveAt is like Reserve, for the n bytes at offset off.
 func (m *Mesh) ReserveAt(off, n int) error {
 	err := m.seg.ReserveAt(offArena+off, n)
 	if err == nil {
@@ -278,26 +282,26 @@ func (m *Mesh) ReserveAt(off, n int) error {
 	return err
 }
 
-// ReleaseAt returns the pages of n bytes of Arena, from off on, to the system.
+// ReleaseAt returns the pages of the n bytes at offset off of the arena to the system.
 func (m *Mesh) ReleaseAt(off, n int) {
 	m.registered.Decommit(off, n)
 	m.seg.Release(offArena+off, n)
 }
 
-// Registered keeps the reserved pages of Arena registered with the RDMA adapters. It is nil without them.
+// Registered returns the cache that keeps the arena's committed pages registered with the RDMA adapters, or nil without RDMA.
 func (m *Mesh) Registered() *regcache.Cache { return m.registered }
 
-// Board is the own board, 64 KiB. It stays mapped as long as Arena.
+// Board returns this process's board: 64 KiB for the state of its acceptor (see package fault). It stays mapped as long as Arena.
 func (m *Mesh) Board() []byte { return m.seg.Bytes()[offBoard:offShown:offShown] }
 
-// Shown is where this process shows people what it is, for who looks from outside (see ReadSegment). No peer reads it. It
-// stays mapped as long as Arena.
+// Shown returns the area in which this process publishes its status for tools (see ReadSegment). Peers do not read it. It stays mapped as
+// long as Arena.
 func (m *Mesh) Shown() []byte { return m.seg.Bytes()[offShown:offArena:offArena] }
 
 // Regions holds the memory that peers of this world can access through Peer.Remote. Close ends all access.
 func (m *Mesh) Regions() device.Registry { return m.channel.Regions() }
 
-// Now is the time of Handler.Tick.
+// Now returns the time since Open, which is the clock of Handler.Tick.
 func (m *Mesh) Now() time.Duration { return time.Since(m.base) }
 
 // Post makes the loop call Tick soon. It does not block or allocate.
@@ -316,7 +320,7 @@ func (m *Mesh) Peers() []*Peer {
 	return out
 }
 
-// Arenas is the arenas of the peers that live and share memory with this process, also of those whose link is being made.
+// Arenas returns the arenas of the live peers that share memory with this process, including peers whose link is still being set up.
 func (m *Mesh) Arenas() (out [][]byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -328,17 +332,17 @@ func (m *Mesh) Arenas() (out [][]byte) {
 	return out
 }
 
-// Peer returns the peer of that process, nil if there is none: also one whose handshake is done here and whose connection
-// the loop has not got yet. It has its memory by then, and what is sent waits for the connection.
+// Peer returns the peer with nonce n, or nil. Unlike Peers, it also finds one whose connection has not reached the event loop yet. The
+// memory of such a peer is already mapped, and frames for it are queued.
 func (m *Mesh) Peer(n Nonce) *Peer {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.peers[n]
 }
 
-// Close says goodbye to all peers, for whom this process is dead from then on, and ends the loop. It must not be called
-// on the loop's thread. The own segment stays mapped while the Mesh is reachable, and a peer's while its Peer is, because
-// somebody may still be reading.
+// Close stops the event loop and notifies all peers, which treat this process as dead from then on. It must not be called by a Handler. It
+// unmaps no segment that a caller may still be reading: this process's stays mapped while the Mesh is reachable, and a peer's while its
+// Peer is.
 func (m *Mesh) Close() error {
 	m.mu.Lock()
 	if m.closed {
@@ -366,7 +370,7 @@ func (m *Mesh) Close() error {
 	return nil
 }
 
-// free gives back what Open made, but for the memory.
+// free closes the descriptors of the event loop and the pidfd. It leaves the segment mapped.
 func (m *Mesh) free() {
 	if m.loop != nil {
 		m.loop.free()
@@ -377,7 +381,7 @@ func (m *Mesh) free() {
 	}
 }
 
-// bump wakes who waits for a change of peers; mu is held.
+// notifyChanged wakes the goroutines that wait for a change of peers or dialing. The caller holds mu.
 func (m *Mesh) notifyChanged() {
 	close(m.changed)
 	m.changed = make(chan struct{})

@@ -17,7 +17,8 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Peer is another process of the world, in one incarnation. Its methods may be called from any goroutine.
+// Peer is one incarnation of another process of the world, and the link to it. It outlives the link's connections. A dead or forgotten
+// Peer never becomes usable again. Its methods may be called from any goroutine.
 type Peer struct {
 	m          *Mesh
 	id         uint64
@@ -25,64 +26,65 @@ type Peer struct {
 	addr       []byte
 	address    *Address
 	name       string
-	mem        *peerSegment // nil: not of this host, or no memory could be shared
-	deathIndex uint32       // the death word of ours that it watches
-	useShm     bool         // data goes by shared memory
-	linkReason string       // the link is what it is
+	mem        *peerSegment // nil if it is on another host, or memory could not be shared
+	deathIndex uint32       // which of our death words it watches
+	useShm     bool         // data travels through shared memory
+	linkReason string       // why the link has this transport
 
 	remote remote
 	rail   railState
 
 	base *stream.Link
-	link device.Link // base, or what Config.Wrap made of it
+	link device.Link // base, wrapped by Config.Wrap if that is set
 
-	linked     chan struct{} // closed when the handler knows it
+	linked     chan struct{} // closed after Handler.Linked
 	ended      atomic.Bool   // dead, closed or forgotten
 	silent     atomic.Bool
 	dead       atomic.Bool
 	death      atomic.Uint32 // Death
-	forgotten  atomic.Bool   // forgotten
-	inBacklogs atomic.Bool   // it is among loop.backlogs
+	forgotten  atomic.Bool   // Forget or Evict was called
+	inBacklogs atomic.Bool   // it is in loop.backlogs
 	dialer     atomic.Bool   // we dialled the connection
 
-	cancelDial atomic.Pointer[context.CancelFunc] // while we dial another number of streams, or a rail
+	cancelDial atomic.Pointer[context.CancelFunc] // set while we dial a replacement: more or fewer streams, or a rail
 
-	// of the loop
+	// Guarded by loop.runMu.
 	liveness
 	lifelines   lifelines
 	bytesIn     int64 // at the last poll
-	exited      bool  // its launcher says so
+	exited      bool  // its launcher has reported its exit
 	started     bool
-	polledConn  int  // of the connection that the epoll knows
-	polledWrite bool // and whether for writing
+	polledConn  int  // the number of the connection that is registered with epoll
+	polledWrite bool // epoll also waits for it to be writable
 	deliver     func(*device.Frame)
 	saidBye     bool
-	failed      bool          // the link gave a final error
+	failed      bool          // the link has returned a permanent error
 	redialing   bool          // a redial is running
-	attachedAt  time.Duration // when it was attached last
+	attachedAt  time.Duration // when the current connection was attached
 	route       tcp.Route
 	streams     tcp.Streams
 
+	// release frees deathIndex. Mesh.mu guards the other two.
 	release    sync.Once
-	handshakes int                     // handshakes that are to give it a connection; of Mesh.mu
-	parked     map[[32]byte]*handshake // further streams for one of them, by ID; of Mesh.mu
+	handshakes int                     // in progress; each may yield a connection
+	parked     map[[32]byte]*handshake // additional streams for one of those handshakes, by ID
 }
 
-// Nonce names the process.
+// Nonce returns the identity of the peer.
 func (p *Peer) Nonce() Nonce { return p.nonce }
 
-// Addr is its encoded address.
+// Addr returns the peer's encoded address.
 func (p *Peer) Addr() []byte { return p.addr }
 
-// Name is what it calls itself: "rank 2".
+// Name returns the peer's Config.Name, such as "rank 2".
 func (p *Peer) Name() string { return p.name }
 
-// SameHost says whether its memory and its death are visible here at once.
+// SameHost reports whether the peer's segment is mapped here, in which case the kernel reports its death.
 func (p *Peer) SameHost() bool { return p.mem != nil }
 
-// Arena is its arena, read-only; nil unless data goes by shared memory, which takes the same shared words here and there
-// (see Mesh.Words). It is mapped as long as the Peer is reachable,
-// also when the process is dead or forgotten: who keeps the slice keeps the Peer.
+// Arena returns the peer's arena, which is read-only. It returns nil if data does not travel through shared memory, or if the two
+// processes have different control blocks (see Mesh.MakeWords). The arena stays mapped while the Peer is reachable, even if it is dead or
+// forgotten, so a caller that keeps the slice must keep the Peer too.
 func (p *Peer) Arena() []byte {
 	if p.mem == nil || !p.useShm {
 		return nil
@@ -93,11 +95,11 @@ func (p *Peer) Arena() []byte {
 	return p.mem.arena
 }
 
-// HasWords says whether the process has shared words of its host, not necessarily ours; true if it needs none. Once both
-// sides have some, Arena does not change any more.
+// HasWords reports whether the peer has a control block, not necessarily ours, or needs none for this link. Once both sides have one, the
+// result of Arena no longer changes.
 func (p *Peer) HasWords() bool { return p.mem == nil || !p.useShm || p.mem.controlID.Load() != 0 }
 
-// Board is its board, read-only; nil unless SameHost. It is mapped as long as Arena.
+// Board returns the peer's board, which is read-only, or nil unless SameHost. It stays mapped as long as Arena.
 func (p *Peer) Board() []byte {
 	if p.mem == nil {
 		return nil
@@ -105,9 +107,9 @@ func (p *Peer) Board() []byte {
 	return p.mem.board
 }
 
-// Send sends a frame; World is filled in here, in a copy. Errors are those of device.Link.
+// Send sends a frame with the world's ID in its header, and does not modify f. It returns the errors of device.Link.
 func (p *Peer) Send(f *device.Frame) error {
-	p.m.Expect() // an answer
+	p.m.Expect() // a reply may follow
 	if f.Kind >= wire.KindData {
 		p.rail.want()
 	}
@@ -123,22 +125,22 @@ func (p *Peer) Send(f *device.Frame) error {
 	return err
 }
 
-// Bytes is what came from and went to it in frames.
+// Bytes returns the number of bytes received from and sent to the peer in frames.
 func (p *Peer) Bytes() (in, out int64) { return p.base.Bytes() }
 
-// Dead says whether Handler.Died was called, or is about to be.
+// Dead reports whether Handler.Died was called for the peer, or is about to be.
 func (p *Peer) Dead() bool { return p.dead.Load() }
 
-// Death is how it was noticed that a process is gone for good.
+// Death is the way in which the death of a process was detected.
 type Death uint8
 
-// The deaths. The first three are the kernel's word.
+// The kinds of Death. The first three come from the kernel.
 const (
 	DeathMarked    Death = iota + 1 // its death word was marked
-	DeathExited                     // its pidfd says so
-	DeathUnplugged                  // its connection broke, and then its pidfd said so
+	DeathExited                     // its pidfd reported its exit
+	DeathUnplugged                  // its connection broke, and the kernel then confirmed its death
 	DeathClosed                     // it has closed its mesh
-	DeathUnheard                    // it does not listen any more
+	DeathUnheard                    // its socket refuses connections
 	DeathReported                   // its launcher has seen it exit
 )
 
@@ -148,17 +150,17 @@ func (d Death) String() string {
 		"its launcher has seen it exit"}[d]
 }
 
-// Death is how its death was noticed; 0: it was not.
+// Death returns how the peer's death was detected, or 0 if it is not known to be dead.
 func (p *Peer) Death() Death { return Death(p.death.Load()) }
 
-// Silent says whether Handler.Silent was called, and Heard not since.
+// Silent reports whether Handler.Silent was called for the peer, and Handler.Heard has not been called since.
 func (p *Peer) Silent() bool { return p.silent.Load() }
 
-// Forget closes the link and stops watching: a view has dropped the process, and nothing of it counts any more. Its
-// memory stays mapped as long as the Peer is reachable.
+// Forget closes the link to a peer that a view has removed. Its further frames and its death are not reported. Its memory stays mapped
+// while the Peer is reachable.
 func (p *Peer) Forget() { p.Evict("") }
 
-// Evict is Forget with a reason, which the process is told if it connects again.
+// Evict is like Forget, but records a reason, which the peer is told if it reconnects.
 func (p *Peer) Evict(why string) {
 	if p.forgotten.Swap(true) {
 		return
@@ -181,7 +183,8 @@ func (p *Peer) Evict(why string) {
 
 func (p *Peer) String() string { return p.name }
 
-// wake has what Send left looked after: by a caller who attends, else by the loop.
+// requestPoll schedules a poll of the link, to write what Send has left queued. A polling caller does that if there is one and the link
+// carries data; otherwise the event loop is woken.
 func (p *Peer) requestPoll() {
 	if p.inBacklogs.Swap(true) {
 		return
@@ -198,7 +201,7 @@ func (p *Peer) requestPoll() {
 
 var zeroCopies = map[string]stream.ZeroCopy{"": stream.ZeroCopyProbe, "auto": stream.ZeroCopyProbe, "on": stream.ZeroCopyOn, "off": stream.ZeroCopyOff}
 
-// newPeer makes the peer at the other end of a handshake; mem is what the handshake got, nil for none.
+// newPeer creates the Peer for a handshake. mem is its segment, or nil. The caller holds mu.
 func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why string) *Peer {
 	a := t.addr
 	m.lastID++
@@ -227,23 +230,23 @@ func (m *Mesh) newPeer(t *handshake, mem *peerSegment, deathIndex uint32, why st
 	return p
 }
 
-// PeerStatus is a line of Mesh.Status.
+// PeerStatus describes a peer and the link to it.
 type PeerStatus struct {
 	Name            string
 	Nonce           Nonce
 	Hostname        string
 	PID             int
 	Link            string // "shm", "tcp"
-	Why             string // this link
+	Why             string // why the link has this transport
 	Frames          string // what carries the frames now: Link, or "rdma"
 	Bulk            string // the transport of large data: Link, or "rdma"
 	SameHost        bool
-	SingleCopy      string // of the same host: "yes", or "no: " and why its private memory cannot be read
+	SingleCopy      string // if SameHost: "yes", or "no: " and why its private memory cannot be read
 	State           string // "up", "connecting", "silent", "dead"
 	Error           string // why there is no connection
 	In, Out         int64  // bytes in frames
-	RDMAIn, RDMAOut int64  // those of them that RDMA has carried
-	Reconnects      int    // a change in the number of streams is one, and so is a move to RDMA
+	RDMAIn, RDMAOut int64  // the part of In and Out that RDMA has carried
+	Reconnects      int    // includes changes in the number of streams, and moves to RDMA
 }
 
 // Status describes every peer.
@@ -262,7 +265,7 @@ func (m *Mesh) Status() []PeerStatus {
 	return out
 }
 
-// Status is the peer's line of Mesh.Status.
+// Status describes the peer.
 func (p *Peer) Status() PeerStatus {
 	s := PeerStatus{
 		Name: p.name, Nonce: p.nonce, Hostname: p.address.Hostname, PID: p.address.PID, Link: p.link.Caps().Name, Why: p.linkReason,

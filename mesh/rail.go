@@ -18,36 +18,36 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// A link between hosts starts on TCP. Once it has carried data, it moves to a rail as it replaces a lost connection, so the sequence
-// numbers of its frames go on. The side with the lower nonce dials (forRail) while the old connection still works:
+// A link between hosts starts on TCP. Once it has carried data, it moves to a rail in the same way as it replaces a lost connection, so
+// its sequence numbers continue. The side with the lower nonce dials (forRail) while the old connection still works:
 //
 //	rail A->D   A's ports
 //	rail D->A   the index of one of them (1), and the address of D's queue pair
 //	rail A->D   the address of A's
 //
-// D then sends a probe, and only if that arrives the ready message, which gives the old connection up. When the rail fails, the link
-// has lost its connection, and comes back over TCP like any other. It then tries the pairs of ports in turn.
+// D then sends a probe over the rail. Only if that arrives does it send the ready message, which drops the old connection. If the rail
+// fails later, the link reconnects over TCP as after any lost connection, and then tries the pairs of ports in turn.
 
-// railState is a Peer's use of a rail for its frames.
+// railState records whether a link is on a rail, and when it should next try to move to one.
 type railState struct {
 	conn   atomic.Pointer[railConn] // nil: the link is not on a rail
 	wanted atomic.Bool              // the link has carried data
 	bytes  railBytes
 
-	// Of the loop:
+	// Guarded by loop.runMu.
 	noPair   bool // no pair of ports can carry frames
 	worked   bool
-	pair     int // the next to try, counted round the pairs
+	pair     int // the next pair to try, modulo pairs
 	pairs    int
 	failures int
 	retryAt  time.Duration
 }
 
-// railBytes is the part of a link's traffic that has taken a rail.
+// railBytes counts the part of a link's traffic that rails have carried. mu guards it.
 type railBytes struct {
 	mu sync.Mutex
-	on bool // the link is on one
-	// While it is, these are the bytes that have not taken a rail, and otherwise those that have.
+	on bool // the link is on a rail
+	// While on is set, these count the bytes that did not travel over a rail. Otherwise they count those that did.
 	in, out int64
 }
 
@@ -100,7 +100,7 @@ func (r *railState) backOff(now time.Duration) {
 	r.failures++
 }
 
-// seekRail starts to move a link to a rail if that is due, and reports whether it has.
+// tryRail starts to move a link to a rail if an attempt is due, and reports whether it did.
 func (l *loop) tryRail(p *Peer) bool {
 	m, r := l.m, &p.rail
 	if m.rails == nil || !r.wanted.Load() || r.noPair || l.heartbeat.now < r.retryAt || p.address.RDMA == (plan.RDMACosts{}) || bytes.Compare(m.nonce[:], p.nonce[:]) > 0 {
@@ -116,7 +116,7 @@ func (l *loop) tryRail(p *Peer) bool {
 	return true
 }
 
-// railFailed notes an attempt that has failed. pairs is their number, or 0 if it has not got as far as knowing that.
+// railFailed records a failed attempt. pairs is the number of port pairs, or 0 if the failure was not that of a particular pair.
 func (l *loop) railFailed(p *Peer, pairs int, err error) {
 	r := &p.rail
 	if r.noPair = err == errNoPair; pairs > 0 {
@@ -130,7 +130,7 @@ func (l *loop) railFailed(p *Peer, pairs int, err error) {
 	log("mesh: cannot move a link to RDMA; its frames stay on TCP", "peer", p.name, "reason", err)
 }
 
-// setRail records the connection that a link has got: a rail, or with nil none.
+// setRail records the rail that a link is now on. c is nil if it is on none.
 func (l *loop) setRail(p *Peer, c *railConn) {
 	r, now := &p.rail, l.m.Now()
 	r.bytes.set(p, c != nil)
@@ -145,7 +145,7 @@ func (l *loop) setRail(p *Peer, c *railConn) {
 	}
 	if c != nil {
 		r.worked = true
-		l.heartbeat.start(l) // which checks it, also within a host
+		l.heartbeat.start(l) // heartbeat rounds check the rail, even for a peer on this host
 	}
 }
 
@@ -179,8 +179,8 @@ func (m *Mesh) railPairs(t *handshake) ([]rails.Pair, error) {
 	return rails.WithOtherPartners(pairs, m.rails.Ports(), theirs), nil
 }
 
-// dialRail replaces the connection of a link by one on the nth pair of ports. Until the ready message it is in no redial's way, and
-// ends with ctx. It returns the number of pairs, once that is known.
+// dialRail replaces the connection of a link with one on the nth pair of ports. Until the ready message, it does not block a redial and
+// ends with ctx. If that pair fails, it returns the number of pairs with the error.
 func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err error) {
 	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
@@ -206,7 +206,7 @@ func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err e
 	if !stop() || !m.tryBeginDial(p.nonce) {
 		return 0, cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.loop.do(func() { m.endDial(p.nonce) }) // when it is attached, or a redial would replace it
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // only after the attach, or a redial would replace the new connection
 	t.Within(redialTime)
 	return 0, m.resumeOnRail(t, p, true)
 }
@@ -229,7 +229,7 @@ func (m *Mesh) connectRail(ctx context.Context, t *handshake, p *Peer, pair rail
 	return probePipe(ctx, t.pipe)
 }
 
-// probe tests a new pipe, whose hub the loop polls. A connection can be set up on a rail that is cut.
+// probePipe tests a new pipe, because a connection can be set up even on a rail that is cut. The loop polls the pipe's hub meanwhile.
 func probePipe(ctx context.Context, pipe *rdmapipe.Pipe) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, probeTime, fmt.Errorf("a test message was not acknowledged in %v", probeTime))
 	defer cancel()
@@ -278,7 +278,7 @@ func (m *Mesh) acceptRail(t *handshake) error {
 	return m.resumeOnRail(t, p, false)
 }
 
-// resume ends the handshake of a rail, and gives its pipe and its socket to the link.
+// resumeOnRail ends the handshake of a rail, and gives its pipe and its socket to the link.
 func (m *Mesh) resumeOnRail(t *handshake, p *Peer, dialler bool) error {
 	m.addHandshake(p)
 	peerHas, gen, err := t.exchangeReady(dialler, p.base.Reset)
@@ -289,7 +289,7 @@ func (m *Mesh) resumeOnRail(t *handshake, p *Peer, dialler bool) error {
 	return m.passToLoop(p, t, nil, peerHas, gen, dialler)
 }
 
-// closePipe closes the pipe of a handshake, unless a link has got it.
+// closePipe closes the pipe of a handshake, unless it was passed to a link.
 func (t *handshake) closePipe() {
 	if t.pipe != nil {
 		t.pipe.Close()

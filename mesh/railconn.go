@@ -10,9 +10,9 @@ import (
 	"github.com/serry-project/serry/internal/transport/rdmapipe"
 )
 
-// railConn is the connection of a link that is on a rail: a pipe for the frames, and the socket of its handshake. The socket carries a
-// byte with each heartbeat, so that a rail which fails silences no rank. Its end is the end of the connection, of which the adapter
-// would learn only by a timeout.
+// railConn is the connection of a link that is on a rail: an RDMA pipe for the frames, and the TCP socket of its handshake. The socket
+// carries a byte with each heartbeat, so a failed rail does not make the peer silent. When the socket closes, the connection ends; the
+// adapter would notice that only after a timeout. mu guards sock.
 type railConn struct {
 	*rdmapipe.Pipe
 	closing *sync.WaitGroup
@@ -34,10 +34,10 @@ func (c *railConn) withSocket(fn func(sock int)) bool {
 var heartbeatByte = []byte{0}
 
 func (c *railConn) sendHeartbeat() {
-	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) }) // listen notices an error
+	c.withSocket(func(sock int) { _ = unix.Send(sock, heartbeatByte, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL) }) // readSocket notices an error
 }
 
-// listen reads the socket. It reports whether heartbeats have come, or the end.
+// readSocket reads the socket, and reports whether heartbeats have arrived and whether it was closed.
 func (c *railConn) readSocket() (heard, ended bool) {
 	c.withSocket(func(sock int) {
 		var b [256]byte
@@ -67,7 +67,7 @@ func (c *railConn) Close() {
 	})
 }
 
-// listen takes what has come on the socket of a link's rail.
+// readRailSocket handles heartbeats and the end of the stream on the socket of p's rail, if it has one.
 func (l *loop) readRailSocket(p *Peer) {
 	c := p.rail.conn.Load()
 	if c == nil {

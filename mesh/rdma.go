@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
-// openRails finds the RDMA ports for large data, and returns what they cost. Without any it returns the zero value.
+// openRails opens the RDMA ports and returns their measured costs, or the zero value if there are no usable ports.
 func (m *Mesh) openRails() (_ plan.RDMACosts, err error) {
 	if m.rails, err = rails.Open(m.cfg.Links, "", m.log); m.rails == nil {
 		return plan.RDMACosts{}, err

@@ -8,18 +8,20 @@ import (
 	"time"
 )
 
-// redialTime is short: across a cut cable a fresh attempt every second is back sooner than one that backs off. A peer that
-// accepts the connection and then is slow gets twice as long each time, or it would never be reached.
+// redialTime is the timeout of one attempt to reconnect. It is short, because after an outage a fresh attempt succeeds sooner than one
+// that TCP is backing off. It doubles for a peer that accepts the connection but is slow in the handshake, which could otherwise never be
+// reached.
 const redialTime = time.Second
 
 // redialEvery is the longest time between two attempts to connect.
 const redialEvery = 250 * time.Millisecond
 
-// refusedTime is how long a peer may refuse without our giving up, unless it says that it has forgotten us: it may have
-// missed the end of the first handshake, and be about to dial.
+// refusedTime is how long a redial tolerates refusals, because the peer may have missed the end of the first handshake and be about to
+// dial. A peer that says that it has forgotten this process ends the redial at once.
 const refusedTime = 3 * time.Second
 
-// redial brings a lost connection back, until it is there, from whichever side, or the peer is over.
+// redial restores a lost connection, after an initial delay of first. It returns when either side has reconnected, the peer has ended, or
+// the link is permanently lost.
 func (m *Mesh) redial(p *Peer, first time.Duration) {
 	var lost error
 	start, limit := time.Now(), redialTime
@@ -55,7 +57,7 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 	}
 }
 
-// connectAgain opens a socket to a peer. TCP repeats a lost SYN only after a second, so it starts further attempts meanwhile.
+// reopenSocket opens a socket to a peer. TCP repeats a lost SYN only after a second, so it starts further attempts meanwhile.
 func (m *Mesh) reopenSocket(p *Peer) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(m.ctx, redialTime)
 	defer cancel()
@@ -88,7 +90,7 @@ func (m *Mesh) reopenSocket(p *Peer) (net.Conn, error) {
 	}
 }
 
-// relink runs the handshake that gives a link the connection c, which it owns. It does nothing if the link has got another meanwhile.
+// relink runs the handshake that resumes a link on c, and takes ownership of c. It only closes c if the link has reconnected meanwhile.
 func (m *Mesh) relink(p *Peer, c net.Conn, limit time.Duration) error {
 	if !m.tryBeginDial(p.nonce) {
 		c.Close()
@@ -105,7 +107,7 @@ func (m *Mesh) relink(p *Peer, c net.Conn, limit time.Duration) error {
 	return err
 }
 
-// reserve makes the dialling of a peer the caller's until end, unless somebody is at it.
+// tryBeginDial reserves the dial of a peer until endDial. It returns false if another goroutine is dialling.
 func (m *Mesh) tryBeginDial(n Nonce) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
-// remote is the endpoint's side of a Peer, made when it is first needed.
+// remote holds a Peer's connections for one-sided access, which are created on first use. mu guards peer and closed.
 type remote struct {
 	at peernet.Address
 
@@ -49,7 +49,7 @@ func (p *Peer) Bulk() string {
 	return link
 }
 
-// reconnectRemote passes the end of an outage on to the connections of Remote, if there are any. It does not block.
+// reconnectRemote tells the connections of Remote, if there are any, that an outage has ended. It does not block.
 func (p *Peer) reconnectRemote() {
 	p.remote.mu.Lock()
 	peer := p.remote.peer
@@ -64,7 +64,7 @@ func (p *Peer) reconnectRemote() {
 	})
 }
 
-// closeRemote does not block, because it is called on the loop.
+// closeRemote ends one-sided access in both directions. It does not block, because the loop calls it.
 func (p *Peer) closeRemote() {
 	r := &p.remote
 	r.mu.Lock()
@@ -73,7 +73,7 @@ func (p *Peer) closeRemote() {
 	r.mu.Unlock()
 	p.m.spawn(func() {
 		p.m.channel.Disconnect(r.at.Session) // a stopped process would keep its queue pairs here for ever
-		p.m.registered.DropAll()             // and with them go the keys that it knows
+		p.m.registered.DropAll()             // invalidates the remote keys that the peer knows
 		if peer != nil {
 			_ = peer.Close()
 		}

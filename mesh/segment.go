@@ -11,29 +11,36 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// The segment of a process: one memfd that it alone writes, mapped read-only by the others of its host. Little endian.
+// Each process has one segment: a memfd that only it writes, and that its peers on the host map read-only.
+//
+// The segment is large and sparse, so that users need not size it and peers map it only once. It reserves addresses for several times the
+// host's memory, or less under ulimit -v or -f. Pages are committed before they can be touched, so running out of memory is an error and
+// never SIGBUS. Committing a fixed size at Join would take 26 ms per 64 MiB, for memory that is mostly unused. A core dump would commit
+// the whole segment, so it is excluded from them. So would mlockall: a program that calls it must set SERRY_SHM_BYTES.
+//
+// The layout, in little-endian byte order:
 //
 //	0        "serrySEG"
-//	8        layout version (4)    12 pid, as its owner sees it (4)
+//	8        layout version (4)    12 PID in the owner's namespace (4)
 //	16       nonce (16)
-//	32       start time (8)        40 size of all (8)
+//	32       start time (8)        40 total size (8)
 //	48       offset (8) and number (8) of the death words
 //	64       offset (8) and size (8) of the board
 //	80       offset (8) and size (8) of the arena
-//	96       offset (8) and size (8) of what it shows people
+//	96       offset (8) and size (8) of the status area
 //	112      address (8) and value (8) of its cma.Token; 0: its private memory is not to be read
-//	128      turns of the owner's loop (8), alone on its line
-//	192      id of the shared words that the owner has (8), 0 until it has some
-//	4096     death words, host.RobustStride apart, one per watcher: the owner hands each its index in the handshake
+//	128      iterations of the owner's event loop (8), alone in its cache line
+//	192      ID of the owner's control block (8), 0 until it has one
+//	4096     death words, host.RobustStride apart, one per watcher: each is told its index in the handshake
 //	20480    board, 64 KiB
-//	86016    what it shows people (Mesh.Shown), 256 KiB
-//	348160   arena, whose pages exist from Mesh.Reserve or ReserveAt until ReleaseAt
+//	86016    status area (Mesh.Shown), 256 KiB
+//	348160   arena, whose pages are committed from Mesh.Reserve or ReserveAt until ReleaseAt
 //
-// The header is complete before the descriptor leaves the process and never changes, but for turns and the id of the words.
-// A reader copies each field once, and checks it, before it uses it.
+// The header is complete before the descriptor leaves the process. Only the iteration count and the control block's ID change afterwards.
+// A reader copies each field once, and validates it before use.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 5 // also of what package collectives lays out in the arena
+	segVersion = 5 // also covers the layout of the arena in package collectives
 
 	offToken      = 112
 	offIterations = 128
@@ -47,18 +54,19 @@ const (
 	offArena      = offShown + shownBytes
 	noWatcher     = ^uint32(0)
 
-	// WordsBytes is the size of a host's shared words.
+	// WordsBytes is the size of a host's control block (see Mesh.MakeWords).
 	WordsBytes  = 1 << 20
-	controlSize = WordsBytes + 8 // of their segment: behind them is their random id, which is never 0
+	controlSize = WordsBytes + 8 // the block is followed by its random ID, which is never 0
 )
 
-// segment is this process's own.
+// segment is this process's segment, and the allocator of its death words. Each peer gets a word of its own, because the kernel wakes only
+// one waiter on a robust futex. mu guards free and next.
 type segment struct {
 	*host.Segment
 	size uint64
 
 	mu   sync.Mutex
-	free []uint32 // watcher indices given back
+	free []uint32 // death words that can be reused
 	next uint32
 }
 
@@ -90,7 +98,7 @@ func createSegment(id host.Ident, nonce Nonce, arena int64) (*segment, error) {
 	return &segment{Segment: s, size: uint64(len(b))}, nil
 }
 
-// watcher gives out the index of a death word; noWatcher when there are none left.
+// allocDeathWord returns the index of an unused death word, or noWatcher if none is left.
 func (s *segment) allocDeathWord() uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -106,7 +114,7 @@ func (s *segment) allocDeathWord() uint32 {
 	return s.next - 1
 }
 
-// release takes an index back, once its watcher can not watch any more.
+// freeDeathWord makes a death word reusable. The peer that had it must no longer be able to wait on it.
 func (s *segment) freeDeathWord(i uint32) {
 	if i != noWatcher {
 		s.mu.Lock()
@@ -115,24 +123,25 @@ func (s *segment) freeDeathWord(i uint32) {
 	}
 }
 
-// wordsID is the id of the shared words that this process has.
+// controlID returns the header field that holds the ID of this process's control block.
 func (s *segment) controlID() *atomic.Uint64 { return host.Word64(s.Bytes(), offControlID) }
 
 func (s *segment) deathRegion() []byte { return s.Bytes()[offDeath:offBoard] }
 
-// foreign is the segment of a peer, mapped here.
+// peerSegment is the read-only mapping of a peer's segment, with the means to detect that peer's death. The handshake owns it until there
+// is a Peer, which unmaps it when it is garbage collected.
 type peerSegment struct {
 	seg          *host.Segment
 	private      *cma.Process
-	controlID    *atomic.Uint64 // id of the shared words that its owner has
+	controlID    *atomic.Uint64 // the ID of the owner's control block
 	board, arena []byte
 	death        []byte // its death words
-	watch        uint32 // which of them is ours
+	watch        uint32 // the index of the one that we watch
 	pidfd        int    // -1: none
-	hasControl   bool   // its owner has the host's words; guarded by Mesh.mu once there is a Peer
+	hasControl   bool   // the owner has a control block, or is being sent ours; guarded by Mesh.mu once there is a Peer
 }
 
-// openForeign maps a peer's segment; fds are the segment and the pidfd. It owns them.
+// openPeerSegment maps and validates a peer's segment. It takes ownership of segFd and pidfd.
 func openPeerSegment(a *Address, size uint64, watch uint32, segFd, pidfd int) (_ *peerSegment, err error) {
 	f := &peerSegment{watch: watch, pidfd: pidfd}
 	defer func() {
@@ -187,7 +196,7 @@ func openPeerSegment(a *Address, size uint64, watch uint32, segFd, pidfd int) (_
 	return f, nil
 }
 
-// gone says whether the kernel has marked the owner's death.
+// ownerDead reports whether the owner's death word is marked or its pidfd shows an exit.
 func (f *peerSegment) ownerDead() bool {
 	if f.watch != noWatcher && host.OwnerDied(host.RobustWord(f.death, int(f.watch)).Load()) {
 		return true
@@ -200,7 +209,7 @@ func (f *peerSegment) ownerDead() bool {
 	return false
 }
 
-// close unmaps: nothing may look at the memory any more.
+// close unmaps the segment, which must no longer be in use. f may be nil.
 func (f *peerSegment) close() {
 	if f == nil {
 		return

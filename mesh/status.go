@@ -13,19 +13,20 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// Question is for a process that need not be linked to whom asks: how it and those of its host are (`serry status`). Who
-// asks proves the world's key like any member, and becomes none.
+// Question identifies the process that Ask or ReportExit contacts. The sender needs no link to it. It proves the world's key as a member
+// does, but does not become a peer.
 type Question struct {
 	World [16]byte
 	Key   []byte
-	Nonce Nonce  // of the process that is asked
+	Nonce Nonce  // of the process to contact
 	TCP   string // where it listens
 }
 
-// maxAnswer bounds what an answer may have: length (4), then that many bytes, behind the proofs.
+// maxAnswer limits the size of a status answer. The answer follows authentication: a 4-byte length, then that many bytes.
 const maxAnswer = 64 << 20
 
-// Ask returns what Config.Status of the other process says. It ends with ctx, and after handshakeTime at the latest.
+// Ask returns the result of Config.Status in another process, for `serry status`. It gives up when ctx ends, or after the timeout of a
+// handshake.
 func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
 	defer cancel()
@@ -57,7 +58,7 @@ func Ask(ctx context.Context, q Question) (_ []byte, err error) {
 	return b, err
 }
 
-// answer is the other side of it, after the proofs.
+// serveStatus is the acceptor's side of Ask.
 func (m *Mesh) serveStatus(s *peernet.Stream) error {
 	if m.cfg.Status == nil {
 		return errors.New("mesh: this process does not answer status requests")

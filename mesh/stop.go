@@ -7,14 +7,14 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// stop says goodbye and ends the loop.
+// stop tells all peers that this mesh is closing, and ends the loop.
 func (l *loop) stop() {
 	l.do(func() {
 		for _, p := range l.byID {
 			h := wire.Header{Kind: wire.KindHello, Op: opBye, World: l.m.cfg.World}
 			_ = p.base.SendHeader(h, nil, nil)
 		}
-		// Peers get a moment to read it all and close in turn: what we have not read would reset the connection.
+		// Give the peers time to read everything and close their side. Closing a socket with unread data would reset the connection.
 		for start := time.Now(); l.drainLinks() && time.Since(start) < l.closeTimeout(); {
 			time.Sleep(time.Millisecond)
 		}
@@ -35,8 +35,8 @@ func (l *loop) stop() {
 	l.mu.Unlock()
 }
 
-// farewell returns how long Close waits for peers to close in turn. The kernel sends the rest of a socket's bytes after its Close, but
-// an adapter drops them, so that gets more time.
+// closeTimeout returns how long Close waits for the peers to close their side. The kernel sends a closed socket's remaining bytes, but an
+// RDMA adapter drops them, so a rail with unsent data gets more time.
 func (l *loop) closeTimeout() time.Duration {
 	for _, p := range l.byID {
 		if c := p.rail.conn.Load(); c != nil {
@@ -48,7 +48,7 @@ func (l *loop) closeTimeout() time.Duration {
 	return 100 * time.Millisecond
 }
 
-// waiting says whether a peer has not closed yet.
+// drainLinks writes queued frames, discards incoming ones, and half-closes the flushed links. It reports whether any link is still open.
 func (l *loop) drainLinks() bool {
 	some := false
 	l.hubs.poll()

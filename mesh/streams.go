@@ -11,14 +11,14 @@ import (
 	"github.com/serry-project/serry/device/tcp"
 )
 
-// A link changes its number of streams as it replaces a lost connection. Who wants more dials them while the old connection still
-// works, each with a handshake of its own (forStream), and the other side parks them. The ready message of a forAgain then names
-// them by their IDs. So a lost connection comes back with one stream, and as soon as ever.
+// A link changes its number of TCP streams in the same way as it replaces a lost connection. One side dials the additional streams while
+// the old connection still works, each with its own handshake (forStream), and the other side parks them. The ready message of a forResume
+// then lists their IDs. A lost connection comes back with a single stream, so striping does not delay recovery.
 
-// manyPeers on other hosts are flows enough.
+// maxStripedPeers is the number of peers on other hosts above which links get no additional streams by default: there are enough flows.
 const maxStripedPeers = 16
 
-// review looks whether a link should move to a rail, or have another number of streams.
+// tuneLink checks whether a link should move to a rail or change its number of streams, and starts that change.
 func (l *loop) tuneLink(p *Peer) {
 	if p.useShm || p.redialing || p.cancelDial.Load() != nil || p.rail.conn.Load() != nil || l.tryRail(p) {
 		return
@@ -59,9 +59,9 @@ func (l *loop) restripe(p *Peer, n int) {
 	})
 }
 
-// replace has another goroutine dial a better connection for a link that has one. ctx ends if that one is lost.
+// replace runs dial on another goroutine, to replace a working connection with a better one. ctx ends if the old connection is lost.
 func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
-	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // the first stream is still parked when the last names it
+	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // ends before the peer discards the first parked stream
 	p.cancelDial.Store(&cancel)
 	l.m.spawn(func() {
 		defer cancel()
@@ -74,15 +74,15 @@ func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
 	})
 }
 
-// cancelRestripe is for when the connection that was to be replaced is gone.
+// cancelReplacement cancels the dial that replace has started, if any. It is called when the old connection is gone.
 func (p *Peer) cancelReplacement() {
 	if cancel := p.cancelDial.Load(); cancel != nil {
 		(*cancel)()
 	}
 }
 
-// restripe replaces the connection by one of n streams. Until the last handshake it is in no redial's way, and ends with ctx. That
-// one gives the old connection up: it is a redial, with the time of one.
+// restripe replaces the connection with one of n streams. Until the last handshake, it does not block a redial and ends with ctx. The last
+// handshake drops the old connection, so it counts as a redial and has a redial's timeout.
 func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 	m.mu.Lock()
 	theirs := len(p.parked) > 0
@@ -107,14 +107,14 @@ func (m *Mesh) restripe(ctx context.Context, p *Peer, n int) error {
 		c.Close()
 		return cmp.Or(ctx.Err(), errBusy)
 	}
-	defer m.loop.do(func() { m.endDial(p.nonce) }) // when it is attached, or a redial would replace it
+	defer m.loop.do(func() { m.endDial(p.nonce) }) // only after the attach, or a redial would replace the new connection
 	last, cancel := context.WithTimeout(m.ctx, redialTime)
 	defer cancel()
 	_, err = m.runDialler(last, c, p.address, forResume, p, nil, noWatcher, "", more...)
 	return err
 }
 
-// dialStream makes a connection that the peer has parked.
+// dialStream dials an additional stream, and returns when the peer has parked it.
 func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*handshake, error) {
 	c, err := m.dialTCP(ctx, p.address)
 	if err != nil {
@@ -132,14 +132,14 @@ func (m *Mesh) dialStream(ctx context.Context, p *Peer) (*handshake, error) {
 	return t, nil
 }
 
-// expects says that the next connection may be on its way.
+// handshakePending reports whether a new connection for p may be about to arrive.
 func (m *Mesh) handshakePending(p *Peer) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(p.parked) > 0 || p.handshakes > 0
 }
 
-// hangUp closes connections, unless they were handed on.
+// closeHandshakes closes the connections of ts. This does not affect sockets that were passed to the loop, which has duplicates.
 func closeHandshakes(ts []*handshake) {
 	for _, t := range ts {
 		t.Conn.Close()
@@ -148,7 +148,7 @@ func closeHandshakes(ts []*handshake) {
 
 var errOneStream = refused("it is set to one stream")
 
-// park keeps a proved connection for the forAgain that follows.
+// park keeps an authenticated connection for the forResume that follows, for at most handshakeTime.
 func (m *Mesh) park(t *handshake) error {
 	id := t.ID
 	m.mu.Lock()
@@ -176,7 +176,7 @@ func (m *Mesh) park(t *handshake) error {
 	return err
 }
 
-// unpark returns those that are there also with an error.
+// unpark removes and returns the parked streams with these IDs. If one is missing, it returns an error and those removed so far.
 func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*handshake, _ error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -191,7 +191,7 @@ func (m *Mesh) unpark(p *Peer, ids [][32]byte) (ts []*handshake, _ error) {
 	return ts, nil
 }
 
-// sockets turns the streams of a connection into tuned descriptors.
+// detachSockets returns the descriptors of a connection's streams, and tunes those that are TCP.
 func detachSockets(ts []*handshake) (fds []int, route tcp.Route, _ error) {
 	for _, t := range ts {
 		_, isTCP := t.Conn.(*net.TCPConn)

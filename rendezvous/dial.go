@@ -20,23 +20,22 @@ const (
 	// OpenTimeout is how long Open tries to reach a server if its context has no deadline.
 	OpenTimeout = 60 * time.Second
 
-	reconnectTime = 5 * time.Second // to mend a lost connection
+	reconnectTime = 5 * time.Second // to restore a lost connection
 	dialPauseMin  = 10 * time.Millisecond
 	dialPauseMax  = time.Second
 
-	// How long a server may take to greet back, and after how many connections without a greeting it is no rendezvous.
-	// Torch's server takes longer: it asks for the name of each client first, which costs 5 s and more where no name
-	// server answers.
+	// How long a server may take to answer the handshake, and after how many unanswered handshakes it counts as another program. Torch's
+	// server gets longer, because it first looks up each client's name, which takes 5 s or more if no name server answers.
 	answerTime  = 3 * time.Second
 	silentTries = 2
-	connectTime = 5 * time.Second // for one attempt; a host that is back does not answer what was sent before
+	connectTime = 5 * time.Second // for one attempt: a host that comes back does not answer earlier packets
 	warnEvery   = 5 * time.Second // see WithLog
 	torchTime   = 10 * time.Second
 	torchTries  = 3
-	webTime     = time.Second // for a web server to answer what it cannot read
+	webTime     = time.Second // for a web server to reject a malformed request
 )
 
-// past is a deadline that ends what is in progress.
+// expiredDeadline interrupts the reads and writes in progress when it is set as a deadline.
 var expiredDeadline = time.Unix(1, 0)
 
 type logKey struct{}
@@ -46,7 +45,8 @@ func WithLog(ctx context.Context, log *slog.Logger) context.Context {
 	return context.WithValue(ctx, logKey{}, log)
 }
 
-// guard ends the reads and writes of conn when ctx ends. The returned function stops that; after it, no deadline is set.
+// interruptOnDone interrupts the reads and writes of conn when ctx ends. The returned function undoes that, including a deadline already
+// set.
 func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 	fired := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
@@ -61,9 +61,9 @@ func interruptOnDone(ctx context.Context, conn net.Conn) (release func()) {
 	}
 }
 
-// dial connects to addr and greets, again and again until that works, ctx ends, or what answers is not what we want: one
-// that greets otherwise, or takes connections and stays silent. One that closes them may be a proxy before a server that
-// is not up yet.
+// dial connects to addr and runs the handshake greet. It retries until that succeeds, ctx ends, or the server turns out to be another
+// program: one that answers wrongly, or accepts connections and stays silent. A server that closes connections is retried, because it may
+// be a proxy whose backend is not up yet.
 func dial(ctx context.Context, url, addr string, most time.Duration, greet func(net.Conn) error) (net.Conn, error) {
 	fail := func(err error, hint string) (net.Conn, error) {
 		return nil, &Error{Store: url, Op: "connect", Err: err, Hint: hint}
@@ -105,19 +105,19 @@ func dial(ctx context.Context, url, addr string, most time.Duration, greet func(
 	}
 }
 
-// visit is what dial has found at an address so far.
+// dialState is what one call of dial has learned about the server from its failed attempts.
 type dialState struct {
 	addr       string
-	timeout    time.Duration // for a greeting
-	maxSilent  int           // without one
-	silent     int           // connections without one
-	triedTorch bool          // with torch's protocol
-	isTorch    bool          // and got an answer
+	timeout    time.Duration // for one handshake
+	maxSilent  int           // the limit of silent
+	silent     int           // handshakes that got no answer
+	triedTorch bool          // torch's protocol was tried
+	isTorch    bool          // and the server answered it
 	last       error
 	hint       string // about last
 }
 
-// judge takes in how an attempt has failed. If another one is of no use, it says why and what to do.
+// onFailure records a failed attempt. If another attempt would be useless, it returns a hint and the final error.
 func (v *dialState) onFailure(ctx context.Context, err error) (hint string, final error) {
 	ended := ctx.Err() != nil
 	switch {
@@ -125,7 +125,7 @@ func (v *dialState) onFailure(ctx context.Context, err error) (hint string, fina
 		return hintOther, err
 	case errors.Is(err, ErrRestarted):
 		return hintReopen, err
-	case ended && v.last != nil: // that is why it failed
+	case ended && v.last != nil: // ctx interrupted this attempt, so the earlier error is more useful
 		return "", nil
 	}
 	v.last, v.hint = err, hintServer
@@ -145,7 +145,7 @@ func (v *dialState) onFailure(ctx context.Context, err error) (hint string, fina
 		return "write torch://" + v.addr, fmt.Errorf("%w that speaks serry's protocol: it is a torch TCPStore", ErrNotRendezvous)
 	case !v.triedTorch:
 		v.triedTorch = true
-		// Our own server would answer too, if it could not before: so our protocol gets another try.
+		// A serry server that has just come up answers torch's protocol too, so serry's protocol gets another attempt afterwards.
 		conn, err := dialOnce(ctx, v.addr, v.timeout, torchGreet)
 		if err == nil {
 			_ = conn.Close()
@@ -162,13 +162,13 @@ func (v *dialState) onFailure(ctx context.Context, err error) (hint string, fina
 	return "", nil
 }
 
-// How a server does not greet.
+// The ways in which a server can fail to answer the handshake.
 var (
 	errSilent = errors.New("it accepts connections but does not answer the handshake")
 	errClosed = errors.New("it accepts connections but closes them before the handshake")
 )
 
-// checkAddr refuses what no attempt to connect can mend, and no attempt to listen.
+// checkAddr rejects a malformed address, for which no retry could succeed.
 func checkAddr(addr string, leastPort uint64) error {
 	_, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -180,7 +180,7 @@ func checkAddr(addr string, leastPort uint64) error {
 	return nil
 }
 
-// dialOnce connects and greets, and gives the server so long to greet back.
+// dialOnce makes one attempt to connect and run the handshake greet, for which answer is the timeout.
 func dialOnce(ctx context.Context, addr string, answer time.Duration, greet func(net.Conn) error) (net.Conn, error) {
 	d := net.Dialer{Timeout: connectTime, Control: fork.Control}
 	conn, err := d.DialContext(ctx, "tcp", addr)
@@ -208,7 +208,8 @@ func dialOnce(ctx context.Context, addr string, answer time.Duration, greet func
 	return nil, err
 }
 
-// isWeb says whether a server that stays silent waits for the end of a request: then it complains about ours.
+// isWeb reports whether a silent server is a web server waiting for the end of a request. It ends the request, and looks for an HTTP
+// reply.
 func isWeb(conn net.Conn) bool {
 	if conn.SetDeadline(time.Now().Add(webTime)) != nil {
 		return false
@@ -223,8 +224,8 @@ const httpPrefix = "HTTP"
 
 var errWeb = fmt.Errorf("%w: it is a web server", ErrNotRendezvous)
 
-// foreign is about a server whose answer begins with b. A web server answers at once where our greeting, which has random
-// bytes, happens to end a line; else see isWeb.
+// wrongProtocolError returns the error for a server whose answer begins with b. A web server answers at once only if the random bytes of
+// our handshake happen to end a line; isWeb detects it otherwise.
 func wrongProtocolError(b []byte) error {
 	err := ErrNotRendezvous
 	if strings.HasPrefix(string(b), httpPrefix) {
@@ -233,7 +234,7 @@ func wrongProtocolError(b []byte) error {
 	return fmt.Errorf("%w: it began with %q", err, b[:min(len(b), 16)])
 }
 
-// readGreeting fills b, which has to begin with want. It does not wait for the rest of one that begins otherwise.
+// readGreeting fills b with the server's answer, which must begin with want. It fails as soon as a byte differs.
 func readGreeting(conn net.Conn, b, want []byte) error {
 	for n := 0; n < len(b); {
 		m, err := conn.Read(b[n:])

@@ -16,27 +16,28 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// Env is what the environment says about this process and its group.
+// Env describes this process and its world, as the environment variables give them.
 type Env struct {
 	Rank, Size int // 0 <= Rank < Size
 
-	// Among the ranks that one launcher started on this host; LocalRank is -1 and LocalSize 0 if nothing says so.
+	// The position among the ranks that one launcher started on this host. If that is unknown, LocalRank is -1 and LocalSize is 0.
 	LocalRank, LocalSize int
 
 	RunID   string // the same for all ranks of one run; may be empty
 	Attempt int    // how often this host's torchrun agent has restarted its workers; hosts may differ
 
-	// Rejoin is how often this rank was started before: with more than 0 it joins a group that exists and never begins one.
+	// Rejoin is the number of times that this rank was started before. If it is positive, the rank joins an existing world and never
+	// founds one.
 	Rejoin int
 	Peers  []string // addresses of members, one of which is enough to join
 
 	Rendezvous string // URL of the store
-	Served     bool   // by the ranks: rank 0 begins, and if it dies one that lives goes on (see Keep)
-	Hosts      bool   // this process serves the store, which ends with its handle
-	NoStore    error  // why there is no Store; only for one that rejoins and has Peers
+	Served     bool   // the ranks serve the store: first rank 0, and a survivor if it dies (see Keep)
+	Hosts      bool   // this process serves the store, until it closes the Store
+	NoStore    error  // why FromEnv returned no Store; only for a rank that rejoins and has Peers
 }
 
-// EnvError is an environment in which a rank cannot find its group.
+// EnvError reports an environment variable that is missing or invalid.
 type EnvError struct {
 	Name, Value string // the variable
 	Reason      string
@@ -51,7 +52,7 @@ func (e *EnvError) Error() string {
 
 const (
 	howToStart   = "start the program with `serry run -n 4 -- program`, torchrun, srun or mpirun"
-	rejoinTries  = 2 * time.Second // for the store of one that has peers and so does not need it
+	rejoinTries  = 2 * time.Second // how long a rank that has Peers, and can do without the store, tries to reach it
 	prefixOfOurs = "serry"
 )
 
@@ -64,11 +65,12 @@ const (
 //	TORCHELASTIC_USE_AGENT_STORE, TORCHELASTIC_RUN_ID, TORCHELASTIC_RESTART_COUNT
 //	                   as torchrun and serry run set them; the ranks and sizes also as Open MPI and Slurm set them
 //
-// Without SERRY_RENDEZVOUS the store is torch's at MASTER_ADDR:MASTER_PORT: the launcher's, if
-// TORCHELASTIC_USE_AGENT_STORE is "True"; otherwise rank 0 serves it, until it closes the Store, and the others connect. One
-// that rejoins serves it if nobody does.
-// The Store has a prefix for the run and, except for the keys of package pg, for the attempt. It is nil, with the reason in NoStore, only for a rank that rejoins, has
-// Peers and does not reach the rendezvous: a group outlives that.
+// Without SERRY_RENDEZVOUS, the store is a TCPStore at MASTER_ADDR:MASTER_PORT. If TORCHELASTIC_USE_AGENT_STORE is "True", the launcher
+// serves it. Otherwise rank 0 serves it until it closes the Store, and the other ranks connect. A rank that rejoins serves it if no other
+// rank does.
+//
+// The Store prefixes its keys with the run and, except for the keys of package pg, with the attempt. A world outlives its rendezvous, so a
+// rank that rejoins and has Peers may fail to reach it. Only then is the Store nil without an error, and Env.NoStore has the reason.
 func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error) {
 	env, err := parseEnv(getenv)
 	if err != nil {
@@ -96,8 +98,8 @@ func FromEnv(ctx context.Context, getenv func(string) string) (Store, Env, error
 	return env.view(store), env, nil
 }
 
-// CheckEnv is why [FromEnv] would refuse these variables, or nil. Where nothing says that this process is a rank, only
-// what is set is looked at.
+// CheckEnv returns the error with which [FromEnv] would reject these variables, or nil. If they do not identify this process as a rank, it
+// checks only those that are set.
 func CheckEnv(getenv func(string) string) error {
 	if u, _ := knob.Rendezvous.Text(getenv); u != "" {
 		if _, _, err := parseURL(u); err != nil {
@@ -129,7 +131,7 @@ func (e Env) view(store Store) Store {
 	return &prefixed{store: store, prefix: e.prefix() + "/", worlds: Env{RunID: e.RunID}.prefix() + "/"}
 }
 
-// envReader reads numbers; the first that is none is kept in err.
+// envReader reads environment variables, and keeps the first error in err.
 type envReader struct {
 	getenv func(string) string
 	err    error
@@ -198,7 +200,7 @@ func parseEnv(getenv func(string) string) (Env, error) {
 	return env, r.err
 }
 
-// open connects to the store, or begins to serve it if that is this rank's part.
+// open connects to the store, or starts to serve it if this rank should.
 func (e *Env) open(ctx context.Context) (Store, error) {
 	if !e.Served || e.Rank > 0 && e.Rejoin == 0 {
 		return Open(ctx, e.Rendezvous)
@@ -211,13 +213,13 @@ func (e *Env) open(ctx context.Context) (Store, error) {
 	case err == nil:
 		e.Hosts = true
 		return store, nil
-	case e.Rejoin > 0 || isInUse(err) && e.answers(ctx): // another rank serves it since this one's last process died
+	case e.Rejoin > 0 || isInUse(err) && e.answers(ctx): // another rank took over when this rank's predecessor died
 		return Open(ctx, e.Rendezvous)
 	}
 	return nil, err
 }
 
-// answers reports whether somebody serves the store now.
+// answers reports whether a server is running now.
 func (e Env) answers(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, rejoinTries/2)
 	defer cancel()
@@ -229,7 +231,7 @@ func (e Env) answers(ctx context.Context) bool {
 	return conn.Close() == nil
 }
 
-// hosted is the Store of a process that serves it, and serves it until Close.
+// hosted is the Store of the process that runs the server. Close stops the server too.
 type hosted struct {
 	Store
 	server *Server

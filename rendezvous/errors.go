@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// What the cause of an [*Error] may be, for errors.Is; besides these the context's error, or that of the system.
+// The causes of an [*Error], for errors.Is. The cause may also be a context's error or a system error.
 var (
 	ErrBadURL         = errors.New("not the URL of a rendezvous")
 	ErrBadKey         = errors.New("bad key")
@@ -27,7 +27,7 @@ var (
 	ErrCorrupt        = errors.New("damaged file")
 )
 
-// Error says which store failed, at what, and what a person can do about it.
+// Error reports which operation failed on which store, and what the user can do about it.
 type Error struct {
 	Store string // URL of the store
 	Op    string // open, connect, get, set, wait, add, compare-and-set, listen
@@ -43,7 +43,7 @@ func (e *Error) Error() string {
 		fmt.Fprintf(&b, " %s", quoteKey(e.Key))
 	}
 	fmt.Fprintf(&b, ": %v", e.Err)
-	if e.Hint != "" && e.Err != context.Canceled { // who is told to stop needs no advice
+	if e.Hint != "" && e.Err != context.Canceled { // a cancelled call needs no advice
 		fmt.Fprintf(&b, "; %s", e.Hint)
 	}
 	return b.String()
@@ -71,11 +71,11 @@ const (
 	hintClosed = "is another program listening on that port, or a proxy in front of a server that is not up yet?"
 )
 
-// waitedError is the end of a wait. It reads "no answer after 10s (connection refused)".
+// waitedError reports a wait that timed out or was cancelled. It reads "no answer after 10s (connection refused)".
 type waitedError struct {
 	what  string
 	after time.Duration
-	cause error // the error of the context that ended it; nil if a limit of ours did
+	cause error // the error of the caller's context; nil if an internal timeout ended the wait
 	last  error // the last failure meanwhile, may be nil
 }
 
@@ -91,7 +91,7 @@ func (e *waitedError) Error() string {
 	return s
 }
 
-// Unwrap does not pass on that one attempt timed out: that is not the caller's deadline.
+// Unwrap hides the timeout of a single attempt, which could be mistaken for the caller's deadline.
 func (e *waitedError) Unwrap() []error {
 	var causes []error
 	if e.cause != nil {
@@ -110,7 +110,7 @@ func roundDuration(d time.Duration) time.Duration {
 	return d.Round(time.Millisecond)
 }
 
-// shortCause drops the addresses that the message around it has already.
+// shortCause returns the text of err without the addresses, which the enclosing message already has.
 func shortCause(err error) string {
 	var errno syscall.Errno
 	if errors.As(err, &errno) {
@@ -123,7 +123,7 @@ func shortCause(err error) string {
 	return err.Error()
 }
 
-// ctxError is the cause to report for a wait since the given time that ctx has ended.
+// ctxError returns the error for a wait that began at since and has timed out or been cancelled.
 func ctxError(ctx context.Context, what string, since time.Time, last error) error {
 	return &waitedError{what: what, after: time.Since(since), cause: ctx.Err(), last: last}
 }

@@ -19,22 +19,22 @@ import (
 	"time"
 )
 
-// A directory is a store: one file per key, and a file that is locked (flock) by who writes.
+// A file store is a directory with one file per key. Writers hold an flock on a further file:
 //
 //	lock          empty, never removed
 //	k-<key>       the key with all but letters, digits, "-" and "_" as %XX
-//	h-<sha256>    a key for whose name that is too long
-//	t-*           a value on its way: written, then renamed over the old one
+//	h-<sha256>    a key whose escaped name would be too long
+//	t-*           a temporary file, which is renamed over the old value
 //
-// So at any moment, a kill -9 included, a key has its old value or its new one, and a lock dies with its owner. Nothing
-// is synced: what a host forgets in a power cut belongs to a run that the power cut has ended. A file is
+// A key therefore always has either its old or its new value, even after kill -9, and the kernel releases a dead writer's lock. Nothing is
+// synced, because a power cut also ends the run that needed the data. The format of a file is:
 //
 //	"SRV1" | u32 length of the key | key | value | u32 CRC-32C of all before     (big endian)
 const (
 	fileMagic   = "SRV1"
 	filePollMin = time.Millisecond
 	filePollMax = 50 * time.Millisecond // for a key
-	fileLockMax = 5 * time.Millisecond  // for the lock, which is held for less
+	fileLockMax = 5 * time.Millisecond  // for the lock, which is held only briefly
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -45,10 +45,9 @@ type fileStore struct {
 	once    sync.Once
 }
 
-// OpenFile returns the store in the directory dir, which it makes if needed, but not the one around it. All processes
-// that open the directory share the store; on a network file system this takes one where flock works. Waiting is by
-// looking every 50 ms or more often. A file system that hangs holds a call up beyond its context. Use a new directory for
-// each run: one run finds what an earlier one left.
+// OpenFile returns the store in the directory dir. It creates dir if necessary, but not its parent. All processes that open the directory
+// share the store; a network file system must support flock. Waits poll at least every 50 ms. A file system that hangs can block a call
+// beyond the end of its context. Use a new directory for each run, because the keys of earlier runs remain.
 func OpenFile(ctx context.Context, dir string) (Store, error) {
 	s := &fileStore{dir: filepath.Clean(dir), closing: make(chan struct{})}
 	if err := s.mkdir(); err != nil {
@@ -59,7 +58,7 @@ func OpenFile(ctx context.Context, dir string) (Store, error) {
 		return nil, s.fail("open", "", err)
 	}
 	defer unlock()
-	// Whoever writes holds the lock, so these are of processes that died.
+	// Writers hold the lock, so any temporary files were left by dead processes.
 	stale, _ := filepath.Glob(filepath.Join(s.dir, "t-*"))
 	for _, name := range stale {
 		_ = os.Remove(name)
@@ -67,8 +66,8 @@ func OpenFile(ctx context.Context, dir string) (Store, error) {
 	return s, nil
 }
 
-// mkdir makes the directory unless it is there. The one around it must be: a path that is mistyped would otherwise be a
-// store of its own, where a rank waits for the others.
+// mkdir creates the directory if it is missing. The parent must exist: a mistyped path would otherwise become a separate store, in which a
+// rank waits for the others for ever.
 func (s *fileStore) mkdir() error {
 	err := os.Mkdir(s.dir, 0o700)
 	switch {
@@ -118,7 +117,7 @@ func (s *fileStore) check(ctx context.Context, keys ...string) error {
 	return ctx.Err()
 }
 
-// poll calls try, less and less often, until it says that it is done.
+// poll calls try until it is done, with pauses that double up to most.
 func (s *fileStore) poll(ctx context.Context, what string, most time.Duration, try func() (done bool, err error)) error {
 	since, pause := time.Now(), filePollMin
 	timer := time.NewTimer(pause)
@@ -290,7 +289,7 @@ func (s *fileStore) waitFail(op, key string, err error) error {
 	return err
 }
 
-// change reads the value of key and stores the new one that update returns, if it returns one, while nobody else writes.
+// change passes the value of key to update, and stores the result if update asks for that. It holds the lock throughout.
 func (s *fileStore) change(ctx context.Context, op, key string, update func(old []byte, ok bool) ([]byte, bool, error)) error {
 	err := s.check(ctx, key)
 	if err != nil {

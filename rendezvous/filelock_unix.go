@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// tryLock takes the lock of f, which ends when f is closed or the process dies, unless someone else has it.
+// tryLock locks f without waiting, and reports whether it succeeded. The lock is released when f is closed or the process dies.
 func tryLock(f *os.File) (bool, error) {
 	for {
 		err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)

@@ -10,17 +10,17 @@ import (
 	"github.com/serry-project/serry/internal/base/fork"
 )
 
-// How a member comes back to a server that was lost.
+// The timing with which a member registers again after the server was lost.
 const (
-	keepPauseMin = 50 * time.Millisecond // between two tries; it doubles
+	keepPauseMin = 50 * time.Millisecond // between two attempts; it doubles
 	keepPauseMax = 2 * time.Second
 	keepTime     = 10 * time.Second // for register
 )
 
-// Keep has register called with the store that e describes, now and whenever its server was away and is back, until ctx
-// ends: a server that was started again has forgotten everything. It waits for the end of a connection, which costs
-// nothing, and tries again later if register fails. Where the ranks serve the store themselves one that lives goes on with
-// that, if the address is its host's.
+// Keep calls register with the store that e describes, and again whenever the connection to the server was lost and is restored, because a
+// restarted server has lost all keys. It runs until ctx ends, and retries if register fails. It waits on an idle connection and does not
+// poll. If the ranks serve the store themselves, a surviving rank takes over as the server, provided that the address belongs to its host.
+// For a store without a server, Keep returns at once.
 func (e Env) Keep(ctx context.Context, register func(context.Context, Store) error) {
 	serveAt := ""
 	if _, addr, _ := strings.Cut(e.Rendezvous, "://"); e.Served {
@@ -31,8 +31,8 @@ func (e Env) Keep(ctx context.Context, register func(context.Context, Store) err
 	keep(ctx, e.Rendezvous, e.view, serveAt, register)
 }
 
-// Keeper is Keep for a store that others serve, of which only this is known: tcp:// or torch://host:port/prefix, where prefix is what
-// its keys have and may be empty.
+// Keeper returns a function like [Env.Keep] for a store that another process serves. rawURL is tcp://host:port/prefix or
+// torch://host:port/prefix. The prefix of the keys may be empty.
 func Keeper(rawURL string) (func(ctx context.Context, register func(context.Context, Store) error), error) {
 	head, rest, _ := strings.Cut(rawURL, "://")
 	addr, prefix, _ := strings.Cut(rest, "/")
@@ -47,11 +47,11 @@ func Keeper(rawURL string) (func(ctx context.Context, register func(context.Cont
 	}, nil
 }
 
-// keep serves the store itself at serveAt, unless that is empty, when no server answers.
+// keep implements Keep. If no server answers and serveAt is not empty, it tries to serve the store at that address.
 func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt string, register func(context.Context, Store) error) {
 	scheme, addr, err := parseURL(rawURL)
 	if err != nil || scheme != "tcp" && scheme != "torch" {
-		return // what is in a directory stays there
+		return // other stores have no server that could restart
 	}
 	var server *Server
 	defer func() {
@@ -76,12 +76,12 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause/2 + time.Duration(fork.Rand.Int64N(int64(pause)))): // all members have lost it at the same moment
+		case <-time.After(pause/2 + time.Duration(fork.Rand.Int64N(int64(pause)))): // jitter: all members lose the server at the same moment
 		}
 	}
 }
 
-// tell calls register with a store of its own: one that was opened before belongs to the server that is lost.
+// registerOnce calls register with a newly opened store, because an older handle is bound to the lost server.
 func registerOnce(ctx context.Context, rawURL string, view func(Store) Store, register func(context.Context, Store) error) error {
 	ctx, cancel := context.WithTimeout(ctx, keepTime)
 	defer cancel()
@@ -93,19 +93,19 @@ func registerOnce(ctx context.Context, rawURL string, view func(Store) Store, re
 	return register(ctx, view(s))
 }
 
-// visitOnce connects to a server, of ours or of torch, if there is one now. Both answer torch's protocol.
+// probeServer makes one attempt to connect to the server. It uses torch's protocol, which both kinds of server answer.
 func probeServer(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := dialOnce(ctx, addr, torchTime, torchGreet)
 	if err != nil {
 		return nil, err
 	}
-	if c, ok := conn.(*net.TCPConn); ok { // else the death of its host is noticed after minutes
+	if c, ok := conn.(*net.TCPConn); ok { // without keepalives, the failure of its host would go unnoticed for minutes
 		_ = c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: time.Second, Count: 5})
 	}
 	return conn, nil
 }
 
-// awaitEnd returns when the other side of a connection on which nothing comes has ended, or ctx has.
+// awaitClose waits until the server closes an idle connection, or ctx ends.
 func awaitClose(ctx context.Context, conn net.Conn) {
 	defer interruptOnDone(ctx, conn)()
 	_, _ = conn.Read(make([]byte, 1))

@@ -63,7 +63,7 @@ func (s *local) fail(op, key string, err error) error {
 	return &Error{Store: s.url, Op: op, Key: key, Err: err}
 }
 
-// check is what each call does first.
+// check validates the state of the store, the keys and ctx at the start of each call.
 func (s *local) check(ctx context.Context, keys ...string) error {
 	select {
 	case <-s.closing:
@@ -118,7 +118,7 @@ func (s *local) wait(ctx context.Context, op string, keys ...string) error {
 	}
 }
 
-// waitFailed is the error of a wait that its context ended; missing is a key that is not there, as far as known.
+// waitFailed returns the error for a wait whose context has ended. missing is a key that is believed to be missing.
 func waitFailed(ctx context.Context, url, op, missing string, since time.Time) error {
 	return &Error{Store: url, Op: op, Key: missing, Err: ctxError(ctx, "not there", since, nil), Hint: hintWait}
 }

@@ -5,23 +5,23 @@ import (
 	"fmt"
 )
 
-// A launcher starts a rank again that has failed. One that was started wrongly would fail again and again, so it tells its
-// launcher at the rendezvous: under this key, beside what the ranks of the run have there.
+// noRestartKey is the key with which a rank asks its launcher not to restart it. A launcher restarts failed ranks, but a misconfigured
+// rank would fail every time. The key lies under the prefix of the run.
 func noRestartKey(rank int) string { return fmt.Sprintf("in-vain/%d", rank) }
 
-// InVain says that a rank fails for a reason that stays: to start it again is in vain. st is that of [FromEnv].
+// InVain records that restarting rank would be useless, because the cause of its failure is permanent. st is the store from [FromEnv].
 func InVain(ctx context.Context, st Store, rank int) error {
 	return st.Set(ctx, noRestartKey(rank), []byte("yes"))
 }
 
-// NotInVain takes that back: the rank has its place by now.
+// NotInVain withdraws an earlier [InVain], once the rank has joined.
 func NotInVain(ctx context.Context, st Store, rank int) error {
 	_, err := st.CompareAndSet(ctx, noRestartKey(rank), []byte("yes"), []byte("no"))
 	return err
 }
 
-// WasInVain tells a launcher whether a rank has said so since it was asked last. st is all of the rendezvous, and runID what
-// the rank was given.
+// WasInVain reports whether [InVain] is recorded for rank, and clears the record. It is for launchers: st is the store without any prefix,
+// and runID is the run ID that the rank was given.
 func WasInVain(ctx context.Context, st Store, runID string, rank int) bool {
 	st = Prefix(st, Env{RunID: runID}.prefix())
 	b, err := st.CompareAndSet(ctx, noRestartKey(rank), []byte("yes"), []byte("told"))

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// Prefix returns a view of store in which every key has prefix and a slash before it, so that two users of one store do
-// not meet. Closing it closes store. An empty prefix returns store itself.
+// Prefix returns a view of store that puts prefix and a slash before every key, so that the keys of two users cannot collide. Closing the
+// view closes store. If prefix is empty, Prefix returns store itself.
 func Prefix(store Store, prefix string) Store {
 	if prefix == "" {
 		return store

@@ -19,16 +19,16 @@ import (
 )
 
 const (
-	helloTime       = 10 * time.Second // for a client to say what it is
-	writeTime       = 30 * time.Second // for a client to take an answer
+	helloTime       = 10 * time.Second // for a client to send its handshake
+	writeTime       = 30 * time.Second // for a client to read an answer
 	waitsPerConn    = 4096             // gets and waits of one connection that may be open at once
 	maxDisconnected = 1024             // clients without a connection whose last answer is kept
 	torchSpace      = "/"              // torch's clients put this before each key, so ours do too
 )
 
-// Server is a store in memory that other processes reach. One port answers our clients and those of torch's TCPStore
-// (torch 2.13), and both see the same keys. Nothing is kept on disk: when the server ends, so does the store. There is
-// no password, and torch's protocol knows none: listen where only the group's hosts reach.
+// Server is an in-memory store that other processes reach over TCP. One port serves both serry's clients and those of torch's TCPStore
+// (torch 2.13), and both see the same keys. Nothing is kept on disk, so the keys are lost when the server stops. There is no
+// authentication, which torch's protocol lacks: listen on an address that only the world's hosts can reach.
 type Server struct {
 	listener net.Listener
 	table    *table
@@ -40,10 +40,11 @@ type Server struct {
 	closed       bool
 	conns        map[net.Conn]struct{}
 	clients      map[identity]*clientState
-	disconnected []identity // of turns, those whose client has no connection, oldest first; some have one again
+	disconnected []identity // clients that have lost their last connection, oldest first; some may have reconnected
 }
 
-// turn is the last add or cas of a client, kept so that it can be asked again over a new connection.
+// clientState holds the answer to a client's last add or compare-and-set. If the client repeats that request over a new connection, it
+// gets the same answer and the update is not applied twice. mu guards seq and answer.
 type clientState struct {
 	mu     sync.Mutex
 	seq    uint64
@@ -51,8 +52,7 @@ type clientState struct {
 	conns  int // guarded by Server.mu
 }
 
-// Listen starts a server on addr, "host:port"; port 0 takes a free one. Clients that misbehave are logged; a nil log
-// drops that.
+// Listen starts a server on addr, "host:port". Port 0 selects a free port. Protocol errors of clients go to log, which may be nil.
 func Listen(ctx context.Context, addr string, log *slog.Logger) (*Server, error) {
 	fail := func(err error, hint string) error {
 		return &Error{Store: "tcp://" + addr, Op: "listen", Err: err, Hint: hint}
@@ -82,13 +82,13 @@ func Listen(ctx context.Context, addr string, log *slog.Logger) (*Server, error)
 	return s, nil
 }
 
-// Addr is the address that the server listens on, "host:port".
+// Addr returns the address that the server listens on, "host:port".
 func (s *Server) Addr() string { return s.listener.Addr().String() }
 
-// URL is what [Open] takes to reach the server.
+// URL returns the URL with which [Open] reaches the server.
 func (s *Server) URL() string { return "tcp://" + s.Addr() }
 
-// Store returns a handle for the process of the server, which needs no connection.
+// Store returns a handle for use in the server's own process. It needs no connection.
 func (s *Server) Store() Store { return newLocal(s.URL(), s.table, torchSpace) }
 
 // DeleteFunc deletes the keys for which del returns true. A launcher uses it before it restarts all ranks, so that they do not
@@ -131,7 +131,7 @@ func (s *Server) accept() {
 				return
 			}
 			s.log.Warn("rendezvous: cannot accept a connection", "addr", s.Addr(), "err", err)
-			time.Sleep(pause) // out of descriptors, say: some will be closed
+			time.Sleep(pause) // descriptors may have run out, and be free again soon
 			pause = min(2*pause, time.Second)
 			continue
 		}
@@ -179,11 +179,11 @@ type serverConn struct {
 	gone   chan struct{} // closed when the connection is over
 	tasks  sync.WaitGroup
 
-	out sync.Mutex // held to write; before mu
+	out sync.Mutex // held while writing; locked before mu
 
 	mu       sync.Mutex
-	pending  map[uint32]func() // gets and waits that are open, and how to end one
-	lastWait uint32            // torch: the name of the latest in pending
+	pending  map[uint32]func() // cancels each open get or wait, by ID
+	lastWait uint32            // torch only: the ID of the latest entry of pending
 }
 
 func (c *serverConn) serve() error {
@@ -219,7 +219,7 @@ func (c *serverConn) writeLocked(b []byte) error {
 	return err
 }
 
-// answer sends one; a failure shows at the next read, since the connection is closed.
+// answer sends b. On failure it closes the connection, so that the next read fails.
 func (c *serverConn) answer(b []byte) {
 	if err := c.write(b); err != nil {
 		_ = c.conn.Close()
@@ -263,7 +263,7 @@ func (c *serverConn) serveNative() error {
 	}
 }
 
-// handle does one request, or has it wait.
+// handle executes one request. A get or wait for a missing key is answered later.
 func (c *serverConn) handle(t *clientState, f frame, q request) {
 	reply := func(k kind, body []byte) { c.answer(frame{f.id, k, body}.append(nil)) }
 	fail := func(err error) { reply(kindFailed, failedBody(err)) }
@@ -308,8 +308,8 @@ func (c *serverConn) handle(t *clientState, f frame, q request) {
 	}
 }
 
-// wait calls done once all keys are there, and again if done says that they were not; now if they are, later if not. It
-// refuses a connection that has too many waits open.
+// wait calls done when all keys exist: at once if possible, and otherwise on another goroutine. If done returns false, a key was deleted
+// meanwhile, and the wait continues. wait returns false if the connection has too many open waits.
 func (c *serverConn) wait(id uint32, keys []string, done func() bool) bool {
 	ready, giveUp := c.server.table.watch(keys, false)
 	select {
@@ -363,7 +363,7 @@ func (c *serverConn) cancel(id uint32) {
 	}
 }
 
-// takeTurn does an add or cas, unless this turn was taken already: then it repeats the answer.
+// applyOnce executes an add or compare-and-set. If the request repeats the client's last one, it returns the saved answer instead.
 func (s *Server) applyOnce(t *clientState, k kind, q request) frame {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -395,7 +395,7 @@ func (s *Server) applyOnce(t *clientState, k kind, q request) frame {
 	return a
 }
 
-// enter returns the turn of a client that has connected.
+// addClient counts a new connection of a client, and returns the client's state.
 func (s *Server) addClient(id identity) *clientState {
 	s.mu.Lock()
 	defer s.mu.Unlock()

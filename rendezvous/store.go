@@ -1,9 +1,8 @@
-// Package rendezvous is how the ranks of a group find each other: a small key-value store that all of them reach, in
-// memory, in a directory, or over TCP, where one port answers both our own clients and those of torch.distributed's
-// TCPStore.
+// Package rendezvous provides the key-value stores through which ranks find each other. A store is in memory, in a directory, or on a TCP
+// server. The server's one port accepts both serry's clients and those of torch.distributed's TCPStore.
 //
-// It is for the minutes in which a group is founded, and for those who come later. Nothing in it is on the path of a
-// collective, and a founded group outlives it: its members tell the next one of it (Env.Keep).
+// A store is used while a world starts, and by ranks that join later. No collective depends on it, so a running world survives the loss of
+// the server. Its members register again with the next one (see [Env.Keep]).
 package rendezvous
 
 import (
@@ -16,8 +15,8 @@ import (
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
-// Limits of every store, in bytes. Torch's default server allows them too, so that a program that works on one store
-// works on all. A [Prefix] counts towards the key.
+// The size limits of every store, in bytes. Torch's default server allows these sizes too, so a program that works with one store works
+// with all. A [Prefix] counts towards the length of the key.
 const (
 	MaxKey   = 4 << 10
 	MaxValue = 8 << 20
@@ -28,53 +27,53 @@ const (
 // Order. Each call takes effect at one instant between its start and its return, and all processes see these instants
 // in one order. A key, once set, stays set (only programs of torch and [Server.DeleteFunc] can delete one).
 //
-// Blocking. Get and Wait wait for keys that are not there yet; nothing else waits for another rank. Every call ends
-// when its context does, whatever the server or the network are doing, and its error then unwraps to
-// context.DeadlineExceeded or context.Canceled. Without a deadline in ctx a wait has none.
+// Blocking. Get and Wait wait for missing keys; no other call waits for another rank. Every call returns when its context ends, whatever
+// the server or the network does, and its error then unwraps to context.DeadlineExceeded or context.Canceled. If ctx has no deadline, a
+// wait is unlimited.
 //
-// Concurrency. All methods may be called from many goroutines at once; a waiting call holds up no other.
+// Concurrency. All methods may be called concurrently. A waiting call does not delay other calls.
 //
-// Ownership. Keys and values are copied: after the return a caller may change what it passed and what it got.
+// Ownership. Keys and values are copied, so the caller may modify arguments and results after a call.
 //
 // Keys are 1 to [MaxKey] bytes, values 0 to [MaxValue]; any bytes. An empty value is a value: its key exists.
 //
-// Errors are of type [*Error], which names store, operation and key and says what to do. A store over a network mends a
-// lost connection once per call. It is bound to one run of its server: when that was restarted, and so has forgotten
-// everything, our own protocol returns [ErrRestarted] (torch's cannot tell).
+// Errors are of type [*Error], which names the store, the operation and the key, and says what to do. A network client reconnects at most
+// once per call. It is bound to one run of its server, because a restarted server has lost all keys. A tcp:// client then returns
+// [ErrRestarted]; torch's protocol cannot detect a restart.
 type Store interface {
-	// Get returns the value of key, and waits until there is one.
+	// Get waits until key is set, and returns its value.
 	Get(ctx context.Context, key string) ([]byte, error)
 
-	// Set stores value under key, over an earlier one if there is one.
+	// Set stores value under key, replacing any earlier value.
 	Set(ctx context.Context, key string, value []byte) error
 
 	// Wait returns when each key has been set. Without keys it returns at once.
 	Wait(ctx context.Context, keys ...string) error
 
-	// Add adds delta to the number stored under key (0 if there is none) and returns the sum, which wraps around like
-	// an int64. The number is stored as decimal text, so that Get reads it and Set can start it. A value that is not a
-	// number is an error, [ErrNotNumber], and stays.
+	// Add adds delta to the number stored under key (0 if there is none) and returns the sum, which wraps around like an int64. The number
+	// is stored as decimal text, so Get can read it and Set can initialize it. If the value is not a number, Add leaves it unchanged and
+	// returns [ErrNotNumber].
 	Add(ctx context.Context, key string, delta int64) (int64, error)
 
-	// CompareAndSet stores desired under key if the value there equals expected, or if expected is empty and the key is
-	// not there. It returns the value that is there afterwards, nil if there is none. So with expected empty, which is
-	// how a group is founded, one caller of many finds its own value in the answer and the others find that one's.
+	// CompareAndSet stores desired under key if the current value equals expected, or if expected is empty and the key is missing. It
+	// returns the value after the call, or nil if there is none. So when several callers race with an empty expected, as the founders of a
+	// world do, all of them get the winner's value.
 	CompareAndSet(ctx context.Context, key string, expected, desired []byte) ([]byte, error)
 
-	// Close releases what this Store holds; calls in progress and later ones return [ErrClosed]. Values stay where
-	// they are, unless this process hosts them. Closing twice is allowed.
+	// Close releases this handle. Calls in progress and later calls return [ErrClosed]. The values remain, unless this process hosts the
+	// store. Close may be called more than once.
 	Close() error
 }
 
 // Open returns the store that rawURL names:
 //
 //	mem://name         in this process; the same name is the same store until its last handle is closed
-//	file:///directory  in a directory, also a shared one, made if the one around it exists; one for each run
-//	tcp://host:port    a [Server], in our own protocol
+//	file:///directory  in a directory, which may be shared (see [OpenFile])
+//	tcp://host:port    a [Server], with serry's protocol
 //	torch://host:port  a TCPStore of torch.distributed, or a [Server]
 //
-// A server that is not up yet is tried again until ctx ends, without a deadline in ctx for [OpenTimeout]. Another program
-// at its address is [ErrNotRendezvous] within seconds, for torch:// within half a minute if it says nothing at all.
+// If the server is not up yet, Open retries until ctx ends, or for [OpenTimeout] if ctx has no deadline. If another program listens at the
+// address, Open returns [ErrNotRendezvous] within seconds, or within half a minute for torch:// if that program never answers.
 func Open(ctx context.Context, rawURL string) (Store, error) {
 	scheme, rest, err := parseURL(rawURL)
 	if err != nil {

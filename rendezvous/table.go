@@ -11,32 +11,32 @@ import (
 // mistake gets an error instead of taking the host down.
 const tableLimit = 1 << 30
 
-// keyCost is what an entry costs beside its bytes, roughly.
+// keyCost is the approximate memory overhead of an entry, in bytes.
 const keyCost = 128
 
-// table is the content of a store in memory, and who waits for what. A stored slice is never written to again, so it may
-// be sent without the lock.
+// table holds the keys of an in-memory store, and the waits for them. mu guards it. A stored slice is never modified, so it may be sent
+// without the lock.
 type table struct {
 	mu      sync.Mutex
 	values  map[string][]byte
 	queues  map[string][][]byte // torch's queues: a name space beside the values
 	waiters map[string]map[*waiter]struct{}
-	arrived map[string][]arrival // who waits in torch's barriers
+	arrived map[string][]arrival // the clients that wait in torch's barriers
 	size    int64
 	limit   int64
 }
 
-// arrival is one who waits in a barrier of torch until world have come.
+// arrival is a client that waits in a torch barrier until world clients have arrived.
 type arrival struct {
 	world int64
 	ready chan struct{}
 }
 
-// waiter waits for keys; ready is closed when each of them has been there.
+// waiter is a wait for several keys. ready is closed once each of them has existed, not necessarily at the same time.
 type waiter struct {
 	missing map[string]struct{}
 	ready   chan struct{}
-	queues  bool // a queue that holds something counts, which is torch's notion
+	queues  bool // a non-empty queue counts as a key, as in torch
 }
 
 func newTable() *table {
@@ -63,7 +63,7 @@ func (t *table) set(key string, value []byte) error {
 	return t.put(key, value)
 }
 
-// put stores value and wakes who waits for key. t.mu is held.
+// put stores value and wakes the waiters for key. The caller holds mu.
 func (t *table) put(key string, value []byte) error {
 	old, had := t.values[key]
 	grow := int64(len(value) - len(old))
@@ -152,8 +152,8 @@ func (t *table) compareAndSet(key string, expected, desired []byte) ([]byte, boo
 	return desired, true, nil
 }
 
-// watch returns a channel that is closed when each key has been there, and a function that gives up, which may be
-// called at any time and more than once.
+// watch returns a channel that is closed once each key has existed, and a function that cancels the wait. That function may be called at
+// any time, and more than once.
 func (t *table) watch(keys []string, queues bool) (<-chan struct{}, func()) {
 	w := &waiter{missing: map[string]struct{}{}, ready: make(chan struct{}), queues: queues}
 	t.mu.Lock()
@@ -203,7 +203,7 @@ func (t *table) absent(keys []string, queues bool) []string {
 	return absent
 }
 
-// The rest is what only torch's protocol asks for.
+// The methods below implement the additional operations of torch's protocol.
 
 func (t *table) remove(key string) bool {
 	t.mu.Lock()
@@ -224,7 +224,7 @@ func (t *table) append(key string, value []byte) error {
 	return t.put(key, append(append(joined, old...), value...))
 }
 
-// arrive counts one more arrival under key and returns a channel that is closed when there are world or more.
+// arrive counts an arrival at the barrier key. The returned channel is closed when the count reaches world.
 func (t *table) arrive(key string, world int64) (<-chan struct{}, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -247,7 +247,7 @@ func (t *table) arrive(key string, world int64) (<-chan struct{}, error) {
 	return ready, nil
 }
 
-// depart forgets who waited in a barrier and gave up; the arrival stays counted, as torch does.
+// depart removes a cancelled wait from a barrier. Its arrival stays counted, as in torch.
 func (t *table) depart(key string, ready <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -13,7 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/base/bug"
 )
 
-// tcpStore is a client of our protocol. All calls share one connection, which is made again when it is lost.
+// tcpStore is a client of serry's protocol. All calls share one connection, which is replaced when it is lost. The tokens are locks whose
+// waits a context can cancel. mu guards closed and conn.
 type tcpStore struct {
 	addr, url string
 	id        identity
@@ -21,17 +22,17 @@ type tcpStore struct {
 	end       context.CancelFunc
 	tasks     sync.WaitGroup
 
-	updateToken chan struct{} // holds one token: who has it may add or compare-and-set
-	seq         uint64        // guarded by the token
+	updateToken chan struct{} // held during an add or compare-and-set
+	seq         uint64        // numbers those requests; guarded by updateToken
 
-	dialToken chan struct{} // holds one token: who has it may connect
+	dialToken chan struct{} // held while connecting
 	mu        sync.Mutex
 	closed    bool
 	conn      *clientConn
-	server    *identity // of the server that we first met
+	server    *identity // the ID of the first server reached; guarded by dialToken
 }
 
-// DialTCP connects to the [Server] at addr, "host:port", in our own protocol.
+// DialTCP connects to the [Server] at addr, "host:port", with serry's protocol.
 func DialTCP(ctx context.Context, addr string) (Store, error) {
 	s := &tcpStore{
 		addr: addr, url: "tcp://" + addr,
@@ -48,7 +49,7 @@ func DialTCP(ctx context.Context, addr string) (Store, error) {
 	return s, nil
 }
 
-// connected returns a live link, after connecting for at most the time most if there is none.
+// connected returns a live connection. If there is none, it dials, with most as the timeout.
 func (s *tcpStore) connected(ctx context.Context, most time.Duration) (*clientConn, error) {
 	select {
 	case <-s.dialToken:
@@ -106,7 +107,7 @@ func (s *tcpStore) greet(conn net.Conn) error {
 		return fmt.Errorf("%w of this version: it speaks version %d of serry's protocol, this program version %d",
 			ErrNotRendezvous, h.version, wireVersion)
 	}
-	if s.server == nil { // guarded by the token of dialing
+	if s.server == nil { // the caller holds dialToken
 		s.server = &h.id
 	} else if *s.server != h.id {
 		return ErrRestarted
@@ -114,10 +115,11 @@ func (s *tcpStore) greet(conn net.Conn) error {
 	return nil
 }
 
-// link is one connection.
+// clientConn is one connection of a tcpStore. It matches answers to concurrent requests by their IDs. mu guards pending and nextID. err is
+// set once, before dead is closed.
 type clientConn struct {
 	conn       net.Conn
-	writeToken chan struct{} // holds one token: who has it may write
+	writeToken chan struct{} // held while writing
 
 	mu      sync.Mutex
 	pending map[uint32]chan frame
@@ -145,7 +147,7 @@ func (l *clientConn) kill(err error) {
 	}
 }
 
-// read hands out answers until the connection ends.
+// read passes answers to their callers until the connection ends.
 func (l *clientConn) read() {
 	defer bug.Caught()
 	for {
@@ -158,12 +160,12 @@ func (l *clientConn) read() {
 		if answer := l.pending[f.id]; answer != nil {
 			answer <- f // has room for one
 			delete(l.pending, f.id)
-		} // else it was given up
+		} // otherwise the call was cancelled
 		l.mu.Unlock()
 	}
 }
 
-// write sends b whole, or kills the link.
+// write sends b. If it fails, it closes the connection, unless ctx ended before any byte was written.
 func (l *clientConn) write(ctx context.Context, b []byte) error {
 	select {
 	case <-l.writeToken:
@@ -189,7 +191,7 @@ func (l *clientConn) write(ctx context.Context, b []byte) error {
 	return err
 }
 
-// ask sends a request and waits for its answer. errLost is a link that died meanwhile.
+// roundTrip sends a request and waits for its answer. The error wraps errLost if the connection failed meanwhile.
 func (l *clientConn) roundTrip(ctx context.Context, s *tcpStore, k kind, body []byte) (frame, error) {
 	answer := make(chan frame, 1)
 	l.mu.Lock()
@@ -213,7 +215,7 @@ func (l *clientConn) roundTrip(ctx context.Context, s *tcpStore, k kind, body []
 		return f, nil
 	case <-l.dead:
 		select {
-		case f := <-answer: // it came, and then the link died
+		case f := <-answer: // the answer arrived before the connection failed
 			return f, nil
 		default:
 		}
@@ -230,7 +232,7 @@ func (l *clientConn) roundTrip(ctx context.Context, s *tcpStore, k kind, body []
 
 var errLost = errors.New("the connection was lost")
 
-// tell sends what has no answer, without waiting for it.
+// sendAsync sends a frame that has no answer, in the background.
 func (s *tcpStore) sendAsync(l *clientConn, f frame) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -245,7 +247,7 @@ func (s *tcpStore) sendAsync(l *clientConn, f frame) {
 	})
 }
 
-// call does one request, over a second connection if the first is lost.
+// call executes one request, and repeats it once over a new connection if the first is lost.
 func (s *tcpStore) call(ctx context.Context, op string, k kind, q request) (frame, error) {
 	since, key := time.Now(), firstKey(q.keys)
 	fail := func(err error) (frame, error) {
@@ -306,7 +308,7 @@ func (s *tcpStore) check(ctx context.Context, q request) error {
 	return ctx.Err()
 }
 
-// want checks the kind of an answer.
+// want returns an error unless the answer f has one of these kinds.
 func (s *tcpStore) want(op, key string, f frame, kinds ...kind) error {
 	for _, k := range kinds {
 		if f.kind == k && (k != kindSum || len(f.body) == 8) {
@@ -343,7 +345,8 @@ func (s *tcpStore) Wait(ctx context.Context, keys ...string) error {
 	return s.want("wait", firstKey(keys), f, kindDone)
 }
 
-// inTurn does an add or compare-and-set when no other of this client is on its way.
+// callInSequence numbers and executes an add or compare-and-set. A client has only one in flight, because the server keeps only the last
+// answer.
 func (s *tcpStore) callInSequence(ctx context.Context, op string, k kind, q request) (frame, error) {
 	select {
 	case <-s.updateToken:

@@ -7,7 +7,7 @@ import (
 	"io"
 )
 
-// Our protocol. All integers are big-endian. A connection starts with one hello each way, the client's first:
+// Serry's protocol. All integers are big-endian. A connection starts with one hello each way, the client's first:
 //
 //	 8 B      u16       u16      16 B
 //	"SERRYRDV" version | 0      | id        client: random, kept over reconnections
@@ -24,14 +24,14 @@ import (
 //	get     str key                                 value   bytes
 //	set     str key, value                          done
 //	wait    u32 n, n x str key                      done
-//	add     u64 turn, str key, i64 delta            sum     i64
-//	cas     u64 turn, str key, str expected, desired
+//	add     u64 seq, str key, i64 delta             sum     i64
+//	cas     u64 seq, str key, str expected, desired
 //	                                                value   bytes, or absent
 //	cancel  (id of the get or wait to end)          no answer
 //	                                                failed  u8 code, text
 //
-// A client has one add or cas on its way at a time and numbers them by turn. The server keeps the last turn's answer of
-// each client, so that one which is repeated over a new connection is not done twice.
+// A client has at most one add or cas in flight, and numbers them with seq. The server keeps each client's last answer, so a request that
+// is repeated over a new connection is not executed twice.
 const (
 	wireMagic   = "SERRYRDV"
 	wireVersion = 1
@@ -132,7 +132,7 @@ func readBytes(r io.Reader, n uint64) ([]byte, error) {
 	}
 }
 
-// unexpected turns an end of file inside a message into one that is an error.
+// unexpected converts io.EOF in the middle of a message to io.ErrUnexpectedEOF.
 func unexpected(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
@@ -211,7 +211,7 @@ func parseRequest(k kind, body []byte) (request, error) {
 	return q, nil
 }
 
-// parser takes fields off the front of b; after the first that is not there, short is set and all are zero.
+// parser reads fields from the front of b. Once a field is missing, short is set and all further fields are zero.
 type parser struct {
 	b     []byte
 	short bool

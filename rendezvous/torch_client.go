@@ -15,16 +15,16 @@ import (
 
 const (
 	torchIdle  = 4           // connections kept for the next call
-	torchStale = time.Second // an idle connection older than this is tried before an add or compare_set
+	torchStale = time.Second // a connection idle for longer is pinged before an add or compare_set
 
-	// A wait is asked again after these times: torch's older server does not wake those who wait for a key that
-	// compare_set makes.
+	// A wait is repeated at intervals between these bounds, because torch's older server does not wake the waiters for a key that
+	// compare_set creates.
 	torchAskMin = 50 * time.Millisecond
 	torchAskMax = time.Second
 )
 
-// torchStore is a client of torch's protocol, which answers one query at a time: so each call in progress has a
-// connection of its own.
+// torchStore is a client of torch's protocol. That protocol allows one query at a time, so each call in progress has its own connection.
+// mu guards idle.
 type torchStore struct {
 	addr, url string
 	life      context.Context // ends with Close
@@ -39,9 +39,9 @@ type torchConn struct {
 	used time.Time
 }
 
-// DialTorch connects to the TCPStore of torch.distributed at addr, "host:port"; it may also be a [Server]. Keys are those
-// that Python's TCPStore uses. Two things are less than over tcp://: an Add or CompareAndSet whose connection is lost
-// before the answer fails with [ErrUnknownOutcome], and a server that was restarted is not noticed.
+// DialTorch connects to the TCPStore of torch.distributed, or to a [Server], at addr, "host:port". The keys are the same as in Python's
+// TCPStore. It has two limits that tcp:// does not have: an Add or CompareAndSet whose connection is lost before the answer fails with
+// [ErrUnknownOutcome], and a restart of the server is not detected.
 func DialTorch(ctx context.Context, addr string) (Store, error) {
 	s := &torchStore{addr: addr, url: "torch://" + addr}
 	s.life, s.end = context.WithCancel(context.Background())
@@ -68,7 +68,7 @@ func (s *torchStore) connect(ctx context.Context, most time.Duration) (*torchCon
 	return &torchConn{Conn: conn}, nil
 }
 
-// torchGreet says who we are and has the other side prove that it is a TCPStore.
+// torchGreet sends torch's handshake, and checks with a ping that the server is a TCPStore.
 func torchGreet(conn net.Conn) error {
 	b := binary.LittleEndian.AppendUint32([]byte{torchValidate}, torchMagic)
 	if _, err := conn.Write(b); err != nil {
@@ -85,7 +85,7 @@ func pingTorch(conn net.Conn) error {
 	return readGreeting(conn, make([]byte, 4), ping[1:])
 }
 
-// keep puts c aside for the next call.
+// putIdle keeps c for a later call, or closes it if enough connections are idle.
 func (s *torchStore) putIdle(c *torchConn) {
 	c.used = time.Now()
 	s.mu.Lock()
@@ -115,7 +115,8 @@ type query struct {
 	do      func(c *torchConn) error
 }
 
-// call does q over an idle connection or a new one, and if a connection is lost, again over a new one.
+// call executes q over an idle or new connection. If that is lost, it retries once over a new one, unless q must not be sent twice and may
+// have arrived.
 func (s *torchStore) call(ctx context.Context, q query) error {
 	since, patience := time.Now(), OpenTimeout
 	c := s.takeIdle()
@@ -151,7 +152,7 @@ func (s *torchStore) call(ctx context.Context, q query) error {
 	}
 }
 
-// exchange reports whether q may have reached the server.
+// exchange runs q on c. sent reports whether q may have reached the server.
 func (s *torchStore) exchange(ctx context.Context, c *torchConn, q query) (sent bool, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -168,7 +169,7 @@ func (s *torchStore) exchange(ctx context.Context, c *torchConn, q query) (sent 
 	return !errors.As(err, &unsent), err
 }
 
-// unsentError is a query that the server cannot have got whole.
+// unsentError marks a query that cannot have reached the server completely.
 type unsentError struct{ error }
 
 func (e *unsentError) Unwrap() error { return e.error }
@@ -180,7 +181,7 @@ func (c *torchConn) send(b []byte) error {
 	return nil
 }
 
-// reader reads an answer.
+// reader returns a decoder for the next answer.
 func (c *torchConn) reader() *torchReader { return &torchReader{r: c} }
 
 func (s *torchStore) fail(q query, err error) error {
@@ -269,7 +270,7 @@ func (c *torchConn) waitFor(pause time.Duration) (bool, error) {
 	if first == torchNotReady {
 		return false, nil
 	}
-	// The answer crossed the cancel, which is still to be answered.
+	// The wait was answered before the cancel arrived, so the answer to the cancel still follows.
 	if second := r.u8(); r.err == nil && second != torchNotReady {
 		return false, fmt.Errorf("%w: answer %d to a cancel", errTorchFrame, second)
 	}
@@ -356,7 +357,7 @@ func (s *torchStore) Add(ctx context.Context, key string, delta int64) (int64, e
 	return sum, nil
 }
 
-// whyNotNumber looks whether a connection was lost because the value is not a number: torch's server closes it then.
+// whyNotNumber returns an error if the value of key is not a number. Torch's server reports that by closing the connection.
 func (s *torchStore) whyNotNumber(ctx context.Context, key string) error {
 	value, ok, err := s.peek(ctx, "add", key)
 	if err != nil || !ok {
@@ -406,7 +407,7 @@ func (s *torchStore) CompareAndSet(ctx context.Context, key string, expected, de
 		return nil, err
 	}
 	if len(expected) > 0 && bytes.Equal(value, expected) {
-		return nil, nil // had it been there, it would be desired now: so the server says that nothing is
+		return nil, nil // an existing key would now hold desired, so this answer means that the key is missing
 	}
 	return value, nil
 }

@@ -31,7 +31,7 @@ func (c *serverConn) serveTorch() error {
 	}
 }
 
-// torchQuery does one query. An error costs the connection, which is all that the protocol offers.
+// torchQuery executes one query. An error closes the connection, because the protocol has no error answer.
 func (c *serverConn) torchQuery(r *torchReader, query byte) error {
 	t := c.server.table
 	switch query {
@@ -79,7 +79,7 @@ func (c *serverConn) torchQuery(r *torchReader, query byte) error {
 	return c.write(b)
 }
 
-// torchDone does what has no answer, if its arguments were read well.
+// torchDone executes a query that has no answer, if its arguments were read without error.
 func (c *serverConn) torchDone(r *torchReader, do func() error) error {
 	if r.err != nil {
 		return r.err
@@ -87,7 +87,7 @@ func (c *serverConn) torchDone(r *torchReader, do func() error) error {
 	return do()
 }
 
-// torchAsk does the queries that are answered at once, and returns the answer.
+// torchAsk executes a query that is answered at once, and returns the answer.
 func (c *serverConn) torchAsk(r *torchReader, query byte) ([]byte, error) {
 	t := c.server.table
 	var b []byte
@@ -133,7 +133,7 @@ func (c *serverConn) torchAsk(r *torchReader, query byte) ([]byte, error) {
 		}
 		v, ok, err := t.compareAndSet(key, expected, desired)
 		if !ok {
-			v = expected // as torch does: its client cannot be told that there is nothing
+			v = expected // as in torch, whose protocol cannot report a missing key here
 		}
 		return torchBytes(nil, v), err
 	case torchDelete:
@@ -187,7 +187,7 @@ func (c *serverConn) torchWait(ready <-chan struct{}, giveUp func()) error {
 		case <-c.gone:
 			return
 		}
-		// Taken off and answered under one lock, so that the answer to a cancel comes after it or instead of it.
+		// Remove the wait and answer it under one lock, so that the answer to a cancel either follows this answer or replaces it.
 		c.out.Lock()
 		defer c.out.Unlock()
 		c.mu.Lock()

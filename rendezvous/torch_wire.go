@@ -85,7 +85,7 @@ func torchKeys(b []byte, keys []string) []byte {
 
 func torchInt(b []byte, n int64) []byte { return binary.LittleEndian.AppendUint64(b, uint64(n)) }
 
-// torchReader takes fields off a stream. After the first failure err is set and all fields are zero.
+// torchReader reads fields from a stream. After the first failure, err is set and all further fields are zero.
 type torchReader struct {
 	r    io.Reader
 	err  error

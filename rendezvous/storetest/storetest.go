@@ -1,4 +1,4 @@
-// Package storetest is what every rendezvous.Store must do, as one test suite.
+// Package storetest is the conformance suite for implementations of rendezvous.Store.
 package storetest
 
 import (
@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Fresh makes an empty store and returns how to get a handle of it, as another process would; the test closes each. It
-// may be called by several tests at once.
+// Fresh creates an empty store, and returns a function that opens a handle to it as another process would. The suite closes each handle.
+// Several tests may call Fresh at once.
 type Fresh func(t *testing.T) (open func() rendezvous.Store)
 
 // slack is how late a call may end after its context. It is wide since test machines are shared.
@@ -46,7 +46,7 @@ type test struct {
 	run  func(t *testing.T, open func() rendezvous.Store)
 }
 
-// The first forPrefix are those that a prefix could break.
+// The first forPrefix tests are those that a prefix could break.
 const forPrefix = 6
 
 var tests = []test{
@@ -82,7 +82,7 @@ func suite(t *testing.T, tests []test, fresh Fresh) {
 	}
 }
 
-// within is a context for calls that need not wait long.
+// within returns a context for calls that should return soon.
 func within(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
