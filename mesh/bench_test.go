@@ -27,7 +27,8 @@ func BenchmarkPingPong(b *testing.B) {
 		f := frame(1, make([]byte, 64))
 		rb.frame = func(p *Peer, f *device.Frame) { _ = p.Send(f) }
 		ra.frame = func(p *Peer, _ *device.Frame) {
-			if n--; n > 0 {
+			n--
+			if n > 0 {
 				_ = p.Send(f)
 			} else {
 				back <- struct{}{}

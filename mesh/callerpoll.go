@@ -29,7 +29,8 @@ func (m *Mesh) Attend(on bool) {
 	if l.pollers.Add(1) > 1 {
 		return
 	}
-	if l.linger.streak++; m.Now()-l.linger.leftAt > lingerGap {
+	l.linger.streak++
+	if m.Now()-l.linger.leftAt > lingerGap {
 		l.linger.streak = 0
 	}
 	if !l.linger.on.Swap(false) {
@@ -124,7 +125,8 @@ func (l *loop) pollInCaller(evs []host.Event) bool {
 	l.pollReady(evs)
 	l.pollRails()
 	l.pollBacklogs()
-	if l.inCaller = false; l.needsTick {
+	l.inCaller = false
+	if l.needsTick {
 		l.wake()
 	}
 	return true

@@ -153,7 +153,8 @@ type handshake struct {
 // newHandshake parses the other side's address, and checks that it belongs to the authenticated process.
 func newHandshake(s *peernet.Stream) (t *handshake, err error) {
 	t = &handshake{Stream: s}
-	if t.addr, err = ParseAddr(s.Info); err != nil {
+	t.addr, err = ParseAddr(s.Info)
+	if err != nil {
 		return nil, t.refuse(refused("%s", strings.TrimPrefix(err.Error(), "mesh: ")))
 	}
 	if t.addr.Nonce != s.Peer.Session {
@@ -222,7 +223,8 @@ func (t *handshake) exchangeReady(first bool, reset func() (recv, gen uint64)) (
 	if err != nil {
 		return 0, 0, err
 	}
-	if peerHas, err = t.parseReady(b, !first); err != nil {
+	peerHas, err = t.parseReady(b, !first)
+	if err != nil {
 		return 0, 0, err
 	}
 	if !first {

@@ -47,7 +47,8 @@ func ReadSegment(r io.ReaderAt) (*Segment, error) {
 	}
 	s := &Segment{Dead: host.OwnerDied(le.Uint32(death[:])), PID: int(le.Uint32(h[12:])), Nonce: Nonce(h[16:32]), StartTime: le.Uint64(h[32:])}
 	var err error
-	if s.Arena, err = part(80); err == nil {
+	s.Arena, err = part(80)
+	if err == nil {
 		s.Shown, err = part(96)
 	}
 	return s, err

@@ -41,15 +41,18 @@ func (m *Mesh) exchangeMemory(t *handshake, first bool) (f *peerSegment, deathIn
 	}()
 	gave := false
 	if first {
-		if gave, err = m.sendMemory(t, deathIndex); err != nil {
+		gave, err = m.sendMemory(t, deathIndex)
+		if err != nil {
 			return nil, deathIndex, err
 		}
 	}
-	if f, err = m.receiveMemory(t); err != nil {
+	f, err = m.receiveMemory(t)
+	if err != nil {
 		return nil, deathIndex, err
 	}
 	if !first {
-		if gave, err = m.sendMemory(t, deathIndex); err != nil {
+		gave, err = m.sendMemory(t, deathIndex)
+		if err != nil {
 			return f, deathIndex, err
 		}
 	}

@@ -126,22 +126,27 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}()
 	e := peernet.Of(cfg.Endpoint)
 	if e == nil {
-		if e, err = privateEndpoint(ctx, &cfg); err != nil {
+		e, err = privateEndpoint(ctx, &cfg)
+		if err != nil {
 			return nil, fmt.Errorf("mesh: %w", err)
 		}
 		defer e.Close() // it then lasts as long as the channel
 	}
 	at := e.Address()
-	if m.id, m.hostID = e.Identity(), at.Host; at.Unix == "" {
+	m.id, m.hostID = e.Identity(), at.Host
+	if at.Unix == "" {
 		m.noShmReason = e.UnixErr().Error()
 	}
-	if m.seg, err = createSegment(m.id, m.nonce, cfg.Arena); err != nil {
+	m.seg, err = createSegment(m.id, m.nonce, cfg.Arena)
+	if err != nil {
 		return nil, err
 	}
-	if err = m.publishCMAToken(); err != nil {
+	err = m.publishCMAToken()
+	if err != nil {
 		return nil, err
 	}
-	if m.pidfd, err = host.SelfPidfd(); err != nil {
+	m.pidfd, err = host.SelfPidfd()
+	if err != nil {
 		m.log.Info("mesh: pidfd is not available", "error", err)
 		m.pidfd = -1
 	}
@@ -151,7 +156,8 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	}
 	measured, source := costs.Host()
 	ip := net.IP(netip.MustParseAddrPort(at.TCP[0]).Addr().AsSlice())
-	if measured.Wire = costs.Wire(ip); cfg.Latency != nil && !ip.IsLoopback() {
+	measured.Wire = costs.Wire(ip)
+	if cfg.Latency != nil && !ip.IsLoopback() {
 		measured.Latency = max(measured.Latency, float64(cfg.Latency())-measured.Message)
 	}
 	m.log.Info("mesh: costs of this host, in nanoseconds", "costs", measured, "source", source)
@@ -168,10 +174,12 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	if len(m.addr) > maxAddr {
 		return nil, fmt.Errorf("mesh: name of %d bytes", len(cfg.Name))
 	}
-	if m.loop, err = newLoop(m); err != nil {
+	m.loop, err = newLoop(m)
+	if err != nil {
 		return nil, err
 	}
-	if m.channel, err = e.OpenChannel(m.channelConfig()); err != nil {
+	m.channel, err = e.OpenChannel(m.channelConfig())
+	if err != nil {
 		return nil, fmt.Errorf("mesh: %w", err)
 	}
 	if m.rails != nil {

@@ -162,7 +162,8 @@ func pair(t testing.TB, ra, rb *rec, change func(*Config)) (a, b *Mesh, ab, ba *
 	if err != nil {
 		t.Fatal(err)
 	}
-	if ba, err = b.Await(short(t), a.Addr()); err != nil {
+	ba, err = b.Await(short(t), a.Addr())
+	if err != nil {
 		t.Fatal(err)
 	}
 	return a, b, ab, ba

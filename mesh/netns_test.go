@@ -55,11 +55,13 @@ func TestTwoHosts(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer ns.Close()
-		if in[i], err = netlink.NewHandleAt(ns); err != nil {
+		in[i], err = netlink.NewHandleAt(ns)
+		if err != nil {
 			t.Fatal(err)
 		}
 		defer in[i].Close()
-		if ends[i], err = in[i].LinkByName(name); err != nil {
+		ends[i], err = in[i].LinkByName(name)
+		if err != nil {
 			t.Fatal(err)
 		}
 		a, _ := netlink.ParseAddr(fmt.Sprintf("10.77.0.%d/24", i+1))

@@ -271,7 +271,8 @@ func (p *Peer) Status() PeerStatus {
 		Name: p.name, Nonce: p.nonce, Hostname: p.address.Hostname, PID: p.address.PID, Link: p.link.Caps().Name, Why: p.linkReason,
 		SameHost: p.mem != nil, State: "up", Reconnects: max(p.base.Attached()-1, 0),
 	}
-	if s.Frames, s.Bulk = s.Link, p.Bulk(); p.rail.conn.Load() != nil {
+	s.Frames, s.Bulk = s.Link, p.Bulk()
+	if p.rail.conn.Load() != nil {
 		s.Frames = "rdma"
 	}
 	s.SingleCopy = p.mem.singleCopy()

@@ -64,7 +64,8 @@ func (b *railBytes) set(p *Peer, on bool) {
 func (b *railBytes) read(p *Peer) (in, out, railIn, railOut int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if in, out = p.Bytes(); b.on {
+	in, out = p.Bytes()
+	if b.on {
 		return in, out, in - b.in, out - b.out
 	}
 	return in, out, b.in, b.out
@@ -119,7 +120,8 @@ func (l *loop) tryRail(p *Peer) bool {
 // railFailed records a failed attempt. pairs is the number of port pairs, or 0 if the failure was not that of a particular pair.
 func (l *loop) railFailed(p *Peer, pairs int, err error) {
 	r := &p.rail
-	if r.noPair = err == errNoPair; pairs > 0 {
+	r.noPair = err == errNoPair
+	if pairs > 0 {
 		r.pairs, r.pair = pairs, r.pair+1
 	}
 	r.backOff(l.m.Now())
@@ -213,7 +215,8 @@ func (m *Mesh) dialRail(ctx context.Context, p *Peer, nth int) (pairs int, err e
 
 // connectRail is the dialler's part up to the probe.
 func (m *Mesh) connectRail(ctx context.Context, t *handshake, p *Peer, pair rails.Pair) (err error) {
-	if t.pipe, err = m.loop.hubs.newPipe(m.rails.Rails()[pair.Local], p.id); err != nil {
+	t.pipe, err = m.loop.hubs.newPipe(m.rails.Rails()[pair.Local], p.id)
+	if err != nil {
 		return err
 	}
 	if err := t.send(msgRail, append([]byte{byte(pair.Remote)}, t.pipe.Address()...)); err != nil {
@@ -266,7 +269,8 @@ func (m *Mesh) acceptRail(t *handshake) error {
 		return t.refuse(refused("it has no such RDMA port for frames"))
 	}
 	defer t.closePipe()
-	if t.pipe, err = m.loop.hubs.newPipe(all[b[0]], p.id); err == nil {
+	t.pipe, err = m.loop.hubs.newPipe(all[b[0]], p.id)
+	if err == nil {
 		err = t.pipe.Connect(b[1:])
 	}
 	if err != nil {

@@ -9,7 +9,8 @@ import (
 
 // openRails opens the RDMA ports and returns their measured costs, or the zero value if there are no usable ports.
 func (m *Mesh) openRails() (_ plan.RDMACosts, err error) {
-	if m.rails, err = rails.Open(m.cfg.Links, "", m.log); m.rails == nil {
+	m.rails, err = rails.Open(m.cfg.Links, "", m.log)
+	if m.rails == nil {
 		return plan.RDMACosts{}, err
 	}
 	c, err := m.rails.Measure()

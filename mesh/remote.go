@@ -25,7 +25,8 @@ func (p *Peer) Remote() device.Remote {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.peer == nil {
-		if r.peer = p.m.channel.Peer(r.at); r.closed {
+		r.peer = p.m.channel.Peer(r.at)
+		if r.closed {
 			_ = r.peer.Close()
 		}
 		if remote, ok := r.peer.Remote().(*rma.Remote); ok {

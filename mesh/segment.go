@@ -153,7 +153,8 @@ func openPeerSegment(a *Address, size uint64, watch uint32, segFd, pidfd int) (_
 		closeFd(segFd)
 		return nil, fmt.Errorf("mesh: segment of %s: %d bytes", a.Name, size)
 	}
-	if f.seg, err = host.OpenSegment(segFd, int(size), false); err != nil {
+	f.seg, err = host.OpenSegment(segFd, int(size), false)
+	if err != nil {
 		return nil, fmt.Errorf("mesh: segment of %s: %w", a.Name, err)
 	}
 	f.seg.Keep()

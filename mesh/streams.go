@@ -67,7 +67,8 @@ func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
 		defer cancel()
 		dial(ctx)
 		l.do(func() {
-			if p.cancelDial.Store(nil); p.base.Down() != nil {
+			p.cancelDial.Store(nil)
+			if p.base.Down() != nil {
 				l.onDisconnect(p)
 			}
 		})
@@ -200,7 +201,8 @@ func detachSockets(ts []*handshake) (fds []int, route tcp.Route, _ error) {
 			closeAll(fds)
 			return nil, route, err
 		}
-		if fds = append(fds, fd); isTCP {
+		fds = append(fds, fd)
+		if isTCP {
 			route = tcp.Tune(fd)
 		}
 	}

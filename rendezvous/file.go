@@ -324,7 +324,8 @@ func (s *fileStore) Add(ctx context.Context, key string, delta int64) (int64, er
 	var sum int64
 	err := s.change(ctx, "add", key, func(old []byte, ok bool) (_ []byte, _ bool, err error) {
 		if ok {
-			if sum, err = parseNumber(old); err != nil {
+			sum, err = parseNumber(old)
+			if err != nil {
 				return nil, false, err
 			}
 		}

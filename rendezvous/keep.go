@@ -24,7 +24,8 @@ const (
 func (e Env) Keep(ctx context.Context, register func(context.Context, Store) error) {
 	serveAt := ""
 	if _, addr, _ := strings.Cut(e.Rendezvous, "://"); e.Served {
-		if serveAt = addr; e.LocalSize != e.Size {
+		serveAt = addr
+		if e.LocalSize != e.Size {
 			serveAt = reachable(addr)
 		}
 	}
@@ -62,7 +63,8 @@ func keep(ctx context.Context, rawURL string, view func(Store) Store, serveAt st
 	for pause := keepPauseMin; ctx.Err() == nil; pause = min(2*pause, keepPauseMax) {
 		conn, err := probeServer(ctx, addr)
 		if err != nil && serveAt != "" && server == nil {
-			if server, err = Listen(ctx, serveAt, nil); err == nil {
+			server, err = Listen(ctx, serveAt, nil)
+			if err == nil {
 				continue
 			}
 			server = nil // another rank was first, or the address is not ours

@@ -32,7 +32,8 @@ func openMem(name string) Store {
 	s.onClose = func() {
 		named.Lock()
 		defer named.Unlock()
-		if n.refs--; n.refs == 0 {
+		n.refs--
+		if n.refs == 0 {
 			delete(named.tables, name)
 		}
 	}

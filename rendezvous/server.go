@@ -411,7 +411,8 @@ func (s *Server) addClient(id identity) *clientState {
 func (s *Server) removeClient(id identity, t *clientState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if t.conns--; t.conns > 0 {
+	t.conns--
+	if t.conns > 0 {
 		return
 	}
 	s.disconnected = append(s.disconnected, id)

@@ -103,7 +103,8 @@ func parseURL(rawURL string) (scheme, rest string, err error) {
 	case "mem":
 	case "file":
 		var u *url.URL
-		if u, err = url.Parse(rawURL); err == nil && (u.Host != "" || u.Path == "") {
+		u, err = url.Parse(rawURL)
+		if err == nil && (u.Host != "" || u.Path == "") {
 			err = errors.New("a path begins with a third slash")
 		}
 		if err == nil {

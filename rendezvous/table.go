@@ -114,7 +114,8 @@ func (t *table) addLocked(key string, delta int64) (int64, error) {
 	var n int64
 	if old, ok := t.values[key]; ok {
 		var err error
-		if n, err = parseNumber(old); err != nil {
+		n, err = parseNumber(old)
+		if err != nil {
 			return 0, err
 		}
 	}
@@ -241,7 +242,8 @@ func (t *table) arrive(key string, world int64) (<-chan struct{}, error) {
 			waiting = append(waiting, a)
 		}
 	}
-	if t.arrived[key] = waiting; len(waiting) == 0 {
+	t.arrived[key] = waiting
+	if len(waiting) == 0 {
 		delete(t.arrived, key)
 	}
 	return ready, nil
@@ -301,7 +303,8 @@ func (t *table) pop(key string) ([]byte, int) {
 	v := q[0]
 	q[0] = nil
 	t.size -= int64(len(key)+len(v)) + keyCost
-	if t.queues[key] = q[1:]; len(q) == 1 {
+	t.queues[key] = q[1:]
+	if len(q) == 1 {
 		delete(t.queues, key)
 	}
 	return v, len(q)

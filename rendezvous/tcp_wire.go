@@ -125,7 +125,8 @@ func readBytes(r io.Reader, n uint64) ([]byte, error) {
 		if err != nil {
 			return nil, unexpected(err)
 		}
-		if read += m; uint64(read) == n {
+		read += m
+		if uint64(read) == n {
 			return b, nil
 		}
 		b = append(b, make([]byte, min(n-uint64(read), uint64(read)))...)

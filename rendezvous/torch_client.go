@@ -123,7 +123,8 @@ func (s *torchStore) call(ctx context.Context, q query) error {
 	for again := false; ; again = true {
 		if c == nil {
 			var err error
-			if c, err = s.connect(ctx, patience); err != nil {
+			c, err = s.connect(ctx, patience)
+			if err != nil {
 				return s.fail(q, err)
 			}
 		}
@@ -227,7 +228,8 @@ func (s *torchStore) Get(ctx context.Context, key string) ([]byte, error) {
 	}
 	k := []string{torchSpace + key}
 	q.do = func(c *torchConn) (err error) {
-		if err = c.wait(k); err == nil {
+		err = c.wait(k)
+		if err == nil {
 			value, err = c.get(k[0])
 		}
 		return err
@@ -370,7 +372,8 @@ func (s *torchStore) whyNotNumber(ctx context.Context, key string) error {
 // peek returns the value of key if there is one now.
 func (s *torchStore) peek(ctx context.Context, op, key string) (value []byte, ok bool, err error) {
 	err = s.call(ctx, query{op: op, key: key, do: func(c *torchConn) error {
-		if ok, err = c.check(torchSpace + key); err == nil && ok {
+		ok, err = c.check(torchSpace + key)
+		if err == nil && ok {
 			value, err = c.get(torchSpace + key)
 		}
 		return err
@@ -398,7 +401,8 @@ func (s *torchStore) CompareAndSet(ctx context.Context, key string, expected, de
 	b := torchBytes([]byte{torchCompareSet}, []byte(torchSpace+key))
 	b = torchBytes(torchBytes(b, expected), desired)
 	q.do = func(c *torchConn) (err error) {
-		if err = c.send(b); err == nil {
+		err = c.send(b)
+		if err == nil {
 			value, err = c.value()
 		}
 		return err

@@ -104,7 +104,8 @@ func (c *serverConn) torchAsk(r *torchReader, query byte) ([]byte, error) {
 	case torchMultiGet:
 		for _, k := range r.keyList() {
 			v, _ := t.get(k)
-			if b = torchBytes(b, v); len(b) > torchMaxAnswer {
+			b = torchBytes(b, v)
+			if len(b) > torchMaxAnswer {
 				return nil, fmt.Errorf("%w: multi_get of more than %d bytes", ErrTooLarge, torchMaxAnswer)
 			}
 		}
@@ -151,7 +152,8 @@ func (c *serverConn) torchAsk(r *torchReader, query byte) ([]byte, error) {
 			return nil, r.err
 		}
 		v, n := t.pop(key)
-		if b = torchInt(nil, int64(n)); n > 0 {
+		b = torchInt(nil, int64(n))
+		if n > 0 {
 			b = torchBytes(b, v)
 		}
 		return b, nil

@@ -124,7 +124,8 @@ func (t *torchReader) value() []byte { return t.bytes(MaxValue) }
 
 func (t *torchReader) key() string {
 	k := t.bytes(torchMaxKey)
-	if t.keys += len(k); t.keys > torchMaxKeyBytes {
+	t.keys += len(k)
+	if t.keys > torchMaxKeyBytes {
 		t.err = fmt.Errorf("%w: more than %d bytes of keys", errTorchFrame, torchMaxKeyBytes)
 	}
 	return string(k)
@@ -142,7 +143,8 @@ func (t *torchReader) count() int {
 func (t *torchReader) keyList() []string {
 	var keys []string
 	for range t.count() {
-		if keys = append(keys, t.key()); t.err != nil {
+		keys = append(keys, t.key())
+		if t.err != nil {
 			return nil
 		}
 	}
