@@ -18,7 +18,7 @@ func TestAttend(t *testing.T) {
 	var last atomic.Uint64
 	rb := newRec()
 	rb.frame = func(_ *Peer, f *device.Frame) { last.CompareAndSwap(f.Seq-1, f.Seq) }
-	_, b, ab, _ := pair(t, newRec(), rb, func(c *Config) { c.Links = "tcp" }) // of one host: no heartbeat turns the loop
+	_, b, ab, _ := pair(t, newRec(), rb, func(c *Config) { c.Links = "tcp" }) // same host, so no heartbeat wakes the loop
 	fetch := func(f *device.Frame) {
 		require.NoError(t, ab.Send(f))
 		for end := time.Now().Add(10 * time.Second); last.Load() < f.Seq; b.Poll() {
@@ -48,7 +48,7 @@ func TestAttend(t *testing.T) {
 	b.Attend(false)
 }
 
-// A caller that attends and does not get to it keeps nothing from the loop for longer than a heartbeat.
+// If a caller attends but does not poll, the loop still reads the frames with its next heartbeat.
 func TestAttendStalls(t *testing.T) {
 	var came atomic.Bool
 	rb := newRec()
@@ -93,7 +93,7 @@ func TestAttendWritesTheBacklog(t *testing.T) {
 	require.Eventually(t, func() bool { return came.Load() == sent }, 10*time.Second, time.Millisecond, "what was left is not written")
 }
 
-// What comes after a caller has stayed away is read, though no heartbeat turns the loop.
+// Frames that arrive after a lingering caller has left are read, even if no heartbeat wakes the loop.
 func TestLinger(t *testing.T) {
 	var came atomic.Uint64
 	rb := newRec()

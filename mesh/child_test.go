@@ -108,7 +108,7 @@ func cpuTime() time.Duration {
 	return time.Duration(ru.Utime.Nano() + ru.Stime.Nano())
 }
 
-// kid is the test's side of a child.
+// kid is the test's handle on a child process.
 type kid struct {
 	t    testing.TB
 	cmd  *exec.Cmd

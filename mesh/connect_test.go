@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestConnectBacksOff: who hangs up is not called without a pause.
+// Connect pauses between attempts if the listener keeps closing the connection.
 func TestConnectBacksOff(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

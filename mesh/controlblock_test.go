@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
-// TestTwoControlBlocksOnOneHost: processes of one host with different words share no memory, but data still goes.
+// Processes of one host with different control blocks share no memory, but can still exchange data.
 func TestTwoControlBlocksOnOneHost(t *testing.T) {
 	got := make(chan string, 1)
 	rb := newRec()
@@ -55,7 +55,7 @@ func TestHasWords(t *testing.T) {
 	}
 }
 
-// TestProcessWithoutUnixSocketIsItsOwnHost: who cannot listen where the others of its host do is a host of its own.
+// A process that cannot listen on a unix socket counts as a host of its own.
 func TestProcessWithoutUnixSocketIsItsOwnHost(t *testing.T) {
 	dir := t.TempDir() + "/" + strings.Repeat("d", 120)
 	if err := os.Mkdir(dir, 0o700); err != nil {
@@ -70,7 +70,7 @@ func TestProcessWithoutUnixSocketIsItsOwnHost(t *testing.T) {
 	}
 }
 
-// TestEvictedPeerKeepsDeathWordUntilClose: a dropped process that lives on keeps its death word until it has closed its mesh.
+// An evicted process that still runs keeps its death word until it closes its mesh.
 func TestEvictedPeerKeepsDeathWordUntilClose(t *testing.T) {
 	a, b, ab, _ := pair(t, newRec(), newRec(), nil)
 	free := func() int {
@@ -94,7 +94,7 @@ func TestEvictedPeerKeepsDeathWordUntilClose(t *testing.T) {
 	}
 }
 
-// refuser is told of refusals.
+// refuser is a Handler that records refusals.
 type refuser struct {
 	*rec
 	why chan error
@@ -102,8 +102,7 @@ type refuser struct {
 
 func (r refuser) Refused(_ *Peer, why error) { r.why <- why }
 
-// TestEvictionNoticeIsAuthenticated: a member's word that it has forgotten us comes with its proof; without one it is a refusal like
-// any other.
+// A peer's claim that it has forgotten this process counts only if it is authenticated. Otherwise it is an ordinary refusal.
 func TestEvictionNoticeIsAuthenticated(t *testing.T) {
 	for _, change := range []func(*Config){nil, far()} {
 		ca, cb := testConfig(t, "a"), testConfig(t, "b")

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// link joins a child to m, the child dialling or not.
+// link connects a child and m, with either side as the dialler.
 func (k *kid) link(m *Mesh) *Peer {
 	k.t.Helper()
 	k.tell("connect %x", m.Addr())
@@ -73,7 +73,7 @@ func TestP6Killed(t *testing.T) {
 	}
 }
 
-// TestP6StoppedIsNotDead: a process that is stopped is late, not dead, and its frames come when it goes on.
+// A stopped process is late, not dead, and its frames arrive when it continues.
 func TestP6StoppedIsNotDead(t *testing.T) {
 	r := newRec()
 	cfg := testConfig(t, "parent")
@@ -95,7 +95,7 @@ func TestP6StoppedIsNotDead(t *testing.T) {
 	}
 }
 
-// TestOtherPidNamespace: there a pid says nothing, the passed pidfd and the death words do.
+// A PID from another namespace is useless, but the passed pidfd and the death words still report a death.
 func TestOtherPidNamespace(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("pid namespaces need root")
@@ -119,7 +119,7 @@ func TestOtherPidNamespace(t *testing.T) {
 	r.wait(t, "died kid")
 }
 
-// TestEachDeathSignalIsSufficient: each kind alone is enough.
+// Each way of detecting a death works without the others.
 func TestEachDeathSignalIsSufficient(t *testing.T) {
 	for _, only := range []string{"mark", "pidfd", "nothing but end of file"} {
 		t.Run(only, func(t *testing.T) {
@@ -136,7 +136,7 @@ func TestEachDeathSignalIsSufficient(t *testing.T) {
 					_ = m.loop.ep.Del(p.mem.pidfd)
 				}
 				if only == "pidfd" || only == "mark" {
-					p.failed = true // its socket is not looked at
+					p.failed = true // the loop ignores its socket
 					p.base.WithFd(func(fd int) { _ = m.loop.ep.Del(fd) })
 				}
 				close(blind)
@@ -149,7 +149,7 @@ func TestEachDeathSignalIsSufficient(t *testing.T) {
 	}
 }
 
-// TestDeathOfMany: all but one of a full mesh die at once, and it hears of each.
+// All processes but one die at once, and the survivor reports each death.
 func TestDeathOfMany(t *testing.T) {
 	const n = 6
 	r := newRec()
@@ -185,7 +185,7 @@ func TestDeathOfMany(t *testing.T) {
 	r.wait(t, "died kid0")
 }
 
-// TestClosedIsDead: who closes its mesh is dead for its peers, though its process lives.
+// A process that closes its mesh is dead to its peers, although it still runs.
 func TestClosedIsDead(t *testing.T) {
 	for _, args := range []string{"auto", "tcp"} {
 		r := newRec()
@@ -201,7 +201,7 @@ func TestClosedIsDead(t *testing.T) {
 	}
 }
 
-// TestIdleCPU: who has only peers of its own host and nothing to do uses no CPU.
+// An idle process whose peers are all on its host uses no CPU.
 func TestIdleCPU(t *testing.T) {
 	if testing.Short() {
 		t.Skip("takes 3 s")

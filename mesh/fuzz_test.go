@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/device/tcp"
 )
 
-// FuzzReady lets a proved dialler name any streams.
+// FuzzReady parses arbitrary ready messages from an authenticated dialler.
 func FuzzReady(f *testing.F) {
 	for _, n := range []int{0, 8, 32, 40, 41, 8 + 32*(tcp.MaxStreams-1), 8 + 32*tcp.MaxStreams} {
 		f.Add(make([]byte, n))
@@ -26,7 +26,7 @@ func FuzzReady(f *testing.F) {
 	})
 }
 
-// FuzzPeerSegment maps segments whose header says anything.
+// FuzzPeerSegment maps segments with arbitrary headers.
 func FuzzPeerSegment(f *testing.F) {
 	s, err := createSegment(host.Ident{}, Nonce{7}, 8192)
 	if err != nil {

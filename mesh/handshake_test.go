@@ -16,7 +16,7 @@ import (
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
-// TestRefused: who is not of the group is refused, by both sides, with the reason.
+// A process that does not belong to the world is refused with the reason, whichever side dials.
 func TestRefused(t *testing.T) {
 	for _, c := range []struct {
 		name   string
@@ -60,7 +60,7 @@ func TestRefused(t *testing.T) {
 	}
 }
 
-// fakeAddr is an address at which somebody else listens.
+// fakeAddr returns the address of a process that does not exist.
 func fakeAddr(tcp string) []byte {
 	return (&Address{Major: wire.Major, Minor: wire.Minor, Nonce: Nonce{9}, Name: "rank 9", Host: 77, TCP: []string{tcp}}).encode()
 }
@@ -85,14 +85,14 @@ func TestConnectRejectsWrongAddresses(t *testing.T) {
 	if _, err := a.Connect(short(t), fakeAddr(l.Addr().String())); err == nil || !strings.Contains(err.Error(), `"HTTP/1.1 400`) {
 		t.Error(err)
 	}
-	// Nobody listens there any more.
+	// Nothing listens at the address any more.
 	gone, _ := net.Listen("tcp", "127.0.0.1:0")
 	gone.Close()
 	running := harness.Stopwatch(t)
 	if _, err := a.Connect(short(t), fakeAddr(gone.Addr().String())); err == nil || running() > time.Second {
 		t.Error(err, running())
 	}
-	// Another process of the group has got the port.
+	// Another process of the world has taken over the port.
 	b := open(t, testConfig(t, "rank 1"), newRec())
 	ab, _ := ParseAddr(b.Addr())
 	if _, err := a.Connect(short(t), fakeAddr(ab.TCP[0])); err == nil || !strings.Contains(err.Error(), "is not here") {
@@ -164,7 +164,7 @@ func FuzzParseAddr(f *testing.F) {
 	})
 }
 
-// TestStaleSocketFilesAreRemoved are removed by whoever comes later; those of the living, and other files, are not.
+// A new process removes the socket files of killed ones, but neither those of live processes nor other files.
 func TestStaleSocketFilesAreRemoved(t *testing.T) {
 	dir := t.TempDir()
 	long := time.Now().Add(-time.Hour)

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// TestSilentRanksOfAHostAreLoggedTogether: its processes fall silent one after the other, and are logged together.
+// The processes of a failed host fall silent one after the other, and are logged in one line.
 func TestSilentRanksOfAHostAreLoggedTogether(t *testing.T) {
 	var out bytes.Buffer
 	log := slog.New(slog.NewTextHandler(&out, nil))

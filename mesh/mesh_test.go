@@ -27,7 +27,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// rec is a Handler that remembers.
+// rec is a Handler that records its events.
 type rec struct {
 	mu      sync.Mutex
 	events  []string
@@ -73,7 +73,7 @@ func (r *rec) count(e string) int {
 	return n
 }
 
-// wait returns when event e came (for the first time).
+// wait waits for event e, and returns the time of its first occurrence.
 func (r *rec) wait(t testing.TB, e string) time.Time {
 	t.Helper()
 	deadline := time.After(15 * time.Second)
@@ -125,7 +125,7 @@ func testConfig(t testing.TB, name string) Config {
 	return Config{World: testWorld, Key: []byte("key"), Name: name, Arena: 1 << 20, Log: testLog(t).With("at", name)}
 }
 
-// open makes a started mesh that ends with the test.
+// open returns a started mesh, which is closed when the test ends.
 func open(t testing.TB, cfg Config, r *rec) *Mesh {
 	t.Helper()
 	m, err := Open(t.Context(), cfg)

@@ -189,7 +189,7 @@ func TestACallerPollsTheRail(t *testing.T) {
 			require.True(t, time.Now().Before(deadline))
 		}
 		x.send(3)
-		m.Attend(false) // these are the loop's again
+		m.Attend(false) // the loop reads these again
 		x.settle("rdma")
 	}
 }
@@ -215,7 +215,7 @@ func TestForgetDestroysTheQueuePair(t *testing.T) {
 	x.await("both ends to close", func() bool { return a.Usage().Conns == 0 })
 }
 
-// A caller who does not attend takes a frame before the loop has noticed it. The next frame must still wake the loop.
+// A caller that does not attend takes a frame before the loop has noticed it. The next frame must still wake the loop.
 func TestPollRDMALeavesTheRailArmed(t *testing.T) {
 	simulateRails(t, 1, time.Hour)
 	x := newTraffic(t, func(c *Config) { c.HeartbeatEvery, c.HeartbeatLimit = time.Hour, 2*time.Hour })

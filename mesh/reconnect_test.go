@@ -22,7 +22,7 @@ func (p *Peer) cut(how int) {
 	p.base.WithFd(func(fd int) { _ = unix.Shutdown(fd, how) })
 }
 
-// TestReconnectUnderLoad: connections break while both sides send; nothing is lost, comes twice, or out of order.
+// Connections break while both sides send. No frame is lost, repeated or reordered.
 func TestReconnectUnderLoad(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		const cutsWanted = 12
@@ -98,7 +98,7 @@ func TestReconnectUnderLoad(t *testing.T) {
 	})
 }
 
-// TestSilence: a far process whose listener is gone and connection broken becomes silent; an unsilenced one is heard.
+// A peer on another host is reported as silent while nothing arrives from it, and as heard when its frames arrive again.
 func TestSilence(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	var mu sync.Mutex
@@ -128,7 +128,7 @@ func TestSilence(t *testing.T) {
 	rb.wait(t, "heard a")
 }
 
-// TestSilenceIsReportedAtTheLimit: when the limit is over, not with the heartbeat after that.
+// Silence is reported when the limit expires, not with the next heartbeat.
 func TestSilenceIsReportedAtTheLimit(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	start, running := time.Now(), harness.Stopwatch(t)
@@ -142,7 +142,7 @@ func TestSilenceIsReportedAtTheLimit(t *testing.T) {
 	}
 }
 
-// TestStarvedLoopReportsNoSilence: who did not run itself accuses nobody.
+// Time during which the loop did not run does not count as a peer's silence.
 func TestStarvedLoopReportsNoSilence(t *testing.T) {
 	ra, rb := newRec(), newRec()
 	var hole atomic.Bool
@@ -180,7 +180,7 @@ func TestStarvedLoopReportsNoSilence(t *testing.T) {
 	}
 }
 
-// holey drops what is sent while there is a hole.
+// holey is a link that drops outgoing frames during a simulated outage.
 type holey struct {
 	device.Link
 	hole func() bool
@@ -193,7 +193,7 @@ func (h *holey) Send(f *device.Frame) error {
 	return h.Link.Send(f)
 }
 
-// TestForget: a forgotten peer is told nothing, and its side gives up as soon as it comes again.
+// A forgotten peer is not notified, but gives up as soon as it tries to reconnect.
 func TestForget(t *testing.T) {
 	links(t, func(t *testing.T, change func(*Config)) {
 		t.Parallel()

@@ -16,7 +16,7 @@ import (
 // The segment is large and sparse, so that users need not size it and peers map it only once. It reserves addresses for several times the
 // host's memory, or less under ulimit -v or -f. Pages are committed before they can be touched, so running out of memory is an error and
 // never SIGBUS. Committing a fixed size at Join would take 26 ms per 64 MiB, for memory that is mostly unused. A core dump would commit
-// the whole segment, so it is excluded from them. So would mlockall: a program that calls it must set SERRY_SHM_BYTES.
+// the whole segment, so it is excluded from them. mlockall would commit it too, so a program that calls it must set SERRY_SHM_BYTES.
 //
 // The layout, in little-endian byte order:
 //

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// TestAsk: who has the world's key is told, and becomes no peer; nobody else is.
+// A status request is answered only with the world's key, and its sender does not become a peer.
 func TestAsk(t *testing.T) {
 	cfg, r := testConfig(t, "rank 0"), newRec()
 	said := strings.Repeat("how it is ", 100_000)
@@ -62,7 +62,7 @@ func TestReadSegment(t *testing.T) {
 	require.True(t, s.Dead)
 }
 
-// FuzzReadSegment reads heads that say anything.
+// FuzzReadSegment reads arbitrary headers.
 func FuzzReadSegment(f *testing.F) {
 	s, err := createSegment(host.Ident{}, Nonce{7}, 8192)
 	if err != nil {

@@ -77,7 +77,7 @@ func TestFromEnvRankZeroHosts(t *testing.T) {
 			return s.Wait(soon(t), "end")
 		})
 	}
-	// Rank 1 may see the server end after its last call was done, but before it was told.
+	// The server may stop after it has executed rank 1's last call, but before it has answered.
 	if err := g.Wait(); err != nil {
 		require.Contains(t, err.Error(), `set "serry/end"`)
 	}
@@ -92,7 +92,7 @@ func TestFromEnvPortTaken(t *testing.T) {
 	require.ErrorContains(t, err, "port "+port+" of 127.0.0.1 is in use")
 }
 
-// Where the ranks serve the store, one that is started again finds who does so now, or does it.
+// If the ranks serve the store, a restarted rank connects to the current server, or becomes the server.
 func TestFromEnvStoreOfRanks(t *testing.T) {
 	server := serve(t)
 	v := torchrun(server.Addr())
@@ -129,7 +129,7 @@ func TestFromEnvSerry(t *testing.T) {
 	require.Zero(t, env.Rejoin)
 	require.NoError(t, s.Close())
 
-	// One that rejoins finds the keys of the founders.
+	// A rank that rejoins finds the keys of the founders.
 	again := founder.with("SERRY_REJOIN", "2", "SERRY_PEERS", "10.0.0.1:7, 10.0.0.2:8,")
 	s, env, err = rendezvous.FromEnv(soon(t), again.get)
 	require.NoError(t, err)
@@ -138,7 +138,7 @@ func TestFromEnvSerry(t *testing.T) {
 	require.Equal(t, []string{"10.0.0.1:7", "10.0.0.2:8"}, env.Peers)
 	require.NoError(t, s.Close())
 
-	// And does without the rendezvous if it must.
+	// It can do without the rendezvous if necessary.
 	require.NoError(t, server.Close())
 	begin := time.Now()
 	s, env, err = rendezvous.FromEnv(soon(t), again.get)

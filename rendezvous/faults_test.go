@@ -83,7 +83,7 @@ func newRelay(t *testing.T, to string) *relay {
 	return r
 }
 
-// cut ends all connections, and answers are heard again.
+// cut closes all connections, and stops dropping answers.
 func (r *relay) cut() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -306,7 +306,7 @@ func TestRubbishPeer(t *testing.T) {
 	require.Contains(t, err.Error(), "version 1")
 }
 
-// Servers of other protocols that wait for more, or hang up: told apart in seconds, and by name.
+// Servers of other protocols that wait for more input or close the connection are identified within seconds.
 func TestForeignServers(t *testing.T) {
 	t.Parallel()
 	web := httptest.NewServer(http.NotFoundHandler()) // waits for the end of a line
@@ -348,7 +348,7 @@ func TestForeignServers(t *testing.T) {
 	require.NoError(t, g.Wait())
 }
 
-// A server that is stopped for a while when we come is found all the same.
+// A server that is briefly stopped when the client connects is still found.
 func TestServerThatIsSlowToGreet(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0") // its kernel takes connections
@@ -382,7 +382,7 @@ func TestServerThatIsSlowToGreet(t *testing.T) {
 	require.NoError(t, s.Close())
 }
 
-// Our protocol at a store of torch, which hangs up on what it does not know.
+// A tcp:// client dials a torch store, which closes connections that it does not understand.
 func TestTorchServerWithTCPScheme(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -407,12 +407,12 @@ func TestTorchServerWithTCPScheme(t *testing.T) {
 	require.ErrorContains(t, err, "it is a torch TCPStore; write torch://"+l.Addr().String())
 }
 
-// A peer that greets well and then talks rubbish costs the call, not the process.
+// Malformed answers after a valid handshake fail the call, and do not crash the process.
 func TestRubbishAnswers(t *testing.T) {
 	greeting := "SERRYRDV\x00\x01" + strings.Repeat("\x00", 18)
 	for _, answer := range []string{
 		"\xff\xff\xff\xff",                             // a length beyond all bounds
-		"\x00\x00\x00\x05\x00\x00\x00\x01\x63",         // a kind that is none
+		"\x00\x00\x00\x05\x00\x00\x00\x01\x63",         // an unknown kind
 		"\x00\x00\x00\x06\x00\x00\x00\x01\x43\x00",     // a sum of one byte
 		"\x00\x00\x00\x05\x00\x00\x00\x01\x45",         // a failure without a code
 		"\x00\x00\x10\x05\x00\x00\x00\x01\x41xxxxxxxx", // cut off
@@ -427,7 +427,7 @@ func TestRubbishAnswers(t *testing.T) {
 	}
 }
 
-// What talks to the server and is no client of it is logged and closed, and disturbs nobody.
+// The server logs and closes connections that speak neither protocol. Other clients are not affected.
 func TestRubbishClients(t *testing.T) {
 	var mu sync.Mutex
 	var out bytes.Buffer
@@ -439,7 +439,7 @@ func TestRubbishClients(t *testing.T) {
 		"SERRYRDVxxxxxxxxxxxxxxxxxxxx",
 		"SERRY",
 		"\x00\x01\x02\x03\x04",  // torch's first query with another magic
-		"\x00\xce\xf7\x85<\x63", // a query of torch that is none
+		"\x00\xce\xf7\x85<\x63", // an unknown torch query
 		"\x00\xce\xf7\x85<\x01\xff\xff\xff\xff\xff\xff\xff\xff", // a key of 2^64-1 bytes
 		"\x00\xce\xf7\x85<\x06\xff\xff\xff\xff\x00\x00\x00\x00", // a wait for 2^32-1 keys
 		"\x00\xce\xf7\x85<\x03\x08\x00\x00\x00\x00\x00\x00\x00abc",

@@ -141,7 +141,7 @@ func TestFileFaults(t *testing.T) {
 	}
 }
 
-// A process that holds the lock and does not go on holds up writers until their context ends, and readers not at all.
+// A stopped process that holds the lock blocks writers until their context ends, but does not block readers.
 func TestFileLockedByAnother(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("locks as linux does")

@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// keep has members tell the store of their ranks, until the test or the returned function ends it.
+// keep makes members register their ranks with the store, until the test ends or the returned function is called.
 func keep(t *testing.T, v vars, tell func(context.Context, rendezvous.Store) error) (end func()) {
 	s, env, err := rendezvous.FromEnv(soon(t), v.get)
 	require.NoError(t, err)
@@ -30,7 +30,7 @@ func keep(t *testing.T, v vars, tell func(context.Context, rendezvous.Store) err
 	return end
 }
 
-// A server that was started again is told anew, by each protocol, and also if that fails at first.
+// Members register again with a restarted server, over either protocol, even if the first attempt fails.
 func TestKeep(t *testing.T) {
 	for _, scheme := range []string{"tcp", "torch"} {
 		t.Run(scheme, func(t *testing.T) {
@@ -55,7 +55,7 @@ func TestKeep(t *testing.T) {
 	}
 }
 
-// The store that rank 0 served is served by one of the others when it has gone, and all tell it.
+// When rank 0 has gone, another rank serves the store, and all members register with it.
 func TestKeepServes(t *testing.T) {
 	server := serve(t)
 	v, ends := torchrun(server.Addr()).with("WORLD_SIZE", "4"), map[int]func(){}
@@ -79,7 +79,7 @@ func TestKeepServes(t *testing.T) {
 	}
 }
 
-// Who waits for a server that is not there says so.
+// A client logs a warning while it waits for a missing server.
 func TestWithLog(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer

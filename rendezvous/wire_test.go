@@ -37,7 +37,7 @@ func TestWireRoundTrip(t *testing.T) {
 		require.True(t, bytes.Equal(want.request.value, got.value) && bytes.Equal(want.request.expected, got.expected))
 		require.Equal(t, want.request.seq, got.seq)
 		require.Equal(t, want.request.delta, got.delta)
-		for n := range b { // no prefix of a frame is one
+		for n := range b { // no prefix of a frame is a valid frame
 			_, err := readFrame(bytes.NewReader(b[:n]))
 			require.Error(t, err)
 		}
@@ -48,7 +48,7 @@ func TestWireRoundTrip(t *testing.T) {
 	require.Equal(t, h, got)
 }
 
-// A length costs nothing before its bytes are there.
+// A claimed length allocates no memory until its bytes arrive.
 func TestFrameLengthIsNotTrusted(t *testing.T) {
 	head := []byte{0, 0xff, 0xff, 0xff, 0, 0, 0, 1, byte(kindSet)}
 	allocated := testing.AllocsPerRun(10, func() {
@@ -92,7 +92,7 @@ func FuzzFile(f *testing.F) {
 	})
 }
 
-// FuzzServer feeds a server whatever comes, in both protocols.
+// FuzzServer feeds a server arbitrary bytes, in both protocols.
 func FuzzServer(f *testing.F) {
 	var ours []byte
 	for _, r := range requests {
@@ -158,7 +158,7 @@ func TestTableBounds(t *testing.T) {
 	require.Zero(t, tab.size)
 }
 
-// A client that comes and goes leaves little behind.
+// The server keeps only a bounded amount of state for disconnected clients.
 func TestDisconnectedClientsAreForgotten(t *testing.T) {
 	s := &Server{clients: map[identity]*clientState{}}
 	stays := s.addClient(identity{0xff})
