@@ -57,20 +57,33 @@ func (g *gpus) offerFailure() error {
 // Offered returns the number of bytes that a reference stands for.
 func Offered(reference []byte) uint64 { return parseExtent(reference).length }
 
-// Executor returns the group's executor on a GPU, for Pull. Work that fetch queues on it after a Pull that was queued there has run by the
-// time Take is called.
+// Executor returns the group's executor on a GPU, for PullOn. Work that fetch queues on it after a PullOn that was queued there has
+// finished by the time Take is called.
 func (x *Blocks) Executor(d *gpu.Device) (*executor.Executor, error) { return x.gpus.executor(d) }
 
-// Pull fills dst, which has the length of a rank's reference, by the time Take is called, and reports whether it has queued that on
-// exec. It may be called only from fetch, and dst must stay valid until the exchange has ended.
-func (x *Blocks) Pull(exec *executor.Executor, rank int, reference, dst []byte) (queued bool) {
+// Pull reads the GPU memory that a rank has offered into dst, which must have Offered(reference) bytes. The read is complete by the
+// time Take is called. Pull may be called only from fetch, and dst must stay valid until the exchange has ended.
+func (x *Blocks) Pull(rank int, reference, dst []byte) {
+	if len(dst) > 0 {
+		x.addPull(rank, reference, dst)
+	}
+}
+
+// PullOn is like Pull, but queues the copy on exec if the rank's memory is already mapped, and reports whether it did. It is for
+// package ep, which queues kernels behind the copy.
+func (x *Blocks) PullOn(exec *executor.Executor, rank int, reference, dst []byte) (queued bool) {
 	if len(dst) == 0 {
 		return false
 	}
+	return x.addPull(rank, reference, dst).queueOn(exec, x.op.Deadline)
+}
+
+// addPull adds a read of offered memory to the exchange, without posting it.
+func (x *Blocks) addPull(rank int, reference, dst []byte) *read {
 	e, r := parseExtent(reference), x.c.reader.newRead(x.op.Ver.peers[rank])
 	r.requests = append(r.requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset, Local: dst})
 	x.op.remote.reads = append(x.op.remote.reads, partRead{read: r})
-	return r.queueOn(exec, x.op.Deadline)
+	return r
 }
 
 // coverFetch makes the queued reads of an exchange wait for all that its fetch has queued.

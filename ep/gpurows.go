@@ -187,7 +187,7 @@ func (s *slot) pullTokens() error {
 			src.pack = g.pack(r)
 		} else {
 			src.pack, room = room[:src.held*size], room[src.held*size:]
-			if !s.b.mem.dispatch.Pull(puller, r, src.mem, src.pack) && len(src.pack) > 0 {
+			if !s.b.mem.dispatch.PullOn(puller, r, src.mem, src.pack) && len(src.pack) > 0 {
 				g.unpacked = false
 			}
 		}
@@ -323,7 +323,7 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	}
 	rows := m.fetched.data[m.filled:][:n:n]
 	if m.filled += n; m.fetching {
-		m.b.mem.combine.Pull(m.gpu.puller, rank, reference, rows)
+		m.b.mem.combine.PullOn(m.gpu.puller, rank, reference, rows)
 	}
 	return rows, nil
 }
