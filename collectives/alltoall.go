@@ -63,7 +63,7 @@ func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 		n := o.InParts[p.Rank]
 		w := o.width(n)
 		lo, hi := min(n, k*w), min(n, (k+1)*w)
-		sp.copier.give(dst[:hi-lo], &o.in, o.offs[p.Rank]+lo)
+		sp.copier.copyFromUser(dst[:hi-lo], &o.in, o.offs[p.Rank]+lo)
 		dst = dst[w:]
 	}
 }
@@ -71,7 +71,7 @@ func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 // columnsOf is what the table of a rank of this host says: where in its slot that lies which it gives to this one in round k, and
 // where in the part it belongs. Its writer may be overwriting it: we look again at the end.
 func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error) {
-	s := sp.slot(p.area.Load(), o)
+	s := sp.stagingOf(p.area.Load(), o)
 	at, has, spread := le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:]), spreadOf(s, p.Rank)
 	if has != uint64(n) {
 		return nil, 0, sp.wrongLength(o, p.Rank, int(has), n)
@@ -90,7 +90,7 @@ func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, er
 	return b[at:][:hi-lo], lo, nil
 }
 
-func spreadOf(s *slotMem, rank int) int {
+func spreadOf(s *stagingBuffer, rank int) int {
 	return int(min(max(le.Uint64(s.counts[16*rank:]), 1), maxChunks))
 }
 
@@ -109,7 +109,7 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 			if err != nil {
 				return err
 			}
-			sp.copier.take(&o.out, at+lo, b)
+			sp.copier.copyToUser(&o.out, at+lo, b)
 		case k > 0:
 		case p == nil:
 			o.out.zero(at, n)
@@ -117,13 +117,13 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 			if o.InParts[r] != n {
 				return sp.wrongLength(o, r, o.InParts[r], n)
 			}
-			sp.copier.keep(&o.out, at, &o.in, o.offs[r], n)
+			sp.copier.copyWithinUser(&o.out, at, &o.in, o.offs[r], n)
 		default: // of another host: it came whole
 			q := o.parts[r]
 			if !q.has(n) {
 				return sp.wrongLength(o, r, q.length, n)
 			}
-			sp.copier.take(&o.out, at, q.data)
+			sp.copier.copyToUser(&o.out, at, q.data)
 		}
 		at += n
 	}
@@ -138,7 +138,7 @@ func (sp *stagingPath) countRounds(o *Op) {
 		if a == nil {
 			return
 		}
-		s := sp.slot(a, o)
+		s := sp.stagingOf(a, o)
 		if s.pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 			return
 		}

@@ -13,7 +13,7 @@ import (
 // taken for one of a ring (found by serry sim, mended in cc1d212).
 
 // Rank 1 has given to operation 1 and not returned from it. So the only slot of rank 0 is taken, as it comes to operation 2.
-func TestWhoWaitsForASlotHasArrived(t *testing.T) {
+func TestRankWaitingForStagingBufferHasArrived(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
 	a, b := w.ranks[0], w.ranks[1]
 	a.start(&Call{Kind: Barrier}, false)
@@ -30,7 +30,7 @@ func TestWhoWaitsForASlotHasArrived(t *testing.T) {
 }
 
 // The other one is on another host, and what rank 0 gives is larger than a slot: it goes over the link alone.
-func TestWhoHasSentALargeContributionHasArrived(t *testing.T) {
+func TestRankThatSentLargeContributionHasArrived(t *testing.T) {
 	for _, id := range []plan.ID{plan.OneShot, plan.Slices} {
 		w := setup{plan: id}.sim(t, 2, testSlot, 1)
 		a := w.ranks[0]

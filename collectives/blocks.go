@@ -76,7 +76,7 @@ func (c *Comm) Blocks() *Blocks { return &c.paths.staging.blocks }
 
 // Lend tells the pool that peers will read b in this exchange. It may be called only from Fill.
 func (x *Blocks) Lend(b *blocks.Block) {
-	b.Loan = blocks.Loan{Epoch: x.op.Ver.Epoch, Seq: x.op.Seq, Slot: x.op.slot, Provisional: x.op.Provisional}
+	b.Loan = blocks.Loan{Epoch: x.op.Ver.Epoch, Seq: x.op.Seq, Slot: x.op.stagingIndex, Provisional: x.op.Provisional}
 }
 
 // Attach lets the ranks of other hosts read b, a part of a lent block, in this exchange. It may be called only from Fill, and an
@@ -145,7 +145,7 @@ func (r readers) EndLoan(l *blocks.Loan) bool {
 		return false
 	}
 	if now != v || v.next.Load() != nil {
-		pub := c.own.slots[l.Slot].pub
+		pub := c.own.staging[l.Slot].pub
 		if w := pub.Load(); w>>stampShift == stampOf(l.Epoch, l.Seq) {
 			pub.CompareAndSwap(w, 0)
 			pub.Load() // orders the swap before the caller's plain stores, as in reopen
@@ -180,7 +180,7 @@ func (sp *stagingPath) spill(o *Op, n int) (err error) {
 }
 
 // ownParts returns the memory that holds this rank's parts of an exchange.
-func (o *Op) ownParts(s *slotMem) []byte {
+func (o *Op) ownParts(s *stagingBuffer) []byte {
 	if o.spilled != nil {
 		return o.spilled.Data
 	}
@@ -188,7 +188,7 @@ func (o *Op) ownParts(s *slotMem) []byte {
 }
 
 // fillExchange has the caller write its part for each member, and records in the slot where the parts are.
-func (sp *stagingPath) fillExchange(o *Op, s *slotMem) {
+func (sp *stagingPath) fillExchange(o *Op, s *stagingBuffer) {
 	sp.blocks.op = o
 	origin := 0
 	if o.spilled != nil {

@@ -3,15 +3,15 @@ package collectives
 // A large Broadcast is read as soon as its root has come: who is late then holds up the decision, but not the others' copies.
 
 // rootSlot is that of the root of a Broadcast, if it is another rank of this host and has come with the same call.
-func (sp *stagingPath) rootSlot(o *Op) *slotMem {
+func (sp *stagingPath) rootStaging(o *Op) *stagingBuffer {
 	p := o.Ver.peers[o.Root]
 	if p == nil || p.Arena == nil || o.Root == sp.cfg.Rank {
 		return nil
 	}
-	if h, ok := sp.headOf(o, p); !ok || h.digest != o.h.digest {
+	if h, ok := sp.headerOf(o, p); !ok || h.digest != o.h.digest {
 		return nil
 	}
-	return sp.slot(p.area.Load(), o)
+	return sp.stagingOf(p.area.Load(), o)
 }
 
 // readAhead takes what the root has published, in an operation at which not all have arrived. It says whether there was something.
@@ -19,7 +19,7 @@ func (sp *stagingPath) readAhead(o *Op) (moved bool) {
 	if o.Call.out < sp.cfg.Shape.small() || o.rounds > 0 {
 		return false
 	}
-	s := sp.rootSlot(o)
+	s := sp.rootStaging(o)
 	if s == nil {
 		return false
 	}
@@ -28,8 +28,8 @@ func (sp *stagingPath) readAhead(o *Op) (moved bool) {
 		moved = true
 	}
 	if moved {
-		sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
-		sp.waker.nudge()
+		sp.stagingOf(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
+		sp.waker.wakeWaiters()
 	}
 	return moved
 }
@@ -38,5 +38,5 @@ func (sp *stagingPath) readAhead(o *Op) (moved bool) {
 func (sp *stagingPath) takeFromRoot(o *Op, k int) {
 	b, at := sp.chunk(o, o.Root, k)
 	at = min(at, o.Call.out)
-	sp.copier.take(&o.out, at, b[:min(len(b), o.Call.out-at)])
+	sp.copier.copyToUser(&o.out, at, b[:min(len(b), o.Call.out-at)])
 }

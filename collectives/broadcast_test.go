@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestABroadcastIsReadBeforeAllHaveCome(t *testing.T) {
+func TestBroadcastIsReadBeforeAllRanksArrive(t *testing.T) {
 	for _, n := range []int{testSlot, 3 * testSlot} {
 		w := settled(t, 1, 3)
 		k := &task{kind: Broadcast, dt: dtype.I32, n: n, size: 3}

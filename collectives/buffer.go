@@ -4,11 +4,11 @@ import "github.com/serry-project/serry/internal/compute/gpu/executor"
 
 // buffer is memory of the caller: one piece, or several that follow each other.
 type buffer struct {
-	one  []byte
-	many [][]byte // nil: one
-	i    int      // where the last look at many ended:
-	from int      // many[i] begins at this byte
-	far  bool     // it is written past the caches
+	one         []byte
+	many        [][]byte // nil: one
+	i           int      // where the last look at many ended:
+	from        int      // many[i] begins at this byte
+	nonTemporal bool     // it is written past the caches
 
 	gpu *executor.Executor // not nil: it is GPU memory, and copies are only queued
 }
@@ -112,7 +112,7 @@ func bytesIn(one []byte, many [][]byte) int {
 }
 
 // give copies bytes of the caller's, from off on, into a slot.
-func (c *copier) give(dst []byte, b *buffer, off int) {
+func (c *copier) copyFromUser(dst []byte, b *buffer, off int) {
 	if b.many == nil {
 		c.put(dst, b.one[off:off+len(dst)])
 		return
@@ -125,7 +125,7 @@ func (c *copier) give(dst []byte, b *buffer, off int) {
 }
 
 // take copies bytes of a slot, or of a frame, to the caller's, from off on.
-func (c *copier) take(b *buffer, off int, src []byte) {
+func (c *copier) copyToUser(b *buffer, off int, src []byte) {
 	if b.many == nil {
 		c.deliver(b, b.one[off:off+len(src)], src)
 		return
@@ -138,7 +138,7 @@ func (c *copier) take(b *buffer, off int, src []byte) {
 }
 
 // keep copies n bytes of the caller's to others of his, unless they are there already.
-func (c *copier) keep(b *buffer, off int, own *buffer, from, n int) {
+func (c *copier) copyWithinUser(b *buffer, off int, own *buffer, from, n int) {
 	for n > 0 {
 		src := own.at(from, n)
 		dst := b.at(off, len(src))

@@ -54,7 +54,7 @@ func (k Kind) String() string {
 
 // allHoldTheSame says that who has finished holds what any other lacks (class a); otherwise a rank returns only when
 // every member has said that it holds all (class b).
-func (k Kind) allHoldTheSame() bool { return k == Barrier || k == AllReduce || k == AllGather }
+func (k Kind) sameResultOnAll() bool { return k == Barrier || k == AllReduce || k == AllGather }
 
 // Call is one operation as its caller asked for it. All lengths are bytes.
 type Call struct {

@@ -57,12 +57,12 @@ type Version struct {
 	Fail   string    // not empty: the group is failed for good from here on
 	Lost   []int     // ranks that the version before had and this one has not
 
-	peers   []*peer // by rank; nil: not active
-	remotes []*peer
-	locals  []*peer
-	digest  uint64
-	hosts   bool // the members are on several
-	next    atomic.Pointer[Version]
+	peers     []*peer // by rank; nil: not active
+	remotes   []*peer
+	locals    []*peer
+	digest    uint64
+	multiHost bool // the members are on several
+	next      atomic.Pointer[Version]
 
 	planner, gpuPlanner *plan.Planner
 }
@@ -135,15 +135,15 @@ type Comm struct {
 	paths  paths
 	framed *framed // nil if the caller has supplied Config.Regions
 
-	use uint64
-	dec Word
+	generation uint64
+	control    Word
 
-	failed  atomic.Bool
-	entered atomic.Uint64 // stamp of the last operation that waits for its slot
-	told    atomic.Uint64 // done that remotes have been told
+	failed       atomic.Bool
+	entered      atomic.Uint64 // stamp of the last operation that waits for its slot
+	reportedDone atomic.Uint64 // done that remotes have been told
 
-	shown shown
-	mates []int // ranks that may share our core
+	status      statusPage
+	coreSharers []int // ranks that may share our core
 }
 
 // New makes the Comm of a group whose first version is v. done is the sequence at which this rank starts.
@@ -161,9 +161,9 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	if err != nil {
 		return nil, err
 	}
-	x := index{m, cfg.Words}
+	x := controlTable{m, cfg.Words}
 	off, use, err := x.claim(cfg.Group)
-	if errors.Is(err, errNoWord) && cfg.Arena.Locals != nil {
+	if errors.Is(err, errControlTableFull) && cfg.Arena.Locals != nil {
 		x.sweep(append(cfg.Arena.Locals(), cfg.Arena.mem[:dirBytes]))
 		off, use, err = x.claim(cfg.Group)
 	}
@@ -171,10 +171,10 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		cfg.Arena.free(m, cfg.Group)
 		return nil, err
 	}
-	c := &Comm{common: common{cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, word: off}, use: use, dec: m.Word64(cfg.Words, off), shown: own.shown}
+	c := &Comm{common: common{cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, controlOffset: off}, generation: use, control: m.Word64(cfg.Words, off), status: own.status}
 	c.init()
 	c.paths.init(&c.common)
-	c.told.Store(done)
+	c.reportedDone.Store(done)
 	if cfg.Regions == nil {
 		c.framed = newFramed(&c.common)
 		c.cfg.Regions = c.framed.table
@@ -182,7 +182,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
 	c.cur.Store(v)
-	c.shown.version(v, cfg.Slots)
+	c.status.version(v, cfg.Slots)
 	c.rearm(v)
 	return c, nil
 }
@@ -208,7 +208,7 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 		v.Ranks.Add(m.Rank)
 		v.Active.Add(m.Slot)
 		v.N++
-		v.hosts = v.hosts || m.Host != members[0].Host
+		v.multiHost = v.multiHost || m.Host != members[0].Host
 		switch {
 		case m.Rank == c.cfg.Rank:
 		case m.Arena != nil:
@@ -225,12 +225,12 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 		}
 	}
 	v.digest = v.Active.Digest()
-	c.own.near.Store(v.near())
+	c.own.allLocalEpoch.Store(v.allLocalEpoch())
 	return v
 }
 
 // near is the epoch of a version whose members all share memory with this rank, else 0.
-func (v *Version) near() uint64 {
+func (v *Version) allLocalEpoch() uint64 {
 	if len(v.remotes) > 0 {
 		return 0
 	}
@@ -258,7 +258,7 @@ func (c *Comm) Remote() bool { return len(c.cur.Load().remotes) > 0 }
 
 // Untold says that remote members do not know yet how far we are.
 func (c *Comm) Untold() bool {
-	return c.own.done.Load() > c.told.Load() && len(c.cur.Load().remotes) > 0
+	return c.own.done.Load() > c.reportedDone.Load() && len(c.cur.Load().remotes) > 0
 }
 
 // Tidy forgets versions that every member has left behind, and memory that was not used since the last call. It says whether
@@ -286,7 +286,7 @@ func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Versio
 	c.rearm(v)
 	c.inbox.prune()
 	c.Wake()
-	c.shown.version(v, c.cfg.Slots)
+	c.status.version(v, c.cfg.Slots)
 	return v
 }
 
@@ -325,20 +325,20 @@ func (c *Comm) leftBehind(v *Version) bool {
 // another group's by now.
 func (c *Comm) rearm(v *Version) {
 	for {
-		w := c.dec.Load()
-		d := decision(w)
-		if d.use() == c.use && !behind(d.version(), v.Epoch, versionBits) || d.use() != c.use && !behind(d.use(), c.use, useBits) {
+		w := c.control.Load()
+		d := controlWord(w)
+		if d.generation() == c.generation && !behind(d.epoch(), v.Epoch, epochBits) || d.generation() != c.generation && !behind(d.generation(), c.generation, generationBits) {
 			return
 		}
-		if c.dec.CompareAndSwap(w, uint64(decided(c.use, v.Epoch, v.From))) {
+		if c.control.CompareAndSwap(w, uint64(decided(c.generation, v.Epoch, v.From))) {
 			return
 		}
 	}
 }
 
 // ours says that the word is this group's still, and of this version.
-func (c *Comm) ours(d decision, v *Version) bool {
-	return d.use() == c.use && d.version() == v.Epoch&(1<<versionBits-1)
+func (c *Comm) isCurrent(d controlWord, v *Version) bool {
+	return d.generation() == c.generation && d.epoch() == v.Epoch&(1<<epochBits-1)
 }
 
 // CloseWord stops decisions until the view of epoch is installed, and returns for each living member of this host that
@@ -347,15 +347,15 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 	v := c.cur.Load()
 	var w uint64
 	for {
-		w = c.dec.Load()
-		if !c.ours(decision(w), v) {
+		w = c.control.Load()
+		if !c.isCurrent(controlWord(w), v) {
 			break
 		}
 		// A host-mate may be ahead of us and have promised a later view: what it vouched for must stay.
-		if cl := decision(w).closed(); cl != 0 && !behind(cl, closedFor(epoch), 15) {
+		if cl := controlWord(w).closed(); cl != 0 && !behind(cl, closedFor(epoch), 15) {
 			break
 		}
-		if n := w&^0xffff | closedFor(epoch); c.dec.CompareAndSwap(w, n) {
+		if n := w&^0xffff | closedFor(epoch); c.control.CompareAndSwap(w, n) {
 			w = n
 			break
 		}
@@ -366,7 +366,7 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 			return // it has no memory for the group yet, so it has returned from nothing
 		}
 		completing := a.completing.Load()
-		done[r] = c.reached(decision(w), v, completing, a.done.Load())
+		done[r] = c.reached(controlWord(w), v, completing, a.done.Load())
 	}
 	put(c.cfg.Rank, c.own)
 	for _, p := range v.locals {
@@ -411,8 +411,8 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 
 // reached is the sequence up to which a rank may have returned, where the word says d: what it is about to complete counts as
 // far as it is decided.
-func (c *Comm) reached(d decision, v *Version, completing, done uint64) uint64 {
-	if c.ours(d, v) && behind(d.seq(), completing, decSeqBits) {
+func (c *Comm) reached(d controlWord, v *Version, completing, done uint64) uint64 {
+	if c.isCurrent(d, v) && behind(d.seq(), completing, decSeqBits) {
 		completing -= (completing - d.seq()) & (1<<decSeqBits - 1)
 	}
 	return max(completing, done) // done is more of a newcomer, or of one that has long returned
@@ -421,12 +421,12 @@ func (c *Comm) reached(d decision, v *Version, completing, done uint64) uint64 {
 // Reopen takes a close for a view that is installed back.
 func (c *Comm) Reopen(installed uint64) {
 	for {
-		w := c.dec.Load()
-		cl := decision(w).closed()
-		if decision(w).use() != c.use || cl == 0 || behind(closedFor(installed), cl, 15) {
+		w := c.control.Load()
+		cl := controlWord(w).closed()
+		if controlWord(w).generation() != c.generation || cl == 0 || behind(closedFor(installed), cl, 15) {
 			return
 		}
-		if c.dec.CompareAndSwap(w, w&^0xffff) {
+		if c.control.CompareAndSwap(w, w&^0xffff) {
 			c.Wake()
 			return
 		}
@@ -466,5 +466,5 @@ func (c *Comm) Release(over bool) {
 			return
 		}
 	}
-	index{c.mem, c.cfg.Words}.giveBack(c.word, c.cfg.Group)
+	controlTable{c.mem, c.cfg.Words}.release(c.controlOffset, c.cfg.Group)
 }

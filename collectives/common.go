@@ -12,11 +12,11 @@ import (
 // common is what a Comm and its data paths all work with: this rank's place in the group, and the means to copy, send, read and
 // wait. Decisions are not among them: only the Comm swaps the group's control word.
 type common struct {
-	cfg  Config
-	mem  Memory
-	size int
-	own  *area
-	word int // offset of the group's entry in the host's words
+	cfg           Config
+	mem           Memory
+	size          int
+	own           *area
+	controlOffset int // offset of the group's entry in the host's words
 
 	cur   atomic.Pointer[Version]
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
@@ -39,7 +39,7 @@ func (c *common) init() {
 	c.inbox = inbox{common: c, parts: map[inKey]*part{}, holds: map[inKey]struct{}{}, messages: map[messageKey]message{}}
 	c.reader = reader{common: c, onCompletion: c.waker.notify}
 	c.waker.common, c.waker.parking.wakes = c, make(chan struct{}, 1)
-	c.waker.gen, c.waker.sleep = c.mem.Word32(c.cfg.Words, c.word+128), c.mem.Word32(c.cfg.Words, c.word+256)
+	c.waker.gen, c.waker.waiters = c.mem.Word32(c.cfg.Words, c.controlOffset+128), c.mem.Word32(c.cfg.Words, c.controlOffset+256)
 }
 
 // bind finds a local peer's area, nil if it has not made it yet.
@@ -57,20 +57,20 @@ func (c *common) bind(p *peer) (*area, error) {
 	return a, nil
 }
 
-func (c *common) slot(a *area, o *Op) *slotMem { return &a.slots[o.slot] }
+func (c *common) stagingOf(a *area, o *Op) *stagingBuffer { return &a.staging[o.stagingIndex] }
 
 // slotOf is the index of the slot that an operation, or that half of one, has.
-func (c *common) slotOf(seq uint64, phase uint8) int {
+func (c *common) stagingIndex(seq uint64, phase uint8) int {
 	return int(seq%uint64(c.cfg.Shape.Depth))*c.cfg.Shape.Lanes + min(int(phase), c.cfg.Shape.Lanes-1)
 }
 
 // headOf is the call of a local member that has arrived.
-func (c *common) headOf(o *Op, p *peer) (h header, ok bool) {
+func (c *common) headerOf(o *Op, p *peer) (h header, ok bool) {
 	a, _ := c.bind(p)
 	if a == nil {
 		return h, false
 	}
-	s := c.slot(a, o)
+	s := c.stagingOf(a, o)
 	if s.pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 		return h, false
 	}
@@ -110,7 +110,7 @@ func (c *common) arrive(o *Op) Status {
 			if a == nil {
 				return Blocked
 			}
-			s := c.slot(a, o)
+			s := c.stagingOf(a, o)
 			w := s.pub.Load()
 			if w>>stampShift != stamp {
 				return Blocked
@@ -139,10 +139,10 @@ func (c *common) arrive(o *Op) Status {
 
 // still re-checks, after the bytes were read, that every peer's word says what it said: otherwise we were excluded and
 // the slots may have been used for something else.
-func (c *common) still(o *Op) bool {
+func (c *common) stampsValid(o *Op) bool {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	for _, p := range o.Ver.locals {
-		if a := p.area.Load(); a == nil || host.Recheck(c.slot(a, o).pub)>>stampShift != stamp {
+		if a := p.area.Load(); a == nil || host.Recheck(c.stagingOf(a, o).pub)>>stampShift != stamp {
 			return false
 		}
 	}
@@ -151,8 +151,8 @@ func (c *common) still(o *Op) bool {
 
 // misfit is a call that does not fit those of others, unless they have gone on without us meanwhile: then we have read
 // anything.
-func (c *common) misfit(o *Op, err error) Status {
-	if !c.still(o) {
+func (c *common) mismatch(o *Op, err error) Status {
+	if !c.stampsValid(o) {
 		return Blocked
 	}
 	o.Err = err

@@ -17,18 +17,18 @@ func (c *Comm) heldByAll(o *Op) bool {
 	}
 	if o.held == 0 {
 		o.held = 1
-		c.slot(c.own, o).hold.Store(stampOf(v.Epoch, o.Seq)<<stampShift | 1)
-		c.waker.nudge()
+		c.stagingOf(c.own, o).hold.Store(stampOf(v.Epoch, o.Seq)<<stampShift | 1)
+		c.waker.wakeWaiters()
 	}
 	for ; o.held <= len(v.remotes); o.held++ {
 		if err := c.outbox.send(v.remotes[o.held-1], c.outbox.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
-			c.waker.again(fullWait)
+			c.waker.retryWithin(fullWait)
 			return false
 		}
 	}
 	for _, p := range v.locals {
 		a := p.area.Load()
-		if a == nil || c.slot(a, o).hold.Load() != stampOf(v.Epoch, o.Seq)<<stampShift|1 {
+		if a == nil || c.stagingOf(a, o).hold.Load() != stampOf(v.Epoch, o.Seq)<<stampShift|1 {
 			return false
 		}
 	}
@@ -60,19 +60,19 @@ func (c *Comm) decide(o *Op) bool {
 		return false
 	}
 	for {
-		w := c.dec.Load()
-		d := decision(w)
-		if !c.ours(d, v) {
+		w := c.control.Load()
+		d := controlWord(w)
+		if !c.isCurrent(d, v) {
 			return false
 		}
 		if cl := d.closed(); cl != 0 {
 			if cl == closedFor(v.Epoch) { // left over by one who was stopped: its view is ours
-				c.dec.CompareAndSwap(w, w&^0xffff)
+				c.control.CompareAndSwap(w, w&^0xffff)
 				continue
 			}
 			return false
 		}
-		if !behind(d.seq(), o.Seq, decSeqBits) || v == o.Ver && c.dec.CompareAndSwap(w, uint64(decided(c.use, v.Epoch, o.Seq))) {
+		if !behind(d.seq(), o.Seq, decSeqBits) || v == o.Ver && c.control.CompareAndSwap(w, uint64(decided(c.generation, v.Epoch, o.Seq))) {
 			faultpoint.Hit(faultpoint.DecideAfter)
 			return true
 		}
@@ -86,7 +86,7 @@ func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
 	o.path.leave(o, true) // before the slot and the blocks may be used again
 	c.own.done.Store(o.Seq)
-	c.waker.nudge()
+	c.waker.wakeWaiters()
 	if len(o.Ver.remotes) > 0 {
 		c.inbox.collect(o.Ver)
 	}

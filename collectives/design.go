@@ -19,7 +19,7 @@ package collectives
 //
 // Non-temporal stores are chosen by continuous measurement. Virtual cores move between caches. The same 1 MiB broadcast took 41 µs
 // with ordinary stores and 80 µs with non-temporal ones, and minutes later 220 and 84 µs. Every 64th large copy tries the other kind
-// (collectives/stores.go). Rejected: choosing from sysfs, or once at Join.
+// (collectives/nontemporal.go). Rejected: choosing from sysfs, or once at Join.
 //
 // Single copy is tried on the program's own operations. process_vm_readv can be twice as slow as the staging buffers for one operation
 // and a fifth faster for another, and no per-byte cost predicts which. The same trial decides whether results bypass the cache.

@@ -9,11 +9,11 @@ import "github.com/serry-project/serry/internal/base/faultpoint"
 // it nothing is decided, whatever the readers have found.
 
 // putOrigin chooses, and says in the slot where the input lies.
-func (sp *stagingPath) putOrigin(o *Op, s *slotMem) {
+func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	off := -1
 	// Where else the output would overwrite what others still read, the input is a copy by now.
-	early := o.Kind == AllReduce && !o.two
-	if o.in.many == nil && (o.two || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
+	early := o.Kind == AllReduce && !o.twoShot
+	if o.in.many == nil && (o.twoShot || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
 		off = sp.cfg.Arena.Heap.offset(o.in.one)
 	}
 	o.direct = off >= 0
@@ -22,7 +22,7 @@ func (sp *stagingPath) putOrigin(o *Op, s *slotMem) {
 
 // input is n bytes of a peer's input from at on, where they lie; nil if they come through its slot. Only for an input that does
 // not go as one. Its owner may have gone on, and say anything: we look at its stamp again at the end.
-func (p *peer) input(s *slotMem, at uint64, n int) []byte {
+func (p *peer) input(s *stagingBuffer, at uint64, n int) []byte {
 	off, size := s.origin.Load()-1, uint64(len(p.Arena))
 	if off > size || at > size-off || uint64(n) > size-off-at {
 		return nil
@@ -32,15 +32,15 @@ func (p *peer) input(s *slotMem, at uint64, n int) []byte {
 
 // sealRead seals an input that the others have read where it lies, and says whether it did.
 func (sp *stagingPath) sealRead(o *Op) bool {
-	if !o.direct || o.two || o.sealed || !sp.acked(o, o.chunks) {
+	if !o.direct || o.twoShot || o.sealed || !sp.acked(o, o.chunks) {
 		return false
 	}
-	o.seal(sp.slot(sp.own, o))
+	o.seal(sp.stagingOf(sp.own, o))
 	return true
 }
 
 // seal says, later than with the last chunk, that all that others still need of this rank lies in its slot.
-func (o *Op) seal(own *slotMem) {
+func (o *Op) seal(own *stagingBuffer) {
 	faultpoint.Hit(faultpoint.SealBefore)
 	own.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.chunks)<<1 | sealedBit)
 	faultpoint.Hit(faultpoint.SealAfter)

@@ -21,7 +21,7 @@ func settled(t *testing.T, hosts, size int) *sim {
 
 // Who gives up an operation has its buffers back at once, and the others hear of it later: they complete with the right result,
 // or not at all.
-func TestInputOfWhoGivesUp(t *testing.T) {
+func TestInputOfRankThatCancels(t *testing.T) {
 	completed := 0
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 1))
@@ -61,7 +61,7 @@ func TestPartsAreWholeElements(t *testing.T) {
 }
 
 // An input in the Heap never goes through the slot, and its owner waits for the reader that lags.
-func TestReadWhereItLies(t *testing.T) {
+func TestHeapInputIsReadDirectly(t *testing.T) {
 	for _, kind := range []Kind{AllGather, AllToAll, Broadcast, ReduceScatter, Scatter, Reduce, Gather} {
 		w := settled(t, 1, 2)
 		k := &task{kind: kind, dt: dtype.I32, op: dtype.Sum, n: 3 * testSlot, size: 2}
@@ -75,11 +75,11 @@ func TestReadWhereItLies(t *testing.T) {
 		owner.step()
 		require.Equal(t, []int{1}, owner.comm.Missing(1, 2, 0).Slots(), kind)
 		w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
-		require.Equal(t, make([]byte, testSlot), owner.comm.own.slots[0].data, kind)
+		require.Equal(t, make([]byte, testSlot), owner.comm.own.staging[0].data, kind)
 	}
 }
 
-func TestAllGatherFromThePlaceOfAnother(t *testing.T) {
+func TestAllGatherInputInAnotherRanksPart(t *testing.T) {
 	w := settled(t, 1, 2)
 	k := &task{kind: AllGather, dt: dtype.I32, n: 3 * testSlot, size: 2, inPlace: true}
 	for _, x := range w.ranks {

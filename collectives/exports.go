@@ -34,7 +34,7 @@ func (x *exports) describe(c *common, o *Op, list, b, whole []byte) ([]byte, err
 	if err != nil {
 		c.reader.warn("cannot register memory for other hosts to read; retrying", err)
 		c.reader.stall.note(c.mem.Now(), -1, err)
-		c.waker.again(retryAfter)
+		c.waker.retryWithin(retryAfter)
 		return list, err
 	}
 	c.reader.stall.reset()
@@ -58,7 +58,7 @@ func (x *exports) hold(c *common, o *Op, b []byte) *regcache.Region {
 }
 
 // letGo ends the use of the lasting regions. Their keys stay valid unless fence is set, so without it no peer may be reading.
-func (x *exports) letGo(fence bool) {
+func (x *exports) releaseHeld(fence bool) {
 	for _, r := range x.held {
 		x.cache.Release(r, fence)
 	}
@@ -68,7 +68,7 @@ func (x *exports) letGo(fence bool) {
 
 // revoke ends all access. It waits for no peer: a read that is still under way fails.
 func (x *exports) revoke() {
-	x.letGo(true)
+	x.releaseHeld(true)
 	for _, r := range x.regions {
 		x.registry.Revoke(r.key)
 	}

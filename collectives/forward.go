@@ -33,7 +33,7 @@ func (fw *forwarder) ask(o *Op) {
 
 func (fw *forwarder) mayAsk(o *Op) bool {
 	t := fw.mem.Now()
-	fw.waker.again(askEvery)
+	fw.waker.retryWithin(askEvery)
 	if o.asked != 0 && t-o.asked < askEvery {
 		return false
 	}
@@ -67,14 +67,14 @@ func (fw *forwarder) answer(to int, f *device.Frame) {
 	}
 	h, data := fw.inbox.fromInbox(r, f)
 	if data == nil && f.Phase != resultPhase {
-		h, data = fw.fromSlot(r, f)
+		h, data = fw.fromStaging(r, f)
 	}
 	if data == nil {
 		return
 	}
 	v := fw.cur.Load()
 	dst := v.peers[to]
-	if dst == nil || dst.Send == nil || !Kind(h.kind).allHoldTheSame() || len(data) > wire.MaxPayload-callBytes {
+	if dst == nil || dst.Send == nil || !Kind(h.kind).sameResultOnAll() || len(data) > wire.MaxPayload-callBytes {
 		return
 	}
 	b := make([]byte, callBytes+len(data))
@@ -91,7 +91,7 @@ func (fw *forwarder) answer(to int, f *device.Frame) {
 }
 
 // fromSlot reads the contribution of a rank of this host, dead or alive, from its slot.
-func (fw *forwarder) fromSlot(r int, f *device.Frame) (h header, data []byte) {
+func (fw *forwarder) fromStaging(r int, f *device.Frame) (h header, data []byte) {
 	for v := fw.first.Load(); v != nil; v = v.next.Load() {
 		if v.Epoch != f.Version {
 			continue
@@ -106,7 +106,7 @@ func (fw *forwarder) fromSlot(r int, f *device.Frame) (h header, data []byte) {
 				return h, nil
 			}
 		}
-		s := &a.slots[fw.slotOf(f.Seq, f.Phase)]
+		s := &a.staging[fw.stagingIndex(f.Seq, f.Phase)]
 		w := s.pub.Load()
 		if w>>stampShift != stampOf(f.Version, f.Seq) || w&sealedBit == 0 {
 			return h, nil

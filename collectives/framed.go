@@ -123,7 +123,7 @@ func (t *framed) flush() {
 		}
 		if errors.Is(err, device.ErrFull) {
 			left = append(left, s)
-			t.c.waker.again(fullWait)
+			t.c.waker.retryWithin(fullWait)
 		} else if err != nil && s.flag == flagRequest {
 			t.fail(s.id, fmt.Errorf("%w: %w", device.ErrLost, err))
 		}

@@ -23,7 +23,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 			c.framed.receive(p, f)
 		}
 	case wire.KindStep:
-		c.inbox.file(rank, p, f)
+		c.inbox.storeMessage(rank, p, f)
 	case wire.KindForward:
 		if int(f.Tag) < c.size {
 			c.inbox.deposit(int(f.Tag), f)
@@ -41,7 +41,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 // we have completed until then. It reports whether there was something to tell.
 func (c *Comm) Tell() bool {
 	v, done := c.cur.Load(), c.own.done.Load()
-	if done <= c.told.Load() || len(v.remotes) == 0 {
+	if done <= c.reportedDone.Load() || len(v.remotes) == 0 {
 		return false
 	}
 	for _, p := range v.remotes {
@@ -51,7 +51,7 @@ func (c *Comm) Tell() bool {
 			return true // later, to all of them
 		}
 	}
-	raise(&c.told, done)
+	raise(&c.reportedDone, done)
 	return true
 }
 

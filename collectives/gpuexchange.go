@@ -118,7 +118,7 @@ func (c *Comm) StartPulls(o *Op) {
 }
 
 // showPulls records a rank whose memory the exchange still reads, for Missing.
-func (sp *stagingPath) showPulls(o *Op) {
+func (sp *stagingPath) recordAwaitedPull(o *Op) {
 	var awaited uint64
 	if i := slices.IndexFunc(o.remote.reads, func(r partRead) bool { return r.part == nil }); i >= 0 {
 		awaited = stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.remote.reads[i].from.Slot)

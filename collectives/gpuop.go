@@ -214,7 +214,7 @@ func (gp *gpuPath) inputReady(o *Op) (bool, error) {
 	if limit := executor.Limit(o.Deadline); now-g.since > limit {
 		return false, g.ready.Late(limit)
 	}
-	gp.waker.again(max(pollEvery, (now-g.since)/16))
+	gp.waker.retryWithin(max(pollEvery, (now-g.since)/16))
 	return false, nil
 }
 

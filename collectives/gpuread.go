@@ -74,7 +74,7 @@ func (r *read) checkCopies() {
 		if err := p.exec.Err(); err != nil {
 			r.c.failure = err
 		}
-		r.c.waker.again(pollEvery)
+		r.c.waker.retryWithin(pollEvery)
 	case p.release(true):
 		r.state = readComplete
 		r.c.stall.reset()

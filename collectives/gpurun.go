@@ -148,7 +148,7 @@ func (*gpuBackend) settled(r *run, l *lane) bool {
 	}
 	if g.waiting = !r.o.gpu.exec.Reached(g.ticket, executor.Limit(r.o.Deadline)); g.waiting {
 		r.c.awaits[l.wave%r.s.Lanes].Store(0)
-		r.c.waker.again(pollEvery)
+		r.c.waker.retryWithin(pollEvery)
 		return false
 	}
 	for i := len(l.reads) - 1; i >= 0; i-- {

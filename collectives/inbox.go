@@ -19,15 +19,15 @@ type inbox struct {
 	parts    map[inKey]*part
 	holds    map[inKey]struct{}
 	messages map[messageKey]message
-	spare    spare
+	pool     partPool
 }
 
 // inKey names a part: from which rank, of which operation, in which version.
 type inKey struct {
-	rank    int
-	version uint64
-	seq     uint64
-	phase   uint8
+	rank  int
+	epoch uint64
+	seq   uint64
+	phase uint8
 }
 
 // part is what one remote rank contributes to one operation for us: the call and the bytes. It is retained until every
@@ -55,14 +55,14 @@ func (p *part) has(n int) bool { return p.length == n && (p.inPlace || len(p.dat
 const maxPart = 1 << 40
 
 // stale says that nobody here needs the operation any more: it lies behind a cut of its version.
-func (in *inbox) stale(version, seq uint64) bool {
+func (in *inbox) stale(epoch, seq uint64) bool {
 	for v := in.first.Load(); v != nil; v = v.next.Load() {
-		if v.Epoch == version {
+		if v.Epoch == epoch {
 			n := v.next.Load()
 			return n != nil && seq > n.From
 		}
 	}
-	return version < in.first.Load().Epoch
+	return epoch < in.first.Load().Epoch
 }
 
 func (in *inbox) deposit(rank int, f *device.Frame) {
@@ -79,9 +79,9 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 	if in.parts[k] != nil {
 		return // forwarded twice
 	}
-	p := in.spare.part()
-	if !p.parse(f, &in.spare) {
-		in.spare.put(p)
+	p := in.pool.part()
+	if !p.parse(f, &in.pool) {
+		in.pool.put(p)
 		return
 	}
 	if in.parts[k] = p; p.reading {
@@ -90,7 +90,7 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 }
 
 // parse fills an empty part from a frame that has a call, and reports whether the rest is well formed.
-func (p *part) parse(f *device.Frame, memory *spare) bool {
+func (p *part) parse(f *device.Frame, memory *partPool) bool {
 	p.set = f.SetDigest
 	p.h.get(f.Payload)
 	b := f.Payload[callBytes:]
@@ -137,13 +137,13 @@ func (in *inbox) prune() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	for k := range in.parts {
-		if in.stale(k.version, k.seq) {
+		if in.stale(k.epoch, k.seq) {
 			delete(in.parts, k)
 		}
 	}
-	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return in.stale(k.version, k.seq) })
+	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return in.stale(k.epoch, k.seq) })
 	for k := range in.holds {
-		if in.stale(k.version, k.seq) {
+		if in.stale(k.epoch, k.seq) {
 			delete(in.holds, k)
 		}
 	}
@@ -163,14 +163,14 @@ func (in *inbox) collect(v *Version) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	for k, p := range in.parts {
-		if k.seq <= low && k.version <= v.Epoch {
+		if k.seq <= low && k.epoch <= v.Epoch {
 			delete(in.parts, k)
-			in.spare.put(p)
+			in.pool.put(p)
 		}
 	}
-	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return k.seq <= low && k.version <= v.Epoch })
+	maps.DeleteFunc(in.messages, func(k messageKey, _ message) bool { return k.seq <= low && k.epoch <= v.Epoch })
 	for k := range in.holds {
-		if k.seq <= low && k.version <= v.Epoch {
+		if k.seq <= low && k.epoch <= v.Epoch {
 			delete(in.holds, k)
 		}
 	}
@@ -187,7 +187,7 @@ func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 }
 
 // file keeps a message until its step takes it. from is nil if the rank is not in the last version.
-func (in *inbox) file(rank int, from *peer, f *device.Frame) {
+func (in *inbox) storeMessage(rank int, from *peer, f *device.Frame) {
 	m := message{total: f.Total - f.Offset, flags: f.Flags, landed: f.Landing != nil && f.Payload == nil}
 	if from != nil {
 		from.landing.Take(f)
@@ -205,7 +205,7 @@ func (in *inbox) file(rank int, from *peer, f *device.Frame) {
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if !in.stale(k.version, k.seq) {
+	if !in.stale(k.epoch, k.seq) {
 		in.messages[k] = m
 	}
 	if m.flags&flagExtents != 0 {
@@ -231,8 +231,8 @@ func (in *inbox) forget(k messageKey) {
 func (in *inbox) retain(o *Op) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	p := in.spare.part()
-	p.h, p.length, p.data = o.h, o.Call.out, in.spare.get(o.Call.out)
+	p := in.pool.part()
+	p.h, p.length, p.data = o.h, o.Call.out, in.pool.get(o.Call.out)
 	o.out.read(p.data, 0)
 	in.parts[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
@@ -269,5 +269,5 @@ func (in *inbox) longestDeadline(o *Op) (longest time.Duration) {
 func (in *inbox) tidy() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.spare.tidy()
+	return in.pool.tidy()
 }

@@ -16,7 +16,7 @@ import (
 //	32 KiB..   areas, and blocks (blocks.go)
 //	...        the Heap
 //
-// An area belongs to one group. What stands in front of it, in its first page, is for people: see shown.go.
+// An area belongs to one group. What stands in front of it, in its first page, is for people: see status.go.
 //
 //	0          done: this rank has returned from every operation up to this sequence
 //	8          near: the last version, if this rank shares memory with all its members, else 0
@@ -29,9 +29,9 @@ import (
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
 //	8          origin: 1 + where in the arena an input in chunks, or the parts of an exchange, lie if they are read there; else 0
-//	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (lend.go)
+//	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (singlecopy.go)
 //	24         got: stamp<<20, if this rank has read all that was lent to it
-//	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (ways.go; hints)
+//	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (autotune.go; hints)
 //	64, 72     lanes: how far the waves of a schedule are that share values through the data (messages.go)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
 //	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
@@ -40,37 +40,37 @@ import (
 //
 // stamp is the low 14 bits of the version and the low 30 of the sequence.
 const (
-	dirEntries  = 1024
-	entryBytes  = 32
-	dirBytes    = dirEntries * entryBytes
-	areaHeader  = 256
-	slotPub     = 0
-	slotOrigin  = 8
-	slotLent    = 16
-	slotGot     = 24
-	slotAdvice  = 32
-	slotBegan   = 40
-	slotTook    = 48
-	slotLanes   = 64
-	slotAck     = 128
-	slotHold    = 256
-	slotCall    = 384
-	callBytes   = 64
-	slotCounts  = slotCall + callBytes
-	pageBytes   = 4096
-	maxChunks   = 1<<19 - 1
-	stampShift  = 20
-	sealedBit   = 1
-	stampSeqLen = 30
+	dirEntries   = 1024
+	entryBytes   = 32
+	dirBytes     = dirEntries * entryBytes
+	areaHeader   = 256
+	pubOffset    = 0
+	originOffset = 8
+	lentOffset   = 16
+	gotOffset    = 24
+	adviceOffset = 32
+	beganOffset  = 40
+	tookOffset   = 48
+	lanesOffset  = 64
+	ackOffset    = 128
+	holdOffset   = 256
+	callOffset   = 384
+	callBytes    = 64
+	countsOffset = callOffset + callBytes
+	pageBytes    = 4096
+	maxChunks    = 1<<19 - 1
+	stampShift   = 20
+	sealedBit    = 1
+	stampSeqLen  = 30
 )
 
-func stampOf(version, seq uint64) uint64 {
-	return (version&(1<<14-1))<<stampSeqLen | seq&(1<<stampSeqLen-1)
+func stampOf(epoch, seq uint64) uint64 {
+	return (epoch&(1<<14-1))<<stampSeqLen | seq&(1<<stampSeqLen-1)
 }
 
 // reopen makes a word of our own 0 before what it stands for is overwritten. A swap, not a store: on arm64 the plain stores
 // that follow a store may be seen before it.
-func reopen(w Word) {
+func invalidate(w Word) {
 	for !w.CompareAndSwap(w.Load(), 0) {
 	}
 	w.Load()
@@ -78,13 +78,13 @@ func reopen(w Word) {
 
 // area is one rank's memory for one group, its own or a peer's.
 type area struct {
-	done, completing Word
-	near, core       Word
-	slots            []slotMem // index (seq % depth) * lanes + lane
-	shown            shown     // of our own
+	done, completing    Word
+	allLocalEpoch, core Word
+	staging             []stagingBuffer // index (seq % depth) * lanes + lane
+	status              statusPage      // of our own
 }
 
-type slotMem struct {
+type stagingBuffer struct {
 	pub, ack, hold Word
 	origin         Word
 	call           []byte // callBytes
@@ -112,10 +112,10 @@ func (s Shape) small() int { return s.eager() / 4 }
 
 func (s Shape) chunk() int { return min(s.SlotBytes/2, chunkBytes) }
 
-func (s Shape) ring() int { return min(s.SlotBytes/s.chunk(), ringPlaces) }
+func (s Shape) ringSize() int { return min(s.SlotBytes/s.chunk(), ringPlaces) }
 
 // place is where in the slot chunk k lies.
-func (s Shape) place(k int) int { return k % s.ring() * s.chunk() }
+func (s Shape) place(k int) int { return k % s.ringSize() * s.chunk() }
 
 const (
 	eagerBytes = 256 << 10
@@ -124,34 +124,34 @@ const (
 )
 
 func (s Shape) dataOffset() int {
-	return (slotCounts + 16*s.Size + pageBytes - 1) &^ (pageBytes - 1)
+	return (countsOffset + 16*s.Size + pageBytes - 1) &^ (pageBytes - 1)
 }
 
-func (s Shape) slotStride() int { return s.dataOffset() + (s.SlotBytes+pageBytes-1)&^(pageBytes-1) }
+func (s Shape) stagingStride() int { return s.dataOffset() + (s.SlotBytes+pageBytes-1)&^(pageBytes-1) }
 
 // Bytes is the arena that a group of this shape takes.
 func (s Shape) Bytes() int { return s.areaBytes() }
 
 func (s Shape) areaBytes() int {
-	return (areaHeader+s.Depth*s.Lanes*s.slotStride()+pageBytes-1)&^(pageBytes-1) + pageBytes
+	return (areaHeader+s.Depth*s.Lanes*s.stagingStride()+pageBytes-1)&^(pageBytes-1) + pageBytes
 }
 
 // view makes an area of the bytes at off, which have been checked to be in bounds.
 func (s Shape) view(m Memory, arena []byte, off int) *area {
-	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), near: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
+	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), allLocalEpoch: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
 	for i := range s.Depth * s.Lanes {
-		b := off + areaHeader + i*s.slotStride()
+		b := off + areaHeader + i*s.stagingStride()
 		d := b + s.dataOffset()
-		a.slots = append(a.slots, slotMem{
-			pub: m.Word64(arena, b+slotPub), ack: m.Word64(arena, b+slotAck), hold: m.Word64(arena, b+slotHold),
-			origin: m.Word64(arena, b+slotOrigin),
-			call:   arena[b+slotCall : b+slotCall+callBytes : b+slotCall+callBytes],
-			counts: arena[b+slotCounts : b+slotCounts+16*s.Size : b+slotCounts+16*s.Size],
+		a.staging = append(a.staging, stagingBuffer{
+			pub: m.Word64(arena, b+pubOffset), ack: m.Word64(arena, b+ackOffset), hold: m.Word64(arena, b+holdOffset),
+			origin: m.Word64(arena, b+originOffset),
+			call:   arena[b+callOffset : b+callOffset+callBytes : b+callOffset+callBytes],
+			counts: arena[b+countsOffset : b+countsOffset+16*s.Size : b+countsOffset+16*s.Size],
 			data:   arena[d : d+s.SlotBytes : d+s.SlotBytes],
 
-			lent: m.Word64(arena, b+slotLent), got: m.Word64(arena, b+slotGot),
-			advice: m.Word64(arena, b+slotAdvice), began: m.Word64(arena, b+slotBegan), took: m.Word64(arena, b+slotTook),
-			lanes: [...]Word{m.Word64(arena, b+slotLanes), m.Word64(arena, b+slotLanes+8)},
+			lent: m.Word64(arena, b+lentOffset), got: m.Word64(arena, b+gotOffset),
+			advice: m.Word64(arena, b+adviceOffset), began: m.Word64(arena, b+beganOffset), took: m.Word64(arena, b+tookOffset),
+			lanes: [...]Word{m.Word64(arena, b+lanesOffset), m.Word64(arena, b+lanesOffset+8)},
 		})
 	}
 	return a
@@ -263,17 +263,17 @@ func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, erro
 	}
 	start := sp.off + (pageBytes-areaHeader%pageBytes)%pageBytes // so that slots' data is page aligned
 	v := s.view(m, a.mem, start)
-	v.shown = a.mem[start-shownBytes : start : start]
-	clear(v.shown)
-	for i := range v.slots { // hints, which nobody looks at yet
-		clear(a.mem[start+areaHeader+i*s.slotStride():][slotAdvice : slotTook+8])
+	v.status = a.mem[start-statusBytes : start : start]
+	clear(v.status)
+	for i := range v.staging { // hints, which nobody looks at yet
+		clear(a.mem[start+areaHeader+i*s.stagingStride():][adviceOffset : tookOffset+8])
 	}
 	v.done.Store(done)
 	v.completing.Store(done)
-	for i := range v.slots {
-		v.slots[i].pub.Store(0)
-		v.slots[i].ack.Store(0)
-		v.slots[i].hold.Store(0)
+	for i := range v.staging {
+		v.staging[i].pub.Store(0)
+		v.staging[i].ack.Store(0)
+		v.staging[i].hold.Store(0)
 	}
 	e := sp.entry * entryBytes
 	m.Word64(a.mem, e+8).Store(uint64(start))
@@ -336,10 +336,10 @@ func find(m Memory, arena []byte, group uint64, s Shape) (*area, error) {
 			continue
 		}
 		off := m.Word64(arena, i*entryBytes+8).Load()
-		slot, dls := m.Word64(arena, i*entryBytes+16).Load(), m.Word64(arena, i*entryBytes+24).Load()
-		if slot != uint64(s.SlotBytes) || dls != uint64(s.Depth)<<32|uint64(s.Lanes)<<24|uint64(s.Size) {
+		bytes, dls := m.Word64(arena, i*entryBytes+16).Load(), m.Word64(arena, i*entryBytes+24).Load()
+		if bytes != uint64(s.SlotBytes) || dls != uint64(s.Depth)<<32|uint64(s.Lanes)<<24|uint64(s.Size) {
 			return nil, fmt.Errorf("its slots are %d x %d x %d bytes for %d ranks, ours %d x %d x %d for %d: use the same options on all ranks",
-				dls>>32, dls>>24&0xff, slot, dls&0xffffff, s.Depth, s.Lanes, s.SlotBytes, s.Size)
+				dls>>32, dls>>24&0xff, bytes, dls&0xffffff, s.Depth, s.Lanes, s.SlotBytes, s.Size)
 		}
 		if need := uint64(s.areaBytes() - pageBytes); off < dirBytes || off%128 != 0 || need > uint64(len(arena)) || off > uint64(len(arena))-need {
 			return nil, fmt.Errorf("directory entry %d points to %d, outside of its arena", i, off)

@@ -27,18 +27,18 @@ func TestBehind(t *testing.T) {
 	}
 }
 
-func TestDecisionWord(t *testing.T) {
+func TestControlWord(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	for range 10_000 {
 		v, s := r.Uint64(), r.Uint64()
-		u := r.Uint64N(1 << useBits)
+		u := r.Uint64N(1 << generationBits)
 		d := decided(u, v, s)
-		require.Equal(t, u, d.use())
-		require.Equal(t, v&(1<<versionBits-1), d.version())
+		require.Equal(t, u, d.generation())
+		require.Equal(t, v&(1<<epochBits-1), d.epoch())
 		require.Equal(t, s&(1<<decSeqBits-1), d.seq())
 		require.Zero(t, d.closed())
-		c := decision(uint64(d) | closedFor(v+1))
-		require.Equal(t, d.version(), c.version())
+		c := controlWord(uint64(d) | closedFor(v+1))
+		require.Equal(t, d.epoch(), c.epoch())
 		require.Equal(t, d.seq(), c.seq())
 		require.Equal(t, closedFor(v+1), c.closed())
 	}
@@ -64,33 +64,33 @@ func TestReopen(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm
 	for _, e := range []uint64{2, 70_000, 0xffff, 0x10000} {
-		c.dec.Store(uint64(decided(0, 1, 7)) | closedFor(e))
+		c.control.Store(uint64(decided(0, 1, 7)) | closedFor(e))
 		c.Reopen(e - 1)
-		require.Equal(t, closedFor(e), decision(c.dec.Load()).closed())
+		require.Equal(t, closedFor(e), controlWord(c.control.Load()).closed())
 		c.Reopen(e)
-		require.Equal(t, decided(0, 1, 7), decision(c.dec.Load()))
-		c.dec.Store(uint64(decided(0, 1, 7)) | closedFor(e))
+		require.Equal(t, decided(0, 1, 7), controlWord(c.control.Load()))
+		c.control.Store(uint64(decided(0, 1, 7)) | closedFor(e))
 		c.Reopen(e + 3)
-		require.Zero(t, decision(c.dec.Load()).closed())
+		require.Zero(t, controlWord(c.control.Load()).closed())
 	}
 }
 
 // A host-mate may have promised a later view already when we close for this one: its close stays, and so does not open the
 // word for decisions that it has not vouched for when we take ours back.
-func TestCloseOfALaterViewStays(t *testing.T) {
+func TestCloseForLaterEpochIsKept(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm
 	alive := func(int) bool { return true }
 	for _, e := range []uint64{2, 70_000, 0xfffe, 0xffff, 0x10000} {
 		later := uint64(decided(0, 1, 7)) | closedFor(e+1)
-		c.dec.Store(later)
+		c.control.Store(later)
 		c.CloseWord(e, alive)
-		require.Equal(t, later, c.dec.Load())
+		require.Equal(t, later, c.control.Load())
 		c.Reopen(e)
-		require.Equal(t, later, c.dec.Load())
-		c.dec.Store(uint64(decided(0, 1, 7)) | closedFor(e))
+		require.Equal(t, later, c.control.Load())
+		c.control.Store(uint64(decided(0, 1, 7)) | closedFor(e))
 		c.CloseWord(e+1, alive)
-		require.Equal(t, later, c.dec.Load(), "a close for an earlier one goes on to ours")
+		require.Equal(t, later, c.control.Load(), "a close for an earlier one goes on to ours")
 	}
 }
 
@@ -99,12 +99,12 @@ func TestRearmGoesForwardOnly(t *testing.T) {
 	c := w.ranks[0].comm
 	for _, v := range []uint64{2, 5, 100_000, 200_000, 1<<18 - 1, 1 << 18, 1<<18 + 2} {
 		c.rearm(&Version{Epoch: v, From: v * 3})
-		require.Equal(t, decided(0, v, v*3), decision(c.dec.Load()))
+		require.Equal(t, decided(0, v, v*3), controlWord(c.control.Load()))
 		c.rearm(&Version{Epoch: v - 1, From: 99})
-		require.Equal(t, decided(0, v, v*3), decision(c.dec.Load()), "an older version")
-		c.dec.Store(uint64(decided(0, v, v*3+4)))
+		require.Equal(t, decided(0, v, v*3), controlWord(c.control.Load()), "an older version")
+		c.control.Store(uint64(decided(0, v, v*3+4)))
 		c.rearm(&Version{Epoch: v, From: v * 3})
-		require.Equal(t, decided(0, v, v*3+4), decision(c.dec.Load()), "it is there already")
+		require.Equal(t, decided(0, v, v*3+4), controlWord(c.control.Load()), "it is there already")
 	}
 }
 
@@ -159,19 +159,19 @@ func TestArena(t *testing.T) {
 		p, err := find(machine{}, mem, id, s)
 		require.NoError(t, err)
 		require.Equal(t, uint64(i), p.done.Load())
-		for k := range v.slots {
-			require.Zero(t, v.slots[k].pub.Load())
-			require.Len(t, v.slots[k].data, s.SlotBytes)
-			for b := range v.slots[k].data {
-				v.slots[k].data[b] = byte(id)
+		for k := range v.staging {
+			require.Zero(t, v.staging[k].pub.Load())
+			require.Len(t, v.staging[k].data, s.SlotBytes)
+			for b := range v.staging[k].data {
+				v.staging[k].data[b] = byte(id)
 			}
-			require.Equal(t, byte(id), p.slots[k].data[s.SlotBytes-1])
+			require.Equal(t, byte(id), p.staging[k].data[s.SlotBytes-1])
 		}
 		_, err = find(machine{}, mem, id, Shape{Size: s.Size, SlotBytes: s.SlotBytes, Depth: s.Depth + 1, Lanes: s.Lanes})
 		require.ErrorContains(t, err, "use the same options on all ranks")
 		for _, g := range groups {
-			for k := range g.area.slots {
-				d := g.area.slots[k].data
+			for k := range g.area.staging {
+				d := g.area.staging[k].data
 				require.Equal(t, byte(g.id), d[0])
 				require.Equal(t, byte(g.id), d[len(d)-1])
 			}
@@ -240,8 +240,8 @@ func FuzzFind(f *testing.F) {
 		}
 		// Everything that it gives lies inside.
 		_ = v.done.Load() + v.completing.Load()
-		for i := range v.slots {
-			q := &v.slots[i]
+		for i := range v.staging {
+			q := &v.staging[i]
 			_ = q.pub.Load() + q.ack.Load() + q.hold.Load() + binary.LittleEndian.Uint64(q.call) + uint64(q.counts[len(q.counts)-1])
 			if len(q.data) != s.SlotBytes || cap(q.data) != s.SlotBytes {
 				t.Fatalf("slot of %d bytes", len(q.data))

@@ -37,7 +37,7 @@ type Memory interface {
 	Word32(b []byte, off int) Word32
 
 	// Copy copies a contribution into or out of a slot. dst and src have the same length. (Reductions, and large
-	// copies, do without it: stores.go.)
+	// copies, do without it: nontemporal.go.)
 	Copy(dst, src []byte)
 
 	// Wait sleeps until somebody wakes w, unless w says something else than is; for at most d. It may return at any time.

@@ -13,12 +13,12 @@ import (
 )
 
 // How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot. Large
-// data is pushed in many such frames (push.go), or read (bulk.go). A step that has to wait returns for whom.
+// data is pushed in many such frames (push.go), or read (stepread.go). A step that has to wait returns for whom.
 
 // messageKey names a message. It has all that sender and receiver must agree on, so that one of another call is never taken.
 type messageKey struct {
-	rank, tag, phase                uint64
-	version, seq, set, call, offset uint64
+	rank, tag, phase              uint64
+	epoch, seq, set, call, offset uint64
 }
 
 // released is set in the phase of a key that names the confirmation of a message.
@@ -96,7 +96,7 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 		f.Flags |= flagRelease
 	}
 	if errors.Is(c.outbox.send(p, f), device.ErrFull) {
-		c.waker.again(fullWait)
+		c.waker.retryWithin(fullWait)
 		return p
 	}
 	if paced {
@@ -116,11 +116,11 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 		return nil, nil
 	}
 	if s.Stage != 0 && p.Arena != nil {
-		slot := c.slot(p.area.Load(), o)
-		if slot.lanes[l.wave%r.s.Lanes].Load() < progress(l.wave, s.Stage) {
+		staging := c.stagingOf(p.area.Load(), o)
+		if staging.lanes[l.wave%r.s.Lanes].Load() < progress(l.wave, s.Stage) {
 			return p, nil
 		}
-		l.values[s.Values[0]] = operand{b: r.place(l, slot, s.Values[0])[:n], rest: total - n}
+		l.values[s.Values[0]] = operand{b: r.place(l, staging, s.Values[0])[:n], rest: total - n}
 		return nil, nil
 	}
 	if !c.inline(o, n) {
@@ -193,7 +193,7 @@ func (r *run) confirm(l *lane, s *plan.Step) bool {
 	f := r.frame(l, s)
 	f.Flags = flagReleased
 	if errors.Is(r.c.outbox.send(r.o.Ver.peers[s.Peer], f), device.ErrFull) {
-		r.c.waker.again(fullWait)
+		r.c.waker.retryWithin(fullWait)
 		return false
 	}
 	return true
@@ -240,7 +240,7 @@ func (r *run) expectedAll(l *lane, s *plan.Step) (n, total int) {
 // A cell (plan.Cell):
 //
 //	length of the part (uvarint), then the part if that is at most plan.CellBytes
-const mostCell = binary.MaxVarintLen64 + plan.CellBytes
+const maxCellBytes = binary.MaxVarintLen64 + plan.CellBytes
 
 func packCell(dst []byte, in *buffer, at, n int) []byte {
 	head := binary.PutUvarint(dst, uint64(n))
@@ -267,11 +267,11 @@ func parseCell(b []byte) (length uint64, part []byte, size int) {
 func progress(wave int, stage uint8) uint64 { return uint64(wave)*plan.Stages + uint64(stage) }
 
 func (r *run) reach(l *lane, stage uint8) {
-	r.c.slot(r.c.own, r.o).lanes[l.wave%r.s.Lanes].Store(progress(l.wave, stage))
-	r.c.waker.nudge()
+	r.c.stagingOf(r.c.own, r.o).lanes[l.wave%r.s.Lanes].Store(progress(l.wave, stage))
+	r.c.waker.wakeWaiters()
 }
 
-func (r *run) place(l *lane, s *slotMem, v int32) []byte {
+func (r *run) place(l *lane, s *stagingBuffer, v int32) []byte {
 	return s.data[(l.wave%r.s.Lanes*r.s.Blocks+int(r.s.Values[v].Block))*r.s.Place:][:r.s.Place]
 }
 
@@ -280,14 +280,14 @@ func (r *run) share(l *lane, s *plan.Step) *peer {
 	c := r.c
 	if before := l.wave - r.s.Lanes; before >= 0 {
 		for _, p := range r.o.Ver.locals {
-			if c.slot(p.area.Load(), r.o).lanes[l.wave%r.s.Lanes].Load() < progress(before, plan.Stages) {
+			if c.stagingOf(p.area.Load(), r.o).lanes[l.wave%r.s.Lanes].Load() < progress(before, plan.Stages) {
 				return p
 			}
 		}
 	}
 	for _, v := range s.Values {
 		b := l.values[v].b
-		c.copier.put(r.place(l, c.slot(c.own, r.o), v)[:len(b)], b)
+		c.copier.put(r.place(l, c.stagingOf(c.own, r.o), v)[:len(b)], b)
 	}
 	r.reach(l, s.Stage)
 	return nil

@@ -44,17 +44,17 @@ type Op struct {
 	Ver         *Version
 	Err         error
 
-	h       header
-	slot    int   // its index
-	offs    []int // of the parts for each rank in the input
-	parts   []*part
-	in, out buffer
-	staged  []byte // a copy of the input, or what it is times the factor
-	copied  []byte // memory for that, to be used again
-	lent    *Heap  // if it lies there
-	own     buffer // parted operations: what this rank gives to itself, from ownAt on
-	ownAt   int
-	undo    undoLog
+	h            header
+	stagingIndex int   // its index
+	offs         []int // of the parts for each rank in the input
+	parts        []*part
+	in, out      buffer
+	staged       []byte // a copy of the input, or what it is times the factor
+	copied       []byte // memory for that, to be used again
+	copiedHeap   *Heap  // if it lies there
+	own          buffer // parted operations: what this rank gives to itself, from ownAt on
+	ownAt        int
+	undo         undoLog
 
 	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
 	pool    *blocks.Pool  // which it goes back to
@@ -117,7 +117,7 @@ func (o *Op) reset(v *Version, rank int) {
 }
 
 // keeps says that the input of an AllGather is this rank's part of the output.
-func (o *Op) keeps(rank int) bool {
+func (o *Op) gathersInPlace(rank int) bool {
 	at := 0
 	for _, n := range o.OutParts[:rank] {
 		at += n
@@ -142,9 +142,9 @@ func (o *Op) End() {
 		o.gpu.end()
 	}
 	switch {
-	case o.lent != nil:
-		o.lent.Free(o.copied)
-		o.copied, o.lent = nil, nil
+	case o.copiedHeap != nil:
+		o.copiedHeap.Free(o.copied)
+		o.copied, o.copiedHeap = nil, nil
 	case cap(o.copied) > keptCopy:
 		o.copied = nil
 	}

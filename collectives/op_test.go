@@ -93,8 +93,8 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-// TestLargeSlots does the same where a slot has room for more than one contribution that goes as one, and for the whole ring.
-func TestLargeSlots(t *testing.T) {
+// TestLargeStagingBuffers does the same where a slot has room for more than one contribution that goes as one, and for the whole ring.
+func TestLargeStagingBuffers(t *testing.T) {
 	if race.Enabled {
 		t.Skip("it would take a minute, and has one goroutine")
 	}

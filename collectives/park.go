@@ -20,10 +20,10 @@ func (wk *waker) park(d time.Duration, check func() bool) bool {
 		return false
 	}
 	defer p.taken.Store(false)
-	if wk.soon.Store(0); check() {
+	if wk.retryDelay.Store(0); check() {
 		return true
 	}
-	if d = wk.untilAgain(d); d < time.Millisecond && wk.soon.Load() == int64(d) {
+	if d = wk.limitSleep(d); d < time.Millisecond && wk.retryDelay.Load() == int64(d) {
 		return false // a poll of a CUDA event is due, and Go's timers take a millisecond in an idle process
 	}
 	if p.timer == nil {
@@ -50,5 +50,5 @@ func (p *parking) wake() {
 // notify is nudge for what arrives from another host.
 func (wk *waker) notify() {
 	wk.parking.wake()
-	wk.nudge()
+	wk.wakeWaiters()
 }

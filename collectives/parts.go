@@ -217,7 +217,7 @@ func (sp *stagingPath) fillPart(o *Op, dst []byte, to, k int) {
 	}
 	off, n := o.forRank(sp.cfg.Rank, to)
 	lo, hi := o.piece(n, k)
-	sp.copier.give(dst[:hi-lo], &o.in, off+lo)
+	sp.copier.copyFromUser(dst[:hi-lo], &o.in, off+lo)
 }
 
 // takeRounds takes the rounds that all whom this rank reads have published.
@@ -233,7 +233,7 @@ func (sp *stagingPath) takeRounds(o *Op) (moved bool, err error) {
 		o.consumed++
 		moved = true
 		if o.takes(sp.cfg.Rank) || o.consumed == o.rounds { // who reads nothing says so once
-			sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
+			sp.stagingOf(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed)<<1)
 		}
 	}
 	return moved, nil
@@ -258,7 +258,7 @@ func (sp *stagingPath) partsReady(o *Op) (bool, error) {
 		if a == nil {
 			return false, err
 		}
-		w := sp.slot(a, o).pub.Load()
+		w := sp.stagingOf(a, o).pub.Load()
 		if w>>stampShift != stampOf(v.Epoch, o.Seq) || w&sealedBit == 0 && int(w>>1&maxChunks) <= o.consumed {
 			return false, nil
 		}
@@ -313,13 +313,13 @@ func (sp *stagingPath) collectPart(o *Op, r, at, n, k int) error {
 	case p == nil:
 		o.out.zero(at+lo, hi-lo)
 	case r == sp.cfg.Rank:
-		sp.copier.keep(&o.out, at+lo, &o.own, o.ownAt+lo, hi-lo)
+		sp.copier.copyWithinUser(&o.out, at+lo, &o.own, o.ownAt+lo, hi-lo)
 	default:
 		b, err := sp.from(o, p, n, lo, hi, k)
 		if err != nil {
 			return err
 		}
-		sp.copier.take(&o.out, at+lo, b)
+		sp.copier.copyToUser(&o.out, at+lo, b)
 	}
 	return nil
 }
@@ -333,7 +333,7 @@ func (sp *stagingPath) from(o *Op, p *peer, n, lo, hi, k int) ([]byte, error) {
 		}
 		return q.data[lo:hi], nil
 	}
-	s := sp.slot(p.area.Load(), o)
+	s := sp.stagingOf(p.area.Load(), o)
 	b, at := s.data, o.column
 	if !o.single {
 		off, _ := o.forRank(p.Rank, sp.cfg.Rank)

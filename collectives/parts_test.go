@@ -41,8 +41,8 @@ func TestOnlyPartsAreSent(t *testing.T) {
 	}
 }
 
-// TestSlotsTooSmallForAllParts: a chunk needs room for an element for each rank.
-func TestSlotsTooSmallForAllParts(t *testing.T) {
+// TestStagingBuffersTooSmallForAllParts: a chunk needs room for an element for each rank.
+func TestStagingBuffersTooSmallForAllParts(t *testing.T) {
 	w := newSim(t, 1, 6, Shape{SlotBytes: 64, Depth: 1, Lanes: 1})
 	for n, ok := range map[int]bool{8: true, 16: false} { // five parts for others fit, or not
 		k := &task{kind: ReduceScatter, dt: dtype.I64, op: dtype.Sum, n: n, size: 6}

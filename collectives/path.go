@@ -78,7 +78,7 @@ func (ps *paths) reserve(o *Op) error {
 // choose sets the plan of an operation in its version, and returns its path.
 func (ps *paths) choose(o *Op) path {
 	switch last := &ps.lastSum; {
-	case o.Ver.hosts || o.gpu.on:
+	case o.Ver.multiHost || o.gpu.on:
 		ps.choosePlan(o)
 	case o.Kind != AllReduce:
 		o.plan = plan.OneShot
@@ -93,7 +93,7 @@ func (ps *paths) choose(o *Op) path {
 		return &ps.gpu
 	case o.plan.Scheduled():
 		return &ps.schedule
-	case o.copies() >= ps.cfg.Shape.leastLent():
+	case o.copies() >= ps.cfg.Shape.minSingleCopyBytes():
 		return &ps.singleCopy
 	}
 	return &ps.staging
@@ -127,7 +127,7 @@ func (ps *paths) choosePlan(o *Op) {
 		o.plan = plan.Bruck // a barrier takes its place
 		return
 	}
-	if (o.Ver.hosts || o.gpu.on) && o.Kind.reduces() {
+	if (o.Ver.multiHost || o.gpu.on) && o.Kind.reduces() {
 		o.widen = vec.PartialSize(o.DType, o.Reduce) / o.DType.Size()
 	}
 	r := o.Kind.Request(int(o.h.bytes), o.widen, ps.cfg.Retain)

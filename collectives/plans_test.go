@@ -164,7 +164,7 @@ func TestSchedulesFindAMismatch(t *testing.T) {
 }
 
 // Who has not arrived is missed by all, also by those who would get nothing from it; who stops later, by its neighbour.
-func TestSchedulesMissWhoStops(t *testing.T) {
+func TestSchedulesReportStoppedRankAsMissing(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.Ring, anyOrder: true}.sim(t, 4, testSlot, 1)
 	k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot, size: 4}
 	for _, x := range w.ranks {
@@ -227,7 +227,7 @@ func FuzzMessage(f *testing.F) {
 }
 
 // More operations outstanding than there are slots go on without the clock's help.
-func TestWhoWaitsForASlotTells(t *testing.T) {
+func TestRankWaitingForStagingBufferReportsProgress(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.OneShot}.sim(t, 2, testSlot, 1)
 	for i := range 20 {
 		x := w.ranks[i%2]

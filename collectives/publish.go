@@ -7,7 +7,7 @@ import (
 
 // publish puts chunks into the slot, and frames on the links, as far as there is room.
 func (sp *stagingPath) publish(o *Op) (moved bool) {
-	v, s := o.Ver, sp.slot(sp.own, o)
+	v, s := o.Ver, sp.stagingOf(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
 	if o.published == 0 && o.Kind == AllReduce && (o.plan == plan.TwoShot || !o.single) {
 		sp.beginAllReduce(o)
@@ -15,11 +15,11 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 	for o.published < o.chunks {
 		k := o.published
 		if !o.single {
-			if k >= sp.cfg.Shape.ring() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
+			if k >= sp.cfg.Shape.ringSize() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
 				break
 			}
 			if len(v.locals) == 0 { // nobody reads the slot: it only says that we have arrived
-				reopen(s.pub)
+				invalidate(s.pub)
 				o.h.put(s.call)
 				s.pub.Store(stamp | 1<<1 | sealedBit)
 				o.published = o.chunks
@@ -28,7 +28,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		}
 		if k == 0 {
 			faultpoint.Hit(faultpoint.PublishBefore)
-			reopen(s.pub) // what it held before is over; a reader that is late must not take the new bytes for it
+			invalidate(s.pub) // what it held before is over; a reader that is late must not take the new bytes for it
 			o.h.put(s.call)
 			if !o.single {
 				sp.putOrigin(o, s)
@@ -44,7 +44,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		sp.fillChunk(o, s, k)
 		o.published++
 		w := stamp | uint64(o.published)<<1
-		seals := o.published == o.chunks && !o.two && !o.direct
+		seals := o.published == o.chunks && !o.twoShot && !o.direct
 		if seals {
 			faultpoint.Hit(faultpoint.SealBefore)
 			w |= sealedBit
@@ -57,7 +57,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 	}
 	if moved { // once, or each chunk would wake those who must wait for all
 		faultpoint.Hit(faultpoint.WakeBefore)
-		sp.waker.nudge()
+		sp.waker.wakeWaiters()
 	}
 	if len(v.remotes) > 0 && (o.published > 0 || !o.single) && sp.sendParts(o, s) {
 		moved = true
@@ -77,12 +77,12 @@ func (o *Op) putCounts(b []byte) {
 	}
 }
 
-func (sp *stagingPath) fillChunk(o *Op, s *slotMem, k int) {
+func (sp *stagingPath) fillChunk(o *Op, s *stagingBuffer, k int) {
 	if o.direct {
 		faultpoint.Hit(faultpoint.PublishMid)
 		return
 	}
-	if o.two {
+	if o.twoShot {
 		sp.fillOthers(o, s, k)
 		return
 	}
@@ -109,14 +109,14 @@ func (sp *stagingPath) fillChunk(o *Op, s *slotMem, k int) {
 		o.in.read(dst[:n/2], at)
 		faultpoint.Hit(faultpoint.PublishMid)
 	}
-	sp.copier.give(dst[:n], &o.in, at)
+	sp.copier.copyFromUser(dst[:n], &o.in, at)
 }
 
 // readBefore is how far all must be before chunk k takes the place of an earlier one.
 func (sp *stagingPath) readBefore(o *Op, k int) int {
-	n := k - sp.cfg.Shape.ring() + 1
+	n := k - sp.cfg.Shape.ringSize() + 1
 	switch {
-	case !o.two:
+	case !o.twoShot:
 		return n
 	case k == o.chunks-1: // its shares may be smaller, and lie where others have not copied ours from yet
 		return 2 * n
@@ -132,7 +132,7 @@ func (sp *stagingPath) acked(o *Op, n int) bool {
 		if a == nil {
 			return false
 		}
-		w := sp.slot(a, o).ack.Load()
+		w := sp.stagingOf(a, o).ack.Load()
 		if w>>stampShift != stamp || int(w>>1&maxChunks) < n {
 			return false
 		}

@@ -18,7 +18,7 @@ func (sp *stagingPath) allSingle(o *Op) bool {
 	case ReduceScatter, Reduce, Gather, Scatter:
 		return o.rounds == 1
 	case AllReduce, Broadcast:
-		return !o.two && int(o.h.bytes) <= sp.cfg.Shape.eager()
+		return !o.twoShot && int(o.h.bytes) <= sp.cfg.Shape.eager()
 	case AllToAll:
 		if o.rounds == 0 {
 			sp.countRounds(o)
@@ -40,13 +40,13 @@ func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	if p == nil {
 		return nil, nil
 	}
-	var s *slotMem
+	var s *stagingBuffer
 	switch {
 	case r == sp.cfg.Rank:
 		if !o.single {
 			return nil, nil
 		}
-		s = sp.slot(sp.own, o)
+		s = sp.stagingOf(sp.own, o)
 	case p.Arena == nil:
 		q := o.parts[r]
 		if q.data == nil && !q.inPlace {
@@ -55,7 +55,7 @@ func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 		}
 		return q.data, nil
 	default:
-		s = sp.slot(p.area.Load(), o)
+		s = sp.stagingOf(p.area.Load(), o)
 	}
 	off, n := uint64(0), le.Uint64(s.call[48:])
 	if o.Kind == Exchange {
@@ -102,7 +102,7 @@ func (sp *stagingPath) pull(o *Op) error {
 	case Broadcast:
 		if o.Root == sp.cfg.Rank {
 			faultpoint.Hit(faultpoint.PullMid)
-			sp.copier.keep(&o.out, 0, &o.in, 0, o.Call.out)
+			sp.copier.copyWithinUser(&o.out, 0, &o.in, 0, o.Call.out)
 			return nil
 		}
 		if o.inPlace(o.Root) {
@@ -117,7 +117,7 @@ func (sp *stagingPath) pull(o *Op) error {
 		}
 		faultpoint.Hit(faultpoint.PullMid)
 		if o.consumed == 0 {
-			sp.copier.take(&o.out, 0, b)
+			sp.copier.copyToUser(&o.out, 0, b)
 		}
 		return nil
 	}
@@ -138,21 +138,21 @@ func (sp *stagingPath) pull(o *Op) error {
 		switch {
 		case v.peers[r] == nil:
 			o.out.zero(at, n)
-		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.keeps(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
-			sp.copier.keep(&o.out, at, &o.in, 0, n)
+		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.gathersInPlace(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
+			sp.copier.copyWithinUser(&o.out, at, &o.in, 0, n)
 		case o.inPlace(r):
 		case len(b) != n:
 			return sp.wrongLength(o, r, len(b), n)
 		case o.Outs == nil:
 			sp.copier.deliver(&o.out, o.Out[at:at+n], b)
 		default:
-			sp.copier.take(&o.out, at, b)
+			sp.copier.copyToUser(&o.out, at, b)
 		}
 		at += n
 	}
 	if o.Kind == Exchange {
 		sp.blocks.op = o
-		if err := o.Take(sp.srcs); err != nil && sp.still(o) {
+		if err := o.Take(sp.srcs); err != nil && sp.stampsValid(o) {
 			return fmt.Errorf("operation %d: %w", o.Seq, err)
 		}
 	}
@@ -201,7 +201,7 @@ func (sp *stagingPath) balance(o *Op) (bool, error) {
 		case p.Arena == nil:
 			total += o.parts[r].h.balance
 		default:
-			total += le.Uint64(sp.slot(p.area.Load(), o).call[56:])
+			total += le.Uint64(sp.stagingOf(p.area.Load(), o).call[56:])
 		}
 		if n := sp.given(o, r); n != o.OutParts[r] {
 			return false, sp.wrongLength(o, r, n, o.OutParts[r])
@@ -218,7 +218,7 @@ func (sp *stagingPath) given(o *Op, r int) int {
 	case p.Arena == nil:
 		return o.parts[r].length
 	default:
-		return int(le.Uint64(sp.slot(p.area.Load(), o).counts[16*sp.cfg.Rank+8:]))
+		return int(le.Uint64(sp.stagingOf(p.area.Load(), o).counts[16*sp.cfg.Rank+8:]))
 	}
 }
 
@@ -226,7 +226,7 @@ func (sp *stagingPath) given(o *Op, r int) int {
 func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
 	moved, err = sp.takeAll(o)
 	if moved = err == nil && sp.sealRead(o) || moved; moved {
-		sp.waker.nudge()
+		sp.waker.wakeWaiters()
 	}
 	return moved, err
 }
@@ -236,14 +236,14 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 	if o.Kind.parted() || o.Kind == AllToAll {
 		return sp.takeRounds(o)
 	}
-	if o.two {
+	if o.twoShot {
 		return sp.twoShots(o), nil
 	}
 	v := o.Ver
 	if o.rounds == 0 { // every member's length must be known first
 		n := o.chunks
 		for _, p := range v.locals {
-			h, ok := sp.headOf(o, p)
+			h, ok := sp.headerOf(o, p)
 			if !ok {
 				return false, nil
 			}
@@ -266,7 +266,7 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 		}
 		o.rounds = n
 	}
-	own := sp.slot(sp.own, o)
+	own := sp.stagingOf(sp.own, o)
 	for o.consumed < o.rounds && o.published > min(o.consumed, o.chunks-1) && sp.roundReady(o, o.consumed) {
 		if err := sp.round(o, o.consumed); err != nil {
 			return moved, err
@@ -281,7 +281,7 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 // roundReady says that each local member that has a chunk k has published it.
 func (sp *stagingPath) roundReady(o *Op, k int) bool {
 	for _, p := range o.Ver.locals {
-		s := sp.slot(p.area.Load(), o)
+		s := sp.stagingOf(p.area.Load(), o)
 		w := s.pub.Load()
 		if w>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 			return false
@@ -318,7 +318,7 @@ func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 	if a == nil { // of another host
 		return cut(o.parts[r].data)
 	}
-	s := sp.slot(a, o)
+	s := sp.stagingOf(a, o)
 	n := int(min(le.Uint64(s.call[48:]), maxPart)) // its writer may be overwriting it: we look again at the end
 	if n <= eager {
 		if k == 0 {
@@ -370,7 +370,7 @@ func (sp *stagingPath) round(o *Op, k int) error {
 			}
 			if r == sp.cfg.Rank {
 				if k == 0 {
-					sp.copier.keep(&o.out, 0, &o.in, 0, o.Call.out)
+					sp.copier.copyWithinUser(&o.out, 0, &o.in, 0, o.Call.out)
 				}
 				continue
 			}
@@ -388,10 +388,10 @@ func (sp *stagingPath) round(o *Op, k int) error {
 		b, at := sp.chunk(o, r, k)
 		at = min(at, want)
 		if r == sp.cfg.Rank {
-			sp.copier.keep(&o.out, to+at, &o.in, at, min(len(b), want-at))
+			sp.copier.copyWithinUser(&o.out, to+at, &o.in, at, min(len(b), want-at))
 			continue
 		}
-		sp.copier.take(&o.out, to+at, b[:min(len(b), want-at)])
+		sp.copier.copyToUser(&o.out, to+at, b[:min(len(b), want-at)])
 	}
 	return nil
 }

@@ -23,15 +23,15 @@ type push struct {
 const (
 	paceWaves = 4
 	// leastPush bounds Config.PushBytes from below.
-	leastPush = 64
+	minPushBytes = 64
 	// leastPosted is the size up to which the one piece of a small operation is copied from the link instead.
-	leastPosted = 16 << 10
+	minPostedBytes = 16 << 10
 )
 
 // postReceives lets the links receive a wave's pieces in the output. In place, no piece overwrites input that is still needed, because
 // it is the result of that input.
 func (r *run) postReceives(l *lane) {
-	l.hears = slots.Set{}
+	l.receivesFrom = slots.Set{}
 	for i := range r.s.Steps {
 		s := &r.s.Steps[i]
 		if s.Do != plan.Recv || s.Stage != 0 && r.o.Ver.peers[s.Peer].Arena != nil {
@@ -41,8 +41,8 @@ func (r *run) postReceives(l *lane) {
 		if n == 0 {
 			continue
 		}
-		l.hears.Add(s.Peer)
-		if len(s.Values) > 1 || r.waves == 1 && n <= leastPosted {
+		l.receivesFrom.Add(s.Peer)
+		if len(s.Values) > 1 || r.waves == 1 && n <= minPostedBytes {
 			continue
 		}
 		if val := r.inOutput(l, s.Values[0]); val.stored {
@@ -54,7 +54,7 @@ func (r *run) postReceives(l *lane) {
 
 // paces reports whether the message of a Send step asks for a confirmation.
 func (r *run) paces(l *lane, s *plan.Step) bool {
-	return r.push.on && l.wave%paceWaves == paceWaves-1 && l.wave+paceWaves+r.s.Lanes < r.waves && !l.hears.Has(s.Peer)
+	return r.push.on && l.wave%paceWaves == paceWaves-1 && l.wave+paceWaves+r.s.Lanes < r.waves && !l.receivesFrom.Has(s.Peer)
 }
 
 // end takes the caller's memory back from the links. It waits for no peer.

@@ -90,7 +90,7 @@ func (r *read) done() bool {
 		default:
 			c.reader.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
-			c.waker.again(retryAfter)
+			c.waker.retryWithin(retryAfter)
 		}
 	}
 	if r.state != readComplete {
@@ -102,7 +102,7 @@ func (r *read) done() bool {
 func (r *read) post() {
 	c, p := r.c, r.from
 	if r.retryAt != 0 && c.mem.Now() < r.retryAt {
-		c.waker.again(retryAfter)
+		c.waker.retryWithin(retryAfter)
 		return
 	}
 	if p.Remote == nil { // it was gone before this process could link to it

@@ -54,7 +54,7 @@ func (x *remote) release(completed bool) {
 	for _, r := range x.reads {
 		r.free()
 	}
-	x.exports.letGo(!completed)
+	x.exports.releaseHeld(!completed)
 	x.exports.revoke()
 	if x.lender != nil && !completed {
 		x.lender.fence(x.lentIn)
@@ -78,7 +78,7 @@ func (sp *stagingPath) inlinePart(o *Op, n int) bool {
 const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
 
 // sendParts sends each remote member its part, as far as the links take it.
-func (sp *stagingPath) sendParts(o *Op, s *slotMem) (moved bool) {
+func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer) (moved bool) {
 	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
 		p := o.Ver.remotes[o.sentTo]
 		f, err := sp.partFrame(o, s, p.Rank)
@@ -86,7 +86,7 @@ func (sp *stagingPath) sendParts(o *Op, s *slotMem) (moved bool) {
 			return moved
 		}
 		if err := sp.outbox.send(p, f); errors.Is(err, device.ErrFull) {
-			sp.waker.again(fullWait)
+			sp.waker.retryWithin(fullWait)
 			return moved
 		}
 		moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back
@@ -95,7 +95,7 @@ func (sp *stagingPath) sendParts(o *Op, s *slotMem) (moved bool) {
 }
 
 // partFrame makes the frame for a member of another host. It fails if memory cannot be registered.
-func (sp *stagingPath) partFrame(o *Op, s *slotMem, to int) (f *device.Frame, err error) {
+func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to int) (f *device.Frame, err error) {
 	src, from, n := sp.partFor(o, s, to)
 	x, b := &o.remote, sp.outbox.frame(callBytes)
 	f = sp.outbox.frameOf(o, wire.KindData)
@@ -136,7 +136,7 @@ func (x *remote) describe(c *common, o *Op, list []byte, src *buffer, off, n int
 }
 
 // partFor returns the part for a member of another host: n bytes of src from off on.
-func (sp *stagingPath) partFor(o *Op, s *slotMem, to int) (src buffer, off, n int) {
+func (sp *stagingPath) partFor(o *Op, s *stagingBuffer, to int) (src buffer, off, n int) {
 	switch {
 	case o.Kind == AllToAll:
 		return o.in, o.offs[to], o.InParts[to]
@@ -180,7 +180,7 @@ func (sp *stagingPath) readParts(o *Op) (moved bool) {
 		return true
 	})
 	if x.pulls {
-		sp.showPulls(o)
+		sp.recordAwaitedPull(o)
 	}
 	return moved
 }
@@ -197,7 +197,7 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 	}
 	r := sp.reader.newRead(p)
 	if q.inPlace = inPlace; !inPlace {
-		q.data = sp.inbox.spare.get(n)
+		q.data = sp.inbox.pool.get(n)
 		r.requests = from.into(r.requests, q.data)
 	}
 	for inPlace && n > 0 {
@@ -233,7 +233,7 @@ func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace
 	for _, n := range o.OutParts[:from] {
 		at += n
 	}
-	return at, o.OutParts[from], o.Kind == Gather || !o.in.overlaps(&o.out) || o.Kind == AllGather && o.keeps(me)
+	return at, o.OutParts[from], o.Kind == Gather || !o.in.overlaps(&o.out) || o.Kind == AllGather && o.gathersInPlace(me)
 }
 
 // fetch lets an exchange, all of whose parts have arrived, read from the blocks that are attached to them.

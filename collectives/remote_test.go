@@ -125,7 +125,7 @@ func TestEndRevokesAndDrains(t *testing.T) {
 	})
 }
 
-func TestPassingErrorsAreRetried(t *testing.T) {
+func TestTransientErrorsAreRetried(t *testing.T) {
 	forEachPath(t, func(t *testing.T, w *sim, k *task) {
 		remote := w.failReads(0, 1, errPassing)
 		registry := &failingRegistry{w.ranks[2].regions, 2}

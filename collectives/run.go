@@ -51,7 +51,7 @@ type lane struct {
 	seen      uint64 // inbox.described at the last readAhead
 	lookAgain int    // the step from which its window needs to move
 
-	hears slots.Set // push: the ranks from which the wave receives
+	receivesFrom slots.Set // push: the ranks from which the wave receives
 
 	gpu gpuLane
 }
@@ -83,11 +83,11 @@ func (r *run) prepare(c *common, o *Op) {
 		return
 	}
 	r.start(o.planner.Schedule(o.plan, ops.Op(o.Kind), c.cfg.Rank, o.Root), uint8(o.plan))
-	r.cut()
+	r.splitBlocks()
 	if r.piece = r.s.Piece(o.widen); !c.inline(o, math.MaxInt) {
 		r.piece = r.s.ReadPiece(o.widen)
 	} else if r.push.on = !c.retains(o); r.push.on && c.cfg.PushBytes > 0 {
-		r.piece = min(r.piece, max(c.cfg.PushBytes&^(plan.Align-1), leastPush))
+		r.piece = min(r.piece, max(c.cfg.PushBytes&^(plan.Align-1), minPushBytes))
 	}
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
@@ -98,7 +98,7 @@ func (r *run) prepare(c *common, o *Op) {
 func (r *run) worksInPlace() bool {
 	switch o := r.o; o.Kind {
 	case AllGather:
-		return o.keeps(r.c.cfg.Rank)
+		return o.gathersInPlace(r.c.cfg.Rank)
 	case AllReduce:
 		// The result of a slice comes after our part of it was received. That is not so where all sum everything.
 		return !o.Keep && r.s.Blocks > 1 && o.in.same(0, &o.out, 0, o.Call.in)
@@ -119,7 +119,7 @@ func (r *run) start(s *plan.Schedule, phase uint8) {
 }
 
 // cut finds the blocks.
-func (r *run) cut() {
+func (r *run) splitBlocks() {
 	o, me := r.o, r.c.cfg.Rank
 	switch o.Kind {
 	case Barrier:
@@ -281,7 +281,7 @@ func (r *run) steps(l *lane) (err error) {
 		r.reach(l, plan.Stages)
 	}
 	r.c.awaits[l.wave%r.s.Lanes].Store(0)
-	l.exports.letGo(false)
+	l.exports.releaseHeld(false)
 	l.clear()
 	l.wave += r.s.Lanes
 	return nil
@@ -310,7 +310,7 @@ func (r *run) load(l *lane, v int32) {
 	b := &r.blocks[x.Block]
 	if x.Form == plan.Cell {
 		if l.wave == 0 {
-			l.values[v].b = packCell(r.backend.scratch(l, mostCell), b.in, b.inAt, b.inLen)
+			l.values[v].b = packCell(r.backend.scratch(l, maxCellBytes), b.in, b.inAt, b.inLen)
 		}
 		return
 	}
@@ -343,18 +343,18 @@ func (r *run) store(l *lane, s *plan.Step) error {
 			if n != uint64(b.len) {
 				return r.c.wrongLength(r.o, r.s.Ranks[x.Block], int(n), b.len)
 			}
-			r.c.copier.take(out, b.at, part)
+			r.c.copier.copyToUser(out, b.at, part)
 			continue
 		}
 		at := b.at + l.wave*r.piece
 		switch dst, whole := out.locate(at, len(val.b)); {
 		case x.Input: // in place, nothing is written
-			r.c.copier.keep(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
+			r.c.copier.copyWithinUser(out, at, b.in, b.inAt+l.wave*r.piece, len(val.b))
 		case x.Read && len(dst) == len(val.b) && out.gpu == nil: // it stays in the cache, and is passed on from there without a copy
 			vec.Copy(dst, val.b)
 			val.b, val.whole = dst, whole
 		default:
-			r.c.copier.take(out, at, val.b)
+			r.c.copier.copyToUser(out, at, val.b)
 		}
 	}
 	faultpoint.Hit(faultpoint.PullMid)
@@ -388,7 +388,7 @@ func (r *run) sum(l *lane, s *plan.Step) {
 	r.backend.reduce(o, val.b, srcs, r.s.Values[terms[0]].Form, x.Form)
 	clear(srcs)
 	if r.srcs = srcs; s.Do == plan.SumStore && val.whole == nil {
-		r.c.copier.take(&o.out, b.at+at, val.b)
+		r.c.copier.copyToUser(&o.out, b.at+at, val.b)
 	}
 	faultpoint.Hit(faultpoint.PullMid)
 }

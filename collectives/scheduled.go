@@ -55,12 +55,12 @@ func (k Kind) Request(bytes, widen, retain int) plan.Request {
 	return plan.Request{Op: ops.Op(k), Bytes: bytes, Widen: widen, Retained: k.retained(bytes, retain)}
 }
 
-func (k Kind) retained(bytes, retain int) bool { return k.allHoldTheSame() && bytes <= retain }
+func (k Kind) retained(bytes, retain int) bool { return k.sameResultOnAll() && bytes <= retain }
 
 // Plan is the algorithm of an operation that is done, and whether that may have changed the order of summation.
 func (o *Op) Plan() (id plan.ID, reordered bool) {
 	switch {
-	case o.two:
+	case o.twoShot:
 		return plan.TwoShot, false
 	case o.plan.Scheduled():
 		return o.plan, o.planner.Reorders(o.plan, ops.Op(o.Kind))
@@ -79,18 +79,18 @@ func (sc *schedulePath) enter(o *Op) {
 func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 	moved := o.published == 0
 	if moved {
-		sc.show(o)
+		sc.publishCall(o)
 	}
 	if !head {
 		return blockedOr(moved), false
 	}
 	r := &sc.run
 	if !o.schedule.running {
-		if !sc.matesCame(o) {
+		if !sc.localsArrived(o) {
 			return sc.waits(o, moved), false
 		}
 		if me := sc.cfg.Rank; o.Kind == AllToAll && o.InParts[me] != o.OutParts[me] {
-			return sc.misfit(o, sc.wrongLength(o, me, o.InParts[me], o.OutParts[me])), false
+			return sc.mismatch(o, sc.wrongLength(o, me, o.InParts[me], o.OutParts[me])), false
 		}
 		o.schedule.running = true
 		if err := r.begin(sc.common, o); err != nil {
@@ -99,7 +99,7 @@ func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool)
 	}
 	m, err := r.advance() // the operation's steps, and after them those of the completion hop
 	if err != nil {
-		return sc.misfit(o, err), false
+		return sc.mismatch(o, err), false
 	}
 	moved = moved || m
 	if !o.pulled {
@@ -110,7 +110,7 @@ func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool)
 			return sc.waits(o, moved), false
 		}
 		faultpoint.Hit(faultpoint.PullAfter)
-		if !sc.still(o) {
+		if !sc.stampsValid(o) {
 			return Blocked, false
 		}
 		if o.pulled = true; sc.retains(o) {
@@ -144,10 +144,10 @@ func (sc *schedulePath) leave(o *Op, completed bool) {
 }
 
 // show says in the slot that this rank has arrived, and with which call.
-func (sc *schedulePath) show(o *Op) {
+func (sc *schedulePath) publishCall(o *Op) {
 	faultpoint.Hit(faultpoint.PublishBefore)
-	s := sc.slot(sc.own, o)
-	reopen(s.pub)
+	s := sc.stagingOf(sc.own, o)
+	invalidate(s.pub)
 	o.h.put(s.call)
 	if o.plan == plan.TwoLevel && !o.gpu.on {
 		for _, w := range s.lanes {
@@ -159,13 +159,13 @@ func (sc *schedulePath) show(o *Op) {
 	faultpoint.Hit(faultpoint.SealAfter)
 	o.published = o.chunks
 	faultpoint.Hit(faultpoint.WakeBefore)
-	sc.waker.nudge()
+	sc.waker.wakeWaiters()
 }
 
 // matesCame says that all who share memory with this rank have arrived with the same call.
-func (sc *schedulePath) matesCame(o *Op) bool {
+func (sc *schedulePath) localsArrived(o *Op) bool {
 	for _, p := range o.Ver.locals {
-		if h, ok := sc.headOf(o, p); !ok || h.digest != o.h.digest {
+		if h, ok := sc.headerOf(o, p); !ok || h.digest != o.h.digest {
 			return false
 		}
 	}
@@ -183,7 +183,7 @@ func (sc *schedulePath) waits(o *Op, moved bool) Status {
 		o.schedule.stuck = now
 	}
 	if now-o.schedule.stuck < announceAfter {
-		sc.waker.again(announceAfter)
+		sc.waker.retryWithin(announceAfter)
 		return Blocked
 	}
 	sc.announce(o)
@@ -200,7 +200,7 @@ func (sc *schedulePath) announce(o *Op) {
 		f.Total, f.Payload = callBytes, sc.outbox.frame(callBytes)
 		o.h.put(f.Payload)
 		if errors.Is(sc.outbox.send(p, f), device.ErrFull) {
-			sc.waker.again(announceAfter)
+			sc.waker.retryWithin(announceAfter)
 		} else {
 			o.schedule.announced.Add(p.Rank)
 		}
@@ -217,6 +217,6 @@ func (sc *schedulePath) forwarded(o *Op) bool {
 		return false
 	}
 	sc.run.abandon()
-	sc.copier.take(&o.out, 0, p.data)
+	sc.copier.copyToUser(&o.out, 0, p.data)
 	return true
 }

@@ -275,7 +275,7 @@ func (w *sim) state() (s string) {
 			o := x.queue[0]
 			s += fmt.Sprintf("rank %d: op %d %v in version %d: published %d/%d sent %d arrived %d rounds %d/%d held %d decided %v, word %x, missing %v; ",
 				x.rank, o.Seq, o.Kind, o.Ver.Epoch, o.published, o.chunks, o.sentTo, o.arrived, o.consumed, o.rounds, o.held, o.decided,
-				x.comm.dec.Load(), x.comm.Missing(o.Ver.Epoch, o.Seq, 0).Slots())
+				x.comm.control.Load(), x.comm.Missing(o.Ver.Epoch, o.Seq, 0).Slots())
 		}
 	}
 	return s

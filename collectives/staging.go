@@ -19,7 +19,7 @@ type stagingPath struct {
 type stagingOp struct {
 	single   bool // it goes as one
 	inRounds bool // some contribution does not, so that all are consumed before the decision
-	two      bool // in two shots
+	twoShot  bool // in two shots
 	direct   bool // others read its input where it lies
 	sealed   bool // of these two, which seal late
 	balanced bool // all parts of an AllToAll fit
@@ -40,7 +40,7 @@ func (sp *stagingPath) admit(o *Op, v *Version) error {
 
 // fits finds what the group's slots are too small for.
 func (sp *stagingPath) fits(o *Op, v *Version) error {
-	slot, n := sp.cfg.Shape.SlotBytes, 0
+	capacity, n := sp.cfg.Shape.SlotBytes, 0
 	bad := func(f string, a ...any) error {
 		return &ErrBadCall{o.Kind, fmt.Sprintf(f+": create the group with a larger SlotBytes", a...)}
 	}
@@ -51,7 +51,7 @@ func (sp *stagingPath) fits(o *Op, v *Version) error {
 				n += x
 			}
 		}
-		if most := max(slot, sp.cfg.MaxExchange); n > most {
+		if most := max(capacity, sp.cfg.MaxExchange); n > most {
 			return bad("%d bytes to send, the group's slots hold %d", n, most)
 		}
 		return sp.spill(o, n)
@@ -59,11 +59,11 @@ func (sp *stagingPath) fits(o *Op, v *Version) error {
 		n = sp.chunksOf(o.Kind, o.length(sp.cfg.Rank))
 	default:
 		if n = sp.roundsOf(o, v); n == 0 {
-			return bad("the group's slots of %d bytes are too small for parts of %d ranks", slot, sp.size)
+			return bad("the group's slots of %d bytes are too small for parts of %d ranks", capacity, sp.size)
 		}
 	}
 	if n > maxChunks {
-		return bad("%d bytes are %d chunks of the group's slots of %d bytes, at most %d are possible", o.length(sp.cfg.Rank), n, slot, maxChunks)
+		return bad("%d bytes are %d chunks of the group's slots of %d bytes, at most %d are possible", o.length(sp.cfg.Rank), n, capacity, maxChunks)
 	}
 	return nil
 }
@@ -98,7 +98,7 @@ func (sp *stagingPath) enter(o *Op) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= sp.eager(o.Kind), sp.chunksOf(o.Kind, n)
-	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.keeps(sp.cfg.Rank) { // it may lie in the place of another's part
+	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.gathersInPlace(sp.cfg.Rank) { // it may lie in the place of another's part
 		sp.copier.stage(o)
 	}
 }
@@ -113,7 +113,7 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 	case o.single:
 	case !o.in.same(0, &o.out, 0, o.Call.in):
 		sp.copier.stage(o)
-	case o.two && o.Keep && o.chunks > sp.cfg.Shape.ring(): // a smaller input stays in the cache, and peers read its copy directly
+	case o.twoShot && o.Keep && o.chunks > sp.cfg.Shape.ringSize(): // a smaller input stays in the cache, and peers read its copy directly
 		sp.copier.beginUndo(o)
 	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a redo, or a link, may need the input
 		sp.copier.stage(o)
@@ -134,11 +134,11 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 	if o.inRounds = !sp.allSingle(o); o.inRounds {
 		m, err := sp.consume(o)
 		if err != nil {
-			return sp.misfit(o, err), false
+			return sp.mismatch(o, err), false
 		}
 		moved = moved || m
 	}
-	if o.arrived < sp.size || !o.Sent() || (o.two || o.direct) && !o.sealed {
+	if o.arrived < sp.size || !o.Sent() || (o.twoShot || o.direct) && !o.sealed {
 		if agreed {
 			sp.forwarder.ask(o)
 		}
@@ -147,7 +147,7 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 	if !o.balanced && o.Kind == AllToAll {
 		ok, err := sp.balance(o)
 		if err != nil {
-			return sp.misfit(o, err), false
+			return sp.mismatch(o, err), false
 		}
 		if !ok {
 			return blockedOr(moved), false // those whose parts do not fit say so
@@ -156,7 +156,7 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 	}
 	if o.remote.fetch != nil {
 		if err := sp.fetch(o); err != nil {
-			return sp.misfit(o, err), false
+			return sp.mismatch(o, err), false
 		}
 		sp.readParts(o)
 	}
@@ -186,10 +186,10 @@ func (sp *stagingPath) complete(o *Op, st Status) Status {
 			return st
 		}
 	} else if err := sp.pull(o); err != nil {
-		return sp.misfit(o, err)
+		return sp.mismatch(o, err)
 	}
 	faultpoint.Hit(faultpoint.PullAfter)
-	if !sp.still(o) {
+	if !sp.stampsValid(o) {
 		return Blocked // evicted, or about to learn of a new version
 	}
 	o.pulled = true
@@ -198,7 +198,7 @@ func (sp *stagingPath) complete(o *Op, st Status) Status {
 
 func (sp *stagingPath) leave(o *Op, completed bool) {
 	if o.Provisional && sp.own.done.Load() >= o.Seq { // its pair has completed, so all have read it
-		o.remote.exports.letGo(false)
+		o.remote.exports.releaseHeld(false)
 	}
 	o.remote.end(completed)
 }

@@ -8,27 +8,27 @@ import (
 // stall measures for how long one-sided access has made no progress. Frames and heartbeats use other connections than reads, so they
 // can flow while no read completes. Then every rank has arrived, none is late, and no timeout would end the operation.
 type stall struct {
-	waited, lookedAt time.Duration
+	waited, polledAt time.Duration
 	pending          int   // bytes of the reads that are posted
-	slot             int   // of the peer that was last waited for; -1: memory could not be registered
+	rank             int   // of the peer that was last waited for; -1: memory could not be registered
 	err              error // of the last attempt that failed
 }
 
 const (
 	// longestLook is the most that one interval between two looks counts. For the rest of it the process was not waiting.
-	longestLook = time.Second
+	maxPollGap = time.Second
 	// slowestByte is the time that a posted byte is granted, because a queue does not tell a slow read from one that stands still.
 	slowestByte = 10 * time.Microsecond
 )
 
-func (s *stall) note(now time.Duration, slot int, err error) {
-	if s.lookedAt != 0 {
-		s.waited += min(now-s.lookedAt, longestLook)
+func (s *stall) note(now time.Duration, rank int, err error) {
+	if s.polledAt != 0 {
+		s.waited += min(now-s.polledAt, maxPollGap)
 	}
-	s.lookedAt, s.slot, s.err = now, slot, err
+	s.polledAt, s.rank, s.err = now, rank, err
 }
 
-func (s *stall) reset() { s.waited, s.lookedAt = 0, 0 }
+func (s *stall) reset() { s.waited, s.polledAt = 0, 0 }
 
 // Stalled returns an error, once, if no read has completed for longer than limit and the time that the posted bytes may take.
 // The caller drives the group, and should abort it.
@@ -39,11 +39,11 @@ func (c *Comm) Stalled(limit time.Duration) error {
 	}
 	defer s.reset()
 	switch waited := s.waited.Round(time.Second); {
-	case s.slot < 0:
+	case s.rank < 0:
 		return fmt.Errorf("could not register memory for %v: %w", waited, s.err)
 	case s.err != nil:
-		return fmt.Errorf("could not read from rank %d for %v: %w", s.slot, waited, s.err)
+		return fmt.Errorf("could not read from rank %d for %v: %w", s.rank, waited, s.err)
 	default:
-		return fmt.Errorf("could not read from rank %d for %v: check that this host can open connections to it", s.slot, waited)
+		return fmt.Errorf("could not read from rank %d for %v: check that this host can open connections to it", s.rank, waited)
 	}
 }

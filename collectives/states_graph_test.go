@@ -159,7 +159,7 @@ func (g *stGraph) read() (s stState) {
 		c[rankDone] = g.value(le.Uint64(x.mem[firstArea:]))
 		c[rankComing] = g.value(le.Uint64(x.mem[firstArea+128:]))
 		for i := range w.cfg.depth {
-			c[rankPub+i] = g.value(le.Uint64(x.mem[firstArea+areaHeader+i*w.shape.slotStride():]))
+			c[rankPub+i] = g.value(le.Uint64(x.mem[firstArea+areaHeader+i*w.shape.stagingStride():]))
 			c[rankPlain+i] = g.value(w.bytes(r, i))
 		}
 		if w.oracle.alive(r) {

@@ -81,8 +81,8 @@ func (m *stMemory) Word64(b []byte, off int) Word {
 	case rel < areaHeader:
 		x.kind = map[int]stKind{0: stDone, 8: stNear, 128: stCompleting}[rel]
 	default:
-		x.slot = (rel - areaHeader) / m.w.shape.slotStride()
-		x.kind = map[int]stKind{slotPub: stPub, slotAck: stAck, slotHold: stHold}[(rel-areaHeader)%m.w.shape.slotStride()]
+		x.slot = (rel - areaHeader) / m.w.shape.stagingStride()
+		x.kind = map[int]stKind{pubOffset: stPub, ackOffset: stAck, holdOffset: stHold}[(rel-areaHeader)%m.w.shape.stagingStride()]
 	}
 	m.words[at] = x
 	return x
@@ -205,8 +205,8 @@ func (x *stWord) Load() uint64 {
 	}
 	if t.loop && !x.m.w.cfg.exact {
 		t.tally(x, v)
-	} else if x.kind == stDec && !t.loop && t.needed(decision(v)) {
-		t.decided(decision(v))
+	} else if x.kind == stDec && !t.loop && t.needed(controlWord(v)) {
+		t.decided(controlWord(v))
 	} else {
 		t.saw(v)
 		if x.kind == stPub && x.owner != t.rank {
@@ -239,7 +239,7 @@ func (x *stWord) CompareAndSwap(old, new uint64) bool {
 	default:
 		t.saw(uint64(b2i(ok)))
 		if ok && !t.loop && x.kind == stDec {
-			t.decided(decision(new))
+			t.decided(controlWord(new))
 		}
 	}
 	return ok
@@ -369,7 +369,7 @@ func (t *stThread) String() string {
 func (t *stThread) saw(v uint64) { t.hist = mix(t.hist, v) }
 
 // decided is a caller that has found or made the decision that it needs: what it saw on the way to it is of no use any more.
-func (t *stThread) decided(d decision) {
+func (t *stThread) decided(d controlWord) {
 	if t.w.cfg.exact {
 		t.saw(uint64(d))
 	} else {
@@ -379,16 +379,16 @@ func (t *stThread) decided(d decision) {
 }
 
 // needed says that d is the decision that the caller needs, or a later one.
-func (t *stThread) needed(d decision) bool {
+func (t *stThread) needed(d controlWord) bool {
 	c := t.w.ranks[t.rank].comm
-	return c.ours(d, c.Current()) && d.closed() == 0 && d.seq() >= t.seq()
+	return c.isCurrent(d, c.Current()) && d.closed() == 0 && d.seq() >= t.seq()
 }
 
 // stTally is what a loop has found out since it began: what the decision says, and how far the ranks have come.
 type stTally struct {
 	from       uint64 // hist when it began
 	closes     bool   // the word; else it installs a view
-	dec        decision
+	dec        controlWord
 	completing uint64
 	heard      uint8
 	most       uint64
@@ -400,7 +400,7 @@ type stTally struct {
 func (t *stThread) tally(x *stWord, v uint64) {
 	switch x.kind {
 	case stDec:
-		t.dec = decision(v)
+		t.dec = controlWord(v)
 		t.hist = mix(t.from, v)
 	case stCompleting:
 		if t.w.oracle.named&(1<<x.owner) == 0 {

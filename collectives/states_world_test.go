@@ -156,8 +156,8 @@ func (w *stWorld) reset() {
 		clear(x.mem[:entryBytes])
 		clear(x.mem[firstArea : firstArea+areaHeader])
 		for i := range w.cfg.depth {
-			b := firstArea + areaHeader + i*w.shape.slotStride()
-			clear(x.mem[b : b+slotCounts])
+			b := firstArea + areaHeader + i*w.shape.stagingStride()
+			clear(x.mem[b : b+countsOffset])
 			clear(x.mem[b+w.shape.dataOffset():][:stSlot])
 		}
 		ms = append(ms, Member{Rank: r, Slot: r, Inc: 1, Arena: x.mem})
@@ -375,10 +375,10 @@ func (w *stWorld) install(t *stThread) {
 
 // bytes hashes what lies in a slot of a rank.
 func (w *stWorld) bytes(r, slot int) uint64 {
-	s := w.ranks[r].mem[firstArea+areaHeader+slot*w.shape.slotStride():]
+	s := w.ranks[r].mem[firstArea+areaHeader+slot*w.shape.stagingStride():]
 	h := le.Uint64(s[w.shape.dataOffset():])
 	for k := range callBytes / 8 {
-		h = mix(h, le.Uint64(s[slotCall+8*k:]))
+		h = mix(h, le.Uint64(s[callOffset+8*k:]))
 	}
 	return h
 }

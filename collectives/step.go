@@ -12,7 +12,7 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if o.path != nil { // it is used again without End
 		o.path.leave(o, false)
 	}
-	o.Seq, o.slot = seq, c.slotOf(seq, o.Phase)
+	o.Seq, o.stagingIndex = seq, c.stagingIndex(seq, o.Phase)
 	c.attempt(o, v)
 	return c.paths.reserve(o)
 }

@@ -29,7 +29,7 @@ func (sp *stagingPath) inTwoShots(o *Op) bool {
 		return false
 	}
 	for _, p := range v.locals {
-		if a, _ := sp.bind(p); a == nil || a.near.Load() != v.Epoch {
+		if a, _ := sp.bind(p); a == nil || a.allLocalEpoch.Load() != v.Epoch {
 			return false
 		}
 	}
@@ -38,7 +38,7 @@ func (sp *stagingPath) inTwoShots(o *Op) bool {
 
 func (sp *stagingPath) enterTwoShots(o *Op) {
 	chunk := sp.cfg.Shape.chunk()
-	o.two, o.single, o.chunks = true, false, (o.Call.out+chunk-1)/chunk
+	o.twoShot, o.single, o.chunks = true, false, (o.Call.out+chunk-1)/chunk
 	o.rounds = 2 * o.chunks
 }
 
@@ -50,7 +50,7 @@ func (v *Version) share(i, n int) (lo, hi int) {
 
 // givenIn is the bytes from lo to hi of what another rank gives in a chunk, which begins at the byte at and has its place in the slot.
 func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
-	s := sp.slot(p.area.Load(), o)
+	s := sp.stagingOf(p.area.Load(), o)
 	if b := p.input(s, uint64(at+lo), hi-lo); b != nil {
 		return b
 	}
@@ -58,13 +58,13 @@ func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 }
 
 // fillOthers puts chunk k of what this rank gives into its slot, without its own share.
-func (sp *stagingPath) fillOthers(o *Op, s *slotMem, k int) {
+func (sp *stagingPath) fillOthers(o *Op, s *stagingBuffer, k int) {
 	at, n := sp.chunkAt(o, k)
 	dst := s.data[sp.cfg.Shape.place(k):]
 	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
-	sp.copier.give(dst[:lo], &o.in, at)
+	sp.copier.copyFromUser(dst[:lo], &o.in, at)
 	faultpoint.Hit(faultpoint.PublishMid)
-	sp.copier.give(dst[hi:n], &o.in, at+hi)
+	sp.copier.copyFromUser(dst[hi:n], &o.in, at+hi)
 }
 
 // chunkAt is where chunk k of the message begins, and its bytes.
@@ -75,11 +75,11 @@ func (sp *stagingPath) chunkAt(o *Op, k int) (at, n int) {
 
 // twoShots takes all steps that need not wait.
 func (sp *stagingPath) twoShots(o *Op) (moved bool) {
-	own, stamp := sp.slot(sp.own, o), stampOf(o.Ver.Epoch, o.Seq)<<stampShift
+	own, stamp := sp.stagingOf(sp.own, o), stampOf(o.Ver.Epoch, o.Seq)<<stampShift
 	for o.consumed < o.rounds {
 		if k := o.consumed / 2; o.consumed%2 == 0 {
 			// What lay in the place of the share before must have been copied by all.
-			if o.published <= k || !sp.roundReady(o, k) || k >= sp.cfg.Shape.ring() && !sp.acked(o, 2*(k-sp.cfg.Shape.ring()+1)) {
+			if o.published <= k || !sp.roundReady(o, k) || k >= sp.cfg.Shape.ringSize() && !sp.acked(o, 2*(k-sp.cfg.Shape.ringSize()+1)) {
 				break
 			}
 			sp.reduceShare(o, own, k)
@@ -102,7 +102,7 @@ func (sp *stagingPath) twoShots(o *Op) (moved bool) {
 	return moved
 }
 
-func (sp *stagingPath) reduceShare(o *Op, own *slotMem, k int) {
+func (sp *stagingPath) reduceShare(o *Op, own *stagingBuffer, k int) {
 	at, n := sp.chunkAt(o, k)
 	lo, hi := o.Ver.share(o.Ver.index(sp.cfg.Rank), n)
 	if o.undo.bytes != nil {
@@ -118,7 +118,7 @@ func (sp *stagingPath) reduceShare(o *Op, own *slotMem, k int) {
 		}
 	}
 	sp.reduce(o, at+lo, hi-lo, &o.in, at+lo)
-	sp.copier.give(own.data[place+lo:place+hi], &o.out, at+lo)
+	sp.copier.copyFromUser(own.data[place+lo:place+hi], &o.out, at+lo)
 }
 
 func (sp *stagingPath) copyShares(o *Op, k int) {
@@ -129,7 +129,7 @@ func (sp *stagingPath) copyShares(o *Op, k int) {
 			continue
 		}
 		if lo, hi := o.Ver.share(i, n); r != sp.cfg.Rank {
-			sp.copier.take(&o.out, at+lo, sp.slot(p.area.Load(), o).data[place+lo:place+hi])
+			sp.copier.copyToUser(&o.out, at+lo, sp.stagingOf(p.area.Load(), o).data[place+lo:place+hi])
 		}
 		if i++; i == o.Ver.N/2 {
 			faultpoint.Hit(faultpoint.PullMid)

@@ -10,7 +10,7 @@ type undoLog struct {
 }
 
 // beginUndo makes the attempt save what it overwrites.
-func (c *copier) beginUndo(o *Op) { o.undo.bytes = c.spareBytes(o, o.Call.out) }
+func (c *copier) beginUndo(o *Op) { o.undo.bytes = c.copyMemory(o, o.Call.out) }
 
 // save saves n bytes of the output from at on, and returns their copy. cached says that the caller will read the copy.
 func (u *undoLog) save(out *buffer, at, n int, cached bool) []byte {
@@ -34,7 +34,7 @@ func (u *undoLog) save(out *buffer, at, n int, cached bool) []byte {
 // rollBack restores the input after an attempt that has ended.
 func (c *copier) rollBack(o *Op) {
 	for _, s := range o.undo.saved {
-		c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])
+		c.copyToUser(&o.out, s.off, o.undo.bytes[s.off:s.end])
 	}
 	o.undo.reset()
 }

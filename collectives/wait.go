@@ -14,7 +14,7 @@ import (
 // their call. Of an operation that a cut has decided it is those who may hold what a lost member
 // owed; an operation that a cut has undone, here or soon, misses nobody.
 func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
-	o := &Op{Seq: seq, Phase: phase, slot: c.slotOf(seq, phase), Ver: c.versionOf(epoch)}
+	o := &Op{Seq: seq, Phase: phase, stagingIndex: c.stagingIndex(seq, phase), Ver: c.versionOf(epoch)}
 	if o.Ver == nil {
 		return s
 	}
@@ -26,7 +26,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 		return s
 	}
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
-	own := c.slot(c.own, o)
+	own := c.stagingOf(c.own, o)
 	mine, held := own.pub.Load(), own.hold.Load() == stamp<<stampShift|1
 	for i := range c.awaits {
 		if w := c.awaits[i].Load(); w>>stampShift == stamp && !held {
@@ -36,7 +36,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	chunks := 0 // of ours that everybody must have read before we can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
 		if chunks = int(mine >> 1 & maxChunks); own.origin.Load() == 0 {
-			chunks -= c.cfg.Shape.ring() - 1
+			chunks -= c.cfg.Shape.ringSize() - 1
 		}
 	}
 	for r, p := range o.Ver.peers {
@@ -50,7 +50,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 		} else if a, _ := c.bind(p); a == nil {
 			s.Add(p.Slot)
 		} else {
-			q := c.slot(a, o)
+			q := c.stagingOf(a, o)
 			pub, ack := q.pub.Load(), q.ack.Load()
 			if mine == o.lends() && pub == mine && q.got.Load() == mine {
 				continue
@@ -68,7 +68,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 func (c *Comm) LongestDeadline(o *Op) time.Duration {
 	longest := o.Deadline
 	for _, p := range o.Ver.locals {
-		if h, ok := c.headOf(o, p); ok {
+		if h, ok := c.headerOf(o, p); ok {
 			longest = max(longest, time.Duration(h.deadline))
 		}
 	}
@@ -80,10 +80,10 @@ func (c *Comm) LongestDeadline(o *Op) time.Duration {
 func (c *Comm) Arrived() (seq uint64) {
 	done := c.own.done.Load()
 	seq = done
-	for i := range len(c.own.slots) + 1 {
+	for i := range len(c.own.staging) + 1 {
 		st := c.entered.Load()
-		if i < len(c.own.slots) {
-			st = c.own.slots[i].pub.Load() >> stampShift
+		if i < len(c.own.staging) {
+			st = c.own.staging[i].pub.Load() >> stampShift
 		}
 		for v := c.first.Load(); v != nil; v = v.next.Load() {
 			cut, over := v.cut()
@@ -119,13 +119,13 @@ func (c *Comm) Member(rank int) (m Member, ok bool) {
 // index mine) and those of the others that have waited lately.
 func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 	c.own.core.Store(seq<<16 | uint64(uint16(core+1)))
-	c.mates = c.mates[:0]
+	c.coreSharers = c.coreSharers[:0]
 	for _, p := range c.cur.Load().locals {
 		if a := p.area.Load(); a != nil {
 			w := a.core.Load()
 			lately := uint16(w) != 0 && w>>16+2*CoresEvery >= seq
 			if !lately || uint16(w) == uint16(core+1) {
-				c.mates = append(c.mates, p.Rank)
+				c.coreSharers = append(c.coreSharers, p.Rank)
 			}
 			if lately {
 				if cores = append(cores, int(uint16(w))-1); p.Rank < c.cfg.Rank {
@@ -142,12 +142,12 @@ const CoresEvery = 16
 
 // LastOfCore says that all who shared this rank's core at the last call of Cores wait in the same operation, with nothing to do.
 func (c *Comm) LastOfCore(o *Op) bool {
-	if len(c.mates) == 0 || !o.single || o.published == 0 || len(o.Ver.remotes) > 0 {
+	if len(c.coreSharers) == 0 || !o.single || o.published == 0 || len(o.Ver.remotes) > 0 {
 		return false
 	}
-	for _, r := range c.mates {
+	for _, r := range c.coreSharers {
 		if p := o.Ver.peers[r]; p != nil {
-			if a := p.area.Load(); a == nil || c.slot(a, o).pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
+			if a := p.area.Load(); a == nil || c.stagingOf(a, o).pub.Load()>>stampShift != stampOf(o.Ver.Epoch, o.Seq) {
 				return false
 			}
 		}
@@ -168,9 +168,9 @@ func (c *Comm) Sleep(d time.Duration, check func() bool) { c.waker.await(d, chec
 // waker lets the driver sleep, and wakes the sleepers of the host.
 type waker struct {
 	*common
-	gen, sleep Word32
-	soon       atomic.Int64 // see again
-	parking    parking
+	gen, waiters Word32
+	retryDelay   atomic.Int64 // see again
+	parking      parking
 }
 
 func (wk *waker) await(d time.Duration, check func() bool) {
@@ -178,28 +178,28 @@ func (wk *waker) await(d time.Duration, check func() bool) {
 		return
 	}
 	g := wk.gen.Load()
-	for s := wk.sleep.Load(); !wk.sleep.CompareAndSwap(s, (s|1)+2); {
-		s = wk.sleep.Load()
+	for s := wk.waiters.Load(); !wk.waiters.CompareAndSwap(s, (s|1)+2); {
+		s = wk.waiters.Load()
 	}
-	wk.soon.Store(0)
+	wk.retryDelay.Store(0)
 	if check() {
 		return
 	}
-	wk.mem.Wait(wk.gen, g, wk.untilAgain(d))
+	wk.mem.Wait(wk.gen, g, wk.limitSleep(d))
 }
 
 // untilAgain shortens a sleep to what the last step has asked for.
-func (wk *waker) untilAgain(d time.Duration) time.Duration {
-	if soon := wk.soon.Load(); soon != 0 {
+func (wk *waker) limitSleep(d time.Duration) time.Duration {
+	if soon := wk.retryDelay.Load(); soon != 0 {
 		return min(d, time.Duration(soon))
 	}
 	return d
 }
 
 // again has a caller who is about to sleep step again within d, though nobody wakes it.
-func (wk *waker) again(d time.Duration) {
-	if soon := wk.soon.Load(); soon == 0 || int64(d) < soon {
-		wk.soon.Store(int64(d))
+func (wk *waker) retryWithin(d time.Duration) {
+	if soon := wk.retryDelay.Load(); soon == 0 || int64(d) < soon {
+		wk.retryDelay.Store(int64(d))
 	}
 }
 
@@ -207,8 +207,8 @@ func (wk *waker) again(d time.Duration) {
 const fullWait = time.Millisecond
 
 // nudge wakes everybody of this host who may sleep in the group.
-func (wk *waker) nudge() {
-	if s := wk.sleep.Load(); s&1 != 0 {
+func (wk *waker) wakeWaiters() {
+	if s := wk.waiters.Load(); s&1 != 0 {
 		wk.wake(s)
 	}
 }
@@ -216,11 +216,11 @@ func (wk *waker) nudge() {
 // Wake is nudge for rare events: it does not rely on what others have said.
 func (c *Comm) Wake() {
 	c.waker.parking.wake()
-	c.waker.wake(c.waker.sleep.Load())
+	c.waker.wake(c.waker.waiters.Load())
 }
 
-func (wk *waker) wake(said uint32) {
+func (wk *waker) wake(seen uint32) {
 	wk.gen.Add(1)
 	wk.mem.Wake(wk.gen)
-	wk.sleep.CompareAndSwap(said, said&^1)
+	wk.waiters.CompareAndSwap(seen, seen&^1)
 }

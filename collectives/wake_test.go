@@ -90,7 +90,7 @@ func (w *wakeWorld) saw(v uint64) uint64 {
 func newWakeWorld(programs []string) *wakeWorld {
 	w := &wakeWorld{}
 	w.c = &Comm{common: common{mem: w}}
-	w.c.waker = waker{common: &w.c.common, gen: &wakeWord{w: w}, sleep: &wakeWord{w: w}}
+	w.c.waker = waker{common: &w.c.common, gen: &wakeWord{w: w}, waiters: &wakeWord{w: w}}
 	for _, p := range programs {
 		t := &wakeThread{}
 		w.threads = append(w.threads, t)
@@ -123,7 +123,7 @@ func (w *wakeWorld) do(task rune) {
 	w.news++
 	news := int(w.saw(uint64(w.news)))
 	if task == 'n' {
-		w.c.waker.nudge()
+		w.c.waker.wakeWaiters()
 	} else {
 		w.c.Wake()
 	}
@@ -148,7 +148,7 @@ func (w *wakeWorld) key() (k uint64) {
 	for _, t := range w.threads {
 		k = mix(mix(k, t.past), uint64(t.seen)<<2|uint64(b2i(t.asleep))<<1|uint64(b2i(t.over)))
 	}
-	k = mix(k, uint64(w.c.waker.gen.(*wakeWord).v)<<32|uint64(w.c.waker.sleep.(*wakeWord).v))
+	k = mix(k, uint64(w.c.waker.gen.(*wakeWord).v)<<32|uint64(w.c.waker.waiters.(*wakeWord).v))
 	return mix(k, uint64(w.news)<<32|uint64(w.told))
 }
 

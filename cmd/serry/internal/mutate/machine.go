@@ -70,8 +70,8 @@ var Machine = []Mutation{
 		Name: "a part is given back before it is read", Property: "P2", File: "collectives/parts.go",
 		Old: "		if err := sp.takeParts(o, o.consumed); err != nil {\n",
 		New: `		if broken.Is("a part is given back before it is read") {
-			sp.slot(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed+1)<<1)
-			sp.waker.nudge()
+			sp.stagingOf(sp.own, o).ack.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.consumed+1)<<1)
+			sp.waker.wakeWaiters()
 		}
 		if err := sp.takeParts(o, o.consumed); err != nil {
 `,
@@ -112,8 +112,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "a redo sums what the first attempt has left", Property: "P2", File: "collectives/undo.go",
-		Old: "		c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])\n",
-		New: "		if !broken.Is(\"a redo sums what the first attempt has left\") {\n			c.take(&o.out, s.off, o.undo.bytes[s.off:s.end])\n		}\n",
+		Old: "		c.copyToUser(&o.out, s.off, o.undo.bytes[s.off:s.end])\n",
+		New: "		if !broken.Is(\"a redo sums what the first attempt has left\") {\n			c.copyToUser(&o.out, s.off, o.undo.bytes[s.off:s.end])\n		}\n",
 	},
 	{
 		Name: "a receive stays posted after its operation", Property: "P4", File: "collectives/push.go",
@@ -139,7 +139,7 @@ var Machine = []Mutation{
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
 		Old: "	k := inKey{rank, f.Version, f.Seq, f.Phase}\n",
-		New: "	k := inKey{rank, f.Version, f.Seq, f.Phase}\n	if broken.Is(\"no version in headers\") {\n		k.version = 0\n	}\n",
+		New: "	k := inKey{rank, f.Version, f.Seq, f.Phase}\n	if broken.Is(\"no version in headers\") {\n		k.epoch = 0\n	}\n",
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
@@ -148,8 +148,8 @@ var Machine = []Mutation{
 	},
 	{
 		Name: "no version in headers", Property: "P4", File: "collectives/inbox.go",
-		Old: "func (in *inbox) stale(version, seq uint64) bool {\n",
-		New: "func (in *inbox) stale(version, seq uint64) bool {\n	if broken.Is(\"no version in headers\") {\n		return false\n	}\n",
+		Old: "func (in *inbox) stale(epoch, seq uint64) bool {\n",
+		New: "func (in *inbox) stale(epoch, seq uint64) bool {\n	if broken.Is(\"no version in headers\") {\n		return false\n	}\n",
 	},
 	{
 		Name: "who is excluded is not told", Property: "P4", File: "fault/machine.go",

@@ -48,7 +48,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who waits for a slot has not arrived", Property: "P6", File: "collectives/step.go",
-		Test: "collectives TestWhoWaitsForASlotHasArrived",
+		Test: "collectives TestRankWaitingForStagingBufferHasArrived",
 		Old:  "		c.entered.Store(stampOf(v.Epoch, o.Seq))\n",
 		New: `			if !broken.Is("who waits for a slot has not arrived") {
 				c.entered.Store(stampOf(v.Epoch, o.Seq))
@@ -58,10 +58,10 @@ var Mended = []Mutation{
 	{
 		Name: "nobody sleeps any more before the wake", Property: "P5", File: "collectives/wait.go",
 		Test: "collectives TestWakes",
-		Old:  "func (wk *waker) wake(said uint32) {\n",
-		New: `func (wk *waker) wake(said uint32) {
+		Old:  "func (wk *waker) wake(seen uint32) {\n",
+		New: `func (wk *waker) wake(seen uint32) {
 	if broken.Is("nobody sleeps any more before the wake") {
-		wk.sleep.CompareAndSwap(said, said&^1)
+		wk.waiters.CompareAndSwap(seen, seen&^1)
 	}
 `,
 	},
@@ -109,7 +109,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a large contribution has not arrived", Property: "P6", File: "collectives/publish.go",
-		Test: "collectives TestWhoHasSentALargeContributionHasArrived",
+		Test: "collectives TestRankThatSentLargeContributionHasArrived",
 		Old:  "				s.pub.Store(stamp | 1<<1 | sealedBit)\n",
 		New: `				if !broken.Is("a large contribution has not arrived") {
 					s.pub.Store(stamp | 1<<1 | sealedBit)

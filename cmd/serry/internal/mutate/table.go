@@ -10,13 +10,13 @@ var Collectives = []Mutation{
 	{
 		// Arrival is the count of those who have published, not what each says in its own sealed word.
 		Name: "counter instead of seals", Property: "P2", File: "collectives/publish.go",
-		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		sp.waker.nudge()\n",
+		Old: "		faultpoint.Hit(faultpoint.WakeBefore)\n		sp.waker.wakeWaiters()\n",
 		New: `		faultpoint.Hit(faultpoint.WakeBefore)
 		if n := sp.counter(); broken.Is("counter instead of seals") {
 			for v := n.Load(); !n.CompareAndSwap(v, v+1); v = n.Load() {
 			}
 		}
-		sp.waker.nudge()
+		sp.waker.wakeWaiters()
 `,
 	},
 	{
@@ -36,13 +36,13 @@ var Collectives = []Mutation{
 	},
 	{
 		Name: "counter instead of seals", Property: "P2", File: "collectives/common.go",
-		Old: "func (c *common) still(o *Op) bool {\n",
-		New: "func (c *common) counter() Word { return c.mem.Word64(c.cfg.Words, c.word+448) }\n\nfunc (c *common) still(o *Op) bool {\n	if broken.Is(\"counter instead of seals\") {\n		return true\n	}\n",
+		Old: "func (c *common) stampsValid(o *Op) bool {\n",
+		New: "func (c *common) counter() Word { return c.mem.Word64(c.cfg.Words, c.controlOffset+448) }\n\nfunc (c *common) stampsValid(o *Op) bool {\n	if broken.Is(\"counter instead of seals\") {\n		return true\n	}\n",
 	},
 	{
 		Name: "no re-check before return", Property: "P4", File: "collectives/staging.go",
-		Old: "	if !sp.still(o) {\n		return Blocked // evicted",
-		New: "	if !broken.Is(\"no re-check before return\") && !sp.still(o) {\n		return Blocked // evicted",
+		Old: "	if !sp.stampsValid(o) {\n		return Blocked // evicted",
+		New: "	if !broken.Is(\"no re-check before return\") && !sp.stampsValid(o) {\n		return Blocked // evicted",
 	},
 	{
 		Name: "slot reused too early", Property: "P2", File: "collectives/step.go",
@@ -76,13 +76,13 @@ var Collectives = []Mutation{
 	},
 	{
 		Name: "a promise does not close", Property: "P1", File: "collectives/comm.go",
-		Old: "if n := w&^0xffff | closedFor(epoch); c.dec.CompareAndSwap(w, n) {",
-		New: `if n := w&^0xffff | closedFor(epoch); broken.Is("a promise does not close") || c.dec.CompareAndSwap(w, n) {`,
+		Old: "if n := w&^0xffff | closedFor(epoch); c.control.CompareAndSwap(w, n) {",
+		New: `if n := w&^0xffff | closedFor(epoch); broken.Is("a promise does not close") || c.control.CompareAndSwap(w, n) {`,
 	},
 	{
 		Name: "the seal stays while the slot is overwritten", Property: "P2", File: "collectives/publish.go",
-		Old: "			reopen(s.pub) //",
-		New: "			if !broken.Is(\"the seal stays while the slot is overwritten\") {\n				reopen(s.pub)\n			} //",
+		Old: "			invalidate(s.pub) //",
+		New: "			if !broken.Is(\"the seal stays while the slot is overwritten\") {\n				invalidate(s.pub)\n			} //",
 	},
 	{
 		Name: "a new view wakes nobody", Property: "P5", File: "collectives/comm.go",
@@ -96,7 +96,7 @@ var Collectives = []Mutation{
 	},
 	{
 		Name: "no version in stamps", Property: "P4", File: "collectives/layout.go",
-		Old: "	return (version&(1<<14-1))<<stampSeqLen |",
-		New: "	if broken.Is(\"no version in stamps\") {\n		version = 0\n	}\n	return (version&(1<<14-1))<<stampSeqLen |",
+		Old: "	return (epoch&(1<<14-1))<<stampSeqLen |",
+		New: "	if broken.Is(\"no version in stamps\") {\n		epoch = 0\n	}\n	return (epoch&(1<<14-1))<<stampSeqLen |",
 	},
 }

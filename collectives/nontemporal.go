@@ -11,56 +11,56 @@ import (
 // each line has to be fetched back before it is written again, and stores that go past the caches are faster. Which it is changes
 // as threads move, and a virtual machine does not tell: so now and then a copy is made the other way, and compared with the one
 // before it. Nobody else needs to know.
-type stores struct {
-	lean  int     // 0 to 2*sure-1; from sure on they go past the caches
+type storeTuner struct {
+	bias  int     // 0 to 2*sure-1; from sure on they go past the caches
 	left  int     // copies until the next trial
 	usual float64 // nanoseconds a byte of the copy before a trial
 }
 
 const (
-	trialEvery  = 64  // copies; eight times as often while the trials disagree
-	sure        = 2   // trials in a row that change the choice
-	streamGain  = 1.4 // what streaming has to win here, as it costs the readers
-	leastStream = 16 << 10
+	trialEvery     = 64  // copies; eight times as often while the trials disagree
+	trialsToSwitch = 2   // trials in a row that change the choice
+	streamGain     = 1.4 // what streaming has to win here, as it costs the readers
+	minStreamBytes = 16 << 10
 )
 
 // leastFar is the size of a result from which it is written past the caches: its beginning would have left them at its end, as the
 // last-level cache has the input too, and both of another rank.
-var leastFar = sync.OnceValue(func() int {
+var minNonTemporalBytes = sync.OnceValue(func() int {
 	one, _ := host.Topology().LLCBytes()
 	return int(max(one/4, 1<<20))
 })
 
 // next says how to make a copy, and whether took wants its time.
-func (s *stores) next() (stream, timed bool) {
+func (s *storeTuner) next() (stream, timed bool) {
 	if s.left == 0 {
-		if s.left = trialEvery; s.lean != 0 && s.lean != 2*sure-1 {
+		if s.left = trialEvery; s.bias != 0 && s.bias != 2*trialsToSwitch-1 {
 			s.left /= 8
 		}
 	}
 	s.left--
-	return (s.lean >= sure) != (s.left == 0), s.left <= 1
+	return (s.bias >= trialsToSwitch) != (s.left == 0), s.left <= 1
 }
 
-func (s *stores) took(nsPerByte float64) {
+func (s *storeTuner) took(nsPerByte float64) {
 	if s.left != 0 {
 		s.usual = nsPerByte
 		return
 	}
 	cached, streamed := s.usual, nsPerByte
-	if s.lean >= sure {
+	if s.bias >= trialsToSwitch {
 		cached, streamed = streamed, cached
 	}
 	if cached > streamGain*streamed {
-		s.lean = min(s.lean+1, 2*sure-1)
+		s.bias = min(s.bias+1, 2*trialsToSwitch-1)
 	} else {
-		s.lean = max(s.lean-1, 0)
+		s.bias = max(s.bias-1, 0)
 	}
 }
 
 // put copies into a slot.
 func (c *copier) put(dst, src []byte) {
-	if len(dst) < leastStream {
+	if len(dst) < minStreamBytes {
 		c.mem.Copy(dst, src)
 		return
 	}
@@ -81,7 +81,7 @@ func (c *copier) put(dst, src []byte) {
 // deliver copies into a buffer of the caller's.
 func (c *copier) deliver(b *buffer, dst, src []byte) {
 	switch {
-	case b.far:
+	case b.nonTemporal:
 		vec.Stream(dst, src)
 	case b.gpu != nil:
 		b.gpu.Copy(dst, src)

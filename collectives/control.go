@@ -40,22 +40,22 @@ const (
 	maxGroup    = 1<<63 - 2 // ids are 1 to this
 )
 
-type decision uint64
+type controlWord uint64
 
 const (
-	useBits     = 16
-	versionBits = 18
-	decSeqBits  = 14 // far more than operations can be outstanding
+	generationBits = 16
+	epochBits      = 18
+	decSeqBits     = 14 // far more than operations can be outstanding
 )
 
-func decided(use, version, seq uint64) decision {
-	return decision(use<<48 | version&(1<<versionBits-1)<<30 | seq&(1<<decSeqBits-1)<<16)
+func decided(generation, epoch, seq uint64) controlWord {
+	return controlWord(generation<<48 | epoch&(1<<epochBits-1)<<30 | seq&(1<<decSeqBits-1)<<16)
 }
 
-func (d decision) use() uint64     { return uint64(d) >> 48 }
-func (d decision) version() uint64 { return uint64(d) >> 30 & (1<<versionBits - 1) }
-func (d decision) seq() uint64     { return uint64(d) >> 16 & (1<<decSeqBits - 1) }
-func (d decision) closed() uint64  { return uint64(d) & 0xffff }
+func (d controlWord) generation() uint64 { return uint64(d) >> 48 }
+func (d controlWord) epoch() uint64      { return uint64(d) >> 30 & (1<<epochBits - 1) }
+func (d controlWord) seq() uint64        { return uint64(d) >> 16 & (1<<decSeqBits - 1) }
+func (d controlWord) closed() uint64     { return uint64(d) & 0xffff }
 
 // closedFor is the mark of a word that is closed until the view of this epoch is installed.
 func closedFor(epoch uint64) uint64 { return epoch%0xffff + 1 }
@@ -66,37 +66,37 @@ func behind(a, b uint64, bits uint) bool {
 }
 
 // index is the host's words as the processes that share groups use them.
-type index struct {
+type controlTable struct {
 	m     Memory
 	words []byte
 }
 
 // n is the number of entries: of WordsBytes wordEntries, in a simulation fewer.
-func (x index) n() int { return min((len(x.words)-wordIndex)/wordEntry, wordIndex/8) }
+func (x controlTable) n() int { return min((len(x.words)-wordIndex)/wordEntry, wordIndex/8) }
 
-func (x index) at(i int) Word { return x.m.Word64(x.words, 8*i) }
+func (x controlTable) at(i int) Word { return x.m.Word64(x.words, 8*i) }
 
 // claim finds or makes the entry of a group, and says which use of it that is.
-func (x index) claim(group uint64) (off int, use uint64, err error) {
+func (x controlTable) claim(group uint64) (off int, use uint64, err error) {
 	for {
 		i, err := x.place(group)
 		if err != nil {
 			return 0, 0, err
 		}
 		off = wordIndex + i*wordEntry
-		use = x.m.Word64(x.words, off+384).Load() & (1<<useBits - 1)
+		use = x.m.Word64(x.words, off+384).Load() & (1<<generationBits - 1)
 		if x.at(i).Load() == group<<1 { // else it was given back meanwhile (the group has failed), and the use may be another's
 			return off, use, nil
 		}
 	}
 }
 
-var errNoWord = errors.New("the host's control block is full")
+var errControlTableFull = errors.New("the host's control block is full")
 
 // place finds or makes a group's place. Several may do that at once, and die at it, and places that are given back leave
 // gaps, so who has taken a free place looks at all others before he makes it the group's. Of two who do, one at least sees
 // the other's, and gives way or takes it away from him: the word of a claim is his alone.
-func (x index) place(group uint64) (int, error) {
+func (x controlTable) place(group uint64) (int, error) {
 	if group == 0 || group > maxGroup {
 		return 0, fmt.Errorf("collectives: group id %#x: want 1 to %#x", group, uint64(maxGroup))
 	}
@@ -126,7 +126,7 @@ func (x index) place(group uint64) (int, error) {
 			x.m.Yield()
 			continue
 		case free < 0:
-			return 0, fmt.Errorf("collectives: %d groups are open on this host already: close some: %w", n, errNoWord)
+			return 0, fmt.Errorf("collectives: %d groups are open on this host already: close some: %w", n, errControlTableFull)
 		}
 		mine := mark | uint64(x.m.Rand()) | 1
 		if !x.at(free).CompareAndSwap(0, mine) {
@@ -140,7 +140,7 @@ func (x index) place(group uint64) (int, error) {
 }
 
 // confirm makes the claim of place at the group's, unless somebody else has one.
-func (x index) confirm(at int, mine, final uint64, rivals func(uint64) bool) (int, bool) {
+func (x controlTable) confirm(at int, mine, final uint64, rivals func(uint64) bool) (int, bool) {
 	for i := 0; i < x.n(); i++ {
 		w := x.at(i).Load()
 		switch {
@@ -159,20 +159,20 @@ func (x index) confirm(at int, mine, final uint64, rivals func(uint64) bool) (in
 }
 
 // giveBack makes the entry of a group free. Nobody of this host may use it any more.
-func (x index) giveBack(off int, group uint64) {
+func (x controlTable) release(off int, group uint64) {
 	id := x.at((off - wordIndex) / wordEntry)
 	if id.CompareAndSwap(group<<1, wordClosing) {
 		w := x.m.Word64(x.words, off+384)
 		use := w.Load() + 1 // nobody else gives it back
 		w.Store(use)
-		x.m.Word64(x.words, off).Store(uint64(decided(use&(1<<useBits-1), 0, 0)))
+		x.m.Word64(x.words, off).Store(uint64(decided(use&(1<<generationBits-1), 0, 0)))
 		id.Store(0)
 	}
 }
 
 // sweep gives back the entries of groups of which no living process of this host has an area: it has one before it looks
 // for the entry, so the others are of processes that died before they could give them back.
-func (x index) sweep(arenas [][]byte) {
+func (x controlTable) sweep(arenas [][]byte) {
 	open := map[uint64]bool{}
 	for _, a := range arenas {
 		for i := range min(dirEntries, len(a)/entryBytes) {
@@ -181,7 +181,7 @@ func (x index) sweep(arenas [][]byte) {
 	}
 	for i := range x.n() {
 		if w := x.at(i).Load(); w != 0 && w&1 == 0 && !open[w>>1] {
-			x.giveBack(wordIndex+i*wordEntry, w>>1)
+			x.release(wordIndex+i*wordEntry, w>>1)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 // copier copies between the caller's buffers and the group's memory. It is the driver's.
 type copier struct {
 	*common
-	stores stores
+	stores storeTuner
 }
 
 // bindBuffers gives an operation on host memory its buffers for one attempt.
@@ -22,7 +22,7 @@ func (c *copier) bindBuffers(o *Op) {
 			o.in = buffer{one: o.staged}
 		}
 	}
-	o.out.far = o.Call.out >= leastFar() && !o.Kind.reduces()
+	o.out.nonTemporal = o.Call.out >= minNonTemporalBytes() && !o.Kind.reduces()
 }
 
 // bindOwnPart finds what this rank gives to itself in a parted operation, and copies the input if the output would overwrite it.
@@ -69,17 +69,17 @@ func (c *copier) scale(o *Op) {
 
 // copyIn returns a copy of the input.
 func (c *copier) copyIn(o *Op) []byte {
-	b := c.spareBytes(o, o.Call.in)
+	b := c.copyMemory(o, o.Call.in)
 	o.in.read(b, 0)
 	return b
 }
 
 // spareBytes returns an operation's one piece of spare memory, which has the same size in all attempts. A large one lies in the Heap
 // if there is room: its pages exist already, and others can read it there.
-func (c *copier) spareBytes(o *Op, n int) []byte {
-	if h := c.cfg.Arena.Heap; h != nil && o.lent == nil && n > c.cfg.Shape.small() {
+func (c *copier) copyMemory(o *Op, n int) []byte {
+	if h := c.cfg.Arena.Heap; h != nil && o.copiedHeap == nil && n > c.cfg.Shape.small() {
 		if b, err := h.alloc(n, h.kept); err == nil {
-			o.copied, o.lent = b, h
+			o.copied, o.copiedHeap = b, h
 		}
 	}
 	if cap(o.copied) < n {

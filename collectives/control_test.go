@@ -12,12 +12,12 @@ import (
 )
 
 // hostWords is the words of a host as production uses them.
-func hostWords(words []byte) index { return index{machine{}, words} }
+func hostWords(words []byte) controlTable { return controlTable{machine{}, words} }
 
 func TestClaim(t *testing.T) {
 	words := make([]byte, WordsBytes)
 	r := rand.New(rand.NewPCG(5, 6))
-	dec := func(off int) decision { return decision(host.Word64(words, off).Load()) }
+	dec := func(off int) controlWord { return controlWord(host.Word64(words, off).Load()) }
 	at := map[int]uint64{}
 	ids := map[uint64]int{}
 	uses := map[int]uint64{}
@@ -35,7 +35,7 @@ func TestClaim(t *testing.T) {
 		open()
 	}
 	_, _, err := hostWords(words).claim(2)
-	require.ErrorIs(t, err, errNoWord)
+	require.ErrorIs(t, err, errControlTableFull)
 	require.ErrorContains(t, err, "2016 groups are open on this host already")
 	for id, off := range ids {
 		again, _, err := hostWords(words).claim(id)
@@ -44,8 +44,8 @@ func TestClaim(t *testing.T) {
 	}
 	for range 5000 { // groups come and go, without end
 		for id, off := range ids {
-			hostWords(words).giveBack(off, id)
-			hostWords(words).giveBack(off, id) // another who was the last to see it
+			hostWords(words).release(off, id)
+			hostWords(words).release(off, id) // another who was the last to see it
 			uses[off]++
 			require.Equal(t, decided(uses[off], 0, 0), dec(off))
 			delete(ids, id)
@@ -60,8 +60,8 @@ func TestClaim(t *testing.T) {
 	}
 }
 
-// TestClaimsOfTheDead: those who died between claiming a place and making it their group's leave nothing behind.
-func TestClaimsOfTheDead(t *testing.T) {
+// TestClaimsOfDeadProcesses: those who died between claiming a place and making it their group's leave nothing behind.
+func TestClaimsOfDeadProcesses(t *testing.T) {
 	words := make([]byte, WordsBytes)
 	for i := range wordEntries {
 		host.Word64(words, 8*i).Store(uint64(i)<<32 | 1)
@@ -93,7 +93,7 @@ func TestSweep(t *testing.T) {
 	mine.Locals = func() [][]byte { return [][]byte{other.mem} }
 	c, err := New(Config{Group: 5000, Slots: []int{0, 1}, Arena: mine, Words: words, Shape: s}, 1, 0, []Member{{}})
 	require.NoError(t, err)
-	require.Equal(t, decided(c.use, 1, 0), decision(c.dec.Load()))
+	require.Equal(t, decided(c.generation, 1, 0), controlWord(c.control.Load()))
 	taken := map[uint64]bool{}
 	for i := range wordEntries {
 		if w := hostWords(words).at(i).Load(); w != 0 {
@@ -103,36 +103,36 @@ func TestSweep(t *testing.T) {
 	require.Equal(t, map[uint64]bool{1: true, 2: true, 3: true, 5000: true}, taken)
 }
 
-// TestWordOfAnother: who was stopped while its group was closed finds the word another group's, in the same version, and
+// TestControlWordReusedByAnotherGroup: who was stopped while its group was closed finds the word another group's, in the same version, and
 // touches it no more.
-func TestWordOfAnother(t *testing.T) {
+func TestControlWordReusedByAnotherGroup(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	old := w.ranks[0].comm
-	hostWords(old.cfg.Words).giveBack(old.word, old.cfg.Group)
-	for off := 0; off != old.word; { // another group gets the same entry
+	hostWords(old.cfg.Words).release(old.controlOffset, old.cfg.Group)
+	for off := 0; off != old.controlOffset; { // another group gets the same entry
 		id := rand.Uint64() >> 1
 		var err error
-		if off, _, err = hostWords(old.cfg.Words).claim(id); off != old.word {
+		if off, _, err = hostWords(old.cfg.Words).claim(id); off != old.controlOffset {
 			require.NoError(t, err)
-			hostWords(old.cfg.Words).giveBack(off, id)
+			hostWords(old.cfg.Words).release(off, id)
 		}
 	}
-	next := &Comm{common: common{cfg: old.cfg, mem: old.mem, own: old.own, word: old.word}, use: old.use + 1, dec: old.dec}
+	next := &Comm{common: common{cfg: old.cfg, mem: old.mem, own: old.own, controlOffset: old.controlOffset}, generation: old.generation + 1, control: old.control}
 	next.init()
 	next.cur.Store(old.Current())
 	next.rearm(next.Current())
-	now := old.dec.Load()
-	require.Equal(t, decided(next.use, 1, 0), decision(now))
+	now := old.control.Load()
+	require.Equal(t, decided(next.generation, 1, 0), controlWord(now))
 	o := &Op{Seq: 1, Ver: old.Current()}
 	require.False(t, old.decide(o))
 	old.CloseWord(2, func(int) bool { return true })
 	old.rearm(&Version{Epoch: 9, From: 7})
-	require.Equal(t, now, old.dec.Load())
+	require.Equal(t, now, old.control.Load())
 	next.CloseWord(2, func(int) bool { return true })
-	closed := next.dec.Load()
+	closed := next.control.Load()
 	require.NotEqual(t, now, closed)
 	old.Reopen(5)
-	require.Equal(t, closed, old.dec.Load())
+	require.Equal(t, closed, old.control.Load())
 	require.True(t, func() bool { next.Reopen(5); return next.decide(o) }())
 }
 
@@ -171,7 +171,7 @@ func TestClaimInAnyOrder(t *testing.T) {
 		n := 3 + r.IntN(3)
 		words := make([]byte, wordIndex+n*wordEntry)
 		got := map[int]bool{}
-		process := func(run func(x index)) iter.Seq[struct{}] {
+		process := func(run func(x controlTable)) iter.Seq[struct{}] {
 			return func(yield func(struct{}) bool) {
 				turn := func() {
 					if !yield(struct{}{}) {
@@ -183,7 +183,7 @@ func TestClaimInAnyOrder(t *testing.T) {
 						panic(e)
 					}
 				}()
-				run(index{turns{turn: turn, waited: func() { waited++ }}, words})
+				run(controlTable{turns{turn: turn, waited: func() { waited++ }}, words})
 			}
 		}
 		type running struct {
@@ -191,18 +191,18 @@ func TestClaimInAnyOrder(t *testing.T) {
 			stop func()
 		}
 		var ps []running
-		start := func(run func(x index)) {
+		start := func(run func(x controlTable)) {
 			next, stop := iter.Pull(process(run))
 			ps = append(ps, running{next, stop})
 		}
 		const ours, theirs = 77, 99
 		host.Word64(words, 0).Store(theirs << 1)
-		start(func(x index) { // another group is closed meanwhile
+		start(func(x controlTable) { // another group is closed meanwhile
 			x.at(0).CompareAndSwap(theirs<<1, wordClosing)
 			x.at(0).Store(0)
 		})
 		for range 2 + r.IntN(2) {
-			start(func(x index) {
+			start(func(x controlTable) {
 				i, err := x.place(ours)
 				require.NoError(t, err)
 				got[i] = true

@@ -6,17 +6,17 @@ import (
 )
 
 // spare keeps the parts of completed operations and their memory for reuse: new memory costs more than what is copied into it.
-type spare struct {
+type partPool struct {
 	parts []*part
 	free  [][][]byte // by the bits of their capacity
 	held  int        // bytes
 	used  bool       // since the last tidy
 }
 
-const mostSpare = 256 << 20
+const maxPooledBytes = 256 << 20
 
 // part returns an empty one.
-func (s *spare) part() *part {
+func (s *partPool) part() *part {
 	s.used = true
 	if n := len(s.parts); n > 0 {
 		p := s.parts[n-1]
@@ -27,7 +27,7 @@ func (s *spare) part() *part {
 }
 
 // get returns n bytes that hold anything, never nil.
-func (s *spare) get(n int) []byte {
+func (s *partPool) get(n int) []byte {
 	if k := bits.Len(uint(n)); k < len(s.free) && len(s.free[k]) > 0 {
 		last := len(s.free[k]) - 1
 		b := s.free[k][last]
@@ -40,10 +40,10 @@ func (s *spare) get(n int) []byte {
 }
 
 // put takes back a part that nobody reads any more.
-func (s *spare) put(p *part) {
+func (s *partPool) put(p *part) {
 	b := p.data
 	*p = part{extents: p.extents[:0], runs: p.runs[:0]}
-	if s.parts = append(s.parts, p); cap(b) == 0 || s.held+cap(b) > mostSpare {
+	if s.parts = append(s.parts, p); cap(b) == 0 || s.held+cap(b) > maxPooledBytes {
 		return
 	}
 	k := bits.Len(uint(cap(b)))
@@ -55,9 +55,9 @@ func (s *spare) put(p *part) {
 }
 
 // tidy gives everything back if nothing was used since it was called last. It says whether something is left.
-func (s *spare) tidy() bool {
+func (s *partPool) tidy() bool {
 	if !s.used {
-		*s = spare{}
+		*s = partPool{}
 	}
 	s.used = false
 	return s.held > 0

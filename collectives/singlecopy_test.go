@@ -66,7 +66,7 @@ func (w *sim) startAll(k *task) {
 	}
 }
 
-func TestASingleCopyLeavesTheSlotsAlone(t *testing.T) {
+func TestSingleCopyBypassesStagingBuffers(t *testing.T) {
 	w := settled(t, 1, 3)
 	w.mayLend(true, succeeds)
 	for _, kind := range copying {
@@ -75,13 +75,13 @@ func TestASingleCopyLeavesTheSlotsAlone(t *testing.T) {
 			w.startAll(k)
 			w.run(func(x *simRank, o *Op) {
 				require.NoError(t, k.verify(x, o))
-				require.Equal(t, make([]byte, testSlot), x.comm.own.slots[0].data, kind)
+				require.Equal(t, make([]byte, testSlot), x.comm.own.staging[0].data, kind)
 			})
 		}
 	}
 }
 
-func TestOnlyWhoHasNotReadIsMissed(t *testing.T) {
+func TestOnlyRanksThatHaveNotReadAreMissing(t *testing.T) {
 	w := settled(t, 1, 3)
 	w.mayLend(true, succeeds)
 	w.startAll(&task{kind: AllGather, dt: dtype.I32, n: testSlot, size: 3})
@@ -147,7 +147,7 @@ func TestALoanEndsInTheMiddleOfARead(t *testing.T) {
 	require.False(t, bytes.Contains(reader.queue[0].Out, []byte("a secret")))
 }
 
-func TestASingleCopyGoesInPieces(t *testing.T) {
+func TestSingleCopyIsSplitIntoSteps(t *testing.T) {
 	w := settled(t, 1, 4)
 	w.kill(1)
 	w.install(func() bool { return true })
@@ -190,7 +190,7 @@ func TestOneRankNeverLends(t *testing.T) {
 	w.run(func(x *simRank, o *Op) { require.NoError(t, k.verify(x, o)) })
 }
 
-func TestLentCallsThatDoNotFit(t *testing.T) {
+func TestSingleCopyWithMismatchedCalls(t *testing.T) {
 	for _, kind := range copying {
 		w := settled(t, 1, 2)
 		w.mayLend(true, succeeds)
@@ -220,7 +220,7 @@ func (m slowCopies) Copy(dst, src []byte) {
 	copy(dst, src)
 }
 
-func TestTheFasterWayIsTaken(t *testing.T) {
+func TestAutotunerPicksFasterMode(t *testing.T) {
 	var now, read time.Duration
 	var fault error
 	w := &sim{}
@@ -247,21 +247,21 @@ func TestTheFasterWayIsTaken(t *testing.T) {
 	}
 	require.Greater(t, lent(20), 90)
 	read = 5 * time.Microsecond
-	require.Less(t, lent(2*mostRest), 10)
+	require.Less(t, lent(2*maxTrialGap), 10)
 	read = 0
-	require.Greater(t, lent(2*mostRest), 90)
+	require.Greater(t, lent(2*maxTrialGap), 90)
 	fault = cma.ErrFault
-	require.Less(t, lent(2*mostRest), 10)
+	require.Less(t, lent(2*maxTrialGap), 10)
 }
 
-func TestEachOptionIsTriedByItself(t *testing.T) {
-	for fastest := range wayTimed {
-		var k class
+func TestAutotunerTriesEachOptionAlone(t *testing.T) {
+	for fastest := range modeTimed {
+		var k tuningClass
 		for range 100 {
 			w := k.next
-			counts, next := k.begin(w, wayFar|wayLent)
+			counts, next := k.begin(w, modeNonTemporal|modeSingleCopy)
 			if k.next = next; counts {
-				k.end(w, 1+time.Duration((w&^wayTimed)^fastest))
+				k.end(w, 1+time.Duration((w&^modeTimed)^fastest))
 			}
 		}
 		require.Equal(t, fastest, k.best)

@@ -23,32 +23,32 @@ import (
 //	      anybody; 784 since when
 //	896   the first operation that it has dispatched and not combined (8), 0 for none
 const (
-	shownBytes   = pageBytes - areaHeader
-	shownSlots   = 128
-	shownActive  = 256
-	shownWait    = 512
-	shownFor     = 640
-	shownMessage = 768
-	shownOwes    = 896
-	shownEnd     = 904
+	statusBytes      = pageBytes - areaHeader
+	statusRanks      = 128
+	statusActive     = 256
+	statusWait       = 512
+	statusWaitFor    = 640
+	statusMessage    = 768
+	statusUncombined = 896
+	statusEnd        = 904
 )
 
 // shown is that part. Who shows a version runs on the loop, a wait who drives the group, a message who holds p2p's lock.
-type shown []byte
+type statusPage []byte
 
-func (s shown) word(off int) *atomic.Uint64 { return host.Word64(s, off) }
+func (s statusPage) word(off int) *atomic.Uint64 { return host.Word64(s, off) }
 
-func (s shown) set(off int, x *slots.Set) {
+func (s statusPage) set(off int, x *slots.Set) {
 	for i, w := range x {
 		s.word(off + 8*i).Store(w)
 	}
 }
 
-func (s shown) version(v *Version, all []int) {
+func (s statusPage) version(v *Version, all []int) {
 	s.word(0).Store(0)
 	group := slots.Of(all...)
-	s.set(shownSlots, &group)
-	s.set(shownActive, &v.Active)
+	s.set(statusRanks, &group)
+	s.set(statusActive, &v.Active)
 	s.word(8).Store(v.From)
 	failed := uint64(0)
 	if v.Fail != "" {
@@ -60,38 +60,38 @@ func (s shown) version(v *Version, all []int) {
 
 // Hide is called before Release, with the turn and p2p's lock held: what is still called in the group shows nothing from then on, as
 // its memory may be another group's.
-func (c *Comm) Hide() { c.shown = make(shown, shownBytes) }
+func (c *Comm) Hide() { c.status = make(statusPage, statusBytes) }
 
 // Owe says which is the first operation that this rank has dispatched and not combined; 0: none.
-func (c *Comm) Owe(seq uint64) { c.shown.word(shownOwes).Store(seq) }
+func (c *Comm) Owe(seq uint64) { c.status.word(statusUncombined).Store(seq) }
 
 // Owes is what Owe has said.
-func (c *Comm) Owes() uint64 { return c.shown.word(shownOwes).Load() }
+func (c *Comm) Owes() uint64 { return c.status.word(statusUncombined).Load() }
 
 // ShowWait shows that the caller waits since then in the operation, or that half of it, and for whom; seq 0: it does not any
 // more.
 func (c *Comm) ShowWait(seq uint64, phase uint8, since time.Duration, missing slots.Set) {
-	w := c.shown.word(shownWait)
+	w := c.status.word(statusWait)
 	w.Store(0)
 	if seq != 0 {
-		c.shown.word(shownWait + 8).Store(uint64(since))
-		c.shown.word(shownWait + 16).Store(uint64(phase))
-		c.shown.set(shownFor, &missing)
+		c.status.word(statusWait + 8).Store(uint64(since))
+		c.status.word(statusWait + 16).Store(uint64(phase))
+		c.status.set(statusWaitFor, &missing)
 		w.Store(seq)
 	}
 }
 
 // ShowMessage shows that a Send or Recv waits since then for a rank (-1: for anybody); seq 0: none does.
 func (c *Comm) ShowMessage(seq uint64, rank int, since time.Duration) {
-	c.shown.word(shownMessage).Store(0)
+	c.status.word(statusMessage).Store(0)
 	if seq != 0 {
-		slot := slots.Max
+		worldRank := slots.Max
 		if rank >= 0 {
-			slot = c.cfg.Slots[rank]
+			worldRank = c.cfg.Slots[rank]
 		}
-		c.shown.word(shownMessage + 8).Store(uint64(slot))
-		c.shown.word(shownMessage + 16).Store(uint64(since))
-		c.shown.word(shownMessage).Store(seq)
+		c.status.word(statusMessage + 8).Store(uint64(worldRank))
+		c.status.word(statusMessage + 16).Store(uint64(since))
+		c.status.word(statusMessage).Store(seq)
 	}
 }
 
@@ -133,7 +133,7 @@ func Look(arena io.ReaderAt, size int64) (out []Seen, err error) {
 		if err := s.check(); err != nil {
 			return out, fmt.Errorf("group %x: %w", group, err)
 		}
-		if need := s.areaBytes() - pageBytes; off < dirBytes+shownBytes || off%pageBytes != shownBytes || int64(need) > size || off > uint64(size-int64(need)) {
+		if need := s.areaBytes() - pageBytes; off < dirBytes+statusBytes || off%pageBytes != statusBytes || int64(need) > size || off > uint64(size-int64(need)) {
 			return out, fmt.Errorf("group %x: its memory lies at %d, outside of the arena of %d bytes", group, off, size)
 		}
 		x := Seen{Group: group}
@@ -155,28 +155,28 @@ func getSet(b []byte) (s slots.Set) {
 func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 	b := make([]byte, pageBytes)
 	for try := 0; ; try++ {
-		if _, err := arena.ReadAt(b, off-shownBytes); err != nil {
+		if _, err := arena.ReadAt(b, off-statusBytes); err != nil {
 			return err
 		}
 		again := make([]byte, pageBytes)
-		if _, err := arena.ReadAt(again, off-shownBytes); err != nil {
+		if _, err := arena.ReadAt(again, off-statusBytes); err != nil {
 			return err
 		}
-		if string(b[:shownEnd]) == string(again[:shownEnd]) && le.Uint64(b) != 0 || try == 100 {
+		if string(b[:statusEnd]) == string(again[:statusEnd]) && le.Uint64(b) != 0 || try == 100 {
 			break
 		}
 	}
 	x.Epoch, x.From, x.Failed = le.Uint64(b), le.Uint64(b[8:]), le.Uint64(b[16:]) != 0
-	x.Slots, x.Active = getSet(b[shownSlots:]), getSet(b[shownActive:])
-	x.Waits = Wait{le.Uint64(b[shownWait:]), uint8(le.Uint64(b[shownWait+16:])), getSet(b[shownFor:]), time.Duration(le.Uint64(b[shownWait+8:]))}
-	x.Messages = Wait{Seq: le.Uint64(b[shownMessage:]), Since: time.Duration(le.Uint64(b[shownMessage+16:]))}
-	if slot := le.Uint64(b[shownMessage+8:]); x.Messages.Seq != 0 && slot < slots.Max {
-		x.Messages.For.Add(int(slot))
+	x.Slots, x.Active = getSet(b[statusRanks:]), getSet(b[statusActive:])
+	x.Waits = Wait{le.Uint64(b[statusWait:]), uint8(le.Uint64(b[statusWait+16:])), getSet(b[statusWaitFor:]), time.Duration(le.Uint64(b[statusWait+8:]))}
+	x.Messages = Wait{Seq: le.Uint64(b[statusMessage:]), Since: time.Duration(le.Uint64(b[statusMessage+16:]))}
+	if rank := le.Uint64(b[statusMessage+8:]); x.Messages.Seq != 0 && rank < slots.Max {
+		x.Messages.For.Add(int(rank))
 	}
-	x.Done = le.Uint64(b[shownBytes:])
+	x.Done = le.Uint64(b[statusBytes:])
 	// A running rank completes operations while its slots are read, so the count is read again afterwards.
 	for try, done := 0, make([]byte, 8); ; try++ {
-		if err := x.lookAtSlots(arena, off, s); err != nil {
+		if err := x.readStaging(arena, off, s); err != nil {
 			return err
 		}
 		if _, err := arena.ReadAt(done, off); err != nil {
@@ -189,18 +189,18 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 		}
 		x.Done = now
 	}
-	if owes := le.Uint64(b[shownOwes:]); owes > x.Done && owes <= x.Entered {
+	if owes := le.Uint64(b[statusUncombined:]); owes > x.Done && owes <= x.Entered {
 		x.Owes = owes
 	}
 	return nil
 }
 
 // lookAtSlots sets Entered, Kind and Bytes from the newest slot that is not being written.
-func (x *Seen) lookAtSlots(arena io.ReaderAt, off int64, s *Shape) error {
+func (x *Seen) readStaging(arena io.ReaderAt, off int64, s *Shape) error {
 	x.Entered = max(x.Done, x.Waits.Seq)
-	h, w := make([]byte, slotCall+callBytes), make([]byte, 8)
+	h, w := make([]byte, callOffset+callBytes), make([]byte, 8)
 	for i := range s.Depth * s.Lanes {
-		at := off + areaHeader + int64(i*s.slotStride())
+		at := off + areaHeader + int64(i*s.stagingStride())
 		if _, err := arena.ReadAt(h, at); err != nil {
 			return err
 		}
@@ -219,7 +219,7 @@ func (x *Seen) lookAtSlots(arena io.ReaderAt, off int64, s *Shape) error {
 		}
 		if seq > x.Entered || seq == x.Entered && x.Kind == 0 {
 			var c header
-			c.get(h[slotCall:])
+			c.get(h[callOffset:])
 			x.Entered, x.Kind, x.Bytes = seq, Kind(c.kind), c.length
 		}
 	}

@@ -113,7 +113,7 @@ func TestLookAtRunningRank(t *testing.T) {
 // FuzzLook reads arenas in which anything stands.
 func FuzzLook(f *testing.F) {
 	_, mem := alone(f, 2, 0)
-	f.Add(uint16(8), uint64(dirBytes+shownBytes), uint16(16), uint64(4096))
+	f.Add(uint16(8), uint64(dirBytes+statusBytes), uint16(16), uint64(4096))
 	f.Add(uint16(24), uint64(1)<<62, uint16(0), uint64(1))
 	f.Add(uint16(dirBytes), uint64(0), uint16(24), uint64(1024<<32|2<<24|0xffff))
 	f.Fuzz(func(t *testing.T, at uint16, x uint64, at2 uint16, y uint64) {

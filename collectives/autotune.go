@@ -9,35 +9,35 @@ import (
 	"github.com/serry-project/serry/device/cma"
 )
 
-// Whether a single copy (lend.go) beats two, and whether a result is better written past the caches, depends on what it costs to pin
+// Whether a single copy (singlecopy.go) beats two, and whether a result is better written past the caches, depends on what it costs to pin
 // pages, on which caches the ranks share at the moment and on where the program has left its buffers. So the operations themselves are
 // timed, from the last rank's entry to the last one's end: now and then a few of a kind and size with, and a few without. The first
 // member keeps the score, and says with each operation which way the next one like it should go. All of this is hints: ranks that
 // go different ways meet in the slots.
 
 // way is how an operation is to go.
-type way uint8
+type copyMode uint8
 
 const (
-	wayFar way = 1 << iota // its result is written past the caches
-	wayLent
-	wayTimed
+	modeNonTemporal copyMode = 1 << iota // its result is written past the caches
+	modeSingleCopy
+	modeTimed
 )
 
 const (
-	trialRuns = 4    // operations each way; the slower half does not count: it has found cold caches, or was interrupted
-	leastRest = 16   // operations after a trial that has changed the choice
-	mostRest  = 1024 // and after several that have not
-	leastGain = 1.05 // what either has to win: it costs who reads the result, or who would rather compute than be read
-	never     = math.MaxInt64
+	trialRuns   = 4    // operations each way; the slower half does not count: it has found cold caches, or was interrupted
+	minTrialGap = 16   // operations after a trial that has changed the choice
+	maxTrialGap = 1024 // and after several that have not
+	minGain     = 1.05 // what either has to win: it costs who reads the result, or who would rather compute than be read
+	never       = math.MaxInt64
 )
 
 // class is operations that are alike.
-type class struct {
-	next way
+type tuningClass struct {
+	next copyMode
 
 	// Of the first member.
-	best, trying way
+	best, trying copyMode
 	scores       [2]score // of wayFar and wayLent
 	begun, ended [2]int   // operations of the trial, without and with what it is trying
 	took         [2][trialRuns]time.Duration
@@ -49,7 +49,7 @@ type score struct {
 }
 
 // begin notes an operation, for which there are these options. It says whether end wants its time, and which way the next should go.
-func (k *class) begin(w, options way) (counts bool, next way) {
+func (k *tuningClass) begin(w, options copyMode) (counts bool, next copyMode) {
 	for i := range k.scores {
 		s := &k.scores[i]
 		if s.rest--; s.rest < 0 && k.trying == 0 {
@@ -59,29 +59,29 @@ func (k *class) begin(w, options way) (counts bool, next way) {
 	if k.trying == 0 {
 		return false, k.best
 	}
-	if counts = w&wayTimed != 0 && k.begun[k.side(w)] < trialRuns; counts {
+	if counts = w&modeTimed != 0 && k.begun[k.side(w)] < trialRuns; counts {
 		k.begun[k.side(w)]++
 	}
-	for _, w := range [...]way{k.best, k.best ^ k.trying} {
+	for _, w := range [...]copyMode{k.best, k.best ^ k.trying} {
 		if k.begun[k.side(w)] < trialRuns {
-			return counts, w | wayTimed
+			return counts, w | modeTimed
 		}
 	}
 	return counts, k.best
 }
 
-func (k *class) side(w way) way { return min(w&k.trying, 1) }
+func (k *tuningClass) side(w copyMode) copyMode { return min(w&k.trying, 1) }
 
-func (k *class) end(w way, took time.Duration) {
+func (k *tuningClass) end(w copyMode, took time.Duration) {
 	side := k.side(w)
 	k.took[side][k.ended[side]] = took
 	if k.ended[side]++; k.ended != [2]int{trialRuns, trialRuns} {
 		return
 	}
-	without, with := fasterHalf(k.took[0][:]), leastGain*fasterHalf(k.took[1][:])
+	without, with := fasterHalf(k.took[0][:]), minGain*fasterHalf(k.took[1][:])
 	gain, s := (without-with)/(without+with), &k.scores[k.trying/2]
-	if s.rest = leastRest; gain > 0 == (k.best&k.trying != 0) {
-		s.rest = min(4*max(s.rested, leastRest), mostRest)
+	if s.rest = minTrialGap; gain > 0 == (k.best&k.trying != 0) {
+		s.rest = min(4*max(s.rested, minTrialGap), maxTrialGap)
 	}
 	s.gain, s.rested = (s.gain+gain)/2, s.rest
 	if k.best &^= k.trying; s.gain > 0 {
@@ -99,21 +99,21 @@ func fasterHalf(took []time.Duration) (sum float64) {
 }
 
 // ways is what a Comm has learned in a version.
-type ways struct {
+type autotuner struct {
 	epoch uint64
-	sizes map[uint32]*classes // by kind, logarithm of the size, and whether in place
-	timed []timed             // whose times are still to be collected
+	sizes map[uint32]*tuningClasses // by kind, logarithm of the size, and whether in place
+	timed []timedOp                 // whose times are still to be collected
 }
 
 // classes tells operations apart whose output is that of the one before, and so likely to be in a cache.
-type classes struct {
+type tuningClasses struct {
 	out         uint64
-	same, other class
+	same, other tuningClass
 }
 
-func (w *ways) classOf(o *Op) *class {
+func (w *autotuner) classOf(o *Op) *tuningClass {
 	if w.epoch != o.Ver.Epoch || w.sizes == nil {
-		*w = ways{epoch: o.Ver.Epoch, sizes: map[uint32]*classes{}}
+		*w = autotuner{epoch: o.Ver.Epoch, sizes: map[uint32]*tuningClasses{}}
 	}
 	key := uint32(o.Kind)<<8 | uint32(bits.Len(uint(o.copies())))<<1
 	if overlap(o.In, o.Out) {
@@ -121,7 +121,7 @@ func (w *ways) classOf(o *Op) *class {
 	}
 	k := w.sizes[key]
 	if k == nil {
-		k = new(classes)
+		k = new(tuningClasses)
 		w.sizes[key] = k
 	}
 	out := cma.Addr(o.Out)
@@ -135,9 +135,9 @@ func (w *ways) classOf(o *Op) *class {
 	return &k.other
 }
 
-type timed struct {
-	size *class
-	way  way
+type timedOp struct {
+	size *tuningClass
+	mode copyMode
 	seq  uint64
 }
 
@@ -153,73 +153,73 @@ func (o *Op) copies() int {
 }
 
 // leastLent is the size below which a single copy is not even tried.
-func (s Shape) leastLent() int { return max(1, s.small()) }
+func (s Shape) minSingleCopyBytes() int { return max(1, s.small()) }
 
 // chooseWay says whether an operation, whose slot is free, should try a single copy.
-func (cp *singleCopyPath) chooseWay(o *Op) bool {
-	v, l, s := o.Ver, &o.lending, cp.slot(cp.own, o)
+func (cp *singleCopyPath) chooseMode(o *Op) bool {
+	v, l, s := o.Ver, &o.lending, cp.stagingOf(cp.own, o)
 	if len(v.remotes) > 0 || len(v.locals) == 0 || slices.ContainsFunc(v.locals, func(p *peer) bool { return p.Private == nil }) {
 		return false
 	}
 	if cp.cfg.Arena.AlwaysLend {
 		return true
 	}
-	l.size = cp.ways.classOf(o)
-	if l.way = l.size.next; l.way&wayTimed != 0 {
+	l.size = cp.tuner.classOf(o)
+	if l.mode = l.size.next; l.mode&modeTimed != 0 {
 		s.began.Store(uint64(cp.mem.Now()))
 	}
 	if cp.cfg.Rank < v.locals[0].Rank {
 		cp.collectTimes(o)
-		options := wayLent
-		if !o.out.far && o.copies() > 2*cp.cfg.Shape.eager() {
-			options |= wayFar
+		options := modeSingleCopy
+		if !o.out.nonTemporal && o.copies() > 2*cp.cfg.Shape.eager() {
+			options |= modeNonTemporal
 		}
-		counts, next := l.size.begin(l.way, options)
+		counts, next := l.size.begin(l.mode, options)
 		if counts {
-			cp.ways.timed = append(cp.ways.timed, timed{l.size, l.way, o.Seq})
+			cp.tuner.timed = append(cp.tuner.timed, timedOp{l.size, l.mode, o.Seq})
 		}
 		s.advice.Store(o.lends() | uint64(next))
 	}
-	o.out.far = o.out.far || l.way&wayFar != 0
-	return l.way&wayLent != 0
+	o.out.nonTemporal = o.out.nonTemporal || l.mode&modeNonTemporal != 0
+	return l.mode&modeSingleCopy != 0
 }
 
 // collectTimes scores the operations that all have completed, now that the slot of o is free.
 func (cp *singleCopyPath) collectTimes(o *Op) {
-	cp.ways.timed = slices.DeleteFunc(cp.ways.timed, func(t timed) bool {
+	cp.tuner.timed = slices.DeleteFunc(cp.tuner.timed, func(t timedOp) bool {
 		if t.seq+uint64(cp.cfg.Shape.Depth) > o.Seq {
 			return false
 		}
-		i := cp.slotOf(t.seq, 0)
-		took := cp.own.slots[i].took.Load()
+		i := cp.stagingIndex(t.seq, 0)
+		took := cp.own.staging[i].took.Load()
 		for _, p := range o.Ver.locals {
-			took = max(took, p.area.Load().slots[i].took.Load())
+			took = max(took, p.area.Load().staging[i].took.Load())
 		}
-		t.size.end(t.way, time.Duration(min(took, never)))
+		t.size.end(t.mode, time.Duration(min(took, never)))
 		return true
 	})
 }
 
 // noteWay takes the first member's advice at the end of an operation, and shows what that took here.
-func (cp *singleCopyPath) noteWay(o *Op) {
-	l, own := &o.lending, cp.slot(cp.own, o)
+func (cp *singleCopyPath) recordMode(o *Op) {
+	l, own := &o.lending, cp.stagingOf(cp.own, o)
 	first := own
 	if p := o.Ver.locals[0]; p.Rank < cp.cfg.Rank {
-		first = cp.slot(p.area.Load(), o)
+		first = cp.stagingOf(p.area.Load(), o)
 	}
 	l.size.next = 0
-	if w := first.advice.Load() ^ o.lends(); w <= uint64(wayFar|wayLent|wayTimed) {
-		l.size.next = way(w)
+	if w := first.advice.Load() ^ o.lends(); w <= uint64(modeNonTemporal|modeSingleCopy|modeTimed) {
+		l.size.next = copyMode(w)
 	}
 	took := uint64(0)
 	switch {
-	case l.way&wayTimed == 0:
-	case l.way&wayLent != 0 && !l.open:
+	case l.mode&modeTimed == 0:
+	case l.mode&modeSingleCopy != 0 && !l.open:
 		took = never
 	default:
 		began := own.began.Load()
 		for _, p := range o.Ver.locals {
-			began = max(began, cp.slot(p.area.Load(), o).began.Load())
+			began = max(began, cp.stagingOf(p.area.Load(), o).began.Load())
 		}
 		took = uint64(cp.mem.Now()) - began
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestStoresFollowTheMachine(t *testing.T) {
-	var s stores
+func TestStoreTunerFollowsMeasurements(t *testing.T) {
+	var s storeTuner
 	streamed := func(copies int, cached float64) (n int) { // a streamed copy takes 1
 		for range copies {
 			cost := cached
@@ -30,15 +30,15 @@ func TestStoresFollowTheMachine(t *testing.T) {
 	require.Less(t, streamed(1024, 1.1), 120)
 }
 
-func TestResultsPastTheCaches(t *testing.T) {
+func TestNonTemporalResults(t *testing.T) {
 	if race.Enabled || testing.Short() {
 		t.Skip("it moves much, and has one goroutine")
 	}
-	defer func(was func() int) { leastFar = was }(leastFar)
-	leastFar = func() int { return 8 << 20 } // whatever cache this machine has
+	defer func(was func() int) { minNonTemporalBytes = was }(minNonTemporalBytes)
+	minNonTemporalBytes = func() int { return 8 << 20 } // whatever cache this machine has
 	w := newSim(t, 1, 2, Shape{SlotBytes: 1 << 20, Depth: 1, Lanes: 1})
 	for i, kind := range []Kind{AllGather, AllToAll, Gather} {
-		k := &task{kind: kind, dt: dtype.I64, n: leastFar()/2 + 8, size: 2, pieces: i == 1, inPlace: i == 0}
+		k := &task{kind: kind, dt: dtype.I64, n: minNonTemporalBytes()/2 + 8, size: 2, pieces: i == 1, inPlace: i == 0}
 		for _, x := range w.ranks {
 			x.start(k.call(x.rank), true)
 		}

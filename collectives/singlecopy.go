@@ -29,17 +29,17 @@ type Private interface {
 type singleCopyPath struct {
 	*common
 	fallback path
-	ways     ways
+	tuner    autotuner
 	borrowed slots.Set // ranks whose lent input the head has read
 }
 
 // lending is an operation's state in that.
 type lending struct {
-	open bool   // the way is still to be chosen, or is this one
-	got  bool   // this rank has said it
-	way  way    // that was tried
-	size *class // nil: there was no choice
-	word Word   // that has the address, while the input is lent
+	open bool         // the way is still to be chosen, or is this one
+	got  bool         // this rank has said it
+	mode copyMode     // that was tried
+	size *tuningClass // nil: there was no choice
+	word Word         // that has the address, while the input is lent
 	addr uint64
 
 	kept int // ranks that keepOwn is through with
@@ -78,7 +78,7 @@ func (cp *singleCopyPath) enter(o *Op) {
 func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 	l, moved := &o.lending, false
 	if l.open && l.word == nil {
-		if l.open = cp.chooseWay(o) && cp.canLend(o); l.open {
+		if l.open = cp.chooseMode(o) && cp.canLend(o); l.open {
 			cp.lend(o)
 			moved = true
 		}
@@ -106,7 +106,7 @@ func (cp *singleCopyPath) complete(o *Op, st Status) Status {
 		return cp.fallback.complete(o, st)
 	}
 	faultpoint.Hit(faultpoint.PullAfter)
-	if !cp.still(o) {
+	if !cp.stampsValid(o) {
 		return Blocked
 	}
 	return Done
@@ -119,7 +119,7 @@ func (cp *singleCopyPath) leave(o *Op, completed bool) {
 		return
 	}
 	if o.lending.word = nil; o.lending.size != nil { // nobody reads any more
-		cp.noteWay(o)
+		cp.recordMode(o)
 	}
 }
 
@@ -163,13 +163,13 @@ func (o *Op) route(from, me int) (off, at, n int) {
 }
 
 func (cp *singleCopyPath) lend(o *Op) {
-	l, s := &o.lending, cp.slot(cp.own, o)
+	l, s := &o.lending, cp.stagingOf(cp.own, o)
 	l.word, l.addr = s.lent, inPrivate|cma.Addr(o.in.one)
 	if off := cp.cfg.Arena.Heap.offset(o.in.one); off >= 0 {
 		l.addr = inArena | uint64(off)
 	}
 	faultpoint.Hit(faultpoint.PublishBefore)
-	reopen(s.pub)
+	invalidate(s.pub)
 	s.got.Store(0)
 	s.lent.Store(l.addr)
 	faultpoint.Hit(faultpoint.PublishMid)
@@ -179,7 +179,7 @@ func (cp *singleCopyPath) lend(o *Op) {
 	}
 	s.pub.Store(o.lends())
 	faultpoint.Hit(faultpoint.WakeBefore)
-	cp.waker.nudge()
+	cp.waker.wakeWaiters()
 }
 
 // lends is the pub word of a rank that lends its input to the operation.
@@ -210,7 +210,7 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 		if a == nil {
 			return false, err == nil
 		}
-		s := cp.slot(a, o)
+		s := cp.stagingOf(a, o)
 		switch w := s.pub.Load(); {
 		case w>>stampShift != lends>>stampShift:
 			all = false
@@ -236,9 +236,9 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	if o.arrived == v.N && !o.lending.got {
 		o.lending.got = true
 		faultpoint.Hit(faultpoint.SealBefore)
-		cp.slot(cp.own, o).got.Store(lends)
+		cp.stagingOf(cp.own, o).got.Store(lends)
 		faultpoint.Hit(faultpoint.SealAfter)
-		cp.waker.nudge()
+		cp.waker.wakeWaiters()
 	}
 	return all, true
 }
@@ -252,7 +252,7 @@ func (cp *singleCopyPath) keepOwn(o *Op) bool {
 		off, at, n := o.route(l.kept, me)
 		skip, size := l.piece(n)
 		if l.kept == me {
-			cp.copier.keep(&o.out, at+skip, &o.in, off+skip, size)
+			cp.copier.copyWithinUser(&o.out, at+skip, &o.in, off+skip, size)
 		} else {
 			o.out.zero(at+skip, size)
 		}
@@ -265,7 +265,7 @@ func (cp *singleCopyPath) keepOwn(o *Op) bool {
 }
 
 // readLent puts the next piece of what p gives to this rank into the output, and says whether it is that.
-func (cp *singleCopyPath) readLent(o *Op, p *peer, s *slotMem) bool {
+func (cp *singleCopyPath) readLent(o *Op, p *peer, s *stagingBuffer) bool {
 	me, addr := cp.cfg.Rank, s.lent.Load()
 	if addr == 0 || le.Uint64(s.call[8:]) != o.h.digest {
 		return false
