@@ -78,7 +78,8 @@ func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, er
 	}
 	w := o.widthIn(n, spread)
 	lo, hi := min(n, k*w), min(n, (k+1)*w)
-	if b = s.data; spread > 1 {
+	b = s.data
+	if spread > 1 {
 		if b := p.input(s, at+uint64(lo), hi-lo); b != nil {
 			return b, lo, nil
 		}
@@ -144,7 +145,8 @@ func (sp *stagingPath) countRounds(o *Op) {
 		}
 		n = max(n, spreadOf(s, p.Rank))
 	}
-	if o.rounds = n; n > 1 {
+	o.rounds = n
+	if n > 1 {
 		sp.copier.stage(o)
 	}
 }

@@ -20,14 +20,16 @@ const (
 // describeAttached appends the description of the attached block to a frame's payload.
 func (x *remote) describeAttached(c *common, o *Op, f *device.Frame, b []byte) (_ []byte, err error) {
 	runs, sparse := c.cfg.Arena.Registered.Committed(x.runs[:0], x.attached)
-	if x.runs = runs; !sparse || len(runs) > maxRuns {
+	x.runs = runs
+	if !sparse || len(runs) > maxRuns {
 		return x.exports.describe(c, o, b, x.attached, x.attached)
 	}
 	f.Flags |= flagSparse
 	b = extent{offset: uint64(len(runs)), length: uint64(len(x.attached))}.append(b)
 	for _, r := range runs {
 		run := x.attached[r.From:r.To]
-		if b, err = x.exports.describe(c, o, le.AppendUint64(b, uint64(r.From)), run, run); err != nil {
+		b, err = x.exports.describe(c, o, le.AppendUint64(b, uint64(r.From)), run, run)
+		if err != nil {
 			return nil, err
 		}
 	}

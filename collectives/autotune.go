@@ -52,14 +52,16 @@ type score struct {
 func (k *tuningClass) begin(w, options copyMode) (counts bool, next copyMode) {
 	for i := range k.scores {
 		s := &k.scores[i]
-		if s.rest--; s.rest < 0 && k.trying == 0 {
+		s.rest--
+		if s.rest < 0 && k.trying == 0 {
 			k.trying = options & (1 << i)
 		}
 	}
 	if k.trying == 0 {
 		return false, k.best
 	}
-	if counts = w&modeTimed != 0 && k.begun[k.side(w)] < trialRuns; counts {
+	counts = w&modeTimed != 0 && k.begun[k.side(w)] < trialRuns
+	if counts {
 		k.begun[k.side(w)]++
 	}
 	for _, w := range [...]copyMode{k.best, k.best ^ k.trying} {
@@ -75,16 +77,19 @@ func (k *tuningClass) side(w copyMode) copyMode { return min(w&k.trying, 1) }
 func (k *tuningClass) end(w copyMode, took time.Duration) {
 	side := k.side(w)
 	k.took[side][k.ended[side]] = took
-	if k.ended[side]++; k.ended != [2]int{trialRuns, trialRuns} {
+	k.ended[side]++
+	if k.ended != [2]int{trialRuns, trialRuns} {
 		return
 	}
 	without, with := fasterHalf(k.took[0][:]), minGain*fasterHalf(k.took[1][:])
 	gain, s := (without-with)/(without+with), &k.scores[k.trying/2]
-	if s.rest = minTrialGap; gain > 0 == (k.best&k.trying != 0) {
+	s.rest = minTrialGap
+	if gain > 0 == (k.best&k.trying != 0) {
 		s.rest = min(4*max(s.rested, minTrialGap), maxTrialGap)
 	}
 	s.gain, s.rested = (s.gain+gain)/2, s.rest
-	if k.best &^= k.trying; s.gain > 0 {
+	k.best &^= k.trying
+	if s.gain > 0 {
 		k.best |= k.trying
 	}
 	k.trying, k.begun, k.ended = 0, [2]int{}, [2]int{}
@@ -165,7 +170,8 @@ func (cp *singleCopyPath) chooseMode(o *Op) bool {
 		return true
 	}
 	l.size = cp.tuner.classOf(o)
-	if l.mode = l.size.next; l.mode&modeTimed != 0 {
+	l.mode = l.size.next
+	if l.mode&modeTimed != 0 {
 		s.began.Store(uint64(cp.mem.Now()))
 	}
 	if cp.cfg.Rank < v.locals[0].Rank {

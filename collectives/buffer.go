@@ -39,7 +39,8 @@ func (b *buffer) find(off, n int) []byte {
 
 // locate is at, and also returns the piece in which the bytes lie.
 func (b *buffer) locate(off, n int) (part, piece []byte) {
-	if part = b.at(off, n); len(part) == 0 {
+	part = b.at(off, n)
+	if len(part) == 0 {
 		return nil, nil
 	}
 	return part, b.piece(b.i)
@@ -142,7 +143,8 @@ func (c *copier) copyWithinUser(b *buffer, off int, own *buffer, from, n int) {
 	for n > 0 {
 		src := own.at(from, n)
 		dst := b.at(off, len(src))
-		if src = src[:len(dst)]; &src[0] != &dst[0] {
+		src = src[:len(dst)]
+		if &src[0] != &dst[0] {
 			c.deliver(b, dst, src)
 		}
 		off, from, n = off+len(dst), from+len(dst), n-len(dst)

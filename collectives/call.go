@@ -150,7 +150,8 @@ func (c *Call) check(size, rank int) error {
 	if es <= 0 {
 		return bad("unknown dtype %v", c.DType)
 	}
-	if c.in, c.out = len(c.In), len(c.Out); c.Ins != nil || c.Outs != nil {
+	c.in, c.out = len(c.In), len(c.Out)
+	if c.Ins != nil || c.Outs != nil {
 		if err := c.checkPieces(es); err != nil {
 			return err
 		}

@@ -97,7 +97,8 @@ func (c *common) arrive(o *Op) Status {
 				o.Err = fmt.Errorf("operation %d: set: rank %d has another set of members for version %d than rank %d", o.Seq, p.Slot, v.Epoch, c.cfg.Slots[c.cfg.Rank])
 				return Mismatch
 			}
-			if h = q.h; h.digest == o.h.digest && q.reading {
+			h = q.h
+			if h.digest == o.h.digest && q.reading {
 				return Blocked
 			}
 			o.parts[p.Rank] = q

@@ -116,7 +116,8 @@ func (x controlTable) place(group uint64) (int, error) {
 				if rivals(w) {
 					rival = i
 				}
-				if claimed = true; try > 100 && (rivals(w) || free < 0) { // he is dead or stopped, or begins again
+				claimed = true
+				if try > 100 && (rivals(w) || free < 0) { // he is dead or stopped, or begins again
 					x.at(i).CompareAndSwap(w, 0)
 				}
 			}

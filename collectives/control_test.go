@@ -112,7 +112,8 @@ func TestControlWordReusedByAnotherGroup(t *testing.T) {
 	for off := 0; off != old.controlOffset; { // another group gets the same entry
 		id := rand.Uint64() >> 1
 		var err error
-		if off, _, err = hostWords(old.cfg.Words).claim(id); off != old.controlOffset {
+		off, _, err = hostWords(old.cfg.Words).claim(id)
+		if off != old.controlOffset {
 			require.NoError(t, err)
 			hostWords(old.cfg.Words).release(off, id)
 		}

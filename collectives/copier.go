@@ -13,7 +13,8 @@ type copier struct {
 
 // bindBuffers gives an operation on host memory its buffers for one attempt.
 func (c *copier) bindBuffers(o *Op) {
-	if o.in.one, o.out.one = o.In, o.Out; o.Ins != nil || o.Outs != nil || o.staged != nil || o.Reduce == dtype.PremulSum {
+	o.in.one, o.out.one = o.In, o.Out
+	if o.Ins != nil || o.Outs != nil || o.staged != nil || o.Reduce == dtype.PremulSum {
 		o.in, o.out = buffer{one: o.In, many: o.Ins}, buffer{one: o.Out, many: o.Outs}
 		if o.staged == nil && o.Reduce == dtype.PremulSum && o.Kind.reduces() {
 			c.scale(o)

@@ -45,7 +45,8 @@ func TestInputOfRankThatCancels(t *testing.T) {
 				completed++
 			}
 			if x.rank == 0 {
-				if steps--; steps == 0 {
+				steps--
+				if steps == 0 {
 					clear(inputs[0])
 				}
 			}

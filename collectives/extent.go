@@ -45,7 +45,8 @@ func (x extents) length() (n int) {
 	}
 	for b := x.list; len(b) > 0; b = b[extentBytes:] {
 		e := parseExtent(b)
-		if n += int(min(e.length, maxPart+1)); n > maxPart {
+		n += int(min(e.length, maxPart+1))
+		if n > maxPart {
 			return -1
 		}
 	}
@@ -60,7 +61,8 @@ func (x *extents) into(requests []device.Request, dst []byte) []device.Request {
 		if n > 0 {
 			requests = append(requests, device.Request{Op: device.Read, Key: e.key, Offset: e.offset + x.used, Local: dst[:n]})
 		}
-		if dst, x.used = dst[n:], x.used+n; x.used == e.length {
+		dst, x.used = dst[n:], x.used+n
+		if x.used == e.length {
 			x.list, x.used = x.list[extentBytes:], 0
 		}
 	}

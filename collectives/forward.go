@@ -102,7 +102,8 @@ func (fw *forwarder) fromStaging(r int, f *device.Frame) (h header, data []byte)
 			if p == nil || p.Arena == nil {
 				return h, nil
 			}
-			if a, _ = fw.bind(p); a == nil {
+			a, _ = fw.bind(p)
+			if a == nil {
 				return h, nil
 			}
 		}

@@ -91,9 +91,11 @@ func (t *framed) receive(from *peer, f *device.Frame) {
 	case f.Tag != 0 || f.Offset != uint64(r.got) || len(f.Payload) > len(r.dst)-r.got:
 		t.finish(r.post, fmt.Errorf("rank %d sent a malformed response to a read", from.Slot))
 	default:
-		if r.got += copy(r.dst[r.got:], f.Payload); r.got == len(r.dst) {
+		r.got += copy(r.dst[r.got:], f.Payload)
+		if r.got == len(r.dst) {
 			delete(t.pending, f.CallDigest)
-			if r.post.left--; r.post.left == 0 {
+			r.post.left--
+			if r.post.left == 0 {
 				t.finish(r.post, nil)
 			}
 		}

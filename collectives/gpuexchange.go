@@ -31,7 +31,8 @@ func (x *Blocks) WillPull(fetch func(parts [][]byte)) {
 // Offer writes a reference to b, which lies in pool and is complete, into dst. It may be called only from Fill, and b must stay
 // unchanged until the exchange has ended.
 func (x *Blocks) Offer(dst, b []byte, pool *executor.Pool) error {
-	if clear(dst[:PullBytes]); len(b) == 0 {
+	clear(dst[:PullBytes])
+	if len(b) == 0 {
 		return nil
 	}
 	g := x.gpus

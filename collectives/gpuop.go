@@ -135,7 +135,8 @@ func (gp *gpuPath) enter(o *Op) {
 	if o.gpu.staged != nil {
 		o.in.one, o.in.many = o.gpu.staged, nil
 	}
-	if o.own, o.ownAt = o.in, 0; o.Kind == ReduceScatter || o.Kind == Scatter {
+	o.own, o.ownAt = o.in, 0
+	if o.Kind == ReduceScatter || o.Kind == Scatter {
 		o.ownAt = o.offs[gp.cfg.Rank]
 	}
 }
@@ -165,7 +166,8 @@ func (gp *gpuPath) reserve(o *Op) error {
 		scratch, err = x.Alloc(r.laneBytes() * r.lanesInUse())
 		x.Free(scratch)
 	}
-	if x.Free(staged); err != nil {
+	x.Free(staged)
+	if err != nil {
 		return fmt.Errorf("serry: %v: nothing was issued: %w", o.Kind, err)
 	}
 	return nil

@@ -73,17 +73,20 @@ func (r *run) laneBytes() (n int) {
 func (g *gpuBackend) begin(r *run) (err error) {
 	o, x := r.o, r.o.gpu.exec
 	if n := r.stagedBytes(); n > 0 {
-		if o.gpu.staged, err = x.Alloc(n); err != nil {
+		o.gpu.staged, err = x.Alloc(n)
+		if err != nil {
 			return err
 		}
-		if o.in.read(o.gpu.staged, 0); o.Reduce == dtype.PremulSum && o.Kind.reduces() {
+		o.in.read(o.gpu.staged, 0)
+		if o.Reduce == dtype.PremulSum && o.Kind.reduces() {
 			x.Scale(o.gpu.staged, o.DType, o.Factor)
 		}
 		o.in.one, o.in.many = o.gpu.staged, nil
 		o.own = o.in
 	}
 	size := r.laneBytes()
-	if g.block, err = x.Alloc(size * r.lanesInUse()); err != nil {
+	g.block, err = x.Alloc(size * r.lanesInUse())
+	if err != nil {
 		return err
 	}
 	for i := range r.lanesInUse() {
@@ -109,7 +112,8 @@ func (g *gpuBackend) startWave(r *run, l *lane) bool {
 		l.gpu.loaded = true
 		for i := range r.s.Steps {
 			if s := &r.s.Steps[i]; s.Do == plan.Load {
-				if r.load(l, s.Values[0]); r.s.Values[s.Values[0]].Sent {
+				r.load(l, s.Values[0])
+				if r.s.Values[s.Values[0]].Sent {
 					g.expose(r, l, s.Values[0])
 				}
 			}
@@ -146,7 +150,8 @@ func (*gpuBackend) settled(r *run, l *lane) bool {
 	if !g.waiting {
 		g.ticket = r.o.gpu.exec.Ticket()
 	}
-	if g.waiting = !r.o.gpu.exec.Reached(g.ticket, executor.Limit(r.o.Deadline)); g.waiting {
+	g.waiting = !r.o.gpu.exec.Reached(g.ticket, executor.Limit(r.o.Deadline))
+	if g.waiting {
 		r.c.awaits[l.wave%r.s.Lanes].Store(0)
 		r.c.waker.retryWithin(pollEvery)
 		return false

@@ -84,7 +84,8 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 		in.pool.put(p)
 		return
 	}
-	if in.parts[k] = p; p.reading {
+	in.parts[k] = p
+	if p.reading {
 		in.described.Add(1)
 	}
 }
@@ -96,7 +97,8 @@ func (p *part) parse(f *device.Frame, memory *partPool) bool {
 	b := f.Payload[callBytes:]
 	if f.Flags&flagAttached != 0 {
 		var ok bool
-		if b, ok = p.parseAttached(f.Flags, b); !ok {
+		b, ok = p.parseAttached(f.Flags, b)
+		if !ok {
 			return false
 		}
 	}

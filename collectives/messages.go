@@ -75,14 +75,16 @@ func (r *run) send(l *lane, s *plan.Step) *peer {
 		return nil
 	}
 	f := r.frame(l, s)
-	switch f.Total += uint64(n + rest); {
+	f.Total += uint64(n + rest)
+	switch {
 	case !c.inline(r.o, n) && !r.carries(s, plan.Cell):
 		if r.describe(l, s, f) != nil {
 			return p
 		}
 	case len(s.Values) == 1:
 		val := &l.values[s.Values[0]]
-		if f.Payload = val.b; r.push.on && val.whole != nil {
+		f.Payload = val.b
+		if r.push.on && val.whole != nil {
 			f.Loan = &r.push.loan
 		}
 	default:
@@ -160,7 +162,8 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 	for _, v := range s.Values {
 		size, rest := r.expected(l, v)
 		if cells {
-			if _, _, size = parseCell(b); size == 0 {
+			_, _, size = parseCell(b)
+			if size == 0 {
 				return nil, fmt.Errorf("operation %d: %v: the data that rank %d forwarded is truncated", o.Seq, o.Kind, p.Slot)
 			}
 			rest = 0

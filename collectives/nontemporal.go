@@ -34,7 +34,8 @@ var minNonTemporalBytes = sync.OnceValue(func() int {
 // next says how to make a copy, and whether took wants its time.
 func (s *storeTuner) next() (stream, timed bool) {
 	if s.left == 0 {
-		if s.left = trialEvery; s.bias != 0 && s.bias != 2*trialsToSwitch-1 {
+		s.left = trialEvery
+		if s.bias != 0 && s.bias != 2*trialsToSwitch-1 {
 			s.left /= 8
 		}
 	}

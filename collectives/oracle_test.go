@@ -88,7 +88,8 @@ func (k *task) onePiece(rank int) *Call {
 	switch k.kind {
 	case AllReduce:
 		c.Reduce, c.In = k.op, k.data(rank, 0, k.n)
-		if c.Out = c.In; !k.inPlace {
+		c.Out = c.In
+		if !k.inPlace {
 			c.Out = out(k.n)
 		}
 	case Broadcast:
@@ -133,7 +134,8 @@ func (k *task) onePiece(rank int) *Call {
 		} else if rank != k.root {
 			c.In = nil
 		}
-		if c.Out = out(c.InParts[rank]); k.inPlace && c.In != nil {
+		c.Out = out(c.InParts[rank])
+		if k.inPlace && c.In != nil {
 			c.Out = c.In[at : at+c.InParts[rank]]
 		}
 	case Gather:
@@ -200,7 +202,8 @@ func (k *task) want(rank int, active []int) (b []byte, ok bool) {
 		}
 		in := make([][]byte, k.size)
 		for _, r := range active {
-			if in[r] = k.data(r, to, n); k.op == dtype.PremulSum {
+			in[r] = k.data(r, to, n)
+			if k.op == dtype.PremulSum {
 				in[r] = naive.Scale(in[r], k.dt, k.factor(r))
 			}
 		}

@@ -20,10 +20,12 @@ func (wk *waker) park(d time.Duration, check func() bool) bool {
 		return false
 	}
 	defer p.taken.Store(false)
-	if wk.retryDelay.Store(0); check() {
+	wk.retryDelay.Store(0)
+	if check() {
 		return true
 	}
-	if d = wk.limitSleep(d); d < time.Millisecond && wk.retryDelay.Load() == int64(d) {
+	d = wk.limitSleep(d)
+	if d < time.Millisecond && wk.retryDelay.Load() == int64(d) {
 		return false // a poll of a CUDA event is due, and Go's timers take a millisecond in an idle process
 	}
 	if p.timer == nil {

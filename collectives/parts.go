@@ -53,7 +53,8 @@ func (c *Call) checkParts(size, rank int) error {
 	}
 	in, out, parts := c.in, c.out, c.InParts
 	if c.Kind == Reduce {
-		if c.all = in; rank == c.Root && in != out {
+		c.all = in
+		if rank == c.Root && in != out {
 			return bad("input has %d bytes, output %d", in, out)
 		}
 		return nil
@@ -85,7 +86,8 @@ func (c *Call) headParts(h *header) {
 	if c.Kind != ReduceScatter {
 		h.root = uint32(c.Root)
 	}
-	switch h.bytes = uint64(c.all); c.Kind {
+	h.bytes = uint64(c.all)
+	switch c.Kind {
 	case Reduce:
 	case Gather:
 		h.parts = hashOf(c.OutParts)
@@ -180,7 +182,8 @@ func (sp *stagingPath) enterParts(o *Op) {
 
 // forRank says where in a rank's input that lies which it gives to another.
 func (o *Op) forRank(me, to int) (off, n int) {
-	if n = o.part(me, to); n > 0 && (o.Kind == ReduceScatter || o.Kind == Scatter) {
+	n = o.part(me, to)
+	if n > 0 && (o.Kind == ReduceScatter || o.Kind == Scatter) {
 		off = o.offs[to]
 	}
 	return off, n
@@ -248,7 +251,8 @@ func (sp *stagingPath) partsReady(o *Op) (bool, error) {
 		}
 		if p.Arena == nil {
 			if o.parts[r] == nil {
-				if o.parts[r] = sp.inbox.lookup(r, v.Epoch, o.Seq, o.Phase); o.parts[r] == nil {
+				o.parts[r] = sp.inbox.lookup(r, v.Epoch, o.Seq, o.Phase)
+				if o.parts[r] == nil {
 					return false, nil
 				}
 			}
@@ -288,7 +292,8 @@ func (sp *stagingPath) takeParts(o *Op, k int) error {
 			at += n
 			continue
 		}
-		if sp.srcs[r] = nil; p != nil && r != me {
+		sp.srcs[r] = nil
+		if p != nil && r != me {
 			b, err := sp.from(o, p, o.Call.out, lo, hi, k)
 			if err != nil {
 				return err

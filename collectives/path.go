@@ -123,7 +123,8 @@ func (ps *paths) choosePlan(o *Op) {
 	if !o.gpu.on && (o.Kind == Exchange || o.rootless()) {
 		return
 	}
-	if o.planner = ps.planner(o.Ver, o.gpu.on); o.rootless() {
+	o.planner = ps.planner(o.Ver, o.gpu.on)
+	if o.rootless() {
 		o.plan = plan.Bruck // a barrier takes its place
 		return
 	}
@@ -133,7 +134,8 @@ func (ps *paths) choosePlan(o *Op) {
 	r := o.Kind.Request(int(o.h.bytes), o.widen, ps.cfg.Retain)
 	r.Retained = r.Retained && !o.gpu.on
 	var first bool
-	if o.plan, first = o.planner.Choose(r); first && ps.cfg.Log != nil && ps.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
+	o.plan, first = o.planner.Choose(r)
+	if first && ps.cfg.Log != nil && ps.cfg.Log.Enabled(context.Background(), slog.LevelInfo) {
 		ps.cfg.Log.Info("plan", "group", fmt.Sprintf("%x", ps.cfg.Group), "epoch", o.Ver.Epoch, "op", o.Kind, "bytes", r.Bytes, "plan", o.plan,
 			"why", o.planner.Explain(r).Why)
 	}

@@ -67,7 +67,8 @@ func TestEveryPlanGivesTheSameBits(t *testing.T) {
 						}
 						for _, op := range a.Ops {
 							k := drawTask(r, size)
-							if k.kind, k.n = Kind(op), n; k.kind != AllReduce && k.kind != Reduce && k.kind != Broadcast {
+							k.kind, k.n = Kind(op), n
+							if k.kind != AllReduce && k.kind != Reduce && k.kind != Broadcast {
 								k.n = n / 3 &^ 15
 							}
 							k.drawType(r)
@@ -127,7 +128,8 @@ func (w *sim) stand(ranks ...int) error {
 				}
 			}
 			st := x.comm.Step(x.queue[0], true)
-			if require.NotEqual(w.t, Done, st); st == Mismatch {
+			require.NotEqual(w.t, Done, st)
+			if st == Mismatch {
 				return x.queue[0].Err
 			}
 		}

@@ -32,7 +32,8 @@ func (s *partPool) get(n int) []byte {
 		last := len(s.free[k]) - 1
 		b := s.free[k][last]
 		s.free[k] = slices.Delete(s.free[k], last, last+1)
-		if s.held -= cap(b); cap(b) >= n { // else a larger one takes its place
+		s.held -= cap(b)
+		if cap(b) >= n { // else a larger one takes its place
 			return b[:n]
 		}
 	}
@@ -43,7 +44,8 @@ func (s *partPool) get(n int) []byte {
 func (s *partPool) put(p *part) {
 	b := p.data
 	*p = part{extents: p.extents[:0], runs: p.runs[:0]}
-	if s.parts = append(s.parts, p); cap(b) == 0 || s.held+cap(b) > maxPooledBytes {
+	s.parts = append(s.parts, p)
+	if cap(b) == 0 || s.held+cap(b) > maxPooledBytes {
 		return
 	}
 	k := bits.Len(uint(cap(b)))

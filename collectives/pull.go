@@ -225,7 +225,8 @@ func (sp *stagingPath) given(o *Op, r int) int {
 // consume takes what has come, and says so to who waits for room.
 func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
 	moved, err = sp.takeAll(o)
-	if moved = err == nil && sp.sealRead(o) || moved; moved {
+	moved = err == nil && sp.sealRead(o) || moved
+	if moved {
 		sp.waker.wakeWaiters()
 	}
 	return moved, err
@@ -254,7 +255,8 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 		}
 		for _, p := range v.remotes {
 			if o.parts[p.Rank] == nil {
-				if o.parts[p.Rank] = sp.inbox.lookup(p.Rank, v.Epoch, o.Seq, o.Phase); o.parts[p.Rank] == nil {
+				o.parts[p.Rank] = sp.inbox.lookup(p.Rank, v.Epoch, o.Seq, o.Phase)
+				if o.parts[p.Rank] == nil {
 					return false, nil
 				}
 			}

@@ -82,7 +82,8 @@ func (r *read) done() bool {
 			r.state = readComplete
 			c.stall.reset()
 		case errors.Is(err, device.ErrKey), errors.Is(err, device.ErrLost), errors.Is(err, device.ErrClosed):
-			if r.state = readRefused; c.cfg.Log != nil {
+			r.state = readRefused
+			if c.cfg.Log != nil {
 				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
 			}
 		case errors.Is(err, gpu.ErrSticky):

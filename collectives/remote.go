@@ -102,7 +102,8 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to int) (f *device.Fra
 	o.h.put(b)
 	if len(x.attached) > 0 {
 		f.Flags, x.bulk = flagAttached, true
-		if b, err = x.describeAttached(sp.common, o, f, b); err != nil {
+		b, err = x.describeAttached(sp.common, o, f, b)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -111,7 +112,8 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to int) (f *device.Fra
 		src.read(b[len(b)-n:], from)
 	} else {
 		f.Flags, x.bulk = f.Flags|flagExtents, true
-		if b, err = x.describe(sp.common, o, b, &src, from, n); err != nil {
+		b, err = x.describe(sp.common, o, b, &src, from, n)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -191,12 +193,14 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 	from := extents{list: q.extents}
 	sp.inbox.mu.Lock()
 	defer sp.inbox.mu.Unlock()
-	if q.extents = q.extents[:0]; n != q.length || n == 0 {
+	q.extents = q.extents[:0]
+	if n != q.length || n == 0 {
 		q.reading = false
 		return
 	}
 	r := sp.reader.newRead(p)
-	if q.inPlace = inPlace; !inPlace {
+	q.inPlace = inPlace
+	if !inPlace {
 		q.data = sp.inbox.pool.get(n)
 		r.requests = from.into(r.requests, q.data)
 	}
@@ -245,7 +249,8 @@ func (sp *stagingPath) fetch(o *Op) error {
 	}
 	for r := range sp.srcs {
 		var err error
-		if sp.srcs[r], err = sp.whole(o, r); err != nil {
+		sp.srcs[r], err = sp.whole(o, r)
+		if err != nil {
 			return err
 		}
 	}

@@ -44,7 +44,8 @@ type failingRegistry struct {
 }
 
 func (r *failingRegistry) Register(s device.Span, a device.Access) (device.Key, error) {
-	if r.left--; r.left >= 0 {
+	r.left--
+	if r.left >= 0 {
 		return device.Key{}, errPassing
 	}
 	return r.Registry.Register(s, a)

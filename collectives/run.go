@@ -84,10 +84,14 @@ func (r *run) prepare(c *common, o *Op) {
 	}
 	r.start(o.planner.Schedule(o.plan, ops.Op(o.Kind), c.cfg.Rank, o.Root), uint8(o.plan))
 	r.splitBlocks()
-	if r.piece = r.s.Piece(o.widen); !c.inline(o, math.MaxInt) {
+	r.piece = r.s.Piece(o.widen)
+	if !c.inline(o, math.MaxInt) {
 		r.piece = r.s.ReadPiece(o.widen)
-	} else if r.push.on = !c.retains(o); r.push.on && c.cfg.PushBytes > 0 {
-		r.piece = min(r.piece, max(c.cfg.PushBytes&^(plan.Align-1), minPushBytes))
+	} else {
+		r.push.on = !c.retains(o)
+		if r.push.on && c.cfg.PushBytes > 0 {
+			r.piece = min(r.piece, max(c.cfg.PushBytes&^(plan.Align-1), minPushBytes))
+		}
 	}
 	for _, b := range r.blocks {
 		r.waves = max(r.waves, (max(b.len, b.inLen)+r.piece-1)/r.piece)
@@ -146,7 +150,8 @@ func (r *run) splitBlocks() {
 			}
 		} else {
 			b.at, b.len, b.inLen = at, o.OutParts[rank], o.OutParts[rank]
-			if at += b.len; o.Kind == AllToAll {
+			at += b.len
+			if o.Kind == AllToAll {
 				b.inAt, b.inLen = o.offs[rank], o.InParts[rank]
 			}
 		}
@@ -299,7 +304,8 @@ func (r *run) span(l *lane, f plan.Form, length int) (at, n, rest int) {
 	}
 	at = min(length, l.wave*r.piece)
 	n = min(r.piece, length-at)
-	if rest = length - at - n; f == plan.Partial {
+	rest = length - at - n
+	if f == plan.Partial {
 		return at, n * r.o.widen, rest * r.o.widen
 	}
 	return at, n, rest
@@ -324,7 +330,8 @@ func (r *run) load(l *lane, v int32) {
 		}
 	}
 	part, whole := b.in.locate(b.inAt+at, n)
-	if l.values[v] = (operand{b: part, rest: rest, whole: whole}); len(part) < n { // it lies in several pieces
+	l.values[v] = (operand{b: part, rest: rest, whole: whole})
+	if len(part) < n { // it lies in several pieces
 		l.values[v] = operand{b: r.backend.scratch(l, n), rest: rest}
 		b.in.read(l.values[v].b, b.inAt+at)
 	}
@@ -387,7 +394,8 @@ func (r *run) sum(l *lane, s *plan.Step) {
 	}
 	r.backend.reduce(o, val.b, srcs, r.s.Values[terms[0]].Form, x.Form)
 	clear(srcs)
-	if r.srcs = srcs; s.Do == plan.SumStore && val.whole == nil {
+	r.srcs = srcs
+	if s.Do == plan.SumStore && val.whole == nil {
 		r.c.copier.copyToUser(&o.out, b.at+at, val.b)
 	}
 	faultpoint.Hit(faultpoint.PullMid)

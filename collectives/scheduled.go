@@ -113,7 +113,8 @@ func (sc *schedulePath) advance(o *Op, head, agreed bool) (_ Status, ready bool)
 		if !sc.stampsValid(o) {
 			return Blocked, false
 		}
-		if o.pulled = true; sc.retains(o) {
+		o.pulled = true
+		if sc.retains(o) {
 			sc.inbox.retain(o)
 		} else if o.planner.Disseminates() {
 			r.disseminate()
@@ -136,7 +137,8 @@ func (sc *schedulePath) leave(o *Op, completed bool) {
 		sc.run.end()
 		o.schedule.running = false
 	}
-	if o.remote.end(completed); completed {
+	o.remote.end(completed)
+	if completed {
 		for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
 			p.completed(o.Seq - 1)
 		}

@@ -82,7 +82,8 @@ func (w *sendOnly) send(from, to int, f *device.Frame) error {
 func (w *sendOnly) run(op func(rank int) *collectives.Op) {
 	ops := map[int]*collectives.Op{}
 	for r, c := range w.comms {
-		if ops[r] = op(r); r == 0 && ops[r].Phase == 0 {
+		ops[r] = op(r)
+		if r == 0 && ops[r].Phase == 0 {
 			w.seq++
 		}
 		require.NoError(w.t, c.Start(ops[r], w.seq, c.Current()))
@@ -95,7 +96,8 @@ func (w *sendOnly) run(op func(rank int) *collectives.Op) {
 			}
 			if o := ops[r]; o != nil {
 				st := c.Step(o, true)
-				if require.NoError(w.t, o.Err); st == collectives.Done {
+				require.NoError(w.t, o.Err)
+				if st == collectives.Done {
 					o.End()
 					delete(ops, r)
 				}

@@ -81,7 +81,8 @@ func (w *sim) build(t testing.TB, hosts, ranks int, shape Shape, memory func(ran
 		n := hosts
 		w.place = func(r int) int { return r % n }
 	}
-	if w.aloof = w.aloof && ranks > 1; w.aloof {
+	w.aloof = w.aloof && ranks > 1
+	if w.aloof {
 		hosts++
 	}
 	words := make([][]byte, hosts)
@@ -228,7 +229,8 @@ func (x *simRank) step() (done *Op, moved bool) {
 func (w *sim) run(done func(x *simRank, o *Op)) {
 	n := len(w.ranks)
 	for idle := 0; idle < 100*n; {
-		if idle++; idle > 10*n {
+		idle++
+		if idle > 10*n {
 			time.Sleep(50 * time.Microsecond) // what is asked for is asked again by the clock
 		}
 		busy := false

@@ -55,7 +55,8 @@ func (s Shape) lentStep() int { return 16 * s.chunk() }
 func (l *lending) piece(n int) (skip, size int) {
 	skip, size = l.off, min(n-l.off, l.room)
 	l.room -= size
-	if l.off += size; l.off == n {
+	l.off += size
+	if l.off == n {
 		l.off = 0
 	}
 	return skip, size
@@ -78,7 +79,8 @@ func (cp *singleCopyPath) enter(o *Op) {
 func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) {
 	l, moved := &o.lending, false
 	if l.open && l.word == nil {
-		if l.open = cp.chooseMode(o) && cp.canLend(o); l.open {
+		l.open = cp.chooseMode(o) && cp.canLend(o)
+		if l.open {
 			cp.lend(o)
 			moved = true
 		}
@@ -86,7 +88,8 @@ func (cp *singleCopyPath) advance(o *Op, head, agreed bool) (_ Status, ready boo
 	if !l.open {
 		return cp.fallback.advance(o, head, agreed)
 	}
-	if l.room = cp.cfg.Shape.lentStep(); !head {
+	l.room = cp.cfg.Shape.lentStep()
+	if !head {
 		return blockedOr(moved), false
 	}
 	before := o.arrived
@@ -118,7 +121,8 @@ func (cp *singleCopyPath) leave(o *Op, completed bool) {
 		o.lending.takeBack()
 		return
 	}
-	if o.lending.word = nil; o.lending.size != nil { // nobody reads any more
+	o.lending.word = nil
+	if o.lending.size != nil { // nobody reads any more
 		cp.recordMode(o)
 	}
 }
@@ -225,7 +229,8 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 			if !cp.readLent(o, p, s) {
 				return false, false
 			}
-			if l.from = p.Rank; l.off > 0 {
+			l.from = p.Rank
+			if l.off > 0 {
 				return false, true
 			}
 			cp.borrowed.Add(p.Rank)

@@ -107,7 +107,8 @@ func TestSingleCopiesWithFaults(t *testing.T) {
 			var epochs []uint64
 			done := func(x *simRank, o *Op) {
 				require.NoError(t, k.verify(x, o), "seed %d", seed)
-				if ended[o.lending.open]++; x.rank != victim {
+				ended[o.lending.open]++
+				if x.rank != victim {
 					epochs = append(epochs, o.Ver.Epoch)
 				}
 			}
@@ -260,7 +261,8 @@ func TestAutotunerTriesEachOptionAlone(t *testing.T) {
 		for range 100 {
 			w := k.next
 			counts, next := k.begin(w, modeNonTemporal|modeSingleCopy)
-			if k.next = next; counts {
+			k.next = next
+			if counts {
 				k.end(w, 1+time.Duration((w&^modeTimed)^fastest))
 			}
 		}

@@ -58,7 +58,8 @@ func (sp *stagingPath) fits(o *Op, v *Version) error {
 	case !o.Kind.parted() && o.Kind != AllToAll:
 		n = sp.chunksOf(o.Kind, o.length(sp.cfg.Rank))
 	default:
-		if n = sp.roundsOf(o, v); n == 0 {
+		n = sp.roundsOf(o, v)
+		if n == 0 {
 			return bad("the group's slots of %d bytes are too small for parts of %d ranks", capacity, sp.size)
 		}
 	}
@@ -131,7 +132,8 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 	if sp.arrive(o) == Mismatch {
 		return Mismatch, false
 	}
-	if o.inRounds = !sp.allSingle(o); o.inRounds {
+	o.inRounds = !sp.allSingle(o)
+	if o.inRounds {
 		m, err := sp.consume(o)
 		if err != nil {
 			return sp.mismatch(o, err), false

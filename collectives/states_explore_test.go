@@ -154,7 +154,8 @@ func (x *stExplorer) enter(f stFrame) bool {
 		}
 		x.all = x.all[:n]
 	}
-	if f.hi = len(x.all); f.lo == f.hi {
+	f.hi = len(x.all)
+	if f.lo == f.hi {
 		x.rep.ends[x.outcome(&f.s)]++
 	}
 	x.frames = append(x.frames, f)
@@ -233,7 +234,8 @@ func (s *stSet) add(key uint64) bool {
 func placeOf(key uint64, keys []uint64) *uint64 {
 	i, _ := bits.Mul64(key<<8, uint64(len(keys)))
 	for keys[i] != 0 && keys[i] != key {
-		if i++; i == uint64(len(keys)) {
+		i++
+		if i == uint64(len(keys)) {
 			i = 0
 		}
 	}

@@ -175,7 +175,8 @@ func (x *stWord) before(store bool) {
 	}
 	joins := w.cfg.reduced && x.joins(t, store)
 	t.access, t.slot, t.of = x.kind, x.slot, x.owner
-	if t.op = op; t.begins {
+	t.op = op
+	if t.begins {
 		t.begins = false
 		t.decides()
 	} else if !joins {
@@ -210,7 +211,8 @@ func (x *stWord) Load() uint64 {
 	} else {
 		t.saw(v)
 		if x.kind == stPub && x.owner != t.rank {
-			if x.m.w.ranks[t.rank].look(); x.m.w.cfg.fine {
+			x.m.w.ranks[t.rank].look()
+			if x.m.w.cfg.fine {
 				if x.m.w.cfg.reduced {
 					t.gen, t.hasGen = x.m.w.generation(), true
 				}
@@ -276,7 +278,8 @@ func (x *stWord32) before(op string) {
 		joins = op != "load" || x.kind == stSleep && (t.access == stGen || cfg.reduced && !x.m.w.sleepers())
 	}
 	t.access, t.slot, t.of = x.kind, 0, -1
-	if t.op = op; !joins {
+	t.op = op
+	if !joins {
 		t.pause(op, 0)
 	}
 }

@@ -315,7 +315,8 @@ func (x *stRank) returned(o *Op) {
 			r.set |= 1 << q
 		}
 	}
-	if x.results[i] = r; o.Kind == Reduce {
+	x.results[i] = r
+	if o.Kind == Reduce {
 		x.results[i].sum = 0 // that of the root alone
 	}
 	if w.trace != nil {

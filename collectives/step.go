@@ -77,7 +77,8 @@ func (c *Comm) Step(o *Op, head bool) Status {
 		c.finish(o)
 		return Failed
 	}
-	if st = path.complete(o, st); st == Done {
+	st = path.complete(o, st)
+	if st == Done {
 		c.finish(o)
 	}
 	return st

@@ -53,7 +53,8 @@ func (r *run) readAhead(l *lane) {
 				_ = r.startRead(l, i, m) // the step reports a wrong length when its turn comes
 			}
 		}
-		if left--; left == readWindow/2 {
+		left--
+		if left == readWindow/2 {
 			l.lookAgain = i
 		} else if left == 0 {
 			return

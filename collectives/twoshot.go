@@ -113,7 +113,8 @@ func (sp *stagingPath) reduceShare(o *Op, own *stagingBuffer, k int) {
 	}
 	place := sp.cfg.Shape.place(k)
 	for r, p := range o.Ver.peers {
-		if sp.srcs[r] = nil; p != nil && r != sp.cfg.Rank {
+		sp.srcs[r] = nil
+		if p != nil && r != sp.cfg.Rank {
 			sp.srcs[r] = sp.givenIn(o, p, at, place, lo, hi)
 		}
 	}
@@ -131,7 +132,8 @@ func (sp *stagingPath) copyShares(o *Op, k int) {
 		if lo, hi := o.Ver.share(i, n); r != sp.cfg.Rank {
 			sp.copier.copyToUser(&o.out, at+lo, sp.stagingOf(p.area.Load(), o).data[place+lo:place+hi])
 		}
-		if i++; i == o.Ver.N/2 {
+		i++
+		if i == o.Ver.N/2 {
 			faultpoint.Hit(faultpoint.PullMid)
 		}
 	}

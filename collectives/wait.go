@@ -35,7 +35,8 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	}
 	chunks := 0 // of ours that everybody must have read before we can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
-		if chunks = int(mine >> 1 & maxChunks); own.origin.Load() == 0 {
+		chunks = int(mine >> 1 & maxChunks)
+		if own.origin.Load() == 0 {
 			chunks -= c.cfg.Shape.ringSize() - 1
 		}
 	}
@@ -128,7 +129,8 @@ func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 				c.coreSharers = append(c.coreSharers, p.Rank)
 			}
 			if lately {
-				if cores = append(cores, int(uint16(w))-1); p.Rank < c.cfg.Rank {
+				cores = append(cores, int(uint16(w))-1)
+				if p.Rank < c.cfg.Rank {
 					mine++
 				}
 			}

@@ -207,7 +207,8 @@ func TestWakes(t *testing.T) {
 					continue
 				}
 				n, bad := wakes(p, q, r)
-				if states += n; bad != "" {
+				states += n
+				if bad != "" {
 					t.Fatal(bad)
 				}
 			}

@@ -91,7 +91,8 @@ func (p *Planner) Choose(r Request) (_ ID, first bool) {
 		retained = 1
 	}
 	id := &p.chosen[r.Op][retained][bits.Len(uint(r.Widen/2))][classOf(r.Bytes)]
-	if first = *id == Auto; first {
+	first = *id == Auto
+	if first {
 		*id = p.candidates(r)[0].ID
 	}
 	return *id, first

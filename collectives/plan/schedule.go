@@ -164,7 +164,8 @@ func (p *Planner) lanes() int {
 func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 	n := len(p.ranks)
 	l := Layout{Blocks: n, Lanes: p.lanes(), message: min(wire.MaxPayload, p.opts.SlotBytes), widest: 1}
-	if l.read = l.message; l.message == wire.MaxPayload {
+	l.read = l.message
+	if l.message == wire.MaxPayload {
 		l.read = readBytes
 		if id == Pairwise || id == Slices && (op == ops.AllGather || op == ops.Broadcast && n == 2) {
 			l.read = directBytes
@@ -176,7 +177,8 @@ func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 			l.Blocks--
 		}
 	case TwoLevel:
-		if l.Lanes, l.Place = sharedLanes, p.place(); op == ops.Broadcast {
+		l.Lanes, l.Place = sharedLanes, p.place()
+		if op == ops.Broadcast {
 			l.Blocks -= len(p.hosts[hostOf(p.hosts)[root]])
 		}
 	case OneShot, Doubling, Binomial:
@@ -189,12 +191,14 @@ func (p *Planner) layout(id ID, op ops.Op, root int) Layout {
 			l.widest = n / 2
 		}
 	case Halving:
-		if l.widest = n; n&(n-1) == 0 && p.ranks[n-1] == n-1 {
+		l.widest = n
+		if n&(n-1) == 0 && p.ranks[n-1] == n-1 {
 			l.widest /= 2
 		}
 	case Rabenseifner:
 		l.Blocks = 1 << (bits.Len(uint(n)) - 1)
-		if l.widest = l.Blocks; l.Blocks == n {
+		l.widest = l.Blocks
+		if l.Blocks == n {
 			l.widest /= 2
 		}
 	}
@@ -270,7 +274,8 @@ func (b *builder) sum(last bool, vs ...int32) int32 {
 	}
 	do, form := Sum, Partial
 	if last {
-		if form = Plain; b.op != ops.Reduce || b.me == b.root {
+		form = Plain
+		if b.op != ops.Reduce || b.me == b.root {
 			do = SumStore
 		}
 	}

@@ -30,7 +30,8 @@ func (t tree) count(leaf, level int) int {
 // holder is the member under that node who has the node's sum of a block: the block's owner, or who is most alike in place.
 func (t tree) holder(leaf, level, owner int) int {
 	for level--; level >= 0; level-- {
-		if leaf = leaf&^(1<<level) | t[owner]&(1<<level); t.count(leaf, level) == 0 {
+		leaf = leaf&^(1<<level) | t[owner]&(1<<level)
+		if t.count(leaf, level) == 0 {
 			leaf ^= 1 << level
 		}
 	}
@@ -98,7 +99,8 @@ func (b *builder) rabenseifner() {
 	var t tree
 	var owners []int
 	for i := range b.s.Blocks {
-		if owners, t = append(owners, len(t)), append(t, 2*i); i < b.n-b.s.Blocks {
+		owners, t = append(owners, len(t)), append(t, 2*i)
+		if i < b.n-b.s.Blocks {
 			t = append(t, 2*i+1)
 		}
 	}
