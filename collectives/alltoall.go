@@ -7,12 +7,12 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// In AllToAll only the sender knows how much it gives to whom. So its slot has a table (slotMem.counts): for each rank of this
-// host where in a chunk its column begins (where in the input its part does, if that is read directly), and the bytes of its part;
-// in its own place, in how many chunks it gives. Otherwise it is like the operations in parts.go: a chunk has a column for each
-// reader, and what a rank gives to itself stays in its input.
+// In an AllToAll, only the sender knows the size of each part. Its staging buffer therefore has a table (stagingBuffer.counts). For each
+// local rank, the table gives the size of its part, and the offset of its column in a chunk, or of its part in an input that is read
+// directly. The sender's own entry has the number of chunks instead of an offset. The rest works as in parts.go: a chunk has a column for
+// each reader, and a rank's part for itself stays in its input.
 
-// forHost is the bytes that this rank gives to others of its host.
+// forHost returns the bytes that this rank sends to local members.
 func (o *Op) forHost(v *Version) (n int) {
 	for _, p := range v.locals {
 		n += o.InParts[p.Rank]
@@ -28,7 +28,7 @@ func (sp *stagingPath) enterAllToAll(o *Op) {
 		at += n
 	}
 	if n := o.InParts[me]; o.in.overlaps(&o.out) && (!o.single || sp.exported(o) || n != o.OutParts[me] || !o.in.same(o.offs[me], &o.out, at, n)) {
-		sp.copier.stage(o) // it would be overwritten with what others give
+		sp.copier.stage(o) // the received parts would overwrite the input
 	}
 }
 
@@ -54,7 +54,7 @@ func (o *Op) putColumns(b []byte, me int) {
 	}
 }
 
-// fillColumns puts chunk k of what this rank gives into the slot.
+// fillColumns copies chunk k of this rank's parts into the staging buffer.
 func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 	for _, p := range o.Ver.locals { // in rank order
 		if p.Rank >= sp.size/2 {
@@ -68,8 +68,8 @@ func (sp *stagingPath) fillColumns(o *Op, dst []byte, k int) {
 	}
 }
 
-// columnsOf is what the table of a rank of this host says: where in its slot that lies which it gives to this one in round k, and
-// where in the part it belongs. Its writer may be overwriting it: we look again at the end.
+// columnsOf returns the bytes that a local peer sends to this rank in round k, and their offset in the part. The peer may be overwriting
+// its table, so the bounds are checked here, and the stamp at the end.
 func (sp *stagingPath) columnsOf(o *Op, p *peer, n, k int) (b []byte, lo int, err error) {
 	s := sp.stagingOf(p.area.Load(), o)
 	at, has, spread := le.Uint64(s.counts[16*sp.cfg.Rank:]), le.Uint64(s.counts[16*sp.cfg.Rank+8:]), spreadOf(s, p.Rank)
@@ -95,7 +95,7 @@ func spreadOf(s *stagingBuffer, rank int) int {
 	return int(min(max(le.Uint64(s.counts[16*rank:]), 1), maxChunks))
 }
 
-// takeColumns makes round k of the result.
+// takeColumns writes round k of the result.
 func (sp *stagingPath) takeColumns(o *Op, k int) error {
 	at := 0
 	for r, p := range o.Ver.peers {
@@ -104,7 +104,7 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 		}
 		n := o.OutParts[r]
 		switch {
-		case n == 0: // what it gives nevertheless, balance finds
+		case n == 0: // balance detects a rank that sends something anyway
 		case p != nil && r != sp.cfg.Rank && p.Arena != nil:
 			b, lo, err := sp.columnsOf(o, p, n, k)
 			if err != nil {
@@ -119,7 +119,7 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 				return sp.wrongLength(o, r, o.InParts[r], n)
 			}
 			sp.copier.copyWithinUser(&o.out, at, &o.in, o.offs[r], n)
-		default: // of another host: it came whole
+		default: // a remote member's part arrives in one piece
 			q := o.parts[r]
 			if !q.has(n) {
 				return sp.wrongLength(o, r, q.length, n)
@@ -131,7 +131,7 @@ func (sp *stagingPath) takeColumns(o *Op, k int) error {
 	return nil
 }
 
-// countRounds finds in how many rounds an AllToAll goes, if all of this host have come.
+// countRounds sets the number of rounds of an AllToAll, once all local members have arrived.
 func (sp *stagingPath) countRounds(o *Op) {
 	n := o.spread
 	for _, p := range o.Ver.locals {

@@ -9,37 +9,40 @@ import (
 	"github.com/serry-project/serry/device/cma"
 )
 
-// Whether a single copy (singlecopy.go) beats two, and whether a result is better written past the caches, depends on what it costs to pin
-// pages, on which caches the ranks share at the moment and on where the program has left its buffers. So the operations themselves are
-// timed, from the last rank's entry to the last one's end: now and then a few of a kind and size with, and a few without. The first
-// member keeps the score, and says with each operation which way the next one like it should go. All of this is hints: ranks that
-// go different ways meet in the slots.
+// The autotuner decides whether an operation uses a single copy (singlecopy.go), and whether its result is written with non-temporal
+// stores. Both depend on the cost of pinning pages, on which caches the ranks currently share, and on where the program's buffers are.
+// process_vm_readv can be twice as slow as the staging buffers for one operation and a fifth faster for another, and no per-byte cost
+// predicts which.
+//
+// So the program's own operations are timed, from the last rank's entry to the last rank's end. A trial runs a few operations of one class
+// with an option, and a few without. The lowest member keeps the scores, and publishes with each operation the mode for the next one of its
+// class. All of this is advisory: ranks that choose different modes fall back to the staging buffers.
 
-// way is how an operation is to go.
+// copyMode is a set of options for one operation.
 type copyMode uint8
 
 const (
-	modeNonTemporal copyMode = 1 << iota // its result is written past the caches
+	modeNonTemporal copyMode = 1 << iota // write the result with non-temporal stores
 	modeSingleCopy
 	modeTimed
 )
 
 const (
-	trialRuns   = 4    // operations each way; the slower half does not count: it has found cold caches, or was interrupted
-	minTrialGap = 16   // operations after a trial that has changed the choice
-	maxTrialGap = 1024 // and after several that have not
-	minGain     = 1.05 // what either has to win: it costs who reads the result, or who would rather compute than be read
+	trialRuns   = 4    // operations per mode; the slower half is ignored, as it met cold caches or was interrupted
+	minTrialGap = 16   // operations until the next trial, after one that changed the choice
+	maxTrialGap = 1024 // the same, after several that did not
+	minGain     = 1.05 // the speedup that an option needs, as it has costs for later readers and for the lender
 	never       = math.MaxInt64
 )
 
-// class is operations that are alike.
+// tuningClass is the tuning state for operations of one kind and similar size.
 type tuningClass struct {
 	next copyMode
 
-	// Of the first member.
+	// Only the lowest member uses the remaining fields.
 	best, trying copyMode
-	scores       [2]score // of wayFar and wayLent
-	begun, ended [2]int   // operations of the trial, without and with what it is trying
+	scores       [2]score // of modeNonTemporal and modeSingleCopy
+	begun, ended [2]int   // operations of the trial, without and with the option in trying
 	took         [2][trialRuns]time.Duration
 }
 
@@ -48,7 +51,8 @@ type score struct {
 	rest, rested int     // operations until the next trial, and before the last
 }
 
-// begin notes an operation, for which there are these options. It says whether end wants its time, and which way the next should go.
+// begin records the start of an operation in mode w, for which the given options are possible. It reports whether the operation's time must
+// be passed to end, and returns the mode for the next one.
 func (k *tuningClass) begin(w, options copyMode) (counts bool, next copyMode) {
 	for i := range k.scores {
 		s := &k.scores[i]
@@ -103,14 +107,14 @@ func fasterHalf(took []time.Duration) (sum float64) {
 	return sum
 }
 
-// ways is what a Comm has learned in a version.
+// autotuner holds the measurements of one version. It is owned by the driver.
 type autotuner struct {
 	epoch uint64
 	sizes map[uint32]*tuningClasses // by kind, logarithm of the size, and whether in place
-	timed []timedOp                 // whose times are still to be collected
+	timed []timedOp                 // operations whose times have not been collected yet
 }
 
-// classes tells operations apart whose output is that of the one before, and so likely to be in a cache.
+// tuningClasses separates operations that reuse the previous output buffer, which is probably cached, from the others.
 type tuningClasses struct {
 	out         uint64
 	same, other tuningClass
@@ -146,7 +150,7 @@ type timedOp struct {
 	seq  uint64
 }
 
-// copies is the size of an operation that does nothing else, if possible the same on all ranks; 0 of others.
+// copies returns the size of an operation that only copies data, and 0 for any other. Where possible it is equal on all ranks.
 func (o *Op) copies() int {
 	switch o.Kind {
 	case AllGather, Broadcast, AllToAll:
@@ -157,10 +161,10 @@ func (o *Op) copies() int {
 	return 0
 }
 
-// leastLent is the size below which a single copy is not even tried.
+// minSingleCopyBytes returns the size below which a single copy is never tried.
 func (s Shape) minSingleCopyBytes() int { return max(1, s.small()) }
 
-// chooseWay says whether an operation, whose slot is free, should try a single copy.
+// chooseMode sets the operation's mode, and reports whether it should try a single copy. Its staging buffer must be free.
 func (cp *singleCopyPath) chooseMode(o *Op) bool {
 	v, l, s := o.Ver, &o.lending, cp.stagingOf(cp.own, o)
 	if len(v.remotes) > 0 || len(v.locals) == 0 || slices.ContainsFunc(v.locals, func(p *peer) bool { return p.Private == nil }) {
@@ -190,7 +194,7 @@ func (cp *singleCopyPath) chooseMode(o *Op) bool {
 	return l.mode&modeSingleCopy != 0
 }
 
-// collectTimes scores the operations that all have completed, now that the slot of o is free.
+// collectTimes scores the timed operations that all ranks must have completed, given that o's staging buffer is free.
 func (cp *singleCopyPath) collectTimes(o *Op) {
 	cp.tuner.timed = slices.DeleteFunc(cp.tuner.timed, func(t timedOp) bool {
 		if t.seq+uint64(cp.cfg.Shape.Depth) > o.Seq {
@@ -206,7 +210,7 @@ func (cp *singleCopyPath) collectTimes(o *Op) {
 	})
 }
 
-// noteWay takes the first member's advice at the end of an operation, and shows what that took here.
+// recordMode runs at the end of an operation. It adopts the lowest member's advice, and publishes the time that this rank measured.
 func (cp *singleCopyPath) recordMode(o *Op) {
 	l, own := &o.lending, cp.stagingOf(cp.own, o)
 	first := own

@@ -9,10 +9,10 @@ import (
 
 // backend does the steps of a schedule that depend on the kind of memory in which its values lie.
 type backend interface {
-	// begin follows run.prepare, and end follows the last step, wherever the schedule stood.
+	// begin is called after run.prepare. end is called when the schedule has finished or was abandoned.
 	begin(r *run) error
 	end(r *run)
-	// failure returns an error that has made the results worthless.
+	// failure returns an error that has invalidated the results, or nil.
 	failure(r *run) error
 
 	// startWave, maySend and settled report whether a wave may take its first step, take a Send step, and end.
@@ -28,14 +28,14 @@ type backend interface {
 	export(r *run, l *lane, val *operand, f *device.Frame) error
 }
 
-// hostBackend is the backend for host memory, in which each step is done when it returns.
+// hostBackend is the backend for host memory. Its steps are synchronous.
 type hostBackend struct{}
 
 func (hostBackend) begin(r *run) error {
 	switch o := r.o; {
 	case r.worksInPlace():
 	case o.Kind == AllReduce && o.Call.in > r.c.cfg.Shape.small() && !r.c.retains(o) && o.in.same(0, &o.out, 0, o.Call.in):
-		r.c.copier.beginUndo(o) // not where a forwarded result may overwrite all of the input at once
+		r.c.copier.beginUndo(o) // not for a retained result, which may be forwarded and overwrite the whole input at once
 	default:
 		r.c.copier.stage(o)
 	}

@@ -63,7 +63,7 @@ func (a space) Decommit(off, n int) {
 // Capped implements blocks.Space.
 func (a space) Capped() bool { return !a.Uncapped }
 
-// Blocks gives the callbacks of an Exchange access to memory outside of the slots. Only package ep uses it.
+// Blocks gives the callbacks of an Exchange access to memory outside of the staging buffers. Only package ep uses it.
 type Blocks struct {
 	*blocks.Pool
 	c    *stagingPath
@@ -136,8 +136,8 @@ type readers struct{ c *common }
 func (r readers) Now() time.Duration { return r.c.mem.Now() }
 
 // EndLoan implements blocks.Readers. A loan ends when every member has completed its operation, or when a cut has undone
-// the operation. Ranks that a new version has dropped are not waited for. They check the slot's stamp after they have
-// read (common.still), so clearing the stamp fences them.
+// the operation. Ranks that a new version has dropped are not waited for. They check the stamp after they have
+// read (common.stampsValid), so clearing the stamp fences them.
 func (r readers) EndLoan(l *blocks.Loan) bool {
 	c := r.c
 	v, now := c.versionOf(l.Epoch), c.cur.Load()
@@ -148,7 +148,7 @@ func (r readers) EndLoan(l *blocks.Loan) bool {
 		pub := c.own.staging[l.Slot].pub
 		if w := pub.Load(); w>>stampShift == stampOf(l.Epoch, l.Seq) {
 			pub.CompareAndSwap(w, 0)
-			pub.Load() // orders the swap before the caller's plain stores, as in reopen
+			pub.Load() // orders the swap before the caller's plain stores, as in invalidate
 		}
 	}
 	return true
@@ -170,7 +170,7 @@ func (r readers) finished(l *blocks.Loan, v, now *Version) bool {
 	return true
 }
 
-// spill gives an exchange of n bytes a block if it does not fit in its slot.
+// spill gives an exchange of n bytes a block if it does not fit in its staging buffer.
 func (sp *stagingPath) spill(o *Op, n int) (err error) {
 	if n > sp.cfg.Shape.SlotBytes {
 		o.pool = sp.blocks.Pool
@@ -187,7 +187,7 @@ func (o *Op) ownParts(s *stagingBuffer) []byte {
 	return s.data
 }
 
-// fillExchange has the caller write its part for each member, and records in the slot where the parts are.
+// fillExchange has the caller write its part for each member, and records in the staging buffer where the parts are.
 func (sp *stagingPath) fillExchange(o *Op, s *stagingBuffer) {
 	sp.blocks.op = o
 	origin := 0

@@ -1,8 +1,9 @@
 package collectives
 
-// A large Broadcast is read as soon as its root has come: who is late then holds up the decision, but not the others' copies.
+// A large Broadcast is read as soon as its root has arrived. A late rank then delays the decision, but not the other ranks' copies.
 
-// rootSlot is that of the root of a Broadcast, if it is another rank of this host and has come with the same call.
+// rootStaging returns the staging buffer of a Broadcast's root. It returns nil unless the root is a local peer that has arrived with the
+// same call.
 func (sp *stagingPath) rootStaging(o *Op) *stagingBuffer {
 	p := o.Ver.peers[o.Root]
 	if p == nil || p.Arena == nil || o.Root == sp.cfg.Rank {
@@ -14,7 +15,7 @@ func (sp *stagingPath) rootStaging(o *Op) *stagingBuffer {
 	return sp.stagingOf(p.area.Load(), o)
 }
 
-// readAhead takes what the root has published, in an operation at which not all have arrived. It says whether there was something.
+// readAhead copies the chunks that the root has published, before all ranks have arrived. It reports whether there were any.
 func (sp *stagingPath) readAhead(o *Op) (moved bool) {
 	if o.Call.out < sp.cfg.Shape.small() || o.rounds > 0 {
 		return false

@@ -2,18 +2,18 @@ package collectives
 
 import "github.com/serry-project/serry/internal/compute/gpu/executor"
 
-// buffer is memory of the caller: one piece, or several that follow each other.
+// buffer is the caller's input or output: one slice, or a list of slices that is treated as concatenated.
 type buffer struct {
 	one         []byte
-	many        [][]byte // nil: one
-	i           int      // where the last look at many ended:
+	many        [][]byte // nil if the buffer is one slice
+	i           int      // the index in many of the last access
 	from        int      // many[i] begins at this byte
-	nonTemporal bool     // it is written past the caches
+	nonTemporal bool     // write it with non-temporal stores
 
 	gpu *executor.Executor // not nil: it is GPU memory, and copies are only queued
 }
 
-// at returns the n bytes from off on, or as many of them as lie together: at least one of n > 0.
+// at returns up to n contiguous bytes from offset off. It returns at least one if n > 0.
 func (b *buffer) at(off, n int) []byte {
 	if b.many == nil {
 		return b.one[off : off+n]
@@ -59,7 +59,7 @@ func (b *buffer) read(dst []byte, off int) {
 	}
 }
 
-// pieces is how many there are, and piece the i-th.
+// pieces returns the number of slices.
 func (b *buffer) pieces() int { return max(1, len(b.many)) }
 
 func (b *buffer) piece(i int) []byte {
@@ -69,7 +69,7 @@ func (b *buffer) piece(i int) []byte {
 	return b.many[i]
 }
 
-// overlaps says that two buffers share memory; of very many pieces it does not look whether they do.
+// overlaps reports whether two buffers share memory. If there are too many slices to compare, it assumes that they do.
 func (b *buffer) overlaps(o *buffer) bool {
 	if b.many == nil && o.many == nil {
 		return overlap(b.one, o.one)
@@ -90,7 +90,7 @@ func (b *buffer) overlaps(o *buffer) bool {
 	return false
 }
 
-// same says that the n bytes from off on are those of another from there on.
+// same reports whether the n bytes at off are the same memory as the n bytes of o at there.
 func (b *buffer) same(off int, o *buffer, there, n int) bool {
 	for n > 0 {
 		x := b.at(off, n)
@@ -103,7 +103,7 @@ func (b *buffer) same(off int, o *buffer, there, n int) bool {
 	return true
 }
 
-// bytesIn is the length of a buffer as a Call has it.
+// bytesIn returns the total length of a Call's input or output.
 func bytesIn(one []byte, many [][]byte) int {
 	n := len(one)
 	for _, p := range many {
@@ -112,7 +112,7 @@ func bytesIn(one []byte, many [][]byte) int {
 	return n
 }
 
-// give copies bytes of the caller's, from off on, into a slot.
+// copyFromUser fills dst, in a staging buffer, from the caller's buffer at off.
 func (c *copier) copyFromUser(dst []byte, b *buffer, off int) {
 	if b.many == nil {
 		c.put(dst, b.one[off:off+len(dst)])
@@ -125,7 +125,7 @@ func (c *copier) copyFromUser(dst []byte, b *buffer, off int) {
 	}
 }
 
-// take copies bytes of a slot, or of a frame, to the caller's, from off on.
+// copyToUser copies src into the caller's buffer at off.
 func (c *copier) copyToUser(b *buffer, off int, src []byte) {
 	if b.many == nil {
 		c.deliver(b, b.one[off:off+len(src)], src)
@@ -138,7 +138,7 @@ func (c *copier) copyToUser(b *buffer, off int, src []byte) {
 	}
 }
 
-// keep copies n bytes of the caller's to others of his, unless they are there already.
+// copyWithinUser copies n bytes from own to b, which are both the caller's. It skips bytes that are already in place.
 func (c *copier) copyWithinUser(b *buffer, off int, own *buffer, from, n int) {
 	for n > 0 {
 		src := own.at(from, n)

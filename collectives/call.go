@@ -8,10 +8,10 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Kind is an operation.
+// Kind is the type of an operation.
 type Kind uint8
 
-// The operations. Their classes decide what a rank waits for before it returns when members are on several hosts.
+// The kinds of operation.
 const (
 	Barrier Kind = iota + 1
 	AllReduce
@@ -52,8 +52,7 @@ func (k Kind) String() string {
 	return fmt.Sprintf("operation %d", uint8(k))
 }
 
-// allHoldTheSame says that who has finished holds what any other lacks (class a); otherwise a rank returns only when
-// every member has said that it holds all (class b).
+// sameResultOnAll reports whether all ranks get the same result, so that a rank that has finished can supply any other.
 func (k Kind) sameResultOnAll() bool { return k == Barrier || k == AllReduce || k == AllGather }
 
 // Call is one operation as its caller asked for it. All lengths are bytes.
@@ -63,8 +62,8 @@ type Call struct {
 	Reduce dtype.ReduceOp
 	Root   int // rank, for Broadcast, Reduce, Gather and Scatter
 
-	// In is this rank's contribution, Out the result; they may be the same memory (in place), else must not overlap. After an
-	// error Out holds anything, and so does an In that lies in it.
+	// In is this rank's contribution, and Out receives the result. They may be the same memory (in place), but must not overlap otherwise.
+	// After an error, the contents of Out are undefined, including an In that lies within it.
 	//
 	//	AllReduce, Broadcast  equal lengths
 	//	AllGather             Out has all contributions in rank order
@@ -74,18 +73,19 @@ type Call struct {
 	//	Gather                Out, on Root alone, has all contributions in rank order, sized by OutParts
 	//	Scatter               In, on Root alone, has the parts for all ranks in rank order, sized by InParts
 	//
-	// In place means for ReduceScatter, Gather and Scatter: the shorter one is this rank's part of the longer one. What a
-	// rank other than Root gives as Out of Reduce or Gather, or as In of Scatter, is not looked at.
+	// For ReduceScatter, Gather and Scatter, in place means that the shorter buffer is this rank's part of the longer one. On ranks other
+	// than Root, the Out of Reduce and Gather and the In of Scatter are ignored.
 	In, Out []byte
-	// Ins and Outs are In and Out in several pieces that follow each other, each of whole elements; then In or Out is nil.
+	// Ins and Outs replace In and Out with a list of slices, which are treated as concatenated. Each slice must hold whole elements, and
+	// the corresponding In or Out must be nil.
 	Ins, Outs [][]byte
-	// InParts[r], OutParts[r]: AllToAll, bytes for and from rank r. In the others bytes of the part of rank r, equal on all:
-	// OutParts for AllGather and Gather, InParts for ReduceScatter and Scatter.
+	// For AllToAll, InParts[r] and OutParts[r] are the bytes sent to and received from rank r. AllGather and Gather use OutParts, and
+	// ReduceScatter and Scatter use InParts, for the size of each rank's part. Those sizes must be equal on all ranks.
 	InParts, OutParts []int
 
-	Factor   float64       // for PremulSum: what this rank's elements are multiplied with first; the ranks may have different ones
-	Deadline time.Duration // the largest of those of the ranks that have arrived counts; 0: the group's
-	Digest   uint64        // Exchange: the caller's own digest
+	Factor   float64       // PremulSum: multiplies this rank's elements before the sum; may differ between ranks
+	Deadline time.Duration // the timeout; the longest among the arrived ranks applies; 0 selects the group's
+	Digest   uint64        // Exchange: a value that must be equal on all ranks
 
 	// Buffers may be GPU memory, on all ranks or on none. The operation starts when Stream has finished what was queued on it
 	// before the call, and when it has ended, any stream may use the output.
@@ -97,14 +97,14 @@ type Call struct {
 	Fill func(r int, dst []byte)
 	Take func(parts [][]byte) error
 
-	in, out int // bytes of In and Out, or of their pieces; check counts them
-	all     int // parted operations: of the parts of all ranks
+	in, out int // total bytes of input and output; set by check
+	all     int // parted operations: total bytes of all ranks' parts
 }
 
-// Bytes is the length of input and output, in one piece or several.
+// Bytes returns the total lengths of the input and the output.
 func (c *Call) Bytes() (in, out int) { return bytesIn(c.In, c.Ins), bytesIn(c.Out, c.Outs) }
 
-// ErrBadCall is a call that no peer has to see to know that it is wrong.
+// ErrBadCall reports an invalid call that was detected locally, before anything was sent.
 type ErrBadCall struct {
 	Kind Kind
 	Why  string
@@ -112,7 +112,7 @@ type ErrBadCall struct {
 
 func (e *ErrBadCall) Error() string { return "serry: " + e.Kind.String() + ": " + e.Why }
 
-// sum adds the sizes of parts up, one for each rank.
+// sum validates a list of part sizes, one for each rank, and returns their total.
 func (c *Call) sum(parts []int, size int) (n int, err error) {
 	if len(parts) != size {
 		return 0, &ErrBadCall{c.Kind, fmt.Sprintf("%d part sizes given, the group has %d ranks", len(parts), size)}
@@ -130,7 +130,7 @@ func (c *Call) sum(parts []int, size int) (n int, err error) {
 	return n, nil
 }
 
-// check finds what is wrong with a call in a group of size ranks.
+// check validates a call for a group of size ranks, and records its lengths.
 func (c *Call) check(size, rank int) error {
 	bad := func(f string, a ...any) error { return &ErrBadCall{c.Kind, fmt.Sprintf(f, a...)} }
 	switch c.Kind {
@@ -227,7 +227,7 @@ func (c *Call) checkPieces(es int) error {
 	return nil
 }
 
-// length is the bytes of this rank's contribution.
+// length returns the size in bytes of this rank's contribution.
 func (c *Call) length(rank int) int {
 	switch c.Kind {
 	case AllReduce, AllGather, AllToAll, ReduceScatter, Reduce, Gather:
@@ -246,11 +246,11 @@ func (c *Call) length(rank int) int {
 	return 0
 }
 
-// header is the part of a call that must be equal on all ranks. In a slot, and at the head of the first frame:
+// header describes a call, so that ranks can check that their calls match. It is stored in the staging buffer, and starts the first frame:
 //
 //	0 operation  1 dtype  2 reduce  3 phase  4 root (4)
 //	8 digest of the rest   16 bytes that must agree   24 deadline (ns)   32 caller's digest   40 digest of the part sizes
-//	48 length of this rank's contribution (may differ)   56 AllToAll: what it gives less what it takes (balance)
+//	48 length of this rank's contribution (may differ)   56 AllToAll: balance (see balanceOf)
 type header struct {
 	kind, dt, red, phase uint8
 	root                 uint32
@@ -263,8 +263,8 @@ type header struct {
 	balance              uint64
 }
 
-// balanceOf hashes what a rank gives to the ranks of a version, less what it takes from them. Over all ranks the sum is
-// zero if each takes what the other gives, so that whoever decides knows that all sizes fit, also those between others.
+// balanceOf returns a hash of the sizes that a rank sends, minus a hash of those that it receives. The sum over all ranks is zero if every
+// pair agrees. A rank can thus check all sizes before it decides, including those between other ranks.
 func (c *Call) balanceOf(rank int, ranks *slots.Set) (b uint64) {
 	pair := func(from, to, n int) uint64 {
 		x := (uint64(from)<<42 ^ uint64(to)<<52 ^ uint64(n) + 1) * 0x9e3779b97f4a7c15

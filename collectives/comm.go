@@ -11,67 +11,69 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Member is a connected process that a version of the group has.
+// Member is a connected process that belongs to a version of the group.
 type Member struct {
 	Rank  int // in the group
 	Slot  int
 	Inc   uint32
-	Arena []byte                    // its arena, if we share memory; nil: it is on another host
-	Send  func(*device.Frame) error // nil for ourselves
+	Arena []byte                    // its shared memory; nil if it is on another host
+	Send  func(*device.Frame) error // nil for this rank
 
 	Remote  device.Remote // reads its Config.Regions; schedules need it for members of this host too
-	Private Private       // nil: no operation with it goes in a single copy
+	Private Private       // reads its private memory; nil disables the single-copy path
 
-	// What plans are chosen by (plan.Member): all members must have the same of it.
+	// These fields are the planner's input (plan.Member). Every member must see the same values.
 	Host  uint64
 	Cores int
 	Costs plan.Costs
 	RDMA  plan.RDMACosts
 }
 
+// peer is this rank's state for one member. It is kept from version to version while the member's incarnation is the same.
 type peer struct {
 	Member
 	area atomic.Pointer[area]
-	done atomic.Uint64 // remote: completed-through, as it last said
+	done atomic.Uint64 // for a remote member: the last operation that it has reported complete
 
-	idleQueues []device.Queue // of Remote; the driver's
+	idleQueues []device.Queue // unused queues of Remote; owned by the driver
 	landing    device.Landing // the receives that a schedule has posted for its frames
 }
 
-// completed notes that it has come so far.
+// completed records that the peer has completed all operations up to seq.
 func (p *peer) completed(seq uint64) { raise(&p.done, seq) }
 
-// raise makes a counter at least n.
+// raise atomically sets a counter to n, unless it is higher already.
 func raise(counter *atomic.Uint64, n uint64) {
 	for old := counter.Load(); n > old && !counter.CompareAndSwap(old, n); old = counter.Load() {
 	}
 }
 
-// Version is the connected members of one version of the group.
+// Version is the set of members that a group has between two cuts. Versions form a list, from the oldest that is still needed to the
+// current one. The exported fields do not change after Install has returned, so any goroutine may read them.
 type Version struct {
-	Epoch  uint64    // of the change that made it
-	From   uint64    // operations after this sequence belong to it
-	Active slots.Set // slots
-	Ranks  slots.Set // the same as ranks of the group
-	N      int       // members
-	Fail   string    // not empty: the group is failed for good from here on
-	Lost   []int     // ranks that the version before had and this one has not
+	Epoch  uint64    // of the view change that created it
+	From   uint64    // the cut: operations after this sequence number belong to the version
+	Active slots.Set // the members, as world ranks
+	Ranks  slots.Set // the members, as group ranks
+	N      int       // the number of members
+	Fail   string    // if not empty, why the group has failed permanently
+	Lost   []int     // ranks whose member in the previous version is gone
 
-	peers     []*peer // by rank; nil: not active
+	peers     []*peer // by rank; nil for an inactive rank
 	remotes   []*peer
 	locals    []*peer
 	digest    uint64
-	multiHost bool // the members are on several
+	multiHost bool // the members are on several hosts
 	next      atomic.Pointer[Version]
 
 	planner, gpuPlanner *plan.Planner
 }
 
-// Next is the version after this one, nil if this is the last: operations after its From have moved there.
+// Next returns the version that follows v, or nil if v is current. Operations after Next().From belong to a later version than v.
 func (v *Version) Next() *Version { return v.next.Load() }
 
-// cut is the last operation of v that is decided, if v is over. A later version may take back what an earlier cut gave:
-// nobody had returned from it, and those who could have supplied it are dead.
+// cut returns the last operation that completes in v, and whether v has ended. It is the lowest From of all later versions: a later view
+// change may lower an earlier cut, if no survivor had returned from those operations and the ranks with their data have died.
 func (v *Version) cut() (seq uint64, over bool) {
 	for n := v.next.Load(); n != nil; n = n.next.Load() {
 		if !over || n.From < seq {
@@ -81,7 +83,7 @@ func (v *Version) cut() (seq uint64, over bool) {
 	return seq, over
 }
 
-// Retracts says that v, or a version after it, cuts the operation off.
+// Retracts reports whether operation seq lies above the cut of v or of a later version. It is false if v is nil.
 func (v *Version) Retracts(seq uint64) bool {
 	if v == nil {
 		return false
@@ -99,37 +101,39 @@ func (c *common) versionOf(epoch uint64) *Version {
 	return v
 }
 
-// Config makes a Comm.
+// Config configures a Comm.
 type Config struct {
 	Group  uint64
 	Rank   int
-	Slots  []int // of all ranks, ascending
+	Slots  []int // the world rank of each group rank, ascending
 	Arena  *Arena
-	Words  []byte // the host's shared words, or private memory of WordsBytes where no peer shares memory
+	Words  []byte // the host's control table, or WordsBytes of private memory if no peer shares memory
 	Shape  Shape
-	Retain int // bytes up to which class (a) skips the completion hop; at most a slot
+	Retain int // size up to which Barrier, AllReduce and AllGather skip the completion hop; at most a staging buffer
 
-	// MaxExchange lets an Exchange give so many bytes even if the slots are smaller. Its parts then lie in a block.
+	// MaxExchange is the most bytes that an Exchange may send, if that exceeds a staging buffer. Its parts are then stored in a block.
 	MaxExchange int
 
 	// Regions is where this rank registers the memory that members of other hosts read. It must be set on all members or on none.
 	// Without it, Member.Remote is not used: reads travel in frames, and a rank serves them when it calls Step. That
 	// slower form is deprecated, and stays only for programs that were written against it.
 	Regions device.Registry
-	// InlineBytes is the size up to which data for another host travels in a frame instead (default and most: plan.InlineBytes).
+	// InlineBytes is the size up to which data for another host is sent in a frame, and not read. The default and maximum is
+	// plan.InlineBytes.
 	InlineBytes int
-	// PushBytes, if it is not 0, makes the pieces smaller in which a schedule pushes large data. It must be equal on all members.
+	// PushBytes, if not 0, limits the size of the pieces in which a schedule pushes large data. It must be equal on all members.
 	PushBytes int
 
-	Plan     plan.ID // forced
+	Plan     plan.ID // forces an algorithm; plan.Auto lets the planner choose
 	AnyOrder bool
-	Log      *slog.Logger // is told each choice of a plan once; may be nil
+	Log      *slog.Logger // logs each choice of an algorithm once; may be nil
 }
 
-// Comm runs the operations of one group. It orders them, agrees on their outcome with the other members, and takes them across
-// failures. Their data moves on a path (path.go).
+// Comm runs the operations of one group. It orders them, agrees on their outcome with the other members, and carries them across view
+// changes. Their data moves on a path (path.go).
 //
-// Step and Restart are for one goroutine at a time; Frame, Install, Close and the other methods may run beside it.
+// Start, Step and Restart must be called by one goroutine at a time, the driver. Frame, Install, CloseWord and Reopen may run concurrently
+// with them, on the event loop.
 type Comm struct {
 	common
 	paths  paths
@@ -139,16 +143,16 @@ type Comm struct {
 	control    Word
 
 	failed       atomic.Bool
-	entered      atomic.Uint64 // stamp of the last operation that waits for its slot
-	reportedDone atomic.Uint64 // done that remotes have been told
+	entered      atomic.Uint64 // stamp of the last operation that had to wait for its staging buffer
+	reportedDone atomic.Uint64 // the progress that remote members have been told of
 
 	status      statusPage
-	coreSharers []int // ranks that may share our core
+	coreSharers []int // ranks that may run on this rank's core; see Cores
 }
 
-// New makes the Comm of a group whose first version is v. done is the sequence at which this rank starts.
+// New returns the Comm of a group whose first version has the given epoch and members. Its first operation is done+1.
 func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
-	// What is retained must be whole: in the slot for those of the host, in one frame for whom it is forwarded to.
+	// Retained data must be in one piece: in the staging buffer for local members, and in one frame for forwarding.
 	cfg.Retain = min(cfg.Retain, cfg.Shape.eager(), wire.MaxPayload-callBytes)
 	if cfg.InlineBytes <= 0 || cfg.InlineBytes > plan.InlineBytes {
 		cfg.InlineBytes = plan.InlineBytes
@@ -187,7 +191,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	return c, nil
 }
 
-// version makes a Version; peers that the version before has too keep their state.
+// version creates a Version. Members that were in the previous version keep their peer state.
 func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *Version {
 	v := &Version{Epoch: epoch, From: from, peers: make([]*peer, c.size)}
 	for _, m := range members {
@@ -229,7 +233,7 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 	return v
 }
 
-// near is the epoch of a version whose members all share memory with this rank, else 0.
+// allLocalEpoch returns v's epoch if all its members share memory with this rank, and 0 otherwise.
 func (v *Version) allLocalEpoch() uint64 {
 	if len(v.remotes) > 0 {
 		return 0
@@ -237,7 +241,7 @@ func (v *Version) allLocalEpoch() uint64 {
 	return v.Epoch
 }
 
-// index is how many members are before a rank.
+// index returns the number of members with a lower rank.
 func (v *Version) index(rank int) (i int) {
 	for _, p := range v.peers[:rank] {
 		if p != nil {
@@ -247,22 +251,22 @@ func (v *Version) index(rank int) (i int) {
 	return i
 }
 
-// Failed says that the group is failed for good, and that the versions lead to the one that says why.
+// Failed reports whether the group has failed permanently. If so, a Version with the reason in Fail has been installed.
 func (c *Comm) Failed() bool { return c.failed.Load() }
 
-// Current is the last version installed.
+// Current returns the last version that was installed.
 func (c *Comm) Current() *Version { return c.cur.Load() }
 
-// Remote says that some member's data comes in frames.
+// Remote reports whether the current version has a member that shares no memory with this rank.
 func (c *Comm) Remote() bool { return len(c.cur.Load().remotes) > 0 }
 
-// Untold says that remote members do not know yet how far we are.
+// Untold reports whether this rank has progress that Tell has not yet sent to the remote members.
 func (c *Comm) Untold() bool {
 	return c.own.done.Load() > c.reportedDone.Load() && len(c.cur.Load().remotes) > 0
 }
 
-// Tidy forgets versions that every member has left behind, and memory that was not used since the last call. It says whether
-// anything is left.
+// Tidy drops the versions that no member needs, and frees memory that was not used since the last call. It reports whether a later call may
+// free more.
 func (c *Comm) Tidy() bool {
 	c.trim()
 	c.inbox.collect(c.cur.Load())
@@ -270,10 +274,11 @@ func (c *Comm) Tidy() bool {
 	return c.Blocks().Tidy() || more || c.first.Load() != c.cur.Load()
 }
 
-// Done is the sequence up to which this rank has returned.
+// Done returns the last operation that this rank has completed.
 func (c *Comm) Done() uint64 { return c.own.done.Load() }
 
-// Install ends the current version at the cut and starts the next one. fail: the group is failed for good.
+// Install ends the current version at the cut, starts the next one, and wakes the waiters. If fail is not empty, the group fails
+// permanently with that reason.
 func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Version {
 	before := c.cur.Load()
 	v := c.version(before, epoch, cut, members)
@@ -321,8 +326,8 @@ func (c *Comm) leftBehind(v *Version) bool {
 	return true
 }
 
-// rearm makes the host's word "nothing decided after the cut" of version v, unless it is there already or further, or is
-// another group's by now.
+// rearm opens the control word for version v, with v's cut as the last decided operation. It does nothing if the word has reached that
+// version already, or now belongs to another group.
 func (c *Comm) rearm(v *Version) {
 	for {
 		w := c.control.Load()
@@ -336,13 +341,13 @@ func (c *Comm) rearm(v *Version) {
 	}
 }
 
-// ours says that the word is this group's still, and of this version.
+// isCurrent reports whether a control word still belongs to this group, and to version v.
 func (c *Comm) isCurrent(d controlWord, v *Version) bool {
 	return d.generation() == c.generation && d.epoch() == v.Epoch&(1<<epochBits-1)
 }
 
-// CloseWord stops decisions until the view of epoch is installed, and returns for each living member of this host that
-// alive names (by rank) the sequence up to which it may have returned.
+// CloseWord stops all decisions on this host until the view of the given epoch is installed. It returns, by rank, the last operation from
+// which each member may have returned. The result covers this rank, and the local members for which alive is true.
 func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]uint64) {
 	v := c.cur.Load()
 	var w uint64
@@ -351,7 +356,7 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 		if !c.isCurrent(controlWord(w), v) {
 			break
 		}
-		// A host-mate may be ahead of us and have promised a later view: what it vouched for must stay.
+		// A local member may have closed the word for a later view already. Its promise relies on that, so the mark must stay.
 		if cl := controlWord(w).closed(); cl != 0 && !behind(cl, closedFor(epoch), 15) {
 			break
 		}
@@ -363,7 +368,7 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 	done = map[int]uint64{}
 	put := func(r int, a *area) {
 		if a == nil {
-			return // it has no memory for the group yet, so it has returned from nothing
+			return // the member has not created the group yet, so it has returned from nothing
 		}
 		completing := a.completing.Load()
 		done[r] = c.reached(controlWord(w), v, completing, a.done.Load())
@@ -382,10 +387,11 @@ func (c *Comm) CloseWord(epoch uint64, alive func(rank int) bool) (done map[int]
 	return done
 }
 
-// Left is the last operation from which one that has died had returned, 0 if there is none or if this rank may need more for it.
-// Who ends right after an operation, because that was its last, leaves all that the others need to complete it, if they read its
-// memory. They need not hear of its death there: a rank may say that it has returned from it as well. That does not hold as
-// long as it may lack something of a version with members whose data comes in frames: they may be gone, too.
+// Left returns the last operation that a dead local member had completed, or 0 if there is none.
+//
+// A process that exits right after its last operation leaves all that the others need in its shared memory. They may therefore count that
+// operation as their own progress, and complete it without an error. This does not hold while any version in use has remote members, whose
+// data may be lost too. Left then returns 0.
 func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 	for v := c.first.Load(); v != nil; v = v.next.Load() {
 		if len(v.remotes) > 0 {
@@ -400,7 +406,7 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 				continue
 			}
 			n := a.done.Load()
-			if cut, over := v.cut(); over { // what it did after that, the others have not done with it
+			if cut, over := v.cut(); over { // its later operations were not part of this version
 				n = min(n, cut)
 			}
 			seq = max(seq, n)
@@ -409,16 +415,16 @@ func (c *Comm) Left(alive func(rank int) bool) (seq uint64) {
 	return seq
 }
 
-// reached is the sequence up to which a rank may have returned, where the word says d: what it is about to complete counts as
-// far as it is decided.
+// reached returns the last operation from which a rank may have returned, given control word d. The operation that the rank is about to
+// complete counts only as far as d has decided it.
 func (c *Comm) reached(d controlWord, v *Version, completing, done uint64) uint64 {
 	if c.isCurrent(d, v) && behind(d.seq(), completing, decSeqBits) {
 		completing -= (completing - d.seq()) & (1<<decSeqBits - 1)
 	}
-	return max(completing, done) // done is more of a newcomer, or of one that has long returned
+	return max(completing, done) // done is higher for a joiner, or for a rank that returned long ago
 }
 
-// Reopen takes a close for a view that is installed back.
+// Reopen reopens the control word if it was closed for the view of epoch installed, or for an earlier one.
 func (c *Comm) Reopen(installed uint64) {
 	for {
 		w := c.control.Load()
@@ -433,8 +439,8 @@ func (c *Comm) Reopen(installed uint64) {
 	}
 }
 
-// Finished says that every member has returned from all that this rank has returned from, and has been told so of us: it
-// needs nothing any more of this rank.
+// Finished reports whether no member needs anything more from this rank: each has completed all operations that this rank has, and has been
+// told of this rank's progress.
 func (c *Comm) Finished() bool {
 	v, done := c.cur.Load(), c.own.done.Load()
 	for _, p := range v.remotes {
@@ -443,7 +449,7 @@ func (c *Comm) Finished() bool {
 		}
 	}
 	for _, p := range v.locals {
-		// Looked up again: it may have given its area back, which tells the same.
+		// Look the area up again. A member that has released it has finished too.
 		if a, err := find(c.mem, p.Arena, c.cfg.Group, c.cfg.Shape); err == nil && a != nil && a.done.Load() < done {
 			return false
 		}
@@ -451,9 +457,11 @@ func (c *Comm) Finished() bool {
 	return !c.Untold()
 }
 
-// Release gives the group's memory back. No operation may be under way, here or at a peer. over: every member has made the
-// group and closed it, or it has failed, so that nothing is ever decided in it again; then the last of this host gives the
-// host's word back too. Where one of them dies in between, it stays taken until no other is free (sweep).
+// Release frees the group's memory. No operation may be running, here or at a peer.
+//
+// over means that nothing will ever be decided in the group again, because it has failed, or all members have created and closed it. The
+// last member of the host then frees the control word too. If a member dies first, the word stays allocated until the table is full and is
+// swept.
 func (c *Comm) Release(over bool) {
 	c.cfg.Arena.Registered.DropGroup(c.cfg.Group)
 	c.Blocks().Close()

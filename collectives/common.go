@@ -9,19 +9,19 @@ import (
 	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
-// common is what a Comm and its data paths all work with: this rank's place in the group, and the means to copy, send, read and
-// wait. Decisions are not among them: only the Comm swaps the group's control word.
+// common is the state that a Comm shares with its data paths: this rank's position in the group, and the means to copy, send, read and
+// wait. It excludes the control word, which only the Comm swaps. The event loop installs versions, and any goroutine may read them.
 type common struct {
 	cfg           Config
 	mem           Memory
 	size          int
 	own           *area
-	controlOffset int // offset of the group's entry in the host's words
+	controlOffset int // of the group's entry in the control table
 
 	cur   atomic.Pointer[Version]
 	first atomic.Pointer[Version] // the oldest that an operation may still be in
 
-	awaits [plan.MostLanes]atomic.Uint64 // stamp<<stampShift | the slot that a wave of its schedule waited for last
+	awaits [plan.MostLanes]atomic.Uint64 // per lane: stamp<<stampShift | the world rank that it last waited for
 
 	scratch *blocks.Pool // for the scratch memory of schedules, which then stays registered; nil without RDMA
 
@@ -42,7 +42,7 @@ func (c *common) init() {
 	c.waker.gen, c.waker.waiters = c.mem.Word32(c.cfg.Words, c.controlOffset+128), c.mem.Word32(c.cfg.Words, c.controlOffset+256)
 }
 
-// bind finds a local peer's area, nil if it has not made it yet.
+// bind returns a local peer's area, or nil if the peer has not created it yet.
 func (c *common) bind(p *peer) (*area, error) {
 	if a := p.area.Load(); a != nil {
 		return a, nil
@@ -59,12 +59,12 @@ func (c *common) bind(p *peer) (*area, error) {
 
 func (c *common) stagingOf(a *area, o *Op) *stagingBuffer { return &a.staging[o.stagingIndex] }
 
-// slotOf is the index of the slot that an operation, or that half of one, has.
+// stagingIndex returns the index of the staging buffer for an operation, or for one half of a pair.
 func (c *common) stagingIndex(seq uint64, phase uint8) int {
 	return int(seq%uint64(c.cfg.Shape.Depth))*c.cfg.Shape.Lanes + min(int(phase), c.cfg.Shape.Lanes-1)
 }
 
-// headOf is the call of a local member that has arrived.
+// headerOf returns the call header of a local member, and whether the member has arrived.
 func (c *common) headerOf(o *Op, p *peer) (h header, ok bool) {
 	a, _ := c.bind(p)
 	if a == nil {
@@ -78,7 +78,8 @@ func (c *common) headerOf(o *Op, p *peer) (h header, ok bool) {
 	return h, true
 }
 
-// arrive looks which members have arrived with all that we need, in rank order, and compares their calls with ours.
+// arrive advances o.arrived over the members whose contribution is complete, in rank order, and compares their calls with this rank's. It
+// returns Mismatch if one differs, and otherwise Blocked, even if all have arrived.
 func (c *common) arrive(o *Op) Status {
 	v, stamp := o.Ver, stampOf(o.Ver.Epoch, o.Seq)
 	for o.arrived < c.size {
@@ -138,8 +139,8 @@ func (c *common) arrive(o *Op) Status {
 	return Blocked
 }
 
-// still re-checks, after the bytes were read, that every peer's word says what it said: otherwise we were excluded and
-// the slots may have been used for something else.
+// stampsValid reports whether the staging buffers of all local members still have the operation's stamp. It is called after their data was
+// read. If a stamp has changed, the peer has gone on without this rank, and the data may belong to another operation.
 func (c *common) stampsValid(o *Op) bool {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	for _, p := range o.Ver.locals {
@@ -150,8 +151,8 @@ func (c *common) stampsValid(o *Op) bool {
 	return true
 }
 
-// misfit is a call that does not fit those of others, unless they have gone on without us meanwhile: then we have read
-// anything.
+// mismatch records err and returns Mismatch. If a peer has reused its staging buffer meanwhile, the error may come from overwritten data,
+// so it returns Blocked instead.
 func (c *common) mismatch(o *Op, err error) Status {
 	if !c.stampsValid(o) {
 		return Blocked
@@ -164,8 +165,8 @@ func (c *common) wrongLength(o *Op, r, has, want int) error {
 	return fmt.Errorf("operation %d: %v: length: rank %d sends %d bytes, rank %d expects %d", o.Seq, o.Kind, c.cfg.Slots[r], has, c.cfg.Slots[c.cfg.Rank], want)
 }
 
-// retains says that who completes the operation keeps what others may lack, instead of the completion hop. Not where what was read
-// in a slot is passed on: the hop tells that the reader has looked at the slot's stamp again.
+// retains reports whether the operation skips the completion hop, because each rank keeps the data that others may lack. TwoLevel never
+// does: it forwards data that was read from a staging buffer, and only the hop shows that the reader has validated the stamp.
 func (c *common) retains(o *Op) bool {
 	return o.Kind.retained(int(o.h.bytes), c.cfg.Retain) && o.plan != plan.TwoLevel && !o.gpu.on
 }

@@ -7,45 +7,46 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// The host's shared words, version 3: an index, then an entry for each of its words.
+// The control table is memory that all processes of a host share. It has an index, and one entry for each group. This is format 3.
 //
-//	0        index: 2016 words: who has entry i
+//	0        index: 2016 words; word i says which group owns entry i
 //	16 KiB   entries of 512 bytes
 //
 // A word of the index is
 //
 //	0                                  free
-//	hash of a group <<32 | random | 1  claimed for that group by one who is looking whether others have been faster
-//	group id <<1                       the group's
-//	all ones                           being given back
+//	hash of a group <<32 | random | 1  claimed for that group by a process that is checking for other claims
+//	group id <<1                       owned by the group
+//	all ones                           being released
 //
 // and an entry
 //
-//	0    decision: use<<48 | version<<30 | sequence decided<<16 | closed for epoch (0: open)
-//	128  generation (32 bit): sleepers wait for it to change
-//	256  asleep (32 bit): how often somebody said that he sleeps <<1 | 1 unless all have been woken since
-//	384  use: how often the entry was given back
+//	0    control word: generation<<48 | epoch<<30 | sequence decided<<16 | closed for epoch (0: open)
+//	128  wake generation (32 bits): the futex on which waiters sleep
+//	256  waiters (32 bits): count of registrations<<1 | waiter flag
+//	384  generation: how often the entry was released
 //
-// A process that was stopped, dropped from the view and continued still has the words of groups that are gone. It tells by
-// the use that a decision is another group's by now: it would have to sleep through 65,536 groups in one entry of 2016, which
-// are taken at random, not to.
+// An evicted process that was stopped still maps the table, and may resume in the middle of a swap. The entry may belong to another group
+// by then. The generation in the control word makes that swap fail, unless the same entry was reused a multiple of 65,536 times meanwhile.
+// Entries are chosen at random among 2016.
 const (
 	wordEntry   = 512
 	wordIndex   = 16 << 10
 	wordEntries = (WordsBytes - wordIndex) / wordEntry
-	// WordsBytes is the size of the host's shared words.
+	// WordsBytes is the size of a host's control table (Config.Words).
 	WordsBytes = 1 << 20
 
 	wordClosing = ^uint64(0)
-	maxGroup    = 1<<63 - 2 // ids are 1 to this
+	maxGroup    = 1<<63 - 2 // the highest group ID; the lowest is 1
 )
 
+// controlWord is a value of a group's control word. Decisions and view changes both swap it, so they exclude each other.
 type controlWord uint64
 
 const (
 	generationBits = 16
 	epochBits      = 18
-	decSeqBits     = 14 // far more than operations can be outstanding
+	decSeqBits     = 14 // the range far exceeds the number of outstanding operations
 )
 
 func decided(generation, epoch, seq uint64) controlWord {
@@ -57,26 +58,26 @@ func (d controlWord) epoch() uint64      { return uint64(d) >> 30 & (1<<epochBit
 func (d controlWord) seq() uint64        { return uint64(d) >> 16 & (1<<decSeqBits - 1) }
 func (d controlWord) closed() uint64     { return uint64(d) & 0xffff }
 
-// closedFor is the mark of a word that is closed until the view of this epoch is installed.
+// closedFor returns the mark of a control word that is closed until the view of this epoch is installed. It is never 0.
 func closedFor(epoch uint64) uint64 { return epoch%0xffff + 1 }
 
-// behind says that a is before b, both counted modulo 2^bits.
+// behind reports whether a precedes b, modulo 2^bits.
 func behind(a, b uint64, bits uint) bool {
 	return int64((a-b)<<(64-bits)) < 0
 }
 
-// index is the host's words as the processes that share groups use them.
+// controlTable allocates the entries of the host's control table. It takes no lock, because the holder could be stopped or die.
 type controlTable struct {
 	m     Memory
 	words []byte
 }
 
-// n is the number of entries: of WordsBytes wordEntries, in a simulation fewer.
+// n returns the number of entries: wordEntries, or fewer in a simulation.
 func (x controlTable) n() int { return min((len(x.words)-wordIndex)/wordEntry, wordIndex/8) }
 
 func (x controlTable) at(i int) Word { return x.m.Word64(x.words, 8*i) }
 
-// claim finds or makes the entry of a group, and says which use of it that is.
+// claim finds or allocates the entry of a group, and returns its offset and generation.
 func (x controlTable) claim(group uint64) (off int, use uint64, err error) {
 	for {
 		i, err := x.place(group)
@@ -85,7 +86,7 @@ func (x controlTable) claim(group uint64) (off int, use uint64, err error) {
 		}
 		off = wordIndex + i*wordEntry
 		use = x.m.Word64(x.words, off+384).Load() & (1<<generationBits - 1)
-		if x.at(i).Load() == group<<1 { // else it was given back meanwhile (the group has failed), and the use may be another's
+		if x.at(i).Load() == group<<1 { // otherwise the group has failed and released it, and the generation may be another group's
 			return off, use, nil
 		}
 	}
@@ -93,9 +94,12 @@ func (x controlTable) claim(group uint64) (off int, use uint64, err error) {
 
 var errControlTableFull = errors.New("the host's control block is full")
 
-// place finds or makes a group's place. Several may do that at once, and die at it, and places that are given back leave
-// gaps, so who has taken a free place looks at all others before he makes it the group's. Of two who do, one at least sees
-// the other's, and gives way or takes it away from him: the word of a claim is his alone.
+// place finds or allocates the index of a group's entry. Several processes may do so at once, and any may die meanwhile. Each first claims
+// a free entry, then looks for other claims, and only then assigns the entry to the group. Of two claimants, at least one sees the other's
+// claim, and either withdraws its own or removes the other. A random part tells the claims apart.
+//
+// Plain hashing would never allow an entry to be freed. Agreeing on the position would not work either, because a rank that joins on a host
+// without members could not look it up.
 func (x controlTable) place(group uint64) (int, error) {
 	if group == 0 || group > maxGroup {
 		return 0, fmt.Errorf("collectives: group id %#x: want 1 to %#x", group, uint64(maxGroup))
@@ -117,7 +121,7 @@ func (x controlTable) place(group uint64) (int, error) {
 					rival = i
 				}
 				claimed = true
-				if try > 100 && (rivals(w) || free < 0) { // he is dead or stopped, or begins again
+				if try > 100 && (rivals(w) || free < 0) { // the claimant is dead or stopped; if not, it starts again
 					x.at(i).CompareAndSwap(w, 0)
 				}
 			}
@@ -140,7 +144,8 @@ func (x controlTable) place(group uint64) (int, error) {
 	return 0, fmt.Errorf("collectives: contention on the host's control block: too many processes create group %#x at once", group)
 }
 
-// confirm makes the claim of place at the group's, unless somebody else has one.
+// confirm turns the claim on entry at into the group's entry. If the group has an entry already, it returns that one. It fails if a rival
+// has claimed a lower entry, or has removed this claim.
 func (x controlTable) confirm(at int, mine, final uint64, rivals func(uint64) bool) (int, bool) {
 	for i := 0; i < x.n(); i++ {
 		w := x.at(i).Load()
@@ -153,26 +158,26 @@ func (x controlTable) confirm(at int, mine, final uint64, rivals func(uint64) bo
 			x.at(at).CompareAndSwap(mine, 0)
 			return 0, false
 		case rivals(w) && !x.at(i).CompareAndSwap(w, 0):
-			i-- // it is another's now
+			i-- // the word has changed: read it again
 		}
 	}
 	return at, x.at(at).CompareAndSwap(mine, final)
 }
 
-// giveBack makes the entry of a group free. Nobody of this host may use it any more.
+// release frees the entry of a group. No process of this host may use it any more.
 func (x controlTable) release(off int, group uint64) {
 	id := x.at((off - wordIndex) / wordEntry)
 	if id.CompareAndSwap(group<<1, wordClosing) {
 		w := x.m.Word64(x.words, off+384)
-		use := w.Load() + 1 // nobody else gives it back
+		use := w.Load() + 1 // no other process can be releasing it
 		w.Store(use)
 		x.m.Word64(x.words, off).Store(uint64(decided(use&(1<<generationBits-1), 0, 0)))
 		id.Store(0)
 	}
 }
 
-// sweep gives back the entries of groups of which no living process of this host has an area: it has one before it looks
-// for the entry, so the others are of processes that died before they could give them back.
+// sweep releases the entries of groups for which no live process of this host has an area. A process creates its area before it claims the
+// entry, so such entries were left by dead processes.
 func (x controlTable) sweep(arenas [][]byte) {
 	open := map[uint64]bool{}
 	for _, a := range arenas {

@@ -5,7 +5,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// copier copies between the caller's buffers and the group's memory. It is the driver's.
+// copier copies between the caller's buffers and the group's memory. It is owned by the driver.
 type copier struct {
 	*common
 	stores storeTuner
@@ -26,11 +26,11 @@ func (c *copier) bindBuffers(o *Op) {
 	o.out.nonTemporal = o.Call.out >= minNonTemporalBytes() && !o.Kind.reduces()
 }
 
-// bindOwnPart finds what this rank gives to itself in a parted operation, and copies the input if the output would overwrite it.
-// early says that the output is written before the decision.
+// bindOwnPart locates this rank's part for itself in a parted operation, and saves the input if the output would overwrite it. early means
+// that the output is written before the decision.
 func (c *copier) bindOwnPart(o *Op, early bool) {
 	me := c.cfg.Rank
-	own, at := 0, 0 // where that part lies in the input, and where it belongs in the output
+	own, at := 0, 0 // the part's offsets in the input and in the output
 	switch o.Kind {
 	case ReduceScatter, Scatter:
 		own = o.offs[me]
@@ -45,16 +45,16 @@ func (c *copier) bindOwnPart(o *Op, early bool) {
 	n := o.part(me, me)
 	if o.staged == nil && o.in.overlaps(&o.out) {
 		switch {
-		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: it would change what is still to be read
+		case n == 0 || !o.in.same(own, &o.out, at, n): // not in place: the output would overwrite unread input
 			c.stage(o)
-		case o.Keep && early && o.Kind.reduces(): // a redo needs it again
+		case o.Keep && early && o.Kind.reduces(): // a restart needs the input again
 			c.beginUndo(o)
 		}
 	}
 	o.own, o.ownAt = o.in, own
 }
 
-// stage copies an input that lies in the output, before the output changes.
+// stage replaces an input that overlaps the output with a copy. It must be called before the output is written.
 func (c *copier) stage(o *Op) {
 	if o.staged == nil && o.in.overlaps(&o.out) {
 		o.staged = c.copyIn(o)
@@ -62,7 +62,7 @@ func (c *copier) stage(o *Op) {
 	}
 }
 
-// scale makes the input what this rank gives to a PremulSum.
+// scale replaces the input of a PremulSum with a copy that is multiplied by the factor.
 func (c *copier) scale(o *Op) {
 	o.staged = c.copyIn(o)
 	vec.Scale(o.staged, o.staged, o.DType, o.Factor)
@@ -75,8 +75,8 @@ func (c *copier) copyIn(o *Op) []byte {
 	return b
 }
 
-// spareBytes returns an operation's one piece of spare memory, which has the same size in all attempts. A large one lies in the Heap
-// if there is room: its pages exist already, and others can read it there.
+// copyMemory returns the operation's one scratch buffer. n must be the same in all attempts. A large buffer comes from the Heap if there is
+// room, because those pages are already committed, and peers can read them directly.
 func (c *copier) copyMemory(o *Op, n int) []byte {
 	if h := c.cfg.Arena.Heap; h != nil && o.copiedHeap == nil && n > c.cfg.Shape.small() {
 		if b, err := h.alloc(n, h.kept); err == nil {
@@ -89,5 +89,5 @@ func (c *copier) copyMemory(o *Op, n int) []byte {
 	return o.copied[:n]
 }
 
-// keptCopy is how much memory for copies an operation that is over keeps.
+// keptCopy is the largest scratch buffer that an Op keeps for reuse after End.
 const keptCopy = 1 << 20

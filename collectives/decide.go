@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// heldByAll is the completion hop: in a group over several hosts a rank of class (b), or with much to hold, returns only
-// when every member has said that it holds all.
+// heldByAll advances the completion hop, and reports whether it is over or not needed. In the hop, each member announces that it holds all
+// data that it needs. A rank that returns afterwards knows that every survivor can complete the operation, whichever ranks die.
 func (c *Comm) heldByAll(o *Op) bool {
 	v := o.Ver
 	if o.hopped || !c.hasHop(o) {
@@ -40,18 +40,18 @@ func (c *Comm) heldByAll(o *Op) bool {
 	return true
 }
 
-// mayLeave reports whether the first half of a pair may be done, if reads travel in frames.
-// Its caller may then end it and stop stepping, so a half that uses
-// reads waits until all members hold their parts. Any other half only says that it holds its own.
+// mayLeave reports whether the first half of a pair may complete when reads travel in frames. The caller may then stop stepping, and so
+// stop serving reads. A half that uses reads therefore waits for the whole completion hop. Any other only sends its announcement.
 func (c *Comm) mayLeave(o *Op) bool {
 	return c.heldByAll(o) || !o.Bulk() && o.held > len(o.Ver.remotes)
 }
 
-// decide makes the host's word say that the operation is decided, with all members of its version, unless a promise has
-// closed it or a new version has begun. We say first what we are about to complete: who closes the word reads that after.
+// decide advances the control word to the operation, and reports whether the operation is decided. It fails while the word is closed for a
+// view change, or belongs to a version that this rank has not installed. The store to completing must come first: CloseWord closes the word
+// and then reads completing, so it sees every operation that was decided before the close.
 //
-// An operation that a cut has decided needs no swap, but the same care: the word must be that of the last version, and
-// open, or somebody who promises now would not know that we are about to return from it, and a lower cut could follow.
+// An operation at or below a cut needs no swap, but the word must still be open and of the current version. Otherwise a member that
+// promises now would not know that this rank is about to return, and a lower cut could follow.
 func (c *Comm) decide(o *Op) bool {
 	faultpoint.Hit(faultpoint.DecideBefore)
 	c.own.completing.Store(o.Seq)
@@ -66,7 +66,7 @@ func (c *Comm) decide(o *Op) bool {
 			return false
 		}
 		if cl := d.closed(); cl != 0 {
-			if cl == closedFor(v.Epoch) { // left over by one who was stopped: its view is ours
+			if cl == closedFor(v.Epoch) { // a stopped process closed it late, for a view that is installed already
 				c.control.CompareAndSwap(w, w&^0xffff)
 				continue
 			}
@@ -77,14 +77,15 @@ func (c *Comm) decide(o *Op) bool {
 			return true
 		}
 		if v != o.Ver {
-			return false // a lower cut, which we are about to learn of
+			return false // the word shows a lower cut, which this rank has yet to install
 		}
 	}
 }
 
+// finish publishes that this rank has completed the operation, which lets the peers reuse their staging buffers.
 func (c *Comm) finish(o *Op) {
 	faultpoint.Hit(faultpoint.ReturnBefore)
-	o.path.leave(o, true) // before the slot and the blocks may be used again
+	o.path.leave(o, true) // before the staging buffer and the blocks can be reused
 	c.own.done.Store(o.Seq)
 	c.waker.wakeWaiters()
 	if len(o.Ver.remotes) > 0 {

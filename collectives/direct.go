@@ -2,16 +2,16 @@ package collectives
 
 import "github.com/serry-project/serry/internal/base/faultpoint"
 
-// A large input that lies in this rank's Heap is not copied into the slot: the slot says where it is, all its chunks are published
-// at once, and the others read it there. Each rank chooses for its own input.
+// A large input in this rank's Heap is not copied into the staging buffer. The rank publishes the input's offset and all its chunks at
+// once, and the peers read it directly. Each rank chooses this for its own input.
 //
-// It seals when all have read. A caller who gives up has its buffers back at once, and a seal cannot be taken back; without
-// it nothing is decided, whatever the readers have found.
+// The rank seals only after all peers have read the input. A caller that cancels gets its buffers back at once, and a seal cannot be
+// withdrawn. Without the seal the operation is not decided, so it does not matter what the peers have read.
 
-// putOrigin chooses, and says in the slot where the input lies.
+// putOrigin decides whether peers read the input directly, and if so publishes its offset.
 func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	off := -1
-	// Where else the output would overwrite what others still read, the input is a copy by now.
+	// In all other cases in which the output would overwrite input that peers still read, the input is already a copy.
 	early := o.Kind == AllReduce && !o.twoShot
 	if o.in.many == nil && (o.twoShot || o.chunks > 1) && !(early && o.in.overlaps(&o.out)) {
 		off = sp.cfg.Arena.Heap.offset(o.in.one)
@@ -20,8 +20,8 @@ func (sp *stagingPath) putOrigin(o *Op, s *stagingBuffer) {
 	s.origin.Store(uint64(off + 1))
 }
 
-// input is n bytes of a peer's input from at on, where they lie; nil if they come through its slot. Only for an input that does
-// not go as one. Its owner may have gone on, and say anything: we look at its stamp again at the end.
+// input returns n bytes of a peer's input from offset at, or nil if they pass through its staging buffer. It must not be called for an
+// input that is published in one piece. The peer may have reused the buffer, so the bounds are checked here, and the stamp at the end.
 func (p *peer) input(s *stagingBuffer, at uint64, n int) []byte {
 	off, size := s.origin.Load()-1, uint64(len(p.Arena))
 	if off > size || at > size-off || uint64(n) > size-off-at {
@@ -30,7 +30,7 @@ func (p *peer) input(s *stagingBuffer, at uint64, n int) []byte {
 	return p.Arena[off+at:][:n]
 }
 
-// sealRead seals an input that the others have read where it lies, and says whether it did.
+// sealRead seals a direct input once all peers have read it, and reports whether it did.
 func (sp *stagingPath) sealRead(o *Op) bool {
 	if !o.direct || o.twoShot || o.sealed || !sp.acked(o, o.chunks) {
 		return false
@@ -39,7 +39,7 @@ func (sp *stagingPath) sealRead(o *Op) bool {
 	return true
 }
 
-// seal says, later than with the last chunk, that all that others still need of this rank lies in its slot.
+// seal marks the staging buffer as holding all that the peers still need. It is for operations that cannot seal with their last chunk.
 func (o *Op) seal(own *stagingBuffer) {
 	faultpoint.Hit(faultpoint.SealBefore)
 	own.pub.Store(stampOf(o.Ver.Epoch, o.Seq)<<stampShift | uint64(o.chunks)<<1 | sealedBit)

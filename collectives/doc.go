@@ -1,14 +1,46 @@
-// Package collectives runs the operations of one group: it publishes this rank's contribution, waits for the others',
-// has the outcome decided by one compare-and-swap on the host's word, pulls what it needs from where the peers published
-// it, and checks that the words still say so.
+// Package collectives runs the operations of one group, and ensures that all survivors of a failure agree on each outcome. Programs
+// normally use packages pg and ep instead.
 //
-// It knows nothing of membership. A Comm is given Versions: the connected members of one version of the group, and, once
-// a version has ended, the cut. A step of an operation never blocks; who waits (pg) steps, then sleeps on the group's
-// generation word.
+// The package knows nothing of the membership protocol (package fault). Its caller gives a [Comm] the members of each [Version] of
+// the group, and the cut at which the previous version ended. [Comm.Step] never waits for a peer: the caller steps an operation until
+// it is [Blocked], and then calls [Comm.Sleep].
 //
-// The Comm orders and decides. The data moves on one of four paths, which share one interface (path.go).
+// # Terms
 //
-// An operation k of version v ends in one of two ways, alike on all members of the next version: completed in v (every
-// member had published, and k is at or below the cut), or not, and then it moves to the next version, where pg redoes it
-// or fails it.
+//   - A rank is a position in the group. Exported names call a world rank a slot (Member.Slot, Config.Slots).
+//   - A version is the set of members that the group has from one cut to the next. Its epoch identifies it.
+//   - A local member shares memory with this rank. Any other member is remote, and is reached by frames and one-sided reads.
+//   - A staging buffer is the shared memory in which a rank publishes its contribution to one operation. Only its owner writes it.
+//     Exported names and messages call it a slot too (Shape.SlotBytes).
+//   - A stamp is the epoch and sequence number that a word of a staging buffer refers to.
+//   - A rank has arrived at an operation when it has published its call. It seals its staging buffer when the buffer holds
+//     everything that the peers still need from this rank.
+//   - The control word is the one word per group and host that records the last decided operation.
+//   - The driver is the goroutine that currently calls Step. The head is its oldest operation that has not completed.
+//   - The event loop is the goroutine that delivers frames and installs versions.
+//
+// # How an operation is decided
+//
+//  1. The rank waits until all members have completed the operation that last used the staging buffer. It then publishes its call
+//     and its input there, and sends them to the remote members.
+//  2. It waits until every member of the version has sealed, or has sent its part. If a call differs, the result is [Mismatch].
+//  3. If there are remote members, the completion hop follows: each rank announces that it holds all that it needs, and waits for
+//     the same announcement from all others. A small operation with the same result on all ranks skips the hop. Each rank instead
+//     retains the data until all have completed the operation, and forwards it to a survivor that lacks it.
+//  4. The rank records the sequence number that it is about to complete. It then advances the control word to that number with a
+//     compare-and-swap, unless a local member has done so already. This is the decision.
+//  5. It finishes the result, and reads the stamps of the local members again. If one has changed, this rank may have been evicted
+//     and read reused memory, so it does not return the result.
+//
+// A view change closes the same control word ([Comm.CloseWord]) before it reads the progress of the host's members. Either the
+// decision comes first, and counts towards the cut, or the close comes first, and the decision fails.
+//
+// An operation therefore ends in one of two ways, and in the same way on all members of the next version. At or below the cut, it
+// completes with the old members. Its data is still available, from the staging buffers of dead local members and by step 3. Above
+// the cut, Step returns [Moved], and the caller repeats it in the next version ([Comm.Restart]) or fails it.
+//
+// # Data paths
+//
+// The Comm only orders and decides operations. Their data moves on one of four paths, behind one interface (path.go): staging
+// buffers, a single copy within a host, a schedule between hosts, or a schedule on GPUs. Package plan chooses the algorithm.
 package collectives

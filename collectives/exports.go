@@ -11,7 +11,7 @@ type exports struct {
 	regions  []export
 
 	cache *regcache.Cache
-	held  []*regcache.Region // of the arena, whose keys outlast a use that ends well
+	held  []*regcache.Region // regions of the arena, whose keys stay valid after a successful operation
 }
 
 type export struct {
@@ -42,7 +42,7 @@ func (x *exports) describe(c *common, o *Op, list, b, whole []byte) ([]byte, err
 	return extent{key, uint64(offsetIn(whole, b)), uint64(len(b))}.append(list), nil
 }
 
-// hold returns the lasting region of b, or nil if it has none.
+// hold returns the cached registration that contains b, or nil if b cannot have one.
 func (x *exports) hold(c *common, o *Op, b []byte) *regcache.Region {
 	for _, r := range x.held {
 		if offsetIn(r.Bytes, b) >= 0 {
@@ -57,7 +57,7 @@ func (x *exports) hold(c *common, o *Op, b []byte) *regcache.Region {
 	return r
 }
 
-// letGo ends the use of the lasting regions. Their keys stay valid unless fence is set, so without it no peer may be reading.
+// releaseHeld releases the cached registrations. Their keys stay valid unless fence is set, so without fence no peer may still be reading.
 func (x *exports) releaseHeld(fence bool) {
 	for _, r := range x.held {
 		x.cache.Release(r, fence)

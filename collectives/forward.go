@@ -9,14 +9,14 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// forwarder gets a survivor what a lost member still owed it, in an operation that a cut has decided. Both the asking and the
-// answering side are here.
+// forwarder recovers a lost member's data for an operation at or below a cut. The driver requests the data from other survivors, and their
+// event loops answer.
 type forwarder struct{ *common }
 
-// askEvery is how often we ask again: whom we ask may not know of the cut yet, and his answer may find no room.
+// askEvery is the interval between requests. The peer may not know of the cut yet, or its link may be full.
 const askEvery = 2 * time.Millisecond
 
-// ask asks the living for what a lost member still owed us: the operation lies before the cut, so somebody has it.
+// ask requests the missing contributions of lost members. The operation is at or below the cut, so some survivor has them.
 func (fw *forwarder) ask(o *Op) {
 	if !fw.mayAsk(o) {
 		return
@@ -42,10 +42,10 @@ func (fw *forwarder) mayAsk(o *Op) bool {
 	return true
 }
 
-// askAtOnce is how many ranks are asked at a time: each that has it answers in full.
+// askAtOnce limits the ranks that are asked at a time, because each that has the data sends all of it.
 const askAtOnce = 8
 
-// need asks the next few for the contribution of a rank.
+// need asks the next askAtOnce members for the contribution of a rank.
 func (fw *forwarder) need(o *Op, rank int, phase uint8) {
 	v := fw.cur.Load()
 	others := slices.Concat(v.locals, v.remotes)
@@ -58,8 +58,8 @@ func (fw *forwarder) need(o *Op, rank int, phase uint8) {
 	}
 }
 
-// answer forwards the contribution of the rank in f.Tag, if we hold it, to one that lacks it. Only class (a) contributions
-// are asked for: they are the same for every receiver.
+// answer forwards the contribution of the rank in f.Tag, if this rank has it. It serves only operations with the same result on all ranks,
+// because their contributions are the same for every receiver.
 func (fw *forwarder) answer(to int, f *device.Frame) {
 	r := int(f.Tag)
 	if r >= fw.size {
@@ -90,7 +90,7 @@ func (fw *forwarder) answer(to int, f *device.Frame) {
 	fw.outbox.send(dst, &out)
 }
 
-// fromSlot reads the contribution of a rank of this host, dead or alive, from its slot.
+// fromStaging copies the contribution of a local rank, dead or alive, from its staging buffer.
 func (fw *forwarder) fromStaging(r int, f *device.Frame) (h header, data []byte) {
 	for v := fw.first.Load(); v != nil; v = v.next.Load() {
 		if v.Epoch != f.Version {

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Frame takes a frame of this group from the member with this rank. It runs on the mesh's loop.
+// Frame delivers a frame of this group from the member with the given rank. The event loop calls it.
 func (c *Comm) Frame(rank int, f *device.Frame) {
 	v := c.cur.Load()
 	p := v.peers[rank]
@@ -37,8 +37,8 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 	c.waker.notify()
 }
 
-// Tell lets the remote members know how far we are, if they do not know and nothing else has told them: they retain what
-// we have completed until then. It reports whether there was something to tell.
+// Tell sends this rank's progress to the remote members, which retain data until they learn of it. It reports whether there was new
+// progress to send.
 func (c *Comm) Tell() bool {
 	v, done := c.cur.Load(), c.own.done.Load()
 	if done <= c.reportedDone.Load() || len(v.remotes) == 0 {
@@ -48,7 +48,7 @@ func (c *Comm) Tell() bool {
 		f := device.Frame{}
 		f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
 		if err := c.outbox.send(p, &f); errors.Is(err, device.ErrFull) {
-			return true // later, to all of them
+			return true // a later call sends to all of them again
 		}
 	}
 	raise(&c.reportedDone, done)
@@ -67,8 +67,8 @@ func (c *Comm) Departed(cut uint64, alive func(rank int) bool) bool {
 	return true
 }
 
-// Quit tells the remote members that this rank needs nothing more of a group that has failed, however far it has come. It
-// reports whether all could be told; else it is called again.
+// Quit tells the remote members that this rank needs nothing more from a failed group, whatever its progress. It returns false if a link
+// was full, and must then be called again.
 func (c *Comm) Quit() bool {
 	for _, p := range c.cur.Load().remotes {
 		f := device.Frame{}

@@ -8,14 +8,14 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// The parts of an exchange may refer to GPU memory, which the receivers read before the exchange is decided. That memory vanishes
-// with its owner, so the exchange then has a completion hop also within one host. A rank that pulls says so in its slot, and all
-// ranks take part in the hop if any one does.
+// The parts of an exchange may refer to GPU memory, which the receivers read before the exchange is decided. That memory vanishes with its
+// owner, so such an exchange has a completion hop even within one host. A rank that pulls sets a flag in its staging buffer, and all ranks
+// take part in the hop if any has set it.
 
 // PullBytes is the size of a reference to GPU memory in a part.
 const PullBytes = extentBytes
 
-// pullsAt is where in the call of its slot a rank says that it pulls: header.balance, which an exchange does not use.
+// pullsAt is the offset of that flag in the call header. It reuses header.balance, which an exchange does not need.
 const pullsAt = 56
 
 // Pools returns the GPU memory of the group's world.
@@ -118,7 +118,7 @@ func (c *Comm) StartPulls(o *Op) {
 	}
 }
 
-// showPulls records a rank whose memory the exchange still reads, for Missing.
+// recordAwaitedPull records a rank whose memory the exchange still reads, for Missing.
 func (sp *stagingPath) recordAwaitedPull(o *Op) {
 	var awaited uint64
 	if i := slices.IndexFunc(o.remote.reads, func(r partRead) bool { return r.part == nil }); i >= 0 {

@@ -165,7 +165,7 @@ func (*gpuBackend) settled(r *run, l *lane) bool {
 	return true
 }
 
-// load has nothing left to do after startWave.
+// load does nothing, because startWave has queued all loads.
 func (*gpuBackend) load(*run, *lane, int32) {}
 
 func (*gpuBackend) failure(r *run) error { return r.o.gpu.exec.Err() }

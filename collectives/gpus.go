@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// gpus is what a group holds on the GPUs that it has used. It is the driver's.
+// gpus is what a group holds on the GPUs that it has used. It is owned by the driver.
 type gpus struct {
 	pools     *executor.Pools
 	executors []*executor.Executor

@@ -5,40 +5,40 @@ import (
 	"sync"
 )
 
-// Heap is the end of a process's arena, where peers read an input as it lies (direct.go): memory of the program, and the copies
-// that a redo may need. It is apart from the areas, so that whether a group can be made never depends on what is under way.
-// It is safe for concurrent use.
+// Heap allocates from the end of a process's arena, where local peers can read an input directly. It holds the program's buffers, and the
+// copies of inputs that a restart may need. It is separate from the groups' areas, so that running operations never prevent the creation of
+// a group. It is safe for concurrent use.
 type Heap struct {
 	arena []byte
 	from  int
 
 	mu    sync.Mutex
-	spans []span // taken, ascending
+	spans []span // allocated ranges, ascending
 
-	growing sync.Mutex // not mu: pages take their time, and the mesh's loop may have to Free meanwhile
+	growing sync.Mutex // separate from mu: committing is slow, and the event loop may call Free meanwhile
 	reserve func(off, n int) error
-	exists  int // up to here
+	exists  int // the arena is committed up to this offset
 
-	// Pages below kept stay once they exist, because copies come and go with every operation. Those above it are committed
-	// by Alloc and returned by Free.
+	// Pages below kept stay committed, because every operation may allocate and free a copy. Pages above it are committed by Alloc and
+	// returned by Free.
 	kept  int
 	pages Pages
 }
 
-// NewHeap takes over arena[from:]. reserve makes n bytes of the arena exist, from off on.
+// NewHeap returns a Heap that manages arena[from:]. reserve must commit n bytes of the arena at offset off.
 func NewHeap(arena []byte, from int, reserve func(off, n int) error) *Heap {
 	from = min(wholePages(from), len(arena))
 	return &Heap{arena: arena, from: from, exists: from, reserve: reserve, kept: len(arena)}
 }
 
-// Keep has Free return all pages but those of the Heap's first n bytes. It must be called before Alloc.
+// Keep makes Free return pages to the system, except those in the Heap's first n bytes. It must be called before Alloc.
 func (h *Heap) Keep(n int, pages Pages) {
 	h.kept, h.pages = min(h.from+wholePages(n), len(h.arena)), pages
 }
 
 func wholePages(n int) int { return (n + pageBytes - 1) &^ (pageBytes - 1) }
 
-// Alloc gives n bytes that hold anything, page aligned, until Free. Without room the error is an *ErrNoRoom.
+// Alloc returns n page-aligned bytes with undefined contents, which are valid until Free. If there is no room, the error is an *ErrNoRoom.
 func (h *Heap) Alloc(n int) ([]byte, error) { return h.alloc(n, len(h.arena)) }
 
 // alloc is Alloc below an offset of the arena.
@@ -76,7 +76,7 @@ func (h *Heap) grow(end int) error {
 	return nil
 }
 
-// Free takes back what Alloc has given. Anything else it ignores.
+// Free releases a slice that Alloc has returned. It ignores any other slice.
 func (h *Heap) Free(b []byte) {
 	off := h.offset(b[:cap(b)])
 	h.mu.Lock()
@@ -84,14 +84,14 @@ func (h *Heap) Free(b []byte) {
 	at := func(sp span) bool { return sp.off == off }
 	if i := slices.IndexFunc(h.spans, at); i >= 0 && h.spans[i].end > h.kept {
 		from, end := max(off, h.kept), h.spans[i].end
-		h.mu.Unlock() // returning pages takes its time
+		h.mu.Unlock() // returning pages is slow
 		h.pages.Decommit(from, end-from)
 		h.mu.Lock()
 	}
 	h.spans = slices.DeleteFunc(h.spans, at)
 }
 
-// offset is where in the arena b begins; -1 if it does not lie there, or there is no Heap.
+// offset returns the offset of b in the arena, or -1 if b lies outside of it or h is nil.
 func (h *Heap) offset(b []byte) int {
 	if h == nil {
 		return -1

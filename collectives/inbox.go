@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// inbox holds what has come in frames until the driver takes it, and what this rank retains for others. The mesh's loop fills it.
+// inbox holds received frames until the driver consumes them, and the data that this rank retains for others. The event loop fills it.
 type inbox struct {
 	*common
 	described atomic.Uint64 // counts the frames that have brought extents
@@ -22,7 +22,7 @@ type inbox struct {
 	pool     partPool
 }
 
-// inKey names a part: from which rank, of which operation, in which version.
+// inKey identifies a part by its sender, epoch and operation.
 type inKey struct {
 	rank  int
 	epoch uint64
@@ -30,8 +30,8 @@ type inKey struct {
 	phase uint8
 }
 
-// part is what one remote rank contributes to one operation for us: the call and the bytes. It is retained until every
-// member of its version has completed the operation, so that it can be forwarded to one that lacks it.
+// part is a remote rank's call and data for this rank in one operation. It is retained until every member of its version has completed the
+// operation, so that it can be forwarded to a survivor that lacks it.
 type part struct {
 	h      header
 	set    uint64 // digest of the set that its sender has for the version
@@ -54,7 +54,7 @@ func (p *part) has(n int) bool { return p.length == n && (p.inPlace || len(p.dat
 // maxPart bounds what one rank may contribute to one operation.
 const maxPart = 1 << 40
 
-// stale says that nobody here needs the operation any more: it lies behind a cut of its version.
+// stale reports whether an operation is no longer needed, because it lies above its version's cut, or the version has been dropped.
 func (in *inbox) stale(epoch, seq uint64) bool {
 	for v := in.first.Load(); v != nil; v = v.next.Load() {
 		if v.Epoch == epoch {
@@ -73,7 +73,7 @@ func (in *inbox) deposit(rank int, f *device.Frame) {
 		return
 	}
 	if f.Seq > done+uint64(in.cfg.Shape.Depth) {
-		return // nobody publishes that before we have completed more: it is no peer of ours that runs this protocol
+		return // a correct peer cannot be this far ahead
 	}
 	k := inKey{rank, f.Version, f.Seq, f.Phase}
 	if in.parts[k] != nil {
@@ -134,7 +134,7 @@ func (in *inbox) holdFrom(rank int, v, seq uint64, phase uint8) bool {
 	return ok
 }
 
-// prune drops what lies behind a cut, and what belongs to versions that no operation is left in.
+// prune drops the entries of stale operations.
 func (in *inbox) prune() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -178,7 +178,7 @@ func (in *inbox) collect(v *Version) {
 	}
 }
 
-// fromInbox is a copy of what is retained: its memory may be used again at any time.
+// fromInbox returns a copy of a retained part, since the part's memory may be recycled at any time.
 func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -188,7 +188,7 @@ func (in *inbox) fromInbox(r int, f *device.Frame) (h header, data []byte) {
 	return h, nil
 }
 
-// file keeps a message until its step takes it. from is nil if the rank is not in the last version.
+// storeMessage keeps a message until its step consumes it. from is nil if the rank is not in the current version.
 func (in *inbox) storeMessage(rank int, from *peer, f *device.Frame) {
 	m := message{total: f.Total - f.Offset, flags: f.Flags, landed: f.Landing != nil && f.Payload == nil}
 	if from != nil {

@@ -10,35 +10,35 @@ import (
 	"sync"
 )
 
-// A process's arena is written by that process alone and mapped read-only by the others of its host.
+// An arena is a process's shared memory. Only that process writes it, and the others of its host map it read-only.
 //
-//	0          directory: 1024 entries of 32 bytes {group id, offset of the area, slot bytes, depth<<32 | lanes<<24 | size}
+//	0          directory: 1024 entries of 32 bytes {group id, offset of the area, SlotBytes, depth<<32 | lanes<<24 | size}
 //	32 KiB..   areas, and blocks (blocks.go)
 //	...        the Heap
 //
-// An area belongs to one group. What stands in front of it, in its first page, is for people: see status.go.
+// An area belongs to one group. The start of its first page, before the offsets below, is the status page (status.go).
 //
 //	0          done: this rank has returned from every operation up to this sequence
-//	8          near: the last version, if this rank shares memory with all its members, else 0
+//	8          allLocalEpoch: the current epoch if this rank shares memory with all members, else 0
 //	16         core: sequence<<16 | core+1, where this rank last began to yield; a hint
 //	128        completing: it may be about to return from operations up to this sequence
-//	256        slots, depth x lanes of them
+//	256        staging buffers, depth x lanes of them
 //
-// A slot holds the contribution to one operation (to one half of it where lanes is 2). Words that different ranks poll
-// are 128 bytes apart.
+// A staging buffer holds the contribution to one operation, or to one half of a pair if lanes is 2. Words that different ranks poll are 128
+// bytes apart.
 //
 //	0          pub: stamp<<20 | chunks published<<1 | sealed
-//	8          origin: 1 + where in the arena an input in chunks, or the parts of an exchange, lie if they are read there; else 0
-//	16         lent: where the input lies while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (singlecopy.go)
+//	8          origin: 1 + the arena offset of an input, or of an exchange's parts, that peers read directly; else 0
+//	16         lent: the input of a single copy, while pub has no chunk: 1<<63 | address, or 1<<62 | offset in the arena (singlecopy.go)
 //	24         got: stamp<<20, if this rank has read all that was lent to it
-//	32         advice: stamp<<20 | way;  40 began, by the host's clock;  48 took, nanoseconds (autotune.go; hints)
-//	64, 72     lanes: how far the waves of a schedule are that share values through the data (messages.go)
+//	32         advice: stamp<<20 | copyMode;  40 began, by the host's clock;  48 took, in nanoseconds (hints: autotune.go)
+//	64, 72     lanes: the progress of a schedule's waves that share values through the data (messages.go)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
-//	256        hold: stamp<<20 | 1                           ("I hold all", groups over several hosts)
+//	256        hold: stamp<<20 | 1                           (the completion hop: this rank holds all that it needs)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
-//	...        data, slot bytes, 4 KiB aligned
+//	...        data: SlotBytes, 4 KiB aligned
 //
-// stamp is the low 14 bits of the version and the low 30 of the sequence.
+// A stamp is the low 14 bits of the epoch and the low 30 bits of the sequence number.
 const (
 	dirEntries   = 1024
 	entryBytes   = 32
@@ -68,22 +68,24 @@ func stampOf(epoch, seq uint64) uint64 {
 	return (epoch&(1<<14-1))<<stampSeqLen | seq&(1<<stampSeqLen-1)
 }
 
-// reopen makes a word of our own 0 before what it stands for is overwritten. A swap, not a store: on arm64 the plain stores
-// that follow a store may be seen before it.
+// invalidate clears one of this rank's words before the data that it guards is overwritten. It uses a swap and a load, because on arm64 the
+// plain stores that follow an atomic store may become visible before it.
 func invalidate(w Word) {
 	for !w.CompareAndSwap(w.Load(), 0) {
 	}
 	w.Load()
 }
 
-// area is one rank's memory for one group, its own or a peer's.
+// area is one rank's shared memory for one group. It is this rank's own, or a read-only view of a peer's.
 type area struct {
 	done, completing    Word
 	allLocalEpoch, core Word
 	staging             []stagingBuffer // index (seq % depth) * lanes + lane
-	status              statusPage      // of our own
+	status              statusPage      // set only in this rank's own area
 }
 
+// stagingBuffer gives access to the words and data of one staging buffer. Its owner may reuse it at any time after evicting a reader, so a
+// reader must check bounds, and must check the stamp in pub again after it has read.
 type stagingBuffer struct {
 	pub, ack, hold Word
 	origin         Word
@@ -95,26 +97,28 @@ type stagingBuffer struct {
 	lanes                          [2]Word
 }
 
-// Shape is the size of a group's area, equal on all its members.
+// Shape gives the dimensions of a group's shared memory. It must be equal on all members.
 type Shape struct {
 	Size      int // ranks
-	SlotBytes int // data of one slot (of one half where Lanes is 2)
-	Depth     int // operations that may have bytes in flight
-	Lanes     int // 2: pairs of halves (dispatch and combine), else 1
+	SlotBytes int // capacity of one staging buffer
+	Depth     int // the number of operations that may be in flight
+	Lanes     int // staging buffers per operation: 2 for pairs (dispatch and combine), else 1
 }
 
-// A contribution of more than eager bytes goes in chunks, through a ring of places in the slot: as few as keep all ranks busy,
-// because what was read just now is still in the caches.
+// eager returns the size up to which a contribution is published in one piece. A larger one passes in chunks through a ring in the staging
+// buffer. The ring is only as large as is needed to keep all ranks busy, so that it stays in the caches.
 func (s Shape) eager() int { return min(s.SlotBytes, eagerBytes) }
 
-// small is up to how many bytes one more hop between the ranks costs more than the copies that it would save.
+// small returns the size up to which one more hop between the ranks costs more than the copies that it saves.
 func (s Shape) small() int { return s.eager() / 4 }
 
+// chunk returns the size of a chunk. Chunks are small, so that the reader starts early and finds the data in a shared cache. A 1 MiB
+// broadcast between 2 ranks takes three times as long with 512 KiB chunks as with four of 128 KiB.
 func (s Shape) chunk() int { return min(s.SlotBytes/2, chunkBytes) }
 
 func (s Shape) ringSize() int { return min(s.SlotBytes/s.chunk(), ringPlaces) }
 
-// place is where in the slot chunk k lies.
+// place returns the offset of chunk k in the staging buffer.
 func (s Shape) place(k int) int { return k % s.ringSize() * s.chunk() }
 
 const (
@@ -129,14 +133,14 @@ func (s Shape) dataOffset() int {
 
 func (s Shape) stagingStride() int { return s.dataOffset() + (s.SlotBytes+pageBytes-1)&^(pageBytes-1) }
 
-// Bytes is the arena that a group of this shape takes.
+// Bytes returns how much of the arena a group of this shape takes.
 func (s Shape) Bytes() int { return s.areaBytes() }
 
 func (s Shape) areaBytes() int {
 	return (areaHeader+s.Depth*s.Lanes*s.stagingStride()+pageBytes-1)&^(pageBytes-1) + pageBytes
 }
 
-// view makes an area of the bytes at off, which have been checked to be in bounds.
+// view returns the area at offset off of an arena. The caller has checked the bounds.
 func (s Shape) view(m Memory, arena []byte, off int) *area {
 	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), allLocalEpoch: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
 	for i := range s.Depth * s.Lanes {
@@ -157,40 +161,41 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 	return a
 }
 
-// Arena hands out the areas of this process. It is safe for concurrent use.
+// Arena allocates the shared memory of this process's groups. It is safe for concurrent use. Its exported fields must be set before it is
+// passed to New.
 type Arena struct {
 	// Registered keeps the arena registered with RDMA adapters between operations. It is nil without them.
 	Registered *regcache.Cache
 
-	// Locals is the arenas of the other living processes of this host; nil if there are none. To be set before New.
+	// Locals returns the arenas of the other live processes of this host. It is nil if there are none.
 	Locals func() [][]byte
-	// Memory is what the words of all its groups are made of; nil: the machine's. To be set before New.
+	// Memory provides the shared words and the clock of all groups. nil selects the real ones.
 	Memory Memory
-	// Heap is what follows the areas; nil: nothing does. To be set before New.
+	// Heap manages the memory that follows the areas. It may be nil.
 	Heap *Heap
-	// AlwaysLend has operations go in a single copy wherever they can, not only where that is faster. To be set before New.
+	// AlwaysLend selects the single-copy path wherever it is possible, and not only where it is faster.
 	AlwaysLend bool
-	// NeverLend has none go so, even if its input lies in the Heap.
+	// NeverLend disables the single-copy path, even for an input in the Heap.
 	NeverLend bool
-	// Pages, if set, commits memory range by range and returns it when a group closes. To be set before New.
+	// Pages, if set, commits memory range by range, and returns it when a group closes.
 	Pages Pages
-	// Uncapped says that the arena is far larger than the memory that will be used of it. To be set before New.
+	// Uncapped means that the arena is far larger than the memory that will be used.
 	Uncapped bool
 
 	mu      sync.Mutex
 	mem     []byte
 	reserve func(n int) error
-	spans   []span // taken, ascending
+	spans   []span // allocated ranges, ascending; guarded by mu
 	pools   executor.Pools
 }
 
-// span is an area, or the place that is kept for one, with its entry in the directory; or a piece of the Heap.
+// span is an allocated range of the arena: an area with its directory entry, a block, or a piece of the Heap.
 type span struct {
 	off, end, entry int
 	group           uint64
 }
 
-// check keeps sizes within what can be computed with.
+// check rejects dimensions whose sizes could overflow.
 func (s Shape) check() error {
 	if s.Size < 0 || s.Size > 1<<16 || s.SlotBytes < 0 || s.SlotBytes > 1<<40 || s.Depth < 0 || s.Depth > 1<<10 || s.Lanes < 0 || s.Lanes > 2 {
 		return fmt.Errorf("collectives: %d x %d slots of %d bytes for %d ranks: want slots of at most 1 TiB, and at most 1024 of them", s.Depth, s.Lanes, s.SlotBytes, s.Size)
@@ -198,8 +203,8 @@ func (s Shape) check() error {
 	return nil
 }
 
-// NewArena takes over this process's own arena memory. reserve makes its first n bytes exist, which none need to before;
-// first is the shape of a group for which there must be room at once.
+// NewArena returns an Arena that manages mem, this process's shared memory. reserve must commit the first n bytes of mem; none need to be
+// committed yet. NewArena fails unless a group of shape first fits, and commits the memory for it.
 func NewArena(mem []byte, reserve func(n int) error, first Shape) (*Arena, error) {
 	if err := first.check(); err != nil {
 		return nil, err
@@ -212,7 +217,7 @@ func NewArena(mem []byte, reserve func(n int) error, first Shape) (*Arena, error
 	return &Arena{mem: mem, reserve: reserve}, nil
 }
 
-// ErrNoRoom is an arena that is too small for a group's slots.
+// ErrNoRoom reports that the arena is too small for an allocation.
 type ErrNoRoom struct{ Why string }
 
 func (e *ErrNoRoom) Error() string {
@@ -222,10 +227,10 @@ func (e *ErrNoRoom) Error() string {
 	return "collectives: " + e.Why + ": raise SERRY_SHM_BYTES or use smaller slots"
 }
 
-// NoRoom makes one.
+// NoRoom returns an *ErrNoRoom with a formatted reason.
 func NoRoom(why string, a ...any) error { return &ErrNoRoom{fmt.Sprintf(why, a...)} }
 
-// room is where need bytes fit first from an offset on, and the index of the span after it.
+// room returns the first offset, at or after from, at which need bytes are free, and the index of the span that follows it.
 func room(spans []span, from, need int) (off, at int) {
 	off = from
 	for i, sp := range spans {
@@ -237,8 +242,8 @@ func room(spans []span, from, need int) (off, at int) {
 	return off, at
 }
 
-// Prepare makes the memory of groups of these shapes exist, which takes its time, so that New has it at once, on a thread
-// that may not be held up. If there is no room New will say so.
+// Prepare commits the memory for groups of these shapes. That is slow, and New may run on a goroutine that must not block. Errors are left
+// for New to report.
 func (a *Arena) Prepare(shapes ...Shape) {
 	a.mu.Lock()
 	spans := slices.Clone(a.spans)
@@ -255,17 +260,17 @@ func (a *Arena) Prepare(shapes ...Shape) {
 	}
 }
 
-// alloc makes the area of a group and publishes it in the directory. done is where its sequence starts.
+// alloc creates the area of a group, and publishes it in the directory. The group's first operation is done+1.
 func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, error) {
 	sp, err := a.take(group, s)
 	if err != nil {
 		return nil, err
 	}
-	start := sp.off + (pageBytes-areaHeader%pageBytes)%pageBytes // so that slots' data is page aligned
+	start := sp.off + (pageBytes-areaHeader%pageBytes)%pageBytes // page-aligns the data of the staging buffers
 	v := s.view(m, a.mem, start)
 	v.status = a.mem[start-statusBytes : start : start]
 	clear(v.status)
-	for i := range v.staging { // hints, which nobody looks at yet
+	for i := range v.staging { // plain stores suffice: no peer reads these hints yet
 		clear(a.mem[start+areaHeader+i*s.stagingStride():][adviceOffset : tookOffset+8])
 	}
 	v.done.Store(done)
@@ -283,7 +288,7 @@ func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, erro
 	return v, nil
 }
 
-// take finds room for an area of this shape, and makes its memory exist.
+// take allocates and commits the memory for an area of this shape.
 func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 	if err := s.check(); err != nil {
 		return sp, err
@@ -310,7 +315,7 @@ func (a *Arena) take(group uint64, s Shape) (sp span, err error) {
 	return sp, nil
 }
 
-// free takes the area of a group back. Nobody may read it any more.
+// free releases the area of a group. No peer may read it any more.
 func (a *Arena) free(m Memory, group uint64) {
 	a.mu.Lock()
 	i, sp := slices.IndexFunc(a.spans, func(sp span) bool { return sp.group == group && sp.entry != noEntry }), span{}
@@ -321,12 +326,12 @@ func (a *Arena) free(m Memory, group uint64) {
 	if i < 0 {
 		return
 	}
-	m.Word64(a.mem, sp.entry*entryBytes).Store(0) // before its place may be another's
+	m.Word64(a.mem, sp.entry*entryBytes).Store(0) // unpublish it before the range can be reused
 	space{a}.Give(sp.off)
 }
 
-// find returns a peer's area of the group, nil if it has not made it yet. What the directory says is read once and
-// checked: a peer may write anything.
+// find returns a peer's area for the group, or nil if the peer has not created it yet. The peer could write anything to its directory, so
+// each value is read once and checked.
 func find(m Memory, arena []byte, group uint64, s Shape) (*area, error) {
 	if len(arena) < dirBytes {
 		return nil, fmt.Errorf("arena of %d bytes", len(arena))

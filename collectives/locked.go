@@ -1,7 +1,7 @@
 package collectives
 
-// Locked says that somebody holds a lock of the Comm: in a simulation one who was stopped between two accesses to memory,
-// so that nobody else of the process can run.
+// Locked reports whether a lock of the Comm is held. The simulator uses it to detect a thread that it has paused inside a critical section,
+// which would block the other threads of that process.
 func (c *Comm) Locked() bool {
 	if !c.inbox.mu.TryLock() {
 		return true

@@ -24,39 +24,39 @@ type Word32 interface {
 	Add(delta uint32) uint32
 }
 
-// Memory is what a Comm's shared words are made of, how a caller sleeps on one, and the clock. Production has the machine's
-// own; a simulation supplies one whose words stop before (and after) each access, and runs others meanwhile.
+// Memory provides a Comm's shared words, futexes and clock. Production uses the real ones. A simulation supplies words that pause the
+// caller before and after each access, so that it can interleave other processes.
 //
-// A Comm holds no lock while a method of its Memory, or of a word of it, runs. Besides the words processes share bytes
-// that are loaded and stored plainly: what a rank puts into its slot lies between two accesses to words of it, or in Copy;
-// what it reads in a peer's slot comes right after an access, so who wants others to run in between stops after it too.
+// A Comm holds no lock while it calls a method of its Memory or of a word. Processes also share bytes that they access with plain loads and
+// stores. A rank writes those between two accesses to the words of its staging buffer, or in Copy. It reads a peer's bytes right after an
+// access to a word, so a simulation must also pause after each access.
 type Memory interface {
-	// Word64 and Word32 are the 8 and 4 bytes at b[off:], aligned. Two words of the same bytes are the same word. They are
-	// made once, when a Comm or an area is, and for entries of directory and index each time.
+	// Word64 and Word32 return the aligned word at b[off:]. Two results for the same bytes refer to the same word. They are called once for
+	// the words of a Comm or an area, and on each access for the directory and the control table's index.
 	Word64(b []byte, off int) Word
 	Word32(b []byte, off int) Word32
 
-	// Copy copies a contribution into or out of a slot. dst and src have the same length. (Reductions, and large
-	// copies, do without it: nontemporal.go.)
+	// Copy copies a contribution into or out of a staging buffer. dst and src have the same length. Reductions and large copies bypass it.
 	Copy(dst, src []byte)
 
-	// Wait sleeps until somebody wakes w, unless w says something else than is; for at most d. It may return at any time.
+	// Wait sleeps until w is woken, for at most d. It returns at once if w does not hold the value is, and may return spuriously.
 	Wait(w Word32, is uint32, d time.Duration)
-	// Wake wakes all who sleep on w.
+	// Wake wakes all waiters on w.
 	Wake(w Word32)
 	// Yield waits a little for another process.
 	Yield()
 
 	// Now is a monotonic clock, the same for the processes of a host.
 	Now() time.Duration
-	// Rand is any number; places in the host's words are drawn with it.
+	// Rand returns a random number, which is used to choose entries of the control table.
 	Rand() uint32
 }
 
-// clockOffset makes the host's clock of that of the process. An interruption between two readings makes it too small.
+// clockOffset converts the process's clock to the host's. An interruption between the two readings makes a sample too small, so it is the
+// largest of three.
 var clockOffset = max(host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime())
 
-// machine is the Memory of production.
+// machine is the real Memory.
 type machine struct{}
 
 func (machine) Word64(b []byte, off int) Word   { return host.Word64(b, off) }

@@ -12,10 +12,10 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// How the values of a schedule get from one rank to another: in a frame of wire.KindStep, one after the other, or through the slot. Large
-// data is pushed in many such frames (push.go), or read (stepread.go). A step that has to wait returns for whom.
+// A schedule's values travel between ranks concatenated in a wire.KindStep frame, or through the staging buffer. Large data is pushed in
+// many such frames (push.go), or read by the receiver (stepread.go). A step that must wait returns the peer that it waits for.
 
-// messageKey names a message. It has all that sender and receiver must agree on, so that one of another call is never taken.
+// messageKey identifies a message. It includes all that sender and receiver must agree on, so a message of another call never matches.
 type messageKey struct {
 	rank, tag, phase              uint64
 	epoch, seq, set, call, offset uint64
@@ -48,7 +48,7 @@ func (r *run) digest(l *lane, s *plan.Step) (d uint64) {
 	return d
 }
 
-// frame is an empty frame for the peer of a step.
+// frame returns an empty frame for the peer of a step.
 func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
 	f := r.c.outbox.frameOf(r.o, wire.KindStep)
 	f.Phase, f.Tag, f.Offset = r.phase, s.Tag, uint64(l.wave*r.piece)
@@ -56,7 +56,7 @@ func (r *run) frame(l *lane, s *plan.Step) *device.Frame {
 	return f
 }
 
-// skips says that a message of n bytes is left out.
+// skips reports whether a message of n bytes is omitted.
 func (r *run) skips(l *lane, s *plan.Step, n int) bool {
 	return n == 0 && (l.wave > 0 || r.carries(s, plan.Rest))
 }
@@ -174,7 +174,7 @@ func (r *run) recv(l *lane, s *plan.Step) (*peer, error) {
 	return nil, nil
 }
 
-// inOutput returns a value that another rank gives, in its place in the output. stored is false if it cannot be received there.
+// inOutput returns the location in the output of a value that a peer sends. stored is false if it cannot be received there.
 func (r *run) inOutput(l *lane, v int32) operand {
 	size, rest := r.expected(l, v)
 	val := operand{rest: rest}
@@ -221,14 +221,14 @@ func (r *run) awaitConfirmations(l *lane) *peer {
 	return nil
 }
 
-// expected is the bytes of a value that another rank gives, in this wave and in the later ones.
+// expected returns the size of a value that a peer sends, in this wave and in all later ones.
 func (r *run) expected(l *lane, v int32) (n, rest int) {
 	x := r.s.Values[v]
 	_, n, rest = r.span(l, x.Form, r.blocks[x.Block].len)
 	return n, rest
 }
 
-// expectedAll is the bytes of the message of a Recv step, and their sum with those of the later waves. It is 0 for cells.
+// expectedAll returns the size of a Recv step's message, and its total with the later waves. Both are 0 for cells.
 func (r *run) expectedAll(l *lane, s *plan.Step) (n, total int) {
 	if r.carries(s, plan.Cell) {
 		return 0, 0
@@ -254,7 +254,7 @@ func packCell(dst []byte, in *buffer, at, n int) []byte {
 	return dst[:head+n]
 }
 
-// parseCell reads the cell at the beginning of b, which takes size bytes; 0: there is none.
+// parseCell parses the cell at the start of b. size is its encoded length, or 0 if b is truncated.
 func parseCell(b []byte) (length uint64, part []byte, size int) {
 	length, head := binary.Uvarint(b)
 	switch {
@@ -266,7 +266,7 @@ func parseCell(b []byte) (length uint64, part []byte, size int) {
 	return length, b[head:][:length], head + int(length)
 }
 
-// progress is what the word of a lane says when a wave has shared a stage; plan.Stages: when it is over.
+// progress returns the value of a lane's word once a wave has shared a stage. plan.Stages marks the end of the wave.
 func progress(wave int, stage uint8) uint64 { return uint64(wave)*plan.Stages + uint64(stage) }
 
 func (r *run) reach(l *lane, stage uint8) {
@@ -278,7 +278,7 @@ func (r *run) place(l *lane, s *stagingBuffer, v int32) []byte {
 	return s.data[(l.wave%r.s.Lanes*r.s.Blocks+int(r.s.Values[v].Block))*r.s.Place:][:r.s.Place]
 }
 
-// share puts values into the slot, when all of the host are through with the wave that had the lane before.
+// share copies values into the staging buffer, once all local members have finished the lane's previous wave.
 func (r *run) share(l *lane, s *plan.Step) *peer {
 	c := r.c
 	if before := l.wave - r.s.Lanes; before >= 0 {

@@ -7,31 +7,34 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// stores chooses how slots are filled. Readers that share our last-level cache find the bytes there. From the cache of others
-// each line has to be fetched back before it is written again, and stores that go past the caches are faster. Which it is changes
-// as threads move, and a virtual machine does not tell: so now and then a copy is made the other way, and compared with the one
-// before it. Nobody else needs to know.
+// storeTuner chooses between ordinary and non-temporal stores for filling staging buffers. Ordinary stores are faster if the readers share
+// this rank's last-level cache. Otherwise each line must be fetched back from their cache before it is rewritten, and non-temporal stores
+// are faster.
+//
+// The answer changes as threads and virtual cores move, so it cannot be read from sysfs or measured once. The same 1 MiB broadcast took 41
+// µs with ordinary stores and 80 µs with non-temporal ones, and minutes later 220 and 84 µs. An occasional copy therefore uses the other
+// kind, and is compared with the previous copy. The choice is local to this rank, and owned by the driver.
 type storeTuner struct {
-	bias  int     // 0 to 2*sure-1; from sure on they go past the caches
+	bias  int     // 0 to 2*trialsToSwitch-1; the upper half selects non-temporal stores
 	left  int     // copies until the next trial
-	usual float64 // nanoseconds a byte of the copy before a trial
+	usual float64 // nanoseconds per byte of the copy before a trial
 }
 
 const (
 	trialEvery     = 64  // copies; eight times as often while the trials disagree
 	trialsToSwitch = 2   // trials in a row that change the choice
-	streamGain     = 1.4 // what streaming has to win here, as it costs the readers
+	streamGain     = 1.4 // the speedup that non-temporal stores need, as they slow the readers down
 	minStreamBytes = 16 << 10
 )
 
-// leastFar is the size of a result from which it is written past the caches: its beginning would have left them at its end, as the
-// last-level cache has the input too, and both of another rank.
+// minNonTemporalBytes returns the size from which a result is written with non-temporal stores. The start of such a result would be evicted
+// before its end is written, since the last-level cache also holds the input, and both buffers of another rank.
 var minNonTemporalBytes = sync.OnceValue(func() int {
 	one, _ := host.Topology().LLCBytes()
 	return int(max(one/4, 1<<20))
 })
 
-// next says how to make a copy, and whether took wants its time.
+// next reports whether the next copy uses non-temporal stores, and whether its time must be passed to took.
 func (s *storeTuner) next() (stream, timed bool) {
 	if s.left == 0 {
 		s.left = trialEvery
@@ -59,7 +62,7 @@ func (s *storeTuner) took(nsPerByte float64) {
 	}
 }
 
-// put copies into a slot.
+// put copies into a staging buffer.
 func (c *copier) put(dst, src []byte) {
 	if len(dst) < minStreamBytes {
 		c.mem.Copy(dst, src)
@@ -79,7 +82,7 @@ func (c *copier) put(dst, src []byte) {
 	c.stores.took(float64(c.mem.Now()-begin) / float64(len(dst)))
 }
 
-// deliver copies into a buffer of the caller's.
+// deliver copies into dst, which is part of the caller's buffer b.
 func (c *copier) deliver(b *buffer, dst, src []byte) {
 	switch {
 	case b.nonTemporal:

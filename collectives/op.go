@@ -8,61 +8,61 @@ import (
 	"github.com/serry-project/serry/internal/compute/blocks"
 )
 
-// Status is what a Step came to.
+// Status is the result of a Step.
 type Status uint8
 
-// The statuses. After Moved the caller restarts the operation in the next version or fails it; Mismatch, Failed and Broken are
-// explained by Op.Err.
+// After Moved, the caller restarts the operation in the next version, or fails it. After Mismatch, Failed and Broken, Op.Err has the
+// reason.
 const (
 	Blocked  Status = iota // nothing to do until something changes
-	Progress               // moved, and may move again at once
+	Progress               // advanced, and may advance again at once
 	Done                   // completed: the result is in place
-	Moved                  // its version has ended before it
-	Mismatch               // a peer does not run the same program: the group must be failed, alike on all
-	Failed                 // this operation fails, alike on all (its only source is gone)
+	Moved                  // the operation lies above the cut of its version, or the group has failed
+	Mismatch               // a peer made a different call: the caller must fail the group on all members
+	Failed                 // the operation fails on all members, because its only source was lost
 	Broken                 // this rank's GPU has failed: the rank must leave, so that the others can go on
 )
 
-// ErrSourceLost is an operation whose only source died before it had given its data to all.
+// ErrSourceLost reports that the root of a Broadcast or Scatter was lost before the survivors had its data.
 type ErrSourceLost struct {
 	Kind  Kind
 	Rank  int
-	Epoch uint64 // of the set without it that would have gone on
+	Epoch uint64 // of the version in which the root was missing
 }
 
 func (e *ErrSourceLost) Error() string {
 	return fmt.Sprintf("serry: %v: the root (group rank %d) was lost, and no survivor has its data", e.Kind, e.Rank)
 }
 
-// Op is one operation under way. The zero value is ready for Start; it may be reused after it ended.
+// Op is one running operation. The caller sets Call and passes the Op to Start, and may reuse it after End. It is owned by the driver.
 type Op struct {
 	Call
 	Seq         uint64
 	Phase       uint8
-	Provisional bool // first half of a pair: it is not decided by itself
-	Keep        bool // a redo may come: the input must survive (in place, it is saved)
+	Provisional bool // the first half of a pair, which is decided together with the second
+	Keep        bool // the operation may be restarted, so an in-place input must be saved
 	Ver         *Version
 	Err         error
 
 	h            header
-	stagingIndex int   // its index
-	offs         []int // of the parts for each rank in the input
+	stagingIndex int   // of its staging buffer in each area
+	offs         []int // offset in the input of the part for each rank
 	parts        []*part
 	in, out      buffer
-	staged       []byte // a copy of the input, or what it is times the factor
-	copied       []byte // memory for that, to be used again
-	copiedHeap   *Heap  // if it lies there
-	own          buffer // parted operations: what this rank gives to itself, from ownAt on
+	staged       []byte // a copy of the input, scaled for PremulSum
+	copied       []byte // reusable memory for staged or the undo log
+	copiedHeap   *Heap  // the Heap that copied came from, or nil
+	own          buffer // parted operations: holds this rank's part for itself, at offset ownAt
 	ownAt        int
 	undo         undoLog
 
-	spilled *blocks.Block // holds the parts of an exchange that is larger than its slot
-	pool    *blocks.Pool  // which it goes back to
+	spilled *blocks.Block // holds the parts of an exchange that exceeds its staging buffer
+	pool    *blocks.Pool  // the pool of spilled
 
 	path    path // of this attempt
 	plan    plan.ID
-	planner *plan.Planner // that chose it
-	widen   int           // a partial sum is so many times as large as its elements
+	planner *plan.Planner // the planner that chose plan
+	widen   int           // size of a partial sum, as a multiple of the element size
 	agreement
 	remote remote
 
@@ -73,21 +73,21 @@ type Op struct {
 	gpu      gpuOp
 }
 
-// agreement is how far one attempt at an operation has come towards its decision, on any path.
+// agreement is the progress of one attempt towards its decision. It is common to all paths.
 type agreement struct {
-	chunks    int // that this rank publishes
+	chunks    int // the number that this rank must publish
 	published int
-	arrived   int           // ranks
+	arrived   int           // the number of ranks that are known to have arrived
 	holds     bool          // an exchange has a completion hop although all ranks share memory
-	held      int           // remote members that have been told that we hold all, and one: the local ones
+	held      int           // 0 before the completion hop, then 1 + the remote members that were notified
 	hopped    bool          // the path has made the completion hop itself
-	asked     time.Duration // when we last asked for what a lost member owed us
-	asks      int           // how often
+	asked     time.Duration // when the data of a lost member was last requested
+	asks      int           // the number of such requests
 	pulled    bool          // the result is in place, and validated
 	decided   bool
 }
 
-// reset makes the operation one of version v, of which nothing is published.
+// reset prepares a new attempt in version v, with nothing published.
 func (o *Op) reset(v *Version, rank int) {
 	o.Ver, o.Err = v, nil
 	o.agreement, o.stagingOp = agreement{chunks: 1, asks: o.asks}, stagingOp{}
@@ -116,7 +116,7 @@ func (o *Op) reset(v *Version, rank int) {
 	}
 }
 
-// keeps says that the input of an AllGather is this rank's part of the output.
+// gathersInPlace reports whether the input of an AllGather is this rank's part of the output.
 func (o *Op) gathersInPlace(rank int) bool {
 	at := 0
 	for _, n := range o.OutParts[:rank] {
@@ -125,8 +125,8 @@ func (o *Op) gathersInPlace(rank int) bool {
 	return o.in.same(0, &o.out, at, o.Call.in)
 }
 
-// End forgets the buffers of an operation that is over. Its reads are cancelled, and other hosts cannot read it any more; so with
-// Config.Regions the first half of a pair must not end before the second.
+// End releases the buffers of an operation. It cancels the operation's reads, and revokes the access of other hosts. With Config.Regions,
+// the first half of a pair must therefore not end before the second.
 func (o *Op) End() {
 	if o.path != nil {
 		o.path.leave(o, false)
@@ -157,16 +157,16 @@ func (o *Op) End() {
 	clear(o.parts)
 }
 
-// Given is the bytes that this rank gives to it.
+// Given returns the size in bytes of this rank's contribution.
 func (o *Op) Given() int { return int(o.h.length) }
 
-// Published says that this rank has arrived at the operation.
+// Published reports whether this rank has arrived at the operation.
 func (o *Op) Published() bool { return o.published > 0 }
 
-// Sent says that all that peers need from this rank has left it.
+// Sent reports whether this rank has published or sent its whole contribution.
 func (o *Op) Sent() bool { return o.published == o.chunks && o.sentTo == len(o.Ver.remotes) }
 
-// Brief says that members of other hosts take part, and that no step of it takes long.
+// Brief reports whether the operation involves remote members or a GPU, and none of its steps takes long.
 func (o *Op) Brief() bool {
 	return (len(o.Ver.remotes) > 0 || o.gpu.on) && o.Kind != Exchange && !o.Bulk() && (o.plan.Scheduled() || max(o.Call.in, o.Call.out) <= eagerBytes)
 }

@@ -5,14 +5,14 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// outbox sends the group's frames. Any goroutine may call send, but frameOf and frame are the driver's.
+// outbox sends the group's frames. Any goroutine may call send, but only the driver may call frameOf and frame.
 type outbox struct {
 	*common
 	outgoing device.Frame
 	buf      []byte // scratch of one frame
 }
 
-// frameOf is a frame of an operation, until the next call: the driver has one, so that none is allocated.
+// frameOf returns a frame with the operation's header. To avoid an allocation, the frame is reused by the next call.
 func (ob *outbox) frameOf(o *Op, kind wire.Kind) *device.Frame {
 	ob.outgoing = device.Frame{Header: wire.Header{
 		Kind: kind, Op: uint8(o.Kind), Phase: o.Phase, Version: o.Ver.Epoch, Seq: o.Seq, SetDigest: o.Ver.digest, CallDigest: o.h.digest,
@@ -20,7 +20,7 @@ func (ob *outbox) frameOf(o *Op, kind wire.Kind) *device.Frame {
 	return &ob.outgoing
 }
 
-// frame is scratch for a payload of n bytes.
+// frame returns scratch memory for a payload of n bytes.
 func (ob *outbox) frame(n int) []byte {
 	if cap(ob.buf) < n {
 		ob.buf = make([]byte, n)
@@ -28,7 +28,8 @@ func (ob *outbox) frame(n int) []byte {
 	return ob.buf[:n]
 }
 
-// send fills in who we are and sends. An error other than ErrFull is evidence, which the mesh keeps: it is not ours.
+// send fills in the sender, the receiver and this rank's progress, and sends the frame. The mesh records any error other than ErrFull as
+// evidence of a failure, so callers need not handle it.
 func (ob *outbox) send(p *peer, f *device.Frame) error { return ob.sendDone(p, f, ob.own.done.Load()) }
 
 func (ob *outbox) sendDone(p *peer, f *device.Frame, done uint64) error {

@@ -8,7 +8,7 @@ import (
 // parking lets a caller sleep in Go's scheduler instead of on the group's futex, when no other process can wake it. A thread that
 // sleeps in a system call keeps its P until the runtime takes it back, and meanwhile the goroutines of the transport may not run.
 type parking struct {
-	taken atomic.Bool // by the one sleeper that it has room for
+	taken atomic.Bool // set by the single waiter that can park
 	wakes chan struct{}
 	timer *time.Timer
 }
@@ -49,7 +49,7 @@ func (p *parking) wake() {
 	}
 }
 
-// notify is nudge for what arrives from another host.
+// notify wakes parked and futex waiters, after an event from another host.
 func (wk *waker) notify() {
 	wk.parking.wake()
 	wk.wakeWaiters()

@@ -11,13 +11,13 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// path moves the data of operations in one way. Comm.Step calls it around the decision, which is the same for all paths. All
-// methods belong to the driver, and none waits for a peer.
+// path is one method of moving an operation's data. Comm.Step calls it before and after the decision, which is the same for all paths. Only
+// the driver calls its methods, and none waits for a peer.
 type path interface {
 	// enter prepares one attempt at an operation, which has its version and its plan. It publishes nothing.
 	enter(o *Op)
-	// advance moves data, once the operation's slot is free. Only the head goes beyond its publication. agreed says that a cut has
-	// decided the operation. ready says that it may be decided; st is then Blocked or Progress.
+	// advance moves data, once the operation's staging buffer is free. An operation that is not the head only publishes. agreed means that
+	// the operation is at or below a cut. ready means that it may be decided, and st is then Blocked or Progress.
 	advance(o *Op, head, agreed bool) (st Status, ready bool)
 	// awaitHop ends a step in which the completion hop is not over. st is what advance has returned.
 	awaitHop(o *Op, st Status) Status
@@ -27,7 +27,7 @@ type path interface {
 	leave(o *Op, completed bool)
 }
 
-// paths has the paths of a group, and chooses among them by what is equal on all members.
+// paths holds the paths of a group, and chooses among them from inputs that are equal on all members. It is owned by the driver.
 type paths struct {
 	*common
 	staging    stagingPath
@@ -35,7 +35,7 @@ type paths struct {
 	schedule   schedulePath
 	gpu        gpuPath
 
-	lastSum chosen // on one host; most all_reduces are like the one before
+	lastSum chosen // caches the choice on one host, where most all_reduces have the size of the previous one
 }
 
 // chosen is the plan for an all_reduce of some size in a version.
@@ -67,7 +67,7 @@ func (ps *paths) admit(o *Op, v *Version) error {
 	return ps.staging.admit(o, v)
 }
 
-// reserve gets the memory that a new operation will need, while a lack of it can still be reported with nothing issued.
+// reserve allocates the memory that a new operation will need, so that a failure is reported before anything is published.
 func (ps *paths) reserve(o *Op) error {
 	if o.gpu.exec == nil {
 		return nil
@@ -99,7 +99,7 @@ func (ps *paths) choose(o *Op) path {
 	return &ps.staging
 }
 
-// planner is that of a version, for host or GPU memory. It is the driver's.
+// planner returns a version's planner for host or GPU memory, and creates it on first use. Only the driver may call it.
 func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
 	planner := &v.planner
 	if onGPU {
@@ -117,7 +117,7 @@ func (ps *paths) planner(v *Version, onGPU bool) *plan.Planner {
 	return *planner
 }
 
-// choosePlan picks the algorithm, by what is equal on all members.
+// choosePlan picks the algorithm from inputs that are equal on all members.
 func (ps *paths) choosePlan(o *Op) {
 	o.plan, o.widen = plan.OneShot, 1
 	if !o.gpu.on && (o.Kind == Exchange || o.rootless()) {
@@ -125,7 +125,7 @@ func (ps *paths) choosePlan(o *Op) {
 	}
 	o.planner = ps.planner(o.Ver, o.gpu.on)
 	if o.rootless() {
-		o.plan = plan.Bruck // a barrier takes its place
+		o.plan = plan.Bruck // the operation runs as a barrier
 		return
 	}
 	if (o.Ver.multiHost || o.gpu.on) && o.Kind.reduces() {

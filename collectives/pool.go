@@ -5,17 +5,18 @@ import (
 	"slices"
 )
 
-// spare keeps the parts of completed operations and their memory for reuse: new memory costs more than what is copied into it.
+// partPool recycles the parts of completed operations and their memory, because allocating costs more than the copy into it. inbox.mu
+// guards it.
 type partPool struct {
 	parts []*part
-	free  [][][]byte // by the bits of their capacity
+	free  [][][]byte // indexed by bits.Len of the capacity
 	held  int        // bytes
 	used  bool       // since the last tidy
 }
 
 const maxPooledBytes = 256 << 20
 
-// part returns an empty one.
+// part returns an empty part.
 func (s *partPool) part() *part {
 	s.used = true
 	if n := len(s.parts); n > 0 {
@@ -26,21 +27,21 @@ func (s *partPool) part() *part {
 	return &part{}
 }
 
-// get returns n bytes that hold anything, never nil.
+// get returns n bytes with undefined contents. The result is never nil.
 func (s *partPool) get(n int) []byte {
 	if k := bits.Len(uint(n)); k < len(s.free) && len(s.free[k]) > 0 {
 		last := len(s.free[k]) - 1
 		b := s.free[k][last]
 		s.free[k] = slices.Delete(s.free[k], last, last+1)
 		s.held -= cap(b)
-		if cap(b) >= n { // else a larger one takes its place
+		if cap(b) >= n { // otherwise drop it, so that a larger buffer replaces it
 			return b[:n]
 		}
 	}
 	return make([]byte, n)
 }
 
-// put takes back a part that nobody reads any more.
+// put recycles a part that is no longer read.
 func (s *partPool) put(p *part) {
 	b := p.data
 	*p = part{extents: p.extents[:0], runs: p.runs[:0]}
@@ -56,7 +57,7 @@ func (s *partPool) put(p *part) {
 	s.held += cap(b)
 }
 
-// tidy gives everything back if nothing was used since it was called last. It says whether something is left.
+// tidy frees everything if the pool was not used since the last call. It reports whether memory is still held.
 func (s *partPool) tidy() bool {
 	if !s.used {
 		*s = partPool{}

@@ -5,7 +5,7 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// publish puts chunks into the slot, and frames on the links, as far as there is room.
+// publish copies chunks into the staging buffer, and sends frames to remote members, as far as there is room.
 func (sp *stagingPath) publish(o *Op) (moved bool) {
 	v, s := o.Ver, sp.stagingOf(sp.own, o)
 	stamp := stampOf(v.Epoch, o.Seq) << stampShift
@@ -18,7 +18,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 			if k >= sp.cfg.Shape.ringSize() && !o.direct && !sp.acked(o, sp.readBefore(o, k)) {
 				break
 			}
-			if len(v.locals) == 0 { // nobody reads the slot: it only says that we have arrived
+			if len(v.locals) == 0 { // no peer reads the staging buffer, so it only records the arrival
 				invalidate(s.pub)
 				o.h.put(s.call)
 				s.pub.Store(stamp | 1<<1 | sealedBit)
@@ -28,7 +28,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		}
 		if k == 0 {
 			faultpoint.Hit(faultpoint.PublishBefore)
-			invalidate(s.pub) // what it held before is over; a reader that is late must not take the new bytes for it
+			invalidate(s.pub) // a late reader must not mistake the new bytes for the previous operation's
 			o.h.put(s.call)
 			if !o.single {
 				sp.putOrigin(o, s)
@@ -55,7 +55,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 		}
 		moved = true
 	}
-	if moved { // once, or each chunk would wake those who must wait for all
+	if moved { // only once, so that ranks that need all chunks are not woken for each
 		faultpoint.Hit(faultpoint.WakeBefore)
 		sp.waker.wakeWaiters()
 	}
@@ -65,7 +65,7 @@ func (sp *stagingPath) publish(o *Op) (moved bool) {
 	return moved
 }
 
-// putCounts writes where in the slot the part for each rank lies.
+// putCounts writes the offset and length of each rank's part.
 func (o *Op) putCounts(b []byte) {
 	for r, off := range o.offs {
 		n := o.InParts[r]
@@ -112,19 +112,19 @@ func (sp *stagingPath) fillChunk(o *Op, s *stagingBuffer, k int) {
 	sp.copier.copyFromUser(dst[:n], &o.in, at)
 }
 
-// readBefore is how far all must be before chunk k takes the place of an earlier one.
+// readBefore returns the ack count that all ranks must reach before chunk k may overwrite an earlier chunk in the ring.
 func (sp *stagingPath) readBefore(o *Op, k int) int {
 	n := k - sp.cfg.Shape.ringSize() + 1
 	switch {
 	case !o.twoShot:
 		return n
-	case k == o.chunks-1: // its shares may be smaller, and lie where others have not copied ours from yet
+	case k == o.chunks-1: // its shares may be smaller, and overlap a reduced share that peers have not copied yet
 		return 2 * n
 	}
-	return 2*n - 1 // reduced
+	return 2*n - 1 // the earlier chunk has been reduced
 }
 
-// acked says that every local member has consumed n rounds.
+// acked reports whether this rank and all local members have consumed n rounds.
 func (sp *stagingPath) acked(o *Op, n int) bool {
 	stamp := stampOf(o.Ver.Epoch, o.Seq)
 	for _, p := range o.Ver.locals {

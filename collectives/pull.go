@@ -8,8 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// allSingle says that every contribution of the operation lies whole in a slot or has come whole from another host, so that it is
-// pulled at once, after the decision. Otherwise it is consumed in rounds of one chunk of each member, before it.
+// allSingle reports whether every contribution is available in one piece, so that the result is computed at once after the decision.
+// Otherwise the contributions are consumed in rounds of one chunk per member, starting before the decision.
 func (sp *stagingPath) allSingle(o *Op) bool {
 	if len(o.Ver.locals) == 0 || o.Kind == Exchange || o.Kind == Barrier {
 		return true
@@ -33,8 +33,8 @@ func (o *Op) inPlace(r int) bool {
 	return len(o.Ver.remotes) > 0 && o.parts[r] != nil && o.parts[r].inPlace
 }
 
-// whole returns the contribution of rank r, nil if r is not active, if it is ours and lies in our input alone, or if it is in
-// place. For Exchange it is the part for us.
+// whole returns the contribution of rank r, or for an Exchange its part for this rank. It returns nil if r is inactive, if the contribution
+// is this rank's and is only in its input, or if it was read straight into the output.
 func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	p := o.Ver.peers[r]
 	if p == nil {
@@ -70,7 +70,7 @@ func (sp *stagingPath) whole(o *Op, r int) ([]byte, error) {
 	return s.data[off : off+n : off+n], nil
 }
 
-// pull makes the result of an operation whose contributions all lie whole. Nothing of Out has been touched before, but by readAhead.
+// pull computes the result when all contributions are in one piece. Only readAhead and one-sided reads have written the output before.
 func (sp *stagingPath) pull(o *Op) error {
 	v := o.Ver
 	switch o.Kind {
@@ -93,7 +93,7 @@ func (sp *stagingPath) pull(o *Op) error {
 		switch {
 		case !o.single:
 			sp.reduce(o, 0, o.Call.out, &o.in, 0)
-		case o.Outs == nil: // the common case, without a detour
+		case o.Outs == nil: // the common case: one output slice
 			vec.Reduce(o.Out, sp.srcs, o.DType, o.Reduce, v.N)
 		default:
 			sp.reduce(o, 0, o.Call.out, nil, 0)
@@ -138,7 +138,7 @@ func (sp *stagingPath) pull(o *Op) error {
 		switch {
 		case v.peers[r] == nil:
 			o.out.zero(at, n)
-		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.gathersInPlace(r) || !o.in.overlaps(&o.out))): // not from the slot, which others read
+		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.gathersInPlace(r) || !o.in.overlaps(&o.out))): // avoid the staging buffer, which peers are reading
 			sp.copier.copyWithinUser(&o.out, at, &o.in, 0, n)
 		case o.inPlace(r):
 		case len(b) != n:
@@ -159,8 +159,7 @@ func (sp *stagingPath) pull(o *Op) error {
 	return nil
 }
 
-// reduce makes n bytes of the result, from at on, out of c.srcs and, unless own is nil, of what lies there from off on: that
-// is this rank's then.
+// reduce reduces sp.srcs into n bytes of the output at offset at. If own is not nil, this rank's operand is read from own at offset off.
 func (sp *stagingPath) reduce(o *Op, at, n int, own *buffer, off int) {
 	me, srcs, out := sp.cfg.Rank, sp.srcs, &o.out
 	if out.many != nil || own != nil && own.many != nil { // one piece after the other
@@ -188,8 +187,8 @@ func (sp *stagingPath) reduce(o *Op, at, n int, own *buffer, off int) {
 	}
 }
 
-// balance says whether in an AllToAll at which all have arrived each takes what the other gives; the error is about a
-// part for us or of us.
+// balance reports whether the send and receive sizes of an AllToAll match between all ranks, which must all have arrived. It returns an
+// error if a part for this rank has the wrong size.
 func (sp *stagingPath) balance(o *Op) (bool, error) {
 	total := uint64(0)
 	for r, p := range o.Ver.peers {
@@ -210,7 +209,7 @@ func (sp *stagingPath) balance(o *Op) (bool, error) {
 	return total == 0, nil
 }
 
-// given is the bytes of the part of rank r for us.
+// given returns the size of rank r's part for this rank.
 func (sp *stagingPath) given(o *Op, r int) int {
 	switch p := o.Ver.peers[r]; {
 	case r == sp.cfg.Rank:
@@ -222,7 +221,7 @@ func (sp *stagingPath) given(o *Op, r int) int {
 	}
 }
 
-// consume takes what has come, and says so to who waits for room.
+// consume processes the rounds that are ready, and wakes the peers that wait for room in their rings.
 func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
 	moved, err = sp.takeAll(o)
 	moved = err == nil && sp.sealRead(o) || moved
@@ -232,7 +231,7 @@ func (sp *stagingPath) consume(o *Op) (moved bool, err error) {
 	return moved, err
 }
 
-// takeAll takes rounds: chunk k of every member that has one, as soon as all of them have published it.
+// takeAll processes each round k as soon as all members that have a chunk k have published it.
 func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 	if o.Kind.parted() || o.Kind == AllToAll {
 		return sp.takeRounds(o)
@@ -280,7 +279,7 @@ func (sp *stagingPath) takeAll(o *Op) (moved bool, err error) {
 	return moved, nil
 }
 
-// roundReady says that each local member that has a chunk k has published it.
+// roundReady reports whether every local member that has a chunk k has published it.
 func (sp *stagingPath) roundReady(o *Op, k int) bool {
 	for _, p := range o.Ver.locals {
 		s := sp.stagingOf(p.area.Load(), o)
@@ -295,7 +294,7 @@ func (sp *stagingPath) roundReady(o *Op, k int) bool {
 	return true
 }
 
-// chunk is the bytes that rank r contributes in round k, and where in its contribution they begin.
+// chunk returns the bytes that rank r contributes in round k, and their offset in its contribution.
 func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 	p := o.Ver.peers[r]
 	if p == nil {
@@ -321,7 +320,7 @@ func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 		return cut(o.parts[r].data)
 	}
 	s := sp.stagingOf(a, o)
-	n := int(min(le.Uint64(s.call[48:]), maxPart)) // its writer may be overwriting it: we look again at the end
+	n := int(min(le.Uint64(s.call[48:]), maxPart)) // the peer may be overwriting it; the stamp is checked at the end
 	if n <= eager {
 		if k == 0 {
 			return s.data[:n], 0
@@ -338,7 +337,7 @@ func (sp *stagingPath) chunk(o *Op, r, k int) (b []byte, at int) {
 	return s.data[sp.cfg.Shape.place(k):][:n], k * size
 }
 
-// round puts chunk k of every member where it belongs.
+// round reduces or copies chunk k of every member into the output.
 func (sp *stagingPath) round(o *Op, k int) error {
 	v := o.Ver
 	if o.Kind == AllReduce {

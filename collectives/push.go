@@ -13,7 +13,7 @@ import (
 // A piece that arrives before its wave has begun is buffered. A sender that receives from the same rank in each wave cannot get more
 // than Lanes waves ahead of it. Any other asks for a confirmation every paceWaves waves, and waits for it paceWaves waves later.
 
-// push is the state of a run that does so.
+// push is the state of a run that pushes its data.
 type push struct {
 	on     bool
 	loan   device.Loan // of the caller's memory, until the operation ends
@@ -22,9 +22,9 @@ type push struct {
 
 const (
 	paceWaves = 4
-	// leastPush bounds Config.PushBytes from below.
+	// minPushBytes is the lower bound of Config.PushBytes.
 	minPushBytes = 64
-	// leastPosted is the size up to which the one piece of a small operation is copied from the link instead.
+	// minPostedBytes is the size up to which a single-wave message is copied from the link, without a posted receive.
 	minPostedBytes = 16 << 10
 )
 

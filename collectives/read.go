@@ -11,7 +11,7 @@ import (
 	"github.com/serry-project/serry/internal/transport/regcache"
 )
 
-// reader makes the one-sided reads of a group, and keeps their queues and their progress. It is the driver's.
+// reader performs the one-sided reads of a group, and tracks their progress. It is owned by the driver.
 type reader struct {
 	*common
 	idleReads    []*read
@@ -24,9 +24,9 @@ type reader struct {
 
 // read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
 //
-// A read that fails is no verdict on the peer. If the peer has revoked the key or is gone, the operation is being redone or
-// failed, and the read waits for the new version to say so. Any other error is local and may pass, so the read is posted again.
-// Comm.Stalled bounds both.
+// A failed read is no evidence against the peer. If the peer has revoked the key or is gone, the operation is about to be repeated or
+// failed, so the read waits for the new version. Any other error is local and may be transient, so the read is posted again. Comm.Stalled
+// bounds both waits.
 type read struct {
 	c        *reader
 	from     *peer

@@ -29,8 +29,8 @@ type remote struct {
 	fetch    func(parts [][]byte) // Exchange: reads from the blocks of others; nil once it has run
 	pulls    bool                 // Exchange: fetch reads GPU memory, also within this host
 
-	lender *gpus  // has exported GPU memory for it, and must fence the readers unless it completes
-	lentIn uint64 // in this epoch
+	lender *gpus  // has exported GPU memory, and must fence the readers unless the operation completes
+	lentIn uint64 // the epoch of that export
 }
 
 // partRead is the read of a part, or of rows in the block that is attached to it.
@@ -89,7 +89,7 @@ func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer) (moved bool) {
 			sp.waker.retryWithin(fullWait)
 			return moved
 		}
-		moved = true // a lost link is evidence that the mesh has: its peer will be dropped or come back
+		moved = true // the mesh handles a lost link: the peer is evicted or reconnects
 	}
 	return moved
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// run takes the head of a group through its plan.Schedule, wave by wave. A group has one, whose memory is used again.
+// run executes the plan.Schedule of a group's head operation, wave by wave. A group reuses one run for all operations. It is owned by the
+// driver.
 type run struct {
 	c      *common
 	o      *Op
@@ -31,25 +32,25 @@ type run struct {
 	unconfirmed []confirmation
 }
 
-// block is where one lies in the caller's memory, as far as it does.
+// block is the location of one block of the schedule in the caller's input and output.
 type block struct {
 	in          *buffer
 	inAt, inLen int
-	at, len     int // in the output; len is also that of what others send of it
+	at, len     int // in the output; len is also the size in which peers send the block
 }
 
 // lane runs every Lanes-th wave.
 type lane struct {
 	wave, step int
 	values     []operand
-	buffers    []*device.Buffer // in which they lie
-	blocks     []*blocks.Block  // or, with RDMA, these of pool
+	buffers    []*device.Buffer // the memory of the values
+	blocks     []*blocks.Block  // the same with RDMA, allocated from pool
 	pool       *blocks.Pool
 
-	exports   exports // of those buffers, and of slots
+	exports   exports // of that memory, and of staging buffers
 	reads     []stepRead
 	seen      uint64 // inbox.described at the last readAhead
-	lookAgain int    // the step from which its window needs to move
+	lookAgain int    // the step at which readAhead must move its window
 
 	receivesFrom slots.Set // push: the ranks from which the wave receives
 
@@ -59,12 +60,12 @@ type lane struct {
 // operand is the bytes of a plan.Value.
 type operand struct {
 	b      []byte
-	rest   int    // bytes of it in later waves
+	rest   int    // the value's bytes in later waves
 	whole  []byte // the piece of the caller's memory in which it lies, or nil
 	stored bool   // it was received into its place in the output
 }
 
-// begin makes ready for an operation. The error is one of its backend.
+// begin prepares the run for an operation. It fails only if the backend does.
 func (r *run) begin(c *common, o *Op) error {
 	r.prepare(c, o)
 	if err := r.backend.begin(r); err != nil {
@@ -98,19 +99,19 @@ func (r *run) prepare(c *common, o *Op) {
 	}
 }
 
-// worksInPlace says that an input which lies in the output needs no copy. (For parted operations bindOwnPart has seen to it.)
+// worksInPlace reports whether an input that overlaps the output needs no copy. bindOwnPart has handled the parted operations.
 func (r *run) worksInPlace() bool {
 	switch o := r.o; o.Kind {
 	case AllGather:
 		return o.gathersInPlace(r.c.cfg.Rank)
 	case AllReduce:
-		// The result of a slice comes after our part of it was received. That is not so where all sum everything.
+		// A block's result arrives only after this rank's input for it was received, unless every rank sums the whole message.
 		return !o.Keep && r.s.Blocks > 1 && o.in.same(0, &o.out, 0, o.Call.in)
 	}
 	return r.o.Kind != AllToAll
 }
 
-// disseminate goes on with the completion hop.
+// disseminate starts the completion hop as a dissemination barrier.
 func (r *run) disseminate() {
 	r.start(r.o.planner.Schedule(plan.Bruck, ops.Barrier, r.c.cfg.Rank, 0), 0)
 }
@@ -122,7 +123,7 @@ func (r *run) start(s *plan.Schedule, phase uint8) {
 	}
 }
 
-// cut finds the blocks.
+// splitBlocks locates the schedule's blocks in the caller's buffers.
 func (r *run) splitBlocks() {
 	o, me := r.o, r.c.cfg.Rank
 	switch o.Kind {
@@ -161,7 +162,7 @@ func (r *run) splitBlocks() {
 	}
 }
 
-// zeroAbsent clears the places of ranks that are not active in the output.
+// zeroAbsent zeroes the output parts of inactive ranks.
 func (r *run) zeroAbsent() {
 	o, at := r.o, 0
 	if o.Ver.N == r.c.size || o.Kind != AllGather && o.Kind != AllToAll && o.Kind != Gather || !o.takes(r.c.cfg.Rank) {
@@ -175,7 +176,7 @@ func (r *run) zeroAbsent() {
 	}
 }
 
-// abandon makes the schedule over, wherever it stands: from here on no read and no link touches the caller's memory.
+// abandon stops the schedule at any point. Afterwards no read and no link touches the caller's memory.
 func (r *run) abandon() {
 	for i := range r.lanes[:min(r.waves, r.s.Lanes)] {
 		r.lanes[i].clear()
@@ -184,7 +185,7 @@ func (r *run) abandon() {
 	r.push.end(r.o.Ver)
 }
 
-// end lets go of the operation.
+// end abandons the schedule, and drops all references to the operation.
 func (r *run) end() {
 	r.abandon()
 	r.backend.end(r)
@@ -292,12 +293,13 @@ func (r *run) steps(l *lane) (err error) {
 	return nil
 }
 
-// await records for whom a wave waits.
+// await records the peer that a wave waits for, so that Missing can report it.
 func (r *run) await(l *lane, p *peer) {
 	r.c.awaits[l.wave%r.s.Lanes].Store(stampOf(r.o.Ver.Epoch, r.o.Seq)<<stampShift | uint64(p.Slot))
 }
 
-// span is where a wave's piece begins in a block of that length; its bytes in a form other than Cell, and those that follow.
+// span returns the offset of a wave's piece in a block of the given length, its size in form f, and the size of all later pieces. f must
+// not be Cell.
 func (r *run) span(l *lane, f plan.Form, length int) (at, n, rest int) {
 	if f == plan.Rest && length <= plan.CellBytes {
 		return 0, 0, 0
@@ -322,7 +324,7 @@ func (r *run) load(l *lane, v int32) {
 	}
 	at, n, rest := r.span(l, x.Form, b.inLen)
 	if o := r.o; o.undo.bytes != nil && n > 0 && (o.Kind == AllReduce || b.in == &o.own) {
-		// Where all sum everything, our result may come before a peer has our part. Then that is sent from the copy.
+		// If every rank sums the whole message, the result may overwrite the input before a peer has it. So send from the copy.
 		fromCopy := r.s.Blocks == 1
 		if saved := o.undo.save(&o.out, b.at+at, n, fromCopy); fromCopy {
 			l.values[v] = operand{b: saved, rest: rest, whole: o.undo.bytes}
@@ -331,7 +333,7 @@ func (r *run) load(l *lane, v int32) {
 	}
 	part, whole := b.in.locate(b.inAt+at, n)
 	l.values[v] = (operand{b: part, rest: rest, whole: whole})
-	if len(part) < n { // it lies in several pieces
+	if len(part) < n { // it spans several slices
 		l.values[v] = operand{b: r.backend.scratch(l, n), rest: rest}
 		b.in.read(l.values[v].b, b.inAt+at)
 	}

@@ -12,14 +12,14 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// An operation between hosts that does not go in one shot follows a plan.Schedule (run.go), once it is the head. This file keeps
-// the promises around that:
+// An operation between hosts that takes more than one shot follows a plan.Schedule (run.go), once it is the head. This file maintains the
+// guarantees around the schedule:
 //
-//   - It writes its output before the decision, so in place a redo needs a copy of the input.
-//   - A result that is small and the same for all is retained, and forwarded to whom a death has left without it. After any other
+//   - It writes its output before the decision, so restarting an in-place operation needs a copy of the input.
+//   - A small result that is the same on all ranks is retained, and forwarded to a survivor that lacks it. After any other result
 //     the completion hop follows. Either way all survivors can complete what one of them has returned from.
-//   - A rank hears from few others, and ranks whose calls differ may never hear from each other. So one that has stood still for
-//     a while announces its call to all: that finds a mismatch, and shows who has not arrived.
+//   - A rank receives from few others, so ranks whose calls differ may never exchange a message. A rank that makes no progress for
+//     announceAfter therefore sends its call to all. That reveals a mismatch, and which ranks have not arrived.
 
 const (
 	announceAfter = 20 * time.Millisecond
@@ -27,7 +27,7 @@ const (
 	resultPhase = 2
 )
 
-// schedulePath is the path of such an operation.
+// schedulePath is the path of such an operation. It is owned by the driver.
 type schedulePath struct {
 	*common
 	run run
@@ -37,17 +37,17 @@ type schedulePath struct {
 type scheduleOp struct {
 	backend   backend
 	running   bool          // schedulePath.run is this operation's
-	stuck     time.Duration // since when it has not moved
+	stuck     time.Duration // when it stopped making progress, or 0
 	announced slots.Set     // ranks that were sent the call
 }
 
-// rootless says that the root of the operation is not in its version, so that no data moves.
+// rootless reports whether the operation's root is missing from its version, so that no data moves.
 func (o *Op) rootless() bool { return o.Kind.rooted() && o.Ver.peers[o.Root] == nil }
 
-// DefaultRetain is a good Config.Retain.
+// DefaultRetain is the recommended value of Config.Retain.
 const DefaultRetain = 64 << 10
 
-// Request is what a plan is asked for. retain is Config.Retain.
+// Request returns the planner's input for an operation of this kind and size. widen is plan.Request.Widen, and retain is Config.Retain.
 func (k Kind) Request(bytes, widen, retain int) plan.Request {
 	if !k.reduces() {
 		widen = 1
@@ -57,7 +57,7 @@ func (k Kind) Request(bytes, widen, retain int) plan.Request {
 
 func (k Kind) retained(bytes, retain int) bool { return k.sameResultOnAll() && bytes <= retain }
 
-// Plan is the algorithm of an operation that is done, and whether that may have changed the order of summation.
+// Plan returns the algorithm of a completed operation, and whether it may have changed the order of summation.
 func (o *Op) Plan() (id plan.ID, reordered bool) {
 	switch {
 	case o.twoShot:
@@ -139,13 +139,13 @@ func (sc *schedulePath) leave(o *Op, completed bool) {
 	}
 	o.remote.end(completed)
 	if completed {
-		for _, p := range o.Ver.remotes { // it was the head of all, also of those who sent us nothing
+		for _, p := range o.Ver.remotes { // it was the head on every rank, including those that sent nothing to this one
 			p.completed(o.Seq - 1)
 		}
 	}
 }
 
-// show says in the slot that this rank has arrived, and with which call.
+// publishCall publishes this rank's arrival and its call in the staging buffer.
 func (sc *schedulePath) publishCall(o *Op) {
 	faultpoint.Hit(faultpoint.PublishBefore)
 	s := sc.stagingOf(sc.own, o)
@@ -164,7 +164,7 @@ func (sc *schedulePath) publishCall(o *Op) {
 	sc.waker.wakeWaiters()
 }
 
-// matesCame says that all who share memory with this rank have arrived with the same call.
+// localsArrived reports whether all local members have arrived with the same call.
 func (sc *schedulePath) localsArrived(o *Op) bool {
 	for _, p := range o.Ver.locals {
 		if h, ok := sc.headerOf(o, p); !ok || h.digest != o.h.digest {
@@ -174,7 +174,8 @@ func (sc *schedulePath) localsArrived(o *Op) bool {
 	return true
 }
 
-// waits ends a step after which the operation needs more of others.
+// waits ends a step after which the operation still waits for peers. It announces the call once the operation has been stuck for
+// announceAfter.
 func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	if moved {
 		o.schedule.stuck = 0
@@ -192,7 +193,7 @@ func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	return sc.arrive(o)
 }
 
-// announce sends the call, as a contribution without bytes, to those who do not have it yet.
+// announce sends the call, as an empty contribution, to the remote members that do not have it yet.
 func (sc *schedulePath) announce(o *Op) {
 	for _, p := range o.Ver.remotes {
 		if o.schedule.announced.Has(p.Rank) {
@@ -209,7 +210,7 @@ func (sc *schedulePath) announce(o *Op) {
 	}
 }
 
-// forwarded takes the result from one who has retained it, or asks for it.
+// forwarded copies a result that a survivor has forwarded into the output, and reports whether there was one. If not, it requests one.
 func (sc *schedulePath) forwarded(o *Op) bool {
 	p := sc.inbox.lookup(0, o.Ver.Epoch, o.Seq, resultPhase)
 	if p == nil || len(p.data) != o.Call.out {

@@ -9,23 +9,28 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// An operation that only copies, in a group of one host, may go in a single copy. Each rank lends its input: it publishes its
-// call with no chunk, and an address. It reads its parts of the others' inputs straight into its output, and says that it has got
-// all. That stands for its seal: when all have said it, nobody needs anything of anybody, and the operation is decided as ever.
+// Within one host, an operation that only copies data may use a single copy. Each rank lends its input: it publishes its call without any
+// chunk, and the input's address. It reads its parts of the peers' inputs straight into its output, and then sets its got word, which takes
+// the place of the seal. When all have set it, no rank needs anything more, and the operation is decided as usual. Reductions never use
+// this path, because they would need scratch memory.
 //
-// Who does not lend, cannot read, or finds a call that does not fit his, publishes through his slot instead; so does everybody who
-// sees that. The first of them has not said that he has got all and never will, so only one of the two ways can end. A read that
-// fails is no evidence about anybody.
+// Either all ranks use a single copy, or none. A rank that does not lend, cannot read, or finds a mismatched call publishes through its
+// staging buffer instead, and so does every rank that sees this. The first such rank never sets its got word, so only one of the two paths
+// can complete. The staging path knows nothing of this one. A failed read is no evidence against any rank.
 //
-// A caller who gives up has its buffers back at once: End takes the address back, and a reader looks at it again after reading.
+// A caller that cancels gets its buffers back at once: End withdraws the address, and a reader checks it again after reading, so no third
+// round is needed.
+//
+// Support for process_vm_readv is probed with a real system call. Set SERRY_CMA=off under a seccomp filter that kills the process. Also set
+// it if a rank serves its own input pages with userfaultfd, because its readers would block in the kernel while it is stopped.
 
-// Private is the memory of another process of this host that is not shared; *cma.Process is one.
+// Private reads the unshared memory of another process on this host. *cma.Process implements it.
 type Private interface {
 	Read(dst []byte, addr uint64) error
-	Err() error // why nothing can be read
+	Err() error // returns why reads are impossible, or nil
 }
 
-// singleCopyPath is the path of such an operation. Once lending.open is false, it passes everything on to fallback.
+// singleCopyPath implements that protocol. Once lending.open is false, it delegates to fallback. It is owned by the driver.
 type singleCopyPath struct {
 	*common
 	fallback path
@@ -33,25 +38,25 @@ type singleCopyPath struct {
 	borrowed slots.Set // ranks whose lent input the head has read
 }
 
-// lending is an operation's state in that.
+// lending is an operation's state on the single-copy path.
 type lending struct {
-	open bool         // the way is still to be chosen, or is this one
-	got  bool         // this rank has said it
-	mode copyMode     // that was tried
-	size *tuningClass // nil: there was no choice
-	word Word         // that has the address, while the input is lent
+	open bool         // the operation has not fallen back to the staging buffers
+	got  bool         // this rank has set its got word
+	mode copyMode     // the mode that was tried
+	size *tuningClass // nil if the autotuner was not asked
+	word Word         // holds addr while the input is lent
 	addr uint64
 
-	kept int // ranks that keepOwn is through with
+	kept int // the number of ranks that keepOwn has finished
 	from int // the rank whose part is being read, if off > 0
-	off  int // bytes that are there of the part that is being made
+	off  int // bytes of the current part that have been copied
 	room int // bytes that this step may still copy
 }
 
-// lentStep is the most that one step copies: between two, the caller can give up, or let another drive.
+// lentStep returns the most bytes that one step copies. Between steps, the caller can cancel, or let another goroutine drive.
 func (s Shape) lentStep() int { return 16 * s.chunk() }
 
-// piece is what this step copies of a part of n bytes. l.off is 0 after the last.
+// piece returns the range that this step copies of a part of n bytes. l.off is 0 after the last piece.
 func (l *lending) piece(n int) (skip, size int) {
 	skip, size = l.off, min(n-l.off, l.room)
 	l.room -= size
@@ -62,10 +67,10 @@ func (l *lending) piece(n int) (skip, size int) {
 	return skip, size
 }
 
-// Copying says that the last step of a single copy has copied as much as one may.
+// Copying reports whether the last step of a single copy stopped at its limit of bytes.
 func (o *Op) Copying() bool { return o.lending.word != nil && o.lending.room == 0 }
 
-// The top bits of an address.
+// The top bits of a lent address say which memory it refers to.
 const (
 	inPrivate = 1 << 63
 	inArena   = 1 << 62
@@ -122,19 +127,19 @@ func (cp *singleCopyPath) leave(o *Op, completed bool) {
 		return
 	}
 	o.lending.word = nil
-	if o.lending.size != nil { // nobody reads any more
+	if o.lending.size != nil { // all peers have finished reading
 		cp.recordMode(o)
 	}
 }
 
-// canLend says that the input lies in one piece, can be read, and stays what it is while the output is written.
+// canLend reports whether the input is contiguous, readable by the peers, and unchanged by writes to the output.
 func (cp *singleCopyPath) canLend(o *Op) bool {
 	me := cp.cfg.Rank
 	switch {
 	case cp.cfg.Arena.NeverLend, o.in.many != nil, (o.Kind == Broadcast || o.Kind == Scatter) && o.Ver.peers[o.Root] == nil:
 		return false
 	case o.h.length > 0 && slices.ContainsFunc(o.Ver.locals, unreadable) && cp.cfg.Arena.Heap.offset(o.in.one) < 0:
-		return false // whom we cannot read can hardly read us
+		return false // a peer that this rank cannot read probably cannot read this rank
 	case o.Kind == AllToAll:
 		return o.InParts[me] == o.OutParts[me] && !o.in.overlaps(&o.out)
 	case o.h.length == 0 || !o.in.overlaps(&o.out):
@@ -146,8 +151,8 @@ func (cp *singleCopyPath) canLend(o *Op) bool {
 
 func unreadable(p *peer) bool { return p.Private.Err() != nil }
 
-// route says that n bytes go from off in the input of a rank to at in the output of this one. In AllToAll off is right only for
-// what this rank gives to itself.
+// route returns the n bytes that go from offset off of a rank's input to offset at of this rank's output. For AllToAll, off is valid only
+// if from is me.
 func (o *Op) route(from, me int) (off, at, n int) {
 	if o.Kind == Scatter || o.Kind == AllToAll {
 		off = o.offs[me]
@@ -186,19 +191,20 @@ func (cp *singleCopyPath) lend(o *Op) {
 	cp.waker.wakeWaiters()
 }
 
-// lends is the pub word of a rank that lends its input to the operation.
+// lends returns the pub word of a rank that lends its input to the operation.
 func (o *Op) lends() uint64 { return stampOf(o.Ver.Epoch, o.Seq) << stampShift }
 
-// takeBack ends the loan. A swap, as the slot may be that of a group which is gone.
+// takeBack withdraws the lent address. It uses a swap, because the staging buffer may belong to a group that has been released.
 func (l *lending) takeBack() {
 	if l.word != nil {
 		l.word.CompareAndSwap(l.addr, 0)
-		l.word.Load() // see reopen
+		l.word.Load() // see invalidate
 		l.word = nil
 	}
 }
 
-// borrow reads of those who have come, in any order. all: every member has got all. ok false: that will never be.
+// borrow reads from the peers that have arrived, in any order. all reports that every peer has set its got word. ok is false if the
+// operation must fall back.
 func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	v, l, lends := o.Ver, &o.lending, o.lends()
 	if o.arrived == 0 {
@@ -209,7 +215,7 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	}
 	all = true
 	for i := range v.locals {
-		p := v.locals[(i+cp.cfg.Rank)%len(v.locals)] // not all at the same one: they would wait for the lock of its page table
+		p := v.locals[(i+cp.cfg.Rank)%len(v.locals)] // staggered, to avoid contention for one peer's page table lock
 		a, err := cp.bind(p)
 		if a == nil {
 			return false, err == nil
@@ -248,7 +254,7 @@ func (cp *singleCopyPath) borrow(o *Op) (all, ok bool) {
 	return all, true
 }
 
-// keepOwn goes on with the parts of the result that nobody else gives, and says whether they are made.
+// keepOwn copies this rank's own part and zeroes those of inactive ranks, within the step's limit. It reports whether it has finished.
 func (cp *singleCopyPath) keepOwn(o *Op) bool {
 	for l, me := &o.lending, cp.cfg.Rank; l.kept < len(o.Ver.peers); l.kept++ {
 		if l.kept != me && o.Ver.peers[l.kept] != nil {
@@ -269,7 +275,7 @@ func (cp *singleCopyPath) keepOwn(o *Op) bool {
 	return true
 }
 
-// readLent puts the next piece of what p gives to this rank into the output, and says whether it is that.
+// readLent reads the next piece of p's part into the output, and reports whether the data is valid.
 func (cp *singleCopyPath) readLent(o *Op, p *peer, s *stagingBuffer) bool {
 	me, addr := cp.cfg.Rank, s.lent.Load()
 	if addr == 0 || le.Uint64(s.call[8:]) != o.h.digest {
@@ -291,7 +297,7 @@ func (cp *singleCopyPath) readLent(o *Op, p *peer, s *stagingBuffer) bool {
 	if cp.copyLent(o, p, addr&inPrivate != 0, from+uint64(skip), at+skip, n) && host.Recheck(s.lent) == addr && s.pub.Load() == o.lends() {
 		return true
 	}
-	o.out.zero(at+skip, n) // it may be whatever p's program has put there since
+	o.out.zero(at+skip, n) // do not expose what p's program may have written there since
 	return false
 }
 

@@ -6,31 +6,31 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// stagingPath runs the one-shot and two-shot algorithms. Within a host, contributions pass through the staging buffers (slots):
-// publish.go fills this rank's, and pull.go reads the others'. A member of another host gets its whole part at once (remote.go).
+// stagingPath runs the one-shot and two-shot algorithms. Within a host, contributions pass through the staging buffers: publish.go fills
+// this rank's, and pull.go reads the peers'. A remote member gets its whole part at once (remote.go). It is owned by the driver.
 type stagingPath struct {
 	*common
 	blocks Blocks
 	srcs   [][]byte // scratch: the contribution of each rank
-	cuts   [][]byte // and for what lies in several pieces
+	cuts   [][]byte // scratch: slices of srcs, for a buffer in several pieces
 }
 
 // stagingOp is the state of one attempt at an operation on that path.
 type stagingOp struct {
-	single   bool // it goes as one
-	inRounds bool // some contribution does not, so that all are consumed before the decision
-	twoShot  bool // in two shots
-	direct   bool // others read its input where it lies
-	sealed   bool // of these two, which seal late
-	balanced bool // all parts of an AllToAll fit
-	consumed int  // rounds
+	single   bool // this rank's contribution is published in one piece
+	inRounds bool // some contribution is chunked, so all are consumed in rounds
+	twoShot  bool // it uses the two-shot algorithm
+	direct   bool // peers read the input directly from the Heap
+	sealed   bool // a twoShot or direct operation has sealed; both do so after their last chunk
+	balanced bool // the part sizes of an AllToAll match on all ranks
+	consumed int  // rounds consumed so far
 	rounds   int  // known when all have arrived with their lengths
 	spread   int  // parted operations: chunks of a contribution
-	column   int  // parted operations: where in a chunk of a rank after it that lies which is for this rank
-	sentTo   int  // remote members
+	column   int  // parted operations: offset of this rank's column in a higher rank's chunk
+	sentTo   int  // the number of remote members that were sent their part
 }
 
-// admit refuses an operation that the slots are too small for.
+// admit rejects an operation for which the staging buffers are too small.
 func (sp *stagingPath) admit(o *Op, v *Version) error {
 	if o.Kind < Exchange && o.length(sp.cfg.Rank) <= sp.cfg.Shape.eager() {
 		return nil
@@ -38,7 +38,7 @@ func (sp *stagingPath) admit(o *Op, v *Version) error {
 	return sp.fits(o, v)
 }
 
-// fits finds what the group's slots are too small for.
+// fits is the slow path of admit. It also allocates a block for an exchange that exceeds its staging buffer.
 func (sp *stagingPath) fits(o *Op, v *Version) error {
 	capacity, n := sp.cfg.Shape.SlotBytes, 0
 	bad := func(f string, a ...any) error {
@@ -69,7 +69,8 @@ func (sp *stagingPath) fits(o *Op, v *Version) error {
 	return nil
 }
 
-// eager is up to how many bytes a contribution lies whole in the slot (an exchange: or in a block), to be taken after the decision.
+// eager returns the size up to which a contribution is published in one piece, and read after the decision. An exchange always is, if
+// necessary in a block.
 func (sp *stagingPath) eager(k Kind) int {
 	if k == Exchange {
 		return maxPart
@@ -99,12 +100,12 @@ func (sp *stagingPath) enter(o *Op) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= sp.eager(o.Kind), sp.chunksOf(o.Kind, n)
-	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.gathersInPlace(sp.cfg.Rank) { // it may lie in the place of another's part
+	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.gathersInPlace(sp.cfg.Rank) { // the input may overlap another rank's part of the output
 		sp.copier.stage(o)
 	}
 }
 
-// beginAllReduce chooses between one shot and two, and protects an input that lies in the output. The operation's slot is free.
+// beginAllReduce chooses between one shot and two, and protects an input that overlaps the output. The staging buffer must be free.
 func (sp *stagingPath) beginAllReduce(o *Op) {
 	v := o.Ver
 	if sp.inTwoShots(o) {
@@ -116,7 +117,7 @@ func (sp *stagingPath) beginAllReduce(o *Op) {
 		sp.copier.stage(o)
 	case o.twoShot && o.Keep && o.chunks > sp.cfg.Shape.ringSize(): // a smaller input stays in the cache, and peers read its copy directly
 		sp.copier.beginUndo(o)
-	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a redo, or a link, may need the input
+	case len(v.locals) > 0 && (o.Keep || len(v.remotes) > 0): // the output changes while a restart or a link may need the input
 		sp.copier.stage(o)
 	}
 }
@@ -152,7 +153,7 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 			return sp.mismatch(o, err), false
 		}
 		if !ok {
-			return blockedOr(moved), false // those whose parts do not fit say so
+			return blockedOr(moved), false // the ranks whose sizes differ report the mismatch
 		}
 		o.balanced = true
 	}
@@ -168,7 +169,8 @@ func (sp *stagingPath) advance(o *Op, head, agreed bool) (_ Status, ready bool) 
 		}
 		return blockedOr(moved), false
 	}
-	// In the completion hop a rank says that it holds all, so its rounds come first. Without one, the last may follow the decision.
+	// In the completion hop a rank announces that it holds all data, so it must finish its rounds first. Without a hop, the last rounds may
+	// follow the decision.
 	return blockedOr(moved), !o.inRounds || o.consumed >= o.rounds || agreed || !sp.hasHop(o)
 }
 

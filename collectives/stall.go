@@ -5,19 +5,19 @@ import (
 	"time"
 )
 
-// stall measures for how long one-sided access has made no progress. Frames and heartbeats use other connections than reads, so they
-// can flow while no read completes. Then every rank has arrived, none is late, and no timeout would end the operation.
+// stall measures how long one-sided access has made no progress. Frames and heartbeats use other connections than reads, so they can flow
+// while no read completes. Every rank has then arrived and none is late, so no timeout would end the operation. It is owned by the driver.
 type stall struct {
 	waited, polledAt time.Duration
 	pending          int   // bytes of the reads that are posted
-	rank             int   // of the peer that was last waited for; -1: memory could not be registered
+	rank             int   // world rank of the last peer waited for; -1 if memory could not be registered
 	err              error // of the last attempt that failed
 }
 
 const (
-	// longestLook is the most that one interval between two looks counts. For the rest of it the process was not waiting.
+	// maxPollGap caps the time counted between two polls. In a longer gap, the process was not waiting.
 	maxPollGap = time.Second
-	// slowestByte is the time that a posted byte is granted, because a queue does not tell a slow read from one that stands still.
+	// slowestByte is the extra time allowed per posted byte, because a queue cannot tell a slow read from a stuck one.
 	slowestByte = 10 * time.Microsecond
 )
 

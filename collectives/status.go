@@ -10,17 +10,17 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// An area begins near the end of a page (see alloc). In the part before it a rank shows people, who look from outside
-// (`serry status`), what it does in the group, also when it is stopped, hangs or is dead. No other rank reads it, and it
-// decides nothing; so these stores do not go through Memory, where they would only be more steps of a simulation.
+// An area begins near the end of a page (see alloc). The rest of that page is the status page, in which a rank records what it is doing in
+// the group. `serry status` reads it from outside, even if the process is stopped, hung or dead. No rank reads another's status page, and
+// no decision depends on it. Its stores therefore bypass Memory, where they would only add steps to a simulation.
 //
-//	0     epoch of the version (8), 0 while it is written; 8 its cut: later operations belong to it; 16: failed for good (8)
-//	128   slots of the group (a Set)       256   those that are active (a Set)
-//	512   what the caller has waited for some time for: sequence (8), 0 for nothing; 520 since when, by its own clock (8)
-//	528   in which half of it: 1 is the combine of a dispatch, 0 all else (8)
-//	640   and for whom (a Set)
-//	768   the oldest Send or Recv that waits: sequence (8; see package waitfor), 0 for none; 776 slot, or slots.Max for
-//	      anybody; 784 since when
+//	0     epoch of the version (8), 0 while it is written; 8 its cut: later operations belong to it; 16: failed permanently (8)
+//	128   world ranks of the group (a Set)       256   the active ones (a Set)
+//	512   the operation of a long wait: sequence (8), 0 for none; 520 its start, by the process's clock (8)
+//	528   its phase: 1 for a combine, else 0 (8)
+//	640   the ranks that it waits for (a Set)
+//	768   the oldest Send or Recv that waits: sequence (8; see package waitfor), 0 for none; 776 world rank, or slots.Max for
+//	      any rank; 784 the start of the wait
 //	896   the first operation that it has dispatched and not combined (8), 0 for none
 const (
 	statusBytes      = pageBytes - areaHeader
@@ -33,7 +33,8 @@ const (
 	statusEnd        = 904
 )
 
-// shown is that part. Who shows a version runs on the loop, a wait who drives the group, a message who holds p2p's lock.
+// statusPage is that memory. The event loop writes the version, the driver writes the wait, and the holder of p2p's lock writes the
+// message.
 type statusPage []byte
 
 func (s statusPage) word(off int) *atomic.Uint64 { return host.Word64(s, off) }
@@ -58,18 +59,18 @@ func (s statusPage) version(v *Version, all []int) {
 	s.word(0).Store(v.Epoch)
 }
 
-// Hide is called before Release, with the turn and p2p's lock held: what is still called in the group shows nothing from then on, as
-// its memory may be another group's.
+// Hide redirects later status updates to private memory, because the area may soon belong to another group. It must be called before
+// Release, while the caller drives the group and holds p2p's lock.
 func (c *Comm) Hide() { c.status = make(statusPage, statusBytes) }
 
-// Owe says which is the first operation that this rank has dispatched and not combined; 0: none.
+// Owe records the first operation that this rank has dispatched but not combined, or 0 for none.
 func (c *Comm) Owe(seq uint64) { c.status.word(statusUncombined).Store(seq) }
 
-// Owes is what Owe has said.
+// Owes returns the value last passed to Owe.
 func (c *Comm) Owes() uint64 { return c.status.word(statusUncombined).Load() }
 
-// ShowWait shows that the caller waits since then in the operation, or that half of it, and for whom; seq 0: it does not any
-// more.
+// ShowWait records for Look that the caller has been waiting for the missing ranks in an operation since the given time. A seq of 0 clears
+// the record.
 func (c *Comm) ShowWait(seq uint64, phase uint8, since time.Duration, missing slots.Set) {
 	w := c.status.word(statusWait)
 	w.Store(0)
@@ -81,7 +82,8 @@ func (c *Comm) ShowWait(seq uint64, phase uint8, since time.Duration, missing sl
 	}
 }
 
-// ShowMessage shows that a Send or Recv waits since then for a rank (-1: for anybody); seq 0: none does.
+// ShowMessage records for Look that a Send or Recv has been waiting for a rank, or for any if rank is -1, since the given time. A seq of 0
+// clears the record.
 func (c *Comm) ShowMessage(seq uint64, rank int, since time.Duration) {
 	c.status.word(statusMessage).Store(0)
 	if seq != 0 {
@@ -95,20 +97,20 @@ func (c *Comm) ShowMessage(seq uint64, rank int, since time.Duration) {
 	}
 }
 
-// Seen is what a rank shows of a group.
+// Seen is one rank's status in one group, as Look reads it.
 type Seen struct {
 	Group           uint64
 	Epoch, From     uint64 // of its version, and the cut
-	Failed          bool   // for good
+	Failed          bool   // permanently
 	Slots, Active   slots.Set
 	Entered, Done   uint64 // the last operations at which it has arrived, and from which it has returned
-	Owes            uint64 // the first of them that it has dispatched and not combined; 0: none
-	Kind            Kind   // of the last that it has entered; 0: not known
-	Bytes           uint64 // that it gives there
-	Waits, Messages Wait   // Seq 0: for nothing
+	Owes            uint64 // the first operation that it has dispatched but not combined, or 0
+	Kind            Kind   // of operation Entered; 0 if unknown
+	Bytes           uint64 // its contribution to that operation
+	Waits, Messages Wait   // Seq is 0 if it is not waiting
 }
 
-// Wait is what somebody waits for.
+// Wait describes what a rank is waiting for.
 type Wait struct {
 	Seq   uint64
 	Phase uint8 // of the operation
@@ -116,8 +118,8 @@ type Wait struct {
 	Since time.Duration // by the clock of the process
 }
 
-// Look reads the groups in an arena of that size, of a process that may be in any state. It believes nothing: an offset is
-// read once and checked, and what changes meanwhile is read again.
+// Look reads the status of all groups in an arena of the given size. The arena's process may be in any state, so each offset is read once
+// and checked, and values that change meanwhile are read again.
 func Look(arena io.ReaderAt, size int64) (out []Seen, err error) {
 	dir := make([]byte, dirBytes)
 	if _, err := arena.ReadAt(dir, 0); err != nil {
@@ -174,7 +176,7 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 		x.Messages.For.Add(int(rank))
 	}
 	x.Done = le.Uint64(b[statusBytes:])
-	// A running rank completes operations while its slots are read, so the count is read again afterwards.
+	// A running rank completes operations while its staging buffers are read, so the count is read again afterwards.
 	for try, done := 0, make([]byte, 8); ; try++ {
 		if err := x.readStaging(arena, off, s); err != nil {
 			return err
@@ -195,7 +197,7 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 	return nil
 }
 
-// lookAtSlots sets Entered, Kind and Bytes from the newest slot that is not being written.
+// readStaging sets Entered, Kind and Bytes from the newest staging buffer that is not being written.
 func (x *Seen) readStaging(arena io.ReaderAt, off int64, s *Shape) error {
 	x.Entered = max(x.Done, x.Waits.Seq)
 	h, w := make([]byte, callOffset+callBytes), make([]byte, 8)

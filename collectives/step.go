@@ -1,7 +1,7 @@
 package collectives
 
-// Start begins operation seq of version v, the last that the caller has taken notice of: if it is over, the operation
-// moves on before anything of it is published.
+// Start begins operation seq in version v, the last version that the caller has seen. If v was cut before seq, Step returns Moved without
+// publishing anything.
 func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if err := o.check(c.size, c.cfg.Rank); err != nil {
 		return err
@@ -9,7 +9,7 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	if err := c.paths.admit(o, v); err != nil {
 		return err
 	}
-	if o.path != nil { // it is used again without End
+	if o.path != nil { // the Op is reused without End
 		o.path.leave(o, false)
 	}
 	o.Seq, o.stagingIndex = seq, c.stagingIndex(seq, o.Phase)
@@ -17,7 +17,7 @@ func (c *Comm) Start(o *Op, seq uint64, v *Version) error {
 	return c.paths.reserve(o)
 }
 
-// Restart moves an operation to the version after its own, from the beginning.
+// Restart begins the operation again in the next version, after Step has returned Moved.
 func (c *Comm) Restart(o *Op) {
 	if o.path != nil {
 		o.path.leave(o, false)
@@ -26,9 +26,9 @@ func (c *Comm) Restart(o *Op) {
 	c.attempt(o, o.Ver.next.Load())
 }
 
-// attempt puts an operation at its beginning in a version.
+// attempt resets the operation for version v, and chooses its path.
 func (c *Comm) attempt(o *Op, v *Version) {
-	// What we were about to complete in a version that ended before it, we shall not.
+	// This rank may have announced that it was completing an operation that the cut has undone. Withdraw that.
 	if n := max(v.From, c.own.done.Load()); o.Ver != v && c.own.completing.Load() > n && o.Seq > n {
 		c.own.completing.Store(n)
 	}
@@ -37,8 +37,8 @@ func (c *Comm) attempt(o *Op, v *Version) {
 	o.path.enter(o)
 }
 
-// Step takes an operation as far as it goes without waiting. Operations complete in order: only the head, whose
-// predecessors are all complete, goes beyond its publication.
+// Step advances an operation as far as it can without waiting. head must be true only if all earlier operations have completed. Any other
+// operation only publishes its contribution, so operations complete in order.
 func (c *Comm) Step(o *Op, head bool) Status {
 	if c.framed != nil {
 		c.framed.flush()
@@ -50,7 +50,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	}
 	if o.published == 0 && !c.reusable(o) {
 		c.entered.Store(stampOf(v.Epoch, o.Seq))
-		if head && len(v.remotes) > 0 { // they may stand here too, until they hear of us
+		if head && len(v.remotes) > 0 { // they may be waiting here too, for this rank's progress
 			c.Tell()
 		}
 		return Blocked
@@ -72,7 +72,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	}
 	o.decided = true
 	if (o.Kind == Broadcast || o.Kind == Scatter) && o.rootless() {
-		// Decided like any other: of two ranks neither fails with this while the other learns of a loss.
+		// This failure is decided like a result, so that one rank cannot return it while another reports a lost rank.
 		o.Err = &ErrSourceLost{o.Kind, o.Root, v.Epoch}
 		c.finish(o)
 		return Failed
@@ -84,7 +84,7 @@ func (c *Comm) Step(o *Op, head bool) Status {
 	return st
 }
 
-// reusable says that every member has completed what the operation's slot held before.
+// reusable reports whether every member has completed the previous operation that used this staging buffer.
 func (c *Comm) reusable(o *Op) bool {
 	d := uint64(c.cfg.Shape.Depth)
 	if o.Seq <= d || o.Phase > 0 {
@@ -104,7 +104,7 @@ func (c *Comm) reusable(o *Op) bool {
 	return true
 }
 
-// Quiet says that nobody waits for this rank any more in the operation, until the next one.
+// Quiet reports whether the peers can complete the operation without any further step of this rank.
 func (c *Comm) Quiet(o *Op) bool {
 	return o.single && o.published > 0 && len(o.Ver.remotes) == 0 && o.Kind != AllToAll && c.paths.staging.allSingle(o)
 }

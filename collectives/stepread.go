@@ -7,9 +7,9 @@ import (
 	"github.com/serry-project/serry/device"
 )
 
-// Over RDMA and between GPUs, a large message of a schedule carries the extents of its values, and the receiver reads each into the output if it is stored there,
-// or else into scratch memory. The caller's memory stays exported until the operation ends, which is after the completion hop. Scratch
-// memory and slots are needed again when the wave is over, so the receiver confirms that it has read such a message.
+// Over RDMA and between GPUs, a large message of a schedule carries only the extents of its values. The receiver reads each value into the
+// output if it is stored there, and otherwise into scratch memory. The caller's memory stays exported until the operation ends, after the
+// completion hop. Scratch memory and staging buffers are reused after the wave, so the receiver confirms reads of those.
 
 // stepRead is the read for a Recv step.
 type stepRead struct {

@@ -5,21 +5,24 @@ import (
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
 
-// A large AllReduce whose members all share memory goes in two shots: each rank reduces its share of a chunk, then copies those of
-// the others. So every byte is reduced once, not once by each rank.
+// A large AllReduce whose members all share memory takes two shots. Each rank reduces its share of a chunk, and then copies the shares of
+// the others. Every byte is thus reduced once, and not once per rank, which halves the time for 1 MiB on 4 ranks.
 //
-// Where others read the input as it lies (direct.go) the slot holds only the reduced shares. In place a chunk is overwritten when
-// all have reduced it.
+// If peers read the input directly (direct.go), the staging buffer holds only the reduced shares. In place, a chunk is overwritten once all
+// ranks have reduced it.
 //
-// A chunk in a slot is laid out like the same chunk of the message. It holds what this rank gives, but for its own share; there the
-// reduced share follows. ack counts the steps: 2k+1 says that the share of chunk k is reduced, 2k+2 that those of the others are
-// copied. A rank seals after its last reduced share: only then does all that others need lie in its memory.
+// A chunk in the staging buffer has the same layout as in the message. It holds this rank's input, except in the rank's own share, which
+// later receives the reduced data. ack counts the steps: 2k+1 means that this rank has reduced its share of chunk k, and 2k+2 that it has
+// copied the other shares. A rank seals after its last reduced share, because only then does its memory hold all that the peers need.
 
-// inTwoShots says whether an operation goes so, alike on all members. Before its first operation of a version each has said in its
-// area whether it shares memory with all others. Who is asked here has completed one of this version (reusable), so it has said it;
-// the first operations of a version, which need not wait for that, go like the others.
+// inTwoShots reports whether the operation takes two shots. The answer is the same on all members without a message. Each member publishes
+// whether it shares memory with all others before its first operation of a version. After Depth operations, reusable has shown that every
+// member has completed one in this version, so the flags are set. Earlier operations take one shot.
 //
-// Where this rank reads something else because a peer has gone on to the next version, nothing is decided in this one any more.
+// The call's digest cannot carry the choice, because a difference there fails the group. Host names cannot either, because two processes of
+// one host may have failed to share memory.
+//
+// A peer that has moved to the next version shows another epoch. That is harmless, since nothing more is decided in this version.
 func (sp *stagingPath) inTwoShots(o *Op) bool {
 	v := o.Ver
 	if o.plan != plan.TwoShot || o.h.bytes == 0 || len(v.remotes) > 0 || len(v.locals) == 0 || o.Seq <= v.From+uint64(sp.cfg.Shape.Depth) {
@@ -42,13 +45,13 @@ func (sp *stagingPath) enterTwoShots(o *Op) {
 	o.rounds = 2 * o.chunks
 }
 
-// share is where in a chunk of n bytes that lies which the i-th member reduces: a whole number of cache lines.
+// share returns the range that the i-th member reduces in a chunk of n bytes. Shares are whole cache lines.
 func (v *Version) share(i, n int) (lo, hi int) {
 	w := ((n+v.N-1)/v.N + 63) &^ 63
 	return min(n, i*w), min(n, (i+1)*w)
 }
 
-// givenIn is the bytes from lo to hi of what another rank gives in a chunk, which begins at the byte at and has its place in the slot.
+// givenIn returns bytes lo to hi of a peer's input chunk. The chunk starts at offset at in the message, and at place in the staging buffer.
 func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 	s := sp.stagingOf(p.area.Load(), o)
 	if b := p.input(s, uint64(at+lo), hi-lo); b != nil {
@@ -57,7 +60,7 @@ func (sp *stagingPath) givenIn(o *Op, p *peer, at, place, lo, hi int) []byte {
 	return s.data[place+lo : place+hi]
 }
 
-// fillOthers puts chunk k of what this rank gives into its slot, without its own share.
+// fillOthers copies chunk k of the input into the staging buffer, except for this rank's own share.
 func (sp *stagingPath) fillOthers(o *Op, s *stagingBuffer, k int) {
 	at, n := sp.chunkAt(o, k)
 	dst := s.data[sp.cfg.Shape.place(k):]
@@ -67,18 +70,18 @@ func (sp *stagingPath) fillOthers(o *Op, s *stagingBuffer, k int) {
 	sp.copier.copyFromUser(dst[hi:n], &o.in, at+hi)
 }
 
-// chunkAt is where chunk k of the message begins, and its bytes.
+// chunkAt returns the offset and length of chunk k of the message.
 func (sp *stagingPath) chunkAt(o *Op, k int) (at, n int) {
 	chunk := sp.cfg.Shape.chunk()
 	return k * chunk, min(chunk, o.Call.out-k*chunk)
 }
 
-// twoShots takes all steps that need not wait.
+// twoShots takes all steps that are possible without waiting.
 func (sp *stagingPath) twoShots(o *Op) (moved bool) {
 	own, stamp := sp.stagingOf(sp.own, o), stampOf(o.Ver.Epoch, o.Seq)<<stampShift
 	for o.consumed < o.rounds {
 		if k := o.consumed / 2; o.consumed%2 == 0 {
-			// What lay in the place of the share before must have been copied by all.
+			// All ranks must have copied the share that was previously at this position of the ring.
 			if o.published <= k || !sp.roundReady(o, k) || k >= sp.cfg.Shape.ringSize() && !sp.acked(o, 2*(k-sp.cfg.Shape.ringSize()+1)) {
 				break
 			}

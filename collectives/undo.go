@@ -2,8 +2,8 @@ package collectives
 
 import "github.com/serry-project/serry/internal/compute/vec"
 
-// undoLog saves the input of a reduction in place piece by piece, just before the result overwrites it. The piece is read for the
-// sum anyway, so it is fetched from memory once, and the first bytes leave before the rest is saved. A redo puts the pieces back.
+// undoLog saves the input of an in-place reduction piece by piece, just before the result overwrites it. The piece is read for the sum
+// anyway, so it is fetched from memory only once, and sending starts before the rest is saved. Restart restores the pieces.
 type undoLog struct {
 	bytes []byte // laid out like the output; nil: nothing needs saving in this attempt
 	saved []span

@@ -8,11 +8,12 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Missing is the slots of whom operation seq of the version of that epoch still needs something: those that have not
-// arrived, that have not published all, that have not read what this rank must overwrite, or have not said that they hold
-// all where this rank has said so; in a schedule, those whom its steps wait for and those who have not announced
-// their call. Of an operation that a cut has decided it is those who may hold what a lost member
-// owed; an operation that a cut has undone, here or soon, misses nobody.
+// Missing returns the world ranks for which operation seq of the given epoch is waiting. A rank is missing if it has not arrived, has not
+// published everything, has not read a chunk that this rank must overwrite, or has not joined a completion hop that this rank is in. In a
+// schedule, it is missing if a step waits for it, or if it has not announced its call.
+//
+// For an operation at or below a cut, the result is all other current members, since any of them may hold a lost member's data. For an
+// operation above a cut, it is empty.
 func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 	o := &Op{Seq: seq, Phase: phase, stagingIndex: c.stagingIndex(seq, phase), Ver: c.versionOf(epoch)}
 	if o.Ver == nil {
@@ -33,7 +34,7 @@ func (c *Comm) Missing(epoch, seq uint64, phase uint8) (s slots.Set) {
 			s.Add(int(w & (1<<stampShift - 1)))
 		}
 	}
-	chunks := 0 // of ours that everybody must have read before we can publish more, or seal
+	chunks := 0 // how many of this rank's chunks all must read before it can publish more, or seal
 	if mine>>stampShift == stamp && mine&sealedBit == 0 {
 		chunks = int(mine >> 1 & maxChunks)
 		if own.origin.Load() == 0 {
@@ -76,8 +77,8 @@ func (c *Comm) LongestDeadline(o *Op) time.Duration {
 	return max(longest, c.inbox.longestDeadline(o))
 }
 
-// Arrived is the highest sequence at which this rank has arrived, in the version that the operation is in. One that waits
-// for a slot, until the others have told that they are done with what it held, has arrived: nobody waits for its program.
+// Arrived returns the highest operation at which this rank has arrived, ignoring attempts that a cut has undone. An operation that waits
+// for its staging buffer counts, because the delay is not the fault of this rank's program.
 func (c *Comm) Arrived() (seq uint64) {
 	done := c.own.done.Load()
 	seq = done
@@ -108,7 +109,7 @@ func (c *Comm) Members(v *Version) (ms []Member) {
 	return ms
 }
 
-// Member is the member of the last version with that rank, if it is active.
+// Member returns the member with this rank in the current version, and whether the rank is active.
 func (c *Comm) Member(rank int) (m Member, ok bool) {
 	if p := c.Current().peers[rank]; p != nil {
 		return p.Member, true
@@ -116,8 +117,8 @@ func (c *Comm) Member(rank int) (m Member, ok bool) {
 	return m, false
 }
 
-// Cores shows the members of this host on which core this rank waits in operation seq. It appends, in rank order, that one (at
-// index mine) and those of the others that have waited lately.
+// Cores publishes the core on which this rank waits in operation seq. It appends that core, and those of the local members that have waited
+// recently, to cores in rank order. mine is the index of this rank's core.
 func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 	c.own.core.Store(seq<<16 | uint64(uint16(core+1)))
 	c.coreSharers = c.coreSharers[:0]
@@ -139,10 +140,10 @@ func (c *Comm) Cores(cores []int, core int, seq uint64) (_ []int, mine int) {
 	return slices.Insert(cores, mine, core), mine
 }
 
-// CoresEvery is for how many operations what Cores has shown may be taken to hold.
+// CoresEvery is the number of operations for which a core that Cores has published is assumed to be current.
 const CoresEvery = 16
 
-// LastOfCore says that all who shared this rank's core at the last call of Cores wait in the same operation, with nothing to do.
+// LastOfCore reports whether all ranks that shared this rank's core at the last call of Cores are idle in the same operation.
 func (c *Comm) LastOfCore(o *Op) bool {
 	if len(c.coreSharers) == 0 || !o.single || o.published == 0 || len(o.Ver.remotes) > 0 {
 		return false
@@ -157,21 +158,22 @@ func (c *Comm) LastOfCore(o *Op) bool {
 	return c.paths.staging.allSingle(o)
 }
 
-// Who sleeps says so, looks once more, and sleeps unless the generation has changed meanwhile. Who has changed what others wait
-// for looks whether anybody sleeps; if so he changes the generation, wakes all, and takes back that somebody sleeps, unless it
-// has been said again. So when a nudge is over nobody sleeps who looked before it began, whoever of the others was stopped or
-// died at whatever place: what one has not done yet the next one does. (Each saying makes the word another, so that nobody
-// takes back what he has not heard.)
+// A waiter reads the generation, sets the waiter flag, checks once more for work, and sleeps unless the generation has changed. A rank that
+// has made progress tests the flag. If it is set, the rank increments the generation, wakes all waiters, and clears the flag.
+//
+// The flag is cleared last. A waker that cleared it first and was then stopped would leave a peer asleep, while other ranks see no waiter.
+// Each waiter also increments a counter in the flag's word, so a delayed waker cannot clear the flag of a later waiter. When wakeWaiters
+// returns, no waiter that checked before the call is still asleep, wherever other processes have stopped or died.
 
-// Sleep waits until something changes in the group, for at most d. The caller has seen a Step that was Blocked; check
-// steps once more after we have said that somebody sleeps, and returns true if there is something to do after all.
+// Sleep waits until something changes in the group, for at most d. Call it after Step has returned Blocked. Sleep registers the waiter and
+// then calls check, which should step once more, and return true if there is no need to sleep.
 func (c *Comm) Sleep(d time.Duration, check func() bool) { c.waker.await(d, check) }
 
-// waker lets the driver sleep, and wakes the sleepers of the host.
+// waker puts the driver to sleep, and wakes the group's waiters on this host. Any goroutine may wake them.
 type waker struct {
 	*common
 	gen, waiters Word32
-	retryDelay   atomic.Int64 // see again
+	retryDelay   atomic.Int64 // see retryWithin
 	parking      parking
 }
 
@@ -190,7 +192,7 @@ func (wk *waker) await(d time.Duration, check func() bool) {
 	wk.mem.Wait(wk.gen, g, wk.limitSleep(d))
 }
 
-// untilAgain shortens a sleep to what the last step has asked for.
+// limitSleep shortens a sleep to the delay that the last step passed to retryWithin.
 func (wk *waker) limitSleep(d time.Duration) time.Duration {
 	if soon := wk.retryDelay.Load(); soon != 0 {
 		return min(d, time.Duration(soon))
@@ -198,24 +200,24 @@ func (wk *waker) limitSleep(d time.Duration) time.Duration {
 	return d
 }
 
-// again has a caller who is about to sleep step again within d, though nobody wakes it.
+// retryWithin limits the next sleep to d. It is for conditions whose end wakes no waiter.
 func (wk *waker) retryWithin(d time.Duration) {
 	if soon := wk.retryDelay.Load(); soon == 0 || int64(d) < soon {
 		wk.retryDelay.Store(int64(d))
 	}
 }
 
-// fullWait: nobody tells us when a link has room again.
+// fullWait is the delay before a send on a full link is retried. A link does not signal that it has room again.
 const fullWait = time.Millisecond
 
-// nudge wakes everybody of this host who may sleep in the group.
+// wakeWaiters wakes the group's waiters on this host, if the waiter flag is set.
 func (wk *waker) wakeWaiters() {
 	if s := wk.waiters.Load(); s&1 != 0 {
 		wk.wake(s)
 	}
 }
 
-// Wake is nudge for rare events: it does not rely on what others have said.
+// Wake wakes all of the group's waiters on this host. It is for rare events, and does not rely on the waiter flag.
 func (c *Comm) Wake() {
 	c.waker.parking.wake()
 	c.waker.wake(c.waker.waiters.Load())

@@ -11,9 +11,9 @@ import (
 // ID names an algorithm. The numbers are on the wire.
 type ID uint8
 
-// The algorithms: see Algorithms.
+// The algorithms, which Algorithms describes.
 const (
-	Auto ID = iota // none in particular
+	Auto ID = iota // lets the planner choose
 	OneShot
 	TwoShot
 	Slices
@@ -27,7 +27,7 @@ const (
 	Ring
 )
 
-// Algorithm is a line of the table.
+// Algorithm describes one algorithm.
 type Algorithm struct {
 	ID       ID       `json:"id"`
 	What     string   `json:"what"`
@@ -36,7 +36,7 @@ type Algorithm struct {
 	Ops      []ops.Op `json:"-"`
 
 	work  func(terms) work
-	build func(*builder) // nil: package collectives does it by itself
+	build func(*builder) // nil if package collectives implements it without a Schedule
 }
 
 // Legend explains Algorithm.Cost.
@@ -75,16 +75,16 @@ var table = [...]Algorithm{
 		Cost: "2 (p-1)(L + m + n/p (b + r)) + n c", work: ringWork, build: (*builder).ring, Ops: sliced[:2]},
 }
 
-// Algorithms is the table of all, in the order of their IDs. It is not to be changed.
+// Algorithms lists all algorithms in the order of their IDs. It must not be modified.
 func Algorithms() []Algorithm { return table[:] }
 
-// Known says that it is Auto or in the table.
+// Known reports whether the ID is Auto or is listed in Algorithms.
 func (id ID) Known() bool { return int(id) < len(names) }
 
-// Scheduled says that it has a Schedule in host memory. On GPUs, OneShot has one too.
+// Scheduled reports whether the algorithm has a Schedule in host memory. On GPUs, OneShot has one too.
 func (id ID) Scheduled() bool { return id > TwoShot }
 
-// Reorders says that it is taken only with AnyOrder.
+// Reorders reports whether the algorithm changes the order of summation, and so needs Options.AnyOrder.
 func (id ID) Reorders() bool { return id != Auto && table[id-1].Reorders }
 
 func (id ID) String() string {
@@ -94,10 +94,10 @@ func (id ID) String() string {
 	return names[id]
 }
 
-// MarshalText gives the name.
+// MarshalText returns the algorithm's name.
 func (id ID) MarshalText() ([]byte, error) { return []byte(id.String()), nil }
 
-// UnmarshalText takes a name.
+// UnmarshalText parses an algorithm's name.
 func (id *ID) UnmarshalText(name []byte) error {
 	i := slices.Index(names[:], string(name))
 	if i < 0 {
@@ -107,7 +107,7 @@ func (id *ID) UnmarshalText(name []byte) error {
 	return nil
 }
 
-// terms is what the formulas are made of.
+// terms holds the variables of the cost formulas.
 type terms struct {
 	*Planner
 	op       ops.Op
@@ -142,10 +142,10 @@ func (p *Planner) terms(id ID, r Request) terms {
 
 func ceil(a, b int64) int64 { return (a + b - 1) / b }
 
-// others is the share of all ranks but one.
+// others returns the share of all ranks but one.
 func (t terms) others(n int64) int64 { return n - n/t.p }
 
-// blind completes the work of one wave of an algorithm that knows nothing of hosts.
+// blind completes the estimate for one wave of an algorithm that ignores the placement of ranks on hosts.
 func (t terms) blind(w work) work {
 	w.rounds, w.messages, w.hostBytes = w.rounds*ceil(t.waves, usualLanes), w.messages*t.waves, w.bytes*t.most
 	return w
@@ -175,7 +175,7 @@ func oneShotWork(t terms) work {
 
 func twoShotWork(t terms) work { return work{hops: 2, copied: 2 * t.others(t.n), reduced: t.n} }
 
-// phases is how many hops slices take: a broadcast scatters first.
+// phases returns the number of hops of an algorithm that splits the message into slices. A broadcast scatters first.
 func (t terms) phases() int64 {
 	if t.op == ops.Broadcast && t.p > 2 {
 		return 2
@@ -219,7 +219,7 @@ func bruckWork(t terms) work {
 		w.bytes, w.reduced = (t.p-1)*t.n, t.p*t.n
 	case ops.Broadcast:
 		w.rounds, w.messages, w.bytes = 2*w.rounds, 2*w.messages, 2*w.bytes
-	case ops.AllToAll: // nobody knows all sizes: as if a quarter of the parts were too large for it
+	case ops.AllToAll: // no rank knows all sizes, so assume that a quarter of the parts are too large for a cell
 		w.messages, w.bytes = w.messages+ceil(t.p, 4), w.bytes*(2+3*w.rounds)/8
 	}
 	w.copied = 2 * w.bytes

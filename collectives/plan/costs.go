@@ -7,16 +7,16 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Costs is what a host has measured of itself. All are nanoseconds.
+// Costs holds a host's measurements of itself, in nanoseconds.
 type Costs struct {
 	Hop     float64 `json:"hop"`     // until a word that one core has stored is seen by another that spins
 	Switch  float64 `json:"switch"`  // to give a core to another process that waits for it
-	Copy    float64 `json:"copy"`    // a byte, copied in the last-level cache
-	Reduce  float64 `json:"reduce"`  // a byte of one source, summed as f32 there
+	Copy    float64 `json:"copy"`    // per byte copied in the last-level cache
+	Reduce  float64 `json:"reduce"`  // per byte of one source, summed as f32 in that cache
 	Latency float64 `json:"latency"` // of a small frame over TCP, besides Message
-	Message float64 `json:"message"` // that a rank spends to send one small frame and to receive one
-	Byte    float64 `json:"byte"`    // and on each byte more, sent and received
-	Wire    float64 `json:"wire"`    // a byte on the host's network interface, which its ranks share; 0: it sets no limit
+	Message float64 `json:"message"` // CPU time to send one small frame and receive one
+	Byte    float64 `json:"byte"`    // CPU time per additional byte, sent and received
+	Wire    float64 `json:"wire"`    // per byte on the host's network interface, which its ranks share; 0: no limit
 }
 
 // Fields lists the costs, in the order in which they are declared.
@@ -26,12 +26,12 @@ func (c *Costs) Fields() [8]*float64 {
 
 // RDMACosts is what large messages cost a host that has RDMA, in nanoseconds. It is the zero value on other hosts.
 type RDMACosts struct {
-	Wire     float64 `json:"wire"`     // a byte on all of the host's ports together; 0: they set no limit
+	Wire     float64 `json:"wire"`     // per byte on all of the host's ports together; 0: no limit
 	Register float64 `json:"register"` // to register the memory of a message, and to deregister it
-	Pin      float64 `json:"pin"`      // and each byte of it
+	Pin      float64 `json:"pin"`      // per byte registered
 }
 
-// work is what an algorithm asks of the rank that has most to do.
+// work is the load that an algorithm puts on the busiest rank.
 type work struct {
 	hops             int64 // waits for others of its host
 	rounds, messages int64
@@ -39,7 +39,7 @@ type work struct {
 	reduced, copied  int64 // bytes
 }
 
-// prices is Costs in picoseconds. Integers, because all ranks must come to the same choice, whatever their processors round.
+// prices is Costs in picoseconds. They are integers, so that all ranks make the same choice however their processors round.
 type prices struct {
 	hop, copy, reduce, latency, message, byte, wire int64
 
@@ -47,7 +47,7 @@ type prices struct {
 	register, pin, rdmaWire int64
 }
 
-const once, aByte = 1e8, 100 // the most that is believed
+const once, aByte = 1e8, 100 // upper bounds of a fixed cost and of a per-byte cost
 
 // picos bounds a cost, so that no sum overflows and nothing is free.
 func picos(ns, most float64) int64 {
@@ -61,11 +61,11 @@ func picos(ns, most float64) int64 {
 // writing and read back, and so is the first of the data.
 const linesAHop = 4
 
-// include raises the prices to those of one more member, on a host that has that many: the slowest sets the pace.
+// include raises the prices to cover one more member, whose host has mates members. The slowest member sets the pace.
 func (p *prices) include(m *Member, mates int) {
 	c := &m.Costs
 	hop := linesAHop * picos(c.Hop, once)
-	if mates > m.Cores || c.Hop == 0 { // where none could be measured, no second core was to be had
+	if mates > m.Cores || c.Hop == 0 { // Hop is 0 if no second core was available to measure it
 		hop += picos(c.Switch, once)
 	}
 	p.hop = max(p.hop, hop)
@@ -77,7 +77,7 @@ func (p *prices) include(m *Member, mates int) {
 	p.register, p.pin, p.rdmaWire = max(p.register, picos(r.Register, once)), max(p.pin, picos(r.Pin, aByte)), max(p.rdmaWire, picos(r.Wire, aByte))
 }
 
-// latencyOf is the median: it is measured to the rendezvous, which is near to some members and was busy for others.
+// latencyOf returns the median latency. Each member measures it to the rendezvous, which may be close to some and was busy for others.
 func latencyOf(ms []Member) int64 {
 	all := make([]int64, len(ms))
 	for i := range ms {

@@ -1,6 +1,7 @@
-// Package plan chooses how an operation is done, and says why: (operation, ranks, hosts, bytes, measured costs) -> an Algorithm,
-// and for those that take several hops between hosts the Schedule of each rank. It is pure. All members of a group give it the same,
-// from their agreed view, so all choose alike without a message.
+// Package plan chooses the algorithm for a collective operation from its kind and size, the members' hosts, and measured costs. For
+// algorithms with several hops it also computes each rank's [Schedule]. Programs normally use packages pg and ep instead.
+//
+// The package is pure. All members of a group give it the same input, from their agreed view, so they choose alike without a message.
 package plan
 
 import (
@@ -16,29 +17,29 @@ import (
 // Member is an active rank.
 type Member struct {
 	Rank  int
-	Host  uint64 // equal for those that expect to share memory; where they do not after all, it only costs time
-	Cores int    // that it may use
+	Host  uint64 // equal for members that expect to share memory; a wrong expectation only costs time
+	Cores int    // the number of cores that it may use
 	Costs Costs
 	RDMA  RDMACosts
 }
 
-// Options are those of a group.
+// Options are the planning settings of a group.
 type Options struct {
-	Force     ID   // is taken for every operation that it can do
-	AnyOrder  bool // sums may be made in another order than the fixed tree
-	SlotBytes int  // shared memory of a rank for one operation; if it is less than a frame, no message of a Schedule is larger
+	Force     ID   // used for every operation that it supports
+	AnyOrder  bool // allows another order of summation than the fixed tree
+	SlotBytes int  // capacity of a staging buffer; if smaller than a frame, it also limits a Schedule's messages
 	GPU       bool // the buffers are GPU memory: no two ranks share any, and all data is read by its receiver
 }
 
-// Request is an operation, as far as it is equal on all ranks.
+// Request describes an operation by the properties that are equal on all ranks.
 type Request struct {
 	Op       ops.Op
-	Bytes    int  // of the message; where it has a part for each rank, of all parts. Not of AllToAll, whose sizes only pairs know.
-	Widen    int  // how many times as large as its elements a partial sum is: 1, 2, 4 or 8
-	Retained bool // who has the result keeps it for the others, so that it needs no completion hop
+	Bytes    int  // of the message, or of all parts together; unused for AllToAll, whose sizes only each pair knows
+	Widen    int  // size of a partial sum, as a multiple of the element size: 1, 2, 4 or 8
+	Retained bool // ranks keep the result for each other, so no completion hop is needed
 }
 
-// Planner plans for one set of members. It remembers what it has worked out, so it is for one goroutine at a time.
+// Planner plans operations for one set of members. It caches its results, and is not safe for concurrent use.
 type Planner struct {
 	opts   Options
 	ranks  []int   // of the members, ascending; everything else counts members, not ranks
@@ -54,7 +55,7 @@ type Planner struct {
 	schedules map[scheduleKey]*Schedule
 }
 
-// New returns the Planner of at least one member, in the order of ranks.
+// New returns a Planner for the members, which must be sorted by rank. There must be at least one.
 func New(members []Member, o Options) *Planner {
 	p := &Planner{opts: o, fewest: int64(len(members))}
 	hosts := map[uint64]int{}
@@ -79,12 +80,13 @@ func New(members []Member, o Options) *Planner {
 	return p
 }
 
-// Sizes up to each power of two are planned alike, and all above the last.
+// Sizes are planned in classes that end at powers of two. All sizes above the last class share its plan.
 const sizeClasses = 30
 
 func classOf(bytes int) int { return min(bits.Len(uint(max(bytes, 1)-1)), sizeClasses) }
 
-// Choose is the algorithm of an operation. first: none of that kind and size was asked for before; only then it allocates.
+// Choose returns the algorithm for an operation. first reports that this is the first request of its kind and size class. Only such a
+// request allocates.
 func (p *Planner) Choose(r Request) (_ ID, first bool) {
 	retained := 0
 	if r.Retained {
@@ -98,14 +100,14 @@ func (p *Planner) Choose(r Request) (_ ID, first bool) {
 	return *id, first
 }
 
-// Candidate is an algorithm for an operation: what it is expected to take, or why it cannot be taken.
+// Candidate is an algorithm with its estimated time for an operation, or the reason why it cannot be used.
 type Candidate struct {
 	ID   ID            `json:"plan"`
 	Time time.Duration `json:"ns,omitempty"`
 	Not  string        `json:"not,omitempty"`
 }
 
-// candidates is the algorithms that know the operation: the chosen one, the others by their time, those that cannot be taken.
+// candidates returns the algorithms that support the operation: first the chosen one, then the others by time, then the unusable ones.
 func (p *Planner) candidates(r Request) []Candidate {
 	var can, cannot []Candidate
 	for _, a := range Algorithms() {
@@ -163,17 +165,17 @@ func (p *Planner) time(a *Algorithm, r Request) time.Duration {
 	return t + direct
 }
 
-// completions is the time of the completion hop if each tells all, and as a dissemination barrier.
+// completions returns the time of the completion hop in its two forms: all-to-all, and a dissemination barrier.
 func (p *Planner) completions() (direct, disseminated time.Duration) {
 	n := int64(len(p.ranks))
 	return p.prices.of(work{rounds: 1, messages: n - p.fewest}), p.prices.of(work{rounds: log2(n), messages: log2(n)})
 }
 
-// Disseminates says that the completion hop after a Schedule is that of Bruck's barrier; else each member tells all others.
+// Disseminates reports whether the completion hop after a Schedule is a dissemination barrier. Otherwise each member notifies all others.
 func (p *Planner) Disseminates() bool { return p.disseminates }
 
-// Pushes says that the messages of a Schedule travel in frames, whatever their size, because some member has no RDMA. Otherwise the
-// receivers read the large ones.
+// Pushes reports whether all messages of a Schedule travel in frames, because some member has no RDMA. Otherwise the receivers read the
+// large ones.
 func (p *Planner) Pushes() bool { return p.prices.onlyTCP && !p.opts.GPU }
 
 // Choice is an algorithm with the reason for it.
@@ -183,7 +185,7 @@ type Choice struct {
 	Candidates []Candidate `json:"candidates"` // the chosen one first
 }
 
-// Explain is Choose for people.
+// Explain returns the same choice as Choose, with the reason and the other candidates.
 func (p *Planner) Explain(r Request) Choice {
 	cs := p.candidates(r)
 	c := Choice{ID: cs[0].ID, Candidates: cs}
@@ -213,7 +215,7 @@ func (p *Planner) Explain(r Request) Choice {
 	return c
 }
 
-// Reorders says that the bits of a result, though the same on all ranks, may be others than those of the fixed tree.
+// Reorders reports whether the bits of the result may differ from those of the fixed tree. They are still equal on all ranks.
 func (p *Planner) Reorders(id ID, op ops.Op) bool {
 	if id == TwoLevel && p.opts.AnyOrder && reduces(op) {
 		return slices.ContainsFunc(p.hosts, func(mates []int) bool { return !tree(p.ranks).isSubtree(mates) })

@@ -6,14 +6,14 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// The algorithms whose members stand in a circle.
+// This file builds the algorithms that arrange the members in a ring: ring, pairwise exchange and Bruck's.
 
 func (b *builder) pairwise() {
 	b.giveParts(Plain)
 	b.takeParts(Plain)
 }
 
-// goes says that a member has a part for another.
+// goes reports whether a member has a part for another.
 func (b *builder) goes(from, to int) bool {
 	return (b.op != ops.Gather || to == b.root) && (b.op != ops.Scatter || from == b.root)
 }
@@ -72,12 +72,12 @@ func (b *builder) bruck() {
 		b.sum(true, vs...)
 	case ops.AllToAll:
 		b.giveParts(Rest)
-		b.index() // first: it finds lengths that do not fit, of parts that would be waited for in vain
+		b.index() // first, so that a length mismatch is detected before a rank waits for that part
 		b.takeParts(Rest)
 	}
 }
 
-// blocks is those of n members, from the one so many places after this one on.
+// blocks returns the blocks of n consecutive members, starting at the given distance after this one.
 func (b *builder) blocks(places, n int) (ks []int) {
 	for i := range n {
 		ks = append(ks, b.after(b.me, places+i)%b.s.Blocks)
@@ -116,7 +116,11 @@ func (b *builder) scatter() (vs []int32) {
 	return vs
 }
 
-// index moves the cell for the member i places on by each power of two that is in i.
+// index is Bruck's all_to_all. The cell for the member at distance i takes one hop for each bit that is set in i.
+//
+// Only sender and receiver know a part's size, so no choice by size is the same on all ranks. Lengths, and parts of up to CellBytes,
+// therefore take log p hops, and larger parts are sent directly. The form of the call cannot decide either, because it may differ between
+// ranks.
 func (b *builder) index() {
 	vs := make([]int32, b.n)
 	for i := 1; i < b.n; i++ {
@@ -138,7 +142,7 @@ func (b *builder) index() {
 	b.store(vs[1:]...)
 }
 
-// ring goes through one host after the other.
+// ring passes data around a ring that visits the hosts one after the other.
 func (b *builder) ring() {
 	order := slices.Concat(b.hosts...)
 	place := slices.Index(order, b.me)

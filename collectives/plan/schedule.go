@@ -9,11 +9,11 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// Schedule is what one rank does in an operation, of whatever size and type.
+// Schedule lists the steps of one rank in an operation. It is independent of the operation's size and data type.
 //
-// The message is cut into blocks (Layout), and each block into pieces. The steps are run once for each wave: wave w works on
-// piece w of every block. So messages have a bounded size, what is under way stays in the caches, and the rounds of several
-// waves overlap. After the first wave a message without bytes is left out.
+// The message is split into blocks (Layout), and each block into pieces. The steps run once per wave, and wave w works on piece w of every
+// block. This bounds the size of messages, keeps the data in flight in the caches, and overlaps the rounds of several waves. After the
+// first wave, empty messages are omitted.
 type Schedule struct {
 	Layout
 	Ranks  []int // of the members
@@ -21,14 +21,14 @@ type Schedule struct {
 	Values []Value
 }
 
-// Layout is how a message is cut, alike on all ranks.
+// Layout describes how a message is split. It is equal on all ranks.
 type Layout struct {
-	Blocks int // the part of each member if the operation has parts, else equal shares
+	Blocks int // one per member if the operation has parts; otherwise equal shares of the message
 	Lanes  int // waves that are under way at once
-	Place  int // bytes of the slot for a piece: lane l has block b at (l*Blocks+b)*Place; 0: nothing is shared
+	Place  int // bytes of the staging buffer per piece: lane l has block b at (l*Blocks+b)*Place; 0 if nothing is shared
 
-	message int // most bytes of one that travels in a frame
-	read    int // most bytes of one that its receiver reads
+	message int // the largest message that travels in a frame
+	read    int // the largest message that its receiver reads
 	widest  int // most values in a message
 
 	readPiece int // if not 0, the result of ReadPiece
@@ -40,9 +40,9 @@ const (
 	usualLanes  = 4
 	sharedLanes = 2
 
-	// Align is what pieces and equal shares are multiples of: the largest element.
+	// Align is the size of the largest element. Pieces and equal shares are multiples of it.
 	Align = 16
-	// CellBytes is the largest part that a Cell has in it.
+	// CellBytes is the size of the largest part that a Cell carries.
 	CellBytes = 256
 	// InlineBytes is the size up to which data for another host travels in a frame. Larger data is cut into frames
 	// (Planner.Pushes), or its receiver reads it.
@@ -54,7 +54,7 @@ const (
 	Stages = 3
 )
 
-// Piece is the bytes of a block in one wave, where partial sums are that many times as large and every message fits in a frame.
+// Piece returns the bytes of a block in one wave, such that every message fits in a frame. Its argument is Request.Widen.
 func (l *Layout) Piece(widen int) int { return l.piece(l.message, widen) }
 
 // ReadPiece is Piece for an operation whose large messages are read by their receivers.
@@ -68,7 +68,7 @@ func (l *Layout) piece(message, widen int) int {
 	return n
 }
 
-// Value is a piece of a block that a rank has for the time of a wave. It is made by one step and never changes.
+// Value is a piece of a block that a rank holds during a wave. One step creates it, and it never changes.
 type Value struct {
 	Block  int32
 	Leaf   int32 // its place in the tree of the Sum that takes it
@@ -79,21 +79,21 @@ type Value struct {
 	Sent   bool // a Send takes it
 }
 
-// Form is what the bytes of a Value are.
+// Form is the encoding of a Value.
 type Form uint8
 
 // The forms. The last two are for AllToAll, where a rank that passes a part on does not know its size.
 const (
 	Plain   Form = iota // elements
 	Partial             // a partial sum: not rounded, not divided
-	Cell                // in the first wave the length of a part, and the part if it has at most CellBytes; then nothing
-	Rest                // elements of a part that is larger; of another, nothing, and no message either
+	Cell                // the length of a part, and the part if it has at most CellBytes; empty after the first wave
+	Rest                // the elements of a part that exceeds CellBytes; for a smaller part, no message is sent
 )
 
-// Step is one thing to do, when those before it are done.
+// Step is one action of a Schedule. Steps run in order.
 type Step struct {
 	Do     Action
-	Stage  uint8  // of a Share. In Send and Recv: the value was shared then, so it takes a frame only if the two share no memory.
+	Stage  uint8  // of a Share; in Send and Recv, the stage that shared the value, so that local peers need no frame
 	Peer   int    // rank
 	Tag    uint32 // tells the messages of a wave from one rank to another apart
 	Values []int32
@@ -108,7 +108,7 @@ const (
 	Store                  // into the output
 	Send                   // in one message
 	Recv                   // waits for one
-	Share                  // into the slot, for the ranks of this host
+	Share                  // into the staging buffer, for the ranks of this host
 	Sum                    // the first is the reduction of the others, which have one form
 	SumStore               // Sum, straight into the output
 )
@@ -119,10 +119,11 @@ type scheduleKey struct {
 	rank, root int
 }
 
-// keptSchedules bounds what a Planner remembers: there is one for each root.
+// keptSchedules limits a Planner's cache of schedules, which has an entry for each root.
 const keptSchedules = 256
 
-// Schedule is that of a rank, by an algorithm that has one and was chosen for the operation. root is a member, or not looked at.
+// Schedule returns a rank's schedule for an algorithm, which must have one and must have been chosen for the operation. root must be a
+// member if the operation has a root, and is ignored otherwise.
 func (p *Planner) Schedule(id ID, op ops.Op, rank, root int) *Schedule {
 	if op != ops.Broadcast && op != ops.Reduce && op != ops.Gather && op != ops.Scatter {
 		root = p.ranks[0]
@@ -145,7 +146,7 @@ func (p *Planner) Schedule(id ID, op ops.Op, rank, root int) *Schedule {
 	return b.s
 }
 
-// parted says that the message has a part for each rank.
+// parted reports whether the message has a part for each rank.
 func parted(op ops.Op) bool {
 	return op != ops.Barrier && op != ops.AllReduce && op != ops.Reduce && op != ops.Broadcast
 }
@@ -216,7 +217,7 @@ type builder struct {
 	n, me, root int
 }
 
-// after is the member so many places after another, in a circle.
+// after returns the member at a distance after another in the ring.
 func (b *builder) after(i, places int) int { return (i + places + b.n) % b.n }
 
 func tag(round, k int) uint32 { return uint32(round<<16 | k) }
@@ -256,7 +257,7 @@ func (b *builder) recv(from int, tag uint32, f Form, blocks ...int) (vs []int32)
 	return vs
 }
 
-// at says where in the tree of a sum a value is.
+// at sets the position of a value in the tree of a sum.
 func (b *builder) at(leaf int, v int32) int32 {
 	b.s.Values[v].Leaf = int32(leaf)
 	return v
@@ -284,7 +285,7 @@ func (b *builder) sum(last bool, vs ...int32) int32 {
 	return v
 }
 
-// formOf is what that many members' sum travels as.
+// formOf returns the form in which a sum over that many members is sent.
 func formOf(members int) Form {
 	if members == 1 {
 		return Plain

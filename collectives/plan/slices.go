@@ -6,11 +6,11 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// slicer builds Slices and TwoLevel. Each block has an owner, who sums it and from whom it spreads, and on each host a leader, who
-// alone uses the wire for it (several leaders to a host, as in Bayatpour and others, "Scalable Reduction Collectives with Data
-// Partitioning-based Multi-Leader Design", 2017). In Slices every member is a host.
+// slicer builds Slices and TwoLevel. Each block has an owner, which sums and then distributes it. On each host the block has a leader, the
+// only rank that sends or receives it over the network. A host has several leaders, as in Bayatpour and others, "Scalable Reduction
+// Collectives with Data Partitioning-based Multi-Leader Design" (2017). In Slices, every member counts as a host.
 //
-//	ranks --slots--> leader --wire--> owner --wire--> leader --slot--> ranks
+//	ranks --staging--> leader --network--> owner --network--> leader --staging--> ranks
 type slicer struct {
 	*builder
 	hosts  [][]int
@@ -42,7 +42,8 @@ func hostOf(hosts [][]int) []int {
 	return of
 }
 
-// summands is the members of a host whose sum may be made there. The fixed order allows it for subtrees.
+// summands returns the sets of a host's members that may be summed on that host. The fixed order allows that only for subtrees, so a host
+// whose ranks are not one subtree sends a partial sum for each.
 func (p *Planner) summands(mates []int) [][]int {
 	if p.opts.AnyOrder {
 		return [][]int{mates}
@@ -78,7 +79,7 @@ func (b *builder) slice(hosts [][]int) {
 	}
 }
 
-// has says that a host needs nothing from the wire: it is that of a broadcast's root.
+// has reports whether a host needs nothing from the network, because it has the root of a broadcast.
 func (s *slicer) has(host int) bool { return s.op == ops.Broadcast && host == s.hostOf[s.root] }
 
 func (s *slicer) leader(host, block int) int {
@@ -108,7 +109,7 @@ func (s *slicer) share(stage int, vs []int32) {
 	}
 }
 
-// slotStage is the Step.Stage of what is shared. GPUs have no slots, so there it is read like any other message.
+// slotStage returns the Step.Stage of a shared value. GPUs have no staging buffers, so there it is read like any other message.
 func (s *slicer) slotStage(stage int) uint8 {
 	if s.opts.GPU {
 		return 0
@@ -116,7 +117,7 @@ func (s *slicer) slotStage(stage int) uint8 {
 	return uint8(stage)
 }
 
-// shared is what another of this host has offered.
+// shared returns a value that another member of this host has shared.
 func (s *slicer) shared(stage, from, block int) int32 {
 	v := s.value(block, Plain)
 	s.step(Step{Do: Recv, Stage: s.slotStage(stage), Peer: s.ranks[from], Tag: tag(stage, block)}, v)
@@ -162,7 +163,7 @@ func (s *slicer) reduce() int32 {
 	return s.sum(true, vs...)
 }
 
-// sumHere is the sum of a block over members of this host.
+// sumHere returns the sum of a block over members of this host.
 func (s *slicer) sumHere(block int, ms []int) int32 {
 	var vs []int32
 	for _, i := range ms {
@@ -211,7 +212,7 @@ func (s *slicer) collect(own int32) {
 	}
 }
 
-// deal is a broadcast on the root's host: each block goes to its owner, and all into the root's slot.
+// deal runs a broadcast on the root's host: it sends each block to its owner, and copies all into the root's staging buffer.
 func (s *slicer) deal() {
 	var vs []int32
 	for k, owner := range s.owners {

@@ -8,13 +8,16 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// tree is the leaf of each member, ascending, in a binary tree whose other leaves are absent. With ranks as leaves it is the fixed
+// tree gives the leaf of each member, ascending, in a binary tree whose other leaves are absent. With ranks as leaves, it is the fixed
 // order of summation.
+//
+// Recursive halving keeps that order, and so does not need AnyOrder: if the distance doubles from 1 while the slices halve, the sums are
+// those of the fixed tree. Halving and doubling follow the tree with its absent ranks, at the cost of an uneven load.
 type tree []int
 
 func (t tree) height() int { return bits.Len(uint(t[len(t)-1])) }
 
-// node is the members from lo to hi under the node that is so many levels above a leaf.
+// node returns the members, lo to hi, under the node that is level levels above a leaf.
 func (t tree) node(leaf, level int) (lo, hi int) {
 	first := leaf >> level << level
 	lo, _ = slices.BinarySearch(t, first)
@@ -27,7 +30,8 @@ func (t tree) count(leaf, level int) int {
 	return hi - lo
 }
 
-// holder is the member under that node who has the node's sum of a block: the block's owner, or who is most alike in place.
+// holder returns the member under a node that holds the node's sum of a block: the block's owner, or else the member whose position is most
+// similar.
 func (t tree) holder(leaf, level, owner int) int {
 	for level--; level >= 0; level-- {
 		leaf = leaf&^(1<<level) | t[owner]&(1<<level)
@@ -39,13 +43,13 @@ func (t tree) holder(leaf, level, owner int) int {
 	return i
 }
 
-// isSubtree says that the members, ascending, are all that a node has.
+// isSubtree reports whether the members, ascending, are exactly those under one node.
 func (t tree) isSubtree(ms []int) bool {
 	first, last := t[ms[0]], t[ms[len(ms)-1]]
 	return t.count(first, bits.Len(uint(first^last))) == len(ms)
 }
 
-// subtrees cuts members, ascending, into as few subtrees as can be.
+// subtrees splits the members, ascending, into as few subtrees as possible.
 func (t tree) subtrees(ms []int) [][]int {
 	if t.isSubtree(ms) {
 		return [][]int{ms}
@@ -55,7 +59,8 @@ func (t tree) subtrees(ms []int) [][]int {
 	return append(t.subtrees(ms[:i]), t.subtrees(ms[i:])...)
 }
 
-// shape counts the levels at which two nodes are joined, and over these how many members one of a smaller node has to serve.
+// shape returns the number of levels that join two nodes, and the total over those levels of the peers that a member of the smaller node
+// must serve.
 func (t tree) shape() (levels, fan int64) {
 	for level := range t.height() {
 		most := int64(0)
@@ -69,7 +74,7 @@ func (t tree) shape() (levels, fan int64) {
 	return levels, fan
 }
 
-// join is the sum of this rank's node at a level and of its sibling.
+// join returns the sum of this rank's node at a level and its sibling.
 func (b *builder) join(t tree, level int, ours, theirs int32) int32 {
 	side := t[b.me] >> level & 1
 	return b.sum(t.count(t[b.me], level+1) == b.n, b.at(side, ours), b.at(1-side, theirs))
@@ -94,7 +99,8 @@ func (b *builder) binomial() { b.climb(b.ranks, []int{b.root}) }
 
 func (b *builder) halving() { b.climb(b.ranks, upTo(b.n)) }
 
-// rabenseifner is halving in another tree: its lowest level joins each rank too many to an owner.
+// rabenseifner is recursive halving in another tree, whose lowest level folds the ranks onto a power of two. Only that folding changes the
+// order of summation.
 func (b *builder) rabenseifner() {
 	var t tree
 	var owners []int
@@ -115,7 +121,7 @@ func upTo(n int) []int {
 	return s
 }
 
-// edges is blocks, by the member at the other end.
+// edges lists blocks by the member at the other end.
 type edges map[int][]int
 
 func (e edges) all(yield func(member int, blocks []int) bool) {
@@ -126,7 +132,7 @@ func (e edges) all(yield func(member int, blocks []int) bool) {
 	}
 }
 
-// ways is, for each level, which blocks a member hands over on their way up to their owners, and which it is handed.
+// ways returns, for each level, the blocks that a member sends on their way up to their owners, and those that it receives.
 func (t tree) ways(me int, owners []int) (gives, takes []edges) {
 	held := upTo(len(owners))
 	for level := range t.height() {
