@@ -9,10 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A rank has arrived also where its contribution does not stand in its slot: one that is stopped there and goes on must not be
-// taken for one of a ring (found by serry sim, mended in cc1d212).
+// A rank has arrived even if its contribution is not in its staging buffer. Otherwise a rank that is stopped there and resumes would be
+// taken for part of a deadlock.
 
-// Rank 1 has given to operation 1 and not returned from it. So the only slot of rank 0 is taken, as it comes to operation 2.
+// Rank 1 has contributed to operation 1 but not returned from it, so rank 0's only staging buffer is in use when it reaches operation 2.
 func TestRankWaitingForStagingBufferHasArrived(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
 	a, b := w.ranks[0], w.ranks[1]
@@ -29,7 +29,7 @@ func TestRankWaitingForStagingBufferHasArrived(t *testing.T) {
 	require.Equal(t, uint64(2), a.comm.Arrived())
 }
 
-// The other one is on another host, and what rank 0 gives is larger than a slot: it goes over the link alone.
+// The peer is on another host, and rank 0's contribution exceeds a staging buffer, so it travels only over the link.
 func TestRankThatSentLargeContributionHasArrived(t *testing.T) {
 	for _, id := range []plan.ID{plan.OneShot, plan.Slices} {
 		w := setup{plan: id}.sim(t, 2, testSlot, 1)

@@ -7,7 +7,7 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// BenchmarkAllReduce is what an operation costs all ranks of a host together, in one goroutine: nobody waits.
+// BenchmarkAllReduce measures an operation's total cost for all ranks of a host. They run in one goroutine, so none waits.
 func BenchmarkAllReduce(b *testing.B) {
 	for _, ranks := range []int{1, 2, 4} {
 		for _, bytes := range []int{8, 4096} {

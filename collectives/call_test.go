@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/internal/base/dtype"
 )
 
-// TestBadReduction is what no peer has to see to know that it is wrong.
+// TestBadReduction checks that invalid reductions are rejected locally.
 func TestBadReduction(t *testing.T) {
 	for want, c := range map[string]Call{
 		"bor of f32: ":          {DType: dtype.F32, Reduce: dtype.BOr},

@@ -83,7 +83,7 @@ func (v *Version) cut() (seq uint64, over bool) {
 	return seq, over
 }
 
-// Retracts reports whether operation seq lies above the cut of v or of a later version. It is false if v is nil.
+// Retracts reports whether operation seq lies above the cut at which v, or any later version, began. It is false if v is nil.
 func (v *Version) Retracts(seq uint64) bool {
 	if v == nil {
 		return false
@@ -175,7 +175,10 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 		cfg.Arena.free(m, cfg.Group)
 		return nil, err
 	}
-	c := &Comm{common: common{cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, controlOffset: off}, generation: use, control: m.Word64(cfg.Words, off), status: own.status}
+	c := &Comm{
+		common:     common{cfg: cfg, mem: m, size: cfg.Shape.Size, own: own, controlOffset: off},
+		generation: use, control: m.Word64(cfg.Words, off), status: own.status,
+	}
 	c.init()
 	c.paths.init(&c.common)
 	c.reportedDone.Store(done)
@@ -332,7 +335,8 @@ func (c *Comm) rearm(v *Version) {
 	for {
 		w := c.control.Load()
 		d := controlWord(w)
-		if d.generation() == c.generation && !behind(d.epoch(), v.Epoch, epochBits) || d.generation() != c.generation && !behind(d.generation(), c.generation, generationBits) {
+		if d.generation() == c.generation && !behind(d.epoch(), v.Epoch, epochBits) ||
+			d.generation() != c.generation && !behind(d.generation(), c.generation, generationBits) {
 			return
 		}
 		if c.control.CompareAndSwap(w, uint64(decided(c.generation, v.Epoch, v.From))) {

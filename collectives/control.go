@@ -22,7 +22,7 @@ import (
 // and an entry
 //
 //	0    control word: generation<<48 | epoch<<30 | sequence decided<<16 | closed for epoch (0: open)
-//	128  wake generation (32 bits): the futex on which waiters sleep
+//	128  gen (32 bits): the futex word on which waiters sleep
 //	256  waiters (32 bits): count of registrations<<1 | waiter flag
 //	384  generation: how often the entry was released
 //

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// hostWords is the words of a host as production uses them.
+// hostWords returns a control table like that of production.
 func hostWords(words []byte) controlTable { return controlTable{machine{}, words} }
 
 func TestClaim(t *testing.T) {
@@ -45,7 +45,7 @@ func TestClaim(t *testing.T) {
 	for range 5000 { // groups come and go, without end
 		for id, off := range ids {
 			hostWords(words).release(off, id)
-			hostWords(words).release(off, id) // another who was the last to see it
+			hostWords(words).release(off, id) // a second process that also believes it is the last
 			uses[off]++
 			require.Equal(t, decided(uses[off], 0, 0), dec(off))
 			delete(ids, id)
@@ -60,7 +60,7 @@ func TestClaim(t *testing.T) {
 	}
 }
 
-// TestClaimsOfDeadProcesses: those who died between claiming a place and making it their group's leave nothing behind.
+// A process that dies between claiming an entry and assigning it leaks nothing.
 func TestClaimsOfDeadProcesses(t *testing.T) {
 	words := make([]byte, WordsBytes)
 	for i := range wordEntries {
@@ -72,7 +72,7 @@ func TestClaimsOfDeadProcesses(t *testing.T) {
 	}
 }
 
-// TestSweep: the entries of groups of which nobody lives are free when no other is.
+// When the table is full, the entries of groups without a live member are released.
 func TestSweep(t *testing.T) {
 	words := make([]byte, WordsBytes)
 	s := Shape{Size: 2, SlotBytes: 4096, Depth: 1, Lanes: 1}
@@ -103,8 +103,7 @@ func TestSweep(t *testing.T) {
 	require.Equal(t, map[uint64]bool{1: true, 2: true, 3: true, 5000: true}, taken)
 }
 
-// TestControlWordReusedByAnotherGroup: who was stopped while its group was closed finds the word another group's, in the same version, and
-// touches it no more.
+// A process that was stopped while its group was closed must not touch the control word once another group owns it, even in the same epoch.
 func TestControlWordReusedByAnotherGroup(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	old := w.ranks[0].comm
@@ -118,7 +117,8 @@ func TestControlWordReusedByAnotherGroup(t *testing.T) {
 			hostWords(old.cfg.Words).release(off, id)
 		}
 	}
-	next := &Comm{common: common{cfg: old.cfg, mem: old.mem, own: old.own, controlOffset: old.controlOffset}, generation: old.generation + 1, control: old.control}
+	next := &Comm{common: common{cfg: old.cfg, mem: old.mem, own: old.own, controlOffset: old.controlOffset},
+		generation: old.generation + 1, control: old.control}
 	next.init()
 	next.cur.Store(old.Current())
 	next.rearm(next.Current())
@@ -163,8 +163,8 @@ func (w turnWord) CompareAndSwap(old, new uint64) bool {
 
 var errKilled = errors.New("killed")
 
-// TestClaimInAnyOrder runs processes that claim places of one group at once, one access at a time in random order, while
-// places of others come and go and processes die: those that live all get the same place.
+// TestClaimInAnyOrder interleaves, one access at a time, processes that claim an entry for the same group, while other groups come and go
+// and processes die. All survivors must get the same entry.
 func TestClaimInAnyOrder(t *testing.T) {
 	var waited, gaveUp, died int
 	for seed := range uint64(20_000) {
@@ -225,7 +225,7 @@ func TestClaimInAnyOrder(t *testing.T) {
 			case w == ours<<1:
 				final++
 			case w&1 != 0 && w != wordClosing:
-				gaveUp++ // left by one who died
+				gaveUp++ // left by a dead process
 			}
 		}
 		require.LessOrEqual(t, len(got), 1, "seed %d", seed)

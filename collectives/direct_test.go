@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settled is ranks that have found out who shares memory.
+// settled returns ranks that have learned which of them share memory.
 func settled(t *testing.T, hosts, size int) *sim {
 	w := newSim(t, hosts, size, Shape{SlotBytes: testSlot, Depth: 1, Lanes: 1})
 	for _, x := range w.ranks {
@@ -19,8 +19,8 @@ func settled(t *testing.T, hosts, size int) *sim {
 	return w
 }
 
-// Who gives up an operation has its buffers back at once, and the others hear of it later: they complete with the right result,
-// or not at all.
+// A rank that cancels gets its buffers back at once, and the others learn of it later. They must complete with the right result, or not at
+// all.
 func TestInputOfRankThatCancels(t *testing.T) {
 	completed := 0
 	for seed := range uint64(300) {
@@ -61,7 +61,7 @@ func TestPartsAreWholeElements(t *testing.T) {
 	require.ErrorContains(t, c.check(2, 0), "not whole elements")
 }
 
-// An input in the Heap never goes through the slot, and its owner waits for the reader that lags.
+// An input in the Heap never passes through the staging buffer, and its owner waits for the slowest reader.
 func TestHeapInputIsReadDirectly(t *testing.T) {
 	for _, kind := range []Kind{AllGather, AllToAll, Broadcast, ReduceScatter, Scatter, Reduce, Gather} {
 		w := settled(t, 1, 2)

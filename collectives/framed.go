@@ -25,7 +25,7 @@ import (
 type framed struct {
 	c       *common
 	table   *region.Table
-	payload []byte // the driver's
+	payload []byte // owned by the driver
 
 	mu      sync.Mutex // guards what follows, and the queues; never held during Send
 	lastID  uint64

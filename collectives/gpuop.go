@@ -173,7 +173,7 @@ func (gp *gpuPath) reserve(o *Op) error {
 	return nil
 }
 
-// stagedBytes is the size of the copy that must be made of the input before the schedule starts, or 0.
+// stagedBytes returns the size of the copy that must be made of the input before the schedule starts, or 0.
 func (r *run) stagedBytes() int {
 	o, me := r.o, r.c.cfg.Rank
 	switch {
@@ -198,7 +198,7 @@ func (r *run) stagedBytes() int {
 	return o.Call.in
 }
 
-// inputReady reports whether the rank may arrive at the head operation. The error is one of the GPU.
+// inputReady reports whether the caller's stream has produced the input of the head operation. An error comes from the GPU.
 func (gp *gpuPath) inputReady(o *Op) (bool, error) {
 	g := &o.gpu
 	if g.exec == nil {
@@ -223,8 +223,8 @@ func (gp *gpuPath) inputReady(o *Op) (bool, error) {
 // AwaitsStream reports whether the operation waits for the caller's CUDA stream. The rank has not arrived then, and waits for no peer.
 func (o *Op) AwaitsStream() bool { return o.gpu.since != 0 }
 
-// Reached lowers the sequence up to which this rank has issued operations, if the head waits for the caller's CUDA stream.
-// Any goroutine may call it.
+// Reached returns the last operation at which this rank has arrived, given the last that it has issued. That is lower than issued while the
+// head waits for the caller's CUDA stream. Any goroutine may call it.
 func (c *Comm) Reached(issued uint64) uint64 { return c.paths.gpu.reached(issued) }
 
 func (gp *gpuPath) reached(issued uint64) uint64 {

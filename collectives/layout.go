@@ -142,7 +142,8 @@ func (s Shape) areaBytes() int {
 
 // view returns the area at offset off of an arena. The caller has checked the bounds.
 func (s Shape) view(m Memory, arena []byte, off int) *area {
-	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128), allLocalEpoch: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
+	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128),
+		allLocalEpoch: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
 	for i := range s.Depth * s.Lanes {
 		b := off + areaHeader + i*s.stagingStride()
 		d := b + s.dataOffset()

@@ -59,7 +59,7 @@ func TestClosedForWraps(t *testing.T) {
 	}
 }
 
-// A close for a view that is installed is taken back by whoever installs it, one for a later view is not.
+// Installing a view reopens a word that was closed for it, but not one that was closed for a later view.
 func TestReopen(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm
@@ -75,8 +75,8 @@ func TestReopen(t *testing.T) {
 	}
 }
 
-// A host-mate may have promised a later view already when we close for this one: its close stays, and so does not open the
-// word for decisions that it has not vouched for when we take ours back.
+// A local member may already have closed the word for a later view. That mark must stay, or reopening for the earlier view would allow
+// decisions that its promise does not cover.
 func TestCloseForLaterEpochIsKept(t *testing.T) {
 	w := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm
@@ -155,7 +155,7 @@ func TestArena(t *testing.T) {
 			continue
 		}
 		groups = append(groups, open{id, s, v})
-		// Whoever looks it up sees the same memory, and nobody else's.
+		// Every lookup finds the same memory, and not another group's.
 		p, err := find(machine{}, mem, id, s)
 		require.NoError(t, err)
 		require.Equal(t, uint64(i), p.done.Load())
@@ -187,7 +187,7 @@ func TestArena(t *testing.T) {
 	require.ErrorContains(t, err, "no room")
 }
 
-// TestPrepare: groups of these shapes are made without another page.
+// After Prepare, creating groups of these shapes commits no further page.
 func TestPrepare(t *testing.T) {
 	mem := make([]byte, 1<<20)
 	reserved, calls := 0, 0
@@ -238,7 +238,7 @@ func FuzzFind(f *testing.F) {
 		if err != nil || v == nil {
 			return
 		}
-		// Everything that it gives lies inside.
+		// Everything that find returns lies within the arena.
 		_ = v.done.Load() + v.completing.Load()
 		for i := range v.staging {
 			q := &v.staging[i]

@@ -79,7 +79,7 @@ func (k *task) verify(x *simRank, o *Op) error {
 	return nil
 }
 
-// TestSizes runs each operation at the boundaries of slots and chunks, on 1 to 3 ranks (6 with the tag long), on 1 to 3 hosts.
+// TestSizes runs each operation at the size limits of staging buffers and chunks, on 1 to 3 ranks (6 with the tag long), on 1 to 3 hosts.
 func TestSizes(t *testing.T) {
 	for size := 1; size <= 6; size++ {
 		if !long && size > 3 {
@@ -93,7 +93,7 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-// TestLargeStagingBuffers does the same where a slot has room for more than one contribution that goes as one, and for the whole ring.
+// TestLargeStagingBuffers does the same with staging buffers that exceed the eager size, and hold the whole ring.
 func TestLargeStagingBuffers(t *testing.T) {
 	if race.Enabled {
 		t.Skip("it would take a minute, and has one goroutine")
@@ -196,7 +196,7 @@ func schedule(t testing.TB, seed uint64) {
 	for i := range tasks {
 		tasks[i] = drawTask(r, size)
 	}
-	deaths := map[int]bool{} // before how many completions somebody dies
+	deaths := map[int]bool{} // the number of completions before a rank dies
 	for range r.IntN(min(size, 4)) {
 		deaths[r.IntN(n*size)] = true
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec/naive"
 )
 
-// task is an operation of a test: what each rank gives, and a dumb oracle for what it gets.
+// task is a test operation: each rank's input, and a naive oracle for its result.
 type task struct {
 	kind    Kind
 	dt      dtype.DType
@@ -18,12 +18,12 @@ type task struct {
 	size    int
 	inPlace bool
 	uneven  bool
-	pieces  bool // its buffers lie in several
+	pieces  bool // its buffers are lists of slices
 	seed    uint64
 }
 
-// cut parts a buffer in pieces of whole elements, some of them empty. in and out of one memory are cut alike, as a caller has
-// them.
+// cut splits a buffer into slices of whole elements, some of them empty. An input and output in the same memory are split alike, as a
+// caller would pass them.
 func (k *task) cut(b []byte) (ps [][]byte) {
 	r := rand.New(rand.NewPCG(k.seed, 7))
 	for es := k.dt.Size(); len(b) > 0 || len(ps) < 2; {
@@ -171,7 +171,7 @@ func (k *task) onePiece(rank int) *Call {
 	return c
 }
 
-// want is what a rank gets if these contribute; ok false: the operation fails.
+// want returns a rank's expected result for the given contributors. ok is false if the operation must fail.
 func (k *task) want(rank int, active []int) (b []byte, ok bool) {
 	zero := func(r, n, to int) []byte {
 		if slices.Contains(active, r) {

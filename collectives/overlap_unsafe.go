@@ -2,7 +2,7 @@ package collectives
 
 import "unsafe"
 
-// overlap says that two buffers share memory.
+// overlap reports whether two buffers share memory.
 func overlap(a, b []byte) bool {
 	if len(a) == 0 || len(b) == 0 {
 		return false

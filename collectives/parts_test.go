@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestOnlyPartsAreSent: between hosts each rank gets what it takes, and from the others only that they have arrived.
+// Between hosts, each rank receives only its own parts. The other ranks send it only their arrival.
 func TestOnlyPartsAreSent(t *testing.T) {
 	const n = 3 * testSlot
 	for kind, want := range map[Kind][3][3]int{ // from rank to rank

@@ -31,7 +31,7 @@ func (s setup) sim(t testing.TB, size, slot, depth int) *sim {
 	return w
 }
 
-// all runs a task on the living.
+// all runs a task on the live ranks.
 func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 	for _, x := range w.ranks {
 		if !x.dead {
@@ -41,8 +41,8 @@ func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 	w.run(done)
 }
 
-// Whatever the plan, the links and the chunks, and whoever is absent, the bits are those of the naive loop. Where a plan says that it
-// has changed the order, that holds for integers, and all ranks have the same.
+// For every algorithm, link type, chunk size and set of absent ranks, the bits equal those of the naive loop. If an algorithm reorders the
+// sums, that holds for integers, and all ranks still agree.
 func TestEveryPlanGivesTheSameBits(t *testing.T) {
 	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
 	if !long {
@@ -115,7 +115,7 @@ func TestTwoLevelsUseEachWireOnce(t *testing.T) {
 	}
 }
 
-// stand steps some ranks until they have stood still for long enough to announce their calls, and returns a mismatch.
+// stand steps some ranks until they have been stuck for long enough to announce their calls, and returns any mismatch.
 func (w *sim) stand(ranks ...int) error {
 	for i := range 40 {
 		if i == 30 {
@@ -165,7 +165,8 @@ func TestSchedulesFindAMismatch(t *testing.T) {
 	}
 }
 
-// Who has not arrived is missed by all, also by those who would get nothing from it; who stops later, by its neighbour.
+// All ranks report one that has not arrived as missing, even those that receive nothing from it. A rank that stops later is reported by its
+// neighbour.
 func TestSchedulesReportStoppedRankAsMissing(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.Ring, anyOrder: true}.sim(t, 4, testSlot, 1)
 	k := &task{kind: AllReduce, dt: dtype.I32, op: dtype.Sum, n: testSlot, size: 4}
@@ -180,7 +181,7 @@ func TestSchedulesReportStoppedRankAsMissing(t *testing.T) {
 	require.Equal(t, []int{1}, w.ranks[2].comm.Missing(1, 1, 0).Slots())
 }
 
-// One returns, and another lacks what the dead had sent it.
+// One rank returns, while another lacks a message from the dead rank.
 func TestRetainedResultIsForwarded(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.Binomial}.sim(t, 3, testSlot, 1)
 	k := &task{kind: AllReduce, dt: dtype.BF16, op: dtype.Avg, n: 64, size: 3, inPlace: true}
@@ -228,7 +229,7 @@ func FuzzMessage(f *testing.F) {
 	})
 }
 
-// More operations outstanding than there are slots go on without the clock's help.
+// With more outstanding operations than staging buffers, the ranks advance without any timer.
 func TestRankWaitingForStagingBufferReportsProgress(t *testing.T) {
 	w := setup{place: placements["apart"], plan: plan.OneShot}.sim(t, 2, testSlot, 1)
 	for i := range 20 {

@@ -138,7 +138,8 @@ func (sp *stagingPath) pull(o *Op) error {
 		switch {
 		case v.peers[r] == nil:
 			o.out.zero(at, n)
-		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.gathersInPlace(r) || !o.in.overlaps(&o.out))): // avoid the staging buffer, which peers are reading
+		case r == sp.cfg.Rank && (!o.single || n >= pageBytes && (o.gathersInPlace(r) || !o.in.overlaps(&o.out))):
+			// Copy from the input, and not from the staging buffer, which peers are reading.
 			sp.copier.copyWithinUser(&o.out, at, &o.in, 0, n)
 		case o.inPlace(r):
 		case len(b) != n:

@@ -13,7 +13,7 @@ import (
 
 // In the one-shot algorithm a rank sends each member of another host one frame: its call, and its part for that member. A large part is
 // replaced by its extents, and the member reads it into the output, or into scratch memory if it is summed. Such an operation has a
-// completion hop, and a rank enters that only after its reads, so nobody reads a rank that has completed the operation.
+// completion hop, and a rank enters that only after its reads, so no peer reads a rank that has completed the operation.
 
 // remote is the one-sided state of an operation.
 type remote struct {
@@ -213,7 +213,7 @@ func (sp *stagingPath) startPart(o *Op, p *peer, q *part) {
 }
 
 // destination returns the length that the part of a rank must have, and whether it is read straight into the output, at which byte.
-// The output is written before the decision then, so it must not hold input that a peer or a redo needs.
+// The output is written before the decision then, so it must not hold input that a peer or a restart needs.
 func (sp *stagingPath) destination(o *Op, from, offered int) (at, n int, inPlace bool) {
 	me := sp.cfg.Rank
 	switch o.Kind {

@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// sim is ranks on hosts, in one goroutine: a schedule says who steps next, and when frames arrive. The views are decided
-// here, in the simplest way that keeps the machine's rules: all living members close, the cut is the most that one of them
-// has returned from, and each installs at its own time.
+// sim runs ranks on several hosts in one goroutine. A schedule decides which rank steps next, and when frames arrive. Views are decided in
+// the simplest way that follows package fault's rules: all live members close, the cut is their highest progress, and each installs the
+// view at its own time.
 type sim struct {
 	setup
 	t     testing.TB
@@ -63,7 +63,7 @@ const programBytes = 8 << 20
 type simInstall struct {
 	epoch, cut uint64
 	members    []int
-	left       map[int]bool // who has not installed it
+	left       map[int]bool // the ranks that have not installed it
 }
 
 // newSim puts ranks on hosts round robin.
@@ -205,7 +205,7 @@ func (x *simRank) start(c *Call, keep bool) *Op {
 	return o
 }
 
-// step takes the queue on once. Operations that are done leave it.
+// step steps each queued operation once, and removes those that are done.
 func (x *simRank) step() (done *Op, moved bool) {
 	for i := 0; i < min(len(x.queue), x.w.shape.Depth); i++ {
 		o := x.queue[i]
@@ -231,7 +231,7 @@ func (w *sim) run(done func(x *simRank, o *Op)) {
 	for idle := 0; idle < 100*n; {
 		idle++
 		if idle > 10*n {
-			time.Sleep(50 * time.Microsecond) // what is asked for is asked again by the clock
+			time.Sleep(50 * time.Microsecond) // requests for lost data are repeated on a timer
 		}
 		busy := false
 		for i := range n {
@@ -296,7 +296,7 @@ func (w *sim) kill(r int) {
 	w.change()
 }
 
-// change decides the next view. Those who lived through the last one close before they say how far they are.
+// change decides the next view. The survivors close the word before they report their progress.
 func (w *sim) change() {
 	w.install(func() bool { return true }) // all of the views before
 	in := &simInstall{epoch: w.epoch + 1, left: map[int]bool{}}
@@ -307,7 +307,7 @@ func (w *sim) change() {
 		in.members = append(in.members, r)
 		in.left[r] = true
 	}
-	// One of each host may speak for all of it, as if the others were stopped.
+	// One member may report for its whole host, as if the others were stopped.
 	for _, x := range w.ranks {
 		if x.dead || w.rnd != nil && w.rnd.IntN(2) == 0 && w.mate(x) {
 			continue
@@ -323,12 +323,12 @@ func (w *sim) change() {
 	w.todo = append(w.todo, in)
 }
 
-// mate says that somebody of x's host with a higher rank lives, who will speak for it.
+// mate reports whether a higher rank on x's host is alive, and will report for x.
 func (w *sim) mate(x *simRank) bool {
 	return slices.ContainsFunc(w.ranks, func(y *simRank) bool { return y.host == x.host && y.rank > x.rank && !y.dead && w.last(y) })
 }
 
-// last says that nobody of y's host has a higher rank and lives: it speaks for all.
+// last reports whether y is the highest live rank of its host, which reports for all.
 func (w *sim) last(y *simRank) bool {
 	return !slices.ContainsFunc(w.ranks, func(z *simRank) bool { return z.host == y.host && z.rank > y.rank && !z.dead })
 }

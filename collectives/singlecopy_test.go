@@ -15,7 +15,7 @@ import (
 
 var copying = []Kind{AllGather, AllToAll, Broadcast, Gather, Scatter}
 
-// simPrivate is the inputs of a rank, as another reads them.
+// simPrivate is a rank's private memory, as a peer reads it.
 type simPrivate struct {
 	owner  *simRank
 	before func() error // each read
@@ -127,7 +127,7 @@ func TestSingleCopiesWithFaults(t *testing.T) {
 	require.Len(t, ended, 2)
 }
 
-// The root has said that it has got all, gives up while it is being read, and uses its buffer for something else.
+// The root has set its got word. It then cancels while a peer is reading, and reuses its buffer.
 func TestALoanEndsInTheMiddleOfARead(t *testing.T) {
 	w := settled(t, 1, 2)
 	root, reader := w.ranks[0], w.ranks[1]
@@ -208,7 +208,7 @@ func TestSingleCopyWithMismatchedCalls(t *testing.T) {
 	}
 }
 
-// slowCopies has a clock that a copy to or from a slot puts on.
+// slowCopies is a Memory whose clock advances with each copy to or from a staging buffer.
 type slowCopies struct {
 	machine
 	now *time.Duration

@@ -100,7 +100,8 @@ func (sp *stagingPath) enter(o *Op) {
 	}
 	n := int(o.h.length)
 	o.single, o.chunks = n <= sp.eager(o.Kind), sp.chunksOf(o.Kind, n)
-	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.gathersInPlace(sp.cfg.Rank) { // the input may overlap another rank's part of the output
+	if o.Kind == AllGather && o.Call.out > sp.cfg.Shape.eager() && !o.gathersInPlace(sp.cfg.Rank) {
+		// The input may overlap another rank's part of the output.
 		sp.copier.stage(o)
 	}
 }

@@ -58,7 +58,7 @@ func (c stChoice) runs(ranks int) int {
 	return ranks + int(c.a)
 }
 
-// stScene is what decides who may do what next.
+// stScene is the part of a state that determines the possible choices.
 type stScene struct {
 	cfg          *stConfig
 	o            *stOracle
@@ -79,7 +79,7 @@ func (w *stWorld) scene() *stScene {
 // enabled are the threads that can take a step.
 func (s *stScene) enabled() uint8 { return s.busy &^ s.asleep }
 
-// settled says that no change is under way, and none can come.
+// settled reports whether no view change is running or still possible.
 func (s *stScene) settled() bool {
 	o := s.o
 	return o.faults == 0 && !o.open && o.view().members&o.dead == 0 && s.busy>>s.cfg.ranks == 0
@@ -185,7 +185,7 @@ func (w *stWorld) do(c stChoice) {
 	}
 }
 
-// stuck says whether the survivors can get no further although somebody of them waits.
+// stuck reports whether a survivor is waiting although none can advance.
 func (s *stScene) stuck(cs []stChoice) string {
 	alive := s.o.survivors()
 	for _, c := range cs {
@@ -211,7 +211,7 @@ func (s *stScene) stuck(cs []stChoice) string {
 	return ""
 }
 
-// story does the choices once more and says what happens.
+// story replays the choices, and describes what happens.
 func (w *stWorld) story(path []stChoice) string {
 	var b strings.Builder
 	w.bad = ""

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// stReport is what an exploration came to.
+// stReport is the result of an exploration.
 type stReport struct {
 	states, edges, deepest int
 	learned                int            // steps that the production code did; the others are like one of these
@@ -92,7 +92,7 @@ func (x *stExplorer) first() stFrame {
 	return f
 }
 
-// wander takes paths by the dice; the production code does each step, also those that are remembered from other paths.
+// wander follows random paths. The production code runs every step, even those that are cached.
 func wander(cfg stConfig, paths int) stReport {
 	cfg.again = true
 	x := &stExplorer{stGraph: newGraph(cfg)}
@@ -131,7 +131,7 @@ func (x *stExplorer) enter(f stFrame) bool {
 	near := &x.near[f.key%uint64(len(x.near))]
 	if !x.visited.add(key) {
 		for i := 0; *near > 0 && i < len(x.frames); i++ {
-			if x.frames[i].key == f.key { // time only goes forward, unless somebody goes round and round
+			if x.frames[i].key == f.key { // only a livelock can return to a state on the path
 				x.w.fail("P5: a state comes back: somebody goes round without end")
 			}
 		}
@@ -192,7 +192,7 @@ func (x *stExplorer) after(f *stFrame, c stChoice) stFrame {
 	return n
 }
 
-// costs says that a choice sets a thread aside that could go on.
+// costs reports whether a choice preempts a thread that could continue.
 func (f *stFrame) costs(c stChoice, ranks int) bool {
 	t := c.runs(ranks)
 	return t >= 0 && f.last >= 0 && t != int(f.last) && f.enabled&(1<<f.last) != 0

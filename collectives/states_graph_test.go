@@ -4,13 +4,13 @@ import (
 	"slices"
 )
 
-// An exploration is fast because the production code does each step only once. A state is a plain value: a cell for each
-// word, for what lies in each slot, for where each thread stands. What a step does depends on some of the cells only
-// (needs). The first time that these say something new the world is led to the state and does the step, and the cells that
-// it changed are noted; from then on the step is done by changing them.
+// An exploration is fast because the production code runs each step only once. A state is a plain value, with a cell for each word, for the
+// contents of each staging buffer, and for each thread's position. A step depends on only some cells (needs). The first time that those
+// have new values, the world is replayed to the state and runs the step, and the changed cells are recorded. After that the step is applied
+// from the record. Rerunning the code from the start for each state would not finish for three ranks.
 //
-// That needs leaves nothing out is checked: whenever the world is led somewhere it must be in the very state that was
-// reckoned, and TestStepsAreRemembered has the production code do every step again.
+// Two checks show that needs omits nothing. A replayed world must be in exactly the predicted state, and TestStepsAreRemembered runs every
+// step in the production code again.
 
 const (
 	cellOracle = iota
@@ -29,10 +29,10 @@ const (
 	stCells    = cellRank + 3*rankCells
 )
 
-// stState is the numbers of what the cells say.
+// stState holds the numbered value of each cell.
 type stState [stCells]uint32
 
-// stGhost is what a rank returned: no rank reads that, the checks do.
+// stGhost is what a rank has returned. Only the checks read it.
 type stGhost struct {
 	results [3]stResult
 	redone  uint8
@@ -171,7 +171,7 @@ func (g *stGraph) read() (s stState) {
 	return s
 }
 
-// ghostly says that a cell is of what a rank returned.
+// ghostly reports whether a cell holds a rank's results.
 func ghostly(cell int) bool { return cell >= cellRank && (cell-cellRank)%rankCells == rankGhost }
 
 // sum is what a cell adds to the hash of a state.
@@ -295,7 +295,7 @@ func (g *stGraph) step(path []stChoice, s *stState, c stChoice, settled bool) []
 	return ds
 }
 
-// learn leads the world to a state, by the path there, and has it do the choice.
+// learn replays the path to a state, and runs the choice in the production code.
 func (g *stGraph) learn(path []stChoice, s *stState, c stChoice) (ds []stDiff) {
 	w := g.w
 	if n := len(g.at); n == 0 || n > len(path) || !slices.Equal(g.at, path[:n]) {
@@ -352,7 +352,7 @@ func (g *stGraph) agree(s *stState) {
 	}
 }
 
-// outcome hashes what a path came to, without how.
+// outcome hashes the results of a path, without its steps.
 func (g *stGraph) outcome(s *stState) uint64 {
 	o := &g.oracles.all[s[cellOracle]]
 	h := mix(6, uint64(o.dead))

@@ -10,20 +10,21 @@ import (
 	"github.com/serry-project/serry/device/host"
 )
 
-// The memory on which every reachable state of the protocol on shared words is visited (states_test.go says how). Each
-// thread is a coroutine that stops before an access to a word that another thread may touch.
+// This file has the Memory for the state exploration (states_test.go). Each thread is a coroutine that pauses before it accesses a word
+// that another thread may touch.
 //
-// These are no scheduling points, because they commute with all that others do:
-//   - what a rank's caller loads from its own area: nobody else ever stores there, which is checked;
-//   - stores to ack words, and to say that all members are near: nobody loads them while contributions lie whole in slots, which
-//     is checked;
-//   - the directory: the areas are bound before the exploration begins;
-//   - what a rank is about to complete, when no change is under way and none can come: nobody loads that any more.
+// These accesses are not scheduling points, because they commute with all steps of other threads:
 //
-// The plain stores of a call's header come with the access before them, the opening of the seal: who reads the header in
-// between sees the seal open afterwards, either way. The bytes of a contribution are stored in two halves.
-// What a caller reads plainly after it has decided is apart from the decision: it stops after that too. In a fine
-// exploration it stops after each load of a seal as well.
+//   - a caller's loads from its own area, since no other rank stores there (this is checked);
+//   - stores to ack and allLocalEpoch, which no rank loads while contributions are in one piece (this is checked);
+//   - the directory, since the areas are bound before the exploration begins;
+//   - stores to completing once no view change is running or possible, since no rank loads it any more.
+//
+// The plain stores of a call's header run together with the preceding access, which clears the seal. A rank that reads the header in
+// between finds the seal cleared afterwards in either order. The bytes of a contribution are stored in two halves.
+//
+// A caller also pauses after its decision, which separates the decision from the plain reads that follow. In a fine exploration it
+// pauses after each load of a seal too.
 
 // stKind is what a word is for.
 type stKind uint8
@@ -118,9 +119,9 @@ func (m *stMemory) Yield()             {}
 func (m *stMemory) Now() time.Duration { return 0 }
 func (m *stMemory) Rand() uint32       { return 0 }
 
-// Wait stops until somebody wakes the word: nobody is woken by the clock here. In a reduced exploration the caller has fallen
-// asleep with its last look, and stops before it says again that it sleeps. (Where it has stopped since that look, in a fine one, it
-// sleeps only if nobody has woken others meanwhile.)
+// Wait pauses until another thread wakes the word; there are no timeouts. In a reduced exploration the caller fell asleep with its last
+// check, and pauses before it registers again. If it has paused since that check, as in a fine exploration, it sleeps only if no wake has
+// happened meanwhile.
 func (m *stMemory) Wait(w Word32, is uint32, _ time.Duration) {
 	t := m.cur
 	t.access, t.slot, t.of = stOther, 0, -1
@@ -257,7 +258,7 @@ func b2i(b bool) int {
 // generation is what sleepers wait for to change.
 func (w *stWorld) generation() uint32 { return le.Uint32(w.words[wordIndex+128:]) }
 
-// sleepers says whether somebody sleeps, or may.
+// sleepers reports whether any thread is asleep, or may be.
 func (w *stWorld) sleepers() bool {
 	for _, t := range w.threads {
 		if w.oracle.alive(t.rank) && (t.asleep || t.hasGen && t.gen == w.generation()) {
@@ -398,8 +399,8 @@ type stTally struct {
 	each       uint64 // has come so far, a byte for each rank
 }
 
-// tally is a loop that has seen v. Of those whom the next view has not it is of no use how far they have come, and of the
-// others only how far the first of them has, unless a second fault can take that one away.
+// tally records that an event loop has seen v. The progress of ranks outside the next view is irrelevant. Of the others only the highest
+// progress matters, unless a second fault can remove that rank.
 func (t *stThread) tally(x *stWord, v uint64) {
 	switch x.kind {
 	case stDec:
@@ -475,7 +476,7 @@ func (t *stThread) start(f func(t *stThread)) {
 // run does what the thread was given, and says whether there may be more.
 func (t *stThread) run() (more bool) {
 	defer func() {
-		t.stLocal = stLocal{over: t.over} // who does nothing has no past
+		t.stLocal = stLocal{over: t.over} // an idle thread has no history
 		switch r := recover(); r {
 		case nil, any(stKilled{}):
 			more = true

@@ -8,52 +8,49 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Every reachable state of the protocol on shared words is visited here: two or three ranks of one host run two operations
-// one after the other, the second in the slot of the first (seal, propose, swap, publish, sleep, wake, reuse), while a rank
-// dies before any step, or is excluded as one that was stopped and goes on at any time, or a change closes the word for
-// nothing; the survivors' loops close, install and reopen, step by step as well.
+// These tests visit every reachable state of the protocol on shared words. Two or three ranks of one host run two operations, and the
+// second reuses the staging buffer of the first. Meanwhile a rank may die before any step, a stopped rank may be evicted and resume at
+// any time, or a view change may close the control word and lose no rank. The survivors' event loops close, install and reopen step by
+// step too.
 //
-// It is the production code that runs (stThread), each step of it once (stGraph). A state is the shared words, the bytes of
-// the slots, and for each thread a hash of what its call depends on; what cannot make a difference any more is left out of it,
-// so that somebody who looks again and sees the same is in the same state. In every state it is checked that
+// The production code runs (stThread), but each step only once (stGraph). A state consists of the shared words, the bytes of the
+// staging buffers, and for each thread a hash of what its call depends on. The hash omits what can no longer matter, so a thread that
+// polls again and sees the same values is in the same state. Every state is checked for these properties:
 //
-//   - what was returned is what the reported set makes of its contributions, and the set is that of its version (P2, P3),
-//   - living members of the newest view have returned the same (P1), and nothing that a cut leaves to a later version (P3),
-//   - nobody returns from an operation that others had done again when he last looked (P4),
-//   - the area of a rank changes only while that rank runs (P4),
-//   - survivors who have not returned can still move: nobody sleeps for ever (P5), and no state comes back on a path, so
-//     that every path ends (P5).
+//   - A result matches the contributions of the reported set, which is the set of its version (P2, P3).
+//   - Live members of the newest view have returned the same results (P1), and none that a cut leaves to a later version (P3).
+//   - No rank returns from an operation that others had already repeated when it last checked (P4).
+//   - A rank's area changes only while that rank runs (P4).
+//   - Survivors that have not returned can still advance, and no state repeats on a path, so every path ends (P5).
 //
-// A sleeper is woken by others only, never by the clock. All contributions lie whole in slots, and nothing goes over links.
+// Only another thread wakes a waiter, never the clock. All contributions fit in the staging buffers, and no links are used.
 //
-// Steps that commute with all that others do are no places to stop (stMemory says which). To say that one sleeps is one step,
-// and so is to wake others. Their own steps are in TestWakes: when a wake is over nobody sleeps who looked before it began,
-// whoever died or was stopped in the middle of another. What a wake does that was never ended makes some look again for
-// nothing. Fine explorations have these steps too.
+// A step that commutes with all other threads' steps is not a scheduling point (see stMemory). Registering as a waiter is one step,
+// and so is waking. TestWakes explores their inner steps: after a wake, no waiter that checked before it is asleep, even if another
+// waker died or stopped halfway. An unfinished wake only causes a spurious check. Fine explorations include these inner steps too.
 //
-// Reduced explorations have fewer places to stop; each leaves out only what something that stays in comes to as well:
+// Reduced explorations have fewer scheduling points. Each omitted interleaving is equivalent to one that remains:
 //
-//   - The first half of a contribution is stored with the opening of its seal, the second with the seal. To read bytes commutes
-//     with what is done to their seal, so who reads in between reads before or after as well.
-//   - To read bytes and to look at the first of the seals again is one step. Who finds another seal throws the bytes away, so it
-//     makes no difference which he has read; who finds the same seals has read what lay there all the time.
-//   - A look at the decision and the swap that follows from nothing but this look are one step. A swap that fails is as if the
-//     look had been the later one.
-//   - Who waits falls asleep with his last look. Who is woken in between could have looked later. Only who has a new version
-//     since he began to look begins again: he finds something else.
-//   - Nobody looks before he has said that he sleeps, and to say it and to look at the first word is one step. Who is woken in
-//     between could have said it later.
-//   - To find that nobody sleeps is one step with the change before it. Who falls asleep from there on has seen the change.
-//   - Of those who could close the word for a change that drops somebody one does, and he does not stop to look how far the
-//     dropped have come. The first swap closes it for all, and the cut is the most that any of them says: he alone says the same.
+//   - The first half of a contribution is stored together with the clearing of its seal, and the second together with the seal. Reading
+//     bytes commutes with changes of their seal, so a read in between is equivalent to one before or after.
+//   - Reading the bytes and rechecking the first seal are one step. A reader that finds another seal discards the bytes. One that finds
+//     the same seals has read bytes that did not change.
+//   - A load of the control word and the swap that depends only on it are one step. A failed swap is equivalent to a later load.
+//   - A waiter falls asleep with its last check. If woken in between, it could have checked later. It starts again only if its
+//     process has installed a version since the check began, because it then finds something else.
+//   - A thread registers as a waiter before it checks, in one step with its first load. If woken in between, it could have registered
+//     later.
+//   - Finding no waiter is one step with the preceding change. Any thread that falls asleep later has seen the change.
+//   - For a view change that evicts a rank, only one member closes the control word, and it does not pause to read the evicted ranks'
+//     progress. The first swap closes the word for all, and the cut is the highest progress reported, which one member reports alone.
 //
-// TestReduced compares what paths come to with those of whole explorations, and cmd/serry/internal/mutate has each kind find the mistakes
-// that are made on purpose.
+// TestReduced compares the outcomes with those of full explorations, and cmd/serry/internal/mutate checks that both kinds find
+// deliberate bugs.
 
 // stConfigs are the explorations of the ordinary run, and with the tag "long" of the long one.
 func stConfigs() []stConfig {
 	two := []Kind{AllReduce, AllReduce}
-	one := []Kind{Reduce, AllReduce} // rank 0 alone reads, and what it gives itself is in no slot
+	one := []Kind{Reduce, AllReduce} // only rank 0 reads, and its own part is in no staging buffer
 	cs := []stConfig{
 		{ranks: 2, depth: 1, ops: two, switches: -1},
 		{ranks: 2, depth: 1, ops: two, switches: 1, faults: 1, stop: true},
@@ -140,7 +137,7 @@ func TestStates(t *testing.T) {
 	}
 }
 
-// TestStatesAreTheSame: an exploration has no chance in it, and what stops it is told with the way there.
+// An exploration is deterministic, and reports a failure together with the path to it.
 func TestStatesAreTheSame(t *testing.T) {
 	cfg := stConfig{ranks: 2, depth: 1, ops: []Kind{Barrier, Barrier}, switches: -1}
 	a, b := explore(cfg), explore(cfg)
@@ -151,8 +148,8 @@ func TestStatesAreTheSame(t *testing.T) {
 	require.False(t, explore(cfg).complete)
 }
 
-// TestNothingOfUseIsForgotten: what a thread's hash leaves out makes no difference to what paths come to.
-func TestNothingOfUseIsForgotten(t *testing.T) {
+// What a thread's hash omits does not change the outcomes.
+func TestThreadHashOmitsNothingRelevant(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a matter of how states are told apart, not of the protocol")
 	}
@@ -175,7 +172,7 @@ func TestNothingOfUseIsForgotten(t *testing.T) {
 	}
 }
 
-// TestStepsAreRemembered: a step that is done from memory is what the production code does, on paths by the dice.
+// On random paths, a cached step has the same effect as the production code.
 func TestStepsAreRemembered(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a matter of how states are visited, not of the protocol")
@@ -191,7 +188,7 @@ func TestStepsAreRemembered(t *testing.T) {
 	}
 }
 
-// TestReduced: paths of a reduced exploration come to what those of the whole one do.
+// A reduced exploration reaches the same outcomes as the full one.
 func TestReduced(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a matter of how states are visited, not of the protocol")

@@ -39,8 +39,8 @@ type stView struct {
 	version int // index of the view whose version the group has with it
 }
 
-// stOracle is the agreement, in the simplest way that keeps its rules: the living speak, at least one; the cut is the most
-// that any member of the next view has, as they say. It is a plain value, so that it can be tried out.
+// stOracle is the simplest agreement that follows package fault's rules. At least one live member reports, and the cut is the highest
+// reported progress of any member of the next view. It is a plain value, so that choices can be tried on a copy.
 type stOracle struct {
 	dead   uint8 // crashed
 	faults int8
@@ -62,7 +62,7 @@ func (o *stOracle) gone(r int) bool { return o.view().members&(1<<r) == 0 }
 
 func (o *stOracle) alive(r int) bool { return o.dead&(1<<r) == 0 }
 
-// survivors are the ranks that must get on: who lives and nobody wants to be rid of.
+// survivors returns the ranks that must make progress: those that are alive and not being evicted.
 func (o *stOracle) survivors() (m uint8) {
 	m = o.view().members &^ o.dead
 	if o.open {
@@ -138,7 +138,7 @@ func (w *stWorld) region(b []byte) int {
 	return -1
 }
 
-// value is what a rank gives to an operation: no two sums of a set of them are equal, nor their halves.
+// value returns a rank's input to an operation. No two subsets of the inputs have the same sum, in either half.
 func value(r int, seq uint64) uint64 { return (seq + 2) * (1<<32 + 1) << (8 * r) }
 
 // reset makes the world new. Of its memory the parts that are used are cleared.
@@ -224,8 +224,11 @@ func (x *stRank) call(t *stThread) {
 	for x.first < len(x.ops) {
 		if x.w.cfg.reduced {
 			x.forget(t, 1)
-		} else if x.boundary(t, 1); x.step(t) {
-			continue
+		} else {
+			x.boundary(t, 1)
+			if x.step(t) {
+				continue
+			}
 		}
 		x.comm.Sleep(time.Second, func() bool {
 			x.boundary(t, 2)
@@ -261,8 +264,8 @@ func (x *stRank) forget(t *stThread, tag uint64) {
 	t.deciding, t.mark, t.version = false, 0, x.w.process(t)
 }
 
-// look notes which of the rank's operations others have done again. It is called when the rank begins a call, and when it
-// looks at the seal of another: who looks after that must not take what it finds for his operation any more.
+// look records which of the rank's operations others have repeated. It is called when the rank begins a call, and when it loads a peer's
+// seal. After that, the rank must not accept the peer's data for such an operation.
 func (x *stRank) look() {
 	for i := x.first; i < x.issued; i++ {
 		for q, y := range x.w.ranks {
@@ -273,7 +276,7 @@ func (x *stRank) look() {
 	}
 }
 
-// step takes the operations on once, and says whether something moved.
+// step steps the operations once, and reports whether any advanced.
 func (x *stRank) step(t *stThread) (moved bool) {
 	room := 1
 	if x.w.cfg.ahead {
@@ -342,7 +345,7 @@ func (x *stRank) returned(o *Op) {
 	}
 }
 
-// close is a promise: the loop of a rank closes the word and says what it finds.
+// close is a promise: the rank's event loop closes the control word, and reports the progress that it finds.
 func (w *stWorld) close(t *stThread) {
 	epoch := uint64(w.oracle.n) + 1
 	done := w.ranks[t.rank].comm.CloseWord(epoch, w.oracle.alive)

@@ -135,7 +135,8 @@ func Look(arena io.ReaderAt, size int64) (out []Seen, err error) {
 		if err := s.check(); err != nil {
 			return out, fmt.Errorf("group %x: %w", group, err)
 		}
-		if need := s.areaBytes() - pageBytes; off < dirBytes+statusBytes || off%pageBytes != statusBytes || int64(need) > size || off > uint64(size-int64(need)) {
+		if need := s.areaBytes() - pageBytes; off < dirBytes+statusBytes || off%pageBytes != statusBytes ||
+			int64(need) > size || off > uint64(size-int64(need)) {
 			return out, fmt.Errorf("group %x: its memory lies at %d, outside of the arena of %d bytes", group, off, size)
 		}
 		x := Seen{Group: group}
@@ -170,7 +171,8 @@ func (x *Seen) look(arena io.ReaderAt, off int64, s *Shape) error {
 	}
 	x.Epoch, x.From, x.Failed = le.Uint64(b), le.Uint64(b[8:]), le.Uint64(b[16:]) != 0
 	x.Slots, x.Active = getSet(b[statusRanks:]), getSet(b[statusActive:])
-	x.Waits = Wait{le.Uint64(b[statusWait:]), uint8(le.Uint64(b[statusWait+16:])), getSet(b[statusWaitFor:]), time.Duration(le.Uint64(b[statusWait+8:]))}
+	x.Waits = Wait{le.Uint64(b[statusWait:]), uint8(le.Uint64(b[statusWait+16:])), getSet(b[statusWaitFor:]),
+		time.Duration(le.Uint64(b[statusWait+8:]))}
 	x.Messages = Wait{Seq: le.Uint64(b[statusMessage:]), Since: time.Duration(le.Uint64(b[statusMessage+16:]))}
 	if rank := le.Uint64(b[statusMessage+8:]); x.Messages.Seq != 0 && rank < slots.Max {
 		x.Messages.For.Add(int(rank))

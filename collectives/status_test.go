@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// alone is a rank of a group with slots 2, 5 and 9 whose others have not arrived.
+// alone returns one member of a group of world ranks 2, 5 and 9, whose other members have not arrived.
 func alone(t testing.TB, depth int, done uint64) (*Comm, []byte) {
 	s := Shape{Size: 3, SlotBytes: 4096, Depth: depth, Lanes: 1}
 	mem := make([]byte, dirBytes+s.Bytes()+pageBytes)
@@ -110,7 +110,7 @@ func TestLookAtRunningRank(t *testing.T) {
 	}
 }
 
-// FuzzLook reads arenas in which anything stands.
+// FuzzLook reads arenas with arbitrary contents.
 func FuzzLook(f *testing.F) {
 	_, mem := alone(f, 2, 0)
 	f.Add(uint16(8), uint64(dirBytes+statusBytes), uint16(16), uint64(4096))

@@ -11,10 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Here a schedule interleaves every load, store and swap of a shared word: each rank's caller and each rank's loop is a
-// coroutine that stops before each of them, and a death may come between any two.
+// These tests interleave every load, store and swap of a shared word. Each rank's caller and event loop is a coroutine that pauses before
+// each access, and a rank may die between any two.
 
-// stepMem is the memory of one rank: it stops its user before each access.
+// stepMem is the Memory of one rank. It pauses its user before each access.
 type stepMem struct {
 	machine
 	w    *stepSim
@@ -77,7 +77,7 @@ func (s stepWord32) CompareAndSwap(old, new uint32) bool {
 	return s.Word32.CompareAndSwap(old, new)
 }
 
-// worst is where a rank has decided and not returned: it may be taken off the processor, and somebody die meanwhile.
+// worst is the point at which a rank has decided but not returned. It may be descheduled there while another rank dies.
 func (m stepMem) worst() {
 	w := m.w
 	if w.cur == nil || w.rnd.IntN(6) > 0 {
@@ -111,7 +111,7 @@ type stepSim struct {
 	turn    int
 }
 
-// stepChange is a view in the making: those who were asked close and say how far the living of their host are.
+// stepChange is a view change in progress. The members that were asked close the word, and report the progress of their host's live ranks.
 type stepChange struct {
 	epoch, cut uint64
 	ask        map[int]bool
@@ -204,7 +204,7 @@ func (w *stepSim) die(r int) {
 		w.epoch++
 		w.change = &stepChange{epoch: w.epoch, ask: map[int]bool{}, said: map[int]uint64{}}
 	}
-	// Of each host some speak, at least one that lives: the others may be stopped.
+	// At least one live member of each host reports. The others may be stopped.
 	ch := w.change
 	delete(ch.ask, r)
 	for h := range len(w.ranks) {
@@ -223,7 +223,7 @@ func (w *stepSim) die(r int) {
 	}
 }
 
-// decide makes the view when all who were asked have spoken, for all who live.
+// decide creates the view once all that were asked have reported, and their reports cover all live ranks.
 func (w *stepSim) decide() {
 	ch := w.change
 	if ch == nil || len(ch.ask) > 0 {
@@ -232,7 +232,7 @@ func (w *stepSim) decide() {
 	ch.members = w.living(-1)
 	for _, r := range ch.members {
 		seq, ok := ch.said[r]
-		if !ok { // whoever spoke for its host had not bound its memory: it speaks itself
+		if !ok { // its host's reporter had not bound its area, so it reports itself
 			ch.ask[r] = true
 			continue
 		}

@@ -43,7 +43,7 @@ func TestVersionIsKeptOnlyForSurvivors(t *testing.T) {
 	}
 }
 
-// A later cut can take an operation back. Nobody ever completes it in the old version, so an idle group must not wait for that.
+// A later cut can retract an operation. No rank ever completes it in the old version, so an idle group must not wait for that.
 func TestRetractedCutKeepsNoVersion(t *testing.T) {
 	w := newSim(t, 1, 3, Shape{SlotBytes: testSlot, Depth: 2, Lanes: 1})
 	c := w.ranks[0].comm

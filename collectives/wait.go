@@ -158,8 +158,8 @@ func (c *Comm) LastOfCore(o *Op) bool {
 	return c.paths.staging.allSingle(o)
 }
 
-// A waiter reads the generation, sets the waiter flag, checks once more for work, and sleeps unless the generation has changed. A rank that
-// has made progress tests the flag. If it is set, the rank increments the generation, wakes all waiters, and clears the flag.
+// A waiter reads the futex word gen, sets the waiter flag, checks once more for work, and sleeps unless gen has changed. A rank that has
+// made progress tests the flag. If it is set, the rank increments gen, wakes all waiters, and clears the flag.
 //
 // The flag is cleared last. A waker that cleared it first and was then stopped would leave a peer asleep, while other ranks see no waiter.
 // Each waiter also increments a counter in the flag's word, so a delayed waker cannot clear the flag of a later waiter. When wakeWaiters

@@ -10,9 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Here Sleep, nudge and Wake are alone: three threads run them in every order of their accesses to the words to sleep on. In
-// every state nobody may sleep who looked before a wake that is over began. So it makes no difference what the others do next,
-// or never do because they have died or are stopped: nobody relies on the wake of another.
+// These tests run Sleep, wakeWaiters and Wake in three threads, in every order of their accesses to the futex words. In every state, a
+// thread that checked before a completed wake began must be awake. No wake therefore depends on another thread, which may have died or
+// stopped.
 
 // wakeWorld is the threads and what they wait for.
 type wakeWorld struct {
@@ -22,7 +22,7 @@ type wakeWorld struct {
 	cur     *wakeThread
 	steps   int
 	news    int // changes of what they wait for
-	told    int // all of them up to this one were before a wake that is over
+	told    int // the last change that a completed wake has followed
 }
 
 type wakeThread struct {
@@ -86,7 +86,8 @@ func (w *wakeWorld) saw(v uint64) uint64 {
 	return v
 }
 
-// newWakeWorld makes a thread for each program: s: sleep, n: change something and nudge, w: change something and wake.
+// newWakeWorld creates a thread for each program. s sleeps, n changes something and calls wakeWaiters, and w changes something and calls
+// Wake.
 func newWakeWorld(programs []string) *wakeWorld {
 	w := &wakeWorld{}
 	w.c = &Comm{common: common{mem: w}}
@@ -152,7 +153,7 @@ func (w *wakeWorld) key() (k uint64) {
 	return mix(k, uint64(w.news)<<32|uint64(w.told))
 }
 
-// wakes goes through all orders of the threads' accesses, and says how many states there are and what is wrong.
+// wakes explores all orders of the threads' accesses, and returns the number of states and any violation.
 func wakes(programs ...string) (states int, bad string) {
 	visited := map[uint64]bool{}
 	w := newWakeWorld(programs)

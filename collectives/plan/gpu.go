@@ -34,7 +34,7 @@ const (
 // onGPU adapts a layout to GPU memory, where nothing is shared.
 func (l Layout) onGPU() Layout {
 	l.Lanes, l.Place = gpuLanes, 0
-	if l.message == wire.MaxPayload { // a group with smaller slots has asked for small messages
+	if l.message == wire.MaxPayload { // a group with smaller staging buffers has asked for small messages
 		l.readPiece = min(gpuPieceBytes, gpuWaveBytes/max(l.Blocks, 1)&^(Align-1))
 	}
 	return l

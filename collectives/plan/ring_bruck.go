@@ -6,7 +6,7 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// This file builds the algorithms that arrange the members in a ring: ring, pairwise exchange and Bruck's.
+// This file builds the algorithms that treat the members as a ring: the ring algorithm, pairwise exchange, and Bruck's.
 
 func (b *builder) pairwise() {
 	b.giveParts(Plain)
