@@ -127,13 +127,14 @@ func TestTheWaitForAQuorumEnds(t *testing.T) {
 		require.Less(t, len(l.sent), 10, "messages pile up on the silent links")
 		l.run(2 * ms)
 		require.Contains(t, l.why, "2 of the 3 ranks of epoch 1 cannot be reached (1, 2)")
+		require.Contains(t, l.why, "waited 30s for a quorum (SERRY_QUORUM_TIMEOUT)")
 	})
 	t.Run("with the timeout of an operation", func(t *testing.T) {
 		l := newLone(3)
 		l.step(silent...)
 		l.run(5 * time.Second)
 		l.step(Overdue{Group: 1, Seq: 2, Missing: SetOf(1, 2)})
-		require.NotEmpty(t, l.why)
+		require.Contains(t, l.why, "until the timeout of its operation")
 	})
 	for name, last := range map[string]Event{
 		"when the others are dead":      Died{ID{2, 1}},
@@ -146,7 +147,7 @@ func TestTheWaitForAQuorumEnds(t *testing.T) {
 			l.run(5 * time.Second)
 			require.Empty(t, l.why, "rank 2 may still return")
 			l.step(last)
-			require.NotEmpty(t, l.why)
+			require.Contains(t, l.why, "too many ranks have ended")
 		})
 	}
 }

@@ -64,8 +64,8 @@ func (q *quorumWatch) check() (why string) {
 	switch {
 	case q.cutOffSince != 0:
 		voters = reachable
-		if q.lasted(q.cutOffSince, q.leastWait()) && (q.expired(q.shortSince) || !q.mayDecide(q.detector.possibleVoters())) {
-			advice = q.advice(voters)
+		if cause := q.whyStopWaiting(); cause != "" {
+			advice = q.advice(voters) + "; " + cause
 		}
 	case p.needsWitness() && q.lasted(witness.waitingSince, q.cfg.WitnessLimit):
 		voters = a.votes
@@ -93,6 +93,21 @@ func (q *quorumWatch) check() (why string) {
 		return ""
 	}
 	return q.describe(advice)
+}
+
+// whyStopWaiting returns why a member that is cut off must give up now, or "" if it may wait longer.
+func (q *quorumWatch) whyStopWaiting() string {
+	switch {
+	case !q.lasted(q.cutOffSince, q.leastWait()):
+		return ""
+	case !q.mayDecide(q.detector.possibleVoters()):
+		return "too many ranks have ended for a quorum to return, so serry run with --max-restarts starts a new world by itself"
+	case q.lasted(q.shortSince, q.cfg.QuorumTimeout):
+		return fmt.Sprintf("this rank waited %v for a quorum (SERRY_QUORUM_TIMEOUT)", q.cfg.QuorumTimeout)
+	case q.expired(q.shortSince):
+		return "this rank waited for a quorum until the timeout of its operation"
+	}
+	return ""
 }
 
 // endsWithProposer reports whether this member should give up too, after a member of its half has given up on the witness. That is

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -46,7 +47,7 @@ type quorumWait struct {
 }
 
 const (
-	firstQuorumLog = 200 * time.Millisecond // the hosts of an outage fall silent within a heartbeat of each other: log one line
+	firstQuorumLog = 500 * time.Millisecond // by then all hosts of an outage are silent, and a hopeless wait has ended
 	quorumLogEvery = 5 * time.Second
 )
 
@@ -84,6 +85,7 @@ func (a *Agent) watchQuorum() {
 	}
 	if now >= q.logAt {
 		q.logAt = now + quorumLogEvery
-		a.log.Warn(fmt.Sprintf("waiting for a quorum: ranks %v cannot be reached (%v elapsed; SERRY_QUORUM_TIMEOUT is %v)", missing.Slots(), elapsed, q.limit))
+		a.log.Warn(fmt.Sprintf("waiting for a quorum: %s cannot be reached (%v elapsed; SERRY_QUORUM_TIMEOUT is %v)",
+			slots.Ranks(missing.Slots()), elapsed, q.limit))
 	}
 }

@@ -24,7 +24,7 @@ const (
 // is needed for the ranks to go on: a launcher that loses the others says so once.
 //
 //	<run>/shape      number of nodes and of ranks on each, as who comes first has it
-//	<run>/N/claims   counts the launchers that said they are node N
+//	<run>/N/claims   counts the launchers that said they are node N and have not left
 //	<run>/N/beat     counts up while the launcher of node N lives
 //	<run>/N/done     1 when its ranks have ended
 //	<run>/N/ended    not 0 if a rank of the latest launcher of node N has ended for good
@@ -134,6 +134,9 @@ func (n *nodes) watch(tasks *sync.WaitGroup, failed func()) {
 			if err != nil && !reconnecting && !told && n.life.Err() == nil {
 				told = true
 				n.log.Warn("the rendezvous does not answer; the ranks keep running", "err", err)
+			} else if err == nil && told {
+				told = false
+				n.log.Warn("the rendezvous answers again")
 			}
 			sleep(n.life, beatTime)
 		}
@@ -216,6 +219,7 @@ func (n *nodes) anyEnded() bool {
 
 func (n *nodes) leave() {
 	_, _ = n.add(n.key("done"), 1) // if the other launcher is gone, nobody is there to know
+	_, _ = n.add(n.key("claims"), -1)
 	n.end()
 }
 

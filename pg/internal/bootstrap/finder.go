@@ -274,7 +274,7 @@ func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 		case b != nil && !bytes.Equal(b, old):
 			return &Restart{Why: "another world was begun"}
 		case !f.cfg.Rejoin:
-			f.cfg.Log.Warn("all previous members are gone; starting a new world")
+			f.cfg.Log.Warn("all previous members are gone; starting a new world", "why", errs.Bare(gone))
 			return &Restart{Why: gone.Error(), Over: b}
 		case time.Since(begin) > goneFor:
 			return gone

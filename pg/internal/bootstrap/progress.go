@@ -7,12 +7,25 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
 // warnEvery is how often a Join that takes long says what it waits for.
 const warnEvery = 5 * time.Second
+
+// admissionAdvice is what a joiner's warning suggests after it has waited so long. An outage or a restart of the members needs no
+// action, so the advice on lost hosts comes only when the members' default wait for a quorum is over, and then once a minute.
+func admissionAdvice(after time.Duration) string {
+	const check = "; check that all members can be reached from here and call Boundary"
+	stateless, _ := knob.Stateless.Get()
+	if stateless || (after%time.Minute).Truncate(warnEvery) != 40*time.Second {
+		return check
+	}
+	return check + ". If hosts are lost for good or have new addresses, start all ranks with " + newRunID +
+		"; with serry run --stateless or --restart-all, a job recovers from that by itself"
+}
 
 // Warn logs what a rank waits for, until done is called.
 func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done func()) {
@@ -22,7 +35,7 @@ func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done fun
 			details = append(details, "err", errs.Bare(err))
 		}
 		if !t.Founds {
-			log.Warn("waiting to be admitted; check that all members can be reached from here and call Boundary. If a lost host keeps them from continuing, start all ranks with "+newRunID, details...)
+			log.Warn("waiting to be admitted"+admissionAdvice(after), details...)
 		} else if missing := t.absent(ctx, rank); ctx.Err() != nil {
 			return
 		} else if len(missing) > 1 || missing[0] != rank {

@@ -330,6 +330,8 @@ func Process(pid int) (from []Source, err error) {
 	switch {
 	case len(from) > 0:
 		return from, nil
+	case len(ss) > 0:
+		return nil, fmt.Errorf("no rank of process %d is a member yet: process %d is waiting to join a world, and its log says what it waits for", pid, ss[0].pid)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("there is no process %d on this host: run `serry status` without arguments to list all ranks", pid)
 	case errors.Is(err, fs.ErrPermission):
