@@ -24,9 +24,9 @@ type reader struct {
 
 // read is one batch of one-sided reads from one peer. It has a queue to itself, so that it can be cancelled alone.
 //
-// A failed read is no evidence against the peer. If the peer has revoked the key or is gone, the operation is about to be repeated or
-// failed, so the read waits for the new version. Any other error is local and may be transient, so the read is posted again. Comm.Stalled
-// bounds both waits.
+// A failed read is no evidence against the peer. If the peer has revoked the key, or its connections were closed here, the operation is
+// about to be repeated or failed, so the read waits for the new version. After any other error the read is posted again. That includes a
+// refused connection: the peer may be alive behind a firewall, and then no view change will come. Comm.Stalled bounds both waits.
 type read struct {
 	c        *reader
 	from     *peer
@@ -81,7 +81,7 @@ func (r *read) done() bool {
 		case err == nil:
 			r.state = readComplete
 			c.stall.reset()
-		case errors.Is(err, device.ErrKey), errors.Is(err, device.ErrLost), errors.Is(err, device.ErrClosed):
+		case errors.Is(err, device.ErrKey), errors.Is(err, device.ErrClosed):
 			r.state = readRefused
 			if c.cfg.Log != nil {
 				c.cfg.Log.Info("a read has failed; waiting for a new view", "group", fmt.Sprintf("%x", c.cfg.Group), "peer", r.from.Slot, "error", err)
@@ -89,7 +89,9 @@ func (r *read) done() bool {
 		case errors.Is(err, gpu.ErrSticky):
 			r.state, c.failure = readRefused, err
 		default:
-			c.reader.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
+			if !errors.Is(err, device.ErrLost) { // usually the peer has died, which the view change reports
+				c.reader.warn(fmt.Sprintf("cannot read from rank %d; retrying", r.from.Slot), err)
+			}
 			r.state, r.retryAt = readDue, c.mem.Now()+retryAfter
 			c.waker.retryWithin(retryAfter)
 		}

@@ -140,6 +140,18 @@ func TestTransientErrorsAreRetried(t *testing.T) {
 	})
 }
 
+// A firewall that rejects connections for a moment makes a live peer look lost. No view change follows, so the read must be repeated.
+func TestReadIsRetriedAfterARefusedConnection(t *testing.T) {
+	forEachPath(t, func(t *testing.T, w *sim, k *task) {
+		remote := w.failReads(0, 1, device.ErrLost)
+		w.all(k, true, func(x *simRank, o *Op) {
+			require.NoError(t, k.verify(x, o))
+			require.Equal(t, 3, o.Ver.N)
+		})
+		require.Zero(t, remote.left)
+	})
+}
+
 func TestRefusedReadWaitsForTheNextVersion(t *testing.T) {
 	forEachPath(t, func(t *testing.T, w *sim, k *task) {
 		w.failReads(0, 1, device.ErrKey)
