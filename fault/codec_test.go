@@ -61,7 +61,7 @@ func TestCodec(t *testing.T) {
 		if err != nil || !reflect.DeepEqual(got, m) {
 			t.Errorf("%T: %v\n got %+v\nwant %+v", m, err, got, m)
 		}
-		for i := range b { // cut short anywhere
+		for i := range b { // truncate at every length
 			if x, err := ParseMsg(b[:i]); err == nil {
 				t.Fatalf("%T: %d of %d bytes parse as %+v", m, i, len(b), x)
 			}
@@ -75,7 +75,7 @@ func TestCodec(t *testing.T) {
 	}
 }
 
-// TestWire holds the layout: a change of it is a new version.
+// TestWire pins the encoding. Any change to it needs a new protocol version.
 func TestWire(t *testing.T) {
 	for _, c := range []struct {
 		m    Msg
@@ -133,7 +133,7 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// FuzzStep gives a machine any message from anybody: it must not panic, and must answer in bounded space.
+// FuzzStep passes arbitrary messages from arbitrary senders to a machine. It must not panic, and its output must be bounded.
 func FuzzStep(f *testing.F) {
 	for _, m := range samples() {
 		f.Add(AppendMsg(nil, m), uint8(1))

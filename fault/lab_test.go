@@ -7,20 +7,20 @@ import (
 	"time"
 )
 
-// The lab: scenes that are written down, run in the simulated world and checked by the same rules.
+// The tests in this file are scripted scenarios. They run in the simulated world of sim_test.go, under the same checks.
 
 type lab struct {
 	*testing.T
 	w *world
 }
 
-// newLab starts rank 0, 1, ... on the hosts given, with subgroups 100, 101, ...
+// newLab starts rank i on hosts[i]. The subgroups get the ids 100, 101 and so on.
 func newLab(t *testing.T, hosts []int, subs ...Set) *lab {
 	t.Helper()
 	return newLabIn(t, hosts, func(*world) {}, subs...)
 }
 
-// newLabIn starts them in a world that init has changed.
+// newLabIn is newLab, but lets init change the world before the ranks start.
 func newLabIn(t *testing.T, hosts []int, init func(*world), subs ...Set) *lab {
 	t.Helper()
 	n := 0
@@ -49,7 +49,7 @@ func (l *lab) run(d Time) {
 	}
 }
 
-// rank is the process that holds a slot, or held it last.
+// rank returns the latest process that held this rank.
 func (l *lab) rank(slot int) (p *proc) {
 	for _, q := range l.w.procs {
 		if q.id.Slot == slot && q.id.Inc > 0 && (p == nil || q.id.Inc > p.id.Inc) {
@@ -65,7 +65,8 @@ func (l *lab) kill(slots ...int) {
 	}
 }
 
-// wantView wants the living to be in this epoch, with these members (slot, and .inc if it is not 1).
+// wantView requires that all live members have this epoch and these members. A member is written as its rank, followed by
+// ".incarnation" unless that is 1.
 func (l *lab) wantView(epoch uint64, members string) {
 	l.Helper()
 	for _, p := range l.w.procs {
@@ -100,7 +101,7 @@ func (l *lab) wantEnd(p *proc, part string) {
 	}
 }
 
-// goOn wants all living members to complete operations.
+// goOn requires that all live members keep completing operations.
 func (l *lab) goOn() {
 	l.Helper()
 	at := map[int]int{}
@@ -130,7 +131,7 @@ func TestOneDeath(t *testing.T) {
 	l.goOn()
 }
 
-func TestDeathOfAWholeHost(t *testing.T) { // nobody there can vouch or prove: silence decides
+func TestDeathOfAWholeHost(t *testing.T) { // no process survives to report the deaths, so heartbeats must
 	l := newLab(t, []int{0, 0, 1, 2})
 	l.kill(3)
 	l.run(simHL - 5*ms)
@@ -162,7 +163,7 @@ func TestCoordinatorDies(t *testing.T) {
 				}
 				l.kill(4)
 				l.run(100 * ms)
-				if n <= sent { // it never sends as many
+				if n <= sent { // the rank sends fewer than n messages
 					l.wantView(2, "0 1 2 3")
 					return
 				}
@@ -182,7 +183,7 @@ func TestTwoAtOnce(t *testing.T) {
 	l.goOn()
 }
 
-func TestLastOfItsHost(t *testing.T) { // one of eight lives on: it votes for seven
+func TestLastOfItsHost(t *testing.T) { // the only survivor of eight votes for the other seven
 	l := newLab(t, []int{0, 0, 0, 0, 0, 0, 0, 0})
 	l.kill(0, 1, 2, 3, 4, 6, 7)
 	l.run(60 * ms)
@@ -190,7 +191,7 @@ func TestLastOfItsHost(t *testing.T) { // one of eight lives on: it votes for se
 	l.goOn()
 }
 
-func TestMostOfAHost(t *testing.T) { // four of six die on one host, whose last process votes for them
+func TestMostOfAHost(t *testing.T) { // four of six ranks die on one host, whose survivor votes for them
 	l := newLab(t, []int{0, 0, 0, 0, 0, 1})
 	l.kill(0, 1, 2, 3)
 	l.run(60 * ms)
@@ -240,7 +241,7 @@ func TestLate(t *testing.T) {
 	p := l.rank(3)
 	p.stuck = true
 	l.run(3 * simHL)
-	l.wantView(1, "0 1 2 3") // late, and the deadline of no operation is over
+	l.wantView(1, "0 1 2 3") // the rank is late, but no deadline has expired
 	l.run(4 * simHL)
 	l.wantView(2, "0 1 2")
 	l.wantWhy(2, "rank 3 is late: it has not arrived at op ")
@@ -251,7 +252,7 @@ func TestLate(t *testing.T) {
 
 func TestStoppedIsNotDead(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1, 1})
-	l.w.pause(l.rank(3), 3*simHL) // 2, on its host, speaks for it
+	l.w.pause(l.rank(3), 3*simHL) // rank 2 is on the same host, and reports its progress
 	l.run(5 * simHL)
 	l.wantView(1, "0 1 2 3")
 	l.goOn()
@@ -272,7 +273,7 @@ func TestStoppedCoordinatorStays(t *testing.T) {
 
 func TestDeadlock(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1}, SetOf(0, 1), SetOf(0, 1))
-	l.rank(1).order = []uint64{1, 101, 100, 1} // all others: 1, 100, 101, 1
+	l.rank(1).order = []uint64{1, 101, 100, 1} // the other ranks use the order 1, 100, 101, 1
 	l.run(8 * simHL)
 	l.wantView(2, "0 1 2")
 	l.wantWhy(2, "deadlock: rank 0 waits in op ")
@@ -300,7 +301,7 @@ func TestAdmission(t *testing.T) {
 		t.Errorf("the newcomer has group 100 as %+v", g)
 	}
 	l.goOn()
-	q := l.w.newProc(1) // and one at any slot: the world becomes larger
+	q := l.w.newProc(1) // a joiner without a rank makes the world larger
 	q.join(-1)
 	l.run(3 * simHL)
 	l.wantView(4, "0 1.2 2 3")
@@ -312,7 +313,7 @@ func TestAdmission(t *testing.T) {
 
 func TestLossDuringAdmission(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1, 1})
-	l.w.before = func(p *proc, e Effect) bool { // as it is about to stand still
+	l.w.before = func(p *proc, e Effect) bool { // just before it waits in its Boundary
 		h, ok := e.(Hold)
 		return ok && h.Count > 0 && p.id == ID{2, 1}
 	}
@@ -326,7 +327,7 @@ func TestLossDuringAdmission(t *testing.T) {
 	l.goOn()
 }
 
-func TestReplacement(t *testing.T) { // the old one lives
+func TestReplacement(t *testing.T) { // the predecessor is still alive
 	l := newLab(t, []int{0, 0, 1})
 	old := l.rank(1)
 	l.w.newProc(1).join(1)
@@ -448,7 +449,7 @@ func TestARankThatReceivesNothing(t *testing.T) { // a link that is broken in on
 	}
 }
 
-func TestStandingDownWithoutASuccessor(t *testing.T) { // a broken link, and then both who could decide about it are gone
+func TestStandingDownWithoutASuccessor(t *testing.T) { // a link breaks, and then both possible proposers are gone
 	l := newLab(t, []int{0, 1, 0})
 	l.w.cut(func(p, q *proc) bool { return p.id.Slot+q.id.Slot == 3 }, 10*time.Second)
 	l.run(simHL + 8*ms)

@@ -8,10 +8,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Faults that serry sim found before there were tests of their own for them. The seeds are of its generator at that time.
+// These tests pin races that the simulator reaches only rarely.
 
-// Half of a world is stopped as a host is lost. Rank 4 says that its host-mates live: so rank 0 waits for their votes, and does
-// not end without a quorum (seed 101505, mended in fd91361).
+// Half of the ranks are stopped while a host is lost. Rank 4 reports that the ranks on its host are alive, so rank 0 must wait for their
+// votes instead of giving up without a quorum.
 func TestAVouchedRankIsNotOutOfReach(t *testing.T) {
 	l := newLab(t, []int{0, 1, 1, 1, 1, 2})
 	l.kill(5)
@@ -23,7 +23,7 @@ func TestAVouchedRankIsNotOutOfReach(t *testing.T) {
 	l.goOn()
 }
 
-// asked asks rank 1 about an operation whose deadline is over on rank 0, and answers for it.
+// asked makes rank 0 query rank 1 about an expired operation, and delivers answer as the reply.
 func asked(m *Machine, now Time, answer Waiting) {
 	b, _ := New(Config{Self: ID{1, 1}, View: m.View()}, now)
 	for _, e := range m.Step(now, Overdue{1, 7, SetOf(1)}) {
@@ -44,8 +44,8 @@ func asked(m *Machine, now Time, answer Waiting) {
 	}
 }
 
-// Rank 1 was held up by another's death until a moment ago, and has not arrived: that it waits for nothing makes it late only
-// when it says so again after AskTimeout (seed 102836, mended in 80b62a8).
+// Rank 1 was delayed by another rank's death, and has not yet issued the operation. It counts as late only if it replies that it is idle
+// twice, AskTimeout apart.
 func TestLateOnlyAfterTwoIdleReplies(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	asked(m, 10*ms, Waiting{Arrived: 6})
@@ -57,8 +57,7 @@ func TestLateOnlyAfterTwoIdleReplies(t *testing.T) {
 	require.Equal(t, ID{1, 1}, m.judge.late[0].ID)
 }
 
-// Rank 1 stands in a Boundary for a growth that a broken link holds up: it is not late, however often it is asked (mended in
-// 636aa81).
+// Rank 1 waits in a Boundary for an admission that a broken link delays. It is not late, however often it is queried.
 func TestARankHeldInABoundaryIsNotLate(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	for i := range Time(5) {
@@ -67,11 +66,10 @@ func TestARankHeldInABoundaryIsNotLate(t *testing.T) {
 	}
 }
 
-// Operation 7 succeeded by the cut of epoch 2, and only ranks that are lost now have returned from it: the next cut may fall
-// below it, or the living wait for its result for ever. It does not fall below the place where a newcomer began (mended in
-// 636aa81).
+// The cut of epoch 2 completed operation 7, but all ranks that returned from it are now lost. The next cut must be allowed to be lower,
+// or the survivors would wait forever for that result. It is never lower than the operation at which a joiner started.
 func TestALaterCutMayBeLower(t *testing.T) {
-	for at, want := range map[uint64]uint64{0: 5, 3: 7} { // the Boundary of epoch 2: 0 is a loss
+	for at, want := range map[uint64]uint64{0: 5, 3: 7} { // the Boundary at which epoch 2 began; 0 means that it began with a loss
 		m := testMachine(ID{0, 1}, 0, 1, 2, 3)
 		v := Value{Epoch: 2, Stay: SetOf(0, 1, 2), Size: 4, At: at, Cuts: []Cut{{Group: 1, Seq: 7, Slots: SetOf(0, 1, 2, 3)}}}
 		m.Step(2*ms, Received{From: ID{1, 1}, Msg: commit{v}})
@@ -90,9 +88,8 @@ func TestALaterCutMayBeLower(t *testing.T) {
 	}
 }
 
-// Rank 0 died as it had told the newcomer, rank 2, of the view that it came in with, and nobody else. Rank 1 does not know rank 2
-// yet, and nobody else is left to tell it of that view: it asks the newcomer, by its nonce (mended in 636aa81), and that knows
-// what made the view (seed 382, mended in be5c797).
+// Rank 0 sent the view that admits rank 2 to rank 2 only, and died. Rank 1 does not know rank 2 as a member, and no other rank can send
+// it that view. It therefore asks the joiner, addressed by its nonce, and gets the committed value from it.
 func TestCatchUpFromAJoiner(t *testing.T) {
 	old := testView(0, 1)
 	come := Member{ID: ID{2, 1}, Nonce: Nonce{3}, Host: 2}
@@ -117,8 +114,8 @@ func TestCatchUpFromAJoiner(t *testing.T) {
 	require.Equal(t, view.Members, member.View().Members)
 }
 
-// A member is stopped as a newcomer asks to be let in, and does not say how far it is: the others do not stand in their Boundary for
-// as long as that takes (seed 31000653 with 12 faults). They go on, and find out in the next operation that it is late.
+// A member is stopped during an admission, and does not report its progress. The others must not stay in their Boundary until it
+// resumes. They go on, and their next operation finds that it is late.
 func TestAdmissionDoesNotWaitForAStoppedRank(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 0, 0)
 	held := false
@@ -137,8 +134,7 @@ func TestAdmissionDoesNotWaitForAStoppedRank(t *testing.T) {
 	t.Fatalf("held: %v, and never released", held)
 }
 
-// Rank 0 let ranks 1 and 2 in, told rank 1 and died. Rank 2 asks rank 1, which tells it what it was told itself (seed 34009116 with 12
-// faults).
+// Rank 0 admitted ranks 1 and 2, welcomed rank 1, and died. Rank 2 asks rank 1, which passes on its own welcome.
 func TestAJoinerWelcomesAnotherOfItsAdmission(t *testing.T) {
 	view := testView(0, 1, 2)
 	view.Epoch = 2
@@ -158,8 +154,8 @@ func TestAJoinerWelcomesAnotherOfItsAdmission(t *testing.T) {
 	require.Equal(t, uint64(4), got[0].At)
 }
 
-// Rank 2 was let in and dropped again while it was cut off, and heard of neither. It asks rank 1, which came in later and does not
-// know that: rank 0 does, and has no link to it any more (seed 82003688 with 10 faults).
+// Rank 2 was admitted and evicted while it was cut off, and learned of neither. It asks rank 1, which joined later and does not know of
+// the eviction. Rank 0 knows, but no longer has a link to rank 2.
 func TestAnEvictedNonceIsNotAdmitted(t *testing.T) {
 	again := Member{ID: ID{Slot: 2}, Nonce: Nonce{3}, Host: 2}
 	old := testMachine(ID{0, 1}, 0, 1, 2)
@@ -190,7 +186,7 @@ func TestAnEvictedNonceIsNotAdmitted(t *testing.T) {
 	require.Equal(t, 2, refused, "at once, and when it asks again")
 }
 
-// Who was dropped is not told to come back where another process has its place by now: it would take that away.
+// An evicted process is not invited to rejoin once another process holds its rank, because it would evict that one.
 func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	old := Member{ID: ID{Slot: 1}, Nonce: Nonce{9}}
@@ -203,9 +199,8 @@ func TestAReplacedProcessIsNotAdmitted(t *testing.T) {
 	require.False(t, strings.HasPrefix(why, WasMember))
 }
 
-// Ranks 1 and 2 were cut off and have ended; the last that they said is whom they do not hear. So rank 0 seems to have the fewest
-// links for ever, and rank 3 waits for the word of those who would be left: no longer than for others, once links were judged
-// (seed 567109).
+// Ranks 1 and 2 were cut off and have exited, and their last reports list the ranks that they could not hear. Rank 0 therefore seems
+// to have the fewest links forever. Rank 3 must not wait longer than usual for the ranks that would stay in place of rank 0.
 func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	m := testMachine(ID{3, 1}, 0, 1, 1, 0)
 	m.judge.brokenSince = ms
@@ -217,8 +212,8 @@ func TestABrokenLinkIsNoReasonToWait(t *testing.T) {
 	require.Len(t, m.judge.slow, 2)
 }
 
-// The caller enters Boundary 4 while its process learns that somebody wants to come in: only what is counted after the caller can
-// pass no more says where all can stop. Before, the others stood in 4 until the growth was given up (TestChurn in cmd/serry/internal/proof).
+// The caller enters Boundary 4 just as its process learns of a joiner. The Boundary count must be read after the gate has closed.
+// An earlier count could name a Boundary that this rank has passed, and the others would wait there until the admission is abandoned.
 func TestBoundariesAreCountedAfterTheHold(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1)
 	m.Step(2*ms, Entered{3})
@@ -237,8 +232,8 @@ func TestBoundariesAreCountedAfterTheHold(t *testing.T) {
 	require.Equal(t, []uint64{4}, counts(m.Step(4*ms, Received{From: ID{1, 1}, Msg: holdRequest{header{1}, 1, Set{}}})), "asked again")
 }
 
-// Rank 1 has not heard rank 2 and says so. That one is lost, another comes in its place, and rank 1 is stopped: what it said was not
-// about the new one, which has all its links and stays (seed 818260).
+// Rank 1 reports that it cannot hear rank 2. Rank 2 is then replaced, and rank 1 is stopped. The old report does not apply to the
+// replacement, which must stay.
 func TestReportsOnAPredecessorAreForgotten(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	m.Step(ms, Received{From: ID{1, 1}, Msg: reportBatch{header{1}, []report{{From: ID{1, 1}, N: 1, Silent: SetOf(2)}}}})
@@ -250,8 +245,8 @@ func TestReportsOnAPredecessorAreForgotten(t *testing.T) {
 	require.Empty(t, m.detector.reports.reported.Slots())
 }
 
-// The caller gave up waiting in its Boundary, and issues operations again: a newcomer that is let in there now would begin one
-// operation late. If this member has promised before, the newcomer gets what the caller attached.
+// The caller has stopped waiting in its Boundary, and issues operations again. A joiner admitted there now would start one operation
+// late, so the member refuses. If it had already promised, the joiner gets the state that the caller attached.
 func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 	for _, promised := range []bool{false, true} {
 		m := testMachine(ID{0, 1}, 0, 0)
@@ -265,7 +260,8 @@ func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 			hear(joins)
 		}
 		m.Step(m.lastStep+ms, Quiet{})
-		if hear(joins); promised {
+		hear(joins)
+		if promised {
 			require.Equal(t, joins.Ballot, m.acceptor.promised)
 			require.Equal(t, "step 3", string(m.gate.hold.quiet.Attach))
 		} else {
@@ -274,7 +270,7 @@ func TestARankThatLeftTheBoundaryRefusesAdmission(t *testing.T) {
 	}
 }
 
-// A member passes on to the coordinator only the reports that have changed, and all of them to the next one (seed 3 with 256 ranks).
+// A member forwards only changed reports to the leader, and all reports to a new leader.
 func TestReportsArePassedOnOnce(t *testing.T) {
 	m := testMachine(ID{2, 1}, 0, 1, 2, 3, 4, 5)
 	passed := func(e Event) map[int]Set {

@@ -188,7 +188,8 @@ func (p *player) next(x boardCall) boardCall {
 			return want
 		}
 		var a, b codec
-		if a.call(&x); !want.Read {
+		a.call(&x)
+		if !want.Read {
 			b.call(&want)
 		}
 		if bytes.Equal(a.b, b.b) {

@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// taping makes every process of the simulation have a tape.
+// taping makes every simulated process record a tape.
 var taping bool
 
-// tapes are those of the processes of a world, in which everything may have happened.
+// tapes runs a schedule with faults, and returns the tape of each process.
 func tapes(t testing.TB, run func(seed uint64, trace bool) *world, seed uint64) (ts [][]byte) {
 	taping = true
 	defer func() { taping = false }()
@@ -29,7 +29,7 @@ func tapes(t testing.TB, run func(seed uint64, trace bool) *world, seed uint64) 
 	return ts
 }
 
-// TestTapes runs what was recorded again: a machine depends on nothing but what it is given.
+// TestTapes replays recorded tapes, to check that a machine depends only on its events.
 func TestTapes(t *testing.T) {
 	steps, size, n := 0, 0, uint64(100)
 	if !long || testing.Short() {
@@ -80,7 +80,7 @@ func fill(v reflect.Value) {
 	}
 }
 
-// TestTapeHasAll: no field of an event, an effect or a message is forgotten by its codec.
+// TestTapeHasAll checks that the codec keeps every field of every event, effect and message.
 func TestTapeHasAll(t *testing.T) {
 	for _, of := range [][]wireType{eventTypes, effectTypes, messageTypes} {
 		for _, s := range of {
@@ -96,7 +96,7 @@ func TestTapeHasAll(t *testing.T) {
 	}
 }
 
-// TestDescriptions: everything that can be on a tape has a sentence, and no Go in it.
+// TestDescriptions checks that every entry of a tape is described by a sentence without Go syntax.
 func TestDescriptions(t *testing.T) {
 	for _, of := range [][]wireType{eventTypes, effectTypes, messageTypes} {
 		for _, s := range of {
@@ -136,7 +136,7 @@ func TestDescriptions(t *testing.T) {
 	}
 }
 
-// TestTapeThatDiffers changes the machine, and what is on the tape.
+// TestTapeThatDiffers checks that a replay detects a changed machine and a changed tape.
 func TestTapeThatDiffers(t *testing.T) {
 	b := tapes(t, simulate, 3)[0]
 	var said, fields []string
@@ -156,7 +156,7 @@ func TestTapeThatDiffers(t *testing.T) {
 			t.Errorf("%q is no field:\n%.3000s", want, text)
 		}
 	}
-	// An event less: what follows is not as it was.
+	// With one event removed, the later effects differ.
 	var ends []int
 	for i := len(tapeMagic); i < len(b); i = ends[len(ends)-1] {
 		ends = append(ends, i+entryHead+int(uint32(b[i])|uint32(b[i+1])<<8|uint32(b[i+2])<<16))
@@ -177,7 +177,7 @@ func TestTapeThatDiffers(t *testing.T) {
 		t.Errorf("of %d steps only %d are missed", len(ends), seen)
 	}
 	t.Log(len(ends), "steps,", seen, "are missed")
-	// Cut short anywhere: what is whole is run.
+	// A truncated tape is replayed up to its last complete entry.
 	for _, n := range []int{0, 5, len(tapeMagic), len(tapeMagic) + 3, ends[3] - 1, ends[3], ends[3] + 9, len(b) - 1} {
 		r, err := Replay(b[:n], nil)
 		if err != nil || r.Differs != "" || r.Steps > 0 != (n > ends[0]) || n == ends[3] && r.Steps != 4 {
@@ -193,7 +193,7 @@ func TestTapeThatDiffers(t *testing.T) {
 	}
 }
 
-// TestTapeOfTwo: a process that was dropped may join again with the same Config, and so the same file.
+// An evicted process may join again with the same Config, so one file can hold two tapes.
 func TestTapeOfTwo(t *testing.T) {
 	ts := tapes(t, simulate, 3)
 	a, _ := Replay(ts[0], nil)
@@ -216,12 +216,12 @@ func TestTapeThatIsFull(t *testing.T) {
 	}
 }
 
-// TestTapeOfAPanic: the event that a machine did not survive is on the tape.
+// The event that made a machine panic is on its tape.
 func TestTapeOfAPanic(t *testing.T) {
 	var b []byte
 	tape := &Tape{Write: func(x []byte) { b = append(b, x...) }}
 	m, _ := tape.New(Config{Self: ID{0, 1}, View: View{Epoch: 1, Size: 2, Capacity: 2, Members: []Member{{ID: ID{0, 1}}, {ID: ID{1, 1}}}}}, 0)
-	m.proposer.askedAt = nil // a defect: to begin a ballot panics
+	m.proposer.askedAt = nil // an injected bug: starting a ballot now panics
 	func() {
 		defer func() { _ = recover() }()
 		tape.Step(m, ms, Died{ID{1, 1}})
@@ -231,7 +231,7 @@ func TestTapeOfAPanic(t *testing.T) {
 	}
 }
 
-// TestTapeOfNoMachine: with such limits a machine may go round for ever.
+// A tape with invalid limits is refused, because a machine could loop forever with them.
 func TestTapeOfNoMachine(t *testing.T) {
 	for _, d := range []Time{-1, 1, 1 << 62} {
 		var b []byte
@@ -245,7 +245,7 @@ func TestTapeOfNoMachine(t *testing.T) {
 	}
 }
 
-// TestStepWithoutATape: it costs nothing.
+// Step does not allocate when there is no tape.
 func TestStepWithoutATape(t *testing.T) {
 	var tape *Tape
 	m, _ := tape.New(Config{Self: ID{0, 1}, View: View{Epoch: 1, Size: 1, Capacity: 1, Members: []Member{{ID: ID{0, 1}}}}}, 0)
@@ -264,7 +264,7 @@ func FuzzReplay(f *testing.F) {
 		if len(b) > 1<<16 {
 			return
 		}
-		for i := len(tapeMagic); i+entryHead < len(b); { // checksums that fit, so that what is behind them is reached
+		for i := len(tapeMagic); i+entryHead < len(b); { // repair the checksums, so that the decoder sees the mutated entries
 			n := int(uint32(b[i]) | uint32(b[i+1])<<8)
 			if i+entryHead+n > len(b) {
 				break

@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// A simulated world: processes on hosts, links that delay, a data plane whose words live in the memory of a host, and
-// faults. One seed, one run: everything that is random comes from one generator, and events run one at a time.
+// This file simulates a world: processes on hosts, links with delays, control words in each host's memory, and faults. A seed determines
+// the whole run, because one generator supplies all random choices and events run one at a time.
 
 const (
 	simHL  = 100 * time.Millisecond
@@ -42,7 +42,7 @@ func (q *simQueue) Pop() any {
 	return e
 }
 
-// word is the decision word of a group on a host.
+// word is the control word of one group on one host.
 type word struct {
 	version, done uint64
 	closed        bool
@@ -56,7 +56,7 @@ type simGroup struct {
 	arr   [][]arrival // by host, pid: what has reached a host
 }
 
-// arrival is what a host has of a process's contribution.
+// arrival is the latest contribution of a process that has reached a host.
 type arrival struct{ version, seq uint64 }
 
 type proc struct {
@@ -68,17 +68,17 @@ type proc struct {
 	tape  *Tape // nil: nothing is recorded
 	taped []byte
 	id    ID
-	dead  bool // crashed, or gone after it was evicted
+	dead  bool // it crashed, or exited after its eviction
 	ended string
 	pause bool
-	back  []func() // what waits for the end of the pause
+	back  []func() // calls deferred until the pause ends
 	timer Time
-	fuse  int // effects until it crashes in mid-step; 0: not
+	fuse  int // effects left until it crashes in mid-step; 0 means never
 
 	joinSlot int
 	joinView View
 	silent   map[int]bool // by pid
-	heard    map[int]int  // by pid: how often it could be heard again
+	heard    map[int]int  // by pid: how often the peer came back after a silence
 
 	// The program.
 	index   int // next operation
@@ -87,8 +87,8 @@ type proc struct {
 	seq     uint64
 	since   Time
 	over    Time
-	stuck   bool // never arrives anywhere again
-	deed    bool // something was done to it that it may be dropped for
+	stuck   bool // it issues no further operation
+	deed    bool // a fault was injected that justifies its eviction
 	done    map[uint64]uint64
 	arrived map[uint64]arrival
 	known   map[uint64]bool
@@ -99,7 +99,7 @@ type proc struct {
 	holdAt  uint64
 	leave   bool
 	slow    Time
-	order   []uint64 // its own program, wrongly
+	order   []uint64 // a wrong order of groups, used by this process only
 }
 
 type link struct {
@@ -108,7 +108,7 @@ type link struct {
 	down  bool
 }
 
-// decided is what made a view, and its members.
+// decided is a committed value and the members of the view that it produced.
 type decided struct {
 	Value
 	Members []Member
@@ -140,12 +140,12 @@ type world struct {
 	fails         []string
 	steps         int
 	wire          bool
-	steady        bool // no message takes longer than a ballot waits for it
+	steady        bool // every message arrives within the ballot timeout
 	quorumTimeout Time
 	trace         bool
 	log           strings.Builder
 	witness       *simWitness                  // nil: none is configured
-	before        func(p *proc, e Effect) bool // a script: true crashes p instead
+	before        func(p *proc, e Effect) bool // called before each effect; true crashes p instead
 	nested        int
 	doneSum       int
 	grown         int
@@ -175,12 +175,12 @@ func (w *world) chance(p float64) bool {
 	return w.rng.Float64() < p
 }
 
-// newWorld founds a world of n processes on some hosts, with groups as the seed wants.
+// newWorld starts n processes on the given number of hosts, with random groups.
 func newWorld(seed uint64, n, hosts int) *world {
 	w := emptyWorld(seed, hosts)
 	w.wire = w.chance(0.2)
 	if w.chance(0.4) {
-		w.bt = ms / 2 // impatient: ballots cross
+		w.bt = ms / 2 // a short timeout makes ballots compete
 	}
 	var at []int
 	for range n {
@@ -218,8 +218,8 @@ func emptyWorld(seed uint64, hosts int) *world {
 	return w
 }
 
-// found starts a process on each of these hosts, with the world's group, subgroups 100, 101.., and one, 200, that an
-// operation makes later.
+// found starts process i on host at[i]. It creates the world's group and the subgroups 100, 101 and so on. An operation creates
+// group 200 later, with the ranks in late.
 func (w *world) found(at []int, subs []Set, late Set) {
 	n := len(at)
 	view := View{Epoch: 1, Size: n, Capacity: n + 2}
@@ -293,7 +293,7 @@ func (w *world) newProc(host int) *proc {
 	return p
 }
 
-// board is a host's memory. Between any two accesses another process of the host may run.
+// board is the shared memory of a host. Another process of that host may run between any two accesses.
 type board struct {
 	p  *proc
 	id ID
@@ -310,7 +310,7 @@ func (b board) Read(id ID) (Record, bool) {
 	return r, ok
 }
 
-// preempt lets a process of the same host take a message in the middle of this one's step.
+// preempt lets another process of the same host handle a message in the middle of this process's step.
 func (p *proc) preempt() {
 	w := p.w
 	if w.nested > 0 || !w.chance(0.1) {
@@ -339,7 +339,7 @@ func (l *link) pop() {
 	}
 }
 
-// do runs f in the process: now, or when it runs again.
+// do runs f in the process, at once or when the process resumes.
 func (p *proc) do(f func()) {
 	switch {
 	case p.dead:
@@ -350,7 +350,7 @@ func (p *proc) do(f func()) {
 	}
 }
 
-// step gives the machine an event.
+// step passes an event to the process's machine.
 func (p *proc) step(e Event) {
 	if p.m == nil || p.dead {
 		return
@@ -460,7 +460,7 @@ func (p *proc) end(why string) {
 	p.crash()
 }
 
-// crash ends a process: what it sent last may be lost, its host sees it soon.
+// crash ends a process. Its last messages may be lost, and the processes on its host notice soon.
 func (p *proc) crash() {
 	if p.dead {
 		return
@@ -478,7 +478,7 @@ func (p *proc) crash() {
 	w.watch(p)
 }
 
-// watch looks after HeartbeatLimit whether somebody is still not heard.
+// watch reports the peers that are still silent after HeartbeatLimit.
 func (w *world) watch(p *proc) {
 	for _, q := range w.procs {
 		if q.host != p.host {
@@ -521,7 +521,7 @@ func (w *world) watchPair(p, q *proc) {
 	}
 }
 
-// send puts a message on a link: in order, after a while.
+// send delivers a message after a delay. Each link keeps its messages in order.
 func (w *world) send(p *proc, s Send) {
 	var q *proc
 	for _, x := range w.procs {

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// The simulated data plane: operations of groups complete on a host when every member of the group's version has arrived
-// and the host's word is open in that version; then each process of the host may return at any time.
+// This file simulates the collectives. An operation completes on a host when all contributions have arrived there and the host's control
+// word is open in the same version. Each process of that host may then return at any time.
 
 func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 	w := p.w
@@ -30,7 +30,7 @@ func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 	p.m, es = p.tape.New(cfg, w.now)
 	w.tr("%v (pid %d, host %d) starts in epoch %d", p.id, p.pid, p.host, v.Epoch)
 	p.effects(es)
-	for _, q := range w.procs { // it may have missed who died or is mute
+	for _, q := range w.procs { // repeat the deaths and silences that it may have missed
 		if q != p && q.id.Inc > 0 && q.host == p.host && q.dead {
 			w.at(w.rnd(0, ms), func() { p.do(func() { p.step(Died{q.id}) }) })
 		}
@@ -42,7 +42,7 @@ func (p *proc) start(self ID, v View, gs []Group, in Welcome) {
 	p.think()
 }
 
-// think goes on to the next operation after a while.
+// think issues the next operation after a random delay.
 func (p *proc) think() {
 	d := p.w.rnd(ms, 14*ms) + p.slow
 	p.slow = 0
@@ -90,7 +90,7 @@ func (p *proc) next() {
 	p.overdue()
 }
 
-// boundary stands still if a growth holds us here.
+// boundary enters a Boundary, and waits there if an admission is pending.
 func (p *proc) boundary() {
 	if !p.holding || p.holdAt != 0 && p.holdAt > p.bound {
 		p.leaveBoundary()
@@ -109,7 +109,7 @@ func (p *proc) leaveBoundary() {
 	}
 }
 
-// arrive shows this process's contribution to every host, after a while.
+// arrive delivers this process's contribution to every host, after a delay.
 func (p *proc) arrive() {
 	w := p.w
 	a := arrival{p.ver[p.group], p.seq}
@@ -139,7 +139,7 @@ func (p *proc) arrive() {
 	}
 }
 
-// missing are the members of the version that have not arrived, as far as this host knows.
+// missing returns the members whose contributions have not reached this host.
 func (p *proc) missing() (s Set) {
 	g, _ := p.m.Group(p.group)
 	for _, x := range p.m.view.Members {
@@ -164,7 +164,7 @@ func (w *world) find(id ID) *proc {
 	return nil
 }
 
-// tryWait completes the operation on the host if it can be, and returns from it.
+// tryWait completes the current operation on this host if possible, and returns from it.
 func (p *proc) tryWait() {
 	w := p.w
 	if !p.busy || p.dead || p.m == nil {
@@ -172,7 +172,7 @@ func (p *proc) tryWait() {
 	}
 	x := w.groups[p.group].words[p.host]
 	if x.closed && x.ballot.Void(p.m.view.Epoch) {
-		x.closed = false // whoever sees it
+		x.closed = false // any process of the host may reopen the word
 	}
 	v := p.ver[p.group]
 	if x.version == v && !x.closed && x.done == p.seq-1 {
@@ -180,7 +180,7 @@ func (p *proc) tryWait() {
 		if g.Version != v {
 			w.bad("rank %v: group %d has version %d in the machine and %d outside", p.id, p.group, g.Version, v)
 		}
-		// All slots that the version counts, also of a member that the view lost without a cut for the group.
+		// Wait for every rank of the group's version, including a member that the view lost without a cut for this group.
 		all := true
 		for s := g.Active.Next(0); s >= 0 && all; s = g.Active.Next(s + 1) {
 			ok := false
@@ -228,7 +228,7 @@ func (p *proc) finish(ver uint64) {
 	p.think()
 }
 
-// note checks that no two members of the next view returned from the same operation with different sets.
+// note checks that all members of the next view returned from an operation with the same contributors.
 func (w *world) note(p *proc, group, seq, ver uint64) {
 	k := [2]uint64{group, seq}
 	for _, r := range w.returns[k] {
@@ -241,7 +241,7 @@ func (w *world) note(p *proc, group, seq, ver uint64) {
 	w.returns[k] = append(w.returns[k], returned{p.pid, ver})
 }
 
-// overdue reports an operation whose deadline is over, again and again.
+// overdue repeatedly reports an operation whose deadline has expired.
 func (p *proc) overdue() {
 	w := p.w
 	id, seq := p.group, p.seq
@@ -257,7 +257,7 @@ func (p *proc) overdue() {
 	})
 }
 
-// poke tries again what may have been stopped by a closed word.
+// poke retries an operation that a closed control word may have blocked.
 func (p *proc) poke() {
 	for _, q := range p.w.procs {
 		if q.host == p.host && q.busy {
@@ -266,7 +266,7 @@ func (p *proc) poke() {
 	}
 }
 
-// close closes the words, and says how far everybody of the host is.
+// close closes the control words, and reports the progress of every process on the host.
 func (p *proc) close(e Close) {
 	w := p.w
 	c := Closed{Ballot: e.Ballot}
@@ -303,7 +303,7 @@ func (p *proc) close(e Close) {
 
 func epochOf(b Ballot) uint64 { return uint64((b.Num - 1) >> ballotBits) }
 
-// install checks the next view, and takes it into the data plane.
+// install checks the next view, and applies it to the simulated collectives.
 func (p *proc) install(e Install) {
 	w := p.w
 	v := w.check(p, e.View.Epoch)
@@ -314,7 +314,7 @@ func (p *proc) install(e Install) {
 			w.bad("a cut of a group that nobody made: %d", c.Group)
 			continue
 		}
-		for _, q := range w.procs { // nobody of the next view is past it
+		for _, q := range w.procs { // no member of the next view is past the cut
 			if q.known[c.Group] && !q.dead && inside(q) && q.ver[c.Group] < v.Epoch && q.done[c.Group] > c.Seq {
 				w.bad("epoch %d cuts group %d at %d, rank %v returned from %d", v.Epoch, c.Group, c.Seq, q.id, q.done[c.Group])
 			}
@@ -349,7 +349,7 @@ func (p *proc) install(e Install) {
 			}
 		}
 	}
-	for _, c := range e.Cuts { // a cut in the middle of an operation of another group changes nothing there
+	for _, c := range e.Cuts { // a cut does not affect a running operation of another group
 		if g, ok := p.m.Group(c.Group); ok && g.Version == v.Epoch && g.Cut != c.Seq {
 			w.bad("group %d of rank %v has cut %d, the view has %d", c.Group, p.id, g.Cut, c.Seq)
 		}
@@ -368,10 +368,10 @@ func (p *proc) install(e Install) {
 	p.poke()
 }
 
-// check holds an installed view against what others installed.
+// check compares an installed view with the one that other processes installed.
 func (w *world) check(p *proc, epoch uint64) decided {
 	var v decided
-	for _, h := range p.m.log.changes { // there may be more than one in one step
+	for _, h := range p.m.log.changes { // one step can install several views
 		if h.value.Epoch == epoch {
 			v = decided{h.value, h.members}
 		}
@@ -393,10 +393,10 @@ func (w *world) check(p *proc, epoch uint64) decided {
 	return v
 }
 
-// blameless checks that nobody is dropped to whom nothing was done.
+// blameless checks that every evicted process had a fault injected.
 func (w *world) blameless(v decided) {
 	if searching {
-		return // they are to be seen by what they break
+		return // a mutation must be detected by its effect on the results
 	}
 	for _, x := range w.values[v.Epoch-1].Members {
 		asked := false
@@ -409,14 +409,14 @@ func (w *world) blameless(v decided) {
 	}
 }
 
-// numbered gives a newcomer its number.
+// numbered gives a joiner its rank and incarnation.
 func (w *world) numbered(x Member) {
 	q := w.procs[binary.BigEndian.Uint64(x.Nonce[:])-1]
 	if q.id == x.ID {
 		return
 	}
-	// Again, after it was dropped before it was welcomed, by one who came later and does not know that: the host tells
-	// of the number that the nonce has in the view. It will find that it is out when it starts.
+	// A joiner can be evicted before its welcome, and then be admitted again by a newer member that does not know of the eviction.
+	// It takes the id that its nonce has in the view, and learns of the eviction when it starts.
 	q.id = x.ID
 	w.watch(q)
 	if q.dead { // it died while it joined
@@ -428,7 +428,7 @@ func (w *world) numbered(x Member) {
 	}
 }
 
-// join makes a process ask for a place until it has one.
+// join makes a process ask for a rank until it is admitted.
 func (p *proc) join(slot int) {
 	p.joinSlot = slot
 	p.askJoin()

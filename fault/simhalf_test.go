@@ -8,20 +8,20 @@ import (
 	"time"
 )
 
-// Worlds that are cut into exact halves, with a witness: both halves ask it, at nearly the same time, over a network that
-// delays, loses and repeats; it is down, slow, or out of reach for one host; who asks it dies at each step.
+// This file simulates worlds with a witness that are partitioned into exact halves. Both halves ask the witness at nearly the same time,
+// over a network that delays, loses and repeats messages. The witness may be down, slow or unreachable, and a proposer may die at any step.
 
-// simWitness is a register that is compared and set when a question arrives, whatever has become of who asked.
+// simWitness is a compare-and-swap register. A request takes effect when it arrives, even if its sender has died since.
 type simWitness struct {
 	held  []byte
 	down  bool
 	slow  Time
 	loss  float64
 	cut   map[int]bool // hosts that do not reach it
-	tells bool         // who asks always learns soon what is wrong
+	tells bool         // every failed request is reported promptly
 	asked int
 	votes int // swaps
-	races int // questions that found another vote
+	races int // requests that found a different vote
 }
 
 func (w *world) askWitness(p *proc, e AskWitness) {
@@ -39,7 +39,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 		return d
 	}
 	fail := func(why string) {
-		if s.tells || w.chance(0.5) { // or it is not even told that it failed
+		if s.tells || w.chance(0.5) { // otherwise the request fails silently
 			w.at(way(), func() { p.do(func() { p.step(Witnessed{Err: why}) }) })
 		}
 	}
@@ -69,7 +69,7 @@ func (w *world) askWitness(p *proc, e AskWitness) {
 			} else {
 				w.at(way(), func() { p.do(func() { p.step(Witnessed{Held: held}) }) })
 			}
-			if !w.chance(0.05) { // the answer comes once
+			if !w.chance(0.05) { // otherwise the answer is duplicated
 				break
 			}
 		}
@@ -81,10 +81,10 @@ func registerText(b []byte) string {
 	return fmt.Sprintf("epoch %d, promised %v, accepted %v %q %v", r.Epoch, r.Promised, r.Accepted, r.Value.Why, err)
 }
 
-// ascend checks that a register only ever goes up.
+// ascend checks that the register's value never decreases.
 func (w *world) ascend(from, to []byte) {
 	if searching {
-		return // what is broken is seen by what comes of it
+		return // a mutation must be detected by its effect on the results
 	}
 	a, err := parseWitnessRecord(from)
 	b, err2 := parseWitnessRecord(to)
@@ -97,7 +97,7 @@ func (w *world) ascend(from, to []byte) {
 	}
 }
 
-// simulateHalves runs one schedule of a world that is cut in the middle.
+// simulateHalves runs one schedule of a world that is partitioned into halves.
 func simulateHalves(seed uint64, trace bool) *world {
 	shape := seed * 0x9e3779b97f4a7c15 >> 40
 	n := 2 + 2*int(shape%3)
@@ -136,7 +136,7 @@ func simulateHalves(seed uint64, trace bool) *world {
 	w.at(t0, func() {
 		w.cut(func(p, q *proc) bool { return right[p.host] != right[q.host] && (!oneWay || right[p.host]) }, long)
 	})
-	if w.chance(0.4) { // and what is left is cut once more
+	if w.chance(0.4) { // partition the surviving half again
 		w.at(t0+w.rnd(simHL, 4*simHL), func() {
 			side := make([]bool, hosts)
 			for i := range side {
@@ -173,7 +173,7 @@ func simulateHalves(seed uint64, trace bool) *world {
 			}
 		})
 	}
-	if w.chance(0.4) { // who asks dies, or is stopped, at one of its steps towards the witness
+	if w.chance(0.4) { // the proposer dies or stops while it asks the witness
 		w.onStep(1+w.rng.IntN(12), w.chance(0.7))
 	}
 	w.run(2200 * ms)
@@ -183,7 +183,7 @@ func simulateHalves(seed uint64, trace bool) *world {
 	return w
 }
 
-// trouble schedules what goes wrong with the witness.
+// trouble schedules the faults of the witness.
 func (w *world) trouble(t0 Time) {
 	s := w.witness
 	if w.chance(0.2) {
@@ -208,7 +208,7 @@ func (w *world) trouble(t0 Time) {
 	}
 }
 
-// onStep crashes or stops a process before or after its n-th step that has to do with the witness.
+// onStep crashes or stops a process before or after its n-th step that involves the witness.
 func (w *world) onStep(n int, crash bool) {
 	after := w.chance(0.5)
 	w.before = func(p *proc, e Effect) bool {

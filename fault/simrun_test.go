@@ -17,7 +17,7 @@ var (
 	simFirst = flag.Uint64("fault.first", 1, "first seed")
 )
 
-// faults schedules what goes wrong in the first seconds.
+// faults schedules n faults in the first seconds of the run.
 func (w *world) faults(n int) {
 	kinds := 1 + w.rng.IntN(6)
 	pick := func() *proc { return w.procs[w.rng.IntN(len(w.procs))] }
@@ -33,7 +33,7 @@ func (w *world) faults(n int) {
 			w.at(t, func() { p := pick(); w.tr("crash %v", p.id); p.crash() })
 		case 3:
 			w.at(t, func() { pick().fuse = 1 + w.rng.IntN(12) })
-		case 4: // a host but for at most one
+		case 4: // all processes of a host, or all but one
 			w.at(t, func() {
 				h, keep := w.rng.IntN(w.hosts), w.chance(0.8)
 				for _, p := range w.procs {
@@ -79,7 +79,7 @@ func (w *world) faults(n int) {
 				}
 				w.at(w.rnd(0, 100*ms), func() { w.newProc(h).join(slot) })
 			})
-		case 11: // a newcomer, or a replacement of one that lives
+		case 11: // a joiner, or the replacement of a live rank
 			w.at(t, func() {
 				slot := -1
 				if w.chance(0.5) {
@@ -94,7 +94,7 @@ func (w *world) faults(n int) {
 		case 12:
 			w.at(t, func() {
 				p := pick()
-				p.deed = true // or will be late
+				p.deed = true // it will be late, which justifies its eviction
 				switch w.rng.IntN(4) {
 				case 0:
 					p.leave = true
@@ -107,14 +107,14 @@ func (w *world) faults(n int) {
 					p.do(func() { p.step(Abort{1, "a test"}) })
 				}
 			})
-		case 14: // deaf in one direction
+		case 14: // a link fails in one direction
 			w.at(t, func() {
 				a, b := pick(), pick()
 				w.cut(func(p, q *proc) bool { return p.host != q.host && p == a && q == b }, w.rnd(10*ms, 12*simHL))
 			})
-		case 15: // slow to come to its boundary
+		case 15: // a rank reaches its Boundary late
 			w.at(t, func() { p := pick(); p.deed, p.slow = true, w.rnd(simHL, 3*simHL) })
-		case 13: // crash of whoever coordinates now
+		case 13: // the current proposer crashes
 			w.at(t, func() {
 				for _, p := range w.procs {
 					if !p.dead && p.m != nil && p.m.proposer.attempt != nil {
@@ -148,7 +148,7 @@ func (w *world) pause(p *proc, d Time) {
 	})
 }
 
-// cut breaks links for a while; what is sent meanwhile comes later.
+// cut breaks the selected links for the time d. Messages sent meanwhile arrive afterwards.
 func (w *world) cut(which func(p, q *proc) bool, d Time) {
 	var ps [][2]int
 	for _, p := range w.procs {
@@ -213,7 +213,7 @@ func simulate(seed uint64, trace bool) *world {
 	return w
 }
 
-// rest checks that once faults have stopped the living go on, some time.
+// rest checks that the survivors eventually go on once the faults have stopped.
 func (w *world) rest() {
 	for range 4 {
 		if len(w.fails) > 0 {
@@ -229,7 +229,7 @@ func (w *world) rest() {
 	}
 }
 
-// unsettled says what is not as it should be after the last fault.
+// unsettled lists what has not recovered since the last fault.
 func (w *world) unsettled() (what []string) {
 	bad := func(f string, a ...any) { what = append(what, fmt.Sprintf(f, a...)) }
 	var newest *View
@@ -241,7 +241,7 @@ func (w *world) unsettled() (what []string) {
 	if newest == nil {
 		return nil
 	}
-	stuck := false // one that comes to no boundary any more keeps newcomers out
+	stuck := false // a rank that reaches no further Boundary keeps joiners out
 	for _, x := range newest.Members {
 		p := w.find(x.ID)
 		stuck = stuck || p != nil && p.stuck
@@ -335,7 +335,7 @@ func TestFind(t *testing.T) {
 // searching turns off the checks that would stop a schedule before a broken rule has made the ranks disagree.
 var searching bool
 
-// TestReplay runs a schedule twice: the same must happen.
+// TestReplay checks that two runs of one schedule are identical.
 func TestReplay(t *testing.T) {
 	for seed := range uint64(30) {
 		a, b := simulate(seed+1, true), simulate(seed+1, true)

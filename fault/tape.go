@@ -132,7 +132,8 @@ func (c *codec) call(p *boardCall) {
 	c.bool(&p.Read)
 	if p.Read {
 		c.id(&p.ID)
-		if c.bool(&p.OK); !p.OK {
+		c.bool(&p.OK)
+		if !p.OK {
 			return
 		}
 	}
@@ -205,7 +206,8 @@ func (c *codec) msg(p *Msg) {
 		return
 	}
 	var b []byte
-	if c.bytes(&b, maxEntry); len(b) == 0 {
+	c.bytes(&b, maxEntry)
+	if len(b) == 0 {
 		b = c.last
 	}
 	if c.err != nil {
@@ -237,7 +239,8 @@ func (p *tapeStart) code(c *codec) {
 	c.bool(&p.Witness)
 	c.bool(&p.Stateless)
 	for _, d := range []*Time{&p.HeartbeatLimit, &p.BallotTimeout, &p.AskTimeout, &p.WitnessLimit, &p.QuorumTimeout} {
-		if c.time(d); c.dec && *d != 0 && (*d < 100*time.Microsecond || *d > 24*time.Hour) {
+		c.time(d)
+		if c.dec && *d != 0 && (*d < 100*time.Microsecond || *d > 24*time.Hour) {
 			c.fail(fmt.Errorf("fault: a limit of %v: no machine begins with less than 100 microseconds, or more than a day", *d))
 		}
 	}

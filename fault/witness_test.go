@@ -9,14 +9,14 @@ import (
 	"time"
 )
 
-// newHalves is a lab of two hosts with two ranks each, and a witness.
+// newHalves returns a lab with a witness and two hosts of two ranks each.
 func newHalves(t *testing.T) *lab {
 	t.Helper()
 	l := newLabIn(t, []int{0, 0, 1, 1}, func(w *world) { w.witness = &simWitness{held: FirstVote(), cut: map[int]bool{}} })
 	return l
 }
 
-// forSeeds runs a scene of halves many times, each time with other delays.
+// forSeeds runs a scenario in newHalves n times, with different delays each time.
 func forSeeds(t *testing.T, n int, scene func(l *lab)) {
 	for seed := range n {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -33,13 +33,13 @@ func (l *lab) cutHosts() {
 	l.w.cut(func(p, q *proc) bool { return p.host != q.host }, 10*time.Second)
 }
 
-// bound is what the loser may take: the silence, and what a quorum is waited for.
+// bound is the time within which the losing half must give up: the heartbeat limit plus the quorum timeout.
 const bound = simHL*3/2 + 10*ms
 
-// boundWitnessed is what it may take with a witness, whose answers are late at times.
+// boundWitnessed is bound with a witness, whose answers can be late.
 const boundWitnessed = 2 * simHL
 
-// wantHalf wants these to go on, and the others to have no quorum.
+// wantHalf requires that the members go on, and that the lost ranks give up without a quorum.
 func (l *lab) wantHalf(epoch uint64, members string, lost ...int) {
 	l.Helper()
 	for _, s := range lost {
@@ -74,7 +74,7 @@ func TestTheHalfThatReachesTheWitness(t *testing.T) {
 	}
 }
 
-func TestTheLowestHalfIsLost(t *testing.T) { // for good, with its host: nobody can prove it
+func TestTheLowestHalfIsLost(t *testing.T) { // with its host, so no process can prove the deaths
 	l := newHalves(t)
 	l.kill(0, 1)
 	l.run(simHL + 20*ms)
@@ -129,15 +129,15 @@ func TestMajorityNeedsNoWitness(t *testing.T) {
 	}
 }
 
-func TestDeadOfOurHostNeedNoWitness(t *testing.T) { // a living process of the host votes for them
+func TestDeadOfOurHostNeedNoWitness(t *testing.T) { // a survivor on their host votes for them
 	l := newLabIn(t, []int{0, 0, 0, 0}, func(w *world) { w.witness = &simWitness{down: true} })
 	l.kill(0, 1)
 	l.run(30 * ms)
 	l.wantHalf(l.rank(2).m.View().Epoch, "2 3")
 }
 
-// TestDiesWithTheVote kills whoever coordinates a half at each of its steps, with the vote of the witness and without: the
-// other of its half ends what it began, and the halves never both go on.
+// TestDiesWithTheVote kills the proposer of one half at each of its steps, before and after it has the witness's vote. The other rank
+// of that half must finish the view change, and the two halves must never both go on.
 func TestDiesWithTheVote(t *testing.T) {
 	for name, is := range map[string]func(Effect) bool{
 		"asks":    func(e Effect) bool { _, ok := e.(AskWitness); return ok },
@@ -150,7 +150,7 @@ func TestDiesWithTheVote(t *testing.T) {
 				for _, after := range []bool{false, true} {
 					t.Run(fmt.Sprintf("rank %d %s %d after %v", slot, name, nth+1, after), func(t *testing.T) {
 						l := newHalves(t)
-						l.w.witness.cut[1-slot/2] = true // this half has it to itself at first
+						l.w.witness.cut[1-slot/2] = true // at first, only this half reaches the witness
 						n, hit := 0, false
 						l.w.before = func(p *proc, e Effect) bool {
 							if p.id.Slot != slot || !is(e) || hit {
@@ -184,8 +184,8 @@ func TestDiesWithTheVote(t *testing.T) {
 	}
 }
 
-// TestHalfDiesWithTheVote: nobody of the half that has the vote is left. If the witness has accepted its value, that is
-// chosen, and the other half must not go on with another.
+// All ranks of the half that has the witness's vote die. If the witness has accepted their value, that value is chosen, and the other
+// half must not go on with a different one.
 func TestHalfDiesWithTheVote(t *testing.T) {
 	for name, c := range map[string]struct {
 		is func(witnessRecord) bool
@@ -221,7 +221,7 @@ func TestHalfDiesWithTheVote(t *testing.T) {
 	}
 }
 
-// TestVoteOfALaterEpochStays: a half that was stopped for two epochs finds a later vote, and takes none.
+// A half that was stopped for two epochs finds a vote for a later epoch, and must not overwrite it.
 func TestVoteOfALaterEpochStays(t *testing.T) {
 	l := newLabIn(t, []int{0, 1, 2, 2}, func(w *world) { w.witness = &simWitness{held: FirstVote(), cut: map[int]bool{}} })
 	for _, s := range []int{2, 3} {
@@ -243,8 +243,8 @@ func TestVoteOfALaterEpochStays(t *testing.T) {
 	}
 }
 
-// TestVoteOfALaterEpochIsSeenAgain: a rank finds a vote of the next epoch, then learns that epoch, and is half of it. What
-// it asks for must not go back behind the vote that it has seen.
+// A rank finds a vote for the next epoch, then installs that epoch, and is exactly half of its members. The vote that it then requests
+// must not be lower than the one that it has seen.
 func TestVoteOfALaterEpochIsSeenAgain(t *testing.T) {
 	m, es := New(Config{Self: ID{0, 1}, View: testView(0, 1), HeartbeatLimit: simHL, BallotTimeout: simBT, Witness: true}, ms)
 	held := witnessRecord{Epoch: 2, Promised: Ballot{ballotBase(2) + 9, 1}}
@@ -337,8 +337,7 @@ func TestWitnessRecord(t *testing.T) {
 	}
 }
 
-// FuzzWitnessed gives a coordinator that needs the witness any answer: it must not panic, and must ask for nothing that
-// goes back.
+// FuzzWitnessed passes arbitrary answers of the witness to a proposer. It must not panic, and must never request a lower vote.
 func FuzzWitnessed(f *testing.F) {
 	v := Value{Epoch: 2, Size: 2, Stay: SetOf(0, 1)}
 	for _, r := range []witnessRecord{{}, {Epoch: 1, Promised: Ballot{4097, 1}}, {Epoch: 1, Promised: Ballot{4099, 1}, Accepted: Ballot{4097, 1}, Value: v}} {

@@ -17,7 +17,7 @@ import (
 
 const boardSize = 64 << 10
 
-// boards are the board of one process, and the same as another sees it, through a mapping of its own.
+// boards returns the board of one process, and a second mapping of it as another process sees it.
 func boards(t testing.TB) (own, other *board) {
 	s, err := host.CreateSegment("board", boardSize)
 	require.NoError(t, err)
@@ -60,12 +60,12 @@ func TestBoard(t *testing.T) {
 	}
 	_, ok = other.Read(fault.ID{Slot: 3, Inc: 1})
 	require.False(t, ok, "of another incarnation")
-	(&board{}).Publish(record(1)) // without memory there is no vote to show
+	(&board{}).Publish(record(1)) // a board without shared memory ignores the record
 	_, ok = (&board{of: func(fault.ID) []byte { return nil }}).Read(own.self)
 	require.False(t, ok)
 }
 
-// TestBoardIsNeverTorn reads while the owner publishes as fast as it can, and after it has died in the middle of it.
+// TestBoardIsNeverTorn reads a record while its owner publishes continuously, and after the owner has died in mid-write.
 func TestBoardIsNeverTorn(t *testing.T) {
 	own, other := boards(t)
 	var stop atomic.Bool
@@ -81,7 +81,7 @@ func TestBoardIsNeverTorn(t *testing.T) {
 	for end := time.Now().Add(200 * time.Millisecond); time.Now().Before(end); {
 		r, ok := other.Read(own.self)
 		if !ok {
-			continue // overtaken
+			continue // the writer overtook the read
 		}
 		read++
 		want := record(uint32(r.Epoch))
@@ -95,7 +95,7 @@ func TestBoardIsNeverTorn(t *testing.T) {
 	<-done
 	require.Positive(t, read)
 
-	// Its death in the middle of a publication leaves the record before.
+	// A death in mid-write leaves the previous record readable.
 	before, ok := other.Read(own.self)
 	require.True(t, ok)
 	host.Begin(host.Word64(recAt(own.own, own.seq+1), 0), 0)

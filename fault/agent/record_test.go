@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-// full is a file on a disk that becomes full.
+// full is a file whose disk fills up.
 type full struct {
 	bytes.Buffer
 	room int
@@ -26,7 +26,7 @@ func (f *full) Write(b []byte) (int, error) {
 	return f.Buffer.Write(b)
 }
 
-// TestRecord loses a member of the same host, and runs what the survivor did again.
+// TestRecord records the loss of a member on the same host, and replays the survivor's tape.
 func TestRecord(t *testing.T) {
 	for _, room := range []int{1000, 3} {
 		a := start(t)
@@ -45,12 +45,12 @@ func TestRecord(t *testing.T) {
 				return
 			}
 			require.Equal(t, uint64(2), r.Epoch)
-			require.GreaterOrEqual(t, r.Steps, 3) // the beginning, the death, Closed
+			require.GreaterOrEqual(t, r.Steps, 3) // the start, the death and Closed
 		})
 	}
 }
 
-// BenchmarkRecord is what a step costs with a tape, without the file.
+// BenchmarkRecord measures a recorded step, excluding the file write.
 func BenchmarkRecord(b *testing.B) {
 	me := fault.Member{ID: fault.ID{Slot: 0, Inc: 1}}
 	tape := &fault.Tape{Write: func([]byte) {}, Limit: 1 << 60}

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// leaver writes down that it has left.
+// leaver is a Host that records that it has left.
 type leaver struct {
 	*owner
 	left int
@@ -20,9 +20,8 @@ type leaver struct {
 
 func (l *leaver) Left(bool) { l.left++ }
 
-// TestRefused: a member refuses the links of a process that it has dropped. Who was let in and dropped before it heard of either
-// is refused, and does not ask on for ever (serry sim, seed 102554, mended in 8509840); who was leaving has left (mended in
-// 954713f).
+// A member refuses connections from a process that it has evicted. A joiner that was admitted and evicted without learning of either
+// then stops asking. A process that was leaving has left.
 func TestRefused(t *testing.T) {
 	a, b := start(t), start(t)
 	p := link(t, a, b)
@@ -32,7 +31,7 @@ func TestRefused(t *testing.T) {
 	require.IsType(t, fault.Refused{}, said)
 	require.Contains(t, said.(fault.Refused).Reason, "unknown here; this process was admitted, but evicted before it could start: restart it")
 
-	a.begin(t, member(t, b, 1)) // it did not look at the answer: seed 44019351 with 12 faults
+	a.begin(t, member(t, b, 1)) // the agent starts without having seen the refusal
 	a.on(func() {})
 	require.NotEmpty(t, a.o.over)
 	require.ErrorContains(t, <-a.o.over, "unknown here")

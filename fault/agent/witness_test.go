@@ -19,7 +19,7 @@ func (mute) Swap(ctx context.Context, _, _ []byte) ([]byte, error) {
 	return nil, ctx.Err()
 }
 
-// TestVote: who asks does not wait, and there is an answer in time, whatever the witness does.
+// A vote never blocks its caller, and is answered in time whatever the witness does.
 func TestVote(t *testing.T) {
 	m := witness.NewMemory().World("a")
 	require.NoError(t, m.Create(t.Context(), []byte("0")))
@@ -30,7 +30,7 @@ func TestVote(t *testing.T) {
 		{m, fault.Witnessed{Held: []byte("1")}},
 		{mute{}, fault.Witnessed{Err: context.DeadlineExceeded.Error()}},
 	} {
-		answers := make(chan fault.Witnessed) // nobody takes one before VoteOf has returned
+		answers := make(chan fault.Witnessed) // unbuffered, and not read until VoteOf has returned
 		VoteOf(c.w)(fault.AskWitness{Old: []byte("0"), New: []byte("1"), Within: 50 * time.Millisecond}, func(a fault.Witnessed) { answers <- a })
 		select {
 		case a := <-answers:

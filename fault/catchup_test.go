@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Rank 0 dies; ranks 1 and 2 have installed the view without it when they die too, rank 3 has heard nothing of it. The
-// votes of the dead for that view are overwritten by those for the next one, but their records tell what was decided.
+// Rank 0 dies. Ranks 1 and 2 install the view without it and then die too, before rank 3 has heard of that view. Their votes for it have
+// been overwritten by votes for the next view, but their records on the board still show what was decided.
 func TestCatchUpFromADeadRanksRecord(t *testing.T) {
 	var ms []Member
 	for s := range 4 {
@@ -55,7 +55,7 @@ func TestCatchUpFromADeadRanksRecord(t *testing.T) {
 	require.True(t, over, "without it rank 3 must not go on: it does not know from where")
 }
 
-// TestWelcomersDie: all who would welcome a newcomer without being asked die before they do, and it asks another.
+// The members that should welcome a joiner die before they do. The joiner then asks another member.
 func TestWelcomersDie(t *testing.T) {
 	l := newLab(t, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9})
 	dead := 0

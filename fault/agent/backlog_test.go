@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// owner is a Host that writes down what it gets.
+// owner is a Host that records the frames that it receives.
 type owner struct {
 	data []uint64 // Seq of the frames
 	from []fault.ID
@@ -43,7 +43,7 @@ func (o *owner) Data(from fault.ID, f *device.Frame) {
 	o.data, o.from = append(o.data, f.Seq), append(o.from, from)
 }
 
-// process is an agent on a mesh of its own, with room for a MiB.
+// process is an agent with its own mesh and a backlog of 1 MiB.
 type process struct {
 	*Agent
 	m *mesh.Mesh
@@ -67,7 +67,7 @@ func short(t testing.TB) context.Context {
 	return ctx
 }
 
-// link returns b as a sees it.
+// link returns a's peer for b.
 func link(t testing.TB, a, b *process) *mesh.Peer {
 	p, err := a.m.Connect(short(t), b.m.Addr())
 	require.NoError(t, err)
@@ -88,13 +88,13 @@ func (p *process) eventually(t testing.TB, f func() bool) {
 	require.Eventually(t, func() (ok bool) { p.on(func() { ok = f() }); return ok }, 10*time.Second, time.Millisecond)
 }
 
-// got is what the host has got.
+// got returns the frames that the Host has received.
 func (p *process) got() (seqs []uint64, from []fault.ID) {
 	p.on(func() { seqs, from = slices.Clone(p.o.data), slices.Clone(p.o.from) })
 	return seqs, from
 }
 
-// held counts what is kept of others.
+// held returns the size of the backlog.
 func (p *process) held() (n int) {
 	p.on(func() {
 		n = len(p.kept) + len(p.early)
@@ -126,7 +126,7 @@ func member(t testing.TB, p *process, slot int) fault.Member {
 	return fault.Member{ID: fault.ID{Slot: slot, Inc: 1}, Nonce: p.m.Nonce(), Host: h, Addr: p.m.Addr()}
 }
 
-// begin makes a the member 0 of a view with others.
+// begin starts p as rank 0 of a view with the members ms.
 func (p *process) begin(t testing.TB, ms ...fault.Member) {
 	ms = append([]fault.Member{member(t, p, 0)}, ms...)
 	world := fault.Group{ID: 1, Version: 1}
@@ -143,7 +143,7 @@ func (p *process) begin(t testing.TB, ms ...fault.Member) {
 	<-ready
 }
 
-// TestEarlyFramesAreKept gets frames of a member before the view is there: all of them come to the host then, in order.
+// Frames that arrive before the first view are delivered in order once it is installed.
 func TestEarlyFramesAreKept(t *testing.T) {
 	a, b := start(t), start(t)
 	send(t, link(t, b, a), 0, 12)
@@ -158,7 +158,7 @@ func TestEarlyFramesAreKept(t *testing.T) {
 	require.Zero(t, a.held())
 }
 
-// TestTooManyEarlyFramesEndTheJoin gets more than is kept: the process is over, and says who sent it.
+// If early frames overflow the backlog, the join fails with an error that names their sender.
 func TestTooManyEarlyFramesEndTheJoin(t *testing.T) {
 	a, b := start(t), start(t)
 	send(t, link(t, b, a), 0, 40)
@@ -169,13 +169,13 @@ func TestTooManyEarlyFramesEndTheJoin(t *testing.T) {
 	case <-time.After(10 * time.Second):
 		t.Fatal("it is not over")
 	}
-	a.begin(t, member(t, b, 1)) // does not hang, and nothing comes of it
+	a.begin(t, member(t, b, 1)) // it returns, and has no effect
 	seqs, _ := a.got()
 	require.Empty(t, seqs)
 	require.Empty(t, a.o.over, "it is over once")
 }
 
-// TestStrangersFramesAreKept gets frames of a process before the view that admits it.
+// Frames from a joiner are kept until the view that admits it is installed.
 func TestStrangersFramesAreKept(t *testing.T) {
 	a, b := start(t), start(t)
 	a.begin(t)
@@ -192,8 +192,8 @@ func joined(m fault.Member) fault.Install {
 	return fault.Install{View: fault.View{Epoch: 2, Size: 4, Capacity: 4, Members: []fault.Member{m}}, Joined: []fault.Member{m}}
 }
 
-// TestTooManyFramesOfAStranger gets more than is kept: nothing of it counts, its link ends, and a view that admits it hears
-// that it is silent. Others are not touched.
+// If a joiner's frames overflow the backlog, they are all discarded and its link is closed. A view that admits it later reports it as
+// silent. Other peers are not affected.
 func TestTooManyFramesOfAStranger(t *testing.T) {
 	a, b, c := start(t), start(t), start(t)
 	a.begin(t)
@@ -207,7 +207,7 @@ func TestTooManyFramesOfAStranger(t *testing.T) {
 	a.on(func() { known = a.peers[n] != nil || a.gate.Buffered(n) > 0 || a.kept[n] != 0 })
 	require.False(t, known)
 	require.Nil(t, a.m.Peer(n), "the link is given up")
-	require.Eventually(t, func() bool { // and the other end hears of it
+	require.Eventually(t, func() bool { // the sender notices too
 		return bToA.Send(&device.Frame{Header: wire.Header{Kind: wire.KindData}}) != nil
 	}, 10*time.Second, time.Millisecond)
 	x := member(t, b, 1)

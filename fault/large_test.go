@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// TestLargeWorld kills a host of 16 in a world of 128.
+// TestLargeWorld kills all 16 ranks of one host, in a world of 128 ranks.
 func TestLargeWorld(t *testing.T) {
 	var hosts []int
 	for i := range 128 {

@@ -6,23 +6,23 @@ import (
 	"time"
 )
 
-// Whom a living rank may be dropped for, and for what not.
+// These tests check when a live rank may be evicted, and when it may not.
 
-// Rank 3 was stopped, and has not noticed that rank 1 is: that is no proof that rank 1 lives and that only its link to
-// rank 0 is broken (serry sim, seeds 1165 and 2719 at 006afe5).
+// Rank 3 was stopped, so it has not noticed that rank 1 is stopped too. Its report must not count as proof that rank 1 is alive and
+// has only lost its link to rank 0.
 func TestAStoppedRankDoesNotVouchForASilentOne(t *testing.T) {
 	l := newLab(t, []int{0, 1, 1, 2, 2})
 	l.w.pause(l.rank(1), 4*simHL-10*ms)
 	l.run(5 * ms)
 	l.w.pause(l.rank(3), 2*simHL)
 	l.run(2*simHL + 10*ms)
-	l.kill(4) // so that rank 3 is asked what it hears
+	l.kill(4) // this makes the proposer ask rank 3 which ranks it hears
 	l.run(3 * simHL)
 	l.wantView(2, "0 1 2 3")
 	l.goOn()
 }
 
-// A link that is broken in one direction is found by asking through others.
+// A probe through a third rank detects a link that is broken in one direction.
 func TestProbeThroughAnother(t *testing.T) {
 	l := newLab(t, []int{0, 1, 2})
 	l.w.cut(func(p, q *proc) bool { return p.id.Slot == 1 && q.id.Slot == 0 }, 10*time.Second)
@@ -34,8 +34,8 @@ func TestProbeThroughAnother(t *testing.T) {
 	}
 }
 
-// The link of rank 2 is down for a moment as the deadline of an operation is over: it may have arrived there, and cannot say
-// so (seed 1114 of TestSimulation).
+// The link to rank 2 is briefly down when an operation's deadline expires. Rank 2 may have issued the operation without being able to
+// say so, and must not be evicted as late.
 func TestALinkThatIsDownIsNotLate(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1})
 	l.w.cut(func(p, q *proc) bool { return p.host != q.host }, simHL*2/3)
@@ -45,7 +45,7 @@ func TestALinkThatIsDownIsNotLate(t *testing.T) {
 	l.goOn()
 }
 
-// Rank 0 yields to a ballot of rank 1, which dies. Then it begins another, and rank 4 has a heartbeat limit to answer that.
+// Rank 0 yields to a ballot of rank 1, which then dies. Rank 0 starts a new ballot, and rank 4 gets a full heartbeat limit to answer it.
 func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2, 3, 4, 5)
 	now := 2 * ms
@@ -64,7 +64,7 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 		step(Received{From: ID{1, 1}, Msg: keepAlive{header{1}, b}})
 	}
 	step(Silent{ID{1, 1}})
-	for _, s := range []int{2, 5} { // with rank 0 they are half of six, with the lowest
+	for _, s := range []int{2, 5} { // with rank 0, they are the half that has the lowest rank
 		step(Received{From: ID{s, 1}, Msg: promise{header: header{1}, Ballot: m.proposer.attempt.ballot(),
 			Groups: []groupProgress{{GroupDone{1, []Done{{s, 5}}, 5, 0}, SetOf(0, 1, 2, 3, 4, 5), Set{}, 1}}}})
 	}
@@ -82,7 +82,7 @@ func TestAnOvertakenBallotExpectsNoPromise(t *testing.T) {
 	}
 }
 
-// Several are stopped and several die at once, links are down for moments: whoever lives and ran all the while stays.
+// Several ranks stop, several die, and links go down briefly. Every rank that kept running must stay a member.
 func TestOverloadEvictsNoHealthyRank(t *testing.T) {
 	runs := 60
 	if long {
@@ -128,7 +128,7 @@ func TestOverloadEvictsNoHealthyRank(t *testing.T) {
 	}
 }
 
-// On a full wire an answer waits behind data. That is no silence, but it does not excuse for ever.
+// On a busy link, an answer is queued behind data. That does not count as silence, but the extra time is limited.
 func TestAnAnswerBehindData(t *testing.T) {
 	lateAfter := func(data Time) (now Time) {
 		m := testMachine(ID{0, 1}, 0, 1, 2)
@@ -148,7 +148,7 @@ func TestAnAnswerBehindData(t *testing.T) {
 	}
 }
 
-// answering runs a chase of rank 0 for operation 1 of the world, and has each question answered by reply.
+// answering makes rank 0 trace the timeout of the world's operation 1, and answers each query with reply.
 func answering(m *Machine, now Time, reply func(slot int, q waitQuery) waitReply) {
 	effects := m.Step(now, Overdue{1, 1, SetOf(2)})
 	for i := 0; i < len(effects); i++ {

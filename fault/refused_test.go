@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestDisowned: whose links are refused because it is dropped is evicted; if it was leaving, it has left. Before, the last
-// rank of the demo waited in Leave for ever when the others ended before their last message had reached it.
+// A process whose connections are refused because it is no longer a member counts as evicted. If it was leaving, it has left: otherwise
+// it would wait in Leave for a last message from peers that have already exited.
 func TestDisowned(t *testing.T) {
 	for _, leaving := range []bool{false, true} {
 		view := View{Epoch: 7, Size: 2, Capacity: 2}

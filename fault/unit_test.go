@@ -13,7 +13,7 @@ import (
 
 const time100 = 100 * ms
 
-// testView has a member in each slot, on the hosts given.
+// testView returns a view in which rank i is on hosts[i].
 func testView(hosts ...uint64) View {
 	v := View{Epoch: 1, Size: len(hosts), Capacity: len(hosts) + 2}
 	for i, h := range hosts {
@@ -89,7 +89,7 @@ func TestDisconnected(t *testing.T) {
 		}
 	}
 	rng := rand.New(rand.NewPCG(1, 1))
-	for range 300 { // what is left is mutually connected
+	for range 300 { // the ranks that stay must all reach each other
 		n := 2 + rng.IntN(8)
 		all, silent := SetOf(upTo(n)...), map[int]Set{}
 		for i := range n {
@@ -221,7 +221,7 @@ func TestJudgeWaits(t *testing.T) {
 	}
 }
 
-func TestRingIsFoundFast(t *testing.T) { // 600 ranks, each waits for all others in one of two groups: no path is walked twice
+func TestRingIsFoundFast(t *testing.T) { // each of 600 ranks waits for all others; no path may be walked twice
 	var asked []answer
 	all := SetOf(upTo(600)...)
 	for i := range 600 {
@@ -257,7 +257,7 @@ func TestBallots(t *testing.T) {
 	}
 }
 
-// fakeBoard has the records of others.
+// fakeBoard holds the records of the other members.
 type fakeBoard map[ID]Record
 
 func (b fakeBoard) Publish(Record)                 {}
@@ -288,7 +288,7 @@ func TestProxy(t *testing.T) {
 		board    fakeBoard
 		promises bool // its promise counts for the dead
 		accepted Ballot
-		accepts  bool // its acceptance does
+		accepts  bool // its acceptance counts for the dead
 	}{
 		"nobody voted":                      {fakeBoard{}, true, Ballot{}, true},
 		"the dead one accepted":             {fakeBoard{{1, 1}: voted}, true, voted.Accepted, true},
@@ -300,7 +300,7 @@ func TestProxy(t *testing.T) {
 	} {
 		m, _ := New(Config{Self: ID{0, 1}, View: testView(0, 0, 0, 1), Board: c.board}, ms)
 		m.Step(2*ms, Received{From: ID{3, 1}, Msg: prepare{header: header{1}, Ballot: ballot}})
-		es := m.Step(3*ms, Died{ID{1, 1}}) // the promise is sent again, for one more
+		es := m.Step(3*ms, Died{ID{1, 1}}) // the promise is sent again, now also for the dead rank
 		p := find[promise](t, es)
 		if (len(p.Dead) == 1) != c.promises || p.Accepted != c.accepted || len(p.Gone) != 1 {
 			t.Errorf("%s: promise %+v", name, p)
@@ -339,7 +339,7 @@ func TestCreated(t *testing.T) {
 		active  Set
 	}{
 		{SetOf(0, 1), 1, 1, SetOf(0, 1)}, {SetOf(0, 3), 2, 2, SetOf(0)},
-		// Lost a member since, without a cut: it is cut by the next change, like at those who knew it when the member was lost.
+		// The group has lost a member without a cut. The next view change cuts it, as on the ranks that knew the group at the time of the loss.
 		{SetOf(0, 3), 1, 1, SetOf(0, 3)}, {SetOf(0, 2, 3), 1, 1, SetOf(0, 2, 3)},
 	} {
 		id := uint64(50 + i)
@@ -357,7 +357,7 @@ func TestCreated(t *testing.T) {
 	}
 }
 
-func TestCreatedAfterThePromise(t *testing.T) { // it is closed before anything is decided in it
+func TestCreatedAfterThePromise(t *testing.T) { // the group is closed before it decides an operation
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	es := m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: Ballot{4097, 1}, Suspects: []suspicion{{ID: ID{2, 1}, Kind: CauseLate}}}})
 	c := es[slices.IndexFunc(es, func(e Effect) bool { _, ok := e.(Close); return ok })].(Close)
@@ -370,7 +370,7 @@ func TestCreatedAfterThePromise(t *testing.T) { // it is closed before anything 
 	t.Error("group 7 stays open")
 }
 
-// TestCreatedAfterANamedPromise: the change names the group alone, to cut it late, and none of its members.
+// The view change names only the group, to give it a delayed cut. It evicts none of the group's members.
 func TestCreatedAfterANamedPromise(t *testing.T) {
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	m.Step(2*ms, Received{From: ID{1, 1}, Msg: prepare{header: header{1}, Ballot: Ballot{4097, 1}, Groups: []uint64{7}}})
@@ -383,7 +383,7 @@ func TestCreatedAfterANamedPromise(t *testing.T) {
 	t.Error("group 7 stays open")
 }
 
-func TestOrphan(t *testing.T) { // a group that nobody who promised knew is cut by the next change
+func TestOrphan(t *testing.T) { // the next view change cuts a group that no acceptor knew
 	m := testMachine(ID{0, 1}, 0, 1, 2)
 	m.Step(2*ms, Created{Group{ID: 7, Slots: SetOf(0, 2), Version: 1}, 1})
 	es := m.Step(3*ms, Received{From: ID{1, 1}, Msg: commit{Value{Epoch: 2, Size: 3, Stay: SetOf(0, 1), Cuts: []Cut{{Group: 1}}}}})
@@ -395,10 +395,10 @@ func TestOrphan(t *testing.T) { // a group that nobody who promised knew is cut 
 	}
 }
 
-func TestOwnPauseDoesNotCountAgainstOthers(t *testing.T) { // a process that was stopped does not find others dead
+func TestOwnPauseDoesNotCountAgainstOthers(t *testing.T) { // a resumed process does not suspect the others
 	m := testMachine(ID{1, 1}, 0, 1, 2)
 	m.Step(2*ms, Silent{ID{0, 1}})
-	m.Step(2*ms, Silent{ID{2, 1}}) // alone, for two heartbeat limits: no quorum
+	m.Step(2*ms, Silent{ID{2, 1}}) // the rank is alone for two heartbeat limits, without a quorum
 	es := m.Step(10*time.Second, Tick{})
 	if m.over {
 		t.Fatalf("gives up at once after a pause: %+v", es)
@@ -494,7 +494,7 @@ func TestARankThatHasArrivedIsNotLate(t *testing.T) {
 	}
 }
 
-func TestProgressOfAJoinerThatHasNotStarted(t *testing.T) { // its host-mate knows what it was welcomed with
+func TestProgressOfAJoinerThatHasNotStarted(t *testing.T) { // a member on its host knows the progress from its welcome
 	v := testView(0, 0, 1)
 	m, _ := New(Config{Self: ID{0, 1}, View: v, Groups: []Group{{ID: 1, Version: 1, Cut: 16}}}, ms)
 	b := Ballot{4097, 2}
