@@ -64,7 +64,7 @@ func (r *Routing) sentBy(rank int) []entry {
 // Routing returns the routing of this step, for Batch.Routing. It is nil before Recv, and if the step has failed.
 func (h Handle) Routing() *Routing {
 	s := h.peek()
-	if s == nil || s.state < stateReceived || s.bad() || s.err != nil {
+	if s == nil || s.state < stateReceived || s.poisoned() || s.err != nil {
 		return nil
 	}
 	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin, policy: s.b.cfg.Policy}

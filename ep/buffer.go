@@ -43,40 +43,40 @@ type Buffer struct {
 	residents  []int   // experts here, ascending
 	local      []int32 // [Experts] index into residents, or -1
 
-	table   route.Table // for (version, active, rank)
-	tabled  bool
-	version uint64
-	active  route.Ranks
-	missing int // experts without a replica in active
+	table      route.Table // for (version, active, rank)
+	tableValid bool
+	version    uint64
+	active     route.Ranks
+	missing    int // experts without a replica in active
 }
 
 // channel is the group and the ordered steps in it, which a Buffer shares with those derived from it.
 type channel struct {
-	g         Group
-	owner     *privateGroup // g, if the Buffer is from New
-	mem       sharedMemory
-	readers   route.Ranks // that are known to read rows in place if they are on this host
-	rank      int
-	slotBytes int
-	onGPUs    *gpus
-	legacy    *legacy // nil if the Buffer is from Open
-	coverage  coverage
+	g              Group
+	private        *privateGroup // g, if the Buffer is from New
+	mem            sharedMemory
+	inPlaceReaders route.Ranks // that are known to read rows in place if they are on this host
+	rank           int
+	stagingBytes   int
+	onGPUs         *gpus
+	inheritance    *inheritance // nil if the Buffer is from Open
+	coverage       coverage
 
-	slots   []*slot
-	live    []*slot // from StartDispatch to Release, oldest first
-	pending error   // a loss that nobody was told of yet
-	told    uint64  // the version of the last one that somebody was
-	started uint32  // steps
-	closed  bool
+	steps          []*stepState
+	live           []*stepState // from StartDispatch to Release, oldest first
+	unreportedLoss error        // a loss that nobody was told of yet
+	reportedEpoch  uint64       // the version of the last one that somebody was
+	started        uint32       // steps
+	closed         bool
 }
 
 func newBuffer(g Group, cfg Config) (*Buffer, error) {
-	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), slotBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
+	b := &Buffer{channel: &channel{g: g, mem: memoryOf(g), rank: g.Rank(), stagingBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
 	}
-	if b.owner, _ = g.(*privateGroup); b.owner != nil {
-		b.readers = route.All(route.MaxRanks)
+	if b.private, _ = g.(*privateGroup); b.private != nil {
+		b.inPlaceReaders = route.All(route.MaxRanks)
 	} else if cfg.Policy == Continue {
 		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
 	}
@@ -88,10 +88,10 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 		n = cfg.Handles
 	}
 	err := b.configure(cfg)
-	b.slots, b.live = make([]*slot, n), make([]*slot, 0, n)
-	for i := range b.slots {
-		b.slots[i] = new(slot)
-		b.slots[i].bind(b)
+	b.steps, b.live = make([]*stepState, n), make([]*stepState, 0, n)
+	for i := range b.steps {
+		b.steps[i] = new(stepState)
+		b.steps[i].bind(b)
 	}
 	return b, err
 }
@@ -103,7 +103,7 @@ func (b *Buffer) configure(cfg Config) error {
 	if err := b.checkGPU(&cfg); err != nil {
 		return err
 	}
-	return b.place(cfg.Placement)
+	return b.applyPlacement(cfg.Placement)
 }
 
 // Derive returns a Buffer with another configuration that shares the groups, the memory and the order of steps with b, which
@@ -114,7 +114,7 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	switch {
 	case b.closed:
 		return nil, ErrClosed
-	case b.owner == nil:
+	case b.private == nil:
 		return nil, errors.New("ep: Derive needs a Buffer from New")
 	}
 	cfg.DType, cfg.Handles, cfg.Joining = cfg.dtype(), b.cfg.Handles, b.cfg.Joining
@@ -132,28 +132,28 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 // SetTimeout sets how late a rank may be in the halves that start from now on, for a Buffer from New and all that share its
 // groups. The largest timeout among the ranks that have arrived counts. 0 restores the timeout of the group.
 func (b *Buffer) SetTimeout(d time.Duration) error {
-	if b.owner == nil || d < 0 {
+	if b.private == nil || d < 0 {
 		return fmt.Errorf("ep: SetTimeout(%v) needs a Buffer from New and a timeout that is not negative", d)
 	}
-	b.owner.dispatch.port.SetTimeout(d)
-	b.owner.combine.port.SetTimeout(d)
+	b.private.dispatch.port.SetTimeout(d)
+	b.private.combine.port.SetTimeout(d)
 	return nil
 }
 
 // place makes p the placement.
-func (b *Buffer) place(p *route.Placement) error {
+func (b *Buffer) applyPlacement(p *route.Placement) error {
 	size := b.g.Size()
 	if err := b.cfg.checkPlacement(p, size); err != nil {
 		return err
 	}
-	if need := b.cfg.DispatchBytes(size); need > b.slotBytes {
+	if need := b.cfg.DispatchBytes(size); need > b.stagingBytes {
 		return fmt.Errorf("ep: the group's slot has %d bytes, a dispatch of %d tokens needs %d (Config.DispatchBytes)",
-			b.slotBytes, b.cfg.MaxTokens, need)
+			b.stagingBytes, b.cfg.MaxTokens, need)
 	}
-	maxRows := b.cfg.maxRows(size, b.slotBytes)
+	maxRows := b.cfg.maxRows(size, b.stagingBytes)
 	if want := b.cfg.MaxTokens * b.cfg.TopK; maxRows < want && b.cfg.MaxRows == 0 {
 		return fmt.Errorf("ep: the group's slot has %d bytes, enough for %d rows in combine, not for the %d of an even load"+
-			" (Config.SlotBytes; MaxRows allows it)", b.slotBytes, maxRows, want)
+			" (Config.SlotBytes; MaxRows allows it)", b.stagingBytes, maxRows, want)
 	}
 	b.maxRows, b.size = maxRows, size
 	b.cfg.Placement, b.plDigest = p, p.Digest()
@@ -165,7 +165,7 @@ func (b *Buffer) place(p *route.Placement) error {
 	for i, e := range b.residents {
 		b.local[e] = int32(i)
 	}
-	b.tabled = false
+	b.tableValid = false
 	return nil
 }
 
@@ -183,13 +183,13 @@ func (b *Buffer) SetPlacement(p *route.Placement) error {
 		}
 		if old == nil {
 			old = new(*b)
-			b.table, b.tabled = route.Table{}, false
+			b.table, b.tableValid = route.Table{}, false
 		}
 		s.bind(old)
 	}
-	err := b.place(p)
-	if err == nil && b.legacy != nil && b.legacy.of == b {
-		b.legacy.placement.Store(p)
+	err := b.applyPlacement(p)
+	if err == nil && b.inheritance != nil && b.inheritance.root == b {
+		b.inheritance.placement.Store(p)
 	}
 	return err
 }
@@ -211,18 +211,18 @@ func (b *Buffer) Lost() []int {
 }
 
 // retable makes the table that of the group's present version.
-func (b *Buffer) retable(active route.Ranks, version uint64) {
-	if !b.tabled || b.version != version || b.active != active {
+func (b *Buffer) updateTable(active route.Ranks, version uint64) {
+	if !b.tableValid || b.version != version || b.active != active {
 		b.table.Reset(b.cfg.Placement, active, b.rank)
-		b.version, b.active, b.tabled = version, active, true
+		b.version, b.active, b.tableValid = version, active, true
 		b.missing = b.coverage.examine(b.cfg.Placement, active)
 	}
 	b.coverage.count(b.missing)
 }
 
 // free finds a slot that no handle uses.
-func (b *Buffer) free() *slot {
-	for _, s := range b.slots {
+func (b *Buffer) freeStep() *stepState {
+	for _, s := range b.steps {
 		if s.state == stateFree {
 			return s
 		}
@@ -230,7 +230,7 @@ func (b *Buffer) free() *slot {
 	return nil
 }
 
-func (b *Buffer) release(s *slot) {
+func (b *Buffer) release(s *stepState) {
 	if i := slices.Index(b.live, s); i >= 0 {
 		b.live = slices.Delete(b.live, i, i+1)
 	}
@@ -249,22 +249,22 @@ func (b *Buffer) undecided() (n int) {
 
 // reap drives the steps whose handle was released before its end: each still owes its peers a (poisoned) combine half.
 // If wait, it drives them to their outcome, as far as their predecessors have one.
-func (b *Buffer) reap(ctx context.Context, wait bool) error {
+func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
 	older := true // all before have an outcome
 	for i := 0; i < len(b.live); {
 		s := b.live[i]
-		if !s.zombie {
+		if !s.abandoned {
 			older = older && !s.undecided()
 			i++
 			continue
 		}
-		err := s.owe(ctx)
+		err := s.combineWithoutResults(ctx)
 		if err == nil && older && wait {
 			err = s.collect(ctx)
 		}
 		switch {
 		case !s.undecided():
-			b.bury(s)
+			b.freeAbandoned(s)
 		case err != nil:
 			return err
 		default:
@@ -276,24 +276,24 @@ func (b *Buffer) reap(ctx context.Context, wait bool) error {
 }
 
 // bury frees a released step that has its outcome; a loss that it met was not told to anybody yet.
-func (b *Buffer) bury(s *slot) {
-	if v := lossVersion(s.err); v > b.told {
-		b.pending = s.err
+func (b *Buffer) freeAbandoned(s *stepState) {
+	if v := lossVersion(s.err); v > b.reportedEpoch {
+		b.unreportedLoss = s.err
 	}
 	b.release(s)
 }
 
 // collect drives all steps up to s, in their order, to their outcome. It fails with ErrOutOfStep if one before s is not
 // combining yet.
-func (b *Buffer) collect(ctx context.Context, s *slot) error {
+func (b *Buffer) collect(ctx context.Context, s *stepState) error {
 	for i := 0; i < len(b.live); {
 		l := b.live[i]
 		if l == s {
 			return s.collect(ctx)
 		}
 		if l.undecided() {
-			if l.zombie {
-				if err := l.owe(ctx); err != nil && l.undecided() {
+			if l.abandoned {
+				if err := l.combineWithoutResults(ctx); err != nil && l.undecided() {
 					return err
 				}
 			}
@@ -305,14 +305,14 @@ func (b *Buffer) collect(ctx context.Context, s *slot) error {
 			}
 			if s.err != nil { // a loss in an earlier step ends the later ones too
 				err := s.err
-				if l.zombie {
+				if l.abandoned {
 					b.release(l)
 				}
 				return err
 			}
 		}
-		if l.zombie {
-			b.bury(l)
+		if l.abandoned {
+			b.freeAbandoned(l)
 		} else {
 			i++
 		}
@@ -330,25 +330,25 @@ func (b *Buffer) Close(ctx context.Context) error {
 		return nil
 	}
 	b.coverage.count(0)
-	if b.owner != nil {
-		b.closed, b.slots = true, nil
+	if b.private != nil {
+		b.closed, b.steps = true, nil
 		if b.onGPUs != nil {
 			defer b.onGPUs.close()
 		}
-		return b.owner.close(ctx, func() {
+		return b.private.close(ctx, func() {
 			for len(b.live) > 0 {
 				b.release(b.live[0])
 			}
 		})
 	}
 	for _, s := range slices.Clone(b.live) {
-		if !s.zombie {
+		if !s.abandoned {
 			Handle{s, s.gen}.Release()
 		}
 	}
 	b.closed = true
-	err := b.reap(ctx, true)
-	b.slots = nil
+	err := b.driveAbandoned(ctx, true)
+	b.steps = nil
 	if port := portBehind(b.g); port != nil {
 		port.Drain(ctx)
 	}
@@ -373,13 +373,13 @@ func lossVersion(err error) uint64 {
 }
 
 // failed maps an error of the group, met by a call for s (nil: by StartPair), and ends the handles that it ends.
-func (b *Buffer) failed(ctx context.Context, s *slot, err error) error {
+func (b *Buffer) onGroupError(ctx context.Context, s *stepState, err error) error {
 	var rl *RankLost
 	switch {
 	case errors.As(err, &rl):
 		err = b.underPolicy(rl, err)
-		if s == nil || !s.zombie {
-			b.pending, b.told = nil, max(b.told, rl.Epoch)
+		if s == nil || !s.abandoned {
+			b.unreportedLoss, b.reportedEpoch = nil, max(b.reportedEpoch, rl.Epoch)
 		}
 		after := false
 		for _, l := range b.live {

@@ -169,10 +169,10 @@ func TestReplacementInheritsOrFailsAlone(t *testing.T) {
 
 func FuzzParseLegacy(f *testing.F) {
 	p, _ := route.Contiguous(5, 3, 2)
-	f.Add(newLegacy(&Buffer{cfg: Config{Placement: p}}, inherited{attached: []byte("state")}).encode())
+	f.Add(newInheritance(&Buffer{cfg: Config{Placement: p}}, inherited{attached: []byte("state")}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if x, err := parseLegacy(b); err == nil {
-			again, err := parseLegacy(newLegacy(&Buffer{cfg: Config{Placement: x.placement}}, x).encode())
+		if x, err := parseInheritance(b); err == nil {
+			again, err := parseInheritance(newInheritance(&Buffer{cfg: Config{Placement: x.placement}}, x).encode())
 			require.NoError(t, err)
 			require.Equal(t, x.placement, again.placement)
 			require.Equal(t, x.attached, again.attached)

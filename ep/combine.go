@@ -34,32 +34,32 @@ func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights 
 }
 
 // planCombine sizes the parts for the ranks of the step that are still active.
-func (s *slot) planCombine(active route.Ranks) {
+func (s *stepState) planCombine(active route.Ranks) {
 	s.survivors, s.inPlace = s.active.And(active), route.Ranks{}
 	for r := range s.comb.Sizes {
 		switch src := &s.in.sources[r]; {
 		case !s.survivors.Has(r):
 			s.comb.Sizes[r] = 0
-		case s.bad():
+		case s.poisoned():
 			s.comb.Sizes[r] = s.poisonBytes()
 		case s.b.cfg.GPU:
 			s.comb.Sizes[r] = gpuCombinePart
 		default:
-			s.comb.Sizes[r] = s.choose(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
+			s.comb.Sizes[r] = s.choosePartSize(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
 		}
 	}
 	s.comb.Version = s.version
 }
 
 // fillCombine tells rank r where the results for its rows are, or sends them in the order in which it sent the rows.
-func (s *slot) fillCombine(r int, dst []byte) {
+func (s *stepState) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
 	s.b.fetchWith(s.b.mem.combine, s.comb.fetch)
 	if len(dst) == 0 { // a rank that was lost before dispatch; this half will be redone without it
 		return
 	}
 	h := s.header(halfCombine)
-	if s.bad() {
+	if s.poisoned() {
 		s.putPoison(&h, dst)
 		return
 	}
@@ -83,13 +83,13 @@ func (s *slot) fillCombine(r int, dst []byte) {
 
 // fetchCombine runs before takeCombine if rows have to be read from other hosts or GPUs. It leaves all complaints to takeCombine, which
 // finds the same parts and runs only once the half is decided.
-func (s *slot) fetchCombine(parts [][]byte) {
-	if s.known || s.own != nil && !s.taken || s.loss() != nil {
+func (s *stepState) fetchCombine(parts [][]byte) {
+	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || s.loss() != nil {
 		return
 	}
 	s.sums.begin(true)
 	defer s.sums.end()
-	for r, part := range s.ours(parts) {
+	for r, part := range s.trimParts(parts) {
 		if !s.survivors.Has(r) || !s.b.cfg.GPU && !onAnotherHost(s.b.mem.combine, r) {
 			continue
 		}
@@ -101,15 +101,15 @@ func (s *slot) fetchCombine(parts [][]byte) {
 }
 
 // takeCombine finds the experts' rows for this rank's tokens and sums them where they lie.
-func (s *slot) takeCombine(parts [][]byte) {
-	if s.known || s.loss() != nil {
+func (s *stepState) takeCombine(parts [][]byte) {
+	if s.failedInDispatch || s.loss() != nil {
 		return
 	}
-	s.retake()
+	s.resetTake()
 	s.sums.begin(false)
 	defer s.sums.end()
 	var lowest header
-	for r, part := range s.ours(parts) {
+	for r, part := range s.trimParts(parts) {
 		if !s.survivors.Has(r) {
 			continue
 		}
@@ -121,42 +121,42 @@ func (s *slot) takeCombine(parts [][]byte) {
 			err = fmt.Errorf("half %d of version %d, want %d of %d", h.half, h.version, halfCombine, s.version)
 		case h.poisoned():
 			p := h.poisonOf(int(h.rows), part)
-			p.everywhere, s.verdict = p.Reason == ReasonFailed && s.failedAlike(parts, p.text), p
+			p.everywhere, s.agreedErr = p.Reason == ReasonFailed && s.failedAlike(parts, p.text), p
 			return
 		case lowest.half != 0 && h.hidden != lowest.hidden:
-			s.verdict = &ErrMismatch{Rank: r, Field: "Hidden", Theirs: uint64(h.hidden), Want: uint64(lowest.hidden)}
+			s.agreedErr = &ErrMismatch{Rank: r, Field: "Hidden", Theirs: uint64(h.hidden), Want: uint64(lowest.hidden)}
 			return
 		case lowest.half != 0 && h.dtype != lowest.dtype:
-			s.verdict = &ErrMismatch{Rank: r, Field: "DType", Theirs: uint64(h.dtype), Want: uint64(lowest.dtype)}
+			s.agreedErr = &ErrMismatch{Rank: r, Field: "DType", Theirs: uint64(h.dtype), Want: uint64(lowest.dtype)}
 			return
 		case !s.form.describes(&h): // this rank's own part will show the mismatch
 			lowest = h
-		case s.own == nil:
+		case s.localErr == nil:
 			lowest = h
 			err = s.sums.read(r, &h, part)
 		}
 		if err != nil {
-			s.mistrust(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
 	}
-	if s.own != nil {
+	if s.localErr != nil {
 		return
 	}
 	if s.survivors != s.active {
-		s.out.lose(s.active.Minus(s.survivors))
+		s.out.markLost(s.active.Minus(s.survivors))
 	}
 	if err := s.fetchWeights(); err != nil {
-		s.mistrust(err, ReasonMemory, 0, 0)
+		s.setTakeErr(err, ReasonMemory, 0, 0)
 		return
 	}
 	s.out.applySkip()
 	if err := s.sums.sum(); err != nil {
-		s.mistrust(err, ReasonCorrupt, 0, 0)
+		s.setTakeErr(err, ReasonCorrupt, 0, 0)
 	}
 }
 
 // failedAlike reports whether all ranks have called Fail with this text.
-func (s *slot) failedAlike(parts [][]byte, text string) bool {
+func (s *stepState) failedAlike(parts [][]byte, text string) bool {
 	for r := s.survivors.Next(0); r >= 0; r = s.survivors.Next(r + 1) {
 		var h header
 		if h.parse(parts[r], &s.raw) != nil || !h.poisoned() || h.reason != ReasonFailed || h.poisonOf(r, parts[r]).text != text {
@@ -168,7 +168,7 @@ func (s *slot) failedAlike(parts [][]byte, text string) bool {
 
 // loss is the error of a step whose policy does not let it finish without the ranks that were lost in it, or nil. It
 // follows from agreed facts, so it is the same on all survivors. Only a Buffer from New gets this far after a loss.
-func (s *slot) loss() error {
+func (s *stepState) loss() error {
 	lost := s.active.Minus(s.survivors)
 	switch policy := s.b.cfg.Policy; {
 	case s.comb.lastLoss == nil || policy == Continue:

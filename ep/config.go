@@ -234,8 +234,8 @@ func (c *Config) SlotBytes(ranks int) int {
 }
 
 // maxRows is how many rows a rank can give back through a slot.
-func (c *Config) maxRows(ranks, slot int) int {
-	n := max(0, slot-ranks*(headerBytes+partAlign)) / c.rowBytes()
+func (c *Config) maxRows(ranks, stagingBytes int) int {
+	n := max(0, stagingBytes-ranks*(headerBytes+partAlign)) / c.rowBytes()
 	if c.MaxRows > 0 {
 		n = min(n, c.MaxRows)
 	}

@@ -72,24 +72,24 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 	switch {
 	case b.closed:
 		return Handle{}, ErrClosed
-	case b.owner == nil && !b.cfg.dispatches(in.X.DType):
+	case b.private == nil && !b.cfg.dispatches(in.X.DType):
 		return Handle{}, ErrDType
 	}
-	if err := b.reap(ctx, b.free() == nil); err != nil {
+	if err := b.driveAbandoned(ctx, b.freeStep() == nil); err != nil {
 		return Handle{}, err
 	}
-	if err := b.pending; err != nil {
-		b.pending, b.told = nil, lossVersion(err)
+	if err := b.unreportedLoss; err != nil {
+		b.unreportedLoss, b.reportedEpoch = nil, lossVersion(err)
 		return Handle{}, err
 	}
-	s := b.free()
+	s := b.freeStep()
 	if s == nil {
 		return Handle{}, ErrNoBuffer
 	}
 	s.bind(b)
 	s.form = resultForm{hidden: b.cfg.Hidden, dtype: b.cfg.DType}
 	if gpu.Loaded() {
-		if err := s.placeBatch(ctx, &in); err != nil {
+		if err := s.locateBatch(ctx, &in); err != nil {
 			s.reset()
 			return Handle{}, err
 		}
@@ -110,16 +110,16 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 }
 
 // accept checks a batch and stages it.
-func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
+func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 	c := &s.b.cfg
 	if in.Invalid != nil {
 		s.out.tokens = 0
-		s.complain(in.Invalid, ReasonInput, 0, 0)
+		s.setLocalErr(in.Invalid, ReasonInput, 0, 0)
 		return
 	}
 	if !c.dispatches(in.X.DType) {
 		s.out.tokens = 0
-		s.refuse(&errDType{arg: "x", has: in.X.DType, want: c.tokenType()})
+		s.rejectArgument(&errDType{arg: "x", has: in.X.DType, want: c.tokenType()})
 		return
 	}
 	if r := in.Routing; r != nil {
@@ -133,7 +133,7 @@ func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 	if limit == 0 {
 		limit = maxEntries / c.TopK
 	}
-	if s.b.owner != nil && shape != nil && shape.Arg == "x" && len(in.Experts) == (tokens+1)*c.TopK {
+	if s.b.private != nil && shape != nil && shape.Arg == "x" && len(in.Experts) == (tokens+1)*c.TopK {
 		shape.Want += c.Hidden // the experts show that the last row is cut short
 	}
 	var unfit error
@@ -141,18 +141,18 @@ func (s *slot) accept(in *Batch, needWeights bool, out *Output) {
 		_, unfit = s.checkOutput(out)
 	}
 	if shape != nil {
-		s.refuse(shape)
+		s.rejectArgument(shape)
 	} else if unfit != nil {
-		s.refuse(unfit)
+		s.rejectArgument(unfit)
 	} else if tokens > limit {
-		s.complain(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
+		s.setLocalErr(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
 	} else if err := s.out.stage(in, tokens); err != nil {
-		s.complain(err, ReasonMemory, 0, 0)
+		s.setLocalErr(err, ReasonMemory, 0, 0)
 	}
 }
 
 // publish routes the batch over the active ranks and starts the pair, again if they changed in between.
-func (s *slot) publish(ctx context.Context) error {
+func (s *stepState) publish(ctx context.Context) error {
 	b := s.b
 	for {
 		active, version := b.g.Active()
@@ -173,9 +173,9 @@ func (s *slot) publish(ctx context.Context) error {
 		case err == nil:
 			s.pair = p
 			return nil
-		case s.starved(err):
+		case s.poisonIfOutOfMemory(err):
 		case !errors.Is(err, ErrMoved):
-			return b.failed(ctx, nil, err)
+			return b.onGroupError(ctx, nil, err)
 		case ctx.Err() != nil:
 			return ctx.Err()
 		}
@@ -183,27 +183,27 @@ func (s *slot) publish(ctx context.Context) error {
 }
 
 // planDispatch routes the batch over a set of ranks and sizes the parts for them.
-func (s *slot) planDispatch(active route.Ranks, version uint64) {
+func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 	b := s.b
-	b.retable(active, version)
+	b.updateTable(active, version)
 	s.active, s.survivors, s.version, s.disp.Version = active, active, version, version
 	if s.unroutable {
-		s.own, s.unroutable = nil, false
+		s.localErr, s.unroutable = nil, false
 	}
-	if s.own == nil {
+	if s.localErr == nil {
 		if reason, x, y, err := s.out.route(); err != nil {
-			s.complain(err, reason, x, y)
-		} else if total := s.inlineDispatchBytes(); total > b.slotBytes {
-			s.complain(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.slotBytes},
+			s.setLocalErr(err, reason, x, y)
+		} else if total := s.inlineDispatchBytes(); total > b.stagingBytes {
+			s.setLocalErr(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.stagingBytes},
 				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
-		if s.unroutable = s.own != nil; b.cfg.GPU {
+		if s.unroutable = s.localErr != nil; b.cfg.GPU {
 			if err := s.packTokens(); err != nil {
 				reason := ReasonMemory
 				if refusesStream(err) {
 					reason = ReasonInput
 				}
-				s.complain(err, reason, 0, 0)
+				s.setLocalErr(err, reason, 0, 0)
 				s.unroutable = false
 			}
 		}
@@ -213,19 +213,19 @@ func (s *slot) planDispatch(active route.Ranks, version uint64) {
 		switch {
 		case !active.Has(r):
 			s.disp.Sizes[r] = 0
-		case s.own != nil:
+		case s.localErr != nil:
 			s.disp.Sizes[r] = s.poisonBytes()
 		case b.cfg.GPU:
 			s.disp.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
 		default:
 			entries := s.out.plan.Count(r)
-			s.disp.Sizes[r] = s.choose(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
+			s.disp.Sizes[r] = s.choosePartSize(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
 		}
 	}
 }
 
 // inlineDispatchBytes is the size of all parts with their rows in them. The group's slot limits that, whatever the transport.
-func (s *slot) inlineDispatchBytes() (n int) {
+func (s *stepState) inlineDispatchBytes() (n int) {
 	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
 		n += dispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), s.b.tokenBytes)
 	}
@@ -233,11 +233,11 @@ func (s *slot) inlineDispatchBytes() (n int) {
 }
 
 // fillDispatch writes the part for rank r.
-func (s *slot) fillDispatch(r int, dst []byte) {
+func (s *stepState) fillDispatch(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPDispatchEncode)
 	s.b.fetchWith(s.b.mem.dispatch, s.disp.fetch)
 	h := s.header(halfDispatch)
-	if s.own != nil {
+	if s.localErr != nil {
 		s.putPoison(&h, dst)
 		return
 	}
@@ -262,7 +262,7 @@ func (s *slot) fillDispatch(r int, dst []byte) {
 
 // fetchDispatch runs before takeDispatch if rows have to be read from other hosts or GPUs. Those in host memory are read straight
 // into their places.
-func (s *slot) fetchDispatch(parts [][]byte) {
+func (s *stepState) fetchDispatch(parts [][]byte) {
 	s.fetched = true
 	if s.layOut(parts); !s.b.cfg.GPU {
 		s.in.fetch()
@@ -270,7 +270,7 @@ func (s *slot) fetchDispatch(parts [][]byte) {
 }
 
 // takeDispatch completes the received rows.
-func (s *slot) takeDispatch(parts [][]byte) {
+func (s *stepState) takeDispatch(parts [][]byte) {
 	if !s.fetched {
 		s.layOut(parts)
 	}
@@ -280,47 +280,47 @@ func (s *slot) takeDispatch(parts [][]byte) {
 }
 
 // layOut reads the headers and indexes of all ranks, and gives every row its memory.
-func (s *slot) layOut(parts [][]byte) {
+func (s *stepState) layOut(parts [][]byte) {
 	s.in.empty()
-	s.retake()
-	s.readDispatch(s.ours(parts))
-	if !s.bad() {
+	s.resetTake()
+	s.readDispatch(s.trimParts(parts))
+	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
-			s.mistrust(e, ReasonOverflow, uint32(e.Rows), uint32(e.Max))
+			s.setTakeErr(e, ReasonOverflow, uint32(e.Rows), uint32(e.Max))
 		}
 	}
-	if !s.bad() {
-		s.in.place()
+	if !s.poisoned() {
+		s.in.assignRows()
 		err := s.in.allocate()
 		if err == nil && s.b.cfg.GPU {
 			err = s.pullTokens()
 		}
 		if err != nil {
-			s.mistrust(err, ReasonMemory, 0, 0)
+			s.setTakeErr(err, ReasonMemory, 0, 0)
 		}
 	}
-	if s.bad() {
+	if s.poisoned() {
 		s.in.empty()
 	}
 }
 
 // readDispatch checks all parts and reads their indexes. It leaves a verdict that all ranks reach alike (from headers,
 // which are the same for all receivers), or a complaint of this rank, or the sources and their entries.
-func (s *slot) readDispatch(parts [][]byte) {
+func (s *stepState) readDispatch(parts [][]byte) {
 	b := s.b
 	var want header
 	var routings routingCheck
 	first := true
 	for r, part := range parts {
 		if !s.active.Has(r) {
-			if s.own == nil && s.out.reused != nil {
-				s.in.keepPlaces(r, s.out.reused.sentBy(r))
+			if s.localErr == nil && s.out.reused != nil {
+				s.in.padLostRank(r, s.out.reused.sentBy(r))
 			}
 			continue
 		}
 		var h header
 		if err := h.parse(part, &s.raw); err != nil {
-			s.mistrust(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 			continue
 		}
 		if first {
@@ -330,25 +330,25 @@ func (s *slot) readDispatch(parts [][]byte) {
 		}
 		// A rank with invalid input may not know the shape of the step, so its configuration does not count.
 		if v := routings.add(r, &h); v != nil {
-			s.verdict = v
+			s.agreedErr = v
 		} else if v := compare(r, &h, &want); v != nil && h.reason != ReasonInput {
-			s.verdict = v
+			s.agreedErr = v
 		} else if h.poisoned() {
-			s.verdict = h.poisonOf(r, part)
+			s.agreedErr = h.poisonOf(r, part)
 		}
-		if s.verdict != nil {
+		if s.agreedErr != nil {
 			return
 		}
 		b.noteReader(r, &h)
-		if s.own != nil {
+		if s.localErr != nil {
 			continue
 		}
 		if err := s.readSource(r, &h, part); err != nil {
-			s.mistrust(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
 	}
 	if n := s.in.count; n > b.maxRows {
-		s.mistrust(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
+		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, ReasonOverflow, uint32(n), uint32(b.maxRows))
 	}
 }
 
@@ -376,7 +376,7 @@ func (c *routingCheck) add(r int, h *header) error {
 }
 
 // readSource reads the index of one rank's part and finds its rows.
-func (s *slot) readSource(r int, h *header, part []byte) (err error) {
+func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 	b, in := s.b, &s.in
 	if int(h.topK) != b.cfg.TopK {
 		return fmt.Errorf("top %d, want %d", h.topK, b.cfg.TopK)
@@ -422,7 +422,7 @@ func (s *slot) readSource(r int, h *header, part []byte) (err error) {
 }
 
 // ours cuts off the parts of ranks that the group may have one day; there are at least as many as it has now.
-func (s *slot) ours(parts [][]byte) [][]byte { return parts[:s.b.size] }
+func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }
 
 // compare says in which field the header of rank r differs from what is wanted.
 func compare(r int, h, want *header) error {

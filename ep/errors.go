@@ -46,7 +46,7 @@ func (e *errDType) Unwrap() error { return ErrDType }
 
 // wrongType is the error for rows of another type. Callers of Open may compare it with ==.
 func (b *Buffer) wrongType(arg string, has, want DType) error {
-	if b.owner == nil {
+	if b.private == nil {
 		return ErrDType
 	}
 	return &errDType{arg: arg, has: has, want: want}

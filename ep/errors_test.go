@@ -2,7 +2,7 @@ package ep
 
 import "testing"
 
-func TestPoisonSaysWhat(t *testing.T) {
+func TestPoisonedErrorText(t *testing.T) {
 	for want, e := range map[string]*ErrPoisoned{
 		"ep: group rank 2 failed the step: invalid expert (-7, want -1 to 63)": {Rank: 2, Reason: ReasonInvalidExpert, A: 0xfffffff9, B: 63},
 		"ep: group rank 0 failed the step: wrong shape (5 elements, want 6)":   {Reason: ReasonShape, A: 5, B: 6},

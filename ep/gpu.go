@@ -53,7 +53,7 @@ func (g *gpus) executor(pools *executor.Pools, d *gpu.Device, ordinal int) (_ *e
 }
 
 // landing returns n bytes of pinned memory, which are valid until the next call.
-func (g *gpus) landing(d *gpu.Device, n int) (_ []byte, err error) {
+func (g *gpus) pinnedBuffer(d *gpu.Device, n int) (_ []byte, err error) {
 	if n > len(g.pinned) || g.device != d {
 		g.freePinned()
 		if g.pinned, err = d.Pinned(max(2*n, 64<<10)); err != nil {
@@ -82,17 +82,17 @@ func (g *gpus) close() {
 }
 
 // errPlace is an argument that is in the wrong kind of memory, or on the wrong GPU.
-type errPlace struct{ text string }
+type errLocation struct{ text string }
 
-func (e *errPlace) Error() string { return e.text }
-func (e *errPlace) Unwrap() error { return ErrDevice }
+func (e *errLocation) Error() string { return e.text }
+func (e *errLocation) Unwrap() error { return ErrDevice }
 
 // checkGPU returns an error if Config.GPU names no usable GPU.
 func (b *Buffer) checkGPU(c *Config) error {
 	if !c.GPU {
 		return nil
 	}
-	if b.owner == nil {
+	if b.private == nil {
 		return errors.New("ep: Config.GPU needs a Buffer from New")
 	}
 	if err := gpu.Load(); err != nil {
@@ -105,35 +105,35 @@ func (b *Buffer) checkGPU(c *Config) error {
 }
 
 // placer checks where the arguments of one call are, and keeps the first complaint.
-type placer struct {
+type locationChecker struct {
 	cfg    *Config
 	device *gpu.Device // of the arguments so far
 	err    error
 }
 
-func (p *placer) complain(format string, a ...any) {
+func (p *locationChecker) reject(format string, a ...any) {
 	if p.err == nil {
-		p.err = &errPlace{fmt.Sprintf("ep: "+format, a...)}
+		p.err = &errLocation{fmt.Sprintf("ep: "+format, a...)}
 	}
 }
 
 // routing checks memory that may be on the host, or on the Buffer's GPU, and reports which.
-func (p *placer) routing(name string, b []byte, align int) (onGPU bool) {
+func (p *locationChecker) routing(name string, b []byte, align int) (onGPU bool) {
 	d, err := gpu.Locate(b)
 	switch {
 	case errors.Is(err, gpu.ErrSticky):
 		p.err = err
 	case err != nil:
-		p.complain("%s: %v", name, err)
+		p.reject("%s: %v", name, err)
 	case d == nil:
 	case !p.cfg.GPU:
-		p.complain("%s is on %v, but the Buffer is for host memory: set Config.GPU", name, d)
+		p.reject("%s is on %v, but the Buffer is for host memory: set Config.GPU", name, d)
 	case d.Ordinal != p.cfg.Device:
-		p.complain("%s is on %v, but the Buffer is for GPU %d", name, d, p.cfg.Device)
+		p.reject("%s is on %v, but the Buffer is for GPU %d", name, d, p.cfg.Device)
 	case p.device != nil && d != p.device:
-		p.complain("%s belongs to another CUDA context than the other tensors of the step", name)
+		p.reject("%s belongs to another CUDA context than the other tensors of the step", name)
 	case gpu.Address(b)%uint64(max(align, 1)) != 0:
-		p.complain("%s at %#x is not aligned to its elements of %d bytes", name, gpu.Address(b), align)
+		p.reject("%s at %#x is not aligned to its elements of %d bytes", name, gpu.Address(b), align)
 	default:
 		p.device = d
 		return true
@@ -142,21 +142,21 @@ func (p *placer) routing(name string, b []byte, align int) (onGPU bool) {
 }
 
 // rows checks memory that must be where Config.GPU says.
-func (p *placer) rows(name string, b []byte, align int) {
+func (p *locationChecker) rows(name string, b []byte, align int) {
 	if !p.routing(name, b, align) && p.cfg.GPU && len(b) > 0 {
-		p.complain("%s is in host memory or was freed, but the Buffer is for GPU %d", name, p.cfg.Device)
+		p.reject("%s is in host memory or was freed, but the Buffer is for GPU %d", name, p.cfg.Device)
 	}
 }
 
 // host checks memory that must be on the host.
-func (p *placer) host(name string, b []byte) {
+func (p *locationChecker) host(name string, b []byte) {
 	if d, err := gpu.Locate(b); d != nil || err != nil {
-		p.complain("%s must be host memory", name)
+		p.reject("%s must be host memory", name)
 	}
 }
 
 // gpuFailed makes this process leave the world, so that the others go on, and returns the error for the caller.
-func (b *Buffer) gpuFailed(err error) error { return b.owner.dispatch.port.GPUFailed(err) }
+func (b *Buffer) gpuFailed(err error) error { return b.private.dispatch.port.GPUFailed(err) }
 
 // leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
 func (b *Buffer) leaveIfSticky(err error) error {
@@ -168,12 +168,12 @@ func (b *Buffer) leaveIfSticky(err error) error {
 
 // placeBatch checks the memory of a batch. On a GPU it brings the routing to the host, and has the pack follow the caller's stream. What
 // is wrong with the batch goes to its Invalid. After an error nothing was sent.
-func (s *slot) placeBatch(ctx context.Context, in *Batch) error {
+func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	b := s.b
 	if in.Invalid != nil {
 		return nil
 	}
-	p := placer{cfg: &b.cfg}
+	p := locationChecker{cfg: &b.cfg}
 	p.rows("x", in.X.Data, in.X.DType.Size())
 	p.rows("scales", bytesOf(in.Scales), 1)
 	for _, extra := range in.Extra {
@@ -203,11 +203,11 @@ func (s *slot) placeBatch(ctx context.Context, in *Batch) error {
 }
 
 // leaveStream ends what placeBatch has begun, if no pack has. It returns an error if the caller's stream is capturing a graph.
-func (s *slot) leaveStream() error {
+func (s *stepState) leaveStream() error {
 	if s.gpu.exec == nil {
 		return nil
 	}
-	for _, err := range [...]error{s.finishOnGPU(), s.own} {
+	for _, err := range [...]error{s.finishOnGPU(), s.localErr} {
 		if refusesStream(err) && errors.Is(err, gpu.ErrCapture) {
 			return err
 		}
@@ -216,19 +216,19 @@ func (s *slot) leaveStream() error {
 }
 
 // resultPlaces says which arguments of a combine are on the GPU.
-type resultPlaces struct{ weights, experts bool }
+type resultLocations struct{ weights, experts bool }
 
 // placeResults checks the memory of the arguments of a combine.
-func (s *slot) placeResults(y Tensor, weights []float32, experts []int64) (resultPlaces, error) {
-	p := s.placer()
+func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) (resultLocations, error) {
+	p := s.locationChecker()
 	p.rows("y", y.Data, 1)
-	onGPU := resultPlaces{p.routing("weights", bytesOf(weights), 1), p.routing("experts", bytesOf(experts), 1)}
+	onGPU := resultLocations{p.routing("weights", bytesOf(weights), 1), p.routing("experts", bytesOf(experts), 1)}
 	return onGPU, s.b.leaveIfSticky(p.err)
 }
 
 // placeOutput checks the memory of an Output, whose sums go to y.
-func (s *slot) placeOutput(out *Output, y []byte) error {
-	p := s.placer()
+func (s *stepState) locateOutput(out *Output, y []byte) error {
+	p := s.locationChecker()
 	p.rows("the output", y, s.form.dtype.Size())
 	p.host("out.Missing", out.Missing)
 	p.host("out.LostMass", bytesOf(out.LostMass))
@@ -236,11 +236,11 @@ func (s *slot) placeOutput(out *Output, y []byte) error {
 	return s.b.leaveIfSticky(p.err)
 }
 
-func (s *slot) placer() placer {
+func (s *stepState) locationChecker() locationChecker {
 	if s.gpu.exec != nil {
-		return placer{cfg: &s.b.cfg, device: s.gpu.exec.Device}
+		return locationChecker{cfg: &s.b.cfg, device: s.gpu.exec.Device}
 	}
-	return placer{cfg: &s.b.cfg}
+	return locationChecker{cfg: &s.b.cfg}
 }
 
 func when[T any](yes bool, p *T) *T {
@@ -251,7 +251,7 @@ func when[T any](yes bool, p *T) *T {
 }
 
 // useStream makes the stream that ctx names, if any, the one on which the caller uses the memory of the step.
-func (s *slot) useStream(ctx context.Context) {
+func (s *stepState) useStream(ctx context.Context) {
 	if stream, ok := gpu.StreamOf(ctx); ok {
 		s.gpu.stream = stream
 	}
@@ -260,7 +260,7 @@ func (s *slot) useStream(ctx context.Context) {
 
 // follow puts the step's work up to the next finishOnGPU on the caller's stream, so that one wait covers the caller's work too. A call
 // that is given up must have queued nothing, so if ctx can end, follow first waits for the stream itself.
-func (s *slot) follow(ctx context.Context) error {
+func (s *stepState) follow(ctx context.Context) error {
 	s.useStream(ctx)
 	if ctx.Done() != nil {
 		mark, err := s.gpu.exec.Device.Mark(s.gpu.stream)
@@ -278,10 +278,12 @@ func (s *slot) follow(ctx context.Context) error {
 	return nil
 }
 
-func (s *slot) gpuLimit() time.Duration { return executor.Limit(s.b.owner.dispatch.port.Timeout()) }
+func (s *stepState) gpuLimit() time.Duration {
+	return executor.Limit(s.b.private.dispatch.port.Timeout())
+}
 
 // finishOnGPU waits for the step's own copies and kernels.
-func (s *slot) finishOnGPU() error {
+func (s *stepState) finishOnGPU() error {
 	if err := s.gpu.exec.Finish(s.gpuLimit()); err != nil {
 		return s.gpuError(err)
 	}
@@ -289,7 +291,7 @@ func (s *slot) finishOnGPU() error {
 }
 
 // gpuError makes this process leave the world, unless err only refuses the caller's stream.
-func (s *slot) gpuError(err error) error {
+func (s *stepState) gpuError(err error) error {
 	if refusesStream(err) {
 		return fmt.Errorf("ep: %w", err)
 	}
@@ -304,7 +306,7 @@ func refusesStream(err error) bool {
 
 // download replaces those of two GPU arrays that are not nil by host copies, which are valid until the next call. It
 // waits for the GPU even if both are nil.
-func (s *slot) download(experts *[]int32, weights *[]float32) error {
+func (s *stepState) download(experts *[]int32, weights *[]float32) error {
 	var ids, factors []byte
 	if experts != nil {
 		ids = bytesOf(*experts)
@@ -313,7 +315,7 @@ func (s *slot) download(experts *[]int32, weights *[]float32) error {
 		factors = bytesOf(*weights)
 	}
 	x := s.gpu.exec
-	host, err := s.b.gpus().landing(x.Device, len(ids)+len(factors))
+	host, err := s.b.gpus().pinnedBuffer(x.Device, len(ids)+len(factors))
 	if err != nil {
 		return cmp.Or(s.finishOnGPU(), err)
 	}

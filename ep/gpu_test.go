@@ -129,7 +129,7 @@ func TestGPUResourcesAreFreedOnce(t *testing.T) {
 	d := gputest.Open(t, 0)
 	for range 50 {
 		var g gpus
-		must(g.landing(d, 1))
+		must(g.pinnedBuffer(d, 1))
 		must(g.executor(new(executor.Pools), d, 0))
 		var both sync.WaitGroup
 		both.Go(g.close)
@@ -201,7 +201,7 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 		h.s.useStream(gpu.WithStream(ctx, slow.Handle()))
 		must(0, slow.Copy(seen, rows))
 		h.Release()
-		must(0, buf.reap(ctx, true))
+		must(0, buf.driveAbandoned(ctx, true))
 		for step := range uint64(3) {
 			must(checkedStep(ctx, buf, randomBatch(4, 0, step+1, &cfg, 8)))
 		}

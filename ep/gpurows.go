@@ -100,9 +100,9 @@ func (g *gpuStep) pack(rank int) []byte { return g.packs.data[g.starts[rank]:g.s
 
 // packTokens makes the packs for the present routing, from the caller's tensors the first time and from their copy later. If the
 // step has no valid routing, it makes only the copy.
-func (s *slot) packTokens() error {
+func (s *stepState) packTokens() error {
 	g, plan, tokens, size := &s.gpu, &s.out.plan, s.out.tokens, s.b.format.packed()
-	routed := s.own == nil
+	routed := s.localErr == nil
 	g.starts, g.next, g.last = grow(g.starts, s.b.size+1), grow(g.next, s.b.size), grow(g.last, s.b.size)
 	g.starts[0] = tokens * size
 	for r := range s.b.size {
@@ -146,14 +146,14 @@ func (s *slot) packTokens() error {
 }
 
 // offerPack writes the reference to the pack for a rank.
-func (s *slot) offerPack(mem *collectives.Blocks, rank int, dst []byte) {
+func (s *stepState) offerPack(mem *collectives.Blocks, rank int, dst []byte) {
 	if err := mem.Offer(dst, s.gpu.pack(rank), s.gpu.exec.Pool); err != nil {
 		_ = s.b.gpuFailed(err) // the part cannot be taken back, and the next call reports it
 	}
 }
 
 // pullTokens has the packs of the other ranks read, and takes the weights from the parts. The rows have their places.
-func (s *slot) pullTokens() error {
+func (s *stepState) pullTokens() error {
 	g, in, f := &s.gpu, &s.in, &s.b.format
 	size, rows := f.packed(), 0
 	for r := range in.sources {
@@ -208,7 +208,7 @@ func checkReference(reference []byte, want int) error {
 }
 
 // unpackTokens makes sure that the received rows are in their places.
-func (s *slot) unpackTokens() error {
+func (s *stepState) unpackTokens() error {
 	g := &s.gpu
 	defer g.pulled.put()
 	defer g.packs.put()
@@ -218,7 +218,7 @@ func (s *slot) unpackTokens() error {
 	return s.finishOnGPU()
 }
 
-func (s *slot) queueUnpack(x *executor.Executor) {
+func (s *stepState) queueUnpack(x *executor.Executor) {
 	g, in, size := &s.gpu, &s.in, s.b.format.packed()
 	g.moves.Reset()
 	for r := range in.sources {
@@ -235,7 +235,7 @@ func (s *slot) queueUnpack(x *executor.Executor) {
 
 // packOnStream is the GPU's part of StartCombine, which takes one wait. It reports whether experts is nil or equals the dispatched ids.
 // A lack of memory fails the step on all ranks. After an error or false, the call can be made again.
-func (s *slot) packOnStream(ctx context.Context, y []byte, weights []float32, experts []int64, onGPU resultPlaces) (routed bool, err error) {
+func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float32, experts []int64, onGPU resultLocations) (routed bool, err error) {
 	g := &s.gpu
 	if err := s.follow(ctx); err != nil {
 		return false, err
@@ -248,7 +248,7 @@ func (s *slot) packOnStream(ctx context.Context, y []byte, weights []float32, ex
 	}
 	if lack == nil && onGPU.experts {
 		var host []byte
-		if host, lack = s.b.gpus().landing(g.exec.Device, 8*len(experts)); lack == nil {
+		if host, lack = s.b.gpus().pinnedBuffer(g.exec.Device, 8*len(experts)); lack == nil {
 			g.exec.Copy(host, bytesOf(experts))
 			experts = As[int64](host)
 		}
@@ -257,14 +257,14 @@ func (s *slot) packOnStream(ctx context.Context, y []byte, weights []float32, ex
 		return false, err
 	}
 	if lack != nil {
-		s.complain(lack, ReasonMemory, 0, 0)
+		s.setLocalErr(lack, ReasonMemory, 0, 0)
 		return true, nil
 	}
 	return s.out.routedBy(experts), nil
 }
 
 // fetchWeights brings the weights of the sum to the host, which needs them only if experts are missing.
-func (s *slot) fetchWeights() error {
+func (s *stepState) fetchWeights() error {
 	g := &s.gpu
 	if g.sumWeights.data == nil || s.out.plan.Missing == 0 {
 		return nil
@@ -279,7 +279,7 @@ func (s *slot) fetchWeights() error {
 }
 
 // packResults queues the packs of a combine: for each source, its rows in the order in which it sent them.
-func (s *slot) packResults(y []byte) error {
+func (s *stepState) packResults(y []byte) error {
 	g, in, size := &s.gpu, &s.in, s.form.rowBytes()
 	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
 		return err
@@ -329,7 +329,7 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 }
 
 // sumOnGPU writes the sums of a step that has succeeded, after what the caller's stream still does with y.
-func (s *slot) sumOnGPU(ctx context.Context, y []byte) error {
+func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
 	if err := s.follow(ctx); err != nil {
 		return err
 	}
@@ -338,7 +338,7 @@ func (s *slot) sumOnGPU(ctx context.Context, y []byte) error {
 }
 
 // weightsOnGPU names the weight of each term that sums.sum has listed, if the weights have stayed on the GPU.
-func (s *slot) weightsOnGPU() kernels.Weights {
+func (s *stepState) weightsOnGPU() kernels.Weights {
 	g, o := &s.gpu, &s.out
 	if g.sumWeights.data == nil {
 		return kernels.Weights{}

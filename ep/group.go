@@ -64,7 +64,7 @@ type Exchange struct {
 	fetch func(parts [][]byte) // reads the rows of other hosts before Take (collectives.Blocks.OnAttached)
 
 	// Between a step and its lane, for a Buffer from New.
-	step     *slot       // plans the half again if the set of ranks changes
+	step     *stepState  // plans the half again if the set of ranks changes
 	lost     route.Ranks // by the losses that the lane has charged to this half
 	lastLoss *RankLost   // that the lane has seen
 }

@@ -16,7 +16,7 @@ import (
 //
 // What Recv hands out is provisional until Result: a rank may still die, and the step is then repeated or has failed.
 type Handle struct {
-	s   *slot
+	s   *stepState
 	gen uint64
 }
 
@@ -31,15 +31,15 @@ const (
 )
 
 // slot is the memory of a handle.
-type slot struct {
-	b      *Buffer
-	gen    uint64
-	state  state
-	zombie bool // released before its end
-	used   bool // Result has returned
-	pair   Pair
-	err    error // the group's, ends the handle
-	result Result
+type stepState struct {
+	b         *Buffer
+	gen       uint64
+	state     state
+	abandoned bool // released before its end
+	used      bool // Result has returned
+	pair      Pair
+	err       error // the group's, ends the handle
+	result    Result
 
 	origin    uint32 // names the dispatch that made the routing; equal on all ranks once the rows are here
 	version   uint64
@@ -58,18 +58,18 @@ type slot struct {
 	raw        [headerBytes]byte // of the header that is being parsed
 
 	// Complaints. verdict is the same on all ranks (all saw it), own is this rank's; reason, a and b go with own.
-	verdict    error
-	known      bool // verdict is from the dispatch half
-	own        error
-	taken      bool // own is from the Take of the half under way
-	unroutable bool // own is from routing over this set of ranks
-	reason     Reason
-	refused    error // the arguments of the last StartCombine
-	a, d       uint32
+	agreedErr        error
+	failedInDispatch bool // verdict is from the dispatch half
+	localErr         error
+	errFromTake      bool // own is from the Take of the half under way
+	unroutable       bool // own is from routing over this set of ranks
+	reason           Reason
+	argumentErr      error // the arguments of the last StartCombine
+	detailA, detailB uint32
 }
 
 // bind prepares a free slot for a step of b, or gives a live one a copy of its Buffer.
-func (s *slot) bind(b *Buffer) {
+func (s *stepState) bind(b *Buffer) {
 	s.b, s.out.b, s.in.b, s.sums.b = b, b, b, b
 	if len(s.in.sources) == b.size {
 		return
@@ -82,11 +82,11 @@ func (s *slot) bind(b *Buffer) {
 }
 
 // reset makes the slot free and its handles stale.
-func (s *slot) reset() {
+func (s *stepState) reset() {
 	s.gen++
-	s.state, s.zombie, s.used, s.known, s.taken, s.fetched = stateFree, false, false, false, false, false
-	s.pair, s.err, s.verdict, s.own, s.reason, s.a, s.d = nil, nil, nil, nil, 0, 0, 0
-	s.unroutable, s.refused, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
+	s.state, s.abandoned, s.used, s.failedInDispatch, s.errFromTake, s.fetched = stateFree, false, false, false, false, false
+	s.pair, s.err, s.agreedErr, s.localErr, s.reason, s.detailA, s.detailB = nil, nil, nil, nil, 0, 0, 0
+	s.unroutable, s.argumentErr, s.out.reused, s.comb.lastLoss = false, nil, nil, nil
 	s.form, s.out.skip = resultForm{}, s.out.skip[:0]
 	s.out.mem.put()
 	s.in.release()
@@ -95,12 +95,12 @@ func (s *slot) reset() {
 	s.gpu.reset()
 }
 
-func (s *slot) undecided() bool {
+func (s *stepState) undecided() bool {
 	return s.err == nil && s.state > stateFree && s.state < stateDecided
 }
 
 // end makes err, which the group gave, what every further call returns.
-func (s *slot) end(err error) {
+func (s *stepState) end(err error) {
 	s.err = err
 	if s.pair != nil {
 		s.pair.Abandon()
@@ -109,47 +109,47 @@ func (s *slot) end(err error) {
 }
 
 // complain keeps this rank's first complaint; the next part that it sends is poisoned with it.
-func (s *slot) complain(err error, reason Reason, a, b uint32) {
-	if s.own == nil {
-		s.own, s.reason, s.a, s.d = err, reason, a, b
+func (s *stepState) setLocalErr(err error, reason Reason, a, b uint32) {
+	if s.localErr == nil {
+		s.localErr, s.reason, s.detailA, s.detailB = err, reason, a, b
 	}
 }
 
 // refuse is complain about an argument of the wrong shape or type, or in the wrong memory.
-func (s *slot) refuse(err error) {
+func (s *stepState) rejectArgument(err error) {
 	switch e := err.(type) {
 	case *ErrShape:
-		s.complain(err, ReasonShape, uint32(e.Len), uint32(e.Want))
+		s.setLocalErr(err, ReasonShape, uint32(e.Len), uint32(e.Want))
 	case *errDType:
-		s.complain(err, ReasonDType, uint32(e.has), uint32(e.want))
-	case *errPlace:
-		s.complain(err, ReasonInput, 0, 0)
+		s.setLocalErr(err, ReasonDType, uint32(e.has), uint32(e.want))
+	case *errLocation:
+		s.setLocalErr(err, ReasonInput, 0, 0)
 	}
 }
 
 // mistrust is complain about a part that was taken.
-func (s *slot) mistrust(err error, reason Reason, a, b uint32) {
-	if s.own == nil {
-		s.complain(err, reason, a, b)
-		s.taken = true
+func (s *stepState) setTakeErr(err error, reason Reason, a, b uint32) {
+	if s.localErr == nil {
+		s.setLocalErr(err, reason, a, b)
+		s.errFromTake = true
 	}
 }
 
 // retake forgets what the last Take of the same half found.
-func (s *slot) retake() {
-	s.verdict = nil
-	if s.taken {
-		s.own, s.reason, s.a, s.d, s.taken = nil, ReasonNone, 0, 0, false
+func (s *stepState) resetTake() {
+	s.agreedErr = nil
+	if s.errFromTake {
+		s.localErr, s.reason, s.detailA, s.detailB, s.errFromTake = nil, ReasonNone, 0, 0, false
 	}
 }
 
 // bad says that this rank's parts are to be poison.
-func (s *slot) bad() bool { return s.own != nil || s.verdict != nil }
+func (s *stepState) poisoned() bool { return s.localErr != nil || s.agreedErr != nil }
 
 // poison turns h into one.
-func (s *slot) poison(h *header) {
-	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, s.reason, s.a, uint32(s.b.rank), s.d
-	switch v := s.verdict.(type) {
+func (s *stepState) markPoisoned(h *header) {
+	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, s.reason, s.detailA, uint32(s.b.rank), s.detailB
+	switch v := s.agreedErr.(type) {
 	case *ErrPoisoned:
 		h.reason, h.entries, h.rows, h.detail = v.Reason, v.A, uint32(v.Rank), v.B
 	case *ErrMismatch:
@@ -161,39 +161,39 @@ func (s *slot) poison(h *header) {
 const maxExplanation = 400
 
 // explanation is the text that follows the header in this rank's poisoned parts: the error that its caller has given.
-func (s *slot) explanation() string {
-	if s.b.owner == nil || s.own == nil || s.verdict != nil || s.reason != ReasonFailed && s.reason != ReasonInput {
+func (s *stepState) explanation() string {
+	if s.b.private == nil || s.localErr == nil || s.agreedErr != nil || s.reason != ReasonFailed && s.reason != ReasonInput {
 		return ""
 	}
-	text := s.own.Error()
+	text := s.localErr.Error()
 	return text[:min(len(text), maxExplanation)]
 }
 
 // poisonBytes is the size of a poisoned part.
-func (s *slot) poisonBytes() int { return roundUp(headerBytes+len(s.explanation()), partAlign) }
+func (s *stepState) poisonBytes() int { return roundUp(headerBytes+len(s.explanation()), partAlign) }
 
 // putPoison writes a poisoned part.
-func (s *slot) putPoison(h *header, dst []byte) {
-	s.poison(h)
+func (s *stepState) putPoison(h *header, dst []byte) {
+	s.markPoisoned(h)
 	h.put(dst)
 	clear(dst[headerBytes+copy(dst[headerBytes:], s.explanation()):])
 }
 
 // outcome is the error of a decided step.
-func (s *slot) outcome() error {
+func (s *stepState) outcome() error {
 	if err := s.loss(); err != nil {
 		return err
 	}
-	if s.verdict == nil {
-		return s.own // a corrupt combine part, that only this rank saw
+	if s.agreedErr == nil {
+		return s.localErr // a corrupt combine part, that only this rank saw
 	}
-	if p, ok := s.verdict.(*ErrPoisoned); ok && p.Err == nil {
-		p.Err = s.own
+	if p, ok := s.agreedErr.(*ErrPoisoned); ok && p.Err == nil {
+		p.Err = s.localErr
 	}
-	if m, ok := s.verdict.(*ErrMismatch); ok {
-		s.b.yieldIfOutdated(m)
+	if m, ok := s.agreedErr.(*ErrMismatch); ok {
+		s.b.leaveIfOutdated(m)
 	}
-	return s.verdict
+	return s.agreedErr
 }
 
 // Placement returns the placement that the step started with, or nil for a handle that is released.
@@ -204,7 +204,7 @@ func (h Handle) Placement() *route.Placement {
 	return nil
 }
 
-func (h Handle) slot() (*slot, error) {
+func (h Handle) usable() (*stepState, error) {
 	if h.s == nil || h.s.gen != h.gen || h.s.state == stateFree {
 		return nil, ErrStale
 	}
@@ -223,7 +223,7 @@ func (h Handle) slot() (*slot, error) {
 // or *ErrMismatch. If others are under way, Recv then returns nil and no rows, and Result the error, so that the program
 // keeps the same order on all ranks.
 func (h Handle) Recv(ctx context.Context) error {
-	s, err := h.slot()
+	s, err := h.usable()
 	if err != nil {
 		return err
 	}
@@ -232,14 +232,14 @@ func (h Handle) Recv(ctx context.Context) error {
 			return err
 		}
 	}
-	if s.verdict == nil {
+	if s.agreedErr == nil {
 		return nil
 	}
 	if s.state != stateDecided && s.b.undecided() > 1 {
 		return nil
 	}
 	// All ranks know that nothing is to be computed.
-	if err := s.owe(ctx); err != nil {
+	if err := s.combineWithoutResults(ctx); err != nil {
 		return err
 	}
 	if err := s.b.collect(ctx, s); err != nil {
@@ -249,22 +249,22 @@ func (h Handle) Recv(ctx context.Context) error {
 }
 
 // receive goes from stateStarted to stateReceived.
-func (s *slot) receive(ctx context.Context) error {
+func (s *stepState) receive(ctx context.Context) error {
 	faultpoint.Hit(faultpoint.EPDispatchWait)
 	if err := s.pair.Dispatched(ctx); err != nil {
-		return s.b.failed(ctx, s, err)
+		return s.b.onGroupError(ctx, s, err)
 	}
-	if s.state = stateReceived; s.gpu.exec != nil && !s.bad() {
+	if s.state = stateReceived; s.gpu.exec != nil && !s.poisoned() {
 		s.useStream(ctx)
 		if err := s.unpackTokens(); err != nil {
-			return s.b.failed(ctx, s, err)
+			return s.b.onGroupError(ctx, s, err)
 		}
 	}
 	return nil
 }
 
 // owe goes to stateCombining with nothing to give.
-func (s *slot) owe(ctx context.Context) error {
+func (s *stepState) combineWithoutResults(ctx context.Context) error {
 	if !s.undecided() {
 		return nil
 	}
@@ -280,8 +280,8 @@ func (s *slot) owe(ctx context.Context) error {
 }
 
 // combine goes from stateReceived to stateCombining.
-func (s *slot) combine(ctx context.Context, y []byte) error {
-	if !s.bad() {
+func (s *stepState) combine(ctx context.Context, y []byte) error {
+	if !s.poisoned() {
 		var err error
 		if !s.b.cfg.GPU { // there they are packed already
 			err = s.in.keep(y)
@@ -290,18 +290,18 @@ func (s *slot) combine(ctx context.Context, y []byte) error {
 			err = s.sums.reserve(s.active)
 		}
 		if err != nil {
-			s.complain(err, ReasonMemory, 0, 0)
+			s.setLocalErr(err, ReasonMemory, 0, 0)
 		}
 	}
-	s.known, s.taken = s.verdict != nil, false
+	s.failedInDispatch, s.errFromTake = s.agreedErr != nil, false
 	for {
 		s.planCombine(s.active)
 		err := s.pair.StartCombine(ctx, &s.comb)
 		if err == nil {
 			break
 		}
-		if !s.starved(err) {
-			return s.b.failed(ctx, s, err)
+		if !s.poisonIfOutOfMemory(err) {
+			return s.b.onGroupError(ctx, s, err)
 		}
 	}
 	s.state = stateCombining
@@ -309,14 +309,14 @@ func (s *slot) combine(ctx context.Context, y []byte) error {
 }
 
 // collect goes from stateCombining to stateDecided.
-func (s *slot) collect(ctx context.Context) error {
+func (s *stepState) collect(ctx context.Context) error {
 	if s.state != stateCombining || s.err != nil {
 		return nil
 	}
 	faultpoint.Hit(faultpoint.EPCombineWait)
 	res, err := s.pair.Combined(ctx)
 	if err != nil {
-		return s.b.failed(ctx, s, err)
+		return s.b.onGroupError(ctx, s, err)
 	}
 	s.result, s.state, s.pair = res, stateDecided, nil
 	return nil
@@ -344,26 +344,26 @@ func (h Handle) StartCombineTensor(ctx context.Context, y Tensor, weights []floa
 // StartCombineIfRouted is StartCombineTensor for a caller that names its experts again, as DeepEP's do. If experts is not nil and differs
 // from the [T, TopK] ids that were dispatched, it starts nothing and returns false. With ids on a GPU, this saves a wait for the stream.
 func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []float32, experts []int64) (started bool, err error) {
-	s, err := h.slot()
+	s, err := h.usable()
 	if err != nil {
 		return false, err
 	}
-	if started, s.refused = s.acceptResults(ctx, y, weights, experts); !started {
-		return false, s.refused
+	if started, s.argumentErr = s.acceptResults(ctx, y, weights, experts); !started {
+		return false, s.argumentErr
 	}
 	err = s.combine(ctx, y.Data)
 	return err == nil, err
 }
 
 // acceptResults checks the arguments of a combine, and keeps its weights. On a GPU it also packs the results.
-func (s *slot) acceptResults(ctx context.Context, y Tensor, weights []float32, experts []int64) (accepted bool, err error) {
-	var onGPU resultPlaces
-	if gpu.Loaded() && s.state == stateReceived && !s.bad() {
-		if onGPU, err = s.placeResults(y, weights, experts); err != nil {
+func (s *stepState) acceptResults(ctx context.Context, y Tensor, weights []float32, experts []int64) (accepted bool, err error) {
+	var onGPU resultLocations
+	if gpu.Loaded() && s.state == stateReceived && !s.poisoned() {
+		if onGPU, err = s.locateResults(y, weights, experts); err != nil {
 			return false, err
 		}
 	}
-	if err := s.checkResults(y, weights); err != nil || s.bad() {
+	if err := s.checkResults(y, weights); err != nil || s.poisoned() {
 		return err == nil, err
 	}
 	if s.gpu.exec == nil {
@@ -380,14 +380,14 @@ func (s *slot) acceptResults(ctx context.Context, y Tensor, weights []float32, e
 }
 
 // checkResults returns what is wrong with the arguments of a combine.
-func (s *slot) checkResults(y Tensor, weights []float32) error {
+func (s *stepState) checkResults(y Tensor, weights []float32) error {
 	c, entries := &s.b.cfg, len(s.out.experts)
 	switch {
 	case y.DType != s.form.dtype && (y.DType != 0 || len(y.Data) > 0):
 		return s.b.wrongType("y", y.DType, s.form.dtype)
 	case s.state != stateReceived:
 		return ErrOutOfStep
-	case s.bad():
+	case s.poisoned():
 	case len(y.Data) != s.in.rows*s.form.rowBytes():
 		return &ErrShape{Arg: "y", Len: len(y.Data) / s.form.dtype.Size(), Want: s.in.rows * s.form.hidden}
 	case c.Layout == PerRank && len(weights) > 0:
@@ -406,7 +406,7 @@ func (s *slot) checkResults(y Tensor, weights []float32) error {
 // not fit, nothing happened. ErrOutOfStep: an earlier step was not combined yet. *ErrCorrupt, on this rank alone: what
 // came back cannot be read.
 func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
-	s, err := h.slot()
+	s, err := h.usable()
 	switch {
 	case err != nil:
 		return Report{}, err
@@ -417,12 +417,12 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 		out = &Output{}
 	}
 	var y []byte
-	if !s.bad() { // else nothing will be written
+	if !s.poisoned() { // else nothing will be written
 		if y, err = s.checkOutput(out); err != nil {
 			return Report{}, err
 		}
 	}
-	if s.b.owner != nil {
+	if s.b.private != nil {
 		s.sums.target = y
 	}
 	err = s.b.collect(ctx, s)
@@ -444,15 +444,15 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 // Fail gives the step up on all ranks because of cause: the others get *ErrPoisoned. It waits for the outcome and
 // returns it: *ErrPoisoned (cause is found through it), or the loss of a rank, which comes first.
 func (h Handle) Fail(ctx context.Context, cause error) error {
-	s, err := h.slot()
+	s, err := h.usable()
 	switch {
 	case err != nil:
 		return err
-	case s.state >= stateCombining && !s.bad():
+	case s.state >= stateCombining && !s.poisoned():
 		return ErrOutOfStep
 	}
-	s.complain(cause, ReasonFailed, 0, 0)
-	if err := s.owe(ctx); err != nil {
+	s.setLocalErr(cause, ReasonFailed, 0, 0)
+	if err := s.combineWithoutResults(ctx); err != nil {
 		return err
 	}
 	if err := s.b.collect(ctx, s); err != nil {
@@ -475,13 +475,13 @@ func (h Handle) Release() {
 		return
 	}
 	s.gen++
-	s.zombie = true
-	if shape := (*ErrShape)(nil); s.b.owner != nil && errors.As(s.refused, &shape) { // tell the others why
-		s.refuse(shape)
-	} else if s.b.owner != nil {
-		s.refuse(s.refused)
+	s.abandoned = true
+	if shape := (*ErrShape)(nil); s.b.private != nil && errors.As(s.argumentErr, &shape) { // tell the others why
+		s.rejectArgument(shape)
+	} else if s.b.private != nil {
+		s.rejectArgument(s.argumentErr)
 	}
-	s.complain(errReleased, ReasonReleased, 0, 0)
+	s.setLocalErr(errReleased, ReasonReleased, 0, 0)
 	if s.state == stateReceived {
 		// Peers wait for this. What fails here is met again by the next call.
 		_ = s.combine(context.Background(), nil)
@@ -493,12 +493,12 @@ var errReleased = errors.New("ep: handle released before its result")
 // Err returns why the step will fail, if this rank knows that already. It tells a Recv without rows from one that has failed
 // while other steps were in flight.
 func (h Handle) Err() error {
-	s, err := h.slot()
-	if err != nil || !s.bad() {
+	s, err := h.usable()
+	if err != nil || !s.poisoned() {
 		return err
 	}
-	if s.verdict == nil {
-		return &ErrPoisoned{Rank: s.b.rank, Reason: s.reason, A: s.a, B: s.d, Err: s.own}
+	if s.agreedErr == nil {
+		return &ErrPoisoned{Rank: s.b.rank, Reason: s.reason, A: s.detailA, B: s.detailB, Err: s.localErr}
 	}
 	return s.outcome()
 }
@@ -527,7 +527,7 @@ func (h Handle) Active() (route.Ranks, uint64) {
 	return route.Ranks{}, 0
 }
 
-func (h Handle) peek() *slot {
+func (h Handle) peek() *stepState {
 	if h.s == nil || h.s.gen != h.gen || h.s.state == stateFree {
 		return nil
 	}

@@ -74,7 +74,7 @@ func (in *inbound) release() {
 }
 
 // keepPlaces stands in for the part of a lost rank, so that the rows of the others lie where they did when it sent these entries.
-func (in *inbound) keepPlaces(rank int, sent []entry) {
+func (in *inbound) padLostRank(rank int, sent []entry) {
 	from := len(in.entries)
 	in.entries = append(in.entries, sent...)
 	in.sources[rank] = source{lost: true, entries: interval{from, len(in.entries)}}
@@ -122,7 +122,7 @@ func (in *inbound) arrange() *ErrOverflow {
 
 // place gives every entry its row. It lists the ranges that gather each source's rows, in the order of its tokens, and the
 // spans in which that source finds the results.
-func (in *inbound) place() {
+func (in *inbound) assignRows() {
 	in.pos, in.moves, in.repeats, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.repeats[:0], in.spans[:0]
 	in.spanOf = grow(in.spanOf, len(in.counts))
 	clear(in.spanOf)
@@ -144,7 +144,7 @@ func (in *inbound) place() {
 			}
 			switch {
 			case !perRank:
-				in.pos[i] = in.placeAtExpert(e, src.spans.from)
+				in.pos[i] = in.nextExpertRow(e, src.spans.from)
 			case again:
 				in.pos[i] = next - 1
 				continue
@@ -161,7 +161,7 @@ func (in *inbound) place() {
 }
 
 // placeAtExpert returns the next row of an entry's expert, and adds it to the spans of its source, which start at first.
-func (in *inbound) placeAtExpert(e entry, first int) int32 {
+func (in *inbound) nextExpertRow(e entry, first int) int32 {
 	l := in.b.local[e.exp]
 	row := in.next[l]
 	in.next[l]++
@@ -283,7 +283,7 @@ func (in *inbound) output() ([]byte, error) {
 
 // keep makes y the results. It is copied unless it lies in this step's own memory, where the caller has promised not to change it.
 func (in *inbound) keep(y []byte) error {
-	if in.b.owner != nil && in.x.startsAt(y) {
+	if in.b.private != nil && in.x.startsAt(y) {
 		in.results = &in.x
 		return nil
 	}
@@ -316,8 +316,8 @@ func (in *inbound) describe() {
 	in.described = true
 	perRank, topK := in.b.cfg.Layout == PerRank, in.b.cfg.TopK
 	if perRank {
-		in.rowSrc, in.rowTok = none(in.rowSrc, in.rows), none(in.rowTok, in.rows)
-		in.topK, in.rowExp, in.rowChoice = none(in.topK, in.rows*topK), in.rowExp[:0], in.rowChoice[:0]
+		in.rowSrc, in.rowTok = fillMinusOne(in.rowSrc, in.rows), fillMinusOne(in.rowTok, in.rows)
+		in.topK, in.rowExp, in.rowChoice = fillMinusOne(in.topK, in.rows*topK), in.rowExp[:0], in.rowChoice[:0]
 	} else {
 		in.blank()
 	}
@@ -345,7 +345,7 @@ func (in *inbound) blank() {
 	mostlyBlank := len(in.rowExp) == in.rows && len(in.listed) < in.rows/8
 	for _, list := range [...]*[]int32{&in.rowSrc, &in.rowTok, &in.rowExp, &in.rowChoice} {
 		if !mostlyBlank {
-			*list = none(*list, in.rows)
+			*list = fillMinusOne(*list, in.rows)
 			continue
 		}
 		for _, row := range in.listed {
@@ -356,7 +356,7 @@ func (in *inbound) blank() {
 }
 
 // none returns s with n elements that are -1.
-func none(s []int32, n int) []int32 {
+func fillMinusOne(s []int32, n int) []int32 {
 	if s = grow(s, n); n > 0 {
 		s[0] = -1
 	}

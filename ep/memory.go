@@ -24,9 +24,9 @@ type rowMemory struct {
 	private []uint64
 	owners  *atomic.Int32 // of the block, if it was shared: the last one gives it back
 
-	onGPU  *executor.Pool // not nil: data is a block of it, with its whole capacity
-	stream uintptr        // on which the caller uses it
-	shown  bool           // the caller has it
+	onGPU   *executor.Pool // not nil: data is a block of it, with its whole capacity
+	stream  uintptr        // on which the caller uses it
+	exposed bool           // the caller has it
 }
 
 // get makes data n bytes with undefined contents, in private memory if from is nil. Shared memory must be committed.
@@ -50,7 +50,7 @@ func (m *rowMemory) getOnGPU(pool *executor.Pool, n int, shown bool) (err error)
 	m.put()
 	if m.data, err = pool.Alloc(n); m.data != nil {
 		pool.Retain()
-		m.onGPU, m.shown = pool, shown
+		m.onGPU, m.exposed = pool, shown
 	}
 	return err
 }
@@ -76,7 +76,7 @@ func (m *rowMemory) put() {
 	case m.block == nil && m.onGPU == nil, m.owners != nil && m.owners.Add(-1) > 0:
 	case m.block != nil:
 		m.pool.Put(m.block)
-	case m.shown:
+	case m.exposed:
 		m.onGPU.FreeAfter(m.data, m.stream)
 		m.onGPU.Release()
 	default:

@@ -57,8 +57,8 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 		_ = p.close(ctx, func() {})
 		return nil, err
 	}
-	b.legacy = newLegacy(b, from)
-	p.dispatch.port.Bequeath(b.legacy.encode)
+	b.inheritance = newInheritance(b, from)
+	p.dispatch.port.Bequeath(b.inheritance.encode)
 	return b, nil
 }
 
@@ -67,8 +67,8 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 // ranks need not agree on how the halves of overlapping steps interleave.
 type privateGroup struct {
 	parent            *pg.Group
-	dispatch, combine lane
-	spare             []*privatePair
+	dispatch, combine exchangeQueue
+	freePairs         []*privatePair
 	err               error // it has failed for good
 }
 
@@ -83,8 +83,8 @@ func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error)
 		return nil, p.err
 	}
 	var q *privatePair
-	if n := len(p.spare); n > 0 {
-		q, p.spare = p.spare[n-1], p.spare[:n-1]
+	if n := len(p.freePairs); n > 0 {
+		q, p.freePairs = p.freePairs[n-1], p.freePairs[:n-1]
 	} else {
 		q = &privatePair{p: p}
 	}
@@ -127,7 +127,7 @@ func (p *privateGroup) close(ctx context.Context, release func()) error {
 // privatePair is used again when it is over, so that a step allocates nothing.
 type privatePair struct {
 	p                 *privateGroup
-	dispatch, combine leg
+	dispatch, combine queuedExchange
 }
 
 func (q *privatePair) Dispatched(ctx context.Context) error {
@@ -141,7 +141,7 @@ func (q *privatePair) StartCombine(ctx context.Context, x *Exchange) error {
 	if q.p.err != nil {
 		return q.p.err
 	}
-	q.combine.give(x)
+	q.combine.setExchange(x)
 	return q.p.fail(q.p.combine.publish(ctx))
 }
 
@@ -154,7 +154,7 @@ func (q *privatePair) Combined(ctx context.Context) (Result, error) {
 		return Result{}, p.fail(err)
 	}
 	p.combine.port.Uncombined(-1)
-	p.spare = append(p.spare, q)
+	p.freePairs = append(p.freePairs, q)
 	return q.combine.result, nil
 }
 

@@ -46,8 +46,8 @@ func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 			return nil, invalid
 		case err != nil:
 			return nil, err
-		case o.verdict != nil:
-			return nil, o.verdict
+		case o.agreedErr != nil:
+			return nil, o.agreedErr
 		}
 		return b, nil
 	}
@@ -60,7 +60,7 @@ type opening struct {
 	invalid    error
 	rank, size int
 	version    uint64
-	verdict    error
+	agreedErr  error
 }
 
 func (o *opening) exchange(ctx context.Context, g Group) error {
@@ -68,7 +68,7 @@ func (o *opening) exchange(ctx context.Context, g Group) error {
 	if !active.Has(o.rank) {
 		return ErrSelf
 	}
-	o.version, o.verdict = version, nil
+	o.version, o.agreedErr = version, nil
 	x := Exchange{Version: version, Sizes: make([]int, o.size), Fill: o.fill, Take: o.take, Digest: digestOpen}
 	for r := range x.Sizes {
 		if active.Has(r) {
@@ -80,20 +80,20 @@ func (o *opening) exchange(ctx context.Context, g Group) error {
 		return err
 	}
 	if err := p.Dispatched(ctx); err != nil {
-		return quit(p, err)
+		return abandonIfLost(p, err)
 	}
 	y := Exchange{Version: version, Sizes: make([]int, o.size), Digest: digestCombine,
 		Fill: func(int, []byte) {}, Take: func([][]byte) {}}
 	if err := p.StartCombine(ctx, &y); err != nil {
-		return quit(p, err)
+		return abandonIfLost(p, err)
 	}
 	if _, err = p.Combined(ctx); err != nil {
-		return quit(p, err)
+		return abandonIfLost(p, err)
 	}
 	return nil
 }
 
-func quit(p Pair, err error) error {
+func abandonIfLost(p Pair, err error) error {
 	if lossVersion(err) > 0 {
 		p.Abandon()
 	}
@@ -125,18 +125,18 @@ func (o *opening) take(parts [][]byte) {
 		}
 		var h header
 		if err := h.parse(part, new([headerBytes]byte)); err != nil {
-			o.verdict = &ErrCorrupt{Rank: r, Why: err.Error()}
+			o.agreedErr = &ErrCorrupt{Rank: r, Why: err.Error()}
 			return
 		}
 		switch {
 		case h.half != halfOpen:
-			o.verdict = &ErrMismatch{Rank: r, Field: "half", Theirs: uint64(h.half), Want: uint64(halfOpen)}
+			o.agreedErr = &ErrMismatch{Rank: r, Field: "half", Theirs: uint64(h.half), Want: uint64(halfOpen)}
 			return
 		case h.poisoned():
-			o.verdict = &ErrPoisoned{Rank: r, Reason: h.reason, Err: o.invalid}
+			o.agreedErr = &ErrPoisoned{Rank: r, Reason: h.reason, Err: o.invalid}
 			return
 		case len(part) < openBytes(1):
-			o.verdict = &ErrCorrupt{Rank: r, Why: fmt.Sprintf("%d bytes, want %d", len(part), openBytes(1))}
+			o.agreedErr = &ErrCorrupt{Rank: r, Why: fmt.Sprintf("%d bytes, want %d", len(part), openBytes(1))}
 			return
 		}
 		if o.invalid == nil {
@@ -146,7 +146,7 @@ func (o *opening) take(parts [][]byte) {
 		for i := range f {
 			f[i].value = binary.LittleEndian.Uint64(part[headerBytes+8*i:])
 			if !first && f[i].value != want[i].value {
-				o.verdict = &ErrMismatch{Rank: r, Field: f[i].name, Theirs: f[i].value, Want: want[i].value}
+				o.agreedErr = &ErrMismatch{Rank: r, Field: f[i].name, Theirs: f[i].value, Want: want[i].value}
 				return
 			}
 		}

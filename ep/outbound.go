@@ -103,7 +103,7 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 		}
 	}
 	if !lost.Empty() {
-		o.lose(lost)
+		o.markLost(lost)
 	}
 	return ReasonNone, 0, 0, nil
 }
@@ -129,7 +129,7 @@ func (o *outbound) liveWeight(token int) (sum float32) {
 }
 
 // lose marks the entries that went to these ranks as lost.
-func (o *outbound) lose(ranks route.Ranks) {
+func (o *outbound) markLost(ranks route.Ranks) {
 	for i, owner := range o.plan.Owner {
 		if owner >= 0 && ranks.Has(int(owner)) {
 			o.plan.Owner[i] = route.Lost

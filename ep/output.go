@@ -60,16 +60,16 @@ func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
 }
 
 // checkOutput is Output.check for the step, and also checks in which memory out is.
-func (s *slot) checkOutput(out *Output) ([]byte, error) {
+func (s *stepState) checkOutput(out *Output) ([]byte, error) {
 	y, err := out.check(&s.form, s.out.tokens, s.b.cfg.TopK)
 	if err == nil && gpu.Loaded() {
-		err = s.placeOutput(out, y)
+		err = s.locateOutput(out, y)
 	}
 	return y, err
 }
 
 // write fills out after the outcome is known; y is its memory for the sums. It returns how many tokens miss an expert.
-func (s *slot) write(out *Output, y []byte) (tainted int) {
+func (s *stepState) write(out *Output, y []byte) (tainted int) {
 	if !s.sums.direct {
 		vec.Move(y, s.sums.staged.data, len(y))
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 // header is that of this rank's parts.
-func (s *slot) header(h half) header {
+func (s *stepState) header(h half) header {
 	b := s.b
 	return header{half: h, flags: b.flags(), dtype: s.form.dtype, tokens: uint32(s.out.tokens), hidden: uint32(s.form.hidden),
 		topK: uint32(b.cfg.TopK), experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
@@ -28,15 +28,15 @@ func (b *Buffer) flags() uint8 {
 // noteReader remembers whether a rank can read rows in place. One that has wrapped its Group cannot.
 func (b *Buffer) noteReader(r int, h *header) {
 	if h.flags&flagReads != 0 {
-		b.readers.Add(r)
+		b.inPlaceReaders.Add(r)
 	} else {
-		b.readers.Del(r)
+		b.inPlaceReaders.Del(r)
 	}
 }
 
 // choose decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
-func (s *slot) choose(r int, mem *collectives.Blocks, inline, shared int) int {
-	if mem == nil || inline <= shared || !s.b.readers.Has(r) || !mem.Local(r) && mem.Inline(inline) {
+func (s *stepState) choosePartSize(r int, mem *collectives.Blocks, inline, shared int) int {
+	if mem == nil || inline <= shared || !s.b.inPlaceReaders.Has(r) || !mem.Local(r) && mem.Inline(inline) {
 		return inline
 	}
 	s.inPlace.Add(r)
@@ -70,11 +70,11 @@ func onAnotherHost(mem *collectives.Blocks, r int) bool { return mem != nil && m
 
 // starved turns the lack of memory for a half's parts into a failure of the step on all ranks. It reports whether the half
 // should be sized and started again.
-func (s *slot) starved(err error) bool {
-	if s.bad() || !outOfMemory(err) {
+func (s *stepState) poisonIfOutOfMemory(err error) bool {
+	if s.poisoned() || !outOfMemory(err) {
 		return false
 	}
-	s.complain(err, ReasonMemory, 0, 0)
+	s.setLocalErr(err, ReasonMemory, 0, 0)
 	return true
 }
 

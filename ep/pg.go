@@ -20,9 +20,9 @@ import (
 func FromGroup(g *pg.Group) Group { return &pgGroup{g: g} }
 
 type pgGroup struct {
-	g     *pg.Group
-	mu    sync.Mutex
-	spare []*pgPair
+	g         *pg.Group
+	mu        sync.Mutex
+	freePairs []*pgPair
 }
 
 func (p *pgGroup) Rank() int      { return p.g.Rank() }
@@ -132,9 +132,9 @@ type pgPair struct {
 func (p *pgGroup) pair() *pgPair {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if n := len(p.spare); n > 0 {
-		q := p.spare[n-1]
-		p.spare = p.spare[:n-1]
+	if n := len(p.freePairs); n > 0 {
+		q := p.freePairs[n-1]
+		p.freePairs = p.freePairs[:n-1]
 		return q
 	}
 	q := &pgPair{g: p}
@@ -148,7 +148,7 @@ func (p *pgGroup) free(q *pgPair) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	q.p, q.take = nil, [2]func([][]byte){}
-	p.spare = append(p.spare, q)
+	p.freePairs = append(p.freePairs, q)
 }
 
 // half is one half as pg wants it.

@@ -39,17 +39,17 @@ func (f *resultForm) describes(h *header) bool {
 // PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the
 // memory of an earlier YTensor is given back. It needs a Buffer from New. After an error nothing has changed.
 func (h Handle) PrepareCombine(o CombineOptions) error {
-	s, err := h.slot()
+	s, err := h.usable()
 	switch {
 	case err != nil:
 		return err
-	case s.b.owner == nil:
+	case s.b.private == nil:
 		return errors.New("ep: PrepareCombine needs a Buffer from New")
 	case s.state != stateReceived:
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
 	form := resultForm{hidden: cmp.Or(o.Hidden, s.b.cfg.Hidden), dtype: cmp.Or(o.DType, s.b.cfg.DType), bias: o.Bias}
-	if s.bad() { // nothing will be summed
+	if s.poisoned() { // nothing will be summed
 		o.Skip, form.bias = nil, [2][]byte{}
 	}
 	if err := s.checkOptions(&form, o.Skip); err != nil {
@@ -63,7 +63,7 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 }
 
 // checkOptions returns what does not fit the step.
-func (s *slot) checkOptions(form *resultForm, skip []uint8) error {
+func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 	switch {
 	case form.hidden < 1 || form.hidden > maxHidden || !isRowType(form.dtype):
 		return fmt.Errorf("ep: the results have %d elements of %v, want 1 to %d of f32, bf16 or f16", form.hidden, form.dtype, maxHidden)
@@ -72,7 +72,7 @@ func (s *slot) checkOptions(form *resultForm, skip []uint8) error {
 	case len(skip) > 0 && len(skip) != len(s.out.experts):
 		return &ErrShape{Arg: "skip", Len: len(skip), Want: len(s.out.experts)}
 	}
-	p, size := s.placer(), form.dtype.Size()
+	p, size := s.locationChecker(), form.dtype.Size()
 	for _, bias := range form.bias {
 		if len(bias) > 0 && len(bias) != s.out.tokens*form.rowBytes() {
 			return &ErrShape{Arg: "bias", Len: len(bias) / size, Want: s.out.tokens * form.hidden}

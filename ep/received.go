@@ -69,7 +69,7 @@ func (h Handle) Extra(i int) []byte {
 //
 // If there is no memory for it, the step has failed: Fail tells all ranks.
 func (h Handle) YTensor() (Tensor, error) {
-	s, err := h.slot()
+	s, err := h.usable()
 	switch {
 	case err != nil:
 		return Tensor{}, err
@@ -78,7 +78,7 @@ func (h Handle) YTensor() (Tensor, error) {
 	}
 	y, err := s.in.output()
 	if err != nil {
-		s.complain(err, ReasonMemory, 0, 0)
+		s.setLocalErr(err, ReasonMemory, 0, 0)
 	}
 	return Tensor{DType: s.form.dtype, Data: y}, err
 }
@@ -86,7 +86,7 @@ func (h Handle) YTensor() (Tensor, error) {
 // Reserve returns the memory in which Recv will put the rows and their scales, for callers that must hand it out earlier. It
 // needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
 func (h Handle) Reserve() (x []byte, scales []float32, err error) {
-	s, err := h.slot()
+	s, err := h.usable()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -117,7 +117,7 @@ func (h Handle) Keep(rows []byte) (free func(), err error) {
 		return nil, ErrStale
 	}
 	for _, m := range [...]*rowMemory{&s.in.x, &s.in.y} {
-		if s.b.owner != nil && m.startsAt(rows) {
+		if s.b.private != nil && m.startsAt(rows) {
 			return m.share(), nil
 		}
 	}

@@ -11,7 +11,7 @@ import (
 
 // holdUp makes a rank wait, just before it reads the results of its first step, until a channel is closed.
 func holdUp(ctx context.Context, buf *Buffer, until <-chan struct{}) {
-	x := &buf.slots[0].comb
+	x := &buf.steps[0].comb
 	take := x.Take
 	x.Take = func(parts [][]byte) {
 		select {
@@ -54,12 +54,12 @@ func TestResultsOutlastASlowReader(t *testing.T) {
 }
 
 // The survivors drop a rank that stalls before it reads, and reuse the memory. It must not return what it finds there.
-func TestADroppedReaderIsFenced(t *testing.T) {
+func TestAnEvictedReaderIsFenced(t *testing.T) {
 	cfg, reused := small(t, 3, 1, Continue), make(chan struct{})
 	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		if w.Rank() == 2 {
 			holdUp(ctx, buf, reused)
-			x := &buf.slots[0].comb
+			x := &buf.steps[0].comb
 			take := x.Take
 			x.Take = func(parts [][]byte) {
 				w.Abort("stalled")

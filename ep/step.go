@@ -53,7 +53,7 @@ func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Te
 
 func (b *Buffer) stepOnce(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
 	var checked *Output // a Buffer from New checks it first, so that a wrong one fails the step on all ranks
-	if b.owner != nil {
+	if b.private != nil {
 		checked = cmp.Or(out, &Output{})
 	}
 	h, err := b.start(ctx, in, b.cfg.Layout != PerRank, checked)

@@ -55,7 +55,7 @@ func (m *sums) reserve(active route.Ranks) error {
 	if err := m.fetched.alloc(from, blocks.Returned, rows*m.form.rowBytes()); err != nil {
 		return err
 	}
-	if m.b.owner != nil {
+	if m.b.private != nil {
 		return nil
 	}
 	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.form.rowBytes())

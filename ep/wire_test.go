@@ -121,13 +121,13 @@ func FuzzParts(f *testing.F) {
 		}
 		return b
 	}
-	newTarget := func() *slot {
+	newTarget := func() *stepState {
 		g := newWorld(2, cfg.SlotBytes(2)).group(0)
 		b, err := newBuffer(g, cfg)
 		if err != nil {
 			f.Fatal(err)
 		}
-		s := b.slots[0]
+		s := b.steps[0]
 		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true, nil)
 		s.planDispatch(g.Active())
 		return s
@@ -150,7 +150,7 @@ func FuzzParts(f *testing.F) {
 			}
 		}
 		s.takeDispatch(parts)
-		if s.bad() && s.in.rows != 0 {
+		if s.poisoned() && s.in.rows != 0 {
 			t.Error("rows from a bad part")
 		}
 		s.in.describe()

@@ -191,7 +191,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	m.store = newStore(&m.cfg, m.engine)
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
-		format: cfg.Format, weights: cfg.WeightsVersion, fixed: cfg.Arrays != nil,
+		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil,
 		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Arrays != nil {

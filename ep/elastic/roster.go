@@ -30,7 +30,7 @@ type member struct {
 	minReplicas     int
 	tolerance       float64
 	slots           int
-	fixed           bool // its experts are in Config.Arrays
+	usesArrays      bool // its experts are in Config.Arrays
 	format          string
 	weights         uint64 // Config.WeightsVersion
 	host            uint64
@@ -50,7 +50,7 @@ func (m *member) encode() []byte {
 	e.U32(uint32(m.minReplicas))
 	e.U64(math.Float64bits(m.tolerance))
 	e.U32(uint32(m.slots))
-	e.Bool(m.fixed)
+	e.Bool(m.usesArrays)
 	e.Text(m.format)
 	e.U64(m.weights)
 	e.U64(m.host)
@@ -86,7 +86,7 @@ func parseMember(b []byte) (member, error) {
 	}
 	m := member{
 		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), minReplicas: int(d.U32()), tolerance: math.Float64frombits(d.U64()),
-		slots: int(d.U32()), fixed: flag(), format: d.Text(), weights: d.U64(),
+		slots: int(d.U32()), usesArrays: flag(), format: d.Text(), weights: d.U64(),
 		host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
 	}
 	d.Bad = d.Bad || m.id == 0 || m.layers > MaxLayers || m.experts > route.MaxExperts || m.slots > m.experts || m.progress > failed
@@ -144,7 +144,7 @@ func (r roster) hosts() (hosts []uint64) {
 
 // check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of them has just joined a
 // running group, it also returns that rank, which is to fail alone; otherwise -1.
-func (r roster) check() (newcomer int, err error) {
+func (r roster) check() (joiner int, err error) {
 	order := make([]int, 0, len(r)) // those that have a placement first
 	for _, running := range []bool{true, false} {
 		for rank, m := range r {
@@ -160,24 +160,24 @@ func (r roster) check() (newcomer int, err error) {
 	seen, a := map[int]holder{}, order[0]
 	for _, b := range order {
 		m, x := &r[b], &r[a]
-		if newcomer = -1; m.version == 0 && x.version > 0 {
-			newcomer = b
+		if joiner = -1; m.version == 0 && x.version > 0 {
+			joiner = b
 		}
 		switch {
 		case m.layers != x.layers || m.experts != x.experts || m.minReplicas != x.minReplicas || m.tolerance != x.tolerance:
-			return newcomer, fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
+			return joiner, fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
 				b, m.layers, m.experts, m.minReplicas, m.tolerance, a, x.layers, x.experts, x.minReplicas, x.tolerance)
-		case m.format != x.format || m.fixed != x.fixed:
-			return newcomer, fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
+		case m.format != x.format || m.usesArrays != x.usesArrays:
+			return joiner, fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
 				b, m.format, a, x.format)
 		case m.weights != x.weights:
-			return newcomer, fmt.Errorf("ranks %d and %d have different versions of the weights; give all ranks the same one", min(a, b), max(a, b))
+			return joiner, fmt.Errorf("ranks %d and %d have different versions of the weights; give all ranks the same one", min(a, b), max(a, b))
 		}
 		for _, x := range m.replicas {
 			if y, ok := seen[x.index]; !ok {
 				seen[x.index] = holder{b, x}
 			} else if x.size != y.size || x.checksum != y.checksum {
-				return newcomer, fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; give all ranks the same model",
+				return joiner, fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; give all ranks the same model",
 					min(y.rank, b), max(y.rank, b), x.index%m.experts, x.index/m.experts)
 			}
 		}

@@ -33,7 +33,7 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	m.status.Changed = false
 	due, examine, err := m.poll(ctx)
 	if err == nil && due {
-		err = m.replace(ctx, examine)
+		err = m.updatePlacement(ctx, examine)
 	}
 	if err != nil {
 		return Status{}, fmt.Errorf("elastic: %w", err)
@@ -98,16 +98,16 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 		}
 		all = all[n:]
 	}
-	newcomer, err := r.check()
+	joiner, err := r.check()
 	if err = cmp.Or(err, r.checkSpareSlots()); err != nil {
 		err = incompatible{err}
 	}
 	switch {
-	case newcomer == m.group.Rank():
+	case joiner == m.group.Rank():
 		m.refusal = fmt.Errorf("elastic: %w", err)
 		return nil, nil, err
-	case newcomer >= 0:
-		m.cfg.Log.Warn("refusing a rank that has joined", "rank", newcomer, "error", err)
+	case joiner >= 0:
+		m.cfg.Log.Warn("refusing a rank that has joined", "rank", joiner, "error", err)
 		if _, err := m.group.Barrier(ctx); err != nil { // which ends when that rank is lost
 			return nil, nil, err
 		}
@@ -127,14 +127,14 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 // complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.
 // If experts are missing, they are loaded and put in service before anything is copied. Ranks whose Config.Arrays are full
 // give up surplus replicas earlier, and go on with the plan for as long as that makes room.
-func (m *Manager) replace(ctx context.Context, examine bool) error {
+func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	r, loads, err := m.exchange(ctx)
 	if err != nil {
 		return err
 	}
 	changed := !slices.Equal(r.ids(), m.members)
 	complete := !changed && r.complete()
-	crowded := !changed && !complete && r.crowded()
+	crowded := !changed && !complete && r.outOfSlots()
 	unfinished := !complete && !crowded && m.worker != nil
 	if complete {
 		r.keepTargets()
@@ -173,7 +173,7 @@ func (m *Manager) replace(ctx context.Context, examine bool) error {
 	}
 	switch {
 	case changed || unfinished:
-		m.worker, m.unbalanced = m.start(previous, r, plan(1), changed && status.Missing > 0 && !m.self.fixed), true
+		m.worker, m.unbalanced = m.start(previous, r, plan(1), changed && status.Missing > 0 && !m.self.usesArrays), true
 	case crowded && status.Changed: // slots have become free, so the same plan goes on
 		m.worker = m.start(previous, r, func() ([]int, error) { return r[rank].target, nil }, false)
 	case m.unbalanced || examine:

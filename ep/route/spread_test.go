@@ -7,7 +7,7 @@ import (
 )
 
 // With Spread the holders of an expert take equal turns over the sources, also where a source is one of them.
-func TestSpreadHasNoHome(t *testing.T) {
+func TestSpreadDoesNotPreferTheSource(t *testing.T) {
 	p, err := Contiguous(16, 4, 2)
 	require.NoError(t, err)
 	home := p.Digest()

@@ -24,7 +24,7 @@ func some() *Recorder {
 	return r
 }
 
-func TestDumpWhereNothingCanBe(t *testing.T) {
+func TestDumpToAnUnusableDirectory(t *testing.T) {
 	r := some()
 	file := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))

@@ -52,19 +52,19 @@ const (
 )
 
 // kept is what a group remembers, apart from it.
-type kept struct {
-	about
-	found    [2][]found // the operations of its order; sends and receives
+type groupSnapshot struct {
+	groupInfo
+	records  [2][]record // the operations of its order; sends and receives
 	versions []version
 	waits    []wait
 }
 
-func (k *kept) len() int { return len(k.found[0]) + len(k.found[1]) }
+func (k *groupSnapshot) len() int { return len(k.records[0]) + len(k.records[1]) }
 
-func (g *Group) keep() kept {
+func (g *Group) snapshot() groupSnapshot {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return kept{g.about, g.read(), slices.Clone(g.versions), slices.Clone(g.waits)}
+	return groupSnapshot{g.groupInfo, g.read(), slices.Clone(g.versions), slices.Clone(g.waits)}
 }
 
 // gap says that a group's operations, or those of several, are remembered from a time on only.
@@ -78,7 +78,7 @@ type gap struct {
 // State is what was remembered at a moment: it does not change any more, however long the writing takes.
 type State struct {
 	cfg     Config
-	groups  []kept
+	groups  []groupSnapshot
 	gone    uint64
 	horizon int64
 }
@@ -92,7 +92,7 @@ func (r *Recorder) State() *State {
 	defer r.mu.Unlock()
 	s := &State{cfg: r.cfg, groups: slices.Clone(r.retired), gone: r.gone, horizon: r.horizon}
 	for _, g := range r.open {
-		s.groups = append(s.groups, g.keep())
+		s.groups = append(s.groups, g.snapshot())
 	}
 	return s
 }
@@ -113,7 +113,7 @@ func (s *State) collect() (all []Entry, gaps []gap) {
 	}
 	for i := range s.groups {
 		k := &s.groups[i]
-		if x := k.found[0]; len(x) > 0 && x[0].at > 0 {
+		if x := k.records[0]; len(x) > 0 && x[0].at > 0 {
 			gaps = append(gaps, gap{k.id == s.cfg.World, uint64(x[0].at), s.wall(int64(x[0].words[wCreated])), x[0].seq()})
 		}
 		all = s.entries(all, k)
@@ -125,13 +125,13 @@ func (s *State) collect() (all []Entry, gaps []gap) {
 // wall is a reading of the caller's clock as Unix time.
 func (s *State) wall(now int64) int64 { return s.cfg.Origin.UnixNano() + now }
 
-func (s *State) entries(all []Entry, k *kept) []Entry {
+func (s *State) entries(all []Entry, k *groupSnapshot) []Entry {
 	sets := make([][]int, len(k.versions))
 	for i := range sets {
 		sets[i] = k.versions[i].active.Slots()
 	}
 	group := strconv.FormatUint(k.id, 16)
-	for _, fs := range k.found {
+	for _, fs := range k.records {
 		for i := range fs {
 			w := &fs[i]
 			in, out := w.bytes()

@@ -46,9 +46,9 @@ type Recorder struct {
 
 	mu      sync.Mutex
 	open    []*Group
-	retired []kept // closed ones, as far as they all fit in one ring
-	gone    uint64 // operations of groups that are not even retired any more
-	horizon int64  // when the last of them was created
+	retired []groupSnapshot // closed ones, as far as they all fit in one ring
+	gone    uint64          // operations of groups that are not even retired any more
+	horizon int64           // when the last of them was created
 }
 
 // New makes a recorder without groups.
@@ -80,7 +80,7 @@ const local Index = 1 << 63 // it is in the ring of sends and receives
 // may. The methods of a nil *Group do nothing.
 type Group struct {
 	r *Recorder
-	about
+	groupInfo
 	ordered *ring
 	local   atomic.Pointer[ring] // of sends and receives, made when there is one
 
@@ -90,7 +90,7 @@ type Group struct {
 }
 
 // about is what a group is.
-type about struct {
+type groupInfo struct {
 	id    uint64
 	name  string
 	limit time.Duration
@@ -113,7 +113,7 @@ func (r *Recorder) Group(id uint64, name string, deadline time.Duration, epoch u
 	if r == nil {
 		return nil
 	}
-	g := &Group{r: r, about: about{id, name, deadline}, ordered: newRing(r.bits, false), versions: []version{{epoch, size, active}}}
+	g := &Group{r: r, groupInfo: groupInfo{id, name, deadline}, ordered: newRing(r.bits, false), versions: []version{{epoch, size, active}}}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.open = append(r.open, g)
@@ -129,7 +129,7 @@ func (g *Group) Begin(c *Call, epoch uint64, now time.Duration) Index {
 }
 
 func (g *Group) begin(c *Call, epoch uint64, now time.Duration) Index {
-	put(&g.r.last, uint64(now))
+	storeRelease(&g.r.last, uint64(now))
 	if c.Op.Local() {
 		return local | Index(g.locals().begin(c, 0, epoch, now))
 	}
@@ -143,7 +143,7 @@ func (g *Group) Ended(c *Call, out ops.Outcome, epoch uint64, now time.Duration)
 		if now == 0 {
 			now = time.Duration(g.r.last.Load()) + 1 // their order is kept
 		}
-		put(&g.r.last, uint64(now))
+		storeRelease(&g.r.last, uint64(now))
 		g.ordered.begin(c, out, epoch, now)
 	}
 }
@@ -159,7 +159,7 @@ func (g *Group) Started(i Index, epoch uint64, now time.Duration) {
 // End says how an operation has ended, and in which version.
 func (g *Group) End(i Index, out ops.Outcome, epoch uint64, now time.Duration) {
 	if g != nil {
-		put(&g.r.last, uint64(now))
+		storeRelease(&g.r.last, uint64(now))
 		g.ring(i).end(uint64(i&^local), out, epoch, now)
 	}
 }
@@ -214,7 +214,7 @@ func (g *Group) prune() {
 }
 
 // read returns the operations of the group's order, and its sends and receives.
-func (g *Group) read() (all [2][]found) {
+func (g *Group) read() (all [2][]record) {
 	all[0] = g.ordered.read(0)
 	if x := g.local.Load(); x != nil {
 		all[1] = x.read(local)
@@ -251,7 +251,7 @@ func (g *Group) Close() {
 		return
 	}
 	r.open = slices.Delete(r.open, k, k+1)
-	r.retired = append(r.retired, g.keep())
+	r.retired = append(r.retired, g.snapshot())
 	n := 0
 	for i := len(r.retired) - 1; i >= 0; i-- {
 		n += 1 + r.retired[i].len()
@@ -265,7 +265,7 @@ func (g *Group) Close() {
 // forget forgets the n groups that were closed first.
 func (r *Recorder) forget(n int) {
 	for i := range n {
-		if x := r.retired[i].found[0]; len(x) > 0 {
+		if x := r.retired[i].records[0]; len(x) > 0 {
 			last := &x[len(x)-1]
 			r.gone += uint64(last.at) + 1
 			r.horizon = max(r.horizon, int64(last.words[wCreated]))

@@ -79,7 +79,7 @@ func TestLarge(t *testing.T) {
 	}
 }
 
-func TestOnlyTheLast(t *testing.T) {
+func TestRingKeepsTheNewestEntries(t *testing.T) {
 	r := recorder(0, 5) // becomes 8
 	g := world(r, 2)
 	var is []Index
@@ -169,12 +169,12 @@ func TestDumpWhileRecording(t *testing.T) {
 }
 
 // Whoever stands still between two stores has his place to himself: who comes round to it leaves it as it is.
-func TestStandstill(t *testing.T) {
+func TestStalledWriterKeepsItsEntry(t *testing.T) {
 	g := world(recorder(0, 2), 2)
 	send := func(n int) *Call { return &Call{Seq: uint64(n), Op: ops.Send, In: n, Out: n} }
 	i := g.Begin(send(1), 1, 1)
 	r := g.locals()
-	e, was, ok := r.claimed(uint64(i &^ local)) // in End
+	e, was, ok := r.claim(uint64(i &^ local)) // in End
 	require.True(t, ok)
 	g.Begin(send(2), 1, 2)
 	late := g.Begin(send(3), 1, 3) // comes round

@@ -78,7 +78,7 @@ func (r *ring) at(i uint64) *entry { return &r.entries[i&(1<<r.bits-1)] }
 func (r *ring) tag(i uint64) uint64 { return i>>r.bits&(1<<14-1) | 1<<14 }
 
 // claimed is the state of entry i, if it may now be written to and its place is not another's.
-func (r *ring) claimed(i uint64) (e *entry, was uint64, ok bool) {
+func (r *ring) claim(i uint64) (e *entry, was uint64, ok bool) {
 	e = r.at(i)
 	if was = e[wState].Load(); was>>tagShift != r.tag(i) {
 		return e, was, false
@@ -93,7 +93,7 @@ func (r *ring) begin(c *Call, out ops.Outcome, epoch uint64, now time.Duration) 
 		i = r.head.Add(1) - 1
 	} else {
 		i = r.head.Load()
-		put(&r.head, i+1)
+		storeRelease(&r.head, i+1)
 	}
 	e := r.at(i)
 	if r.shared {
@@ -106,55 +106,55 @@ func (r *ring) begin(c *Call, out ops.Outcome, epoch uint64, now time.Duration) 
 	if c.Uneven {
 		state |= uneven
 	}
-	put(&e[wCall], c.Seq&seqMask|uint64(c.Op)<<opShift|uint64(c.DType)<<dtShift)
+	storeRelease(&e[wCall], c.Seq&seqMask|uint64(c.Op)<<opShift|uint64(c.DType)<<dtShift)
 	if out != 0 {
-		put(&e[wEnded], uint64(now))
+		storeRelease(&e[wEnded], uint64(now))
 	}
 	if in, out := uint64(c.In), uint64(c.Out); in|out <= halfMask {
-		put(&e[wBytes], in|out<<32)
+		storeRelease(&e[wBytes], in|out<<32)
 	} else {
 		state |= wide
-		put(&e[wBytes], in)
-		put(&e[wWide], out)
+		storeRelease(&e[wBytes], in)
+		storeRelease(&e[wWide], out)
 	}
-	put(&e[wCreated], uint64(now))
-	put(&e[wState], state)
+	storeRelease(&e[wCreated], uint64(now))
+	storeRelease(&e[wState], state)
 	return i
 }
 
 // start says that entry i waits for others, in a version.
 func (r *ring) start(i, epoch uint64, now time.Duration) {
-	if e, was, ok := r.claimed(i); ok {
+	if e, was, ok := r.claim(i); ok {
 		if was&started == 0 {
-			put(&e[wStarted], uint64(now))
+			storeRelease(&e[wStarted], uint64(now))
 		}
-		put(&e[wState], was&^halfMask|epoch&halfMask|started)
+		storeRelease(&e[wState], was&^halfMask|epoch&halfMask|started)
 	}
 }
 
 func (r *ring) end(i uint64, out ops.Outcome, epoch uint64, now time.Duration) {
-	if e, was, ok := r.claimed(i); ok {
-		put(&e[wEnded], uint64(now))
-		put(&e[wState], was&^(halfMask|outcomeMask<<outcomeShift)|epoch&halfMask|uint64(out&outcomeMask)<<outcomeShift)
+	if e, was, ok := r.claim(i); ok {
+		storeRelease(&e[wEnded], uint64(now))
+		storeRelease(&e[wState], was&^(halfMask|outcomeMask<<outcomeShift)|epoch&halfMask|uint64(out&outcomeMask)<<outcomeShift)
 	}
 }
 
 // found is an entry as it was read.
-type found struct {
+type record struct {
 	at Index
 	words
 }
 
 // read returns the entries that are whole, oldest first. One that is being written while it is read is left out: it can
 // only be among the newest, or have become the oldest.
-func (r *ring) read(kind Index) (all []found) {
+func (r *ring) read(kind Index) (all []record) {
 	head := r.head.Load()
 	size := uint64(len(r.entries))
 	first := uint64(0)
 	if head > size {
 		first = head - size
 	}
-	all = make([]found, 0, head-first)
+	all = make([]record, 0, head-first)
 	for i := first; i < head; i++ {
 		w, ok := r.copy(i)
 		if now := r.head.Load(); now > i+size { // the place was taken again meanwhile, and so were those before
@@ -163,7 +163,7 @@ func (r *ring) read(kind Index) (all []found) {
 			continue
 		}
 		if ok {
-			all = append(all, found{kind | Index(i), w})
+			all = append(all, record{kind | Index(i), w})
 		}
 	}
 	return all

@@ -88,7 +88,7 @@ func (s *State) WriteTorch(w io.Writer) error {
 }
 
 // placed returns the entries that can be written, with their record_ids, and the record_id from which on there is no gap.
-func placed(all []Entry, gaps []gap) (es []Entry, ids []uint64, from uint64) {
+func assignRecordIDs(all []Entry, gaps []gap) (es []Entry, ids []uint64, from uint64) {
 	all = slices.DeleteFunc(all, func(e Entry) bool { return e.op.Local() || e.Set == nil })
 	at := make([]uint64, len(all))
 	pos := uint64(0)
@@ -134,7 +134,7 @@ func placed(all []Entry, gaps []gap) (es []Entry, ids []uint64, from uint64) {
 }
 
 func (s *State) torch() *torchDump {
-	all, records, from := placed(s.collect())
+	all, records, from := assignRecordIDs(s.collect())
 	d := &torchDump{Version: torchVersion, Entries: []torchEntry{}, Config: map[string]torchGroup{}, Status: map[string]torchStatus{}}
 	if len(all) > 0 && records[0] > max(from, 1) {
 		d.mark(int64(from), &all[0])

@@ -443,7 +443,7 @@ func TestPickle(t *testing.T) {
 }
 
 // Where the world does nothing, places are counted.
-func TestPlacesWithoutTheWorld(t *testing.T) {
+func TestRecordIDsWithoutWorldOperations(t *testing.T) {
 	r := recorder(0, 8)
 	a, b := r.Group(1, "a", 0, 1, 2, slots.Of(0, 1)), r.Group(2, "b", 0, 1, 2, slots.Of(0, 1))
 	j := &job{}

@@ -18,38 +18,38 @@ import (
 
 // Call is a send or a receive under way. What changes while it waits is guarded by Mailbox.mu.
 type Call struct {
-	p       *Mailbox
-	key     // the other rank, or Anybody, and the tag
-	data    []byte
-	limit   time.Duration
-	opts    Options
-	due     atomic.Int64 // when limit expires; 0: it has not begun to count
-	op      ops.Op
-	begin   time.Duration
-	trace   telemetry.Local
-	owner   Owner         // of a call that was started; nil for a blocking one
-	waited  bool          // its caller waits for wake
-	wake    chan struct{} // it has ended, or has its turn
-	timer   *time.Timer   // ends it, if nobody waits for it
-	ended   chan struct{} // closed at the end; nil: nobody waits for that
-	edge    uint64        // of the wait-for graph; 0: it has not waited yet
-	blocked int           // callers that wait for it
+	p        *Mailbox
+	key      // the other rank, or Anybody, and the tag
+	data     []byte
+	limit    time.Duration
+	opts     Options
+	deadline atomic.Int64 // when limit expires; 0: it has not begun to count
+	op       ops.Op
+	begin    time.Duration
+	trace    telemetry.Local
+	owner    Owner         // of a call that was started; nil for a blocking one
+	waited   bool          // its caller waits for wake
+	wake     chan struct{} // it has ended, or has its turn
+	timer    *time.Timer   // ends it, if nobody waits for it
+	ended    chan struct{} // closed at the end; nil: nobody waits for that
+	waitSeq  uint64        // of the wait-for graph; 0: it has not waited yet
+	blocked  int           // callers that wait for it
 
-	over bool
-	from int
-	err  error
+	finished bool
+	from     int
+	err      error
 
 	device *gpu.Device // of data; nil: it is host memory
 	mark   gpu.Mark    // in the caller's stream on that device
 
 	// Of a send.
-	dst   collectives.Member
-	known uint64       // Mailbox.known when it was issued
-	turn  bool         // it is the one that goes to its rank now
-	stop  error        // why it is given up in its turn
-	off   int          // what has gone
-	frame device.Frame // the next part
-	loan  device.Loan  // of data, during its turn
+	dst           collectives.Member
+	reportedEpoch uint64       // Mailbox.known when it was issued
+	transmitting  bool         // it is the one that goes to its rank now
+	stop          error        // why it is given up in its turn
+	off           int          // what has gone
+	frame         device.Frame // the next part
+	loan          device.Loan  // of data, during its turn
 
 	reference [referenceBytes]byte // goes in place of GPU memory
 
@@ -76,14 +76,14 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 	}
 	p.mu.Lock()
 	var c *Call
-	if n := len(p.spare); n > 0 {
-		c, p.spare = p.spare[n-1], p.spare[:n-1]
+	if n := len(p.freeCalls); n > 0 {
+		c, p.freeCalls = p.freeCalls[n-1], p.freeCalls[:n-1]
 	} else {
 		c = &Call{wake: make(chan struct{}, 1)}
 	}
-	known := p.known
+	known := p.reportedEpoch
 	p.mu.Unlock()
-	*c = Call{p: p, op: op, begin: p.proc.Now(), known: known, key: key{rank, tag}, data: data, limit: p.cfg.Timeout, wake: c.wake, from: Anybody}
+	*c = Call{p: p, op: op, begin: p.proc.Now(), reportedEpoch: known, key: key{rank, tag}, data: data, limit: p.cfg.Timeout, wake: c.wake, from: Anybody}
 	in, out, peer := len(data), 0, rank
 	if op == ops.Recv {
 		in, out = out, in
@@ -91,7 +91,7 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 	if rank == Anybody {
 		peer = p.cfg.Rank // so it stands in the record: from itself a rank receives nothing
 	}
-	c.trace = p.watch.Began(flight.Call{Seq: uint64(tag), Op: op, Peer: peer, In: in, Out: out}, c.begin)
+	c.trace = p.observer.Began(flight.Call{Seq: uint64(tag), Op: op, Peer: peer, In: in, Out: out}, c.begin)
 	c.countFrom(c.begin)
 	return c, nil
 }
@@ -99,25 +99,25 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 // Run performs the call on the calling goroutine, and returns the sender of what a receive got. The Call is reused afterwards.
 func (c *Call) Run(ctx context.Context) (from int, err error) {
 	p := c.p
-	if err := c.admit(); err != nil {
-		return Anybody, p.close(c, err)
+	if err := c.prepare(); err != nil {
+		return Anybody, p.finishBlocking(c, err)
 	}
 	c.waited = true
 	p.mu.Lock()
 	if c.op == ops.Send {
-		p.line(c)
+		p.enqueueSend(c)
 		p.mu.Unlock()
-		if c.await(ctx); c.turn {
-			p.sent(c, c.transmit(ctx, true))
+		if c.await(ctx); c.transmitting {
+			p.finishSend(c, c.transmit(ctx, true))
 		}
 	} else {
-		p.take(c, true)
+		p.startReceive(c, true)
 		p.mu.Unlock()
-		c.receive(ctx)
+		c.pollLinks(ctx)
 		c.await(ctx)
 	}
 	from = c.from
-	return from, p.close(c, c.err)
+	return from, p.finishBlocking(c, c.err)
 }
 
 // Start performs the call as far as that needs no waiting. owner is told of its end, which may be at once.
@@ -125,26 +125,26 @@ func (c *Call) Start(opts Options, owner Owner) {
 	p := c.p
 	c.apply(opts)
 	c.owner = owner
-	err := c.admit()
+	err := c.prepare()
 	p.mu.Lock()
 	switch {
 	case err != nil:
 		p.end(c, Anybody, err)
 	case c.op == ops.Send:
 		c.waited = true // we are here, and send it as far as it goes at once
-		p.line(c)
+		p.enqueueSend(c)
 		c.waited = false
 	default:
-		p.take(c, true)
+		p.startReceive(c, true)
 	}
-	c.expire()
-	turn := c.turn
+	c.armTimer()
+	turn := c.transmitting
 	p.mu.Unlock()
 	if !turn {
 		return
 	}
-	if err := c.transmit(context.Background(), false); err != errLater {
-		p.sent(c, err)
+	if err := c.transmit(context.Background(), false); err != errWouldBlock {
+		p.finishSend(c, err)
 	} else {
 		go c.push()
 	}
@@ -155,21 +155,21 @@ func (c *Call) Cancel(why error) {
 	c.p.mu.Lock()
 	defer c.p.mu.Unlock()
 	c.stop = why
-	c.p.quit(c, why)
+	c.p.abort(c, why)
 }
 
 // close ends a call for which its caller has waited.
-func (p *Mailbox) close(c *Call, err error) error {
-	p.watch.Ended(c.trace, err)
+func (p *Mailbox) finishBlocking(c *Call, err error) error {
+	p.observer.Ended(c.trace, err)
 	c.mark.Release()
 	p.mu.Lock()
-	p.returned(c, err)
+	p.noteReported(c, err)
 	select {
 	case <-c.wake:
 	default:
 	}
 	*c = Call{wake: c.wake}
-	p.spare = append(p.spare, c)
+	p.freeCalls = append(p.freeCalls, c)
 	p.mu.Unlock()
 	return err
 }
@@ -185,7 +185,7 @@ func (c *Call) String() string {
 }
 
 // barred is why nothing is issued in a group that was aborted here.
-func (c *Call) barred() error {
+func (c *Call) groupError() error {
 	if a := c.p.group.Aborted(); a != nil {
 		if _, err := c.p.group.Epoch(); err != nil {
 			return err
@@ -196,8 +196,8 @@ func (c *Call) barred() error {
 }
 
 // admit says why the call cannot be issued, and finds the process that a send is for.
-func (c *Call) admit() error {
-	if err := c.barred(); err != nil || c.op != ops.Send {
+func (c *Call) prepare() error {
+	if err := c.groupError(); err != nil || c.op != ops.Send {
 		return err
 	}
 	m, ok := c.p.group.Member(c.rank)
@@ -210,19 +210,19 @@ func (c *Call) admit() error {
 
 // end ends a call. The caller holds p.mu.
 func (p *Mailbox) end(c *Call, from int, err error) {
-	c.over, c.from, c.err = true, from, err
+	c.finished, c.from, c.err = true, from, err
 	if c.mark.Release(); c.timer != nil {
 		c.timer.Stop()
 	}
 	if c.owner != nil {
-		p.watch.Ended(c.trace, err)
+		p.observer.Ended(c.trace, err)
 		c.owner.Finish(from, err)
 	}
 	if c.ended != nil {
 		close(c.ended)
 		c.ended = nil
 	}
-	poke(c.wake)
+	notify(c.wake)
 }
 
 // await waits until the call has ended, or a send has its turn. The deadline and the end of ctx end it.
@@ -230,19 +230,19 @@ func (c *Call) await(ctx context.Context) {
 	p := c.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for !c.over && !c.turn {
-		left := c.left()
+	for !c.finished && !c.transmitting {
+		left := c.timeLeft()
 		switch {
 		case c.fetching:
 			ctx, left = context.Background(), 0
 		case ctx.Err() != nil:
-			p.quit(c, errs.During(c.String(), ctx.Err()))
+			p.abort(c, errs.During(c.String(), ctx.Err()))
 			continue
 		case left <= 0:
-			p.quit(c, c.late())
+			p.abort(c, c.timeoutError())
 			continue
-		case c.edge == 0:
-			c.edge = p.wait(c)
+		case c.waitSeq == 0:
+			c.waitSeq = p.beginWait(c)
 			p.reportLoss()
 			continue
 		}
@@ -250,8 +250,8 @@ func (c *Call) await(ctx context.Context) {
 		c.p.proc.Await(ctx, left, c.wake)
 		p.mu.Lock()
 	}
-	p.done(c, c.edge)
-	c.edge = 0
+	p.endWait(c, c.waitSeq)
+	c.waitSeq = 0
 }
 
 // Wait waits for the end of a started call, and returns its error. If ctx ends first, only the waiting ends.
@@ -259,37 +259,37 @@ func (c *Call) Wait(ctx context.Context) error {
 	p := c.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !c.over {
+	if !c.finished {
 		if c.ended == nil {
 			c.ended = make(chan struct{})
 		}
 		if _, limited := ctx.Deadline(); !limited {
 			c.startTimeout()
 		}
-		ended, edge := c.ended, p.wait(c)
+		ended, edge := c.ended, p.beginWait(c)
 		p.reportLoss()
 		p.mu.Unlock()
 		p.proc.Await(ctx, 0, ended)
 		p.mu.Lock()
-		if p.done(c, edge); !c.over {
+		if p.endWait(c, edge); !c.finished {
 			return errs.During("waiting for "+c.String(), ctx.Err())
 		}
 	}
-	p.returned(c, c.err)
+	p.noteReported(c, c.err)
 	return c.err
 }
 
 // quit gives up a call that waits. The caller holds p.mu.
-func (p *Mailbox) quit(c *Call, err error) {
-	if c.over || c.turn || c.fetching {
+func (p *Mailbox) abort(c *Call, err error) {
+	if c.finished || c.transmitting || c.fetching {
 		return
 	}
 	if c.op == ops.Send {
 		out := &p.flows[c.rank].out
-		out.line = slices.DeleteFunc(out.line, func(x *Call) bool { return x == c })
+		out.queue = slices.DeleteFunc(out.queue, func(x *Call) bool { return x == c })
 		out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(x *Call) bool { return x == c })
 		p.end(c, Anybody, err)
-		p.next(c.rank)
+		p.startNextSend(c.rank)
 		return
 	}
 	begun := c.msg != nil

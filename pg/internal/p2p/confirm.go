@@ -13,13 +13,13 @@ import (
 // awaitsConfirmation keeps a send open whose last part has gone, unless it needs no confirmation or has it already.
 func (p *Mailbox) awaitsConfirmation(c *Call) bool {
 	out := &p.flows[c.rank].out
-	if !c.opts.Confirm || out.inc == c.dst.Inc && out.come >= c.frame.Seq {
+	if !c.opts.Confirm || out.inc == c.dst.Inc && out.confirmed >= c.frame.Seq {
 		return false
 	}
 	out.unconfirmed = append(out.unconfirmed, c)
-	c.expire()
+	c.armTimer()
 	if c.stop != nil {
-		p.quit(c, errs.During(c.String(), c.stop))
+		p.abort(c, errs.During(c.String(), c.stop))
 	}
 	p.reviewUnconfirmed(out)
 	return true
@@ -29,8 +29,8 @@ func (p *Mailbox) awaitsConfirmation(c *Call) bool {
 func (p *Mailbox) reviewUnconfirmed(out *outflow) {
 	out.unconfirmed = slices.DeleteFunc(out.unconfirmed, func(c *Call) bool {
 		var err error
-		if out.inc != c.dst.Inc || out.come < c.frame.Seq {
-			if err = p.hopeless(c); err == nil {
+		if out.inc != c.dst.Inc || out.confirmed < c.frame.Seq {
+			if err = p.sendError(c); err == nil {
 				return false
 			}
 		}
@@ -41,11 +41,11 @@ func (p *Mailbox) reviewUnconfirmed(out *outflow) {
 
 // confirm tells a rank that its messages have arrived, if it has asked.
 func (p *Mailbox) confirm(rank int) {
-	if in := &p.flows[rank].in; in.last != 0 {
+	if in := &p.flows[rank].in; in.confirmDue != 0 {
 		var f device.Frame
-		f.Flags, f.Completed = FlagLast, in.last
-		if p.say(rank, in.inc, &f) {
-			in.last = 0
+		f.Flags, f.Completed = FlagLast, in.confirmDue
+		if p.sendControl(rank, in.inc, &f) {
+			in.confirmDue = 0
 		}
 	}
 }

@@ -32,7 +32,7 @@ func (p *Mailbox) received(c *Call) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.flows[m.rank].in.doneWith(m)
-		p.tell(m.rank) // before the receive ends, after which the process may exit
+		p.sendUpdates(m.rank) // before the receive ends, after which the process may exit
 		p.end(c, m.rank, err)
 	}()
 }
@@ -79,7 +79,7 @@ func (c *Call) read(m *message, requests []device.Request) error {
 			queue.Post(0, requests)
 		}
 		if posted = queue.Poll(done[:]) == 0; posted {
-			queue.Arm(func() { poke(wake) })
+			queue.Arm(func() { notify(wake) })
 		} else if failure = done[0].Err; failure == nil {
 			return nil
 		} else if errors.Is(failure, gpu.ErrSticky) {
@@ -99,10 +99,10 @@ func (in *inflow) doneWith(m *message) {
 }
 
 // tellRead tells a rank of those messages. The caller holds p.mu.
-func (p *Mailbox) tellRead(rank int) {
+func (p *Mailbox) sendReadAcks(rank int) {
 	for in := &p.flows[rank].in; len(in.read) > 0; in.read = in.read[:len(in.read)-1] {
 		var f device.Frame
-		if f.Flags, f.Completed = FlagRead, in.read[len(in.read)-1]; !p.say(rank, in.inc, &f) {
+		if f.Flags, f.Completed = FlagRead, in.read[len(in.read)-1]; !p.sendControl(rank, in.inc, &f) {
 			return
 		}
 	}

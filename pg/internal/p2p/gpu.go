@@ -58,7 +58,7 @@ func (c *Call) FindGPU(stream uintptr) error {
 		}
 	}
 	if err != nil {
-		return p.close(c, c.gpuError(err))
+		return p.finishBlocking(c, c.gpuError(err))
 	}
 	return nil
 }

@@ -10,17 +10,17 @@ import (
 
 // message is one that has begun to come.
 type message struct {
-	key            // who has sent it, and under which tag
-	data    []byte // as far as it has come: memory of its own, or the buffer of to
-	total   int    // bytes in its frames
-	length  int    // bytes that its receive gets
-	id      uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
-	inc     uint32
-	version uint64
-	order   uint64
-	to      *Call           // the receive that takes it
-	free    bool            // it takes no room of the window any more
-	landing *device.Landing // in the buffer of to
+	key             // who has sent it, and under which tag
+	data     []byte // as far as it has come: memory of its own, or the buffer of to
+	total    int    // bytes in its frames
+	length   int    // bytes that its receive gets
+	id       uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
+	inc      uint32
+	version  uint64
+	order    uint64
+	receiver *Call           // the receive that takes it
+	released bool            // it takes no room of the window any more
+	landing  *device.Landing // in the buffer of to
 }
 
 func (m *message) whole() bool { return len(m.data) == m.total }
@@ -28,42 +28,42 @@ func (m *message) whole() bool { return len(m.data) == m.total }
 // All of these are called with p.mu held.
 
 // take gives a receive its message if one has come or begun to come, ends it if none can come any more, and else has it wait.
-// apart: the caller has issued it, and copies what is there without p.mu.
-func (p *Mailbox) take(c *Call, apart bool) {
-	for m := p.seek(c); m != nil; m = p.seek(c) {
+// unlock: the caller has issued it, and copies what is there without p.mu.
+func (p *Mailbox) startReceive(c *Call, unlock bool) {
+	for m := p.matchOrPost(c); m != nil; m = p.matchOrPost(c) {
 		if !c.takesInPlace(m) {
-			if m.to, c.msg = c, m; m.whole() {
+			if m.receiver, c.msg = c, m; m.whole() {
 				p.received(c)
 			}
-			p.tell(m.rank)
+			p.sendUpdates(m.rank)
 			return
 		}
 		had := m.data
-		m.to, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
-		if c.copying = apart; apart {
+		m.receiver, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
+		if c.copying = unlock; unlock {
 			p.mu.Unlock()
 		}
 		copy(c.data, had)
-		if apart {
+		if unlock {
 			p.mu.Lock()
 			c.copying = false
 		}
-		if m.to == c { // else its rest does not come
+		if m.receiver == c { // else its rest does not come
 			if m.whole() {
 				p.end(c, m.rank, nil)
 			}
-			p.tell(m.rank)
+			p.sendUpdates(m.rank)
 			return
 		}
 	}
 }
 
 // seek takes the message that is next for a receive out of those that nobody has asked for.
-func (p *Mailbox) seek(c *Call) *message {
-	epoch, over := p.now()
-	if m := p.first(c.key, epoch); m != nil {
+func (p *Mailbox) matchOrPost(c *Call) *message {
+	epoch, over := p.receiveEpoch()
+	if m := p.oldestMatch(c.key, epoch); m != nil {
 		if !c.fits(m) {
-			p.end(c, m.rank, misfit(c, m))
+			p.end(c, m.rank, sizeError(c, m))
 			return nil
 		}
 		p.remove(m)
@@ -76,7 +76,7 @@ func (p *Mailbox) seek(c *Call) *message {
 	}
 	if err != nil {
 		p.end(c, Anybody, err)
-	} else if err = p.nobody(c.rank); err != nil {
+	} else if err = p.sendersLost(c.rank); err != nil {
 		p.end(c, Anybody, err)
 	} else {
 		p.post(c)
@@ -84,7 +84,7 @@ func (p *Mailbox) seek(c *Call) *message {
 	return nil
 }
 
-func misfit(c *Call, m *message) error {
+func sizeError(c *Call, m *message) error {
 	who := "it"
 	if c.rank == Anybody {
 		who = fmt.Sprintf("rank %d", c.p.cfg.Slots[m.rank])
@@ -93,7 +93,7 @@ func misfit(c *Call, m *message) error {
 }
 
 // now is Group.Epoch for those who receive: in a Continue group they do not care in which version something was sent.
-func (p *Mailbox) now() (uint64, error) {
+func (p *Mailbox) receiveEpoch() (uint64, error) {
 	epoch, over := p.group.Epoch()
 	if !p.cfg.Raise || p.cfg.KeepMessages {
 		epoch = ^uint64(0)
@@ -102,13 +102,13 @@ func (p *Mailbox) now() (uint64, error) {
 }
 
 // first is the oldest message for a receive, of a version that has begun here.
-func (p *Mailbox) first(k key, epoch uint64) (m *message) {
+func (p *Mailbox) oldestMatch(k key, epoch uint64) (m *message) {
 	low, high := k.rank, k.rank
 	if k.rank == Anybody {
 		low, high = 0, len(p.flows)-1
 	}
 	for r := low; r <= high; r++ {
-		if q := p.in[key{r, k.tag}]; len(q) > 0 && q[0].version <= epoch && (m == nil || q[0].order < m.order) {
+		if q := p.unexpected[key{r, k.tag}]; len(q) > 0 && q[0].version <= epoch && (m == nil || q[0].order < m.order) {
 			m = q[0]
 		}
 	}
@@ -116,7 +116,7 @@ func (p *Mailbox) first(k key, epoch uint64) (m *message) {
 }
 
 // nobody is the loss of those from whom a receive could get something.
-func (p *Mailbox) nobody(rank int) error {
+func (p *Mailbox) sendersLost(rank int) error {
 	v := p.group.Version()
 	if rank != Anybody {
 		if v.Ranks.Has(rank) {
@@ -140,8 +140,8 @@ func (p *Mailbox) nobody(rank int) error {
 // post has a receive wait, at its place among the others; who waits for room to send may hear that it is wanted.
 func (p *Mailbox) post(c *Call) {
 	if c.order == 0 {
-		p.count++
-		c.order = p.count
+		p.lastOrder++
+		c.order = p.lastOrder
 	}
 	q := p.posted[c.key]
 	i, _ := slices.BinarySearchFunc(q, c.order, func(x *Call, n uint64) int { return int(int64(x.order - n)) })
@@ -149,7 +149,7 @@ func (p *Mailbox) post(c *Call) {
 	for r := range p.flows {
 		if in := &p.flows[r].in; in.asked && (c.rank == r || c.rank == Anybody) {
 			in.wants = true
-			p.tell(r)
+			p.sendUpdates(r)
 		}
 	}
 }
@@ -167,14 +167,14 @@ func (p *Mailbox) withdraw(c *Call) {
 	p.unpost(c)
 	if m := c.msg; m != nil {
 		m.landing.End()
-		m.to, c.msg = nil, nil
+		m.receiver, c.msg = nil, nil
 		m.data = append(make([]byte, 0, min(m.total, max(len(m.data), Window))), m.data...)
-		p.in[m.key] = append(p.in[m.key], m)
+		p.unexpected[m.key] = append(p.unexpected[m.key], m)
 	}
 }
 
 // wanted are the tags under which receives wait for a rank.
-func (p *Mailbox) wanted(rank int) (tags []uint32) {
+func (p *Mailbox) postedTags(rank int) (tags []uint32) {
 	for k := range p.posted {
 		if (k.rank == rank || k.rank == Anybody) && !slices.Contains(tags, k.tag) {
 			tags = append(tags, k.tag)
@@ -185,36 +185,36 @@ func (p *Mailbox) wanted(rank int) (tags []uint32) {
 }
 
 // part takes a part of a message.
-func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
-	m := in.open
+func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
+	m := in.partial
 	if f.Offset == 0 {
 		m = &message{key: k, total: int(f.Total), length: int(f.Total), inc: f.Inc, version: f.Version}
 		if f.Phase == phaseReference {
 			m.id, m.length = f.Seq, int(f.CallDigest)
 		}
-		if f.Version < p.min || f.Total > maxMessage || m.id != 0 && (f.Total != referenceBytes || f.CallDigest > maxMessage) {
+		if f.Version < p.minEpoch || f.Total > maxMessage || m.id != 0 && (f.Total != referenceBytes || f.CallDigest > maxMessage) {
 			in.doneWith(m)
 			return
 		}
-		p.count++
-		m.order = p.count
-		in.open = m
+		p.lastOrder++
+		m.order = p.lastOrder
+		in.partial = m
 		p.deliver(in, m)
 	}
 	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+int(f.Length) > m.total {
 		return
 	}
 	m.data = append(m.data, m.landing.Take(f)...) // copies nothing that is in its place
-	if m.to != nil && !m.whole() && m.to.takesInPlace(m) {
+	if m.receiver != nil && !m.whole() && m.receiver.takesInPlace(m) {
 		if m.landing == nil {
 			m.landing = new(device.Landing)
 		}
-		m.landing.Offer(f, m.to.data[:m.total])
+		m.landing.Offer(f, m.receiver.data[:m.total])
 	}
 	if m.whole() {
 		m.landing.End()
-		in.open = nil
-		if c := m.to; c != nil && !c.copying {
+		in.partial = nil
+		if c := m.receiver; c != nil && !c.copying {
 			p.received(c)
 		}
 	}
@@ -222,7 +222,7 @@ func (p *Mailbox) part(in *inflow, k key, f *device.Frame) {
 
 // deliver gives a message that begins to the receive that has waited for it longest, or keeps it.
 func (p *Mailbox) deliver(in *inflow, m *message) {
-	if epoch, _ := p.now(); len(p.in[m.key]) == 0 && m.version <= epoch {
+	if epoch, _ := p.receiveEpoch(); len(p.unexpected[m.key]) == 0 && m.version <= epoch {
 		for {
 			var c *Call
 			for _, r := range [...]int{m.rank, Anybody} {
@@ -235,22 +235,22 @@ func (p *Mailbox) deliver(in *inflow, m *message) {
 			}
 			p.unpost(c)
 			if c.fits(m) {
-				if m.to, c.msg, m.free = c, m, true; c.takesInPlace(m) {
+				if m.receiver, c.msg, m.released = c, m, true; c.takesInPlace(m) {
 					m.data = c.data[:0:m.total]
 				}
 				return
 			}
-			p.end(c, m.rank, misfit(c, m))
+			p.end(c, m.rank, sizeError(c, m))
 		}
 	}
 	m.data = make([]byte, 0, min(m.total, Window))
-	p.in[m.key] = append(p.in[m.key], m)
+	p.unexpected[m.key] = append(p.unexpected[m.key], m)
 	in.held += cost(m)
 }
 
 // remove takes a message out of those that nobody has asked for.
 func (p *Mailbox) remove(m *message) {
-	q := p.in[m.key]
+	q := p.unexpected[m.key]
 	i := slices.Index(q, m)
 	if i == 0 {
 		q[0] = nil // else the array holds its bytes
@@ -258,23 +258,23 @@ func (p *Mailbox) remove(m *message) {
 	} else if i > 0 {
 		q = slices.Delete(q, i, i+1)
 	}
-	if p.in[m.key] = q; len(q) == 0 {
-		delete(p.in, m.key)
+	if p.unexpected[m.key] = q; len(q) == 0 {
+		delete(p.unexpected, m.key)
 	}
 }
 
 // drop forgets a message of which the rest does not come. The receive that was to get it takes the next one.
-func (p *Mailbox) drop(in *inflow) {
-	m := in.open
+func (p *Mailbox) dropPartial(in *inflow) {
+	m := in.partial
 	if m == nil {
 		return
 	}
-	in.open = nil
-	if c := m.to; c != nil {
+	in.partial = nil
+	if c := m.receiver; c != nil {
 		m.landing.End()
-		m.to, c.msg = nil, nil
+		m.receiver, c.msg = nil, nil
 		if !c.copying {
-			p.take(c, false)
+			p.startReceive(c, false)
 		}
 		return
 	}
@@ -283,8 +283,8 @@ func (p *Mailbox) drop(in *inflow) {
 }
 
 // forget drops all messages that nobody has asked for and for which gone is true.
-func (p *Mailbox) forget(gone func(*message) bool) {
-	for k, q := range p.in {
+func (p *Mailbox) dropUnexpected(gone func(*message) bool) {
+	for k, q := range p.unexpected {
 		in := &p.flows[k.rank].in
 		q = slices.DeleteFunc(q, func(m *message) bool {
 			if !gone(m) {
@@ -292,33 +292,33 @@ func (p *Mailbox) forget(gone func(*message) bool) {
 			}
 			in.release(m)
 			in.doneWith(m)
-			if in.open == m {
-				in.open = nil
+			if in.partial == m {
+				in.partial = nil
 			}
 			return true
 		})
-		if p.in[k] = q; len(q) == 0 {
-			delete(p.in, k)
+		if p.unexpected[k] = q; len(q) == 0 {
+			delete(p.unexpected, k)
 		}
 	}
 }
 
 // bury drops the messages of the oldest incarnations of a rank, until those of the dead are Window at most. All of one go
 // together: a receiver that misses some cannot tell that from a death that came earlier.
-func (p *Mailbox) bury(rank int) {
+func (p *Mailbox) trimOldIncarnations(rank int) {
 	in := &p.flows[rank].in
-	in.dead = 0
-	for k, q := range p.in {
+	in.heldOld = 0
+	for k, q := range p.unexpected {
 		for _, m := range q {
 			if k.rank == rank {
-				m.free = false
-				in.dead += cost(m)
+				m.released = false
+				in.heldOld += cost(m)
 			}
 		}
 	}
-	for in.dead > Window {
+	for in.heldOld > Window {
 		oldest := in.inc
-		for k, q := range p.in {
+		for k, q := range p.unexpected {
 			if k.rank == rank {
 				oldest = min(oldest, q[0].inc) // in order
 			}
@@ -326,7 +326,7 @@ func (p *Mailbox) bury(rank int) {
 		if oldest == in.inc {
 			return
 		}
-		p.forget(func(m *message) bool { return m.rank == rank && m.inc == oldest })
+		p.dropUnexpected(func(m *message) bool { return m.rank == rank && m.inc == oldest })
 	}
 }
 
@@ -336,8 +336,8 @@ func (p *Mailbox) Resume(min uint64, advance func()) {
 	defer p.mu.Unlock()
 	advance()
 	if !p.cfg.KeepMessages {
-		p.min = min
-		p.forget(func(m *message) bool { return m.version < min })
+		p.minEpoch = min
+		p.dropUnexpected(func(m *message) bool { return m.version < min })
 	}
 	p.review()
 }
@@ -356,12 +356,12 @@ func (p *Mailbox) review() {
 	}
 	for r := range p.flows {
 		in := &p.flows[r].in
-		m := in.open
+		m := in.partial
 		if m == nil {
 			continue
 		}
-		if x, ok := p.group.Member(r); !ok || x.Inc != m.inc || m.to != nil && over != nil {
-			p.drop(in) // the rest does not come, and its receive finds what is over
+		if x, ok := p.group.Member(r); !ok || x.Inc != m.inc || m.receiver != nil && over != nil {
+			p.dropPartial(in) // the rest does not come, and its receive finds what is over
 		}
 	}
 	var cs []*Call
@@ -371,12 +371,12 @@ func (p *Mailbox) review() {
 	slices.SortFunc(cs, func(a, b *Call) int { return int(int64(a.order - b.order)) })
 	clear(p.posted)
 	for _, c := range cs {
-		p.take(c, false)
+		p.startReceive(c, false)
 	}
 	for r := range p.flows {
 		out := &p.flows[r].out
-		out.line = slices.DeleteFunc(out.line, func(c *Call) bool {
-			err := p.hopeless(c)
+		out.queue = slices.DeleteFunc(out.queue, func(c *Call) bool {
+			err := p.sendError(c)
 			if err != nil {
 				p.end(c, Anybody, err)
 			}
@@ -384,8 +384,8 @@ func (p *Mailbox) review() {
 		})
 		p.reviewUnconfirmed(out)
 		p.reviewLent(r)
-		p.next(r)
-		p.tell(r)
+		p.startNextSend(r)
+		p.sendUpdates(r)
 	}
 	p.applyLosses()
 }

@@ -103,9 +103,9 @@ func (p *Mailbox) unread(rank int) bool {
 }
 
 // transmitReference is transmit for GPU memory.
-func (c *Call) transmitReference(ctx context.Context, patient bool) error {
-	if !patient {
-		return errLater
+func (c *Call) transmitReference(ctx context.Context, mayWait bool) error {
+	if !mayWait {
+		return errWouldBlock
 	}
 	if err := c.awaitStream(ctx); err != nil {
 		return err
@@ -116,7 +116,7 @@ func (c *Call) transmitReference(ctx context.Context, patient bool) error {
 	f := &c.frame
 	f.Phase, f.CallDigest, f.Loan = phaseReference, uint64(len(c.data)), nil
 	f.Total, f.Length, f.Payload = referenceBytes, referenceBytes, c.reference[:]
-	if err := c.put(ctx, f, true); err != nil {
+	if err := c.sendFrame(ctx, f, true); err != nil {
 		c.p.Exclusive(func() { c.p.flows[c.rank].lent.end(f.Seq) })
 		return err
 	}
@@ -159,7 +159,7 @@ func (c *Call) lend() error {
 	p.Exclusive(func() {
 		p.reviewLent(c.rank)
 		l := &p.flows[c.rank].lent
-		if err = p.hopeless(c); err == nil {
+		if err = p.sendError(c); err == nil {
 			l.inc, err = c.dst.Inc, l.add(p.cfg.Regions, block, c.reference[:])
 		}
 	})

@@ -14,7 +14,7 @@ import (
 func (p *Mailbox) unreportedLoss() error {
 	_, _ = p.group.Epoch()
 	for _, e := range p.group.Losses() {
-		if e.Epoch > p.known {
+		if e.Epoch > p.reportedEpoch {
 			return e.Err
 		}
 	}
@@ -33,11 +33,11 @@ func (c *Call) unresumed() error {
 }
 
 // returned notes that a caller gets err.
-func (p *Mailbox) returned(c *Call, err error) {
+func (p *Mailbox) noteReported(c *Call, err error) {
 	if err == nil || c.opts.FailOnLoss {
 		return
 	}
-	p.known = max(p.known, p.group.LossEpoch(err))
+	p.reportedEpoch = max(p.reportedEpoch, p.group.LossEpoch(err))
 }
 
 // pending lists the calls that have transferred nothing yet, in the order in which they are served.
@@ -47,7 +47,7 @@ func (p *Mailbox) pending() (cs []*Call) {
 	}
 	slices.SortFunc(cs, func(a, b *Call) int { return int(int64(a.order - b.order)) })
 	for r := range p.flows {
-		cs = append(cs, p.flows[r].out.line...)
+		cs = append(cs, p.flows[r].out.queue...)
 	}
 	return cs
 }
@@ -65,7 +65,7 @@ func (p *Mailbox) reportLoss() {
 			ended = append(ended, c)
 		}
 	}
-	p.quitAll(ended, loss)
+	p.abortAll(ended, loss)
 }
 
 // competes reports whether two calls may be for the same message.
@@ -74,16 +74,16 @@ func (c *Call) competes(o *Call) bool {
 }
 
 // quitAll ends pending calls from the last to the first, so that none gets its turn in between.
-func (p *Mailbox) quitAll(cs []*Call, err error) {
+func (p *Mailbox) abortAll(cs []*Call, err error) {
 	for _, c := range slices.Backward(cs) {
-		p.quit(c, err)
+		p.abort(c, err)
 	}
 }
 
 // applyLosses ends the calls that a new version concerns.
 func (p *Mailbox) applyLosses() {
 	if losses := p.group.Losses(); len(losses) > 0 {
-		p.quitAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return !c.opts.FailOnLoss }), losses[0].Err)
+		p.abortAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return !c.opts.FailOnLoss }), losses[0].Err)
 		p.reportLoss()
 	}
 }
@@ -92,26 +92,26 @@ func (p *Mailbox) applyLosses() {
 func (p *Mailbox) Resumed(e Loss) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.known = max(p.known, e.Epoch)
-	p.forget(func(m *message) bool { return m.version < e.Epoch && slices.Contains(e.Ranks, m.rank) })
+	p.reportedEpoch = max(p.reportedEpoch, e.Epoch)
+	p.dropUnexpected(func(m *message) bool { return m.version < e.Epoch && slices.Contains(e.Ranks, m.rank) })
 }
 
 // Discard implements pg.Group.DiscardMessages.
 func (p *Mailbox) Discard() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if !p.keepsMessages() || p.known == max(p.min, p.start) {
+	if !p.keepsMessages() || p.reportedEpoch == max(p.minEpoch, p.firstEpoch) {
 		return
 	}
-	p.min = p.known
-	why := p.group.LossError(nil, p.known, "the receive was cancelled after the loss")
-	p.quitAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return c.op == ops.Send }), why)
+	p.minEpoch = p.reportedEpoch
+	why := p.group.LossError(nil, p.reportedEpoch, "the receive was cancelled after the loss")
+	p.abortAll(slices.DeleteFunc(p.pending(), func(c *Call) bool { return c.op == ops.Send }), why)
 	for r := range p.flows {
-		if m := p.flows[r].in.open; m != nil && m.to != nil && m.version < p.min && !m.to.copying {
-			p.quit(m.to, why)
+		if m := p.flows[r].in.partial; m != nil && m.receiver != nil && m.version < p.minEpoch && !m.receiver.copying {
+			p.abort(m.receiver, why)
 		}
 	}
-	p.forget(func(m *message) bool { return m.version < p.min })
+	p.dropUnexpected(func(m *message) bool { return m.version < p.minEpoch })
 	p.review()
 }
 

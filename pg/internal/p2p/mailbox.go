@@ -24,23 +24,23 @@ import (
 // Header.Seq, Completed and Flags are the window's: in a part of a message Flags is 0 and Seq says how many bytes were sent
 // with it, which numbers nothing.
 type Mailbox struct {
-	cfg   Config
-	group Group
-	proc  Process
-	watch Observer
-	gpus  gpus
+	cfg      Config
+	group    Group
+	proc     Process
+	observer Observer
+	gpus     gpus
 
-	mu     sync.Mutex         // may be held while the Group takes the world's lock
-	flows  []flow             // by rank
-	in     map[key][]*message // for which no receive was posted
-	posted map[key][]*Call    // receives for which nothing has come
-	min    uint64             // what was sent in earlier versions is dropped (Raise)
-	start  uint64             // known at first
-	known  uint64             // KeepMessages: the epoch of the last loss that the program was told of
-	count  uint64             // of messages and receives: their order
-	spare  []*Call
-	waits  []Wait
-	calls  uint64
+	mu            sync.Mutex         // may be held while the Group takes the world's lock
+	flows         []flow             // by rank
+	unexpected    map[key][]*message // for which no receive was posted
+	posted        map[key][]*Call    // receives for which nothing has come
+	minEpoch      uint64             // what was sent in earlier versions is dropped (Raise)
+	firstEpoch    uint64             // known at first
+	reportedEpoch uint64             // KeepMessages: the epoch of the last loss that the program was told of
+	lastOrder     uint64             // of messages and receives: their order
+	freeCalls     []*Call
+	waits         []Wait
+	calls         uint64
 }
 
 // Anybody is the rank of a receive that takes what comes first, from whomever.
@@ -63,37 +63,37 @@ type key struct {
 // New returns the mailbox of a group that begins in the given epoch.
 func New(cfg Config, epoch uint64) *Mailbox {
 	return &Mailbox{
-		cfg: cfg, group: cfg.Group, proc: cfg.Process, watch: cfg.Observer, known: epoch, start: epoch,
-		in: map[key][]*message{}, posted: map[key][]*Call{}, flows: make([]flow, len(cfg.Slots)),
+		cfg: cfg, group: cfg.Group, proc: cfg.Process, observer: cfg.Observer, reportedEpoch: epoch, firstEpoch: epoch,
+		unexpected: map[key][]*message{}, posted: map[key][]*Call{}, flows: make([]flow, len(cfg.Slots)),
 	}
 }
 
 // wait adds a call that waits for a rank since then, until done. The caller of these three holds p.mu.
-func (p *Mailbox) wait(c *Call) (seq uint64) {
+func (p *Mailbox) beginWait(c *Call) (seq uint64) {
 	p.calls++
 	seq = waitfor.Message(p.calls, c.tag, c.op == ops.Send)
-	p.waits = append(p.waits, Wait{seq, c.rank, p.proc.Now(), p.watch.WaitBegan()})
+	p.waits = append(p.waits, Wait{seq, c.rank, p.proc.Now(), p.observer.WaitBegan()})
 	c.blocked++
-	p.show()
+	p.publishWait()
 	return seq
 }
 
-func (p *Mailbox) done(c *Call, seq uint64) {
+func (p *Mailbox) endWait(c *Call, seq uint64) {
 	if i := slices.IndexFunc(p.waits, func(w Wait) bool { return w.Seq == seq }); i >= 0 {
-		p.watch.WaitEnded(p.proc.Now() - p.waits[i].Since)
+		p.observer.WaitEnded(p.proc.Now() - p.waits[i].Since)
 		p.waits = slices.Delete(p.waits, i, i+1)
 		c.blocked--
-		p.show()
+		p.publishWait()
 	}
 }
 
 // show shows people the oldest of the calls that wait.
-func (p *Mailbox) show() {
+func (p *Mailbox) publishWait() {
 	var w Wait
 	if len(p.waits) > 0 {
 		w = p.waits[0]
 	}
-	p.watch.ShowWait(w)
+	p.observer.ShowWait(w)
 }
 
 // Waiting is the oldest of the calls that wait.
@@ -127,8 +127,8 @@ func (p *Mailbox) Usage(rank int) Usage {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	f := &p.flows[rank]
-	u := Usage{Held: f.in.held, Arriving: f.in.open != nil, Torn: f.out.torn}
-	for k, q := range p.in {
+	u := Usage{Held: f.in.held, Arriving: f.in.partial != nil, Torn: f.out.torn}
+	for k, q := range p.unexpected {
 		if k.rank == rank {
 			u.Messages += len(q)
 		}
@@ -147,9 +147,9 @@ func (p *Mailbox) Audit(rank int) error {
 	defer p.mu.Unlock()
 	var held uint64
 	in := &p.flows[rank].in
-	for k, q := range p.in {
+	for k, q := range p.unexpected {
 		for _, m := range q {
-			if k.rank == rank && m.inc == in.inc && !m.free {
+			if k.rank == rank && m.inc == in.inc && !m.released {
 				held += cost(m)
 			}
 		}
@@ -161,7 +161,7 @@ func (p *Mailbox) Audit(rank int) error {
 }
 
 // has says that the last version has this member, not another process in its place.
-func (p *Mailbox) has(m collectives.Member) bool {
+func (p *Mailbox) isMember(m collectives.Member) bool {
 	x, ok := p.group.Member(m.Rank)
 	return ok && x.Inc == m.Inc
 }
@@ -175,7 +175,7 @@ func (p *Mailbox) lostRank(rank int, why string) error {
 	return p.group.LossError([]int{rank}, p.group.Version().Epoch, why)
 }
 
-func poke(ch chan struct{}) {
+func notify(ch chan struct{}) {
 	select {
 	case ch <- struct{}{}:
 	default:

@@ -23,7 +23,7 @@ func (c *Call) apply(o Options) {
 		c.limit = o.Timeout
 	}
 	if c.countFrom(c.begin); o.TimeoutFromWait {
-		c.due.Store(0)
+		c.deadline.Store(0)
 	}
 }
 
@@ -42,7 +42,7 @@ func (c *Call) Bytes() int {
 
 // StartTimeout starts the timeout of a call with Options.TimeoutFromWait.
 func (c *Call) StartTimeout() {
-	if c.due.Load() == 0 {
+	if c.deadline.Load() == 0 {
 		c.p.mu.Lock()
 		defer c.p.mu.Unlock()
 		c.startTimeout()
@@ -51,38 +51,38 @@ func (c *Call) StartTimeout() {
 
 // startTimeout is called with Mailbox.mu held.
 func (c *Call) startTimeout() {
-	if c.due.Load() == 0 {
+	if c.deadline.Load() == 0 {
 		c.countFrom(c.p.proc.Now())
-		c.expire()
+		c.armTimer()
 	}
 }
 
 // longestLimit can be added to the clock without overflow.
 const longestLimit = 1 << 62
 
-func (c *Call) countFrom(t time.Duration) { c.due.Store(int64(t + min(c.limit, longestLimit))) }
+func (c *Call) countFrom(t time.Duration) { c.deadline.Store(int64(t + min(c.limit, longestLimit))) }
 
 // left returns the time until the call times out.
-func (c *Call) left() time.Duration {
-	if due := c.due.Load(); due != 0 {
+func (c *Call) timeLeft() time.Duration {
+	if due := c.deadline.Load(); due != 0 {
 		return time.Duration(due) - c.p.proc.Now()
 	}
 	return c.limit
 }
 
 // expire ends the call at its deadline, even if nobody waits for it. It is called with Mailbox.mu held.
-func (c *Call) expire() {
-	if !c.over && !c.turn && c.due.Load() != 0 {
-		c.timer = time.AfterFunc(c.left(), func() {
+func (c *Call) armTimer() {
+	if !c.finished && !c.transmitting && c.deadline.Load() != 0 {
+		c.timer = time.AfterFunc(c.timeLeft(), func() {
 			c.p.mu.Lock()
 			defer c.p.mu.Unlock()
-			c.p.quit(c, c.late())
+			c.p.abort(c, c.timeoutError())
 		})
 	}
 }
 
 // late is the error of a call that has timed out.
-func (c *Call) late() error {
+func (c *Call) timeoutError() error {
 	why := "no message arrived"
 	switch {
 	case c.op != ops.Send:

@@ -48,32 +48,32 @@ type flow struct {
 }
 
 type outflow struct {
-	inc   uint32  // of the receiver
-	line  []*Call // sends that wait, oldest first
-	busy  bool    // a message goes, or was given up in the middle and the receiver has to hear of that first
-	torn  bool    // the latter
-	sent  uint64
-	taken uint64   // of that, what the receiver has said that it does not hold any more
-	asked uint64   // sent+taken when it was asked last: once for each
-	wants []uint32 // tags under which it waits, since then
-	last  bool     // it was asked whether all has come
-	come  uint64   // what it has said to have got whole
+	inc              uint32  // of the receiver
+	queue            []*Call // sends that wait, oldest first
+	busy             bool    // a message goes, or was given up in the middle and the receiver has to hear of that first
+	torn             bool    // the latter
+	sent             uint64
+	credit           uint64   // of that, what the receiver has said that it does not hold any more
+	asked            uint64   // sent+taken when it was asked last: once for each
+	wants            []uint32 // tags under which it waits, since then
+	confirmRequested bool     // it was asked whether all has come
+	confirmed        uint64   // what it has said to have got whole
 
 	unconfirmed []*Call // sent, and waiting for come to reach them
 }
 
 type inflow struct {
-	inc   uint32   // of the sender
-	sent  uint64   // as it said last
-	held  uint64   // of that; sent-held is the credit
-	dead  uint64   // held of the incarnations before
-	told  uint64   // the credit that it has heard of
-	asked bool     // it waits for more
-	wants bool     // and has to hear for what we wait
-	last  uint64   // it leaves, and waits for our word that so much has come; 0: it does not
-	due   bool     // a link had no room to tell it
-	open  *message // what has begun to come, and is not whole
-	read  []uint64 // references that it has to hear are done with
+	inc        uint32   // of the sender
+	sent       uint64   // as it said last
+	held       uint64   // of that; sent-held is the credit
+	heldOld    uint64   // held of the incarnations before
+	creditSent uint64   // the credit that it has heard of
+	asked      bool     // it waits for more
+	wants      bool     // and has to hear for what we wait
+	confirmDue uint64   // it leaves, and waits for our word that so much has come; 0: it does not
+	creditDue  bool     // a link had no room to tell it
+	partial    *message // what has begun to come, and is not whole
+	read       []uint64 // references that it has to hear are done with
 }
 
 func cost(m *message) uint64 { return uint64(m.length) + MessageCost }
@@ -83,78 +83,78 @@ func (c *Call) cost() uint64 { return uint64(len(c.data)) + MessageCost }
 // release gives the room of a message back.
 func (in *inflow) release(m *message) {
 	switch {
-	case m.free:
+	case m.released:
 	case m.inc == in.inc:
 		in.held -= cost(m)
 	default:
-		in.dead -= cost(m)
+		in.heldOld -= cost(m)
 	}
-	m.free = true
+	m.released = true
 }
 
 // line puts a send in line. The caller holds p.mu, here and in next and hopeless.
-func (p *Mailbox) line(c *Call) {
+func (p *Mailbox) enqueueSend(c *Call) {
 	out := &p.flows[c.rank].out
-	out.line = append(out.line, c)
-	p.next(c.rank)
+	out.queue = append(out.queue, c)
+	p.startNextSend(c.rank)
 }
 
 // hopeless is why a send can never go.
-func (p *Mailbox) hopeless(c *Call) error {
+func (p *Mailbox) sendError(c *Call) error {
 	if _, over := p.group.Epoch(); over != nil {
 		return over
 	}
 	if err := p.group.Closed(); err != nil {
 		return errs.During(c.String(), err)
 	}
-	if !p.has(c.dst) {
+	if !p.isMember(c.dst) {
 		return p.lostRank(c.rank, "the receiver was lost during the send")
 	}
 	return nil
 }
 
 // next lets the next message to a rank go if there is room for it, or a receive waits for it. If not it asks the rank, once.
-func (p *Mailbox) next(rank int) {
+func (p *Mailbox) startNextSend(rank int) {
 	out := &p.flows[rank].out
 	if out.torn {
 		var f device.Frame
 		f.Flags, f.Seq = FlagCancel, out.sent
-		out.torn = !p.say(rank, out.inc, &f)
+		out.torn = !p.sendControl(rank, out.inc, &f)
 	}
-	for !out.busy && !out.torn && len(out.line) > 0 {
+	for !out.busy && !out.torn && len(out.queue) > 0 {
 		i := 0
-		if c := out.line[0]; out.inc != c.dst.Inc {
-			*out = outflow{inc: c.dst.Inc, line: out.line, unconfirmed: out.unconfirmed}
-		} else if under := out.sent - out.taken; under > 0 && under+c.cost() > Window {
-			i = slices.IndexFunc(out.line, func(c *Call) bool { return slices.Contains(out.wants, c.tag) })
+		if c := out.queue[0]; out.inc != c.dst.Inc {
+			*out = outflow{inc: c.dst.Inc, queue: out.queue, unconfirmed: out.unconfirmed}
+		} else if under := out.sent - out.credit; under > 0 && under+c.cost() > Window {
+			i = slices.IndexFunc(out.queue, func(c *Call) bool { return slices.Contains(out.wants, c.tag) })
 		}
 		if i < 0 {
-			if out.asked != out.sent+out.taken {
+			if out.asked != out.sent+out.credit {
 				var f device.Frame
-				f.Flags, f.Completed = FlagAsk, out.taken
-				if p.say(rank, out.inc, &f) {
-					out.asked = out.sent + out.taken
+				f.Flags, f.Completed = FlagAsk, out.credit
+				if p.sendControl(rank, out.inc, &f) {
+					out.asked = out.sent + out.credit
 				}
 			}
 			return
 		}
-		c := out.line[i]
-		out.line = slices.Delete(out.line, i, i+1)
-		if err := p.hopeless(c); err != nil {
+		c := out.queue[i]
+		out.queue = slices.Delete(out.queue, i, i+1)
+		if err := p.sendError(c); err != nil {
 			p.end(c, Anybody, err)
 			continue
 		}
 		out.sent += c.cost()
-		out.busy, out.wants, out.last = true, nil, false
-		c.begins(out.sent)
+		out.busy, out.wants, out.confirmRequested = true, nil, false
+		c.beginTransmit(out.sent)
 	}
 }
 
 // begins gives a send its turn: whoever waits for that sends it, or a goroutine as long as that takes.
-func (c *Call) begins(sent uint64) {
+func (c *Call) beginTransmit(sent uint64) {
 	epoch, _ := c.p.group.Epoch()
 	if c.p.keepsMessages() {
-		epoch = c.known
+		epoch = c.reportedEpoch
 	}
 	f := &c.frame
 	if f.Completed = 0; c.opts.Confirm {
@@ -162,11 +162,11 @@ func (c *Call) begins(sent uint64) {
 	}
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.p.cfg.ID, c.tag, epoch, sent, uint64(len(c.data))
 	f.Loan = &c.loan
-	if c.turn = true; c.timer != nil {
+	if c.transmitting = true; c.timer != nil {
 		c.timer.Stop() // who sends it looks at the clock
 	}
 	if c.waited {
-		poke(c.wake)
+		notify(c.wake)
 	} else {
 		go c.push()
 	}
@@ -176,20 +176,20 @@ func (c *Call) begins(sent uint64) {
 func (c *Call) push() {
 	defer bug.Caught()
 	defer c.p.cfg.Guard()
-	c.p.sent(c, c.transmit(context.Background(), true))
+	c.p.finishSend(c, c.transmit(context.Background(), true))
 }
 
 // errLater: the link has no room now.
-var errLater = errors.New("later")
+var errWouldBlock = errors.New("later")
 
-// transmit sends a message that has its turn to the end, or gives it up; if it is not patient it returns errLater where it
+// transmit sends a message that has its turn to the end, or gives it up; if it is not mayWait it returns errLater where it
 // would wait.
-func (c *Call) transmit(ctx context.Context, patient bool) error {
+func (c *Call) transmit(ctx context.Context, mayWait bool) error {
 	if c.device != nil {
-		return c.transmitReference(ctx, patient)
+		return c.transmitReference(ctx, mayWait)
 	}
 	for {
-		if patient && c.off > 0 && c.p.cfg.Links != nil && c.dst.Arena == nil && !c.loan.Pending() {
+		if mayWait && c.off > 0 && c.p.cfg.Links != nil && c.dst.Arena == nil && !c.loan.Pending() {
 			if c.pace(); c.off == len(c.data) {
 				return nil
 			}
@@ -197,7 +197,7 @@ func (c *Call) transmit(ctx context.Context, patient bool) error {
 				return err
 			}
 		}
-		if err := c.put(ctx, c.next(), patient); err != nil {
+		if err := c.sendFrame(ctx, c.nextPart(), mayWait); err != nil {
 			return err
 		}
 		if c.off += len(c.frame.Payload); c.off == len(c.data) {
@@ -207,7 +207,7 @@ func (c *Call) transmit(ctx context.Context, patient bool) error {
 }
 
 // next is the part that goes next.
-func (c *Call) next() *device.Frame {
+func (c *Call) nextPart() *device.Frame {
 	k := min(len(c.data)-c.off, wire.MaxPayload)
 	f := &c.frame
 	f.Offset, f.Length, f.Payload = uint64(c.off), uint32(k), c.data[c.off:c.off+k]
@@ -216,27 +216,27 @@ func (c *Call) next() *device.Frame {
 }
 
 // sent ends the turn of a message that has gone, or was given up.
-func (p *Mailbox) sent(c *Call, err error) {
+func (p *Mailbox) finishSend(c *Call, err error) {
 	c.loan.End()
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.done(c, c.edge)
-	c.edge = 0
+	p.endWait(c, c.waitSeq)
+	c.waitSeq = 0
 	out := &p.flows[c.rank].out
 	if err != nil && c.off == 0 {
 		out.sent -= c.cost()
 		out.asked = 0 // the answer was for this one
 	}
 	out.torn = err != nil && c.off > 0
-	out.busy, c.turn = false, false
+	out.busy, c.transmitting = false, false
 	if err != nil || !p.awaitsConfirmation(c) {
 		p.end(c, Anybody, err)
 	}
-	p.next(c.rank)
+	p.startNextSend(c.rank)
 }
 
 // put sends a frame, and waits for room in the link, or for the view that says that the link is lost.
-func (c *Call) put(ctx context.Context, f *device.Frame, patient bool) error {
+func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) error {
 	p := c.p
 	for {
 		err := c.dst.Send(f)
@@ -250,22 +250,22 @@ func (c *Call) put(ctx context.Context, f *device.Frame, patient bool) error {
 		if _, over := p.group.Epoch(); over != nil {
 			return over
 		}
-		if !p.has(c.dst) {
+		if !p.isMember(c.dst) {
 			return p.lostRank(c.rank, "the receiver was lost during the send")
 		}
 		if over := p.group.Closed(); over != nil {
 			return errs.During(c.String(), over)
 		}
-		if !patient {
-			return errLater
+		if !mayWait {
+			return errWouldBlock
 		}
-		left := c.left()
+		left := c.timeLeft()
 		if left <= 0 {
 			return errs.During(c.String(), fmt.Errorf("not sent (%w) in %v: %w", err, c.limit, context.DeadlineExceeded))
 		}
 		p.mu.Lock()
-		if c.edge == 0 && c.owner == nil {
-			c.edge = p.wait(c)
+		if c.waitSeq == 0 && c.owner == nil {
+			c.waitSeq = p.beginWait(c)
 		}
 		stop := c.stop
 		p.mu.Unlock()
@@ -283,17 +283,17 @@ func (c *Call) put(ctx context.Context, f *device.Frame, patient bool) error {
 func (p *Mailbox) Frame(rank int, f *device.Frame) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.frame(rank, f)
-	p.tell(rank)
+	p.onFrame(rank, f)
+	p.sendUpdates(rank)
 }
 
-func (p *Mailbox) frame(rank int, f *device.Frame) {
+func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 	out, in := &p.flows[rank].out, &p.flows[rank].in
 	switch f.Flags {
 	case FlagCredit:
-		if f.Inc == out.inc && f.Completed > out.taken && f.Completed <= out.sent {
-			out.taken = f.Completed
-			p.next(rank)
+		if f.Inc == out.inc && f.Completed > out.credit && f.Completed <= out.sent {
+			out.credit = f.Completed
+			p.startNextSend(rank)
 		}
 		return
 	case FlagRead:
@@ -312,12 +312,12 @@ func (p *Mailbox) frame(rank int, f *device.Frame) {
 		} else {
 			out.asked = 0 // they waited for what was on its way
 		}
-		p.next(rank)
+		p.startNextSend(rank)
 		return
 	}
 	if f.Flags == FlagLast && f.Seq == 0 {
 		if f.Inc == out.inc {
-			out.come = f.Completed
+			out.confirmed = f.Completed
 			p.reviewUnconfirmed(out)
 		}
 		return
@@ -326,28 +326,28 @@ func (p *Mailbox) frame(rank int, f *device.Frame) {
 	case f.Inc < in.inc:
 		return // of one that was replaced
 	case f.Inc > in.inc:
-		p.drop(in)
+		p.dropPartial(in)
 		*in = inflow{inc: f.Inc}
-		p.bury(rank)
+		p.trimOldIncarnations(rank)
 	}
 	if f.Flags == FlagLast {
-		in.last = f.Completed
+		in.confirmDue = f.Completed
 		return
 	}
 	if f.Flags == FlagAsk {
-		in.asked, in.wants, in.told = true, true, f.Completed
+		in.asked, in.wants, in.creditSent = true, true, f.Completed
 		return
 	}
 	if f.Offset == 0 {
-		p.drop(in) // given up in the middle
+		p.dropPartial(in) // given up in the middle
 		in.sent = f.Seq
 	}
 	if f.Flags == 0 {
 		if f.Completed != 0 && f.Offset+uint64(f.Length) == f.Total {
-			in.last = f.Seq
+			in.confirmDue = f.Seq
 			p.confirm(rank) // before the receive ends, after which the process may exit
 		}
-		p.part(in, key{rank, f.Tag}, f)
+		p.onPart(in, key{rank, f.Tag}, f)
 	}
 }
 
@@ -358,20 +358,20 @@ func (p *Mailbox) Sending() (more bool) {
 	defer p.mu.Unlock()
 	for r := range p.flows {
 		out := &p.flows[r].out
-		if out.busy || len(out.line) > 0 || p.unread(r) {
-			for _, c := range out.line {
+		if out.busy || len(out.queue) > 0 || p.unread(r) {
+			for _, c := range out.queue {
 				c.startTimeout()
 			}
 			more = true
 			continue
 		}
-		if m, ok := p.group.Member(r); !ok || m.Inc != out.inc || out.come == out.sent {
+		if m, ok := p.group.Member(r); !ok || m.Inc != out.inc || out.confirmed == out.sent {
 			continue
 		}
-		if more = true; !out.last {
+		if more = true; !out.confirmRequested {
 			var f device.Frame
 			f.Flags, f.Seq, f.Completed = FlagLast, 1, out.sent
-			out.last = p.say(r, out.inc, &f)
+			out.confirmRequested = p.sendControl(r, out.inc, &f)
 		}
 	}
 	return more
@@ -380,7 +380,7 @@ func (p *Mailbox) Sending() (more bool) {
 // say sends a rank a frame about the window, if it is still that process; it returns false if the link has no room: then next
 // and tell come again (Retry). As the caller holds p.mu, and gives turns under it, no cancel comes between the parts of
 // the next message.
-func (p *Mailbox) say(rank int, inc uint32, f *device.Frame) bool {
+func (p *Mailbox) sendControl(rank int, inc uint32, f *device.Frame) bool {
 	m, ok := p.group.Member(rank)
 	if !ok || m.Inc != inc {
 		return true
@@ -395,29 +395,29 @@ func (p *Mailbox) say(rank int, inc uint32, f *device.Frame) bool {
 
 // tell tells a rank what of its messages is held no more, if it is time, and if it waits for room under which tags we wait.
 // The caller holds p.mu.
-func (p *Mailbox) tell(rank int) {
+func (p *Mailbox) sendUpdates(rank int) {
 	in := &p.flows[rank].in
 	taken := in.sent - in.held
-	if more := taken - in.told; more > 0 && (in.due || in.asked || more >= Window/4) {
+	if more := taken - in.creditSent; more > 0 && (in.creditDue || in.asked || more >= Window/4) {
 		var f device.Frame
 		f.Flags, f.Completed = FlagCredit, taken
-		if in.due = !p.say(rank, in.inc, &f); !in.due {
-			in.told, in.asked = taken, false
+		if in.creditDue = !p.sendControl(rank, in.inc, &f); !in.creditDue {
+			in.creditSent, in.asked = taken, false
 		}
 	}
 	p.confirm(rank)
-	p.tellRead(rank)
+	p.sendReadAcks(rank)
 	if !in.asked || !in.wants {
 		return
 	}
 	var f device.Frame
 	f.Flags, f.Seq = FlagWants, in.sent
-	for _, tag := range p.wanted(rank) {
+	for _, tag := range p.postedTags(rank) {
 		f.Payload = binary.LittleEndian.AppendUint32(f.Payload, tag)
 	}
 	f.Payload = f.Payload[:min(len(f.Payload), wire.MaxPayload&^3)]
 	f.Length, f.Total = uint32(len(f.Payload)), uint64(len(f.Payload))
-	in.wants = len(f.Payload) > 0 && !p.say(rank, in.inc, &f)
+	in.wants = len(f.Payload) > 0 && !p.sendControl(rank, in.inc, &f)
 }
 
 // Retry tells again what links had no room for.
@@ -425,7 +425,7 @@ func (p *Mailbox) Retry() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for r := range p.flows {
-		p.tell(r)
-		p.next(r)
+		p.sendUpdates(r)
+		p.startNextSend(r)
 	}
 }

@@ -59,9 +59,9 @@ func receive(t *testing.T, p *Mailbox, into []byte, tag uint32) {
 	require.NoError(t, err)
 }
 
-// TestWindowOfTheDead: of all the processes that a rank has had, Window bytes are kept, those of the last ones, whole or
+// TestWindowOfOldIncarnations: of all the processes that a rank has had, Window bytes are kept, those of the last ones, whole or
 // not at all; the living one has a window of its own.
-func TestWindowOfTheDead(t *testing.T) {
+func TestWindowOfOldIncarnations(t *testing.T) {
 	p := newMailbox()
 	in := &p.flows[1].in
 	var sent uint64
@@ -77,14 +77,14 @@ func TestWindowOfTheDead(t *testing.T) {
 	bytes := func() (n uint64) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		for k, q := range p.in {
+		for k, q := range p.unexpected {
 			for _, m := range q {
 				if k.rank == 1 {
 					n += cost(m)
 				}
 			}
 		}
-		require.Equal(t, n, in.held+in.dead)
+		require.Equal(t, n, in.held+in.heldOld)
 		return n
 	}
 	const quarter = Window/4 - MessageCost
@@ -96,8 +96,8 @@ func TestWindowOfTheDead(t *testing.T) {
 		require.EqualValues(t, Window, holds(t, p, 1))
 		require.LessOrEqual(t, bytes(), uint64(2*Window))
 	}
-	require.EqualValues(t, 3*Window/4, in.dead, "of the last one that has died, without what was not whole")
-	for _, m := range p.in[key{1, 1}] {
+	require.EqualValues(t, 3*Window/4, in.heldOld, "of the last one that has died, without what was not whole")
+	for _, m := range p.unexpected[key{1, 1}] {
 		require.Contains(t, []uint32{5, 6}, m.inc)
 	}
 
@@ -113,12 +113,12 @@ func TestWindowOfTheDead(t *testing.T) {
 		receive(t, p, make([]byte, 10), 4)
 	}
 	require.Zero(t, bytes())
-	require.Empty(t, p.in)
+	require.Empty(t, p.unexpected)
 }
 
-// TestWindowBooks gives frames to a group by hand: messages given up in the middle, of a version that is over, of one that
+// TestWindowAccounting gives frames to a group by hand: messages given up in the middle, of a version that is over, of one that
 // was replaced, and lost ones leave no hole in the window.
-func TestWindowBooks(t *testing.T) {
+func TestWindowAccounting(t *testing.T) {
 	p := newMailbox()
 	part := func(inc uint32, tag uint32, sent uint64, off, n, total int) {
 		f := &device.Frame{Payload: make([]byte, n)}
@@ -137,7 +137,7 @@ func TestWindowBooks(t *testing.T) {
 	flag(1, FlagCancel, 100+c, 0)
 	part(1, 1, 100+c, 60, 40, 100) // its rest does not come
 	require.Zero(t, holds(t, p, 1))
-	require.Empty(t, p.in)
+	require.Empty(t, p.unexpected)
 	require.EqualValues(t, 100+c, taken())
 
 	part(1, 1, 200+2*c, 0, 60, 100)
@@ -154,14 +154,14 @@ func TestWindowBooks(t *testing.T) {
 	require.Zero(t, holds(t, p, 1))
 	require.EqualValues(t, 1330+6*c, taken())
 
-	p.min = 0
+	p.minEpoch = 0
 	part(1, 3, 1430+7*c, 0, 100, 100)
 	part(1, 3, 1530+8*c, 0, 50, 100)
 	part(2, 3, 100+c, 0, 100, 100) // the next incarnation
 	require.EqualValues(t, 100+c, holds(t, p, 1))
-	require.Len(t, p.in[key{1, 3}], 2, "whole ones of the dead can be received")
+	require.Len(t, p.unexpected[key{1, 3}], 2, "whole ones of the dead can be received")
 	part(1, 3, 1630+9*c, 0, 100, 100)
-	require.Len(t, p.in[key{1, 3}], 2)
+	require.Len(t, p.unexpected[key{1, 3}], 2)
 	flag(2, FlagAsk, 100+c, 0)
 	require.True(t, p.flows[1].in.asked)
 	for range 2 {
@@ -174,21 +174,21 @@ func TestWindowBooks(t *testing.T) {
 	out := &p.flows[1].out
 	out.inc, out.sent = 4, 1000
 	flag(3, FlagCredit, 0, 500)
-	require.Zero(t, out.taken, "of another process")
+	require.Zero(t, out.credit, "of another process")
 	flag(4, FlagCredit, 0, 500)
 	flag(4, FlagCredit, 0, 400)
 	flag(4, FlagCredit, 0, 1001)
-	require.EqualValues(t, 500, out.taken)
+	require.EqualValues(t, 500, out.credit)
 }
 
 // A rank is dropped while this one sends to it. Its link is closed before the group has the next version: that is a loss like any
 // other (TestChurn in cmd/serry/internal/proof).
-func TestASendToWhoIsDroppedIsALoss(t *testing.T) {
+func TestSendToAnEvictedRankReportsALoss(t *testing.T) {
 	p := newMailbox()
 	c, err := p.NewCall(ops.Send, nil, 1, 0)
 	require.NoError(t, err)
 	c.dst = collectives.Member{Rank: 1, Slot: 1, Inc: 7, Send: func(*device.Frame) error {
 		return fmt.Errorf("%w: rank 1 was dropped from the group", device.ErrClosed)
 	}}
-	require.Equal(t, lostRanks{1}, c.put(t.Context(), &device.Frame{}, true))
+	require.Equal(t, lostRanks{1}, c.sendFrame(t.Context(), &device.Frame{}, true))
 }

@@ -84,7 +84,7 @@ func (c *Card) View(self fault.ID, in *fault.Install) {
 			}
 			x.Members = append(x.Members, Member(&m))
 		}
-		x.Gone = missing(v, append(lostIn(in), x.Gone...))
+		x.Gone = goneRanks(v, append(lostIn(in), x.Gone...))
 	})
 	c.showLinks()
 }
@@ -146,17 +146,17 @@ func (w *cardWatcher) showQuorum() {
 }
 
 // missing is who has no process in a view and had one, with what is known of it.
-func missing(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
+func goneRanks(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 	var here fault.Set
 	for _, m := range v.Members {
 		here.Add(m.Slot)
 	}
-	for slot, inc := range v.Incs {
-		if inc == 0 || here.Has(slot) {
+	for rank, inc := range v.Incs {
+		if inc == 0 || here.Has(rank) {
 			continue
 		}
-		g := probe.Gone{Slot: slot}
-		if i := slices.IndexFunc(known, func(k probe.Gone) bool { return k.Slot == slot }); i >= 0 {
+		g := probe.Gone{Slot: rank}
+		if i := slices.IndexFunc(known, func(k probe.Gone) bool { return k.Slot == rank }); i >= 0 {
 			g = known[i]
 		}
 		gone = append(gone, g)
@@ -165,7 +165,7 @@ func missing(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 }
 
 // goneBy says a cause in a few words.
-var goneBy = map[fault.Cause]string{
+var causeTexts = map[fault.Cause]string{
 	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
 	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
 	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted",
@@ -175,7 +175,7 @@ var goneBy = map[fault.Cause]string{
 func lostIn(in *fault.Install) (gone []probe.Gone) {
 	for i, m := range in.Lost {
 		c := in.Causes[i]
-		gone = append(gone, probe.Gone{Slot: m.Slot, Epoch: in.View.Epoch, Why: goneBy[c], Left: c == fault.CauseLeft})
+		gone = append(gone, probe.Gone{Slot: m.Slot, Epoch: in.View.Epoch, Why: causeTexts[c], Left: c == fault.CauseLeft})
 	}
 	return gone
 }

@@ -15,9 +15,9 @@ import (
 // its end. Reading the clock would cost a fifth of such an operation on two ranks, so only every 16th does, and the recorder gives
 // the others the time of the one before. With metrics, which want durations, every operation reads it twice.
 type Group struct {
-	lane *metrics.Lane
-	log  *flight.Group
-	now  func() time.Duration
+	counters *metrics.Lane
+	log      *flight.Group
+	now      func() time.Duration
 }
 
 const clockEvery = 16
@@ -43,7 +43,7 @@ func NewGroup(m *Metrics, r *Recorder, cfg GroupConfig) Group {
 }
 
 // On reports whether anything is counted or recorded.
-func (g *Group) On() bool { return g.lane != nil || g.log != nil }
+func (g *Group) On() bool { return g.counters != nil || g.log != nil }
 
 // Version records a new version of the group.
 func (g *Group) Version(epoch uint64, size int, active fault.Set) {
@@ -64,7 +64,7 @@ type Trace struct {
 
 // Issue begins the trace of an operation.
 func (g *Group) Issue() (t Trace) {
-	if g.lane != nil {
+	if g.counters != nil {
 		t.issued = g.now()
 	}
 	return t
@@ -91,10 +91,10 @@ func (g *Group) Waited(t Trace, missing fault.Set) { g.log.Waited(t.at, missing)
 // End counts and records the end of an operation.
 func (g *Group) End(t *Trace, c *flight.Call, out ops.Outcome, epoch uint64) {
 	var now time.Duration
-	if t.Pending || g.lane != nil || c.Seq%clockEvery == 0 {
+	if t.Pending || g.counters != nil || c.Seq%clockEvery == 0 {
 		now = g.now()
 	}
-	g.lane.Ended(c.Op, out, c.In, now-t.issued)
+	g.counters.Ended(c.Op, out, c.In, now-t.issued)
 	if t.Pending {
 		g.log.End(t.at, out, epoch, now)
 	} else if g.log != nil {
@@ -124,9 +124,9 @@ func (g *Group) EndLocal(l Local, out ops.Outcome, epoch uint64) {
 	if g.On() {
 		now := g.now()
 		g.log.End(l.at, out, epoch, now)
-		g.lane.Ended(l.op, out, l.given, now-l.begin)
+		g.counters.Ended(l.op, out, l.given, now-l.begin)
 	}
 }
 
 // PassedBoundary counts a Boundary at which nothing happened.
-func (g *Group) PassedBoundary() { g.lane.Ended(ops.Boundary, ops.OK, 0, 0) }
+func (g *Group) PassedBoundary() { g.counters.Ended(ops.Boundary, ops.OK, 0, 0) }

@@ -51,7 +51,7 @@ type Peer interface {
 type traffic struct{ in, out, reconnects int64 }
 
 // portAgain is how often a port that is in use is tried again.
-const portAgain = time.Second
+const portRetryInterval = time.Second
 
 // Start begins to count. The server answers while the process still joins, and says so.
 func (m *Metrics) Start(cfg MetricsConfig) error {
@@ -69,7 +69,7 @@ func (m *Metrics) Start(cfg MetricsConfig) error {
 	cfg.Log.Warn("metrics are unavailable until the port is free", "err", err)
 	go func() {
 		defer bug.Caught()
-		t := time.NewTicker(portAgain)
+		t := time.NewTicker(portRetryInterval)
 		defer t.Stop()
 		for m.serve() != nil {
 			select {
@@ -178,7 +178,7 @@ func (m *Metrics) CountView(in *fault.Install, peer func(fault.ID) Peer) {
 }
 
 // Watch wraps a handler that is also a mesh.Refuser, to count the evidence of failures that it gets.
-func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return watched{h, m.counters} }
+func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return evidenceCounter{h, m.counters} }
 
 // causeOf is the evidence that a loss adds to what this process has counted when it saw it; 0: none, or the rank went by
 // itself.
@@ -202,7 +202,7 @@ func causeOf(c fault.Cause, seen bool) metrics.Cause {
 	return metrics.Told
 }
 
-type watched struct {
+type evidenceCounter struct {
 	mesh.Handler
 	counters *metrics.Counters
 }
@@ -213,16 +213,16 @@ var deaths = map[mesh.Death]metrics.Cause{
 }
 
 // Died implements mesh.Handler.
-func (h watched) Died(p *mesh.Peer) {
+func (h evidenceCounter) Died(p *mesh.Peer) {
 	h.counters.Detected(deaths[p.Death()])
 	h.Handler.Died(p)
 }
 
 // Silent implements mesh.Handler.
-func (h watched) Silent(p *mesh.Peer) {
+func (h evidenceCounter) Silent(p *mesh.Peer) {
 	h.counters.Detected(metrics.Heartbeat)
 	h.Handler.Silent(p)
 }
 
 // Refused implements mesh.Refuser.
-func (h watched) Refused(p *mesh.Peer, why error) { h.Handler.(mesh.Refuser).Refused(p, why) }
+func (h evidenceCounter) Refused(p *mesh.Peer, why error) { h.Handler.(mesh.Refuser).Refused(p, why) }

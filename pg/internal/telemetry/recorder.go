@@ -71,7 +71,7 @@ func (r *Recorder) Dump(epoch uint64, last bool, now time.Duration) {
 		defer close(done)
 		dir := filepath.Join(r.cfg.DumpDir, fmt.Sprintf("world-%x.epoch-%d", r.cfg.World[:4], epoch))
 		err := errDumpHangs
-		if before == nil || ends(*before, dumpEvery) {
+		if before == nil || closedWithin(*before, dumpEvery) {
 			_, err = state.Dump(dir, "")
 		}
 		if err != nil {
@@ -89,13 +89,13 @@ func (r *Recorder) Wait() {
 		select {
 		case <-*ch:
 		default:
-			ends(*ch, dumpWait)
+			closedWithin(*ch, dumpWait)
 		}
 	}
 }
 
 // ends waits until done is closed, at most so long, and says whether it is.
-func ends(done <-chan struct{}, within time.Duration) bool {
+func closedWithin(done <-chan struct{}, within time.Duration) bool {
 	t := time.NewTimer(within)
 	defer t.Stop()
 	select {

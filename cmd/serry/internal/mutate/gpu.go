@@ -43,8 +43,8 @@ var GPU = []Mutation{
 	{
 		Name: "tokens are offered before they are packed", Property: "P2", File: "ep/gpu.go",
 		Test: "ep TestGPULayoutsAndTypes",
-		Old:  "func (s *slot) finishOnGPU() error {\n",
-		New:  `func (s *slot) finishOnGPU() error { if s.state == stateFree && s.gpu.staged && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
+		Old:  "func (s *stepState) finishOnGPU() error {\n",
+		New:  `func (s *stepState) finishOnGPU() error { if s.state == stateFree && s.gpu.staged && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
 	},
 	{
 		Name: "ep does not wait for the caller's stream", Property: "P2", File: "ep/gpu.go",
@@ -55,8 +55,8 @@ var GPU = []Mutation{
 	{
 		Name: "released rows are reused at once", Property: "P4", File: "ep/memory.go",
 		Test: "ep TestGPUReleasedRowsWaitForTheirStream",
-		Old:  "case m.shown:",
-		New:  `case m.shown && !broken.Is("released rows are reused at once"):`,
+		Old:  "case m.exposed:",
+		New:  `case m.exposed && !broken.Is("released rows are reused at once"):`,
 	},
 	{
 		Name: "the host reads expert ids on the GPU", Property: "P5", File: "ep/gpu.go",

@@ -244,7 +244,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a closed link is no loss", Property: "P6", File: "pg/internal/p2p/window.go",
-		Test: "pg/internal/p2p TestASendToWhoIsDroppedIsALoss",
+		Test: "pg/internal/p2p TestSendToAnEvictedRankReportsALoss",
 		Old:  "&& !errors.Is(err, device.ErrClosed) {",
 		New:  `&& (broken.Is("a closed link is no loss") || !errors.Is(err, device.ErrClosed)) {`,
 	},

@@ -14,16 +14,16 @@ import (
 
 // legacy is what a replacement inherits of a Buffer from New: its configuration, its present placement, and the caller's own bytes.
 // The world reads it on another goroutine while the members stand in a Boundary.
-type legacy struct {
-	of        *Buffer // the one that New has returned
-	fields    [nFields]field
-	placement atomic.Pointer[route.Placement]
-	attached  atomic.Pointer[[]byte]
-	entered   *route.Placement // on a replacement: that of the others when it entered
+type inheritance struct {
+	root            *Buffer // the one that New has returned
+	fields          [nFields]field
+	placement       atomic.Pointer[route.Placement]
+	attached        atomic.Pointer[[]byte]
+	placementAtJoin *route.Placement // on a replacement: that of the others when it entered
 }
 
-func newLegacy(b *Buffer, from inherited) *legacy {
-	l := &legacy{of: b, fields: b.cfg.fields(), entered: from.placement}
+func newInheritance(b *Buffer, from inherited) *inheritance {
+	l := &inheritance{root: b, fields: b.cfg.fields(), placementAtJoin: from.placement}
 	l.placement.Store(b.cfg.Placement)
 	l.attached.Store(&from.attached)
 	return l
@@ -33,21 +33,21 @@ func newLegacy(b *Buffer, from inherited) *legacy {
 // knows of the Buffer beyond its Config, such as the placements of derived Buffers. All ranks attach the same bytes between the same
 // two Boundaries. They count towards pg.MaxAttach. On a Buffer from Open it does nothing.
 func (b *Buffer) Attach(state []byte) {
-	if b.legacy != nil {
+	if b.inheritance != nil {
 		state = slices.Clone(state)
-		b.legacy.attached.Store(&state)
+		b.inheritance.attached.Store(&state)
 	}
 }
 
 // Attached returns the bytes of the last Attach. On a replacement these are at first the bytes of the other ranks.
 func (b *Buffer) Attached() []byte {
-	if b.legacy == nil {
+	if b.inheritance == nil {
 		return nil
 	}
-	return slices.Clone(*b.legacy.attached.Load())
+	return slices.Clone(*b.inheritance.attached.Load())
 }
 
-func (l *legacy) encode() []byte {
+func (l *inheritance) encode() []byte {
 	var e codec.Encoder
 	for _, f := range l.fields[:nFields-1] {
 		e.U64(f.value)
@@ -75,7 +75,7 @@ type inherited struct {
 	attached  []byte
 }
 
-func parseLegacy(b []byte) (x inherited, err error) {
+func parseInheritance(b []byte) (x inherited, err error) {
 	d := codec.Decoder{Rest: b}
 	for i := range x.fields {
 		x.fields[i] = d.U64()
@@ -98,7 +98,7 @@ func parseLegacy(b []byte) (x inherited, err error) {
 // inherit compares the configuration of a replacement with that of the others, and gives it their placement if it has none. It
 // returns what they have described.
 func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
-	x, err := parseLegacy(state)
+	x, err := parseInheritance(state)
 	if err != nil {
 		return x, fmt.Errorf("ep: cannot decode the other ranks' description of the buffer (%w): run the same serry release on all ranks", err)
 	}
@@ -119,11 +119,11 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 
 // yieldIfOutdated takes a replacement out of the Buffer if its first step has failed for its own placement. Otherwise every later
 // step would fail on all ranks too.
-func (b *Buffer) yieldIfOutdated(mismatch *ErrMismatch) {
-	if l := b.legacy; l == nil || l.entered == nil || b.started != 1 || mismatch.Field != "Placement" || b.plDigest == l.entered.Digest() {
+func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
+	if l := b.inheritance; l == nil || l.placementAtJoin == nil || b.started != 1 || mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
 		return
 	}
-	b.owner.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)
-	_, _ = b.owner.dispatch.port.Quit(context.Background()) // it waits for no other rank
-	_, _ = b.owner.combine.port.Quit(context.Background())
+	b.private.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)
+	_, _ = b.private.dispatch.port.Quit(context.Background()) // it waits for no other rank
+	_, _ = b.private.combine.port.Quit(context.Background())
 }

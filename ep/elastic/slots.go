@@ -19,7 +19,7 @@ func (r roster) live() (ranks []int) {
 // checkSpareSlots returns an error if, at the start, the loss of one rank would leave too few slots for a repair.
 func (r roster) checkSpareSlots() error {
 	live := r.live()
-	if slices.ContainsFunc(live, func(rank int) bool { return !r[rank].fixed || r[rank].version > 0 }) {
+	if slices.ContainsFunc(live, func(rank int) bool { return !r[rank].usesArrays || r[rank].version > 0 }) {
 		return nil
 	}
 	total, largest, smallest := 0, live[0], live[0]
@@ -50,7 +50,7 @@ func (r roster) plannedSlots() []int {
 	for _, rank := range live {
 		m := &r[rank]
 		all[rank], reduced[rank] = m.slots, m.slots
-		if m.fixed && m.slots > 1 && m.slots < m.experts {
+		if m.usesArrays && m.slots > 1 && m.slots < m.experts {
 			reduced[rank]--
 		}
 		total += reduced[rank]
@@ -68,7 +68,7 @@ func (r roster) plannedSlots() []int {
 }
 
 // crowded reports whether all ranks have fetched what they can of their targets.
-func (r roster) crowded() bool {
+func (r roster) outOfSlots() bool {
 	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
 }
 

@@ -13,15 +13,15 @@ import (
 //
 // The group reports each loss at the same operation on all survivors, replacements included. The lane charges the loss to
 // that operation's Exchange, so what the Exchange learns of losses is the same on all ranks.
-type lane struct {
+type exchangeQueue struct {
 	g        *pg.Group
 	port     port
-	queue    []*leg // not completed, oldest first
+	pending  []*queuedExchange // not completed, oldest first
 	lastLoss *RankLost
 }
 
 // leg is one exchange on its way through a lane.
-type leg struct {
+type queuedExchange struct {
 	x      *Exchange // nil: its data is not ready yet
 	call   pg.Exchange
 	op     *pg.Pair // nil: it is not published
@@ -30,7 +30,7 @@ type leg struct {
 	result Result
 }
 
-func (l *lane) open(ctx context.Context, parent *pg.Group, purpose string) (found bool, err error) {
+func (l *exchangeQueue) open(ctx context.Context, parent *pg.Group, purpose string) (found bool, err error) {
 	if l.g, found, err = portOf(parent).Private(ctx, purpose); err == nil {
 		l.port = portOf(l.g)
 	}
@@ -38,25 +38,25 @@ func (l *lane) open(ctx context.Context, parent *pg.Group, purpose string) (foun
 }
 
 // add appends a leg to the order.
-func (l *lane) add(e *leg, x *Exchange) {
+func (l *exchangeQueue) add(e *queuedExchange, x *Exchange) {
 	if e.call.Take == nil {
 		e.call.Take = func(parts [][]byte) error { e.x.Take(parts); return nil }
 	}
 	e.op, e.done, e.lost = nil, false, route.Ranks{}
-	e.give(x)
-	l.queue = append(l.queue, e)
+	e.setExchange(x)
+	l.pending = append(l.pending, e)
 }
 
-func (e *leg) give(x *Exchange) {
+func (e *queuedExchange) setExchange(x *Exchange) {
 	if e.x = x; x != nil {
 		e.call.Sizes, e.call.Fill, e.call.Digest = x.Sizes, x.Fill, x.Digest
 	}
 }
 
 // publish starts the legs that are not published, up to the first one whose data is not ready.
-func (l *lane) publish(ctx context.Context) error {
-	for i := 0; i < len(l.queue) && l.queue[i].x != nil; {
-		e := l.queue[i]
+func (l *exchangeQueue) publish(ctx context.Context) error {
+	for i := 0; i < len(l.pending) && l.pending[i].x != nil; {
+		e := l.pending[i]
 		if e.op != nil {
 			i++
 			continue
@@ -84,12 +84,12 @@ func (l *lane) publish(ctx context.Context) error {
 }
 
 // wait completes the legs up to e.
-func (l *lane) wait(ctx context.Context, e *leg) error {
+func (l *exchangeQueue) wait(ctx context.Context, e *queuedExchange) error {
 	for {
 		if err := l.publish(ctx); err != nil || e.done {
 			return err
 		}
-		if l.queue[0].op == nil {
+		if l.pending[0].op == nil {
 			return ErrOutOfStep
 		}
 		err := l.complete(ctx)
@@ -103,19 +103,19 @@ func (l *lane) wait(ctx context.Context, e *leg) error {
 }
 
 // complete waits for the oldest leg, which is published.
-func (l *lane) complete(ctx context.Context) error {
-	e := l.queue[0]
+func (l *exchangeQueue) complete(ctx context.Context) error {
+	e := l.pending[0]
 	res, err := e.op.Combined(ctx)
 	if err != nil {
 		return err
 	}
 	e.op, e.done, e.result = nil, true, Result{Seq: res.Seq, Epoch: res.Epoch, Active: ranksOf(l.g, res.Active)}
-	l.queue = slices.Delete(l.queue, 0, 1)
+	l.pending = slices.Delete(l.pending, 0, 1)
 	return nil
 }
 
 // recover completes the legs before the cut of a loss, and withdraws the others. The first of those is charged with the loss.
-func (l *lane) recover(ctx context.Context, loss *RankLost) error {
+func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 	var lost route.Ranks
 	note := func(loss *RankLost) {
 		for _, r := range loss.Lost {
@@ -126,23 +126,23 @@ func (l *lane) recover(ctx context.Context, loss *RankLost) error {
 		}
 	}
 	note(loss)
-	for i := 0; i < len(l.queue) && l.queue[i].op != nil; {
+	for i := 0; i < len(l.pending) && l.pending[i].op != nil; {
 		var err error
 		if i == 0 {
 			if err = l.complete(ctx); err == nil {
 				continue
 			}
 		} else {
-			_, err = l.queue[i].op.Combined(ctx) // it was cut off with the one before it
+			_, err = l.pending[i].op.Combined(ctx) // it was cut off with the one before it
 		}
 		if loss = asLoss(err); loss == nil {
 			return err
 		}
 		note(loss)
-		l.queue[i].op = nil
+		l.pending[i].op = nil
 		i++
 	}
-	l.queue[0].lost = l.queue[0].lost.Or(lost)
+	l.pending[0].lost = l.pending[0].lost.Or(lost)
 	return nil
 }
 
@@ -154,17 +154,17 @@ func asLoss(err error) *RankLost {
 
 // replan prepares a half for the set of ranks in which its lane is about to publish it. If a start has failed with cause, it
 // reports whether another try makes sense.
-func (s *slot) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
+func (s *stepState) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
 	if x == &s.disp && s.fetched { // a loss has undone that attempt, and with it what this rank found in the parts
 		s.fetched = false
-		s.retake()
+		s.resetTake()
 	}
 	switch {
-	case cause != nil && !s.starved(cause):
+	case cause != nil && !s.poisonIfOutOfMemory(cause):
 		return false
 	case x == &s.comb:
 		s.planCombine(active)
-	case cause != nil || version != s.version || s.own != nil:
+	case cause != nil || version != s.version || s.localErr != nil:
 		s.planDispatch(active, version)
 	}
 	return true

@@ -50,7 +50,7 @@ func TestFullRanksRestoreAllReplicas(t *testing.T) {
 	const experts, slots = 32, 23
 	random := rand.New(rand.NewPCG(1, 2))
 	fresh := func(rank int) member {
-		m := member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, fixed: true, host: uint64(rank / 2)}
+		m := member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, host: uint64(rank / 2)}
 		for e := rank % 2; e < experts; e += 2 {
 			m.replicas = append(m.replicas, replica{index: e})
 		}

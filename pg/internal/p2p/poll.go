@@ -11,10 +11,10 @@ import (
 
 // The callers at both ends of a message over TCP drive the link themselves while it moves.
 const (
-	partsAtOnce = 4                      // in one write, for each write ends with a short packet
-	stalled     = time.Millisecond       // a large message that has not moved for so long is left to the loop
-	quiet       = 200 * time.Microsecond // a small one that has not come for so long is, too
-	attendFor   = 50 * time.Millisecond  // then a call looks whether it is to end, or shows whom it waits for
+	partsAtOnce    = 4                      // in one write, for each write ends with a short packet
+	largeIdleLimit = time.Millisecond       // a large message that has not moved for so long is left to the loop
+	smallIdleLimit = 200 * time.Microsecond // a small one that has not come for so long is, too
+	maxPollTime    = 50 * time.Millisecond  // then a call looks whether it is to end, or shows whom it waits for
 )
 
 // pace sends parts as the socket takes them, as long as that is soon. So the kernel finds in the cache what the checksum has
@@ -25,14 +25,14 @@ func (c *Call) pace() {
 	defer m.Attend(false)
 	defer func() { c.loan.More = false }()
 	begin := proc.Now()
-	for last := begin; c.off < len(c.data) && last-begin < attendFor && proc.Now()-last < stalled; m.Poll() {
+	for last := begin; c.off < len(c.data) && last-begin < maxPollTime && proc.Now()-last < largeIdleLimit; m.Poll() {
 		if c.loan.Pending() {
 			proc.Yield()
 			continue
 		}
 		c.loan.More = true // Poll writes them
 		for i := 0; i < partsAtOnce && c.off < len(c.data); i++ {
-			if c.dst.Send(c.next()) != nil {
+			if c.dst.Send(c.nextPart()) != nil {
 				return // put finds out why
 			}
 			c.off += len(c.frame.Payload)
@@ -46,7 +46,7 @@ func (c *Call) interrupted(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return errs.During(c.String(), err)
 	}
-	if c.left() <= 0 {
+	if c.timeLeft() <= 0 {
 		return errs.During(c.String(), fmt.Errorf("%d of %d bytes sent in %v: %w", c.off, len(c.data), c.limit, context.DeadlineExceeded))
 	}
 	p := c.p
@@ -55,11 +55,11 @@ func (c *Call) interrupted(ctx context.Context) error {
 	if c.stop != nil {
 		return errs.During(c.String(), c.stop)
 	}
-	return p.hopeless(c)
+	return p.sendError(c)
 }
 
 // receive reads the links for a message that comes by TCP, as long as they bring something: its sender has nobody to wake then.
-func (c *Call) receive(ctx context.Context) {
+func (c *Call) pollLinks(ctx context.Context) {
 	m, proc := c.p.cfg.Links, c.p.proc
 	if m == nil || c.rank == Anybody || len(c.wake) > 0 {
 		return
@@ -76,11 +76,11 @@ func (c *Call) receive(ctx context.Context) {
 		default:
 		}
 		switch now := proc.Now(); {
-		case now-c.begin > min(c.limit, attendFor):
+		case now-c.begin > min(c.limit, maxPollTime):
 			return
 		case m.Poll():
 			last = now
-		case now-last > quiet && (len(c.data) <= wire.MaxPayload || now-last > stalled):
+		case now-last > smallIdleLimit && (len(c.data) <= wire.MaxPayload || now-last > largeIdleLimit):
 			return
 		default:
 			proc.Yield()
