@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Tensor is memory with the type of its elements. pg.F32, pg.BF16, pg.F16 and pg.F8E4M3 make one of a slice, and As views
-// its Data as a slice; neither copies.
+// Tensor is a block of memory and the type of its elements. pg.F32, pg.BF16, pg.F16 and pg.F8E4M3 make a Tensor from a slice, and
+// [As] views its Data as a slice. Neither copies.
 type Tensor = pg.Buffer
 
 // Batch is what one rank dispatches: T tokens, where T may differ between ranks and may be 0.
@@ -27,19 +27,19 @@ type Batch struct {
 	Weights []float32
 	// Extra has one tensor for each size in Config.Extra, of T times that many bytes.
 	Extra [][]byte
-	// Routing, if not nil, takes the place of Experts, and of Weights if that is nil.
+	// Routing, if not nil, replaces Experts. It also supplies the weights if Weights is nil.
 	Routing *Routing
-	// Invalid, if not nil, is why the caller has no tokens that it could dispatch. The step then fails on all ranks with
-	// ReasonInput, and with a Buffer from New their errors have its text. The other fields are not read.
+	// Invalid, if not nil, reports that the caller cannot supply a valid batch. The step then fails on all ranks with ReasonInput.
+	// With a Buffer from New, their errors include its text. The other fields are not read.
 	Invalid error
 }
 
-// Routing is where the tokens of an earlier step went. If all ranks dispatch with their Routing of one step, every rank
-// receives its rows in the same order as in that step, as a backward pass needs. If the active ranks or the placement have
-// changed since, the step fails on all ranks with ReasonStaleRouting. The policy Continue tolerates lost ranks: their rows keep their
-// places as padding, which Blocks and Counts include, and the experts that they computed are missing. If the ranks give
-// Routings of different steps, or one with tokens gives none, it fails with *ErrMismatch. A Routing never changes, and
-// outlives its handle.
+// Routing records where the tokens of an earlier step went. If all ranks dispatch with their Routing of the same step, every rank
+// receives its rows in the same order as in that step, as a backward pass needs. A Routing is immutable, and outlives its handle.
+//
+// If the active ranks or the placement have changed since, the step fails on all ranks with ReasonStaleRouting. The policy Continue
+// tolerates lost ranks: their rows keep their positions as padding, which Blocks and Counts include, and the experts that they computed
+// are missing. If the ranks pass Routings of different steps, or a rank with tokens passes none, the step fails with *ErrMismatch.
 type Routing struct {
 	experts   []int32
 	weights   []float32
@@ -48,7 +48,7 @@ type Routing struct {
 	origin    uint32
 	policy    Policy
 
-	// For the policy Continue: what this rank has received, and from whom.
+	// For the policy Continue: the entries that this rank received, and each sender's range among them.
 	received []entry
 	senders  []interval
 }
@@ -109,7 +109,7 @@ func CastFP8(dst []byte, scales []float32, x Tensor, hidden int, roundScales boo
 	return nil
 }
 
-// UncastFP8 converts rows of so many e4m3fn channels, with their scales, to f32 in dst, which has x's length.
+// UncastFP8 converts x, which holds rows of hidden e4m3fn channels, to f32 and applies the scales. dst has the length of x.
 func UncastFP8(dst []float32, x []byte, scales []float32, hidden int) error {
 	if hidden < 1 || len(x)%hidden != 0 {
 		return fmt.Errorf("ep: %d bytes of FP8 are not whole rows of %d", len(x), hidden)
@@ -130,7 +130,7 @@ func UncastFP8(dst []float32, x []byte, scales []float32, hidden int) error {
 	return nil
 }
 
-// check returns the number of tokens of a batch, or the first slice that has the wrong length.
+// check returns the number of tokens in a batch, and an error for the first slice that has the wrong length.
 func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 	size := in.X.DType.Size()
 	tokens = len(in.X.Data) / size / c.Hidden

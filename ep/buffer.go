@@ -1,14 +1,13 @@
-// Package ep moves the rows of a mixture-of-experts layer: dispatch takes every token to the ranks that hold its
-// experts, combine brings the experts' rows back and sums them, weighted, at the token's source.
+// Package ep moves the rows of a mixture-of-experts layer. Dispatch sends every token to the ranks that hold its experts. Combine
+// returns the experts' rows to the token's source, and computes their weighted sum there. A step is one dispatch and its combine.
 //
-// The sum is made in f32, in the order of a token's choices, one rounding for each product and each sum: it is the one
-// that a loop in a single process makes. So the bits of the output depend neither on the number of ranks, nor on the
-// placement of the experts, nor on the transport, nor on which replica of an expert computed a row, as long as that
-// computation depends on the row alone.
+// The sum is computed in f32, in the order of a token's choices, with one rounding for each product and each addition, exactly as a
+// loop in a single process would compute it. The bits of the output therefore do not depend on the number of ranks, the placement of
+// the experts, the transport, or the replica that computed a row, provided that an expert's result depends on that row alone. The
+// layout PerRank is the exception: its bits depend on the placement.
 //
-// A step has one outcome, which is the same on all ranks. Who is a member, and who learns of a death when, is the group's
-// business; ep routes around the dead, tells which tokens miss an expert, and applies Config.Policy. docs/reference/ep.md explains the
-// layouts and the policies. The layout PerRank is the exception to the paragraph above: its bits depend on the placement.
+// A step has the same outcome on all ranks. The process group detects failures and decides membership. This package routes around
+// lost ranks, reports which tokens miss an expert, and applies Config.Policy. docs/reference/ep.md explains the layouts and policies.
 //
 //	buf, err := ep.New(ctx, world.Group, ep.Config{Experts: 64, TopK: 4, Hidden: 1024, Placement: p, Policy: ep.Rerun})
 //	report, err := ep.Step(ctx, buf, x, experts, weights, func(h ep.Handle, y []float32) error {
@@ -17,6 +16,15 @@
 //		}
 //		return nil
 //	}, &ep.Output{Y: out})
+//
+// # Terms
+//
+//   - An entry is one of a token's TopK choices.
+//   - A half is the dispatch or the combine of a step. In each half, every active rank sends one part to every active rank.
+//   - A part is a header and an index, followed by the rows or by a reference to them.
+//   - A rank that cannot do its share of a step sends poisoned parts instead, so that the step fails on all ranks and none waits.
+//   - A version is the epoch of one group.
+//   - A group's slot, in the exported names, is a rank's staging buffer.
 package ep
 
 import (
@@ -29,33 +37,34 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Buffer runs the steps of one layer shape over a group. All ranks call it in the same order. It is for one goroutine at
-// a time, and it owns its memory: that follows what steps really receive, and Close returns it.
+// Buffer runs the steps of one layer shape over a group. All ranks must make the same calls in the same order. Only one goroutine
+// may use it at a time. Its memory grows with the rows that steps actually receive, and Close frees it.
 type Buffer struct {
 	*channel
 	cfg        Config
 	format     format
 	tokenBytes int // format.rowBytes
-	size       int // ranks of the placement
+	size       int // number of ranks in the placement
 	maxRows    int
 	cfgDigest  uint64
 	plDigest   uint64
-	residents  []int   // experts here, ascending
+	residents  []int   // this rank's experts, ascending
 	local      []int32 // [Experts] index into residents, or -1
 
-	table      route.Table // for (version, active, rank)
+	table      route.Table // routes this rank's tokens; computed for version and active
 	tableValid bool
 	version    uint64
 	active     route.Ranks
 	missing    int // experts without a replica in active
 }
 
-// channel is the group and the ordered steps in it, which a Buffer shares with those derived from it.
+// channel is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
+// it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers.
 type channel struct {
 	g              Group
 	private        *privateGroup // g, if the Buffer is from New
 	mem            sharedMemory
-	inPlaceReaders route.Ranks // that are known to read rows in place if they are on this host
+	inPlaceReaders route.Ranks // ranks that can read rows in place, as far as their headers have shown
 	rank           int
 	stagingBytes   int
 	onGPUs         *gpus
@@ -64,9 +73,9 @@ type channel struct {
 
 	steps          []*stepState
 	live           []*stepState // from StartDispatch to Release, oldest first
-	unreportedLoss error        // a loss that nobody was told of yet
-	reportedEpoch  uint64       // the version of the last one that somebody was
-	started        uint32       // steps
+	unreportedLoss error        // met by an abandoned step; the next StartDispatch returns it
+	reportedEpoch  uint64       // epoch of the last loss that was returned to the caller
+	started        uint32       // number of steps started
 	closed         bool
 }
 
@@ -96,7 +105,7 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	return b, err
 }
 
-// configure gives a new Buffer its configuration, which is valid.
+// configure initialises a new Buffer from a configuration that has been validated.
 func (b *Buffer) configure(cfg Config) error {
 	b.cfg, b.cfgDigest, b.format = cfg, cfg.digest(), cfg.format()
 	b.tokenBytes = b.format.rowBytes()
@@ -129,8 +138,9 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	return d, nil
 }
 
-// SetTimeout sets how late a rank may be in the halves that start from now on, for a Buffer from New and all that share its
-// groups. The largest timeout among the ranks that have arrived counts. 0 restores the timeout of the group.
+// SetTimeout sets how late a rank may be in the dispatches and combines that start from now on. It needs a Buffer from New, and also
+// applies to the Buffers that share its groups. The largest timeout among the ranks that have arrived counts. 0 restores the timeout
+// of the group.
 func (b *Buffer) SetTimeout(d time.Duration) error {
 	if b.private == nil || d < 0 {
 		return fmt.Errorf("ep: SetTimeout(%v) needs a Buffer from New and a timeout that is not negative", d)
@@ -140,7 +150,7 @@ func (b *Buffer) SetTimeout(d time.Duration) error {
 	return nil
 }
 
-// place makes p the placement.
+// applyPlacement validates p and makes it the current placement.
 func (b *Buffer) applyPlacement(p *route.Placement) error {
 	size := b.g.Size()
 	if err := b.cfg.checkPlacement(p, size); err != nil {
@@ -169,9 +179,9 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 	return nil
 }
 
-// SetPlacement changes the placement (after a rebalancing, say, or because the group has grown), on all ranks between
-// the same two steps. Handles in flight keep the placement that they started with. A rank that does it alone is found out in
-// the next step (*ErrMismatch, on all). The placement is over all ranks that the group has now.
+// SetPlacement changes the placement, for example after rebalancing or because the group has grown. p must cover all ranks that the
+// group has now. All ranks must call it between the same two steps; otherwise the next step fails on all of them with *ErrMismatch.
+// Handles in flight keep the placement that they started with.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
 	if b.closed {
 		return ErrClosed
@@ -197,11 +207,11 @@ func (b *Buffer) SetPlacement(p *route.Placement) error {
 // Config returns the configuration, with the present placement.
 func (b *Buffer) Config() Config { return b.cfg }
 
-// Experts lists the experts whose rows this rank may receive, ascending: the order of Handle.Blocks.
+// Experts lists this rank's experts in ascending order, which is the order of Handle.Blocks.
 func (b *Buffer) Experts() []int { return slices.Clone(b.residents) }
 
-// Active returns the ranks and the version of the group that the next step will use. Ranks learn of a loss at different
-// times, so a decision that all must make alike needs Report.Active.
+// Active returns the active ranks and the version of the group that the next step will use. Ranks learn of a loss at different
+// times, so use Report.Active for a decision that all ranks must make alike.
 func (b *Buffer) Active() (route.Ranks, uint64) { return b.g.Active() }
 
 // Lost lists the experts that no active rank holds.
@@ -210,7 +220,7 @@ func (b *Buffer) Lost() []int {
 	return b.cfg.Placement.Lost(active)
 }
 
-// retable makes the table that of the group's present version.
+// updateTable recomputes the routing table if the version, the active ranks or the placement have changed.
 func (b *Buffer) updateTable(active route.Ranks, version uint64) {
 	if !b.tableValid || b.version != version || b.active != active {
 		b.table.Reset(b.cfg.Placement, active, b.rank)
@@ -220,7 +230,7 @@ func (b *Buffer) updateTable(active route.Ranks, version uint64) {
 	b.coverage.count(b.missing)
 }
 
-// free finds a slot that no handle uses.
+// freeStep returns a stepState that is not in use, or nil.
 func (b *Buffer) freeStep() *stepState {
 	for _, s := range b.steps {
 		if s.state == stateFree {
@@ -247,10 +257,10 @@ func (b *Buffer) undecided() (n int) {
 	return n
 }
 
-// reap drives the steps whose handle was released before its end: each still owes its peers a (poisoned) combine half.
-// If wait, it drives them to their outcome, as far as their predecessors have one.
+// driveAbandoned advances the steps whose handles were released early. Their peers still wait for a combine half, which is sent
+// poisoned. With wait, it also waits for the outcome of each such step whose predecessors all have theirs.
 func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
-	older := true // all before have an outcome
+	older := true // all older steps have an outcome
 	for i := 0; i < len(b.live); {
 		s := b.live[i]
 		if !s.abandoned {
@@ -275,7 +285,8 @@ func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
 	return nil
 }
 
-// bury frees a released step that has its outcome; a loss that it met was not told to anybody yet.
+// freeAbandoned frees an abandoned step that has its outcome. If that is a loss which the caller has not seen, it is kept for the
+// next StartDispatch.
 func (b *Buffer) freeAbandoned(s *stepState) {
 	if v := lossVersion(s.err); v > b.reportedEpoch {
 		b.unreportedLoss = s.err
@@ -283,8 +294,8 @@ func (b *Buffer) freeAbandoned(s *stepState) {
 	b.release(s)
 }
 
-// collect drives all steps up to s, in their order, to their outcome. It fails with ErrOutOfStep if one before s is not
-// combining yet.
+// collect waits, oldest first, for the outcomes of all steps up to and including s. It fails with ErrOutOfStep if an earlier step
+// has not started its combine.
 func (b *Buffer) collect(ctx context.Context, s *stepState) error {
 	for i := 0; i < len(b.live); {
 		l := b.live[i]
@@ -320,11 +331,12 @@ func (b *Buffer) collect(ctx context.Context, s *stepState) error {
 	return s.collect(ctx) // not reached: s is live
 }
 
-// Close ends the use of the Buffer on this rank and returns its memory; the group stays.
+// Close frees the Buffer's memory on this rank. The process group stays open.
 //
-// A Buffer from New is closed by each rank alone. Ranks that go on using it see this one as a lost rank, from the first step that
-// it has not completed. In a Buffer from Open, steps without an outcome are poisoned for the others and driven to their end, and
-// the error says that this did not work in ctx.
+// Closing a Buffer from New is not collective and waits for no other rank, because finally blocks and garbage collectors close on one
+// rank, at any time. Ranks that continue see this one as lost, from the first step that it has not completed.
+//
+// A Buffer from Open poisons its unfinished steps and waits for their outcomes. It returns an error if ctx ends first.
 func (b *Buffer) Close(ctx context.Context) error {
 	if b.closed {
 		return nil
@@ -355,7 +367,7 @@ func (b *Buffer) Close(ctx context.Context) error {
 	return err
 }
 
-// underPolicy returns err, which reports a loss, as the policy has it.
+// underPolicy returns err, which reports a loss, wrapped in *ErrRerun if the policy is Rerun.
 func (b *Buffer) underPolicy(loss *RankLost, err error) error {
 	if b.cfg.Policy == Rerun {
 		return &ErrRerun{Epoch: loss.Epoch, Lost: loss.Lost, Err: err}
@@ -363,7 +375,7 @@ func (b *Buffer) underPolicy(loss *RankLost, err error) error {
 	return err
 }
 
-// lossVersion is the version without the lost ranks, if err is what a step returns that lost some; else 0.
+// lossVersion returns the first version without the lost ranks if err reports a loss, and 0 otherwise.
 func lossVersion(err error) uint64 {
 	var rl *RankLost
 	if errors.As(err, &rl) { // *ErrRerun wraps one
@@ -372,7 +384,8 @@ func lossVersion(err error) uint64 {
 	return 0
 }
 
-// failed maps an error of the group, met by a call for s (nil: by StartPair), and ends the handles that it ends.
+// onGroupError translates an error that the group returned for step s, and ends the steps that the error affects. s is nil if the
+// error came from StartPair.
 func (b *Buffer) onGroupError(ctx context.Context, s *stepState, err error) error {
 	var rl *RankLost
 	switch {
@@ -384,12 +397,12 @@ func (b *Buffer) onGroupError(ctx context.Context, s *stepState, err error) erro
 		after := false
 		for _, l := range b.live {
 			after = after || l == s
-			if after && l.version == s.version && l.undecided() { // all after the cut
+			if after && l.version == s.version && l.undecided() { // these steps come after the cut
 				l.end(err)
 			}
 		}
 	case ctx.Err() != nil && errors.Is(err, ctx.Err()):
-		// Only the waiting ended: the same call may be made again.
+		// Only the wait has ended. The caller may repeat the call.
 	case errors.Is(err, ErrMoved):
 		err = fmt.Errorf("%w (%w)", ErrStale, err)
 		fallthrough

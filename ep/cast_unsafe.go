@@ -2,9 +2,9 @@ package ep
 
 import "unsafe"
 
-// The views below are of the machine's byte order; ranks of different byte orders are refused by the frame header.
+// These views use the machine's byte order. The frame header rejects peers with a different one.
 
-// bytesOf is the memory of s.
+// bytesOf views s as bytes, without a copy.
 func bytesOf[T float32 | uint16 | int32 | int64 | uint64](s []T) []byte {
 	if len(s) == 0 {
 		return nil

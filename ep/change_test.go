@@ -8,7 +8,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Rejoin: a rank dies, steps go on, it comes back at a boundary, and its Buffer needs no Open on the others.
+// A rank dies, and the steps continue. It rejoins at a Boundary, and the other ranks need not call Open again.
 func TestRejoin(t *testing.T) {
 	const n = 3
 	cfg := config(t, 6, 2, 3, 4, n, 2)
@@ -49,7 +49,7 @@ func TestRejoin(t *testing.T) {
 	}
 }
 
-// A newcomer with another configuration is found out in its first step, alike on all.
+// A joiner with a different configuration fails its first step, with the same error on all ranks.
 func TestJoinWithAnotherConfiguration(t *testing.T) {
 	cfg := config(t, 6, 2, 3, 4, 2, 2)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -101,7 +101,7 @@ func TestStaleVersion(t *testing.T) {
 	})
 }
 
-// SetPlacement on all ranks: the same bits from other owners. On one alone: a mismatch on all, and it can be put right.
+// SetPlacement on all ranks does not change the output. On one rank alone it causes a mismatch on all, which can be corrected.
 func TestSetPlacement(t *testing.T) {
 	const n = 3
 	cfg := config(t, 6, 2, 3, 4, n, 1)
@@ -200,7 +200,7 @@ func TestVersionMovesUnderStart(t *testing.T) {
 	}
 }
 
-// All slots are with steps that were released before they were received: the next step waits for their outcomes.
+// All handles were released before Recv, so the next step waits for their outcomes.
 func TestAllHandlesReleasedEarly(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))

@@ -33,7 +33,7 @@ func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights 
 	return h.Result(ctx, out)
 }
 
-// planCombine sizes the parts for the ranks of the step that are still active.
+// planCombine computes the size of the combine part for each rank of the step that is still active.
 func (s *stepState) planCombine(active route.Ranks) {
 	s.survivors, s.inPlace = s.active.And(active), route.Ranks{}
 	for r := range s.comb.Sizes {
@@ -51,11 +51,12 @@ func (s *stepState) planCombine(active route.Ranks) {
 	s.comb.Version = s.version
 }
 
-// fillCombine tells rank r where the results for its rows are, or sends them in the order in which it sent the rows.
+// fillCombine writes the combine part for rank r. The part either refers to the results for r's rows, or contains them in the order
+// in which r sent the rows.
 func (s *stepState) fillCombine(r int, dst []byte) {
 	faultpoint.Hit(faultpoint.EPCombineEncode)
 	s.b.fetchWith(s.b.mem.combine, s.comb.fetch)
-	if len(dst) == 0 { // a rank that was lost before dispatch; this half will be redone without it
+	if len(dst) == 0 { // r was lost before the dispatch; this half will be repeated without it
 		return
 	}
 	h := s.header(halfCombine)
@@ -81,8 +82,8 @@ func (s *stepState) fillCombine(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchCombine runs before takeCombine if rows have to be read from other hosts or GPUs. It leaves all complaints to takeCombine, which
-// finds the same parts and runs only once the half is decided.
+// fetchCombine starts reading the results that are on other hosts or GPUs. It runs before takeCombine and ignores invalid parts,
+// because takeCombine sees the same parts once the half is decided, and reports the errors then.
 func (s *stepState) fetchCombine(parts [][]byte) {
 	if s.failedInDispatch || s.localErr != nil && !s.errFromTake || s.loss() != nil {
 		return
@@ -100,7 +101,7 @@ func (s *stepState) fetchCombine(parts [][]byte) {
 	}
 }
 
-// takeCombine finds the experts' rows for this rank's tokens and sums them where they lie.
+// takeCombine locates the experts' results for this rank's tokens, and sums them without copying them first.
 func (s *stepState) takeCombine(parts [][]byte) {
 	if s.failedInDispatch || s.loss() != nil {
 		return
@@ -166,8 +167,8 @@ func (s *stepState) failedAlike(parts [][]byte, text string) bool {
 	return text != ""
 }
 
-// loss is the error of a step whose policy does not let it finish without the ranks that were lost in it, or nil. It
-// follows from agreed facts, so it is the same on all survivors. Only a Buffer from New gets this far after a loss.
+// loss returns an error if ranks were lost during the step and the policy does not allow it to finish without them. It depends only
+// on agreed facts, so all survivors get the same error. Only a Buffer from New gets this far after a loss.
 func (s *stepState) loss() error {
 	lost := s.active.Minus(s.survivors)
 	switch policy := s.b.cfg.Policy; {

@@ -19,7 +19,7 @@ const (
 	BF16 = dtype.BF16
 	F16  = dtype.F16
 
-	F8E4M3 = dtype.F8E4M3 // of dispatched rows with Config.FP8; it is no Config.DType
+	F8E4M3 = dtype.F8E4M3 // the type of dispatched rows with Config.FP8; not valid as Config.DType
 )
 
 func isRowType(dt DType) bool { return dt == F32 || dt == BF16 || dt == F16 }
@@ -27,22 +27,22 @@ func isRowType(dt DType) bool { return dt == F32 || dt == BF16 || dt == F16 }
 // Policy says what a step does when ranks die in it.
 type Policy uint8
 
-// The policies. What happens to experts without a living replica, in all of them, is Config.Uncovered.
+// The policies. Under all of them, Config.Uncovered decides what happens to experts without a live replica.
 const (
-	Fail  Policy = iota // the group's *RankLost comes out as it is; out is not written
-	Rerun               // it becomes *ErrRerun: the caller, or Step, repeats the step on the survivors
+	Fail  Policy = iota // the step returns the group's *RankLost, and does not write its Output
+	Rerun               // the step returns *ErrRerun, and the caller or Step repeats it on the survivors
 	// Continue finishes the step without the experts of ranks that are lost after dispatch. Output says which experts each
 	// token misses. It is for callers that cannot run their experts again, and needs a Buffer from New.
 	Continue
 )
 
-// Uncovered says what becomes of an entry whose expert no active rank holds.
+// Uncovered says what happens when a token chooses an expert that no active rank holds.
 type Uncovered uint8
 
 // The choices.
 const (
-	Drop  Uncovered = iota // it contributes nothing, and is counted in Output.Missing and LostMass
-	Error                  // *ErrUncovered on the rank that named it, *ErrPoisoned on all
+	Drop  Uncovered = iota // the choice contributes nothing, and is counted in Output.Missing and LostMass
+	Error                  // the step fails on all ranks with *ErrPoisoned, which wraps *ErrUncovered on the token's rank
 )
 
 // Layout is the form of the received rows. All but PerRank have one row for each token and expert, in the order (expert,
@@ -62,19 +62,19 @@ const (
 	PerRank
 )
 
-// MaxExtra is the number of further tensors that a token can have.
+// MaxExtra is the maximum number of extra tensors that can be dispatched with a token.
 const MaxExtra = 8
 
-// Config is equal on all ranks, but for Joining. New and Open check that.
+// Config describes a layer. It must be equal on all ranks, except for Joining, BlockRows and Device. New and Open check that.
 type Config struct {
 	Experts   int              // E, the number of logical experts
 	TopK      int              // K, choices per token
 	Hidden    int              // H, elements of a row
 	DType     DType            // of rows; 0 is F32
-	MaxTokens int              // T of a batch is at most this; 0: any (Open: what the group's slot holds). Padded needs it
-	Placement *route.Placement // over all ranks of the group; not to be changed any more
-	// Replicas, if there is no Placement, asks for the default one with so many replicas of each expert, on different hosts where
-	// there are several (route.AcrossHosts). A replacement that calls New then takes the present placement of the others.
+	MaxTokens int              // limit on a batch's tokens, required for Padded; 0: none (with Open, what the slot holds)
+	Placement *route.Placement // covers all ranks of the group; must not be modified afterwards
+	// Replicas, if Placement is nil, selects the default placement with this many replicas of each expert, on different hosts if there
+	// are several (route.AcrossHosts). A replacement that calls New then adopts the current placement of the other ranks.
 	Replicas int
 
 	Policy      Policy
@@ -83,14 +83,13 @@ type Config struct {
 	Layout      Layout
 	Align       int // rows, for ExpertMajor; 0 is 1
 
-	// MaxRows bounds the rows that a rank receives in a step (*ErrOverflow beyond; padding does not count). 0: no bound
-	// (Open: as many as the group's slot can carry back).
+	// MaxRows limits the rows that a rank receives in a step, not counting padding. A step with more fails with *ErrOverflow. 0 means
+	// no limit, or with Open, as many rows as the group's slot can return.
 	MaxRows int
-	// Handles is the number of steps that may be under way (or not yet released) at a time; 0 is the group's depth, and it
-	// is at most that.
+	// Handles is the number of steps that may be started and not yet released. Its default and maximum is the group's depth.
 	Handles int
-	// Joining is set by a process that joined a running group, whose members do not call Open again: its configuration is
-	// then checked at the first step. New ignores it.
+	// Joining must be set by a process that joins a running group, because the members do not call Open again. Its configuration is
+	// then checked in its first step. New ignores it.
 	Joining bool
 
 	// FP8 dispatches rows as e4m3 with one f32 scale for every 128 channels (see CastFP8). Combine stays in DType.
@@ -124,7 +123,7 @@ type Config struct {
 const (
 	maxHidden  = 1 << 24
 	maxTopK    = 1<<16 - 1
-	maxEntries = 1<<31 - 1 // tokens times choices, and rows
+	maxEntries = 1<<31 - 1 // limits tokens times choices, and also rows
 )
 
 func (c *Config) align() int {
@@ -153,7 +152,7 @@ func (c *Config) blockRows(ranks int) int { return cmp.Or(c.BlockRows, ranks*c.M
 // rowBytes is the size of a row in combine.
 func (c *Config) rowBytes() int { return c.Hidden * c.dtype().Size() }
 
-// Validate returns every complaint about c for a group of the given size, joined, or nil.
+// Validate checks c for a group of the given size. It returns all problems as one joined error, or nil.
 func (c *Config) Validate(ranks int) error {
 	var errs []error
 	in := func(name string, v, lo, hi int) {
@@ -210,19 +209,19 @@ func (c *Config) checkPlacement(p *route.Placement, ranks int) error {
 	return nil
 }
 
-// DispatchBytes is what the dispatch half of a batch of MaxTokens tokens takes at most of a slot.
+// DispatchBytes returns the most staging buffer space that the dispatch of MaxTokens tokens can need.
 //
 // Deprecated: Only [Open] needs sizes. Use [New].
 func (c *Config) DispatchBytes(ranks int) int { return c.dispatchBytes(ranks, c.MaxTokens) }
 
 func (c *Config) dispatchBytes(ranks, tokens int) int {
-	// Worst: every token goes to as many ranks as it can, each part is rounded up.
+	// In the worst case, every token goes to as many ranks as possible, and every part is rounded up.
 	f := c.format()
 	return ranks*(headerBytes+partAlign) + tokens*(c.TopK*entryBytes+min(c.TopK, ranks)*f.rowBytes())
 }
 
-// SlotBytes is the slot size with which no step can overflow: every entry of every rank may come to one. It grows with
-// the number of ranks; a smaller slot, at least DispatchBytes, bounds the imbalance that a step can have.
+// SlotBytes returns the staging buffer size with which no step can overflow, even if all entries of all ranks go to one rank. It grows
+// with the number of ranks. A smaller size, of at least DispatchBytes, limits how unbalanced a step can be.
 //
 // Deprecated: Only [Open] needs sizes. Use [New].
 func (c *Config) SlotBytes(ranks int) int {
@@ -233,7 +232,7 @@ func (c *Config) SlotBytes(ranks int) int {
 	return max(c.DispatchBytes(ranks), ranks*(headerBytes+partAlign)+rows*c.rowBytes(), openBytes(ranks))
 }
 
-// maxRows is how many rows a rank can give back through a slot.
+// maxRows returns how many result rows a rank can send through a staging buffer of the given size.
 func (c *Config) maxRows(ranks, stagingBytes int) int {
 	n := max(0, stagingBytes-ranks*(headerBytes+partAlign)) / c.rowBytes()
 	if c.MaxRows > 0 {
@@ -242,7 +241,7 @@ func (c *Config) maxRows(ranks, stagingBytes int) int {
 	return min(n, maxEntries)
 }
 
-// field is one thing that must be equal on all ranks.
+// field is a setting that must be equal on all ranks.
 type field struct {
 	name  string
 	value uint64
@@ -300,7 +299,7 @@ var digestLayout = [...]struct {
 	bits int
 }{{"GPU", 1}, {"CombineOnly", 1}, {"Layout", 2}, {"FP8", 2}, {"MaxTokens", 31}, {"Policy", 2}, {"Uncovered", 1}, {"Renormalise", 1}}
 
-// digest stands for all fields but the placement, which has its own and may change. The bits above digestLayout are a hash.
+// digest summarises all fields except the placement, which can change and has its own digest. The bits above digestLayout are a hash.
 func (c *Config) digest() uint64 {
 	hash := uint64(14695981039346656037)
 	f := c.fields()

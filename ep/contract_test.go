@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// The rows of the contract, one by one. all runs f on every rank with an open Buffer.
+// The tests in this file check the package's guarantees one by one. all runs f on every rank with an open Buffer.
 func all(t testing.TB, w *world, cfg Config, f func(ctx context.Context, buf *Buffer)) {
 	t.Helper()
 	view := w.views[w.version]
@@ -52,7 +52,7 @@ func TestMinusOneIsNoExpert(t *testing.T) {
 	})
 }
 
-// Other ids below 0 or from E on: an error with token and choice on the rank, poison on the others, and nobody hangs.
+// An id out of range gives an error with the token and the choice on its rank, and *ErrPoisoned on the others. No rank hangs.
 func TestInvalidExpertFailsTheStepOnAll(t *testing.T) {
 	cfg := config(t, 4, 2, 2, 4, 3, 1)
 	for _, id := range []int32{4, -2, math.MaxInt32} {
@@ -130,7 +130,7 @@ func TestDedupIsOnlyAnEncoding(t *testing.T) {
 	}
 }
 
-// Loss report and renormalisation: none, drop; with it, the live weights take the lost ones' place; all lost: a zero row.
+// Lost experts are reported and dropped. With Renormalise, the live weights are scaled up. A token that loses all experts gets zeros.
 func TestLossReportAndRenormalise(t *testing.T) {
 	for _, renorm := range []bool{false, true} {
 		cfg := config(t, 4, 2, 2, 4, 2, 1)
@@ -159,7 +159,7 @@ func TestLossReportAndRenormalise(t *testing.T) {
 	}
 }
 
-// Uncovered = Error: what names a lost expert fails, with its name; what does not, does not.
+// With Uncovered = Error, a batch that names a lost expert fails with that expert's id, and other batches succeed.
 func TestUncoveredError(t *testing.T) {
 	cfg := config(t, 4, 2, 2, 4, 3, 1)
 	cfg.Uncovered = Error
@@ -207,7 +207,7 @@ func TestAccumulationInChoiceOrder(t *testing.T) {
 	})
 }
 
-// Invariant (c): the world's size and the placement change no bit, nor does a repetition.
+// The output is bit-identical for any world size and placement, and when a step is repeated.
 func TestSameBitsForAnyWorldSize(t *testing.T) {
 	const tokens = 24
 	cfg := config(t, 7, 3, 5, tokens, 1, 1)
@@ -240,7 +240,7 @@ func TestSameBitsForAnyWorldSize(t *testing.T) {
 	}
 }
 
-// Invariant (b): the identity, with weights that sum to 1, gives small whole numbers back.
+// Identity experts, with weights that sum to 1, return small whole numbers unchanged.
 func TestIdentityGivesTheInputBack(t *testing.T) {
 	for n := 1; n <= 5; n++ {
 		cfg := config(t, 8, 4, 6, 9, n, min(2, n))
@@ -265,7 +265,7 @@ func TestIdentityGivesTheInputBack(t *testing.T) {
 	}
 }
 
-// Invariant (d): the loss of a rank that has neither tokens nor experts changes nothing.
+// The loss of a rank that has neither tokens nor experts changes nothing.
 func TestLossOfAnIdleRankChangesNothing(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	cfg.Placement = &route.Placement{Experts: 4, Ranks: 3, Replicas: cfg.Placement.Replicas}
@@ -300,7 +300,7 @@ func TestZeroTokens(t *testing.T) {
 	})
 }
 
-// T > N: an error on the rank, poison on the others, nobody hangs, the next step works.
+// More than MaxTokens tokens give an error on their rank and *ErrPoisoned on the others. The next step works.
 func TestTooManyTokensFailsTheStepOnAll(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 3, 2)
 	w := newWorld(3, cfg.SlotBytes(3))
@@ -327,7 +327,7 @@ func TestTooManyTokensFailsTheStepOnAll(t *testing.T) {
 	})
 }
 
-// No N: any length that the slot holds, by bytes.
+// Without MaxTokens, a batch may have any length that fits in the staging buffer.
 func TestRaggedWithoutMaxTokens(t *testing.T) {
 	cfg := config(t, 4, 1, 8, 0, 2, 1)
 	w := newWorld(2, 4096)
@@ -414,7 +414,7 @@ func TestMismatchNamesRankAndField(t *testing.T) {
 	}
 }
 
-// An invalid configuration on one rank: it says what is wrong, the others who it is.
+// A rank with an invalid configuration reports the problem, and the others report its rank.
 func TestInvalidConfigurationOnOneRank(t *testing.T) {
 	base := config(t, 4, 2, 4, 8, 3, 1)
 	w := newWorld(3, base.SlotBytes(3))
@@ -439,7 +439,7 @@ func TestInvalidConfigurationOnOneRank(t *testing.T) {
 	})
 }
 
-// Open refuses a slot that cannot hold a dispatch, or an even load; and more handles than the group's depth.
+// Open rejects a staging buffer that is too small for a dispatch or for an even load, and more handles than the group's depth.
 func TestOpenNeedsRoom(t *testing.T) {
 	cfg := config(t, 4, 2, 64, 64, 2, 1)
 	for _, c := range []struct {

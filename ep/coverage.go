@@ -6,7 +6,10 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// placeByDefault gives a Config that has Replicas and no Placement the default one. An invalid Config stays as it is, for Validate.
+// placeByDefault sets the default placement if the Config has Replicas and no Placement. It leaves an invalid Config to Validate.
+//
+// The placement uses the host of each rank's first process. One computed from the current members would differ between ranks, because
+// they learn of losses at different times, and a replacement may start on another host.
 func (c *Config) placeByDefault(g Group) {
 	if c.Placement != nil || c.Replicas == 0 {
 		return

@@ -13,14 +13,16 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// StartDispatch sends the rows of a batch to the experts and returns a handle for the rest of the step. x is [T, Hidden]
-// float32; experts is [T, TopK], ids in 0..Experts-1 or -1 for none, one expert twice for a token is fine; weights is
-// [T, TopK] and is applied by this rank in combine (that of a -1 is not read). T may differ between ranks and may be 0. All three are the
-// caller's again when it returns. It waits for peers only if they are several steps behind.
+// StartDispatch sends the tokens of a batch to their experts, and returns a handle for the rest of the step. It waits for peers only
+// if they are several steps behind.
 //
-// What is wrong with the input does not show here, or the other ranks would wait: it is in the outcome of the step, on
-// this rank with its cause (Recv). Errors here: *RankLost or *ErrRerun, ErrNoBuffer, ErrSelf, ErrClosed, ctx, and for a
-// Buffer from Open ErrDType.
+// x is [T, Hidden], where T may differ between ranks and may be 0. experts is [T, TopK], with ids from 0 to Experts-1, or -1 for none.
+// A token may name an expert twice. weights is [T, TopK], and this rank applies it in combine; the weight of a -1 is not read. The
+// caller may reuse all three slices when the call returns.
+//
+// Invalid input is not reported here, because the other ranks would then wait for this one. It fails the step on all ranks instead,
+// and Recv returns the cause. StartDispatch itself returns *RankLost or *ErrRerun, ErrNoBuffer, ErrSelf, ErrClosed, the error of ctx,
+// and for a Buffer from Open, ErrDType.
 func (b *Buffer) StartDispatch(ctx context.Context, x []float32, experts []int32, weights []float32) (Handle, error) {
 	return b.start(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights}, true, nil)
 }
@@ -30,7 +32,7 @@ func (b *Buffer) StartDispatchBF16(ctx context.Context, x []uint16, experts []in
 	return b.start(ctx, Batch{X: pg.BF16(x), Experts: experts, Weights: weights}, true, nil)
 }
 
-// StartDispatchBatch is StartDispatch for every type of rows, with all that a Batch can have.
+// StartDispatchBatch is StartDispatch for any row type, and with all the options of a Batch.
 func (b *Buffer) StartDispatchBatch(ctx context.Context, in Batch) (Handle, error) {
 	return b.start(ctx, in, false, nil)
 }
@@ -98,7 +100,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 	s.origin = b.started
 	s.accept(&in, needWeights, out)
 	if err := s.publish(ctx); err != nil {
-		if refusesStream(err) { // it is no step on this rank either
+		if refusesStream(err) { // nothing was sent, so the step does not count
 			b.started--
 		}
 		s.reset()
@@ -109,7 +111,7 @@ func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Out
 	return Handle{s, s.gen}, nil
 }
 
-// accept checks a batch and stages it.
+// accept validates a batch and copies it. A problem is recorded in localErr, so that it fails the step on all ranks.
 func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 	c := &s.b.cfg
 	if in.Invalid != nil {
@@ -151,7 +153,7 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 	}
 }
 
-// publish routes the batch over the active ranks and starts the pair, again if they changed in between.
+// publish routes the batch over the active ranks and starts the pair. It tries again if the active ranks change in between.
 func (s *stepState) publish(ctx context.Context) error {
 	b := s.b
 	for {
@@ -224,7 +226,7 @@ func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 	}
 }
 
-// inlineDispatchBytes is the size of all parts with their rows in them. The group's slot limits that, whatever the transport.
+// inlineDispatchBytes returns the total size of the parts if all rows were inline. It must fit in the staging buffer on any transport.
 func (s *stepState) inlineDispatchBytes() (n int) {
 	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
 		n += dispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), s.b.tokenBytes)
@@ -260,8 +262,8 @@ func (s *stepState) fillDispatch(r int, dst []byte) {
 	h.put(dst)
 }
 
-// fetchDispatch runs before takeDispatch if rows have to be read from other hosts or GPUs. Those in host memory are read straight
-// into their places.
+// fetchDispatch runs before takeDispatch if rows have to be read from other hosts or GPUs. Rows in host memory are read directly into
+// their final positions.
 func (s *stepState) fetchDispatch(parts [][]byte) {
 	s.fetched = true
 	if s.layOut(parts); !s.b.cfg.GPU {
@@ -304,8 +306,8 @@ func (s *stepState) layOut(parts [][]byte) {
 	}
 }
 
-// readDispatch checks all parts and reads their indexes. It leaves a verdict that all ranks reach alike (from headers,
-// which are the same for all receivers), or a complaint of this rank, or the sources and their entries.
+// readDispatch validates all parts and reads their indexes into s.in. A mismatch or poison in a header sets agreedErr, since all
+// receivers see the same headers. Any other problem sets localErr.
 func (s *stepState) readDispatch(parts [][]byte) {
 	b := s.b
 	var want header
@@ -352,7 +354,7 @@ func (s *stepState) readDispatch(parts [][]byte) {
 	}
 }
 
-// routingCheck finds ranks whose Routings are not of one step: they would receive other rows than they expect.
+// routingCheck detects ranks that reuse the Routings of different steps. They would not receive the rows that they expect.
 type routingCheck struct {
 	seen bool
 	want uint64
@@ -421,10 +423,10 @@ func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 	return h.parseEntries(part, b.local, in.entries[from:])
 }
 
-// ours cuts off the parts of ranks that the group may have one day; there are at least as many as it has now.
+// trimParts drops the parts beyond the placement's ranks. A group also has parts for the ranks that it may gain later.
 func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }
 
-// compare says in which field the header of rank r differs from what is wanted.
+// compare returns an *ErrMismatch for the first field in which the header of rank r differs from want, or nil.
 func compare(r int, h, want *header) error {
 	for _, f := range [...]struct {
 		name         string

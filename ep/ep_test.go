@@ -26,7 +26,7 @@ func drawConfig(t *rapid.T, n int) Config {
 		Layout: Layout(rapid.IntRange(0, 1).Draw(t, "layout")), Align: rapid.IntRange(0, 4).Draw(t, "align")}
 }
 
-// Whatever the shape: the bits of a loop in one process, and all ranks report alike.
+// For any shape, the output has the bits of a loop in one process, and all ranks report the same.
 func TestRandomShapesAgainstOracle(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(1, 5).Draw(rt, "R")
@@ -62,8 +62,8 @@ func (w *world) killAt(rank int, seq uint64, point string) {
 	}
 }
 
-// Invariants (e) and (g): with two replicas, whoever dies where, no bit changes and nobody disagrees; with one, what is
-// lost is told.
+// With two replicas, the output is bit-identical and the survivors agree, whichever rank dies at whichever point. With one replica, the
+// lost experts are reported.
 func TestKillAtEachPoint(t *testing.T) {
 	const n, steps = 4, 3
 	for _, replicas := range []int{1, 2} {
@@ -150,7 +150,7 @@ func TestRandomKillsAgainstOracle(t *testing.T) {
 	})
 }
 
-// Invariant (a): what is received is what names a live expert.
+// The received rows are exactly the entries that name a live expert.
 func TestReceivedRowsAreThoseSent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(1, 5).Draw(rt, "R")

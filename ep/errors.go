@@ -8,27 +8,27 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Errors of the program that calls. Nothing was sent, and the handle is as before.
+// These errors report a mistake of the caller. Unless they come inside *ErrPoisoned, nothing was sent and the handle is unchanged.
 var (
-	// ErrStale: the handle was released, or the version that it belongs to is over.
+	// ErrStale means that the handle was released, or that the group has changed since its dispatch.
 	ErrStale = errors.New("ep: stale handle: it was released, or the group has changed since its dispatch")
-	// ErrUsed: Result or Fail has ended the handle before.
+	// ErrUsed means that Result or Fail has already ended the handle.
 	ErrUsed = errors.New("ep: the result of this handle was already taken")
-	// ErrOutOfStep: the calls on a handle came in another order than StartDispatch, Recv, StartCombine, Result.
+	// ErrOutOfStep means that a handle's calls were not in the order StartDispatch, Recv, StartCombine, Result.
 	ErrOutOfStep = errors.New("ep: out of step")
-	// ErrNoBuffer: Config.Handles handles (or the group's depth) are live. Release one.
+	// ErrNoBuffer means that Config.Handles handles are in use. Release one first.
 	ErrNoBuffer = errors.New("ep: too many live handles")
-	// ErrDType: the rows do not have the type Config.DType.
+	// ErrDType means that the rows do not have the type Config.DType.
 	ErrDType = errors.New("ep: the row type of the call differs from Config.DType")
-	// ErrDevice: an argument is not in the memory that Config.GPU and Config.Device say.
+	// ErrDevice means that an argument is not in the memory that Config.GPU and Config.Device specify.
 	ErrDevice = errors.New("ep: an argument is on the wrong device")
-	// ErrClosed: the Buffer was closed.
+	// ErrClosed means that the Buffer was closed.
 	ErrClosed = errors.New("ep: closed")
-	// ErrGrown: the group has more ranks than the placement: SetPlacement first.
+	// ErrGrown means that the group has more ranks than the placement. Call SetPlacement first.
 	ErrGrown = errors.New("ep: the group has more ranks than the placement")
-	// ErrStaleRouting: the active ranks or the placement have changed since a Routing was made. It comes inside *ErrPoisoned.
+	// ErrStaleRouting means that the active ranks or the placement have changed since a Routing was made. *ErrPoisoned wraps it.
 	ErrStaleRouting = errors.New("ep: the routing was made for another set of ranks or another placement: dispatch with expert ids again")
-	// ErrSelf: the group does not count this rank as active.
+	// ErrSelf means that this rank is not active in its group.
 	ErrSelf = errors.New("ep: this rank is not active in its group")
 )
 
@@ -52,13 +52,13 @@ func (b *Buffer) wrongType(arg string, has, want DType) error {
 	return &errDType{arg: arg, has: has, want: want}
 }
 
-// ErrInvalidExpert names the entry of experts that is no expert.
+// ErrInvalidExpert identifies an expert id that is out of range.
 type ErrInvalidExpert = route.ErrInvalidExpert
 
-// ErrTooManyTokens: a batch is longer than agreed, or its rows do not fit in the group's slot. The step fails on all.
+// ErrTooManyTokens means that a batch exceeds Config.MaxTokens, or does not fit in the staging buffer. The step fails on all ranks.
 type ErrTooManyTokens struct {
 	Tokens, Max int // Max is Config.MaxTokens
-	Bytes, Slot int // or, if it is 0, the bytes needed and the slot's
+	Bytes, Slot int // if the batch does not fit: the bytes that it needs, and the size of the staging buffer
 }
 
 func (e *ErrTooManyTokens) Error() string {
@@ -68,7 +68,7 @@ func (e *ErrTooManyTokens) Error() string {
 	return fmt.Sprintf("ep: %d tokens, at most %d are agreed (Config.MaxTokens)", e.Tokens, e.Max)
 }
 
-// ErrShape: a slice has the wrong length.
+// ErrShape means that a slice has the wrong length.
 type ErrShape struct {
 	Arg       string
 	Len, Want int
@@ -78,21 +78,21 @@ func (e *ErrShape) Error() string {
 	return fmt.Sprintf("ep: %s has %d elements, want %d", e.Arg, e.Len, e.Want)
 }
 
-// ErrUncovered: with Config.Uncovered = Error, an entry names an expert that no active rank holds.
+// ErrUncovered means that a token chose an expert that no active rank holds, and Config.Uncovered is Error.
 type ErrUncovered struct{ Token, K, Expert int }
 
 func (e *ErrUncovered) Error() string {
 	return fmt.Sprintf("ep: token %d, choice %d: no active rank holds expert %d", e.Token, e.K, e.Expert)
 }
 
-// ErrOverflow: a rank was sent more rows than it can give back.
+// ErrOverflow means that a rank received more rows than it has room for.
 type ErrOverflow struct{ Rows, Max int }
 
 func (e *ErrOverflow) Error() string {
 	return fmt.Sprintf("ep: received %d rows, at most %d fit (Config.MaxRows, the group's slot, or one expert's block in the layout Padded)", e.Rows, e.Max)
 }
 
-// ErrCorrupt: a part that this rank received is not well formed.
+// ErrCorrupt means that this rank received malformed data from another rank.
 type ErrCorrupt struct {
 	Rank int
 	Why  string
@@ -102,11 +102,11 @@ func (e *ErrCorrupt) Error() string {
 	return fmt.Sprintf("ep: corrupt part of group rank %d: %s", e.Rank, e.Why)
 }
 
-// ErrMismatch: two ranks do not run the same configuration. All ranks return the same one.
+// ErrMismatch means that two ranks have different configurations. All ranks return the same error.
 type ErrMismatch struct {
 	Rank         int    // the lowest rank that differs from the lowest active one
 	Field        string // of Config, or "Placement", "Routing", "half", "version"
-	Theirs, Want uint64 // its value, and that of the lowest active rank (digests, for a placement)
+	Theirs, Want uint64 // the field's value on Rank and on the lowest active rank; digests, for a placement
 }
 
 func (e *ErrMismatch) Error() string {
@@ -142,10 +142,10 @@ func fieldValue(field string, v uint64) any {
 	return v
 }
 
-// Reason says why a rank gave a step up.
+// Reason says why a rank failed a step.
 type Reason uint8
 
-// The reasons.
+// The reasons. "There" means on the rank that failed the step, whose *ErrPoisoned wraps the named error.
 const (
 	ReasonNone          Reason = iota
 	ReasonTooManyTokens        // *ErrTooManyTokens there
@@ -199,15 +199,15 @@ func (r Reason) String() string {
 	return fmt.Sprintf("reason %d", uint8(r))
 }
 
-// ErrPoisoned: a rank could not do its part of the step and said so. The step fails on all ranks with the same Rank and
-// Reason, out is not written, and the group and the Buffer go on with the next step.
+// ErrPoisoned means that a rank could not do its share of the step, and told the others. The step fails on all ranks with the same
+// Rank and Reason, and the Output is not written. The group and the Buffer remain usable for the next step.
 type ErrPoisoned struct {
 	Rank   int
 	Reason Reason
 	A, B   uint32 // details of the reason: what was found and what is allowed
-	Err    error  // this rank's own complaint, if it has one: errors.As finds *ErrTooManyTokens and the like
+	Err    error  // this rank's own error, if it has one, such as *ErrTooManyTokens
 
-	text       string // of the error that the rank's caller has given, with a Buffer from New
+	text       string // the error text that Rank's caller supplied, with a Buffer from New
 	everywhere bool   // all ranks have called Fail with that text
 }
 
@@ -243,11 +243,12 @@ func (e *ErrPoisoned) Error() string {
 
 func (e *ErrPoisoned) Unwrap() error { return e.Err }
 
-// ErrRerun is what *RankLost becomes with Policy = Rerun: repeat the step with the same input. All survivors get it
-// alike, and in an operation that they repeat at the same place of their order; but if steps overlap, one rank may meet
-// it in StartDispatch of a later step where another meets it in Result of an earlier one. So then: start nothing new, ask
-// each live handle (Recv, StartCombine, Result), oldest first, and repeat those that are lost, in order. They are the
-// last ones. Step does all this where nothing overlaps. A Buffer from New is simpler: Result reports each step's own outcome.
+// ErrRerun replaces *RankLost under the policy Rerun. The caller should repeat the step with the same input, as Step does. All
+// survivors get the error for the same step. With a Buffer from New, Result reports each step's own outcome.
+//
+// With a Buffer from Open and overlapping steps, one rank may get the error from StartDispatch of a later step, while another gets it
+// from Result of an earlier one. In that case, start no new step. Finish each live handle (Recv, StartCombine, Result), oldest first,
+// and then repeat the lost steps in order. They are always the newest ones.
 type ErrRerun struct {
 	Epoch uint64 // the version without the lost ranks
 	Lost  []int  // ranks

@@ -9,10 +9,11 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// lane runs exchanges in order in one private group, and redoes over the survivors those that a loss cuts off.
+// exchangeQueue runs the dispatches, or the combines, of a Buffer from New in order, in one private group. After a loss it repeats the
+// exchanges that come after the cut, over the survivors. It belongs to the channel's goroutine.
 //
-// The group reports each loss at the same operation on all survivors, replacements included. The lane charges the loss to
-// that operation's Exchange, so what the Exchange learns of losses is the same on all ranks.
+// The group reports each loss at the same operation on all survivors, including replacements. The queue attributes the loss to that
+// operation's Exchange, so an Exchange sees the same losses on all ranks.
 type exchangeQueue struct {
 	g        *pg.Group
 	port     port
@@ -20,13 +21,13 @@ type exchangeQueue struct {
 	lastLoss *RankLost
 }
 
-// leg is one exchange on its way through a lane.
+// queuedExchange tracks one exchange from add until it is complete.
 type queuedExchange struct {
 	x      *Exchange // nil: its data is not ready yet
 	call   pg.Exchange
 	op     *pg.Pair // nil: it is not published
 	done   bool
-	lost   route.Ranks // by the losses charged to it
+	lost   route.Ranks // the ranks whose loss was reported at this exchange
 	result Result
 }
 
@@ -37,7 +38,7 @@ func (l *exchangeQueue) open(ctx context.Context, parent *pg.Group, purpose stri
 	return found, err
 }
 
-// add appends a leg to the order.
+// add appends an exchange to the queue. If x is nil, it reserves the position for a later setExchange.
 func (l *exchangeQueue) add(e *queuedExchange, x *Exchange) {
 	if e.call.Take == nil {
 		e.call.Take = func(parts [][]byte) error { e.x.Take(parts); return nil }
@@ -53,7 +54,7 @@ func (e *queuedExchange) setExchange(x *Exchange) {
 	}
 }
 
-// publish starts the legs that are not published, up to the first one whose data is not ready.
+// publish starts the unpublished exchanges, up to the first one whose data is not ready.
 func (l *exchangeQueue) publish(ctx context.Context) error {
 	for i := 0; i < len(l.pending) && l.pending[i].x != nil; {
 		e := l.pending[i]
@@ -83,7 +84,7 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 	return nil
 }
 
-// wait completes the legs up to e.
+// wait completes all exchanges up to and including e.
 func (l *exchangeQueue) wait(ctx context.Context, e *queuedExchange) error {
 	for {
 		if err := l.publish(ctx); err != nil || e.done {
@@ -102,7 +103,7 @@ func (l *exchangeQueue) wait(ctx context.Context, e *queuedExchange) error {
 	}
 }
 
-// complete waits for the oldest leg, which is published.
+// complete waits for the oldest exchange, which must be published.
 func (l *exchangeQueue) complete(ctx context.Context) error {
 	e := l.pending[0]
 	res, err := e.op.Combined(ctx)
@@ -114,7 +115,8 @@ func (l *exchangeQueue) complete(ctx context.Context) error {
 	return nil
 }
 
-// recover completes the legs before the cut of a loss, and withdraws the others. The first of those is charged with the loss.
+// recover handles a loss. It completes the exchanges up to the cut, and marks the others as unpublished so that they are repeated. The
+// loss is attributed to the first of those.
 func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 	var lost route.Ranks
 	note := func(loss *RankLost) {
@@ -152,10 +154,10 @@ func asLoss(err error) *RankLost {
 	return loss
 }
 
-// replan prepares a half for the set of ranks in which its lane is about to publish it. If a start has failed with cause, it
-// reports whether another try makes sense.
+// replan prepares a half for the ranks over which its queue is about to publish it. cause is the error of the previous attempt, or nil.
+// It reports whether to try publishing.
 func (s *stepState) replan(x *Exchange, active route.Ranks, version uint64, cause error) bool {
-	if x == &s.disp && s.fetched { // a loss has undone that attempt, and with it what this rank found in the parts
+	if x == &s.disp && s.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
 		s.fetched = false
 		s.resetTake()
 	}

@@ -236,7 +236,7 @@ type fakePair struct {
 	abandoned  bool
 }
 
-// wait until done has all, or the operation is lost, or ctx is over.
+// wait waits until all ranks are done, the operation is lost, or ctx ends.
 func (p *fakePair) wait(ctx context.Context, done func() bool) error {
 	w := p.g.w
 	stop := context.AfterFunc(ctx, func() {
@@ -261,7 +261,7 @@ func (p *fakePair) wait(ctx context.Context, done func() bool) error {
 	}
 }
 
-// take gives copies to x.Take and overwrites them; before that, garbage, as a reader may meet whose peer is gone.
+// take passes copies to x.Take, and overwrites them afterwards. It first passes garbage, as a reader may see if its peer was evicted.
 func (p *fakePair) take(x *Exchange, from [][][]byte, half string) {
 	parts := make([][]byte, p.g.w.n)
 	each := func(f func(r int, part []byte) []byte) {

@@ -11,7 +11,7 @@ const (
 	nTensors      = tensorExtra + MaxExtra
 )
 
-// format is the bytes that one token takes in each tensor. Memory that holds n tokens has the tensors one after the other.
+// format holds the number of bytes that one token takes in each tensor. A block of tokens stores the tensors one after the other.
 type format [nTensors]int
 
 func (c *Config) format() (f format) {
@@ -45,7 +45,7 @@ func (f *format) rowBytes() (n int) {
 // tensorAlign is the alignment of each tensor in a rank's own memory. In a part they follow each other without gaps.
 const tensorAlign = 64
 
-// offset returns where a tensor starts in memory that holds so many rows. That of nTensors is the size of the memory.
+// offset returns where a tensor starts in a block with the given number of rows. For nTensors it returns the size of the block.
 func (f *format) offset(tensor, rows, align int) (at int) {
 	for _, size := range f[:tensor] {
 		if size > 0 {
@@ -55,10 +55,10 @@ func (f *format) offset(tensor, rows, align int) (at int) {
 	return at
 }
 
-// table is some rows in a format.
+// table holds the memory of each tensor for a set of rows.
 type table [nTensors][]byte
 
-// cut divides memory that holds so many rows into its tensors.
+// cut divides a block with the given number of rows into its tensors.
 func (t *table) cut(f *format, mem []byte, rows, align int) {
 	for i, size := range f {
 		if t[i] = nil; size > 0 {

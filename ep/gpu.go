@@ -16,7 +16,7 @@ import (
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
 // stream. gpurows.go moves the rows.
 
-// gpus is what a channel holds on the GPUs that it has used.
+// gpus holds a channel's resources on the GPUs that it has used. Apart from close, only the channel's goroutine uses it.
 type gpus struct {
 	executors []*executor.Executor
 	device    *gpu.Device // of pinned
@@ -24,7 +24,7 @@ type gpus struct {
 	closing   sync.Mutex  // Buffer.Close and the garbage collector may call close at the same time
 }
 
-// gpus returns the channel's. They are freed by Close, or when the channel is garbage, since a rank may leave without Close.
+// gpus returns the channel's GPU resources. Close frees them, and so does the garbage collector, since a rank may leave without Close.
 func (c *channel) gpus() *gpus {
 	if c.onGPUs == nil {
 		c.onGPUs = new(gpus)
@@ -33,7 +33,7 @@ func (c *channel) gpus() *gpus {
 	return c.onGPUs
 }
 
-// executor returns one for the context d. Without d any context on the GPU with that ordinal will do.
+// executor returns an executor for the CUDA context d. If d is nil, any context on the GPU with that ordinal will do.
 func (g *gpus) executor(pools *executor.Pools, d *gpu.Device, ordinal int) (_ *executor.Executor, err error) {
 	for _, x := range g.executors {
 		if x.Device == d || d == nil && x.Device.Ordinal == ordinal {
@@ -52,7 +52,7 @@ func (g *gpus) executor(pools *executor.Pools, d *gpu.Device, ordinal int) (_ *e
 	return x, err
 }
 
-// landing returns n bytes of pinned memory, which are valid until the next call.
+// pinnedBuffer returns n bytes of pinned memory, which are valid until the next call.
 func (g *gpus) pinnedBuffer(d *gpu.Device, n int) (_ []byte, err error) {
 	if n > len(g.pinned) || g.device != d {
 		g.freePinned()
@@ -81,7 +81,7 @@ func (g *gpus) close() {
 	g.executors = nil
 }
 
-// errPlace is an argument that is in the wrong kind of memory, or on the wrong GPU.
+// errLocation reports an argument that is in the wrong kind of memory, or on the wrong GPU.
 type errLocation struct{ text string }
 
 func (e *errLocation) Error() string { return e.text }
@@ -104,7 +104,7 @@ func (b *Buffer) checkGPU(c *Config) error {
 	return nil
 }
 
-// placer checks where the arguments of one call are, and keeps the first complaint.
+// locationChecker checks in which memory the arguments of one call are, and keeps the first error.
 type locationChecker struct {
 	cfg    *Config
 	device *gpu.Device // of the arguments so far
@@ -158,7 +158,7 @@ func (p *locationChecker) host(name string, b []byte) {
 // gpuFailed makes this process leave the world, so that the others go on, and returns the error for the caller.
 func (b *Buffer) gpuFailed(err error) error { return b.private.dispatch.port.GPUFailed(err) }
 
-// leaveIfSticky returns err, after gpuFailed if it says that the GPU cannot be used any more.
+// leaveIfSticky calls gpuFailed if err means that the GPU is unusable. Otherwise it returns err unchanged.
 func (b *Buffer) leaveIfSticky(err error) error {
 	if b.cfg.GPU && errors.Is(err, gpu.ErrSticky) {
 		return b.gpuFailed(err)
@@ -166,8 +166,8 @@ func (b *Buffer) leaveIfSticky(err error) error {
 	return err
 }
 
-// placeBatch checks the memory of a batch. On a GPU it brings the routing to the host, and has the pack follow the caller's stream. What
-// is wrong with the batch goes to its Invalid. After an error nothing was sent.
+// locateBatch checks in which memory a batch is. On a GPU it also copies the routing to the host, and orders the pack after the
+// caller's stream. A problem with the batch is stored in in.Invalid. If it returns an error, nothing was sent.
 func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	b := s.b
 	if in.Invalid != nil {
@@ -202,7 +202,8 @@ func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 	return nil
 }
 
-// leaveStream ends what placeBatch has begun, if no pack has. It returns an error if the caller's stream is capturing a graph.
+// leaveStream waits for the GPU work that locateBatch began, in case packTokens did not. It returns an error if the caller's stream is
+// capturing a graph.
 func (s *stepState) leaveStream() error {
 	if s.gpu.exec == nil {
 		return nil
@@ -215,10 +216,10 @@ func (s *stepState) leaveStream() error {
 	return nil
 }
 
-// resultPlaces says which arguments of a combine are on the GPU.
+// resultLocations says which arguments of a combine are on the GPU.
 type resultLocations struct{ weights, experts bool }
 
-// placeResults checks the memory of the arguments of a combine.
+// locateResults checks in which memory the arguments of a combine are.
 func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) (resultLocations, error) {
 	p := s.locationChecker()
 	p.rows("y", y.Data, 1)
@@ -226,7 +227,7 @@ func (s *stepState) locateResults(y Tensor, weights []float32, experts []int64) 
 	return onGPU, s.b.leaveIfSticky(p.err)
 }
 
-// placeOutput checks the memory of an Output, whose sums go to y.
+// locateOutput checks in which memory the slices of an Output are. y is the one for the sums.
 func (s *stepState) locateOutput(out *Output, y []byte) error {
 	p := s.locationChecker()
 	p.rows("the output", y, s.form.dtype.Size())
@@ -243,6 +244,7 @@ func (s *stepState) locationChecker() locationChecker {
 	return locationChecker{cfg: &s.b.cfg}
 }
 
+// when returns p if yes is true, and nil otherwise.
 func when[T any](yes bool, p *T) *T {
 	if yes {
 		return p
@@ -258,8 +260,8 @@ func (s *stepState) useStream(ctx context.Context) {
 	s.in.x.stream, s.in.y.stream = s.gpu.stream, s.gpu.stream
 }
 
-// follow puts the step's work up to the next finishOnGPU on the caller's stream, so that one wait covers the caller's work too. A call
-// that is given up must have queued nothing, so if ctx can end, follow first waits for the stream itself.
+// follow queues the step's work on the caller's stream until the next finishOnGPU, so that one wait covers the caller's work too. A
+// cancelled call must not leave work queued, so if ctx can end, follow first waits for the stream itself.
 func (s *stepState) follow(ctx context.Context) error {
 	s.useStream(ctx)
 	if ctx.Done() != nil {
@@ -304,8 +306,8 @@ func refusesStream(err error) bool {
 	return ok
 }
 
-// download replaces those of two GPU arrays that are not nil by host copies, which are valid until the next call. It
-// waits for the GPU even if both are nil.
+// download replaces each non-nil GPU array with a host copy, which is valid until the next call. It waits for the GPU even if both
+// are nil.
 func (s *stepState) download(experts *[]int32, weights *[]float32) error {
 	var ids, factors []byte
 	if experts != nil {

@@ -23,7 +23,7 @@ import (
 // A row of a dispatch pack has the token's tensors one after the other, except for its weights, which travel in the part. The
 // packs follow a copy of all tokens, from which a dispatch is redone after a loss.
 
-// gpuStep is the state of a step on a GPU.
+// gpuStep is the part of a stepState that is used only with Config.GPU.
 type gpuStep struct {
 	exec   *executor.Executor // nil: the step is in host memory, or has failed before it used the GPU
 	stream uintptr            // the caller's
@@ -39,11 +39,11 @@ type gpuStep struct {
 	weights  []float32 // of the received rows, in the layout PerRank
 
 	sumWeights rowMemory          // a copy of the weights that combine was given on the GPU, unless the host has needed them
-	sumIndex   []uint32           // of each term's weight there
+	sumIndex   []uint32           // for each term of the sums, the index of its weight in sumWeights
 	puller     *executor.Executor // reads the results
 
 	next    []int // [ranks] scratch: where the next row for a rank goes
-	last    []int // [ranks] scratch: the last token that went there, and one
+	last    []int // [ranks] scratch: 1 + the last token that was packed for a rank
 	moves   kernels.Moves
 	columns []kernels.Column
 }
@@ -199,7 +199,7 @@ func (s *stepState) pullTokens() error {
 	return nil
 }
 
-// checkReference returns an error unless a part refers to so many bytes.
+// checkReference returns an error unless a reference to GPU memory is for exactly want bytes.
 func checkReference(reference []byte, want int) error {
 	if n := collectives.Offered(reference); n != uint64(want) {
 		return fmt.Errorf("it offers %d bytes of GPU memory, want %d", n, want)
@@ -313,7 +313,7 @@ func (s *stepState) packResults(y []byte) error {
 	return nil
 }
 
-// pullResults returns where the n bytes of results from a rank are, or will be, and has them read if the sums are fetching.
+// pullResults returns the memory for the n bytes of results from a rank. During fetchCombine it also starts reading them.
 func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	if err := checkReference(reference, n); err != nil {
 		return nil, err
@@ -328,7 +328,7 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 	return rows, nil
 }
 
-// sumOnGPU writes the sums of a step that has succeeded, after what the caller's stream still does with y.
+// sumOnGPU writes the sums of a successful step to y, after the work that is already queued on the caller's stream.
 func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
 	if err := s.follow(ctx); err != nil {
 		return err

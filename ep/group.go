@@ -8,65 +8,65 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Group is what ep needs of a process group. *pg.Group is one, through a thin adapter (pg.go).
+// Group is the part of a process group that a Buffer needs. [FromGroup] adapts a *pg.Group to it.
 //
-// Ranks are positions in the group, 0..Size()-1; they never move, also when their process dies. Each method that blocks
-// ends when its context does; whether that ends only the waiting, so that the call may be repeated, or the group (pg: it
-// is this rank's Abort) is the group's to say.
+// Ranks are positions in the group, from 0 to Size()-1, and are not renumbered when a process dies. Every blocking method returns when
+// its context ends. The implementation decides whether the call may then be repeated, or the group has failed. With pg, an ended
+// context aborts the group.
 type Group interface {
 	// Rank is this process's rank.
 	Rank() int
 	// Size is the number of ranks, active or not. It may grow between two operations.
 	Size() int
-	// Depth is how many pairs may be under way at a time.
+	// Depth is the number of pairs that may be in flight at a time.
 	Depth() int
-	// SlotBytes bounds the sum of Exchange.Sizes of one half. It is the same on all ranks.
+	// SlotBytes is the size of the staging buffer, which limits the sum of Exchange.Sizes. It is the same on all ranks.
 	SlotBytes() int
-	// Active returns the active ranks and the version of the group in which the next pair will run, unless that fails with
-	// *RankLost. After *RankLost was returned, it is that of the survivors.
+	// Active returns the active ranks and the version in which the next pair will run, unless that pair fails with *RankLost. After a
+	// *RankLost, it returns the survivors and their version.
 	Active() (active route.Ranks, version uint64)
-	// StartPair publishes the dispatch half of the next operation. It waits for peers at most until their slots are free.
-	// If the group's version is not x.Version, nothing is sent and the error is ErrMoved. x must stay untouched until
-	// Dispatched has returned without an error, or the pair is over.
+	// StartPair publishes the dispatch half of the next operation. It waits for peers only until a staging buffer is free. If the
+	// group's version is not x.Version, it sends nothing and returns ErrMoved. x must not change until Dispatched has succeeded, or
+	// the pair has ended.
 	StartPair(ctx context.Context, x *Exchange) (Pair, error)
 }
 
-// Pair is one dispatch and combine, with one outcome. Either all survivors get success from Combined, or
-// all get *RankLost for the pair, at the call that they are in then or at their next.
+// Pair is a dispatch and its combine, which have one outcome. Either Combined succeeds on all survivors, or all of them get *RankLost
+// for the pair, from their current call or their next one.
 type Pair interface {
-	// Dispatched waits until all active members have published their dispatch half, then calls Take. What was taken is
-	// provisional until Combined returns.
+	// Dispatched waits until all active members have published their dispatch half, and then calls Take. The data is provisional until
+	// Combined returns.
 	Dispatched(ctx context.Context) error
-	// StartCombine publishes the combine half. Only after Dispatched.
+	// StartCombine publishes the combine half. It must be called after Dispatched.
 	StartCombine(ctx context.Context, x *Exchange) error
 	// Combined waits until all active members have published their combine half, calls Take, and returns the outcome. Pairs
 	// are combined in the order in which they were started.
 	Combined(ctx context.Context) (Result, error)
-	// Abandon gives the pair up without a word to others. Only after *RankLost, or when the group is over.
+	// Abandon drops the pair without telling the other ranks. It may be called only after *RankLost, or when the group has ended.
 	Abandon()
 }
 
-// Exchange is one half of a pair as one rank sees it: what it gives to each active rank and what it takes from each.
-// Every active rank takes part, with nothing to give too.
+// Exchange describes one half of a pair on one rank: the part that it sends to each active rank, and how it reads theirs. Every active
+// rank takes part, even if it has nothing to send.
 type Exchange struct {
 	Version uint64 // of the group, for which Sizes were computed; StartCombine ignores it
 	Sizes   []int  // [Size()]: bytes for each rank, multiples of 16; ignored where a rank is not active
 	// Fill writes the part for rank r: dst has Sizes[r] bytes and is shared memory or the frame to send. It is called
 	// once for each active rank, this one too, before StartPair or StartCombine returns.
 	Fill func(r int, dst []byte)
-	// Take reads what the ranks gave: parts[r] is the part of rank r for this one, nil if it is not active, for at least
-	// Size ranks. It is called when all have arrived. Parts are valid during the call, may be shared memory, and are not to
-	// be written. It may be called again, if the parts changed under its hands: the last call counts.
+	// Take is called when all parts have arrived. parts has at least Size elements, and parts[r] is the part from rank r, or nil if r
+	// is not active. The parts may be shared memory: they are read-only, and valid only during the call. If they change while Take
+	// reads them, it may be called again, and the last call counts.
 	Take func(parts [][]byte)
-	// Digest is equal on all ranks: else the group is failed for good, on all.
+	// Digest must be equal on all ranks. Otherwise the group fails permanently on all of them.
 	Digest uint64
 
 	fetch func(parts [][]byte) // reads the rows of other hosts before Take (collectives.Blocks.OnAttached)
 
-	// Between a step and its lane, for a Buffer from New.
+	// With a Buffer from New, a step and its exchangeQueue communicate through these fields.
 	step     *stepState  // plans the half again if the set of ranks changes
-	lost     route.Ranks // by the losses that the lane has charged to this half
-	lastLoss *RankLost   // that the lane has seen
+	lost     route.Ranks // the ranks whose loss was reported at this half
+	lastLoss *RankLost   // the latest loss that the queue has seen
 }
 
 // Result is the outcome of a pair, the same on all ranks.
@@ -76,10 +76,10 @@ type Result struct {
 	Active route.Ranks // the ranks that took part
 }
 
-// ErrMoved is returned by Group.StartPair, and by calls on a Pair, if the version is not the group's any more.
+// ErrMoved is returned by Group.StartPair and by the methods of Pair if the group has moved to a newer version.
 var ErrMoved = errors.New("ep: the group has a new version")
 
-// RankLost says that ranks died. All survivors get it alike, for the first operation after the loss.
+// RankLost reports that ranks were lost. All survivors get the same error, for the first operation after the loss.
 type RankLost struct {
 	Lost  []int  // the ranks that are gone
 	Epoch uint64 // the version of the group without them

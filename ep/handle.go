@@ -11,10 +11,10 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Handle is one step: StartDispatch, Recv, StartCombine, Result, Release, in this order. It is a small value; a copy is
-// the same handle. The zero Handle and a released one fail with ErrStale.
+// Handle refers to one step. Its calls come in the order StartDispatch, Recv, StartCombine, Result, Release. It is a small value, and
+// a copy refers to the same step. The zero Handle and a released one fail with ErrStale.
 //
-// What Recv hands out is provisional until Result: a rank may still die, and the step is then repeated or has failed.
+// The received rows are provisional until Result returns: a rank may still die, and the step then fails or is repeated.
 type Handle struct {
 	s   *stepState
 	gen uint64
@@ -25,27 +25,31 @@ type state uint8
 const (
 	stateFree      state = iota
 	stateStarted         // the dispatch half is published
-	stateReceived        // and taken from all
+	stateReceived        // the rows of all ranks have arrived
 	stateCombining       // the combine half is published
-	stateDecided         // and the outcome is known
+	stateDecided         // the outcome is known
 )
 
-// slot is the memory of a handle.
+// stepState holds everything about one step in flight. A channel has a fixed number of them and reuses them, so that a step allocates
+// nothing. gen changes when the caller releases the step, which makes its Handles stale. It belongs to the channel's goroutine.
+//
+// A rank that meets an error must not simply return, because its peers would wait for it. It records the error in localErr, and sends
+// poisoned parts from then on. All ranks then derive the same agreedErr from the headers that they receive.
 type stepState struct {
 	b         *Buffer
 	gen       uint64
 	state     state
-	abandoned bool // released before its end
+	abandoned bool // released before it had an outcome; driveAbandoned finishes it
 	used      bool // Result has returned
 	pair      Pair
-	err       error // the group's, ends the handle
+	err       error // an error of the group, which every further call returns
 	result    Result
 
-	origin    uint32 // names the dispatch that made the routing; equal on all ranks once the rows are here
+	origin    uint32 // identifies the dispatch that made the routing; equal on all ranks after Recv
 	version   uint64
-	active    route.Ranks // in dispatch
-	survivors route.Ranks // of those, in combine
-	inPlace   route.Ranks // that read this rank's rows of the half under way where they lie
+	active    route.Ranks // the ranks that took part in the dispatch
+	survivors route.Ranks // those of them that take part in the combine
+	inPlace   route.Ranks // the ranks that read this rank's rows in place, in the current half
 	fetched   bool        // fetchDispatch has laid out the received rows
 
 	form resultForm
@@ -57,18 +61,19 @@ type stepState struct {
 	disp, comb Exchange
 	raw        [headerBytes]byte // of the header that is being parsed
 
-	// Complaints. verdict is the same on all ranks (all saw it), own is this rank's; reason, a and b go with own.
+	// agreedErr follows from the headers, so it is the same on all ranks. localErr is this rank's own error, and reason, detailA and
+	// detailB describe it to the others.
 	agreedErr        error
-	failedInDispatch bool // verdict is from the dispatch half
+	failedInDispatch bool // agreedErr was found in the dispatch half
 	localErr         error
-	errFromTake      bool // own is from the Take of the half under way
-	unroutable       bool // own is from routing over this set of ranks
+	errFromTake      bool // localErr was found by the Take of the current half
+	unroutable       bool // localErr came from routing, so it is cleared when the batch is routed again
 	reason           Reason
-	argumentErr      error // the arguments of the last StartCombine
+	argumentErr      error // why the last StartCombine rejected its arguments
 	detailA, detailB uint32
 }
 
-// bind prepares a free slot for a step of b, or gives a live one a copy of its Buffer.
+// bind attaches a free stepState to b. SetPlacement also uses it to move a live step to a copy of its Buffer.
 func (s *stepState) bind(b *Buffer) {
 	s.b, s.out.b, s.in.b, s.sums.b = b, b, b, b
 	if len(s.in.sources) == b.size {
@@ -81,7 +86,7 @@ func (s *stepState) bind(b *Buffer) {
 	s.comb = Exchange{Sizes: make([]int, b.size), Fill: s.fillCombine, Take: s.takeCombine, Digest: digestCombine, fetch: s.fetchCombine, step: s}
 }
 
-// reset makes the slot free and its handles stale.
+// reset frees the step's memory, and makes its handles stale.
 func (s *stepState) reset() {
 	s.gen++
 	s.state, s.abandoned, s.used, s.failedInDispatch, s.errFromTake, s.fetched = stateFree, false, false, false, false, false
@@ -99,7 +104,7 @@ func (s *stepState) undecided() bool {
 	return s.err == nil && s.state > stateFree && s.state < stateDecided
 }
 
-// end makes err, which the group gave, what every further call returns.
+// end fails the step with an error of the group. Every further call returns that error.
 func (s *stepState) end(err error) {
 	s.err = err
 	if s.pair != nil {
@@ -108,14 +113,14 @@ func (s *stepState) end(err error) {
 	s.in.empty()
 }
 
-// complain keeps this rank's first complaint; the next part that it sends is poisoned with it.
+// setLocalErr records this rank's first error in the step. The parts that it sends from now on are poisoned.
 func (s *stepState) setLocalErr(err error, reason Reason, a, b uint32) {
 	if s.localErr == nil {
 		s.localErr, s.reason, s.detailA, s.detailB = err, reason, a, b
 	}
 }
 
-// refuse is complain about an argument of the wrong shape or type, or in the wrong memory.
+// rejectArgument is setLocalErr for an argument that has the wrong shape or type, or is in the wrong memory. It ignores other errors.
 func (s *stepState) rejectArgument(err error) {
 	switch e := err.(type) {
 	case *ErrShape:
@@ -127,7 +132,7 @@ func (s *stepState) rejectArgument(err error) {
 	}
 }
 
-// mistrust is complain about a part that was taken.
+// setTakeErr is setLocalErr for an error that was found while reading the parts. resetTake clears it if they are read again.
 func (s *stepState) setTakeErr(err error, reason Reason, a, b uint32) {
 	if s.localErr == nil {
 		s.setLocalErr(err, reason, a, b)
@@ -135,7 +140,7 @@ func (s *stepState) setTakeErr(err error, reason Reason, a, b uint32) {
 	}
 }
 
-// retake forgets what the last Take of the same half found.
+// resetTake clears the errors that an earlier Take of the same half found.
 func (s *stepState) resetTake() {
 	s.agreedErr = nil
 	if s.errFromTake {
@@ -143,10 +148,10 @@ func (s *stepState) resetTake() {
 	}
 }
 
-// bad says that this rank's parts are to be poison.
+// poisoned reports whether the step is known to fail, so that this rank must send poisoned parts.
 func (s *stepState) poisoned() bool { return s.localErr != nil || s.agreedErr != nil }
 
-// poison turns h into one.
+// markPoisoned writes the step's error into h. An agreed error takes precedence over the local one.
 func (s *stepState) markPoisoned(h *header) {
 	h.flags, h.reason, h.entries, h.rows, h.detail = h.flags|flagPoison, s.reason, s.detailA, uint32(s.b.rank), s.detailB
 	switch v := s.agreedErr.(type) {
@@ -185,7 +190,7 @@ func (s *stepState) outcome() error {
 		return err
 	}
 	if s.agreedErr == nil {
-		return s.localErr // a corrupt combine part, that only this rank saw
+		return s.localErr // nil, or an error in reading the combine parts, which only this rank has seen
 	}
 	if p, ok := s.agreedErr.(*ErrPoisoned); ok && p.Err == nil {
 		p.Err = s.localErr
@@ -204,6 +209,7 @@ func (h Handle) Placement() *route.Placement {
 	return nil
 }
 
+// usable returns the handle's step, or the reason why it accepts no further calls.
 func (h Handle) usable() (*stepState, error) {
 	if h.s == nil || h.s.gen != h.gen || h.s.state == stateFree {
 		return nil, ErrStale
@@ -217,11 +223,12 @@ func (h Handle) usable() (*stepState, error) {
 	return h.s, nil
 }
 
-// Recv waits until the rows of all ranks are here. Its errors are the group's (*RankLost or *ErrRerun, alike on all
-// survivors; that of ctx, which over pg aborts the group), ErrStale, ErrUsed, and what made the step fail on all ranks,
-// if no other handle is under way: *ErrPoisoned (through which errors.As finds this rank's own complaint about its input)
-// or *ErrMismatch. If others are under way, Recv then returns nil and no rows, and Result the error, so that the program
-// keeps the same order on all ranks.
+// Recv waits until the rows of all ranks have arrived. Its errors include ErrStale, ErrUsed, *RankLost or *ErrRerun (alike on all
+// survivors), and the error of ctx, which aborts a process group.
+//
+// If the step has failed on all ranks, Recv returns *ErrMismatch or *ErrPoisoned. The latter wraps this rank's own error about its
+// input, if it has one. While other steps are in flight, Recv instead returns nil and no rows, and Result returns the error, so that all
+// ranks keep the same order of calls.
 func (h Handle) Recv(ctx context.Context) error {
 	s, err := h.usable()
 	if err != nil {
@@ -263,7 +270,7 @@ func (s *stepState) receive(ctx context.Context) error {
 	return nil
 }
 
-// owe goes to stateCombining with nothing to give.
+// combineWithoutResults advances a failed or abandoned step to stateCombining, because its peers wait for its combine half.
 func (s *stepState) combineWithoutResults(ctx context.Context) error {
 	if !s.undecided() {
 		return nil
@@ -283,7 +290,7 @@ func (s *stepState) combineWithoutResults(ctx context.Context) error {
 func (s *stepState) combine(ctx context.Context, y []byte) error {
 	if !s.poisoned() {
 		var err error
-		if !s.b.cfg.GPU { // there they are packed already
+		if !s.b.cfg.GPU { // on a GPU, packOnStream has packed the results already
 			err = s.in.keep(y)
 		}
 		if err == nil {
@@ -322,9 +329,9 @@ func (s *stepState) collect(ctx context.Context) error {
 	return nil
 }
 
-// StartCombine sends the experts' rows back: y is [Rows, Hidden] in the order of the received rows; padding is not
-// read. y is the caller's again when it returns, unless it is the handle's own memory (YTensor, New). It does not wait for
-// peers. If the step has failed, y is not read.
+// StartCombine sends the experts' results back, without waiting for peers. y is [Rows, Hidden], in the order of the received rows. Its
+// padding is not read, and none of it is read if the step has failed. The caller may reuse y when the call returns, unless y is the
+// handle's own memory (see YTensor and New).
 func (h Handle) StartCombine(ctx context.Context, y []float32) error {
 	return h.StartCombineTensor(ctx, pg.F32(y), nil)
 }
@@ -379,7 +386,7 @@ func (s *stepState) acceptResults(ctx context.Context, y Tensor, weights []float
 	return accepted, err
 }
 
-// checkResults returns what is wrong with the arguments of a combine.
+// checkResults validates the arguments of a combine.
 func (s *stepState) checkResults(y Tensor, weights []float32) error {
 	c, entries := &s.b.cfg, len(s.out.experts)
 	switch {
@@ -401,10 +408,11 @@ func (s *stepState) checkResults(y Tensor, weights []float32) error {
 	return nil
 }
 
-// Result waits for the experts' rows, sums them and writes out. It returns the outcome of the step, which is the same on
-// all ranks: nil; *RankLost or *ErrRerun; *ErrPoisoned or *ErrMismatch. On any error out is untouched (but see New). *ErrShape: out does
-// not fit, nothing happened. ErrOutOfStep: an earlier step was not combined yet. *ErrCorrupt, on this rank alone: what
-// came back cannot be read.
+// Result waits for the experts' results, sums them and writes out. It returns the outcome of the step, which is the same on all ranks:
+// nil, *RankLost or *ErrRerun, *ErrPoisoned or *ErrMismatch. After an error out is unchanged, with the exception that [New] describes.
+//
+// Three errors concern this rank alone. *ErrShape means that out has the wrong size, and the call had no effect. ErrOutOfStep means
+// that this step or an earlier one has not started its combine. *ErrCorrupt means that the results could not be read.
 func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	s, err := h.usable()
 	switch {
@@ -441,8 +449,8 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 		Tainted: s.write(out, y)}, nil
 }
 
-// Fail gives the step up on all ranks because of cause: the others get *ErrPoisoned. It waits for the outcome and
-// returns it: *ErrPoisoned (cause is found through it), or the loss of a rank, which comes first.
+// Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps
+// cause on this rank, or the loss of a rank, which takes precedence.
 func (h Handle) Fail(ctx context.Context, cause error) error {
 	s, err := h.usable()
 	switch {
@@ -462,9 +470,10 @@ func (h Handle) Fail(ctx context.Context, cause error) error {
 	return s.outcome()
 }
 
-// Release gives the handle's memory back. It may be called more than once, and must be called once. Before Result it
-// gives the step up: the others get *ErrPoisoned; Fail does the same and tells this rank the outcome. It waits for no
-// peer, but for its turn if another goroutine is in an operation of the group: until that has ended.
+// Release frees the handle's memory. It must be called, and may be called again. If the step has not started its combine, it fails on
+// the other ranks with *ErrPoisoned. Fail does the same, and also returns the outcome.
+//
+// Release waits for no peer. If another goroutine is in an operation of the group, it waits until that operation has ended.
 func (h Handle) Release() {
 	s := h.s
 	if s == nil || s.gen != h.gen || s.state == stateFree {
@@ -483,15 +492,15 @@ func (h Handle) Release() {
 	}
 	s.setLocalErr(errReleased, ReasonReleased, 0, 0)
 	if s.state == stateReceived {
-		// Peers wait for this. What fails here is met again by the next call.
+		// The peers are waiting for this half. If it cannot be sent, the next call meets the error again.
 		_ = s.combine(context.Background(), nil)
 	}
 }
 
 var errReleased = errors.New("ep: handle released before its result")
 
-// Err returns why the step will fail, if this rank knows that already. It tells a Recv without rows from one that has failed
-// while other steps were in flight.
+// Err returns the reason why the step will fail, if this rank knows it already. Use it when Recv returns no rows while other steps are
+// in flight, to tell an empty step from a failed one.
 func (h Handle) Err() error {
 	s, err := h.usable()
 	if err != nil || !s.poisoned() {
@@ -527,6 +536,7 @@ func (h Handle) Active() (route.Ranks, uint64) {
 	return route.Ranks{}, 0
 }
 
+// peek returns the handle's step even if it has failed or finished, and nil if the handle is stale.
 func (h Handle) peek() *stepState {
 	if h.s == nil || h.s.gen != h.gen || h.s.state == stateFree {
 		return nil

@@ -81,7 +81,7 @@ func TestHandleOrder(t *testing.T) {
 	})
 }
 
-// Lifetime: as many handles as agreed, each with memory of its own, then ErrNoBuffer.
+// Config.Handles handles can be live, each with its own memory. One more gives ErrNoBuffer.
 func TestTooManyLiveHandles(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	cfg.Handles = 3
@@ -120,7 +120,7 @@ func TestTooManyLiveHandles(t *testing.T) {
 	})
 }
 
-// Result of a step before an earlier one was combined: told, not done.
+// Result returns an error, and has no effect, if an earlier step has not been combined.
 func TestResultOutOfOrder(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -247,7 +247,7 @@ func TestOverlapWithPoison(t *testing.T) {
 	})
 }
 
-// Policy Fail: *RankLost as it is, alike; out is untouched; the next step goes on with the rest.
+// Under the policy Fail, all survivors get the same *RankLost, the output is unchanged, and the next step runs on the survivors.
 func TestPolicyFail(t *testing.T) {
 	for _, point := range killPoints {
 		cfg := config(t, 4, 2, 3, 4, 3, 1)
@@ -340,7 +340,7 @@ func TestComputeError(t *testing.T) {
 	})
 }
 
-// Release before the end, in each state: the others are told, the group goes on.
+// Releasing a handle early, in any state, notifies the other ranks and leaves the group usable.
 func TestReleaseEarly(t *testing.T) {
 	for _, state := range []string{"started", "received", "combining"} {
 		cfg := config(t, 4, 2, 3, 4, 3, 2)
@@ -379,7 +379,7 @@ func TestReleaseEarly(t *testing.T) {
 					wantPoison(t, buf, r.err, 2, ReasonReleased)
 				}
 			}
-			for i := range 6 { // more than there are slots
+			for i := range 6 { // more than there are handles
 				b := randomBatch(8, uint64(buf.rank), uint64(i), &cfg, 4)
 				wantReport(t, &cfg, buf, b, step(ctx, buf, b))
 			}
@@ -387,8 +387,8 @@ func TestReleaseEarly(t *testing.T) {
 	}
 }
 
-// A loss that only a released handle meets is told by the next StartDispatch, one that was told before is not told again,
-// and it does not end the steps of the next version.
+// The next StartDispatch reports a loss that only a released handle has met. A loss is not reported twice, and does not end the steps of
+// the next version.
 func TestLossMetByAReleasedHandle(t *testing.T) {
 	for _, asked := range []bool{false, true} {
 		cfg := config(t, 4, 2, 3, 4, 3, 2)
@@ -443,7 +443,7 @@ func TestLossMetByAReleasedHandle(t *testing.T) {
 	}
 }
 
-// Close with live handles: nobody hangs, and the Buffer is of no use any more.
+// Close with live handles blocks no rank, and makes the Buffer unusable.
 func TestCloseWithLiveHandles(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
@@ -465,7 +465,7 @@ func TestCloseWithLiveHandles(t *testing.T) {
 	})
 }
 
-// Shapes and types: a wrong shape is an outcome like too many tokens; a call for the other type sends nothing.
+// A wrong shape fails the step on all ranks. A call with the wrong type sends nothing.
 func TestWrongShapes(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))

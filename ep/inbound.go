@@ -8,7 +8,8 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// inbound is what this rank's experts receive and produce in one step.
+// inbound holds the rows that this rank's experts receive in one step, and their results. It belongs to the step, except for the
+// row descriptions, which describing guards.
 type inbound struct {
 	b       *Buffer
 	gpu     *gpuStep
@@ -24,7 +25,7 @@ type inbound struct {
 	spanOf  []int32 // [residents] scratch: the last span
 
 	rows   int // with padding
-	count  int // without
+	count  int // without padding
 	counts []int32
 	blocks []Block
 
@@ -43,15 +44,15 @@ type inbound struct {
 	listed     []int32 // the rows that are not -1 in the description by expert
 }
 
-// source is what one rank has sent.
+// source describes the rows that one rank has sent.
 type source struct {
 	mem    []byte // its rows; valid during Take only
 	pack   []byte // on a GPU: its rows there; mem has the reference to them
-	held   int    // how many there are
-	shared bool   // they are all of its tokens, in its shared memory; otherwise those for this rank, in its part
+	held   int    // number of rows in mem
+	shared bool   // mem is the sender's whole batch, in its shared memory, rather than the rows in its part
 	remote bool   // shared, but on another host: they are fetched, and mem is nil
-	rows   int    // that it adds to the received rows
-	lost   bool   // since the Routing was made: its entries only keep their places, as padding
+	rows   int    // number of received rows that come from it
+	lost   bool   // lost since the Routing was made: its rows keep their positions as padding
 
 	entries, moves, spans interval
 	repeats               interval // remote: copies of the tokens that go to several experts here
@@ -59,7 +60,7 @@ type source struct {
 
 type interval struct{ from, to int }
 
-// empty leaves no received rows. Their memory stays until release, because the caller may still look at it.
+// empty discards the received rows. Their memory is kept until release, because the caller may still be reading it.
 func (in *inbound) empty() {
 	in.rows, in.count, in.described, in.table = 0, 0, false, table{}
 	in.counts, in.blocks, in.entries = in.counts[:0], in.blocks[:0], in.entries[:0]
@@ -73,7 +74,7 @@ func (in *inbound) release() {
 	in.results = nil
 }
 
-// keepPlaces stands in for the part of a lost rank, so that the rows of the others lie where they did when it sent these entries.
+// padLostRank adds padding for the entries that a lost rank sent in the reused step, so that the other rows keep their positions.
 func (in *inbound) padLostRank(rank int, sent []entry) {
 	from := len(in.entries)
 	in.entries = append(in.entries, sent...)
@@ -120,8 +121,8 @@ func (in *inbound) arrange() *ErrOverflow {
 	return nil
 }
 
-// place gives every entry its row. It lists the ranges that gather each source's rows, in the order of its tokens, and the
-// spans in which that source finds the results.
+// assignRows gives every entry its row. For each source it lists the ranges that gather the rows, in the order of its tokens, and the
+// spans in which the source will find the results.
 func (in *inbound) assignRows() {
 	in.pos, in.moves, in.repeats, in.spans = grow(in.pos, len(in.entries)), in.moves[:0], in.repeats[:0], in.spans[:0]
 	in.spanOf = grow(in.spanOf, len(in.counts))
@@ -160,7 +161,7 @@ func (in *inbound) assignRows() {
 	}
 }
 
-// placeAtExpert returns the next row of an entry's expert, and adds it to the spans of its source, which start at first.
+// nextExpertRow returns the next free row of an entry's expert, and adds it to the spans of its source, which start at first.
 func (in *inbound) nextExpertRow(e entry, first int) int32 {
 	l := in.b.local[e.exp]
 	row := in.next[l]
@@ -186,7 +187,7 @@ func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
 	return nil
 }
 
-// reserve takes the addresses for so many received rows, unless the step has them already.
+// reserve reserves address space for the given number of received rows, unless the step already has it.
 func (in *inbound) reserve(rows int) error {
 	n := in.b.format.offset(nTensors, rows, tensorAlign)
 	if n == len(in.x.data) {
@@ -281,7 +282,7 @@ func (in *inbound) output() ([]byte, error) {
 	return in.y.data, err
 }
 
-// keep makes y the results. It is copied unless it lies in this step's own memory, where the caller has promised not to change it.
+// keep records y as the results. It copies y unless that is the step's own memory, which the caller has promised not to change.
 func (in *inbound) keep(y []byte) error {
 	if in.b.private != nil && in.x.startsAt(y) {
 		in.results = &in.x
@@ -355,7 +356,7 @@ func (in *inbound) blank() {
 	in.topK, in.listed = in.topK[:0], append(in.listed[:0], in.pos[:len(in.entries)]...)
 }
 
-// none returns s with n elements that are -1.
+// fillMinusOne returns s resized to n elements that are all -1.
 func fillMinusOne(s []int32, n int) []int32 {
 	if s = grow(s, n); n > 0 {
 		s[0] = -1

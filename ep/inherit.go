@@ -12,14 +12,14 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// legacy is what a replacement inherits of a Buffer from New: its configuration, its present placement, and the caller's own bytes.
-// The world reads it on another goroutine while the members stand in a Boundary.
+// inheritance is the state of a Buffer from New that the members pass to a replacement: the configuration, the current placement, and
+// the caller's attached bytes. The world encodes it on another goroutine during a Boundary, so the fields that change are atomic.
 type inheritance struct {
-	root            *Buffer // the one that New has returned
+	root            *Buffer // the Buffer that New returned, as opposed to derived ones
 	fields          [nFields]field
 	placement       atomic.Pointer[route.Placement]
 	attached        atomic.Pointer[[]byte]
-	placementAtJoin *route.Placement // on a replacement: that of the others when it entered
+	placementAtJoin *route.Placement // on a replacement: the members' placement when it joined
 }
 
 func newInheritance(b *Buffer, from inherited) *inheritance {
@@ -68,7 +68,7 @@ func (l *inheritance) encode() []byte {
 	return append(e, *l.attached.Load()...)
 }
 
-// inherited is a decoded legacy.
+// inherited is a decoded inheritance.
 type inherited struct {
 	fields    [nFields - 1]uint64
 	placement *route.Placement
@@ -95,8 +95,7 @@ func parseInheritance(b []byte) (x inherited, err error) {
 	return x, p.Validate()
 }
 
-// inherit compares the configuration of a replacement with that of the others, and gives it their placement if it has none. It
-// returns what they have described.
+// inherit decodes the members' state on a replacement, and checks that cfg matches it. If cfg has no placement, it gets theirs.
 func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 	x, err := parseInheritance(state)
 	if err != nil {
@@ -111,14 +110,14 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 			return x, &ErrMismatch{Rank: g.Rank(), Field: mine[i].name, Theirs: mine[i].value, Want: theirs}
 		}
 	}
-	if cfg.Placement == nil && x.placement.Ranks == g.Size() { // after a growth the others set a new placement too
+	if cfg.Placement == nil && x.placement.Ranks == g.Size() { // if the group has grown, the members set a new placement too
 		cfg.Placement = x.placement
 	}
 	return x, nil
 }
 
-// yieldIfOutdated takes a replacement out of the Buffer if its first step has failed for its own placement. Otherwise every later
-// step would fail on all ranks too.
+// leaveIfOutdated takes a replacement out of the Buffer if its first step failed because its placement differs from the members'.
+// Otherwise every later step would fail on all ranks too.
 func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
 	if l := b.inheritance; l == nil || l.placementAtJoin == nil || b.started != 1 || mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
 		return

@@ -12,7 +12,7 @@ import (
 
 // sharedMemory is where a Buffer keeps rows. Its fields are nil over a Group that is not a process group.
 type sharedMemory struct {
-	dispatch, combine *collectives.Blocks // what peers read in each half
+	dispatch, combine *collectives.Blocks // for the rows that peers read in each half
 	own               *collectives.Blocks // received rows and sums; nil: they are on the Go heap
 }
 
@@ -22,14 +22,14 @@ type rowMemory struct {
 	block   *blocks.Block
 	pool    *blocks.Pool
 	private []uint64
-	owners  *atomic.Int32 // of the block, if it was shared: the last one gives it back
+	owners  *atomic.Int32 // reference count after share; the last owner frees the block
 
 	onGPU   *executor.Pool // not nil: data is a block of it, with its whole capacity
 	stream  uintptr        // on which the caller uses it
-	exposed bool           // the caller has it
+	exposed bool           // the caller has access to it, so its stream may still use it after put
 }
 
-// get makes data n bytes with undefined contents, in private memory if from is nil. Shared memory must be committed.
+// get sets data to n uninitialised bytes, in private memory if from is nil. Shared memory must be committed before it is used.
 func (m *rowMemory) get(from *collectives.Blocks, use blocks.Use, n int) (err error) {
 	m.put()
 	switch {
@@ -86,7 +86,7 @@ func (m *rowMemory) put() {
 	m.data, m.block, m.owners, m.onGPU = nil, nil, nil, nil
 }
 
-// share adds an owner to the block, and returns its put.
+// share adds an owner to the block, and returns the function with which that owner releases it.
 func (m *rowMemory) share() (put func()) {
 	if m.owners == nil {
 		m.owners = new(atomic.Int32)

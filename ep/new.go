@@ -62,14 +62,14 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Buffer, error) {
 	return b, nil
 }
 
-// privateGroup is the Group of a Buffer from New. Dispatch and combine are operations of two process groups, each decided by
-// itself. Survivors therefore agree on whether a dispatch has happened, and a combine can be redone alone. With two groups,
-// ranks need not agree on how the halves of overlapping steps interleave.
+// privateGroup is the Group of a Buffer from New. Dispatches run in one process group and combines in another, and each half is decided
+// separately. Survivors therefore agree on whether a dispatch has happened, and a combine can be repeated alone. With two groups, ranks
+// need not agree on how the halves of overlapping steps interleave. It belongs to the channel's goroutine.
 type privateGroup struct {
 	parent            *pg.Group
 	dispatch, combine exchangeQueue
 	freePairs         []*privatePair
-	err               error // it has failed for good
+	err               error // permanent failure
 }
 
 func (p *privateGroup) Rank() int                     { return p.parent.Rank() }
@@ -89,7 +89,7 @@ func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error)
 		q = &privatePair{p: p}
 	}
 	p.dispatch.add(&q.dispatch, x)
-	p.combine.add(&q.combine, nil) // its place in the order
+	p.combine.add(&q.combine, nil) // reserves its position in the order of combines
 	p.combine.port.Uncombined(1)
 	if err := p.dispatch.publish(ctx); err != nil {
 		return nil, p.fail(err)
@@ -97,7 +97,7 @@ func (p *privateGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error)
 	return q, nil
 }
 
-// fail ends both groups for all ranks, so that none waits in one for a rank that has failed in the other.
+// fail aborts both groups on all ranks if err is not nil. Otherwise a peer could wait in one group for a rank that failed in the other.
 func (p *privateGroup) fail(err error) error {
 	if err != nil && p.err == nil {
 		p.err = err
@@ -108,7 +108,10 @@ func (p *privateGroup) fail(err error) error {
 	return err
 }
 
-// close takes this rank out of both groups, calls release when they touch no memory of its steps any more, and returns that memory.
+// close takes this rank out of both groups, calls release once they no longer touch the memory of its steps, and frees that memory.
+//
+// Quit only notifies the other ranks. The view changes if one of them continues, or after five seconds. With a view change for every
+// close, a large world that closes a Buffer rank by rank would pass more views than a new group can catch up with.
 func (p *privateGroup) close(ctx context.Context, release func()) error {
 	ctx = context.WithoutCancel(ctx) // Quit waits for no other rank
 	dispatching, first := p.dispatch.port.Quit(ctx)
@@ -124,7 +127,7 @@ func (p *privateGroup) close(ctx context.Context, release func()) error {
 	return errors.Join(first, second)
 }
 
-// privatePair is used again when it is over, so that a step allocates nothing.
+// privatePair is the Pair of a privateGroup. Completed pairs are reused, so that a step allocates nothing.
 type privatePair struct {
 	p                 *privateGroup
 	dispatch, combine queuedExchange

@@ -7,18 +7,18 @@ import (
 	"fmt"
 )
 
-// Constants of Exchange.Digest: one for each kind of operation, so that a rank that opens never meets one that steps.
+// Each kind of exchange has its own Exchange.Digest, so that an Open on one rank is never matched with a step on another.
 const (
 	digestOpen     = 0x5e227901_6f70656e
 	digestDispatch = 0x5e227901_64697370
 	digestCombine  = 0x5e227901_636f6d62
 )
 
-// Open makes a Buffer over g. It is collective over the active ranks of g (but see Config.Joining): the configurations
-// are compared, and if they differ all ranks return the same *ErrMismatch; if one is invalid, that rank says why and the
-// others return *ErrPoisoned. With Policy = Rerun, ranks that die meanwhile do not matter.
+// Open makes a Buffer over g. All active ranks of g must call it (but see Config.Joining). If their configurations differ, all return
+// the same *ErrMismatch. If one is invalid, that rank returns the reason, and the others return *ErrPoisoned. With the policy Rerun,
+// Open tolerates the loss of ranks.
 //
-// The group's slot must hold Config.DispatchBytes, and should hold Config.SlotBytes.
+// The group's staging buffer must have Config.DispatchBytes, and should have Config.SlotBytes.
 //
 // Deprecated: Use [New], which works on any group, needs no sizes and reports each loss at one call.
 func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
@@ -53,7 +53,7 @@ func Open(ctx context.Context, g Group, cfg Config) (*Buffer, error) {
 	}
 }
 
-// opening is one run of Open's operation.
+// opening is the state of the exchange in which Open compares the configurations of all ranks.
 type opening struct {
 	b          *Buffer // nil or unusable if the configuration is invalid
 	cfg        Config
@@ -115,7 +115,7 @@ func (o *opening) fill(_ int, dst []byte) {
 	}
 }
 
-// take compares what all ranks sent; the first complaint, in the order of ranks, stands.
+// take compares the configurations of all ranks. It keeps the problem of the lowest rank, so that all ranks report the same one.
 func (o *opening) take(parts [][]byte) {
 	var want [nFields]field
 	first := true

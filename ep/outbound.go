@@ -8,14 +8,14 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// outbound is this rank's own batch in one step: a copy of its tokens, and where they go.
+// outbound holds this rank's own batch in one step: a copy of its tokens, and their routing. It belongs to the step.
 type outbound struct {
 	b        *Buffer
 	gpu      *gpuStep
 	tokens   int
 	experts  []int32
 	weights  []float32 // as the caller gave them
-	weighted bool      // they were given
+	weighted bool      // weights has been set
 	reused   *Routing
 	earlier  route.Table // for the ranks of reused, if some of them are lost
 	plan     route.Plan
@@ -28,7 +28,7 @@ type outbound struct {
 	dispatched []float32 // [tokens] for PerRank with Renormalise: the sum of the weights whose experts were live at dispatch
 }
 
-// stage copies a batch whose shapes are right, so that the caller has its memory back and peers can read the tokens.
+// stage copies a validated batch, so that the caller can reuse its memory while peers read the tokens.
 func (o *outbound) stage(in *Batch, tokens int) error {
 	b := o.b
 	o.tokens, o.reused = tokens, in.Routing
@@ -63,7 +63,7 @@ func (o *outbound) stage(in *Batch, tokens int) error {
 	return nil
 }
 
-// route plans the batch over the Buffer's table. With an error comes its reason, and two details for the other ranks.
+// route computes the routing of the batch. With an error it also returns the reason and two details, which are sent to the other ranks.
 func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 	c := &o.b.cfg
 	table, lost := &o.b.table, route.Ranks{}
@@ -128,7 +128,7 @@ func (o *outbound) liveWeight(token int) (sum float32) {
 	return sum
 }
 
-// lose marks the entries that went to these ranks as lost.
+// markLost marks the entries that were routed to these ranks as lost.
 func (o *outbound) markLost(ranks route.Ranks) {
 	for i, owner := range o.plan.Owner {
 		if owner >= 0 && ranks.Has(int(owner)) {

@@ -6,11 +6,11 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// Output is where Result writes. Only on success; what is nil is not written. The sums go to one of Y, YBF16 and YTensor.
+// Output holds the memory that Result writes on success. Nil fields are skipped. The sums go to one of Y, YBF16 and YTensor.
 type Output struct {
 	Y        []float32 // [T, Hidden], for F32
 	YBF16    []uint16  // [T, Hidden], for BF16
-	Missing  []uint8   // [T] number of the token's experts that did not contribute (255: or more)
+	Missing  []uint8   // [T] number of the token's experts that did not contribute, capped at 255
 	LostMass []float32 // [T] sum of their weights
 
 	YTensor        Tensor  // [T, Hidden] of Config.DType
@@ -21,14 +21,14 @@ type Output struct {
 type Report struct {
 	Epoch   uint64      // version of the group
 	Seq     uint64      // number of the operation in the group
-	Active  route.Ranks // whose experts contributed
+	Active  route.Ranks // the ranks whose experts contributed
 	Tokens  int         // T
 	Rows    int         // received and computed here, without padding
 	Tainted int         // tokens of this rank that miss an expert
-	Reruns  int         // of Step: how often it was repeated because ranks were lost
+	Reruns  int         // how often Step repeated the step because ranks were lost
 }
 
-// check returns the memory for the sums of so many tokens, or says what does not fit them.
+// check validates out for the given number of tokens, and returns the memory for the sums.
 func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
 	n := tokens * f.hidden
 	f32, bf16, tensor, y := 0, 0, 0, out.YTensor.Data

@@ -7,14 +7,14 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// header is that of this rank's parts.
+// header returns the header fields that all of this rank's parts in a half have in common.
 func (s *stepState) header(h half) header {
 	b := s.b
 	return header{half: h, flags: b.flags(), dtype: s.form.dtype, tokens: uint32(s.out.tokens), hidden: uint32(s.form.hidden),
 		topK: uint32(b.cfg.TopK), experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
 }
 
-// flags are those of every header that this rank sends.
+// flags returns the flags that are set in every header that this rank sends.
 func (b *Buffer) flags() uint8 {
 	switch {
 	case b.mem.dispatch == nil:
@@ -25,7 +25,7 @@ func (b *Buffer) flags() uint8 {
 	return flagReads
 }
 
-// noteReader remembers whether a rank can read rows in place. One that has wrapped its Group cannot.
+// noteReader records whether a rank can read rows in place. A rank whose caller has wrapped its Group cannot.
 func (b *Buffer) noteReader(r int, h *header) {
 	if h.flags&flagReads != 0 {
 		b.inPlaceReaders.Add(r)
@@ -34,7 +34,7 @@ func (b *Buffer) noteReader(r int, h *header) {
 	}
 }
 
-// choose decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
+// choosePartSize decides whether rank r reads its rows in place or gets them in its part, and returns the size of the part.
 func (s *stepState) choosePartSize(r int, mem *collectives.Blocks, inline, shared int) int {
 	if mem == nil || inline <= shared || !s.b.inPlaceReaders.Has(r) || !mem.Local(r) && mem.Inline(inline) {
 		return inline
@@ -43,7 +43,7 @@ func (s *stepState) choosePartSize(r int, mem *collectives.Blocks, inline, share
 	return shared
 }
 
-// fetchWith has an exchange call fetch where rows have to be read. It is called from Fill.
+// fetchWith arranges for fetch to be called if the current exchange has rows that must be read. It is called from Fill.
 func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) {
 	if b.cfg.GPU {
 		mem.WillPull(fetch)
@@ -52,7 +52,7 @@ func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) 
 	}
 }
 
-// errMemoryKind is a part whose rows are not where the configuration of all ranks says.
+// errMemoryKind reports a part whose rows are in host memory although Config.GPU is set, or the other way round.
 var errMemoryKind = errors.New("its rows are in the wrong kind of memory")
 
 // lend lets rank r read rows in place, and writes where they are. It returns the number of bytes written.
@@ -68,8 +68,8 @@ func lend(mem *collectives.Blocks, r int, rows *rowMemory, dst []byte) int {
 // onAnotherHost reports whether the rows that rank r has lent must be fetched.
 func onAnotherHost(mem *collectives.Blocks, r int) bool { return mem != nil && mem.Arena(r) == nil }
 
-// starved turns the lack of memory for a half's parts into a failure of the step on all ranks. It reports whether the half
-// should be sized and started again.
+// poisonIfOutOfMemory fails the step on all ranks if err means that there was no memory for a half's parts. It reports whether it did.
+// The caller then plans and starts the half again, with the much smaller poisoned parts.
 func (s *stepState) poisonIfOutOfMemory(err error) bool {
 	if s.poisoned() || !outOfMemory(err) {
 		return false
@@ -78,7 +78,7 @@ func (s *stepState) poisonIfOutOfMemory(err error) bool {
 	return true
 }
 
-// sharedRows returns n bytes from byte skip of the block that rank r has at an offset of its shared memory.
+// sharedRows returns n bytes of rank r's shared memory, starting skip bytes into the block at offset. It checks the bounds.
 func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte, error) {
 	if mem == nil {
 		return nil, errors.New("its rows are in shared memory, which this rank cannot read")

@@ -14,11 +14,16 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// FromGroup makes a Group of a process group, which has Options{Mode: pg.Raise, Pairs: true}.
+// FromGroup adapts a process group to the Group interface. g must have Options{Mode: pg.Raise, Pairs: true}.
 //
 // Deprecated: Only [Open] takes a Group. Pass the process group to [New].
 func FromGroup(g *pg.Group) Group { return &pgGroup{g: g} }
 
+// pgGroup is the Group that FromGroup returns. mu guards freePairs.
+//
+// A dispatch and its combine are one operation of a Raise group. A dispatch is useful only if its combine is decided too, and with one
+// sequence number the cut decides both. The first operation after the cut fails on every survivor, whether or not it was issued, so all
+// survivors repeat the same steps. pg cannot repeat a half itself, because it does not know the routing.
 type pgGroup struct {
 	g         *pg.Group
 	mu        sync.Mutex
@@ -37,7 +42,7 @@ func activeRanks(g *pg.Group) (route.Ranks, uint64) {
 	return ranksOf(g, set), version
 }
 
-// ranksOf turns slots of the world into ranks of a group.
+// ranksOf converts a set of world ranks to ranks of the group g.
 func ranksOf(g *pg.Group, set pg.Set) (r route.Ranks) {
 	for i, s := range g.Slots() {
 		if set.Has(s) {
@@ -47,7 +52,7 @@ func ranksOf(g *pg.Group, set pg.Set) (r route.Ranks) {
 	return r
 }
 
-// port is what package pg offers to this package alone.
+// port is the internal interface that package pg offers to this package through epport.
 type port interface {
 	Blocks() *collectives.Blocks
 	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
@@ -87,7 +92,7 @@ func memoryOf(g Group) sharedMemory {
 		return sharedMemory{dispatch: g.dispatch.port.Blocks(), combine: combine, own: combine}
 	case *pgGroup:
 		all := portOf(g.g).Blocks()
-		if all.Capped() { // the caller has sized the cap for slots, so only what peers read counts against it
+		if all.Capped() { // the cap was sized for staging buffers, so only memory that peers read counts against it
 			return sharedMemory{dispatch: all, combine: all}
 		}
 		return sharedMemory{dispatch: all, combine: all, own: all}
@@ -106,7 +111,7 @@ func (p *pgGroup) StartPair(ctx context.Context, x *Exchange) (Pair, error) {
 	return q, nil
 }
 
-// translate makes pg's errors ours, with pg's inside.
+// translate wraps an error of package pg in the corresponding error of this package.
 func translate(err error) error {
 	if err == nil {
 		return nil
@@ -121,7 +126,7 @@ func translate(err error) error {
 	return err
 }
 
-// pgPair is used again when it is over, so that a step allocates nothing.
+// pgPair is the Pair of a pgGroup. Completed pairs are reused, so that a step allocates nothing.
 type pgPair struct {
 	g    *pgGroup
 	p    *pg.Pair
@@ -151,7 +156,7 @@ func (p *pgGroup) free(q *pgPair) {
 	p.freePairs = append(p.freePairs, q)
 }
 
-// half is one half as pg wants it.
+// half converts x to a pg.Exchange. i is 0 for the dispatch and 1 for the combine.
 func (q *pgPair) half(i int, x *Exchange) *pg.Exchange {
 	e := &q.give[i]
 	e.Version, e.Sizes, e.Fill, e.Digest = x.Version, x.Sizes, x.Fill, x.Digest

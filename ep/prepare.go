@@ -9,14 +9,14 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-// CombineOptions is what the combine of one step does otherwise than its Config and its dispatch say.
+// CombineOptions overrides the Config and the dispatch for the combine of one step.
 type CombineOptions struct {
-	// Hidden and DType describe the experts' results and their sums; 0 is that of the Config. They must be equal on all ranks,
-	// or the step fails with *ErrMismatch.
+	// Hidden and DType describe the experts' results and their sums. 0 selects the value in the Config. They must be equal on all
+	// ranks, or the step fails with *ErrMismatch.
 	Hidden int
 	DType  DType
-	// Skip is [T, TopK] or nil, in host memory. A choice that is not 0 there counts as one without an expert: its result is not read.
-	// The layout PerRank cannot skip choices.
+	// Skip is [T, TopK] in host memory, or nil. A choice with a non-zero element is treated as if it had no expert, and its result is
+	// not read. The layout PerRank cannot skip choices.
 	Skip []uint8
 	// Bias holds up to two tensors like the sums, [T, Hidden]. Each sum starts with their rows, so it is rounded only once. They
 	// must not change until Result has returned.
@@ -62,7 +62,7 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	return nil
 }
 
-// checkOptions returns what does not fit the step.
+// checkOptions validates CombineOptions against the step.
 func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 	switch {
 	case form.hidden < 1 || form.hidden > maxHidden || !isRowType(form.dtype):

@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// The received rows. They are the handle's, valid until Release.
+// The slices that the methods in this file return belong to the handle, and are valid until Release.
 
-// Block is where the rows of one expert of this rank lie among the received rows.
+// Block is the range of received rows that belongs to one of this rank's experts.
 type Block struct {
 	Expert        int
 	Offset, Count int // in rows; the rows from Offset+Count to the next Offset are padding
@@ -56,7 +56,7 @@ func (h Handle) XBF16() []uint16 {
 // Scales is [Rows, Hidden/128], rounded up, with Config.FP8. A channel's value is its e4m3 number times its scale.
 func (h Handle) Scales() []float32 { return As[float32](h.received().table[tensorScales]) }
 
-// Extra is the i-th further tensor: Rows times Config.Extra[i] bytes, in the order of the rows.
+// Extra returns the i-th extra tensor: Rows times Config.Extra[i] bytes, in the order of the rows.
 func (h Handle) Extra(i int) []byte {
 	if i < 0 || i >= MaxExtra {
 		return nil
@@ -109,8 +109,9 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 	return t[tensorX], As[float32](t[tensorScales]), nil
 }
 
-// Keep makes memory of the step outlast Release, until free is called, which any goroutine may do once. rows is the Data of
-// XTensor (the scales, extra tensors and, in host memory, weights stay with it), of Reserve or of YTensor. It needs a Buffer from New.
+// Keep keeps a step's memory valid after Release, until free is called. Any goroutine may call free, once. rows is the Data of XTensor
+// or YTensor, or the result of Reserve. Keeping the received rows also keeps their scales, their extra tensors and, in host memory,
+// their weights. Keep needs a Buffer from New.
 func (h Handle) Keep(rows []byte) (free func(), err error) {
 	s := h.peek()
 	if s == nil {

@@ -53,7 +53,7 @@ func TestResultsOutlastASlowReader(t *testing.T) {
 	})
 }
 
-// The survivors drop a rank that stalls before it reads, and reuse the memory. It must not return what it finds there.
+// The survivors evict a rank that stalls before it reads, and reuse the memory. That rank must not return what it finds there.
 func TestAnEvictedReaderIsFenced(t *testing.T) {
 	cfg, reused := small(t, 3, 1, Continue), make(chan struct{})
 	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {

@@ -8,13 +8,15 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Step runs one whole step: it dispatches x, calls compute for the received rows, and combines what that wrote into y,
-// which is [h.Rows(), Hidden]. Shapes are those of StartDispatch and Output. With Policy = Rerun it repeats the step on
-// the survivors, with their live replicas, whenever ranks are lost, so compute may be called more than once: it must not
-// change x, and its output for a row must depend on that row (and expert) alone if a covered loss is to change no bit.
+// Step runs a whole step. It dispatches x, calls compute for the received rows, and combines the results that compute wrote to y, which
+// is [h.Rows(), Hidden]. The other shapes are those of StartDispatch and Output.
 //
-// An error of compute fails the step on all ranks: there it is *ErrPoisoned, here too, with the error inside. Other
-// errors are those of Recv and Result. y is not initialised; padding in it is not read.
+// With the policy Rerun, Step repeats the step on the survivors whenever ranks are lost, so compute may be called more than once and
+// must not change x. If every expert has a live replica, and its result for a row depends on that row alone, the output after a loss is
+// bit-identical.
+//
+// An error from compute fails the step on all ranks with *ErrPoisoned, which wraps the error on this rank. The other errors are those
+// of Recv and Result. y is not initialised, and its padding is not read.
 func Step(ctx context.Context, b *Buffer, x []float32, experts []int32, weights []float32,
 	compute func(h Handle, y []float32) error, out *Output) (Report, error) {
 	return b.step(ctx, Batch{X: pg.F32(x), Experts: experts, Weights: weights},
@@ -33,7 +35,7 @@ func StepBatch(ctx context.Context, b *Buffer, in Batch, compute func(h Handle, 
 	return b.step(ctx, in, compute, out)
 }
 
-// step repeats a step as long as its error says so and ctx lasts.
+// step repeats stepOnce while it returns *ErrRerun and ctx has not ended.
 func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
 	for reruns := 0; ; reruns++ {
 		rep, err := b.stepOnce(ctx, in, compute, out)

@@ -9,7 +9,11 @@ import (
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
-// sums adds up the rows that come back for this rank's tokens.
+// sums adds up the results that come back for this rank's tokens. It belongs to the step.
+//
+// A rank that is evicted while summing may read rows that were already reused, and learns that only afterwards. Open promises an
+// unchanged output after any error, so its Buffers sum into staged first. New leaves the output undefined after an eviction, as the
+// collectives do, and saves the copy.
 //
 // The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by
 // taking the next row from the right queue.
@@ -29,15 +33,15 @@ type sums struct {
 
 	fetched  rowMemory // the rows that are read from other hosts, in the order of their ranks and spans
 	filled   int       // bytes of it that are assigned
-	fetching bool      // read starts those reads; otherwise they are complete
+	fetching bool      // true: read starts the remote reads; false: they are complete
 
 	target []byte    // the caller's output, while it may be written directly
 	staged rowMemory // otherwise the sums wait here
 	direct bool      // the last sum went to target
 }
 
-// reserve makes room for the rows from other hosts, and for the sums of a Buffer from Open, which never go straight to the caller.
-// It runs before combine is published, when running out of memory can still be told to all ranks.
+// reserve allocates memory for the results from other hosts, and for the sums of a Buffer from Open. It runs before the combine is
+// published, while running out of memory can still be reported to all ranks.
 func (m *sums) reserve(active route.Ranks) error {
 	rows, mem := 0, &m.b.mem
 	for r := active.Next(0); r >= 0 && mem.combine != nil; r = active.Next(r + 1) {
@@ -65,10 +69,10 @@ func (m *sums) begin(fetching bool) {
 	m.spanned, m.given, m.filled, m.fetching = route.Ranks{}, 0, 0, fetching
 }
 
-// end forgets the memory of peers.
+// end drops the references to the memory of peers, which is valid only during Take.
 func (m *sums) end() {
 	clear(m.byRank)
-	if !m.b.cfg.GPU { // there the rows are this rank's, and Result sums them
+	if !m.b.cfg.GPU { // on a GPU the terms refer to this rank's own memory, and Result sums them later
 		clear(m.terms)
 	}
 	if m.given != 0 {
@@ -130,7 +134,7 @@ func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
 	return room[:n:n], nil
 }
 
-// sum finds all rows, and only then writes the sums.
+// sum locates all rows before it writes any sum, so that an invalid part leaves the output unchanged.
 func (m *sums) sum() error {
 	o, c := m.out, &m.b.cfg
 	m.terms, m.ends = m.terms[:0], grow(m.ends, o.tokens)

@@ -9,8 +9,8 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-// A part, what one rank gives another in one half, is a header and, unless it is poisoned, what the half carries.
-// Little endian. Parts are rounded up to a multiple of 16 bytes.
+// A part is the data that one rank sends to another in one half. It is a header, followed by the payload unless it is poisoned. Numbers
+// are little endian, and parts are padded to a multiple of 16 bytes.
 //
 //	 0             4      5       6        7       8          12         16       20
 //	+-------------+------+-------+--------+-------+----------+----------+--------+-----------+
@@ -27,10 +27,15 @@ import (
 //	| or A       | or blame | B          | bytes 0-59 |
 //	+------------+----------+------------+------------+
 //
-// flags: 1 = poison; then A and B are details of the reason, blame is the rank that gave the step up first as far as the
-// sender knows (itself, mostly), and only a text may follow, padded with zeros. 2 = the rows are in a block of the sender.
-// 4 = the sender can read rows there. 8 = the sender dispatches with a Routing. Without poison, the detail of a dispatch is
-// the origin of that Routing, or else the number of steps that the sender has started.
+// The flags are:
+//
+//   - 1: the part is poisoned. A and B are details of the reason, and blame is the first rank that failed the step, as far as the sender
+//     knows. Only a text may follow, padded with zeros.
+//   - 2: the rows are in a block of the sender's memory.
+//   - 4: the sender can read rows from such blocks.
+//   - 8: the sender dispatches with a Routing.
+//
+// In a dispatch that is not poisoned, detail is the origin of that Routing, or else the number of steps that the sender has started.
 //
 // Dispatch: entries of 8 bytes, ascending by (token, k):
 //
@@ -117,8 +122,8 @@ func (h *header) put(b []byte) {
 	le.PutUint32(b[60:], crc32.Checksum(b[:60], castagnoli))
 }
 
-// parse reads the header at the start of a part. The part may change under our hands (it is another process's memory),
-// so the bytes are copied to raw first.
+// parse reads the header at the start of a part. The part may be in another process's memory and change at any time, so the header
+// is copied to raw first.
 func (h *header) parse(part []byte, raw *[headerBytes]byte) error {
 	if len(part) < headerBytes {
 		return fmt.Errorf("%d bytes, a header has %d", len(part), headerBytes)
@@ -147,7 +152,7 @@ func (h *header) parse(part []byte, raw *[headerBytes]byte) error {
 	return nil
 }
 
-// poisonOf is the error that a poisoned part reports of a rank.
+// poisonOf returns the error that a poisoned part reports, with rank as the rank that failed.
 func (h *header) poisonOf(rank int, part []byte) *ErrPoisoned {
 	text := string(part[headerBytes:min(len(part), headerBytes+maxExplanation)])
 	text = strings.ToValidUTF8(strings.TrimRight(text, "\x00"), "")
@@ -221,7 +226,7 @@ const gpuCombinePart = headerBytes + collectives.PullBytes
 // openBytes is the size of all parts that Open sends.
 func openBytes(ranks int) int { return ranks * roundUp(headerBytes+8*nFields, partAlign) }
 
-// fits checks the size of a dispatch part with a well-formed header. rowBytes counts what a token has in the part.
+// fits checks the size of a dispatch part against its header. rowBytes is the number of bytes that each token has in the part.
 func (h *header) fits(part []byte, rowBytes int) error {
 	want := dispatchPart(int(h.entries), int(h.rows), rowBytes)
 	if h.onGPU() {
@@ -238,8 +243,8 @@ func (h *header) fits(part []byte, rowBytes int) error {
 	return nil
 }
 
-// parseEntries reads the index of a part that fits into dst, which has h.entries elements, and checks all of it: the
-// order, the ranges, the number of rows. local[e] >= 0 says that this rank holds expert e.
+// parseEntries reads the index of a part, after fits has accepted it. dst has h.entries elements. It checks the order, the ranges and the
+// number of rows. local[e] >= 0 means that this rank holds expert e.
 func (h *header) parseEntries(part []byte, local []int32, dst []entry) error {
 	b := part[headerBytes:]
 	rows, lastToken, lastK := uint32(0), uint32(0), -1
@@ -266,7 +271,7 @@ func (h *header) parseEntries(part []byte, local []int32, dst []entry) error {
 	return nil
 }
 
-// parseCombine checks the size of a combine part: rows is what this rank gave that one to compute.
+// parseCombine checks the size of a combine part. rows is the number of rows that this rank dispatched to the part's sender.
 func (h *header) parseCombine(part []byte, rowBytes, rows int) error {
 	if int(h.rows) != rows {
 		return fmt.Errorf("%d rows came back, %d went there", h.rows, rows)

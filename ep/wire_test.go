@@ -111,7 +111,7 @@ func TestPartsAreChecked(t *testing.T) {
 	}
 }
 
-// Whatever bytes come as parts: no panic, nothing out of bounds, and no rows from what is not well formed.
+// Arbitrary bytes as parts cause no panic and no access out of bounds, and a malformed part yields no rows.
 func FuzzParts(f *testing.F) {
 	cfg := config(f, 4, 2, 3, 8, 2, 2)
 	sum := func(b []byte) []byte { // a right checksum lets the fuzzer past it

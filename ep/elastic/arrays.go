@@ -45,7 +45,7 @@ const (
 
 var errNoSlot = errors.New("all slots are taken")
 
-// arrays hands out the slots of Config.Arrays.
+// arrays allocates the slots of Config.Arrays. The Manager and its worker both use it, so mu guards slots.
 type arrays struct {
 	data [][][]byte
 

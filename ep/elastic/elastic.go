@@ -82,7 +82,7 @@ type Config struct {
 	RebalanceEvery int
 	// Tolerance is the share of the best balance that is given up to move fewer experts. The default is DefaultTolerance.
 	Tolerance float64
-	// PrimaryOnly is that of the placements (see route.Placement). It must be equal on all ranks.
+	// PrimaryOnly sets route.Placement.PrimaryOnly in all placements. It must be equal on all ranks.
 	PrimaryOnly bool
 
 	// Engine moves the weights. Without one, the Manager opens its own on the address of the group's links.
@@ -125,9 +125,9 @@ func (c *Config) check(g *pg.Group) error {
 	return nil
 }
 
-// Status is the outcome of Sync. It is the same on all ranks, but for Changed on one that has just joined.
+// Status is the outcome of Sync. It is the same on all ranks, except for Changed on a rank that has just joined.
 type Status struct {
-	// Version counts the placements. Changed says that Placement returns another for some layer than before this call.
+	// Version counts the placements. Changed reports whether this call has changed the placement of any layer.
 	Version uint64
 	Changed bool
 	// Missing counts the experts of all layers that no active rank holds.

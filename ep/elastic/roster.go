@@ -12,18 +12,18 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-// progress is how far a rank is with the present plan.
+// progress is a rank's state in carrying out the current plan. Its target is the set of experts that the plan gives it.
 type progress uint8
 
 const (
 	idle progress = iota // there is no plan
 	working
 	ready  // it holds all of its target
-	full   // it has stopped short of that because its slots are taken, or nobody holds the rest
-	failed // it has stopped short of that
+	full   // its target is incomplete, because its slots are taken or no rank holds the remaining experts
+	failed // its target is incomplete for another reason
 )
 
-// member is what a rank tells the others when the placement may change. The zero value stands for a lost rank.
+// member describes a rank to the others when the placement may change. The zero value stands for a lost rank.
 type member struct {
 	id              uint64 // random; a replacement has another
 	layers, experts int
@@ -142,8 +142,8 @@ func (r roster) hosts() (hosts []uint64) {
 	return hosts
 }
 
-// check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of them has just joined a
-// running group, it also returns that rank, which is to fail alone; otherwise -1.
+// check returns an error if two ranks differ in their configuration, or in the weights of an expert. If one of the two has just joined
+// a running group, it also returns that rank, which must fail alone. Otherwise joiner is -1.
 func (r roster) check() (joiner int, err error) {
 	order := make([]int, 0, len(r)) // those that have a placement first
 	for _, running := range []bool{true, false} {

@@ -67,7 +67,7 @@ func (r roster) plannedSlots() []int {
 	return all
 }
 
-// crowded reports whether all ranks have fetched what they can of their targets.
+// outOfSlots reports whether every rank has either fetched its whole target, or stopped in the state full.
 func (r roster) outOfSlots() bool {
 	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settle does what Manager.replace and the workers do after a change of the ranks, for one layer in Config.Arrays.
+// settle does what Manager.updatePlacement and the workers do after a change of the ranks, for one layer in Config.Arrays.
 func settle(t *testing.T, r roster, loads []int64) {
 	for _, tolerance := range []float64{1, 0.05} {
 		layouts := r.layouts()

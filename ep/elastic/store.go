@@ -34,7 +34,8 @@ func (m memory) size() (n int) {
 
 func (m memory) checksum() uint32 { return verified.Sum(0, m.parts...) }
 
-// store holds this rank's experts, registered for peers to read. An expert enters it only when it is complete and verified.
+// store holds this rank's experts, registered for peers to read. An expert enters it only when it is complete and verified. mu guards
+// held, which the worker adds to. The Manager's goroutine owns serving and retired.
 type store struct {
 	cfg    *Config
 	engine *transfer.Engine

@@ -120,8 +120,8 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 	return r, loads, err
 }
 
-// replace makes a new placement of what the ranks hold, and starts the next plan. It changes nothing unless all its collectives
-// have succeeded.
+// updatePlacement makes a new placement from the experts that the ranks hold, and starts the next plan. It changes nothing unless all
+// its collectives have succeeded.
 //
 // Replicas are given up only when every rank holds its whole target, and no rank has changed since that was planned. Otherwise all
 // complete replicas serve. After a change of the ranks one plan restores coverage with the fewest copies, and the next one balances.

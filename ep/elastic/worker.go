@@ -23,7 +23,8 @@ const (
 	retryAfter = time.Second
 )
 
-// worker carries out one plan in the background: it computes this rank's target, and fetches what is missing of it.
+// worker carries out one plan on its own goroutine: it computes this rank's target, and fetches the experts that are missing. At most
+// one worker runs at a time. mu guards the fields below it, which the Manager reads.
 type worker struct {
 	store   *store
 	log     *slog.Logger

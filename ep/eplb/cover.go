@@ -71,7 +71,8 @@ func (s *state) addReplica(e int, want coverage) bool {
 	return found
 }
 
-// makeRoom is for when the spare slots are only where e is already. It moves another expert into one, and e into that expert's place.
+// makeRoom handles the case where all spare slots are on ranks or hosts that already hold e. It moves another expert into a spare
+// slot, and e into the slot that this frees.
 func (s *state) makeRoom(e int, want coverage) bool {
 	for _, near := range s.live {
 		for i, g := range s.layout[near] {

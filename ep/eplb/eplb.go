@@ -13,10 +13,10 @@ import (
 	"github.com/serry-project/serry/ep/route"
 )
 
-// Empty marks a slot without an expert.
+// Empty marks a slot without an expert. In this package, a slot is the room for one expert on a rank.
 const Empty = -1
 
-// MaxSlots is the most slots of all ranks together.
+// MaxSlots is the maximum number of slots of all ranks together.
 const MaxSlots = 1 << 17
 
 // ErrInvalid is wrapped by every error of this package.

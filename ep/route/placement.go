@@ -1,6 +1,6 @@
-// Package route decides which rank computes which row of a mixture-of-experts layer. It is pure: the placement of
-// experts, the set of active ranks and the token's expert ids go in, and the rows for every rank come out. Whatever it
-// decides depends only on things that all ranks agree on (and on the asking rank), so that no two ranks differ.
+// Package route decides which rank computes which row of a mixture-of-experts layer. It is pure. Its inputs are the placement of the
+// experts, the active ranks and the tokens' expert ids, and its output is the list of rows for each rank. Apart from the source rank and
+// its tokens, it uses only facts that all ranks agree on.
 package route
 
 import (
@@ -13,8 +13,8 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// Ranks is a set of ranks of a group (not of slots of the world): those that are active. It has Has(rank), Add(rank),
-// Del(rank), Len(), Empty(), Slots() []int, And, Or, Minus, and prints as "[0 2 3]".
+// Ranks is a set of group ranks (not world ranks). Its methods include Has, Add, Del, Len, Empty, And, Or and Minus. Slots lists the
+// ranks, and a set prints as "[0 2 3]".
 type Ranks = slots.Set
 
 // Limits of a placement. An expert id travels in 16 bits.
@@ -31,13 +31,13 @@ func All(n int) (s Ranks) {
 	return s
 }
 
-// Placement says which ranks hold a copy of which expert. It must not be changed after it was given to someone.
+// Placement says which ranks hold a replica of which expert. It must not be modified once it is in use.
 type Placement struct {
 	Experts  int     // number of logical experts
 	Ranks    int     // number of ranks of the group, active or not
 	Replicas [][]int // [Experts], each an ordered list of distinct ranks; the first is the primary
-	// Spread: a copy at home is not preferred. More rows travel, and each holder of an expert computes an equal share of
-	// them, also where the sources' loads differ.
+	// Spread turns off the preference for a replica on the token's own rank. More rows travel, but each holder of an expert computes an
+	// equal share of them, even if the sources' loads differ.
 	Spread bool
 	// Partial allows experts that are on no rank. They are missing, as if all their ranks were lost.
 	Partial bool
@@ -48,10 +48,10 @@ type Placement struct {
 	PrimaryOnly bool
 }
 
-// Contiguous places every expert on replicas different ranks. The primary of expert e is rank e*ranks/experts, so that
-// a rank's primaries are a contiguous block. The further copies go where fewest experts are resident, and among those
-// where fewest of the same primary's experts are: a rank that dies leaves its load to all others in equal shares. No
-// rank holds more than replicas/ranks of all experts, rounded up.
+// Contiguous places every expert on the given number of different ranks. The primary of expert e is rank e*ranks/experts, so a rank's
+// primaries are a contiguous block. Each further replica goes to the rank with the fewest experts, and among those, to the one with the
+// fewest experts of the same primary. The load of a dead rank is therefore spread evenly over the others. No rank holds more than
+// replicas/ranks of all experts, rounded up.
 func Contiguous(experts, ranks, replicas int) (*Placement, error) {
 	if experts < 1 || experts > MaxExperts || ranks < 1 || ranks > MaxRanks {
 		return nil, fmt.Errorf("route: %d experts on %d ranks: want 1 to %d on 1 to %d", experts, ranks, MaxExperts, MaxRanks)
@@ -114,7 +114,7 @@ func (p *Placement) place(e int, load, shared []int, limit int) {
 	shared[home*p.Ranks+best]++
 }
 
-// move takes one copy that is not a primary from a rank to another that has none of that expert.
+// move moves one replica that is not a primary to a rank that does not hold that expert. It reports whether it found one.
 func (p *Placement) move(from, to int, load, shared []int) bool {
 	for _, l := range p.Replicas {
 		if i := slices.Index(l, from); i > 0 && !slices.Contains(l, to) {
@@ -219,7 +219,7 @@ func FromPhysical(slots []int, experts, ranks int) (*Placement, error) {
 	return p, p.Validate()
 }
 
-// Validate returns every complaint about p, joined, or nil.
+// Validate returns all problems of p as one joined error, or nil.
 func (p *Placement) Validate() error {
 	if p == nil {
 		return errors.New("route: no placement")
@@ -260,10 +260,12 @@ func (p *Placement) Lost(active Ranks) (lost []int) {
 	return lost
 }
 
-// Owner returns the rank that computes expert e for the tokens of rank src, or -1 if no active rank holds e: src itself
-// if it is active and holds e (nothing then leaves it; not with Spread); else the active holders, in the order of Replicas, take turns
-// over src+e. All tokens of src for e go to one rank (larger batches there, and a row is sent once for all experts that
-// share a rank), and the loss of a rank moves no row of an expert that it does not hold. See also PrimaryOnly.
+// Owner returns the rank that computes expert e for the tokens of rank src, or -1 if no active rank holds e. That is src itself if it is
+// active and holds e, unless Spread is set. Otherwise src+e selects one of the active holders, in the order of Replicas. With PrimaryOnly
+// it is always the first active holder.
+//
+// All tokens of src for e go to one rank, which makes batches larger, and a token is sent only once for all experts that share a rank.
+// The loss of a rank changes only the owners of the experts that it held.
 func (p *Placement) Owner(e int, active Ranks, src int) int {
 	l := p.Replicas[e]
 	n := 0

@@ -2,16 +2,16 @@ package route
 
 import "fmt"
 
-// What Plan.Owner holds in place of a rank.
+// Values of Plan.Owner that are not ranks.
 const (
 	None = -1 // the entry names no expert (id -1)
 	Lost = -2 // no active rank holds the expert
 )
 
-// ErrInvalidExpert says which entry names an expert that does not exist. (-1 is not one: it means no expert.)
+// ErrInvalidExpert identifies an entry whose expert id is out of range. The id -1 is valid, and means no expert.
 type ErrInvalidExpert struct {
 	Token, K int   // the entry: experts[Token][K]
-	ID       int32 // what it says
+	ID       int32 // the invalid id
 	Experts  int   // ids 0..Experts-1 are valid
 }
 
@@ -19,14 +19,14 @@ func (e *ErrInvalidExpert) Error() string {
 	return fmt.Sprintf("route: token %d, choice %d names expert %d, there are %d", e.Token, e.K, e.ID, e.Experts)
 }
 
-// Table is Owner of every expert for one rank's tokens and one active set.
+// Table caches Placement.Owner of every expert, for one source rank and one set of active ranks.
 type Table struct {
 	owner []int32 // [experts], a rank or Lost
 	ranks int
 	lost  int
 }
 
-// Reset computes the table anew; it allocates only if the number of experts grew.
+// Reset recomputes the table. It allocates only if the number of experts has grown.
 func (t *Table) Reset(p *Placement, active Ranks, src int) {
 	t.owner = grow(t.owner, p.Experts)
 	t.ranks, t.lost = p.Ranks, 0
@@ -40,14 +40,14 @@ func (t *Table) Reset(p *Placement, active Ranks, src int) {
 	}
 }
 
-// Owner of an expert: a rank or Lost.
+// Owner returns the rank that computes expert e, or Lost.
 func (t *Table) Owner(e int) int { return int(t.owner[e]) }
 
 // LostExperts counts the experts that no active rank holds.
 func (t *Table) LostExperts() int { return t.lost }
 
-// Plan is where the rows of one rank's tokens go. A row is an entry (token, k) whose expert has an owner; entries are
-// numbered token*TopK+k. Build it as often as you like: in the steady state it allocates nothing.
+// Plan says where the rows of one rank's tokens go. A row is an entry (token, k) whose expert has an owner. Entries are numbered
+// token*TopK+k. A Plan can be rebuilt, and in the steady state that allocates nothing.
 type Plan struct {
 	Tokens, TopK int
 	Owner        []int32 // [Tokens*TopK] a rank, None or Lost

@@ -19,7 +19,7 @@ func contiguous(t testing.TB, experts, ranks, replicas int) *Placement {
 	return p
 }
 
-// Every size that fits in the head: valid, balanced, primaries contiguous, distinct ranks.
+// For all small sizes, the placement is valid and balanced, with contiguous primaries and distinct ranks.
 func TestContiguousIsBalanced(t *testing.T) {
 	for ranks := 1; ranks <= 12; ranks++ {
 		for experts := 1; experts <= 70; experts++ {

@@ -17,7 +17,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// TestFoundedOnce: of two processes of one rank that are met by different founders, the founding takes one.
+// If different founders meet different processes of one rank, only one of those gets into the first view.
 func TestFoundedOnce(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
 	require.NoError(t, err)
@@ -36,7 +36,7 @@ func TestFoundedOnce(t *testing.T) {
 	require.ErrorContains(t, w.settle(ctx, ms(1, 2, 4)), "started with another process as rank 2")
 }
 
-// TestNobodyKnowsTheWorld: a replacement never begins a world, also at a rendezvous that is empty.
+// A replacement never proposes a world, even at an empty rendezvous.
 func TestNobodyKnowsTheWorld(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := NewFinder(Config{Rejoin: true, Size: 3, Store: rendezvous.NewMem(), Log: slog.New(slog.DiscardHandler)})
@@ -67,8 +67,7 @@ func TestSlowLookupIsLogged(t *testing.T) {
 	})
 }
 
-// A founder notices that the rendezvous was started again, also where its client does not, and looks for the next world: who comes
-// later finds only that one.
+// A founder notices a restart of the rendezvous even if its client does not, and starts over, because later ranks find only the next world.
 func TestForgottenFounding(t *testing.T) {
 	m, err := mesh.Open(context.Background(), mesh.Config{Arena: 1 << 20})
 	require.NoError(t, err)
@@ -87,7 +86,7 @@ func TestForgottenFounding(t *testing.T) {
 	})
 }
 
-// Nonces are any bytes: those that begin like a refusal are none.
+// A nonce can be any bytes, and one that begins like closedMark does not close the world.
 func TestFoundersOfAnyNonce(t *testing.T) {
 	for _, first := range []string{closedMark, runsMark, foundersMark} {
 		st, err := rendezvous.Open(t.Context(), "mem://"+t.Name()+fmt.Sprintf("%x", first))
@@ -105,7 +104,7 @@ func TestFoundersOfAnyNonce(t *testing.T) {
 	}
 }
 
-// A rendezvous that was started again tells a newcomer that has waited nothing any more, but it knows whom to ask.
+// A waiting joiner keeps the members' addresses when a restart of the rendezvous loses them.
 func TestAddressesOutliveTheRendezvous(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()

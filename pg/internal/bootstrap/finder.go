@@ -30,27 +30,27 @@ const (
 
 const newRunID = "a new run id (TORCHELASTIC_RUN_ID; serry run: --run-id)"
 
-// rankKey is where the address of a rank is.
+// rankKey returns the key under which a rank's address is stored.
 func rankKey(r int) string { return fmt.Sprintf("rank/%d", r) }
 
-// in is the part of the rendezvous that is this world's own.
+// in returns the part of the rendezvous that belongs to this world.
 func (id *Identity) in(st rendezvous.Store) rendezvous.Store {
 	return rendezvous.Prefix(st, fmt.Sprintf("%x", id.World))
 }
 
-// unknownFor is how long a newcomer waits at a rendezvous that knows no world. Members come back to one within seconds.
+// unknownFor is how long a joiner waits at a rendezvous that has no world. Live members register theirs again within seconds.
 const unknownFor = 10 * time.Second
 
-// Restart ends an attempt to join that has to begin anew: the rendezvous has another world by now, or gets one in the place
-// of Over, or this one was founded without this process.
+// Restart is the error that makes a join start over: the rendezvous now has another world, the world Over must be replaced, or the world
+// was founded without this process.
 type Restart struct {
 	Why  string
-	Over []byte // its identity
+	Over []byte // the encoded identity of a world whose members are all gone, or nil
 }
 
 func (e *Restart) Error() string { return e.Why }
 
-// closed is what the value of foundedKey says to who wants to found the world; nil: nothing against it.
+// closed returns an error if b, the value of foundedKey, says that the world must not be founded.
 func closed(b []byte) error {
 	switch why, is := strings.CutPrefix(string(b), closedMark); {
 	case !is:
@@ -62,7 +62,7 @@ func closed(b []byte) error {
 	}
 }
 
-// peek reads a key without waiting for it; nil if it is not there.
+// peek reads a key without waiting for it. It returns nil if the key does not exist.
 func peek(ctx context.Context, st rendezvous.Store, key string) ([]byte, error) {
 	b, err := st.CompareAndSet(ctx, key, []byte("-"), []byte("-"))
 	if err != nil || len(b) == 0 || string(b) == "-" {
@@ -71,7 +71,7 @@ func peek(ctx context.Context, st rendezvous.Store, key string) ([]byte, error) 
 	return b, nil
 }
 
-// Config says who joins what. The fields are those of pg.Config.
+// Config describes the process and the world that it wants to join. The fields are those of pg.Config.
 type Config struct {
 	Rank, Size, Capacity int
 	Name                 string
@@ -110,7 +110,7 @@ type Target struct {
 	obstacles obstacles
 }
 
-// Find returns the world to join. over is Restart.Over of the attempt before.
+// Find returns the world to join. over is Restart.Over of the previous attempt.
 func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 	defer WarnOf(ctx, f.cfg.Log, "still looking up the world; check that the rendezvous, and the witness if there is one, are running")()
 	id, addrs, founds, err := f.discover(ctx, over)
@@ -156,7 +156,7 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			continue
 		}
 		if err != nil || how == nil {
-			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size // for a place that comes later, and before the world is founded
+			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size // it asks for a rank beyond the initial ones, and the world is not founded yet
 			return id, nil, f.cfg.Rank >= 0 && f.cfg.Rank < f.cfg.Size && !late, err
 		}
 		no := closed(how)
@@ -167,7 +167,7 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			return id, nil, false, fmt.Errorf("%w (after fixing that, use "+newRunID+" or a new rendezvous)", no)
 		}
 		if time.Since(begin) > goneFor {
-			over = b // the member that has closed it died before it wrote its own
+			over = b // the member that closed this world died before it registered its own
 		}
 		select {
 		case <-ctx.Done():
@@ -177,8 +177,8 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 	}
 }
 
-// latest is the identity of the world that the rendezvous knows. If it knows none, or only over, this process begins one,
-// or (Config.Rejoin) waits until a member has told it.
+// latest returns the encoded identity of the world at the rendezvous. If there is none, or only over, this process proposes one. With
+// Config.Rejoin it waits for a member to register the world instead.
 func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	if !f.cfg.Rejoin {
 		return f.first(ctx, over)
@@ -192,8 +192,8 @@ func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	return b, err
 }
 
-// first returns the identity of the world that is to be founded, in the place of over: that of whoever comes first. The
-// register of the witness is there before anybody can know the world.
+// first proposes a world to replace over, and returns the identity of the proposal that won. It creates the witness's register first, so
+// that the register exists before any process can learn of the world.
 func (f *Finder) first(ctx context.Context, over []byte) ([]byte, error) {
 	id := Identity{Size: f.cfg.Size, Capacity: f.cfg.Capacity, By: f.cfg.Rank, Terms: f.cfg.Terms, name: f.cfg.Name}
 	_, _ = rand.Read(id.World[:])
@@ -215,7 +215,7 @@ func (f *Finder) first(ctx context.Context, over []byte) ([]byte, error) {
 		remove = func() { RemoveRegister(ctx, x, f.cfg.Log) }
 	}
 	b, err := f.store.CompareAndSet(ctx, worldKey, over, mine)
-	if err == nil && b == nil { // the rendezvous was started again, and knows over no more
+	if err == nil && b == nil { // the rendezvous has restarted, and no longer has over
 		b, err = f.store.CompareAndSet(ctx, worldKey, nil, mine)
 	}
 	if err != nil {
@@ -234,7 +234,7 @@ func (f *Finder) first(ctx context.Context, over []byte) ([]byte, error) {
 	return b, err
 }
 
-// Decline tells the other founders that this one does not come, and why, so that they do not wait for it.
+// Decline tells the other founders that this one will not come, and why, so that they do not wait for it.
 func (f *Finder) Decline(why string) {
 	st, c := f.store, &f.cfg
 	if st == nil || c.Rejoin || c.Rank < 0 || c.Rank >= fault.MaxSlots {
@@ -244,7 +244,7 @@ func (f *Finder) Decline(why string) {
 	defer cancel()
 	text := fmt.Appendf(nil, "rank %d does not take part: %v", c.Rank, why)
 	b, err := peek(ctx, st, worldKey)
-	if err == nil && b == nil { // who makes the world looks here after that, so one of us sees the other
+	if err == nil && b == nil { // the proposer reads declinedKey after writing worldKey, so one of us sees the other's write
 		if _, err = st.CompareAndSet(ctx, declinedKey, nil, text); err == nil {
 			b, err = peek(ctx, st, worldKey)
 		}
@@ -255,9 +255,9 @@ func (f *Finder) Decline(why string) {
 	}
 }
 
-// After says what comes after a world of which nobody is left: one that others have begun in its place, or, if this process
-// may, one that it begins itself. Who may not looks for that of the others as long as they take to notice. Otherwise gone is
-// the end.
+// After decides how to continue when all members of t are gone. It returns a *Restart if other processes have proposed a new world, or if
+// this one may propose it. A process with Config.Rejoin may not, so it waits for as long as the others need to notice the loss. In every
+// other case, After returns gone.
 func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 	st := f.store
 	if st == nil {
@@ -286,7 +286,7 @@ func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 	}
 }
 
-// Latency is half of the shortest of a few round trips to a rendezvous; 0 if there is none.
+// Latency returns half of the shortest of a few round trips to the rendezvous, or 0 if there is no rendezvous.
 func (f *Finder) Latency(ctx context.Context) (least time.Duration) {
 	if f.store == nil || len(f.cfg.Peers) > 0 { // with Peers it may be gone
 		return 0

@@ -18,12 +18,12 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// How a world is founded. Each rank writes its address under its key, takes the others' addresses and links to them. Who
-// has linked to all writes their nonces under "founded" if nobody has before: that is the first view, of whom all founders
-// then start with the same one. Until then a rank that died may come back: it takes its key over, and who cannot reach the
-// old address reads the key again. Once it is founded, a rank that comes back is a replacement.
+// To found a world, each rank stores its address under its key, reads the others' addresses, and connects to them. A rank that is connected
+// to all others stores their nonces under "founded", unless another rank has done so. That value is the first view, so all founders start
+// with the same one. Until it is stored, a rank that died may restart: it overwrites its key, and a founder that cannot reach the old
+// address reads the key again. Afterwards, a restarted rank is a replacement.
 
-// Links is the process among the others, as *mesh.Mesh provides it.
+// Links connects this process to others. *mesh.Mesh implements it.
 type Links interface {
 	Addr() []byte
 	Nonce() mesh.Nonce
@@ -37,7 +37,7 @@ type Founder struct {
 	Target *Target
 	Links  Links
 	Rank   int
-	Rejoin bool // it takes its rank also from a process that lives
+	Rejoin bool // take the rank even if a live process has it
 	// Timeout is this rank's Options.Timeout. Gather raises it to the largest of all founders.
 	Timeout time.Duration
 	// Pinned says why this process cannot listen on another address; empty: it can.
@@ -73,11 +73,11 @@ func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 	return ms, err
 }
 
-// lookEvery is how often a founder looks whether the rendezvous still knows the world.
+// lookEvery is how often a founder checks that the rendezvous still has its world.
 const lookEvery = time.Second
 
-// forgotten returns when the rendezvous has another world, or none: it was started again, which not every Store notices, and the
-// others meet in the next world. It also returns when the previous world turns out to be alive.
+// forgotten waits until the rendezvous has another world or none, and returns a *Restart. That happens when the rendezvous restarts, which
+// not every Store notices, and the other ranks then meet in the next world. It also returns if the previous world turns out to be alive.
 func (f *Founder) forgotten(ctx context.Context) error {
 	for me := f.Target.encode(); ; {
 		select {
@@ -129,7 +129,7 @@ func (f *Founder) others(ctx context.Context) ([]fault.Member, error) {
 	for r := range addrs {
 		var err error
 		if addrs[r], err = f.Target.own.Get(ctx, rankKey(r)); err != nil {
-			if ctx.Err() == nil { // then nobody can say who has come
+			if ctx.Err() == nil { // the store has failed, so it cannot tell which ranks are missing
 				return nil, fmt.Errorf("waiting for rank %d of %d: the rendezvous store failed: %w", r, size, err)
 			}
 			return nil, fmt.Errorf("%s of %d did not join: %w", slots.Ranks(f.Target.absent(context.Background(), f.Rank)), size, err)
@@ -166,7 +166,7 @@ func (f *Founder) agreeTimeout(ctx context.Context) error {
 	}
 }
 
-// claim writes this process's address under its rank's key, in the place of one that has died.
+// claim stores this process's address under its rank's key. Without Rejoin, it overwrites only the address of a process that does not answer.
 func (f *Founder) claim(ctx context.Context) error {
 	me := f.Links.Addr()
 	var old []byte
@@ -189,7 +189,7 @@ func (f *Founder) claim(ctx context.Context) error {
 	}
 }
 
-// Taken is the error of a process that was not started to replace another one, and whose rank another one has.
+// Taken returns the error for a process whose rank is held by a live process, and which was not started as a replacement.
 func Taken(rank int, addr []byte) error {
 	who := ""
 	if a, err := mesh.ParseAddr(addr); err == nil {
@@ -199,7 +199,7 @@ func Taken(rank int, addr []byte) error {
 		"another run at the same rendezvous needs another run id (TORCHELASTIC_RUN_ID; serry run: --run-id)", rank, who)
 }
 
-// meet links to all other founders, and returns them all. It ends with ctx, or when one of them cannot be the right one.
+// meet connects to all other founders, and returns all founders. It fails when ctx ends, or when one of them cannot be part of this world.
 func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, error) {
 	ms := make([]fault.Member, len(addrs))
 	eg, ectx := errgroup.WithContext(ctx)
@@ -217,8 +217,8 @@ func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, err
 	return ms, eg.Wait()
 }
 
-// How long a founder tries an address before it looks whether the rank has another by now. Who dials finishes the handshake
-// (mesh gives it 5 s): one that is cut short leaves half a link, which the other side takes for a loss.
+// These are the times for which a founder waits for an address, or dials it, before it checks whether the rank has a new one. A dial must
+// outlast the handshake, for which mesh allows 5 s. A handshake that is cut short leaves half a link, which the other side treats as a loss.
 const (
 	patience     = time.Second
 	dialPatience = 6 * time.Second
@@ -233,7 +233,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		if err != nil || r == f.Rank {
 			return m, err
 		}
-		link, most := f.Links.Connect, dialPatience // of two founders the higher slot dials
+		link, most := f.Links.Connect, dialPatience // of two founders, the higher rank dials
 		if r > f.Rank && !late {
 			link, most = f.Links.Await, patience
 		}
@@ -267,14 +267,14 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		if errors.As(last, &no) && !notListening(last) {
 			return m, last
 		}
-		// Nobody comes back to found a world that is founded: then who does not come is dialled, to see whether it lives.
+		// Once the world is founded, no restarted rank will dial us as a founder. So dial the missing rank, to see whether it is alive.
 		nonces, err := peek(ctx, f.Target.own, foundedKey)
 		if err != nil {
 			return m, withLast(last, err)
 		}
 		if late = nonces != nil; late && notListening(last) {
 			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
-				return m, nil // it died since. The others see that; of our own host they would ask us
+				return m, nil // it has died since. Members on its host will report that; if it were on ours, they would ask us
 			}
 			return m, &Restart{Why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
 		}
@@ -285,7 +285,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 	}
 }
 
-// settle makes the founders that this process has met the first view, or finds out that others did.
+// settle stores the founders that this process has met as the first view. If another founder was first, it checks that the views are equal.
 func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
 	mine := []byte(foundersMark)
 	for _, m := range ms {
@@ -306,13 +306,13 @@ func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
 	return nil
 }
 
-// founded says whether a process is the founder of that rank, by the value of foundedKey.
+// founded reports whether b, the value of foundedKey, names the process with nonce n as the founder of that rank.
 func founded(b []byte, rank int, n fault.Nonce) bool {
 	at := len(foundersMark) + rank*len(n)
 	return bytes.HasPrefix(b, []byte(foundersMark)) && len(b) >= at+len(n) && bytes.Equal(b[at:][:len(n)], n[:])
 }
 
-// MemberOf describes the process at addr as the member of a slot.
+// MemberOf describes the process at addr as the member that holds a rank.
 func MemberOf(slot int, addr []byte) (m fault.Member, err error) {
 	a, err := mesh.ParseAddr(addr)
 	if err != nil {

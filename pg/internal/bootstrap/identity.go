@@ -11,8 +11,8 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
-// Identity is what the first founder writes for all: format (1), size (4), capacity (4), world id (16), seed (16), its rank
-// (4), length of the name (2), name, terms.
+// Identity describes a world. The first founder stores it for all ranks. Its encoding, with sizes in bytes, is: format (1), size (4),
+// capacity (4), world id (16), seed (16), the proposer's rank (4), length of the name (2), name, terms.
 type Identity struct {
 	Size, Capacity int
 	World          [16]byte
@@ -70,7 +70,7 @@ func (id *Identity) deriveKey() {
 	}
 }
 
-// stored reads what the rendezvous has.
+// stored decodes an identity that was read from the rendezvous.
 func (id *Identity) stored(b []byte) error {
 	rest, err := id.decode(b)
 	if err == nil && len(rest) > 0 {
@@ -105,8 +105,8 @@ func ParseInvite(p string) (id Identity, addr []byte, err error) {
 	return id, addr, nil
 }
 
-// invited reads Config.Peers: the world to which they lead, and where its members are. A process may be in worlds of other
-// names too.
+// invited parses Config.Peers, and returns the invited world and the addresses of its members. It skips invitations to worlds with other
+// names, since a process may be in several.
 func (f *Finder) invited() (id Identity, addrs [][]byte, err error) {
 	for _, p := range f.cfg.Peers {
 		x, addr, err := ParseInvite(p)

@@ -12,7 +12,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// warnEvery is how often a Join that takes long says what it waits for.
+// warnEvery is how often a slow Join logs what it is waiting for.
 const warnEvery = 5 * time.Second
 
 // admissionAdvice is what a joiner's warning suggests after it has waited so long. An outage or a restart of the members needs no
@@ -70,10 +70,10 @@ func repeat(ctx context.Context, warn func(ctx context.Context, after time.Durat
 			warn(ctx, time.Since(begin).Round(time.Second))
 		}
 	}()
-	return func() { cancel(); <-gone } // nobody uses the store after the Join
+	return func() { cancel(); <-gone } // the store must not be used after Join has returned
 }
 
-// absent lists the ranks that have not come, or else this one.
+// absent lists the ranks that have not stored an address. If there are none, it returns this rank.
 func (t *Target) absent(ctx context.Context, rank int) (r []int) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()

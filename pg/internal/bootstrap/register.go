@@ -9,7 +9,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// Register tells a rendezvous of a world and of its member at addr. It may have forgotten both.
+// Register stores a world and the address of one of its members at the rendezvous, which may have lost both in a restart.
 func Register(ctx context.Context, store rendezvous.Store, id *Identity, rank int, addr []byte, log *slog.Logger) error {
 	st := rendezvous.Prefix(store, "serry/"+id.name)
 	me, own := id.encode(), id.in(st)
@@ -26,7 +26,7 @@ func Register(ctx context.Context, store rendezvous.Store, id *Identity, rank in
 		}
 		old = b
 		if b == nil {
-			continue // it was started again just now
+			continue // the rendezvous has just restarted
 		}
 		var other Identity
 		if err := other.stored(b); err != nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// LinkTime is how long a newcomer tries to link to others before it looks whether they are still those that it wants.
+// LinkTime is how long a joiner tries to connect to members before it checks whether their addresses are still current.
 const LinkTime = 2 * time.Second
 
 // Seeker finds the living members of a running world.
@@ -132,16 +132,15 @@ func (s *Seeker) known(ctx context.Context, stored [][]byte) [][]byte {
 	return addrs
 }
 
-// dialled is what came of one address.
+// dialled is the result of dialling one address.
 type dialled struct {
 	peer *mesh.Peer
 	err  error
 }
 
-// dialAll links to the processes with these addresses, to all at once, and gives each as soon as something has come of it: one
-// whose host is dead takes all the time that it may.
+// dialAll dials all addresses at once, and delivers each result as soon as it is known, because dialling a dead host takes the full LinkTime.
 func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
-	out := make(chan dialled, len(addrs)) // who has found a member looks at no more
+	out := make(chan dialled, len(addrs)) // buffered, because the reader stops at the first member that serves it
 	var wg sync.WaitGroup
 	for _, a := range addrs {
 		if bytes.Equal(a, s.Links.Addr()) {
@@ -167,15 +166,15 @@ func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
 	return out
 }
 
-// goneFor is how long nobody may be there: one who has just entered has not told the rendezvous yet.
+// goneFor is how long all members must be unreachable before they count as gone. A member that has just joined may not have registered yet.
 const goneFor = 3 * time.Second
 
-// notListening says that nobody listens at the address of a process, or another process does.
+// notListening reports whether a dial found no listener at the address, or a different process.
 func notListening(err error) bool {
 	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, peernet.ErrAbsent)
 }
 
-// isGone says that a process has ended.
+// isGone reports whether a dial error proves that the process has exited.
 func isGone(err error) bool {
 	return notListening(err) || errors.Is(err, mesh.ErrDead) || errors.Is(err, device.ErrLost)
 }
@@ -188,8 +187,8 @@ func withLast(last, end error) error {
 	return fmt.Errorf("%w; last: %w", end, last)
 }
 
-// lookUp brings the addresses of the ranks up to date. Those that the store does not tell any more stay: it may have ended, or
-// have been started again, which this handle does not survive.
+// lookUp updates addrs from the store. It keeps the addresses that the store no longer returns, because the store may have stopped or
+// restarted, and this client does not survive a restart.
 func lookUp(ctx context.Context, st rendezvous.Store, addrs [][]byte) {
 	for r := range addrs {
 		cctx, cancel := context.WithTimeout(ctx, time.Second)

@@ -9,8 +9,8 @@ import (
 // OptionsBytes is the size of the encoded options of a group.
 const OptionsBytes = 26
 
-// Terms are what has to be equal on all ranks of a world: a rank that differed would wait for bytes that never come, or take a
-// result for complete that others still need. The first founder writes its own for all. Checksums are negotiated per link.
+// Terms are the settings that must be equal on all ranks of a world. A rank that differed would wait for bytes that never come, or discard
+// a result that others still need. The first founder's terms apply to all. Checksums are not included, because each link negotiates them.
 type Terms struct {
 	Options [OptionsBytes]byte // of the world's group, as pg encodes them
 	Retain  int
@@ -26,7 +26,7 @@ func (t *Terms) encode(b []byte) []byte {
 	return append(le.AppendUint16(b, uint16(len(t.Witness))), t.Witness...)
 }
 
-// decode reads terms from the beginning of b, and returns what follows; ok false: they are cut off.
+// decode reads terms from the beginning of b, and returns the rest. ok is false if b is too short.
 func (t *Terms) decode(b []byte) (rest []byte, ok bool) {
 	if len(b) < termsBytes {
 		return nil, false

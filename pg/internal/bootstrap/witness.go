@@ -12,15 +12,15 @@ import (
 	"github.com/serry-project/serry/witness"
 )
 
-// The world's witness (Config.Witness): a register outside of it, which the founder makes and who leaves last removes.
-// What it decides is said in package fault.
+// The witness (Config.Witness) is a register outside of the world. The first founder creates it, and the last member to leave removes it.
+// Package fault explains how it breaks ties.
 
 const (
-	registerIn   = 10 * time.Second // the founder waits so long for the witness
+	registerIn   = 10 * time.Second // how long the founder waits for the witness
 	unregisterIn = 2 * time.Second  // a register that is not removed expires
 )
 
-// OpenWitness makes that of a world ready to be asked, and does not wait for it.
+// OpenWitness returns a client for a world's witness. It does not wait for a connection.
 func OpenWitness(url string, world [16]byte, log *slog.Logger) (witness.Witness, error) {
 	x, err := witness.Open(url, fmt.Sprintf("%x", world), log)
 	if err != nil {
@@ -29,13 +29,13 @@ func OpenWitness(url string, world [16]byte, log *slog.Logger) (witness.Witness,
 	return x, nil
 }
 
-// makeRegister makes the register of a world that nobody knows yet. If another founder begins a world meanwhile, in the place
-// of over, it returns that one's identity.
+// makeRegister creates the register of a world that has not been proposed yet. If another founder replaces over with its own world
+// meanwhile, it returns that world's identity.
 func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, over []byte, log *slog.Logger) (other []byte, err error) {
 	mctx, cancel := context.WithTimeout(ctx, registerIn)
 	defer cancel()
 	const waits = "waiting for the witness; a world that has one cannot start without it"
-	late := time.AfterFunc(time.Second, func() { log.Warn(waits) }) // who does not answer fails only at the end
+	late := time.AfterFunc(time.Second, func() { log.Warn(waits) }) // a witness that does not answer causes no error until the timeout
 	defer late.Stop()
 	for {
 		e := x.Create(mctx, fault.FirstVote())
@@ -43,7 +43,7 @@ func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, o
 			return nil, nil
 		}
 		if err == nil || mctx.Err() == nil {
-			err = e // not that there was no time left for another try
+			err = e // keep the last real error, rather than the timeout of the final attempt
 		}
 		if mctx.Err() == nil && late.Stop() {
 			log.Warn(waits, "err", err)
@@ -59,7 +59,7 @@ func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, o
 	}
 }
 
-// RemoveRegister ends the world at its witness.
+// RemoveRegister removes a world's register from its witness.
 func RemoveRegister(ctx context.Context, x witness.Witness, log *slog.Logger) {
 	ctx, cancel := context.WithTimeout(ctx, unregisterIn)
 	defer cancel()

@@ -10,9 +10,9 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// ShareWords gets the shared words of this host: those that it has, or new ones made by the lowest of the ranks that need some.
+// ShareWords returns the control block that the members of this host share. If none of them has one, the lowest of their ranks creates it.
 func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member) ([]byte, error) {
-	// Of this host are those whose memory we share, whatever their addresses say: others would wait for words in vain.
+	// A member counts as local only if we share its memory, whatever its address says. No other member could pass us the block.
 	near := func(m fault.Member) *mesh.Peer {
 		if p := own.Peer(mesh.Nonce(m.Nonce)); p != nil && p.Arena() != nil && !p.Dead() {
 			return p
@@ -24,19 +24,19 @@ func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member
 		for _, m := range ms {
 			switch p := near(m); {
 			case p == nil:
-			case p.HasWords(): // It passes them on. If that fails, some of our own do: then we share no memory with it.
+			case p.HasWords(): // It will pass us the block. If that fails, we create our own after 2 s, and share no memory with it.
 				lowest = lowest && !waiting
 			default:
 				lowest = lowest && m.Slot > rank
 			}
 		}
-		// Who has words has passed them on in the handshake: if there are none now, nobody has any.
+		// A member that has the block passes it during the handshake. If we have none by now, no local member has one.
 		some, cancel := context.WithTimeout(ctx, time.Millisecond)
 		b, err := own.Words(some)
 		cancel()
 		switch {
 		case err == nil:
-			// What the others have decides with whom we share memory, so it must not change any more.
+			// Which peers share memory with us depends on their blocks, so wait until all of them have one.
 			if slices.ContainsFunc(ms, func(m fault.Member) bool { p := near(m); return p != nil && !p.HasWords() }) {
 				time.Sleep(100 * time.Microsecond)
 				if ctx.Err() == nil {
@@ -48,7 +48,7 @@ func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member
 		case ctx.Err() != nil:
 			return nil, err
 		case lowest:
-			_ = own.MakeWords() // fails if some come at the same moment
+			_ = own.MakeWords() // fails if a peer's block arrives at the same moment
 		}
 	}
 }

@@ -1,4 +1,4 @@
-// Package errs has the errors and the wording that pg shares with the packages it is built from.
+// Package errs has the errors and error formatting that pg shares with its internal packages.
 package errs
 
 import (

@@ -12,15 +12,15 @@ import (
 	"time"
 )
 
-// DefaultPrefix is what names of dumps for torch begin with; the rank follows.
+// DefaultPrefix begins the file name of a dump for torch. The rank follows it.
 const DefaultPrefix = "serry_trace_rank_"
 
-// Dump writes what is remembered into a directory, which it makes: <prefix><rank> for torch (prefix "" is DefaultPrefix) and
-// operations.<rank>.<incarnation>.jsonl. It returns their paths. Dumps before of the same name are replaced, each whole.
-// On an error no file is left half-written, nor one of the two without the other, unless the first was there before.
+// Dump creates dir, writes two files into it, and returns their paths: <prefix><rank> for torch, and operations.<rank>.<incarnation>.jsonl.
+// An empty prefix means DefaultPrefix. Existing files are replaced atomically. After an error no file is left half-written, and neither
+// new file is left without the other.
 //
-// `python -m torch.distributed.flight_recorder.fr_trace DIR` compares the dumps of all ranks; where ranks were lost, with
-// --allow-incomplete-ranks.
+// `python -m torch.distributed.flight_recorder.fr_trace DIR` compares the dumps of all ranks. Add --allow-incomplete-ranks if ranks
+// were lost.
 func (s *State) Dump(dir, prefix string) (paths []string, err error) {
 	if s == nil {
 		return nil, nil
@@ -46,7 +46,7 @@ type file struct {
 	write func(io.Writer) error
 }
 
-// dump writes all files beside their places and then moves them there.
+// dump writes all files under temporary names, and then renames them.
 func dump(dir string, files []file) (paths []string, err error) {
 	if parent := filepath.Dir(dir); parent == DefaultDir() {
 		if err := makePrivate(parent); err != nil {
@@ -84,7 +84,7 @@ func dump(dir string, files []file) (paths []string, err error) {
 	return paths, nil
 }
 
-// write makes a temporary file, whose name torch's analyser passes over: it ends in no digit and contains no prefix.
+// write writes a temporary file. torch's analyser ignores it, because its name has no prefix and does not end in a digit.
 func write(dir string, to func(io.Writer) error) (name string, err error) {
 	f, err := os.CreateTemp(dir, ".partial.*.tmp")
 	if err != nil {
@@ -100,8 +100,8 @@ func write(dir string, to func(io.Writer) error) (name string, err error) {
 	return f.Name(), cmp.Or(err, f.Close())
 }
 
-// Prune removes the oldest directories of dumps whose names match the pattern, but for the last keep: an error that comes
-// again and again must not fill the disk. Files that are no dumps stay, and their directory with them.
+// Prune removes all but the newest keep dump directories that match the pattern, so that a recurring error cannot fill the disk. Files
+// other than dumps are kept, and so is their directory.
 func Prune(dir, pattern string, keep int) {
 	type old struct {
 		path string

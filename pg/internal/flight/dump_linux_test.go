@@ -35,7 +35,7 @@ func TestDumpToAnUnusableDirectory(t *testing.T) {
 			require.ErrorIs(t, err, want)
 		}
 	}
-	if os.Geteuid() != 0 { // whom permissions do not bind
+	if os.Geteuid() != 0 { // root ignores permissions
 		dir := t.TempDir()
 		require.NoError(t, os.Chmod(dir, 0o500))
 		_, err := r.State().Dump(dir, "")
@@ -44,7 +44,7 @@ func TestDumpToAnUnusableDirectory(t *testing.T) {
 	}
 }
 
-// What fails half-way leaves what was there before, and nothing else.
+// A dump that fails halfway leaves the earlier files, and nothing else.
 func TestDumpFailsHalfWay(t *testing.T) {
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "b"), []byte("old"), 0o600))

@@ -12,10 +12,9 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// Entry is a remembered operation, as a line of JSON has it. Times are Unix time in nanoseconds, 0 if it has not come to
-// that.
+// Entry is a recorded operation, in the form of one line of JSON. Times are Unix nanoseconds, and 0 for a state that was not reached.
 type Entry struct {
-	Rank        int    `json:"rank"` // slot of the process
+	Rank        int    `json:"rank"` // world rank of the process
 	Incarnation uint32 `json:"incarnation"`
 	Group       string `json:"group"` // its id, in hexadecimal
 	Name        string `json:"group_name,omitempty"`
@@ -24,7 +23,7 @@ type Entry struct {
 	DType       string `json:"dtype,omitempty"`
 	Peer        int    `json:"peer"` // rank in the group: root, or the other end of a send or recv
 	Epoch       uint64 `json:"epoch"`
-	Set         []int  `json:"set"` // slots that are active in that epoch; null: not known any more
+	Set         []int  `json:"set"` // the active world ranks in that epoch; null: no longer known
 	BytesIn     int    `json:"bytes_in"`
 	BytesOut    int    `json:"bytes_out"`
 	State       string `json:"state"`             // scheduled, started, ended
@@ -32,7 +31,7 @@ type Entry struct {
 	Created     int64  `json:"created_ns"`
 	Started     int64  `json:"started_ns,omitempty"`
 	Ended       int64  `json:"ended_ns,omitempty"`
-	WaitedFor   []int  `json:"waited_for,omitempty"` // slots
+	WaitedFor   []int  `json:"waited_for,omitempty"` // world ranks
 
 	world  bool
 	op     ops.Op
@@ -51,10 +50,10 @@ const (
 	Ended     = "ended"
 )
 
-// kept is what a group remembers, apart from it.
+// groupSnapshot is a copy of a group's records.
 type groupSnapshot struct {
 	groupInfo
-	records  [2][]record // the operations of its order; sends and receives
+	records  [2][]record // the collectives, and the sends and receives
 	versions []version
 	waits    []wait
 }
@@ -67,15 +66,15 @@ func (g *Group) snapshot() groupSnapshot {
 	return groupSnapshot{g.groupInfo, g.read(), slices.Clone(g.versions), slices.Clone(g.waits)}
 }
 
-// gap says that a group's operations, or those of several, are remembered from a time on only.
+// gap marks that the older operations of a group, or of several retired groups, have been overwritten or dropped.
 type gap struct {
 	world  bool
-	n      uint64 // how many came before
+	n      uint64 // number of missing operations
 	since  int64
 	oldest uint64 // sequence of the oldest that is remembered
 }
 
-// State is what was remembered at a moment: it does not change any more, however long the writing takes.
+// State is an immutable snapshot of a Recorder, so it can be written out at any pace.
 type State struct {
 	cfg     Config
 	groups  []groupSnapshot
@@ -83,7 +82,7 @@ type State struct {
 	horizon int64
 }
 
-// State returns what is remembered now. That is a copy of memory: the work is with who writes it.
+// State returns a snapshot of all records. It only copies memory, and leaves the formatting to the methods of State.
 func (r *Recorder) State() *State {
 	if r == nil {
 		return nil
@@ -103,7 +102,7 @@ func (s *State) Entries() []Entry {
 	return all
 }
 
-// collect returns the entries, and what is missing before them.
+// collect returns the entries, and the gaps that precede them.
 func (s *State) collect() (all []Entry, gaps []gap) {
 	if s == nil {
 		return nil, nil
@@ -122,7 +121,7 @@ func (s *State) collect() (all []Entry, gaps []gap) {
 	return all, gaps
 }
 
-// wall is a reading of the caller's clock as Unix time.
+// wall converts a reading of the caller's clock to Unix nanoseconds.
 func (s *State) wall(now int64) int64 { return s.cfg.Origin.UnixNano() + now }
 
 func (s *State) entries(all []Entry, k *groupSnapshot) []Entry {

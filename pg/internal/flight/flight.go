@@ -1,12 +1,16 @@
-// Package flight remembers the last operations of each group of a process, for the time when something has gone wrong:
-// what was issued, what was waited for, what ended and how.
+// Package flight is the flight recorder. It keeps the last operations of each group, so that a failure can be diagnosed afterwards: which
+// operations were issued, which ranks they waited for, and how they ended.
 //
-// Recording costs an operation seven stores, and no allocation, lock or clock: the caller passes the time, which costs more
-// than all the rest. A dump reads while others record. It is written in two forms: as the pickle that
-// torch.distributed.flight_recorder reads, and as one line of JSON for each operation.
+// Recording an operation takes seven stores, and no allocation or lock. The caller passes the time, because reading the clock costs more
+// than all the rest. A dump may run while other goroutines record. It has two forms: the pickle that torch.distributed.flight_recorder
+// reads, and one line of JSON for each operation.
 //
-// To torch's analyser a version of a group is a process group of its own, whose ranks are those that were active in it: it
-// expects every rank of a process group in every operation, and with that its verdicts hold across losses and rejoins.
+// torch's analyser expects every rank of a process group in every operation. Each version of a group is therefore presented as a separate
+// process group with the ranks that were active in it, which keeps the analysis valid across losses and rejoins.
+//
+// No signal triggers a dump, because the program may need the signal itself. Operators fetch a dump over HTTP, as with pprof, and programs
+// can call World.Dump from their own handler. torch's named pipe would need a file for each rank to be created and removed.
+// TORCH_FR_DUMP_TEMP_FILE is ignored, because torch in the same process writes there.
 package flight
 
 import (
@@ -21,24 +25,24 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// DefaultEntries is how many operations of a group are remembered.
+// DefaultEntries is the default number of operations that are kept for each group.
 const DefaultEntries = 2048
 
 const (
-	maxVersions = 64 // are kept without asking whether an entry still refers to them
+	maxVersions = 64 // with more versions than this, those that no entry refers to are dropped
 	maxWaits    = 64
 )
 
-// Config of a Recorder.
+// Config configures a Recorder.
 type Config struct {
-	Rank        int // slot of this process in the world
+	Rank        int // this process's rank in the world
 	Incarnation uint32
 	World       uint64    // id of the group that all processes are in
-	Entries     int       // operations of a group that are remembered, 64 bytes each (default 2048); made a power of two
-	Origin      time.Time // what the clock showed when the caller's now was 0
+	Entries     int       // operations kept per group, 64 bytes each (default 2048); rounded up to a power of two
+	Origin      time.Time // the wall-clock time at which the caller's clock was 0
 }
 
-// Recorder remembers for one process. All methods may be called from any goroutine; those of a nil *Recorder do nothing.
+// Recorder holds the records of all groups of one process. It is safe for concurrent use, and the methods of a nil *Recorder do nothing.
 type Recorder struct {
 	cfg  Config
 	bits uint8
@@ -46,8 +50,8 @@ type Recorder struct {
 
 	mu      sync.Mutex
 	open    []*Group
-	retired []groupSnapshot // closed ones, as far as they all fit in one ring
-	gone    uint64          // operations of groups that are not even retired any more
+	retired []groupSnapshot // closed groups, as many as would fit in one ring together
+	gone    uint64          // number of operations in the groups that were dropped from retired
 	horizon int64           // when the last of them was created
 }
 
@@ -61,35 +65,35 @@ func New(cfg Config) *Recorder {
 
 // Call is an operation as it is issued.
 type Call struct {
-	Seq    uint64 // its place in the group's order; of Send and Recv whatever the caller counts
+	Seq    uint64 // its sequence number in the group; for Send and Recv, any number that the caller chooses
 	Op     ops.Op
 	DType  dtype.DType
-	Peer   int  // rank in the group: the root, or whom a Send or Recv is with
-	In     int  // bytes that this rank gives
-	Out    int  // bytes that it takes
+	Peer   int  // group rank of the root, or of the other end of a Send or Recv
+	In     int  // input bytes
+	Out    int  // output bytes
 	Uneven bool // the ranks' parts are not all equal
 }
 
-// Index is a remembered operation of a group.
+// Index identifies a recorded operation within its group.
 type Index uint64
 
 const local Index = 1 << 63 // it is in the ring of sends and receives
 
-// Group remembers the operations of one group. Begin, Started and End are for the hot path. For operations of the group's
-// order one goroutine at a time calls them, the driver of the group; for sends and receives, and for the other methods, any
-// may. The methods of a nil *Group do nothing.
+// Group records the operations of one group. Begin, Started and End are on the hot path. For collectives, only the goroutine that is
+// driving the group may call them. For sends and receives any goroutine may, as for all other methods. The methods of a nil *Group do
+// nothing.
 type Group struct {
 	r *Recorder
 	groupInfo
 	ordered *ring
-	local   atomic.Pointer[ring] // of sends and receives, made when there is one
+	local   atomic.Pointer[ring] // for sends and receives; allocated on first use
 
 	mu       sync.Mutex
 	versions []version // ascending
 	waits    []wait
 }
 
-// about is what a group is.
+// groupInfo is the immutable description of a group.
 type groupInfo struct {
 	id    uint64
 	name  string
@@ -107,8 +111,7 @@ type wait struct {
 	missing slots.Set
 }
 
-// Group adds a group: its id, what people call it, the deadline of its operations, and the version that it begins in (see
-// Version).
+// Group adds a group with its id, its display name, the timeout of its operations, and its first version (see [Group.Version]).
 func (r *Recorder) Group(id uint64, name string, deadline time.Duration, epoch uint64, size int, active slots.Set) *Group {
 	if r == nil {
 		return nil
@@ -120,7 +123,7 @@ func (r *Recorder) Group(id uint64, name string, deadline time.Duration, epoch u
 	return g
 }
 
-// Begin remembers an operation as issued in a version of the group.
+// Begin records that an operation was issued in the given epoch.
 func (g *Group) Begin(c *Call, epoch uint64, now time.Duration) Index {
 	if g == nil {
 		return 0
@@ -136,27 +139,27 @@ func (g *Group) begin(c *Call, epoch uint64, now time.Duration) Index {
 	return Index(g.ordered.begin(c, 0, epoch, now))
 }
 
-// Ended is Begin and End of an operation of the group's order that has ended before there was a reason for a Begin. now may
-// be 0, for who does not want to read the clock each time: then it is that of the operation before, in whatever group.
+// Ended combines Begin and End, for a collective that completed without waiting. now may be 0 to save reading the clock. The operation
+// then gets the time of the previous one in any group.
 func (g *Group) Ended(c *Call, out ops.Outcome, epoch uint64, now time.Duration) {
 	if g != nil {
 		if now == 0 {
-			now = time.Duration(g.r.last.Load()) + 1 // their order is kept
+			now = time.Duration(g.r.last.Load()) + 1 // the 1 keeps them in order
 		}
 		storeRelease(&g.r.last, uint64(now))
 		g.ordered.begin(c, out, epoch, now)
 	}
 }
 
-// Started says that an operation has begun to wait for others, and in which version: one that moves on to another version
-// is Started again. An operation that ends at its first step need not be.
+// Started records that an operation has begun to wait for other ranks in the given epoch. It is called again if the operation moves to
+// another epoch, and need not be called for one that completes at once.
 func (g *Group) Started(i Index, epoch uint64, now time.Duration) {
 	if g != nil {
 		g.ring(i).start(uint64(i&^local), epoch, now)
 	}
 }
 
-// End says how an operation has ended, and in which version.
+// End records the outcome of an operation, and the epoch in which it ended.
 func (g *Group) End(i Index, out ops.Outcome, epoch uint64, now time.Duration) {
 	if g != nil {
 		storeRelease(&g.r.last, uint64(now))
@@ -164,8 +167,7 @@ func (g *Group) End(i Index, out ops.Outcome, epoch uint64, now time.Duration) {
 	}
 }
 
-// Waited says whom an operation waits for, when that has become worth asking: slots of the world. Only the last of it is
-// kept, and of the last 64 operations.
+// Waited records the world ranks that a slow operation is waiting for. Only the latest set is kept, for the last 64 such operations.
 func (g *Group) Waited(i Index, missing slots.Set) {
 	if g == nil {
 		return
@@ -182,8 +184,8 @@ func (g *Group) Waited(i Index, missing slots.Set) {
 	g.waits = append(g.waits, wait{i, missing})
 }
 
-// Version tells of a new version of the group: its epoch, the ranks of the group, active or not, and the active slots. It
-// comes before an operation ends in it.
+// Version records a new version of the group: its epoch, its size including inactive ranks, and the active world ranks. It must be called
+// before an operation ends in that version.
 func (g *Group) Version(epoch uint64, size int, active slots.Set) {
 	if g == nil {
 		return
@@ -199,7 +201,7 @@ func (g *Group) Version(epoch uint64, size int, active slots.Set) {
 	g.versions = append(g.versions, version{epoch, size, active})
 }
 
-// prune forgets versions that no entry refers to, and in any case all but as many as there can be entries.
+// prune drops the versions that no entry refers to, and then the oldest ones until there are no more than the ring has entries.
 func (g *Group) prune() {
 	used := map[uint64]bool{g.versions[len(g.versions)-1].epoch & halfMask: true}
 	for _, all := range g.read() {
@@ -213,7 +215,7 @@ func (g *Group) prune() {
 	}
 }
 
-// read returns the operations of the group's order, and its sends and receives.
+// read returns the records of the collectives, and those of the sends and receives.
 func (g *Group) read() (all [2][]record) {
 	all[0] = g.ordered.read(0)
 	if x := g.local.Load(); x != nil {
@@ -238,7 +240,7 @@ func (g *Group) ring(i Index) *ring {
 	return g.ordered
 }
 
-// Close ends a group, after the last End. Its operations are remembered a while longer.
+// Close retires a group after its last End. Its records are kept until later closed groups displace them.
 func (g *Group) Close() {
 	if g == nil {
 		return
@@ -262,7 +264,7 @@ func (g *Group) Close() {
 	}
 }
 
-// forget forgets the n groups that were closed first.
+// forget drops the n oldest retired groups.
 func (r *Recorder) forget(n int) {
 	for i := range n {
 		if x := r.retired[i].records[0]; len(x) > 0 {

@@ -100,7 +100,7 @@ func TestRingKeepsTheNewestEntries(t *testing.T) {
 	}
 }
 
-// Sends and receives have a place of their own: any number of them pushes no operation out.
+// Sends and receives have their own ring, so they never displace a collective.
 func TestLocal(t *testing.T) {
 	r := recorder(0, 8)
 	g := world(r, 2)
@@ -119,7 +119,7 @@ func TestLocal(t *testing.T) {
 	}
 }
 
-// A dump while operations are recorded has each entry from one operation, or not at all.
+// A dump that runs during recording never mixes the words of two operations in one entry.
 func TestDumpWhileRecording(t *testing.T) {
 	r := recorder(0, 8)
 	g := world(r, 2)
@@ -168,7 +168,7 @@ func TestDumpWhileRecording(t *testing.T) {
 	}
 }
 
-// Whoever stands still between two stores has his place to himself: who comes round to it leaves it as it is.
+// A writer that stalls between two stores keeps its position. A writer that comes round to that position leaves it alone.
 func TestStalledWriterKeepsItsEntry(t *testing.T) {
 	g := world(recorder(0, 2), 2)
 	send := func(n int) *Call { return &Call{Seq: uint64(n), Op: ops.Send, In: n, Out: n} }
@@ -193,7 +193,7 @@ func TestStalledWriterKeepsItsEntry(t *testing.T) {
 	require.EqualValues(t, 5, es[1].Seq)
 }
 
-// ordered are the operations that are no sends and receives.
+// ordered returns the operations other than sends and receives.
 func (r *Recorder) ordered() []Entry {
 	return slices.DeleteFunc(r.State().Entries(), func(e Entry) bool { return e.op.Local() })
 }
@@ -206,7 +206,7 @@ func TestVersionsAreForgotten(t *testing.T) {
 		g.Version(e, 4, slots.Of(0, int(e%3)+1))
 		require.LessOrEqual(t, len(g.versions), maxVersions)
 	}
-	g.Version(5, 4, slots.Of()) // old news
+	g.Version(5, 4, slots.Of()) // an old version is ignored
 	g.End(first, ops.OK, 999, 1)
 	last := g.Begin(reduce(2), 999, 2)
 	for range 1000 {
@@ -240,7 +240,7 @@ func TestManyGroups(t *testing.T) {
 			w.End(w.Begin(reduce(uint64(k)), 1, now), ops.OK, 1, now+1)
 			now += 2
 			g.Close()
-			g.Close() // again: nothing
+			g.Close() // a second Close does nothing
 		}
 	}
 	cycle(500)
@@ -255,7 +255,7 @@ func TestManyGroups(t *testing.T) {
 	require.LessOrEqual(t, n, 256)
 	require.NotZero(t, n)
 
-	// What torch gets is a part without gaps, placed by the world's sequence.
+	// The dump for torch has no gaps, and is numbered by the world group's sequence numbers.
 	d := r.State().torch()
 	require.NotEmpty(t, d.Entries)
 	require.EqualValues(t, 1999, d.Entries[len(d.Entries)-1].Record)

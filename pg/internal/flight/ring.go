@@ -10,11 +10,11 @@ import (
 	"github.com/serry-project/serry/internal/base/slots"
 )
 
-// A ring holds the last entries of a group. Who begins an operation takes the next index, which is the place in the ring
-// and its turn. All words are atomic: who dumps reads them while they change, and tells by the tag in the last word, and by
-// how far the indices have come, whether what it has read is one entry.
+// A ring holds the last entries of a group. Each operation takes the next index, which determines its position in the ring and its lap.
+// All words are atomic, because a dump reads them while they change. The reader uses the tag in the state word, and the ring's head, to
+// check that all words came from one operation.
 //
-// The words of an entry. They are few and packed because each atomic store is a locked instruction.
+// These are the words of an entry. They are packed because each atomic store can be a locked instruction.
 //
 //	0  sequence (48 bits), operation (8), dtype (8)
 //	1  bytes in (32), bytes out (32); if they do not fit: bytes in
@@ -48,7 +48,7 @@ const (
 	uneven       = 1 << 47
 	wide         = 1 << 48
 	tagShift     = 49
-	busy         = 1 << tagShift // of a place that is claimed
+	busy         = 1 << tagShift // the state of a position that a writer has claimed
 )
 
 const (
@@ -59,8 +59,8 @@ const (
 	halfMask = math.MaxUint32
 )
 
-// If several goroutines may record at once (shared), one of them may stand still while the rest come round to its place. So
-// they claim a place before they write to it; who finds it claimed leaves it, and what he has to say is not remembered.
+// ring has one writer, or with shared, any number. One of those may stall until the others have gone round to its position. So a writer
+// claims a position before it writes. If the position is already claimed, the writer's record is dropped.
 type ring struct {
 	head    atomic.Uint64 // the next index
 	entries []entry       // a power of two of them
@@ -74,10 +74,10 @@ func newRing(bits uint8, shared bool) *ring {
 
 func (r *ring) at(i uint64) *entry { return &r.entries[i&(1<<r.bits-1)] }
 
-// tag tells the turns of a place apart, and all of them from none and from busy.
+// tag identifies the lap of index i. It differs from the tags of an unused position and of a busy one.
 func (r *ring) tag(i uint64) uint64 { return i>>r.bits&(1<<14-1) | 1<<14 }
 
-// claimed is the state of entry i, if it may now be written to and its place is not another's.
+// claim returns entry i and its state. ok is false if the position has been reused, or another writer has claimed it.
 func (r *ring) claim(i uint64) (e *entry, was uint64, ok bool) {
 	e = r.at(i)
 	if was = e[wState].Load(); was>>tagShift != r.tag(i) {
@@ -86,7 +86,7 @@ func (r *ring) claim(i uint64) (e *entry, was uint64, ok bool) {
 	return e, was, !r.shared || e[wState].CompareAndSwap(was, busy)
 }
 
-// begin takes the next index and writes its entry; out is 0, or how the operation has ended meanwhile.
+// begin takes the next index and writes its entry. out is the outcome if the operation has already ended, and 0 otherwise.
 func (r *ring) begin(c *Call, out ops.Outcome, epoch uint64, now time.Duration) uint64 {
 	var i uint64
 	if r.shared {
@@ -122,7 +122,7 @@ func (r *ring) begin(c *Call, out ops.Outcome, epoch uint64, now time.Duration) 
 	return i
 }
 
-// start says that entry i waits for others, in a version.
+// start records that operation i is waiting for other ranks in the given epoch.
 func (r *ring) start(i, epoch uint64, now time.Duration) {
 	if e, was, ok := r.claim(i); ok {
 		if was&started == 0 {
@@ -139,14 +139,13 @@ func (r *ring) end(i uint64, out ops.Outcome, epoch uint64, now time.Duration) {
 	}
 }
 
-// found is an entry as it was read.
+// record is a copy of an entry.
 type record struct {
 	at Index
 	words
 }
 
-// read returns the entries that are whole, oldest first. One that is being written while it is read is left out: it can
-// only be among the newest, or have become the oldest.
+// read returns the complete entries, oldest first. It skips those that are being written, which can only be the newest or the oldest.
 func (r *ring) read(kind Index) (all []record) {
 	head := r.head.Load()
 	size := uint64(len(r.entries))
@@ -157,7 +156,7 @@ func (r *ring) read(kind Index) (all []record) {
 	all = make([]record, 0, head-first)
 	for i := first; i < head; i++ {
 		w, ok := r.copy(i)
-		if now := r.head.Load(); now > i+size { // the place was taken again meanwhile, and so were those before
+		if now := r.head.Load(); now > i+size { // this position has been reused meanwhile, and so have the earlier ones
 			all = all[:0]
 			i = now - size - 1
 			continue
@@ -169,8 +168,8 @@ func (r *ring) read(kind Index) (all []record) {
 	return all
 }
 
-// copy reads entry i. What its state speaks of was stored before the state, so that is read first; whether the place was
-// taken again meanwhile, read sees by the head.
+// copy reads entry i. It loads the state first, because writers store it last. read then uses the head to check that the position was not
+// reused meanwhile.
 func (r *ring) copy(i uint64) (w words, ok bool) {
 	e := r.at(i)
 	w[wState] = e[wState].Load()

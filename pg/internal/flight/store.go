@@ -4,5 +4,5 @@ package flight
 
 import "sync/atomic"
 
-// put stores a word for who reads it with Load, after all stores before it.
+// storeRelease stores a word so that a goroutine that loads it also sees all earlier stores.
 func storeRelease(w *atomic.Uint64, x uint64) { w.Store(x) }

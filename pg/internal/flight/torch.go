@@ -16,8 +16,7 @@ import (
 // The version of torch's format; from 2.7 on its analyser matches operations in the same way.
 const torchVersion = "2.10"
 
-// torchBackend is what the names of operations begin with. Torch's analyser knows its own backends only, and of these gloo
-// is the one that it expects nothing special from.
+// torchBackend is the prefix of operation names. torch's analyser accepts only its own backends, and has no special cases for gloo.
 const torchBackend = "gloo:"
 
 var torchTypes = map[dtype.DType]string{
@@ -26,7 +25,7 @@ var torchTypes = map[dtype.DType]string{
 	dtype.U8: "Byte", dtype.U16: "UInt16", dtype.U32: "UInt32", dtype.U64: "UInt64", dtype.Bool: "Bool",
 }
 
-// Names of torch's. What is not here has nothing but its order, as a barrier.
+// torchNames holds torch's names for the operations. Any other operation is written as a barrier, of which only the order is compared.
 var torchNames = [ops.NumOps]string{ops.AllReduce: "all_reduce", ops.AllGather: "all_gather", ops.AllToAll: "all_to_all",
 	ops.Broadcast: "broadcast", ops.Exchange: "all_to_all", ops.ReduceScatter: "reduce_scatter", ops.Reduce: "reduce", ops.Gather: "gather",
 	ops.Scatter: "scatter"}
@@ -45,7 +44,7 @@ type torchGroup struct {
 	Ranks string `pickle:"ranks"` // a list, as python writes one
 }
 
-// torchStatus has the last sequence that came so far, -1 for none.
+// torchStatus holds the last sequence number that reached each state, or -1.
 type torchStatus struct {
 	Enqueued  int64 `pickle:"last_enqueued_collective"`
 	Started   int64 `pickle:"last_started_collective"`
@@ -73,21 +72,20 @@ type torchEntry struct {
 	P2P        bool         `pickle:"is_p2p"`
 	Thread     string       `pickle:"thread_id"`
 	ThreadName string       `pickle:"thread_name"`
-	Frames     []string     `pickle:"frames"` // none: nobody looks at a stack in the hot path
+	Frames     []string     `pickle:"frames"` // empty: the hot path captures no stacks
 }
 
-// WriteTorch writes the pickle that torch.distributed.flight_recorder reads. What is local is left out: the analyser
-// expects every rank of a process group in each of them.
+// WriteTorch writes the pickle that torch.distributed.flight_recorder reads. It omits sends and receives, because the analyser expects
+// every rank of a process group in every operation.
 //
-// The analyser takes what is there to be without gaps, from the record_id of a rank's first entry on, and drops on all ranks
-// what has a lower one than the highest of these. So only that part is written from which on all groups are remembered, and
-// a record_id is a place that all ranks agree on: the sequence of the last operation of the world that was issued before. (A
-// count, as torch has, would tell nothing of a process that came later.)
+// The analyser assumes that a rank's entries have no gaps from its first record_id on, and drops on all ranks the entries before the highest
+// such id. So only the period for which all groups still have their records is written. A record_id must mean the same on all ranks, so it
+// is the sequence number of the latest operation of the world group. A count, as torch uses, would be wrong for a process that joined later.
 func (s *State) WriteTorch(w io.Writer) error {
 	return pickle.NewEncoderWithConfig(w, &pickle.EncoderConfig{Protocol: 2, StrictUnicode: true}).Encode(s.torch())
 }
 
-// placed returns the entries that can be written, with their record_ids, and the record_id from which on there is no gap.
+// assignRecordIDs returns the entries that can be written, their record_ids, and the record_id from which there is no gap.
 func assignRecordIDs(all []Entry, gaps []gap) (es []Entry, ids []uint64, from uint64) {
 	all = slices.DeleteFunc(all, func(e Entry) bool { return e.op.Local() || e.Set == nil })
 	at := make([]uint64, len(all))
@@ -116,7 +114,7 @@ func assignRecordIDs(all []Entry, gaps []gap) (es []Entry, ids []uint64, from ui
 	if len(es) > 0 || len(all) == 0 {
 		return es, ids, from
 	}
-	// The world has done nothing for too long to tell places by it: count, as torch does.
+	// The world group has been idle for too long to number the entries by it. Count them, as torch does.
 	since := int64(0)
 	from = 0
 	for _, g := range gaps {
@@ -143,7 +141,7 @@ func (s *State) torch() *torchDump {
 	for i := range all {
 		e := &all[i]
 		name := fmt.Sprintf("%s@%d", e.Group, e.Epoch)
-		desc := cmp.Or(e.Name, "undefined") // so torch says that there is none
+		desc := cmp.Or(e.Name, "undefined") // torch's value for a group without a description
 		id, ok := ids[name]
 		if !ok {
 			id = len(d.Config)
@@ -175,8 +173,8 @@ func (s *State) torch() *torchDump {
 	return d
 }
 
-// mark begins a dump with an entry of a process group of this rank alone, whose record_id says from where on there is no
-// gap: the first real one, of a process that came later, would make the analyser drop what others did before.
+// mark begins a dump with a dummy entry in a process group of this rank alone, whose record_id says from where there is no gap. Without it,
+// the first real entry of a process that joined later would make the analyser drop the other ranks' earlier entries.
 func (d *torchDump) mark(from int64, first *Entry) {
 	name := fmt.Sprintf("rank%d", first.Rank)
 	d.Config[name] = torchGroup{name, "remembered from here", fmt.Sprintf("[%d]", first.Rank)}
@@ -187,8 +185,8 @@ func (d *torchDump) mark(from int64, first *Entry) {
 	})
 }
 
-// shape fills in the name and the sizes, as the analyser compares them between the ranks: where it would compare what may
-// differ, the size is empty, which it takes for unknown.
+// shape fills in the name and the sizes, which the analyser compares between ranks. A size that may legitimately differ is left empty,
+// which the analyser treats as unknown.
 func (t *torchEntry) shape(e *Entry) {
 	name := cmp.Or(torchNames[e.op%ops.NumOps], "barrier")
 	t.Name = torchBackend + name
@@ -197,14 +195,14 @@ func (t *torchEntry) shape(e *Entry) {
 	}
 	in, out := []int64{int64(e.BytesIn / e.size)}, []int64{int64(e.BytesOut / e.size)}
 	switch e.op {
-	case ops.Broadcast: // who is not the root may have but one of the two
+	case ops.Broadcast: // a rank other than the root may have only one of the two
 		in = []int64{max(in[0], out[0])}
 		out = in
 	case ops.AllGather:
 		if e.uneven {
 			in = nil
 		}
-		if e.uneven || !e.whole { // an output of active ranks times input is not what we have
+		if e.uneven || !e.whole { // the output is not the input times the number of active ranks
 			t.Name += "_v"
 		}
 	case ops.ReduceScatter:
@@ -227,7 +225,7 @@ func (t *torchEntry) shape(e *Entry) {
 	case ops.Exchange:
 		in, out = nil, nil // the sender alone knows the sizes
 	case ops.AllToAll:
-		if !e.whole { // what is for nobody is missing in the sum over all
+		if !e.whole { // the data for lost ranks is missing from the total
 			in, out = nil, nil
 		}
 	}

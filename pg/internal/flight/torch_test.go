@@ -76,7 +76,7 @@ func (j *job) dump(t *testing.T, ranks ...int) (dir string) {
 
 var four = []int{0, 1, 2, 3}
 
-// mixed is a bit of everything that serry does, healthy. It ends with a rank lost and another come back.
+// mixed runs every kind of operation without a fault. At its end, one rank is lost and another rejoins.
 func mixed(j *job) {
 	f32 := func(op ops.Op, seq uint64, in, out int) Call {
 		return Call{Seq: seq, Op: op, DType: dtype.F32, In: in, Out: out}
@@ -150,7 +150,7 @@ type analysis struct {
 	}
 }
 
-// torch's own analyser on dumps of ours.
+// torch's own analyser reads our dumps.
 func TestTorchReadsIt(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts python")
@@ -353,7 +353,7 @@ func keys(m any) (all []string) {
 	return all
 }
 
-// decode is a dump as a reader of pickles has it.
+// decode returns a dump as a pickle reader sees it.
 func decode(t *testing.T, r *Recorder) map[any]any {
 	t.Helper()
 	var b bytes.Buffer
@@ -442,7 +442,7 @@ func TestPickle(t *testing.T) {
 	require.Equal(t, []any{}, empty["entries"])
 }
 
-// Where the world does nothing, places are counted.
+// If the world group is idle, record ids are counts.
 func TestRecordIDsWithoutWorldOperations(t *testing.T) {
 	r := recorder(0, 8)
 	a, b := r.Group(1, "a", 0, 1, 2, slots.Of(0, 1)), r.Group(2, "b", 0, 1, 2, slots.Of(0, 1))

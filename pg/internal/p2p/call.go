@@ -16,23 +16,24 @@ import (
 	"github.com/serry-project/serry/pg/internal/telemetry"
 )
 
-// Call is a send or a receive under way. What changes while it waits is guarded by Mailbox.mu.
+// Call is a send or a receive in progress. Mailbox.mu guards the fields that change while it waits. While transmitting is set, the
+// goroutine that transmits it owns off, frame and loan.
 type Call struct {
 	p        *Mailbox
 	key      // the other rank, or Anybody, and the tag
 	data     []byte
 	limit    time.Duration
 	opts     Options
-	deadline atomic.Int64 // when limit expires; 0: it has not begun to count
+	deadline atomic.Int64 // when limit expires; 0: the timeout has not started
 	op       ops.Op
 	begin    time.Duration
 	trace    telemetry.Local
-	owner    Owner         // of a call that was started; nil for a blocking one
+	owner    Owner         // set by Start; nil with Run
 	waited   bool          // its caller waits for wake
-	wake     chan struct{} // it has ended, or has its turn
-	timer    *time.Timer   // ends it, if nobody waits for it
-	ended    chan struct{} // closed at the end; nil: nobody waits for that
-	waitSeq  uint64        // of the wait-for graph; 0: it has not waited yet
+	wake     chan struct{} // signalled when it has finished, or may transmit
+	timer    *time.Timer   // enforces the deadline if no caller is waiting
+	ended    chan struct{} // closed when it finishes; nil until Wait needs it
+	waitSeq  uint64        // identifies its edge in the wait-for graph; 0: none
 	blocked  int           // callers that wait for it
 
 	finished bool
@@ -42,27 +43,26 @@ type Call struct {
 	device *gpu.Device // of data; nil: it is host memory
 	mark   gpu.Mark    // in the caller's stream on that device
 
-	// Of a send.
+	// For a send.
 	dst           collectives.Member
-	reportedEpoch uint64       // Mailbox.known when it was issued
-	transmitting  bool         // it is the one that goes to its rank now
-	stop          error        // why it is given up in its turn
-	off           int          // what has gone
+	reportedEpoch uint64       // Mailbox.reportedEpoch when it was issued
+	transmitting  bool         // it is the one send that may write to its rank now
+	stop          error        // set by Cancel; checked while it transmits
+	off           int          // bytes sent
 	frame         device.Frame // the next part
-	loan          device.Loan  // of data, during its turn
+	loan          device.Loan  // lends data to the link while it transmits
 
-	reference [referenceBytes]byte // goes in place of GPU memory
+	reference [referenceBytes]byte // sent instead of data that is in GPU memory
 
-	// Of a receive.
+	// For a receive.
 	order   uint64
-	msg     *message // what it takes
-	copying bool     // its caller does that
+	msg     *message // the matched message
+	copying bool     // its caller is copying the buffered data, without the lock
 
 	fetching bool // a goroutine brings the message into data, and then ends the call
 }
 
-// NewCall prepares a send or a receive, which the caller must then Run or Start. The error is of one that makes no sense, or for
-// which it is too late.
+// NewCall prepares a send or a receive, which the caller must then Run or Start. It fails if the rank is invalid or the group is closed.
 func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, error) {
 	if size := p.group.Size(); (rank < 0 || rank >= size || rank == p.cfg.Rank) && (rank != Anybody || op == ops.Send || size == 1) {
 		what := "send to"
@@ -89,14 +89,14 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 		in, out = out, in
 	}
 	if rank == Anybody {
-		peer = p.cfg.Rank // so it stands in the record: from itself a rank receives nothing
+		peer = p.cfg.Rank // the flight recorder shows this as a receive from our own rank, which cannot otherwise occur
 	}
 	c.trace = p.observer.Began(flight.Call{Seq: uint64(tag), Op: op, Peer: peer, In: in, Out: out}, c.begin)
 	c.countFrom(c.begin)
 	return c, nil
 }
 
-// Run performs the call on the calling goroutine, and returns the sender of what a receive got. The Call is reused afterwards.
+// Run performs the call on the calling goroutine. For a receive it returns the sender. The Call is reused afterwards.
 func (c *Call) Run(ctx context.Context) (from int, err error) {
 	p := c.p
 	if err := c.prepare(); err != nil {
@@ -120,7 +120,7 @@ func (c *Call) Run(ctx context.Context) (from int, err error) {
 	return from, p.finishBlocking(c, c.err)
 }
 
-// Start performs the call as far as that needs no waiting. owner is told of its end, which may be at once.
+// Start performs as much of the call as it can without waiting. owner.Finish is called when the call ends, possibly before Start returns.
 func (c *Call) Start(opts Options, owner Owner) {
 	p := c.p
 	c.apply(opts)
@@ -131,7 +131,7 @@ func (c *Call) Start(opts Options, owner Owner) {
 	case err != nil:
 		p.end(c, Anybody, err)
 	case c.op == ops.Send:
-		c.waited = true // we are here, and send it as far as it goes at once
+		c.waited = true // start no goroutine: this one transmits as much as the link takes
 		p.enqueueSend(c)
 		c.waited = false
 	default:
@@ -158,7 +158,7 @@ func (c *Call) Cancel(why error) {
 	c.p.abort(c, why)
 }
 
-// close ends a call for which its caller has waited.
+// finishBlocking records the end of a call that has no owner, and frees it for reuse. It returns err.
 func (p *Mailbox) finishBlocking(c *Call, err error) error {
 	p.observer.Ended(c.trace, err)
 	c.mark.Release()
@@ -184,7 +184,7 @@ func (c *Call) String() string {
 	return fmt.Sprintf("receive from rank %d, tag %d", c.p.cfg.Slots[c.rank], c.tag)
 }
 
-// barred is why nothing is issued in a group that was aborted here.
+// groupError returns an error if no call may be issued: this rank has aborted the group, or a loss fails a call with FailOnLoss.
 func (c *Call) groupError() error {
 	if a := c.p.group.Aborted(); a != nil {
 		if _, err := c.p.group.Epoch(); err != nil {
@@ -195,7 +195,7 @@ func (c *Call) groupError() error {
 	return c.unresumed()
 }
 
-// admit says why the call cannot be issued, and finds the process that a send is for.
+// prepare returns an error if the call cannot be issued. For a send, it also looks up the receiving member.
 func (c *Call) prepare() error {
 	if err := c.groupError(); err != nil || c.op != ops.Send {
 		return err
@@ -225,7 +225,7 @@ func (p *Mailbox) end(c *Call, from int, err error) {
 	notify(c.wake)
 }
 
-// await waits until the call has ended, or a send has its turn. The deadline and the end of ctx end it.
+// await waits until the call has finished, or a send may transmit. It aborts the call at its deadline, or when ctx ends.
 func (c *Call) await(ctx context.Context) {
 	p := c.p
 	p.mu.Lock()
@@ -279,7 +279,7 @@ func (c *Call) Wait(ctx context.Context) error {
 	return c.err
 }
 
-// quit gives up a call that waits. The caller holds p.mu.
+// abort ends a waiting call with err. It does nothing to a call that is transmitting or fetching. The caller holds p.mu.
 func (p *Mailbox) abort(c *Call, err error) {
 	if c.finished || c.transmitting || c.fetching {
 		return

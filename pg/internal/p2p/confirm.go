@@ -7,10 +7,15 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// A message with Options.Confirm has Header.Completed set in each part. The receiver answers the last part with a FlagLast
-// frame, which says how many bytes of the flow have arrived. These methods are called with Mailbox.mu held.
+// A process may exit right after a send returns, without running any cleanup, and data in its own queues would then be lost. torch's
+// sends therefore use Options.Confirm, and wait until the message has arrived. The receiver confirms on arrival, even without a posted
+// receive, and before its own receive returns.
+//
+// Such a message has Header.Completed set in each part. The receiver answers the last part with a FlagLast frame, which says how many
+// bytes of the flow have arrived. The methods in this file are called with Mailbox.mu held.
 
-// awaitsConfirmation keeps a send open whose last part has gone, unless it needs no confirmation or has it already.
+// awaitsConfirmation is called when the last part of a send has been sent. If the send still needs a confirmation, it keeps the send
+// open and returns true.
 func (p *Mailbox) awaitsConfirmation(c *Call) bool {
 	out := &p.flows[c.rank].out
 	if !c.opts.Confirm || out.inc == c.dst.Inc && out.confirmed >= c.frame.Seq {

@@ -37,7 +37,7 @@ func (p *Mailbox) received(c *Call) {
 	}()
 }
 
-// fetch brings the data of a message into the buffer. It cannot be cancelled, so it has deadlines of its own.
+// fetch copies a complete message into the call's buffer when a GPU is involved. It cannot be cancelled, so it has its own deadlines.
 func (c *Call) fetch(m *message) error {
 	dst := c.data[:m.length]
 	if c.device != nil {
@@ -53,7 +53,7 @@ func (c *Call) fetch(m *message) error {
 	return c.read(m, []device.Request{{Op: device.Read, Key: key, Offset: le.Uint64(m.data[16:]), Local: dst}})
 }
 
-// read repeats a read until it succeeds, a GPU fails, its sender is dropped, or the time is over. A failed read alone blames nobody.
+// read repeats a remote read until it succeeds, a GPU fails, the sender is evicted, or the time is up. A failed read alone evicts no rank.
 func (c *Call) read(m *message, requests []device.Request) error {
 	const retryAfter = 10 * time.Millisecond
 	p, limit := c.p, max(c.limit, c.p.cfg.Timeout)
@@ -98,7 +98,7 @@ func (in *inflow) doneWith(m *message) {
 	}
 }
 
-// tellRead tells a rank of those messages. The caller holds p.mu.
+// sendReadAcks tells a rank which of its GPU messages it may free. The caller holds p.mu.
 func (p *Mailbox) sendReadAcks(rank int) {
 	for in := &p.flows[rank].in; len(in.read) > 0; in.read = in.read[:len(in.read)-1] {
 		var f device.Frame

@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// gpus has the mailbox's executor for each GPU that it has used. Calls take turns with them.
+// gpus holds the mailbox's executor for each GPU that it has used. mu lets one call at a time use them.
 type gpus struct {
 	mu        sync.Mutex
 	executors []*executor.Executor
@@ -42,7 +42,8 @@ func (g *gpus) with(pools *executor.Pools, d *gpu.Device, fn func(*executor.Exec
 	return fn(x)
 }
 
-// FindGPU checks whether the buffer is GPU memory, which stream then produces or last uses. After an error the call is over.
+// FindGPU checks whether the call's buffer is GPU memory. If so, the call is ordered after the work that is queued on stream. After an
+// error the call has ended.
 func (c *Call) FindGPU(stream uintptr) error {
 	p := c.p
 	d, err := gpu.Locate(c.data)
@@ -53,7 +54,7 @@ func (c *Call) FindGPU(stream uintptr) error {
 		err = errors.New("this group has no transport for GPU memory")
 	case d != nil:
 		c.device = d
-		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil { // while a failure loses no message
+		if err = p.gpus.with(p.cfg.Pools, d, (*executor.Executor).Err); err == nil { // fail now, before a message can be lost
 			c.mark, err = d.Mark(stream)
 		}
 	}

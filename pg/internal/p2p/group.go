@@ -15,7 +15,7 @@ import (
 type Config struct {
 	ID      uint64 // of the group
 	Rank    int
-	Slots   []int // the world's slot of each rank
+	Slots   []int // the world rank of each group rank
 	Timeout time.Duration
 	// Raise and KeepMessages are the group's mode and option of those names.
 	Raise, KeepMessages bool
@@ -37,15 +37,15 @@ type Config struct {
 // Group is the membership of a group, as its messages see it.
 type Group interface {
 	Size() int
-	// Version and Member describe the last version.
+	// Version and Member describe the latest version.
 	Version() *collectives.Version
 	Member(rank int) (collectives.Member, bool)
 	// Epoch advances to the version that messages are in, and returns its epoch. The error is that of a failed group, or of a loss
 	// that stops all messages until the group resumes.
 	Epoch() (uint64, error)
-	// Losses returns those that Epoch has passed with KeepMessages, and from which the group has not resumed.
+	// Losses returns the losses that Epoch has passed with KeepMessages, and from which the group has not resumed.
 	Losses() []Loss
-	// Closed is why the group or the world is over. Aborted is why this rank has aborted the group.
+	// Closed returns the reason why the group or the world has ended, and Aborted the reason why this rank has aborted the group.
 	Closed() error
 	Aborted() error
 	// LossError makes the error that reports lost ranks. LossEpoch returns the epoch of such an error, or 0 for any other.

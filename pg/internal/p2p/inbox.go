@@ -8,27 +8,27 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// message is one that has begun to come.
+// message is an incoming message, from the arrival of its first part until it is received or dropped. Mailbox.mu guards it.
 type message struct {
-	key             // who has sent it, and under which tag
-	data     []byte // as far as it has come: memory of its own, or the buffer of to
+	key             // the sender and the tag
+	data     []byte // the bytes that have arrived, in memory of its own or in the receiver's buffer
 	total    int    // bytes in its frames
 	length   int    // bytes that its receive gets
 	id       uint64 // not 0: data is a reference to GPU memory (lend.go), which the sender knows by this number
 	inc      uint32
 	version  uint64
 	order    uint64
-	receiver *Call           // the receive that takes it
-	released bool            // it takes no room of the window any more
-	landing  *device.Landing // in the buffer of to
+	receiver *Call           // the matched receive, or nil
+	released bool            // it no longer counts against the window
+	landing  *device.Landing // lets the link read directly into the receiver's buffer
 }
 
 func (m *message) whole() bool { return len(m.data) == m.total }
 
-// All of these are called with p.mu held.
+// The unexported methods of Mailbox in this file are called with p.mu held.
 
-// take gives a receive its message if one has come or begun to come, ends it if none can come any more, and else has it wait.
-// unlock: the caller has issued it, and copies what is there without p.mu.
+// startReceive matches a receive with an unexpected message, which may still be arriving. Without one, it posts the receive, or fails
+// it if no message can come. With unlock, it releases p.mu while it copies the buffered data.
 func (p *Mailbox) startReceive(c *Call, unlock bool) {
 	for m := p.matchOrPost(c); m != nil; m = p.matchOrPost(c) {
 		if !c.takesInPlace(m) {
@@ -48,7 +48,7 @@ func (p *Mailbox) startReceive(c *Call, unlock bool) {
 			p.mu.Lock()
 			c.copying = false
 		}
-		if m.receiver == c { // else its rest does not come
+		if m.receiver == c { // otherwise the message was dropped during the copy, and the loop tries the next one
 			if m.whole() {
 				p.end(c, m.rank, nil)
 			}
@@ -58,7 +58,7 @@ func (p *Mailbox) startReceive(c *Call, unlock bool) {
 	}
 }
 
-// seek takes the message that is next for a receive out of those that nobody has asked for.
+// matchOrPost removes and returns the oldest unexpected message that matches c. If it returns nil, it has posted or ended c.
 func (p *Mailbox) matchOrPost(c *Call) *message {
 	epoch, over := p.receiveEpoch()
 	if m := p.oldestMatch(c.key, epoch); m != nil {
@@ -92,7 +92,7 @@ func sizeError(c *Call, m *message) error {
 	return errs.During(c.String(), fmt.Errorf("%s sent %d bytes, the buffer has %d", who, m.length, len(c.data)))
 }
 
-// now is Group.Epoch for those who receive: in a Continue group they do not care in which version something was sent.
+// receiveEpoch returns the latest version whose messages may be received. Only a Raise group without KeepMessages has such a limit.
 func (p *Mailbox) receiveEpoch() (uint64, error) {
 	epoch, over := p.group.Epoch()
 	if !p.cfg.Raise || p.cfg.KeepMessages {
@@ -101,7 +101,7 @@ func (p *Mailbox) receiveEpoch() (uint64, error) {
 	return epoch, over
 }
 
-// first is the oldest message for a receive, of a version that has begun here.
+// oldestMatch returns the oldest unexpected message that matches k and was sent in the given version or earlier, or nil.
 func (p *Mailbox) oldestMatch(k key, epoch uint64) (m *message) {
 	low, high := k.rank, k.rank
 	if k.rank == Anybody {
@@ -115,7 +115,7 @@ func (p *Mailbox) oldestMatch(k key, epoch uint64) (m *message) {
 	return m
 }
 
-// nobody is the loss of those from whom a receive could get something.
+// sendersLost returns a loss error if no active rank can send to a receive from the given rank, which may be Anybody.
 func (p *Mailbox) sendersLost(rank int) error {
 	v := p.group.Version()
 	if rank != Anybody {
@@ -137,7 +137,7 @@ func (p *Mailbox) sendersLost(rank int) error {
 	return p.group.LossError(lost, v.Epoch, "no other rank is active")
 }
 
-// post has a receive wait, at its place among the others; who waits for room to send may hear that it is wanted.
+// post adds a receive to the posted ones, in its original order. A sender that is waiting for room in the window is told of its tag.
 func (p *Mailbox) post(c *Call) {
 	if c.order == 0 {
 		p.lastOrder++
@@ -154,7 +154,7 @@ func (p *Mailbox) post(c *Call) {
 	}
 }
 
-// unpost takes a receive out of those that wait.
+// unpost removes a receive from the posted ones.
 func (p *Mailbox) unpost(c *Call) {
 	q := slices.DeleteFunc(p.posted[c.key], func(x *Call) bool { return x == c })
 	if p.posted[c.key] = q; len(q) == 0 {
@@ -162,7 +162,7 @@ func (p *Mailbox) unpost(c *Call) {
 	}
 }
 
-// withdraw takes a receive back. What has come of its message is kept for the next one.
+// withdraw cancels a receive. The part of its message that has arrived is kept for the next receive.
 func (p *Mailbox) withdraw(c *Call) {
 	p.unpost(c)
 	if m := c.msg; m != nil {
@@ -173,7 +173,7 @@ func (p *Mailbox) withdraw(c *Call) {
 	}
 }
 
-// wanted are the tags under which receives wait for a rank.
+// postedTags returns the tags of the posted receives that a rank could satisfy.
 func (p *Mailbox) postedTags(rank int) (tags []uint32) {
 	for k := range p.posted {
 		if (k.rank == rank || k.rank == Anybody) && !slices.Contains(tags, k.tag) {
@@ -184,7 +184,7 @@ func (p *Mailbox) postedTags(rank int) (tags []uint32) {
 	return tags
 }
 
-// part takes a part of a message.
+// onPart handles a frame with a part of a message.
 func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
 	m := in.partial
 	if f.Offset == 0 {
@@ -204,7 +204,7 @@ func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
 	if m == nil || int(f.Offset) != len(m.data) || len(m.data)+int(f.Length) > m.total {
 		return
 	}
-	m.data = append(m.data, m.landing.Take(f)...) // copies nothing that is in its place
+	m.data = append(m.data, m.landing.Take(f)...) // copies nothing if the link has already read it into place
 	if m.receiver != nil && !m.whole() && m.receiver.takesInPlace(m) {
 		if m.landing == nil {
 			m.landing = new(device.Landing)
@@ -220,7 +220,7 @@ func (p *Mailbox) onPart(in *inflow, k key, f *device.Frame) {
 	}
 }
 
-// deliver gives a message that begins to the receive that has waited for it longest, or keeps it.
+// deliver gives a new message to the oldest matching receive, or else keeps it as unexpected.
 func (p *Mailbox) deliver(in *inflow, m *message) {
 	if epoch, _ := p.receiveEpoch(); len(p.unexpected[m.key]) == 0 && m.version <= epoch {
 		for {
@@ -248,12 +248,12 @@ func (p *Mailbox) deliver(in *inflow, m *message) {
 	in.held += cost(m)
 }
 
-// remove takes a message out of those that nobody has asked for.
+// remove removes a message from the unexpected ones.
 func (p *Mailbox) remove(m *message) {
 	q := p.unexpected[m.key]
 	i := slices.Index(q, m)
 	if i == 0 {
-		q[0] = nil // else the array holds its bytes
+		q[0] = nil // or the backing array would keep its data alive
 		q = q[1:]
 	} else if i > 0 {
 		q = slices.Delete(q, i, i+1)
@@ -263,7 +263,7 @@ func (p *Mailbox) remove(m *message) {
 	}
 }
 
-// drop forgets a message of which the rest does not come. The receive that was to get it takes the next one.
+// dropPartial drops the partly arrived message of a flow, whose rest will not come. Its receive, if any, is matched again.
 func (p *Mailbox) dropPartial(in *inflow) {
 	m := in.partial
 	if m == nil {
@@ -282,7 +282,7 @@ func (p *Mailbox) dropPartial(in *inflow) {
 	in.release(m)
 }
 
-// forget drops all messages that nobody has asked for and for which gone is true.
+// dropUnexpected drops the unexpected messages for which gone returns true.
 func (p *Mailbox) dropUnexpected(gone func(*message) bool) {
 	for k, q := range p.unexpected {
 		in := &p.flows[k.rank].in
@@ -303,8 +303,8 @@ func (p *Mailbox) dropUnexpected(gone func(*message) bool) {
 	}
 }
 
-// bury drops the messages of the oldest incarnations of a rank, until those of the dead are Window at most. All of one go
-// together: a receiver that misses some cannot tell that from a death that came earlier.
+// trimOldIncarnations limits the messages from earlier incarnations of a rank to Window bytes, by dropping the oldest incarnations. It
+// drops all messages of an incarnation together, which looks to the receiver as if that process had died earlier.
 func (p *Mailbox) trimOldIncarnations(rank int) {
 	in := &p.flows[rank].in
 	in.heldOld = 0
@@ -330,7 +330,8 @@ func (p *Mailbox) trimOldIncarnations(rank int) {
 	}
 }
 
-// Resume drops what was not received of versions before min, and goes on from there. advance moves Group.Epoch past the loss.
+// Resume continues after a loss. Without KeepMessages, it drops the messages of versions before min. It calls advance, under the lock,
+// to move Group.Epoch past the loss.
 func (p *Mailbox) Resume(min uint64, advance func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -342,13 +343,14 @@ func (p *Mailbox) Resume(min uint64, advance func()) {
 	p.review()
 }
 
-// Wake looks at everything that waits, after a new version or an end.
+// Wake checks all waiting calls again, after a new version or the end of the group.
 func (p *Mailbox) Wake() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.review()
 }
 
+// review ends the calls that can no longer complete, and matches or starts the others again.
 func (p *Mailbox) review() {
 	_, over := p.group.Epoch()
 	if over == nil {
@@ -361,7 +363,7 @@ func (p *Mailbox) review() {
 			continue
 		}
 		if x, ok := p.group.Member(r); !ok || x.Inc != m.inc || m.receiver != nil && over != nil {
-			p.dropPartial(in) // the rest does not come, and its receive finds what is over
+			p.dropPartial(in) // the rest will not come; its receive then gets the error
 		}
 	}
 	var cs []*Call

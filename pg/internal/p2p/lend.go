@@ -23,12 +23,12 @@ const (
 	referenceBytes = 24
 )
 
-// lent is the GPU memory that one peer may read. It is guarded by Mailbox.mu.
+// lent tracks the GPU memory that one peer may read. Mailbox.mu guards it.
 type lent struct {
 	inc    uint32 // of the peer
 	blocks []lentBlock
 	chunks []lentChunk
-	giveUp time.Duration // when a process that leaves stops waiting for the reads; 0: it has not begun to
+	giveUp time.Duration // when a leaving process stops waiting for the reads; 0: it is not waiting yet
 }
 
 type lentBlock struct {
@@ -91,7 +91,7 @@ func (p *Mailbox) reviewLent(rank int) {
 	}
 }
 
-// unread reports whether a process that leaves should still wait for a rank to read its messages.
+// unread reports whether a leaving process should still wait for a rank to read its messages.
 func (p *Mailbox) unread(rank int) bool {
 	l := &p.flows[rank].lent
 	if len(l.blocks) == 0 {

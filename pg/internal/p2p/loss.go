@@ -6,9 +6,13 @@ import (
 	"github.com/serry-project/serry/internal/base/ops"
 )
 
-// With Config.KeepMessages, a loss ends only those messages that a caller is blocked on: its peer may have gone into recovery
-// and would never answer. Each message carries the epoch of the last loss that its sender knew of, for Discard.
-// The methods of Mailbox in this file are called with Mailbox.mu held, unless they lock it.
+// With Config.KeepMessages, data between live ranks is never dropped. The loss of a third rank ends only the calls that a caller is
+// blocked on, because their peer may have gone into recovery and would never answer. Such a call reports the loss once, and transfers
+// nothing. That report does not resume collectives, which must fail at the same point on all survivors. Dropping messages is the default
+// in Go and C, where programs rely on it to repeat an exchange.
+//
+// Each message carries the epoch of the last loss that its sender knew of, for Discard. The methods of Mailbox in this file are called
+// with Mailbox.mu held, unless they lock it.
 
 // unreportedLoss returns the oldest loss that the program has not been told of, or nil.
 func (p *Mailbox) unreportedLoss() error {
@@ -32,7 +36,7 @@ func (c *Call) unresumed() error {
 	return nil
 }
 
-// returned notes that a caller gets err.
+// noteReported records that err is being returned to a caller, so that a loss is reported only once.
 func (p *Mailbox) noteReported(c *Call, err error) {
 	if err == nil || c.opts.FailOnLoss {
 		return
@@ -73,7 +77,7 @@ func (c *Call) competes(o *Call) bool {
 	return c.op == o.op && c.tag == o.tag && (c.rank == o.rank || c.rank == Anybody || o.rank == Anybody)
 }
 
-// quitAll ends pending calls from the last to the first, so that none gets its turn in between.
+// abortAll aborts calls from the last to the first, so that none starts transmitting in between.
 func (p *Mailbox) abortAll(cs []*Call, err error) {
 	for _, c := range slices.Backward(cs) {
 		p.abort(c, err)

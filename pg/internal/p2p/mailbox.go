@@ -1,4 +1,8 @@
-// Package p2p implements the sends and receives of a group: matching, flow control, and what a loss does to them.
+// Package p2p implements the sends and receives of a group: matching (inbox.go), flow control (window.go), and the effect of a lost rank
+// on them (loss.go).
+//
+// Messages have no sequence numbers. A link delivers frames in order and exactly once, and only one send to a peer transmits at a time,
+// so a queue for each rank and tag keeps the order.
 package p2p
 
 import (
@@ -12,17 +16,14 @@ import (
 	"github.com/serry-project/serry/internal/base/waitfor"
 )
 
-// Mailbox is the sends and receives of a group. They are local: outside of the group's order, its deadlines' blame and its
-// cuts. In a Raise group a message belongs to the version in which it was sent; one of a later version than the receiver's
-// waits until the receiver has resumed too.
+// Mailbox holds the sends and receives of one group. They are outside of the group's sequence of operations: no cut applies to them,
+// and their timeouts evict no rank. In a Raise group, a message belongs to the version in which it was sent. A message from a later
+// version than the receiver's is held until the receiver has resumed too.
 //
-// Messages have no numbers. What orders them is the link, which keeps the order of all frames from one process to another,
-// and sending, which lets one message at a time go to a rank. A message that begins to come goes to the receive that was
-// posted first for it (inbox.go), straight into that one's buffer, or is kept until one is posted. A send that has to wait
-// for room (window.go) stands in line; no goroutine waits for it, unless its caller does.
+// When the first part of a message arrives, the message goes to the oldest matching receive, directly into its buffer. If there is none,
+// it is buffered as an unexpected message. A send for which the window has no room is queued, and needs no goroutine while it waits.
 //
-// Header.Seq, Completed and Flags are the window's: in a part of a message Flags is 0 and Seq says how many bytes were sent
-// with it, which numbers nothing.
+// mu guards the fields below it. Callers, the event loop and the goroutines of asynchronous calls all take it.
 type Mailbox struct {
 	cfg      Config
 	group    Group
@@ -32,22 +33,22 @@ type Mailbox struct {
 
 	mu            sync.Mutex         // may be held while the Group takes the world's lock
 	flows         []flow             // by rank
-	unexpected    map[key][]*message // for which no receive was posted
-	posted        map[key][]*Call    // receives for which nothing has come
-	minEpoch      uint64             // what was sent in earlier versions is dropped (Raise)
-	firstEpoch    uint64             // known at first
+	unexpected    map[key][]*message // messages for which no receive has been posted
+	posted        map[key][]*Call    // receives whose message has not begun to arrive
+	minEpoch      uint64             // messages from earlier versions are dropped (Raise)
+	firstEpoch    uint64             // the initial value of reportedEpoch
 	reportedEpoch uint64             // KeepMessages: the epoch of the last loss that the program was told of
-	lastOrder     uint64             // of messages and receives: their order
+	lastOrder     uint64             // numbers the messages and receives, so that the oldest is matched first
 	freeCalls     []*Call
 	waits         []Wait
 	calls         uint64
 }
 
-// Anybody is the rank of a receive that takes what comes first, from whomever.
+// Anybody, as the rank of a receive, matches a message from any sender.
 const Anybody = -1
 
-// Wait is a call that waits for another rank, as an edge of the wait-for graph. Who waits for anybody has none: it is not
-// late, and on no ring.
+// Wait describes a blocked call as an edge of the wait-for graph. A receive from Anybody adds no edge, so it makes no rank late and
+// is part of no cycle.
 type Wait struct {
 	Seq    uint64 // see waitfor.Message
 	Rank   int
@@ -68,7 +69,7 @@ func New(cfg Config, epoch uint64) *Mailbox {
 	}
 }
 
-// wait adds a call that waits for a rank since then, until done. The caller of these three holds p.mu.
+// beginWait records that a caller is blocked on c, until endWait. The caller of beginWait, endWait and publishWait holds p.mu.
 func (p *Mailbox) beginWait(c *Call) (seq uint64) {
 	p.calls++
 	seq = waitfor.Message(p.calls, c.tag, c.op == ops.Send)
@@ -87,7 +88,7 @@ func (p *Mailbox) endWait(c *Call, seq uint64) {
 	}
 }
 
-// show shows people the oldest of the calls that wait.
+// publishWait passes the oldest wait to the Observer, for status reports.
 func (p *Mailbox) publishWait() {
 	var w Wait
 	if len(p.waits) > 0 {
@@ -96,7 +97,7 @@ func (p *Mailbox) publishWait() {
 	p.observer.ShowWait(w)
 }
 
-// Waiting is the oldest of the calls that wait.
+// Waiting returns the oldest blocked call, if there is one.
 func (p *Mailbox) Waiting() (w Wait, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -113,13 +114,13 @@ func (p *Mailbox) Exclusive(fn func()) {
 	fn()
 }
 
-// Usage is what a mailbox holds for one rank.
+// Usage describes the resources that a mailbox holds for one rank.
 type Usage struct {
 	Held     uint64 // bytes of the rank's window, with MessageCost for each message
-	Messages int    // that wait for a receive
+	Messages int    // unexpected messages
 	Posted   int    // receives that wait for this rank, or for any
-	Arriving bool   // a message has come in part
-	Torn     bool   // the rank has not been told yet that a message to it was given up
+	Arriving bool   // a message has partly arrived
+	Torn     bool   // a send to the rank was cancelled midway, and the rank has not been told yet
 }
 
 // Usage returns the state of the exchange with a rank. It takes time in proportion to the number of tags in use.
@@ -141,7 +142,7 @@ func (p *Mailbox) Usage(rank int) Usage {
 	return u
 }
 
-// Audit compares the books of a rank's window with the messages that are held.
+// Audit checks that the window's count for a rank equals the cost of the messages that are held.
 func (p *Mailbox) Audit(rank int) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -160,7 +161,7 @@ func (p *Mailbox) Audit(rank int) error {
 	return nil
 }
 
-// has says that the last version has this member, not another process in its place.
+// isMember reports whether the latest version still has this incarnation of the rank.
 func (p *Mailbox) isMember(m collectives.Member) bool {
 	x, ok := p.group.Member(m.Rank)
 	return ok && x.Inc == m.Inc

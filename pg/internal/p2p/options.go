@@ -62,7 +62,7 @@ const longestLimit = 1 << 62
 
 func (c *Call) countFrom(t time.Duration) { c.deadline.Store(int64(t + min(c.limit, longestLimit))) }
 
-// left returns the time until the call times out.
+// timeLeft returns the time until the call times out.
 func (c *Call) timeLeft() time.Duration {
 	if due := c.deadline.Load(); due != 0 {
 		return time.Duration(due) - c.p.proc.Now()
@@ -70,7 +70,7 @@ func (c *Call) timeLeft() time.Duration {
 	return c.limit
 }
 
-// expire ends the call at its deadline, even if nobody waits for it. It is called with Mailbox.mu held.
+// armTimer makes the call end at its deadline, even if no caller waits for it. It is called with Mailbox.mu held.
 func (c *Call) armTimer() {
 	if !c.finished && !c.transmitting && c.deadline.Load() != 0 {
 		c.timer = time.AfterFunc(c.timeLeft(), func() {
@@ -81,7 +81,7 @@ func (c *Call) armTimer() {
 	}
 }
 
-// late is the error of a call that has timed out.
+// timeoutError returns the error of a call that has timed out.
 func (c *Call) timeoutError() error {
 	why := "no message arrived"
 	switch {

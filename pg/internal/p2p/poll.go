@@ -9,16 +9,16 @@ import (
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// The callers at both ends of a message over TCP drive the link themselves while it moves.
+// While a message moves over TCP, the callers at both ends poll the link themselves, instead of leaving it to the event loop.
 const (
-	partsAtOnce    = 4                      // in one write, for each write ends with a short packet
-	largeIdleLimit = time.Millisecond       // a large message that has not moved for so long is left to the loop
-	smallIdleLimit = 200 * time.Microsecond // a small one that has not come for so long is, too
-	maxPollTime    = 50 * time.Millisecond  // then a call looks whether it is to end, or shows whom it waits for
+	partsAtOnce    = 4                      // parts per write, because each write ends with a short packet
+	largeIdleLimit = time.Millisecond       // a large message that is idle this long is left to the event loop
+	smallIdleLimit = 200 * time.Microsecond // the same for a small message
+	maxPollTime    = 50 * time.Millisecond  // then the call checks for cancellation, or publishes its wait
 )
 
-// pace sends parts as the socket takes them, as long as that is soon. So the kernel finds in the cache what the checksum has
-// read, and no backlog has to be copied at the end.
+// pace sends parts at the rate at which the socket takes them, until the socket stalls. The kernel then finds the data in the CPU cache
+// after the checksum has read it, and no backlog has to be copied at the end.
 func (c *Call) pace() {
 	m, proc := c.p.cfg.Links, c.p.proc
 	m.Attend(true)
@@ -33,7 +33,7 @@ func (c *Call) pace() {
 		c.loan.More = true // Poll writes them
 		for i := 0; i < partsAtOnce && c.off < len(c.data); i++ {
 			if c.dst.Send(c.nextPart()) != nil {
-				return // put finds out why
+				return // sendFrame handles the error
 			}
 			c.off += len(c.frame.Payload)
 		}
@@ -41,7 +41,7 @@ func (c *Call) pace() {
 	}
 }
 
-// interrupted is why a send ends that has not had to wait for room.
+// interrupted returns an error if a transmitting send must stop: it was cancelled or has timed out, or its receiver was lost.
 func (c *Call) interrupted(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return errs.During(c.String(), err)
@@ -58,7 +58,7 @@ func (c *Call) interrupted(ctx context.Context) error {
 	return p.sendError(c)
 }
 
-// receive reads the links for a message that comes by TCP, as long as they bring something: its sender has nobody to wake then.
+// pollLinks polls the links for a message that comes over TCP, for as long as data keeps arriving. That saves waking the event loop.
 func (c *Call) pollLinks(ctx context.Context) {
 	m, proc := c.p.cfg.Links, c.p.proc
 	if m == nil || c.rank == Anybody || len(c.wake) > 0 {

@@ -17,29 +17,34 @@ import (
 // Window is pg.Window.
 const Window = 16 << 20
 
-// MessageCost is what a message counts for in the window besides its bytes.
+// MessageCost is the overhead that each message adds to its length in the window.
 const MessageCost = 256
 
-const maxMessage = 1 << 40 // more than any memory: it does not come from this code
+const maxMessage = 1 << 40 // larger than any memory, so a frame that claims more is invalid
 
-// The window between two processes. The sender counts what it has sent, and says so with each message; the receiver knows
-// what it holds of that. The difference is what it has received or dropped, and the sender hears of it: at each quarter of
-// the window, or at once after it has asked, which it does when it must wait. Then it also hears under which tags receives
-// wait: a message for one of them needs no room, and may go before those that do. So no receive waits for a message that
-// stands in line behind others. All counts run from the first message of one process to the other: a frame more or less
-// changes nothing, and with another incarnation they begin anew.
+// Flow control limits the unexpected messages that a receiver holds for one sender to Window bytes.
+//
+// The sender counts the bytes that it has sent, and puts that count in Header.Seq of each message. The receiver counts the bytes that it
+// still holds. The difference is the credit: what it has received or dropped. It reports the credit after each quarter of the window, and
+// at once if the sender has asked, which the sender does when it has to wait.
+//
+// A waiting sender is also told the tags of the posted receives. A message with one of these tags needs no room, and may overtake queued
+// messages that do. A receive therefore never waits for a message that is queued behind others.
+//
+// All counts are cumulative, and start again with each incarnation. They stay right after a lost or repeated frame, a view change or a
+// cancelled send. Credits that are sent as increments would not, because a lost one never returns.
 
-// Flags of a frame of KindP2P. With none of them: a part of a message, and Seq is what was sent with it.
+// The flags of a KindP2P frame. A frame without a flag is a part of a message, and its Seq is the bytes sent, including that message.
 const (
-	FlagCredit = 1 // Completed: of what was sent, so much is not held any more
-	FlagAsk    = 2 // Completed: what we know of the credit; asks for more
-	FlagCancel = 3 // Seq: what was sent; the rest of the last message does not come
-	FlagWants  = 4 // Seq: what was sent, as we know it; the payload: tags (4 each) under which receives wait
-	FlagLast   = 5 // Seq 1: the sender leaves, and asks whether all has come, Completed bytes; 0: these have
-	FlagRead   = 6 // Completed: Seq of a reference to GPU memory, which its sender may free
+	FlagCredit = 1 // Completed is the credit
+	FlagAsk    = 2 // asks for more credit; Completed is the credit that the sender knows
+	FlagCancel = 3 // the rest of the last message will not come; Seq is the bytes sent
+	FlagWants  = 4 // the payload lists the posted tags, 4 bytes each; Seq is the bytes sent, as the receiver knows them
+	FlagLast   = 5 // Seq 1: a leaving sender asks whether Completed bytes have arrived. Seq 0: they have
+	FlagRead   = 6 // the sender may free the GPU memory of the message whose Seq is Completed
 )
 
-// flow is what a rank keeps of another one, in both directions.
+// flow is the state of the traffic with one other rank, in both directions. Mailbox.mu guards it.
 type flow struct {
 	out outflow
 	in  inflow
@@ -47,40 +52,42 @@ type flow struct {
 	lent lent
 }
 
+// outflow is the sending side of a flow. Its counts refer to one incarnation of the receiver.
 type outflow struct {
 	inc              uint32  // of the receiver
 	queue            []*Call // sends that wait, oldest first
-	busy             bool    // a message goes, or was given up in the middle and the receiver has to hear of that first
-	torn             bool    // the latter
+	busy             bool    // a send is transmitting
+	torn             bool    // a send was cancelled midway, and FlagCancel must go before the next one
 	sent             uint64
-	credit           uint64   // of that, what the receiver has said that it does not hold any more
-	asked            uint64   // sent+taken when it was asked last: once for each
-	wants            []uint32 // tags under which it waits, since then
-	confirmRequested bool     // it was asked whether all has come
-	confirmed        uint64   // what it has said to have got whole
+	credit           uint64   // the part of sent that the receiver no longer holds
+	asked            uint64   // sent+credit at the last FlagAsk, so that each state is asked about once
+	wants            []uint32 // the receiver's posted tags, from its answer
+	confirmRequested bool     // FlagLast was sent
+	confirmed        uint64   // the bytes whose arrival the receiver has confirmed
 
-	unconfirmed []*Call // sent, and waiting for come to reach them
+	unconfirmed []*Call // sends that wait for confirmed to reach them
 }
 
+// inflow is the receiving side of a flow. Its counts refer to one incarnation of the sender, except for heldOld.
 type inflow struct {
 	inc        uint32   // of the sender
-	sent       uint64   // as it said last
-	held       uint64   // of that; sent-held is the credit
-	heldOld    uint64   // held of the incarnations before
-	creditSent uint64   // the credit that it has heard of
-	asked      bool     // it waits for more
-	wants      bool     // and has to hear for what we wait
-	confirmDue uint64   // it leaves, and waits for our word that so much has come; 0: it does not
-	creditDue  bool     // a link had no room to tell it
-	partial    *message // what has begun to come, and is not whole
-	read       []uint64 // references that it has to hear are done with
+	sent       uint64   // the sender's count, from its latest message
+	held       uint64   // the part of sent that is still buffered; sent-held is the credit
+	heldOld    uint64   // buffered bytes from earlier incarnations
+	creditSent uint64   // the credit that the sender knows
+	asked      bool     // the sender waits for more credit
+	wants      bool     // the sender must be told the posted tags
+	confirmDue uint64   // the count that the sender wants confirmed; 0: none
+	creditDue  bool     // the link had no room for the last FlagCredit
+	partial    *message // the message that is arriving, or nil
+	read       []uint64 // GPU messages for which FlagRead has yet to be sent
 }
 
 func cost(m *message) uint64 { return uint64(m.length) + MessageCost }
 
 func (c *Call) cost() uint64 { return uint64(len(c.data)) + MessageCost }
 
-// release gives the room of a message back.
+// release stops counting a message against the window.
 func (in *inflow) release(m *message) {
 	switch {
 	case m.released:
@@ -92,14 +99,14 @@ func (in *inflow) release(m *message) {
 	m.released = true
 }
 
-// line puts a send in line. The caller holds p.mu, here and in next and hopeless.
+// enqueueSend queues a send, and starts it if it can. The caller holds p.mu, as for sendError and startNextSend.
 func (p *Mailbox) enqueueSend(c *Call) {
 	out := &p.flows[c.rank].out
 	out.queue = append(out.queue, c)
 	p.startNextSend(c.rank)
 }
 
-// hopeless is why a send can never go.
+// sendError returns an error if a send can no longer succeed, because the group has failed or the receiver was lost.
 func (p *Mailbox) sendError(c *Call) error {
 	if _, over := p.group.Epoch(); over != nil {
 		return over
@@ -113,7 +120,8 @@ func (p *Mailbox) sendError(c *Call) error {
 	return nil
 }
 
-// next lets the next message to a rank go if there is room for it, or a receive waits for it. If not it asks the rank, once.
+// startNextSend starts the next queued send to a rank, if the window has room for it or a receive is posted for it. Otherwise it asks
+// the rank for credit, once.
 func (p *Mailbox) startNextSend(rank int) {
 	out := &p.flows[rank].out
 	if out.torn {
@@ -150,7 +158,7 @@ func (p *Mailbox) startNextSend(rank int) {
 	}
 }
 
-// begins gives a send its turn: whoever waits for that sends it, or a goroutine as long as that takes.
+// beginTransmit lets a send transmit. If its caller is waiting, the caller does that; otherwise a new goroutine does.
 func (c *Call) beginTransmit(sent uint64) {
 	epoch, _ := c.p.group.Epoch()
 	if c.p.keepsMessages() {
@@ -163,7 +171,7 @@ func (c *Call) beginTransmit(sent uint64) {
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.p.cfg.ID, c.tag, epoch, sent, uint64(len(c.data))
 	f.Loan = &c.loan
 	if c.transmitting = true; c.timer != nil {
-		c.timer.Stop() // who sends it looks at the clock
+		c.timer.Stop() // the transmitting goroutine checks the deadline itself
 	}
 	if c.waited {
 		notify(c.wake)
@@ -172,18 +180,17 @@ func (c *Call) beginTransmit(sent uint64) {
 	}
 }
 
-// push sends on what its caller does not wait for.
+// push transmits a send whose caller is not waiting. It runs on its own goroutine.
 func (c *Call) push() {
 	defer bug.Caught()
 	defer c.p.cfg.Guard()
 	c.p.finishSend(c, c.transmit(context.Background(), true))
 }
 
-// errLater: the link has no room now.
+// errWouldBlock means that the link has no room at the moment.
 var errWouldBlock = errors.New("later")
 
-// transmit sends a message that has its turn to the end, or gives it up; if it is not mayWait it returns errLater where it
-// would wait.
+// transmit sends the remaining parts of a message. Without mayWait, it returns errWouldBlock instead of waiting for the link.
 func (c *Call) transmit(ctx context.Context, mayWait bool) error {
 	if c.device != nil {
 		return c.transmitReference(ctx, mayWait)
@@ -206,7 +213,7 @@ func (c *Call) transmit(ctx context.Context, mayWait bool) error {
 	}
 }
 
-// next is the part that goes next.
+// nextPart prepares the frame for the next part of the message.
 func (c *Call) nextPart() *device.Frame {
 	k := min(len(c.data)-c.off, wire.MaxPayload)
 	f := &c.frame
@@ -215,7 +222,7 @@ func (c *Call) nextPart() *device.Frame {
 	return f
 }
 
-// sent ends the turn of a message that has gone, or was given up.
+// finishSend is called when a send has stopped transmitting, with or without an error. It starts the next one.
 func (p *Mailbox) finishSend(c *Call, err error) {
 	c.loan.End()
 	p.mu.Lock()
@@ -225,7 +232,7 @@ func (p *Mailbox) finishSend(c *Call, err error) {
 	out := &p.flows[c.rank].out
 	if err != nil && c.off == 0 {
 		out.sent -= c.cost()
-		out.asked = 0 // the answer was for this one
+		out.asked = 0 // the last answer was meant for this send, so ask again
 	}
 	out.torn = err != nil && c.off > 0
 	out.busy, c.transmitting = false, false
@@ -235,7 +242,7 @@ func (p *Mailbox) finishSend(c *Call, err error) {
 	p.startNextSend(c.rank)
 }
 
-// put sends a frame, and waits for room in the link, or for the view that says that the link is lost.
+// sendFrame sends one frame. If the link is full or broken, it waits for room, or for the view that evicts the receiver.
 func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) error {
 	p := c.p
 	for {
@@ -243,7 +250,7 @@ func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) err
 		if err == nil {
 			return nil
 		}
-		// Closed is the link to one that was dropped, a moment before the group hears of it.
+		// The link to an evicted member returns ErrClosed shortly before the group learns of the eviction.
 		if !errors.Is(err, device.ErrFull) && !errors.Is(err, device.ErrLost) && !errors.Is(err, device.ErrClosed) {
 			return errs.During(c.String(), err)
 		}
@@ -279,7 +286,7 @@ func (c *Call) sendFrame(ctx context.Context, f *device.Frame, mayWait bool) err
 	}
 }
 
-// Frame takes a frame of KindP2P; it runs on the loop.
+// Frame handles a KindP2P frame from a rank. It runs on the event loop.
 func (p *Mailbox) Frame(rank int, f *device.Frame) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -310,7 +317,7 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 				out.wants = append(out.wants, binary.LittleEndian.Uint32(b))
 			}
 		} else {
-			out.asked = 0 // they waited for what was on its way
+			out.asked = 0 // the tags are out of date, since a message was in flight; ask again
 		}
 		p.startNextSend(rank)
 		return
@@ -324,7 +331,7 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 	}
 	switch {
 	case f.Inc < in.inc:
-		return // of one that was replaced
+		return // from an incarnation that was replaced
 	case f.Inc > in.inc:
 		p.dropPartial(in)
 		*in = inflow{inc: f.Inc}
@@ -339,7 +346,7 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 		return
 	}
 	if f.Offset == 0 {
-		p.dropPartial(in) // given up in the middle
+		p.dropPartial(in) // a message that is still partial was cancelled
 		in.sent = f.Seq
 	}
 	if f.Flags == 0 {
@@ -351,8 +358,8 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 	}
 }
 
-// Sending says that a message has not gone yet, or not arrived at one that is a member still. It is for who leaves: what is on
-// its way when the others drop a process is lost. Each send ends at its deadline.
+// Sending reports whether a message to a current member is still unsent or unconfirmed. A leaving process waits for that to end, because
+// data in flight is lost when the others remove it from the view. Each send ends at its deadline.
 func (p *Mailbox) Sending() (more bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -377,9 +384,8 @@ func (p *Mailbox) Sending() (more bool) {
 	return more
 }
 
-// say sends a rank a frame about the window, if it is still that process; it returns false if the link has no room: then next
-// and tell come again (Retry). As the caller holds p.mu, and gives turns under it, no cancel comes between the parts of
-// the next message.
+// sendControl sends a control frame to a rank, unless that incarnation is gone. It returns false if the link has no room, and Retry is
+// then called later. The caller holds p.mu, under which sends also start, so a FlagCancel never lands inside the next message.
 func (p *Mailbox) sendControl(rank int, inc uint32, f *device.Frame) bool {
 	m, ok := p.group.Member(rank)
 	if !ok || m.Inc != inc {
@@ -393,8 +399,8 @@ func (p *Mailbox) sendControl(rank int, inc uint32, f *device.Frame) bool {
 	return false
 }
 
-// tell tells a rank what of its messages is held no more, if it is time, and if it waits for room under which tags we wait.
-// The caller holds p.mu.
+// sendUpdates sends a rank the control frames that are due: credit, confirmations, FlagRead, and the posted tags if the rank is waiting
+// for room. The caller holds p.mu.
 func (p *Mailbox) sendUpdates(rank int) {
 	in := &p.flows[rank].in
 	taken := in.sent - in.held
@@ -420,7 +426,7 @@ func (p *Mailbox) sendUpdates(rank int) {
 	in.wants = len(f.Payload) > 0 && !p.sendControl(rank, in.inc, &f)
 }
 
-// Retry tells again what links had no room for.
+// Retry sends the control frames for which the links had no room.
 func (p *Mailbox) Retry() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

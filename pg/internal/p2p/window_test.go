@@ -43,7 +43,7 @@ func newMailbox() *Mailbox {
 	return New(Config{Slots: []int{0, 1}, Timeout: time.Minute, Group: twoRanks{}, Process: twoRanks{}, Observer: twoRanks{}}, 1)
 }
 
-// holds returns the bytes that are held of a rank, and asserts that the books agree.
+// holds returns the bytes that are held for a rank, and checks the window's accounting.
 func holds(t *testing.T, p *Mailbox, rank int) uint64 {
 	t.Helper()
 	require.NoError(t, p.Audit(rank))
@@ -59,8 +59,8 @@ func receive(t *testing.T, p *Mailbox, into []byte, tag uint32) {
 	require.NoError(t, err)
 }
 
-// TestWindowOfOldIncarnations: of all the processes that a rank has had, Window bytes are kept, those of the last ones, whole or
-// not at all; the living one has a window of its own.
+// At most Window bytes are kept from the earlier incarnations of a rank. The newest ones are kept, each completely or not at all. The live
+// incarnation has its own window.
 func TestWindowOfOldIncarnations(t *testing.T) {
 	p := newMailbox()
 	in := &p.flows[1].in
@@ -116,8 +116,7 @@ func TestWindowOfOldIncarnations(t *testing.T) {
 	require.Empty(t, p.unexpected)
 }
 
-// TestWindowAccounting gives frames to a group by hand: messages given up in the middle, of a version that is over, of one that
-// was replaced, and lost ones leave no hole in the window.
+// Cancelled messages, lost ones, and those from an old version or a replaced incarnation leak no room in the window.
 func TestWindowAccounting(t *testing.T) {
 	p := newMailbox()
 	part := func(inc uint32, tag uint32, sent uint64, off, n, total int) {
@@ -181,8 +180,8 @@ func TestWindowAccounting(t *testing.T) {
 	require.EqualValues(t, 500, out.credit)
 }
 
-// A rank is dropped while this one sends to it. Its link is closed before the group has the next version: that is a loss like any
-// other (TestChurn in cmd/serry/internal/proof).
+// A rank is evicted while this one sends to it, and its link is closed before the group has the next version. The send must report an
+// ordinary loss.
 func TestSendToAnEvictedRankReportsALoss(t *testing.T) {
 	p := newMailbox()
 	c, err := p.NewCall(ops.Send, nil, 1, 0)

@@ -10,7 +10,7 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-// Card is the part of a process's shared memory from which `serry status` reads who the process is and what its view is.
+// Card writes the part of a process's shared memory from which `serry status` reads the process's identity and view.
 type Card struct {
 	show       *probe.Show
 	mesh       *mesh.Mesh
@@ -39,7 +39,7 @@ func (c *Card) Asking(rank int) {
 	}
 }
 
-// Held shows that a caller has waited at a Boundary since the given time. Boundary 0 takes that back.
+// Held shows that a caller has been waiting at a Boundary since the given time. Boundary 0 clears it.
 func (c *Card) Held(boundary uint64, since time.Duration) { c.show.Held(boundary, since) }
 
 // Waited counts a wait between two times on the mesh's clock, during which the given ranks were missing.
@@ -60,7 +60,7 @@ func (c *Card) WaitTotals() (all time.Duration, byRank map[int]time.Duration) {
 // Over shows why the membership has ended.
 func (c *Card) Over(why error) { c.show.Change(func(x *probe.Card) { x.Over = why.Error() }) }
 
-// View shows a new view, why it came, and who is gone.
+// View shows a new view, the reason for the change, and the ranks that have no member.
 func (c *Card) View(self fault.ID, in *fault.Install) {
 	if !c.On() {
 		return
@@ -145,7 +145,7 @@ func (w *cardWatcher) showQuorum() {
 	w.noQuorum = waited > 0
 }
 
-// missing is who has no process in a view and had one, with what is known of it.
+// goneRanks lists the ranks that once had a member and have none in v, with the details from known.
 func goneRanks(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 	var here fault.Set
 	for _, m := range v.Members {
@@ -164,14 +164,14 @@ func goneRanks(v *fault.View, known []probe.Gone) (gone []probe.Gone) {
 	return gone
 }
 
-// goneBy says a cause in a few words.
+// causeTexts describes each cause of a loss in a few words.
 var causeTexts = map[fault.Cause]string{
 	fault.CauseDied: "it died", fault.CauseSilent: "its host stopped sending heartbeats", fault.CauseLink: "its links to others were broken",
 	fault.CauseSlow: "it did not respond during a view change", fault.CauseLate: "it was late", fault.CauseReplaced: "it was replaced",
 	fault.CauseLeft: "it left", fault.CauseAbort: "it aborted",
 }
 
-// lostIn is who was lost in a change of the view.
+// lostIn lists the members that a view change removes.
 func lostIn(in *fault.Install) (gone []probe.Gone) {
 	for i, m := range in.Lost {
 		c := in.Causes[i]
@@ -180,7 +180,7 @@ func lostIn(in *fault.Install) (gone []probe.Gone) {
 	return gone
 }
 
-// Member is a member as people need it: with the address where it listens.
+// Member converts a member to the form that `serry status` shows, which includes its listening address.
 func Member(m *fault.Member) probe.Member {
 	x := probe.Member{Slot: m.Slot, Inc: m.Inc, Nonce: m.Nonce, Host: m.Host}
 	if a, err := mesh.ParseAddr(m.Addr); err == nil && len(a.TCP) > 0 {

@@ -11,9 +11,10 @@ import (
 
 // Group counts and records the operations of one group.
 //
-// An operation is traced when it is issued, when it begins to wait, and when it ends. One that ends at once is recorded only at
-// its end. Reading the clock would cost a fifth of such an operation on two ranks, so only every 16th does, and the recorder gives
-// the others the time of the one before. With metrics, which want durations, every operation reads it twice.
+// An operation is traced when it is issued, when it begins to wait, and when it ends. One that completes at once is recorded only at its
+// end, and only every 16th of those reads the clock. The others get the time of the previous operation. Reading the clock for each would take
+// an 8-byte all_reduce from 415 to 505 ns, and the CPU's cycle counter would need calibration and a fallback. Operations that wait are always
+// timed. With metrics, which need durations, every operation reads the clock twice.
 type Group struct {
 	counters *metrics.Lane
 	log      *flight.Group
@@ -55,7 +56,7 @@ func (g *Group) Version(epoch uint64, size int, active fault.Set) {
 // Close ends the record of the group.
 func (g *Group) Close() { g.log.Close() }
 
-// Trace is what is kept of a collective operation while it runs.
+// Trace holds the telemetry of a collective operation while it runs.
 type Trace struct {
 	Pending bool // it did not end at once, and has been recorded as begun
 	issued  time.Duration
@@ -85,7 +86,7 @@ func (g *Group) Waiting(t Trace, epoch uint64, since time.Duration) {
 	g.log.Started(t.at, epoch, since)
 }
 
-// Waited records for whom it waits.
+// Waited records the ranks that a pending operation is waiting for.
 func (g *Group) Waited(t Trace, missing fault.Set) { g.log.Waited(t.at, missing) }
 
 // End counts and records the end of an operation.
@@ -110,7 +111,7 @@ type Local struct {
 	at    flight.Index
 }
 
-// BeginLocal begins one. c.Seq is whatever tells it apart: its tag or its number.
+// BeginLocal begins a Local trace. c.Seq identifies the operation: it is a tag, or the number of a Boundary.
 func (g *Group) BeginLocal(c *flight.Call, epoch uint64, now time.Duration) Local {
 	l := Local{op: c.Op, given: c.In, begin: now}
 	if g.On() {
@@ -119,7 +120,7 @@ func (g *Group) BeginLocal(c *flight.Call, epoch uint64, now time.Duration) Loca
 	return l
 }
 
-// EndLocal ends one.
+// EndLocal counts and records the end of a Local trace.
 func (g *Group) EndLocal(l Local, out ops.Outcome, epoch uint64) {
 	if g.On() {
 		now := g.now()

@@ -41,19 +41,19 @@ type Metrics struct {
 	closed   atomic.Bool
 }
 
-// Peer is another member, as metrics need it.
+// Peer is the view of another member that metrics need.
 type Peer interface {
 	Dead() bool
 	Silent() bool
 }
 
-// traffic is what went over links.
+// traffic counts the bytes and reconnections of links.
 type traffic struct{ in, out, reconnects int64 }
 
-// portAgain is how often a port that is in use is tried again.
+// portRetryInterval is the time between attempts to listen on a port that is in use.
 const portRetryInterval = time.Second
 
-// Start begins to count. The server answers while the process still joins, and says so.
+// Start begins to count, and starts the server. Until Joined is called, the server reports that the process is not a member yet.
 func (m *Metrics) Start(cfg MetricsConfig) error {
 	m.cfg, m.counters, m.gone = cfg, &metrics.Counters{}, map[string]traffic{}
 	m.exporter = metrics.New(m.snapshot)
@@ -105,7 +105,7 @@ func (m *Metrics) Close() {
 	}
 }
 
-// Joined says that the process is a member now. Every scrape calls source from here on.
+// Joined records that the process is a member. From now on, every scrape calls source.
 func (m *Metrics) Joined(source func() metrics.Snapshot) { m.source.Store(&source) }
 
 func (m *Metrics) snapshot() metrics.Snapshot {
@@ -180,8 +180,8 @@ func (m *Metrics) CountView(in *fault.Install, peer func(fault.ID) Peer) {
 // Watch wraps a handler that is also a mesh.Refuser, to count the evidence of failures that it gets.
 func (m *Metrics) Watch(h mesh.Handler) mesh.Handler { return evidenceCounter{h, m.counters} }
 
-// causeOf is the evidence that a loss adds to what this process has counted when it saw it; 0: none, or the rank went by
-// itself.
+// causeOf returns the evidence to count for a loss, or 0 if there is none to add. That is so if the rank left or aborted by itself, or if
+// this process has already seen and counted its death or silence.
 func causeOf(c fault.Cause, seen bool) metrics.Cause {
 	switch {
 	case c == fault.CauseLeft || c == fault.CauseAbort:

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	dumpEvery = 10 * time.Second // at most, while this process is a member; so long the next one waits for the last
-	dumpWait  = time.Second      // for a dump, before an error is returned without it
-	dumpsKept = 16               // changes of a view whose dumps stay in the directory
+	dumpEvery = 10 * time.Second // minimum time between a member's dumps; also how long a dump waits for the previous one
+	dumpWait  = time.Second      // how long the return of an error waits for a dump
+	dumpsKept = 16               // number of view changes whose dumps are kept
 )
 
 var errDumpHangs = fmt.Errorf("the previous flight recorder dump is still unwritten after %v: check the disk", dumpEvery)
@@ -35,7 +35,7 @@ type RecorderConfig struct {
 type Recorder struct {
 	cfg     RecorderConfig
 	flight  atomic.Pointer[flight.Recorder]
-	dumped  time.Duration                 // when the last dump began; the loop's own
+	dumped  time.Duration                 // when the last dump began; owned by the event loop
 	writing atomic.Pointer[chan struct{}] // closed when that dump has ended
 }
 
@@ -54,15 +54,15 @@ func (r *Recorder) Write(dir string) (paths []string, err error) {
 	return rec.State().Dump(dir, "")
 }
 
-// Dump begins to write what led to the view of an epoch, into a directory that all ranks name alike. last says that the view ends
-// this process's membership. It runs on the loop, and does not wait.
+// Dump starts writing the operations that led to the view of an epoch, into a directory that has the same name on all ranks. last means
+// that the view ends this process's membership. Dump runs on the event loop, and does not wait.
 func (r *Recorder) Dump(epoch uint64, last bool, now time.Duration) {
 	rec := r.flight.Load()
 	if rec == nil || r.cfg.DumpDir == "" || !last && r.dumped != 0 && now-r.dumped < dumpEvery {
 		return
 	}
 	r.dumped = now
-	state := rec.State() // before the view ends or moves what was under way
+	state := rec.State() // before the view change ends or restarts the operations in flight
 	done := make(chan struct{})
 	before := r.writing.Swap(&done)
 	go func() {
@@ -94,7 +94,7 @@ func (r *Recorder) Wait() {
 	}
 }
 
-// ends waits until done is closed, at most so long, and says whether it is.
+// closedWithin reports whether done is closed within the given time.
 func closedWithin(done <-chan struct{}, within time.Duration) bool {
 	t := time.NewTimer(within)
 	defer t.Stop()
@@ -106,8 +106,8 @@ func closedWithin(done <-chan struct{}, within time.Duration) bool {
 	}
 }
 
-// WorthDump says that a view came of something that the operations before it may explain: a rank was late for one, or a
-// group is failed for good. Who has died says nothing by them.
+// WorthDump reports whether the recorded operations may explain a view change: a rank was late for one, or a group has failed permanently.
+// They say nothing about why a process died.
 func WorthDump(in *fault.Install) bool {
 	for _, c := range in.Causes {
 		if c == fault.CauseLate {
@@ -122,8 +122,7 @@ func WorthDump(in *fault.Install) bool {
 	return false
 }
 
-// ServeHTTP answers /debug/flight: the last operations, as lines of JSON or (?format=torch) as torch's analyser wants
-// them.
+// ServeHTTP serves /debug/flight: the last operations as lines of JSON, or with ?format=torch, in the format of torch's analyser.
 func (r *Recorder) ServeHTTP(out http.ResponseWriter, req *http.Request) {
 	rec := r.flight.Load()
 	if rec == nil {

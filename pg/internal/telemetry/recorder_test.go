@@ -13,7 +13,7 @@ import (
 	"github.com/serry-project/serry/pg/internal/flight"
 )
 
-// TestDumpHangs: a dump that never ends keeps neither a caller nor the dumps after it.
+// A dump that never ends blocks neither a caller nor later dumps.
 func TestDumpHangs(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
