@@ -84,7 +84,8 @@ func newBuffer(g Group, cfg Config) (*Buffer, error) {
 	if err := cfg.Validate(g.Size()); err != nil {
 		return nil, err
 	}
-	if b.private, _ = g.(*privateGroup); b.private != nil {
+	b.private, _ = g.(*privateGroup)
+	if b.private != nil {
 		b.inPlaceReaders = route.All(route.MaxRanks)
 	} else if cfg.Policy == Continue {
 		return nil, errors.New("ep: the policy Continue needs a Buffer from New")

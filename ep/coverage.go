@@ -38,7 +38,8 @@ func (c *coverage) examine(p *route.Placement, active route.Ranks) int {
 	c.active = active
 	missing := p.Lost(active)
 	count := len(missing)
-	if missing = slices.DeleteFunc(missing, func(e int) bool { return c.logged[e] }); len(missing) == 0 || c.port == nil {
+	missing = slices.DeleteFunc(missing, func(e int) bool { return c.logged[e] })
+	if len(missing) == 0 || c.port == nil {
 		return count
 	}
 	if c.logged == nil {

@@ -125,7 +125,8 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 		return
 	}
 	if r := in.Routing; r != nil {
-		if in.Experts = r.experts; in.Weights == nil {
+		in.Experts = r.experts
+		if in.Weights == nil {
 			in.Weights = r.weights
 		}
 	}
@@ -199,7 +200,8 @@ func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 			s.setLocalErr(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.stagingBytes},
 				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
-		if s.unroutable = s.localErr != nil; b.cfg.GPU {
+		s.unroutable = s.localErr != nil
+		if b.cfg.GPU {
 			if err := s.packTokens(); err != nil {
 				reason := ReasonMemory
 				if refusesStream(err) {
@@ -244,7 +246,8 @@ func (s *stepState) fillDispatch(r int, dst []byte) {
 		return
 	}
 	h.entries, h.rows = uint32(s.out.plan.Count(r)), uint32(s.out.plan.TokenCount(r))
-	if h.detail = s.origin; s.out.reused != nil {
+	h.detail = s.origin
+	if s.out.reused != nil {
 		h.flags, h.detail = h.flags|flagReuses, s.out.reused.origin
 	}
 	s.out.putEntries(dst[headerBytes:], r)
@@ -266,7 +269,8 @@ func (s *stepState) fillDispatch(r int, dst []byte) {
 // their final positions.
 func (s *stepState) fetchDispatch(parts [][]byte) {
 	s.fetched = true
-	if s.layOut(parts); !s.b.cfg.GPU {
+	s.layOut(parts)
+	if !s.b.cfg.GPU {
 		s.in.fetch()
 	}
 }
@@ -406,10 +410,14 @@ func (s *stepState) readSource(r int, h *header, part []byte) (err error) {
 	if src.shared {
 		src.held = int(h.tokens)
 		size := uint64(b.format.offset(nTensors, src.held, tensorAlign))
-		if src.remote = onAnotherHost(b.mem.dispatch, r); !src.remote {
+		src.remote = onAnotherHost(b.mem.dispatch, r)
+		if !src.remote {
 			src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
-		} else if src.mem = nil; !b.mem.dispatch.Attached(r, 0, size) {
-			err = fmt.Errorf("its %d tokens lie outside of the memory that it has lent", src.held)
+		} else {
+			src.mem = nil
+			if !b.mem.dispatch.Attached(r, 0, size) {
+				err = fmt.Errorf("its %d tokens lie outside of the memory that it has lent", src.held)
+			}
 		}
 		if err != nil {
 			return err

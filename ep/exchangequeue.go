@@ -49,7 +49,8 @@ func (l *exchangeQueue) add(e *queuedExchange, x *Exchange) {
 }
 
 func (e *queuedExchange) setExchange(x *Exchange) {
-	if e.x = x; x != nil {
+	e.x = x
+	if x != nil {
 		e.call.Sizes, e.call.Fill, e.call.Digest = x.Sizes, x.Fill, x.Digest
 	}
 }
@@ -137,7 +138,8 @@ func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 		} else {
 			_, err = l.pending[i].op.Combined(ctx) // it was cut off with the one before it
 		}
-		if loss = asLoss(err); loss == nil {
+		loss = asLoss(err)
+		if loss == nil {
 			return err
 		}
 		note(loss)

@@ -61,7 +61,8 @@ type table [nTensors][]byte
 // cut divides a block with the given number of rows into its tensors.
 func (t *table) cut(f *format, mem []byte, rows, align int) {
 	for i, size := range f {
-		if t[i] = nil; size > 0 {
+		t[i] = nil
+		if size > 0 {
 			n := size * rows
 			t[i], mem = mem[:n:n], mem[min((n+align-1)&^(align-1), len(mem)):]
 		}

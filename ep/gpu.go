@@ -196,7 +196,8 @@ func (s *stepState) locateBatch(ctx context.Context, in *Batch) error {
 			return err
 		}
 	}
-	if in.Invalid = err; b.cfg.GPU && errors.Is(err, gpu.ErrSticky) {
+	in.Invalid = err
+	if b.cfg.GPU && errors.Is(err, gpu.ErrSticky) {
 		return b.gpuFailed(err)
 	}
 	return nil
@@ -321,10 +322,12 @@ func (s *stepState) download(experts *[]int32, weights *[]float32) error {
 	if err != nil {
 		return cmp.Or(s.finishOnGPU(), err)
 	}
-	if x.Copy(host, ids); experts != nil {
+	x.Copy(host, ids)
+	if experts != nil {
 		*experts = As[int32](host[:len(ids)])
 	}
-	if x.Copy(host[len(ids):], factors); weights != nil {
+	x.Copy(host[len(ids):], factors)
+	if weights != nil {
 		*weights = As[float32](host[len(ids):])
 	}
 	return s.finishOnGPU()

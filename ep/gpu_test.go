@@ -153,12 +153,14 @@ func TestGPUOverlappingSteps(t *testing.T) {
 		for i := range 2 {
 			bs[i] = randomBatch(3, uint64(w.Rank()), uint64(i), &cfg, 6)
 			in := batchOf(buf, bs[i])
-			if outs[i] = outputOf(&cfg, bs[i]); i == 0 {
+			outs[i] = outputOf(&cfg, bs[i])
+			if i == 0 {
 				x := in.X
 				in.X, in.Scales = pg.F8E4M3(make([]byte, len(bs[i].x))), make([]float32, 6*cfg.scales())
 				must(0, CastFP8(in.X.Data, in.Scales, x, cfg.Hidden, false))
 			}
-			if ctx = c.add(ctx, &in, outs[i]); i == 1 {
+			ctx = c.add(ctx, &in, outs[i])
+			if i == 1 {
 				in.Weights, weights[i] = nil, in.Weights
 			}
 			hs[i] = must(buf.StartDispatchBatch(ctx, in))
@@ -206,7 +208,8 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 			must(checkedStep(ctx, buf, randomBatch(4, 0, step+1, &cfg, 8)))
 		}
 		release()
-		if must(0, slow.Synchronize(ctx)); !bytes.Equal(want, download(seen)) {
+		must(0, slow.Synchronize(ctx))
+		if !bytes.Equal(want, download(seen)) {
 			return errors.New("the rows were overwritten")
 		}
 		return nil

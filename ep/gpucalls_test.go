@@ -57,7 +57,8 @@ func TestGPUCombineWithIDsAndWeightsOnTheGPU(t *testing.T) {
 			stepCtx := c.move(ctx, &in, out)
 			h := must(buf.DispatchBatch(stepCtx, in))
 			dispatched, _ := h.Active()
-			if must(w.Barrier(ctx)); step == 1 && w.Rank() == 1 {
+			must(w.Barrier(ctx))
+			if step == 1 && w.Rank() == 1 {
 				return w.Close()
 			}
 			y := must(h.YTensor())
@@ -73,7 +74,8 @@ func TestGPUCombineWithIDsAndWeightsOnTheGPU(t *testing.T) {
 			require.True(t, must(h.StartCombineIfRouted(stepCtx, y, As[float32](weights), As[int64](c.tensor(bytesOf(ids))))))
 			c.write(weights, make([]byte, len(weights))) // they are the caller's again
 			rep := must(h.Result(stepCtx, out))
-			if h.Release(); (rep.Tainted > 0) != (step == 1) {
+			h.Release()
+			if (rep.Tainted > 0) != (step == 1) {
 				return fmt.Errorf("step %d has the report %+v", step, rep)
 			}
 			if err := checkOutput(buf, b, out, dispatched, rep.Active); err != nil {

@@ -106,7 +106,8 @@ func (s *stepState) packTokens() error {
 	g.starts, g.next, g.last = grow(g.starts, s.b.size+1), grow(g.next, s.b.size), grow(g.last, s.b.size)
 	g.starts[0] = tokens * size
 	for r := range s.b.size {
-		if g.starts[r+1], g.next[r], g.last[r] = g.starts[r], g.starts[r], 0; routed {
+		g.starts[r+1], g.next[r], g.last[r] = g.starts[r], g.starts[r], 0
+		if routed {
 			g.starts[r+1] += plan.TokenCount(r) * size
 		}
 	}
@@ -137,7 +138,8 @@ func (s *stepState) packTokens() error {
 			}
 		}
 	}
-	if g.describeColumns(&s.b.format, when(!g.staged, &g.input), nil); g.cast.From != 0 {
+	g.describeColumns(&s.b.format, when(!g.staged, &g.input), nil)
+	if g.cast.From != 0 {
 		g.columns[0].Src.Stride = uint64(g.cast.Hidden * g.cast.From.Size())
 	}
 	g.exec.MoveRows(g.columns, &g.moves, g.cast)
@@ -241,7 +243,8 @@ func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float3
 		return false, err
 	}
 	lack := s.packResults(y)
-	if g.sumWeights.put(); lack == nil && onGPU.weights {
+	g.sumWeights.put()
+	if lack == nil && onGPU.weights {
 		if lack = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false); lack == nil {
 			g.exec.Copy(g.sumWeights.data, bytesOf(weights))
 		}
@@ -322,7 +325,8 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 		return m.gpu.pack(rank), nil
 	}
 	rows := m.fetched.data[m.filled:][:n:n]
-	if m.filled += n; m.fetching {
+	m.filled += n
+	if m.fetching {
 		m.b.mem.combine.PullOn(m.gpu.puller, rank, reference, rows)
 	}
 	return rows, nil

@@ -261,7 +261,8 @@ func (s *stepState) receive(ctx context.Context) error {
 	if err := s.pair.Dispatched(ctx); err != nil {
 		return s.b.onGroupError(ctx, s, err)
 	}
-	if s.state = stateReceived; s.gpu.exec != nil && !s.poisoned() {
+	s.state = stateReceived
+	if s.gpu.exec != nil && !s.poisoned() {
 		s.useStream(ctx)
 		if err := s.unpackTokens(); err != nil {
 			return s.b.onGroupError(ctx, s, err)
@@ -355,7 +356,8 @@ func (h Handle) StartCombineIfRouted(ctx context.Context, y Tensor, weights []fl
 	if err != nil {
 		return false, err
 	}
-	if started, s.argumentErr = s.acceptResults(ctx, y, weights, experts); !started {
+	started, s.argumentErr = s.acceptResults(ctx, y, weights, experts)
+	if !started {
 		return false, s.argumentErr
 	}
 	err = s.combine(ctx, y.Data)
@@ -379,7 +381,8 @@ func (s *stepState) acceptResults(ctx context.Context, y Tensor, weights []float
 		accepted, err = s.packOnStream(ctx, y.Data, weights, experts, onGPU)
 	}
 	if accepted && weights != nil && s.b.cfg.Layout != PerRank {
-		if s.out.weights, s.out.weighted = grow(s.out.weights, len(weights)), true; !onGPU.weights {
+		s.out.weights, s.out.weighted = grow(s.out.weights, len(weights)), true
+		if !onGPU.weights {
 			copy(s.out.weights, weights)
 		}
 	}
@@ -434,7 +437,8 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 		s.sums.target = y
 	}
 	err = s.b.collect(ctx, s)
-	if s.sums.target = nil; err != nil {
+	s.sums.target = nil
+	if err != nil {
 		return Report{}, err
 	}
 	if err = s.outcome(); err == nil && s.gpu.exec != nil {
@@ -442,7 +446,8 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 			return Report{}, err
 		}
 	}
-	if s.used = true; err != nil {
+	s.used = true
+	if err != nil {
 		return Report{}, err
 	}
 	return Report{Epoch: s.result.Epoch, Seq: s.result.Seq, Active: s.result.Active, Tokens: s.out.tokens, Rows: s.in.count,

@@ -138,7 +138,8 @@ func (in *inbound) assignRows() {
 		for i := src.entries.from; i < src.entries.to; i++ {
 			e := in.entries[i]
 			again := int64(e.token) == last
-			if last = int64(e.token); src.shared {
+			last = int64(e.token)
+			if src.shared {
 				from = int32(e.token)
 			} else if !again {
 				from++
@@ -325,7 +326,8 @@ func (in *inbound) describe() {
 	for r, src := range in.sources {
 		for i := src.entries.from; i < src.entries.to && !src.lost; i++ {
 			e, row := in.entries[i], int(in.pos[i])
-			if in.rowSrc[row], in.rowTok[row] = int32(r), int32(e.token); perRank {
+			in.rowSrc[row], in.rowTok[row] = int32(r), int32(e.token)
+			if perRank {
 				in.topK[row*topK+int(e.k)] = in.b.local[e.exp]
 			} else {
 				in.rowExp[row], in.rowChoice[row] = int32(e.exp), int32(e.k)
@@ -358,7 +360,8 @@ func (in *inbound) blank() {
 
 // fillMinusOne returns s resized to n elements that are all -1.
 func fillMinusOne(s []int32, n int) []int32 {
-	if s = grow(s, n); n > 0 {
+	s = grow(s, n)
+	if n > 0 {
 		s[0] = -1
 	}
 	for i := 1; i < n; i *= 2 { // the layout Padded has many rows, and copy is vectorised

@@ -12,7 +12,8 @@ import (
 
 // With a quarter of the tokens of the test below, because the simulated GPUs take host memory.
 func TestGPURealSizeThroughKillAndReplacement(t *testing.T) {
-	if gputest.Use(t); race.Enabled {
+	gputest.Use(t)
+	if race.Enabled {
 		t.Skip("the reference is too slow under the race detector")
 	}
 	for namespaces := 1; namespaces <= 2; namespaces++ {

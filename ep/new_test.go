@@ -263,7 +263,8 @@ func TestPoliciesWithACollectiveInBetween(t *testing.T) {
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		for i := range 3*2 + 2 {
 			cfg, late := small(t, 3, 2, Policy(min(i/2, 2))), i%2 == 1 || i >= 6
-			if cfg.Renormalise = i >= 6; i == 7 {
+			cfg.Renormalise = i >= 6
+			if i == 7 {
 				cfg.Layout = PerRank
 			}
 			withBuffer(t, 3, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -311,7 +312,8 @@ func TestOverlappingStepsContinue(t *testing.T) {
 		var hs [3]Handle
 		var bs [3]batch
 		start := func(i int) {
-			if bs[i] = randomBatch(6, uint64(w.Rank()), uint64(i), &cfg, 9); err == nil {
+			bs[i] = randomBatch(6, uint64(w.Rank()), uint64(i), &cfg, 9)
+			if err == nil {
 				hs[i], err = buf.StartDispatchBatch(ctx, batchOf(buf, bs[i]))
 			}
 		}

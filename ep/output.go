@@ -74,7 +74,8 @@ func (s *stepState) write(out *Output, y []byte) (tainted int) {
 		vec.Move(y, s.sums.staged.data, len(y))
 	}
 	for i := range out.MissingExperts {
-		if out.MissingExperts[i] = -1; s.out.plan.Owner[i] == route.Lost {
+		out.MissingExperts[i] = -1
+		if s.out.plan.Owner[i] == route.Lost {
 			out.MissingExperts[i] = s.out.experts[i]
 		}
 	}

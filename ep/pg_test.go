@@ -303,7 +303,8 @@ func TestKillAtFaultPoints(t *testing.T) {
 				ps := make([]*harness.Proc, n)
 				for r := range ps {
 					b := a
-					if b.Rank = r; r == victim {
+					b.Rank = r
+					if r == victim {
 						b.Point, b.Nth = point, 5
 					}
 					ps[r] = b.start(t, "ep")

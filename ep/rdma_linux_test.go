@@ -72,7 +72,8 @@ func newHosts(t *testing.T, adapters ...rdma.Adapter) *hosts {
 		cfg := pg.Config{Rank: r, Size: len(adapters), Store: store, Endpoint: e, Links: "auto", HeartbeatLimit: 10 * time.Hour}
 		cfg.Options = pg.Options{Mode: pg.Continue, Timeout: 5 * time.Minute}
 		w, err := pg.Join(ctx, cfg)
-		if h.worlds[r] = w; err == nil {
+		h.worlds[r] = w
+		if err == nil {
 			t.Cleanup(func() { _ = w.Close() })
 		}
 		return err

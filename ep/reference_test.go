@@ -164,7 +164,8 @@ func reference(c *Config, rank int, b batch, routed, returned route.Ranks) (y Te
 				continue
 			}
 			all += weights[k]
-			if owners[k] = c.Placement.Owner(int(e), routed, rank); owners[k] >= 0 {
+			owners[k] = c.Placement.Owner(int(e), routed, rank)
+			if owners[k] >= 0 {
 				sent += weights[k]
 			}
 			if owners[k] >= 0 && returned.Has(owners[k]) {
@@ -175,7 +176,8 @@ func reference(c *Config, rank int, b batch, routed, returned route.Ranks) (y Te
 		}
 		live, factor := back, float32(1)
 		if c.Layout == PerRank {
-			if live = sent; c.Renormalise && back != 0 && back != sent {
+			live = sent
+			if c.Renormalise && back != 0 && back != sent {
 				factor = sent / back
 			}
 		}

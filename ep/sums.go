@@ -100,7 +100,8 @@ func (m *sums) read(r int, h *header, part []byte) (err error) {
 	offset, spans := getOffset(part[headerBytes:]), part[headerBytes+offsetBytes:]
 	for i := range int(h.entries) {
 		sp := getSpan(spans[i*spanBytes:])
-		if rows -= int(sp.count); rows < 0 || int(sp.expert) >= m.b.cfg.Experts {
+		rows -= int(sp.count)
+		if rows < 0 || int(sp.expert) >= m.b.cfg.Experts {
 			return fmt.Errorf("span %d has %d rows of expert %d", i, sp.count, sp.expert)
 		}
 		mem, err := m.find(r, offset, uint64(sp.first)*uint64(size), uint64(sp.count)*uint64(size))
@@ -128,7 +129,8 @@ func (m *sums) find(r int, offset, skip, n uint64) ([]byte, error) {
 	if n > uint64(len(room)) || !mem.Attached(r, skip, n) {
 		return nil, fmt.Errorf("its rows at %d+%d lie outside of its results", skip, n)
 	}
-	if m.filled += int(n); m.fetching {
+	m.filled += int(n)
+	if m.fetching {
 		mem.Read(r, skip, room[:n])
 	}
 	return room[:n:n], nil
@@ -156,11 +158,13 @@ func (m *sums) sum() error {
 		}
 		m.ends[t] = int32(len(m.terms))
 	}
-	if m.direct = c.GPU; c.GPU {
+	m.direct = c.GPU
+	if c.GPU {
 		return nil
 	}
 	dst, size, from := m.staged.data, m.form.rowBytes(), int32(0)
-	if m.direct = m.target != nil; m.direct {
+	m.direct = m.target != nil
+	if m.direct {
 		dst = m.target
 	} else if len(dst) != o.tokens*size { // a later step's call has completed this one
 		_ = m.staged.get(nil, blocks.Sums, o.tokens*size)
@@ -225,7 +229,8 @@ func (m *sums) take(queue *[]byte, owner int, weight float32) error {
 		return &ErrCorrupt{Rank: owner, Why: "its spans lack a row that was sent to it"}
 	}
 	m.terms = append(m.terms, vec.Term{Row: (*queue)[:size], Weight: weight})
-	if *queue = (*queue)[size:]; len(*queue) == 0 {
+	*queue = (*queue)[size:]
+	if len(*queue) == 0 {
 		*queue = nil
 	}
 	return nil

@@ -160,7 +160,8 @@ func (r roster) check() (joiner int, err error) {
 	seen, a := map[int]holder{}, order[0]
 	for _, b := range order {
 		m, x := &r[b], &r[a]
-		if joiner = -1; m.version == 0 && x.version > 0 {
+		joiner = -1
+		if m.version == 0 && x.version > 0 {
 			joiner = b
 		}
 		switch {

@@ -35,7 +35,8 @@ func settle(t *testing.T, r roster, loads []int64) {
 				break
 			}
 			before := len(slices.Concat(r.layouts()[0]...))
-			if r.dropSurplus(); len(slices.Concat(r.layouts()[0]...)) == before {
+			r.dropSurplus()
+			if len(slices.Concat(r.layouts()[0]...)) == before {
 				break
 			}
 			status, err := r.describe(r.layouts())

@@ -164,7 +164,8 @@ func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
 	}
 
 	previous := m.worker
-	if m.worker = nil; previous != nil {
+	m.worker = nil
+	if previous != nil {
 		previous.abandon(r)
 	}
 	rank := m.group.Rank()

@@ -24,9 +24,11 @@ func (s *state) balance(limit int64) {
 			continue
 		}
 		old := s.at(x.to)
-		if s.put(x.to, s.at(x.from)); s.squares() >= before { // its gain ignores ranks that hold both experts
+		s.put(x.to, s.at(x.from))
+		if s.squares() >= before { // its gain ignores ranks that hold both experts
 			s.put(x.to, old)
-			if x = s.bestSwap(step{}); x.gain <= 0 {
+			x = s.bestSwap(step{})
+			if x.gain <= 0 {
 				return
 			}
 			s.swap(x.from, x.to)

@@ -13,7 +13,8 @@ func (s *state) cover() {
 			}
 			var home uint64
 			if want > oneRank {
-				if home = uint64(s.holders[e][0]); want == twoHosts {
+				home = uint64(s.holders[e][0])
+				if want == twoHosts {
 					home = s.hosts[home]
 				}
 			}

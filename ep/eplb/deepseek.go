@@ -104,10 +104,12 @@ func replicate(weights []float64, counts []int, n, limit int) (added []int) {
 			h.experts = append(h.experts, e)
 		}
 	}
-	for heap.Init(h); len(added) < n && h.Len() > 0; {
+	heap.Init(h)
+	for len(added) < n && h.Len() > 0 {
 		e := h.experts[0]
 		added = append(added, e)
-		if counts[e]++; counts[e] == limit {
+		counts[e]++
+		if counts[e] == limit {
 			heap.Pop(h)
 		} else {
 			heap.Fix(h, 0)

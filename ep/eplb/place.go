@@ -33,7 +33,8 @@ func Place(p Problem) (Layout, error) {
 
 	s := newState(&p, weights)
 	s.adopt(p.Current)
-	if s.cover(); p.Fill {
+	s.cover()
+	if p.Fill {
 		s.fill()
 	}
 	if p.Tolerance == 1 {
@@ -41,7 +42,8 @@ func Place(p Problem) (Layout, error) {
 	}
 	fresh := fromScratch(&p, weights)
 	limit := int64(min(float64(fresh.peak())/(1-cmp.Or(p.Tolerance, defaultTolerance)), totalWeight))
-	if s.balance(limit); s.peak() > limit*(100+restartAbove)/100 {
+	s.balance(limit)
+	if s.peak() > limit*(100+restartAbove)/100 {
 		return keepSlots(p.Current, fresh.layout), nil
 	}
 	return s.layout, nil
@@ -56,7 +58,8 @@ func fromScratch(p *Problem, weights []int64) (best *state) {
 		s.pack(s.counts(mean * grain / 100))
 		s.cover()
 		s.fill()
-		if s.balance(mean * (100 + goodEnough) / 100); best == nil || s.peak() < best.peak() {
+		s.balance(mean * (100 + goodEnough) / 100)
+		if best == nil || s.peak() < best.peak() {
 			best = s
 		}
 		if best.peak() < mean*(100+3*goodEnough)/100 {

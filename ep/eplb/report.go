@@ -71,7 +71,8 @@ func Evaluate(l Layout, loads []float64, hosts []uint64) (Report, error) {
 func relative(loads []float64) []float64 {
 	most, out := floats.Max(loads), make([]float64, len(loads))
 	for e, x := range loads {
-		if out[e] = 1; most > 0 {
+		out[e] = 1
+		if most > 0 {
 			out[e] = x / most
 		}
 	}

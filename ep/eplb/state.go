@@ -58,7 +58,8 @@ func newState(p *Problem, weights []int64) *state {
 		s.hosts = make([]uint64, n)
 	}
 	for r, slots := range p.Slots {
-		if s.layout[r] = slices.Repeat([]int{Empty}, slots); slots > 0 {
+		s.layout[r] = slices.Repeat([]int{Empty}, slots)
+		if slots > 0 {
 			s.live = append(s.live, r)
 		}
 	}
@@ -84,7 +85,8 @@ func (s *state) coverageOf(ranks []int, without, with int) coverage {
 		case s.hosts[r] != s.hosts[first]:
 			return twoHosts
 		default:
-			if c = twoRanks; s.best == twoRanks {
+			c = twoRanks
+			if s.best == twoRanks {
 				return c
 			}
 		}
@@ -118,7 +120,8 @@ func (s *state) put(x slot, e int) {
 		s.count(old, +1)
 		s.free[x.rank]++
 	}
-	if s.layout[x.rank][x.index] = e; e != Empty {
+	s.layout[x.rank][x.index] = e
+	if e != Empty {
 		s.count(e, -1)
 		s.holders[e] = append(s.holders[e], x.rank)
 		s.count(e, +1)

@@ -322,7 +322,8 @@ func TestMoreThan255Missing(t *testing.T) {
 		t.Fatal(err)
 	}
 	miss := make([]uint8, 1)
-	if plan.Loss(make([]float32, 300), miss, nil); miss[0] != 255 || plan.Missing != 300 {
+	plan.Loss(make([]float32, 300), miss, nil)
+	if miss[0] != 255 || plan.Missing != 300 {
 		t.Errorf("missing %d of %d", miss[0], plan.Missing)
 	}
 }

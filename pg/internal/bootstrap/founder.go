@@ -183,7 +183,8 @@ func (f *Founder) claim(ctx context.Context) error {
 				return Taken(f.Rank, got)
 			}
 		}
-		if old = got; len(old) == 0 {
+		old = got
+		if len(old) == 0 {
 			old = nil
 		}
 	}
@@ -272,7 +273,8 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		if err != nil {
 			return m, withLast(last, err)
 		}
-		if late = nonces != nil; late && notListening(last) {
+		late = nonces != nil
+		if late && notListening(last) {
 			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
 				return m, nil // it has died since. Members on its host will report that; if it were on ours, they would ask us
 			}

@@ -44,7 +44,8 @@ func (id *Identity) decode(b []byte) (rest []byte, err error) {
 	ok := len(b) > identityBytes && b[0] == identityFormat
 	if ok {
 		n := identityBytes + int(le.Uint16(b[identityBytes-2:]))
-		if ok = len(b) > n; ok {
+		ok = len(b) > n
+		if ok {
 			id.name = string(b[identityBytes:n])
 			rest, ok = id.Terms.decode(b[n:])
 		}

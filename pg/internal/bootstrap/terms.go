@@ -34,7 +34,8 @@ func (t *Terms) decode(b []byte) (rest []byte, ok bool) {
 	t.Options = [OptionsBytes]byte(b)
 	t.Retain = int(binary.LittleEndian.Uint64(b[OptionsBytes:]))
 	n := int(binary.LittleEndian.Uint16(b[OptionsBytes+8:]))
-	if b = b[termsBytes:]; len(b) < n {
+	b = b[termsBytes:]
+	if len(b) < n {
 		return nil, false
 	}
 	t.Witness = string(b[:n])

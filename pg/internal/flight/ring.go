@@ -80,7 +80,8 @@ func (r *ring) tag(i uint64) uint64 { return i>>r.bits&(1<<14-1) | 1<<14 }
 // claim returns entry i and its state. ok is false if the position has been reused, or another writer has claimed it.
 func (r *ring) claim(i uint64) (e *entry, was uint64, ok bool) {
 	e = r.at(i)
-	if was = e[wState].Load(); was>>tagShift != r.tag(i) {
+	was = e[wState].Load()
+	if was>>tagShift != r.tag(i) {
 		return e, was, false
 	}
 	return e, was, !r.shared || e[wState].CompareAndSwap(was, busy)

@@ -110,12 +110,14 @@ func mixed(j *job) {
 			c.Uneven = uneven
 			j.one(j.groups[r], c, 1, ops.OK)
 			c = f32(ops.Gather, c.Seq+1, part, 0)
-			if c.Peer, c.Uneven = 2, uneven; r == 2 {
+			c.Peer, c.Uneven = 2, uneven
+			if r == 2 {
 				c.Out = 32 - 8*i
 			}
 			j.one(j.groups[r], c, 1, ops.OK)
 			c = f32(ops.Scatter, c.Seq+1, 0, part)
-			if c.Peer, c.Uneven = 2, uneven; r == 2 {
+			c.Peer, c.Uneven = 2, uneven
+			if r == 2 {
 				c.In = 32 - 8*i
 			}
 			j.one(j.groups[r], c, 1, ops.OK)

@@ -107,7 +107,8 @@ func (c *Call) Run(ctx context.Context) (from int, err error) {
 	if c.op == ops.Send {
 		p.enqueueSend(c)
 		p.mu.Unlock()
-		if c.await(ctx); c.transmitting {
+		c.await(ctx)
+		if c.transmitting {
 			p.finishSend(c, c.transmit(ctx, true))
 		}
 	} else {
@@ -211,7 +212,8 @@ func (c *Call) prepare() error {
 // end ends a call. The caller holds p.mu.
 func (p *Mailbox) end(c *Call, from int, err error) {
 	c.finished, c.from, c.err = true, from, err
-	if c.mark.Release(); c.timer != nil {
+	c.mark.Release()
+	if c.timer != nil {
 		c.timer.Stop()
 	}
 	if c.owner != nil {
@@ -271,7 +273,8 @@ func (c *Call) Wait(ctx context.Context) error {
 		p.mu.Unlock()
 		p.proc.Await(ctx, 0, ended)
 		p.mu.Lock()
-		if p.endWait(c, edge); !c.finished {
+		p.endWait(c, edge)
+		if !c.finished {
 			return errs.During("waiting for "+c.String(), ctx.Err())
 		}
 	}

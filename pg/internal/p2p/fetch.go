@@ -78,7 +78,8 @@ func (c *Call) read(m *message, requests []device.Request) error {
 		if !posted {
 			queue.Post(0, requests)
 		}
-		if posted = queue.Poll(done[:]) == 0; posted {
+		posted = queue.Poll(done[:]) == 0
+		if posted {
 			queue.Arm(func() { notify(wake) })
 		} else if failure = done[0].Err; failure == nil {
 			return nil
@@ -102,7 +103,8 @@ func (in *inflow) doneWith(m *message) {
 func (p *Mailbox) sendReadAcks(rank int) {
 	for in := &p.flows[rank].in; len(in.read) > 0; in.read = in.read[:len(in.read)-1] {
 		var f device.Frame
-		if f.Flags, f.Completed = FlagRead, in.read[len(in.read)-1]; !p.sendControl(rank, in.inc, &f) {
+		f.Flags, f.Completed = FlagRead, in.read[len(in.read)-1]
+		if !p.sendControl(rank, in.inc, &f) {
 			return
 		}
 	}

@@ -32,7 +32,8 @@ func (m *message) whole() bool { return len(m.data) == m.total }
 func (p *Mailbox) startReceive(c *Call, unlock bool) {
 	for m := p.matchOrPost(c); m != nil; m = p.matchOrPost(c) {
 		if !c.takesInPlace(m) {
-			if m.receiver, c.msg = c, m; m.whole() {
+			m.receiver, c.msg = c, m
+			if m.whole() {
 				p.received(c)
 			}
 			p.sendUpdates(m.rank)
@@ -40,7 +41,8 @@ func (p *Mailbox) startReceive(c *Call, unlock bool) {
 		}
 		had := m.data
 		m.receiver, c.msg, m.data = c, m, c.data[:len(had):len(c.data)]
-		if c.copying = unlock; unlock {
+		c.copying = unlock
+		if unlock {
 			p.mu.Unlock()
 		}
 		copy(c.data, had)
@@ -157,7 +159,8 @@ func (p *Mailbox) post(c *Call) {
 // unpost removes a receive from the posted ones.
 func (p *Mailbox) unpost(c *Call) {
 	q := slices.DeleteFunc(p.posted[c.key], func(x *Call) bool { return x == c })
-	if p.posted[c.key] = q; len(q) == 0 {
+	p.posted[c.key] = q
+	if len(q) == 0 {
 		delete(p.posted, c.key)
 	}
 }
@@ -235,7 +238,8 @@ func (p *Mailbox) deliver(in *inflow, m *message) {
 			}
 			p.unpost(c)
 			if c.fits(m) {
-				if m.receiver, c.msg, m.released = c, m, true; c.takesInPlace(m) {
+				m.receiver, c.msg, m.released = c, m, true
+				if c.takesInPlace(m) {
 					m.data = c.data[:0:m.total]
 				}
 				return
@@ -258,7 +262,8 @@ func (p *Mailbox) remove(m *message) {
 	} else if i > 0 {
 		q = slices.Delete(q, i, i+1)
 	}
-	if p.unexpected[m.key] = q; len(q) == 0 {
+	p.unexpected[m.key] = q
+	if len(q) == 0 {
 		delete(p.unexpected, m.key)
 	}
 }
@@ -297,7 +302,8 @@ func (p *Mailbox) dropUnexpected(gone func(*message) bool) {
 			}
 			return true
 		})
-		if p.unexpected[k] = q; len(q) == 0 {
+		p.unexpected[k] = q
+		if len(q) == 0 {
 			delete(p.unexpected, k)
 		}
 	}

@@ -19,10 +19,12 @@ type Options struct {
 }
 
 func (c *Call) apply(o Options) {
-	if c.opts = o; o.Timeout > 0 {
+	c.opts = o
+	if o.Timeout > 0 {
 		c.limit = o.Timeout
 	}
-	if c.countFrom(c.begin); o.TimeoutFromWait {
+	c.countFrom(c.begin)
+	if o.TimeoutFromWait {
 		c.deadline.Store(0)
 	}
 }

@@ -165,12 +165,14 @@ func (c *Call) beginTransmit(sent uint64) {
 		epoch = c.reportedEpoch
 	}
 	f := &c.frame
-	if f.Completed = 0; c.opts.Confirm {
+	f.Completed = 0
+	if c.opts.Confirm {
 		f.Completed = 1
 	}
 	f.Kind, f.Group, f.Tag, f.Version, f.Seq, f.Total = wire.KindP2P, c.p.cfg.ID, c.tag, epoch, sent, uint64(len(c.data))
 	f.Loan = &c.loan
-	if c.transmitting = true; c.timer != nil {
+	c.transmitting = true
+	if c.timer != nil {
 		c.timer.Stop() // the transmitting goroutine checks the deadline itself
 	}
 	if c.waited {
@@ -197,7 +199,8 @@ func (c *Call) transmit(ctx context.Context, mayWait bool) error {
 	}
 	for {
 		if mayWait && c.off > 0 && c.p.cfg.Links != nil && c.dst.Arena == nil && !c.loan.Pending() {
-			if c.pace(); c.off == len(c.data) {
+			c.pace()
+			if c.off == len(c.data) {
 				return nil
 			}
 			if err := c.interrupted(ctx); err != nil {
@@ -207,7 +210,8 @@ func (c *Call) transmit(ctx context.Context, mayWait bool) error {
 		if err := c.sendFrame(ctx, c.nextPart(), mayWait); err != nil {
 			return err
 		}
-		if c.off += len(c.frame.Payload); c.off == len(c.data) {
+		c.off += len(c.frame.Payload)
+		if c.off == len(c.data) {
 			return nil
 		}
 	}
@@ -312,7 +316,8 @@ func (p *Mailbox) onFrame(rank int, f *device.Frame) {
 		if f.Inc != out.inc {
 			return
 		}
-		if out.wants = nil; f.Seq == out.sent {
+		out.wants = nil
+		if f.Seq == out.sent {
 			for b := f.Payload; len(b) >= 4; b = b[4:] {
 				out.wants = append(out.wants, binary.LittleEndian.Uint32(b))
 			}
@@ -375,7 +380,8 @@ func (p *Mailbox) Sending() (more bool) {
 		if m, ok := p.group.Member(r); !ok || m.Inc != out.inc || out.confirmed == out.sent {
 			continue
 		}
-		if more = true; !out.confirmRequested {
+		more = true
+		if !out.confirmRequested {
 			var f device.Frame
 			f.Flags, f.Seq, f.Completed = FlagLast, 1, out.sent
 			out.confirmRequested = p.sendControl(r, out.inc, &f)
@@ -407,7 +413,8 @@ func (p *Mailbox) sendUpdates(rank int) {
 	if more := taken - in.creditSent; more > 0 && (in.creditDue || in.asked || more >= Window/4) {
 		var f device.Frame
 		f.Flags, f.Completed = FlagCredit, taken
-		if in.creditDue = !p.sendControl(rank, in.inc, &f); !in.creditDue {
+		in.creditDue = !p.sendControl(rank, in.inc, &f)
+		if !in.creditDue {
 			in.creditSent, in.asked = taken, false
 		}
 	}

@@ -73,7 +73,8 @@ func (g *Group) Issue() (t Trace) {
 
 // Pending records an operation that has not ended at once.
 func (g *Group) Pending(t *Trace, c *flight.Call, epoch uint64) {
-	if t.Pending = true; t.issued == 0 {
+	t.Pending = true
+	if t.issued == 0 {
 		t.issued = g.now()
 	}
 	if g.log != nil {
