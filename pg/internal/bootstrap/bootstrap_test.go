@@ -29,22 +29,22 @@ func TestFoundedOnce(t *testing.T) {
 		}
 		return ms
 	}
-	require.NoError(t, w.settle(ctx, ms(1, 2, 3)))
-	require.NoError(t, w.settle(ctx, ms(1, 2, 3)))
+	require.NoError(t, w.commitFirstView(ctx, ms(1, 2, 3)))
+	require.NoError(t, w.commitFirstView(ctx, ms(1, 2, 3)))
 	var e *Restart
-	require.ErrorAs(t, w.settle(ctx, ms(9, 2, 3)), &e)
-	require.ErrorContains(t, w.settle(ctx, ms(1, 2, 4)), "started with another process as rank 2")
+	require.ErrorAs(t, w.commitFirstView(ctx, ms(9, 2, 3)), &e)
+	require.ErrorContains(t, w.commitFirstView(ctx, ms(1, 2, 4)), "started with another process as rank 2")
 }
 
 // A replacement never proposes a world, even at an empty rendezvous.
-func TestNobodyKnowsTheWorld(t *testing.T) {
+func TestReplacementNeverProposesAWorld(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := NewFinder(Config{Rejoin: true, Size: 3, Store: rendezvous.NewMem(), Log: slog.New(slog.DiscardHandler)})
 		begin := time.Now()
 		_, err := f.Find(t.Context(), nil)
 		require.ErrorIs(t, err, errs.ErrAllGone)
 		require.ErrorContains(t, err, "start all ranks again, without SERRY_REJOIN")
-		require.Equal(t, unknownFor, time.Since(begin))
+		require.Equal(t, registrationWait, time.Since(begin))
 	})
 }
 
@@ -82,7 +82,7 @@ func TestForgottenFounding(t *testing.T) {
 		_, err := f.Gather(t.Context())
 		require.ErrorAs(t, err, new(*Restart))
 		require.GreaterOrEqual(t, time.Since(begin), known)
-		require.LessOrEqual(t, time.Since(begin), known+lookEvery)
+		require.LessOrEqual(t, time.Since(begin), known+worldCheckInterval)
 	})
 }
 
@@ -94,13 +94,13 @@ func TestFoundersOfAnyNonce(t *testing.T) {
 		ms := make([]fault.Member, 2)
 		ms[0].Nonce[0], ms[1].Nonce[0] = first[0], 7
 		w := &Founder{Target: &Target{own: st}}
-		require.NoError(t, w.settle(t.Context(), ms))
-		require.NoError(t, w.settle(t.Context(), ms))
+		require.NoError(t, w.commitFirstView(t.Context(), ms))
+		require.NoError(t, w.commitFirstView(t.Context(), ms))
 		b, err := st.Get(t.Context(), foundedKey)
 		require.NoError(t, err)
-		require.NoError(t, closed(b))
+		require.NoError(t, closedError(b))
 		ms[1].Nonce[0] = 8
-		require.ErrorContains(t, w.settle(t.Context(), ms), "with another process as rank 1")
+		require.ErrorContains(t, w.commitFirstView(t.Context(), ms), "with another process as rank 1")
 	}
 }
 

@@ -38,8 +38,8 @@ func (id *Identity) in(st rendezvous.Store) rendezvous.Store {
 	return rendezvous.Prefix(st, fmt.Sprintf("%x", id.World))
 }
 
-// unknownFor is how long a joiner waits at a rendezvous that has no world. Live members register theirs again within seconds.
-const unknownFor = 10 * time.Second
+// registrationWait is how long a joiner waits at a rendezvous that has no world. Live members register theirs again within seconds.
+const registrationWait = 10 * time.Second
 
 // Restart is the error that makes a join start over: the rendezvous now has another world, the world Over must be replaced, or the world
 // was founded without this process.
@@ -50,8 +50,8 @@ type Restart struct {
 
 func (e *Restart) Error() string { return e.Why }
 
-// closed returns an error if b, the value of foundedKey, says that the world must not be founded.
-func closed(b []byte) error {
+// closedError returns an error if b, the value of foundedKey, says that the world must not be founded.
+func closedError(b []byte) error {
 	switch why, is := strings.CutPrefix(string(b), closedMark); {
 	case !is:
 		return nil
@@ -144,7 +144,7 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 	for begin := time.Now(); ; {
 		b, err := f.latest(ctx, over)
 		if err == nil {
-			err = id.stored(b)
+			err = id.decodeStored(b)
 		}
 		if err != nil {
 			return id, nil, false, err
@@ -159,7 +159,7 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size // it asks for a rank beyond the initial ones, and the world is not founded yet
 			return id, nil, f.cfg.Rank >= 0 && f.cfg.Rank < f.cfg.Size && !late, err
 		}
-		no := closed(how)
+		no := closedError(how)
 		if no == nil {
 			return id, nil, false, nil
 		}
@@ -181,20 +181,20 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 // Config.Rejoin it waits for a member to register the world instead.
 func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	if !f.cfg.Rejoin {
-		return f.first(ctx, over)
+		return f.propose(ctx, over)
 	}
-	short, cancel := context.WithTimeout(ctx, unknownFor)
+	short, cancel := context.WithTimeout(ctx, registrationWait)
 	defer cancel()
 	b, err := f.store.Get(short, worldKey)
 	if err != nil && short.Err() != nil && ctx.Err() == nil {
-		err = fmt.Errorf("%w: no world has registered at the rendezvous within %v: start all ranks again, without SERRY_REJOIN", errs.ErrAllGone, unknownFor)
+		err = fmt.Errorf("%w: no world has registered at the rendezvous within %v: start all ranks again, without SERRY_REJOIN", errs.ErrAllGone, registrationWait)
 	}
 	return b, err
 }
 
-// first proposes a world to replace over, and returns the identity of the proposal that won. It creates the witness's register first, so
+// propose proposes a world to replace over, and returns the identity of the proposal that won. It creates the witness's register first, so
 // that the register exists before any process can learn of the world.
-func (f *Finder) first(ctx context.Context, over []byte) ([]byte, error) {
+func (f *Finder) propose(ctx context.Context, over []byte) ([]byte, error) {
 	id := Identity{Size: f.cfg.Size, Capacity: f.cfg.Capacity, By: f.cfg.Rank, Terms: f.cfg.Terms, name: f.cfg.Name}
 	_, _ = rand.Read(id.World[:])
 	_, _ = rand.Read(id.seed[:])
@@ -250,7 +250,7 @@ func (f *Finder) Decline(why string) {
 		}
 	}
 	var id Identity
-	if err == nil && b != nil && id.stored(b) == nil {
+	if err == nil && b != nil && id.decodeStored(b) == nil {
 		_, _ = id.in(st).CompareAndSet(ctx, foundedKey, nil, append([]byte(closedMark), text...))
 	}
 }
@@ -264,7 +264,7 @@ func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
 		return gone
 	}
 	old := t.encode()
-	ctx, cancel := context.WithTimeout(ctx, unknownFor) // the rendezvous may have vanished with the members
+	ctx, cancel := context.WithTimeout(ctx, registrationWait) // the rendezvous may have vanished with the members
 	defer cancel()
 	for begin := time.Now(); ; {
 		b, err := peek(ctx, st, worldKey)

@@ -53,19 +53,19 @@ func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 	defer cancel(nil)
 	watch.Go(func() {
 		defer bug.Caught()
-		if b, err := f.Target.own.Get(fctx, foundedKey); err == nil && closed(b) != nil {
-			cancel(closed(b))
+		if b, err := f.Target.own.Get(fctx, foundedKey); err == nil && closedError(b) != nil {
+			cancel(closedError(b))
 		}
 	})
 	watch.Go(func() {
 		defer bug.Caught()
-		if err := f.forgotten(fctx); err != nil {
+		if err := f.watchRendezvous(fctx); err != nil {
 			cancel(err)
 		}
 	})
-	ms, err := f.others(fctx)
+	ms, err := f.connectAll(fctx)
 	if err == nil {
-		err = f.settle(ctx, ms)
+		err = f.commitFirstView(ctx, ms)
 	}
 	if no := context.Cause(fctx); err != nil && no != nil && ctx.Err() == nil {
 		return nil, no
@@ -73,17 +73,17 @@ func (f *Founder) Gather(ctx context.Context) ([]fault.Member, error) {
 	return ms, err
 }
 
-// lookEvery is how often a founder checks that the rendezvous still has its world.
-const lookEvery = time.Second
+// worldCheckInterval is how often a founder checks that the rendezvous still has its world.
+const worldCheckInterval = time.Second
 
-// forgotten waits until the rendezvous has another world or none, and returns a *Restart. That happens when the rendezvous restarts, which
+// watchRendezvous waits until the rendezvous has another world or none, and returns a *Restart. That happens when the rendezvous restarts, which
 // not every Store notices, and the other ranks then meet in the next world. It also returns if the previous world turns out to be alive.
-func (f *Founder) forgotten(ctx context.Context) error {
+func (f *Founder) watchRendezvous(ctx context.Context) error {
 	for me := f.Target.encode(); ; {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(lookEvery):
+		case <-time.After(worldCheckInterval):
 		}
 		if b, err := peek(ctx, f.Target.all, worldKey); err == nil && !bytes.Equal(b, me) {
 			f.Log.Info("the rendezvous store was reset during startup; starting again")
@@ -102,7 +102,7 @@ func (f *Founder) restorePrevious(ctx context.Context) bool {
 	t := f.Target
 	var previous Identity
 	b, err := peek(ctx, t.own, previousKey)
-	if err != nil || previous.stored(b) != nil || !anyMemberAnswers(ctx, t.all, &previous) {
+	if err != nil || previous.decodeStored(b) != nil || !anyMemberAnswers(ctx, t.all, &previous) {
 		return false
 	}
 	// Closing this world ends the founding and cancels ctx, but the second write must still happen.
@@ -116,8 +116,8 @@ func (f *Founder) restorePrevious(ctx context.Context) bool {
 	return err == nil
 }
 
-// others returns all founders, once this process is linked to them.
-func (f *Founder) others(ctx context.Context) ([]fault.Member, error) {
+// connectAll returns all founders, once this process is connected to them.
+func (f *Founder) connectAll(ctx context.Context) ([]fault.Member, error) {
 	size := f.Target.Size
 	if err := f.agreeTimeout(ctx); err != nil {
 		return nil, err
@@ -221,8 +221,8 @@ func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, err
 // These are the times for which a founder waits for an address, or dials it, before it checks whether the rank has a new one. A dial must
 // outlast the handshake, for which mesh allows 5 s. A handshake that is cut short leaves half a link, which the other side treats as a loss.
 const (
-	patience     = time.Second
-	dialPatience = 6 * time.Second
+	awaitTimeout = time.Second
+	dialTimeout  = 6 * time.Second
 )
 
 func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member, error) {
@@ -234,9 +234,9 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		if err != nil || r == f.Rank {
 			return m, err
 		}
-		link, most := f.Links.Connect, dialPatience // of two founders, the higher rank dials
+		link, most := f.Links.Connect, dialTimeout // of two founders, the higher rank dials
 		if r > f.Rank && !late {
-			link, most = f.Links.Await, patience
+			link, most = f.Links.Await, awaitTimeout
 		}
 		cctx, cancel := context.WithTimeout(ctx, most)
 		_, err = link(cctx, addr)
@@ -275,7 +275,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		}
 		late = nonces != nil
 		if late && notListening(last) {
-			if m.Host != f.Links.Host() && founded(nonces, f.Rank, f.Links.Nonce()) && founded(nonces, r, m.Nonce) {
+			if m.Host != f.Links.Host() && isFounder(nonces, f.Rank, f.Links.Nonce()) && isFounder(nonces, r, m.Nonce) {
 				return m, nil // it has died since. Members on its host will report that; if it were on ours, they would ask us
 			}
 			return m, &Restart{Why: fmt.Sprintf("the world has started, and rank %d has died since", r)}
@@ -287,8 +287,8 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 	}
 }
 
-// settle stores the founders that this process has met as the first view. If another founder was first, it checks that the views are equal.
-func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
+// commitFirstView stores the founders that this process has met as the first view. If another founder was first, it checks that the views are equal.
+func (f *Founder) commitFirstView(ctx context.Context, ms []fault.Member) error {
 	mine := []byte(foundersMark)
 	for _, m := range ms {
 		mine = append(mine, m.Nonce[:]...)
@@ -297,29 +297,29 @@ func (f *Founder) settle(ctx context.Context, ms []fault.Member) error {
 	if err != nil || bytes.Equal(got, mine) {
 		return err
 	}
-	if no := closed(got); no != nil {
+	if no := closedError(got); no != nil {
 		return no
 	}
 	for r := range ms {
-		if !founded(got, r, ms[r].Nonce) {
+		if !isFounder(got, r, ms[r].Nonce) {
 			return &Restart{Why: fmt.Sprintf("the world has started with another process as rank %d", r)}
 		}
 	}
 	return nil
 }
 
-// founded reports whether b, the value of foundedKey, names the process with nonce n as the founder of that rank.
-func founded(b []byte, rank int, n fault.Nonce) bool {
+// isFounder reports whether b, the value of foundedKey, names the process with nonce n as the founder of that rank.
+func isFounder(b []byte, rank int, n fault.Nonce) bool {
 	at := len(foundersMark) + rank*len(n)
 	return bytes.HasPrefix(b, []byte(foundersMark)) && len(b) >= at+len(n) && bytes.Equal(b[at:][:len(n)], n[:])
 }
 
 // MemberOf describes the process at addr as the member that holds a rank.
-func MemberOf(slot int, addr []byte) (m fault.Member, err error) {
+func MemberOf(rank int, addr []byte) (m fault.Member, err error) {
 	a, err := mesh.ParseAddr(addr)
 	if err != nil {
 		return m, err
 	}
 	h, err := mesh.HostOf(addr)
-	return fault.Member{ID: fault.ID{Slot: slot}, Nonce: fault.Nonce(a.Nonce), Host: h, Addr: addr}, err
+	return fault.Member{ID: fault.ID{Slot: rank}, Nonce: fault.Nonce(a.Nonce), Host: h, Addr: addr}, err
 }

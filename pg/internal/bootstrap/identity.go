@@ -71,8 +71,8 @@ func (id *Identity) deriveKey() {
 	}
 }
 
-// stored decodes an identity that was read from the rendezvous.
-func (id *Identity) stored(b []byte) error {
+// decodeStored decodes an identity that was read from the rendezvous.
+func (id *Identity) decodeStored(b []byte) error {
 	rest, err := id.decode(b)
 	if err == nil && len(rest) > 0 {
 		err = fmt.Errorf("%d unexpected bytes after the world's description: use the same serry version on all ranks", len(rest))

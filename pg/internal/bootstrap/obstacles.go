@@ -78,7 +78,7 @@ type absence struct {
 // explain adds the result of the latest dial to waitErr. It adds only text: a founder that does not listen may yet be restarted.
 func (x *absence) explain(ctx context.Context, addr []byte, waitErr error) error {
 	if a, err := mesh.ParseAddr(addr); err == nil && len(a.TCP) > 0 && time.Now().After(x.next) && ctx.Err() == nil {
-		ctx, cancel := context.WithTimeout(ctx, patience)
+		ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
 		defer cancel()
 		x.next, x.why = time.Now().Add(warnEvery), "it can be reached from here, but has not connected to this rank"
 		if c, err := peernet.Dial(ctx, "tcp", a.TCP[0]); err != nil {

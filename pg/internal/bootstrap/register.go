@@ -29,14 +29,14 @@ func Register(ctx context.Context, store rendezvous.Store, id *Identity, rank in
 			continue // the rendezvous has just restarted
 		}
 		var other Identity
-		if err := other.stored(b); err != nil {
+		if err := other.decodeStored(b); err != nil {
 			return err
 		}
 		how, err := other.in(st).CompareAndSet(ctx, foundedKey, nil, []byte(closedMark))
 		if err != nil {
 			return err
 		}
-		if closed(how) == nil {
+		if closedError(how) == nil {
 			log.Warn("another world has started at this rendezvous; new ranks will join that one instead of this one", "this", fmt.Sprintf("%x", id.World[:4]), "other", fmt.Sprintf("%x", other.World[:4]))
 			return nil
 		}

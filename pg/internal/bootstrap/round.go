@@ -49,7 +49,7 @@ func fromEarlierRound(ctx context.Context, st rendezvous.Store, c *Config, id *I
 	switch {
 	case !is || c.Rejoin || seen == roundEntered:
 		return false
-	case state != nil && closed(state) == nil:
+	case state != nil && closedError(state) == nil:
 		return !anyMemberAnswers(ctx, st, id)
 	case seen == nil && (id.Size != c.Size || state != nil && restarts > 0):
 		// The earlier round had other hosts, or failed to start. Ranks of this round that disagree look the same, so each

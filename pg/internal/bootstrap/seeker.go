@@ -132,15 +132,15 @@ func (s *Seeker) known(ctx context.Context, stored [][]byte) [][]byte {
 	return addrs
 }
 
-// dialled is the result of dialling one address.
-type dialled struct {
+// dialResult is the result of dialling one address.
+type dialResult struct {
 	peer *mesh.Peer
 	err  error
 }
 
 // dialAll dials all addresses at once, and delivers each result as soon as it is known, because dialling a dead host takes the full LinkTime.
-func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
-	out := make(chan dialled, len(addrs)) // buffered, because the reader stops at the first member that serves it
+func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialResult {
+	out := make(chan dialResult, len(addrs)) // buffered, because the reader stops at the first member that serves it
 	var wg sync.WaitGroup
 	for _, a := range addrs {
 		if bytes.Equal(a, s.Links.Addr()) {
@@ -155,7 +155,7 @@ func (s *Seeker) dialAll(ctx context.Context, addrs [][]byte) <-chan dialled {
 				// A link to another host outlives its connection, so it does not show that the process has exited.
 				err = s.Target.ping(ctx, a)
 			}
-			out <- dialled{p, err}
+			out <- dialResult{p, err}
 		})
 	}
 	go func() {

@@ -16,8 +16,8 @@ import (
 // Package fault explains how it breaks ties.
 
 const (
-	registerIn   = 10 * time.Second // how long the founder waits for the witness
-	unregisterIn = 2 * time.Second  // a register that is not removed expires
+	witnessCreateTimeout = 10 * time.Second // how long the founder waits for the witness
+	witnessRemoveTimeout = 2 * time.Second  // a register that is not removed expires
 )
 
 // OpenWitness returns a client for a world's witness. It does not wait for a connection.
@@ -32,7 +32,7 @@ func OpenWitness(url string, world [16]byte, log *slog.Logger) (witness.Witness,
 // makeRegister creates the register of a world that has not been proposed yet. If another founder replaces over with its own world
 // meanwhile, it returns that world's identity.
 func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, over []byte, log *slog.Logger) (other []byte, err error) {
-	mctx, cancel := context.WithTimeout(ctx, registerIn)
+	mctx, cancel := context.WithTimeout(ctx, witnessCreateTimeout)
 	defer cancel()
 	const waits = "waiting for the witness; a world that has one cannot start without it"
 	late := time.AfterFunc(time.Second, func() { log.Warn(waits) }) // a witness that does not answer causes no error until the timeout
@@ -61,7 +61,7 @@ func makeRegister(ctx context.Context, x witness.Witness, st rendezvous.Store, o
 
 // RemoveRegister removes a world's register from its witness.
 func RemoveRegister(ctx context.Context, x witness.Witness, log *slog.Logger) {
-	ctx, cancel := context.WithTimeout(ctx, unregisterIn)
+	ctx, cancel := context.WithTimeout(ctx, witnessRemoveTimeout)
 	defer cancel()
 	if err := x.Remove(ctx); err != nil {
 		log.Info("the witness keeps its record of this world until it expires", "err", err)
