@@ -45,7 +45,8 @@ func (s *stepState) planCombine(active route.Ranks) {
 		case s.b.cfg.GPU:
 			s.comb.Sizes[r] = gpuCombinePart
 		default:
-			s.comb.Sizes[r] = s.choosePartSize(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from))
+			s.comb.Sizes[r] = s.choosePartSize(r, s.b.mem.combine, combinePart(src.rows, s.form.rowBytes()),
+				sharedCombinePart(src.spans.to-src.spans.from))
 		}
 	}
 	s.comb.Version = s.version

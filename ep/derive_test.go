@@ -21,7 +21,7 @@ func TestDerivedBuffersOverlap(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			for step := range uint64(4) { // the two shapes take turns in each slot
+			for step := range uint64(4) { // the two shapes take turns in each stepState
 				bufs := [2]*Buffer{buf, derived}
 				if step%2 == 1 {
 					slices.Reverse(bufs[:])

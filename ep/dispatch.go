@@ -223,7 +223,8 @@ func (s *stepState) planDispatch(active route.Ranks, version uint64) {
 			s.disp.Sizes[r] = gpuDispatchPart(s.out.plan.Count(r), s.out.plan.TokenCount(r), b.format[tensorWeights])
 		default:
 			entries := s.out.plan.Count(r)
-			s.disp.Sizes[r] = s.choosePartSize(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes), sharedDispatchPart(entries))
+			s.disp.Sizes[r] = s.choosePartSize(r, b.mem.dispatch, dispatchPart(entries, s.out.plan.TokenCount(r), b.tokenBytes),
+				sharedDispatchPart(entries))
 		}
 	}
 }

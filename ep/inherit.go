@@ -119,7 +119,8 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 // leaveIfOutdated takes a replacement out of the Buffer if its first step failed because its placement differs from the members'.
 // Otherwise every later step would fail on all ranks too.
 func (b *Buffer) leaveIfOutdated(mismatch *ErrMismatch) {
-	if l := b.inheritance; l == nil || l.placementAtJoin == nil || b.started != 1 || mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
+	if l := b.inheritance; l == nil || l.placementAtJoin == nil || b.started != 1 ||
+		mismatch.Field != "Placement" || b.plDigest == l.placementAtJoin.Digest() {
 		return
 	}
 	b.private.err = fmt.Errorf("%w: this replacement has left the buffer; leave Config.Placement nil and set Replicas to take the present placement", mismatch)

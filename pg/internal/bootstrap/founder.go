@@ -287,7 +287,8 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 	}
 }
 
-// commitFirstView stores the founders that this process has met as the first view. If another founder was first, it checks that the views are equal.
+// commitFirstView stores the founders that this process has met as the first view. If another founder was first, it checks that the
+// views are equal.
 func (f *Founder) commitFirstView(ctx context.Context, ms []fault.Member) error {
 	mine := []byte(foundersMark)
 	for _, m := range ms {

@@ -83,7 +83,8 @@ func (p *Mailbox) NewCall(op ops.Op, data []byte, rank int, tag uint32) (*Call, 
 	}
 	known := p.reportedEpoch
 	p.mu.Unlock()
-	*c = Call{p: p, op: op, begin: p.proc.Now(), reportedEpoch: known, key: key{rank, tag}, data: data, limit: p.cfg.Timeout, wake: c.wake, from: Anybody}
+	*c = Call{p: p, op: op, begin: p.proc.Now(), reportedEpoch: known, key: key{rank, tag}, data: data,
+		limit: p.cfg.Timeout, wake: c.wake, from: Anybody}
 	in, out, peer := len(data), 0, rank
 	if op == ops.Recv {
 		in, out = out, in
