@@ -4,77 +4,18 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/pg/internal/errs"
 )
 
-// turns hands a group from one driver to the next. Who drives steps the operations of all callers, and tells each whose
-// operation has ended. It gives its turn to a caller that needs one at once, between two of its steps: so nobody who only
-// issues something waits for a peer.
-type turns struct {
-	driver atomic.Int32  // 1: somebody drives; and 2 for each caller in line with needTurn
-	wants  atomic.Int32  // callers in line
-	others atomic.Int32  // of these, those with needPair
-	asleep atomic.Bool   // who drives sleeps, or is about to
-	parked atomic.Bool   // the progress goroutine waits for the turn
-	dozes  atomic.Bool   // and will look by itself within dozeFor
-	starts atomic.Bool   // Start was called since it began to
-	worker chan struct{} // wakes the progress goroutine
-
-	mu   sync.Mutex
-	line []*caller // oldest first
-	free []*caller
-}
-
-// need is for what a caller waits in line.
-type need uint8
-
-const (
-	needTurn need = iota // to be the one that drives, as soon as possible
-	needPair             // as well, but not at once: nobody else steps its pair
-	needEnd              // for the end of its operation, whoever drives
-)
-
-// caller is one in line.
-type caller struct {
-	need need
-	w    *Work         // its end ends the waiting
-	over atomic.Bool   // it has come
-	ch   chan struct{} // wakes it
-}
-
 // turnFor is how long a driver keeps its turn while another has a pair to step.
 const turnFor = time.Millisecond
-
-func (t *turns) init() { t.worker = make(chan struct{}, 1) }
-
-// try takes the turn if nobody has it.
-func (t *turns) try() bool {
-	for {
-		v := t.driver.Load()
-		if v&1 != 0 {
-			return false
-		}
-		if t.driver.CompareAndSwap(v, v|1) {
-			return true
-		}
-	}
-}
-
-// take is try for one that does not stand in line: it lets those go first who need a turn.
-func (t *turns) take() bool { return t.driver.CompareAndSwap(0, 1) }
-
-// urgent says that a caller needs a turn.
-func (t *turns) urgent() bool { return t.driver.Load() > 1 }
 
 // acquire makes the caller the one that drives the group. It waits for at most a step of another one, or until ctx or the
 // world is over.
 func (g *Group) acquire(ctx context.Context) error {
-	if g.take() {
+	if g.lock.tryLockFair() {
 		return nil
 	}
 	return g.awaitTurn(ctx)
@@ -82,13 +23,13 @@ func (g *Group) acquire(ctx context.Context) error {
 
 //go:noinline
 func (g *Group) awaitTurn(ctx context.Context) error {
-	_, err := g.await(ctx, needTurn, nil)
+	_, err := g.await(ctx, needLock, nil)
 	return err
 }
 
 // acquireIn is acquire for a caller without a context.
 func (g *Group) acquireIn(d time.Duration) error {
-	if g.take() {
+	if g.lock.tryLockFair() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), d)
@@ -107,28 +48,28 @@ func (g *Group) await(ctx context.Context, n need, w *Work) (held bool, err erro
 		if w != nil && w.done.Load() {
 			return false, nil
 		}
-		if g.take() {
+		if g.lock.tryLockFair() {
 			return true, nil
 		}
 	}
-	c := g.enter(n, w)
+	c := g.addWaiter(n, w)
 	for {
-		if c.over.Load() || w != nil && w.done.Load() {
-			g.leave(c, false)
+		if c.workEnded() || w != nil && w.done.Load() {
+			g.removeWaiter(c, false)
 			return false, nil
 		}
-		if g.try() {
-			g.leave(c, true)
+		if g.lock.tryLock() {
+			g.removeWaiter(c, true)
 			return true, nil
 		}
 		if err = g.w.overErr(); err == nil {
 			err = ctx.Err()
 		}
 		if err != nil {
-			g.leave(c, false)
+			g.removeWaiter(c, false)
 			return false, err
 		}
-		g.w.ground.Await(ctx, 0, c.ch, g.w.isOver)
+		g.w.ground.Await(ctx, 0, c.wake, g.w.isOver)
 	}
 }
 
@@ -138,21 +79,21 @@ const letGoWithin = time.Second
 // letGo ends the operations of a world that is over, or waits until who drives has ended w, if that is not nil. Until then peers
 // and links may read their buffers, so its error is not that of the world, which would be taken for the operation's.
 func (g *Group) letGo(ctx context.Context, w *Work) error {
-	c := g.enter(needTurn, w)
-	for end := g.w.ground.Now() + letGoWithin; !g.try(); {
+	c := g.addWaiter(needLock, w)
+	for end := g.w.ground.Now() + letGoWithin; !g.lock.tryLock(); {
 		if w != nil && w.done.Load() {
-			g.leave(c, false)
+			g.removeWaiter(c, false)
 			return nil
 		}
 		left := end - g.w.ground.Now()
 		if left <= 0 || ctx.Err() != nil {
-			g.leave(c, false)
+			g.removeWaiter(c, false)
 			return fmt.Errorf("the world has ended (%s), but group %x still uses the buffers of its operations: a Fill or Take callback of another call has not returned: %w",
 				errs.Bare(g.w.overErr()), g.id, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 		}
-		g.w.ground.Await(ctx, left, c.ch)
+		g.w.ground.Await(ctx, left, c.wake)
 	}
-	g.leave(c, true)
+	g.removeWaiter(c, true)
 	defer g.release()
 	_ = g.notice()
 	return nil
@@ -160,10 +101,10 @@ func (g *Group) letGo(ctx context.Context, w *Work) error {
 
 // wanted says that who drives should hand its turn over. turn is since when it has it, from the first question on.
 func (g *Group) wanted(turn *time.Duration) bool {
-	if g.urgent() {
+	if g.lock.hasUrgentWaiters() {
 		return true
 	}
-	if g.others.Load() == 0 {
+	if !g.lock.hasPairWaiters() {
 		return false
 	}
 	now := g.w.ground.Now()
@@ -179,18 +120,18 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 	if w.pair != nil {
 		n = needPair
 	}
-	c := g.enter(n, w)
+	c := g.addWaiter(n, w)
 	g.release()
 	for end := (<-chan struct{})(g.w.isOver); ; {
-		g.w.ground.Await(ctx, 0, c.ch, end)
+		g.w.ground.Await(ctx, 0, c.wake, end)
 		err = ctx.Err()
 		if end != nil && isClosed(end) { // the next step finds it
 			end = nil
-			g.hurry(c)
+			g.makeUrgent(c)
 		}
-		held = err == nil && !c.over.Load() && g.try()
-		if over = c.over.Load(); held || over || err != nil {
-			g.leave(c, held)
+		held = err == nil && !c.workEnded() && g.lock.tryLock()
+		if over = c.workEnded(); held || over || err != nil {
+			g.removeWaiter(c, held)
 			return held, over, err
 		}
 	}
@@ -198,98 +139,60 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 
 // retake waits for the turn, whatever happens: a step of another one is bounded.
 func (g *Group) retake() {
-	if g.take() {
+	if g.lock.tryLockFair() {
 		return
 	}
-	c := g.enter(needTurn, nil)
-	for !g.try() {
-		g.w.ground.Await(context.Background(), 0, c.ch)
+	c := g.addWaiter(needLock, nil)
+	for !g.lock.tryLock() {
+		g.w.ground.Await(context.Background(), 0, c.wake)
 	}
-	g.leave(c, true)
+	g.removeWaiter(c, true)
 }
 
-// enter puts a caller in line.
-func (g *Group) enter(n need, w *Work) *caller {
-	t := &g.turns
-	t.mu.Lock()
-	var c *caller
-	if k := len(t.free); k > 0 {
-		c, t.free = t.free[k-1], t.free[:k-1]
-	} else {
-		c = &caller{ch: make(chan struct{}, 1)}
-	}
-	c.need, c.w = n, w
-	c.over.Store(false)
-	t.line = append(t.line, c)
-	t.wants.Add(1)
-	t.count(n, 1)
-	t.mu.Unlock()
-	if n != needEnd && t.asleep.Load() {
+// addWaiter queues the caller for the progress lock, and wakes a sleeping driver that has to hand the lock over.
+func (g *Group) addWaiter(n need, w *Work) *waiter {
+	c := g.lock.addWaiter(n, w)
+	if n != needEnd && g.lock.holderAsleep() {
 		g.comm.Wake()
 	}
 	return c
 }
 
-func (t *turns) count(n need, d int32) {
-	switch n {
-	case needTurn:
-		t.driver.Add(2 * d)
-	case needPair:
-		t.others.Add(d)
-	}
-}
-
-// hurry makes a caller in line one that needs a turn.
-func (g *Group) hurry(c *caller) {
-	t := &g.turns
-	t.mu.Lock()
-	t.count(c.need, -1)
-	c.need = needTurn
-	t.count(c.need, 1)
-	poke(c.ch)
-	t.mu.Unlock()
-	if t.asleep.Load() {
+// makeUrgent changes a waiter's need to needLock, and wakes a sleeping driver.
+func (g *Group) makeUrgent(c *waiter) {
+	g.lock.makeUrgent(c)
+	if g.lock.holderAsleep() {
 		g.comm.Wake()
 	}
 }
 
-// leave takes a caller out of the line. If it does not hold the turn, that may have been its own.
-func (t *turns) leave(c *caller, held bool) {
-	t.mu.Lock()
-	t.line = slices.DeleteFunc(t.line, func(x *caller) bool { return x == c })
-	t.wants.Add(-1)
-	t.count(c.need, -1)
-	select {
-	case <-c.ch:
-	default:
-	}
-	c.w = nil
-	t.free = append(t.free, c)
-	t.mu.Unlock()
-	if !held {
-		t.handOn(true)
-	}
-}
-
-// tell wakes the callers in line who wait for the end of w.
-func (t *turns) tell(w *Work) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, c := range t.line {
-		if c.w == w {
-			c.over.Store(true)
-			poke(c.ch)
-		}
-	}
-}
-
-// release lets the next one drive.
+// release unlocks the progress lock, and wakes the next driver. A dozing progress goroutine is not woken for an operation that can wait.
 func (g *Group) release() {
-	left := len(g.queue) > 0
-	quiet := left && g.quiet()
-	g.driver.Add(-1)
-	if left = left && !(quiet && g.dozes.Load()); left || g.wants.Load() > 0 {
-		g.handOn(left)
+	workLeft := len(g.queue) > 0
+	canWait := workLeft && g.quiet()
+	g.lock.unlock()
+	workLeft = workLeft && !(canWait && g.worker.isDozing())
+	if workLeft || g.lock.hasWaiters() {
+		g.wakeNext(workLeft)
+	}
+}
+
+// removeWaiter ends a wait for the progress lock. A waiter that leaves without the lock may have consumed the wake-up that came with
+// it, so it passes one on.
+func (g *Group) removeWaiter(c *waiter, held bool) {
+	g.lock.removeWaiter(c)
+	if !held {
+		g.wakeNext(true)
+	}
+}
+
+// wakeNext wakes a waiter, or else the progress goroutine if operations are left.
+func (g *Group) wakeNext(workLeft bool) {
+	if g.lock.hasWaiters() && g.lock.wakeWaiter() {
+		return
+	}
+	if workLeft {
+		g.worker.wakeIfAwaitingLock()
 	}
 }
 
@@ -297,38 +200,6 @@ func (g *Group) release() {
 func (g *Group) quiet() bool {
 	w := g.queue[0]
 	return len(g.queue) == 1 && w.async && w.ears.Load() == nil && g.comm.Quiet(&w.op)
-}
-
-// handOn wakes the next caller: the oldest of those with the most urgent need; or the progress goroutine, if something is
-// left to drive.
-func (t *turns) handOn(left bool) {
-	if t.wants.Load() > 0 && t.next() {
-		return
-	}
-	if left && t.parked.Load() {
-		poke(t.worker)
-	}
-}
-
-func (t *turns) next() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for n := needTurn; n <= needEnd; n++ {
-		for _, c := range t.line {
-			if c.need == n {
-				poke(c.ch)
-				return true
-			}
-		}
-	}
-	return false
-}
-
-func poke(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
-	}
 }
 
 // progress drives what callers have issued and do not wait for, until the group is closed. Then it ends what was issued last.
@@ -345,22 +216,22 @@ func (g *Group) attend() {
 	alarm := time.NewTimer(dozeFor)
 	defer alarm.Stop()
 	for idle := true; ; {
-		if idle && !g.park(alarm) {
+		if idle && !g.worker.park(alarm) {
 			return
 		}
-		if g.wants.Load() > 0 || !g.try() {
-			g.parked.Store(true)
+		if g.lock.hasWaiters() || !g.lock.tryLock() {
+			g.worker.setAwaitingLock(true)
 			// Who gives the word up from here on wakes us.
-			if g.wants.Load() > 0 || !g.try() {
-				ok := g.park(alarm)
-				g.parked.Store(false)
+			if g.lock.hasWaiters() || !g.lock.tryLock() {
+				ok := g.worker.park(alarm)
+				g.worker.setAwaitingLock(false)
 				if !ok {
 					return
 				}
 				idle = false
 				continue
 			}
-			g.parked.Store(false)
+			g.worker.setAwaitingLock(false)
 		}
 		moved := g.serve()
 		idle = len(g.queue) == 0
@@ -373,7 +244,7 @@ func (g *Group) attend() {
 
 // lastLook says whether the progress goroutine should stay awake: who has moved before it said that it sleeps does not wake it.
 func (g *Group) lastLook() bool {
-	if g.wants.Load() > 0 || !g.take() {
+	if g.lock.hasWaiters() || !g.lock.tryLockFair() {
 		return true
 	}
 	defer g.release()
@@ -388,26 +259,4 @@ func (g *Group) serve() (moved bool) {
 		g.overdue(g.w.ground.Now(), g.queue[0])
 	}
 	return moved
-}
-
-// dozeFor is how long a quiet operation may lie unattended. To wake a thread takes longer than a small operation does, and a
-// caller who starts one after the other mostly waits for each itself.
-const dozeFor = time.Millisecond
-
-// park waits for work, and while operations are being started no longer than dozeFor. It returns false when the group is over.
-func (g *Group) park(alarm *time.Timer) bool {
-	var rings <-chan time.Time
-	if g.starts.Swap(false) {
-		alarm.Reset(dozeFor)
-		rings = alarm.C
-		g.dozes.Store(true)
-		defer g.dozes.Store(false)
-	}
-	select {
-	case <-g.worker:
-	case <-rings:
-	case <-g.stopped:
-		return false
-	}
-	return true
 }

@@ -32,7 +32,7 @@ func TestFailedGroupIsReleased(t *testing.T) {
 					require.NoError(t, err)
 				}
 				last := gs[2] // arrives at an operation, and is never seen again
-				require.True(t, last.try())
+				require.True(t, last.lock.tryLock())
 				x, err := last.issue(&collectives.Call{Kind: collectives.Barrier}, nil)
 				require.NoError(t, err)
 				last.comm.Step(&x.op, false)
@@ -165,7 +165,7 @@ func TestIssuedBeforeAClose(t *testing.T) {
 		x, err := g.Start(barrier())
 		require.NoError(t, err)
 		require.Eventually(t, x.Done, 5*time.Second, time.Millisecond)
-		require.Eventually(t, g.try, 5*time.Second, time.Millisecond)
+		require.Eventually(t, g.lock.tryLock, 5*time.Second, time.Millisecond)
 		x, err = g.issue(barrier(), nil)
 		require.NoError(t, err)
 		g.stop()

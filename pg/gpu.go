@@ -57,7 +57,7 @@ func (w *World) releaseGPUs() {
 	for _, g := range w.all() {
 		g.p2p.ReleaseGPUs()
 		ctx, cancel := context.WithTimeout(context.Background(), letGoWithin)
-		for ctx.Err() == nil && !g.try() {
+		for ctx.Err() == nil && !g.lock.tryLock() {
 			w.ground.Await(ctx, abortPoll)
 		}
 		if ctx.Err() == nil {

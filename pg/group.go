@@ -3,7 +3,6 @@ package pg
 import (
 	"context"
 	"fmt"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -115,7 +114,8 @@ type Group struct {
 	comm  *collectives.Comm
 	size  atomic.Int64 // of the world: grows
 
-	turns
+	lock   progressLock
+	worker progressWorker
 
 	// The driver's own.
 	seq     uint64
@@ -156,9 +156,6 @@ type Group struct {
 	state     atomic.Pointer[func() []byte] // gives what a newcomer inherits with the group
 	inherited []byte                        // what the members gave this process when it entered
 
-	progressOnce sync.Once
-	stopped      chan struct{}
-
 	p2p    *p2p.Mailbox
 	cursor cursor
 	track  telemetry.Group
@@ -166,7 +163,7 @@ type Group struct {
 
 func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done, stopped: make(chan struct{})}
+	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done}
 	for i, s := range slots {
 		if s == w.slot {
 			g.rank = i
@@ -186,7 +183,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	g.seen = noteOf(g.last)
 	g.reports.grown.Store(g.last.Epoch)
 	g.issued.Store(done)
-	g.turns.init()
+	g.worker.init()
 	g.openMailbox()
 	g.track = w.newTrack(g, g.last)
 	return g, nil
@@ -485,7 +482,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if done() {
 			break
 		}
-		if g.wants.Load() != 0 && g.wanted(&turn) {
+		if g.lock.hasWaiters() && g.wanted(&turn) {
 			g.trackIssue(w)
 			g.waitsNot()
 			if held, over, err := g.handOver(ctx, w); over || err != nil {
@@ -550,13 +547,13 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			return true, err
 		}
 		g.waitsOn(w, first, now)
-		g.asleep.Store(true) // who comes from here on wakes us
+		g.lock.setHolderAsleep(true) // who comes from here on wakes us
 		d := sleepAtMost
-		if g.others.Load() > 0 {
+		if g.lock.hasPairWaiters() {
 			d = turnFor
 		}
-		g.comm.Sleep(d, func() bool { return step() || done() || ctx.Err() != nil || g.urgent() })
-		g.asleep.Store(false)
+		g.comm.Sleep(d, func() bool { return step() || done() || ctx.Err() != nil || g.lock.hasUrgentWaiters() })
+		g.lock.setHolderAsleep(false)
 	}
 	g.waitsNot()
 	return true, nil
@@ -568,7 +565,7 @@ func (g *Group) wakeOn(ctx context.Context) {
 		g.wakeOff()
 		if d != nil {
 			g.ctxDone, g.ctxStop = d, context.AfterFunc(ctx, func() {
-				if g.driver.Load() != 0 {
+				if g.lock.inUse() {
 					g.comm.Wake()
 				}
 			})

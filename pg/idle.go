@@ -104,7 +104,7 @@ func (g *Group) unused() bool {
 
 // hide has the calls of a closed group touch its memory no more, which is given back next.
 func (g *Group) hide() bool {
-	if !g.try() {
+	if !g.lock.tryLock() {
 		return false
 	}
 	defer g.release()

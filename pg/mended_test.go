@@ -156,7 +156,7 @@ func TestNewcomersWhoDoNotReachEachOther(t *testing.T) {
 func TestWhichLossCutsAnOperationOff(t *testing.T) {
 	for _, returned := range []bool{false, true} {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
-		require.True(t, g.try())
+		require.True(t, g.lock.tryLock())
 		five, six := &Work{g: g, op: collectives.Op{Seq: 5}}, &Work{g: g, op: collectives.Op{Seq: 6}}
 		g.queue = []*Work{five, six}
 		g.moved(note{epoch: 2, from: 5, loss: first})

@@ -31,7 +31,7 @@ func (g *Group) receive(w *Work) {
 		}
 	}()
 	begin := m.Now()
-	for last := begin; g.wants.Load() == 0; {
+	for last := begin; !g.lock.hasWaiters(); {
 		moved := g.advance()
 		if w.done.Load() || w.op.Bulk() || moved && !g.receives(w) {
 			return

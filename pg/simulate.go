@@ -76,7 +76,7 @@ func (s *Seat) Shared(n int) []byte {
 // Serve does what the progress goroutine of each group does in one turn, and says whether something moved.
 func (s *Seat) Serve() (moved bool) {
 	for _, g := range s.World.all() {
-		if len(g.queue) == 0 || !g.take() {
+		if len(g.queue) == 0 || !g.lock.tryLockFair() {
 			continue
 		}
 		moved = g.serve() || moved

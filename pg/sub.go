@@ -376,10 +376,10 @@ func (g *Group) Close(ctx context.Context) error {
 // stop ends the progress goroutine.
 func (g *Group) stop() {
 	if g.closed.CompareAndSwap(false, true) {
-		close(g.stopped)
+		g.worker.stop()
 		g.comm.Wake()
 		g.p2p.Wake()
-		if g.try() {
+		if g.lock.tryLock() {
 			g.wakeOff()
 			g.release()
 		}

@@ -16,7 +16,7 @@ func TestStartWaitsForItsTurn(t *testing.T) {
 	ctx := within(t, 30*time.Second)
 	g := ws[0].Group
 	call := &collectives.Call{Kind: collectives.Barrier}
-	require.True(t, g.try()) // a call that does not end
+	require.True(t, g.lock.tryLock()) // a call that does not end
 	begin := time.Now()
 	_, err := g.Start(call)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -38,7 +38,7 @@ func TestStartWaitsForItsTurn(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, <-started)
 
-	require.True(t, g.try())
+	require.True(t, g.lock.tryLock())
 	go func() { _, err := g.Start(call); started <- err }()
 	time.Sleep(20 * time.Millisecond)
 	require.NoError(t, ws[0].Close())

@@ -20,7 +20,7 @@ func barrier() *collectives.Call { return &collectives.Call{Kind: collectives.Ba
 // sleeps waits until somebody drives the group and has nothing to do.
 func sleeps(t testing.TB, g *Group) {
 	t.Helper()
-	require.Eventually(t, func() bool { return g.asleep.Load() }, 10*time.Second, 100*time.Microsecond)
+	require.Eventually(t, func() bool { return g.lock.holderAsleep() }, 10*time.Second, 100*time.Microsecond)
 }
 
 // TestWaitOfWhatIsDone: it returns while another goroutine waits for a later operation, which the peer issues only when it
@@ -35,7 +35,7 @@ func TestWaitOfWhatIsDone(t *testing.T) {
 			all(t, ws, func(w *World) error {
 				if w.Rank() == 1 {
 					if late {
-						require.Eventually(t, func() bool { return ws[0].wants.Load() == 1 }, 10*time.Second, time.Millisecond)
+						require.Eventually(t, func() bool { return ws[0].lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
 					}
 					if _, err := w.Barrier(ctx); err != nil {
 						return err
@@ -177,11 +177,11 @@ func TestManyCallers(t *testing.T) {
 			}
 			w.mu.Lock()
 			defer w.mu.Unlock()
-			t := &w.turns
+			t := &w.lock
 			t.mu.Lock()
 			defer t.mu.Unlock()
-			if len(t.line) != 0 || t.wants.Load() != 0 || t.urgent() || t.others.Load() != 0 {
-				return fmt.Errorf("%d callers are left in line (%d, %d, %d)", len(t.line), t.wants.Load(), t.driver.Load(), t.others.Load())
+			if len(t.waiters) != 0 || t.numWaiters.Load() != 0 || t.hasUrgentWaiters() || t.numPairWaiters.Load() != 0 {
+				return fmt.Errorf("%d callers are left in line (%d, %d, %d)", len(t.waiters), t.numWaiters.Load(), t.state.Load(), t.numPairWaiters.Load())
 			}
 			return nil
 		})
@@ -277,7 +277,7 @@ func TestGivenUpInLine(t *testing.T) {
 	go func() { _, err := g.Barrier(short); first <- err }()
 	sleeps(t, g)
 	go func() { _, err := g.Barrier(ctx); second <- err }()
-	require.Eventually(t, func() bool { return g.issued.Load() == 2 && g.wants.Load() == 1 }, 10*time.Second, time.Millisecond)
+	require.Eventually(t, func() bool { return g.issued.Load() == 2 && g.lock.numWaiters.Load() == 1 }, 10*time.Second, time.Millisecond)
 	sleeps(t, g)
 	cancel()
 	require.ErrorIs(t, <-first, context.Canceled)

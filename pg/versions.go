@@ -165,7 +165,7 @@ func (g *Group) report(w *Work) error {
 // losses stay to be reported. It runs on the loop.
 func (g *Group) idle() {
 	_, _ = g.cursor.Epoch()
-	if g.try() {
+	if g.lock.tryLock() {
 		_ = g.notice()
 		g.release()
 	}

@@ -83,8 +83,8 @@ func (w *Work) Then(f func()) {
 
 // hurry has the progress goroutine attend to an operation whose caller wants to know of its end, but does not drive it.
 func (w *Work) hurry() {
-	if w.msg == nil && w.g.dozes.Load() {
-		poke(w.g.worker)
+	if w.msg == nil && w.g.worker.isDozing() {
+		w.g.worker.wake()
 	}
 }
 
@@ -129,8 +129,8 @@ func (w *Work) finish(err error) {
 		w.op.Ver = nil // with it goes the memory of its dead
 	}
 	w.over()
-	if w.g.wants.Load() > 0 {
-		w.g.tell(w)
+	if w.g.lock.hasWaiters() {
+		w.g.lock.notifyEnded(w)
 	}
 }
 
@@ -193,7 +193,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	if w.done.Load() {
 		return nil
 	}
-	held := g.take()
+	held := g.lock.tryLockFair()
 	if !held {
 		if held, err = g.await(ctx, needEnd, w); !held {
 			if err != nil && g.w.overErr() != nil {
@@ -253,16 +253,16 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
-	g.progressOnce.Do(func() { g.w.ground.Go(g.progress) })
+	g.worker.startOnce(func() { g.w.ground.Go(g.progress) })
 	if g.advance(); w.done.Load() && len(g.queue) == 0 {
 		return w, nil
 	}
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
-	g.starts.Store(true)
-	if !g.dozes.Load() || !g.quiet() {
-		poke(g.worker)
+	g.worker.noteStart()
+	if !g.worker.isDozing() || !g.quiet() {
+		g.worker.wake()
 	}
 	return w, nil
 }

@@ -1,0 +1,63 @@
+package pg
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// dozeFor is how long an operation that can wait may go without a step. Waking a thread takes longer than a small operation, and a
+// caller that starts many in a row usually waits for each of them itself.
+const dozeFor = time.Millisecond
+
+// progressWorker parks and wakes a group's progress goroutine, which drives the operations that no caller waits for. That goroutine
+// is never a waiter of the progressLock, so callers always go first.
+//
+// Only the progress goroutine calls park and setAwaitingLock. Any goroutine may call the other methods.
+type progressWorker struct {
+	awaitingLock atomic.Bool // the goroutine has work, but the lock is taken
+	dozing       atomic.Bool // it is parked, and wakes by itself within dozeFor
+	sawStart     atomic.Bool // Group.Start was called since it last parked
+	wakeup       chan struct{}
+	stopped      chan struct{}
+	once         sync.Once
+}
+
+func (p *progressWorker) init() { p.wakeup, p.stopped = make(chan struct{}, 1), make(chan struct{}) }
+
+// startOnce calls start the first time. A group that never uses Group.Start has no progress goroutine.
+func (p *progressWorker) startOnce(start func()) { p.once.Do(start) }
+
+// stop makes park return false. It may be called only once.
+func (p *progressWorker) stop() { close(p.stopped) }
+
+// noteStart records a call of Group.Start, so that the next park is a doze.
+func (p *progressWorker) noteStart() { p.sawStart.Store(true) }
+
+func (p *progressWorker) wake()                   { poke(p.wakeup) }
+func (p *progressWorker) isDozing() bool          { return p.dozing.Load() }
+func (p *progressWorker) setAwaitingLock(on bool) { p.awaitingLock.Store(on) }
+
+func (p *progressWorker) wakeIfAwaitingLock() {
+	if p.awaitingLock.Load() {
+		p.wake()
+	}
+}
+
+// park waits for a wake-up, and for at most dozeFor while operations are being started. It returns false after stop.
+func (p *progressWorker) park(alarm *time.Timer) bool {
+	var rings <-chan time.Time
+	if p.sawStart.Swap(false) {
+		alarm.Reset(dozeFor)
+		rings = alarm.C
+		p.dozing.Store(true)
+		defer p.dozing.Store(false)
+	}
+	select {
+	case <-p.wakeup:
+	case <-rings:
+	case <-p.stopped:
+		return false
+	}
+	return true
+}
