@@ -257,8 +257,8 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 		if g.uncombined.Load() > 0 && !g.comm.Failed() && g.aborted.Load() == nil {
 			err = fmt.Errorf("%w: Boundary while a dispatch of group %x is not combined", ErrOutOfStep, g.id)
 		}
-		for err == nil && len(g.queue) > 0 {
-			last := g.queue[len(g.queue)-1]
+		for err == nil && !g.queue.empty() {
+			last := g.queue.tail()
 			if last.pair != nil {
 				err = fmt.Errorf("%w: Boundary while dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, g.id)
 				break

@@ -168,7 +168,7 @@ func (g *Group) makeUrgent(c *waiter) {
 
 // release unlocks the progress lock, and wakes the next driver. A dozing progress goroutine is not woken for an operation that can wait.
 func (g *Group) release() {
-	workLeft := len(g.queue) > 0
+	workLeft := !g.queue.empty()
 	canWait := workLeft && g.quiet()
 	g.lock.unlock()
 	workLeft = workLeft && !(canWait && g.worker.isDozing())
@@ -198,8 +198,8 @@ func (g *Group) wakeNext(workLeft bool) {
 
 // quiet says that what is left to drive can wait: no peer needs a step of it, and nobody has asked to be told of its end.
 func (g *Group) quiet() bool {
-	w := g.queue[0]
-	return len(g.queue) == 1 && w.async && w.ears.Load() == nil && g.comm.Quiet(&w.op)
+	w := g.queue.head()
+	return g.queue.len() == 1 && w.async && w.ears.Load() == nil && g.comm.Quiet(&w.op)
 }
 
 // progress drives what callers have issued and do not wait for, until the group is closed. Then it ends what was issued last.
@@ -234,7 +234,7 @@ func (g *Group) attend() {
 			g.worker.setAwaitingLock(false)
 		}
 		moved := g.serve()
-		idle = len(g.queue) == 0
+		idle = g.queue.empty()
 		g.release()
 		if !moved && !idle {
 			g.comm.Sleep(time.Millisecond, g.lastLook)
@@ -248,15 +248,15 @@ func (g *Group) lastLook() bool {
 		return true
 	}
 	defer g.release()
-	return g.serve() || len(g.queue) == 0
+	return g.serve() || g.queue.empty()
 }
 
 // serve takes what nobody waits for on by a step.
 func (g *Group) serve() (moved bool) {
 	moved = g.advance()
 	g.meterBackground(moved)
-	if len(g.queue) > 0 {
-		g.overdue(g.w.ground.Now(), g.queue[0])
+	if !g.queue.empty() {
+		g.overdue(g.w.ground.Now(), g.queue.head())
 	}
 	return moved
 }

@@ -118,10 +118,7 @@ type Group struct {
 	worker progressWorker
 
 	// The driver's own.
-	seq     uint64
-	queue   []*Work
-	spare   []*Work
-	pairs   []*Pair              // that are over
+	queue   opQueue
 	seen    note                 // what was taken notice of: operations begin in it
 	news    []note               // what came after it and was not yet taken notice of
 	last    *collectives.Version // the newest of them
@@ -138,7 +135,6 @@ type Group struct {
 	previous  note // the version before seen
 	reports   lossReports
 
-	issued     atomic.Uint64
 	waiting    opWait
 	usedAfter  atomic.Uint64               // the last wait of the process that began before the last call in this group
 	aborted    atomic.Pointer[GroupFailed] // by Abort here, agreed or not
@@ -163,7 +159,7 @@ type Group struct {
 
 func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1, seq: done}
+	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1}
 	for i, s := range slots {
 		if s == w.slot {
 			g.rank = i
@@ -182,7 +178,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	g.comm, g.last = comm, comm.Current()
 	g.seen = noteOf(g.last)
 	g.reports.grown.Store(g.last.Epoch)
-	g.issued.Store(done)
+	g.queue.setSeq(done)
 	g.worker.init()
 	g.openMailbox()
 	g.track = w.newTrack(g, g.last)
@@ -224,10 +220,9 @@ func (g *Group) IsActive(rank int) bool {
 	return v.Ranks.Has(rank)
 }
 
-func (g *Group) get() *Work {
-	if n := len(g.spare); n > 0 {
-		w := g.spare[n-1]
-		g.spare = g.spare[:n-1]
+// newWork returns an unused Work for a blocking operation.
+func (g *Group) newWork() *Work {
+	if w := g.queue.reuseWork(); w != nil {
 		return w
 	}
 	return &Work{g: g}
@@ -275,8 +270,7 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 		return w.res, nil, g.report(w)
 	}
 	res, ver := w.res, w.op.Ver
-	w.recycle()
-	g.spare = append(g.spare, w)
+	g.queue.recycleWork(w)
 	return res, ver, nil
 }
 
@@ -295,12 +289,12 @@ func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	if err := g.settle(); err != nil {
 		return nil, err
 	}
-	for _, x := range g.queue {
+	for _, x := range g.queue.all() {
 		if x.pair != nil && x.err == nil {
 			return nil, fmt.Errorf("%w: %v while a dispatch (operation %d) waits for its combine", ErrOutOfStep, call.Kind, x.op.Seq)
 		}
 	}
-	w := g.get()
+	w := g.newWork()
 	w.op.Call = *call
 	err := w.part(s)
 	if err == nil {
@@ -308,8 +302,7 @@ func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	}
 	if err != nil {
 		w.op.End()
-		w.recycle()
-		g.spare = append(g.spare, w)
+		g.queue.recycleWork(w)
 		return nil, err
 	}
 	return w, nil
@@ -320,41 +313,34 @@ func (g *Group) begin(w *Work) error {
 		w.op.Deadline = g.opts.Timeout
 	}
 	w.op.Keep = g.opts.Mode == Continue || g.w.hold.on.Load() // a growth redoes what follows a Boundary that was given up
-	if err := g.comm.Start(&w.op, g.seq+1, g.last); err != nil {
+	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.last); err != nil {
 		return g.leaveIfSticky(err)
 	}
-	g.seq++
-	g.issued.Store(g.seq)
+	g.queue.setSeq(g.queue.lastSeq() + 1)
 	g.markUsed()
 	g.collectiveIssued()
 	w.started = 0
 	w.trace = g.track.Issue()
-	g.queue = append(g.queue, w)
+	g.queue.push(w)
 	return nil
 }
 
-// cutOff fails what was issued after the cut.
+// cutOff fails the operations after the cut.
 func (g *Group) cutOff(cut uint64, err error) {
-	keep := g.queue[:0]
-	for _, w := range g.queue {
-		if w.op.Seq <= cut {
-			keep = append(keep, w)
-		} else {
-			w.finish(err)
-		}
-	}
-	clear(g.queue[len(keep):])
-	g.queue = keep
+	g.queue.failAfter(cut, err)
 	g.owe()
 }
 
+// drop fails all queued operations.
 func (g *Group) drop(err error) {
-	for _, w := range g.queue {
-		w.finish(err)
-	}
-	clear(g.queue)
-	g.queue = g.queue[:0]
+	g.queue.failAll(err)
 	g.owe()
+}
+
+// pop removes the oldest operation, which has ended.
+func (g *Group) pop() {
+	g.finished()
+	g.queue.pop()
 }
 
 // advance steps everything that may have bytes in flight.
@@ -362,8 +348,8 @@ func (g *Group) advance() (moved bool) {
 	if g.notice() != nil {
 		return true
 	}
-	for i := 0; i < min(len(g.queue), g.opts.Depth); i++ {
-		w := g.queue[i]
+	for i := 0; i < min(g.queue.len(), g.opts.Depth); i++ {
+		w := g.queue.at(i)
 		if w.pair != nil {
 			if w.pair.publish() {
 				moved = true
@@ -382,7 +368,7 @@ func (g *Group) advance() (moved bool) {
 			g.pop()
 			return true
 		case collectives.Moved:
-			if g.notice() == nil && i < len(g.queue) && g.queue[i] == w {
+			if g.notice() == nil && i < g.queue.len() && g.queue.at(i) == w {
 				g.comm.Restart(&w.op)
 			}
 			return true
@@ -399,13 +385,6 @@ func (g *Group) advance() (moved bool) {
 		}
 	}
 	return moved
-}
-
-func (g *Group) pop() {
-	g.finished()
-	copy(g.queue, g.queue[1:])
-	g.queue[len(g.queue)-1] = nil
-	g.queue = g.queue[:len(g.queue)-1]
 }
 
 // mismatch asks for the group to be failed for good, once.
@@ -525,7 +504,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			}
 			g.enterWait(w, now)
 			g.trackWait(w, first)
-			g.spread(g.seq, now)
+			g.spread(g.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
 				g.waitsNot()
 				return true, err

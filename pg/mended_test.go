@@ -158,7 +158,7 @@ func TestWhichLossCutsAnOperationOff(t *testing.T) {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
 		require.True(t, g.lock.tryLock())
 		five, six := &Work{g: g, op: collectives.Op{Seq: 5}}, &Work{g: g, op: collectives.Op{Seq: 6}}
-		g.queue = []*Work{five, six}
+		g.queue.works = []*Work{five, six}
 		g.moved(note{epoch: 2, from: 5, loss: first})
 		if returned {
 			g.pending = nil

@@ -22,7 +22,7 @@ func (g *Group) meterUntil(now time.Duration) {
 // meterSample notes which ranks the group is waiting for. Nothing has moved since the given time.
 func (g *Group) meterSample(missing Set, since, now time.Duration) {
 	m := &g.waiting.meter
-	if len(g.queue) > 0 && g.queue[0].op.AwaitsStream() { // this rank is the one that has not arrived
+	if g.queue.awaitsStream() { // this rank is the one that has not arrived
 		*m = waitMeter{}
 		return
 	}
@@ -50,8 +50,8 @@ func (g *Group) meterMoved() {
 // meterBackground measures the waits of the progress goroutine, after each of its steps. A program that waits for callbacks, as torch's DDP does,
 // leaves all waiting to it.
 func (g *Group) meterBackground(moved bool) {
-	if !moved && len(g.queue) > 0 && g.queue[0].async && g.w.card.On() {
-		o, now := &g.queue[0].op, g.w.ground.Now()
+	if !moved && !g.queue.empty() && g.queue.head().async && g.w.card.On() {
+		o, now := &g.queue.head().op, g.w.ground.Now()
 		g.meterSample(g.comm.Missing(o.Ver.Epoch, o.Seq, 0), now, now)
 	} else if g.waiting.meter.sampled {
 		g.meterMoved()

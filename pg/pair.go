@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/serry-project/serry/collectives"
 )
@@ -75,40 +74,37 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	if x.Version != 0 && x.Version != g.seen.epoch {
 		return nil, ErrMoved
 	}
-	p := g.pair()
+	p := g.newPair()
 	first := &p.half
 	if p.single, p.taken, p.combining = single, single, single; single {
 		first = &p.w.op
 	}
 	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
-	if err := g.comm.Start(first, g.seq+1, g.last); err != nil {
+	if err := g.comm.Start(first, g.queue.lastSeq()+1, g.last); err != nil {
 		return nil, err
 	}
-	g.seq++
-	g.issued.Store(g.seq)
+	g.queue.setSeq(g.queue.lastSeq() + 1)
 	p.active, p.epoch = first.Ver.Active, first.Ver.Epoch
 	g.collectiveIssued()
 	w := p.w
 	w.pair, w.started = p, 0
 	w.trace = g.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
-	g.queue = append(g.queue, w)
+	g.queue.push(w)
 	g.owe()
 	err := g.until(ctx, func() bool { return g.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
-	if single && err == nil && len(g.queue) > 0 {
-		g.comm.StartPulls(&g.queue[0].op)
+	if single && err == nil && !g.queue.empty() {
+		g.comm.StartPulls(&g.queue.head().op)
 	}
 	return p, p.end(ctx, err)
 }
 
-// pair is a new one, or one that is over.
-func (g *Group) pair() *Pair {
-	if n := len(g.pairs); n > 0 {
-		p := g.pairs[n-1]
-		g.pairs = g.pairs[:n-1]
+// newPair returns an unused Pair.
+func (g *Group) newPair() *Pair {
+	if p := g.queue.reusePair(); p != nil {
 		p.taken, p.combining, p.pubbed = false, false, false
 		p.w.recycle()
 		return p
@@ -177,7 +173,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 			return true
 		}
 		p.w.finish(nil)
-		if len(g.queue) > 0 && g.queue[0] == p.w {
+		if g.queue.isHead(p.w) {
 			g.pop()
 		}
 		return true
@@ -190,7 +186,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 	case collectives.Mismatch:
 		if g.ended != nil {
 			p.w.finish(g.ended)
-			g.queue = slices.DeleteFunc(g.queue, func(w *Work) bool { return w == p.w })
+			g.queue.remove(p.w)
 			return true
 		}
 		g.mismatch(o.Err)
@@ -221,16 +217,8 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 	return p.end(ctx, err)
 }
 
-// owe says which is the first pair whose combine this rank has not given: who waits for that may ask.
-func (g *Group) owe() {
-	for _, w := range g.queue {
-		if w.pair != nil && !(w.pair.combining && w.op.Published()) {
-			g.comm.Owe(w.op.Seq)
-			return
-		}
-	}
-	g.comm.Owe(0)
-}
+// owe publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
+func (g *Group) owe() { g.comm.Owe(g.queue.firstUncombined()) }
 
 // Combined waits until all active ranks have combined and the outcome is decided, and takes what is for us. When it has
 // returned without an error the Pair is over, and must not be used any more.
@@ -244,15 +232,15 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 	}
 	defer g.release()
 	if g.notice() == nil && !p.w.done.Load() {
-		if i := slices.IndexFunc(g.queue, func(w *Work) bool { return w.pair != nil }); i >= 0 && g.queue[i] != p.w {
-			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, g.queue[i].op.Seq, p.w.op.Seq)
+		if first := g.queue.firstPair(); first != nil && first != p.w {
+			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
 	// What was started before the pair completes first.
-	err := g.until(ctx, func() bool { return p.step(&p.w.op, len(g.queue) > 0 && g.queue[0] == p.w) }, func() bool { return p.w.done.Load() }, p.w)
+	err := g.until(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	if err = p.end(ctx, err); err == nil {
-		g.pairs = append(g.pairs, p)
+		g.queue.recyclePair(p)
 	}
 	return res, err
 }

@@ -45,7 +45,7 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	if err := g.acquire(ctx); err != nil {
 		return false, err
 	}
-	abandoned = len(g.queue) > 0
+	abandoned = !g.queue.empty()
 	g.failed = fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	g.drop(g.failed)
 	g.release()

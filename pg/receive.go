@@ -11,7 +11,7 @@ func (g *Group) receives(w *Work) bool {
 	if !w.op.Brief() || w.pair != nil || g.w.mesh == nil {
 		return false
 	}
-	for _, x := range g.queue[:min(len(g.queue), g.opts.Depth)] {
+	for _, x := range g.queue.first(g.opts.Depth) {
 		if x.pair != nil || !x.op.Brief() {
 			return false
 		}

@@ -76,7 +76,7 @@ func (s *Seat) Shared(n int) []byte {
 // Serve does what the progress goroutine of each group does in one turn, and says whether something moved.
 func (s *Seat) Serve() (moved bool) {
 	for _, g := range s.World.all() {
-		if len(g.queue) == 0 || !g.lock.tryLockFair() {
+		if g.queue.empty() || !g.lock.tryLockFair() {
 			continue
 		}
 		moved = g.serve() || moved
@@ -111,9 +111,9 @@ func (s *Seat) Where() string {
 	b := fmt.Sprintf("waits in %v for slots %v", waitfor.Op{Group: x.Group, Seq: x.Seq}, x.Missing.Slots())
 	for _, g := range s.World.all() {
 		v := g.comm.Current()
-		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.seq, g.comm.Arrived())
-		if len(g.queue) > 0 {
-			o := &g.queue[0].op
+		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.queue.lastSeq(), g.comm.Arrived())
+		if !g.queue.empty() {
+			o := &g.queue.head().op
 			b += fmt.Sprintf(", head %v %d of version %d", o.Kind, o.Seq, o.Ver.Epoch)
 		}
 	}

@@ -190,8 +190,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed
 		p.alone, p.err = w.err == g.failed, g.report(w)
 	default:
 		p.epoch, p.active, p.ver = w.res.Epoch, w.res.Active, w.op.Ver
-		w.recycle()
-		g.spare = append(g.spare, w)
+		g.queue.recycleWork(w)
 	}
 	return p
 }

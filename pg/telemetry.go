@@ -64,7 +64,7 @@ func (w *World) snapshot() metrics.Snapshot {
 	for _, g := range w.groups {
 		if !g.retired.Load() {
 			s.Groups++
-			s.InFlight += max(int(g.issued.Load())-int(g.comm.Done()), 0)
+			s.InFlight += max(int(g.queue.issued())-int(g.comm.Done()), 0)
 		}
 	}
 	var members []telemetry.Peer

@@ -88,10 +88,10 @@ func (g *Group) notice() error {
 
 // retracted says that the news cut an operation of the queue off.
 func (g *Group) retracted() bool {
-	if len(g.queue) == 0 {
+	if g.queue.empty() {
 		return false
 	}
-	last := g.queue[len(g.queue)-1].op.Seq
+	last := g.queue.tail().op.Seq
 	return slices.ContainsFunc(g.news, func(t note) bool { return last > t.from })
 }
 
@@ -111,8 +111,7 @@ func (g *Group) moved(t note) {
 	}
 	g.pending = append(g.pending, t.loss)
 	g.cutOff(t.from, t.loss)
-	g.seq = t.from
-	g.issued.Store(g.seq)
+	g.queue.setSeq(t.from)
 }
 
 func (g *Group) rankLost(v *collectives.Version) *RankLost {

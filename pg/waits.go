@@ -32,7 +32,7 @@ type opWait struct {
 // enterWait publishes that the driver is held in w.
 func (g *Group) enterWait(w *Work, now time.Duration) {
 	x := &g.waiting
-	if len(g.queue) > 0 && g.queue[0].op.AwaitsStream() { // to its peers the rank is still in its program
+	if g.queue.awaitsStream() { // to its peers the rank is still in its program
 		g.leaveWait()
 		return
 	}
@@ -109,17 +109,17 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 
 // overdue reports the head of the queue when its deadline is over, and again as long as it is.
 func (g *Group) overdue(now time.Duration, w *Work) {
-	if len(g.queue) == 0 {
+	if g.queue.empty() {
 		return
 	}
 	if g.quitting.news.Load() && g.quitting.news.Swap(false) {
 		g.w.agent.Do(g.dropQuitters)
 	}
-	h := g.queue[0]
+	h := g.queue.head()
 	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
 		h = w
 	}
-	if h.started == 0 || g.queue[0].op.AwaitsStream() {
+	if h.started == 0 || g.queue.head().op.AwaitsStream() {
 		h.started = now
 	}
 	if now-h.started < h.op.Deadline || now-g.blamed < askAgain {

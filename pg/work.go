@@ -254,7 +254,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
 	g.worker.startOnce(func() { g.w.ground.Go(g.progress) })
-	if g.advance(); w.done.Load() && len(g.queue) == 0 {
+	if g.advance(); w.done.Load() && g.queue.empty() {
 		return w, nil
 	}
 	if !w.done.Load() {

@@ -329,7 +329,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 			}
 			continue
 		}
-		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.issued.Load()), Owes: g.comm.Owes()}
+		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.queue.issued()), Owes: g.comm.Owes()}
 		var alive Set // ranks
 		for _, m := range g.comm.Members(g.comm.Current()) {
 			if p := w.peerOf(fault.ID{Slot: m.Slot, Inc: m.Inc}); p != nil && !p.Dead() {
