@@ -28,8 +28,8 @@ func (g *Group) unreported() []*RankLost {
 	if g.opts.Mode != Raise {
 		return nil
 	}
-	es := slices.Clone(g.pending)
-	for _, t := range g.news {
+	es := slices.Clone(g.losses.allPending())
+	for _, t := range g.losses.allBacklog() {
 		if t.fail != "" {
 			return es
 		}
@@ -37,7 +37,7 @@ func (g *Group) unreported() []*RankLost {
 			es = append(es, t.loss)
 		}
 	}
-	for v := g.last.Next(); v != nil && v.Fail == ""; v = v.Next() {
+	for v := g.losses.newest().Next(); v != nil && v.Fail == ""; v = v.Next() {
 		if len(v.Lost) > 0 {
 			es = append(es, g.rankLost(v))
 		}

@@ -119,20 +119,15 @@ type Group struct {
 
 	// The driver's own.
 	queue   opQueue
-	seen    note                 // what was taken notice of: operations begin in it
-	news    []note               // what came after it and was not yet taken notice of
-	last    *collectives.Version // the newest of them
-	pending []*RankLost          // losses that were not yet returned to anybody, oldest first
-	ended   error                // no operation is issued any more; those before the cut still complete
-	failed  error                // nothing completes any more
-	blamed  time.Duration        // when we last reported an overdue operation
-	shownAt time.Duration        // when we last showed people what we wait for; 0: we do not
+	losses  lossLog
+	failed  error         // nothing completes any more
+	blamed  time.Duration // when we last reported an overdue operation
+	shownAt time.Duration // when we last showed people what we wait for; 0: we do not
 	failing bool
 	ctxDone <-chan struct{} // of the context whose end wakes who sleeps here
 	ctxStop func() bool
 
 	spreading spreading
-	previous  note // the version before seen
 	reports   lossReports
 
 	waiting    opWait
@@ -175,13 +170,13 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	if err != nil {
 		return nil, err
 	}
-	g.comm, g.last = comm, comm.Current()
-	g.seen = noteOf(g.last)
-	g.reports.grown.Store(g.last.Epoch)
+	g.comm = comm
+	g.losses.init(comm.Current())
+	g.reports.grown.Store(g.losses.newest().Epoch)
 	g.queue.setSeq(done)
 	g.worker.init()
 	g.openMailbox()
-	g.track = w.newTrack(g, g.last)
+	g.track = w.newTrack(g, g.losses.newest())
 	return g, nil
 }
 
@@ -313,7 +308,7 @@ func (g *Group) begin(w *Work) error {
 		w.op.Deadline = g.opts.Timeout
 	}
 	w.op.Keep = g.opts.Mode == Continue || g.w.hold.on.Load() // a growth redoes what follows a Boundary that was given up
-	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.last); err != nil {
+	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
 		return g.leaveIfSticky(err)
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
@@ -376,8 +371,8 @@ func (g *Group) advance() (moved bool) {
 			g.breakDown(w.op.Err)
 			return true
 		case collectives.Mismatch:
-			if g.ended != nil { // it was decided, and fits only others
-				w.finish(g.ended)
+			if g.losses.failure() != nil { // it was decided, and fits only others
+				w.finish(g.losses.failure())
 				g.pop()
 				return true
 			}

@@ -346,14 +346,15 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 			}
 		}
 	}
-	if g.pending = x.losses; len(g.pending) > 0 && x.opts.KeepMessages {
+	g.losses.inherit(x.losses)
+	if len(x.losses) > 0 && x.opts.KeepMessages {
 		at := *g.cursor.at.Load()
-		for _, e := range g.pending {
+		for _, e := range x.losses {
 			at.losses = append(at.losses, e.forMessages())
 		}
 		g.cursor.at.Store(&at)
-	} else if len(g.pending) > 0 { // the others' sends and receives fail until it is returned: so do ours
-		g.cursor.at.Store(&p2pPlace{epoch: g.pending[0].Epoch - 1, err: g.pending[0]})
+	} else if len(x.losses) > 0 { // the others' sends and receives fail until it is returned: so do ours
+		g.cursor.at.Store(&p2pPlace{epoch: x.losses[0].Epoch - 1, err: x.losses[0]})
 	}
 	if fg.ID == worldID {
 		w.Group = g

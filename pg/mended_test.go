@@ -161,7 +161,7 @@ func TestWhichLossCutsAnOperationOff(t *testing.T) {
 		g.queue.works = []*Work{five, six}
 		g.moved(note{epoch: 2, from: 5, loss: first})
 		if returned {
-			g.pending = nil
+			g.losses.pending = nil
 		}
 		g.moved(note{epoch: 3, from: 4, loss: second})
 		require.Same(t, first, six.err)

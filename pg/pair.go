@@ -71,7 +71,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	if err := g.settle(); err != nil {
 		return nil, err
 	}
-	if x.Version != 0 && x.Version != g.seen.epoch {
+	if x.Version != 0 && x.Version != g.losses.epoch() {
 		return nil, ErrMoved
 	}
 	p := g.newPair()
@@ -80,7 +80,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 		first = &p.w.op
 	}
 	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
-	if err := g.comm.Start(first, g.queue.lastSeq()+1, g.last); err != nil {
+	if err := g.comm.Start(first, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
 		return nil, err
 	}
 	g.queue.setSeq(g.queue.lastSeq() + 1)
@@ -184,8 +184,8 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		g.breakDown(o.Err)
 		return true
 	case collectives.Mismatch:
-		if g.ended != nil {
-			p.w.finish(g.ended)
+		if g.losses.failure() != nil {
+			p.w.finish(g.losses.failure())
 			g.queue.remove(p.w)
 			return true
 		}

@@ -31,11 +31,11 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 	}
 	reported := g.reportedEpoch()
 	g.resume(func(e *RankLost) bool { return e.Epoch <= reported })
-	at := g.seen
-	if n := len(g.pending); n > 0 && g.pending[n-1].Epoch == at.epoch && at.epoch > g.reports.grown.Load() {
-		at = g.previous // other survivors may not know of that loss yet
+	at, before := g.losses.lastApplied()
+	if g.losses.lastAppliedIsPending() && at.epoch > g.reports.grown.Load() {
+		at = before // other survivors may not know of that loss yet
 	}
-	return at.active, at.epoch, g.ended
+	return at.active, at.epoch, g.losses.failure()
 }
 
 // lossReports records what a group has told the program, which limits what Resume acknowledges. All fields are epochs.

@@ -2,23 +2,9 @@ package pg
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/serry-project/serry/collectives"
 )
-
-// note is what a group keeps of a version: that itself holds the memory of its members, alive or dead.
-type note struct {
-	epoch, from uint64
-	active      Set
-	fail        string
-	loss        *RankLost // Raise: what is to be reported
-	polite      bool      // the lost have all left in order: what the others say to each other goes on
-}
-
-func noteOf(v *collectives.Version) note {
-	return note{epoch: v.Epoch, from: v.From, active: v.Active, fail: v.Fail}
-}
 
 func (g *Group) note(v *collectives.Version) note {
 	t := noteOf(v)
@@ -34,25 +20,17 @@ func (g *Group) settle() error {
 		g.w.recorder.Wait()
 		return err
 	}
-	if e := g.lost(); e != nil {
+	if e := g.losses.oldestPending(); e != nil {
 		g.collectiveFailed(e)
 		if !g.opts.ManualResume {
 			g.resume(func(x *RankLost) bool { return x == e })
 		}
 		return e
 	}
-	if g.ended != nil {
+	if g.losses.failure() != nil {
 		g.w.recorder.Wait()
 	}
-	return g.ended
-}
-
-// lost is the oldest loss that was not returned to anybody.
-func (g *Group) lost() *RankLost {
-	if len(g.pending) == 0 {
-		return nil
-	}
-	return g.pending[0]
+	return g.losses.failure()
 }
 
 // notice takes notice of new versions and of the end.
@@ -69,14 +47,11 @@ func (g *Group) notice() error {
 		g.failed = fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	}
 	if g.failed == nil {
-		for v := g.last.Next(); v != nil; v = v.Next() {
-			g.last = v
-			g.news = append(g.news, g.note(v))
+		for v := g.losses.newest().Next(); v != nil; v = v.Next() {
+			g.losses.add(v, g.note(v))
 		}
-		for len(g.news) > 0 && (len(g.pending) == 0 || g.news[0].epoch <= g.reports.grown.Load() || g.retracted()) {
-			t := g.news[0]
-			g.news = slices.Delete(g.news, 0, 1)
-			g.moved(t)
+		for g.losses.hasBacklog() && (!g.losses.hasPending() || g.losses.nextEpoch() <= g.reports.grown.Load() || g.backlogCutsQueue()) {
+			g.moved(g.losses.takeNext())
 		}
 	}
 	if g.failed != nil {
@@ -86,32 +61,24 @@ func (g *Group) notice() error {
 	return nil
 }
 
-// retracted says that the news cut an operation of the queue off.
-func (g *Group) retracted() bool {
-	if g.queue.empty() {
-		return false
-	}
-	last := g.queue.tail().op.Seq
-	return slices.ContainsFunc(g.news, func(t note) bool { return last > t.from })
+// backlogCutsQueue reports whether an epoch that is not applied yet cuts off a queued operation.
+func (g *Group) backlogCutsQueue() bool {
+	return !g.queue.empty() && g.losses.backlogCuts(g.queue.tail().op.Seq)
 }
 
-// moved is one new version.
+// moved applies one epoch. If it fails the group, or is a loss in a Raise group, the operations after its cut fail.
 func (g *Group) moved(t note) {
-	if g.ended != nil {
-		return // only members of a group that is over were lost
+	if g.losses.failure() != nil {
+		return // later epochs of a failed group only remove members
 	}
-	g.previous, g.seen = g.seen, t
-	if t.fail != "" {
-		g.ended = &GroupFailed{g.id, t.epoch, t.fail}
-		g.cutOff(t.from, g.ended)
-		return
+	g.losses.apply(g.id, t)
+	switch {
+	case t.fail != "":
+		g.cutOff(t.from, g.losses.failure())
+	case t.loss != nil:
+		g.cutOff(t.from, t.loss)
+		g.queue.setSeq(t.from)
 	}
-	if t.loss == nil {
-		return
-	}
-	g.pending = append(g.pending, t.loss)
-	g.cutOff(t.from, t.loss)
-	g.queue.setSeq(t.from)
 }
 
 func (g *Group) rankLost(v *collectives.Version) *RankLost {
@@ -122,26 +89,27 @@ func (g *Group) rankLost(v *collectives.Version) *RankLost {
 	return e
 }
 
-// resume goes on after the losses for which gone is true.
-func (g *Group) resume(gone func(*RankLost) bool) {
-	if len(g.pending) == 0 {
+// resume acknowledges the pending losses that match. When none is left, sends and receives work again.
+func (g *Group) resume(match func(*RankLost) bool) {
+	if !g.losses.hasPending() {
 		return
 	}
-	for _, e := range g.pending {
-		if g.opts.KeepMessages && gone(e) {
+	for _, e := range g.losses.allPending() {
+		if g.opts.KeepMessages && match(e) {
 			g.p2p.Resumed(e.forMessages())
 		}
 	}
-	if g.pending = slices.DeleteFunc(g.pending, gone); len(g.pending) == 0 {
+	g.losses.acknowledge(match)
+	if !g.losses.hasPending() {
 		at := g.place()
-		g.p2p.Resume(g.seen.epoch, func() { g.cursor.at.Store(at) })
+		g.p2p.Resume(g.losses.epoch(), func() { g.cursor.at.Store(at) })
 	}
 }
 
 // place is where sends and receives stand after what was taken notice of.
 func (g *Group) place() *p2pPlace {
-	p := &p2pPlace{epoch: g.seen.epoch, ver: g.last}
-	for _, t := range g.news {
+	p := &p2pPlace{epoch: g.losses.epoch(), ver: g.losses.newest()}
+	for _, t := range g.losses.allBacklog() {
 		if !p.pass(g, t) {
 			break
 		}

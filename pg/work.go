@@ -233,12 +233,12 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		w.finish(err)
 		return w, nil
 	}
-	if e := g.lost(); e != nil {
+	if e := g.losses.oldestPending(); e != nil {
 		w.finish(e)
 		return w, nil
 	}
-	if g.ended != nil {
-		w.finish(g.ended)
+	if g.losses.failure() != nil {
+		w.finish(g.losses.failure())
 		return w, nil
 	}
 	if a := g.aborted.Load(); a != nil {

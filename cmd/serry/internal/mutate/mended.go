@@ -76,7 +76,7 @@ var Mended = []Mutation{
 		Test: "pg TestWhichLossCutsAnOperationOff",
 		Old:  "	g.cutOff(t.from, t.loss)\n",
 		New: `	if broken.Is("losses out of order") {
-		g.cutOff(t.from, g.pending[0])
+		g.cutOff(t.from, g.losses.oldestPending())
 	} else {
 		g.cutOff(t.from, t.loss)
 	}
@@ -233,8 +233,8 @@ var Mended = []Mutation{
 	{
 		Name: "a newcomer does not know of a loss where it sends", Property: "P5", File: "pg/join.go",
 		Test: "pg TestANewcomersMessagesFailWithTheLoss",
-		Old:  "} else if len(g.pending) > 0 {",
-		New:  `} else if len(g.pending) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
+		Old:  "} else if len(x.losses) > 0 {",
+		New:  `} else if len(x.losses) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
 	},
 	{
 		Name: "Boundaries are counted before the hold", Property: "P5", File: "fault/hold.go",

@@ -1,0 +1,112 @@
+package pg
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/collectives"
+)
+
+// note summarizes one epoch of a group. The collectives.Version itself is not kept, because it keeps the shared memory of its members
+// mapped, even of dead ones.
+type note struct {
+	epoch, from uint64 // from is the cut: the last operation before this epoch
+	active      Set
+	fail        string    // if not empty, the group has failed for this reason
+	loss        *RankLost // the error to report in a Raise group, or nil
+	polite      bool      // all lost ranks called Leave, so messages between the others continue
+}
+
+func noteOf(v *collectives.Version) note {
+	return note{epoch: v.Epoch, from: v.From, active: v.Active, fail: v.Fail}
+}
+
+// lossLog follows the epochs of a group on behalf of its callers. Ranks learn of epochs at different times, but must all report the same
+// losses at the same points of the program. So an epoch passes through up to three stages, always in order:
+//
+//  1. It is in the backlog: installed by the event loop, but without effect on operations yet.
+//  2. It is applied: the operations after its cut have failed, if they must.
+//  3. Its loss, if it has one to report, is pending until the program acknowledges it. No operation is issued meanwhile.
+//
+// Group.notice decides when an epoch is applied. The log belongs to the holder of the progress lock.
+type lossLog struct {
+	version  *collectives.Version // the newest that was added
+	backlog  []note               // oldest first
+	applied  note
+	previous note        // applied before that
+	pending  []*RankLost // oldest first
+	failed   error       // see failure
+}
+
+func (l *lossLog) init(v *collectives.Version) { l.version, l.applied = v, noteOf(v) }
+
+// inherit makes a joiner start with the losses that are pending on the members.
+func (l *lossLog) inherit(pending []*RankLost) { l.pending = pending }
+
+// newest returns the last version that was added. New operations start in it.
+func (l *lossLog) newest() *collectives.Version { return l.version }
+
+// add appends the version that follows newest to the backlog.
+func (l *lossLog) add(v *collectives.Version, t note) {
+	l.version = v
+	l.backlog = append(l.backlog, t)
+}
+
+func (l *lossLog) hasBacklog() bool   { return len(l.backlog) > 0 }
+func (l *lossLog) allBacklog() []note { return l.backlog }
+
+// nextEpoch returns the oldest epoch of the backlog, which must not be empty.
+func (l *lossLog) nextEpoch() uint64 { return l.backlog[0].epoch }
+
+// takeNext removes the oldest entry of the backlog, which must not be empty.
+func (l *lossLog) takeNext() note {
+	t := l.backlog[0]
+	l.backlog = slices.Delete(l.backlog, 0, 1)
+	return t
+}
+
+// backlogCuts reports whether operation seq lies after a cut in the backlog.
+func (l *lossLog) backlogCuts(seq uint64) bool {
+	return slices.ContainsFunc(l.backlog, func(t note) bool { return seq > t.from })
+}
+
+// apply makes t the applied epoch, and records its failure or loss.
+func (l *lossLog) apply(group uint64, t note) {
+	l.previous, l.applied = l.applied, t
+	switch {
+	case t.fail != "":
+		l.failed = &GroupFailed{group, t.epoch, t.fail}
+	case t.loss != nil:
+		l.pending = append(l.pending, t.loss)
+	}
+}
+
+// epoch returns the last applied epoch.
+func (l *lossLog) epoch() uint64 { return l.applied.epoch }
+
+// lastApplied returns the last two applied epochs.
+func (l *lossLog) lastApplied() (last, before note) { return l.applied, l.previous }
+
+// lastAppliedIsPending reports whether the last applied epoch has a loss that is not acknowledged.
+func (l *lossLog) lastAppliedIsPending() bool {
+	n := len(l.pending)
+	return n > 0 && l.pending[n-1].Epoch == l.applied.epoch
+}
+
+// failure returns the agreed *GroupFailed, or nil. After it no operation is issued, but those up to the cut still complete.
+func (l *lossLog) failure() error { return l.failed }
+
+func (l *lossLog) hasPending() bool        { return len(l.pending) > 0 }
+func (l *lossLog) allPending() []*RankLost { return l.pending }
+
+// oldestPending returns the loss that the next operation reports, or nil.
+func (l *lossLog) oldestPending() *RankLost {
+	if len(l.pending) == 0 {
+		return nil
+	}
+	return l.pending[0]
+}
+
+// acknowledge removes the pending losses that match.
+func (l *lossLog) acknowledge(match func(*RankLost) bool) {
+	l.pending = slices.DeleteFunc(l.pending, match)
+}
