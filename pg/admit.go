@@ -57,17 +57,10 @@ func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
 
 // membersAt are the members with which Boundary n ended, at which newcomers entered. One may have died since: some members know that
 // already and some do not, and all are to go on alike.
-func (w *World) membersAt(n uint64) (in Set) {
+func (w *World) membersAt(n uint64) Set {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, p := range w.past {
-		if p.At == n && len(p.Joined) > 0 {
-			for _, m := range p.View.Members {
-				in.Add(m.Slot)
-			}
-		}
-	}
-	return in
+	return w.views.ranksAfterBoundary(n)
 }
 
 // place is the Boundary at which newcomers enter, 0: nobody waits, or it is not known yet.

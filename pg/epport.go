@@ -122,7 +122,7 @@ func (p epPort) WorldAt(epoch uint64) (active Set) {
 	w := p.g.w
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, m := range w.viewAt(epoch).Members {
+	for _, m := range w.views.at(epoch).Members {
 		active.Add(m.Slot)
 	}
 	return active

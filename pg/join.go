@@ -286,7 +286,7 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 	made := make(chan struct{})
 	w.mu.Lock()
 	w.learn(&view)
-	w.view = view
+	w.views.init(view)
 	w.reportMember()
 	w.mu.Unlock()
 	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})

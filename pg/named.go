@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
-	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/pg/internal/errs"
@@ -106,7 +105,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		}
 	}
 	w.mu.Lock()
-	v := w.viewAt(b.epoch)
+	v := w.views.at(b.epoch)
 	ms := w.membersOf(p.slots, &v, Set{})
 	b.born = w.clock + 1
 	w.mu.Unlock()
@@ -144,11 +143,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 func (w *World) explained(e RankLost) *RankLost {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, in := range w.past {
-		if in.View.Epoch <= e.Epoch && slices.ContainsFunc(in.Lost, func(m fault.Member) bool { return slices.Contains(e.Slots, m.Slot) }) {
-			e.Why = in.Why
-		}
-	}
+	e.Why = w.views.evictionReason(&e)
 	return &e
 }
 
@@ -166,7 +161,7 @@ func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
 func (w *World) nextUse(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return max(w.names[name]+1, firstUse(max(w.grown, w.joined.Epoch)))
+	return max(w.names[name]+1, firstUse(max(w.views.lastAdmission(), w.joined.Epoch)))
 }
 
 // Given says that Named would find a group which this process was given as a newcomer, and make none.
@@ -207,22 +202,6 @@ func (w *World) namedID(name string, n uint64, slots []int) uint64 {
 		h += worldID + 1
 	}
 	return h
-}
-
-// viewAt is the view of an epoch, as far as it is remembered. The caller holds w.mu.
-func (w *World) viewAt(epoch uint64) fault.View {
-	v := w.view
-	v.Members = slices.Clone(v.Members)
-	for i := len(w.past) - 1; i >= 0 && w.past[i].View.Epoch > epoch; i-- {
-		in := &w.past[i]
-		v.Members = slices.DeleteFunc(v.Members, func(m fault.Member) bool {
-			return slices.ContainsFunc(in.Joined, func(j fault.Member) bool { return j.ID == m.ID })
-		})
-		v.Members = append(v.Members, in.Lost...)
-	}
-	slices.SortFunc(v.Members, func(a, b fault.Member) int { return a.Slot - b.Slot })
-	v.Epoch = epoch
-	return v
 }
 
 func (p *proposal) encode() []byte {

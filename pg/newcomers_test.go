@@ -212,10 +212,10 @@ func TestAdmittedAndDead(t *testing.T) {
 		}
 		newcomer := fault.Member{ID: fault.ID{Slot: 2, Inc: 1}}
 		w.mu.Lock()
-		in := fault.Install{View: w.view}
+		in := fault.Install{View: w.views.view}
 		in.At, in.Joined = 1, []fault.Member{newcomer}
 		in.View.Members = append(slices.Clone(in.View.Members), newcomer)
-		w.past = append(w.past, in)
+		w.views.changes = append(w.views.changes, in)
 		w.mu.Unlock()
 		w.hold.install(1, []int{2}) // and Active is what it is after the death
 	}()

@@ -96,7 +96,7 @@ func (w *World) present(o *offer, value []byte, late bool) {
 		return
 	}
 	w.mu.Lock()
-	ms := w.membersOf([]int{o.to}, &w.view, Set{})
+	ms := w.membersOf([]int{o.to}, w.views.current(), Set{})
 	w.mu.Unlock()
 	if len(ms) == 0 {
 		w.registers.answer(func(x *offer) bool { return x == o }, nil)

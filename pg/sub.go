@@ -240,13 +240,11 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		n.use = b.use
 		w.mu.Lock()
 		w.enlist(n, b.born)
-		born := w.viewAt(b.epoch)
+		born := w.views.at(b.epoch)
 		n.noteHosts(&born)
-		for i := range w.past {
-			in := &w.past[i]
-			if in.View.Epoch <= b.epoch {
-				continue
-			}
+		later := w.views.changesAfter(b.epoch)
+		for i := range later {
+			in := &later[i]
 			for _, c := range in.Cuts {
 				if c.Group == b.id && n.staysAfter(&c, in) {
 					n.install(in, c, w.membersOf(slots, &in.View, c.Absent))
@@ -315,7 +313,7 @@ func (w *World) unmade(fg fault.Group, epoch uint64, why error) {
 // lacks notes that this process has not a group that others have, and says that it has to be failed.
 func (w *World) lacks(id uint64) bool {
 	w.mu.Lock()
-	failed := slices.ContainsFunc(w.past, func(in fault.Install) bool { return failsIn(&in, id) })
+	failed := w.views.hasFailed(id)
 	w.mu.Unlock()
 	w.routes.Remove(id)
 	if failed {
@@ -326,10 +324,6 @@ func (w *World) lacks(id uint64) bool {
 	}
 	w.without[id] = struct{}{}
 	return true
-}
-
-func failsIn(in *fault.Install, group uint64) bool {
-	return slices.ContainsFunc(in.Cuts, func(c fault.Cut) bool { return c.Group == group && c.Fail != "" })
 }
 
 // closeWait is how long Close waits until those of other hosts have returned from it too.

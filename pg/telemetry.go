@@ -53,7 +53,7 @@ func (w *World) stopTelemetry() {
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := metrics.Snapshot{Slot: w.slot, Incarnation: w.inc, Epoch: w.view.Epoch, Active: len(w.view.Members), Size: w.view.Size, Capacity: w.view.Capacity}
+	s := metrics.Snapshot{Slot: w.slot, Incarnation: w.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
 	s.MissingExperts = int(w.missingExperts.Load())
 	s.Waited, s.WaitedFor = w.card.WaitTotals()
 	if err := w.overErr(); err != nil {

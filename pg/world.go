@@ -28,9 +28,6 @@ import (
 // worldID is the id of the group of all ranks.
 const worldID = 1
 
-// keepPast is how many views are remembered for groups that are made late.
-const keepPast = 64
-
 // World is this process's membership: its embedded Group is that of all ranks. Make it with Join.
 type World struct {
 	*Group
@@ -61,10 +58,8 @@ type World struct {
 	born    map[uint64]uint64 // by group
 	clock   uint64
 	names   map[string]uint64 // see uses
-	grown   uint64            // the last epoch in which others entered
-	view    fault.View
+	views   viewHistory
 	members map[fault.ID]Peer // also of earlier views
-	past    []fault.Install   // the last of them, oldest first
 	over    atomic.Pointer[error]
 	isOver  chan struct{} // closed when it is
 	left    chan struct{}
@@ -123,7 +118,7 @@ func (w *World) Epoch() uint64 {
 func (w *World) epoch() uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.view.Epoch
+	return w.views.current().Epoch
 }
 
 // Capacity is how many ranks the world can ever have.
@@ -176,10 +171,7 @@ func (w *World) tick(least uint64) uint64 {
 func (w *World) missed(since uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(w.past) == 0 || since+1 >= w.past[0].View.Epoch {
-		return 0
-	}
-	return w.view.Epoch - since
+	return w.views.missed(since)
 }
 
 // Links describes each peer's link, and why it is that one.
@@ -241,20 +233,14 @@ func (w *World) guard() {
 func (w *World) why(epoch uint64) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for i := range w.past {
-		if w.past[i].View.Epoch == epoch {
-			return w.past[i].Why
-		}
-	}
-	return ""
+	return w.views.reason(epoch)
 }
 
 // allLeft says that whom a view has lost had asked to leave.
 func (w *World) allLeft(epoch uint64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	i := slices.IndexFunc(w.past, func(in fault.Install) bool { return in.View.Epoch == epoch })
-	return i >= 0 && len(w.past[i].Causes) > 0 && !slices.ContainsFunc(w.past[i].Causes, func(c fault.Cause) bool { return c != fault.CauseLeft })
+	return w.views.allLeft(epoch)
 }
 
 func (w *World) group(id uint64) *Group {
@@ -369,14 +355,7 @@ func (h worldHost) Install(in fault.Install) {
 	w.mu.Lock()
 	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.members[id] })
 	w.learn(&in.View)
-	w.view = in.View
-	if len(in.Joined) > 0 {
-		w.grown = in.View.Epoch
-	}
-	if len(w.past) == keepPast {
-		w.past = slices.Delete(w.past, 0, 1)
-	}
-	w.past = append(w.past, in)
+	w.views.install(in)
 	type step struct {
 		g  *Group
 		c  fault.Cut

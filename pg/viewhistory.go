@@ -1,0 +1,129 @@
+package pg
+
+import (
+	"slices"
+
+	"github.com/serry-project/serry/fault"
+)
+
+// keepPast is the number of view changes that a viewHistory keeps.
+const keepPast = 64
+
+// viewHistory holds the current view and the last view changes. A group dates from an agreed epoch, which may be over by the time this
+// process creates it. The history gives the members of that epoch, and the cuts that the group has missed.
+//
+// World.mu guards it. Once the world runs, only the event loop changes it, so the loop may read it without the lock.
+type viewHistory struct {
+	view     fault.View
+	changes  []fault.Install // consecutive, oldest first; the last one installed view
+	admitted uint64          // the last epoch in which other ranks joined, or 0
+}
+
+func (h *viewHistory) init(first fault.View) { h.view = first }
+
+// current returns the current view. The caller must not modify it.
+func (h *viewHistory) current() *fault.View { return &h.view }
+
+// lastAdmission returns the last epoch in which other ranks joined, or 0.
+func (h *viewHistory) lastAdmission() uint64 { return h.admitted }
+
+// install records the next view change.
+func (h *viewHistory) install(in fault.Install) {
+	h.view = in.View
+	if len(in.Joined) > 0 {
+		h.admitted = in.View.Epoch
+	}
+	if len(h.changes) == keepPast {
+		h.changes = slices.Delete(h.changes, 0, 1)
+	}
+	h.changes = append(h.changes, in)
+}
+
+// at returns the view of an earlier epoch, by undoing the changes since. Its members are exact only if missed(epoch) is 0.
+func (h *viewHistory) at(epoch uint64) fault.View {
+	v := h.view
+	v.Members = slices.Clone(v.Members)
+	for i := len(h.changes) - 1; i >= 0 && h.changes[i].View.Epoch > epoch; i-- {
+		in := &h.changes[i]
+		v.Members = slices.DeleteFunc(v.Members, func(m fault.Member) bool {
+			return slices.ContainsFunc(in.Joined, func(j fault.Member) bool { return j.ID == m.ID })
+		})
+		v.Members = append(v.Members, in.Lost...)
+	}
+	slices.SortFunc(v.Members, func(a, b fault.Member) int { return a.Slot - b.Slot })
+	v.Epoch = epoch
+	return v
+}
+
+// changesAfter returns the kept changes after an epoch, oldest first. The slice is valid until the next install.
+func (h *viewHistory) changesAfter(epoch uint64) []fault.Install {
+	later := h.changes
+	for len(later) > 0 && later[0].View.Epoch <= epoch {
+		later = later[1:]
+	}
+	return later
+}
+
+// missed returns 0 if all changes after an epoch are still kept. Otherwise it returns how many there have been.
+func (h *viewHistory) missed(since uint64) uint64 {
+	if len(h.changes) == 0 || since+1 >= h.changes[0].View.Epoch {
+		return 0
+	}
+	return h.view.Epoch - since
+}
+
+// find returns the change that began an epoch, or nil if it is not kept.
+func (h *viewHistory) find(epoch uint64) *fault.Install {
+	for i := range h.changes {
+		if h.changes[i].View.Epoch == epoch {
+			return &h.changes[i]
+		}
+	}
+	return nil
+}
+
+// reason returns why an epoch began, or "" if that is no longer known.
+func (h *viewHistory) reason(epoch uint64) string {
+	if in := h.find(epoch); in != nil {
+		return in.Why
+	}
+	return ""
+}
+
+// allLeft reports whether an epoch lost members, and all of them had called Leave.
+func (h *viewHistory) allLeft(epoch uint64) bool {
+	in := h.find(epoch)
+	return in != nil && len(in.Causes) > 0 && !slices.ContainsFunc(in.Causes, func(c fault.Cause) bool { return c != fault.CauseLeft })
+}
+
+// evictionReason returns the reason of the last change up to e.Epoch that evicted one of e's ranks, or else e.Why.
+func (h *viewHistory) evictionReason(e *RankLost) string {
+	why := e.Why
+	for _, in := range h.changes {
+		if in.View.Epoch <= e.Epoch && slices.ContainsFunc(in.Lost, func(m fault.Member) bool { return slices.Contains(e.Slots, m.Slot) }) {
+			why = in.Why
+		}
+	}
+	return why
+}
+
+// ranksAfterBoundary returns the ranks of the view that admitted joiners at Boundary n.
+func (h *viewHistory) ranksAfterBoundary(n uint64) (ranks Set) {
+	for _, in := range h.changes {
+		if in.At == n && len(in.Joined) > 0 {
+			for _, m := range in.View.Members {
+				ranks.Add(m.Slot)
+			}
+		}
+	}
+	return ranks
+}
+
+// hasFailed reports whether a kept change has failed the group.
+func (h *viewHistory) hasFailed(group uint64) bool {
+	return slices.ContainsFunc(h.changes, func(in fault.Install) bool { return failsIn(&in, group) })
+}
+
+func failsIn(in *fault.Install, group uint64) bool {
+	return slices.ContainsFunc(in.Cuts, func(c fault.Cut) bool { return c.Group == group && c.Fail != "" })
+}
