@@ -2,7 +2,6 @@ package pg
 
 import (
 	"runtime"
-	"slices"
 	"time"
 
 	"github.com/serry-project/serry/fault"
@@ -81,8 +80,7 @@ func (w *World) tidy() (more bool) {
 			more = true // a caller is in it
 		default:
 			w.mu.Lock()
-			delete(w.groups, g.id)
-			w.order = slices.DeleteFunc(w.order, func(id uint64) bool { return id == g.id })
+			w.groups.remove(g.id)
 			w.mu.Unlock()
 			w.routes.Remove(g.id)
 			g.releaseGPUsLater()

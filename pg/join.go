@@ -244,7 +244,7 @@ func newWorld(cfg Config, news int) *World {
 	life, end := context.WithCancel(context.Background())
 	return &World{
 		life: life, endLife: end,
-		cfg: cfg, slot: cfg.Rank, log: cfg.Log, groups: map[uint64]*Group{}, born: map[uint64]uint64{}, members: map[fault.ID]Peer{},
+		cfg: cfg, slot: cfg.Rank, log: cfg.Log, groups: newGroupDirectory(), members: map[fault.ID]Peer{},
 		left: make(chan struct{}), isOver: make(chan struct{}), events: events{ch: make(chan Event, news)},
 	}
 }
@@ -359,7 +359,7 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 	if fg.ID == worldID {
 		w.Group = g
 	}
-	w.enlist(g, x.born)
+	w.groups.add(g, x.born)
 	w.route(g)
 	return nil
 }

@@ -107,7 +107,7 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 	w.mu.Lock()
 	v := w.views.at(b.epoch)
 	ms := w.membersOf(p.slots, &v, Set{})
-	b.born = w.clock + 1
+	b.born = w.groups.now() + 1
 	w.mu.Unlock()
 	g, err := w.create(ctx, b, p.slots, p.opts, ms)
 	if err != nil {
@@ -133,8 +133,8 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 		}
 	}
 	w.mu.Lock()
-	w.order = slices.DeleteFunc(w.order, func(id uint64) bool { return id == g.id })
-	w.enlist(g, b.born)
+	w.groups.remove(g.id)
+	w.groups.add(g, b.born)
 	w.mu.Unlock()
 	return g, nil
 }
@@ -151,7 +151,7 @@ func (w *World) explained(e RankLost) *RankLost {
 func (w *World) uses(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.names[name]
+	return w.groups.lastUse(name)
 }
 
 // firstUse is the number of a name's first group after the growth of an epoch: a newcomer cannot know how many there were before.
@@ -161,7 +161,7 @@ func firstUse(grown uint64) uint64 { return grown<<32 + 1 }
 func (w *World) nextUse(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return max(w.names[name]+1, firstUse(max(w.views.lastAdmission(), w.joined.Epoch)))
+	return max(w.groups.lastUse(name)+1, firstUse(max(w.views.lastAdmission(), w.joined.Epoch)))
 }
 
 // Given says that Named would find a group which this process was given as a newcomer, and make none.
@@ -181,10 +181,7 @@ func (w *World) given(name string) *Group {
 func (w *World) used(name string, n uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.names == nil {
-		w.names = map[string]uint64{}
-	}
-	w.names[name] = n
+	w.groups.setLastUse(name, n)
 }
 
 // namedID is that of group number n of a name. Groups without a common member do not hear of each other: their slots keep them apart.

@@ -80,25 +80,24 @@ func TestOrderOfGroups(t *testing.T) {
 
 // TestOrderOfTies: groups of one place in the order stand by their ids, whoever comes first here.
 func TestOrderOfTies(t *testing.T) {
-	w := &World{groups: map[uint64]*Group{}, born: map[uint64]uint64{}}
+	w := &World{groups: newGroupDirectory()}
 	for _, x := range [][2]uint64{{1, 0}, {9, 2}, {5, 2}, {7, 1}, {6, 2}, {2, 3}} {
-		w.enlist(&Group{id: x[0]}, x[1])
+		w.groups.add(&Group{id: x[0]}, x[1])
 	}
-	require.Equal(t, []uint64{1, 7, 5, 6, 9, 2}, w.order)
+	require.Equal(t, []uint64{1, 7, 5, 6, 9, 2}, w.groups.order)
 	require.Equal(t, uint64(3), w.tick(0))
 	require.Equal(t, uint64(8), w.tick(8))
-	delete(w.groups, 5)
-	w.order = slices.DeleteFunc(w.order, func(id uint64) bool { return id == 5 })
-	w.enlist(&Group{id: 4}, 2)
-	require.Equal(t, []uint64{1, 7, 4, 6, 9, 2}, w.order)
-	require.Len(t, w.born, 6)
+	w.groups.remove(5)
+	w.groups.add(&Group{id: 4}, 2)
+	require.Equal(t, []uint64{1, 7, 4, 6, 9, 2}, w.groups.order)
+	require.Len(t, w.groups.created, 6)
 }
 
 func sampleAttach() *World {
-	w := &World{groups: map[uint64]*Group{}, born: map[uint64]uint64{}}
-	w.enlist(&Group{id: worldID, opts: Options{}.withDefaults(4096)}, 0)
-	w.enlist(&Group{id: 1 << 62, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
-	w.groups[1<<62].hosts.Store(&[]uint64{7, 0, 1 << 63})
+	w := &World{groups: newGroupDirectory()}
+	w.groups.add(&Group{id: worldID, opts: Options{}.withDefaults(4096)}, 0)
+	w.groups.add(&Group{id: 1 << 62, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
+	w.groups.get(1 << 62).hosts.Store(&[]uint64{7, 0, 1 << 63})
 	return w
 }
 

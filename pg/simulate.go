@@ -92,10 +92,7 @@ func (s *Seat) Locked() bool {
 	if !w.mu.TryLock() {
 		return true
 	}
-	gs := make([]*Group, 0, len(w.order))
-	for _, id := range w.order {
-		gs = append(gs, w.groups[id])
-	}
+	gs := w.groups.all()
 	w.mu.Unlock()
 	for _, g := range gs {
 		if g.comm.Locked() {

@@ -239,7 +239,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		}
 		n.use = b.use
 		w.mu.Lock()
-		w.enlist(n, b.born)
+		w.groups.add(n, b.born)
 		born := w.views.at(b.epoch)
 		n.noteHosts(&born)
 		later := w.views.changesAfter(b.epoch)

@@ -61,7 +61,7 @@ func (w *World) snapshot() metrics.Snapshot {
 	} else {
 		s.QuorumWait, _, _ = w.agent.QuorumWait()
 	}
-	for _, g := range w.groups {
+	for _, g := range w.groups.all() {
 		if !g.retired.Load() {
 			s.Groups++
 			s.InFlight += max(int(g.queue.issued())-int(g.comm.Done()), 0)

@@ -1,7 +1,6 @@
 package pg
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -53,11 +52,7 @@ type World struct {
 	without  map[uint64]struct{} // groups that the others have, and that will be failed for it; the loop's own
 
 	mu      sync.Mutex
-	groups  map[uint64]*Group
-	order   []uint64          // as Groups has it
-	born    map[uint64]uint64 // by group
-	clock   uint64
-	names   map[string]uint64 // see uses
+	groups  groupDirectory
 	views   viewHistory
 	members map[fault.ID]Peer // also of earlier views
 	over    atomic.Pointer[error]
@@ -133,38 +128,20 @@ func (w *World) Capacity() int { return w.cfg.Capacity }
 func (w *World) Groups() []*Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	var gs []*Group
-	for _, id := range w.order {
-		if g := w.groups[id]; g != nil && !g.retired.Load() {
-			gs = append(gs, g)
-		}
-	}
-	return gs
-}
-
-// enlist takes a group in. The caller holds w.mu.
-func (w *World) enlist(g *Group, born uint64) {
-	maps.DeleteFunc(w.born, func(id, _ uint64) bool { return w.groups[id] == nil })
-	w.groups[g.id], w.born[g.id] = g, born
-	w.clock = max(w.clock, born)
-	at, _ := slices.BinarySearchFunc(w.order, born, func(id, born uint64) int {
-		return cmp.Or(cmp.Compare(w.born[id], born), cmp.Compare(id, g.id))
-	})
-	w.order = slices.Insert(w.order, at, g.id)
+	return w.groups.open()
 }
 
 func (w *World) bornAt(group uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.born[group]
+	return w.groups.createdAt(group)
 }
 
 // tick brings the clock of creation to at least a time, and reads it.
 func (w *World) tick(least uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.clock = max(w.clock, least)
-	return w.clock
+	return w.groups.advanceClock(least)
 }
 
 // missed is how many views have come since an epoch if the first of them are forgotten, and else 0.
@@ -206,11 +183,7 @@ func (w *World) abort(reason string, err error) {
 func (w *World) all() []*Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	gs := make([]*Group, 0, len(w.groups))
-	for _, id := range w.order { // a map's order would be another each time, which a simulation could not run again
-		gs = append(gs, w.groups[id])
-	}
-	return gs
+	return w.groups.all()
 }
 
 func (w *World) wakeAll() {
@@ -246,7 +219,7 @@ func (w *World) allLeft(epoch uint64) bool {
 func (w *World) group(id uint64) *Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.groups[id]
+	return w.groups.get(id)
 }
 
 // member is how collectives reaches a member of a view.
@@ -363,12 +336,11 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	var steps []step
 	for _, c := range in.Cuts {
-		if g := w.groups[c.Group]; g != nil && g.staysAfter(&c, &in) {
+		if g := w.groups.get(c.Group); g != nil && g.staysAfter(&c, &in) {
 			steps = append(steps, step{g, c, w.membersOf(g.slots, &in.View, c.Absent)})
 		}
 	}
-	for _, id := range w.order {
-		g := w.groups[id]
+	for _, g := range w.groups.all() {
 		if c, ms := g.remaining(&in); ms != nil {
 			steps = append(steps, step{g, c, ms})
 		}
