@@ -13,12 +13,7 @@ import (
 // All members call it alike, as Boundary. Who calls it again and has done nothing else in between is still at the same place, so
 // each may do so at its own pace. Where a member does not come, the others wait for it only for some time (seconds), and nobody enters.
 func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
-	again := w.admits.Swap(true) || w.stands()
-	w.repeats.Store(false)
-	n := w.entered.Load()
-	if !again {
-		n = w.entered.Add(1)
-	}
+	n, again := w.boundaries.enterAdmit()
 	for {
 		if err := w.overErr(); err != nil {
 			return Set{}, err
@@ -30,13 +25,13 @@ func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
 			return slots, nil
 		}
 		if !late.Empty() {
-			if at := w.hold.place(); at != 0 && n >= at {
+			if at := w.gate.boundary(); at != 0 && n >= at {
 				w.agent.Post(fault.Entered{Count: n}) // they enter at a later one
 			}
 			return slots.And(there), nil
 		}
-		if at := w.hold.place(); again && at > n {
-			w.entered.Store(at)
+		if at := w.gate.boundary(); again && at > n {
+			w.boundaries.setCount(at)
 			n = at
 		}
 		p, err := w.stop(ctx, n, nil)
@@ -48,7 +43,7 @@ func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
 				return slots, nil
 			}
 			again = true
-		} else if !again || !w.hold.on.Load() {
+		} else if !again || !w.gate.isHolding() {
 			active, _ := w.Active()
 			return slots.And(active), nil
 		}
@@ -61,14 +56,4 @@ func (w *World) membersAt(n uint64) Set {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.views.ranksAfterBoundary(n)
-}
-
-// place is the Boundary at which newcomers enter, 0: nobody waits, or it is not known yet.
-func (h *boundaryHold) place() uint64 {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !h.on.Load() {
-		return 0
-	}
-	return h.at
 }

@@ -3,8 +3,6 @@ package pg
 import (
 	"context"
 	"fmt"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/fault"
@@ -22,105 +20,23 @@ const MaxAttach = 16 << 20
 // leaveFailed is how long Leave waits for a group that is failed for good: who gave up in it completes nothing any more.
 const leaveFailed = time.Second
 
-// boundaryHold is what the machine has said about Boundaries.
-type boundaryHold struct {
-	on atomic.Bool // somebody waits to come in
-	// standing counts the callers that wait in a Boundary: whom we hold is not late.
-	standing atomic.Int32
-	mu       sync.Mutex
-	at       uint64 // the Boundary to stop in; 0: the next one
-	in       Set    // the slots that newcomers ask for
-	held     uint64 // how often the machine has said so: each time it wants to hear anew that the caller stands
-	done     uint64 // newcomers have entered at this one
-	came     []int  // their slots
-	naming   int    // callers in Named: until they are done the process does not stand
-	stood    bool   // in this hold: until it is over newcomers may enter at any moment
-	ch       chan struct{}
-}
-
-func (h *boundaryHold) set(f func()) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	f()
-	if h.ch != nil {
-		close(h.ch)
-		h.ch = nil
-	}
-}
-
-func (h *boundaryHold) wake() { h.set(func() {}) }
-
-func (h *boundaryHold) install(at uint64, came []int) {
-	h.set(func() { h.done, h.came, h.at, h.stood = at, came, 0, false; h.on.Store(false) })
-}
-
-// entered is who came in at Boundary n.
-func (h *boundaryHold) entered(n uint64) []int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.done != n {
-		return nil
-	}
-	return h.came
-}
-
 // Passed says what a Boundary came to, alike on all members.
 type Passed struct {
 	Count  uint64 // Boundaries entered, this one included; a newcomer's World.Joined().Boundary continues it
 	Joined []int  // slots of the newcomers that entered here
 }
 
-// state is what a caller in Boundary n has to do: go on, or wait for the channel; stand: it is the one, of that hold (else 0).
-func (h *boundaryHold) state(n uint64) (wait <-chan struct{}, stand uint64) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !h.on.Load() || (h.at != 0 && n < h.at) {
-		return nil, 0
-	}
-	if h.ch == nil {
-		h.ch = make(chan struct{})
-	}
-	if h.at != 0 && n >= h.at && h.naming == 0 {
-		stand, h.stood = h.held, true
-	}
-	return h.ch, stand
-}
-
-// keepOut lets no newcomer enter until letIn. It fails while one may be entering.
-func (h *boundaryHold) keepOut() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !h.stood {
-		h.naming++
-	}
-	return !h.stood
-}
-
-func (h *boundaryHold) letIn() { h.set(func() { h.naming-- }) }
-
 // Entered implements agent.Host.
-func (h worldHost) Entered() uint64 { return h.entered.Load() }
+func (h worldHost) Entered() uint64 { return h.boundaries.count() }
 
 // Hold implements agent.Host.
-func (h worldHost) Hold(count uint64, in fault.Set) {
-	h.hold.set(func() { h.hold.at, h.hold.in = count, in; h.hold.held++; h.hold.on.Store(true) })
-}
+func (h worldHost) Hold(count uint64, joiners fault.Set) { h.gate.hold(count, joiners) }
 
 // Release implements agent.Host.
-func (h worldHost) Release() {
-	h.hold.set(func() { h.hold.at, h.hold.stood = 0, false; h.hold.on.Store(false) })
-}
+func (h worldHost) Release() { h.gate.release() }
 
-// Newcomers are the slots for which processes ask now. They get them at the next Boundary, when all members have come to it.
-func (w *World) Newcomers() (in Set) {
-	h := &w.hold
-	if !h.on.Load() {
-		return in
-	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.in
-}
+// Newcomers returns the ranks for which processes are asking to join. They are admitted when all members have reached the next Boundary.
+func (w *World) Newcomers() Set { return w.gate.waitingJoiners() }
 
 // Boundary is where newcomers enter: every member calls it at the same places of its program, once in a step say. When
 // nobody waits to come in it costs a counter. Otherwise everything that this process has issued is completed, the members
@@ -140,16 +56,13 @@ func (w *World) Newcomers() (in Set) {
 //
 // What attach gives is at most MaxAttach bytes.
 func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, error) {
-	if w.stands() {
-		n := w.entered.Load()
-		return Passed{n, w.hold.entered(n)}, w.overErr()
+	if w.boundaries.takeJustJoined() {
+		n := w.boundaries.count()
+		return Passed{n, w.gate.admittedAt(n)}, w.overErr()
 	}
-	n, again := w.entered.Load(), w.repeats.Swap(false)
-	if !again {
-		n = w.entered.Add(1)
-	}
+	n, again := w.boundaries.enterBoundary()
 	faultpoint.Hit(faultpoint.BoundaryEnter)
-	if !again && !w.hold.on.Load() {
+	if !again && !w.gate.isHolding() {
 		if err := w.overErr(); err != nil {
 			w.recorder.Wait()
 			return Passed{Count: n}, err
@@ -159,7 +72,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	}
 	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.ground.Now())
 	p, err := w.stop(ctx, n, attach)
-	w.repeats.Store(err != nil)
+	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
 	if err != nil {
 		w.recorder.Wait()
@@ -179,9 +92,9 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 		if err := w.overErr(); err != nil {
 			return Passed{Count: n}, err
 		}
-		wait, stand := w.hold.state(n)
+		wait, stand := w.gate.check(n)
 		if wait == nil {
-			return Passed{n, w.hold.entered(n)}, nil
+			return Passed{n, w.gate.admittedAt(n)}, nil
 		}
 		if stand != told && stand != 0 { // another coordinator may have taken over before we looked
 			losses, err := w.drain(ctx)
@@ -207,12 +120,12 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			w.boundaryOverdue(n * min(stand, 1))
 			due = begin + askAgain
 		}
-		w.hold.standing.Add(1)
+		w.gate.beginWait()
 		w.card.Held(n, begin)
 		w.ground.Await(ctx, min(warnEvery, due-begin), wait)
 		w.card.Held(0, 0)
 		w.waits.end(w.ground.Now() - begin)
-		w.hold.standing.Add(-1)
+		w.gate.endWait()
 		if err := ctx.Err(); err != nil {
 			return Passed{Count: n}, fmt.Errorf("serry: waiting in Boundary %d for a joining rank to be admitted: %w", n, err)
 		}
@@ -223,21 +136,10 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 	}
 }
 
-// stands says, once, that this process has called nothing since the Boundary at which it entered.
-func (w *World) stands() bool { return w.standing.Load() && w.standing.Swap(false) }
-
 // goesOn is called by every operation, whatever comes of it: also one that only returned a loss was called after the Boundary. The
 // error is that of a process that leaves.
 func (w *World) goesOn() error {
-	if w.standing.Load() {
-		w.standing.Store(false)
-	}
-	if w.admits.Load() {
-		w.admits.Store(false)
-	}
-	if w.repeats.Load() {
-		w.repeats.Store(false)
-	}
+	w.boundaries.moveOn()
 	if w.leaving.Load() && w.overErr() == nil {
 		return errLeaving
 	}

@@ -307,7 +307,7 @@ func (g *Group) begin(w *Work) error {
 	if w.op.Deadline <= 0 {
 		w.op.Deadline = g.opts.Timeout
 	}
-	w.op.Keep = g.opts.Mode == Continue || g.w.hold.on.Load() // a growth redoes what follows a Boundary that was given up
+	w.op.Keep = g.opts.Mode == Continue || g.w.gate.isHolding() // a growth redoes what follows a Boundary that was given up
 	if err := g.comm.Start(&w.op, g.queue.lastSeq()+1, g.losses.newest()); err != nil {
 		return g.leaveIfSticky(err)
 	}

@@ -174,12 +174,12 @@ func TestWhichLossCutsAnOperationOff(t *testing.T) {
 func TestWhoStandsTellsTheNextCoordinator(t *testing.T) {
 	h := worldHost{&World{}}
 	h.Hold(2, Set{})
-	_, first := h.hold.state(2)
+	_, first := h.gate.check(2)
 	require.NotZero(t, first)
 	h.Release()
 	h.Hold(0, Set{})
 	h.Hold(2, Set{})
-	wait, next := h.hold.state(2)
+	wait, next := h.gate.check(2)
 	require.NotNil(t, wait)
 	require.NotZero(t, next)
 	require.NotEqual(t, first, next)
@@ -224,11 +224,11 @@ func TestANewcomerGoesOnWithItsFirstCall(t *testing.T) {
 			all(t, ws, func(w *World) error { _, err := w.Sub(ctx, nil, Options{}); return err })
 		},
 	} {
-		w.standing.Store(true)
+		w.boundaries.setJustJoined()
 		p, err := w.Boundary(ctx, nil)
 		require.NoError(t, err)
 		entered := p.Count
-		w.standing.Store(true)
+		w.boundaries.setJustJoined()
 		call()
 		p, err = w.Boundary(ctx, nil)
 		require.NoError(t, err)
@@ -254,9 +254,9 @@ func TestABoundaryIsRepeated(t *testing.T) {
 	for _, w := range ws {
 		require.Eventually(t, func() bool { return w.Newcomers() == fault.SetOf(2) }, 10*time.Second, time.Millisecond)
 		require.Eventually(t, func() bool { // a Boundary that is entered before this is settled moves the newcomer to the next one
-			w.hold.mu.Lock()
-			defer w.hold.mu.Unlock()
-			return w.hold.at == 1
+			w.gate.mu.Lock()
+			defer w.gate.mu.Unlock()
+			return w.gate.holdAt == 1
 		}, 10*time.Second, time.Millisecond)
 	}
 	over, end := context.WithCancel(ctx)

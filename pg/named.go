@@ -54,7 +54,7 @@ func (w *World) Named(ctx context.Context, name string, slots []int, opts Option
 	if err := w.keepOut(ctx, opts.Timeout); err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
-	defer w.hold.letIn()
+	defer w.gate.unblock()
 	use := w.nextUse(name)
 	mine.epoch = w.epoch()
 	first, err := w.walk(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
@@ -72,9 +72,9 @@ func (w *World) Named(ctx context.Context, name string, slots []int, opts Option
 
 // keepOut waits for the end of a growth for which this process has stood in a Boundary, and holds the next one up.
 func (w *World) keepOut(ctx context.Context, timeout time.Duration) error {
-	w.hold.standing.Add(1)
-	defer w.hold.standing.Add(-1)
-	for begin := w.ground.Now(); !w.hold.keepOut(); w.ground.Await(ctx, time.Millisecond, w.isOver) {
+	w.gate.beginWait()
+	defer w.gate.endWait()
+	for begin := w.ground.Now(); !w.gate.tryBlock(); w.ground.Await(ctx, time.Millisecond, w.isOver) {
 		err := cmp.Or(w.overErr(), ctx.Err())
 		if err == nil && w.ground.Now()-begin > timeout {
 			err = context.DeadlineExceeded

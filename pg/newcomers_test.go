@@ -207,7 +207,7 @@ func TestAdmittedAndDead(t *testing.T) {
 	w := worlds(t, 2, Config{Capacity: 3})[0]
 	worldHost{w}.Hold(1, fault.SetOf(2))
 	go func() {
-		for w.hold.standing.Load() == 0 {
+		for !w.gate.hasWaiters() {
 			time.Sleep(time.Millisecond)
 		}
 		newcomer := fault.Member{ID: fault.ID{Slot: 2, Inc: 1}}
@@ -217,7 +217,7 @@ func TestAdmittedAndDead(t *testing.T) {
 		in.View.Members = append(slices.Clone(in.View.Members), newcomer)
 		w.views.changes = append(w.views.changes, in)
 		w.mu.Unlock()
-		w.hold.install(1, []int{2}) // and Active is what it is after the death
+		w.gate.install(1, []int{2}) // and Active is what it is after the death
 	}()
 	ready, err := w.Admit(ctx, fault.SetOf(2))
 	require.NoError(t, err)

@@ -242,13 +242,13 @@ func (w *World) become(ctx context.Context, m *fault.Welcome, me fault.Member, a
 	if o, ok := opts[worldID]; ok {
 		w.cfg.Options = o.opts
 	}
-	w.entered.Store(m.At)
-	w.hold.install(m.At, m.Gained.Slots())
+	w.boundaries.setCount(m.At)
+	w.gate.install(m.At, m.Gained.Slots())
 	w.joined = Joined{Replacement: true, Boundary: m.At, Attach: user, Epoch: m.View.Epoch}
 	if err := w.begin(ctx, m.View, m.Groups, opts, *m); err != nil {
 		return err
 	}
-	w.standing.Store(true)
+	w.boundaries.setJustJoined()
 	return nil
 }
 

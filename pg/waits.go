@@ -65,10 +65,10 @@ func (g *Group) markUsed() {
 // Waiting implements agent.Host.
 func (h worldHost) Waiting(group uint64) (out fault.Waiting) {
 	w := h.World
-	out.Held, out.Waited = w.hold.standing.Load() > 0, time.Duration(w.waits.total.Load())
+	out.Held, out.Waited = w.gate.hasWaiters(), time.Duration(w.waits.total.Load())
 	number := w.currentWait(group, &out)
 	if group == waitfor.Boundaries {
-		out.Arrived = w.entered.Load()
+		out.Arrived = w.boundaries.count()
 	} else if g := w.group(group); g != nil {
 		out.Arrived, out.Owes = g.comm.Arrived(), g.comm.Owes()
 		out.Held = out.Held || g.quitting.here.Load() // it will depart
@@ -144,7 +144,7 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 // boundaryOverdue asks the other members why they have not reached Boundary n. With n = 0 only those that do not answer are late.
 func (w *World) boundaryOverdue(n uint64) {
 	w.agent.Do(func() {
-		if w.hold.on.Load() {
+		if w.gate.isHolding() {
 			w.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: w.comm.Current().Active})
 		}
 	})

@@ -61,14 +61,11 @@ type World struct {
 	last    atomic.Bool     // this process was the last member that left
 	witness witness.Witness // nil: the world has none, or is over, or is simulated
 
-	entered  atomic.Uint64 // Boundaries
-	standing atomic.Bool   // a newcomer in the one at which it entered, until its first call
-	admits   atomic.Bool   // it called Admit last
-	repeats  atomic.Bool   // it called Boundary last, which ended with an error
-	leaving  atomic.Bool   // it has asked the others to go on without it
-	hold     boundaryHold
-	waits    waitLog
-	shown    maxEpoch // the newest view that the program may have seen; see Group.Resume
+	boundaries boundaryCounter
+	leaving    atomic.Bool // it has asked the others to go on without it
+	gate       admissionGate
+	waits      waitLog
+	shown      maxEpoch // the newest view that the program may have seen; see Group.Resume
 
 	missingExperts atomic.Int64 // of all expert-parallel buffers
 
@@ -191,7 +188,7 @@ func (w *World) wakeAll() {
 		g.comm.Wake()
 		g.p2p.Wake()
 	}
-	w.hold.wake()
+	w.gate.wake()
 }
 
 // guard turns a panic of one of our goroutines into the end of the world here.
@@ -379,7 +376,7 @@ func (h worldHost) Install(in fault.Install) {
 		e.Joined = append(e.Joined, m.Slot)
 	}
 	if len(in.Joined) > 0 {
-		w.hold.install(in.At, e.Joined)
+		w.gate.install(in.At, e.Joined)
 	}
 	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &in)
 	w.launcher.SetMembers(in.View.Members)

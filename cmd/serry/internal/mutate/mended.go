@@ -225,10 +225,10 @@ var Mended = []Mutation{
 		New:  `p.judge.linkBrokeWithin(p.cfg.HeartbeatLimit) || broken.Is("who has ended is waited for because of its links") && p.judge.brokenSince != 0 {`,
 	},
 	{
-		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/boundary.go",
+		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/gate.go",
 		Test: "pg TestWhoStandsTellsTheNextCoordinator",
-		Old:  "h.hold.held++;",
-		New:  `if !broken.Is("who stands tells only the first coordinator") || h.hold.held == 0 { h.hold.held++ };`,
+		Old:  "a.holds++",
+		New:  `if !broken.Is("who stands tells only the first coordinator") || a.holds == 0 { a.holds++ }`,
 	},
 	{
 		Name: "a newcomer does not know of a loss where it sends", Property: "P5", File: "pg/join.go",
@@ -264,9 +264,9 @@ var Mended = []Mutation{
 `,
 	},
 	{
-		Name: "a newcomer stands until it has issued", Property: "P3", File: "pg/boundary.go",
+		Name: "a newcomer stands until it has issued", Property: "P3", File: "pg/gate.go",
 		Test: "pg TestANewcomerGoesOnWithItsFirstCall",
-		Old:  "func (w *World) goesOn() error {\n	if w.standing.Load() {",
-		New:  "func (w *World) goesOn() error {\n	if w.standing.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
+		Old:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() {",
+		New:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
 	},
 }
