@@ -105,7 +105,7 @@ func (p epPort) Drain(ctx context.Context) {
 			return
 		}
 		if ctx.Err() != nil || w.ground.Now() > end || p.g.comm.Failed() || p.g.aborted.Load() != nil {
-			w.agent.Do(func() { w.tidyAt = w.ground.Now() + tidyEvery })
+			w.agent.Do(func() { w.tidyTimer.set(w.ground.Now() + tidyEvery) })
 			return
 		}
 	}

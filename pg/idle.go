@@ -7,12 +7,6 @@ import (
 	"github.com/serry-project/serry/fault"
 )
 
-const (
-	quietFor  = 10 * time.Millisecond  // after an operation, until those who retain it are told
-	tidyEvery = 250 * time.Millisecond // while something is kept, for others or to be used again
-	oweEvery  = time.Millisecond       // while a link has no room for a credit
-)
-
 // Idle implements agent.Host. 10 ms after an operation those who retain it are told; versions that every member has left
 // behind, and groups that every member has closed, are forgotten; what a link had no room for about messages is
 // said again.
@@ -21,45 +15,31 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 	if w.Group == nil {
 		return 0
 	}
-	// It stays set until they are told: of the operations of these 10 ms only the first wakes the loop.
-	if w.ackAt == 0 && w.completed.Load() {
-		w.ackAt = now + quietFor
-	}
-	if w.ackAt != 0 && now >= w.ackAt {
-		w.ackAt = 0
-		w.completed.Store(false)
+	if w.ackTimer.due(now) {
 		for _, g := range w.all() {
-			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // no room
-				w.ackAt = now + quietFor
+			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // a link was full
+				w.ackTimer.restart(now)
 			}
 		}
-		if w.tidyAt == 0 {
-			w.tidyAt = now + tidyEvery
+		w.tidyTimer.ensure(now)
+	}
+	if w.tidyTimer.due(now) {
+		more := w.tidy()
+		if more {
+			w.tidyTimer.restart(now)
 		}
 	}
-	if w.tidyAt != 0 && now >= w.tidyAt {
-		w.tidyAt = 0
-		if w.tidy() {
-			w.tidyAt = now + w.tidyInterval(now)
-		}
-	}
-	if w.owes.Swap(false) && w.oweAt == 0 {
-		w.oweAt = now + oweEvery
-	}
-	if w.oweAt != 0 && now >= w.oweAt {
-		w.oweAt = 0
+	if w.retryTimer.due(now) {
 		for _, g := range w.all() {
 			g.p2p.Retry()
 		}
-		if w.owes.Swap(false) {
-			w.oweAt = now + oweEvery
-		}
+		w.retryTimer.restartIfRequested(now)
 	}
 	if w.unmap.due(now) {
 		w.tidy()
 		w.ground.Go(runtime.GC)
 	}
-	for _, t := range []time.Duration{w.ackAt, w.tidyAt, w.oweAt, w.unmap.at} {
+	for _, t := range []time.Duration{w.ackTimer.next(), w.tidyTimer.next(), w.retryTimer.next(), w.unmap.next()} {
 		if t != 0 && (next == 0 || t < next) {
 			next = t
 		}
@@ -112,7 +92,7 @@ func (g *Group) hide() bool {
 
 // finished tells the loop that an operation is complete, if others wait for that.
 func (g *Group) finished() {
-	if g.comm.Remote() && !g.w.completed.Swap(true) {
+	if g.comm.Remote() && g.w.ackTimer.request() {
 		g.w.ground.Post()
 	}
 }

@@ -32,7 +32,7 @@ func (g *Group) openMailbox() {
 
 // congested has the loop retry what a link had no room for.
 func (w *World) congested() {
-	if !w.owes.Swap(true) {
+	if w.retryTimer.request() {
 		w.ground.Post()
 	}
 }

@@ -55,7 +55,8 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 	g.w.agent.Do(func() {
 		g.comm.Tell()
 		now := g.w.ground.Now()
-		g.quitting.since, g.w.quitAt, g.w.tidyAt = now, now, now
+		g.quitting.since = now
+		g.w.tidyTimer.onQuit(now)
 	})
 	return abandoned, nil
 }
@@ -100,7 +101,7 @@ func (g *Group) heardQuit(slot int, epoch uint64) {
 	q.quitters.Add(slot)
 	q.epoch = max(q.epoch, epoch)
 	if q.here.Load() {
-		g.w.tidyAt = g.w.ground.Now()
+		g.w.tidyTimer.set(g.w.ground.Now())
 	} else {
 		q.news.Store(true)
 		g.comm.Wake()
@@ -127,14 +128,6 @@ func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
 	q.departed, q.cut = c.Absent.Has(g.w.slot), c.Seq
 	q.over.Store(q.departed)
 	return !q.departed
-}
-
-// tidyInterval is short just after a quit, because other ranks may be waiting to hear of it.
-func (w *World) tidyInterval(now time.Duration) time.Duration {
-	if w.quitAt == 0 {
-		return tidyEvery
-	}
-	return min(max(now-w.quitAt, time.Millisecond), tidyEvery)
 }
 
 // leaveAfterQuit is how long Leave waits for the other members of the groups that this rank has quit.

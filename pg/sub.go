@@ -356,7 +356,7 @@ func (g *Group) Close(ctx context.Context) error {
 	g.retired.Store(true)
 	g.w.agent.Do(func() {
 		g.comm.Tell()
-		g.w.tidyAt = g.w.ground.Now()
+		g.w.tidyTimer.set(g.w.ground.Now())
 	})
 	if err == nil && g.comm.Remote() { // so that a group made next finds its memory free
 		for end := g.w.ground.Now() + closeWait; !g.comm.Finished() && ctx.Err() == nil && g.w.ground.Now() < end; {

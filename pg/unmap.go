@@ -40,6 +40,8 @@ func (h worldHost) Unmap(joiner agent.Peer) {
 	}
 }
 
+func (t *unmapTimer) next() time.Duration { return t.at }
+
 // due reports whether the caller should run the collector now, and plans the next collection.
 func (t *unmapTimer) due(now time.Duration) bool {
 	if t.at == 0 || now < t.at {

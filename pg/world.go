@@ -74,15 +74,12 @@ type World struct {
 	card     telemetry.Card
 	launcher *exits.Client // nil: no launcher reports this process's exit
 
-	events    events
-	registers registry
-	completed atomic.Bool   // an operation of a group with remote members, since the loop looked
-	ackAt     time.Duration // when to tell them; 0: nothing to tell
-	tidyAt    time.Duration // when to look for what can be forgotten; 0: nothing is kept
-	owes      atomic.Bool   // a link had no room to say what is to be said about messages
-	oweAt     time.Duration // when to say it again; 0: nothing to say
-	quitAt    time.Duration // when this rank last quit a group; 0: never
-	unmap     unmapTimer
+	events     events
+	registers  registry
+	ackTimer   ackTimer
+	tidyTimer  tidyTimer
+	retryTimer retryTimer
+	unmap      unmapTimer
 }
 
 // Joined says how this process came in.
@@ -364,7 +361,7 @@ func (h worldHost) Install(in fault.Install) {
 	}
 	w.registers.install(&in)
 	w.Group.size.Store(int64(in.View.Size))
-	w.tidyAt = w.ground.Now() + 100*time.Millisecond
+	w.tidyTimer.set(w.ground.Now() + 100*time.Millisecond)
 	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
 	for _, m := range in.View.Members {
 		e.Active.Add(m.Slot)
