@@ -118,14 +118,13 @@ type Group struct {
 	worker progressWorker
 
 	// The driver's own.
-	queue   opQueue
-	losses  lossLog
-	failed  error         // nothing completes any more
-	blamed  time.Duration // when we last reported an overdue operation
-	shownAt time.Duration // when we last showed people what we wait for; 0: we do not
-	failing bool
-	ctxDone <-chan struct{} // of the context whose end wakes who sleeps here
-	ctxStop func() bool
+	queue    opQueue
+	losses   lossLog
+	failed   error         // nothing completes any more
+	blamed   time.Duration // when we last reported an overdue operation
+	shownAt  time.Duration // when we last showed people what we wait for; 0: we do not
+	failing  bool
+	ctxWaker contextWaker
 
 	spreading spreading
 	reports   lossReports
@@ -515,7 +514,7 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			}
 			continue
 		}
-		g.wakeOn(ctx)
+		g.ctxWaker.watch(ctx, &g.lock, g.comm)
 		if err := ctx.Err(); err != nil {
 			g.waitsNot()
 			return true, err
@@ -531,25 +530,4 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 	}
 	g.waitsNot()
 	return true, nil
-}
-
-// wakeOn makes the end of ctx wake who drives. It stays so: most calls have the same context as the one before.
-func (g *Group) wakeOn(ctx context.Context) {
-	if d := ctx.Done(); d != g.ctxDone {
-		g.wakeOff()
-		if d != nil {
-			g.ctxDone, g.ctxStop = d, context.AfterFunc(ctx, func() {
-				if g.lock.inUse() {
-					g.comm.Wake()
-				}
-			})
-		}
-	}
-}
-
-func (g *Group) wakeOff() {
-	if g.ctxStop != nil {
-		g.ctxStop()
-	}
-	g.ctxDone, g.ctxStop = nil, nil
 }

@@ -373,7 +373,7 @@ func (g *Group) stop() {
 		g.comm.Wake()
 		g.p2p.Wake()
 		if g.lock.tryLock() {
-			g.wakeOff()
+			g.ctxWaker.stop()
 			g.release()
 		}
 	}
