@@ -71,9 +71,7 @@ func (w *World) walk(ctx context.Context, key registerKey, mine proposal) (propo
 // as for an operation. If no view drops it for that, as it waits for us too over a link that stays full, we give up.
 func (w *World) offer(ctx context.Context, key registerKey, slot int, value []byte, due time.Duration) ([]byte, error) {
 	r, o := &w.registers, &offer{key: key, to: slot, answered: make(chan struct{})}
-	r.mu.Lock()
-	r.offers = append(r.offers, o)
-	r.mu.Unlock()
+	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
 	end := max(due, w.ground.Now()) + blameLimits*max(w.cfg.HeartbeatLimit, 2*askAgain)
 	for again := false; !isClosed(o.answered); again = true { // again: a link may have had no room
@@ -134,13 +132,25 @@ func (w *World) nameFrame(from fault.ID, f *device.Frame) {
 		r.answer(func(o *offer) bool { return o.key == key && o.to == from.Slot }, value)
 		return
 	}
+	w.sendName(from, key, flagFound, r.keepFirst(key, value))
+}
+
+// keepFirst stores value in a register if that is empty, and returns the register's contents. It runs on the event loop.
+func (r *registry) keepFirst(key registerKey, value []byte) []byte {
 	if r.held == nil {
 		r.held = map[registerKey][]byte{}
 	}
 	if r.held[key] == nil {
 		r.held[key] = value
 	}
-	w.sendName(from, key, flagFound, r.held[key])
+	return r.held[key]
+}
+
+// add records an offer that awaits its answer.
+func (r *registry) add(o *offer) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.offers = append(r.offers, o)
 }
 
 // answer ends the waiting of some offers.
