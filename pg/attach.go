@@ -80,7 +80,8 @@ func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
 	all := len(b)
 	short := false
 	take := func(n int) []byte {
-		if short = short || n > len(b); short {
+		short = short || n > len(b)
+		if short {
 			return make([]byte, max(n, 8))
 		}
 		x := b[:n]

@@ -51,7 +51,8 @@ func lendsProgram(args []string, out io.Writer) error {
 			}
 		}
 		n := res.Active.Len()
-		if steps[n]++; steps[n] == 5 {
+		steps[n]++
+		if steps[n] == 5 {
 			fmt.Fprintln(out, "ranks", n)
 			if n == 2 && rank == 0 {
 				if err := harness.ForbidCMA(); err != nil {

@@ -62,7 +62,8 @@ func (g *Group) await(ctx context.Context, n need, w *Work) (held bool, err erro
 			g.removeWaiter(c, true)
 			return true, nil
 		}
-		if err = g.w.overErr(); err == nil {
+		err = g.w.overErr()
+		if err == nil {
 			err = ctx.Err()
 		}
 		if err != nil {
@@ -130,7 +131,8 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 			g.makeUrgent(c)
 		}
 		held = err == nil && !c.workEnded() && g.lock.tryLock()
-		if over = c.workEnded(); held || over || err != nil {
+		over = c.workEnded()
+		if held || over || err != nil {
 			g.removeWaiter(c, held)
 			return held, over, err
 		}

@@ -37,7 +37,8 @@ func FromEnv(ctx context.Context) (Config, error) {
 	if piped, _ := knob.Piped.Get(); piped {
 		outliveOutput()
 	}
-	if cfg, err = Settings(env.Rank); err != nil {
+	cfg, err = Settings(env.Rank)
+	if err != nil {
 		return cfg, err
 	}
 	if scheme, addr, _ := strings.Cut(env.Rendezvous, "://"); scheme == "tcp" || scheme == "torch" {
@@ -106,14 +107,17 @@ func Settings(rank int) (Config, error) {
 	if a, _ := knob.Metrics.Get(); a != "" {
 		local, _ := knob.LocalRank.Get()
 		var err error
-		if cfg.MetricsAddr, err = metrics.Addr(a, local); err != nil {
+		cfg.MetricsAddr, err = metrics.Addr(a, local)
+		if err != nil {
 			return cfg, fmt.Errorf("environment: %s: %w", knob.Metrics.Name(), err)
 		}
 	}
-	if cfg.Operations = flightEntries(); cfg.Operations == 0 {
+	cfg.Operations = flightEntries()
+	if cfg.Operations == 0 {
 		cfg.Operations = -1
 	}
-	switch cfg.DumpDir, _ = knob.FlightDir.Get(); cfg.DumpDir {
+	cfg.DumpDir, _ = knob.FlightDir.Get()
+	switch cfg.DumpDir {
 	case "off":
 		cfg.DumpDir = ""
 	case "":
@@ -138,7 +142,8 @@ func flightEntries() int {
 		return n
 	}
 	text, _ := knob.FlightEntries.Text(knob.Getenv)
-	if n, err = strconv.Atoi(text); err != nil || n < 0 {
+	n, err = strconv.Atoi(text)
+	if err != nil || n < 0 {
 		return flight.DefaultEntries
 	}
 	return min(n, knob.MaxFlightEntries)

@@ -99,7 +99,8 @@ func TestMismatch(t *testing.T) {
 					if x.Kind == collectives.AllGather {
 						x.In = b(x.OutParts[w.Rank()])
 					}
-					if x.Out = b(len(x.Out)); x.Kind == collectives.Broadcast {
+					x.Out = b(len(x.Out))
+					if x.Kind == collectives.Broadcast {
 						x.In = x.Out
 					}
 					return &x

@@ -121,7 +121,8 @@ func drawCall(kind collectives.Kind, seed uint64, rank, size, elements int) draw
 		out = 0
 		for from := range size {
 			row, sum := parts()
-			if c.OutParts, out = append(c.OutParts, row[rank]), out+row[rank]; from == rank {
+			c.OutParts, out = append(c.OutParts, row[rank]), out+row[rank]
+			if from == rank {
 				c.InParts, in = row, sum
 			}
 		}
@@ -308,7 +309,8 @@ func TestGPUAsynchronousOperationsRunInOrder(t *testing.T) {
 				call.In, call.Out = make([]byte, 8), make([]byte, 8)
 			}
 			var err error
-			if last, err = w.Start(call); err != nil {
+			last, err = w.Start(call)
+			if err != nil {
 				return err
 			}
 		}

@@ -98,7 +98,8 @@ func (m machine) Link(ctx context.Context, ms []fault.Member) error {
 func (machine) Describe(x *fault.Member) plan.Member {
 	d := plan.Member{Host: x.Host}
 	if a, err := mesh.ParseAddr(x.Addr); err == nil {
-		if d.Cores, d.Costs, d.RDMA = a.Cores, a.Costs, a.RDMA; a.OnlyTCP {
+		d.Cores, d.Costs, d.RDMA = a.Cores, a.Costs, a.RDMA
+		if a.OnlyTCP {
 			d.Host = binary.LittleEndian.Uint64(x.Nonce[:])
 		}
 	}

@@ -467,7 +467,8 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		if moved {
 			n, since, first = 0, 0, 0
 			g.moves()
-			if moves++; moves == longOperation {
+			moves++
+			if moves == longOperation {
 				g.enterWait(w, g.w.ground.Now())
 			}
 			if w.op.Copying() && ctx.Err() != nil {

@@ -107,7 +107,8 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return nil, err
 	}
 	if w.cfg.Witness != "" {
-		if w.witness, err = bootstrap.OpenWitness(w.cfg.Witness, t.World, w.log); err != nil {
+		w.witness, err = bootstrap.OpenWitness(w.cfg.Witness, t.World, w.log)
+		if err != nil {
 			return fail("", err)
 		}
 		w.vote = agent.VoteOf(w.witness)
@@ -118,8 +119,11 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	defer t.Warn(ctx, cfg.Rank, w.log)()
 	if t.Founds {
 		err = w.found(ctx, t)
-	} else if err = w.rejoin(ctx, t, differs); errors.Is(err, ErrAllGone) {
-		err = finder.After(ctx, t, err)
+	} else {
+		err = w.rejoin(ctx, t, differs)
+		if errors.Is(err, ErrAllGone) {
+			err = finder.After(ctx, t, err)
+		}
 	}
 	if err == nil {
 		err = w.overErr() // evicted already, say
@@ -150,10 +154,12 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	if cfg.Via != "" { // the rendezvous is on the network
 		mc.Latency = func() time.Duration { return finder.Latency(ctx) }
 	}
-	if w.mesh, err = mesh.Open(ctx, mc); err != nil {
+	w.mesh, err = mesh.Open(ctx, mc)
+	if err != nil {
 		return "opening shared memory and listeners", err
 	}
-	if w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, cfg.shape()); err != nil {
+	w.arena, err = collectives.NewArena(w.mesh.Arena()[:sizes.groups], w.mesh.Reserve, cfg.shape())
+	if err != nil {
 		return "shared memory", err
 	}
 	w.arena.Heap = collectives.NewHeap(w.mesh.Arena(), int(sizes.groups), w.mesh.ReserveAt)
@@ -312,7 +318,8 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 			if !ok {
 				x.opts = w.cfg.Options
 			}
-			if err = w.add(fg, x, &view); err != nil {
+			err = w.add(fg, x, &view)
+			if err != nil {
 				break
 			}
 		}

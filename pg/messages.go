@@ -148,7 +148,8 @@ func (g *Group) runMessage(ctx context.Context, op ops.Op, buf Buffer, rank int,
 	if err != nil {
 		return p2p.Anybody, err
 	}
-	if from, err = c.Run(ctx); err != nil {
+	from, err = c.Run(ctx)
+	if err != nil {
 		g.messageFailed(err)
 		g.w.recorder.Wait()
 	}

@@ -88,7 +88,8 @@ func TestANewcomerBeforeTheWorld(t *testing.T) {
 		c.Store = st
 		eg.Go(func() (err error) {
 			time.Sleep(time.Duration(i) * 100 * time.Millisecond)
-			if ws[i], err = Join(ctx, c); err == nil && !c.Rejoin {
+			ws[i], err = Join(ctx, c)
+			if err == nil && !c.Rejoin {
 				for ready := (Set{}); err == nil && ready.Empty(); time.Sleep(time.Millisecond) {
 					ready, err = ws[i].Admit(ctx, fault.SetOf(2))
 				}

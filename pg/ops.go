@@ -137,7 +137,8 @@ func (w *Work) part(s *split) (err error) {
 		if o.Kind == collectives.Scatter {
 			each = taken
 		}
-		if o.InParts, err = w.g.parts(&w.parts[0], s, o.Kind, s.in, each); err != nil {
+		o.InParts, err = w.g.parts(&w.parts[0], s, o.Kind, s.in, each)
+		if err != nil {
 			return err
 		}
 	}

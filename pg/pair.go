@@ -76,7 +76,8 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	}
 	p := g.newPair()
 	first := &p.half
-	if p.single, p.taken, p.combining = single, single, single; single {
+	p.single, p.taken, p.combining = single, single, single
+	if single {
 		first = &p.w.op
 	}
 	first.Call, first.Phase, first.Provisional = p.exchange(0, x), 0, !single
@@ -239,7 +240,8 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 	// What was started before the pair completes first.
 	err := g.until(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
-	if err = p.end(ctx, err); err == nil {
+	err = p.end(ctx, err)
+	if err == nil {
 		g.queue.recyclePair(p)
 	}
 	return res, err

@@ -44,7 +44,8 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	me := g.Rank()
 	counts, total, at := make([]int, n), 0, 0
 	for r := range counts {
-		if counts[r] = length; uneven {
+		counts[r] = length
+		if uneven {
 			counts[r] = length * (2*r + 1) / n
 		}
 		if r == me {
@@ -88,7 +89,8 @@ func partedOperations(ctx context.Context, g *Group, n, length, root int, uneven
 	if _, err := g.Reduce(ctx, F32(in), F32(in), Avg, root); err != nil {
 		return err
 	}
-	if want = sum; me != root {
+	want = sum
+	if me != root {
 		want = input(me)
 	}
 	if err := same("reduce in place", in, want); err != nil {

@@ -154,7 +154,8 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 			return nil, err
 		}
 		if !ok {
-			if silent++; silent > 1 && (p.Dead() || p.Silent()) {
+			silent++
+			if silent > 1 && (p.Dead() || p.Silent()) {
 				return nil, fmt.Errorf("%s does not respond", p.Name())
 			}
 			if silent > 200 {

@@ -30,7 +30,8 @@ func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, e
 	w.ground, w.words, w.identity.World = ground, words, world
 	w.identity.Capacity = cfg.Capacity
 	var err error
-	if w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.cfg.shape()); err != nil {
+	w.arena, err = collectives.NewArena(ground.Arena()[:cfg.ArenaBytes], ground.Reserve, w.cfg.shape())
+	if err != nil {
 		return nil, err
 	}
 	w.arena.Heap = collectives.NewHeap(ground.Arena(), int(cfg.ArenaBytes), func(int, int) error { return nil })

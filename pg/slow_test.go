@@ -125,7 +125,8 @@ func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
 			if r == 1 { // it dials
 				cfg.Store = &slowWay{Store: mem, t: t, by: map[string]string{}, pass: throttled}
 			}
-			if ws[r], err = Join(ctx, cfg); err == nil {
+			ws[r], err = Join(ctx, cfg)
+			if err == nil {
 				t.Cleanup(func() { _ = ws[r].Close() })
 			}
 			return err

@@ -40,7 +40,8 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 	s.seq, s.at = seq, now
 	var mine int
 	s.cores, mine = g.comm.Cores(s.cores[:0], host.Core(), seq)
-	if s.full = crowded(s.full[:0], s.cores, mine, (ranks+cores-1)/cores); len(s.full) == 0 {
+	s.full = crowded(s.full[:0], s.cores, mine, (ranks+cores-1)/cores)
+	if len(s.full) == 0 {
 		s.pause /= 2
 		return
 	}
@@ -57,7 +58,8 @@ func (g *Group) spread(seq uint64, now time.Duration) {
 // move goes to the nearest core that is not full and that the thread may use: of its last-level cache if it can, never of another node.
 func (s *spreading) move(t topo.Topology, from int, avoid func([]int) bool) bool {
 	for _, reach := range topo.Reaches {
-		if s.beyond = t.Beyond(s.beyond[:0], from, s.full, reach); avoid(s.beyond) {
+		s.beyond = t.Beyond(s.beyond[:0], from, s.full, reach)
+		if avoid(s.beyond) {
 			return true
 		}
 	}
@@ -74,7 +76,8 @@ func (g *Group) yield() {
 		s.taken, s.pause = 0, s.pause/2
 		return
 	}
-	if s.taken++; s.taken < 4+3*(g.rank%8) || now < s.next || g.w.cfg.NoSpread {
+	s.taken++
+	if s.taken < 4+3*(g.rank%8) || now < s.next || g.w.cfg.NoSpread {
 		return
 	}
 	s.pause = min(max(2*s.pause, leastSpreadPause), mostSpreadPause)

@@ -166,11 +166,13 @@ type proposed struct {
 // propose is doIn for the operation that makes a group.
 func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed) {
 	if g.aborted.Load() != nil {
-		if p.err = g.refused(ctx); p.err != nil {
+		p.err = g.refused(ctx)
+		if p.err != nil {
 			return p
 		}
 	}
-	if p.err = g.acquire(ctx); p.err != nil {
+	p.err = g.acquire(ctx)
+	if p.err != nil {
 		return p
 	}
 	defer g.release()
@@ -228,10 +230,13 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 			err = fmt.Errorf("rank %d gave up", w.slot)
 		} else if missed := w.missed(b.since); missed > 0 {
 			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.slot, missed, keepPast)
-		} else if n, err = w.makeGroup(b.id, slots, opts, b.epoch, ms); err == nil && !state.CompareAndSwap(0, 1) {
-			err = fmt.Errorf("rank %d gave up", w.slot)
-			n.comm.Release(false)
-			n.track.Close()
+		} else {
+			n, err = w.makeGroup(b.id, slots, opts, b.epoch, ms)
+			if err == nil && !state.CompareAndSwap(0, 1) {
+				err = fmt.Errorf("rank %d gave up", w.slot)
+				n.comm.Release(false)
+				n.track.Close()
+			}
 		}
 		if err != nil {
 			w.unmade(fg, b.epoch, err)
@@ -259,8 +264,10 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		w.route(n)
 	})
 	var end error
-	if w.ground.Await(ctx, loopAnswers, ch, w.isOver); !isClosed(ch) {
-		if end = w.overErr(); end == nil {
+	w.ground.Await(ctx, loopAnswers, ch, w.isOver)
+	if !isClosed(ch) {
+		end = w.overErr()
+		if end == nil {
 			end = ctx.Err()
 		}
 		if end == nil {
@@ -344,7 +351,8 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	_, err := g.Barrier(ctx)
 	for lost := (*RankLost)(nil); errors.As(err, &lost); { // alike on all: those who are left close it
-		if _, _, err = g.Resume(ctx); err == nil {
+		_, _, err = g.Resume(ctx)
+		if err == nil {
 			_, err = g.Barrier(ctx)
 		}
 	}

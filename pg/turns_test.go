@@ -156,7 +156,8 @@ func TestManyCallers(t *testing.T) {
 						}
 						other := make(chan error, 1)
 						go func() { _, err := x.Wait(ctx); other <- err }()
-						if res, err = x.Wait(ctx); err != nil {
+						res, err = x.Wait(ctx)
+						if err != nil {
 							return err
 						}
 						if err := <-other; err != nil {
@@ -283,7 +284,8 @@ func TestGivenUpInLine(t *testing.T) {
 	require.ErrorIs(t, <-first, context.Canceled)
 	require.ErrorIs(t, <-second, ErrClosed)
 	for err := error(nil); err == nil; { // it had arrived in the first, and perhaps in the second
-		if _, err = gs[1].Barrier(ctx); err != nil {
+		_, err = gs[1].Barrier(ctx)
+		if err != nil {
 			require.ErrorIs(t, err, ErrFailed)
 		}
 	}

@@ -64,7 +64,8 @@ func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 			var gs [3]*Group
 			var held [3]any
 			all(t, ws, func(w *World) (err error) {
-				if gs[w.Rank()], err = w.Sub(ctx, nil, Options{Mode: Raise, Pairs: true}); err == nil {
+				gs[w.Rank()], err = w.Sub(ctx, nil, Options{Mode: Raise, Pairs: true})
+				if err == nil {
 					held[w.Rank()], err = c.before(ctx, gs[w.Rank()])
 				}
 				return err

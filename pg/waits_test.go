@@ -22,7 +22,8 @@ func worldsOf(t *testing.T, cfgs ...Config) ([]*World, rendezvous.Store) {
 	for r, c := range cfgs {
 		c.Rank, c.Size, c.Store = r, len(cfgs), st
 		eg.Go(func() (err error) {
-			if ws[r], err = Join(ctx, c); err == nil {
+			ws[r], err = Join(ctx, c)
+			if err == nil {
 				t.Cleanup(func() { _ = ws[r].Close() })
 			}
 			return err
@@ -131,7 +132,8 @@ func TestThreadsAreNoDeadlock(t *testing.T) {
 		})
 		eg.Go(func() error {
 			defer close(done)
-			if close(waiting); w.Rank() == 0 {
+			close(waiting)
+			if w.Rank() == 0 {
 				for hasty.waiting.seq.Load() == 0 && ctx.Err() == nil {
 					time.Sleep(time.Millisecond)
 				}

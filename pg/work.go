@@ -177,7 +177,8 @@ func (w *Work) Wait(ctx context.Context) (Result, error) {
 			}
 			return w.res, w.err
 		}
-		if err = g.acquire(ctx); err == nil { // the loss is returned by this call: the group goes on
+		err = g.acquire(ctx)
+		if err == nil { // the loss is returned by this call: the group goes on
 			defer g.release()
 			return w.res, g.report(w)
 		}
@@ -195,7 +196,8 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	}
 	held := g.lock.tryLockFair()
 	if !held {
-		if held, err = g.await(ctx, needEnd, w); !held {
+		held, err = g.await(ctx, needEnd, w)
+		if !held {
 			if err != nil && g.w.overErr() != nil {
 				return g.letGo(ctx, w)
 			}
@@ -254,7 +256,8 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
 	g.worker.startOnce(func() { g.w.ground.Go(g.progress) })
-	if g.advance(); w.done.Load() && g.queue.empty() {
+	g.advance()
+	if w.done.Load() && g.queue.empty() {
 		return w, nil
 	}
 	if !w.done.Load() {
