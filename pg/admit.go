@@ -12,7 +12,7 @@ import (
 //
 // All members call it alike, as Boundary. Who calls it again and has done nothing else in between is still at the same place, so
 // each may do so at its own pace. Where a member does not come, the others wait for it only for some time (seconds), and nobody enters.
-func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
+func (w *World) Admit(ctx context.Context, ranks Set) (Set, error) {
 	n, again := w.boundaries.enterAdmit()
 	for {
 		if err := w.overErr(); err != nil {
@@ -20,39 +20,39 @@ func (w *World) Admit(ctx context.Context, slots Set) (Set, error) {
 		}
 		active, _ := w.Active()
 		there := active.Or(w.Newcomers())
-		missing, late := slots.Minus(active), slots.Minus(there)
+		missing, late := ranks.Minus(active), ranks.Minus(there)
 		if missing.Empty() {
-			return slots, nil
+			return ranks, nil
 		}
 		if !late.Empty() {
 			if at := w.gate.boundary(); at != 0 && n >= at {
 				w.agent.Post(fault.Entered{Count: n}) // they enter at a later one
 			}
-			return slots.And(there), nil
+			return ranks.And(there), nil
 		}
 		if at := w.gate.boundary(); again && at > n {
 			w.boundaries.setCount(at)
 			n = at
 		}
-		p, err := w.stop(ctx, n, nil)
+		p, err := w.waitInBoundary(ctx, n, nil)
 		if err != nil {
 			return Set{}, err
 		}
 		if len(p.Joined) > 0 {
-			if slots.And(w.membersAt(p.Count)) == slots {
-				return slots, nil
+			if ranks.And(w.ranksAfterBoundary(p.Count)) == ranks {
+				return ranks, nil
 			}
 			again = true
 		} else if !again || !w.gate.isHolding() {
 			active, _ := w.Active()
-			return slots.And(active), nil
+			return ranks.And(active), nil
 		}
 	}
 }
 
 // membersAt are the members with which Boundary n ended, at which newcomers entered. One may have died since: some members know that
 // already and some do not, and all are to go on alike.
-func (w *World) membersAt(n uint64) Set {
+func (w *World) ranksAfterBoundary(n uint64) Set {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.views.ranksAfterBoundary(n)

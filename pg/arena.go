@@ -9,7 +9,7 @@ import (
 )
 
 // leastArena is the address space that groups, and World.Alloc, have at least if the user sets no cap.
-const leastArena = 64 << 20
+const minArena = 64 << 20
 
 // arenaSizes divides a process's shared memory. The sizes are of address ranges: pages exist only while they are used.
 type arenaSizes struct {
@@ -39,8 +39,8 @@ func arenaSizesOf(c *Config) arenaSizes {
 func (l limits) uncapped(ranks int) arenaSizes {
 	const most = 256 << 30
 	share := min(l.addresses/8/uint64(ranks), l.segment/2)
-	whole := func(n uint64) int64 { return max(int64(min(n, most))&^(1<<20-1), leastArena) }
-	return arenaSizes{groups: whole(min(4*l.memory, share/4*3)), heap: whole(min(l.memory, share/4)), kept: leastArena}
+	whole := func(n uint64) int64 { return max(int64(min(n, most))&^(1<<20-1), minArena) }
+	return arenaSizes{groups: whole(min(4*l.memory, share/4*3)), heap: whole(min(l.memory, share/4)), kept: minArena}
 }
 
 // meshPages implements collectives.Pages.

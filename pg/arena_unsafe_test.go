@@ -46,11 +46,11 @@ func TestWithoutACapMemoryFollowsUse(t *testing.T) {
 	}
 	require.Eventually(t, func() bool { return resident(t, slots) < 6<<20 }, time.Minute, 10*time.Millisecond)
 
-	b, err := w.Alloc(leastArena + 16<<20)
+	b, err := w.Alloc(minArena + 16<<20)
 	require.NoError(t, err)
 	require.Equal(t, len(b), resident(t, b))
 	w.Free(b)
-	require.Equal(t, leastArena, resident(t, b))
+	require.Equal(t, minArena, resident(t, b))
 }
 
 func TestArenaSizesRespectLimits(t *testing.T) {
@@ -65,8 +65,8 @@ func TestArenaSizesRespectLimits(t *testing.T) {
 		{limits{2048 * GiB, 1 << 47, 1 << 47}, 1024, 12 * GiB, 4 * GiB},
 		{limits{24 * GiB, 32 * GiB, 1 << 47}, 2, 1.5 * GiB, GiB / 2}, // ulimit -v
 		{limits{24 * GiB, 1 << 47, 8 * GiB}, 2, 3 * GiB, GiB},        // ulimit -f
-		{limits{}, 2, leastArena, leastArena},
+		{limits{}, 2, minArena, minArena},
 	} {
-		require.Equal(t, arenaSizes{c.groups, c.heap, leastArena}, c.uncapped(c.ranks), fmt.Sprint(c))
+		require.Equal(t, arenaSizes{c.groups, c.heap, minArena}, c.uncapped(c.ranks), fmt.Sprint(c))
 	}
 }

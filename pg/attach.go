@@ -13,18 +13,18 @@ import (
 //
 // The losses are those that no member has returned to its caller yet: they stand at the same place of the program, which
 // lies after the Boundary, and the newcomer returns them there too.
-type groupOptions struct {
-	born   uint64 // the place in the order of creation
-	use    uint64 // see Group.use
-	opts   Options
-	losses []*RankLost
-	hosts  []uint64 // Group.hosts
-	state  []byte   // Group.state
-	untold bool     // nobody is left who knows: all members fail it
+type groupState struct {
+	createdAt uint64 // the place in the order of creation
+	use       uint64 // see Group.use
+	opts      Options
+	losses    []*RankLost
+	hosts     []uint64 // Group.hosts
+	state     []byte   // Group.state
+	unknown   bool     // nobody is left who knows: all members fail it
 }
 
 // unreported lists the losses that the next calls will return. The caller drives the group, and its queue is empty.
-func (g *Group) unreported() []*RankLost {
+func (g *Group) unreportedLosses() []*RankLost {
 	if g.opts.Mode != Raise {
 		return nil
 	}
@@ -50,7 +50,7 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 	gs := w.Groups()
 	b := le.AppendUint32(nil, uint32(len(gs)))
 	for _, g := range gs {
-		b = g.opts.encode(le.AppendUint64(le.AppendUint64(le.AppendUint64(b, g.id), w.bornAt(g.id)), g.use))
+		b = g.opts.encode(le.AppendUint64(le.AppendUint64(le.AppendUint64(b, g.id), w.createdAt(g.id)), g.nameUse))
 		es := losses[g.id]
 		es = es[max(0, len(es)-255):]
 		b = append(b, byte(len(es)))
@@ -64,7 +64,7 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 			b = append(b, e.Why...)
 		}
 		hosts, state := g.firstHosts(), g.inherited
-		if f := g.state.Load(); f != nil {
+		if f := g.joinerState.Load(); f != nil {
 			state = (*f)()
 		}
 		b = le.AppendUint16(b, uint16(len(hosts)))
@@ -76,7 +76,7 @@ func (w *World) encodeAttach(losses map[uint64][]*RankLost, user []byte) []byte 
 	return append(b, user...)
 }
 
-func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
+func decodeAttach(b []byte) (map[uint64]groupState, []byte, error) {
 	all := len(b)
 	short := false
 	take := func(n int) []byte {
@@ -91,10 +91,10 @@ func decodeAttach(b []byte) (map[uint64]groupOptions, []byte, error) {
 	u16 := func() int { return int(binary.LittleEndian.Uint16(take(2))) }
 	u32 := func() int { return int(binary.LittleEndian.Uint32(take(4))) }
 	u64 := func() uint64 { return binary.LittleEndian.Uint64(take(8)) }
-	m := map[uint64]groupOptions{}
+	m := map[uint64]groupState{}
 	for n := u32(); n > 0 && !short; n-- {
 		id := u64()
-		x := groupOptions{born: u64(), use: u64()}
+		x := groupState{createdAt: u64(), use: u64()}
 		x.opts.decode(take(optionsBytes))
 		for k := take(1)[0]; k > 0 && !short; k-- {
 			e := &RankLost{Epoch: u64()}

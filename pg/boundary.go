@@ -18,7 +18,7 @@ import (
 const MaxAttach = 16 << 20
 
 // leaveFailed is how long Leave waits for a group that is failed for good: who gave up in it completes nothing any more.
-const leaveFailed = time.Second
+const failedGroupWait = time.Second
 
 // Passed says what a Boundary came to, alike on all members.
 type Passed struct {
@@ -71,7 +71,7 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 		return Passed{Count: n}, nil
 	}
 	l := w.track.BeginLocal(&flight.Call{Op: ops.Boundary, Seq: n}, w.cursor.epoch(), w.ground.Now())
-	p, err := w.stop(ctx, n, attach)
+	p, err := w.waitInBoundary(ctx, n, attach)
 	w.boundaries.setFailed(err != nil)
 	w.track.EndLocal(l, outcomeOf(err), w.cursor.epoch())
 	if err != nil {
@@ -81,22 +81,22 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 }
 
 // stop is Boundary n while somebody waits to come in.
-func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
-	told, due, warned := uint64(0), w.ground.Now()+w.opts.Timeout, w.ground.Now()
+func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []byte) (_ Passed, err error) {
+	reported, due, warned := uint64(0), w.ground.Now()+w.opts.Timeout, w.ground.Now()
 	defer func() {
-		if err != nil && told != 0 && w.overErr() == nil {
-			w.unquiet()
+		if err != nil && reported != 0 && w.overErr() == nil {
+			w.withdrawReady()
 		}
 	}()
 	for {
 		if err := w.overErr(); err != nil {
 			return Passed{Count: n}, err
 		}
-		wait, stand := w.gate.check(n)
+		wait, hold := w.gate.check(n)
 		if wait == nil {
 			return Passed{n, w.gate.admittedAt(n)}, nil
 		}
-		if stand != told && stand != 0 { // another coordinator may have taken over before we looked
+		if hold != reported && hold != 0 { // another coordinator may have taken over before we looked
 			losses, err := w.drain(ctx)
 			if err != nil {
 				return Passed{Count: n}, err
@@ -112,13 +112,13 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 			if len(b) > MaxAttach {
 				return Passed{Count: n}, fmt.Errorf("serry: Boundary %d: attach returned %d bytes for the joining rank; the limit is %d", n, len(b), MaxAttach)
 			}
-			told = stand
-			w.agent.Do(func() { w.quiet(n, losses, b) })
+			reported = hold
+			w.agent.Do(func() { w.reportReady(n, losses, b) })
 		}
 		begin := w.ground.Now()
 		if begin >= due {
-			w.boundaryOverdue(n * min(stand, 1))
-			due = begin + askAgain
+			w.boundaryOverdue(n * min(hold, 1))
+			due = begin + overdueInterval
 		}
 		w.gate.beginWait()
 		w.card.Held(n, begin)
@@ -138,7 +138,7 @@ func (w *World) stop(ctx context.Context, n uint64, attach func() []byte) (_ Pas
 
 // goesOn is called by every operation, whatever comes of it: also one that only returned a loss was called after the Boundary. The
 // error is that of a process that leaves.
-func (w *World) goesOn() error {
+func (w *World) beginCall() error {
 	w.boundaries.moveOn()
 	if w.leaving.Load() && w.overErr() == nil {
 		return errLeaving
@@ -169,7 +169,7 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 				err = e
 			}
 		}
-		losses[g.id] = g.unreported()
+		losses[g.id] = g.unreportedLosses()
 		g.release()
 		if err != nil {
 			return nil, err
@@ -179,24 +179,24 @@ func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 }
 
 // quiet tells the machine, on the loop, that the caller stands in Boundary n with everything complete.
-func (w *World) quiet(n uint64, losses map[uint64][]*RankLost, attach []byte) {
+func (w *World) reportReady(n uint64, losses map[uint64][]*RankLost, attach []byte) {
 	ev := fault.Quiet{Count: n, Attach: w.encodeAttach(losses, attach)}
 	for _, g := range w.Groups() {
 		seq := g.comm.Done()
-		ev.Groups = append(ev.Groups, fault.GroupDone{Group: g.id, Issued: seq, Done: []fault.Done{{Slot: w.slot, Seq: seq}}})
+		ev.Groups = append(ev.Groups, fault.GroupDone{Group: g.id, Issued: seq, Done: []fault.Done{{Slot: w.worldRank, Seq: seq}}})
 	}
 	w.agent.Step(ev)
 }
 
 // unquiet takes quiet back, before the caller issues anything: a newcomer enters where all members stand, or not at all. Where the
 // machine has promised to let it in, the words of its groups are closed, and what is issued now comes after its entry.
-func (w *World) unquiet() {
+func (w *World) withdrawReady() {
 	heard := make(chan struct{})
 	w.agent.Do(func() {
 		w.agent.Step(fault.Quiet{})
 		close(heard)
 	})
-	w.ground.Await(context.Background(), loopAnswers, heard, w.isOver)
+	w.ground.Await(context.Background(), loopTimeout, heard, w.isOver)
 }
 
 // Leave takes this process out of the world in order: everything that it issued completes first, the others get what they
@@ -206,19 +206,19 @@ func (w *World) unquiet() {
 // leaving: they go on without it at some time, nothing new can be issued here (ErrClosed), and Leave may be called again to wait for it.
 func (w *World) Leave(ctx context.Context) error {
 	if !isClosed(w.left) {
-		if err := w.takeLeave(ctx); err != nil {
+		if err := w.requestLeave(ctx); err != nil {
 			return err
 		}
 	}
 	w.ground.Await(context.Background(), time.Millisecond) // the last frames are on their way
-	if w.last.Load() {
+	if w.leftLast.Load() {
 		w.endWitness(func(x witness.Witness) { bootstrap.RemoveRegister(ctx, x, w.log) })
 	}
 	return w.Close()
 }
 
 // takeLeave returns when the others have gone on.
-func (w *World) takeLeave(ctx context.Context) error {
+func (w *World) requestLeave(ctx context.Context) error {
 	if err := w.overErr(); err != nil {
 		return err
 	}
@@ -233,10 +233,10 @@ func (w *World) takeLeave(ctx context.Context) error {
 	if _, err := w.drain(ctx); err != nil {
 		return err
 	}
-	for _, g := range w.all() {
+	for _, g := range w.allGroups() {
 		g.comm.Tell()
 	}
-	if err := w.acknowledged(ctx); err != nil {
+	if err := w.awaitAcks(ctx); err != nil {
 		return errs.During("leaving", err)
 	}
 	w.awaitQuits(ctx)
@@ -255,11 +255,11 @@ func (w *World) takeLeave(ctx context.Context) error {
 }
 
 // acknowledged waits until all members have completed what this process has, in every group.
-func (w *World) acknowledged(ctx context.Context) error {
+func (w *World) awaitAcks(ctx context.Context) error {
 	begin := w.ground.Now()
-	for _, g := range w.all() {
-		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.quitting.told.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
-			if g.comm.Current().Fail != "" && w.ground.Now()-begin > leaveFailed {
+	for _, g := range w.allGroups() {
+		for d := 100 * time.Microsecond; w.group(g.id) != nil && !g.quitting.announced.Load() && !g.comm.Finished(); d = min(2*d, 5*time.Millisecond) {
+			if g.comm.Current().Fail != "" && w.ground.Now()-begin > failedGroupWait {
 				break
 			}
 			w.ground.Await(ctx, d, w.isOver)

@@ -91,7 +91,7 @@ func TestSingleCopyAmongProcesses(t *testing.T) {
 }
 
 func TestSingleCopySwitchedOff(t *testing.T) {
-	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describe(), "single copy: no: it is switched off")
+	require.Contains(t, worlds(t, 2, Config{CMA: "off"})[0].describeLinks(), "single copy: no: it is switched off")
 }
 
 // The world ends while somebody else is in a step.
@@ -107,7 +107,7 @@ func TestNoLoanOutlivesTheWorld(t *testing.T) {
 		buf := make([]byte, 1<<20)
 		work, err := w.Start(&collectives.Call{Kind: collectives.Broadcast, DType: dtype.U8, In: buf, Out: buf})
 		require.NoError(t, err)
-		w.retake()
+		w.reacquire()
 		done := make(chan bool, 1)
 		go func() {
 			end(w, work)

@@ -157,7 +157,7 @@ type Config struct {
 	Tape io.Writer
 }
 
-func (c *Config) fill() error {
+func (c *Config) setDefaults() error {
 	wrong := c.check()
 	if c.Capacity == 0 {
 		c.Capacity = c.Size

@@ -55,7 +55,7 @@ func (d *groupDirectory) all() []*Group {
 // open returns the groups that this process has not closed, in order.
 func (d *groupDirectory) open() (gs []*Group) {
 	for _, id := range d.order {
-		if g := d.byID[id]; g != nil && !g.retired.Load() {
+		if g := d.byID[id]; g != nil && !g.closedHere.Load() {
 			gs = append(gs, g)
 		}
 	}

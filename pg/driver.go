@@ -10,7 +10,7 @@ import (
 )
 
 // turnFor is how long a driver keeps its turn while another has a pair to step.
-const turnFor = time.Millisecond
+const pairTimeSlice = time.Millisecond
 
 // acquire makes the caller the one that drives the group. It waits for at most a step of another one, or until ctx or the
 // world is over.
@@ -18,12 +18,12 @@ func (g *Group) acquire(ctx context.Context) error {
 	if g.lock.tryLockFair() {
 		return nil
 	}
-	return g.awaitTurn(ctx)
+	return g.acquireSlow(ctx)
 }
 
 //go:noinline
-func (g *Group) awaitTurn(ctx context.Context) error {
-	_, err := g.await(ctx, needLock, nil)
+func (g *Group) acquireSlow(ctx context.Context) error {
+	_, err := g.awaitLock(ctx, needLock, nil)
 	return err
 }
 
@@ -34,7 +34,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), d)
 	defer cancel()
-	err := g.awaitTurn(ctx)
+	err := g.acquireSlow(ctx)
 	if err != nil && ctx.Err() != nil && g.w.overErr() == nil {
 		return fmt.Errorf("serry: nothing was issued: another call has blocked group %x for %v: %w", g.id, d, err)
 	}
@@ -42,7 +42,7 @@ func (g *Group) acquireIn(d time.Duration) error {
 }
 
 // await waits for the turn, or for the end of w: then the turn is not taken.
-func (g *Group) await(ctx context.Context, n need, w *Work) (held bool, err error) {
+func (g *Group) awaitLock(ctx context.Context, n need, w *Work) (held bool, err error) {
 	for range 10 {
 		g.w.ground.Yield()
 		if w != nil && w.done.Load() {
@@ -75,13 +75,13 @@ func (g *Group) await(ctx context.Context, n need, w *Work) (held bool, err erro
 }
 
 // letGoWithin is how long the last step of a world that is over may take.
-const letGoWithin = time.Second
+const releaseTimeout = time.Second
 
 // letGo ends the operations of a world that is over, or waits until who drives has ended w, if that is not nil. Until then peers
 // and links may read their buffers, so its error is not that of the world, which would be taken for the operation's.
-func (g *Group) letGo(ctx context.Context, w *Work) error {
+func (g *Group) releaseBuffers(ctx context.Context, w *Work) error {
 	c := g.addWaiter(needLock, w)
-	for end := g.w.ground.Now() + letGoWithin; !g.lock.tryLock(); {
+	for end := g.w.ground.Now() + releaseTimeout; !g.lock.tryLock(); {
 		if w != nil && w.done.Load() {
 			g.removeWaiter(c, false)
 			return nil
@@ -96,12 +96,12 @@ func (g *Group) letGo(ctx context.Context, w *Work) error {
 	}
 	g.removeWaiter(c, true)
 	defer g.release()
-	_ = g.notice()
+	_ = g.applyEpochs()
 	return nil
 }
 
 // wanted says that who drives should hand its turn over. turn is since when it has it, from the first question on.
-func (g *Group) wanted(turn *time.Duration) bool {
+func (g *Group) shouldHandOver(turn *time.Duration) bool {
 	if g.lock.hasUrgentWaiters() {
 		return true
 	}
@@ -112,7 +112,7 @@ func (g *Group) wanted(turn *time.Duration) bool {
 	if *turn == 0 {
 		*turn = now
 	}
-	return now-*turn >= turnFor
+	return now-*turn >= pairTimeSlice
 }
 
 // handOver gives the turn to another caller and waits until it is back, ctx is over, or w has ended (over).
@@ -140,7 +140,7 @@ func (g *Group) handOver(ctx context.Context, w *Work) (held, over bool, err err
 }
 
 // retake waits for the turn, whatever happens: a step of another one is bounded.
-func (g *Group) retake() {
+func (g *Group) reacquire() {
 	if g.lock.tryLockFair() {
 		return
 	}
@@ -171,7 +171,7 @@ func (g *Group) makeUrgent(c *waiter) {
 // release unlocks the progress lock, and wakes the next driver. A dozing progress goroutine is not woken for an operation that can wait.
 func (g *Group) release() {
 	workLeft := !g.queue.empty()
-	canWait := workLeft && g.quiet()
+	canWait := workLeft && g.queueCanWait()
 	g.lock.unlock()
 	workLeft = workLeft && !(canWait && g.worker.isDozing())
 	if workLeft || g.lock.hasWaiters() {
@@ -199,22 +199,22 @@ func (g *Group) wakeNext(workLeft bool) {
 }
 
 // quiet says that what is left to drive can wait: no peer needs a step of it, and nobody has asked to be told of its end.
-func (g *Group) quiet() bool {
+func (g *Group) queueCanWait() bool {
 	w := g.queue.head()
-	return g.queue.len() == 1 && w.async && w.ears.Load() == nil && g.comm.Quiet(&w.op)
+	return g.queue.len() == 1 && w.async && w.listeners.Load() == nil && g.comm.Quiet(&w.op)
 }
 
 // progress drives what callers have issued and do not wait for, until the group is closed. Then it ends what was issued last.
-func (g *Group) progress() {
+func (g *Group) progressLoop() {
 	defer g.w.guard()
-	g.attend()
-	g.retake()
-	_ = g.notice()
+	g.runWorker()
+	g.reacquire()
+	_ = g.applyEpochs()
 	g.release()
 }
 
 // attend stays away while a caller drives.
-func (g *Group) attend() {
+func (g *Group) runWorker() {
 	alarm := time.NewTimer(dozeFor)
 	defer alarm.Stop()
 	for idle := true; ; {
@@ -235,30 +235,30 @@ func (g *Group) attend() {
 			}
 			g.worker.setAwaitingLock(false)
 		}
-		moved := g.serve()
+		moved := g.backgroundStep()
 		idle = g.queue.empty()
 		g.release()
 		if !moved && !idle {
-			g.comm.Sleep(time.Millisecond, g.lastLook)
+			g.comm.Sleep(time.Millisecond, g.shouldStayAwake)
 		}
 	}
 }
 
 // lastLook says whether the progress goroutine should stay awake: who has moved before it said that it sleeps does not wake it.
-func (g *Group) lastLook() bool {
+func (g *Group) shouldStayAwake() bool {
 	if g.lock.hasWaiters() || !g.lock.tryLockFair() {
 		return true
 	}
 	defer g.release()
-	return g.serve() || g.queue.empty()
+	return g.backgroundStep() || g.queue.empty()
 }
 
 // serve takes what nobody waits for on by a step.
-func (g *Group) serve() (moved bool) {
+func (g *Group) backgroundStep() (moved bool) {
 	moved = g.advance()
 	g.meterBackground(moved)
 	if !g.queue.empty() {
-		g.overdue(g.w.ground.Now(), g.queue.head())
+		g.reportOverdue(g.w.ground.Now(), g.queue.head())
 	}
 	return moved
 }

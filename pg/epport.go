@@ -36,7 +36,7 @@ func (p epPort) ListenHost() string {
 // A replacement gets the group that its slot already has, and found is true. Ranks that die meanwhile do not matter.
 func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bool, err error) {
 	w, name := p.g.w, fmt.Sprintf("ep %s of group %x", purpose, p.g.id)
-	if p.g.retired.Load() {
+	if p.g.closedHere.Load() {
 		return nil, false, fmt.Errorf("%w: group %x", ErrClosed, p.g.id)
 	}
 	if p.g.outOfStep.Load() {
@@ -45,7 +45,7 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	opts := Options{Mode: Raise, Pairs: true, SlotBytes: anySlotBytes, Timeout: p.g.opts.Timeout}
 	found = w.Given(name)
 	for {
-		g, err = w.Named(ctx, name, p.g.slots, opts)
+		g, err = w.Named(ctx, name, p.g.worldRanks, opts)
 		if lost := (*RankLost)(nil); !errors.As(err, &lost) {
 			return g, found, err
 		}
@@ -64,7 +64,7 @@ func (p epPort) Refuse() { p.g.outOfStep.Store(true) }
 func (p epPort) Hosts() []uint64 { return p.g.firstHosts() }
 
 // Bequeath sets the function that gives what a newcomer inherits with the group. It is called on another goroutine, in a Boundary.
-func (p epPort) Bequeath(state func() []byte) { p.g.state.Store(&state) }
+func (p epPort) Bequeath(state func() []byte) { p.g.joinerState.Store(&state) }
 
 // Inherited returns what a member's function has given when this process entered.
 func (p epPort) Inherited() []byte { return p.g.inherited }
@@ -114,7 +114,7 @@ func (p epPort) Drain(ctx context.Context) {
 // GrownAt returns the epoch at which the group was created or a rank last entered the world. It changes only inside a Boundary, so it
 // is the same on all members at the same place of their program.
 func (p epPort) GrownAt() uint64 {
-	return max(p.g.reports.grown.Load(), p.g.w.Group.reports.grown.Load())
+	return max(p.g.reports.admitted.Load(), p.g.w.Group.reports.admitted.Load())
 }
 
 // WorldAt returns the slots that are active in the world's view of an epoch.

@@ -44,6 +44,6 @@ func (e *events) put(ev Event) {
 // Events delivers every new view, oldest first, and at last the end (Over); the channel stays open. Who does not read loses the
 // oldest beyond 256.
 func (w *World) Events() <-chan Event {
-	w.shown.raise(math.MaxUint64) // from now on the program may read any view from the channel
+	w.seenEpoch.raise(math.MaxUint64) // from now on the program may read any view from the channel
 	return w.events.ch
 }

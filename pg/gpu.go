@@ -20,7 +20,7 @@ func withStream(ctx context.Context, call collectives.Call) collectives.Call {
 // gpuFailed takes this process out of the world, so that the other ranks go on without waiting for a timeout. It returns the
 // error that all calls give from now on.
 func (w *World) gpuFailed(cause error) error {
-	w.abort("its GPU has failed: "+cause.Error(), fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.slot, cause))
+	w.abort("its GPU has failed: "+cause.Error(), fmt.Errorf("%w: rank %d has left because its GPU has failed: %w", ErrClosed, w.worldRank, cause))
 	return w.overErr()
 }
 
@@ -33,9 +33,9 @@ func (g *Group) leaveIfSticky(err error) error {
 }
 
 // breakDown ends all operations of the group after gpuFailed. The caller has the turn.
-func (g *Group) breakDown(cause error) {
-	g.failed = g.w.gpuFailed(cause)
-	g.drop(g.failed)
+func (g *Group) failOnGPUError(cause error) {
+	g.fatal = g.w.gpuFailed(cause)
+	g.failAll(g.fatal)
 }
 
 // releaseGPUsLater frees the GPU memory of a closed group. That may wait for the program's kernels, which the event loop must not.
@@ -54,14 +54,14 @@ func (w *World) releaseGPUs() {
 	if !gpu.Loaded() {
 		return
 	}
-	for _, g := range w.all() {
+	for _, g := range w.allGroups() {
 		g.p2p.ReleaseGPUs()
-		ctx, cancel := context.WithTimeout(context.Background(), letGoWithin)
+		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
 		for ctx.Err() == nil && !g.lock.tryLock() {
 			w.ground.Await(ctx, abortPoll)
 		}
 		if ctx.Err() == nil {
-			g.drop(w.overErr())
+			g.failAll(w.overErr())
 			g.comm.ReleaseGPUs()
 			g.release()
 		}

@@ -64,11 +64,11 @@ type Asked interface {
 }
 
 // machine is the Ground that Join makes.
-type machine struct {
+type realGround struct {
 	*mesh.Mesh
 }
 
-func (m machine) Peer(n mesh.Nonce) Peer {
+func (m realGround) Peer(n mesh.Nonce) Peer {
 	if p := m.Mesh.Peer(n); p != nil {
 		return p
 	}
@@ -76,7 +76,7 @@ func (m machine) Peer(n mesh.Nonce) Peer {
 }
 
 // Link implements Ground.
-func (m machine) Link(ctx context.Context, ms []fault.Member) error {
+func (m realGround) Link(ctx context.Context, ms []fault.Member) error {
 	errs := make([]error, len(ms))
 	var wg sync.WaitGroup
 	for i, x := range ms {
@@ -95,7 +95,7 @@ func (m machine) Link(ctx context.Context, ms []fault.Member) error {
 }
 
 // Describe implements Ground.
-func (machine) Describe(x *fault.Member) plan.Member {
+func (realGround) Describe(x *fault.Member) plan.Member {
 	d := plan.Member{Host: x.Host}
 	if a, err := mesh.ParseAddr(x.Addr); err == nil {
 		d.Cores, d.Costs, d.RDMA = a.Cores, a.Costs, a.RDMA
@@ -106,11 +106,11 @@ func (machine) Describe(x *fault.Member) plan.Member {
 	return d
 }
 
-func (m machine) Memory() collectives.Memory { return nil } // the machine's own
-func (m machine) Cores() int                 { return host.Cores() }
-func (m machine) Spin()                      { host.Spin(1) }
-func (m machine) Yield()                     { m.Expect(); host.SchedYield() }
-func (m machine) Go(f func()) {
+func (m realGround) Memory() collectives.Memory { return nil } // the machine's own
+func (m realGround) Cores() int                 { return host.Cores() }
+func (m realGround) Spin()                      { host.Spin(1) }
+func (m realGround) Yield()                     { m.Expect(); host.SchedYield() }
+func (m realGround) Go(f func()) {
 	go func() {
 		defer bug.Caught()
 		f()
@@ -118,7 +118,7 @@ func (m machine) Go(f func()) {
 }
 
 // Await implements Waits.
-func (m machine) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{}) {
+func (m realGround) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{}) {
 	m.Expect()
 	var a, b <-chan struct{}
 	switch len(chs) {

@@ -54,12 +54,12 @@ type Options struct {
 	AnyOrder bool
 }
 
-func (o Options) withDefaults(slot int) Options {
+func (o Options) withDefaults(slotBytes int) Options {
 	if o.Timeout <= 0 {
 		o.Timeout = 30 * time.Second
 	}
 	if o.SlotBytes <= 0 {
-		o.SlotBytes = slot
+		o.SlotBytes = slotBytes
 	}
 	o.SlotBytes = (max(o.SlotBytes, 4096) + 8191) &^ 8191
 	if o.Depth <= 0 {
@@ -105,26 +105,26 @@ type Result struct {
 // alike on all members, for good: Close such a group, or its memory stays; ErrClosed, ErrEvicted, ErrNoQuorum: this
 // process is out of the group or the world; *collectives.ErrBadCall: nothing was issued.
 type Group struct {
-	w     *World
-	id    uint64
-	use   uint64 // of its name (firstUse); 0: it has none (Named)
-	rank  int
-	slots []int
-	opts  Options
-	comm  *collectives.Comm
-	size  atomic.Int64 // of the world: grows
+	w          *World
+	id         uint64
+	nameUse    uint64 // of its name (firstUse); 0: it has none (Named)
+	rank       int
+	worldRanks []int
+	opts       Options
+	comm       *collectives.Comm
+	size       atomic.Int64 // of the world: grows
 
 	lock   progressLock
 	worker progressWorker
 
 	// The driver's own.
-	queue    opQueue
-	losses   lossLog
-	failed   error         // nothing completes any more
-	blamed   time.Duration // when we last reported an overdue operation
-	shownAt  time.Duration // when we last showed people what we wait for; 0: we do not
-	failing  bool
-	ctxWaker contextWaker
+	queue        opQueue
+	losses       lossLog
+	fatal        error         // nothing completes any more
+	overdueAt    time.Duration // when we last reported an overdue operation
+	shownAt      time.Duration // when we last showed people what we wait for; 0: we do not
+	mismatchSent bool
+	ctxWaker     contextWaker
 
 	spreading spreading
 	reports   lossReports
@@ -137,31 +137,31 @@ type Group struct {
 
 	exchangeTimeout atomic.Int64 // set by ep.Buffer.SetTimeout; 0: opts.Timeout
 	closed          atomic.Bool
-	retired         atomic.Bool // closed here
-	inOrder         atomic.Bool // and by all, as an operation
+	closedHere      atomic.Bool // closed here
+	closedByAll     atomic.Bool // and by all, as an operation
 
 	quitting quitting
 
-	hosts     atomic.Pointer[[]uint64]      // see noteHosts
-	state     atomic.Pointer[func() []byte] // gives what a newcomer inherits with the group
-	inherited []byte                        // what the members gave this process when it entered
+	hosts       atomic.Pointer[[]uint64]      // see noteHosts
+	joinerState atomic.Pointer[func() []byte] // gives what a newcomer inherits with the group
+	inherited   []byte                        // what the members gave this process when it entered
 
 	p2p    *p2p.Mailbox
 	cursor cursor
 	track  telemetry.Group
 }
 
-func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
+func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64, members []collectives.Member) (*Group, error) {
 	gpu.Probe()
-	g := &Group{w: w, id: id, slots: slots, opts: opts, rank: -1}
-	for i, s := range slots {
-		if s == w.slot {
+	g := &Group{w: w, id: id, worldRanks: ranks, opts: opts, rank: -1}
+	for i, s := range ranks {
+		if s == w.worldRank {
 			g.rank = i
 		}
 	}
 	comm, err := collectives.New(collectives.Config{
-		Group: id, Rank: g.rank, Slots: slots, Arena: w.arena, Words: w.words,
-		Shape:       opts.shape(len(slots)),
+		Group: id, Rank: g.rank, Slots: ranks, Arena: w.arena, Words: w.words,
+		Shape:       opts.shape(len(ranks)),
 		MaxExchange: opts.SlotBytes,
 		Regions:     w.regions(), InlineBytes: w.inlineBytes(), PushBytes: w.inlineBytes(),
 		Retain: w.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.log,
@@ -171,7 +171,7 @@ func newGroup(w *World, id uint64, slots []int, opts Options, epoch, done uint64
 	}
 	g.comm = comm
 	g.losses.init(comm.Current())
-	g.reports.grown.Store(g.losses.newest().Epoch)
+	g.reports.admitted.Store(g.losses.newest().Epoch)
 	g.queue.setSeq(done)
 	g.worker.init()
 	g.openMailbox()
@@ -190,11 +190,11 @@ func (g *Group) Size() int {
 	if g.id == worldID {
 		return int(g.size.Load())
 	}
-	return len(g.slots)
+	return len(g.worldRanks)
 }
 
 // Slots are the world's slots of the ranks, ascending.
-func (g *Group) Slots() []int { return g.slots[:g.Size()] }
+func (g *Group) Slots() []int { return g.worldRanks[:g.Size()] }
 
 // Options are the group's, with the defaults filled in.
 func (g *Group) Options() Options { return g.opts }
@@ -203,14 +203,14 @@ func (g *Group) Options() Options { return g.opts }
 // times, so a decision that all must make alike needs Result.Active.
 func (g *Group) Active() (Set, uint64) {
 	v := g.comm.Current()
-	g.w.shown.raise(v.Epoch)
+	g.w.seenEpoch.raise(v.Epoch)
 	return v.Active, v.Epoch
 }
 
 // IsActive says whether a rank is in the last version.
 func (g *Group) IsActive(rank int) bool {
 	v := g.comm.Current()
-	g.w.shown.raise(v.Epoch)
+	g.w.seenEpoch.raise(v.Epoch)
 	return v.Ranks.Has(rank)
 }
 
@@ -224,17 +224,17 @@ func (g *Group) newWork() *Work {
 
 // do runs one operation to its end on the calling goroutine.
 func (g *Group) do(ctx context.Context, call *collectives.Call) (Result, error) {
-	res, _, err := g.doIn(ctx, call, nil)
+	res, _, err := g.doSplit(ctx, call, nil)
 	return res, err
 }
 
 // doIn is do, and says in which version the operation was.
-func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Result, *collectives.Version, error) {
-	if err := g.w.goesOn(); err != nil {
+func (g *Group) doSplit(ctx context.Context, call *collectives.Call, s *split) (Result, *collectives.Version, error) {
+	if err := g.w.beginCall(); err != nil {
 		return Result{}, nil, err
 	}
 	if g.aborted.Load() != nil {
-		if err := g.refused(ctx); err != nil {
+		if err := g.awaitAbort(ctx); err != nil {
 			return Result{}, nil, err
 		}
 	}
@@ -250,12 +250,12 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 	if err != nil {
 		return Result{}, nil, err
 	}
-	if g.receives(w) {
-		g.receive(w)
+	if g.canReceiveInline(w) {
+		g.receiveInline(w)
 	}
-	held, err := g.steps(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
+	held, err := g.stepUntil(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
 	if !held {
-		g.retake()
+		g.reacquire()
 	}
 	if !w.done.Load() {
 		return Result{}, nil, g.giveUp(fmt.Sprintf("%v %d", call.Kind, w.op.Seq), err)
@@ -272,15 +272,15 @@ func (g *Group) doIn(ctx context.Context, call *collectives.Call, s *split) (Res
 // caller's buffers any more, because nobody drives the group again. The error is for that caller; what the others get, now and later,
 // only tells of err: their contexts are not over.
 func (g *Group) giveUp(what string, err error) error {
-	g.failed = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.w.slot, what, err)
-	g.drop(g.failed)
-	g.post(fmt.Sprintf("in %s: %v", what, err))
-	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.w.slot, what, err)
+	g.fatal = fmt.Errorf("%w: rank %d gave up %s: %v", ErrClosed, g.w.worldRank, what, err)
+	g.failAll(g.fatal)
+	g.requestFailure(fmt.Sprintf("in %s: %v", what, err))
+	return fmt.Errorf("%w: rank %d gave up %s: %w", ErrClosed, g.w.worldRank, what, err)
 }
 
 // issue puts an operation into the order. It does not wait.
 func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
-	if err := g.settle(); err != nil {
+	if err := g.checkIssue(); err != nil {
 		return nil, err
 	}
 	for _, x := range g.queue.all() {
@@ -290,7 +290,7 @@ func (g *Group) issue(call *collectives.Call, s *split) (*Work, error) {
 	}
 	w := g.newWork()
 	w.op.Call = *call
-	err := w.part(s)
+	err := w.setParts(s)
 	if err == nil {
 		err = g.begin(w)
 	}
@@ -320,26 +320,26 @@ func (g *Group) begin(w *Work) error {
 }
 
 // cutOff fails the operations after the cut.
-func (g *Group) cutOff(cut uint64, err error) {
+func (g *Group) failAfter(cut uint64, err error) {
 	g.queue.failAfter(cut, err)
-	g.owe()
+	g.publishOwedCombine()
 }
 
 // drop fails all queued operations.
-func (g *Group) drop(err error) {
+func (g *Group) failAll(err error) {
 	g.queue.failAll(err)
-	g.owe()
+	g.publishOwedCombine()
 }
 
 // pop removes the oldest operation, which has ended.
 func (g *Group) pop() {
-	g.finished()
+	g.requestAck()
 	g.queue.pop()
 }
 
 // advance steps everything that may have bytes in flight.
 func (g *Group) advance() (moved bool) {
-	if g.notice() != nil {
+	if g.applyEpochs() != nil {
 		return true
 	}
 	for i := 0; i < min(g.queue.len(), g.opts.Depth); i++ {
@@ -362,12 +362,12 @@ func (g *Group) advance() (moved bool) {
 			g.pop()
 			return true
 		case collectives.Moved:
-			if g.notice() == nil && i < g.queue.len() && g.queue.at(i) == w {
+			if g.applyEpochs() == nil && i < g.queue.len() && g.queue.at(i) == w {
 				g.comm.Restart(&w.op)
 			}
 			return true
 		case collectives.Broken:
-			g.breakDown(w.op.Err)
+			g.failOnGPUError(w.op.Err)
 			return true
 		case collectives.Mismatch:
 			if g.losses.failure() != nil { // it was decided, and fits only others
@@ -375,22 +375,22 @@ func (g *Group) advance() (moved bool) {
 				g.pop()
 				return true
 			}
-			g.mismatch(w.op.Err)
+			g.reportMismatch(w.op.Err)
 		}
 	}
 	return moved
 }
 
 // mismatch asks for the group to be failed for good, once.
-func (g *Group) mismatch(err error) {
-	if !g.failing {
-		g.failing = true
-		g.post(mismatchReason + err.Error())
+func (g *Group) reportMismatch(err error) {
+	if !g.mismatchSent {
+		g.mismatchSent = true
+		g.requestFailure(mismatchReason + err.Error())
 	}
 }
 
 // post asks for the group to be failed on all members. A process that has left the world does not: they go on without it.
-func (g *Group) post(reason string) {
+func (g *Group) requestFailure(reason string) {
 	if g.w.overErr() == nil {
 		g.w.agent.Post(fault.Abort{Group: g.id, Reason: reason})
 	}
@@ -398,13 +398,13 @@ func (g *Group) post(reason string) {
 
 // abort fails the group for good on all members, which takes an agreement; here nothing is issued any more from now on.
 func (g *Group) abort(reason string) {
-	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.w.slot, reason)})
-	g.post(reason)
+	g.aborted.CompareAndSwap(nil, &GroupFailed{g.id, g.comm.Current().Epoch, fmt.Sprintf("aborted by rank %d: %s", g.w.worldRank, reason)})
+	g.requestFailure(reason)
 }
 
 // refused waits, in a group that was aborted here, until that is agreed: so that the error is the same as the others'.
 // Where it is not in time, it returns that of abort.
-func (g *Group) refused(ctx context.Context) error {
+func (g *Group) awaitAbort(ctx context.Context) error {
 	for begin := g.w.ground.Now(); !g.comm.Failed(); {
 		switch {
 		case g.w.overErr() != nil || g.closed.Load():
@@ -420,12 +420,12 @@ func (g *Group) refused(ctx context.Context) error {
 }
 
 const (
-	spinSteps   = 50                    // some microseconds: as long as it takes to give the core to another and get it back
-	holdFor     = 20 * time.Microsecond // a few turns of the ranks of another core
-	yieldFor    = 200 * time.Microsecond
-	sleepAtMost = 100 * time.Millisecond
-	askAgain    = 200 * time.Millisecond
-	abortPoll   = 200 * time.Microsecond
+	spinSteps       = 50                    // some microseconds: as long as it takes to give the core to another and get it back
+	holdFor         = 20 * time.Microsecond // a few turns of the ranks of another core
+	yieldFor        = 200 * time.Microsecond
+	sleepAtMost     = 100 * time.Millisecond
+	overdueInterval = 200 * time.Millisecond
+	abortPoll       = 200 * time.Microsecond
 
 	// longOperation is the number of steps after which a rank that never had to wait counts as held in its operation.
 	longOperation = 8
@@ -433,14 +433,14 @@ const (
 
 // drive advances until w is done, or the context is over: that is the error.
 func (g *Group) drive(ctx context.Context, w *Work) error {
-	return g.until(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
+	return g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return w.done.Load() }, w)
 }
 
 // until is steps for a caller that goes on with the turn, whatever has happened.
-func (g *Group) until(ctx context.Context, step, done func() bool, w *Work) error {
-	held, err := g.steps(ctx, step, done, w)
+func (g *Group) stepAndRelock(ctx context.Context, step, done func() bool, w *Work) error {
+	held, err := g.stepUntil(ctx, step, done, w)
 	if !held {
-		g.retake()
+		g.reacquire()
 	}
 	return err
 }
@@ -448,16 +448,16 @@ func (g *Group) until(ctx context.Context, step, done func() bool, w *Work) erro
 // steps steps until done, waiting in three stages: spin while the host's ranks fit on its cores, yield for a bounded
 // time, then sleep on the group's generation word. Meanwhile others may have the turn, and w may end in theirs: then the
 // turn is not held any more. The error is that of ctx.
-func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
+func (g *Group) stepUntil(ctx context.Context, step, done func() bool, w *Work) (held bool, err error) {
 	var since, first, turn time.Duration // since, first: the wait, with this turn and with those before
 	for n, moves := 0, 0; ; n++ {
 		moved := step()
 		if done() {
 			break
 		}
-		if g.lock.hasWaiters() && g.wanted(&turn) {
+		if g.lock.hasWaiters() && g.shouldHandOver(&turn) {
 			g.trackIssue(w)
-			g.waitsNot()
+			g.endWait()
 			if held, over, err := g.handOver(ctx, w); over || err != nil {
 				return held, err
 			}
@@ -466,25 +466,25 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		}
 		if moved {
 			n, since, first = 0, 0, 0
-			g.moves()
+			g.clearShownWait()
 			moves++
 			if moves == longOperation {
 				g.enterWait(w, g.w.ground.Now())
 			}
 			if w.op.Copying() && ctx.Err() != nil {
-				g.waitsNot()
+				g.endWait()
 				return true, ctx.Err()
 			}
-			if g.receives(w) {
+			if g.canReceiveInline(w) {
 				if err := ctx.Err(); err != nil {
-					g.waitsNot()
+					g.endWait()
 					return true, err
 				}
-				g.receive(w)
+				g.receiveInline(w)
 			}
 			continue
 		}
-		if n == brief {
+		if n == briefPolls {
 			g.trackIssue(w)
 		}
 		if g.w.canSpin() && n < spinSteps && !w.bulk() {
@@ -501,11 +501,11 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 			g.trackWait(w, first)
 			g.spread(g.queue.lastSeq(), now)
 			if err := ctx.Err(); err != nil {
-				g.waitsNot()
+				g.endWait()
 				return true, err
 			}
 		}
-		g.overdue(now, w)
+		g.reportOverdue(now, w)
 		if now-since < holdFor && !g.w.canSpin() && w.pair == nil && g.comm.LastOfCore(&w.op) {
 			continue // to yield would only have the core in the middle of a switch when the last rank comes
 		}
@@ -517,18 +517,18 @@ func (g *Group) steps(ctx context.Context, step, done func() bool, w *Work) (hel
 		}
 		g.ctxWaker.watch(ctx, &g.lock, g.comm)
 		if err := ctx.Err(); err != nil {
-			g.waitsNot()
+			g.endWait()
 			return true, err
 		}
-		g.waitsOn(w, first, now)
+		g.showWait(w, first, now)
 		g.lock.setHolderAsleep(true) // who comes from here on wakes us
 		d := sleepAtMost
 		if g.lock.hasPairWaiters() {
-			d = turnFor
+			d = pairTimeSlice
 		}
 		g.comm.Sleep(d, func() bool { return step() || done() || ctx.Err() != nil || g.lock.hasUrgentWaiters() })
 		g.lock.setHolderAsleep(false)
 	}
-	g.waitsNot()
+	g.endWait()
 	return true, nil
 }

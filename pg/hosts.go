@@ -18,12 +18,12 @@ func (g *Group) firstHosts() []uint64 {
 // noteHosts extends firstHosts to the ranks that a view has room for.
 func (g *Group) noteHosts(v *fault.View) {
 	hosts := slices.Clip(g.firstHosts())
-	for _, slot := range g.slots[len(hosts):] {
-		if slot >= v.Size {
+	for _, rank := range g.worldRanks[len(hosts):] {
+		if rank >= v.Size {
 			break
 		}
 		host := uint64(0)
-		if i, ok := slices.BinarySearchFunc(v.Members, slot, func(m fault.Member, slot int) int { return m.Slot - slot }); ok {
+		if i, ok := slices.BinarySearchFunc(v.Members, rank, func(m fault.Member, rank int) int { return m.Slot - rank }); ok {
 			host = v.Members[i].Host
 		}
 		hosts = append(hosts, host)

@@ -16,7 +16,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 		return 0
 	}
 	if w.ackTimer.due(now) {
-		for _, g := range w.all() {
+		for _, g := range w.allGroups() {
 			if !g.quitting.departed && g.comm.Tell() && g.comm.Untold() { // a link was full
 				w.ackTimer.restart(now)
 			}
@@ -30,7 +30,7 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 		}
 	}
 	if w.retryTimer.due(now) {
-		for _, g := range w.all() {
+		for _, g := range w.allGroups() {
 			g.p2p.Retry()
 		}
 		w.retryTimer.restartIfRequested(now)
@@ -49,14 +49,14 @@ func (h worldHost) Idle(now time.Duration) (next time.Duration) {
 
 // tidy forgets what nobody needs any more, and says whether something is kept.
 func (w *World) tidy() (more bool) {
-	for _, g := range w.all() {
+	for _, g := range w.allGroups() {
 		switch {
-		case !g.retired.Load():
-			g.idle()
+		case !g.closedHere.Load():
+			g.releaseOldEpochs()
 			more = g.comm.Tidy() || more
-		case !g.unused():
+		case !g.canFree():
 			more = true
-		case !g.hide():
+		case !g.detachMemory():
 			more = true // a caller is in it
 		default:
 			w.mu.Lock()
@@ -73,15 +73,15 @@ func (w *World) tidy() (more bool) {
 }
 
 // unused reports whether the other members need nothing more of a group that is closed here.
-func (g *Group) unused() bool {
+func (g *Group) canFree() bool {
 	if g.quitting.here.Load() && g.comm.Current().Fail == "" {
-		return g.goOnQuitting()
+		return g.advanceQuit()
 	}
-	return g.comm.Finished() && (g.inOrder.Load() || g.comm.Current().Fail != "" && g.comm.Quit())
+	return g.comm.Finished() && (g.closedByAll.Load() || g.comm.Current().Fail != "" && g.comm.Quit())
 }
 
 // hide has the calls of a closed group touch its memory no more, which is given back next.
-func (g *Group) hide() bool {
+func (g *Group) detachMemory() bool {
 	if !g.lock.tryLock() {
 		return false
 	}
@@ -91,7 +91,7 @@ func (g *Group) hide() bool {
 }
 
 // finished tells the loop that an operation is complete, if others wait for that.
-func (g *Group) finished() {
+func (g *Group) requestAck() {
 	if g.comm.Remote() && g.w.ackTimer.request() {
 		g.w.ground.Post()
 	}

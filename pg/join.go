@@ -60,19 +60,19 @@ func joinOutcome(err error) joinreport.State {
 // join is one attempt. over is the identity of a world of which nobody is left.
 func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	given := cfg
-	wrong := cfg.fill()
+	wrong := cfg.setDefaults()
 	finder := bootstrap.NewFinder(bootstrap.Config{
 		Rank: cfg.Rank, Size: cfg.Size, Capacity: cfg.Capacity, Name: cfg.Name, Rejoin: cfg.Rejoin, Store: cfg.Store, Peers: cfg.Peers,
 		Witness: cfg.Witness, Terms: cfg.terms(), Log: cfg.Log,
 	})
 	if wrong != nil {
-		decline(finder, &cfg, wrong)
+		declineJoin(finder, &cfg, wrong)
 		return nil, wrong
 	}
 	w := newWorld(cfg, keptEvents)
 	if err := w.startMetrics(); err != nil {
 		w.end(err)
-		decline(finder, &cfg, err)
+		declineJoin(finder, &cfg, err)
 		return nil, &JoinError{cfg.Rank, "", err}
 	}
 	stop := func() {
@@ -86,9 +86,9 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		}
 		w.endWitness(nil)
 		if m, ok := errors.AsType[*bootstrap.Mismatch](err); ok {
-			decline(finder, &cfg, m)
+			declineJoin(finder, &cfg, m)
 		} else if _, ok := errors.AsType[peernet.InterfaceError](err); ok {
-			decline(finder, &cfg, &JoinError{cfg.Rank, "", err})
+			declineJoin(finder, &cfg, &JoinError{cfg.Rank, "", err})
 		}
 		return nil, &JoinError{cfg.Rank, what, err}
 	}
@@ -96,14 +96,14 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 	if err != nil {
 		return fail("rendezvous", err)
 	}
-	differs := w.cfg.agree(&t.Identity, !t.Founds, &given)
-	w.identity, w.cfg.Capacity, w.yields = t.Identity, t.Capacity, !cfg.Rejoin
+	differs := w.cfg.reconcile(&t.Identity, !t.Founds, &given)
+	w.identity, w.cfg.Capacity, w.noTakeover = t.Identity, t.Capacity, !cfg.Rejoin
 	if differs != nil && (t.Founds || cfg.Rejoin) { // otherwise it counts only if a member lives
 		return fail("rendezvous", differs)
 	}
 	if err := w.cfg.fits(); err != nil {
 		stop()
-		decline(finder, &cfg, err)
+		declineJoin(finder, &cfg, err)
 		return nil, err
 	}
 	if w.cfg.Witness != "" {
@@ -132,8 +132,8 @@ func join(ctx context.Context, cfg Config, over []byte) (*World, error) {
 		return fail("", err)
 	}
 	finder.Joined()
-	w.keep()
-	w.log.Info("joined", "rank", w.slot, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describe(), "host", host.Topology().String())
+	w.keepRegistered()
+	w.log.Info("joined", "rank", w.worldRank, "at", telemetry.Member(&fault.Member{Addr: w.mesh.Addr()}).TCP, "incarnation", w.inc, "size", w.Size(), "capacity", t.Capacity, "epoch", w.epoch(), "links", w.describeLinks(), "host", host.Topology().String())
 	return w, nil
 }
 
@@ -168,7 +168,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	w.arena.AlwaysLend, w.arena.NeverLend = cfg.CMA == "always", cfg.CMA == "off"
 	w.arena.Registered = w.mesh.Registered()
 	w.arena.Locals = w.mesh.Arenas
-	w.ground = machine{w.mesh}
+	w.ground = realGround{w.mesh}
 	w.card = telemetry.NewCard(w.mesh, t.World, t.Key, w.Invite())
 	w.launcher = exits.NewClient(w.mesh, t.World, t.Key[:], w.log)
 	w.agent = agent.New(w.mesh, worldHost{w}, cfg.Log)
@@ -180,7 +180,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 
 // found founds the world with the other initial ranks.
 func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
-	f := bootstrap.Founder{Target: t, Links: w.mesh, Rank: w.slot, Rejoin: w.cfg.Rejoin, Timeout: w.cfg.Options.Timeout, Log: w.log}
+	f := bootstrap.Founder{Target: t, Links: w.mesh, Rank: w.worldRank, Rejoin: w.cfg.Rejoin, Timeout: w.cfg.Options.Timeout, Log: w.log}
 	if w.cfg.Endpoint != nil {
 		f.Pinned = "the shared endpoint was opened at " + w.cfg.Endpoint.Addr()
 	} else if w.cfg.Listen != "" {
@@ -189,18 +189,18 @@ func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 	w.card.Founding(t.Size)
 	ms, err := f.Gather(ctx)
 	if err == nil {
-		err = w.share(ctx, ms)
+		err = w.shareControlWords(ctx, ms)
 	}
 	if err != nil {
 		return err
 	}
 	w.inc, w.cfg.Options.Timeout = 1, f.Timeout
 	view := fault.View{Epoch: 1, Size: t.Size, Capacity: t.Capacity, Members: ms}
-	return w.begin(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
+	return w.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
 
 // share gets the shared words of this host.
-func (w *World) share(ctx context.Context, ms []fault.Member) (err error) {
+func (w *World) shareControlWords(ctx context.Context, ms []fault.Member) (err error) {
 	if err := checkRDMA(ms); err != nil {
 		return err
 	}
@@ -208,12 +208,12 @@ func (w *World) share(ctx context.Context, ms []fault.Member) (err error) {
 		w.words = make([]byte, collectives.WordsBytes)
 		return nil
 	}
-	w.words, err = bootstrap.ShareWords(ctx, w.mesh, w.slot, ms)
+	w.words, err = bootstrap.ShareWords(ctx, w.mesh, w.worldRank, ms)
 	return err
 }
 
 // decline tells the launcher and the other founders why this process does not come.
-func decline(finder *bootstrap.Finder, c *Config, why error) {
+func declineJoin(finder *bootstrap.Finder, c *Config, why error) {
 	tellLauncher(c, why)
 	if j, ok := errors.AsType[*JoinError](why); !ok {
 		finder.Decline(why.Error())
@@ -225,15 +225,15 @@ func decline(finder *bootstrap.Finder, c *Config, why error) {
 }
 
 // keep has the rendezvous know this member as long as it is one.
-func (w *World) keep() {
+func (w *World) keepRegistered() {
 	if w.cfg.Keep == nil {
 		return
 	}
-	w.kept.Go(func() {
+	w.registration.Go(func() {
 		defer bug.Caught()
 		defer w.guard()
 		w.cfg.Keep(w.life, func(ctx context.Context, st rendezvous.Store) error {
-			err := errors.Join(rendezvous.NotInVain(ctx, st, w.slot), bootstrap.Register(ctx, st, &w.identity, w.slot, w.mesh.Addr(), w.log))
+			err := errors.Join(rendezvous.NotInVain(ctx, st, w.worldRank), bootstrap.Register(ctx, st, &w.identity, w.worldRank, w.mesh.Addr(), w.log))
 			if err != nil && ctx.Err() == nil {
 				w.log.Info("cannot register this rank's address at the rendezvous", "err", err)
 			}
@@ -246,16 +246,16 @@ func (w *World) keep() {
 // If SERRY_SECRET is set, the newcomer needs that too: an invitation does not contain it.
 func (w *World) Invite() string { return w.identity.Invite(w.mesh.Addr()) }
 
-func newWorld(cfg Config, news int) *World {
+func newWorld(cfg Config, eventCapacity int) *World {
 	life, end := context.WithCancel(context.Background())
 	return &World{
 		life: life, endLife: end,
-		cfg: cfg, slot: cfg.Rank, log: cfg.Log, groups: newGroupDirectory(), members: map[fault.ID]Peer{},
-		left: make(chan struct{}), isOver: make(chan struct{}), events: events{ch: make(chan Event, news)},
+		cfg: cfg, worldRank: cfg.Rank, log: cfg.Log, groups: newGroupDirectory(), peers: map[fault.ID]Peer{},
+		left: make(chan struct{}), isOver: make(chan struct{}), events: events{ch: make(chan Event, eventCapacity)},
 	}
 }
 
-func (w *World) describe() string {
+func (w *World) describeLinks() string {
 	var s []string
 	for _, p := range w.mesh.Status() {
 		if p.Link == "shm" {
@@ -278,10 +278,10 @@ func worldGroup(v fault.View) fault.Group {
 }
 
 // begin makes the groups and starts the machine, on the loop. entry is how a newcomer came in.
-func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group, opts map[uint64]groupOptions, entry fault.Welcome) error {
+func (w *World) startMember(ctx context.Context, view fault.View, groups []fault.Group, opts map[uint64]groupState, entry fault.Welcome) error {
 	var shapes []collectives.Shape
 	for _, fg := range groups {
-		if x, ok := opts[fg.ID]; ok && !x.untold {
+		if x, ok := opts[fg.ID]; ok && !x.unknown {
 			shapes = append(shapes, x.opts.shape(fg.Slots.Len()))
 		} else if fg.ID == worldID {
 			shapes = append(shapes, w.cfg.shape())
@@ -291,22 +291,22 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 	var err error
 	made := make(chan struct{})
 	w.mu.Lock()
-	w.learn(&view)
+	w.addPeers(&view)
 	w.views.init(view)
 	w.reportMember()
 	w.mu.Unlock()
-	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
+	w.card.View(fault.ID{Slot: w.worldRank, Inc: w.inc}, &fault.Install{View: view, Why: entry.Change.Why})
 	w.launcher.SetMembers(view.Members)
 	stateless, _ := knob.Stateless.Get()
 	w.agent.Start(fault.Config{
-		Self: fault.ID{Slot: w.slot, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit, QuorumTimeout: w.cfg.QuorumTimeout,
+		Self: fault.ID{Slot: w.worldRank, Inc: w.inc}, View: view, Groups: groups, HeartbeatLimit: w.cfg.HeartbeatLimit, QuorumTimeout: w.cfg.QuorumTimeout,
 		Change: entry.Change, Gained: entry.Gained, Attach: entry.Attach, Stateless: stateless,
 	}, w.vote, func() {
 		defer close(made)
 		for _, fg := range groups {
 			x, ok := opts[fg.ID]
-			if x.untold {
-				if w.lacks(fg.ID) {
+			if x.unknown {
+				if w.markMissing(fg.ID) {
 					w.agent.Post(fault.Abort{Group: fg.ID, Reason: "every member that could describe the group to a joining rank has died"})
 				}
 				continue
@@ -318,7 +318,7 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 			if !ok {
 				x.opts = w.cfg.Options
 			}
-			err = w.add(fg, x, &view)
+			err = w.addInitialGroup(fg, x, &view)
 			if err != nil {
 				break
 			}
@@ -332,15 +332,15 @@ func (w *World) begin(ctx context.Context, view fault.View, groups []fault.Group
 }
 
 // add makes one of the groups that this process starts with.
-func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
-	slots := fg.Slots.Slots()
+func (w *World) addInitialGroup(fg fault.Group, x groupState, view *fault.View) error {
+	ranks := fg.Slots.Slots()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	g, err := newGroup(w, fg.ID, slots, x.opts, fg.Version, fg.Cut, w.membersOf(slots, view, fg.Absent))
+	g, err := newGroup(w, fg.ID, ranks, x.opts, fg.Version, fg.Cut, w.membersOf(ranks, view, fg.Absent))
 	if err != nil {
 		return err
 	}
-	g.use, g.quitting.absent, g.inherited = x.use, fg.Absent, x.state
+	g.nameUse, g.quitting.absent, g.inherited = x.use, fg.Absent, x.state
 	if x.hosts != nil {
 		g.hosts.Store(&x.hosts)
 	}
@@ -348,7 +348,7 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 	g.size.Store(int64(view.Size))
 	for _, e := range x.losses {
 		for _, s := range e.Slots {
-			if r := slices.Index(slots, s); r >= 0 {
+			if r := slices.Index(ranks, s); r >= 0 {
 				e.Lost = append(e.Lost, r)
 			}
 		}
@@ -361,25 +361,25 @@ func (w *World) add(fg fault.Group, x groupOptions, view *fault.View) error {
 		}
 		g.cursor.at.Store(&at)
 	} else if len(x.losses) > 0 { // the others' sends and receives fail until it is returned: so do ours
-		g.cursor.at.Store(&p2pPlace{epoch: x.losses[0].Epoch - 1, err: x.losses[0]})
+		g.cursor.at.Store(&messagePosition{epoch: x.losses[0].Epoch - 1, err: x.losses[0]})
 	}
 	if fg.ID == worldID {
 		w.Group = g
 	}
-	w.groups.add(g, x.born)
+	w.groups.add(g, x.createdAt)
 	w.route(g)
 	return nil
 }
 
 // find is the peer with that nonce, nil if there is none. It counts from when its handshake is done here: the newcomer
 // takes itself for linked then, and a view with it may come before our loop has got the connection.
-func (w *World) find(n fault.Nonce) Peer { return w.ground.Peer(mesh.Nonce(n)) }
+func (w *World) peerByNonce(n fault.Nonce) Peer { return w.ground.Peer(mesh.Nonce(n)) }
 
 // Close ends this process's membership without a word to the others: to them it is lost. Leave is the polite way. Collective
 // operations have let go of their buffers then, unless a Fill or Take does not return: Work.Done tells.
 func (w *World) Close() error {
 	w.end(fmt.Errorf("%w: the world", ErrClosed))
-	w.kept.Wait()
+	w.registration.Wait()
 	for _, g := range w.Groups() {
 		g.stop()
 	}
@@ -388,7 +388,7 @@ func (w *World) Close() error {
 		return nil
 	}
 	for _, g := range w.Groups() {
-		if err := g.letGo(context.Background(), nil); err != nil {
+		if err := g.releaseBuffers(context.Background(), nil); err != nil {
 			w.log.Warn("closing", "error", err)
 		}
 	}

@@ -8,16 +8,16 @@ import (
 
 // note summarizes one epoch of a group. The collectives.Version itself is not kept, because it keeps the shared memory of its members
 // mapped, even of dead ones.
-type note struct {
-	epoch, from uint64 // from is the cut: the last operation before this epoch
-	active      Set
-	fail        string    // if not empty, the group has failed for this reason
-	loss        *RankLost // the error to report in a Raise group, or nil
-	polite      bool      // all lost ranks called Leave, so messages between the others continue
+type epochRecord struct {
+	epoch, cut uint64 // from is the cut: the last operation before this epoch
+	active     Set
+	fail       string    // if not empty, the group has failed for this reason
+	loss       *RankLost // the error to report in a Raise group, or nil
+	allLeft    bool      // all lost ranks called Leave, so messages between the others continue
 }
 
-func noteOf(v *collectives.Version) note {
-	return note{epoch: v.Epoch, from: v.From, active: v.Active, fail: v.Fail}
+func newEpochRecord(v *collectives.Version) epochRecord {
+	return epochRecord{epoch: v.Epoch, cut: v.From, active: v.Active, fail: v.Fail}
 }
 
 // lossLog follows the epochs of a group on behalf of its callers. Ranks learn of epochs at different times, but must all report the same
@@ -30,14 +30,14 @@ func noteOf(v *collectives.Version) note {
 // Group.notice decides when an epoch is applied. The log belongs to the holder of the progress lock.
 type lossLog struct {
 	version  *collectives.Version // the newest that was added
-	backlog  []note               // oldest first
-	applied  note
-	previous note        // applied before that
+	backlog  []epochRecord        // oldest first
+	applied  epochRecord
+	previous epochRecord // applied before that
 	pending  []*RankLost // oldest first
 	failed   error       // see failure
 }
 
-func (l *lossLog) init(v *collectives.Version) { l.version, l.applied = v, noteOf(v) }
+func (l *lossLog) init(v *collectives.Version) { l.version, l.applied = v, newEpochRecord(v) }
 
 // inherit makes a joiner start with the losses that are pending on the members.
 func (l *lossLog) inherit(pending []*RankLost) { l.pending = pending }
@@ -46,19 +46,19 @@ func (l *lossLog) inherit(pending []*RankLost) { l.pending = pending }
 func (l *lossLog) newest() *collectives.Version { return l.version }
 
 // add appends the version that follows newest to the backlog.
-func (l *lossLog) add(v *collectives.Version, t note) {
+func (l *lossLog) add(v *collectives.Version, t epochRecord) {
 	l.version = v
 	l.backlog = append(l.backlog, t)
 }
 
-func (l *lossLog) hasBacklog() bool   { return len(l.backlog) > 0 }
-func (l *lossLog) allBacklog() []note { return l.backlog }
+func (l *lossLog) hasBacklog() bool          { return len(l.backlog) > 0 }
+func (l *lossLog) allBacklog() []epochRecord { return l.backlog }
 
 // nextEpoch returns the oldest epoch of the backlog, which must not be empty.
 func (l *lossLog) nextEpoch() uint64 { return l.backlog[0].epoch }
 
 // takeNext removes the oldest entry of the backlog, which must not be empty.
-func (l *lossLog) takeNext() note {
+func (l *lossLog) takeNext() epochRecord {
 	t := l.backlog[0]
 	l.backlog = slices.Delete(l.backlog, 0, 1)
 	return t
@@ -66,11 +66,11 @@ func (l *lossLog) takeNext() note {
 
 // backlogCuts reports whether operation seq lies after a cut in the backlog.
 func (l *lossLog) backlogCuts(seq uint64) bool {
-	return slices.ContainsFunc(l.backlog, func(t note) bool { return seq > t.from })
+	return slices.ContainsFunc(l.backlog, func(t epochRecord) bool { return seq > t.cut })
 }
 
 // apply makes t the applied epoch, and records its failure or loss.
-func (l *lossLog) apply(group uint64, t note) {
+func (l *lossLog) apply(group uint64, t epochRecord) {
 	l.previous, l.applied = l.applied, t
 	switch {
 	case t.fail != "":
@@ -84,7 +84,7 @@ func (l *lossLog) apply(group uint64, t note) {
 func (l *lossLog) epoch() uint64 { return l.applied.epoch }
 
 // lastApplied returns the last two applied epochs.
-func (l *lossLog) lastApplied() (last, before note) { return l.applied, l.previous }
+func (l *lossLog) lastApplied() (last, before epochRecord) { return l.applied, l.previous }
 
 // lastAppliedIsPending reports whether the last applied epoch has a loss that is not acknowledged.
 func (l *lossLog) lastAppliedIsPending() bool {

@@ -18,10 +18,10 @@ import (
 func (g *Group) openMailbox() {
 	v := g.comm.Current()
 	g.cursor.g = g
-	g.cursor.at.Store(&p2pPlace{epoch: v.Epoch, ver: v})
+	g.cursor.at.Store(&messagePosition{epoch: v.Epoch, ver: v})
 	cfg := p2p.Config{
-		ID: g.id, Rank: g.rank, Slots: g.slots, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
-		Group: &g.cursor, Process: g.w.ground, Observer: messageObserver{g}, Guard: g.w.guard, Congested: g.w.congested,
+		ID: g.id, Rank: g.rank, Slots: g.worldRanks, Timeout: g.opts.Timeout, Raise: g.opts.Mode == Raise, KeepMessages: g.opts.KeepMessages,
+		Group: &g.cursor, Process: g.w.ground, Observer: messageObserver{g}, Guard: g.w.guard, Congested: g.w.requestRetry,
 		Regions: g.w.regions(), Pools: g.comm.Blocks().Pools(), GPUFailed: g.w.gpuFailed,
 	}
 	if g.w.mesh != nil {
@@ -31,7 +31,7 @@ func (g *Group) openMailbox() {
 }
 
 // congested has the loop retry what a link had no room for.
-func (w *World) congested() {
+func (w *World) requestRetry() {
 	if w.retryTimer.request() {
 		w.ground.Post()
 	}
@@ -39,7 +39,7 @@ func (w *World) congested() {
 
 // p2pPlace is the version that sends and receives are in: the last, or the one before a loss that was not returned to
 // anybody.
-type p2pPlace struct {
+type messagePosition struct {
 	epoch uint64
 	ver   *collectives.Version // nil if err is not: it would hold the memory of the dead
 	err   error                // what comes next
@@ -48,13 +48,13 @@ type p2pPlace struct {
 }
 
 // pass is the next version; it returns false if the place is before it for good, or until Resume.
-func (p *p2pPlace) pass(g *Group, t note) bool {
+func (p *messagePosition) advance(g *Group, t epochRecord) bool {
 	switch {
 	case t.fail != "":
 		p.ver, p.err = nil, &GroupFailed{g.id, t.epoch, t.fail}
-	case t.loss != nil && !t.polite && g.opts.KeepMessages:
+	case t.loss != nil && !t.allLeft && g.opts.KeepMessages:
 		p.epoch, p.losses = t.epoch, append(slices.Clip(p.losses), t.loss.forMessages())
-	case t.loss != nil && !t.polite:
+	case t.loss != nil && !t.allLeft:
 		p.ver, p.err = nil, t.loss
 	default:
 		p.epoch = t.epoch
@@ -67,7 +67,7 @@ func (e *RankLost) forMessages() p2p.Loss { return p2p.Loss{Epoch: e.Epoch, Rank
 // cursor follows the versions of a group on behalf of its messages. It implements p2p.Group.
 type cursor struct {
 	g  *Group
-	at atomic.Pointer[p2pPlace]
+	at atomic.Pointer[messagePosition]
 }
 
 func (c *cursor) Epoch() (uint64, error) {
@@ -80,8 +80,8 @@ func (c *cursor) Epoch() (uint64, error) {
 		if v == nil {
 			return p.epoch, nil
 		}
-		n := &p2pPlace{epoch: p.epoch, ver: v, losses: p.losses}
-		n.pass(c.g, c.g.note(v))
+		n := &messagePosition{epoch: p.epoch, ver: v, losses: p.losses}
+		n.advance(c.g, c.g.recordOf(v))
 		c.at.CompareAndSwap(p, n)
 	}
 }
@@ -105,7 +105,7 @@ func (c *cursor) Aborted() error {
 func (c *cursor) LossError(ranks []int, epoch uint64, why string) error {
 	e := &RankLost{Lost: ranks, Epoch: epoch, Why: why}
 	for _, r := range ranks {
-		e.Slots = append(e.Slots, c.g.slots[r])
+		e.Slots = append(e.Slots, c.g.worldRanks[r])
 	}
 	return e
 }

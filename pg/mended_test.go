@@ -50,15 +50,15 @@ func (silent) Silent() bool      { return true }
 func TestANewcomerAndTheSilent(t *testing.T) {
 	q := &quiet{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.fill() // nobody is looked for here
+	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
-	_, err := w.ask(t.Context(), silent{}, fault.Member{}, &answers{})
+	_, err := w.requestAdmission(t.Context(), silent{}, fault.Member{}, &answers{})
 	require.ErrorContains(t, err, "rank 0 does not respond")
 	require.Less(t, q.now, time.Second)
 
 	m := &fault.Welcome{Gained: slots.Of(1), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 1)}}}
 	m.View.Members = []fault.Member{{ID: fault.ID{Slot: 0, Inc: 1}, Nonce: fault.Nonce{1}}, {ID: fault.ID{Slot: 1, Inc: 1}}}
-	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupOptions{}, &answers{}), ErrEvicted)
+	require.ErrorIs(t, w.askOptions(t.Context(), m, fault.Member{}, map[uint64]groupState{}, &answers{}), ErrEvicted)
 }
 
 // Rank 0 alone could tell a newcomer of a group, and died as it was let in. The others say so as they ask for its word, without which
@@ -75,15 +75,15 @@ func TestANewcomerAndWhoIsAccused(t *testing.T) {
 			as.put(answer{mesh.Nonce{2}, s.Msg})
 		}
 	}
-	require.True(t, as.goes(view.Members[0].ID))
+	require.True(t, as.isSuspected(view.Members[0].ID))
 
 	q := &quiet{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
-	_ = w.cfg.fill() // nobody is looked for here
+	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
-	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupOptions{}
+	m, opts := &fault.Welcome{View: view, Gained: slots.Of(2), Groups: []fault.Group{{ID: 7, Slots: slots.Of(0, 2)}}}, map[uint64]groupState{}
 	require.NoError(t, w.askOptions(t.Context(), m, fault.Member{}, opts, as))
-	require.True(t, opts[7].untold)
+	require.True(t, opts[7].unknown)
 	require.Less(t, q.now, time.Second)
 }
 
@@ -103,14 +103,14 @@ func (l *linked) Send(*device.Frame) error { l.sent++; return nil }
 func TestANewcomerAsksWhoKnowsIt(t *testing.T) {
 	q := &quiet{}
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.fill() // nobody is looked for here
+	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.agent = q, agent.New(q, worldHost{w}, w.cfg.Log)
 	one, other := &linked{nonce: mesh.Nonce{1}}, &linked{nonce: mesh.Nonce{2}}
 	w.agent.Linked(one)
 	w.agent.Linked(other)
 	as := &answers{}
 	as.put(answer{from: other.nonce})
-	_, err := w.ask(t.Context(), one, fault.Member{}, as)
+	_, err := w.requestAdmission(t.Context(), one, fault.Member{}, as)
 	require.Error(t, err)
 	w.agent.Tick(0)
 	require.Positive(t, one.sent)
@@ -120,11 +120,11 @@ func TestANewcomerAsksWhoKnowsIt(t *testing.T) {
 // A member dies as the newcomer is let in: that one begins without it, and does not wait for it (seed 98452).
 func TestANewcomerAndTheDead(t *testing.T) {
 	w := newWorld(Config{}, 1)
-	_ = w.cfg.fill() // nobody is looked for here
+	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.log = &quiet{}, slog.New(slog.DiscardHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	w.reach(ctx, nil)
+	w.connectMembers(ctx, nil)
 	require.NoError(t, ctx.Err())
 }
 
@@ -141,10 +141,10 @@ func (f *far) Link(context.Context, []fault.Member) error {
 // the other begins when that has ended.
 func TestNewcomersWhoDoNotReachEachOther(t *testing.T) {
 	ms := []fault.Member{{ID: fault.ID{Slot: 1, Inc: 2}}, {ID: fault.ID{Slot: 2, Inc: 2}}}
-	for slot, most := range map[int]time.Duration{1: 2 * reachFor, 2: reachFor} {
+	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
 		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &far{}
 		w.ground = f
-		err := w.reach(t.Context(), ms)
+		err := w.connectMembers(t.Context(), ms)
 		require.ErrorIs(t, err, ErrEvicted)
 		require.ErrorContains(t, err, fmt.Sprintf("admitted as rank %d, but rank %d is unreachable", slot, 3-slot))
 		require.Equal(t, most, f.now)
@@ -159,11 +159,11 @@ func TestWhichLossCutsAnOperationOff(t *testing.T) {
 		require.True(t, g.lock.tryLock())
 		five, six := &Work{g: g, op: collectives.Op{Seq: 5}}, &Work{g: g, op: collectives.Op{Seq: 6}}
 		g.queue.works = []*Work{five, six}
-		g.moved(note{epoch: 2, from: 5, loss: first})
+		g.applyEpoch(epochRecord{epoch: 2, cut: 5, loss: first})
 		if returned {
 			g.losses.pending = nil
 		}
-		g.moved(note{epoch: 3, from: 4, loss: second})
+		g.applyEpoch(epochRecord{epoch: 3, cut: 4, loss: second})
 		require.Same(t, first, six.err)
 		require.Same(t, second, five.err, "returned: %v", returned)
 	}
@@ -192,7 +192,7 @@ func TestANewcomersMessagesFailWithTheLoss(t *testing.T) {
 	w := ws[0]
 	fg := fault.Group{ID: 99, Slots: slots.Of(0, 1), Active: slots.Of(0, 1), Version: 1}
 	loss := &RankLost{Slots: []int{1}, Epoch: 1}
-	require.NoError(t, w.add(fg, groupOptions{opts: Options{Mode: Raise, Timeout: time.Second}, losses: []*RankLost{loss}}, w.views.current()))
+	require.NoError(t, w.addInitialGroup(fg, groupState{opts: Options{Mode: Raise, Timeout: time.Second}, losses: []*RankLost{loss}}, w.views.current()))
 	g := w.group(99)
 	require.Same(t, error(loss), g.Recv(t.Context(), U8(make([]byte, 1)), 1, 0))
 	require.Same(t, error(loss), g.Send(t.Context(), U8(make([]byte, 1)), 1, 0))

@@ -33,7 +33,7 @@ type MessageOptions struct {
 	Host   bool
 }
 
-func limited(limit []time.Duration) (o MessageOptions) {
+func timeoutOption(limit []time.Duration) (o MessageOptions) {
 	if len(limit) > 0 {
 		o.Timeout = limit[0]
 	}
@@ -86,7 +86,7 @@ func (g *Group) RecvAny(ctx context.Context, buf Buffer, tag uint32) (from int, 
 // The Work ends as Send would return: after limit (one, or none: Options.Timeout) at the latest. StartSend itself fails only if the
 // call makes no sense, or the group or the world is over here.
 func (g *Group) StartSend(buf Buffer, to int, tag uint32, limit ...time.Duration) (*Work, error) {
-	return g.StartSendWith(buf, to, tag, limited(limit))
+	return g.StartSendWith(buf, to, tag, timeoutOption(limit))
 }
 
 // StartSendWith is StartSend with options.
@@ -100,7 +100,7 @@ func (g *Group) StartSendWith(buf Buffer, to int, tag uint32, opts MessageOption
 //
 // Its end and its errors are as StartSend has them.
 func (g *Group) StartRecv(buf Buffer, from int, tag uint32, limit ...time.Duration) (*Work, error) {
-	return g.StartRecvWith(buf, from, tag, limited(limit))
+	return g.StartRecvWith(buf, from, tag, timeoutOption(limit))
 }
 
 // StartRecvWith is StartRecv with options.
@@ -129,7 +129,7 @@ func (w *Work) StartTimeout() {
 }
 
 func (g *Group) newMessage(op ops.Op, buf Buffer, rank int, tag uint32, opts *MessageOptions) (*p2p.Call, error) {
-	if err := g.w.goesOn(); err != nil {
+	if err := g.w.beginCall(); err != nil {
 		return nil, err
 	}
 	c, err := g.p2p.NewCall(op, buf.Data, rank, tag)
@@ -174,7 +174,7 @@ func (m *messageWork) Finish(from int, err error) {
 	if err != nil {
 		m.g.messageFailed(err)
 	}
-	(*Work)(m).over()
+	(*Work)(m).markDone()
 }
 
 func (w *Work) waitMessage(ctx context.Context) error {

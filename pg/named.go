@@ -25,7 +25,7 @@ type proposal struct {
 	epoch uint64
 	by    int
 	opts  Options
-	slots []int
+	ranks []int
 }
 
 // Named makes a group of some of the world's slots that only its members know of: each of them calls it with the same
@@ -37,41 +37,41 @@ type proposal struct {
 //
 // It waits for a growth for which this process has stood in a Boundary: one that was given up is to be repeated first, and none may
 // be under way in another goroutine.
-func (w *World) Named(ctx context.Context, name string, slots []int, opts Options) (*Group, error) {
-	slots, opts, err := w.plan(slots, opts)
-	if err == nil && !slices.Contains(slots, w.slot) {
-		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.slot, slots)}
+func (w *World) Named(ctx context.Context, name string, ranks []int, opts Options) (*Group, error) {
+	ranks, opts, err := w.checkSubgroup(ranks, opts)
+	if err == nil && !slices.Contains(ranks, w.worldRank) {
+		err = &collectives.ErrBadCall{Kind: collectives.AllGather, Why: fmt.Sprintf("new group %q: only members create a named group, and rank %d is not among %v", name, w.worldRank, ranks)}
 	}
 	if err != nil {
 		return nil, err
 	}
-	mine := proposal{by: w.slot, opts: opts, slots: slots}
-	if g := w.given(name); g != nil {
-		w.used(name, g.use)
-		was := proposal{by: w.slot, opts: g.opts, slots: g.slots}
+	mine := proposal{by: w.worldRank, opts: opts, ranks: ranks}
+	if g := w.inheritedGroup(name); g != nil {
+		w.setLastUse(name, g.nameUse)
+		was := proposal{by: w.worldRank, opts: g.opts, ranks: g.worldRanks}
 		return g, was.differs(name, &mine)
 	}
-	if err := w.keepOut(ctx, opts.Timeout); err != nil {
+	if err := w.blockAdmission(ctx, opts.Timeout); err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
 	defer w.gate.unblock()
 	use := w.nextUse(name)
 	mine.epoch = w.epoch()
-	first, err := w.walk(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
+	first, err := w.agreeOnProposal(ctx, registerKey{w.namedID(name, use, nil), use}, mine)
 	if err != nil {
 		return nil, errs.During(fmt.Sprintf("new group %q", name), err)
 	}
-	w.used(name, use)
-	b := birth{id: w.namedID(name, use, first.slots), use: use, epoch: first.epoch, since: first.epoch}
+	w.setLastUse(name, use)
+	b := groupOrigin{id: w.namedID(name, use, first.ranks), use: use, epoch: first.epoch, since: first.epoch}
 	if err := first.differs(name, &mine); err != nil {
-		w.forsake(b, first.slots, err)
+		w.abandonGroup(b, first.ranks, err)
 		return nil, err
 	}
-	return w.assemble(ctx, name, b, &mine)
+	return w.createNamed(ctx, name, b, &mine)
 }
 
 // keepOut waits for the end of a growth for which this process has stood in a Boundary, and holds the next one up.
-func (w *World) keepOut(ctx context.Context, timeout time.Duration) error {
+func (w *World) blockAdmission(ctx context.Context, timeout time.Duration) error {
 	w.gate.beginWait()
 	defer w.gate.endWait()
 	for begin := w.ground.Now(); !w.gate.tryBlock(); w.ground.Await(ctx, time.Millisecond, w.isOver) {
@@ -89,7 +89,7 @@ func (w *World) keepOut(ctx context.Context, timeout time.Duration) error {
 
 // assemble makes the group and waits in it for the others, so that no member ever does anything in a group that another one has
 // not made yet.
-func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal) (*Group, error) {
+func (w *World) createNamed(ctx context.Context, name string, b groupOrigin, p *proposal) (*Group, error) {
 	what := fmt.Sprintf("new group %q", name)
 	for begin := w.ground.Now(); w.epoch() < b.epoch; w.ground.Await(ctx, abortPoll, w.isOver) {
 		err := w.overErr()
@@ -97,50 +97,50 @@ func (w *World) assemble(ctx context.Context, name string, b birth, p *proposal)
 			err = ctx.Err()
 		}
 		if err == nil && w.ground.Now()-begin > p.opts.Timeout {
-			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.slot, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
+			err = fmt.Errorf("rank %d has not learned of epoch %d in %v: %w", w.worldRank, b.epoch, p.opts.Timeout, context.DeadlineExceeded)
 		}
 		if err != nil {
-			w.forsake(b, p.slots, err)
+			w.abandonGroup(b, p.ranks, err)
 			return nil, errs.During(what, err)
 		}
 	}
 	w.mu.Lock()
 	v := w.views.at(b.epoch)
-	ms := w.membersOf(p.slots, &v, Set{})
-	b.born = w.groups.now() + 1
+	ms := w.membersOf(p.ranks, &v, Set{})
+	b.createdAt = w.groups.now() + 1
 	w.mu.Unlock()
-	g, err := w.create(ctx, b, p.slots, p.opts, ms)
+	g, err := w.create(ctx, b, p.ranks, p.opts, ms)
 	if err != nil {
 		return nil, err
 	}
 	// The place in the order of creation comes after all that any of them has made, as of Sub.
-	in, out := make([]byte, 16), make([]byte, 16*len(p.slots))
-	binary.LittleEndian.PutUint64(in, w.tick(0))
+	in, out := make([]byte, 16), make([]byte, 16*len(p.ranks))
+	binary.LittleEndian.PutUint64(in, w.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[8:], uint64(p.opts.Timeout))
-	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.slots))}); err != nil {
+	if _, err := g.do(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: slices.Repeat([]int{16}, len(p.ranks))}); err != nil {
 		if w.overErr() == nil { // else the others lose this rank, and keep the group
 			_ = g.Close(ctx) // it is of no use to anybody, and the error says why
 		}
 		if lost := (*RankLost)(nil); errors.As(err, &lost) {
-			return nil, w.explained(*lost)
+			return nil, w.withEvictionReason(*lost)
 		}
 		return nil, errs.During(what, err)
 	}
-	for i := range p.slots {
-		b.born = max(b.born, binary.LittleEndian.Uint64(out[16*i:])+1)
+	for i := range p.ranks {
+		b.createdAt = max(b.createdAt, binary.LittleEndian.Uint64(out[16*i:])+1)
 		if t := time.Duration(binary.LittleEndian.Uint64(out[16*i+8:])); t > g.opts.Timeout {
 			g.opts.Timeout = t
 		}
 	}
 	w.mu.Lock()
 	w.groups.remove(g.id)
-	w.groups.add(g, b.born)
+	w.groups.add(g, b.createdAt)
 	w.mu.Unlock()
 	return g, nil
 }
 
 // explained gives a loss the reason of the view that dropped the rank: a group that nobody had made by then is cut by a later one.
-func (w *World) explained(e RankLost) *RankLost {
+func (w *World) withEvictionReason(e RankLost) *RankLost {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	e.Why = w.views.evictionReason(&e)
@@ -148,7 +148,7 @@ func (w *World) explained(e RankLost) *RankLost {
 }
 
 // uses is the number of the last group of a name that was made or found here, 0: none.
-func (w *World) uses(name string) uint64 {
+func (w *World) lastUse(name string) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.lastUse(name)
@@ -165,33 +165,33 @@ func (w *World) nextUse(name string) uint64 {
 }
 
 // Given says that Named would find a group which this process was given as a newcomer, and make none.
-func (w *World) Given(name string) bool { return w.given(name) != nil }
+func (w *World) Given(name string) bool { return w.inheritedGroup(name) != nil }
 
 // given is the oldest group of a name that this process was given as a newcomer and has not asked for yet, or nil.
-func (w *World) given(name string) *Group {
-	last := w.uses(name)
+func (w *World) inheritedGroup(name string) *Group {
+	last := w.lastUse(name)
 	for _, g := range w.Groups() {
-		if g.use > last && g.id == w.namedID(name, g.use, g.slots) {
+		if g.nameUse > last && g.id == w.namedID(name, g.nameUse, g.worldRanks) {
 			return g
 		}
 	}
 	return nil
 }
 
-func (w *World) used(name string, n uint64) {
+func (w *World) setLastUse(name string, n uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.groups.setLastUse(name, n)
 }
 
 // namedID is that of group number n of a name. Groups without a common member do not hear of each other: their slots keep them apart.
-func (w *World) namedID(name string, n uint64, slots []int) uint64 {
+func (w *World) namedID(name string, n uint64, ranks []int) uint64 {
 	le := binary.LittleEndian
 	h := wire.Hash(wire.Hash(n, le.Uint64(w.identity.World[:])), le.Uint64(w.identity.World[8:]))
 	for _, c := range []byte(name) {
 		h = wire.Hash(h, uint64(c))
 	}
-	for _, s := range slots {
+	for _, s := range ranks {
 		h = wire.Hash(h, 256+uint64(s)) // no byte of a name
 	}
 	h &^= 1 << 63
@@ -204,7 +204,7 @@ func (w *World) namedID(name string, n uint64, slots []int) uint64 {
 func (p *proposal) encode() []byte {
 	le := binary.LittleEndian
 	b := p.opts.encode(le.AppendUint16(le.AppendUint64(nil, p.epoch), uint16(p.by)))
-	for _, s := range p.slots {
+	for _, s := range p.ranks {
 		b = le.AppendUint16(b, uint16(s))
 	}
 	return b
@@ -219,16 +219,16 @@ func decodeProposal(b []byte) (p proposal, err error) {
 	p.epoch, p.by = le.Uint64(b), int(le.Uint16(b[8:]))
 	p.opts.decode(b[10:head])
 	for b = b[head:]; len(b) > 0; b = b[2:] {
-		p.slots = append(p.slots, int(le.Uint16(b)))
+		p.ranks = append(p.ranks, int(le.Uint16(b)))
 	}
 	return p, nil
 }
 
 // differs is ErrMismatch if two members do not make the same group.
 func (p *proposal) differs(name string, o *proposal) error {
-	if slices.Equal(p.slots, o.slots) && p.opts.shared() == o.opts.shared() {
+	if slices.Equal(p.ranks, o.ranks) && p.opts.shared() == o.opts.shared() {
 		return nil
 	}
 	return fmt.Errorf("%w: group %q: rank %d passed ranks %v and %+v, but rank %d passed %v and %+v: pass the same on all members",
-		ErrMismatch, name, p.by, p.slots, p.opts, o.by, o.slots, o.opts)
+		ErrMismatch, name, p.by, p.ranks, p.opts, o.by, o.ranks, o.opts)
 }

@@ -43,7 +43,7 @@ func (g *Group) AllGather(ctx context.Context, out, in Buffer, counts []int) (Re
 	if err := sameType(collectives.AllGather, out, in); err != nil {
 		return Result{}, err
 	}
-	return g.parted(ctx, &collectives.Call{Kind: collectives.AllGather, DType: in.DType, In: in.Data, Out: out.Data}, nil, counts)
+	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.AllGather, DType: in.DType, In: in.Data, Out: out.Data}, nil, counts)
 }
 
 // AllToAll gives sendCounts[r] elements of in to rank r and takes recvCounts[r] from it, both in rank order; nil: equal
@@ -52,7 +52,7 @@ func (g *Group) AllToAll(ctx context.Context, out, in Buffer, recvCounts, sendCo
 	if err := sameType(collectives.AllToAll, out, in); err != nil {
 		return Result{}, err
 	}
-	return g.parted(ctx, &collectives.Call{Kind: collectives.AllToAll, DType: in.DType, In: in.Data, Out: out.Data}, sendCounts, recvCounts)
+	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.AllToAll, DType: in.DType, In: in.Data, Out: out.Data}, sendCounts, recvCounts)
 }
 
 // Reduce reduces the elements of in over the active ranks into out on root, with the bits that AllReduce gives. There out
@@ -74,7 +74,7 @@ func (g *Group) ReduceScatter(ctx context.Context, out, in Buffer, op ReduceOp, 
 	if err := sameType(collectives.ReduceScatter, out, in); err != nil {
 		return Result{}, err
 	}
-	return g.parted(ctx, &collectives.Call{Kind: collectives.ReduceScatter, DType: in.DType, Reduce: op, In: in.Data, Out: out.Data}, counts, nil)
+	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.ReduceScatter, DType: in.DType, Reduce: op, In: in.Data, Out: out.Data}, counts, nil)
 }
 
 // Gather collects every rank's in, in rank order, in out of root; elsewhere out is not looked at. counts[r] is the number of
@@ -86,7 +86,7 @@ func (g *Group) Gather(ctx context.Context, out, in Buffer, counts []int, root i
 			return Result{}, err
 		}
 	}
-	return g.parted(ctx, &collectives.Call{Kind: collectives.Gather, DType: in.DType, Root: root, In: in.Data, Out: out.Data}, nil, counts)
+	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.Gather, DType: in.DType, Root: root, In: in.Data, Out: out.Data}, nil, counts)
 }
 
 // Scatter gives each rank its part of in of root in out; elsewhere in is not looked at. counts[r] is the number of elements
@@ -98,12 +98,12 @@ func (g *Group) Scatter(ctx context.Context, out, in Buffer, counts []int, root 
 			return Result{}, err
 		}
 	}
-	return g.parted(ctx, &collectives.Call{Kind: collectives.Scatter, DType: out.DType, Root: root, In: in.Data, Out: out.Data}, counts, nil)
+	return g.doWithCounts(ctx, &collectives.Call{Kind: collectives.Scatter, DType: out.DType, Root: root, In: in.Data, Out: out.Data}, counts, nil)
 }
 
 // parted runs a call whose parts are given in elements.
-func (g *Group) parted(ctx context.Context, call *collectives.Call, in, out []int) (Result, error) {
-	res, _, err := g.doIn(ctx, call, &split{in, out, call.DType.Size(), g.Size()})
+func (g *Group) doWithCounts(ctx context.Context, call *collectives.Call, in, out []int) (Result, error) {
+	res, _, err := g.doSplit(ctx, call, &split{in, out, call.DType.Size(), g.Size()})
 	return res, err
 }
 
@@ -116,7 +116,7 @@ type split struct {
 
 // part gives a call the parts that its operation needs, for all slots that the group can ever have. s nil: the call has
 // them in bytes, or none.
-func (w *Work) part(s *split) (err error) {
+func (w *Work) setParts(s *split) (err error) {
 	o, in, out := &w.op, false, false
 	switch o.Kind {
 	case collectives.AllGather, collectives.Gather:
@@ -137,7 +137,7 @@ func (w *Work) part(s *split) (err error) {
 		if o.Kind == collectives.Scatter {
 			each = taken
 		}
-		o.InParts, err = w.g.parts(&w.parts[0], s, o.Kind, s.in, each)
+		o.InParts, err = w.g.partBytes(&w.parts[0], s, o.Kind, s.in, each)
 		if err != nil {
 			return err
 		}
@@ -147,21 +147,21 @@ func (w *Work) part(s *split) (err error) {
 		if o.Kind == collectives.AllToAll {
 			each = taken / s.size
 		}
-		o.OutParts, err = w.g.parts(&w.parts[1], s, o.Kind, s.out, each)
+		o.OutParts, err = w.g.partBytes(&w.parts[1], s, o.Kind, s.out, each)
 	}
 	return err
 }
 
 // parts turns counts into bytes for each slot.
-func (g *Group) parts(scratch *[]int, s *split, k collectives.Kind, counts []int, each int) ([]int, error) {
-	if counts != nil && len(counts) == len(g.slots) && s.unit == 1 {
+func (g *Group) partBytes(scratch *[]int, s *split, k collectives.Kind, counts []int, each int) ([]int, error) {
+	if counts != nil && len(counts) == len(g.worldRanks) && s.unit == 1 {
 		return counts, nil
 	}
 	if counts != nil && len(counts) != s.size {
 		return nil, &collectives.ErrBadCall{Kind: k, Why: fmt.Sprintf("%d counts given, the group has %d ranks", len(counts), s.size)}
 	}
-	if len(*scratch) != len(g.slots) {
-		*scratch = make([]int, len(g.slots))
+	if len(*scratch) != len(g.worldRanks) {
+		*scratch = make([]int, len(g.worldRanks))
 	}
 	p := *scratch
 	clear(p)

@@ -85,8 +85,8 @@ func TestOrderOfTies(t *testing.T) {
 		w.groups.add(&Group{id: x[0]}, x[1])
 	}
 	require.Equal(t, []uint64{1, 7, 5, 6, 9, 2}, w.groups.order)
-	require.Equal(t, uint64(3), w.tick(0))
-	require.Equal(t, uint64(8), w.tick(8))
+	require.Equal(t, uint64(3), w.advanceClock(0))
+	require.Equal(t, uint64(8), w.advanceClock(8))
 	w.groups.remove(5)
 	w.groups.add(&Group{id: 4}, 2)
 	require.Equal(t, []uint64{1, 7, 4, 6, 9, 2}, w.groups.order)
@@ -96,7 +96,7 @@ func TestOrderOfTies(t *testing.T) {
 func sampleAttach() *World {
 	w := &World{groups: newGroupDirectory()}
 	w.groups.add(&Group{id: worldID, opts: Options{}.withDefaults(4096)}, 0)
-	w.groups.add(&Group{id: 1 << 62, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
+	w.groups.add(&Group{id: 1 << 62, nameUse: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), inherited: []byte("placement")}, 1<<40)
 	w.groups.get(1 << 62).hosts.Store(&[]uint64{7, 0, 1 << 63})
 	return w
 }
@@ -107,9 +107,9 @@ func TestAttach(t *testing.T) {
 	got, user, err := decodeAttach(b)
 	require.NoError(t, err)
 	require.Equal(t, "step 5", string(user))
-	require.Equal(t, map[uint64]groupOptions{
+	require.Equal(t, map[uint64]groupState{
 		worldID: {opts: Options{}.withDefaults(4096)},
-		1 << 62: {born: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62],
+		1 << 62: {createdAt: 1 << 40, use: 2, opts: Options{Mode: Raise, Depth: 3}.withDefaults(4096), losses: losses[1<<62],
 			hosts: []uint64{7, 0, 1 << 63}, state: []byte("placement")},
 	}, got)
 	for i := range len(b) - len("step 5") {

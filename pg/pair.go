@@ -42,7 +42,7 @@ type Pair struct {
 	half      collectives.Op // the dispatch half; w.op is combine
 	taken     bool
 	combining bool
-	pubbed    bool
+	sent      bool
 	single    bool // it has no dispatch half: it is one exchange, decided by itself (epPort.Start)
 }
 
@@ -53,14 +53,14 @@ func (g *Group) StartPair(ctx context.Context, x *Exchange) (*Pair, error) {
 }
 
 func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair, error) {
-	if err := g.w.goesOn(); err != nil {
+	if err := g.w.beginCall(); err != nil {
 		return nil, err
 	}
 	if !g.opts.Pairs || g.opts.Mode != Raise {
 		return nil, fmt.Errorf("%w: dispatch needs a group with Options{Pairs: true, Mode: Raise}", ErrOutOfStep)
 	}
 	if g.aborted.Load() != nil {
-		if err := g.refused(ctx); err != nil {
+		if err := g.awaitAbort(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -68,7 +68,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 		return nil, err
 	}
 	defer g.release()
-	if err := g.settle(); err != nil {
+	if err := g.checkIssue(); err != nil {
 		return nil, err
 	}
 	if x.Version != 0 && x.Version != g.losses.epoch() {
@@ -92,8 +92,8 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 	w.trace = g.track.Issue()
 	w.op.Ver, w.op.Seq, w.op.Deadline = first.Ver, first.Seq, first.Deadline
 	g.queue.push(w)
-	g.owe()
-	err := g.until(ctx, func() bool { return g.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
+	g.publishOwedCombine()
+	err := g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return first.Published() || w.done.Load() }, w)
 	if !w.done.Load() {
 		g.trackIssue(w)
 	}
@@ -106,7 +106,7 @@ func (g *Group) startPair(ctx context.Context, x *Exchange, single bool) (*Pair,
 // newPair returns an unused Pair.
 func (g *Group) newPair() *Pair {
 	if p := g.queue.reusePair(); p != nil {
-		p.taken, p.combining, p.pubbed = false, false, false
+		p.taken, p.combining, p.sent = false, false, false
 		p.w.recycle()
 		return p
 	}
@@ -115,7 +115,7 @@ func (g *Group) newPair() *Pair {
 
 // exchange is the call of a half, with sizes for all slots that the group can ever have.
 func (p *Pair) exchange(half int, x *Exchange) collectives.Call {
-	sizes, n := x.Sizes, len(p.g.slots)
+	sizes, n := x.Sizes, len(p.g.worldRanks)
 	if len(sizes) < n {
 		if p.w.parts[half] == nil {
 			p.w.parts[half] = make([]int, n)
@@ -133,14 +133,14 @@ func (p *Pair) publish() bool {
 	if p.combining {
 		o = &p.w.op
 	}
-	if p.pubbed {
+	if p.sent {
 		return false
 	}
 	if p.g.comm.Step(o, false) == collectives.Progress {
 		return true
 	}
-	p.pubbed = o.Sent()
-	return p.pubbed
+	p.sent = o.Sent()
+	return p.sent
 }
 
 // Active is the set (slots of the world) and version that the pair runs with, fixed when it started.
@@ -155,7 +155,7 @@ func (p *Pair) Dispatched(ctx context.Context) error {
 		return err
 	}
 	defer p.g.release()
-	return p.end(ctx, p.g.until(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
+	return p.end(ctx, p.g.stepAndRelock(ctx, func() bool { return p.step(&p.half, true) }, func() bool { return p.taken || p.w.done.Load() }, p.w))
 }
 
 // step drives a half of which the caller waits for the end.
@@ -179,10 +179,10 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 		}
 		return true
 	case collectives.Moved:
-		_ = g.notice()
+		_ = g.applyEpochs()
 		return true
 	case collectives.Broken:
-		g.breakDown(o.Err)
+		g.failOnGPUError(o.Err)
 		return true
 	case collectives.Mismatch:
 		if g.losses.failure() != nil {
@@ -190,7 +190,7 @@ func (p *Pair) step(o *collectives.Op, head bool) bool {
 			g.queue.remove(p.w)
 			return true
 		}
-		g.mismatch(o.Err)
+		g.reportMismatch(o.Err)
 	}
 	return moved
 }
@@ -205,21 +205,21 @@ func (p *Pair) StartCombine(ctx context.Context, x *Exchange) error {
 		return err
 	}
 	defer g.release()
-	if err := g.notice(); err != nil || p.w.done.Load() {
+	if err := g.applyEpochs(); err != nil || p.w.done.Load() {
 		return p.end(ctx, err)
 	}
 	p.w.op.Call, p.w.op.Phase = p.exchange(1, x), 1
 	if err := g.comm.Start(&p.w.op, p.half.Seq, p.half.Ver); err != nil {
 		return err
 	}
-	p.combining, p.pubbed, p.w.started = true, false, 0
-	err := g.until(ctx, func() bool { return g.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
-	g.owe()
+	p.combining, p.sent, p.w.started = true, false, 0
+	err := g.stepAndRelock(ctx, func() bool { return g.advance() }, func() bool { return p.w.op.Published() || p.w.done.Load() }, p.w)
+	g.publishOwedCombine()
 	return p.end(ctx, err)
 }
 
 // owe publishes the first pair whose combine this rank has not published yet, for the peers that wait for it.
-func (g *Group) owe() { g.comm.Owe(g.queue.firstUncombined()) }
+func (g *Group) publishOwedCombine() { g.comm.Owe(g.queue.firstUncombined()) }
 
 // Combined waits until all active ranks have combined and the outcome is decided, and takes what is for us. When it has
 // returned without an error the Pair is over, and must not be used any more.
@@ -232,13 +232,13 @@ func (p *Pair) Combined(ctx context.Context) (Result, error) {
 		return Result{}, err
 	}
 	defer g.release()
-	if g.notice() == nil && !p.w.done.Load() {
+	if g.applyEpochs() == nil && !p.w.done.Load() {
 		if first := g.queue.firstPair(); first != nil && first != p.w {
 			return Result{}, fmt.Errorf("%w: operation %d must be combined before operation %d", ErrOutOfStep, first.op.Seq, p.w.op.Seq)
 		}
 	}
 	// What was started before the pair completes first.
-	err := g.until(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
+	err := g.stepAndRelock(ctx, func() bool { return p.step(&p.w.op, g.queue.isHead(p.w)) }, func() bool { return p.w.done.Load() }, p.w)
 	res := p.w.res
 	err = p.end(ctx, err)
 	if err == nil {

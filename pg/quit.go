@@ -24,10 +24,10 @@ const departAfter = 5 * time.Second
 
 // quitting is what a group knows of members that quit it. The fields that are not atomic belong to the loop.
 type quitting struct {
-	here atomic.Bool // this rank has quit
-	told atomic.Bool // and has passed step 2
-	over atomic.Bool // and has departed
-	news atomic.Bool // another rank has quit, and no view without it was asked for yet
+	here        atomic.Bool // this rank has quit
+	announced   atomic.Bool // and has passed step 2
+	hasDeparted atomic.Bool // and has departed
+	newQuitter  atomic.Bool // another rank has quit, and no view without it was asked for yet
 
 	since    time.Duration // when this rank quit
 	quitters Set           // members that have passed step 2
@@ -46,12 +46,12 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 		return false, err
 	}
 	abandoned = !g.queue.empty()
-	g.failed = fmt.Errorf("%w: group %x", ErrClosed, g.id)
-	g.drop(g.failed)
+	g.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	g.failAll(g.fatal)
 	g.release()
 	g.stop()
 	g.quitting.here.Store(true)
-	g.retired.Store(true)
+	g.closedHere.Store(true)
 	g.w.agent.Do(func() {
 		g.comm.Tell()
 		now := g.w.ground.Now()
@@ -62,7 +62,7 @@ func (g *Group) quit(ctx context.Context) (abandoned bool, err error) {
 }
 
 // goOnQuitting takes the next step for a group that this rank has quit, and reports whether its memory can be freed.
-func (g *Group) goOnQuitting() bool {
+func (g *Group) advanceQuit() bool {
 	q, w := &g.quitting, g.w
 	v := g.comm.Current()
 	if q.departed {
@@ -75,16 +75,16 @@ func (g *Group) goOnQuitting() bool {
 		return g.comm.Departed(q.cut, alive.Has)
 	}
 	g.comm.Tidy()
-	if !q.told.Load() && g.comm.Finished() {
+	if !q.announced.Load() && g.comm.Finished() {
 		for _, m := range g.comm.Members(v) {
-			if m.Slot != w.slot {
+			if m.Slot != w.worldRank {
 				f := device.Frame{}
 				f.Kind, f.Group, f.Version = wire.KindQuit, g.id, v.Epoch
 				_ = m.Send(&f) // see departAfter
 			}
 		}
-		q.quitters.Add(w.slot)
-		q.told.Store(true)
+		q.quitters.Add(w.worldRank)
+		q.announced.Store(true)
 	}
 	if staying := v.Active.Minus(q.quitters); staying.Empty() && q.epoch <= v.Epoch {
 		return true
@@ -96,14 +96,14 @@ func (g *Group) goOnQuitting() bool {
 }
 
 // heardQuit notes that a member has quit in a version. It runs on the loop.
-func (g *Group) heardQuit(slot int, epoch uint64) {
+func (g *Group) onQuit(rank int, epoch uint64) {
 	q := &g.quitting
-	q.quitters.Add(slot)
+	q.quitters.Add(rank)
 	q.epoch = max(q.epoch, epoch)
 	if q.here.Load() {
 		g.w.tidyTimer.set(g.w.ground.Now())
 	} else {
-		q.news.Store(true)
+		q.newQuitter.Store(true)
 		g.comm.Wake()
 	}
 }
@@ -125,8 +125,8 @@ func (g *Group) staysAfter(c *fault.Cut, in *fault.Install) bool {
 	for _, m := range in.Lost {
 		q.quitters.Del(m.Slot)
 	}
-	q.departed, q.cut = c.Absent.Has(g.w.slot), c.Seq
-	q.over.Store(q.departed)
+	q.departed, q.cut = c.Absent.Has(g.w.worldRank), c.Seq
+	q.hasDeparted.Store(q.departed)
 	return !q.departed
 }
 
@@ -136,9 +136,11 @@ const leaveAfterQuit = 3 * time.Second
 // awaitQuits delays a Leave until the others have quit those groups too, or have gone on without this rank. Ranks that finish
 // together then do not see each other as lost before they have closed their own buffers.
 func (w *World) awaitQuits(ctx context.Context) {
-	waits := func(g *Group) bool { return g.quitting.here.Load() && !g.quitting.over.Load() && !g.comm.Failed() }
+	waits := func(g *Group) bool {
+		return g.quitting.here.Load() && !g.quitting.hasDeparted.Load() && !g.comm.Failed()
+	}
 	end := w.ground.Now() + leaveAfterQuit
-	for slices.ContainsFunc(w.all(), waits) && ctx.Err() == nil && w.overErr() == nil && w.ground.Now() < end {
+	for slices.ContainsFunc(w.allGroups(), waits) && ctx.Err() == nil && w.overErr() == nil && w.ground.Now() < end {
 		w.ground.Await(ctx, time.Millisecond, w.isOver)
 	}
 }

@@ -7,7 +7,7 @@ const receiveFor = 20 * time.Millisecond
 
 // receives says that the caller who waits for w may read the frames of other hosts itself: no step takes long, or runs code of
 // the program.
-func (g *Group) receives(w *Work) bool {
+func (g *Group) canReceiveInline(w *Work) bool {
 	if !w.op.Brief() || w.pair != nil || g.w.mesh == nil {
 		return false
 	}
@@ -20,7 +20,7 @@ func (g *Group) receives(w *Work) bool {
 }
 
 // receive does so, and drives, until nothing has moved for as long as a caller would yield.
-func (g *Group) receive(w *Work) {
+func (g *Group) receiveInline(w *Work) {
 	m := g.w.mesh
 	m.Attend(true) // before anything is sent: the answer would wake the loop
 	defer func() {
@@ -33,7 +33,7 @@ func (g *Group) receive(w *Work) {
 	begin := m.Now()
 	for last := begin; !g.lock.hasWaiters(); {
 		moved := g.advance()
-		if w.done.Load() || w.op.Bulk() || moved && !g.receives(w) {
+		if w.done.Load() || w.op.Bulk() || moved && !g.canReceiveInline(w) {
 			return
 		}
 		now := m.Now()

@@ -46,21 +46,21 @@ type offer struct {
 const flagFound = 1
 
 // blameLimits is how many heartbeat limits it may take to find a late rank and drop it.
-const blameLimits = 5
+const evictionHeartbeats = 5
 
 // walk returns the proposal that counts, or the first one that it finds of other slots. That is not carried on: it would get round
 // registers of its own members.
-func (w *World) walk(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
+func (w *World) agreeOnProposal(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
 	p, due := mine, w.ground.Now()+mine.opts.Timeout
-	for _, slot := range mine.slots {
-		found, err := w.offer(ctx, key, slot, p.encode(), due)
+	for _, rank := range mine.ranks {
+		found, err := w.offer(ctx, key, rank, p.encode(), due)
 		if found != nil {
 			p, err = decodeProposal(found)
 		}
 		if err != nil {
-			return p, fmt.Errorf("waiting for rank %d: %w", slot, err)
+			return p, fmt.Errorf("waiting for rank %d: %w", rank, err)
 		}
-		if !slices.Equal(p.slots, mine.slots) {
+		if !slices.Equal(p.ranks, mine.ranks) {
 			break
 		}
 	}
@@ -69,11 +69,11 @@ func (w *World) walk(ctx context.Context, key registerKey, mine proposal) (propo
 
 // offer returns what a slot's register holds after it, nil if the slot has no member. Who has not answered when it is due is late,
 // as for an operation. If no view drops it for that, as it waits for us too over a link that stays full, we give up.
-func (w *World) offer(ctx context.Context, key registerKey, slot int, value []byte, due time.Duration) ([]byte, error) {
-	r, o := &w.registers, &offer{key: key, to: slot, answered: make(chan struct{})}
+func (w *World) offer(ctx context.Context, key registerKey, rank int, value []byte, due time.Duration) ([]byte, error) {
+	r, o := &w.registers, &offer{key: key, to: rank, answered: make(chan struct{})}
 	r.add(o)
 	defer r.answer(func(x *offer) bool { return x == o }, nil)
-	end := max(due, w.ground.Now()) + blameLimits*max(w.cfg.HeartbeatLimit, 2*askAgain)
+	end := max(due, w.ground.Now()) + evictionHeartbeats*max(w.cfg.HeartbeatLimit, 2*overdueInterval)
 	for again := false; !isClosed(o.answered); again = true { // again: a link may have had no room
 		if err := cmp.Or(w.overErr(), ctx.Err()); err != nil {
 			return nil, err
@@ -82,14 +82,14 @@ func (w *World) offer(ctx context.Context, key registerKey, slot int, value []by
 			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
 		late := again && w.ground.Now() >= due
-		w.agent.Do(func() { w.present(o, value, late) })
-		w.ground.Await(ctx, askAgain, o.answered, w.isOver)
+		w.agent.Do(func() { w.sendOffer(o, value, late) })
+		w.ground.Await(ctx, overdueInterval, o.answered, w.isOver)
 	}
 	return o.found, nil
 }
 
 // present sends an offer; it runs on the loop, which installs views.
-func (w *World) present(o *offer, value []byte, late bool) {
+func (w *World) sendOffer(o *offer, value []byte, late bool) {
 	if isClosed(o.answered) {
 		return
 	}
@@ -101,7 +101,7 @@ func (w *World) present(o *offer, value []byte, late bool) {
 		return
 	}
 	w.sendName(fault.ID{Slot: o.to, Inc: ms[0].Inc}, o.key, 0, value)
-	if late && o.to != w.slot {
+	if late && o.to != w.worldRank {
 		w.agent.Step(o.wait())
 	}
 }
@@ -117,15 +117,15 @@ func (w *World) sendName(to fault.ID, key registerKey, flags uint8, value []byte
 	f := device.Frame{Payload: value}
 	f.Kind, f.Flags, f.Group, f.Seq = wire.KindName, flags, key.id, key.use
 	f.Length, f.Total = uint32(len(value)), uint64(len(value))
-	if to.Slot == w.slot {
-		w.nameFrame(to, &f)
+	if to.Slot == w.worldRank {
+		w.onNameFrame(to, &f)
 	} else if p := w.peerOf(to); p != nil {
 		_ = p.Send(&f) // the offer is made again
 	}
 }
 
 // nameFrame takes a frame of KindName; it runs on the loop.
-func (w *World) nameFrame(from fault.ID, f *device.Frame) {
+func (w *World) onNameFrame(from fault.ID, f *device.Frame) {
 	r, key := &w.registers, registerKey{f.Group, f.Seq}
 	value := append([]byte{}, f.Payload...)
 	if f.Flags == flagFound {

@@ -152,16 +152,16 @@ func TestNamedOvertaken(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
 		key := registerKey{id: 7, use: 1}
-		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, slots: x.slots} }
+		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, ranks: x.slots} }
 		slow := of(1)
 		for slot := range 2 {
 			_, err := x.ws[1].offer(x.ctx, key, slot, slow.encode(), x.ws[1].ground.Now()+x.opts.Timeout)
 			require.NoError(t, err)
 		}
-		fast, err := x.ws[0].walk(x.ctx, key, of(0))
+		fast, err := x.ws[0].agreeOnProposal(x.ctx, key, of(0))
 		require.NoError(t, err)
 		gone(t, x.ws, 2)
-		slow, err = x.ws[1].walk(x.ctx, key, slow)
+		slow, err = x.ws[1].agreeOnProposal(x.ctx, key, slow)
 		require.NoError(t, err)
 		require.Equal(t, fast, slow)
 	})

@@ -19,8 +19,8 @@ import (
 
 // rejoin asks a living member to be let in, until it is. differs, if not nil, is why that cannot be if one lives.
 func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) error {
-	w.card.Asking(w.slot)
-	answers := w.asking()
+	w.card.Asking(w.worldRank)
+	answers := w.collectAnswers()
 	me, err := bootstrap.MemberOf(w.cfg.Rank, w.mesh.Addr())
 	if err != nil {
 		return err
@@ -31,7 +31,7 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 			return true, differs
 		}
 		faultpoint.Hit(faultpoint.JoinHello)
-		welcome, err := w.ask(ctx, p, me, answers)
+		welcome, err := w.requestAdmission(ctx, p, me, answers)
 		r, final := err.(*refused)
 		switch {
 		case final && strings.HasPrefix(r.why, fault.WasMember):
@@ -39,7 +39,7 @@ func (w *World) rejoin(ctx context.Context, t *bootstrap.Target, differs error) 
 		case err != nil:
 			return final, err
 		}
-		return true, w.enter(ctx, t, welcome, me, answers)
+		return true, w.completeJoin(ctx, t, welcome, me, answers)
 	})
 }
 
@@ -58,15 +58,15 @@ type answer struct {
 
 // answers are those that were not looked at yet.
 type answers struct {
-	mu    sync.Mutex
-	q     []answer
-	ch    chan struct{}
-	taken mesh.Nonce // who takes this process for a member; zero: nobody
-	going []fault.ID // whom the members are about to drop
+	mu        sync.Mutex
+	q         []answer
+	ch        chan struct{}
+	admitter  mesh.Nonce // who takes this process for a member; zero: nobody
+	suspected []fault.ID // whom the members are about to drop
 }
 
 // asking makes the answers to this newcomer come in.
-func (w *World) asking() *answers {
+func (w *World) collectAnswers() *answers {
 	a := &answers{}
 	w.agent.Asking(func(from mesh.Nonce, m fault.Msg) { a.put(answer{from, m}) })
 	return a
@@ -78,8 +78,8 @@ func (a *answers) put(x answer) {
 	switch x.msg.(type) {
 	case fault.Welcome, fault.Refused, fault.Stale:
 	default:
-		a.taken = x.from
-		a.going = append(a.going, fault.Accused(x.msg)...)
+		a.admitter = x.from
+		a.suspected = append(a.suspected, fault.Accused(x.msg)...)
 		return
 	}
 	if len(a.q) >= 64 {
@@ -107,21 +107,21 @@ func (a *answers) take() (x answer, ok bool, wait <-chan struct{}) {
 }
 
 // knows is who takes this process for a member.
-func (a *answers) knows() mesh.Nonce {
+func (a *answers) admittedBy() mesh.Nonce {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.taken
+	return a.admitter
 }
 
 // goes says that the members are about to drop one of them.
-func (a *answers) goes(id fault.ID) bool {
+func (a *answers) isSuspected(id fault.ID) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return slices.Contains(a.going, id)
+	return slices.Contains(a.suspected, id)
 }
 
 // next waits for the next one until ctx is over or the time has come; ok false: none came.
-func (w *World) next(ctx context.Context, a *answers, until time.Duration) (x answer, ok bool) {
+func (w *World) nextAnswer(ctx context.Context, a *answers, until time.Duration) (x answer, ok bool) {
 	for {
 		x, ok, wait := a.take()
 		left := until - w.ground.Now()
@@ -141,15 +141,15 @@ func (r *refused) Error() string { return "refused: " + r.why }
 
 // ask asks one member until it answers for good or not at all. Who is in the view by now, we link to first. One that has let us in
 // and died may have told the others, and not us: then they can.
-func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answers) (*fault.Welcome, error) {
+func (w *World) requestAdmission(ctx context.Context, p Peer, me fault.Member, answers *answers) (*fault.Welcome, error) {
 	epoch := uint64(0)
 	silent := 0
 	for {
 		w.agent.SendTo(p.Nonce(), fault.Join{Member: me, Epoch: epoch})
-		if n := answers.knows(); silent > 0 && n != (mesh.Nonce{}) && n != p.Nonce() {
+		if n := answers.admittedBy(); silent > 0 && n != (mesh.Nonce{}) && n != p.Nonce() {
 			w.agent.SendTo(n, fault.Join{Member: me, Epoch: epoch})
 		}
-		a, ok := w.next(ctx, answers, w.ground.Now()+askEvery)
+		a, ok := w.nextAnswer(ctx, answers, w.ground.Now()+askEvery)
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
@@ -173,7 +173,7 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
 			for i := range m.View.Members {
-				if x := &m.View.Members[i]; w.yields && x.Slot == me.Slot { // we have linked to it, so it lives
+				if x := &m.View.Members[i]; w.noTakeover && x.Slot == me.Slot { // we have linked to it, so it lives
 					return nil, &refused{bootstrap.Taken(me.Slot, x.Addr).Error()}
 				}
 			}
@@ -183,19 +183,19 @@ func (w *World) ask(ctx context.Context, p Peer, me fault.Member, answers *answe
 }
 
 // enter makes us the member that the welcome says we are.
-func (w *World) enter(ctx context.Context, t *bootstrap.Target, m *fault.Welcome, me fault.Member, answers *answers) error {
+func (w *World) completeJoin(ctx context.Context, t *bootstrap.Target, m *fault.Welcome, me fault.Member, answers *answers) error {
 	faultpoint.Hit(faultpoint.JoinWelcome)
-	w.slot, w.inc = m.Self.Slot, m.Self.Inc
-	if err := w.reach(ctx, m.View.Members); err != nil {
+	w.worldRank, w.inc = m.Self.Slot, m.Self.Inc
+	if err := w.connectMembers(ctx, m.View.Members); err != nil {
 		return err
 	}
-	if err := w.share(ctx, m.View.Members); err != nil {
+	if err := w.shareControlWords(ctx, m.View.Members); err != nil {
 		return err
 	}
-	if err := w.become(ctx, m, me, answers); err != nil {
+	if err := w.becomeMember(ctx, m, me, answers); err != nil {
 		return err
 	}
-	if err := t.Publish(ctx, w.slot, w.mesh.Addr()); err != nil { // we are a member: that the next newcomer does not find us there is no reason to die
+	if err := t.Publish(ctx, w.worldRank, w.mesh.Addr()); err != nil { // we are a member: that the next newcomer does not find us there is no reason to die
 		w.log.Warn("cannot register this rank's address at the rendezvous; joining ranks will use other members", "err", err)
 	}
 	return nil
@@ -204,7 +204,7 @@ func (w *World) enter(ctx context.Context, t *bootstrap.Target, m *fault.Welcome
 // reach links to the members that we are not linked to yet: those who came in with us, of whom nobody could tell us before.
 // One that cannot be reached for good has ended, and the others see that; it is no reason not to begin. Of two that live and do
 // not reach each other the higher one gives up first, and the other begins.
-func (w *World) reach(ctx context.Context, ms []fault.Member) error {
+func (w *World) connectMembers(ctx context.Context, ms []fault.Member) error {
 	for begun := w.ground.Now(); ctx.Err() == nil; {
 		err := w.link(ctx, ms)
 		if err == nil {
@@ -215,13 +215,13 @@ func (w *World) reach(ctx context.Context, ms []fault.Member) error {
 			return nil
 		}
 		for _, m := range ms {
-			most := reachFor
-			if m.Slot > w.slot {
+			most := connectTimeout
+			if m.Slot > w.worldRank {
 				most *= 2
 			}
-			if m.Slot != w.slot && w.find(m.Nonce) == nil && w.ground.Now()-begun >= most {
+			if m.Slot != w.worldRank && w.peerByNonce(m.Nonce) == nil && w.ground.Now()-begun >= most {
 				return fmt.Errorf("%w: admitted as rank %d, but rank %d is unreachable from here: check that all hosts can reach each other, and restart this process (%s)",
-					ErrEvicted, w.slot, m.Slot, errs.Bare(err))
+					ErrEvicted, w.worldRank, m.Slot, errs.Bare(err))
 			}
 		}
 	}
@@ -229,10 +229,10 @@ func (w *World) reach(ctx context.Context, ms []fault.Member) error {
 }
 
 // reachFor is how long the members wait for one that they have let in and that does not reach another one.
-const reachFor = 10 * time.Second
+const connectTimeout = 10 * time.Second
 
 // become makes us the member, once we are linked to the others and have the words of the host.
-func (w *World) become(ctx context.Context, m *fault.Welcome, me fault.Member, answers *answers) error {
+func (w *World) becomeMember(ctx context.Context, m *fault.Welcome, me fault.Member, answers *answers) error {
 	opts, user, err := decodeAttach(m.Attach)
 	if err == nil {
 		err = w.askOptions(ctx, m, me, opts, answers)
@@ -246,7 +246,7 @@ func (w *World) become(ctx context.Context, m *fault.Welcome, me fault.Member, a
 	w.boundaries.setCount(m.At)
 	w.gate.install(m.At, m.Gained.Slots())
 	w.joined = Joined{Replacement: true, Boundary: m.At, Attach: user, Epoch: m.View.Epoch}
-	if err := w.begin(ctx, m.View, m.Groups, opts, *m); err != nil {
+	if err := w.startMember(ctx, m.View, m.Groups, opts, *m); err != nil {
 		return err
 	}
 	w.boundaries.setJustJoined()
@@ -256,7 +256,7 @@ func (w *World) become(ctx context.Context, m *fault.Welcome, me fault.Member, a
 // askOptions completes opts: who let us in knows only its own groups. A group that its members do not know any more was
 // closed. Of one that is silent we cannot tell: to go on without a group that it has would be a deadlock, so we wait for it,
 // and begin anew if it stays silent. Whom the others are about to drop, and wait for our word, we ask once.
-func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupOptions, answers *answers) error {
+func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Member, opts map[uint64]groupState, answers *answers) error {
 	answered := map[mesh.Nonce]bool{}
 	for begun, n := w.ground.Now(), 0; ; n++ {
 		ask := map[mesh.Nonce]bool{}
@@ -265,17 +265,17 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 				continue
 			}
 			for _, x := range m.View.Members {
-				if p := w.find(x.Nonce); !m.Gained.Has(x.Slot) && g.Slots.Has(x.Slot) && p != nil && !p.Dead() && !answered[mesh.Nonce(x.Nonce)] && (n == 0 || !answers.goes(x.ID)) {
+				if p := w.peerByNonce(x.Nonce); !m.Gained.Has(x.Slot) && g.Slots.Has(x.Slot) && p != nil && !p.Dead() && !answered[mesh.Nonce(x.Nonce)] && (n == 0 || !answers.isSuspected(x.ID)) {
 					if p.Silent() && w.ground.Now()-begun > 2*w.cfg.HeartbeatLimit {
 						return fmt.Errorf("%w: admitted as rank %d, but rank %d, which holds the options of group %x, does not respond: restart this process",
-							ErrEvicted, w.slot, x.Slot, g.ID)
+							ErrEvicted, w.worldRank, x.Slot, g.ID)
 					}
 					ask[mesh.Nonce(x.Nonce)] = true
 				}
 			}
 		}
 		if len(ask) == 0 {
-			untold(m, opts, answered)
+			markUnknownGroups(m, opts, answered)
 			return nil
 		}
 		for _, x := range m.View.Members {
@@ -284,14 +284,14 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 			}
 		}
 		for until := w.ground.Now() + askEvery; len(ask) > 0; {
-			a, ok := w.next(ctx, answers, until)
+			a, ok := w.nextAnswer(ctx, answers, until)
 			if err := ctx.Err(); err != nil {
 				return err
 			}
 			if !ok {
 				break
 			}
-			told, err := hearOptions(a.msg, opts)
+			told, err := mergeOptions(a.msg, opts)
 			if err != nil {
 				return err
 			}
@@ -304,7 +304,7 @@ func (w *World) askOptions(ctx context.Context, m *fault.Welcome, me fault.Membe
 }
 
 // hearOptions takes the answer of a member that was asked for options. One that refuses has dropped us since we were let in.
-func hearOptions(m fault.Msg, opts map[uint64]groupOptions) (told bool, err error) {
+func mergeOptions(m fault.Msg, opts map[uint64]groupState) (told bool, err error) {
 	switch m := m.(type) {
 	case fault.Refused:
 		return false, fmt.Errorf("%w: admitted, but evicted before it could start: %s", ErrEvicted, m.Reason)
@@ -321,12 +321,12 @@ func hearOptions(m fault.Msg, opts map[uint64]groupOptions) (told bool, err erro
 
 // untold marks the groups of which nobody has told us, neither what they are nor that they were closed: who knew them has died.
 // It may have told others who come in with us, and they would wait for us there.
-func untold(m *fault.Welcome, opts map[uint64]groupOptions, answered map[mesh.Nonce]bool) {
+func markUnknownGroups(m *fault.Welcome, opts map[uint64]groupState, answered map[mesh.Nonce]bool) {
 	for _, g := range m.Groups {
 		if _, ok := opts[g.ID]; !ok && g.ID != worldID && !slices.ContainsFunc(m.View.Members, func(x fault.Member) bool {
 			return g.Slots.Has(x.Slot) && answered[x.Nonce]
 		}) {
-			opts[g.ID] = groupOptions{untold: true}
+			opts[g.ID] = groupState{unknown: true}
 		}
 	}
 }

@@ -26,13 +26,13 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 		return Set{}, 0, err
 	}
 	defer g.release()
-	if err := g.notice(); err != nil {
+	if err := g.applyEpochs(); err != nil {
 		return Set{}, 0, err
 	}
 	reported := g.reportedEpoch()
 	g.resume(func(e *RankLost) bool { return e.Epoch <= reported })
 	at, before := g.losses.lastApplied()
-	if g.losses.lastAppliedIsPending() && at.epoch > g.reports.grown.Load() {
+	if g.losses.lastAppliedIsPending() && at.epoch > g.reports.admitted.Load() {
 		at = before // other survivors may not know of that loss yet
 	}
 	return at.active, at.epoch, g.losses.failure()
@@ -42,7 +42,7 @@ func (g *Group) Resume(ctx context.Context) (Set, uint64, error) {
 type lossReports struct {
 	collective maxEpoch      // of the loss with which the last collective has failed; 0 once another one is issued, or a rank enters
 	message    maxEpoch      // of the newest loss with which a send or receive has failed
-	grown      atomic.Uint64 // of the group's first version here, or of the last one in which a rank entered
+	admitted   atomic.Uint64 // of the group's first version here, or of the last one in which a rank entered
 }
 
 // maxEpoch is an epoch that only rises.
@@ -62,7 +62,7 @@ func (g *Group) reportedEpoch() uint64 {
 		epoch = world.collective.Load()
 	}
 	if epoch == 0 {
-		epoch = max(world.grown.Load(), g.w.shown.Load())
+		epoch = max(world.admitted.Load(), g.w.seenEpoch.Load())
 	}
 	return max(epoch, g.reports.message.Load())
 }
@@ -71,7 +71,7 @@ func (g *Group) reportedEpoch() uint64 {
 func (g *Group) collectiveFailed(err error) {
 	if e, ok := err.(*RankLost); ok {
 		g.reports.collective.raise(e.Epoch)
-		g.w.shown.raise(e.Epoch)
+		g.w.seenEpoch.raise(e.Epoch)
 	}
 }
 
@@ -86,12 +86,12 @@ func (g *Group) collectiveIssued() {
 func (g *Group) messageFailed(err error) {
 	epoch := g.cursor.LossEpoch(err)
 	g.reports.message.raise(epoch)
-	g.w.shown.raise(epoch)
+	g.w.seenEpoch.raise(epoch)
 }
 
 // rankEntered records a version in which a rank has entered. All members stand in a Boundary and have no operation in flight. They
 // forget the last failure, since the newcomer does not know of it.
-func (g *Group) rankEntered(epoch uint64) {
-	g.reports.grown.Store(epoch)
+func (g *Group) onAdmission(epoch uint64) {
+	g.reports.admitted.Store(epoch)
 	g.reports.collective.Store(0)
 }

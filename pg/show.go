@@ -17,7 +17,7 @@ const showFor = 50 * time.Millisecond
 
 // waitsOn shows people and the recorder that it has waited since then, and for whom. It reads the words of others, which in
 // a simulation would be steps.
-func (g *Group) waitsOn(w *Work, since, now time.Duration) {
+func (g *Group) showWait(w *Work, since, now time.Duration) {
 	if !g.w.card.On() {
 		return
 	}
@@ -31,13 +31,13 @@ func (g *Group) waitsOn(w *Work, since, now time.Duration) {
 }
 
 // waitsNot says, to our loop and to people, that who drives the group does not wait any more. It has the turn.
-func (g *Group) waitsNot() {
+func (g *Group) endWait() {
 	g.leaveWait()
-	g.moves()
+	g.clearShownWait()
 }
 
 // moves takes back what waitsOn has shown.
-func (g *Group) moves() {
+func (g *Group) clearShownWait() {
 	if g.waiting.meter.sampled {
 		g.meterMoved()
 	}

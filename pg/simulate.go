@@ -23,9 +23,9 @@ type Seat struct {
 // names the world, and cfg.Rank is the slot (or -1).
 func Simulate(cfg Config, ground Ground, words []byte, world [16]byte) (*Seat, error) {
 	cfg.Size, cfg.Operations = max(cfg.Size, 1), -1 // what is simulated is seen from outside
-	cfg.ArenaBytes = cmp.Or(cfg.ArenaBytes, leastArena)
+	cfg.ArenaBytes = cmp.Or(cfg.ArenaBytes, minArena)
 	cfg.NoSpread = true    // it has no cores
-	_ = cfg.fill()         // who sits here needs no rendezvous
+	_ = cfg.setDefaults()  // who sits here needs no rendezvous
 	w := newWorld(cfg, 16) // they are read at each turn
 	w.ground, w.words, w.identity.World = ground, words, world
 	w.identity.Capacity = cfg.Capacity
@@ -46,25 +46,25 @@ func (s *Seat) Witness(vote agent.Vote) { s.World.vote = vote }
 // Found makes the process a founder: a member of the first view, with all others linked.
 func (s *Seat) Found(ctx context.Context, view fault.View) error {
 	s.World.inc = 1
-	return s.World.begin(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
+	return s.World.startMember(ctx, view, []fault.Group{worldGroup(view)}, nil, fault.Welcome{})
 }
 
 // Join asks a member, which this process is linked to, until it is let in. It returns without an error only then.
 func (s *Seat) Join(ctx context.Context, by Peer, me fault.Member) error {
 	w := s.World
 	if s.answers == nil {
-		s.answers = w.asking()
+		s.answers = w.collectAnswers()
 	}
 	answers := s.answers
-	m, err := w.ask(ctx, by, me, answers)
+	m, err := w.requestAdmission(ctx, by, me, answers)
 	if err != nil {
 		return err
 	}
-	w.slot, w.inc = m.Self.Slot, m.Self.Inc
-	if err := w.reach(ctx, m.View.Members); err != nil {
+	w.worldRank, w.inc = m.Self.Slot, m.Self.Inc
+	if err := w.connectMembers(ctx, m.View.Members); err != nil {
 		return err
 	}
-	return w.become(ctx, m, me, answers)
+	return w.becomeMember(ctx, m, me, answers)
 }
 
 // Shared is World.Alloc for as long as the Ground's arena lives; nil if there is no room.
@@ -76,11 +76,11 @@ func (s *Seat) Shared(n int) []byte {
 
 // Serve does what the progress goroutine of each group does in one turn, and says whether something moved.
 func (s *Seat) Serve() (moved bool) {
-	for _, g := range s.World.all() {
+	for _, g := range s.World.allGroups() {
 		if g.queue.empty() || !g.lock.tryLockFair() {
 			continue
 		}
-		moved = g.serve() || moved
+		moved = g.backgroundStep() || moved
 		g.release()
 	}
 	return moved
@@ -107,7 +107,7 @@ func (s *Seat) Locked() bool {
 func (s *Seat) Where() string {
 	x := worldHost{s.World}.Waiting(0)
 	b := fmt.Sprintf("waits in %v for slots %v", waitfor.Op{Group: x.Group, Seq: x.Seq}, x.Missing.Slots())
-	for _, g := range s.World.all() {
+	for _, g := range s.World.allGroups() {
 		v := g.comm.Current()
 		b += fmt.Sprintf("; group %x: version %d from %d, slots %v, done %d, issued %d, arrived %d", g.id, v.Epoch, v.From, v.Active.Slots(), g.comm.Done(), g.queue.lastSeq(), g.comm.Arrived())
 		if !g.queue.empty() {

@@ -30,7 +30,7 @@ const (
 
 // spread is called by who begins to yield in operation seq.
 func (g *Group) spread(seq uint64, now time.Duration) {
-	s, cores, ranks := &g.spreading, int(g.w.cores.Load()), int(g.w.locals.Load())
+	s, cores, ranks := &g.spreading, int(g.w.cores.Load()), int(g.w.localRanks.Load())
 	if g.w.cfg.NoSpread || cores < 2 || ranks < 2 {
 		return
 	}

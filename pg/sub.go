@@ -22,12 +22,12 @@ import (
 const proposalBytes = 24
 
 // birth is how a group came to be.
-type birth struct {
-	id    uint64
-	born  uint64 // its place in the order of creation (World.Groups)
-	use   uint64 // see Group.use
-	epoch uint64 // of the parent's version in which the operation that made it completed
-	since uint64 // the epoch here when this process had not taken part in that: nobody can have made it yet
+type groupOrigin struct {
+	id        uint64
+	createdAt uint64 // its place in the order of creation (World.Groups)
+	use       uint64 // see Group.use
+	epoch     uint64 // of the parent's version in which the operation that made it completed
+	since     uint64 // the epoch here when this process had not taken part in that: nobody can have made it yet
 }
 
 // Sub makes a group of some of g's slots (of the world, in any order, each once; nil: all of g's). It is an operation of g:
@@ -37,32 +37,32 @@ type birth struct {
 // Errors are those of an operation of g; ErrMismatch: the ranks gave other slots or options, and no group was made. If one
 // of the members has no memory for it, or gives up (ctx) while the others make it, the group is failed for good on all of
 // them.
-func (g *Group) Sub(ctx context.Context, slots []int, opts Options) (*Group, error) {
-	if err := g.w.goesOn(); err != nil {
+func (g *Group) Sub(ctx context.Context, ranks []int, opts Options) (*Group, error) {
+	if err := g.w.beginCall(); err != nil {
 		return nil, err
 	}
-	if slots == nil {
-		slots = g.slots
+	if ranks == nil {
+		ranks = g.worldRanks
 		if g.id == worldID {
-			slots = g.Slots()
+			ranks = g.Slots()
 		}
 	}
-	slots, opts, err := g.plan(slots, opts)
+	ranks, opts, err := g.checkSubgroup(ranks, opts)
 	if err != nil {
 		return nil, err
 	}
-	b, p, err := g.agree(ctx, slots, opts)
-	if err != nil || !slices.Contains(slots, g.w.slot) {
+	b, p, err := g.agreeOnSubgroup(ctx, ranks, opts)
+	if err != nil || !slices.Contains(ranks, g.w.worldRank) {
 		return nil, err
 	}
 	opts.Timeout = p.timeout
-	return g.w.create(ctx, b, slots, opts, g.among(slots, p.ver))
+	return g.w.create(ctx, b, ranks, opts, g.membersAmong(ranks, p.ver))
 }
 
 // among lists those of a version that are in a group of some of its slots.
-func (g *Group) among(slots []int, v *collectives.Version) (ms []collectives.Member) {
+func (g *Group) membersAmong(ranks []int, v *collectives.Version) (ms []collectives.Member) {
 	for _, m := range g.comm.Members(v) {
-		if r := slices.Index(slots, m.Slot); r >= 0 {
+		if r := slices.Index(ranks, m.Slot); r >= 0 {
 			m.Rank = r
 			ms = append(ms, m)
 		}
@@ -71,17 +71,17 @@ func (g *Group) among(slots []int, v *collectives.Version) (ms []collectives.Mem
 }
 
 // plan is what a group of some of g's slots will be: the slots in order, and the options whole.
-func (g *Group) plan(slots []int, opts Options) ([]int, Options, error) {
+func (g *Group) checkSubgroup(ranks []int, opts Options) ([]int, Options, error) {
 	bad := func(f string, a ...any) ([]int, Options, error) {
 		return nil, opts, &collectives.ErrBadCall{Kind: collectives.AllGather, Why: "new group: " + fmt.Sprintf(f, a...)}
 	}
-	slots = slices.Clone(slots)
-	slices.Sort(slots)
-	for i, s := range slots {
-		if !slices.Contains(g.slots, s) {
-			return bad("rank %d is not in the parent group %v", s, g.slots)
+	ranks = slices.Clone(ranks)
+	slices.Sort(ranks)
+	for i, s := range ranks {
+		if !slices.Contains(g.worldRanks, s) {
+			return bad("rank %d is not in the parent group %v", s, g.worldRanks)
 		}
-		if i > 0 && slots[i-1] == s {
+		if i > 0 && ranks[i-1] == s {
 			return bad("rank %d is listed twice", s)
 		}
 	}
@@ -89,13 +89,13 @@ func (g *Group) plan(slots []int, opts Options) ([]int, Options, error) {
 	if err := opts.check(); err != nil {
 		return bad("%v", err)
 	}
-	return slots, opts.withDefaults(256 << 10), nil
+	return ranks, opts.withDefaults(256 << 10), nil
 }
 
 // agree is the operation that makes a group.
-func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, p proposed, err error) {
+func (g *Group) agreeOnSubgroup(ctx context.Context, ranks []int, opts Options) (b groupOrigin, p subResult, err error) {
 	d, shared := uint64(0), opts.shared()
-	for _, s := range slots {
+	for _, s := range ranks {
 		d = wire.Hash(d, uint64(s))
 	}
 	for _, x := range shared.encode(nil) {
@@ -103,36 +103,36 @@ func (g *Group) agree(ctx context.Context, slots []int, opts Options) (b birth, 
 	}
 	in := make([]byte, proposalBytes)
 	binary.LittleEndian.PutUint64(in, d)
-	binary.LittleEndian.PutUint64(in[8:], g.w.tick(0))
+	binary.LittleEndian.PutUint64(in[8:], g.w.advanceClock(0))
 	binary.LittleEndian.PutUint64(in[16:], uint64(opts.Timeout))
-	parts := make([]int, len(g.slots))
+	parts := make([]int, len(g.worldRanks))
 	for i := range parts {
 		parts[i] = proposalBytes
 	}
 	out := make([]byte, proposalBytes*len(parts))
 	p = g.propose(ctx, &collectives.Call{Kind: collectives.AllGather, DType: dtype.U8, In: in, Out: out, OutParts: parts})
-	b = birth{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
+	b = groupOrigin{id: g.childID(p.seq, p.epoch), epoch: p.epoch, since: p.since}
 	if p.err != nil {
-		if p.alone && slices.Contains(slots, g.w.slot) && g.id != worldID { // in the world that is the loss of this rank
-			g.w.forsake(b, slots, p.err)
+		if p.alone && slices.Contains(ranks, g.w.worldRank) && g.id != worldID { // in the world that is the loss of this rank
+			g.w.abandonGroup(b, ranks, p.err)
 		}
 		return b, p, p.err
 	}
 	faultpoint.Hit(faultpoint.NewGroup)
-	for r, s := range g.slots {
+	for r, s := range g.worldRanks {
 		if !p.active.Has(s) {
 			continue
 		}
 		x := out[r*proposalBytes:]
 		if binary.LittleEndian.Uint64(x) != d {
-			return b, p, fmt.Errorf("%w: rank %d creates the group with other ranks or Options than rank %d (ranks %v, %+v): pass the same on all ranks", ErrMismatch, s, g.w.slot, slots, opts)
+			return b, p, fmt.Errorf("%w: rank %d creates the group with other ranks or Options than rank %d (ranks %v, %+v): pass the same on all ranks", ErrMismatch, s, g.w.worldRank, ranks, opts)
 		}
-		b.born = max(b.born, binary.LittleEndian.Uint64(x[8:])+1)
-		if slices.Contains(slots, s) {
+		b.createdAt = max(b.createdAt, binary.LittleEndian.Uint64(x[8:])+1)
+		if slices.Contains(ranks, s) {
 			p.timeout = max(p.timeout, time.Duration(binary.LittleEndian.Uint64(x[16:])))
 		}
 	}
-	g.w.tick(b.born)
+	g.w.advanceClock(b.createdAt)
 	return b, p, nil
 }
 
@@ -153,7 +153,7 @@ func (g *Group) childID(seq, epoch uint64) uint64 {
 }
 
 // proposed is how the operation that makes a group ended.
-type proposed struct {
+type subResult struct {
 	seq, epoch uint64 // 0: it was not issued
 	since      uint64
 	active     Set
@@ -164,9 +164,9 @@ type proposed struct {
 }
 
 // propose is doIn for the operation that makes a group.
-func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed) {
+func (g *Group) propose(ctx context.Context, call *collectives.Call) (p subResult) {
 	if g.aborted.Load() != nil {
-		p.err = g.refused(ctx)
+		p.err = g.awaitAbort(ctx)
 		if p.err != nil {
 			return p
 		}
@@ -189,7 +189,7 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed
 		p.alone, p.epoch = true, w.op.Ver.Epoch
 		p.err = g.giveUp(fmt.Sprintf("creating a group (operation %d)", p.seq), err)
 	case w.err != nil:
-		p.alone, p.err = w.err == g.failed, g.report(w)
+		p.alone, p.err = w.err == g.fatal, g.report(w)
 	default:
 		p.epoch, p.active, p.ver = w.res.Epoch, w.res.Active, w.op.Ver
 		g.queue.recycleWork(w)
@@ -198,28 +198,28 @@ func (g *Group) propose(ctx context.Context, call *collectives.Call) (p proposed
 }
 
 // group is what the machine is told.
-func (b *birth) group(slots []int) fault.Group {
+func (b *groupOrigin) group(ranks []int) fault.Group {
 	fg := fault.Group{ID: b.id, Version: b.epoch}
-	for _, s := range slots {
+	for _, s := range ranks {
 		fg.Slots.Add(s)
 	}
 	return fg
 }
 
 // forsake fails a group that the others may make, or have made, and this process does not.
-func (w *World) forsake(b birth, slots []int, why error) {
-	fg := b.group(slots)
-	w.agent.Do(func() { w.unmade(fg, b.epoch, why) })
+func (w *World) abandonGroup(b groupOrigin, ranks []int, why error) {
+	fg := b.group(ranks)
+	w.agent.Do(func() { w.failMissingGroup(fg, b.epoch, why) })
 }
 
 // create registers the group with the machine and makes its memory, on the loop, so that no view comes between. ms are its
 // members in the version b.epoch. Views since then may have cut it already: others made it earlier.
-func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, ms []collectives.Member) (*Group, error) {
-	fg := b.group(slots)
+func (w *World) create(ctx context.Context, b groupOrigin, ranks []int, opts Options, ms []collectives.Member) (*Group, error) {
+	fg := b.group(ranks)
 	for _, m := range ms {
 		fg.Active.Add(m.Slot)
 	}
-	w.arena.Prepare(opts.shape(len(slots))) // here, not on the loop: it takes its time
+	w.arena.Prepare(opts.shape(len(ranks))) // here, not on the loop: it takes its time
 	var n *Group
 	var err error
 	var state atomic.Int32 // 1: the loop is done, or 2: we do not wait any more
@@ -227,24 +227,24 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 	w.agent.Do(func() {
 		defer close(ch)
 		if state.Load() == 2 {
-			err = fmt.Errorf("rank %d gave up", w.slot)
+			err = fmt.Errorf("rank %d gave up", w.worldRank)
 		} else if missed := w.missed(b.since); missed > 0 {
-			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.slot, missed, keepPast)
+			err = fmt.Errorf("rank %d was too slow: the view changed %d times while it created the group, and only the last %d views are kept", w.worldRank, missed, keptViews)
 		} else {
-			n, err = w.makeGroup(b.id, slots, opts, b.epoch, ms)
+			n, err = w.makeGroup(b.id, ranks, opts, b.epoch, ms)
 			if err == nil && !state.CompareAndSwap(0, 1) {
-				err = fmt.Errorf("rank %d gave up", w.slot)
+				err = fmt.Errorf("rank %d gave up", w.worldRank)
 				n.comm.Release(false)
 				n.track.Close()
 			}
 		}
 		if err != nil {
-			w.unmade(fg, b.epoch, err)
+			w.failMissingGroup(fg, b.epoch, err)
 			return
 		}
-		n.use = b.use
+		n.nameUse = b.use
 		w.mu.Lock()
-		w.groups.add(n, b.born)
+		w.groups.add(n, b.createdAt)
 		born := w.views.at(b.epoch)
 		n.noteHosts(&born)
 		later := w.views.changesAfter(b.epoch)
@@ -252,10 +252,10 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 			in := &later[i]
 			for _, c := range in.Cuts {
 				if c.Group == b.id && n.staysAfter(&c, in) {
-					n.install(in, c, w.membersOf(slots, &in.View, c.Absent))
+					n.install(in, c, w.membersOf(ranks, &in.View, c.Absent))
 				}
 			}
-			if c, ms := n.remaining(in); ms != nil {
+			if c, ms := n.failedGroupChange(in); ms != nil {
 				n.install(in, c, ms)
 			}
 		}
@@ -264,14 +264,14 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 		w.route(n)
 	})
 	var end error
-	w.ground.Await(ctx, loopAnswers, ch, w.isOver)
+	w.ground.Await(ctx, loopTimeout, ch, w.isOver)
 	if !isClosed(ch) {
 		end = w.overErr()
 		if end == nil {
 			end = ctx.Err()
 		}
 		if end == nil {
-			end = fmt.Errorf("the event loop did not respond within %v", loopAnswers)
+			end = fmt.Errorf("the event loop did not respond within %v", loopTimeout)
 		}
 	}
 	if end != nil && state.CompareAndSwap(0, 2) {
@@ -287,7 +287,7 @@ func (w *World) create(ctx context.Context, b birth, slots []int, opts Options, 
 }
 
 // loopAnswers is how long the loop may take to make a group.
-const loopAnswers = 10 * time.Second
+const loopTimeout = 10 * time.Second
 
 func isClosed(ch <-chan struct{}) bool {
 	select {
@@ -299,26 +299,26 @@ func isClosed(ch <-chan struct{}) bool {
 }
 
 // makeGroup is newGroup. If there is no room, that may be because groups that all have closed were not yet forgotten.
-func (w *World) makeGroup(id uint64, slots []int, opts Options, epoch uint64, ms []collectives.Member) (*Group, error) {
-	n, err := newGroup(w, id, slots, opts, epoch, 0, ms)
+func (w *World) makeGroup(id uint64, ranks []int, opts Options, epoch uint64, ms []collectives.Member) (*Group, error) {
+	n, err := newGroup(w, id, ranks, opts, epoch, 0, ms)
 	if err != nil {
 		w.tidy()
-		n, err = newGroup(w, id, slots, opts, epoch, 0, ms)
+		n, err = newGroup(w, id, ranks, opts, epoch, 0, ms)
 	}
 	return n, err
 }
 
 // unmade fails for good, on all its members alike, a group that the others have and this process has not; it runs on the
 // loop. Until that is agreed the group counts as one in which this process has returned from nothing.
-func (w *World) unmade(fg fault.Group, epoch uint64, why error) {
-	if w.lacks(fg.ID) {
+func (w *World) failMissingGroup(fg fault.Group, epoch uint64, why error) {
+	if w.markMissing(fg.ID) {
 		w.agent.Step(fault.Created{Group: fg, Epoch: epoch})
 		w.agent.Step(fault.Abort{Group: fg.ID, Reason: "it could not create the group: " + errs.Bare(why)})
 	}
 }
 
 // lacks notes that this process has not a group that others have, and says that it has to be failed.
-func (w *World) lacks(id uint64) bool {
+func (w *World) markMissing(id uint64) bool {
 	w.mu.Lock()
 	failed := w.views.hasFailed(id)
 	w.mu.Unlock()
@@ -326,10 +326,10 @@ func (w *World) lacks(id uint64) bool {
 	if failed {
 		return false
 	}
-	if w.without == nil {
-		w.without = map[uint64]struct{}{}
+	if w.missingGroups == nil {
+		w.missingGroups = map[uint64]struct{}{}
 	}
-	w.without[id] = struct{}{}
+	w.missingGroups[id] = struct{}{}
 	return true
 }
 
@@ -343,10 +343,10 @@ func (g *Group) Close(ctx context.Context) error {
 	if g.id == worldID {
 		return fmt.Errorf("serry: cannot close the world group; use World.Leave or World.Close")
 	}
-	if g.retired.Load() {
+	if g.closedHere.Load() {
 		return fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	}
-	if err := g.w.goesOn(); err != nil {
+	if err := g.w.beginCall(); err != nil {
 		return err // the others lose this rank in order, and keep the group
 	}
 	_, err := g.Barrier(ctx)
@@ -358,10 +358,10 @@ func (g *Group) Close(ctx context.Context) error {
 	}
 	g.stop()
 	if err != nil { // nobody may wait for this rank, or use its memory when it is given back
-		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.slot, errs.Bare(err))})
+		g.w.agent.Post(fault.Abort{Group: g.id, Reason: fmt.Sprintf("rank %d could not close the group: %s", g.w.worldRank, errs.Bare(err))})
 	}
-	g.inOrder.Store(err == nil)
-	g.retired.Store(true)
+	g.closedByAll.Store(err == nil)
+	g.closedHere.Store(true)
 	g.w.agent.Do(func() {
 		g.comm.Tell()
 		g.w.tidyTimer.set(g.w.ground.Now())

@@ -92,7 +92,7 @@ func nothingWithout(t *testing.T, w *World) {
 	require.Eventually(t, func() bool {
 		var n int
 		done := make(chan struct{})
-		w.agent.Do(func() { n = len(w.without); close(done) })
+		w.agent.Do(func() { n = len(w.missingGroups); close(done) })
 		<-done
 		return n == 0
 	}, 10*time.Second, time.Millisecond)
@@ -174,16 +174,16 @@ func TestSubTooSlow(t *testing.T) {
 		}
 	}
 	all(t, ws, func(w *World) error { _, err := w.Sub(ctx, []int{0, 1}, o); return err })
-	views(keepPast + 6) // before: that is nothing to the group
+	views(keptViews + 6) // before: that is nothing to the group
 
 	gs := make([]*Group, 4)
-	var b birth
-	var p proposed
+	var b groupOrigin
+	var p subResult
 	opts := o.withDefaults(0)
 	slots := []int{0, 1, 2, 3}
 	all(t, ws, func(w *World) (err error) {
 		if w.Rank() == 3 {
-			b, p, err = w.agree(ctx, slots, opts)
+			b, p, err = w.agreeOnSubgroup(ctx, slots, opts)
 		} else {
 			gs[w.Rank()], err = w.Sub(ctx, nil, o)
 		}
@@ -191,8 +191,8 @@ func TestSubTooSlow(t *testing.T) {
 	})
 	_ = ws[2].Close()
 	require.Eventually(t, func() bool { a, _ := gs[0].Active(); return a.Len() == 3 }, 10*time.Second, time.Millisecond)
-	views(keepPast + 6)
-	g, err := ws[3].create(ctx, b, slots, opts, ws[3].among(slots, p.ver))
+	views(keptViews + 6)
+	g, err := ws[3].create(ctx, b, slots, opts, ws[3].membersAmong(slots, p.ver))
 	require.Nil(t, g)
 	require.ErrorContains(t, err, "rank 3 was too slow")
 	begin := time.Now()

@@ -36,7 +36,7 @@ func (w *World) startMetrics() error {
 func (w *World) reportMember() {
 	if w.cfg.Operations > 0 {
 		w.recorder.Start(telemetry.RecorderConfig{
-			Flight: flight.Config{Rank: w.slot, Incarnation: w.inc, World: worldID, Entries: w.cfg.Operations, Origin: time.Now().Add(-w.ground.Now())},
+			Flight: flight.Config{Rank: w.worldRank, Incarnation: w.inc, World: worldID, Entries: w.cfg.Operations, Origin: time.Now().Add(-w.ground.Now())},
 			World:  w.identity.World, DumpDir: w.cfg.DumpDir, Log: w.log, Guard: w.guard,
 		})
 	}
@@ -53,7 +53,7 @@ func (w *World) stopTelemetry() {
 func (w *World) snapshot() metrics.Snapshot {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := metrics.Snapshot{Slot: w.slot, Incarnation: w.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
+	s := metrics.Snapshot{Slot: w.worldRank, Incarnation: w.inc, Epoch: w.views.current().Epoch, Active: len(w.views.current().Members), Size: w.views.current().Size, Capacity: w.views.current().Capacity}
 	s.MissingExperts = int(w.missingExperts.Load())
 	s.Waited, s.WaitedFor = w.card.WaitTotals()
 	if err := w.overErr(); err != nil {
@@ -62,13 +62,13 @@ func (w *World) snapshot() metrics.Snapshot {
 		s.QuorumWait, _, _ = w.agent.QuorumWait()
 	}
 	for _, g := range w.groups.all() {
-		if !g.retired.Load() {
+		if !g.closedHere.Load() {
 			s.Groups++
 			s.InFlight += max(int(g.queue.issued())-int(g.comm.Done()), 0)
 		}
 	}
 	var members []telemetry.Peer
-	for _, p := range w.members {
+	for _, p := range w.peers {
 		members = append(members, p)
 	}
 	w.metrics.Fill(&s, members)

@@ -17,8 +17,8 @@ func (c *Config) terms() bootstrap.Terms {
 
 // agree compares the size and terms of this process with those of the world. The error names the first that differs. A
 // newcomer takes over what was not given to it.
-func (c *Config) agree(id *bootstrap.Identity, newcomer bool, given *Config) error {
-	if !(newcomer && c.Rejoin) && id.Size != c.Size || !c.Rejoin && id.Capacity != c.Capacity {
+func (c *Config) reconcile(id *bootstrap.Identity, joiner bool, given *Config) error {
+	if !(joiner && c.Rejoin) && id.Size != c.Size || !c.Rejoin && id.Capacity != c.Capacity {
 		return &bootstrap.Mismatch{Why: fmt.Sprintf("this rank has world size %d (capacity %d), but the others have %d (capacity %d): use the same on all ranks",
 			c.Size, c.Capacity, id.Size, id.Capacity)}
 	}
@@ -32,7 +32,7 @@ func (c *Config) agree(id *bootstrap.Identity, newcomer bool, given *Config) err
 	}{
 		{"SERRY_DEPTH (Config.Options.Depth)", o.Depth, w.Depth, g.Depth != 0},
 		{"SERRY_RETAIN_BYTES (Config.Retain)", c.Retain, world.Retain, given.Retain != 0},
-		{"SERRY_WITNESS (Config.Witness)", named(witness.Shared(c.Witness)), named(world.Witness), given.Witness != ""},
+		{"SERRY_WITNESS (Config.Witness)", witnessName(witness.Shared(c.Witness)), witnessName(world.Witness), given.Witness != ""},
 		{"SERRY_PLAN (Config.Options.Plan)", o.Plan, w.Plan, g.Plan != 0},
 		{"SERRY_ANY_ORDER (Config.Options.AnyOrder)", o.AnyOrder, w.AnyOrder, g.AnyOrder},
 		{"Config.Options.SlotBytes", o.SlotBytes, w.SlotBytes, g.SlotBytes != 0},
@@ -41,13 +41,13 @@ func (c *Config) agree(id *bootstrap.Identity, newcomer bool, given *Config) err
 		{"Config.Options.ManualResume", o.ManualResume, w.ManualResume, g.ManualResume},
 		{"Config.Options.KeepMessages", o.KeepMessages, w.KeepMessages, g.KeepMessages},
 	} {
-		if x.here != x.there && (x.given || !newcomer) {
+		if x.here != x.there && (x.given || !joiner) {
 			return &bootstrap.Mismatch{Why: fmt.Sprintf("%s is %v here, on rank %d, but %v in the world that rank %d started: use the same on all ranks", x.name, x.here, c.Rank, x.there, by)}
 		}
 	}
 	timeout := o.Timeout
 	c.Options, c.Retain = *w, world.Retain
-	if !newcomer {
+	if !joiner {
 		o.Timeout = max(o.Timeout, timeout)
 	}
 	if c.Witness == "" {
@@ -56,7 +56,7 @@ func (c *Config) agree(id *bootstrap.Identity, newcomer bool, given *Config) err
 	return nil
 }
 
-func named(witness string) string {
+func witnessName(witness string) string {
 	if witness == "" {
 		return "not set"
 	}

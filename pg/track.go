@@ -15,14 +15,14 @@ import (
 // This file describes the operations of a group to its telemetry.Group.
 
 // brief is how many looks an operation may take to count as one that ended at once: a few microseconds.
-const brief = 64
+const briefPolls = 64
 
 // sizeIn is the group's size in a view.
 func (g *Group) sizeIn(v *fault.View) int {
 	if g.id == worldID {
 		return v.Size
 	}
-	return len(g.slots)
+	return len(g.worldRanks)
 }
 
 func (w *World) newTrack(g *Group, v *collectives.Version) telemetry.Group {
@@ -42,7 +42,7 @@ func (g *Group) trackIssue(w *Work) {
 
 func (w *Work) describe(c *flight.Call) {
 	o := &w.op
-	c.Seq, c.Op, c.DType, c.Peer, c.In = o.Seq, w.what(), o.DType, o.Root, w.given()
+	c.Seq, c.Op, c.DType, c.Peer, c.In = o.Seq, w.opKind(), o.DType, o.Root, w.inputBytes()
 	_, c.Out = o.Bytes()
 	parts := o.OutParts
 	if o.Kind == collectives.ReduceScatter || o.Kind == collectives.Scatter {
@@ -68,7 +68,7 @@ func (g *Group) trackEnd(w *Work) {
 	g.track.End(&w.trace, &c, outcomeOf(w.err), w.op.Ver.Epoch)
 }
 
-func (w *Work) what() ops.Op {
+func (w *Work) opKind() ops.Op {
 	if w.pair != nil {
 		return ops.Exchange
 	}
@@ -76,7 +76,7 @@ func (w *Work) what() ops.Op {
 }
 
 // given is the bytes that this rank gives.
-func (w *Work) given() int {
+func (w *Work) inputBytes() int {
 	if w.pair == nil || w.pair.single {
 		return w.op.Given()
 	}
@@ -120,7 +120,7 @@ func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member)
 	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
 	g.noteHosts(&in.View)
 	if len(in.Joined) > 0 {
-		g.rankEntered(in.View.Epoch)
+		g.onAdmission(in.View.Epoch)
 	}
 	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
 }

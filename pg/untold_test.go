@@ -20,20 +20,20 @@ func TestAGroupThatNobodyIsLeftToTellOf(t *testing.T) {
 	}
 	m.Groups = []fault.Group{{ID: worldID, Slots: slots.Of(0, 1, 2, 3)}, {ID: 7, Slots: slots.Of(0, 1, 2)},
 		{ID: 8, Slots: slots.Of(1, 3)}, {ID: 9, Slots: slots.Of(1, 3)}}
-	opts := map[uint64]groupOptions{8: {born: 5}}
-	untold(m, opts, map[mesh.Nonce]bool{{4}: true}) // rank 3 has answered: group 9 is closed
-	require.Equal(t, map[uint64]groupOptions{7: {untold: true}, 8: {born: 5}}, opts)
+	opts := map[uint64]groupState{8: {createdAt: 5}}
+	markUnknownGroups(m, opts, map[mesh.Nonce]bool{{4}: true}) // rank 3 has answered: group 9 is closed
+	require.Equal(t, map[uint64]groupState{7: {unknown: true}, 8: {createdAt: 5}}, opts)
 }
 
 // A newcomer is let in, cut off, and dropped, while it still asks a member for the options of a group. The member refuses it
 // then, for ever (found by serry sim: seed 100344, --hosts 3 --ranks 5, at 1d3d411 with a rule broken).
 func TestDroppedWhileItAsksForOptions(t *testing.T) {
-	opts := map[uint64]groupOptions{}
-	told, err := hearOptions(fault.Refused{Reason: "rank 3 has forgotten this process"}, opts)
+	opts := map[uint64]groupState{}
+	told, err := mergeOptions(fault.Refused{Reason: "rank 3 has forgotten this process"}, opts)
 	require.False(t, told)
 	require.ErrorIs(t, err, ErrEvicted)
 	require.ErrorContains(t, err, "rank 3 has forgotten this process")
-	told, err = hearOptions(fault.Stale{}, opts)
+	told, err = mergeOptions(fault.Stale{}, opts)
 	require.False(t, told)
 	require.NoError(t, err)
 }

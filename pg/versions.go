@@ -6,17 +6,17 @@ import (
 	"github.com/serry-project/serry/collectives"
 )
 
-func (g *Group) note(v *collectives.Version) note {
-	t := noteOf(v)
+func (g *Group) recordOf(v *collectives.Version) epochRecord {
+	t := newEpochRecord(v)
 	if len(v.Lost) > 0 && g.opts.Mode == Raise {
-		t.loss, t.polite = g.rankLost(v), g.w.allLeft(v.Epoch)
+		t.loss, t.allLeft = g.rankLost(v), g.w.allLeft(v.Epoch)
 	}
 	return t
 }
 
 // settle takes notice of new versions, and returns what stands in the way of a new operation.
-func (g *Group) settle() error {
-	if err := g.notice(); err != nil {
+func (g *Group) checkIssue() error {
+	if err := g.applyEpochs(); err != nil {
 		g.w.recorder.Wait()
 		return err
 	}
@@ -39,24 +39,24 @@ func (g *Group) settle() error {
 // operation of the queue needs it: so every survivor returns the same losses at the same places of its program, however
 // many versions it finds at once. Where operations begin, none is left in news. The versions before a newcomer's entry are taken
 // at once: the newcomer starts with all of their losses pending, and the members must be in the same state.
-func (g *Group) notice() error {
+func (g *Group) applyEpochs() error {
 	if err := g.w.overErr(); err != nil {
-		g.failed = err
+		g.fatal = err
 	}
-	if g.closed.Load() && g.failed == nil {
-		g.failed = fmt.Errorf("%w: group %x", ErrClosed, g.id)
+	if g.closed.Load() && g.fatal == nil {
+		g.fatal = fmt.Errorf("%w: group %x", ErrClosed, g.id)
 	}
-	if g.failed == nil {
+	if g.fatal == nil {
 		for v := g.losses.newest().Next(); v != nil; v = v.Next() {
-			g.losses.add(v, g.note(v))
+			g.losses.add(v, g.recordOf(v))
 		}
-		for g.losses.hasBacklog() && (!g.losses.hasPending() || g.losses.nextEpoch() <= g.reports.grown.Load() || g.backlogCutsQueue()) {
-			g.moved(g.losses.takeNext())
+		for g.losses.hasBacklog() && (!g.losses.hasPending() || g.losses.nextEpoch() <= g.reports.admitted.Load() || g.backlogCutsQueue()) {
+			g.applyEpoch(g.losses.takeNext())
 		}
 	}
-	if g.failed != nil {
-		g.drop(g.failed)
-		return g.failed
+	if g.fatal != nil {
+		g.failAll(g.fatal)
+		return g.fatal
 	}
 	return nil
 }
@@ -67,24 +67,24 @@ func (g *Group) backlogCutsQueue() bool {
 }
 
 // moved applies one epoch. If it fails the group, or is a loss in a Raise group, the operations after its cut fail.
-func (g *Group) moved(t note) {
+func (g *Group) applyEpoch(t epochRecord) {
 	if g.losses.failure() != nil {
 		return // later epochs of a failed group only remove members
 	}
 	g.losses.apply(g.id, t)
 	switch {
 	case t.fail != "":
-		g.cutOff(t.from, g.losses.failure())
+		g.failAfter(t.cut, g.losses.failure())
 	case t.loss != nil:
-		g.cutOff(t.from, t.loss)
-		g.queue.setSeq(t.from)
+		g.failAfter(t.cut, t.loss)
+		g.queue.setSeq(t.cut)
 	}
 }
 
 func (g *Group) rankLost(v *collectives.Version) *RankLost {
-	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.w.why(v.Epoch)}
+	e := &RankLost{Lost: v.Lost, Epoch: v.Epoch, Why: g.w.epochReason(v.Epoch)}
 	for _, r := range e.Lost {
-		e.Slots = append(e.Slots, g.slots[r])
+		e.Slots = append(e.Slots, g.worldRanks[r])
 	}
 	return e
 }
@@ -101,16 +101,16 @@ func (g *Group) resume(match func(*RankLost) bool) {
 	}
 	g.losses.acknowledge(match)
 	if !g.losses.hasPending() {
-		at := g.place()
+		at := g.appliedPosition()
 		g.p2p.Resume(g.losses.epoch(), func() { g.cursor.at.Store(at) })
 	}
 }
 
 // place is where sends and receives stand after what was taken notice of.
-func (g *Group) place() *p2pPlace {
-	p := &p2pPlace{epoch: g.losses.epoch(), ver: g.losses.newest()}
+func (g *Group) appliedPosition() *messagePosition {
+	p := &messagePosition{epoch: g.losses.epoch(), ver: g.losses.newest()}
 	for _, t := range g.losses.allBacklog() {
-		if !p.pass(g, t) {
+		if !p.advance(g, t) {
 			break
 		}
 	}
@@ -130,10 +130,10 @@ func (g *Group) report(w *Work) error {
 
 // idle lets go of the versions that nobody is in any more. It changes nothing that a call would not find by itself: the
 // losses stay to be reported. It runs on the loop.
-func (g *Group) idle() {
+func (g *Group) releaseOldEpochs() {
 	_, _ = g.cursor.Epoch()
 	if g.lock.tryLock() {
-		_ = g.notice()
+		_ = g.applyEpochs()
 		g.release()
 	}
 }

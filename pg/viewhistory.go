@@ -7,7 +7,7 @@ import (
 )
 
 // keepPast is the number of view changes that a viewHistory keeps.
-const keepPast = 64
+const keptViews = 64
 
 // viewHistory holds the current view and the last view changes. A group dates from an agreed epoch, which may be over by the time this
 // process creates it. The history gives the members of that epoch, and the cuts that the group has missed.
@@ -33,7 +33,7 @@ func (h *viewHistory) install(in fault.Install) {
 	if len(in.Joined) > 0 {
 		h.admitted = in.View.Epoch
 	}
-	if len(h.changes) == keepPast {
+	if len(h.changes) == keptViews {
 		h.changes = slices.Delete(h.changes, 0, 1)
 	}
 	h.changes = append(h.changes, in)

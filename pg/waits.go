@@ -99,7 +99,7 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 		if x, ok := g.p2p.Waiting(); ok { // in Send or Recv
 			out.Group, out.Seq = g.id, x.Seq
 			if x.Rank != p2p.Anybody {
-				out.Missing.Add(g.slots[x.Rank])
+				out.Missing.Add(g.worldRanks[x.Rank])
 			}
 			return x.Number
 		}
@@ -108,11 +108,11 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 }
 
 // overdue reports the head of the queue when its deadline is over, and again as long as it is.
-func (g *Group) overdue(now time.Duration, w *Work) {
+func (g *Group) reportOverdue(now time.Duration, w *Work) {
 	if g.queue.empty() {
 		return
 	}
-	if g.quitting.news.Load() && g.quitting.news.Swap(false) {
+	if g.quitting.newQuitter.Load() && g.quitting.newQuitter.Swap(false) {
 		g.w.agent.Do(g.dropQuitters)
 	}
 	h := g.queue.head()
@@ -122,10 +122,10 @@ func (g *Group) overdue(now time.Duration, w *Work) {
 	if h.started == 0 || g.queue.head().op.AwaitsStream() {
 		h.started = now
 	}
-	if now-h.started < h.op.Deadline || now-g.blamed < askAgain {
+	if now-h.started < h.op.Deadline || now-g.overdueAt < overdueInterval {
 		return
 	}
-	g.blamed = now
+	g.overdueAt = now
 	timeout := g.comm.LongestDeadline(&h.op)
 	if now-h.started < timeout {
 		return

@@ -116,7 +116,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 		_, err = w.Wait(within(t, time.Millisecond))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	}
-	require.Nil(t, w.ears.Load())
+	require.Nil(t, w.listeners.Load())
 	begin := time.Now()
 	w.Cancel(context.Canceled)
 	require.Less(t, time.Since(begin), 5*time.Second)

@@ -15,41 +15,41 @@ import (
 
 // Work is an operation that Start has issued. Wait for it, or ask whether it is Done; its buffers belong to it until then.
 type Work struct {
-	g       *Group
-	op      collectives.Op
-	pair    *Pair
-	started time.Duration
-	err     error
-	res     Result
-	async   bool // by Start: nobody asks for its Version afterwards
-	kind    collectives.Kind
-	seq     uint64
-	done    atomic.Bool
-	ears    atomic.Pointer[ear]
-	parts   [2][]int  // scratch for those of a call: in, out
-	msg     *p2p.Call // a send or a receive, and no operation
-	from    int
-	trace   telemetry.Trace
+	g         *Group
+	op        collectives.Op
+	pair      *Pair
+	started   time.Duration
+	err       error
+	res       Result
+	async     bool // by Start: nobody asks for its Version afterwards
+	kind      collectives.Kind
+	seq       uint64
+	done      atomic.Bool
+	listeners atomic.Pointer[listener]
+	parts     [2][]int  // scratch for those of a call: in, out
+	msg       *p2p.Call // a send or a receive, and no operation
+	from      int
+	trace     telemetry.Trace
 }
 
 // ear hears of the end of a Work.
-type ear struct {
+type listener struct {
 	f    func()
 	ch   chan struct{}
-	next *ear
+	next *listener
 }
 
 // listen adds one.
-func (w *Work) listen(e *ear) {
-	for e.next = w.ears.Load(); !w.ears.CompareAndSwap(e.next, e); e.next = w.ears.Load() {
+func (w *Work) addListener(e *listener) {
+	for e.next = w.listeners.Load(); !w.listeners.CompareAndSwap(e.next, e); e.next = w.listeners.Load() {
 	}
 	if w.done.Load() {
-		w.announce()
+		w.notifyListeners()
 	}
 }
 
-func (w *Work) announce() {
-	for e := w.ears.Swap(nil); e != nil; e = e.next {
+func (w *Work) notifyListeners() {
+	for e := w.listeners.Swap(nil); e != nil; e = e.next {
 		if e.ch != nil {
 			close(e.ch)
 			continue
@@ -63,10 +63,10 @@ func (w *Work) announce() {
 }
 
 // over says that the Work has ended. Its outcome is there already.
-func (w *Work) over() {
+func (w *Work) markDone() {
 	w.done.Store(true)
-	if w.ears.Load() != nil {
-		w.announce()
+	if w.listeners.Load() != nil {
+		w.notifyListeners()
 	}
 }
 
@@ -77,12 +77,12 @@ func (w *Work) Then(f func()) {
 		f()
 		return
 	}
-	w.listen(&ear{f: f})
-	w.hurry()
+	w.addListener(&listener{f: f})
+	w.wakeWorker()
 }
 
 // hurry has the progress goroutine attend to an operation whose caller wants to know of its end, but does not drive it.
-func (w *Work) hurry() {
+func (w *Work) wakeWorker() {
 	if w.msg == nil && w.g.worker.isDozing() {
 		w.g.worker.wake()
 	}
@@ -111,7 +111,7 @@ func (w *Work) finish(err error) {
 	w.err = err
 	w.g.collectiveFailed(err)
 	if v := w.op.Ver; v != nil {
-		w.g.w.shown.raise(v.Epoch)
+		w.g.w.seenEpoch.raise(v.Epoch)
 		if err == nil {
 			w.res = Result{Seq: w.op.Seq, Epoch: v.Epoch, Active: v.Active}
 			w.res.Plan, w.res.Reordered = w.op.Plan()
@@ -128,7 +128,7 @@ func (w *Work) finish(err error) {
 	if w.async || w.pair != nil {
 		w.op.Ver = nil // with it goes the memory of its dead
 	}
-	w.over()
+	w.markDone()
 	if w.g.lock.hasWaiters() {
 		w.g.lock.notifyEnded(w)
 	}
@@ -144,7 +144,7 @@ func (w *Work) Done() bool {
 	if w.done.Load() {
 		return true
 	}
-	w.hurry()
+	w.wakeWorker()
 	return false
 }
 
@@ -196,10 +196,10 @@ func (w *Work) wait(ctx context.Context) (err error) {
 	}
 	held := g.lock.tryLockFair()
 	if !held {
-		held, err = g.await(ctx, needEnd, w)
+		held, err = g.awaitLock(ctx, needEnd, w)
 		if !held {
 			if err != nil && g.w.overErr() != nil {
-				return g.letGo(ctx, w)
+				return g.releaseBuffers(ctx, w)
 			}
 			return err
 		}
@@ -209,7 +209,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 			g.release()
 		}
 	}()
-	held, err = g.steps(ctx, func() bool { return g.advance() }, w.done.Load, w)
+	held, err = g.stepUntil(ctx, func() bool { return g.advance() }, w.done.Load, w)
 	return err
 }
 
@@ -222,7 +222,7 @@ func (w *Work) wait(ctx context.Context) (err error) {
 // issued. ErrClosed, ErrEvicted, ErrNoQuorum: the world is over. *collectives.ErrBadCall: the call makes no sense, and
 // nothing was issued. For what else happened to the group the Work fails, not Start.
 func (g *Group) Start(call *collectives.Call) (*Work, error) {
-	if err := g.w.goesOn(); err != nil {
+	if err := g.w.beginCall(); err != nil {
 		return nil, err
 	}
 	if err := g.acquireIn(g.opts.Timeout); err != nil {
@@ -231,7 +231,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 	defer g.release()
 	w := &Work{g: g, async: true}
 	w.op.Call = *call
-	if err := g.notice(); err != nil {
+	if err := g.applyEpochs(); err != nil {
 		w.finish(err)
 		return w, nil
 	}
@@ -247,7 +247,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		w.finish(a)
 		return w, nil
 	}
-	if err := w.part(nil); err != nil {
+	if err := w.setParts(nil); err != nil {
 		return nil, err
 	}
 	if err := g.begin(w); err != nil {
@@ -255,7 +255,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		return nil, err
 	}
 	w.kind, w.seq = call.Kind, w.op.Seq // what its op says may end with it
-	g.worker.startOnce(func() { g.w.ground.Go(g.progress) })
+	g.worker.startOnce(func() { g.w.ground.Go(g.progressLoop) })
 	g.advance()
 	if w.done.Load() && g.queue.empty() {
 		return w, nil
@@ -264,7 +264,7 @@ func (g *Group) Start(call *collectives.Call) (*Work, error) {
 		g.trackIssue(w)
 	}
 	g.worker.noteStart()
-	if !g.worker.isDozing() || !g.quiet() {
+	if !g.worker.isDozing() || !g.queueCanWait() {
 		g.worker.wake()
 	}
 	return w, nil

@@ -30,42 +30,42 @@ const worldID = 1
 // World is this process's membership: its embedded Group is that of all ranks. Make it with Join.
 type World struct {
 	*Group
-	cfg      Config
-	slot     int
-	inc      uint32
-	yields   bool // takes no place from a process that lives
-	ground   Ground
-	mesh     *mesh.Mesh // nil in a simulation
-	agent    *agent.Agent
-	arena    *collectives.Arena
-	words    []byte
-	locals   atomic.Int32 // ranks of this host
-	cores    atomic.Int32 // that they may use
-	vote     agent.Vote   // nil: the world has no witness
-	log      *slog.Logger
-	joined   Joined
-	identity bootstrap.Identity
-	life     context.Context // ends with the membership
-	endLife  context.CancelFunc
-	kept     sync.WaitGroup      // see keep
-	routes   demux.Groups        // the loop's own
-	without  map[uint64]struct{} // groups that the others have, and that will be failed for it; the loop's own
+	cfg           Config
+	worldRank     int
+	inc           uint32
+	noTakeover    bool // takes no place from a process that lives
+	ground        Ground
+	mesh          *mesh.Mesh // nil in a simulation
+	agent         *agent.Agent
+	arena         *collectives.Arena
+	words         []byte
+	localRanks    atomic.Int32 // ranks of this host
+	cores         atomic.Int32 // that they may use
+	vote          agent.Vote   // nil: the world has no witness
+	log           *slog.Logger
+	joined        Joined
+	identity      bootstrap.Identity
+	life          context.Context // ends with the membership
+	endLife       context.CancelFunc
+	registration  sync.WaitGroup      // see keep
+	routes        demux.Groups        // the loop's own
+	missingGroups map[uint64]struct{} // groups that the others have, and that will be failed for it; the loop's own
 
-	mu      sync.Mutex
-	groups  groupDirectory
-	views   viewHistory
-	members map[fault.ID]Peer // also of earlier views
-	over    atomic.Pointer[error]
-	isOver  chan struct{} // closed when it is
-	left    chan struct{}
-	last    atomic.Bool     // this process was the last member that left
-	witness witness.Witness // nil: the world has none, or is over, or is simulated
+	mu       sync.Mutex
+	groups   groupDirectory
+	views    viewHistory
+	peers    map[fault.ID]Peer // also of earlier views
+	over     atomic.Pointer[error]
+	isOver   chan struct{} // closed when it is
+	left     chan struct{}
+	leftLast atomic.Bool     // this process was the last member that left
+	witness  witness.Witness // nil: the world has none, or is over, or is simulated
 
 	boundaries boundaryCounter
 	leaving    atomic.Bool // it has asked the others to go on without it
 	gate       admissionGate
 	waits      waitLog
-	shown      maxEpoch // the newest view that the program may have seen; see Group.Resume
+	seenEpoch  maxEpoch // the newest view that the program may have seen; see Group.Resume
 
 	missingExperts atomic.Int64 // of all expert-parallel buffers
 
@@ -99,7 +99,7 @@ func (w *World) Incarnation() uint32 { return w.inc }
 // Epoch is that of the last view.
 func (w *World) Epoch() uint64 {
 	epoch := w.epoch()
-	w.shown.raise(epoch)
+	w.seenEpoch.raise(epoch)
 	return epoch
 }
 
@@ -125,14 +125,14 @@ func (w *World) Groups() []*Group {
 	return w.groups.open()
 }
 
-func (w *World) bornAt(group uint64) uint64 {
+func (w *World) createdAt(group uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.createdAt(group)
 }
 
 // tick brings the clock of creation to at least a time, and reads it.
-func (w *World) tick(least uint64) uint64 {
+func (w *World) advanceClock(least uint64) uint64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.advanceClock(least)
@@ -174,14 +174,14 @@ func (w *World) abort(reason string, err error) {
 }
 
 // all are the groups, also those that are closed here and not everywhere.
-func (w *World) all() []*Group {
+func (w *World) allGroups() []*Group {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.groups.all()
 }
 
 func (w *World) wakeAll() {
-	for _, g := range w.all() {
+	for _, g := range w.allGroups() {
 		g.comm.Wake()
 		g.p2p.Wake()
 	}
@@ -197,7 +197,7 @@ func (w *World) guard() {
 	}
 }
 
-func (w *World) why(epoch uint64) string {
+func (w *World) epochReason(epoch uint64) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.views.reason(epoch)
@@ -220,11 +220,11 @@ func (w *World) group(id uint64) *Group {
 func (w *World) member(rank int, x *fault.Member) collectives.Member {
 	id, d := x.ID, w.ground.Describe(x)
 	m := collectives.Member{Rank: rank, Slot: id.Slot, Inc: id.Inc, Host: d.Host, Cores: d.Cores, Costs: d.Costs, RDMA: d.RDMA}
-	if id.Slot == w.slot && id.Inc == w.inc {
+	if id.Slot == w.worldRank && id.Inc == w.inc {
 		m.Arena = w.ground.Arena()
 		return m
 	}
-	if p := w.members[id]; p != nil {
+	if p := w.peers[id]; p != nil {
 		m.Arena, m.Send, m.Remote = p.Arena(), p.Send, remoteOf(p)
 		if p, ok := p.(*mesh.Peer); ok && m.Arena != nil {
 			m.Private = p.Private()
@@ -236,37 +236,37 @@ func (w *World) member(rank int, x *fault.Member) collectives.Member {
 }
 
 // membersOf lists those of a group's slots that a view has, except the absent ones. The caller holds w.mu.
-func (w *World) membersOf(slots []int, v *fault.View, absent Set) (ms []collectives.Member) {
+func (w *World) membersOf(ranks []int, v *fault.View, absent Set) (ms []collectives.Member) {
 	at := 0
 	for i, m := range v.Members {
-		for at < len(slots) && slots[at] < m.Slot {
+		for at < len(ranks) && ranks[at] < m.Slot {
 			at++
 		}
-		if at < len(slots) && slots[at] == m.Slot && !absent.Has(m.Slot) {
+		if at < len(ranks) && ranks[at] == m.Slot && !absent.Has(m.Slot) {
 			ms = append(ms, w.member(at, &v.Members[i]))
 		}
 	}
 	return ms
 }
 
-func (w *World) learn(v *fault.View) {
+func (w *World) addPeers(v *fault.View) {
 	local := 0
 	for _, m := range v.Members {
 		if m.Host == w.ground.Host() {
 			local++
 		}
-		if w.members[m.ID] == nil {
-			if p := w.find(m.Nonce); p != nil {
-				w.members[m.ID] = p
+		if w.peers[m.ID] == nil {
+			if p := w.peerByNonce(m.Nonce); p != nil {
+				w.peers[m.ID] = p
 			}
 		}
 	}
-	w.locals.Store(int32(local))
+	w.localRanks.Store(int32(local))
 	w.cores.Store(int32(w.ground.Cores()))
 }
 
 // canSpin says that the ranks of this host fit on its cores.
-func (w *World) canSpin() bool { return w.locals.Load() <= w.cores.Load() }
+func (w *World) canSpin() bool { return w.localRanks.Load() <= w.cores.Load() }
 
 // host is the World as the agent sees it; its methods run on the loop thread.
 type worldHost struct{ *World }
@@ -277,8 +277,8 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	for _, id := range groups {
 		g := w.group(id)
 		if g == nil || g.quitting.departed {
-			if _, ok := w.without[id]; ok {
-				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.slot}}})
+			if _, ok := w.missingGroups[id]; ok {
+				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.worldRank}}})
 			}
 			continue
 		}
@@ -291,9 +291,9 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 		}
 		done := g.comm.CloseWord(epoch, alive.Has)
 		done[g.rank] = max(done[g.rank], g.comm.Left(alive.Has))
-		for r := range g.slots {
+		for r := range g.worldRanks {
 			if s, ok := done[r]; ok {
-				d.Done = append(d.Done, fault.Done{Slot: g.slots[r], Seq: s})
+				d.Done = append(d.Done, fault.Done{Slot: g.worldRanks[r], Seq: s})
 			}
 		}
 		ds = append(ds, d)
@@ -304,7 +304,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 func (w *World) peerOf(id fault.ID) Peer {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.members[id]
+	return w.peers[id]
 }
 
 // Reopen implements agent.Host.
@@ -320,8 +320,8 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 func (h worldHost) Install(in fault.Install) {
 	w := h.World
 	w.mu.Lock()
-	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.members[id] })
-	w.learn(&in.View)
+	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers[id] })
+	w.addPeers(&in.View)
 	w.views.install(in)
 	type step struct {
 		g  *Group
@@ -331,24 +331,24 @@ func (h worldHost) Install(in fault.Install) {
 	var steps []step
 	for _, c := range in.Cuts {
 		if g := w.groups.get(c.Group); g != nil && g.staysAfter(&c, &in) {
-			steps = append(steps, step{g, c, w.membersOf(g.slots, &in.View, c.Absent)})
+			steps = append(steps, step{g, c, w.membersOf(g.worldRanks, &in.View, c.Absent)})
 		}
 	}
 	for _, g := range w.groups.all() {
-		if c, ms := g.remaining(&in); ms != nil {
+		if c, ms := g.failedGroupChange(&in); ms != nil {
 			steps = append(steps, step{g, c, ms})
 		}
 	}
 	for _, m := range in.Lost {
-		if p, ok := w.members[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
+		if p, ok := w.peers[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
 			w.unmap.add(p, w.ground.Now())
 		}
-		delete(w.members, m.ID)
+		delete(w.peers, m.ID)
 	}
 	w.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(w.without)) {
+	for _, id := range slices.Sorted(maps.Keys(w.missingGroups)) {
 		if failsIn(&in, id) {
-			delete(w.without, id)
+			delete(w.missingGroups, id)
 			w.agent.Post(fault.Dropped{Group: id})
 		}
 	}
@@ -375,7 +375,7 @@ func (h worldHost) Install(in fault.Install) {
 	if len(in.Joined) > 0 {
 		w.gate.install(in.At, e.Joined)
 	}
-	w.card.View(fault.ID{Slot: w.slot, Inc: w.inc}, &in)
+	w.card.View(fault.ID{Slot: w.worldRank, Inc: w.inc}, &in)
 	w.launcher.SetMembers(in.View.Members)
 	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.events.put(e)
@@ -383,7 +383,7 @@ func (h worldHost) Install(in fault.Install) {
 
 // remaining is what a view that lost members changes in a group that is failed for good, of which the machine says nothing
 // more: they need nothing of it any more. No members: nothing changes.
-func (g *Group) remaining(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
+func (g *Group) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
 	v := g.comm.Current()
 	if v.Fail == "" || cuts(in, g.id) {
 		return c, nil
@@ -410,13 +410,13 @@ func (h worldHost) Over(err error) {
 		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
 	}
 	h.recorder.Dump(epoch, true, h.ground.Now())
-	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.slot, what, o.Why), "epoch", o.Epoch)
-	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.slot, o.Epoch, o.Why))
+	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.worldRank, what, o.Why), "epoch", o.Epoch)
+	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.worldRank, o.Epoch, o.Why))
 }
 
 // Left implements agent.Host.
 func (h worldHost) Left(last bool) {
-	h.last.Store(last)
+	h.leftLast.Store(last)
 	select {
 	case <-h.left:
 	default:
@@ -428,20 +428,20 @@ func (h worldHost) Left(last bool) {
 // Data implements agent.Host.
 func (h worldHost) Data(from fault.ID, f *device.Frame) {
 	if f.Kind == wire.KindName {
-		h.nameFrame(from, f)
+		h.onNameFrame(from, f)
 		return
 	}
 	h.routes.Frame(from, f)
 }
 
 // route has the frames of a new group delivered to it, beginning with those that came before it. It runs on the loop.
-func (w *World) route(g *Group) { w.routes.Add(g.id, g.slots, g.frame) }
+func (w *World) route(g *Group) { w.routes.Add(g.id, g.worldRanks, g.onFrame) }
 
-func (g *Group) frame(rank int, f *device.Frame) {
+func (g *Group) onFrame(rank int, f *device.Frame) {
 	switch {
 	case f.Kind == wire.KindQuit:
-		g.heardQuit(g.slots[rank], f.Version)
-	case g.quitting.departed || g.quitting.absent.Has(g.slots[rank]): // fenced, like the frames of a rank that the world has lost
+		g.onQuit(g.worldRanks[rank], f.Version)
+	case g.quitting.departed || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
 	case f.Kind == wire.KindP2P:
 		g.p2p.Frame(rank, f)
 	default:

@@ -74,11 +74,11 @@ var Mended = []Mutation{
 	{
 		Name: "losses out of order", Property: "P1", File: "pg/versions.go",
 		Test: "pg TestWhichLossCutsAnOperationOff",
-		Old:  "	g.cutOff(t.from, t.loss)\n",
+		Old:  "	g.failAfter(t.cut, t.loss)\n",
 		New: `	if broken.Is("losses out of order") {
-		g.cutOff(t.from, g.losses.oldestPending())
+		g.failAfter(t.cut, g.losses.oldestPending())
 	} else {
-		g.cutOff(t.from, t.loss)
+		g.failAfter(t.cut, t.loss)
 	}
 `,
 	},
@@ -135,9 +135,9 @@ var Mended = []Mutation{
 	{
 		Name: "a group of which nobody tells is closed", Property: "P5", File: "pg/rejoin.go",
 		Test: "pg TestAGroupThatNobodyIsLeftToTellOf",
-		Old:  "			opts[g.ID] = groupOptions{untold: true}\n",
+		Old:  "			opts[g.ID] = groupState{unknown: true}\n",
 		New: `			if !broken.Is("a group of which nobody tells is closed") {
-				opts[g.ID] = groupOptions{untold: true}
+				opts[g.ID] = groupState{unknown: true}
 			}
 `,
 	},
@@ -251,8 +251,8 @@ var Mended = []Mutation{
 	{
 		Name: "a newcomer waits for who is accused", Property: "P6", File: "pg/rejoin.go",
 		Test: "pg TestANewcomerAndWhoIsAccused",
-		Old:  "(n == 0 || !answers.goes(x.ID))",
-		New:  `(n == 0 || broken.Is("a newcomer waits for who is accused") || !answers.goes(x.ID))`,
+		Old:  "(n == 0 || !answers.isSuspected(x.ID))",
+		New:  `(n == 0 || broken.Is("a newcomer waits for who is accused") || !answers.isSuspected(x.ID))`,
 	},
 	{
 		Name: "what was said of another stays", Property: "P6", File: "fault/reports.go",
