@@ -213,8 +213,8 @@ func TestNamedAgain(t *testing.T) {
 	})
 }
 
-// TestNamedOtherSlots: other slots are a mismatch, and nobody is lost for it. Without a common member they are another group.
-func TestNamedOtherSlots(t *testing.T) {
+// TestNamedWithDifferentRanks: other slots are a mismatch, and nobody is lost for it. Without a common member they are another group.
+func TestNamedWithDifferentRanks(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		x := newNaming(t, cfg, 3, Raise, 1, 2)
 		x.call(1)

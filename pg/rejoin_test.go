@@ -16,8 +16,8 @@ import (
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
 
-// TestReplaceTheLiving starts a replacement of a rank that lives: it is never refused, and the old one is out.
-func TestReplaceTheLiving(t *testing.T) {
+// TestReplaceLiveMember starts a replacement of a rank that lives: it is never refused, and the old one is out.
+func TestReplaceLiveMember(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
 		for _, rank := range []int{0, 1} {
@@ -82,8 +82,8 @@ func TestExtraRanks(t *testing.T) {
 	}
 }
 
-// TestTwoComeAtOnce kills two of four and starts both again at once, several times.
-func TestTwoComeAtOnce(t *testing.T) {
+// TestTwoJoinersAtOnce kills two of four and starts both again at once, several times.
+func TestTwoJoinersAtOnce(t *testing.T) {
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {
@@ -195,7 +195,7 @@ func TestAllGone(t *testing.T) {
 }
 
 // A newcomer looks for members at all addresses at once: those of a host that is dead keep it from none that lives.
-func TestTheDeadDoNotDelayANewcomer(t *testing.T) {
+func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 	ws := worlds(t, 1, Config{Capacity: 2})
 	var peers []string
 	for range 8 {

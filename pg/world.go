@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -15,7 +13,6 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/observe/exits"
 	"github.com/serry-project/serry/internal/transport/demux"
 	"github.com/serry-project/serry/mesh"
@@ -268,183 +265,8 @@ func (w *World) addPeers(v *fault.View) {
 // canSpin says that the ranks of this host fit on its cores.
 func (w *World) canSpin() bool { return w.localRanks.Load() <= w.cores.Load() }
 
-// host is the World as the agent sees it; its methods run on the loop thread.
-type worldHost struct{ *World }
-
-// Close implements agent.Host.
-func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
-	w := h.World
-	for _, id := range groups {
-		g := w.group(id)
-		if g == nil || g.quitting.departed {
-			if _, ok := w.missingGroups[id]; ok {
-				ds = append(ds, fault.GroupDone{Group: id, Done: []fault.Done{{Slot: w.worldRank}}})
-			}
-			continue
-		}
-		d := fault.GroupDone{Group: id, Issued: g.comm.Reached(g.queue.issued()), Owes: g.comm.Owes()}
-		var alive Set // ranks
-		for _, m := range g.comm.Members(g.comm.Current()) {
-			if p := w.peerOf(fault.ID{Slot: m.Slot, Inc: m.Inc}); p != nil && !p.Dead() {
-				alive.Add(m.Rank)
-			}
-		}
-		done := g.comm.CloseWord(epoch, alive.Has)
-		done[g.rank] = max(done[g.rank], g.comm.Left(alive.Has))
-		for r := range g.worldRanks {
-			if s, ok := done[r]; ok {
-				d.Done = append(d.Done, fault.Done{Slot: g.worldRanks[r], Seq: s})
-			}
-		}
-		ds = append(ds, d)
-	}
-	return ds
-}
-
 func (w *World) peerOf(id fault.ID) Peer {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.peers[id]
-}
-
-// Reopen implements agent.Host.
-func (h worldHost) Reopen(installed uint64, groups []uint64) {
-	for _, id := range groups {
-		if g := h.group(id); g != nil && !g.quitting.departed {
-			g.comm.Reopen(installed)
-		}
-	}
-}
-
-// Install implements agent.Host.
-func (h worldHost) Install(in fault.Install) {
-	w := h.World
-	w.mu.Lock()
-	w.metrics.CountView(&in, func(id fault.ID) telemetry.Peer { return w.peers[id] })
-	w.addPeers(&in.View)
-	w.views.install(in)
-	type step struct {
-		g  *Group
-		c  fault.Cut
-		ms []collectives.Member
-	}
-	var steps []step
-	for _, c := range in.Cuts {
-		if g := w.groups.get(c.Group); g != nil && g.staysAfter(&c, &in) {
-			steps = append(steps, step{g, c, w.membersOf(g.worldRanks, &in.View, c.Absent)})
-		}
-	}
-	for _, g := range w.groups.all() {
-		if c, ms := g.failedGroupChange(&in); ms != nil {
-			steps = append(steps, step{g, c, ms})
-		}
-	}
-	for _, m := range in.Lost {
-		if p, ok := w.peers[m.ID].(*mesh.Peer); ok && p.Arena() != nil {
-			w.unmap.add(p, w.ground.Now())
-		}
-		delete(w.peers, m.ID)
-	}
-	w.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(w.missingGroups)) {
-		if failsIn(&in, id) {
-			delete(w.missingGroups, id)
-			w.agent.Post(fault.Dropped{Group: id})
-		}
-	}
-	if telemetry.WorthDump(&in) {
-		w.recorder.Dump(in.View.Epoch, false, w.ground.Now())
-	}
-	for _, s := range steps {
-		s.g.install(&in, s.c, s.ms)
-		s.g.p2p.Wake()
-	}
-	w.registers.install(&in)
-	w.Group.size.Store(int64(in.View.Size))
-	w.tidyTimer.set(w.ground.Now() + 100*time.Millisecond)
-	e := Event{Epoch: in.View.Epoch, Why: in.Why, At: time.Now()}
-	for _, m := range in.View.Members {
-		e.Active.Add(m.Slot)
-	}
-	for _, m := range in.Lost {
-		e.Lost = append(e.Lost, m.Slot)
-	}
-	for _, m := range in.Joined {
-		e.Joined = append(e.Joined, m.Slot)
-	}
-	if len(in.Joined) > 0 {
-		w.gate.install(in.At, e.Joined)
-	}
-	w.card.View(fault.ID{Slot: w.worldRank, Inc: w.inc}, &in)
-	w.launcher.SetMembers(in.View.Members)
-	w.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
-	w.events.put(e)
-}
-
-// remaining is what a view that lost members changes in a group that is failed for good, of which the machine says nothing
-// more: they need nothing of it any more. No members: nothing changes.
-func (g *Group) failedGroupChange(in *fault.Install) (c fault.Cut, ms []collectives.Member) {
-	v := g.comm.Current()
-	if v.Fail == "" || cuts(in, g.id) {
-		return c, nil
-	}
-	all := g.comm.Members(v)
-	ms = slices.DeleteFunc(slices.Clone(all), func(m collectives.Member) bool {
-		return slices.ContainsFunc(in.Lost, func(l fault.Member) bool { return l.Slot == m.Slot && l.Inc == m.Inc })
-	})
-	if len(ms) == len(all) {
-		return c, nil
-	}
-	return fault.Cut{Group: g.id, Seq: v.From, Fail: v.Fail}, ms
-}
-
-func cuts(in *fault.Install, group uint64) bool {
-	return slices.ContainsFunc(in.Cuts, func(c fault.Cut) bool { return c.Group == group })
-}
-
-// Over implements agent.Host.
-func (h worldHost) Over(err error) {
-	o := err.(*agent.Over)
-	kind, epoch, what := ErrEvicted, o.Epoch, "was evicted"
-	if o.NoQuorum {
-		kind, epoch, what = ErrNoQuorum, o.Epoch+1, "has no quorum"
-	}
-	h.recorder.Dump(epoch, true, h.ground.Now())
-	h.log.Warn(fmt.Sprintf("rank %d %s: %s", h.worldRank, what, o.Why), "epoch", o.Epoch)
-	h.end(fmt.Errorf("%w (rank %d, epoch %d): %s", kind, h.worldRank, o.Epoch, o.Why))
-}
-
-// Left implements agent.Host.
-func (h worldHost) Left(last bool) {
-	h.leftLast.Store(last)
-	select {
-	case <-h.left:
-	default:
-		close(h.left)
-	}
-	h.end(fmt.Errorf("%w: this process has left", ErrClosed))
-}
-
-// Data implements agent.Host.
-func (h worldHost) Data(from fault.ID, f *device.Frame) {
-	if f.Kind == wire.KindName {
-		h.onNameFrame(from, f)
-		return
-	}
-	h.routes.Frame(from, f)
-}
-
-// route has the frames of a new group delivered to it, beginning with those that came before it. It runs on the loop.
-func (w *World) route(g *Group) { w.routes.Add(g.id, g.worldRanks, g.onFrame) }
-
-func (g *Group) onFrame(rank int, f *device.Frame) {
-	switch {
-	case f.Kind == wire.KindQuit:
-		g.onQuit(g.worldRanks[rank], f.Version)
-	case g.quitting.departed || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost
-	case f.Kind == wire.KindP2P:
-		g.p2p.Frame(rank, f)
-	default:
-		g.comm.Frame(rank, f)
-	}
 }

@@ -203,7 +203,7 @@ check-tags-long:
 # make test runs the race detector on the packages whose goroutines share state, and on the tests of pg that call one group
 # from several goroutines.
 RACE_PKG = ./device/devicetest ./device/stream ./ep ./fault/agent ./internal/compute/blocks ./internal/observe/metrics ./mesh ./store
-RACE_PG = TwoCallersTakeTurns|ManyCallers|StartWaitsForItsTurn|StartBehindAnother|GivenUpInLine|LossInLine|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
+RACE_PG = TwoCallersShareTheProgressLock|ManyCallers|StartWaitsForProgressLock|StartBehindAnother|WaiterIsCancelled|LossReachesWaiters|AbortFromOutside|RaiseAsync|Then|SendsBeforeReceives|Scrape
 race_quick = $(filter $(RACE_PKG) ./pg,$(dirs))
 
 check-race-quick:

@@ -4,7 +4,7 @@ package mutate
 // find it (serry sim): see TestWorlds.
 var Machine = []Mutation{
 	{
-		Name: "losses take effect where each stands", Property: "P1", File: "pg/track.go",
+		Name: "losses take effect where each stands", Property: "P1", File: "pg/epochs.go",
 		Old: "	g.comm.Install(in.View.Epoch, c.Seq,",
 		New: `	if broken.Is("losses take effect where each stands") {
 		c.Seq = g.comm.Done()

@@ -67,13 +67,13 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer asks the silent", Property: "P5", File: "pg/rejoin.go",
-		Test: "pg TestANewcomerAndTheSilent",
+		Test: "pg TestJoinerWithSilentMember",
 		Old:  "(p.Dead() || p.Silent())",
 		New:  `(p.Dead() || !broken.Is("a newcomer asks the silent") && p.Silent())`,
 	},
 	{
-		Name: "losses out of order", Property: "P1", File: "pg/versions.go",
-		Test: "pg TestWhichLossCutsAnOperationOff",
+		Name: "losses out of order", Property: "P1", File: "pg/epochs.go",
+		Test: "pg TestOperationFailsWithTheLossThatCutIt",
 		Old:  "	g.failAfter(t.cut, t.loss)\n",
 		New: `	if broken.Is("losses out of order") {
 		g.failAfter(t.cut, g.losses.oldestPending())
@@ -118,13 +118,13 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who is stopped has closed its groups", Property: "P5", File: "pg/rejoin.go",
-		Test: "pg TestANewcomerAndTheSilent",
+		Test: "pg TestJoinerWithSilentMember",
 		Old:  "p != nil && !p.Dead() && !answered",
 		New:  `p != nil && !p.Dead() && !(broken.Is("who is stopped has closed its groups") && p.Silent()) && !answered`,
 	},
 	{
 		Name: "who has forgotten a newcomer is asked for options", Property: "P5", File: "pg/rejoin.go",
-		Test: "pg TestDroppedWhileItAsksForOptions",
+		Test: "pg TestJoinerEvictedWhileFetchingOptions",
 		Old:  "	case fault.Refused:\n		return false, fmt",
 		New: `	case fault.Refused:
 		if broken.Is("who has forgotten a newcomer is asked for options") {
@@ -134,7 +134,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a group of which nobody tells is closed", Property: "P5", File: "pg/rejoin.go",
-		Test: "pg TestAGroupThatNobodyIsLeftToTellOf",
+		Test: "pg TestJoinerFailsGroupWithUnknownOptions",
 		Old:  "			opts[g.ID] = groupState{unknown: true}\n",
 		New: `			if !broken.Is("a group of which nobody tells is closed") {
 				opts[g.ID] = groupState{unknown: true}
@@ -181,13 +181,13 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer waits for the dead", Property: "P5", File: "pg/rejoin.go",
-		Test: "pg TestANewcomerAndTheDead",
+		Test: "pg TestJoinerDoesNotWaitForDeadMember",
 		Old:  "		if !errors.Is(err, context.DeadlineExceeded) {",
 		New:  `		if !errors.Is(err, context.DeadlineExceeded) && !broken.Is("a newcomer waits for the dead") {`,
 	},
 	{
 		Name: "a newcomer asks nobody but who let it in", Property: "P6", File: "pg/rejoin.go",
-		Test: "pg TestANewcomerAsksWhoKnowsIt",
+		Test: "pg TestJoinerAsksMemberThatAdmittedIt",
 		Old:  "silent > 0 && n != (mesh.Nonce{})",
 		New:  `silent > 0 && !broken.Is("a newcomer asks nobody but who let it in") && n != (mesh.Nonce{})`,
 	},
@@ -226,13 +226,13 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "who stands tells only the first coordinator", Property: "P5", File: "pg/gate.go",
-		Test: "pg TestWhoStandsTellsTheNextCoordinator",
+		Test: "pg TestGateReportsReadyToNextLeader",
 		Old:  "a.holds++",
 		New:  `if !broken.Is("who stands tells only the first coordinator") || a.holds == 0 { a.holds++ }`,
 	},
 	{
 		Name: "a newcomer does not know of a loss where it sends", Property: "P5", File: "pg/join.go",
-		Test: "pg TestANewcomersMessagesFailWithTheLoss",
+		Test: "pg TestJoinerMessagesFailWithPendingLoss",
 		Old:  "} else if len(x.losses) > 0 {",
 		New:  `} else if len(x.losses) > 0 && !broken.Is("a newcomer does not know of a loss where it sends") {`,
 	},
@@ -250,7 +250,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer waits for who is accused", Property: "P6", File: "pg/rejoin.go",
-		Test: "pg TestANewcomerAndWhoIsAccused",
+		Test: "pg TestJoinerDoesNotWaitForSuspect",
 		Old:  "(n == 0 || !answers.isSuspected(x.ID))",
 		New:  `(n == 0 || broken.Is("a newcomer waits for who is accused") || !answers.isSuspected(x.ID))`,
 	},
@@ -265,7 +265,7 @@ var Mended = []Mutation{
 	},
 	{
 		Name: "a newcomer stands until it has issued", Property: "P3", File: "pg/gate.go",
-		Test: "pg TestANewcomerGoesOnWithItsFirstCall",
+		Test: "pg TestJoinerLeavesBoundaryWithFirstCall",
 		Old:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() {",
 		New:  "func (b *boundaryCounter) moveOn() {\n	if b.justJoined.Load() && !broken.Is(\"a newcomer stands until it has issued\") {",
 	},

@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestNewcomersAreSeen: every member sees who asks to come in, also who asks later than another, and lets all in at one Boundary.
-func TestNewcomersAreSeen(t *testing.T) {
+// TestNewcomersListsJoiners: every member sees who asks to come in, also who asks later than another, and lets all in at one Boundary.
+func TestNewcomersListsJoiners(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		t.Parallel()
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -75,9 +75,9 @@ func TestNewcomersAreSeen(t *testing.T) {
 	})
 }
 
-// TestANewcomerBeforeTheWorld: one for a place beyond the founders' waits until they have founded the world, however many ranks it thinks
+// TestJoinerStartsBeforeTheWorld: one for a place beyond the founders' waits until they have founded the world, however many ranks it thinks
 // that there are.
-func TestANewcomerBeforeTheWorld(t *testing.T) {
+func TestJoinerStartsBeforeTheWorld(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	st, err := rendezvous.Open(ctx, "mem://"+t.Name())
@@ -201,8 +201,8 @@ func TestAdmitInALoop(t *testing.T) {
 	require.NoError(t, newcomer.Wait())
 }
 
-// TestAdmittedAndDead: a newcomer that dies as soon as it is in has been let in for all members, also for one that hears of both at once.
-func TestAdmittedAndDead(t *testing.T) {
+// TestAdmitWhenJoinerDiesAfterAdmission: a newcomer that dies as soon as it is in has been let in for all members, also for one that hears of both at once.
+func TestAdmitWhenJoinerDiesAfterAdmission(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	w := worlds(t, 2, Config{Capacity: 3})[0]

@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// TestGroupThatOneCannotMake: where one member has no room for a new group, the others' fails for good.
-func TestGroupThatOneCannotMake(t *testing.T) {
+// TestGroupFailsIfOneMemberCannotCreateIt: where one member has no room for a new group, the others' fails for good.
+func TestGroupFailsIfOneMemberCannotCreateIt(t *testing.T) {
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {
 			st, err := rendezvous.Open(context.Background(), fmt.Sprintf("mem://%s-%d", t.Name(), time.Now().UnixNano()))
@@ -99,8 +99,8 @@ func TestLeaveWaitsForTheOthers(t *testing.T) {
 	})
 }
 
-// TestTwoCallersTakeTurns: goroutines that use one group wait for each other, and for what runs by itself.
-func TestTwoCallersTakeTurns(t *testing.T) {
+// TestTwoCallersShareTheProgressLock: goroutines that use one group wait for each other, and for what runs by itself.
+func TestTwoCallersShareTheProgressLock(t *testing.T) {
 	ws := worlds(t, 1, Config{})
 	w := ws[0]
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -141,8 +141,8 @@ func TestTwoCallersTakeTurns(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestMessagesOfAnotherLength stay where they are.
-func TestMessagesOfAnotherLength(t *testing.T) {
+// TestMessageLengthMismatch stay where they are.
+func TestMessageLengthMismatch(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()

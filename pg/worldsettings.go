@@ -1,11 +1,8 @@
 package pg
 
 import (
-	"encoding/binary"
 	"fmt"
-	"time"
 
-	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/witness"
 )
@@ -61,38 +58,4 @@ func witnessName(witness string) string {
 		return "not set"
 	}
 	return witness
-}
-
-// optionsBytes is the size of encoded Options: mode (1), pairs (1), manual (1), timeout (8), slot bytes (8), depth (4),
-// plan (1), any order (1), keep messages (1).
-const optionsBytes = bootstrap.OptionsBytes
-
-func (o *Options) encode(b []byte) []byte {
-	le := binary.LittleEndian
-	b = append(b, byte(o.Mode), bit(o.Pairs), bit(o.ManualResume))
-	b = le.AppendUint64(b, uint64(o.Timeout))
-	b = le.AppendUint64(b, uint64(o.SlotBytes))
-	return append(le.AppendUint32(b, uint32(o.Depth)), byte(o.Plan), bit(o.AnyOrder), bit(o.KeepMessages))
-}
-
-func (o *Options) decode(b []byte) {
-	le := binary.LittleEndian
-	*o = Options{
-		Mode: Mode(b[0]), Pairs: b[1] == 1, ManualResume: b[2] == 1,
-		Timeout: time.Duration(le.Uint64(b[3:])), SlotBytes: int(le.Uint64(b[11:])), Depth: int(le.Uint32(b[19:])),
-		Plan: plan.ID(b[23]), AnyOrder: b[24] == 1, KeepMessages: b[25] == 1,
-	}
-}
-
-// shared returns the options that have to be equal on all members.
-func (o Options) shared() Options {
-	o.Timeout = 0
-	return o
-}
-
-func bit(b bool) byte {
-	if b {
-		return 1
-	}
-	return 0
 }

@@ -13,7 +13,7 @@ import (
 // Ranks 1 and 2 come in together. Rank 0 knew group 7 and has died: perhaps it has told rank 2 of it, which would wait there
 // for rank 1 for ever, if rank 1 took the group for closed (found by serry sim with 9 to 16 faults a world: seed 15156,
 // --hosts 4, at 66dba39).
-func TestAGroupThatNobodyIsLeftToTellOf(t *testing.T) {
+func TestJoinerFailsGroupWithUnknownOptions(t *testing.T) {
 	m := &fault.Welcome{Gained: slots.Of(1, 2)}
 	for s := range 4 {
 		m.View.Members = append(m.View.Members, fault.Member{ID: fault.ID{Slot: s, Inc: 1}, Nonce: fault.Nonce{byte(s + 1)}})
@@ -27,7 +27,7 @@ func TestAGroupThatNobodyIsLeftToTellOf(t *testing.T) {
 
 // A newcomer is let in, cut off, and dropped, while it still asks a member for the options of a group. The member refuses it
 // then, for ever (found by serry sim: seed 100344, --hosts 3 --ranks 5, at 1d3d411 with a rule broken).
-func TestDroppedWhileItAsksForOptions(t *testing.T) {
+func TestJoinerEvictedWhileFetchingOptions(t *testing.T) {
 	opts := map[uint64]groupState{}
 	told, err := mergeOptions(fault.Refused{Reason: "rank 3 has forgotten this process"}, opts)
 	require.False(t, told)

@@ -47,7 +47,7 @@ func (silent) Silent() bool      { return true }
 // A newcomer goes by the silence of a link. Whom it asks to be let in, it does not ask for 10 s (mended in ea0ce0b); for the
 // options of a group it waits a while, as the silent one may have the group, and begins anew then (mended in 2a12bb4). Both were
 // found by serry sim.
-func TestANewcomerAndTheSilent(t *testing.T) {
+func TestJoinerWithSilentMember(t *testing.T) {
 	q := &quiet{}
 	w := newWorld(Config{HeartbeatLimit: time.Second}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
@@ -63,7 +63,7 @@ func TestANewcomerAndTheSilent(t *testing.T) {
 
 // Rank 0 alone could tell a newcomer of a group, and died as it was let in. The others say so as they ask for its word, without which
 // they cannot drop rank 0: it does not wait for that one, or they drop it too (seed 348799).
-func TestANewcomerAndWhoIsAccused(t *testing.T) {
+func TestJoinerDoesNotWaitForSuspect(t *testing.T) {
 	view := fault.View{Epoch: 1, Size: 3, Capacity: 3}
 	for s := range 3 {
 		view.Members = append(view.Members, fault.Member{ID: fault.ID{Slot: s, Inc: 1}, Nonce: fault.Nonce{byte(s + 1)}, Host: uint64(s)})
@@ -100,7 +100,7 @@ func (l *linked) Send(*device.Frame) error { l.sent++; return nil }
 
 // Rank 1 let this process in and died, and only who came in with it knows that it is a member: it asks there too (seed 34009116 with
 // 12 faults).
-func TestANewcomerAsksWhoKnowsIt(t *testing.T) {
+func TestJoinerAsksMemberThatAdmittedIt(t *testing.T) {
 	q := &quiet{}
 	w := newWorld(Config{}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
@@ -118,7 +118,7 @@ func TestANewcomerAsksWhoKnowsIt(t *testing.T) {
 }
 
 // A member dies as the newcomer is let in: that one begins without it, and does not wait for it (seed 98452).
-func TestANewcomerAndTheDead(t *testing.T) {
+func TestJoinerDoesNotWaitForDeadMember(t *testing.T) {
 	w := newWorld(Config{}, 1)
 	_ = w.cfg.setDefaults() // nobody is looked for here
 	w.ground, w.log = &quiet{}, slog.New(slog.DiscardHandler)
@@ -139,7 +139,7 @@ func (f *far) Link(context.Context, []fault.Member) error {
 
 // Two newcomers are let in at once, on hosts that do not reach each other. They do not wait for ever: the higher one gives up, and
 // the other begins when that has ended.
-func TestNewcomersWhoDoNotReachEachOther(t *testing.T) {
+func TestJoinersThatCannotReachEachOther(t *testing.T) {
 	ms := []fault.Member{{ID: fault.ID{Slot: 1, Inc: 2}}, {ID: fault.ID{Slot: 2, Inc: 2}}}
 	for slot, most := range map[int]time.Duration{1: 2 * connectTimeout, 2: connectTimeout} {
 		w, f := newWorld(Config{Rank: slot, Log: slog.New(slog.DiscardHandler)}, 1), &far{}
@@ -153,7 +153,7 @@ func TestNewcomersWhoDoNotReachEachOther(t *testing.T) {
 
 // Operation 5 had succeeded by the cut of one loss, and falls with the next one. It fails with that one on all members, whether
 // the first loss has been returned to the caller by then or not (found by serry sim, mended in be5c797).
-func TestWhichLossCutsAnOperationOff(t *testing.T) {
+func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
 	for _, returned := range []bool{false, true} {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
 		require.True(t, g.lock.tryLock())
@@ -171,7 +171,7 @@ func TestWhichLossCutsAnOperationOff(t *testing.T) {
 
 // A coordinator dies while this process stands in its Boundary, and the next one wants it to stand in the same, all before the
 // caller looks: it tells the next one too (seed 682692).
-func TestWhoStandsTellsTheNextCoordinator(t *testing.T) {
+func TestGateReportsReadyToNextLeader(t *testing.T) {
 	h := worldHost{&World{}}
 	h.Hold(2, Set{})
 	_, first := h.gate.check(2)
@@ -187,7 +187,7 @@ func TestWhoStandsTellsTheNextCoordinator(t *testing.T) {
 
 // The members have not returned a loss to their callers yet when a newcomer enters: their sends to it fail with that loss, and its
 // receives have to as well. It waited, and the group was failed for a deadlock (serry chaos, 2 hosts with 2 ranks each).
-func TestANewcomersMessagesFailWithTheLoss(t *testing.T) {
+func TestJoinerMessagesFailWithPendingLoss(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	w := ws[0]
 	fg := fault.Group{ID: 99, Slots: slots.Of(0, 1), Active: slots.Of(0, 1), Version: 1}
@@ -200,7 +200,7 @@ func TestANewcomersMessagesFailWithTheLoss(t *testing.T) {
 
 // A newcomer received a message, its first operation returned a loss, and its Boundary after that was taken for the one at which it
 // entered: from then on it counted one less than the others, who then waited at another one than it (found by serry chaos).
-func TestANewcomerGoesOnWithItsFirstCall(t *testing.T) {
+func TestJoinerLeavesBoundaryWithFirstCall(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -237,7 +237,7 @@ func TestANewcomerGoesOnWithItsFirstCall(t *testing.T) {
 }
 
 // A Boundary that was given up, while a newcomer waited, is the same one when it is called again: the newcomer enters there, on all.
-func TestABoundaryIsRepeated(t *testing.T) {
+func TestCancelledBoundaryIsRepeated(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/fault"
 )
 
 func (g *Group) recordOf(v *collectives.Version) epochRecord {
@@ -136,4 +137,18 @@ func (g *Group) releaseOldEpochs() {
 		_ = g.applyEpochs()
 		g.release()
 	}
+}
+
+// install ends a version of the group.
+func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member) {
+	var active Set
+	for _, m := range ms {
+		active.Add(m.Slot)
+	}
+	g.track.Version(in.View.Epoch, g.sizeIn(&in.View), active)
+	g.noteHosts(&in.View)
+	if len(in.Joined) > 0 {
+		g.onAdmission(in.View.Epoch)
+	}
+	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // A process that is restarted alone inside a torchrun worker must not take the running world for that of an earlier round.
-func TestARunningWorldIsOfThisRound(t *testing.T) {
+func TestRunningWorldBelongsToCurrentRound(t *testing.T) {
 	ws, store := worldsOf(t, Config{Name: t.Name()}, Config{Name: t.Name()})
 	t.Setenv("TORCHELASTIC_RESTART_COUNT", "0")
 	found := func() [16]byte {

@@ -90,9 +90,9 @@ func TestSendsBeforeReceives(t *testing.T) {
 	})
 }
 
-// TestReceivedAsItComes: a receive that is there first takes its message past a full window, straight into its buffer, and
+// TestPostedReceivesTakeMessagesOnArrival: a receive that is there first takes its message past a full window, straight into its buffer, and
 // what fills the window stays within it.
-func TestReceivedAsItComes(t *testing.T) {
+func TestPostedReceivesTakeMessagesOnArrival(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 2, cfg)
 		ctx := within(t, 60*time.Second)
@@ -442,8 +442,8 @@ func TestThen(t *testing.T) {
 	})
 }
 
-// TestWaitingForAnybody: who does is not late for an operation, and on no ring: somebody else may send.
-func TestWaitingForAnybody(t *testing.T) {
+// TestWaitingInRecvAny: who does is not late for an operation, and on no ring: somebody else may send.
+func TestWaitingInRecvAny(t *testing.T) {
 	ws := worlds(t, 3, Config{})
 	ctx := within(t, 30*time.Second)
 	gs := make([]*Group, 3)

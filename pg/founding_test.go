@@ -19,8 +19,8 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// TestFounderComesBack: a rank that dies before the founding, and is started again as a replacement, founds the world.
-func TestFounderComesBack(t *testing.T) {
+// TestFounderRestarts: a rank that dies before the founding, and is started again as a replacement, founds the world.
+func TestFounderRestarts(t *testing.T) {
 	links(t, func(t *testing.T, cfg Config) {
 		for _, dead := range []int{0, 1, 2} {
 			for _, late := range []bool{false, true} { // the others come before the restart, and wait for it
@@ -155,8 +155,8 @@ func (d dying) Get(ctx context.Context, key string) ([]byte, error) {
 	return d.Store.Get(ctx, key)
 }
 
-// TestTheStoreDiesInAJoin: the error says so, and for whom this rank waited; not that it has not come itself.
-func TestTheStoreDiesInAJoin(t *testing.T) {
+// TestStoreDiesDuringJoin: the error says so, and for whom this rank waited; not that it has not come itself.
+func TestStoreDiesDuringJoin(t *testing.T) {
 	st, err := rendezvous.Open(context.Background(), "mem://"+t.Name())
 	require.NoError(t, err)
 	ctx := within(t, 20*time.Second)

@@ -23,9 +23,9 @@ func sleeps(t testing.TB, g *Group) {
 	require.Eventually(t, func() bool { return g.lock.holderAsleep() }, 10*time.Second, 100*time.Microsecond)
 }
 
-// TestWaitOfWhatIsDone: it returns while another goroutine waits for a later operation, which the peer issues only when it
+// TestWaitOnFinishedWork: it returns while another goroutine waits for a later operation, which the peer issues only when it
 // hears of that.
-func TestWaitOfWhatIsDone(t *testing.T) {
+func TestWaitOnFinishedWork(t *testing.T) {
 	for _, late := range []bool{false, true} { // it is done when Wait is called, or while it waits
 		links(t, func(t *testing.T, cfg Config) {
 			cfg.Options.Timeout = 3 * time.Second
@@ -265,9 +265,9 @@ func TestPairBehindAnother(t *testing.T) {
 	})
 }
 
-// TestGivenUpInLine: a blocking operation whose context ends while another goroutine drives aborts the group, as one that
+// TestWaiterIsCancelled: a blocking operation whose context ends while another goroutine drives aborts the group, as one that
 // drives itself does; what the other one waits for fails with it.
-func TestGivenUpInLine(t *testing.T) {
+func TestWaiterIsCancelled(t *testing.T) {
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 30*time.Second)
 	gs := make([]*Group, 2)
@@ -291,8 +291,8 @@ func TestGivenUpInLine(t *testing.T) {
 	}
 }
 
-// TestLossInLine: a loss ends the waits of all goroutines, one call returns it, and the group goes on.
-func TestLossInLine(t *testing.T) {
+// TestLossReachesWaiters: a loss ends the waits of all goroutines, one call returns it, and the group goes on.
+func TestLossReachesWaiters(t *testing.T) {
 	ws := worlds(t, 3, Config{Options: Options{Mode: Raise}})
 	ctx := within(t, 30*time.Second)
 	all(t, ws, func(w *World) error {

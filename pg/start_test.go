@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestStartWaitsForItsTurn: not for ever, and it has issued nothing then; the end of the world ends it too.
-func TestStartWaitsForItsTurn(t *testing.T) {
+// TestStartWaitsForProgressLock: not for ever, and it has issued nothing then; the end of the world ends it too.
+func TestStartWaitsForProgressLock(t *testing.T) {
 	ws := worlds(t, 2, Config{Options: Options{Timeout: 500 * time.Millisecond}})
 	ctx := within(t, 30*time.Second)
 	g := ws[0].Group

@@ -207,7 +207,7 @@ func must(s string, err error) string {
 }
 
 // One rank stops taking part. It is dropped at the deadline, what all remember of it is written, and torch's analyser names it.
-func TestDumpNamesWhoWasLate(t *testing.T) {
+func TestDumpNamesTheLateRank(t *testing.T) {
 	t.Parallel()
 	dir, dumps, ps := t.TempDir(), t.TempDir(), make([]*harness.Proc, 3)
 	for r := range ps {
